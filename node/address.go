@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 )
 
-// findAddress defaults each advertised address to its listen address. It replaces a wildcard with the local address
-// used to reach the farm.
+// findAddress determines the peer and gossip addresses to advertise. Each defaults to its listen address. A wildcard IP
+// address is replaced with the local address used to reach the farm.
 func (n *Node) findAddress(ctx context.Context) {
 	advertise := func(address string) string {
 		a, err := netip.ParseAddrPort(address)
@@ -53,7 +53,8 @@ func (n *Node) awaitNewAddress(ctx context.Context) error {
 	return ErrRestart
 }
 
-// advertised returns the peer address to advertise to other nodes: address, with port 0 replaced by the port of l.
+// advertised returns the peer address to advertise to other nodes. If address has port 0, it substitutes the listener's
+// port.
 func advertised(address string, l net.Listener) (string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {

@@ -28,7 +28,6 @@ import (
 // An adminBackend implements adminserver.Backend by delegating to the node's components.
 type adminBackend struct{ n *Node }
 
-// attachAdmin adds the host list, the monitor, the admin API and the metrics server.
 func (n *Node) attachAdmin(ctx context.Context) error {
 	n.openHosts()
 	n.openMonitor()
@@ -47,7 +46,7 @@ type adminServer struct {
 	server   *http.Server
 	listener net.Listener // nil if the address was in use during Open
 	address  string
-	alarm    string      // describes the unavailable service
+	alarm    string      // message reported while the address is in use
 	waiting  atomic.Bool // the address is still in use
 }
 
@@ -65,9 +64,11 @@ func (a *adminServer) serve(ctx context.Context, cfg Config) error {
 	return ignoreClosed(a.server.Serve(l))
 }
 
-// listenAdmin opens listeners for server on the address configured under key. If the address is in use, it raises an
-// alarm that identifies the unavailable service instead of failing, because pulls do not need these listeners and any
-// local user can occupy a free port.
+// listenAdmin opens listeners for server on the configured address. key and service are the configuration key and
+// service description to use in messages.
+//
+// If the address is in use, listenAdmin raises an alarm instead of failing. Pulls do not depend on these listeners, and
+// any local user could occupy the port.
 func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, configured, service string) error {
 	for _, address := range hostnet.WithLocalhost(configured) {
 		l, err := n.cfg.listenTCP(ctx, address)
@@ -90,7 +91,6 @@ func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, config
 	return nil
 }
 
-// portAlarms returns an alarm for each address still in use by another program.
 func (n *Node) portAlarms() (alarms []string) {
 	for _, a := range n.admin {
 		if a.waiting.Load() {
@@ -145,7 +145,8 @@ func (n *Node) openAdmin(ctx context.Context) error {
 	return nil
 }
 
-// adminToken returns the token that is required to change the farm over HTTP, or "" if only the unix socket may do so.
+// adminToken returns the token required for write requests over HTTP. If it returns "", only the unix socket accepts
+// writes.
 func (n *Node) adminToken() (string, error) {
 	if n.cfg.AdminTokenFile == "" {
 		return "", nil
@@ -157,8 +158,8 @@ func (n *Node) adminToken() (string, error) {
 	return strings.TrimSpace(string(raw)), nil
 }
 
-// openMetricsServer opens the listener of metrics.listen, if that is set. Because untrusted clients can reach it, it
-// limits the duration and number of requests.
+// openMetricsServer listens on metrics.listen, if set. The server limits request duration and concurrency because
+// untrusted clients can reach it.
 func (n *Node) openMetricsServer(ctx context.Context) error {
 	if n.cfg.MetricsListen == "" {
 		return nil
@@ -170,7 +171,6 @@ func (n *Node) openMetricsServer(ctx context.Context) error {
 	return n.listenAdmin(ctx, server, "metrics.listen", n.cfg.MetricsListen, "metrics")
 }
 
-// openMonitor creates the savings monitor and the audit log.
 func (n *Node) openMonitor() {
 	n.audit = &adminserver.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
 	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Parts{

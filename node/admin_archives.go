@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// ExportImages reads the manifests of the images that q selects, and returns the archive to write. It implements
-// adminserver.Archives.
+// ExportImages implements adminserver.Archives. It reads the manifests of the selected images and returns an archive
+// that is ready to be written.
 func (o adminBackend) ExportImages(ctx context.Context, q imageapi.Export) (adminserver.Archive, error) {
 	archive, err := o.n.operator.Export(ctx, q)
 	return archive, o.imageError(err)

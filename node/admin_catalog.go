@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// CatalogStatus returns the state of the catalog and its voters as this node knows them, without querying other nodes.
+// CatalogStatus returns this node's view of the catalog and its voters, without querying other nodes.
 func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 	s := o.n.catalog.Status()
 	out := adminapi.CatalogStatus{Self: o.n.id, NodeCatalog: *o.nodeCatalog(s), Term: s.Term, Tolerance: s.Tolerance}
@@ -38,7 +38,7 @@ func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 	}
 }
 
-// BackUpCatalog writes a backup of the farm's catalog to w. Do not use the bytes in w after an error.
+// BackUpCatalog writes a backup of the farm's catalog to w. On error, the caller must discard the output.
 func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	return o.adminError(o.n.catalog.Backup(ctx, w))
 }
@@ -85,8 +85,8 @@ func (o adminBackend) adminError(err error) error {
 	return err
 }
 
-// noQuorumReason explains a catalog.ErrNoQuorum error. If the farm has no catalog yet, it reports what the node is
-// waiting for, because err may be just a timeout.
+// noQuorumReason returns an explanation for a catalog.ErrNoQuorum error. If the farm has no catalog yet, err may be an
+// uninformative timeout, so the explanation describes what the node is waiting for instead.
 func (o adminBackend) noQuorumReason(err error) string {
 	if s := o.n.catalog.Status(); s.State == catalog.WaitingForCatalog && s.Catalog == "" {
 		return health.Advise(adminapi.NodeStatus{InPod: o.n.cfg.InPod}, s.Trouble)

@@ -36,7 +36,6 @@ func (o adminBackend) RunImageCommand(
 	return result, o.imageError(err)
 }
 
-// imageError maps an image command's error to an admin API error.
 func (o adminBackend) imageError(err error) error {
 	if errors.Is(err, adminapi.ErrInvalid) {
 		return err
@@ -53,8 +52,8 @@ func (o adminBackend) EngineOrders(ctx context.Context, r p2pengineapi.Report) p
 	return o.n.rollout.EngineOrders(ctx, r)
 }
 
-// isPublicImage reports whether an anonymous client on this host could pull the image, as far as the farm knows. It
-// may query the servers, but no upstream.
+// isPublicImage reports whether an anonymous client on this host could pull the image, according to the farm's records.
+// It may query the servers, but never contacts an upstream.
 func (n *Node) isPublicImage(ctx context.Context, image oci.Image) bool {
 	if n.hosted.Hosts(image.Repository) {
 		return adminBackend{n}.knownPublic(ctx, image.Repository)
@@ -74,8 +73,8 @@ func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.P
 	return pins, len(all) - len(pins)
 }
 
-// knownPublic reports whether an anonymous client of this host may pull from repo. It contacts no upstream, and reports
-// false when in doubt.
+// knownPublic reports whether an anonymous client on this host may pull from repo. It never contacts an upstream, and
+// returns false if the answer is unknown.
 func (o adminBackend) knownPublic(ctx context.Context, repo oci.Repository) bool {
 	if !o.n.hosted.Hosts(repo) {
 		return o.n.mirror.KnownPublic(repo)
@@ -93,7 +92,7 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	if !ok {
 		return nil, fmt.Errorf("node %q: %w", id, adminapi.ErrUnknownID)
 	}
-	q.Private = q.Private && o.n.server // agents may see private names only for their own host
+	q.Private = q.Private && o.n.server // only servers may see other hosts' private image names
 	var list []pulls.Pull
 	raw, err := o.n.network.Pulls(ctx, m, q)
 	if err == nil {
@@ -111,7 +110,7 @@ func (o adminBackend) localPulls(ctx context.Context, q pulls.Query) []pulls.Pul
 	return o.n.pulls.List(q, func(repo oci.Repository) bool { return o.knownPublic(ctx, repo) })
 }
 
-// pullsJSON encodes this host's pulls for another member.
+// pullsJSON returns this host's pull history as JSON, in response to a request from another member.
 func (o adminBackend) pullsJSON(ctx context.Context, q pulls.Query) ([]byte, error) {
 	return json.Marshal(o.localPulls(ctx, q))
 }

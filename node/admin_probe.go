@@ -19,8 +19,8 @@ import (
 // probeSpacing staggers probes to avoid a burst of handshakes in a large farm.
 const probeSpacing = 2 * time.Millisecond
 
-// maxProbedAgents limits how many agents Probe tests. Probes test this node's own connections, so they cannot be
-// delegated.
+// maxProbedAgents limits how many agents Probe tests. The work cannot be spread across other nodes, because it tests
+// this node's own connectivity.
 const maxProbedAgents = 100
 
 // sampleMembers returns all servers and a random sample of the agents, sorted by ID.
@@ -84,7 +84,7 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 
 // ReachedBy implements adminserver.Farm.
 func (o adminBackend) ReachedBy(ctx context.Context, id string) (bool, error) {
-	m, _ := o.n.gossip.Member(id) // without an address, the call fails
+	m, _ := o.n.gossip.Member(id) // an unknown member has no address, so PingBack fails
 	return o.n.network.PingBack(ctx, m)
 }
 

@@ -26,7 +26,7 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// NodeStatus returns the status of this node, including its savings. It calls no other node.
+// NodeStatus returns this node's status, including its savings. It does not contact other nodes.
 func (o adminBackend) NodeStatus() adminapi.NodeStatus { return o.n.monitor.Status() }
 
 // FarmSavings sums the savings of all members, using the last report for any member missing from s.
@@ -34,8 +34,8 @@ func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	return o.n.monitor.FarmSavings(s)
 }
 
-// baseStatus returns the status of this node, without the savings and the times that package monitor adds. It calls
-// no other node.
+// baseStatus returns this node's status without the savings and timestamps, which package monitor adds. It does not
+// contact other nodes.
 func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	n := o.n
 	self, view := n.gossip.Self(), n.directory.View()
@@ -92,7 +92,7 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	s.PinCount, s.NextPinEnd = len(n.pins.KnownPins()), n.pins.NextPinEnd()
 	alarms := slices.Concat([]string{usage.Alarm}, n.trust.Alarms(), n.portAlarms(), n.rollout.Alarms(),
 		[]string{n.gossip.Conflict()}, n.hostedAlarms())
-	if !s.Store.IsFull() { // a full store would cause these alarms too
+	if !s.Store.IsFull() { // these alarms are redundant when the store is full
 		alarms = append(alarms, n.rollout.FetchAlarms()...)
 		if err := n.replicas.RepairError(); err != nil {
 			alarms = append(alarms, err.Error())
@@ -117,7 +117,7 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	}
 }
 
-// hasPushedContent reports whether the catalog has a repository that clients pushed. Imported images do not count.
+// hasPushedContent reports whether the catalog contains a repository that was pushed rather than imported.
 func hasPushedContent(v catalog.View) bool {
 	const afterImports = oci.ImportPaths + "~" // sorts after every import path
 	first := v.Repositories("", 1)
@@ -141,14 +141,14 @@ func (n *Node) hostedAlarms() []string {
 	return alarms
 }
 
-// served returns the totals served to clients from source s since startup.
+// served returns the number of bytes and requests served to clients from source s since startup.
 func (o adminBackend) served(s transfer.Source) adminapi.Source {
 	served := o.n.mirror.Served(s)
 	return adminapi.Source{Bytes: served.Bytes, Requests: served.Requests}
 }
 
-// upstreamAliases maps the name of each upstream whose URL points to another host to that host. It leaves out
-// well-known registries.
+// upstreamAliases returns a map from upstream name to actual host, for upstreams whose name differs from the host in
+// their URL. It omits well-known registries.
 func (o adminBackend) upstreamAliases() map[string]string {
 	aliases := map[string]string{}
 	for name, u := range o.n.cfg.Mirror.Upstreams {
@@ -196,7 +196,7 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 	return u
 }
 
-// Members returns all members that gossip knows, including this node.
+// Members returns the gossip member list, including this node.
 func (o adminBackend) Members() []member.Member { return o.n.gossip.Members() }
 
 // StatusOf fetches another member's status and measures its clock offset. Errors are shortened for display to
@@ -218,8 +218,8 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 	return decodeStatus(id, peers.StatusReport{JSON: raw, ClockOffset: offset})
 }
 
-// GatherStatus returns, by member ID, the statuses that other members collect on behalf of this node. The caller
-// must use StatusOf for the members that are missing from the result.
+// GatherStatus asks other members to collect statuses on this node's behalf, and returns the statuses by member ID. The
+// caller must use StatusOf for any member that is missing from the result.
 func (o adminBackend) GatherStatus(ctx context.Context, members []member.Member) map[string]adminapi.NodeStatus {
 	gathered := map[string]adminapi.NodeStatus{}
 	for id, report := range o.n.network.GatherStatus(ctx, members) {
@@ -242,7 +242,8 @@ func decodeStatus(id string, report peers.StatusReport) (adminapi.NodeStatus, er
 	return s, nil
 }
 
-// maxReportedProblems limits each problem list in a member's status. Every entry becomes a warning with advice.
+// maxReportedProblems limits the length of each problem list in a member's status, because every entry is shown to the
+// operator as a warning.
 const maxReportedProblems = 50
 
 // shortError converts the error from a gRPC call to address into a short message for operators. gRPC reports connection
@@ -266,7 +267,7 @@ func shortError(ctx context.Context, host hostnet.Network, address string, err e
 	return err
 }
 
-// statusJSON returns the status of this node for members that call StatusOf.
+// statusJSON returns this node's status as JSON, in response to another member's StatusOf call.
 func (o adminBackend) statusJSON(context.Context) ([]byte, error) {
 	return json.Marshal(o.NodeStatus())
 }

@@ -29,7 +29,7 @@ func (n *Node) openDataDir() (err error) {
 func (n *Node) openStore() (err error) {
 	cfg := n.cfg.Store
 	cfg.Issuer = n.id
-	// The store may call these before the transfer manager and the tracker exist.
+	// The store may invoke these callbacks before the transfer manager and the tracker exist.
 	cfg.OnCorrupt = func(d oci.Digest, piece int) {
 		if n.transfers != nil {
 			n.transfers.Corrupted(d, piece)
@@ -40,7 +40,7 @@ func (n *Node) openStore() (err error) {
 			n.tracker.BlobChanged(d)
 		}
 	}
-	cfg.OnRetain = cfg.OnEvict // re-announce the copy, which the owner no longer tracks
+	cfg.OnRetain = cfg.OnEvict // the owner has stopped tracking this copy, so announce it again
 	cfg.MayEvict = func(ctx context.Context, digests []oci.Digest) []oci.Digest {
 		if n.tracker == nil {
 			return nil
@@ -51,7 +51,6 @@ func (n *Node) openStore() (err error) {
 	return err
 }
 
-// openTransfer creates the upstream clients, the tracker and the transfer manager.
 func (n *Node) openTransfer(self member.Member) (err error) {
 	n.cfg.Mirror.Server = n.server
 	n.upstreams, err = mirror.OpenUpstreams(n.cfg.Mirror, n.store, n.log)
@@ -88,7 +87,7 @@ func (n *Node) openMirror() {
 	}
 }
 
-// copyRecords runs the copier once this server has joined the farm.
+// copyRecords waits until this server has joined the farm, and then replicates the other servers' records to it.
 func (n *Node) copyRecords(ctx context.Context) error {
 	if err := chans.Wait(ctx, n.gossip.Joined()); err != nil {
 		return err

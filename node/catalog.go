@@ -16,8 +16,8 @@ import (
 // defaultExpectedServers is the default for catalog.expect when join is configured.
 const defaultExpectedServers = 3
 
-// attachCatalog adds the catalog, which holds the servers' replicated state, and the authority that checks credentials
-// and permissions for it.
+// attachCatalog adds the catalog, which holds the servers' replicated state. It also adds the access.Authority that
+// authorizes catalog requests.
 func (n *Node) attachCatalog() (err error) {
 	n.authority = access.NewAuthority(n.cfg.Hosted.Prefix, accessSettings{n}, n.allowsAnonymousWrites, n.log)
 	cfg := n.cfg.Catalog
@@ -46,7 +46,7 @@ func (n *Node) attachCatalog() (err error) {
 	n.tasks = append(n.tasks, n.authority.Run, func(ctx context.Context) error {
 		return n.catalog.Run(ctx, pushObserver{n.hosted, n.pins, n.operator, n.unpacker})
 	})
-	n.onStop = append(n.onStop, n.catalog.StepDown) // so that pushes on other nodes need not wait for an election
+	n.onStop = append(n.onStop, n.catalog.StepDown) // hand off leadership so that pushes need not wait for an election
 	if n.server {
 		n.drainParts.CanLose = n.catalogCanLoseThisNode
 	}
@@ -58,14 +58,15 @@ func (n *Node) announceVersions(catalogVersion, planVersion uint64) {
 	n.directory.announce(func(m *member.Member) { m.CatalogVersion, m.PlanVersion = catalogVersion, planVersion })
 }
 
-// announceWritten uses gossip to tell the servers which catalog ID this node has recorded.
+// announceWritten gossips the ID of the catalog that users have written to. See member.Member.WrittenCatalog.
 func (n *Node) announceWritten(id string) {
 	if n.gossip.Self().WrittenCatalog != id {
 		n.directory.announce(func(m *member.Member) { m.WrittenCatalog = id })
 	}
 }
 
-// catalogCanLoseThisNode returns nil when the other voters are a quorum, or when no other host needs the catalog.
+// catalogCanLoseThisNode returns nil if the catalog would keep its quorum without this node, or if this is the farm's
+// only node.
 func (n *Node) catalogCanLoseThisNode() error {
 	if len(n.catalog.Servers()) <= 1 && len(n.directory.Others()) == 0 {
 		return nil
@@ -73,7 +74,7 @@ func (n *Node) catalogCanLoseThisNode() error {
 	return n.catalog.CanLose(n.id)
 }
 
-// A pushObserver implements catalog.Observer by notifying each part that acts on pushes.
+// A pushObserver implements catalog.Observer. It forwards catalog events to the node's components.
 type pushObserver struct {
 	hosted   *hosted.Registry
 	pins     *rollout.Pins
@@ -81,7 +82,7 @@ type pushObserver struct {
 	unpacker *unpack.Unpacker
 }
 
-// Check rejects pushes of blocked images and changes to pinned ones.
+// Check rejects pushes of blocked images and changes to pinned images.
 func (o pushObserver) Check(v catalog.View, action catalog.Action) error {
 	if err := o.pins.CheckPush(action); err != nil {
 		return err
@@ -89,8 +90,8 @@ func (o pushObserver) Check(v catalog.View, action catalog.Action) error {
 	return o.hosted.CheckPins(v, action)
 }
 
-// Pushed adds a push to the history of its tags, starts the actions of hosted.on_push, and has the servers unpack the
-// layers.
+// Pushed records a push in the tag history, starts the hosted.on_push actions, and triggers layer unpacking on the
+// servers.
 func (o pushObserver) Pushed(ctx context.Context, put catalog.PutManifest, index uint64, node, user string) {
 	o.hosted.RecordPush(ctx, put, index, node, user)
 	repo := oci.Repository{Upstream: o.hosted.Prefix(), Path: put.Repository}

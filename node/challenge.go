@@ -7,9 +7,9 @@ import (
 	"time"
 )
 
-// A MirrorAuth controls whether /v2/ directs clients to the default upstream's token service. Docker sends a token to a
-// mirror only after such a challenge. Every pull then depends on the token service, so the challenge is omitted while
-// that service is down.
+// A MirrorAuth controls whether /v2/ responds with a challenge that points to the default upstream's token service.
+// Docker sends a token to a mirror only after receiving this challenge. The challenge makes every pull depend on the
+// token service, so it is omitted while that service is down.
 type MirrorAuth string
 
 // The values of MirrorAuth.
@@ -18,8 +18,9 @@ const (
 	MirrorAuthOff    MirrorAuth = "off"
 )
 
-// tokenServiceWait is how long /v2/ waits for the token service; Docker's own timeout is 15 s. The value is generous
-// because treating a slow service as down makes Docker bypass pins on private images.
+// tokenServiceWait is how long a /v2/ request waits for the token service. It must stay below Docker's 15 s timeout. It
+// should not be too short either: if a slow service is treated as down, Docker pulls private images directly from the
+// upstream and bypasses their pins.
 const tokenServiceWait = 5 * time.Second
 
 // baseChallenge implements registryapi.Config.BaseChallenge. The challenge is built from the configuration alone,
@@ -29,7 +30,8 @@ func (n *Node) baseChallenge(r *http.Request) string {
 	if n.cfg.MirrorAuth != MirrorAuthBearer || u.AuthRealm == "" || n.cfg.Egress == EgressNo {
 		return ""
 	}
-	// Don't cache this check: a stale result would fail pulls at the start of an outage and bypass pins after it.
+	// Don't cache this check. A stale success would make pulls fail at the start of an outage, and a stale failure
+	// would let pulls bypass pins after recovery.
 	if !n.mirror.TokenServiceResponds(r.Context(), n.cfg.Registry.Names.Default, tokenServiceWait) {
 		n.log.Warn("token service is not responding, so the engine will pull private images from the upstream",
 			slog.String("auth_realm", u.AuthRealm))

@@ -44,8 +44,8 @@ type Config struct {
 	// Registry configures the server for container engines, and RegistryTLS configures its encryption.
 	Registry    registryapi.Config
 	RegistryTLS RegistryTLS
-	// ListenRegistry opens the Registry.Listen addresses, like net.Listen. It may return a socket with pending
-	// connections. If nil, Network.Listen is used.
+	// ListenRegistry opens a listener for each Registry.Listen address, like net.Listen. It may return an existing
+	// socket that already has pending connections. If nil, Network.Listen is used.
 	ListenRegistry func(network, address string) (net.Listener, error)
 
 	PeerListen string // "ip:port" for connections from other nodes. Default "[::]:5947"
@@ -54,9 +54,9 @@ type Config struct {
 	PeerAdvertise  string
 	DiskBytes      int64  // size of DataDir's file system, for status reports; 0 if unknown
 	MetricsListen  string // "ip:port" that serves only /metrics. Default "": disabled
-	AdminListen    string // "ip:port" of the admin API over HTTP; "": none. Default "127.0.0.1:5080"
+	AdminListen    string // "ip:port" of the HTTP admin API, or "" to disable. Default "127.0.0.1:5080"
 	AdminSocket    string // path of the admin API's unix socket. Default "": none
-	AdminTokenFile string // file with the token required for changes over HTTP. Default "": HTTP is read-only
+	AdminTokenFile string // file containing the token for HTTP writes; if empty, HTTP is read-only
 
 	Partitions int // number of ring partitions; must match on all nodes and never change. Default 4096
 	Trust      trust.Config
@@ -85,7 +85,8 @@ type Config struct {
 	HostsDir fs.FS
 	// InPod indicates that the node runs in Kubernetes, so advice to operators refers to kubectl.
 	InPod bool
-	// OnAnyNode indicates that Kubernetes may schedule this server on any node.
+	// OnAnyNode indicates that Kubernetes may schedule this server on any cluster node, which triggers a security
+	// warning.
 	OnAnyNode bool
 	// StopGrace is how long active responses have to finish during shutdown. Default 20 s.
 	StopGrace time.Duration
@@ -132,7 +133,8 @@ func Default(dir string) Config {
 	}
 }
 
-// Validate returns all errors in c, joined. It does not check the nested Config of each package, which Open does.
+// Validate checks c and returns all problems as a joined error. The nested component configurations are validated by
+// Open instead.
 func (c Config) Validate() error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf("node: "+format, args...)) }
@@ -186,7 +188,7 @@ func (c Config) complete() Config {
 	return c
 }
 
-// hostName returns the host's name without its domain, which DHCP may change.
+// hostName returns the short host name. It omits the domain because DHCP may change it.
 func hostName() string {
 	name, _ := os.Hostname() // on error, the node's ID is displayed instead
 	name, _, _ = strings.Cut(name, ".")

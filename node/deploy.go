@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// withDeployAPI returns a handler that serves the admin API for deployers, and passes all other requests to registry.
-// Deployers send passwords, so their API exists only on connections with TLS (ADR 36).
+// withDeployAPI returns a handler that serves the admin API for deployers and passes all other requests to registry.
+// The admin API is served only over TLS, because deployers authenticate with passwords (ADR 36).
 func (n *Node) withDeployAPI(registry http.Handler) http.Handler {
 	cfg := adminserver.Default()
 	cfg.Audit, cfg.Deployers = n.audit, adminBackend{n}

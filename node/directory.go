@@ -15,11 +15,11 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// A new node waits for its farm before it serves pulls alone, because without the ring it would fetch content from the
-// upstream that other nodes already have.
+// A starting node delays pulls until it has joined the farm. Without the ring, it would download content from the
+// upstream even if other nodes already have it.
 const (
-	// joinTimeout is how long to wait if the seeds are unreachable or reject this node. Slow seeds get up to
-	// timing.JoinWait.
+	// joinTimeout is how long pulls are delayed if the seeds are unreachable or reject this node. If a seed is only
+	// slow, the limit is timing.JoinWait.
 	joinTimeout       = 3 * time.Second
 	joinCheckInterval = 250 * time.Millisecond
 )
@@ -29,14 +29,14 @@ const (
 type directory struct {
 	gossip *gossip.Gossip
 	log    *slog.Logger
-	// isEnrolling reports whether a certificate request to a live host is pending.
+	// isEnrolling reports whether this node is waiting for a reachable host to respond to its certificate request.
 	isEnrolling func() bool
 	// onChange holds callbacks to run after each membership change.
 	onChange []func()
 
 	view      atomic.Pointer[ring.View]
 	joined    chan struct{} // closed when the ring is known or the wait times out
-	closeOnce sync.Once     // closes joined
+	closeOnce sync.Once
 
 	updating sync.Mutex // serializes update
 	builder  *ring.Builder
@@ -70,17 +70,17 @@ func (d *directory) run(ctx context.Context) error {
 	}
 }
 
-// activate makes this node an owner in the ring as soon as gossip has reached the farm. It then closes d.joined, which
-// releases the pulls that are waiting for the ring. A draining node stays out of the ring.
+// activate waits for gossip to join the farm and then adds this node to the ring, unless the node is draining. It also
+// closes d.joined to unblock waiting pulls.
 func (d *directory) activate(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 		return nil
 	case <-d.gossip.Joined():
 	}
-	d.update() // before other nodes treat this node as an owner, it must know the ring
+	d.update() // build the ring before other nodes start treating this node as an owner
 	if err := d.gossip.UpdateSelf(func(m *member.Member) {
-		if m.State == member.Joining { // otherwise it is already draining
+		if m.State == member.Joining { // do not reactivate a node that has started draining
 			m.State = member.Active
 		}
 	}); err != nil {
@@ -118,7 +118,6 @@ func (d *directory) waitJoined(ctx context.Context) error {
 	return chans.Wait(ctx, d.joined)
 }
 
-// update recomputes the ring and announces its hash.
 func (d *directory) update() {
 	d.updating.Lock()
 	defer d.updating.Unlock()
@@ -132,7 +131,8 @@ func (d *directory) update() {
 	}
 }
 
-// announce changes this node's gossip metadata. It only logs a failure, because the node works without the change.
+// announce applies change to this node's gossip metadata. Errors are logged rather than returned because they are not
+// fatal.
 func (d *directory) announce(change func(*member.Member)) {
 	if err := d.gossip.UpdateSelf(change); err != nil {
 		d.log.Warn("cannot announce gossip metadata", slog.Any("error", err))
@@ -147,7 +147,7 @@ func (d *directory) setImpaired(impaired bool) {
 // View returns the current ring. It never blocks.
 func (d *directory) View() *ring.View { return d.view.Load() }
 
-// Lookup returns the member with that ID. It returns false when there is none, or when its peer address is unknown.
+// Lookup returns the member with the given ID. It returns false if the member or its peer address is unknown.
 func (d *directory) Lookup(id string) (member.Member, bool) {
 	m, ok := d.gossip.Member(id)
 	if !ok || m.PeerAddr == "" {
@@ -156,8 +156,8 @@ func (d *directory) Lookup(id string) (member.Member, bool) {
 	return m, true
 }
 
-// Others returns all other live members with a known peer address. Because it is on the pull path, the slice is cached
-// until membership changes. Callers must not modify it.
+// Others returns all other live members that have a known peer address. Pulls call it often, so the result is cached
+// until membership changes. Callers must not modify the slice.
 func (d *directory) Others() []member.Member {
 	d.othersMu.Lock()
 	defer d.othersMu.Unlock()
@@ -167,7 +167,7 @@ func (d *directory) Others() []member.Member {
 	return d.others
 }
 
-// Version returns a number that changes whenever any member does.
+// Version returns a number that changes whenever a member is added, removed or updated.
 func (d *directory) Version() uint64 { return d.gossip.Version() }
 
 // findOthers is like Others but copies only the members for which keep returns true.
@@ -176,20 +176,20 @@ func (d *directory) findOthers(keep func(*member.Member) bool) []member.Member {
 	return d.gossip.Find(func(m *member.Member) bool { return keep(m) && m.ID != me && m.Alive() && m.PeerAddr != "" })
 }
 
-// OtherRings returns one live member of each ring that differs from this node's.
+// OtherRings returns the IDs of live members whose ring differs from this node's, one for each distinct ring.
 func (d *directory) OtherRings() []string { return d.gossip.OtherRings() }
 
-// Snapshot returns the members that this node knows, encoded for Merge on another node.
+// Snapshot encodes this node's member list so that another node can pass it to Merge.
 func (d *directory) Snapshot() []byte { return d.gossip.Snapshot() }
 
-// Merge adds the members of another node's Snapshot. It logs an invalid snapshot and ignores it.
+// Merge adds the members in another node's snapshot to the member list. An invalid snapshot is logged and ignored.
 func (d *directory) Merge(snapshot []byte) {
 	if err := d.gossip.Merge(snapshot); err != nil {
 		d.log.Debug("cannot merge a peer's member list", slog.Any("error", err))
 	}
 }
 
-// ObserveRingHash records the hash of the ring that a member used in a request.
+// ObserveRingHash records the ring hash that a member sent with a request.
 func (d *directory) ObserveRingHash(id string, ringHash uint64) {
 	d.gossip.ObserveRingHash(id, ringHash)
 }

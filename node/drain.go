@@ -7,8 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// openDrain creates the drainer. The features must already have added their hooks to n.drainParts, which tell the
-// drainer what a server must hand over.
+// openDrain creates the drainer. It must be called after the attach functions, which add their drain hooks to
+// n.drainParts.
 func (n *Node) openDrain() {
 	parts := n.drainParts
 	parts.Leave, parts.Rejoin, parts.Idle, parts.Grace = n.leaveRing, n.rejoinRing, n.transfers.Idle, n.cfg.StopGrace

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 )
 
-// listenForPeers opens the peer port, and returns this node as other members see it.
+// listenForPeers opens the peer port and returns the Member that this node advertises to the farm.
 func (n *Node) listenForPeers(ctx context.Context) (member.Member, error) {
 	l, err := n.cfg.Network.Listen(ctx, network("tcp", n.cfg.PeerListen), n.cfg.PeerListen, peers.SocketOptions)
 	if err != nil {
@@ -23,7 +23,7 @@ func (n *Node) listenForPeers(ctx context.Context) (member.Member, error) {
 	}, err
 }
 
-// openGossip creates gossip, and the directory that computes the ring from its members.
+// openGossip creates the gossip service and the directory, which computes the ring from the member list.
 func (n *Node) openGossip(self member.Member) (err error) {
 	cfg := n.cfg.Gossip
 	cfg.ID, cfg.BootID, cfg.Name, cfg.Server = self.ID, self.BootID, self.Name, self.Server
@@ -52,10 +52,9 @@ func (n *Node) openNetwork(self member.Member) (err error) {
 	return err
 }
 
-// conn returns the gRPC connection to a peer address. It is dialed on first use.
+// conn returns the gRPC connection to the peer at address, dialing it on first use.
 func (n *Node) conn(address string) (grpc.ClientConnInterface, error) { return n.network.Conn(address) }
 
-// openPeerServer creates the gRPC server for other nodes, with the services of the cache.
 func (n *Node) openPeerServer() {
 	s := grpc.NewServer(n.network.ServerOptions()...)
 	n.network.Register(s)

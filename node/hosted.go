@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// attachHosted adds the private registry to the cache. Agents need its parts too, to resolve hosted names, but only
-// servers start their background work.
+// attachHosted adds the private registry. Its components are created on every node, because agents also resolve hosted
+// names. Their background tasks run only on servers.
 func (n *Node) attachHosted() error {
 	n.cfg.Hosted.Node, n.cfg.Hosted.Server = n.id, n.server
 	n.cfg.Replicas.Node = n.id
@@ -50,8 +50,8 @@ func (n *Node) attachHosted() error {
 	return nil
 }
 
-// newPushHandler returns the handler for pushes. On an agent it forwards them to a server. On a server it accepts them,
-// including those that agents forward to the peer port.
+// newPushHandler returns the handler for pushes. An agent forwards pushes to a server. A server handles pushes itself,
+// whether they come directly from a client or through an agent.
 func (n *Node) newPushHandler() *pushapi.Handler {
 	if !n.server {
 		servers := relay.NewClient(relay.Parts{
@@ -60,13 +60,13 @@ func (n *Node) newPushHandler() *pushapi.Handler {
 		return pushapi.New(n.cfg.Registry, n.hosted, n.policy, servers)
 	}
 	relay.Register(n.peerServer, n.registry.count(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		n.registry.handler.ServeRelayed(w, r) // late binding: the handler does not exist yet
+		n.registry.handler.ServeRelayed(w, r) // n.registry.handler is set later, so read it on each request
 	})))
 	return pushapi.New(n.cfg.Registry, n.hosted, n.policy, nil)
 }
 
-// allowsAnonymousWrites reports whether clients may change hosted images while there are no users. A node without any
-// token allows it, so that the first push needs no setup.
+// allowsAnonymousWrites reports whether clients may modify hosted images while the farm has no users. This is always
+// allowed on a node that has no tokens, so that the first push requires no setup.
 func (n *Node) allowsAnonymousWrites() bool { return n.cfg.AnonymousWrites || !n.trust.HasTokens() }
 
 // A replicasCatalog implements replicas.Catalog.
@@ -86,7 +86,8 @@ func (c replicasCatalog) HaveRepoLinks(ctx context.Context, digests []oci.Digest
 	return c.HoldsAll(ctx, digests, false)
 }
 
-// accessSettings implements access.Settings with the catalog, which may be opened later.
+// accessSettings implements access.Settings on top of the catalog. It refers to the Node because the catalog may not be
+// open yet.
 type accessSettings struct{ n *Node }
 
 // Setting returns a setting's value, or nil if it is unset. If stale is true, recent writes may be missing.

@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// An AddressError records a failure to listen on an address, and the configuration key that specifies it.
+// An AddressError records a failure to listen on an address. Key is the configuration key that specifies the address.
 type AddressError struct {
 	Key, Address string
 	Err          error
@@ -25,7 +25,7 @@ type AddressError struct {
 
 func (e *AddressError) Error() string {
 	if errors.Is(e.Err, syscall.EADDRINUSE) {
-		flag := strings.NewReplacer(".", "-", "_", "-").Replace(e.Key) // all address flags follow this pattern
+		flag := strings.NewReplacer(".", "-", "_", "-").Replace(e.Key) // every address flag is named after its key
 		return fmt.Sprintf("address %s is in use by another program; change %s (--%s)", e.Address, e.Key, flag)
 	}
 	return fmt.Sprintf("listen on %s (%s): %v", e.Address, e.Key, e.Err)
@@ -33,7 +33,6 @@ func (e *AddressError) Error() string {
 
 func (e *AddressError) Unwrap() error { return e.Err }
 
-// addressError returns an *AddressError, or nil if err is nil.
 func addressError(key, address string, err error) error {
 	if err == nil {
 		return nil
@@ -41,8 +40,9 @@ func addressError(key, address string, err error) error {
 	return &AddressError{key, address, err}
 }
 
-// CheckPorts returns a joined error with an *AddressError for each required address that is in use. Open and Run report
-// only the first conflict. Do not call Busy while a node with this configuration is open.
+// CheckPorts checks that the registry, peer and gossip addresses are free, and returns a joined error with an
+// *AddressError for each address in use. In contrast, Open and Run report only the first conflict. Do not call
+// CheckPorts while a node with this configuration is open.
 func (c Config) CheckPorts(ctx context.Context) error {
 	var errs []error
 	try := func(key, address string, listen func(context.Context, string) (net.Listener, error)) {
@@ -65,8 +65,9 @@ func (c Config) CheckPorts(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// isMissingLoopback reports whether err means that the host lacks an address added by hostnet.WithLocalhost. This is
-// safe to ignore: on a host without IPv6, no other user can listen on ::1 either.
+// isMissingLoopback reports whether err means that the host lacks a loopback address that hostnet.WithLocalhost added,
+// such as ::1 on a host without IPv6. Such errors are safe to ignore, because no other user can listen on that address
+// either.
 func isMissingLoopback(address string, configured []string, err error) bool {
 	return err != nil && !errors.Is(err, syscall.EADDRINUSE) && !slices.Contains(configured, address)
 }
@@ -104,8 +105,8 @@ func network(protocol, address string) string {
 	return protocol + "6"
 }
 
-// pullAddress returns the registry address to use in image references. It uses localhost only if the node listens
-// there, because another user could otherwise bind that address.
+// pullAddress returns the registry address to use in image references. It prefers localhost, but only if the node
+// listens on it. Otherwise, another user could bind the port on localhost and intercept pulls.
 func pullAddress(listen []string) string {
 	for _, address := range listen {
 		if a, err := netip.ParseAddrPort(address); err == nil && hostnet.IsLocalhost(a.Addr()) {
@@ -132,8 +133,8 @@ func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Lis
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("create directory for admin.socket: %w", err)
 	}
-	// This node holds the data directory lock, so a live socket must belong to a node with a different directory.
-	// Ignore cancellation, which would make a live socket look stale.
+	// Check whether the socket is in use. Although this node has locked its data directory, a node with another
+	// directory may use the same socket path. Ignore cancellation, which would make a live socket look stale.
 	probe, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
 	if c, err := host.Dial(probe, "unix", path, nil); err == nil {

@@ -9,10 +9,11 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// A hostNamer is a log handler that replaces the IDs of members with their names.
+// A hostNamer is a log handler that replaces member IDs with member names.
 type hostNamer struct {
 	slog.Handler
-	// names maps IDs to names. It is a copy because gossip logs while holding its lock.
+	// names maps member IDs to names. The handler cannot query gossip directly, because gossip logs while holding its
+	// lock.
 	names *atomic.Pointer[map[string]string]
 }
 
@@ -30,7 +31,7 @@ func (h hostNamer) setMembers(members []member.Member) {
 	h.names.Store(&names)
 }
 
-// Handle implements slog.Handler. An attribute with the key "id" keeps its value.
+// Handle implements slog.Handler. It replaces member IDs in all string attributes except "id".
 func (h hostNamer) Handle(ctx context.Context, r slog.Record) error {
 	names, named := *h.names.Load(), slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
 	for a := range r.Attrs {

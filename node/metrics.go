@@ -9,7 +9,6 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// newMetrics returns a registry with the Go runtime and process collectors.
 func newMetrics() *prometheus.Registry {
 	r := prometheus.NewRegistry()
 	r.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -24,7 +23,7 @@ func (n *Node) registerMetrics() {
 	)
 }
 
-// A sampleSink receives the values of one scrape.
+// A sampleSink receives the metric values for one Prometheus scrape.
 type sampleSink struct {
 	ch     chan<- prometheus.Metric
 	labels prometheus.Labels

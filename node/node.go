@@ -35,12 +35,12 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// Names in the data directory.
+// Names of files and subdirectories in the data directory.
 const (
 	catalogDir    = "catalog"
 	addressesFile = "peers"        // gossip addresses of other members
 	planFile      = "plan.json"    // the farm's pins and warm images
-	savingsFile   = "savings.json" // bytes served and fetched, across restarts
+	savingsFile   = "savings.json" // cumulative counts of bytes served and fetched
 	auditFile     = "audit.log"    // changes made through the admin API
 )
 
@@ -54,8 +54,8 @@ type Node struct {
 	log     *slog.Logger
 	metrics *prometheus.Registry
 
-	// The cache.
-	self      member.Member  // snapshot taken at startup
+	// Core cache components.
+	self      member.Member  // this node's member record at startup
 	dirGuard  dirguard.Guard // detects a replaced data directory
 	store     *blobstore.Store
 	trust     *trust.Trust
@@ -63,7 +63,7 @@ type Node struct {
 	gossip    *gossip.Gossip
 	directory *directory
 	network   *peers.Network
-	streams   *peers.StreamListener // Raft's connections, which arrive on the peer port
+	streams   *peers.StreamListener // accepts Raft connections from the peer port
 	tracker   *tracker.Tracker
 	transfers *transfer.Manager
 	mirror    *mirror.Mirror
@@ -71,7 +71,7 @@ type Node struct {
 	pulls     *recorder.Recorder
 	drainer   *drain.Drainer
 
-	// Hooks registered by the features and admin tools.
+	// Hooks registered by the attach functions.
 	tasks      []func(context.Context) error
 	onStop     []func() // called before the servers stop
 	drainParts drain.Parts
@@ -91,7 +91,7 @@ type Node struct {
 	hosts     *hosts.Keeper
 	monitor   *monitor.Monitor
 
-	route        *gossip.Route // nil if no address had to be discovered
+	route        *gossip.Route // nil unless the node's address was detected automatically
 	peerListener net.Listener
 	peerServer   *grpc.Server
 	registry     registryServer
@@ -107,7 +107,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	return open(ctx, cfg, log, (*Node).attachAll)
 }
 
-// open creates the cache, and then calls complete, which must call openServers.
+// open creates the core cache components and then calls complete to add the rest. complete must call openServers.
 func open(
 	ctx context.Context, cfg Config, log *slog.Logger, complete func(*Node, context.Context) error,
 ) (*Node, error) {
@@ -136,7 +136,7 @@ func open(
 
 // openCache creates the cache components in dependency order.
 func (n *Node) openCache(ctx context.Context) (err error) {
-	// Identity and disk.
+	// Load the node's identity and open its storage.
 	if err := n.openDataDir(); err != nil {
 		return err
 	}
@@ -150,7 +150,7 @@ func (n *Node) openCache(ctx context.Context) (err error) {
 		return err
 	}
 
-	// The farm.
+	// Set up membership and peer connections.
 	n.findAddress(ctx)
 	if n.self, err = n.listenForPeers(ctx); err != nil {
 		return err
@@ -162,7 +162,7 @@ func (n *Node) openCache(ctx context.Context) (err error) {
 		return err
 	}
 
-	// Content.
+	// Set up the components that fetch and serve content.
 	if err := n.openTransfer(n.self); err != nil {
 		return err
 	}
@@ -224,7 +224,8 @@ func (n *Node) Close() error {
 }
 
 // Reload reloads credentials and certificates, and renews the registry's certificate for the host's current addresses.
-// On failure, it logs the error and keeps the old value. It may be called at any time.
+// If a step fails, Reload logs the error and keeps the previous credentials or certificate. It may be called at any
+// time.
 func (n *Node) Reload() {
 	if err := n.upstreams.Reload(); err != nil {
 		n.log.Error("cannot reload an upstream's certificates, keeping the previous certificates",
@@ -240,8 +241,8 @@ func (n *Node) Reload() {
 	}
 }
 
-// Ready returns a channel that is closed when the registry and the admin API accept requests. The node may not have
-// found its farm by then.
+// Ready returns a channel that is closed when the registry and the admin API accept requests. This may happen before
+// the node has joined its farm.
 func (n *Node) Ready() <-chan struct{} { return n.ready }
 
 // IsServer reports whether the node is a server rather than an agent.
@@ -276,7 +277,7 @@ func (n *Node) GossipAddress() string {
 	return n.gossip.Self().GossipAddr
 }
 
-// Ring returns the hash of the ring as this node sees it, and the number of its members.
+// Ring returns the hash and member count of this node's current ring.
 func (n *Node) Ring() (hash uint64, members int) {
 	view := n.directory.View()
 	return view.Hash(), view.Len()

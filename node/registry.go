@@ -14,20 +14,20 @@ import (
 	"github.com/pullonce/pullonce/registryapi"
 )
 
-// A registryServer serves container engines on the addresses of registry.listen, and on registry.container_port.
+// A registryServer is the HTTP server for container engines. It listens on registry.listen and registry.container_port.
 type registryServer struct {
 	listeners  []net.Listener
-	containers net.Listener // nil without registry.container_port
+	containers net.Listener // nil unless registry.container_port is set
 	handler    *registryapi.Handler
 	http       *http.Server
 	requests   requestCounter
-	accepted   requestCounter // open listeners, plus connections yet to finish their first request
+	accepted   requestCounter // counts open listeners and connections still on their first request
 
 	certificate *registryapi.Certificate // nil unless RegistryTLS.Mode is TLSFiles
 }
 
-// listen opens the listeners. It logs a warning when other hosts can reach the registry without TLS: every host should
-// use its own node.
+// listen opens the listeners. It logs a warning if other hosts can reach the registry without TLS, because each host is
+// expected to pull through its own node.
 func (s *registryServer) listen(ctx context.Context, cfg Config, log *slog.Logger) error {
 	for _, address := range hostnet.WithLocalhost(cfg.Registry.Listen...) {
 		l, err := cfg.listenRegistry(ctx, address)
@@ -47,7 +47,7 @@ func (s *registryServer) listen(ctx context.Context, cfg Config, log *slog.Logge
 	if cfg.Registry.ContainerPort == 0 {
 		return nil
 	}
-	address := fmt.Sprint("[::]:", cfg.Registry.ContainerPort) // all addresses, because bridges come and go (ADR 40)
+	address := fmt.Sprint("[::]:", cfg.Registry.ContainerPort) // bridge addresses change, so bind all (ADR 40)
 	l, err := cfg.listenRegistry(ctx, address)
 	if err != nil {
 		return addressError("registry.container_port", address, err)
@@ -63,7 +63,6 @@ func (s *registryServer) all() []net.Listener {
 	return append(slices.Clone(s.listeners), s.containers)
 }
 
-// count returns a handler that calls h and counts its requests in s.requests.
 func (s *registryServer) count(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.requests.add(1)
@@ -72,9 +71,10 @@ func (s *registryServer) count(h http.Handler) http.Handler {
 	})
 }
 
-// serve starts one task for each listener by calling run. A task serves until its listener is closed.
+// serve starts serving on each listener, using run to launch the goroutines. Each goroutine exits when its listener is
+// closed.
 func (s *registryServer) serve(cfg registryapi.Config, run func(task func() error)) {
-	var fresh sync.Map // the connections that s.accepted counts
+	var fresh sync.Map // connections that have not finished their first request
 	limit := s.http.ConnState
 	s.http.ConnState = func(c net.Conn, state http.ConnState) {
 		if state == http.StateNew {
@@ -100,8 +100,9 @@ func (s *registryServer) serve(cfg registryapi.Config, run func(task func() erro
 // firstRequestGrace is how long shutdown waits for a new connection's first request.
 const firstRequestGrace = 5 * time.Second
 
-// stopAccepting closes the listeners and waits for each connection to finish its first request, until firstRequestGrace
-// elapses or ctx is done. http.Server.Shutdown would close such connections without a response.
+// stopAccepting closes the listeners and waits for each open connection to finish its first request. Without this wait,
+// http.Server.Shutdown would close new connections without a response. It gives up after firstRequestGrace or when ctx
+// is done.
 func (s *registryServer) stopAccepting(ctx context.Context) {
 	s.closeListeners()
 	ctx, cancel := context.WithTimeout(ctx, firstRequestGrace)
@@ -109,7 +110,8 @@ func (s *registryServer) stopAccepting(ctx context.Context) {
 	s.accepted.waitIdle(ctx)
 }
 
-// closeListeners closes the listeners and disables keep-alives, so that further requests go to the next process.
+// closeListeners closes the listeners and disables keep-alives, so that clients send further requests to the restarted
+// node.
 func (s *registryServer) closeListeners() {
 	s.http.SetKeepAlivesEnabled(false)
 	for _, l := range s.all() {
@@ -152,7 +154,6 @@ func (c *requestCounter) waitIdle(ctx context.Context) {
 	}
 }
 
-// openRegistry creates the server for container engines, and opens its listeners.
 func (n *Node) openRegistry(ctx context.Context) error {
 	if err := n.openRegistryTLS(); err != nil {
 		return err

@@ -33,7 +33,8 @@ func (n *Node) openRegistryTLS() (err error) {
 	return nil
 }
 
-// updateRegistryNames issues a certificate for the registry's current names and addresses in TLSFarm mode.
+// updateRegistryNames issues a certificate for the registry's current names and addresses. It does nothing unless the
+// TLS mode is TLSFarm.
 func (n *Node) updateRegistryNames() error {
 	if n.cfg.RegistryTLS.Mode != TLSFarm {
 		return nil
@@ -63,8 +64,8 @@ func (n *Node) updateRegistryNames() error {
 }
 
 // registryNames returns the names for the registry's certificate: localhost, the configured host names and the listener
-// addresses. A wildcard listener expands to own, the host's addresses. Addresses in excess of maxRegistryNames are
-// returned in omitted. If all listeners are on loopback, names is nil.
+// addresses. For a wildcard listener, it uses the host addresses in own. Addresses that do not fit within
+// maxRegistryNames are returned in omitted. If all listeners are on loopback, names is nil.
 func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (names []string, omitted []netip.Addr) {
 	names = append([]string{"localhost"}, cfg.Registry.Hosts...)
 	if cfg.Hosted.Prefix != "" {
@@ -83,7 +84,7 @@ func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (name
 			continue
 		}
 		if a := listenAddress(l); !a.IsUnspecified() {
-			addresses = append([]netip.Addr{a}, addresses...) // explicit addresses are omitted last
+			addresses = append([]netip.Addr{a}, addresses...) // give explicit addresses priority
 			continue
 		}
 		addresses = append(addresses, own...)
@@ -103,7 +104,6 @@ func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (name
 	return names, omitted
 }
 
-// listenAddress returns the IP address of a listener, without an IPv6 zone.
 func listenAddress(l net.Listener) netip.Addr {
 	a, err := netip.ParseAddrPort(l.Addr().String())
 	if err != nil {

@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// attachRollout adds deployments to the cache: the plan of pins and blocks, which the mirror applies to pulls, and the
-// parts that keep it up to date and warm this host.
+// attachRollout adds support for deployments. The mirror applies the farm's plan of pinned tags and blocked images to
+// every pull. Background tasks keep the plan up to date and preload images on this host.
 func (n *Node) attachRollout() {
 	cfg := &n.cfg.Rollout
 	cfg.File = filepath.Join(n.cfg.DataDir, planFile)
@@ -37,8 +37,8 @@ func (n *Node) attachRollout() {
 	n.tasks = append(n.tasks, n.rollout.Run, n.operator.Run)
 }
 
-// hasClients reports whether an engine has pulled through this node or runs on its host. The socket check covers the
-// time between a restart of the node and the next pull.
+// hasClients reports whether a container engine has pulled through this node or runs on its host. It also looks for an
+// engine socket because a node that has just restarted has not seen any pulls.
 func (n *Node) hasClients() bool {
 	if !n.pulls.LastRequest().IsZero() {
 		return true
@@ -46,8 +46,8 @@ func (n *Node) hasClients() bool {
 	return n.cfg.HostFiles != nil && engineconfig.HasEngineSocket(n.cfg.HostFiles)
 }
 
-// lacksMirror reports whether the engine's files show that it bypasses this node. The node never repairs them, because
-// the program that has overwritten a file would do so again.
+// lacksMirror reports whether the container engine's configuration files show that it does not use this node as a
+// mirror. The node does not repair the files, because the program that overwrote them would do so again.
 func (n *Node) lacksMirror() bool {
 	_, port, _ := net.SplitHostPort(n.cfg.Rollout.Registry)
 	upstreams := n.cfg.Registry.Names.Upstreams
@@ -59,6 +59,6 @@ func (n *Node) lacksMirror() bool {
 	case engineconfig.WasOverwritten(n.cfg.HostFiles, port, upstreams):
 		return true
 	}
-	const trustedFor = 24 * time.Hour // a recent request outweighs a missing mirror entry
+	const trustedFor = 24 * time.Hour // assume that the mirror is in use for this long after a request
 	return time.Since(n.pulls.LastRequest()) > trustedFor && engineconfig.LacksMirror(n.cfg.HostFiles, port)
 }

@@ -15,13 +15,15 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 )
 
-// peerGrace is how long uploads to peers have to finish during shutdown. It is short because peers have other sources.
+// peerGrace is the grace period for uploads to peers during shutdown. It is short because peers can download from other
+// sources.
 const peerGrace = time.Second
 
-// Run runs the node until ctx is done, then shuts it down, closes it and returns nil. It returns early with ErrRestart
-// if the token or address changes, or with the error if gossip, a listener or a background task fails. A failure makes
-// the process exit and be restarted by its supervisor, so tasks must handle transient errors and disk failures
-// themselves.
+// Run runs the node until ctx is done, then shuts it down, closes it and returns nil. If the node's token or address
+// changes, Run stops early and returns ErrRestart.
+//
+// If gossip, a listener or a background task fails, Run stops and returns that error. The process then exits and its
+// supervisor restarts it, so tasks must handle transient errors and disk failures themselves.
 func (n *Node) Run(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -56,21 +58,21 @@ func (n *Node) Run(ctx context.Context) error {
 	})
 	n.serve(ctx, servers)
 
-	// Stop each component after everything that uses it. The servers stop first so that no new requests arrive, and
-	// gossip notifies the farm immediately.
+	// Shut down in reverse dependency order. The servers and gossip stop first, so that no new requests arrive and the
+	// farm is notified immediately.
 	err := servers.Wait()
-	n.drainer.Close()                      // a drain uses all of the components below
-	n.pulls.Close()                        // all pulls have finished
-	n.mirror.Stop()                        // no clients are waiting for upstream requests
-	err = errors.Join(err, stopFarm())     // the catalog and replicas use the transfer connections
+	n.drainer.Close()                      // first, because a drain uses all components below
+	n.pulls.Close()                        // safe now that all pulls have finished
+	n.mirror.Stop()                        // safe now that no client is waiting for the upstream
+	err = errors.Join(err, stopFarm())     // before transfers, whose connections the catalog and replicas use
 	err = errors.Join(err, stopTransfer()) // writes the remaining pieces to the store
-	n.network.Close()                      // all peer traffic has stopped
-	err = errors.Join(err, stopStore())    // all disk writes have finished
+	n.network.Close()                      // safe now that peer traffic has stopped
+	err = errors.Join(err, stopStore())    // safe now that nothing writes to the store
 	return errors.Join(err, n.Close())     // finally, unlock the data directory for the next process
 }
 
-// newStage returns functions to start and stop a group of tasks. Tasks are cancelled only by stop, not by ctx.
-// onFailure is called if a task fails. stop waits for all tasks to return and returns the first error.
+// newStage returns functions that start and stop a group of tasks. If a task fails, onFailure is called. Cancelling ctx
+// does not affect the tasks. Instead, stop cancels them, waits for them to exit and returns the first error.
 func newStage(
 	ctx context.Context, log *slog.Logger, onFailure func(),
 ) (run func(task func(context.Context) error), stop func() error) {
@@ -79,7 +81,7 @@ func newStage(
 	run = func(task func(context.Context) error) {
 		tasks.Go(func() error {
 			if err := task(ctx); err != nil && !errors.Is(err, context.Canceled) {
-				// Log now, because shutdown delays the returned error.
+				// Log the error now, because Run does not return it until shutdown completes.
 				log.LogAttrs(ctx, slog.LevelError, "background task failed", slog.Any("error", err))
 				onFailure()
 				return err
@@ -118,8 +120,8 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 func (n *Node) stopServers(ctx context.Context) {
 	grace, cancel := context.WithTimeout(ctx, n.cfg.StopGrace)
 	defer cancel()
-	// Keep accepting clients so that they need not wait for the next process. Stop accepting before the last quarter of
-	// the grace period, when new requests would risk being interrupted.
+	// While active requests finish, keep accepting connections so that clients need not wait for the restart. Stop
+	// accepting after three quarters of the grace period, because later requests might not finish in time.
 	lastAccept := time.AfterFunc(n.cfg.StopGrace*3/4, n.registry.closeListeners)
 	defer lastAccept.Stop()
 	n.registry.requests.waitIdle(grace)

@@ -43,8 +43,8 @@ func (n *Node) openTrust() (err error) {
 	return nil
 }
 
-// adoptDataDir removes the state of an earlier farm, identity or role. The new identity is saved last, so that
-// the next start repeats the work after a crash.
+// adoptDataDir removes state left over from a previous farm, identity or role. It saves the new identity last, so that
+// the cleanup is repeated on the next start if the node crashes.
 func (n *Node) adoptDataDir() error {
 	if err := n.dirGuard.Check(); err != nil {
 		return err
@@ -62,7 +62,8 @@ func (n *Node) adoptDataDir() error {
 	return n.trust.Save()
 }
 
-// forgetFarm deletes everything learned from the old farm's servers. It keeps blobs, which are verified by digest.
+// forgetFarm deletes all state received from the previous farm's servers. It keeps blobs, because they are verified by
+// digest.
 func (n *Node) forgetFarm() error {
 	n.store.DropRecords() // upstream metadata supplied by the old servers
 	var errs []error

@@ -18,9 +18,9 @@ import (
 // An Authorizer decides what clients may do with repositories. The Handler calls it for every request before it reads,
 // fetches or changes anything, so no other code needs to check permissions. Allow must be safe for concurrent use.
 type Authorizer interface {
-	// Allow returns nil if the client may perform r. Otherwise it returns the error for the client: an
-	// *auth.UnauthorizedError, an *auth.DeniedError, an *auth.TooManyLoginsError, or oci.ErrNotFound to hide the
-	// repository's existence. Any other error means that the decision could not be made.
+	// Allow returns nil if the request r is permitted. To reject r, it returns an *auth.UnauthorizedError, an
+	// *auth.DeniedError, an *auth.TooManyLoginsError, or oci.ErrNotFound to hide the repository's existence. Any other
+	// error means that access could not be checked.
 	Allow(ctx context.Context, r auth.Request) error
 }
 
@@ -51,8 +51,8 @@ func (h *Handler) Allow(ctx context.Context, r auth.Request) error {
 	return nil
 }
 
-// targetOf returns the manifest or blob that q wants to read, for the access check. For a tag, it includes the accepted
-// media types. It returns the zero Target for lists and other requests.
+// targetOf returns the manifest or blob requested by q as an auth.Target. For a tag, the Target includes the accepted
+// media types. For all other kinds of request, it returns the zero Target.
 func targetOf(q wire.Request, header http.Header) auth.Target {
 	switch {
 	case q.Kind == wire.KindManifest && q.Ref.Tag != "":
@@ -79,13 +79,14 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	// Check the remote address too, because a host can forward outside traffic to its own loopback.
 	c.Local = overLoopback(r) && c.Address.Unmap().IsLoopback() && !h.isFromContainer(r)
 	if isRelayed(r) {
-		c.Local = true // checked by the agent; matters only in a farm without users
+		c.Local = true // the agent has checked this; it matters only if the farm has no users
 	}
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 
-// mayUseCredential reports whether the client's credential may be used for the repository of q. After a challenge from
-// /v2/, Podman sends the default upstream's token for every repository. That token must not leak to other upstreams.
+// mayUseCredential reports whether the client's credential may be used for q.Repo. Once /v2/ has returned a challenge,
+// Podman sends the default upstream's token with requests for every repository. That token must not leak to other
+// upstreams.
 func (h *Handler) mayUseCredential(r *http.Request, q wire.Request) bool {
 	if !h.cfg.DefaultUpstreamTokens {
 		return true
@@ -122,9 +123,9 @@ func authorizationOf(header http.Header) (auth.Credential, error) {
 	return "", auth.ErrMalformed
 }
 
-// authorizationError returns the response for an Authorization header that authorizationOf rejected with err: 400 for a
-// malformed header, and 401 for a scheme other than Basic and Bearer. The 401 includes a challenge if the client uses
-// the farm's own name and the farm has users. The result is never nil.
+// authorizationError converts an error from authorizationOf into a non-nil error response. The status is 400 for a
+// malformed header and 401 for a scheme other than Basic or Bearer. The 401 includes a challenge if the request is for
+// the farm's host name and the farm has users.
 func (h *Handler) authorizationError(r *http.Request, err error) error {
 	if !errors.Is(err, auth.ErrScheme) {
 		return wire.BadRequest(wire.CodeUnauthorized, "malformed Authorization header", "")
@@ -138,10 +139,11 @@ func (h *Handler) authorizationError(r *http.Request, err error) error {
 		"only Basic and Bearer authorization are supported")
 }
 
-// login checks the credential of a request for /v2/, and returns an error if the client must log in. A client that uses
-// the farm's own name needs valid credentials if the farm has users. Under any other name it may be using this node as
-// a mirror of Docker Hub, so login never sends a Basic challenge, to which dockerd would respond with the Docker Hub
-// password. It only sends the Bearer challenge of Config.BaseChallenge, if any.
+// login authenticates a request for /v2/ and returns an error if the client must log in. Requests to the farm's host
+// name require valid credentials if the farm has users.
+//
+// Requests to other host names get at most the Bearer challenge from Config.BaseChallenge. The client may be using this
+// node as a Docker Hub mirror, and dockerd would respond to a Basic challenge with the user's Docker Hub password.
 func (h *Handler) login(r *http.Request) error {
 	c := auth.CallerOf(r.Context())
 	if c.UsesFarmName {
@@ -161,9 +163,9 @@ func (h *Handler) login(r *http.Request) error {
 	return nil
 }
 
-// sendsUpstreamCredentials reports whether the client would answer a challenge with its credentials for q's upstream.
-// This is known only if the ns parameter identifies the upstream. Docker Hub is excluded, so that its passwords are
-// never sent to a mirror.
+// sendsUpstreamCredentials reports whether the client would respond to a challenge with its credentials for q's
+// upstream. This is certain only if the ns parameter specifies that upstream. It returns false for Docker Hub, so that
+// Docker Hub passwords are never sent to a mirror.
 func (h *Handler) sendsUpstreamCredentials(q wire.Request) bool {
 	switch q.Repo.Upstream {
 	case "", oci.DockerHub, h.cfg.Names.HostedPrefix:
@@ -172,9 +174,8 @@ func (h *Handler) sendsUpstreamCredentials(q wire.Request) bool {
 	return q.Repo.Upstream == q.Query.NS
 }
 
-// withholdsCredentials reports whether r comes from Docker with the containerd image store, which uses this node as a
-// mirror. That client never sends credentials to a mirror, so a challenge would only make it retry with anonymous
-// tokens.
+// withholdsCredentials reports whether r is a mirror request from Docker with the containerd image store. That client
+// never sends credentials to a mirror, so a challenge would only make it retry with anonymous tokens.
 func (h *Handler) withholdsCredentials(r *http.Request, q wire.Request) bool {
 	if q.Query.NS == "" || q.Repo.Upstream == "" || q.Repo.Upstream == h.cfg.Names.HostedPrefix {
 		return false

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// blob handles GET and HEAD of a blob, including range requests and status 304. If it returns an
-// error, it has sent nothing. After the first byte, an error closes the connection: see sendBlob.
+// blob handles GET and HEAD requests for a blob, including range and conditional requests. It returns an error only if
+// nothing has been sent. Later failures close the connection (see sendBlob).
 func (h *Handler) blob(w *response, r *http.Request, q wire.Request) error {
 	etag := etagOf(q.Digest)
 	cached := matchesETag(r.Header, etag)
@@ -70,7 +70,7 @@ func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, se
 		err = s.writeSelection(ctx, b, selected)
 	}
 	if err == nil {
-		err = s.start(0) // an empty blob writes nothing
+		err = s.start(0) // send the headers even if the blob is empty
 	}
 	if err == nil {
 		return nil
@@ -82,7 +82,7 @@ func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, se
 	s.w.clientGone = s.clientGone || errors.Is(err, context.Canceled)
 	s.w.aborted, s.w.pull.err = !s.w.clientGone, err
 	level := slog.LevelWarn
-	if s.w.clientGone { // clients cancel often
+	if s.w.clientGone { // client cancellations are routine
 		level = slog.LevelDebug
 	}
 	h.log.LogAttrs(ctx, level, "blob response aborted", slog.Int64("missing", s.remaining),
@@ -90,9 +90,9 @@ func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, se
 	panic(http.ErrAbortHandler)
 }
 
-// awaitFirstByte blocks until b has the first selected byte, because until then the client can still get an error
-// status. If the wait reaches 1.5 times Config.FirstByteTimeout, the blob is merely slow, and the headers are sent
-// early because containerd waits only 30 s for them.
+// awaitFirstByte blocks until the first selected byte of b is available. Delaying the headers until then allows a
+// failure to be reported with an error status. However, containerd waits only 30 s for headers, so they are sent anyway
+// if a slow download takes 1.5 times Config.FirstByteTimeout.
 func (h *Handler) awaitFirstByte(ctx context.Context, s *blobWriter, b mirror.Blob, selected selection) error {
 	sent := make(chan struct{})
 	early := time.AfterFunc(time.Until(s.w.start.Add(h.cfg.FirstByteTimeout*3/2)), func() {
@@ -125,8 +125,9 @@ func (h *Handler) statBlob(w *response, r *http.Request, q wire.Request, etag st
 	return nil
 }
 
-// redirectToStorage redirects the client to the upstream's blob storage and reports whether it succeeded. Returning an
-// error would fail the pull, because Podman does not fall back once a mirror has served the manifest.
+// redirectToStorage redirects the client to the upstream's blob storage and reports whether it did so. An error
+// response would fail the pull, because Podman does not fall back to the upstream once a mirror has served the
+// manifest.
 func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request, cause error) bool {
 	if h.cfg.BlobLocation == nil {
 		return false

@@ -15,22 +15,23 @@ import (
 )
 
 const (
-	// maxSendfile limits the bytes of one sendfile call, so that metrics are updated while a large blob is sent.
+	// maxSendfile is the maximum number of bytes per sendfile call. The limit keeps metrics current while a large blob
+	// is sent.
 	maxSendfile = 8 << 20
-	// maxWrite limits the bytes that are written under one write deadline.
+	// maxWrite is the maximum number of bytes written before the write deadline is extended.
 	maxWrite = 256 << 10
 )
 
 // errOverrun is returned when a Blob writes more bytes than requested.
 var errOverrun = errors.New("the blob data exceeds the requested length")
 
-// blobWriter writes the body of a blob response. It sends the headers with the first byte, applies separate stall
-// timeouts to the source and the client, and never sends more bytes than announced.
+// blobWriter writes the body of a blob response. It delays the headers until the first write, and never writes more
+// than the Content-Length. It applies separate stall timeouts to the blob's source and to the client.
 type blobWriter struct {
 	w         *response
 	control   *http.ResponseController
-	setHeader func()             // sets the headers of a successful response
-	status    int                // status code on success
+	setHeader func() // sets the headers of a successful response
+	status    int
 	watchdog  *progress.Watchdog // cancels WriteRange if the source stalls
 
 	stallTimeout  time.Duration
@@ -42,8 +43,8 @@ type blobWriter struct {
 	clientGone bool // the client has disconnected or stopped reading
 }
 
-// start sends the status and headers on its first call. n is the size of the caller's next write. Unless that write
-// completes the body, start flushes the headers so that the client receives them immediately.
+// start sends the status and headers unless they have already been sent. n is the size of the caller's next write, or
+// -1 to force a flush. The headers are flushed immediately unless the next write completes the body.
 func (s *blobWriter) start(n int64) error {
 	if s.started {
 		return nil
@@ -58,7 +59,6 @@ func (s *blobWriter) start(n int64) error {
 	return ignoreUnsupported(s.control.Flush())
 }
 
-// extendDeadline gives the client another clientTimeout to read a byte.
 func (s *blobWriter) extendDeadline() {
 	_ = s.control.SetWriteDeadline(time.Now().Add(s.clientTimeout)) // fails only with a test's ResponseRecorder
 }
@@ -99,8 +99,8 @@ func (s *blobWriter) writeText(text string) error {
 	return err
 }
 
-// Write sends p to the client, after the status and headers if these were not sent yet. It never
-// writes beyond the current part.
+// Write sends p to the client, first sending the status and headers if necessary. It returns errOverrun if p extends
+// beyond the current part.
 func (s *blobWriter) Write(p []byte) (int, error) {
 	if int64(len(p)) > s.part {
 		return 0, errOverrun
@@ -130,15 +130,15 @@ func (s *blobWriter) count(n int64) {
 	s.part -= n
 }
 
-// ReadFrom sends the bytes of src to the client, with sendfile if src is a file or an
-// *io.LimitedReader of one. A plain file is sent only up to the end of the part.
+// ReadFrom copies src to the client. It uses sendfile if src is a file or an *io.LimitedReader that wraps a file. For
+// an unwrapped file, it stops at the end of the current part.
 func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 	limited, ok := src.(*io.LimitedReader)
 	if !ok {
 		limited = &io.LimitedReader{R: src, N: s.part}
 	}
 	if !isFile(limited.R) {
-		return io.Copy(struct{ io.Writer }{s}, src) // Write times the source and the client separately
+		return io.Copy(struct{ io.Writer }{s}, src) // Write applies both stall timeouts
 	}
 	if limited.N > s.part {
 		return 0, errOverrun
@@ -164,9 +164,9 @@ func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 	return sent, nil
 }
 
-// sendFile sends the next n bytes of file with sendfile, and returns the number of bytes sent. It
-// extends an expired write deadline as long as the client reads. At the end of file it returns
-// fewer than n bytes and no error.
+// sendFile sends the next n bytes of file with sendfile and returns the number of bytes sent. If the write deadline
+// expires while the client is still reading, sendFile extends it and continues. At EOF, it returns a short count and a
+// nil error.
 func (s *blobWriter) sendFile(file io.Reader, n int64) (sent int64, err error) {
 	part := &io.LimitedReader{R: file, N: n}
 	for {
@@ -189,8 +189,8 @@ func isConnectionError(err error) bool {
 	return errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET)
 }
 
-// isFile reports whether r is an open file, which sendfile can send. A type assertion to *os.File would not work,
-// because io.Copy wraps files in another type of package os.
+// isFile reports whether r is an open file that can be used with sendfile. A type assertion to *os.File is not enough,
+// because io.Copy passes files wrapped in an unexported type from package os.
 func isFile(r io.Reader) bool {
 	_, ok := r.(interface {
 		syscall.Conn

@@ -13,28 +13,30 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// Config sets the names that a Handler serves and its limits.
+// Config configures a Handler and its HTTP server.
 type Config struct {
 	// Network provides the addresses of this host. Default: hostnet.OS.
 	Network hostnet.Network
-	// Names converts the names in requests into repositories. Required.
+	// Names maps the image names in requests to repositories. Required.
 	Names oci.Names
 	// Listen lists the addresses that the server listens on, as host:port. They are accepted in the Host header. An
 	// unspecified address (0.0.0.0, [::] or no host) permits every IP address.
 	Listen []string
 	// Hosts lists additional names to accept in the Host header, without ports. localhost and loopback addresses are
-	// always permitted. Other names are rejected, which prevents access by web pages through DNS rebinding.
+	// always accepted. Other names are rejected to prevent DNS rebinding attacks.
 	Hosts []string
-	// ContainerPort is the port for this host's containers; see ContainerListener. Its clients have read-only access
-	// and are never treated as local. Default 0: disabled.
+	// ContainerPort is the port on which containers on this host reach the registry (see ContainerListener). Clients on
+	// this port have read-only access and are never treated as local. The default, 0, disables the port.
 	ContainerPort int
 
-	// FirstByteTimeout is the time without progress after which a client gets an error instead of a response. Default
-	// 10 s: dockerd waits for 15 s and containerd for 30 s. Package progress defines what progress is.
+	// FirstByteTimeout applies until the response starts. If a request makes no progress for this long (see package
+	// progress), the client receives an error. The default of 10 s is shorter than the timeouts of dockerd (15 s) and
+	// containerd (30 s).
 	FirstByteTimeout time.Duration
-	// StallTimeout is the time without progress after which a response is aborted. Default 20 s.
+	// StallTimeout is how long a response may go without progress before it is aborted. Default 20 s.
 	StallTimeout time.Duration
-	// ClientTimeout is the time after which a client that reads or sends nothing is disconnected. Default 1 min.
+	// ClientTimeout is how long a client may go without reading or sending data before it is disconnected. Default 1
+	// min.
 	ClientTimeout time.Duration
 	// ReadHeaderTimeout limits the time for receiving a request's headers. Default 10 s.
 	ReadHeaderTimeout time.Duration
@@ -42,37 +44,38 @@ type Config struct {
 	IdleTimeout time.Duration
 	// MaxHeaderBytes limits the size of a request's headers. Default 64 KiB.
 	MaxHeaderBytes int
-	// MaxConnections limits open connections. It applies separately to loopback and remote connections. Each remote
-	// IPv4 address or IPv6 /64 network is also limited to 256. When a limit is reached, the oldest idle connection is
-	// closed. Default 4096.
+	// MaxConnections is the maximum number of open connections. Loopback and remote connections are counted separately.
+	// In addition, each remote IPv4 address or IPv6 /64 network is limited to 256 connections. When a limit is reached,
+	// the oldest idle connection is closed. Default 4096.
 	MaxConnections int
 
-	// Pulls records the requests for manifests and blobs. Default nil: they are not recorded.
+	// Pulls, if non-nil, records manifest and blob requests.
 	Pulls Recorder
-	// Hosting serves the repositories below Names.HostedPrefix. Default nil: pushes are rejected.
+	// Hosting serves the repositories under Names.HostedPrefix. If it is nil, pushes are rejected.
 	Hosting Hosting
-	// BaseChallenge returns the Bearer challenge for a request to /v2/ without credentials, or "" for none. Clients
-	// then get a token from the upstream's token service. It does not apply to requests to the farm's own host name.
-	// Default nil: none.
+	// BaseChallenge, if non-nil, returns the Bearer challenge for an unauthenticated request to /v2/, or "" to send
+	// none. The challenge directs clients to the upstream's token service. It is not used for requests to the farm's
+	// host name.
 	BaseChallenge func(*http.Request) string
-	// DefaultUpstreamTokens indicates that clients may have received a challenge from BaseChallenge. If set,
-	// credentials in requests without an ns parameter are forwarded only to Names.Default. Default false.
+	// DefaultUpstreamTokens indicates that clients may hold tokens for the default upstream, obtained in response to
+	// BaseChallenge. If it is set, the credentials of a request without an ns parameter are forwarded only to
+	// Names.Default.
 	DefaultUpstreamTokens bool
 	// Grants authorizes pulls initiated by this node. It may be nil.
 	Grants Grants
 	// OnLocalCredentials is called when a client on this host has read a manifest with a credential or a grant. It may
 	// be nil.
 	OnLocalCredentials func(oci.Repository, auth.Caller)
-	// BlobLocation returns a blob's upstream storage URL, so that the client can download it directly after this node
-	// has rejected a redirect. cause is the error from that rejection. If BlobLocation is nil, the client receives the
-	// error.
+	// BlobLocation returns the URL of a blob in the upstream's storage. It is called when this node declines to follow
+	// the upstream's redirect, so that the client can download the blob directly. cause is the error from the failed
+	// download. If BlobLocation is nil, the client receives that error.
 	BlobLocation func(
 		ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
 	) (string, error)
 	// OnUnknownUpstream is called when a client requests an image from a registry that Names does not serve. It may be
 	// nil.
 	OnUnknownUpstream func(registry string)
-	// TLS is used for all connections except those over loopback, see Listener. Default nil: no TLS.
+	// TLS, if non-nil, enables TLS. Loopback connections normally remain unencrypted (see Listener).
 	TLS *tls.Config
 }
 

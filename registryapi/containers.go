@@ -61,8 +61,8 @@ func (h *Handler) allowsHost(r *http.Request) bool {
 	return h.isFromContainer(r) && isContainerHostAlias(r.Host)
 }
 
-// isContainerHostAlias reports whether a Host header is an IP address, or a name that engines use for a container's
-// host. Neither is vulnerable to DNS rebinding.
+// isContainerHostAlias reports whether host is an IP address or a name that containers use to reach their host, such as
+// host.docker.internal. Neither is vulnerable to DNS rebinding.
 func isContainerHostAlias(host string) bool {
 	name := strings.ToLower(withoutPort(host))
 	_, err := netip.ParseAddr(name)

@@ -10,9 +10,9 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// Hosting implements the features specific to hosted repositories: users, pushes and lists. Their manifests and blobs
-// are read through the Registry. The context of each request carries its auth.Caller. When Push or Read returns an
-// error, it has sent nothing.
+// Hosting handles logins, pushes and listings for hosted repositories. Hosted manifests and blobs are read through the
+// Registry instead. The context of each request carries an auth.Caller. Push and Read return an error only if they have
+// not written a response.
 type Hosting interface {
 	Authorizer
 	// Login returns nil when the caller's credential is valid, or when the farm has no users. It returns the same
@@ -20,7 +20,8 @@ type Hosting interface {
 	Login(ctx context.Context, c auth.Caller) error
 	// Push authorizes and handles a write request.
 	Push(w http.ResponseWriter, r *http.Request, q wire.Push) error
-	// Read is called first for every authorized GET or HEAD request, and reports whether it handled the request.
+	// Read may handle an authorized GET or HEAD request, and reports whether it did. The Handler calls it before
+	// dispatching the request itself.
 	Read(w http.ResponseWriter, r *http.Request, q wire.Request) (handled bool, err error)
 }
 
@@ -28,21 +29,21 @@ type Hosting interface {
 type Grants interface {
 	// IsClaimed reports whether r claims to have a grant. ns is the value of the ns query parameter.
 	IsClaimed(r *http.Request, ns string) bool
-	// Parse returns the grant secret in r and the request URL rewritten to use the regular repository name. If the
-	// secret is missing, it returns an *auth.UnauthorizedError with a challenge.
+	// Parse extracts the grant secret from r. It also returns the request URL, rewritten to use the regular repository
+	// name. If the secret is missing, it returns an *auth.UnauthorizedError with a challenge.
 	Parse(r *http.Request, ns string) (secret string, u *url.URL, err error)
 	// Covers reports whether secret grants access to repo.
 	Covers(secret string, repo oci.Repository) bool
 }
 
-// relayedKey marks the context of a request that an agent has relayed.
+// relayedKey is the context key that marks a request as relayed by an agent.
 type relayedKey struct{}
 
 // ServeRelayed handles a request that an agent has relayed to this server. It rejects requests that are not part of a
 // push.
 //
-// Because the agent may be compromised, the client's credentials are checked as for any other request. In a farm
-// without users, the agent alone checks that the client connected over loopback.
+// The agent may be compromised, so the server checks the client's credentials as usual. If the farm has no users, the
+// server relies on the agent to check that the client connected over loopback.
 func (h *Handler) ServeRelayed(w http.ResponseWriter, r *http.Request) {
 	h.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), relayedKey{}, true)))
 }

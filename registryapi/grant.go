@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// claimsGrant reports whether r claims to be a pull that p2pengine has started. Only a client on this host can make
-// that claim.
+// claimsGrant reports whether r claims to be a pull started by p2pengine. It returns false unless the client is on this
+// host.
 func (h *Handler) claimsGrant(r *http.Request) bool {
 	if h.cfg.Grants == nil || isRelayed(r) || !auth.CallerOf(r.Context()).Local {
 		return false
@@ -17,7 +17,7 @@ func (h *Handler) claimsGrant(r *http.Request) bool {
 	return h.cfg.Grants.IsClaimed(r, nsOf(r))
 }
 
-// nsOf returns the query parameter ns of r. A bad query is rejected later.
+// nsOf returns the ns query parameter of r. It ignores parse errors, because wire.ParseRequest reports them later.
 func nsOf(r *http.Request) string {
 	q, _ := wire.ParseQuery(r.URL.RawQuery)
 	return q.NS
@@ -49,7 +49,7 @@ func (h *Handler) serveGranted(w *response, r *http.Request) error {
 	r = r.WithContext(mirror.WithRequest(r.Context(), caller))
 	h.beginRecording(w, r, q)
 	if q.Kind == wire.KindBlob {
-		return h.blob(w, r, q) // read would relay a HEAD to a server, where the grant is not valid
+		return h.blob(w, r, q) // bypass h.read: it may relay a HEAD to a server, where the grant is invalid
 	}
 	return h.read(w, r, q)
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// untilFirstByte returns a context that is cancelled after Config.FirstByteTimeout without progress. The timeout is
-// shared by all calls made before the response starts.
+// untilFirstByte returns a context that is cancelled after Config.FirstByteTimeout without progress. Calling it again
+// for the same response does not restart the timeout.
 func (h *Handler) untilFirstByte(w *response, r *http.Request) (context.Context, context.CancelFunc) {
 	ctx, watchdog := w.meter.Watch(r.Context(), h.cfg.FirstByteTimeout, wire.ErrNoFirstByte)
 	return ctx, watchdog.Stop
@@ -30,7 +30,7 @@ type Handler struct {
 	cfg                Config
 	registry           Registry
 	hosts              hostFilter
-	probes             *lru.Cache[oci.Repository, struct{}] // see serveProbe
+	probes             *lru.Cache[oci.Repository, struct{}] // recently received probes; see serveProbe
 	metrics            *metrics
 	log                *slog.Logger
 	unknownUpstreamLog *rate.Limiter // limits warnings about upstreams that are not configured
@@ -59,9 +59,9 @@ func New(cfg Config, registry Registry, log *slog.Logger, reg prometheus.Registe
 	}, nil
 }
 
-// ServeHTTP handles a request from a container engine. After an error it sends the OCI error response; if the body of a
-// blob was already being sent, it closes the connection instead. Do not call it through an http.ServeMux, which
-// rewrites paths; the handler needs the original path.
+// ServeHTTP handles a request from a container engine. Failures are reported as OCI error responses, or by closing the
+// connection if a blob response has already started. Do not register the Handler with an http.ServeMux, which rewrites
+// request paths.
 func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 	if r.Method == http.MethodGet && r.URL.Path == livePath && r.ContentLength == 0 {
 		return
@@ -83,13 +83,14 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// livePath serves liveness probes with status 200. /v2/ is unsuitable because it can require authentication.
+// livePath is the endpoint for liveness probes, and always returns status 200. Probes cannot use /v2/ because it may
+// require authentication.
 const livePath = "/livez"
 
 var apiVersion = []string{"registry/2.0"}
 
-// serve checks the host name, the origin, the credential and the permission of r, and calls the handler for its
-// endpoint. When it returns an error, nothing has been sent, and the caller must send the error response.
+// serve validates and authorizes r, and then dispatches it to the handler for its endpoint. If serve returns an error,
+// nothing has been sent and the caller must write the error response.
 func (h *Handler) serve(w *response, r *http.Request) error {
 	pull := r.Method == http.MethodGet || r.Method == http.MethodHead
 	takesPushes := h.cfg.Hosting != nil && !h.isFromContainer(r)
@@ -100,7 +101,8 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return wire.NewError(http.StatusMisdirectedRequest, wire.CodeDenied,
 			"this registry does not serve the requested host name")
 	}
-	// Even a GET would fill the cache and use up the upstream's pull limit.
+	// Reject cross-origin browser requests. Even with GET, a web page could fill the cache and exhaust the upstream's
+	// pull limit.
 	if browser.IsCrossOrigin(r) || browser.HidesOrigin(r) {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied,
@@ -130,8 +132,8 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return h.parseFailure(q, err)
 	}
 	w.anyChallenge = h.sendsUpstreamCredentials(q)
-	// Docker resolves names with HEAD. Keep that challenge, or Docker would report this node's 401 for a misspelled
-	// name.
+	// Omit challenges for clients that never send credentials, except on HEAD requests. Docker resolves image names
+	// with HEAD, and without a challenge it would show this node's 401 to a user who misspelled a name.
 	w.noChallenge = h.withholdsCredentials(r, q) && r.Method != http.MethodHead
 	if !h.mayUseCredential(r, q) {
 		r = withoutCredential(r)
@@ -181,9 +183,9 @@ func (h *Handler) isHosted(repo oci.Repository) bool {
 	return h.cfg.Hosting != nil && repo.Upstream == h.cfg.Names.HostedPrefix
 }
 
-// parseFailure returns the error for a request whose URL could not be parsed. An invalid tag in a hosted repository
-// becomes 404, because no manifest can have that tag and the specification has no other status for it. It also reports
-// pulls of unknown upstreams.
+// parseFailure returns the error to send when the request URL cannot be parsed. For a manifest request to an unknown
+// upstream, it also calls Config.OnUnknownUpstream. An invalid tag in a hosted repository results in 404, because no
+// such manifest can exist and the specification defines no other status.
 func (h *Handler) parseFailure(q wire.Request, err error) error {
 	registry := wire.ErrorFor(err, q.Kind).UnknownUpstream
 	if q.Kind == wire.KindManifest && oci.IsRegistryHost(registry) && h.cfg.OnUnknownUpstream != nil {
@@ -195,8 +197,7 @@ func (h *Handler) parseFailure(q wire.Request, err error) error {
 	return err
 }
 
-// base handles GET /v2/, with which clients check that this is a registry and learn whether they
-// must log in.
+// base handles GET /v2/. Clients use this endpoint to detect a registry and to find out whether they must log in.
 func (h *Handler) base(w *response, r *http.Request) error {
 	if err := h.login(r); err != nil {
 		return err
@@ -207,14 +208,14 @@ func (h *Handler) base(w *response, r *http.Request) error {
 	return nil
 }
 
-// withFirstByteTimeout returns the request's context with Config.FirstByteTimeout, for calls that must complete before
-// the response starts.
+// withFirstByteTimeout returns a context that expires after Config.FirstByteTimeout, regardless of progress. It is used
+// for calls that must complete before the response starts.
 func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(r.Context(), h.cfg.FirstByteTimeout, wire.ErrNoFirstByte)
 }
 
-// writeError sends the error response for err and logs err. Server errors and upstreams that are not configured are
-// logged as warnings.
+// writeError sends the error response for err and logs the failure. Server errors and requests for unconfigured
+// upstreams are logged as warnings.
 func (h *Handler) writeError(w *response, r *http.Request, err error) {
 	w.clientGone, w.pull.err = r.Context().Err() != nil, err
 	f := wire.ErrorFor(err, w.kind).WithUpstream(w.Header().Get("OCI-Namespace")).ForClient(r.UserAgent())
@@ -235,7 +236,6 @@ func (h *Handler) writeError(w *response, r *http.Request, err error) {
 	f.Write(w)
 }
 
-// finish records metrics and logs for a completed request.
 func (h *Handler) finish(w *response, r *http.Request) {
 	h.metrics.inFlight.Dec()
 	h.metrics.observe(w)

@@ -12,9 +12,9 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// hostFilter decides which Host headers are accepted. Rejecting others prevents DNS rebinding.
+// hostFilter validates Host headers to prevent DNS rebinding attacks.
 type hostFilter struct {
-	knownHeaders map[string]bool // complete accepted headers, as a fast path for most requests
+	knownHeaders map[string]bool // exact header values to accept; a fast path for most requests
 	names        map[string]bool
 	addrs        map[netip.Addr]bool
 	// anyAddr is set if the server listens on all addresses. Accepting any IP address is safe, because DNS rebinding
@@ -22,8 +22,8 @@ type hostFilter struct {
 	anyAddr bool
 }
 
-// newHostFilter returns a filter that accepts the hosts of the listen addresses, the additional
-// names, localhost and loopback addresses.
+// newHostFilter returns a filter that accepts localhost, loopback addresses, the given names and the host part of each
+// listen address.
 func newHostFilter(listen, names []string) (hostFilter, error) {
 	h := hostFilter{
 		knownHeaders: map[string]bool{}, names: map[string]bool{"localhost": true}, addrs: map[netip.Addr]bool{},
@@ -43,8 +43,8 @@ func newHostFilter(listen, names []string) (hostFilter, error) {
 	return h, errors.Join(problems...)
 }
 
-// addListen makes the filter accept the host of a listen address. An address without a host, or with 0.0.0.0 or [::],
-// makes it accept all IP addresses.
+// addListen adds the host part of a listen address to the filter. If the host is empty, 0.0.0.0 or [::], the filter
+// accepts all IP addresses.
 func (h *hostFilter) addListen(address string) error {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
@@ -66,9 +66,8 @@ func (h *hostFilter) addListen(address string) error {
 	return nil
 }
 
-// allow reports whether the Host header identifies this node: one of its host names, an address that it listens on, or
-// a loopback address. The port may differ. Other names are rejected, because a web page could use them to reach this
-// node.
+// allow reports whether a Host header matches one of this node's host names, one of its listen addresses or a loopback
+// address. The port is ignored.
 func (h *hostFilter) allow(host string) bool {
 	if h.knownHeaders[host] {
 		return true
@@ -85,8 +84,8 @@ func (h *hostFilter) allow(host string) bool {
 	return addr.IsLoopback() || h.anyAddr || h.addrs[addr]
 }
 
-// namesFor returns the rules for repository names in r. For a request to the farm's own host name, names without an
-// upstream are hosted repositories.
+// namesFor returns the rules for resolving repository names in r. If r was sent to the farm's host name, unqualified
+// names refer to hosted repositories.
 func (h *Handler) namesFor(r *http.Request) oci.Names {
 	names := h.cfg.Names
 	names.IsSelf = func(address string) bool { return h.isSelf(r, address) }
@@ -98,8 +97,9 @@ func (h *Handler) namesFor(r *http.Request) oci.Names {
 	return names
 }
 
-// isSelf reports whether address also refers to this node for the client of r. The port must match the request's port,
-// because another port may belong to another registry. A loopback address counts only for clients on this host.
+// isSelf reports whether the client that sent r would reach this node at address. The port must match the request's
+// port, because a different port may belong to another registry. A loopback address matches only if the client is on
+// this host.
 func (h *Handler) isSelf(r *http.Request, address string) bool {
 	name, host := withoutPort(address), withoutPort(r.Host)
 	if portOf(address) != portOf(r.Host) {
@@ -128,7 +128,7 @@ func (h *Handler) isFromThisHost(r *http.Request) bool {
 	return addr.IsLoopback() || hostnet.HasAddress(h.cfg.Network, addr)
 }
 
-// usesFarmName reports whether r was sent to the farm's own host name, the hosted prefix.
+// usesFarmName reports whether r was sent to the farm's host name (Names.HostedPrefix).
 func (h *Handler) usesFarmName(r *http.Request) bool {
 	if h.cfg.Hosting == nil || h.hosts.knownHeaders[r.Host] {
 		return false
@@ -136,7 +136,6 @@ func (h *Handler) usesFarmName(r *http.Request) bool {
 	return strings.EqualFold(strings.TrimSuffix(withoutPort(r.Host), "."), h.cfg.Names.HostedPrefix)
 }
 
-// portOf returns the port of a host:port or [host]:port, or "" if there is none.
 func portOf(text string) string {
 	if _, port, err := net.SplitHostPort(text); err == nil {
 		return port
@@ -144,7 +143,7 @@ func portOf(text string) string {
 	return ""
 }
 
-// withoutPort removes the port from host:port, and port and brackets from [host]:port. It returns any other text
+// withoutPort returns the host part of "host:port" or "[host]:port", without brackets. Other input is returned
 // unchanged.
 func withoutPort(host string) string {
 	if strings.HasPrefix(host, "[") {

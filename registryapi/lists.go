@@ -10,7 +10,6 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// tags serves one page of a repository's tags.
 func (h *Handler) tags(w *response, r *http.Request, q wire.Request) error {
 	n, err := wire.PageSize(q.Query.N)
 	if err != nil {
@@ -54,8 +53,8 @@ func (h *Handler) referrers(w *response, r *http.Request, q wire.Request) error 
 	return wire.WriteJSON(w, oci.MediaTypeOCIIndex, page.Raw)
 }
 
-// setLinkHeaderFromUpstream translates the upstream's Link header into one for the same path on this node, because the
-// upstream's URL would bypass the mirror. An empty linkHeader marks the last page, for which it sets nothing.
+// setLinkHeaderFromUpstream rewrites the upstream's Link header to point to path on this node, so that the request for
+// the next page does not bypass the mirror. It does nothing if linkHeader is empty, as it is on the last page.
 func setLinkHeaderFromUpstream(header http.Header, path string, q wire.Query, linkHeader string) error {
 	if linkHeader == "" {
 		return nil
@@ -68,8 +67,8 @@ func setLinkHeaderFromUpstream(header http.Header, path string, q wire.Query, li
 	return nil
 }
 
-// nextPage returns the query parameters n and last from an upstream's Link header. It returns oci.ErrUnsupported if the
-// header has no valid last.
+// nextPage extracts the "n" and "last" query parameters from an upstream's Link header. It returns oci.ErrUnsupported
+// if "last" is missing or invalid.
 func nextPage(linkHeader string) (url.Values, error) {
 	target, ok := strings.CutPrefix(strings.TrimSpace(linkHeader), "<")
 	target, _, found := strings.Cut(target, ">")

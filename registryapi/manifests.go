@@ -52,7 +52,8 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	return nil
 }
 
-// manifestHeader sets the caching headers. A tag may change, so a response by tag must not be cached.
+// manifestHeader sets the digest and caching headers for a manifest. Responses to requests by tag are not cacheable,
+// because tags can change.
 func manifestHeader(header http.Header, m mirror.Manifest, etag string, byTag bool) {
 	setDigestHeaders(header, m.Digest, etag)
 	if byTag {
@@ -65,8 +66,8 @@ func manifestHeader(header http.Header, m mirror.Manifest, etag string, byTag bo
 
 var cacheNever = []string{"no-cache"}
 
-// acceptedTypes returns the media types of all Accept headers in lower case and without parameters. It omits types
-// with q=0, which the client excludes, and ignores other weights. It returns nil when no type is left.
+// acceptedTypes returns the media types in the Accept headers, in lower case and without parameters, or nil if there
+// are none. Types with q=0 are omitted, and other weights are ignored.
 func acceptedTypes(header http.Header) []string {
 	types := make([]string, 0, 8)
 	for _, line := range header["Accept"] {
@@ -96,7 +97,6 @@ func isExcluded(parameters string) bool {
 	return false
 }
 
-// reportCredentials calls Config.OnLocalCredentials if r came from this host with credentials or a grant.
 func (h *Handler) reportCredentials(r *http.Request, repo oci.Repository) {
 	c := auth.CallerOf(r.Context())
 	hasCreds := c.Authorization != "" || c.Granted

@@ -18,8 +18,8 @@ const (
 	probeResponseDelay = 5 * time.Second
 )
 
-// serveProbe handles probes and probe status queries (see oci.ProbePrefix), and reports whether r was one of them.
-// Neither reveals any content, so no access check is needed.
+// serveProbe handles r if it is a test pull started by p2pctl, or a query about whether such a pull arrived (see
+// oci.ProbePrefix). It reports whether it handled r. These requests expose no content, so they need no access check.
 func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
 	isRead := r.Method == http.MethodGet || r.Method == http.MethodHead
 	if !isRead || !strings.Contains(r.URL.Path, oci.ProbePrefix) || r.ContentLength != 0 || !h.allowsHost(r) {

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// byteSpan is one range of a Range header, before the size of the blob is known.
+// A byteSpan is one range from a Range header that has not yet been resolved against the blob's size.
 type byteSpan struct {
 	first, last int64 // last is math.MaxInt64 for an open range
 	suffix      int64 // number of bytes at the end of the blob, if first is -1
@@ -37,9 +37,8 @@ func requestedSpans(header http.Header, etag string) []byteSpan {
 	return spans
 }
 
-// parseRange parses the value of a Range header (RFC 9110, section 14.2) and returns its ranges. known is false when
-// the unit is not bytes: the server must ignore such a header. ok is false when the syntax is invalid or there is no
-// range.
+// parseRange parses the value of a Range header (RFC 9110, section 14.2). known is false if the unit is not bytes, in
+// which case the header must be ignored. ok is false if the header is malformed or contains no ranges.
 func parseRange(text string) (spans []byteSpan, known, ok bool) {
 	unit, set, found := strings.Cut(text, "=")
 	if !strings.EqualFold(strings.TrimSpace(unit), "bytes") {
@@ -62,8 +61,8 @@ func parseRange(text string) (spans []byteSpan, known, ok bool) {
 	return spans, true, len(spans) > 0
 }
 
-// parseByteSpan parses one range of a Range header: "first-last", "first-" or "-suffix", where suffix is a number of
-// bytes at the end. It returns false for any other text and when last is before first.
+// parseByteSpan parses a range of the form "first-last", "first-" or "-suffix". It returns false if text is malformed
+// or last is less than first.
 func parseByteSpan(text string) (byteSpan, bool) {
 	from, to, ok := strings.Cut(text, "-")
 	if !ok || text == "-" {
@@ -101,9 +100,9 @@ type selection struct {
 	boundary string
 }
 
-// selectSpans resolves spans against a blob of the given size. Multiple ranges produce a multipart response, omitting
-// unsatisfiable ranges. ok is false, and the response must be 416, if no range is satisfiable or overlapping ranges
-// total more than twice the blob's size (RFC 9110, section 14.2).
+// selectSpans resolves spans against a blob of the given size, skipping unsatisfiable ranges. Multiple spans produce a
+// multipart response. ok is false if no range is satisfiable, or if the ranges add up to more than twice the blob's
+// size (RFC 9110, section 14.2). The caller must then respond with 416.
 func selectSpans(spans []byteSpan, size int64) (s selection, ok bool) {
 	s.size = size
 	var total int64
@@ -137,14 +136,12 @@ func (s selection) separator(i int) string {
 	return start + "\r\nContent-Type: " + blobType + "\r\nContent-Range: " + s.contentRange(i) + "\r\n\r\n"
 }
 
-// contentRange returns the Content-Range header for part i.
 func (s selection) contentRange(i int) string {
 	p := s.parts[i]
 	return "bytes " +
 		strconv.FormatInt(p.Off, 10) + "-" + strconv.FormatInt(p.Off+p.N-1, 10) + "/" + strconv.FormatInt(s.size, 10)
 }
 
-// length returns the size of the response body in bytes.
 func (s selection) length() int64 {
 	n := int64(len(s.separator(len(s.parts))))
 	for i, p := range s.parts {
@@ -153,8 +150,8 @@ func (s selection) length() int64 {
 	return n
 }
 
-// matchesETag reports whether the If-None-Match header contains etag or "*", which means that the client already has
-// the content. It ignores the prefix of weak tags.
+// matchesETag reports whether the If-None-Match header contains etag or "*". It uses weak comparison, ignoring any W/
+// prefix.
 func matchesETag(header http.Header, etag string) bool {
 	for _, line := range header["If-None-Match"] {
 		for one := range strings.SplitSeq(line, ",") {

@@ -11,21 +11,21 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// maxEngineName limits the bytes of a User-Agent that are recorded.
+// maxEngineName is the maximum length in bytes of the engine name recorded from a User-Agent header.
 const maxEngineName = 40
 
 // A recording holds the state needed to report a request to Config.Pulls.
 type recording struct {
 	request  recorder.Request
-	manifest bool                    // a manifest request that has not been reported yet
+	manifest bool                    // true for a manifest request until it is reported
 	hosted   bool                    // the repository has no upstream
-	blobDone func(recorder.Response) // nil unless the request is for a layer of a pull
+	blobDone func(recorder.Response) // reports the outcome of a layer request; may be nil
 	err      error                   // why the request failed
 }
 
-// beginRecording stores the client and the image name of a manifest or blob request in w, for the later report to
-// Config.Pulls. For a blob it also tells Config.Pulls that the request has begun. It does nothing for other requests,
-// or without Config.Pulls.
+// beginRecording saves the client and image name in w so that the request can be reported to Config.Pulls later. For a
+// blob request, it also reports the start of the request. It does nothing if Config.Pulls is nil or the request is not
+// for a manifest or blob.
 func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 	isContent := q.Kind == wire.KindManifest || q.Kind == wire.KindBlob
 	if h.cfg.Pulls == nil || !isContent || strings.HasPrefix(q.Repo.Path, oci.CheckPrefix) {
@@ -76,7 +76,7 @@ func (h *Handler) endRecording(w *response) {
 	}
 }
 
-// A Recorder groups requests into pulls. recorder.Recorder describes the methods.
+// A Recorder groups requests into pulls. See recorder.Recorder for documentation of the methods.
 type Recorder interface {
 	Manifest(recorder.Request, recorder.Response)
 	Blob(recorder.Request) (done func(recorder.Response))

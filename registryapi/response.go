@@ -21,24 +21,24 @@ type response struct {
 
 	clientTimeout time.Duration
 
-	anyChallenge   bool // Basic challenges are also allowed
+	anyChallenge   bool // send Basic as well as Bearer challenges
 	noChallenge    bool // suppress all challenges
 	kind           wire.Kind
 	status         int // 0 until the header is written
 	firstByteAfter time.Duration
 	bytes          int64
-	bytesCounter   prometheus.Counter // counts bytes while they are sent
+	bytesCounter   prometheus.Counter // updated as bytes are sent
 	aborted        bool               // the response was truncated
 	clientGone     bool               // the client disconnected before the end
 }
 
-// WriteHeader sends the status and records it with the time since the start of the request.
+// WriteHeader sends the status code, and records the code and the time to first byte.
 func (w *response) WriteHeader(status int) {
 	if w.status == 0 {
 		w.status = status
 		w.firstByteAfter = time.Since(w.start)
 	}
-	if w.firstByteAfter > time.Second { // exclude the wait from the client's write deadline
+	if w.firstByteAfter > time.Second { // don't count this node's delay against the client's write deadline
 		_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(w.clientTimeout))
 	}
 	w.ResponseWriter.WriteHeader(status)
@@ -54,12 +54,12 @@ func (w *response) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// ReadFrom sends src through the server's own ReadFrom, which may use sendfile.
+// ReadFrom copies src to the underlying ResponseWriter, which may use sendfile.
 func (w *response) ReadFrom(src io.Reader) (int64, error) {
 	if w.status == 0 {
 		w.WriteHeader(http.StatusOK)
 	}
-	n, err := io.Copy(w.ResponseWriter, src) // calls w.ResponseWriter.ReadFrom if that exists
+	n, err := io.Copy(w.ResponseWriter, src)
 	w.count(n)
 	return n, err
 }
@@ -87,8 +87,8 @@ func (w *response) code() string {
 	return strconv.Itoa(w.status)
 }
 
-// metrics contains the Prometheus metrics. Labels are the kind of request and the status code, never a name or
-// digest.
+// metrics holds the Handler's Prometheus metrics. They are labelled only by request kind and status code, never by name
+// or digest.
 type metrics struct {
 	requests  *prometheus.CounterVec
 	bytes     *prometheus.CounterVec
@@ -101,7 +101,6 @@ type metrics struct {
 	firstByteByKind [wire.KindCount]prometheus.Observer
 }
 
-// newMetrics creates the metrics and registers them with reg, unless it is nil.
 func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	m := &metrics{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{

@@ -25,8 +25,8 @@ func NewServer(cfg Config, handler http.Handler, log *slog.Logger) *http.Server 
 		Handler:           handler,
 		Protocols:         protocols,
 		ReadHeaderTimeout: cfg.ReadHeaderTimeout,
-		// Blobs extend this deadline while they make progress. There is no ReadTimeout, because it would abort long
-		// uploads.
+		// Blob responses extend the write deadline as long as they make progress. ReadTimeout is not set, because it
+		// would abort long uploads.
 		WriteTimeout:                 cfg.FirstByteTimeout + cfg.ClientTimeout,
 		IdleTimeout:                  cfg.IdleTimeout,
 		MaxHeaderBytes:               cfg.MaxHeaderBytes,
@@ -39,8 +39,8 @@ func NewServer(cfg Config, handler http.Handler, log *slog.Logger) *http.Server 
 // maxPerAddress limits the number of connections per remote address.
 const maxPerAddress = 256
 
-// groupsOf returns the limits for a connection. Loopback connections have a separate limit, so that remote clients
-// cannot lock out the host's engine.
+// groupsOf returns the connection limits that apply to conn. Loopback connections have a separate limit, so that remote
+// clients cannot lock out the local container engine.
 func (c Config) groupsOf(conn net.Conn) []connlimit.Group {
 	if OnLoopback(conn.LocalAddr()) {
 		return []connlimit.Group{{Name: "loopback", Limit: c.MaxConnections}}
@@ -53,7 +53,8 @@ func (c Config) groupsOf(conn net.Conn) []connlimit.Group {
 	return []connlimit.Group{{Name: auth.Network(tcp.AddrPort().Addr()).String(), Limit: maxPerAddress}, remote}
 }
 
-// The rate (per second) and burst limits for logging failed connections prevent remote clients from filling the disk.
+// Logging of failed connections is rate-limited so that remote clients cannot fill the disk. errorLogRate is in lines
+// per second.
 const (
 	errorLogRate  = 0.1
 	errorLogBurst = 20
@@ -63,19 +64,19 @@ const (
 type limitedLog struct {
 	log     *slog.Logger
 	limit   *rate.Limiter
-	skipped atomic.Int64 // lines since the last logged one
+	skipped atomic.Int64 // lines dropped since the last logged line
 }
 
 func errorLog(to *slog.Logger) *log.Logger {
 	return log.New(&limitedLog{log: to, limit: rate.NewLimiter(errorLogRate, errorLogBurst)}, "", 0)
 }
 
-// Write logs one line of the HTTP server's error log. A panic is always logged, as an error. Other lines are logged as
-// warnings up to a rate limit; lines above the limit are only counted. Write never fails.
+// Write logs one line from the HTTP server's error log. Panics are always logged as errors. Other lines are logged as
+// warnings, or dropped and counted if they exceed the rate limit. Write never fails.
 func (f *limitedLog) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
 	switch {
-	case strings.HasPrefix(text, "http: panic"): // a bug in this program
+	case strings.HasPrefix(text, "http: panic"): // indicates a bug, so never drop it
 		f.log.Error("panic in the registry API", slog.String("error", text))
 	case f.limit.Allow():
 		f.log.Warn("connection to the registry API failed", slog.String("error", text),

@@ -13,11 +13,14 @@ import (
 	"github.com/pullonce/pullonce/internal/support/filesum"
 )
 
-// Listener wraps l with TLS if cfg.TLS is set. Loopback listeners use plain HTTP, as engines expect, unless the server
-// also listens on 0.0.0.0 with the same port. HTTP/2 is not offered, because the server's limits apply to connections
-// and it aborts a failed response by closing the connection.
+// Listener wraps l with TLS if cfg.TLS is set. A loopback listener keeps using plain HTTP, as container engines expect,
+// unless the server also listens on 0.0.0.0 with the same port.
+//
+// HTTP/2 is not offered, because the server enforces its limits per connection and aborts failed responses by closing
+// the connection.
 func Listener(cfg Config, l net.Listener) net.Listener {
-	// 0.0.0.0 includes 127.0.0.1, and clients of localhost must find the same protocol on ::1.
+	// A TLS listener on 0.0.0.0 also serves 127.0.0.1. In that case ::1 must use TLS too, because localhost may resolve
+	// to either address.
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	isPlain := OnLoopback(l.Addr()) && !slices.Contains(cfg.Listen, "0.0.0.0:"+port)
 	if cfg.TLS == nil || isPlain {
@@ -45,7 +48,7 @@ type Certificate struct {
 	log               *slog.Logger
 	current           atomic.Pointer[tls.Certificate]
 	files             atomic.Pointer[filesum.Sum] // checksum of the last files loaded
-	lastCheck         atomic.Int64                // time of the last check, in nanoseconds since opened
+	lastCheck         atomic.Int64                // time of the last check, in nanoseconds since c.opened
 	opened            time.Time
 }
 
@@ -55,8 +58,8 @@ func OpenCertificate(certFile, keyFile string, log *slog.Logger) (*Certificate, 
 	return c, c.Reload()
 }
 
-// Reload reads the certificate and its key from their files again. After an error the old
-// certificate stays in use. An expired certificate is used, with a warning in the log.
+// Reload rereads the certificate and key files. If it fails, the previous certificate stays in use. An expired
+// certificate is accepted with a logged warning.
 func (c *Certificate) Reload() error {
 	files := filesum.Of(c.certFile, c.keyFile)
 	pair, err := tls.LoadX509KeyPair(c.certFile, c.keyFile)
@@ -71,9 +74,9 @@ func (c *Certificate) Reload() error {
 	return nil
 }
 
-// GetCertificate returns the current certificate, for use in tls.Config. At most every 10 s it
-// checks whether the files have changed, and reloads them if so. If the new files are invalid, it
-// logs that and returns the old certificate.
+// GetCertificate returns the current certificate, for use in tls.Config. It reloads the files if they have changed,
+// checking at most once every 10 s. If the new files are invalid, it logs a warning and returns the previous
+// certificate.
 func (c *Certificate) GetCertificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	at := int64(time.Since(c.opened))
 	if last := c.lastCheck.Load(); at-last >= int64(checkInterval) &&

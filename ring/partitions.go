@@ -9,12 +9,12 @@ import (
 // in every farm; testdata/golden.txt guards against this.
 const (
 	loadFactor = 1.25
-	// virtualNodes is low because the library sorts all virtual nodes again for each member. loadFactor keeps the ring
-	// balanced.
+	// virtualNodes is kept low because the consistent package re-sorts all virtual nodes each time it adds a member.
+	// loadFactor keeps the ring balanced regardless.
 	virtualNodes = 20
 )
 
-// assignPartitions returns the owner of each partition. Without members, each owner is "".
+// assignPartitions returns the owner of each partition. If ids is empty, every owner is "".
 func assignPartitions(partitions int, ids []string) []string {
 	owners := make([]string, partitions)
 	if len(ids) == 0 {

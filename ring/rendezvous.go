@@ -6,8 +6,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// A Key is the hash of a digest or another name. It orders members by rendezvous hashing, which needs no table. All
-// nodes compute the same order, and removing a member does not reorder the others.
+// A Key is the hash of a digest or other name, used to rank members by rendezvous hashing. All nodes compute the same
+// ranking for a Key, and removing a member does not reorder the others.
 type Key uint64
 
 // KeyOf returns the Key of a name.

@@ -1,23 +1,21 @@
-// Package ring determines which member of the farm owns a digest.
+// Package ring determines which member of the farm owns a digest. A [Builder] creates an immutable [View] of the ring
+// after each membership change reported by package gossip. Start reading at [View.Owner].
 //
-// A digest belongs to one of a fixed number of partitions, and each partition to one member. The assignment is
-// consistent hashing with bounded loads, computed by buraksezer/consistent with xxhash. Nodes with the same member list
-// compute the same ring, regardless of join order. A [Builder] tracks farm membership and creates an immutable [View]
-// after every change. Start reading at [View.Owner].
+// Each digest maps to one of a fixed number of partitions, and each partition is assigned to one member. The assignment
+// uses consistent hashing with bounded loads (buraksezer/consistent with xxhash). Nodes with the same member list
+// compute the same ring, regardless of join order.
 //
-// Only the 128 members with the lowest ID hashes own partitions, and only 32 per zone act as gateways (ADR 27). This
-// keeps the cost of a ring constant in a farm of any size, and adding a member to a large farm rarely reassigns
-// partitions.
+// Only the 128 members with the lowest ID hashes own partitions, and only 32 members per zone act as gateways (ADR 27).
+// These limits keep the cost of building a ring constant as the farm grows. They also mean that adding a member to a
+// large farm rarely reassigns partitions.
 //
-// The owner of a blob fetches it from the upstream. A member without egress cannot reach an upstream, so it owns
-// nothing while any member has egress. If no member has egress, all members share the ring, because they may still hold
-// the blob.
+// A blob's owner fetches it from the upstream, so only members with egress (upstream access) own partitions. If no
+// member has egress, all members are eligible, because they may still have the blob cached.
 //
-// Every other choice uses rendezvous hashing ([Key]): the successor of a lost owner, the gateway of a zone, and the
-// owner among a few members. A View therefore needs only one table, which it builds on first use, and losing a member
-// does not require a rebuild.
+// Rendezvous hashing (see [Key]) selects the successor of an unreachable owner, the gateway for a zone, and the owner
+// within a subset of members. It needs no lookup table, so the ring is not rebuilt when a member becomes unreachable.
 //
-// Package gossip determines membership. Builder and View are safe for concurrent use.
+// Builder and View are safe for concurrent use.
 package ring
 
 import (
@@ -46,7 +44,7 @@ const DefaultPartitions = 4096
 type Builder struct {
 	partitions int
 
-	updateMu sync.Mutex // held by Update; View does not need it
+	updateMu sync.Mutex // serializes Update
 	view     atomic.Pointer[View]
 }
 
@@ -60,12 +58,14 @@ func NewBuilder(partitions int) *Builder {
 	return b
 }
 
-// View returns the result of the last Update, or a View without members. It never blocks.
+// View returns the result of the last Update, or an empty View if Update has not been called. It never blocks.
 func (b *Builder) View() *View { return b.view.Load() }
 
-// Update computes the View for the given members, in any order, makes it the current one and returns it. It ignores
-// members without an ID. If several members have the same ID, it picks the same one on every node. When no ID, zone or
-// egress has changed, it returns the current View.
+// Update computes the View for members, stores it as the current View and returns it. If the members' IDs, zones and
+// egress settings are unchanged, it returns the existing View.
+//
+// The order of members does not matter. Members without an ID are ignored, and duplicate IDs are resolved the same way
+// on every node.
 func (b *Builder) Update(members []member.Member) *View {
 	nodes := normalize(members)
 	b.updateMu.Lock()
@@ -87,7 +87,7 @@ func (b *Builder) newView(members []node, epoch uint64) *View {
 	return v
 }
 
-// rank returns the members in the order in which they become owners.
+// rank returns the members sorted by ID hash. Members earlier in this order are preferred as owners and gateways.
 func rank(members []node) []*node {
 	ranked := make([]*node, len(members))
 	for i := range members {
@@ -106,7 +106,7 @@ func rank(members []node) []*node {
 type node struct {
 	ID, Zone string
 	Egress   bool
-	hash     uint64 // hash of ID
+	hash     uint64
 }
 
 func (n node) member() member.Member { return member.Member{ID: n.ID, Zone: n.Zone, Egress: n.Egress} }
@@ -125,7 +125,6 @@ func normalize(members []member.Member) []node {
 	return slices.CompactFunc(kept, func(a, b node) bool { return a.ID == b.ID })
 }
 
-// compareBool orders false before true.
 func compareBool(a, b bool) int {
 	switch {
 	case a == b:

@@ -12,21 +12,21 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// View is an immutable ring for one set of members. Its owner lookups return the ID of a member, or "" when no member
-// qualifies.
+// A View is an immutable ring for one set of members. Methods that look up an owner return a member ID, or "" if no
+// member qualifies. Their lost arguments list the IDs of unreachable members to skip.
 type View struct {
 	partitions int
 	members    []node  // sorted by ID
-	ranked     []*node // see rank
-	// table returns the owner of each partition. It is built lazily, because most views of a starting farm never serve
-	// a pull.
+	ranked     []*node // sorted by ID hash
+	// table returns the owner of each partition. The table is built lazily because, while a farm is starting, most
+	// Views are replaced before they are used.
 	table func() []string
 	hash  uint64
 	epoch uint64
 }
 
-// Owners returns the sorted IDs of the members eligible to own partitions, excluding lost members. Only members with
-// egress are eligible, unless there are none.
+// Owners returns the sorted IDs of the members that are eligible to own partitions, excluding those in lost. Members
+// without egress are eligible only if no remaining member has egress.
 func (v *View) Owners(lost ...string) []string {
 	if ids := v.first(maxOwners, lost, hasEgress); len(ids) > 0 {
 		return ids
@@ -38,7 +38,7 @@ func hasEgress(n *node) bool { return n.Egress }
 
 func anyNode(*node) bool { return true }
 
-// first returns the sorted IDs of up to limit highest-ranked members that qualify and are not lost.
+// first selects up to limit qualifying members in rank order, skipping those in lost, and returns their sorted IDs.
 func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []string {
 	var ids []string
 	for _, n := range v.ranked {
@@ -53,9 +53,10 @@ func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []str
 	return ids
 }
 
-// choose selects a member by rendezvous hashing for key. It divides the qualifying members, in rank order, into groups
-// of size limit and chooses from the first group. It skips lost members, and moves to the next group only if the whole
-// group is lost. Replacing lost members individually would let the replacement take keys from live members.
+// choose selects a member for key by rendezvous hashing. The qualifying members are divided, in rank order, into groups
+// of size limit. The result comes from the first group in which at least one member is not lost.
+//
+// Lost members are not replaced within their group, because a replacement would also take over keys from live members.
 func (v *View) choose(key Key, limit int, lost []string, qualifies func(*node) bool) string {
 	best, seen := "", 0
 	for _, n := range v.ranked {
@@ -82,8 +83,8 @@ func (v *View) Owner(d oci.Digest) string { return v.OwnerOf(d.String()) }
 // OwnerOf returns the owner of an arbitrary key, such as a repository and tag.
 func (v *View) OwnerOf(key string) string { return v.PartitionOwner(v.PartitionOf(key)) }
 
-// OwnerWithout returns the owner of d or, if that is lost, its successor. The result is one of Owners(lost...), and the
-// loss of any other member does not change it.
+// OwnerWithout returns the owner of d, or its successor if the owner is in lost. The result is always in
+// Owners(lost...). Adding a member to lost changes the result only if that member was the result.
 func (v *View) OwnerWithout(d oci.Digest, lost ...string) string {
 	return v.OwnerOfWithout(d.String(), lost...)
 }
@@ -99,16 +100,16 @@ func (v *View) OwnerOfWithout(key string, lost ...string) string {
 	return v.choose(KeyOf(key), maxOwners, lost, anyNode)
 }
 
-// OwnerAmong returns the ID of the owner of key, or "" when no member qualifies. A member qualifies when it has egress,
-// is not in lost, and allowed returns true for it. OwnerAmong is for names that only some members may resolve. Every
-// node with the same members computes the same owner, and losing a member moves only the keys that it owned. allowed
-// must not block.
+// OwnerAmong returns the owner of a key that only some members may resolve. The candidates are the members that have
+// egress, are not in lost and satisfy allowed, which must not block. It returns "" if there are no candidates.
+//
+// Nodes with the same member list compute the same owner. Losing a member reassigns only the keys that it owned.
 func (v *View) OwnerAmong(allowed func(id string) bool, key string, lost ...string) string {
 	return v.choose(KeyOf(key), len(v.members), lost, func(n *node) bool { return n.Egress && allowed(n.ID) })
 }
 
-// ZoneOwner returns the zone's gateway for the blob d: the member that fetches it into the zone. It skips the lost
-// members. Members without egress qualify too.
+// ZoneOwner returns the gateway for the blob d in zone, skipping the members in lost. The gateway is the member that
+// fetches the blob on behalf of its zone. It does not need egress.
 func (v *View) ZoneOwner(d oci.Digest, zone string, lost ...string) string {
 	return v.choose(KeyOf(d.String()), maxGateways, lost, func(n *node) bool { return n.Zone == zone })
 }
@@ -118,17 +119,18 @@ func (v *View) PartitionOf(key string) int {
 	return int(xxhash.Sum64String(key) % uint64(v.partitions))
 }
 
-// PartitionOwner returns the owner of partition p, which must be from 0 to Partitions()-1.
+// PartitionOwner returns the owner of partition p, which must be in the range [0, Partitions()).
 func (v *View) PartitionOwner(p int) string { return v.table()[p] }
 
 // Partitions returns the number of partitions.
 func (v *View) Partitions() int { return v.partitions }
 
-// Hash returns a hash of the members and the number of partitions. It is equal on all nodes with the same members. With
-// more than 128 members, only the owners count.
+// Hash returns a hash of the member list and the partition count, so nodes can check that they have the same ring. If
+// there are more than 128 members, it covers only the partition owners.
 func (v *View) Hash() uint64 { return v.hash }
 
-// Epoch returns the number of changes that this node's Builder has made. It cannot be compared between nodes.
+// Epoch returns the View's sequence number, which the Builder increments on every change. Epochs from different nodes
+// are not comparable.
 func (v *View) Epoch() uint64 { return v.epoch }
 
 // Members returns the members, sorted by ID. Only ID, Zone and Egress are set.
@@ -154,7 +156,7 @@ func (v *View) IDs() iter.Seq[string] {
 // Len returns the number of members.
 func (v *View) Len() int { return len(v.members) }
 
-// Member returns the member with this ID. ok is false when there is none.
+// Member returns the member with the given ID and reports whether it exists.
 func (v *View) Member(id string) (member.Member, bool) {
 	i, ok := slices.BinarySearchFunc(v.members, id, func(m node, id string) int {
 		return strings.Compare(m.ID, id)

@@ -27,7 +27,7 @@ const (
 	seeding               // serving the whole blob
 )
 
-// nearlyDone is the share of pieces above which a fetch is completed even if no client is waiting.
+// nearlyDone is the fraction of pieces after which a fetch runs to completion even if no client is waiting.
 const nearlyDone = 0.9
 
 // A blobSwarm is this node's membership in the swarm for one blob. Only the run goroutine changes the state, which
@@ -49,8 +49,8 @@ type blobSwarm struct {
 
 	// Events received by run.
 	ticks      chan struct{}      // the swarm is due for a check
-	readers    chan *upstreamRead // an upstream download started, or stopped if nil
-	registered chan bool          // the fetch registered with a parent; true if it is in another zone
+	readers    chan *upstreamRead // receives an upstream download when it starts, and nil when it stops
+	registered chan bool          // receives a value on registration; true if the parent is in another zone
 	// Events sent by run.
 	delays chan search.Delay // tells the search that its sources are too slow
 	stored chan struct{}     // closed once the store has accepted or rejected the blob
@@ -64,7 +64,8 @@ type blobSwarm struct {
 	download   downloadMonitor
 }
 
-// newBlobSwarm returns a swarm for d. The swarm is idle until run is called, and stops when node is cancelled.
+// newBlobSwarm returns a swarm for d. The swarm is idle until run is called, and stops when the node context is
+// cancelled.
 func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	s := &blobSwarm{
 		resources: r, digest: d, log: r.log.With(slog.String("digest", d.String())), nodeCtx: node,
@@ -80,8 +81,8 @@ func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	return s
 }
 
-// run drives the state machine and returns once the swarm's files are closed. If non-nil, previous is closed when the
-// blob's previous swarm has closed its files.
+// run drives the state machine and returns once the swarm's files are closed. If an earlier swarm exists for the same
+// blob, previous is its closed channel, and run waits on it before opening any files.
 func (s *blobSwarm) run(previous <-chan struct{}) {
 	s.life.stop(s.runStates(previous))
 	s.local.close()
@@ -111,8 +112,8 @@ func (s *blobSwarm) runStates(previous <-chan struct{}) error {
 	return s.runState(seeding, func(ctx context.Context) error { return chans.Wait(ctx, nil) })
 }
 
-// runState enters state next and runs step. It keeps handling events until step returns, because a step may block on
-// the network or a hung disk.
+// runState enters the given state and runs step in a goroutine. It handles events while it waits, because step may
+// block on the network or a hung disk.
 func (s *blobSwarm) runState(next state, step func(context.Context) error) error {
 	s.enter(next)
 	done := make(chan error)
@@ -181,7 +182,7 @@ func (s *blobSwarm) commit(context.Context) error {
 // check stops the swarm if it is no longer used. While the blob is incomplete, it also detects a frozen disk and
 // stalled or slow sources, so that the fetch can fail over.
 func (s *blobSwarm) check() {
-	if s.life.isStopped() { // the current step is blocked on a hung disk
+	if s.life.isStopped() { // already stopped, but the step may be blocked on a hung disk
 		return
 	}
 	x := s.local.current()
@@ -212,17 +213,19 @@ func (s *blobSwarm) check() {
 	}
 }
 
-// checkRestoredPieces keeps pieces restored from an interrupted download from blocking readers indefinitely.
+// checkRestoredPieces ensures that readers do not wait forever for pieces restored from an interrupted download. It
+// releases the piece list after timing.VerificationWait, and retries verification once all pieces are present.
 func (s *blobSwarm) checkRestoredPieces(x *exchange.Exchange) {
 	if !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.VerificationWait {
 		s.local.markReached(s.local.listed, s.local.released)
 	}
-	if x.Pieces().Full() { // a failed sync may have undone their verification
+	if x.Pieces().Full() { // verify again: a failed sync may have marked pieces as unverified
 		s.local.BlobComplete()
 	}
 }
 
-// isInUse reports whether the swarm must stay open even if its demand has no user.
+// isInUse reports whether the swarm should stay open even without users, because it is serving peers or its fetch is
+// almost complete.
 func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
 	if x.IsUsed() {
 		return true
@@ -239,7 +242,7 @@ func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
 // checkNeighbours makes the root fall back to the upstream for pieces that its neighbours have but fail to send.
 func (s *blobSwarm) checkNeighbours(x *exchange.Exchange) {
 	timeout := 2*s.peers.HedgeDelay() + s.peers.CPUDelay()
-	if s.demand.IsHosted() { // without an upstream, a stall fails the fetch
+	if s.demand.IsHosted() { // there is no upstream to fall back to, so wait longer
 		timeout = timing.IdleTimeout
 	}
 	if x != nil && !s.store.IsHung() && time.Since(s.life.meter().Report().LastProgress) > timeout {
@@ -265,7 +268,7 @@ func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 	s.rootPath.setOwnPace(s.download.pace)
 }
 
-// checkParent notifies the search if a swarm rooted at another node has stalled or is too slow.
+// checkParent notifies the search if the transfer from the swarm's root has stalled or is too slow.
 func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	chain, p := s.rootPath.chain()
 	if len(chain) == 0 {
@@ -282,7 +285,8 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	case p.slowDownload:
 		delay.Rate, delay.InDownload = float64(p.downloadRate), true
 	case x == nil || hasLimit || s.demand.IsHosted(), s.exchanges.IsBacklogged():
-		// In these cases a low rate is not the root's fault. A backlog, for example, delays this node's own requests.
+		// A low rate is not the root's fault in these cases, so discard the measurement. For example, an upload backlog
+		// delays this node's own requests.
 		s.peerRate = peerRateMonitor{}
 		return
 	default:

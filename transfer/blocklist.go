@@ -12,18 +12,17 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A blocklist records, for each blob, the nodes that this node temporarily avoids registering with. Nodes that sent
-// corrupt data are recorded in the tracker.
+// A blocklist tracks the nodes to temporarily avoid as parents for each blob. Nodes that sent corrupt data are also
+// avoided, but the tracker stores that list.
 type blocklist struct {
 	tracker *tracker.Tracker
-	parents *recent.Set[blobNode] // failed to deliver, possibly because of their upstream or disk
-	unable  *recent.Set[blobNode] // reported that they cannot fetch the blob; their pieces remain usable
-	// refuted holds blobs that had a corrupt piece list. Restored lists are not used for these blobs, because all hosts
-	// in an interrupted download saved the same list.
+	parents *recent.Set[blobNode] // nodes that failed as a parent; their upstream or disk may be at fault
+	unable  *recent.Set[blobNode] // nodes that cannot fetch the blob but can still serve their pieces
+	// refuted holds the blobs whose piece list was found to be corrupt. No restored list is used for these blobs,
+	// because every host in the interrupted download saved the same corrupt list.
 	refuted *recent.Set[oci.Digest]
 }
 
-// A blobNode is a node that failed to deliver a particular blob.
 type blobNode struct {
 	digest oci.Digest
 	node   string
@@ -38,7 +37,6 @@ func newBlocklist(t *tracker.Tracker) *blocklist {
 
 func (b *blocklist) addParent(d oci.Digest, node string) { b.parents.Add(blobNode{d, node}) }
 
-// nodesFor returns the nodes to avoid for the given blob.
 func (b *blocklist) nodesFor(d oci.Digest) []string {
 	nodes := b.tracker.Distrusted(d)
 	for _, s := range b.parents.Keys() {
@@ -59,10 +57,10 @@ func (r *resources) blameSender(d oci.Digest, node string) error {
 	return &search.CorruptPeerDataError{Node: node, Err: &oci.MismatchError{Digest: d, Piece: -1}}
 }
 
-// ReceivedCorruptPiece implements exchange.Observer. A mismatch is blamed on the piece's sender, except in two cases
-// that show the piece list itself is corrupt. If the sender is a parent, this node fails over to the next source.
+// ReceivedCorruptPiece implements exchange.Observer. If the mismatch shows that the piece list is corrupt, it rejects
+// the list. Otherwise, if the piece came from a parent, it blocklists that parent and fails over to the next source.
 func (b *localBlob) ReceivedCorruptPiece(list *piece.List, i int, node string) {
-	// The list's own sender has no valid last piece.
+	// The list is invalid if the node that sent it cannot supply a matching last piece.
 	senderContradictsList := i == list.Count()-1 && node == b.listSender()
 	parentDisagrees := b.yieldsToParent(list) && b.rootPath.find(node) != nil
 	if senderContradictsList || parentDisagrees {
@@ -74,22 +72,22 @@ func (b *localBlob) ReceivedCorruptPiece(list *piece.List, i int, node string) {
 	}
 }
 
-// yieldsToParent reports whether to treat list as corrupt when a parent contradicts it. This applies to a restored
-// list, unless this node is the root and can check the list against the upstream's data.
+// yieldsToParent reports whether list should be rejected if a parent's data conflicts with it. This is true only for a
+// restored list. A root keeps its list, because it can check the list against the upstream's data.
 func (b *localBlob) yieldsToParent(list *piece.List) bool {
 	return b.content.isRestored(list) && !b.isRoot()
 }
 
-// rejectCorruptList ends the swarm and blocklists the sender of the list, so that clients retry with a different
-// list. No node is blocklisted for a list that was restored from disk. It does nothing if the list has been replaced,
-// or if the blob is whole or has failed.
+// rejectCorruptList stops the swarm so that clients retry with a different piece list. It also blocklists the node that
+// sent the list, unless the list was restored from disk. It does nothing if the list has been replaced, the blob is
+// whole, or the swarm has already stopped.
 func (b *localBlob) rejectCorruptList(list *piece.List) {
 	if current, _ := b.content.get(); current != list || b.isWhole() || b.life.failure() != nil {
 		return
 	}
 	sender := b.listSender()
 	if b.content.isRestored(list) {
-		sender = "" // it sent the same header, but not necessarily the corrupt midstates
+		sender = "" // the corrupt midstates may have come from disk rather than from the sender
 		b.blocklist.refuted.Add(b.digest)
 	}
 	b.life.stop(b.blameSender(b.digest, sender))

@@ -9,16 +9,17 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// children are the nodes that have registered with this one for a blob. See swarm.Tree.
+// children tracks the nodes that have registered with this node for a blob. See swarm.Tree.
 type children struct {
 	mu   sync.Mutex
 	tree *swarm.Tree[string] // nil until the first child registers
 }
 
-// admit decides whether this node serves the sender of q itself. If not, it returns a reply that delegates the sender
-// to a child. Otherwise the reply is nil, and the caller must call leave when the registration ends.
+// admit accepts the sender of q as a child or delegates it to an existing child. If the sender is delegated, admit
+// returns the redirect to send. Otherwise it returns a nil reply, and the caller must call leave when the registration
+// ends.
 //
-// Gateways of other zones are always served, and never become parents.
+// Gateways from other zones are always accepted, and no node is delegated to them.
 func (c *children) admit(
 	r *resources, q *transferpb.RegisterRequest,
 ) (delegation *transferpb.RegisterReply, leave func()) {

@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
-// content is the data of one blob on this node, with the piece list that it belongs to.
+// content holds the local data and piece list of a blob. It implements exchange.Store.
 type content struct {
 	r         *resources
 	digest    oci.Digest
@@ -23,8 +23,8 @@ type content struct {
 
 	restored atomic.Pointer[piece.List] // see isRestored
 
-	// files is locked exclusively to replace or close the files, and shared to read, write or open them. It is held
-	// during I/O. Acquire it before all other locks.
+	// files guards the open files and is held during I/O. Take the write lock to replace or close the files, and the
+	// read lock for any other access. Acquire it before all other locks.
 	files iolock.Mutex
 
 	mu   sync.Mutex
@@ -47,7 +47,7 @@ func (d blobData) close() {
 	}
 }
 
-// isWhole reports whether the data is a whole blob. A partial blob is not, even with all pieces.
+// isWhole reports whether d holds a whole blob. It returns false for a partial blob, even if all pieces are present.
 func (d blobData) isWhole() bool { return d.blob != nil }
 
 func (d blobData) pieces(list *piece.List) *piece.Bitmap {
@@ -60,7 +60,7 @@ func (d blobData) pieces(list *piece.List) *piece.Bitmap {
 	return piece.NewBitmap(list.Count())
 }
 
-// get returns the current piece list and data. The data may be closed unless the caller holds files.
+// get returns the current piece list and data. Unless the caller holds c.files, the data may be closed concurrently.
 func (c *content) get() (*piece.List, blobData) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -71,8 +71,8 @@ func (c *content) get() (*piece.List, blobData) {
 // based on corrupt upstream data, so no node is blamed for sending or contradicting it.
 func (c *content) isRestored(list *piece.List) bool { return c.restored.Load() == list }
 
-// set replaces the piece list and the data, and returns the old data. The caller holds files exclusively and closes the
-// old data.
+// set replaces the piece list and data, and returns the old data for the caller to close. The caller must hold c.files
+// for writing.
 func (c *content) set(list *piece.List, data blobData) blobData {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -133,7 +133,7 @@ func (c *content) OpenPiece(list *piece.List, i int) (f *os.File) {
 	}
 	if f != nil {
 		off, _ := list.Bounds(i)
-		_, _ = f.Seek(off, io.SeekStart) // the receiver checks the bytes
+		_, _ = f.Seek(off, io.SeekStart) // if this fails, the receiver's verification rejects the piece
 	}
 	return f
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/ingest"
 )
 
-// A demand records who needs a blob, and through which repositories it can be fetched for them. Its users are the
-// clients of this node, and the registered nodes that have not stored the blob yet.
+// A demand tracks the users of a swarm and the repositories from which the blob can be fetched. A user is a local
+// client, or a registered peer that has not stored the blob yet.
 type demand struct {
 	hosted   func(oci.Repository) bool
 	onWanted func() // called when wanted is set
@@ -25,8 +25,8 @@ type demand struct {
 
 	mu       sync.Mutex
 	accesses []ingest.Access // repositories and tokens to try, in order
-	rejected int             // number of failed accesses, and the index of the current one
-	// Repositories that the upstream or the catalog has confirmed to this node as containing the blob.
+	rejected int             // index of the current entry in accesses; all earlier entries failed
+	// confirmed lists the repositories known to contain the blob, according to the upstream or the catalog.
 	confirmed []oci.Repository
 	size      int64 // size in bytes from the manifest; 0 if unknown
 	users     int
@@ -38,8 +38,8 @@ func newDemand(hosted func(oci.Repository) bool, onWanted func()) *demand {
 	return &demand{hosted: hosted, onWanted: onWanted, started: make(chan struct{}), firstWanted: make(chan struct{})}
 }
 
-// add registers a user, who must later call release. It returns false if the demand is closed or the upstream has
-// rejected all earlier users, in which case the caller needs a new swarm.
+// add registers a user. If it returns true, the caller must later call release. It returns false if the demand is
+// closed or the upstream has rejected all earlier users; the caller must then start a new swarm.
 func (d *demand) add(w Want) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -123,9 +123,9 @@ func (d *demand) Access() ingest.Access {
 // IsHosted reports whether the blob is fetched through a repository that has no upstream.
 func (d *demand) IsHosted() bool { return d.hosted(d.Access().Repository) }
 
-// nextAccess switches the fetch to the next repository and token that err may not apply to, and returns false when none
-// is left. After a rejection another credential qualifies, but after an upstream failure only a different repository
-// does.
+// nextAccess advances to the next repository and token to try after err, and reports whether there is one. After a
+// rejection, it may retry the same repository with different credentials. After an upstream failure, it skips to a
+// different repository.
 func (d *demand) nextAccess(err error) bool {
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	_, isFarmError := errors.AsType[oci.FarmError](err)
@@ -153,14 +153,14 @@ func hasSameCredential(a, b ingest.Access) bool {
 	return a.Token == b.Token && usesLocalCreds(a) == usesLocalCreds(b)
 }
 
-// isRepositoryError reports whether err is specific to the repository or the client's permissions, so that the fetch
-// may succeed for another repository or client. This includes a hosted blob that no node has, because an upstream may
-// have the same digest.
+// isRepositoryError reports whether err is specific to one repository or one client's permissions, so that another
+// repository or client may succeed. This includes ingest.ErrNoHolder, because a missing hosted blob may also exist in
+// an upstream repository.
 func isRepositoryError(err error) bool {
 	return oci.IsRejection(err) || errors.Is(err, ingest.ErrNoHolder)
 }
 
-// Confirm records that repo contains the blob, because the upstream served it from there.
+// Confirm records that the upstream has served the blob from repo.
 func (d *demand) Confirm(repo oci.Repository) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -173,8 +173,8 @@ func (d *demand) addConfirmed(repo oci.Repository) {
 	}
 }
 
-// origin returns the source to record in the store. It omits an unconfirmed repository, because a peer can specify any
-// repository.
+// origin returns the origin to save with the blob. It returns the zero value if the repository is unconfirmed, because
+// a peer can claim that the blob is in any repository.
 func (d *demand) origin() blobstore.Origin {
 	repo := d.Access().Repository
 	d.mu.Lock()

@@ -23,18 +23,19 @@ var errNoEgress = oci.FarmError("no node with access to the upstream can be reac
 // (fetchFrom) and the upstream (fetchLocally). If the upstream request fails for one client, fetch tries the next
 // client's repository and credentials.
 func (s *blobSwarm) fetch(ctx context.Context) error {
-	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // probably the same corrupt list
+	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // the restored list is probably corrupt too
 		s.local.rejectCorruptList(s.local.current().List)
 		return s.life.failure()
 	}
-	var localErr error // RunSearch waits for Local
+	var localErr error // needs no lock, because RunSearch waits for Local to return
 	request := search.Request{
 		Remote: s.fetchFrom, Progress: s.local.pieceCount, Delays: s.delays,
 		Local: func(ctx context.Context, a search.Attempt) error {
 			localErr = s.fetchLocally(ctx, a)
 			return localErr
 		},
-		// The owner tries its successor on behalf of all nodes that have registered with it.
+		// If the upstream returns a server error, the owner retries through its successor on behalf of all registered
+		// nodes.
 		SecondTry: func(err error, isLocal bool) bool { return isLocal && errors.Is(err, oci.ErrServerStatus) },
 	}
 	localOnly := false
@@ -52,8 +53,8 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		if !s.demand.nextAccess(err) {
 			return err
 		}
-		// After a 403, each registered node fails over on its own. Also failing over on its behalf would cause a
-		// request storm.
+		// After a 403, each registered node performs its own failover. Restrict the search to this node, because
+		// repeating the failover for each of them would cause a request storm.
 		localOnly = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
 	}
 	return nil
@@ -67,13 +68,14 @@ func (r *resources) thisNode(*ring.View, []string) string { return r.cfg.Self.ID
 // the owner.
 func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) func(*ring.View, []string) string {
 	me := r.cfg.Self
-	if _, err := r.pullToken(ctx, a); err != nil { // there is no token that another node could use
+	if _, err := r.pullToken(ctx, a); err != nil { // no other node can access the repository
 		return r.thisNode
 	}
 	return func(view *ring.View, without []string) string {
 		owner := view.OwnerWithout(d, without...)
 		m, ok := view.Member(owner)
-		// The next gateway would just redirect back to this node.
+		// If this node has already failed to download from the upstream, contact the owner directly. The zone's next
+		// gateway would only redirect back to this node.
 		upstreamFailedHere := slices.Contains(without, me.ID) && !r.store.Unwritable()
 		if !ok || m.Zone == me.Zone || upstreamFailedHere {
 			return owner
@@ -88,7 +90,7 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 // fetchFrom registers with node m and gets the blob from its swarm. It implements search.Request.Remote. Errors that
 // may be specific to m are converted so that the search fails over to another source.
 func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []string) error {
-	// m cannot fetch the blob and has already requested it from this node.
+	// Skip m if it has already asked this node for the blob because it cannot fetch the blob itself.
 	if s.blocklist.unable.Has(blobNode{s.digest, m.ID}) {
 		return search.ErrDeclined
 	}
@@ -158,7 +160,7 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, read
 	if err != nil && !s.local.isWhole() {
 		s.fromUpstream.Store(false)
 	}
-	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // peers see only the error's kind
+	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // log here: peers get only the error kind
 		s.log.Warn("cannot download a blob from the upstream", slog.Any("error", err))
 	}
 	s.readers <- nil

@@ -19,15 +19,15 @@ import (
 
 // A Handle lets one client read a blob during or after its fetch. It is not safe for concurrent use.
 //
-// Its methods keep waiting as long as any source remains. If the disk cannot store the blob, the Handle leaves the
-// swarm and streams the rest without storing it.
+// If a source fails, a Handle's methods keep waiting while other sources are tried. If the disk cannot store the blob,
+// the Handle leaves the swarm and streams the remaining data without storing it.
 type Handle struct {
 	manager *Manager
 	want    Want
 	swarm   *blobSwarm   // nil when through is set
 	through *passThrough // nil while the blob comes from its swarm
 	reader  *blobReader  // nil until the first write
-	size    int64        // as reported to the client; 0 until then
+	size    int64        // blob size reported to the client; 0 if not yet reported
 	sent    bool         // the client may have received bytes
 	list    *piece.List  // piece list of the last bytes sent from a swarm, if any
 
@@ -51,8 +51,9 @@ const (
 	FromUpstream
 )
 
-// Source returns where the blob comes from. The result does not change to FromDisk when the fetch completes, because a
-// small blob completes before its client receives the first byte.
+// Source reports where the blob's data comes from. It returns FromDisk only if this node already had the whole blob
+// when the Handle was created. Otherwise a small blob would appear to be cached, because its fetch often completes
+// before the client receives the first byte.
 func (h *Handle) Source() Source {
 	switch {
 	case h.through != nil:
@@ -65,7 +66,7 @@ func (h *Handle) Source() Source {
 	return FromPeer
 }
 
-// Size blocks until the blob's size is known and returns it in bytes, or the error of the fetch.
+// Size blocks until the blob's size is known and returns it in bytes. It returns an error if the fetch fails.
 func (h *Handle) Size(ctx context.Context) (int64, error) {
 	err := h.do(ctx, func(ctx context.Context) (err error) {
 		if h.through != nil {
@@ -86,12 +87,12 @@ func (h *Handle) Ready(ctx context.Context, off int64) error {
 	return h.do(ctx, func(ctx context.Context) error { return h.ready(ctx, off) })
 }
 
-// WriteRange writes n bytes starting at off to w as they arrive. If w can read directly from an *os.File, it is passed
-// one so that sendfile can be used.
+// WriteRange writes n bytes starting at off to w as they arrive. It uses sendfile if w can read directly from an
+// *os.File.
 //
 // The last piece is withheld until the digest is verified. Earlier pieces are checked only against the piece list,
-// which may be corrupt. Because a Handle serves all bytes from the same list, a client that receives the whole blob has
-// the correct data, regardless of the order of its ranges.
+// which may be corrupt. A Handle uses the same list for all reads, so a client that receives the whole blob always has
+// the correct data, regardless of the order in which it requests ranges.
 func (h *Handle) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	end := off + n
 	return h.do(ctx, func(ctx context.Context) error {
@@ -103,7 +104,7 @@ func (h *Handle) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 	})
 }
 
-// Done blocks until the blob's digest is verified, or returns the error of the fetch.
+// Done blocks until the blob's digest is verified. It returns an error if the fetch fails.
 func (h *Handle) Done(ctx context.Context) error {
 	return h.do(ctx, func(ctx context.Context) error {
 		if h.through != nil {
@@ -118,7 +119,7 @@ func (h *Handle) Stored(ctx context.Context) error {
 	return h.do(ctx, func(ctx context.Context) error { return h.swarm.life.await(ctx, h.swarm.stored) })
 }
 
-// Close releases the blob. The fetch continues for timing.Linger. Close may be called twice.
+// Close releases the blob. An unfinished fetch continues for timing.Linger. Close is idempotent.
 func (h *Handle) Close() error {
 	if h.through != nil {
 		h.through.close()
@@ -130,9 +131,9 @@ func (h *Handle) Close() error {
 // maxRetries limits how often a Handle restarts a fetch.
 const maxRetries = 3
 
-// do runs an operation, and retries it after errors that a different source or a pass-through can fix.
+// do runs operation. If it fails with a recoverable error, do retries it using another source or a pass-through.
 func (h *Handle) do(ctx context.Context, operation func(context.Context) error) error {
-	// Extend the client's timeout so that the search decides when a source has failed.
+	// Extend the client's timeout to give the search time to detect a failed source and fail over.
 	defer progress.From(ctx).Open(timing.StallTimeout)()
 	for retries := 0; ; retries++ {
 		err := h.try(ctx, operation)
@@ -181,7 +182,7 @@ func (h *Handle) prepareRetry(err error) bool {
 	case errors.Is(err, blobstore.ErrNotStored) && h.through == nil && h.want.passesThrough():
 		h.through = newPassThrough(h.manager, h.want)
 		if h.sent {
-			h.through.list = h.list.Clone() // other clients extend their copies
+			h.through.list = h.list.Clone() // copy, because other clients also append to the list
 			h.through.swarmClosed = h.swarm.closed
 		}
 		h.leaveSwarm()
@@ -210,7 +211,8 @@ func (h *Handle) sentOnlyVerified() bool {
 	return !h.sent || h.list == h.swarm.local.current().List
 }
 
-// rejoin moves to the blob's next swarm, or to a pass-through, and reports whether that is possible.
+// rejoin moves h to a new swarm for the blob, or to a pass-through if the blob cannot be stored. It reports whether it
+// succeeded.
 func (h *Handle) rejoin() bool {
 	next, err := h.manager.swarm(h.want)
 	if err != nil {
@@ -221,8 +223,8 @@ func (h *Handle) rejoin() bool {
 	return true
 }
 
-// wrapLocalError wraps errors that only concern this node, such as a cancelled fetch, in errAborted, which is an
-// oci.ErrUnavailable.
+// wrapLocalError converts internal errors, such as a cancelled fetch, to errAborted so that callers see
+// oci.ErrUnavailable. It returns other errors unchanged.
 func wrapLocalError(d oci.Digest, err error) error {
 	for _, local := range []error{blobstore.ErrClosed, errAbandoned, context.Canceled, context.DeadlineExceeded} {
 		if errors.Is(err, local) {
@@ -250,7 +252,7 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 		return err
 	}
 	_, data := s.local.content.get()
-	// The size cannot be trusted until the digest is verified.
+	// The blob's size is unverified, so a read at or past the end must wait for the digest check.
 	if s.local.isWhole() || data.partial == nil || off >= x.List.Size() {
 		return s.life.await(ctx, s.local.whole)
 	}
@@ -268,10 +270,10 @@ func (h *Handle) checkSize(size int64) error {
 	return nil
 }
 
-// piecesPerStep is the number of pieces written between updates of the client's position in the scheduler.
+// piecesPerStep is the number of pieces to write before reporting the client's new position to the scheduler.
 const piecesPerStep = 4
 
-// writeSome writes bytes from off up to at most end, and returns the offset after them.
+// writeSome writes a prefix of the range [off, end) to w and returns the next offset to write.
 func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (int64, error) {
 	if h.through != nil {
 		h.sent = true
@@ -322,8 +324,8 @@ func (h *Handle) openReader() (err error) {
 	return err
 }
 
-// closeReader closes the blob's file. A partial blob is closed in the background, because its last reader writes to the
-// disk, which may hang.
+// closeReader closes the blob's file. It closes a partial blob in the background, because closing the last reader
+// writes to the disk and may hang.
 func (h *Handle) closeReader() {
 	r := h.reader
 	h.reader = nil

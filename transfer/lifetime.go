@@ -34,7 +34,7 @@ type lifetime struct {
 // stop stops the swarm without blocking. Waiters receive the error from the first call.
 func (l *lifetime) stop(err error) {
 	if errors.Is(err, context.Canceled) {
-		err = errAborted // it was cancelled by this node, not by the client that gets the error
+		err = errAborted // avoid implying that the client's own context was cancelled
 	}
 	l.mu.Lock()
 	l.err = cmp.Or(l.err, err)

@@ -29,7 +29,7 @@ type localBlob struct {
 	content  *content
 
 	// The following channels are closed in order.
-	sized  chan struct{} // size is set; needs no I/O, so clients get headers even if the disk hangs
+	sized  chan struct{} // size is known; closed before any I/O, so a hung disk does not delay headers
 	listed chan struct{} // the piece list and exchange exist
 	// released is closed once the list and its pieces may be served to clients and registered nodes. A restored list is
 	// withheld until a parent sends the same midstates, the digest is verified, or timing.VerificationWait elapses.
@@ -39,12 +39,12 @@ type localBlob struct {
 	size      atomic.Int64 // bytes, according to the latest list
 	rootBytes atomic.Int64 // bytes downloaded by the root, inferred from the parents' midstates
 
-	isVerifying atomic.Bool // see BlobComplete
+	isVerifying atomic.Bool // a background call to verify is running
 	isConfirmed atomic.Bool // a parent has sent all midstates of the restored list
 
 	mu       sync.Mutex // must not be held while calling exchange methods
 	exchange *exchange.Exchange
-	listFrom string // see listSender
+	listFrom string // node that sent the piece list; see listSender
 	role     exchange.Role
 	closed   bool
 }
@@ -73,7 +73,6 @@ func (b *localBlob) pieceCount() int {
 	return 0
 }
 
-// isWhole reports whether every piece is present and verified.
 func (b *localBlob) isWhole() bool { return chans.IsClosed(b.whole) }
 
 // isRoot reports whether this node is downloading from the upstream or has the whole blob.
@@ -95,7 +94,7 @@ func (b *localBlob) setRole(r exchange.Role) {
 	}
 }
 
-// markReached marks steps as reached by closing their channels. It is idempotent.
+// markReached closes each of the given channels if it is still open.
 func (b *localBlob) markReached(steps ...chan struct{}) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -136,7 +135,8 @@ func (b *localBlob) recordMidstates(list *piece.List, n int) {
 	}
 }
 
-// isUnconfirmed reports whether the piece list is a restored one that neither a parent nor the digest has confirmed.
+// isUnconfirmed reports whether the piece list was restored and has not yet been confirmed by a parent or verified
+// against the digest.
 func (b *localBlob) isUnconfirmed() bool {
 	list, _ := b.content.get()
 	return list != nil && b.content.isRestored(list) && !b.isConfirmed.Load() && !b.isWhole()
@@ -145,8 +145,8 @@ func (b *localBlob) isUnconfirmed() bool {
 // NeedsNeighbours implements exchange.Observer.
 func (b *localBlob) NeedsNeighbours() { b.rootPath.requestNeighbours() }
 
-// checkDisk returns err, and ends the swarm if err means that the disk cannot store the blob. Clients then fall back to
-// a pass-through, and other nodes fail over to the successor.
+// checkDisk stops the swarm if err indicates that the disk cannot store the blob. Clients then fall back to a
+// pass-through, and other nodes fail over to the successor. It returns err unchanged.
 func (b *localBlob) checkDisk(err error) error {
 	if errors.Is(err, blobstore.ErrNotStored) {
 		b.unstorable.Add(b.digest)
@@ -189,7 +189,7 @@ func (b *localBlob) useList(list *piece.List, from string) error {
 	return b.checkDisk(err)
 }
 
-// openWhole serves the swarm from a blob that has just become whole in the store.
+// openWhole opens a blob that was just added to the store and starts serving it.
 func (b *localBlob) openWhole() error {
 	blob, err := b.store.Open(b.digest)
 	if err != nil {
@@ -198,8 +198,8 @@ func (b *localBlob) openWhole() error {
 	return b.useWhole(blob)
 }
 
-// openPartial implements useList for a partial blob. If the list's ID is unchanged, it only adds the midstates.
-// Otherwise it deletes the old list's pieces, unless they are complete.
+// openPartial opens a partial blob for list. If list has the same ID as the current list, it only adds the new
+// midstates. Otherwise it replaces the current list and deletes its pieces, unless the blob is already complete.
 func (b *localBlob) openPartial(list *piece.List, from string) error {
 	b.content.files.Lock()
 	defer b.content.files.Unlock()
@@ -212,7 +212,7 @@ func (b *localBlob) openPartial(list *piece.List, from string) error {
 		b.mu.Unlock()
 		return b.current().AddMidstates(1, list.Midstates(1))
 	case b.isWhole(), data.partial != nil && data.partial.Complete():
-		return nil // the exchange reports the last piece after it is stored
+		return nil // all pieces are stored, even if the exchange has not reported it yet
 	}
 	if data.partial != nil {
 		data.partial.Drop() // never mix pieces from different lists
@@ -224,7 +224,7 @@ func (b *localBlob) openPartial(list *piece.List, from string) error {
 	return b.replace(partial.List(), from, blobData{partial: partial})
 }
 
-// useWhole serves the swarm from a whole blob in the store. It takes ownership of blob.
+// useWhole starts serving a whole blob from the store. It takes ownership of blob.
 func (b *localBlob) useWhole(blob *blobstore.Blob) error {
 	list, err := blob.EnsureList(b.life.ctx)
 	if err != nil {
@@ -236,12 +236,13 @@ func (b *localBlob) useWhole(blob *blobstore.Blob) error {
 	return b.replace(list, "", blobData{blob: blob})
 }
 
-// replace sets a new piece list and its data, and starts a new exchange for it. It closes the old exchange and deletes
-// the old partial blob. A blob that is whole already keeps its list. replace takes ownership of data. The caller holds
-// content.files exclusively.
+// replace switches to a new piece list and data, and starts a new exchange. It closes the old exchange and deletes the
+// old partial blob. If the blob is already whole, the current list is kept.
+//
+// replace takes ownership of data. The caller must hold content.files for writing.
 func (b *localBlob) replace(list *piece.List, from string, data blobData) error {
 	if _, old := b.content.get(); old.partial != nil && old.partial != data.partial {
-		old.partial.Drop() // drop first, so that readers do not treat the new list as verifying old pieces
+		old.partial.Drop() // drop first, or readers could mistake old pieces for verified data
 	}
 	b.mu.Lock()
 	if b.closed {
@@ -291,7 +292,7 @@ func (b *localBlob) put(data []byte) error {
 	return x.StorePiece(0, data)
 }
 
-// commit moves a complete partial blob to its final place on disk, and announces it.
+// commit moves a complete partial blob into the store and notifies the tracker.
 func (b *localBlob) commit(origin blobstore.Origin) error {
 	_, data := b.content.get()
 	if data.partial == nil {

@@ -21,7 +21,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A Manager moves blobs to and from one node. It is safe for concurrent use.
+// A Manager downloads blobs for a node and serves them to its peers. It is safe for concurrent use.
 type Manager struct {
 	transferpb.UnimplementedTransferServer
 	*resources
@@ -71,8 +71,8 @@ func (mgr *Manager) Run(ctx context.Context) error {
 // Started returns a channel that is closed when Run has begun. Do not call Get before that.
 func (mgr *Manager) Started() <-chan struct{} { return mgr.running }
 
-// closeUnused closes the connections to nodes that are neither members nor part of a swarm. A node may register before
-// gossip has announced it.
+// closeUnused closes connections to nodes that are not farm members. It keeps connections that a swarm is using,
+// because a new node may register before gossip has announced it.
 func (mgr *Manager) closeUnused() {
 	used := make(map[string]bool)
 	for _, m := range mgr.members.Others() {
@@ -97,8 +97,8 @@ type Want struct {
 	Digest     oci.Digest
 	Size       int64 // size in bytes from the manifest; 0 if unknown
 	Ahead      bool  // prefetch; yields to blobs that clients are waiting for
-	// Anonymous indicates that the client has no credentials, so the download may use only the access that is available
-	// to all clients.
+	// Anonymous indicates that the client has no credentials. The download is then limited to content that any client
+	// may access.
 	Anonymous bool
 
 	serveOnly bool   // serve existing pieces to peers without fetching
@@ -110,8 +110,8 @@ func (w Want) access() ingest.Access {
 	return ingest.Access{Repository: w.Repository, Node: w.node, Token: w.token, Anonymous: w.Anonymous}
 }
 
-// passesThrough reports whether the blob is passed through when the disk cannot store it. Other nodes fail over to the
-// successor instead.
+// passesThrough reports whether the request falls back to a pass-through if the disk cannot store the blob. Prefetches
+// and peer requests do not; a peer fails over to the successor instead.
 func (w Want) passesThrough() bool { return !w.Ahead && w.node == "" }
 
 // Get starts or joins the fetch of a blob and returns a Handle for reading it. It does not block. The caller must close
@@ -130,8 +130,8 @@ func (mgr *Manager) Get(w Want) (*Handle, error) {
 	return &Handle{manager: mgr, want: w, swarm: s, wasWhole: s.local.isWhole()}, nil
 }
 
-// swarm returns the blob's swarm, starting a new one if none can accept another user. The caller is a user until it
-// calls demand.release.
+// swarm adds the caller as a user of the blob's swarm and returns the swarm. It starts a new swarm if necessary. The
+// caller must call demand.release when done.
 func (mgr *Manager) swarm(w Want) (s *blobSwarm, err error) {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
@@ -185,7 +185,6 @@ func (mgr *Manager) checkStorable(d oci.Digest) error {
 	return nil
 }
 
-// find returns the running swarm for d, or nil.
 func (mgr *Manager) find(d oci.Digest) *blobSwarm {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
@@ -201,8 +200,8 @@ func (mgr *Manager) swarms() []*blobSwarm {
 	return slices.Collect(maps.Values(mgr.latest))
 }
 
-// enter registers background work that outlives its request. The work must call done when it finishes, because Run
-// waits for it. It returns ErrStopped if the manager is not running.
+// enter registers work that Run must wait for before returning. The caller must call done when the work finishes. enter
+// returns ErrStopped if the manager is not running.
 func (mgr *Manager) enter() (done func(), err error) {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
@@ -279,7 +278,7 @@ func (mgr *Manager) IsReceiving(d oci.Digest) bool {
 	return s != nil && !s.local.isWhole() && s.demand.isStarted()
 }
 
-// Unfinished returns the blobs that have a swarm on this node and are not whole here.
+// Unfinished returns the digests of the incomplete blobs that have a swarm on this node.
 func (mgr *Manager) Unfinished() []oci.Digest {
 	var out []oci.Digest
 	for _, s := range mgr.swarms() {
@@ -290,7 +289,7 @@ func (mgr *Manager) Unfinished() []oci.Digest {
 	return out
 }
 
-// Origin returns where this node last fetched a blob from, or the zero Origin when it does not remember a fetch.
+// Origin returns the source of this node's last fetch of d, or the zero Origin if no fetch is recorded.
 func (mgr *Manager) Origin(d oci.Digest) pulls.Origin { return mgr.traffic.Origins.Of(d) }
 
 // BytesBySender returns the bytes received from each sender in the last fetch of d. See traffic.Origins.BytesBySender.

@@ -67,7 +67,8 @@ func (c *parentCall) register(ctx context.Context, without []string, token strin
 
 func (c *parentCall) isCrossZone() bool { return c.parent.Zone != c.cfg.Self.Zone }
 
-// open starts the stream and sends the first request: the blob, this node, and the pieces that it has.
+// open starts the Register stream and sends the initial request, which identifies the blob and lists this node's
+// pieces.
 func (c *parentCall) open(ctx context.Context, without []string, token string) error {
 	repo := c.demand.Access().Repository
 	conn, err := c.conn(c.parent)
@@ -115,7 +116,7 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 		case <-ctx.Done():
 			if !c.local.isWhole() {
 				c.link.leave(nil)
-				return <-ended // wait, so that a late list from this parent cannot replace the next parent's
+				return <-ended // wait, or a late reply could overwrite the next parent's piece list
 			}
 		}
 	}
@@ -123,7 +124,8 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 	return nil
 }
 
-// reportComplete releases the parent once the store has accepted or rejected the blob.
+// reportComplete tells the parent that this node has the whole blob. It first waits until the store has accepted or
+// rejected the blob.
 func (c *parentCall) reportComplete() {
 	if c.life.await(c.stream.Context(), c.stored) == nil && c.local.current().Pieces().Full() {
 		_ = c.stream.Send(&transferpb.RegisterRequest{Complete: true})
@@ -147,7 +149,6 @@ func (c *parentCall) receive(ctx context.Context) error {
 	}
 }
 
-// handle processes one reply from the parent. An error terminates the call.
 func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
 	switch {
 	case r.GetDeclined():
@@ -174,7 +175,6 @@ func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) er
 	return c.extendSwarm(r)
 }
 
-// extendSwarm adds the midstates and the neighbours of a reply to the exchange.
 func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	if c.x == nil || c.local.isWhole() {
 		return nil
@@ -200,8 +200,8 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// recordHeartbeat records the progress and the chain of waiting nodes in the parent's heartbeat. It returns a
-// MovedError to this node itself if it must break a cycle of waiting nodes.
+// recordHeartbeat records the parent's progress and its path to the root. If this node must break a cycle of waiting
+// nodes, recordHeartbeat returns a MovedError that redirects the search to this node.
 func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 	c.life.meter().Add(codec.DecodeProgress(r.GetProgress()))
 	breaksCycle := c.rootPath.recordChain(c.link, r.GetWaitsFor(), pace{
@@ -214,7 +214,8 @@ func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// useList adopts the parent's piece list. Only the most recently added source may replace an existing list.
+// useList adopts the parent's piece list. An existing list is replaced only if this is the newest parent and this node
+// is not the root.
 func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	list, err := codec.DecodeList(h)
 	if err == nil && list.Digest() != c.local.digest {
@@ -235,8 +236,8 @@ func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	return nil
 }
 
-// handleRedirect converts a redirect to a MovedError. It also merges the parent's members, because the redirect may
-// come from another ring.
+// handleRedirect converts a redirect to a MovedError. It also merges any member list in the reply, because the parent
+// may have a different view of the ring.
 func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 	if len(r.GetMembers()) > 0 {
 		c.members.Merge(r.GetMembers())
@@ -245,7 +246,7 @@ func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 	switch {
 	case r.GetDelegated():
 		c.rootPath.setDelegate(r.GetRedirect())
-	case c.x == nil: // otherwise this is a handover, and the parent keeps its pieces
+	case c.x == nil: // not a handover, so the parent does not have the blob
 		c.tracker.Forget(c.local.digest, c.parent.ID)
 		c.rootPath.addTried(c.parent.ID)
 	}

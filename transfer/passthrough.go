@@ -19,17 +19,18 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// blockSize is how many bytes a node requests at a time outside of a swarm.
+// blockSize is the number of bytes per request when reading a blob without joining its swarm.
 const blockSize = 1 << 20
 
-// A passThrough streams a blob to one client when the node cannot store it. It reads pieces in order from the blob's
-// owner, which fetches the blob on its behalf, or else from the upstream. It buffers one piece at a time and hashes
-// each before sending it, so the last piece is withheld until the digest is verified.
+// A passThrough streams a blob to one client when this node cannot store it. It requests pieces in order from the
+// blob's owner, which fetches the blob on its behalf. If that fails, it falls back to the upstream. It buffers one
+// piece at a time and hashes each piece before sending it, so the last piece is withheld until the digest is verified.
 type passThrough struct {
 	manager *Manager
 	want    Want
 	list    *piece.List // nil until the size is known
-	// swarmClosed is not nil when list comes from a swarm. It is closed when that swarm has closed its files.
+	// swarmClosed is closed when the swarm that supplied list has closed its files. It is nil if list did not come from
+	// a swarm.
 	swarmClosed <-chan struct{}
 
 	index int // index of the piece in data, or -1
@@ -42,7 +43,7 @@ type passThrough struct {
 	closeBody  func()    // closes upstream
 }
 
-// A chunk is a part of a blob that one source has sent.
+// A chunk is a byte range of a blob, received from a single source.
 type chunk struct {
 	data   []byte
 	size   int64  // total blob size reported by the source; negative if unknown
@@ -70,7 +71,8 @@ func (p *passThrough) size(ctx context.Context) (int64, error) {
 	return p.list.Size(), nil
 }
 
-// writeSome writes the bytes from off up to the end of their piece, or up to end, and returns the offset after them.
+// writeSome writes a prefix of the range [off, end) to w and returns the next offset to write. It writes from at most
+// one piece.
 func (p *passThrough) writeSome(ctx context.Context, w io.Writer, off, end int64) (int64, error) {
 	if err := p.load(ctx, off); err != nil {
 		return off, err
@@ -136,8 +138,8 @@ func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 	return nil
 }
 
-// deletePartial asynchronously deletes the pieces that the swarm left on disk. It is called after a mismatch against
-// their list.
+// deletePartial asynchronously deletes the partial blob that the swarm left on disk. It is called when a piece fails
+// verification, because the swarm's piece list may be corrupt.
 func (p *passThrough) deletePartial() {
 	mgr, d, closed := p.manager, p.want.Digest, p.swarmClosed
 	if closed == nil {
@@ -151,7 +153,8 @@ func (p *passThrough) deletePartial() {
 	})
 }
 
-// issueList starts a piece list that only this client uses.
+// issueList creates a private piece list for this pass-through. It takes the blob's size from the first chunk if
+// possible.
 func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 	size, inManifest := first.size, p.want.Size
 	manifestDiffers := inManifest > 0 && inManifest != size
@@ -171,7 +174,8 @@ func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 	return nil
 }
 
-// blame returns the error for corrupt data. If a peer sent the data, it is blocklisted for this blob.
+// blame returns the error to report for corrupt data. If a peer sent the data, blame also blocklists the peer for this
+// blob.
 func (p *passThrough) blame(err error) error {
 	if p.sender == "" {
 		return fmt.Errorf("upstream %s: %w", p.want.Repository.Upstream, err)
@@ -179,8 +183,8 @@ func (p *passThrough) blame(err error) error {
 	return p.manager.blameSender(p.want.Digest, p.sender)
 }
 
-// fetch returns n bytes from off, or fewer at the end of the blob. It keeps using the source of the previous piece
-// until that fails.
+// fetch returns up to n bytes starting at off. It reuses the source of the previous piece and searches for another only
+// if that source fails.
 func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 	if p.upstream != nil && p.upstreamAt == off {
 		if c, err := p.readUpstream(ctx, -1, n); err == nil { // on error, search again: a peer may now have the blob
@@ -276,7 +280,7 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 		return chunk{}, err
 	}
 	defer func() { _ = h.Close() }()
-	defer h.swarm.demand.keepFor(timing.Linger) // a blob that is larger than the cache lives only as long as its swarm
+	defer h.swarm.demand.keepFor(timing.Linger) // keep the swarm open: a blob too large to cache is lost with it
 	size, err := h.Size(ctx)
 	if err != nil {
 		return chunk{}, err
@@ -287,7 +291,7 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 	return chunk{data: data.Bytes(), size: size}, err
 }
 
-// readStored returns n bytes from off, or fewer at the end, of a whole blob in the store.
+// readStored returns up to n bytes at offset off from a whole blob in the store.
 func (mgr *Manager) readStored(ctx context.Context, d oci.Digest, off, n int64) (chunk, error) {
 	if mgr.store.IsFrozen() {
 		return chunk{}, errDiskHung

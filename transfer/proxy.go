@@ -26,8 +26,9 @@ func (r *resources) proxy() ingest.OpenFunc {
 	}
 }
 
-// egressProxy returns a peer to proxy upstream requests through if this node has no egress. A proxy is needed only when
-// no node with egress can store the blob. As a last resort it returns an unresponsive peer, which may just be busy.
+// egressProxy selects a peer to proxy upstream requests if this node has no egress. A proxy is needed only when no node
+// with egress can store the blob. It prefers a responsive peer, but falls back to an unresponsive peer, which may just
+// be busy.
 func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 	if r.hasEgress() {
 		return proxy, false
@@ -45,7 +46,7 @@ func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 	return proxy, ok
 }
 
-// openViaProxy is like ingest.Upstream.Blob, but reads through the node proxy.
+// openViaProxy is like ingest.Upstream.Blob, but sends the requests through the given proxy node.
 func (r *resources) openViaProxy(
 	ctx context.Context, proxy member.Member, w Want, off, n int64,
 ) (ingest.Body, error) {

@@ -95,7 +95,6 @@ func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest)
 
 var errInvalidRange = errors.New("invalid range request")
 
-// readRange validates a Range request and reads its bytes in the requested mode.
 func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (chunk, error) {
 	d, repo, err := mgr.parseTarget(q.GetDigest(), q.GetUpstream(), q.GetRepository())
 	off, n := q.GetOffset(), q.GetLength()
@@ -112,7 +111,7 @@ func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (
 	return chunk{}, errInvalidRange
 }
 
-// readUnstored returns n bytes from off, or fewer at the end of the blob, straight from the upstream.
+// readUnstored reads up to n bytes at offset off directly from the upstream, without storing them.
 func (mgr *Manager) readUnstored(ctx context.Context, w Want, off, n int64) (chunk, error) {
 	body, err := mgr.upstreams.Open(ctx, w.access(), w.Digest, off, n)
 	if err != nil {

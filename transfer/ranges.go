@@ -10,18 +10,19 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 )
 
-// OpenColdRange requests n bytes at off directly from the upstream, for a blob that no node has or is fetching. The
-// data is neither verified nor cached, so it must never add up to a whole blob. The caller must close the body.
+// OpenColdRange requests n bytes at off directly from the upstream, provided that no node has the blob or is fetching
+// it. The data is neither verified nor cached, so callers must not assemble a whole blob from such ranges. The caller
+// must close the body.
 //
-// If ok is false, the caller must use Get instead: either the farm may have the blob, or this node is not allowed or
-// not able to download the range.
+// If ok is false, the caller must use Get instead. This happens if the farm may have the blob, or if this node is not
+// allowed or not able to download the range.
 func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ io.ReadCloser, ok bool) {
 	defer progress.From(ctx).Open(timing.StallTimeout)()
 	if !mgr.mayReadRanges(w.Repository) || !mgr.isCold(ctx, w.Digest) {
 		return nil, false
 	}
 	body, err := mgr.upstreams.Open(ctx, w.access(), w.Digest, off, n)
-	if err != nil { // another node may reach the upstream
+	if err != nil { // fall back to Get, since another node may be able to reach the upstream
 		mgr.log.Debug("cannot download part of a blob from the upstream", slog.String("digest", w.Digest.String()),
 			slog.Any("error", err))
 		return nil, false
@@ -33,7 +34,8 @@ func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ 
 	return coldRange{body, mgr.resources, w.Digest}, true
 }
 
-// mayReadRanges reports whether this node may download ranges of blobs it does not own from repo's upstream.
+// mayReadRanges reports whether this node may send range requests directly to repo's upstream, bypassing the blob's
+// owner.
 func (mgr *Manager) mayReadRanges(repo oci.Repository) bool {
 	if mgr.isHosted(repo) || mgr.connectionsTo(repo) <= 0 {
 		return false
@@ -41,7 +43,8 @@ func (mgr *Manager) mayReadRanges(repo oci.Repository) bool {
 	return mgr.hasEgress() && mgr.tracker.AllowsFallback()
 }
 
-// isCold reports whether it is certain that no node, including this one, has or fetches any part of a blob.
+// isCold reports whether no node in the farm has or is fetching any part of the blob. It returns false if this cannot
+// be determined.
 func (mgr *Manager) isCold(ctx context.Context, d oci.Digest) bool {
 	if mgr.find(d) != nil || mgr.store.HasPartial(d) {
 		return false

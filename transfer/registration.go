@@ -24,7 +24,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// maxOtherHolders is how many holders a node gets in addition to its neighbours.
+// maxOtherHolders is the maximum number of holders offered to a registering node in addition to its neighbours.
 const maxOtherHolders = 3
 
 // Register adds a peer to a blob's swarm, starting the fetch with the peer's token if necessary. It streams the piece
@@ -50,7 +50,7 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	mgr.registrations.Add(1)
 	defer mgr.registrations.Add(-1)
 	mgr.tracker.RecordContact(q.GetNode().GetId(), q.GetRingHash())
-	mgr.tracker.Forget(d, append(q.GetTried(), q.GetNode().GetId())...) // the sender does not have the blob either
+	mgr.tracker.Forget(d, append(q.GetTried(), q.GetNode().GetId())...) // none of these nodes has the blob
 	if q.GetList() != nil && mgr.find(d) == nil {
 		mgr.tracker.AddPartialHolder(d, q.GetNode().GetId())
 	}
@@ -79,14 +79,14 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	return r.serve(stream.Context(), q)
 }
 
-// swarmFor returns this node's swarm for a registering node, which counts as a user until the caller releases it.
-// It starts the swarm if necessary. When another node leads the swarm, holds the blob or owns it, it returns that node
-// as moved.
+// swarmFor adds the sender of q as a user of the blob's swarm, starting the swarm if necessary. The caller must call
+// demand.release when done. If the sender should register with another node instead, swarmFor returns a nil swarm and
+// that node's ID in moved.
 func (mgr *Manager) swarmFor(
 	d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest,
 ) (s *blobSwarm, moved string, err error) {
 	moved = mgr.redirectTarget(d, repo, q)
-	// Never redirect a node of this zone into another zone: this node acts as its gateway (P11).
+	// Do not redirect a node in this zone to another zone. Act as its gateway instead (P11).
 	isGateway := q.GetNode().GetZone() == mgr.cfg.Self.Zone && mgr.isInOtherZone(moved)
 	if moved != "" && !isGateway {
 		return nil, moved, nil
@@ -101,7 +101,7 @@ func (mgr *Manager) swarmFor(
 	return s, "", err
 }
 
-// redirectTarget returns the node that the sender of q should register with, or "" for this one.
+// redirectTarget returns the node that the sender of q should register with, or "" if it should stay with this node.
 func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) string {
 	caller := q.GetNode()
 	without := slices.Concat(q.GetLost(), q.GetTried(), mgr.tracker.Lost(), []string{caller.GetId()})
@@ -112,12 +112,12 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 		s.stopWaitingFor(q)
 		at := s.rootPath.parent()
 		if at == "" {
-			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node will register there too
+			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node is about to register there too
 		}
 		if slices.Contains(without, at) {
 			return ""
 		}
-		return at // keep a single swarm instead of forming a chain
+		return at // redirect to the parent to avoid a chain of registrations
 	}
 	if _, err := mgr.store.Stat(d); err == nil || mgr.tracker.IsReading(d) {
 		return ""
@@ -128,21 +128,22 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 	return mgr.upstreamNodeFor(d, repo, q)
 }
 
-// stopWaitingFor cancels a registration that depends on the sender of q, because the sender has failed over to this
-// node.
+// stopWaitingFor breaks a cycle in which this node waits for the sender of q while the sender has failed over to this
+// node. It does so by cancelling the registration with the current parent.
 func (s *blobSwarm) stopWaitingFor(q *transferpb.RegisterRequest) {
 	caller := q.GetNode().GetId()
 	chain, _ := s.rootPath.chain()
 	if !slices.Contains(chain, caller) {
 		return
 	}
-	isAncestor := s.rootPath.isDelegate(chain[0]) // the sender is above this node in a lost root's tree
+	isAncestor := s.rootPath.isDelegate(chain[0]) // the sender is an ancestor whose root has failed
 	if isAncestor || cannotFetch(q) {
 		s.rootPath.leave(chain[0], search.ErrDeclined)
 	}
 }
 
-// cannotFetch reports whether the sender of q has skipped itself, because it is impaired or cannot reach the upstream.
+// cannotFetch reports whether the sender of q lists itself as lost. A node does this when it is impaired or cannot
+// reach the upstream.
 func cannotFetch(q *transferpb.RegisterRequest) bool {
 	return slices.Contains(q.GetLost(), q.GetNode().GetId())
 }
@@ -159,29 +160,30 @@ func sampleHolders(holders []string) []string {
 	return holders[:min(len(holders), maxOtherHolders)]
 }
 
-// upstreamNodeFor returns the node that should read a cold blob from the upstream, or "" for this one. It may be the
-// sender of q.
+// upstreamNodeFor returns the node that should download an uncached blob from the upstream, or "" if this node should.
+// The result may be the sender of q.
 func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) string {
 	caller, self := q.GetNode().GetId(), mgr.cfg.Self.ID
 	view := mgr.members.View()
 	owner := view.OwnerWithout(d, slices.Concat(q.GetLost(), mgr.tracker.Lost())...)
 	alreadyTried := slices.Contains(q.GetTried(), self)
-	// A successor has received no announcements and must query all members. If it does not even know the sender, it may
-	// be missing other new members too, so the sender runs that query instead.
+	// A successor receives no announcements, so it must query all members to find the blob. If the sender is missing
+	// from this node's member list, other new members may be missing too. Let the sender run the query instead.
 	_, knowsCaller := mgr.members.Lookup(caller)
 	isSuccessor := owner == self && view.Owner(d) != self
 	if isSuccessor && !knowsCaller && !alreadyTried && !cannotFetch(q) {
 		return caller
 	}
 	if owner != self {
-		// While rings differ, a node may be redirected in a loop, in which case this node locates the blob itself.
+		// Nodes with different rings can redirect the sender in a loop. Break the loop by locating the blob from this
+		// node.
 		if alreadyTried && owner != caller && slices.Contains(q.GetTried(), owner) {
 			return ""
 		}
 		return owner
 	}
-	// No node in this zone wants the blob, so let the caller's zone download it. If that fails, its gateway registers
-	// here again.
+	// No node in this zone needs the blob, so let the sender download it in its own zone. If that fails, the sender
+	// registers with this node again.
 	if m, _ := view.Member(caller); m.Egress && mgr.isInOtherZone(caller) && !mgr.isHosted(repo) && !alreadyTried {
 		mgr.tracker.AddPartialHolder(d, caller)
 		return caller
@@ -194,7 +196,8 @@ func (r *resources) isInOtherZone(node string) bool {
 	return ok && m.Zone != r.cfg.Self.Zone
 }
 
-// countInZone counts the nodes that are live members of this zone, excluding this node and except.
+// countInZone returns how many of the given nodes are alive and in this node's zone. It skips this node and the node
+// with ID except.
 func (r *resources) countInZone(nodes []string, except string) (count int) {
 	for _, id := range nodes {
 		m, ok := r.members.Lookup(id)
@@ -214,7 +217,7 @@ func (mgr *Manager) redirect(to string, d oci.Digest, q *transferpb.RegisterRequ
 	return reply
 }
 
-// A registration is one node that has registered with this node for a blob.
+// A registration serves one peer's Register stream for a blob.
 type registration struct {
 	manager       *Manager
 	swarm         *blobSwarm
@@ -243,7 +246,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 		return sendError(r.stream, err)
 	}
 	list, _ := r.swarm.local.content.get()
-	if list.Size() <= r.manager.cfg.InlineMax && list.Count() == 1 { // a peer's list may use smaller pieces
+	if list.Size() <= r.manager.cfg.InlineMax && list.Count() == 1 { // a peer's list may split even a small blob
 		return r.sendInline(ctx)
 	}
 	if err := r.join(q); err != nil {
@@ -254,7 +257,8 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 	return r.sendLoop(ctx)
 }
 
-// await sends heartbeats until step is closed. If the registration is interrupted first, it returns the cause.
+// await waits for step to be closed, sending heartbeats in the meantime. If the registration is interrupted first, it
+// returns the cause.
 func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 	for !chans.IsClosed(step) {
 		select {
@@ -286,8 +290,8 @@ func (r *registration) sendHeartbeat() error {
 	if p.slowDownload {
 		reply.SlowDownload = &p.downloadRate
 	}
-	// A successor inherits midstates for pieces it has not downloaded yet, so a wait for those pieces does not indicate
-	// a slow link.
+	// A successor inherits midstates for pieces that it has not downloaded yet, so peers may have to wait for them. Set
+	// Throttled so that peers do not attribute the delay to a slow link.
 	isSuccessor := s.local.isRoot() && !s.local.isWhole() && s.local.listSender() != ""
 	reply.Throttled = p.throttled || isSuccessor || r.manager.peers.Upload.Rate() > 0
 	return r.stream.Send(reply)
@@ -311,7 +315,8 @@ func sendError(stream transferpb.Transfer_RegisterServer, err error) error {
 	return stream.Send(&transferpb.RegisterReply{Error: peers.EncodeError(err)})
 }
 
-// sendInline waits until a small blob is whole here and the upload limit allows it, and sends it in one message.
+// sendInline sends a small blob in a single message. It first waits for the blob to be complete and for the upload rate
+// limit.
 func (r *registration) sendInline(ctx context.Context) error {
 	if err := r.await(ctx, r.swarm.local.whole); err != nil {
 		return sendError(r.stream, err)
@@ -354,7 +359,7 @@ func (r *registration) join(q *transferpb.RegisterRequest) error {
 	return nil
 }
 
-// newMidstates returns a reply with the midstates that the node does not have yet.
+// newMidstates returns a reply containing the midstates that have not been sent to the peer yet.
 func (r *registration) newMidstates() *transferpb.RegisterReply {
 	states := r.x.List.Midstates(r.midstates)
 	from := r.midstates
@@ -362,8 +367,7 @@ func (r *registration) newMidstates() *transferpb.RegisterReply {
 	return &transferpb.RegisterReply{MidstatesFrom: int32(from), Midstates: states}
 }
 
-// sendLoop sends a registered node the queued replies, midstates as they become known, and heartbeats, until the
-// registration ends.
+// sendLoop sends queued replies, new midstates and heartbeats to the peer until the registration ends.
 func (r *registration) sendLoop(ctx context.Context) error {
 	for {
 		grown := r.x.List.Grown()
@@ -400,7 +404,8 @@ func (r *registration) sendLoop(ctx context.Context) error {
 // priority when one of the peer's clients is waiting, and sends more neighbours on request.
 //
 // Once the peer has the whole blob, readReports records it as a holder and calls release. The peer stays registered but
-// is no longer a user; otherwise two nodes registered with each other would keep their swarms alive forever.
+// no longer keeps the swarm open. Without this, two nodes that are registered with each other would never close their
+// swarms.
 func (r *registration) readReports(release func()) {
 	defer close(r.ended)
 	for {

@@ -77,7 +77,6 @@ func (r *resources) conn(m member.Member) (grpc.ClientConnInterface, error) {
 	return peerid.Bind(c, m.ID), nil
 }
 
-// isImpaired reports whether gossip marks another node as impaired.
 func (r *resources) isImpaired(node string) bool {
 	m, _ := r.members.Lookup(node)
 	return m.Impaired
@@ -86,8 +85,8 @@ func (r *resources) isImpaired(node string) bool {
 // Stats holds a node's transfer statistics. The last three fields are gauges; the rest are totals since startup.
 type Stats struct {
 	UpstreamBytes      int64 // received from upstreams
-	SentBytes          int64 // pieces sent to peers
-	ReceivedBytes      int64 // pieces received from peers
+	SentBytes          int64 // piece data sent to peers
+	ReceivedBytes      int64 // piece data received from peers
 	CrossZoneBytes     int64 // subset of ReceivedBytes that came from other zones
 	PiecesSent         int64
 	PiecesReceived     int64
@@ -108,7 +107,7 @@ type Stats struct {
 	Registrations      int   // active Register calls
 }
 
-// Stats returns the totals of the manager, the tracker and the connections.
+// Stats returns the current transfer statistics.
 func (mgr *Manager) Stats() Stats {
 	c, network := mgr.traffic, mgr.peers.Stats()
 	s := Stats{
@@ -130,7 +129,6 @@ func (mgr *Manager) Stats() Stats {
 	return s
 }
 
-// isHosted reports whether a repository belongs to the farm and has no upstream.
 func (r *resources) isHosted(repo oci.Repository) bool {
 	return r.hosted != nil && repo != (oci.Repository{}) && r.hosted(repo)
 }
@@ -140,9 +138,9 @@ func (r *resources) hasEgress() bool {
 	return !ok || self.Egress
 }
 
-// pullToken returns a token that lets a peer download from a.Repository, or "" if none is needed. An error means that
-// only this node can access the repository. It may call the upstream's token service. If a came from a peer, it returns
-// that peer's token.
+// pullToken returns a token that lets a peer download from a.Repository, or "" if none is needed. If a came from a
+// peer, it returns that peer's token. Otherwise it may call the upstream's token service. An error means that only this
+// node can access the repository.
 func (r *resources) pullToken(ctx context.Context, a ingest.Access) (string, error) {
 	if r.credentials == nil || a.Node != "" || a.Anonymous || r.isHosted(a.Repository) {
 		return a.Token, nil

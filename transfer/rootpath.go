@@ -9,11 +9,11 @@ import (
 	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
-// maxWaitChain limits the chain of waiting nodes that a node reports.
+// maxWaitChain is the maximum number of nodes that a heartbeat lists on the path to the root.
 const maxWaitChain = 16
 
-// A rootPath is a node's view of its path to the swarm's root, the node that is downloading from the upstream or has
-// the whole blob.
+// A rootPath tracks the chain of parents from this node to the swarm's root. The root is the node that is downloading
+// the blob from the upstream or already has all of it.
 type rootPath struct {
 	self string
 
@@ -23,7 +23,7 @@ type rootPath struct {
 	handover   *handover     // see nextHandover; nil if there are no waiters
 	own        pace          // pace of this node's download while it is the root
 	tried      []string      // nodes that turned out not to have the blob
-	delegate   string        // node that this node was last delegated to
+	delegate   string        // parent assigned by the most recent delegation
 	neighbours []string      // offered in redirects; contacted once there is a piece list
 }
 
@@ -38,17 +38,17 @@ type parent struct {
 	pace     pace
 }
 
-// A pace explains why pieces arrive slowly from the root. The zero value means that no cause is known.
+// A pace describes why pieces are arriving slowly from the root. The zero value means that no cause is known.
 type pace struct {
 	throttled    bool  // a deliberate rate limit applies somewhere on the path
 	slowDownload bool  // the root's download from the upstream is too slow
 	downloadRate int64 // bytes per second; valid if slowDownload is set
 }
 
-// A handover tells the nodes that have registered here that another node has taken over.
+// A handover notifies registered peers that another node has taken over the download.
 type handover struct {
 	done chan struct{}
-	to   string // valid when done is closed
+	to   string // ID of the new root; valid once done is closed
 }
 
 func (r *rootPath) add(p *parent) {
@@ -76,7 +76,6 @@ func (r *rootPath) leave(id string, cause error) bool {
 	return true
 }
 
-// find returns the registration with a node, or nil.
 func (r *rootPath) find(id string) *parent {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -86,7 +85,7 @@ func (r *rootPath) find(id string) *parent {
 	return nil
 }
 
-// chain returns the newest parent and the nodes that it waits for, up to the root, and the pace of that path.
+// chain returns the node IDs on the path from the newest parent to the root, along with the pace of that path.
 func (r *rootPath) chain() (ids []string, _ pace) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -123,7 +122,7 @@ func (r *rootPath) recordChain(p *parent, waitsFor []string, current pace) (brea
 	return breaksCycle
 }
 
-// setOwnPace records the pace of this node's download, for its heartbeats.
+// setOwnPace records the pace of this node's download, which is reported in heartbeats.
 func (r *rootPath) setOwnPace(p pace) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -139,7 +138,7 @@ func (r *rootPath) ownPace() pace {
 	return r.own
 }
 
-// requestNeighbours makes each registration request more neighbours.
+// requestNeighbours asks each parent for more neighbours. It does not block.
 func (r *rootPath) requestNeighbours() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -165,7 +164,7 @@ func (r *rootPath) sendHeartbeats() {
 	r.broadcast()
 }
 
-// broadcast is sendHeartbeats for a caller that holds mu.
+// broadcast is like sendHeartbeats, but the caller must hold mu.
 func (r *rootPath) broadcast() {
 	if r.changed != nil {
 		close(r.changed)
@@ -173,7 +172,7 @@ func (r *rootPath) broadcast() {
 	}
 }
 
-// nextHandover returns the handover that the next call of handOver completes.
+// nextHandover returns a handover whose done channel is closed by the next call to handOver.
 func (r *rootPath) nextHandover() *handover {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -183,7 +182,7 @@ func (r *rootPath) nextHandover() *handover {
 	return r.handover
 }
 
-// handOver redirects all nodes that have registered here so far.
+// handOver redirects all currently registered peers to the given node.
 func (r *rootPath) handOver(to string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -194,7 +193,7 @@ func (r *rootPath) handOver(to string) {
 	}
 }
 
-// addTried records that the node id has redirected this one, and so does not have the blob.
+// addTried records that node id replied with a redirect and therefore does not have the blob.
 func (r *rootPath) addTried(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -221,8 +220,8 @@ func (r *rootPath) isDelegate(id string) bool {
 	return r.delegate == id
 }
 
-// addNeighbours saves neighbours until there is a piece list. Only the first offer is kept, because in a tree it is
-// drawn from the whole swarm.
+// addNeighbours saves the neighbours offered in a redirect until a piece list is available. It keeps only the first
+// offer, which comes from highest in the delegation tree and so samples the whole swarm.
 func (r *rootPath) addNeighbours(ids []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -39,8 +39,8 @@ func (mgr *Manager) RegisterService(s *grpc.Server) {
 	s.RegisterService(&desc, mgr)
 }
 
-// handler returns a gRPC handler that decodes into newRequest's result and calls serve. It replaces the generated
-// handler, which would copy the bytes of a piece.
+// handler returns a gRPC handler that decodes each request into a message from newRequest and passes it to serve. It is
+// used instead of the generated handler to avoid copying piece data.
 func handler[Q, R any](
 	call string, newRequest func() Q, serve func(context.Context, Q) (R, error),
 ) grpc.MethodHandler {

@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	// slowRateThreshold is the rate, in bytes per second, below which a node waiting for pieces also tries the
-	// successor. With a higher threshold, a busy LAN or a distant upstream would trigger futile trials.
+	// slowRateThreshold is the rate, in bytes per second, below which a transfer is considered slow and the successor
+	// is also tried. With a higher threshold, a busy LAN or a distant upstream would trigger unnecessary trials.
 	slowRateThreshold = 4 << 20
 	// minRateSampleBytes is the minimum sample size for measuring a rate. A source that sends nothing is treated as
 	// unresponsive or stalled instead.
@@ -50,7 +50,8 @@ func (mgr *Manager) supervise(ctx context.Context) {
 
 // awaitTick blocks until the next check is due. It records the timer's latency as a measure of CPU contention.
 func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
-	// Check less often on a busy host, because each wake-up takes CPU from the nodes this node is waiting for.
+	// Check less often on a busy host. Each wake-up uses CPU time that other nodes on the host may need to send pieces
+	// to this node.
 	period, started := max(timing.Tick, mgr.peers.HedgeDelay()/4, mgr.peers.CPUDelay()/4), (<-chan struct{})(nil)
 	if isIdle {
 		period, started = timing.HintTTL, mgr.started
@@ -65,11 +66,11 @@ func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 	}
 }
 
-// A peerRateMonitor measures throughput while this node waits for pieces that the root has already downloaded. A slow
-// upstream does not cause such waits, because each piece is available immediately after its midstate.
+// A peerRateMonitor measures throughput from peers while this node lags behind the root. It considers only pieces that
+// the root has already downloaded, so a slow upstream does not affect the result.
 type peerRateMonitor struct {
-	since    time.Time // zero while no such piece is missing
-	received int64     // total bytes received at that time, across all blobs
+	since    time.Time // start of the sample; zero unless this node lags behind the root
+	received int64     // total bytes received across all blobs at the start of the sample
 }
 
 // measure returns the download rate since its last result, in bytes per second, and whether it is too slow. It returns
@@ -95,25 +96,26 @@ func (w *peerRateMonitor) measure(r *resources, x *exchange.Exchange) (rate floa
 	return rate, rate < slowRateThreshold && !isNearlyDone
 }
 
-// minTrialRemainder is the minimum remaining download time that justifies a trial. A trial runs for a second, so it
-// adds at most 5% on a link shared by all hosts.
+// minTrialRemainder is the minimum remaining download time that justifies a trial. A trial lasts about a second, so it
+// extends the download by at most 5% even if all hosts share one link.
 const minTrialRemainder = 20 * time.Second
 
 // A downloadMonitor measures a root's download from the upstream.
 type downloadMonitor struct {
 	pace                pace      // the latest result
 	since, lastProgress time.Time // when the measurement began, and when a byte last arrived
-	before, bytes       int64     // Flow.Bytes at those times
+	before, bytes       int64     // values of Flow.Bytes at since and lastProgress
 }
 
-// measure updates w.pace. remaining is the number of bytes left to download, and patience is the measurement interval.
+// measure updates w.pace. remaining is the number of bytes left to download. timeout is both the measurement interval
+// and the time without data after which the upstream is considered unresponsive.
 func (w *downloadMonitor) measure(flow ingest.Flow, remaining int64, timeout time.Duration) {
 	now, bytes := time.Now(), flow.Bytes
 	restart := downloadMonitor{since: now, lastProgress: now, before: bytes, bytes: bytes}
 	isUnresponsive := w.pace == pace{slowDownload: true}
 	hasProgressed := bytes > w.bytes
 	isFast := float64(bytes-w.before) >= slowRateThreshold*timeout.Seconds()
-	if w.since.IsZero() { // earlier requests may have shown a broken path already
+	if w.since.IsZero() { // include any time for which the upstream was already unresponsive
 		restart.lastProgress = now.Add(-flow.UnresponsiveFor)
 	}
 	if w.since.IsZero() || isFast || (isUnresponsive && hasProgressed) {

@@ -25,7 +25,7 @@ import (
 // and connects to the holders.
 func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 	if len(b.tracker.Distrusted(b.digest)) > 0 {
-		// A corrupt list may have spread through the swarm. Start over rather than inherit it from each node in turn.
+		// A corrupt piece list may have spread through the swarm, so start over instead of adopting a peer's list.
 		return nil
 	}
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
@@ -36,7 +36,7 @@ func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 		if mine == nil || !contradicts(h.List, mine) {
 			return false
 		}
-		// If the local list is the corrupt one, the upstream's data will reveal it.
+		// Keep the local list. If it is corrupt, the upstream download will detect that.
 		b.log.Warn("ignoring a peer's partial blob because its piece checksums differ", slog.String("peer", h.Node.ID))
 		return true
 	})
@@ -74,10 +74,10 @@ func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 	return nil
 }
 
-// replacedNodes returns the nodes that this one replaces: the ring's owner if the search has skipped it, and the root
-// of a swarm that this node is still registered in.
+// replacedNodes returns the nodes to notify when this node takes over the download. These are the blob's owner, if the
+// search skipped it, and the current root, if this node still has a parent.
 func (s *blobSwarm) replacedNodes(a search.Attempt) []string {
-	if !s.hasEgress() && !s.demand.IsHosted() { // without egress, this node cannot replace another
+	if !s.hasEgress() && !s.demand.IsHosted() { // a node without egress cannot take over
 		return nil
 	}
 	var ids []string
@@ -90,7 +90,7 @@ func (s *blobSwarm) replacedNodes(a search.Attempt) []string {
 	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == s.cfg.Self.ID })
 }
 
-// contradicts reports whether two lists have the same header, but different midstates for one piece.
+// contradicts reports whether a and b have the same header but disagree on at least one midstate.
 func contradicts(a, b *piece.List) bool {
 	ofA, ofB := a.Midstates(1), b.Midstates(1)
 	return a.ID() == b.ID() && !bytes.HasPrefix(ofA, ofB) && !bytes.HasPrefix(ofB, ofA)
@@ -126,7 +126,8 @@ func (r *resources) sendTakeOver(ctx context.Context, to member.Member, request 
 	return err
 }
 
-// TakeOver stops this node's download of a blob that the caller has taken over, and joins the caller's swarm.
+// TakeOver handles a peer's notification that it has taken over the download of a blob. This node stops its own
+// download and joins the peer's swarm.
 func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest) (*transferpb.TakeOverReply, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err

@@ -18,24 +18,26 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A trial downloads from the upstream in parallel with a slow swarm, which is the only way to tell a slow root from a
-// slow network. Because this duplicates internet traffic, the successor first checks that it is not overloaded itself
-// and that the delay persists (ADR 45).
+// A trial is a speculative upstream download that runs in parallel with a slow swarm. It is the only way to distinguish
+// a slow root from a slow network. Trials duplicate internet traffic, so the successor starts one only if the delay
+// persists and its own host is not overloaded (ADR 45).
 
 const (
-	// minTrialSpeedup is how many times faster than the swarm the upstream must be for a successor to take over. A
-	// second connection on a shared network link gets at most as much as the first.
+	// minTrialSpeedup is the factor by which a trial must outperform the swarm for the successor to take over. If a
+	// shared network link is the bottleneck, the trial is at best as fast as the root's download.
 	minTrialSpeedup = 3
 	// confirmTime is how long a swarm must stay slow before a trial.
 	confirmTime = 3 * time.Second
-	// maxWriteTime is the time it takes to write blockSize bytes at slowRateThreshold.
+	// maxWriteTime is the longest that writing blockSize bytes may take before the local disk is considered too slow
+	// for a trial.
 	maxWriteTime = time.Second * blockSize / slowRateThreshold
 )
 
 var errTrialLost = errors.New("the upstream is not significantly faster than peers")
 
-// runTrial runs a trial, or returns search.ErrNoTrial. If the upstream is clearly faster than the swarm, this node
-// takes over from the slow nodes. Otherwise the download is cancelled with errTrialLost.
+// runTrial downloads from the upstream in parallel with a slow swarm. If the upstream is clearly faster, this node
+// takes over from the slow nodes. Otherwise the download is cancelled with errTrialLost. runTrial returns
+// search.ErrNoTrial if a trial is not currently justified.
 func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []string) error {
 	if s.trials.isPaused(delay) || !s.confirmDelay(ctx, delay) {
 		return search.ErrNoTrial
@@ -53,7 +55,7 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 	s.traffic.Trials.Add(1)
 	switch {
 	case x == nil:
-	case delay.InDownload: // the root still sends what it has
+	case delay.InDownload: // the root can still send the pieces it has already downloaded
 		x.ExpectKnown()
 	default:
 		x.SetBypassed(delay.Node)
@@ -63,12 +65,12 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	// The last piece cancels ctx just before the reader counts it, so use a separate context.
+	// Give the evaluation its own context. Storing the last piece cancels ctx before the reader has counted that piece.
 	reading, readEnded := context.WithCancel(context.WithoutCancel(ctx))
 	var evaluation sync.WaitGroup
 	evaluation.Go(func() {
 		won := s.evaluateTrial(reading, delay, reader)
-		end(won || s.local.isWhole()) // a trial cut short by the blob's completion is not a loss
+		end(won || s.local.isWhole()) // don't back off if the blob completed during the trial
 		if won {
 			reader.SetTrial(false)
 			for _, id := range slow {
@@ -87,10 +89,10 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 	return err
 }
 
-// confirmDelay observes the swarm and reports whether the delay persists. If the local disk or CPU is busy, it never
-// confirms a low rate, and waits longer before confirming an unresponsive upstream.
+// confirmDelay observes the swarm and reports whether the delay persists. A busy local disk or CPU could be the real
+// cause. In that case, confirmDelay returns false for a low rate and observes an unresponsive upstream for longer.
 func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
-	writeTime, err := s.store.TimeWrite(blockSize) // if all disks stall, this blocks as long as the root does
+	writeTime, err := s.store.TimeWrite(blockSize) // blocks during a disk stall, which may also delay the root
 	if err != nil {
 		return false
 	}
@@ -105,18 +107,18 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
 	}
 	delivered := s.deliveredBytes(delay) - before
 	if x := s.local.current(); x != nil && x.MissingBytes() <= delivered {
-		return false // waiting is cheaper than a second download
+		return false // the blob is almost complete, so a trial is not worthwhile
 	}
-	if !delay.InDownload { // all blobs share this node's network link
+	if !delay.InDownload { // count all blobs, since they share this node's network link
 		delivered = s.traffic.ReceivedBytes.Load() - totalBefore
 	}
 	limit := min(2*delay.Rate, slowRateThreshold) * confirmTime.Seconds()
-	return float64(delivered-blockSize) <= limit // one piece may have been nearly complete before
+	return float64(delivered-blockSize) <= limit // allow for one piece that was already in flight
 }
 
 // awaitDelay reports whether the delay persists for the given duration.
 func (s *blobSwarm) awaitDelay(ctx context.Context, delay search.Delay, duration time.Duration) bool {
-	const step = 50 * time.Millisecond // sample often: even on a busy host, few timers fire late
+	const step = 50 * time.Millisecond // short, so that enough timers fire to detect CPU contention
 	for end := time.Now().Add(duration); time.Now().Before(end); {
 		due := time.Now().Add(step)
 		if sleep.For(ctx, step) != nil || !s.isDelayed(delay) {
@@ -139,8 +141,8 @@ func (s *blobSwarm) isDelayed(delay search.Delay) bool {
 	return s.local.current().LagsBehindRoot()
 }
 
-// deliveredBytes returns a byte counter that tracks the swarm's bottleneck, in whole pieces. It counts the pieces
-// downloaded by the root if that download is slow, and the pieces received from peers otherwise.
+// deliveredBytes returns the swarm's progress in bytes, counting only whole pieces. If the delay is in the root's
+// download, it counts the bytes that the root has downloaded. Otherwise it counts the bytes received from peers.
 func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 	if delay.InDownload {
 		return s.local.rootBytes.Load()
@@ -148,18 +150,17 @@ func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 	return s.traffic.Origins.PeerBytes(s.digest)
 }
 
-// evaluateTrial blocks until a trial is decided and reports whether this node won. ctx is cancelled when the trial's
-// download stops.
+// evaluateTrial monitors a trial and reports whether it was fast enough for this node to take over. ctx is cancelled
+// when the trial's download stops.
 //
-// It compares the pieces that the trial has verified and stored with the pieces that the swarm delivered in the same
-// period. The raw byte count serves only to abandon a hopeless trial early, because a single piece takes a long time on
-// a slow link.
+// The result depends on how many pieces the trial stored and how many the swarm delivered in the same period. On a slow
+// link a single piece takes a long time, so the raw byte count is also checked to abandon a slow trial early.
 func (s *blobSwarm) evaluateTrial(ctx context.Context, delay search.Delay, reader *ingest.Reader) (won bool) {
 	before := s.deliveredBytes(delay)
 	for {
 		isOver := sleep.For(ctx, timing.Tick) != nil
 		if delay.IsUpstreamUnresponsive() && !isOver && !s.isDelayed(delay) {
-			return false // the upstream was unresponsive for all nodes
+			return false // the root's download has resumed or the root has changed
 		}
 		arrived, took := reader.Arrived()
 		if arrived == 0 { // exclude the time to first byte
@@ -179,8 +180,8 @@ func (s *blobSwarm) evaluateTrial(ctx context.Context, delay search.Delay, reade
 	}
 }
 
-// A trialGate serializes a node's trials and enforces a pause after a lost trial. Neither restriction applies if the
-// root is receiving no data, because little can then be downloaded twice.
+// A trialGate allows one trial at a time on a node and enforces a backoff after an unsuccessful trial. Neither
+// restriction applies if the root is receiving no data, because the trial then duplicates almost no traffic.
 type trialGate struct {
 	sem      *semaphore.Weighted
 	lastLost atomic.Pointer[time.Time]

@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Blob is an open whole blob. It stays readable after the blob is deleted and is safe for concurrent use. The caller
-// must close it.
+// A Blob is an open handle to a complete blob. It remains readable even if the blob is deleted. It is safe for
+// concurrent use, and the caller must close it.
 type Blob struct {
 	blobs *blobs
 	entry *entry
@@ -27,18 +27,19 @@ func (b *Blob) Digest() oci.Digest { return b.entry.digest }
 // Size returns the blob's size in bytes.
 func (b *Blob) Size() int64 { return b.size }
 
-// File returns the underlying file, which no other Blob shares. Its contents are unverified unless Checked reports
-// true; use a Reader to verify them while reading.
+// File returns the underlying file handle, which belongs to b alone. Unless Checked reports true, the contents are
+// unverified; use a Reader to verify them while reading.
 func (b *Blob) File() *os.File { return b.file }
 
 // Checked reports whether all bytes were verified by this process within the scrub interval.
 func (b *Blob) Checked() bool { return b.blobs.checker.verified(b.entry) }
 
-// List returns the blob's complete piece list, or nil if the index has lost it. EnsureList recomputes a lost list.
+// List returns the blob's complete piece list, or nil if it is missing from the index. Use EnsureList to recompute a
+// missing list.
 func (b *Blob) List() *piece.List { return b.blobs.checker.loadList(b.entry) }
 
-// EnsureList returns the blob's complete piece list. When the index has lost it, EnsureList first reads and hashes the
-// whole blob. If the bytes are corrupt, the error is an *oci.MismatchError and the blob is deleted.
+// EnsureList returns the blob's complete piece list. If the list is missing from the index, EnsureList recomputes it by
+// hashing the entire blob. If that reveals corruption, it deletes the blob and returns an *oci.MismatchError.
 func (b *Blob) EnsureList(ctx context.Context) (*piece.List, error) {
 	if l := b.List(); l != nil {
 		return l, nil

@@ -19,15 +19,15 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// lastUseSeconds is the resolution of last-use times, so a popular blob's use is recorded at most this often.
+// lastUseSeconds is the resolution of last-use times. It limits how often a popular blob's time is updated.
 const lastUseSeconds = 60
 
-// maxFileClockTick is longer than one tick of any file system's clock. Two versions of a file can get the same stamp
-// within one tick.
+// maxFileClockTick is an upper bound on the granularity of file modification times. Two writes within this interval may
+// produce the same stamp.
 const maxFileClockTick = 3 * time.Second
 
-// blobs holds the whole blobs of a store: their data and metadata files, and their entries in memory and in the index.
-// Changing a blob's files requires its digest's lock.
+// blobs manages a store's whole (fully downloaded) blobs on disk, in memory and in the index. A blob's files may be
+// changed only while holding its digest lock.
 type blobs struct {
 	cfg       Config
 	dir       *disk.Dir
@@ -45,7 +45,7 @@ type blobs struct {
 	bytes         int64                    // total size of entries
 	hostedBytes   int64                    // total size of hosted
 	oversizeBytes int64                    // total size of non-hosted blobs that exceed the cache size
-	hardLinked    map[oci.Digest]time.Time // when ExpectHardLink was called; zero for a hard link found by load
+	hardLinked    map[oci.Digest]time.Time // time of ExpectHardLink call; zero if found at startup
 	denied        map[oci.Digest]*entry    // blobs hidden because of a permission error
 
 	pendingMu sync.Mutex
@@ -60,8 +60,9 @@ type entry struct {
 
 	mu       sync.Mutex
 	metadata metadata // copy of the metadata file
-	stamp    stamp    // metadata file version; zero if the file may differ from metadata
-	// stampedAt is when this process last read or wrote the file, or zero if the metadata came from the index.
+	stamp    stamp    // version of the metadata file; zero if it may be out of sync
+	// stampedAt is when this process last read or wrote the metadata file. It is zero if the metadata came from the
+	// index.
 	stampedAt    time.Time
 	list         *piece.List   // complete list, loaded lazily; nil if missing from the index
 	verification *verification // most recent verification, or nil
@@ -102,7 +103,7 @@ func (b *blobs) metadata(d oci.Digest) (metadata, bool) {
 
 func (b *blobs) all() []*entry { return b.list(b.entries) }
 
-// list returns the values of entries, which must be a map guarded by mu.
+// list returns the values of the given map, holding b.mu while it reads them.
 func (b *blobs) list(entries map[oci.Digest]*entry) []*entry {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
@@ -133,12 +134,11 @@ func (b *blobs) Stat(d oci.Digest) (Info, error) {
 	}, nil
 }
 
-// Each calls f with the digest and size of every whole blob until f returns false. Blobs that are
-// stored during the call are left out. f may call the store.
+// Each calls f with the digest and size of every whole blob until f returns false. It does not visit blobs added during
+// the iteration. f may call methods of the store.
 func (b *blobs) Each(f func(d oci.Digest, size int64) bool) { each(b.all(), f) }
 
-// EachHosted calls f with the digest and size of every hosted blob until f returns false. Blobs
-// that become hosted during the call are left out. f may call the store.
+// EachHosted is like Each, but visits only the blobs that are hosted when it is called.
 func (b *blobs) EachHosted(f func(d oci.Digest, size int64) bool) { each(b.list(b.hosted), f) }
 
 func each(all []*entry, f func(oci.Digest, int64) bool) {
@@ -169,7 +169,7 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 		b.hideDenied(e, err)
 		err = oci.ErrNotFound
 	}
-	if errors.Is(err, fs.ErrNotExist) { // deleted since find, and perhaps stored again
+	if errors.Is(err, fs.ErrNotExist) { // deleted concurrently, and possibly stored again
 		e, f, err = b.openLocked(d)
 	}
 	if err != nil {
@@ -179,8 +179,8 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	return &Blob{blobs: b, entry: e, file: f, size: e.size()}, nil
 }
 
-// openLocked opens a blob's file under the digest's lock, which prevents concurrent deletion or replacement. If the
-// file was removed manually, it forgets the blob and returns oci.ErrNotFound.
+// openLocked acquires the digest lock and opens the blob's file, so that the blob cannot be deleted or replaced
+// concurrently. If the file was removed manually, it drops the blob's entry and returns oci.ErrNotFound.
 func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 	defer b.locks.lock(d)()
 	e, err := b.find(d)
@@ -202,8 +202,8 @@ func (b *blobs) Touch(d oci.Digest) {
 	}
 }
 
-// touch sets the last use of e to the current time, in memory only. It ignores further uses within lastUseSeconds.
-// savePending writes the times to the index later.
+// touch sets e's last-use time to now, at most once every lastUseSeconds. savePending later writes the time to the
+// index.
 func (b *blobs) touch(e *entry) {
 	now := time.Now().Unix()
 	last := e.lastUse.Load()
@@ -221,7 +221,7 @@ func (b *blobs) saveLater(e *entry) {
 	b.pending[e] = struct{}{}
 }
 
-// savePending queues the entries from saveLater for the index. It skips blobs that were deleted meanwhile.
+// savePending calls saveToIndex for each entry queued by saveLater, unless the blob has since been deleted or replaced.
 func (b *blobs) savePending() {
 	b.pendingMu.Lock()
 	pending := b.pending
@@ -236,9 +236,11 @@ func (b *blobs) savePending() {
 	}
 }
 
-// saveToIndex queues the entry's last-use time and metadata for the index without waiting for the disk. While the stamp
-// is too recent to identify the file's version, the metadata is omitted, which makes the next start read the file. The
-// caller must hold the digest's lock, unless the store is still opening.
+// saveToIndex queues an index write with e's last-use time and metadata. The caller must hold the digest's lock, unless
+// the store is still opening.
+//
+// If the metadata file was read or written very recently, it could change again without getting a new stamp. In that
+// case the metadata is left out until a later save, and a restart reads it from the file.
 func (b *blobs) saveToIndex(e *entry) {
 	e.mu.Lock()
 	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
@@ -251,9 +253,8 @@ func (b *blobs) saveToIndex(e *entry) {
 	b.index.Put(blobBucket, e.digest.String(), k.marshal())
 }
 
-// install turns a synced file into a whole blob: it writes the metadata file, renames file to the blob's path, and adds
-// the blob to memory. l is the blob's complete piece list; the caller has verified the bytes. On a disk error the file
-// stays where it was. The caller must hold the digest's lock.
+// install moves file into the store as a whole blob with metadata m and complete piece list l. On a disk error, file is
+// left in place. The caller must have verified and synced the file, and must hold the digest's lock.
 func (b *blobs) install(l *piece.List, file string, m metadata) error {
 	d := l.Digest()
 	if old := b.hidden(d); old != nil { // keep the hosted flag and repository links of the replaced blob
@@ -335,9 +336,9 @@ func (b *blobs) removeHosted(d oci.Digest) {
 	}
 }
 
-// remove deletes a whole blob and its metadata, if the blob exists. The metadata file is deleted last, because a crash
-// in between must not leave a blob without its hosted flag. The blob is gone from memory even after a disk error. The
-// caller must hold the digest's lock.
+// remove deletes a whole blob and its metadata, if the blob exists. It deletes the metadata file last, so that a crash
+// cannot leave a blob without its hosted flag. The in-memory entry is removed even if a disk error occurs. The caller
+// must hold the digest's lock.
 func (b *blobs) remove(d oci.Digest) error {
 	wasHidden := b.hidden(d) != nil
 	if !b.forget(d) && !wasHidden {
@@ -358,8 +359,8 @@ func (b *blobs) removeVersion(e *entry) (bool, error) {
 	return true, b.remove(e.digest)
 }
 
-// forget removes a whole blob from memory and from the index. Its files stay on disk. It reports whether the blob was
-// known.
+// forget removes a whole blob from memory and from the index, but leaves its files on disk. It reports whether the blob
+// had an entry.
 func (b *blobs) forget(d oci.Digest) bool {
 	b.mu.Lock()
 	delete(b.denied, d)
@@ -379,9 +380,11 @@ func (b *blobs) forget(d oci.Digest) bool {
 	return e != nil
 }
 
-// changeMetadata applies change to the metadata of whole blob d. found is false if there is no such blob. If the write
-// fails, a change of the hosted flag returns ErrNotStored and has no effect; any other change is kept in memory so that
-// the pull can continue. The caller must hold the digest's lock.
+// changeMetadata applies change to the metadata of whole blob d, and reports whether the blob exists. The caller must
+// hold the digest's lock.
+//
+// If the write fails, the change is normally kept in memory so that the pull can continue. A change to the hosted flag
+// must be durable, so in that case changeMetadata discards it and returns ErrNotStored.
 func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (found bool, err error) {
 	e, err := b.find(d)
 	if err != nil {
@@ -399,9 +402,9 @@ func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (fo
 	return true, err
 }
 
-// setMetadata durably writes m as the metadata of e, unless it is unchanged, and then updates memory and the index. On
-// a disk error it raises an alarm, keeps the old metadata and returns ErrNotStored. The caller must hold the digest's
-// lock.
+// setMetadata durably writes m to e's metadata file, then updates memory and the index. It does nothing if the metadata
+// is unchanged. On a disk error it raises an alarm, keeps the old metadata and returns ErrNotStored. The caller must
+// hold the digest's lock.
 func (b *blobs) setMetadata(e *entry, m metadata) error {
 	if e.snapshot().equal(m) {
 		return nil
@@ -411,7 +414,7 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 		err = b.dir.SyncDir(blobDir(e.digest))
 	}
 	if err != nil {
-		b.cacheMetadata(e, e.snapshot(), stamp{}) // the file may already have been replaced
+		b.cacheMetadata(e, e.snapshot(), stamp{}) // clear the stamp, as the file may have been replaced
 		b.alarm.raise("cannot write metadata", err)
 		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
 	}

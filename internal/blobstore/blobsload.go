@@ -11,9 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// load adds all whole blobs on disk to memory when the store opens. For files that have not changed
-// it uses the index instead of reading their metadata files. It removes blobs from the index whose
-// files are gone.
+// load scans the disk for whole blobs at startup. It takes a blob's metadata from the index if the metadata file is
+// unchanged, and removes index entries for blobs that no longer exist.
 func (b *blobs) load() error {
 	indexed := make(map[oci.Digest]indexedBlob)
 	_ = b.index.Each(blobBucket, func(key string, value []byte) { // on error, fall back to the metadata files
@@ -69,8 +68,9 @@ func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBl
 	return nil
 }
 
-// loadFile adds the whole blob d to memory. names is the set of files in its directory. A blob without valid metadata
-// is kept, but has no repository links. A blob whose size differs from its metadata is deleted.
+// loadFile creates the entry for whole blob d. names is the set of files in the blob's directory. If the metadata is
+// missing or invalid, the blob is loaded without repository links. If the file size does not match the metadata, the
+// blob is deleted.
 func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, indexed map[oci.Digest]indexedBlob) {
 	info, err := file.Info()
 	if err != nil {
@@ -91,7 +91,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 			}
 		}
 	}
-	if e.metadata.Size != info.Size() { // not caused by a crash: data is synced before the rename
+	if e.metadata.Size != info.Size() { // not due to a crash, because data is synced before the rename
 		b.log.Warn("removed a blob with the wrong size", slog.String("digest", d.String()),
 			slog.Int64("size", info.Size()))
 		b.dir.RemoveLeftover(blobPath(d), b.log)

@@ -30,11 +30,11 @@ type Config struct {
 	SyncInterval  time.Duration // how often partial blobs and the index are written to disk; default 1 s
 	PartialTTL    time.Duration // how long an unused partial blob is kept; default 24 h
 
-	// HangTimeout is how long an operation may block before the disk is considered hung, provided that a probe also
-	// blocks. The default is 3 s.
+	// HangTimeout is how long a disk operation may block before the store suspects a hang. The disk is considered hung
+	// if a test write also blocks. The default is 3 s.
 	HangTimeout time.Duration
-	// FreezeTimeout is how long the disk may hang before it is considered frozen. The default is 30 s, because a busy
-	// disk can stall for several seconds and then recover.
+	// FreezeTimeout is how long the disk must remain hung before Store.IsFrozen reports true. The default is 30 s,
+	// because a busy disk can stall for several seconds and then recover.
 	FreezeTimeout time.Duration
 	Syscalls      disk.Syscalls // replaced in tests; default disk.Kernel
 
@@ -46,21 +46,23 @@ type Config struct {
 	MaxUploads   int           // maximum number of client uploads, including abandoned uploads; default 4096
 	UploadExpiry time.Duration // how long an unused upload is kept; default 24 h
 
-	// MayEvict returns the subset of the given blobs that the farm can spare. Run calls it before evicting, but it is
-	// bypassed when a new blob needs space immediately. Nil allows all.
+	// MayEvict returns the subset of the given blobs that the farm allows this node to evict. Run calls it before
+	// evicting. It is not called when a new blob needs space immediately. If MayEvict is nil, any blob may be evicted.
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest
-	// OnEvict is called after a whole blob was evicted, or found deleted. It must not block. No lock is held.
+	// OnEvict is called after a whole blob is evicted or its file is found to be missing. It is called with no locks
+	// held and must not block.
 	OnEvict func(oci.Digest)
-	// OnRetain is like OnEvict, but for a blob that MayEvict approved and that is kept anyway, because it was pinned or
-	// stored again in the meantime. It is also called when access to a blob is no longer denied.
+	// OnRetain is called when MayEvict approved a blob but the store kept it, because it was pinned or stored again in
+	// the meantime. It is also called when a blob becomes readable again after a permission error. Like OnEvict, it is
+	// called with no locks held and must not block.
 	OnRetain func(oci.Digest)
-	// OnCorrupt is called when a corrupt piece is found on disk; the remaining pieces are kept as a partial blob. piece
-	// is -1 if the entire blob was deleted or access to it is denied. No lock is held, so OnCorrupt may call the store.
+	// OnCorrupt is called when a corrupt piece is found on disk. The remaining pieces are normally kept as a partial
+	// blob. piece is -1 if the corrupt piece cannot be identified or access to the file is denied. No lock is held, so
+	// OnCorrupt may call the store.
 	OnCorrupt func(d oci.Digest, piece int)
 }
 
-// Default returns the default Config for the data directory dir. It limits neither the cache size nor the free disk
-// space.
+// Default returns the default Config for the data directory dir. It sets no cache size limit and no minimum free space.
 func Default(dir string) Config {
 	return Config{
 		Dir: dir, HighMark: 0.95, LowMark: 0.85,

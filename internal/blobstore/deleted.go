@@ -7,8 +7,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// forgetDeleted removes the entries of blobs whose files an operator has deleted. Files are usually deleted in bulk, so
-// to limit I/O on an idle node, it scans all blobs only if a randomly chosen blob is missing.
+// forgetDeleted removes the entries of blobs whose files were deleted manually. To limit I/O on an idle node, it checks
+// one random blob and scans the rest only if that blob is missing. This is sufficient because operators usually delete
+// files in bulk.
 func (b *blobs) forgetDeleted() {
 	if d, ok := b.sample(); !ok || !b.isDeleted(d) {
 		return
@@ -33,8 +34,8 @@ func (b *blobs) sample() (oci.Digest, bool) {
 	return oci.Digest{}, false
 }
 
-// forgetIfDeleted forgets a whole blob whose file is gone, and reports whether it did. The caller must hold the
-// digest's lock.
+// forgetIfDeleted removes the entry for whole blob d if its file no longer exists, and reports whether it did. The
+// caller must hold the digest's lock.
 func (b *blobs) forgetIfDeleted(d oci.Digest) bool {
 	if _, err := b.find(d); err != nil {
 		return false

@@ -44,7 +44,8 @@ func (b *blobs) retryDenied() {
 	}
 }
 
-// unhide tries to restore e and reports whether it did. It stops tracking a blob that was deleted or fetched again.
+// unhide restores a hidden blob if its file is readable again, and reports whether it did. If the blob has since been
+// deleted or fetched again, unhide only removes it from b.denied.
 func (b *blobs) unhide(e *entry) bool {
 	defer b.locks.lock(e.digest)()
 	f, err := b.dir.Open(blobPath(e.digest), os.O_RDONLY)
@@ -65,7 +66,7 @@ func (b *blobs) unhide(e *entry) bool {
 	return true
 }
 
-// hidden returns the entry of a blob that a permission error has hidden, or nil.
+// hidden returns the entry for d if hideDenied has hidden it, or nil otherwise.
 func (b *blobs) hidden(d oci.Digest) *entry {
 	b.mu.Lock()
 	defer b.mu.Unlock()

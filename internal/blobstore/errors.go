@@ -9,12 +9,12 @@ import (
 
 // Errors that callers distinguish with errors.Is.
 var (
-	// ErrAlreadyComplete reports that the blob is already whole: open it with Store.Open.
+	// ErrAlreadyComplete reports that the store already has the entire blob. Use Store.Open to read it.
 	ErrAlreadyComplete = errors.New("blob is already complete")
 	// ErrListConflict reports that the partial blob is open with a different piece list. Call Drop or Fail on it first.
 	ErrListConflict = errors.New("partial blob is already open with a different list of piece checksums")
-	// ErrNotStored reports that the bytes were valid but not stored: the disk is full, broken or read-only, or the
-	// budget is too small.
+	// ErrNotStored reports that valid data could not be stored, because the disk is full, faulty or read-only, or a
+	// size limit was reached.
 	ErrNotStored = disk.ErrNotStored
 	// ErrHung reports that the disk is not responding; see Store.IsHung. Such an error also matches ErrNotStored.
 	ErrHung = disk.ErrHung
@@ -30,5 +30,5 @@ var (
 	ErrClosed = errors.New("closed")
 )
 
-// A LockedError reports that another process uses the store's directory.
+// A LockedError reports that another process has locked the store's directory.
 type LockedError = disk.LockedError

@@ -10,14 +10,17 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// p2pengine mounts an unpacked layer through a hard link to the blob's file, and makes root its owner (ADR 37). Because
-// deleting a hard-linked blob frees no space, such a blob is not evicted and does not count toward the cache size.
+// To mount an unpacked layer, p2pengine creates a hard link to the blob's file and changes the file's owner to root
+// (ADR 37). Deleting a hard-linked blob frees no space, so such blobs are not evicted and do not count toward the cache
+// size.
 
-// hardLinkGrace is how long after ExpectHardLink a blob is treated as hard-linked even if no link exists yet.
+// hardLinkGrace is how long the store waits for a link to appear after ExpectHardLink. During that time, the blob is
+// treated as hard-linked.
 const hardLinkGrace = time.Minute
 
-// ExpectHardLink announces that another program is about to hard-link the file of blob d, which may still be arriving.
-// Without it, the store notices the hard link only at its next start, because polling all files would be too expensive.
+// ExpectHardLink tells the store that another program is about to hard-link the file of blob d. The blob may still be
+// downloading. Polling every file would be too expensive, so without this call the store detects the link only after a
+// restart.
 func (b *blobs) ExpectHardLink(d oci.Digest) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -44,8 +47,8 @@ func (b *blobs) refreshHardLinks() {
 	}
 }
 
-// hardLinkedBytes returns the total size of hard-linked cached blobs, and the portion taken up by oversize blobs. The
-// caller must hold mu.
+// hardLinkedBytes returns the total size of hard-linked blobs that are not hosted. oversize is the part of that total
+// from blobs larger than the cache. The caller must hold mu.
 func (b *blobs) hardLinkedBytes() (all, oversize int64) {
 	for d := range b.hardLinked {
 		if e := b.entries[d]; e != nil && b.hosted[d] == nil {
@@ -56,7 +59,8 @@ func (b *blobs) hardLinkedBytes() (all, oversize int64) {
 	return all, oversize
 }
 
-// isTakenOver reports whether the store must not write to the file of blob d, because it is mounted or belongs to root.
+// isTakenOver reports whether p2pengine has hard-linked the file of blob d or changed its owner to root. The store must
+// not write to such a file.
 func (b *blobs) isTakenOver(d oci.Digest) bool {
 	info, err := b.dir.Stat(blobPath(d))
 	if err != nil {

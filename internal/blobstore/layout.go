@@ -19,9 +19,9 @@ const (
 
 // Index bucket names. A bucket is renamed whenever its format changes, so that old data is ignored.
 const (
-	blobBucket   = "blobs.2"   // digest to indexedBlob
-	listBucket   = "lists.2"   // digest to complete piece list
-	recordBucket = "records.2" // kind + NUL + key to record
+	blobBucket   = "blobs.2"   // maps a digest to an indexedBlob
+	listBucket   = "lists.2"   // maps a digest to its complete piece list
+	recordBucket = "records.2" // maps kind + NUL + key to a record
 
 )
 
@@ -33,7 +33,6 @@ func partialPath(d oci.Digest, suffix string) string {
 	return path.Join(partialDir, d.Algorithm()+"-"+d.Hex()+suffix)
 }
 
-// parsePartialName extracts the digest from a partial blob's file name, which must end in suffix.
 func parsePartialName(name, suffix string) (oci.Digest, bool) {
 	name, ok := strings.CutSuffix(name, suffix)
 	if !ok {

@@ -26,13 +26,13 @@ func (s *Store) PutManifest(d oci.Digest, raw []byte, o Origin) error {
 	if oci.FromBytes(d.Algorithm(), raw) != d {
 		return fmt.Errorf("put manifest: %w", &oci.MismatchError{Digest: d, Piece: -1})
 	}
-	// Cache it first, so that a concurrent Delete removes both copies.
+	// Cache the manifest before writing it, so that a concurrent Delete removes both copies.
 	s.blobs.manifests.put(&manifest{digest: d, mediaType: o.MediaType, raw: raw})
 	return s.put(d, raw, o)
 }
 
-// FlushManifest writes a manifest to disk if it is only in memory, because PutManifest is still running or has failed.
-// It adds no repository link. It returns ErrNotStored if the write fails.
+// FlushManifest writes manifest d to disk if it exists only in memory. That happens while PutManifest is running, or
+// after it has failed. FlushManifest does not add a repository link. It returns ErrNotStored if the write fails.
 func (s *Store) FlushManifest(d oci.Digest) error {
 	m := s.blobs.manifests.get(d)
 	if _, err := s.blobs.find(d); err == nil || m == nil {
@@ -41,11 +41,11 @@ func (s *Store) FlushManifest(d oci.Digest) error {
 	return s.put(d, m.raw, Origin{MediaType: m.mediaType})
 }
 
-// Manifest returns the media type and the bytes of a stored manifest, from memory if it was used recently. The caller
-// must not change the bytes. When no media type was stored, Manifest derives it from the bytes.
+// Manifest returns the media type and contents of a stored manifest. Recently used manifests are cached in memory, so
+// the caller must not modify raw. If no media type was stored, it is detected from the contents.
 //
-// The error is oci.ErrNotFound if the manifest is missing or corrupt, in which case it is deleted, and oci.ErrTooLarge
-// if the blob is too large for a manifest.
+// Manifest returns oci.ErrNotFound if the manifest is missing or corrupt, and deletes it in the latter case. It returns
+// oci.ErrTooLarge if the blob exceeds the manifest size limit.
 func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error) {
 	if m := s.blobs.manifests.get(d); m != nil {
 		s.Touch(d)
@@ -86,8 +86,9 @@ func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err er
 	return manifestType(m.MediaType, raw), raw, err
 }
 
-// manifestType returns a manifest's media type. Metadata files have no checksum, so if the stored type is unrecognized,
-// a known type in the manifest itself takes precedence.
+// manifestType returns a manifest's media type, which is normally the stored type. An unrecognized stored type may be
+// corrupt, because metadata files have no checksum. In that case the type declared in raw is used, if it is a known
+// type.
 func manifestType(stored string, raw []byte) string {
 	if stored == "" {
 		return oci.DetectManifestType(raw)
@@ -102,7 +103,7 @@ func manifestType(stored string, raw []byte) string {
 	return stored
 }
 
-// cacheManifest keeps m in memory unless its blob e was deleted or replaced meanwhile.
+// cacheManifest adds m to the manifest cache, unless the blob e has since been deleted or replaced.
 func (s *Store) cacheManifest(m *manifest, e *entry) {
 	defer s.locks.lock(m.digest)()
 	if current, err := s.blobs.find(m.digest); err == nil && current == e {
@@ -131,7 +132,7 @@ type manifestCache struct {
 	maxBytes int64
 
 	mu     sync.Mutex
-	recent simplelru.LRUCache[oci.Digest, *manifest] // an interface keeps builds fast; see package lru
+	recent simplelru.LRUCache[oci.Digest, *manifest] // an interface, to reduce compile time; see package lru
 	bytes  int64
 }
 

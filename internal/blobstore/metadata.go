@@ -15,17 +15,17 @@ import (
 )
 
 const (
-	// maxMetadataBytes is the size limit for reading a metadata file. It is more than four times what maxRepoLinks
-	// entries require.
+	// maxMetadataBytes is the maximum size of a metadata file that the store reads. A file with maxRepoLinks links is
+	// less than a quarter of this size.
 	maxMetadataBytes = 16 << 20
-	// maxRepoLinks limits the repository links per blob, because any user of a public upstream can add a blob to an
-	// unlimited number of repositories.
+	// maxRepoLinks is the maximum number of repository links per blob. A limit is needed because anyone can add a blob
+	// to any number of repositories on a public upstream.
 	maxRepoLinks = 1000
 )
 
 // An Origin describes where a blob came from. The store merges it into the blob's metadata.
 type Origin struct {
-	// Repository is known to contain the blob. If it is set, the store adds a repository link to it.
+	// Repository, if set, is a repository known to contain the blob. The store links the blob to it.
 	Repository oci.Repository
 	MediaType  string // empty if unknown
 	Hosted     bool   // pushed to the farm; never evicted, because it cannot be fetched again
@@ -40,7 +40,7 @@ type metadata struct {
 	Hosted    bool             `json:"hosted,omitempty"`
 	RepoLinks []oci.Repository `json:"links,omitempty"` // repositories through which the blob may be read, sorted
 
-	unknown string // JSON object members preserved from a newer release
+	unknown string // unrecognized JSON fields, preserved for forward compatibility
 }
 
 func (m metadata) marshal() []byte {
@@ -54,7 +54,8 @@ func (m metadata) marshal() []byte {
 	return append(raw, '\n')
 }
 
-// unknownFields returns the members of the JSON object raw that are not fields of metadata, without the braces.
+// unknownFields returns the fields of the JSON object raw that metadata does not define. The result is JSON text
+// without the enclosing braces.
 func unknownFields(raw []byte) string {
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(raw, &fields) != nil || fields == nil {
@@ -80,7 +81,7 @@ func parseMetadata(raw []byte) (metadata, error) {
 	if m.Size < 0 {
 		return metadata{}, fmt.Errorf("metadata specifies an invalid blob size of %d", m.Size)
 	}
-	if !bytes.Equal(raw, m.marshal()) { // cheaper than decoding every file twice
+	if !bytes.Equal(raw, m.marshal()) { // skip the second decode if raw has no unknown fields
 		m.unknown = unknownFields(raw)
 	}
 	m.RepoLinks = slices.DeleteFunc(m.RepoLinks, func(r oci.Repository) bool {
@@ -104,7 +105,8 @@ func (m metadata) hasRepoLink(repo oci.Repository) bool {
 	return ok
 }
 
-// withRepoLink returns m with a repository link to repo, unless m already has maxRepoLinks others.
+// withRepoLink returns a copy of m with a link to repo added. It returns m unchanged if the limit of maxRepoLinks has
+// been reached.
 func (m metadata) withRepoLink(repo oci.Repository) metadata {
 	at, ok := slices.BinarySearchFunc(m.RepoLinks, repo, compareRepositories)
 	if !ok && len(m.RepoLinks) < maxRepoLinks && repo.Upstream != "" && repo.Path != "" {
@@ -120,14 +122,14 @@ func (m metadata) withoutRepoLink(repo oci.Repository) metadata {
 	return m
 }
 
-// equal reports whether m and other have the same media type, hosted flag and links. It only counts the links, so one
-// value must be derived from the other by either adding or removing links, but not both.
+// equal reports whether m and other have the same media type, hosted flag and number of links. The links themselves are
+// not compared, so equal cannot detect a change that both adds and removes links.
 func (m metadata) equal(other metadata) bool {
 	return len(m.RepoLinks) == len(other.RepoLinks) && m.MediaType == other.MediaType && m.Hosted == other.Hosted
 }
 
-// withOrigin returns m updated for a new source o of the blob: it adds a repository link and sets the media type. An
-// existing origin is kept, and a hosted blob stays hosted.
+// withOrigin returns a copy of m with the repository link and media type from o. It never replaces an existing Origin
+// or clears the hosted flag.
 func (m metadata) withOrigin(o Origin) metadata {
 	m.MediaType = cmp.Or(o.MediaType, m.MediaType)
 	m.Origin = cmp.Or(m.Origin, o.Repository)
@@ -135,8 +137,8 @@ func (m metadata) withOrigin(o Origin) metadata {
 	return m.withRepoLink(o.Repository)
 }
 
-// merged returns m with the repository links of both m and other. Type, origin and unknown fields come from other if m
-// has none. The result is hosted if either is.
+// merged returns a copy of m with the repository links of other added. Empty fields are filled in from other. The
+// result is hosted if either input is hosted.
 func (m metadata) merged(other metadata) metadata {
 	m.MediaType = cmp.Or(m.MediaType, other.MediaType)
 	m.Origin = cmp.Or(m.Origin, other.Origin)
@@ -148,7 +150,8 @@ func (m metadata) merged(other metadata) metadata {
 	return m
 }
 
-// A stamp identifies one version of a file, so that the index can tell whether its copy of the metadata is current.
+// A stamp identifies one version of a metadata file. The store compares stamps to detect whether the copy in the index
+// is out of date.
 type stamp struct {
 	ModTime int64 // Unix nanoseconds
 	Size    int64
@@ -168,7 +171,6 @@ func (k indexedBlob) marshal() []byte {
 	return append(b, k.metadata.marshal()...)
 }
 
-// parseIndexedBlob decodes the output of indexedBlob.marshal and reports whether it is valid.
 func parseIndexedBlob(raw []byte) (indexedBlob, bool) {
 	if len(raw) < 24 {
 		return indexedBlob{}, false

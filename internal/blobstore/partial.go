@@ -20,8 +20,8 @@ type Partial struct {
 	list  *piece.List
 	file  *os.File
 
-	// writing is read-locked while a piece is written and recorded. Commit, Fail and Drop lock it, because they
-	// must not see a half-written piece. It is held during I/O; readers of the blob never wait for it.
+	// writing prevents Commit, Fail and Drop from seeing a half-written piece. They take the write lock, while
+	// WritePiece takes the read lock. The lock is held during I/O, so readers of the blob do not use it.
 	writing iolock.Mutex
 	saving  iolock.Mutex  // serializes writes to the state file
 	writer  chan struct{} // semaphore held while a piece is written; see writeAt
@@ -31,8 +31,8 @@ type Partial struct {
 	metadata  metadata
 	dirty     bool  // the state file is out of date
 	err       error // set by Fail or Drop
-	committed bool  // committed
-	// detached is set once the Partial is committed, failed, dropped or closed, and no longer owns its files.
+	committed bool
+	// detached reports that the Partial no longer owns its files, because it was committed, failed, dropped or closed.
 	detached bool
 	changed  chan struct{} // closed on the next change; nil if there are no waiters
 
@@ -53,8 +53,8 @@ func (p *Partial) List() *piece.List { return p.list }
 // Size returns the blob's size in bytes.
 func (p *Partial) Size() int64 { return p.list.Size() }
 
-// Bitmap returns a copy of the set of readable pieces. A piece left by an earlier process may prove corrupt on its
-// first read, in which case it is removed from the set and Config.OnCorrupt is called.
+// Bitmap returns a copy of the set of readable pieces. The set may include pieces from an earlier download that have
+// not been reverified. If such a piece turns out to be corrupt, it becomes unreadable and Config.OnCorrupt is called.
 func (p *Partial) Bitmap() *piece.Bitmap {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -82,7 +82,8 @@ func (p *Partial) IsVerified() bool {
 	return p.set.verified.Full()
 }
 
-// Verify checks the pieces left by an earlier process whose midstates are known, and marks corrupt pieces as missing.
+// Verify checks the pieces resumed from an earlier download, and marks corrupt pieces as missing. It skips pieces whose
+// midstates are not yet known.
 func (p *Partial) Verify() {
 	for i := 0; i >= 0; {
 		i = p.verifyNext(i)
@@ -106,8 +107,9 @@ func (p *Partial) notify() {
 	}
 }
 
-// WritePiece stores the concatenation of parts as piece i, ignoring duplicates. The caller must have verified the data
-// against the piece list. Different pieces may be written concurrently. It returns ErrNotStored if the write fails.
+// WritePiece stores the concatenation of parts as piece i. It does nothing if the piece is already stored and verified.
+// The caller must have verified the data against the piece list. Different pieces may be written concurrently.
+// WritePiece returns ErrNotStored if the write fails.
 func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	off, n := p.list.Bounds(i)
 	if got := disk.TotalSize(parts); i < 0 || i >= p.list.Count() || got != n {
@@ -135,8 +137,8 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	return nil
 }
 
-// writeAt writes to the file from one goroutine at a time. The kernel also serializes writes, but threads spin while
-// they wait for its lock.
+// writeAt writes parts to the file, allowing only one writer at a time. The kernel would serialize the writes anyway,
+// but threads waste CPU spinning on its lock.
 func (p *Partial) writeAt(off int64, parts [][]byte) error {
 	p.writer <- struct{}{}
 	defer func() { <-p.writer }()
@@ -180,7 +182,8 @@ func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
 	return int(n), nil
 }
 
-// Reopen is like Blob.Reopen, for a caller that reads only piece i.
+// Reopen returns a new file handle for sending piece i with sendfile. The caller must close it. Reopen returns nil if
+// the piece is unverified or the file cannot be reopened.
 func (p *Partial) Reopen(i int) *os.File {
 	p.mu.Lock()
 	isVerified := p.set.verified.Has(i)
@@ -192,8 +195,7 @@ func (p *Partial) Reopen(i int) *os.File {
 	return f
 }
 
-// readResumed reads a piece left by an earlier process into buf and verifies it. The caller passes the error to
-// recordResumed.
+// readResumed reads resumed piece i into buf and verifies it. The caller must pass the result to recordResumed.
 func (p *Partial) readResumed(i int, buf []byte) error {
 	off, _ := p.list.Bounds(i)
 	if err := p.store.dir.ReadAt(p.file, buf, off); err != nil {
@@ -217,17 +219,16 @@ func (p *Partial) recordResumed(i int, err error) {
 	}
 }
 
-// verifyResumed verifies a piece left by an earlier process and records the result.
 func (p *Partial) verifyResumed(i int) {
 	_, n := p.list.Bounds(i)
 	buf, release := p.store.buffers.get(n)
 	err := p.readResumed(i, buf)
-	release() // before OnCorrupt, which may verify pieces itself
+	release() // free the buffer first, because OnCorrupt may need one
 	p.recordResumed(i, err)
 }
 
-// verifyNext verifies the first piece at or after from that was left by an earlier process, and marks it as missing if
-// it is corrupt. It returns the next piece number to continue from, or -1 if there was nothing to verify.
+// verifyNext verifies the first resumed piece whose index is at least from, and marks it as missing if it is corrupt.
+// It returns the index at which to continue, or -1 if there was nothing to verify.
 func (p *Partial) verifyNext(from int) (next int) {
 	p.mu.Lock()
 	i, detached := p.set.nextToVerify(from), p.detached
@@ -270,7 +271,7 @@ func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 			p.list.Digest(), off, p.list.Size())
 	}
 	for {
-		grown := p.list.Grown() // before readableNow, so that no new midstate is missed
+		grown := p.list.Grown() // subscribe before checking, to avoid missing a new midstate
 		end, verify, changed, err := p.readableNow(off)
 		if err != nil || end >= 0 {
 			return end, err
@@ -288,8 +289,8 @@ func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 	}
 }
 
-// readableNow is the non-blocking part of Readable. If nothing is readable at off, end is -1 and the caller must verify
-// the piece at index verify or, if that is also -1, wait on changed.
+// readableNow is the non-blocking part of Readable. It returns an end of -1 if the byte at off is not yet readable. In
+// that case, if verify is not -1, the caller must verify that piece and retry. Otherwise it must wait on changed.
 func (p *Partial) readableNow(off int64) (end int64, verify int, changed <-chan struct{}, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -10,11 +10,11 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Commit turns the partial blob into a whole one: it syncs the file, moves it to its final path, and adds o to the
-// metadata. Open readers can continue. A second Commit does nothing. The caller must still close the Partial.
+// Commit turns the partial blob into a whole blob. It syncs the file, moves it to its final path, and merges o into the
+// metadata. Committing a second time has no effect. The caller must still close the Partial.
 //
-// The error is ErrIncomplete if pieces are missing, and ErrNotStored if the write fails. Readers can continue in both
-// cases.
+// Commit returns ErrIncomplete if pieces are missing, and ErrNotStored if the write fails. Open readers are not
+// interrupted, even if Commit fails.
 func (p *Partial) Commit(o Origin) error {
 	p.Verify()
 	p.writing.Lock()
@@ -29,7 +29,7 @@ func (p *Partial) Commit(o Origin) error {
 	return nil
 }
 
-// checkCommit reports whether the blob is already whole. It returns an error if the blob cannot be committed.
+// checkCommit reports whether p is already committed. It returns an error if p cannot be committed.
 func (p *Partial) checkCommit() (committed bool, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -46,15 +46,15 @@ func (p *Partial) checkCommit() (committed bool, err error) {
 	return false, nil
 }
 
-// install syncs the file of a complete partial blob and moves it to the whole blobs. On a disk error it returns
-// ErrNotStored, and the Partial stays readable. The caller must hold p.writing.
+// install syncs p's data file and installs it as a whole blob. On a disk error it returns ErrNotStored, and the Partial
+// stays readable. The caller must hold p.writing.
 func (p *Partial) install(o Origin) error {
 	ps, d := p.store, p.list.Digest()
 	if err := ps.dir.Sync(p.file); err != nil {
 		p.syncFailed(err)
 		return fmt.Errorf("%w: %w", ErrNotStored, err)
 	}
-	if !p.Complete() { // a read failed during the sync
+	if !p.Complete() { // a concurrent read may have discarded a piece during the sync
 		return ErrIncomplete
 	}
 	defer ps.locks.lock(d)()
@@ -70,7 +70,7 @@ func (p *Partial) install(o Origin) error {
 		ps.alarm.raise("cannot commit a blob", err)
 		return fmt.Errorf("%w: %w", ErrNotStored, err)
 	}
-	disk.DropWriteAccess(p.file) // readers keep the file open, and p2pengine will not link it if open for writing
+	disk.DropWriteAccess(p.file) // p2pengine will not hard-link a file that is still open for writing
 	p.mu.Lock()
 	p.committed, p.detached, p.dirty = true, true, false
 	p.notify()
@@ -107,7 +107,8 @@ func (p *Partial) Drop() {
 		p.logNotRemoved(ps.removeFiles(d))
 		return
 	}
-	// After Fail the files may belong to a newer Partial, or to another list.
+	// If p failed earlier, the download may since have been restarted. Delete the files only if they are not in use and
+	// still match p's piece list.
 	ps.mu.RLock()
 	reopened := ps.open[d] != nil
 	ps.mu.RUnlock()
@@ -116,8 +117,8 @@ func (p *Partial) Drop() {
 	}
 }
 
-// abort fails readers with err, detaches p from its files and returns its final state. It does nothing and returns
-// false if p was already committed or aborted.
+// abort marks p as failed with err, wakes its readers and detaches it from its files. It returns p's final state. If p
+// was already committed or aborted, abort does nothing and returns false.
 func (p *Partial) abort(err error) (last partialState, ended bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -150,8 +151,8 @@ func (p *Partial) unref() bool {
 	return p.refs <= 0
 }
 
-// release saves and closes a Partial that has no users left, unless it was reopened in the meantime. It deletes the
-// files of a blob that has neither pieces nor repository links. The caller must hold the digest's lock.
+// release saves and closes p after its last reference is dropped. It does nothing if p has since been reopened. If the
+// blob has no pieces and no repository links, release deletes its files. The caller must hold the digest's lock.
 func (p *Partial) release() {
 	ps := p.store
 	ps.mu.Lock()
@@ -166,7 +167,7 @@ func (p *Partial) release() {
 	if !ended {
 		_ = p.save() // save raises an alarm on failure
 	}
-	p.saving.Lock() // Run may be saving it
+	p.saving.Lock() // wait for any background save to finish
 	defer p.saving.Unlock()
 	p.mu.Lock()
 	last, keep := p.state(), !p.detached && !ended

@@ -15,7 +15,7 @@ import (
 type PartialReader struct {
 	partial *Partial
 	file    *os.File
-	next    int64 // see Offset
+	next    int64 // offset of the next byte to send
 	close   sync.Once
 }
 
@@ -37,9 +37,9 @@ func (r *PartialReader) Size() int64 { return r.partial.Size() }
 // Offset returns the offset reached by the last WriteRange. It is unreliable after an I/O error.
 func (r *PartialReader) Offset() int64 { return r.next }
 
-// WriteRange writes n bytes from off to w as they become readable, holding back the last piece until all pieces are
-// verified. It uses io.Copy from the file, so a w that implements io.ReaderFrom can use sendfile. It fails if the blob
-// fails.
+// WriteRange writes n bytes starting at off to w, blocking until they have been downloaded. The last piece is withheld
+// until all pieces are verified. If w implements io.ReaderFrom, the copy can use sendfile. WriteRange returns an error
+// if the download is aborted.
 func (r *PartialReader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	p := r.partial
 	if off < 0 || n < 0 || off+n > r.Size() {

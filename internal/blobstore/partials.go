@@ -18,7 +18,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// partials tracks a store's partial blobs, both open and closed. Changing a blob's files requires its digest's lock.
+// partials tracks a store's partial blobs, both open and closed. A blob's files may be changed only while holding its
+// digest lock.
 type partials struct {
 	cfg     Config
 	dir     *disk.Dir
@@ -30,13 +31,13 @@ type partials struct {
 	log     *slog.Logger
 
 	corrupted  *atomic.Int64 // number of corrupt pieces found since startup
-	rejecting  atomic.Bool   // the last blob could not be stored
+	rejecting  atomic.Bool   // set when the most recent attempt to store a blob failed
 	unverified chan *Partial // work queue for verifyResumed
 
-	mu          sync.RWMutex // lock order: Partial.mu before mu
+	mu          sync.RWMutex // acquired after Partial.mu when both are held
 	open        map[oci.Digest]*Partial
 	closed      map[oci.Digest]*closedPartial
-	storeClosed bool // the store is closed
+	storeClosed bool
 }
 
 // A closedPartial is an immutable summary of a partial blob that is not open.
@@ -54,7 +55,7 @@ type closedPartial struct {
 // ErrClosed if the store is closed, and ErrNotStored if the disk cannot store the blob.
 func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	d := l.Digest()
-	release, noSpace := ps.reserve(l) // before the lock, since eviction locks other blobs
+	release, noSpace := ps.reserve(l) // must precede locking, because eviction locks other blobs
 	defer release()
 	if noSpace != nil {
 		return nil, ps.reject(noSpace)
@@ -104,7 +105,8 @@ func (ps *partials) CheckWritable() error {
 	return nil
 }
 
-// Unwritable reports whether the disk is hung, or has not recovered from failing to store a blob. It never blocks.
+// Unwritable reports whether the store currently cannot accept blobs, because the disk is hung or has not recovered
+// from a failed write. It never blocks.
 func (ps *partials) Unwritable() bool { return ps.dir.IsHung() || ps.rejecting.Load() }
 
 // reserve reserves disk space for the blob's missing bytes, evicting other blobs if necessary. The caller must call
@@ -169,8 +171,8 @@ func (ps *partials) takeClosed(d oci.Digest) bool {
 	return ok
 }
 
-// add registers a new Partial as open, with one user. If it has pieces from an earlier process, add queues them to be
-// verified in the background.
+// add registers p as open, with a reference count of one. If p has resumed pieces, add queues it for background
+// verification.
 func (ps *partials) add(p *Partial) {
 	ps.mu.Lock()
 	p.refs = 1
@@ -179,7 +181,7 @@ func (ps *partials) add(p *Partial) {
 	if p.set.resumed.Count() > 0 {
 		select {
 		case ps.unverified <- p:
-		default: // the queue is full: the pieces are verified when they are read
+		default: // if the queue is full, the pieces are verified on first read instead
 		}
 	}
 }
@@ -202,9 +204,11 @@ func (ps *partials) addClosed(st partialState, lastUse time.Time) {
 	ps.closed[st.list.Digest()] = c
 }
 
-// adopt turns the file of a corrupt whole blob into a partial blob that lacks piece bad, so that only this piece is
-// fetched again. The other pieces are reverified before their next use. If the partial blob is open or the disk fails,
-// adopt returns an error and leaves the file in place. The caller must hold the digest's lock.
+// adopt converts the file of a corrupt whole blob into a partial blob, so that only the corrupt piece is fetched again.
+// bad is the index of that piece. The other pieces are reverified before their next use.
+//
+// If a partial blob with this digest is already open, or on a disk error, adopt returns an error and leaves the file in
+// place. The caller must hold the digest's lock.
 func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error {
 	d := l.Digest()
 	ps.mu.RLock()
@@ -268,8 +272,9 @@ func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
 	return metadata{}, false
 }
 
-// changeMetadata applies change to a partial blob's metadata. The result is written immediately if the blob is closed,
-// and by the next save otherwise. A failed write only raises an alarm. The caller must hold the digest's lock.
+// changeMetadata applies change to a partial blob's metadata. For a closed blob, it writes the state file immediately;
+// for an open blob, the next save writes it. A write failure raises an alarm but is not returned. The caller must hold
+// the digest's lock.
 func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
 	ps.mu.Lock()
 	p, c := ps.open[d], ps.closed[d]
@@ -368,8 +373,8 @@ func (ps *partials) removeClosed(d oci.Digest) error {
 	return ps.removeFiles(d)
 }
 
-// removeFiles deletes a partial blob's files. It removes the state file first, because a data file without a state file
-// is deleted at startup.
+// removeFiles deletes a partial blob's files. It deletes the state file first, so a crash can leave only an orphaned
+// data file, which is cleaned up at startup.
 func (ps *partials) removeFiles(d oci.Digest) error {
 	if err := ps.dir.Remove(partialPath(d, stateSuffix)); err != nil {
 		return err
@@ -428,8 +433,8 @@ func (ps *partials) readState(d oci.Digest) (partialState, error) {
 	return st, err
 }
 
-// DiskUsage implements eviction.Pool. Cached includes the full size of each open blob, and Promised includes the part
-// that has yet to be written.
+// DiskUsage implements eviction.Pool. An open blob counts toward Cached at its full size, and its missing bytes count
+// toward Unwritten.
 func (ps *partials) DiskUsage() (u eviction.Usage) {
 	ps.mu.RLock()
 	for _, c := range ps.closed {

@@ -114,8 +114,8 @@ func (p *Partial) save() error {
 	return err
 }
 
-// syncFailed handles a failed sync of the data file. It marks all pieces on disk as not verified, since the kernel may
-// have discarded any of them.
+// syncFailed handles a failure to sync the data file. It marks every piece as unverified, because the kernel may have
+// discarded any of the written data.
 func (p *Partial) syncFailed(cause error) {
 	p.mu.Lock()
 	for i := p.set.verified.Next(0); i >= 0; i = p.set.verified.Next(i + 1) {
@@ -126,7 +126,6 @@ func (p *Partial) syncFailed(cause error) {
 	p.store.alarm.raise("cannot sync a partial blob", cause)
 }
 
-// createFile creates the sparse file of a new partial blob.
 func (p *Partial) createFile() error {
 	dir, name := p.store.dir, partialPath(p.list.Digest(), dataSuffix)
 	f, err := dir.Open(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC)
@@ -142,9 +141,9 @@ func (p *Partial) createFile() error {
 	return nil
 }
 
-// addList merges l's midstates into p's list. It returns ErrListConflict if the IDs differ, or another error if the
-// midstates conflict. On error it releases the caller's reference, so the caller must not close p. The caller must hold
-// the digest's lock.
+// addList merges l's midstates into p's list. It returns ErrListConflict if the list IDs differ, or another error if
+// the midstates conflict. The caller must hold the digest's lock. If addList fails, it releases the caller's reference,
+// and the caller must not close p.
 func (p *Partial) addList(l *piece.List) error {
 	var err error
 	if l.ID() != p.list.ID() {
@@ -164,7 +163,7 @@ func (p *Partial) resume() {
 	ps, d := p.store, p.list.Digest()
 	st, err := ps.readState(d)
 	if err == nil && st.list.ID() == p.list.ID() {
-		_ = p.list.Extend(1, st.list.Midstates(1)) // fits detects conflicts below
+		_ = p.list.Extend(1, st.list.Midstates(1)) // compatibleWith detects any conflict below
 	}
 	if err == nil && st.compatibleWith(p.list) {
 		f, err := ps.dir.Open(partialPath(d, dataSuffix), os.O_RDWR)
@@ -181,15 +180,17 @@ func (p *Partial) resume() {
 	_ = ps.removeFiles(d)
 }
 
-// compatibleWith reports whether a download with list l may resume from the stored file: the sizes must match, and so
-// must the midstates up to the end of every stored piece. Otherwise pieces of two lists could complete a blob whose
-// digest was never verified, or a piece of l could overwrite one that a client is still reading.
+// compatibleWith reports whether a download that uses list l may reuse the stored pieces. The two lists must have the
+// same blob size and piece size, and the same midstates up to the end of the last stored piece.
+//
+// Mixing pieces from incompatible lists could produce a blob whose digest was never verified. It could also overwrite a
+// piece that a client is still reading.
 func (st partialState) compatibleWith(l *piece.List) bool {
 	if st.list.Size() != l.Size() || st.list.PieceSize() != l.PieceSize() {
 		return false
 	}
 	same := commonMidstates(l, st.list)
-	return same == l.Count()-1 || st.has.Next(same) < 0 // the digest verifies the last piece
+	return same == l.Count()-1 || st.has.Next(same) < 0 // the last piece has no midstate; the digest covers it
 }
 
 // commonMidstates returns the number of leading midstates that a and b share.

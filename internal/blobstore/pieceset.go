@@ -6,7 +6,7 @@ import "github.com/pullonce/pullonce/internal/blobstore/piece"
 type pieceSet struct {
 	list     *piece.List
 	verified *piece.Bitmap // pieces that can be read and were verified in this process
-	resumed  *piece.Bitmap // pieces that an earlier process left on disk; each is verified before its first use
+	resumed  *piece.Bitmap // pieces found on disk that must be verified before they are used
 }
 
 func newPieceSet(l *piece.List) *pieceSet {
@@ -14,10 +14,10 @@ func newPieceSet(l *piece.List) *pieceSet {
 	return &pieceSet{list: l, verified: piece.NewBitmap(n), resumed: piece.NewBitmap(n)}
 }
 
-// has reports whether piece i can be read, after verification if need be.
+// has reports whether piece i is verified or can be verified on demand.
 func (s *pieceSet) has(i int) bool { return s.verified.Has(i) || s.canVerify(i) }
 
-// canVerify reports whether piece i is on disk from an earlier process and its midstates are known.
+// canVerify reports whether piece i is a resumed piece whose midstates are known.
 func (s *pieceSet) canVerify(i int) bool { return s.resumed.Has(i) && i < s.list.Known() }
 
 // nextToVerify returns the first piece at or after from that satisfies canVerify, or -1.
@@ -43,7 +43,7 @@ func (s *pieceSet) complete() bool {
 	return s.verified.Count()+s.resumed.Count() == n && s.list.Known() == n
 }
 
-// add records that piece i can be read and is verified.
+// add marks piece i as verified.
 func (s *pieceSet) add(i int) {
 	s.verified.Set(i)
 	s.resumed.Clear(i)
@@ -55,7 +55,7 @@ func (s *pieceSet) remove(i int) bool {
 	return verified || resumed
 }
 
-// markUnverified marks a verified piece to be verified again.
+// markUnverified moves piece i from verified to resumed, so that it is verified again before use.
 func (s *pieceSet) markUnverified(i int) {
 	if s.verified.Clear(i) {
 		s.resumed.Set(i)

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
 )
 
-// copyStep is how many bytes are passed to the kernel before the context is checked again.
+// copyStep is the maximum number of bytes copied between checks for cancellation.
 const copyStep = 64 << 20
 
 // checkAhead is the maximum number of pieces verified ahead of the data being sent.
@@ -48,8 +48,8 @@ func (r *Reader) verification() *verification {
 // http.ResponseWriter or TCP connection does, the copy can use sendfile. When off is 0, the last piece is withheld
 // until all others are verified.
 //
-// If a piece is corrupt, WriteRange sends none of it and returns an *oci.MismatchError, and the blob becomes a partial
-// blob without that piece.
+// WriteRange stops before a corrupt piece and returns an *oci.MismatchError. The blob then becomes a partial blob
+// without that piece.
 //
 // If the piece list was lost, corruption is detected only at the last piece, so corrupt data may already have been
 // sent. The blob is then deleted.
@@ -73,8 +73,8 @@ func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 	return fmt.Errorf("read blob %s: %w", r.blob.Digest(), err)
 }
 
-// writeVerifying writes n bytes from off to w while verifying the following pieces in parallel. The first batch is a
-// single piece, to minimize the time to first byte.
+// writeVerifying writes n bytes starting at off to w. It verifies pieces in batches, checking the next batch while it
+// sends the current one. The first batch is a single piece, to minimize the time to first byte.
 func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) error {
 	v := r.verification()
 	if n == 0 {
@@ -119,7 +119,8 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 // Close closes the reader's file.
 func (r *Reader) Close() error { return r.file.Close() }
 
-// copyRange copies n bytes of f from off to w. It passes the *os.File itself to w, which sendfile needs.
+// copyRange copies n bytes of f, starting at off, to w. It does not wrap f in a custom reader, because that would
+// prevent the use of sendfile.
 func copyRange(ctx context.Context, w io.Writer, f *os.File, off, n int64) error {
 	if _, err := f.Seek(off, io.SeekStart); err != nil {
 		return err

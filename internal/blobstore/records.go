@@ -21,7 +21,8 @@ type records struct {
 	index    *index.Index
 	max      int   // maximum number of records
 	maxBytes int64 // maximum total size of keys and values
-	// groupOf is called with mu held, so it must not block or access records.
+	// groupOf returns the group that a record belongs to. It is called with mu held, so it must not block or call
+	// methods of records.
 	groupOf func(kind, key string) recordGroup
 
 	mu    sync.Mutex
@@ -36,7 +37,8 @@ type recordInfo struct {
 
 func (i recordInfo) expired(now int64) bool { return i.expires != 0 && i.expires <= now }
 
-// A recordGroup is a set of records that is entitled to an equal share of the limits. Exactly one field is set.
+// A recordGroup identifies a class of records for eviction. Each group gets an equal share of the count and size
+// limits. Exactly one field is set.
 type recordGroup struct {
 	kept   bool   // records about blobs that Store.Keep protects
 	stored bool   // records about other blobs in the store
@@ -75,7 +77,6 @@ func marshalRecord(info recordInfo, value []byte) []byte {
 	return append(b, value...)
 }
 
-// parseRecord splits a record from the index into its times and its value. It returns false when raw is too short.
 func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 	if len(raw) < 16 {
 		return recordInfo{}, nil, false
@@ -87,13 +88,16 @@ func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 	}, raw[16:], true
 }
 
-// PutRecord stores a small value under a kind, such as "tag", and a key, and replaces an older value. The value expires
-// at the given time, or never if that is zero. It may be deleted earlier when there are too many records. PutRecord
-// does not wait for the disk. It returns oci.ErrTooLarge if the value is larger than half of Config.MaxRecordBytes. The
-// kind must be non-empty and free of NUL, and kind and key together must fit into an index key.
+// PutRecord stores a small value under the given kind (such as "tag") and key, replacing any existing value. It does
+// not wait for the disk. A zero expires means that the record never expires, but any record may be evicted when the
+// cache is full.
 //
-// A key of the form "name@digest" marks the record as being about that blob. Records about kept blobs and records about
-// other stored blobs each have their own share of the limits, so unrelated records cannot displace them.
+// kind must be non-empty and must not contain NUL. Together, kind and key must be shorter than index.MaxKeyBytes.
+// PutRecord returns oci.ErrTooLarge if the record exceeds half of Config.MaxRecordBytes.
+//
+// A key of the form "name@digest" associates the record with a blob. Part of the cache is reserved for records of blobs
+// protected by Store.Keep, and another part for records of other stored blobs, so unrelated records cannot displace
+// them.
 func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
 	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
 		return fmt.Errorf("cannot store the record: either its kind %q is invalid or its key is too long (%d bytes)",
@@ -116,8 +120,8 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 	return nil
 }
 
-// Record returns a record's value, which the caller must not modify, and the time it was stored. It returns
-// oci.ErrNotFound if the record is missing, expired or unreadable, and deletes it in the last two cases.
+// Record returns a record's value and the time it was stored. The caller must not modify the value. Record returns
+// oci.ErrNotFound if the record is missing, expired or unreadable. Expired and unreadable records are deleted.
 func (r *records) Record(kind, key string) (value []byte, stored time.Time, err error) {
 	name := kind + "\x00" + key
 	r.mu.Lock()
@@ -155,22 +159,22 @@ func (r *records) RecordKeys(kind string) []string {
 	return keys
 }
 
-// DropRecord deletes a record; a missing one is not an error.
+// DropRecord deletes a record, if it exists.
 func (r *records) DropRecord(kind, key string) { r.delete(kind+"\x00"+key, nil) }
 
-// DropRecords deletes all records and flushes the index. Records cache what servers reported about upstreams, which is
-// valid only within their farm.
+// DropRecords deletes all records and flushes the index. Call it when the node leaves a farm, because records hold
+// upstream metadata supplied by that farm's servers.
 func (r *records) DropRecords() {
 	r.mu.Lock()
 	for name := range r.known {
 		r.remove(name)
 	}
 	r.mu.Unlock()
-	_ = r.index.Flush() // Run retries and raises the alarm
+	_ = r.index.Flush() // on failure, Run retries the flush and raises an alarm
 }
 
-// delete deletes the named record. If version is non-nil, the record must match it, so that a concurrent update is not
-// lost.
+// delete deletes the named record. If version is non-nil, it deletes the record only if it still matches version, so
+// that a concurrent update is not lost.
 func (r *records) delete(name string, version *recordInfo) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -187,13 +191,13 @@ func (r *records) remove(name string) {
 	}
 }
 
-// count adds a new record to the counters. The caller must hold mu.
+// count adds a new record to r.known and r.bytes. The caller must hold mu.
 func (r *records) count(name string, info recordInfo) {
 	r.known[name] = info
 	r.bytes += int64(info.size + len(name))
 }
 
-// uncount removes a record from the counters and reports whether there was one. The caller holds mu.
+// uncount reverses count and reports whether the record existed. The caller must hold mu.
 func (r *records) uncount(name string) bool {
 	info, ok := r.known[name]
 	if ok {
@@ -203,15 +207,16 @@ func (r *records) uncount(name string) bool {
 	return ok
 }
 
-// evictionOrder returns the names of all records in eviction order: expired records first, then the oldest of the group
-// that uses the largest share of the limits, so that many large lists do not displace tags. The caller holds mu.
+// evictionOrder returns the names of all records in the order they should be evicted. Expired records come first. After
+// that, each step takes the oldest record from whichever group is then largest, so that a flood of large lists cannot
+// displace tags. The caller must hold mu.
 func (r *records) evictionOrder() []string {
 	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int {
 		return cmp.Compare(r.known[b].stored, r.known[a].stored)
 	})
 	now := time.Now().UnixNano()
 	byGroup := map[recordGroup]float64{}
-	share := make(map[string]float64, len(names)) // cumulative share of a record and newer records in its group
+	share := make(map[string]float64, len(names)) // each record's share plus that of newer records in its group
 	for _, name := range names {
 		info := r.known[name]
 		if info.expired(now) {

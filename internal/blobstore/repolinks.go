@@ -42,9 +42,10 @@ func (s *Store) RepoLinks(d oci.Digest) []oci.Repository {
 	return slices.Clone(m.RepoLinks)
 }
 
-// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. For a whole blob the change is durable.
-// Only a whole blob can become hosted, because the piece list of a partial blob may be wrong. The error is
-// oci.ErrNotFound if the blob is missing, and ErrNotStored if the write fails.
+// SetHosted sets or clears a blob's hosted flag. Hosted blobs are never evicted. The flag can be set only on a whole
+// blob, because a partial blob's piece list may be wrong. For a whole blob, the change is durable.
+//
+// SetHosted returns oci.ErrNotFound if the blob is missing, and ErrNotStored if the write fails.
 func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
 	change := func(m metadata) metadata {
 		m.Hosted = hosted
@@ -68,7 +69,7 @@ func (s *Store) metadata(d oci.Digest) (metadata, bool) {
 	if m, ok := s.partials.metadata(d); ok {
 		return m, true
 	}
-	return s.blobs.metadata(d) // it may have become whole between the two look-ups
+	return s.blobs.metadata(d) // the blob may have been committed between the two lookups
 }
 
 // changeMetadata applies change to the metadata of a whole or partial blob and persists it. It returns oci.ErrNotFound

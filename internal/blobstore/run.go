@@ -17,7 +17,8 @@ const (
 )
 
 // Run performs background maintenance: saving partial blobs and the index, evicting blobs, deleting expired content and
-// scrubbing. It returns ctx.Err() once ctx is done and all work has stopped. Disk errors only raise an alarm.
+// scrubbing. It returns ctx.Err() once ctx is done and all work has stopped. Disk errors raise an alarm but do not stop
+// Run.
 func (s *Store) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return every(ctx, s.cfg.SyncInterval, nil, s.save) })
@@ -52,7 +53,7 @@ func (s *Store) wakeEviction() {
 
 // save flushes partial blobs and the index, replacing the index if it is corrupt. Disk errors raise an alarm.
 func (s *Store) save() {
-	defer s.dir.Watch()() // index I/O bypasses s.dir
+	defer s.dir.Watch()() // monitor index I/O for hangs, since it bypasses s.dir
 	s.partials.save()
 	if s.index.IsCorrupt() {
 		if err := s.rebuildIndex(); err != nil {
@@ -60,14 +61,14 @@ func (s *Store) save() {
 			return
 		}
 	}
-	// The alarm for an unavailable index was already raised.
+	// Ignore ErrUnavailable, because a failure to open or rebuild the index has already raised an alarm.
 	if err := s.index.Flush(); err != nil && !errors.Is(err, index.ErrUnavailable) {
 		s.alarm.raise("cannot write the index", err)
 	}
 }
 
-// rebuildIndex replaces a damaged index file with a new one, and writes all whole blobs and the piece lists that are in
-// memory to it. All other records are lost.
+// rebuildIndex replaces a corrupt index file and repopulates it with the blob entries and piece lists held in memory.
+// Everything else in the old index is lost.
 func (s *Store) rebuildIndex() error {
 	if err := s.index.Recreate(); err != nil {
 		return err
@@ -85,8 +86,8 @@ func (s *Store) rebuildIndex() error {
 	return nil
 }
 
-// cleanUp deletes expired partial blobs and uploads, forgets deleted blobs, evicts, and clears the alarm once the disk
-// is writable again.
+// cleanUp deletes expired partial blobs and uploads, detects external changes to blob files, and runs eviction. It also
+// clears the alarm once the disk is writable again.
 func (s *Store) cleanUp(ctx context.Context) {
 	s.partials.expire()
 	s.uploads.Expire()

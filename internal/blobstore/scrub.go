@@ -54,7 +54,7 @@ func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 	if errors.Is(err, fs.ErrPermission) {
 		s.blobs.hideDenied(e, err)
 	}
-	if err != nil { // probably deleted; any replacement is already verified
+	if err != nil { // the blob was probably deleted; a replacement would not need scrubbing
 		return err
 	}
 	defer func() { _ = f.Close() }()

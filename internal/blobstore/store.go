@@ -17,9 +17,9 @@ import (
 	"github.com/pullonce/pullonce/internal/support/iolock"
 )
 
-// A Store keeps blobs in a directory that it locks until Close. It is safe for concurrent use.
+// A Store holds blobs in a directory, which it keeps locked until Close. It is safe for concurrent use.
 //
-// The embedded components own the state, and Store's own methods coordinate them.
+// Most state lives in the embedded types. Methods declared on Store implement operations that span several of them.
 type Store struct {
 	*blobs    // whole blobs
 	*partials // incomplete downloads
@@ -41,9 +41,9 @@ type Store struct {
 	closeError error
 }
 
-// Open opens the store in cfg.Dir, creating it if necessary. It recovers from a crash and rebuilds a lost or damaged
-// index. The error is a *LockedError if another process has the directory open. An unwritable disk only raises an
-// alarm. The caller must call Run and then Close.
+// Open opens the store in cfg.Dir, creating it if necessary. It recovers from a crash and rebuilds a lost or corrupt
+// index. It returns a *LockedError if another process is using the directory. If the disk is unwritable, Open succeeds
+// but raises an alarm. The caller must call Run and then Close.
 func Open(cfg Config, log *slog.Logger) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -60,8 +60,8 @@ func Open(cfg Config, log *slog.Logger) (*Store, error) {
 	return s, nil
 }
 
-// newStore assembles a store and opens its index, but does not load the blobs. Failure to open the index only raises an
-// alarm.
+// newStore creates a Store and opens its index, but does not load the blobs. If the index cannot be opened, it raises
+// an alarm and continues.
 func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	s := &Store{
 		cfg: cfg, log: log, dir: dir, locks: newDigestLocks(), alarm: &alarm{log: log},
@@ -108,8 +108,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	return s
 }
 
-// load adds the blobs and uploads on disk to memory when the store opens. If the disk is full or
-// read-only, it only raises an alarm.
+// load scans the disk for blobs and uploads at startup. A full or read-only disk raises an alarm but is not an error.
 func (s *Store) load() error {
 	for _, dir := range []string{blobsDir, partialDir} {
 		if err := s.dir.MakeDirs(dir); err != nil {
@@ -139,23 +138,23 @@ func (s *Store) Close() error {
 	return s.closeError
 }
 
-// IsHung reports, without blocking, whether the disk is hung. While it is, Put and new uploads fail, and I/O on partial
-// blobs blocks.
+// IsHung reports whether the disk has stopped responding. It never blocks. While the disk is hung, Put and new uploads
+// fail, and I/O on partial blobs blocks.
 func (s *Store) IsHung() bool { return s.dir.IsHung() }
 
-// IsFrozen reports whether the disk has hung for Config.FreezeTimeout, so that waiting for it is pointless. It never
-// blocks.
+// IsFrozen reports whether the disk has been hung for at least Config.FreezeTimeout, in which case callers should stop
+// waiting for it. It never blocks.
 func (s *Store) IsFrozen() bool { return s.dir.HasHungFor(s.cfg.FreezeTimeout) }
 
 // TimeWrite measures how long it takes to write n bytes. It blocks while the disk is hung.
 func (s *Store) TimeWrite(n int) (time.Duration, error) { return s.dir.TimeWrite(partialDir, n) }
 
-// WatchDisk lets the store detect a hang in another package's operation on the same disk. The caller must call done
-// when the operation ends.
+// WatchDisk includes an external operation in the store's hang detection. Call it before starting I/O on the store's
+// disk, and call done when the I/O completes.
 func (s *Store) WatchDisk() (done func()) { return s.dir.Watch() }
 
-// UnlessDiskHangs returns the result of work, which writes to the same disk, or ErrHung as soon as the disk hangs.
-// work may then continue in the background.
+// UnlessDiskHangs runs work, which is expected to write to the store's disk, and returns its error. If the disk hangs,
+// it returns ErrHung immediately, and work may continue in the background.
 func (s *Store) UnlessDiskHangs(work func() error) error {
 	return s.dir.RunUnlessHung(func() error {
 		defer s.dir.Watch()()
@@ -188,7 +187,7 @@ func (s *Store) DeletePartial(d oci.Digest) error {
 	return s.partials.removeClosed(d)
 }
 
-// deleteLocked is Delete for a caller that holds the digest's lock.
+// deleteLocked implements Delete. The caller must hold the digest's lock.
 func (s *Store) deleteLocked(d oci.Digest) error {
 	if err := s.partials.removeClosed(d); err != nil {
 		return fmt.Errorf("delete partial blob %s: %w", d, err)
@@ -256,9 +255,11 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	return s.commitFile(l, temp, o)
 }
 
-// commitFile installs a synced, verified file as the blob described by l. The blob inherits the metadata of any partial
-// blob with the same digest, which is deleted unless it is open. If the blob is already whole, commitFile only merges o
-// into its metadata. In that case, or after a disk error, file is left in place.
+// commitFile installs a synced, verified file as the blob described by l. If a partial blob has the same digest, the
+// new blob inherits its metadata, and the partial blob is deleted unless it is open.
+//
+// If the whole blob already exists, commitFile only merges o into its metadata. In that case, or after a disk error,
+// file is left in place.
 func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	d := l.Digest()
 	defer s.locks.lock(d)()
@@ -279,9 +280,9 @@ func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	return nil
 }
 
-// handleCorruption handles a whole blob whose piece i is corrupt: it demotes the blob, logs the corruption and calls
-// Config.OnCorrupt. cause is the read error, or nil for a hash mismatch. If several readers report the same piece, only
-// the first report has an effect.
+// handleCorruption is called when piece i of a whole blob is corrupt. It demotes the blob, logs the corruption and
+// calls Config.OnCorrupt. cause is the read error, or nil for a hash mismatch. If several readers report the same
+// piece, only the first report has an effect.
 func (s *Store) handleCorruption(v *verification, i int, cause error) {
 	d := v.list.Digest()
 	if !s.demote(v, i) {
@@ -298,9 +299,9 @@ func (s *Store) handleCorruption(v *verification, i int, cause error) {
 	}
 }
 
-// demote turns a corrupt whole blob into a partial blob without piece i. It deletes the blob instead if that fails, if
-// the piece list was lost, or if p2pengine has taken over the file. It reports false and changes nothing if the blob
-// was deleted or replaced since verification v began.
+// demote converts a corrupt whole blob into a partial blob without piece i. It deletes the blob instead if the piece
+// list was lost, p2pengine has taken over the file, or the conversion fails. If the blob was deleted or replaced after
+// v began, demote does nothing and returns false.
 func (s *Store) demote(v *verification, i int) bool {
 	d := v.list.Digest()
 	defer s.locks.lock(d)()
@@ -325,8 +326,9 @@ func (s *Store) demote(v *verification, i int) bool {
 	return true
 }
 
-// digestLocks serializes changes to the files of a blob. Locks are held during I/O. Each digest has its own, so that a
-// hung operation blocks no other blob. A goroutine must never hold two.
+// digestLocks provides one lock per digest, to serialize changes to each blob's files. The locks are held during I/O,
+// so separate locks keep a hung operation from blocking other blobs. A goroutine must not hold more than one digest
+// lock at a time.
 type digestLocks struct {
 	mu    sync.Mutex
 	inUse map[oci.Digest]*digestLock

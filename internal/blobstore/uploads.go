@@ -23,9 +23,11 @@ type Chunk = upload.Chunk
 // A Follower reads an upload in progress.
 type Follower = upload.Follower
 
-// StartUpload starts an upload into repo. The bytes are hashed on arrival with algorithm, oci.SHA256 or oci.SHA512;
-// Commit has to reread them for a digest of the other algorithm. The error is ErrNotStored if the disk cannot store the
-// upload, ErrTooManyUploads if Config.MaxUploads are in progress, and oci.ErrDigestInvalid for an unknown algorithm.
+// StartUpload starts an upload into repo. Incoming data is hashed with algorithm, which must be oci.SHA256 or
+// oci.SHA512. If the digest passed to Commit uses a different algorithm, Commit rereads the data.
+//
+// StartUpload returns ErrNotStored if the disk cannot store the upload, ErrTooManyUploads if Config.MaxUploads is
+// reached, and oci.ErrDigestInvalid for an unknown algorithm.
 func (s *Store) StartUpload(repo oci.Repository, algorithm string) (*Upload, error) {
 	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.Start(repo, algorithm) })
 }

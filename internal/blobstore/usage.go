@@ -43,8 +43,8 @@ func (s *Store) Usage() Usage {
 	return u
 }
 
-// Keep replaces the set of blobs that are protected from eviction; they need not be stored yet. Only the map's keys are
-// used. The caller must not modify the map afterwards.
+// Keep replaces the set of blobs that are protected from eviction. The set may include blobs that are not stored yet.
+// Only the map's keys are used, and the caller must not modify the map afterwards.
 func (s *Store) Keep(blobs map[oci.Digest]int64) { s.space.Keep(blobs) }
 
 // Capacity returns the maximum cache size in bytes, given the current free disk space.
@@ -77,7 +77,8 @@ type alarm struct {
 	text string // empty if no alarm is raised
 }
 
-// raise sets the alarm until clear is called. It logs only if no alarm was already set.
+// raise sets the alarm, which stays set until clear is called. It logs the problem only if the alarm was not already
+// set.
 func (a *alarm) raise(problem string, cause error) {
 	text := problem + ": " + cause.Error()
 	a.mu.Lock()

@@ -20,7 +20,7 @@ import (
 // maxChecks limits concurrent piece verifications, to bound memory use.
 const maxChecks = 16
 
-// A checker verifies whole blobs on disk and keeps their piece lists in the index. A blob counts as verified for one
+// A checker verifies whole blobs on disk and keeps their piece lists in the index. A verification remains valid for one
 // scrub interval.
 type checker struct {
 	dir      *disk.Dir
@@ -32,8 +32,8 @@ type checker struct {
 	onCorrupt func(v *verification, i int, cause error)
 }
 
-// A verification tracks one integrity check of a whole blob and is shared by all its readers. Pieces can be checked in
-// any order, unless the piece list was lost, in which case they are hashed sequentially to rebuild it.
+// A verification tracks one integrity check of a whole blob and is shared by all its readers. Pieces can normally be
+// checked in any order. If the piece list was lost, they must be hashed sequentially to rebuild it.
 type verification struct {
 	checker *checker
 	entry   *entry
@@ -45,7 +45,7 @@ type verification struct {
 
 	mu   sync.Mutex
 	good *piece.Bitmap
-	busy map[int]chan struct{} // checks in progress, by piece; closed on completion
+	busy map[int]chan struct{} // in-progress checks by piece index; closed when done
 }
 
 // verificationOf returns e's current verification, starting a new one if it is missing or expired.
@@ -97,7 +97,8 @@ func (c *checker) saveList(l *piece.List) {
 	}
 }
 
-// setVerified records that all bytes of e were verified against the complete list l before they were written.
+// setVerified marks a newly stored blob as verified and saves its complete piece list l. The caller must have checked
+// the data against l before writing it.
 func (c *checker) setVerified(e *entry, l *piece.List) {
 	v := c.newVerification(e, l, l.Size())
 	v.good = piece.FullBitmap(l.Count())
@@ -169,8 +170,8 @@ func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	return err
 }
 
-// checkInOrder hashes pieces up to and including i when the piece list was lost. Only the final digest can be compared,
-// so a hash mismatch is not detected until the last piece.
+// checkInOrder hashes all pieces up to and including i. It is used when the piece list was lost. Without the list, only
+// the blob's digest can be checked, so corruption is not detected until the last piece.
 func (v *verification) checkInOrder(ctx context.Context, f *os.File, i int) error {
 	for !v.has(i) {
 		select {
@@ -203,9 +204,9 @@ func (v *verification) hashNext(f *os.File) error {
 	return err
 }
 
-// read reads piece i from f and passes it to verify. If the file cannot be read or verify fails, the piece counts as
-// corrupt: read calls onCorrupt and returns an *oci.MismatchError. If f was closed meanwhile, it returns os.ErrClosed
-// and reports nothing.
+// read reads piece i from f and passes it to verify. If either step fails, it treats the piece as corrupt, calls
+// onCorrupt and returns an *oci.MismatchError. The exception is os.ErrClosed, which does not indicate corruption and is
+// returned as is.
 func (v *verification) read(f *os.File, i int, verify func([]byte) error) error {
 	off, n := v.list.Bounds(i)
 	data, release := v.checker.buffers.get(n)
@@ -214,7 +215,7 @@ func (v *verification) read(f *os.File, i int, verify func([]byte) error) error 
 	if err == nil {
 		err = verify(data)
 	}
-	release() // before onCorrupt, which may verify pieces itself
+	release() // free the buffer first, because onCorrupt may need one
 	if err == nil || errors.Is(err, os.ErrClosed) {
 		return err
 	}
@@ -225,8 +226,8 @@ func (v *verification) read(f *os.File, i int, verify func([]byte) error) error 
 	return &oci.MismatchError{Digest: v.list.Digest(), Piece: i}
 }
 
-// finish records whether piece i is valid, and lets other callers check it again if not. Once all pieces are valid, the
-// blob counts as verified and a recomputed piece list is saved.
+// finish records the result of checking piece i. A piece that failed may be checked again. When all pieces have passed,
+// finish marks the blob as verified and, if the piece list was rebuilt, saves it.
 func (v *verification) finish(i int, good bool) {
 	v.mu.Lock()
 	delete(v.busy, i)

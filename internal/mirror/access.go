@@ -36,8 +36,8 @@ func newAccessControl(names *resolver) *accessControl {
 	}
 }
 
-// authorized returns the entry for k if the client of ctx may read it. It reuses the result of Allow, because a second
-// lookup could find that a tag has moved to private content.
+// authorized returns the entry for k if the caller in ctx may read it. If Allow has already checked k, authorized
+// reuses that entry, because the tag could have moved to private content since the check.
 func (a *accessControl) authorized(ctx context.Context, k cacheKey) (entry, error) {
 	if request := requestOf(ctx); request.allowed == k {
 		return request.entry, nil
@@ -45,9 +45,9 @@ func (a *accessControl) authorized(ctx context.Context, k cacheKey) (entry, erro
 	return a.authorize(ctx, auth.CallerOf(ctx), k)
 }
 
-// authorize makes every access decision for upstream content (P6). It returns the entry for k if the content is public
-// or shared, the upstream accepts the caller's credentials, or the caller has a p2pengine grant. Otherwise it returns
-// the error to send to the client.
+// authorize returns the entry for k if the caller may read it, and otherwise the error to send to the client. All
+// access decisions for upstream content are made here (P6). Access is allowed if the content is public or shared, the
+// upstream accepts the caller's credentials, or the caller has a p2pengine grant.
 func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cacheKey) (e entry, err error) {
 	start := time.Now()
 	defer func() {
@@ -88,11 +88,14 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 	return e, err
 }
 
-// lookUpOpen looks up k without credentials. After the upstream denies anonymous access to a repository, requests for
-// unknown layers fail locally, because some engines still try the mirror for every layer.
+// lookUpOpen looks up k without credentials.
 //
-// Repositories from which this host has served public or shared content are exempt, because an engine that received a
-// manifest here might not fall back. Only the client's node knows this, so the check cannot run on a server.
+// Some engines request every layer from the mirror even after access to the repository was denied. lookUpOpen therefore
+// caches the denial and rejects requests for unknown layers without contacting the upstream.
+//
+// The cached denial is ignored if this node has served public or shared content from the repository, because an engine
+// that received its manifest here might not fall back to the upstream. Only the client's node has this information, so
+// the check cannot run on a server.
 func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, error) {
 	rejectErr, wasDenied := a.denied.Get(k.repo)
 	_, servedOpen := a.servedOpen.Get(k.repo)
@@ -124,8 +127,8 @@ func (a *accessControl) refreshWithCredentials(
 }
 
 // logIn checks that the upstream accepts the caller's credentials for k, and saves them for later requests to the
-// repository. refusal is the error from the anonymous request. heard is the digest that the upstream returned during
-// the check, or zero if the permission was cached.
+// repository. rejectErr is the error from the anonymous request. logIn returns the digest that the upstream reported
+// during the check, or a zero digest if the permission was cached.
 func (a *accessControl) logIn(
 	ctx context.Context, caller auth.Caller, k cacheKey, rejectErr error,
 ) (resolved oci.Digest, err error) {
@@ -148,7 +151,7 @@ func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, resolved 
 	if k.kind != tracker.ResolveTag || resolved.IsZero() {
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
-	e, err := a.names.lookUp(ctx, k, withCredentials) // servers must learn the tag
+	e, err := a.names.lookUp(ctx, k, withCredentials) // so that servers cache the tag too
 	if err == nil && e.Digest != resolved {
 		a.names.cache.set(k, goneEntry(tagMoved, time.Now()))
 		return a.names.lookUp(ctx, digestKey(k.repo, resolved), withCredentials)
@@ -180,8 +183,8 @@ func (a *accessControl) deny(ctx context.Context, caller auth.Caller, k cacheKey
 
 const rejectionPadding = 100 * time.Millisecond
 
-// padRejection sleeps until the time since start is a multiple of rejectionPadding, if err indicates missing content or
-// denied access. This prevents the response time from revealing whether the farm has cached the content.
+// padRejection delays a not-found or access-denied response, so that its timing does not reveal whether the farm has
+// cached the content. It sleeps until the time since start is a multiple of rejectionPadding.
 func padRejection(ctx context.Context, start time.Time, err error) {
 	if !oci.IsRejection(err) {
 		return

@@ -9,8 +9,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A backend serves one tag, manifest, blob or list. It is an upstreamBackend, a hostedBackend or an importBackend. Each
-// request calls backendFor once to choose it, so the code below that call never has to tell them apart.
+// A backend serves a single tag, manifest, blob or list. The implementations are upstreamBackend, hostedBackend and
+// importBackend. backendFor chooses the backend once per request, so that other code need not distinguish between them.
 type backend interface {
 	imageBackend
 
@@ -36,8 +36,9 @@ func (t target) want(size int64) transfer.Want {
 	return transfer.Want{Repository: t.repo, Digest: t.ref.Digest, Size: size}
 }
 
-// backendFor selects the backend for k: the catalog for hosted and imported images, and otherwise the upstream. The
-// result is cached per client request, so that the read uses the backend that Allow checked.
+// backendFor returns the backend for k. Hosted and imported images are served from the catalog, and all others from the
+// upstream. The choice is cached for the client request, so that content is read from the same backend that Allow
+// checked.
 func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
 	if m.cfg.IsHosted(k.repo) {
 		return hostedBackend{target{m, k}}
@@ -73,7 +74,8 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 	return ref
 }
 
-// A clientRequest holds the decisions made for one client request, so that Allow and the read after it agree.
+// A clientRequest caches the decisions made for one client request, so that the content served is the same content that
+// Allow checked.
 type clientRequest struct {
 	followed oci.Reference // the result of followPin; zero before the first call
 
@@ -86,8 +88,9 @@ type clientRequest struct {
 
 type clientRequestKey struct{}
 
-// WithRequest returns a context for a single request from c. It ensures that Allow and Manifest use the same pin and
-// digest, even if they change between the calls. The context must not be used concurrently or for more than one tag.
+// WithRequest returns a context for a single request from c. With this context, Allow and Manifest resolve a tag to the
+// same digest, even if the tag or its pin changes between the calls. The context must not be used concurrently or for
+// more than one tag.
 func WithRequest(ctx context.Context, c auth.Caller) context.Context {
 	return context.WithValue(auth.WithCaller(ctx, c), clientRequestKey{}, &clientRequest{})
 }

@@ -15,12 +15,13 @@ import (
 type Blob interface {
 	// Size returns the size of the whole blob in bytes.
 	Size() int64
-	// Ready blocks until the first byte of the first part can be sent. Call it once, before
-	// the HTTP status is sent. parts lists all ranges that the client wants: at least one, and none of them empty.
+	// Ready blocks until the first byte of parts[0] can be sent. Call it once, before sending the HTTP status. parts
+	// lists all the requested ranges. There must be at least one range, and no range may be empty.
 	Ready(ctx context.Context, parts []Span) error
-	// WriteRange writes n bytes starting at off to w, or returns an error. It withholds the last piece until the blob's
-	// digest is verified. Ranges that end before that piece do not wait, because range clients verify the data
-	// themselves. If w is an io.ReaderFrom, WriteRange passes it files so that it can use sendfile.
+	// WriteRange writes n bytes starting at off to w, or returns an error. It withholds the blob's last piece until the
+	// digest is verified. Ranges that end before the last piece are sent without waiting, because clients that request
+	// ranges verify the data themselves. If w implements io.ReaderFrom, WriteRange passes it a file so that it can use
+	// sendfile.
 	WriteRange(ctx context.Context, w io.Writer, off, n int64) error
 	// Close releases the blob.
 	Close() error
@@ -53,9 +54,9 @@ func (b *storedBlob) Size() int64 { return b.blob.Size() }
 // Ready implements Blob.
 func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 
-// WriteRange implements Blob. Corrupt pieces are fetched again while the client waits. Only one repair is attempted, so
-// corruption in a later call returns an *oci.MismatchError. The same error is returned for a corrupt blob whose piece
-// list was lost, if any data has already been sent.
+// WriteRange implements Blob. If it finds corrupt pieces, it fetches them again while the client waits. It returns an
+// *oci.MismatchError instead if a repair was already attempted for this response, or if data has been sent and there is
+// no piece list to locate the corruption.
 func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent
@@ -71,8 +72,8 @@ func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) 
 	return err
 }
 
-// writeRepaired writes n bytes from offset off of a blob that is damaged on disk. It joins the blob's swarm, which
-// fetches only the damaged pieces again.
+// writeRepaired repairs a corrupt blob and writes n bytes starting at off to w. It joins the blob's swarm to fetch only
+// the corrupt pieces.
 func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int64) error {
 	b.m.metrics.repaired.Inc()
 	h, err := b.m.joinSwarm(ctx, transfer.Want{Repository: b.repo, Digest: b.blob.Digest(), Size: b.blob.Size()})
@@ -83,8 +84,9 @@ func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int6
 	if size, err := h.Size(ctx); err != nil || size != b.blob.Size() {
 		return errors.Join(oci.ErrUnavailable, err)
 	}
-	// The repair may use another node's piece list. Wait for verification now, because the client may receive the last
-	// piece from the old file, which would bypass the digest check.
+	// The repair may rely on another node's piece list, so its data is untrusted until the digest is verified. That
+	// normally happens before the last piece is sent, but a later range could read the last piece from the old file and
+	// skip the check. Wait for verification now.
 	if off+n < b.blob.Size() {
 		if err := h.Done(ctx); err != nil {
 			return err
@@ -102,7 +104,7 @@ func (b *storedBlob) Close() error {
 	return errors.Join(b.reader.Close(), b.blob.Close())
 }
 
-// An streamingBlob is served while its pieces arrive.
+// A streamingBlob is a blob that is served while it is still being downloaded.
 type streamingBlob struct {
 	m      *Mirror
 	handle *transfer.Handle

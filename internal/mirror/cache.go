@@ -19,10 +19,11 @@ const (
 	maxEntries = 50_000
 	// maxTombstones limits the number of cached rejections for keys that had no previous entry.
 	maxTombstones = 4096
-	// repoLinkRewriteInterval is how often an unchanged repository link is written again. Without it, every range of a
-	// blob and every lookup of a tag would cause a write.
+	// repoLinkRewriteInterval is the minimum interval between writes of an unchanged repository link. Without it, every
+	// range request and tag lookup would write to the store.
 	repoLinkRewriteInterval = maxEntryTTL / 10
-	// assumedClockError is how long before the node's start an undated entry is assumed to have been written.
+	// assumedClockError is used to estimate the age of an undated entry. The entry is assumed to have been written this
+	// long before the node started.
 	assumedClockError = time.Hour
 )
 
@@ -31,7 +32,7 @@ type entry struct {
 	Digest    oci.Digest `json:"digest,omitzero"`
 	MediaType string     `json:"media_type,omitempty"` // manifest type as served by this repository
 	Size      int64      `json:"size,omitempty"`       // in bytes; -1 if the upstream sent none
-	Body      []byte     `json:"body,omitempty"`       // a list or a manifest; the cache keeps only lists
+	Body      []byte     `json:"body,omitempty"`       // list or manifest content; only lists are cached
 	NextPage  string     `json:"next,omitempty"`       // Link header for the next page of tags
 	Filtered  bool       `json:"filtered,omitempty"`   // referrers are filtered by artifact type
 
@@ -48,10 +49,12 @@ type entry struct {
 	retryAt    time.Time // earliest time to retry a failed refresh
 	staleCause error     // why the refresh failed
 
-	// undated means that the stored timestamp is in the future, because this host's clock is behind. At is then the
-	// time at which the node started. The record is left unchanged, so it is valid again once the clock is corrected.
+	// undated is set if the stored timestamp is in the future because this host's clock is behind. In that case, At
+	// holds the node's start time. The stored record is left unchanged, so it becomes valid again once the clock is
+	// corrected.
 	undated bool
-	// provisional marks a copy that hides an undated record, and may turn out to be older than that record.
+	// provisional is set on an entry that was copied from another server while the local record was undated. Once the
+	// clock is corrected, the local record may prove to be newer.
 	provisional bool
 }
 
@@ -62,11 +65,11 @@ const (
 	rejectedAnonymous      goneReason = iota // authenticated clients may still have access
 	missingWithCredentials                   // an authenticated request returned "not found"
 	forbidden                                // blocked by upstream policy (412 or 451)
-	tagMoved                                 // the new digest is unknown for this client class
+	tagMoved                                 // the tag changed, and its new digest is unknown
 )
 
-// goneEntry returns an entry that invalidates older entries. On disk and on the wire, its Private flag means that it
-// also applies to authenticated requests.
+// goneEntry returns an entry that invalidates older entries. If its Private flag is set, it applies to authenticated
+// requests as well as anonymous requests.
 func goneEntry(why goneReason, at time.Time) entry {
 	return entry{Gone: true, Private: why != rejectedAnonymous, At: at}
 }
@@ -74,16 +77,16 @@ func goneEntry(why goneReason, at time.Time) entry {
 func (e entry) isAnonymousRejection() bool  { return e.Gone && !e.Private }
 func (e entry) isGoneWithCredentials() bool { return e.Gone && e.Private }
 
-// isFromWarm reports whether ExpireTag has set the entry e for k, without querying the upstream.
+// isFromWarm reports whether the entry e for k was created by ExpireTag rather than from an upstream response.
 func isFromWarm(k cacheKey, e entry) bool {
 	return k.kind == tracker.ResolveTag && e.MediaType == "" && !e.Gone
 }
 
-// isStale reports whether e is only the last known entry, because it could not be refreshed.
+// isStale reports whether the last attempt to refresh e failed.
 func (e entry) isStale() bool { return !e.retryAt.IsZero() }
 
-// effectiveTime returns the time that another server's entry must exceed to take precedence over e. An undated denial
-// is assumed to be as recent as possible, because a failed pull is better than serving withdrawn content.
+// effectiveTime returns the timestamp used to compare e with entries from other servers. An undated denial gets the
+// latest possible timestamp, because it is safer to fail a pull than to serve withdrawn content.
 func (e entry) effectiveTime() time.Time {
 	if e.undated && !e.Gone {
 		return e.At.Add(-assumedClockError)
@@ -108,8 +111,8 @@ func entryFromPeer(e tracker.Response, now time.Time) entry {
 	}
 }
 
-// An entryCache keeps the latest entry for each key, in memory and in the store's index. Losing it exposes nothing,
-// because the Private flag is lost together with the repository link.
+// An entryCache keeps the latest entry for each key, in memory and in the store's index. Losing an entry cannot expose
+// private content, because content without an entry is never served.
 type entryCache struct {
 	store   *blobstore.Store
 	log     *slog.Logger
@@ -120,7 +123,7 @@ type entryCache struct {
 	// Tombstones are kept separately because any client can create them, and they must not evict entries that are
 	// needed during an outage.
 	tombstones *lru.Cache[cacheKey, entry]
-	copies     copyTable // always newer than the local entry, because writes drop the copy
+	copies     copyTable // entries from other servers that supersede local entries
 	journal    journal
 }
 
@@ -131,8 +134,7 @@ func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 	}
 }
 
-// latest returns the newest entry for k, considering both the local entry and the entries in ofServers. It returns
-// false if there is none.
+// latest returns the newest entry for k from the local cache or fromServers. It returns false if there is none.
 func (c *entryCache) latest(k cacheKey, r requestAuth, fromServers []entry) (entry, bool) {
 	entries := fromServers
 	own, ok := c.getForOutage(k)
@@ -150,8 +152,8 @@ func (c *entryCache) latest(k cacheKey, r requestAuth, fromServers []entry) (ent
 	return slices.MaxFunc(entries, func(a, b entry) int { return a.effectiveTime().Compare(b.effectiveTime()) }), true
 }
 
-// getForOutage is like get, but if a tag has no entry, it falls back to the newest entry cached for clients that accept
-// more media types, provided that it is compatible with k.
+// getForOutage is like get, but has a fallback for tags. If there is no entry for k's client class, it uses the newest
+// entry from a class that accepts more media types. The client must accept that entry's media type.
 func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 	e, ok := c.get(k)
 	if ok || k.kind != tracker.ResolveTag {
@@ -162,7 +164,7 @@ func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 			e = other
 		}
 	}
-	if e.Gone { // also applies to clients that accept fewer types
+	if e.Gone { // a rejection also applies to clients that accept fewer types
 		return e, true
 	}
 	return e, e.MediaType != "" && k.accepts(e.MediaType)
@@ -198,21 +200,22 @@ func (c *entryCache) stored(k cacheKey) (e entry, ok bool) {
 	return e, true
 }
 
-// copied returns the copy for k, unless a clock correction has revealed that this node's own record is newer.
+// copied returns the entry for k that was copied from another server. It returns false if there is none, or if the
+// local record proved to be newer after a clock correction.
 func (c *entryCache) copied(k cacheKey) (entry, bool) {
 	e, ok := c.copies.get(k)
 	if !e.provisional {
 		return e, ok
 	}
-	// Compare ages, because the copy's age and the node's uptime use the monotonic clock and stay accurate when the
-	// wall clock is corrected.
+	// Compare ages rather than timestamps. The copy's age and the node's uptime come from the monotonic clock, so
+	// correcting the wall clock does not affect them.
 	own, _ := c.stored(k)
 	ownAge := time.Since(own.At)
 	isCorrected := !own.undated && ownAge > time.Since(c.started)
 	return e, !isCorrected || ownAge > time.Since(e.At)
 }
 
-// copiedOrStored is like stored, but prefers a copy.
+// copiedOrStored is like stored, but prefers an entry copied from another server.
 func (c *entryCache) copiedOrStored(k cacheKey) (entry, bool) {
 	if e, ok := c.copied(k); ok {
 		return e, true
@@ -233,7 +236,7 @@ func (c *entryCache) storedKeys(kinds ...string) []cacheKey {
 	return keys
 }
 
-// setCopy keeps another server's entry for k if it supersedes the known one.
+// setCopy caches an entry from another server if it supersedes the current entry for k.
 func (c *entryCache) setCopy(k cacheKey, e entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -256,7 +259,7 @@ func (c *entryCache) set(k cacheKey, e entry) {
 		e.At = now
 	}
 	before, known := c.get(k)
-	if e.undated { // writing it back would replace its timestamp, so only remember the backoff
+	if e.undated { // update only the in-memory backoff, to preserve the stored timestamp
 		if before.undated && !k.isList() {
 			c.recent.Set(k, e)
 		}
@@ -285,7 +288,8 @@ func (c *entryCache) set(k cacheKey, e entry) {
 	}
 }
 
-// repeatsRepoLink reports whether the repository link e adds nothing to the earlier one.
+// repeatsRepoLink reports whether the repository link e is equivalent to a recently written link, so that it need not
+// be written again.
 func repeatsRepoLink(e, before entry) bool {
 	return e.agreesWith(before) && !e.Expired && !before.Expired && e.At.Sub(before.At) < repoLinkRewriteInterval
 }
@@ -297,9 +301,9 @@ func (e entry) agreesWith(other entry) bool {
 	return sameContent && sameAccess
 }
 
-// invalidateOtherClasses propagates a rejection of the tag k to the other client classes that it applies to. It may not
-// apply to all of them, because many registries return "not found" if the client does not accept the manifest's type or
-// lacks permission.
+// invalidateOtherClasses applies a rejection of the tag k to the tag's entries for other client classes. It skips
+// entries that the rejected request could not have returned, because many registries also respond with "not found" if
+// the client lacks permission or does not accept the manifest's type.
 func (c *entryCache) invalidateOtherClasses(k cacheKey, gone entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
 		hadAccess := gone.isGoneWithCredentials() || !old.Private || old.Shared
@@ -309,7 +313,8 @@ func (c *entryCache) invalidateOtherClasses(k cacheKey, gone entry) {
 	}
 }
 
-// moveOtherClasses prevents other client classes from being served the previous digest of the tag k.
+// moveOtherClasses updates or invalidates the entries for other client classes after the tag k resolves to a new
+// digest, so that no client is served the old digest.
 func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
 		if old.Gone || old.Digest == now.Digest || !old.At.Before(now.At) {
@@ -345,11 +350,12 @@ func (c *entryCache) makePrivate(k cacheKey) bool {
 	return true
 }
 
-// persistBlobLink writes the blob link k to the store if it exists only in memory, either as a copy or because its
-// record was evicted. The link of a stored blob is never revalidated, so nothing else would write it.
+// persistBlobLink writes the repository link k to the store if it exists only in memory. This happens if the link was
+// copied from another server or its record was evicted. Links to stored blobs are never revalidated, so the link would
+// otherwise be lost on restart.
 //
-// The link keeps its timestamp and stays out of the journal. Otherwise, it could be copied back to a server that has
-// just removed the image.
+// The link keeps its timestamp and is not added to the journal. This prevents it from being copied back to a server
+// that has just removed the image.
 func (c *entryCache) persistBlobLink(k cacheKey) {
 	if _, isCopy := c.copies.get(k); !isCopy && c.store.HasRecord(k.record()) {
 		return
@@ -389,7 +395,7 @@ func (c *entryCache) write(k cacheKey, e entry) {
 	if err == nil {
 		err = c.store.PutRecord(kind, key, raw, time.Time{})
 	}
-	if err != nil && !errors.Is(err, oci.ErrTooLarge) { // some lists do not fit
+	if err != nil && !errors.Is(err, oci.ErrTooLarge) { // oversized lists are not cached
 		c.log.Warn("cannot store an upstream response", slog.String("kind", kind), slog.String("key", key),
 			slog.Any("error", err))
 	}
@@ -415,8 +421,8 @@ func (c *entryCache) classes(repo oci.Repository, tag string) map[cacheKey]entry
 	return found
 }
 
-// allTags yields every known tag with its entries for all classes of clients. It reads each record once and does not
-// retain it. The map is valid only until the next iteration.
+// allTags yields every cached tag along with its entries for all client classes. It does not add the entries to the
+// in-memory cache. The map is valid only until the next iteration.
 func (c *entryCache) allTags(yield func(oci.Image, map[cacheKey]entry) bool) {
 	classesByTag := map[oci.Image][]int{}
 	for _, keys := range [][]cacheKey{c.storedKeys(tagRecord), c.copies.keys(), c.tombstones.Keys()} {

@@ -7,8 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// TokenServiceResponds reports whether the token service of the configured upstream with that name responds within
-// wait. Concurrent callers share one request.
+// TokenServiceResponds reports whether the named upstream's token service responds within wait. The upstream must be
+// configured. Concurrent callers share one request.
 func (m *Mirror) TokenServiceResponds(ctx context.Context, name string, wait time.Duration) bool {
 	up, err := share(ctx, m.requests, "token service "+name, func(ctx context.Context) (bool, error) {
 		ctx, cancel := context.WithTimeout(ctx, wait)

@@ -21,8 +21,8 @@ type Config struct {
 	Prefetch bool
 	// SmallLayerMax is the size in bytes up to which a layer is prefetched even from a slow upstream.
 	SmallLayerMax int64
-	// SlowPiece is how long the first piece of a layer may take. If it takes longer, the network is saturated and
-	// prefetches of large layers pause. Default 3 s.
+	// SlowPiece is the maximum expected wait for the first piece of a layer. After a longer wait, the network is
+	// considered saturated and prefetching of large layers pauses. Default 3 s.
 	SlowPiece time.Duration
 	// HostedPrefix is the upstream name of the farm's hosted repositories. If empty, hosting is disabled.
 	HostedPrefix string
@@ -30,7 +30,7 @@ type Config struct {
 	Server bool
 }
 
-// IsHosted reports whether repo belongs to the farm itself.
+// IsHosted reports whether repo is hosted by the farm rather than by an upstream.
 func (c Config) IsHosted(repo oci.Repository) bool {
 	return c.HostedPrefix != "" && repo.Upstream == c.HostedPrefix
 }
@@ -40,12 +40,12 @@ type Upstream struct {
 	Client upstream.Config
 	// Builtin marks a default upstream that the operator did not configure. It may be unused or unreachable.
 	Builtin bool
-	// TagTTL is how long the digest of a tag is used before the upstream is queried again. Default 1 s.
+	// TagTTL is how long a resolved tag is cached before the upstream is queried again. Default 1 s.
 	TagTTL time.Duration
 	// Connections is how many ranges of one blob are downloaded concurrently when one connection does not saturate the
 	// network link. Default 4.
 	Connections int
-	// Shared lists the repositories that every client of the farm may read if the farm's own credential can read them.
+	// Shared lists the repositories that any client may read using the farm's credentials.
 	Shared []auth.Pattern
 	// AuthTTL is how long a client may keep reading a private repository before its credential is checked with the
 	// upstream again. Default 5 min. AuthStale is the additional time allowed while the upstream is unreachable.
@@ -61,7 +61,7 @@ func Default() Config {
 	}
 }
 
-// DefaultUpstream returns the configuration of the upstream with that name, without credentials.
+// DefaultUpstream returns the default configuration for the named upstream. It includes no credentials.
 func DefaultUpstream(name string) Upstream {
 	client := upstream.Default()
 	client.Name = name

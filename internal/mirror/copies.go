@@ -15,12 +15,13 @@ const (
 	// maxCopies limits the number of entries copied from other servers.
 	maxCopies  = 100_000
 	maxJournal = 16_384
-	// duplicateWindow is how far network delays can skew two servers' timestamps for the same upstream response.
+	// duplicateWindow is the maximum difference between two servers' timestamps for the same upstream response. It
+	// allows for network delays.
 	duplicateWindow = time.Second
 )
 
-// RecordsSince implements tracker.RecordSource. For a cursor that is too old, or from before a restart, it returns all
-// of this server's own records.
+// RecordsSince implements tracker.RecordSource. If cursor is too old or predates a restart, it returns all of this
+// server's stored records.
 func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], next uint64) {
 	requestedAt := time.Now()
 	keys, next, ok := m.cache.journal.since(cursor)
@@ -46,8 +47,8 @@ func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], 
 	}, next
 }
 
-// KeepCopy caches another server's record in memory for use during an outage. The record's age is subtracted from asked
-// to get its timestamp.
+// KeepCopy caches another server's record in memory for use during an outage. The record's age is relative to
+// requestedAt.
 func (m *Mirror) KeepCopy(r tracker.Record, requestedAt time.Time) {
 	if k, err := keyOf(r.Query); err == nil && m.isCopied(k) {
 		m.cache.setCopy(k, entryFromPeer(r.Response, requestedAt))
@@ -56,8 +57,9 @@ func (m *Mirror) KeepCopy(r tracker.Record, requestedAt time.Time) {
 
 func (m *Mirror) isCopied(k cacheKey) bool { return !k.isList() && !m.cfg.IsHosted(k.repo) }
 
-// supersedes reports whether a copy for k is strictly newer than the known entry and adds information. A redundant copy
-// would hide a fresh entry behind an expired one, causing an unnecessary upstream request.
+// supersedes reports whether an entry copied from another server should replace the known entry for k. The copy must be
+// newer and must not be redundant. Copies are stored as expired, so replacing a fresh entry with an equivalent copy
+// would cause an unnecessary upstream request.
 func supersedes(k cacheKey, copied, known entry) bool {
 	if !isNewerCopy(copied, known) || isDuplicate(copied, known) {
 		return false
@@ -70,8 +72,8 @@ func supersedes(k cacheKey, copied, known entry) bool {
 	return !isFreshLink || !copied.agreesWith(known)
 }
 
-// isNewerCopy reports whether a copy counts as newer than the known entry. An undated entry yields to any denial, and
-// to a recent copy with a different digest.
+// isNewerCopy reports whether copied should be treated as newer than known. If known is undated, a denial or a recent
+// entry with a different digest is assumed to be newer.
 func isNewerCopy(copied, known entry) bool {
 	switch {
 	case known.undated && !known.Gone && copied.Gone:
@@ -110,11 +112,11 @@ func (t *copyTable) set(k cacheKey, e entry) {
 	}
 	t.entries[k] = &e
 	if len(t.entries) > maxCopies {
-		t.dropOldest(maxCopies / 10) // the margin avoids sorting for each new entry
+		t.dropOldest(maxCopies / 10) // evict in batches to amortize the sort
 	}
 }
 
-// dropOldest drops the n entries with the oldest responses. The caller holds mu.
+// dropOldest removes the n oldest entries. The caller holds mu.
 func (t *copyTable) dropOldest(n int) {
 	times := make([]int64, 0, len(t.entries))
 	for _, e := range t.entries {
@@ -142,7 +144,8 @@ func (t *copyTable) keys() []cacheKey {
 	return slices.Collect(maps.Keys(t.entries))
 }
 
-// A journal lists the keys of a server's latest writes. It records nothing until another server first reads it.
+// A journal lists the keys that a server has recently written, so that other servers can copy the entries. Recording
+// starts when the journal is first read.
 type journal struct {
 	mu    sync.Mutex
 	first uint64 // cursor before keys[0]; randomized to invalidate cursors after a restart

@@ -12,7 +12,7 @@ import (
 const (
 	// coverageSamples is the number of evenly spaced offsets used to estimate a blob's coverage.
 	coverageSamples = 1024
-	// maxCovered limits the number of tracked blobs. Each expires coverageTTL after its last new range.
+	// At most maxCovered blobs are tracked. A blob is dropped if no new range is requested for coverageTTL.
 	maxCovered, coverageTTL = 1024, 10 * time.Minute
 )
 

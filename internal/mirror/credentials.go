@@ -16,10 +16,11 @@ const (
 	// maxCredentialRepositories limits the number of repositories with cached client credentials. Each holds up to
 	// maxCredentialsPerKind passwords and the same number of tokens.
 	maxCredentialRepositories, maxCredentialsPerKind = 4096, 4
-	// credentialTTL is how long a client's credential is used to fetch content for it. Tokens rarely last longer.
+	// credentialTTL is how long a client's credentials are cached for fetching content on its behalf. Tokens are rarely
+	// valid for longer.
 	credentialTTL = 5 * time.Minute
-	// pullTokenTimeout is how long a query to another node waits for its token. After that, this node must still have
-	// time to query the upstream itself.
+	// pullTokenTimeout limits the time spent obtaining a pull token before querying another node. It is short so that
+	// this node still has time to fall back to the upstream.
 	pullTokenTimeout = 2 * time.Second
 )
 
@@ -42,8 +43,7 @@ type acceptedCredential struct {
 	until         time.Time
 }
 
-// isToken reports whether the credential is a token rather than a username and password. A client can have any number
-// of tokens.
+// isToken reports whether the credential is a token rather than a username and password.
 func (c acceptedCredential) isToken() bool {
 	scheme, _, _ := strings.Cut(string(c.authorization), " ")
 	return !strings.EqualFold(scheme, "Basic")
@@ -56,13 +56,14 @@ func newClientCredentials(client func(oci.Repository) (*upstream.Client, error))
 	}
 }
 
-// PullToken implements tracker.Credentials. It obtains a pull token for repo for use by another node. It tries accepted
-// client credentials, newest first, and then the farm's credentials if an operator is warming repo. It returns "", nil
-// if there are no credentials to try, and the last error if none succeed within pullTokenTimeout.
+// PullToken implements tracker.Credentials. It obtains a token that lets another node pull from repo. It tries the
+// cached client credentials, newest first. If an operator is warming repo, it then tries the farm's credentials.
+//
+// It returns "", nil if there are no credentials to try, and the last error if none succeed within pullTokenTimeout.
 func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) (string, error) {
 	client, err := c.client(repo)
 	if err != nil {
-		return "", nil // the request itself reports the error
+		return "", nil // the caller's query will report the unknown upstream
 	}
 	ctx, cancel := context.WithTimeout(ctx, pullTokenTimeout)
 	defer cancel()
@@ -96,9 +97,8 @@ func (c *ClientCredentials) list(repo oci.Repository) []upstream.Secret {
 	return out
 }
 
-// add caches a client credential for repo for credentialTTL. To make room, it evicts the oldest credential of the same
-// kind, or all credentials for another repository. Passwords and tokens are counted separately, so that one client's
-// tokens cannot evict other clients' passwords.
+// add caches a client credential for repo until credentialTTL expires, evicting other credentials if necessary.
+// Passwords and tokens have separate limits, so that one client's tokens cannot evict other clients' passwords.
 func (c *ClientCredentials) add(repo oci.Repository, authorization upstream.Secret) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -131,8 +131,8 @@ func (c *ClientCredentials) remove(repo oci.Repository, authorization upstream.S
 	}
 }
 
-// evict removes repositories whose credentials have all expired, and then arbitrary repositories until there is room
-// for one more. The caller holds mu.
+// evict makes room for one more repository. It first removes repositories whose credentials have all expired, and then
+// arbitrary repositories if necessary. The caller holds mu.
 func (c *ClientCredentials) evict() {
 	now := time.Now()
 	for repo, list := range c.accepted {

@@ -3,10 +3,10 @@
 // requests to upstream registries.
 //
 // Blobs and manifests can be verified against their digests, so any node may supply them. Tags, lists and repository
-// links (records that a repository contains a digest) cannot, so a node accepts them only from a server or the
-// upstream, and caches them. A cache entry is marked Private if the upstream required credentials. Private content is
-// served only if the upstream accepts the client's own credentials or the operator shares the repository. Content
-// without an entry is never served.
+// links cannot be verified, so a node accepts them only from a server or the upstream. (A repository link records that
+// a repository contains a digest.) Each response is cached as an entry, which is marked Private if the upstream
+// required credentials. Private content is served only if the upstream accepts the client's own credentials or the
+// operator shares the repository. Content without an entry is never served.
 //
 // Start reading at pull.go. A pull passes through these files in order:
 //
@@ -18,13 +18,14 @@
 // authorizes requests. It calls resolver, which looks up upstream metadata:
 //
 //	lookup.go      gets an entry from the cache (cache.go) or a server; afterFailure handles errors
-//	resolve.go     queries the upstream on a server; verify.go verifies claims to hosted and private content
+//	resolve.go     queries the upstream on a server
+//	verify.go      verifies that an upstream has content that is hosted or private elsewhere
 //	rejections.go  determines what can still be served after an upstream rejection
 //	copies.go      replicates entries between servers for use during outages
 //	identities.go  selects the credentials for a request
 //
 // body.go and ranges.go send blob data, and prefetch.go fetches layers before the client requests them. skipped.go
-// keeps layers available that an engine already has. Blocked digests are never served (policy.go).
+// keeps layers cached even if engines no longer request them. Blocked digests are never served (policy.go).
 //
 // Package transfer moves blobs between nodes, and package registryapi implements the HTTP API. All types are safe for
 // concurrent use unless noted otherwise.

@@ -59,8 +59,8 @@ func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifes
 	return out, nil
 }
 
-// fetchHostedManifest gets a hosted manifest from the server that owns its digest, or else from any node, and stores
-// it. Concurrent callers share one request.
+// fetchHostedManifest fetches and stores a hosted manifest. It queries the server that owns the digest, and falls back
+// to any node that has the manifest. Concurrent callers share one request.
 func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.Response, error) {
 	return share(ctx, m.requests, "hosted "+k.String(), func(ctx context.Context) (tracker.Response, error) {
 		if err := m.ring.await(ctx); err != nil {
@@ -72,7 +72,7 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 			return m.findHostedManifest(ctx, k)
 		}
 		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), queryLocal)
-		if isOutage(err) && !searched { // QueryOwner's local fallback depends on upstream access
+		if isOutage(err) && !searched { // QueryOwner may skip queryLocal if upstream access is disabled
 			reply, err = queryLocal(ctx, search.Attempt{})
 		}
 		if err == nil {
@@ -134,7 +134,7 @@ func (s hostedBackend) referrers(ctx context.Context) (Page, error) {
 func (hostedBackend) isPublic(context.Context) bool         { return false }
 func (hostedBackend) allowFarm(context.Context) error       { return nil }
 func (hostedBackend) allowPeer(context.Context) error       { return nil }
-func (hostedBackend) confirmRepoLink(context.Context) error { return nil } // done by wantBlob
+func (hostedBackend) confirmRepoLink(context.Context) error { return nil } // wantBlob performs this check
 
 func (s hostedBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
 	d, _, err := s.m.hosted.ResolveTag(ctx, s.repo, s.ref.Tag)
@@ -149,7 +149,8 @@ func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {
 	return s.m.hosted.ResolveBlob(ctx, s.repo, s.ref.Digest)
 }
 
-// wantBlob ignores the size in the manifest, because it may be incorrect and the swarm also serves other repositories.
+// wantBlob uses the size from the catalog. The size in a manifest may be incorrect, and could disrupt a swarm that also
+// serves other repositories.
 func (s hostedBackend) wantBlob(ctx context.Context, _ int64) (transfer.Want, error) {
 	size, err := s.blobSize(ctx)
 	return s.want(size), err

@@ -17,8 +17,8 @@ import (
 // requestAuth specifies which credentials a lookup may use. In a shared repository, the farm's credentials are always
 // allowed.
 type requestAuth struct {
-	credentials bool   // allow other credentials; the result may be private
-	remote      bool   // the lookup is for another node, so only token may be used
+	credentials bool   // allow client and farm credentials; the result may be private
+	remote      bool   // on behalf of another node; use token instead of local credentials
 	token       string // secret pull token; used for one query and never stored
 
 	skipRejectionCache bool // a rejection does not mark the repository as private
@@ -31,7 +31,7 @@ var (
 	withCredentials    = requestAuth{credentials: true}
 )
 
-// key returns a string that identifies r, so that only lookups with equal rights share a request.
+// key returns a string that identifies r, so that only lookups with the same permissions share a request.
 func (r requestAuth) key() string {
 	switch {
 	case r.remote:
@@ -53,15 +53,15 @@ type identity struct {
 	client    upstream.Secret // client credential; empty for other identities
 }
 
-// A rejection is the error with which an upstream rejected the last anonymous request in a repository.
+// A rejection records why and when an upstream last rejected an anonymous request for a repository.
 type rejection struct {
 	err error
 	at  time.Time
 }
 
-// tryIdentities calls request with each identity that r permits until one succeeds. It returns that entry, marked as
-// private unless the identity was anonymous or the content is known to be public. If no identity succeeds, it returns
-// the last error.
+// tryIdentities calls request with each identity that r permits, and returns the first successful result. The entry is
+// marked Private unless the identity was anonymous or the content is known to be public. If no identity succeeds, it
+// returns the last error.
 func (u *Upstreams) tryIdentities(
 	ctx context.Context, k cacheKey, r requestAuth, request func(identity, *upstream.Client) (entry, error),
 ) (entry, error) {
@@ -75,7 +75,7 @@ func (u *Upstreams) tryIdentities(
 		return entry{}, cmp.Or(last.err, oci.ErrUnauthorized)
 	}
 	var anonymousErr error
-	isPublic := sync.OnceValue(func() bool { // call it only after the anonymous request
+	isPublic := sync.OnceValue(func() bool { // must be called after the anonymous request
 		return isRateLimited(anonymousErr) && !k.isList() && client.IsPublic(ctx, k.repo.Path)
 	})
 	for _, who := range identities {
@@ -115,8 +115,8 @@ func (u *Upstreams) tryIdentities(
 	return entry{}, err
 }
 
-// keepOpen preserves the public or shared status of the cached entry for k if e has the same digest. A rate limit must
-// not turn public content into private content.
+// keepOpen returns e with the access flags of the cached entry for k, if that entry is public or shared and has the
+// same digest. This prevents public content from being marked private when a rate limit forces the use of credentials.
 func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	before, _ := u.cache.get(k)
 	if e.Private && !k.isList() && before.Digest == e.Digest && u.wasOpen(k) {
@@ -129,8 +129,8 @@ func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 // request.
 const rejectionTTL = time.Minute
 
-// identities returns the identities that r permits, in the order in which to try them. After a rejection it omits the
-// anonymous identity for a while, because every layer of a private image would otherwise cause rejected requests.
+// identities returns the identities that r permits, in the order in which to try them. It omits the anonymous identity
+// if the upstream recently rejected it. This avoids a failed request for every layer of a private image.
 func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAuth) []identity {
 	var authenticated []identity
 	shared := u.isShared(k.repo)
@@ -155,8 +155,8 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 	switch {
 	case len(authenticated) > 0:
 		ttl = rejectionTTL
-	case k.kind == tracker.StatBlob: // another server may have served its manifest since; see lookUpOpen
-	default: // without credentials, a cached rejection fails the request
+	case k.kind == tracker.StatBlob: // another server may have served the manifest since; see lookUpOpen
+	default: // there are no credentials to fall back on, so retry sooner
 		ttl = min(rejectionTTL, u.config(k.repo).TagTTL)
 	}
 	if last, rejected := u.rejections.Get(k.repo); rejected && time.Since(last.at) < ttl && !u.wasPublic(k) {
@@ -186,7 +186,7 @@ func isRepositoryDenial(k cacheKey, err error) bool {
 	return isDenial(err) && !k.isList() && !forbiddenLayer
 }
 
-// isShared reports whether the configuration lets every client read what the farm's own credential can read in repo.
+// isShared reports whether repo is configured as shared, so that any client may read it using the farm's credentials.
 func (u *Upstreams) isShared(repo oci.Repository) bool {
 	return slices.ContainsFunc(u.config(repo).Shared, func(p auth.Pattern) bool { return p.Match(repo.Path) })
 }
@@ -199,13 +199,12 @@ func (u *Upstreams) isOpen(repo oci.Repository, e entry) bool {
 	return e.Shared && u.isShared(repo)
 }
 
-// wasOpen reports whether every client could read the cached entry for k.
+// wasOpen reports whether the cached entry for k is public or shared.
 func (u *Upstreams) wasOpen(k cacheKey) bool {
 	e, ok := u.cache.get(k)
 	return ok && !e.Gone && u.isOpen(k.repo, e)
 }
 
-// wasPublic reports whether the cached entry for k needed no credential.
 func (u *Upstreams) wasPublic(k cacheKey) bool {
 	e, ok := u.cache.get(k)
 	return ok && !e.Gone && !e.Private

@@ -19,7 +19,7 @@ type Images struct{ m *Mirror }
 // Images returns the operator interface to m.
 func (m *Mirror) Images() Images { return Images{m} }
 
-// An imageBackend is the part of a backend that Images uses. It reads with the farm's credential, not with a client's.
+// An imageBackend is the subset of a backend that Images uses. It reads content with the farm's credentials.
 type imageBackend interface {
 	isPublic(ctx context.Context) bool                     // see Images.IsPublic
 	currentDigest(ctx context.Context) (oci.Digest, error) // see Images.Current
@@ -27,9 +27,9 @@ type imageBackend interface {
 	allowPeer(ctx context.Context) error                   // see Images.FetchForPeer
 	readManifest(ctx context.Context) (Manifest, error)    // see Images.Manifest
 	blobSize(ctx context.Context) (int64, error)           // see Images.Size
-	// confirmRepoLink checks that the upstream's repository has the blob, and caches the result.
+	// confirmRepoLink checks that the upstream repository contains the blob, and caches the result.
 	confirmRepoLink(ctx context.Context) error
-	// wantBlob returns the request for the blob's swarm. inManifest is the blob's size according to a manifest.
+	// wantBlob returns the transfer request for the blob. inManifest is the size listed in the manifest.
 	wantBlob(ctx context.Context, inManifest int64) (transfer.Want, error)
 }
 
@@ -38,7 +38,7 @@ func (c Images) Source(ctx context.Context, repo oci.Repository, d oci.Digest) o
 	return c.m.backendFor(ctx, digestKey(repo, d)).repository()
 }
 
-// ImportedTag returns the digest with which an upstream's tag was last imported, or the zero digest.
+// ImportedTag returns the most recently imported digest for an upstream tag, or the zero digest if there is none.
 func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string) (d oci.Digest) {
 	if src, ok := c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).(importBackend); ok {
 		d, _ = src.currentDigest(ctx)
@@ -47,7 +47,7 @@ func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string
 }
 
 // IsPublic reports whether an upstream manifest can be read without client credentials. It may query the upstream, and
-// reports false when that fails. Unlike in [Mirror.Allow], such a failure does not count as a failed pull.
+// returns false if the query fails. Unlike [Mirror.Allow], it does not report the failure as a failed pull.
 func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
 	return c.m.backendFor(ctx, digestKey(repo, d)).isPublic(ctx)
 }
@@ -75,12 +75,11 @@ func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (o
 	return c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
 }
 
-// LastKnown returns the latest digest that this node has cached for a tag, and its age. The digest is zero when there
-// is none, or when the tag was deleted later. With forAll, it ignores an image manifest that was cached for clients
-// that do not accept both index types. Such a manifest may suit only one platform.
+// LastKnown returns the latest digest that this node has cached for a tag, and the age of the entry. It returns the
+// zero digest if there is no entry or the tag has since been deleted.
 //
-// A later "not found" counts as a deletion only if its request accepted the manifest's media type. Upstreams also
-// respond with "not found" when a client does not accept that type.
+// If forAll is true, it ignores results that may be specific to one platform, that is, image manifests cached for
+// clients that do not accept both index types.
 func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
 	last, ok := c.newest(repo, c.m.cache.classes(repo, tag), forAll)
 	if !ok {
@@ -89,7 +88,7 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 	return last.Digest, time.Since(last.At)
 }
 
-// newest selects the entry that LastKnown describes from a tag's entries.
+// newest implements LastKnown, given a tag's entries for all client classes.
 func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll bool) (entry, bool) {
 	indexes := acceptClass([]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList})
 	var last entry
@@ -104,7 +103,8 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 		return entry{}, false
 	}
 	for k, e := range classes {
-		// Otherwise the tag may just be hidden.
+		// A rejection indicates a deletion only if the request had access to the tag and accepted its media type.
+		// Upstreams also respond with "not found" if either condition is not met.
 		hadAccess := e.isGoneWithCredentials() || c.m.upstreams.isOpen(repo, last)
 		if e.Gone && hadAccess && k.accepts(last.MediaType) && !e.At.Before(last.At) {
 			return entry{}, false
@@ -113,12 +113,13 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 	return last, true
 }
 
-// Allow returns nil when this node may fetch the image d: it is hosted, imported, public or shared, or the farm's own
-// credential can read it. In the last case, other nodes receive pull tokens obtained with that credential for the next
-// five minutes. Call Allow before Manifest and Fetch.
+// Allow returns nil if this node may fetch the image d. Call it before Manifest and Fetch.
 //
-// It returns oci.ErrDenied when d is blocked or the farm has no credential that can read it, and oci.ErrNotFound when
-// the upstream hides or lacks d.
+// Hosted, imported, public and shared images are allowed. A private image is allowed if the farm's credentials can read
+// it. For the next five minutes, this node then uses these credentials to obtain pull tokens for other nodes.
+//
+// Allow returns oci.ErrDenied if d is blocked or the farm's credentials cannot read it, and oci.ErrNotFound if the
+// upstream reports that d does not exist.
 func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	if err := c.m.CheckBlocked(repo, d); err != nil {
 		return err
@@ -126,8 +127,8 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 	return c.m.backendFor(ctx, digestKey(repo, d)).allowFarm(ctx)
 }
 
-// WasServed reports whether a server has confirmed the manifest d of repo to any node before. It does not contact the
-// upstream.
+// WasServed reports whether this node or any server has a record that repo contains the manifest d. It does not contact
+// the upstream.
 func (c Images) WasServed(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
 	return c.m.names.wasConfirmed(ctx, digestKey(repo, d))
 }
@@ -146,7 +147,7 @@ func (c Images) Manifest(
 		return "", nil, err
 	}
 	_ = c.m.store.FlushManifest(d)
-	_ = c.m.store.AddRepoLink(src.repository(), d) // for Known; the manifest may be stored without this link
+	_ = c.m.store.AddRepoLink(src.repository(), d) // Known needs this link to list the manifest
 	return found.MediaType, found.Raw, nil
 }
 
@@ -174,8 +175,9 @@ func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descrip
 	return src.confirmRepoLink(ctx)
 }
 
-// FetchForPeer blocks until this node has a blob that another node has requested. A private blob must already have been
-// confirmed to some node, because otherwise an agent could read any private blob with this node's credential (P12).
+// FetchForPeer fetches a blob that another node has requested, and blocks until it is stored. It fetches a private blob
+// only if the farm has already cached its repository link. Otherwise an agent could use this node's credentials to read
+// any private blob (P12).
 func (c Images) FetchForPeer(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
 	if c.m.isStored(blob.Digest) {
 		return nil
@@ -187,7 +189,7 @@ func (c Images) FetchForPeer(ctx context.Context, repo oci.Repository, blob oci.
 	return c.fetchBytes(ctx, src, blob)
 }
 
-// fetchBytes blocks until this node has the blob that src serves.
+// fetchBytes downloads a blob from src and blocks until it is stored on this node.
 func (c Images) fetchBytes(ctx context.Context, src backend, blob oci.Descriptor) error {
 	if err := c.m.CheckBlocked(src.repository(), blob.Digest); err != nil {
 		return err
@@ -199,8 +201,8 @@ func (c Images) fetchBytes(ctx context.Context, src backend, blob oci.Descriptor
 	return c.m.download(ctx, want)
 }
 
-// WriteBlob writes a blob of repo to w, even one that does not fit into the cache. It fails if the blob's size differs
-// from the descriptor's.
+// WriteBlob writes a blob from repo to w, even if the blob is too large to cache. It returns an error if the blob's
+// size does not match the descriptor.
 func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository, blob oci.Descriptor) error {
 	b, err := c.openBlob(ctx, repo, blob)
 	if err != nil {
@@ -217,13 +219,13 @@ func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository,
 	return b.WriteRange(ctx, w, 0, blob.Size)
 }
 
-// openBlob opens a blob of repo for WriteBlob, after checking that it is not blocked and that repo really has it.
+// openBlob opens a blob for WriteBlob. It first checks that the blob is not blocked and belongs to repo.
 func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Descriptor) (Blob, error) {
 	if err := c.m.CheckBlocked(repo, blob.Digest); err != nil {
 		return nil, err
 	}
 	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
-	// A manifest can reference any digest, including that of a private layer in the cache.
+	// Check that the blob belongs to repo, because a manifest could reference another repository's private layer.
 	if err := src.confirmRepoLink(ctx); err != nil {
 		return nil, explainDenial(repo, err)
 	}
@@ -234,7 +236,8 @@ func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Desc
 	return c.m.openWhole(ctx, want)
 }
 
-// Referrers returns the manifests in repo whose subject is d. It does not look for imports, so pass a result of Source.
+// Referrers returns the manifests in repo whose subject is d. It does not resolve imported images, so repo should be
+// the result of Source.
 func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest) (_ []oci.Descriptor, err error) {
 	var e entry
 	if c.m.cfg.IsHosted(repo) {
@@ -249,11 +252,11 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 	return index.Manifests, err
 }
 
-// Known returns the images that this node knows, possibly with duplicates. It uses only local state.
+// Known lists the images recorded on this node, possibly with duplicates. It uses only local state.
 //
-// The list begins with the cached and copied tags, most recently resolved first, even if their manifests are not on
-// this node. It omits a tag whose digest may suit only one platform, because an operator may pin the listed digest for
-// all hosts. The manifests on disk follow, once for each of their repositories.
+// Cached tags come first, starting with the most recently resolved. They include tags copied from other servers and
+// tags whose manifests are not on this node. Tags with a potentially platform-specific digest are omitted, because an
+// operator might pin that digest for all hosts. The manifests on disk follow, listed once per repository.
 func (c Images) Known() []oci.Image {
 	names := c.knownTags()
 	for _, k := range append(c.m.cache.storedKeys(manifestRecord), c.m.cache.copies.keys()...) {
@@ -265,7 +268,7 @@ func (c Images) Known() []oci.Image {
 	c.m.store.Each(func(d oci.Digest, _ int64) bool {
 		if c.isManifest(d) {
 			repos := c.m.store.RepoLinks(d)
-			// Only the catalog knows the repositories of a replica.
+			// A replica's repositories are recorded only in the catalog, so use a placeholder name.
 			if info, _ := c.m.store.Stat(d); info.Hosted && len(repos) == 0 {
 				repos = []oci.Repository{{Upstream: c.m.cfg.HostedPrefix, Path: "replica"}}
 			}
@@ -297,7 +300,7 @@ func (c Images) knownTags() []oci.Image {
 	return names
 }
 
-// isManifest reports whether d is a manifest on this node's disk. Other blobs have no media type there.
+// isManifest reports whether d is a manifest on this node's disk. The store records a media type only for manifests.
 func (c Images) isManifest(d oci.Digest) bool {
 	info, err := c.m.store.Stat(d)
 	return err == nil && info.MediaType != ""
@@ -312,8 +315,8 @@ func (c Images) hasManifest(image oci.Image) bool {
 	return ok && !e.Gone
 }
 
-// ForgetTags deletes this node's cached entries for the tag of image, and for every tag in its repository that last
-// resolved to its digest. The next request for such a tag goes to its owner or the upstream.
+// ForgetTags deletes this node's cached entries for image.Tag and for every tag in the repository that last resolved to
+// image.Digest. The next request for these tags goes to the owning server or the upstream.
 func (c Images) ForgetTags(image oci.Image) {
 	if image.Tag != "" {
 		c.forgetTag(image.Repository, image.Tag)
@@ -336,24 +339,25 @@ func (c Images) forgetTag(repo oci.Repository, tag string) {
 	}
 }
 
-// ExpireTag records that the tag of image pointed to the digest of image at the given time. The next request resolves
-// the tag again, and gets this digest only while the upstream is unavailable. Newer entries are kept, and hosted tags
-// are ignored.
+// ExpireTag caches image.Digest as an expired entry for image.Tag, with the timestamp at. The next request resolves the
+// tag again, and falls back to this digest only if the upstream is unavailable. ExpireTag keeps newer entries and
+// ignores hosted tags.
 func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	if c.m.cfg.IsHosted(image.Repository) {
 		return
 	}
 	for k, e := range c.m.cache.classes(image.Repository, image.Tag) {
 		switch {
-		case e.At.After(at): // a newer entry applies only to its own class
-		case e.Digest == image.Digest && !e.Gone: // keep it for this class in case of an outage
+		case e.At.After(at): // keep newer entries
+		case e.Digest == image.Digest && !e.Gone: // keep as a fallback for outages
 			e.Expired = true
 			c.m.cache.set(k, e)
 		default:
 			c.m.cache.remove(k)
 		}
 	}
-	// The digest's visibility is unknown, so treat it as private until lastKnown finds the manifest's repository link.
+	// Mark the entry as private, because its visibility is unknown. resolver.latest takes the actual visibility from
+	// the manifest's repository link.
 	k := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
 	c.m.cache.set(k, entry{Digest: image.Digest, Private: true, At: at, Expired: true})
 }
@@ -382,8 +386,8 @@ func (c Images) RevokePublicAccess(ctx context.Context, repo oci.Repository, d o
 	}
 }
 
-// Remove deletes a cached blob or manifest from this node, and its repository link for repo. It keeps replicas of
-// hosted blobs.
+// Remove deletes the cached blob or manifest d from this node, along with its link to repo. It does not delete replicas
+// of hosted blobs.
 func (c Images) Remove(repo oci.Repository, d oci.Digest) error {
 	c.RemoveRepoLink(repo, d)
 	err := c.m.store.DeleteCached(d)

@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// An importBackend serves an upstream's image that an operator has imported from an archive. The image is stored in a
+// An importBackend serves an upstream image that an operator has imported from an archive. The image is stored in a
 // hidden hosted repository (ADR 35), and any client may read it.
 type importBackend struct{ hostedBackend }
 
@@ -30,9 +30,9 @@ func (s importBackend) referrers(ctx context.Context) (Page, error) {
 	return page, err
 }
 
-// exists reports whether the content was imported. The signatures and referrers of an imported manifest always count as
-// imported, so that a client need not wait for an upstream to learn that there are none. exists reports false when the
-// catalog is unavailable, and the request then goes to the upstream.
+// exists reports whether the content was imported. It also returns true for the signatures and referrers of an imported
+// manifest, even if there are none, so that clients do not wait for the upstream. If the catalog is unavailable, it
+// returns false and the request goes to the upstream.
 func (s importBackend) exists(ctx context.Context) bool {
 	d := s.ref.Digest
 	switch s.kind {

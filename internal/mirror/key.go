@@ -22,8 +22,7 @@ type cacheKey struct {
 	last  string // tag to start after, or artifact type for referrers
 }
 
-// manifestKey returns the key for a tag or a manifest's digest. accept matters only for a tag; nil means any
-// media type.
+// manifestKey returns the key for a tag or manifest digest. accept is used only for tags; nil means any media type.
 func manifestKey(repo oci.Repository, ref oci.Reference, accept []string) cacheKey {
 	if ref.Tag != "" {
 		return cacheKey{kind: tracker.ResolveTag, repo: repo, ref: ref, class: acceptClass(accept)}
@@ -39,7 +38,7 @@ func blobKey(repo oci.Repository, d oci.Digest) cacheKey {
 	return cacheKey{kind: tracker.StatBlob, repo: repo, ref: oci.Reference{Digest: d}}
 }
 
-// privateBlobKey returns the key of the entry which records that some repository has d as a private blob.
+// privateBlobKey returns the key under which d is recorded as a private blob, regardless of repository.
 func privateBlobKey(d oci.Digest) cacheKey {
 	return blobKey(oci.Repository{Upstream: "pullonce.invalid", Path: "private"}, d)
 }
@@ -48,8 +47,8 @@ func referrersKey(repo oci.Repository, d oci.Digest, artifactType string) cacheK
 	return cacheKey{kind: tracker.ListReferrers, repo: repo, ref: oci.Reference{Digest: d}, last: artifactType}
 }
 
-// keyOf returns the key for another node's query, without the fields that its kind does not use. It returns
-// oci.ErrNotFound if the query lacks the reference that its kind needs.
+// keyOf converts another node's query into a key, ignoring fields that do not apply to the query's kind. It returns
+// oci.ErrNotFound if a required tag or digest is missing.
 func keyOf(q tracker.Query) (cacheKey, error) {
 	k := cacheKey{kind: q.Kind, repo: q.Repository}
 	switch q.Kind {
@@ -76,8 +75,8 @@ func (k cacheKey) query() tracker.Query {
 	}
 }
 
-// isRepoLink reports whether the entry for k is a repository link: the fact that the repository has a digest. Such an
-// entry never changes, except for its Private flag.
+// isRepoLink reports whether k identifies a repository link, which records that a repository contains a digest. Only
+// the Private flag of a link can change.
 func (k cacheKey) isRepoLink() bool {
 	return k.kind == tracker.GetManifest || k.kind == tracker.StatBlob
 }
@@ -92,7 +91,7 @@ const (
 	listRecord     = "list"
 )
 
-// record returns the kind and the key of the store's record that holds the entry for k.
+// record returns the record kind and key under which the entry for k is stored.
 func (k cacheKey) record() (kind, key string) {
 	switch k.kind {
 	case tracker.ResolveTag:
@@ -129,9 +128,9 @@ func (k cacheKey) String() string {
 	return kind + " " + key
 }
 
-// ownerKey returns the string whose position on the ring decides which server handles queries for k. A blob link uses
-// its digest, because a server that owns the blob learns the link from its download. All other queries for a repository
-// go to one server, which can reuse its connection and token (ADR 47).
+// ownerKey returns the ring key that selects the server for queries about k. Blob queries are keyed by digest, because
+// a server that owns a blob caches the repository link when it downloads the blob. Other queries are keyed by
+// repository, so that one server can reuse its connection and token (ADR 47).
 func (k cacheKey) ownerKey() string {
 	if k.kind == tracker.StatBlob {
 		return k.ref.Digest.String()
@@ -156,7 +155,6 @@ func acceptClass(accept []string) int {
 	return class
 }
 
-// accepts reports whether k's client class accepts mediaType.
 func (k cacheKey) accepts(mediaType string) bool {
 	return k.acceptsAll(acceptClass([]string{mediaType}))
 }

@@ -23,13 +23,13 @@ const (
 	maxEntryTTL = time.Hour
 	// retryAfter is how long the last known entry is served before a failed refresh is retried.
 	retryAfter = 2 * time.Second
-	// renewalWait is how long a client waits for the refresh of a repository link before it gets the old one. The
-	// refresh continues in the background.
+	// renewalWait is how long a lookup waits for a repository link to be refreshed before returning the expired link.
+	// The refresh continues in the background.
 	renewalWait = 2 * time.Second
-	// failureBackoff is how long small prefetches and early link checks pause after an upstream failure.
+	// failureBackoff is how long startSmall and startLinkCheck are disabled for an upstream after it fails.
 	failureBackoff = time.Minute
-	// maxDirectAttempts is the maximum number of attempts that resolveDirectly makes when the upstream returns a bare
-	// 429.
+	// maxDirectAttempts limits the attempts that resolveDirectly makes after a 429 without rate limit details. See
+	// oci.TooManyRequestsError.Bare.
 	maxDirectAttempts = 5
 )
 
@@ -56,7 +56,7 @@ type resolver struct {
 	log         *slog.Logger
 
 	requests      *sharedRequests
-	verifications sharedRequests              // see prove
+	verifications sharedRequests              // see verify
 	failures      *lru.Cache[cacheKey, error] // see recordFailure
 	inFlight      sync.Map                    // maps cacheKey to a channel; see awaitInFlight
 	// failing holds the upstreams that recently failed a request. See failureBackoff.
@@ -103,9 +103,9 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry
 	return await[entry](ctx, request)
 }
 
-// startLinkCheck looks up the blob link k in the background, so that the client's access check does not add round trips
-// after the download. It applies only to blobs that a public or shared manifest lists and that an agent owns, because
-// a server learns the link from its own download.
+// startLinkCheck looks up the repository link k in the background, so that the client's access check adds no round
+// trips after the download. It does nothing unless the blob is listed in a public or shared manifest. It also skips
+// blobs that a server owns, because that server caches the link during its own download.
 func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 	d := k.ref.Digest
 	if !n.ring.isOpen() || n.failing.Has(k.repo.Upstream) {
@@ -115,19 +115,21 @@ func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 		return
 	}
 	n.requests.start(ctx, "link "+k.String(), func(ctx context.Context) {
-		_, _ = n.lookUp(ctx, k, withoutCredentials) // the client's own check reports any error
+		_, _ = n.lookUp(ctx, k, withoutCredentials) // the client's access check reports any error
 	})
 }
 
-// afterFailure handles a failed lookup of k, falling back to a cached entry where allowed. At this point, a 401, 403,
-// 404 or 429 has been retried with every permitted identity (tryIdentities), and a 403, 429, 5xx or timeout has been
-// retried on other nodes (Owners.QueryOwner). mayAsk comes from queryOwner.
+// afterFailure handles a failed lookup of k, falling back to a cached entry where allowed. If mayResolveDirectly is
+// true, it may first try to resolve a tag at the upstream.
+//
+// Other retries have already happened. tryIdentities retries a 401, 403, 404 or 429 with every permitted identity, and
+// Owners.QueryOwner retries a 403, 429, 5xx or timeout on other nodes.
 func (n *resolver) afterFailure(
 	ctx context.Context, k cacheKey, r requestAuth, err error, mayResolveDirectly bool,
 ) (entry, error) {
 	switch {
-	// The result is inconclusive: no response, 408, 429, 5xx, a web page, or a rejection that does not invalidate the
-	// cached entry.
+	// Fall back to the last known entry if the result is inconclusive. This covers connection failures, timeouts, 408,
+	// 429 and 5xx statuses, HTML pages, and rejections that do not invalidate the cache.
 	case isOutage(err), errors.Is(err, oci.ErrInconclusive):
 		last, ok := n.lastKnown(ctx, k, r)
 		if ok && k.kind == tracker.ResolveTag && mayResolveDirectly {
@@ -142,7 +144,7 @@ func (n *resolver) afterFailure(
 		return n.markStale(k, last, err), nil
 	// After a 412 or 451 for a manifest, older entries must not be served.
 	case isForbidden(k, err):
-	// Any other status leaves access unchanged for a digest that the farm still has.
+	// After any other status, keep serving the manifest or blob if the farm still has it.
 	case k.isRepoLink():
 		if e, ok := n.stillReadable(ctx, k, r); ok {
 			return e, nil
@@ -153,8 +155,9 @@ func (n *resolver) afterFailure(
 	return entry{}, err
 }
 
-// resolveDirectly resolves a tag directly at the upstream, because a server's failure may be specific to its request or
-// address (P16). Errors are ignored, since this node may be firewalled or banned, or lack the farm's credentials.
+// resolveDirectly bypasses the servers and resolves a tag at the upstream, because a server's failure may be specific
+// to its request or address (P16). It ignores errors, since this node may be firewalled, banned or missing the farm's
+// credentials.
 func (n *resolver) resolveDirectly(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	ctx, cancel := context.WithTimeout(ctx, timing.DirectRequestWait)
 	defer cancel()
@@ -178,8 +181,8 @@ func (n *resolver) cached(k cacheKey, r requestAuth) (entry, bool) {
 	return e, ok && n.isFresh(k, e)
 }
 
-// readable returns the entry for k from this node's cache, regardless of age, if r permits it. It also persists a blob
-// link, because a link that is in use must survive a restart (P15).
+// readable returns the entry for k from this node's cache, regardless of age, if r permits it. If k is a blob, it also
+// persists the repository link, because links that are in use must survive a restart (P15).
 func (n *resolver) readable(k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.cache.get(k)
 	if !ok || !n.permits(r, k.repo, e) {
@@ -210,11 +213,11 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 		return true
 	case !k.isRepoLink():
 		return false
-	case k.kind == tracker.GetManifest: // the upstream may have blocked it since
+	case k.kind == tracker.GetManifest: // the upstream may have blocked the manifest since
 		return false
 	case n.served.isListedInOpenManifest(k.repo, k.ref.Digest):
 		return true
-	case e.Private: // client permissions expire separately, but shared access must be revalidated
+	case e.Private: // revalidate shared links only; client permissions expire separately
 		return !n.upstreams.isOpen(k.repo, e)
 	}
 	_, err := n.store.Stat(k.ref.Digest) // see stillReadable
@@ -222,7 +225,8 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 }
 
 // queryOwner fetches and caches a new entry for k from the server that owns it. It queries the upstream if this node is
-// the owner or no server can answer. On error, mayAsk reports whether a direct request is allowed and may help.
+// the owner or no server can respond. On error, mayResolveDirectly reports whether the caller should try
+// resolveDirectly.
 func (n *resolver) queryOwner(
 	ctx context.Context, k cacheKey, r requestAuth,
 ) (_ entry, mayResolveDirectly bool, _ error) {
@@ -255,7 +259,7 @@ func (n *resolver) queryOwner(
 	}
 	e := entryFromPeer(reply, time.Now())
 	n.cacheEntry(k, e)
-	if !n.permits(r, k.repo, e) { // the server shares the repository, and this node does not
+	if !n.permits(r, k.repo, e) { // the repository is shared on the server but not on this node
 		return entry{}, false, oci.ErrUnauthorized
 	}
 	return e, false, nil
@@ -269,7 +273,8 @@ func (n *resolver) cacheEntry(k cacheKey, e entry) {
 		return
 	}
 	if e.Body != nil {
-		// Hosted repositories serve the stored type, and an upstream may claim any type for the same bytes.
+		// Detect the media type from the content instead of trusting the upstream, because hosted repositories may
+		// serve the same stored manifest.
 		n.storeManifest(k.repo, e.Digest, cmp.Or(oci.DetectManifestType(e.Body), oci.MediaTypeOCIManifest), e.Body)
 	}
 	if k.kind != tracker.ResolveTag || e.MediaType == "" {
@@ -281,7 +286,8 @@ func (n *resolver) cacheEntry(k cacheKey, e entry) {
 	}
 }
 
-// lastKnown returns the newest entry for k that this node or a server has, if it may be served in an outage (P15).
+// lastKnown returns the newest entry for k from this node or any server. It returns false if there is no entry that may
+// be served during an outage (P15).
 func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
 	if kept, isNewer := n.keptAfter(ctx, k, r, e.At); isNewer {
@@ -296,9 +302,10 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (en
 	return e, ok
 }
 
-// keptAfter returns an entry for the digest at which the tag k is kept warm, provided that it was set after t and the
-// client can read and accept the manifest. Warm tags are updated without client requests, so the cached entry may refer
-// to an evicted image.
+// keptAfter returns an entry for the digest of the warm tag k, if that digest was set after t. It returns false if the
+// client may not read the manifest or does not accept its type.
+//
+// Warm tags are updated without client requests, so the cached entry may refer to an older image that has been evicted.
 func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t time.Time) (entry, bool) {
 	if k.kind != tracker.ResolveTag {
 		return entry{}, false
@@ -312,7 +319,7 @@ func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t t
 	return e, mayRead && k.accepts(e.MediaType)
 }
 
-// markStale records that e could not be refreshed because of cause, and then caches and returns it.
+// markStale marks e as stale after a refresh has failed with cause. It caches and returns the updated entry.
 func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 	e.Expired, e.retryAt, e.staleCause = true, time.Now().Add(retryAfter), cause
 	n.cacheEntry(k, e)
@@ -327,7 +334,8 @@ func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 	return e
 }
 
-// latest returns the newest entry for k that this node or a server has, and whether it exists and r permits it.
+// latest returns the newest entry for k from this node or any server. It returns false if there is no entry or r does
+// not permit it.
 func (n *resolver) latest(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.cache.latest(k, r, cachedOnServers(ctx, n.owners, k))
 	if ok && isFromWarm(k, e) { // the tag inherits its manifest's flags
@@ -338,13 +346,12 @@ func (n *resolver) latest(ctx context.Context, k cacheKey, r requestAuth) (entry
 	return e, ok && n.permits(r, k.repo, e)
 }
 
-// cachedOnServers returns the entries that the other servers have cached for k.
 func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
-	sent := time.Now() // before the request, so that network delay can only make an entry look older
+	sent := time.Now() // taken before the request, so that network delay cannot make an entry look newer
 	var entries []entry
 	for _, reply := range owners.QueryServers(ctx, k.query()) {
 		at := sent
-		if reply.Gone { // if the order is uncertain, prefer the deletion
+		if reply.Gone { // use the latest possible time, so that a deletion wins when in doubt
 			at = time.Now()
 		}
 		entries = append(entries, entryFromPeer(reply, at))
@@ -352,9 +359,8 @@ func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
 	return entries
 }
 
-// extendForUpstream extends the client's progress timeout to the upstream's timeout until done is called. Use it for
-// calls to other nodes that may query the upstream, and for shared requests, because these do not report their
-// progress.
+// extendForUpstream extends the client's progress timeout to the upstream's timeout until done is called. Use it around
+// operations that do not report progress, such as shared requests and calls to nodes that may query the upstream.
 func (n *resolver) extendForUpstream(ctx context.Context, repo oci.Repository) (done func()) {
 	timeout := n.upstreams.config(repo).Client.Timeout
 	if !n.ring.isOpen() {

@@ -13,12 +13,12 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// maxPublicAge is how long an anonymous response is trusted as evidence that a manifest is public, and can therefore be
-// downloaded with the farm's credentials.
+// maxPublicAge is how long a manifest is assumed to remain public after a successful anonymous request. During this
+// time, it can be downloaded with the farm's credentials without another check.
 const maxPublicAge = time.Minute
 
-// fetchManifest returns a manifest's repository link and body. Because upstreams rate-limit manifest downloads, it uses
-// a copy from the farm if there is one (P1), unless it must verify that the upstream has the content.
+// fetchManifest returns a manifest's repository link and body. Upstreams rate-limit manifest downloads, so it reuses a
+// copy from the farm if possible (P1). It downloads the manifest anyway if the link needs verification.
 func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	raw, held := n.findManifest(ctx, k.ref.Digest, false)
 	if held && n.needsVerification(ctx, k, entry{Private: true}) {
@@ -27,7 +27,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 	}
 	repoLink, known := n.cache.get(k)
 	_, isCopy := n.cache.copies.get(k)
-	if held && (!known || isCopy) { // another server previously owned the digest
+	if held && (!known || isCopy) { // the digest's previous owner may have cached the link
 		repoLink, known = n.latest(ctx, k, r)
 	}
 	isFresh := known && n.permits(r, k.repo, repoLink) && n.isFresh(k, repoLink)
@@ -59,7 +59,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 		}
 		e, err := getManifest(ctx, farm, k)
 		farmErr = err
-		// An anonymous request may still succeed.
+		// If the farm's credentials failed, retry anonymously.
 		if credentialMayHelp(err) || errors.Is(err, upstream.ErrFarmCredentials) {
 			return getManifest(ctx, c, k)
 		}
@@ -71,8 +71,8 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 	return e, err
 }
 
-// headManifest resolves a tag or a manifest digest at the upstream. The entry has a Body only if that needed a GET
-// request.
+// headManifest resolves a tag or manifest digest at the upstream. The entry's Body is set only if resolving required a
+// GET request.
 func headManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
 	d, raw, err := c.Resolve(ctx, k.repo.Path, k.ref.String(), acceptTypes(k.class))
 	return entry{Digest: d.Digest, MediaType: d.MediaType, Size: d.Size, Body: raw}, err
@@ -83,8 +83,8 @@ func getManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, er
 	return entry{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, err
 }
 
-// findManifest returns the bytes of a manifest from this node's disk or from another node, whichever repository they
-// came from. If everywhere is true, it may query all nodes.
+// findManifest returns the manifest d from this node's disk or from another node, regardless of repository. If
+// everywhere is true, it may query all nodes.
 func (n *resolver) findManifest(ctx context.Context, d oci.Digest, everywhere bool) ([]byte, bool) {
 	if _, raw, err := n.store.Manifest(d); err == nil {
 		return raw, true
@@ -92,8 +92,8 @@ func (n *resolver) findManifest(ctx context.Context, d oci.Digest, everywhere bo
 	return n.owners.FetchManifest(ctx, d, everywhere)
 }
 
-// withStoredBody adds the bytes on this node's disk to the entry for a manifest, and returns false if they are missing.
-// It returns other entries unchanged.
+// withStoredBody loads e.Body from disk if k is a manifest, and returns false if the manifest is not stored. It returns
+// other entries unchanged.
 func (n *resolver) withStoredBody(k cacheKey, e entry) (entry, bool) {
 	if k.kind != tracker.GetManifest {
 		return e, true
@@ -110,7 +110,7 @@ func (n *resolver) storeManifest(repo oci.Repository, d oci.Digest, mediaType st
 	if info.MediaType != "" && n.store.HasRepoLink(repo, d) {
 		return
 	}
-	// The store's repository link only lists the image for operators. It has no Private flag, so it grants no access.
+	// The store records the repository only so that operators can list the image. That record does not grant access.
 	origin := blobstore.Origin{Repository: repo, MediaType: cmp.Or(info.MediaType, mediaType)}
 	if err := n.store.PutManifest(d, raw, origin); err != nil {
 		n.log.Warn("cannot store a manifest", slog.String("digest", d.String()), slog.Any("error", err))

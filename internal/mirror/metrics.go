@@ -14,7 +14,7 @@ var sourceNames = [...]string{transfer.FromDisk: "disk", transfer.FromPeer: "pee
 // bytesBySource counts the bytes of one response by where they came from.
 type bytesBySource [len(sourceNames)]int64
 
-// main returns the source that most bytes came from.
+// main returns the source that supplied the most bytes.
 func (b bytesBySource) main() transfer.Source {
 	var most transfer.Source
 	for s, n := range b {
@@ -68,7 +68,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	return m
 }
 
-// count adds the bytes of one response to the metrics, and counts the response for its main source.
+// count records one response in the metrics, attributing the request to the source that supplied the most bytes.
 func (m *metrics) count(sent bytesBySource) {
 	for s, n := range sent {
 		m.served[s].total.Add(float64(n))

@@ -21,13 +21,13 @@ import (
 )
 
 const (
-	// queryTimeout is added to the longest upstream timeout to get the time limit for a server or upstream query.
+	// queryTimeout is the time allowed for a server or upstream query, in addition to the longest upstream timeout.
 	queryTimeout = 30 * time.Second
 	// maxRepositories limits the size of each in-memory table that is keyed by repository.
 	maxRepositories = 20_000
 )
 
-// Owners queries other nodes. *tracker.Tracker implements and documents it.
+// Owners queries other nodes. See *tracker.Tracker for the implementation and method documentation.
 type Owners interface {
 	QueryOwner(
 		ctx context.Context, key string, q tracker.Query,
@@ -40,7 +40,8 @@ type Owners interface {
 	BlobChanged(d oci.Digest)
 }
 
-// Swarms fetches blobs from other nodes and from the upstream. *transfer.Manager implements and documents it.
+// Swarms fetches blobs from other nodes and from the upstream. See *transfer.Manager for the implementation and method
+// documentation.
 type Swarms interface {
 	Get(w transfer.Want) (*transfer.Handle, error)
 	Deleted(d oci.Digest)
@@ -53,11 +54,12 @@ type Parts struct {
 	Upstreams *Upstreams
 	Owners    Owners
 	Swarms    Swarms
-	// Joined is closed when this node knows the ring. Pulls of content that is not on this node wait for it.
+	// Joined is closed once this node has joined the ring or the wait for it has timed out. Until then, pulls block
+	// unless the content is stored locally.
 	Joined <-chan struct{}
 	// HasEgress indicates that this node may contact the upstreams.
 	HasEgress bool
-	// MayFallBack indicates that this node may also query upstreams for names that it does not own.
+	// MayFallBack indicates that this node may query an upstream directly if the responsible server fails.
 	MayFallBack bool
 	Metrics     prometheus.Registerer
 }
@@ -89,8 +91,8 @@ type Mirror struct {
 	requests  *sharedRequests
 }
 
-// New returns a Mirror and registers its metrics with parts.Metrics. It starts no goroutine. It panics when another
-// Mirror's metrics are registered there.
+// New returns a Mirror and registers its metrics with parts.Metrics. It panics if the metrics are already registered.
+// It does not start any goroutines.
 func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	m := &Mirror{
 		cfg: cfg, store: parts.Store, upstreams: parts.Upstreams, owners: parts.Owners, swarms: parts.Swarms,
@@ -118,10 +120,10 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	return m
 }
 
-// AttachHosted makes m serve the names below Config.HostedPrefix. Call it before the first request.
+// AttachHosted sets the metadata source for repositories under Config.HostedPrefix. Call it before the first request.
 func (m *Mirror) AttachHosted(h Hosted) { m.hosted, m.names.hosted = h, h }
 
-// AttachPolicy makes m apply pins, imports and blocks. Call it before the first request.
+// AttachPolicy sets the policy that provides pins, imports and blocks. Call it before the first request.
 func (m *Mirror) AttachPolicy(p Policy) { m.policy, m.names.policy = p, p }
 
 func longestTimeout(cfg Config) (longest time.Duration) {
@@ -156,12 +158,11 @@ func (m *Mirror) Served(s transfer.Source) Served {
 	return Served{Bytes: served.bytes.Load(), Requests: served.requests.Load()}
 }
 
-// A ringGate opens when this node knows the ring. It is Parts.Joined.
+// A ringGate is a channel that is closed once this node has joined the ring. See Parts.Joined.
 type ringGate <-chan struct{}
 
 func (g ringGate) isOpen() bool { return chans.IsClosed(g) }
 
-// await blocks until this node knows the ring.
 func (g ringGate) await(ctx context.Context) error {
 	if g.isOpen() {
 		return nil

@@ -35,9 +35,9 @@ func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) b
 	return last == auth.Granted
 }
 
-// checkPermission returns nil when the upstream lets the caller's own credential read k, and otherwise the error for
-// the client. While the upstream is unavailable, an expired permission stays valid for Upstream.AuthStale. See logIn
-// for heard.
+// checkPermission returns nil if the upstream allows the caller's credentials to read k. Otherwise it returns the error
+// to send to the client. While the upstream is unavailable, an expired permission remains valid for Upstream.AuthStale.
+// resolved is the manifest digest that the upstream returned during the check, if any.
 func (a *accessControl) checkPermission(
 	ctx context.Context, caller auth.Caller, k cacheKey,
 ) (resolved oci.Digest, _ error) {
@@ -70,8 +70,8 @@ func (a *accessControl) checkPermission(
 	return resolved, permission.Err()
 }
 
-// allowsStalePermission reports whether an expired permission may be used after revalidation fails with err. A token
-// gets no extension from a 429, because its holder can trigger one to keep reading after the token has expired.
+// allowsStalePermission reports whether an expired permission may be used after revalidation fails with err. It returns
+// false if a token was rate limited, because a client could trigger a 429 deliberately to keep using an expired token.
 func allowsStalePermission(credential auth.Credential, err error) bool {
 	if _, isToken := credential.Bearer(); isToken && isRateLimited(err) {
 		return false
@@ -85,8 +85,8 @@ type credentialCheck struct {
 	digest     oci.Digest // digest of the requested manifest, or zero
 }
 
-// requestPermission checks with the upstream whether a credential may read k. It caches the result under key if it
-// applies to the whole repository.
+// requestPermission checks with the upstream whether a credential may read k. If the result applies to the whole
+// repository, it is cached under key.
 func (a *accessControl) requestPermission(
 	ctx context.Context, key auth.Key, credential auth.Credential, k cacheKey,
 ) (credentialCheck, error) {
@@ -103,7 +103,7 @@ func (a *accessControl) requestPermission(
 	switch {
 	case permission == auth.Granted && result.Private:
 		a.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStale)
-	case permission == auth.Granted: // applies only to k
+	case permission == auth.Granted: // the grant applies only to k, so do not cache it
 	case permission == auth.NotFound, k.isList(): // the rejection may apply only to k
 		a.permissions.Forget(key, k.repo)
 	default:
@@ -112,8 +112,8 @@ func (a *accessControl) requestPermission(
 	return credentialCheck{permission, result.Digest}, nil
 }
 
-// sendProbe runs probeCredential for a client's credential. A node without egress delegates that to a server, using a
-// pull token scoped to the repository, so the client's password stays on this node.
+// sendProbe runs probeCredential with a client's credential. A node without egress delegates the probe to a server. It
+// sends the server a pull token scoped to the repository, so that the client's password never leaves this node.
 func (a *accessControl) sendProbe(
 	ctx context.Context, credential auth.Credential, k cacheKey,
 ) (tracker.Response, error) {
@@ -146,9 +146,9 @@ func (a *accessControl) sendProbe(
 		})
 }
 
-// probeCredential returns the upstream's error if c cannot read k. In the result, Private means that the probe
-// confirmed pull permission for the whole repository. Reading a public blob does not confirm this. Neither does reading
-// a list, because upstreams may allow listing without pulling.
+// probeCredential returns the upstream's error if c cannot read k. It sets Private in the result if the probe confirms
+// pull permission for the whole repository. A public blob does not confirm this permission, and neither does a list,
+// because upstreams may allow listing without pulling.
 func probeCredential(ctx context.Context, c *upstream.Client, k cacheKey) (tracker.Response, error) {
 	d, err := probe(ctx, c, k)
 	if err != nil {
@@ -161,8 +161,8 @@ func probeCredential(ctx context.Context, c *upstream.Client, k cacheKey) (track
 	return tracker.Response{Digest: d, Private: !k.isList()}, nil
 }
 
-// probe returns nil if the identity of c may read k, and the digest if k is a manifest. It uses requests that
-// upstreams do not count against their pull limits.
+// probe checks whether c may read k. If k is a tag or manifest, it also returns the digest. It uses only requests that
+// do not count against upstream pull limits.
 func probe(ctx context.Context, c *upstream.Client, k cacheKey) (_ oci.Digest, err error) {
 	var manifest entry
 	switch k.kind {
@@ -194,8 +194,8 @@ func permissionFrom(err error) (auth.Permission, error) {
 	return 0, err
 }
 
-// unauthorized returns the *auth.UnauthorizedError for a client that must send a credential. It contains the upstream's
-// WWW-Authenticate challenge; if that is not known yet, unauthorized requests it from the upstream.
+// unauthorized returns an *auth.UnauthorizedError that contains the upstream's WWW-Authenticate challenge. It pings the
+// upstream if the challenge is not cached.
 //
 // If the client sent a token, the challenge reports insufficient_scope (RFC 6750, section 3.1). Otherwise some clients
 // would keep retrying with the same token.

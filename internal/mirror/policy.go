@@ -16,17 +16,17 @@ type Policy interface {
 	Blocks
 }
 
-// Pins tracks pinned tags. *rollout.Pins implements it, and also Blocks and Imports.
+// Pins tracks pinned tags. *rollout.Pins implements Pins, Blocks and Imports.
 type Pins interface {
 	// Pinned returns the digest at which a tag is pinned, or false if it is not pinned. It may block for up to two
 	// seconds.
 	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
-	// Keeps reports whether d belongs to a pinned, running or warm image of repo that this node keeps.
+	// Keeps reports whether this node retains d because it belongs to a pinned, running or warm image in repo.
 	Keeps(repo oci.Repository, d oci.Digest) bool
-	// KeptDigest returns the digest at which a tag is kept warm and the time it was set. Both are zero if it is not
-	// kept.
+	// KeptDigest returns the current digest of a warm tag and the time it was set. Both are zero if the tag is not kept
+	// warm.
 	KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time)
-	// IsPinned reports whether d belongs to an image at which a tag of repo is pinned.
+	// IsPinned reports whether d belongs to a pinned image in repo.
 	IsPinned(repo oci.Repository, d oci.Digest) bool
 	// PullFailed records a failed pull of a manifest or blob.
 	PullFailed(repo oci.Repository, d oci.Digest, err error)
@@ -36,18 +36,17 @@ type Pins interface {
 type Blocks interface {
 	// CheckBlocked returns an *auth.DeniedError with the operator's reason if d is blocked. It uses only local state.
 	CheckBlocked(repo oci.Repository, d oci.Digest) error
-	// AwaitPlan gives a node that has just started or reconnected time to learn about new blocks.
+	// AwaitPlan waits briefly for the current list of blocked digests if the node has just started or reconnected.
 	AwaitPlan(ctx context.Context)
 }
 
 // Imports tracks which upstream repositories have images imported from archives (ADR 35).
 type Imports interface {
-	// HasImports reports whether repo has imports. If patient is true, a node that has just started may block as in
-	// Pins.Pinned.
+	// HasImports reports whether repo has imported images. If mayBlock is true, it may first wait as Blocks.AwaitPlan
+	// does.
 	HasImports(ctx context.Context, repo oci.Repository, mayBlock bool) bool
 }
 
-// emptyPolicy pins, blocks and imports nothing.
 type emptyPolicy struct{}
 
 func (emptyPolicy) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
@@ -64,12 +63,12 @@ func (emptyPolicy) CheckBlocked(oci.Repository, oci.Digest) error         { retu
 func (emptyPolicy) AwaitPlan(context.Context)                             {}
 func (emptyPolicy) HasImports(context.Context, oci.Repository, bool) bool { return false }
 
-// CheckBlocked calls Blocks.CheckBlocked. The methods that read content call it themselves.
+// CheckBlocked returns an *auth.DeniedError if d is blocked. Methods that read content already perform this check.
 func (m *Mirror) CheckBlocked(repo oci.Repository, d oci.Digest) error {
 	return m.policy.CheckBlocked(repo, d)
 }
 
-// reportFailure tells Pins that the pull of d failed with err, unless err is nil or the client caused it.
+// reportFailure reports a failed pull of d to the policy. It does nothing if err is nil or was caused by the client.
 func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.Digest, err error) {
 	if err == nil {
 		return
@@ -81,7 +80,7 @@ func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.D
 		return
 	}
 	if name, isImport := oci.ImportedAt(repo.Path); isImport && m.cfg.IsHosted(repo) {
-		repo = name // pins use the name that clients pull
+		repo = name // pins use the image's original upstream name
 	}
 	m.policy.PullFailed(repo, d, err)
 }

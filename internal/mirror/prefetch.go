@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// layersAhead is the number of large layers to prefetch after the requested layer. Together with an engine's three
-	// concurrent downloads, this makes ten per pull. It also limits the work wasted by a cancelled pull.
+	// layersAhead is the number of large layers to prefetch after the requested layer. An engine downloads three layers
+	// concurrently, so a pull has up to ten in flight. The limit also bounds the work wasted by a cancelled pull.
 	layersAhead = 7
 	// slowBackoff is how long prefetching of large layers from an upstream is suspended after a slow layer.
 	slowBackoff = time.Minute
@@ -61,8 +61,8 @@ func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
 	}
 }
 
-// onRequest is called when a client requests a whole blob. It starts the next small layers if the image's config has
-// just been downloaded, which suggests that downloads work. It does not block.
+// onRequest is called when a client requests a whole blob. If the image's config was just downloaded, the source is
+// probably healthy, so onRequest starts prefetching the next small layers. It does not block.
 func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
 	next, config := p.layersAfter(requested.Repository, requested.Digest)
 	if p.isEnabled() && p.delivered.Has(config) {
@@ -70,8 +70,8 @@ func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
 	}
 }
 
-// onFirstPiece starts the image's next layers after a client has waited for the first piece of a whole blob. It does
-// not block.
+// onFirstPiece is called when a whole blob is ready to be sent to a client. waited is how long the client waited for
+// the first piece. onFirstPiece starts prefetching the image's next layers and does not block.
 func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.Want, waited time.Duration) {
 	repo := requested.Repository
 	if waited > p.cfg.SlowPiece {
@@ -93,12 +93,12 @@ func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.Want, 
 	}
 }
 
-// isEnabled reports whether layers may be prefetched. A node that does not know the ring yet would download blobs
-// that other nodes already have.
+// isEnabled reports whether layers may be prefetched. Prefetching is disabled until the node has joined the ring, to
+// avoid downloading blobs that other nodes already have.
 func (p *prefetcher) isEnabled() bool { return p.cfg.Prefetch && p.names.ring.isOpen() }
 
-// layersAfter returns the layers that follow d in the latest manifest of repo that lists it, and that manifest's
-// config. It returns nothing if d is a config, because clients that never read whole layers request the config too.
+// layersAfter finds the most recently served manifest in repo that lists d. It returns the layers after d and the
+// config digest. If d is a config, it returns nothing, because clients also request configs without pulling layers.
 func (p *prefetcher) layersAfter(repo oci.Repository, d oci.Digest) (next []listedBlob, config oci.Digest) {
 	list, _ := p.served.recent.Get(repo)
 	for _, one := range slices.Backward(list) {
@@ -109,7 +109,7 @@ func (p *prefetcher) layersAfter(repo oci.Repository, d oci.Digest) (next []list
 	return nil, oci.Digest{}
 }
 
-// largeLayers returns the first layersAhead large layers of next that the engine needs.
+// largeLayers returns up to layersAhead large layers from next, skipping layers that the engine does not need.
 func (p *prefetcher) largeLayers(next []listedBlob) []listedBlob {
 	layers := slices.DeleteFunc(slices.Clone(next), func(layer listedBlob) bool {
 		return !p.engineNeeds(layer) || layer.Size <= p.cfg.SmallLayerMax
@@ -136,7 +136,8 @@ func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer l
 	}
 }
 
-// fetchLayer blocks until a layer is on this node. It skips the layer when maxPrefetches others are being fetched.
+// fetchLayer downloads a layer and blocks until it is stored. It does nothing if maxPrefetches downloads are already
+// running.
 func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.Want) error {
 	select {
 	case p.slots <- struct{}{}:
@@ -152,8 +153,8 @@ func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.Want) error 
 	return h.Stored(ctx)
 }
 
-// recordReceived records that this host's container engine is receiving the blob d. Because the engine will not request
-// it again, it is not prefetched for another image.
+// recordReceived records that this host's container engine is receiving the blob d. The engine will not request d
+// again, so later prefetches skip it.
 func (p *prefetcher) recordReceived(d oci.Digest) {
 	p.engineHas.Set(d, struct{}{})
 	p.delivered.Add(d)

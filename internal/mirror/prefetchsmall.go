@@ -10,9 +10,10 @@ import (
 )
 
 const (
-	// smallLayerWindow is the number of layers after the requested one among which small layers are prefetched.
+	// smallLayerWindow is how many layers ahead startSmall looks for small layers.
 	smallLayerWindow = 16
-	// maxSmallBytes limits the unfinished small prefetches from one upstream, so that they cannot saturate a slow link.
+	// maxSmallBytes limits the total size of in-flight small prefetches per upstream, so that they cannot saturate a
+	// slow link.
 	maxSmallBytes = 512 << 10
 	// smallRetryDelay is the minimum time between two prefetches of a small layer. Without it, every retry by an engine
 	// would multiply the requests to a failing upstream (P17).

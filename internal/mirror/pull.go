@@ -24,17 +24,17 @@ type Manifest struct {
 	Stale     bool   // Digest is the last known value; the upstream or catalog did not respond
 }
 
-// Allow returns nil if the client may read the target. Otherwise it returns the upstream's rejection: an
+// Allow returns nil if the client may read the target. Otherwise it returns the upstream's rejection, which is an
 // *auth.UnauthorizedError with the upstream's challenge, oci.ErrDenied or oci.ErrNotFound.
 //
-// The read that follows uses the cache entry that Allow has checked. For a list, and for a layer of a public or shared
-// manifest, Allow defers the check to that read, which returns the same errors.
+// The subsequent read uses the same cache entry that Allow checked. For lists, and for layers of public or shared
+// manifests, the check is deferred until the read, which returns the same errors.
 func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 	repo, target := r.Repository, r.Target
 	if _, err := m.upstreams.client(repo); err != nil {
 		return err
 	}
-	// Check blocks first, so that the client sees the reason even if the upstream has deleted the image.
+	// Check for a blocked digest first, so that the client sees the reason even if the upstream has deleted the image.
 	if err := m.CheckBlocked(repo, cmp.Or(target.Manifest.Digest, target.Blob)); err != nil {
 		return err
 	}
@@ -51,20 +51,20 @@ func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 	return m.backendFor(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
 }
 
-// KnownPublic reports whether this host's clients have pulled public content, and no private content, from repo since
-// the node started. It determines whether reports may show the name, and does not grant access.
+// KnownPublic reports whether this host's clients have pulled from repo since the node started, and all of that content
+// was public. Use it to decide whether a report may show the repository's name, not to grant access.
 func (m *Mirror) KnownPublic(repo oci.Repository) bool {
 	public, _ := m.access.onlyPublic.Get(repo)
 	return public
 }
 
-// Manifest returns the manifest with the tag or digest ref in repo, for the caller in ctx. accept lists the media types
-// that the client accepts; it matters only for a tag. With headOnly, Raw may be nil. Otherwise Manifest remembers the
-// image's layers for prefetching.
+// Manifest returns the manifest identified by ref in repo, on behalf of the caller in ctx. accept lists the media types
+// that the client accepts, and is used only for tags. If headOnly is true, Raw may be nil. Otherwise, Manifest also
+// records the image's layers for prefetching.
 func (m *Mirror) Manifest(
 	ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool,
 ) (Manifest, error) {
-	if ref.Tag == "" { // tag lookups already wait for the policy
+	if ref.Tag == "" { // for tags, followPin waits for the policy
 		m.policy.AwaitPlan(ctx)
 	}
 	pinned := m.followPin(ctx, repo, ref)
@@ -110,9 +110,9 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	return b, nil
 }
 
-// BlobLocation returns the URL to which the upstream redirects a blob request with the given method. Use it when a
-// download has failed because this node rejected a redirect; cause is that error. The upstream enforces access, because
-// the request is anonymous or uses the client's own credentials.
+// BlobLocation returns the URL to which the upstream redirects a blob request with the given method. Use it after a
+// download fails because this node rejected a redirect, and pass that error as cause. The request is anonymous or uses
+// the client's own credentials, so the upstream performs the access check.
 func (m *Mirror) BlobLocation(
 	ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
 ) (string, error) {
@@ -121,7 +121,7 @@ func (m *Mirror) BlobLocation(
 		return "", err
 	}
 	location, err := client.As(upstream.Anonymous()).Location(ctx, method, repo.Path, d)
-	if errors.Is(cause, oci.ErrUntrustedStorage) { // a client that skips TLS checks could leak a signed URL
+	if errors.Is(cause, oci.ErrUntrustedStorage) { // a client that skips TLS checks could leak a private signed URL
 		return location, err
 	}
 	if caller := auth.CallerOf(ctx); credentialMayHelp(err) && hasUpstreamCredentials(caller) && !caller.Granted {
@@ -180,9 +180,9 @@ func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
 	return h.Stored(ctx)
 }
 
-// openStreaming starts or joins the fetch of a blob, and blocks until its first piece has arrived. Until then, an
-// incorrect piece list can be replaced without the client noticing. On a slow network it returns earlier, so that the
-// client can get the headers in time.
+// openStreaming starts or joins the download of a blob and waits for the first piece. Waiting allows an incorrect piece
+// list to be replaced before the response starts. On a slow network, it stops waiting early so that the client does not
+// time out before receiving the headers.
 func (m *Mirror) openStreaming(ctx context.Context, want transfer.Want) (Blob, error) {
 	h, err := m.joinSwarm(ctx, want)
 	if err != nil {
@@ -197,7 +197,7 @@ func (m *Mirror) openStreaming(ctx context.Context, want transfer.Want) (Blob, e
 	return b, nil
 }
 
-// awaitSize returns the size of the blob of h, after its first piece has arrived or timing.FirstPieceWait has passed.
+// awaitSize waits up to timing.FirstPieceWait for the first piece, and then returns the blob's size.
 func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
 	waiting, cancel := context.WithTimeout(ctx, timing.FirstPieceWait)
 	defer cancel()
@@ -205,7 +205,7 @@ func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
 		return 0, err
 	}
 	size, err := h.Size(ctx)
-	if err == nil && size == 0 { // there is no last piece to withhold, so verify the digest now
+	if err == nil && size == 0 { // an empty response cannot be aborted later, so verify the digest now
 		err = h.Done(ctx)
 		if err == nil {
 			return h.Size(ctx)
@@ -214,7 +214,8 @@ func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
 	return size, err
 }
 
-// joinSwarm starts or joins the fetch of a blob as soon as this node knows the ring. The caller closes the handle.
+// joinSwarm waits until this node has joined the ring, and then starts or joins the download of a blob. The caller must
+// close the handle.
 func (m *Mirror) joinSwarm(ctx context.Context, want transfer.Want) (*transfer.Handle, error) {
 	if err := m.ring.await(ctx); err != nil {
 		return nil, err

@@ -19,8 +19,8 @@ type Span struct {
 }
 
 const (
-	// longRange is the size, in bytes, at which a single request is always treated as part of a full download, such as
-	// a resumed pull. Lazy snapshotters make smaller requests.
+	// longRange is the request size, in bytes, at or above which a range request is treated as part of a full download,
+	// such as a resumed pull. Lazy snapshotters make smaller requests.
 	longRange = 16 << 20
 	// A client that splits a download is expected to request up to maxSplit ranges within splitWait.
 	maxSplit, splitWait = 32, 100 * time.Millisecond
@@ -28,12 +28,12 @@ const (
 	maxColdParts = 32
 )
 
-// A rangeBlob serves parts of a blob that is not on this node's disk. They come from the blob's swarm, like a whole
-// blob, with one exception: when a client reads only a little of a blob that the farm does not have, its ranges are
-// passed through from the upstream, unverified and uncached.
+// A rangeBlob serves byte ranges of a blob that is not on this node's disk. The data normally comes from the blob's
+// swarm. However, if the blob is cold (not cached in the farm) and the client reads only a small part of it, the ranges
+// are proxied from the upstream without verification or caching.
 type rangeBlob struct {
 	m    *Mirror
-	want transfer.Want // Size is confirmed
+	want transfer.Want // want.Size has already been checked
 	sent bytesBySource
 
 	swarm *transfer.Handle // once set, supplies all remaining parts
@@ -48,7 +48,7 @@ func (b *rangeBlob) Size() int64 { return b.want.Size }
 // Ready implements Blob.
 func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
 	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
-	if b.want.Size > piece.MaxCount*piece.MaxSize { // an incorrect size could overflow in coverage
+	if b.want.Size > piece.MaxCount*piece.MaxSize { // prevent an integer overflow in coverage.add
 		return fmt.Errorf("%s is too large (%d bytes): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
 	}
 	if err := b.m.ring.await(ctx); err != nil {
@@ -73,12 +73,13 @@ func (b *rangeBlob) isDownload(ctx context.Context, parts []Span) bool {
 	}
 	b.m.coverage.add(d, size, parts)
 	if requested >= size/maxSplit && !b.m.coverage.isCovered(d) {
-		_ = sleep.For(ctx, splitWait) // the caller's next step handles cancellation
+		_ = sleep.For(ctx, splitWait) // the caller checks for cancellation
 	}
 	return b.m.coverage.isCovered(d)
 }
 
-// open finds the source of a part: the upstream if the blob is cold, and otherwise the swarm.
+// open prepares to read one range. It proxies the range from the upstream if the blob is cold, and otherwise joins the
+// swarm.
 func (b *rangeBlob) open(ctx context.Context, off, n int64) error {
 	if body, ok := b.m.swarms.OpenColdRange(ctx, b.want, off, n); ok {
 		b.cold = body
@@ -102,7 +103,7 @@ func (b *rangeBlob) joinSwarm(ctx context.Context, off int64) (err error) {
 	if err != nil {
 		return err
 	}
-	if size != b.want.Size { // a longer piece list would let the response complete without the last piece
+	if size != b.want.Size { // with a larger size, the response could finish before the blob is verified
 		return fmt.Errorf("blob %s is %d bytes long, but its transfer metadata specifies %d bytes: %w",
 			b.want.Digest, b.want.Size, size, oci.ErrUnavailable)
 	}

@@ -25,12 +25,10 @@ func isBareLimit(err error) bool {
 	return ok && limit.Bare
 }
 
-// isDenial reports whether err is an authentication or authorization failure.
 func isDenial(err error) bool {
 	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
 }
 
-// isMissing reports whether err is the upstream's "not found", for content or for a whole repository.
 func isMissing(err error) bool {
 	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown)
 }
@@ -46,9 +44,9 @@ func isForbidden(k cacheKey, err error) bool {
 // Many registries hide private content behind "not found", and authenticated requests have a separate rate limit.
 func credentialMayHelp(err error) bool { return oci.IsRejection(err) || isRateLimited(err) }
 
-// stillReadable renews the repository link k despite an upstream rejection, if the farm still has the content. Content
-// that was public could already have been copied, so denying access would protect nothing. For a private link, the
-// client has already been authorized.
+// stillReadable returns the repository link k after an upstream rejection, provided that the farm still has the
+// content. A public link is renewed, because anyone could already have copied the content. A private link is returned
+// only if the client has already been authorized.
 func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
 	if !ok || (e.Private && !r.credentials) {
@@ -79,18 +77,20 @@ func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bo
 	case isDenial(err) && n.deniesFarm(ctx, k, err):
 		return true
 	}
-	// Docker 29 fails a pull without a list of referrers.
+	// Docker 29 fails the pull if the referrers request fails, so tolerate errors for withdrawn manifests.
 	return k.kind == tracker.ListReferrers && n.isWithdrawn(ctx, digestKey(k.repo, k.ref.Digest))
 }
 
-// isKept reports whether k is a part of an image that the farm keeps, even after the upstream has deleted it.
+// isKept reports whether k belongs to an image that the farm retains even if the upstream deletes it.
 func (n *resolver) isKept(k cacheKey) bool {
 	return k.isRepoLink() && n.policy.Keeps(k.repo, k.ref.Digest)
 }
 
-// deniesFarm reports whether k was public or shared and the upstream now rejects the farm's credentials or all
-// requests. Rejected credentials do not count for a tag, because it may have moved and the engine may have working
-// credentials of its own (P16).
+// deniesFarm reports whether the upstream is rejecting the farm as a whole rather than access to k. This is the case if
+// k was public or shared, and the upstream now rejects either the farm's credentials or all requests.
+//
+// For a tag, rejected credentials alone are not enough. The tag may have moved, and the engine may be able to resolve
+// it with its own credentials (P16).
 func (n *resolver) deniesFarm(ctx context.Context, k cacheKey, rejectErr error) bool {
 	last, wasOpen := n.lastOpen(ctx, k)
 	if !wasOpen {
@@ -99,7 +99,7 @@ func (n *resolver) deniesFarm(ctx context.Context, k cacheKey, rejectErr error) 
 	if errors.Is(rejectErr, upstream.ErrFarmCredentials) && k.kind != tracker.ResolveTag {
 		return true
 	}
-	// A proxy for Docker Hub might always require authentication.
+	// Some upstreams always require authentication, so check only those known to allow anonymous access.
 	client := n.upstreams.clients[k.repo.Upstream]
 	isOpenToAll := !last.Private || client.IsDockerHub()
 	return isOpenToAll && client.DeniesAll(ctx)
@@ -130,8 +130,8 @@ func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 	return e.Gone
 }
 
-// recordRejection marks k as gone if err indicates that it is denied or missing upstream, so that the previous entry is
-// not served during a later outage.
+// recordRejection marks k as gone if err indicates that the upstream denied access or did not find the content. This
+// prevents the previous entry from being served during a later outage.
 func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 	now := time.Now()
 	before, known := n.cache.get(k)
@@ -150,12 +150,12 @@ func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
 			n.cache.set(k, goneEntry(missingWithCredentials, now))
 		}
-	case known && k.isRepoLink() && !before.Private: // see stillReadable: its only holder may be rebooting
+	case known && k.isRepoLink() && !before.Private: // see stillReadable; the holder may be rebooting
 	case known:
 		if n.upstreams.isOpen(k.repo, before) { // anonymous lookups of private content always fail
 			n.cache.set(k, goneEntry(rejectedAnonymous, now))
 		}
-	case k.kind == tracker.ResolveTag: // another server may have an earlier digest
+	case k.kind == tracker.ResolveTag: // override older entries on other servers
 		n.cache.set(k, goneEntry(rejectedAnonymous, now))
 	}
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// RepoLinks caches which hosted repository has which blob or manifest, so that pulls by digest work while the catalog
-// is unavailable. It implements hosted.RepoLinks.
+// RepoLinks caches which blobs and manifests belong to each hosted repository, so that pulls by digest work while the
+// catalog is unavailable. It implements hosted.RepoLinks.
 type RepoLinks struct {
 	cache  *entryCache
 	owners Owners
@@ -18,12 +18,12 @@ type RepoLinks struct {
 // NewRepoLinks returns a RepoLinks that uses the same cache as u, and queries the servers through owners.
 func NewRepoLinks(u *Upstreams, owners Owners) RepoLinks { return RepoLinks{u.cache, owners} }
 
-// Add records that repo has the blob or manifest d of size bytes.
+// Add records that repo contains the blob or manifest d, which is size bytes long.
 func (l RepoLinks) Add(repo oci.Repository, d oci.Digest, size int64) {
 	l.cache.set(blobKey(repo, d), entry{Digest: d, Size: size, At: time.Now()})
 }
 
-// Remove deletes the record that repo has the blob or manifest d.
+// Remove deletes the link between repo and the blob or manifest d.
 func (l RepoLinks) Remove(repo oci.Repository, d oci.Digest) {
 	l.cache.remove(blobKey(repo, d))
 	if err := l.cache.store.RemoveRepoLink(repo, d); err != nil {
@@ -32,7 +32,8 @@ func (l RepoLinks) Remove(repo oci.Repository, d oci.Digest) {
 	}
 }
 
-// Find returns the size of d in bytes if this node, or else a server, has a record that repo contains it.
+// Find reports whether repo is known to contain d, and returns its size in bytes. It checks the local cache first and
+// then the servers.
 func (l RepoLinks) Find(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, found bool) {
 	k := blobKey(repo, d)
 	e, found := l.cache.get(k)

@@ -61,7 +61,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	return e.forPeer(), nil
 }
 
-// resolve returns the entry for k from this node's cache or from the upstream. It never returns a stale one.
+// resolve returns the entry for k from this node's cache or from the upstream. It never returns a stale entry.
 func (n *resolver) resolve(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	if e, ok := n.cached(k, r); ok {
 		return e, nil
@@ -85,12 +85,12 @@ func (n *resolver) resolve(ctx context.Context, k cacheKey, r requestAuth) (entr
 	})
 }
 
-// failureTTL is how long a server caches a failure to refresh an entry. During an outage, every host may request the
-// same tag.
+// failureTTL is how long a server caches a failed refresh. This limits upstream requests when many hosts request the
+// same tag during an outage.
 const failureTTL = time.Second
 
-// recordFailure records that this node's request for k has failed with err, and returns the error for the requesting
-// node.
+// recordFailure records that an upstream request for k failed with err. It returns err, marked with oci.ErrInconclusive
+// if the cached entry remains valid.
 func (n *resolver) recordFailure(ctx context.Context, k cacheKey, r requestAuth, err error) error {
 	switch {
 	case ctx.Err() != nil:
@@ -108,12 +108,12 @@ func (n *resolver) recordFailure(ctx context.Context, k cacheKey, r requestAuth,
 	return err
 }
 
-// maxInFlightWait bounds awaitInFlight. The other request may hang, while the waiting one could succeed with another
-// credential.
+// maxInFlightWait limits how long awaitInFlight blocks. The in-flight request may hang, whereas a request with
+// different credentials might succeed.
 const maxInFlightWait = 2 * time.Second
 
-// awaitInFlight blocks while another request for k is in flight, after which the caller usually finds the entry in the
-// cache. The caller must call done after its own request.
+// awaitInFlight waits for any in-flight request for k, so that the caller can reuse the cached result. The caller must
+// call done when its own request completes.
 func (n *resolver) awaitInFlight(ctx context.Context, k cacheKey) (done func()) {
 	own := make(chan struct{})
 	other, busy := n.inFlight.LoadOrStore(k, own)

@@ -10,9 +10,9 @@ import (
 )
 
 const (
-	// servedTTL is how long a manifest is remembered.
+	// servedTTL is how long a manifest is tracked after it is served.
 	servedTTL = 3 * time.Minute
-	// renewManifestAfter is the age after which a tracked manifest is recorded again when a client fetches it.
+	// renewManifestAfter is the minimum age at which serving a tracked manifest again resets its TTL.
 	renewManifestAfter = time.Minute
 	// maxRecentRepositories limits the number of tracked repositories, and maxRecentManifests limits the number of
 	// manifests per repository.
@@ -21,10 +21,10 @@ const (
 	maxListedBlobs = 128
 )
 
-// servedManifests tracks the blobs listed in manifests recently served to this host's clients. A client is about to
-// request these blobs, and may be unable to get them elsewhere.
+// servedManifests tracks the manifests recently served to this host's clients and the blobs that they list. Clients are
+// likely to request these blobs next, and may be unable to get them elsewhere.
 type servedManifests struct {
-	mu     sync.Mutex // makes an update of recent atomic
+	mu     sync.Mutex // serializes updates to recent
 	recent *lru.Cache[oci.Repository, []recentManifest]
 }
 
@@ -74,7 +74,7 @@ func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool
 		listed = m.Manifests
 	}
 	one := recentManifest{digest: d, at: now, open: open, isIndex: m.Index()}
-	for _, b := range listed[:min(len(listed), maxListedBlobs)] { // large manifests list thousands
+	for _, b := range listed[:min(len(listed), maxListedBlobs)] { // some manifests list thousands of blobs
 		one.listed = append(one.listed, listedBlob{Digest: b.Digest, Size: b.Size, External: len(b.URLs) > 0})
 	}
 	if m.Config != nil {
@@ -84,7 +84,6 @@ func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool
 	s.recent.Set(repo, kept[max(0, len(kept)-maxRecentManifests):])
 }
 
-// indexOf returns the position of d in r.named, or -1.
 func (r recentManifest) indexOf(d oci.Digest) int {
 	return slices.IndexFunc(r.listed, func(b listedBlob) bool { return b.Digest == d })
 }

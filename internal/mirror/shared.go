@@ -11,11 +11,11 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// sharedRequests runs a request once for all concurrent callers with the same key. Unlike singleflight.Group it lets a
-// caller leave early while the request continues for the others, and stop waits for all requests to exit.
+// sharedRequests deduplicates concurrent requests that have the same key. Unlike singleflight.Group, it lets a caller
+// leave early while the request continues for other callers, and it can wait for all requests to exit.
 //
-// A request is cancelled when its last caller leaves, unless it has already been sent to an upstream. Otherwise,
-// requests to a slow upstream would never complete.
+// A request is cancelled when its last caller leaves, unless it has already been sent to an upstream. Without this
+// exception, requests to a slow upstream would never complete.
 type sharedRequests struct {
 	timeout time.Duration // per request
 	running sync.WaitGroup
@@ -37,9 +37,8 @@ type sharedRequest struct {
 	err   error
 }
 
-// share calls request and returns its result. Concurrent callers with the same key share one call and its result; T
-// must be the same for one key. If ctx is done first, share returns its cause. After stop it returns
-// transfer.ErrStopped.
+// share calls request and returns its result. Concurrent callers with the same key share one call, and must use the
+// same type T. share returns context.Cause(ctx) if ctx is done first, and transfer.ErrStopped if s has been stopped.
 func share[T any](
 	ctx context.Context, s *sharedRequests, key string, request func(context.Context) (T, error),
 ) (T, error) {
@@ -66,8 +65,8 @@ func await[T any](ctx context.Context, r *sharedRequest) (T, error) {
 	}
 }
 
-// join registers the caller with the request for key until leave is called. If there is no such request, join starts it
-// in a goroutine. It fails with transfer.ErrStopped after stop.
+// join adds the caller to the in-flight request for key, or starts the request in a new goroutine. The caller remains
+// registered until it calls leave. join returns transfer.ErrStopped if s has been stopped.
 func (s *sharedRequests) join(
 	ctx context.Context, key string, request func(context.Context) (any, error),
 ) (*sharedRequest, error) {
@@ -124,9 +123,9 @@ func (r *sharedRequest) end() {
 	}
 }
 
-// growStack grows the stack of a new goroutine in one step, to the 32 KiB that a request needs. Otherwise the runtime
-// copies a deep stack several times, which took 9% of the CPU time of tag requests. The index i only keeps the
-// array in the compiled code.
+// growStack grows a new goroutine's stack in one step to 32 KiB, which is the size that a request needs. Without it,
+// repeated stack copying accounted for 9% of the CPU time of tag requests. The parameter i prevents the compiler from
+// optimizing the array away.
 //
 //go:noinline
 func growStack(i int) byte {

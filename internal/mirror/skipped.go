@@ -20,11 +20,12 @@ const (
 	touchInterval = 10 * time.Second
 	// maxTouchedChildren limits the number of child manifests marked as used along with an index.
 	maxTouchedChildren = 128
-	// linkDelay gives a pull's downloads time to confirm their own repository links, which avoids separate lookups.
+	// linkDelay is how long linkImage waits before starting. Downloads confirm their own repository links in the
+	// meantime, which avoids separate lookups.
 	linkDelay = time.Second
 	// linkLookupInterval is the minimum interval between lookups of a skipped layer.
 	linkLookupInterval = 10 * time.Minute
-	// skippedTimeout bounds the work for one image.
+	// skippedTimeout limits the duration of the background work for one image.
 	skippedTimeout = 5 * time.Minute
 )
 
@@ -35,9 +36,9 @@ type skippedLayers struct {
 	names *resolver
 	work  sharedRequests
 
-	touched  *recent.Set[oci.Digest]     // manifests
-	linked   *recent.Set[cacheKey]       // manifests
-	unlinked *lru.Cache[cacheKey, error] // on servers: the lookup error, or nil for an unverified link
+	touched  *recent.Set[oci.Digest]     // manifests whose blobs were recently marked as used
+	linked   *recent.Set[cacheKey]       // manifests recently passed to linkImage
+	unlinked *lru.Cache[cacheKey, error] // failed lookups on a server; nil means unverified
 }
 
 func newSkippedLayers(names *resolver) *skippedLayers {
@@ -48,7 +49,7 @@ func newSkippedLayers(names *resolver) *skippedLayers {
 	}
 }
 
-// recordManifest counts a client's request for the manifest d as a use of the image's blobs on this node.
+// recordManifest marks an image's stored blobs as used when a client requests its manifest d.
 func (s *skippedLayers) recordManifest(ctx context.Context, d oci.Digest) {
 	if s.needsTouch(d) {
 		s.work.start(ctx, "touch "+d.String(), func(ctx context.Context) { s.touchImage(ctx, d) })
@@ -63,8 +64,8 @@ func (s *skippedLayers) needsTouch(manifest oci.Digest) bool {
 	return err == nil
 }
 
-// touchImage touches the blobs of the manifest d, or of its children if it is an index. Because any client can start
-// this work, it does not follow nested indexes.
+// touchImage marks the blobs of the manifest d as used. If d is an index, it does so for each child manifest. Nested
+// indexes are ignored to limit the work that a client can trigger.
 func (s *skippedLayers) touchImage(ctx context.Context, d oci.Digest) {
 	children := s.touchManifest(d)
 	for _, child := range children[:min(len(children), maxTouchedChildren)] {
@@ -93,8 +94,9 @@ func (s *skippedLayers) touchManifest(d oci.Digest) (children []oci.Descriptor) 
 	return manifest.Manifests
 }
 
-// recordBlob looks up the missing repository links of the public or shared image whose blob d a client is downloading.
-// Only the latest manifest with d counts, because a scanner may have read many others with the same base layer.
+// recordBlob is called when a client downloads the blob d. If d belongs to a public or shared image, recordBlob looks
+// up the image's missing repository links in the background. It considers only the latest manifest that lists d,
+// because a scanner may have read many manifests with the same base layer.
 func (s *skippedLayers) recordBlob(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	images, _ := s.names.served.recent.Get(repo)
 	for _, image := range slices.Backward(images) {
@@ -109,8 +111,9 @@ func (s *skippedLayers) recordBlob(ctx context.Context, repo oci.Repository, d o
 	}
 }
 
-// isPullOf reports whether a request for the blob d indicates a pull of image. Inspection tools also read the config,
-// so a config request counts only if all layers are stored and the engine might not request any.
+// isPullOf reports whether a request for the blob d indicates a pull of image. A config request is ambiguous, because
+// inspection tools also read configs. It is treated as a pull only if this node has all the layers, since the engine
+// may then have them too and request nothing else.
 func (s *skippedLayers) isPullOf(image recentManifest, d oci.Digest) bool {
 	if d != image.config {
 		return !image.isIndex && image.indexOf(d) >= 0
@@ -121,7 +124,7 @@ func (s *skippedLayers) isPullOf(image recentManifest, d oci.Digest) bool {
 	})
 }
 
-// linkImage looks up one repository link at a time, and stops at the first failure.
+// linkImage looks up the missing repository links for an image's blobs sequentially. It stops at the first failure.
 func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, image recentManifest) {
 	if sleep.For(ctx, linkDelay) != nil || s.names.ring.await(ctx) != nil {
 		return
@@ -147,7 +150,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	q.Anonymous, q.Background = true, true
 	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
-			if !s.names.cfg.Server { // no other node would learn the result
+			if !s.names.cfg.Server { // a result cached on an agent would not help other nodes
 				return tracker.Response{}, oci.FarmError("no server is responding")
 			}
 			return s.resolve(ctx, k)
@@ -181,8 +184,8 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 	})
 }
 
-// mayLink reports whether the upstream's response e passes verification or does not need it. Only small layers are
-// verified, because no client has requested the download.
+// mayLink reports whether the upstream's response e can be accepted as the repository link k. If verification is
+// required, it verifies small layers and rejects large ones, because no client has requested the download.
 func (s *skippedLayers) mayLink(ctx context.Context, k cacheKey, e entry) bool {
 	if e.Size < 0 || e.Size >= minDistinctiveSize {
 		return !s.names.needsVerification(ctx, k, e)

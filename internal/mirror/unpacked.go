@@ -9,8 +9,8 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// UnpackedLayer opens the unpacked layer d of size bytes, from this node's disk or from other nodes. The caller must
-// have authorized access to the original layer, and must close the Blob.
+// UnpackedLayer opens the unpacked layer d, which is size bytes long, from this node's disk or from other nodes. The
+// caller must have authorized access to the original layer, and must close the Blob.
 func (m *Mirror) UnpackedLayer(ctx context.Context, d oci.Digest, size int64) (Blob, error) {
 	return m.openWhole(ctx, transfer.Want{Repository: oci.UnpackedLayers(), Digest: d, Size: size})
 }
@@ -23,7 +23,7 @@ func (m *Mirror) StoreUnpackedLayer(ctx context.Context, d oci.Digest, size int6
 		return err
 	}
 	defer func() { _ = b.Close() }()
-	if m.store.Unwritable() && !m.isStored(d) { // the download could not be stored
+	if m.store.Unwritable() && !m.isStored(d) { // fail early if the download cannot be stored
 		return blobstore.ErrNotStored
 	}
 	// Read the blob like a client, to get client priority and to detect and repair corruption on disk.

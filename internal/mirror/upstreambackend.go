@@ -13,10 +13,10 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// An upstreamBackend serves content of a registry outside the farm. Every read for a client goes through authorize.
+// An upstreamBackend serves content from an external registry. All client reads go through accessControl.authorize.
 type upstreamBackend struct{ target }
 
-// allow authorizes the caller, and saves the entry in the client request for the read that follows.
+// allow authorizes the caller and saves the entry in the request context, so that the subsequent read can reuse it.
 func (s upstreamBackend) allow(ctx context.Context, caller auth.Caller) error {
 	e, err := s.m.access.authorize(ctx, caller, s.cacheKey)
 	if err != nil {
@@ -98,8 +98,8 @@ func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	return m.newRangeBlob(want), nil
 }
 
-// openChecked opens a whole blob for an authorized client. A public blob may since have become private and been
-// evicted, in which case it can be downloaded again only with the client's credentials.
+// openChecked opens a whole blob for an authorized client. If an anonymous download is rejected, it retries with the
+// client's credentials. This is necessary if a public blob was evicted and has since become private.
 func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (Blob, error) {
 	b, err := s.m.openWhole(ctx, want)
 	if !want.Anonymous || !needsCredentials(ctx, err) {
@@ -112,8 +112,8 @@ func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (B
 	return s.m.openWhole(ctx, want)
 }
 
-// needsCredentials reports whether err calls for challenging the client, or for retrying with the credentials it has
-// sent.
+// needsCredentials reports whether a request that failed with err should be retried with the client's credentials. If
+// the client sent none, it reports whether to challenge the client.
 func needsCredentials(ctx context.Context, err error) bool {
 	if hasUpstreamCredentials(auth.CallerOf(ctx)) {
 		return credentialMayHelp(err)
@@ -121,9 +121,9 @@ func needsCredentials(ctx context.Context, err error) bool {
 	return errors.Is(err, oci.ErrUnauthorized)
 }
 
-// openBeforeCheck opens a layer of a public or shared manifest, and checks access only when its first piece has
-// arrived. By then the blob's owner has learned the repository link from its download, so the check costs no upstream
-// request if that owner is a server. Otherwise, the link is looked up in parallel with the download.
+// openBeforeCheck opens a layer of a public or shared manifest, and defers the access check until the first piece
+// arrives. This saves an upstream request if a server owns the blob, because the server caches the repository link
+// during its download. If an agent owns the blob, the link is looked up in parallel with the download.
 func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
 	s.m.names.startLinkCheck(ctx, s.cacheKey)
 	b, err := s.m.openStreaming(ctx, want)
@@ -181,7 +181,7 @@ func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
 	if !isOutage(err) && !errors.Is(err, oci.ErrInconclusive) {
 		return page, err
 	}
-	// The list is unavailable, so authorize against the subject manifest (P6).
+	// Before returning an empty list, check that the client may read the subject manifest (P6).
 	if _, err := s.m.access.authorized(ctx, digestKey(s.repo, s.ref.Digest)); err != nil {
 		return Page{}, err
 	}
@@ -220,7 +220,7 @@ func (s upstreamBackend) allowFarm(ctx context.Context) error {
 	if !mayBePrivate || !client.HasCredentials(s.repo.Path) {
 		return explainDenial(s.repo, err)
 	}
-	// If the upstream is unreachable, the image may still be in the farm.
+	// Check the farm's credentials, but tolerate an outage, because the image may still be cached in the farm.
 	_, err = probe(ctx, client.As(upstream.Farm()), s.cacheKey)
 	isKept := isMissing(err) && s.m.names.isKept(s.cacheKey)
 	if err != nil && !isOutage(err) && !isKept {

@@ -76,7 +76,8 @@ func (u *Upstreams) Reload() error {
 	return errors.Join(errs...)
 }
 
-// Credentials returns the client credential cache, from which tracker and transfer obtain tokens for other nodes.
+// Credentials returns the client credential cache. Packages tracker and transfer use it to obtain pull tokens for other
+// nodes.
 func (u *Upstreams) Credentials() *ClientCredentials { return u.credentials }
 
 // Stats returns statistics keyed by upstream name. Built-in upstreams are omitted until first used, so that they do not
@@ -97,10 +98,11 @@ func (u *Upstreams) Builtin() []string {
 	return slices.DeleteFunc(names, func(name string) bool { return !u.cfg.Upstreams[name].Builtin })
 }
 
-// RecordUnmirrored records that a client has requested an image of a registry that is not among the upstreams.
+// RecordUnmirrored records that a client requested an image from a registry that is not configured as an upstream.
 func (u *Upstreams) RecordUnmirrored(registry string) { u.unmirrored.Set(registry, struct{}{}) }
 
-// Unmirrored returns the sorted names that RecordUnmirrored has recently recorded. Engines pull from them directly.
+// Unmirrored returns the registries recently passed to RecordUnmirrored, sorted by name. Engines pull from these
+// registries directly.
 func (u *Upstreams) Unmirrored() []string {
 	names := u.unmirrored.Keys()
 	slices.Sort(names)
@@ -119,7 +121,7 @@ func (u *Upstreams) client(repo oci.Repository) (*upstream.Client, error) {
 
 func (u *Upstreams) config(repo oci.Repository) Upstream { return u.cfg.Upstreams[repo.Upstream] }
 
-// Ping returns an error unless the configured upstream with that name responds like a registry.
+// Ping checks that the named upstream responds like a registry. The upstream must be configured.
 func (u *Upstreams) Ping(ctx context.Context, name string) error { return u.clients[name].Ping(ctx) }
 
 // probe returns oci.ErrUnreachable unless the upstream of repo responds within the probe timeout.
@@ -131,7 +133,7 @@ func (u *Upstreams) probe(ctx context.Context, repo oci.Repository) error {
 	return client.Probe(ctx)
 }
 
-// Blob implements ingest.Upstream. It returns status 403 when the upstream's storage rejects the request.
+// Blob implements ingest.Upstream. It reports a rejection by the upstream's storage server as a 403 error.
 func (u *Upstreams) Blob(
 	ctx context.Context, r ingest.Access, d oci.Digest, part ingest.Range,
 ) (ingest.Body, error) {
@@ -141,7 +143,7 @@ func (u *Upstreams) Blob(
 	repoLink, err := u.tryIdentities(ctx, k, allowed,
 		func(who identity, c *upstream.Client) (_ entry, err error) {
 			n := part.Length
-			if who.client != "" { // the credential may expire before the next request
+			if who.client != "" { // request all remaining data now, before the credential expires
 				n = part.Total
 			}
 			if s, err = c.Stream(ctx, r.Repository.Path, d, part.Offset, n); err != nil {
@@ -166,9 +168,10 @@ func (u *Upstreams) Blob(
 	return ingest.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
 }
 
-// confirmRepoLink caches a repository link that a download has confirmed, unless it needs verification. Agents skip
-// this step, which forces them to query a server. Otherwise no server would know the repository link, and other hosts
-// could not use the blob while the upstream is down (P3).
+// confirmRepoLink caches the repository link confirmed by a download, unless the link needs verification.
+//
+// It does nothing on an agent, so the agent has to query a server for the link. This ensures that a server caches the
+// link, and that other hosts can use the blob while the upstream is down (P3).
 func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink entry) {
 	if !u.cfg.Server || u.needsVerification(ctx, k, repoLink) {
 		return

@@ -11,19 +11,22 @@ import (
 )
 
 const (
-	// catalogWait is how long a pull from an upstream waits to learn whether a digest is hosted or private. Such a pull
-	// must not depend on a server (P3).
+	// catalogWait limits how long an upstream pull waits for servers to report whether a digest is hosted or private.
+	// Upstream pulls must succeed even if no server responds (P3).
 	catalogWait = time.Second
-	// verifyTimeout limits the download in prove. The download continues after clients disconnect, because otherwise a
+	// verifyTimeout limits the download in verify. The download continues after clients disconnect, because otherwise a
 	// large layer might never be verified.
 	verifyTimeout = time.Hour
-	// minDistinctiveSize is the smallest blob size, in bytes, that a web page is assumed not to match by chance.
+	// minDistinctiveSize is the minimum blob size, in bytes, at which a matching size is evidence that an upstream has
+	// the blob. A smaller size could match a generic HTML page by chance.
 	minDistinctiveSize = 1 << 20
 )
 
 // needsVerification reports whether the content must be downloaded and verified before the upstream's response e is
-// accepted as the repository link k. Without this check, an upstream could expose hosted content by confirming its
-// digest, and a proxy that returns 200 for every request could expose a private layer (P6).
+// accepted as the repository link k.
+//
+// Without this check, an upstream could expose hosted content by claiming to have its digest. Similarly, a proxy that
+// returns 200 for every request could expose a private layer (P6).
 func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) bool {
 	exposesNothing := func(known entry) bool {
 		return n.upstreams.isOpen(k.repo, known) || !n.upstreams.isOpen(k.repo, e)
@@ -38,7 +41,8 @@ func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) b
 	return !ok || !exposesNothing(known)
 }
 
-// isWeakClaim reports whether the blob k is private in some repository and e could be a catch-all response.
+// isWeakClaim reports whether e is insufficient evidence that the upstream has the blob k. This is the case if the blob
+// is private in some repository, and the size in e is wrong or small enough to match by chance.
 func (n *resolver) isWeakClaim(ctx context.Context, k cacheKey, e entry) bool {
 	if k.kind != tracker.StatBlob {
 		return false
@@ -56,7 +60,8 @@ func (n *resolver) wasConfirmed(ctx context.Context, k cacheKey) bool {
 	return ok
 }
 
-// isHostedContent reports whether a hosted repository has d. If no server responds, it relies on the local store.
+// isHostedContent reports whether any hosted repository contains d. If no server responds, it relies on the local
+// store.
 func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
 	if n.cfg.HostedPrefix == "" || n.hosted == nil {
 		return false
@@ -73,8 +78,8 @@ func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
 	return held
 }
 
-// verify downloads and verifies the content if the upstream's response e for k would create a repository link that
-// needs verification. It returns nil if no verification is needed or the bytes match the digest.
+// verify checks that the upstream has the content described by its response e, by downloading the content and comparing
+// digests. It returns nil if the digests match or no verification is needed.
 func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entry) error {
 	if k.isList() {
 		return nil

@@ -67,8 +67,8 @@ const (
 	SHA512 = "sha512"
 )
 
-// Digest identifies a blob by algorithm and hash, for example "sha256:" and 64 hex digits. The zero Digest identifies
-// nothing. Digests are comparable and can be map keys.
+// Digest identifies a blob by algorithm and hash, such as "sha256:" followed by 64 hex digits. The zero value
+// represents no digest. Digests are comparable and can be used as map keys.
 type Digest struct{ text string }
 
 // ParseDigest parses "algorithm:hex" (OCI image specification, section Digests). It returns ErrDigestInvalid for
@@ -88,7 +88,7 @@ func ParseDigest(text string) (Digest, error) {
 	return Digest{text}, nil
 }
 
-// MustDigest is ParseDigest for tests and constants. It panics when text is invalid.
+// MustDigest is like ParseDigest but panics if text is invalid. It is intended for tests and constants.
 func MustDigest(text string) Digest {
 	d, err := ParseDigest(text)
 	if err != nil {
@@ -104,7 +104,7 @@ func FromBytes(algorithm string, data []byte) Digest {
 	return FromHash(algorithm, h)
 }
 
-// FromHash returns the digest of the bytes written to h, which must be a hash of algorithm.
+// FromHash returns the digest of the bytes written to h, which must implement the given algorithm.
 func FromHash(algorithm string, h hash.Hash) Digest {
 	return Digest{algorithm + ":" + hex.EncodeToString(h.Sum(nil))}
 }
@@ -149,12 +149,13 @@ func Strings[T fmt.Stringer](values []T) []string {
 	return texts
 }
 
-// Measure reads from r until the data read so far matches d, and returns its size in bytes. r may have trailing data or
-// a wrong declared size. expected is the size listed in a manifest, or 0 if unknown. Measure returns a *MismatchError
-// if it reaches EOF without a match.
+// Measure returns the size in bytes of the content with digest d at the start of r. It stops reading as soon as the
+// data matches d, so it tolerates trailing data and incorrect declared sizes. expected is the size listed in a
+// manifest, or 0 if unknown. Measure returns a *MismatchError if it reaches EOF without a match.
 func (d Digest) Measure(r io.Reader, expected int64) (size int64, err error) {
 	hash, buffer := d.New(), make([]byte, 64<<10)
-	// Compare after each read, because a reader that expects more bytes would try to resume its download.
+	// Compare after each read instead of waiting for EOF. If the declared size is too large, r would try to resume the
+	// download.
 	for hex.EncodeToString(hash.Sum(nil)) != d.Hex() {
 		if err == io.EOF {
 			return 0, &MismatchError{Digest: d, Piece: -1}

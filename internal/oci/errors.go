@@ -20,8 +20,8 @@ func (e *MismatchError) Error() string {
 	return fmt.Sprintf("piece %d does not match %s", e.Piece, e.Digest)
 }
 
-// BlockedHeader marks a response that denies access to a blocked image. The registry proxy forwards such responses to
-// the client, whereas it falls back to the registry after other rejections.
+// BlockedHeader marks a response that denies access to a blocked image. The registry proxy forwards such a response to
+// the client instead of falling back to the registry.
 const BlockedHeader = "Pullonce-Blocked"
 
 // Errors that callers test for with errors.Is.
@@ -43,8 +43,9 @@ var (
 	ErrUnauthorized = errors.New("authentication required")
 	// ErrDenied means that the credentials are valid but do not permit the request.
 	ErrDenied = errors.New("access denied")
-	// ErrUnavailable means that the request got no usable response, and that a retry may succeed. On its own, it
-	// applies only to this node, because a timeout or reset may be specific to one network path.
+	// ErrUnavailable means that the request got no usable response, and that a retry may succeed. Unless the error is
+	// also ErrUpstreamFailed, it is assumed to affect only this node, because a timeout or reset may be specific to one
+	// network path.
 	ErrUnavailable = errors.New("upstream unavailable")
 	// ErrUpstreamFailed is an ErrUnavailable that affects all nodes: the upstream returned a 5xx status, or accepted a
 	// request and let it time out.
@@ -63,7 +64,8 @@ var (
 	ErrUnsupported = errors.New("unsupported")
 	// ErrTooLarge means that content exceeds its size limit.
 	ErrTooLarge = errors.New("too large")
-	// ErrNoQuorum means that too few servers respond to resolve or change a hosted name. The caller may retry later.
+	// ErrNoQuorum means that a hosted name cannot be resolved or changed because too few servers are available. The
+	// caller may retry later.
 	ErrNoQuorum = errors.New("the catalog has no quorum")
 	// ErrCatalogLost means that hosted names are unavailable until an operator restores the catalog.
 	ErrCatalogLost = errors.New("the catalog is lost")
@@ -96,10 +98,10 @@ func IsRejectedRedirect(err error) bool {
 // A Scope describes how widely a failure applies, which determines what to try next.
 type Scope int
 
-// The scopes of errors.
+// Error scopes returned by ScopeOf.
 const (
 	ScopeNode       Scope = iota // another node may succeed
-	ScopeAddress                 // status 403: another credential may succeed, or else another node
+	ScopeAddress                 // status 403; other credentials or another node may succeed
 	ScopeRepository              // another repository or credential may succeed
 	ScopeAll                     // the request fails on every node
 )
@@ -139,14 +141,15 @@ func (e *StatusError) Error() string {
 // for a vulnerable image.
 func (e *StatusError) IsPolicy() bool { return e.Status == 412 || e.Status == 451 }
 
-// TooManyRequestsError means that the upstream's rate limit is reached.
+// TooManyRequestsError indicates that the upstream's rate limit was exceeded.
 type TooManyRequestsError struct {
-	RetryAfter time.Duration // delay requested by the upstream; 0: none
-	// Bare is set if this node received a 429 with neither Retry-After nor an exhausted quota. A retry often succeeds.
+	RetryAfter time.Duration // delay requested by the upstream, or 0
+	// Bare is set if this node received a 429 that had no Retry-After header and did not report an exhausted quota.
+	// Retrying such a request often succeeds.
 	Bare bool
 }
 
-// MismatchError means that bytes do not match their digest.
+// MismatchError indicates that content does not match its digest.
 type MismatchError struct {
 	Digest Digest
 	Piece  int // index of the corrupt piece, or -1 if the content was verified as a whole

@@ -5,8 +5,8 @@ import "strings"
 // Image identifies an image by a tag, a digest, or both. Images are comparable.
 type Image struct {
 	Repository Repository
-	Tag        string // "" for none
-	Digest     Digest // zero for none
+	Tag        string // optional
+	Digest     Digest // optional
 }
 
 // Image parses an image name in the syntax used by container engines: "[HOST/]PATH[:TAG][@DIGEST]". A name with neither
@@ -51,7 +51,7 @@ func ParseImage(text string) (Image, error) {
 	return i, err
 }
 
-// String returns "upstream/path:tag@digest", without the parts that are missing.
+// String returns "upstream/path:tag@digest", omitting the tag or digest if it is not set.
 func (i Image) String() string {
 	text := i.Repository.String()
 	if i.Tag != "" {
@@ -69,7 +69,7 @@ func (i Image) ByTag() Image { return Image{Repository: i.Repository, Tag: i.Tag
 // ByDigest returns i without its tag.
 func (i Image) ByDigest() Image { return Image{Repository: i.Repository, Digest: i.Digest} }
 
-// At returns i with the digest d.
+// At returns a copy of i with its digest set to d.
 func (i Image) At(d Digest) Image { return Image{i.Repository, i.Tag, d} }
 
 // TagSubject returns the digest in a tag such as "sha256-HEX.sig", and zero for other tags. Cosign stores signatures

@@ -9,7 +9,7 @@ import (
 // these repositories, so no client can read or change them under the hosted prefix.
 const ImportPaths = "pullonce.imports/"
 
-// ImportRepository returns the hosted repository that keeps the imports of an upstream's repository.
+// ImportRepository returns the hosted repository that stores imported images for the upstream repository r.
 func ImportRepository(hostedPrefix string, r Repository) Repository {
 	upstream := strings.Replace(r.Upstream, ":", "__", 1) // paths cannot contain colons
 	return Repository{Upstream: hostedPrefix, Path: ImportPaths + upstream + "/" + r.Path}
@@ -29,7 +29,7 @@ func ImportedAt(path string) (Repository, bool) {
 	return Repository{Upstream: upstream, Path: path}, true
 }
 
-// checkNotReserved returns ErrNameInvalid for a hosted repository that keeps imports.
+// checkNotReserved returns ErrNameInvalid if r is reserved for imported images.
 func (n Names) checkNotReserved(r Repository) error {
 	if r.Upstream == n.HostedPrefix && strings.HasPrefix(r.Path, ImportPaths) {
 		return fmt.Errorf("%w: %s is reserved for p2pctl image import", ErrNameInvalid, ImportPaths)

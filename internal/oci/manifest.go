@@ -23,8 +23,8 @@ const MaxManifestBytes = 4 << 20
 // MaxTokenBytes is the size limit of a token or password for an upstream.
 const MaxTokenBytes = 64 << 10
 
-// manifestTypes lists the manifest types that the farm serves and accepts, in the order of preference in requests to
-// upstreams. To support another type, add it at the end: keys of stored tags contain positions in this list.
+// manifestTypes lists the supported manifest types in order of preference for upstream requests. Add new types at the
+// end, because the keys of stored tags depend on positions in this list.
 var manifestTypes = []struct {
 	mediaType string
 	index     bool // lists other manifests instead of layers
@@ -64,9 +64,9 @@ func IsSchema1(mediaType string) bool {
 // to their peers.
 const MaxMediaTypeBytes = 255
 
-// DetectManifestType returns the media type of a manifest from its content: the mediaType field or, without one, the
-// type that the other fields imply. It returns "" when raw is not valid JSON, implies no type, or declares a type that
-// is too long.
+// DetectManifestType determines a manifest's media type from its content. It uses the mediaType field if present, and
+// otherwise infers the type from the other fields. It returns "" if raw is not valid JSON, the type cannot be inferred,
+// or the declared type is too long.
 func DetectManifestType(raw []byte) string {
 	var fields struct {
 		SchemaVersion int
@@ -92,8 +92,8 @@ func DetectManifestType(raw []byte) string {
 	return ""
 }
 
-// Descriptor describes a blob or manifest as a manifest lists it. Size may be wrong until the
-// content has been verified.
+// Descriptor is a manifest's reference to a blob or another manifest. Size may be incorrect until the content has been
+// verified.
 type Descriptor struct {
 	MediaType    string   `json:"mediaType"`
 	Digest       Digest   `json:"digest"`
@@ -102,7 +102,7 @@ type Descriptor struct {
 	ArtifactType string   `json:"artifactType,omitempty"`
 }
 
-// Manifest contains the fields of a manifest that the farm uses. Clients get the manifest's unchanged bytes.
+// Manifest contains the manifest fields that the farm uses. Clients always receive the original bytes.
 type Manifest struct {
 	MediaType    string       `json:"mediaType"`
 	ArtifactType string       `json:"artifactType,omitempty"`
@@ -124,9 +124,8 @@ func (m Manifest) Blobs() []Descriptor {
 	return append(blobs, m.Layers...)
 }
 
-// ParseManifest parses and checks the bytes of a manifest. mediaType is the Content-Type that came with them; if it is
-// "", the manifest's own mediaType field is used. The error is ErrTooLarge, ErrUnsupported (Docker schema 1) or
-// ErrManifestInvalid.
+// ParseManifest parses and validates a manifest. mediaType is its Content-Type; if empty, the manifest's mediaType
+// field is used. Errors wrap ErrTooLarge, ErrUnsupported (for Docker schema 1) or ErrManifestInvalid.
 func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if len(raw) > MaxManifestBytes {
 		return Manifest{}, fmt.Errorf("%w: manifest is %d bytes, but the limit is %d",
@@ -135,7 +134,8 @@ func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if IsSchema1(mediaType) {
 		return Manifest{}, fmt.Errorf("%w: Docker schema 1", ErrUnsupported)
 	}
-	// This pass allocates nothing. Without it, two bytes of input could allocate a whole Descriptor.
+	// Reject undersized descriptors before decoding them. Otherwise each "{}" in the input would allocate a whole
+	// Descriptor.
 	var lists struct{ Layers, Manifests []longEntry }
 	if err := json.Unmarshal(raw, &lists); err != nil {
 		return Manifest{}, fmt.Errorf("%w: %w", ErrManifestInvalid, err)
@@ -154,8 +154,8 @@ func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	return m, m.check()
 }
 
-// A longEntry stands in for a Descriptor in a first pass that allocates nothing. The pass rejects lists of tiny
-// entries, which would take much memory as Descriptors.
+// A longEntry is a zero-size placeholder for a Descriptor. ParseManifest uses it to check the length of each list entry
+// without allocating memory.
 type longEntry struct{}
 
 // UnmarshalJSON rejects an entry that is too short to contain a digest.

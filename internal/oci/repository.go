@@ -49,27 +49,26 @@ func ParseRepository(upstream, path string) (Repository, error) {
 type Names struct {
 	Default      string   // upstream for unqualified names, such as "docker.io"
 	Upstreams    []string // names of all upstreams, including Default
-	HostedPrefix string   // first element of hosted repository names; "": the farm hosts none
+	HostedPrefix string   // first element of hosted repository names; empty if hosting is disabled
 	// IsSelf reports whether an address, such as "localhost:5000", belongs to this registry. Some
 	// clients send that address in place of an upstream's name. IsSelf may be nil.
 	IsSelf func(address string) bool
 }
 
-// Repository returns the repository for a name in a client's request. path is the name in the URL,
-// and ns is the query parameter "ns".
+// Repository returns the repository that a client's request refers to. path is the name in the URL, and ns is the "ns"
+// query parameter.
 //
-// The upstream is ns if that is set, else the first element of path if that is an upstream's name,
-// else n.Default. Other names of Docker Hub's host count as docker.io, and a name of one element
-// there gets the prefix "library/". An address of this registry itself is ignored.
+// If ns is set, it specifies the upstream. Otherwise, the upstream is the first element of path if that element is an
+// upstream name, and n.Default if it is not. This registry's own address is ignored in both places. Docker Hub aliases
+// are normalized to docker.io, and single-element Docker Hub names get the prefix "library/".
 //
-// It fails with ErrNameInvalid for an invalid path, and with ErrNameUnknown when the upstream is
-// not configured.
+// It returns ErrNameInvalid if the path is invalid, and ErrNameUnknown if the upstream is not configured.
 func (n Names) Repository(path, ns string) (Repository, error) {
 	r, err := n.repository(path, ns)
 	if err != nil {
 		return Repository{}, err
 	}
-	// Only the full name shows whether a port belongs to the upstream, and whether the name is too long.
+	// Validate the full name as well, because it may be too long or have a port outside the upstream name.
 	if err := CheckPath(r.String()); err != nil {
 		return Repository{}, err
 	}
@@ -99,9 +98,9 @@ func (n Names) repository(path, ns string) (Repository, error) {
 	return Repository{}, fmt.Errorf("%w: upstream %q is not configured", ErrNameUnknown, first)
 }
 
-// inNamespace returns the repository for a request whose "ns" parameter specifies the upstream. It strips a repeated
-// hosted prefix from path, which containerd sends with override_path. Other upstream names are not stripped, because a
-// repository path may legitimately begin with its upstream's name.
+// inNamespace returns the repository for a request whose "ns" parameter specifies the upstream. With override_path,
+// containerd repeats the hosted prefix in path, so inNamespace strips it. Other upstream names are not stripped,
+// because a repository path may legitimately begin with its upstream's name.
 func (n Names) inNamespace(path, upstream string) (Repository, error) {
 	if !n.Serves(upstream) {
 		return Repository{}, fmt.Errorf("%w: upstream %.100q is not configured", ErrNameUnknown, upstream)
@@ -112,7 +111,7 @@ func (n Names) inNamespace(path, upstream string) (Repository, error) {
 	return n.complete(upstream, path), nil
 }
 
-// isSelf reports whether name is an address of this registry itself. An upstream of that name has priority.
+// isSelf reports whether name is this registry's own address. It returns false if name is also a configured upstream.
 func (n Names) isSelf(name string) bool {
 	return n.IsSelf != nil && !n.Serves(canonicalUpstream(name)) && n.IsSelf(name)
 }
@@ -123,7 +122,7 @@ func (n Names) Serves(upstream string) bool {
 	return hosted || slices.Contains(n.Upstreams, upstream)
 }
 
-// complete returns the repository, with the prefix "library/" for short names on Docker Hub.
+// complete returns the Repository for upstream and path, adding the "library/" prefix to short Docker Hub names.
 func (n Names) complete(upstream, path string) Repository {
 	if upstream == DockerHub && !strings.Contains(path, "/") {
 		path = "library/" + path
@@ -131,7 +130,7 @@ func (n Names) complete(upstream, path string) Repository {
 	return Repository{Upstream: upstream, Path: path}
 }
 
-// DockerHub is the name of the upstream that short image names belong to.
+// DockerHub is the upstream name of Docker Hub, the default registry for short image names.
 const DockerHub = "docker.io"
 
 // DefaultHostedPrefix is the default name of the farm's own registry.
@@ -152,9 +151,9 @@ func looksLikeHost(element string) bool {
 	return strings.ContainsAny(element, ".:") || element == "localhost"
 }
 
-// CheckPath returns ErrNameInvalid unless path is a valid repository name: [a-z0-9]+((\.|_|__|-+)[a-z0-9]+)* for each
-// element between slashes (OCI distribution specification). The first element may end with a port, because it may name
-// an upstream. The name must have 1 to maxNameBytes bytes.
+// CheckPath returns ErrNameInvalid unless path is a valid repository name of at most maxNameBytes bytes. Each
+// slash-separated element must match [a-z0-9]+((\.|_|__|-+)[a-z0-9]+)* (OCI distribution specification). The first
+// element may also end with a port, because it can be an upstream name.
 func CheckPath(path string) error {
 	if path == "" || len(path) > maxNameBytes {
 		return fmt.Errorf("%w: empty or too long (%d characters)", ErrNameInvalid, len(path))

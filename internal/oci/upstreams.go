@@ -2,9 +2,10 @@ package oci
 
 import "strings"
 
-// BuiltinUpstreams returns the registries that a node mirrors by default. Because all upstreams share one store, each
-// is trusted to report which digests a repository contains. Registries that let tenants proxy their own servers are
-// omitted, because those servers would inherit that trust.
+// BuiltinUpstreams returns the registries that a node mirrors by default.
+//
+// All upstreams share one store, so each must be trusted to report which digests its repositories contain. The list
+// omits registries that let tenants proxy their own servers, because a tenant's server would gain the same trust.
 func BuiltinUpstreams() []string {
 	return []string{
 		DockerHub, "ghcr.io", "quay.io", "registry.k8s.io", "registry.gitlab.com", "nvcr.io",

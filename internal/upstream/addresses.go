@@ -32,7 +32,7 @@ const (
 
 func (s scope) String() string { return [...]string{"public", "private", "link-local", "loopback"}[s] }
 
-// reservedAddresses are not routed on the internet. Some networks use them like private ones.
+// reservedAddresses lists ranges that are not routed on the internet. Some networks use them as private addresses.
 var reservedAddresses = []netip.Prefix{
 	netip.MustParsePrefix("100.64.0.0/10"),  // carrier-grade NAT, RFC 6598
 	netip.MustParsePrefix("192.0.0.0/24"),   // protocol assignments, RFC 6890
@@ -42,8 +42,7 @@ var reservedAddresses = []netip.Prefix{
 	netip.MustParsePrefix("fec0::/10"),      // site-local, RFC 3879
 }
 
-// nat64 is the prefix of IPv6 addresses that a gateway translates to the IPv4 address in their last four bytes
-// (RFC 6052).
+// nat64 is the well-known NAT64 prefix (RFC 6052). Its addresses embed an IPv4 address in their last four bytes.
 var nat64 = netip.MustParsePrefix("64:ff9b::/96")
 
 func scopeOf(ip netip.Addr) scope {
@@ -62,10 +61,10 @@ func scopeOf(ip netip.Addr) scope {
 	return scopePublic
 }
 
-// An addressGuard opens connections for one upstream. Because the upstream chooses the hosts of its redirects and of
-// its token service, the guard rejects hosts whose address has a higher scope than the registry's own. A registry on
-// the internet therefore cannot make this node send requests into its own network (SSRF), while one in a private
-// network can keep its storage there.
+// An addressGuard dials connections for one upstream and protects against server-side request forgery (SSRF). The
+// upstream controls its redirect targets and token service URL, so the guard rejects any address that is more internal
+// than the registry's. A public registry therefore cannot direct requests into this node's network, but a private
+// registry can still redirect to private storage.
 type addressGuard struct {
 	host       hostnet.Network
 	registry   string   // the registry's host, without port
@@ -79,7 +78,8 @@ type addressGuard struct {
 	own scope
 }
 
-// newAddressGuard returns the guard for a valid cfg. The proxies and cfg.AuthRealm may have any address.
+// newAddressGuard returns the guard for cfg, which must be valid. The proxies and cfg.AuthRealm are exempt from the
+// address check.
 func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 	g := &addressGuard{host: cfg.Network}
 	for _, text := range []string{proxies.HTTPProxy, proxies.HTTPSProxy, cfg.AuthRealm} {
@@ -108,7 +108,7 @@ func hostPort(u *url.URL) string {
 	return net.JoinHostPort(u.Hostname(), port)
 }
 
-// dial checks the resolved IP address before it connects.
+// dial connects to address if the guard allows the IP address that it resolves to.
 func (g *addressGuard) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, timing.UpstreamDial)
 	defer cancel()
@@ -121,8 +121,8 @@ func (g *addressGuard) dial(ctx context.Context, network, address string) (net.C
 	})
 }
 
-// check returns oci.ErrInternalAddress when ip, the address of the server "host:port", is more internal than the guard
-// allows. If server is the registry itself, check records its scope instead.
+// check returns oci.ErrInternalAddress if ip is more internal than the guard allows. server is the "host:port" that
+// resolved to ip. The registry itself is always allowed, and check records its scope.
 func (g *addressGuard) check(server string, ip netip.Addr) error {
 	s := scopeOf(ip)
 	host, _, _ := net.SplitHostPort(server) // on error, host is "" and cannot match the registry
@@ -147,8 +147,8 @@ func (g *addressGuard) isConfigured(server string) bool {
 	return slices.ContainsFunc(g.configured, func(other string) bool { return strings.EqualFold(server, other) })
 }
 
-// guardProxy wraps choose, the function that selects a request's proxy, so that proxied requests are checked too. Host
-// names pass, because only the proxy resolves them.
+// guardProxy wraps the proxy selection function choose so that the guard also checks proxied requests. It can check
+// only IP literals, because host names are resolved by the proxy.
 func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(*http.Request) (*url.URL, error) {
 	return func(r *http.Request) (*url.URL, error) {
 		proxy, err := choose(r.URL)

@@ -20,11 +20,11 @@ import (
 // redirects.
 type authorizer struct {
 	registry    *registry
-	source      *cachedSource // nil: anonymous
+	source      *cachedSource // nil for anonymous requests
 	clientToken string        // a client's Bearer token, sent unchanged
-	malformed   bool          // the client's Authorization header is not usable: every request fails
+	malformed   bool          // the client's Authorization header is invalid, so every request fails
 	isFarm      bool
-	// lacksCertificate is set if the farm has a client certificate for the upstream that this identity may not use.
+	// lacksCertificate is set if a client certificate is configured but this identity is not allowed to use it.
 	lacksCertificate bool
 
 	tokens    *lru.Cache[challenge, string]
@@ -32,10 +32,11 @@ type authorizer struct {
 	redirects *lru.Cache[redirectKey, *url.URL]
 	flight    singleflight.Group
 
-	// failedChallenge is the last challenge that could not be satisfied. The next request is sent unauthenticated to
-	// obtain a fresh challenge. It is tracked per identity because the credentials may have caused the failure.
+	// failedChallenge is the last challenge that could not be satisfied. It causes the next request to be sent
+	// unauthenticated, to obtain a fresh challenge. It is tracked per identity because the credentials may have caused
+	// the failure.
 	failedChallenge atomic.Pointer[challenge]
-	loginDenial     atomic.Pointer[loginDenial] // nil while the credentials work, and for clients
+	loginDenial     atomic.Pointer[loginDenial] // set when the farm's credentials are rejected
 }
 
 // newAuthorizer returns an anonymous authorizer that caches up to the given numbers of tokens and redirects.
@@ -57,9 +58,9 @@ type challengeCache struct {
 	varies    bool      // the registry has sent different challenges
 }
 
-// get returns the latest challenge, or the zero challenge if there is none. If the registry's challenges vary, get uses
-// only the challenge for repository or, failing that, for /v2/, because any client can influence which challenge is the
-// latest.
+// get returns the challenge to use for repository, or the zero challenge if there is none. This is normally the
+// registry's latest challenge. If the registry sends different challenges, any client could influence which is the
+// latest, so get uses the repository's own challenge and falls back to the challenge for /v2/.
 func (l *challengeCache) get(repository string) challenge {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -90,9 +91,9 @@ func (l *challengeCache) hasVaried() bool {
 	return l.varies
 }
 
-// authorize returns the Authorization header for a request to repository, and may request a token for it. It returns ""
-// when the registry has not requested authentication, or accepts nothing that this identity has: public content may
-// still be readable.
+// authorize returns the Authorization header for a request to repository, fetching a token if necessary. It returns ""
+// if the registry has not requested authentication. It also returns "" if this identity cannot satisfy the challenge,
+// because public content may still be readable.
 func (a *authorizer) authorize(ctx context.Context, repository string) (string, error) {
 	switch {
 	case a.malformed:
@@ -109,7 +110,7 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	}
 	creds, err := a.source.get(ctx)
 	if err != nil {
-		return "", err // not the registry's fault: its challenge stays valid
+		return "", err // a local error, so don't mark the challenge as failed
 	}
 	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds)
 	cancelled := ctx.Err() != nil && !errors.Is(context.Cause(ctx), errNoFirstByte)
@@ -122,8 +123,8 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	return authorization, err
 }
 
-// hasToken reports whether a token for the repository is cached. A cached token must be used on the first attempt,
-// because a rejected second attempt is not retried.
+// hasToken reports whether a token for the repository is cached. A cached token may be stale, so it must be sent on the
+// first attempt, which can still be retried with a new token.
 func (a *authorizer) hasToken(ch challenge, repository string) bool {
 	ch.scope = a.scopeFor(repository)
 	_, ok := a.tokens.Get(ch)
@@ -131,7 +132,7 @@ func (a *authorizer) hasToken(ch challenge, repository string) bool {
 }
 
 // retryAfterChallenge returns the Authorization header to retry with after a 401, or oci.ErrUnauthorized if there is no
-// alternative. refused is the rejected header, and headers are the response's WWW-Authenticate values.
+// alternative. rejected is the header that was sent, and headers are the response's WWW-Authenticate values.
 func (a *authorizer) retryAfterChallenge(
 	ctx context.Context, repository, rejected string, headers []string,
 ) (string, error) {
@@ -164,9 +165,9 @@ func (a *authorizer) retryAfterDenial(ctx context.Context, repository, rejected 
 	return authorization, err
 }
 
-// renew returns an Authorization header that differs from refused, or else oci.ErrUnauthorized. It drops the refused
-// token and reads the credentials again, because either may have expired. refused is "" after a request without a
-// header.
+// renew returns a new Authorization header to replace rejected, which is "" if no header was sent. It discards the
+// rejected token and reloads the credentials, because either may have expired. It returns oci.ErrUnauthorized if the
+// new header is the same as the rejected header.
 func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected string) (string, error) {
 	ch.scope = scope
 	if token, _ := a.tokens.Get(ch); rejected == "Bearer "+token { // another request may have renewed it already
@@ -186,7 +187,8 @@ func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected st
 	return authorization, err
 }
 
-// learnChallenge stores the preferred challenge in headers for repository. An empty repository means /v2/.
+// learnChallenge selects the preferred challenge from headers and caches it for repository. An empty repository means
+// /v2/.
 func (a *authorizer) learnChallenge(repository string, headers []string) (challenge, bool) {
 	ch, ok := chooseChallenge(parseChallenges(headers))
 	if ok {
@@ -196,7 +198,8 @@ func (a *authorizer) learnChallenge(repository string, headers []string) (challe
 	return ch, ok
 }
 
-// chooseChallenge prefers Bearer to Basic, because then the registry does not see the password.
+// chooseChallenge selects a supported challenge. It prefers Bearer to Basic, which would expose the password to the
+// registry.
 func chooseChallenge(all []challenge) (challenge, bool) {
 	for _, scheme := range []string{schemeBearer, schemeBasic} {
 		if i := slices.IndexFunc(all, func(c challenge) bool { return c.scheme == scheme }); i >= 0 {

@@ -66,8 +66,8 @@ func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, man
 	return size, err
 }
 
-// Location returns the URL to which the registry redirects a request for a blob, without following it. The URL carries
-// the permissions of c's identity. method is GET or HEAD, because a URL may be signed for only one.
+// Location returns a blob's redirect URL without following it. The URL grants access with the permissions of c's
+// identity. method specifies whether the URL is for GET or HEAD, because a signed URL may be valid for only one method.
 func (c *Client) Location(ctx context.Context, method, path string, d oci.Digest) (string, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
@@ -88,19 +88,19 @@ func (c *Client) Location(ctx context.Context, method, path string, d oci.Digest
 	return target.String(), nil
 }
 
-// mayBeWebPage reports whether the response could be a web page, because no header identifies it as a blob.
+// mayBeWebPage reports whether the response lacks headers that identify it as a blob, and so could be a web page.
 func (a *response) mayBeWebPage() bool {
 	t := mediaType(a.header.Get("Content-Type"))
 	isBinary := strings.HasSuffix(t, "octet-stream") || strings.HasPrefix(t, "application/vnd.")
 	return !isBinary && a.header.Get("Docker-Content-Digest") == ""
 }
 
-// maxWebPageBytes is how much text isWebPage reads to compare it with a digest.
+// maxWebPageBytes limits how much of a response isWebPage buffers in order to verify its digest.
 const maxWebPageBytes = 256 << 10
 
-// isWebPage reports whether the response is a web page rather than the blob d. It inspects the content, because some
-// registries serve blobs with web page headers. Short text is a page unless it matches d; longer text is a page if it
-// looks like HTML. isWebPage waits up to Config.Timeout for the content.
+// isWebPage reports whether the response is a web page rather than the blob d. Some registries serve blobs with web
+// page headers, so it inspects the body, waiting up to Config.Timeout. A short text body is considered a web page
+// unless it matches d. A body too long to verify is considered a web page if it looks like HTML.
 func (a *response) isWebPage(d oci.Digest) bool {
 	if !a.mayBeWebPage() || a.status != http.StatusOK {
 		return false
@@ -109,7 +109,7 @@ func (a *response) isWebPage(d oci.Digest) bool {
 	defer stalled.Stop()
 	const enough = 512 // for http.DetectContentType
 	buffered := bufio.NewReaderSize(a.src, maxWebPageBytes)
-	first, _ := buffered.Peek(enough) // Read returns the error again
+	first, _ := buffered.Peek(enough) // any error recurs on the next Read
 	a.src = buffered
 	detected := mediaType(http.DetectContentType(first))
 	if !strings.HasPrefix(detected, "text/") {
@@ -130,12 +130,12 @@ const (
 	featureBlobHead
 )
 
-// unsupportedTTL is the time after which a missing feature is tried again.
+// unsupportedTTL is how long to wait before trying an unsupported feature again.
 const unsupportedTTL = 5 * time.Minute
 
 // LimitsDownloads reports whether the upstream has recently rejected a blob request with status 429.
 func (c *Client) LimitsDownloads() bool { return c.unsupported.Has(featureParallel) }
 
-// Ranges reports whether the upstream supports Range requests. It returns false for some minutes after the upstream has
-// ignored one.
+// Ranges reports whether the upstream supports Range requests. If the upstream ignores a Range header, Ranges returns
+// false for the next few minutes.
 func (c *Client) Ranges() bool { return !c.unsupported.Has(featureRanges) }

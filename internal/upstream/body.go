@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// minFirstRead is the minimum timeout for the first read. A caller that starts reading after the deadline can still
+// minFirstRead is the minimum timeout for the first read. It allows a caller that starts reading after the deadline to
 // receive data that has already arrived.
 const minFirstRead = time.Second
 
@@ -35,7 +35,7 @@ type response struct {
 
 	timer       *time.Timer
 	received    int64
-	notBefore   time.Time     // earliest next read that the rate limits allow
+	notBefore   time.Time     // the rate limits delay the next read until this time
 	windowWait  time.Duration // time spent in reads since the minimum rate was last checked
 	windowBytes int64         // bytes received in that time
 	err         error         // sticky read error
@@ -47,7 +47,8 @@ func (a *response) Read(p []byte) (int, error) {
 	if a.err != nil || len(p) == 0 {
 		return 0, a.err
 	}
-	// Apply the previous read's rate limit delay now, so that received data is never held back.
+	// Wait out the rate limit delay incurred by the previous read. Waiting before a read rather than after it avoids
+	// delaying data that has already arrived.
 	if wait := time.Until(a.notBefore); wait > 0 && sleep.For(a.ctx, wait) != nil {
 		a.err = a.readError(context.Cause(a.ctx))
 		return 0, a.err
@@ -82,7 +83,7 @@ func (a *response) startStallTimer(now time.Time) {
 
 const minBytesPerSecond = 1024
 
-// checkMinimumRate cancels a request whose average rate over two stall timeouts is too low.
+// checkMinimumRate cancels the request if its rate falls below minBytesPerSecond, averaged over twice StallTimeout.
 func (a *response) checkMinimumRate(n int, took time.Duration) {
 	if a.received > 0 { // exclude the time to first byte
 		a.windowWait += took
@@ -97,7 +98,7 @@ func (a *response) checkMinimumRate(n int, took time.Duration) {
 	a.windowWait, a.windowBytes = 0, 0
 }
 
-// count adds n bytes to the counters and the rate limits.
+// count records n received bytes and charges them to the rate limits.
 func (a *response) count(n int) {
 	a.received += int64(n)
 	a.client.counters.bytes.Add(int64(n))
@@ -113,8 +114,8 @@ func (a *response) count(n int) {
 	}
 }
 
-// readError converts the error of a read from the connection, which may be nil, into the error for the caller. It
-// detects bodies that are too long, truncated or stalled, and counts them as failures.
+// readError returns the error to report after the underlying read returned err, which may be nil. It detects bodies
+// that are too long, truncated or stalled, and counts them as failures.
 func (a *response) readError(err error) error {
 	cause := context.Cause(a.ctx)
 	switch {
@@ -142,15 +143,15 @@ func (a *response) readError(err error) error {
 	return fmt.Errorf("%s at %s: after %d bytes: %w: %w", a.operation, a.client.cfg.Name, a.received, scope, err)
 }
 
-// Close frees the request slot, and closes the connection unless the body was read. It may be called twice, and during
-// a Read.
+// Close releases the request slot. It also closes the connection unless the body was fully read. It is safe to call
+// Close more than once, or concurrently with Read.
 func (a *response) Close() error {
 	a.cancel(errClosed)
 	a.release()
 	return nil
 }
 
-// readAll returns the whole body, which must have at most limit bytes. It always closes the response.
+// readAll reads the whole body and closes the response. It returns oci.ErrTooLarge if the body exceeds limit bytes.
 func (a *response) readAll(limit int64) ([]byte, error) {
 	defer func() { _ = a.Close() }()
 	if a.length <= limit {

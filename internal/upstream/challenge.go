@@ -11,7 +11,7 @@ const (
 type challenge struct {
 	scheme string // lower case: "bearer", "basic", …
 	realm  string
-	// Bearer parameters.
+	// service and scope are used only by the Bearer scheme.
 	service string
 	scope   string
 }
@@ -19,7 +19,6 @@ type challenge struct {
 // maxChallengeBytes limits the total length of the WWW-Authenticate headers that are parsed.
 const maxChallengeBytes = 8 << 10
 
-// parseChallenges returns the challenges in the WWW-Authenticate headers of a response.
 func parseChallenges(headers []string) []challenge {
 	var all []challenge
 	left := maxChallengeBytes
@@ -33,8 +32,8 @@ func parseChallenges(headers []string) []challenge {
 	return all
 }
 
-// parseChallengeHeader stops at the first text that it cannot parse. Commas separate both challenges and their
-// parameters.
+// parseChallengeHeader returns the challenges in one header value, stopping at the first syntax error. Commas separate
+// both challenges and their parameters.
 func parseChallengeHeader(text string) []challenge {
 	var all []challenge
 	for {
@@ -50,7 +49,7 @@ func parseChallengeHeader(text string) []challenge {
 			all = append(all, challenge{scheme: strings.ToLower(word)})
 			text = rest
 		case len(all) == 0:
-			return all // a parameter before any scheme: not a challenge
+			return all // invalid: a parameter precedes the first scheme
 		default:
 			all[len(all)-1].set(strings.ToLower(word), value)
 			text = after
@@ -69,8 +68,8 @@ func (c *challenge) set(name, value string) {
 	}
 }
 
-// header returns c as a WWW-Authenticate header with scheme Bearer, or "" when it has characters that a header cannot
-// contain.
+// header formats c as a Bearer WWW-Authenticate header. It returns "" if c contains characters that are invalid in a
+// header.
 func (c *challenge) header() string {
 	var text strings.Builder
 	text.WriteString("Bearer realm=" + quoted(c.realm))
@@ -85,12 +84,13 @@ func (c *challenge) header() string {
 	return text.String()
 }
 
-// quoted returns text as a quoted-string of RFC 9110.
+// quoted returns text as an RFC 9110 quoted-string.
 func quoted(text string) string {
 	return `"` + strings.NewReplacer(`\`, `\\`, `"`, `\"`).Replace(text) + `"`
 }
 
-// tokenBytes are the characters of a token (RFC 9110), and "/" for token68 values, which are skipped.
+// tokenBytes lists the characters allowed in a token (RFC 9110). It includes "/" so that the parser can skip token68
+// values.
 const tokenBytes = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789!#$%&'*+-.^_`|~/"
 
 // cutValue parses `= value` at the start of text. A quoted value without a closing quote extends to the end of text.

@@ -44,7 +44,7 @@ type registry struct {
 
 	authorizers     atomic.Pointer[authorizers]
 	lastChallenge   challengeCache
-	challengeProbes *rate.Limiter // limits pings to obtain a challenge from a registry that has sent none
+	challengeProbes *rate.Limiter // limits pings sent to discover the registry's challenge
 	banProbes       *rate.Limiter // limits pings that distinguish an address ban from rejected credentials
 	checkingBan     iolock.Mutex
 	canary          singleflight.Group
@@ -92,14 +92,14 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 // Timeout returns Config.Timeout.
 func (c *Client) Timeout() time.Duration { return c.cfg.Timeout }
 
-// Close cancels any running probe, and closes the idle connections of all identities. Open bodies stay open.
+// Close cancels any running probe and closes the idle connections of all identities. It does not close open response
+// bodies.
 func (c *Client) Close() {
 	c.health.stopProbes()
 	c.transports.Load().closeIdle()
 }
 
-// Ping requests /v2/ and learns how the upstream authenticates. It returns nil when the upstream responds like a
-// registry, even with 401.
+// Ping requests /v2/ and caches the upstream's authentication challenge. It treats a 401 response as success.
 func (c *Client) Ping(ctx context.Context) error {
 	a, err := c.open(ctx, request{kind: kindPing, method: http.MethodGet, operation: "ping"})
 	if err != nil {
@@ -120,8 +120,8 @@ func (c *Client) wrapError(ctx context.Context, operation string, err error) err
 	return fmt.Errorf("%s at %s: %w", operation, c.cfg.Name, err)
 }
 
-// share runs call once for all concurrent callers with the same key. The call has its own timeout, and continues when a
-// caller gives up.
+// share deduplicates concurrent calls with the same key, so that call runs once and all callers receive its result. The
+// call has its own timeout and keeps running if a caller's context is cancelled.
 func share[T any](
 	ctx context.Context, g *singleflight.Group, key string, timeout time.Duration,
 	call func(context.Context) (T, error),

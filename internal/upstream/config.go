@@ -14,46 +14,50 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// Config describes an upstream and the limits for its use. Start from Default and change fields.
+// Config configures access to one upstream. Use Default to obtain the default values.
 type Config struct {
 	// Name is the first element of the upstream's repository names, such as "docker.io".
 	Name string
-	// URL is the registry's base URL. Default "": https:// and Name, or https://registry-1.docker.io for docker.io. Any
-	// path after /v2/, as in https://harbor.example.com/v2/proxy, is prepended to all repository names.
+	// URL is the registry's base URL. If empty, it defaults to "https://" + Name, or to https://registry-1.docker.io
+	// for docker.io. Any path after /v2/, as in https://harbor.example.com/v2/proxy, is prepended to all repository
+	// names.
 	URL string
-	// Proxy is the URL of an HTTP, HTTPS or SOCKS5 proxy for all requests, including those to token services and CDNs.
-	// Requests to loopback addresses never use it. Default "": EnvironmentProxy.
+	// Proxy is the URL of an HTTP, HTTPS or SOCKS5 proxy for all requests, including requests to token services and
+	// CDNs. Requests to loopback addresses bypass it. If Proxy is empty, EnvironmentProxy is used.
 	Proxy string
 	// NoProxy lists hosts, domains and networks that are reached without a proxy, as in $NO_PROXY.
 	NoProxy []string
 	// EnvironmentProxy holds the service's proxy environment variables. It applies if Proxy is empty. Default: none.
 	EnvironmentProxy httpproxy.Config
-	// CAFile is a file of PEM certificates that are trusted in addition to the system's. Default "": none.
+	// CAFile is an optional file of PEM certificates to trust in addition to the system CAs.
 	CAFile string
-	// HostCAFile is the host's CA bundle, which is reloaded after a certificate error. Default "": the standard
-	// locations.
+	// HostCAFile is the path of the host's CA bundle, which is reloaded after a certificate error. If empty, the
+	// standard locations are used.
 	HostCAFile string
-	// CertFile and KeyFile are PEM files with a client certificate and its key. Only the farm's identity uses them.
-	// Default "": none.
+	// CertFile and KeyFile are optional PEM files that contain a client certificate and its key. Only the farm's
+	// identity uses them.
 	CertFile, KeyFile string
 
-	// Credentials are the farm's own credentials by repository. The first rule that matches applies. Default:
-	// anonymous.
+	// Credentials lists rules that select the farm's credentials for each repository. The first matching rule applies.
 	Credentials []Rule
-	// Username and Password are used for repositories that no rule in Credentials matches. Default "": anonymous.
+	// Username and Password are used for repositories that match no rule in Credentials. If they are empty, those
+	// requests are anonymous.
 	Username string
 	Password Secret
-	// AuthRealm is the token service URL in the result of Client.Challenge, and AuthService the service name. The
-	// farm's credentials may be sent to AuthRealm's host, to the upstream's own host, and to hosts of the same
-	// registrable domain (auth.docker.io for registry-1.docker.io). Default "": the values that the upstream sent.
+	// AuthRealm and AuthService override the token service URL and service name that Client.Challenge reports. Both are
+	// ignored if AuthRealm is empty.
+	//
+	// AuthRealm's host is trusted with the farm's credentials. The only other trusted hosts are the upstream itself and
+	// hosts in its registrable domain, such as auth.docker.io for registry-1.docker.io.
 	AuthRealm, AuthService string
 
 	// PrivateRedirects allows an upstream with a public address to redirect to private addresses. By default, redirect
-	// targets and token services must not be more internal than the registry itself, in the order public, private,
-	// link-local, loopback.
+	// targets and token services must not be more internal than the registry itself. From least to most internal, the
+	// order is public, private, link-local, loopback.
 	PrivateRedirects bool
 
-	// MaxConcurrent limits concurrent blob downloads and, separately, all other requests. Default 128.
+	// MaxConcurrent limits the number of concurrent blob downloads. Other requests have a separate limit of the same
+	// size. Default 128.
 	MaxConcurrent int
 	// BytesPerSecond limits the total download rate from this upstream. Default 0: no limit.
 	BytesPerSecond int64
@@ -66,12 +70,14 @@ type Config struct {
 	AuthTimeout time.Duration
 	// StallTimeout is how long a body may deliver no data before a Stream resumes on a new connection. Default 15 s.
 	StallTimeout time.Duration
-	// Retries limits the retries of a request before its first response. All of them must fit into Timeout. Default 3.
+	// Retries is the maximum number of retries before a request first succeeds. All attempts must complete within
+	// Timeout. Default 3.
 	Retries int
-	// Resumes replaces Retries once a Stream is open. Progress resets the count. Default 6.
+	// Resumes is the maximum number of attempts to resume an interrupted Stream. The count resets whenever the Stream
+	// makes progress. Default 6.
 	Resumes int
-	// RetryWait is the mean delay before the first resume; the first retry waits half as long. The delay doubles with
-	// each attempt, up to 32 times its initial value. Default 100 ms.
+	// RetryWait is the initial mean backoff for resuming a Stream. It doubles with each attempt, up to 32 times its
+	// initial value. Retries of a new request wait half as long. Default 100 ms.
 	RetryWait time.Duration
 	// RedirectTTL is how long a blob's redirect target is cached. Zero disables the cache. Default 60 s.
 	RedirectTTL time.Duration
@@ -96,7 +102,7 @@ func Default() Config {
 	}
 }
 
-// Validate returns all errors in c, joined. It opens no file and sends no request.
+// Validate checks c and returns all problems as a joined error. It does not access files or the network.
 func (c Config) Validate() error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
@@ -155,8 +161,8 @@ func (c Config) address() string {
 	return "https://" + c.Name
 }
 
-// parseBase splits an upstream's URL at /v2/. prefix is the part after it, with a final slash, or "". Errors do not
-// quote text, which may contain a password.
+// parseBase splits an upstream URL at /v2/ into a base URL and a repository prefix. A non-empty prefix ends in a slash.
+// Errors omit the URL because it may contain a password.
 func parseBase(text string) (base *url.URL, prefix string, err error) {
 	u, err := url.Parse(text)
 	switch {

@@ -37,9 +37,9 @@ func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
 // MarshalText redacts the secret in encoded output, such as a printed configuration.
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// A CredentialSource supplies credentials, for example from a file or a program. It is called again after some minutes,
-// or when the credentials have expired or were rejected. It must return when ctx is done, and be safe for concurrent
-// use. Its errors must not contain secrets or the output of programs.
+// A CredentialSource supplies credentials, for example from a file or a program. The result is cached for a few
+// minutes, or until the credentials expire or are rejected. Implementations must be safe for concurrent use and must
+// return when ctx is done. Errors must not contain secrets or program output.
 type CredentialSource interface {
 	Credentials(ctx context.Context) (Credentials, error)
 }
@@ -56,10 +56,10 @@ type Credentials struct {
 	Expires time.Time
 }
 
-// Credentials returns c, so that fixed credentials are a CredentialSource.
+// Credentials returns c. It allows static credentials to be used as a CredentialSource.
 func (c Credentials) Credentials(context.Context) (Credentials, error) { return c, nil }
 
-// String returns "anonymous" or the user name. It contains no secret.
+// String describes the credentials without revealing any secret.
 func (c Credentials) String() string {
 	if c.isZero() {
 		return "anonymous"
@@ -75,7 +75,7 @@ func (c Credentials) equalSecrets(d Credentials) bool {
 	return c == d
 }
 
-// validate returns an error when c cannot be sent in an HTTP request. Errors contain no secret.
+// validate returns an error if c cannot be sent in an HTTP request. The error never contains a secret.
 func (c Credentials) validate() error {
 	switch {
 	case strings.ContainsFunc(c.Username, func(r rune) bool { return r == ':' || r < ' ' || r == 0x7f }):
@@ -141,7 +141,6 @@ func (m *cachedSource) get(ctx context.Context) (Credentials, error) {
 	})
 }
 
-// read calls the source, validates the credentials, and returns the result with the time until which it may be cached.
 func (m *cachedSource) read(ctx context.Context) *sourceResult {
 	creds, err := m.source.Credentials(ctx)
 	if err == nil {
@@ -152,7 +151,7 @@ func (m *cachedSource) read(ctx context.Context) *sourceResult {
 		creds, err, life = Credentials{}, fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, ErrFarmCredentials, err), 0
 	}
 	if !creds.Expires.IsZero() {
-		life = min(life, creds.Expires.Sub(now)*9/10) // leaves time for the request
+		life = min(life, creds.Expires.Sub(now)*9/10) // refresh before the credentials expire
 	}
 	return &sourceResult{creds: creds, err: err, cause: cause, at: now, expires: now.Add(max(life, minSourceInterval))}
 }
@@ -171,8 +170,8 @@ func (m *cachedSource) expire() {
 
 const maxCredentialFile = 1 << 20
 
-// PasswordFile returns a CredentialSource with a fixed user name. The password or access token is the content of the
-// file at path without surrounding white space.
+// PasswordFile returns a CredentialSource that reads the password or access token for user from the file at path.
+// Surrounding white space is ignored.
 func PasswordFile(user, path string) CredentialSource { return passwordFileSource{user, path} }
 
 type passwordFileSource struct{ user, path string }

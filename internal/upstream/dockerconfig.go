@@ -12,12 +12,11 @@ import (
 )
 
 // DockerConfig returns a CredentialSource that reads the credentials for host from the Docker configuration file at
-// path (config.json, or podman's auth.json). If the file names a credential helper for host, the CredentialSource runs
-// it. Docker Hub's host in these files is "https://index.docker.io/v1/".
+// path (config.json, or podman's auth.json). If the file specifies a credential helper for host, the CredentialSource
+// runs it. These files identify Docker Hub as "https://index.docker.io/v1/".
 //
-// It does not use oras-go's credentials package, which applies an entry for one path on a host to the whole host, and
-// runs helpers unsafely for a node: they inherit the environment, which may hold the farm's token, and their output
-// ends up in errors.
+// The credentials package in oras-go is unsuitable here. It applies path-specific entries to the whole host, includes
+// helper output in errors, and passes helpers the full environment, which may contain the farm's token.
 func DockerConfig(path, host string) CredentialSource { return dockerConfigSource{path, host} }
 
 type dockerConfigSource struct{ path, host string }
@@ -44,7 +43,7 @@ func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error
 		return Credentials{}, fmt.Errorf("docker configuration: %w", err)
 	}
 	var file dockerFile
-	if json.Unmarshal(raw, &file) != nil { // the error is dropped: it may quote a secret
+	if json.Unmarshal(raw, &file) != nil { // omit the JSON error, which may quote a secret
 		return Credentials{}, fmt.Errorf("docker configuration %s: invalid JSON", d.path)
 	}
 	helper := file.CredsStore
@@ -103,8 +102,8 @@ func lookUpHost[V any](entries map[string]V, host string) (value V, ok bool) {
 	return value, false
 }
 
-// registryHost returns the host name in a key of a Docker configuration file, such as "https://index.docker.io/v1/". It
-// returns "" when the key is only for a path on that host. Both names of Docker Hub's host become "docker.io".
+// registryHost extracts the host name from a Docker configuration key, such as "https://index.docker.io/v1/". It
+// returns "" if the key applies only to a specific path. Docker Hub's host names are normalized to "docker.io".
 func registryHost(key string) string {
 	if _, after, ok := strings.Cut(key, "://"); ok {
 		key = after

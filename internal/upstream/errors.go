@@ -21,7 +21,7 @@ var (
 	errClosed       = errors.New("response body is closed")
 	errNoToken      = errors.New("get token")
 	errServer       = errors.New("status") // 408, or 500 and above
-	// errNotImplemented is the one errServer that is not worth a retry.
+	// errNotImplemented is the error for status 501. Unlike other server errors, it is not transient.
 	errNotImplemented = serverStatusError(http.StatusNotImplemented)
 	// errWebPage reports a response that is not from a registry, such as the login page of a proxy.
 	errWebPage = fmt.Errorf("%w: response is not from a registry and may be a login page", oci.ErrUnavailable)
@@ -30,7 +30,7 @@ var (
 // ErrStorage is returned with oci.ErrUnavailable when a redirect target rejects a request that the registry allowed.
 var ErrStorage = errors.New("the registry redirected the request to a server that rejected it")
 
-// ErrStorageDenied is an ErrStorage with status 403, which may be specific to this host's address.
+// ErrStorageDenied wraps ErrStorage and indicates status 403. The rejection may apply only to this host's address.
 var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
 
 // ErrFarmCredentials indicates that the farm's credentials were rejected by the upstream or could not be read.
@@ -44,7 +44,7 @@ func (e *connError) Error() string { return oci.ErrUnavailable.Error() + ": " + 
 
 func (e *connError) Unwrap() []error { return []error{oci.ErrUnavailable, e.cause} }
 
-// maxErrorBytes limits the bytes that are read from the body of an error response.
+// maxErrorBytes limits how much of an error response's body is read.
 const maxErrorBytes = 8 << 10
 
 // statusError returns the error for the status of a response, or nil for 200 and 206. It may read from the body, but

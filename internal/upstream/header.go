@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// maxRetryAfter limits the wait that an upstream can request.
+// maxRetryAfter caps the delay that an upstream can request with Retry-After.
 const maxRetryAfter = 24 * time.Hour
 
-// parseRetryAfter returns the wait in a Retry-After header, which contains seconds or a date.
+// parseRetryAfter returns the delay specified by a Retry-After header, which is either a number of seconds or a date.
 func parseRetryAfter(text string, now time.Time) (wait time.Duration, ok bool) {
 	text = strings.TrimSpace(text)
 	if seconds, ok := parseDigits(text); ok {
@@ -51,7 +51,7 @@ func parseContentRange(text string) (contentRange, bool) {
 	return r, ok && r.total > last
 }
 
-// parseDigits parses a decimal number without sign and spaces (1*DIGIT in RFC 9110).
+// parseDigits parses a string that consists only of decimal digits (1*DIGIT in RFC 9110).
 func parseDigits(text string) (int64, bool) {
 	n, err := strconv.ParseUint(text, 10, 63)
 	return int64(n), err == nil
@@ -74,7 +74,6 @@ func nextPageURL(headers []string) string {
 	return ""
 }
 
-// isNext reports whether the parameters of an entry in a Link header contain rel=next.
 func isNext(params string) bool {
 	for params != "" {
 		var param string
@@ -111,7 +110,8 @@ func mediaType(contentType string) string {
 	return strings.ToLower(strings.TrimSpace(text))
 }
 
-// parseRateLimit returns the number of pulls in a rate limit header of Docker Hub, such as "100;w=21600", or else -1.
+// parseRateLimit returns the pull count from a Docker Hub rate limit header, such as "100;w=21600". It returns -1 if
+// the header is missing or invalid.
 func parseRateLimit(text string) int64 {
 	number, _, _ := strings.Cut(text, ";")
 	if n, ok := parseDigits(strings.TrimSpace(number)); ok {

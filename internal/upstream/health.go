@@ -12,31 +12,32 @@ const (
 	// overdueAfter is how long a manifest or list request may be pending before it is recorded as a failure. The
 	// request continues and may still succeed.
 	overdueAfter = 5 * time.Second
-	// problemLifetime is how long a problem is reported unless it recurs. Problems must expire because some kinds of
-	// request are rare.
+	// problemLifetime is how long a problem is reported after it last occurred. Some kinds of request are rare, so a
+	// problem cannot rely on a later success to clear it.
 	problemLifetime = 5 * time.Minute
-	// maxRequestGap is the idle time after which unanswered requests are forgotten, since the network may have
-	// recovered.
+	// maxRequestGap is how long an upstream is still considered unresponsive after the last unanswered request. After
+	// that, the network may have recovered.
 	maxRequestGap = 15 * time.Second
 	// canaryLifetime is how long a rejection of the canary image is cached.
 	canaryLifetime = 10 * time.Second
-	// maxDenialOutage is how long an upstream may reject all requests before this is treated as policy rather than an
-	// outage.
+	// maxDenialOutage is how long rejection of all requests is treated as an outage. After that, it is assumed to be
+	// deliberate.
 	maxDenialOutage = 24 * time.Hour
 )
 
-// health is a node's view of one upstream's health. Only a failed probe blocks requests. Other failures are recorded
-// for the node's status by request kind, so that broken blob storage is visible even while manifest requests succeed.
+// health tracks the health of one upstream. Requests fail fast only after a probe has failed; other failures are just
+// reported in the node's status. Results are recorded per request kind, so that successful manifest requests do not
+// hide broken blob storage.
 type health struct {
 	mu   sync.Mutex
 	last [requestKinds]result // the kindPing entry is set by probes
 
-	firstUnanswered, lastUnanswered time.Time // times of the first and latest request since any host last responded
-	lastResponse                    time.Time // from the registry itself
+	firstUnanswered, lastUnanswered time.Time // first and latest request sent since the last response
+	lastResponse                    time.Time // excludes CDNs and token services
 
 	probe      *probe        // probe in flight, or nil
 	probeTime  time.Duration // duration of the last probe; 0 if it failed
-	nextProbe  *time.Timer   // non-nil while the upstream counts as unreachable
+	nextProbe  *time.Timer   // non-nil while the upstream is marked as unreachable
 	lastDemand time.Time     // when a request last needed a probe; zero after stopProbes
 
 	// Times of the first and latest rejection of the canary image. A successful anonymous request resets both.
@@ -56,7 +57,6 @@ func (r result) isConnectOrTLSFailure() bool {
 	return r.cause == CauseConnection || r.cause == CauseCertificate
 }
 
-// connCause classifies the error of a failed connection.
 func connCause(err error) Cause {
 	if isUntrusted(err) || errors.Is(err, oci.ErrUntrustedStorage) {
 		return CauseCertificate
@@ -73,7 +73,8 @@ func (h *health) recordRequest() {
 	h.lastUnanswered = time.Now()
 }
 
-// recordResponse records a response with any status, from the registry or from another host of the upstream.
+// recordResponse records that an HTTP response arrived, regardless of its status. fromRegistry is false if it came from
+// another host, such as a CDN or token service.
 func (h *health) recordResponse(fromRegistry bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -115,8 +116,9 @@ func (h *health) isUnreachable() bool {
 	return h.nextProbe != nil
 }
 
-// endProbe completes p, unless a response already has. failure is the probe's error, or nil. After a failure, it
-// schedules repeat, provided that a request has needed the upstream within problemLifetime.
+// endProbe records the result of probe p, unless a response has already completed it. failure is nil if the probe
+// succeeded. If the probe failed and a request has needed the upstream within problemLifetime, endProbe marks the
+// upstream as unreachable and schedules a call to repeat.
 func (h *health) endProbe(p *probe, failure error, repeat func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -136,7 +138,7 @@ func (h *health) endProbe(p *probe, failure error, repeat func()) {
 	}
 }
 
-// cancelNextProbe stops periodic probing, which marks the upstream as reachable. The caller holds mu.
+// cancelNextProbe stops periodic probing and thereby marks the upstream as reachable. The caller must hold mu.
 func (h *health) cancelNextProbe() {
 	if h.nextProbe != nil {
 		h.nextProbe.Stop()
@@ -154,23 +156,23 @@ func (h *health) stopProbes() {
 	}
 }
 
-// recordDemand records that a request needs the upstream. Without a recent call, a failed probe does not mark the
-// upstream as unreachable.
+// recordDemand records that a request needs the upstream. A failed probe marks the upstream as unreachable only if
+// recordDemand was called recently.
 func (h *health) recordDemand() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.lastDemand = time.Now()
 }
 
-// recordProbeProblem records that the upstream rejected a request that should be open to any client.
+// recordProbeProblem records that the upstream rejected a request for a public resource.
 func (h *health) recordProbeProblem(problem string, cause Cause) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.last[kindPing] = result{problem: problem, cause: cause, repeated: true, at: time.Now()}
 }
 
-// record stores the result of a completed or overdue request. It ignores a failure if the upstream has responded to
-// another request of the same kind since began.
+// record stores the result of a completed or overdue request. It ignores a failure if another request of the same kind
+// has received a response since this request began.
 func (h *health) record(kind requestKind, began time.Time, err error) {
 	if kind == kindPing { // p2pctl doctor pings upstreams that the farm may never use
 		return
@@ -194,9 +196,10 @@ func (h *health) record(kind requestKind, began time.Time, err error) {
 	h.last[kind] = now
 }
 
-// clearOthers clears problems of other request kinds that this response shows to be resolved. The caller holds mu.
+// clearOthers is called after a healthy response. It clears problems that were recorded for other request kinds and are
+// evidently resolved. The caller must hold mu.
 func (h *health) clearOthers(kind requestKind, began time.Time, succeeded bool) {
-	if kind == kindOther && h.last[kindManifest].cause != CauseRateLimit { // manifest GETs can be rare
+	if kind == kindOther && h.last[kindManifest].cause != CauseRateLimit { // another manifest GET may not come soon
 		h.last[kindManifest] = result{}
 	}
 	if succeeded {
@@ -238,7 +241,8 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 	return result{began: began, at: time.Now()}
 }
 
-// describe adds the first current problem to s.
+// describe sets s.Problem and s.Cause from the first current problem. It sets s.Repeated if any current problem is
+// recurring.
 func (h *health) describe(s *Stats) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

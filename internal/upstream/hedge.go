@@ -27,7 +27,7 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 	used := a.registry.transports.Load()
 	sent := a.registry.sendHedged(ctx, used.forIdentity(a), req)
 	if isUntrusted(sent.err) {
-		// The CA may have been renewed, and a concurrent request may have loaded it already.
+		// The CA may have been renewed. Reload the certificates and retry if they have changed.
 		if current := a.registry.refreshCAs(used); current != used {
 			sent = a.registry.sendHedged(ctx, current.forIdentity(a), req)
 		}
@@ -59,8 +59,8 @@ type attempt struct {
 	err               error
 }
 
-// sendHedged sends req and returns the winning attempt once it has completed. If a reused connection is unresponsive,
-// it also sends req on a new connection, because a NAT gateway may have dropped the old mapping.
+// sendHedged sends req and returns the attempt whose result should be used. If a reused connection is slow to respond,
+// a NAT gateway may have dropped it, so sendHedged races a second attempt on a new connection.
 func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, req *http.Request) *attempt {
 	first := g.startAttempt(ctx, transport, req)
 	timer := time.NewTimer(g.HedgeDelay() / 2)
@@ -74,7 +74,7 @@ func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, re
 		return first.wait()
 	}
 
-	transport.CloseIdleConnections() // they are probably stale too
+	transport.CloseIdleConnections() // the other idle connections are probably stale too
 	second := g.startAttempt(ctx, transport, req)
 	select {
 	case <-first.done:
@@ -95,7 +95,7 @@ func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, 
 	a := &attempt{done: make(chan struct{})}
 	ctx, a.cancel = context.WithCancel(ctx)
 	req = req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		// The transport replaces an idle connection that turns out to be closed.
+		// GetConn is called again if an idle connection turns out to be closed, so reset the flag.
 		GetConn: func(string) { a.connected.Store(false) },
 		GotConn: func(info httptrace.GotConnInfo) {
 			a.connected.Store(true)
@@ -103,7 +103,7 @@ func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, 
 		},
 	}))
 	if req.GetBody != nil {
-		req.Body, _ = req.GetBody() // the body is in memory
+		req.Body, _ = req.GetBody() // cannot fail: the body is in memory
 	}
 	g.counters.requests.Add(1)
 	g.health.recordRequest()
@@ -129,8 +129,9 @@ func (a *attempt) abandon() {
 	}
 }
 
-// isConclusive reports whether this second attempt justifies abandoning the first. A 429, a 5xx or a connection error
-// other than a timeout does not, because a busy upstream may reject the second connection while serving the first.
+// isConclusive reports whether a hedged attempt's result is final, so that the original attempt can be abandoned. A
+// 429, a 5xx and connection errors other than timeouts are not final, because a busy upstream may reject the second
+// connection while still serving the first.
 func (a *attempt) isConclusive() bool {
 	if a.err != nil {
 		return isTimeout(a.err)
@@ -138,8 +139,9 @@ func (a *attempt) isConclusive() bool {
 	return a.resp.StatusCode != http.StatusTooManyRequests && a.resp.StatusCode < http.StatusInternalServerError
 }
 
-// failure returns the error for an attempt that got no response. The error is scoped to this node unless the upstream
-// accepted the request and let it time out, by which time another node has also tried.
+// failure returns the error for an attempt that got no response. The error normally has oci.ScopeNode, so that another
+// node can try. If the request timed out on an established connection, another node has already tried, so the error is
+// oci.ErrUpstreamFailed.
 func (a *attempt) failure(ctx context.Context) error {
 	cause := context.Cause(ctx)
 	switch {

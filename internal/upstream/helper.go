@@ -18,7 +18,7 @@ const (
 	helperTimeout = 5 * time.Second
 	execTimeout   = 10 * time.Second
 	helperPrefix  = "docker-credential-"
-	// tokenUser is the user name that helpers return with an identity token.
+	// tokenUser is the user name that a helper returns to indicate that the secret is an identity token.
 	tokenUser = "<token>"
 )
 
@@ -35,7 +35,7 @@ func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 	}
 	out, err := runProgram(ctx, helperTimeout, []string{helperPrefix + h.name, "get"}, h.host+"\n")
 	if err != nil {
-		// This message is part of Docker's credential helper protocol.
+		// Docker's credential helper protocol uses this message to report missing credentials.
 		if strings.Contains(strings.ToLower(string(out)), "credentials not found") {
 			err = errNoCredentials
 		}
@@ -56,15 +56,19 @@ func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 	return creds, nil
 }
 
-// isHelperName reports whether name is safe as a part of a program's name: it cannot contain a path.
+// isHelperName reports whether name is a valid helper name. In particular, it must not contain a path separator.
 func isHelperName(name string) bool {
 	return regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`).MatchString(name)
 }
 
-// Exec returns a CredentialSource that runs a program for at most 10 s. The program prints JSON, for example
-// {"username":"robot","password":"…","expiry":"2026-01-02T15:04:05Z"}, or a token: as JSON {"token":"…"} or as
-// plain text. expiry is optional. A token is the password of user, or a Bearer token for the registry when user is
-// "".
+// Exec returns a CredentialSource that runs a program with a 10 s timeout. The program must print one of the following:
+//
+//   - JSON credentials: {"username":"robot","password":"…"}
+//   - a JSON token: {"token":"…"}
+//   - a token as plain text
+//
+// JSON output may include an "expiry" field, such as "2026-01-02T15:04:05Z". A token is used as the password for user.
+// If user is empty, the token is sent to the registry as a Bearer token.
 func Exec(user string, argv ...string) CredentialSource { return execSource{user, argv} }
 
 type execSource struct {
@@ -87,7 +91,7 @@ func (p execSource) Credentials(ctx context.Context) (Credentials, error) {
 	return creds, nil
 }
 
-// parse reads a program's output. Errors do not contain it, because it is secret.
+// parse parses the program's output. Errors omit the output because it is secret.
 func (p execSource) parse(text string) (Credentials, error) {
 	if !strings.HasPrefix(text, "{") {
 		return p.fromToken(text)
@@ -147,7 +151,7 @@ func runProgram(ctx context.Context, timeout time.Duration, argv []string, input
 	return out.buffer.Bytes(), err
 }
 
-// withoutNodeVariables removes the variables that configure this node, because one of them may hold the farm's token.
+// withoutNodeVariables removes the P2PD_ environment variables, which may contain the farm's token.
 func withoutNodeVariables(environ []string) []string {
 	return slices.DeleteFunc(environ, func(variable string) bool { return strings.HasPrefix(variable, "P2PD_") })
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/lru"
 )
 
-// Identity is the party that an upstream request is authenticated as: the farm, one client, or nobody (anonymous).
-// The zero Identity is the farm.
+// An Identity determines whose credentials an upstream request uses: the farm's, a client's, or none. The zero Identity
+// is the farm.
 type Identity struct {
 	kind          identityKind
 	authorization Secret // the client's Authorization header
@@ -32,18 +32,19 @@ const (
 	identityClient
 )
 
-// Anonymous returns the identity that sends no credentials, whatever is configured.
+// Anonymous returns the identity that never sends credentials.
 func Anonymous() Identity { return Identity{kind: identityAnonymous} }
 
-// Farm returns the farm's own identity. It uses the first rule in Config.Credentials that matches the repository, and
-// is anonymous when none does.
+// Farm returns the farm's own identity, which uses the credentials in Config. Requests are anonymous for repositories
+// that have no configured credentials.
 func Farm() Identity { return Identity{} }
 
-// ClientIdentity returns the identity of a client that sent this Authorization header. "" gives Anonymous.
+// ClientIdentity returns the identity of the client that sent the given Authorization header. It returns Anonymous if
+// the header is empty.
 //
-// A Bearer token is sent to the registry unchanged. Basic credentials are sent to the registry's token service, or to
-// the registry itself if it requires them. For any other scheme every request fails with oci.ErrUnauthorized before
-// it is sent.
+// A Bearer token is sent to the registry unchanged. Basic credentials are sent to the token service, or to the registry
+// itself if it uses Basic authentication. With any other scheme, requests fail with oci.ErrUnauthorized without being
+// sent.
 func ClientIdentity(authorization Secret) Identity {
 	if strings.TrimSpace(string(authorization)) == "" {
 		return Anonymous()
@@ -51,7 +52,7 @@ func ClientIdentity(authorization Secret) Identity {
 	return Identity{kind: identityClient, authorization: authorization}
 }
 
-// String returns the kind of identity: "farm", "client" or "anonymous". It contains no credential.
+// String returns "farm", "client" or "anonymous". It never reveals credentials.
 func (i Identity) String() string {
 	switch i.kind {
 	case identityAnonymous:
@@ -68,8 +69,9 @@ func (i Identity) GoString() string { return i.String() }
 // LogValue returns i.String(), so that logs do not reveal credentials.
 func (i Identity) LogValue() slog.Value { return slog.StringValue(i.String()) }
 
-// As returns a Client that sends requests to the same upstream as identity i. Both share connections, limits, health
-// and counters. Tokens and redirects belong to i alone. As is cheap, and the result needs no Close.
+// As returns a Client for the same upstream that authenticates as i. The new Client shares connections, limits, health
+// and counters with c, but tokens and redirects are cached per identity. As is cheap, and its result does not need to
+// be closed.
 func (c *Client) As(i Identity) *Client {
 	view := &Client{registry: c.registry, identity: i.kind}
 	if i.kind == identityClient {
@@ -78,7 +80,6 @@ func (c *Client) As(i Identity) *Client {
 	return view
 }
 
-// authorizer returns the authorizer of c's identity for the repository at path.
 func (c *Client) authorizer(path string) *authorizer {
 	if c.clientAuthorizer != nil {
 		return c.clientAuthorizer
@@ -100,9 +101,9 @@ func (c *Client) HasCredentials(path string) bool {
 	return a.source != nil || a.clientToken != ""
 }
 
-// Reload reads the upstream's certificate files again, and drops the cached credentials, tokens and redirects of all
-// identities. hostCAs comes from ReadHostCAs, or is nil. After an error it keeps the old certificates. Requests that
-// are in flight are not affected.
+// Reload rereads the upstream's certificate files and discards the cached credentials, tokens and redirects of all
+// identities. hostCAs is the result of ReadHostCAs, or nil. On error, the old certificates remain in use. In-flight
+// requests are not affected.
 func (c *Client) Reload(hostCAs *x509.CertPool) error {
 	c.readingCAs.Lock()
 	defer c.readingCAs.Unlock()
@@ -119,7 +120,7 @@ func (c *Client) Reload(hostCAs *x509.CertPool) error {
 const (
 	maxRedirectTargets = 4096             // per farm or anonymous identity
 	maxClients         = 256              // client identities with cached tokens
-	clientTTL          = 30 * time.Minute // since the client's last request
+	clientTTL          = 30 * time.Minute // idle time before a client identity is evicted
 	maxClientTokens    = 16               // per client
 	maxClientRedirects = 64               // per client
 )
@@ -190,7 +191,8 @@ func (all *authorizers) newClient(authorization string) *authorizer {
 // errBasic deliberately omits the header, which may contain a password.
 var errBasic = errors.New("no Basic credentials")
 
-// parseBasic decodes the part of an Authorization header after "Basic ". Every error is errBasic.
+// parseBasic decodes the base64-encoded credentials from a Basic Authorization header. It returns errBasic if they are
+// invalid.
 func parseBasic(value string) (Credentials, error) {
 	if len(value) > oci.MaxTokenBytes {
 		return Credentials{}, errBasic
@@ -207,8 +209,8 @@ func parseBasic(value string) (Credentials, error) {
 	return creds, nil
 }
 
-// rules returns the rules in Credentials, followed by a rule for Username and Password that matches every repository. A
-// client certificate needs that rule too, even without a user name.
+// rules returns c.Credentials, followed by a catch-all rule for Username and Password. The catch-all rule is also added
+// if only a client certificate is configured, because the certificate is used only when a rule matches.
 func (c Config) rules() []Rule {
 	rules := c.Credentials
 	if c.Username != "" || c.CertFile != "" {

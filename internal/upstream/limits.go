@@ -12,29 +12,29 @@ import (
 
 const (
 	minBurst = 64 << 10
-	maxBurst = 1 << 20 // the size of a piece, which is the size of most reads
+	maxBurst = 1 << 20 // matches the piece size, since most reads are for one piece
 )
 
-// Limit is a download rate in bytes per second. Several Clients may share one: see Config.Shared.
+// A Limit caps the download rate in bytes per second. Several Clients may share a Limit; see Config.Shared.
 type Limit struct{ limiter *rate.Limiter }
 
-// NewLimit returns a Limit, or nil when bytesPerSecond is 0, which means no limit.
+// NewLimit returns a Limit with the given rate. If bytesPerSecond is 0, it returns nil, which means unlimited.
 func NewLimit(bytesPerSecond int64) *Limit {
 	if bytesPerSecond <= 0 {
 		return nil
 	}
-	burst := min(max(bytesPerSecond/8, minBurst), maxBurst) // small reads share a limit fairly among streams
+	burst := min(max(bytesPerSecond/8, minBurst), maxBurst) // small bursts let streams share the limit fairly
 	return &Limit{rate.NewLimiter(rate.Limit(bytesPerSecond), int(burst))}
 }
 
-// requestSlots limits concurrent requests.
 type requestSlots struct {
 	free  *semaphore.Weighted
 	meter progress.Meter // tracks the progress of requests that hold a slot
 }
 
-// acquireSlot blocks until a request of kind k may be sent, and records it as open on the meter of ctx. Blobs have
-// their own slots, so that a manifest does not wait for the end of a layer. The caller calls release once.
+// acquireSlot blocks until a request of kind k may be sent, and records the request as in flight on ctx's progress
+// meter. Blobs use separate slots, so that layer downloads cannot delay manifest requests. The caller must call release
+// exactly once.
 func (c *Client) acquireSlot(ctx context.Context, k requestKind, timeout time.Duration) (release func(), err error) {
 	slots, meter := &c.otherSlots, progress.From(ctx)
 	if k == kindBlob {

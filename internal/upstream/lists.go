@@ -14,17 +14,17 @@ import (
 
 const (
 	maxTagsBytes      = 16 << 20 // some registries send all tags in one page
-	minPageBytes      = 16 << 10 // minimum size charged per page, so that Tags terminates on cyclic links
+	minPageBytes      = 16 << 10 // each page counts as at least this size, so cyclic links hit maxTagsBytes
 	minCursorPage     = 100      // minimum page size, in tags, when Tags has to merge pages
 	maxReferrersPages = 64
 )
 
-// Tags returns one page of a repository's tags as JSON. n is the requested page size (0: the upstream's default), and
-// the page starts after the tag last. nextPage is the Link header of the next page, `<…>; rel="next"`, or "" on the
-// last page.
+// Tags returns one page of a repository's tags as JSON, starting after the tag last. n is the requested page size, or 0
+// for the upstream's default. nextPage is a Link header value for the next page, `<…>; rel="next"`, or "" on the last
+// page.
 //
-// The parameters in nextPage are n and last, as the OCI distribution specification defines them. If an upstream uses
-// proprietary ones instead, Tags reads all following pages too, and returns them as one.
+// nextPage uses only the n and last parameters from the OCI distribution specification. If the upstream uses
+// proprietary pagination parameters, Tags fetches the remaining pages and merges them into one.
 func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw []byte, nextPage string, err error) {
 	query := url.Values{}
 	if n > 0 {
@@ -107,10 +107,10 @@ func linkHeader(next string) string {
 	return "<" + next + `>; rel="next"`
 }
 
-// Referrers returns an OCI index of the manifests whose subject is d, with all pages merged into one. artifactType
-// selects one type; "" means all. filtered reports whether the upstream has applied that filter. If the upstream lacks
-// the referrers API, the result is the index under the fallback tag of the OCI distribution specification, or an empty
-// index.
+// Referrers returns an OCI index of the manifests whose subject is d, merging all pages. If artifactType is not empty,
+// the upstream is asked to filter by that type, and filtered reports whether it did. If the upstream lacks the
+// referrers API, Referrers uses the fallback tag defined by the OCI distribution specification. It returns an empty
+// index if that tag does not exist.
 func (c *Client) Referrers(
 	ctx context.Context, path string, d oci.Digest, artifactType string,
 ) (raw []byte, filtered bool, err error) {
@@ -147,7 +147,7 @@ func (c *Client) Referrers(
 		all = append(all, page.Manifests...)
 		next := nextPageURL(header.Values("Link"))
 		if next == "" {
-			if i > 0 { // a single page stays unchanged
+			if i > 0 { // re-encode only if there were several pages
 				raw, err = marshalIndex(all)
 			}
 			return raw, artifactType != "" && header.Get("OCI-Filters-Applied") != "", err
@@ -166,7 +166,7 @@ func (c *Client) referrersPage(ctx context.Context, r request) ([]byte, http.Hea
 	a, err := c.open(ctx, r)
 	switch {
 	case errors.Is(err, oci.ErrNotFound), errors.Is(err, oci.ErrNameUnknown), errors.Is(err, oci.ErrUnsupported),
-		// Some registries redirect to a page that does not exist.
+		// Some registries without the referrers API redirect to a nonexistent page.
 		errors.Is(err, ErrStorage), errors.Is(err, errNotImplemented), isStatusError(err):
 		return nil, nil, nil
 	case err != nil:
@@ -201,9 +201,11 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 	return raw, nil
 }
 
-// checkVisible returns nil if this identity can read the manifest d or, if d is not found, the repository's first tag.
-// Client identities must be able to read d itself. On failure it returns the error for d. The check is needed because
-// some upstreams respond with 404 to all unauthorized requests, even for an expired token.
+// checkVisible verifies that this identity has read access to the repository. This is necessary because some upstreams
+// respond with 404 to all unauthorized requests, even for an expired token.
+//
+// It tries to resolve the manifest d and returns the resulting error. If d is not found, the farm and anonymous
+// identities also pass the check if they can read the repository's first tag.
 func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
 	_, _, err := c.Resolve(ctx, path, d.String(), nil)
 	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.canReadFirstTag(ctx, path) {
@@ -237,7 +239,8 @@ func marshalIndex(manifests []json.RawMessage) ([]byte, error) {
 	return json.Marshal(referrersIndex{SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: manifests})
 }
 
-// nextQuery returns the query of the next page's URL. It ignores the rest, because the host must not change.
+// nextQuery returns the query parameters of the next page's URL. It ignores the rest of the URL, so that a Link header
+// cannot send the request to another host.
 func nextQuery(next string) (url.Values, error) {
 	u, err := url.Parse(next)
 	if err != nil || u.RawQuery == "" {

@@ -21,7 +21,7 @@ type loginDenial struct {
 	at    time.Time
 }
 
-// checkLoginBackoff returns the error of a recently rejected login, unless the credentials have changed since.
+// checkLoginBackoff returns the previous login error if the current credentials were rejected within loginBackoff.
 func (a *authorizer) checkLoginBackoff(ctx context.Context) error {
 	rejected := a.loginDenial.Load()
 	if rejected == nil || time.Since(rejected.at) > loginBackoff {
@@ -34,8 +34,8 @@ func (a *authorizer) checkLoginBackoff(ctx context.Context) error {
 	return rejected.err
 }
 
-// checkLogin returns an error while rejected credentials are paused. If Docker Hub was recently rejecting all clients,
-// it first checks whether that outage is over, which lifts the pause.
+// checkLogin is like checkLoginBackoff, but accounts for Docker Hub outages. If Docker Hub was recently rejecting all
+// clients, checkLogin tests whether it has recovered and, if so, clears the backoff.
 func (c *Client) checkLogin(ctx context.Context, a *authorizer) error {
 	err := a.checkLoginBackoff(ctx)
 	if _, sinceLast := c.health.canaryDenialAges(); err == nil || !c.IsDockerHub() || sinceLast > problemLifetime {
@@ -45,8 +45,8 @@ func (c *Client) checkLogin(ctx context.Context, a *authorizer) error {
 	return a.checkLoginBackoff(ctx)
 }
 
-// recordLogin records what the result of a request shows about the farm's credentials. It returns err, wrapped in
-// ErrFarmCredentials if they are the cause.
+// recordLogin updates the login backoff after a request that returned err. If the farm's credentials caused the
+// failure, it wraps err in ErrFarmCredentials. Otherwise, it returns err unchanged.
 func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	a := c.authorizer(r.repository)
 	if !a.isFarm || r.kind == kindPing {
@@ -69,7 +69,8 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	if isLimited {
 		return a.renewLoginBackoff(creds, err)
 	}
-	// Test the credentials separately, because many registries report a missing permission and a wrong password alike.
+	// Many registries return the same error for a missing permission and a wrong password, so test the credentials
+	// separately.
 	_, loginErr := share(ctx, &a.flight, "login", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, c.logIn(ctx, a, ch, creds)
 	})
@@ -85,7 +86,7 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 }
 
 // renewLoginBackoff handles a 429 response to a login. If creds were rejected before, the account is probably locked,
-// so it restarts the pause and returns the earlier rejection. Otherwise it returns err.
+// so it restarts the backoff and returns the earlier error. Otherwise, it returns err.
 func (a *authorizer) renewLoginBackoff(creds Credentials, err error) error {
 	rejected := a.loginDenial.Load()
 	if rejected == nil || !creds.equalSecrets(rejected.creds) {
@@ -95,7 +96,7 @@ func (a *authorizer) renewLoginBackoff(creds Credentials, err error) error {
 	return rejected.err
 }
 
-// logIn sends credentials without naming a repository, as docker login does.
+// logIn tests credentials without requesting access to a repository, as docker login does.
 func (c *Client) logIn(ctx context.Context, a *authorizer, ch challenge, creds Credentials) error {
 	if ch.scheme == schemeBearer && creds.Token == "" {
 		_, _, err := a.requestToken(ctx, ch, creds)
@@ -114,7 +115,7 @@ func (c *Client) logIn(ctx context.Context, a *authorizer, ch challenge, creds C
 	return statusError(resp)
 }
 
-// loginProblem describes the first of the farm's credentials that does not work, or returns "".
+// loginProblem returns a description of the first problem with the farm's credentials, or "" if there is none.
 func (c *Client) loginProblem() string {
 	for _, rule := range c.authorizers.Load().rules {
 		if last := rule.authorizer.source.last.Load(); last != nil && last.err != nil {
@@ -138,14 +139,15 @@ func (c *Client) clearLoginDenials() {
 	}
 }
 
-// The canary is an official image. If Docker Hub denies access to it, it is assumed to be rejecting all clients.
+// canaryPath and canaryTag identify the canary, an official public image. If Docker Hub denies access to the canary, it
+// is assumed to be rejecting all clients.
 const canaryPath, canaryTag = "library/hello-world", "latest"
 
 // IsDockerHub reports whether the upstream is Docker Hub itself, and not a proxy for it.
 func (c *Client) IsDockerHub() bool { return c.base.Host == "registry-1.docker.io" }
 
-// DeniesAll reports whether the upstream is Docker Hub and denies access even to an official image, provided
-// that this began less than a day ago. Such an outage would otherwise look as if all repositories had become private.
+// DeniesAll reports whether the upstream is Docker Hub and is denying access even to official images. This lets callers
+// distinguish an outage from a repository that has become private. It returns false once the denials have lasted a day.
 func (c *Client) DeniesAll(ctx context.Context) bool {
 	if c.cfg.Name != oci.DockerHub {
 		return false

@@ -42,7 +42,7 @@ func (c *Client) Resolve(
 	return c.getManifest(ctx, get, wanted)
 }
 
-// descriptor returns the descriptor in a's headers. ok is false when a part of it is missing or invalid.
+// descriptor builds a manifest descriptor from the response headers, and reports whether it is complete and valid.
 func (a *response) descriptor() (oci.Descriptor, bool) {
 	d, err := oci.ParseDigest(a.header.Get("Docker-Content-Digest"))
 	desc := oci.Descriptor{MediaType: mediaType(a.header.Get("Content-Type")), Digest: d, Size: a.length}
@@ -104,7 +104,8 @@ func (c *Client) getManifest(ctx context.Context, r request, wanted oci.Digest) 
 
 var errSchema1 = fmt.Errorf("%w: Docker schema 1", oci.ErrUnsupported)
 
-// digestOf returns the digest of raw. It verifies it against wanted or, if that is zero, against the response headers.
+// digestOf returns the digest of raw after verifying that it matches wanted. If wanted is zero, the
+// Docker-Content-Digest header is used instead, if present.
 func (a *response) digestOf(wanted oci.Digest, raw []byte) (oci.Digest, error) {
 	want := wanted
 	if want.IsZero() {
@@ -138,7 +139,7 @@ func (a *response) manifestType(raw []byte) string {
 	return cmp.Or(oci.DetectManifestType(raw), header)
 }
 
-// isGenericType reports whether servers send this Content-Type for files of any type.
+// isGenericType reports whether mediaType is a generic Content-Type that does not identify the content.
 func isGenericType(mediaType string) bool {
 	switch mediaType {
 	case "", "application/json", "application/octet-stream", "text/plain", "text/html":

@@ -10,8 +10,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// probeWait is how long requests wait for a probe that is expected to fail, measured from its start. A client may wait
-// for three probes in sequence (on two servers and its own node) and must get an error within 2 s.
+// probeWait is how long requests wait for a probe that is expected to fail, measured from the probe's start. It is
+// short because a client must get an error within 2 s, and may wait for three consecutive probes (on two servers and on
+// its own node).
 const probeWait = 600 * time.Millisecond
 
 // probeInterval is the interval between background probes of an unreachable upstream.
@@ -27,8 +28,8 @@ type probe struct {
 	err     error         // nil if the registry has responded
 }
 
-// Probe returns oci.ErrUnreachable unless the registry responds promptly. A node that knows that its peers cannot reach
-// the upstream can call Probe to avoid waiting for a full request timeout.
+// Probe returns oci.ErrUnreachable unless the registry responds promptly. If other nodes have already failed to reach
+// the upstream, calling Probe first avoids waiting for a full request timeout.
 func (c *Client) Probe(ctx context.Context) error {
 	c.health.recordDemand()
 	return c.startProbe(ctx, probeWait).wait(ctx)
@@ -42,9 +43,9 @@ func (c *Client) checkReachable(ctx context.Context) error {
 	return c.Probe(ctx)
 }
 
-// CheckResponsive waits for the running probe, if any, and returns an error with oci.ScopeNode if it fails or is
-// overdue. It returns nil if the upstream is already marked as unreachable. Because the upstream may merely be slow, it
-// is intended for callers that have other sources.
+// CheckResponsive waits for the running probe, if any. If the probe fails or is overdue, it returns an error with
+// oci.ScopeNode. It returns nil if the upstream is already marked as unreachable. The upstream may merely be slow, so
+// only callers that have another source should use CheckResponsive.
 func (c *Client) CheckResponsive(ctx context.Context) error {
 	c.health.mu.Lock()
 	p, hasFailed := c.health.probe, c.health.nextProbe != nil
@@ -60,7 +61,7 @@ func (c *Client) CheckResponsive(ctx context.Context) error {
 func (c *Client) watchResponsive(ctx context.Context, abort func(error)) (stop func()) {
 	stopped := make(chan struct{})
 	timer := time.AfterFunc(c.HedgeDelay()/2, func() {
-		if c.health.respondedWithin(c.HedgeDelay() * 3 / 8) { // longer than the delay between retries
+		if c.health.respondedWithin(c.HedgeDelay() * 3 / 8) { // longer than the retry backoff
 			return
 		}
 		c.health.recordDemand()
@@ -79,7 +80,8 @@ func (c *Client) watchResponsive(ctx context.Context, abort func(error)) (stop f
 	}
 }
 
-// startProbe returns the running probe, or starts one that is overdue after wait.
+// startProbe starts a probe unless one is already running, and returns the running probe. wait determines how long
+// requests wait for a new probe.
 func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	h := &c.health
 	h.mu.Lock()
@@ -102,8 +104,8 @@ func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	return p
 }
 
-// checkBan updates IsBanned after a 403. It is synchronous so that the caller does not mistake a ban on this host for
-// denied access to the content.
+// checkBan probes the upstream after a 403 to determine whether this host is banned (see IsBanned). It blocks until the
+// result is known, so that the caller does not mistake a ban for a permission error.
 func (c *Client) checkBan(ctx context.Context) {
 	c.checkingBan.Lock()
 	defer c.checkingBan.Unlock()
@@ -112,7 +114,7 @@ func (c *Client) checkBan(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.HedgeDelay())
 	defer cancel()
-	_ = c.sendProbe(ctx) // only a 403 indicates a ban
+	_ = c.sendProbe(ctx) // sendProbe records a 403 as a ban; other failures are irrelevant
 }
 
 // IsBanned reports whether the upstream rejects every request from this host's address.
@@ -123,7 +125,8 @@ func (c *Client) IsBanned() bool {
 	return last.isProblem() && last.cause == CauseAddress
 }
 
-// sendProbe returns the reason why the registry does not respond, or nil if it does.
+// sendProbe requests /v2/. It returns nil if the registry responds with any status, and otherwise the cause of the
+// failure.
 func (c *Client) sendProbe(ctx context.Context) error {
 	resp, err := c.ping(ctx, c.authorizers.Load().anonymous)
 	if err == nil {

@@ -15,9 +15,11 @@ var ErrNoPullToken = errors.New(
 	"the upstream does not issue tokens that are restricted to pulling from a single repository")
 
 // PullToken returns a token for c's identity that allows only pulls from the repository at path. The token is typically
-// valid for a few minutes. Another node can use it, as ClientIdentity("Bearer "+token), without learning the
-// credentials. The error is ErrNoPullToken if the upstream has no token service, the token's claims lack these
-// restrictions, or the identity uses a client certificate.
+// valid for a few minutes. Another node can use it with ClientIdentity("Bearer "+token), without access to the
+// credentials.
+//
+// PullToken returns ErrNoPullToken if the upstream has no token service, if the token is not restricted in this way, or
+// if the identity uses a client certificate.
 func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expires time.Time, err error) {
 	what := "get a pull token for " + path
 	limited, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
@@ -61,12 +63,11 @@ func (c *Client) IsPublic(ctx context.Context, path string) bool {
 	return err == nil && grantsPulls
 }
 
-// pullTokenExpiry returns the time until which a token is valid, at most maxTokenTTL from now. ok is false unless the
-// token is a JSON Web Token that grants pulls from the repository at path and nothing else, in the format of the
-// distribution project ("Docker Registry v2 Bearer token specification"). The signature is not checked: the registry
-// does that.
+// pullTokenExpiry returns the token's expiry time, capped at maxTokenTTL from now. ok reports whether the token is an
+// unexpired JSON Web Token that grants only pulls from the repository at path (see the "Docker Registry v2 Bearer token
+// specification"). Verifying the signature is left to the registry.
 //
-// Some token services return the user's long-lived password in encoded form. Such tokens are rejected.
+// Other token formats are rejected because some token services return the user's long-lived password in encoded form.
 func pullTokenExpiry(token, path string, now time.Time) (expires time.Time, ok bool) {
 	parts := strings.Split(token, ".")
 	if len(parts) != 3 {

@@ -85,8 +85,9 @@ func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL)
 	return c.sendTo(ctx, r, target, authorization)
 }
 
-// sendToOtherHost sends r to a CDN, or to another registry that requires its own token. The token is always anonymous;
-// otherwise a CDN could point its challenge at the registry's token service and obtain the identity's permissions.
+// sendToOtherHost sends r to a redirect target on another host, such as a CDN or a second registry. Any token that the
+// host requires is requested anonymously. If credentials were used, a CDN could point its challenge at the registry's
+// token service and obtain a token with this identity's permissions.
 func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
 	resp, err := c.sendTo(ctx, r, target, "")
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {
@@ -135,7 +136,7 @@ func isRedirect(resp *http.Response) bool {
 // rejection is not reported as a permission error.
 func targetError(resp *http.Response) error {
 	switch resp.StatusCode {
-	// Some registries redirect every request, so only the target knows that content is missing.
+	// Some registries redirect every request, so a 404 from the target means that the content is missing.
 	case http.StatusNotFound:
 		return statusError(resp)
 	case http.StatusTooManyRequests, http.StatusRequestTimeout, http.StatusRequestedRangeNotSatisfiable:
@@ -151,7 +152,7 @@ func targetError(resp *http.Response) error {
 	err := fmt.Errorf("%w: %w: %s returned status %d",
 		oci.ErrUnavailable, rejection, resp.Request.URL.Host, resp.StatusCode)
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
-	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // how S3 and CloudFront report an expired signed URL
+	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // S3 or CloudFront signed URL has expired
 		return &transient{error: err}
 	}
 	return err

@@ -23,8 +23,8 @@ type request struct {
 	query      url.Values
 	accept     string
 	byteRange  string      // value of the Range header, or ""
-	blob       oci.Digest  // set for GET of a blob: its redirect target is cached
-	operation  string      // for errors: "get manifest latest of library/nginx"
+	blob       oci.Digest  // for a blob GET, identifies the cached redirect
+	operation  string      // used in errors, such as "get manifest latest of library/nginx"
 	budget     *budget     // if nil, open creates one
 	authorizer *authorizer // set by send
 }
@@ -42,8 +42,8 @@ const (
 
 func (k requestKind) isForBlob() bool { return k == kindBlob || k == kindBlobSize }
 
-// open waits for a free slot, and sends r until it succeeds, its budget is spent or Config.Timeout has passed. The
-// caller must close the response.
+// open waits for a free request slot and then sends r. It retries until r succeeds, the retry budget is exhausted or
+// Config.Timeout has elapsed. The caller must close the response.
 func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	timeout := c.cfg.Timeout
 	if r.kind == kindPing {
@@ -52,8 +52,8 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if r.budget == nil {
 		r.budget = c.newBudget()
 	}
-	// Always attempt blob downloads, because a client that already has the manifest may no longer fall back to the
-	// upstream.
+	// Attempt blob downloads even if the upstream is marked as unreachable. Once a client has the manifest, it may no
+	// longer fall back to the upstream itself.
 	failsFast := r.kind != kindBlob && r.kind != kindPing
 	if failsFast {
 		if err := c.checkReachable(ctx); err != nil {
@@ -65,7 +65,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 		return nil, c.wrapError(ctx, r.operation, err)
 	}
 	began := time.Now()
-	if !r.kind.isForBlob() { // a cache may not respond until it has fetched the blob
+	if !r.kind.isForBlob() { // blobs are never overdue: an upstream cache may need to fetch them first
 		defer time.AfterFunc(overdueAfter, func() { c.health.record(r.kind, began, errNoFirstByte) }).Stop()
 	}
 	own, cancel := context.WithCancelCause(ctx)
@@ -77,7 +77,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	for err != nil && r.budget.retry(own, err) {
 		resp, err = c.send(own, r)
 	}
-	if !deadline.Stop() && err == nil { // the timer has cancelled own, so the body cannot be read
+	if !deadline.Stop() && err == nil { // the timeout cancelled the request, so the body is unreadable
 		_ = resp.Body.Close()
 		err = fmt.Errorf("%w: %w", oci.ErrUpstreamFailed, errNoFirstByte)
 	}
@@ -120,15 +120,15 @@ func (c *Client) recordHealth(ctx context.Context, kind requestKind, began time.
 		}
 		return
 	}
-	// If this node cannot connect, another node takes over and the request is cancelled long before it times out.
-	// Record that as a failure too.
+	// The caller cancelled the request. If it was still failing to connect after HedgeDelay, record a failure anyway,
+	// because another node takes over long before such a request times out.
 	if oci.ScopeOf(err) == oci.ScopeNode && time.Since(began) >= c.HedgeDelay() {
 		c.health.record(kind, began, &connError{errNoConnection})
 	}
 }
 
-// longToken is the size in bytes above which a token can make a request too large. Many servers accept 8 KiB for URL
-// and headers.
+// longToken is the token size in bytes above which a request may be rejected as too large. Many servers limit the URL
+// and headers to 8 KiB.
 const longToken = 4 << 10
 
 // forIdentity removes identity-specific details from an *oci.StatusError, because the error may be shared with other
@@ -138,7 +138,8 @@ func (c *Client) forIdentity(err error) error {
 	if !ok || c.identity == identityAnonymous {
 		return err
 	}
-	// A user can obtain a token so long that only some requests exceed the server's size limit.
+	// A very long token can push some requests over the server's size limit. Report this as an authorization error,
+	// because it affects only this client.
 	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && !rejection.IsPolicy() {
 		return fmt.Errorf(
 			"%w: the request was rejected with status %d, possibly because the token is too long (%d bytes)",
@@ -150,7 +151,7 @@ func (c *Client) forIdentity(err error) error {
 // send makes one attempt at r, with authentication and redirects. A status other than 200 and 206 is an error.
 func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 	r.authorizer = c.authorizer(r.repository)
-	if r.kind == kindBlob { // size requests serve as access checks, so they must reach the registry
+	if r.kind == kindBlob { // size requests bypass the redirect cache because they also check access
 		if target, ok := r.authorizer.redirects.Get(redirectKey{r.repository, r.blob}); ok {
 			return c.sendToCachedTarget(ctx, r, target)
 		}
@@ -188,7 +189,7 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	second := ""
 	switch {
 	case resp.StatusCode == http.StatusUnauthorized:
-		discard(resp) // the token request can reuse the connection
+		discard(resp) // free the connection for the token request
 		second, err = a.retryAfterChallenge(ctx, r.repository, first, resp.Header.Values("WWW-Authenticate"))
 	case resp.StatusCode == http.StatusForbidden && first != "":
 		second, err = a.retryAfterDenial(ctx, r.repository, first)
@@ -205,8 +206,8 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	return c.sendTo(ctx, r, target, second)
 }
 
-// authorizeWithoutChallenge returns an Authorization header for a registry that rejects an anonymous request without a
-// challenge. It returns "" when even /v2/ has none.
+// authorizeWithoutChallenge returns an Authorization header for a registry that rejected an anonymous request without
+// sending a challenge. It obtains a challenge from /v2/ if necessary, and returns "" if there is none.
 func (c *Client) authorizeWithoutChallenge(ctx context.Context, a *authorizer, repository string) (string, error) {
 	if c.lastChallenge.get(repository).scheme == "" && c.challengeProbes.Allow() {
 		resp, err := c.ping(ctx, a)

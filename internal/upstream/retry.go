@@ -15,8 +15,8 @@ import (
 const (
 	// maxRetryWait is the longest Retry-After honored for a new request. It is short because a client is waiting.
 	maxRetryWait = time.Second
-	// minProgress is how many bytes a stream must deliver to refill its budget, so that a connection that breaks every
-	// few bytes eventually fails.
+	// minProgress is how many bytes a stream must deliver to reset its retry budget. It ensures that a stream
+	// eventually fails if its connection breaks every few bytes.
 	minProgress = 64 << 10
 )
 
@@ -28,13 +28,13 @@ type transient struct {
 
 func (t *transient) Unwrap() error { return t.error }
 
-// A budget implements the retry policy. A request's retries, token renewals, expired redirects and resumes all draw on
-// one budget, so their counts cannot multiply. A fallback GET shares the budget of the failed HEAD. Callers may repeat
-// a failed request with a new budget; docs/protocol.md lists all retry mechanisms.
+// A budget limits the total number of attempts for one request. Retries, token renewals, expired redirects, resumes and
+// the fallback from HEAD to GET all share the budget, so their limits do not multiply. Callers may repeat a failed
+// request with a new budget; docs/protocol.md lists all retry mechanisms.
 //
 // A new request is retried up to Config.Retries times, and only for transient errors, because its caller may have a
 // cached result or another source. An open Stream is costlier to abandon, so it gets Config.Resumes attempts and also
-// waits out short rate limits. No request is retried after Config.Timeout without a response.
+// waits out short rate limits. A request that gets no response within Config.Timeout is never retried.
 type budget struct {
 	registry  *registry
 	delays    *backoff.ExponentialBackOff
@@ -61,7 +61,7 @@ func (b *budget) retry(ctx context.Context, err error) bool {
 	}
 	delay := b.delays.NextBackOff()
 	if !b.streaming {
-		delay /= 2 // the client may also have to wait for the next node's retries
+		delay /= 2 // keep it short: the client may have to wait for retries on several nodes
 	}
 	if sleep.For(ctx, max(wait, delay)) != nil {
 		return false
@@ -73,8 +73,7 @@ func (b *budget) retry(ctx context.Context, err error) bool {
 	return true
 }
 
-// isRetryable reports whether another attempt may succeed after err, and how long the upstream wants the caller to
-// wait.
+// isRetryable reports whether another attempt may succeed after err. wait is the delay requested by the upstream.
 func (b *budget) isRetryable(err error) (wait time.Duration, ok bool) {
 	if t, ok := errors.AsType[*transient](err); ok {
 		return t.wait, true
@@ -88,11 +87,10 @@ func (b *budget) isRetryable(err error) (wait time.Duration, ok bool) {
 	return 0, errors.Is(err, oci.ErrUnavailable)
 }
 
-// chargeRenewal counts a request that is repeated with a new token. Even an empty budget allows it, because otherwise
-// an expired token would look like a missing permission.
+// chargeRenewal charges the budget for repeating a request with a new token. A renewal is allowed even if the budget is
+// exhausted, because otherwise an expired token would be reported as a permission error.
 func (b *budget) chargeRenewal() { b.spent++ }
 
-// recordProgress records that a Stream has delivered n more bytes.
 func (b *budget) recordProgress(n int) {
 	b.received += n
 	if b.received >= minProgress {

@@ -11,14 +11,14 @@ import (
 // RateLimit is the pull quota most recently reported by the upstream. Values are in pulls, or -1 if unknown.
 type RateLimit struct{ Limit, Remaining int64 }
 
-// Stats contains one upstream's counters since New.
+// Stats contains the cumulative counters and current health of one upstream.
 type Stats struct {
 	Bytes           int64 // read from response bodies
 	Requests        int64 // HTTP requests, including retries and redirects
 	Responses       int64 // HTTP responses with any status
 	Failures        int64 // requests and body reads that failed with oci.ErrUnavailable
 	Retries         int64 // including resumes
-	Reread          int64 // unrequested bytes from an upstream without range support
+	Reread          int64 // bytes discarded because the upstream ignored a Range header
 	TooManyRequests int64 // responses with status 429
 	RateLimit       RateLimit
 	Problem         string // description of recent request failures, or ""
@@ -30,7 +30,7 @@ type Stats struct {
 // A Cause classifies a problem so that an operator knows how to address it.
 type Cause string
 
-// The causes of problems. The admin API shows their values.
+// Possible values of Cause. They are exposed by the admin API.
 const (
 	CauseUnknown     Cause = ""
 	CauseConnection  Cause = "connection"  // this node cannot connect or gets no response
@@ -47,7 +47,7 @@ type counters struct {
 	rateLimit atomic.Pointer[RateLimit]
 }
 
-// Stats returns the counters of all identities.
+// Stats returns the upstream's statistics, summed over all identities.
 func (c *Client) Stats() Stats {
 	n := c.counters
 	s := Stats{
@@ -55,7 +55,7 @@ func (c *Client) Stats() Stats {
 		Reread: n.discarded.Load(), TooManyRequests: n.tooManyRequests.Load(), RateLimit: RateLimit{-1, -1},
 		Responses: n.responses.Load(),
 	}
-	if _, sinceLast := c.health.canaryDenialAges(); sinceLast > problemLifetime { // an outage also makes logins fail
+	if _, sinceLast := c.health.canaryDenialAges(); sinceLast > problemLifetime { // outages also cause login errors
 		s.LoginProblem = c.loginProblem()
 	}
 	c.health.describe(&s)
@@ -65,8 +65,8 @@ func (c *Client) Stats() Stats {
 	return s
 }
 
-// Received returns Stats.Bytes. limited reports whether a configured rate limit or status 429 is currently throttling
-// downloads.
+// Received returns the total number of bytes downloaded. limited reports whether downloads are currently throttled by a
+// configured rate limit or by 429 responses.
 func (c *Client) Received() (bytes int64, limited bool) {
 	isSpent := func(l *rate.Limiter) bool { return l.Tokens() <= 0 }
 	return c.counters.bytes.Load(), c.LimitsDownloads() || slices.ContainsFunc(c.limits, isSpent)

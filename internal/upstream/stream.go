@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Stream reads a blob, and resumes after a broken or stalled connection with a Range request. The bytes are not
-// verified.
+// A Stream reads a blob from the upstream. If the connection breaks or stalls, it resumes with a Range request. It does
+// not verify the content.
 type Stream struct {
 	client  *Client
 	ctx     context.Context //nolint:containedctx // Read has no context parameter
@@ -29,9 +29,9 @@ type Stream struct {
 	err    error // sticky read error
 }
 
-// Stream requests n bytes of a blob, starting at off; a negative n means the rest of the blob. The caller must close
-// the Stream, which frees a slot of Config.MaxConcurrent. The error is ErrNoRange when the blob does not have this
-// range.
+// Stream requests n bytes of a blob, starting at off. A negative n requests the rest of the blob. It returns ErrNoRange
+// if the range cannot be satisfied. The caller must close the Stream, which counts against Config.MaxConcurrent until
+// then.
 //
 // An upstream without range support sends the whole blob. Read then discards the bytes before off (see Skip), and the
 // stream continues to the end of the blob (see End).
@@ -66,8 +66,8 @@ func (c *Client) stream(ctx context.Context, r request, off, n int64) (*Stream, 
 // End returns the offset after the last byte of the stream, or -1 when it is not known.
 func (s *Stream) End() int64 { return s.end }
 
-// Skip returns the number of unrequested bytes that the next Read must discard. A caller that cannot wait closes the
-// stream instead.
+// Skip returns the number of leading bytes that the next Read must download and discard because the upstream ignored
+// the range. The caller can close the stream if that would take too long.
 func (s *Stream) Skip() int64 { return s.skip }
 
 // Size returns the size of the whole blob, or -1 when the upstream did not send it.
@@ -115,7 +115,7 @@ func (s *Stream) accept(body *response) error {
 	if size >= 0 && s.size >= 0 && size != s.size {
 		return fmt.Errorf("%w: blob size changed from %d to %d bytes", oci.ErrUnavailable, s.size, size)
 	}
-	if !s.request.budget.streaming { // the caller has seen only the first response's size
+	if !s.request.budget.streaming { // Size must not change after the stream is opened
 		s.size = size
 	}
 	endsEarly := s.end >= 0 && size > s.end
@@ -132,10 +132,11 @@ func (s *Stream) accept(body *response) error {
 	} else if endIsOpen && s.size >= 0 {
 		s.end = s.size
 	}
-	return s.ctx.Err() // Close may have missed the new body
+	return s.ctx.Err() // fail if Close ran before the new body was stored
 }
 
-// checkRange parses a Content-Range header. HTTP allows a range that is shorter than the requested one.
+// checkRange parses a Content-Range header and checks it against the requested range. It accepts a shorter range, which
+// HTTP allows.
 func (s *Stream) checkRange(header string) (contentRange, error) {
 	r, ok := parseContentRange(header)
 	tooLong := s.end >= 0 && r.length > s.end-s.offset
@@ -151,14 +152,14 @@ func (s *Stream) checkRange(header string) (contentRange, error) {
 	return r, nil
 }
 
-// Read implements io.Reader. It resumes for as long as the stream makes progress; see Config.Resumes.
+// Read implements io.Reader. It resumes interrupted downloads, subject to Config.Resumes.
 func (s *Stream) Read(p []byte) (int, error) {
 	for s.err == nil {
 		n, err := s.readBody(p)
 		if n > 0 || err == nil {
 			s.offset += int64(n)
 			s.request.budget.recordProgress(n)
-			return n, nil // the next read returns any error again
+			return n, nil // any error recurs on the next read
 		}
 		s.err = s.resume(err)
 	}
@@ -206,7 +207,7 @@ func (s *Stream) resume(err error) error {
 			return nil
 		}
 	}
-	if err != io.EOF && s.ctx.Err() != nil { // a wrapped EOF is a broken connection
+	if err != io.EOF && s.ctx.Err() != nil { // only an unwrapped io.EOF marks the end of the stream
 		return s.wrapError(err)
 	}
 	return err
@@ -216,7 +217,7 @@ func (s *Stream) wrapError(err error) error {
 	return s.client.wrapError(s.ctx, s.request.operation, err)
 }
 
-// Close closes the stream and its connection; a concurrent Read fails. It may be called twice, and never fails.
+// Close closes the stream and interrupts any concurrent Read. It may be called more than once and always returns nil.
 func (s *Stream) Close() error {
 	s.cancel(errClosed)
 	if body := s.body.Load(); body != nil {

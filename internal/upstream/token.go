@@ -40,7 +40,8 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 		if err == nil {
 			a.tokens.SetFor(ch, token, ttl)
 		}
-		// AuthTimeout is short and the problem may be local, so scope the error to this node and let another node try.
+		// Treat a timeout as a failure of this node only, so that another node tries. AuthTimeout is short, and the
+		// problem may be local.
 		if errors.Is(err, errNoFirstByte) && oci.ScopeOf(err) != oci.ScopeNode {
 			err = &connError{errNoFirstByte}
 		}
@@ -98,7 +99,7 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 		if err != nil {
 			continue
 		}
-		// Some services reject all requests that lack credentials or a scope.
+		// A rejection is still a response: some services reject all requests without credentials or a scope.
 		if _, _, err := readTokenResponse(resp); err == nil ||
 			isDenial(err) || resp.StatusCode == http.StatusBadRequest {
 			return true
@@ -153,7 +154,7 @@ func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request,
 	return req, nil
 }
 
-// setRefreshForm turns req into the OAuth2 form of a token request, which exchanges a refresh token. See "Docker
+// setRefreshForm turns req into an OAuth2 POST request that exchanges a refresh token for an access token. See "Docker
 // Registry v2 authentication using OAuth2" in the distribution documentation.
 func setRefreshForm(req *http.Request, ch challenge, creds Credentials) {
 	form := url.Values{
@@ -204,7 +205,7 @@ func validToken(token string) bool {
 	return token != "" && len(token) <= oci.MaxTokenBytes
 }
 
-// tokenServiceURL parses the realm of a challenge. The registry chose it, so it may be wrong or hostile.
+// tokenServiceURL parses and validates the challenge's realm, which is untrusted input from the registry.
 func (g *registry) tokenServiceURL(ch challenge) (*url.URL, error) {
 	realm, err := url.Parse(ch.realm)
 	if err != nil || !isHTTP(realm) || realm.User != nil {
@@ -216,8 +217,8 @@ func (g *registry) tokenServiceURL(ch challenge) (*url.URL, error) {
 	return realm, nil
 }
 
-// maySendCredentialsTo reports whether the token service at realm may receive credentials: it is on the registry's
-// host, in its registrable domain, or on the host of Config.AuthRealm.
+// maySendCredentialsTo reports whether the token service at realm is trusted with credentials. It must be on the
+// registry's host, in the registry's registrable domain, or on the same host as Config.AuthRealm.
 func (g *registry) maySendCredentialsTo(realm *url.URL) bool {
 	host, own := strings.ToLower(realm.Hostname()), strings.ToLower(g.base.Hostname())
 	if host == own {

@@ -17,7 +17,8 @@ import (
 // maxHeaderBytes limits the size of response headers. A signed CDN URL in a Location header takes a few KiB.
 const maxHeaderBytes = 128 << 10
 
-// transports are the connection pools of one upstream. Both are the same unless the farm has a client certificate.
+// transports holds the connection pools for one upstream. plain and farm are the same transport unless the farm has a
+// client certificate.
 type transports struct {
 	plain *http.Transport
 	farm  *http.Transport
@@ -61,8 +62,9 @@ func (t *transports) closeIdle() {
 	t.farm.CloseIdleConnections()
 }
 
-// refreshCAs reloads the certificate files and returns the current transports, replacing them if the CAs have changed.
-// Unlike Reload, it preserves cached tokens and login pauses. It ignores invalid files, which may be partially written.
+// refreshCAs reloads the certificate files, replaces the transports if the CAs have changed, and returns the current
+// transports. Unlike Reload, it preserves cached tokens and login backoffs. It ignores invalid files, which may be
+// partially written.
 func (g *registry) refreshCAs(used *transports) *transports {
 	g.readingCAs.Lock()
 	defer g.readingCAs.Unlock()
@@ -84,9 +86,9 @@ func (g *registry) refreshCAs(used *transports) *transports {
 	return fresh
 }
 
-// newTransport returns a transport that uses only HTTP/1.1. HTTP/2 would split a blob into frames of 16 KiB and add
-// flow control on top of TCP. That costs 1.6 times the CPU: 1.4 s instead of 0.9 s per GiB, both ends with TLS on
-// loopback.
+// newTransport returns a transport that uses only HTTP/1.1. HTTP/2 would split blobs into 16 KiB frames and add flow
+// control on top of TCP. In a TLS loopback benchmark, HTTP/2 used 1.4 s of CPU per GiB across both ends, compared with
+// 0.9 s for HTTP/1.1.
 func newTransport(cfg Config, guard *addressGuard, roots *x509.CertPool) *http.Transport {
 	protocols := new(http.Protocols)
 	protocols.SetHTTP1(true)
@@ -101,11 +103,11 @@ func newTransport(cfg Config, guard *addressGuard, roots *x509.CertPool) *http.T
 		MaxIdleConnsPerHost:    cfg.MaxConcurrent,
 		IdleConnTimeout:        90 * time.Second,
 		MaxResponseHeaderBytes: maxHeaderBytes,
-		ReadBufferSize:         16 << 10, // larger reads bypass it
+		ReadBufferSize:         16 << 10, // large reads bypass this buffer
 	}
 }
 
-// proxyConfig returns Config.Proxy, or else the proxies of the environment.
+// proxyConfig returns the effective proxy settings. Config.Proxy takes precedence over the environment.
 func proxyConfig(cfg Config) *httpproxy.Config {
 	proxies := cfg.EnvironmentProxy
 	if cfg.Proxy != "" {
@@ -146,8 +148,8 @@ var caBundles = []string{
 	"/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem",
 }
 
-// ReadHostCAs returns the system CAs, including any added since startup, which crypto/x509 misses because it loads them
-// only once. bundle is the path of the CA bundle, or "" for the standard locations.
+// ReadHostCAs returns the system CAs, including any that were added after startup. It reads the bundle itself because
+// crypto/x509 loads the system CAs only once. bundle is the path of the CA bundle, or "" for the standard locations.
 func ReadHostCAs(bundle string) *x509.CertPool {
 	pool, files := systemCAs(), caBundles
 	if bundle != "" {

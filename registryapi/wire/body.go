@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// LimitBody sets a read deadline for an unwanted request body, and closes the connection after the response.
+// LimitBody limits the time spent reading a request body that the handler will not use. If r has a body, it sets a read
+// deadline and arranges for the connection to close after the response.
 func LimitBody(w http.ResponseWriter, r *http.Request, timeout time.Duration) {
 	if r.ContentLength == 0 {
 		return
@@ -16,11 +17,10 @@ func LimitBody(w http.ResponseWriter, r *http.Request, timeout time.Duration) {
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(timeout))
 }
 
-// maxDrainedBody limits the bytes that are read from a rejected body.
 const maxDrainedBody = 16 << 20
 
-// DrainBody reads the rest of a rejected body after the response was sent. Many clients send the whole body before they
-// read the response. If the server closed the connection earlier, they would not get it.
+// DrainBody discards the rest of a rejected request's body after the response has been written. Many clients send the
+// whole body before reading, and would miss the response if the server closed the connection early.
 func DrainBody(w http.ResponseWriter, r *http.Request) {
 	if w.Header().Get("Connection") != "close" || r.Header.Get("Expect") != "" {
 		return

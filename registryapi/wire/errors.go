@@ -54,12 +54,12 @@ type Error struct {
 	Status     int
 	Code       string
 	Message    string
-	Detail     string        // part of the client's request; never internal information
-	RetryAfter time.Duration // 0: no Retry-After header
+	Detail     string        // the offending part of the request; never internal information
+	RetryAfter time.Duration // if zero, the Retry-After header is omitted
 	Blocked    bool          // whether to set oci.BlockedHeader
 	// Challenge is the WWW-Authenticate header, or "".
 	Challenge string
-	// UnknownUpstream is the name of an upstream in the request that is not configured, or "".
+	// UnknownUpstream is the name of the requested upstream if that upstream is not configured. Otherwise it is empty.
 	UnknownUpstream string
 }
 
@@ -73,8 +73,9 @@ func (f *Error) Error() string { return fmt.Sprintf("%s: %s %s", f.Code, f.Messa
 // ErrNoFirstByte is the cancellation cause when a request times out without progress.
 var ErrNoFirstByte = fmt.Errorf("timed out waiting for data: %w", oci.ErrUnavailable)
 
-// ErrorFor converts an error into the response for the client. k is the kind of the request and selects the code of
-// a 404. An unknown error becomes status 500 without details. An error that wraps an *Error gets that response.
+// ErrorFor converts err into a response for the client. If err wraps an *Error, ErrorFor returns that Error.
+// Unrecognized errors become status 500 without details. The request kind k determines the error code of a 404
+// response.
 func ErrorFor(err error, k Kind) *Error {
 	if f, ok := errors.AsType[*Error](err); ok {
 		return f
@@ -149,7 +150,7 @@ var errorTable = []struct {
 		oci.ErrManifestInvalid,
 		NewError(http.StatusBadGateway, CodeManifestInvalid, "the upstream's manifest is invalid"),
 	},
-	// 404 instead of 5xx, so that the client falls back to the upstream immediately instead of retrying here.
+	// Use 404 rather than 5xx so that the client falls back to the upstream instead of retrying.
 	{oci.ErrUnsupported, NewError(http.StatusNotFound, CodeUnsupported, "not supported by this mirror")},
 	{oci.ErrCatalogLost, catalogLost},
 	{oci.ErrNoQuorum, noQuorum},
@@ -170,8 +171,8 @@ var upstreamFailed = NewError(http.StatusServiceUnavailable, CodeUnavailable,
 var upstreamTimeout = NewError(http.StatusServiceUnavailable, CodeUnavailable,
 	"the upstream did not send any data in time")
 
-// withFarmError returns a copy of f with the farm's error message if f attributes the failure to the upstream but err
-// is an oci.FarmError. Otherwise it returns f.
+// withFarmError avoids blaming the upstream for a failure within the farm. If f describes an upstream failure but err
+// is an oci.FarmError, it returns a copy of f with the FarmError's message. Otherwise it returns f.
 func (f *Error) withFarmError(err error) *Error {
 	fault, inFarm := errors.AsType[oci.FarmError](err)
 	if !f.isUpstreamFailure() || !inFarm {
@@ -186,8 +187,8 @@ func (f *Error) isUpstreamFailure() bool {
 	return f == upstreamUnavailable || f == upstreamFailed || f == upstreamTimeout
 }
 
-// WithUpstream returns f with the upstream's name in the message, if f describes an upstream failure and the name is
-// not empty.
+// WithUpstream returns a copy of f whose message includes the upstream's name. It returns f itself if upstream is empty
+// or f does not describe an upstream failure.
 func (f *Error) WithUpstream(upstream string) *Error {
 	if !f.isUpstreamFailure() || upstream == "" {
 		return f
@@ -246,14 +247,16 @@ type errorEntry struct {
 	Detail  any    `json:"detail"`
 }
 
-// clientsThatWait lists the User-Agent prefixes of clients that wait for a Retry-After several times before they fall
-// back to the upstream. All of them use containers/image.
+// clientsThatWait lists the User-Agent prefixes of clients built on containers/image. These clients honour Retry-After
+// and retry several times before falling back to the upstream.
 var clientsThatWait = []string{"containers/", "podman/", "skopeo/", "buildah/", "cri-o/"}
 
-// ForClient adapts f for clients that wait out Retry-After instead of falling back to the upstream. For these clients,
-// it caps Retry-After at one second and adds it to a 429 that has none. It does not modify f.
+// ForClient returns the response to send to the client with the given User-Agent. It does not modify f.
+//
+// Clients such as Podman wait and retry before falling back to the upstream. For these clients only, ForClient shortens
+// the wait by capping Retry-After at one second and setting it on every 429 response.
 func (f *Error) ForClient(userAgent string) *Error {
-	isBare := f.Status == http.StatusTooManyRequests && f.RetryAfter == 0 // these clients would back off for 30 s
+	isBare := f.Status == http.StatusTooManyRequests && f.RetryAfter == 0 // clients would otherwise wait 30 s
 	if f.RetryAfter <= time.Second && !isBare {
 		return f
 	}
@@ -268,8 +271,8 @@ func (f *Error) ForClient(userAgent string) *Error {
 	return f
 }
 
-// Write sends the status, the headers and the JSON body of f. The caller must not have sent a status before. Connection
-// errors are ignored.
+// Write sends f as an HTTP response with a JSON body, ignoring write errors. It must be called before anything else is
+// written to w.
 func (f *Error) Write(w http.ResponseWriter) {
 	entry := errorEntry{Code: f.Code, Message: f.Message}
 	if f.Detail != "" {
@@ -277,7 +280,7 @@ func (f *Error) Write(w http.ResponseWriter) {
 	}
 	body, err := json.Marshal(errorBody{Errors: []errorEntry{entry}})
 	if err != nil {
-		panic(err) // strings always marshal
+		panic(err) // marshalling strings cannot fail
 	}
 	header := w.Header()
 	header.Set("Content-Type", "application/json; charset=utf-8")
@@ -296,7 +299,7 @@ func (f *Error) Write(w http.ResponseWriter) {
 // NoQuorumRetryAfter is the Retry-After delay when the catalog has no quorum. It is longer than a leader election.
 const NoQuorumRetryAfter = 5 * time.Second
 
-// noQuorum is the response to pushes, and to reads of tags, while the catalog has no leader.
+// noQuorum is the response to pushes and tag lookups while the catalog has no leader.
 var noQuorum = &Error{
 	Status: http.StatusServiceUnavailable, Code: CodeUnavailable,
 	Message:    "the farm's catalog has no quorum, so hosted images cannot be pushed, deleted or looked up by tag",

@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// PageSize parses the query parameter n, the number of results. It returns 0 when text is empty.
+// PageSize parses the "n" query parameter, which limits the number of results. It returns 0 if text is empty.
 func PageSize(text string) (int, error) {
 	if text == "" {
 		return 0, nil
@@ -28,7 +28,7 @@ func TagList(name string, tags []string) []byte {
 		Tags []string `json:"tags"`
 	}{name, tags})
 	if err != nil {
-		panic(err) // strings always marshal
+		panic(err) // marshalling strings cannot fail
 	}
 	return body
 }

@@ -12,8 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// ActionOf returns the permission that a request needs. All requests for an upload need auth.Write, even those that
-// only read its state.
+// ActionOf returns the permission that a request needs. All upload requests need auth.Write, including status queries.
 func ActionOf(method string, q Request) auth.Action {
 	switch {
 	case q.Kind == KindUpload:
@@ -42,12 +41,12 @@ const (
 	KindCount
 )
 
-// String returns the value of the kind label of metrics, such as "manifest".
+// String returns the metric label value for k, such as "manifest".
 func (k Kind) String() string {
 	return [KindCount]string{"other", "base", "manifest", "blob", "tags", "referrers", "upload", "catalog"}[k]
 }
 
-// pathParts is a path of the distribution API, split but not yet parsed.
+// pathParts holds the unvalidated components of a Registry API path.
 type pathParts struct {
 	kind Kind
 	name string // repository name; "" for KindBase, KindRepositoryList and KindOther
@@ -101,8 +100,8 @@ func cutLast(path string) (before, after string) {
 	return path[:i], path[i+1:]
 }
 
-// isSuspicious reports whether other programs, such as proxies, could read the path of u differently. That is the case
-// for control characters, backslashes, encoded slashes, empty elements and the elements "." and "..".
+// isSuspicious reports whether a proxy or other program might interpret u's path differently from this package. A path
+// is suspicious if it contains a control character, a backslash, an encoded slash, or an empty, "." or ".." element.
 func isSuspicious(u *url.URL) bool {
 	if u.RawPath != "" && (strings.Contains(u.RawPath, "%2F") || strings.Contains(u.RawPath, "%2f")) {
 		return true
@@ -163,7 +162,6 @@ func ParseQuery(raw string) (Query, error) {
 	return q, nil
 }
 
-// field returns a pointer to the field for the query parameter key, or nil if key is unknown.
 func (q *Query) field(key string) *string {
 	switch key {
 	case "ns":
@@ -178,7 +176,6 @@ func (q *Query) field(key string) *string {
 	return nil
 }
 
-// parameterCode returns the error code for an invalid parameter.
 func parameterCode(key string) string {
 	switch key {
 	case "ns":
@@ -210,8 +207,7 @@ type Request struct {
 	Name     string // repository name as the client sent it
 }
 
-// ParseRequest parses the URL of a request into its kind, repository, and manifest reference, digest or upload ID.
-// names maps repository names to upstreams.
+// ParseRequest parses a Registry API URL. It uses names to resolve the repository name to an upstream.
 func ParseRequest(u *url.URL, names oci.Names) (Request, error) {
 	t, err := parsePath(u)
 	q := Request{Kind: t.kind, Name: t.name}
@@ -244,7 +240,7 @@ func ParseRequest(u *url.URL, names oci.Names) (Request, error) {
 	return q, err
 }
 
-// UploadsSuffix follows the repository's name in the path that starts an upload.
+// UploadsSuffix is appended to a repository's path to form the endpoint that starts an upload.
 const UploadsSuffix = "/blobs/uploads"
 
 // A Push is the parsed URL of a POST, PUT, PATCH or DELETE.
@@ -252,12 +248,13 @@ type Push struct {
 	Request
 	// Err is the error from ParseRequest. The push handler reports it, because the status depends on the method.
 	Err error
-	// Names holds the client's naming rules, for parsing the source repository of a blob mount.
+	// Names holds the rules used to resolve the repository name. They also apply to the source repository of a blob
+	// mount.
 	Names oci.Names
 }
 
-// ParsePush is like ParseRequest. It also accepts the path that starts an upload, the only repository path that may end
-// in a slash.
+// ParsePush is like ParseRequest, but also accepts the endpoint that starts an upload. That endpoint is the only
+// repository path that may end in a slash.
 func ParsePush(u *url.URL, names oci.Names) Push {
 	name, startsUpload := strings.CutSuffix(strings.TrimSuffix(u.Path, "/"), UploadsSuffix)
 	if !startsUpload || strings.HasSuffix(name, "/") {
@@ -265,21 +262,22 @@ func ParsePush(u *url.URL, names oci.Names) Push {
 		return Push{q, err, names}
 	}
 	at := *u
-	at.Path = name + UploadsSuffix + "/new" // placeholder, shorter than any real upload ID
+	at.Path = name + UploadsSuffix + "/new" // placeholder upload ID, cleared below
 	at.RawPath = strings.TrimSuffix(u.RawPath, "/")
 	q, err := ParseRequest(&at, names)
 	q.UploadID = ""
 	return Push{q, err, names}
 }
 
-// IsPartOfPush reports whether a GET or HEAD request may belong to a push, as an upload status query or a blob
-// existence check.
+// IsPartOfPush reports whether a GET or HEAD request may be part of a push. This is true of upload status queries and
+// blob existence checks.
 func (q Request) IsPartOfPush(method string) bool {
 	checksBlob := q.Kind == KindBlob && method == http.MethodHead
 	return checksBlob || q.Kind == KindUpload
 }
 
-// Location returns the API path for suffix within q's repository, preserving the client's repository name and ns.
+// Location returns the API path of q's repository followed by suffix. It preserves the repository name and the ns
+// parameter that the client sent.
 func (q Request) Location(suffix string) string {
 	path := "/v2/" + q.Name + suffix
 	if q.Query.NS != "" {

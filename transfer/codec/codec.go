@@ -25,7 +25,7 @@ func EncodeHeader(h piece.Header) *transferpb.ListHeader {
 	}
 }
 
-// DecodeList returns an empty piece list for the header that a peer has sent.
+// DecodeList creates an empty piece list from a header received from a peer.
 func DecodeList(h *transferpb.ListHeader) (*piece.List, error) {
 	d, err := oci.ParseDigest(h.GetDigest())
 	if err != nil {

@@ -32,9 +32,9 @@ type announcer struct {
 	wasSeeding bool     // the seeding state last announced
 }
 
-// choose returns the nodes to connect to when a parent has offered some. For a small blob, which needs few neighbours,
-// it prefers this node's neighbours in other swarms, because they probably pull the same image and are already
-// connected. The caller holds mu.
+// choose selects the nodes to connect to, given the nodes that a parent has offered. A small blob needs few neighbours,
+// so choose prefers recent neighbours from other swarms. They are already connected and are probably pulling the same
+// image. The caller holds mu.
 func (a *announcer) choose(offered []string) []string {
 	wanted := swarm.NeighboursFor(a.List.Count())
 	if wanted == MaxNeighbours || a.offered {
@@ -45,13 +45,13 @@ func (a *announcer) choose(offered []string) []string {
 		return ok && m.Zone != a.cfg.Self.Zone
 	})
 	shared = shared[max(0, len(shared)-wanted):]
-	fresh := min(len(offered), max(1, wanted-len(shared))) // at least one, to keep the swarm connected
+	fresh := min(len(offered), max(1, wanted-len(shared))) // use at least one offered node to keep the swarm connected
 	a.offered, a.spare = true, offered[fresh:]
 	return slices.Concat(shared, offered[:fresh])
 }
 
-// findNeighbours looks for more neighbours when the fetcher needs them. If the download is starving, it also enables
-// requests to other zones. The caller holds mu.
+// findNeighbours looks for more neighbours when the fetcher needs them. If pieces have stopped arriving, it also
+// enables requests to other zones. The caller holds mu.
 func (a *announcer) findNeighbours(now time.Duration) {
 	isStarving := a.fetcher.Starving(now)
 	if isStarving {
@@ -77,8 +77,8 @@ func (a *announcer) isBusy() bool {
 	return a.peers.IsCPUStarved() && time.Since(a.meter().Report().LastProgress) < timing.MaxHedgeDelay
 }
 
-// connect opens an Exchange stream to each of the members that is not a neighbour yet. Errors are only logged, because
-// other nodes have the pieces as well. The caller holds mu.
+// connect opens an Exchange stream to each node in ids that is not already a neighbour. Errors are only logged, because
+// the pieces are also available from other nodes. The caller holds mu.
 func (a *announcer) connect(ids []string) {
 	for _, id := range ids[:min(len(ids), swarm.MaxNeighbours)] {
 		m, ok := a.lookup(id)
@@ -139,7 +139,8 @@ func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *tra
 	return err
 }
 
-// firstHaves returns the first message of an Exchange stream and the bitmap of local pieces that it announces.
+// firstHaves builds this node's opening message for an Exchange stream. It also returns the pieces that the message
+// announces.
 func (a *announcer) firstHaves() (*transferpb.Haves, *piece.Bitmap) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -186,8 +187,8 @@ func (a *announcer) runStream(n *neighbour, stream haveStream, first *transferpb
 	}
 }
 
-// join adds n as a neighbour with the pieces in its first message, and returns the outbox for messages to it. The
-// outbox starts with the pieces that have arrived since this node's first message.
+// join adds n as a neighbour and records the pieces listed in first. It returns an outbox for messages to n. Any local
+// pieces that are missing from announced are queued in the outbox.
 func (a *announcer) join(
 	n *neighbour, first *transferpb.Haves, announced *piece.Bitmap,
 ) (*outbox.Outbox[*transferpb.Haves], error) {
@@ -268,7 +269,6 @@ func (a *announcer) leave(n *neighbour, out *outbox.Outbox[*transferpb.Haves]) {
 	}
 }
 
-// recordHaves records the pieces, load and seeding state that a neighbour has announced.
 func (a *announcer) recordHaves(n *neighbour, h *transferpb.Haves) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

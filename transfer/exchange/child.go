@@ -15,7 +15,7 @@ import (
 
 // A Child represents an incoming Register stream.
 type Child struct {
-	// Replies queues messages for the child. Closing the exchange closes it.
+	// Replies queues messages for the child. It is closed when the exchange closes.
 	Replies *outbox.Outbox[*transferpb.RegisterReply]
 
 	x    *Exchange
@@ -45,7 +45,7 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	takesScatters := x.neighbours.isSameZone(n) && q.GetDownloadLimit() == 0
 	isFetchingElsewhere := q.GetList() != nil && q.GetNeighbours() > 0
 	if isFetchingElsewhere && x.fetcher.Bitmap().Full() {
-		takesScatters = false // scatters would duplicate its requests to other holders
+		takesScatters = false // it may already be requesting the same pieces from other holders
 	}
 	have := piecesOf(q, x.List)
 	if x.isImpaired(n.node.ID) {

@@ -50,7 +50,7 @@ var (
 // client needs.
 const firstRequests = 2
 
-// maxGap is the longest pause after which a peer is still considered to be sending. It allows for one TCP
+// maxGap is how long a peer may pause before it is no longer considered to be sending. It allows for one TCP
 // retransmission.
 const maxGap = 2 * timing.Tick
 
@@ -66,15 +66,16 @@ func (d *downloader) requestPieces(now time.Duration) time.Duration {
 	if d.role.Passive || !d.fetcher.HasCandidates() {
 		return math.MaxInt64
 	}
-	// Waiting for a local limit does not count as a stall.
+	// Record progress while blocked on the memory budget, so that the wait is not mistaken for a stall.
 	if len(d.requests) == 0 && d.requestable(d.List.PieceSize()) == 0 {
 		d.meter().Record()
 	}
 	return limitWait(d.peers.Download, d.meter())
 }
 
-// requestLimit returns how many more pieces may be requested now. The download limit applies here, before a piece is
-// chosen, because a request that waited for it would count as overdue and be sent to a second neighbour.
+// requestLimit returns how many more pieces may be requested now. It applies the download rate limit before any piece
+// is chosen. If requests waited for the limit instead, they would become overdue and be duplicated to a second
+// neighbour.
 func (d *downloader) requestLimit() int {
 	if d.role.Passive {
 		return 0
@@ -89,7 +90,7 @@ func (d *downloader) requestLimit() int {
 // recordProgress tells the scheduler and the blob's meter which requests are still receiving data. It also releases the
 // memory budget held by requests to unresponsive peers.
 func (d *downloader) recordProgress(now time.Duration) {
-	typical := d.pieceTimes.Recent() // across all swarms, because a small blob provides too few samples
+	typical := d.pieceTimes.Recent() // measured across all swarms, because a small blob provides too few samples
 	for r, open := range d.requests {
 		n := d.neighbours.byHandle[r.Peer]
 		if min(now-open.sent, n.conn.Load().IdleTime()) > timing.MinHedgeDelay {
@@ -148,10 +149,10 @@ func (d *downloader) request(r swarm.Request) {
 			d.recordStored(r.Piece, r.Peer, true)
 		}
 		if err != nil && ctx.Err() != nil && d.fetcher.Has(r.Piece) {
-			d.traffic.Duplicates.Add(1) // most of the piece was already in flight
+			d.traffic.Duplicates.Add(1) // cancelled too late to avoid most of the transfer
 		}
 		if ctx.Err() != nil {
-			return // d.requests may have a later request for the same piece
+			return // don't delete the entry: it may belong to a newer request
 		}
 		delete(d.requests, r)
 		if err != nil {
@@ -207,8 +208,8 @@ func (d *downloader) requestFailed(n *neighbour, r swarm.Request, err error) {
 	}
 }
 
-// receiveScatter returns an error only if a corrupt piece arrives on an unencrypted lane. The sender must then retry
-// over TLS.
+// receiveScatter verifies and stores a scattered piece. It returns an error only if a corrupt piece arrives on an
+// unencrypted lane, in which case the sender must retry over TLS.
 func (d *downloader) receiveScatter(
 	ctx context.Context, b *bulk.Message, isParent bool,
 ) (*transferpb.ScatterReply, error) {
@@ -268,7 +269,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	if from == nil || d.fetcher.Blocked(from.handle) {
 		return nil, false
 	}
-	d.fetcher.Expect(i, d.now()) // a request for the piece is cancelled when the piece is stored
+	d.fetcher.Expect(i, d.now()) // any open request for the piece is cancelled once it is stored
 	return from, false
 }
 
@@ -317,7 +318,7 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	if err := d.hashPiece(ctx, d.List, i, parts); err != nil {
 		return err
 	}
-	// Duplicates do not count towards the blob's origin.
+	// Exclude duplicate pieces from the per-sender statistics.
 	if d.store.Lacks(d.List, i) {
 		d.traffic.Origins.Add(d.List.Digest(), from.node.ID, size)
 	}
@@ -363,9 +364,9 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 	}
 }
 
-// blameForPiece blocks n for sending a corrupt piece and notifies the observer, which may stop the swarm. An incorrect
-// piece list also makes the last piece fail verification, so for that piece n is blocked only on the second failure.
-// The caller holds mu.
+// blameForPiece blocks n for sending a corrupt piece and notifies the observer, which may stop the swarm. The last
+// piece can also fail verification because the piece list is corrupt, so n is allowed one failure on that piece. The
+// caller holds mu.
 func (d *downloader) blameForPiece(n *neighbour, i int) {
 	reason := swarm.Mismatch
 	if i == d.List.Count()-1 && !n.sentCorruptLast {

@@ -18,11 +18,11 @@ import (
 const (
 	// MaxNeighbours is the maximum number of neighbours offered to a registering node.
 	MaxNeighbours = 24
-	minNeighbours = 3 // offered even to a node that has enough
+	minNeighbours = 3 // minimum to offer, even if the node already has enough
 )
 
-// An Exchange moves the pieces of one piece list between this node and its neighbours. It drives the scheduler of
-// package swarm with a real clock and network. When a blob's piece list is replaced, so is its exchange.
+// An Exchange transfers a blob's pieces between this node and its neighbours, as scheduled by package swarm. It is tied
+// to one piece list; replacing the list requires a new Exchange.
 type Exchange struct {
 	// Each component depends only on the components above it.
 	*pieceTable
@@ -44,7 +44,7 @@ type Role struct {
 	Passive bool // requests no pieces, because the blob is not needed locally
 }
 
-// hasOwnPieces reports whether pieces enter the swarm or the zone through this node, so that others depend on it.
+// hasOwnPieces reports whether this node is the source of new pieces for its swarm or zone.
 func (r Role) hasOwnPieces() bool { return r.Root || r.Gateway }
 
 // An Observer receives the events of an exchange. It is called with the exchange's lock held and must not call back
@@ -152,14 +152,14 @@ func (x *Exchange) step() time.Duration {
 	return max(wait, 200*time.Microsecond)
 }
 
-// updateImpaired tells the fetcher which neighbours are impaired, lost or bypassed. They become the last choice for
-// requests, and a root downloads their pieces from the upstream instead. Requests in flight continue. The caller holds
-// mu.
+// updateImpaired tells the fetcher which neighbours are impaired, unresponsive or bypassed. The fetcher uses these
+// neighbours only as a last resort, and a root downloads their pieces from the upstream instead. Requests in flight are
+// not cancelled. The caller holds mu.
 func (x *Exchange) updateImpaired() {
 	for _, n := range x.neighbours.byHandle {
 		x.neighbours.checkHealth(n, x.fetcher)
 		if n.impaired {
-			x.uploads.stopScattersTo(n) // it would be slow to forward them
+			x.uploads.stopScattersTo(n) // an impaired node would be slow to forward the pieces
 		}
 	}
 }
@@ -213,14 +213,15 @@ func (x *Exchange) Accept(stream transferpb.Transfer_ExchangeServer, first *tran
 // Done returns a channel that is closed when the exchange is closed or its context is done.
 func (x *Exchange) Done() <-chan struct{} { return x.ctx.Done() }
 
-// Connect opens an Exchange stream to each of the members that is not a neighbour yet. It does not block.
+// Connect opens an Exchange stream to each node in ids that is not already a neighbour. It does not block.
 func (x *Exchange) Connect(ids []string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.streams.connect(ids)
 }
 
-// OfferNeighbours takes the nodes offered by a parent and connects to as many as the blob needs.
+// OfferNeighbours selects neighbours from the nodes offered by a parent and connects to them. A small blob may use only
+// some of the nodes.
 func (x *Exchange) OfferNeighbours(offered []string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

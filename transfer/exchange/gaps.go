@@ -4,18 +4,20 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
-// SetPeerPieces records pieces that live nodes have, so that they are not read from the upstream before those nodes
-// have had time to send them.
+// SetPeerPieces records which pieces are available from live peers. Gap excludes these pieces until MarkStalled is
+// called, which gives the peers time to send them.
 func (x *Exchange) SetPeerPieces(pieces *piece.Bitmap) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.peerPieces = pieces
 }
 
-// ExpectKnown records that all pieces with a midstate are on other nodes.
+// ExpectKnown assumes that peers can supply every piece whose midstate is known, so that these pieces are not
+// downloaded from the upstream.
 func (x *Exchange) ExpectKnown() { x.SetPeerPieces(piece.FullBitmap(x.List.Count())) }
 
-// MarkStalled stops relying on other nodes for pieces. Call it when no piece has arrived for too long.
+// MarkStalled makes the pieces that were expected from peers eligible for download from the upstream. Call it when no
+// piece has arrived for too long.
 func (x *Exchange) MarkStalled() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -23,8 +25,8 @@ func (x *Exchange) MarkStalled() {
 	x.fetcher.MarkStalled()
 }
 
-// SetBypassed stops relying on the slow node id for pieces, without cancelling requests to it. An empty id clears the
-// bypass.
+// SetBypassed marks node id as too slow to rely on for pieces. Requests already sent to the node are not cancelled. An
+// empty id clears the mark.
 func (x *Exchange) SetBypassed(id string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -32,8 +34,9 @@ func (x *Exchange) SetBypassed(id string) {
 	x.updateImpaired()
 }
 
-// missing returns a predicate that reports whether a piece must be downloaded from the upstream: it is not stored, and
-// either its midstate is unknown or no neighbour is expected to send it. The caller holds mu while using the predicate.
+// missing returns a function that reports whether piece i must be downloaded from the upstream. A piece that is not
+// stored locally must be downloaded if its midstate is unknown or no peer is expected to send it. The caller must hold
+// mu while using the function.
 func (x *Exchange) missing() func(i int) bool {
 	known := x.List.Known()
 	return func(i int) bool {
@@ -62,16 +65,16 @@ func (x *Exchange) Gap() (from, to int, ok bool) {
 	return from, x.endOfGap(from, n), from < n
 }
 
-// GapEnd returns the current end of the gap starting at from, capped at to.
+// GapEnd returns the index of the first piece after the gap that starts at index from. The result is never greater than
+// to.
 func (x *Exchange) GapEnd(from, to int) int {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return x.endOfGap(from, to)
 }
 
-// endOfGap returns the first piece in [from, to) that is not needed from the upstream, or to if all are needed. While a
-// slow node is bypassed, the gap includes the few pieces that it sent, because skipping each would cost an extra
-// request. The caller holds mu.
+// endOfGap implements GapEnd. While a slow node is bypassed, the gap extends across any pieces received from that node,
+// because skipping each one would cost an extra upstream request. The caller holds mu.
 func (x *Exchange) endOfGap(from, to int) int {
 	missing := x.missing()
 	if x.neighbours.bypassed != "" {

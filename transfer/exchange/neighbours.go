@@ -22,14 +22,14 @@ const selfHandle swarm.Peer = 0
 type neighbour struct {
 	node          member.Member
 	handle        swarm.Peer
-	conn          atomic.Pointer[peers.Conn]                  // use call for RPCs; it verifies the peer's identity
+	conn          atomic.Pointer[peers.Conn]                  // use boundConn for RPCs, to verify the peer's identity
 	exchanges     []*outbox.Outbox[*transferpb.Haves]         // open Exchange streams
 	registrations []*outbox.Outbox[*transferpb.RegisterReply] // open Register streams to this node
 	dialing       bool                                        // an outgoing Exchange stream is opening or open
-	// standby holds the pieces of a node in another zone, which are requested only if the download is starving. It is
-	// nil for same-zone nodes and when this node is a gateway.
+	// standby holds the pieces available from a neighbour in another zone. They are requested only if pieces stop
+	// arriving from this zone. standby is nil if the neighbour is in this zone or this node is a gateway.
 	standby         *piece.Bitmap
-	impaired        bool // see checkHealth
+	impaired        bool // marked as impaired in gossip, or bypassed
 	sentCorruptLast bool // its copy of the last piece failed verification
 }
 
@@ -39,7 +39,6 @@ func (n *neighbour) boundConn() grpc.ClientConnInterface {
 	return peerid.Bind(n.conn.Load(), n.node.ID)
 }
 
-// inUse reports whether there are streams to or from the node.
 func (n *neighbour) inUse() bool {
 	return len(n.exchanges) > 0 || len(n.registrations) > 0 || n.dialing
 }
@@ -53,21 +52,21 @@ type neighbourTable struct {
 	*Resources
 	byID     map[string]*neighbour
 	byHandle map[swarm.Peer]*neighbour
-	bypassed string // a slow node that counts as impaired, see Exchange.SetBypassed
+	bypassed string // ID of a slow node to treat as impaired; see Exchange.SetBypassed
 }
 
 func newNeighbourTable(r *Resources) *neighbourTable {
 	return &neighbourTable{Resources: r, byID: make(map[string]*neighbour), byHandle: make(map[swarm.Peer]*neighbour)}
 }
 
-// add returns the record of a node, and creates it if necessary. It updates the address and connection of a node
-// without Exchange streams. It does not dial.
+// add returns the neighbour for m, creating it if necessary. If the neighbour has no open Exchange streams, add also
+// refreshes its address and connection. It does not dial.
 func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 	n := t.byID[m.ID]
 	if n != nil && len(n.exchanges) > 0 {
 		return n, nil
 	}
-	c, err := t.peers.Conn(m.PeerAddr) // an unused connection may have been closed
+	c, err := t.peers.Conn(m.PeerAddr) // get it again, since an idle connection may have been closed
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +79,6 @@ func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 	return n, nil
 }
 
-// isSameZone reports whether a neighbour is in this node's zone.
 func (t *neighbourTable) isSameZone(n *neighbour) bool { return n.node.Zone == t.cfg.Self.Zone }
 
 // checkHealth updates n.impaired, and tells f whether to avoid the node.
@@ -90,7 +88,7 @@ func (t *neighbourTable) checkHealth(n *neighbour, f *swarm.Fetcher) {
 	f.SetImpaired(n.handle, n.impaired || t.peers.StatusOf(id) != peers.Responsive)
 }
 
-// registered returns how many nodes have registered with this one and are still connected.
+// registered returns the number of open Register streams to this node.
 func (t *neighbourTable) registered() int {
 	n := 0
 	for _, m := range t.byHandle {
@@ -121,7 +119,7 @@ func (t *neighbourTable) ids(handles []swarm.Peer) []string {
 	return out
 }
 
-// useStandby lets f request the standby pieces of the neighbours.
+// useStandby allows f to request pieces from neighbours in other zones.
 func (t *neighbourTable) useStandby(f *swarm.Fetcher) {
 	for _, n := range t.byHandle {
 		if n.standby != nil && len(n.exchanges) > 0 {

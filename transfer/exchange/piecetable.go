@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// A pieceTable tracks which pieces this node and its neighbours have. All components of an exchange share it. Its lock
-// also guards their state, so handling a new piece takes only one lock.
+// A pieceTable tracks which pieces this node and its neighbours have. It is shared by all components of an exchange. mu
+// also guards the state of these components, so handling a new piece requires only one lock.
 type pieceTable struct {
 	*Resources
 	List    *piece.List
@@ -65,7 +65,7 @@ func (t *pieceTable) SetWanted(off int64) {
 	t.Notify()
 }
 
-// Drop notes that piece i is no longer on this node.
+// Drop marks piece i as missing so that it is fetched again.
 func (t *pieceTable) Drop(i int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -73,8 +73,8 @@ func (t *pieceTable) Drop(i int) {
 	t.Notify()
 }
 
-// ReadPiece returns piece i in a buffer, which the caller recycles. A piece on disk that cannot be read is dropped and
-// fetched again.
+// ReadPiece returns piece i in a buffer that the caller must recycle. If a piece of a partial blob cannot be read, it
+// is dropped and fetched again.
 func (t *pieceTable) ReadPiece(ctx context.Context, i int) (*[]byte, error) {
 	buf, err := t.store.ReadPiece(ctx, t.List, i)
 	if err != nil && ctx.Err() == nil && !t.store.IsWhole() {
@@ -95,8 +95,8 @@ func (t *pieceTable) MissingBytes() int64 {
 	return int64(t.List.Count()-t.Pieces().Count()) * t.List.PieceSize()
 }
 
-// LagsBehindRoot reports whether this node lacks a piece that the root of the swarm has read. The last piece does not
-// count, because it has no midstate that would show that.
+// LagsBehindRoot reports whether this node is missing a piece that the root has already downloaded. It infers the
+// root's progress from the known midstates, so it ignores the last piece, which has no midstate.
 func (t *pieceTable) LagsBehindRoot() bool {
 	first := t.Pieces().NextClear(0)
 	return first >= 0 && first < min(t.List.Known(), t.List.Count()-1)

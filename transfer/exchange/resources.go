@@ -26,9 +26,9 @@ import (
 // Config holds the settings shared by a node's exchanges. See transfer.Config for details.
 type Config struct {
 	Self        member.Member
-	Outstanding int   // pieces
-	UploadSlots int   // pieces
-	Budget      int64 // bytes
+	Outstanding int   // initial limit on concurrent piece requests per blob
+	UploadSlots int   // initial limit on concurrent piece uploads per blob
+	Budget      int64 // limit on incoming bytes in flight
 }
 
 // Parts holds the dependencies shared by a node's exchanges.
@@ -55,7 +55,7 @@ type Resources struct {
 	start            time.Time
 	sendMeter        progress.Meter      // upload progress
 	recentNeighbours *recent.Set[string] // nodes that have recently been neighbours in any swarm
-	pieceTimes       latency.Meter       // from request to arrival, in all swarms
+	pieceTimes       latency.Meter       // latency of piece requests across all swarms
 
 	receiving atomic.Int64        // bytes of pieces in flight from peers
 	sending   sendWindow          // bytes of pieces in flight to peers
@@ -63,7 +63,7 @@ type Resources struct {
 	writing   *semaphore.Weighted // limits the bytes being hashed or written
 }
 
-// NewResources returns the Resources of a node.
+// NewResources returns the Resources to be shared by all exchanges on a node.
 func NewResources(cfg Config, parts Parts) *Resources {
 	return &Resources{
 		cfg: cfg, peers: parts.Peers, lookup: parts.Lookup, buffers: parts.Buffers, traffic: parts.Traffic,
@@ -85,14 +85,13 @@ func (r *Resources) IsBacklogged() bool { return r.sending.isBacklogged() }
 // now returns the time since the node started, which serves as the scheduler's clock.
 func (r *Resources) now() time.Duration { return time.Since(r.start) }
 
-// isImpaired reports whether gossip marks another node as impaired.
 func (r *Resources) isImpaired(node string) bool {
 	m, _ := r.lookup(node)
 	return m.Impaired
 }
 
-// sender looks up a message's sender in gossip. If gossip has not announced the node yet, it uses the description in
-// the message.
+// sender returns the member that n describes. It prefers the gossip record, and falls back to the fields of n if gossip
+// has not announced the node yet.
 func (r *Resources) sender(n *transferpb.Node) member.Member {
 	if m, ok := r.lookup(n.GetId()); ok {
 		return m
@@ -100,14 +99,15 @@ func (r *Resources) sender(n *transferpb.Node) member.Member {
 	return member.Member{ID: n.GetId(), PeerAddr: n.GetAddress(), Zone: n.GetZone()}
 }
 
-// requestable returns how many more pieces fit within Config.Budget. Upstream pieces count against the budget, but a
-// quarter of it is reserved for pieces from peers.
+// requestable returns how many more pieces can be requested without exceeding Config.Budget. Buffered upstream data
+// also counts against the budget, but a quarter of the budget is always available for pieces from peers.
 func (r *Resources) requestable(pieceSize int64) int {
 	all, fromPeers := r.cfg.Budget, r.receiving.Load()
 	return max(0, int(max(all/4-fromPeers, all-fromPeers-r.upstreamBytes())/max(pieceSize, 1)))
 }
 
-// hashPiece verifies piece i, whose bytes are in parts, against the midstates in list. It waits until a core is free.
+// hashPiece verifies piece i, whose bytes are in parts, against the midstates in list. It blocks if too many pieces are
+// already being hashed.
 func (r *Resources) hashPiece(ctx context.Context, list *piece.List, i int, parts [][]byte) error {
 	select {
 	case r.hashing <- struct{}{}:
@@ -129,21 +129,21 @@ func limitWait(limit peers.Limiter, m *progress.Meter) time.Duration {
 	return delay
 }
 
-// sendProgress returns the progress of this node's uploads. A neighbour that gets a busy response is queued behind
-// them.
+// sendProgress returns the progress of this node's uploads. It is included in busy replies, so that a waiting neighbour
+// can distinguish a busy node from a stalled node.
 func (r *Resources) sendProgress() progress.Report {
 	report := r.sendMeter.Report()
 	if r.peers.Upload.Delay() > 0 {
 		report.LastProgress = time.Now()
 	}
 	if !r.sending.isIdle() {
-		// Progress within a piece is not observable.
+		// Progress is recorded only when a piece completes, so allow extra time while a piece is in flight.
 		report.LastInFlight, report.Timeout = time.Now(), timing.StallTimeout
 	}
 	return report
 }
 
-// A recycler is a mem.BufferPool that calls after when a piece's buffer is released.
+// A recycler is a mem.BufferPool that runs a callback when a piece's buffer is released.
 type recycler struct {
 	*Resources
 	after func()

@@ -18,23 +18,23 @@ import (
 // A piece that takes twice the usual time is overdue. It no longer counts against the window, and further sends to its
 // receiver are paused.
 type sendWindow struct {
-	limit int64 // maximum window in bytes; including overdue pieces, twice this may be in flight
+	limit int64 // maximum window size in bytes; overdue pieces can raise the total in flight to twice this
 
 	mu          sync.Mutex
 	inFlight    int64
 	to          map[string]backlog // by node id
-	busySince   time.Time          // when all was last 0
+	busySince   time.Time          // when inFlight last became nonzero
 	lastSent    time.Time          // when the last send completed
 	newest      time.Time          // latest start time of any completed send
 	recentBytes float64            // exponentially decayed count of bytes sent, as of lastSent
 	avgSendTime time.Duration      // moving average of the time to send a piece
 }
 
-// minWindow is the window, in bytes, of a node that has not sent anything recently. It is raised if necessary to fit
-// two pieces.
+// minWindow is the initial window size in bytes, also used after an idle period. The window is enlarged if necessary to
+// fit two pieces.
 const minWindow = 2 << 20
 
-// A backlog is the bytes in flight to one node.
+// A backlog counts the bytes in flight to one node.
 type backlog struct {
 	onTime, overdue int64
 	pausedUntil     time.Time // applies only while a piece is overdue
@@ -44,7 +44,7 @@ type backlog struct {
 // can leak a cancelled call's buffer, leaving the piece overdue even though the receiver is healthy.
 const overduePause = 5 * time.Second
 
-// A flight is one piece in a sendWindow.
+// A flight describes a piece that is being sent to a peer.
 type flight struct {
 	node      string
 	size      int64
@@ -74,7 +74,7 @@ func (w *sendWindow) size(pieceSize int64) int64 {
 	return min(max(minWindow, 2*pieceSize, 2*int64(w.decayedBytes())), w.limit)
 }
 
-// room returns the unused bytes of a window of that size. The caller holds mu.
+// room returns the number of bytes still available in a window of the given size. The caller holds mu.
 func (w *sendWindow) room(size int64) int64 {
 	room := size
 	for _, b := range w.to {
@@ -107,7 +107,7 @@ func (w *sendWindow) markOverdue(f flight) {
 	w.add(f.node, -f.size, f.size)
 }
 
-// end removes a piece from the window. It updates the link estimates only if the piece was sent.
+// end removes a piece from the window. If isSent is true, it also updates the throughput and latency estimates.
 func (w *sendWindow) end(f flight, isSent bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -125,7 +125,7 @@ func (w *sendWindow) end(f flight, isSent bool) {
 	}
 }
 
-// add changes the backlog of a node. The caller holds mu.
+// add adds the given byte counts, which may be negative, to a node's backlog. The caller holds mu.
 func (w *sendWindow) add(node string, onTime, overdue int64) {
 	w.inFlight += onTime + overdue
 	b := w.to[node]
@@ -189,5 +189,4 @@ func (p *pipeline) record(size int64, took time.Duration, inFlight int) {
 	}
 }
 
-// extra returns the depth in excess of the minimum.
 func (p *pipeline) extra() int { return p.depth - p.minDepth }

@@ -25,8 +25,8 @@ const (
 	scattersPerNode = 2 // concurrent scatters per receiver; raised if there are few receivers
 )
 
-// An uploader serves piece requests and scatters pieces that only this node has to registered nodes. Callers hold mu,
-// except for sendPiece, sendScatter and their helpers admit and attach.
+// An uploader serves piece requests and scatters new pieces to registered nodes. Its methods must be called with mu
+// held, except for sendPiece, sendScatter, admit and attach.
 type uploader struct {
 	*pieceTable
 	neighbours *neighbourTable
@@ -45,7 +45,8 @@ type openScatter struct {
 }
 
 func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
-	// An immediate "busy" would make the neighbour poll, and a long wait for the limit would look like a stall.
+	// Wait briefly for the upload rate limit. Replying "busy" immediately would make the neighbour poll, but waiting
+	// too long would look like a stall.
 	if err := sleep.For(ctx, min(u.peers.Upload.Delay(), timing.MinHedgeDelay)); err != nil {
 		return nil, err
 	}
@@ -69,10 +70,11 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 	return reply, nil
 }
 
-// attach adds piece i to m, as a file for sendfile if asFile is true and the store allows it, or otherwise as a buffer.
-// sent is called once the data has been written to the socket.
+// attach adds piece i to m. If asFile is true and the store supports it, the piece is attached as a file so that
+// sendfile can be used. Otherwise it is read into a buffer. sent is called once the data has been written to the
+// socket.
 //
-// A disk error during sendfile appears only as a broken lane. The error is detected when the piece is resent from a
+// A disk error during sendfile is indistinguishable from a broken lane. It is detected when the piece is resent from a
 // buffer.
 func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bool, sent func()) error {
 	_, size := u.List.Bounds(i)
@@ -99,8 +101,8 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 	return nil
 }
 
-// admit begins the upload of a requested piece, or returns nil. It sets the load in head, and the status if this node
-// is busy.
+// admit starts an upload for the requested piece. It returns nil if the request is invalid or this node is busy. For a
+// valid request, it fills in head.Load, and also sets head.Status if this node is busy.
 func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *transferpb.PieceReply) *upload {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -134,7 +136,8 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 
 func (u *uploader) expectsRetry() bool { return u.now() < u.busyUntil }
 
-// ensureRoster returns the register of the swarm's nodes. The first call creates it, with this node and its pieces.
+// ensureRoster returns the roster of nodes in the swarm. The first call creates the roster and adds this node and its
+// pieces.
 func (u *uploader) ensureRoster() *swarm.Roster {
 	if u.roster != nil {
 		return u.roster
@@ -142,7 +145,7 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 	cfg := swarm.DefaultRoster(u.List.Count())
 	// On a slow link, fewer concurrent scatters let each piece arrive and be forwarded sooner.
 	cfg.Seeder.Slots, cfg.Seeder.PerPeer = u.pipeline.depth, scattersPerNode
-	cfg.Connected = func(a, b swarm.Peer) bool { // known only for this node's own connections
+	cfg.Connected = func(a, b swarm.Peer) bool { // only this node's own connections are known
 		if a != selfHandle && b != selfHandle {
 			return false
 		}
@@ -156,8 +159,9 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 	return u.roster
 }
 
-// addReceiver adds a registered node that accepts scatters. Scattering starts only once receivers outnumber the other
-// holders, because a node has no advance notice of a scatter and may already have requested the piece elsewhere.
+// addReceiver adds a registered node that accepts scatters. Scattering starts only once there are more receivers than
+// other holders. Scatters are not announced in advance, so they may duplicate pieces that a receiver has already
+// requested from those holders.
 func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	u.receivers[p] = false
 	if len(u.receivers) <= otherHolders {
@@ -171,7 +175,7 @@ func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	}
 }
 
-// mayScatter reports whether nodes have registered here, and this node gets pieces that they cannot get elsewhere.
+// mayScatter reports whether this node is a root or gateway with which a peer has registered.
 func (u *uploader) mayScatter() bool { return u.roster != nil && u.role.hasOwnPieces() }
 
 // isSeeding reports whether this node still has pieces that were never sent to another node.
@@ -203,21 +207,21 @@ func (u *uploader) setSlack(slack time.Duration) {
 	}
 }
 
-// recordHolder records that a neighbour has the whole blob.
 func (u *uploader) recordHolder(n *neighbour) {
 	if u.roster != nil {
 		u.roster.Join(n.handle, false, piece.FullBitmap(u.List.Count()), 0)
 	}
 }
 
-// recordPeerPieces records that a neighbour has these pieces, so that they are no longer scattered.
+// recordPeerPieces records that n has the given pieces, so that they are no longer scattered.
 func (u *uploader) recordPeerPieces(n *neighbour, pieces []uint32) {
 	if u.roster == nil {
 		return
 	}
 	u.roster.Have(n.handle, pieces)
 	u.roster.Seeder().RecordPeerPieces(pieces)
-	// The receiver of a scatter announces the piece before it replies.
+	// Cancel scatters of these pieces to other nodes. Leave scatters to n running, because a receiver announces a piece
+	// before it replies to the scatter.
 	u.cancelScatters(func(p swarm.Scatter) bool {
 		return p.Peer != n.handle && slices.Contains(pieces, uint32(p.Piece))
 	})
@@ -238,8 +242,9 @@ func (u *uploader) cancelScatters(match func(swarm.Scatter) bool) {
 	}
 }
 
-// scatterPieces sends each piece that no other node has to one registered node. An overdue piece is also sent to a
-// second node, and the slower scatter is cancelled. It returns the delay until the next call.
+// scatterPieces starts scatters for the pieces that no other node has yet. Each piece goes to one registered node. An
+// overdue piece is also sent to a second node, and the slower scatter is cancelled. scatterPieces returns how long to
+// wait before calling it again.
 func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	if !u.mayScatter() {
 		return math.MaxInt64
@@ -249,16 +254,16 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 		if u.neighbours.byHandle[p.Peer].isActive() {
 			s.Progress(p.Peer, p.Piece, now)
 		} else if open.upload.isOvertaken() {
-			s.RemoveTarget(p.Peer) // the call continues, and the node can still request pieces
+			s.RemoveTarget(p.Peer) // stop new scatters to this node; it can still request pieces
 		}
 		if p.Piece == 0 && u.neighbours.registered() == 1 {
-			slots = 0 // a client is waiting for this piece; don't compete for its connection
+			slots = 0 // send the first piece alone, because a client is waiting for it
 		}
 	}
 	for _, p := range s.Next(now, slots) {
 		u.scatter(p)
 	}
-	s.Overdue() // overdue calls keep running
+	s.Overdue() // clear the list of overdue scatters, but let them keep running
 	wait = math.MaxInt64
 	if u.isSeeding() {
 		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats relay this progress to waiting nodes
@@ -296,17 +301,17 @@ func (u *uploader) scatter(p swarm.Scatter) {
 	u.group.Go(func() {
 		defer cancel()
 		reply, err := u.sendScatter(ctx, n, p.Piece)
-		up.end(err == nil) // can't rely on Put: a call that fails early never releases the buffer
+		up.end(err == nil) // end it here, since a call that fails early never releases its buffer
 		u.mu.Lock()
 		defer u.mu.Unlock()
 		delete(u.scatters, p)
 		switch now := u.now(); {
-		case err != nil && ctx.Err() != nil: // another node has the piece
+		case err != nil && ctx.Err() != nil: // cancelled, usually because another node has the piece
 			s.Rejected(p.Peer, p.Piece, true, now)
 		case err != nil:
 			s.Failed(p.Peer, p.Piece, now)
 		case reply.GetAccepted():
-			u.meter().Record() // other nodes get the piece from its receiver
+			u.meter().Record() // this is progress for all nodes, since the receiver shares the piece
 			u.pipeline.record(size, time.Since(up.began), len(u.scatters)+1)
 			s.SetSlots(u.pipeline.depth)
 			u.slots.resize(u.pipeline.extra())

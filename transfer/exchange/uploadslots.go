@@ -11,16 +11,18 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// uploadSlots controls admission for a blob's uploads. Each piece needs a free slot, room in the node's send window and
-// capacity under the upload limit. It has its own lock because uploads are completed by gRPC's writer, which serves all
-// swarms and must not block on any of them.
+// uploadSlots decides when a blob's pieces may be uploaded. Each upload needs a free slot, room in the node's send
+// window and capacity under the upload rate limit.
+//
+// uploadSlots has its own lock because gRPC's writer goroutine completes the uploads. That goroutine serves all swarms,
+// so it must not block on any of them.
 type uploadSlots struct {
 	*Resources
 	freed chan struct{} // signalled when a slot is released
 
 	mu       sync.Mutex
 	shares   *swarm.Uploads
-	inFlight int // overdue pieces included
+	inFlight int // includes overdue pieces
 }
 
 // free returns how many more pieces may be sent now.
@@ -51,8 +53,10 @@ func (s *uploadSlots) isSending() bool {
 }
 
 // begin starts an upload of size bytes, or returns nil if the piece may not be sent now. It calls takeSlot only if all
-// other checks pass. The caller must call end on the result. If ctx belongs to an incoming RPC, a disconnect abandons
-// the upload, because gRPC does not free a broken connection's buffers.
+// other checks pass. The caller must call end on the result.
+//
+// If ctx belongs to an incoming RPC, the upload is abandoned when the peer disconnects, because gRPC does not free a
+// broken connection's buffers.
 func (s *uploadSlots) begin(
 	ctx context.Context, to *neighbour, size int64, takeSlot func(*swarm.Uploads) bool,
 ) *upload {
@@ -70,8 +74,8 @@ func (s *uploadSlots) begin(
 	return u
 }
 
-// An upload is a piece in flight to a neighbour. A requested upload completes when its data is written to the socket; a
-// scatter completes when the reply arrives.
+// An upload is a piece in flight to a neighbour. If the neighbour requested the piece, the upload completes when the
+// data is written to the socket. If the piece was sent unrequested (a scatter), it completes when the reply arrives.
 type upload struct {
 	slots *uploadSlots
 	to    swarm.Peer

@@ -1,2 +1,3 @@
-// Package farmtest tests how blobs move between nodes, with whole farms in virtual time.
+// Package farmtest contains integration tests for blob transfers between nodes. The tests run entire farms in virtual
+// time.
 package farmtest

@@ -16,16 +16,18 @@ import (
 )
 
 const (
-	// longRequest is the number of pieces per request while measuring a single connection. shortRequest applies with
-	// multiple connections, where read-ahead must be buffered in memory.
+	// longRequest and shortRequest are request lengths in pieces. longRequest applies while the throughput of a single
+	// connection is being measured. shortRequest applies with multiple connections, because pieces that arrive early
+	// must be buffered in memory.
 	longRequest, shortRequest = 16, 4
-	// lookaheadPieces is the number of remaining pieces at which the next request is sent, to hide its round trip.
+	// lookaheadPieces controls when a feed sends its next request. To hide the round-trip time, the request is sent
+	// while this many pieces are still unread.
 	lookaheadPieces = 3
 )
 
-// A feed delivers a blob's pieces in order. If one upstream connection does not saturate the link, it reads ahead on
-// additional connections. It never requests a byte twice, and cancels requests only on close, because aborting a
-// response wastes the data already sent. It is not safe for concurrent use.
+// A feed downloads a blob's pieces and delivers them in order. If one upstream connection does not saturate the link,
+// the feed reads ahead on additional connections. It never requests a byte twice. Requests are cancelled only by close,
+// because aborting a response wastes the data already sent. A feed is not safe for concurrent use.
 type feed struct {
 	*Upstreams
 	open      func(ctx context.Context, part Range) (Body, error)
@@ -42,13 +44,13 @@ type feed struct {
 	tuner     connTuner
 
 	arrived   atomic.Int64 // total bytes received
-	running   atomic.Int64 // requests that use a connection
-	peakConns atomic.Int64 // largest width of any request that has delivered a piece
+	running   atomic.Int64 // requests still in progress
+	peakConns atomic.Int64 // highest conns of any request that has delivered a piece
 
 	firstStored chan struct{} // closed when piece 0 from this feed is stored
 }
 
-// An upstreamRequest reads a run of pieces from one upstream response.
+// An upstreamRequest is a single request for the pieces [from, to).
 type upstreamRequest struct {
 	from, to int
 	conns    int // feed.conns when the request was sent
@@ -72,8 +74,8 @@ func (f *feed) start(r *upstreamRequest, body Body) {
 	})
 }
 
-// read splits the upstream's response into pieces and sends them to r.pieces, blocking while that channel is full. It
-// sends the request itself if body is empty.
+// read splits body into pieces and sends them to r.pieces, blocking while that channel is full. If body is empty, read
+// first requests the pieces from the upstream.
 func (f *feed) read(r *upstreamRequest, body Body) error {
 	if body.ReadCloser == nil {
 		off, _ := f.x.List.Bounds(r.from)
@@ -103,7 +105,8 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			f.recycle(buf)
 			return f.ctx.Err()
 		}
-		// Clients are waiting for the first piece, so don't compete with it for CPU by reading ahead.
+		// Clients are waiting for the first piece. Delay reading ahead until it is stored, to avoid competing for the
+		// CPU.
 		if i == 0 && r.to > 1 {
 			select {
 			case <-f.firstStored:
@@ -145,8 +148,7 @@ func (r countingReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// hasMore sends any requests that are due and reports whether the piece with index at must still be read from this
-// feed.
+// hasMore reports whether the feed will deliver the piece at the given index. It first sends any requests that are due.
 func (f *feed) hasMore(at int) bool {
 	f.requestMore()
 	return at < f.to
@@ -160,14 +162,14 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 	for len(f.requests) > 0 {
 		r := f.requests[0]
 		if r.from == 0 && r.taken == 1 {
-			runtime.Gosched() // let the clients woken by piece 0 run first
+			runtime.Gosched() // let clients waiting for piece 0 run first
 			chans.CloseOnce(f.firstStored)
 		}
 		select {
 		case buf, ok := <-r.pieces:
 			if ok {
 				r.taken++
-				// Exclude connection setup time from the measurement.
+				// Start measuring only once the new connections deliver data, so that their setup time is excluded.
 				if f.peakConns.Load() >= int64(f.conns) {
 					f.conns = f.tuner.recordTotal(f.arrived.Load(), time.Now())
 				}
@@ -185,15 +187,17 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 	return nil, fmt.Errorf("upstream sent fewer pieces of %s than expected: %w", f.x.List.Digest(), oci.ErrUnavailable)
 }
 
-// requestMore keeps each connection busy. With a single connection, it sends the next request shortly before the
-// current one finishes. It truncates the feed at the first piece available from another source.
+// requestMore sends enough requests to keep every connection busy. With a single connection, it sends the next request
+// shortly before the current one finishes. If it reaches a piece that is available from another source, it ends the
+// feed there.
 func (f *feed) requestMore() {
 	for f.requested < f.to {
 		length := longRequest
 		if f.conns > 1 {
 			length = shortRequest
 		} else if f.tuner.settled {
-			// Splitting gains nothing on one connection, and some registries scan from byte 0 for every range.
+			// Request all remaining pieces. Smaller requests are no faster on one connection, and some registries scan
+			// the blob from byte 0 for every range request.
 			length = f.to - f.requested
 		}
 		if !f.hasFreeConnection() {
@@ -248,39 +252,40 @@ func (f *feed) close() {
 }
 
 const (
-	// firstSample and laterSample are the measurement periods for one and for multiple connections. Multiple
-	// connections need longer because they pause between requests.
+	// firstSample is how long to measure throughput on a single connection. laterSample applies to multiple
+	// connections, and is longer because they pause between requests.
 	firstSample, laterSample = 700 * time.Millisecond, 2 * time.Second
-	// distantLatency is the minimum initial response time of an upstream that is considered distant.
+	// distantLatency is the threshold for a distant upstream: one whose first response takes at least this long.
 	distantLatency = 100 * time.Millisecond
-	// fastConnection is the rate, in bytes per second, above which trying all connections cannot starve the first.
+	// fastConnection is a rate in bytes per second. If throughput is at least this high, it is safe to open all
+	// connections in one step without starving the first connection.
 	fastConnection = 2e6
 	// minGain is the speedup required to keep additional connections.
 	minGain = 1.2
 )
 
-// A connTuner finds the number of connections that saturates the link by doubling it while throughput improves.
-// Connections to a distant upstream take a second to ramp up, so in that case it goes straight to the maximum, unless
-// the link may be slow.
+// A connTuner finds the number of connections that saturates the link. It doubles the number for as long as throughput
+// improves. Connections to a distant upstream take a second to ramp up, so the tuner skips straight to the maximum if
+// the upstream is distant and the link is fast.
 type connTuner struct {
 	distant  bool
 	maxConns int
-	conns    int // current number of connections
-	best     int // width with the highest throughput so far
+	conns    int
+	best     int // connection count with the highest throughput so far
 	rate     float64
 	settled  bool
 	since    time.Time // when the measurement began; zero between measurements
 	before   int64     // total bytes at the start of the measurement
 }
 
-// newConnTuner returns a pacer that starts with one connection and tries up to most. The first response took
-// responseTime.
+// newConnTuner returns a connTuner that starts with one connection and tries up to limit. responseTime is the latency
+// of the upstream's first response.
 func newConnTuner(limit int, responseTime time.Duration) connTuner {
 	return connTuner{distant: responseTime >= distantLatency, maxConns: limit, conns: 1, best: 1, settled: limit < 2}
 }
 
-// recordTotal records the total bytes received so far, including read-ahead, and returns how many connections to use
-// from now on. The result changes after each measurement until the fastest number is found.
+// recordTotal records the total bytes received so far, including read-ahead, and returns the number of connections to
+// use. That number changes after each measurement period until the tuner has found the best value.
 func (p *connTuner) recordTotal(total int64, now time.Time) int {
 	if p.settled {
 		return p.conns
@@ -302,8 +307,9 @@ func (p *connTuner) recordTotal(total int64, now time.Time) int {
 	return p.conns
 }
 
-// compare evaluates a measured rate in bytes per second. If throughput improved by minGain, it tries more connections,
-// up to p.most. Otherwise it settles on the best width so far.
+// compare adjusts the number of connections based on rate, the measured throughput in bytes per second. If throughput
+// improved by a factor of minGain, it tries more connections, up to p.maxConns. Otherwise it settles on the best number
+// so far.
 func (p *connTuner) compare(rate float64) {
 	if p.conns == 1 || rate >= minGain*p.rate {
 		p.rate, p.best = rate, p.conns

@@ -14,22 +14,23 @@ import (
 const (
 	// bytesPerBlob is the minimum buffer memory used by a download.
 	bytesPerBlob = 1 << 20
-	// smallBlob is the maximum size of a blob that does not queue behind large blobs.
+	// smallBlob is the size limit for small blobs, which have their own slots and never queue behind large blobs.
 	smallBlob = 1 << 20
-	// slowFirstPiece is how long a client waits for a blob's first piece before other downloads yield. They pause for
-	// at most maxYield per piece.
+	// slowFirstPiece is how long a client may wait for the first piece of a blob before other downloads pause to free
+	// up bandwidth. Each pause lasts at most maxYield per piece.
 	slowFirstPiece, maxYield = 500 * time.Millisecond, time.Second
-	// A download that takes longer than slowPiece per piece needs more bandwidth, so prefetches yield to it. They pause
-	// for at most maxPrefetchPause per piece, because upstreams close connections that go unread for a minute.
+	// slowPiece is the time per piece above which a download is considered slow. If a client is waiting for a slow
+	// download, prefetches pause to free up bandwidth. Each pause lasts at most maxPrefetchPause, because upstreams
+	// close connections that are not read for a minute.
 	slowPiece, maxPrefetchPause = 2 * time.Second, 20 * time.Second
 )
 
 // A readQueue limits concurrent upstream downloads. Blobs that a client is waiting for have priority over prefetches;
-// otherwise the order is first come, first served. Neither prefetches nor a single upstream, which may hang, can take
-// all slots. Small blobs have separate slots.
+// otherwise the order is first come, first served. Prefetches cannot occupy all slots, and neither can a single
+// upstream, since it may hang. Small blobs have separate slots.
 //
-// All blobs of an upstream share its bandwidth. While a client waits for the first piece of one blob, the others yield
-// to it. For as long as that blob is slow, prefetches keep yielding.
+// Downloads from the same upstream compete for bandwidth. If a client is kept waiting for a blob's first piece, the
+// other downloads pause. Prefetches continue to pause for as long as the client's download is slow.
 type readQueue struct {
 	maxRunning    int // maximum concurrent downloads
 	maxPrefetches int // maximum concurrent prefetches
@@ -44,13 +45,13 @@ type readQueue struct {
 // A queueSlot represents a running or queued download.
 type queueSlot struct {
 	upstream  string
-	wanted    *atomic.Bool  // a client waits for the blob
-	ready     chan struct{} // closed when the blob may be read
+	wanted    *atomic.Bool  // a client is waiting for the blob
+	ready     chan struct{} // closed when the download may start
 	small     bool          // the blob has at most smallBlob bytes
 	throttled bool          // paused after status 429
 	since     time.Time     // time of admission or of the latest piece
-	started   bool          // its first piece has arrived
-	slow      bool          // its last piece took longer than slowPiece
+	started   bool          // the first piece has arrived
+	slow      bool          // the latest piece took longer than slowPiece
 }
 
 // newReadQueue returns a queue with as many slots as budget bytes of memory allow.
@@ -92,7 +93,8 @@ func (q *readQueue) leave(s *queueSlot) {
 	q.admit()
 }
 
-// setThrottled records whether a blob's read is paused, which frees its slot for another blob. s may be nil.
+// setThrottled records whether a download is paused after status 429. A paused download frees its slot for another
+// blob. s may be nil.
 func (q *readQueue) setThrottled(s *queueSlot, throttled bool) {
 	if s == nil {
 		return
@@ -109,7 +111,7 @@ func (q *readQueue) recordPiece(s *queueSlot) {
 	s.started, s.slow, s.since = true, time.Since(s.since) > slowPiece, time.Now()
 }
 
-// yield pauses the read of s for as long as pauseFor requires.
+// yield pauses the download s so that more urgent downloads get its bandwidth. See pauseFor.
 func (q *readQueue) yield(ctx context.Context, s *queueSlot) error {
 	const interval = 50 * time.Millisecond
 	for waited := time.Duration(0); waited < q.pauseFor(s); waited += interval {
@@ -120,8 +122,8 @@ func (q *readQueue) yield(ctx context.Context, s *queueSlot) error {
 	return nil
 }
 
-// pauseFor returns how long s must pause between pieces to free bandwidth for blobs that clients are waiting for from
-// the same upstream.
+// pauseFor returns how long s must pause between pieces. A pause is needed if a client is waiting for another blob from
+// the same upstream and that download is slow.
 func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -141,8 +143,8 @@ func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 	return pause
 }
 
-// admit starts waiting blobs while there are free slots. Call it when a slot becomes free, or when a client begins to
-// wait for a blob.
+// admit starts queued downloads until no slots are free. Call it when a slot is released or a client starts waiting for
+// a blob.
 func (q *readQueue) admit() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -168,7 +170,7 @@ func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 		if r.small != s.small {
 			continue
 		}
-		if r.throttled && throttled < q.maxRunning { // paused downloads still use memory
+		if r.throttled && throttled < q.maxRunning { // capped because paused downloads still use memory
 			throttled++
 			continue
 		}

@@ -20,29 +20,30 @@ import (
 
 // A Blob is this node's copy of the blob that a Reader reads.
 type Blob interface {
-	// Exchange returns the exchange of the current piece list, or nil before there is a list.
+	// Exchange returns the exchange for the current piece list, or nil if there is no list yet.
 	Exchange() *exchange.Exchange
 	// Whole returns a channel that is closed once every piece is stored and verified.
 	Whole() <-chan struct{}
 	// UseList installs a piece list created by the Reader.
 	UseList(*piece.List) error
-	// IsOwnList reports whether a list comes neither from another node nor from an interrupted download.
+	// IsOwnList reports whether this download created the list, rather than receiving it from another node or restoring
+	// it from an interrupted download.
 	IsOwnList(*piece.List) bool
-	// Refute reports that the upstream contradicts a list.
+	// Refute marks a list as invalid because it does not match the upstream's data.
 	Refute(*piece.List)
 }
 
-// A Demand describes the requests that a download serves.
+// A Demand describes the requests that are waiting for a download.
 type Demand interface {
 	// Access returns the repository and credential for the next request.
 	Access() Access
-	// IsHosted reports whether that repository has no upstream.
+	// IsHosted reports whether the repository is hosted by the farm and therefore has no upstream.
 	IsHosted() bool
 	// ManifestSize returns the blob's size in bytes according to a manifest, or 0.
 	ManifestSize() int64
-	// Wanted returns the flag that is set once a client waits for the blob.
+	// Wanted returns a flag that is set once a client is waiting for the blob.
 	Wanted() *atomic.Bool
-	// Confirm reports that the upstream has sent the blob through a repository.
+	// Confirm records that the upstream served the blob from the given repository.
 	Confirm(oci.Repository)
 }
 
@@ -52,7 +53,7 @@ type Reader struct {
 	digest    oci.Digest
 	local     Blob
 	demand    Demand
-	gaps      chan struct{} // see CheckGaps
+	gaps      chan struct{} // signalled by CheckGaps
 	speed     rateMeter
 	stored    atomic.Int64 // bytes
 
@@ -69,8 +70,8 @@ func (u *Upstreams) NewReader(d oci.Digest, local Blob, demand Demand) *Reader {
 	return &Reader{upstreams: u, digest: d, local: local, demand: demand, gaps: make(chan struct{}, 1)}
 }
 
-// SetTrial sets whether the download is a trial: a speculative download in parallel with another root. A trial uses
-// only one connection.
+// SetTrial sets whether the download is a trial, which is a speculative download that runs while another node is
+// downloading the same blob. A trial uses only one connection.
 func (r *Reader) SetTrial(isTrial bool) { r.isTrial.Store(isTrial) }
 
 // CheckGaps wakes the Reader to look for pieces that other nodes are no longer expected to send.
@@ -85,11 +86,12 @@ func (r *Reader) Arrived() (bytes int64, took time.Duration) { return r.speed.re
 // Stored returns the number of bytes that the Reader has verified and stored.
 func (r *Reader) Stored() int64 { return r.stored.Load() }
 
-// ErrNoHolder indicates that no reachable member has a hosted blob. Hosted blobs have no upstream to fall back to.
+// ErrNoHolder indicates that a hosted blob is not available from any reachable member. Hosted blobs have no upstream to
+// fall back to.
 var ErrNoHolder = oci.FarmError("no reachable node has the blob")
 
-// Run downloads the pieces that no live node has until the local blob is whole. It reports progress to the meter in
-// ctx. It returns ErrNoHolder if part of a hosted blob is unavailable.
+// Run downloads the pieces that are not available from any live node. It blocks until the local blob is complete, and
+// reports progress to the meter in ctx. It returns ErrNoHolder if part of a hosted blob is unavailable.
 func (r *Reader) Run(ctx context.Context) error {
 	err := r.fillGaps(ctx)
 	if chans.IsClosed(r.local.Whole()) {
@@ -102,8 +104,8 @@ func (r *Reader) blob() upstreamBlob {
 	return upstreamBlob{access: r.demand.Access(), digest: r.digest, slot: r.slot}
 }
 
-// fillGaps reads missing pieces from the upstream until the blob is whole. While other nodes are expected to send all
-// missing pieces, it waits.
+// fillGaps downloads missing pieces from the upstream until the blob is complete. It stays idle as long as other nodes
+// are expected to send all missing pieces.
 func (r *Reader) fillGaps(ctx context.Context) error {
 	for {
 		from, to, ok := 0, -1, true
@@ -119,7 +121,7 @@ func (r *Reader) fillGaps(ctx context.Context) error {
 		if ok {
 			if err := r.readPieces(ctx, from, to); err != nil {
 				if x := r.local.Exchange(); x != nil && r.sizeFromManifest && ctx.Err() == nil {
-					_ = r.verifySize(ctx, x.List) // the manifest may be wrong
+					_ = r.verifySize(ctx, x.List) // the manifest's size may be wrong
 				}
 				return err
 			}
@@ -135,8 +137,8 @@ func (r *Reader) fillGaps(ctx context.Context) error {
 	}
 }
 
-// hashBacklog hashes pieces that are here but lie beyond the known midstates, and adds their midstates to the piece
-// list. A node that takes over from a lost owner may have such pieces.
+// hashBacklog hashes stored pieces that the piece list does not cover yet, and adds their midstates to the list. A node
+// may have such pieces after taking over from a failed owner.
 func (r *Reader) hashBacklog(ctx context.Context, x *exchange.Exchange) error {
 	for {
 		i := x.List.Known()
@@ -156,9 +158,9 @@ func (r *Reader) hashBacklog(ctx context.Context, x *exchange.Exchange) error {
 	}
 }
 
-// readPieces waits in the queue, and then reads the pieces [from, to) from the upstream in order; a to of -1 means
-// that the size is not known. It hashes and stores one piece while the next ones arrive. Errors are final, because the
-// upstream client has already retried.
+// readPieces waits for a queue slot and then downloads the pieces [from, to) in order. If the blob's size is unknown,
+// to is -1. Each piece is hashed and stored while later pieces arrive. Errors should not be retried, because the
+// upstream client has already done so.
 func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 	slot, leave, err := r.enterQueue(ctx)
 	if err != nil {
@@ -177,9 +179,9 @@ func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 	return cmp.Or(w.wait(), err)
 }
 
-// openFeed sends the first request for the pieces [from, to); a to of -1 means to the end of a blob of unknown size.
-// The response creates the piece list if there is none. It returns nil without an error when there is nothing left to
-// read. The caller closes the feed.
+// openFeed sends the first request for the pieces [from, to) and returns a feed, which the caller must close. If the
+// blob's size is unknown, to is -1. openFeed creates the piece list if there is none. It returns nil, nil if there is
+// nothing left to read.
 func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	limit := max(1, r.upstreams.connections(r.demand.Access().Repository))
 	if r.isTrial.Load() {
@@ -206,7 +208,8 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	}
 	f.depth = bufferDepth(r.upstreams.feeds.Add(1))
 	if f.depth < shortRequest || body.Skip > 0 {
-		// Concurrent downloads already saturate the link. Without range support, every request would start at byte 0.
+		// Extra connections do not help if concurrent downloads already saturate the link, or if the upstream does not
+		// support ranges and starts every response at byte 0.
 		limit = 1
 	}
 	f.tuner = newConnTuner(limit, time.Since(sent))
@@ -219,11 +222,12 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	return f, nil
 }
 
-// firstRequest plans the first upstream request for the pieces [from, to); a to of -1 means to the end.
+// firstRequest returns the byte range of the first upstream request for the pieces [from, to). If to is -1, the pieces
+// extend to the end of the blob. With multiple connections, the first request of a long download covers only
+// longRequest pieces, leaving the rest to the other connections.
 //
-// The caller must read the pieces [from, end). end is less than to when pieces have arrived meanwhile, and equals from
-// when nothing is left to read. When connections is above 1, a long read starts with only longRequest pieces, so
-// that other connections can read the rest.
+// The caller must download the pieces [from, end). If some pieces have arrived in the meantime, end is less than to. If
+// none are left, end equals from.
 func (r *Reader) firstRequest(from, to, connections int) (end int, part Range) {
 	x := r.local.Exchange()
 	if x == nil {
@@ -245,9 +249,9 @@ func (r *Reader) firstRequest(from, to, connections int) (end int, part Range) {
 	return end, part
 }
 
-// firstBytes returns how many bytes the first upstream request should fetch of a blob that has no piece list yet. The
-// result covers longRequest pieces, so that other connections can fetch the rest in parallel. It is -1, meaning the
-// whole blob, if the blob is small or connections is below 2.
+// firstBytes returns the length of the first upstream request for a blob that has no piece list yet. The request covers
+// longRequest pieces, so that other connections can fetch the rest in parallel. If the blob is small or there is only
+// one connection, firstBytes returns -1 to request the whole blob.
 func (r *Reader) firstBytes(connections int) int64 {
 	size := r.demand.ManifestSize()
 	first := longRequest * piece.SizeFor(size)
@@ -257,7 +261,7 @@ func (r *Reader) firstBytes(connections int) int64 {
 	return first
 }
 
-// useFeed checks the feed's pieces and passes them to w.
+// useFeed verifies the feed's pieces and passes them to w.
 func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 	var h *piece.Hasher
 	for i := w.next; f.hasMore(i); i++ {
@@ -276,7 +280,8 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 			return err
 		}
 		w.start(buf)
-		// Continuing costs the memory of one more piece, and saves time only if that piece has already arrived.
+		// Overlapping this write with hashing the next piece uses an extra buffer. That saves time only if the next
+		// piece has already arrived, so otherwise wait for the write.
 		if i == 0 || !f.hasBuffered() {
 			if err := w.wait(); err != nil {
 				return err
@@ -286,15 +291,15 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 	return nil
 }
 
-// A pieceWriter stores one piece while its caller hashes the next. Sequential hashing cannot be parallelized, so other
-// work is kept off the hashing goroutine.
+// A pieceWriter stores one piece in the background while its caller hashes the next. Hashing a blob cannot be
+// parallelized, so the hashing goroutine should do as little other work as possible.
 type pieceWriter struct {
 	upstreams *Upstreams
 	x         *exchange.Exchange
 	slot      *queueSlot
 	stored    *atomic.Int64 // bytes
 	group     errgroup.Group
-	next      int // the first piece that is not stored; valid after wait
+	next      int // first piece not yet stored; valid after wait
 }
 
 // start stores the next piece in the background, taking ownership of buf. The caller must call wait first.
@@ -315,7 +320,7 @@ func (w *pieceWriter) start(buf *[]byte) {
 // wait blocks until the pending write finishes and returns the first error from any write.
 func (w *pieceWriter) wait() error { return w.group.Wait() }
 
-// enterQueue blocks until the blob may be read from the upstream. The caller calls leave after the read.
+// enterQueue blocks until the download may start. The caller must call leave when the download finishes.
 func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(), err error) {
 	size, upstream := r.demand.ManifestSize(), r.demand.Access().Repository.Upstream
 	slot = r.upstreams.queue.enqueue(upstream, size > 0 && size <= smallBlob, r.demand.Wanted())
@@ -339,7 +344,8 @@ func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(),
 }
 
 // request opens a range of the blob on the upstream. If there is no piece list, it creates one using the size in the
-// response. If the reported sizes disagree, it measures the blob first. The caller must close the body.
+// response. If the upstream, manifest and list disagree on the size, it measures the blob first. The caller must close
+// the body.
 func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	x, blob := r.local.Exchange(), r.blob()
 	var list *piece.List
@@ -379,7 +385,8 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 }
 
 // checkPiece verifies piece i against the piece list, or extends the list if i is the next piece to hash. If the piece
-// contradicts a known midstate, checkPiece refutes the list, unless the list is this node's own.
+// does not match a known midstate and the list came from another node or an earlier download, checkPiece marks the list
+// as invalid.
 func (r *Reader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data []byte) error {
 	known := x.List.Known()
 	var err error

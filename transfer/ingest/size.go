@@ -14,9 +14,9 @@ import (
 // maxMeasured is the capacity of the measured-size cache.
 const maxMeasured = 4096
 
-// needsSizeCheck reports whether the blob's size must be measured before the blob is read: the sizes from the upstream,
-// the manifest and list disagree, or none of them is usable. announced is the upstream's size, negative for none. list
-// may be nil.
+// needsSizeCheck reports whether the blob must be measured before it is downloaded. This is necessary if the upstream,
+// the manifest and list disagree on the size, or if none of them provides a usable size. announced is the size reported
+// by the upstream, or negative if unknown. list may be nil.
 func (r *Reader) needsSizeCheck(list *piece.List, announced int64) bool {
 	if r.sizeVerified.Load() {
 		return false
@@ -36,8 +36,8 @@ func (r *Reader) needsSizeCheck(list *piece.List, announced int64) bool {
 	return inManifest > 0 && inManifest != announced
 }
 
-// verifySize measures the blob and refutes list if its size differs. If list is nil, it creates a list with the
-// measured size.
+// verifySize measures the blob and marks list as invalid if it has the wrong size. If list is nil, verifySize creates a
+// list with the measured size.
 func (r *Reader) verifySize(ctx context.Context, list *piece.List) error {
 	size, err := r.upstreams.measure(ctx, r.blob(), r.demand.ManifestSize())
 	if err != nil {

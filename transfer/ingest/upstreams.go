@@ -18,17 +18,18 @@ import (
 )
 
 const (
-	// maxRetryAfter is the longest Retry-After to wait for. A longer value indicates an exhausted quota.
+	// maxRetryAfter is the longest Retry-After delay that a download waits for. A longer delay indicates an exhausted
+	// quota.
 	maxRetryAfter = 30 * time.Second
-	// maxThrottled is how long a download is retried after status 429 while no other download from its upstream makes
-	// progress on this node.
+	// maxThrottled limits retries after status 429. A download fails once this node has received nothing from its
+	// upstream for this long.
 	maxThrottled = 45 * time.Second
 	// clientRetryDelay is the delay after status 429 if a client is waiting. Prefetches use the longer
 	// prefetchRetryDelay so that clients get the upstream's next free connection.
 	clientRetryDelay, prefetchRetryDelay = 500 * time.Millisecond, 10 * time.Second
 )
 
-// An OpenFunc is like Upstream.Blob, for n bytes from off.
+// An OpenFunc is like Upstream.Blob, but opens n bytes starting at offset off.
 type OpenFunc func(ctx context.Context, a Access, d oci.Digest, off, n int64) (Body, error)
 
 // Parts are the dependencies of Upstreams.
@@ -45,7 +46,7 @@ type Parts struct {
 // Upstreams coordinates a node's upstream downloads, for both swarms and pass-through requests.
 type Upstreams struct {
 	budget      int64    // bytes
-	upstream    Upstream // only open may read from it
+	upstream    Upstream // use open instead of calling upstream.Blob directly
 	connections func(oci.Repository) int
 	proxy       func() OpenFunc
 	buffers     *piece.Buffers
@@ -55,11 +56,11 @@ type Upstreams struct {
 	queue    *readQueue
 	meters   progress.Table                // combined progress, by upstream name
 	measured *lru.Cache[oci.Digest, int64] // verified sizes, cached by measure
-	feeds    atomic.Int64                  // blobs that are being read
+	feeds    atomic.Int64                  // number of active downloads
 	buffered atomic.Int64                  // bytes of pieces in memory
 }
 
-// New returns the Upstreams of a node that may keep about budget bytes of pieces in memory.
+// New returns an Upstreams that buffers up to about budget bytes of pieces in memory.
 func New(budget int64, parts Parts, log *slog.Logger) *Upstreams {
 	return &Upstreams{
 		budget: budget, upstream: parts.Upstream, connections: parts.Connections, proxy: parts.Proxy,
@@ -71,10 +72,11 @@ func New(budget int64, parts Parts, log *slog.Logger) *Upstreams {
 // Buffered returns the number of bytes downloaded but not yet stored.
 func (u *Upstreams) Buffered() int64 { return u.buffered.Load() }
 
-// Flow calls Upstream.Flow.
+// Flow returns this node's download statistics for repo's upstream.
 func (u *Upstreams) Flow(repo oci.Repository) Flow { return u.upstream.Flow(repo) }
 
-// Reprioritize starts queued reads that may run now. Call it when a client begins to wait for a blob.
+// Reprioritize starts any queued downloads that have become eligible to run. Call it when a client starts waiting for a
+// blob.
 func (u *Upstreams) Reprioritize() { u.queue.admit() }
 
 func (u *Upstreams) recycle(buf *[]byte) {
@@ -88,7 +90,8 @@ type upstreamBlob struct {
 	slot   *queueSlot // nil for pass-through requests
 }
 
-// Open is like Upstream.Blob, for bytes that are not stored. It does not wait in the queue.
+// Open is like Upstream.Blob, but is intended for data that is passed through without being stored. It bypasses the
+// download queue.
 func (u *Upstreams) Open(ctx context.Context, a Access, d oci.Digest, off, n int64) (Body, error) {
 	return u.open(ctx, upstreamBlob{access: a, digest: d}, exactRange(off, n))
 }
@@ -99,9 +102,10 @@ func (u *Upstreams) Measure(ctx context.Context, a Access, d oci.Digest, inManif
 	return u.measure(ctx, upstreamBlob{access: a, digest: d}, inManifest)
 }
 
-// open is like Upstream.Blob, but reads through another node if this one has no egress, and retries while the upstream
-// responds with 429. Many upstreams limit concurrent downloads, and a client must not get an error because the farm's
-// own prefetches have used up that limit.
+// open is like Upstream.Blob, but downloads through another node if this node has no egress.
+//
+// It also retries while the upstream responds with status 429. Many upstreams limit concurrent downloads, and a client
+// must not get an error just because the farm's prefetches have reached that limit.
 func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Body, error) {
 	r, d := blob.access, blob.digest
 	if proxy := u.proxy(); proxy != nil {
@@ -115,7 +119,7 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Bo
 	}
 	defer meter.Open(maxThrottled + maxRetryAfter)()
 	defer u.meters.Follow(meter, r.Repository.Upstream)()
-	u.queue.setThrottled(blob.slot, true) // otherwise other blobs would yield to it, and keep their connections
+	u.queue.setThrottled(blob.slot, true) // otherwise other downloads would pause for it while holding connections
 	defer u.queue.setThrottled(blob.slot, false)
 	for ok {
 		isStuck := time.Since(start) > maxThrottled && time.Since(meter.Report().LastProgress) > maxThrottled
@@ -131,7 +135,8 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Bo
 	return body, err
 }
 
-// mayRetry reports whether err is a status 429 that is worth waiting for, and returns its Retry-After.
+// mayRetry returns the Retry-After delay in err, and reports whether err is a status 429 with a delay short enough to
+// wait for.
 func mayRetry(err error) (time.Duration, bool) {
 	limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
 	if !ok {

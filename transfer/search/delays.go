@@ -6,20 +6,21 @@ import (
 )
 
 const (
-	// maxHedges is how many successors are added by hedging before this node falls back.
+	// maxHedges is the number of successors that hedging tries before this node contacts the upstream itself.
 	maxHedges = 2
-	// maxTrials is how many successors try an upstream that sends no data.
+	// maxTrials is the maximum number of successors that try an unresponsive upstream.
 	maxTrials = 3
 )
 
-// A trialRound tracks the trials of an unresponsive upstream since the search last made progress.
+// A trialRound tracks the speculative downloads (trials) from an unresponsive upstream. A new round begins whenever the
+// search makes progress.
 type trialRound struct {
 	progress     int // Request.Progress when the round began
 	triedLocally bool
 }
 
-// onHedgeTimeout adds a source, because the running sources may be waiting for an upstream that only they cannot reach.
-// It returns the time until the next hedge, or zero if there is none.
+// onHedgeTimeout starts an additional source when the hedge timer expires, because another node may be able to reach an
+// upstream that the running sources cannot. It returns the delay until the next hedge, or zero to stop hedging.
 func (m *machine) onHedgeTimeout() time.Duration {
 	if m.inSecondTry {
 		m.finish(m.err) // a second try is only worthwhile if it is fast
@@ -51,7 +52,7 @@ func (m *machine) onDelay(delay Delay) {
 	case m.inSecondTry && delay.IsUpstreamUnresponsive():
 		m.finish(m.err)
 	case isRunning(m.self):
-	// The local download enforces its own timeouts.
+	// Ignore the report, because the local download enforces its own timeouts.
 	case delay.Stalled != nil:
 		m.replaceStalled(delay)
 	case !m.upstreamFailed:
@@ -59,7 +60,8 @@ func (m *machine) onDelay(delay Delay) {
 	}
 }
 
-// replaceStalled adds a source in place of the running sources and their root. The search fails if there is none.
+// replaceStalled marks the running sources and the swarm's root as stalled, and starts a replacement. The search fails
+// if no replacement is available.
 func (m *machine) replaceStalled(delay Delay) {
 	m.markRunningStalled()
 	m.sources.get(delay.Node).stalled = true
@@ -79,8 +81,9 @@ func (m *machine) markRunningStalled() {
 	}
 }
 
-// addTrial adds the successor of a slow root. To limit upstream traffic, only that node may run a trial. If it receives
-// no upstream data either, a later delay adds the next successor.
+// addTrial starts a speculative download (trial) on the successor of the swarm's slow root. To limit upstream traffic,
+// no other node runs a trial. If the successor receives no upstream data either, the next Delay starts a trial on the
+// following successor.
 func (m *machine) addTrial(delay Delay) {
 	m.resetTrialsAfterProgress()
 	if delay.IsUpstreamUnresponsive() {

@@ -16,10 +16,11 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// maxInterruptions is how many consecutive calls to a reachable peer may be interrupted without progress.
+// maxInterruptions is the number of consecutive interrupted calls, without progress, after which a search gives up on a
+// reachable peer.
 const maxInterruptions = 3
 
-// A Searcher runs the searches of one node. Set all fields before the first call to Run.
+// A Searcher runs a node's searches. Set all fields before the first call to Run.
 type Searcher struct {
 	Self          string // this node's ID
 	AllowFallback bool   // this node may contact the upstream for content that it does not own
@@ -30,7 +31,7 @@ type Searcher struct {
 	fallbacks atomic.Int64
 }
 
-// Fallbacks returns how often this node has fallen back to the upstream.
+// Fallbacks returns the number of times this node has fallen back to the upstream.
 func (s *Searcher) Fallbacks() int64 { return s.fallbacks.Load() }
 
 // Run blocks until a source succeeds, the search fails or ctx is cancelled. It then cancels the remaining calls and
@@ -53,7 +54,7 @@ func (s *Searcher) Run(ctx context.Context, req Request) error {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-d.statusChanged: // advance reads the new status
+		case <-d.statusChanged: // wake up so that advance sees the new status
 		case <-hedge:
 			hedge = optionalTimer(m.onHedgeTimeout())
 		case delay := <-req.Delays:
@@ -143,7 +144,7 @@ func (d *driver) callRemote(ctx context.Context, c call) error {
 	}
 }
 
-// watch wakes the search whenever the peer is unresponsive.
+// watch signals d.statusChanged periodically while the peer is unresponsive. It runs until ctx is done.
 func (d *driver) watch(ctx context.Context, peer member.Member) {
 	for d.Prober.AwaitUnresponsive(ctx, peer) {
 		chans.Notify(d.statusChanged)

@@ -7,8 +7,8 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// A Farm provides this node's current knowledge of the members. Its methods do not block, and callers must not modify
-// the results. The interface is larger than usual because it covers everything that the state machine can observe.
+// A Farm provides this node's view of the farm's members. Its methods do not block, and callers must not modify the
+// results. The interface is larger than usual because it covers everything that the state machine can observe.
 type Farm interface {
 	// View returns the current ring.
 	View() *ring.View

@@ -2,8 +2,8 @@ package search
 
 import "slices"
 
-// A machine is the state of one search. The driver reports each event to onResult, onDelay or onHedgeTimeout, and then
-// calls advance to learn which calls to make.
+// A machine is the state machine for one search. The driver reports each event to onResult, onDelay or onHedgeTimeout,
+// and then executes the calls returned by advance.
 type machine struct {
 	req           Request
 	farm          Farm
@@ -15,7 +15,7 @@ type machine struct {
 
 	budget          budget
 	trials          trialRound
-	hedges          int  // how often the hedge timer has expired
+	hedges          int  // number of times the hedge timer has expired
 	noLocalRedirect bool // see Attempt.Final
 	upstreamFailed  bool // the upstream returned an error that other nodes would also receive
 	inSecondTry     bool // see Request.SecondTry
@@ -27,11 +27,11 @@ type machine struct {
 // A call instructs the driver to run Request.Local or Request.Remote.
 type call struct {
 	node       string
-	attempt    Attempt // a remote call uses only Without
+	attempt    Attempt // remote calls use only the Without field
 	isFallback bool    // this node contacts the upstream although it is not the owner
 }
 
-// A reason explains why a source is started. The zero value means that it is an owner or a redirect target.
+// A reason describes why a source is started. The zero value is used for owners and redirect targets.
 type reason struct {
 	lastResort bool
 	trial      *Delay
@@ -68,7 +68,7 @@ func (m *machine) isActive(s *source) bool {
 
 func (m *machine) hasActiveSource() bool { return slices.ContainsFunc(m.sources, m.isActive) }
 
-// start schedules a call to a node, unless one is already running. No other function starts a source.
+// start schedules a call to a node, unless one is already running. All sources are started through this method.
 func (m *machine) start(id string, why reason) {
 	s := m.sources.get(id)
 	if isRunning(s) {
@@ -90,8 +90,8 @@ func (m *machine) start(id string, why reason) {
 	m.pending = append(m.pending, c)
 }
 
-// isFallback reports whether a local call is a fallback. An isolated node never counts as the owner, because it may be
-// partitioned from the real owner.
+// isFallback reports whether a local call is a fallback to the upstream. This includes calls on an isolated node that
+// appears to be the owner, because it may be partitioned from the real owner.
 func (m *machine) isFallback(why reason) bool {
 	return !m.req.Hosted && (why.lastResort || m.farm.IsIsolated())
 }

@@ -8,17 +8,18 @@ import (
 )
 
 const (
-	// maxAttempts limits the sources that are started without progress. Nodes whose rings differ can redirect a search
-	// in a loop.
+	// maxAttempts limits how many sources a search starts without making progress. It breaks redirect loops between
+	// nodes whose rings differ.
 	maxAttempts = 32
-	// maxNodeErrors is how many nodes may fail to reach the upstream, or be denied by it, before this node falls back.
+	// maxNodeErrors is the number of node-specific errors, such as connection timeouts or denied access, after which
+	// this node contacts the upstream itself.
 	maxNodeErrors = 2
-	// maxUnresponsive is how many unresponsive nodes are skipped before this node falls back, because it may itself be
-	// partitioned.
+	// maxUnresponsive is the number of unresponsive nodes that a search skips. After that, this node may be partitioned
+	// from the farm, so it contacts the upstream itself.
 	maxUnresponsive = 3
 )
 
-// A budget counts the effort spent since the search last made progress.
+// A budget counts the attempts and errors since the search last made progress.
 type budget struct {
 	progress   int // Request.Progress when counting began
 	attempts   int
@@ -41,7 +42,7 @@ func (m *machine) addSource() {
 		m.start(m.self.id, reason{lastResort: true})
 		return
 	}
-	// Without a fallback, every remaining peer is worth trying, even if it appears to be unreachable.
+	// This node cannot fall back to the upstream, so try every remaining peer, even if it appears to be unreachable.
 	tried := slices.Concat(m.sources.ids(isUnusable), m.sources.ids(isRunning), []string{m.self.id})
 	if id := m.owner(tried); id != "" && !m.budget.isExhausted() {
 		m.start(id, reason{})
@@ -57,7 +58,7 @@ func (m *machine) addUnresponsiveOwner() {
 }
 
 // nextOwner returns the first responsive node that is neither skipped nor listed in slow, or "" if there is none. It
-// avoids impaired nodes, unless the alternative has no upstream access.
+// avoids impaired nodes, unless there is no unimpaired candidate or that candidate has no upstream access.
 func (m *machine) nextOwner(slow []string) string {
 	without := slices.Concat(m.sources.ids(isSkipped), slow)
 	avoided := slices.Concat(without, m.farm.Impaired())

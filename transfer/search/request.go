@@ -24,15 +24,16 @@ type Request struct {
 	Hosted   bool         // the content has no upstream, so Local may run even if fallback is disabled
 	Impaired bool         // treat this node as unable to store blobs, regardless of its gossip state
 	Progress func() int   // returns a counter that increases as data arrives
-	Delays   <-chan Delay // reports that the running sources are too slow
+	Delays   <-chan Delay // receives a report when the running sources are too slow
 
 	// HedgeDelay is how long to wait for a responsive source before also trying its successor. Zero disables hedging.
 	HedgeDelay time.Duration
-	// RepeatHedge adds a second successor after 1.5 times HedgeDelay, and this node after twice HedgeDelay. It is
-	// intended for cheap requests that normally take far less than HedgeDelay.
+	// RepeatHedge continues hedging after the first successor. The search tries a second successor after 1.5 times
+	// HedgeDelay, and the local node after twice HedgeDelay. It is intended for cheap requests that normally take far
+	// less than HedgeDelay.
 	RepeatHedge bool
-	// SecondTry reports whether to try one successor after the first source failed with an error that would
-	// otherwise stop the search. isLocal indicates that the source was this node.
+	// SecondTry is called if the first source fails with an error that would normally stop the search. If it returns
+	// true, the search tries one successor. isLocal indicates that the failed source was this node.
 	SecondTry func(err error, isLocal bool) bool
 }
 
@@ -46,19 +47,19 @@ func (r *Request) currentProgress() int {
 // An Attempt tells Request.Local why the search selected this node.
 type Attempt struct {
 	Without []string // the nodes that the search has skipped
-	Stalled []string // the skipped nodes that respond but make no progress; ignore their claims
+	Stalled []string // skipped nodes that respond but make no progress; Local should ignore their claims
 	Final   bool     // a previous redirect was unusable, so Local must not return a MovedError
 	Cause   error    // for a fallback, the reason why the other sources failed
 
-	// Trial is set for a speculative upstream download in parallel with slow sources. An error from Local then stops
-	// only the trial.
+	// Trial is non-nil if the call is a speculative upstream download that runs in parallel with slow sources. In that
+	// case, an error from Local stops only the trial, not the search.
 	Trial *Delay
 	Slow  []string // the nodes that the trial would replace
 }
 
 // A Delay reports that the sources of a search are responsive but too slow.
 type Delay struct {
-	Node       string  // the root of the swarm
+	Node       string  // the swarm's root, which downloads from the upstream
 	Rate       float64 // bytes per second
 	InDownload bool    // Rate measures the root's upstream download instead of the transfer to this node
 	Stalled    error   // set if there is no progress at all; the search returns it if no other source is available
@@ -81,7 +82,7 @@ type CorruptPeerDataError struct {
 func (e *CorruptPeerDataError) Error() string { return "corrupt data from a peer: " + e.Err.Error() }
 func (e *CorruptPeerDataError) Unwrap() error { return e.Err }
 
-// Request.Remote returns these errors if the problem is the peer rather than the content.
+// Request.Remote returns these errors when a failure is caused by the peer rather than the requested content.
 var (
 	// ErrInterrupted means that the call was interrupted. It is retried if the peer is reachable.
 	ErrInterrupted = oci.FarmError("the request to another node was interrupted")

@@ -6,7 +6,6 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// onResult handles the completion of a call.
 func (m *machine) onResult(id string, err error) {
 	s := m.sources.get(id)
 	s.state = idle
@@ -19,7 +18,7 @@ func (m *machine) onResult(id string, err error) {
 		return
 	}
 	if now := m.req.currentProgress(); now > m.budget.progress {
-		m.budget = budget{progress: now} // a long download may outlive many owners
+		m.budget = budget{progress: now} // reset, since a long download may fail over many times
 	}
 	if moved, ok := errors.AsType[*MovedError](err); ok {
 		m.onRedirect(s, m.sources.get(moved.Node))
@@ -47,7 +46,7 @@ func (m *machine) onNodeError(s *source, err error) {
 	if m.inSecondTry {
 		return // keep the first source's error
 	}
-	// A connectivity problem must not hide an upstream response, or a 404 would be reported as an outage.
+	// Don't overwrite an upstream response with a connectivity error. Otherwise a 404 could be reported as an outage.
 	if oci.ScopeOf(err) != oci.ScopeNode || oci.ScopeOf(m.err) == oci.ScopeNode {
 		m.err = err
 	}
@@ -73,14 +72,16 @@ func (m *machine) onUpstreamError(s *source, err error) {
 
 // finishUnlessWaiting fails the search after an upstream error, unless a source may still succeed.
 func (m *machine) finishUnlessWaiting() {
-	// During an outage, an unresponsive node may have the only copy. Wait for it, unless the search is already late.
+	// During an upstream outage, an unresponsive node may have the only copy. Keep waiting for it, unless a source has
+	// already been marked as stalled.
 	awaitUnresponsive := errors.Is(m.err, oci.ErrUpstreamFailed) && m.sources.count(isStalled) == 0
 	if !awaitUnresponsive && !m.hasActiveSource() {
 		m.finish(m.err)
 	}
 }
 
-// addSecondTry starts the successor if s was the only source so far and Request.SecondTry accepts its error.
+// addSecondTry starts the successor of the failed source s. It does so only if s was the only source so far and
+// Request.SecondTry returns true for err.
 func (m *machine) addSecondTry(s *source, err error) {
 	wasOnlySource := m.sources.count(isRunning) == 0 && m.sources.count(hasFailed) == 1
 	if !wasOnlySource || m.req.SecondTry == nil || !m.req.SecondTry(err, s == m.self) {
@@ -92,10 +93,11 @@ func (m *machine) addSecondTry(s *source, err error) {
 	}
 }
 
-// onRedirect starts the target of a redirect. If that yields no active source, the redirect counts as a failure of its
-// sender, except that the local node gets one final attempt.
+// onRedirect follows a redirect by starting its target. If the target cannot be started or is not active, the node that
+// sent the redirect is marked as failed. If that is the local node, it first gets one more attempt, in which it may not
+// redirect.
 func (m *machine) onRedirect(from, to *source) {
-	if hasFailed(to) && !to.revived { // it may have restarted
+	if hasFailed(to) && !to.revived { // the target may have restarted since it failed
 		to.state = idle
 		to.revived = true
 	}

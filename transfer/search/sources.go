@@ -1,15 +1,15 @@
 package search
 
-// A source records what a search knows about one node, which may be the local node.
+// A source holds a search's state for one node, which may be the local node.
 type source struct {
 	id      string
 	state   state
 	isTrial bool // the latest call is a local trial
 
-	// These flags are independent of state and survive its changes.
-	stalled bool // it was too slow, so the search no longer relies on it
-	revived bool // a redirect has already given it a second chance after a failure
-	starved bool // it has received no upstream data since the search last made progress
+	// These flags are preserved when state changes.
+	stalled bool // too slow, so the search no longer relies on this node
+	revived bool // already retried once because of a redirect
+	starved bool // has received no upstream data since the search last made progress
 }
 
 type state int
@@ -17,7 +17,7 @@ type state int
 const (
 	idle     state = iota // not called yet, or may be called again
 	running               // a call is in progress
-	failed                // may be called again only if a redirect revives it
+	failed                // called again only if a redirect points to it
 	excluded              // listed in Request.Without, and never called
 )
 

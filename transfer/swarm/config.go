@@ -9,39 +9,41 @@ import (
 // MaxNeighbours is the maximum number of neighbours that a Fetcher can track.
 const MaxNeighbours = 64
 
-// A Config holds the settings of a node for one swarm.
+// A Config holds a node's settings for one swarm.
 type Config struct {
-	// Pieces is the number of pieces of the blob; it has no default.
+	// Pieces is the number of pieces in the blob. It is required.
 	Pieces int
-	// Outstanding limits the pieces in flight to this node, including scatters. Overdue requests do not count, but the
-	// total is capped at three times this value. The default is 8.
+	// Outstanding limits the pieces in flight to this node, including unrequested pieces (scatters). Overdue pieces are
+	// excluded from the limit, but the total never exceeds three times this value. The default is 8.
 	Outstanding int
-	// WantedOutstanding limits how many outstanding requests are prioritized for the local client. All clients read
-	// from the start, so without a limit nodes would fetch the same pieces and have nothing to exchange. The default is
-	// 2.
+	// WantedOutstanding limits the outstanding requests for pieces that the local client is waiting for. All clients
+	// read a blob from the start, so without a limit, nodes would fetch the same pieces and have nothing to exchange.
+	// The default is 2.
 	WantedOutstanding int
 	// HaveInterval is the maximum delay before announcing a new piece. Rare pieces are announced immediately. The
 	// default is 5 ms.
 	HaveInterval time.Duration
 	// BusyRetry is the initial backoff for a busy peer that did not specify a retry delay. The default is 2 ms.
 	BusyRetry time.Duration
-	// StallAfter is how long a node may receive nothing before it is considered starving. A request is never cancelled
-	// just for being slow. Once it is overdue, it is also sent to a second neighbour. The default is 2 s.
+	// StallAfter is how long a node may receive nothing before it is considered starving. The default is 2 s.
+	//
+	// A request is never cancelled just for being slow. Instead, an overdue piece is also requested from a second
+	// neighbour.
 	StallAfter time.Duration
 	// SeederDelay is how long a node waits for other neighbours before requesting a piece from a seeding peer. On a
 	// slow link, a piece scattered to another node can take this long to arrive, and asking sooner would waste the
 	// seeder's bandwidth on duplicates. The default is 1 s.
 	SeederDelay time.Duration
-	// MinPeers is the neighbour count below which a node requests more. When upload capacity is scarce, nodes with
-	// fewer neighbours get a smaller share. The default is NeighboursFor(Pieces).
+	// MinPeers is the minimum number of neighbours. A node with fewer requests more, because it would otherwise get a
+	// smaller share when upload capacity is scarce. The default is NeighboursFor(Pieces).
 	MinPeers int
 }
 
-// NeighboursFor returns how many neighbours a node wants for a blob with this number of pieces. Each neighbour costs a
-// handshake, which only pays off if pieces are exchanged.
+// NeighboursFor returns the target number of neighbours for a blob with the given number of pieces. Small blobs use
+// fewer neighbours, because each neighbour costs a handshake and there are few pieces to exchange.
 func NeighboursFor(pieces int) int { return min(max(3, pieces/2), 24) }
 
-// Default returns the default configuration for a blob with this number of pieces.
+// Default returns the default configuration for a blob with the given number of pieces.
 func Default(pieces int) Config {
 	return Config{
 		Pieces: pieces, Outstanding: 8, WantedOutstanding: 2, HaveInterval: 5 * time.Millisecond,

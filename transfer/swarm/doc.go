@@ -4,12 +4,11 @@
 // and asks what to do next. Package exchange drives it over gRPC, and test/p2psim drives it with thousands of simulated
 // hosts. Start reading in fetcher.go and next.go. The main types are:
 //
-//   - Fetcher is one node's side of a swarm: which piece to request from which neighbour, and what to announce to
-//     neighbours.
-//   - Uploads shares a node's upload slots between the peers that request pieces.
-//   - Seeder scatters the pieces that only one node has to different peers, each piece once before any piece twice.
-//   - Roster is the owner's list of members: it gives them neighbours, and knows which pieces no member has.
-//   - Tree delegates the nodes of a large swarm to those that have registered before.
+//   - Fetcher decides which pieces to request from which neighbours, and which pieces to announce.
+//   - Uploads divides a node's upload slots among the peers that request pieces.
+//   - Seeder distributes pieces that only this node has, by sending them to peers unrequested ("scattering").
+//   - Roster tracks a swarm's members on the owner and assigns their neighbours.
+//   - Tree spreads registrations in a large swarm by delegating new nodes to existing members.
 //
 // Pieces are requested rarest first. They are bucketed by the number of neighbours that have them, and each piece's
 // holders are stored as a 64-bit mask, so decisions stay cheap even with thousands of pieces.

@@ -10,10 +10,11 @@ import (
 
 // A PeerInfo describes a neighbour.
 type PeerInfo struct {
-	// OtherZone marks a peer in another zone. It loses ties against other peers, and never gets a duplicate request.
+	// OtherZone marks a peer in another zone. Equally loaded peers in the local zone are preferred, and duplicate
+	// requests are never sent to other zones.
 	OtherZone bool
-	// Seeding marks a peer that has not yet sent each of its pieces once. It is used only after waiting
-	// Config.SeederDelay for other neighbours.
+	// Seeding marks a peer that is still distributing the first copy of its pieces. The Fetcher requests pieces from it
+	// only after waiting Config.SeederDelay for other neighbours.
 	Seeding bool
 }
 
@@ -28,7 +29,8 @@ type Request struct {
 	LastResort bool
 }
 
-// Urgent reports whether the request may take a peer's last upload slot, which Uploads reserves.
+// Urgent reports whether the request may use the upload slot that each peer reserves for urgent requests. See
+// Uploads.Admit.
 func (r Request) Urgent() bool { return r.Duplicate || r.LastResort }
 
 // A Reason describes why a request failed.
@@ -48,7 +50,7 @@ type Fetcher struct {
 
 	has         *piece.Bitmap // pieces that this node has
 	known       int           // pieces below this index can be verified and requested
-	wanted      span          // pieces that the local client waits for
+	wanted      span          // pieces that the local client is waiting for
 	wantedSince time.Duration // when the client started waiting for wanted.from
 	order       *order        // requestable pieces, by rarity
 
@@ -65,7 +67,7 @@ type Fetcher struct {
 
 	pending     pending
 	pieceTime   estimate      // time from request to arrival
-	idleSince   time.Duration // when the fetcher ran out of pieces to request despite spare capacity, or never
+	idleSince   time.Duration // start of the current period with spare capacity but nothing to request, or never
 	lastArrival time.Duration
 	slack       time.Duration // see SetSlack
 	search      search
@@ -116,7 +118,7 @@ func (f *Fetcher) SetKnown(n int) {
 // empty range means that the client is not waiting.
 func (f *Fetcher) SetWanted(from, to int) {
 	if from != f.wanted.from {
-		f.wantedSince = never // Next sets it
+		f.wantedSince = never // restart the wait at the next call to Next
 	}
 	f.wanted = span{max(from, 0), min(to, f.cfg.Pieces)}
 }
@@ -143,9 +145,9 @@ func (f *Fetcher) Outstanding() int { return len(f.pending.all) - f.pending.over
 // HasCandidates reports whether a neighbour has a verifiable piece that is neither stored nor in flight.
 func (f *Fetcher) HasCandidates() bool { return f.order.count > 0 }
 
-// Expect records that a piece will arrive unrequested, from a scatter or the upstream. The index must be in range. The
-// piece counts as outstanding and is not requested until it is overdue. If it is already stored or in flight, Expect
-// does nothing and returns false.
+// Expect records that a piece will arrive without a request, either as a scatter or from the upstream. The piece is
+// then treated as outstanding and is not requested unless it becomes overdue. Expect returns false and does nothing if
+// the piece is already stored or in flight. The index must be in range.
 func (f *Fetcher) Expect(piece int, now time.Duration) bool {
 	if f.has.Has(piece) || f.pending.perPiece[piece] > 0 {
 		return false
@@ -161,15 +163,15 @@ func (f *Fetcher) Unexpect(piece int) {
 	}
 }
 
-// Stored records that the node has a new, verified piece that it did not request: it was scattered, or
-// came from the upstream or the disk. It returns false when the node had the piece already.
-// Requests for the piece are added to Cancels.
+// Stored records that the node has stored a verified piece without requesting it from a neighbour. The piece may come
+// from a scatter, the upstream or the disk. Pending requests for it are added to Cancels. Stored returns false if the
+// node already had the piece.
 func (f *Fetcher) Stored(piece int, now time.Duration) bool {
 	return f.store(int32(piece), notRequested, now)
 }
 
-// Received records that a piece requested from p has been verified and stored, and adds other requests for it to
-// Cancels. It returns false if the node already had the piece.
+// Received records that a piece requested from p has been verified and stored. Any other requests for the piece are
+// added to Cancels. Received returns false if the node already had the piece.
 func (f *Fetcher) Received(p Peer, piece int, now time.Duration) bool {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -178,17 +180,17 @@ func (f *Fetcher) Received(p Peer, piece int, now time.Duration) bool {
 	return f.store(int32(piece), s, now)
 }
 
-// Drop records that the node has lost a piece, for example to a bad disk. The piece is requested
-// again. It does nothing when the node does not have the piece.
+// Drop records that the node no longer has a piece, for example because of a disk error, so that the piece is requested
+// again. It does nothing if the node does not have the piece.
 func (f *Fetcher) Drop(piece int) {
 	if f.has.Clear(piece) {
 		f.updateOrder(int32(piece))
 	}
 }
 
-// store marks a piece from the neighbour in slot as present and queues its announcement. It removes all pending
-// requests for the piece, adding requests to other neighbours to Cancels. It returns false if the node already had the
-// piece.
+// store marks a piece as present and queues its announcement. slot identifies the neighbour that sent it. Pending
+// requests for the piece are removed, and any sent to other neighbours are added to Cancels. store returns false if the
+// node already had the piece.
 func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := f.pending.all[i]
@@ -211,8 +213,8 @@ func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 	return true
 }
 
-// updateOrder adds, moves or removes piece p in f.order, and must be called whenever the piece's state changes. Adding
-// p also removes its holders from f.useless.
+// updateOrder adds, moves or removes piece p in f.order. It must be called whenever the piece's state changes. Adding p
+// also removes its holders from f.uninteresting.
 func (f *Fetcher) updateOrder(p int32) {
 	i := int(p)
 	requestable := i < f.known && f.pending.perPiece[p] == 0 && f.holders[p] != 0 && !f.has.Has(i)

@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// rareThreshold is the rarity threshold: a piece held by at most this many neighbours is announced immediately.
+// rareThreshold determines which pieces are rare. A piece is rare if at most this many neighbours have it. Rare pieces
+// are announced immediately.
 const rareThreshold = 2
 
 // A Batch announces new pieces to one neighbour.
@@ -23,7 +24,7 @@ type haveQueue struct {
 	buffer  []uint32      // backing array for the pieces in batches
 }
 
-// announce queues a piece for the next batches. A rare piece makes them due immediately.
+// announce queues a piece to be announced to neighbours. If the piece is rare, the announcement is due immediately.
 func (f *Fetcher) announce(piece int32, now time.Duration) {
 	f.haves.log = append(f.haves.log, piece)
 	wait := f.cfg.HaveInterval
@@ -33,8 +34,9 @@ func (f *Fetcher) announce(piece int32, now time.Duration) {
 	f.haves.due = min(f.haves.due, now+wait)
 }
 
-// Haves returns a batch of new pieces for each neighbour and marks them as announced, omitting pieces that the
-// neighbour has. It returns nil if no announcements are due. The result is valid until the next method call.
+// Haves returns the announcements to send now, one batch per neighbour, and marks their pieces as announced. Each batch
+// omits the pieces that the neighbour already has. Haves returns nil if no announcements are due. The result is valid
+// until the next method call.
 func (f *Fetcher) Haves(now time.Duration) []Batch {
 	f.haves.batches, f.haves.buffer = f.haves.batches[:0], f.haves.buffer[:0]
 	if now < f.haves.due {
@@ -63,7 +65,7 @@ func (f *Fetcher) TakeHaves(p Peer) []uint32 {
 	return f.haves.buffer
 }
 
-// collectHaves appends the unannounced pieces that the neighbour in slot s lacks to f.news.buffer and marks them as
+// collectHaves appends the pieces to announce to the neighbour in slot s to f.haves.buffer, and marks them as
 // announced. It reports whether there were any.
 func (f *Fetcher) collectHaves(s int8) bool {
 	n := &f.slots[s]

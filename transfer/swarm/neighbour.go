@@ -18,7 +18,7 @@ type neighbour struct {
 	busyUntil time.Duration // earliest time of the next request
 	failures  int           // consecutive busy replies and failures
 	pieceTime estimate
-	announced int // number of news.log entries already announced
+	announced int // number of haves.log entries already announced
 }
 
 // AddPeer adds p as a neighbour with the pieces in have, which may be nil. The caller must send p this node's bitmap.
@@ -48,8 +48,8 @@ func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 	return true
 }
 
-// RemovePeer removes a neighbour and adds all requests to it to Cancels, so that the pieces can be requested from
-// others. It does nothing when p is not a neighbour.
+// RemovePeer removes neighbour p. Its pending requests are added to Cancels, and their pieces can be requested from
+// other neighbours. RemovePeer does nothing if p is not a neighbour.
 func (f *Fetcher) RemovePeer(p Peer) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -115,9 +115,9 @@ func (f *Fetcher) setSeeding(s int8, seeding bool) {
 	}
 }
 
-// SetImpaired records whether neighbour p is known to be slow. Such a neighbour is the last choice for requests. A
-// request to it continues, but is overdue as soon as a healthy neighbour has the piece. SetImpaired ignores unknown
-// neighbours.
+// SetImpaired records whether neighbour p is known to be slow. An impaired neighbour is the last choice for new
+// requests. Its pending requests continue, but become overdue as soon as a healthy neighbour has the piece. SetImpaired
+// ignores unknown neighbours.
 func (f *Fetcher) SetImpaired(p Peer, impaired bool) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -141,8 +141,8 @@ func (f *Fetcher) addHolder(s int8, piece int32) {
 	f.uninteresting &^= bit
 }
 
-// Load records how many upload slots p reports in use. Negative values are treated as 0, because they would attract all
-// requests.
+// Load records the number of busy upload slots that p has reported. Negative values are treated as 0, because p would
+// otherwise attract all requests.
 func (f *Fetcher) Load(p Peer, load int) {
 	if s, ok := f.slotOf[p]; ok {
 		f.slots[s].load = max(0, load)
@@ -186,9 +186,11 @@ func (f *Fetcher) Progress(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Postpone extends a request's deadline to until, because p is still sending. All swarms share a node's link, so a late
-// piece is often just queued behind others. Measured from when the request was sent, the extension is limited to
-// Config.StallAfter or four times the fastest other neighbour's mean piece time, whichever is longer.
+// Postpone extends the deadline of a request to the given time. Call it when p is still sending data. All swarms share
+// a node's link, so a late piece is often just queued behind other pieces.
+//
+// The extension is limited. Measured from when the request was sent, it cannot exceed Config.StallAfter or four times
+// the mean piece time of the fastest other neighbour, whichever is longer.
 func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -236,10 +238,11 @@ func (f *Fetcher) Failed(p Peer, piece int, reason Reason, now time.Duration) {
 	n.failures++
 }
 
-// MarkStalled stops relying on each current neighbour until it sends a piece. Their requests stay open.
+// MarkStalled marks all current neighbours as stalled, so that Held ignores each one until it delivers a piece. Pending
+// requests are not cancelled.
 func (f *Fetcher) MarkStalled() { f.stalled = f.present }
 
-// Begin records the start of the download. Starving measures from this time until the first piece arrives.
+// Begin records when the download started. Until the first piece arrives, Starving measures the wait from this time.
 func (f *Fetcher) Begin(now time.Duration) { f.lastArrival = now }
 
 // Starving reports whether pieces are missing and none has arrived for Config.StallAfter. A starving node falls back to
@@ -254,15 +257,16 @@ const (
 	maxSearchWait = 10 * time.Second
 )
 
-// A search bounds how often a node requests more neighbours.
+// A search holds the backoff state for requesting more neighbours.
 type search struct {
 	at   time.Duration // earliest time of the next request
 	wait time.Duration // current backoff interval
 }
 
-// NeedsPeers reports whether to request more neighbours from the owner: pieces are missing, and the node is starving or
-// has fewer than Config.MinPeers neighbours. The first call returns false, because the initial neighbours may still be
-// connecting. True results are spaced with exponential backoff.
+// NeedsPeers reports whether the node should request more neighbours from the owner. A node with missing pieces needs
+// more if it is starving or has fewer than Config.MinPeers neighbours. The first time this happens, NeedsPeers returns
+// false, because the initial neighbours may still be connecting. After that, it returns true at exponentially
+// increasing intervals.
 func (f *Fetcher) NeedsPeers(now time.Duration) bool {
 	if now < f.search.at || f.has.Full() {
 		return false

@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// lightLoad is the maximum load at which a peer is preferred over busier peers with rarer pieces.
+// lightLoad is the maximum number of uploads on a lightly loaded peer. Such peers are preferred even if busier peers
+// have rarer pieces.
 const lightLoad = 2
 
 // Next returns up to budget requests and marks them as pending. The caller must send all of them. The slice is valid
@@ -33,16 +34,17 @@ func (f *Fetcher) Next(now time.Duration, budget int) []Request {
 	return f.requests
 }
 
-// Cancels returns the requests that are not needed any more: another source was faster, or the peer has left. The
-// driver ignores responses to them. The slice is valid until the next call of any method.
+// Cancels returns the requests that are no longer needed because another source was faster or the peer has left. The
+// driver should ignore responses to them. The slice is valid until the next method call.
 func (f *Fetcher) Cancels() []Request {
 	c := f.cancel
 	f.cancel = f.cancel[:0]
 	return c
 }
 
-// NextWake returns the time at which to call Next, Haves and NeedsPeers again if nothing happens until then. It returns
-// false when no such call is necessary. Call it after those three; otherwise the time may be in the past.
+// NextWake returns the time at which the driver should next call Next, Haves and NeedsPeers, unless an event occurs
+// first. It returns false if no wakeup is needed. Call NextWake after those three methods, or the result may be in the
+// past.
 func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
 	at := f.haves.due
 	for i := range f.pending.all {
@@ -59,7 +61,7 @@ func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
 		if f.Peers() < f.cfg.MinPeers {
 			more = f.search.at
 		}
-		if more > now { // otherwise NeedsPeers has returned true
+		if more > now { // if already due, NeedsPeers has handled it
 			at = min(at, more)
 		}
 	}
@@ -111,9 +113,12 @@ func (f *Fetcher) available(now time.Duration) uint64 {
 	return free
 }
 
-// pickRequest chooses the next request to a neighbour in free and marks it as pending. It first tries to duplicate an
-// overdue request, then looks for a piece on a non-seeding neighbour, and after Config.SeederDelay falls back to
-// seeding neighbours. It returns false if there is nothing to request.
+// pickRequest chooses the next request to a neighbour in free and marks it as pending. It returns false if there is
+// nothing to request. In order of preference, it chooses:
+//
+//  1. A duplicate of an overdue request.
+//  2. A piece from a neighbour that is not seeding.
+//  3. A piece from a seeding neighbour, after Config.SeederDelay.
 func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 	peers := free &^ f.seeding
 	if r, ok := f.pickDuplicate(peers, now); ok {
@@ -142,8 +147,8 @@ func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 	return Request{}, false
 }
 
-// needsSeeder reports whether the local client has waited for Config.SeederDelay for a piece that only seeding peers
-// have.
+// needsSeeder reports whether the local client's next piece is available only from seeding peers, and the client has
+// waited for at least Config.SeederDelay.
 func (f *Fetcher) needsSeeder(now time.Duration) bool {
 	i := f.wanted.from
 	return f.seeding != 0 && i < f.wanted.to && f.wantedSince <= now && now-f.wantedSince >= f.seederDelay() &&
@@ -158,8 +163,8 @@ func (f *Fetcher) requestFromSeeder(piece int32, free uint64, now time.Duration)
 	return r
 }
 
-// lightlyLoaded returns the peers with few uploads, if any. They are preferred because idle upload bandwidth is a
-// swarm's main source of inefficiency.
+// lightlyLoaded returns the subset of peers that have few uploads in progress. They are preferred because idle upload
+// bandwidth is a swarm's main source of inefficiency.
 func (f *Fetcher) lightlyLoaded(peers uint64) uint64 {
 	var q uint64
 	for m := peers; m != 0; m &= m - 1 {
@@ -207,9 +212,9 @@ func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) 
 	return Request{}, false
 }
 
-// pickPiece chooses the next piece to request from one of peers. from is the subset of peers to choose the sender from.
-// A piece that the local client waits for comes first, then the rarest piece of a peer with few uploads, then the
-// rarest of all. ok is false when peers have no piece that can be requested.
+// pickPiece chooses the next piece to request from peers, and returns the subset of peers that should be considered as
+// senders. It prefers a piece that the local client is waiting for, then the rarest piece on a lightly loaded peer,
+// then the rarest piece overall. ok is false if peers have no requestable piece.
 func (f *Fetcher) pickPiece(peers uint64) (piece int32, from uint64, ok bool) {
 	if f.pending.wanted < f.cfg.WantedOutstanding {
 		for i := f.wanted.from; i < f.wanted.to; i++ {
@@ -228,7 +233,7 @@ func (f *Fetcher) pickPiece(peers uint64) (piece int32, from uint64, ok bool) {
 }
 
 // rarest returns the rarest requestable piece held by any of peers, breaking ties randomly. If there is none, it
-// returns false and adds peers to f.useless to avoid repeating the search.
+// returns false and adds peers to f.uninteresting to avoid repeating the search.
 func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 	if peers&^f.uninteresting == 0 || f.order.count == 0 {
 		return 0, false
@@ -282,7 +287,7 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 	return found
 }
 
-// isSlow reports whether a neighbour has an overdue request, or takes over twice the usual time.
+// isSlow reports whether a neighbour has an overdue request or takes more than twice the average time per piece.
 func (f *Fetcher) isSlow(n *neighbour) bool {
 	if n.late > 0 {
 		return true
@@ -290,8 +295,8 @@ func (f *Fetcher) isSlow(n *neighbour) bool {
 	return n.pieceTime.n >= 2 && n.pieceTime.mean > 2*f.pieceTime.mean
 }
 
-// request records and returns a request to the neighbour in slot s. The caller sets only pd's wanted and duplicate
-// flags.
+// request creates a request to the neighbour in slot s and marks it as pending. The caller needs to set only the wanted
+// and duplicate fields of pd.
 func (f *Fetcher) request(piece int32, s int8, now time.Duration, pd pendingPiece) Request {
 	pd.piece, pd.slot, pd.sent, pd.touched = piece, s, now, now
 	f.addPending(pd)

@@ -1,7 +1,7 @@
 package swarm
 
-// An order sorts the pieces that can be requested into buckets, by how many neighbours have them. Each change moves one
-// piece in constant time.
+// An order groups the requestable pieces into buckets by the number of neighbours that have them. Adding, moving or
+// removing a piece takes constant time.
 type order struct {
 	buckets [MaxNeighbours + 1][]int32
 	at      []int32 // index of each piece in its bucket

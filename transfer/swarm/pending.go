@@ -13,8 +13,8 @@ type pendingPiece struct {
 	piece         int32
 	slot          int8 // the sender's slot, or notRequested
 	duplicate     bool // requested while the piece was in flight from another neighbour
-	overdue       bool // takes longer than usual; it no longer counts against Config.Outstanding
-	wanted        bool // requested because the local client waits for it
+	overdue       bool // late, and no longer counted against Config.Outstanding
+	wanted        bool // requested because the local client is waiting for it
 	sent, touched time.Duration
 	postponed     time.Duration // earliest time at which the piece can become overdue
 }
@@ -85,9 +85,11 @@ func (f *Fetcher) cancelPending(i int) {
 	f.removePending(i)
 }
 
-// recordTime adds pd's duration to the per-neighbour and overall estimates, ignoring unsolicited pieces. slot
-// identifies the neighbour that delivered the piece. If pd was sent to that neighbour, its backoff and stalled state
-// are reset. Otherwise pd is still unanswered, and its duration is a lower bound.
+// recordTime adds the elapsed time of request pd to the per-neighbour and overall estimates. It ignores unsolicited
+// pieces.
+//
+// slot identifies the neighbour that delivered the piece. If pd was sent to that neighbour, recordTime resets its
+// backoff and stalled state. Otherwise pd is still unanswered, and the elapsed time is only a lower bound.
 func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	if pd.slot == notRequested {
 		return
@@ -98,13 +100,13 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	f.pieceTime.add(took)
 	if pd.slot == slot {
 		n.failures = 0
-		n.busyUntil = 0 // the piece has freed an upload slot there
+		n.busyUntil = 0 // the neighbour now has a free upload slot
 		f.stalled &^= 1 << slot
 	}
 }
 
-// overdueAt returns the time at which a piece counts as overdue. Before four pieces have arrived, this is a quarter of
-// Config.StallAfter after the last byte.
+// overdueAt returns the time at which a piece becomes overdue. Until the piece time estimate has four samples, a piece
+// is overdue if no data arrives for a quarter of Config.StallAfter.
 func (f *Fetcher) overdueAt(pd *pendingPiece) time.Duration {
 	if f.pieceTime.n < 4 {
 		return max(pd.postponed, pd.touched+f.cfg.StallAfter/4) + f.slack
@@ -112,7 +114,7 @@ func (f *Fetcher) overdueAt(pd *pendingPiece) time.Duration {
 	return max(pd.postponed, pd.sent+max(f.pieceTime.limit(), f.cfg.HaveInterval)) + f.slack
 }
 
-// expiresAt returns the time at which this node stops waiting for a piece that it has not requested.
+// expiresAt returns the time at which this node stops waiting for an unsolicited piece.
 func (f *Fetcher) expiresAt(pd *pendingPiece) time.Duration {
 	return pd.touched + f.cfg.StallAfter + f.slack
 }

@@ -9,22 +9,22 @@ import (
 
 // A RosterConfig holds the settings of a Roster.
 type RosterConfig struct {
-	// Pieces is the number of pieces of the blob; it has no default.
+	// Pieces is the number of pieces in the blob. It is required.
 	Pieces int
-	// Neighbours is the number of neighbours offered to a new node. It gains more on request and as other nodes join.
-	// The default is 12 for a large blob.
+	// Neighbours is the number of neighbours offered to a new node. The node gains more as others join, or by
+	// requesting them. The default is 12 for a large blob.
 	Neighbours int
-	// MaxNeighbours is the neighbour count at which a node is no longer offered to others, unless there are too few
-	// alternatives. The default is 32.
+	// MaxNeighbours is a soft limit on the neighbours per node. A node at the limit is not offered to other nodes
+	// unless there are too few alternatives. The default is 32.
 	MaxNeighbours int
 	// Connected, if non-nil, reports whether two nodes already have a connection, for example from another swarm. Such
 	// pairs are preferred.
 	Connected func(a, b Peer) bool
-	// Seeder configures the owner's seeding. Its zero value is DefaultSeeder(Pieces).
+	// Seeder configures the owner's Seeder. If zero, DefaultSeeder(Pieces) is used.
 	Seeder SeederConfig
 }
 
-// DefaultRoster returns the default configuration for a blob with this number of pieces.
+// DefaultRoster returns the default configuration for a blob with the given number of pieces.
 func DefaultRoster(pieces int) RosterConfig {
 	return RosterConfig{
 		Pieces: pieces, Neighbours: min(12, NeighboursFor(pieces)), MaxNeighbours: 32, Seeder: DefaultSeeder(pieces),
@@ -49,10 +49,10 @@ type member struct {
 	id         Peer
 	have       *piece.Bitmap
 	neighbours []Peer
-	index      int // in Roster.all
+	index      int // position in Roster.all
 }
 
-// NewRoster returns a Roster without members.
+// NewRoster returns an empty Roster.
 func NewRoster(cfg RosterConfig, rng *rand.Rand) *Roster {
 	if cfg.Seeder == (SeederConfig{}) {
 		cfg.Seeder = DefaultSeeder(cfg.Pieces)
@@ -63,19 +63,19 @@ func NewRoster(cfg RosterConfig, rng *rand.Rand) *Roster {
 	}
 }
 
-// Seeder returns the owner's Seeder. It scatters to the members of the register.
+// Seeder returns the owner's Seeder, which scatters pieces to the roster's members.
 func (r *Roster) Seeder() *Seeder { return r.seeder }
 
-// JoinOwner adds the owner and its pieces. The owner is offered to other nodes but needs no introductions itself,
-// because they connect to it.
+// JoinOwner adds the owner p and its pieces to the roster. Unlike Join, it returns no neighbours, because the owner is
+// offered to other nodes and they connect to it.
 func (r *Roster) JoinOwner(p Peer, have *piece.Bitmap) {
 	r.owner = r.addMember(p)
 	r.recordPieces(r.owner, have)
 }
 
-// Join adds p with the pieces in have, which may be nil, and returns about min(want, RosterConfig.Neighbours)
-// neighbours for it to contact. They learn of p from its first message. Joining again adds to a node's existing pieces
-// and neighbours. The result is valid until the next call.
+// Join adds p and its pieces to the roster; have may be nil. It returns about min(want, RosterConfig.Neighbours)
+// neighbours for p to contact. Those neighbours discover p when it sends its first message. If p joins again, it keeps
+// its existing pieces and neighbours. The result is valid until the next call.
 //
 // isTarget specifies whether to scatter pieces to a new node. It should be false outside the owner's zone, because a
 // scatter can race with a request and send the same piece across zones twice.
@@ -159,8 +159,9 @@ func without(list []Peer, p Peer) []Peer {
 	return list
 }
 
-// Have records that p has the given pieces. The driver calls it for the owner, its neighbours and acknowledged scatters
-// to keep Missing and the holder list accurate. Members need not report every piece to the owner.
+// Have records that p has the given pieces, which keeps Missing and the holder list accurate. The driver calls it when
+// the owner or one of its neighbours gains a piece, and when a scatter is acknowledged. Other members do not need to
+// report every piece.
 func (r *Roster) Have(p Peer, pieces []uint32) {
 	if m, ok := r.members[p]; ok {
 		for _, i := range pieces {
@@ -171,8 +172,8 @@ func (r *Roster) Have(p Peer, pieces []uint32) {
 	}
 }
 
-// Missing returns the pieces that no member has announced. An owner that has taken over reads only these from the
-// upstream, once the members have joined.
+// Missing returns the pieces that no member has announced. After a failover, the new owner waits for the members to
+// join and then downloads only these pieces from the upstream.
 func (r *Roster) Missing() *piece.Bitmap {
 	b := piece.NewBitmap(r.cfg.Pieces)
 	for i, n := range r.availability {
@@ -194,8 +195,9 @@ func (r *Roster) More(p Peer, n int) []Peer {
 	return r.introduce(m, min(n, r.cfg.MaxNeighbours), true)
 }
 
-// introduce pairs m with about n new neighbours and returns them: up to two holders of the whole blob, followed by
-// random members. It prefers members already connected to m and, if level is true, members with few neighbours.
+// introduce pairs m with about n new neighbours and returns them. It selects up to two holders of the whole blob and
+// then random members. It prefers members that are already connected to m. If balance is true, it also prefers members
+// with few neighbours.
 func (r *Roster) introduce(m *member, n int, balance bool) []Peer {
 	r.result = r.result[:0]
 	if n <= 0 {

@@ -10,19 +10,19 @@ import (
 
 // A SeederConfig holds the settings of a Seeder.
 type SeederConfig struct {
-	// Pieces is the number of pieces of the blob; it has no default.
+	// Pieces is the number of pieces in the blob. It is required.
 	Pieces int
 	// Slots limits concurrent scatters. The default is 8.
 	Slots int
 	// PerPeer limits concurrent scatters to one peer. It is raised if there are too few peers to fill all slots. The
 	// default is 4.
 	PerPeer int
-	// StallAfter is the initial timeout for a scatter that makes no progress. After four samples, the timeout is at
-	// least four times the mean duration and at least 50 ms. The default is 10 s.
+	// StallAfter is the initial timeout for a scatter that makes no progress. Once four scatters have been timed, the
+	// timeout becomes at least four times their mean duration, with a minimum of 50 ms. The default is 10 s.
 	StallAfter time.Duration
 }
 
-// DefaultSeeder returns the default configuration for a blob with this number of pieces.
+// DefaultSeeder returns the default configuration for a blob with the given number of pieces.
 func DefaultSeeder(pieces int) SeederConfig {
 	return SeederConfig{Pieces: pieces, Slots: 8, PerPeer: 4, StallAfter: 10 * time.Second}
 }
@@ -33,9 +33,11 @@ type Scatter struct {
 	Piece int
 }
 
-// A Seeder distributes the pieces that no other node has. It scatters each piece to one peer, which passes it on. No
-// piece is sent twice before all have been sent once, unless a scatter fails. The owner of a blob has a Seeder for the
-// nodes in its Roster; the gateway of a zone and a lone holder have one for their neighbours.
+// A Seeder distributes the pieces that no other node has. It sends (scatters) each piece to one peer, which passes it
+// on. Unless a scatter fails, no piece is sent twice until all have been sent once.
+//
+// A blob's owner uses a Seeder for the nodes in its Roster. A zone's gateway and a blob's only holder each use one for
+// their neighbours.
 type Seeder struct {
 	cfg         SeederConfig
 	rng         *rand.Rand
@@ -45,10 +47,10 @@ type Seeder struct {
 	to          []Peer        // the peer that each piece was scattered to, or none
 	retry       *piece.Bitmap // pieces whose scatter failed; they are scattered next
 	queue       []int32       // pieces in the order they were added
-	head        int           // all pieces before this index of queue are in out
+	head        int           // queue[:head] has been distributed
 	targets     []target
 	indexOf     map[Peer]int
-	cursor      int // index in targets at which the search for the next target starts
+	cursor      int // where the next search through targets starts
 	scatters    []scatter
 	result      []Scatter // reused by Next
 	overdue     []Scatter // result of Overdue
@@ -85,7 +87,7 @@ func (s *Seeder) Add(piece int) {
 	}
 }
 
-// SetSlack extends the wait for each scatter, like Fetcher.SetSlack.
+// SetSlack extends each scatter's timeout by slack. See Fetcher.SetSlack.
 func (s *Seeder) SetSlack(slack time.Duration) { s.slack = slack }
 
 // SetSlots changes SeederConfig.Slots without affecting scatters in flight.
@@ -171,8 +173,7 @@ func (s *Seeder) Overdue() []Scatter {
 	return l
 }
 
-// nextWaiting returns the next piece to scatter. again reports whether it is a retry, and ok is false if nothing is
-// queued.
+// nextWaiting returns the next piece to scatter and whether it is a retry. ok is false if nothing is queued.
 func (s *Seeder) nextWaiting() (i int, retry, ok bool) {
 	if i := s.retry.Next(0); i >= 0 {
 		return i, true, true
@@ -240,8 +241,8 @@ func (s *Seeder) Progress(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// expire fails scatters that have made no progress for stallAfter and adds them to Overdue. A scatter expires only if
-// another target is idle. Otherwise this node's own link may be the bottleneck, and resending would waste bandwidth.
+// expire marks stalled scatters as failed and adds them to Overdue. A scatter expires only if another target is idle.
+// If all targets are busy, this node's own link may be the bottleneck, and resending would waste bandwidth.
 func (s *Seeder) expire(now time.Duration) {
 	after := s.stallAfter()
 	for j := len(s.scatters) - 1; j >= 0; j-- {
@@ -259,18 +260,18 @@ func (s *Seeder) expire(now time.Duration) {
 	}
 }
 
-// hasIdleTarget reports whether a target other than p has no scatter.
+// hasIdleTarget reports whether a target other than p has no scatter in flight.
 func (s *Seeder) hasIdleTarget(p Peer) bool {
 	return slices.ContainsFunc(s.targets, func(t target) bool { return t.id != p && t.unacked == 0 })
 }
 
-// deadline returns the time at which a scatter has stalled. after is the result of stallAfter.
+// deadline returns the time at which a scatter is considered stalled. after is the result of stallAfter.
 func (s *Seeder) deadline(p scatter, after time.Duration) time.Duration {
 	return p.touched + after + s.slack
 }
 
-// stallAfter returns the timeout for a scatter that makes no progress. Expired scatters count as samples, so each one
-// increases the timeout.
+// stallAfter returns the timeout for a scatter that makes no progress. The underlying estimate includes expired
+// scatters, so each expiry increases the timeout.
 func (s *Seeder) stallAfter() time.Duration {
 	if s.scatterTime.n < 4 {
 		return s.cfg.StallAfter
@@ -278,8 +279,8 @@ func (s *Seeder) stallAfter() time.Duration {
 	return max(4*s.scatterTime.mean, s.scatterTime.limit(), 50*time.Millisecond)
 }
 
-// NextWake returns the time at which to call Next again if nothing happens until then. It returns false when no such
-// call is necessary.
+// NextWake returns the time at which the driver should call Next again, unless an event occurs first. It returns false
+// if no wakeup is needed.
 func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 	at := never
 	after := s.stallAfter()
@@ -296,11 +297,13 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 	return at, at != never
 }
 
-// Admit reports whether this node may serve p's request for a piece. The caller must also get a slot from Uploads. To
-// save bandwidth for pieces that no other node has, Admit rejects requests while there are targets and scatters are
-// queued or in flight, unless lastResort indicates that p has no other source.
+// Admit reports whether this node may serve p's request for a piece. The caller must also get a slot from Uploads.
 //
-// A target's request for a queued piece is always admitted, and the piece is recorded as scattered to it.
+// While there are targets and scatters are queued or in flight, Admit rejects requests to save bandwidth for pieces
+// that no other node has. There are two exceptions:
+//
+//   - lastResort is set, meaning that p has no other source.
+//   - p is a target and the piece has yet to be scattered. The piece is then recorded as scattered to p.
 func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 	isWaiting := !s.distributed.Has(piece) || s.retry.Has(piece)
 	if s.Target(p) && isWaiting {
@@ -319,7 +322,8 @@ func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 // HasTargets reports whether any peer accepts scatters.
 func (s *Seeder) HasTargets() bool { return len(s.targets) > 0 }
 
-// Done reports whether every piece has reached at least one other node, after which this node acts as an ordinary peer.
+// Done reports whether every piece has reached at least one other node. From then on, this node acts as an ordinary
+// peer.
 func (s *Seeder) Done() bool {
 	if len(s.scatters) > 0 || !s.distributed.Full() {
 		return false

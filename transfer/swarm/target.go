@@ -14,8 +14,8 @@ type target struct {
 	blockedUntil time.Duration
 }
 
-// AddTarget adds p as a scatter target if it is not one already. The pieces in have, which may be nil, are no longer
-// scattered to any peer.
+// AddTarget adds p as a scatter target if it is not one already. have lists the pieces that p holds and may be nil.
+// Those pieces no longer need to be scattered.
 func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	s.RecordPeerBitmap(have)
 	if _, ok := s.indexOf[p]; ok {
@@ -59,8 +59,8 @@ func (s *Seeder) swap(i, j int) {
 	s.indexOf[s.targets[i].id], s.indexOf[s.targets[j].id] = i, j
 }
 
-// target returns the peer for the next scatter: the one with the fewest unacknowledged scatters, round-robin among
-// equals. It returns nil when all peers are blocked or have too many unacknowledged scatters.
+// target returns the peer that should receive the next scatter, or nil if all peers are blocked or at their limit. It
+// picks the peer with the fewest unacknowledged scatters, and breaks ties in round-robin order.
 func (s *Seeder) target(now time.Duration) *target {
 	found := -1
 	for k := range s.targets {
@@ -83,8 +83,8 @@ func (s *Seeder) target(now time.Duration) *target {
 	return &s.targets[found]
 }
 
-// perPeer returns the limit on concurrent scatters to one peer. It stays low until the first acknowledgement, because
-// more peers may be about to join and would wait a long time for a slot on a slow link.
+// perPeer returns the limit on concurrent scatters to one peer. The limit stays low until the first acknowledgement, to
+// leave slots for peers that are about to join. On a slow link, they would otherwise wait a long time.
 func (s *Seeder) perPeer() int {
 	if !s.delivered {
 		return s.cfg.PerPeer

@@ -6,39 +6,40 @@ import (
 )
 
 const (
-	// MaxChildren is how many nodes may be registered with one node.
+	// MaxChildren is the number of registrations that a node accepts before it delegates new nodes to its children.
 	MaxChildren = 32
-	// crossNeighbours is the number of neighbours from other branches offered with a delegation. A node that is
-	// delegated several times keeps only the neighbours offered by the root.
+	// crossNeighbours is the number of neighbours from other branches that a node is offered when it is delegated. A
+	// node that is delegated several times keeps only the neighbours offered by the root.
 	crossNeighbours = 24
-	// maxSample limits the sample from which cross-branch neighbours are drawn.
+	// maxSample is the maximum size of the node sample from which cross-branch neighbours are drawn.
 	maxSample = 1024
 )
 
-// A Tree is one node's part of the registration tree (ADR 28), which is rooted at the swarm's source. A node with
-// MaxChildren children delegates new nodes to them, so its stream count does not grow with the swarm.
+// A Tree holds one node's part of a swarm's registration tree (ADR 28), which is rooted at the swarm's source. Once a
+// node has MaxChildren children, it delegates new nodes to them, so its number of streams does not grow with the swarm.
+// The type parameter N identifies a node.
 //
-// The piece list, midstates and heartbeats travel down the tree. Pieces do not: a newcomer also gets neighbours from
-// other branches. N identifies a node.
+// The piece list, midstates and heartbeats travel down the tree. Pieces are not confined to the tree, because each new
+// node also gets neighbours from other branches.
 type Tree[N comparable] struct {
 	rng      *rand.Rand
 	children []N
-	cursor   int          // index of the child that gets the next newcomer
+	cursor   int          // index of the child last chosen for delegation
 	sample   []sampled[N] // a uniform sample of the nodes passed to Admit
 	seen     int
 }
 
 type sampled[N comparable] struct {
 	node       N
-	neighbours int // how many neighbours this Tree has given it
+	neighbours int // number of times the node was offered as a neighbour
 }
 
 // NewTree returns a Tree without children.
 func NewTree[N comparable](rng *rand.Rand) *Tree[N] { return &Tree[N]{rng: rng} }
 
-// Admit handles the registration of node n. If there is room, n becomes a child of this node, and delegated is false.
-// With MaxChildren children, Admit delegates n instead: it returns the next usable child as the parent that n must
-// register with, and some neighbours for n. If no child is usable, n becomes a child despite the limit.
+// Admit registers node n. If this node has fewer than MaxChildren children, n becomes a child and delegated is false.
+// Otherwise Admit returns the next usable child as the parent that n must register with, along with some neighbours for
+// n. If no child is usable, n becomes a child despite the limit.
 func (t *Tree[N]) Admit(n N, usable func(child N) bool) (parent N, neighbours []N, delegated bool) {
 	defer t.addSample(n)
 	if len(t.children) >= MaxChildren && !slices.Contains(t.children, n) {
@@ -53,7 +54,7 @@ func (t *Tree[N]) Admit(n N, usable func(child N) bool) (parent N, neighbours []
 	return parent, nil, false
 }
 
-// Remove reverses one Admit call that added n as a child.
+// Remove removes child n. If n was admitted several times, each call removes one registration.
 func (t *Tree[N]) Remove(n N) {
 	if i := slices.Index(t.children, n); i >= 0 {
 		t.children = slices.Delete(t.children, i, i+1)

@@ -8,11 +8,11 @@ type Uploads struct {
 	slots    int
 	used     int
 	byPeer   map[Peer]int
-	rejected map[Peer]time.Duration // time of the last rejection, for peers that held no slot
+	rejected map[Peer]time.Duration // time of the last rejection of each peer that held no slot
 	wait     time.Duration
 }
 
-// NewUploads returns Uploads with this number of free slots.
+// NewUploads returns an Uploads with the given number of slots.
 func NewUploads(slots int) *Uploads {
 	return &Uploads{
 		slots: slots, byPeer: map[Peer]int{}, rejected: map[Peer]time.Duration{}, wait: 50 * time.Millisecond,
@@ -22,9 +22,12 @@ func NewUploads(slots int) *Uploads {
 // SetSlots changes the number of slots without affecting uploads in flight.
 func (u *Uploads) SetSlots(slots int) { u.slots = slots }
 
-// Admit reserves an upload slot for p; call Done to release it. It returns false if all slots are in use, if p holds
-// three quarters of them, or if p has its fair share and another peer was recently rejected. The caller must then send
-// a busy reply. If there are several slots, the last is reserved for urgent requests.
+// Admit reserves an upload slot for p; call Done to release it. If there are several slots, the last is reserved for
+// urgent requests. Admit returns false if no slot is available or p has already reached its share, in which case the
+// caller must send a busy reply.
+//
+// A peer's share is normally three quarters of the slots. If another peer was recently rejected, the slots are divided
+// equally.
 func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	mine := u.byPeer[p]
 	slots := u.slots
@@ -69,7 +72,7 @@ func (u *Uploads) largestShare() int { return max(1, u.slots*3/4) }
 // Exhausted reports whether p holds the maximum number of slots for one peer.
 func (u *Uploads) Exhausted(p Peer) bool { return u.byPeer[p] >= u.largestShare() }
 
-// Force takes a slot even when none is free. Scatters use it, since the node itself starts them.
+// Force takes a slot for p even if none is free. It is used for scatters, which this node initiates itself.
 func (u *Uploads) Force(p Peer) {
 	u.used++
 	u.byPeer[p]++
@@ -87,7 +90,7 @@ func (u *Uploads) Done(p Peer) {
 	}
 }
 
-// Load returns the number of slots in use. It is sent with messages to peers.
+// Load returns the number of slots in use. Nodes include this value in their messages to peers.
 func (u *Uploads) Load() int { return u.used }
 
 // Free returns the number of free slots.

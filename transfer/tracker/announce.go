@@ -25,15 +25,17 @@ import (
 const (
 	// announceInterval is the interval between checks for ring and membership changes.
 	announceInterval = timing.MinHedgeDelay / 2
-	// membersPerInterval scales that interval with the farm's size, because each check visits every member.
+	// membersPerInterval slows the checks in large farms, because each check visits every member. The delay grows by
+	// announceInterval for every membersPerInterval members, up to timing.Heartbeat.
 	membersPerInterval = 32
 	// maxAnnouncing limits the number of concurrent announcements.
 	maxAnnouncing = 32
-	// smallFarm is the largest farm in which nodes send announcements even if they have nothing new, so that an owner
-	// knows immediately when its records are complete. The cost is quadratic, so owners in larger farms wait for
-	// timing.Settle instead.
+	// smallFarm is the maximum number of members in a small farm. In a small farm, nodes send an announcement even if
+	// they have nothing to report, so an owner can tell immediately when its records are complete. The cost is
+	// quadratic, so owners in larger farms wait for timing.Settle instead.
 	smallFarm = 16
-	// jitterPerMember spreads the announcements to a new owner over time: 10 s for 10,000 members.
+	// jitterPerMember scales the random delay before announcing to a new owner, so that the owner is not flooded. With
+	// 10,000 members, the delay is up to 10 s.
 	jitterPerMember = time.Millisecond
 )
 
@@ -42,9 +44,9 @@ var (
 	errUnknown      = errors.New("the peer has not discovered this node yet")
 )
 
-// An announcer tells the owners of this node's blobs that this node has them. An owner gets a full announcement when it
-// has restarted or has become the owner of some of these blobs, and otherwise only the changes. Each owner is notified
-// independently, so that a slow one does not delay the others.
+// An announcer reports each local blob to that blob's owner. It normally sends only changes. An owner receives a full
+// announcement if it has restarted or has taken over some of the blobs. Each owner is notified independently, so that a
+// slow owner does not delay the others.
 type announcer struct {
 	t     *Tracker
 	wake  chan struct{}
@@ -52,7 +54,7 @@ type announcer struct {
 	group sync.WaitGroup
 
 	mu      sync.Mutex
-	clock   uint64                // counts changes
+	clock   uint64                // incremented on every change
 	changed map[oci.Digest]uint64 // clock value of each blob's latest unannounced change
 	members map[string]*recipient
 }
@@ -60,13 +62,13 @@ type announcer struct {
 // A recipient holds the announcement state for one member.
 type recipient struct {
 	synced bool      // no full announcement is needed for this boot and placement
-	known  digestSet // blobs announced to the member since it started
+	known  digestSet // blobs announced to the member since it last restarted
 	busy   bool      // an announcement is in flight
 
 	boot      string // member's boot ID at the last attempt
 	placement string // placement key at the last attempt
 	next      time.Time
-	failed    bool // the last attempt has failed
+	failed    bool // the last attempt failed
 	backoff   backoff.ExponentialBackOff
 }
 
@@ -95,7 +97,7 @@ func newAnnouncer(t *Tracker) *announcer {
 	}
 }
 
-// blobChanged records that a blob was stored or deleted, and wakes run, which announces it to the blob's owner.
+// blobChanged records that a blob was stored or deleted, and wakes the run loop to announce the change.
 func (a *announcer) blobChanged(d oci.Digest) {
 	a.mu.Lock()
 	a.clock++
@@ -128,14 +130,14 @@ type message struct {
 	changes   map[oci.Digest]uint64
 	inventory func() map[string]*inventoryDigests // local blobs, grouped by owner
 
-	full  bool      // set by begin
-	retry bool      // set by begin: the last attempt has failed
+	full  bool      // send all blobs, not just changes; set by begin
+	retry bool      // the last attempt failed; set by begin
 	known digestSet // set by begin to recipient.known; updated by send
 	err   error
 }
 
-// round starts an announcement to each member that needs one, and does not wait for it. It also deletes outdated
-// records of holders, claims and members.
+// round starts a background announcement to each member that needs one. It also deletes outdated records of holders,
+// claims and members.
 func (a *announcer) round(ctx context.Context) {
 	p := a.t.placement()
 	a.t.holders.prune(p, a.t.parts.Members.Lookup)
@@ -168,11 +170,11 @@ func (a *announcer) round(ctx context.Context) {
 	a.forget(others)
 }
 
-// recipients returns the other live owners. In a small farm it returns all other live members, so that all compare
-// their rings.
+// recipients returns the members to send announcements to, normally the other live owners. In a small farm it returns
+// all other live members, so that every pair of nodes compares rings.
 func (a *announcer) recipients(view *ring.View, owners []string) []member.Member {
 	if view.Len() <= smallFarm {
-		// A node joining a large farm learns of the members before its ring is updated.
+		// Check the member count too. While a node is joining a large farm, its ring may still be small.
 		if others := a.t.parts.Members.Others(); len(others) <= smallFarm {
 			return others
 		}
@@ -206,8 +208,8 @@ func (a *announcer) pending(p placement) map[string]map[oci.Digest]uint64 {
 	return out
 }
 
-// begin reports whether the announcement m must be sent now, and marks its recipient as busy if so. It sets m.full when
-// the recipient needs all blobs and not only the changes.
+// begin reports whether m should be sent now and, if so, marks its recipient as busy. It sets m.full if the recipient
+// needs a full announcement.
 func (a *announcer) begin(m *message) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -225,7 +227,7 @@ func (a *announcer) begin(m *message) bool {
 			r.known = digestSet{}
 		}
 		r.boot, r.placement = m.to.BootID, m.placement
-		r.synced = false // even if the ring reverts, since changes went to other owners in between
+		r.synced = false // even if the ring reverts, the member may have missed changes
 		r.failed, r.next = false, time.Time{}
 		r.backoff.Reset()
 		if m.farmSize > smallFarm {
@@ -266,7 +268,7 @@ func (a *announcer) end(ctx context.Context, m *message) {
 	}
 }
 
-// forget deletes the records of nodes that are not in others, except while a message to them is in flight.
+// forget deletes the state of every recipient that is not in others and has no announcement in flight.
 func (a *announcer) forget(others []member.Member) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -324,7 +326,7 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 			return err
 		}
 	}
-	clear(m.known) // the owner forgets the blobs that it no longer owns
+	clear(m.known) // the recipient drops blobs that it no longer owns
 	for _, d := range all {
 		m.known[d] = struct{}{}
 	}
@@ -333,7 +335,7 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 
 // sendInventory sends a full announcement of i to a member, in batches of at most maxAnnounced digests.
 func (a *announcer) sendInventory(ctx context.Context, m *message, i *inventoryDigests) error {
-	if m.retry { // first check whether the rings agree by now
+	if m.retry { // check that the rings match before resending everything
 		if err := a.call(ctx, m, &trackerpb.AnnounceRequest{First: true}); err != nil {
 			return err
 		}
@@ -374,8 +376,8 @@ func (a *announcer) sendChanges(ctx context.Context, m *message) error {
 	return nil
 }
 
-// call sends one message. errRingMismatch means that the member has stored the digests but uses another ring.
-// errUnknown means that it has ignored them, because it does not know this node yet.
+// call sends one Announce RPC. It returns errRingMismatch if the recipient recorded the digests but uses a different
+// ring. It returns errUnknown if the recipient ignored them because it has not discovered this node yet.
 func (a *announcer) call(ctx context.Context, m *message, q *trackerpb.AnnounceRequest) error {
 	c, err := a.t.client(m.to)
 	if err != nil {

@@ -16,15 +16,15 @@ import (
 // A ClaimRequest holds the arguments of Tracker.Claim.
 type ClaimRequest struct {
 	Digest    oci.Digest
-	HasPieces bool     // this node has pieces of the blob already
+	HasPieces bool     // this node already has pieces of the blob
 	Without   []string // holders that the search for the blob has skipped
 	Avoid     []string // nodes to ignore because they stalled or sent corrupt data
-	QueryAll  bool     // hosted blob: always query the servers and other members; see nodesToQuery
+	QueryAll  bool     // for hosted blobs: always query the servers and other members; see nodesToQuery
 	Final     bool     // last resort: download regardless of other claims
 }
 
-// A Claim is this node's announcement that it will fetch a blob from the upstream, made after checking that no other
-// node takes precedence.
+// A Claim represents this node's intent to download a blob from the upstream. It is granted only after checking that no
+// other node takes precedence.
 type Claim struct {
 	Partials []Holding // nodes that have a part of the blob
 	tracker  *Tracker
@@ -32,18 +32,18 @@ type Claim struct {
 	once     sync.Once
 }
 
-// Release releases the claim. ok indicates that the download succeeded, in which case peers are still redirected to
-// this node for timing.HintTTL.
+// Release releases the claim. ok indicates that the download succeeded, in which case peers continue to be redirected
+// to this node for timing.HintTTL.
 func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c.digest, ok) }) }
 
 // Claim announces that this node will download a blob from the upstream. It returns a MovedError if another node has
-// the whole blob, is downloading it, or has a claim that takes precedence. An owner that knows all holders decides
-// locally; other nodes query their peers first. If q.Final is set, Claim sends no queries and always succeeds. The
-// caller must release the claim.
+// the whole blob, is downloading it, or has a claim that takes precedence. An owner with a complete list of holders
+// decides locally; other nodes query their peers first. If q.Final is set, Claim sends no queries and always succeeds.
+// The caller must release the claim.
 //
-// While their rings differ, two nodes may both consider themselves the owner. Each announces its claim to the other
-// before deciding. A node that has pieces wins, and ties go to the lower ID. This is not a consensus protocol: nodes
-// that cannot reach each other both download the blob.
+// While their rings differ, two nodes may both act as the owner. Each announces its claim to the other before deciding.
+// A node that has pieces wins, and ties go to the lower ID. This is not a consensus protocol: nodes that cannot reach
+// each other both download the blob.
 func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	c := &Claim{tracker: t, digest: q.Digest}
 	if q.Final {
@@ -64,8 +64,8 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 		}
 		c.Partials = found
 	}
-	// A rival that has queried this node in the meantime relies on it to yield, even if the search has skipped that
-	// rival.
+	// A peer may have sent a competing claim in the meantime and now expects this node to yield. Honour that claim even
+	// if the peer is in q.Without.
 	if winner := t.claims.start(q.Digest, began, q.Avoid, false); winner != "" {
 		c.Release(false)
 		return nil, &search.MovedError{Node: winner}
@@ -73,8 +73,8 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	return c, nil
 }
 
-// queryClaimants announces this node's claim to peers that may know of the blob and returns their partial copies. It
-// returns a MovedError if a peer has the whole blob, is downloading it, or has a claim that takes precedence.
+// queryClaimants sends this node's claim to the peers selected by nodesToQuery, and returns their partial copies of the
+// blob. It returns a MovedError if a peer has the whole blob, is downloading it, or has a claim that takes precedence.
 func (t *Tracker) queryClaimants(ctx context.Context, q ClaimRequest) ([]Holding, error) {
 	mine := &nodeClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
 	nodes := t.nodesToQuery(q.Digest, q.QueryAll)
@@ -102,8 +102,8 @@ func (t *Tracker) queryClaimants(ctx context.Context, q ClaimRequest) ([]Holding
 	return slices.DeleteFunc(found, func(h Holding) bool { return h.List == nil }), nil
 }
 
-// referredNodes returns the rivals, holders and owners listed in found that have not been queried yet. It skips a dead
-// owner, which every response lists until it is removed from the ring.
+// referredNodes returns the claimants, holders and owners that are mentioned in found but have not been queried yet. It
+// skips a dead owner, because responses keep listing that owner until it is removed from the ring.
 func (t *Tracker) referredNodes(found []Holding, queried []member.Member) []member.Member {
 	seen := map[string]bool{t.cfg.Self.ID: true}
 	for _, m := range queried {
@@ -126,9 +126,9 @@ func (t *Tracker) referredNodes(found []Holding, queried []member.Member) []memb
 	return more
 }
 
-// claims holds this node's claims, and those that other nodes have recently announced.
+// claims tracks this node's claims and the claims recently announced by peers.
 type claims struct {
-	self string // this node's id
+	self string // this node's ID
 
 	mu     sync.Mutex
 	local  map[oci.Digest]*localClaim
@@ -143,7 +143,7 @@ type localClaim struct {
 	expires   time.Time // expiry time once there are no users
 }
 
-// isActive reports whether other nodes must respect the claim, which may be nil.
+// isActive reports whether other nodes must respect the claim. It returns false if m is nil.
 func (m *localClaim) isActive() bool {
 	if m == nil {
 		return false
@@ -155,11 +155,10 @@ func (m *localClaim) isActive() bool {
 type nodeClaim struct {
 	node      string
 	hasPieces bool
-	arrived   uint64    // value of claims.clock on arrival
-	expires   time.Time // expiry time
+	arrived   uint64 // value of claims.clock on arrival
+	expires   time.Time
 }
 
-// takesPrecedence reports whether r takes precedence over other.
 func (r *nodeClaim) takesPrecedence(other *nodeClaim) bool {
 	if r.hasPieces != other.hasPieces {
 		return r.hasPieces
@@ -171,9 +170,9 @@ func newClaims(self string) *claims {
 	return &claims{self: self, local: make(map[oci.Digest]*localClaim), remote: make(map[oci.Digest][]nodeClaim)}
 }
 
-// begin adds a user to this node's claim on d, creating the claim if necessary. It reports whether this node is already
-// downloading the blob, in which case the caller need not query peers. The caller passes began to start, and must call
-// release.
+// begin increments the reference count of this node's claim on d, creating the claim if necessary. It reports whether
+// this node is already downloading the blob, in which case the caller need not query peers. The caller must pass began
+// to start, and must eventually call release.
 func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -187,9 +186,9 @@ func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64
 	return m.reading, c.clock
 }
 
-// start marks d as being downloaded by this node and returns "". If a peer's claim takes precedence, it returns that
-// peer instead. Only claims received since begin are considered, because the caller has already queried earlier
-// claimants. It ignores claims from nodes in without, and all claims if final is set.
+// start marks d as being downloaded by this node and returns "". If a peer's claim takes precedence, start returns that
+// peer's ID instead. It considers only claims received since the call to begin, because the caller has already queried
+// earlier claimants. It ignores claims from nodes in without, and all claims if final is set.
 func (c *claims) start(d oci.Digest, began uint64, without []string, final bool) (winner string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -206,8 +205,8 @@ func (c *claims) start(d oci.Digest, began uint64, without []string, final bool)
 	return ""
 }
 
-// release removes a user from this node's claim on d, and deletes the claim when no users remain. After a successful
-// download (ok), the claim stays visible for timing.HintTTL, so that peers have time to learn that this node has the
+// release decrements the reference count of this node's claim on d, and deletes the claim when the count reaches zero.
+// If ok is true, the claim stays visible for timing.HintTTL, which gives peers time to discover that this node has the
 // blob.
 func (c *claims) release(d oci.Digest, ok bool) {
 	c.mu.Lock()
@@ -224,7 +223,7 @@ func (c *claims) release(d oci.Digest, ok bool) {
 }
 
 // compare records the caller's claim, if any, and returns the competing claims. reading reports whether this node is
-// downloading the blob, about is this node's pending claim or nil, and others lists the remaining claimants.
+// downloading the blob. pending is this node's undecided claim, or nil. others lists the remaining claimants.
 func (c *claims) compare(
 	d oci.Digest, caller string, claim *nodeClaim,
 ) (reading bool, pending *nodeClaim, others []string) {

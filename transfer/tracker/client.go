@@ -19,12 +19,12 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// maxDocument is the maximum size of a peer's response in bytes. It allows for an unpaginated tag list.
+// maxDocument is the maximum size of a peer's response in bytes. It is large enough for an unpaginated tag list.
 const maxDocument = 17 << 20
 
-// QueryOwner sends q to the server that owns key and returns its response or error, such as oci.ErrNotFound. Gossip
-// only suggests which node to call; the role table ensures that it has a server certificate. If the server cannot reach
-// the upstream, or receives status 403, 429 or 5xx, the query fails over to the next server.
+// QueryOwner sends q to the server that owns key and returns its response or error, such as oci.ErrNotFound. If that
+// server cannot reach the upstream, or receives status 403, 429 or 5xx, the query fails over to the next server. Gossip
+// is used only to select the server; the role table in package peers requires it to have a server certificate.
 //
 // QueryOwner calls local instead if this node is the owner, if only a local client can access the repository, or if all
 // servers fail. In the last case it returns an error if this node may not contact the upstream.
@@ -45,8 +45,8 @@ func (t *Tracker) QueryOwner(
 		},
 		Local:      func(ctx context.Context, a search.Attempt) error { return keep(local(ctx, a)) },
 		HedgeDelay: q.HedgeDelay,
-		// If the upstream is slow for all nodes, they all end up querying it. That is harmless only for tags: manifests
-		// count against rate limits, and a blob may have to be downloaded for verification.
+		// If the upstream is slow for all nodes, repeated hedging makes every node query it. That is acceptable only
+		// for tags. Manifest requests count against rate limits, and verifying a blob may require downloading it.
 		RepeatHedge: q.Kind == ResolveTag,
 		SecondTry: func(err error, _ bool) bool {
 			_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
@@ -59,8 +59,9 @@ func (t *Tracker) QueryOwner(
 	return *first.Load(), nil
 }
 
-// serverFor returns the server that receives q when the nodes in without are skipped. A manifest request fails over by
-// digest instead of by key, so that one repository can use the rate limit of every server's address.
+// serverFor returns the server to send q to, skipping the nodes in without. When a manifest request fails over, the
+// next server is chosen by digest instead of by key. This spreads one repository's requests over all servers, each of
+// which has its own per-address rate limit.
 func (t *Tracker) serverFor(view *ring.View, key string, q Query, without []string) string {
 	if q.Kind == GetManifest && slices.Contains(without, t.serverOwner(view, key, t.gone())) {
 		key = q.Reference.Digest.String()
@@ -73,7 +74,7 @@ func (t *Tracker) IsOwnedByServer(d oci.Digest) bool {
 	return t.IsServer(t.parts.Members.View().OwnerWithout(d, t.Lost()...))
 }
 
-// queryServer sends q to one server. See search.Request.Remote for the errors.
+// queryServer sends q to one server. Its errors follow the conventions of search.Request.Remote.
 func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ Response, err error) {
 	if q.Token == "" && !q.Anonymous {
 		if q.Token, err = t.pullToken(ctx, q.Repository); err != nil {
@@ -89,7 +90,7 @@ func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ 
 		return Response{}, fmt.Errorf("%w: server %s: %w", search.ErrInterrupted, m.Label(), err)
 	}
 	t.parts.Peers.MarkAlive(m.ID)
-	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // delay later pieces, not the waiting client
+	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // charge the rate limit, but don't block the client
 	return t.checkedResponse(m, q, reply)
 }
 
@@ -107,7 +108,7 @@ func (t *Tracker) checkedResponse(m member.Member, q Query, reply *trackerpb.Doc
 	return a, nil
 }
 
-// verifyManifest reports whether raw matches d. If not, it temporarily distrusts the sender, id, as a holder of d.
+// verifyManifest reports whether raw matches the digest d. If not, it calls Distrust for id, the node that sent raw.
 func (t *Tracker) verifyManifest(id string, d oci.Digest, raw []byte) bool {
 	if oci.FromBytes(d.Algorithm(), raw) == d {
 		return true
@@ -118,7 +119,7 @@ func (t *Tracker) verifyManifest(id string, d oci.Digest, raw []byte) bool {
 	return false
 }
 
-// QueryServers returns what the other servers have cached for q.
+// QueryServers returns the other servers' cached responses to q.
 func (t *Tracker) QueryServers(ctx context.Context, q Query) []Response {
 	q.CachedOnly = true
 	return queryAll(t.liveServers(), func(m member.Member) (Response, error) {
@@ -137,9 +138,10 @@ func (t *Tracker) QueryServers(ctx context.Context, q Query) []Response {
 // maxHolders is how many holders are tried in each step of FetchManifest.
 const maxHolders = 3
 
-// FetchManifest gets the manifest d from any node that has it, and verifies it against the digest. It tries the known
-// holders first, then the holders reported by the digest's owner. Finally, if everywhere is set or the owner may not
-// know every holder, it queries the members selected by nodesToQuery, which in a large farm are only a subset.
+// FetchManifest fetches the manifest d from any node that has it, and verifies it against the digest. It tries the
+// known holders first, then the holders reported by the digest's owner. If everywhere is set or the owner's list may be
+// incomplete, it finally tries the members selected by nodesToQuery. In a large farm, that is only a subset of the
+// members.
 func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool) {
 	tried := t.Distrusted(d)
 	trySome := func(ids []string) bool {
@@ -183,8 +185,8 @@ func (t *Tracker) IsHeld(ctx context.Context, d oci.Digest) bool {
 	return t.FindHolder(ctx, d, nil, false) != ""
 }
 
-// queryOwnerForHolders returns the nodes that have the whole blob according to the digest's owner. complete is true if
-// the owner knows all of them. It returns nothing if this node is the owner or the owner does not respond.
+// queryOwnerForHolders asks the owner of d which nodes have the whole blob. complete reports whether the owner's
+// records are complete. The result is empty if this node is the owner or the owner does not respond.
 func (t *Tracker) queryOwnerForHolders(ctx context.Context, d oci.Digest) (ids []string, complete bool) {
 	owner, ok := t.parts.Members.Lookup(t.parts.Members.View().Owner(d))
 	if !ok || owner.ID == t.cfg.Self.ID || t.isGone(owner.ID) {
@@ -201,8 +203,8 @@ func (t *Tracker) queryOwnerForHolders(ctx context.Context, d oci.Digest) (ids [
 	return ids, found[0].settled
 }
 
-// fetchFromHolder requests a manifest from one node and verifies it. A node that does not have it no longer counts as a
-// holder.
+// fetchFromHolder requests a manifest from one node and verifies it. If the node does not have the manifest, it is
+// removed from the list of holders.
 func (t *Tracker) fetchFromHolder(ctx context.Context, id string, d oci.Digest) ([]byte, bool) {
 	m, ok := t.parts.Members.Lookup(id)
 	if !ok {

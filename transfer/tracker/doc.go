@@ -1,8 +1,8 @@
-// Package tracker determines which node owns a name and which nodes have a blob.
+// Package tracker determines which node is responsible for a piece of content and which nodes have a copy of a blob.
 //
-// The ring assigns every digest, tag and list to one node, its owner. Nodes announce their blobs to the owners and
-// query the owner before contacting an upstream, so the farm fetches everything once. An owner is settled once it is no
-// longer waiting for announcements.
+// The ring assigns every digest, tag and list to one node, its owner. Nodes announce each blob to its owner and query
+// the owner before contacting an upstream, so the farm fetches everything only once. An owner is called settled once it
+// is no longer waiting for announcements.
 //
 // Start with Tracker in tracker.go, which is safe for concurrent use. RunSearch selects a source using the failover
 // policy in package search. Before downloading a blob, a node calls Claim, which defers to any node that has the blob

@@ -82,7 +82,7 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 }
 
 func encodeResponse(a Response) *trackerpb.DocumentReply {
-	ageMs := (a.Age + time.Millisecond - 1).Milliseconds() // an age must never be rounded down
+	ageMs := (a.Age + time.Millisecond - 1).Milliseconds() // round up to never understate the age
 	return &trackerpb.DocumentReply{
 		Digest: a.Digest.String(), MediaType: a.MediaType, Size: a.Size, Body: a.Body, LinkHeader: a.LinkHeader,
 		Filtered: a.Filtered, Private: a.Private, Shared: a.Shared, Gone: a.Gone, AgeMs: ageMs,

@@ -10,8 +10,9 @@ import (
 )
 
 // MayDrop asks each blob's owner whether another node has a copy, and returns the blobs that this node may evict. The
-// owner removes this node as a holder of those blobs, so the caller must evict them or call BlobChanged. If an owner
-// does not respond within timing.Connect, all of its blobs may be evicted, since they are only cached.
+// owner stops listing this node as a holder of those blobs, so the caller must either evict them or call BlobChanged.
+// If an owner does not respond within timing.Connect, MayDrop allows evicting all of that owner's blobs, since they are
+// only cached copies.
 func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	p := t.placement()
 	byOwner := make(map[string][]oci.Digest)
@@ -26,7 +27,7 @@ func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Diges
 	return droppable
 }
 
-// mayDropAt is MayDrop for the blobs of one owner. An empty owner stands for this node.
+// mayDropAt implements MayDrop for the blobs of one owner. If owner is empty, this node acts as the owner.
 func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Digest) []oci.Digest {
 	if owner == "" || owner == t.cfg.Self.ID {
 		return t.release(t.cfg.Self.ID, digests)

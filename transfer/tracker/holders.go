@@ -21,8 +21,8 @@ const (
 	pruneInterval = 10 * time.Second
 )
 
-// holders is an owner's record of which member has which blob. It is not stored on disk, because the members announce
-// their blobs again to a new or restarted owner.
+// holders records which members have each of the blobs that this node owns. It is kept only in memory, because members
+// announce their blobs again to a new or restarted owner.
 type holders struct {
 	self   member.Member
 	isGone func(id string) bool
@@ -39,7 +39,7 @@ type holders struct {
 	pruneAt  time.Time
 }
 
-// An inventory is what one member has announced.
+// An inventory holds the blobs that one member has announced.
 type inventory struct {
 	whole      map[oci.Digest]uint64    // value of holders.clock when each blob was announced
 	partial    map[oci.Digest]time.Time // expiry time of each partial blob
@@ -49,9 +49,9 @@ type inventory struct {
 	generation generation               // boot and ring for which the inventory is complete; zero if incomplete
 }
 
-// isOutdated reports whether m has restarted and announced nothing since. In a large farm, a node with an empty cache
-// sends no announcements. Comparing boot IDs is not enough, because an announcement can arrive before gossip reports
-// the restart.
+// isOutdated reports whether m has restarted since its last announcement. This check is needed because, in a large
+// farm, a node that restarts with an empty cache announces nothing. Comparing boot IDs alone is not enough, since an
+// announcement can arrive before gossip reports the restart.
 func (i *inventory) isOutdated(m member.Member) bool {
 	return i.boot != m.BootID && m.Since.After(i.updated)
 }
@@ -69,7 +69,7 @@ func newHolders(self member.Member, isGone func(id string) bool) *holders {
 	}
 }
 
-// find returns at most limit other members that have the whole blob, are not gone, and for which accept returns true.
+// find returns up to limit live peers that have the whole blob and satisfy accept.
 func (h *holders) find(d oci.Digest, limit int, accept func(id string) bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -108,7 +108,7 @@ func (h *holders) addPartial(d oci.Digest, id string) {
 	}
 }
 
-// inventory returns the record of what a member has announced, and creates it if necessary. The caller holds mu.
+// inventory returns a member's inventory, creating it if necessary. The caller holds mu.
 func (h *holders) inventory(id string) *inventory {
 	i := h.byNode[id]
 	if i == nil {
@@ -126,7 +126,7 @@ func (h *holders) add(d oci.Digest, id string) {
 	h.put(d, id)
 }
 
-// put is add for a caller that holds mu.
+// put is like add, but the caller holds mu.
 func (h *holders) put(d oci.Digest, id string) {
 	i := h.inventory(id)
 	if _, known := i.whole[d]; !known {
@@ -137,7 +137,6 @@ func (h *holders) put(d oci.Digest, id string) {
 	delete(i.partial, d)
 }
 
-// remove records that members do not have the whole blob.
 func (h *holders) remove(d oci.Digest, ids ...string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -146,7 +145,7 @@ func (h *holders) remove(d oci.Digest, ids ...string) {
 	}
 }
 
-// drop is remove for a caller that holds mu.
+// drop removes one member from the blob's holders. The caller holds mu.
 func (h *holders) drop(d oci.Digest, id string) {
 	i := h.byNode[id]
 	if i == nil || i.whole[d] == 0 {
@@ -160,11 +159,11 @@ func (h *holders) drop(d oci.Digest, id string) {
 }
 
 // unannounced returns the members in others that have not announced their blobs for the current ring. An owner must
-// query them before downloading from the upstream, and is settled when there are none.
+// query them before downloading from the upstream. If there are none, the owner is settled.
 //
-// A member that sends nothing for timing.Settle is omitted, since it may have nothing to announce, and querying it
-// would delay every cold pull. This timeout does not apply while rings differ, because a member with a different ring
-// announces to different owners.
+// A member is omitted once timing.Settle has passed without an announcement. It may have nothing to announce, and
+// querying it would delay every cold pull. This timeout does not apply while rings differ, because a member with a
+// different ring announces to different owners.
 func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiffer bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -194,7 +193,7 @@ func (h *holders) recordRing(view *ring.View) {
 	h.view = view
 }
 
-// previousOwner returns the owner of d before the latest changes of the ring, or "".
+// previousOwner returns the owner of d before the latest ring changes, or "" if the ring has not changed.
 func (h *holders) previousOwner(d oci.Digest) string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -212,8 +211,8 @@ type announcement struct {
 	whole, partial, dropped []oci.Digest
 }
 
-// applyAnnouncement applies one announcement message. A full announcement may span several messages, the last of which
-// removes any whole or partial blobs that were not listed. view is this node's ring.
+// applyAnnouncement applies one announcement message. view is this node's ring. A full announcement may span several
+// messages. After the last one, any of the member's blobs that were not listed are removed.
 func (h *holders) applyAnnouncement(view *ring.View, a announcement) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -251,8 +250,8 @@ func (h *holders) applyAnnouncement(view *ring.View, a announcement) {
 	}
 }
 
-// prune removes the records of members that have restarted or permanently left the ring, of expired partial blobs, and
-// of blobs that other nodes now own. It runs at most once per pruneInterval.
+// prune removes outdated records, at most once per pruneInterval. It drops members that have restarted or permanently
+// left the ring, partial blobs that have expired, and blobs that other nodes now own.
 func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool)) {
 	view := p.view
 	h.mu.Lock()
@@ -275,7 +274,7 @@ func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool
 		}
 		delete(h.byNode, id)
 	}
-	// Just after a change, peers may still route requests using the old ring.
+	// Keep the records for a while after a ring change, because peers may still route requests using the old ring.
 	if h.pruned != view.Hash() && now.Sub(h.since) >= timing.Settle {
 		h.pruned = view.Hash()
 		h.dropForeign(p)

@@ -24,7 +24,7 @@ type Holding struct {
 	claims  []string   // other claimants and partial holders known to Node
 	owner   string     // the blob's owner according to Node's ring
 	holders []string   // some holders of the whole blob known to Node
-	settled bool       // Node owns the blob and knows all holders
+	settled bool       // Node is the owner and its holder records are complete
 }
 
 // locate queries nodes for their copies of d and returns the successful responses. It also announces claim, if non-nil.
@@ -37,7 +37,8 @@ func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Membe
 	return queryAll(nodes, func(m member.Member) (Holding, error) { return t.locateAt(ctx, m, d, q) })
 }
 
-// locateAt sends q to one node and returns what it has of the blob d. Invalid piece lists and bitmaps are ignored.
+// locateAt sends q to one node and returns a description of that node's copy of d. Invalid piece lists and bitmaps are
+// ignored.
 func (t *Tracker) locateAt(
 	ctx context.Context, m member.Member, d oci.Digest, q *trackerpb.LocateRequest,
 ) (Holding, error) {
@@ -61,7 +62,7 @@ func (t *Tracker) locateAt(
 	}
 	list, err := piece.UnmarshalList(r.GetList())
 	if err != nil || list.Digest() != d {
-		return h, nil // ignore the pieces of an invalid list
+		return h, nil
 	}
 	if have, err := piece.BitmapFromBytes(list.Count(), r.GetHave()); err == nil {
 		h.List, h.Have, h.Restored = list, have, r.GetRestored()
@@ -70,7 +71,7 @@ func (t *Tracker) locateAt(
 }
 
 // FindHolder returns a node that has the whole blob and is not in without, or "" if there is none. It does not announce
-// a claim. If everybody is set, it does not rely on announcements to choose which members to query.
+// a claim. If allMembers is set, it also queries members that have not announced the blob; see nodesToQuery.
 func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string, allMembers bool) string {
 	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil) {
 		if h.Whole && !slices.Contains(without, h.Node.ID) {
@@ -80,8 +81,8 @@ func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string
 	return ""
 }
 
-// IsCold reports whether the blob's owner confirms that no other node has or is fetching any part of the blob. It
-// returns false if the owner is unreachable or is still waiting for announcements.
+// IsCold reports whether the blob is new to the farm, meaning that no other node has or is fetching any part of it. It
+// asks the blob's owner, and returns false if the owner is unreachable or still waiting for announcements.
 func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
 	id := t.parts.Members.View().Owner(d)
 	if id == "" || id == t.cfg.Self.ID {
@@ -100,19 +101,20 @@ func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
 	return !atOwner && !elsewhere
 }
 
-// maxQueried limits how many members a node queries about a blob without any sign that they have it.
+// maxQueried limits how many members are queried speculatively about a blob.
 const maxQueried = 32
 
-// nodesToQuery returns the nodes to query before downloading d from the upstream.
+// nodesToQuery returns the nodes to query before downloading d from the upstream. The result includes the blob's known
+// claimants, a limited number of its whole and partial holders, and one member of each ring that differs from this
+// node's.
 //
-// The owner queries the blob's claimants and its whole or partial holders, one member of each differing ring, and
-// members that have not announced their blobs yet. A settled owner therefore sends no queries for a blob that is new to
-// the farm. Other nodes receive no announcements, so they treat every live member's holdings as unknown and query those
-// members. If everybody is set, the owner does the same, and all live servers are included because they may hold
-// replicas.
+// It also includes the members whose blobs are unknown. On the owner, these are the members that have not announced
+// yet, so a settled owner sends no queries for a blob that is new to the farm. On other nodes, or if allMembers is set,
+// they are all live members. allMembers also adds every live server, because servers may hold replicas.
 //
-// If more than maxQueried members have unknown holdings, only the maxQueried with the lowest IDs are queried, so that
-// competing claims reach the same members. The nodes that received the announcements are then queried as well.
+// If there are more than maxQueried unknown members, only the maxQueried with the lowest IDs are included, so that
+// competing claims reach the same members. The blob's current owner, previous owner and successor are then added,
+// because they receive the announcements.
 func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 	others, view := t.parts.Members.Others(), t.parts.Members.View()
 	otherRings := t.parts.Rings.OtherRings()
@@ -125,7 +127,7 @@ func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 	ids := slices.Concat(
 		t.holders.withPartial(d),
 		t.claims.claimants(d),
-		t.Holders(d, nil, maxHolders), // the search has skipped them, but they may only have been busy
+		t.Holders(d, nil, maxHolders), // skipped by the search, but possibly just busy
 		otherRings,
 	)
 	if len(unknown) > maxQueried {
@@ -154,7 +156,7 @@ func memberIDs(members []member.Member) []string {
 	return ids
 }
 
-// isSettled reports whether this node knows all holders of the blobs that it owns.
+// isSettled reports whether this node has complete holder records for the blobs that it owns.
 func (t *Tracker) isSettled() bool {
 	ringsDiffer := len(t.parts.Rings.OtherRings()) > 0
 	return len(t.holders.unannounced(t.parts.Members.Others(), t.parts.Members.View(), ringsDiffer)) == 0

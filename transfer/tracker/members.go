@@ -21,14 +21,15 @@ import (
 // members, which stay on the ring for the gossip hold-down time.
 func (t *Tracker) Lost() []string { return slices.Concat(t.parts.Peers.Lost(), t.gone(), t.impaired()) }
 
-// unavailableNodes caches the members that a search avoids, for one ring and membership version.
+// unavailableNodes lists the members that a search avoids. It is valid for one ring and membership version.
 type unavailableNodes struct {
 	view           *ring.View
 	version        uint64
 	gone, impaired []string
 }
 
-// unavailable returns the current absences. Every registration needs them, so they are recomputed only after a change.
+// unavailable returns the members that are gone or impaired. The result is needed for every registration, so it is
+// cached until the ring or membership changes.
 func (t *Tracker) unavailable() *unavailableNodes {
 	members := t.parts.Members
 	version, view := members.Version(), members.View()
@@ -95,7 +96,8 @@ func (t *Tracker) serverOwner(view *ring.View, key string, without []string) str
 }
 
 // call makes a short RPC outside of a search. It waits as long as the node responds to pings, up to
-// timing.MaxHedgeDelay. It retries once on Unavailable, because the connection may predate a restart of the node.
+// timing.MaxHedgeDelay. It retries once on codes.Unavailable, because the connection may be stale if the node has
+// restarted.
 func (t *Tracker) call(
 	ctx context.Context, m member.Member, call func(context.Context, trackerpb.TrackerClient) error,
 ) error {

@@ -6,7 +6,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Query requests an upstream's metadata about a repository from a server.
+// A Query asks a server for metadata about an upstream repository.
 type Query struct {
 	Kind       Kind
 	Repository oci.Repository
@@ -22,8 +22,8 @@ type Query struct {
 	// token authorizes pulls from the whole repository.
 	CheckToken bool
 	CachedOnly bool // the server responds from its own cache, regardless of age
-	// Background marks a StatBlob query that no client is waiting for. The response has no Digest if the blob's link to
-	// the repository is unverified.
+	// Background marks a StatBlob query that no client is waiting for. If the server has not verified that the blob
+	// belongs to the repository, the response has no Digest.
 	Background bool
 
 	// HedgeDelay is how long QueryOwner waits for the owner before also querying the next server. If zero, it waits as
@@ -50,13 +50,13 @@ type Response struct {
 	Size       int64 // in bytes; -1 if the upstream did not report a size
 	Body       []byte
 	LinkHeader string // ListTags: the Link header that leads to the next page
-	Filtered   bool   // ListReferrers: only the wanted artifact type is in Body
+	Filtered   bool   // ListReferrers: Body is filtered by artifact type
 
-	Private bool // the response needed a credential
-	Shared  bool // the farm's own credential was used, and the operator shares the repository
+	Private bool // the upstream required credentials
+	Shared  bool // fetched with the farm's credentials from a repository that the operator shares
 	Gone    bool // CachedOnly: the last upstream request was denied or returned "not found"
 
 	Age time.Duration // time since the upstream was queried
 
-	IsRemote bool // set by QueryOwner: another node has responded
+	IsRemote bool // set by QueryOwner if the response came from another node
 }

@@ -28,11 +28,12 @@ const (
 	copyInterval   = 5 * time.Second  // interval between rounds
 	firstCopyWait  = 10 * time.Second // maximum time that the first copy may delay readiness
 	firstCopyRetry = time.Second      // interval between rounds until ready
-	copyTimeout    = 5 * time.Minute  // per call, which can carry tens of megabytes
+	copyTimeout    = 5 * time.Minute  // timeout per call; a call can transfer tens of megabytes
 	recordsPerPage = 1000
 )
 
-// A Record is a tag or a repository link that a server has stored: a query and the upstream's response.
+// A Record is a query and the upstream's response, as stored by a server. It describes either a tag or a link between a
+// repository and its content.
 type Record struct {
 	Query    Query
 	Response Response
@@ -41,7 +42,7 @@ type Record struct {
 // A RecordSource provides this server's records to the servers that copy them.
 type RecordSource interface {
 	// RecordsSince returns the records stored after cursor, and the next cursor. Cursor 0 selects all records,
-	// including copies. Ages are relative to the time of the call.
+	// including those copied from other servers. Record ages are relative to the time of the call.
 	RecordsSince(cursor uint64) (records iter.Seq[Record], next uint64)
 }
 
@@ -80,8 +81,8 @@ type Copier struct {
 	cursors map[string]uint64 // keyed by server ID
 }
 
-// NewCopier returns a Copier that calls keep with each record and the time that its age is relative to. keep must be
-// safe for concurrent use.
+// NewCopier returns a Copier that calls keep for each record it receives. The record's age is relative to requestedAt.
+// keep must be safe for concurrent use.
 func (t *Tracker) NewCopier(keep func(r Record, requestedAt time.Time)) *Copier {
 	return &Copier{t: t, keep: keep, cursors: map[string]uint64{}}
 }
@@ -89,8 +90,8 @@ func (t *Tracker) NewCopier(keep func(r Record, requestedAt time.Time)) *Copier 
 // Ready reports whether Run has copied from all its sources once, or has tried for 10 s.
 func (c *Copier) Ready() bool { return c.ready.Load() }
 
-// Run copies records until ctx is done and returns the context's error. Call it only on a server that knows the farm's
-// members.
+// Run copies records until ctx is done and returns the context's error. Call it only on a server, after the farm's
+// members have been discovered.
 func (c *Copier) Run(ctx context.Context) error {
 	defer time.AfterFunc(firstCopyWait, func() { c.ready.Store(true) }).Stop()
 	for {
@@ -121,7 +122,7 @@ func (t *Tracker) liveServers() []member.Member {
 	return servers
 }
 
-// nextServers returns the copySources servers whose ids follow self, wrapping around.
+// nextServers returns up to copySources servers that follow self in ID order, wrapping around.
 func nextServers(servers []member.Member, self string) []member.Member {
 	byID := func(a, b member.Member) int { return strings.Compare(a.ID, b.ID) }
 	slices.SortFunc(servers, byID)
@@ -151,7 +152,7 @@ func (c *Copier) copyFrom(ctx context.Context, m member.Member) error {
 	return err
 }
 
-// receive makes one call, and returns io.EOF after the last page.
+// receive makes one Records call to m and passes each record to c.keep. It returns io.EOF after the last page.
 func (c *Copier) receive(ctx context.Context, m member.Member) error {
 	client, err := c.t.client(m)
 	if err != nil {
@@ -174,7 +175,7 @@ func (c *Copier) receive(ctx context.Context, m member.Member) error {
 		for _, r := range page.GetRecords() {
 			query, queryErr := parseQuery(r.GetQuery())
 			response, responseErr := decodeResponse(m.Label(), r.GetResponse())
-			if queryErr == nil && responseErr == nil { // a newer release may send names that this one cannot parse
+			if queryErr == nil && responseErr == nil { // skip invalid records, which may come from a newer release
 				c.keep(Record{query, response}, requestedAt)
 			}
 		}

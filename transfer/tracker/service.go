@@ -33,7 +33,7 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	r := &trackerpb.LocateReply{Owner: owner, Holders: s.t.Holders(d, []string{q.GetNode()}, maxHolders)}
 	r.Settled = owner == s.t.cfg.Self.ID && s.t.isSettled()
 
-	if s.t.parts.Store.IsFrozen() { // this node can neither read nor serve the blob
+	if s.t.parts.Store.IsFrozen() { // the disk is hung, so this node cannot serve the blob
 		return r, nil
 	}
 	var theirs *nodeClaim

@@ -22,7 +22,7 @@ import (
 
 // Config holds the settings of a Tracker.
 type Config struct {
-	Self member.Member // this node, with its boot id
+	Self member.Member // this node, including its boot ID
 
 	// UpstreamFallback lets this node contact the upstream directly when no owner is reachable. Default: true.
 	UpstreamFallback bool
@@ -33,7 +33,7 @@ func Default() Config {
 	return Config{UpstreamFallback: true}
 }
 
-// Validate returns an error when Self has no id.
+// Validate returns an error if Self has no ID.
 func (c Config) Validate() error {
 	if c.Self.ID == "" {
 		return errors.New("tracker: node id is required")
@@ -53,20 +53,23 @@ type Members interface {
 	Version() uint64
 }
 
-// Rings compares the rings of the members.
+// Rings detects members whose ring differs from this node's.
 type Rings interface {
-	// OtherRings returns one live member of each ring that differs from this node's. It returns nothing when all rings
-	// are the same.
+	// OtherRings returns one live member for each ring that differs from this node's. The result is empty if all rings
+	// match.
 	OtherRings() []string
-	// ObserveRingHash notes the hash of another member's ring.
+	// ObserveRingHash records the hash of another member's ring.
 	ObserveRingHash(id string, hash uint64)
 }
 
-// Credentials lets other nodes read private repositories from the upstream for this node's clients.
+// Credentials provides the tokens that other nodes need to download from private repositories on behalf of this node's
+// clients.
 type Credentials interface {
-	// PullToken returns a pull token for repo to send with a request to a peer, or "" if none is needed. It fails if a
-	// client's credentials are required and the upstream issues no token for them, in which case only this node can
-	// access the repository. It may block on the upstream's token service.
+	// PullToken returns a pull token for repo to send with a request to a peer, or "" if none is needed. It may block
+	// on the upstream's token service.
+	//
+	// PullToken fails if the repository requires a client's credentials and the upstream does not exchange them for a
+	// token. In that case, only this node can access the repository.
 	PullToken(ctx context.Context, repo oci.Repository) (string, error)
 }
 
@@ -81,7 +84,7 @@ type Parts struct {
 	IsServer func(id string) bool
 }
 
-// A Tracker knows which node owns a name and which nodes have a blob.
+// A Tracker locates the owners of content and the nodes that have a copy of each blob.
 type Tracker struct {
 	cfg              Config
 	parts            Parts
@@ -95,7 +98,7 @@ type Tracker struct {
 	swarms           Swarms // nil until Register is called
 }
 
-// A distrustKey is a node that has sent a manifest, a blob or a piece list that does not match its digest.
+// A distrustKey identifies a node that sent corrupt data for a digest.
 type distrustKey struct {
 	digest oci.Digest
 	node   string
@@ -125,7 +128,7 @@ func (t *Tracker) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// Documents handles the queries of other nodes about documents that this node owns or has cached.
+// Documents answers other nodes' queries for metadata that this node owns or has cached.
 type Documents interface {
 	RecordSource
 	Document(ctx context.Context, q Query) (Response, error)
@@ -136,7 +139,7 @@ type Swarms interface {
 	// Holding returns the piece list of a blob and the pieces that this node has. ok is false when the blob is not in
 	// use or has no piece list yet.
 	Holding(d oci.Digest) (_ Holding, ok bool)
-	// Unfinished returns the blobs that are in use and not whole on this node.
+	// Unfinished returns the blobs that are in use but incomplete on this node.
 	Unfinished() []oci.Digest
 }
 
@@ -146,11 +149,13 @@ func (t *Tracker) Register(s *grpc.Server, documents Documents, swarms Swarms) {
 	trackerpb.RegisterTrackerServer(s, &service{t: t, documents: documents, swarms: swarms})
 }
 
-// BlobChanged makes Run announce to a blob's owner that this node has stored or deleted the blob. It does not block.
+// BlobChanged reports that this node has stored or deleted a blob, so that Run announces the change to the blob's
+// owner. It does not block.
 func (t *Tracker) BlobChanged(d oci.Digest) { t.announcer.blobChanged(d) }
 
 // Holder returns a live, unimpaired node that has the whole blob, or "" if none is known. It prefers nodes in zone and
-// excludes nodes in without. Only the owner receives announcements, so other nodes know few holders.
+// excludes nodes in without. Only the blob's owner receives announcements, so other nodes usually know of only a few
+// holders.
 func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
 	without = slices.Concat(without, t.Distrusted(d))
 	for _, anyZone := range []bool{false, true} {
@@ -216,8 +221,8 @@ func (t *Tracker) AllowsFallback() bool { return t.cfg.UpstreamFallback }
 // Fallbacks returns the number of times this node contacted the upstream because no owner was reachable.
 func (t *Tracker) Fallbacks() int64 { return t.searcher.Fallbacks() }
 
-// pullToken returns the token that accompanies a query about a repository, or "" when none is needed. An error means
-// that only this node can read the repository from the upstream.
+// pullToken returns the token to send with a query about repo, or "" if none is needed. An error means that only this
+// node can access the repository.
 func (t *Tracker) pullToken(ctx context.Context, repo oci.Repository) (string, error) {
 	if t.parts.Credentials == nil || repo == (oci.Repository{}) {
 		return "", nil

@@ -15,11 +15,11 @@ import (
 const (
 	maxOrigins        = 1024        // maximum number of blobs tracked
 	maxOriginPeers    = 32          // maximum number of senders tracked per blob
-	originIdleTimeout = time.Minute // idle time after which further data counts as a new fetch
+	originIdleTimeout = time.Minute // idle time after which more data starts a new fetch
 )
 
-// Origins remembers where recent blobs came from. It outlives the swarms, because engines may request a prefetched
-// layer much later.
+// Origins records where recently fetched blobs came from. The records are kept after a swarm ends, because a container
+// engine may request a prefetched layer much later.
 type Origins struct {
 	mu    sync.Mutex // guards the values in blobs
 	blobs *lru.Cache[oci.Digest, *blobOrigin]
@@ -30,7 +30,7 @@ type blobOrigin struct {
 	byPeer map[string]int64 // bytes
 }
 
-// Add counts n bytes of a blob from a peer, or from the upstream when peer is "".
+// Add records that n bytes of a blob were received from peer, or from the upstream if peer is "".
 func (o *Origins) Add(d oci.Digest, peer string, n int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -60,8 +60,7 @@ func (o *Origins) PeerBytes(d oci.Digest) int64 {
 	return 0
 }
 
-// Of returns where this node last fetched a blob from. It returns the zero Origin when it does not remember a
-// fetch.
+// Of returns the origin of this node's most recent fetch of d, or the zero Origin if no fetch is recorded.
 func (o *Origins) Of(d oci.Digest) pulls.Origin {
 	o.mu.Lock()
 	defer o.mu.Unlock()

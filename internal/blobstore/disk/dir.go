@@ -1,8 +1,8 @@
-// Package disk implements the blob store's file operations.
+// Package disk implements the blob store's file operations. The file formats are defined by package blobstore.
 //
-// Start with Dir, an exclusively locked directory that supports atomic file replacement. File names are relative to it
-// and cannot escape it. Its Watchdog detects a hung disk, and tests inject faults through Syscalls. A Dir is safe for
-// concurrent use. File formats are defined by package blobstore.
+// Start with Dir, an exclusively locked directory that supports atomic file replacement. File names are relative to the
+// Dir and cannot refer to files outside it. A Watchdog detects a hung disk, and the Syscalls interface lets tests
+// inject faults. A Dir is safe for concurrent use.
 package disk
 
 import (
@@ -52,8 +52,9 @@ func Open(path string, calls Syscalls, hangTimeout time.Duration) (*Dir, error) 
 	return d, nil
 }
 
-// probe rewrites the lock file to test whether the disk responds; an error counts as a response. The write allocates no
-// block, so it does not wait for the file system's journal.
+// probe tests whether the disk responds by rewriting the lock file. Errors are ignored, because a failed write still
+// shows that the disk is not hung. The write allocates no new blocks, so it does not wait for the file system's
+// journal.
 func (d *Dir) probe() {
 	if d.lock != nil && d.calls.WriteAt(d.lock, 0, lockContent()) == nil {
 		_ = d.calls.Sync(d.lock)
@@ -86,7 +87,7 @@ func (d *Dir) Open(name string, flag int) (*os.File, error) {
 	return d.calls.Open(d.root, name, flag)
 }
 
-// ReadAt fills data from offset off. A file that is too short is an error.
+// ReadAt reads len(data) bytes from f at offset off. It returns an error if the file is too short.
 func (d *Dir) ReadAt(f *os.File, data []byte, off int64) error {
 	defer d.Watch()()
 	return d.calls.ReadAt(f, data, off)
@@ -110,7 +111,7 @@ func (d *Dir) Sync(f *os.File) error {
 	return d.calls.Sync(f)
 }
 
-// Rename moves a file, replacing any file at the new name. SyncDir makes the change durable.
+// Rename moves a file, replacing any existing file at the destination. Call SyncDir to make the change durable.
 func (d *Dir) Rename(from, to string) error {
 	defer d.Watch()()
 	return d.calls.Rename(d.root, from, to)
@@ -144,7 +145,8 @@ func (d *Dir) RemoveLeftover(name string, log *slog.Logger) {
 	}
 }
 
-// List returns the entries of the directory name, unsorted. A missing directory counts as empty.
+// List returns the entries of the named directory, unsorted. It returns no entries and no error if the directory does
+// not exist.
 func (d *Dir) List(name string) ([]fs.DirEntry, error) {
 	f, err := d.root.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -157,7 +159,7 @@ func (d *Dir) List(name string) ([]fs.DirEntry, error) {
 	return f.ReadDir(-1)
 }
 
-// ReadFile returns the content of a file. A file of more than limit bytes is an error.
+// ReadFile returns the contents of the named file. It returns an error if the file is larger than limit bytes.
 func (d *Dir) ReadFile(name string, limit int64) ([]byte, error) {
 	f, err := d.root.Open(name)
 	if err != nil {
@@ -171,8 +173,8 @@ func (d *Dir) ReadFile(name string, limit int64) ([]byte, error) {
 	return raw, err
 }
 
-// MakeDirs creates the directory name and its missing parents. It syncs each parent that it changes, so that the new
-// directory survives a power cut. An existing directory is not an error.
+// MakeDirs creates the named directory and any missing parents. It syncs each modified parent, so that the new
+// directory survives a power failure. It does nothing if the directory already exists.
 func (d *Dir) MakeDirs(name string) error {
 	defer d.Watch()()
 	if _, err := d.root.Stat(name); err == nil {
@@ -184,7 +186,7 @@ func (d *Dir) MakeDirs(name string) error {
 			return err
 		}
 	}
-	// Exclude other users, because blobs have mode 0444 and the data directory may be world-readable.
+	// Deny access to other users, because blob files have mode 0444 and the data directory may be world-readable.
 	if err := d.root.Mkdir(name, 0o750); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
@@ -218,8 +220,8 @@ func (d *Dir) Replace(name string, data []byte, sync bool) error {
 	return nil
 }
 
-// WriteTemp writes data to a new, synced file in the directory parent and returns its name. On an error no file is
-// left.
+// WriteTemp writes data to a new temporary file in the directory parent, syncs it and returns its name. On error, it
+// removes the file.
 func (d *Dir) WriteTemp(parent string, data []byte) (name string, err error) {
 	name = d.tempName(parent)
 	if err := d.write(name, os.O_EXCL, data, true); err != nil {
@@ -241,8 +243,8 @@ func (d *Dir) tempName(parent string) string {
 	return fmt.Sprintf("%s/put-%d-%d%s", parent, time.Now().UnixNano(), d.temps.Add(1), TempSuffix)
 }
 
-// write creates or opens a file with the additional flags, writes data to it, and syncs it if sync is true. An error
-// may leave the file partly written.
+// write writes data to the named file, creating it if necessary. flag holds additional os.OpenFile flags. If sync is
+// true, write also syncs the file. An error may leave the file partly written.
 func (d *Dir) write(name string, flag int, data []byte, sync bool) error {
 	f, err := d.Open(name, os.O_WRONLY|os.O_CREATE|flag)
 	if err != nil {

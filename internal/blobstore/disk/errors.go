@@ -8,8 +8,8 @@ import (
 	"syscall"
 )
 
-// ErrNotStored reports that valid bytes were not stored: the disk is full, broken or read-only, or the budget is too
-// small.
+// ErrNotStored reports that valid data could not be stored because the disk is full, broken or read-only, or because a
+// size limit was reached.
 var ErrNotStored = errors.New("blob could not be stored")
 
 // Failed reports whether err means that the disk cannot be used at the moment: it is full, read-only or broken, access

@@ -44,7 +44,7 @@ func lockFile(root *os.Root, dir string) (*os.File, error) {
 	// Ignore errors: the PID is only used in error messages, and a full disk must not prevent startup.
 	_ = f.Truncate(0)
 	_, _ = f.WriteAt(lockContent(), 0)
-	_ = f.Sync() // allocates the block that probes write
+	_ = f.Sync() // allocate the block that the watchdog's probe overwrites
 	return f, nil
 }
 

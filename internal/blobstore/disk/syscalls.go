@@ -24,12 +24,12 @@ type Syscalls interface {
 // Kernel implements Syscalls with real system calls.
 type Kernel struct{}
 
-// Open opens the file name below root. A new file gets mode 0600.
+// Open opens the named file within root. New files are created with mode 0600.
 func (Kernel) Open(root *os.Root, name string, flag int) (*os.File, error) {
 	return root.OpenFile(name, flag, 0o600)
 }
 
-// ReadAt fills data from offset off. A file that is too short is an error.
+// ReadAt reads len(data) bytes from f at offset off. It returns an error if the file is too short.
 func (Kernel) ReadAt(f *os.File, data []byte, off int64) error {
 	_, err := f.ReadAt(data, off)
 	return err

@@ -12,7 +12,8 @@ import (
 // ErrDamaged is the error that a corrupt file system returns.
 const ErrDamaged = unix.EIO
 
-// syncData sends the file's data to the drive. The drive may keep the data in its cache, so a power loss can lose it.
+// syncData flushes the file's data to the drive. It does not flush the drive's own cache, so the data may still be lost
+// in a power failure.
 func syncData(fd int) error { return unix.Fsync(fd) }
 
 // StartWriting does nothing: macOS has no such call.
@@ -21,11 +22,11 @@ func StartWriting(*os.File, int64, int64) {}
 // Uncache does nothing: macOS has no such call.
 func Uncache(*os.File, int64, int64) error { return nil }
 
-// Reopen opens the same file again, with a separate offset, even after a rename. It fails for a deleted file. It cannot
-// use /dev/fd, because macOS shares the offset there.
+// Reopen opens a new descriptor for f with an independent offset. It works if the file was renamed, but not if it was
+// deleted. It avoids /dev/fd because on macOS such descriptors share the original offset.
 func Reopen(f *os.File) (*os.File, error) {
 	again, err := openCurrentPath(f)
-	if errors.Is(err, os.ErrNotExist) { // may have raced with the blob's only rename
+	if errors.Is(err, os.ErrNotExist) { // may have raced with a rename; a blob is renamed only once
 		return openCurrentPath(f)
 	}
 	return again, err
@@ -44,7 +45,7 @@ func openCurrentPath(f *os.File) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	first, _ := f.Stat() // SameFile is false after an error
+	first, _ := f.Stat() // if Stat fails, SameFile returns false
 	if second, _ := again.Stat(); !os.SameFile(first, second) {
 		return nil, errors.Join(os.ErrNotExist, again.Close())
 	}

@@ -32,8 +32,8 @@ func Reopen(f *os.File) (*os.File, error) {
 	return os.Open(fmt.Sprintf("/proc/self/fd/%d", f.Fd()))
 }
 
-// DropWriteAccess atomically replaces the descriptor of f with a read-only one, so other goroutines may call ReadAt
-// concurrently. On an error f is unchanged.
+// DropWriteAccess replaces f's descriptor with a read-only descriptor. The replacement is atomic, so other goroutines
+// may call ReadAt concurrently. If it fails, f is unchanged.
 func DropWriteAccess(f *os.File) {
 	readOnly, err := Reopen(f)
 	if err != nil {

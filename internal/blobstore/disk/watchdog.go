@@ -11,9 +11,9 @@ import (
 // ErrHung reports that the disk is not responding.
 var ErrHung = errors.New("the disk is unresponsive")
 
-// A Watchdog distinguishes a hung disk from a busy one. When an operation is slow, it probes the disk by rewriting and
-// syncing one block, which a busy disk completes quickly. The disk counts as hung from the timeout until the probe
-// returns. An idle disk is never probed.
+// A Watchdog distinguishes a hung disk from a busy one. When an operation is slow, the Watchdog probes the disk by
+// rewriting and syncing one block. A busy disk completes the probe quickly. If the probe times out, the disk is
+// considered hung until the probe returns. An idle disk is never probed.
 type Watchdog struct {
 	timeout time.Duration // how long an operation may block before the disk is considered hung
 	probe   func()
@@ -87,9 +87,9 @@ func (w *Watchdog) HasHungFor(d time.Duration) bool {
 	return !w.probed.IsZero() && time.Since(w.probed)+w.timeout/3 >= d
 }
 
-// RunUnlessHung returns the result of work, or ErrHung as soon as the disk hangs. Because system calls cannot be
-// cancelled, work may then continue in the background. If it succeeds later, RunUnlessHung calls undo, which may be
-// nil.
+// RunUnlessHung calls work and returns its error. If the disk hangs first, it returns ErrHung and leaves work running
+// in the background, because system calls cannot be cancelled. If the abandoned work later succeeds, undo is called
+// unless it is nil.
 func (w *Watchdog) RunUnlessHung(work func() error, undo func()) error {
 	if w.IsHung() {
 		return ErrHung

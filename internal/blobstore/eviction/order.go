@@ -14,7 +14,7 @@ type Candidate struct {
 	Digest   oci.Digest
 	Size     int64 // bytes freed by evicting the blob
 	LastUse  int64 // Unix seconds
-	Partial  bool  // a closed partial blob
+	Partial  bool  // an incomplete blob that is no longer open
 	Manifest bool  // a manifest or an index
 	Version  any   // lets Pool.Evict skip a blob that has changed since Candidates
 
@@ -36,8 +36,8 @@ func compare(a, b Candidate) int {
 	return cmp.Compare(b.Size, a.Size)
 }
 
-// candidates returns all blobs that may be evicted, in the order in which they should be deleted. It excludes the blob
-// keep, which may be zero, and the blobs protected by Keep.
+// candidates returns the evictable blobs in eviction order. It excludes blobs protected by Space.Keep and, if keep is
+// nonzero, the blob with that digest.
 func (s *Space) candidates(keep oci.Digest) []Candidate {
 	var all []Candidate
 	for _, pool := range s.pools {
@@ -60,7 +60,7 @@ func sizeOf(all []Candidate) (bytes int64) {
 	return bytes
 }
 
-// olderHalf returns the prefix of the sorted candidates that comes closest to half their total size.
+// olderHalf returns the oldest candidates that together make up about half of the total size. The input must be sorted.
 func olderHalf(all []Candidate) []Candidate {
 	rest := sizeOf(all) / 2
 	for i, c := range all {

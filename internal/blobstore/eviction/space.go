@@ -6,8 +6,8 @@
 // Cached and hosted blobs have separate budgets. Hosted blobs are never evicted, and cached blobs are evicted to make
 // room for them.
 //
-// The cache size limits what is retained, but only free disk space limits what is admitted. A node that cannot store a
-// blob cannot share it either, so every host might have to fetch it separately.
+// A new cached blob is accepted whenever the disk has room, even if the cache then temporarily exceeds its size limit.
+// Rejecting the blob would prevent the node from sharing it, so every host might have to download it separately.
 //
 // A Space is safe for concurrent use.
 package eviction
@@ -31,7 +31,8 @@ const (
 	maxBatch     = 64       // maximum number of blobs per MayEvict call
 	reclaimBytes = 64 << 20 // bytes to free when the disk fills up unexpectedly
 
-	// recentUse is how long after its last use a blob is likely to be needed by other hosts in a rollout.
+	// recentUse is how long a blob is considered recently used. During a rollout, other hosts are likely to need such a
+	// blob.
 	recentUse = 10 * time.Minute
 )
 
@@ -40,19 +41,20 @@ type Config struct {
 	MaxCached, MaxHosted         int64
 	MinFreeCached, MinFreeHosted int64   // free bytes to leave on the file system
 	HighMark, LowMark            float64 // fractions of MaxCached at which Evict starts and stops
-	// Floor is the cache size allowed even when free space is below MinFreeCached, provided that MinFreeFloor bytes
-	// remain free. Blobs protected by Keep do not count against it.
+	// Floor is the cache size that is allowed even when disk space is low. A cache of up to Floor bytes only has to
+	// leave MinFreeFloor bytes free on disk, instead of MinFreeCached. Blobs protected by Keep do not count toward
+	// Floor.
 	Floor, MinFreeFloor int64
 
 	Free     func() (int64, error)                            // returns the free disk space in bytes
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest // approves blobs for eviction; nil approves all
 	OnEvict  func(oci.Digest)                                 // called after a whole blob was deleted; may be nil
-	// OnRetain is called when a blob is kept although MayEvict approved it; may be nil.
+	// OnRetain, if non-nil, is called when MayEvict approved a blob but the blob was not evicted.
 	OnRetain func(oci.Digest)
 	Wake     func() // called when Evict should run soon; must not block
 }
 
-// A Usage is the disk space of one Pool in bytes.
+// A Usage describes the disk space used by a Pool, in bytes.
 type Usage struct {
 	Cached    int64 // cached blobs, including the full size of active downloads
 	Oversize  int64 // portion of Cached used by blobs larger than the cache
@@ -65,12 +67,12 @@ type Pool interface {
 	DiskUsage() Usage
 	// Candidates returns the evictable blobs in any order. It must exclude hosted blobs.
 	Candidates() []Candidate
-	// Evict deletes a candidate and reports whether it did. It skips a blob that has since been replaced or become
-	// hosted.
+	// Evict deletes a candidate and reports whether it was deleted. It skips a blob that was replaced or became hosted
+	// after the call to Candidates.
 	Evict(Candidate) (bool, error)
 }
 
-// A Space accounts for disk space and frees it.
+// A Space tracks disk usage across pools and evicts blobs to stay within the configured limits.
 type Space struct {
 	cfg   Config
 	log   *slog.Logger
@@ -79,7 +81,7 @@ type Space struct {
 	kept atomic.Pointer[map[oci.Digest]int64] // see Keep
 
 	lastOversize atomic.Pointer[sample] // see LastOversize
-	stuck        atomic.Pointer[sample] // cache size if Evict last failed to get below the high mark, or nil
+	stuck        atomic.Pointer[sample] // cache size after a failed Evict, or nil; see isStuck
 
 	cached, oversize, hosted atomic.Int64 // reserved bytes not yet counted by a pool
 	evicted                  atomic.Int64 // number of evicted blobs
@@ -111,11 +113,12 @@ func (s *Space) usage() (sum Usage) {
 	return sum
 }
 
-// excess returns how many bytes of cached blobs must be evicted to meet both limits: see overBudget and overDisk.
+// excess returns the number of cached bytes to evict in order to satisfy both the cache size limit and the free space
+// minimum.
 func (s *Space) excess(share float64) int64 { return max(s.overBudget(share), s.overDisk(share)) }
 
-// overBudget returns by how many bytes the cache exceeds the fraction share of Config.MaxCached. Blobs larger than the
-// cache are not counted: Evict deletes them anyway, so they must not displace all others.
+// overBudget returns the number of bytes by which the cache exceeds share*Config.MaxCached. It ignores blobs larger
+// than the entire cache. Evict deletes such blobs anyway, and counting them would push out every other blob.
 func (s *Space) overBudget(share float64) int64 {
 	if s.cfg.MaxCached == 0 {
 		return 0
@@ -124,8 +127,9 @@ func (s *Space) overBudget(share float64) int64 {
 	return max(0, u.Cached-u.Oversize+s.cached.Load()-int64(share*float64(s.cfg.MaxCached)))
 }
 
-// overDisk returns how many cached bytes must be evicted to leave Config.MinFreeCached free. A share below 1 adds a
-// margin. A cache no larger than share*Config.Floor only has to leave Config.MinFreeFloor free.
+// overDisk returns the number of cached bytes to evict in order to keep Config.MinFreeCached bytes free on disk. Once
+// the cache has shrunk to share*Config.Floor, the minimum is Config.MinFreeFloor instead. If share is less than 1, both
+// minimums are raised to leave headroom.
 func (s *Space) overDisk(share float64) int64 {
 	u := s.usage()
 	missing := func(minFree int64) int64 { return s.shortage(u, int64((2-share)*float64(minFree))) }
@@ -140,8 +144,8 @@ func (s *Space) overDisk(share float64) int64 {
 	return max(min(over, aboveFloor), missing(s.cfg.MinFreeFloor))
 }
 
-// keptBytes returns the total size of blobs that would be evictable without Keep. It excludes absent, hosted and
-// hard-linked blobs, which are not part of Usage.Cached.
+// keptBytes returns the total size of the cached blobs protected by Keep. Like Usage.Cached, it excludes hosted and
+// hard-linked blobs.
 func (s *Space) keptBytes() (bytes int64) {
 	for _, pool := range s.pools {
 		for _, c := range pool.Candidates() {
@@ -153,9 +157,8 @@ func (s *Space) keptBytes() (bytes int64) {
 	return bytes
 }
 
-// shortage returns the number of bytes that must be freed so that minFree bytes stay free after all promised and
-// reserved bytes are written. It returns 0 when there is enough space, when minFree is 0, and when the free space
-// cannot be read.
+// shortage returns the number of bytes to free so that minFree bytes remain available after all reserved space has been
+// used. It returns 0 if minFree is 0 or the free space cannot be determined.
 func (s *Space) shortage(u Usage, minFree int64) int64 {
 	if minFree <= 0 {
 		return 0
@@ -199,11 +202,12 @@ func (s *Space) Capacity() int64 {
 // Full reports whether the cache is over budget or free disk space is below the minimum.
 func (s *Space) Full() bool { return s.excess(1) > 0 }
 
-// Reserve reserves need bytes for cached blobs, and evicts blobs other than keep if there is no
-// space. The caller calls release once a pool counts the bytes; after an error, release does
-// nothing. The caller must not hold the lock of any blob.
+// Reserve reserves need bytes for cached blobs, evicting blobs other than keep if necessary. The caller must call
+// release once the bytes are included in a pool's Usage. On error, release is a no-op. The caller must not hold any
+// blob's lock.
 //
-// Reserve fails only when the disk is too full. Blobs that exceed Config.MaxCached are evicted after they have arrived.
+// Reserve fails only if the disk is too full. A blob larger than Config.MaxCached is accepted, and is evicted after it
+// has been received.
 func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error) {
 	counter := &s.cached
 	if s.isOversize(need) {
@@ -218,8 +222,8 @@ func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error)
 	return release, nil
 }
 
-// Trim evicts blobs other than keep until the cache is within Config.MaxCached, as far as it can. The caller must not
-// hold the lock of any blob.
+// Trim evicts blobs other than keep until the cache fits within Config.MaxCached or no evictable blobs remain. The
+// caller must not hold any blob's lock.
 func (s *Space) Trim(keep oci.Digest) {
 	if over := s.overBudget(1); over > 0 {
 		s.cfg.Wake() // have Evict free additional headroom
@@ -249,9 +253,9 @@ func (s *Space) ReserveHosted(need int64) (release func(), err error) {
 	return s.reserve(&s.hosted, need, oci.Digest{}, func() int64 { return s.shortage(s.usage(), s.cfg.MinFreeHosted) })
 }
 
-// reserve adds need bytes to a counter of reserved space, and evicts cached blobs, except keep, until excess returns 0.
-// The caller must call release. If evicting all candidates would not be enough, reserve evicts none, cancels the
-// reservation and returns an error.
+// reserve adds need bytes to counter and evicts cached blobs other than keep until excess returns 0. The caller must
+// call release. If eviction cannot free enough space, reserve evicts nothing, cancels the reservation and returns an
+// error.
 func (s *Space) reserve(
 	counter *atomic.Int64, need int64, keep oci.Digest, excess func() int64,
 ) (release func(), err error) {
@@ -289,15 +293,17 @@ func (s *Space) free(all []Candidate, bytes int64) (freed int64) {
 	return freed
 }
 
-// ReclaimIfFull evicts some blobs other than keep if the write error cause means that the disk is full. It reports
-// whether the caller should retry the write.
+// ReclaimIfFull handles a write that failed with the error cause. If the disk is full, it evicts some blobs other than
+// keep. It reports whether the caller should retry the write.
 func (s *Space) ReclaimIfFull(cause error, keep oci.Digest) (retry bool) {
 	return disk.Full(cause) && s.free(s.candidates(keep), reclaimBytes) > 0
 }
 
-// Evict shrinks the cache to the low mark if it exceeds the high mark or free disk space is low. It first evicts blobs
-// in the older half of the cache that other nodes also store, then proceeds in LRU order, sparing recently used blobs
-// unless a hard limit is exceeded. It stops early if ctx is done. Deletion errors are only logged.
+// Evict shrinks the cache to the low mark if the cache exceeds the high mark or free disk space is low. It stops early
+// if ctx is done. Deletion errors are only logged.
+//
+// Evict starts with the older half of the cache, deleting blobs that other nodes also store. It then continues in LRU
+// order. Recently used blobs are evicted only if a hard limit is exceeded.
 func (s *Space) Evict(ctx context.Context) {
 	s.evictOversize()
 	if s.excess(s.cfg.HighMark) == 0 || s.isStuck() {
@@ -321,8 +327,9 @@ func (s *Space) Evict(ctx context.Context) {
 	}
 }
 
-// isStuck reports whether Evict recently failed to get below the high mark and the cache size is unchanged, so that
-// retrying would only repeat the same Config.MayEvict calls (P10). It returns false if s is full.
+// isStuck reports whether Evict should be skipped because a recent run failed to get below the high mark and the cache
+// size has not changed since. Another run would only repeat the same Config.MayEvict calls (P10). isStuck returns false
+// if a hard limit is exceeded.
 func (s *Space) isStuck() bool {
 	last := s.stuck.Load()
 	if last == nil || s.Full() {
@@ -331,8 +338,8 @@ func (s *Space) isStuck() bool {
 	return last.size == s.usage().Cached && time.Since(last.at) < recentUse
 }
 
-// freeRedundant is like free, but skips the whole blobs that Config.MayEvict does not approve. It also skips manifests,
-// because a node needs them to count a request for an image as a use of its layers.
+// freeRedundant is like free, but evicts a whole blob only if Config.MayEvict approves it. It never evicts manifests,
+// because the node needs them to mark an image's layers as used when the image is requested.
 func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64) (freed int64) {
 	all = slices.DeleteFunc(all, func(c Candidate) bool { return c.Manifest })
 	for freed < bytes && len(all) > 0 && ctx.Err() == nil {
@@ -352,9 +359,9 @@ func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64)
 	return freed
 }
 
-// nextBatch returns the shortest prefix of all that frees the given number of bytes, up to maxBatch candidates. The
-// batch is kept minimal because Config.MayEvict has a side effect: the farm stops counting on each copy that it
-// approves.
+// nextBatch returns just enough leading candidates to free the given number of bytes, up to maxBatch. The batch is kept
+// small because Config.MayEvict has a side effect: once a blob is approved, the farm no longer relies on this node's
+// copy.
 func nextBatch(all []Candidate, bytes int64) []Candidate {
 	n := 0
 	for bytes > 0 && n < min(len(all), maxBatch) {
@@ -364,8 +371,8 @@ func nextBatch(all []Candidate, bytes int64) []Candidate {
 	return all[:n]
 }
 
-// evictOversize deletes the completely received blobs that are larger than the cache. Their swarms keep reading from
-// the open files.
+// evictOversize deletes blobs that are larger than the entire cache, unless they are still being downloaded. Active
+// transfers are unaffected, because they already have the files open.
 func (s *Space) evictOversize() {
 	if s.usage().Oversize == 0 {
 		return
@@ -377,8 +384,8 @@ func (s *Space) evictOversize() {
 	}
 }
 
-// mayEvict returns the set of whole blobs in batch that Config.MayEvict approves for deletion, or all whole blobs if
-// that function is nil.
+// mayEvict returns the whole blobs in batch that Config.MayEvict approves for eviction. If Config.MayEvict is nil, all
+// of them are approved.
 func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]bool {
 	digests := make([]oci.Digest, 0, len(batch))
 	for _, c := range batch {
@@ -396,9 +403,9 @@ func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]
 	return allowed
 }
 
-// evict deletes c and calls Config.OnEvict if it is a whole blob. It returns false if the blob has changed or is
-// protected by Keep. A disk error is logged, but the blob still counts as evicted. Open readers are unaffected, because
-// the kernel retains the data until they close the file.
+// evict deletes c and, if it is a whole blob, calls Config.OnEvict. It returns false if the blob has changed or is
+// protected by Keep. After a disk error, it logs the error and still reports the blob as evicted. Open readers are
+// unaffected, because the kernel retains the data until they close the file.
 func (s *Space) evict(c Candidate) bool {
 	if s.IsKept(c.Digest) {
 		return false

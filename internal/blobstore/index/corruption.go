@@ -17,7 +17,7 @@ func readAll(db *bolt.DB) error {
 
 func readBucket(_ []byte, b *bolt.Bucket) error {
 	return boltcheck.Walk(b, func(_, value []byte) error {
-		_ = crc32.ChecksumIEEE(value) // only touch the data; one corrupt value must not invalidate the index
+		_ = crc32.ChecksumIEEE(value) // force a read; a bad value alone does not invalidate the index
 		return nil
 	})
 }

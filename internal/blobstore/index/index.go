@@ -29,7 +29,7 @@ const MaxKeyBytes = bolt.MaxKeySize
 // ErrUnavailable reports that the file cannot be used. New changes then stay in memory.
 var ErrUnavailable = errors.New("index is not available")
 
-// An Index maps keys to values in named buckets. Without a usable file it works from memory alone.
+// An Index maps keys to values in named buckets. If its file is unavailable, it keeps changes in memory.
 type Index struct {
 	path string
 	log  *slog.Logger
@@ -97,7 +97,7 @@ func (x *Index) Put(bucket, key string, value []byte) {
 	x.change(bucket, key, disk.AddChecksum(value))
 }
 
-// Delete removes a key; a missing one is not an error.
+// Delete removes key from bucket. It does nothing if the key does not exist.
 func (x *Index) Delete(bucket, key string) { x.change(bucket, key, nil) }
 
 // change queues a change for Flush. checksummed is the new value with its checksum; nil deletes the key. When more than
@@ -139,8 +139,8 @@ func (x *Index) Get(bucket, key string) []byte {
 	return value
 }
 
-// Each calls f with every key and value of a bucket on disk. It skips changes since the last Flush, and values with a
-// wrong checksum. The value is valid only during the call.
+// Each calls f for every key and value in bucket. It reads only from disk, so it does not see unflushed changes. Values
+// with an invalid checksum are skipped. The value is valid only until f returns.
 func (x *Index) Each(bucket string, f func(key string, value []byte)) error {
 	return x.view(func(tx *bolt.Tx) error {
 		b := tx.Bucket([]byte(bucket))
@@ -175,8 +175,8 @@ func (x *Index) withDB(f func(*bolt.DB) error) error {
 	return err
 }
 
-// Flush writes all changes since the last call to disk and blocks until they are synced. After an
-// error the changes stay in memory for the next call, unless there are too many.
+// Flush writes pending changes to disk and waits until they are synced. On error, the changes are requeued for the next
+// call, although some are dropped if the queue is too large.
 func (x *Index) Flush() error {
 	x.flushing.Lock()
 	defer x.flushing.Unlock()
@@ -205,12 +205,12 @@ func (x *Index) FlushIfFull() {
 	full := x.queued > maxQueuedBytes
 	x.mu.Unlock()
 	if full {
-		_ = x.Flush() // on failure, requeue bounds memory use
+		_ = x.Flush() // a failed Flush drops excess changes, so memory use stays bounded
 	}
 }
 
-// requeue restores the changes from a failed Flush, skipping superseded changes, until the queue is half full. The
-// caller must hold mu.
+// requeue puts the changes from a failed Flush back in the queue, unless a key has a newer change. It drops the
+// remaining changes once the queue is half full. The caller must hold mu.
 func (x *Index) requeue(batch map[entryKey][]byte) {
 	for key, value := range batch {
 		if _, newer := x.queue[key]; !newer && x.queued < maxQueuedBytes/2 {
@@ -220,7 +220,6 @@ func (x *Index) requeue(batch map[entryKey][]byte) {
 	}
 }
 
-// write applies all changes of a batch in the transaction tx. A nil value deletes its key.
 func write(tx *bolt.Tx, batch map[entryKey][]byte) error {
 	for key, value := range batch {
 		b, err := tx.CreateBucketIfNotExists([]byte(key.bucket))

@@ -5,7 +5,7 @@ import (
 	"math/bits"
 )
 
-// A Bitmap is a set of piece numbers below a fixed length. It is not safe for concurrent use.
+// A Bitmap is a fixed-size bit set of piece numbers. It is not safe for concurrent use.
 type Bitmap struct {
 	words []uint64
 	n     int
@@ -94,7 +94,8 @@ func (b *Bitmap) Next(from int) int { return b.scan(from, 0) }
 // be negative.
 func (b *Bitmap) NextClear(from int) int { return b.scan(from, ^uint64(0)) }
 
-// scan returns the first piece at or after from whose bit differs from the bits of flip, or -1.
+// scan implements Next and NextClear. Each word is XORed with flip, so flip is 0 to find a set bit and all ones to find
+// a clear bit.
 func (b *Bitmap) scan(from int, flip uint64) int {
 	for from < b.n {
 		w := (b.words[from/64] ^ flip) >> (from % 64)

@@ -9,8 +9,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// midstateInterval is the piece size in bytes for which a ListBuilder records midstates. It is the smallest result of
-// SizeFor, so the midstates of all larger piece sizes are among them.
+// midstateInterval is the number of bytes between the midstates that a ListBuilder records. Every piece size returned
+// by SizeFor is a multiple of it, so the builder does not need the blob's size in advance.
 const midstateInterval = 1 << 20
 
 // A ListBuilder computes the piece list for a stream whose size and digest are not known in advance. It is not safe for
@@ -53,7 +53,7 @@ func (t *ListBuilder) Write(data []byte) (int, error) {
 // Digest returns the digest of the bytes that were hashed so far.
 func (t *ListBuilder) Digest() oci.Digest { return oci.FromHash(t.algorithm, t.hash) }
 
-// List returns the complete piece list of all bytes that were written. issuer is the ID of this node.
+// List returns the complete piece list for the data written so far. issuer is this node's ID.
 func (t *ListBuilder) List(issuer string) (*List, error) {
 	h := Header{Digest: t.Digest(), Size: t.size, PieceSize: SizeFor(t.size)}
 	if err := h.Validate(); err != nil {

@@ -25,8 +25,9 @@ const (
 	maxSmallPieces = 1 << 15 // maximum pieces per blob if the piece size is below SizeFor
 )
 
-// SizeFor returns the piece size in bytes for a blob of blobSize bytes: enough pieces to spread over a swarm, and few
-// enough to keep the list small. Only the issuer of a list calls it. All other nodes take the size from the list.
+// SizeFor returns the piece size in bytes for a blob of blobSize bytes. Pieces are small enough to spread across a
+// swarm, but large enough to keep the list short. A node that receives a list must use the piece size in that list
+// instead.
 func SizeFor(blobSize int64) int64 {
 	switch {
 	case blobSize <= 4<<30:
@@ -67,8 +68,8 @@ func (h Header) Count() int {
 	return int((h.Size + h.PieceSize - 1) / h.PieceSize)
 }
 
-// Validate checks a header received from a peer against the list limits, which ensure that this node can store and
-// forward the list. Only the empty blob may have a Size of 0, because an empty response cannot be aborted.
+// Validate checks that a header received from a peer is within the limits for storing and forwarding the list. A Size
+// of 0 is valid only with the empty blob's digest, because an empty response cannot be aborted if verification fails.
 func (h Header) Validate() error {
 	switch {
 	case h.Digest.IsZero():
@@ -107,9 +108,9 @@ func Issue(d oci.Digest, size, pieceSize int64, issuer string) *List {
 	return newList(h)
 }
 
-// Common returns an empty list with no issuer or nonce, so its ID is the same on every node. Nodes that download the
-// same blob from the upstream therefore serve a single swarm, and a client never has to switch lists between honest
-// nodes.
+// Common returns an empty list with no issuer or nonce, so its ID is the same on every node. As a result, nodes that
+// independently download a blob from the upstream form a single swarm, and a downloader can switch between honest nodes
+// without changing lists.
 func Common(d oci.Digest, size int64) *List {
 	return newList(Header{Digest: d, Size: size, PieceSize: SizeFor(size)})
 }
@@ -126,7 +127,7 @@ func newList(h Header) *List {
 	return &List{header: h, id: h.ID(), alg: algorithmOf(h.Digest), grown: make(chan struct{})}
 }
 
-// Clone returns a list with the same header and midstates, which grows independently.
+// Clone returns an independent copy of l.
 func (l *List) Clone() *List {
 	clone := newList(l.header)
 	clone.states = l.Midstates(1)
@@ -165,7 +166,7 @@ func (l *List) Known() int {
 	return l.known()
 }
 
-// known is Known for callers that hold mu.
+// known is like Known, but the caller must hold mu.
 func (l *List) known() int {
 	if n := len(l.states) / l.alg.stateSize; n < l.Count()-1 {
 		return n
@@ -261,7 +262,7 @@ func (l *List) boundaryStates(i int) (start, end []byte) {
 	return start, end
 }
 
-// MarshalBinary encodes the header and the known midstates, for disk and network. It never fails.
+// MarshalBinary encodes the header and the known midstates for storage or transmission. It never fails.
 func (l *List) MarshalBinary() ([]byte, error) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()

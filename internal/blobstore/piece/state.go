@@ -12,9 +12,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An algorithm describes how Go's SHA-2 hashes encode their state: a magic string, the chaining value, the input of an
-// unfinished block, and the length in bytes. Pieces are whole blocks, so there is no unfinished block at the end of a
-// piece.
+// An algorithm describes how one of Go's SHA-2 hashes marshals its state. The encoding consists of a magic string, the
+// chaining value, a buffered partial block, and the input length in bytes. Piece sizes are multiples of the block size,
+// so the buffer is always empty at a piece boundary.
 type algorithm struct {
 	magic     string
 	stateSize int // size of the chaining value (the midstate) in bytes
@@ -24,7 +24,7 @@ type algorithm struct {
 
 func algorithmOf(d oci.Digest) algorithm { return algorithmNamed(d.Algorithm()) }
 
-// algorithmNamed returns the algorithm for oci.SHA512, and SHA-256 for every other name.
+// algorithmNamed returns the algorithm with the given name, defaulting to SHA-256.
 func algorithmNamed(name string) algorithm {
 	if name == oci.SHA512 {
 		return algorithm{"sha\x07", sha512.Size, sha512.BlockSize, sha512.New}
@@ -32,8 +32,8 @@ func algorithmNamed(name string) algorithm {
 	return algorithm{"sha\x03", sha256.Size, sha256.BlockSize, sha256.New}
 }
 
-// resume returns a hash restored to state, the chaining value after length bytes, or a new hash if state is nil. It
-// panics if state has the wrong length.
+// resume returns a hash that continues from state, which is the chaining value after length bytes of input. If state is
+// nil, it returns a new hash. It panics if state has the wrong size.
 func (a algorithm) resume(state []byte, length int64) hash.Hash {
 	h := a.newHash()
 	if state == nil {

@@ -28,9 +28,9 @@ func (c Chunk) free() {
 	}
 }
 
-// AppendChunks appends the chunks that next returns to the upload, until next returns io.EOF. It
-// copies no bytes, and hashes a chunk while the next one is written. Unlike Append it does not
-// sync; Commit does.
+// AppendChunks calls next repeatedly and appends each chunk to the upload, until next returns io.EOF. Chunks are not
+// copied, and hashing runs concurrently with writing. Unlike Append, AppendChunks does not sync the data; it is synced
+// by Commit.
 func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (Chunk, error)) error {
 	if err := u.usable(); err != nil {
 		return u.wrap("append to", err)
@@ -51,8 +51,8 @@ func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (C
 	return u.wrap("append to", err)
 }
 
-// writeChunks appends the chunks that next returns to the file, until next returns io.EOF. It sends
-// each chunk to written, whose reader must free it.
+// writeChunks writes chunks from next to the file until next returns io.EOF. After writing a chunk, it sends the chunk
+// on written. The receiver must free it.
 func (u *Upload) writeChunks(
 	ctx context.Context, next func(context.Context) (Chunk, error), written chan<- Chunk,
 ) error {
@@ -72,9 +72,9 @@ func (u *Upload) writeChunks(
 	}
 }
 
-// freePageCache writes back the older bytes of the upload and drops them from the page cache. No program on this host
-// has requested the replica, and gigabytes of it would displace files that are in use. On a disk error it returns
-// disk.ErrNotStored, and the upload cannot continue.
+// freePageCache flushes the upload's older data to disk and drops it from the page cache. It is used for peer uploads,
+// which no local process is waiting to read and which could otherwise displace gigabytes of useful pages. On a disk
+// error it returns disk.ErrNotStored, and the upload cannot continue.
 func (u *Upload) freePageCache() error {
 	n := u.flushed - cachedBytes - u.uncached
 	if n <= 0 {

@@ -19,8 +19,8 @@ type Follower struct {
 	offset    int64
 }
 
-// Follow returns a Follower that reads an upload from its start while the client is still sending. The caller must
-// close the Follower. It returns oci.ErrNotFound for an unknown ID.
+// Follow returns a Follower that reads an in-progress client upload from the beginning. The caller must close the
+// Follower. Follow returns oci.ErrNotFound if id is unknown.
 func (us *Store) Follow(id string) (*Follower, error) {
 	us.mu.Lock()
 	se := us.sessions[id]
@@ -29,7 +29,7 @@ func (us *Store) Follow(id string) (*Follower, error) {
 		return nil, fmt.Errorf("follow upload %.40q: %w", id, oci.ErrNotFound)
 	}
 	f, err := us.dir.Open(dataPath(id), os.O_RDONLY)
-	if os.IsNotExist(err) { // committed or removed meanwhile
+	if os.IsNotExist(err) { // the upload was committed or removed concurrently
 		err = oci.ErrNotFound
 	}
 	if err != nil {
@@ -85,7 +85,6 @@ func (f *Follower) available(limit int64) (n int64, changed <-chan struct{}, err
 	return 0, se.changed, nil
 }
 
-// wrap adds the upload's ID to err. It returns io.EOF unchanged.
 func (f *Follower) wrap(err error) error {
 	if err == io.EOF {
 		return err
@@ -103,5 +102,5 @@ func (f *Follower) Digest() oci.Digest {
 	return f.session.digest
 }
 
-// Close closes the file. The upload continues.
+// Close closes the Follower without affecting the upload.
 func (f *Follower) Close() error { return f.file.Close() }

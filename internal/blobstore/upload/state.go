@@ -15,8 +15,8 @@ import (
 // magic is the state file header. Increment its version number when the format changes.
 const magic = "pullonce upload 1\n"
 
-// A state is the content of an upload's state file. The data covered by tally is synced before the state file is
-// written. Any data beyond that is truncated on resume.
+// A state is the content of an upload's state file. All data that builder has hashed is synced before the state file is
+// written. Any later data is truncated when the upload is resumed.
 type state struct {
 	repo             oci.Repository
 	created, lastUse time.Time

@@ -17,21 +17,22 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// At most maxAppends uploads receive bytes concurrently, which bounds the memory for their buffers. A further upload
-// waits up to appendWait and is then rejected.
+// maxAppends limits the number of concurrent appends, to bound buffer memory. Additional appends wait up to appendWait
+// and are then rejected.
 const (
 	maxAppends = 128
 	appendWait = 10 * time.Second
 )
 
-// File names within the store's directory. An upload has a data file and a state file that records how much is valid.
+// File names within the store's directory. Each client upload has a data file and a state file. The state file records
+// how much of the data is valid.
 const (
 	uploadsDir  = "uploads"
 	dataSuffix  = ".data"
 	stateSuffix = ".state"
 )
 
-// maxStateBytes limits the size of a state file. It allows for the midstates of the largest blob.
+// maxStateBytes limits the size of a state file. It is large enough for the midstates of a maximum-size blob.
 const maxStateBytes = 64 << 20
 
 func dataPath(id string) string  { return path.Join(uploadsDir, id+dataSuffix) }
@@ -46,7 +47,7 @@ type Config struct {
 	SyncInterval time.Duration // how often Append syncs to disk
 }
 
-// A reserver provides disk space, as eviction.Space does.
+// A reserver reserves disk space for uploads. It is implemented by eviction.Space.
 type reserver interface {
 	ReserveHosted(need int64) (release func(), err error)
 	ReclaimIfFull(cause error, keep oci.Digest) (retry bool)
@@ -94,10 +95,12 @@ func New(cfg Config, dir *disk.Dir, space reserver, alarm func(string, error), l
 	}
 }
 
-// Start starts an upload into repo, which the caller holds open until Close, Commit or Cancel. The bytes are hashed on
-// arrival with algorithm, oci.SHA256 or oci.SHA512; Commit has to reread them for a digest of the other algorithm. The
-// error is disk.ErrNotStored if the disk cannot store the upload, ErrTooMany if Config.MaxUploads are in progress, and
-// oci.ErrDigestInvalid for an unknown algorithm.
+// Start begins a client upload to repo. The caller must finish with Close, Commit or Cancel. Incoming data is hashed
+// with algorithm, which must be oci.SHA256 or oci.SHA512. If the final digest uses a different algorithm, Commit
+// rereads the data.
+//
+// Start returns disk.ErrNotStored if the upload cannot be stored, ErrTooMany if Config.MaxUploads has been reached, and
+// oci.ErrDigestInvalid if the algorithm is unsupported.
 func (us *Store) Start(repo oci.Repository, algorithm string) (*Upload, error) {
 	return us.begin(&session{id: newID(), algorithm: algorithm}, repo, 0)
 }
@@ -109,8 +112,8 @@ func (us *Store) StartPeer(algorithm string, size int64) (*Upload, error) {
 	return us.begin(&session{id: newID(), algorithm: algorithm, fromPeer: true}, oci.Repository{}, size)
 }
 
-// begin registers a new session, reserves disk space for size bytes, and creates the files. An error leaves nothing
-// behind.
+// begin registers a new session, reserves size bytes of disk space, and creates the upload's files. On error, it undoes
+// these steps.
 func (us *Store) begin(se *session, repo oci.Repository, size int64) (*Upload, error) {
 	if se.algorithm != oci.SHA256 && se.algorithm != oci.SHA512 {
 		return nil, fmt.Errorf("start upload: %w: algorithm %.40q is not supported", oci.ErrDigestInvalid, se.algorithm)
@@ -153,7 +156,7 @@ func (us *Store) Resume(id string) (*Upload, error) {
 		return nil, fmt.Errorf("resume upload %.40q: %w", id, err)
 	}
 	u := &Upload{store: us, session: se}
-	_ = us.dir.Chmod(dataPath(id), 0o600) // a crash during Commit leaves it read-only
+	_ = us.dir.Chmod(dataPath(id), 0o600) // a crash during Commit can leave the file read-only
 	if u.file, err = us.dir.Open(dataPath(id), os.O_RDWR); err == nil {
 		if err = u.restore(); err != nil {
 			_ = u.file.Close()
@@ -167,7 +170,7 @@ func (us *Store) Resume(id string) (*Upload, error) {
 		us.release(se)
 		return nil, fmt.Errorf("resume upload %s: %w", id, err)
 	}
-	u.durable = u.saved > 0 // the first save syncs the directory
+	u.durable = u.saved > 0 // an earlier save has already synced the directory
 	return u, nil
 }
 
@@ -246,8 +249,8 @@ func (us *Store) Total() (n int, written, reserved int64) {
 	return len(us.sessions) - us.fromPeer, us.written, us.reserved
 }
 
-// remove deletes a session and its files, logs any errors and wakes its followers. It removes the state file first,
-// because a data file without a state file is deleted at startup. The caller must have the session open.
+// remove deletes a session and its files, and wakes its Followers. Errors are only logged. The state file is deleted
+// first, so that a crash leaves only an orphaned data file for Load to clean up. The caller must have the session open.
 func (us *Store) remove(se *session) {
 	for _, name := range []string{statePath(se.id), dataPath(se.id)} {
 		if err := us.dir.Remove(name); err != nil {
@@ -286,8 +289,8 @@ func (us *Store) Expire() {
 	}
 }
 
-// Load recovers existing uploads so that they can be resumed, and deletes any with corrupt or incomplete files. A full
-// or read-only disk only raises an alarm.
+// Load recovers existing uploads so that they can be resumed, and deletes any with corrupt or incomplete files. If the
+// disk is full or read-only, Load calls the alarm callback instead of failing.
 func (us *Store) Load() error {
 	if err := us.dir.MakeDirs(uploadsDir); disk.Failed(err) {
 		us.alarm("cannot create a directory", err)

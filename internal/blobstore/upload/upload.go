@@ -17,14 +17,16 @@ import (
 const (
 	// bufferSize is the size of each of the two buffers used by Append.
 	bufferSize = 512 << 10
-	// flushStep is the number of bytes after which writeback is started, which keeps the final sync short.
+	// flushStep is the number of bytes written between asynchronous writebacks. Writing back early keeps the final sync
+	// short.
 	flushStep = 8 << 20
 	// The upload size is not known in advance, so disk space is reserved in increasing steps.
 	minReserve, maxReserve = 1 << 20, 16 << 20
 )
 
-// An Upload is a blob that a client or a peer is sending. Its size and digest are unknown until it ends. Only Offset is
-// safe for concurrent use. A client's upload survives a restart with the bytes of every completed Append.
+// An Upload is a blob being received from a client or a peer. Its size and digest are unknown until it is complete. For
+// a client upload, the data from every completed Append survives a restart. Only the Offset method is safe for
+// concurrent use.
 type Upload struct {
 	store   *Store
 	session *session
@@ -40,7 +42,7 @@ type Upload struct {
 	uncached int64     // all bytes before this offset were dropped from the page cache
 	durable  bool      // save can skip syncing the directory
 	closed   bool      // committed, cancelled or closed
-	broken   error     // the error that left the offset on disk unknown; the upload cannot continue
+	broken   error     // unrecoverable disk error; if set, the upload cannot continue
 }
 
 // ID returns the upload's ID, which is all that is needed to resume it.
@@ -63,7 +65,6 @@ func (u *Upload) usable() error {
 	return u.broken
 }
 
-// wrap annotates err with the action and upload ID. It returns nil if err is nil.
 func (u *Upload) wrap(action string, err error) error {
 	if err == nil {
 		return nil
@@ -82,7 +83,7 @@ func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 		return 0, u.wrap("append to", err)
 	}
 	defer u.store.endAppend()
-	u.store.setDigest(u.session, oci.Digest{}) // in case an earlier commit failed
+	u.store.setDigest(u.session, oci.Digest{}) // clear any digest left by a failed Commit
 	begin := u.Offset()
 	err := errors.Join(u.copyFrom(ctx, r), u.save())
 	u.store.setSize(u.session, u.Offset(), u.Offset())
@@ -107,7 +108,7 @@ func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 			return readErr
 		}
 		if time.Since(u.savedAt) >= u.store.cfg.SyncInterval {
-			h.wait() // the state file needs the hash of all bytes
+			h.wait() // the saved hash state must cover all data written so far
 			if err := u.save(); err != nil {
 				return err
 			}
@@ -137,11 +138,11 @@ func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err 
 	return n, err
 }
 
-// write appends the parts to the upload's file and advances Offset. It does not sync. When there is no space
-// or the append fails, it returns disk.ErrNotStored, and Offset does not change.
+// write appends parts to the upload's file and advances Offset, without syncing. If the data cannot be written, it
+// returns disk.ErrNotStored and leaves Offset unchanged.
 //
-// For the upload of a peer, write also waits until older bytes are written to disk. If that fails, write returns
-// disk.ErrNotStored with Offset already advanced, and the upload cannot continue.
+// For a peer upload, write also waits for older data to reach the disk. If that fails, it returns disk.ErrNotStored
+// with Offset already advanced, and the upload cannot continue.
 func (u *Upload) write(parts ...[]byte) error {
 	us, off, n := u.store, u.Offset(), disk.TotalSize(parts)
 	if n == 0 {
@@ -192,7 +193,7 @@ func (u *Upload) reserve(end int64) error {
 	return nil
 }
 
-// A hasher is the goroutine that hashes the buffers of one Append in order.
+// A hasher hashes the buffers of an Append call in order, in a background goroutine.
 type hasher struct {
 	free, work chan []byte // buffers to fill, and buffers to hash
 	done       chan struct{}
@@ -262,12 +263,11 @@ func (u *Upload) Close() error {
 	return u.wrap("close", err)
 }
 
-// Commit turns the upload into blob d. It verifies the digest, syncs the file, and calls move with
-// the blob's piece list and the file's name. move must rename the file to its final path, or leave
-// it when the blob exists already.
+// Commit completes the upload as the blob with digest d. It verifies the digest, syncs the file, and calls move with
+// the piece list and the file name. move must rename the file to its final path, unless the blob already exists.
 //
-// The error is an *oci.MismatchError if the digest does not match. The upload can continue after an error, except for a
-// peer's upload whose sync failed. After success the caller only calls Close.
+// Commit returns an *oci.MismatchError if the digest does not match. The upload remains usable after an error, unless
+// it is a peer upload that failed to sync. After a successful Commit, only Close may be called.
 func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.List, file string) error) error {
 	if err := u.usable(); err != nil {
 		return u.wrap("commit", err)
@@ -310,7 +310,6 @@ func (u *Upload) verify(ctx context.Context, d oci.Digest) (*piece.List, error) 
 	return l, nil
 }
 
-// rehash reads the whole upload from disk and hashes it with another algorithm.
 func (u *Upload) rehash(ctx context.Context, algorithm string) (*piece.ListBuilder, error) {
 	builder := piece.NewListBuilder(algorithm)
 	buf := make([]byte, bufferSize)

@@ -31,15 +31,15 @@ const (
 	maxHeadSize     = 4 << 10
 )
 
-// A Message is a message whose last field is bytes. The codec passes them by reference; on the wire it is the plain
-// proto message.
+// A Message is a protobuf message whose last field is a bytes payload. Codec passes the payload by reference. The wire
+// format is standard protobuf.
 type Message struct {
 	Head proto.Message   // all other fields
 	Data mem.BufferSlice // payload, freed by the receiver
 	Max  int             // size limit in bytes for a received Head; 0 means 4 KiB
 
-	// File is an alternative to Data for messages sent on a lane. Marshal encodes only its length; the lane sends the
-	// contents and closes it.
+	// File replaces Data in messages sent on a lane (a dedicated data connection). Marshal encodes only the section's
+	// length. The lane sends its contents and then closes it.
 	File *Section
 }
 
@@ -59,13 +59,13 @@ func (b *Message) Free() {
 // A Codec extends gRPC's proto codec with zero-copy encoding of Messages.
 type Codec struct{ plain encoding.CodecV2 }
 
-// NewCodec returns the codec that a server and the connections to it must both use.
+// NewCodec returns a Codec. The server and its clients must both use it.
 func NewCodec() Codec { return Codec{encoding.GetCodecV2("proto")} }
 
 // Name returns "proto", because the wire format matches gRPC's standard codec.
 func (c Codec) Name() string { return "proto" }
 
-// Marshal encodes a *Message without copying its Data, and any other message as gRPC does.
+// Marshal encodes v. If v is a *Message, its Data is not copied. Other values are passed to gRPC's standard codec.
 func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	b, ok := v.(*Message)
 	if !ok {
@@ -88,8 +88,8 @@ func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	return append(out, b.Data...), nil
 }
 
-// Unmarshal decodes into a *Message, whose Data then refers to the received buffers, and into any
-// other message as gRPC does.
+// Unmarshal decodes data into v. If v is a *Message, its Data refers to the received buffers instead of a copy. Other
+// values are passed to gRPC's standard codec.
 func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	b, ok := v.(*Message)
 	if !ok {
@@ -123,7 +123,7 @@ func cutHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err 
 	}
 }
 
-// parseHead is cutHead for a message whose data begins within the first limit bytes.
+// parseHead is like cutHead, but always reads up to limit bytes. It fails if the payload does not start within them.
 func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err error) {
 	front := make([]byte, min(limit, data.Len()))
 	r := data.Reader()

@@ -31,9 +31,9 @@ type Parts struct {
 	// Leave announces that this node is draining, which takes it out of the ring. Rejoin undoes that.
 	Leave  func(context.Context) error
 	Rejoin func() error
-	// CanLose returns nil when the other live voters are a quorum. It is nil on an agent.
+	// CanLose returns nil if the other live voters form a quorum without this server. The field is nil on agents.
 	CanLose func() error
-	// HandOver blocks until other servers have enough replicas of this node's blobs. It is nil on an agent.
+	// HandOver blocks until other servers have enough replicas of this node's blobs. The field is nil on agents.
 	HandOver func(context.Context) error
 	// Idle reports whether all transfers have finished. A drain waits at most Grace for them, because peers have other
 	// sources.
@@ -121,7 +121,6 @@ func (d *Drainer) Close() {
 	d.stop()
 }
 
-// run drains the node and records the result.
 func (d *Drainer) run(ctx context.Context) {
 	d.log.Info("node is draining")
 	began := time.Now()
@@ -157,8 +156,8 @@ func (d *Drainer) drain(ctx context.Context) error {
 	return nil
 }
 
-// handOver moves this server's vote and then its hosted blobs to other servers. The vote goes first, so that a crash
-// during the long copy does not cost the quorum.
+// handOver moves this server's Raft vote and hosted blobs to other servers. It moves the vote first, so that quorum
+// survives if this server crashes during the long copy.
 func (d *Drainer) handOver(ctx context.Context) error {
 	if err := d.awaitQuorum(ctx); err != nil {
 		return err
@@ -170,7 +169,7 @@ func (d *Drainer) handOver(ctx context.Context) error {
 	return d.awaitQuorum(ctx) // another server may have failed during the copy
 }
 
-// awaitQuorum blocks until the catalog does not need this server, for at most voteTimeout.
+// awaitQuorum waits up to voteTimeout for the other servers to form a quorum without this server.
 func (d *Drainer) awaitQuorum(ctx context.Context) error {
 	d.setProgress(Progress{Waiting: "the other servers form a quorum"})
 	var err error

@@ -36,7 +36,7 @@ func DoRemote(ctx context.Context, conn grpc.ClientConnInterface, action Action)
 	return Progress{Drained: p.GetDrained(), Waiting: p.GetWaiting(), Failed: p.GetFailed()}, err
 }
 
-// Register adds the handler for DoRemote to the gRPC server of the peer listener.
+// Register registers the gRPC service that DoRemote calls. s should be the server for peer connections.
 func (d *Drainer) Register(s grpc.ServiceRegistrar) {
 	drainpb.RegisterDrainServer(s, service{drainer: d})
 }

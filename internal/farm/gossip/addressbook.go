@@ -11,7 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
-// maxKnownAddresses bounds the stored addresses: one live member is enough to find the others.
+// maxKnownAddresses limits the size of the address book. It can be small, because one live member is enough to find the
+// others.
 const maxKnownAddresses = 16
 
 // An addressBook persists the gossip addresses of some current and former members.
@@ -46,8 +47,8 @@ func (b *addressBook) list() []string {
 	return b.addresses
 }
 
-// update stores the addresses of the first live members. Older addresses fill the remaining space, so that a
-// partitioned node does not forget its farm. Only one goroutine may call update.
+// update stores the addresses of the live members, in order, up to maxKnownAddresses. Previously stored addresses fill
+// any remaining space, so that a partitioned node can find its farm again. Only one goroutine may call update.
 func (b *addressBook) update(live []member.Member) error {
 	old := b.list()
 	var addresses []string

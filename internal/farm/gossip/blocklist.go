@@ -7,16 +7,16 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// ApplyBlocklist removes the members for which Config.Blocked now returns true, from both the member list and the ring.
-// Such a node rejoins when it announces metadata that is not blocked, such as a new token.
+// ApplyBlocklist checks every member against Config.Blocked, and removes blocked members from the member list and the
+// ring. A removed node can rejoin by announcing metadata that is not blocked, such as a new token.
 func (g *Gossip) ApplyBlocklist() {
 	for _, m := range g.Members() {
 		g.removeIfBlocked(m)
 	}
 }
 
-// removeIfBlocked removes m from the table if it is blocked. It must also follow each addition to the table, which may
-// have raced with ApplyBlocklist.
+// removeIfBlocked removes m from the table if it is blocked. Call it after every addition to the table, because the
+// addition may race with ApplyBlocklist.
 func (g *Gossip) removeIfBlocked(m member.Member) {
 	if !g.IsBlocked(m) || !g.table.remove(m) {
 		return

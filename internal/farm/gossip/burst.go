@@ -11,15 +11,15 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// Gossip packets carry about 15 announcements per second per node, and memberlist transmits each announcement 8 to 20
-// times. That is too slow for bursts, such as a mass start or a new node discovering all members, so these use full
-// state exchanges (memberlist's push/pull) instead (ADR 29).
+// Gossip packets are too slow for bursts of changes, such as when many nodes start together. A node can send only about
+// 15 announcements per second, and memberlist transmits each announcement 8 to 20 times. During a burst, nodes
+// therefore use full state exchanges (memberlist's push/pull) instead (ADR 29).
 const (
-	// burstSize is the number of changes per catchUp round above which a burst begins.
+	// burstSize is the burst threshold: a burst begins when one catchUp round has more changes than this.
 	burstSize = 16
-	// maxBacklog is the longest queue of broadcasts that a node keeps during a burst.
+	// maxBacklog is the maximum length of the broadcast queue during a burst.
 	maxBacklog = 32
-	// quietRounds is the number of rounds without a change that ends a burst.
+	// quietRounds is the number of consecutive rounds without changes after which a burst ends.
 	quietRounds = 3
 	// membersPerInterval scales the round length with the farm size, to keep the cost per second constant.
 	membersPerInterval = 200
@@ -63,11 +63,11 @@ func (g *Gossip) catchUp(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// dropBacklog empties memberlist's broadcast queue if it is long. memberlist queues an announcement for every member
-// that it learns from a full exchange. With 10,000 members, this node's next announcement would wait behind them for
+// dropBacklog clears memberlist's broadcast queue if it exceeds maxBacklog. memberlist queues an announcement for every
+// member discovered in a full exchange. With 10,000 members, that backlog would delay this node's next announcement by
 // ten minutes.
 func dropBacklog(list *memberlist.Memberlist) {
-	// The library exports the type of the queue, but not the field.
+	// Use reflection, because memberlist does not export its queue.
 	field := reflect.ValueOf(list).Elem().FieldByName("broadcasts")
 	if !field.IsValid() || field.Type() != reflect.TypeFor[*memberlist.TransmitLimitedQueue]() {
 		return

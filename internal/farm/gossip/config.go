@@ -18,7 +18,8 @@ import (
 // DefaultPort is used for seeds that do not specify a port.
 const DefaultPort = 5946
 
-// Config sets this node's identity and how it gossips. Start from Default.
+// Config holds this node's identity and gossip settings. Start with the result of Default and override fields as
+// needed.
 type Config struct {
 	// ID is the node's permanent identifier, at most 64 bytes long. It must be unique; Conflict reports duplicates.
 	ID string
@@ -38,18 +39,18 @@ type Config struct {
 	// Advertise is the "ip:port" that other nodes connect to. Port 0 means the listening port. If empty, it defaults to
 	// Listen, which must then not be a wildcard address.
 	Advertise string
-	// Seeds are the nodes to join, as "host:port" or "host". They may include this node. Without seeds the node is a
-	// farm of one until another node joins it.
+	// Seeds are the nodes to join, as "host:port" or "host". They may include this node. Without seeds, the node runs
+	// standalone until another node joins it.
 	Seeds []string
 	// AddressFile, if set, stores some member addresses so that the node can rejoin after a restart even if all seeds
 	// are gone.
 	AddressFile string
 	// DirGuard prevents writes to AddressFile after the data directory has been replaced.
 	DirGuard dirguard.Guard
-	// HoldDown is the time for which an absent member stays in the ring. Default 10 minutes.
+	// HoldDown is how long an absent member stays in the ring. The default is 10 minutes.
 	HoldDown time.Duration
-	// Key is the AES-256 key for gossip, of 32 bytes. Nil means that the node does not have the farm's key yet: it
-	// neither sends nor accepts gossip until SetKey.
+	// Key is the 32-byte AES-256 key that encrypts gossip. If it is nil, the node neither sends nor accepts gossip
+	// until SetKey is called.
 	Key []byte
 	// TLSHandler receives TCP connections that start with a TLS handshake, with no data consumed. It must not block,
 	// and must close the connection. If nil, such connections are closed.
@@ -57,9 +58,9 @@ type Config struct {
 	// Blocked, if non-nil, reports whether to exclude a node from the farm. It is called often, and must not block or
 	// call Gossip methods. Call ApplyBlocklist when its results change.
 	Blocked func(member.Member) bool
-	// Timings are intervals and timeouts. Default: LAN.
+	// Timings holds the protocol's intervals and timeouts. The default is LAN().
 	Timings Timings
-	// Network is the network of this host. Default: hostnet.OS.
+	// Network provides access to the host's network. The default is hostnet.OS.
 	Network hostnet.Network
 	// Transport, if non-nil, is used instead of opening sockets on Listen.
 	Transport memberlist.Transport
@@ -67,24 +68,25 @@ type Config struct {
 
 // Timings contains the intervals and timeouts of gossip.
 type Timings struct {
-	// ProbeInterval is the time between two probes of a member, and ProbeTimeout the timeout of each. An unresponsive
-	// member counts as gone after about SuspicionMult further probe intervals.
+	// ProbeInterval is the interval between failure detection probes, and ProbeTimeout limits each probe. A member that
+	// fails a probe is marked as gone after about SuspicionMult more intervals.
 	ProbeInterval, ProbeTimeout time.Duration
 	SuspicionMult               int
-	// GossipInterval is the time between two broadcasts of changes.
+	// GossipInterval is the interval between broadcasts of changes.
 	GossipInterval time.Duration
-	// ExchangeInterval is the time between two full exchanges with another member.
+	// ExchangeInterval is the interval between full state exchanges with another member.
 	ExchangeInterval time.Duration
 	// StreamTimeout limits an exchange once the connection is established. It is generous because cancelling would only
 	// force a CPU-starved node to repeat the work.
 	StreamTimeout time.Duration
-	// RetryMin and RetryMax bound the backoff between two attempts to join while no seed responds.
+	// RetryMin and RetryMax bound the backoff between join attempts while no seed responds.
 	RetryMin, RetryMax time.Duration
-	// RejoinInterval is the time between two attempts to reach absent seeds and members after the node has joined.
+	// RejoinInterval is how often a node that has joined retries absent seeds and members.
 	RejoinInterval time.Duration
 	// Debounce is the debounce interval for Changed. DebounceMax caps the total delay.
 	Debounce, DebounceMax time.Duration
-	// DisagreeAfter is how long a ring hash mismatch must persist to be reported. Duplicate IDs take longer.
+	// DisagreeAfter is how long a ring hash mismatch must persist before it is reported. Duplicate IDs are reported
+	// after a multiple of this duration.
 	DisagreeAfter time.Duration
 	// LeaveTimeout limits the time spent announcing this node's shutdown.
 	LeaveTimeout time.Duration
@@ -182,7 +184,7 @@ func (c Config) self() member.Member {
 	}
 }
 
-// addresses parses Listen and Advertise. Without Advertise, both results are Listen.
+// addresses parses Listen and Advertise. If Advertise is empty, it defaults to Listen.
 func (c Config) addresses() (listen, advertise netip.AddrPort, err error) {
 	listen, err = netip.ParseAddrPort(c.Listen)
 	if err != nil {

@@ -15,8 +15,8 @@ type conflict struct {
 	firstSeen, lastSeen time.Time
 }
 
-// As multiples of Timings.DisagreeAfter: how long a conflict must last for an alarm, and how long it is remembered
-// after it was last seen.
+// A conflict is reported once it has lasted conflictGraceMult times Timings.DisagreeAfter. It expires if it is not seen
+// again within conflictTTLMult times that duration.
 const conflictGraceMult, conflictTTLMult = 3, 3
 
 // observe records that the member id was seen at two addresses. after is Timings.DisagreeAfter.
@@ -34,7 +34,8 @@ func (c *conflict) observe(id, name, address, otherAddress string, after time.Du
 		min(address, otherAddress), max(address, otherAddress), name)
 }
 
-// Conflict returns an alarm for the operator when two nodes have had the same ID for some minutes, and otherwise "".
+// Conflict returns a warning for the operator if two nodes have used the same ID for several minutes. Otherwise, it
+// returns "".
 func (g *Gossip) Conflict() string {
 	c, after := &g.conflict, g.cfg.Timings.DisagreeAfter
 	c.mu.Lock()

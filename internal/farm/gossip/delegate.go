@@ -14,8 +14,8 @@ import (
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
-// delegate implements memberlist's callbacks. memberlist holds a lock during some of them, so they must not call it or
-// block.
+// delegate implements memberlist's callbacks. They must not block or call back into memberlist, which holds a lock
+// while running some of them.
 type delegate struct{ *Gossip }
 
 func (d delegate) decode(n *memberlist.Node) (member.Member, error) {
@@ -35,7 +35,8 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		d.rejections.count(blockedMember, n.Address())
 		return fmt.Errorf("%s is blocked", m.Label())
 	}
-	// After a quick restart, this node is still in the other members' rings because they never noticed its absence.
+	// If this node restarted quickly, other members never noticed its absence and still have it in their rings. Add it
+	// to the local ring to match.
 	isPreviousBoot := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
 	if isPreviousBoot && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
 		d.recordChange()
@@ -57,7 +58,7 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) {
 	}
 	before := d.table.update(m, time.Now())
 	d.removeIfBlocked(m)
-	if before.BootID != m.BootID { // avoid mistaking brief mismatches across restarts for a persistent one
+	if before.BootID != m.BootID { // a restart resets the member's ring mismatch timer
 		d.ringHashes.forget(func(id string) bool { return id != m.ID })
 	}
 	if before.State != m.State || before.BootID != m.BootID {
@@ -81,12 +82,12 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	}
 	d.log.LogAttrs(context.Background(), slog.LevelInfo, "member gone", memberAttrs(m)...)
 	if m.State == member.Left {
-		d.announceDeparture(m.ID) // for members that have missed its drain
+		d.announceDeparture(m.ID) // some members may have missed the drain announcement
 	}
 	d.recordChange()
 }
 
-// NotifyConflict records that memberlist has heard of a live member at a second address.
+// NotifyConflict records that a live member's ID was announced from a second address.
 func (d delegate) NotifyConflict(known, other *memberlist.Node) {
 	m, err := d.decode(other)
 	if err != nil {
@@ -98,8 +99,8 @@ func (d delegate) NotifyConflict(known, other *memberlist.Node) {
 	}
 }
 
-// LocalState returns what this node adds to a full exchange: its ring hash and the absent members. memberlist forgets a
-// dead node within a minute, but the ring keeps it for the hold-down.
+// LocalState encodes this node's ring hash and the absent members for a full state exchange. Absent members are
+// included because memberlist drops a dead node within a minute, while the ring keeps it for HoldDown.
 func (d delegate) LocalState(bool) []byte {
 	state := &gossippb.LocalState{Id: d.cfg.ID, RingHash: d.ringHashes.get()}
 	for _, a := range d.table.absent(time.Now()) {
@@ -108,8 +109,8 @@ func (d delegate) LocalState(bool) []byte {
 	return marshal(state)
 }
 
-// MergeRemoteState merges the result of another node's LocalState. Because memberlist calls it last in an exchange,
-// this node knows the whole ring afterwards.
+// MergeRemoteState merges the result of another node's LocalState. memberlist calls it at the end of an exchange, so
+// the local ring is complete when it returns.
 func (d delegate) MergeRemoteState(raw []byte, _ bool) {
 	var state gossippb.LocalState
 	if err := proto.Unmarshal(raw, &state); err != nil {
@@ -143,8 +144,8 @@ func (d delegate) NotifyMsg(raw []byte) {
 	}
 }
 
-// mergeAbsent writes another node's report about an absent member to the table. If this node did not know that the
-// member has left, it rebroadcasts the departure.
+// mergeAbsent applies another node's report about an absent member to the table. If the report is a new departure,
+// mergeAbsent rebroadcasts it.
 func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
 	m, err := fromWire(a.Id, a.GossipAddress, a.Meta)
 	if err != nil || g.IsBlocked(m) {
@@ -167,14 +168,15 @@ func (g *Gossip) encodeAbsent(a absentMember) *gossippb.AbsentMember {
 	}
 }
 
-// announceDeparture broadcasts that a member has left. Full exchanges would take minutes in a large farm.
+// announceDeparture broadcasts that a member has left. Without the broadcast, the change would take minutes to spread
+// through a large farm.
 func (g *Gossip) announceDeparture(id string) {
 	if m, ok := g.table.member(id); ok {
 		g.departures.QueueBroadcast(departure(marshal(g.encodeAbsent(absentMember{member: m, left: true}))))
 	}
 }
 
-// A departure is an encoded AbsentMember, as a memberlist.Broadcast.
+// A departure is an encoded AbsentMember. It implements memberlist.Broadcast.
 type departure []byte
 
 func (d departure) Message() []byte                     { return d }

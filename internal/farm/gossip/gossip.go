@@ -23,7 +23,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// Gossip takes part in the farm's gossip for this node. Create it with New and start it with Run.
+// Gossip runs the gossip protocol for this node and tracks the farm's members. Create it with New and start it with
+// Run.
 type Gossip struct {
 	cfg          Config
 	log          *slog.Logger
@@ -55,7 +56,7 @@ type Gossip struct {
 	changed     chan struct{}
 	selfChanged chan struct{}
 	keyChanged  chan struct{}
-	idConflict  chan struct{} // signals that members know this node's ID at another address
+	idConflict  chan struct{} // signals that this node's ID was seen at another address
 	discovered  chan string   // member addresses learned through Merge
 }
 
@@ -149,15 +150,15 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	// take five minutes.
 	conf.AwarenessMaxMultiplier = 2
 	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
-	// Below ten members, memberlist sends a broadcast only RetransmitMult times. Sending all copies in one round makes
-	// them go to different members, so that a farm of five always gets the broadcast.
+	// With fewer than ten members, memberlist sends each broadcast only RetransmitMult times. Send all copies in one
+	// round so that each goes to a different member. A broadcast then always reaches every node in a five-node farm.
 	conf.GossipNodes = conf.RetransmitMult
 	conf.GossipToTheDeadTime, conf.TCPTimeout = t.ExchangeInterval, t.StreamTimeout
-	// A restarted node may have a different address.
+	// Allow a dead node to rejoin immediately from a different address.
 	conf.DeadNodeReclaimTime = time.Millisecond
 	conf.Keyring = g.keyring
 	conf.Delegate, conf.Events, conf.Conflict, conf.Alive = d, d, d, d
-	conf.EnableCompression = false // it allocates 80 KiB for each packet, and most packets are short
+	conf.EnableCompression = false // compression allocates 80 KiB per packet, and most packets are small
 	conf.Logger = newLibraryLogger(g.log, g.rejections)
 	conf.AdvertiseAddr, conf.AdvertisePort = "", 0
 	if g.cfg.Transport != nil {
@@ -180,24 +181,26 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 // Started returns a channel that is closed when the port is open and other nodes can connect.
 func (g *Gossip) Started() <-chan struct{} { return g.started }
 
-// Joined returns a channel that is closed when this node has found another member, or has no seed but itself.
+// Joined returns a channel that is closed once this node has found another member, or has determined that it has no
+// other seeds to contact.
 func (g *Gossip) Joined() <-chan struct{} { return g.joined }
 
-// HasSearched reports whether every seed has been tried and members that lost their servers have had time to find this
-// node. Until then, a node without peers cannot assume that no farm exists.
+// HasSearched reports whether the initial search for a farm is complete. That requires trying every seed and allowing
+// time for members that lost their servers to contact this node. Until then, a node without peers must not assume that
+// no farm exists.
 func (g *Gossip) HasSearched() bool {
 	end := g.searchEnd.Load()
 	return end != nil && !time.Now().Before(*end)
 }
 
-// ReceivesNoUDP reports whether no packet has arrived for several probes, although a member has accepted a connection.
-// Gossip then still works over TCP, but slowly.
+// ReceivesNoUDP reports whether incoming UDP appears to be blocked. That is the case if a TCP connection to a member
+// succeeded, but no UDP packet arrived in the next three probe intervals. Gossip still works over TCP, but slowly.
 func (g *Gossip) ReceivesNoUDP() bool {
 	since := g.onlyTCPSince.Load()
 	return since != nil && time.Since(*since) > 3*g.cfg.Timings.ProbeInterval
 }
 
-// IsExchanging reports whether an exchange that this node started is in progress on an accepted connection.
+// IsExchanging reports whether this node has an established outgoing gossip connection.
 func (g *Gossip) IsExchanging() bool { return g.exchanges.Load() > 0 }
 
 // Changed returns a channel that receives a value after the members or the ring have changed. Changes in quick
@@ -207,12 +210,13 @@ func (g *Gossip) Changed() <-chan struct{} { return g.changed }
 // Version returns a counter that increases with every membership change. Unlike Changed, it is not debounced.
 func (g *Gossip) Version() uint64 { return g.version.Load() }
 
-// Members returns all members, sorted by ID. It includes this node, and members that left or went away less than
-// HoldDown ago.
+// Members returns all members, sorted by ID. The result includes this node and members that have been absent for less
+// than HoldDown.
 func (g *Gossip) Members() []member.Member { return g.table.members() }
 
-// RingMembers returns the members in the ring, sorted by ID: those that are active, and those that were active and
-// have been absent for less than HoldDown. Zone and Egress have the values from when the member was last active.
+// RingMembers returns the members in the ring, sorted by ID. The ring includes active members, and formerly active
+// members that have been absent for less than HoldDown. Zone and Egress keep the values they had when the member was
+// last active.
 func (g *Gossip) RingMembers() []member.Member { return g.table.ring() }
 
 // Member returns the member with the given ID and reports whether it exists.
@@ -239,8 +243,8 @@ func (g *Gossip) Self() member.Member {
 	return m
 }
 
-// SetKey replaces the key that encrypts gossip, and contacts the seeds immediately. It is for a node that receives the
-// farm's key after it has started.
+// SetKey replaces the gossip encryption key and contacts the seeds immediately. Use it when the node receives the
+// farm's key after startup.
 func (g *Gossip) SetKey(key []byte) error {
 	if err := checkKey(key); err != nil {
 		return err
@@ -261,8 +265,8 @@ func (g *Gossip) SetKey(key []byte) error {
 // lacksKey reports whether this node still has its placeholder key, which no member accepts.
 func (g *Gossip) lacksKey() bool { return bytes.Equal(g.keyring.GetPrimaryKey(), g.placeholder) }
 
-// UpdateSelf lets change modify this node's own entry, and announces the result to the farm. It does not wait until
-// other members have received it. ID and BootID cannot be changed, and the state must be Joining, Active or Draining.
+// UpdateSelf calls change to modify this node's entry, and announces the result without waiting for delivery. Changes
+// to ID and BootID are ignored. The state must be Joining, Active or Draining.
 func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	g.updateMu.Lock()
 	defer g.updateMu.Unlock()
@@ -280,7 +284,6 @@ func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	return nil
 }
 
-// broadcastSelf announces this node's own entry again.
 func (g *Gossip) broadcastSelf() {
 	g.updateMu.Lock()
 	defer g.updateMu.Unlock()
@@ -289,9 +292,10 @@ func (g *Gossip) broadcastSelf() {
 	}
 }
 
-// Leave sets this node's state to Draining, so that all members remove the node from the ring. It blocks for two gossip
-// intervals, because the leave message of a stopping node would replace an announcement that is still queued. The node
-// continues to gossip.
+// Leave sets this node's state to Draining, so that all members remove it from the ring. The node continues to gossip.
+//
+// If there are other live members, Leave blocks for two gossip intervals while the announcement is sent. If the node
+// stopped sooner, memberlist's leave message would replace the queued announcement.
 func (g *Gossip) Leave(ctx context.Context) error {
 	if err := g.UpdateSelf(func(m *member.Member) { m.State = member.Draining }); err != nil {
 		return err
@@ -305,9 +309,8 @@ func (g *Gossip) Leave(ctx context.Context) error {
 	return nil
 }
 
-// Remove marks a member that is Gone as Left, so that it leaves the ring immediately instead of after HoldDown. All
-// members learn of it by gossip. Remove does nothing for members in other states. A removed node rejoins when it
-// restarts.
+// Remove removes a Gone member from the ring without waiting for HoldDown. It marks the member as Left and broadcasts
+// the change. Members in other states are not affected. A removed node rejoins when it restarts.
 func (g *Gossip) Remove(id string) {
 	if g.table.markLeft(id) {
 		g.announceDeparture(id)
@@ -370,13 +373,15 @@ func (g *Gossip) recordChange() {
 	chans.Notify(g.changes)
 }
 
-// memberlist v0.7.0 can lose a queued broadcast by replacing it with a later one of the same length. Each node
-// therefore pads its metadata to a different length, and repeats an announcement twice, when the queue is probably
-// empty. The constants are counts of gossip intervals.
+// firstRepeat and secondRepeat are the delays, in gossip intervals, after which a node repeats its announcement. By
+// then, the broadcast queue is probably empty.
+//
+// The repeats work around a bug in memberlist v0.7.0, where a broadcast can replace a queued one of the same length.
+// For the same reason, each node adds padding of random length to its metadata.
 const firstRepeat, secondRepeat = 5, 25
 
-// runTimers does the periodic work of Run until ctx ends. It debounces changes of members into signals on Changed,
-// removes members whose hold-down has expired from the ring, and repeats this node's announcement.
+// runTimers runs periodic tasks until ctx is done. It sends debounced notifications on Changed, expires absent members,
+// and repeats this node's announcement.
 func (g *Gossip) runTimers(ctx context.Context) {
 	t := g.cfg.Timings
 	debounce, expiry, repeat := time.NewTimer(0), time.NewTimer(0), time.NewTimer(jitter(secondRepeat*t.GossipInterval))
@@ -420,8 +425,8 @@ func (g *Gossip) runTimers(ctx context.Context) {
 // jitter returns a random duration between d/2 and 3d/2.
 func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
 
-// expireMembers removes members whose hold-down has expired from the ring, and absent ones also from the table. It sets
-// timer to the end of the next hold-down, or stops it if there is none.
+// expireMembers expires the members whose hold-down has elapsed and resets timer to the next expiry time. It stops the
+// timer if no expiry is pending.
 func (g *Gossip) expireMembers(timer *time.Timer) {
 	changed, next := g.table.expire(time.Now())
 	if changed {

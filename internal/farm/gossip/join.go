@@ -22,7 +22,8 @@ import (
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
-// Limits on the addresses contacted per join round, which keep its cost independent of the farm size.
+// These constants limit how many addresses are contacted in one join round, so that its cost does not grow with the
+// farm.
 const (
 	maxSeeds   = 8 // a DNS name may resolve to every host
 	maxRejoins = 3 // applies separately to gone members and members with a different ring
@@ -48,8 +49,8 @@ func parseSeed(seed string) (host string, port uint16, err error) {
 	return host, uint16(number), nil
 }
 
-// join looks for other members until ctx ends: with exponential backoff while this node is alone, and afterwards every
-// RejoinInterval, to heal network partitions.
+// join searches for other members until ctx is done. While this node is alone, it retries with exponential backoff.
+// After that, it searches every RejoinInterval to heal network partitions.
 func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	t := g.cfg.Timings
 	retry := backoff.NewExponentialBackOff()
@@ -63,7 +64,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	defer seek.Stop()
 	probe := time.NewTicker(t.ProbeInterval)
 	defer probe.Stop()
-	searchEnd := time.Now().Add(2 * t.GossipInterval) // see isSeeker
+	searchEnd := time.Now().Add(2 * t.GossipInterval) // give seekers time to find this node; see isSeeker
 	var reintroduce <-chan time.Time
 	for {
 		select {
@@ -75,8 +76,8 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			retry.Reset()
 			round.Reset(0)
 		case <-g.idConflict:
-			// This node is back at a new address after a crash. Members accept it once they have declared the old one
-			// dead.
+			// This node may have restarted at a new address after a crash. Announce it again later, because members
+			// accept the new address only after declaring the old one dead.
 			if reintroduce == nil {
 				reintroduce = time.After(t.ProbeInterval)
 			}
@@ -88,7 +89,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			if g.isSeeker() && len(g.liveServers()) == 0 {
 				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
 			}
-		case <-probe.C: // gossip takes about a minute to declare all servers dead
+		case <-probe.C: // don't wait a minute for gossip to declare the servers dead
 			if g.isSeeker() && !g.Self().Server && !g.RespondsOverUDP(ctx, g.liveServers()...) {
 				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
 			}
@@ -114,8 +115,9 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// isSeeker randomly decides whether this node should contact the seeds if all servers are lost. Servers that restart
-// without their data know of no agents, and must learn of the existing catalog before they bootstrap an empty one.
+// isSeeker randomly decides whether this node should contact the seeds when no server is reachable. A server that
+// restarts without its data has no agent addresses. Agents must therefore contact it and report the existing catalog
+// before it bootstraps an empty one.
 func (g *Gossip) isSeeker() bool {
 	return g.Self().WrittenCatalog != "" && !g.lacksKey() && rand.N(max(g.table.size(), 1)) < serverSeekers
 }
@@ -179,7 +181,7 @@ func (g *Gossip) joinTargets(seeds []string) []string {
 	missing := func(addresses []string, limit int) []string {
 		return sample(slices.DeleteFunc(slices.Clone(addresses), func(a string) bool { return !unused[a] }), limit)
 	}
-	known := 1 // most stored addresses belong to replaced hosts
+	known := 1 // try only one, since most stored addresses are obsolete
 	if g.isAlone() {
 		known = maxKnownAddresses
 	}
@@ -213,7 +215,7 @@ func sample[T any](all []T, n int) []T {
 func (g *Gossip) resolve(ctx context.Context, seed string) []string {
 	host, port, err := parseSeed(seed)
 	if err != nil {
-		return nil // Validate has reported it
+		return nil // checked by Validate
 	}
 	if ip, err := netip.ParseAddr(host); err == nil {
 		return []string{netip.AddrPortFrom(ip.Unmap(), port).String()}
@@ -251,8 +253,8 @@ func (g *Gossip) isOwnAddress(address string) bool {
 	return a.Addr() == listen.Addr()
 }
 
-// snapshotSize is the approximate maximum number of members in a Snapshot. One unknown member is enough to find all
-// others.
+// snapshotSize is the approximate maximum number of members in a Snapshot. A sample is sufficient, because the receiver
+// can discover all members by contacting any one of them.
 const snapshotSize = 256
 
 // Snapshot encodes the IDs and gossip addresses of live members for a peer to pass to Merge. In a large farm, it
@@ -267,7 +269,8 @@ func (g *Gossip) Snapshot() []byte {
 	return marshal(s)
 }
 
-// Merge asynchronously contacts some members of a peer's Snapshot that this node does not know or considers absent.
+// Merge processes a peer's Snapshot. If the snapshot lists members that are unknown or absent locally, Merge contacts a
+// few of them in the background.
 func (g *Gossip) Merge(snapshot []byte) error {
 	var s gossippb.Snapshot
 	if err := proto.Unmarshal(snapshot, &s); err != nil {

@@ -14,15 +14,16 @@ import (
 const (
 	maxConns           = 256
 	maxConnsPerNetwork = 32
-	// maxReceivedBytes limits the total across open connections, because memberlist buffers entire messages before
-	// decrypting them.
+	// maxReceivedBytes limits the total bytes received on all open connections. It bounds memory use, because
+	// memberlist buffers entire messages before decrypting them.
 	maxReceivedBytes = 32 << 20
 	// newConnGrace is the grace period for a new connection to send data. Members send immediately.
 	newConnGrace = 100 * time.Millisecond
 )
 
-// incomingConns bounds the number of incoming connections and their bytes. No connection is protected from eviction.
-// Otherwise an outsider could occupy all slots and lock out the members, whose connections are short-lived.
+// incomingConns limits the number of incoming connections and the bytes received on them. Any connection can be
+// evicted, so that an attacker cannot lock out members by holding all the slots. Eviction rarely affects members,
+// because their connections are short-lived.
 type incomingConns struct {
 	rejections *rejections
 	limiter    connlimit.Limiter
@@ -45,8 +46,8 @@ type limitedConn struct {
 	slot *connlimit.Slot
 }
 
-// admit returns conn with the limits applied, and may evict another connection. After close it closes conn and returns
-// nil. Only one goroutine calls it.
+// admit wraps conn to enforce the limits, evicting another connection if necessary. If close has been called, admit
+// closes conn and returns nil. It must not be called concurrently.
 func (in *incomingConns) admit(conn net.Conn) *limitedConn {
 	groups := []connlimit.Group{{Limit: maxConns}}
 	if network := hostnet.ClientNetwork(conn); network.IsValid() {

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// libraryLog writes memberlist's log lines to a slog.Logger. It rate-limits warnings and logs the rest at debug level,
-// because memberlist reports each lost packet as an error, and other hosts can cause any number of them.
+// libraryLog writes memberlist's log output to a slog.Logger. It rate-limits warnings, because memberlist logs an error
+// for every lost packet, and remote hosts could otherwise flood the log.
 type libraryLog struct {
 	log        *slog.Logger
 	limit      *rate.Limiter
@@ -27,7 +27,7 @@ func newLibraryLogger(l *slog.Logger, r *rejections) *log.Logger {
 // Write logs a memberlist line. Errors are logged at Warn level, subject to the rate limit, and the rest at Debug.
 func (l *libraryLog) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
-	if strings.Contains(text, "no installed keys could decrypt") { // memberlist reports this in no other way
+	if strings.Contains(text, "no installed keys could decrypt") { // memberlist has no callback for this
 		_, from, _ := strings.Cut(text, "from=")
 		l.rejections.count(wrongKey, from)
 		return len(line), nil

@@ -24,7 +24,7 @@ var stateToWire = map[member.State]gossippb.State{
 	member.Draining: gossippb.State_STATE_DRAINING,
 }
 
-// encodeMeta encodes what a live member announces about itself, with the given number of padding bytes.
+// encodeMeta encodes a live member's metadata, with the given number of padding bytes.
 func encodeMeta(m member.Member, padding int) ([]byte, error) {
 	if !m.Alive() {
 		return nil, fmt.Errorf("cannot announce a member in the state %q: only live members can be announced", m.State)
@@ -41,7 +41,7 @@ func encodeMeta(m member.Member, padding int) ([]byte, error) {
 	return raw, nil
 }
 
-// decodeMeta decodes what a member has announced about itself.
+// decodeMeta decodes and validates metadata from encodeMeta.
 func decodeMeta(id, gossipAddr string, raw []byte) (member.Member, error) {
 	var meta gossippb.Meta
 	if err := proto.Unmarshal(raw, &meta); err != nil {

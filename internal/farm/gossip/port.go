@@ -42,8 +42,8 @@ func newPort(g *Gossip, inner memberlist.Transport) *port {
 		closing: make(chan struct{}), closed: make(chan struct{}),
 	}
 	p.workers.Go(func() {
-		// Wait for startup. memberlist listens before creating this node's entry, and would otherwise create it from
-		// gossip about the previous run.
+		// Hold back incoming traffic until startup is complete. memberlist starts listening before it creates this
+		// node's entry, so it could otherwise create the entry from stale gossip about the previous run.
 		select {
 		case <-g.started:
 		case <-p.closing:
@@ -72,8 +72,8 @@ func (p *port) DialTimeout(address string, timeout time.Duration) (net.Conn, err
 	return &checkedConn{Conn: conn, rejections: p.gossip.rejections}, nil
 }
 
-// Shutdown implements memberlist.Transport. The port keeps draining packets until the inner transport has stopped,
-// because that transport blocks until its packets are received.
+// Shutdown implements memberlist.Transport. The port keeps discarding packets until the inner transport has stopped,
+// because unread packets would block its shutdown.
 func (p *port) Shutdown() error {
 	var err error
 	p.once.Do(func() {
@@ -125,7 +125,7 @@ func (p *port) acceptStreams() {
 func (p *port) dispatch(c *limitedConn) {
 	g, from := p.gossip, c.RemoteAddr().String()
 	first := make([]byte, 1)
-	_ = c.SetReadDeadline(time.Now().Add(g.cfg.Timings.StreamTimeout)) // on a closed connection the read fails too
+	_ = c.SetReadDeadline(time.Now().Add(g.cfg.Timings.StreamTimeout)) // if this fails, so does the read
 	if _, err := io.ReadFull(c, first); err != nil {
 		if c.release() && !portcheck.IsLocal(c, err) {
 			g.rejections.count(timedOut, from)
@@ -135,7 +135,7 @@ func (p *port) dispatch(c *limitedConn) {
 	}
 	_ = c.SetReadDeadline(time.Time{})
 	if first[0] == tlsHandshake && g.cfg.TLSHandler != nil {
-		c.release() // the handler has limits of its own
+		c.release() // the handler enforces its own limits
 		g.cfg.TLSHandler(&peekedConn{c.Conn, first})
 		return
 	}
@@ -162,17 +162,18 @@ func (c *peekedConn) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// An encrypted memberlist packet starts with a format version. On streams, the version follows a type and a length.
+// These constants describe the header of an encrypted memberlist message. A packet starts with the format version. On a
+// stream, the version follows the message type and length.
 //
-// The version is not authenticated, so an attacker could make memberlist v0.7.0 panic by replaying a message with
-// version 0.
+// The port checks the version because it is not authenticated. An attacker could otherwise make memberlist v0.7.0 panic
+// by replaying a message with version 0.
 const (
 	encryptionVersion = 1
 	encryptedMessage  = 10
 	versionOffset     = 5
 )
 
-// A checkedConn is a connection that closes unless it starts with an encrypted message of encryptionVersion.
+// A checkedConn closes the connection if the first message is not encrypted or has the wrong format version.
 type checkedConn struct {
 	net.Conn
 	rejections *rejections

@@ -13,14 +13,14 @@ import (
 const (
 	foreignPacket = "packet"  // a packet that is not encrypted gossip
 	foreignStream = "stream"  // a connection that is neither encrypted gossip nor for Config.TLSHandler
-	wrongKey      = "key"     // a message that the key does not decrypt
-	timedOut      = "timeout" // a connection that sent nothing in time
-	limitReached  = "limit"   // a connection above the limits
+	wrongKey      = "key"     // a message encrypted with a different key
+	timedOut      = "timeout" // a connection that timed out before sending data
+	limitReached  = "limit"   // a connection evicted to enforce the limits
 	blockedMember = "member"
 )
 
-// rejections counts rejected packets, connections and members. It logs at most one per minute, because other hosts can
-// cause any number of them.
+// rejections counts rejected packets, connections and members. It logs at most one warning per minute, so that remote
+// hosts cannot flood the log.
 type rejections struct {
 	counts *prometheus.CounterVec
 	log    *slog.Logger

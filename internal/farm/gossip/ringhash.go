@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// ringHashes compares the ring hashes of other members with this node's own. Short differences are normal after a
-// change of the ring; only lasting ones are reported.
+// ringHashes tracks the members whose ring hash differs from this node's. Brief mismatches are normal after a ring
+// change, so only persistent mismatches are reported.
 type ringHashes struct {
 	mu        sync.Mutex
 	own       uint64
@@ -38,8 +38,8 @@ func (a *ringHashes) set(hash uint64) {
 	}
 }
 
-// observe compares the ring hash that a member reported with this node's own. If they differ, it stores the time of the
-// report, and otherwise forgets earlier differences. A hash of 0 means that a node has no ring yet, and never differs.
+// observe records a mismatch if the hash reported by member id differs from this node's hash. Otherwise, it clears the
+// member's mismatch. A zero hash means that a node has no ring yet, and matches any hash.
 func (a *ringHashes) observe(id string, hash uint64, now time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -68,8 +68,7 @@ func (a *ringHashes) forget(keep func(id string) bool) {
 	maps.DeleteFunc(a.different, func(id string, _ hashDifference) bool { return !keep(id) })
 }
 
-// matching returns the sorted IDs of the members whose ring hash differs from this node's, and for which keep returns
-// true.
+// matching returns the sorted IDs of the members that have a mismatch for which keep returns true.
 func (a *ringHashes) matching(keep func(hashDifference) bool) []string {
 	different := a.all()
 	maps.DeleteFunc(different, func(_ string, d hashDifference) bool { return !keep(d) })
@@ -86,8 +85,8 @@ func (g *Gossip) ObserveRingHash(id string, hash uint64) {
 	}
 }
 
-// OtherRings returns the ID of one live member for each ring that differs from this node's. Only reports since the last
-// change of this node's ring count; in a large farm, most members never report.
+// OtherRings returns the ID of one live member for each ring that differs from this node's. It considers only hashes
+// reported since the local ring last changed. In a large farm, most members never report their hash to this node.
 func (g *Gossip) OtherRings() []string {
 	byHash := make(map[uint64]string)
 	for id, d := range g.ringHashes.all() {

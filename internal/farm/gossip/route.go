@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	routeCheckInterval = 2 * time.Second // interval between route checks
-	lookupTimeout      = time.Second     // total for all seeds; delays startup while DNS is down
+	routeCheckInterval = 2 * time.Second
+	lookupTimeout      = time.Second // total for all seeds; delays startup while DNS is down
 )
 
-// A Route identifies the local address from which this host reaches the farm, which is the address that the node
-// advertises. The first interface would be a poor choice: it is often a bridge such as docker0, with the same address
-// on all hosts.
+// A Route identifies the local address that this host uses to reach the farm. The node advertises this address. The
+// first interface's address would be a poor choice, because it often belongs to a bridge such as docker0 and is the
+// same on all hosts.
 type Route struct {
 	From netip.Addr
 	to   netip.Addr // a seed or member; invalid when From is a guess
@@ -37,7 +37,7 @@ func FindRoute(ctx context.Context, cfg Config) Route {
 func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 	for sleep.For(ctx, routeCheckInterval) == nil {
 		if from, ok := sourceAddress(cfg.Network, r.to); ok && from == r.From {
-			continue // so that an idle node sends no DNS queries
+			continue // skip findRoute to avoid DNS queries on an idle node
 		}
 		found, ok := findRoute(ctx, cfg)
 		if !ok {
@@ -51,16 +51,17 @@ func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 	return netip.Addr{}, false
 }
 
-// findRoute returns the route to a seed, a known member or the default gateway, and whether there is one. It prefers
-// seeds, because two hosts that followed each other's addresses could keep swapping their networks.
+// findRoute returns the route to a seed, a known member or the default gateway, in that order of preference. It returns
+// false if there is no route. Seeds come first because two hosts that chose their networks from each other's addresses
+// could keep switching indefinitely.
 func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 	route := func(to netip.Addr) (Route, bool) {
 		if !cfg.canAdvertise(to) {
 			return Route{}, false
 		}
 		from, ok := sourceAddress(cfg.Network, to)
-		// A non-external address may exist on every host: kube-proxy assigns service addresses to an interface that is
-		// down, and load balancers assign theirs to loopback.
+		// Ignore local addresses that are not external, since every host may have them. For example, kube-proxy assigns
+		// service addresses to an interface that is down, and load balancers assign addresses to loopback.
 		if from == to && !cfg.Network.IsExternal(to) {
 			return Route{}, false
 		}
@@ -73,7 +74,7 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 	}
 	for _, address := range ReadAddresses(cfg.AddressFile) {
 		r, ok := route(netip.MustParseAddrPort(address).Addr())
-		if ok && r.From != r.to { // a member may advertise a bridge that this host has too
+		if ok && r.From != r.to { // skip bridge addresses that this host also has
 			return r, true
 		}
 	}
@@ -86,14 +87,15 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 	return Route{}, false
 }
 
-// seedAddresses returns the IP addresses of the seeds in a stable order, although DNS servers rotate their records.
+// seedAddresses returns the seeds' IP addresses. It sorts each seed's addresses, because DNS servers rotate their
+// records.
 func seedAddresses(ctx context.Context, cfg Config) []netip.Addr {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	var all []netip.Addr
 	for _, seed := range cfg.Seeds {
-		host, _, _ := parseSeed(seed)            // Validate reports an error
-		ips, _ := cfg.Network.Resolve(ctx, host) // join logs an error
+		host, _, _ := parseSeed(seed)            // checked by Validate
+		ips, _ := cfg.Network.Resolve(ctx, host) // join logs lookup errors
 		slices.SortFunc(ips, netip.Addr.Compare)
 		all = append(all, ips...)
 	}
@@ -121,8 +123,8 @@ func anyHostAddress(cfg Config) netip.Addr {
 	return all[max(0, slices.IndexFunc(all, netip.Addr.Is4))]
 }
 
-// canAdvertise reports whether Listen accepts the IP version of a.
+// canAdvertise reports whether a listener on c.Listen accepts connections in a's address family.
 func (c Config) canAdvertise(a netip.Addr) bool {
-	listen, _ := netip.ParseAddrPort(c.Listen) // Validate reports an error
+	listen, _ := netip.ParseAddrPort(c.Listen) // checked by Validate
 	return a.Is4() || !listen.Addr().Is4()
 }

@@ -34,7 +34,7 @@ func (e *tableEntry) enterRing(as member.Member) {
 	e.inRing, e.zone, e.egress = true, as.Zone, as.Egress
 }
 
-// ringMember returns the member as the ring sees it.
+// ringMember returns the member with the Zone and Egress that it had when it was last active.
 func (e *tableEntry) ringMember() member.Member {
 	m := e.member
 	m.Zone, m.Egress = e.zone, e.egress
@@ -51,7 +51,7 @@ func (t *table) insert(id string, e *tableEntry) {
 	t.sorted = slices.Insert(t.sorted, t.position(id), e)
 }
 
-// delete removes an entry that exists. The caller holds mu.
+// delete removes the entry for id, which must exist. The caller must hold mu.
 func (t *table) delete(id string) {
 	delete(t.entries, id)
 	i := t.position(id)
@@ -95,7 +95,8 @@ func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 	return before
 }
 
-// markGone marks a live member as Left if it was draining, and otherwise as Gone. It returns false for any other ID.
+// markGone marks a live member as Gone, or as Left if it was draining. It returns false if the member is unknown or
+// already absent.
 func (t *table) markGone(id string, now time.Time) (member.Member, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -103,7 +104,8 @@ func (t *table) markGone(id string, now time.Time) (member.Member, bool) {
 	if !ok || !e.member.Alive() {
 		return member.Member{}, false
 	}
-	// A node that keeps crashing before it becomes active must not stay in the ring forever.
+	// Don't restart the hold-down for a joining member. Otherwise, a node in a crash loop would stay in the ring
+	// forever.
 	holdDownRuns := e.inRing && e.member.State == member.Joining
 	if !holdDownRuns {
 		e.inactiveSince = now
@@ -117,7 +119,8 @@ func (t *table) markGone(id string, now time.Time) (member.Member, bool) {
 	return e.member, true
 }
 
-// markLeft marks a member that is Gone as Left, and removes it from the ring. It returns false for any other ID.
+// markLeft marks a Gone member as Left and removes it from the ring. It returns false if the member is unknown or in
+// another state.
 func (t *table) markLeft(id string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -136,7 +139,7 @@ type absentMember struct {
 	left      bool
 }
 
-// absent returns the members that this node reports to others.
+// absent returns a report for each member that has left, or is in the ring but inactive.
 func (t *table) absent(now time.Time) []absentMember {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -152,8 +155,8 @@ func (t *table) absent(now time.Time) []absentMember {
 	return out
 }
 
-// mergeAbsent merges another node's report into the table, so that both nodes have the same ring. A report never makes
-// a live member absent: memberlist decides that. It returns true when the members or the ring have changed.
+// mergeAbsent merges another node's report into the table, so that both nodes build the same ring. It never marks a
+// live member as absent; only memberlist does that. It reports whether the members or the ring changed.
 func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	if report.absentFor < 0 || report.absentFor >= t.holdDown {
 		return false
@@ -176,7 +179,7 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 		t.insert(m.ID, e)
 		return true
 	case sameAbsence && since.Before(e.inactiveSince):
-		e.inactiveSince = since // the hold-down ends on all nodes at the same time
+		e.inactiveSince = since // use the earliest time, so that all nodes expire the member together
 		return false
 	case e.member.State == member.Joining && !e.inRing: // a restarted member, possibly this node
 		e.enterRing(m)
@@ -186,9 +189,9 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	return false
 }
 
-// expire deletes the members that have been down for t.holdDown, the grace period in which a member keeps its place in
-// the ring. Members that have restarted but are still joining after that period are only removed from the ring. It
-// reports whether the table changed, and when the next grace period ends, or the zero time if none is running.
+// expire deletes members that have been absent for t.holdDown. A restarted member that is still joining after that time
+// is removed from the ring but stays in the table. expire reports whether the table changed. It also returns the next
+// expiry time, or the zero time if there is none.
 func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

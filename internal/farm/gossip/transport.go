@@ -18,15 +18,16 @@ import (
 
 const (
 	maxPacketBytes = 64 << 10
-	// packetBufferBytes is the receive buffer of the UDP socket. It absorbs the bursts of a mass start.
+	// packetBufferBytes is the size of the UDP receive buffer. It absorbs the traffic burst when many nodes start
+	// together.
 	packetBufferBytes = 2 << 20
 	// socketErrorBackoff is the wait after a failed accept or read, for example while the process is out of file
 	// descriptors.
 	socketErrorBackoff = 100 * time.Millisecond
 )
 
-// netTransport is a memberlist.Transport over UDP and TCP. memberlist's own transport cannot use a hostnet.Network, and
-// its outgoing connections would make a stopping node wait for every unresponsive member.
+// netTransport is a memberlist.Transport over UDP and TCP. Unlike memberlist's default transport, it can use a
+// hostnet.Network. It can also abort outgoing connections, so that unresponsive members do not delay shutdown.
 type netTransport struct {
 	tcp     net.Listener
 	udp     net.PacketConn

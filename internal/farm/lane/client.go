@@ -47,10 +47,10 @@ func NewClient(socket net.Conn, buffers *bulk.Pool) (*Client, error) {
 // Err returns the error that made the lane unusable, or nil. An error status from the server leaves the lane usable.
 func (c *Client) Err() error { return c.broken }
 
-// Invoke is like grpc.ClientConn.Invoke with the codec of package bulk. It ignores the options.
+// Invoke is like grpc.ClientConn.Invoke, but always uses bulk.Codec and ignores call options.
 func (c *Client) Invoke(ctx context.Context, method string, request, reply any, _ ...grpc.CallOption) error {
 	socket := c.conn.socket
-	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // a closed socket fails below
+	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // if this fails, so does the call
 	cancelled := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		_ = socket.SetDeadline(time.Now().Add(cancelGrace))

@@ -21,15 +21,15 @@ import (
 	"golang.org/x/net/http2/hpack"
 )
 
-// CallTimeout limits a call on both client and server. Lanes have no keepalives and are intended for links that
-// transfer a message in far less time.
+// CallTimeout is the timeout for one call, on both the client and the server. Lanes have no keepalives, so they are
+// intended for links that can transfer a message in far less time.
 const CallTimeout = 15 * time.Second
 
 const (
-	// streamWindow is the flow control window of a call, and the largest DATA frame. Every message fits.
+	// streamWindow is a call's flow control window and the maximum DATA frame size. It exceeds the largest message.
 	streamWindow = 8 << 20
 	connWindow   = 1 << 30
-	// The defaults of HTTP/2 (RFC 9113, section 6.5.2). defaultFrame also limits all frames that are not DATA.
+	// HTTP/2 default settings (RFC 9113, section 6.5.2). defaultFrame is also the size limit for non-DATA frames.
 	defaultWindow, defaultFrame, defaultTable = 1<<16 - 1, 16 << 10, 4 << 10
 	frameHeaderBytes                          = 9
 )
@@ -74,7 +74,6 @@ func newConn(socket net.Conn) *conn {
 	return c
 }
 
-// sendSettings sends the initial SETTINGS and WINDOW_UPDATE frames.
 func (c *conn) sendSettings() error {
 	return errors.Join(
 		c.framer.WriteSettings(
@@ -95,7 +94,7 @@ func (c *conn) flush() error {
 	return err
 }
 
-// writeHeaders queues a HEADERS frame for the current call. pairs are names and values.
+// writeHeaders queues a HEADERS frame for the current call. pairs holds alternating header names and values.
 func (c *conn) writeHeaders(endsStream bool, pairs ...string) error {
 	c.fields.Reset()
 	for i := 0; i < len(pairs); i += 2 {

@@ -14,11 +14,13 @@ import (
 const (
 	// prefixBytes is the size of the gRPC message prefix: a compression flag and a length.
 	prefixBytes = 5
-	// smallBytes is the size up to which a copy is cheaper than a system call or a large buffer.
+	// smallBytes is the threshold for small data, which is cheaper to copy than to send with a separate system call or
+	// read into a pooled buffer.
 	smallBytes = 4 << 10
 )
 
-// writeMessage sends a proto message or a *bulk.Message, freeing the latter. Data may remain buffered until flush.
+// writeMessage sends a proto message or a *bulk.Message. It frees a *bulk.Message after use. Data may remain buffered
+// until the next flush.
 func (c *conn) writeMessage(message any, endsStream bool) error {
 	w := &frameWriter{conn: c, endsStream: endsStream}
 	var file *bulk.Section
@@ -48,7 +50,7 @@ func (c *conn) writeMessage(message any, endsStream bool) error {
 		if err := c.flush(); err != nil {
 			return err
 		}
-		_, err := io.CopyN(c.socket, file.File, n) // sendfile, if the socket is an io.ReaderFrom
+		_, err := io.CopyN(c.socket, file.File, n) // uses sendfile if the socket is an io.ReaderFrom
 		return err
 	})
 }

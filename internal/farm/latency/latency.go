@@ -15,10 +15,10 @@ import (
 const (
 	halfLife = 10 * time.Second // decay half-life of an observed delay
 	maxDelay = time.Second      // default cap, so that failures are still detected within seconds
-	margin   = 4                // multiple of the peak delay added to timeouts
+	margin   = 4                // timeouts grow by this multiple of the peak delay
 
 	pollInterval   = 50 * time.Millisecond // polling interval of CancelWhen
-	pauseThreshold = 2 * pollInterval      // lateness beyond this counts as a process pause
+	pauseThreshold = 2 * pollInterval      // a poll delayed by more than this indicates a process pause
 )
 
 // A Meter tracks the longest recent delay. The zero value is ready to use.
@@ -53,8 +53,9 @@ func (m *Meter) Recent() time.Duration {
 // Extend returns timeout plus four times the longest recent delay.
 func (m *Meter) Extend(timeout time.Duration) time.Duration { return timeout + margin*m.Recent() }
 
-// WithTimeout returns a context that is cancelled with cause context.DeadlineExceeded once this process has run for
-// Extend(timeout). The caller must call cancel.
+// WithTimeout is like context.WithTimeout, but it lengthens the timeout with Extend and does not count time during
+// which the process was paused. On expiry, the context's cause is context.DeadlineExceeded. The caller must call
+// cancel.
 func (m *Meter) WithTimeout(ctx context.Context, timeout time.Duration) (_ context.Context, cancel context.CancelFunc) {
 	return m.CancelWhen(ctx, func(ran time.Duration) bool { return ran >= m.Extend(timeout) })
 }

@@ -13,7 +13,7 @@ import (
 // State is the stage of a member's life cycle.
 type State string
 
-// A live member announces one of the first three states itself. Other nodes infer the last two.
+// Member states. A live member announces Joining, Active or Draining. Other nodes infer Gone and Left.
 const (
 	// Joining means that the member is starting and is not yet active.
 	Joining State = "joining"
@@ -21,10 +21,9 @@ const (
 	Active State = "active"
 	// Draining means that the member is handing over its work and leaving the ring.
 	Draining State = "draining"
-	// Gone means that the member vanished or was stopped. It keeps its place in the ring for gossip's hold-down time.
+	// Gone means that the member became unreachable or was stopped. It stays in the ring for gossip's hold-down period.
 	Gone State = "gone"
-	// Left means that the member drained and then stopped, or that it was gone and has been removed. It has no place in
-	// the ring any more.
+	// Left means that the member stopped after draining, or was removed while Gone. It is no longer in the ring.
 	Left State = "left"
 )
 
@@ -43,7 +42,7 @@ type Member struct {
 	Zone string `json:"zone"`
 	// Version is the release that the node runs.
 	Version string `json:"version"`
-	// PeerAddr is the "ip:port" of the peer listener. PeerAddr6 is a second address, over IPv6, or "".
+	// PeerAddr is the "ip:port" of the peer listener. PeerAddr6 is an optional second address for IPv6.
 	PeerAddr  string `json:"peer_address"`
 	PeerAddr6 string `json:"peer_address6,omitempty"`
 	// GossipAddr is the "ip:port" for gossip.
@@ -71,9 +70,9 @@ type Member struct {
 	// which only the leader announces. Agents refresh their copies when these change. Both are 0 on agents.
 	CatalogVersion uint64 `json:"-"`
 	PlanVersion    uint64 `json:"-"`
-	// WrittenCatalog is the ID of the node's catalog once users have written to it, and "" before. It tells servers
-	// that start without their data that the farm is not new. It is "set-aside" if users wrote only to a catalog that
-	// predates the current tokens.
+	// WrittenCatalog is the ID of the node's catalog, or "" if no user has written to it. A server that starts with no
+	// data uses it to detect that the farm already exists. The special value "set-aside" means that users wrote only to
+	// an earlier catalog, before the farm's tokens were replaced.
 	WrittenCatalog string `json:"written_catalog,omitempty"`
 }
 
@@ -93,7 +92,7 @@ func (m Member) Role() string {
 // Label returns the member's name, or its ID if it has none.
 func (m Member) Label() string { return cmp.Or(m.Name, m.ID) }
 
-// NameReplacer returns a replacer that substitutes member names for their IDs.
+// NameReplacer returns a strings.Replacer that converts member IDs to member names.
 func NameReplacer(members []Member) *strings.Replacer {
 	var pairs []string
 	for _, m := range members {

@@ -33,8 +33,8 @@ func (c boundConn) NewStream(
 	return c.ClientConnInterface.NewStream(ctx, desc, method, append(opts, c.check)...)
 }
 
-// expectedID is the id of the node that a call is for. It implements credentials.PerRPCCredentials, which gRPC calls on
-// the chosen connection before it sends anything.
+// expectedID is the ID of the node that a call must reach. It implements credentials.PerRPCCredentials, so that gRPC
+// runs the check after choosing a connection and before sending the request.
 type expectedID string
 
 // GetRequestMetadata rejects the call if the peer is not the expected node. It adds no metadata.

@@ -18,7 +18,8 @@ type Peer struct {
 	Server bool // false for an agent
 }
 
-// A Identifier provides the node ID from a peer's certificate. Connections and their credentials.AuthInfo implement it.
+// An Identifier provides the node ID from a peer's certificate. It is implemented by peer connections and their
+// credentials.AuthInfo.
 type Identifier interface {
 	PeerID() string
 }
@@ -36,7 +37,8 @@ func From(ctx context.Context) (id string, ok bool) {
 	return h.PeerID(), true
 }
 
-// Check returns an error with code PermissionDenied unless the caller's certificate has the id sender.
+// Check verifies that sender matches the node ID in the caller's certificate. If not, it returns an error with code
+// PermissionDenied.
 func Check(ctx context.Context, sender string) error {
 	if id, ok := From(ctx); !ok || id != sender {
 		return status.Errorf(codes.PermissionDenied, "node %.64q sent a message claiming to be from %.64q", id, sender)

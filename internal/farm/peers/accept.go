@@ -27,9 +27,9 @@ func (s serverCredentials) Clone() credentials.TransportCredentials {
 	return serverCredentials{s.TransportCredentials.Clone(), s.n}
 }
 
-// ServerHandshake performs the TLS handshake and returns the connection if ALPN selected gRPC. For lanes and Raft
-// streams, it returns ErrConnDispatched. Other connections are rejected and, except for port checks, counted and
-// logged.
+// ServerHandshake performs the TLS handshake and routes the connection by its ALPN protocol. A gRPC connection is
+// returned to the caller. For a lane or Raft stream, ServerHandshake hands off the connection and returns
+// ErrConnDispatched. All other connections are rejected. Rejections are counted and logged, except for port checks.
 func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
 	defer cancel()
@@ -56,8 +56,8 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	return nil, nil, err
 }
 
-// backgroundContext is a context that is never cancelled, for use where none is available, as in gRPC server
-// handshakes.
+// backgroundContext is equivalent to context.Background. It is used where there is no parent context, such as in gRPC
+// server handshakes.
 type backgroundContext struct{}
 
 // Deadline implements context.Context.
@@ -72,7 +72,7 @@ func (backgroundContext) Err() error { return nil }
 // Value implements context.Context.
 func (backgroundContext) Value(any) any { return nil }
 
-// connInfo describes a connection to the calls that use it. gRPC passes it to them as their AuthInfo.
+// connInfo describes a peer connection. gRPC passes it to each call on the connection as the call's AuthInfo.
 type connInfo struct {
 	credentials.AuthInfo
 	open          context.Context //nolint:containedctx // it lives as long as the connection
@@ -84,8 +84,8 @@ type connInfo struct {
 // PeerID implements peerid.Identifier.
 func (i connInfo) PeerID() string { return i.peer.ID }
 
-// AfterDisconnect arranges to call f in its own goroutine when the connection that carries the incoming call in ctx
-// closes. If ctx has no connection, f is never called. The stop function behaves as in [context.AfterFunc].
+// AfterDisconnect arranges to call f in its own goroutine after the client's connection closes. ctx must be the context
+// of an incoming call; otherwise f is never called. The stop function behaves as in [context.AfterFunc].
 func AfterDisconnect(ctx context.Context, f func()) (stop func() bool) {
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		if info, ok := p.AuthInfo.(connInfo); ok {

@@ -8,9 +8,11 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// A Limiter limits the bytes of pieces and documents that this node sends to, or receives from, all peers. It is a
-// token bucket that may go into debt: a message starts when there is no debt, and is then counted in full. Pings and
-// other small calls do not pass through it.
+// A Limiter limits the total bandwidth for pieces and documents in one direction. Pings and other small calls are
+// exempt.
+//
+// It is a token bucket whose balance may go negative. A message may start whenever the balance is not negative, and is
+// then charged in full.
 type Limiter struct {
 	bytesPerSecond int64
 	bucket         *rate.Limiter // nil without a limit
@@ -35,7 +37,7 @@ func (l Limiter) Allows(n int64) int {
 	return max(0, int(math.Floor(l.bucket.Tokens()/float64(max(n, 1))))+1)
 }
 
-// Delay returns how long it takes until Allows is positive.
+// Delay returns the time until the next message may start.
 func (l Limiter) Delay() time.Duration {
 	if l.bucket == nil {
 		return 0
@@ -58,8 +60,8 @@ func (l Limiter) Spend(n int64) time.Duration {
 // Refund credits n bytes that were charged by Spend but never transferred.
 func (l Limiter) Refund(n int64) { l.Spend(-n) }
 
-// Wait charges n bytes, which must not exceed MaxMessage, and blocks until the debt is paid. It returns an error if ctx
-// is cancelled or the wait would exceed its deadline.
+// Wait charges n bytes and blocks until the bucket has refilled to cover them. n must not exceed MaxMessage. Wait
+// returns an error if ctx is cancelled or the wait would exceed its deadline.
 func (l Limiter) Wait(ctx context.Context, n int64) error {
 	if l.bucket == nil {
 		return nil

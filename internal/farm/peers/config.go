@@ -21,8 +21,9 @@ type Config struct {
 
 	// EncryptLayers requires TLS on lanes. A lane is unencrypted only if this is false at both ends. Default: true.
 	EncryptLayers bool
-	// LaneCost is the number of bytes transferred without a free lane before another lane to that peer is opened. At
-	// the default of 4 MiB, handshakes add a few percent of CPU time and small blobs open no lanes.
+	// LaneCost controls when another lane to a peer is opened: after this many bytes have been transferred with no lane
+	// available. With the default of 4 MiB, handshakes add only a few percent of CPU time, and small blobs never open a
+	// lane.
 	LaneCost int64
 
 	// Dial opens a network connection to the peer listener at address. Nil means Dialer(hostnet.OS{}).
@@ -34,7 +35,7 @@ func Default() Config {
 	return Config{MaxDirect: MaxParallel, EncryptLayers: true, LaneCost: 4 << 20}
 }
 
-// Validate returns an error when Self has no id or no address.
+// Validate returns an error if Self has no ID or no peer address.
 func (c Config) Validate() error {
 	if c.Self.ID == "" || c.Self.PeerAddr == "" {
 		return errors.New("peers: a node ID and an address are required")
@@ -44,8 +45,8 @@ func (c Config) Validate() error {
 
 // Options are the optional parts of a Network.
 type Options struct {
-	// Streams takes ownership of incoming connections opened by DialStream, which implement peerid.Identifier. It must
-	// not block. If nil, such connections are rejected.
+	// Streams takes ownership of each incoming connection that a peer opened with DialStream. The connection implements
+	// peerid.Identifier. Streams must not block. If it is nil, such connections are rejected.
 	Streams func(net.Conn)
 	// Member looks up a member by ID for the PingBack and Forward handlers. If nil, all members are unknown.
 	Member func(id string) (member.Member, bool)

@@ -9,7 +9,6 @@ import (
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 )
 
-// An errorCode maps an oci error to its wire code.
 type errorCode struct {
 	err  error
 	code peerspb.Error_Code
@@ -32,8 +31,8 @@ var errorCodes = []errorCode{
 	{oci.ErrUnavailable, peerspb.Error_CODE_UNAVAILABLE},
 }
 
-// EncodeError converts an error into a message for a peer, which reads it with DecodeError. An error that has no code
-// of its own becomes "unavailable", so that the peer can fail over to another node.
+// EncodeError converts err to its wire form, which the peer decodes with DecodeError. Unrecognized errors are encoded
+// as "unavailable", so that the peer can fail over to another node.
 func EncodeError(err error) *peerspb.Error {
 	e := &peerspb.Error{Code: peerspb.Error_CODE_UNAVAILABLE, Text: err.Error()}
 	e.Inconclusive = errors.Is(err, oci.ErrInconclusive)
@@ -62,8 +61,9 @@ func EncodeError(err error) *peerspb.Error {
 	return e
 }
 
-// DecodeError converts the error message of a peer back into an error of package oci, such as oci.ErrNotFound. peer is
-// the host's name, and d is the digest for an *oci.MismatchError. An unknown code becomes oci.ErrUnavailable.
+// DecodeError converts an error received from a peer back into an oci error, such as oci.ErrNotFound. Unknown codes
+// become oci.ErrUnavailable. peer is the host name to use in the message, and d is the digest to report in an
+// *oci.MismatchError.
 func DecodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 	err := decodeError(e, peer, d)
 	if e.GetInconclusive() {

@@ -19,15 +19,16 @@ import (
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 )
 
-// maxForwarded limits the members in one call of Forward. It is enough for a farm of 65,000.
+// maxForwarded is the maximum number of members in one Forward request. It is enough for a farm of 65,000 nodes.
 const maxForwarded = 256
 
-// Gather sends a request to many members through a two-level tree and returns their replies by ID (ADR 30). With N
-// agents, about sqrt(N) forward the request to the rest. Gather returns when they finish or ctx is done.
+// Gather sends a request to many members through a two-level tree and returns their replies by ID (ADR 30). Of N
+// agents, about sqrt(N) act as forwarders and relay the request to the rest. Gather returns when all forwarders have
+// finished or ctx is done.
 //
-// The caller must directly query any members that are missing from the result, and reserve time to do so. These are the
-// servers, forwarders, and members that a forwarder did not reach. A failed forwarder therefore cannot hide members,
-// and all errors come from direct calls. The result is empty if the farm is small or the call's Rule is not
+// The result omits servers, forwarders, and any members that a forwarder did not reach. The caller must query the
+// missing members directly, and reserve time to do so. This ensures that a failed forwarder cannot hide members, and
+// that all errors come from direct calls. The result is empty if the farm is small or the call's Rule is not
 // Forwardable.
 func Gather[R any, P interface {
 	*R
@@ -57,14 +58,15 @@ func Gather[R any, P interface {
 	return replies
 }
 
-// A branch is a forwarder with the IDs of the members that it calls.
+// A branch is a subtree of Gather's call tree: one forwarder and the IDs of the members it calls.
 type branch struct {
 	forwarder member.Member
 	leaves    []string
 }
 
-// branches divides the live agents among forwarders. The order depends on a secret of this process, so that repeated
-// queries use the same connections, and an agent cannot choose an ID that makes it a forwarder.
+// branches divides the live agents into groups and picks a forwarder for each. It orders agents by a hash with a secret
+// per-process seed. The order is stable, so repeated queries reuse connections. It is also unpredictable, so an agent
+// cannot become a forwarder by choosing its ID.
 func (n *Network) branches(members []member.Member) []branch {
 	type ranked struct {
 		hash  uint64
@@ -91,7 +93,8 @@ func (n *Network) branches(members []member.Member) []branch {
 	return branches
 }
 
-// callBranch calls deliver for the reply of each leaf, until the forwarder is done or fails.
+// callBranch sends request through b's forwarder and passes each reply to deliver. It returns when the forwarder
+// finishes or fails.
 func (n *Network) callBranch(
 	ctx context.Context, b branch, call string, request []byte, deliver func(*peerspb.ForwardReply),
 ) {
@@ -115,8 +118,8 @@ func (n *Network) callBranch(
 	}
 }
 
-// Forward implements peerspb.PeersServer. The calls carry this node's certificate, so it forwards only those that any
-// member may make.
+// Forward implements peerspb.PeersServer. Forwarded calls are made with this node's certificate, so Forward accepts
+// only Forwardable calls, which any member may make.
 func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingServer[peerspb.ForwardReply]) error {
 	if !rules[r.GetCall()].Forwardable {
 		return status.Errorf(codes.PermissionDenied, "%.80q may not be forwarded", r.GetCall())
@@ -136,7 +139,7 @@ func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingS
 			}
 			sending.Lock()
 			defer sending.Unlock()
-			// After an error, the caller queries the member directly.
+			// If Send fails, the caller of Gather queries the member directly.
 			_ = stream.Send(&peerspb.ForwardReply{Node: id, Reply: reply})
 		})
 	}
@@ -144,7 +147,7 @@ func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingS
 	return nil
 }
 
-// callLeaf makes a call to a member and returns the encoded reply, if there is one.
+// callLeaf calls member id. It returns the encoded reply and reports whether the call succeeded.
 func (n *Network) callLeaf(ctx context.Context, id, call string, request proto.Message) ([]byte, bool) {
 	m, known := n.opts.Member(id)
 	if !known {

@@ -13,8 +13,8 @@ import (
 // open to the blob's owner.
 const maxIdleConns = 2048
 
-// idleConns closes the incoming connection that has been idle longest when there are too many. gRPC cannot end one
-// connection gracefully, so a call that is just arriving fails as it would after a restart of this node.
+// idleConns limits the number of idle incoming connections by closing the least recently used one. gRPC cannot close a
+// single connection gracefully, so a call that arrives at that moment fails as if this node had restarted.
 type idleConns struct {
 	limit int
 
@@ -29,11 +29,11 @@ type connUse struct {
 	element *list.Element // nil while there are calls
 }
 
-// watch tracks conn until open is done.
+// watch starts tracking conn. The context open must be cancelled when conn closes.
 func (l *idleConns) watch(open context.Context, conn io.Closer) *connUse {
 	u := &connUse{conn: conn}
 	l.add(u, 0)
-	context.AfterFunc(open, func() { l.add(u, 1) }) // a closed connection is never idle again
+	context.AfterFunc(open, func() { l.add(u, 1) }) // keep closed connections off the idle list
 	return u
 }
 
@@ -51,7 +51,8 @@ func (l *idleConns) add(u *connUse, calls int) {
 	}
 }
 
-// update changes the number of calls on a connection. It returns a connection that the caller must close, or nil.
+// update adds calls to u's call count. If there are then too many idle connections, it returns the oldest for the
+// caller to close. Otherwise it returns nil.
 func (l *idleConns) update(u *connUse, calls int) io.Closer {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -20,19 +20,20 @@ const maxIncomingLanes = 512
 // A laneConn is a lane's connection after the TLS handshake. Revoking the peer closes it, even if it has switched to
 // unencrypted mode.
 type laneConn struct {
-	net.Conn      // secured, or its underlying socket if unencrypted
+	net.Conn      // the TLS connection, or the raw socket if unencrypted
 	secured       *tlsConn
 	isUnencrypted bool
 }
 
-// negotiateUnencrypted switches to unencrypted mode if the server allows it. The server sends its decision as one final
-// byte over TLS. The client writes next, so neither end can have read past the switch.
+// negotiateUnencrypted switches to unencrypted mode if the server allows it. The server sends its decision as the last
+// byte over TLS; transfer writes that byte on the server and reads it on the client. The client is the next to write,
+// so neither TLS reader can have buffered unencrypted data.
 func (c *laneConn) negotiateUnencrypted(transfer func([]byte) (int, error), allows bool) error {
 	verdict := []byte{0}
 	if allows {
 		verdict[0] = 1
 	}
-	_ = c.SetDeadline(time.Now().Add(lane.CallTimeout)) // a closed connection fails below
+	_ = c.SetDeadline(time.Now().Add(lane.CallTimeout)) // if c is closed, transfer fails too
 	if _, err := transfer(verdict); err != nil {
 		return err
 	}
@@ -111,8 +112,8 @@ func (n *Network) HandleOnLanes(method string, handler grpc.MethodHandler) {
 	n.lanes.Methods[method] = handler
 }
 
-// OnUnencryptedLane reports whether the call in ctx arrived on an unencrypted lane. If so, the request may be forged,
-// and the reply may use bulk.Message.File.
+// OnUnencryptedLane reports whether the call in ctx arrived on an unencrypted lane. Such a request could be forged. The
+// handler may reply to it with bulk.Message.File.
 func OnUnencryptedLane(ctx context.Context) bool {
 	p, ok := grpcpeer.FromContext(ctx)
 	if !ok {

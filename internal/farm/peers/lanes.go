@@ -50,7 +50,7 @@ func (c *Conn) TransferPiece(
 		isSuspect := isUnencrypted && err != nil && !errors.Is(err, ErrDeclined)
 		hasFailed := !isCancelled && (call.isBroken || isSuspect)
 		if isUnencrypted && call.isBroken {
-			hasFailed = true // it may have stalled until another neighbour delivered the piece
+			hasFailed = true // even if cancelled: a stall may have caused the cancellation
 		}
 		if hasFailed {
 			c.lanes.recordFailure(isUnencrypted)
@@ -75,7 +75,8 @@ type outgoingLane struct {
 	idle    *time.Timer
 }
 
-// A laneCall borrows a lane for one call, releasing it before the caller hashes and writes the piece.
+// A laneCall borrows a lane for one call. It releases the lane as soon as the call returns, so that the lane is free
+// while the piece is hashed and written.
 type laneCall struct {
 	pool     *lanePool
 	lane     *outgoingLane // nil after release
@@ -108,7 +109,7 @@ type lanePool struct {
 	dialing sync.WaitGroup
 
 	mu           sync.Mutex
-	open, free   []*outgoingLane    // free is a stack, so that surplus lanes become idle
+	open, free   []*outgoingLane    // free is a stack, so that surplus lanes time out
 	stopDialing  context.CancelFunc // nil unless a dial is in flight
 	missedBytes  int64              // bytes transferred without a free lane
 	lastMiss     time.Time
@@ -131,7 +132,7 @@ func (p *lanePool) take(id string) *outgoingLane {
 	return l
 }
 
-// release frees a lane, or closes it if it must not be used again.
+// release returns l to the pool, or closes it if it cannot be reused.
 func (p *lanePool) release(l *outgoingLane) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -145,7 +146,8 @@ func (p *lanePool) release(l *outgoingLane) {
 	}
 }
 
-// recordFailure closes the free lanes, because the failure would probably repeat on each. Calls in flight continue.
+// recordFailure handles a failed lane by closing all free lanes, which would probably fail too. Calls in flight
+// continue.
 func (p *lanePool) recordFailure(isUnencrypted bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -180,7 +182,7 @@ func (p *lanePool) recordMiss(size int64) {
 	})
 }
 
-// add records the result of a dial.
+// add adds a newly dialed lane to the pool, or starts a backoff if the dial failed with err.
 func (p *lanePool) add(l *outgoingLane, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -20,8 +20,9 @@ func (l listener) Accept() (net.Conn, error) {
 	return &acceptedConn{Conn: c}, nil
 }
 
-// An acceptedConn wraps a new connection for gRPC. gRPC clears its handshake deadline even after the connection has
-// been handed over, so the wrapper protects the new owner's deadlines. Both steps run in the same goroutine.
+// An acceptedConn lets another owner take over a connection from gRPC. gRPC clears the deadline after every handshake,
+// which would erase a deadline set by the new owner, so acceptedConn ignores SetDeadline after a handover. It needs no
+// lock, because the handover and gRPC's call run in the same goroutine.
 type acceptedConn struct {
 	net.Conn
 	handedOver bool
@@ -35,7 +36,6 @@ func (a *acceptedConn) SetDeadline(t time.Time) error {
 	return a.Conn.SetDeadline(t)
 }
 
-// unwrap returns the connection underlying an acceptedConn.
 func unwrap(c net.Conn) net.Conn {
 	if a, ok := c.(*acceptedConn); ok {
 		return a.Conn
@@ -45,8 +45,8 @@ func unwrap(c net.Conn) net.Conn {
 
 var errNotAccepted = errors.New("the gRPC connection was not accepted by a peers.Listener")
 
-// handOver clears the handshake deadline and transfers ownership of c by calling to. raw is the underlying
-// acceptedConn. It returns an error instead if raw is closed or did not come from a Listener.
+// handOver takes c away from gRPC and passes it to the callback, after clearing the handshake deadline. raw is the
+// acceptedConn that underlies c. handOver fails if raw is closed or did not come from a Listener.
 func handOver(raw, c net.Conn, to func(net.Conn)) error {
 	a, ok := raw.(*acceptedConn)
 	if !ok {

@@ -38,13 +38,13 @@ type Network struct {
 	frames bulk.FramePool
 	lanes  laneServer
 
-	// Upload and Download limit the bytes of pieces and documents. The code that sends or receives them must call the
-	// Limiter.
+	// Upload and Download limit the bandwidth for pieces and documents. The Network does not enforce the limits, so
+	// code that transfers such data must call the Limiter.
 	Upload, Download Limiter
-	// Latency extends the timeouts of other packages' short calls on busy hosts.
+	// Latency is shared with other packages, which use it to extend short timeouts on busy hosts.
 	Latency latency.Meter
 
-	forwarderSeed maphash.Seed // see branches
+	forwarderSeed maphash.Seed // randomizes the choice of forwarders
 
 	statuses    *lru.Cache[string, Status] // by node ID; omits responsive peers
 	responses   latency.Meter              // ping round-trip times
@@ -93,7 +93,7 @@ func Dialer(host hostnet.Network) func(ctx context.Context, address string) (net
 	}
 }
 
-// A Conn is the gRPC connection to one peer. The first call dials it, and the Network closes it.
+// A Conn is the gRPC connection to one peer. It is dialed on first use and closed by its Network.
 type Conn struct {
 	lanes        lanePool
 	activity     readActivity
@@ -105,8 +105,8 @@ type Conn struct {
 	isClosed bool
 }
 
-// client returns the connection for the next call. It replaces a failed connection, because gRPC would fail calls until
-// its next redial even if the peer has restarted.
+// client returns the gRPC connection to use for the next call. It replaces a failed connection, because gRPC would
+// otherwise fail all calls until its redial backoff expires, even if the peer is running again.
 func (c *Conn) client() *grpc.ClientConn {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -135,9 +135,9 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts 
 	return c.client().Invoke(ctx, method, args, reply, opts...)
 }
 
-// NewStream opens a stream. For bidirectional streams, it blocks while maxSwarmStreams are already open. Swarms hold
-// these streams for their lifetime, and would deadlock if they used up the connection's stream limit and blocked piece
-// requests.
+// NewStream opens a stream. For a bidirectional stream, it blocks while maxSwarmStreams such streams are open. Swarms
+// keep these streams open for their whole lifetime. Without the limit, they could use up all of the connection's
+// streams and deadlock by blocking their own piece requests.
 func (c *Conn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
@@ -168,13 +168,12 @@ func (c *Conn) LastData() time.Time { return time.Unix(0, c.activity.lastData.Lo
 // minData is the smallest read that updates Conn.LastData. It is less than a full TCP segment.
 const minData = 1 << 10
 
-// readActivity records when a connection last received data, in Unix nanoseconds. A nil *arrivals records nothing.
+// readActivity records when a connection last received data, in Unix nanoseconds. A nil *readActivity records nothing.
 type readActivity struct {
 	lastByte, lastData atomic.Int64
 	total              *atomic.Int64 // bytes received across all connections
 }
 
-// record records a read of n bytes.
 func (a *readActivity) record(n int) {
 	if a == nil || n <= 0 {
 		return
@@ -187,8 +186,8 @@ func (a *readActivity) record(n int) {
 	}
 }
 
-// Conn returns the connection to the peer listener at address. It does not block: the first call to the peer dials. It
-// fails with ErrClosed after Close.
+// Conn returns the connection to the peer listener at address. It does not block, because the connection is dialed on
+// first use. After Close, it returns ErrClosed.
 func (n *Network) Conn(address string) (*Conn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -15,16 +15,16 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
-// MaxMessage is bulk.MaxMessage.
+// MaxMessage is the maximum size of a message between peers, in bytes.
 const MaxMessage = bulk.MaxMessage
 
 const (
-	// window is the HTTP/2 flow control window of a stream and of a connection. Setting only one of them would turn off
-	// gRPC's estimator and leave the other at 64 KiB.
+	// window is the HTTP/2 flow control window for both streams and connections. Both must be set, because setting
+	// either one disables gRPC's dynamic window sizing and leaves the other at 64 KiB.
 	window = 16 << 20
 	// writeBuffer is the maximum size of a gRPC socket write.
 	writeBuffer = 512 << 10
-	// readBuffer turns off gRPC's read buffer, which would only add a copy: a tlsConn reads many records at once.
+	// readBuffer disables gRPC's read buffer. tlsConn already buffers reads, so a second buffer would only add a copy.
 	readBuffer = 0
 	// idleTimeout is how long an unused connection stays open.
 	idleTimeout = 2 * time.Minute
@@ -44,11 +44,11 @@ const (
 	maxUnsent = 256 << 10
 )
 
-// reconnect is the redial backoff for failed connections with no new calls.
+// reconnect is the backoff for redialing a failed connection in the background. A new call redials immediately.
 var reconnect = backoff.Config{BaseDelay: timing.Tick, Multiplier: 2, Jitter: 0.2, MaxDelay: timing.IdleTimeout}
 
-// ServerOptions returns the options for the gRPC server on the peer listener: the handshake, the check of roles, the
-// codec, and limits for messages, streams and idle connections. The server must serve Listener(l).
+// ServerOptions returns the options for the peer listener's gRPC server. They configure TLS, role checks, the codec and
+// resource limits. The server's listener must be wrapped with [Listener].
 func (n *Network) ServerOptions() []grpc.ServerOption {
 	return append(n.checkCallers(),
 		grpc.Creds(serverCredentials{insecure.NewCredentials(), n}),

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// recordHeader is the length of a TLS record header in bytes. Its last two bytes are the length of the rest.
+	// recordHeader is the size of a TLS record header in bytes. The last two bytes hold the payload length.
 	recordHeader = 5
 	// maxPlaintext is the maximum plaintext size of a record. recordOverhead covers the TLS 1.3 content type and tag.
 	maxPlaintext, recordOverhead = 16 << 10, 17
@@ -22,14 +22,13 @@ const (
 	batchBytes = 16 * (recordHeader + maxPlaintext + recordOverhead)
 )
 
-// ioBuffers are the read and write buffers that TLS connections share. A connection has one only while it is in use.
+// ioBuffers holds the buffer pools shared by all TLS connections. A connection borrows a buffer only during I/O.
 type ioBuffers struct{ reads, writes bufferPool }
 
 func newIOBuffers() *ioBuffers {
 	return &ioBuffers{reads: bufferPool{size: readBytes}, writes: bufferPool{size: batchBytes}}
 }
 
-// A bufferPool holds buffers of one size.
 type bufferPool struct {
 	size int
 	pool sync.Pool
@@ -68,7 +67,6 @@ type recordConn struct {
 	broken   error        // sticky write error, since nothing may follow a partial record
 }
 
-// newRecordConn wraps c. a may be nil.
 func newRecordConn(c net.Conn, buffers *ioBuffers, a *readActivity) *recordConn {
 	return &recordConn{Conn: c, raw: rawConnOf(c), buffers: buffers, activity: a}
 }
@@ -90,8 +88,8 @@ func (c *recordConn) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// withinRecord returns how many bytes of have one Read may return: at most limit, and none beyond
-// the current TLS record. It advances the position in the record by that number.
+// withinRecord returns the number of bytes that Read may copy from the slice have. The result never exceeds limit or
+// crosses a TLS record boundary. withinRecord advances the position in the current record by that number.
 func (c *recordConn) withinRecord(have []byte, limit int) int {
 	have = have[:min(len(have), limit)]
 	header := 0
@@ -108,8 +106,8 @@ func (c *recordConn) withinRecord(have []byte, limit int) int {
 	return header + n
 }
 
-// fill waits until the socket is readable before acquiring a buffer and reading into it. The previous buffer must be
-// fully consumed. An error that accompanies data is dropped, since the next read will return it again.
+// fill refills the read buffer, which must be empty. It acquires a buffer only once the socket is readable. If a read
+// returns both data and an error, fill drops the error, because the next read will return it again.
 func (c *recordConn) fill() error {
 	var buf *[]byte
 	var n int
@@ -134,8 +132,8 @@ func (c *recordConn) fill() error {
 	return nil
 }
 
-// expect tells c that crypto/tls is about to write n bytes of plain text. Write then collects their
-// records and sends them together.
+// expect announces that crypto/tls is about to write n bytes of plaintext, so that Write can batch the resulting
+// records.
 func (c *recordConn) expect(n int) {
 	c.writing.Lock()
 	defer c.writing.Unlock()
@@ -150,7 +148,7 @@ func (c *recordConn) Write(record []byte) (int, error) {
 	if c.broken != nil {
 		return 0, c.broken
 	}
-	// Interleaved alerts are also counted, which only flushes the batch slightly early.
+	// An alert sent in the middle of a write is counted too. This is harmless: the batch is just flushed early.
 	c.expected = max(0, c.expected-max(0, len(record)-recordHeader-recordOverhead))
 	last := c.expected == 0
 	if last && c.filled == 0 {
@@ -168,7 +166,7 @@ func (c *recordConn) Write(record []byte) (int, error) {
 	}
 	n := copy((*c.batch)[c.filled:], record)
 	c.filled += n
-	if n < len(record) { // a record is never that long
+	if n < len(record) { // cannot happen: a batch holds 16 records
 		return n, io.ErrShortWrite
 	}
 	if last {
@@ -207,9 +205,8 @@ func rawConnOf(c net.Conn) syscall.RawConn {
 	return nil
 }
 
-// readReady waits until a socket is readable, takes a buffer from get and reads into it. It returns
-// the buffer, which the caller must put back, or nil when there was nothing to read. At the end of
-// the connection it returns io.EOF.
+// readReady waits until the socket is readable, then reads into a buffer obtained from get. If the returned buffer is
+// not nil, the caller must release it with put. readReady returns io.EOF if the peer has closed the connection.
 func readReady(raw syscall.RawConn, get func() *[]byte, put func(*[]byte)) (buf *[]byte, n int, err error) {
 	waited := raw.Read(func(fd uintptr) bool {
 		buf = get()

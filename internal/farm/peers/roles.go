@@ -127,7 +127,7 @@ func authorize(ctx context.Context, call string) error {
 	return status.Errorf(codes.PermissionDenied, "only servers may call %s", call)
 }
 
-// checkCallers returns the interceptors that apply Rule.FromServer and note which connections are in use.
+// checkCallers returns interceptors that enforce Rule.FromServer and track which connections are in use.
 func (n *Network) checkCallers() []grpc.ServerOption {
 	unary := func(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		if err := authorize(ctx, info.FullMethod); err != nil {
@@ -146,8 +146,8 @@ func (n *Network) checkCallers() []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
 }
 
-// checkCallee applies Rule.ToServer. It implements credentials.PerRPCCredentials, because gRPC calls those after it has
-// chosen the connection and before it sends a byte.
+// checkCallee enforces Rule.ToServer. It implements credentials.PerRPCCredentials, so that gRPC runs the check after
+// choosing a connection and before sending the request.
 type checkCallee struct{}
 
 // GetRequestMetadata checks the peer's role and adds no metadata. It fails with code Unavailable, so that the caller

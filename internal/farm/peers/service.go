@@ -16,7 +16,6 @@ import (
 // Register adds the Peers service to the gRPC server of the peer listener.
 func (n *Network) Register(s *grpc.Server) { peerspb.RegisterPeersServer(s, service{n: n}) }
 
-// A service implements peerspb.PeersServer.
 type service struct {
 	peerspb.UnimplementedPeersServer
 	n *Network
@@ -27,7 +26,7 @@ func (s service) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply
 	return &peerspb.PingReply{Node: s.n.cfg.Self.ID, TimeNs: time.Now().UnixNano()}, nil
 }
 
-// PingBack pings the caller at the address that gossip has for it, and reports whether it responds.
+// PingBack pings the caller at the peer address it advertises in gossip, and reports whether it responds.
 func (s service) PingBack(ctx context.Context, _ *peerspb.PingBackRequest) (*peerspb.PingBackReply, error) {
 	if s.n.opts.Member == nil {
 		return &peerspb.PingBackReply{}, nil
@@ -66,10 +65,11 @@ func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
 	return reply.GetJson(), err
 }
 
-// A StatusReport is the status of a member, as GatherStatus returns it.
+// A StatusReport is one member's entry in the result of GatherStatus.
 type StatusReport struct {
 	JSON []byte
-	// ClockOffset is a lower bound on how far the member's clock is ahead of this host's; negative when it is behind.
+	// ClockOffset is the member's clock skew. It is positive if the member's clock is ahead of the local clock, and
+	// negative if it is behind. Its magnitude is a lower bound on the actual skew.
 	ClockOffset time.Duration
 }
 

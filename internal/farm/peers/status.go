@@ -36,7 +36,8 @@ const maxStatuses = 8192
 // MaxParallel limits concurrency when querying all members.
 const MaxParallel = 64
 
-// A probe is an in-flight ping shared by all callers checking a peer. Their timeouts do not cancel it.
+// A probe is an in-flight ping, shared by all callers that are checking the same peer. It continues even if a caller
+// times out.
 type probe struct {
 	started   time.Time
 	done      chan struct{}
@@ -70,7 +71,7 @@ func (n *Network) HedgeDelay() time.Duration {
 		timing.MaxHedgeDelay)
 }
 
-// RecordPause records how late a timer of this process has fired.
+// RecordPause records a local scheduling delay, measured as how late a timer fired.
 func (n *Network) RecordPause(late time.Duration) { n.pauses.Observe(late) }
 
 // pausesPerTransfer estimates how many times a piece transfer waits for a CPU, counting both ends.
@@ -82,7 +83,7 @@ func (n *Network) CPUDelay() time.Duration {
 }
 
 // starvationThreshold is the timer delay that indicates CPU starvation. Timers normally fire about 1 ms late. On a
-// saturated host most still do, but one in ten exceeds this threshold.
+// saturated host, about one timer in ten exceeds this threshold.
 const starvationThreshold = 15 * time.Millisecond
 
 // IsCPUStarved reports whether this process was recently starved of CPU, which makes its measurements of peers
@@ -104,8 +105,8 @@ func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	return chans.IsClosed(p.done) && p.responded
 }
 
-// awaitIdle blocks until conn has been idle for HedgeDelay/share, ignoring idle time before since. It returns false if
-// done is closed or ctx is cancelled first.
+// awaitIdle blocks until conn has been idle for HedgeDelay divided by share, and then returns true. The idle period is
+// measured from the time since, at the earliest. awaitIdle returns false if done is closed or ctx is cancelled first.
 func (n *Network) awaitIdle(
 	ctx context.Context, conn *Conn, since time.Time, share time.Duration, done <-chan struct{},
 ) bool {
@@ -128,7 +129,7 @@ func (n *Network) awaitIdle(
 	}
 }
 
-// startProbe returns the probe that is in flight to a peer, and starts one if there is none.
+// startProbe starts a probe of m, or returns the probe that is already in flight.
 func (n *Network) startProbe(m member.Member) *probe {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -137,7 +138,7 @@ func (n *Network) startProbe(m member.Member) *probe {
 	}
 	p := &probe{started: time.Now(), done: make(chan struct{})}
 	n.probes[m.ID] = p
-	go func() { // exits no later than when the connection closes
+	go func() { // closing the connection also stops this goroutine
 		p.responded = n.runProbe(m)
 		n.mu.Lock()
 		defer n.mu.Unlock()
@@ -153,7 +154,7 @@ func (n *Network) runProbe(m member.Member) bool {
 	defer cancel()
 	start, hedgeDelay := time.Now(), n.HedgeDelay()
 	id, _, err := n.ping(ctx, m.PeerAddr)
-	if err != nil && time.Since(start) < hedgeDelay { // the connection may predate a peer restart
+	if err != nil && time.Since(start) < hedgeDelay { // retry in case the connection was stale
 		id, _, err = n.ping(ctx, m.PeerAddr)
 	}
 	took := time.Since(start)
@@ -172,7 +173,6 @@ func (n *Network) runProbe(m member.Member) bool {
 	return false
 }
 
-// ping calls the node at a peer address and returns its ID and its reply.
 func (n *Network) ping(ctx context.Context, address string) (id string, reply *peerspb.PingReply, err error) {
 	c, err := n.Conn(address)
 	if err != nil {
@@ -221,7 +221,8 @@ func (n *Network) AwaitUnresponsive(ctx context.Context, m member.Member) bool {
 var ErrUnresponsive = errors.New("node stopped responding")
 
 // Watch runs call and returns its error. If the peer becomes unresponsive, Watch cancels the call and returns an error
-// wrapping ErrUnresponsive. Use it for calls that are cheap to retry or skip; content searches add a source instead.
+// wrapping ErrUnresponsive. Use it only for calls that are cheap to retry or skip. A search for content should add
+// another source instead of cancelling.
 func (n *Network) Watch(ctx context.Context, m member.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var watcher sync.WaitGroup

@@ -6,8 +6,8 @@ import (
 	"net"
 )
 
-// DialStream opens a connection that the node at address passes to its Options.Streams. It blocks until the TLS
-// handshake is over. The caller closes the connection.
+// DialStream opens a Raft connection to the server at address, which receives it through Options.Streams. It blocks
+// until the TLS handshake completes. The caller must close the connection.
 func (n *Network) DialStream(ctx context.Context, address string) (net.Conn, error) {
 	raw, err := n.cfg.Dial(ctx, address)
 	if err != nil {

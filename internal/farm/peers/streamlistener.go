@@ -9,8 +9,8 @@ import (
 // other server.
 const streamBacklog = 32
 
-// A StreamListener is a net.Listener for the connections that other nodes open with DialStream. Its Add method is for
-// Options.Streams.
+// A StreamListener is a net.Listener for connections that other nodes open with DialStream. To use it, set
+// Options.Streams to its Add method.
 type StreamListener struct {
 	address net.Addr
 	waiting chan net.Conn
@@ -18,7 +18,7 @@ type StreamListener struct {
 	once    sync.Once
 }
 
-// NewStreamListener returns a StreamListener. Its address is that of the node's peer listener.
+// NewStreamListener returns a StreamListener whose Addr is address, which should be the peer listener's address.
 func NewStreamListener(address net.Addr) *StreamListener {
 	return &StreamListener{address: address, waiting: make(chan net.Conn, streamBacklog), closed: make(chan struct{})}
 }
@@ -38,7 +38,7 @@ func (l *StreamListener) Add(c net.Conn) {
 	}
 }
 
-// Accept blocks until Add has passed a connection. It fails with net.ErrClosed after Close.
+// Accept waits for the next connection passed to Add. After Close, it returns net.ErrClosed.
 func (l *StreamListener) Accept() (net.Conn, error) {
 	select {
 	case c := <-l.waiting:

@@ -18,7 +18,7 @@ import (
 const (
 	ProtocolGRPC   = "h2"              // gRPC
 	ProtocolStream = "pullonce-raft/1" // for Options.Streams
-	ProtocolLane   = "pullonce-lane/1" // gRPC with only the calls that move a piece
+	ProtocolLane   = "pullonce-lane/1" // gRPC for piece transfers only
 	// ProtocolUnencryptedLane requests a lane that switches to unencrypted mode. See negotiateUnencrypted.
 	ProtocolUnencryptedLane = "pullonce-clear-lane/1"
 )
@@ -37,12 +37,12 @@ type Secure interface {
 type tlsDialer struct {
 	secure  Secure
 	buffers *ioBuffers
-	// onRejected is called when a handshake fails although the network works, for example because of a certificate.
+	// onRejected is called when a handshake fails for a reason other than a network error, such as a bad certificate.
 	onRejected func(address string, cause error)
 }
 
-// client performs the TLS handshake for an outgoing connection. If a is non-nil, it records when data arrives. On
-// failure, client closes raw and calls reportRejection.
+// client performs the TLS handshake for an outgoing connection. Reads are recorded in a, which may be nil. On failure,
+// client closes raw and calls reportRejection.
 func (d *tlsDialer) client(
 	ctx context.Context, raw net.Conn, address, protocol string, a *readActivity,
 ) (*tlsConn, error) {
@@ -117,7 +117,8 @@ func (clientCredentials) Info() credentials.ProtocolInfo {
 // Clone implements credentials.TransportCredentials.
 func (c clientCredentials) Clone() credentials.TransportCredentials { return c }
 
-// OverrideServerName implements credentials.TransportCredentials. Certificates carry node ids and no host names.
+// OverrideServerName implements credentials.TransportCredentials. It does nothing, because node certificates contain no
+// host names.
 func (clientCredentials) OverrideServerName(string) error { return nil }
 
 // tlsInfo tells gRPC that a connection is encrypted.

@@ -59,7 +59,7 @@ func (c *tlsConn) Write(b []byte) (int, error) {
 	peerClosed := errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) ||
 		errors.Is(err, io.ErrClosedPipe)
 	if peerClosed && !c.hasReceived.Load() {
-		// Read any TLS alert now, because the caller will close the connection without doing so.
+		// The peer may have sent a TLS alert before closing. Read it now so that the rejection is reported.
 		_, _ = c.Read(make([]byte, 1))
 	}
 	return n, err

@@ -8,8 +8,8 @@ import (
 	"net"
 )
 
-// IsLocal reports whether c was only a port check by a program on this host, such as p2pctl doctor. err is the error
-// from reading the first message of c.
+// IsLocal reports whether c is a port check from a program on this host, such as p2pctl doctor. err is the error from
+// reading the first message on c.
 func IsLocal(c net.Conn, err error) bool {
 	from, ok := c.RemoteAddr().(*net.TCPAddr)
 	if !ok || !errors.Is(err, io.EOF) {

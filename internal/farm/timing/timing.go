@@ -1,8 +1,9 @@
-// Package timing defines the pull path durations that depend on each other or on container engine limits. Start with
-// the external limits, from which many of the constants are derived. Durations used by only one package are defined
-// there, and upstream timeouts are configurable.
+// Package timing defines the timeouts and intervals for image pulls that depend on each other or on container engine
+// limits. Start reading at those limits, from which many of the constants are derived. Durations used by only one
+// package are defined in that package, and upstream timeouts are configurable.
 //
-// A timeout may add a source, but never cancels work on a live peer (ADR 39).
+// When a live peer is slow, a timeout may cause the node to try an additional source, but never cancels the work in
+// progress (ADR 39).
 package timing
 
 import "time"
@@ -11,7 +12,7 @@ import "time"
 const (
 	// engineHeaders is containerd's response header timeout, which also applies within Docker.
 	engineHeaders = 30 * time.Second
-	// dockerPing is how long Docker's classic store waits for GET /v2/ before it gives up a pull.
+	// dockerPing is how long Docker's classic image store waits for GET /v2/ before it fails a pull.
 	dockerPing = 15 * time.Second
 	// DockerDial is how long dockerd waits for a new connection.
 	DockerDial = 30 * time.Second
@@ -21,10 +22,10 @@ const (
 
 // Timeouts for client requests. Each must expire before the engine's own timeout.
 const (
-	// JoinWait is how long a request waits for a node that has just started to find its farm.
+	// JoinWait is how long a newly started node holds a request while it joins its farm.
 	JoinWait = engineHeaders - 10*time.Second
-	// FirstPlanWait is how long tag requests wait for a node to receive the farm's pins for the first time. Clients
-	// wait 10 s for the first byte.
+	// FirstPlanWait is how long a new node holds tag requests while it waits for its first copy of the farm's pins. It
+	// must be less than the 10 s that clients wait for the first byte.
 	FirstPlanWait = 6 * time.Second
 	// FirstPieceWait is the maximum time that response headers are held back while waiting for the first piece of a
 	// blob whose size is known.
@@ -38,57 +39,58 @@ const (
 	// ReferrersWait is how long a client waits for a referrers list. It exceeds StaleWait, so that a cached list takes
 	// precedence over an empty one.
 	ReferrersWait = StaleWait + 2*time.Second
-	// ProxyNodeWait is how long Docker's proxy waits for the node's response before it goes to the registry.
+	// ProxyNodeWait is how long the Docker proxy waits for the node to respond before falling back to the registry.
 	ProxyNodeWait = engineHeaders - 10*time.Second
-	// ProxyPingWait is how long the proxy waits for the registry's /v2/ endpoint. Docker continues after an error
-	// status, and can then pull cached content from the node.
+	// ProxyPingWait is how long the Docker proxy waits for the registry's /v2/ endpoint. Docker fails a pull after a
+	// timeout but continues after an error status, so replying in time lets it pull cached content from the node.
 	ProxyPingWait = dockerPing - 3*time.Second
 )
 
-// How long to wait for an upstream.
+// Timeouts for upstreams.
 const (
 	// UpstreamDial is the connection timeout. It allows for two unresponsive name servers.
 	UpstreamDial = 3 * nameLookup
 	// Prefetch is the timeout for prefetching a layer that no client has requested. It also limits how long a download
-	// is retried after status 429, because any prefetches blocking the download will have finished by then.
+	// is retried after HTTP 429, because any prefetches that caused the throttling will have finished by then.
 	Prefetch = 3 * time.Minute
 )
 
-// How long to wait for a peer.
+// Timeouts for peers.
 const (
-	// MinHedgeDelay is how long a peer may take to respond to a ping before another source is added. It is far above a
-	// round trip in a datacenter, and short enough that a frozen owner costs a pull only seconds.
+	// MinHedgeDelay is the minimum time to wait for a peer's ping response before adding another source. It is much
+	// longer than a datacenter round trip, but short enough that a hung owner delays a pull by only a few seconds.
 	MinHedgeDelay = time.Second
-	// MaxHedgeDelay caps the ping wait, which grows from MinHedgeDelay on busy hosts.
+	// MaxHedgeDelay is the upper limit for the hedge delay, which grows from MinHedgeDelay on busy hosts.
 	MaxHedgeDelay = engineHeaders / 2
-	// Connect bounds a TCP connect. The peer's kernel completes it, so it need not grow with the peer's load.
+	// Connect is the TCP connect timeout. It does not grow with load, because the peer's kernel accepts connections.
 	Connect = 5 * time.Second
-	// IdleTimeout is the timeout for handshakes and connections that receive no data, including keepalives. It also
-	// limits the wait for a peer that responds but reports no progress. No functioning host pauses this long.
+	// IdleTimeout limits how long a handshake may take, and how long a connection may receive nothing, not even a
+	// keepalive. It also limits the wait for a peer that responds but reports no progress. A healthy host never pauses
+	// this long.
 	IdleTimeout = 30 * time.Second
-	// VerificationWait is how long pieces from an interrupted download are withheld from clients, pending verification
-	// by the digest or another node. Corrupt pieces would fail each client's response, but engines time out if no data
-	// arrives.
+	// VerificationWait is how long a node withholds pieces restored from an interrupted download. The delay gives it
+	// time to verify them against the blob's digest or another node, since corrupt pieces would fail every client's
+	// pull. It must be short, because engines time out if no data arrives.
 	VerificationWait = 15 * time.Second
-	// StallTimeout is how long a client's request may go without progress before the node fails it, because engines do
-	// not fail over from a hung mirror. It is a safety net: a search normally exhausts its sources sooner.
+	// StallTimeout is how long a client's request may make no progress before the node fails it. Engines do not fail
+	// over from a hung mirror, so the node must return an error. This is a last resort: the node normally runs out of
+	// sources sooner.
 	StallTimeout = 2 * time.Minute
 )
 
 // Intervals for periodic work.
 const (
-	// Tick is the period of the one timer that supervises all swarms of a node. It gives four samples within
-	// MinHedgeDelay.
+	// Tick is how often a node checks all of its swarms. It allows four checks within MinHedgeDelay.
 	Tick = 250 * time.Millisecond
 	// Heartbeat is how often a node reports progress to waiting peers. It allows several reports within IdleTimeout.
 	Heartbeat = 5 * time.Second
 )
 
-// How long a swarm outlives its users.
+// Grace periods that keep a swarm open after its last use.
 const (
 	// Linger is how long a fetch continues after its last client disconnects, to give the engine time to retry.
 	Linger = 20 * time.Second
-	// SeedTime is how long a finished swarm stays open for nodes that start a moment later. Afterwards they reopen it.
+	// SeedTime is how long a finished swarm stays open for nodes that join slightly late. Later nodes must reopen it.
 	SeedTime = 2 * time.Second
 )
 
@@ -97,12 +99,13 @@ const (
 	// HintTTL is how long to cache volatile facts, such as an unreachable peer, a claimed blob or a lack of space. It
 	// roughly matches gossip's propagation time.
 	HintTTL = 10 * time.Second
-	// Settle is how long an owner expects announcements after the ring has changed. It is one full exchange of gossip.
+	// Settle is how long an owner waits for members to announce their blobs after the ring changes. It allows for one
+	// full gossip exchange.
 	Settle = 30 * time.Second
-	// TrialBackoff is the backoff after a trial (a speculative upstream download) that was not faster. It limits the
-	// cost of trials on a slow LAN.
+	// TrialBackoff is how long to wait before another trial (a speculative upstream download) if the last trial was no
+	// faster than the peers. It limits the cost of trials on a slow LAN.
 	TrialBackoff = 5 * time.Minute
-	// BanDuration is how long a node that sent a corrupt blob or manifest is excluded as a source for it. It exceeds
-	// every engine's retry period.
+	// BanDuration is how long a node is excluded as a source for a blob or manifest after it sends a corrupt copy. It
+	// exceeds every engine's retry period.
 	BanDuration = 10 * time.Minute
 )

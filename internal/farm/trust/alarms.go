@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// An alarm is a kind of problem that lasts until a retry succeeds.
+// An alarm identifies a kind of problem. It stays raised until the failed operation succeeds.
 type alarm string
 
 const (
@@ -31,7 +31,8 @@ type alarms struct {
 	errors map[alarm]error
 }
 
-// set records the latest error of a kind, or nil, and reports whether that raises or clears the alarm.
+// set records err as the alarm's latest error, or clears the alarm if err is nil. It reports whether the alarm changed
+// between raised and cleared.
 func (a *alarms) set(kind alarm, err error) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -62,8 +63,8 @@ func (t *Trust) Joined() error {
 	if err := t.alarms.get(revokedAlarm); err != nil {
 		return fmt.Errorf("%s: %w", revokedAlarm, err)
 	}
-	// A node may have run once without join, as in the quick start. The farm that it created then counts as joined only
-	// if it has other members.
+	// A node that first ran without a join list, as in the quick start, has created its own farm. If it now has a join
+	// list, treat it as joined only if that farm has other members.
 	aloneInOwnFarm := t.identity.SelfMade && t.cfg.HasJoin && t.isAlone()
 	if t.credentials.Load() != nil && !aloneInOwnFarm {
 		return nil
@@ -117,12 +118,12 @@ func (t *Trust) isAlone() bool {
 	return len(t.parts.Others(func(*member.Member) bool { return true })) == 0
 }
 
-// The first check for another farm waits until gossip has had time to join.
+// The first check for another farm is delayed to give the node time to join through gossip.
 const firstFarmCheck, farmCheckInterval = 2 * time.Second, 30 * time.Second
 
-// watchForOtherFarm raises an alarm while this node is alone because a host in join belongs to another farm. Nothing
-// else would tell the operator, because two farms cannot decrypt each other's gossip. It also notices a revocation, and
-// runs until ctx ends.
+// watchForOtherFarm raises an alarm if this node is isolated because a host in its join list belongs to another farm.
+// The problem would otherwise go unreported, because farms cannot decrypt each other's gossip. It also checks
+// periodically whether this node has been revoked, and runs until ctx is done.
 func (t *Trust) watchForOtherFarm(ctx context.Context) {
 	if !t.cfg.HasJoin {
 		return
@@ -140,7 +141,8 @@ func (t *Trust) watchForOtherFarm(ctx context.Context) {
 }
 
 // findRevocation returns an error if this agent or its token has been revoked. A revoked agent no longer receives
-// revocations, so it checks by requesting a certificate, but only if no live server has the same revocations hash.
+// revocations, so findRevocation tests for one by requesting a certificate. It skips the request if a live server has
+// the same revocation list as this node.
 func (t *Trust) findRevocation(ctx context.Context) error {
 	own := t.RevocationsHash()
 	isInSync := len(t.parts.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0
@@ -153,7 +155,7 @@ func (t *Trust) findRevocation(ctx context.Context) error {
 	return nil
 }
 
-// findOtherFarm connects to the hosts in join, and returns an error for the first one that belongs to another farm.
+// findOtherFarm returns an error if any host in the join list belongs to another farm.
 func (t *Trust) findOtherFarm(ctx context.Context) error {
 	for _, address := range t.parts.JoinAddresses() {
 		raw, err := t.dial(ctx, address)

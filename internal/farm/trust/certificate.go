@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// The subject of a node's certificate has the id as common name, the role as organizational unit, and an agent's token
-// id as serial number.
+// Node roles. A node certificate's subject stores the role in OrganizationalUnit, the node ID in CommonName, and an
+// agent's token ID in SerialNumber.
 const (
 	roleServer = "server"
 	roleAgent  = "agent"
@@ -33,17 +33,17 @@ type principal struct {
 	token string // id of the agent token; "" for a server
 }
 
-// credentials are what a member needs to talk to others. They are immutable, and are replaced as a whole.
+// credentials holds the certificates and keys that a member uses to communicate with its farm. It is immutable.
 type credentials struct {
 	cert      tls.Certificate
-	token     string // ID of the agent token used to obtain own
+	token     string // ID of the agent token used to obtain cert
 	gossipKey []byte
 	caPEM     []byte
 	ca        *x509.Certificate
 }
 
-// newCredentials builds a node's credentials from DER certificates. It verifies that the CA has the fingerprint farm,
-// and that it issued the certificate for key.
+// newCredentials builds a node's credentials from DER certificates. It verifies that the CA's fingerprint equals farm,
+// that the CA signed certificate, and that certificate matches key.
 func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, gossipKey []byte) (*credentials, error) {
 	chain, err := x509.ParseCertificates(slices.Concat(certificate, caDER))
 	if err != nil {
@@ -68,8 +68,8 @@ func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, goss
 	}, nil
 }
 
-// verifyByFingerprint is verifyNode for a node that knows only the CA's fingerprint. The chain must be the node's
-// certificate followed by the CA's.
+// verifyByFingerprint is like verifyNode, but identifies the CA by its fingerprint. The chain must consist of the node
+// certificate followed by the CA certificate.
 func verifyByFingerprint(farm string, chain []*x509.Certificate) (principal, error) {
 	if len(chain) != 2 || token.Fingerprint(chain[1].PublicKey) != farm {
 		return principal{}, handshake.Reject(handshake.WrongCA, errOtherFarm)
@@ -82,7 +82,7 @@ var (
 	errNoCertificate = handshake.Reject(handshake.NoCertificate, errors.New("peer presented no certificate"))
 )
 
-// verifyNode checks that the first certificate is a node's, signed directly by the CA, and returns its holder. It
+// verifyNode verifies that chain[0] is a node certificate signed directly by ca, and returns the node's identity. It
 // ignores validity dates.
 func verifyNode(ca *x509.Certificate, chain []*x509.Certificate) (principal, error) {
 	if len(chain) == 0 {
@@ -93,7 +93,7 @@ func verifyNode(ca *x509.Certificate, chain []*x509.Certificate) (principal, err
 		return principal{}, handshake.Reject(handshake.WrongCA, errOtherFarm)
 	}
 	id, roles := token.NodeID(leaf.PublicKey), leaf.Subject.OrganizationalUnit
-	if len(roles) != 1 || id != leaf.Subject.CommonName { // the CA's own certificate, or a registry's
+	if len(roles) != 1 || id != leaf.Subject.CommonName { // e.g. a CA or registry certificate
 		return principal{}, handshake.Reject(handshake.BadCertificate, errors.New("peer has no node certificate"))
 	}
 	return principal{Peer: peerid.Peer{ID: id, Server: roles[0] == roleServer}, token: leaf.Subject.SerialNumber}, nil
@@ -132,13 +132,14 @@ func nonExpiringTemplate(subject pkix.Name) *x509.Certificate {
 	}
 }
 
-// issueNode signs a node's certificate for a public key, and returns it as DER. The node chooses only the key.
+// issueNode issues a DER-encoded node certificate for key. The public key is the only field that the requesting node
+// controls.
 func (i *issuer) issueNode(key any, role, tokenID string) ([]byte, error) {
 	template := nonExpiringTemplate(pkix.Name{
 		CommonName: token.NodeID(key), OrganizationalUnit: []string{role}, SerialNumber: tokenID,
 	})
-	// Nodes ignore the usage. It stops clients that trust the farm's CA from accepting a node's certificate as a
-	// registry's.
+	// Restrict the certificate to client authentication, so that clients that trust the farm's CA do not accept it as a
+	// registry certificate. Nodes ignore this restriction.
 	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	return x509.CreateCertificate(rand.Reader, template, i.ca, key, i.key)
 }

@@ -16,7 +16,7 @@ type Config struct {
 	Name    string // the node's name; changing it generates a new identity
 	HasJoin bool   // the node joins others instead of creating its own farm
 
-	// DirGuard prevents writes to Dir after it has been replaced. The default performs no check.
+	// DirGuard prevents writes to Dir if the directory is replaced while the node runs. The zero value does not check.
 	DirGuard dirguard.Guard
 
 	// Token is a literal token. TokenFile is the path of a token file, which need not exist yet.
@@ -25,9 +25,9 @@ type Config struct {
 	NewKey func() (*ecdsa.PrivateKey, error)
 }
 
-// Parts connect a Trust with the rest of the node. Open calls none of them.
+// Parts holds the dependencies of a Trust. Open does not call any of them.
 type Parts struct {
-	// Network is the network of this host, over which an agent enrolls.
+	// Network is the host network that an agent uses to enroll.
 	Network hostnet.Network
 	// Others returns the other live members for which keep returns true. keep must not block or retain the member.
 	Others func(keep func(*member.Member) bool) []member.Member
@@ -37,6 +37,6 @@ type Parts struct {
 	PeerAddress func() string
 	// Conn returns the connection to the peer listener at an address.
 	Conn func(address string) (grpc.ClientConnInterface, error)
-	// Changed is called after a change of GossipKey, TokenID or RevocationsHash.
+	// Changed is called when the result of GossipKey, TokenID or RevocationsHash changes.
 	Changed func()
 }

@@ -29,28 +29,28 @@ import (
 const ProtocolJoin = "pullonce-join/1"
 
 const (
-	// A newcomer contacts one host at a time, because each request costs a server a handshake. It adds the next host
-	// when a connection is not accepted within connectWait, or gets no reply within replyWait. Earlier requests stay in
+	// An enrolling agent contacts one host at a time, to limit the handshake load on servers. It tries the next host if
+	// the connection is not accepted within connectWait, or no reply arrives within replyWait. Earlier requests stay in
 	// flight.
 	connectWait, replyWait = 250 * time.Millisecond, 5 * time.Second
 	// connectTimeout can be short because the kernel accepts connections even for a CPU-starved process.
 	connectTimeout = 5 * time.Second
-	// maxReferrals is how many servers an agent refers a newcomer to.
+	// maxReferrals is the maximum number of server addresses that an agent returns in reply to a join request.
 	maxReferrals = 8
 	// The backoff between two attempts grows from minJoinBackoff to maxJoinBackoff.
 	minJoinBackoff, maxJoinBackoff = 200 * time.Millisecond, 5 * time.Second
 )
 
 var (
-	// errRejected marks a rejection by a server, which tells an operator more than any network error.
+	// errRejected indicates that a server rejected the join request. It is reported in preference to network errors.
 	errRejected = errors.New("the server rejected this node")
-	// errRevoked wraps errRejected, with the same message, when the node or its token is revoked.
+	// errRevoked indicates that the node or its token is revoked. It wraps errRejected and has the same message.
 	errRevoked  = fmt.Errorf("%w", errRejected)
 	errNoServer = errors.New("the host is an agent and does not know of any running server")
 )
 
-// Enroll tries once to get a certificate for this node's agent token. It does nothing if the node has one, or has no
-// such token. Run calls it until it succeeds.
+// Enroll makes one attempt to obtain a certificate with this node's agent token. It does nothing if the node has no
+// agent token, or already has a certificate for it. Run calls Enroll until it succeeds.
 func (t *Trust) Enroll(ctx context.Context) {
 	if !t.needsCertificate() {
 		return
@@ -87,8 +87,8 @@ type joinResult struct {
 	err        error
 }
 
-// requestFromAny requests a certificate from the hosts in join and from the servers that they refer to, and returns the
-// first one issued. If all fail, it returns the most informative error.
+// requestFromAny requests a certificate from the hosts in the join list, following their referrals to servers. It
+// returns the first certificate issued. If all requests fail, it returns the most informative error.
 func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) {
 	hosts := t.resolve(ctx, t.parts.JoinAddresses())
 	if len(hosts) == 0 {
@@ -130,7 +130,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 			if r.err == nil && r.fromServer {
 				return r.reply, nil
 			}
-			if r.err == nil && slices.Contains(hosts, r.address) { // nested referrals could go on forever
+			if r.err == nil && slices.Contains(hosts, r.address) { // follow only one level of referrals
 				queue = slices.Concat(r.reply.Servers[:min(len(r.reply.Servers), maxReferrals)], queue)
 			}
 			if err := cmp.Or(r.err, errNoServer); errorRank(err) > errorRank(failure) {
@@ -156,8 +156,8 @@ func errorRank(err error) int {
 	return 1
 }
 
-// resolve expands each host:port to all of the host's addresses, because one name may stand for the whole farm, and
-// returns them in random order. A name that does not resolve is kept, so that the dial reports the error.
+// resolve expands each host:port to all of the host's IP addresses, because a single DNS name may cover the whole farm.
+// It returns the addresses in random order. Names that do not resolve are kept, so that dialing them reports the error.
 func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -244,8 +244,8 @@ func readMessage(conn net.Conn, m proto.Message, maxBytes int64) error {
 	return protodelim.UnmarshalOptions{MaxSize: maxBytes}.UnmarshalFrom(bufio.NewReader(conn), m)
 }
 
-// accept verifies, installs and stores the credentials that a server has sent. The revocations take effect first, so
-// that no revoked node can connect meanwhile.
+// accept verifies, installs and stores the credentials in a server's reply. It applies the reply's revocations first,
+// so that a revoked node never has a chance to connect.
 func (t *Trust) accept(reply *trustpb.JoinReply) error {
 	c, err := newCredentials(t.identity.Farm, t.key, reply.Ca, reply.Certificate, reply.GossipKey)
 	if err != nil {

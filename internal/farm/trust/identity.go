@@ -21,11 +21,12 @@ const (
 	directory       = "trust"
 	identityFile    = "identity.json"
 	revocationsFile = "revocations"
-	issuedFile      = "tokens-issued" // exists once a node that made its own farm has printed a token
+	issuedFile      = "tokens-issued" // created when a self-made farm issues its first token
 )
 
-// An identity is what a node stores about itself and its farm. It is a single file, so that every change is atomic. It
-// never includes a configured token, because a data directory often outlives the node's right to that token.
+// An identity is what a node stores about itself and its farm. It is kept in a single file, so that updates are atomic.
+// A configured token is never stored, because the data directory may remain after the node is no longer entitled to the
+// token.
 type identity struct {
 	Name   string `json:"name"`
 	ID     string `json:"id"`
@@ -33,7 +34,8 @@ type identity struct {
 	Farm   string `json:"farm"` // the fingerprint of the CA; "" before the first token
 	Server bool   `json:"server"`
 
-	// ServerToken is the only copy of the farm's secret, until the node is given a token.
+	// ServerToken is the token that the node generated when it created its own farm. It is the only copy of the farm's
+	// secret, and is removed when a token is configured.
 	ServerToken string `json:"server_token,omitempty"`
 	// SelfMade is true if the node generated ServerToken itself, and has never been given a token.
 	SelfMade bool `json:"self_made,omitempty"`
@@ -44,7 +46,8 @@ type identity struct {
 	GossipKey   []byte `json:"gossip_key,omitempty"`
 }
 
-// A storedIdentity adds an optional checksum for the gossip key, which no signature or fingerprint covers.
+// A storedIdentity is the on-disk form of an identity. It adds an optional checksum for the gossip key, because no
+// signature or fingerprint would reveal corruption of that key.
 type storedIdentity struct {
 	identity
 
@@ -75,8 +78,8 @@ func (i identity) write(cfg Config) error {
 	return writeState(cfg, identityFile, raw)
 }
 
-// withName returns the identity for a node of that name. A changed name means a cloned data directory, which gets a new
-// key. ServerToken is kept, because it may be the only copy.
+// withName returns a copy of i for the node called name. If the name has changed, the data directory is assumed to be a
+// clone, and the copy gets a new key. ServerToken is preserved, because it may not exist anywhere else.
 func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)) (identity, error) {
 	if i.Key != nil && i.Name == name {
 		return i, nil
@@ -90,7 +93,7 @@ func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)
 	return i, err
 }
 
-// withToken returns the identity for a node that has the token t. It stores neither t nor an earlier token.
+// withToken returns a copy of i with the farm and role specified by t. The copy contains no token.
 func (i identity) withToken(t token.Token) identity {
 	next := identity{Name: i.Name, Key: i.Key, Farm: t.Farm(), Server: t.IsServer()}
 	staysAgent := !i.Server && !next.Server

@@ -24,7 +24,7 @@ import (
 // maxJoinRequest limits the size of an unauthenticated join request, in bytes.
 const maxJoinRequest = 1024
 
-// ServeJoin takes over a TLS connection to the gossip port. It does not block: Run serves and closes the connection.
+// ServeJoin takes ownership of a TLS connection to the gossip port and queues it for Run to serve. It does not block.
 func (t *Trust) ServeJoin(raw net.Conn) {
 	if t.current().ca == nil {
 		_ = raw.Close()
@@ -37,8 +37,8 @@ func (t *Trust) ServeJoin(raw net.Conn) {
 	}
 }
 
-// serveJoinConns serves each connection from ServeJoin in its own goroutine, within the limits of joinSlots, until ctx
-// ends.
+// serveJoinConns serves the connections queued by ServeJoin until ctx is done. joinSlots limits how many are served
+// concurrently.
 func (t *Trust) serveJoinConns(ctx context.Context) {
 	var handlers sync.WaitGroup
 	defer handlers.Wait()
@@ -61,8 +61,8 @@ func (t *Trust) serveJoinConns(ctx context.Context) {
 	}
 }
 
-// serveJoinConn replies to a join request with a certificate if this node is a server, and otherwise with the addresses
-// of servers. It ignores connection errors, because the newcomer retries.
+// serveJoinConn handles one join request. A server replies with a certificate, and an agent replies with server
+// addresses. Connection errors are ignored, because the client retries.
 func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake.Slot) {
 	defer slot.Release()
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
@@ -100,7 +100,7 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 	_, _ = protodelim.MarshalTo(conn, reply)
 }
 
-// certify checks an agent token, and issues an agent's certificate. It needs no other node and stores nothing.
+// certify verifies the agent token in request and issues a certificate. It stores nothing and contacts no other node.
 func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error) {
 	tokenID := request.TokenId
 	if !t.issuer.secret.Accepts(tokenID, request.Proof) {

@@ -13,14 +13,14 @@ import (
 	"time"
 )
 
-// Clients check the dates of a registry's certificate, and some reject one that is valid for years.
+// Registry certificates have a limited lifetime, because some clients reject certificates that are valid for years.
 const (
 	registryLifetime = 365 * 24 * time.Hour
 	registryRenewal  = 30 * 24 * time.Hour // renew this long before expiry
 	registryBackdate = 24 * time.Hour      // for clients whose clock is behind
 )
 
-// Agents get no registry certificates, because no server can verify which names an agent's host has.
+// Agents cannot obtain registry certificates, because a server cannot verify an agent's host names.
 var errRegistryOnAgent = errors.New(
 	"only servers can set registry.tls.mode to `farm`: set it to `files` on this node")
 
@@ -67,8 +67,8 @@ func (t *Trust) RegistryCertificate(*tls.ClientHelloInfo) (*tls.Certificate, err
 	return r.pair, nil
 }
 
-// issueRegistry signs a TLS server certificate for the given names. It has its own key and no role, so peer ports
-// reject it.
+// issueRegistry issues a TLS server certificate for names. The certificate has a new key and no role, so it cannot be
+// used to authenticate as a node.
 func (i *issuer) issueRegistry(names []string) (*tls.Certificate, error) {
 	key, err := newKey()
 	if err != nil {

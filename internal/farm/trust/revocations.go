@@ -21,8 +21,8 @@ import (
 // An entry identifies a revoked agent, or a revoked token and all certificates issued for it.
 type entry struct{ node, token string }
 
-// digest returns the hash that the CA signs. No certificate begins with the hashed text, so a signature is never valid
-// for both.
+// digest returns the hash that the CA signs to revoke e. The fixed prefix ensures that a revocation signature can never
+// be used as a certificate signature, or vice versa.
 func (e entry) digest() []byte {
 	sum := sha256.Sum256(fmt.Appendf(nil, "pullonce/1 revocation %q %q", e.node, e.token))
 	return sum[:]
@@ -47,7 +47,8 @@ type revocations struct {
 	hash       uint64 // independent of the order of additions; 0 for the empty set
 }
 
-// add adds the entries of list, and reports whether any was new. It adds none if the CA has not signed all of them.
+// add merges list into r and reports whether r grew. If any new entry is not signed by ca, add returns an error and
+// leaves r unchanged.
 func (r *revocations) add(ca *x509.Certificate, list *trustpb.Revocations) (grown bool, err error) {
 	key, _ := ca.PublicKey.(*ecdsa.PublicKey) // the fingerprint check guarantees the type
 	added := map[entry][]byte{}
@@ -82,8 +83,8 @@ func (r *revocations) has(e entry) bool {
 	return r.signatures[e] != nil
 }
 
-// excludes reports whether a node or its token is revoked. A server never is, because it could sign itself another
-// certificate.
+// excludes reports whether a node or its token is revoked. Servers cannot be revoked, because a server could simply
+// issue itself a new certificate.
 func (r *revocations) excludes(h principal) bool {
 	if h.Server {
 		return false

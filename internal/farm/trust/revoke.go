@@ -30,13 +30,13 @@ const (
 	parallelSyncs = 32
 )
 
-// RevokeNode permanently revokes an agent. It notifies all live members and returns how many it could not reach; those
-// catch up later. It needs no quorum. The error may be ErrNotServer.
+// RevokeNode permanently revokes an agent, without requiring a quorum. It notifies all live members and returns the
+// number it could not reach. These members receive the revocation later. On an agent, RevokeNode returns ErrNotServer.
 func (t *Trust) RevokeNode(ctx context.Context, id string) (missed int, err error) {
 	return t.revoke(ctx, entry{node: id})
 }
 
-// RevokeToken is RevokeNode for an agent token, and for all agents whose certificate came from it.
+// RevokeToken is like RevokeNode, but revokes an agent token and every agent that enrolled with it.
 func (t *Trust) RevokeToken(ctx context.Context, id string) (missed int, err error) {
 	return t.revoke(ctx, entry{token: id})
 }
@@ -83,8 +83,8 @@ func (t *Trust) Revoked() (nodes, tokens []string) {
 	return nodes, tokens
 }
 
-// Blocks reports whether gossip must drop a member because it is revoked. An attacker can lie about its role and token
-// in gossip, but not at the peer port.
+// Blocks reports whether gossip must ignore m because it is revoked. An attacker can evade this check by gossiping a
+// false role or token, but is still rejected at the peer port, which verifies certificates.
 func (t *Trust) Blocks(m member.Member) bool {
 	return t.revocations.excludes(principal{Peer: peerid.Peer{ID: m.ID, Server: m.Server}, token: m.Token})
 }
@@ -98,8 +98,8 @@ func (t *Trust) Revocations() []byte {
 	return raw
 }
 
-// MergeRevocations merges a list returned by Revocations. It ignores another farm's list, so that a farm with new
-// tokens can restore its predecessor's backup.
+// MergeRevocations merges a list returned by Revocations. A list from another farm is ignored, so that a backup can
+// still be restored after the farm's tokens have been replaced.
 func (t *Trust) MergeRevocations(raw []byte) error {
 	var list trustpb.Revocations
 	if err := proto.Unmarshal(raw, &list); err != nil {
@@ -149,13 +149,14 @@ func (t *Trust) loadRevocations() error {
 	return nil
 }
 
-// MembersChanged makes Run compare this node's revocations with those that the members announce. It does not block.
+// MembersChanged notifies Run that the member list has changed, so that it compares revocation hashes again. It does
+// not block.
 func (t *Trust) MembersChanged() {
 	chans.Notify(t.membersChanged)
 }
 
-// syncRevocations exchanges revocations with one member at a time whenever members announce a different hash, until ctx
-// ends. It sends nothing while all agree.
+// syncRevocations keeps this node's revocations in sync until ctx is done. While any members announce a different hash,
+// it exchanges lists with them one at a time.
 func (t *Trust) syncRevocations(ctx context.Context) {
 	for {
 		select {
@@ -182,7 +183,7 @@ func (t *Trust) outOfSyncMembers() []member.Member {
 	return slices.DeleteFunc(t.parts.Others(func(m *member.Member) bool { return m.Revocations != own }), t.Blocks)
 }
 
-// syncWith sends this node's revocations to a member, and merges that member's in return.
+// syncWith sends this node's revocations to m and merges the revocations in the reply.
 func (t *Trust) syncWith(ctx context.Context, m member.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
@@ -198,7 +199,7 @@ func (t *Trust) syncWith(ctx context.Context, m member.Member) error {
 	return t.merge(theirs)
 }
 
-// Register adds the service by which members exchange revocations.
+// Register registers the gRPC service that members use to exchange revocations.
 func (t *Trust) Register(s grpc.ServiceRegistrar) { trustpb.RegisterTrustServer(s, service{trust: t}) }
 
 type service struct {

@@ -38,7 +38,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	if err != nil {
 		return SeedCheck{}, err
 	}
-	if tok.IsServer() { // only agents enroll, and the server token is never sent
+	if tok.IsServer() { // never send the server token; test with an agent token
 		tok = tok.Secret().NewAgentToken(time.Now().Add(time.Hour))
 	}
 	t := &Trust{
@@ -53,7 +53,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	var mu sync.Mutex
 	var probes sync.WaitGroup
 	for _, address := range t.resolve(ctx, seeds) {
-		// Debian resolves the host's own name to 127.0.1.1, which no interface lists.
+		// Treat loopback addresses as local. Debian resolves the host's name to 127.0.1.1, which is on no interface.
 		if a, _ := netip.ParseAddrPort(address); slices.Contains(own, a.Addr()) || a.Addr().IsLoopback() {
 			check.HasSelf = true
 			continue
@@ -79,7 +79,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	if !isAnyOpen {
 		check.PeerPortErr = cmp.Or(check.PeerPortErr, agentPortErr)
 	}
-	if errors.Is(check.Rejection, errRejected) { // agents never see the token
+	if errors.Is(check.Rejection, errRejected) { // only servers check the token, so a rejection takes precedence
 		check.Accepted = false
 	}
 	return check, ctx.Err()
@@ -107,16 +107,15 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 	return SeedCheck{Accepted: true}, isServer
 }
 
-// speaksAnotherProtocol reports whether a handshake failed with a non-TLS reply or a TLS alert. A node that is still
-// starting just closes the connection.
+// speaksAnotherProtocol reports whether a handshake failed with a non-TLS reply or a TLS alert. It returns false for a
+// closed connection, which may come from a node that is still starting.
 func speaksAnotherProtocol(err error) bool {
 	_, isNotTLS := errors.AsType[tls.RecordHeaderError](err)
 	failure, ok := errors.AsType[*net.OpError](err)
 	return isNotTLS || (ok && failure.Op == "remote error") // a TLS alert
 }
 
-// StoredRole returns the farm of the node whose data is in dataDir, and whether it is a server there. The farm is ""
-// until the node has had a certificate.
+// StoredRole returns the farm and role recorded in dataDir. farm is "" if the node has not obtained a certificate.
 func StoredRole(dataDir string) (farm string, isServer bool, _ error) {
 	i, err := readIdentity(dataDir)
 	if err != nil || (!i.Server && i.Certificate == nil) {

@@ -57,7 +57,7 @@ func (t *Trust) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer
 	return c, c.peer, c.ConnectionState().NegotiatedProtocol, nil
 }
 
-// Client implements peers.Secure. It also rejects a member if gossip expects a different one at the address.
+// Client implements peers.Secure. It rejects the peer if gossip lists only other members at address.
 func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol string) (net.Conn, peerid.Peer, error) {
 	own := t.credentials.Load()
 	if own == nil {
@@ -80,8 +80,8 @@ func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol stri
 	return c, c.peer, nil
 }
 
-// admit verifies the certificate of the other side of c. It registers c first, so that a revocation during the
-// handshake either fails the check or closes c.
+// admit verifies the peer's certificate chain for c. It registers c first, so that a concurrent revocation either makes
+// the verification fail or closes c.
 func (t *Trust) admit(c *connection, chain []*x509.Certificate) error {
 	c.chain = chain
 	t.connections.add(c)
@@ -90,7 +90,7 @@ func (t *Trust) admit(c *connection, chain []*x509.Certificate) error {
 	return err
 }
 
-// verify returns the holder of a certificate chain, or an error if the chain is invalid or its holder is revoked.
+// verify returns the identity in a certificate chain. It fails if the chain is invalid or the node is revoked.
 func (t *Trust) verify(chain []*x509.Certificate) (principal, error) {
 	other, err := verifyNode(t.credentials.Load().ca, chain)
 	if err != nil {
@@ -102,8 +102,8 @@ func (t *Trust) verify(chain []*x509.Certificate) (principal, error) {
 	return other, nil
 }
 
-// checkExpected returns an error if gossip knows members at the address and id is none of them. There can be several,
-// because a new host may reuse the address of one that gossip still considers alive.
+// checkExpected verifies that id is one of the members that gossip lists at address, if there are any. Several members
+// can share an address, because a new host may reuse it before gossip detects that the old host is gone.
 func (t *Trust) checkExpected(address, id string) error {
 	var expected []string
 	for _, m := range t.parts.Others(func(m *member.Member) bool { return m.PeerAddr == address }) {
@@ -121,7 +121,8 @@ func (t *Trust) closeRevoked() {
 	for _, c := range t.connections.all() {
 		if _, err := t.verify(c.chain); err != nil {
 			t.connections.remove(c)
-			// Avoid blocking: a TLS close waits for the peer, and a socket close waits for any sendfile on a hung disk.
+			// Interrupt pending I/O, and close the raw socket in the background. A TLS close would wait for the peer,
+			// and even a socket close can block if sendfile is stuck on a hung disk.
 			_ = c.raw.SetDeadline(time.Unix(1, 0))
 			go func() { _ = c.raw.Close() }()
 		}

@@ -22,9 +22,9 @@ import (
 
 // Errors that callers act on.
 var (
-	// ErrSetup means that a setting or a file is wrong, so restarting the node does not help.
+	// ErrSetup indicates an invalid setting or file. Restarting the node does not fix it.
 	ErrSetup = errors.New("node authentication is not set up correctly")
-	// ErrNotServer means that the request needs the farm's secret.
+	// ErrNotServer is returned on an agent by operations that require the farm's secret.
 	ErrNotServer = errors.New("this node is an agent: run the command on a server")
 )
 
@@ -47,15 +47,16 @@ type Trust struct {
 	alarms      alarms
 
 	handshaker *handshake.Handshaker
-	// Members and newcomers have separate slots, so that a flood at the gossip port cannot lock members out.
+	// The peer port and the gossip port have separate limiters, so that a flood of join requests cannot lock members
+	// out.
 	memberSlots, joinSlots *handshake.Limiter
 	joinConns              chan net.Conn // from ServeJoin to Run
 	membersChanged         chan struct{}
 }
 
-// Open determines the node's id, role and farm from its configuration and its data directory. It writes nothing,
-// because another process may be using the directory. The caller locks the directory, acts on ChangedFarm and
-// LostCatalog, and then calls Save.
+// Open determines the node's ID, role and farm from its configuration and data directory. It writes nothing, because
+// another process may be using the directory. The caller must then lock the directory, handle any changes reported by
+// ChangedFarm and LostCatalog, and call Save.
 func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	if cfg.Dir == "" {
 		return nil, errors.New("trust: data directory is required")
@@ -88,8 +89,9 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	return t, nil
 }
 
-// applyToken applies the configured token. Without a valid one the node stays in its farm: an agent uses its stored
-// certificate, and a server waits for its token.
+// applyToken applies the configured token. If there is no token or the token file is invalid, the node stays in its
+// current farm: an agent uses its stored certificate, and a server waits for its token. A new node with no token and no
+// join list creates its own farm.
 func (t *Trust) applyToken() (err error) {
 	if t.cfg.Token != "" {
 		if t.token, err = token.Parse(t.cfg.Token); err != nil {
@@ -117,7 +119,8 @@ func (t *Trust) applyToken() (err error) {
 	return t.loadRevocations()
 }
 
-// loadCredentials signs a server's certificate, or uses the one that an agent has stored.
+// loadCredentials sets up the node's credentials. A server issues its own certificate, and an agent loads its stored
+// certificate.
 func (t *Trust) loadCredentials() error {
 	if t.lacksServerToken() {
 		return nil
@@ -144,13 +147,13 @@ func (t *Trust) loadCredentials() error {
 	return err
 }
 
-// lacksServerToken reports whether a server has started without its token, in which case it runs as a node that has not
-// joined. It keeps its identity and its catalog, so that it is the same server when the token is back.
+// lacksServerToken reports whether this node is a server that started without its token. Such a node runs as if it had
+// not joined. It keeps its identity and catalog, so that it can resume as the same server once the token is restored.
 func (t *Trust) lacksServerToken() bool {
 	return t.identity.Server && t.token.IsZero() && t.identity.ServerToken == ""
 }
 
-// needsTokenToJoin reports whether the node has seeds but no credentials that they would accept. This includes a node
+// needsTokenToJoin reports whether the node has a join list but lacks the credentials to join. This includes a node
 // that previously ran standalone, unless it has issued tokens for its own farm.
 func (t *Trust) needsTokenToJoin() bool {
 	if !t.cfg.HasJoin || !t.token.IsZero() {
@@ -159,17 +162,18 @@ func (t *Trust) needsTokenToJoin() bool {
 	return t.credentials.Load() == nil || !t.HasTokens()
 }
 
-// ChangedFarm reports whether the data directory belonged to another farm until this start.
+// ChangedFarm reports whether the node's token belongs to a different farm than the one recorded in the data directory.
 func (t *Trust) ChangedFarm() bool { return t.before.Farm != "" && t.before.Farm != t.identity.Farm }
 
-// LostCatalog reports whether a catalog in the data directory is no longer this node's, because the node's farm or id
-// has changed, or it is no longer a server.
+// LostCatalog reports whether the node must stop using any catalog in its data directory. This happens when the node's
+// farm or ID has changed, or when it is no longer a server.
 func (t *Trust) LostCatalog() bool {
 	demoted := t.before.Server && !t.identity.Server
 	return t.ChangedFarm() || t.before.ID != t.identity.ID || demoted
 }
 
-// Save persists the identity determined by Open. If the node crashes first, the next start reports the same changes.
+// Save persists the identity determined by Open. If the node crashes before Save, the next Open detects the same
+// changes.
 func (t *Trust) Save() error {
 	if reflect.DeepEqual(t.before, t.identity) {
 		return nil // skip the write so that the node can start on a full disk
@@ -226,7 +230,7 @@ func (t *Trust) GossipKey() []byte { return t.current().gossipKey }
 // CAPEM returns the certificate of the farm's CA, or nil.
 func (t *Trust) CAPEM() []byte { return t.current().caPEM }
 
-// current returns the node's credentials, which are empty while it has none.
+// current returns the node's credentials, or empty credentials if it has none. It never returns nil.
 func (t *Trust) current() *credentials {
 	if c := t.credentials.Load(); c != nil {
 		return c
@@ -234,8 +238,8 @@ func (t *Trust) current() *credentials {
 	return &credentials{}
 }
 
-// Secret returns the farm's secret for creating tokens, after which HasTokens reports true. On an agent, it returns
-// ErrNotServer.
+// Secret returns the farm's secret so that the caller can create tokens. As a side effect, HasTokens reports true from
+// then on. On an agent, Secret returns ErrNotServer.
 func (t *Trust) Secret() (token.Secret, error) {
 	if t.issuer == nil {
 		return token.Secret{}, ErrNotServer

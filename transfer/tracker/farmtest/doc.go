@@ -1,2 +1,3 @@
-// Package farmtest tests how nodes find owners and holders, with whole farms in virtual time.
+// Package farmtest contains integration tests for finding owners and holders. The tests run entire farms in virtual
+// time.
 package farmtest

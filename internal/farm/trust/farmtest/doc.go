@@ -1,2 +1,2 @@
-// Package farmtest tests tokens, enrollment and revocation, with whole farms in virtual time.
+// Package farmtest tests tokens, enrollment and revocation by running complete farms in virtual time.
 package farmtest

@@ -16,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/portcheck"
 )
 
-// ErrTimeout is the cause of a handshake that took longer than Handshaker.Timeout.
+// ErrTimeout indicates that a handshake took longer than Handshaker.Timeout.
 var ErrTimeout = errors.New("the handshake timed out")
 
 // A Handshaker performs handshakes and counts rejections.
@@ -28,12 +28,12 @@ type Handshaker struct {
 	Incoming, Outgoing atomic.Int64
 }
 
-// A Side is what this node presents and requires in a handshake.
+// A Side configures the local end of a handshake.
 type Side struct {
 	Certificate *tls.Certificate // may be nil for clients
 	Protocols   []string         // ALPN protocols; clients specify exactly one
-	// Verify checks the certificates of the other side, which may have sent none. It is the only check, and no data is
-	// sent before it has returned nil.
+	// Verify checks the peer's certificates, and must handle the case where there are none. No other verification is
+	// performed. No application data is sent until Verify returns nil.
 	Verify func(tls.ConnectionState) error
 }
 
@@ -47,7 +47,7 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 	h.Incoming.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
-	var rejection error // saved because HandshakeContext's error depends on the client's next step
+	var rejection error // HandshakeContext may return a different error
 	config := s.config(func(state tls.ConnectionState) error {
 		rejection = s.Verify(state)
 		return rejection
@@ -115,8 +115,8 @@ func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Con
 	return nil, fmt.Errorf("handshake with %s: %w", raw.RemoteAddr(), err)
 }
 
-// config returns the TLS configuration for a client or server with the certificate and protocols of s. verify checks
-// the other side's certificate. Session resumption is off, because it would skip that check and accept revoked nodes.
+// config returns the client or server TLS configuration for s. verify checks the peer's certificate. Session resumption
+// is disabled, so the peer must present its certificate on every connection.
 func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
 	own := s.Certificate
 	if own == nil {
@@ -136,8 +136,8 @@ func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
 	}
 }
 
-// classifyError classifies a failed server handshake. err comes from crypto/tls, and refusal is this node's reason for
-// rejecting the client, if any. The result is a RejectedError unless ctx was cancelled for an unrelated reason.
+// classifyError classifies a failed server handshake. err comes from crypto/tls, and rejection is this node's reason
+// for rejecting the client, if any. The result is a RejectedError unless ctx was cancelled for an unrelated reason.
 func classifyError(ctx context.Context, err, rejection error) error {
 	if rejection != nil {
 		return rejection

@@ -12,54 +12,54 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// evictionGrace is how long a handshake is protected from eviction once the other side has sent something. A member
-// needs only a few milliseconds of CPU, but a starved host takes seconds to get them.
+// evictionGrace is how long a handshake is protected from eviction after its ClientHello arrives. A handshake needs
+// only a few milliseconds of CPU time, but can take seconds on an overloaded host.
 const evictionGrace = 10 * time.Second
 
-// maxTurn is how long a handshake counts against Limits.Running. It then continues in parallel, so that a client that
-// stalls after its ClientHello cannot block others for long.
+// maxTurn is how long a handshake counts against Limits.Running. A handshake that takes longer continues, but the next
+// queued handshake may start. This keeps a client that stalls after its ClientHello from blocking others for long.
 const maxTurn = time.Second
 
-// errNoRoom is the cause with which a Limiter cancels a handshake.
+// errNoRoom is the context cause when a Limiter evicts a handshake.
 var errNoRoom = errors.New("too many concurrent handshakes")
 
-// Limits are the bounds of a Limiter.
+// Limits configures a Limiter.
 type Limits struct {
 	Running int // concurrent handshakes
 	Waiting int // additional queued connections
 	PerIP   int // running and queued connections per IP address
 }
 
-// A Limiter limits unauthenticated connections, in total and per IP address, to bound the goroutines they use.
-// Connections that have sent a ClientHello are queued in arrival order, because a rejected member would assume that
-// this node is down.
+// A Limiter limits the number of unauthenticated connections, both in total and per IP address, to bound the number of
+// goroutines. After its ClientHello, a connection waits for its turn in arrival order. It is queued rather than
+// rejected, because a rejected member would treat this node as down.
 //
-// At a limit, a new connection evicts the oldest idle one. Members send their ClientHello immediately, so idle clients
-// cannot lock them out. A connection that has sent its ClientHello keeps its slot for evictionGrace, so that members in
-// a burst do not evict each other. Members that get no slot retry.
+// When a limit is reached, a new connection evicts the oldest idle connection. Members send their ClientHello
+// immediately, so idle clients cannot lock them out. After its ClientHello, a connection is protected from eviction for
+// evictionGrace, so that members connecting in a burst do not evict each other. A member that gets no slot retries.
 type Limiter struct {
 	limits Limits
 	conns  connlimit.Limiter
 	turns  *semaphore.Weighted
 }
 
-// NewLimiter returns a Limiter without connections.
+// NewLimiter returns a Limiter that enforces l.
 func NewLimiter(l Limits) *Limiter {
 	return &Limiter{
 		limits: l, conns: connlimit.Limiter{Protection: evictionGrace}, turns: semaphore.NewWeighted(int64(l.Running)),
 	}
 }
 
-// A Slot belongs to one connection until Release.
+// A Slot is one connection's reservation in a Limiter. It is held until Release is called.
 type Slot struct {
 	limiter *Limiter
 	conn    *connlimit.Slot
 	cancel  context.CancelCauseFunc
 }
 
-// Acquire reserves a slot for the handshake of a connection, without blocking. At a limit, it evicts an idle or slow
-// handshake, or returns a RejectedError with the reason NoRoom if there is none. The returned context ends when the
-// slot is released or evicted. The caller must release the slot.
+// Acquire reserves a handshake slot for c without blocking. If a limit has been reached, it evicts an idle or slow
+// handshake. If none can be evicted, it returns a RejectedError with reason NoRoom. The returned context is cancelled
+// when the slot is released or evicted. The caller must release the slot.
 func (l *Limiter) Acquire(ctx context.Context, c net.Conn) (context.Context, *Slot, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	conn := l.conns.Admit([]connlimit.Group{
@@ -76,8 +76,8 @@ func (l *Limiter) Acquire(ctx context.Context, c net.Conn) (context.Context, *Sl
 // Len returns the number of slots in use.
 func (l *Limiter) Len() int { return l.conns.Len() }
 
-// awaitTurn records that the ClientHello has arrived and blocks until the handshake may proceed. The turn is released
-// when ctx is done or after maxTurn.
+// awaitTurn records that the ClientHello has arrived, and blocks until fewer than Limits.Running handshakes are
+// running. The handshake counts against that limit until ctx is done or maxTurn elapses.
 func (s *Slot) awaitTurn(ctx context.Context) error {
 	l := s.limiter
 	s.conn.SetBusy()

@@ -18,7 +18,7 @@ const (
 	WrongCA        Reason = "authority"       // the farm's CA did not sign the certificate
 	WrongNode      Reason = "other_node"      // a different member is at the address
 	Revoked        Reason = "revoked"         // the node or its token is revoked
-	BadCertificate Reason = "bad_certificate" // the certificate is not a node's
+	BadCertificate Reason = "bad_certificate" // the certificate is not a node certificate
 	NoCertificate  Reason = "no_certificate"  // the other side has sent no certificate
 	OldVersion     Reason = "tls_version"     // the other side does not speak TLS 1.3
 	WrongProtocol  Reason = "protocol"        // ALPN finds no common protocol
@@ -100,8 +100,8 @@ func (r *Rejections) Add(from net.Addr, err error) {
 		slog.String("address", address), slog.Any("error", rejected.Err), slog.Int64("suppressed", suppressed))
 }
 
-// mayLog rate-limits the log: ok is true if the last line is at least logInterval old, and suppressed is the number of
-// refusals since that line. Each call is recorded as either a logged or a suppressed refusal.
+// mayLog reports whether a rejection may be logged at time now, which is allowed once per logInterval. If so, it also
+// returns the number of rejections suppressed since the last log line. If not, it counts this rejection as suppressed.
 func (r *Rejections) mayLog(now time.Time) (suppressed int64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -28,7 +28,7 @@ func NewSecret() Secret {
 	return s
 }
 
-// String hides the secret.
+// String returns a placeholder, so that the secret is never printed by accident.
 func (Secret) String() string { return "the farm's secret" }
 
 // ServerToken returns the farm's only server token.
@@ -62,7 +62,7 @@ func (s Secret) GossipKey() []byte { return s.derive("gossip") }
 // CAKey returns the private key of the farm's CA. It is a P-256 key, because browsers reject certificates from an
 // Ed25519 CA.
 func (s Secret) CAKey() *ecdsa.PrivateKey {
-	// About one value in four billion is too large for the curve.
+	// Retry if the derived value is too large for the curve, which happens about once in four billion attempts.
 	for attempt := 0; ; attempt++ {
 		key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), s.derive("ca "+strconv.Itoa(attempt)))
 		if err == nil {
@@ -78,7 +78,7 @@ func (s Secret) farm() string { return Fingerprint(&s.CAKey().PublicKey) }
 func (s Secret) derive(purpose string) []byte {
 	key, err := hkdf.Key(sha256.New, s.bytes[:], nil, "pullonce/1 "+purpose, 32)
 	if err != nil {
-		panic(err) // only for a length that HKDF cannot produce
+		panic(err) // happens only if the key length is invalid
 	}
 	return key
 }
@@ -101,7 +101,7 @@ func Fingerprint(key any) string {
 // nodeIDLength is the length of the fingerprint prefix used as a node ID (130 bits).
 const nodeIDLength = 26
 
-// NodeID returns the id of the node with a public key, or "" for a key that is not P-256.
+// NodeID derives a node ID from a public key. It returns "" if the key is not a P-256 key.
 func NodeID(key any) string {
 	fingerprint := Fingerprint(key)
 	return fingerprint[:min(len(fingerprint), nodeIDLength)]

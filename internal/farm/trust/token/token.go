@@ -21,18 +21,19 @@ const (
 	agentPrefix  = "pullonce-agent"
 )
 
-// alphabet has only characters that need no quotes in a shell, in YAML or in a URL.
+// alphabet contains only characters that need no quoting in shells, YAML or URLs.
 const alphabet = "abcdefghijklmnopqrstuvwxyz234567"
 
 var encoding = base32.NewEncoding(alphabet).WithPadding(base32.NoPadding)
 
-// An agent token's id is random hex digits, optionally followed by its expiry in Unix seconds.
+// Patterns for the fields of an agent token. The ID is 12 random hex digits, optionally followed by the expiry time in
+// Unix seconds.
 var (
 	idPattern    = regexp.MustCompile(`^[0-9a-f]{12}(-[1-9][0-9]{0,11})?$`)
 	fieldPattern = regexp.MustCompile(`^[a-z2-7]{32}$`)
 )
 
-// The errors never quote the text, because it may be a secret.
+// Parse errors never include the input, because it may be a secret.
 var (
 	errNoToken = errors.New("the value is not a token: tokens begin with " +
 		serverPrefix + " or " + agentPrefix + "; p2pctl init creates both kinds")
@@ -95,8 +96,8 @@ func parseAgent(fields []string) Token {
 	return Token{id: id, farm: farm, proof: proof}
 }
 
-// Text returns the token with its secret, or "" for the zero Token. The text ends in a checksum, so that a partly
-// written file never looks like another farm's token.
+// Text returns the encoded token, including its secret, or "" for the zero Token. The text ends in a checksum, so that
+// a partially written file is never mistaken for another farm's token.
 func (t Token) Text() string {
 	if t.IsZero() {
 		return ""
@@ -132,7 +133,7 @@ func (t Token) Farm() string { return t.farm }
 // Secret returns the farm's secret. Only a server token has one.
 func (t Token) Secret() Secret { return t.secret }
 
-// ID returns the id of an agent token, which is not secret.
+// ID returns an agent token's ID. The ID is not secret.
 func (t Token) ID() string { return t.id }
 
 // Proof returns the secret part of an agent token, for Secret.Accepts.
@@ -141,8 +142,8 @@ func (t Token) Proof() string { return t.proof }
 // IsID reports whether text has the form of an agent token's id.
 func IsID(text string) bool { return idPattern.MatchString(text) }
 
-// Expiry returns the time after which hosts can no longer join with the agent token of this id, or the zero time if it
-// never expires.
+// Expiry returns the expiry time encoded in an agent token ID, or the zero time if the token never expires. Hosts
+// cannot join with an expired token.
 func Expiry(id string) time.Time {
 	_, text, _ := strings.Cut(id, "-")
 	seconds, err := strconv.ParseInt(text, 10, 64)
