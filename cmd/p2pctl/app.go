@@ -14,7 +14,6 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
 )
 
-// Exit codes.
 const (
 	exitOK          = 0
 	exitFailed      = 1
@@ -33,7 +32,7 @@ type app struct {
 	wide            bool          // show full digests in tables
 	timeout         time.Duration // limit for the whole command; 0 means no limit
 
-	client         *adminclient.Client // for the node selected by the flags or the environment
+	client         *adminclient.Client // connects to the selected node; set by prepare
 	withHostNames  func(string) string // replaces host IDs with names; see hostNameReplacer
 	stdout, stderr io.Writer
 }
@@ -48,7 +47,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return exitOK
 	}
 	exit, ok := errors.AsType[*exitError](err)
-	if !ok { // cobra found an error in the arguments
+	if !ok { // only cobra's usage errors lack an exit code
 		_, _ = fmt.Fprintf(stderr, "p2pctl: %v\n%s", err, usageHint(cmd))
 		return exitUsage
 	}
@@ -58,8 +57,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return exit.code
 }
 
-// usageHint returns the text to print after a usage error: the usage line of cmd, unless cmd only groups subcommands,
-// and a pointer to --help.
+// usageHint returns the text to print after a usage error. The text refers the user to --help and, if cmd has no
+// subcommands, includes its usage line.
 func usageHint(cmd *cobra.Command) string {
 	hint := fmt.Sprintf("Run '%s --help' for usage.\n", cmd.CommandPath())
 	if cmd.HasSubCommands() {
@@ -80,7 +79,6 @@ func (e *exitError) Unwrap() error { return e.err }
 // errDegraded is returned by a command that has printed its result but found a problem with the farm.
 var errDegraded = &exitError{code: exitDegraded}
 
-// usageError returns a formatted error with the exit code exitUsage.
 func usageError(format string, args ...any) error {
 	return &exitError{exitUsage, fmt.Errorf(format, args...)}
 }
@@ -98,8 +96,8 @@ func (a *app) prepare() error {
 	return err
 }
 
-// queryTimeout returns how long nodes may take to report their state. It is half of --timeout, within the API's
-// limits, so that a command can still show the other nodes' responses when one node hangs.
+// queryTimeout returns how long nodes may take to report their state. It is half of --timeout, clamped to the API's
+// limits. If one node hangs, the command still has time to print the other nodes' responses.
 func (a *app) queryTimeout() time.Duration {
 	if a.timeout == 0 {
 		return adminapi.DefaultQueryTimeout
@@ -107,9 +105,9 @@ func (a *app) queryTimeout() time.Duration {
 	return min(max(a.timeout/2, adminapi.MinQueryTimeout), adminapi.MaxQueryTimeout)
 }
 
-// command adapts f to cobra's RunE and applies --timeout. It converts an error from f into an exitError, unless it
-// already is one: exit code 4 if no node is reachable, otherwise 1. Any error without an exit code therefore comes from
-// cobra and is a usage error.
+// command adapts f to cobra's RunE signature and applies --timeout. It ensures that every error from f is an exitError,
+// so that run can distinguish it from a cobra usage error. Unless f sets an exit code, the code is exitUnreachable if
+// no node is reachable, and exitFailed otherwise.
 func (a *app) command(f func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		ctx := cmd.Context()
@@ -152,7 +150,7 @@ func degradedIf(degraded bool) error {
 	return nil
 }
 
-// print writes a result to stdout: result as JSON with -o json, and text otherwise.
+// print writes result to stdout as JSON if -o json is set. Otherwise, it writes text.
 func (a *app) print(result any, text string) error {
 	if a.output == "json" {
 		return writeJSON(a.stdout, result)
@@ -161,7 +159,6 @@ func (a *app) print(result any, text string) error {
 	return err
 }
 
-// inform writes a message for the user to stderr.
 func (a *app) inform(format string, args ...any) {
 	_, _ = fmt.Fprintf(a.stderr, "p2pctl: %s\n", printable(fmt.Sprintf(format, args...)))
 }

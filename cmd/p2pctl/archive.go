@@ -42,14 +42,14 @@ read it. The exit code is 3 if the export skipped a referrer or a broken image.`
 	return cmd
 }
 
-// exportResult is the result of an export to a file.
+// exportResult is the JSON output of p2pctl image export.
 type exportResult struct {
 	backupResult
 	imageapi.Exported
 }
 
-// export writes the images that q selects to file, or to stdout for "-". It returns errDegraded if something was
-// skipped.
+// export writes the images selected by q to file, or to stdout if file is "-". It returns errDegraded if any image or
+// referrer was skipped.
 func (a *app) export(ctx context.Context, q imageapi.Export, file string) (err error) {
 	if all := q.Hosted || q.Imported; all == (len(q.Images) > 0) {
 		return usageError("specify images, or use --hosted or --imported")
@@ -107,7 +107,8 @@ is imported unless you pass --replace.`,
 	return cmd
 }
 
-// importArchive uploads an archive to the node and prints the result. It returns errDegraded if a member failed.
+// importArchive uploads an archive to the node and prints the result. It returns errDegraded if the import failed on
+// any member.
 func (a *app) importArchive(ctx context.Context, file string, options imageapi.Import) error {
 	archive, closeArchive, err := openArchive(file)
 	if err != nil {
@@ -149,7 +150,6 @@ func openArchive(file string) (_ io.Reader, closeArchive func(), _ error) {
 	}, nil
 }
 
-// importText formats an import result, with one line per image and per replaced tag.
 func importText(r adminapi.ImageResult) string {
 	var out strings.Builder
 	hasImports := false

@@ -33,7 +33,7 @@ read it. A backup written to stdout is complete only if the exit code is 0.`,
 	}
 }
 
-// backupResult is the result of a backup to a file.
+// backupResult is the JSON output of p2pctl catalog backup.
 type backupResult struct {
 	adminapi.Document
 	File  string `json:"file"`

@@ -50,8 +50,8 @@ p2pctl image inspect.`,
 
 var errSameDigest = errors.New("--to specifies the image that would be blocked; choose a different digest")
 
-// block blocks an image. If tags are pinned to the image and to is set, it first rolls them back to that digest. It
-// never chooses the digest automatically, because earlier versions may also be affected.
+// block blocks an image. If any tags are pinned to the image, block first rolls them back to the digest given with
+// --to. It never chooses a rollback target itself, because earlier versions may have the same problem.
 func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	r, err := a.imageCommand(ctx, imageapi.SetBlock, q)
 	if err != nil {
@@ -74,7 +74,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 				late, r.Pins[0].Name.ByDigest())
 		}
 		if image := r.Images[0].Name; image.Tag != "" {
-			q.Images = []string{image.String()} // the tag now resolves to a different digest
+			q.Images = []string{image.String()} // block by digest, because the rollback has moved the tag
 		}
 		if r, err = a.imageCommand(ctx, imageapi.SetBlock, q); err != nil {
 			return err
@@ -124,8 +124,6 @@ func (a *app) rollBackAll(ctx context.Context, pins []imageapi.Pin, to string) (
 	return late
 }
 
-// blockedText formats the result of p2pctl image block: the blocked digests, the removed pins, and what the operator
-// still has to do.
 func blockedText(r imageapi.Result) string {
 	b := r.Blocks[0]
 	var out strings.Builder

@@ -39,8 +39,8 @@ func (a *app) catalogStatus(ctx context.Context, _ []string) error {
 	return cmp.Or(a.print(s, catalogText(s, a.withHostNames, useColour(a.stdout))), degradedIf(s.Degraded))
 }
 
-// catalogText formats the state of the catalog: a summary, a table of the voters, the problems, and
-// advice for the operator. colour highlights the problems.
+// catalogText formats the catalog status as a summary, a table of voters, warnings, and advice for the operator. If
+// colour is set, the warnings are red.
 func catalogText(s adminapi.CatalogStatus, withHostNames func(id string) string, colour bool) string {
 	var out strings.Builder
 	out.WriteString(printable(withHostNames(catalogLine(s))) + "\n")
@@ -62,7 +62,6 @@ func catalogText(s adminapi.CatalogStatus, withHostNames func(id string) string,
 	return out.String()
 }
 
-// catalogLine summarizes the catalog's ID, voters, leader, log position and failure tolerance in one line.
 func catalogLine(s adminapi.CatalogStatus) string {
 	if s.ID == "" {
 		return "catalog: none yet"
@@ -98,8 +97,6 @@ func voterTable(s adminapi.CatalogStatus) *table {
 	return t
 }
 
-// catalogWarnings returns warnings for an unusable catalog, unresponsive voters, voter disk errors, and any other
-// problem that the node reports.
 func catalogWarnings(s adminapi.CatalogStatus) []string {
 	var out []string
 	if !s.Usable() {

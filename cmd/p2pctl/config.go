@@ -22,14 +22,14 @@ func newConfig(a *app) *cobra.Command {
 	return newGroup("config", "Check the p2pd configuration", "", newConfigCheck(a))
 }
 
-// configCheck is the result of config check.
+// configCheck is the JSON output of p2pctl config check.
 type configCheck struct {
 	adminapi.Document
 	Problems []configProblem `json:"problems"` // ordered by source
 }
 
 type configProblem struct {
-	Source string `json:"source"` // file and line, variable or flag
+	Source string `json:"source"` // a file and line, an environment variable, or a flag
 	Key    string `json:"key"`    // empty if Source already identifies the key
 	Text   string `json:"text"`
 	// IsWarning indicates that the problem does not prevent the node from starting.
@@ -63,8 +63,8 @@ warning, not an error.`,
 	return cmd
 }
 
-// checkConfig runs "p2pd check" on the configuration file in args, or on the default one, and
-// prints the problems. If there are any, the exit code is 1.
+// checkConfig runs "p2pd check" and prints the problems it finds. args optionally holds the path of the configuration
+// file. The exit code is 1 if any problem is more severe than a warning.
 func (a *app) checkConfig(ctx context.Context, args []string) error {
 	var flags []string
 	if len(args) > 0 {
@@ -84,7 +84,8 @@ func (a *app) serviceProblems(ctx context.Context, args ...string) ([]configProb
 	return slices.DeleteFunc(problems, func(p configProblem) bool { return p.Source == tokenSource }), err
 }
 
-// printProblems prints the result of a check, or returns err if it is not nil.
+// printProblems prints problems and returns an exitError if any of them is more severe than a warning. If err is not
+// nil, it returns err without printing anything.
 func (a *app) printProblems(problems []configProblem, err error) error {
 	if err != nil {
 		return err
@@ -126,7 +127,6 @@ func (a *app) configProblems(
 	return found, nil
 }
 
-// configText returns one line for each problem: source, key and text.
 func configText(problems []configProblem) string {
 	if len(problems) == 0 {
 		return "The configuration has no errors.\n"

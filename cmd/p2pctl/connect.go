@@ -20,7 +20,8 @@ import (
 const (
 	defaultHTTP = "http://127.0.0.1:5080"
 	addressEnv  = "P2PCTL_ADDRESS"
-	// dialTimeout limits connecting to a Unix socket. The kernel accepts connections even if the node is busy.
+	// dialTimeout is the timeout for connecting to a Unix socket. It can be short, because the kernel accepts the
+	// connection even if the node is busy.
 	dialTimeout = time.Second
 )
 
@@ -55,9 +56,8 @@ func trustedUsers() []int {
 	return uids
 }
 
-// nodeAddress returns the address of the node from the flags, or else from the environment. If
-// neither is set, it returns the first default unix socket where a node listens, or else the
-// default HTTP address.
+// nodeAddress returns the address to connect to. In order of preference, it uses the command-line flags, the
+// environment, the first default socket that accepts a connection, and defaultHTTP.
 func (a *app) nodeAddress() (string, error) {
 	if a.address != "" {
 		return a.address, nil
@@ -81,8 +81,8 @@ func (a *app) nodeAddress() (string, error) {
 	return "unix://" + absolute, nil
 }
 
-// firstSocket returns the first path with a socket that accepts a connection from this user, or "". It connects because
-// a node that was killed leaves its socket behind.
+// firstSocket returns the first socket in paths that the current user can connect to, or "" if there is none. Checking
+// that the file exists is not enough, because a killed node leaves a stale socket behind.
 func firstSocket(paths []string) string {
 	for _, path := range paths {
 		if c, err := net.DialTimeout("unix", path, dialTimeout); err == nil { //nolint:noctx // it cannot block for long
@@ -93,8 +93,8 @@ func firstSocket(paths []string) string {
 	return ""
 }
 
-// mayBeStoppedService reports whether err could mean that this host's p2pd service is stopped. Pods have no such
-// service.
+// mayBeStoppedService reports whether err suggests that the local p2pd service is stopped. It always returns false in a
+// Kubernetes pod, where p2pd does not run as a systemd service.
 func mayBeStoppedService(err *adminclient.UnreachableError) bool {
 	isLocal := err.Address == defaultHTTP || strings.HasPrefix(err.Address, "unix://")
 	hasNoListener := errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, os.ErrNotExist)

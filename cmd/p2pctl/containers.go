@@ -40,8 +40,8 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, 
 	return withNodeChange(plan, change, checkPort), err
 }
 
-// withNodeChange returns a plan that extends the plan named first. After that plan's own changes, it applies change to
-// p2pd's configuration, restarts p2pd, and verifies the result with check.
+// withNodeChange adds a p2pd configuration change to an existing plan. The new plan runs the original steps, applies
+// change, restarts p2pd, and then calls check to verify the result.
 func withNodeChange(first setupPlan, change engineconfig.Change, check func(context.Context) error) setupPlan {
 	plan := first
 	plan.changes = append(plan.changes, change)

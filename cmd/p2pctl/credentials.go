@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
 )
 
-// Environment variables for connecting to a server over https. They have no flags, because other users of a host can
-// read a command line.
+// Environment variables for connecting to a server over HTTPS. There are no equivalent flags, because command lines are
+// visible to other users on the host.
 const (
 	caFileEnv       = "P2PCTL_CA_FILE"
 	userEnv         = "P2PCTL_USER"

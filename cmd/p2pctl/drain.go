@@ -13,7 +13,6 @@ import (
 )
 
 const (
-	// drainPollInterval is the interval at which the progress of a drain is polled.
 	drainPollInterval = 250 * time.Millisecond
 	// drainResponseTimeout is how long a draining node may be unresponsive before the command fails.
 	drainResponseTimeout = 30 * time.Second

@@ -24,7 +24,8 @@ your users and the farm. Set the same value on all nodes, and restart them with
 sudo systemctl restart p2pd.
 `
 
-// existingMirrorsText returns the warning that lists both choices for each mirror, or "" if there are no mirrors.
+// existingMirrorsText returns a warning that explains how to keep or bypass each of the engine's existing mirrors. It
+// returns "" if mirrors is empty.
 func existingMirrorsText(engine string, mirrors []engineconfig.ExistingMirror) string {
 	if len(mirrors) == 0 {
 		return ""
@@ -37,8 +38,9 @@ func existingMirrorsText(engine string, mirrors []engineconfig.ExistingMirror) s
 	return fmt.Sprintf(existingMirrorAdvice, engine, keep.String(), bypass.String())
 }
 
-// skipExistingMirrors returns m without the registries for which the operator must first choose a url, and records
-// them in the plan. The plan fails unless all of these registries are built-in upstreams.
+// skipExistingMirrors returns m without the registries whose existing mirror blocks setup, and adds them to p.skipped.
+// The operator must set the upstream's "url" before such a registry can be set up. Skipping an explicitly configured
+// upstream also sets p.failure; skipping a built-in upstream does not.
 func (p *setupPlan) skipExistingMirrors(
 	m engineconfig.Mirror, mirrors []engineconfig.ExistingMirror,
 ) engineconfig.Mirror {

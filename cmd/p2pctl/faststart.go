@@ -7,8 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-// fastStartSetup returns a plan that enables fast start, or disables it if undo is set. A non-empty reload is the
-// command to run instead of systemctl.
+// fastStartSetup returns a plan that enables fast start, or disables it if undo is set. If reload is not empty, the
+// plan runs that command instead of systemctl.
 func (a *app) fastStartSetup(ctx context.Context, e engineconfig.Engine, given engineconfig.Mirror, reload string,
 	originals engineconfig.OriginalLayers, undo bool,
 ) (setupPlan, error) {
@@ -28,7 +28,8 @@ func (a *app) fastStartSetup(ctx context.Context, e engineconfig.Engine, given e
 	if err := f.CheckSupport(ctx); err != nil {
 		return setupPlan{}, err
 	}
-	// Skip the check for containerd: new Kubernetes nodes enable fast start before the agent and mirror are set up.
+	// Check that the engine already uses the mirror. containerd is exempt, because new Kubernetes nodes enable fast
+	// start before the agent and mirror are set up.
 	if e.Name != "containerd" {
 		m, err := a.mirror(ctx, given)
 		if err != nil {

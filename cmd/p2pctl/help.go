@@ -39,8 +39,8 @@ var examples = []string{
 	"completion powershell >p2pctl.ps1",
 }
 
-// addExamples sets the examples of cmd and its subcommands, recursively. A group gets the first example of each
-// subcommand.
+// addExamples fills in the missing Example fields of cmd and all its subcommands. A command group shows the first
+// example from each of its subcommands.
 func addExamples(cmd *cobra.Command) {
 	var lines []string
 	for _, sub := range cmd.Commands() {
@@ -70,8 +70,8 @@ func addCompletion(a *app, root *cobra.Command) {
 	}
 }
 
-// completeHost returns the names of all hosts for the first argument of a command. It returns none if the node is
-// unreachable.
+// completeHost provides shell completion of host names for a command's first argument. It offers no completions if the
+// node is unreachable.
 func (a *app) completeHost(cmd *cobra.Command, args []string, _ string) (names []string, _ cobra.ShellCompDirective) {
 	if len(args) == 0 && a.prepare() == nil {
 		list, _ := a.client.Hosts(cmd.Context(), a.queryTimeout())
@@ -82,7 +82,7 @@ func (a *app) completeHost(cmd *cobra.Command, args []string, _ string) (names [
 	return names, cobra.ShellCompDirectiveNoFileComp
 }
 
-// newMan returns the hidden command that make package uses to write the man pages.
+// newMan returns the hidden command that generates the man pages for "make package".
 func newMan(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "man DIR", Short: "Write a man page for each command", Hidden: true, Args: cobra.ExactArgs(1),
@@ -96,8 +96,8 @@ func newMan(a *app) *cobra.Command {
 	return cmd
 }
 
-// toMarkdown turns the indented lines in the help of cmd and its subcommands into code blocks, so that man pages keep
-// their line breaks.
+// toMarkdown converts indented help text to Markdown code blocks, so that the man pages preserve its line breaks. It
+// modifies cmd and all its subcommands.
 func toMarkdown(cmd *cobra.Command) {
 	cmd.Long = strings.ReplaceAll(cmd.Long, "\n  ", "\n    ")
 	for _, sub := range cmd.Commands() {

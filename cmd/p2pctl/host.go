@@ -133,7 +133,6 @@ func newSetup(a *app) *cobra.Command {
 	return cmd
 }
 
-// planSetup returns the plan that the options select for the named engine.
 func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setupPlan, error) {
 	e := engineconfig.Engines()[slices.Index(engineNames(), name)]
 	if o.hostsDir != "" {
@@ -170,19 +169,18 @@ type setupResult struct {
 	Registries []engineconfig.Route `json:"registries,omitempty"`
 }
 
-// A setupPlan describes the changes that setup is about to make.
 type setupPlan struct {
 	changes []engineconfig.Change
 	apply   func(context.Context, []engineconfig.Change) error
 	effects []string
 	done    string                      // success message
 	routes  func() []engineconfig.Route // returns the routes that apply detected; may be nil
-	// unreachable lists the upstreams that the farm cannot reach. failure is set if one of them is explicitly
-	// configured and the engine can reach it with its own settings.
+	// unreachable lists the upstreams that the farm cannot reach. If the engine can reach one of them, and that
+	// upstream is explicitly configured, failure holds the error to report.
 	unreachable []engineconfig.UnreachableUpstream
 	failure     error
 	skipped     []engineconfig.Route // registries that keep their existing mirror
-	// restartsDocker indicates that the effects apply even if no file changes.
+	// restartsDocker indicates that the plan restarts Docker, so its effects must be shown even if no files change.
 	restartsDocker bool
 }
 
@@ -218,7 +216,7 @@ func (a *app) mirrorSetup(
 			return err
 		}
 		routes, err = e.Apply(ctx, m, changes)
-		if m.NotRunning { // without a test pull, routes through the farm are unverified
+		if m.NotRunning { // no test pull was possible, so report only routes that bypass the farm
 			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool {
 				return r.Reach != engineconfig.BypassesFarm
 			})
@@ -229,14 +227,14 @@ func (a *app) mirrorSetup(
 	return a.withRestart(plan, restart, yes), err
 }
 
-// reservePorts enables the port reservation service before an engine starts trusting the mirror. If the node is not
-// running, it first checks that no other program is using the ports.
+// reservePorts enables the service that reserves the registry's ports. It must run before an engine is configured to
+// trust the mirror. If the node is not running, it first checks that no other program is using the ports.
 func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 	if !engineconfig.HasNeverReserved() {
 		return nil
 	}
 	if m.NotRunning {
-		problems, _ := a.serviceProblems(ctx, "ports") // without systemd, no service is running either
+		problems, _ := a.serviceProblems(ctx, "ports") // fails without systemd, but then no service is running either
 		if err := a.checkConflicts(problems); err != nil {
 			return err
 		}
@@ -244,8 +242,8 @@ func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 	return engineconfig.ReservePorts(ctx)
 }
 
-// checkUpstreams returns m without the registries that setup must skip, and a plan that reports them. It prints a
-// warning if the farm bypasses an existing mirror.
+// checkUpstreams finds the registries that setup must skip. It returns m without those registries, and an initial plan
+// that records why they were skipped. It prints a warning if the farm would bypass an existing mirror.
 func (a *app) checkUpstreams(
 	ctx context.Context, e engineconfig.Engine, m engineconfig.Mirror, withProxy bool,
 ) (_ engineconfig.Mirror, plan setupPlan, err error) {
@@ -268,7 +266,8 @@ func (a *app) checkUpstreams(
 	return m, plan, cmp.Or(err, ctx.Err())
 }
 
-// allRoutes combines the routes that apply detected with the skipped and unreachable registries.
+// allRoutes returns a route for every registry, including skipped and unreachable registries. It must be called after
+// p.apply.
 func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 	if p.routes != nil {
 		routes = slices.Concat(p.routes(), p.skipped)
@@ -333,7 +332,8 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 	return cmp.Or(a.print(result, routesText(result.Registries)+summary+"\n"), plan.failure)
 }
 
-// mirror returns given if --mirror was set. Otherwise, it queries the node for its mirror settings.
+// mirror returns the mirror settings to use for setup. If --mirror was set, it uses the settings in given. Otherwise,
+// it queries the node.
 func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconfig.Mirror, error) {
 	if given.Address != "" {
 		given.NotRunning = true
@@ -348,7 +348,7 @@ func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconf
 	}
 	m, err := doctor.MirrorOf(n)
 	problems := sync.OnceValue(func() map[string]string {
-		probes, _ := a.client.Probe(ctx) // best effort; the test through the farm still runs
+		probes, _ := a.client.Probe(ctx) // best effort; setup also tests each upstream through the farm
 		return probes.Upstreams
 	})
 	m.LocalProblem = func(registry string) string { return problems()[registry] }
@@ -388,8 +388,8 @@ if a check fails, and 3 if there are only warnings.`,
 	return cmd
 }
 
-// selectEngines returns the named engines. Without names, it returns the installed ones, but skips containerd if Docker
-// is installed, because Docker bundles it.
+// selectEngines returns the named engines, or all installed engines if names is empty. In the latter case, it omits
+// containerd if Docker is installed, because Docker bundles containerd.
 func selectEngines(names []string) ([]engineconfig.Engine, error) {
 	for _, name := range names {
 		if !slices.Contains(engineNames(), name) {

@@ -78,8 +78,8 @@ p2pctl node revoke.`,
 // minIDPrefix is the minimum length of an abbreviated ID.
 const minIDPrefix = 8
 
-// resolveNode returns the ID of the only host whose name, ID or ID prefix is text. It returns
-// text itself when no host matches, so that commands work with IDs that the farm has forgotten.
+// resolveNode converts a host name, ID or ID prefix to a full node ID. It returns an error if several hosts match. If
+// none matches, it returns text unchanged, so that commands also accept IDs that are no longer in the member list.
 func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 	if text == "" {
 		return "", nil
@@ -92,7 +92,7 @@ func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 	var matches []string
 	for _, m := range list.Hosts {
 		if m.ID == text {
-			return text, nil // an exact ID wins, because another host could use it as its name
+			return text, nil // prefer an exact ID match, because another host could use this ID as its name
 		}
 		isPrefix := len(text) >= minIDPrefix && strings.HasPrefix(m.ID, text)
 		if isPrefix || m.Name == text {
@@ -106,8 +106,8 @@ func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 	return cmp.Or(id, text), nil
 }
 
-// hostNameReplacer returns a function that replaces the IDs of hosts in a text with their names. The function queries
-// the node on first use, and leaves the IDs unchanged if that fails.
+// hostNameReplacer returns a function that replaces node IDs in a string with host names. The function fetches the host
+// list on first use. If that request fails, it leaves the IDs unchanged.
 func (a *app) hostNameReplacer(ctx context.Context) func(string) string {
 	names := sync.OnceValue(func() *strings.Replacer {
 		list, _ := a.client.Hosts(ctx, a.queryTimeout())

@@ -30,8 +30,8 @@ digest to its first six hex digits.`,
 	return cmd
 }
 
-// runForImage returns the RunE function of a command whose arguments are images. That function
-// sends c to the node, and prints the result, formatted by text.
+// runForImage returns a RunE function for a command that takes image names as arguments. The function runs c on the
+// node and prints the result, using text to format it.
 func (a *app) runForImage(c imageapi.Command, text func(imageapi.Result) string) func(*cobra.Command, []string) error {
 	return a.command(func(ctx context.Context, args []string) error {
 		return a.showImageCommand(ctx, c, imageapi.Request{Images: args}, text)
@@ -139,8 +139,9 @@ func newImageInspect(a *app) *cobra.Command {
 	}
 }
 
-// enginesText returns a table of the engines' tags and running images for the inspected repository, or "" if no host
-// reports any. Hosts in the same state share a row, so that outdated hosts stand out in a large farm.
+// enginesText returns a table that shows which digests of the inspected repository each engine has tagged and is
+// running. Hosts in the same state share a row, so that outdated hosts stand out in a large farm. It returns "" if r
+// has no engine reports.
 func (a *app) enginesText(r imageapi.Result) string {
 	type state struct{ tag, runs string }
 	hosts := map[state][]string{}
@@ -165,7 +166,6 @@ func (a *app) enginesText(r imageapi.Result) string {
 	return "\n" + t.String()
 }
 
-// runningText returns the short digests of the images that an engine's containers run.
 func runningText(e imageapi.Engine) string {
 	if e.Name == "" {
 		return "unknown"
@@ -259,8 +259,8 @@ only the tag is removed. If you specify a digest, all its tags are removed.`,
 	}
 }
 
-// retentionText lists the tags and manifests that the retention rules removed, or "" when no rule matches. After a dry
-// run it also explains why the rest is kept.
+// retentionText lists the tags and manifests removed by the retention rules. For a dry run, it also lists the images
+// that would be kept, with the reasons. It returns "" if no rule matched.
 func retentionText(r imageapi.Retention, dryRun bool) string {
 	if len(r.Decisions) == 0 {
 		return ""

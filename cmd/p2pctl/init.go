@@ -19,10 +19,10 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// The files that init writes with --dir.
+// Names of the files that p2pctl init --dir writes.
 const serverTokenFile, agentTokenFile = "server.token", "agent.token"
 
-// farmTokens is the result of init.
+// farmTokens is the JSON output of p2pctl init.
 type farmTokens struct {
 	adminapi.Document
 	ServerToken string `json:"server_token"`
@@ -91,8 +91,8 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// loadOrCreateToken writes fresh to path unless the file exists, and returns the token in the file. It creates the file
-// atomically, with a hard link, so that concurrent runs agree on one farm.
+// loadOrCreateToken returns the token stored at path. If the file does not exist, it creates the file with fresh as its
+// token. Creation uses a hard link to be atomic, so concurrent runs all get the same token.
 func loadOrCreateToken(path string, fresh token.Token) (token.Token, error) {
 	if !exists(path) {
 		temp, err := os.CreateTemp(filepath.Dir(path), ".token") // with mode 0600

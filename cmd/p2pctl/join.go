@@ -26,7 +26,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// joinTimeout limits each wait after the node starts: for membership, for connectivity, and for catalog voters.
+// joinTimeout is the timeout for each check that join runs after starting the node: membership, connectivity and
+// catalog voters.
 const joinTimeout = 15 * time.Second
 
 type joinOptions struct {
@@ -123,7 +124,7 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	if err := plan.Apply(ctx, tok.Text(), !a.runsWith(ctx, tok, addresses)); err != nil {
 		return err
 	}
-	if err := a.prepare(); err != nil { // the node's socket exists now
+	if err := a.prepare(); err != nil { // recreate the client now that the node's socket exists
 		return err
 	}
 	if check.Accepted {
@@ -136,8 +137,8 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	return a.reportJoin(ctx, isFirstServer, o.expect)
 }
 
-// runsWith reports whether the running node uses tok, seeds and the current configuration file. The node's settings can
-// differ from the files on disk after an interrupted join or a manual edit.
+// runsWith reports whether the running node already uses the given token and seeds, and has loaded the latest
+// configuration file. The node's settings can differ from the files on disk after an interrupted join or a manual edit.
 func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) bool {
 	n, err := a.client.Node(ctx, a.queryTimeout())
 	if file, err := os.Stat(nodeConfigFile()); err == nil && file.ModTime().After(n.Started) {
@@ -183,8 +184,9 @@ func firstServerSummary(expect int) string {
 	return waits
 }
 
-// checkVoters returns an error if this node is one of at least three running servers and the catalog is not healthy
-// yet. The leader needs a few seconds to promote a new server to a voter.
+// checkVoters returns an error unless the catalog is healthy on all running servers. Callers should retry, because the
+// leader takes a few seconds to promote a new server to a voter. The check is skipped on agents and when fewer than
+// three servers are running.
 func (a *app) checkVoters(ctx context.Context) error {
 	const minVoters = 3
 	s, err := a.client.BriefStatus(ctx, a.queryTimeout())
@@ -204,7 +206,8 @@ func (a *app) checkVoters(ctx context.Context) error {
 	return nil
 }
 
-// checkPorts returns an error unless the node can exchange gossip and connections with at least one member.
+// checkPorts returns an error if no member can connect to the node's peer port, or if no member responds to the node's
+// gossip over UDP.
 func (a *app) checkPorts(ctx context.Context) error {
 	probes, err := a.client.Probe(ctx)
 	if err != nil {
@@ -223,7 +226,6 @@ func (a *app) checkPorts(ctx context.Context) error {
 	return nil
 }
 
-// nodeConfigFile returns the path of the installed node's configuration.
 func nodeConfigFile() string { return cmp.Or(os.Getenv("P2PD_CONFIG"), "/etc/p2pd/p2pd.yaml") }
 
 // readToken reads the token file and checks that the token's role matches --server.
@@ -251,19 +253,20 @@ func (o joinOptions) readToken() (token.Token, error) {
 // checkConfigText returns an error if p2pd would not start with this configuration.
 func (a *app) checkConfigText(ctx context.Context, text string) error {
 	env, err := engineconfig.ServiceEnvironment(ctx)
-	if err != nil { // a dry run works without systemd
+	if err != nil { // systemd may be absent in a dry run; use the current environment
 		env = nil
 	}
 	problems, err := a.configProblems(ctx, strings.NewReader(text), env, "--config", "/dev/stdin", "ports")
 	for _, p := range problems {
-		if p.Source != tokenSource && p.Source != portsSource && !p.IsWarning { // join replaces the token
+		if p.Source != tokenSource && p.Source != portsSource && !p.IsWarning { // join overwrites the token file
 			return fmt.Errorf("%s: %s: %s", nodeConfigFile(), cmp.Or(p.Key, p.Source), p.Text)
 		}
 	}
 	return cmp.Or(err, a.checkConflicts(problems))
 }
 
-// checkConflicts returns an error for conflicts on required ports, and prints warnings for optional ports.
+// checkConflicts returns an error if another program is using a required port. For an optional port, it only prints a
+// warning.
 func (a *app) checkConflicts(problems []configProblem) error {
 	var conflicts []string
 	for _, p := range problems {
@@ -281,8 +284,8 @@ func (a *app) checkConflicts(problems []configProblem) error {
 	return nil
 }
 
-// checkMayLeave returns an error if joining with tok would demote a server to an agent, or leave a farm that may have
-// other members or user data.
+// checkMayLeave checks that joining with tok is safe without --force. It returns an error if the host would be demoted
+// from server to agent, or would leave a farm that may still have other members or user data.
 func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string) error {
 	farm, isServer, err := trust.StoredRole(dataDir)
 	if err != nil || farm == "" {
@@ -320,8 +323,8 @@ func withGossipPort(seeds []string) []string {
 	return addresses
 }
 
-// checkSeeds verifies tok with the seeds. A rejected token or closed port is an error for an agent, but only a warning
-// for a server, because the other servers may not have joined yet.
+// checkSeeds asks the seeds to verify tok. For an agent, a rejected token or a closed peer port is an error. For a
+// server, it is only a warning, because the other servers may not have joined yet.
 func (a *app) checkSeeds(
 	ctx context.Context, tok token.Token, addresses []string, expect int,
 ) (trust.SeedCheck, error) {
@@ -329,7 +332,7 @@ func (a *app) checkSeeds(
 	if err != nil {
 		return check, err
 	}
-	if expect == 1 && check.Other != "" { // two servers could each bootstrap a catalog
+	if expect == 1 && check.Other != "" { // prevent two servers from bootstrapping separate catalogs
 		return check, usageError("--expect 1 is for a single-server farm, but the seed %s is another host: "+
 			"list only this host's interface addresses as seeds, or set --expect to the number of servers", check.Other)
 	}
@@ -377,7 +380,7 @@ var errNoPeers = errors.New(
 	"its node has not reached another member yet: check that the seed addresses are correct and that port " +
 		strconv.Itoa(gossip.DefaultPort) + " is open on the seeds. The node will keep trying")
 
-// checkJoined returns errNoPeers until the node has finished joining and knows at least one other member.
+// checkJoined returns errNoPeers if the node is still joining or has not discovered another member.
 func (a *app) checkJoined(ctx context.Context) error {
 	list, err := a.client.Hosts(ctx, a.queryTimeout())
 	isJoining := func(m member.Member) bool { return m.ID == list.Self && m.State == member.Joining }
@@ -409,7 +412,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	if len(failures) > 0 {
 		return errors.Join(failures...)
 	}
-	if o.p2pengine && !o.fastStart { // with fast start, containerd starts it
+	if o.p2pengine && !o.fastStart { // with fast start, p2pengine starts together with containerd
 		return engineconfig.EnableP2pengine(ctx)
 	}
 	return nil
@@ -430,8 +433,8 @@ func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	return steps
 }
 
-// confirmAndSetUp runs one setup step. Unless --yes is set, it asks for confirmation before restarting the engine for
-// fast start or a config.toml change.
+// confirmAndSetUp runs one setup step. Enabling fast start or changing containerd's config.toml restarts the engine, so
+// it asks for confirmation in those cases unless --yes is set.
 func (a *app) confirmAndSetUp(ctx context.Context, engine string, o setupOptions) error {
 	plan, err := a.planSetup(ctx, engine, o)
 	if err != nil {

@@ -28,12 +28,12 @@ instead of using this command.`,
 	}
 }
 
-// keep asks the farm to keep the named images warm with the options in q, and marks them as kept in r. names holds the
-// original command-line arguments.
+// keep asks the farm to keep images warm until p2pctl unkeep is run, and marks them as kept in r. names holds the image
+// names as given on the command line, and q holds the warm options.
 func (a *app) keep(ctx context.Context, names []string, q imageapi.Request, r *adminapi.ImageResult) error {
 	q.Images = nil
 	for _, name := range names {
-		if q.Hold { // drop the digest, so that the kept tag follows its pin
+		if q.Hold { // with --pin, drop the digest so that the kept image follows the tag's pin
 			name, _, _ = strings.Cut(name, "@")
 		}
 		q.Images = append(q.Images, name)
@@ -47,7 +47,8 @@ func (a *app) keep(ctx context.Context, names []string, q imageapi.Request, r *a
 	return nil
 }
 
-// keepsText formats keeps as a table preceded by a blank line. It returns "" if there are none.
+// keepsText formats the images that are kept warm as a table, preceded by a blank line. It returns "" if there are
+// none.
 func keepsText(keeps []imageapi.Keep) string {
 	if len(keeps) == 0 {
 		return ""

@@ -19,9 +19,10 @@ import (
 const (
 	// imageUser is p2pd's UID and GID in the container image.
 	imageUser = 65532
-	// kubeAPITimeout is how long a pod waits for the API server before it starts without its zone or its label.
+	// kubeAPITimeout is how long a starting pod retries API server requests to read its zone or label its Node. After
+	// the timeout, the pod starts anyway.
 	kubeAPITimeout = 30 * time.Second
-	// cleanupTimeout is how long an uninstall waits for nodes, which may be down.
+	// cleanupTimeout is how long an uninstall waits for cleanup to finish on all nodes, some of which may be down.
 	cleanupTimeout = 2 * time.Minute
 	retryInterval  = 500 * time.Millisecond
 )
@@ -74,8 +75,8 @@ func retryFor(ctx context.Context, limit time.Duration, try func(context.Context
 	}
 }
 
-// makeTokenSecrets is the Kubernetes version of p2pctl init: it creates the missing Secrets, and checks that both
-// belong to one farm.
+// makeTokenSecrets is the Kubernetes equivalent of p2pctl init. It creates the token Secrets if they are missing, and
+// checks that both tokens belong to the same farm.
 func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) error {
 	client, err := openKube()
 	if err != nil {
@@ -107,7 +108,8 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 	return nil
 }
 
-// loadOrCreateTokenSecret returns the token in a Secret. If the Secret does not exist, it is created with fresh.
+// loadOrCreateTokenSecret returns the token stored in the named Secret. If the Secret does not exist, it creates the
+// Secret with fresh as its token.
 func loadOrCreateTokenSecret(
 	ctx context.Context, client *kube.Client, secret string, fresh token.Token,
 ) (token.Token, error) {
@@ -173,8 +175,8 @@ func (a *app) checkReady(ctx context.Context) error {
 	return nil
 }
 
-// awaitDaemonSet waits up to cleanupTimeout until the DaemonSet's pods are ready. A timeout is only reported, because a
-// node that is down must not block the uninstall.
+// awaitDaemonSet waits up to cleanupTimeout for the DaemonSet's pods to become ready. On timeout, it prints a message
+// but returns nil, because an offline node must not block the uninstall.
 func (a *app) awaitDaemonSet(ctx context.Context, name string) error {
 	client, err := openKube()
 	if err != nil {

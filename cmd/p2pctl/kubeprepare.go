@@ -14,7 +14,8 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// endpointsTimeout is how long a pod waits for a server address, because all pods start concurrently on installation.
+// endpointsTimeout is how long a pod waits for a server address to appear. During installation, all pods start at the
+// same time, so the servers may not have addresses yet.
 const endpointsTimeout = 10 * time.Second
 
 func newKubePrepare(a *app) *cobra.Command {
@@ -23,7 +24,8 @@ func newKubePrepare(a *app) *cobra.Command {
 		Use: "prepare FROM TO", Short: "Copy the configuration and add settings discovered from the cluster",
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			// runDir must be group-writable, because this container cannot bypass file permissions.
+			// Make runDir group-writable, so that this container can still write the configuration there after the
+			// chown. The container does not have CAP_DAC_OVERRIDE.
 			if err := errors.Join(chownToImageUser(dataDir, 0o700), chownToImageUser(runDir, 0o770)); err != nil {
 				return err
 			}
@@ -59,14 +61,15 @@ func newKubePrepare(a *app) *cobra.Command {
 	return cmd
 }
 
-// clusterInfo are the parts of the configuration that Helm cannot know.
+// clusterInfo holds the settings that are discovered when the pod starts, because they are not available when Helm
+// renders the chart.
 type clusterInfo struct {
 	zone       string
 	servers    []string // server addresses, so that the node can join before cluster DNS is available
 	resolvConf []byte   // the pod's resolv.conf, which lists the cluster DNS server
 }
 
-// addTo returns file, the content of p2pd.yaml, with the facts merged in.
+// addTo merges the settings in f into file, which holds the contents of p2pd.yaml, and returns the updated YAML.
 func (f clusterInfo) addTo(file []byte) ([]byte, error) {
 	config := map[string]any{}
 	if err := yaml.Unmarshal(file, &config); err != nil {
@@ -89,7 +92,7 @@ func (f clusterInfo) addTo(file []byte) ([]byte, error) {
 	return yaml.Marshal(config)
 }
 
-// firstNameserver returns the first DNS server of a resolv.conf as ip:port, or "".
+// firstNameserver returns the first DNS server in resolvConf as ip:port, or "" if there is none.
 func firstNameserver(resolvConf []byte) string {
 	for line := range strings.Lines(string(resolvConf)) {
 		if words := strings.Fields(line); len(words) > 1 && words[0] == "nameserver" {
@@ -132,7 +135,8 @@ func chownToImageUser(dir string, mode fs.FileMode) error {
 	return os.Chown(dir, imageUser, imageUser)
 }
 
-// moveLabel marks the Node that has a server's data, so that the scheduler prefers it for the next pod.
+// moveLabel sets a KEY=VALUE label on the given Kubernetes Node and removes it from all other Nodes. The label marks
+// where a server's data is stored, so that the scheduler prefers that Node when it replaces the pod.
 func moveLabel(ctx context.Context, node, label string) error {
 	key, value, ok := strings.Cut(label, "=")
 	if !ok {

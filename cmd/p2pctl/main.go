@@ -15,7 +15,7 @@ import (
 
 func main() {
 	signals := []os.Signal{os.Interrupt, syscall.SIGTERM}
-	if !signal.Ignored(syscall.SIGHUP) { // setup must restore its files when an SSH connection drops
+	if !signal.Ignored(syscall.SIGHUP) { // let setup roll back its changes if an SSH connection drops
 		signals = append(signals, syscall.SIGHUP)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), signals...)

@@ -23,11 +23,11 @@ func writeJSON(w io.Writer, v any) error {
 	return enc.Encode(v)
 }
 
-// maxCell limits the length of a table cell in characters, because the text may come from another node and widens every
-// row.
+// maxCell is the maximum length of a table cell, in characters. Cell text may come from other nodes, and a single long
+// cell would widen every row.
 const maxCell = 1000
 
-// table formats rows of cells below a header.
+// A table formats text in aligned columns. Its first row is the header.
 type table struct{ rows [][]string }
 
 // newTable returns a table with the given column names. A name that begins with ">" makes the column right-aligned.
@@ -36,8 +36,8 @@ func newTable(header ...string) *table { return &table{rows: [][]string{header}}
 // add adds a row, which must have one cell for each column. An empty cell is printed as "-".
 func (t *table) add(cells ...string) { t.rows = append(t.rows, cells) }
 
-// String returns the table as text with aligned columns. It shows "-" for an empty cell. It replaces control characters
-// in cells, because other nodes may have sent them.
+// String returns the table as text with aligned columns. It replaces control characters, because cells may contain
+// untrusted text from other nodes.
 func (t *table) String() string {
 	right := make([]bool, len(t.rows[0]))
 	width := make([]int, len(t.rows[0]))
@@ -77,7 +77,7 @@ func printable(text string) string {
 	}, text)
 }
 
-// formatSize returns a number of bytes with a binary unit, such as "1.5 GiB".
+// formatSize formats a byte count using binary units, such as "1.5 GiB".
 func formatSize(n int64) string {
 	if n < 0 {
 		return "-" + humanize.IBytes(uint64(-n))
@@ -85,7 +85,7 @@ func formatSize(n int64) string {
 	return humanize.IBytes(uint64(n))
 }
 
-// formatTime returns t in UTC to the minute, or "" when it is zero.
+// formatTime formats t in UTC with minute precision. It returns "" if t is zero.
 func formatTime(t time.Time) string {
 	if t.IsZero() {
 		return ""
@@ -93,7 +93,7 @@ func formatTime(t time.Time) string {
 	return t.UTC().Format("2006-01-02 15:04 UTC")
 }
 
-// plural returns a number with its noun, such as "1 blob" or "2 blobs".
+// plural formats a count and a noun, such as "1 blob" or "2 blobs".
 func plural(n int, noun string) string {
 	if n == 1 {
 		return "1 " + noun
@@ -103,7 +103,6 @@ func plural(n int, noun string) string {
 
 func shortID(id string) string { return id[:min(len(id), 8)] }
 
-// markSelf appends "(this node)" to name if isSelf is set.
 func markSelf(name string, isSelf bool) string {
 	if isSelf {
 		return name + " (this node)"
@@ -111,11 +110,10 @@ func markSelf(name string, isSelf bool) string {
 	return name
 }
 
-// lineWidth is the width at which prose is wrapped.
 const lineWidth = 100
 
-// wrap breaks text into lines of at most width bytes, at spaces. A longer word gets a line of its own. The result ends
-// with a newline.
+// wrap word-wraps text to lines of at most width bytes. Words longer than width are not split. The result ends with a
+// newline.
 func wrap(text string, width int) string {
 	var out strings.Builder
 	column := 0
@@ -148,12 +146,10 @@ func isTerminal(w io.Writer) bool {
 	return err == nil && info.Mode()&os.ModeCharDevice != 0
 }
 
-// warningText returns a line with a warning, in red if colour is set.
 func warningText(text string, colour bool) string {
 	return red("warning: "+printable(text), colour) + "\n"
 }
 
-// red returns text in red if colour is set, and otherwise unchanged.
 func red(text string, colour bool) string {
 	if !colour {
 		return text

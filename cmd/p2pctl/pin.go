@@ -45,7 +45,7 @@ Unreachable members receive the pin when they reconnect.`,
 	return cmd
 }
 
-// withDigest returns "IMAGE:TAG@DIGEST". The tag is latest when image has none.
+// withDigest returns a reference of the form "IMAGE:TAG@DIGEST". If image has no tag, it uses "latest".
 func withDigest(image, digest string) string {
 	if strings.LastIndex(image, ":") <= strings.LastIndex(image, "/") {
 		image += ":latest"
@@ -59,11 +59,11 @@ func (a *app) pinnedText(r imageapi.Result) string {
 		pullLines(r, "") + a.privateWarnings(r)
 }
 
-// pinLimits explains which pulls a pin does not affect.
 const pinLimits = "A pin applies only to pulls of the tag through Pullonce. " +
 	"It does not affect engines that pull by digest or fall back to the upstream.\n"
 
-// missedPinLine reports how many members have not stored the pin. It returns "" if all of them have.
+// missedPinLine returns a message stating how many members have not stored the pin, or "" if all members have stored
+// it.
 func missedPinLine(r imageapi.Result) string {
 	if len(r.Failed) == 0 {
 		return ""
@@ -80,7 +80,6 @@ func pinLines(pins []imageapi.Pin) string {
 	return out.String()
 }
 
-// untilText describes when a pin expires.
 func untilText(pin imageapi.Pin) string {
 	if pin.Held {
 		return "while a deployment runs"
@@ -91,7 +90,8 @@ func untilText(pin imageapi.Pin) string {
 	return "until " + formatTime(pin.Until)
 }
 
-// pullLines returns one indented line per image: command followed by the image's digest reference.
+// pullLines returns an indented line for each image in r. Each line consists of command followed by the image's digest
+// reference.
 func pullLines(r imageapi.Result, command string) string {
 	var out strings.Builder
 	for _, i := range r.Images {
@@ -120,8 +120,8 @@ func (a *app) imageCommand(ctx context.Context, c imageapi.Command, q imageapi.R
 	return r, err
 }
 
-// showImageCommand runs an image command on the node and prints the result, formatted by text. It returns errDegraded
-// if a member failed.
+// showImageCommand runs an image command on the node and prints the result, using text to format it. It returns
+// errDegraded if the command failed on any member.
 func (a *app) showImageCommand(
 	ctx context.Context, c imageapi.Command, q imageapi.Request, text func(imageapi.Result) string,
 ) error {
@@ -164,7 +164,7 @@ func engineWarnings(r imageapi.Result) (hosts []imageapi.Host) {
 	return hosts
 }
 
-// shortDigest returns the first 12 hex digits of d, as engines show them.
+// shortDigest returns the first 12 hex digits of d, or "a local build" if d is zero.
 func shortDigest(d oci.Digest) string {
 	if d.IsZero() {
 		return "a local build"
@@ -175,8 +175,8 @@ func shortDigest(d oci.Digest) string {
 // maxNamedHosts limits how many hosts the text output lists. The JSON output has all of them.
 const maxNamedHosts = 20
 
-// hostWarnings returns a blank line followed by warnings for hosts that are not ready, or "" if all are ready. Hosts in
-// the same state share a warning. If the list is truncated, errors come first.
+// hostWarnings formats warnings for the hosts that are not ready, preceded by a blank line. Hosts in the same state
+// share a warning. If there are too many warnings to show, errors take priority. It returns "" if all hosts are ready.
 func (a *app) hostWarnings(hosts []imageapi.Host) string {
 	groups := groupHosts(slices.DeleteFunc(slices.Clone(hosts), func(h imageapi.Host) bool { return h.Ready }))
 	if len(groups) == 0 {
@@ -210,7 +210,6 @@ func groupHosts(hosts []imageapi.Host) (groups [][]imageapi.Host) {
 	return groups
 }
 
-// joinHostNames formats the hosts' names with joinNames.
 func (a *app) joinHostNames(hosts []imageapi.Host) string {
 	var names []string
 	for _, h := range hosts {

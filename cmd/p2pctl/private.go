@@ -27,7 +27,7 @@ func dockerSendsCredentials(i imageapi.Image) bool { return i.Bearer || engineco
 func privateWarning(image oci.Image) string {
 	upstream := image.Repository.Upstream
 	forDocker := "run p2pctl setup docker --proxy on each host"
-	if upstream == oci.DockerHub { // the classic image store has no mirror for other registries
+	if upstream == oci.DockerHub { // Docker's classic image store supports mirrors only for Docker Hub
 		forDocker += ", or set \"mirror_auth: bearer\" if Docker uses the classic image store"
 	}
 	return fmt.Sprintf("%s is private. Docker and Podman do not send credentials to mirrors, so they bypass the pin "+

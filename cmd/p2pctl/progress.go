@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// progress runs printProgress in the background if stderr is a terminal. bytes may be nil. The caller must call stop,
-// which erases the progress line and is safe to call more than once.
+// progress shows a progress line if stderr is a terminal. The optional bytes function returns the number of bytes
+// transferred so far. The caller must call stop to erase the line. It is safe to call stop more than once.
 func (a *app) progress(action string, bytes func() int64) (stop func()) {
 	if !isTerminal(a.stderr) {
 		return func() {}
@@ -23,8 +23,7 @@ func (a *app) progress(action string, bytes func() int64) (stop func()) {
 	})
 }
 
-// printProgress updates a line on w every second with the action, the elapsed time and, if bytes is not nil, the bytes
-// transferred. When done is closed, it erases the line and returns.
+// printProgress redraws a progress line on w once per second. When done is closed, it erases the line and returns.
 func printProgress(w io.Writer, action string, bytes func() int64, done <-chan struct{}) {
 	start := time.Now()
 	tick := time.NewTicker(time.Second)
@@ -44,7 +43,6 @@ func printProgress(w io.Writer, action string, bytes func() int64, done <-chan s
 	}
 }
 
-// countingWriter counts the bytes that are written to w.
 type countingWriter struct {
 	w io.Writer
 	n atomic.Int64

@@ -72,7 +72,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 		if err := e.ApplyProxy(ctx, m, proxy); err != nil {
 			return err
 		}
-		mirror, err := e.Plan(ctx, m) // the proxy may have changed daemon.json
+		mirror, err := e.Plan(ctx, m) // plan again, because ApplyProxy may have changed daemon.json
 		if err != nil {
 			return err
 		}

@@ -33,8 +33,8 @@ set by hosted.gc_interval.`,
 	return cmd
 }
 
-// collectGarbage removes unused hosted blobs from all servers and prints a report. With dryRun it only reports what it
-// would remove. It returns errDegraded, after printing, when a server failed.
+// collectGarbage removes unused hosted blobs from all servers and prints a report. If dryRun is set, it only reports
+// what would be removed. It returns errDegraded if garbage collection failed on any server.
 func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 	stop := a.progress("removing unused blobs", nil)
 	r, err := a.client.CollectGarbage(ctx, dryRun)
@@ -57,8 +57,6 @@ func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 // maxRepoLinks is the maximum number of repository links that garbageText lists.
 const maxRepoLinks = 100
 
-// garbageText formats the result of a garbage collection: a summary, a table of the members, a table
-// of the removed repository links, and a warning for each member that failed.
 func (a *app) garbageText(r adminapi.GarbageReport) string {
 	withHostNames, colour := a.withHostNames, useColour(a.stdout)
 	var out strings.Builder
@@ -92,8 +90,8 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 	return out.String()
 }
 
-// garbageTable returns a table of the removed and the kept blobs, with a row for each member. If there are several
-// members, the last row has the totals.
+// garbageTable returns a table that shows how many blobs each member removed and kept. If there are several members, it
+// adds a row of totals.
 func garbageTable(r adminapi.GarbageReport, withHostNames func(string) string) *table {
 	t := newTable("HOST", ">BLOBS", ">BYTES", ">TOO NEW", ">IN USE")
 	tooNew, kept := 0, 0

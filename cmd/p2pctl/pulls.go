@@ -15,7 +15,7 @@ import (
 
 var pullID = regexp.MustCompile(`^[0-9a-f]{8}$`)
 
-// privateName replaces the name of an image that the node withholds.
+// privateName is displayed when the node does not disclose the name of a private image.
 const privateName = "(private)"
 
 func newPulls(a *app) *cobra.Command {
@@ -79,7 +79,6 @@ func pullsText(list []pulls.Pull) string {
 	return t.String()
 }
 
-// pullText formats a pull's summary, its error if any, and a table of its layers.
 func pullText(p pulls.Pull) string {
 	text := printable(fmt.Sprintf("%s by %s at %s: %s, %s in %.2f s (manifests %.2f s)", cmp.Or(p.Image, privateName),
 		cmp.Or(p.Engine, "a client"), formatTime(p.Started), p.Result, formatSize(p.Bytes.Total()), p.Seconds,

@@ -6,8 +6,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-// withRestart returns a plan that also reports a Docker restart. If the restart needs consent and yes is false, the
-// plan asks for confirmation before it changes anything.
+// withRestart adds the effects of a Docker restart to plan. If the restart requires confirmation and yes is false, the
+// returned plan prompts the user before it changes anything.
 func (a *app) withRestart(plan setupPlan, restart engineconfig.Restart, yes bool) setupPlan {
 	plan.effects = append(plan.effects, restart.Effects...)
 	plan.restartsDocker = len(restart.Effects) > 0

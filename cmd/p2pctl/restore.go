@@ -42,8 +42,8 @@ The command lists the new catalog's users and pins. Review them if a server was 
 	return cmd
 }
 
-// restore replaces the farm's catalog and prints a summary of the new one. args holds the path of a backup, or is
-// empty.
+// restore replaces the farm's catalog and prints a summary of the restored catalog. args optionally holds the path of a
+// backup file.
 func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore) error {
 	sources := slices.DeleteFunc([]bool{len(args) > 0, opts.SetAside, opts.Empty}, func(chosen bool) bool {
 		return !chosen
@@ -71,7 +71,6 @@ func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore)
 	return a.print(report, restoreText(report))
 }
 
-// restoreText formats the result of a restore: its source, and the users and pins to review.
 func restoreText(r adminapi.RestoreReport) string {
 	var out strings.Builder
 	fmt.Fprintf(&out, "restored %s and %s from %s\n",

@@ -38,8 +38,11 @@ The exit codes are the same as for p2pctl warm.`,
 	return cmd
 }
 
-// rollBack pins a tag to the digest in image, or to the tag's previous digest if image has none. --engine and --hosts
-// default to the last deployment's values. isSet reports whether a flag was set explicitly.
+// rollBack preloads an earlier version of image and pins the tag to it. The target is the digest in the image
+// reference, if present, and otherwise the tag's previous digest.
+//
+// The --engine and --hosts flags default to the values used for the last deployment. isSet reports whether the user set
+// a flag explicitly.
 func (a *app) rollBack(ctx context.Context, image string, o warmOptions, isSet func(flag string) bool) error {
 	if o.timeout <= 0 {
 		return usageError("--timeout must be greater than 0")

@@ -11,7 +11,6 @@ import (
 	"github.com/pullonce/pullonce/internal/support/version"
 )
 
-// newRoot returns the p2pctl command with all its subcommands.
 func newRoot(stdout, stderr io.Writer) *cobra.Command {
 	a := &app{stdout: stdout, stderr: stderr}
 	root := newGroup("p2pctl", "Inspect and manage a farm",

@@ -17,10 +17,11 @@ import (
 )
 
 const (
-	// status --watch polls at an interval of watchInterval, or watchIntervalPerMember per member if that is longer.
+	// The polling interval for status --watch is watchIntervalPerMember times the number of members, but at least
+	// watchInterval.
 	watchInterval, watchIntervalPerMember = 2 * time.Second, 2 * time.Millisecond
-	// In a farm with more than adminapi.MaxBriefMembers members, status shows worstHosts rows, and warningsPerKind
-	// warnings of each kind.
+	// When a farm has more than adminapi.MaxBriefMembers members, status shows at most worstHosts hosts and at most
+	// warningsPerKind warnings of each kind.
 	worstHosts, warningsPerKind = 20, 3
 )
 
@@ -68,7 +69,7 @@ The exit code is 3 if there is a problem that needs attention.`,
 	return cmd
 }
 
-// farmStatus queries the farm's status. It requests all members only if the output will show them.
+// farmStatus queries the farm's status. It requests the full member list only for --all or JSON output.
 func (a *app) farmStatus(ctx context.Context, view statusView) (adminapi.FarmStatus, error) {
 	if view.all || a.output == "json" {
 		return a.client.Status(ctx, a.queryTimeout())
@@ -106,7 +107,7 @@ func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statu
 // A statusView formats the status of a farm as text.
 type statusView struct {
 	wide, all, colour bool
-	before            map[string]adminapi.MemberStatus // previous responses by member ID; nil hides the rates
+	before            map[string]adminapi.MemberStatus // previous status by member ID; if nil, rates are not shown
 }
 
 // text formats the summary, members, pins, savings and warnings. The trust, hosted content and catalog lines appear
@@ -167,8 +168,8 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 
 func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
 
-// foldWarnings keeps up to warningsPerKind host warnings of each kind and replaces the rest with a count. warnings must
-// be grouped by kind.
+// foldWarnings limits the per-host warnings to warningsPerKind of each kind, and replaces the rest with a count. The
+// input must be grouped by kind.
 func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 	for len(warnings) > 0 {
 		first, kept, omitted := warnings[0], 0, 0
@@ -190,7 +191,6 @@ func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 	return folded
 }
 
-// farmLine returns one line with the number of members and the size of the cache.
 func farmLine(s adminapi.FarmStatus) string {
 	t := s.Totals
 	members := plural(t.Members, "member")
@@ -204,7 +204,8 @@ func farmLine(s adminapi.FarmStatus) string {
 	return line
 }
 
-// savingsLine returns one line that compares what engines have pulled with what the farm has fetched.
+// savingsLine summarizes the upstream traffic saved, which is the bytes served to engines minus the bytes fetched from
+// upstreams.
 func savingsLine(s adminapi.FarmStatus) string {
 	total, today := s.Savings.Total, s.Savings.Today
 	return fmt.Sprintf("saved %s since %s (%s today): %s served, %s fetched from upstreams",
@@ -212,7 +213,6 @@ func savingsLine(s adminapi.FarmStatus) string {
 		formatSize(max(today.SavedBytes, 0)), formatSize(total.ServedBytes), formatSize(total.UpstreamBytes))
 }
 
-// trustLine returns a line with the farm's CA and the number of revocations.
 func trustLine(t adminapi.FarmTrust) string {
 	line := "trust: CA " + shortID(t.CA)
 	if len(t.Revoked) > 0 {
@@ -224,7 +224,6 @@ func trustLine(t adminapi.FarmTrust) string {
 	return line
 }
 
-// hostedLine summarizes the farm's hosted content.
 func hostedLine(h adminapi.Hosted) string {
 	line := fmt.Sprintf("hosted under %s: %s (%s), %d per blob",
 		h.Prefix, plural(h.Blobs, "replica"), formatSize(h.Bytes), h.Copies)
@@ -238,7 +237,6 @@ func hostedLine(h adminapi.Hosted) string {
 	return line
 }
 
-// farmCatalogLine summarizes the catalog's ID, voters, leader and commit index, and counts non-voters by state.
 func farmCatalogLine(c adminapi.FarmCatalog, members []adminapi.MemberStatus) string {
 	for _, m := range members {
 		if m.ID == c.Leader {
@@ -313,8 +311,9 @@ func cellsIf(show bool, cells ...string) []string {
 	return nil
 }
 
-// lastSeen returns the LAST SEEN cell for a member that gossip declared gone at the time detected. Detection takes 40
-// seconds or more, so the elapsed time is only a lower bound, and is omitted during the first minute.
+// lastSeen formats the LAST SEEN column for an offline member. detected is the time at which gossip marked the member
+// as gone. Failure detection takes at least 40 seconds, so the result is only a lower bound. It is empty for the first
+// minute after detection.
 func lastSeen(detected, now time.Time) string {
 	if detected.IsZero() || now.Sub(detected) < time.Minute {
 		return ""
@@ -330,8 +329,8 @@ func timeAgo(t, now time.Time) string {
 	return max(now.Sub(t), 0).Round(time.Second).String() + " ago"
 }
 
-// memberRates returns how fast a member has fetched, sent and received between two responses. The cells are empty if
-// there is no earlier response from the same process.
+// memberRates formats a member's upstream download, peer send and peer receive rates between two status responses. It
+// returns empty cells if there is no earlier response or the node has restarted in between.
 func memberRates(before, now adminapi.MemberStatus) []string {
 	a, b, seconds := before.Node, now.Node, now.LastSeen.Sub(before.LastSeen).Seconds()
 	if a == nil || a.BootID != b.BootID || seconds <= 0 {
@@ -344,8 +343,8 @@ func memberRates(before, now adminapi.MemberStatus) []string {
 	}
 }
 
-// unresponsiveState returns the state of a member that did not respond. It adds a note unless
-// gossip also reports the member as gone.
+// unresponsiveState formats the STATE column for a member that did not respond. It appends "no response" unless gossip
+// has already marked the member as gone.
 func unresponsiveState(state member.State) string {
 	if state == member.Gone {
 		return string(state)

@@ -39,7 +39,8 @@ controls the farm.`,
 	return cmd
 }
 
-// createToken prints a new agent token, or the server token, on stdout, and instructions for using it on stderr.
+// createToken prints a new agent token to stdout, or the server token if server is set. It prints usage instructions to
+// stderr.
 func (a *app) createToken(ctx context.Context, server bool, expires time.Duration) error {
 	t, err := a.client.CreateToken(ctx, server, expires)
 	if err != nil {
@@ -86,7 +87,8 @@ ID is the part of the token between the first two dots. You can also pass the wh
 	return cmd
 }
 
-// removeToken revokes an agent token, given as its ID or in full, and prints the agents that this locks out.
+// removeToken revokes an agent token and lists the agents that are locked out as a result. id is either the token's ID
+// or the full token.
 func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
 	if parsed, err := token.Parse(id); err == nil {
 		if parsed.IsServer() {

@@ -51,8 +51,8 @@ func newUserPasswd(a *app) *cobra.Command {
 	}
 }
 
-// setPassword prompts for a user's password, stores its hash, and prints all users. The user must not exist if isNew is
-// set, and must exist otherwise.
+// setPassword prompts for a user's password, stores its hash, and prints the list of users. If isNew is set, it creates
+// the user and fails if the user already exists. Otherwise, the user must exist.
 func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	list, err := a.client.Users(ctx, a.queryTimeout())
 	if err != nil {
@@ -82,8 +82,8 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	return a.printUsers(list, nil)
 }
 
-// readPassword returns a password. On a terminal it prompts twice, with echo off. Otherwise it reads the first line of
-// in.
+// readPassword reads a password from in. If in is a terminal, it prompts twice with echo disabled. Otherwise, it reads
+// the first line.
 func (a *app) readPassword(in *os.File) (string, error) {
 	if !term.IsTerminal(int(in.Fd())) {
 		text, err := bufio.NewReader(in).ReadString('\n')
@@ -149,7 +149,7 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 		return adminapi.UserList{}, err
 	}
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
-	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // revoked IDs are dropped from the host list
+	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // accept any full ID, as revoked nodes are unlisted
 		return list, err
 	}
 	hosts, err := a.client.Hosts(ctx, a.queryTimeout())
@@ -245,7 +245,6 @@ func readInput(file string) ([]byte, error) {
 	return os.ReadFile(file)
 }
 
-// printUsers prints the names in list, one per line, or returns err if it is not nil.
 func (a *app) printUsers(list adminapi.UserList, err error) error {
 	if err != nil {
 		return err

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/version"
 )
 
-// versions is the result of the version command.
+// versions is the JSON output of p2pctl version.
 type versions struct {
 	adminapi.Document
 	Client *adminapi.Version `json:"client"`
@@ -49,7 +49,6 @@ func (a *app) version(ctx context.Context, clientOnly bool) error {
 	return failed
 }
 
-// versionLine returns one line with the release, the peer protocol and the Go version.
 func versionLine(v adminapi.Version) string {
 	return printable(fmt.Sprintf("%s, peer protocol %d, %s", v.Version, v.Protocol, v.Go)) + "\n"
 }

@@ -22,11 +22,11 @@ import (
 // defaultWarmTTL is the default time for which warmed images are protected from eviction.
 const defaultWarmTTL = 2 * time.Hour
 
-// switchGrace is the extra time that a tag switch gets after --timeout, because interrupting it would leave the outcome
-// unknown.
+// switchGrace is how long warm may continue to switch tags after --timeout expires. Interrupting the switch would leave
+// it unclear which tags were changed.
 const switchGrace = time.Minute
 
-// warmOptions are the flags of p2pctl warm and p2pctl rollback.
+// warmOptions holds the flags for p2pctl warm and p2pctl rollback.
 type warmOptions struct {
 	hosts, wait, parallel string
 	platforms             []string
@@ -172,12 +172,12 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	return cmp.Or(a.print(r, warmedText(r.Result, o.engine)+text), exitErr)
 }
 
-// reportWarmFailure prints why too few hosts can preload the images, and returns an error. If all failed hosts report
-// the same permanent error, it returns only that error.
+// reportWarmFailure explains why too few hosts can preload the images, and returns an error. If all permanent failures
+// have the same cause, it returns that cause as the error instead of printing per-host warnings.
 func (a *app) reportWarmFailure(r adminapi.ImageResult, percent float64) error {
 	if final := permanentlyFailedHosts(r.Result); hasTooFewHosts(r.Result, percent) && len(groupHosts(final)) == 1 {
 		cause := final[0].Error
-		if len(final) < len(r.Hosts) && !r.Started { // once started, other hosts may be about to fail too
+		if len(final) < len(r.Hosts) && !r.Started { // omit host names once started, because more hosts may fail
 			cause = a.joinHostNames(final) + ": " + cause
 		}
 		return cmp.Or(a.print(r, ""), errors.New(cause))
@@ -192,7 +192,7 @@ func (a *app) reportWarmFailure(r adminapi.ImageResult, percent float64) error {
 	return cmp.Or(a.print(r, strings.TrimPrefix(warnings, "\n")), err)
 }
 
-// releaseTimeout limits how long releasing the holds may take, even after Ctrl-C.
+// releaseTimeout is the timeout for removing temporary pins after a failed or interrupted deployment.
 const releaseTimeout = 10 * time.Second
 
 // release removes a failed deployment's temporary pins (holds) and warm-up jobs, and returns the remaining pins.
@@ -210,7 +210,7 @@ func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.P
 	return slices.DeleteFunc(slices.Clone(pins), isHeld)
 }
 
-// switchTags pins the images in q and merges the outcome into the warm result r. It returns the warnings to print.
+// switchTags pins the tags in q to their new digests and updates r with the result. It returns the warnings to print.
 func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.ImageResult) (string, error) {
 	pinned, err := a.imageCommand(ctx, imageapi.SetPin, q)
 	if err != nil {
@@ -227,10 +227,10 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.Im
 	return missedPinLine(r.Result) + warnings, nil
 }
 
-// switchExitError returns errDegraded if a pin is not in effect on some host or, with inEngines, if an engine still has
-// the old digest.
+// switchExitError returns errDegraded if a pin is not in effect on every host. If inEngines is set, it also returns
+// errDegraded if an engine still has the old digest.
 func switchExitError(r imageapi.Result, inEngines bool) error {
-	if inEngines && len(engineWarnings(r)) > 0 { // with --engine, no host should still need to pull
+	if inEngines && len(engineWarnings(r)) > 0 { // with --engine, every engine should already have the new digest
 		return errDegraded
 	}
 	return pinExitError(r)
@@ -238,7 +238,8 @@ func switchExitError(r imageapi.Result, inEngines bool) error {
 
 var errTooFewHosts = errors.New("too few hosts can preload the images")
 
-// hasTooFewHosts reports whether permanent errors make the required percentage of ready hosts unattainable.
+// hasTooFewHosts reports whether so many hosts have failed permanently that the required percentage can no longer be
+// reached.
 func hasTooFewHosts(r imageapi.Result, percent float64) bool {
 	final := len(permanentlyFailedHosts(r))
 	return final > 0 && !imageapi.Enough(len(r.Hosts)-final, len(r.Hosts), percent)
@@ -248,8 +249,8 @@ func permanentlyFailedHosts(r imageapi.Result) []imageapi.Host {
 	return slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool { return !h.Final })
 }
 
-// awaitHosts shows the progress on stderr until q.Percent of the hosts are ready. It returns the latest progress, even
-// if it returns an error.
+// awaitHosts waits until q.Percent of the hosts are ready, showing progress on stderr. It returns the most recent
+// result, even on error.
 func (a *app) awaitHosts(
 	ctx context.Context, q imageapi.Request, last adminapi.ImageResult,
 ) (adminapi.ImageResult, error) {
@@ -302,7 +303,7 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 	out.WriteString("The images are in Pullonce's cache, but not yet in the engines. On each host, run:\n")
 	for _, i := range r.Images {
 		isPinned := slices.ContainsFunc(r.Pins, func(pin imageapi.Pin) bool { return pin.Name == i.Name })
-		if repository, _, _ := strings.Cut(i.Pull, "@"); isPinned { // a pull by digest does not move the engine's tag
+		if repository, _, _ := strings.Cut(i.Pull, "@"); isPinned { // pull by tag to update the engine's tag
 			fmt.Fprintf(&out, "    docker pull %s:%s\n", printable(repository), i.Name.Tag)
 		} else {
 			fmt.Fprintf(&out, "    docker pull %s\n", printable(i.Pull))
@@ -311,7 +312,6 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 	return out.String()
 }
 
-// readyLine formats the number of ready hosts and the download progress across all hosts.
 func readyLine(r imageapi.Result) string {
 	var bytes, total int64
 	for _, h := range r.Hosts {
@@ -321,7 +321,7 @@ func readyLine(r imageapi.Result) string {
 		r.Ready(), plural(len(r.Hosts), "host"), formatSize(bytes), formatSize(total))
 }
 
-// hostState describes h as "ready", or by its error, current step or download progress.
+// hostState returns a short status for h: "ready", an error, the current step, or the download progress.
 func hostState(h imageapi.Host) string {
 	if h.Ready {
 		return "ready"
@@ -338,7 +338,8 @@ const (
 	progressInterval = 5 * time.Second
 )
 
-// A warmDisplay shows the progress of hosts: as bars on a terminal, and otherwise as lines.
+// A warmDisplay shows the progress of a warm command. It draws progress bars on a terminal, and otherwise prints a
+// summary line periodically.
 type warmDisplay struct {
 	w             io.Writer
 	withHostNames func(id string) string
@@ -375,7 +376,7 @@ func (d *warmDisplay) show(r imageapi.Result) {
 		slices.SortStableFunc(hosts, func(a, b imageapi.Host) int { return filled(a) - filled(b) })
 		hosts = hosts[:maxBars]
 	}
-	for _, h := range hosts { // at most 78 columns: erase cannot handle lines that wrap
+	for _, h := range hosts { // keep lines within 78 columns, because erase cannot handle wrapped lines
 		_, _ = fmt.Fprintf(d.w, "%-28.28s %s%s %.24s\n", printable(d.withHostNames(h.ID)),
 			strings.Repeat("█", filled(h)),
 			strings.Repeat("░", barWidth-filled(h)), printable(hostState(h)))

@@ -22,11 +22,11 @@ func printBanner(w io.Writer, n *node.Node, cfg node.Config) {
 	}
 }
 
-// serviceVariable is a variable that systemd sets for services.
+// serviceVariable is an environment variable that systemd sets for every service.
 const serviceVariable = "INVOCATION_ID"
 
-// bannerText returns p2pd's startup message: what the node mirrors, and how to pull through it with Docker.
-// address is where clients on this host reach the registry.
+// bannerText returns p2pd's startup message, which lists the mirrored registries and explains how to use them with
+// Docker. address is the registry address for local clients.
 func bannerText(name, address string, cfg node.Config) string {
 	defaultUpstream := cfg.Registry.Names.Default
 	text := fmt.Sprintf("Pullonce node %s is mirroring %s at http://%s (data directory: %s).\n\n",

@@ -15,9 +15,9 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// newCheck returns the hidden command "p2pd check", which p2pctl config check runs. It validates the configuration
-// without starting the node, prints a JSON array of config.Problem, and exits with 0 even if it finds problems. With
-// the "ports" argument, it also reports port conflicts.
+// newCheck returns the hidden command "p2pd check", which is used by p2pctl config check. The command validates the
+// configuration without starting the node, and prints a JSON array of config.Problem values. Its exit code is 0 even if
+// it finds problems. With the "ports" argument, it also reports port conflicts.
 func newCheck(stdout io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:       "check [ports]",
@@ -48,8 +48,8 @@ func newCheck(stdout io.Writer) *cobra.Command {
 	return cmd
 }
 
-// checkTokenFile returns an error if the file contains an invalid token. The node would still start, so that pulls keep
-// working. A missing token is not an error, because it can be added later.
+// checkTokenFile returns an error if the file contains an invalid token. An invalid token does not prevent the node
+// from starting, because pulls must keep working. A missing token is not an error, because it can be added later.
 func checkTokenFile(path string) error {
 	raw, _ := os.ReadFile(path)
 	if len(bytes.TrimSpace(raw)) == 0 {

@@ -29,7 +29,6 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-// Exit codes.
 const (
 	exitOK     = 0
 	exitFailed = 1
@@ -40,13 +39,14 @@ const (
 // could double memory use at the expense of the host's workload.
 const gcPercent = 30
 
-// gcBallast is the size in bytes of a heap ballast, which is never touched and so uses no physical memory. It allows
-// about 10 MiB of garbage between collections. Without it, a new node runs a dozen collections during its first pull,
-// which account for a third of the pull's CPU time.
+// gcBallast is the size in bytes of a heap ballast, an unused allocation that makes garbage collection less frequent.
+// The ballast uses no physical memory and lets about 10 MiB of garbage accumulate between collections. Without it, a
+// new node spends a third of the CPU time for its first pull on garbage collection.
 const gcBallast = 32 << 20
 
-// ballastBytes is the size of a second ballast, allocated before the node opens, that allows about 5 MiB more garbage.
-// Without it, a node with a small heap collects after every MiB, which adds latency.
+// ballastBytes is the size of a second heap ballast, which is allocated before the node opens. It lets another 5 MiB or
+// so of garbage accumulate. Without it, a node with a small heap would run a collection for every MiB allocated, which
+// adds latency.
 const ballastBytes = 16 << 20
 
 func main() {
@@ -56,9 +56,9 @@ func main() {
 	os.Exit(code)
 }
 
-// run executes p2pd until it finishes or ctx is cancelled, and prints any error to stderr. It returns exitOK on
-// success; exitUsage for invalid arguments, configuration or trust setup, or a port conflict on first start; and
-// exitFailed otherwise.
+// run runs p2pd until it finishes or ctx is cancelled, prints any error to stderr, and returns the exit code. The code
+// is exitUsage if the arguments, configuration or trust setup are invalid, or if there is a port conflict on first
+// start. Other errors result in exitFailed.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	cmd := newCommand(stdout, stderr)
 	cmd.SetArgs(args)
@@ -79,8 +79,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 // errUsage marks command-line errors.
 var errUsage = errors.New("see p2pd --help")
 
-// errFirstStart stops systemd from restarting a new node after a port conflict. Otherwise, the node could take over the
-// port while the other program is restarting.
+// errFirstStart marks a port conflict on a node's first start. It results in exitUsage, so that systemd does not
+// restart p2pd. With automatic restarts, p2pd could take the port while the program that owns it is restarting.
 var errFirstStart = errors.New("p2pd will not retry automatically: resolve the port conflict, then start it again")
 
 const examples = `  p2pd --data-dir ./.p2pd
@@ -120,8 +120,9 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	return cmd
 }
 
-// runNode runs the node until ctx is done, reopening it whenever its token or address changes. The registry sockets
-// stay open in between, so no connections are refused. reread loads the current configuration from disk.
+// runNode runs the node until ctx is done, reopening it whenever its token or address changes. The registry's listening
+// sockets stay open while the node reopens, so no connections are refused. The reread function loads the current
+// configuration from disk.
 func runNode(
 	ctx context.Context, cfg config.Config, reread func() (config.Config, error), stdout, stderr io.Writer,
 ) error {
@@ -132,7 +133,7 @@ func runNode(
 	}
 	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
-	if manager.socket != "" { // when p2pd runs as a service, the host's engine is expected to use it
+	if manager.socket != "" { // under systemd, let the node check that the host's engine uses the mirror
 		cfg.Node.HostFiles = os.DirFS("/")
 	}
 	if dir := os.Getenv(engineconfig.HostsDirEnv); dir != "" {
@@ -141,7 +142,7 @@ func runNode(
 	if listen, err := netip.ParseAddrPort(cfg.Node.PeerListen); err == nil {
 		cfg.Node.Network = hostnet.OS{Source: listen.Addr(), Cluster: cfg.ClusterDNS}
 	}
-	probing := cfg // a copy for port checks, whose sockets the manager does not retain
+	probing := cfg // port checks use a copy of cfg, so that the manager does not keep their sockets open
 	probing.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
 		return manager.newListener(ctx, network, address)
 	}
@@ -164,7 +165,7 @@ func runNode(
 		if ctx.Err() != nil {
 			return nil
 		}
-		err = serve(ctx, cfg, manager, r, io.Discard, stderr) // do not repeat the greeting
+		err = serve(ctx, cfg, manager, r, io.Discard, stderr) // print the banner only once
 	}
 	if err != nil {
 		manager.release()
@@ -172,16 +173,18 @@ func runNode(
 	return annotateStartupError(ctx, probing, err)
 }
 
-// load returns the configuration from the flags of cmd, the environment and the file. The error is a *config.Error.
+// load reads the configuration from the command-line flags, the environment and the configuration file. Any error is of
+// type *config.Error.
 func load(cmd *cobra.Command) (config.Config, error) {
 	cfg, err := config.Load(config.FromProcess().FromFlags(cmd.Flags()))
 	cfg.Node.Version = version.String()
 	return cfg, err
 }
 
-// serve opens a node, prints the greeting, and runs the node until ctx is done, in which case it returns nil. It also
-// tunes the garbage collector and scheduler, notifies systemd, and reloads credentials on SIGHUP or a file change. If
-// it returns node.ErrRestart, the caller should call it again.
+// serve opens a node, prints the banner, and runs the node until ctx is done. It also tunes the garbage collector and
+// scheduler, notifies systemd, and reloads credentials on SIGHUP or a file change.
+//
+// It returns nil after a normal shutdown. If it returns node.ErrRestart, the caller should call it again.
 func serve(
 	ctx context.Context, cfg config.Config, manager *serviceManager, r reloader, stdout, stderr io.Writer,
 ) error {
@@ -208,8 +211,9 @@ func serve(
 	return n.Run(ctx)
 }
 
-// annotateStartupError adds detail to a startup error: the process that has locked the data directory, or the full list
-// of addresses in use. Other errors are returned unchanged. The node must be closed.
+// annotateStartupError adds detail to a startup error. If the data directory is locked, it identifies the process that
+// holds the lock. If an address is in use, it lists all conflicting addresses. Other errors are returned unchanged. The
+// node must already be closed.
 func annotateStartupError(ctx context.Context, cfg config.Config, err error) error {
 	if locked, ok := errors.AsType[*blobstore.LockedError](err); ok {
 		return fmt.Errorf("another p2pd (pid %d) is already using the data directory %s", locked.PID, locked.Dir)
@@ -222,8 +226,8 @@ func annotateStartupError(ctx context.Context, cfg config.Config, err error) err
 	return err
 }
 
-// newLogger returns a logger that writes text to a terminal and JSON to everything else, unless the configuration sets
-// the format.
+// newLogger returns a logger that writes to w in the configured format. The "auto" format is text if w is a terminal,
+// and JSON otherwise.
 func newLogger(cfg config.Log, w io.Writer) *slog.Logger {
 	options := &slog.HandlerOptions{Level: cfg.Level}
 	autoJSON := cfg.Format == "auto" && !isTerminal(w)

@@ -23,29 +23,29 @@ import (
 const (
 	// fdStoreName is the name of the registry's sockets in systemd's file descriptor store.
 	fdStoreName = "registry"
-	// restartTimeout is how long clients may wait for a process that is starting. After that, their connections are
-	// closed so that they fall back to the upstream. dockerd waits for 15 s.
+	// restartTimeout is how long clients may wait for p2pd to restart. After the timeout, their connections are closed
+	// so that they fall back to the upstream. It is shorter than dockerd's own timeout of 15 seconds.
 	restartTimeout = 10 * time.Second
 )
 
-// A serviceManager tells systemd the state of this process (sd_notify(3)), and keeps the registry's listening sockets
-// while p2pd restarts. Clients that connect in between are served by the next process.
+// A serviceManager reports the process state to systemd (see sd_notify(3)) and keeps the registry's listening sockets
+// open across restarts. Clients that connect during a restart are served by the next process.
 //
-// The sockets are in systemd's file descriptor store only while a node is serving, so that the kernel closes them if a
-// start fails for any reason, and clients fall back to the upstream immediately. systemd itself empties the store after
-// systemctl stop.
+// The sockets are preserved in systemd's file descriptor store. A new process removes them from the store and puts them
+// back only when its node is ready. If startup fails, the kernel therefore closes the sockets, and clients fall back to
+// the upstream immediately. systemd itself empties the store after systemctl stop.
 type serviceManager struct {
 	socket string // systemd notification socket; empty without systemd
 	log    *slog.Logger
 
 	mu      sync.Mutex
-	sockets map[string]*net.TCPListener // by address; node.Open gets duplicates
+	sockets map[string]*net.TCPListener // keyed by address; listen returns duplicates of these
 	timer   *time.Timer                 // closes inherited sockets if startup takes too long
 }
 
-// newServiceManager takes over the previous process's listening sockets from systemd's store. They are closed unless
-// listen is called within restartTimeout. Without systemd, sockets are preserved only while this process reopens its
-// node.
+// newServiceManager returns a serviceManager that inherits the previous process's listening sockets from systemd. It
+// closes these sockets unless listen is called within restartTimeout. Without systemd, sockets are preserved when the
+// node reopens, but not when the process restarts.
 func newServiceManager(log *slog.Logger) *serviceManager {
 	m := &serviceManager{socket: os.Getenv("NOTIFY_SOCKET"), log: log, sockets: make(map[string]*net.TCPListener)}
 	for _, file := range activation.Files(true) {
@@ -60,9 +60,9 @@ func newServiceManager(log *slog.Logger) *serviceManager {
 	return m
 }
 
-// listen is like net.Listen, but reuses the previous node's socket on the address, if there is one. It keeps the socket
-// in m and returns a duplicate, so closing the result does not free the port. It also stops the timer that closes
-// inherited sockets.
+// listen is like net.Listen, but reuses an existing socket for address if m has one. It returns a duplicate of the
+// socket, so the port stays open when the caller closes the listener. It also stops the timer that closes inherited
+// sockets.
 func (m *serviceManager) listen(ctx context.Context, network, address string) (net.Listener, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -72,8 +72,8 @@ func (m *serviceManager) listen(ctx context.Context, network, address string) (n
 		if err != nil {
 			return nil, err
 		}
-		// Without IPv6, [::] becomes 0.0.0.0, which may match an inherited socket. Reuse that socket, because the
-		// kernel would otherwise split connections between the two.
+		// On a host without IPv6, listening on [::] binds 0.0.0.0, so an inherited socket may exist under that address.
+		// Use the inherited socket, because the kernel would otherwise distribute connections across both sockets.
 		if actual := l.Addr().String(); m.sockets[actual] != nil {
 			_ = l.Close()
 			l = m.sockets[actual]
@@ -94,8 +94,9 @@ func (m *serviceManager) newListener(ctx context.Context, network, address strin
 	return (&net.ListenConfig{Control: m.setReusePort}).Listen(ctx, network, address)
 }
 
-// setReusePort lets a socket share its port with other sockets of the same user. It does so only under systemd, because
-// elsewhere it would merely hide a second node on the port.
+// setReusePort enables SO_REUSEPORT, so that the socket can share its port with the reservation made by "p2pd reserve".
+// Without systemd it does nothing, because there is no reservation and the option would only let two nodes use the same
+// port by accident.
 func (m *serviceManager) setReusePort(_, _ string, socket syscall.RawConn) (err error) {
 	if m.socket == "" {
 		return nil
@@ -103,15 +104,15 @@ func (m *serviceManager) setReusePort(_, _ string, socket syscall.RawConn) (err 
 	closed := socket.Control(func(fd uintptr) {
 		err = errors.Join(
 			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
-			// With SO_REUSEADDR, the node would start even if another user had bound the port in order to take it over
-			// when the node stops.
+			// Disable SO_REUSEADDR, so that startup fails if another user has bound the port. That user could otherwise
+			// take over the port when the node stops.
 			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 0),
 		)
 	})
 	return errors.Join(closed, err)
 }
 
-// release closes the sockets and removes them from systemd's store. It is called when no node can serve.
+// release closes the sockets and removes them from systemd's store. It is called when the node has failed.
 func (m *serviceManager) release() {
 	m.send("FDSTOREREMOVE=1\nFDNAME=" + fdStoreName)
 	m.closeSockets()
@@ -135,9 +136,9 @@ func (m *serviceManager) closeSockets() {
 	clear(m.sockets)
 }
 
-// monitor waits until n is ready, then notifies systemd and passes it the registry sockets. If the watchdog is enabled,
-// follow sends heartbeats until ctx is done. It skips them while the registry is unresponsive, so that systemd restarts
-// the process.
+// monitor waits until n is ready, then notifies systemd and passes it the registry sockets. If the systemd watchdog is
+// enabled, monitor sends heartbeats until ctx is done. It skips heartbeats while the registry is unresponsive, so that
+// systemd restarts the process.
 func (m *serviceManager) monitor(ctx context.Context, n *node.Node) {
 	if m.socket == "" {
 		return
@@ -169,8 +170,8 @@ func (m *serviceManager) monitor(ctx context.Context, n *node.Node) {
 	}
 }
 
-// ready notifies systemd that the node is ready, and saves the sockets for addresses in the file descriptor store. It
-// closes all other sockets.
+// ready notifies systemd that the node is ready. It saves the sockets that listen on the given addresses in systemd's
+// file descriptor store, and closes all other sockets.
 func (m *serviceManager) ready(addresses []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -194,12 +195,13 @@ func (m *serviceManager) reload(n *node.Node, f func()) {
 	case <-n.Ready():
 		m.send(daemon.SdNotifyReloading)
 		defer m.send(daemon.SdNotifyReady)
-	default: // systemd is still waiting for the first READY
+	default: // do not notify systemd before the node is ready
 	}
 	f()
 }
 
-// send sends a message with file descriptors to systemd. It only logs errors, because the node works without systemd.
+// send sends state and any file descriptors to systemd. Errors are logged rather than returned, because the node can
+// run without systemd.
 func (m *serviceManager) send(state string, files ...int) {
 	if m.socket == "" {
 		return
@@ -228,8 +230,9 @@ func notify(socket, state string, files ...int) error {
 	return errors.Join(sent, err)
 }
 
-// isResponsive reports whether the registry at address responds to GET /v2/ in time, with any status. A connection that
-// the registry closes or resets counts as a response: the node is alive, but at its connection limit.
+// isResponsive reports whether the registry at address responds to GET /v2/ within the given time. Any status code is
+// accepted. A closed or reset connection is also accepted, because it means that the node is running but has reached
+// its connection limit.
 func isResponsive(ctx context.Context, address string, within time.Duration) bool {
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()

@@ -28,8 +28,9 @@ type foreignSockets struct {
 	blocked []netip.AddrPort
 }
 
-// readForeignSockets returns the sockets not owned by the p2pd user, or none if that user does not exist. It reads
-// /proc because a test listen would also conflict with the running node and its port reservation.
+// readForeignSockets returns the sockets that belong to users other than p2pd. The result is empty if the p2pd user
+// does not exist. It reads /proc instead of trying to listen on each port, because listening would also fail on ports
+// that the node itself uses or has reserved.
 func readForeignSockets(cfg node.Config) (found foreignSockets) {
 	service, err := user.Lookup("p2pd")
 	if err != nil {
@@ -63,7 +64,7 @@ func readForeignSockets(cfg node.Config) (found foreignSockets) {
 	return found
 }
 
-// unreservable returns the addresses whose reservation would fail because they are in use.
+// unreservable returns the addresses that cannot be reserved because they are already in use.
 func unreservable(addresses []string) (found []netip.AddrPort) {
 	for _, address := range addresses {
 		a := netip.MustParseAddrPort(address)
@@ -77,7 +78,7 @@ func unreservable(addresses []string) (found []netip.AddrPort) {
 	return found
 }
 
-// conflicts returns a problem for each key of cfg whose port is taken.
+// conflicts returns a problem for each port in cfg that another program is using.
 func (s foreignSockets) conflicts(cfg node.Config) (problems []config.Problem) {
 	registry := hostnet.WithLocalhost(cfg.Registry.Listen...)
 	for _, c := range []struct {
@@ -107,10 +108,10 @@ func (s foreignSockets) conflicts(cfg node.Config) (problems []config.Problem) {
 	return problems
 }
 
-// takenPort returns the port of the first address that overlaps a taken one, or 0.
+// takenPort returns the port of the first address that conflicts with an entry in taken, or 0 if there is no conflict.
 func takenPort(addresses []string, taken []netip.AddrPort) uint16 {
 	for _, address := range addresses {
-		wanted, _ := netip.ParseAddrPort(address) // an unset key yields port 0
+		wanted, _ := netip.ParseAddrPort(address) // an empty address yields port 0
 		for _, other := range taken {
 			overlaps := covers(wanted.Addr(), other.Addr()) || covers(other.Addr(), wanted.Addr())
 			if overlaps && wanted.Port() == other.Port() {
@@ -121,7 +122,7 @@ func takenPort(addresses []string, taken []netip.AddrPort) uint16 {
 	return 0
 }
 
-// covers reports whether a socket that is bound to a also gets the traffic for b.
+// covers reports whether a socket bound to address a also receives traffic sent to address b.
 func covers(a, b netip.Addr) bool {
 	if a == netip.IPv4Unspecified() {
 		return b.Is4()

@@ -28,7 +28,8 @@ func newProxy(stderr io.Writer) *cobra.Command {
 	}
 }
 
-// runProxy serves dockerd until ctx is done. After SIGHUP, it returns once it is idle, and systemd restarts it.
+// runProxy runs the HTTPS proxy for dockerd until ctx is done. After a SIGHUP, it returns as soon as the proxy is idle,
+// so that systemd can restart it.
 func runProxy(ctx context.Context, stderr io.Writer) error {
 	hangups := make(chan os.Signal, 1)
 	signal.Notify(hangups, syscall.SIGHUP)

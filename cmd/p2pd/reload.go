@@ -15,19 +15,19 @@ import (
 )
 
 const (
-	// debounceDelay is how long the watched directories must be quiet before the files are checked, because programs
-	// replace a file in several steps.
+	// debounceDelay is how long to wait after the last file system event before checking the files. The delay is needed
+	// because programs often replace a file in several steps.
 	debounceDelay = 200 * time.Millisecond
-	// maxDebounceDelay is the longest delay between a change and the check of the files.
+	// maxDebounceDelay is the maximum time that a continuous stream of events can postpone the check.
 	maxDebounceDelay = 2 * time.Second
 )
 
-// A reloader calls reload after SIGHUP, and when one of the files changes.
+// A reloader calls its reload function on SIGHUP and whenever a watched file changes.
 type reloader struct {
-	files       []string         // paths to watch; they need not exist
-	hangups     <-chan os.Signal // SIGHUP
+	files       []string // paths to watch; they need not exist
+	hangups     <-chan os.Signal
 	reload      func()
-	afterSignal func() // runs after the reload for a SIGHUP
+	afterSignal func() // called after each reload triggered by SIGHUP
 	log         *slog.Logger
 }
 
@@ -93,9 +93,11 @@ func reportChanges(log *slog.Logger, running config.Config, reread func() (confi
 	}
 }
 
-// watch returns a channel of events for the files' directories, and a function that stops watching. It watches
-// directories because files are often replaced by a rename or, in Kubernetes, a symlink swap. It logs a warning for
-// each directory that cannot be watched. changes is nil if there are no files or no watcher can be created.
+// watch starts watching the directories that contain r.files. It returns an event channel and a function that stops the
+// watcher. The channel is nil if there are no files or the watcher cannot be created.
+//
+// It watches directories rather than files, because files are often replaced by a rename or, in Kubernetes, a symlink
+// swap.
 func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, stop func()) {
 	dirs := r.directories()
 	if len(dirs) == 0 {
@@ -112,7 +114,7 @@ func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, st
 		}
 	}
 	drained := make(chan struct{})
-	go func() { // an error means that events were lost; the next event triggers a full check
+	go func() { // errors indicate lost events; logging is enough, because the next event rechecks all files
 		defer close(drained)
 		for err := range w.Errors {
 			r.warn(ctx, "", err)

@@ -23,12 +23,12 @@ func newReserve() *cobra.Command {
 	}
 }
 
-// reserve binds a socket to each registry address and saves the sockets in systemd's file descriptor store. This keeps
-// other users off the ports while p2pd is stopped, because engines trust any process that listens there. The sockets do
-// not listen, so the kernel still refuses connections.
+// reserve binds a socket to each registry address and saves the sockets in systemd's file descriptor store. This
+// prevents other users from listening on those ports while p2pd is stopped. Engines would trust any process that
+// listened there. The sockets do not listen, so the kernel still refuses connections.
 //
-// The new sockets replace any previous reservation. On error, the previous sockets are also kept, because engines may
-// still use their addresses.
+// On success, the new sockets replace the previous reservation. On error, the previous reservation also stays in place,
+// because engines may still use its addresses.
 func reserve(systemd string) error {
 	addresses, failure := config.RegistryAddresses(config.FromProcess())
 	var sockets []int // closed when the process exits
@@ -36,7 +36,7 @@ func reserve(systemd string) error {
 		socket, err := bindReserved(netip.MustParseAddrPort(address))
 		if err == nil {
 			sockets = append(sockets, socket)
-		} else if !errors.Is(err, syscall.EAFNOSUPPORT) { // without IPv6, no process can listen on ::1
+		} else if !errors.Is(err, syscall.EAFNOSUPPORT) { // if IPv6 is disabled, there is no need to reserve ::1
 			failure = errors.Join(failure, fmt.Errorf("reserve %s: %w", address, err))
 		}
 	}

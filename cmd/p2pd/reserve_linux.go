@@ -7,11 +7,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// bindReserved returns a TCP socket that is bound to an address, but does not listen. While it is open, only a socket
-// of the same user with SO_REUSEPORT can listen on that address, or on the wildcard address with that port.
+// bindReserved returns a TCP socket that is bound to a but is not listening. While the socket is open, another socket
+// can listen on that address only if it belongs to the same user and sets SO_REUSEPORT. The same restriction applies to
+// the wildcard address on that port.
 //
-// The socket must never have SO_REUSEADDR, not even during the bind. Linux remembers that for the port, and then lets
-// any other user listen by setting both options.
+// Never set SO_REUSEADDR on the socket, even temporarily. Linux records the option for the port at bind time, and then
+// lets any user listen on the port by setting both SO_REUSEADDR and SO_REUSEPORT.
 func bindReserved(a netip.AddrPort) (socket int, err error) {
 	family := unix.AF_INET6
 	var address unix.Sockaddr = &unix.SockaddrInet6{Addr: a.Addr().As16(), Port: int(a.Port())}

@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// timeSlice is the shortest time slice that Linux grants.
+// timeSlice is the shortest scheduler time slice that Linux allows.
 const timeSlice = 100 * time.Microsecond
 
 // requestShortTimeSlices asks the kernel to schedule this process in shorter, more frequent time slices. This reduces
@@ -20,7 +20,7 @@ const timeSlice = 100 * time.Microsecond
 // Linux supports this since 6.12; older kernels ignore the request.
 func requestShortTimeSlices() error {
 	done := map[string]bool{}
-	for before := -1; before != len(done); { // repeat, because a thread may spawn another before it is updated
+	for before := -1; before != len(done); { // repeat to catch threads created during the previous pass
 		before = len(done)
 		threads, err := os.ReadDir("/proc/self/task")
 		if err != nil {

@@ -20,8 +20,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// containerd is the driver for containerd with its CRI plugin. Because CRI cannot tag images, it uses containerd's own
-// API for that.
+// containerd is the driver for containerd. It uses the CRI API for most operations, and containerd's native API for
+// tagging, which CRI does not support.
 type containerd struct {
 	config  engineconfig.Engine // for checking whether containerd uses the node
 	conn    *grpc.ClientConn
@@ -32,7 +32,7 @@ type containerd struct {
 // connectContainerd connects to the CRI socket and returns the driver, or an error if the runtime is not containerd.
 // hostsDir, if set, overrides containerd's config_path.
 func connectContainerd(ctx context.Context, socket, hostsDir string) (driver, error) {
-	const maxResponseBytes = 16 << 20 // as in the kubelet
+	const maxResponseBytes = 16 << 20 // same limit as the kubelet
 	conn, err := grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)))
 	if err != nil {
@@ -111,8 +111,8 @@ func (c containerd) tag(ctx context.Context, i image, name, tag string) error {
 	return c.addName(ctx, i, name+":"+tag)
 }
 
-// addName gives an image an additional name by copying containerd's record of it. It blocks until CRI, which follows
-// containerd's events, knows the name.
+// addName gives an image an additional name by copying its containerd image record. The CRI plugin picks up the change
+// asynchronously, so addName waits until the new name is visible through CRI.
 func (c containerd) addName(ctx context.Context, i image, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -120,7 +120,7 @@ func (c containerd) addName(ctx context.Context, i image, name string) error {
 	if err != nil {
 		return err
 	}
-	// In protobuf, the last value of a field wins.
+	// Rename the record by appending a second name field. Protobuf decoders use the last occurrence of a field.
 	record = protowire.AppendString(protowire.AppendTag(record, 1, protowire.BytesType), name)
 	_, err = c.callImages(ctx, "Update", record)
 	if status.Code(err) == codes.NotFound {
@@ -140,9 +140,11 @@ func (c containerd) addName(ctx context.Context, i image, name string) error {
 	}
 }
 
-// callImages calls a method of containerd's Images service in the CRI namespace. value and the result are the first
-// field of the request and the response: an image name, or an encoded image record, whose own first field is the name.
-// This avoids a dependency on containerd's client.
+// callImages calls a method of containerd's Images service in the CRI namespace. To avoid a dependency on containerd's
+// client library, it sends value as field 1 of the request and returns field 1 of the response.
+//
+// Depending on the method, that field holds an image name or an encoded image record. Field 1 of a record is the image
+// name.
 func (c containerd) callImages(ctx context.Context, method string, value []byte) ([]byte, error) {
 	ctx = metadata.AppendToOutgoingContext(ctx, "containerd-namespace", "k8s.io")
 	var response wrapperspb.BytesValue // decodes only field 1

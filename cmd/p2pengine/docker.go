@@ -15,10 +15,10 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// docker is the driver for Docker, with either of its image stores.
+// docker is the driver for Docker. It supports both the classic and the containerd image store.
 type docker struct {
 	*dockerAPI
-	containerdStore atomic.Bool // if true, an image's ID is its digest
+	containerdStore atomic.Bool // whether Docker uses the containerd image store, where image IDs are digests
 }
 
 func (*docker) name() string { return "docker" }
@@ -45,8 +45,8 @@ func (d *docker) describe(ctx context.Context, m engineconfig.Mirror) (setup, er
 	return s, nil
 }
 
-// names returns Docker's names for repo, starting with one that pulls through the node. Most Docker releases use
-// mirrors only for Docker Hub.
+// names returns the names that Docker may use for repo. Pulling the first name always goes through the node. That name
+// may include the node's address, because most Docker releases support mirrors only for Docker Hub.
 func (*docker) names(s setup, repo oci.Repository) []string {
 	switch {
 	case repo.Upstream == oci.DockerHub && !s.noMirror:

@@ -16,7 +16,7 @@ import (
 // API version works with all Docker releases.
 type dockerAPI struct {
 	transport *http.Transport
-	known     map[string]container // cache by container ID; a container's image never changes
+	known     map[string]container // containers already inspected, by ID; a container's image never changes
 }
 
 // connectDockerAPI returns the driver for Docker or Podman, whichever listens on socket.
@@ -49,8 +49,8 @@ func isNotFound(err error) bool {
 	return ok && apiErr.Status == http.StatusNotFound
 }
 
-// send sends a request and returns the response, whose body the caller closes. An error status is returned as an
-// *apiError.
+// send sends a request to the engine. The caller must close the response body. If the engine responds with an error
+// status, send returns an *apiError.
 func (a *dockerAPI) send(
 	ctx context.Context, method, path string, query url.Values, header http.Header,
 ) (*http.Response, error) {
@@ -84,8 +84,8 @@ func (a *dockerAPI) get(ctx context.Context, path string, result any) error {
 	return json.NewDecoder(r.Body).Decode(result)
 }
 
-// post sends a POST request and reads the streamed response to its end, because a pull reports its error there, after
-// status 200.
+// post sends a POST request and reads the entire streamed response. It returns any error found in the stream, because
+// the engine reports pull failures in the body of a 200 response.
 func (a *dockerAPI) post(ctx context.Context, path string, query url.Values, header http.Header) error {
 	r, err := a.send(ctx, http.MethodPost, path, query, header)
 	if err != nil {

@@ -21,26 +21,25 @@ import (
 type driver interface {
 	// name returns the value for p2pengineapi.Report.Engine.
 	name() string
-	// describe queries the engine's configuration, which can take a second.
+	// describe queries the engine's configuration. The call can take about a second.
 	describe(ctx context.Context, m engineconfig.Mirror) (setup, error)
 	// names returns the engine's user-facing names for repo.
 	names(s setup, repo oci.Repository) []string
 	// inspect looks up an image by name or ID. If the image is not found, the result has an empty ID.
 	inspect(ctx context.Context, name string) (image, error)
-	// containers returns the running containers.
 	containers(ctx context.Context) ([]container, error)
-	// pull blocks until the engine has fetched an image from the node, and has unpacked it.
+	// pull makes the engine pull an image from the node, and blocks until the image is unpacked.
 	pull(ctx context.Context, s setup, wanted oci.Image, grant string) error
 	// tag tags an existing image as name:tag.
 	tag(ctx context.Context, i image, name, tag string) error
 }
 
-// A setup is the configuration of the node and its engine.
+// A setup describes how the local node and the container engine are configured.
 type setup struct {
 	registry   netip.AddrPort // the node's registry address
 	storageDir string
 	noMirror   bool
-	// otherSnapshotter is true if the engine is known not to use the snapshotter of p2pengine.
+	// otherSnapshotter is true if the engine is known to use a snapshotter other than p2pengine's.
 	otherSnapshotter bool
 }
 
@@ -48,11 +47,10 @@ type setup struct {
 type image struct {
 	id          string
 	name        string     // the name or ID that was looked up
-	repoDigests []string   // as name@digest
+	repoDigests []string   // references of the form name@digest
 	digest      oci.Digest // some engines report this even for an image with no names
 }
 
-// A container is a running container.
 type container struct {
 	imageID   string
 	imageName string // as specified when the container was created
@@ -89,7 +87,6 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// knownEngine returns the entry of engineconfig.Engines with the given name.
 func knownEngine(name string) engineconfig.Engine {
 	all := engineconfig.Engines()
 	return all[slices.IndexFunc(all, func(e engineconfig.Engine) bool { return e.Name == name })]
@@ -98,7 +95,8 @@ func knownEngine(name string) engineconfig.Engine {
 // isInactive reports whether err indicates that the engine does not use the node. Other errors are inconclusive.
 func isInactive(err error) bool { return errors.Is(err, engineconfig.ErrInactive) }
 
-// grantName returns the name under which an engine can pull an image with the grant as its password.
+// grantName returns the alias that an engine uses to pull i from the node. Pulls of this alias must supply the order's
+// grant as the password.
 func (s setup) grantName(i oci.Image) string {
 	return p2pengineapi.GrantName(s.registry, i.Repository) + "@" + i.Digest.String()
 }
@@ -106,13 +104,13 @@ func (s setup) grantName(i oci.Image) string {
 // localhost returns the node's address as it appears in image names.
 func (s setup) localhost() string {
 	if !hostnet.IsLocalhost(s.registry.Addr()) {
-		return s.registry.String() // another user could listen on localhost and steal the grant
+		return s.registry.String() // avoid "localhost", where another user could listen and steal the grant
 	}
 	return fmt.Sprintf("localhost:%d", s.registry.Port())
 }
 
-// farmName converts an engine's image name to the farm's form, without the tag. It returns the zero Image if name is
-// not an image name, for example if it is an ID.
+// farmName converts an engine's image name to the canonical name used by the farm, and drops the tag. It returns the
+// zero Image if name is not a valid image name, for example if it is an image ID.
 func (s setup) farmName(name string) oci.Image {
 	address, rest, _ := strings.Cut(name, "/")
 	switch {
@@ -133,7 +131,7 @@ func (s setup) farmName(name string) oci.Image {
 	return i.ByDigest()
 }
 
-// digestsOf returns the digest references for i in the farm's form. There are several if the image was pulled from
+// digestsOf returns the canonical digest references for i. An image has several references if it was pulled from
 // multiple repositories, or if Podman lists both its index and its manifest.
 func (s setup) digestsOf(i image) []oci.Image {
 	var all []oci.Image

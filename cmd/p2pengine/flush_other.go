@@ -2,5 +2,5 @@
 
 package main
 
-// flush does nothing, because on other systems engines keep their images in a virtual machine.
+// flush does nothing. On systems other than Linux, engines store their images in a virtual machine.
 func flush(string) error { return nil }

@@ -108,7 +108,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return code
 }
 
-// serve runs the worker and, with --fast-start, the snapshotter, until ctx is done. With --purge, it only purges.
+// serve runs the worker until ctx is done. With --fast-start, it also runs the snapshotter. With --purge, it instead
+// deletes the fast start data and returns.
 func serve(ctx context.Context, o options, log *slog.Logger) error {
 	if o.purge {
 		return purge(ctx, o)
@@ -135,7 +136,7 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 		o.space.snapshotterDir = o.snapshotter.Dir
 		tasks.Go(func() error { return node.snapshotter.Run(ctx) })
 	}
-	_, _ = daemon.SdNotify(false, daemon.SdNotifyReady) // systemd starts containerd after this
+	_, _ = daemon.SdNotify(false, daemon.SdNotifyReady) // systemd delays starting containerd until this notification
 	newWorker(node, connect, o.space, log).run(ctx)
 	return tasks.Wait()
 }
@@ -146,7 +147,7 @@ type localNode struct {
 	snapshotter *snapshotter.Snapshotter // nil without fast start
 }
 
-// EngineOrders adds the state of the snapshotter to a report, and sends it.
+// EngineOrders adds the snapshotter's state to r, sends the report to the node, and returns the node's orders.
 func (n localNode) EngineOrders(ctx context.Context, r p2pengineapi.Report) (p2pengineapi.Orders, error) {
 	r.FastStart = n.snapshotter != nil
 	if r.FastStart && n.snapshotter.MountError() != nil {

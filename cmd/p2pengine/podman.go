@@ -12,10 +12,10 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// libpod is the path prefix of Podman's native API. Its Docker-compatible API would add docker.io to names.
+// libpod is the path prefix of Podman's native API. The driver uses this API because the Docker-compatible API prepends
+// docker.io to image names.
 const libpod = "/v4.0.0/libpod"
 
-// podman is the driver for Podman.
 type podman struct{ *dockerAPI }
 
 func (podman) name() string { return "podman" }
@@ -47,9 +47,11 @@ func (p podman) inspect(ctx context.Context, name string) (image, error) {
 	return image{id: response.ID, name: name, repoDigests: response.RepoDigests, digest: d}, err
 }
 
-// pull pulls the image under a temporary name that requires the grant as a password, then replaces that name with a tag
-// such as pullonce-9c1e0f3a77b2. The tag is needed because Podman resolves repository@digest only for images that have
-// a name in that repository, and its API cannot add a digest reference.
+// pull pulls the image under a temporary name (see grantName), then replaces that name with a tag such as
+// pullonce-9c1e0f3a77b2.
+//
+// The tag is needed because Podman resolves repository@digest only if the image has a name in that repository, and the
+// Podman API cannot add a digest reference.
 func (p podman) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
 	creds, err := json.Marshal(map[string]string{"username": "p2pengine", "password": grant})
 	if err != nil {

@@ -31,8 +31,9 @@ func purge(ctx context.Context, o options) error {
 	return snapshotter.Purge(ctx, o.snapshotter)
 }
 
-// pruneFastStart removes Docker's own records of snapshots. Docker sees only the containers and the build cache of its
-// current storage driver, so those from before fast start are kept.
+// pruneFastStart removes the stopped containers and build cache that Docker created with fast start enabled. Data from
+// before fast start was enabled is not affected, because Docker prunes only data that belongs to its current storage
+// driver.
 func (d *docker) pruneFastStart(ctx context.Context) error {
 	var info struct{ Driver string }
 	if err := d.get(ctx, "/info", &info); err != nil || info.Driver != engineconfig.Snapshotter {

@@ -28,10 +28,11 @@ func (c spaceCheck) dirs(s setup) []string {
 	return dirs
 }
 
-// check returns an error if a directory that the pull writes to has less than c.factor times compressedBytes free,
-// where compressedBytes is the total size of the image's layers. It also fails while fast start is being turned off.
+// check returns an error if there is not enough disk space to pull an image whose layers total compressedBytes. Each
+// directory that the pull writes to must have c.factor times that size free. check also fails while fast start is being
+// disabled.
 func (c spaceCheck) check(s setup, compressedBytes int64) error {
-	// Otherwise the worker would pull the warmed images again between the purge and the restart.
+	// Reject pulls after a purge, so that the worker does not pull the warmed images again before it is restarted.
 	if c.snapshotterDir != "" && snapshotter.IsPurged(c.snapshotterDir) {
 		return errors.New("cannot pull images while fast start is being turned off: " +
 			"if you did not mean to turn it off, restart p2pengine")

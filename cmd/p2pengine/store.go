@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// A store gives access to the engine's images by their names in the farm.
+// A store provides access to the engine's images by the canonical names that the farm uses.
 type store struct {
 	engine driver
 	setup  setup
@@ -26,8 +26,8 @@ func (s store) find(ctx context.Context, wanted oci.Image) (image, error) {
 	return image{}, nil
 }
 
-// pull pulls an image, and checks that the engine can then find it, because the worker would otherwise repeat the pull
-// in a tight loop.
+// pull pulls an image and verifies that the engine can find it by digest. Without this check, the worker could repeat
+// the pull in a tight loop.
 func (s store) pull(ctx context.Context, wanted oci.Image, grant string) error {
 	if err := s.engine.pull(ctx, s.setup, wanted, grant); err != nil {
 		return err
@@ -39,7 +39,7 @@ func (s store) pull(ctx context.Context, wanted oci.Image, grant string) error {
 	return err
 }
 
-// moveTags points the tags of an order at the image i. It returns the names that it has changed.
+// moveTags points each tag in order.Tags at image i. It returns the full names of the tags that changed.
 func (s store) moveTags(ctx context.Context, i image, order p2pengineapi.Order) (moved []string, err error) {
 	for _, name := range s.engine.names(s.setup, order.Image.Repository) {
 		for _, tag := range order.Tags {
@@ -56,8 +56,8 @@ func (s store) moveTags(ctx context.Context, i image, order p2pengineapi.Order) 
 	return moved, nil
 }
 
-// tags returns the digest that the engine has for each pinned tag, for p2pengineapi.Report.Tags. If the engine has a
-// tag under two names, it reports the one that differs from the pin.
+// tags returns the digest that each pinned tag resolves to in the engine. The engine may store a tag under two
+// repository names. If they disagree, tags reports the digest that differs from the pin.
 func (s store) tags(ctx context.Context, pins []oci.Image) (map[oci.Image]oci.Digest, error) {
 	tags := map[oci.Image]oci.Digest{}
 	for _, pin := range pins {
@@ -78,7 +78,7 @@ func (s store) tags(ctx context.Context, pins []oci.Image) (map[oci.Image]oci.Di
 	return tags, nil
 }
 
-// running counts the running containers of each image, by digest, for p2pengineapi.Report.Running.
+// running returns the number of running containers for each image, keyed by digest reference.
 func (s store) running(ctx context.Context, orders p2pengineapi.Orders) (map[oci.Image]int, error) {
 	containers, err := s.engine.containers(ctx)
 	if err != nil {
@@ -112,8 +112,9 @@ func (s store) running(ctx context.Context, orders p2pengineapi.Orders) (map[oci
 	return counts, nil
 }
 
-// identify returns the best digest reference for i, in the farm's form. It prefers references in repo and, among them,
-// a reference that is listed in planned. repo may be zero. If the image has no digest, neither does the result.
+// identify chooses a canonical digest reference for i. It first narrows the candidates to references in repo, if there
+// are any, and then prefers a reference listed in planned. repo may be the zero value. If the image has no digest, the
+// result's digest is zero.
 func (s store) identify(i image, repo oci.Repository, planned []oci.Image) oci.Image {
 	all := s.setup.digestsOf(i)
 	if len(all) == 0 && repo != (oci.Repository{}) {

@@ -19,27 +19,29 @@ import (
 )
 
 const (
-	// callTimeout limits the total time for a round's engine calls. It also limits each call to the node.
+	// callTimeout limits the total duration of the engine calls in one reconciliation round. It also limits each call
+	// to the node.
 	callTimeout = 30 * time.Second
-	// pullTimeout cancels a hung pull, so that it does not block other images.
+	// pullTimeout limits the duration of a pull, so that a hung pull does not block other images.
 	pullTimeout = time.Hour
 	// nodeRetryDelay is the delay before a failed request for orders is retried.
 	nodeRetryDelay = 2 * time.Second
 	// The delay after a failed pull doubles from minBackoff to maxBackoff.
 	minBackoff, maxBackoff = 5 * time.Second, time.Minute
-	// setupTTL is how long a setup is cached. Querying it is slow, because the engine runs several subprocesses.
+	// setupTTL is how long the engine's configuration is cached. Querying it is slow, because the engine runs several
+	// subprocesses.
 	setupTTL = time.Minute
 )
 
-// A node is the local p2pd, which issues the orders.
+// A node is a client for the local p2pd, which tells the worker which images to pull and tag.
 type node interface {
 	EngineOrders(ctx context.Context, r p2pengineapi.Report) (p2pengineapi.Orders, error)
 	mirror(ctx context.Context) (engineconfig.Mirror, error)
 }
 
-// A worker makes the engine follow the node's orders. It is a reconciliation loop: each round compares the engine with
-// the orders, corrects the differences and reports the result, so that restarts of p2pd, p2pengine or the engine need
-// no special handling. Only a pull outlasts its round.
+// A worker runs the reconciliation loop. In each round, it compares the engine's state with the node's orders, corrects
+// any differences, and reports the result. Restarts of p2pd, p2pengine or the engine therefore need no special
+// handling. Pulls run in the background and can span several rounds.
 type worker struct {
 	node    node
 	connect func(context.Context) (driver, error)
@@ -48,7 +50,7 @@ type worker struct {
 
 	engine      driver // nil until an engine has responded
 	setup       setup
-	setupReadAt time.Time // when setup was read
+	setupReadAt time.Time
 	orders      p2pengineapi.Orders
 	pull        *pull // nil if no pull is in flight
 	failures    map[oci.Image]failure
@@ -65,7 +67,7 @@ type pull struct {
 
 // A failure holds an image's last pull error and retry state.
 type failure struct {
-	text    string // "" while the next attempt runs
+	text    string // error message; empty while a retry is in progress
 	delays  backoff.ExponentialBackOff
 	retryAt time.Time
 }
@@ -84,7 +86,8 @@ func (w *worker) run(ctx context.Context) {
 			w.orders = orders
 			w.logProblem(report.Error)
 		case !errors.Is(err, context.Canceled):
-			// Drop stale orders, which would revert tags that an operator sets manually while the node is down.
+			// Drop the stale orders. Otherwise, the worker would revert any tag that an operator changes manually while
+			// the node is down.
 			w.orders = p2pengineapi.Orders{}
 			w.logProblem(err.Error())
 			_ = sleep.For(ctx, nodeRetryDelay)
@@ -116,8 +119,8 @@ func (w *worker) exchange(ctx context.Context, report p2pengineapi.Report) (p2pe
 	return orders, orders.Validate()
 }
 
-// logProblem logs a problem with the node or the engine once, and logs again when it is resolved. text is "" if there
-// is no problem.
+// logProblem logs a problem with the node or the engine, unless it is the same as the previous problem. An empty text
+// means that the problem has been resolved.
 func (w *worker) logProblem(text string) {
 	switch {
 	case text == w.problem:
@@ -129,7 +132,8 @@ func (w *worker) logProblem(text string) {
 	w.problem = text
 }
 
-// round moves tags, starts or cancels a pull, and returns the state of the engine.
+// round runs one iteration of the reconciliation loop and returns a report for the node. It may move tags, and start or
+// cancel a pull.
 func (w *worker) round(ctx context.Context) p2pengineapi.Report {
 	w.collectPull()
 	report, err := w.reconcile(ctx)
@@ -161,7 +165,7 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 		if err != nil {
 			return p2pengineapi.Report{}, err
 		}
-		beingPulled := w.pull != nil && w.pull.image == order.Image // it may not have its final names yet
+		beingPulled := w.pull != nil && w.pull.image == order.Image // pull may still be renaming the image
 		if found.id == "" || beingPulled {
 			report.Images[order.Image] = p2pengineapi.ImageState{Error: w.failures[order.Image].text}
 			continue
@@ -185,7 +189,7 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 	return report, err
 }
 
-// refreshSetup connects to the engine, and rereads the setup if it has expired.
+// refreshSetup reloads w.setup if it is older than setupTTL, connecting to the engine first if necessary.
 func (w *worker) refreshSetup(ctx context.Context) error {
 	if time.Since(w.setupReadAt) < setupTTL {
 		return nil
@@ -247,7 +251,8 @@ func (w *worker) collectPull() {
 	w.log.Warn("cannot pull an image", name, slog.Any("error", p.err))
 }
 
-// startPull starts the first pull that is due, unless one is in flight. It clears the error of that image in states.
+// startPull starts pulling the first missing image that is ready to be pulled, and clears that image's error in states.
+// It does nothing if a pull is already in progress.
 func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineapi.ImageState) {
 	next := slices.IndexFunc(w.orders.Images, func(o p2pengineapi.Order) bool {
 		return o.Pull && !states[o.Image].Present && !time.Now().Before(w.failures[o.Image].retryAt)
@@ -274,8 +279,9 @@ func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineap
 			p.err = s.pull(ctx, order.Image, grant)
 		}
 		if p.err == nil {
-			// Flush now, or the first container would wait for these writes, because unmounting overlayfs syncs the
-			// underlying file system. Errors are ignored because this is only an optimization.
+			// Flush the pulled data to disk now. Unmounting overlayfs syncs the underlying file system, so the first
+			// container would otherwise have to wait for these writes. Errors are ignored because this is only an
+			// optimization.
 			for _, dir := range w.space.dirs(s.setup) {
 				_ = flush(dir)
 			}

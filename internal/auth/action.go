@@ -8,7 +8,7 @@ import (
 // An Action is something that a client can do with a repository.
 type Action uint8
 
-// The actions, which can be combined with |.
+// Actions are bit flags and can be combined with |.
 const (
 	Read   Action = 1 << iota // pull manifests and blobs, list tags and referrers
 	Write                     // push and mount

@@ -8,32 +8,31 @@ import (
 
 // A Caller describes the client of a request, based on its connection and headers.
 type Caller struct {
-	// Authorization is the credential that the client has sent; "" if it has sent none.
+	// Authorization is the client's credential, or empty if it sent none.
 	Authorization Credential
 	// Local reports whether the request came over loopback.
 	Local bool
-	// UsesFarmName reports whether the client used the farm's own name for this registry. Only then may the farm
-	// challenge it for a password, because under any other name the client may be using the farm as a mirror and would
-	// send its password for the mirrored registry.
+	// UsesFarmName reports whether the client addressed this registry by the farm's name. If not, the client must not
+	// be challenged for a password: it may be using the farm as a mirror, and would reply with its password for the
+	// mirrored registry.
 	UsesFarmName bool
-	// Granted reports whether the client presented the grant of this host's p2pengine for the repository of its
-	// request.
+	// Granted reports whether the request carries a secret that was issued to this host's p2pengine for the requested
+	// repository.
 	Granted bool
-	// Address is the client's address; the zero Addr if it is not known.
+	// Address is the client's IP address, or the zero Addr if unknown.
 	Address netip.Addr
-	// Arrived is when the client's request arrived; zero if it is not known.
+	// Arrived is the time at which the request arrived, or zero if unknown.
 	Arrived time.Time
 }
 
 type callerKey struct{}
 
-// WithCaller returns a context that carries c, for CallerOf.
+// WithCaller returns a copy of ctx that carries c. Use CallerOf to retrieve it.
 func WithCaller(ctx context.Context, c Caller) context.Context {
 	return context.WithValue(ctx, callerKey{}, c)
 }
 
-// CallerOf returns the Caller that WithCaller has stored in ctx. Without WithCaller it returns a
-// local Caller without a credential.
+// CallerOf returns the Caller stored in ctx by WithCaller. If there is none, it returns an anonymous local Caller.
 func CallerOf(ctx context.Context) Caller {
 	if c, ok := ctx.Value(callerKey{}).(Caller); ok {
 		return c

@@ -7,14 +7,14 @@ import (
 	"strings"
 )
 
-// MaxCredential is the largest size of a Credential in bytes. Real tokens are smaller.
+// MaxCredential is the maximum size of a Credential in bytes. It is larger than any token seen in practice.
 const MaxCredential = 16 << 10
 
 // A Credential is the value of an Authorization header: "Basic" or "Bearer", a space, and the secret. Logs and error
 // messages show it as "[secret]". Convert it to string to use it.
 type Credential string
 
-// The errors of ParseCredential. Neither includes the credential.
+// Errors returned by ParseCredential. They never include the credential.
 var (
 	// ErrMalformed reports that the credential violates the syntax of its scheme.
 	ErrMalformed = errors.New("malformed Authorization header")
@@ -22,9 +22,9 @@ var (
 	ErrScheme = errors.New("unsupported authorization scheme: expected Basic or Bearer")
 )
 
-// ParseCredential parses the value of an Authorization header, strictly by RFC 7617 (Basic) and RFC 6750 (Bearer). It
-// normalizes the scheme's case and the spaces after it, so that equal credentials are equal values. The error is
-// ErrScheme or ErrMalformed. It does not check whether the credential is valid for any user.
+// ParseCredential parses an Authorization header value according to RFC 7617 (Basic) or RFC 6750 (Bearer). It
+// normalizes the scheme's case and the spaces after it, so results can be compared with ==. It checks only the syntax,
+// and returns ErrScheme or ErrMalformed for invalid input.
 func ParseCredential(text string) (Credential, error) {
 	scheme, rest, ok := strings.Cut(text, " ")
 	rest = strings.TrimLeft(rest, " ")
@@ -48,7 +48,7 @@ func ParseCredential(text string) (Credential, error) {
 	return c, nil
 }
 
-// isToken reports whether text is a b64token of RFC 6750.
+// isToken reports whether text matches the b64token syntax of RFC 6750.
 func isToken(text string) bool {
 	body := strings.TrimRight(text, "=")
 	return body != "" && !strings.ContainsFunc(body, func(r rune) bool {
@@ -61,7 +61,7 @@ func isToken(text string) bool {
 // valid base64, lacks a colon or contains control characters.
 func (c Credential) Basic() (user, password string, ok bool) {
 	text, ok := strings.CutPrefix(string(c), "Basic ")
-	if !ok || strings.ContainsAny(text, "\r\n") { // the decoder would skip them
+	if !ok || strings.ContainsAny(text, "\r\n") { // the base64 decoder would ignore newlines
 		return "", "", false
 	}
 	raw, err := base64.StdEncoding.Strict().DecodeString(text)
@@ -78,7 +78,7 @@ func (c Credential) Basic() (user, password string, ok bool) {
 // Bearer returns the token of a Bearer credential.
 func (c Credential) Bearer() (token string, ok bool) { return strings.CutPrefix(string(c), "Bearer ") }
 
-// HasControl reports whether text has a control character.
+// HasControl reports whether text contains an ASCII control character.
 func HasControl(text string) bool {
 	return strings.ContainsFunc(text, func(r rune) bool { return r < ' ' || r == 0x7f })
 }
@@ -91,11 +91,11 @@ func (c Credential) String() string {
 	return "[secret]"
 }
 
-// GoString returns the same as String, for %#v.
+// GoString implements fmt.GoStringer, redacting the credential in %#v output.
 func (c Credential) GoString() string { return c.String() }
 
-// LogValue returns the same as String, for slog.
+// LogValue implements slog.LogValuer, redacting the credential in logs.
 func (c Credential) LogValue() slog.Value { return slog.StringValue(c.String()) }
 
-// MarshalText returns the same as String, for JSON.
+// MarshalText implements encoding.TextMarshaler, redacting the credential in JSON output.
 func (c Credential) MarshalText() ([]byte, error) { return []byte(c.String()), nil }

@@ -7,7 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An UnauthorizedError challenges the client for a credential, or for a different one. It wraps oci.ErrUnauthorized.
+// An UnauthorizedError reports that the client's credential is missing or was not accepted. It wraps
+// oci.ErrUnauthorized.
 type UnauthorizedError struct {
 	// Challenge is the value for WWW-Authenticate, such as `Bearer realm="…",service="…",scope="…"`. It is "" when the
 	// client must not be challenged, because it would send a credential that is meant for another registry.
@@ -26,7 +27,7 @@ func (e *UnauthorizedError) Error() string {
 // Unwrap returns oci.ErrUnauthorized.
 func (e *UnauthorizedError) Unwrap() error { return oci.ErrUnauthorized }
 
-// A DeniedError denies a request and explains why. It wraps oci.ErrDenied.
+// A DeniedError reports why a request was denied. It wraps oci.ErrDenied.
 type DeniedError struct {
 	Message string
 	Blocked bool // the operator has blocked the content for all clients
@@ -37,7 +38,8 @@ func (e *DeniedError) Error() string { return oci.ErrDenied.Error() + ": " + e.M
 // Unwrap returns oci.ErrDenied.
 func (e *DeniedError) Unwrap() error { return oci.ErrDenied }
 
-// A TooManyLoginsError reports that a login was not checked, because too many others are waiting or have failed.
+// A TooManyLoginsError reports that a login attempt was rate-limited, because too many attempts are pending or have
+// failed. The credentials were not checked.
 type TooManyLoginsError struct{ RetryAfter time.Duration }
 
 func (e *TooManyLoginsError) Error() string {

@@ -11,8 +11,8 @@ import (
 // A Key identifies a credential in caches. Without the Secret it reveals nothing about the credential.
 type Key [sha256.Size]byte
 
-// A Secret turns credentials into Keys by HMAC-SHA256. Its key is random and never leaves the process, so Keys are not
-// comparable across processes or restarts.
+// A Secret derives Keys from credentials using HMAC-SHA256. The HMAC key is random and never leaves the process, so
+// Keys are not comparable across processes or restarts.
 type Secret struct {
 	hashers sync.Pool // of *hasher
 }
@@ -33,8 +33,8 @@ func NewSecret() *Secret {
 	return s
 }
 
-// KeyOf returns a keyed hash of c, under which caches can store results without keeping the credential itself. Equal
-// credentials have equal Keys. It leaves no copy of c in memory.
+// KeyOf returns a keyed hash of c, for use as a cache key in place of the credential. Equal credentials have equal
+// Keys. KeyOf leaves no copy of c in memory.
 func (s *Secret) KeyOf(c Credential) Key {
 	h := s.hashers.Get().(*hasher)
 	defer s.hashers.Put(h)

@@ -7,8 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Pattern matches the paths of repositories: "library/app" matches only that one, "team/*" matches all paths below
-// team, at any depth, and "*" matches every path. The zero Pattern matches none.
+// A Pattern matches repository paths. "library/app" matches exactly that path, "team/*" matches every path below team
+// at any depth, and "*" matches every path. The zero Pattern matches nothing.
 type Pattern struct {
 	prefix string // includes the trailing slash; empty if All is set
 	exact  string
@@ -42,7 +42,7 @@ func (p Pattern) Match(path string) bool {
 	return p.exact != "" && path == p.exact
 }
 
-// String returns the pattern in the syntax of ParsePattern.
+// String returns the pattern in the form accepted by ParsePattern.
 func (p Pattern) String() string {
 	switch {
 	case p.All:
@@ -53,10 +53,10 @@ func (p Pattern) String() string {
 	return p.exact
 }
 
-// MarshalText returns the same as String, for JSON.
+// MarshalText implements encoding.TextMarshaler. The encoding is the same as returned by String.
 func (p Pattern) MarshalText() ([]byte, error) { return []byte(p.String()), nil }
 
-// UnmarshalText sets p to the pattern in text, such as team/*.
+// UnmarshalText implements encoding.TextUnmarshaler by calling ParsePattern.
 func (p *Pattern) UnmarshalText(text []byte) (err error) {
 	*p, err = ParsePattern(string(text))
 	return err

@@ -7,10 +7,10 @@ import (
 	"github.com/pullonce/pullonce/internal/support/lru"
 )
 
-// A Permission is an upstream's verdict on whether a credential may read a repository.
+// A Permission is an upstream's decision on whether a credential may read a repository.
 type Permission uint8
 
-// The permissions. The zero Permission means that the upstream was not queried.
+// Permission values. The zero value means that the upstream was not queried.
 const (
 	Granted      Permission = iota + 1
 	Unauthorized            // 401: different credentials are required
@@ -18,8 +18,8 @@ const (
 	NotFound                // 404: many registries return this instead of 403
 )
 
-// Err converts p into an error: nil for Granted, oci.ErrUnauthorized, oci.ErrDenied or oci.ErrNotFound for the other
-// known values, and oci.ErrUnavailable for the zero Permission.
+// Err returns the oci error that corresponds to p, or nil if p is Granted. For the zero Permission it returns
+// oci.ErrUnavailable.
 func (p Permission) Err() error {
 	switch p {
 	case Granted:
@@ -34,8 +34,8 @@ func (p Permission) Err() error {
 	return oci.ErrUnavailable
 }
 
-// Permissions briefly caches which credential may read which repository of an upstream. Grants and rejections have
-// separate size limits, so a flood of invalid credentials cannot evict a grant.
+// Permissions caches upstream authorization results by credential and repository. Grants and rejections have separate
+// size limits, so a flood of invalid credentials cannot evict a grant.
 type Permissions struct {
 	granted, denied *lru.Cache[permissionKey, timedPermission]
 }
@@ -59,8 +59,8 @@ func NewPermissions(limit int) *Permissions {
 	}
 }
 
-// Get returns the cached permission of a credential for a repository. known is false when there is
-// none.
+// Get returns a credential's cached permission for repo. known reports whether there is a cache entry, and fresh
+// reports whether the entry is within its TTL.
 func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permission, fresh, known bool) {
 	now, key := time.Now(), permissionKey{credential, repo}
 	found, ok := p.granted.Get(key)
@@ -70,15 +70,16 @@ func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permi
 	return found.permission, ok && now.Before(found.freshUntil), ok
 }
 
-// Grant records that a credential may read repo. The permission is fresh for ttl, and forgotten after ttl plus stale.
+// Grant records that a credential may read repo. The entry is fresh for ttl. It then becomes stale, and is removed from
+// the cache once ttl+stale has elapsed.
 func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time.Duration) {
 	now, key := time.Now(), permissionKey{credential, repo}
 	p.granted.SetFor(key, timedPermission{Granted, now.Add(ttl)}, ttl+max(0, stale))
 	p.denied.Remove(key)
 }
 
-// Deny caches for ttl how the upstream rejected a credential for repo, replacing any earlier permission. It panics if
-// how is Granted.
+// Deny records that the upstream rejected a credential for repo, replacing any earlier entry. The new entry expires
+// after ttl. how is the kind of rejection; Deny panics if it is Granted.
 func (p *Permissions) Deny(credential Key, repo oci.Repository, how Permission, ttl time.Duration) {
 	if how == Granted {
 		panic("auth: Deny must not be called with Granted")

@@ -6,24 +6,25 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Request describes an action that a client wants to perform on a repository. It is authorized by the repository, the
-// action and the caller's credential.
+// A Request describes an action that a client wants to perform on a repository. Authorization depends on the
+// repository, the action and the caller's credential.
 type Request struct {
-	// ConfirmAt is set when a server is about to make the change. The leader's users and access rules then apply,
-	// because the server's own may be stale. A token must be valid at this time.
+	// ConfirmAt is set for the final check just before a server applies a change. That check reads users and access
+	// rules from the leader, because the local replica may be stale. If the client sent a token, it must be valid at
+	// ConfirmAt.
 	ConfirmAt time.Time
 
 	Caller     Caller
 	Repository oci.Repository
 	Action     Action
-	// Target is what the client wants to read. Permissions belong to the whole repository, but an upstream can only be
-	// queried for a specific item.
+	// Target is the item that the client wants to read. Permissions apply to the whole repository, but checking them
+	// with an upstream requires requesting a specific item.
 	Target Target
 }
 
 // A Target identifies a manifest or blob in a repository. The zero Target represents the tag and referrer lists.
 type Target struct {
 	Manifest oci.Reference // a tag or a digest
-	Accept   []string      // the media types that the client accepts for a tag; nil: any
+	Accept   []string      // acceptable media types for a tag; nil accepts all
 	Blob     oci.Digest
 }

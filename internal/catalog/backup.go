@@ -18,14 +18,14 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// The files in Config.Dir that SetAside writes.
+// Files that SetAside creates in Config.Dir.
 const (
-	setAsideFile       = "set-aside.backup" // on a server
-	setAsideMarkerFile = "set-aside"        // empty, on an agent
+	setAsideFile       = "set-aside.backup" // backup of the old catalog, on servers
+	setAsideMarkerFile = "set-aside"        // empty marker, on nodes with nothing to back up
 )
 
-// hasSetAside reports whether this node has set aside a catalog that users had written to. On an agent, a backup from
-// its time as a server is ignored, so that a standalone node can become an agent of a new farm.
+// hasSetAside reports whether SetAside has archived a catalog with user data on this node. Agents ignore any backup
+// left from when they were servers, so that a standalone node can join a new farm as an agent.
 func hasSetAside(cfg Config) bool {
 	exists := func(name string) bool {
 		_, err := os.Stat(filepath.Join(cfg.Dir, name))
@@ -35,9 +35,9 @@ func hasSetAside(cfg Config) bool {
 	return hasBackup || exists(setAsideMarkerFile)
 }
 
-// Backup writes the whole catalog and Parts.Attachment to w, in the format that Restore reads. The backup includes
-// every write that was acknowledged before the call. It returns ErrNoQuorum without a leader, and oci.ErrDenied on an
-// agent.
+// Backup writes the entire catalog and the result of Parts.Attachment to w, in the format that Restore reads. The
+// backup includes every write acknowledged before the call. Backup returns ErrNoQuorum if there is no leader, and
+// oci.ErrDenied if this node is an agent.
 func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 	r, err := c.awaitCatchUp(ctx)
 	if err != nil {
@@ -84,14 +84,15 @@ func (c *Catalog) awaitCatchUp(ctx context.Context) (*replica, error) {
 	if err != nil {
 		return nil, err
 	}
-	// A follower learns of the latest commit only with the leader's next message.
+	// Allow time for a heartbeat, because a follower only receives the commit index with the leader's next message.
 	catchingUp, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.QuorumTimeout)
 	defer cancel()
 	return r, r.awaitIndex(catchingUp, index)
 }
 
-// SetAside resets the closed catalog in dir, so that the node next starts without one. If a user has written to the old
-// catalog, a backup of it stays in dir for Restore. Call it when the node's farm, role or identity changes.
+// SetAside resets the catalog in dir, so that the node has no catalog the next time it starts. If the old catalog
+// contains user data, a backup is kept in dir for Restore. Call SetAside when the node's farm, role or identity
+// changes. The catalog must be closed.
 func SetAside(dir string) error {
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -107,7 +108,7 @@ func SetAside(dir string) error {
 	}
 	if view.Written() {
 		err = writeSetAside(dir, catalog, view)
-	} else if id.Written { // the compromised server may have held the only replica
+	} else if id.Written { // no local copy; a compromised server may have held the only replica
 		err = atomicfile.Write(filepath.Join(dir, setAsideMarkerFile), nil, 0o600)
 	}
 	if err != nil {
@@ -119,9 +120,9 @@ func SetAside(dir string) error {
 	return removeState(dir)
 }
 
-// writeSetAside writes a backup of content to setAsideFile, and a second copy named after the catalog ID. The next
-// SetAside overwrites setAsideFile, so without the copy, joining with the wrong token could destroy the only backup of
-// the original catalog.
+// writeSetAside writes a backup of content to setAsideFile, and a second copy named after the catalog ID. The copy is
+// needed because each SetAside call overwrites setAsideFile. Otherwise, joining with the wrong token could destroy the
+// only backup of the original catalog.
 func writeSetAside(dir, catalog string, content state.View) error {
 	backup := content.BackupOf(catalog, nil)
 	if err := writeBackup(replacedPath(dir, catalog), backup); err != nil {
@@ -148,9 +149,11 @@ func readClosedReplica(dir string, id identity) (catalog string, content state.V
 	return cmp.Or(id.Catalog, in.catalog()), in.content(), in.damage
 }
 
-// lastState returns a backup of this server's replica or, if setAside is true, of the catalog that it has set aside.
-// The backup includes the log tail, which may have been committed without this replica's knowledge. Unreadable parts of
-// a damaged replica are omitted. It returns ErrNothingToRestore if the server has no such catalog.
+// lastState returns a backup of this server's replica. The backup includes unapplied log entries, because the leader
+// may have committed them. Unreadable parts of a damaged replica are omitted.
+//
+// If setAside is true, lastState returns the backup written by SetAside instead. In either case, it returns
+// ErrNothingToRestore if the catalog does not exist.
 func (c *Catalog) lastState(setAside bool) (state.View, error) {
 	if setAside {
 		raw, err := os.ReadFile(filepath.Join(c.cfg.Dir, setAsideFile))
@@ -180,7 +183,7 @@ func (c *Catalog) lastState(setAside bool) (state.View, error) {
 	return machine.View().BackupOf(r.catalog, nil), nil
 }
 
-// lastStateOf fetches the lastState of the server with the given node ID, which may be this server.
+// lastStateOf calls lastState on the server with the given node ID, which may be this server.
 func (c *Catalog) lastStateOf(ctx context.Context, node string, setAside bool) (state.View, error) {
 	if node == c.cfg.Node {
 		return c.lastState(setAside)
@@ -208,7 +211,7 @@ func (c *Catalog) lastStateOf(ctx context.Context, node string, setAside bool) (
 	}
 }
 
-// LastState streams this server's lastState, or nothing if it has none.
+// LastState streams the result of Catalog.lastState to the caller. The stream is empty if there is nothing to restore.
 func (s *server) LastState(p *catalogpb.LastStateRequest, stream catalogpb.Catalog_LastStateServer) error {
 	view, err := s.catalog.lastState(p.GetSetAside())
 	if errors.Is(err, ErrNothingToRestore) {

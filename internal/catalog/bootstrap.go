@@ -18,7 +18,7 @@ import (
 // one.
 func (c *Catalog) chooseCatalog(ctx context.Context) error {
 	return c.local.change(ctx, func() error {
-		c.updateLost(ctx) // first, so that a new catalog is disabled from the start
+		c.updateLost(ctx) // check first, so that a replacement for a lost catalog never serves requests
 		if c.local.failure() != nil {
 			return nil // only replaceFailed and Restore may discard a failed replica
 		}
@@ -40,7 +40,6 @@ func (c *Catalog) joinOrBootstrap(ctx context.Context) error {
 	return c.moveTo(ctx, best)
 }
 
-// A catalogSummary summarizes what the replicas of one catalog report about it.
 type catalogSummary struct {
 	id       string
 	own      bool // this node belongs to it
@@ -48,8 +47,8 @@ type catalogSummary struct {
 	replaced bool // an operator has replaced it
 }
 
-// replicaReplies returns the Hello replies of all reachable servers that have a replica, including this server. Empty
-// replicas are skipped, because the server that bootstrapped their catalog may never return.
+// replicaReplies returns the Hello replies of all reachable servers that have a replica, including this server. It
+// skips empty replicas: their catalog may be unusable if the server that bootstrapped it never comes back.
 func (c *Catalog) replicaReplies() []*catalogpb.HelloReply {
 	replies := append(slices.Collect(maps.Values(c.members.recentReplies())), c.hello())
 	return slices.DeleteFunc(replies, func(reply *catalogpb.HelloReply) bool { return reply.GetApplied() == 0 })
@@ -62,7 +61,7 @@ func (c *Catalog) isReplaced() bool {
 	})
 }
 
-// visibleCatalogs returns one sighting for each catalog that a reachable server has a replica of.
+// visibleCatalogs returns a summary of each catalog that has a replica on a reachable server.
 func (c *Catalog) visibleCatalogs() []catalogSummary {
 	written := map[string]bool{} // by catalog ID
 	var replaced []string
@@ -78,9 +77,9 @@ func (c *Catalog) visibleCatalogs() []catalogSummary {
 	return all
 }
 
-// bestCatalog returns the ID of the catalog that a node should belong to, or "" if seen is empty. It prefers catalogs
-// that users have written to, and then older catalogs. A node leaves a written catalog only if it has been replaced.
-// All nodes use the same order, so two catalogs are never abandoned in favor of each other.
+// bestCatalog returns the ID of the catalog that this node should belong to, or "" if seen is empty. It prefers
+// catalogs with user data, and then older catalogs. If the node's current catalog has user data, the node stays with it
+// until an operator replaces it. All nodes rank catalogs the same way, so two groups of nodes cannot swap catalogs.
 func bestCatalog(seen []catalogSummary) string {
 	if len(seen) == 0 {
 		return ""
@@ -95,8 +94,8 @@ func bestCatalog(seen []catalogSummary) string {
 	}).id
 }
 
-// hasConflictingCatalog reports whether another catalog exists that users have written to and that has not been
-// replaced.
+// hasConflictingCatalog reports whether the farm has another catalog with user data. Catalogs that an operator has
+// replaced are ignored.
 func (c *Catalog) hasConflictingCatalog() bool {
 	return slices.ContainsFunc(c.visibleCatalogs(),
 		func(s catalogSummary) bool { return s.written && !s.replaced && !s.own })
@@ -109,7 +108,7 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 	isReplaced := c.isReplaced()
 	if old := c.local.detach(); old != nil {
 		closeErr := old.close(false)
-		if old.machine.View().Written() && !isReplaced { // the first write arrived after the decision
+		if old.machine.View().Written() && !isReplaced { // a user has just written to it, so keep it
 			c.local.resume(ctx)
 			return closeErr
 		}
@@ -164,7 +163,7 @@ func (c *Catalog) mayBootstrap() error {
 // founder returns the server that may bootstrap the catalog: the live server with the lowest ID, possibly this one.
 func (c *Catalog) founder() string { return slices.Min(append(c.members.liveServers(), c.cfg.Node)) }
 
-// bootstrap bootstraps a catalog with the given content and this server as its only voter. It must be called within
+// bootstrap creates a new catalog with the given content and this server as its only voter. It must be called within
 // localReplica.change.
 func (c *Catalog) bootstrap(ctx context.Context, content state.View) error {
 	defer c.updateLost(ctx)

@@ -35,7 +35,7 @@ type Catalog struct {
 	observer    Observer // set by Run before this node can become the leader
 	hasSetAside bool     // cached result of hasSetAside
 
-	lastRoute atomic.Pointer[route] // fallback for when no server is reachable
+	lastRoute atomic.Pointer[route] // last known route, used if no server is reachable
 	readiness atomic.Pointer[error] // the result of Ready
 	lost      atomic.Bool           // see checkLost
 	starting  atomic.Bool           // see awaitStart
@@ -48,8 +48,8 @@ var (
 	ErrNoQuorum = oci.ErrNoQuorum
 	// ErrUncertain means that a write was sent to the leader, but its outcome is unknown. It also matches ErrNoQuorum.
 	ErrUncertain = fmt.Errorf("%w: the write may have been applied", ErrNoQuorum)
-	// ErrTwoCatalogs means that users have written to two catalogs of this farm. Neither can then report content as
-	// unused, because the other may need it.
+	// ErrTwoCatalogs means that the farm has two catalogs with user data. In this state, neither catalog can report a
+	// blob as unused, because the other catalog may still reference it.
 	ErrTwoCatalogs = errors.New(
 		"the farm has two catalogs: " +
 			"run `p2pctl catalog restore --force` on a server that has the catalog you want to keep")
@@ -94,7 +94,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	c.Reader = c.query
 	c.starting.Store(true)
 	c.hasSetAside = hasSetAside(cfg)
-	c.announceWritten(id) // before gossip starts, so that the first announcement includes it
+	c.announceWritten(id) // before gossip starts, so that the first gossip message includes it
 	return c, nil
 }
 
@@ -103,9 +103,9 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 	catalogpb.RegisterCatalogServer(s, &server{catalog: c})
 }
 
-// Run starts the replica in Config.Dir, or joins or bootstraps a catalog, and serves until ctx is done. It must be
-// called only once, and closes the Catalog before returning. If observer is not nil, it is notified of pushes and pulls
-// while this node is the leader.
+// Run serves the catalog until ctx is done. It starts the replica in Config.Dir if there is one, and otherwise joins or
+// bootstraps a catalog. If observer is not nil, it is notified of pushes and pulls while this node is the leader. Run
+// must be called only once, and closes the Catalog before returning.
 //
 // Run continues if the replica fails to start, because the node can still serve pulls. It returns dirguard.ErrReplaced
 // if the data directory is replaced.
@@ -127,7 +127,7 @@ func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 	err := errors.Join(group.Wait(), c.Close())
 	c.local.changing <- struct{}{} // wait for any change in progress
 	if r := c.local.detach(); r != nil {
-		err = errors.Join(err, r.close(true)) // close its streams last, because raft transfers the leadership over them
+		err = errors.Join(err, r.close(true)) // transfer leadership while the Raft streams are still open
 	}
 	return err
 }
@@ -142,8 +142,9 @@ func (c *Catalog) Close() error {
 // ID returns the ID of the catalog that this node belongs to, or "" while it belongs to none. It does not block.
 func (c *Catalog) ID() string { return c.local.identity().Catalog }
 
-// StepDown prepares this node to stop. Other servers no longer count on its vote and, if it is the leader, it transfers
-// leadership so that writes need not wait for an election. It blocks until the transfer has completed or failed.
+// StepDown prepares this node for shutdown. It reports to the other servers that the node is stopping, so that they no
+// longer rely on its vote. If this node is the leader, StepDown also transfers leadership so that writes need not wait
+// for an election. It blocks until the transfer completes or fails.
 func (c *Catalog) StepDown() {
 	c.stopping.Store(true)
 	if r := c.local.current(); r != nil {

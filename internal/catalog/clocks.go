@@ -15,8 +15,8 @@ const maxClockOffset = 5 * time.Minute
 var ErrClockSkew = errors.New(
 	"this server's clock differs from the clocks of most servers: check its time synchronisation")
 
-// clocks detects clock skew between servers. Pins and retention periods expire by the leader's clock, so a leader whose
-// clock is wrong rejects writes and transfers leadership.
+// clocks detects clock skew between servers. The leader's clock determines when pins and retention periods expire, so a
+// leader with a skewed clock rejects writes and transfers leadership.
 type clocks struct {
 	own func() time.Time
 
@@ -61,8 +61,8 @@ func (c *clocks) isSkewed(servers []string) bool {
 
 func (r *replica) hasClockSkew() bool { return r.clocks.isSkewed(nodesOf(r.wireServers())) }
 
-// Now returns the local time, or ErrClockSkew. It queries the other servers first, because a follower normally polls
-// only the leader.
+// Now returns the local time. It returns ErrClockSkew if the local clock disagrees with a majority of the servers. Now
+// polls every server first, because a follower normally polls only the leader.
 func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
 	c.members.helloAll(ctx, c.serversToPoll(true))
 	now := c.cfg.now()

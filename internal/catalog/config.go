@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
-// Config holds the settings of a Catalog. Start from Default.
+// Config holds the settings of a Catalog. Use Default to obtain the default values.
 type Config struct {
 	// Dir is the directory for raft's log, the snapshots and the replica's identity. No other package may write to it.
 	Dir string
@@ -23,13 +23,14 @@ type Config struct {
 	DirGuard dirguard.Guard
 	// Node is this node's member ID.
 	Node string
-	// Server makes this node keep a replica. An agent has none, and queries the servers.
+	// Server specifies whether this node is a server, which stores a replica. Otherwise it is an agent, which queries
+	// the servers.
 	Server bool
 	// Expect is the number of servers that must discover each other before one of them bootstraps the catalog. If it is
-	// 0 or 1, a server bootstraps as soon as it knows that no live server has a catalog. Default 0.
+	// 0 (the default) or 1, a server bootstraps as soon as it has confirmed that no live server has a catalog.
 	Expect int
 	// Clock returns the time used to expire content. If nil, time.Now is used. Tests set it to simulate clock skew,
-	// because all hosts share the same virtual time.
+	// because simulated hosts otherwise share one clock.
 	Clock func() time.Time
 
 	// Heartbeat is how long a voter waits for its leader before it starts an election. Default 2 s. The leader sends
@@ -45,8 +46,8 @@ type Config struct {
 	// QuorumTimeout is how long a read or a write waits while a majority of the voters is unreachable. Default 1.8 s,
 	// so that a client gets its error within 2 s when there is no quorum.
 	QuorumTimeout time.Duration
-	// Election is how much longer a read or a write waits while a majority is reachable and can therefore elect a
-	// leader. Default 6.5 s, so that a pull gets a response within the registry's 10 s.
+	// Election is the additional time, beyond QuorumTimeout, that a request waits for a leader election while a
+	// majority of the voters is reachable. The default of 6.5 s keeps a pull within the registry's 10 s deadline.
 	Election time.Duration
 	// Poll is the interval at which nodes poll each other's state. Default 1 s.
 	Poll time.Duration
@@ -56,8 +57,8 @@ type Config struct {
 	// ServerTimeout is how long an unresponsive server remains in the Raft configuration if no other server replaces
 	// it. Default 1 h.
 	ServerTimeout time.Duration
-	// StabilizationTime is how long a server must be up before it replaces a voter to spread the voters over zones.
-	// Default 1 min.
+	// StabilizationTime is the minimum uptime before a server can be promoted to balance voters across zones. Default 1
+	// min.
 	StabilizationTime time.Duration
 	// SnapshotInterval is the interval between checks for whether a snapshot is due. Default 30 s. SnapshotThreshold is
 	// the number of new entries that triggers a snapshot. Default 8,192. TrailingLogs is the number of log entries
@@ -124,16 +125,16 @@ type Parts struct {
 	// AnnounceWritten gossips this node's Member.WrittenCatalog. It is called often with the same value, and may be
 	// nil.
 	AnnounceWritten func(catalog string)
-	// Latency extends timeouts on busy hosts. The Catalog reports the servers' response times to it. Nil means a new
-	// Meter.
+	// Latency extends timeouts on busy hosts. The Catalog reports the servers' response times to it. If nil, a new
+	// Meter is used.
 	Latency *latency.Meter
 	// Disk monitors the disk that holds Config.Dir. If nil, hangs are not detected.
 	Disk Disk
 	// DiscoveryDone reports whether the node has completed its initial farm discovery, which must precede bootstrapping
 	// a catalog. If nil, discovery is assumed to be complete.
 	DiscoveryDone func() bool
-	// Attachment returns other farm state that belongs in a backup: the revocations. Restore passes it to
-	// RestoreAttachment before it replaces the catalog. Both may be nil.
+	// Attachment returns additional farm state to include in backups, currently the revocations. Restore passes this
+	// data to RestoreAttachment before replacing the catalog. Both functions may be nil.
 	Attachment        func() []byte
 	RestoreAttachment func([]byte) error
 	// Streams accepts the raft streams that other nodes open to this one. Run closes it.
@@ -160,7 +161,7 @@ func (unwatchedDisk) IsHung() bool      { return false }
 
 // Farm lists the farm's members. Its methods are called often and must not block.
 type Farm interface {
-	// Members returns all known members: this node, live members, and members that are gone.
+	// Members returns all known members, including this node and members that have failed or left.
 	Members() []member.Member
 	// Member returns the member with the given ID, and whether it is known.
 	Member(id string) (member.Member, bool)

@@ -19,8 +19,8 @@ import (
 // An Authorizer verifies client credentials. The Catalog calls it only on servers, because password hashes must not
 // reach agents.
 type Authorizer interface {
-	// Grant returns the permissions for the credentials in login, which is empty for an anonymous client. node is the
-	// member that received the credentials. Invalid credentials are not an error; see access.Grant.
+	// Grant returns the permissions for creds, which is empty for an anonymous client. node is the member that received
+	// the credentials. Invalid credentials are not an error; see access.Grant.
 	Grant(ctx context.Context, node string, creds auth.Credential) (access.Grant, error)
 }
 
@@ -31,9 +31,9 @@ const grantTimeout = 8 * time.Second
 // startupGrace is how long a starting node delays its clients' requests while it looks for the leader.
 const startupGrace = 5 * time.Second
 
-// Grant returns the permissions that a client's credentials grant on hosted repositories. A server verifies the
-// credentials locally and sets isLocal. An agent calls any server, which does not require a quorum, and returns
-// ErrNoQuorum if none responds.
+// Grant returns a client's permissions on hosted repositories. A server verifies the credentials locally and sets
+// isLocal. An agent forwards them to any available server, which does not require a quorum. If no server responds, the
+// agent returns ErrNoQuorum.
 func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Grant, isLocal bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, grantTimeout)
 	defer cancel()
@@ -59,9 +59,9 @@ func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Gr
 	return g, false, err
 }
 
-// awaitStart blocks until this node has found the leader for the first time, or has run for startupGrace. Until then
-// the node cannot distinguish an outage from servers that gossip has not found yet. All requests for hosted content
-// wait here, because they begin with Grant.
+// awaitStart blocks until this node first finds the leader or startupGrace expires. The delay is needed because a node
+// that has just started cannot tell whether the servers are down or not yet discovered. Every request for hosted
+// content calls Grant first, and therefore waits here.
 func (c *Catalog) awaitStart(ctx context.Context) {
 	for c.starting.Load() && !c.hasLeader(c.route()) {
 		c.pollVoters()

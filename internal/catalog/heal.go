@@ -13,7 +13,8 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A failure records why a server's replica cannot start. Meanwhile, the server queries other servers, like an agent.
+// A failure records why a server's replica cannot start. Until the replica recovers, the server forwards queries to
+// other servers, as an agent does.
 type failure struct {
 	err error
 	// These fields describe what Restore could recover from a damaged replica.
@@ -24,8 +25,8 @@ type failure struct {
 
 func (f *failure) isDamage() bool { return f != nil && errors.Is(f.err, errDamaged) }
 
-// supervise keeps this server's replica running until ctx is done. It restarts a replica that breaks, retries one that
-// cannot start, and replaces a damaged one as soon as that is safe (ADR 8).
+// supervise keeps this server's replica running until ctx is done. It restarts the replica after a failure, and retries
+// if the replica does not start. It replaces a damaged replica as soon as it is safe to do so (ADR 8).
 func (c *Catalog) supervise(ctx context.Context) error {
 	retryBackoff := backoff.NewExponentialBackOff()
 	var nextStart time.Time
@@ -63,8 +64,9 @@ func (c *Catalog) retryStart(ctx context.Context) {
 	})
 }
 
-// replaceFailed discards a failed replica that is damaged or whose catalog has been replaced, provided that other
-// servers have every entry it may have acknowledged. The new replica starts empty and catches up from the leader.
+// replaceFailed replaces a failed replica with an empty one, which then catches up from the leader. It does so only if
+// the replica is damaged or an operator has replaced its catalog. To avoid losing data, it first checks that other
+// servers have every entry that the old replica may have acknowledged.
 func (c *Catalog) replaceFailed(ctx context.Context) error {
 	id, failed := c.local.identity(), c.local.failure()
 	if failed == nil {
@@ -88,7 +90,8 @@ func (c *Catalog) replaceFailed(ctx context.Context) error {
 		if err := c.local.quarantineReplica(ctx); err != nil {
 			return err
 		}
-		// Save the name before join creates the log. With its old name and an empty log, the replica could vote twice.
+		// Save the new Raft name before join creates an empty log. If the replica restarted with its old name and an
+		// empty log, it could vote twice in one term.
 		if err := c.local.setIdentity(next); err != nil {
 			return err
 		}
@@ -96,8 +99,9 @@ func (c *Catalog) replaceFailed(ctx context.Context) error {
 	})
 }
 
-// quorumCaughtUp reports whether a quorum of the voters of id's catalog, without this server, can write and has applied
-// the leader's whole log. It waits briefly, because followers apply an entry only with the leader's next message.
+// quorumCaughtUp reports whether a quorum of voters in id.Catalog is healthy and has applied the leader's entire log.
+// This server is not counted. The check is retried briefly, because followers apply an entry only after the leader's
+// next message.
 func (c *Catalog) quorumCaughtUp(ctx context.Context, id identity) bool {
 	leader := c.helloLeader(ctx, id.Catalog)
 	lacksContent := id.Written && !leader.GetWritten()
@@ -117,7 +121,8 @@ func (c *Catalog) quorumCaughtUp(ctx context.Context, id identity) bool {
 	return false
 }
 
-// helloLeader returns a fresh reply from the leader of a catalog, or nil.
+// helloLeader sends Hello to the leader of the given catalog and returns the reply. It returns nil if no leader
+// responds.
 func (c *Catalog) helloLeader(ctx context.Context, catalog string) *catalogpb.HelloReply {
 	for node, cached := range c.members.recentReplies() {
 		if cached.GetLeader() != node {
@@ -146,7 +151,8 @@ func quorumHasApplied(leader *catalogpb.HelloReply, replies map[string]*catalogp
 	return complete >= quorumOf(voters)
 }
 
-// failureProblem returns Status.Trouble for the state Failed: the server, the file and the next step.
+// failureProblem returns the Status.Trouble message for the Failed state. The message includes the server name, the
+// error and the recommended action.
 func (c *Catalog) failureProblem(f *failure, hasLeader bool) string {
 	next := "Start any missing servers. If none can be recovered, run `p2pctl catalog restore`"
 	switch {

@@ -15,24 +15,27 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// An identity records which catalog a data directory belongs to. It is persisted before any other node learns of it.
+// An identity records which catalog a data directory belongs to. It is saved to disk before it is announced to other
+// nodes.
 type identity struct {
 	// Raft is the replica's name. Raft counts votes by name, so the name must never be reused after the replica loses
 	// its log or is discarded.
 	Raft string `json:"raft"`
 	// Catalog is the ID of the catalog that the node belongs to, or "". A server has a replica of that catalog.
 	Catalog string `json:"catalog,omitempty"`
-	// Written is true once users have written to the catalog. From then on the node moves only to a catalog that
-	// replaces it.
+	// Written is true once users have written to the catalog. After that, the node leaves the catalog only if an
+	// operator replaces it.
 	Written bool `json:"written,omitempty"`
-	// Checksum covers only the three fields above, even if more are added. Older releases omit it.
+	// Checksum covers Raft, Catalog and Written, and must not be extended to new fields. Older releases omit it.
 	Checksum string `json:"checksum,omitempty"`
 
-	// damage is set if a replica has lost its identity file. Raft is then empty, and the identity must not be saved.
+	// damage is set if a replica exists but its identity file is missing or corrupt. In that case the Raft field is
+	// empty, and the identity must not be saved.
 	damage error
 }
 
-// hasCatalog reports whether the node belongs to a catalog, even if it has lost the ID.
+// hasCatalog reports whether the node belongs to a catalog. This is also true if the identity file is damaged and the
+// catalog ID is unknown.
 func (id identity) hasCatalog() bool { return id.Catalog != "" || id.damage != nil }
 
 func (id identity) checksum() string {
@@ -48,17 +51,17 @@ func newName() string {
 	return hex.EncodeToString(b[:])
 }
 
-// newCatalogID returns a random ID that begins with the time, so that an older catalog has a lower ID. See bestCatalog.
+// newCatalogID returns a random ID with a timestamp prefix, so that older catalogs sort first in bestCatalog.
 func newCatalogID() string { return fmt.Sprintf("%08x%.16s", time.Now().Unix(), newName()) }
 
-// isCatalogID reports whether text is a well-formed catalog ID.
 func isCatalogID(text string) bool {
 	raw, err := hex.DecodeString(text)
 	return err == nil && len(raw) == 12
 }
 
-// loadIdentity reads the identity from dir. If the file is missing or corrupt, it returns a new identity or, if dir
-// contains a replica, an identity marked as damaged. It returns an error only if the file exists but cannot be read.
+// loadIdentity reads the identity from dir. If the file is missing or corrupt, the result depends on whether dir
+// contains a replica. If it does, the identity is marked as damaged; otherwise a new identity is generated.
+// loadIdentity returns an error only if the file exists but cannot be read.
 func loadIdentity(dir string) (identity, error) {
 	path := filepath.Join(dir, identityFile)
 	id, err := readIdentity(path)

@@ -43,7 +43,7 @@ func classify(path string, err error) error {
 // A position identifies a log entry.
 type position struct{ term, index uint64 }
 
-// An inspection holds everything that is readable in the files of a stopped replica.
+// An inspection holds the data that could be read from a stopped replica's files.
 type inspection struct {
 	dir       string
 	snapshots snapshotFiles
@@ -51,8 +51,8 @@ type inspection struct {
 	end       uint64            // the last known log index; at least the snapshot index
 	stable    map[string][]byte // the content of stableBucket
 
-	damage     error // why raft must not start from these files, or nil
-	badEntries error // the first entry error, even if the snapshot covers that entry
+	damage     error // non-nil if the files are too damaged to start raft
+	badEntries error // first error in a log entry, even if the snapshot includes that entry
 }
 
 // inspect reads and verifies the replica in dir without changing it. Damage is reported in the result; only
@@ -74,7 +74,8 @@ func inspect(dir string) (*inspection, error) {
 	return in, nil
 }
 
-// readLog reads as much of the log as possible. It returns an error for damage that a snapshot cannot repair.
+// readLog reads as much of the log as possible. Errors in individual entries are recorded in badEntries, because the
+// snapshot may make those entries unnecessary. Other damage is returned as an error.
 func (in *inspection) readLog(tx *bolt.Tx) error {
 	stableErr := boltcheck.Walk(tx.Bucket(stableBucket), func(key, value []byte) error {
 		in.stable[string(key)] = bytes.Clone(value)
@@ -131,7 +132,8 @@ func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 	return lastErr
 }
 
-// lastIndexOf returns the last index of a log, and an error unless the checksum or the previous key confirms it.
+// lastIndexOf returns the index of the last log entry. Because the key may be corrupt, it returns an error unless the
+// entry has a valid checksum or directly follows the previous key.
 func lastIndexOf(bucket *bolt.Bucket) (last uint64, err error) {
 	err = boltcheck.Guard(func() error {
 		cursor := bucket.Cursor()
@@ -171,7 +173,7 @@ func (in *inspection) checkComplete() error {
 
 func (in *inspection) applied() uint64 { return keyIndex(in.stable[string(appliedKey)]) }
 
-// catalog returns the catalog ID that the log records, or "".
+// catalog returns the catalog ID stored in the log file, or "" if there is none.
 func (in *inspection) catalog() string { return string(in.stable[string(catalogKey)]) }
 
 // skipped returns how many entries after the snapshot are known to be unreadable.

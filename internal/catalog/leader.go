@@ -19,7 +19,7 @@ import (
 const retryDelay = 50 * time.Millisecond
 
 // Apply sends an action to the leader and waits until it is applied. Only servers may call it, after checking the
-// client's permissions. login identifies the client to the Observer; it is empty for anonymous clients and for the
+// client's permissions. creds identifies the client to the Observer; it is empty for anonymous clients and for the
 // node's own writes.
 //
 // If the catalog rejects the action, Result.Err holds the reason. Apply returns ErrNoQuorum if no leader responds in
@@ -59,19 +59,18 @@ func (c *Catalog) Apply(ctx context.Context, creds auth.Credential, action Actio
 	return result, err
 }
 
-// A localCall executes a request on this node's replica, which is the leader.
+// A localCall executes a request on the local replica when this node is the leader.
 type localCall func(ctx context.Context, r *replica) error
 
-// A remoteCall sends a request to another node, which may be the leader of the catalog with the given ID. It returns a
-// redirect if that node cannot execute the request.
+// A remoteCall sends a request for the given catalog to another node. It returns a redirect if that node cannot execute
+// the request.
 type remoteCall func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error)
 
-// atLeader executes one request on the leader: it calls local if this node is the leader, and otherwise remote with a
-// client for the leader. It returns their error, or ErrNoQuorum if it finds no leader before ctx is done.
+// atLeader executes a request on the leader and returns the request's error. It calls local if this node is the leader,
+// and remote otherwise. It returns ErrNoQuorum if it cannot find a leader in time.
 //
-// While a majority of the voters is reachable, it waits for an election, for at most Config.QuorumTimeout plus
-// Config.Election. Without a majority it gives up after Config.QuorumTimeout, and later calls fail fast until the
-// outage ends.
+// If a majority of the voters is reachable, atLeader waits up to Config.QuorumTimeout plus Config.Election for a leader
+// to be elected. Otherwise it gives up after Config.QuorumTimeout, and later calls fail fast until the outage ends.
 func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCall) error {
 	if c.outage.ongoing() && c.updateOutage() {
 		c.pollVoters()
@@ -88,31 +87,31 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 	return c.findLeader(ctx, local, remote)
 }
 
-// hasTimedOut reports whether a request has timed out: both its duration (ran) and the time since the last reply
-// (replied) have reached Config.QuorumTimeout. Once ran reaches a quarter of Config.PollInterval, it also calls
-// pollVoters.
+// hasTimedOut reports whether a request has gone without a reply for Config.QuorumTimeout. ran is the request's
+// duration so far, and replied is the time of the last reply. If the request is slow, hasTimedOut also triggers a poll
+// of the voters.
 func (c *Catalog) hasTimedOut(ran time.Duration, replied time.Time) bool {
-	if ran >= c.cfg.Poll/4 { // most requests complete sooner
+	if ran >= c.cfg.Poll/4 { // avoid extra polls for fast requests
 		c.pollVoters()
 	}
 	return min(ran, time.Since(replied)) >= c.parts.Latency.Extend(c.cfg.QuorumTimeout)
 }
 
-// updateOutage ends an outage if the voters respond again or have a new leader. It reports whether the outage
-// continues.
+// updateOutage clears the current outage if a majority of the voters is responding again or a new leader has been
+// elected. It reports whether the outage is still ongoing.
 func (c *Catalog) updateOutage() bool {
 	rt := c.route()
 	c.outage.update(rt, c.members.majorityRepliedAt(rt, c.local.current() != nil))
 	return c.outage.ongoing()
 }
 
-// LeaderSeen returns the last time this node knew of a catalog leader. After a restart, the result may be up to a
-// minute early.
+// LeaderSeen returns the last time this node observed a catalog leader. The time is saved once a minute, so after a
+// restart the result may be up to a minute too early.
 func (c *Catalog) LeaderSeen() time.Time { return c.outage.leaderSeen() }
 
-// findLeader calls local if this node is the leader, or else remote with a client for the presumed leader. On
-// errNotLeader it follows redirects and tries the other voters; it returns any other result. It returns ErrNoQuorum if
-// ctx is done first.
+// findLeader retries a request until it reaches the leader. It calls local if this node is the leader, and remote
+// otherwise. If a call fails with errNotLeader, findLeader follows the redirect or tries another server. Any other
+// result is returned to the caller. It returns ErrNoQuorum if ctx is done first.
 func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remoteCall) error {
 	var last error
 	var hint string             // the leader according to the last redirect
@@ -135,7 +134,7 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 			redirect, err := c.callServer(call, node, remote)
 			cancel()
 			if err == nil && c.route().leader != node {
-				c.members.helloOne(ctx, node) // keep the next write from going to the former leader, which may be down
+				c.members.helloOne(ctx, node) // update the route, because the former leader may be down
 			}
 			if !errors.Is(err, errNotLeader) {
 				return err
@@ -163,14 +162,14 @@ func (c *Catalog) UntilReplaced(ctx context.Context, node string) (context.Conte
 	})
 }
 
-// noQuorum returns an error that wraps ErrNoQuorum and last or, if last is nil, the context's cause.
+// noQuorum returns an error that wraps both ErrNoQuorum and last. If last is nil, context.Cause(ctx) is used instead.
 func noQuorum(ctx context.Context, last error) error {
 	return fmt.Errorf("%w: %w", ErrNoQuorum, cmp.Or(last, context.Cause(ctx)))
 }
 
-// nextToCall returns the next node that may be or know the leader: the hint, then the known leader, then the other
-// servers. A node with a replica tries only the first two. It skips this node and those in failed, and returns "" if
-// none is left.
+// nextToCall returns the next node to try in the search for the leader, or "" if none is left. It tries hint first, and
+// then the last known leader. A node without a replica also tries the remaining servers. This node and the nodes in
+// failed are skipped.
 func (c *Catalog) nextToCall(hint string, failed map[string]bool) string {
 	rt := c.route()
 	r := c.local.current()
@@ -184,7 +183,7 @@ func (c *Catalog) nextToCall(hint string, failed map[string]bool) string {
 }
 
 // callServer calls remote with a client for node, and converts a redirect to an error. It returns errNotLeader if node
-// did nothing, in which case the returned redirect may identify the leader. It returns ErrUncertain if node may have
+// did not execute the request; the redirect may then identify the leader. It returns ErrUncertain if node may have
 // applied the write, and ErrTwoCatalogs if the farm has two catalogs. Errors from remote are wrapped.
 func (c *Catalog) callServer(ctx context.Context, node string, remote remoteCall) (*catalogpb.Redirect, error) {
 	client, err := c.members.client(node)
@@ -208,8 +207,8 @@ func (c *Catalog) callServer(ctx context.Context, node string, remote remoteCall
 	return redirect, fmt.Errorf("%w: %s", errNotLeader, name)
 }
 
-// redirectOf returns the reply to a request that failed here with err. It carries the error's text, whether the write
-// may have been applied, and the leader if that is another node.
+// redirectOf builds the Redirect reply for a request that failed on this node with err. The reply includes the leader's
+// ID if another node is the leader.
 func (c *Catalog) redirectOf(err error) *catalogpb.Redirect {
 	d := &catalogpb.Redirect{
 		Leader: c.route().leader, Refusal: err.Error(),
@@ -221,7 +220,8 @@ func (c *Catalog) redirectOf(err error) *catalogpb.Redirect {
 	return d
 }
 
-// leading returns this node's replica if it is the leader of the given catalog, and otherwise ErrLost or errNotLeader.
+// leading returns this node's replica if it is the leader of the given catalog. Otherwise it returns ErrLost or
+// errNotLeader.
 func (c *Catalog) leading(catalog string) (*replica, error) {
 	if err := c.checkLost(); err != nil {
 		return nil, err
@@ -238,7 +238,7 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	c := s.catalog
 	r, err := c.leading(p.GetCatalog())
 	if err == nil {
-		err = r.commitOwnTerm(ctx, r.raft.CurrentTerm()) // the Observer's check needs all earlier writes
+		err = r.commitOwnTerm(ctx, r.raft.CurrentTerm()) // Observer.Check must see all earlier writes
 	}
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil

@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// A localReplica owns this node's identity and its replica, if it has one, both on disk and in memory.
+// A localReplica manages this node's identity and optional replica, both on disk and in memory.
 type localReplica struct {
 	cfg     Config
 	parts   Parts
@@ -45,7 +45,7 @@ func newLocalReplica(cfg Config, parts Parts, log *slog.Logger, id identity, con
 	return l
 }
 
-// state returns a consistent pair of the node's identity and its replica, which may be nil.
+// state returns the node's identity and replica in one atomic read. The replica may be nil.
 func (l *localReplica) state() (identity, *replica) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -70,11 +70,11 @@ func (l *localReplica) layer() *streamLayer {
 	return nil
 }
 
-// change calls f, serialized with all other changes of the identity or the replica, and returns its error. After
-// Catalog.Close it returns errStopped instead.
+// change calls f while holding the semaphore that serializes changes to the identity and the replica. After
+// Catalog.Close, it returns errStopped without calling f.
 //
-// If the data directory was replaced, it may contain a replica that this process has never read, so change returns
-// dirguard.ErrReplaced. Because f can take seconds, each step that modifies the replica repeats this check.
+// change returns dirguard.ErrReplaced if the data directory was replaced, because the new directory may contain a
+// different replica. Since f can run for seconds, each step that modifies the replica repeats this check.
 func (l *localReplica) change(ctx context.Context, f func() error) error {
 	select {
 	case l.changing <- struct{}{}:
@@ -154,7 +154,7 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 	return r, nil
 }
 
-// dropCoveredDamage removes the damaged snapshots and entries of a replica that is complete without them.
+// dropCoveredDamage removes damaged snapshots and log entries that are not needed to rebuild the replica's state.
 func (l *localReplica) dropCoveredDamage(ctx context.Context, in *inspection) error {
 	if err := l.quarantine(ctx, in.snapshots.damaged); err != nil {
 		return err
@@ -170,8 +170,8 @@ func (l *localReplica) dropCoveredDamage(ctx context.Context, in *inspection) er
 	return in.dropBadEntries(l.cfg)
 }
 
-// restart closes the broken replica r, and starts it again under the same name. After damage it first saves the state
-// from memory as a snapshot, which makes older files unnecessary.
+// restart closes the broken replica r and starts it again under the same name. If the cause is file corruption, it
+// first takes a snapshot of the in-memory state, so that the damaged files are no longer needed.
 func (l *localReplica) restart(ctx context.Context, r *replica, cause error) error {
 	if l.current() != r {
 		return nil
@@ -212,8 +212,8 @@ func (l *localReplica) detach() *replica {
 	return r
 }
 
-// reset closes and deletes this node's replica, leaving the node without a catalog. If the new identity cannot be
-// written, it keeps the files, because a replica with its old name and no log could vote twice in one term.
+// reset closes and deletes this node's replica, leaving the node without a catalog. It deletes the files only after
+// saving a new identity, because a replica with its old name and an empty log could vote twice in one term.
 func (l *localReplica) reset() error {
 	var err error
 	if r := l.detach(); r != nil {
@@ -314,7 +314,6 @@ func stateFiles(dir string) []string {
 	})
 }
 
-// removeState deletes the log and the snapshots in dir.
 func removeState(dir string) error {
 	return errors.Join(os.RemoveAll(filepath.Join(dir, logFile)), os.RemoveAll(filepath.Join(dir, snapshotDir)))
 }

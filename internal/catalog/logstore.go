@@ -21,7 +21,7 @@ import (
 
 // Log store buckets. Never rename them: an older release would start from what appears to be an empty log.
 var (
-	logBucket    = []byte("log.2")    // index, 8 bytes big-endian -> LogEntry
+	logBucket    = []byte("log.2")    // maps an 8-byte big-endian index to a LogEntry
 	stableBucket = []byte("stable.1") // raft's term and vote, and the keys below
 )
 
@@ -38,15 +38,14 @@ const termKey = "CurrentTerm"
 // is durable when it returns nil. A logStore is safe for concurrent use.
 type logStore struct {
 	db          *bolt.DB
-	path        string        // db.Path races with Close
+	path        string        // copied because db.Path is not safe to call during Close
 	beforeWrite func() error  // called before entries are written; nil outside of tests
-	rpc         time.Duration // how long a leader waits for a response
+	rpc         time.Duration // Raft RPC timeout; see recordWrite
 	disk        Disk
 	failed      atomic.Pointer[error] // the last write's error, or nil if it succeeded
 	broken      chan error            // receives the reason why the replica must restart
 }
 
-// createLog creates an empty log in cfg.Dir.
 func createLog(cfg Config) error {
 	if err := cfg.DirGuard.Check(); err != nil {
 		return err
@@ -89,7 +88,6 @@ func (s *logStore) requestRestart(cause error) {
 	}
 }
 
-// reportDamage requests a restart if err matches errDamaged, and returns err.
 func (s *logStore) reportDamage(err error) error {
 	if errors.Is(err, errDamaged) {
 		s.requestRestart(err)
@@ -97,8 +95,8 @@ func (s *logStore) reportDamage(err error) error {
 	return err
 }
 
-// transact runs use in a transaction, and returns errDamaged if that finds damage. It avoids DB.Update, whose rollback
-// after a panic reads the damaged page again in another goroutine.
+// transact calls use in a transaction. If it detects corruption, it requests a restart and returns errDamaged. It
+// avoids DB.Update, because after a panic the rollback in DB.Update would reread the damaged page in another goroutine.
 func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 	if err := classify(s.path, boltcheck.CheckSize(s.path)); errors.Is(err, errDamaged) {
 		return s.reportDamage(err)
@@ -122,7 +120,7 @@ func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 
 func (s *logStore) view(read func(*bolt.Tx) error) error { return s.transact(false, read) }
 
-// update runs change in one write transaction and returns its error. After an error it blocks for a while; see
+// update calls change in a write transaction. If the write fails, update delays before returning the error; see
 // recordWrite.
 func (s *logStore) update(change func(*bolt.Tx) error) error {
 	done := s.disk.WatchDisk()
@@ -131,9 +129,11 @@ func (s *logStore) update(change func(*bolt.Tx) error) error {
 	return s.recordWrite(err)
 }
 
-// recordWrite records err, the result of a write, in s.failed and returns it. After an error it first sleeps for 1.5
-// times Config.RPC, so that the leader sees a timeout instead of a rejection. Rejections would make raft send ever
-// older entries, down to a snapshot that the voter cannot connect to its log, in an endless loop.
+// recordWrite stores the result of a write in s.failed and returns it.
+//
+// If the write failed, recordWrite sleeps past the RPC timeout so that the leader sees a timeout instead of a
+// rejection. Raft responds to each rejection by sending older entries, and eventually a snapshot that does not line up
+// with this voter's log. That cycle would repeat forever.
 func (s *logStore) recordWrite(err error) error {
 	if err == nil {
 		s.failed.Store(nil)
@@ -165,7 +165,8 @@ func (s *logStore) FirstIndex() (uint64, error) { return s.bound((*bolt.Cursor).
 // LastIndex returns the index of the last entry, or 0 when the log is empty.
 func (s *logStore) LastIndex() (uint64, error) { return s.bound((*bolt.Cursor).Last) }
 
-// bound returns the index of the entry that move selects, or 0 if the log is empty.
+// bound returns the first or last index in the log, depending on the cursor method passed as move. It returns 0 if the
+// log is empty.
 func (s *logStore) bound(move func(*bolt.Cursor) (key, value []byte)) (index uint64, err error) {
 	err = s.view(func(tx *bolt.Tx) error {
 		key, _ := move(tx.Bucket(logBucket).Cursor())
@@ -243,8 +244,8 @@ func entryChecksum(index uint64, fields []byte) uint32 {
 // StoreLog stores one entry.
 func (s *logStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log{entry}) }
 
-// StoreLogs stores entries with consecutive indexes in one transaction. When there is a gap between the log and the
-// first entry, raft has installed a snapshot that contains the log, and StoreLogs deletes the old entries.
+// StoreLogs stores consecutive entries in one transaction. If the new entries would leave a gap in the log, StoreLogs
+// deletes the existing entries first. A gap means that raft has installed a snapshot that supersedes them.
 func (s *logStore) StoreLogs(entries []*raft.Log) error {
 	if len(entries) == 0 {
 		return nil
@@ -265,7 +266,7 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 				return err
 			}
 		}
-		bucket.FillPercent = 0.9 // entries are appended
+		bucket.FillPercent = 0.9 // pack pages tightly, since writes are mostly appends
 		for _, l := range entries {
 			raw, err := encodeEntry(l)
 			if err != nil {
@@ -291,12 +292,12 @@ func emptyLog(tx *bolt.Tx) (*bolt.Bucket, error) {
 	return tx.CreateBucket(logBucket)
 }
 
-// maxDeletes limits the entries deleted per transaction. Raft deletes old entries concurrently with appends, which must
-// wait for the transaction in progress.
+// maxDeletes limits the number of entries deleted per transaction, so that log compaction does not block appends for
+// long.
 const maxDeletes = 2048
 
-// DeleteRange deletes the entries from low to high, both included, in transactions of at most 2,048 entries. The
-// remaining entries have consecutive indexes even after an error.
+// DeleteRange deletes the entries from low to high inclusive, in batches of up to maxDeletes. It never leaves a gap in
+// the log, even after an error.
 func (s *logStore) DeleteRange(low, high uint64) error {
 	for more := true; more; {
 		var err error
@@ -307,9 +308,9 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 	return nil
 }
 
-// deleteSome deletes up to 2,048 of the entries from low to high in one transaction, and reports whether more are left.
-// When the range reaches the end of the log it deletes the last entries first, otherwise the first ones, so that a
-// crash between two calls leaves no gap.
+// deleteSome deletes up to maxDeletes entries between low and high, and reports whether any remain. It works backward
+// if the range extends to the end of the log, and forward otherwise. This ensures that a crash between calls cannot
+// leave a gap.
 func (s *logStore) deleteSome(low, high uint64) (more bool, err error) {
 	err = s.update(func(tx *bolt.Tx) error {
 		c := tx.Bucket(logBucket).Cursor()
@@ -336,7 +337,7 @@ func (s *logStore) deleteSome(low, high uint64) (more bool, err error) {
 	return more, err
 }
 
-// Set stores a value of raft's stable store.
+// Set implements raft.StableStore.
 func (s *logStore) Set(name, value []byte) error {
 	err := s.update(func(tx *bolt.Tx) error { return tx.Bucket(stableBucket).Put(name, value) })
 	if err != nil {
@@ -345,7 +346,7 @@ func (s *logStore) Set(name, value []byte) error {
 	return nil
 }
 
-// Get returns a value that Set has stored, or nil when there is none.
+// Get implements raft.StableStore. It returns nil if the key does not exist.
 func (s *logStore) Get(name []byte) (value []byte, err error) {
 	err = s.view(func(tx *bolt.Tx) error {
 		value = append([]byte(nil), tx.Bucket(stableBucket).Get(name)...)
@@ -354,19 +355,19 @@ func (s *logStore) Get(name []byte) (value []byte, err error) {
 	return value, err
 }
 
-// SetUint64 stores a number with Set.
+// SetUint64 implements raft.StableStore.
 func (s *logStore) SetUint64(name []byte, value uint64) error { return s.Set(name, indexKey(value)) }
 
-// GetUint64 returns a number that SetUint64 has stored, or 0 when there is none.
+// GetUint64 implements raft.StableStore. It returns 0 if the key does not exist.
 func (s *logStore) GetUint64(name []byte) (uint64, error) {
 	value, err := s.Get(name)
 	return keyIndex(value), err
 }
 
-// indexKey returns the key of a log index. Keys sort like indexes.
+// indexKey encodes a log index as a big-endian key, so that keys sort in index order.
 func indexKey(index uint64) []byte { return binary.BigEndian.AppendUint64(nil, index) }
 
-// keyIndex returns the index of a key, or 0 for a nil key.
+// keyIndex is the inverse of indexKey. It returns 0 if key is nil or malformed.
 func keyIndex(key []byte) uint64 {
 	if len(key) != 8 {
 		return 0

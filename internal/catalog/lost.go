@@ -11,9 +11,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Servers that start without their data would bootstrap an empty catalog, which accepts anonymous pushes and has no
-// pins. To prevent this, every node records that users have written to its catalog, gossips the ID, and stays with that
-// catalog until an operator replaces it. Catalog requests fail while any recorded catalog is missing (ADR 8).
+// If all servers restart without their data, they bootstrap an empty catalog, which would accept anonymous pushes and
+// have no pins. To detect this, every node saves and gossips the catalog's ID once the catalog has user data. Nodes
+// stay with that catalog until an operator replaces it, and catalog requests fail for as long as it is missing (ADR 8).
 
 // ErrLost means that a catalog that users have written to no longer exists on any server. It matches both
 // oci.ErrCatalogLost and ErrNoQuorum, because callers treat it as an outage.
@@ -28,11 +28,11 @@ func (lostError) Error() string {
 
 func (lostError) Is(target error) bool { return target == oci.ErrCatalogLost || target == ErrNoQuorum }
 
-// setAsideMark is announced in place of a catalog ID by a node that set aside a written catalog when its tokens or
-// identity changed.
+// setAsideMark is gossiped in place of a catalog ID after SetAside has archived a catalog with user data. This happens
+// when the node's tokens or identity change.
 const setAsideMark = "set-aside"
 
-// checkLost returns ErrLost if the last round of poll found that the catalog is lost.
+// checkLost returns ErrLost if the most recent poll found that the catalog is lost.
 func (c *Catalog) checkLost() error {
 	if c.lost.Load() {
 		return ErrLost
@@ -53,35 +53,37 @@ func (c *Catalog) updateLost(ctx context.Context) {
 	c.log.LogAttrs(ctx, slog.LevelError, "catalog is lost", slog.Any("remembered_by", c.missingCatalogs()))
 }
 
-// isLost reports whether nodes remember a written catalog that no server has. A node that follows a leader adopts the
-// leader's verdict.
+// isLost reports whether a catalog with user data is recorded by some node but no longer exists on any server. If
+// another node is the leader, isLost returns that leader's result.
 func (c *Catalog) isLost() bool {
-	// Only the leader polls all servers. After a restore, its last reply may still describe the replaced catalog.
+	// Defer to the leader, because only the leader polls all servers. Check the catalog ID first, since a reply cached
+	// before a restore describes the old catalog.
 	rt := c.route()
 	if leader := c.members.recentReplies()[rt.leader]; leader != nil && leader.GetCatalog() == rt.catalog {
 		return leader.GetLost()
 	}
 	if !c.cfg.Server && len(c.visibleCatalogs()) == 0 {
-		return false // an ordinary outage
+		return false // no server is reachable, which is an outage rather than data loss
 	}
 	if c.local.failure() != nil {
-		return false // this server may still have it
+		return false // the failed replica may still contain the catalog
 	}
 	if c.ID() == "" && c.unreachableHolder() != "" {
-		return false // bootstrapping is blocked while another server is unreachable
+		return false // an unreachable server may have the catalog, and it also blocks bootstrapping
 	}
 	return len(c.missingCatalogs()) > 0 || c.awaitsSetAside()
 }
 
-// membersWithWrittenCatalog returns the members that remember a written catalog. It includes those that are gone,
-// because they may only be rebooting.
+// membersWithWrittenCatalog returns the members that have announced a catalog with user data. It includes failed
+// members, because they may only be rebooting.
 func (c *Catalog) membersWithWrittenCatalog() []member.Member {
 	return slices.DeleteFunc(c.parts.Farm.Members(), func(m member.Member) bool {
 		return m.WrittenCatalog == "" || m.State == member.Left
 	})
 }
 
-// unreachableHolder returns the name of a live server that announces a missing catalog but does not respond, or "".
+// unreachableHolder returns the name of a server that may still have a missing catalog, or "" if there is none. Such a
+// server is alive and announces the catalog in gossip, but does not respond to Hello.
 func (c *Catalog) unreachableHolder() string {
 	missing := c.missingCatalogs()
 	for _, m := range c.membersWithWrittenCatalog() {
@@ -93,7 +95,7 @@ func (c *Catalog) unreachableHolder() string {
 	return ""
 }
 
-// lostProblem returns Status.Trouble for the state Lost.
+// lostProblem returns the Status.Trouble message for the Lost state.
 func (c *Catalog) lostProblem() string {
 	names := slices.Sorted(maps.Values(c.missingCatalogs()))
 	if len(names) == 0 || !c.seesWrittenCatalog() {
@@ -110,8 +112,9 @@ func (c *Catalog) seesWrittenCatalog() bool {
 	return slices.ContainsFunc(c.visibleCatalogs(), func(s catalogSummary) bool { return s.written })
 }
 
-// missingCatalogs returns the IDs of the catalogs that nodes remember, that no server has, and that no operator has
-// replaced. Each maps to the name of one such node, a live one if possible.
+// missingCatalogs returns the catalogs that are announced in gossip but not found on any server, excluding catalogs
+// that an operator has replaced. It maps each catalog ID to the name of a node that announces it, preferring live
+// nodes.
 func (c *Catalog) missingCatalogs() map[string]string {
 	missing := map[string]string{}
 	for _, m := range c.membersWithWrittenCatalog() {
@@ -129,21 +132,22 @@ func (c *Catalog) missingCatalogs() map[string]string {
 	return missing
 }
 
-// awaitsSetAside reports whether a node has set a catalog aside while the current one is empty. The second condition
-// lets a former standalone node become a server of a farm that is in use.
+// awaitsSetAside reports whether any node has archived a catalog with SetAside and the farm has no catalog with user
+// data. If the farm already has user data, archived catalogs are ignored, so that a former standalone node can join as
+// a server.
 func (c *Catalog) awaitsSetAside() bool {
 	hasSetAside := func(m member.Member) bool { return m.WrittenCatalog == setAsideMark }
 	return !c.seesWrittenCatalog() && slices.ContainsFunc(c.membersWithWrittenCatalog(), hasSetAside)
 }
 
-// recordWritten records on disk and in gossip that users have written to this node's catalog, if they have. It must
-// be called within localReplica.change.
+// recordWritten checks whether this node's catalog has user data and, if so, saves that fact to disk and gossips it. It
+// must be called within localReplica.change.
 func (c *Catalog) recordWritten() error {
 	id := c.local.identity()
 	isWritten := slices.ContainsFunc(c.visibleCatalogs(), func(s catalogSummary) bool { return s.own && s.written })
 	isChanged := isWritten && !id.Written
 	id.Written = id.Written || isWritten
-	c.announceWritten(id) // even if the disk is full
+	c.announceWritten(id) // announce first, because saving fails if the disk is full
 	if isChanged {
 		return c.local.setIdentity(id)
 	}

@@ -16,7 +16,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// members calls the farm's other servers and caches each one's latest reply to Hello.
+// members sends RPCs to the other servers and caches the latest Hello reply from each.
 type members struct {
 	cfg   Config
 	parts Parts
@@ -27,20 +27,19 @@ type members struct {
 
 const (
 	maxConcurrentHellos = 16
-	// staleAfter is the age at which a cached reply expires, as a multiple of Config.PollInterval. Most nodes poll once
-	// in 4 times Config.PollInterval.
+	// staleAfter is the lifetime of a cached reply, as a multiple of Config.Poll. For comparison, most nodes poll every
+	// 4*Config.Poll.
 	staleAfter = 10
 )
 
-// A cachedReply is a server's reply to Hello and the time of its arrival.
 type cachedReply struct {
 	reply *catalogpb.HelloReply
 	at    time.Time
 }
 
-// confirm reports whether a majority of the voters, including r, has not advanced past term. If so, r was still the
-// leader when confirm was called, because a new leader needs a majority in a later term. It returns false if ctx is
-// done before a majority has responded.
+// confirm reports whether a majority of the voters, including r, is still in the given term or an earlier one. If so, r
+// was still the leader when confirm was called, because a new leader needs a majority in a later term. It returns false
+// if ctx is done before a majority has responded.
 func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -74,7 +73,7 @@ func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	return agree > voters/2
 }
 
-// confirmOne reports whether voter s has not advanced past term. It returns false if the call fails.
+// confirmOne reports whether the current term of voter s is at most term. It returns false if the call fails.
 func (ms *members) confirmOne(ctx context.Context, catalog string, s raft.Server, term uint64) bool {
 	name, node := parseReplicaAddress(s.Address)
 	client, err := ms.client(node)
@@ -141,8 +140,8 @@ func (ms *members) helloAll(ctx context.Context, nodes []string) map[string]*cat
 	return byNode
 }
 
-// helloOne sends Hello to a server, caches the reply for recentReplies, and returns it. If no reply arrives within
-// Config.CallTimeout, it deletes the cached one and returns nil.
+// helloOne sends Hello to a server, and caches and returns the reply. If the call fails or exceeds Config.CallTimeout,
+// it removes the server's cached reply and returns nil.
 func (ms *members) helloOne(ctx context.Context, node string) *catalogpb.HelloReply {
 	began := time.Now()
 	call, cancel := ms.parts.Latency.WithTimeout(ctx, ms.cfg.CallTimeout)
@@ -176,9 +175,9 @@ func (ms *members) repliedAt(node string) time.Time {
 	return ms.replies[node].at
 }
 
-// majorityRepliedAt returns the latest time since which a majority of the voters in rt has replied, or the zero time if
-// no majority has. This node counts as replying now if it has a running replica. Voters that have lost their replica or
-// cannot write to it do not count.
+// majorityRepliedAt returns the last time that a majority of the voters in rt was known to be reachable, or the zero
+// time if there is no such majority. This node is considered reachable if hasReplica is true. A voter whose replica is
+// missing or not writable is considered unreachable.
 func (ms *members) majorityRepliedAt(rt route, hasReplica bool) time.Time {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
@@ -212,8 +211,8 @@ func (ms *members) recentReplies() map[string]*catalogpb.HelloReply {
 	return replies
 }
 
-// expireReplies deletes the cached replies that are more than ten polls old, unless gossip confirms that they are
-// current.
+// expireReplies deletes cached replies that are older than staleAfter poll intervals. It keeps a reply if gossip shows
+// that the server's state has not changed.
 func (ms *members) expireReplies() {
 	for node := range ms.recentReplies() {
 		if ms.isUnchanged(node) {

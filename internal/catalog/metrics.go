@@ -14,7 +14,6 @@ const (
 	kindRead  = "read"
 )
 
-// requestMetrics holds the metrics for this node's catalog requests.
 type requestMetrics struct {
 	seconds  *prometheus.HistogramVec
 	timeouts *prometheus.CounterVec
@@ -87,7 +86,6 @@ func stateDesc() *prometheus.Desc {
 		"Catalog state of this node: 1 for the current state, 0 for all other states.", []string{"state"}, nil)
 }
 
-// stateNames returns the values of the "state" metric label.
 func stateNames() []string {
 	return []string{
 		string(WaitingForCatalog), string(Voter), string(NonVoter), string(Agent), string(NoQuorum), string(Lost),
@@ -95,7 +93,6 @@ func stateNames() []string {
 	}
 }
 
-// A gauge is one metric without labels.
 type gauge struct {
 	name, help string
 	value      uint64
@@ -103,7 +100,6 @@ type gauge struct {
 
 func (g gauge) desc() *prometheus.Desc { return prometheus.NewDesc(g.name, g.help, nil, nil) }
 
-// gauges returns the metrics that are computed from a Status and this node's replica.
 func (m collector) gauges(s Status) []gauge {
 	tags, manifests, digests := m.catalog.Local().Counts()
 	isLeader := s.Leader == m.catalog.cfg.Node

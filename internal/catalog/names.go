@@ -2,7 +2,7 @@ package catalog
 
 import "github.com/pullonce/pullonce/internal/catalog/state"
 
-// Aliases for the types in package state that Catalog users need.
+// Aliases for types in package state, for the convenience of callers.
 type (
 	Command = state.Command
 	Action  = state.Action

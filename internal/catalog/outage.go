@@ -28,8 +28,8 @@ type outage struct {
 	seen   time.Time // when a leader was last known
 }
 
-// openOutage returns the initial state, without an outage. It reads from dir when a leader was last known, which
-// defaults to now.
+// openOutage returns an outage tracker with no outage in progress. It loads the time a leader was last seen from dir,
+// defaulting to the current time.
 func openOutage(dir string) *outage {
 	o := &outage{path: filepath.Join(dir, leaderSeenFile), seen: time.Now()}
 	if info, err := os.Stat(o.path); err == nil && info.ModTime().Before(o.seen) {
@@ -45,15 +45,14 @@ func (o *outage) begin() {
 	o.since = time.Now()
 }
 
-// ongoing reports whether an outage has begun and update has not ended it.
 func (o *outage) ongoing() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return !o.since.IsZero()
 }
 
-// update records the leader of rt. It ends the outage if that leader is new, or if a majority of the voters has replied
-// since the outage began. majority is the result of majorityRepliedAt.
+// update records the current leader from rt. It clears the outage if there is a new leader, or if a majority of the
+// voters has replied since the outage began. The majority argument is the result of majorityRepliedAt.
 func (o *outage) update(rt route, majority time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -74,8 +73,8 @@ func (o *outage) leaderSeen() time.Time {
 	return o.seen
 }
 
-// save writes to disk when a leader was last known, at most once a minute. Only one goroutine calls it. It ignores
-// errors, which only make the node overestimate the age of its state after a restart.
+// save persists the time a leader was last seen, at most once a minute. It must not be called concurrently. Errors are
+// ignored, because at worst the node overestimates how stale its state is after a restart.
 func (o *outage) save(guard dirguard.Guard) {
 	if seen := o.leaderSeen(); seen.Sub(o.saved) >= leaderSeenInterval && guard.Check() == nil {
 		o.saved = seen

@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// A replicaStatus is what the leader knows about one replica in Raft's configuration.
+// A replicaStatus is the leader's view of one replica in the Raft configuration.
 type replicaStatus struct {
 	name, node, zone string
 	since            time.Time // when its node started
 	voter            bool
 	self             bool
-	unresponsive     bool // it is not responding
+	unresponsive     bool
 	gone             bool // unresponsive for Config.VoterTimeout, or its disk is not writable
 	obsolete         bool // gone, and not expected back
 	leaving          bool // its node is draining
@@ -23,10 +23,9 @@ type replicaStatus struct {
 // stays reports whether the replica is expected to remain available, even if it is briefly unresponsive.
 func (s replicaStatus) stays() bool { return !s.gone && !s.leaving }
 
-// isHealthy reports whether the replica is responding and is expected to stay.
 func (s replicaStatus) isHealthy() bool { return s.stays() && !s.unresponsive }
 
-// A configChange is one change to Raft's configuration. The zero move changes nothing.
+// A configChange is a single change to the Raft configuration. The zero value means no change.
 type configChange struct {
 	kind       changeKind
 	name, node string // the affected replica
@@ -49,8 +48,8 @@ func (k changeKind) String() string {
 
 func (k changeKind) of(s replicaStatus) configChange { return configChange{k, s.name, s.node} }
 
-// votersFor returns how many voters a farm with that many servers should have. It is never four, because four voters
-// tolerate no more failures than three.
+// votersFor returns the target number of voters for the given number of servers. The result is never four, because four
+// voters tolerate no more failures than three.
 func votersFor(servers int) int {
 	switch {
 	case servers >= 5:
@@ -61,8 +60,8 @@ func votersFor(servers int) int {
 	return max(servers, 1)
 }
 
-// plan returns the leader's next change to Raft's configuration, or the zero move. It never returns a change that would
-// leave the responsive voters without a majority.
+// plan returns the next change that the leader should make to the Raft configuration, or the zero value if there is
+// none. It never returns a change that would leave the responsive voters without a majority.
 func plan(servers []replicaStatus) configChange {
 	m := choose(servers)
 	voters, responsive := 0, 0
@@ -85,7 +84,7 @@ func choose(servers []replicaStatus) configChange {
 	staying := filter(voters, replicaStatus.stays)
 	working := filter(voters, replicaStatus.isHealthy)
 	spares := filter(servers, func(s replicaStatus) bool { return !s.voter && s.isHealthy() && s.caughtUp })
-	// A briefly unresponsive server does not change the number of voters.
+	// Use a range for the target number of voters, so that a briefly unresponsive server does not trigger a change.
 	fewest := votersFor(len(filter(servers, replicaStatus.isHealthy)))
 	most := votersFor(len(filter(servers, replicaStatus.stays)))
 
@@ -97,7 +96,7 @@ func choose(servers []replicaStatus) configChange {
 		case !s.voter || !s.gone:
 		case len(spares) > 0:
 			return remove.of(s)
-		case len(staying) >= 3: // with fewer voters, demotion has no benefit and this vote may be needed later
+		case len(staying) >= 3: // below three voters, demotion gains nothing, so keep the vote
 			return demote.of(s)
 		}
 	}
@@ -111,7 +110,7 @@ func choose(servers []replicaStatus) configChange {
 		}
 		return demote.of(leaving[0])
 	}
-	if len(working) < len(staying) { // the rest can wait until all voters respond
+	if len(working) < len(staying) { // postpone optional changes until all voters respond
 		return configChange{}
 	}
 	if len(staying) > most {
@@ -119,7 +118,7 @@ func choose(servers []replicaStatus) configChange {
 	}
 	stable := filter(spares, func(s replicaStatus) bool { return s.stable })
 	if len(stable) > 0 && improvesSpread(staying, best(staying, stable).zone) {
-		return promote.of(best(staying, stable)) // the next move demotes the extra voter
+		return promote.of(best(staying, stable)) // a later change demotes the extra voter
 	}
 	return configChange{}
 }
@@ -128,12 +127,13 @@ func filter(servers []replicaStatus, keep func(replicaStatus) bool) []replicaSta
 	return slices.DeleteFunc(slices.Clone(servers), func(s replicaStatus) bool { return !keep(s) })
 }
 
-// best returns the spare from the zone with the fewest voters; among equals, the one that has been up longest.
+// best returns the spare server to promote. It prefers the zone with the fewest voters, and then the longest uptime.
 func best(voters, spares []replicaStatus) replicaStatus {
 	return slices.MinFunc(spares, byVoterPriority(voters))
 }
 
-// surplus returns the newest voter in the zone with the most voters, but never this leader.
+// surplus returns the voter to demote. It prefers the zone with the most voters, and then the shortest uptime. It never
+// returns the leader.
 func surplus(voters []replicaStatus) replicaStatus {
 	return slices.MaxFunc(filter(voters, func(s replicaStatus) bool { return !s.self }), byVoterPriority(voters))
 }
@@ -154,8 +154,8 @@ func countZones(voters []replicaStatus) map[string]int {
 	return zones
 }
 
-// improvesSpread reports whether one more voter in zone, and one fewer in the zone with the most, would balance the
-// zones.
+// improvesSpread reports whether moving a voter from the zone with the most voters to the given zone would improve the
+// balance.
 func improvesSpread(voters []replicaStatus, zone string) bool {
 	zones, most := countZones(voters), 0
 	for _, n := range zones {

@@ -26,7 +26,7 @@ func (c *Catalog) poll(ctx context.Context) error {
 			servers = slices.DeleteFunc(servers, c.members.isUnchanged)
 		}
 		c.members.helloAll(ctx, servers)
-		c.members.expireReplies() // after polling, so that an agent keeps the old reply until the new one arrives
+		c.members.expireReplies() // expire after polling, so that replies can be refreshed first
 		err := c.chooseCatalog(ctx)
 		if errors.Is(err, dirguard.ErrReplaced) {
 			return err // The node must restart to read the new directory.
@@ -73,14 +73,15 @@ func (c *Catalog) pollDelay(rt route, followed bool) time.Duration {
 	return max(pause, spread/2+rand.N(spread+1))
 }
 
-// pollVoters makes this node poll all servers soon, but at most twice per Config.PollInterval. It does not block.
+// pollVoters requests an early poll of all servers, without blocking. Such polls run at most twice per Config.Poll
+// interval.
 func (c *Catalog) pollVoters() {
 	chans.Notify(c.pollNow)
 }
 
-// serversToPoll returns the node IDs for the next round of poll. A node that follows a leader polls only the leader,
-// unless all is set. Servers in Raft's configuration are included even if gossip reports them as gone, because an agent
-// can forge that.
+// serversToPoll returns the IDs of the servers to poll next. A node that follows a leader polls only the leader, unless
+// all is true. Servers in the Raft configuration are polled even if gossip reports them as down, because an agent can
+// forge gossip messages.
 func (c *Catalog) serversToPoll(all bool) []string {
 	rt := c.route()
 	if c.follows(rt) && !all {
@@ -91,11 +92,10 @@ func (c *Catalog) serversToPoll(all bool) []string {
 	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == c.cfg.Node })
 }
 
-// follows reports whether another node is the leader and has replied to this one. A report from a third server is not
-// enough, because it may be stale.
+// follows reports whether another node is the leader and this node has a direct reply from it. Information relayed by
+// other servers is not sufficient, because it may be stale.
 func (c *Catalog) follows(rt route) bool { return !c.members.repliedAt(rt.leader).IsZero() }
 
-// hasLeader reports whether this node is the leader, or follows a leader.
 func (c *Catalog) hasLeader(rt route) bool { return rt.leader == c.cfg.Node || c.follows(rt) }
 
 // maintain does periodic housekeeping until ctx is done. It runs separately from poll, whose rounds block on
@@ -120,8 +120,8 @@ func (c *Catalog) maintain(ctx context.Context) error {
 	}
 }
 
-// busyThreshold is the timeout extension (see Parts.Latency) at which the farm's hosts are considered busy. It
-// corresponds to a recent delay of 50 ms.
+// busyThreshold determines when the farm's hosts are considered busy. It is compared with the time that Parts.Latency
+// adds to timeouts, and corresponds to an observed delay of 50 ms.
 const busyThreshold = 200 * time.Millisecond
 
 // canSlowHeartbeats reports whether r is the leader, all other voters are responding, and no recent response was slow.

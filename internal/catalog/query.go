@@ -17,9 +17,9 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// query executes a read. By default the leader executes it, so that the result includes every committed write. With
-// stale, this node's replica or any server does, and recent writes may be missing. It returns ErrNoQuorum if no server
-// responds in time, and oci.ErrDenied if an agent queries settings.
+// query executes a read. By default, the read runs on the leader and reflects every committed write. If stale is true,
+// it may run on any replica and miss recent writes. query returns ErrNoQuorum if no server responds in time, and
+// oci.ErrDenied if an agent queries settings.
 func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*catalogpb.QueryResult, error) {
 	if isSettingsQuery(q) && !c.cfg.Server {
 		return nil, errAgent
@@ -71,7 +71,8 @@ func isSettingsQuery(q *catalogpb.Query) bool {
 	return q.GetKind() == catalogpb.Query_KIND_SETTING || q.GetKind() == catalogpb.Query_KIND_SETTINGS
 }
 
-// isBehind reports whether r has missed changes that another server has applied, such as the farm's first users.
+// isBehind reports whether r is missing changes that another server has applied. Such changes can be critical, for
+// example the creation of the farm's first users.
 func (c *Catalog) isBehind(r *replica) bool {
 	has := r.raft.LastIndex() // if there is a leader, r will apply these entries shortly
 	if leader, _ := r.leader(); leader == "" {
@@ -85,9 +86,9 @@ func (c *Catalog) isBehind(r *replica) bool {
 	return false
 }
 
-// IsUnsetDuringOutage reports whether the catalog has no quorum, and neither this node's replica nor its log has the
-// setting with the given key. It returns false if a reachable node knows a leader or has applied more of the log, or if
-// the log cannot be read.
+// IsUnsetDuringOutage reports whether the catalog has no quorum and the given setting is unset locally. It checks both
+// the replica's state and its unapplied log entries. It returns false if the local data may be incomplete: there is a
+// leader, another server has applied more entries, or the log is unreadable.
 func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 	r := c.local.current()
 	if r == nil || c.lost.Load() || !c.outage.ongoing() || c.route().leader != "" || c.isBehind(r) {
@@ -103,8 +104,8 @@ func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 	return view.Index() > 0 && len(view.Setting(key)) == 0
 }
 
-// atAnyServer calls remote on the other servers, one at a time, until one returns a result other than errNotLeader. It
-// needs no leader, but tries the leader first, and then the servers that have applied most of the log. It returns
+// atAnyServer calls remote on each of the other servers in turn, until a call returns something other than
+// errNotLeader. It tries the leader first, if there is one, and then the most up-to-date servers. It returns
 // ErrNoQuorum if ctx is done or no server responds.
 func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	c.awaitVoters(ctx)
@@ -126,8 +127,9 @@ func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	return noQuorum(ctx, last)
 }
 
-// awaitVoters blocks while this node has discovered servers but no voters, as happens at startup, or until ctx is done.
-// After Config.QuorumTimeout it records an outage. During an outage it returns immediately.
+// awaitVoters waits until the list of voters is known or ctx is done. At startup, gossip can discover servers before
+// that list is available. After Config.QuorumTimeout, awaitVoters records an outage and returns. It returns immediately
+// if there are no live servers or an outage is in progress.
 func (c *Catalog) awaitVoters(ctx context.Context) {
 	for began := time.Now(); len(c.route().servers) == 0 && !c.outage.ongoing() && len(c.members.liveServers()) > 0; {
 		if c.hasTimedOut(time.Since(began), time.Time{}) {
@@ -139,8 +141,9 @@ func (c *Catalog) awaitVoters(ctx context.Context) {
 	}
 }
 
-// queryAsLeader executes q on r as a linearizable read, or returns errNotLeader. While the farm has a second catalog,
-// it rejects KIND_HOLDS_ALL with ErrTwoCatalogs, because that catalog may need the digests.
+// queryAsLeader executes q on r as a linearizable read. It returns errNotLeader if r is not the leader. If the farm has
+// a second catalog, KIND_HOLDS_ALL queries fail with ErrTwoCatalogs, because blobs that appear unused may be referenced
+// by the other catalog.
 func (c *Catalog) queryAsLeader(ctx context.Context, r *replica, q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 	if q.GetKind() == catalogpb.Query_KIND_HOLDS_ALL && c.hasConflictingCatalog() {
 		return nil, ErrTwoCatalogs
@@ -154,8 +157,8 @@ func (c *Catalog) queryAsLeader(ctx context.Context, r *replica, q *catalogpb.Qu
 	return result, err
 }
 
-// read returns the leader's state, including everything that was committed before the call. It returns errNotLeader if
-// r is not the leader, or if no majority confirms that within Config.CallTimeout.
+// read returns a view that includes every write committed before the call. It returns errNotLeader unless a majority
+// confirms r's leadership within Config.CallTimeout.
 func (r *replica) read(ctx context.Context) (state.View, error) {
 	index, err := r.readIndex(ctx)
 	if err != nil {
@@ -167,7 +170,7 @@ func (r *replica) read(ctx context.Context) (state.View, error) {
 	return r.machine.View(), nil
 }
 
-// Query serves a query from any node, except a query for settings.
+// Query serves a catalog query. Any node may call it, so it rejects queries for settings.
 func (s *server) Query(ctx context.Context, p *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
 	if isSettingsQuery(p.GetQuery()) {
 		return nil, status.Error(codes.PermissionDenied, "settings can only be read with QuerySettings")
@@ -180,8 +183,8 @@ func (s *server) QuerySettings(ctx context.Context, p *catalogpb.QueryRequest) (
 	return s.query(ctx, p), nil
 }
 
-// query executes a query on this node's replica if that is the leader or the query allows stale reads. Otherwise it
-// replies with a redirect.
+// query executes a query on the local replica if this node is the leader or the request allows stale reads. Otherwise
+// it replies with a redirect.
 func (s *server) query(ctx context.Context, p *catalogpb.QueryRequest) *catalogpb.QueryReply {
 	r := s.catalog.local.current()
 	var result *catalogpb.QueryResult
@@ -201,8 +204,8 @@ func (s *server) query(ctx context.Context, p *catalogpb.QueryRequest) *catalogp
 	return &catalogpb.QueryReply{Result: result}
 }
 
-// Index returns the index of the leader's content. A View with that index has every write that was acknowledged before
-// the call. It returns ErrNoQuorum if no leader responds.
+// Index returns the leader's applied log index. A View at that index includes every write acknowledged before the call.
+// Index returns ErrNoQuorum if no leader responds.
 func (c *Catalog) Index(ctx context.Context) (uint64, error) {
 	result, err := c.query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_HOLDS}, false)
 	return result.GetIndex(), err

@@ -12,10 +12,12 @@ import (
 
 var errCatchingUp = errors.New("this server has not finished replicating the catalog")
 
-// Ready returns nil once the next server may be stopped: this replica has caught up, and the catalog would keep its
-// quorum without any one server, or has too few servers for that. From then on the result stays nil, so that a rolling
-// restart cannot deadlock. The exception is ErrLost, which stops a tool from replacing the remaining hosts. An agent is
-// always ready. Ready does not block.
+// Ready returns nil when it is safe for a rolling restart to stop the next server. This requires that the local replica
+// has caught up and, with three or more servers, that the catalog can lose any one server and keep its quorum. An agent
+// is always ready. Ready does not block.
+//
+// Once a server is ready it stays ready, so that a rolling restart cannot deadlock. The exception is a lost catalog:
+// Ready then returns ErrLost to stop deployment tools from replacing the remaining hosts.
 func (c *Catalog) Ready() error {
 	if !c.cfg.Server {
 		return nil
@@ -29,7 +31,8 @@ func (c *Catalog) Ready() error {
 	return errCatchingUp
 }
 
-// becomeReady updates the result of Ready until it is nil or ctx is done.
+// becomeReady periodically checks readiness and stores the result for Ready. It returns once the server is ready or ctx
+// is done.
 func (c *Catalog) becomeReady(ctx context.Context) error {
 	for {
 		err := c.checkReady(ctx)
@@ -74,7 +77,8 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 		}
 		working++
 		workingVoters += b2i(s.GetVoter())
-		// A voter that has missed the latest configuration change would not vote for the new voter.
+		// Wait until all voters have the latest configuration. A voter with an older configuration would not vote for a
+		// newly promoted server.
 		isInSync := reply.GetLeader() == leader && configurationOf(reply.GetServers()) == configurationOf(servers)
 		if s.GetVoter() && !isInSync {
 			return errors.New("a change of catalog voters is in progress")
@@ -87,14 +91,14 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	case spare == 0 && working >= 3:
 		return errors.New("the catalog would lose its quorum if another server stopped: " +
 			"wait for the unavailable voter to be replaced")
-	case workingVoters < min(working, 3): // the farm is growing to two servers
+	case workingVoters < min(working, 3): // a second server has joined but is not a voter yet
 		return errors.New("this server is not a catalog voter yet")
 	}
 	return nil
 }
 
 // CanLose returns nil if the catalog would keep its quorum without the server with the given ID. Draining servers do
-// not count. It calls the voters, and therefore blocks for up to Config.CallTimeout.
+// not count toward the quorum. CanLose polls the voters, so it may block for up to Config.CallTimeout.
 func (c *Catalog) CanLose(id string) error {
 	servers := c.route().servers
 	if !slices.Contains(nodesOf(servers), id) {
@@ -114,7 +118,8 @@ func (c *Catalog) CanLose(id string) error {
 	return nil
 }
 
-// probe sends Hello to the servers and returns their replies, plus this node's own, by node ID.
+// probe sends Hello to the given servers and returns their replies, keyed by node ID. The result includes a reply for
+// this node.
 func (c *Catalog) probe(ctx context.Context, servers []*catalogpb.Server) map[string]*catalogpb.HelloReply {
 	others := slices.DeleteFunc(nodesOf(servers), func(id string) bool { return id == c.cfg.Node })
 	replies := c.members.helloAll(ctx, others)
@@ -122,8 +127,8 @@ func (c *Catalog) probe(ctx context.Context, servers []*catalogpb.Server) map[st
 	return replies
 }
 
-// isReplicaHealthy reports whether the sender of a reply, which may be nil, has the replica s, can write to it, and is
-// not about to stop.
+// isReplicaHealthy reports whether reply shows that replica s is present and writable, and that its node is not
+// draining or stopping. It returns false if reply is nil.
 func isReplicaHealthy(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
 	return hostsReplica(reply, s) && reply.GetProblem() == "" && !reply.GetDraining() && !reply.GetStopping()
 }

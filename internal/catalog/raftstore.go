@@ -14,8 +14,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A retryingStable is a raft.StableStore that retries failed writes, such as on a full disk, because raft panics on
-// them.
+// A retryingStable is a raft.StableStore that retries failed writes. Raft would otherwise panic if it could not store
+// its term, for example because the disk is full.
 type retryingStable struct {
 	raft.StableStore
 	closed <-chan struct{} // closed when the replica closes and can no longer send votes
@@ -34,21 +34,21 @@ func (s retryingStable) SetUint64(key []byte, value uint64) error {
 			slog.Any("error", err))
 		select {
 		case <-s.closed:
-			return nil // safe because no vote for this term can be sent
+			return nil // safe, because a closed replica cannot send votes
 		case <-time.After(time.Second):
 		}
 	}
 }
 
-// A guardedLog is the log store as raft sees it. Raft panics if it cannot read a committed entry, so it must never get
-// errDamaged.
+// A guardedLog wraps a logStore to hide errDamaged from raft, which panics if it cannot read a committed entry.
 type guardedLog struct {
 	*logStore
-	started *atomic.Bool // false while raft still reads from the goroutine that starts it
+	started *atomic.Bool // false until raft.NewRaft returns; see GetLog
 }
 
-// GetLog reads a log entry. If the entry is damaged and raft has started, GetLog terminates the calling goroutine. Raft
-// can still shut down afterwards, and the store has already requested a restart.
+// GetLog reads a log entry. If the entry is damaged and raft has started, GetLog calls runtime.Goexit instead of
+// returning the error. This does not prevent raft from shutting down, and the logStore has already requested a restart
+// of the replica.
 func (g guardedLog) GetLog(index uint64, l *raft.Log) error {
 	err := g.logStore.GetLog(index, l)
 	if errors.Is(err, errDamaged) && g.started.Load() {

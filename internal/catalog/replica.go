@@ -26,8 +26,8 @@ const (
 	snapshotDir = "snapshots"
 )
 
-// A replica is this node's copy of the catalog: raft with its log, its snapshots, and the state machine that raft
-// drives.
+// A replica is this node's copy of the catalog. It consists of a Raft instance, its log and snapshots, and the state
+// machine.
 type replica struct {
 	catalog, name string
 	cfg           Config
@@ -42,7 +42,7 @@ type replica struct {
 	clocks        *clocks
 
 	started atomic.Bool   // the raft field has been set
-	ready   atomic.Uint64 // last term in which this replica, as leader, has committed an entry
+	ready   atomic.Uint64 // latest term in which this replica committed an entry as leader
 	applied atomic.Uint64 // all commands up to at least this index have been applied
 	saved   uint64        // the index that saveApplied stored last
 	barrier barrier
@@ -50,13 +50,13 @@ type replica struct {
 	cancel  context.CancelFunc
 	waiting sync.WaitGroup
 
-	appending iolock.Mutex // Transact holds it exclusively
+	appending iolock.Mutex // held exclusively by Transact, and shared by other writes
 
 	mu     sync.Mutex
-	closed bool // spawn starts no more goroutines
+	closed bool // if set, spawn does not start new goroutines
 }
 
-// A confirmer reports whether a majority of the voters has not advanced past term.
+// A confirmer checks with a majority of the voters that r is still the leader in the given term.
 type confirmer func(ctx context.Context, r *replica, term uint64) bool
 
 // openReplica starts the replica identified by id from the files in cfg.Dir. A replica with no log entries or snapshot
@@ -92,9 +92,9 @@ func (r *replica) start() error {
 	}
 	r.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Logger: log, Stream: r.layer, MaxPool: 3, Timeout: r.cfg.RPC,
-		// Allow one in-flight request to each voter; the next one carries all new entries. With more, raft uses a
-		// pipeline. If a response stops that pipeline, the next send can block forever, and the leader can neither step
-		// down nor shut down.
+		// Disable pipelining by allowing only one in-flight request per voter. If raft aborts a pipeline after a
+		// response, the next send can block forever, and the leader can then neither step down nor shut down. New
+		// entries are still batched into the next request.
 		MaxRPCsInFlight: 1,
 	})
 	trimming := newTrimmingTransport(r.transport, r.store)
@@ -113,9 +113,9 @@ func (r *replica) start() error {
 	return nil
 }
 
-// applyCommitted applies the log up to the index stored by saveApplied. Raft applies the log only when there is a
-// leader, but without a quorum this replica may be the only remaining copy of the catalog. Raft's RestoreCommittedLogs
-// option is unsuitable because it loses voter changes.
+// applyCommitted replays the log up to the index stored by saveApplied. Raft itself replays the log only once there is
+// a leader, but the content must also be available without a quorum, when this replica may be the last copy. Raft's
+// RestoreCommittedLogs option is unsuitable because it loses voter changes.
 func (r *replica) applyCommitted() (err error) {
 	if r.saved, err = r.store.GetUint64(appliedKey); err != nil {
 		return err
@@ -123,7 +123,7 @@ func (r *replica) applyCommitted() (err error) {
 	return applyLog(r.machine, r.store, r.saved)
 }
 
-// applyLog applies the entries of the log that the machine lacks, up to the index limit.
+// applyLog applies all unapplied log entries to machine, up to and including index limit.
 func applyLog(machine *state.Machine, log *logStore, limit uint64) error {
 	first, firstErr := log.FirstIndex()
 	last, lastErr := log.LastIndex()
@@ -149,8 +149,8 @@ func applyLog(machine *state.Machine, log *logStore, limit uint64) error {
 // isEmpty reports whether the replica is still waiting for its first snapshot from the leader.
 func (r *replica) isEmpty() bool { return r.machine.View().Index() == 0 }
 
-// progress returns the index up to which the replica has applied the log. After a start, raft's own applied index does
-// not advance until there is a leader.
+// progress returns the index of the last applied log entry. It also checks the state machine, because after a restart
+// raft's applied index does not advance until there is a leader.
 func (r *replica) progress() uint64 {
 	if r.isEmpty() {
 		return 0
@@ -158,12 +158,11 @@ func (r *replica) progress() uint64 {
 	return max(r.raft.AppliedIndex(), r.machine.View().Index())
 }
 
-// lastTerm returns the term of the last entry of the log, or of the snapshot that has replaced it.
+// lastTerm returns the term of the last log entry or the latest snapshot, whichever is greater.
 func (r *replica) lastTerm() uint64 {
 	return max(r.stat("last_log_term"), r.stat("last_snapshot_term"))
 }
 
-// stat returns a number that raft exposes only in its Stats.
 func (r *replica) stat(name string) uint64 {
 	n, _ := strconv.ParseUint(r.raft.Stats()[name], 10, 64)
 	return n
@@ -183,8 +182,8 @@ func (r *replica) trySnapshot(ctx context.Context) {
 	<-ctx.Done()
 }
 
-// saveApplied stores the index up to which this replica has applied the log, if it has changed. One goroutine calls it
-// periodically. It does nothing while the disk is not writable; raft's next write detects the recovery.
+// saveApplied persists the applied log index if it has changed. It is called periodically from a single goroutine. It
+// does nothing while the disk is not writable, and relies on raft's next write to detect that the disk has recovered.
 func (r *replica) saveApplied() {
 	applied := r.machine.View().Index()
 	if applied != r.saved && r.store.problem() == "" && r.store.SetUint64(appliedKey, applied) == nil {
@@ -192,8 +191,8 @@ func (r *replica) saveApplied() {
 	}
 }
 
-// electIfSoleVoter makes a sole voter start an election immediately. Raft would otherwise wait for a leader that cannot
-// exist.
+// electIfSoleVoter starts an election immediately if this replica is the only voter. Raft would otherwise wait for the
+// heartbeat timeout first.
 func (r *replica) electIfSoleVoter() {
 	if servers := r.servers(); len(servers) != 1 || servers[0].ID != raft.ServerID(r.name) {
 		return
@@ -202,12 +201,14 @@ func (r *replica) electIfSoleVoter() {
 	longer := conf
 	longer.HeartbeatTimeout++
 	longer.ElectionTimeout++
-	// Shortening the timeout makes raft check for a leader immediately. Both configurations are valid.
+	// Raft rechecks for a leader whenever its timeout is shortened, so raise the timeout and then restore it. Errors
+	// can be ignored because both configurations are valid.
 	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
 }
 
-// setSlowHeartbeats halves the leader's heartbeat rate if calm is true, and restores it otherwise. Raft derives the
-// rate from the leader's own timeout. The other voters keep their timeouts, so they detect a lost leader just as fast.
+// setSlowHeartbeats halves the leader's heartbeat rate if slow is true, and restores it otherwise. It works by doubling
+// the leader's heartbeat timeout, from which raft derives the rate. Followers keep their original timeouts, so they
+// detect a failed leader just as quickly.
 func (r *replica) setSlowHeartbeats(slow bool) {
 	timeout := r.cfg.Heartbeat
 	if slow {
@@ -225,19 +226,19 @@ func (r *replica) config() *raft.Config {
 	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = r.cfg.Heartbeat, r.cfg.Heartbeat, r.cfg.Lease
 	conf.SnapshotInterval, conf.SnapshotThreshold = r.cfg.SnapshotInterval, r.cfg.SnapshotThreshold
 	conf.TrailingLogs = r.cfg.TrailingLogs
-	// Followers learn of a commit with the next entry, or after this time. No request waits for that, because the
-	// leader serves reads.
+	// CommitTimeout is how long an idle leader waits before notifying followers of a commit. A long delay is acceptable
+	// because the leader serves reads.
 	conf.CommitTimeout = r.cfg.Heartbeat / 2
 	conf.MaxAppendEntries = 256
 	conf.BatchApplyCh = true
-	conf.ShutdownOnRemove = false // the replica's owner closes it
+	conf.ShutdownOnRemove = false // shutdown is handled by replica.close
 	conf.NoLegacyTelemetry = true
 	conf.Logger = newRaftLog(r.log)
 	return conf
 }
 
-// close stops raft, closes the replica's streams and files, and waits for its goroutines. If transferLeadership is
-// true, a leader first tries to transfer leadership to another voter. No files are deleted.
+// close stops raft, closes the replica's streams and files, and waits for its goroutines. If transferFirst is true and
+// this replica is the leader, it first tries to transfer leadership to another voter. No files are deleted.
 func (r *replica) close(transferFirst bool) error {
 	var stopped raft.Future
 	if r.raft != nil {
@@ -270,8 +271,8 @@ func (r *replica) close(transferFirst bool) error {
 func (r *replica) stepDown() {
 	isOtherVoter := func(s raft.Server) bool { return s.Suffrage == raft.Voter && s.ID != raft.ServerID(r.name) }
 	if r.isLeader() && slices.ContainsFunc(r.servers(), isOtherVoter) {
-		r.setSlowHeartbeats(false)                          // raft waits for one election timeout
-		_ = futureError(r.ctx, r.raft.LeadershipTransfer()) // it fails if no other voter responds
+		r.setSlowHeartbeats(false)                          // limit the transfer to the normal election timeout
+		_ = futureError(r.ctx, r.raft.LeadershipTransfer()) // fails if no other voter responds
 	}
 }
 
@@ -285,8 +286,8 @@ func (r *replica) spawn(f func()) bool {
 	return !r.closed
 }
 
-// isLeader reports whether this replica believes that it is the leader. Only confirmLeadership detects that another one
-// has been elected.
+// isLeader reports whether raft is in the leader state. The result may be stale if another leader has just been
+// elected; use confirmLeadership to be sure.
 func (r *replica) isLeader() bool { return r.raft.State() == raft.Leader }
 
 // leader returns the leader's node ID and replica name, or empty strings if no leader is known.
@@ -355,9 +356,11 @@ func (r *replica) await(ctx context.Context, f raft.Future) (err error, waited b
 	}
 }
 
-// futureError waits for f and returns its error, or raft.ErrRaftShutdown if ctx is done first. When raft shuts down, it
-// never completes the futures in its queues. Their ShutdownCh field would end the wait, but raft neither sets it nor
-// exports their types, hence the reflection.
+// futureError waits for f and returns its error, or raft.ErrRaftShutdown if ctx is done first.
+//
+// Raft does not complete queued futures when it shuts down, so f.Error could block forever. Closing the future's
+// ShutdownCh field unblocks it, but raft leaves that field unset. futureError sets it using reflection, because the
+// future types are unexported.
 func futureError(ctx context.Context, f raft.Future) error {
 	if field := reflect.Indirect(reflect.ValueOf(f)).FieldByName("ShutdownCh"); field.CanSet() {
 		shutdown := make(chan struct{})
@@ -367,8 +370,8 @@ func futureError(ctx context.Context, f raft.Future) error {
 	return f.Error()
 }
 
-// readIndex returns the index that a reader must have applied to see every write acknowledged before the call.
-// Concurrent calls share one round of confirmations by the voters. It fails with errNotLeader or ErrNoQuorum.
+// readIndex returns the log index that must be applied before serving a linearizable read. Concurrent calls share a
+// single leadership check. On failure it returns errNotLeader or ErrNoQuorum.
 func (r *replica) readIndex(ctx context.Context) (uint64, error) {
 	return r.barrier.wait(ctx, r.spawn, r.confirmLeadership)
 }
@@ -392,8 +395,8 @@ func (r *replica) confirmLeadership() (uint64, error) {
 	return index, nil
 }
 
-// commitOwnTerm commits an entry in this leader's term, unless it has done so already. Until then the leader may not
-// know all entries that earlier leaders committed. It returns errNotLeader if the commit fails or ctx is done.
+// commitOwnTerm ensures that this leader has committed an entry in the given term. Until it has, its commit index may
+// not include all entries committed by earlier leaders. It returns errNotLeader if the commit fails or ctx is done.
 func (r *replica) commitOwnTerm(ctx context.Context, term uint64) error {
 	if r.ready.Load() == term {
 		return nil
@@ -407,8 +410,8 @@ func (r *replica) commitOwnTerm(ctx context.Context, term uint64) error {
 }
 
 // awaitIndex blocks until this replica has applied all log entries up to index. It returns ErrNoQuorum if ctx is done
-// or the replica is closed first. If a command from a later release has stopped the replica, it returns that error
-// immediately.
+// or the replica is closed first. It fails immediately if the state machine has halted on a command from a newer
+// release.
 func (r *replica) awaitIndex(ctx context.Context, index uint64) error {
 	const step = 500 * time.Microsecond
 	for !r.hasApplied(index) {
@@ -426,8 +429,8 @@ func (r *replica) awaitIndex(ctx context.Context, index uint64) error {
 	return nil
 }
 
-// hasApplied reports whether this replica's state has all commands up to index. Raft does not pass all kinds of entries
-// to the state machine, so the machine's own index may stay below index.
+// hasApplied reports whether this replica has applied all commands up to index. Checking the state machine's index is
+// not sufficient, because raft does not pass every type of entry to the state machine.
 func (r *replica) hasApplied(index uint64) bool {
 	if index <= r.applied.Load() || index <= r.machine.View().Index() {
 		return true
@@ -438,7 +441,7 @@ func (r *replica) hasApplied(index uint64) bool {
 	for i := index; i > r.machine.View().Index(); i-- {
 		var entry raft.Log
 		if err := r.store.GetLog(i, &entry); err != nil {
-			// Raft has deleted the entry, so the machine has applied it or a snapshot with it.
+			// A missing entry was compacted into a snapshot, so it has already been applied.
 			return errors.Is(err, raft.ErrLogNotFound)
 		}
 		if entry.Type == raft.LogCommand || entry.Type == raft.LogConfiguration {
@@ -450,7 +453,8 @@ func (r *replica) hasApplied(index uint64) bool {
 	return true
 }
 
-// A barrier coalesces concurrent calls: all callers that arrive during one round share the next round.
+// A barrier coalesces concurrent calls into batches. Callers that arrive while a batch is running share the result of
+// the next batch.
 type barrier struct {
 	mu      sync.Mutex
 	running bool
@@ -463,8 +467,9 @@ type round struct {
 	err   error
 }
 
-// wait returns the result of a call to fetch that starts after wait was called. Concurrent callers share one such call,
-// which spawn runs in a goroutine. It returns ErrNoQuorum if ctx is done first or spawn fails.
+// wait returns a fresh result from fetch, never the result of a call that was already in progress. Concurrent callers
+// share a single call to fetch, which runs in a goroutine started by spawn. wait returns ErrNoQuorum if ctx is done
+// first or spawn fails.
 func (b *barrier) wait(ctx context.Context, spawn func(func()) bool, fetch func() (uint64, error)) (uint64, error) {
 	b.mu.Lock()
 	if b.next == nil {

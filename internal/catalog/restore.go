@@ -18,12 +18,12 @@ import (
 var (
 	// ErrQuorum means that the catalog has a quorum and contains user data. Replacing it requires RestoreOptions.Force.
 	ErrQuorum = errors.New("the catalog has a quorum, so it was not replaced")
-	// ErrHolderUnreachable means that a server with the catalog is unreachable. The catalog may still be available on
-	// the other side of a network partition.
+	// ErrHolderUnreachable means that a server that stores the catalog is unreachable. The catalog may still be
+	// available on the other side of a network partition.
 	ErrHolderUnreachable = errors.New(
 		"has the catalog, but is unreachable from this server: check the network, or use --force to restore anyway")
-	// ErrUnreadableReplica means that a replica, possibly the newest, is inaccessible, for example because of a lock or
-	// file permissions.
+	// ErrUnreadableReplica means that a server cannot read its replica, for example because of a lock or file
+	// permissions. That replica may be the newest.
 	ErrUnreadableReplica = errors.New("cannot read its replica, which may be intact: " +
 		"run `p2pctl status` for details, or use --force to restore anyway")
 	// ErrNothingToRestore means that no reachable server has a catalog, so recovery requires a backup.
@@ -31,11 +31,11 @@ var (
 		"no reachable server has a catalog to restore from: specify a backup file, or use --empty")
 )
 
-// RestoreOptions select what Restore restores from. The default is the newest replica on any reachable server. If no
-// user has written to that replica, a catalog that was set aside is preferred.
+// RestoreOptions configures Restore. By default, Restore uses the newest replica on any reachable server. If that
+// replica has no user data, Restore prefers an old catalog that a server has set aside.
 type RestoreOptions struct {
 	Backup   io.Reader // the output of Backup, or nil
-	SetAside bool      // use the catalog that SetAside has kept
+	SetAside bool      // restore the old catalog saved by the SetAside function
 	Empty    bool      // start without content
 	Force    bool      // replace the catalog even if it has a quorum and user data
 	Settings []Setting // written to the new catalog before it starts
@@ -43,18 +43,18 @@ type RestoreOptions struct {
 
 // Restored describes the result of Restore.
 type Restored struct {
-	Source  string // where the content came from, for the operator
+	Source  string // human-readable origin of Content
 	Content View
-	Damage  string // what was wrong with the source, or ""
-	Skipped uint64 // unreadable log entries; more may be lost if the end of the log was unreadable
+	Damage  string // description of any damage to the source
+	Skipped uint64 // number of unreadable log entries; a lower bound if the end of the log is unreadable
 }
 
-// Restore bootstraps a new catalog on this server and blocks until the server is its leader. The new catalog replaces
-// every catalog that servers have or nodes remember. All nodes switch to it, including nodes that reconnect later, and
-// each server keeps a backup of its old replica.
+// Restore bootstraps a new catalog on this server and blocks until the server becomes its leader. The new catalog
+// replaces all existing catalogs. Every node switches to it, including nodes that reconnect later, and each server
+// keeps a backup of its old replica.
 //
-// Nothing has changed if the error is ErrQuorum, ErrHolderUnreachable, ErrUnreadableReplica, ErrNothingToRestore,
-// ErrSnapshotInvalid or, on an agent, oci.ErrDenied.
+// Restore has made no changes if it returns ErrQuorum, ErrHolderUnreachable, ErrUnreadableReplica, ErrNothingToRestore
+// or ErrSnapshotInvalid. On an agent, it does nothing and returns oci.ErrDenied.
 func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, error) {
 	if !c.cfg.Server {
 		return Restored{}, errAgent
@@ -83,7 +83,7 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 		}
 	}
 	content := from.Content.Replacing(replaced, o.Settings...)
-	if err := ctx.Err(); err != nil { // the replies may be incomplete
+	if err := ctx.Err(); err != nil { // cancellation may have left replies incomplete
 		return Restored{}, err
 	}
 	if err := c.local.change(ctx, func() error { return c.bootstrap(ctx, content) }); err != nil {
@@ -98,8 +98,8 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 	return from, nil
 }
 
-// hasQuorum reports whether a majority of the voters in the leader's reply responds now. The leader itself needs
-// seconds to notice that it has lost its quorum.
+// hasQuorum probes the voters listed in the leader's reply and reports whether a majority respond. The reply alone is
+// not enough, because a leader takes several seconds to detect that it has lost quorum.
 func (c *Catalog) hasQuorum(ctx context.Context, leader *catalogpb.HelloReply) bool {
 	replies := c.probe(ctx, leader.GetServers())
 	voters, responsive := 0, 0
@@ -111,8 +111,8 @@ func (c *Catalog) hasQuorum(ctx context.Context, leader *catalogpb.HelloReply) b
 	return responsive >= quorumOf(voters)
 }
 
-// contentFor returns the content that the options select for a restore. replies holds the Hello replies of all
-// reachable servers, by node ID.
+// contentFor loads the content to restore from the source that o selects. replies maps the ID of each reachable server
+// to its Hello reply.
 func (c *Catalog) contentFor(
 	ctx context.Context, o RestoreOptions, replies map[string]*catalogpb.HelloReply,
 ) (Restored, error) {
@@ -134,7 +134,7 @@ func (c *Catalog) contentFor(
 		if o.SetAside || !errors.Is(err, ErrNothingToRestore) {
 			return from, err
 		}
-		// Restoring an empty catalog makes sense only to regain a quorum.
+		// There is no user data to recover, so restore only if the catalog has lost quorum.
 		if newest == nil || c.hasQuorum(ctx, newest) {
 			return Restored{}, ErrNothingToRestore
 		}
@@ -147,14 +147,14 @@ func (c *Catalog) contentFor(
 	return from, err
 }
 
-// isSalvageable reports whether a reply describes a damaged replica in which users' content is readable.
+// isSalvageable reports whether reply describes a damaged replica that still contains readable user data.
 func isSalvageable(reply *catalogpb.HelloReply) bool {
 	return reply.GetApplied() == 0 && reply.GetWritten()
 }
 
-// newestReplica returns the reply from the server with the most up-to-date log for catalog, or nil. A damaged replica
-// is chosen only if it has more readable entries. If no replica is running, catalog is "" and damaged replicas of any
-// catalog are considered.
+// newestReplica returns the reply from the server with the most up-to-date log for catalog, or nil if there is none. It
+// prefers a running replica unless a damaged replica has more readable entries. If catalog is empty because no replica
+// is running, it considers damaged replicas of any catalog.
 func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *catalogpb.HelloReply {
 	var newest *catalogpb.HelloReply
 	for _, reply := range replies {
@@ -178,7 +178,7 @@ func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *ca
 	return newest
 }
 
-// newestSetAside fetches the catalogs that the servers have set aside, and returns the one that changed last.
+// newestSetAside fetches the old catalogs that the servers have set aside and returns the most recently modified.
 func (c *Catalog) newestSetAside(ctx context.Context, servers []string) (Restored, error) {
 	var newest Restored
 	for _, node := range servers {

@@ -15,8 +15,8 @@ type route struct {
 	term    uint64
 }
 
-// route returns the newest route known from this node's replica and the servers' cached replies. If neither has one, it
-// returns the last known servers without a leader.
+// route returns the most recent route, based on the local replica and the servers' cached replies. If neither source
+// lists any servers, it falls back to the last known servers.
 func (c *Catalog) route() route {
 	catalog := c.ID()
 	if catalog == "" {
@@ -47,8 +47,8 @@ func (c *Catalog) route() route {
 // Servers returns the sorted IDs of the servers in Raft's configuration, voters and non-voters. It does not block.
 func (c *Catalog) Servers() []string { return nodesOf(c.route().servers) }
 
-// nodesOf returns the servers' node IDs, sorted and deduplicated. A node that has lost its replica briefly appears
-// twice in the configuration.
+// nodesOf returns the servers' node IDs, sorted and deduplicated. Duplicates occur briefly after a node replaces a lost
+// replica.
 func nodesOf(servers []*catalogpb.Server) []string {
 	ids := make([]string, 0, len(servers))
 	for _, s := range servers {
@@ -58,11 +58,11 @@ func nodesOf(servers []*catalogpb.Server) []string {
 	return slices.Compact(ids)
 }
 
-// serversByProgress returns the IDs of the servers in rt, in the order in which to call them. Those with a recent reply
-// come first: the leader, and then the others by how much of the log they have applied.
+// serversByProgress returns the IDs of the servers in rt, in order of preference. The leader comes first if it has
+// replied recently. The other servers follow in descending order of applied index, with unresponsive servers last.
 func (c *Catalog) serversByProgress(rt route) []string {
 	nodes := nodesOf(rt.servers)
-	// A new replica has an outdated configuration until it has caught up.
+	// The leader may be missing from rt.servers, because a new replica's configuration is outdated until it catches up.
 	if rt.leader != "" && !slices.Contains(nodes, rt.leader) {
 		nodes = append(nodes, rt.leader)
 	}

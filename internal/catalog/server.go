@@ -12,7 +12,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// server implements the service that other nodes call.
+// server implements the Catalog gRPC service.
 type server struct {
 	catalogpb.UnimplementedCatalogServer
 	catalog *Catalog
@@ -26,7 +26,6 @@ func (s *server) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.Hel
 	return reply, nil
 }
 
-// hello returns this node's reply to Hello.
 func (c *Catalog) hello() *catalogpb.HelloReply {
 	id, r := c.local.state()
 	reply := &catalogpb.HelloReply{
@@ -64,7 +63,7 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 	return reply
 }
 
-// hostsReplica reports whether the sender of a reply, which may be nil, still has the replica s.
+// hostsReplica reports whether the node that sent reply still has replica s. reply may be nil.
 func hostsReplica(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
 	return reply.GetRaft() == s.GetRaft()
 }
@@ -80,8 +79,9 @@ func (r *replica) wireServers() []*catalogpb.Server {
 	return wire
 }
 
-// Confirm returns the replica's term, or sets Refusal if this node does not have the requested replica. It avoids disk
-// I/O so that a slow disk cannot prevent leadership confirmation.
+// Confirm returns the local replica's current term. If this node does not have the requested replica, it sets the
+// reply's Refusal field instead. Confirm performs no disk I/O, so a slow disk cannot prevent the leader from confirming
+// its leadership.
 func (s *server) Confirm(_ context.Context, p *catalogpb.ConfirmRequest) (*catalogpb.ConfirmReply, error) {
 	r := s.catalog.local.current()
 	if r == nil || r.catalog != p.GetCatalog() || r.name != p.GetRaft() {

@@ -25,7 +25,7 @@ type snapshotStore struct {
 
 func openSnapshots(dir string, log *slog.Logger) (snapshotStore, error) {
 	dir = filepath.Join(dir, snapshotDir)
-	if err := os.MkdirAll(dir, 0o700); err != nil { // raft would make it world-readable
+	if err := os.MkdirAll(dir, 0o700); err != nil { // raft would create a world-readable directory
 		return snapshotStore{}, err
 	}
 	store, err := raft.NewFileSnapshotStoreWithLogger(dir, 2, newRaftLog(log))
@@ -50,8 +50,8 @@ func (s snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error
 	return meta, content, nil
 }
 
-// isConsistent reports whether meta is internally consistent and matches the snapshot's ID and size. The metadata has
-// no checksum, but nearly every value is stored twice.
+// isConsistent reports whether meta is self-consistent and matches the snapshot's ID and size. The metadata has no
+// checksum, so corruption is detected by comparing values that raft stores twice.
 func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
 	if meta.ID != id || positionOf(id) != (position{meta.Term, meta.Index}) || meta.Size != size {
 		return false
@@ -62,7 +62,7 @@ func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
 	for _, server := range meta.Configuration.Servers {
 		name, _ := parseReplicaAddress(server.Address)
 		suffrage := raft.Nonvoter
-		if bytes.Contains(meta.Peers, []byte(server.Address)) { // raft lists the voters there
+		if bytes.Contains(meta.Peers, []byte(server.Address)) { // Peers lists only the voters
 			suffrage = raft.Voter
 		}
 		if server.ID != raft.ServerID(name) || server.Suffrage != suffrage {
@@ -72,20 +72,21 @@ func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
 	return len(meta.Configuration.Servers) > 0
 }
 
-// positionOf parses the term and index from a snapshot ID. It returns the zero position for other names.
+// positionOf parses the term and index from a snapshot ID. It returns the zero position if id is not a snapshot ID.
 func positionOf(id string) (p position) {
 	_, _ = fmt.Sscanf(id, "%d-%d-", &p.term, &p.index)
 	return p
 }
 
-// A watchedSnapshots is the snapshot store of a running replica. It reports damage, because raft would retry forever.
+// watchedSnapshots wraps the snapshot store of a running replica and reports corrupt snapshots to the replica. Raft on
+// its own would retry a corrupt snapshot forever.
 type watchedSnapshots struct {
 	snapshotStore
 	replica *replica
 }
 
-// Create implements raft.SnapshotStore. It fails in a replaced data directory, where the new snapshot would displace
-// the snapshots of another replica.
+// Create implements raft.SnapshotStore. It fails if the data directory has been replaced, because the new snapshot
+// could evict another replica's snapshots.
 func (s watchedSnapshots) Create(
 	version raft.SnapshotVersion, index, term uint64, servers raft.Configuration, serversIndex uint64,
 	transport raft.Transport,
@@ -96,7 +97,8 @@ func (s watchedSnapshots) Create(
 	return s.snapshotStore.Create(version, index, term, servers, serversIndex, transport)
 }
 
-// List implements raft.SnapshotStore. Raft's own store silently omits a snapshot whose metadata it cannot read.
+// List implements raft.SnapshotStore. It reports damage if the latest snapshot is missing from the list, because raft's
+// store silently skips snapshots with unreadable metadata.
 func (s watchedSnapshots) List() ([]*raft.SnapshotMeta, error) {
 	if !s.replica.started.Load() {
 		return s.snapshotStore.List()
@@ -119,15 +121,15 @@ func (s watchedSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, er
 type snapshotFiles struct {
 	found   bool           // a valid snapshot exists
 	machine *state.Machine // content of the newest valid snapshot
-	last    position       // that snapshot's last entry, or a new catalog's initial index
+	last    position       // last entry in the newest valid snapshot; the initial index if there is none
 
 	newestIndex uint64   // highest index of any snapshot, valid or damaged
 	damaged     []string // paths of the damaged snapshots
 	damage      error    // error from one of the damaged snapshots
 }
 
-// readSnapshots verifies all snapshots in dir and loads the newest valid one. Only environmental failures (see
-// classify) are returned as errors.
+// readSnapshots verifies all snapshots in dir and loads the newest valid one. Corrupt snapshots are recorded in the
+// result. Other failures, such as missing permissions, are returned as errors.
 func readSnapshots(dir string) (snapshotFiles, error) {
 	files := snapshotFiles{machine: state.NewMachine(), last: position{index: state.NewView().Index()}}
 	store, err := openSnapshots(dir, slog.New(slog.DiscardHandler))
@@ -168,8 +170,8 @@ func (s snapshotStore) load(id string) (*state.Machine, error) {
 	return machine, classify(filepath.Join(s.dir, id), machine.Restore(content))
 }
 
-// writeFirstSnapshot writes the content as a raft snapshot in cfg.Dir. The replica that starts from it is the only
-// voter.
+// writeFirstSnapshot writes content to cfg.Dir as the initial raft snapshot of a new catalog. The snapshot lists the
+// local replica as the only voter.
 func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
 	if err := cfg.DirGuard.Check(); err != nil {
 		return err
@@ -179,7 +181,7 @@ func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
 		return err
 	}
 	address := replicaAddress(id.Raft, cfg.Node)
-	_, transport := raft.NewInmemTransport(address) // only to encode the address
+	_, transport := raft.NewInmemTransport(address) // used only to encode the address
 	alone := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id.Raft), Address: address}}}
 	sink, err := store.Create(1, content.Index(), 1, alone, content.Index(), transport)
 	if err != nil {

@@ -22,15 +22,16 @@ const (
 	Failed            State = "replica failed" // this server's replica cannot start
 )
 
-// A Status describes the catalog as this node knows it.
+// A Status is this node's view of the catalog.
 type Status struct {
 	State   State
-	Catalog string // "" while none is known
+	Catalog string // catalog ID, or "" if unknown
 	Leader  string // node ID, or "" if unknown
 	Voters  []VoterStatus
 	// Commit is the last committed log index. Applied is the last index that this node has applied.
 	Commit, Applied, Term uint64
-	// Tolerance is how many more voters may fail before the quorum is lost. A voter that cannot write counts as failed.
+	// Tolerance is the number of additional voter failures that the catalog can survive without losing quorum. A voter
+	// that cannot write is treated as failed.
 	Tolerance int
 	// Trouble is a problem that an operator should investigate, or "". In the WaitingForCatalog state, it describes
 	// what the node is waiting for.
@@ -60,13 +61,15 @@ func (s Status) NoQuorumWarning(staleTags bool) string {
 type VoterStatus struct {
 	Node, Name, Replica, Zone string
 	Leader, Alive             bool
-	// Trails is how many commands the voter lagged behind the leader in its last reply, or -1 without a recent reply.
+	// Trails is the number of commands by which the voter lags behind the leader, or -1 if the voter has not replied
+	// recently.
 	Trails int64
-	// Problem is the reason the voter cannot write to its replica, or "". Such a voter cannot acknowledge commands.
+	// Problem describes why the voter cannot write to its replica, and therefore cannot acknowledge commands. It is
+	// empty if there is no such problem.
 	Problem string
 }
 
-// Status describes the catalog from cached state. It calls no other node and does not block.
+// Status returns the catalog's status from cached state. It makes no RPCs and does not block.
 func (c *Catalog) Status() Status {
 	r, rt := c.local.current(), c.route()
 	replies := c.members.recentReplies()
@@ -94,7 +97,7 @@ func (c *Catalog) Status() Status {
 	return s
 }
 
-// state returns this node's State, given its replica, which may be nil, and the current route.
+// state returns this node's current State. r is nil if the node has no replica.
 func (c *Catalog) state(r *replica, rt route) State {
 	switch {
 	case c.lost.Load():
@@ -119,7 +122,8 @@ func (c *Catalog) state(r *replica, rt route) State {
 	return NonVoter
 }
 
-// voterStatus describes a voter. A follower relies on the leader's report, because it polls no other server.
+// voterStatus returns the status of one voter. Followers do not poll each other, so they use the status that the leader
+// reports.
 func (c *Catalog) voterStatus(
 	server *catalogpb.Server, s Status, replies map[string]*catalogpb.HelloReply,
 ) VoterStatus {

@@ -24,8 +24,8 @@ const (
 	maxPrefaceBytes = 4096
 )
 
-// replicaAddress returns a replica's address in raft's configuration: the replica's name and its node's ID. The network
-// address is looked up for each stream, so that a node may move.
+// replicaAddress returns a replica's raft address, "name@node". It omits the network address, which Dial looks up for
+// each stream, so that a node can change its IP address.
 func replicaAddress(name, node string) raft.ServerAddress {
 	return raft.ServerAddress(name + "@" + node)
 }
@@ -58,7 +58,7 @@ func newStreamLayer(catalog, name string, cfg Config, parts Parts) *streamLayer 
 	}
 }
 
-// A trackedConn is a stream that is closed when its layer is closed.
+// A trackedConn is a connection that is closed together with its streamLayer.
 type trackedConn struct {
 	net.Conn
 	layer *streamLayer
@@ -66,8 +66,8 @@ type trackedConn struct {
 
 var errDiskHung = errors.New("this server's disk is unresponsive")
 
-// Write fails while the disk is unresponsive. Heartbeats involve no disk I/O, so a leader that cannot write would
-// otherwise keep its leadership.
+// Write writes b to the connection, but fails while the local disk is unresponsive. This forces a leader with a hung
+// disk to step down. It would otherwise remain the leader, because heartbeats need no disk I/O.
 func (t *trackedConn) Write(b []byte) (int, error) {
 	if t.layer.disk.IsHung() {
 		return 0, errDiskHung
@@ -190,8 +190,8 @@ func (l *streamLayer) handshake(c net.Conn, name, node string, timeout time.Dura
 	return c.SetDeadline(time.Time{})
 }
 
-// rejectionReason returns the reason to reject an incoming stream with this preface, or "" if the stream is for this
-// replica. l is nil on a node without a replica.
+// rejectionReason validates the preface of an incoming stream. It returns the reason for rejecting the stream, or "" to
+// accept it. l may be nil if the node has no replica.
 func (l *streamLayer) rejectionReason(p *catalogpb.Preface) string {
 	switch {
 	case p.GetProtocol() != streamProtocol:
@@ -206,8 +206,8 @@ func (l *streamLayer) rejectionReason(p *catalogpb.Preface) string {
 	return ""
 }
 
-// receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns. It
-// blocks until raft accepts the stream. The caller must close c after an error.
+// receive performs the handshake for an incoming raft stream and passes the stream to the layer returned by find. It
+// blocks until raft accepts the stream. On error, the caller must close c.
 func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func() *streamLayer) error {
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
@@ -241,7 +241,7 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func()
 }
 
 // serveStreams accepts raft streams from other nodes and passes them to the local replica. When ctx is done, it closes
-// the listener and returns nil. It waits for ctx even if the listener is closed elsewhere.
+// the listener and returns nil. If the listener is closed earlier, serveStreams still blocks until ctx is done.
 func (c *Catalog) serveStreams(ctx context.Context) error {
 	var handshakes sync.WaitGroup
 	defer handshakes.Wait()

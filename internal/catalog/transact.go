@@ -13,18 +13,19 @@ import (
 
 // An Observer validates and monitors client operations on hosted manifests. The Catalog calls it only on the leader.
 type Observer interface {
-	// Check is called before each action of Apply. An error rejects the action and becomes its Result.Err. It must not
-	// block.
+	// Check is called before Catalog.Apply applies an action. If it returns an error, the action is rejected with that
+	// error in Result.Err. Check must not block.
 	Check(v View, action Action) error
-	// Pushed is called after a manifest was stored, and before the client gets its response. index is the command's log
-	// index, node received the push, and user is "" for an anonymous client. Pushed may use the Catalog. After a
-	// PutTag, put has only the repository, the digest and the tag.
+	// Pushed is called after a manifest is stored and before the client receives a response. It may call Catalog
+	// methods.
+	//
+	// index is the command's log index, node is the node that received the push, and user is empty for an anonymous
+	// client. For a PutTag action, put contains only the repository, digest and tag.
 	Pushed(ctx context.Context, put PutManifest, index uint64, node, user string)
 	// Pulled is called when a client requests an existing manifest, by tag or digest. It must not block.
 	Pulled(repository string, d oci.Digest)
 }
 
-// check returns the error with which the Observer rejects an action, or nil.
 func (c *Catalog) check(v View, action Action) error {
 	if c.observer == nil {
 		return nil
@@ -54,12 +55,12 @@ func (c *Catalog) userOf(ctx context.Context, creds auth.Credential, action Acti
 	if creds == "" || !isPush {
 		return ""
 	}
-	// On error the push is still allowed, but its user is unknown.
+	// The user name is only informational, so a failed lookup does not fail the push.
 	g, _ := c.parts.Authorizer.Grant(ctx, c.cfg.Node, creds)
 	return g.User
 }
 
-// observeRead notifies the Observer if a client's query for a tag or manifest has found one.
+// observeRead notifies the Observer of a client's successful tag or manifest lookup.
 func (c *Catalog) observeRead(q *catalogpb.Query, result *catalogpb.QueryResult) {
 	if c.observer == nil || q.GetNoClient() || !result.GetFound() {
 		return
@@ -92,11 +93,11 @@ func (c *Catalog) Content(ctx context.Context) (View, error) {
 	return v, nil
 }
 
-// Transact calls decide with the catalog's content, applies the returned actions in order, and returns a Result for
-// each. All other writes wait meanwhile, so decide must not block.
+// Transact calls decide with the catalog's current content and applies the returned actions in order. It returns one
+// Result per action. Other writes are blocked during the transaction, so decide must not block.
 //
-// Transact returns any error from decide, or ErrNoQuorum unless this node is the leader. After ErrUncertain, some or
-// all of the actions may have been applied.
+// Transact returns ErrNoQuorum if this node is not the leader, and passes on any error from decide. If it returns
+// ErrUncertain, some or all of the actions may have been applied.
 func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, error)) ([]Result, error) {
 	r, err := c.leading(c.ID())
 	if err != nil {
@@ -118,12 +119,12 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 	return results, nil
 }
 
-// appendLocked waits for earlier writes, calls decide, and submits its actions to raft without waiting for them.
-// ErrUncertain means that the term changed, possibly after the first actions were submitted. The caller must hold
+// appendLocked calls decide and submits the resulting actions to raft, without waiting for them to commit. It returns
+// ErrUncertain if the term changes, in which case some actions may already have been submitted. The caller must hold
 // r.appending.
 func (r *replica) appendLocked(ctx context.Context, decide func(View) ([]Action, error)) ([]raft.ApplyFuture, error) {
 	term := r.raft.CurrentTerm()
-	// Earlier writes may still be in flight.
+	// Wait for in-flight writes so that decide sees their effects.
 	if err, waited := r.await(ctx, r.raft.Barrier(0)); err != nil || !waited {
 		return nil, noQuorum(ctx, err)
 	}

@@ -8,7 +8,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// raftTransport includes the optional interfaces that raft looks for, so that a wrapper does not hide them.
+// raftTransport combines raft.Transport with raft's optional transport interfaces. A wrapper that embeds it still
+// passes raft's type assertions.
 type raftTransport interface {
 	raft.Transport
 	raft.WithPreVote
@@ -35,8 +36,8 @@ func newTrimmingTransport(network raftTransport, store *logStore) trimmingTransp
 // Consumer implements raft.Transport.
 func (t trimmingTransport) Consumer() <-chan raft.RPC { return t.trimmed }
 
-// serve passes incoming requests to r until ctx is done. It waits for each response, so that it compares the next
-// request with the current state. Heartbeats bypass it.
+// serve passes incoming requests to r until ctx is done. It handles one request at a time, so that each is trimmed
+// against up-to-date state. Heartbeats do not go through serve.
 func (t trimmingTransport) serve(ctx context.Context, r *raft.Raft) {
 	for {
 		select {
@@ -62,7 +63,8 @@ func (t trimmingTransport) handle(ctx context.Context, r *raft.Raft, rpc raft.RP
 	return t.forward(ctx, rpc)
 }
 
-// install lets raft install a snapshot, unless this follower has applied all of it.
+// install forwards an InstallSnapshot request to raft. If this follower has already applied every entry in the
+// snapshot, install acknowledges the request and discards the snapshot instead.
 func (t trimmingTransport) install(
 	ctx context.Context, r *raft.Raft, rpc raft.RPC, q *raft.InstallSnapshotRequest,
 ) (response any, err error) {
@@ -73,15 +75,15 @@ func (t trimmingTransport) install(
 		response = &raft.InstallSnapshotResponse{Term: term, Success: q.Term >= term}
 		_, err = io.Copy(io.Discard, rpc.Reader)
 	}
-	if err != nil || q.LastLogIndex > r.AppliedIndex() { // raft has rejected it
+	if err != nil || q.LastLogIndex > r.AppliedIndex() { // the snapshot was not installed
 		return response, err
 	}
 	return response, t.deleteConflicts(q.LastLogIndex, q.LastLogTerm)
 }
 
-// deleteConflicts deletes the log up to a snapshot's last index if the entry at that index has a different term (Raft
-// paper, figure 13). Raft would otherwise keep the entry and reject everything after the snapshot. Raft replaces later
-// entries itself.
+// deleteConflicts removes log entries that conflict with a snapshot ending at index and term. If the entry at index has
+// a different term, it deletes the log up to and including that entry (Raft paper, figure 13). Raft would otherwise
+// keep the entry and reject all entries after the snapshot. Later entries can stay, because raft overwrites them.
 func (t trimmingTransport) deleteConflicts(index, term uint64) error {
 	var entry raft.Log
 	err := t.store.GetLog(index, &entry)
@@ -94,7 +96,6 @@ func (t trimmingTransport) deleteConflicts(index, term uint64) error {
 	return t.store.DeleteRange(0, index)
 }
 
-// forward passes a request to raft and returns its response.
 func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response any, err error) {
 	replies := make(chan raft.RPCResponse, 1)
 	rpc.RespChan = replies
@@ -111,8 +112,8 @@ func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response 
 	}
 }
 
-// errLogTruncated means that raft deleted conflicting entries but failed to store their replacements. Its last index
-// still includes the deleted entries, so it would acknowledge entries that follow a gap.
+// errLogTruncated means that raft deleted conflicting entries but failed to store their replacements. Raft's last index
+// then still counts the deleted entries, so continuing would leave a gap in the log.
 var errLogTruncated = errors.New("a write to this server's raft log failed after the log was truncated")
 
 // compactedIndex returns the index of the last entry that is in the snapshot but not in the log, or 0.
@@ -127,16 +128,17 @@ func (t trimmingTransport) compactedIndex(r *raft.Raft) (uint64, error) {
 		t.store.requestRestart(errLogTruncated)
 		return 0, errLogTruncated
 	}
-	if last == 0 || last < applied { // the log is empty, or a snapshot has overtaken it
+	if last == 0 || last < applied { // the log is empty or older than the snapshot
 		return applied, nil
 	}
 	return min(first-1, applied), nil
 }
 
-// trimEntries returns the request without the entries up to the index compacted.
+// trimEntries returns a copy of q without the entries whose index is at most compacted.
 func trimEntries(q raft.AppendEntriesRequest, compacted uint64) *raft.AppendEntriesRequest {
 	count := uint64(len(q.Entries))
-	// The follower's entries beyond this request may differ from the leader's (Raft paper, figure 2).
+	// Do not commit past the end of this request, because the follower's later entries may differ from the leader's
+	// (Raft paper, figure 2).
 	q.LeaderCommitIndex = min(q.LeaderCommitIndex, q.PrevLogEntry+count)
 	if q.PrevLogEntry <= compacted {
 		q.Entries = q.Entries[min(compacted-q.PrevLogEntry, count):]

@@ -12,15 +12,16 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Idle agents do not poll. Servers announce versions in gossip, and an agent calls a server only when its cached copy
-// has another version (ADR 30). Because any member can forge gossip, a version only saves calls; no response to a
-// client depends on it.
+// Idle agents do not poll the servers. Instead, each server announces a version of its state through gossip, and an
+// agent calls the server only when that version differs from the cached one (ADR 30). Any member can forge gossip, so
+// versions are only an optimization and never determine a response to a client.
 
 // delayPerMember staggers agents' calls after a change, limiting each server to about 200 calls per second regardless
 // of farm size.
 const delayPerMember = 5 * time.Millisecond
 
-// announce keeps this server's versions in gossip up to date, until ctx is done.
+// announce publishes this server's catalog and plan versions through gossip whenever they change. It runs until ctx is
+// done.
 func (c *Catalog) announce(ctx context.Context) error {
 	if c.parts.Announce == nil {
 		return nil
@@ -52,7 +53,7 @@ func versionOf(reply *catalogpb.HelloReply) uint64 {
 	stable := proto.CloneOf(reply)
 	stable.Applied, stable.Commit, stable.Last, stable.LastTerm = min(reply.GetApplied(), 1), 0, 0, 0
 	stable.Time = 0
-	raw, _ := proto.Marshal(stable) // the reply has only valid UTF-8
+	raw, _ := proto.Marshal(stable) // cannot fail: all strings are valid UTF-8
 	return xxhash.Sum64(raw)
 }
 
@@ -64,14 +65,14 @@ func planVersion(hash []byte) uint64 {
 	return binary.BigEndian.Uint64(hash)
 }
 
-// AnnouncesPlan reports whether the leader is alive and announces in gossip that the Plan has this hash. It does not
-// block.
+// AnnouncesPlan reports whether the leader is alive and its gossiped plan version matches hash. It does not block.
 func (c *Catalog) AnnouncesPlan(hash []byte) bool {
 	leader, _ := c.parts.Farm.Member(c.route().leader)
 	return leader.Alive() && leader.PlanVersion != 0 && leader.PlanVersion == planVersion(hash)
 }
 
-// isUnchanged reports whether this node is an agent and the server still announces the version of its cached reply.
+// isUnchanged reports whether the cached reply from node is still current, according to the version that node announces
+// through gossip. It always returns false on a server.
 func (ms *members) isUnchanged(node string) bool {
 	if ms.cfg.Server {
 		return false // servers also need current log positions

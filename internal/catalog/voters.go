@@ -18,14 +18,15 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A voterManager keeps Raft's configuration in line with the farm's servers while this node is the leader.
+// A voterManager updates the Raft configuration as servers join, fail and leave. It makes changes only while this node
+// is the leader.
 type voterManager struct {
 	cfg     Config
 	farm    Farm
 	log     *slog.Logger
 	local   *localReplica
 	members *members
-	due     chan struct{} // see wake
+	due     chan struct{} // signaled by wake
 
 	mu     sync.Mutex
 	leader lastLeader
@@ -42,9 +43,9 @@ type leaderState struct {
 	replica   *replica
 	lastReply map[string]time.Time // by replica name
 	lastAdded time.Time            // when a server was last added
-	expired   time.Time            // last check for expired pins
-	// differsSince is when a replica was first seen with a configuration other than the leader's; zero if there is
-	// none.
+	expired   time.Time            // time of the last check for expired pins
+	// differsSince is when a replica's configuration was first seen to differ from the leader's. It is zero while all
+	// replicas agree.
 	differsSince time.Time
 }
 
@@ -55,12 +56,13 @@ const (
 	reapplyAfter    = 10 * time.Second       // see reapplyConfiguration
 )
 
-// wake makes run check the configuration. It does not block.
+// wake triggers a check of the Raft configuration. It does not block.
 func (vm *voterManager) wake() {
 	chans.Notify(vm.due)
 }
 
-// run changes the configuration and deletes expired pins whenever this node is the leader, until ctx is done.
+// run is the manager's main loop. While this node is the leader, it updates the Raft configuration and deletes expired
+// pins. It returns when ctx is done.
 func (vm *voterManager) run(ctx context.Context) error {
 	var t *leaderState
 	var again <-chan time.Time
@@ -111,16 +113,16 @@ func (vm *voterManager) step(ctx context.Context, t *leaderState) (changed bool,
 	switch m.kind {
 	case add:
 		t.lastAdded = time.Now()
-		vm.members.helloOne(ctx, m.node) // it may have caught up already
+		vm.members.helloOne(ctx, m.node) // check whether the new server has already caught up
 	case remove:
 		delete(t.lastReply, m.name)
 	}
 	return true, nil
 }
 
-// nextChange returns the next change to Raft's configuration. It plans with the cached replies and, if a move is due,
-// again with fresh ones. Otherwise it could promote a server that stopped a moment ago, and the next stop would cost
-// the quorum.
+// nextChange returns the next change to make to the Raft configuration. If the cached replies suggest a change, it
+// polls the servers again to confirm it. Stale replies could cause it to promote a server that has just stopped, so
+// that one more failure would break quorum.
 func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configChange {
 	if m := vm.nextAddition(t.replica); m.kind == add && vm.members.helloOne(ctx, m.node) != nil {
 		return vm.nextAddition(t.replica)
@@ -139,8 +141,9 @@ func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configCh
 	return plan(vm.replicaStatuses(t))
 }
 
-// nextAddition returns the move that adds a server which has a catalog replica but is not in the configuration, or the
-// zero move. Because a removed server keeps its replica, this also re-adds a server that returns.
+// nextAddition looks for a server that has a replica but is missing from the Raft configuration. It returns a change
+// that adds the server, or the zero configChange if there is none. Removed servers keep their replicas, so they are
+// added again when they return.
 func (vm *voterManager) nextAddition(r *replica) configChange {
 	servers, replies := r.wireServers(), vm.members.recentReplies()
 	for _, node := range slices.Sorted(maps.Keys(replies)) {
@@ -153,9 +156,9 @@ func (vm *voterManager) nextAddition(r *replica) configChange {
 	return configChange{}
 }
 
-// replicaStatuses returns the status of each replica in the configuration. A server is demoted or removed only because
-// of its own replies or its failure to respond. Gossip, which agents can influence, only shortens the wait for an
-// unresponsive server.
+// replicaStatuses returns the status of each replica in the Raft configuration. Gossip alone never causes a server to
+// be demoted or removed, because agents can influence it. It can only speed up the removal of a server that has stopped
+// responding.
 func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 	r, now := t.replica, time.Now()
 	replies := vm.members.recentReplies()
@@ -179,7 +182,7 @@ func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 			s.unresponsive = s.gone || reply.GetStopping()
 			s.leaving = reply.GetDraining()
 			s.caughtUp = reply.GetApplied() > 0 && reply.GetLast()+maxPromotionLag >= r.raft.CommitIndex()
-		case reply.GetRaft() != "": // the node has lost this replica, and has a new one
+		case reply.GetRaft() != "": // the node now has a different replica
 			s.unresponsive, s.gone, s.obsolete = true, true, true
 		default:
 			if t.lastReply[name].IsZero() {
@@ -197,7 +200,7 @@ func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 	return all
 }
 
-// reconfigure carries out a move and waits until raft has committed it.
+// reconfigure applies a configuration change and waits until raft has committed it.
 func (r *replica) reconfigure(ctx context.Context, m configChange) error {
 	id, address := raft.ServerID(m.name), replicaAddress(m.name, m.node)
 	var future raft.Future
@@ -222,8 +225,9 @@ func (r *replica) reconfigure(ctx context.Context, m configChange) error {
 	return err
 }
 
-// reapplyConfiguration appends the configuration to the log again if a replica has used a different one for
-// reapplyAfter. Raft 1.8 can miss a configuration entry when it truncates its log.
+// reapplyConfiguration appends the current configuration to the log again if a replica's configuration has differed
+// from the leader's for at least reapplyAfter. This works around raft 1.8, which can miss a configuration entry when it
+// truncates its log.
 func (vm *voterManager) reapplyConfiguration(ctx context.Context, t *leaderState) error {
 	r, replies := t.replica, vm.members.recentReplies()
 	servers := r.wireServers()
@@ -256,8 +260,8 @@ func configurationOf(servers []*catalogpb.Server) string {
 	return strings.Join(lines, "\n")
 }
 
-// expirePins appends an Expire command if pins have expired, because the state has no clock and deletes pins only when
-// it applies a command.
+// expirePins appends an Expire command if any pins have expired. The state machine has no clock, so it deletes expired
+// pins only when it applies a command.
 func (vm *voterManager) expirePins(ctx context.Context, t *leaderState) error {
 	now, machine := time.Now(), t.replica.machine
 	if now.Sub(t.expired) < expireInterval {
@@ -275,8 +279,8 @@ func (vm *voterManager) expirePins(ctx context.Context, t *leaderState) error {
 	return nil
 }
 
-// recordLeader records the last contact with the leader. If this node is elected next, it measures the previous
-// leader's downtime from that point.
+// recordLeader records when this node last heard from the leader. If this node becomes the next leader, it uses that
+// time to compute its predecessor's downtime.
 func (vm *voterManager) recordLeader() {
 	r := vm.local.current()
 	if r == nil || r.isLeader() {
@@ -289,8 +293,8 @@ func (vm *voterManager) recordLeader() {
 	}
 }
 
-// lastContact returns when a new leader last heard from a replica. That is known only for the previous leader; for
-// others it returns now.
+// lastContact returns the time of this node's last contact with the named replica before the election. Only contact
+// with the previous leader is recorded, so it returns now for any other replica.
 func (vm *voterManager) lastContact(name string, now time.Time) time.Time {
 	vm.mu.Lock()
 	defer vm.mu.Unlock()

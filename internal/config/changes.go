@@ -7,7 +7,7 @@ import (
 
 // values is a snapshot of the configuration before any host-dependent settings are derived.
 type values struct {
-	texts     map[string]string // by key path
+	texts     map[string]string // formatted values, by key path
 	upstreams []string
 }
 
@@ -19,8 +19,8 @@ func (l *loader) values() values {
 	return v
 }
 
-// ChangedKeys returns the sorted paths of the keys whose value differs in next. An upstream that was added or
-// removed counts as one key.
+// ChangedKeys returns the sorted paths of the keys whose values differ between c and next. An added or removed upstream
+// is reported as the single path "upstreams.<name>".
 func (c Config) ChangedKeys(next Config) []string {
 	var changed []string
 	for path, text := range c.values.texts {

@@ -21,8 +21,8 @@ const (
 	minAdminToken = 16  // in bytes; a shorter token could be guessed
 )
 
-// check records the problems that parsing single keys cannot find: keys that contradict each other,
-// missing keys, and unusable files. Call it after derive.
+// check validates the configuration as a whole. It records problems for conflicting keys, missing keys and unusable
+// files. Call it after derive.
 func (l *loader) check() {
 	l.checkPaths()
 	l.checkTrust()
@@ -39,7 +39,6 @@ func (l *loader) reportf(path, format string, args ...any) {
 	}
 }
 
-// A setting is the path of a key and its value.
 type setting struct{ path, value string }
 
 func checkReadable(path string) error {
@@ -151,8 +150,8 @@ func (l *loader) checkListeners() {
 	}
 }
 
-// overlap reports whether two listeners on these addresses and the same port would conflict. [::] includes all IPv4
-// addresses.
+// overlap reports whether listeners on a and b would conflict if they used the same port. The address [::] also covers
+// all IPv4 addresses.
 func overlap(a, b netip.Addr) bool {
 	a, b = a.Unmap(), b.Unmap()
 	switch {
@@ -166,8 +165,8 @@ func overlap(a, b netip.Addr) bool {
 	return false
 }
 
-// checkUpstreams verifies that the default upstream is configured and, if mirror_auth is bearer, has an auth_realm. It
-// also validates each upstream's username, password file and TLS files.
+// checkUpstreams validates each upstream's username, password file and TLS files. It also verifies that the default
+// upstream is configured, and that it has an auth_realm if mirror_auth is "bearer".
 func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default

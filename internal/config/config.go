@@ -27,11 +27,11 @@ type Config struct {
 	Log  Log
 	// ClusterDNS configures how the node's Network resolves Kubernetes Service names.
 	ClusterDNS hostnet.ClusterDNS
-	// SecretFiles lists the sorted paths of the registry's TLS files and the upstreams' password and Docker config
-	// files. The node must reload them when they change.
+	// SecretFiles lists the files that the node must reload when they change, sorted by path. These are the registry's
+	// TLS files and the upstreams' password and Docker config files.
 	SecretFiles []string
 
-	// Warnings reports any retired keys that were set.
+	// Warnings lists the retired keys that were set and ignored.
 	Warnings []Problem
 
 	values values // for ChangedKeys
@@ -43,8 +43,8 @@ type Log struct {
 	Format string     // "text", "json", or "auto" for text on a terminal and JSON elsewhere. Default: auto
 }
 
-// settings is a Config under construction. The additional fields hold values that depend on the disk or on each other;
-// derive converts them to Config fields.
+// settings is a Config under construction. Its extra fields hold raw values, such as disk percentages, that derive
+// later converts to Config fields.
 type settings struct {
 	Config
 	cacheMax, cacheFree   diskShare

@@ -13,23 +13,25 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// upstreamSettings holds one upstream's settings. The rules method derives its credentials from the extra fields.
+// upstreamSettings holds one upstream's settings, including the credential fields that the rules method converts to
+// upstream.Rule values.
 type upstreamSettings struct {
 	mirror.Upstream
 	credentials            []credential
 	username, passwordFile string // for repositories that no rule in credentials matches
 }
 
-// A credential is one rule of upstreams.<name>.credentials. It selects the credentials for the repositories that match
-// a pattern. Exactly one of passwordFile, dockerConfig, helper and exec is set. To support another source of
-// credentials, add a field here, a key in credentialSyntax, a case in source, and an implementation of
-// upstream.CredentialSource.
+// A credential is an entry in upstreams.<name>.credentials. It specifies the credentials for repositories that match a
+// pattern. Exactly one of passwordFile, dockerConfig, helper and exec is set.
+//
+// To support another source of credentials, add a field here, a key in credentialSyntax, a case in source, and an
+// implementation of upstream.CredentialSource.
 type credential struct {
 	match        auth.Pattern // the zero Pattern stands for "*"
-	username     string       // for passwordFile; for exec if the program prints only a token
+	username     string       // used with passwordFile, or with an exec program that prints only a token
 	passwordFile string       // path of a file with a password or access token
 	dockerConfig string       // path of a Docker config.json
-	helper       string       // NAME of a program docker-credential-NAME
+	helper       string       // the NAME in docker-credential-NAME
 	exec         []string     // program and its arguments
 }
 
@@ -46,8 +48,8 @@ func (c credential) source(host string) upstream.CredentialSource {
 	return upstream.PasswordFile(c.username, c.passwordFile)
 }
 
-// rules returns the rules that select the farm's credentials for the upstream. The upstream's own username and password
-// file, if set, form a last rule for all repositories. It reads no file and runs no program.
+// rules returns the upstream's credential rules. If username and passwordFile are set, they form a final catch-all
+// rule. rules does not read files or run programs.
 func (u *upstreamSettings) rules() []upstream.Rule {
 	credentials := u.credentials
 	if u.username != "" {
@@ -63,7 +65,7 @@ func (u *upstreamSettings) rules() []upstream.Rule {
 	return rules
 }
 
-// dockerHost returns the upstream's name in Docker's credential files and for credential helpers.
+// dockerHost returns the name that identifies the upstream in Docker config files and to credential helpers.
 func (u *upstreamSettings) dockerHost() string {
 	if u.Client.Name == dockerHub {
 		return "https://index.docker.io/v1/"
@@ -132,8 +134,9 @@ func credentialSyntax() ruleSyntax[credential] {
 	}
 }
 
-// checkCredential returns an error unless c has exactly one source of credentials. A username is required with
-// password_file, optional with exec, and forbidden otherwise. key is ".username" for a forbidden username, else "".
+// checkCredential verifies that c has exactly one source of credentials. A username is required with password_file,
+// optional with exec, and forbidden otherwise. The returned key identifies the invalid field, or is empty if the error
+// applies to the whole rule.
 func checkCredential(c credential) (key string, err error) {
 	sources := 0
 	for _, isSet := range []bool{c.passwordFile != "", c.dockerConfig != "", c.helper != "", c.exec != nil} {

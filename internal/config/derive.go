@@ -44,14 +44,15 @@ func (l *loader) derive(s Sources) {
 	l.settings.SecretFiles = l.secretFiles()
 }
 
-// isSet reports whether the file, a variable or a flag has set the key.
+// isSet reports whether the key was set explicitly in the file, the environment or a flag.
 func (l *loader) isSet(path string) bool {
 	_, ok := l.origins[path]
 	return ok
 }
 
-// derivePaths sets the defaults for data_dir and admin.socket. Root and the service user get rootDataDir, and other
-// users get userDataDir. The socket goes in the data directory or, for an installed node, in runSocketDir if it exists.
+// derivePaths sets the defaults for data_dir and admin.socket. The data directory is rootDataDir for root and the
+// service user, and userDataDir for other users. A system-wide installation puts the socket in runSocketDir if that
+// directory exists. Otherwise, the socket is in the data directory.
 func (l *loader) derivePaths(s Sources) {
 	n := &l.settings.Node
 	if !l.isSet("data_dir") {
@@ -70,8 +71,8 @@ func (l *loader) derivePaths(s Sources) {
 	}
 }
 
-// deriveSizes converts the size limits of the cache and of hosted blobs into bytes. Percentages
-// refer to the disk with the data directory.
+// deriveSizes converts the cache and hosted size limits to bytes. Percentages are relative to the disk that holds the
+// data directory.
 func (l *loader) deriveSizes(disk int64) {
 	s := l.settings
 	if disk == 0 {
@@ -110,8 +111,8 @@ func diskSize(dir string) (int64, error) {
 }
 
 // deriveUpstreams populates Node.Mirror.Upstreams, including credential rules and proxy settings. It adds the built-in
-// upstreams, and docker.io if that is the default. docker.io uses Docker Hub's token service unless auth_realm or a
-// custom URL is set.
+// upstreams, and adds docker.io if it is the default upstream. Unless auth_realm or a custom URL is set, docker.io uses
+// Docker Hub's token service.
 func (l *loader) deriveUpstreams() {
 	n := &l.settings.Node
 	if n.Registry.Names.Default == dockerHub {

@@ -77,7 +77,7 @@ type origin struct {
 	line int    // line number; 0 means the whole file
 }
 
-// String returns the text of Problem.Source.
+// String formats the origin for use as Problem.Source.
 func (o origin) String() string {
 	switch {
 	case o.kind == fromFile && o.line > 0:

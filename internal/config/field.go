@@ -14,9 +14,9 @@ import (
 type field struct {
 	unit   string                                // syntax of a value, for the documentation
 	isList bool                                  // whether the key takes any number of values
-	set    func(texts []string) error            // parses and assigns the values; an error changes nothing
-	text   func() string                         // formats the current value as in the file; "" if it is empty
-	rules  func(n *yaml.Node) (errs []ruleError) // assigns a list of rules from the file; nil for all other fields
+	set    func(texts []string) error            // parses and assigns the values; leaves the field unchanged on error
+	text   func() string                         // formats the current value in file syntax; "" if empty
+	rules  func(n *yaml.Node) (errs []ruleError) // assigns a YAML rule list; nil unless the field holds rules
 
 	ruleKeys []string // the keys that a rule may have
 }
@@ -66,12 +66,12 @@ func list[T any](target *[]T, unit string, parse parser[T]) field {
 	}
 }
 
-// enumField returns a field that accepts only the given words.
 func enumField[T ~string](target *T, words ...T) field {
 	return single(target, alternatives(words), oneOf(words...))
 }
 
-// switchField returns a field for a bool that is written as one of two words.
+// switchField returns a boolean field that is configured with one of two words. The arguments yes and no are the words
+// for true and false.
 func switchField(target *bool, yes, no string) field {
 	words := map[bool]string{true: yes, false: no}
 	word := words[*target]
@@ -110,7 +110,7 @@ func durationField(target *time.Duration, minimum time.Duration) field {
 
 const sizeUnit = "bytes (KiB, MiB, GiB, TiB, kB, MB, GB, TB)"
 
-// format returns a value as it is written in the file. An int64 is a number of bytes.
+// format formats value in configuration file syntax. It treats an int64 as a size in bytes.
 func format(value any) string {
 	switch value := value.(type) {
 	case int64:

@@ -13,8 +13,9 @@ import (
 
 const maxFileBytes = 1 << 20
 
-// readFile applies the configuration file at path. If path is empty, it uses fromEnvironment, and then the default file
-// if that exists. It records a problem if the file is unreadable, too large or invalid.
+// readFile applies the configuration file at path. If path is empty, it falls back to the path in fromEnvironment and
+// then to defaultFile. It records a problem if the file is unreadable, too large or invalid, but ignores a missing
+// defaultFile.
 func (l *loader) readFile(path, fromEnvironment string) {
 	if path == "" {
 		path = fromEnvironment
@@ -35,7 +36,7 @@ func (l *loader) readFile(path, fromEnvironment string) {
 
 const fileAdvice = "; fix or restore the file"
 
-// readLimited returns the content of a file of at most maxFileBytes.
+// readLimited reads a file. It fails if the file is larger than maxFileBytes.
 func readLimited(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -149,7 +150,7 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 	}
 }
 
-// setNode assigns a YAML value to k and remembers its origin. For a missing or invalid value, it records a problem in l
+// setNode assigns a YAML value to k and records its origin. If the value is missing or invalid, it records a problem
 // and leaves the setting unchanged.
 func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 	if k.field.rules != nil {
@@ -200,7 +201,8 @@ func isNull(n *yaml.Node) bool {
 	return n.Kind == yaml.ScalarNode && n.ShortTag() == "!!null"
 }
 
-// example returns the name of a key in a section, or "" if there is no such section. prefix ends in a dot.
+// example returns a sample key from the section with the given prefix, for use in error messages. It returns "" if
+// there is no such section. prefix must end in a dot.
 func (l *loader) example(prefix string) string {
 	if prefix == "upstreams." {
 		return "<name>.url"

@@ -6,7 +6,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// AddFlags adds --config, and a flag for each key that has one.
+// AddFlags registers --config and the flags for configuration keys.
 func AddFlags(flags *pflag.FlagSet) {
 	flags.String("config", "", "configuration `file` (default "+defaultFile+" if it exists)")
 	for _, k := range Keys() {
@@ -22,7 +22,7 @@ func AddFlags(flags *pflag.FlagSet) {
 	}
 }
 
-// flagHelp returns the first sentence of a key's help, and its default. docs/configuration.md has the rest.
+// flagHelp returns the usage text for k's flag: the first sentence of k.Help, followed by the default value.
 func flagHelp(k Key) string {
 	const oneLine = 70 // above this length, the default goes on its own line
 	help, _, _ := strings.Cut(k.Help, ". ")
@@ -35,8 +35,8 @@ func flagHelp(k Key) string {
 	return help + separator + "(default " + strings.ReplaceAll(k.Default, "; ", ";\n") + ")"
 }
 
-// FromFlags returns s with Flags replaced by the flags that the user has given. It joins lists with commas. --config
-// sets File instead.
+// FromFlags returns a copy of s whose Flags field holds the flags that the user set. List values are joined with
+// commas. The --config flag is stored in File instead.
 func (s Sources) FromFlags(flags *pflag.FlagSet) Sources {
 	s.Flags = make(map[string]string)
 	flags.Visit(func(f *pflag.Flag) {

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout"
 )
 
-// parsedKey returns a single-valued ruleKey that stores the parsed value in the field that target selects.
+// parsedKey returns a ruleKey that parses a single value and stores it in the field returned by target.
 func parsedKey[R, T any](name string, parse parser[T], target func(*R) *T) ruleKey[R] {
 	return ruleKey[R]{name: name, set: func(rule *R, texts []string) (err error) {
 		*target(rule), err = parse(texts[0])
@@ -83,8 +83,8 @@ func onPushSyntax() ruleSyntax[rollout.PushRule] {
 	}
 }
 
-// webhookURL checks that text is an HTTP or HTTPS URL, and returns it unchanged. The error does not
-// repeat text, which may contain a secret.
+// webhookURL checks that text is an HTTP or HTTPS URL and returns it unchanged. Errors omit the URL because it may
+// contain a secret.
 func webhookURL(text string) (string, error) {
 	if u, err := url.Parse(text); err != nil || !isHTTP(u) {
 		return "", errors.New("expected a URL that begins with http:// or https://")

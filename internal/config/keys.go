@@ -364,8 +364,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 	})
 }
 
-// complete fills in each key's Env and Unit and returns keys. An empty Default is set to the field's current value, or
-// "none".
+// complete fills in each key's Env and Unit fields and returns keys. If Default is empty, complete sets it to the
+// field's current value, or to "none" if that value is also empty.
 func complete(keys []Key) []Key {
 	for i := range keys {
 		k := &keys[i]
@@ -392,6 +392,6 @@ func envName(path string) string {
 	}, strings.ToUpper(path))
 }
 
-// mayChange prefixes the help for keys that expose implementation details. scripts/check-compatibility.sh allows such
-// keys to change.
+// mayChange is prepended to the help text of unstable keys, which expose implementation details.
+// scripts/check-compatibility.sh allows these keys to change between releases.
 const mayChange = "May change: this key can be renamed or removed in any release. "

@@ -17,7 +17,7 @@ import (
 
 const defaultFile = "/etc/p2pd/p2pd.yaml"
 
-// Sources are the inputs of a configuration.
+// Sources holds the inputs from which Load builds a Config.
 type Sources struct {
 	// File is the path of the configuration file. If it is empty, Load uses P2PD_CONFIG from Environ, or else
 	// /etc/p2pd/p2pd.yaml if it exists.
@@ -46,8 +46,8 @@ func FromProcess() Sources {
 	return s
 }
 
-// Load reads and validates a configuration, including the files that it refers to. It modifies nothing. On failure, it
-// returns an *Error that lists all problems, and the Config must not be used.
+// Load reads and validates a configuration, including the files that it refers to. It has no side effects. On failure,
+// it returns an *Error that lists all problems, and the Config must not be used.
 func Load(s Sources) (Config, error) {
 	l := read(s, retiredKeys())
 	l.settings.values = l.values()
@@ -56,8 +56,9 @@ func Load(s Sources) (Config, error) {
 	return l.settings.Config, l.problems.err()
 }
 
-// RegistryAddresses returns the addresses that the registry listens on. It reads only the configuration file and does
-// not use the network. Even with an *Error, it returns the addresses that could be parsed, or else the defaults.
+// RegistryAddresses returns the addresses that the registry listens on. Unlike Load, it skips validation of the
+// configuration as a whole, and it does not use the network. If parsing fails, it returns an *Error along with the
+// configured addresses, or the defaults if those are invalid.
 func RegistryAddresses(s Sources) ([]string, error) {
 	l := read(s, retiredKeys())
 	registry := l.settings.Node.Registry
@@ -68,7 +69,7 @@ func RegistryAddresses(s Sources) ([]string, error) {
 	return addresses, l.problems.err()
 }
 
-// read applies the sources to the defaults.
+// read returns a loader with the file, environment and flags applied on top of the defaults.
 func read(s Sources, retired []retiredKey) *loader {
 	host := make(map[string]string)
 	for _, v := range s.Environ {
@@ -91,7 +92,7 @@ func read(s Sources, retired []retiredKey) *loader {
 // A loader applies the sources to the settings in order. Later sources override earlier ones.
 type loader struct {
 	settings *settings
-	keys     []Key             // bound to fields of settings; addUpstream adds the keys of its upstream
+	keys     []Key             // bound to the fields of settings; extended by addUpstream
 	origins  map[string]origin // source of each key that was set, by path
 	invalid  map[string]bool   // paths of the keys with a value that could not be parsed
 	retired  []retiredKey
@@ -99,7 +100,6 @@ type loader struct {
 	proxies  httpproxy.Config // from the environment
 }
 
-// find returns the first key for which match returns true, or nil.
 func (l *loader) find(match func(k Key) bool) *Key {
 	if i := slices.IndexFunc(l.keys, match); i >= 0 {
 		return &l.keys[i]
@@ -107,7 +107,7 @@ func (l *loader) find(match func(k Key) bool) *Key {
 	return nil
 }
 
-// set parses texts into the key's field and remembers their origin. It records a parse error as a problem.
+// set parses texts into k's field and records their origin. Parse errors are recorded as problems.
 func (l *loader) set(at origin, k *Key, texts []string) {
 	l.origins[k.Path] = at
 	if err := k.field.set(texts); err != nil {
@@ -116,7 +116,7 @@ func (l *loader) set(at origin, k *Key, texts []string) {
 	}
 }
 
-// setText assigns the text of a variable or flag. Commas separate the values of a list.
+// setText sets k from an environment variable or flag. List values are separated by commas.
 func (l *loader) setText(at origin, k *Key, text string) {
 	if k.field.isList {
 		l.set(at, k, splitList(text))
@@ -125,7 +125,8 @@ func (l *loader) setText(at origin, k *Key, text string) {
 	}
 }
 
-// report records a problem with a key's value. It omits the key for variables and flags, whose names identify it.
+// report records a problem with the value of the key at path. If the value came from an environment variable or flag,
+// the problem omits the path, because the source already identifies the key.
 func (l *loader) report(path, text string) {
 	at, ok := l.origins[path]
 	if !ok {
@@ -160,8 +161,8 @@ func environmentProxies(vars map[string]string) httpproxy.Config {
 	}
 }
 
-// readEnvironment applies the variables to the settings, and reports each one that is unknown or invalid. It adds the
-// upstreams that P2PD_UPSTREAMS lists or that a variable's name contains. It skips P2PD_CONFIG.
+// readEnvironment applies the environment variables and records a problem for each unknown or invalid variable. It
+// creates the upstreams that are listed in P2PD_UPSTREAMS or configured by a P2PD_UPSTREAMS_* variable.
 func (l *loader) readEnvironment(vars map[string]string) {
 	for _, name := range slices.Sorted(maps.Keys(vars)) {
 		at := origin{kind: fromEnvironment, name: name}
@@ -191,8 +192,8 @@ func (l *loader) readEnvironment(vars map[string]string) {
 	}
 }
 
-// upstreamOf returns the name of the upstream that a variable configures, such as "ghcr.io" for
-// P2PD_UPSTREAMS_GHCR_IO_URL. It reads each _ as a dot. It returns "" for all other variables.
+// upstreamOf extracts the upstream name from an environment variable's name, replacing underscores with dots. For
+// example, P2PD_UPSTREAMS_GHCR_IO_URL yields "ghcr.io". It returns "" if the variable does not configure an upstream.
 func upstreamOf(variable string) string {
 	rest, ok := strings.CutPrefix(variable, "P2PD_UPSTREAMS_")
 	if !ok {
@@ -238,8 +239,8 @@ func newUpstream(name string) *upstreamSettings {
 	return &upstreamSettings{Upstream: mirror.DefaultUpstream(name)}
 }
 
-// addUpstream adds an upstream with default settings and registers its keys, unless it already exists. It returns
-// false, and records a problem, only if the name is invalid.
+// addUpstream adds an upstream with default settings and registers its keys. It does nothing if the upstream already
+// exists. If name is invalid, it records a problem and returns false.
 func (l *loader) addUpstream(at origin, name string) bool {
 	if l.settings.upstreams[name] != nil {
 		return true

@@ -30,7 +30,8 @@ var (
 	hostPattern   = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,250}[a-z0-9])?(:[0-9]{1,5})?$`)
 )
 
-// units maps size suffixes to bytes. G is binary, as in Docker and systemd, and so is Gi, as in Kubernetes.
+// units maps size suffixes to bytes. Suffixes such as G (Docker, systemd) and Gi (Kubernetes) are binary, while
+// suffixes such as GB are decimal.
 var units = map[string]int64{
 	"b": 1,
 	"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40,
@@ -39,8 +40,8 @@ var units = map[string]int64{
 	"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
 }
 
-// parseBytes parses a number of bytes with a unit, such as "1.5GiB". Units are case-insensitive. Only 0 needs no unit,
-// because a bare 50 rarely means 50 bytes.
+// parseBytes parses a size such as "1.5GiB". Units are case-insensitive. A unit is required except for "0", because a
+// user who writes "50" rarely means 50 bytes.
 func parseBytes(text string) (int64, error) {
 	if text == "0" {
 		return 0, nil
@@ -61,13 +62,13 @@ func parseBytes(text string) (int64, error) {
 	return 0, fmt.Errorf("%q is not a valid size: expected a number with a unit, such as 64MiB or 100GB", text)
 }
 
-// A diskShare is a number of bytes or a percentage of the disk. One of its fields is 0.
+// A diskShare is a size expressed either in bytes or as a percentage of the disk. At most one field is nonzero.
 type diskShare struct {
 	bytes   int64
 	percent float64
 }
 
-// of returns the share in bytes, for a disk of diskBytes.
+// of returns the share in bytes, given the total size of the disk.
 func (s diskShare) of(diskBytes int64) int64 {
 	if s.percent == 0 {
 		return s.bytes
@@ -75,7 +76,7 @@ func (s diskShare) of(diskBytes int64) int64 {
 	return int64(math.Floor(float64(diskBytes) / 100 * s.percent))
 }
 
-// String returns the share as parseShare accepts it.
+// String formats the share in the syntax that parseShare accepts.
 func (s diskShare) String() string {
 	if s.percent != 0 {
 		return strconv.FormatFloat(s.percent, 'g', -1, 64) + "%"
@@ -83,7 +84,7 @@ func (s diskShare) String() string {
 	return formatBytes(s.bytes)
 }
 
-// parseShare parses a size as a percentage of the disk, above 0% and at most 100%, or as a number of bytes.
+// parseShare parses a size in bytes or a percentage of the disk. A percentage must be greater than 0 and at most 100.
 func parseShare(text string) (diskShare, error) {
 	if number, ok := strings.CutSuffix(text, "%"); ok {
 		percent, err := strconv.ParseFloat(strings.TrimSpace(number), 64)
@@ -126,7 +127,6 @@ func bytesAtLeast(minimum int64) parser[int64] {
 	}
 }
 
-// durationAtLeast returns a parser for durations with a minimum.
 func durationAtLeast(minimum time.Duration) parser[time.Duration] {
 	return func(text string) (time.Duration, error) {
 		d, err := time.ParseDuration(text)
@@ -140,7 +140,7 @@ func durationAtLeast(minimum time.Duration) parser[time.Duration] {
 	}
 }
 
-// zeroOrDurationAtLeast returns a parser for durations that are 0 or at least a minimum.
+// zeroOrDurationAtLeast is like durationAtLeast, but also accepts 0.
 func zeroOrDurationAtLeast(minimum time.Duration) parser[time.Duration] {
 	return func(text string) (time.Duration, error) {
 		if d, err := time.ParseDuration(text); err == nil && d == 0 {
@@ -154,7 +154,7 @@ func zeroOrDurationAtLeast(minimum time.Duration) parser[time.Duration] {
 	}
 }
 
-// intInRange returns a parser for integers from least to most, inclusive.
+// intInRange returns a parser for integers from minimum to maximum, inclusive.
 func intInRange(minimum, maximum int) parser[int] {
 	return func(text string) (int, error) {
 		n, err := strconv.Atoi(text)
@@ -239,7 +239,7 @@ func anyText(text string) (string, error) {
 	return text, nil
 }
 
-// listenAddress parses "ip:port". The only host name that it accepts is localhost, for 127.0.0.1.
+// listenAddress parses "ip:port". It rejects host names, except that it converts localhost to 127.0.0.1.
 func listenAddress(text string) (string, error) {
 	if port, ok := strings.CutPrefix(text, "localhost:"); ok {
 		text = "127.0.0.1:" + port
@@ -253,8 +253,8 @@ func listenAddress(text string) (string, error) {
 	return a.String(), nil
 }
 
-// farmListenAddress is like listenAddress, but also accepts ":port" for all addresses. It is only for the ports that
-// authenticate every caller, so that a short form cannot expose the others by accident.
+// farmListenAddress is like listenAddress, but also accepts ":port" to listen on all addresses. Use it only for ports
+// that authenticate every caller, because the short form makes it easy to expose a port by accident.
 func farmListenAddress(text string) (string, error) {
 	if a, err := netip.ParseAddrPort("[::]" + text); err == nil {
 		return a.String(), nil
@@ -310,18 +310,17 @@ func seedAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-// isHTTP reports whether u is an http or https URL with a host.
 func isHTTP(u *url.URL) bool {
 	return u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
 }
 
-// upstreamURL checks the HTTP or HTTPS URL of a registry, and returns it without a trailing slash.
-// Errors do not show a password.
+// upstreamURL validates a registry's HTTP or HTTPS URL and returns it without a trailing slash. Errors never include a
+// password.
 func upstreamURL(text string) (string, error) {
 	u, err := url.Parse(text)
 	if err != nil || !isHTTP(u) || u.User != nil || u.RawQuery != "" || u.Fragment != "" {
 		if strings.Contains(text, "@") {
-			text = "[redacted]" // it may hold a password
+			text = "[redacted]" // the URL may contain a password
 		}
 		return "", fmt.Errorf(
 			"%q is not a valid upstream URL: use the form https://registry.example.com, without credentials or a query",
@@ -377,8 +376,8 @@ func mirrorAuth(text string) (node.MirrorAuth, error) {
 // maxPrefix is the maximum length of hosted.prefix. A full repository name is limited to 255 bytes.
 const maxPrefix = 64
 
-// hostedPrefix checks a value of hosted.prefix, and returns it unchanged. The prefix must have a
-// dot, or clients would look for it on Docker Hub.
+// hostedPrefix validates a hosted.prefix value and returns it unchanged. The prefix must contain a dot, or clients
+// would treat it as a Docker Hub namespace.
 func hostedPrefix(text string) (string, error) {
 	const want = "expected a lowercase name that contains a dot, such as farm.internal"
 	switch {

@@ -5,8 +5,9 @@ import (
 	"strings"
 )
 
-// A retiredKey is a key that is no longer supported. Setting it causes only a warning, so that nodes still start after
-// an upgrade, unless ignoring it would weaken security. docs/configuration.md lists the nonfatal keys.
+// A retiredKey is a key that is no longer supported. Setting it normally causes only a warning, so that nodes still
+// start after an upgrade. If ignoring the key would weaken security, isFatal makes it an error instead.
+// docs/configuration.md lists the nonfatal keys.
 type retiredKey struct {
 	path, advice string
 	isFatal      bool
@@ -29,8 +30,8 @@ func (l *loader) isRetiredSection(path string) bool {
 	return slices.ContainsFunc(l.retired, func(k retiredKey) bool { return strings.HasPrefix(k.path, path+".") })
 }
 
-// reportUnknown records a problem for an unknown key. If matches accepts a retired key, it reports that key's advice
-// instead of text.
+// reportUnknown records text as a problem for an unknown key. If matches identifies the key as retired, reportUnknown
+// records the retired key's advice instead, as a warning unless the key is fatal.
 func (l *loader) reportUnknown(at origin, key, text string, matches func(path string) bool) {
 	keys := l.retired
 	switch i := slices.IndexFunc(keys, func(k retiredKey) bool { return matches(k.path) }); {

@@ -9,17 +9,16 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// ruleSyntax describes a key whose value is a list of rules. Each rule is a mapping that becomes one R. In the
-// environment the list is JSON.
+// ruleSyntax describes a key whose value is a list of rules. Each rule is a YAML mapping that is parsed into an R. In
+// an environment variable, the list is written as JSON.
 type ruleSyntax[R any] struct {
 	defaults R
 	keys     []ruleKey[R]
-	check    func(rule R) (key string, err error) // checks a whole rule; key is the key at fault, or ""
+	check    func(rule R) (key string, err error) // validates a complete rule; key is the invalid key, if any
 	// Examples for error messages: the list and one rule in YAML, and the list in JSON.
 	listExample, ruleExample, jsonExample string
 }
 
-// A ruleKey is one key of a rule.
 type ruleKey[R any] struct {
 	name   string
 	isList bool
@@ -27,7 +26,7 @@ type ruleKey[R any] struct {
 }
 
 type ruleError struct {
-	line int    // line number in the file
+	line int
 	key  string // such as "[0].match"; "" means the list itself
 	text string
 }
@@ -35,12 +34,12 @@ type ruleError struct {
 // rules returns a field that parses a list of rules from YAML or JSON. The field replaces *target only when all
 // rules are valid, and otherwise returns all errors.
 func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
-	text := "" // the assigned rules, without comments or formatting
+	text := "" // normalized text of the current rules
 	assign := func(n *yaml.Node) []ruleError {
 		all, errs := s.parse(n)
 		if len(errs) == 0 {
 			var plain any
-			_ = n.Decode(&plain) // parse has accepted the node
+			_ = n.Decode(&plain) // cannot fail: parse has validated n
 			*target, text = all, fmt.Sprint(plain)
 		}
 		return errs
@@ -62,7 +61,7 @@ func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
 	}
 }
 
-// parse returns the rules of a YAML list, and all errors in it.
+// parse parses a YAML list of rules and returns all errors that it finds.
 func (s ruleSyntax[R]) parse(n *yaml.Node) (all []R, errs []ruleError) {
 	switch {
 	case isNull(n):
@@ -81,7 +80,7 @@ func (s ruleSyntax[R]) parse(n *yaml.Node) (all []R, errs []ruleError) {
 	return all, errs
 }
 
-// parseRule returns one rule, and all errors in it. The rule as a whole is checked only when each of its keys is valid.
+// parseRule parses a single rule and returns all errors that it finds. It calls s.check only if every key is valid.
 func (s ruleSyntax[R]) parseRule(n *yaml.Node) (rule R, errs []ruleError) {
 	if n.Kind != yaml.MappingNode {
 		return rule, []ruleError{{n.Line, "", "expected key-value pairs, such as " + s.ruleExample}}
@@ -110,7 +109,6 @@ func (s ruleSyntax[R]) parseRule(n *yaml.Node) (rule R, errs []ruleError) {
 	return rule, nil
 }
 
-// setKey parses value into the field of rule that the key name selects.
 func (s ruleSyntax[R]) setKey(rule *R, name string, value *yaml.Node) error {
 	for _, k := range s.keys {
 		if k.name != name {

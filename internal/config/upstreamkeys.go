@@ -119,7 +119,8 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 	return complete(keys)
 }
 
-// shared returns a field for a list of patterns that can also be true, for all repositories, or false, for none.
+// shared returns a field that holds a list of repository patterns. The field also accepts true for all repositories and
+// false for none.
 func shared(target *[]auth.Pattern) field {
 	f := list(target, "patterns", auth.ParsePattern)
 	f.unit = "true, false or list of patterns such as team/*"

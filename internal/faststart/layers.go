@@ -24,8 +24,9 @@ import (
 	"github.com/pullonce/pullonce/internal/support/lru"
 )
 
-// The engine does not pass credentials to p2pengine's snapshotter. The Sender therefore reuses the credentials of the
-// last local client to read a manifest from the repository, which is normally the engine itself.
+// Limits for the credentials cache. The engine does not pass credentials to p2pengine's snapshotter, so the Sender
+// reuses the credentials from the repository's most recent local manifest request. That request normally comes from the
+// engine itself.
 const (
 	maxCachedCredentials = 1024
 	credentialsTTL       = 10 * time.Minute
@@ -44,7 +45,7 @@ type Parts struct {
 	Pulls    *recorder.Recorder
 }
 
-// A Sender serves the snapshotter of this host.
+// A Sender sends layers to this host's snapshotter.
 type Sender struct {
 	parts       Parts
 	credentials *lru.Cache[oci.Repository, auth.Caller]
@@ -60,10 +61,10 @@ func NewSender(parts Parts) *Sender {
 func (s *Sender) CacheCredentials(repo oci.Repository, c auth.Caller) { s.credentials.Set(repo, c) }
 
 // SendLayer sends an unpacked layer to this host's snapshotter, or the original layer if q.Original is set. If
-// q.HardLink is set, it only stores the unpacked layer on this node and writes newlines to signal progress.
+// q.HardLink is set, it stores the unpacked layer on this node instead, and writes only newlines to signal progress.
 //
-// SendLayer calls begin with the layer's description and writes to the returned writer. An error before that call means
-// that the requested form of the layer is unavailable, or that this host may not read it from the repository.
+// SendLayer calls begin with the layer's description, then writes to the writer that begin returns. If SendLayer fails
+// before calling begin, either the requested form of the layer is unavailable or this host may not read it.
 func (s *Sender) SendLayer(
 	ctx context.Context, q p2pengineapi.LayerQuery, begin func(p2pengineapi.Layer) io.Writer,
 ) error {
@@ -88,7 +89,8 @@ func (s *Sender) SendLayer(
 			return s.parts.Mirror.Blob(ctx, repo, q.Digest, false)
 		})
 	}
-	// Requests for a mounted layer's original skip this check, because other images may share the snapshot.
+	// The block check applies only to unpacked layers. The original of a mounted layer must remain available, because
+	// other images may share its snapshot.
 	if err := s.parts.Mirror.CheckBlocked(repo, image.Digest); err != nil {
 		return err
 	}
@@ -121,8 +123,10 @@ func (s *Sender) LayerMounted(q p2pengineapi.LayerQuery) {
 	}
 }
 
-// excludes reports whether the engine must unpack an image itself. An agent in a pod must exclude its own image: after
-// the farm's tokens change, containers cannot start from a mounted layer until the agent has confirmed it.
+// excludes reports whether an image is excluded from fast start, so that the engine must unpack it.
+//
+// An agent that runs in a pod must exclude its own image. After a token rotation, mounted layers cannot be used until
+// the agent has verified them, so the agent's own container would be unable to start.
 func (s *Sender) excludes(name string) bool {
 	image, err := s.parts.Names.Image(name)
 	if err != nil {
@@ -134,7 +138,8 @@ func (s *Sender) excludes(name string) bool {
 	})
 }
 
-// authorizeLayer returns the size of a layer, if repo has it and the client of ctx may read it.
+// authorizeLayer verifies that repo contains layer d and that the client in ctx may read it. It returns the layer's
+// size.
 func (s *Sender) authorizeLayer(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
 	if caller := auth.CallerOf(ctx); !caller.Granted {
 		read := auth.Request{Caller: caller, Repository: repo, Action: auth.Read, Target: auth.Target{Blob: d}}
@@ -158,7 +163,7 @@ func (s *Sender) parsePulled(image string) (oci.Image, error) {
 		return strings.HasSuffix(listen, ":"+strings.TrimPrefix(port, "0"))
 	})
 	switch {
-	case !isOwnPort: // another registry's names must not map to this node's repositories
+	case !isOwnPort: // another registry: leave the name unchanged
 	case p2pengineapi.IsGrantAddress(address):
 		image = p2pengineapi.GrantPath(rest)
 	case isLoopback:
@@ -169,7 +174,6 @@ func (s *Sender) parsePulled(image string) (oci.Image, error) {
 	return s.parts.Names.Image(image)
 }
 
-// copyBlob writes the blob that open returns to w.
 func copyBlob(ctx context.Context, w io.Writer, open func() (mirror.Blob, error)) error {
 	b, err := open()
 	if err != nil {

@@ -19,16 +19,16 @@ import (
 )
 
 const (
-	// guardFile is the file in the data directory with the ID of the catalog that the hosted blobs belong to.
+	// guardFile is a file in the data directory. It contains the ID of the catalog that owns the hosted blobs.
 	guardFile = "hosted-catalog"
 	// anyCatalog is the guardFile value that lets the next catalog take ownership of the blobs.
 	anyCatalog    = "any"
 	guardInterval = 2 * time.Second
 )
 
-// A CatalogGuard protects this server's hosted blobs from a catalog that does not reference them, such as the empty
-// catalog created when a farm's tokens change. The blobs could otherwise be garbage collected before the old catalog is
-// restored. It is safe for concurrent use.
+// A CatalogGuard records which catalog owns this server's hosted blobs, so that no other catalog can garbage collect
+// them. For example, changing a farm's tokens creates an empty catalog, and the blobs must survive until the old
+// catalog is restored. A CatalogGuard is safe for concurrent use.
 type CatalogGuard struct {
 	path     string
 	dirGuard dirguard.Guard
@@ -37,11 +37,11 @@ type CatalogGuard struct {
 	owner    atomic.Value // string: the owning catalog's ID, anyCatalog, or "" if the file is missing
 }
 
-// OpenCatalogGuard returns the guard for the hosted blobs in store. dir is the data directory, which is only written
-// to while dirGuard confirms that it has not been replaced.
+// OpenCatalogGuard returns the guard for the hosted blobs in store. The guard saves its state in the data directory
+// dir. Before each write, it uses dirGuard to check that dir has not been replaced.
 func OpenCatalogGuard(dir string, dirGuard dirguard.Guard, store *blobstore.Store, log *slog.Logger) *CatalogGuard {
 	g := &CatalogGuard{path: filepath.Join(dir, guardFile), dirGuard: dirGuard, store: store, log: log}
-	raw, _ := os.ReadFile(g.path) // without the file the blobs belong to an unknown catalog
+	raw, _ := os.ReadFile(g.path) // if the file is missing, the owner is unknown
 	g.owner.Store(strings.TrimSpace(string(raw)))
 	if store.Usage().Hosted == 0 {
 		g.owner.Store(anyCatalog)
@@ -67,14 +67,15 @@ func (g *CatalogGuard) Check(current string) error {
 type GuardedCatalog interface {
 	// ID returns the ID of this server's catalog, or "".
 	ID() string
-	// Local returns the content of this server's replica.
+	// Local returns a view of this server's catalog replica.
 	Local() catalog.View
-	// Replaces reports whether the catalog replaced the catalog with ID old or was restored from its backup.
+	// Replaces reports whether the current catalog is the successor of the catalog with ID old, for example because it
+	// was restored from a backup of old.
 	Replaces(ctx context.Context, old string) (bool, error)
 }
 
-// Run periodically checks for a new catalog and assigns the blobs to it as soon as that is safe. It blocks until ctx is
-// done and returns its error.
+// Run periodically checks for a new catalog and makes it the owner of the hosted blobs as soon as that is safe. Run
+// blocks until ctx is done and returns the context's error.
 func (g *CatalogGuard) Run(ctx context.Context, c GuardedCatalog) error {
 	for {
 		if err := g.update(ctx, c); err != nil && ctx.Err() == nil {
@@ -86,8 +87,8 @@ func (g *CatalogGuard) Run(ctx context.Context, c GuardedCatalog) error {
 	}
 }
 
-// update assigns the blobs to the current catalog if it has repository links to all of them, or if an operator has made
-// it the successor of their catalog.
+// update makes the current catalog the owner of the hosted blobs if that is safe. It is safe if the catalog references
+// every blob, or if an operator has made it the successor of the previous owner.
 func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 	current := c.ID()
 	owner, _ := g.owner.Load().(string)

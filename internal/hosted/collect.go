@@ -14,7 +14,7 @@ import (
 
 // A Collection reports what a garbage collection removed, or would remove.
 type Collection struct {
-	// RepoLinks are blobs that were removed from a repository because none of its manifests lists them.
+	// RepoLinks lists the repository links that were removed because no manifest in the repository used the blob.
 	RepoLinks []catalog.UnusedRepoLink
 	// Servers holds each server's result or error.
 	Servers []replicas.Collected
@@ -64,8 +64,8 @@ func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collect
 	return out, nil
 }
 
-// unusedRepoLinks returns the repository links to blobs that no manifest of the same repository needs and that are
-// older than Config.Grace.
+// unusedRepoLinks returns the repository links that are older than Config.Grace and not used by any manifest in their
+// repository.
 func (r *Registry) unusedRepoLinks(ctx context.Context) ([]catalog.UnusedRepoLink, error) {
 	now, err := r.catalog.Now(ctx)
 	if err != nil {
@@ -83,8 +83,8 @@ func (r *Registry) unusedRepoLinks(ctx context.Context) ([]catalog.UnusedRepoLin
 	return all, nil
 }
 
-// removeUnused removes a repository link from the catalog. It reports false if the entry has changed or a manifest now
-// uses the blob.
+// removeUnused removes l from the catalog and reports whether it did. It skips the link if it has changed or a manifest
+// now uses the blob.
 func (r *Registry) removeUnused(ctx context.Context, l catalog.UnusedRepoLink) (bool, error) {
 	_, err := r.apply(ctx,
 		catalog.RemoveRepoLink{Repository: l.Repository, Digest: l.Digest, IfUnused: true, IfIndex: l.Index})
@@ -94,7 +94,7 @@ func (r *Registry) removeUnused(ctx context.Context, l catalog.UnusedRepoLink) (
 	return err == nil, err
 }
 
-// withoutOtherRepoLinks returns the blobs that will have no repository link left once those in unused are removed.
+// withoutOtherRepoLinks returns the blobs whose repository links are all in unused.
 func withoutOtherRepoLinks(unused []catalog.UnusedRepoLink) []oci.Digest {
 	left := make(map[oci.Digest]int)
 	var out []oci.Digest
@@ -146,9 +146,11 @@ const (
 	collectionPause = 7 * 24 * time.Hour
 )
 
-// CollectionPause returns the setting that stops scheduled collections in the whole farm for a week. A restored catalog
-// starts with it, because blobs unknown to that catalog may still be needed and an operator needs time to notice.
-// Collect still works.
+// CollectionPause returns a catalog setting that suspends scheduled garbage collection across the farm for a week.
+// Direct calls to Collect are not affected.
+//
+// The setting is added to a restored catalog, which may not reference every blob that is still needed. The pause gives
+// an operator time to notice missing images.
 func CollectionPause() catalog.Setting {
 	return catalog.Setting{Key: collectAfter, Value: []byte(time.Now().Add(collectionPause).UTC().Format(time.RFC3339))}
 }

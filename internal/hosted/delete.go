@@ -31,10 +31,10 @@ func (r *Registry) DeleteBlob(ctx context.Context, repo oci.Repository, d oci.Di
 	return nil
 }
 
-// delete applies a deletion. It returns oci.ErrNotFound when there is nothing to delete, and an *auth.DeniedError when
-// a pinned image needs it.
+// delete submits a delete action to the catalog. It returns oci.ErrNotFound if the content does not exist, and an
+// *auth.DeniedError if the content belongs to a pinned image.
 func (r *Registry) delete(ctx context.Context, action catalog.Action) error {
-	if err := r.writable(ctx); err != nil { // otherwise the leader may apply the deletion after the client got an error
+	if err := r.writable(ctx); err != nil { // fail early, or the deletion could apply after we report an error
 		return err
 	}
 	_, err := r.apply(ctx, action)

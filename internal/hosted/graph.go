@@ -12,15 +12,15 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A graph holds a repository's manifests and the references between them. Call keep for each manifest to retain before
-// calling removals.
+// A graph holds a repository's manifests and the references between them. It is used like a mark-and-sweep collector:
+// keep marks the manifests to retain, and removals returns the actions that delete the rest.
 type graph struct {
 	repo      oci.Repository
 	manifests []*catalog.Manifest // newest first
 	byDigest  map[oci.Digest]*catalog.Manifest
 	tags      []catalog.Tag // most recently set first
-	// parts maps a manifest to those that are retained with it: the children of an index, and signatures and other
-	// referrers.
+	// parts maps each manifest to its parts: its child manifests and its referrers, such as signatures. Retaining a
+	// manifest also retains its parts.
 	parts  map[oci.Digest][]oci.Digest
 	isPart map[oci.Digest]bool
 	pins   map[string]oci.Digest // by tag
@@ -29,7 +29,7 @@ type graph struct {
 	kept map[oci.Digest]string // why each manifest is retained, for display
 }
 
-// newGraph returns the graph of a repository in which nothing is kept yet.
+// newGraph builds the graph for repo. No manifests are marked as kept yet.
 func newGraph(v catalog.View, repo oci.Repository) *graph {
 	g := &graph{
 		repo: repo, manifests: slices.Collect(v.Manifests(repo.Path)), tags: v.Tags(repo.Path, "", math.MaxInt),
@@ -68,16 +68,16 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 	return g
 }
 
-// addPart records that retaining whole also retains part. It does nothing unless they are distinct manifests in the
-// repository.
+// addPart records that retaining parent also retains part. It does nothing unless both are in the repository and they
+// are different manifests.
 func (g *graph) addPart(parent, part oci.Digest) {
 	if parent != part && g.byDigest[parent] != nil && g.byDigest[part] != nil {
 		g.parts[parent], g.isPart[part] = append(g.parts[parent], part), true
 	}
 }
 
-// breakCycles promotes every part that is unreachable from a top-level image to a top-level image. Such parts occur
-// when invalid manifest metadata forms a reference cycle.
+// breakCycles treats manifests that are unreachable from every top-level image as top-level images themselves.
+// Manifests can be unreachable when invalid metadata forms a reference cycle.
 func (g *graph) breakCycles() {
 	reached := map[oci.Digest]bool{}
 	for d := range g.byDigest {
@@ -92,7 +92,7 @@ func subjectOfTag(t catalog.Tag) oci.Digest {
 	return oci.Image{Tag: t.Name, Digest: t.Digest}.TagSubject()
 }
 
-// keep marks a manifest and all its parts as retained. Only the first reason for a manifest is recorded.
+// keep marks manifest d and all its parts as retained. If d is already marked, its original reason is preserved.
 func (g *graph) keep(d oci.Digest, reason string) {
 	if g.kept[d] != "" || g.byDigest[d] == nil {
 		return
@@ -111,12 +111,12 @@ func (g *graph) keepPinned() {
 			g.keep(t.Digest, "has the tag "+t.Name)
 		}
 	}
-	for tag, d := range g.pins { // the tag need not exist
+	for tag, d := range g.pins { // a pin can exist without its tag
 		g.keep(d, "pinned as "+tag)
 	}
 }
 
-// markReachable adds d to seen, together with all manifests that are retained with it.
+// markReachable adds d and, recursively, all its parts to seen.
 func (g *graph) markReachable(d oci.Digest, seen map[oci.Digest]bool) {
 	if !seen[d] {
 		seen[d] = true

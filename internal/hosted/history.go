@@ -22,8 +22,8 @@ const (
 	// maxPullPrecision is the upper limit for Config.pullPrecision.
 	maxPullPrecision = time.Hour
 
-	// pushKeys and pullKeys are the key prefixes of the settings that hold the records. They are followed by the
-	// repository, "@" and an ID.
+	// pushKeys and pullKeys are the key prefixes for push and pull records in the catalog settings. A full key has the
+	// form <prefix><repository>@<id>.
 	pushKeys, pullKeys = "push/", "pull/"
 )
 
@@ -42,7 +42,7 @@ func pushKeyPrefix(repository string) string { return pushKeys + repository + "@
 // pullKey returns the key of the setting that holds the time of a manifest's last pull.
 func pullKey(repository string, d oci.Digest) string { return pullKeys + repository + "@" + d.String() }
 
-// store returns the action that saves p under the push's log index.
+// store returns a catalog action that saves p. index is the log index of the push, and becomes part of the key.
 func (p pushRecord) store(repository string, index uint64) catalog.SetSetting {
 	raw, _ := json.Marshal(p) //nolint:errchkjson // it has only texts and the present time
 	return catalog.SetSetting{Key: fmt.Sprintf("%s%016x", pushKeyPrefix(repository), index), Value: raw}
@@ -59,8 +59,8 @@ func readPushes(settings []catalog.Setting) []pushRecord {
 	return pushes
 }
 
-// RecordPush records who pushed a manifest, and when. It must be called on the leader; see catalog.Observer. An error
-// is only logged, and the push is then missing from the history.
+// RecordPush adds a push to the history. If the write fails, it logs the error and drops the record. It must be called
+// on the leader; see catalog.Observer.
 func (r *Registry) RecordPush(ctx context.Context, put catalog.PutManifest, index uint64, node, user string) {
 	p := pushRecord{
 		Push: imageapi.Push{Digest: put.Descriptor.Digest, Time: time.Now().UTC(), User: user, Node: node},
@@ -72,8 +72,9 @@ func (r *Registry) RecordPush(ctx context.Context, put catalog.PutManifest, inde
 	}
 }
 
-// RecordPull queues a record of a manifest's pull for Run to store, unless one was queued recently. It must be called
-// on the leader; see catalog.Observer. It does not block.
+// RecordPull notes that manifest d was pulled. It does not block: the record is queued, and Run writes it to the
+// catalog. Repeated pulls within a short interval are ignored. RecordPull must be called on the leader; see
+// catalog.Observer.
 func (r *Registry) RecordPull(repository string, d oci.Digest) {
 	key := pullKey(repository, d)
 	if at, ok := r.pulled.Get(key); ok && time.Since(at) < r.cfg.pullPrecision() {
@@ -94,7 +95,7 @@ func (r *Registry) storePulls(ctx context.Context) {
 		}
 		r.pendingPulls.Range(func(key, _ any) bool {
 			if _, err := r.apply(ctx, pulledNow(key.(string))); err != nil {
-				r.pulled.Remove(key.(string)) // the next pull retries
+				r.pulled.Remove(key.(string)) // retry on the next pull
 			}
 			r.pendingPulls.Delete(key)
 			return ctx.Err() == nil
@@ -102,16 +103,16 @@ func (r *Registry) storePulls(ctx context.Context) {
 	}
 }
 
-// pulledNow returns the action that stores the current time under a pullKey.
+// pulledNow returns a catalog action that records a pull at the current time. key must come from pullKey.
 func pulledNow(key string) catalog.SetSetting {
 	return catalog.SetSetting{Key: key, Value: []byte(time.Now().UTC().Format(time.RFC3339Nano))}
 }
 
-// lastPull returns when a manifest was last pulled, or the zero time if there is no record. The result may be early by
-// up to Config.pullPrecision.
+// lastPull returns when a manifest was last pulled, or the zero time if there is no record. The actual last pull may be
+// up to Config.pullPrecision later.
 func (r *Registry) lastPull(v catalog.View, repository string, d oci.Digest) time.Time {
 	key := pullKey(repository, d)
-	if at, pending := r.pendingPulls.Load(key); pending { // r.pulled may have evicted it
+	if at, pending := r.pendingPulls.Load(key); pending { // may have been evicted from r.pulled
 		return at.(time.Time)
 	}
 	stored, _ := time.Parse(time.RFC3339Nano, string(v.Setting(key)))
@@ -154,7 +155,8 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 	return history, nil
 }
 
-// historyTTL is how long a push stays in the history after its manifest was removed or pushed again with the same tags.
+// historyTTL is the age at which an obsolete push record is deleted. A record is obsolete if its manifest was removed
+// or was pushed again with the same tags.
 const historyTTL = 90 * 24 * time.Hour
 
 // oldRecords returns actions that delete the push and pull records no longer needed for history or retention.

@@ -26,8 +26,8 @@ func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]ca
 	return err
 }
 
-// Retag points image.Tag, and its pin if there is one, to image.Digest. The history attributes the change to node.
-// Retag must be called on the catalog leader.
+// Retag moves image.Tag to image.Digest. If the tag is pinned, the pin moves too. node is recorded in the history as
+// the origin of the change. Retag must be called on the catalog leader.
 func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) error {
 	path := image.Repository.Path
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
@@ -82,9 +82,11 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 	return removed, err
 }
 
-// keepFormerImages retains the manifests that were once pushed with a tag, except signatures and the manifest being
-// removed. Anyone who may push can take over their tags and list them in an index, so removing that index must not
-// delete them. Call it after keepAllBut.
+// keepFormerImages retains every manifest that was once pushed with a tag, except for signatures and the manifest being
+// removed. It must be called after keepAllBut.
+//
+// Any user with push access could overwrite an image's tag and then list the image in an index. Removing that index
+// must not delete the image.
 func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
 	if g.kept[removed] == "" { // prevent a reference cycle from retaining the manifest
 		g.kept[removed] = "is being removed"
@@ -99,8 +101,8 @@ func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
 	}
 }
 
-// keepAllBut keeps everything except image and the parts that only it needs. It returns the tags to delete: the tag of
-// image, or all tags of its digest when it has none.
+// keepAllBut marks all manifests as kept, except for image and any parts that no other image needs. It returns the tags
+// to delete: image.Tag if it is set, and otherwise all tags that point to image.Digest.
 func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	own := map[oci.Digest]bool{}
 	g.markReachable(image.Digest, own)
@@ -121,13 +123,12 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	return tags
 }
 
-// maxRecounted limits how many blobs Images recounts for manifests shared between indexes, because a client can cheaply
-// create many indexes that reference one huge manifest.
+// maxRecounted limits the work that Images does on shared manifests, measured in blobs visited more than once. Without
+// a limit, a client could slow Images down by creating many indexes that reference one huge manifest.
 const maxRecounted = 1 << 19
 
-// Images returns all hosted and imported tags and all untagged top-level manifests, with their sizes. Once maxRecounted
-// is exceeded, sizes omit the blobs of manifests shared with earlier images. Images must be called on the catalog
-// leader.
+// Images returns all hosted and imported tags and all untagged top-level manifests, with their sizes. Sizes may be
+// underreported if indexes share very many blobs; see maxRecounted. Images must be called on the catalog leader.
 func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
@@ -182,7 +183,7 @@ func (g *graph) names() []oci.Image {
 	return names
 }
 
-// addContent records the size of the blob or manifest d, and of everything it references, in sizes. It descends into a
+// addContent adds an entry to sizes for d and for every blob and manifest that d references. It descends into a
 // manifest only if follow returns true.
 func addContent(
 	v catalog.View, repository string, d oci.Digest, sizes map[oci.Digest]int64, follow func(*catalog.Manifest) bool,

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// StorageOf returns the hosted repository that stores the images of repo: repo itself if it is hosted, and otherwise
-// the hidden repository that holds its imports.
+// StorageOf returns the hosted repository that stores repo's images. If repo is hosted, that is repo itself. For an
+// upstream repository, it is the hidden repository that holds the imported images.
 func (r *Registry) StorageOf(repo oci.Repository) oci.Repository {
 	if r.Hosts(repo) {
 		return repo
@@ -32,8 +32,9 @@ func nameOf(storage oci.Repository) oci.Repository {
 	return storage
 }
 
-// StoreBlob stores the blob d on this server without adding it to a repository. It is garbage collected unless
-// AddStoredBlob follows within Config.Grace. It returns an *oci.MismatchError if content does not match d.
+// StoreBlob stores blob d on this server without adding it to a repository. The caller must call AddStoredBlob within
+// Config.Grace, or the blob may be garbage collected. StoreBlob returns an *oci.MismatchError if content does not match
+// d.
 func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, content io.Reader) error {
 	u, err := r.store.StartUpload(r.repository(oci.ImportPaths+"upload"), d.Algorithm())
 	if err != nil {
@@ -54,9 +55,9 @@ func (r *Registry) AddStoredBlob(ctx context.Context, repo oci.Repository, d oci
 	return r.publish(ctx, "", receivedBlob{repo, d, size})
 }
 
-// SetTags points the tags of hosted and imported images to their digests. If any hosted tag is pinned to another
-// digest, the whole call fails unless movePins is set. Unlike a push, SetTags does not trigger hosted.on_push. The
-// history attributes the changes to node. SetTags must be called on the catalog leader.
+// SetTags sets the tag of each hosted or imported image to that image's digest. For hosted images, the history records
+// node as the origin of the change. If a hosted tag is pinned to another digest, SetTags fails without making changes,
+// unless movePins is set. Unlike a push, it does not trigger hosted.on_push. It must be called on the catalog leader.
 func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string, movePins bool) error {
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		for _, image := range images {
@@ -84,9 +85,11 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 	})
 }
 
-// RemoveImport deletes an imported tag with its pin or, if image has no tag, a digest with all its tags. It also
-// deletes their manifests, unless other imports need them. It returns the deleted tags and manifests, or
-// oci.ErrNotFound if image is not imported. It must be called on the catalog leader.
+// RemoveImport deletes an imported tag and its pin. If image has no tag, it deletes all tags that point to
+// image.Digest. The manifests are deleted too, unless other imports need them.
+//
+// RemoveImport returns the deleted tags and manifests, or oci.ErrNotFound if image was not imported. It must be called
+// on the catalog leader.
 func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
 	err = r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		g := newGraph(v, r.StorageOf(image.Repository))
@@ -126,7 +129,7 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 		if isNamed(t) {
 			tags = append(tags, t)
 		} else if d, pinned := g.pins[t.Name]; pinned && isNamed(catalog.Tag{Name: t.Name, Digest: d}) {
-			// Removing the pin would make the tag resolve to the newer import.
+			// The tag has since been imported again. Removing its pin would silently switch clients to the newer image.
 			return nil, nil, fmt.Errorf("%w: %s:%s is pinned to this previously imported image: run p2pctl unpin first",
 				imageapi.ErrRefused, image.Repository, t.Name)
 		}
@@ -139,7 +142,7 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 	return pins, tags, nil
 }
 
-// keepOtherImports keeps everything except the manifests that only the named tags and pins need.
+// keepOtherImports marks all manifests as kept, except those needed only by the tags and pins in named.
 func (g *graph) keepOtherImports(named []catalog.Tag) {
 	own, removing := map[oci.Digest]bool{}, map[oci.Image]bool{}
 	for _, t := range named {
@@ -163,8 +166,8 @@ func (g *graph) keepOtherImports(named []catalog.Tag) {
 	}
 }
 
-// removedNames returns deduplicated references in repo to the given tags, followed by any of their manifests that are
-// not retained.
+// removedNames returns the references to report as removed: the tags in named, followed by the manifests that are
+// deleted with them. The result has no duplicates.
 func (g *graph) removedNames(repo oci.Repository, named []catalog.Tag) []oci.Image {
 	var tags, manifests []oci.Image
 	for _, t := range named {
@@ -179,9 +182,8 @@ func (g *graph) removedNames(repo oci.Repository, named []catalog.Tag) []oci.Ima
 	return append(tags, manifests...)
 }
 
-// Contents returns the roots from which all hosted and imported manifests in v are reachable: all tags, and untagged
-// manifests that no index references. Each repository's tags are in the order in which they were set, because retention
-// depends on that order.
+// Contents lists the hosted and imported images in v. It returns every tag, and every untagged manifest that is not in
+// an index. Each repository's tags are sorted from oldest to newest, because retention depends on that order.
 func (r *Registry) Contents(v catalog.View) []oci.Image {
 	var names []oci.Image
 	for _, path := range v.Repositories("", math.MaxInt) {
@@ -190,7 +192,7 @@ func (r *Registry) Contents(v catalog.View) []oci.Image {
 		var tags []oci.Image
 		for _, t := range slices.Backward(g.tags) {
 			if pinned := g.pins[t.Name]; repo != g.repo && g.byDigest[pinned] != nil {
-				t.Digest = pinned // an import pins its tags, and must not undo a rollback
+				t.Digest = pinned // use the pinned digest, so that re-importing preserves a rollback
 			}
 			reached[t.Digest] = true
 			tags = append(tags, oci.Image{Repository: repo, Tag: t.Name, Digest: t.Digest})

@@ -12,8 +12,8 @@ import (
 // catalogPage is the page size for queries of the catalog.
 const catalogPage = 1000
 
-// Repositories returns up to n paths of hosted repositories after last, in byte order. more reports whether others
-// follow. It omits the repositories that hold imports, and needs a quorum.
+// Repositories returns up to n hosted repository paths that sort after last, in byte order. more reports whether there
+// is another page. The hidden repositories that hold imports are omitted. Repositories requires a quorum.
 func (r *Registry) Repositories(ctx context.Context, n int, last string) (paths []string, more bool, err error) {
 	return readPages(n, last, func(after string, n int) ([]string, error) {
 		page, err := r.catalog.Repositories(ctx, after, n, false)
@@ -23,15 +23,17 @@ func (r *Registry) Repositories(ctx context.Context, n int, last string) (paths 
 		if firstImport < 0 {
 			return page, err
 		}
-		// "~" sorts after every name.
+		// Skip the import repositories. "~" sorts after every character that is valid in a name.
 		rest, err := r.catalog.Repositories(ctx, oci.ImportPaths+"~", n-firstImport, false)
 		return append(page[:firstImport], rest...), err
 	})
 }
 
-// Tags returns up to n tags of repo that follow the tag last; "" starts with the first. They are sorted
-// case-insensitively, as the OCI specification requires, and then by bytes. more reports whether further tags follow.
-// It returns oci.ErrNameUnknown for an unknown repository. Tags needs a quorum.
+// Tags returns up to n of repo's tags that sort after last. If last is empty, it starts at the beginning. more reports
+// whether there is another page. Tags are sorted case-insensitively, as the OCI specification requires, with ties
+// broken by byte order.
+//
+// Tags requires a quorum. It returns oci.ErrNameUnknown if repo does not exist.
 func (r *Registry) Tags(
 	ctx context.Context, repo oci.Repository, n int, last string,
 ) (tags []string, more bool, err error) {

@@ -10,18 +10,17 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A PushedManifest is a manifest as a client sent it. The caller has checked that Raw has the digest Digest and parses
-// as Manifest.
+// A PushedManifest is a manifest received from a client. Digest and Manifest must be derived from Raw; see ParsePushed.
 type PushedManifest struct {
 	Digest      oci.Digest
 	MediaType   string
-	Raw         []byte // the unchanged bytes
+	Raw         []byte // exactly as received
 	Manifest    oci.Manifest
 	Annotations map[string]string
 	Tags        []string // tags to set; may be empty
 }
 
-// A Referrer is an entry in the list of manifests that have another manifest as their subject.
+// A Referrer is an entry in a referrers list. It describes a manifest, such as a signature, that has a subject.
 type Referrer struct {
 	MediaType    string            `json:"mediaType"`
 	Digest       oci.Digest        `json:"digest"`
@@ -71,8 +70,8 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	return nil
 }
 
-// tagsUnchanged reports whether no tag of put was moved to another manifest after the catalog's log index since. Only
-// then can put be retried without undoing a later push. It returns false if the catalog cannot be read.
+// tagsUnchanged reports whether put can be retried without undoing a later push. It returns false if any tag in put was
+// moved to another manifest after log index since, or if the catalog cannot be read.
 func (r *Registry) tagsUnchanged(ctx context.Context, put catalog.PutManifest, since uint64) bool {
 	for _, name := range put.Tags {
 		tag, _, err := r.catalog.Tag(ctx, put.Repository, name, false)
@@ -100,12 +99,12 @@ func putCommand(repo oci.Repository, m PushedManifest) catalog.PutManifest {
 	return put
 }
 
-// Limits for the annotations of a referrer, which every server keeps in memory. Each annotation counts as its length
-// plus annotationOverhead bytes.
+// maxAnnotationBytes limits the total size of a referrer's annotations, because every server keeps them in memory.
+// annotationOverhead is added to the size of each annotation.
 const maxAnnotationBytes, annotationOverhead = 4 << 10, 32
 
-// shortestAnnotations returns as many annotations as fit into maxAnnotationBytes, shortest first, because clients
-// select referrers by short ones such as a date or a fingerprint. The manifest itself keeps all of them.
+// shortestAnnotations returns as many annotations as fit in maxAnnotationBytes. It prefers short annotations, because
+// clients filter referrers by values such as dates and fingerprints. The manifest itself is not modified.
 func shortestAnnotations(all map[string]string) map[string]string {
 	size := func(key string) int { return len(key) + len(all[key]) + annotationOverhead }
 	keys := slices.Sorted(maps.Keys(all))

@@ -12,8 +12,8 @@ import (
 const (
 	// maxDescriptors is how many blobs and manifests one manifest may list.
 	maxDescriptors = 10_000
-	// maxForeignLayers limits the number of layers with URLs, which use catalog memory without requiring an upload.
-	// Container engines have a lower layer limit.
+	// maxForeignLayers limits the number of layers with external URLs. Such layers use catalog memory but cost the
+	// client nothing to upload. Container engines support fewer layers than this anyway.
 	maxForeignLayers = 128
 	// maxDepth and maxValues limit a manifest's JSON nesting depth and its total number of arrays and objects. Both are
 	// checked before parsing.
@@ -49,8 +49,8 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 		return PushedManifest{}, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
 	}
 	m.MediaType, m.Annotations = m.Manifest.MediaType, more.Annotations
-	// Nodes store one media type per digest. If the content were valid as two types, a push could change a manifest's
-	// type in other repositories.
+	// Reject manifests whose media type is ambiguous. Nodes store one media type per digest, so pushing the same bytes
+	// with another type would change the manifest in other repositories.
 	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
 		return PushedManifest{}, fmt.Errorf("%w: a Docker manifest must have a mediaType field", oci.ErrManifestInvalid)
 	}
@@ -61,9 +61,8 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 	return m, checkPushed(m, more.SchemaVersion)
 }
 
-// checkPushed returns an oci.ErrManifestInvalid when the media type, the schema version or the number of descriptors is
-// not acceptable, or when the fields do not fit the media type. An image must have a config and list no manifests, and
-// an index must not have a config or layers.
+// checkPushed validates the media type, schema version, size limits and structure of m. Its errors wrap
+// oci.ErrManifestInvalid.
 func checkPushed(m PushedManifest, schemaVersion int) error {
 	bad := ""
 	switch {

@@ -40,7 +40,7 @@ func (r *Registry) checkTags(v catalog.View, path string, d oci.Digest, tags ...
 	return nil
 }
 
-// checkContent returns an *auth.DeniedError if a pinned image of the repository needs the manifest or blob d.
+// checkContent returns an *auth.DeniedError if the manifest or blob d is part of a pinned image in the repository.
 func (r *Registry) checkContent(v catalog.View, path string, d oci.Digest) error {
 	prefix := r.repository(path).String() + ":"
 	for pin := range v.Pins() {
@@ -54,7 +54,7 @@ func (r *Registry) checkContent(v catalog.View, path string, d oci.Digest) error
 	return nil
 }
 
-// pinnedError returns the error for a client that would change a pinned image.
+// pinnedError returns the error for an attempt to modify a pinned image.
 func pinnedError(pin catalog.Pin) error {
 	until := ""
 	if !pin.Until.IsZero() {

@@ -105,7 +105,7 @@ type Parts struct {
 	Catalog   Catalog
 	Replicas  *replicas.Replicator
 	RepoLinks RepoLinks
-	// Ready blocks until this node knows the ring, or until ctx is done.
+	// Ready blocks until the ring is available on this node, or until ctx is done.
 	Ready func(ctx context.Context) error
 }
 
@@ -120,7 +120,7 @@ type Registry struct {
 	log       *slog.Logger
 
 	unpublished *lru.Cache[string, receivedBlob] // by upload ID
-	pulled      *lru.Cache[string, time.Time]    // when each pullKey was queued last
+	pulled      *lru.Cache[string, time.Time]    // last queue time, by pullKey
 	// pendingPulls holds the pull times that have not been stored yet, by pullKey. Entries are never evicted, because
 	// retention could then remove images that are in use.
 	pendingPulls sync.Map
@@ -157,11 +157,11 @@ func (r *Registry) Hosts(repo oci.Repository) bool {
 // maxRetries is the maximum number of retries for a write whose outcome is unknown.
 const maxRetries = 3
 
-// apply submits one action to the catalog on behalf of the client in ctx (auth.CallerOf). If the catalog rejects the
-// action, apply returns an error, and the result still holds the log index of the rejection.
+// apply submits an action to the catalog on behalf of the caller in ctx. If the catalog rejects the action, apply
+// returns an error along with a result that holds the log index of the rejection.
 func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Result, error) {
 	result, err := r.catalog.Apply(ctx, auth.CallerOf(ctx).Authorization, action)
-	if errors.Is(result.Err, oci.ErrDenied) { // because of a pin or a block
+	if errors.Is(result.Err, oci.ErrDenied) { // the image is pinned or blocked
 		return result, &auth.DeniedError{Message: result.Err.Error()}
 	}
 	if err == nil {
@@ -170,8 +170,8 @@ func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Re
 	return result, err
 }
 
-// applyWithRetry is like apply, for a step of a push that should survive an election. If the leader changes before it
-// responds, the step may or may not have been applied. applyWithRetry then waits for the next leader, and retries if
+// applyWithRetry is like apply, but lets a push survive a leader election. If the leader changes before it responds,
+// the action may or may not have been applied. In that case, applyWithRetry waits for a new leader and retries if
 // isSafe returns true.
 func (r *Registry) applyWithRetry(
 	ctx context.Context, action catalog.Action, isSafe func() bool,
@@ -184,8 +184,8 @@ func (r *Registry) applyWithRetry(
 	}
 }
 
-// writable returns nil when this node knows the ring and the catalog has a quorum. Otherwise it returns the context's
-// error, or catalog.ErrNoQuorum.
+// writable waits for the ring to become available and checks that the catalog has a quorum. It returns
+// catalog.ErrNoQuorum or the context's error on failure.
 func (r *Registry) writable(ctx context.Context) error {
 	if err := r.ready(ctx); err != nil {
 		return err

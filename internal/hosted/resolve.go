@@ -75,10 +75,11 @@ func (r *Registry) Holds(ctx context.Context, d oci.Digest) (bool, error) {
 	return r.catalog.Holds(ctx, d, true)
 }
 
-// StatBlob returns the size of blob d in bytes. Because a client skips the upload of a blob that exists, StatBlob
-// renews the replicas and the repository link of a blob that no manifest uses yet, so that garbage collection does not
-// remove them before the manifest arrives. It returns oci.ErrNotFound if too few replicas are left, so that pushing the
-// image again restores a lost blob.
+// StatBlob returns the size of blob d in bytes.
+//
+// Clients skip the upload of a blob that already exists. If no manifest uses d yet, StatBlob therefore renews its
+// replicas and repository link, so that it is not garbage collected before the manifest arrives. If too few replicas
+// remain, StatBlob returns oci.ErrNotFound so that the client uploads the blob again.
 func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
 	repoLink, err := r.findRepoLink(ctx, repo, d)
 	if err != nil {
@@ -86,7 +87,7 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	}
 	mayBeCollected := !repoLink.Used && time.Since(repoLink.Since) >= r.cfg.Grace/2
 	isAtRisk := mayBeCollected || r.replicas.IsLost(d)
-	if !isAtRisk || !r.cfg.Server { // an agent gets here only if no server responds, when pushes fail anyway
+	if !isAtRisk || !r.cfg.Server { // agents only get here when no server is up to accept pushes
 		return repoLink.Size, nil
 	}
 	if err := r.replicas.Replicate(ctx, d, ""); err != nil {
@@ -95,16 +96,19 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	if !mayBeCollected {
 		return repoLink.Size, nil
 	}
-	// The client may have only read access, so the renewal must not undo a concurrent deletion.
+	// Check that the link still exists before renewing it. Otherwise a client with read-only access could undo a
+	// concurrent deletion.
 	if repoLink, err = r.findRepoLink(ctx, repo, d); err != nil {
 		return 0, err
 	}
 	return repoLink.Size, r.addRepoLink(ctx, repo, d, repoLink.Size)
 }
 
-// findRepoLink returns the repository link of blob d in repo. If the catalog has none, it drops this node's cached
-// entry and returns oci.ErrNotFound. Without a quorum it falls back to any catalog replica, and then to the caches of
-// the nodes. If none of these has the entry, the error is catalog.ErrNoQuorum, because the blob may still exist.
+// findRepoLink returns the repository link for blob d in repo. If the catalog has no such link, findRepoLink evicts it
+// from the local cache and returns oci.ErrNotFound.
+//
+// Without a quorum, it tries a stale catalog read and then the nodes' link caches. If both miss, it returns
+// catalog.ErrNoQuorum, because the blob may still exist.
 func (r *Registry) findRepoLink(ctx context.Context, repo oci.Repository, d oci.Digest) (catalog.RepoLink, error) {
 	repoLink, found, err := r.catalog.RepoLink(ctx, repo.Path, d, false)
 	if errors.Is(err, catalog.ErrNoQuorum) {

@@ -16,20 +16,22 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// KeepAll is the value of Rule.KeepTags and Rule.KeepDigests that removes nothing.
+// KeepAll disables the limit when used as Rule.KeepTags or Rule.KeepDigests.
 const KeepAll = math.MaxInt
 
 // A Rule is a retention policy for tags and their previous digests. The first rule that matches a tag applies. Anything
 // that no rule matches is kept.
 type Rule struct {
 	Match auth.Pattern // matches repository paths, without the prefix
-	// Tags is a pattern for path.Match. Default "*", which also matches images that have no recorded tag.
+	// Tags is a path.Match pattern that selects tags. The default, "*", also matches images with no recorded tag.
 	Tags string
-	// KeepTags is the number of most recently set matching tags to retain per repository. Default KeepAll.
+	// KeepTags is the number of matching tags to retain per repository. The most recently set tags are retained.
+	// Default KeepAll.
 	KeepTags int
 	// KeepDigests is the number of digests to retain per matching tag, including the current one. Default KeepAll.
 	KeepDigests int
-	// KeepPushed and KeepPulled additionally keep anything pushed or pulled within that time. Default 0 and 7 days.
+	// KeepPushed and KeepPulled protect images that were pushed or pulled within the given duration, regardless of the
+	// limits above. KeepPushed defaults to 0 and KeepPulled to 7 days.
 	KeepPushed, KeepPulled time.Duration
 }
 
@@ -91,7 +93,6 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 	return summarize(decisions), err
 }
 
-// retainOnSchedule runs Retain and logs its result.
 func (r *Registry) retainOnSchedule(ctx context.Context) {
 	if done, err := r.Retain(ctx, false); err != nil {
 		r.log.Warn("cannot finish applying the retention rules", slog.Any("error", err))
@@ -138,8 +139,8 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 		pushes: readPushes(slices.Collect(v.Settings(pushKeyPrefix(repository), ""))),
 		pushed: map[oci.Digest]time.Time{}, pulled: map[oci.Digest]time.Time{}, keptTags: map[string]string{},
 	}
-	// Records are written separately, so ignore those from before the last change of a manifest or its tags: they would
-	// make it look too old.
+	// Push and pull records are written separately from manifests and tags, so they can be out of date. Ignore records
+	// that predate a manifest's last change, because they would make the manifest look older than it is.
 	changed := map[oci.Digest]uint64{}
 	for _, t := range slices.Backward(s.tags) {
 		changed[t.Digest] = t.Index
@@ -178,7 +179,8 @@ func (s *selection) ruleFor(tag string) *Rule {
 	return nil
 }
 
-// inUse returns the reason why a manifest is kept regardless of how many newer ones exist, or "". rule may be nil.
+// inUse returns the reason why manifest d is exempt from the rule's count limits, or "" if it is not exempt. rule may
+// be nil.
 func (s *selection) inUse(rule *Rule, d oci.Digest) string {
 	pushed, pulled := s.pushed[d], s.pulled[d]
 	switch {
@@ -225,7 +227,7 @@ func (s *selection) keepTags() {
 	}
 }
 
-// keepDigests keeps the last digests of each tag, and older ones that are in use.
+// keepDigests retains each tag's most recent digests, as well as older digests that are still in use.
 func (s *selection) keepDigests() {
 	newer := map[string]int{}
 	for _, image := range s.versions() {
@@ -233,7 +235,7 @@ func (s *selection) keepDigests() {
 		reason := s.inUse(rule, image.Digest)
 		switch {
 		case rule == nil:
-		case image.Tag != "" && s.keptTags[image.Tag] == "" && rule.KeepTags != KeepAll: // removed with the tag
+		case image.Tag != "" && s.keptTags[image.Tag] == "" && rule.KeepTags != KeepAll: // tag is being removed
 		case rule.KeepDigests == KeepAll:
 			reason = "the rule for " + of + " has no keep_digests"
 		case newer[image.Tag] < rule.KeepDigests:
@@ -273,7 +275,8 @@ func (s *selection) versions() []oci.Image {
 	return all
 }
 
-// keepParts keeps parts that clients pull by their own digests, and manifests whose index may not have been pushed yet.
+// keepParts retains child manifests and referrers that clients have recently pulled by digest. It also retains recently
+// pushed untagged manifests, because their index may not have arrived yet.
 func (s *selection) keepParts() {
 	longest := &Rule{}
 	for _, rule := range s.cfg.Retention {
@@ -311,7 +314,7 @@ func (s *selection) explain() {
 	}
 }
 
-// decide adds a decision about a tag or manifest. Without a reason to keep it, it is removed.
+// decide records the decision for a tag or manifest. An empty reason means that it will be removed.
 func (s *selection) decide(tag string, d oci.Digest, reason string) {
 	s.decisions = append(s.decisions, imageapi.Decision{
 		Name: oci.Image{Repository: s.repo, Tag: tag, Digest: d}, Remove: reason == "",
@@ -319,8 +322,8 @@ func (s *selection) decide(tag string, d oci.Digest, reason string) {
 	})
 }
 
-// actions returns the catalog actions for the removals. It adds a pull record for each manifest of unknown age, so that
-// its age counts from now.
+// actions returns the catalog actions that apply the selection. In addition to the removals, it adds a pull record for
+// each retained manifest of unknown age, so that the manifest starts aging now.
 func (s *selection) actions() []catalog.Action {
 	actions := s.removals(s.removedTags)
 	for d := range s.kept {

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// unpublishedTTL is how long the commit of a complete upload can be retried after its replication failed.
+	// unpublishedTTL is how long a client can retry a commit that failed after the blob was stored locally.
 	unpublishedTTL = 10 * time.Minute
 	maxUnpublished = 4096
 )
@@ -38,9 +38,11 @@ type Upload interface {
 	Close() error
 }
 
-// StartUpload starts an upload to repo. Incoming data is hashed with algorithm, oci.SHA256 or oci.SHA512, and in small
-// farms is also streamed to the other servers. StartUpload checks for a quorum and free space first, so that a push
-// fails before a large blob is sent and an agent can choose another server.
+// StartUpload starts an upload to repo. algorithm is the digest algorithm, either oci.SHA256 or oci.SHA512. In small
+// farms, data is streamed to the other servers as it arrives.
+//
+// StartUpload fails if there is no quorum or no free space. Failing early saves the client from sending a large blob,
+// and lets an agent try another server.
 func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorithm string) (Upload, error) {
 	if err := r.writable(ctx); err != nil {
 		return nil, err
@@ -56,9 +58,8 @@ func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorit
 	return &receivingUpload{u, r}, nil
 }
 
-// OpenUpload opens an unfinished upload into repo, to continue it in another request. It also finds an upload whose
-// bytes are complete but whose Commit failed. It returns oci.ErrNotFound when repo has no such upload, and
-// blobstore.ErrBusy while another request uses it.
+// OpenUpload reopens an upload so that another request can continue it or retry a failed Commit. It returns
+// oci.ErrNotFound if repo has no such upload, and blobstore.ErrBusy if another request is using it.
 func (r *Registry) OpenUpload(_ context.Context, repo oci.Repository, id string) (Upload, error) {
 	if b, ok := r.unpublished.Get(id); ok && b.repo == repo {
 		return &receivedUpload{r, id, b}, nil
@@ -79,12 +80,12 @@ type receivingUpload struct {
 	registry *Registry
 }
 
-// Commit verifies the received bytes against d, stores and replicates the blob, and adds it to the upload's repository.
-// A wrong digest returns an *oci.MismatchError. After replicas.ErrTooFew or catalog.ErrNoQuorum the bytes stay on this
-// node, so that the client can retry the commit through OpenUpload.
+// Commit stores and replicates the blob, and adds it to the upload's repository. It returns an *oci.MismatchError if
+// the data does not match d. If it fails with replicas.ErrTooFew or catalog.ErrNoQuorum, the blob stays on this node
+// and the commit can be retried through OpenUpload.
 func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
 	r, id, b := u.registry, u.ID(), receivedBlob{u.Repository(), d, u.Offset()}
-	r.replicas.MarkUsed(d) // an older replica of d must not be collected now
+	r.replicas.MarkUsed(d) // protect any existing replica from garbage collection
 	if err := u.Upload.Commit(ctx, d, blobstore.Origin{Hosted: true}); err != nil {
 		return err
 	}
@@ -92,15 +93,15 @@ func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
 	return r.publish(ctx, id, b)
 }
 
-// A receivedBlob is a blob that is complete on this node, and the repository that it was pushed to.
+// A receivedBlob identifies a pushed blob that is fully stored on this node.
 type receivedBlob struct {
 	repo   oci.Repository
 	digest oci.Digest
 	size   int64
 }
 
-// A receivedUpload is an upload that is complete on this node, but whose replication or repository link failed. The
-// client may retry the commit, with or without the bytes of its last request.
+// A receivedUpload is an upload that was stored on this node but could not be replicated or added to its repository.
+// The client may retry the commit, with or without resending its last request body.
 type receivedUpload struct {
 	registry *Registry
 	id       string
@@ -113,8 +114,8 @@ func (u *receivedUpload) ID() string { return u.id }
 // Offset implements Upload.
 func (u *receivedUpload) Offset() int64 { return u.size }
 
-// Append implements Upload. It discards up to the blob's size from r, because a client resends the body when it retries
-// a failed request. The stored blob has already been verified, so the resent data is not checked.
+// Append implements Upload. The blob is already stored and verified, so Append discards the data that the client
+// resends when it retries a request. It fails if r is longer than the blob.
 func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
 	n, err := io.Copy(io.Discard, io.LimitReader(r, u.size+1))
 	if err == nil && n > u.size {
@@ -141,8 +142,8 @@ func (u *receivedUpload) Cancel() error {
 // Close implements Upload.
 func (u *receivedUpload) Close() error { return nil }
 
-// publish replicates a blob from this node and then adds its repository link. After an error the upload uploadID can
-// still be opened and committed again.
+// publish replicates a local blob and then links it to its repository. If publish fails, the upload can be reopened and
+// committed again.
 func (r *Registry) publish(ctx context.Context, uploadID string, b receivedBlob) error {
 	if err := r.replicas.Replicate(ctx, b.digest, uploadID); err != nil {
 		return err
@@ -178,15 +179,15 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	if err != nil || !found {
 		return false, err
 	}
-	if r.replicas.Replicate(ctx, d, "") != nil { // replicate first, so that no collection removes the blob meanwhile
+	if r.replicas.Replicate(ctx, d, "") != nil { // also protects d from garbage collection until it is linked
 		return false, nil
 	}
 	err = r.addRepoLink(ctx, repo, d, size)
 	return err == nil, err
 }
 
-// sizeIn returns the size of blob d in bytes if repository from contains it; found is false otherwise. If from is zero,
-// any repository counts, but the blob must be on this node's disk.
+// sizeIn returns the size of blob d in bytes and reports whether the repository from contains it. If from is zero, the
+// blob may be in any repository, but must be on this node's disk.
 func (r *Registry) sizeIn(ctx context.Context, from oci.Repository, d oci.Digest) (size int64, found bool, err error) {
 	if from != (oci.Repository{}) {
 		repoLink, found, err := r.catalog.RepoLink(ctx, from.Path, d, false)

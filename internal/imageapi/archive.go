@@ -8,7 +8,7 @@ const Imported = "imported"
 
 // An Export selects the images for an archive, either by name or by kind.
 type Export struct {
-	// Images are names as in Request.
+	// Images lists the images to export, in the same format as Request.Images.
 	Images []string `json:"images,omitempty"`
 	// Platforms restricts Images to these platforms, such as "linux/arm64". If empty, all platforms are exported.
 	Platforms []string `json:"platforms,omitempty"`
@@ -16,7 +16,7 @@ type Export struct {
 	Imported  bool     `json:"imported,omitempty"` // all imported images
 }
 
-// An Exported describes an archive.
+// Exported summarizes the result of an export.
 type Exported struct {
 	Images int `json:"images"` // including signatures and other referrers
 	// Warnings describes the images or referrers that are missing from the archive, and why.
@@ -25,17 +25,17 @@ type Exported struct {
 
 // An Import holds the options for reading an archive.
 type Import struct {
-	// Name replaces the repositories in the archive, and the tag if Name has one.
+	// Name, if set, overrides the repository names in the archive. If it includes a tag, it overrides the tag too.
 	Name string
 	// Partial allows importing an index even if some of its platforms are missing from the archive.
 	Partial bool
-	// Replace allows the archive to move pinned and hosted tags. Their pins move with them.
+	// Replace allows the import to overwrite pinned and hosted tags. Pins are moved to the new digest.
 	Replace bool
 }
 
 // A Replacement is a tag that an import moves to another digest.
 type Replacement struct {
-	Name   oci.Image  `json:"name"` // with the digest in the archive
+	Name   oci.Image  `json:"name"` // includes the new digest
 	Old    oci.Digest `json:"old"`
 	Kind   string     `json:"kind"` // the tag's kind before the import
 	Pinned bool       `json:"pinned,omitempty"`

@@ -13,12 +13,12 @@ const MaxReasonBytes = 200
 // A Block makes every node reject a digest, under any name.
 type Block struct {
 	Digest oci.Digest `json:"digest"`
-	// Manifests lists the child manifests if Digest is an index. They are blocked only in Repositories, because an
-	// attacker could list a legitimate image in an index.
+	// Manifests lists the child manifests if Digest is an index. The children are blocked only in the repositories
+	// listed in Repositories, because a malicious index could reference a legitimate image.
 	Manifests    []oci.Digest `json:"manifests,omitempty"`
 	Repositories []string     `json:"repositories,omitempty"`
-	// Incomplete indicates that child manifests may not all be blocked, because a manifest was unreadable, the index
-	// was too large, or the index was found in no repository or in too many.
+	// Incomplete indicates that some child manifests may not be blocked. This happens if a manifest is unreadable, the
+	// index is too large, or the index is found in no repositories or in too many.
 	Incomplete bool `json:"incomplete,omitempty"`
 	// Name is the repository and tag that the operator specified. It is zero for a bare digest.
 	Name   oci.Image `json:"name,omitzero"`

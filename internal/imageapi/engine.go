@@ -13,18 +13,20 @@ const (
 	Unpacking = "unpacking" // the engine is pulling the images
 )
 
-// An Engine is a host's unverified report on its container engine, limited to the repositories in a command.
+// An Engine describes a host's container engine. The host reports this data itself, and it is not verified. It covers
+// only the repositories that the command refers to.
 type Engine struct {
 	ID string `json:"id"` // node ID
-	// Name is "docker", "podman" or "containerd". Without p2pengine it is "", and only NoMirror is known.
+	// Name is "docker", "podman" or "containerd". It is empty if the host does not run p2pengine, in which case only
+	// NoMirror is meaningful.
 	Name  string `json:"name,omitempty"`
 	Error string `json:"error,omitempty"` // why the engine does not respond
-	// NoMirror indicates that the engine is known not to pull through its node. Pins have no effect there.
+	// NoMirror indicates that the engine is known to bypass the local node when it pulls, so pins have no effect on it.
 	NoMirror bool `json:"no_mirror,omitempty"`
-	// Tags maps each pinned tag that the engine has to the engine's own digest, which is zero for an image that was
-	// built on the host.
+	// Tags maps each pinned tag to the digest that it has in the engine. Tags that the engine does not have are
+	// omitted. The digest is zero if the image was built on the host.
 	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
-	// Running counts the running containers, by image name with digest.
+	// Running is the number of running containers for each image. The keys include the digest.
 	Running map[oci.Image]int `json:"running,omitempty"`
 }
 
@@ -40,24 +42,26 @@ type EngineStatus struct {
 	FastStart bool `json:"fast_start,omitempty"`
 	// MountError explains why the snapshotter cannot mount unpacked layers.
 	MountError string `json:"mount_error,omitempty"`
-	// NoSnapshotter indicates that the host should have fast start, but its engine does not use the snapshotter.
+	// NoSnapshotter indicates that fast start is expected on the host, but the engine is not using the p2pengine
+	// snapshotter.
 	NoSnapshotter bool `json:"no_snapshotter,omitempty"`
-	// MissedPins lists the short digests of pins whose tags point to a different digest in the engine.
+	// MissedPins lists the pins whose tags point to a different digest in the engine. Pins are identified by short
+	// digest.
 	MissedPins []string `json:"missed_pins,omitempty"`
-	// RunsPins has an entry, keyed by short digest, for each pin whose current or earlier image is running in a
-	// container. The value is true if any container is running an earlier image.
+	// RunsPins reports which pinned tags have running containers, keyed by the pin's short digest. The value is true if
+	// any of the containers runs an earlier image instead of the pinned one.
 	RunsPins map[string]bool `json:"runs_pins,omitempty"`
-	// BlockedRunning lists the short digests of blocked images that containers are running. BlockedTagged does the same
-	// for images that the engine still has under the blocked tag.
+	// BlockedRunning lists the blocked images that have running containers. BlockedTagged lists the blocked images that
+	// the engine still has under the tag that was blocked. Both hold short digests.
 	BlockedRunning []string `json:"blocked_running,omitempty"`
 	BlockedTagged  []string `json:"blocked_tagged,omitempty"`
 }
 
-// ShortDigest returns the image's abbreviated digest. Status reports show it instead of the name, because any user on
-// the host can read them and names may be private.
+// ShortDigest returns the image's abbreviated digest. Status reports use it instead of the image name, because any user
+// on the host can read the reports and names may be private.
 func ShortDigest(image oci.Image) string { return fmt.Sprintf("%.19s", image.Digest) }
 
-// An Unkept is a pinned or running image that a server should keep but has no space for.
+// An Unkept describes a pinned or running image that a server cannot keep because it is out of space.
 type Unkept struct {
 	Digest string `json:"digest"` // see ShortDigest
 	Pinned bool   `json:"pinned,omitempty"`

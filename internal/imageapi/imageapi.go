@@ -19,14 +19,15 @@ var (
 	ErrRefused = errors.New("refused")
 	// ErrNotServer means that the node is an agent.
 	ErrNotServer = errors.New("this host is an agent: run this on a server")
-	// ErrNoResponse accompanies oci.ErrNotFound when an unreachable host may have the image.
+	// ErrNoResponse is returned together with oci.ErrNotFound when an unreachable host may have the image.
 	ErrNoResponse = errors.New("a host did not respond")
 )
 
-// A Command is the last element of an admin API path. Each is documented by the corresponding rollout.Operator method.
+// A Command identifies an image operation. Its value is the last element of the admin API path. Each command is
+// documented on the corresponding rollout.Operator method.
 type Command string
 
-// The commands.
+// Commands supported by the admin API.
 const (
 	Warm     Command = "warm"
 	Progress Command = "progress"
@@ -55,29 +56,31 @@ type Request struct {
 	Hosts string `json:"hosts,omitempty"`
 	// Platforms lists the platforms to fetch, such as "linux/arm64". By default, each host fetches its own.
 	Platforms []string `json:"platforms,omitempty"`
-	// Percent is the share of the selected hosts, from 0 to 100, that must be able to store the images.
+	// Percent is the minimum percentage (0 to 100) of the selected hosts that must be able to store the images.
 	Percent float64 `json:"percent,omitempty"`
 	// Seconds is how long the images stay warm or pinned. For a pin, 0 means no expiry.
 	Seconds float64 `json:"seconds,omitempty"`
 	// Extend prevents the request from shortening an existing warm-up job for the same images and hosts.
 	Extend bool `json:"extend,omitempty"`
-	// Hold pins the tags to their old digests before the hosts are warmed. A hold lasts until Release, or until about a
-	// minute after the last command that lists it in IfPinned.
+	// Hold temporarily pins the tags to their old digests while the hosts are warmed. The hold ends on Release. It also
+	// expires after about a minute unless a command renews it through IfPinned.
 	Hold bool `json:"hold,omitempty"`
 	// FollowPins makes Warm use a tag's pinned digest, if any, instead of querying the upstream.
 	FollowPins bool `json:"follow_pins,omitempty"`
-	// Engine makes the engines of the hosts pull the images too. A host is then ready only when its engine has them.
+	// Engine makes each host's container engine pull the images too. A host is then ready only when its engine has the
+	// images.
 	Engine bool `json:"engine,omitempty"`
-	// Parallel limits how many engines pull concurrently, as a number or a percentage of the hosts such as "25%". ""
-	// means no limit.
+	// Parallel limits how many engines pull concurrently. It is a number, a percentage of the hosts such as "25%", or
+	// empty for no limit.
 	Parallel string `json:"parallel,omitempty"`
 	// User is the authenticated user, recorded in the pin history. It is "" for a server operator.
 	User string `json:"-"`
-	// IfPinned lists pins that must be unchanged for SetPin to succeed. Progress and SetPin renew them.
+	// IfPinned makes SetPin fail if any of the listed pins has changed. Progress and SetPin also renew any of these
+	// pins that are about to expire.
 	IfPinned []oci.Image `json:"if_pinned,omitempty"`
-	// Kind limits a list to Hosted or to Cached images. "" means both.
+	// Kind filters a listing to Hosted or Cached images. If it is empty, both kinds are listed.
 	Kind string `json:"kind,omitempty"`
-	// KeepPins makes SetBlock change nothing if the block would remove a pin.
+	// KeepPins makes SetBlock do nothing if blocking the image would remove a pin.
 	KeepPins bool `json:"keep_pins,omitempty"`
 	// Reason explains why an image is blocked.
 	Reason string `json:"reason,omitempty"`
@@ -95,7 +98,7 @@ type Result struct {
 	Pins    []Pin   `json:"pins,omitempty"`
 	History []Push  `json:"history,omitempty"` // newest first
 	Blocks  []Block `json:"blocks,omitempty"`
-	// Keeps are the images that stay warm indefinitely, sorted by name.
+	// Keeps lists the keep rules, sorted by name.
 	Keeps []Keep `json:"keeps,omitempty"`
 	// Unpinned lists the pins that a block removed.
 	Unpinned []oci.Image `json:"unpinned,omitempty"`
@@ -103,9 +106,9 @@ type Result struct {
 	RunsOn []string `json:"runs_on,omitempty"`
 	// Replaced lists the tags that an import moved to a different digest.
 	Replaced []Replacement `json:"replaced,omitempty"`
-	// Started indicates that the hosts are being warmed. It is false when too few of them can store the images.
+	// Started indicates that warming has begun. It is false if too few hosts can store the images.
 	Started bool `json:"started,omitempty"`
-	// Hosts is the progress of the hosts that are warmed, sorted by ID.
+	// Hosts reports the progress of each host being warmed, sorted by ID.
 	Hosts []Host `json:"hosts,omitempty"`
 	// Failed lists the members that did not respond or reported an error.
 	Failed []Host `json:"failed,omitempty"`
@@ -117,22 +120,22 @@ type Result struct {
 
 // An Image describes a tag, or a manifest without a tag.
 type Image struct {
-	Name oci.Image `json:"name"` // with its digest
+	Name oci.Image `json:"name"` // includes the digest
 	Kind string    `json:"kind,omitempty"`
 	// Pull is the digest reference to pass to docker pull on a host in the farm.
 	Pull string `json:"pull,omitempty"`
-	// Private indicates that clients need upstream credentials, because the image is neither public nor shared. Only
-	// commands that change the plan, such as SetPin, report it.
+	// Private indicates that clients need upstream credentials, because the image is neither public nor shared. It is
+	// set only by commands that publish a change to the farm, such as SetPin.
 	Private bool `json:"private,omitempty"`
-	// Bearer indicates that the node challenges all clients for a token from the image's upstream (mirror_auth:
-	// bearer). It is reported along with Private.
+	// Bearer indicates that the node requires every client to present a token issued by the image's upstream
+	// (mirror_auth: bearer). It is set by the same commands as Private.
 	Bearer bool `json:"bearer,omitempty"`
-	// Bytes is the size of the manifests, configs and layers. For a cached image, it counts only platforms that are on
-	// the same host.
+	// Bytes is the total size of the image's manifests, configs and layers. For a cached image, it is the largest size
+	// that any one host reports, so it may not include every platform.
 	Bytes int64 `json:"bytes,omitempty"`
-	// SharedBytes is the part of Bytes that other images need too.
+	// SharedBytes is the portion of Bytes that is shared with other images.
 	SharedBytes int64 `json:"shared_bytes,omitempty"`
-	// Hosts are the IDs of the nodes that have all layers of at least one platform.
+	// Hosts lists the IDs of the nodes that have every layer for at least one platform.
 	Hosts     []string  `json:"hosts,omitempty"`
 	WarmUntil time.Time `json:"warm_until,omitzero"`
 	// Kept indicates that the image stays warm indefinitely; see Keep.
@@ -141,18 +144,18 @@ type Image struct {
 	Receiving int `json:"receiving,omitempty"`
 }
 
-// A Pin holds a tag at one digest.
+// A Pin fixes a tag to one digest across the farm.
 type Pin struct {
-	Name  oci.Image `json:"name"`           // with tag and digest
+	Name  oci.Image `json:"name"`           // includes the tag and digest
 	Until time.Time `json:"until,omitzero"` // expiry by the catalog leader's clock; zero means never
 	// Held indicates a temporary pin that lasts only during a deployment; see Request.Hold.
 	Held bool `json:"held,omitempty"`
 }
 
-// A Keep is a keep rule: it makes an image stay warm on current and future hosts. A tag follows its pin if it has one,
-// and otherwise its upstream.
+// A Keep is a rule that keeps an image warm on current and future hosts. If Name is a tag, the rule follows the tag's
+// pinned digest, or its upstream digest if it is not pinned.
 type Keep struct {
-	Name       string     `json:"name"`            // with a tag or a digest
+	Name       string     `json:"name"`            // includes a tag or a digest
 	Digest     oci.Digest `json:"digest,omitzero"` // digest currently kept warm, if any
 	Hosts      string     `json:"hosts"`           // as in Request.Hosts
 	Engine     bool       `json:"engine,omitempty"`
@@ -171,14 +174,15 @@ type Push struct {
 	Removed bool       `json:"removed,omitempty"` // the repository no longer has the manifest
 	Blocked bool       `json:"blocked,omitempty"` // the digest or one of its platforms is blocked
 	Pin     bool       `json:"pin,omitempty"`     // the tag was pinned at this digest
-	// EngineHosts are the hosts whose engines were warmed for the pin, as in Request.Hosts; "" for none.
+	// EngineHosts selects the hosts whose engines pulled the image when it was pinned. It uses the syntax of
+	// Request.Hosts, except that "" means no hosts.
 	EngineHosts string `json:"engine_hosts,omitempty"`
 }
 
-// A Host is the progress of one node.
+// A Host reports one node's progress in warming images.
 type Host struct {
 	ID    string `json:"id"`
-	Ready bool   `json:"ready"`          // everything is on its disk or, with Request.Engine, in its engine
+	Ready bool   `json:"ready"`          // images are on disk (or in the engine, for Request.Engine)
 	Step  string `json:"step,omitempty"` // with Request.Engine: Queued, Unpacking or ""
 	Bytes int64  `json:"bytes"`          // bytes on disk so far
 	Total int64  `json:"total"`          // total bytes; 0 until the node has the manifests
@@ -187,7 +191,7 @@ type Host struct {
 	Final bool `json:"final,omitempty"`
 }
 
-// Enough reports whether count is at least percent of all. It is false when all is 0.
+// Enough reports whether count is at least the given percentage of all. It returns false if all is 0.
 func Enough(count, all int, percent float64) bool {
 	return all > 0 && float64(count)*100 >= percent*float64(all)
 }
@@ -222,7 +226,8 @@ type Retention struct {
 // MaxListed is the maximum number of images or decisions in one node's response.
 const MaxListed = 5000
 
-// Sizes accumulates image sizes. It does not store per-image blob lists, because clients control their length.
+// Sizes accumulates the total and shared sizes of images. To bound memory use, it does not store each image's blob
+// list, which a client could make very long.
 type Sizes struct {
 	bytes, shared map[oci.Digest]int64 // by image
 	firstUse      map[oci.Digest]use   // by blob
@@ -245,8 +250,8 @@ func (s Sizes) Has(image oci.Digest) bool {
 	return ok
 }
 
-// Add adds a manifest or blob of size bytes to an image's total. Call it once per image and blob. Only existing blobs
-// are tracked for sharing, so that bogus digests consume no memory.
+// Add adds the size of a blob or manifest, in bytes, to an image's total. Call it once for each blob in the image. If
+// exists is false, the blob is not tracked for sharing, so that bogus digests consume no memory.
 func (s Sizes) Add(image, blob oci.Digest, size int64, exists bool) {
 	s.bytes[image] += size
 	if !exists {
@@ -262,7 +267,7 @@ func (s Sizes) Add(image, blob oci.Digest, size int64, exists bool) {
 	s.firstUse[blob] = use{image: first.image}
 }
 
-// Fill sets Bytes and SharedBytes of images, by their digests.
+// Fill sets the Bytes and SharedBytes fields of each image to the accumulated totals.
 func (s Sizes) Fill(images []Image) {
 	for i, image := range images {
 		images[i].Bytes, images[i].SharedBytes = s.bytes[image.Name.Digest], s.shared[image.Name.Digest]

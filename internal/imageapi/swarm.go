@@ -11,21 +11,22 @@ type Swarm struct {
 	Image  oci.Image `json:"image"`
 	At     time.Time `json:"at"`
 	Layers []Layer   `json:"layers,omitempty"` // including configs
-	// Platforms has the indexes into Layers for each platform whose manifest is in the farm.
+	// Platforms lists each platform's layers as indexes into Layers. Platforms whose manifest is not in the farm are
+	// omitted.
 	Platforms [][]int     `json:"platforms,omitempty"`
 	Hosts     []SwarmHost `json:"hosts,omitempty"` // sorted by ID
 }
 
-// A Layer is a blob of an image.
+// A Layer identifies one of an image's blobs.
 type Layer struct {
 	Digest oci.Digest `json:"digest"`
 	Size   int64      `json:"size"`
 }
 
-// A SwarmHost is one node's unverified report on an image.
+// A SwarmHost describes one node's download of an image. The node reports this data itself, and it is not verified.
 type SwarmHost struct {
 	ID     string          `json:"id"`
-	Layers []LayerProgress `json:"layers,omitempty"` // in the order of Swarm.Layers; none when the node did not respond
+	Layers []LayerProgress `json:"layers,omitempty"` // parallel to Swarm.Layers; empty if the node did not respond
 	// FromPeers counts the bytes received from each peer, by node ID. It covers only recent downloads.
 	FromPeers    map[string]int64 `json:"from_peers,omitempty"`
 	FromUpstream int64            `json:"from_upstream,omitempty"`
@@ -38,8 +39,8 @@ type SwarmHost struct {
 type LayerProgress struct {
 	Bytes     int64 `json:"bytes"`
 	Receiving bool  `json:"receiving,omitempty"`
-	// Pieces has one digit for each of up to MaxSections sections of an incomplete layer, from 0 (empty) to 9
-	// (complete).
+	// Pieces is a progress bar for an incomplete layer. The layer is divided into at most MaxSections sections, and
+	// each section is shown as a digit from 0 (empty) to 9 (complete).
 	Pieces string `json:"pieces,omitempty"`
 }
 
@@ -49,7 +50,7 @@ const MaxSections = 48
 // A Listing contains the images that a dashboard user may see.
 type Listing struct {
 	Result
-	Hidden int `json:"hidden"` // number of images that need the admin token
+	Hidden int `json:"hidden"` // number of images visible only with the admin token
 	// WithoutHosted indicates that hosted images are missing, because the catalog did not respond.
 	WithoutHosted bool `json:"without_hosted,omitempty"`
 }

@@ -10,14 +10,14 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// MaxHistory is the number of pulls that a node remembers.
+// MaxHistory is the number of recent pulls that a node keeps.
 const MaxHistory = 100
 
 // The results of a pull.
 const (
 	Running   = "running"   // a request is in progress
 	OK        = "ok"        // the engine got everything that it requested
-	Failed    = "failed"    // the node could not deliver something
+	Failed    = "failed"    // the node could not serve a manifest or blob
 	Refused   = "refused"   // the image does not exist, or the engine may not read it
 	Cancelled = "cancelled" // the engine disconnected early
 )
@@ -43,11 +43,11 @@ type Pull struct {
 	ManifestSeconds float64 `json:"manifest_seconds"`
 	Result          string  `json:"result"`
 	Error           string  `json:"error,omitempty"`
-	// SentAway reports that the node denied a private image for lack of valid credentials and no authenticated request
-	// followed. It is reset after a day, or when the engine gains access to the repository.
+	// SentAway reports whether the node denied a private image because the engine lacked valid credentials, and the
+	// engine did not retry successfully. It is reset after a day, or when the engine gains access to the repository.
 	SentAway bool  `json:"sent_away,omitempty"`
 	Bytes    Bytes `json:"bytes"`
-	Mounted  int   `json:"mounted,omitempty"` // the number of layers with Layer.Mounted
+	Mounted  int   `json:"mounted,omitempty"` // the number of mounted layers
 	// Layers is ordered by first request, and includes the config blob.
 	Layers []Layer `json:"layers,omitempty"`
 }
@@ -67,12 +67,12 @@ type Bytes struct {
 	Upstream int64 `json:"upstream"`
 }
 
-// A Layer describes all requests of a pull for one blob.
+// A Layer summarizes the requests for one blob within a pull.
 type Layer struct {
 	Digest oci.Digest `json:"digest,omitzero"`
 	Result string     `json:"result"`
 	Source string     `json:"source"`          // the source that supplied the most bytes
-	Peers  []string   `json:"peers,omitempty"` // IDs of the nodes that sent pieces, the largest sender first
+	Peers  []string   `json:"peers,omitempty"` // IDs of the nodes that sent pieces, most bytes first
 	Bytes  int64      `json:"bytes"`
 	// Mounted reports whether the host has mounted the unpacked form of the layer. The other fields then describe that
 	// form.
@@ -103,7 +103,7 @@ func (b Bytes) Source() string {
 	return Disk
 }
 
-// Rate returns the speed of the layer in MiB/s, or 0 when no time has passed.
+// Rate returns the layer's transfer rate in MiB/s, or 0 if no time has elapsed.
 func (l Layer) Rate() float64 {
 	if l.Seconds <= 0 {
 		return 0
@@ -122,6 +122,6 @@ type Query struct {
 // recently.
 type Origin struct {
 	PeerBytes, UpstreamBytes int64
-	Peers                    []string  // the largest sender first
+	Peers                    []string  // ordered by bytes sent, descending
 	Last                     time.Time // when the last byte arrived
 }

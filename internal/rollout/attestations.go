@@ -9,14 +9,14 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// maxAttestations limits the number of attestations per goal. BuildKit creates one per platform.
+// maxAttestations limits the number of attestations per target. BuildKit creates one per platform.
 const maxAttestations = 64
 
-// forAttestations returns the goal for the attestations of g's image.
+// forAttestations returns a target for the attestations of g's image.
 //
-// Docker 29 pulls a platform's attestation, its referrers list and the signatures in that list. Other engines do not
-// need them, and a registry or archive may lack them. They are therefore fetched by a separate task, whose errors
-// neither fail commands nor raise alarms.
+// Docker 29 pulls each platform's attestation, along with its referrers list and signatures. Other engines do not need
+// this content, and a registry or archive may lack it. A separate task therefore fetches it, so that errors do not fail
+// commands or raise alarms.
 func (g target) forAttestations() target {
 	g.attestations = true
 	return g
@@ -67,19 +67,19 @@ func (wr *Warmer) awaitsAttestations(t *task) bool {
 	return !s.done && s.err == nil
 }
 
-// findAttestations reads the index of g, and returns the attestations of the goal's platforms.
+// findAttestations reads g's image index and returns the attestations for g's platforms.
 func findAttestations(read manifestReader, g target) ([]oci.Digest, error) {
 	_, raw, err := read(g.image.Digest)
 	if err != nil {
 		return nil, err
 	}
-	chosen, _ := choosePlatforms(raw, g.platformList()) // the image's own task reports the error
+	chosen, _ := choosePlatforms(raw, g.platformList()) // reported by the image's main task
 	found := attestationsOf(raw, chosen)
 	return found[:min(len(found), maxAttestations)], nil
 }
 
-// attestationsOf returns the attestations that the index raw lists for the given manifests (BuildKit, "Image
-// attestation storage").
+// attestationsOf parses raw as an index and returns the attestations for the given manifests. See "Image attestation
+// storage" in the BuildKit documentation.
 func attestationsOf(raw []byte, manifests []oci.Digest) (found []oci.Digest) {
 	var index struct {
 		Manifests []struct {

@@ -17,12 +17,12 @@ import (
 // Length limits for imageapi.Block.Manifests and Repositories, so that a block fits in one catalog setting.
 const maxBlockedManifests, maxBlockedRepositories = 400, 20
 
-// Block makes all nodes reject the single image in q.Images, which may be a bare digest. It removes the image's pins
-// and warm-up jobs, and returns once all reachable members have stored the block. It works even if the upstream is
-// unavailable. Blocking the same digest again replaces the reason.
+// Block makes all nodes reject an image. q.Images must contain exactly one name or bare digest. Block removes the
+// image's pins and warm-up jobs, and returns once all reachable members have stored the block. It works even if the
+// upstream is unavailable. Blocking the same digest again replaces the reason.
 //
-// If q.KeepPins is set and a pin other than a hold would be removed, Block changes nothing and returns the affected
-// Pins with no Blocks.
+// If q.KeepPins is set and the image has a pin other than a hold, Block changes nothing. The result then lists the
+// affected pins, and its Blocks field is empty.
 func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	if err := checkReason(q.Reason); err != nil {
 		return out, err
@@ -36,7 +36,7 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	}
 	b := imageapi.Block{Digest: image.Digest, Name: image.ByTag(), Reason: q.Reason, Since: time.Now().UTC()}
 	b.Manifests, err = o.childManifests(ctx, image)
-	b.Incomplete = err != nil // a manifest that cannot be read must not prevent the block
+	b.Incomplete = err != nil // block the image even if a manifest is unreadable
 	var allRepositories []string
 	if len(b.Manifests) > 0 {
 		allRepositories = o.repositoriesOf(ctx, p, image)
@@ -47,7 +47,7 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 		old := p.Blocks[i]
 		b.Name, b.Since = cmp.Or(b.Name, old.Name), old.Since
 		b.Repositories = slices.Compact(slices.Sorted(slices.Values(append(b.Repositories, old.Repositories...))))
-		if b.Incomplete && len(old.Manifests) >= len(b.Manifests) { // the index may have been evicted since
+		if b.Incomplete && len(old.Manifests) >= len(b.Manifests) { // the index may no longer be cached
 			b.Manifests, b.Incomplete = old.Manifests, old.Incomplete
 		}
 	}
@@ -108,10 +108,10 @@ func (o *Operator) beginBlock(ctx context.Context, q imageapi.Request) (oci.Imag
 	return image, r.plan, r.err
 }
 
-// resolveToBlock returns image with the digest that hosts last pulled for its tag, because that is what they run. It
-// queries the upstream only for a tag that the farm does not know.
+// resolveToBlock resolves image's tag to the digest that hosts last pulled, because that is the version they are
+// running. It queries the upstream only if the farm has no record of the tag.
 func (o *Operator) resolveToBlock(ctx context.Context, p *imagePlan, image oci.Image) (oci.Image, error) {
-	for _, forAll := range []bool{true, false} { // the cached digest may suit only one platform
+	for _, forAll := range []bool{true, false} { // fall back to a platform-specific digest
 		if served, err := o.served(ctx, p, image, forAll); !errors.Is(err, oci.ErrNotFound) {
 			return served, err
 		}
@@ -163,7 +163,8 @@ func (o *Operator) readAnywhere(ctx context.Context, image oci.Image) (oci.Manif
 	return oci.ParseManifest(mediaType, raw)
 }
 
-// affectedByBlock returns digest references for the pinned and warm images that b blocks on at least one platform.
+// affectedByBlock returns the pinned and warm images that have at least one platform blocked by b. The results have
+// digests but no tags.
 func (o *Operator) affectedByBlock(ctx context.Context, p *imagePlan, b imageapi.Block) (found []oci.Image) {
 	planned := p.pinnedImages()
 	for _, w := range p.WarmupJobs {
@@ -177,8 +178,9 @@ func (o *Operator) affectedByBlock(ctx context.Context, p *imagePlan, b imageapi
 	return found
 }
 
-// Unblock removes the block on the single image in q.Images. A tag refers to the digest that was blocked under that
-// tag. A manifest in a blocked index can be unblocked individually. Pins and warm-up jobs are not restored.
+// Unblock removes the block on the single image in q.Images. If the image is specified by tag, Unblock uses the digest
+// that was blocked under that tag. A manifest in a blocked index can be unblocked individually. Pins and warm-up jobs
+// are not restored.
 func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	image, p, err := o.beginBlock(ctx, q)
 	if err != nil {

@@ -33,8 +33,8 @@ func blocksIn(v catalog.View) blocklist {
 	return parseBlocks(slices.Collect(v.Settings(state.BlockKeys, "")))
 }
 
-// check returns an *auth.DeniedError with the operator's reason if any of the digests is blocked in repo. All block
-// checks use it. The error omits the repository that the operator specified, to avoid disclosing it to the client.
+// check returns an *auth.DeniedError if any of the digests is blocked in repo. The error includes the operator's
+// reason. It omits the repository that the operator specified, to avoid disclosing that name to the client.
 func (l blocklist) check(repo oci.Repository, digests ...oci.Digest) error {
 	for _, b := range l {
 		for _, d := range digests {
@@ -47,27 +47,27 @@ func (l blocklist) check(repo oci.Repository, digests ...oci.Digest) error {
 	return nil
 }
 
-// checkImage returns an error if image is blocked, or if it is an index that read can load and that lists a blocked
-// manifest. Clients can still pull the other platforms of such an index, but the farm does not pin, warm or keep it.
+// checkImage returns an error if image is blocked or is an index that lists a blocked manifest. Clients can still pull
+// the other platforms of such an index, but the farm does not pin, warm or keep it. If read fails, only the image's own
+// digest is checked.
 func (l blocklist) checkImage(read manifestReader, image oci.Image) error {
 	if len(l) == 0 {
 		return nil
 	}
 	digests := []oci.Digest{image.Digest}
 	if mediaType, raw, err := read(image.Digest); err == nil && oci.IsIndexType(mediaType) {
-		listed, _ := choosePlatforms(raw, nil) // an invalid index has no platform that a client could pull
+		listed, _ := choosePlatforms(raw, nil) // clients cannot pull from an invalid index
 		digests = append(digests, listed...)
 	}
 	return l.check(image.Repository, digests...)
 }
 
-// covering returns the blocks that apply to image.
 func (l blocklist) covering(image oci.Image) blocklist {
 	return slices.DeleteFunc(slices.Clone(l), func(b imageapi.Block) bool { return !b.Covers(image) })
 }
 
-// decideBlock returns the actions that store b and remove the pins and warm-up jobs of every image that is covered by b
-// or listed in images.
+// decideBlock returns the catalog actions that store b. The actions also remove the pins and warm-up jobs for the given
+// images and for any other image that b covers.
 func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalog.Action, error) {
 	if settingBytes(v, state.BlockKeys) > maxBlockBytes {
 		return nil, fmt.Errorf("%w: too many images are blocked", imageapi.ErrRefused)

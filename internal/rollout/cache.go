@@ -19,9 +19,9 @@ type cache struct {
 	walks  chan struct{} // semaphore that serializes eachStored
 }
 
-// storedNames maps digests to the names of images whose tags or manifests this node stores. An image appears once per
-// tag. An untagged image appears once, unless an index in its repository lists it. order lists the digests, most
-// recently resolved tag first. The result is incomplete if ctx is cancelled.
+// storedNames returns the names of all images whose tags or manifests are stored on this node, grouped by digest.
+// Untagged manifests are omitted if an index in the same repository lists them. order lists the digests, starting with
+// the most recently resolved. The result is incomplete if ctx is cancelled.
 func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Image, order []oci.Digest) {
 	all := c.parts.Images.Known()
 	known := make(map[oci.Image]bool, len(all))
@@ -44,7 +44,7 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 		if !known[name] {
 			continue
 		}
-		delete(known, name) // all may contain duplicates
+		delete(known, name) // skip later duplicates of this name
 		if names[name.Digest] == nil {
 			order = append(order, name.Digest)
 		}
@@ -54,8 +54,10 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 }
 
 // eachStored calls visit for each image on this node's disk, until ctx is done. The "also" parameter specifies an
-// additional image to visit if it is stored. Because any client can fill the cache with huge manifests, visit must not
-// retain the content, and only one walk runs at a time.
+// additional image to visit if it is stored.
+//
+// Any client can fill the cache with huge manifests. To limit memory use, only one call runs at a time, and visit must
+// not retain the content.
 func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names []oci.Image, stored content)) error {
 	select {
 	case c.walks <- struct{}{}:
@@ -118,9 +120,9 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 	return images, err
 }
 
-// remove removes an image and all its tags from this node's cache. It deletes the manifests and blobs in parts unless
-// other images need them. Shared parts are unlinked from the image's repository or, if another image in that repository
-// uses them, lose their public status.
+// remove removes an image and all its tags from this node's cache. parts lists the image's manifests and blobs, which
+// are deleted unless another image uses them. A part that only other repositories use is unlinked from the image's
+// repository. A part that is still used in the same repository stays linked, but is no longer marked as public.
 func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
 	unused, unlinked, err := c.unusedByOthers(ctx, image, parts)
 	if err != nil {
@@ -142,8 +144,8 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 	return errors.Join(errs...)
 }
 
-// unusedByOthers returns two subsets of parts: the digests that no other image or task on this node uses, and the
-// digests that no other image or task in the same repository uses.
+// unusedByOthers returns the parts that no other image or task on this node uses. The first result considers all
+// repositories, and the second considers only the image's repository.
 func (c *cache) unusedByOthers(
 	ctx context.Context, image oci.Image, parts []oci.Digest,
 ) (anywhere, inRepository map[oci.Digest]bool, err error) {

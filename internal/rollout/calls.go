@@ -28,7 +28,7 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// A call is a method of the gRPC service Rollout, with the request type Q and the reply type R.
+// A call describes a method of the Rollout gRPC service. Q is the request type and R is the reply type.
 type call[Q, R proto.Message] struct {
 	method  string
 	handle  func(*server, context.Context, Q) (R, error)
@@ -60,10 +60,10 @@ var (
 )
 
 const (
-	// gatherTimeout is how long invokeAll waits for forwarders before it calls the remaining members directly.
+	// gatherTimeout is how long invokeAll waits for forwarded calls before it calls the remaining members directly.
 	gatherTimeout = 2 * time.Second
-	// maxReplyFields limits the fields in a reply, including nested fields and list elements. An element that is two
-	// bytes on the wire can occupy a hundred in memory.
+	// maxReplyFields limits the number of fields in a reply, including nested fields and list elements. A size limit is
+	// not enough, because a two-byte element can occupy a hundred bytes once decoded.
 	maxReplyFields = 1 << 18
 )
 
@@ -85,7 +85,7 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 	ctx, cancel := cl.parts.Peers.Latency.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	if m.ID == cl.parts.Members.Self().ID {
-		// The caller is this node, even if ctx belongs to a request that a peer has relayed.
+		// Clear any peer information in ctx, so that the handler treats this node as the caller.
 		return c.handle(cl.local, peer.NewContext(ctx, &peer.Peer{}), q)
 	}
 	if !m.Alive() {
@@ -97,7 +97,7 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 	}
 	encoded := &emptypb.Empty{}
 	err = cl.parts.Peers.Watch(ctx, m, func(ctx context.Context) error {
-		// The member may have restarted a moment ago.
+		// Wait for the connection to become ready, in case the member has just restarted.
 		return peerid.Bind(conn, m.ID).Invoke(ctx, c.method, q, encoded, grpc.WaitForReady(true))
 	})
 	if err != nil {
@@ -106,8 +106,9 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 	return unmarshalReply[R](encoded)
 }
 
-// unmarshalReply decodes a reply that was received as the unknown fields of an empty message. This allows it to enforce
-// maxReplyFields before allocating memory.
+// unmarshalReply decodes a reply, or returns an error if it exceeds maxReplyFields. Replies are received into an empty
+// message, which preserves their raw bytes as unknown fields. The limit can thus be checked before decoding allocates
+// any memory.
 func unmarshalReply[R proto.Message](encoded *emptypb.Empty) (none R, _ error) {
 	raw := encoded.ProtoReflect().GetUnknown()
 	if countFields(raw, none.ProtoReflect().Descriptor()) > maxReplyFields {
@@ -120,8 +121,8 @@ func unmarshalReply[R proto.Message](encoded *emptypb.Empty) (none R, _ error) {
 	return r, nil
 }
 
-// countFields counts the fields of an encoded message and of the messages in it. It stops at the first malformed field,
-// as proto.Unmarshal does. No reply has a recursive type, so the depth is limited.
+// countFields counts the fields in an encoded message, including nested messages. Like proto.Unmarshal, it stops at the
+// first malformed field. The recursion is bounded because no reply type is recursive.
 func countFields(raw []byte, message protoreflect.MessageDescriptor) (count int) {
 	for ; len(raw) > 0; count++ {
 		number, kind, size := protowire.ConsumeField(raw)
@@ -139,15 +140,15 @@ func countFields(raw []byte, message protoreflect.MessageDescriptor) (count int)
 	return count
 }
 
-// An outcome is the reply or the error of one member. The reply may be nil after an error.
+// An outcome is the result of a call to one member. If err is set, reply may be nil.
 type outcome[R any] struct {
 	member member.Member
 	reply  R
 	err    error
 }
 
-// invokeAll calls all the given members and returns their outcomes in the same order. In a large farm, other members
-// forward the call if the role table permits it; see peers.Gather.
+// invokeAll calls all the given members and returns their outcomes in the same order. In a large farm, it fans the call
+// out through other members if the method allows forwarding; see peers.Gather.
 func invokeAll[Q, R proto.Message](
 	ctx context.Context, cl *client, members []member.Member, c call[Q, R], q Q,
 ) []outcome[R] {
@@ -178,7 +179,7 @@ func invokeAll[Q, R proto.Message](
 // invokeLeader calls the catalog leader. It retries up to twice if the leader is changing or unreachable.
 func invokeLeader[Q, R proto.Message](ctx context.Context, cl *client, c call[Q, R], q Q) (r R, err error) {
 	for attempt := 1; ; attempt++ {
-		// Reading the plan waits for any election to finish.
+		// Refresh the plan first. This blocks until any election in progress has finished.
 		if err := cl.follower.fresh(ctx).err; err != nil {
 			return r, err
 		}
@@ -198,7 +199,6 @@ func invokeLeader[Q, R proto.Message](ctx context.Context, cl *client, c call[Q,
 	}
 }
 
-// failures returns the members whose calls have failed, with the reasons.
 func failures[R any](outcomes []outcome[R]) (failed []imageapi.Host) {
 	for _, o := range outcomes {
 		if o.err != nil {
@@ -232,14 +232,14 @@ var errorCodes = []struct {
 	{catalog.ErrNoQuorum, codes.Aborted},
 }
 
-// toStatus converts the error of a handler into a gRPC error.
 func toStatus(err error) error {
 	for _, known := range errorCodes {
 		if errors.Is(err, known.err) {
 			return status.Error(known.code, err.Error())
 		}
 	}
-	// Only the role check and the codec return unwrapped gRPC errors. A wrapped error comes from a nested call.
+	// Pass through gRPC errors from the role check and the codec. Avoid errors.As here, because a wrapped gRPC error
+	// comes from a nested call and its code does not apply to this call.
 	if _, isStatus := err.(interface{ GRPCStatus() *status.Status }); isStatus || err == nil {
 		return err
 	}

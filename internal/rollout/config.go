@@ -28,10 +28,11 @@ type Config struct {
 	File string
 	// DirGuard prevents writes to File after the data directory has been replaced.
 	DirGuard dirguard.Guard
-	// Names parses the names that operators enter. Registry is the "host:port" at which engines reach their node.
+	// Names parses the image names that operators enter. Registry is the "host:port" that engines use to reach their
+	// local node.
 	Names    oci.Names
 	Registry string
-	// Bearer indicates that the node challenges all clients for a token from the default upstream.
+	// Bearer indicates that the node asks all clients to authenticate with a bearer token from the default upstream.
 	Bearer bool
 	// Platform is this host's platform, as "os/architecture[/variant]". Default: Linux on this program's architecture.
 	Platform string
@@ -39,11 +40,11 @@ type Config struct {
 	Copies int
 	// MaxKept limits the total bytes of pinned images, running images and hosted blobs on a server. 0 means no limit.
 	MaxKept int64
-	// PlanTimeout is how long a request for a tag waits for the plan before it falls back to this node's copy. Default
-	// 2 s.
+	// PlanTimeout is how long a tag request waits for an up-to-date plan before using this node's existing copy.
+	// Default 2 s.
 	PlanTimeout time.Duration
-	// PollInterval is the interval at which an idle node compares its plan with the version in gossip, and at which the
-	// leader resolves the tags of kept images. Default 1 min.
+	// PollInterval is how often an idle node compares its plan with the version advertised in gossip. It is also how
+	// often the leader resolves the tags in keep rules. Default 1 min.
 	PollInterval time.Duration
 	// OnPush lists the actions to take after a tag is pushed. All matching rules apply. Default: none.
 	OnPush []PushRule

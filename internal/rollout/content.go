@@ -15,13 +15,13 @@ import (
 // Per-image limits, across all platforms. They bound the memory that a client can make a node allocate.
 const (
 	maxManifests = 1024
-	maxBlobs     = 32 << 10 // a blob counts once per manifest that lists it
-	maxBlobSize  = 1 << 50  // maximum blob size, so that sums of forged sizes cannot overflow
+	maxBlobs     = 32 << 10 // counted once per manifest that lists the blob
+	maxBlobSize  = 1 << 50  // prevents overflow when summing forged sizes
 )
 
 var errNoPlatform = errors.New("the image is not available for the platform")
 
-// A content lists the manifests and blobs of an image, for some platforms.
+// A content lists an image's manifests and blobs for a set of platforms.
 type content struct {
 	sizes map[oci.Digest]int64 // manifest and blob sizes in bytes
 	blobs []oci.Descriptor     // unique configs and layers: only digest, size and, for layers, media type
@@ -30,11 +30,11 @@ type content struct {
 	listed int // number of blob references, including duplicates
 	// plainConfig is the config descriptor if this is a container image without an index.
 	plainConfig oci.Descriptor
-	// attested is true if the index has attestations for the requested platforms. They are not included here.
+	// attested is true if the index has attestations for the requested platforms. The other fields do not include those
+	// attestations.
 	attested bool
 }
 
-// A manifestReader returns a manifest by its digest.
 type manifestReader func(d oci.Digest) (mediaType string, raw []byte, err error)
 
 // readContent returns the manifests and blobs of the image d for the given platforms, or for all platforms if none is
@@ -43,7 +43,7 @@ func readContent(read manifestReader, d oci.Digest, platforms []string) (content
 	return readManifests(read, []oci.Digest{d}, platforms)
 }
 
-// readManifests is readContent for several manifests.
+// readManifests is like readContent, but starts from several manifests.
 func readManifests(read manifestReader, queue []oci.Digest, platforms []string) (content, error) {
 	c := content{sizes: map[oci.Digest]int64{}}
 	var errs []error
@@ -66,8 +66,8 @@ func readManifests(read manifestReader, queue []oci.Digest, platforms []string) 
 	return c, errors.Join(errs...)
 }
 
-// add reads the manifest d, and adds it and its blobs to c. If d is an index, add returns the manifests that it lists
-// for the platforms.
+// add reads manifest d and adds it and its blobs to c. If d is an index, add returns the child manifests for the given
+// platforms.
 func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]oci.Digest, error) {
 	mediaType, raw, err := read(d)
 	if err != nil {
@@ -141,8 +141,8 @@ func (e indexEntry) matchScore(platform string) int {
 	return 0
 }
 
-// choosePlatforms returns the best matching manifest of the index raw for each platform, or all manifests if platforms
-// is empty. It returns errNoPlatform if the index lacks one of the platforms.
+// choosePlatforms parses raw as an index and returns the best matching manifest for each platform. If platforms is
+// empty, it returns all manifests. It returns errNoPlatform if any platform has no match.
 func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err error) {
 	var index struct{ Manifests []indexEntry }
 	if err := json.Unmarshal(raw, &index); err != nil {
@@ -172,7 +172,7 @@ func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err e
 // rules as for an index. A configuration without a platform always matches.
 func checkConfigPlatform(raw []byte, platforms []string) error {
 	var p platformFields
-	_ = json.Unmarshal(raw, &p) // the engine reports a damaged configuration
+	_ = json.Unmarshal(raw, &p) // leave it to the engine to report invalid JSON
 	if p.OS == "" || p.Architecture == "" {
 		return nil
 	}

@@ -28,8 +28,8 @@ const (
 	tagWait = 20 * time.Second
 )
 
-// A Dispatcher is this node's end of the connection to p2pengine. It keeps the last report, and derives the orders from
-// the plan. See package p2pengineapi.
+// A Dispatcher handles this node's communication with p2pengine. It stores p2pengine's latest report and computes its
+// orders from the plan. See package p2pengineapi for the protocol.
 type Dispatcher struct {
 	*env
 	follower *follower
@@ -75,8 +75,8 @@ func (d *Dispatcher) isPulling(image oci.Image) bool {
 	return d.pulling == image
 }
 
-// EngineOrders stores a report from p2pengine and returns its orders. It is a long poll: it blocks for up to
-// p2pengineapi.MaxWait while the orders still have the report's version.
+// EngineOrders stores a report from p2pengine and returns the current orders. It implements a long poll: if the orders'
+// version equals r.Version, it waits up to p2pengineapi.MaxWait for them to change.
 func (d *Dispatcher) EngineOrders(ctx context.Context, r p2pengineapi.Report) (orders p2pengineapi.Orders) {
 	d.setReport(r)
 	d.changed.await(ctx, p2pengineapi.MaxWait, func() bool {
@@ -96,14 +96,15 @@ func (d *Dispatcher) StopPolls() {
 	d.changed.broadcast()
 }
 
-// grantFor returns the secret with which p2pengine's engine reads repo.
+// grantFor returns the secret that authorizes this host's engine to pull from repo.
 func (d *Dispatcher) grantFor(repo oci.Repository) string {
 	mac := hmac.New(sha256.New, d.grantKey)
 	mac.Write([]byte(repo.String()))
 	return hex.EncodeToString(mac.Sum(nil)[:16])
 }
 
-// Grants reports whether secret is p2pengine's grant for repo, and its orders include an image of repo.
+// Grants reports whether secret authorizes access to repo. A grant is valid only while p2pengine's orders include an
+// image from that repository.
 func (d *Dispatcher) Grants(secret string, repo oci.Repository) bool {
 	if subtle.ConstantTimeCompare([]byte(secret), []byte(d.grantFor(repo))) != 1 {
 		return false
@@ -131,14 +132,14 @@ func (d *Dispatcher) engineJobs() []warmupJob {
 	return slices.CompactFunc(jobs, func(a, b warmupJob) bool { return a.Image.ByDigest() == b.Image.ByDigest() })
 }
 
-// orders returns the current orders for p2pengine. The engine's tag follows a pin as long as the pinned digest is
-// warmed into that engine.
+// orders returns the current orders for p2pengine. If a pinned digest is being warmed in this host's engine, the orders
+// also tell the engine to point its local tag at that digest.
 func (d *Dispatcher) orders() p2pengineapi.Orders {
 	var orders p2pengineapi.Orders
 	tags := map[oci.Image][]string{}
 	for _, pin := range d.follower.latest().plan.sortedPins() {
 		orders.Pins = append(orders.Pins, pin.Name)
-		if !pin.Held { // the deployment may fail, and nothing would move the tag back
+		if !pin.Held { // the tag would not be restored if the deployment failed
 			tags[pin.Name.ByDigest()] = append(tags[pin.Name.ByDigest()], pin.Name.Tag)
 		}
 	}
@@ -157,7 +158,8 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 		}
 		orders.Images = append(orders.Images, order)
 	}
-	// Include the plan hash, so that repeating a warm-up job makes p2pengine check that the image is still present.
+	// Include the plan hash in the version. Repeating a warm-up job then changes the version, which makes p2pengine
+	// check that the image is still present.
 	raw, _ := json.Marshal([]any{orders, d.follower.latest().plan.Hash}) //nolint:errchkjson // only strings and numbers
 	orders.Version = fmt.Sprintf("%x", sha256.Sum256(raw))
 	return orders
@@ -176,7 +178,8 @@ func (d *Dispatcher) missingInEngine() []warmupJob {
 	})
 }
 
-// addEngineProgress updates the cache progress in h so that the host is ready only once its engine has the images.
+// addEngineProgress adds the engine's progress to h, which initially describes only the cache. The host is then
+// reported as ready only if its engine has all the images.
 func (d *Dispatcher) addEngineProgress(h *rolloutpb.HostReply, images []oci.Image) {
 	r := d.lastReport()
 	isCached := h.Ready
@@ -194,12 +197,12 @@ func (d *Dispatcher) addEngineProgress(h *rolloutpb.HostReply, images []oci.Imag
 		}
 	}
 	if h.Ready {
-		h.Ready, h.Error = r.Version == d.orders().Version, "" // a report on older orders may be stale
+		h.Ready, h.Error = r.Version == d.orders().Version, "" // ignore reports for outdated orders
 	}
 }
 
-// awaitEngineTags waits for up to tagWait until p2pengine has processed the pins among images. It returns an error for
-// each tag that p2pengine should have moved but has not.
+// awaitEngineTags waits up to tagWait for p2pengine to update the engine's tags for any of the images that are pinned.
+// It returns an error for each tag that should have been updated but was not.
 func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) error {
 	pins := d.follower.latest().plan.Pins
 	pinned := slices.DeleteFunc(slices.Clone(images), func(i oci.Image) bool {
@@ -223,7 +226,8 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 	return errors.Join(errs...)
 }
 
-// describeEngine returns what this node knows about its engine, limited to the repositories of the images.
+// describeEngine returns the state of this host's engine. It includes only tags and containers from the same
+// repositories as the given images.
 func (d *Dispatcher) describeEngine(images ...oci.Image) *rolloutpb.Engine {
 	r := d.lastReport()
 	e := &rolloutpb.Engine{

@@ -17,14 +17,14 @@ type env struct {
 	log   *slog.Logger
 }
 
-// heldManifests returns a function that reads a manifest from the farm's caches by its digest alone.
+// heldManifests returns a manifestReader that looks up manifests by digest in the caches of all nodes.
 func (e *env) heldManifests(ctx context.Context) manifestReader {
 	return func(d oci.Digest) (string, []byte, error) { return e.parts.Images.HeldManifest(ctx, d) }
 }
 
 // storedContent returns the content listed in an image's locally stored manifests. It stops when ctx is done.
 func (e *env) storedContent(ctx context.Context, image oci.Digest) content {
-	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // missing platforms are normal
+	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // some platforms may not be cached
 		if err := ctx.Err(); err != nil {
 			return "", nil, err
 		}
@@ -38,7 +38,6 @@ func (e *env) isStored(d oci.Digest) bool {
 	return err == nil
 }
 
-// hasAll reports whether all these blobs are on this node's disk.
 func (e *env) hasAll(blobs []oci.Descriptor) bool {
 	return !slices.ContainsFunc(blobs, func(b oci.Descriptor) bool { return !e.isStored(b.Digest) })
 }
@@ -53,8 +52,8 @@ func (e *env) transact(ctx context.Context, decide func(catalog.View) ([]catalog
 	return err
 }
 
-// transactIfNeeded applies the actions that decide returns. Because even an empty transaction writes to the Raft log,
-// it first tries decide on this node's replica.
+// transactIfNeeded applies the actions that decide returns. It first calls decide on the local replica and skips the
+// transaction if there are no actions, because even an empty transaction writes to the Raft log.
 func (e *env) transactIfNeeded(ctx context.Context, decide func(catalog.View) []catalog.Action) error {
 	if len(decide(e.parts.Catalog.Local())) == 0 {
 		return nil

@@ -41,8 +41,8 @@ type follower struct {
 
 	mu   sync.Mutex
 	last readResult
-	// graceUntil is when requests for unpinned tags start to wait only for shortPlanTimeout. It is zero while reads
-	// succeed.
+	// graceUntil is the end of the grace period for reaching the catalog. After it, requests for unpinned tags wait at
+	// most shortPlanTimeout for the plan. It is zero while reads are succeeding.
 	graceUntil time.Time
 	// firstPlanDeadline is the deadline shared by all requests that wait for the first plan. The first such request
 	// sets it.
@@ -51,9 +51,8 @@ type follower struct {
 	readStarted       time.Time // start time of the read in progress, or zero
 }
 
-// A readResult is the result of one read of the plan.
 type readResult struct {
-	plan  *imagePlan // after an error, the previous plan
+	plan  *imagePlan // the previous plan if err is set
 	began time.Time
 	err   error
 	next  chan struct{} // closed when the next read completes
@@ -68,7 +67,7 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	if raw, err := os.ReadFile(cfg.File); err != nil || json.Unmarshal(raw, stored) != nil {
 		stored = &imagePlan{}
 	}
-	stored.Hash = nil // the file has no checksum, so the first read must replace it even if the plan has not changed
+	stored.Hash = nil // force the first read to replace the plan, since the file has no checksum
 	return &follower{
 		cfg: cfg, read: read, wanted: make(chan struct{}, 1), updated: make(chan struct{}, 1),
 		saved: stored, hasPlan: !stored.isEmpty(), graceUntil: time.Now().Add(cfg.PlanTimeout),
@@ -103,7 +102,7 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 
 	found, err := f.read(ctx, old.plan.Hash)
 	now.err = err
-	if err != nil { // otherwise the leader's clock decides what has expired
+	if err != nil { // the leader normally expires entries; fall back to the local clock
 		now.plan = old.plan.withoutExpired()
 	} else if !bytes.Equal(found.Hash, old.plan.Hash) {
 		now.plan = parsePlan(found)
@@ -128,8 +127,8 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 
 func (r readResult) succeeded() bool { return r.err == nil }
 
-// restartGrace makes requests for tags wait for the plan again if the last read has failed. Call it when the farm may
-// have become reachable.
+// restartGrace starts a new grace period if the last read failed, so that tag requests wait for the plan again. Call it
+// when the farm may have become reachable.
 func (f *follower) restartGrace() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -182,8 +181,8 @@ func justAfter(t time.Time) time.Time {
 	return t.Add(time.Nanosecond)
 }
 
-// since returns the result of a read that began at t or later, and starts one if necessary. If ctx is done first, it
-// returns the last plan with the error of ctx.
+// since returns the result of a read that began at or after t, starting a new read if necessary. If ctx is done first,
+// it returns the last known plan along with the context's error.
 func (f *follower) since(ctx context.Context, t time.Time) readResult {
 	for {
 		f.mu.Lock()
@@ -204,9 +203,9 @@ func (f *follower) since(ctx context.Context, t time.Time) readResult {
 	}
 }
 
-// pinned returns the digest at which a tag is pinned, for a request that arrived at the given time. For a tag that the
-// last plan pins, it always queries the leader. It falls back to the last plan at most Config.PlanTimeout after the
-// arrival.
+// pinned returns the digest to which tag is pinned, if any. If the cached plan has a pin for the tag, pinned always
+// queries the leader to confirm it. If the leader has not responded within Config.PlanTimeout of the request's arrival,
+// pinned falls back to the cached plan.
 func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time) (oci.Digest, bool) {
 	f.mu.Lock()
 	r, graceUntil := f.last, f.waitDeadline(arrived)
@@ -232,13 +231,13 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 		r = f.since(ctx, r.began.Add(1))
 	}
 	pin, ok := r.plan.Pins[tag]
-	if !r.succeeded() && expired(pin.Until) { // after a successful read, the leader's clock decides
+	if !r.succeeded() && expired(pin.Until) { // use the local clock if the leader is unavailable
 		return oci.Digest{}, false
 	}
 	return pin.Name.Digest, ok
 }
 
-// waitDeadline returns the deadline until which a request for an unpinned tag waits for the plan. The caller must hold
+// waitDeadline returns the time at which a request for an unpinned tag stops waiting for the plan. The caller must hold
 // f.mu.
 func (f *follower) waitDeadline(arrived time.Time) time.Time {
 	began := cmp.Or(f.readStarted, arrived)
@@ -248,7 +247,7 @@ func (f *follower) waitDeadline(arrived time.Time) time.Time {
 	return began.Add(max(shortPlanTimeout, f.graceUntil.Sub(began)))
 }
 
-// shouldRetryRead reports whether requests for unpinned tags wait for another read after one has failed.
+// shouldRetryRead reports whether a request for an unpinned tag should retry after failing to read the plan.
 func (f *follower) shouldRetryRead() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()

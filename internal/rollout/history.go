@@ -21,7 +21,8 @@ const (
 	pinHistoryKeys = "pins/"
 	// maxPinHistory is the maximum number of history entries per tag.
 	maxPinHistory = 20
-	// maxPinHistories limits the number of tags with a history to twice the number that the plan can pin.
+	// maxPinHistories limits the number of tags that have a history. It is twice the number of pins that fit in the
+	// plan.
 	maxPinHistories = 20_000
 	// pinHistoryTTL is how long an unpinned tag keeps its history after its last pin.
 	pinHistoryTTL = 90 * 24 * time.Hour
@@ -36,13 +37,13 @@ func parsePinHistory(raw []byte) []imageapi.Push {
 	return history
 }
 
-// recordEngines returns the actions that record the hosts of q in the history of each pin of image. It returns none
-// unless q warms engines.
+// recordEngines returns the actions that add q.Hosts to EngineHosts in the history of every tag that is pinned to
+// image. It returns nil if q.Engine is false.
 func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog.Action) {
 	if !q.Engine {
 		return nil
 	}
-	for pin := range v.Pins() { // the engines' tags will follow these pins
+	for pin := range v.Pins() { // engines will update their tags to match these pins
 		name, err := oci.ParseImage(pin.Name)
 		if err != nil || name.At(pin.Digest).ByDigest() != image.ByDigest() {
 			continue
@@ -54,9 +55,11 @@ func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog
 	return actions
 }
 
-// recordPin returns the action that adds a pin to the history of its tag, or none if the catalog has too many
-// histories. A hold is recorded only here, together with the pin that replaces it, so that a failed deployment leaves
-// no entry.
+// recordPin returns the action that adds a pin to its tag's history. It returns nil if a new history would exceed
+// maxPinHistories.
+//
+// If the pin replaces a hold, the held digest is recorded too. Holds are not recorded any earlier, so that a failed
+// deployment leaves no entry.
 func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
 	key := pinHistoryKeys + pin.ByTag().String()
 	history := parsePinHistory(v.Setting(key))
@@ -74,8 +77,8 @@ func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
 	return []catalog.Action{catalog.SetSetting{Key: key, Value: raw}}
 }
 
-// withPin returns history with the digest of pin as its newest entry. It adds to that entry the hosts whose engines are
-// warmed with the digest.
+// withPin adds pin's digest to the front of history, unless it is already the newest entry. It also updates the entry's
+// EngineHosts from the warm-up jobs for that digest.
 func withPin(v catalog.View, history []imageapi.Push, pin oci.Image, q change) []imageapi.Push {
 	if len(history) == 0 || history[0].Digest != pin.Digest {
 		history = slices.Insert(history, 0,
@@ -156,8 +159,9 @@ func mergeHistories(pins, pushes []imageapi.Push) (all []imageapi.Push) {
 	return slices.Concat(all, pins, pushes)
 }
 
-// Previous returns the rollback target and history of the first tag in q.Images, without changing anything. The target
-// is the digest in the name, if any, or else the newest digest that is not current, removed or blocked.
+// Previous returns the rollback target and history for the first tag in q.Images. It changes nothing. If the name
+// includes a digest, that digest is the target. Otherwise, the target is the newest digest in the history that is not
+// current, removed or blocked.
 func (o *Operator) Previous(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {

@@ -14,9 +14,11 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A hold is a temporary pin that keeps an unpinned tag at its old digest during a deployment. The deployment's commands
-// renew its short lease, so it expires if p2pctl or its server dies. A marker setting distinguishes it from other pins:
-// a hold is not recorded in the history, does not update engine tags, and expires without a warning.
+// A hold is a temporary pin that keeps an unpinned tag at its old digest during a deployment. It has a short lease that
+// the deployment keeps renewing, so it expires if p2pctl or its server dies.
+//
+// A marker in the catalog's settings identifies a pin as a hold. Unlike other pins, a hold is not recorded in the
+// history, does not update engine tags, and expires without a warning.
 
 const (
 	holdTTL       = time.Minute
@@ -25,7 +27,8 @@ const (
 
 func holdKey(tag oci.Image) string { return state.WarmKeys + tag.ByTag().String() + " hold" }
 
-// holds reports whether the marker w belongs to the pin with this digest and expiry. A marker can outlive its pin.
+// holds reports whether the hold marker w applies to a pin with the given digest and expiry time. The check is needed
+// because a marker can outlive its pin.
 func (w warmupJob) holds(d oci.Digest, until time.Time) bool {
 	return w.Image.Digest == d && !until.IsZero()
 }
@@ -60,8 +63,8 @@ func unmarkHold(v catalog.View, tag oci.Image) []catalog.Action {
 	return []catalog.Action{catalog.SetSetting{Key: holdKey(tag)}}
 }
 
-// renewals returns the actions that extend pins that are about to expire. This includes operators' pins, because a tag
-// must not move during a deployment.
+// renewals returns the actions that extend any of the given pins that are about to expire. It extends regular pins as
+// well as holds, because a tag must not move during a deployment.
 func renewals(v catalog.View, pins []oci.Image) (actions []catalog.Action) {
 	for _, image := range pins {
 		pin, isHeld := heldPin(v, image)
@@ -97,9 +100,9 @@ func releases(v catalog.View, images []oci.Image) (actions []catalog.Action) {
 	return actions
 }
 
-// deleteWarmupJobs returns the actions that delete the warm-up jobs of a digest that its tag no longer uses, so that
-// new hosts do not fetch it. The jobs remain if another tag is pinned to the digest. Jobs that belong to keep rules are
-// left to keepRuleSet.sync.
+// deleteWarmupJobs returns the actions that delete image's warm-up jobs, so that new hosts do not fetch a digest that
+// its tag no longer uses. It returns nil if another tag is pinned to the digest. It skips jobs that belong to keep
+// rules, which keepRuleSet.sync manages.
 func deleteWarmupJobs(v catalog.View, image oci.Image) (actions []catalog.Action) {
 	for pin := range v.Pins() {
 		name, err := oci.ParseImage(pin.Name)
@@ -115,8 +118,8 @@ func deleteWarmupJobs(v catalog.View, image oci.Image) (actions []catalog.Action
 	return actions
 }
 
-// oldDigests returns each tag of images with the digest that hosts pulled last, which a deployment must hold. It skips
-// a tag that the farm does not know, or whose old manifest is blocked or no longer exists.
+// oldDigests resolves each image's tag to the digest that hosts last pulled. A deployment holds the tags at these
+// digests. A tag is skipped if the farm has no record of it, or if its old manifest is blocked or no longer exists.
 func (o *Operator) oldDigests(ctx context.Context, p *imagePlan, images []oci.Image) (found []oci.Image, _ error) {
 	for _, image := range images {
 		old, err := o.served(ctx, p, image.ByTag(), true)
@@ -144,12 +147,14 @@ func (o *Operator) hold(ctx context.Context, images []oci.Image, user string) er
 	return err
 }
 
-// startRenewing renews pins in the background, at least once, until the caller calls stop. It skips pins whose tags
-// are not among images. It ignores errors, because the leader rejects the switch if a hold has expired.
+// startRenewing renews pins in the background until stop is called. It renews them at least once, and skips pins whose
+// tags are not in images. Errors can be ignored, because the leader does not switch a tag to its new digest if the hold
+// has expired.
 func (o *Operator) startRenewing(ctx context.Context, images, pins []oci.Image) (stop func()) {
 	known := o.follower.latest().plan.Pins
 	pins = slices.DeleteFunc(slices.Clone(pins), func(pin oci.Image) bool {
-		// The deployer's permissions were checked only for images; see Repositories.
+		// Renew only the tags in images, because the deployer's permissions were not checked for other tags. See
+		// Repositories.
 		isOwn := slices.ContainsFunc(images, func(i oci.Image) bool { return i.ByTag() == pin.ByTag() })
 		neverExpires := known[pin.ByTag()] == imageapi.Pin{Name: pin}
 		return !isOwn || neverExpires

@@ -18,8 +18,8 @@ const allHosts = "all"
 // A selector specifies the hosts to warm. Each node evaluates it locally, including nodes that join later.
 type selector struct {
 	Text string `json:"text"` // same syntax as imageapi.Request.Hosts
-	// MaxHash selects the nodes whose IDs have at most this hash, so the hosts for "10%" are a subset of those for
-	// "50%".
+	// MaxHash implements percentages: a node is selected if the hash of its ID is at most MaxHash. The hosts for "10%"
+	// are therefore a subset of the hosts for "50%".
 	MaxHash uint64 `json:"max_hash,omitempty"`
 }
 
@@ -29,7 +29,8 @@ func CheckHosts(text string) error {
 	return err
 }
 
-// parseShare returns the fraction of hosts that text selects, above 0 and up to 1, or 0 if text is a list of names.
+// parseShare returns the fraction of hosts that text selects, in the range (0, 1]. It returns 0 if text is a list of
+// names.
 func parseShare(text string) (float64, error) {
 	if text == "" || text == allHosts {
 		return 1, nil
@@ -46,8 +47,8 @@ func parseShare(text string) (float64, error) {
 	return 0, nil
 }
 
-// parallelLimit converts the text of imageapi.Request.Parallel into a number of engines, or 0 for no limit. A
-// percentage refers to hosts and is rounded up.
+// parallelLimit parses an imageapi.Request.Parallel value and returns the number of engines that may pull concurrently,
+// or 0 for no limit. A percentage is applied to the given number of hosts and rounded up.
 func parallelLimit(text string, hosts int) (int, error) {
 	if n, err := strconv.Atoi(text); err == nil && n > 0 {
 		return n, nil
@@ -68,10 +69,10 @@ func roundUp(x float64) int {
 	return int(math.Ceil(x - roundingError))
 }
 
-// joinHosts returns the text of a selector that covers the hosts of both a and b, and possibly more. a may be "" for
-// none.
+// joinHosts returns a host selector that matches all hosts matched by a or b. The result may match additional hosts. An
+// empty a matches no hosts.
 func joinHosts(a, b string) string {
-	const maxBytes = 2048 // one setting stores up to maxPinHistory selectors
+	const maxBytes = 2048 // maxPinHistory selectors must fit in one setting
 	shareA, _ := parseShare(a)
 	shareB, _ := parseShare(b)
 	joined := allHosts
@@ -128,7 +129,6 @@ func (s selector) selects(m member.Member) bool {
 	return s.selectsByName(m) || slices.Contains(terms, "zone="+m.Zone) || slices.Contains(terms, "role="+m.Role())
 }
 
-// selectsByName reports whether the selector lists m by its name or ID.
 func (s selector) selectsByName(m member.Member) bool {
 	names := strings.Split(s.Text, ",")
 	return slices.Contains(names, m.ID) || slices.Contains(names, m.Name)

@@ -26,9 +26,9 @@ func (o *Operator) List(ctx context.Context, q imageapi.Request) (imageapi.Resul
 	return out, err
 }
 
-// Inspect returns the single image in q.Images, once for each tag of its digest, with its pins, its blocks and the
-// hosts that run it. A bare digest matches in all repositories. The result may contain no image if the digest is
-// blocked.
+// Inspect returns details about the single image in q.Images: its pins, its blocks and the hosts that run it. The
+// result lists the image once per tag. A bare digest matches in all repositories. For a blocked digest, the result may
+// contain blocks but no images.
 func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	requested, err := o.parseOne(ctx, q)
 	if err != nil {
@@ -76,8 +76,8 @@ func (o *Operator) kindOf(image oci.Image) string {
 
 // A filter selects images for a list. The zero filter selects all.
 type filter struct {
-	image   oci.Image    // selects its repository, and its digest if it has one
-	digests []oci.Digest // without an image, the first one selects that digest in all repositories
+	image   oci.Image    // matches by repository, and by digest if set
+	digests []oci.Digest // if image is zero, digests[0] matches in any repository
 }
 
 // apply returns up to imageapi.MaxListed of the images that f selects. It reuses the slice.
@@ -101,8 +101,8 @@ func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter
 		byDigest: map[oci.Digest]imageapi.Image{},
 	}
 	all.kinds = map[oci.Image]string{}
-	// An operator may pin a listed tag, so trust only tags reported by servers. The role table enforces this for
-	// ListTagged.
+	// Trust only the tags that servers report, because an operator may pin a tag from this list. The role table in
+	// package peers ensures that only servers answer ListTagged.
 	ofServers := invokeAll(ctx, o.client, o.members(isServer), callListTagged, q)
 	ofAgents := invokeAll(ctx, o.client, o.members(func(m member.Member) bool { return !m.Server }), callListStored, q)
 	for _, r := range ofServers {
@@ -161,8 +161,8 @@ type inventory struct {
 	truncated bool
 }
 
-// add merges the list of one node into the inventory. node is "" for the catalog. An image gets the catalog's size if
-// there is one, and otherwise the largest size that a node reports.
+// add merges one node's images into the inventory. An empty node means that the images come from the catalog. Sizes
+// from the catalog take precedence; otherwise, the largest reported size is used.
 func (v *inventory) add(node string, images []imageapi.Image) {
 	v.truncated = v.truncated || len(images) >= imageapi.MaxListed
 	receives := map[oci.Digest]bool{}
@@ -177,7 +177,7 @@ func (v *inventory) add(node string, images []imageapi.Image) {
 			f.Bytes, f.SharedBytes = i.Bytes, i.SharedBytes
 		}
 		counted := len(f.Hosts) > 0 && f.Hosts[len(f.Hosts)-1] == node
-		if len(i.Hosts) > 0 && !counted { // trust a node's report only about itself
+		if len(i.Hosts) > 0 && !counted { // a node cannot report on behalf of others
 			f.Hosts = append(f.Hosts, node)
 		}
 		if i.Receiving > 0 && !receives[i.Name.Digest] {
@@ -199,7 +199,7 @@ func (v *inventory) images() []imageapi.Image {
 	for name := range v.names {
 		i := v.byDigest[name.Digest]
 		i.Name, i.Kind = name, v.kinds[name.ByDigest()]
-		if i.Bytes > 0 || v.pinned[name] { // otherwise only the tag is cached
+		if i.Bytes > 0 || v.pinned[name] { // skip tags with no cached content
 			images = append(images, i)
 		}
 	}
@@ -207,7 +207,8 @@ func (v *inventory) images() []imageapi.Image {
 	return images
 }
 
-// Retag moves the first tag in q.Images to the digest in that name, together with its pin. The tag must be hosted.
+// Retag points a hosted tag at a different digest. The first name in q.Images specifies both the tag and the digest. If
+// the tag is pinned, the pin moves too.
 func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, _, err := o.begin(ctx, q, true)
 	if err != nil {
@@ -224,9 +225,9 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	return o.publish(ctx, change{Kind: changeRetag, Images: images[:1]})
 }
 
-// Remove removes the first image in q.Images: a hosted or imported image from the catalog, and a cached one from all
-// reachable members. The result lists the removed names. Remove returns imageapi.ErrRefused for a pinned image, unless
-// it is imported.
+// Remove removes the first image in q.Images and returns the removed names. Hosted and imported images are removed from
+// the catalog. Cached images are removed from all reachable members. Remove returns imageapi.ErrRefused if the image is
+// pinned, unless it was imported.
 func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, false)
 	if err != nil {

@@ -62,7 +62,7 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	if err != nil {
 		return out, err
 	}
-	// Finish even if the client disconnects, because half of the tags may already be set.
+	// Finish even if the client disconnects, to avoid leaving only some of the tags set.
 	failed, err := o.tagImported(context.WithoutCancel(ctx), names, options.Replace)
 	if err != nil {
 		return out, err
@@ -125,7 +125,7 @@ func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Ima
 		return out, err
 	}
 	var failed []imageapi.Host
-	for _, name := range removed { // hosts remember the digest of a tag that was pinned
+	for _, name := range removed { // hosts still cache the previously pinned digest
 		failed = o.removeCached(ctx, name, nil)
 	}
 	out = o.describe(o.asImported(removed)...)

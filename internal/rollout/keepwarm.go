@@ -21,14 +21,14 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// A keep rule makes an image stay warm indefinitely. It comes from the leader's Config.Keep, or from a command, which
-// stores it in the catalog. For each keep rule, the leader maintains one warm-up job in the plan, at the name's current
-// digest. Hosts therefore see only ordinary warm-up jobs, and only the leader polls the upstream.
+// A keep rule keeps an image warm indefinitely. Rules come from the leader's Config.Keep or from Operator.Keep, which
+// stores them in the catalog. For each rule, the leader maintains one warm-up job for the image's current digest. Hosts
+// therefore see only ordinary warm-up jobs, and only the leader polls the upstream.
 
 // maxResolves is how many keep rules the leader resolves concurrently.
 const maxResolves = 8
 
-// A keepRule holds the options of the warm-up job that the leader maintains for it. Its Image has either a tag or a
+// A keepRule specifies an image to keep warm and the options for its warm-up job. Its Image has either a tag or a
 // digest.
 type keepRule struct {
 	warmupJob
@@ -36,7 +36,8 @@ type keepRule struct {
 	err        error // set if the farm does not serve the configured name
 }
 
-// keepRuleName returns the name under which an image is kept: by its digest if it has one, and otherwise by its tag.
+// keepRuleName returns the name that identifies image's keep rule. If image has both a tag and a digest, the tag is
+// dropped.
 func keepRuleName(image oci.Image) oci.Image {
 	if image.Digest.IsZero() {
 		return image
@@ -95,8 +96,9 @@ func jobsByKeepRule(v catalog.View) map[string]warmupJob {
 	return kept
 }
 
-// sync returns the actions that create a warm-up job for each keep rule and delete outdated jobs. digests holds the
-// newly resolved digests by rule name. Other rules keep their old digests, so that an upstream outage evicts nothing.
+// sync returns the actions that create a warm-up job for each keep rule and delete outdated jobs. digests maps rule
+// names to newly resolved digests. A rule that is missing from digests keeps its old digest, so that an upstream outage
+// does not cause evictions.
 func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests map[string]oci.Digest) []catalog.Action {
 	var actions []catalog.Action
 	blocks, present, wanted := blocksIn(v), jobsByKeepRule(v), map[string]bool{}
@@ -118,7 +120,7 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 			actions = append(actions, w.store(w.key()))
 		}
 	}
-	for _, w := range warmupJobsIn(v, state.WarmKeys) { // last, so that shared layers are never unprotected
+	for _, w := range warmupJobsIn(v, state.WarmKeys) { // delete last, so that shared layers stay protected
 		if w.Kept && !wanted[w.key()] {
 			actions = append(actions, catalog.SetSetting{Key: w.key()})
 		}
@@ -157,7 +159,6 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 	return append(actions, l.sync(v, configured, digests)...), nil
 }
 
-// setErrors replaces the errors of the last refresh, and returns the previous ones.
 func (l *keepRuleSet) setErrors(errs map[string]error) (before map[string]error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -165,7 +166,7 @@ func (l *keepRuleSet) setErrors(errs map[string]error) (before map[string]error)
 	return before
 }
 
-// list returns all keep rules, sorted by name. Only the leader knows their errors.
+// list returns all keep rules, sorted by name. Refresh errors are included only on the leader.
 func (l *keepRuleSet) list() (list []*rolloutpb.ListHostedReply_Keep) {
 	v := l.parts.Catalog.Local()
 	rules, present := l.all(v), jobsByKeepRule(v)
@@ -193,8 +194,8 @@ func (l *keepRuleSet) alarms() []string {
 	return nil
 }
 
-// Keep makes q.Images stay warm on q.Hosts until Unkeep. A name with a digest stays at that digest. Keep neither checks
-// the hosts nor waits for the layers, so call Warm first.
+// Keep keeps q.Images warm on q.Hosts until Unkeep is called. If a name includes a digest, that digest is kept even if
+// the tag moves. Keep does not check the hosts or wait for the layers, so call Warm first.
 func (o *Operator) Keep(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, false)
 	if err != nil {
@@ -247,8 +248,8 @@ func (o *Operator) resolveKeepRule(
 	return image, nil
 }
 
-// checkUsable returns an error if none of the hosts of w can ever use image, in which case they should keep the
-// previous digest.
+// checkUsable returns an error if every live host that w selects reports a permanent failure for image, such as an
+// unsupported platform. The caller should then keep the previous digest.
 func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warmupJob) error {
 	hosts := o.invokeHosts(ctx, w.Hosts, callCheck, []oci.Image{image}, w.Platforms, false).Hosts
 	mayUse := func(h imageapi.Host) bool { return !h.Final }
@@ -307,8 +308,8 @@ func (o *Operator) refreshKeepRules(ctx context.Context) map[string]error {
 			return nil
 		})
 	}
-	_ = g.Wait() // errors are in failed
-	// After an error, the next round or the next leader retries.
+	_ = g.Wait() // errors are collected in the failed map
+	// Ignore errors, because the next refresh retries the update, even after a leader change.
 	_ = o.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action {
 		return o.keepRules.sync(v, o.keepRules.all(v), digests)
 	})

@@ -51,8 +51,8 @@ const (
 	changeRemoveImport = rolloutpb.ChangeRequest_KIND_REMOVE_IMPORT
 )
 
-// maxPlanBytes limits the total size of pins and, separately, of warm-up jobs, because nodes receive the whole plan in
-// one message.
+// maxPlanBytes limits the size of the plan, because nodes receive it in a single message. The limit applies separately
+// to pins and to warm-up jobs.
 const maxPlanBytes = 1 << 20
 
 // A leader writes the plan and hosted names to the catalog. Its transactions succeed only while this node leads the
@@ -78,7 +78,7 @@ func (l *leader) apply(ctx context.Context, q change) (removed []oci.Image, _ er
 	return nil, l.transact(ctx, func(v catalog.View) ([]catalog.Action, error) { return l.decide(v, q) })
 }
 
-// decide returns the catalog actions for a change of the plan. If it rejects one image, it rejects the whole change.
+// decide returns the catalog actions that apply q to the plan. If any image is rejected, the whole change fails.
 func (l *leader) decide(v catalog.View, q change) (actions []catalog.Action, _ error) {
 	switch q.Kind {
 	case changeBlock:
@@ -167,7 +167,7 @@ func (q change) warmupJob(image oci.Image) warmupJob {
 	}
 }
 
-// settingBytes returns the total size of the settings whose keys have the prefix keys.
+// settingBytes returns the total size of the settings under the given key prefix.
 func settingBytes(v catalog.View, keys string) (size int) {
 	for s := range v.Settings(keys, "") {
 		size += len(s.Key) + len(s.Value)
@@ -175,8 +175,8 @@ func settingBytes(v catalog.View, keys string) (size int) {
 	return size
 }
 
-// checkPinSpace returns imageapi.ErrRefused when the plan has no space for another pin. Users get half of the space, so
-// that they cannot prevent operators from pinning.
+// checkPinSpace returns imageapi.ErrRefused if the plan has no space for another pin. Deployers, identified by a
+// non-empty user, may fill only half of the space, so that operators can always add pins.
 func checkPinSpace(v catalog.View, user string) error {
 	size, limit := 0, maxPlanBytes
 	if user != "" {
@@ -191,8 +191,8 @@ func checkPinSpace(v catalog.View, user string) error {
 	return nil
 }
 
-// decideWarmupJob returns the action that stores w, or an error if the plan is full. If extend is set, an existing job
-// with the same key is never shortened. A cache-only job that replaces an unexpired job inherits its engine options.
+// decideWarmupJob returns the action that stores w, or an error if the plan is full. If w replaces an unexpired job and
+// w.Engine is false, w inherits that job's engine options. If extend is set, the later of the two expiry times applies.
 func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, error) {
 	var old warmupJob
 	exists := json.Unmarshal(v.Setting(w.key()), &old) == nil && !expired(old.Until)

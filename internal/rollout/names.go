@@ -65,8 +65,8 @@ func (o *Operator) parseOne(ctx context.Context, q imageapi.Request) (oci.Image,
 	return images[0], nil
 }
 
-// Repositories returns the repository of each image in q, for a permission check. It parses the names as the commands
-// do, and looks nothing up.
+// Repositories returns the repository of each image in q, so that the caller can check permissions. It parses names in
+// the same way as the commands, but performs no lookups.
 func (o *Operator) Repositories(q imageapi.Request) (repos []oci.Repository, _ error) {
 	if len(q.Images) == 0 {
 		return nil, fmt.Errorf("%w: the request does not specify an image", imageapi.ErrInvalid)
@@ -81,8 +81,8 @@ func (o *Operator) Repositories(q imageapi.Request) (repos []oci.Repository, _ e
 	return repos, nil
 }
 
-// resolveName parses an image name and expands a short digest, which must match exactly one digest that the farm knows
-// in the repository.
+// resolveName parses an image name and expands a short digest. The short digest must match exactly one known digest in
+// the image's repository.
 func (o *Operator) resolveName(ctx context.Context, text string) (oci.Image, error) {
 	image, short, err := o.parseName(text)
 	if err != nil || short == "" {

@@ -22,16 +22,16 @@ import (
 )
 
 const (
-	// maxPushParts limits the manifests, configs and layers of an image that is warmed on push, across all platforms.
-	// Each host keeps the list in memory, and a user can push thousands of images.
+	// maxPushParts limits the number of manifests, configs and layers in an image that is warmed on push, across all
+	// platforms. The limit bounds memory use on each host, since a user can push thousands of images.
 	maxPushParts = 512
-	// maxPushBytes limits the total manifest size of such an image, because a restarting host reads the manifests of
-	// all warm images.
+	// maxPushBytes limits the total manifest size of an image that is warmed on push, because a host reads the
+	// manifests of all warm images when it restarts.
 	maxPushBytes = 256 << 10
 
 	pushWarmTTL        = 2 * time.Hour    // how long a pushed image stays warm
-	pushWait           = 10 * time.Minute // how long a webhook waits for the hosts
-	failedWait         = 30 * time.Second // how long it waits for hosts that report errors
+	pushWait           = 10 * time.Minute // maximum wait for hosts before calling the webhook
+	failedWait         = 30 * time.Second // maximum wait if only failing hosts remain
 	webhookTimeout     = 10 * time.Second // per attempt
 	maxWebhookAttempts = 5
 )
@@ -94,8 +94,8 @@ func (o *Operator) Run(ctx context.Context) error {
 	}
 }
 
-// warmPushed warms the hosts that the push's rule selects, if any. If the rule has a webhook, it waits for up to
-// pushWait until each host is ready or has failed, and stores the counts in p.
+// warmPushed warms a pushed image on the hosts that p.rule selects, if any. If the rule has a webhook, warmPushed waits
+// up to pushWait for each host to become ready or fail. It sets p.Hosts and p.Ready.
 func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	if p.rule.Warm == "" {
 		return nil
@@ -149,7 +149,7 @@ func (o *Operator) checkPushLimits(ctx context.Context, repo oci.Repository, d o
 	return nil
 }
 
-// callWebhook posts p to the webhook of its rule, if there is one, in up to maxWebhookAttempts attempts. The error
+// callWebhook posts p to its rule's webhook, if any. It makes up to maxWebhookAttempts attempts. The returned error
 // omits the URL, which may contain a secret.
 func (o *Operator) callWebhook(ctx context.Context, p push) error {
 	if p.rule.Webhook == "" {

@@ -20,7 +20,8 @@ const (
 	maxDuration = 10 * 365 * 24 * time.Hour // for pins and warm-up jobs
 )
 
-// An Operator executes image commands across the farm. Config.OnPush and keep rules require Run to be running.
+// An Operator executes image commands across the farm. The caller must start Run for Config.OnPush and keep rules to
+// take effect.
 //
 // Commands return an imageapi error, oci.ErrNotFound for an unknown image, catalog.ErrNoQuorum, or an upstream error.
 // Failures of individual members are listed in the result and do not fail the command. Only List and Inspect work on
@@ -40,7 +41,7 @@ func NewOperator(s *Service) *Operator {
 	}
 }
 
-// parse checks the names and numbers in a request, and returns its images without duplicates.
+// parse validates a request and returns its images without duplicates.
 func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.Image, _ error) {
 	if len(q.Images) == 0 || len(q.Images) > maxImages {
 		return nil, fmt.Errorf("%w: specify between 1 and %d images", imageapi.ErrInvalid, maxImages)
@@ -78,8 +79,8 @@ func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool)
 	return images, r.plan, r.err
 }
 
-// checkServer returns imageapi.ErrNotServer on an agent. It only provides a clear error: other nodes reject an agent's
-// calls anyway.
+// checkServer returns imageapi.ErrNotServer if this node is an agent. The check exists only to give a clear error
+// message, since other nodes would reject the agent's calls anyway.
 func (o *Operator) checkServer() error {
 	if !o.parts.Members.Self().Server {
 		return fmt.Errorf("%w; use p2pctl node ls to list the servers", imageapi.ErrNotServer)
@@ -101,8 +102,8 @@ func (o *Operator) members(keep func(member.Member) bool) []member.Member {
 	return all
 }
 
-// resolve returns image with the tag's current digest from the upstream or the catalog, unless image already has a
-// digest. A node without egress delegates the query to a server that has it.
+// resolve looks up the current digest of image's tag in the upstream or the catalog. If image already has a digest, it
+// is returned unchanged. A node without egress delegates the lookup to a server with egress.
 func (o *Operator) resolve(ctx context.Context, image oci.Image) (oci.Image, error) {
 	if !image.Digest.IsZero() {
 		return image, nil
@@ -122,7 +123,8 @@ func (o *Operator) resolve(ctx context.Context, image oci.Image) (oci.Image, err
 	return image, nil
 }
 
-// current resolves image, and checks that the farm can read its manifest and that none of its platforms is blocked.
+// current is like resolve, but also verifies that the farm can read the image's manifest and that none of its platforms
+// is blocked.
 func (o *Operator) current(ctx context.Context, image oci.Image) (oci.Image, error) {
 	image, err := o.resolve(ctx, image)
 	if err != nil {
@@ -142,9 +144,9 @@ func (o *Operator) checkBlocked(ctx context.Context, image oci.Image) error {
 	return o.follower.latest().plan.Blocks.checkImage(o.heldManifests(ctx), image)
 }
 
-// served returns image with the digest that hosts last pulled for its tag, unless it already has a digest. It does not
-// query the upstream, and returns oci.ErrNotFound if no server knows the tag. If forAll is set, the digest must be
-// valid for all platforms.
+// served resolves image's tag to the digest that hosts last pulled, without querying the upstream. If image already has
+// a digest, it is returned unchanged. If forAll is set, platform-specific digests are ignored. served returns
+// oci.ErrNotFound if no server has a record of the tag.
 func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, forAll bool) (_ oci.Image, err error) {
 	image.Digest = cmp.Or(image.Digest, p.Pins[image].Name.Digest)
 	if !image.Digest.IsZero() {
@@ -170,8 +172,8 @@ func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, fo
 	return image, nil
 }
 
-// notFound returns oci.ErrNotFound for a farm-wide search. If any hosts failed, the error identifies the first and also
-// wraps imageapi.ErrNoResponse.
+// notFound returns the error for an unsuccessful farm-wide search. The error always wraps oci.ErrNotFound. If any hosts
+// failed, it also wraps imageapi.ErrNoResponse and identifies the first failed host.
 func (o *Operator) notFound(failed []imageapi.Host) error {
 	if len(failed) == 0 {
 		return oci.ErrNotFound
@@ -252,9 +254,9 @@ func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, erro
 	return out, nil
 }
 
-// Pin pins the tags in q.Images for q.Seconds, or indefinitely. A tag without a digest is pinned at the digest that the
-// farm resolved last or, failing that, at the upstream's current one. Pin returns when all reachable members have
-// stored the pins and the manifests.
+// Pin pins the tags in q.Images for q.Seconds, or indefinitely if q.Seconds is zero. If a name has no digest, Pin uses
+// the digest that the farm last resolved for the tag, falling back to the upstream's current digest. Pin returns once
+// all reachable members have stored the pins and manifests.
 func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {

@@ -26,13 +26,15 @@ type PinsParts struct {
 	Store   *blobstore.Store
 	Catalog *catalog.Catalog
 	Members Members
-	// Joined blocks until this node has learned the farm's membership or the wait times out.
+	// Joined blocks until this node has received the farm's member list or the wait times out.
 	Joined func(context.Context) error
 }
 
 // Pins applies the plan to client requests: it resolves pinned tags, rejects blocked digests, and reports which
-// repositories have imports. It also records failed pulls of pinned images. Pins does not depend on the mirror, so it
-// can be created first and passed to the mirror, which the Service in turn uses to fetch images.
+// repositories have imports. It also records failed pulls of pinned images.
+//
+// Pins is separate from Service to avoid a dependency cycle: the mirror needs Pins, and the Service needs the mirror to
+// fetch images.
 type Pins struct {
 	deps     PinsParts
 	logger   *slog.Logger
@@ -43,8 +45,8 @@ type Pins struct {
 	failures map[oci.Image]time.Time // time of the last failed pull, by pin name
 }
 
-// NewPins returns Pins with the plan that this node stored in its last run. Pass it to New, because only a running
-// Service reads newer plans.
+// NewPins returns a Pins initialized with the plan that this node last saved to disk. The caller must pass it to New,
+// because the plan is updated only while a Service is running.
 func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 	read := func(ctx context.Context, knownHash []byte) (catalog.Plan, error) {
 		if parts.Catalog.ID() == "" { // without a catalog there is no leader to wait for
@@ -68,7 +70,8 @@ func (p *Pins) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci
 // KnownPins returns the pins in this node's copy of the plan, sorted by name.
 func (p *Pins) KnownPins() []imageapi.Pin { return p.follower.latest().plan.sortedPins() }
 
-// LacksPins reports whether the farm has a catalog whose pins this node has never received.
+// LacksPins reports whether the farm has a plan but this node has never received one. The node cannot enforce pins
+// until it has a plan.
 func (p *Pins) LacksPins() bool { return p.follower.lacksPlan() && p.isPlanAnnounced() }
 
 func (p *Pins) isPlanAnnounced() bool {
@@ -88,16 +91,16 @@ func (p *Pins) NextPinEnd() (next imageapi.PinEnd) {
 	return next
 }
 
-// AwaitPlan waits for the plan if this node has just started or reconnected, and expects the farm to respond. It
-// implements mirror.Blocks.
+// AwaitPlan waits for the plan during the grace period after this node starts or reconnects. Otherwise, it returns
+// immediately. It implements mirror.Blocks.
 func (p *Pins) AwaitPlan(ctx context.Context) {
 	if !p.follower.latest().succeeded() && p.follower.shouldRetryRead() {
 		p.Pinned(ctx, oci.Repository{}, "")
 	}
 }
 
-// HasImports reports whether an upstream repository has imported images. If patient is set, it calls AwaitPlan first,
-// so that a new host does not send its first pull by digest to the upstream.
+// HasImports reports whether an upstream repository has imported images. If wait is set, it calls AwaitPlan first, so
+// that a new host does not forward its first pull of an imported digest to the upstream.
 func (p *Pins) HasImports(ctx context.Context, repo oci.Repository, wait bool) bool {
 	if wait {
 		p.AwaitPlan(ctx)
@@ -131,7 +134,7 @@ func (p *Pins) setKept(images []oci.Image) {
 	p.kept = images
 }
 
-// Keeps reports whether d belongs to an image of repo that this node keeps. It implements mirror.Pins.
+// Keeps reports whether d is part of an image in repo that this node protects from eviction. It implements mirror.Pins.
 func (p *Pins) Keeps(repo oci.Repository, d oci.Digest) bool {
 	p.mu.Lock()
 	kept := p.kept
@@ -139,7 +142,8 @@ func (p *Pins) Keeps(repo oci.Repository, d oci.Digest) bool {
 	return slices.ContainsFunc(kept, func(i oci.Image) bool { return i.Repository == repo && p.isPartOf(i.Digest, d) })
 }
 
-// KeptDigest returns the digest at which a tag is kept warm, and since when. It implements mirror.Pins.
+// KeptDigest returns the digest that a keep rule currently keeps warm for tag, and the start time of its warm-up job.
+// It implements mirror.Pins.
 func (p *Pins) KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time) {
 	for _, w := range p.follower.latest().plan.WarmupJobs {
 		if w.Kept && w.Image.Repository == repo && w.Image.Tag == tag {
@@ -149,7 +153,7 @@ func (p *Pins) KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since 
 	return oci.Digest{}, time.Time{}
 }
 
-// IsPinned reports whether d belongs to an image at which a tag of repo is pinned. It implements mirror.Pins.
+// IsPinned reports whether d is part of a pinned image in repo. It implements mirror.Pins.
 func (p *Pins) IsPinned(repo oci.Repository, d oci.Digest) bool {
 	return slices.ContainsFunc(p.KnownPins(), func(pin imageapi.Pin) bool {
 		return pin.Name.Repository == repo && p.isPartOf(pin.Name.Digest, d)
@@ -187,7 +191,8 @@ func (p *Pins) PullFailed(repo oci.Repository, d oci.Digest, err error) {
 	}
 }
 
-// alarms reports a stale plan and recent failed pulls of pinned images. It drops the failures that no longer matter.
+// alarms returns alarms for a stale plan and for recent failed pulls of pinned images. It discards failures that are
+// older than alarmTTL or whose pin has changed.
 func (p *Pins) alarms() (alarms []string) {
 	r := p.follower.latest()
 	if r.err != nil && !r.began.IsZero() && len(r.plan.Pins) > 0 {

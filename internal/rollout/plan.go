@@ -18,7 +18,7 @@ import (
 // An imagePlan is the desired state of the farm's images: pins, warm-up jobs and blocks. It is immutable. Config.File
 // stores it as JSON.
 type imagePlan struct {
-	Hash       []byte                     `json:"hash"` // from the catalog; nil if the content may differ from it
+	Hash       []byte                     `json:"hash"` // catalog's hash; nil if the plan may not match it
 	Pins       map[oci.Image]imageapi.Pin `json:"pins"` // by name without digest
 	WarmupJobs []warmupJob                `json:"warms"`
 	// Imports lists the sorted paths of the hosted repositories that store imported images.
@@ -35,8 +35,8 @@ type warmupJob struct {
 	Platforms []string  `json:"platforms,omitempty"` // if empty, each host uses its own platform
 	Since     time.Time `json:"since"`
 	Until     time.Time `json:"until"`
-	// Automatic indicates that a push triggered the job. Such jobs may use only half of the plan and half of each
-	// cache, so that users who can push cannot crowd out operators' jobs.
+	// Automatic indicates that a push triggered the job. Such jobs may use only half of the plan's size limit and half
+	// of each cache, so that pushes cannot crowd out operators' jobs.
 	Automatic bool `json:"automatic,omitempty"`
 	// Engine indicates that the hosts' engines must pull the image too. At most Parallel of them pull concurrently; 0
 	// means no limit.
@@ -63,13 +63,12 @@ func (w warmupJob) key() string {
 	return fmt.Sprintf("%s%s %x", state.WarmKeys, w.Image.ByDigest(), id[:8])
 }
 
-// store returns the action that writes w under a key.
 func (w warmupJob) store(key string) catalog.Action {
 	raw, _ := json.Marshal(w) //nolint:errchkjson // it has only strings, numbers and times within maxDuration
 	return catalog.SetSetting{Key: key, Value: raw}
 }
 
-// warmupJobsIn decodes the settings whose keys have the prefix keys. It skips those that it cannot decode.
+// warmupJobsIn returns the warm-up jobs stored under the given key prefix. It skips settings that cannot be decoded.
 func warmupJobsIn(v catalog.View, keys string) (jobs []warmupJob) {
 	for s := range v.Settings(keys, "") {
 		if w := (warmupJob{}); json.Unmarshal(s.Value, &w) == nil {
@@ -103,7 +102,6 @@ func parsePlan(from catalog.Plan) *imagePlan {
 	return p
 }
 
-// rememberEarlier populates p.Earlier from the previous plan.
 func (p *imagePlan) rememberEarlier(old *imagePlan) {
 	p.Earlier = map[oci.Image][]oci.Digest{}
 	for tag, pin := range p.Pins {
@@ -124,7 +122,9 @@ func (p *imagePlan) pinnedImages() map[oci.Image]bool {
 	return pinned
 }
 
-// versionsIn returns imageapi.EngineStatus.RunsPins for a host with these running containers.
+// versionsIn computes imageapi.EngineStatus.RunsPins from a host's running containers. The result has an entry for each
+// pin that the host runs in some version, keyed by short digest. The value is true if the host still runs an earlier
+// version.
 func (p *imagePlan) versionsIn(running map[oci.Image]int) map[string]bool {
 	versions, pinned := map[string]bool{}, p.pinnedImages()
 	for tag, pin := range p.Pins {
@@ -140,8 +140,8 @@ func (p *imagePlan) versionsIn(running map[oci.Image]int) map[string]bool {
 	return versions
 }
 
-// withoutExpired returns a plan without the entries that have expired by this host's clock. It returns p itself if none
-// has.
+// withoutExpired returns a copy of p without the entries that have expired according to the local clock. If nothing has
+// expired, it returns p itself.
 func (p *imagePlan) withoutExpired() *imagePlan {
 	rest := &imagePlan{
 		Pins: maps.Clone(p.Pins), WarmupJobs: slices.DeleteFunc(slices.Clone(p.WarmupJobs), func(w warmupJob) bool {
@@ -174,17 +174,18 @@ func (p *imagePlan) hasImports(repo oci.Repository) bool {
 	return found
 }
 
-// isAutomatic reports whether all warm-up jobs of an image, if any, were caused by pushes.
+// isAutomatic reports whether all of an image's warm-up jobs were triggered by pushes. It returns true if the image has
+// no jobs.
 func (p *imagePlan) isAutomatic(image oci.Image) bool {
 	return !slices.ContainsFunc(p.WarmupJobs, func(w warmupJob) bool {
 		return !w.Automatic && w.Image.ByDigest() == image
 	})
 }
 
-// staysWarm reports whether an image stays warm indefinitely.
+// staysWarm reports whether a keep rule applies to image.
 func (p *imagePlan) staysWarm(image oci.Image) bool {
 	return slices.ContainsFunc(p.WarmupJobs, func(w warmupJob) bool { return w.Kept && w.Image.ByDigest() == image })
 }
 
-// expired reports whether until has passed. The zero time never does.
+// expired reports whether until is in the past. The zero time never expires.
 func expired(until time.Time) bool { return !until.IsZero() && time.Now().After(until) }

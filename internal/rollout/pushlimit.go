@@ -16,7 +16,8 @@ const (
 
 var errTooManyPushes = errors.New("too many pushes are waiting to be processed")
 
-// A pushLimiter limits post-push work without letting one repository delay another. The zero value is ready to use.
+// A pushLimiter limits how many pushes are processed concurrently. Each repository has a separate limit, so that a busy
+// repository cannot delay the others. The zero value is ready to use.
 type pushLimiter struct {
 	mu      sync.Mutex
 	pending []*pendingPush // oldest first

@@ -37,7 +37,7 @@ func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found [
 		pin, isPinned := v.Pin(name.ByTag().String())
 		if isPinned && pin.Digest != name.Digest {
 			r.Old, r.Pinned = pin.Digest, true
-		} else if isPinned && r.Kind != imageapi.Hosted { // clients get this digest already
+		} else if isPinned && r.Kind != imageapi.Hosted { // already pinned to this digest
 			continue
 		}
 		if !r.Old.IsZero() && r.Old != name.Digest {
@@ -47,8 +47,8 @@ func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found [
 	return found, nil
 }
 
-// checkReplacements returns imageapi.ErrRefused with a list of all replacements if one of them moves a pinned or
-// hosted tag, and nil otherwise.
+// checkReplacements returns imageapi.ErrRefused if any replacement would move a pinned or hosted tag. The error lists
+// the replacements.
 func checkReplacements(all []imageapi.Replacement) error {
 	var texts []string
 	isProtected := false

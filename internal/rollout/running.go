@@ -10,10 +10,10 @@ import (
 )
 
 const (
-	// runningTTL is how long an image counts as running after a host has reported it. That also keeps it available for
-	// a rollback.
+	// runningTTL is how long an image is considered running after a host last reported it. This also keeps a recently
+	// stopped image available for a rollback.
 	runningTTL = 24 * time.Hour
-	// reportInterval is the interval at which a host reports a running image again, and the leader rewrites its record.
+	// reportInterval is how often hosts report each running image, and how often the leader renews its record.
 	reportInterval = runningTTL / 4
 	// maxRunning limits the running-image records in the catalog. maxReported limits the images per call.
 	maxRunning, maxReported = 4096, 256
@@ -42,8 +42,8 @@ func runningImages(v catalog.View) map[runningImage]time.Time {
 	return all
 }
 
-// renewRunning returns the actions that record images as running on a platform. It skips images whose record is younger
-// than reportInterval, and new ones beyond maxRunning.
+// renewRunning returns the actions that record images as running on a platform. It skips records that were renewed
+// within reportInterval, and adds no new records once there are maxRunning.
 func renewRunning(v catalog.View, images []oci.Image, platform string) (actions []catalog.Action) {
 	all, until := runningImages(v), time.Now().Add(runningTTL)
 	for _, image := range images {

@@ -52,7 +52,6 @@ func callerID(ctx context.Context, claimed string) string {
 	return cmp.Or(certified, claimed)
 }
 
-// withEngine adds the description of this host's engine to r, and returns r.
 func (s *server) withEngine(r *rolloutpb.HostReply, images []oci.Image) *rolloutpb.HostReply {
 	r.Engine = s.dispatcher.describeEngine(images...)
 	r.NoEngine = r.GetEngine().GetName() == "" && !r.GetEngine().GetNoMirror() && !s.parts.HasClients()
@@ -162,7 +161,7 @@ func (s *server) RemoveCached(
 	if err != nil {
 		return nil, err
 	}
-	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil { // a stale warm-up job would fetch the image again
+	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil { // drop stale jobs that would refetch the image
 		return nil, err
 	}
 	return &rolloutpb.RemoveCachedReply{}, s.cache.remove(ctx, image, digests)
@@ -217,7 +216,7 @@ func (s *server) Running(ctx context.Context, q *rolloutpb.RunningRequest) (*rol
 	if err != nil {
 		return nil, err
 	}
-	// Most hosts report what others have already reported.
+	// Avoid a Raft write in the common case where another host has already reported the same images.
 	return &rolloutpb.RunningReply{}, s.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action {
 		return renewRunning(v, images, q.GetPlatform())
 	})

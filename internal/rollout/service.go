@@ -19,14 +19,15 @@ import (
 const (
 	// retryInterval replaces Config.PollInterval while the catalog is unavailable.
 	retryInterval = 2 * time.Second
-	// retryIntervalPerMember replaces retryInterval in a large farm, so that idle nodes do not overload servers during
-	// an election.
+	// retryIntervalPerMember scales the retry interval with the size of the farm, so that idle nodes do not overload
+	// the servers during an election.
 	retryIntervalPerMember = 5 * time.Millisecond
-	// announcedPlanTTL is how long a node trusts gossip that the plan is unchanged. Any member can forge gossip.
+	// announcedPlanTTL is how long a node may skip reading the plan while gossip indicates that it is unchanged. The
+	// time is limited because any member can forge gossip.
 	announcedPlanTTL = time.Hour
 )
 
-// A Service makes this node follow the plan. It connects the parts of this package and runs their background work.
+// A Service applies the plan on this node. It wires together this package's components and runs their background work.
 type Service struct {
 	*env
 	*Pins
@@ -99,7 +100,8 @@ func (s *Service) planChanged(old, now *imagePlan) {
 		known := slices.ContainsFunc(old.WarmupJobs, func(o warmupJob) bool {
 			return o.Image == w.Image && o.Since.Equal(w.Since)
 		})
-		// When a kept tag moves, hosts still run the previous digest, which pin and rollback need to know.
+		// Do not expire a tag just because its keep rule moved to a new digest. Hosts still run the previous digest,
+		// and the pin and rollback commands need to look it up.
 		followed := w.Kept && slices.ContainsFunc(old.WarmupJobs, func(o warmupJob) bool {
 			return o.Image.ByTag() == w.Image.ByTag()
 		})
@@ -115,13 +117,13 @@ func (s *Service) planChanged(old, now *imagePlan) {
 	}
 	for name, pin := range now.Pins {
 		isNew := old.Pins[name].Name != pin.Name || old.Pins[name].Held
-		if isNew && !pin.Held { // a deployment that fails must not move the tag
+		if isNew && !pin.Held { // skip holds, because the deployment may still fail
 			s.parts.Images.ExpireTag(pin.Name, time.Now())
 		}
 	}
 }
 
-// maxPlanAge returns how old this node's copy of the plan may become while no client requests a tag.
+// maxPlanAge returns the age at which the background loop refreshes this node's copy of the plan.
 func (s *Service) maxPlanAge() time.Duration {
 	if r := s.follower.latest(); r.succeeded() && s.parts.Catalog.AnnouncesPlan(r.plan.Hash) {
 		return announcedPlanTTL

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// A signal is a condition variable whose waits have a timeout and a context.
+// A signal is like a condition variable, but supports timeouts and context cancellation.
 type signal struct {
 	mu   sync.Mutex
 	next chan struct{} // closed by the next broadcast
@@ -14,7 +14,6 @@ type signal struct {
 
 func newSignal() *signal { return &signal{next: make(chan struct{})} }
 
-// broadcast wakes all waiters to recheck their conditions.
 func (s *signal) broadcast() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -22,8 +21,8 @@ func (s *signal) broadcast() {
 	s.next = make(chan struct{})
 }
 
-// await calls isDone now and after each broadcast, and returns true as soon as isDone does. It returns false after the
-// timeout, or when ctx is done.
+// await blocks until isDone returns true, checking it immediately and after each broadcast. It returns false if the
+// timeout expires or ctx is done first.
 func (s *signal) await(ctx context.Context, timeout time.Duration, isDone func() bool) bool {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

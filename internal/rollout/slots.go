@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// slotLease is how long a slot lasts without a renewal, and so how long a dead host can delay the others.
+	// slotLease is how long a slot remains valid without renewal. It bounds how long a dead host can delay other hosts.
 	slotLease = 30 * time.Second
 	// slotWait is how long one call waits for a slot.
 	slotWait = 15 * time.Second
@@ -24,9 +24,9 @@ const (
 	pullErrorGrace = 3 * time.Second
 )
 
-// slots is the semaphore that limits how many engines unpack images concurrently. The catalog leader keeps it in
-// memory. Because a new leader learns the holders only from their renewals, the limit can be exceeded once after an
-// election.
+// slots is a farm-wide semaphore that limits how many engines unpack images concurrently. It exists only in the catalog
+// leader's memory. A new leader has no record of existing slots until they are renewed, so it may grant too many slots
+// just after an election.
 type slots struct {
 	released *signal
 
@@ -64,8 +64,8 @@ func (s *slots) release(node string) {
 	s.released.broadcast()
 }
 
-// A scheduler decides when this host's engine pulls an image: one image at a time, and only with a slot from the leader
-// if the warm-up job has a limit.
+// A scheduler decides when this host's engine pulls an image. It allows one pull at a time. If the warm-up job limits
+// parallelism, the scheduler first acquires a slot from the leader.
 type scheduler struct {
 	*env
 	dispatcher *Dispatcher
@@ -79,8 +79,8 @@ type retry struct {
 	since time.Time // start of the warm-up job; a new job resets the backoff
 }
 
-// run lets the engine pull the images that it lacks, one at a time and with a backoff for each image. It blocks until
-// ctx is done.
+// run schedules pulls for the images that the engine is missing, until ctx is done. Failed pulls are retried with a
+// separate backoff for each image.
 func (s *scheduler) run(ctx context.Context) {
 	retries := map[oci.Image]retry{}
 	var next warmupJob
@@ -137,8 +137,9 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 	}
 }
 
-// acquireSlot blocks until the leader gives this node one of limit slots. It gives up with an error when isUnneeded
-// returns true. The slot is renewed until the caller calls release.
+// acquireSlot blocks until the leader grants this node a slot. limit is the total number of slots. If isUnneeded
+// returns true while waiting, acquireSlot returns an error. The slot is renewed in the background until release is
+// called.
 func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func() bool) (release func(), err error) {
 	request := func(ctx context.Context, action rolloutpb.SlotRequest_Action) (acquired bool, _ error) {
 		q := &rolloutpb.SlotRequest{Action: action, Limit: int64(limit), Node: s.parts.Members.Self().ID}
@@ -153,7 +154,7 @@ func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func(
 			return nil, err
 		}
 	}
-	// Errors are ignored from here on, because a lost renewal or release matters only for the length of one lease.
+	// Ignore errors from renewing or releasing the slot. Their effect lasts for at most one lease period.
 	holding, stop := context.WithCancel(ctx)
 	var renewals sync.WaitGroup
 	renewals.Go(func() {

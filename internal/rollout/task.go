@@ -20,7 +20,7 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// A target is an image that this node must have. Goals are comparable.
+// A target describes an image that this node must store. Targets are comparable, so they can be map keys.
 type target struct {
 	image     oci.Image // without a tag
 	platforms string    // comma-separated
@@ -31,15 +31,15 @@ type target struct {
 	attestations bool
 }
 
-// isKept reports whether the goal is a server's copy of a pinned or running image for the whole farm.
+// isKept reports whether g is a pinned or running image whose layers this server stores on behalf of the farm.
 func (g target) isKept() bool { return g.layers && (g.pinned || g.running) }
 
 func (g target) platformList() []string { return strings.Split(g.platforms, ",") }
 
-// A task fetches and maintains the content for one goal while that goal is in the plan.
+// A task fetches a target's content and keeps it on disk for as long as the plan requires it.
 type task struct {
 	target  target
-	removed chan struct{} // closed when the plan no longer has the goal
+	removed chan struct{} // closed when the plan no longer requires the target
 	retry   chan struct{} // signals that an operator requested an immediate retry
 
 	mu      sync.Mutex
@@ -47,7 +47,6 @@ type task struct {
 	current taskState
 }
 
-// A taskState is the progress of a task.
 type taskState struct {
 	content  content // from the manifests read so far
 	reserved bool    // cache space is reserved; false after a failed attempt
@@ -82,11 +81,11 @@ func (t *task) update(f func(*taskState)) {
 	f(&t.current)
 }
 
-// runTask fetches the image of t. It retries after errors, and fetches again if a part of the image is lost. It blocks
-// until the task's goal is removed from the plan or ctx is done.
+// runTask fetches t's image. It retries after errors, and fetches the image again if any part of it is lost. It blocks
+// until t is removed or ctx is done.
 func (wr *Warmer) runTask(ctx context.Context, t *task) {
 	retry := &backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: wr.cfg.PollInterval}
-	if t.target.running || t.target.attestations { // these may never become available
+	if t.target.running || t.target.attestations { // content may be permanently unavailable
 		retry.MaxInterval *= 60
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -113,8 +112,8 @@ func (wr *Warmer) runTask(ctx context.Context, t *task) {
 	work.Wait()
 }
 
-// attempt fetches the missing parts of the task's image, records the result in t, and reports whether it succeeded. It
-// logs only the first of consecutive errors.
+// attempt fetches the missing parts of the task's image, records the result in t, and reports whether it succeeded. If
+// several attempts fail in a row, only the first error is logged.
 func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	fetch := wr.fetchImage
 	if t.target.attestations {
@@ -142,13 +141,13 @@ func (wr *Warmer) fetchImage(ctx context.Context, t *task) error {
 	return wr.fetchContent(ctx, t, c)
 }
 
-// fetchContent makes c the content of t, and fetches its blobs if the goal includes them.
+// fetchContent reserves space for c and, if t's target includes layers, fetches the blobs.
 func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	if err := wr.reserve(t, c); err != nil {
 		return err
 	}
 	if c.attested {
-		chans.Notify(wr.wake) // update adds a task for the attestations
+		chans.Notify(wr.wake) // trigger creation of the attestations task
 	}
 	if !t.target.layers {
 		return nil
@@ -160,7 +159,7 @@ func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	return nil
 }
 
-// fetchedManifests returns a function that fetches a manifest of repo to this node's disk.
+// fetchedManifests returns a manifestReader that fetches manifests from repo and stores them on this node.
 func (wr *Warmer) fetchedManifests(ctx context.Context, repo oci.Repository) manifestReader {
 	return func(d oci.Digest) (string, []byte, error) {
 		mediaType, raw, err := wr.parts.Images.Manifest(ctx, repo, d)
@@ -171,8 +170,8 @@ func (wr *Warmer) fetchedManifests(ctx context.Context, repo oci.Repository) man
 	}
 }
 
-// fetchManifests stores the manifests of a goal on this node, and returns their content. A pinned image need not have
-// this host's platform.
+// fetchManifests fetches and stores g's manifests, and returns the content that they list. For a pinned image, a
+// missing platform is not an error.
 func (wr *Warmer) fetchManifests(ctx context.Context, g target) (content, error) {
 	repo := g.image.Repository
 	if err := wr.allow(ctx, g); err != nil {
@@ -208,8 +207,9 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error 
 	return checkConfigPlatform(raw, g.platformList())
 }
 
-// allow returns nil if this node may fetch g's image. Any agent can claim to be running an image, so such a claim must
-// not cause private content to be fetched with the farm's credentials (P12).
+// allow returns an error if this node may not fetch g's image. A running image is allowed only if it is public or has
+// already been pulled through the farm. Otherwise, any agent could claim to run a private image and have it fetched
+// with the farm's credentials (P12).
 func (wr *Warmer) allow(ctx context.Context, g target) error {
 	images, repo, d := wr.parts.Images, g.image.Repository, g.image.Digest
 	if !g.running {
@@ -236,7 +236,8 @@ func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c conte
 	return nil
 }
 
-// checkStored returns an error with the store's alarm if a blob that was just fetched is not on disk.
+// checkStored verifies that a blob that was just fetched is on disk. If it is not, the error includes the store's alarm
+// message.
 func (wr *Warmer) checkStored(d oci.Digest) error {
 	if _, err := wr.parts.Store.Stat(d); err != nil {
 		return fmt.Errorf("cannot store the image because there is not enough space, or the disk is failing: %s",
@@ -245,8 +246,8 @@ func (wr *Warmer) checkStored(d oci.Digest) error {
 	return nil
 }
 
-// reserve makes c the content of t and protects it from eviction. It returns errNoSpace if the cache has no space for
-// the layers.
+// reserve records c as t's content and protects it from eviction. It returns errNoSpace if the layers do not fit in the
+// cache.
 func (wr *Warmer) reserve(t *task, c content) (err error) {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
@@ -262,15 +263,15 @@ func (wr *Warmer) reserve(t *task, c content) (err error) {
 		err = wr.checkKeptSpace(t.target, c.sizes)
 	}
 	if err != nil && automatic {
-		c = content{} // otherwise the layers that clients pull would be protected
+		c = content{} // do not protect layers that clients pull later
 	}
 	t.update(func(s *taskState) { s.content, s.reserved = c, t.target.layers && err == nil })
 	wr.protect()
 	return err
 }
 
-// checkKeptSpace returns errNoSpace if a goal's blobs, hosted blobs and other kept images together would exceed
-// Config.MaxKept. Running images may use only half of the space, to leave room for pins.
+// checkKeptSpace returns errNoSpace if keeping the wanted blobs would exceed Config.MaxKept. Hosted blobs and other
+// kept images count toward the limit. Running images may use only half of the space, to leave room for pins.
 func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
 	if wr.cfg.MaxKept == 0 {
 		return nil
@@ -296,8 +297,8 @@ func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
 	return checkFits(missing, free, "the hosted.max_size limit leaves only %s for images that are pinned or in use")
 }
 
-// checkSpace returns errNoSpace if the wanted blobs that are still missing do not fit into capacity bytes, together
-// with the blobs of all tasks. wanted maps digests to sizes.
+// checkSpace returns errNoSpace if there is no room for the wanted blobs, given as a map from digest to size. The
+// available space is capacity, in bytes, minus the space that existing tasks use or have reserved.
 func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error {
 	sizes := maps.Clone(wanted)
 	for _, t := range wr.currentTasks() {
@@ -316,7 +317,7 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 		} else if err != nil {
 			free -= size
 		} else if !info.Hosted {
-			free -= info.Size // the manifest's size is untrusted
+			free -= info.Size // use the actual size; the manifest is untrusted
 		}
 	}
 	return checkFits(missing, free,
@@ -371,10 +372,10 @@ func layerError(repo oci.Repository, d oci.Digest, err error) error {
 	return fmt.Errorf("layer %s: %w", d, err)
 }
 
-// isFinal reports whether the image itself causes err, so that a retry would fail in the same way.
+// isFinal reports whether err is a permanent error caused by the image itself, so that retrying cannot help.
 func isFinal(err error) bool { return errors.Is(err, errNoLayer) || errors.Is(err, errNoPlatform) }
 
-// progress returns how much of the images of tasks is on this node's disk now.
+// progress returns the combined download progress of the given tasks, based on what is currently on disk.
 func (wr *Warmer) progress(tasks ...*task) *rolloutpb.HostReply {
 	h, sizes := &rolloutpb.HostReply{Ready: true}, map[oci.Digest]int64{}
 	for _, t := range tasks {

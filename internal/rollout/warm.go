@@ -11,8 +11,8 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// Warm makes q.Hosts fetch q.Images and keep them for q.Seconds. It resolves tags at the upstream. It returns as soon
-// as the hosts have started; pass the names in the result to Progress.
+// Warm tells q.Hosts to fetch q.Images and keep them cached for q.Seconds. Tags are resolved against the upstream. Warm
+// returns as soon as the hosts have started. To monitor them, pass the image names from the result to Progress.
 //
 // The hosts first check their free space. If fewer than q.Percent of them can store the images, Warm changes nothing
 // and Result.Started is false. If q.Hold is set, the tags are held at their old digests before any layer is fetched;
@@ -44,7 +44,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		}
 	}
 	checked := o.invokeHosts(ctx, hosts, callCheck, images, q.Platforms, q.Engine)
-	// A host that does not respond still counts: it either comes back soon, or gossip declares it gone.
+	// Assume that unresponsive hosts can store the images. They will either recover soon or be declared dead by gossip.
 	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool {
 		return h.Error != "" && h.Error != errNoResponse.Error()
 	}))
@@ -53,7 +53,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	}
 	if q.Hold {
 		defer func() {
-			if err != nil || ctx.Err() != nil { // the caller cannot release holds that it never learns about
+			if err != nil || ctx.Err() != nil { // the caller will get no result, so release the holds here
 				_ = o.release(context.WithoutCancel(ctx), images)
 			}
 		}()
@@ -68,8 +68,8 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	}
 	jobs := slices.Clone(images)
 	for i := range jobs {
-		// A tagged job updates the tag's last known digest, which is correct only if the digest came from the upstream
-		// and no switch is pending.
+		// If a job has a tag, hosts record its digest as the tag's latest value. Drop the tag if the digest did not
+		// come from the upstream, or if the tag is being held at its old digest.
 		if !requested[i].Digest.IsZero() || q.Hold {
 			jobs[i].Tag = ""
 		}
@@ -103,9 +103,9 @@ func checkEngineOptions(q imageapi.Request) error {
 	return err
 }
 
-// Progress returns the progress of the hosts after Warm. q.Images must be the names in the result of Warm, and q.Hosts
-// and q.Platforms the same as in its request. Progress needs no quorum. It returns oci.ErrNotFound if the images are no
-// longer warm.
+// Progress reports each host's progress after a call to Warm. q.Images must contain the names that Warm returned, and
+// q.Hosts and q.Platforms must match the original request. Progress does not require a quorum. It returns
+// oci.ErrNotFound if the warm-up job no longer exists.
 func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, err := o.parse(ctx, q)
 	if err = errors.Join(err, o.checkServer()); err != nil {
@@ -124,9 +124,11 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 	return out, fmt.Errorf("look up %s in the list of warm images: %w", images[0], oci.ErrNotFound)
 }
 
-// invokeHosts sends Check or Progress to the selected hosts and returns their replies in Result.Hosts. Offline members
-// and, if engine is set, servers without a known engine must not delay a deployment. They are reported in Result.Failed
-// instead, unless the selector lists them by name or ID.
+// invokeHosts sends Check or Progress to the selected hosts and returns their replies in Result.Hosts.
+//
+// Offline members are listed in Result.Failed instead, so that they do not delay a deployment. If engine is set, the
+// same applies to servers that have no known container engine. Hosts that the selector lists by name or ID always
+// appear in Result.Hosts.
 func (o *Operator) invokeHosts(
 	ctx context.Context, hosts selector, c call[*rolloutpb.HostRequest, *rolloutpb.HostReply],
 	images []oci.Image, platforms []string, engine bool,

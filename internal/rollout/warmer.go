@@ -20,9 +20,9 @@ import (
 // maxFetches is how many blobs a node fetches for the plan concurrently.
 const maxFetches = 16
 
-// A Warmer fetches the images that the plan requires on this node, and protects them from eviction. On a server these
-// include pinned images and images that containers run, so that a new host gets them even when the upstream is down or
-// has deleted them.
+// A Warmer fetches the images that the plan requires on this node, and protects them from eviction. On a server, it
+// also keeps pinned images and images that are running anywhere in the farm. New hosts can then pull those images even
+// if the upstream is down or has deleted them.
 type Warmer struct {
 	*env
 	pins     *Pins
@@ -66,9 +66,9 @@ func (wr *Warmer) targets(p *imagePlan, self member.Member) map[target]bool {
 	return targets
 }
 
-// serverTargets returns the goals that this server has on behalf of the farm: the manifests of all pinned and running
-// images, and the layers of those that hash to it. A pinned image is kept for this server's platform and for every
-// platform on which containers are known to run.
+// serverTargets returns the targets that this server stores on behalf of the farm. Every server stores the manifests of
+// all pinned and running images, but only a subset of servers stores each image's layers; see keepers. Pinned images
+// are stored for this server's platform and for every platform that has running containers.
 func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 	var all []target
 	platforms := map[string]bool{wr.cfg.Platform: true}
@@ -83,7 +83,7 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 			all = append(all, target{image: pin.Name.ByDigest(), platforms: platform, pinned: true})
 		}
 	}
-	all = slices.DeleteFunc(all, func(g target) bool { // hosted and imported blobs have replicas
+	all = slices.DeleteFunc(all, func(g target) bool { // hosted and imported blobs are already replicated
 		_, isImported := v.Manifest(wr.parts.Hosted.StorageOf(g.image.Repository).Path, g.image.Digest)
 		return isImported || wr.parts.Hosted.Hosts(g.image.Repository)
 	})
@@ -112,7 +112,6 @@ func keepers(image oci.Digest, servers []string, n int) []string {
 	return sorted[:min(n, len(sorted))]
 }
 
-// warmTarget returns this node's goal for a warm-up job.
 func (wr *Warmer) warmTarget(image oci.Image, platforms []string) target {
 	return target{
 		image: image.ByDigest(), platforms: cmp.Or(strings.Join(platforms, ","), wr.cfg.Platform),
@@ -120,13 +119,13 @@ func (wr *Warmer) warmTarget(image oci.Image, platforms []string) target {
 	}
 }
 
-// pinTarget returns the goal that every node has for a pinned image.
+// pinTarget returns the manifest-only target that every node uses for a pinned image.
 func (wr *Warmer) pinTarget(image oci.Image) target {
 	return target{image: image.ByDigest(), platforms: wr.cfg.Platform, pinned: true}
 }
 
-// update creates tasks for new goals in the latest plan and stops obsolete tasks. It returns all current tasks, which
-// Service.Run starts.
+// update creates tasks for new targets in the latest plan and stops obsolete tasks. It returns all current tasks.
+// Service.Run is responsible for starting them.
 func (wr *Warmer) update() map[target]*task {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
@@ -187,8 +186,8 @@ func (wr *Warmer) protect() {
 	wr.parts.Store.Keep(kept)
 }
 
-// check returns nil if this node can fetch the manifests of the images and has space for their layers. It also retries
-// the tasks of these images, because the operator may have repaired them.
+// check verifies that this node can fetch the images' manifests and has space for their layers. It also triggers an
+// immediate retry of existing tasks for the images, in case the operator has fixed the cause of an earlier failure.
 func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []string) error {
 	sizes := map[oci.Digest]int64{}
 	for _, image := range images {
@@ -230,8 +229,8 @@ func (wr *Warmer) tasksOf(ctx context.Context, images []oci.Image, platforms []s
 	return tasks, nil
 }
 
-// sync updates the tasks to the latest plan, saves that plan to disk, and fetches the manifests of those images that
-// are pinned.
+// sync updates the tasks to match the latest plan and saves the plan to disk. It also fetches the manifests for any of
+// the given images that are pinned.
 func (wr *Warmer) sync(ctx context.Context, images []oci.Image) error {
 	tasks := wr.update()
 	errs := []error{wr.parts.Store.UnlessDiskHangs(wr.follower.save)}
@@ -276,12 +275,12 @@ func (wr *Warmer) FetchAlarms() (alarms []string) {
 		if err == nil || g.attestations {
 			continue
 		}
-		if g.pinned && !errors.Is(err, errNoSpace) { // see Unkept
+		if g.pinned && !errors.Is(err, errNoSpace) { // Unkept reports errNoSpace
 			alarms = append(alarms,
 				fmt.Sprintf("the pinned image %s cannot be fetched or stored", imageapi.ShortDigest(g.image)))
 		}
 		staysWarm := !g.pinned && !g.running && p.staysWarm(g.image)
-		if staysWarm && !errors.Is(err, errNoPlatform) { // a farm may have hosts of several platforms
+		if staysWarm && !errors.Is(err, errNoPlatform) { // the image may be meant for other platforms
 			alarms = append(alarms,
 				fmt.Sprintf("the image %s should be kept warm, but cannot be fetched or stored",
 					imageapi.ShortDigest(g.image)))

@@ -15,11 +15,11 @@ import (
 // maxWatched limits the blobs in one call of Watch.
 const maxWatched = 1024
 
-// Layers returns the layers of an image, for the platforms whose manifests are in the farm. It queries no upstream. It
-// returns oci.ErrTooLarge for more than maxWatched blobs.
+// Layers returns an image's layers for every platform whose manifest is stored in the farm. It does not query the
+// upstream. It returns oci.ErrTooLarge if the image has more than maxWatched blobs.
 func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error) {
 	parts, s := o.parts, imageapi.Swarm{Image: image}
-	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // missing platforms are normal
+	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // some platforms may not be cached
 		if mediaType, raw, err := parts.Store.PeekManifest(d); err == nil {
 			return mediaType, raw, nil
 		}
@@ -47,8 +47,8 @@ func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm,
 	return s, nil
 }
 
-// Watch queries all members for their progress with the layers in s, and returns s with their reports. The report of a
-// member that does not respond has only an Error.
+// Watch asks all members for their download progress on the layers in s, and returns a copy of s that contains their
+// reports. If a member does not respond, its report contains only an error.
 func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
 	q := &rolloutpb.WatchRequest{Image: s.Image.String()}
 	for _, l := range s.Layers {

@@ -11,7 +11,6 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// parseAll applies parse to each string, stopping at the first error.
 func parseAll[T any](all []string, parse func(string) (T, error)) (values []T, _ error) {
 	for _, text := range all {
 		v, err := parse(text)
@@ -78,7 +77,6 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	}, errors.Join(imagesErr, pinsErr, endedErr, blockErr)
 }
 
-// decodeBlock returns the block in a message, or the zero Block for nil.
 func decodeBlock(b *rolloutpb.Block) (imageapi.Block, error) {
 	if b == nil {
 		return imageapi.Block{}, nil
@@ -101,7 +99,7 @@ type imageRequest interface {
 	GetDigests() []string
 }
 
-// decodeImageRequest returns the image and the digests in q. parse decides whether the image may be missing.
+// decodeImageRequest returns the image and digests in q. Pass parseOptional as parse if the image is optional.
 func decodeImageRequest(q imageRequest, parse func(string) (oci.Image, error)) (oci.Image, []oci.Digest, error) {
 	image, imageErr := parse(q.GetImage())
 	digests, digestsErr := parseAll(q.GetDigests(), oci.ParseDigest)
@@ -180,7 +178,7 @@ func decodeHost(o outcome[*rolloutpb.HostReply]) imageapi.Host {
 
 func decodeKeepRules(from []*rolloutpb.ListHostedReply_Keep) (keepRules []imageapi.Keep) {
 	for _, k := range from {
-		digest, _ := oci.ParseDigest(k.GetDigest()) // zero for none
+		digest, _ := oci.ParseDigest(k.GetDigest()) // zero if the rule is unresolved
 		keepRules = append(keepRules, imageapi.Keep{
 			Name: k.GetName(), Digest: digest, Hosts: k.GetHosts(), Engine: k.GetEngine(),
 			Configured: k.GetConfigured(), Error: k.GetError(),

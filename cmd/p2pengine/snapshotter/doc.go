@@ -1,20 +1,22 @@
-// Package snapshotter is a containerd snapshotter that mounts unpacked layers (ADR 37).
+// Package snapshotter implements a containerd snapshotter that mounts layers already unpacked by the farm's servers
+// (ADR 37).
 //
 // [Snapshotter] extends containerd's overlay snapshotter. When an engine prepares a snapshot for a layer, the
-// snapshotter requests the unpacked form from its [Node]. If it arrives and passes verification, it becomes the
-// snapshot and the engine skips the layer. Otherwise, the engine unpacks the layer as usual. Start reading at [Open]
-// and [Snapshotter.Prepare].
+// snapshotter requests the unpacked layer from the local [Node], verifies it, and mounts it as the snapshot. The engine
+// then skips that layer. If any step fails, the engine unpacks the layer as usual. Start reading at [Open] and
+// [Snapshotter.Prepare].
 //
-// An unpacked layer is trusted only in the farm whose servers produced it. After the tokens change, new snapshots
-// cannot use the layer until the new farm has verified it.
+// An unpacked layer is trusted only in the farm whose servers produced it. Replacing the tokens creates a new farm,
+// which must verify the layer before new snapshots can use it.
 //
-// Each snapshot keeps its state in its own directory, so that containerd's garbage collector removes both together:
+// All state for a snapshot is stored in the snapshot's directory, so containerd's garbage collector removes it along
+// with the snapshot:
 //
-//	snapshots/ID/layer.erofs     the unpacked layer, complete and verified: a hard link to the node's file, or a copy
-//	snapshots/ID/fs              its mount point
-//	snapshots/ID/farm.json       the farm that vouches for it
-//	snapshots/ID/pending         the snapshot was committed before its layer had arrived
-//	snapshots/ID/links.json      the inode numbers of its hard links
+//	snapshots/ID/layer.erofs     the verified unpacked layer (a hard link to the node's file, or a copy)
+//	snapshots/ID/fs              the layer's mount point
+//	snapshots/ID/farm.json       the farm that produced or verified the layer
+//	snapshots/ID/pending         present if the snapshot was committed before the download finished
+//	snapshots/ID/links.json      the inode numbers of the layer's hard-linked files
 //
 // The package requires Linux and root privileges.
 package snapshotter
@@ -51,8 +53,8 @@ type Config struct {
 // Values for Config.InodeNumbers. When layers are on different file systems, overlayfs cannot provide inode numbers
 // that are both stable and small.
 const (
-	StableInodes = "stable" // xino=on: a directory keeps its number, but numbers need 64 bits
-	SmallInodes  = "small"  // a directory gets a new number when the kernel drops it from its cache
+	StableInodes = "stable" // directory inode numbers never change, but need 64 bits (xino=on)
+	SmallInodes  = "small"  // a directory's inode number changes when the kernel evicts it from its cache
 )
 
 // purgedName is the marker file that Purge creates to tell the running p2pengine that fast start is being disabled.

@@ -20,12 +20,12 @@ import (
 )
 
 const (
-	// responseTimeout is how long a pull waits for a hung node to respond.
+	// responseTimeout is how long to wait for the node to respond to a layer request.
 	responseTimeout = 5 * time.Second
-	// stallTimeout aborts a download that receives no bytes.
+	// stallTimeout is how long a download may go without receiving data before it is aborted.
 	stallTimeout = 30 * time.Second
-	// prefetchTTL is how long prefetched layers are kept after the last step of their pull, because containerd does
-	// not report the end of a pull.
+	// prefetchTTL is how long an unclaimed prefetched layer is kept after its pull was last active. A timeout is needed
+	// because containerd does not report when a pull finishes.
 	prefetchTTL = 2 * time.Minute
 )
 
@@ -35,13 +35,13 @@ var (
 	errStopping         = errors.New("p2pengine is shutting down")
 )
 
-// downloads fetches unpacked layers from the node. An image's layers are fetched concurrently.
+// downloads manages concurrent downloads of unpacked layers from the node.
 type downloads struct {
 	dir     string
-	nodeDir string // see Config
+	nodeDir string // see Config.NodeDir
 	node    Node
-	// onOpen, if not nil, runs concurrently with each download once the node confirms that the unpacked layer
-	// exists.
+	// onOpen, if not nil, is called once per download, after the node confirms that the unpacked layer exists. It runs
+	// concurrently with the download.
 	onOpen func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer)
 	tasks  sync.WaitGroup
 
@@ -52,7 +52,8 @@ type downloads struct {
 	stopped bool
 }
 
-// A download fetches one unpacked layer. It is owned by downloads.waiting until a caller claims it with take.
+// A download fetches one unpacked layer. A prefetched download stays in downloads.waiting until it is claimed or
+// expires.
 type download struct {
 	manager *downloads
 	image   string
@@ -63,18 +64,19 @@ type download struct {
 	onOpenTasks sync.WaitGroup
 	onOpenOnce  sync.Once
 
-	// These are set before done is closed.
+	// The following fields are set before done is closed.
 	layer   p2pengineapi.Layer
 	path    string // the verified and synced file
 	err     error
-	linkErr error // nil for a hard link
+	linkErr error // why the file was copied instead of hard-linked, or nil
 }
 
 func newDownloads(dir string, node Node) *downloads {
 	return &downloads{dir: dir, node: node, all: map[*download]bool{}, waiting: map[p2pengineapi.LayerQuery]*download{}}
 }
 
-// claim claims a layer's download, starting it if it was not prefetched. The caller must call discard.
+// claim returns the download for q, starting a new one if the layer was not prefetched. The caller takes ownership of
+// the download and must call its discard method.
 func (ds *downloads) claim(ctx context.Context, q p2pengineapi.LayerQuery) *download {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
@@ -107,8 +109,8 @@ func (ds *downloads) prefetch(ctx context.Context, q p2pengineapi.LayerQuery) {
 	ds.waiting[q] = d
 }
 
-// release removes d from ds.waiting if it is abandoned, and reports whether it did. A prefetch is not abandoned while a
-// pull is still processing another layer of the same image.
+// release is called when the prefetch d expires. It removes d from ds.waiting and reports whether it did so. If a pull
+// is still processing another layer of the same image, release restarts the expiry timer instead.
 func (ds *downloads) release(q p2pengineapi.LayerQuery, d *download) bool {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
@@ -167,7 +169,7 @@ func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
 	defer source.close()
 	layer, err := d.awaitFile(ctx, q)
 	if err != nil && !errors.Is(err, errNoFile) {
-		return err // a copy would fail too, after the same wait
+		return err // do not fall back to copying, which would fail the same way
 	}
 	path := filepath.Join(d.manager.dir, "layer-"+rand.Text())
 	if err == nil {
@@ -181,7 +183,7 @@ func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
 	return nil
 }
 
-// open requests the layer, and starts downloads.onOpen after the first response.
+// open requests the layer from the node. The first successful request also starts the onOpen callback.
 func (d *download) open(ctx context.Context, q p2pengineapi.LayerQuery) (p2pengineapi.Layer, io.ReadCloser, error) {
 	layer, body, err := openLayer(ctx, d.manager.node, q)
 	if err == nil && d.manager.onOpen != nil {
@@ -200,7 +202,7 @@ func (d *download) awaitFile(ctx context.Context, q p2pengineapi.LayerQuery) (p2
 	}
 	defer func() { _ = body.Close() }()
 	_, err = io.Copy(io.Discard, body)
-	if errors.Is(err, io.ErrUnexpectedEOF) { // a node with a full cache disk can still stream the layer
+	if errors.Is(err, io.ErrUnexpectedEOF) { // the node's disk may be full, but streaming can still work
 		return layer, errNoFile
 	}
 	return layer, err
@@ -219,7 +221,7 @@ func (d *download) copy(ctx context.Context, q p2pengineapi.LayerQuery) error {
 	}
 	d.layer, d.path = layer, f.Name()
 	if err := errors.Join(copyVerified(f, body, layer), f.Close()); err != nil {
-		_ = os.Remove(d.path) // the engine may need the space now
+		_ = os.Remove(d.path) // free the space now, so that the engine can unpack the layer itself
 		return err
 	}
 	return nil
@@ -264,8 +266,8 @@ func (d *download) discard() {
 	delete(d.manager.all, d)
 }
 
-// openLayer requests a layer from the node, and returns its description and its body. It fails if the node does not
-// respond within responseTimeout, and a read of the body fails if it stalls for stallTimeout.
+// openLayer requests a layer from the node and returns its metadata and contents. It fails if the node does not respond
+// within responseTimeout. Reads from the returned body fail if no data arrives for stallTimeout.
 func openLayer(ctx context.Context, node Node, q p2pengineapi.LayerQuery) (p2pengineapi.Layer, io.ReadCloser, error) {
 	var meter progress.Meter
 	meter.Record()

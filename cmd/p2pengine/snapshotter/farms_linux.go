@@ -16,10 +16,10 @@ import (
 )
 
 const (
-	// farmTimeout is how long a new container waits for a hung node.
+	// farmTimeout limits how long a container's start is delayed if the node does not respond with its farm ID.
 	farmTimeout = 2 * time.Second
-	// A new farm needs time to unpack a layer before confirming it, so poll every confirmPollInterval for up to
-	// confirmTimeout.
+	// A new farm must unpack a layer before it can confirm the layer. confirmAll polls every confirmPollInterval and
+	// gives up after confirmTimeout.
 	confirmTimeout, confirmPollInterval = time.Minute, 500 * time.Millisecond
 )
 
@@ -27,7 +27,8 @@ const removeAdvice = "remove all containers and images that use the layer"
 
 var errLayerMismatch = errors.New("the layer differs from this farm's copy and may be forged: " + removeAdvice)
 
-// A record holds a server's description of a mounted layer, including its farm. It is the content of farm.json.
+// A record is the content of farm.json. It holds the request for a mounted layer and the metadata returned for it,
+// including the farm that produced the layer.
 type record struct {
 	Query p2pengineapi.LayerQuery `json:"query"`
 	Layer p2pengineapi.Layer      `json:"layer"`
@@ -49,13 +50,14 @@ func readRecord(dir string) (r record, err error) {
 	return r, err
 }
 
-// A farmCheck ensures that a layer forged by a compromised server does not survive a change of tokens.
+// A farmCheck ensures that new snapshots cannot use a layer forged by a compromised server once the farm's tokens have
+// been replaced. Unpacking is deterministic, so the new farm can confirm a genuine layer by unpacking it again.
 //
-// The check runs when a snapshot is created on top of the layer, because containerd reuses existing layers by chain ID
-// without calling Prepare and cannot be forced to unpack them again. Unpacking is deterministic, so a new farm can
-// confirm a genuine layer.
+// The check runs whenever a snapshot is created on top of the layer. Checking only when the layer is pulled would not
+// be enough, because containerd reuses existing layers by chain ID without calling Prepare, and cannot be forced to
+// unpack them again.
 type farmCheck struct {
-	file string // caches the farm that the node last reported
+	file string // path of the file that caches the node's last known farm ID
 	node Node
 }
 
@@ -65,7 +67,7 @@ func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 	records := map[string]record{}
 	for _, dir := range dirs {
 		if _, err := os.Stat(filepath.Join(dir, imageName)); isMissing(err) {
-			continue // the engine has unpacked and verified it
+			continue // no EROFS image, so the engine unpacked and verified this layer itself
 		}
 		r, err := readRecord(dir)
 		if err != nil {
@@ -84,7 +86,7 @@ func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 	return f.confirmAll(ctx, records)
 }
 
-// current returns the node's farm. If the node is down, it falls back to the last known farm, because containers must
+// current returns the ID of the node's farm. If the node is down, it returns the last known ID, so that containers can
 // still start.
 func (f *farmCheck) current(ctx context.Context) string {
 	ctx, cancel := context.WithTimeout(ctx, farmTimeout)
@@ -100,8 +102,8 @@ func (f *farmCheck) current(ctx context.Context) string {
 	return farm
 }
 
-// confirmAll waits until the farm has confirmed the records, which are keyed by directory. Each round requests all of
-// them, so that the servers unpack them in parallel.
+// confirmAll waits until the current farm has confirmed every layer in records, which is keyed by snapshot directory.
+// Each attempt requests all remaining layers, so that the servers unpack them in parallel.
 func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) error {
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
@@ -126,8 +128,8 @@ func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) e
 	}
 }
 
-// confirm requests a layer from the node again, and records the new farm if its servers produced the same result.
-// Otherwise it returns errLayerMismatch.
+// confirm requests a layer from the node again and compares its digests with r. If they match, it updates the record in
+// dir to refer to the current farm. If they differ, it returns errLayerMismatch.
 func (f *farmCheck) confirm(ctx context.Context, dir string, r record) error {
 	layer, body, err := openLayer(ctx, f.node, r.Query)
 	if err != nil {

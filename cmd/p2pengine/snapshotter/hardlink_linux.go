@@ -12,21 +12,24 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// takenOverXattr marks a file that the node once owned. Only root can set an attribute in the namespace "trusted".
+// takenOverXattr marks a file whose ownership takeOver has transferred from the node to root. The node cannot forge it,
+// because only root can set attributes in the "trusted" namespace.
 const takenOverXattr = "trusted.pullonce.taken-over"
 
-// Acquiring a lease needs retries, because the kernel counts the node as a writer until its last read of the partial
-// blob returns.
+// Retry limits for takeReadLease. The node may briefly keep a finished blob open for writing, until its last read of
+// the partial file returns. The kernel denies the lease during that time.
 const maxLeaseAttempts, leaseRetryDelay = 10, 20 * time.Millisecond
 
-// A nodeDir is the node's data directory. The node is less trusted than root, and can change everything in it at any
-// time, so each file is opened only once, and all checks and changes use that descriptor.
+// A nodeDir is an open handle to the node's data directory. The node is less trusted than root and can modify the
+// directory at any time. To prevent races, each file is opened only once, and all checks and changes use the resulting
+// descriptor.
 type nodeDir struct {
 	fd   int
 	user uint32 // the node's UID
 }
 
-// openNodeDir opens the node's data directory, if its files can be hard-linked into the directory target.
+// openNodeDir opens the node's data directory. It returns an error if users other than the owner can write to dir, or
+// if its blobs cannot be hard-linked into target because they are on a different mount.
 func openNodeDir(dir, target string) (nodeDir, error) {
 	fd, err := unix.Open(dir, unix.O_PATH|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -60,15 +63,15 @@ func (n nodeDir) close() { _ = unix.Close(n.fd) }
 // It does not hash the file. The node has already done so, and a compromised node could also forge the digest.
 func (n nodeDir) hardLink(layer p2pengineapi.Layer, target string) error {
 	hex := layer.Digest.Hex()
-	name := path.Join("blobs", layer.Digest.Algorithm(), hex[:2], hex) // the layout of package blobstore
+	name := path.Join("blobs", layer.Digest.Algorithm(), hex[:2], hex) // must match package blobstore's layout
 	fd, err := unix.Openat2(n.fd, name, &unix.OpenHow{
-		Flags:   unix.O_RDONLY | unix.O_NONBLOCK | unix.O_CLOEXEC, // a FIFO or the node's own lease would block
+		Flags:   unix.O_RDONLY | unix.O_NONBLOCK | unix.O_CLOEXEC, // never block on a FIFO or a lease
 		Resolve: unix.RESOLVE_BENEATH | unix.RESOLVE_NO_SYMLINKS | unix.RESOLVE_NO_XDEV,
 	})
 	if err != nil {
 		return &os.PathError{Op: "open", Path: name, Err: err}
 	}
-	defer func() { _ = unix.Close(fd) }() // this releases the lease
+	defer func() { _ = unix.Close(fd) }() // closing fd also releases the lease acquired by takeOver
 	if err := n.checkBlob(fd); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
@@ -78,7 +81,8 @@ func (n nodeDir) hardLink(layer p2pengineapi.Layer, target string) error {
 	return os.NewSyscallError("link "+name, unix.Linkat(fd, "", unix.AT_FDCWD, target, unix.AT_EMPTY_PATH))
 }
 
-// checkBlob verifies that fd is a finished blob that the node owns, or that root has previously taken over.
+// checkBlob verifies that fd refers to a complete blob. The file must either belong to the node or be marked with
+// takenOverXattr.
 func (n nodeDir) checkBlob(fd int) error {
 	var stat unix.Stat_t
 	if err := unix.Fstat(fd, &stat); err != nil {
@@ -113,7 +117,8 @@ func takeOver(fd int, size int64) error {
 	if err := unix.Fsync(fd); err != nil {
 		return os.NewSyscallError("sync", err)
 	}
-	// Recheck the lease: an open call that passed its permission check before the chown may have broken it.
+	// Check that the lease is still held. A concurrent open for writing could have passed its permission check before
+	// the chown and then broken the lease.
 	if lease, err := unix.FcntlInt(uintptr(fd), unix.F_GETLEASE, 0); err != nil || lease != unix.F_RDLCK {
 		return errWritable
 	}
@@ -129,7 +134,8 @@ func takeOver(fd int, size int64) error {
 
 var errWritable = errors.New("a process may still have the file open for writing")
 
-// takeReadLease succeeds only if no process has the file open for writing or has a writable shared mapping of it.
+// takeReadLease acquires a read lease on fd (see fcntl(2)). It fails if any process has the file open for writing or
+// has a writable shared mapping of it.
 func takeReadLease(fd int) error {
 	for range maxLeaseAttempts {
 		_, err := unix.FcntlInt(uintptr(fd), unix.F_SETLEASE, unix.F_RDLCK)

@@ -9,11 +9,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// isChownedCopy reports whether a committed snapshot is already owned by a user namespace's root user. uidMap is a
-// comma-separated list of container:host:size ranges.
+// isChownedCopy reports whether a committed snapshot is already owned by the root user of the container's user
+// namespace. uidMap is a comma-separated list of container:host:size ranges.
 //
-// Unless the snapshotter is configured with the remap-ids capability, containerd copies the image and changes its
-// ownership. It still passes the mapping, so an ID-mapped mount would shift the IDs a second time.
+// If the snapshotter is not configured with the remap-ids capability, containerd copies the image and changes the
+// copy's ownership itself. However, containerd still passes the ID mapping to the snapshotter. Using an ID-mapped mount
+// for such a copy would shift the IDs twice.
 func (s *Snapshotter) isChownedCopy(ctx context.Context, name, uidMap string) bool {
 	if uidMap == "" {
 		return false

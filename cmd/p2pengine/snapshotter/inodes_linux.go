@@ -14,13 +14,13 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// needsXino reports whether overlayfs must give the files of a snapshot unique inode numbers. own and lower are the
-// results of Snapshotter.directories.
+// needsXino reports whether a snapshot must be mounted with xino=on, which makes inode numbers unique across layers.
+// own is the snapshot's directory, and lower lists the directories of its lower layers.
 //
-// Each mounted layer is a file system with its own inode numbers. Docker's export, commit, cp and COPY --from detect
-// hard links by inode number alone, so they would merge hard-linked files from different layers whose numbers collide.
-// The xino=on mount option prevents this, but BuildKit rejects it, and its numbers are too large for 32-bit programs
-// and JavaScript. needsXino therefore requires it only if there is a collision.
+// Each mounted layer is a separate file system, so different layers can use the same inode number. Docker's export,
+// commit, cp and COPY --from detect hard links by inode number alone, and would merge unrelated hard-linked files whose
+// numbers collide. xino=on prevents this, but BuildKit rejects the option, and the resulting numbers are too large for
+// 32-bit programs and JavaScript. needsXino therefore returns true only if there is a collision.
 func needsXino(own string, lower []string) (bool, error) {
 	var all []uint64
 	for _, dir := range lower {
@@ -51,12 +51,12 @@ func cachedHardLinkedInodes(dir string) (numbers []uint64, err error) {
 	}
 	raw, err := json.Marshal(numbers)
 	if err == nil {
-		_ = atomicfile.Write(cache, raw, 0o600) // a full disk must not stop a container
+		_ = atomicfile.Write(cache, raw, 0o600) // best effort: containers must start even if the disk is full
 	}
 	return numbers, err
 }
 
-// hardLinkedInodes returns the inode numbers that have several names in the snapshot in dir.
+// hardLinkedInodes returns the inode numbers of all files that have multiple hard links within the snapshot in dir.
 func hardLinkedInodes(dir string) ([]uint64, error) {
 	names, buf := map[uint64]int{}, make([]byte, 32<<10)
 	for queue := []string{filepath.Join(dir, mountPointName)}; len(queue) > 0; queue = queue[1:] {
@@ -70,8 +70,8 @@ func hardLinkedInodes(dir string) ([]uint64, error) {
 	return slices.Collect(maps.Keys(names)), nil
 }
 
-// countNames counts the files in dir by inode number, adding to names, and returns the subdirectories. It parses struct
-// linux_dirent64 directly, because os.ReadDir would need a system call per file to get the inode number.
+// countNames increments names[inode] for each file in dir, and returns the subdirectories. It parses struct
+// linux_dirent64 directly, because os.ReadDir would need an extra system call per file to get the inode number.
 func countNames(dir string, names map[uint64]int, buf []byte) (subdirs []string, err error) {
 	const lengthOffset, typeOffset, nameOffset = 16, 18, 19
 	fd, err := unix.Open(dir, unix.O_RDONLY|unix.O_DIRECTORY|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)

@@ -14,19 +14,21 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// installImage moves a verified and synced image into the directory of a snapshot, and mounts it.
+// installImage moves an EROFS image into the snapshot directory dir and mounts it. The image must already be verified
+// and synced.
 func installImage(image, dir string) error {
 	if err := os.Rename(image, filepath.Join(dir, imageName)); err != nil {
 		return err
 	}
-	// If a power failure lost the image, the snapshot would look like an empty layer.
+	// Make the rename durable. If the image were lost in a power failure, the snapshot would look like an empty layer.
 	if err := errors.Join(atomicfile.SyncDir(dir), atomicfile.SyncDir(filepath.Dir(dir))); err != nil {
 		return err
 	}
 	return ensureMounted(dir)
 }
 
-// ensureMounted mounts the image in the directory of a snapshot, unless there is none or it is already mounted.
+// ensureMounted mounts the EROFS image in the snapshot directory dir. It does nothing if there is no image or the image
+// is already mounted.
 func ensureMounted(dir string) error {
 	image, target := filepath.Join(dir, imageName), filepath.Join(dir, mountPointName)
 	if _, err := os.Stat(image); isMissing(err) {
@@ -36,7 +38,7 @@ func ensureMounted(dir string) error {
 		return nil
 	}
 	err := unix.Mount(image, target, "erofs", unix.MS_RDONLY, "")
-	if errors.Is(err, unix.ENOTBLK) { // before Linux 6.12, or on a stacked file system
+	if errors.Is(err, unix.ENOTBLK) { // file-backed mounts need Linux 6.12 and a non-stacked file system
 		return mountByLoopDevice(image, target)
 	}
 	return err
@@ -53,7 +55,7 @@ func isMounted(target string) bool {
 	return unix.Statfs(target, &fs) == nil && uint32(fs.Type) == unix.EROFS_SUPER_MAGIC_V1
 }
 
-// unmount detaches the image on target, if there is one.
+// unmount detaches the EROFS image mounted at target, if any.
 func unmount(target string) error {
 	if !isMounted(target) {
 		return nil
@@ -91,7 +93,7 @@ func writeProbeImage(path string, content []byte) error {
 		return err
 	}
 	defer func() { _ = f.Close() }()
-	w := erofs.NewWriter(f, nil, 1<<20) // a scratch file is needed only for small files
+	w := erofs.NewWriter(f, nil, 1<<20) // no scratch file: the writer uses it only for small files
 	file := &erofs.Inode{Mode: erofs.TypeRegular | 0o400}
 	if file.Content, err = w.WriteContent(bytes.NewReader(content), int64(len(content))); err != nil {
 		return err

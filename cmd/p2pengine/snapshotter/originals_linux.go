@@ -24,13 +24,14 @@ import (
 )
 
 const (
-	// criNamespace is containerd's namespace for Kubernetes. CRI cannot save, push or export images.
+	// criNamespace is the containerd namespace that Kubernetes uses. Original layers are not kept there by default,
+	// because CRI cannot save, push or export images.
 	criNamespace = "k8s.io"
-	// storeTimeout limits the time to store one original layer.
 	storeTimeout = time.Hour
 )
 
-// keepsOriginals reports whether original layers are stored in addition to mounted layers in namespace.
+// keepsOriginals reports whether the snapshotter stores the original layers, in addition to the unpacked layers, for
+// the given containerd namespace.
 func (c Config) keepsOriginals(namespace string) bool {
 	if c.OriginalLayers == "" {
 		return namespace != criNamespace
@@ -38,21 +39,22 @@ func (c Config) keepsOriginals(namespace string) bool {
 	return c.OriginalLayers == engineconfig.KeepOriginals
 }
 
-// dialContainerd returns a new connection, because an old one would still be in backoff after containerd's restart.
+// dialContainerd opens a new connection to containerd. Connections are not reused, because an existing connection could
+// still be in reconnect backoff after containerd restarts.
 func (c Config) dialContainerd() (*grpc.ClientConn, error) {
 	return grpc.NewClient("unix:"+c.ContainerdSocket, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
-// prefetchOriginal stores the original of a layer while its unpacked form is downloaded, if the namespace of ctx keeps
-// originals. It ignores errors, because install tries again.
+// prefetchOriginal stores the original layer while the unpacked layer is still downloading. It does nothing unless
+// originals are kept for the namespace in ctx. Errors are ignored, because install retries the operation.
 func (s *Snapshotter) prefetchOriginal(ctx context.Context, q p2pengineapi.LayerQuery, layer p2pengineapi.Layer) {
 	if namespace, _ := namespaces.Namespace(ctx); s.cfg.keepsOriginals(namespace) {
 		_ = s.storeOriginal(ctx, namespace, q, layer.DiffID)
 	}
 }
 
-// storeOriginal copies a layer from the node into containerd's content store, for docker save and docker push. The
-// image manifest's reference protects it from garbage collection.
+// storeOriginal copies an original layer from the node into containerd's content store, so that docker save and docker
+// push can read it. The stored layer is not garbage collected, because the image manifest refers to it.
 func (s *Snapshotter) storeOriginal(ctx context.Context, namespace string, q p2pengineapi.LayerQuery,
 	diffID oci.Digest,
 ) error {
@@ -75,7 +77,7 @@ func (s *Snapshotter) storeOriginal(ctx context.Context, namespace string, q p2p
 	if err != nil {
 		return err
 	}
-	defer func() { _ = manager.Delete(context.WithoutCancel(ctx), lease) }() // on failure, the lease expires
+	defer func() { _ = manager.Delete(context.WithoutCancel(ctx), lease) }() // if this fails, the lease expires later
 
 	q.Original = true
 	described, body, err := openLayer(ctx, s.node, q)

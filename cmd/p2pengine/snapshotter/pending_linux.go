@@ -20,8 +20,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// maxPrepareWait is how long Prepare waits for a layer. containerd holds a read lock during Prepare, which blocks
-// garbage collection, which in turn blocks all new containers.
+// maxPrepareWait is how long Prepare waits for a layer. It must be short, because containerd holds a read lock during
+// Prepare. The lock blocks garbage collection, and a blocked collection prevents new containers from starting.
 //
 // A layer that takes longer is committed as pending. The pull then waits in Stat, which containerd calls next without
 // holding the lock.
@@ -79,12 +79,13 @@ func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q 
 		s.pending.Delete(name)
 		i.stop()
 		uninstall(dir)
-		_ = os.Remove(filepath.Join(dir, pendingName)) // if this fails, containers cannot use the layer
+		_ = os.Remove(filepath.Join(dir, pendingName)) // a leftover marker would make the layer unusable
 	}
 	return err
 }
 
-// markPending records that a snapshot without an image is incomplete rather than an empty layer.
+// markPending creates the marker file that flags the snapshot in dir as incomplete. Without the marker, a snapshot
+// whose EROFS image has not arrived would look like an empty layer.
 func markPending(dir string) error {
 	if err := os.WriteFile(filepath.Join(dir, pendingName), nil, 0o600); err != nil {
 		return err
@@ -102,7 +103,7 @@ func hasImage(dir string) bool {
 	return err == nil
 }
 
-// awaitPending blocks while the layer of a snapshot is being downloaded.
+// awaitPending blocks until the snapshot's background installation, if any, has finished.
 func (s *Snapshotter) awaitPending(ctx context.Context, key string) error {
 	value, ok := s.pending.Load(key)
 	if !ok {
@@ -116,8 +117,9 @@ func (s *Snapshotter) awaitPending(ctx context.Context, key string) error {
 	}
 }
 
-// Stat describes a snapshot. For a pending layer, it blocks until the layer is mounted. If that has failed, Stat
-// withdraws the snapshot and returns errdefs.ErrNotFound, which makes the pull prepare the layer again.
+// Stat returns information about a snapshot. If the snapshot's layer is pending, Stat blocks until it is mounted. If
+// the installation failed, Stat removes the snapshot and returns errdefs.ErrNotFound, which causes containerd to
+// prepare the layer again.
 func (s *Snapshotter) Stat(ctx context.Context, key string) (snapshots.Info, error) {
 	if err := s.awaitPending(ctx, key); err != nil {
 		return snapshots.Info{}, err
@@ -133,15 +135,15 @@ func (s *Snapshotter) Stat(ctx context.Context, key string) (snapshots.Info, err
 	return s.Snapshotter.Stat(ctx, key)
 }
 
-// withdraw removes an incomplete snapshot from containerd's records and from the Snapshotter's. On success it returns
-// errdefs.ErrNotFound.
+// withdraw removes an incomplete snapshot from both containerd's metadata and the snapshotter's metadata. On success,
+// it returns errdefs.ErrNotFound for Stat to pass on to containerd.
 func (s *Snapshotter) withdraw(ctx context.Context, key string) error {
 	s.withdrawing.Lock()
 	defer s.withdrawing.Unlock()
 	if _, err := s.Snapshotter.Stat(ctx, key); err != nil {
-		return err // another pull already removed it, and the name may now refer to a valid snapshot
+		return err // another pull already removed the snapshot, and containerd may have reused its name
 	}
-	if value, ok := s.pending.Load(key); ok { // if absent, a previous process left it, so a retry may succeed
+	if value, ok := s.pending.Load(key); ok { // a failure from before a restart is not recorded, so it is retried
 		i := value.(*installation)
 		s.withdrawn.Store(i.query, true)
 		s.log.Warn("layer not mounted", slog.String("layer", i.query.Digest.String()), slog.Any("error", i.err))
@@ -157,11 +159,11 @@ func (s *Snapshotter) withdraw(ctx context.Context, key string) error {
 	if err != nil {
 		return fmt.Errorf("cannot remove the incomplete layer %s from containerd: %w", k.name, err)
 	}
-	_ = s.Remove(ctx, key) // on failure, containerd's garbage collector removes it
+	_ = s.Remove(ctx, key) // if this fails, containerd's garbage collector removes the snapshot later
 	return fmt.Errorf("the layer %s is incomplete: %w", k.name, errdefs.ErrNotFound)
 }
 
-// Remove removes a snapshot, and cancels its download. Cleanup deletes the files.
+// Remove removes a snapshot and cancels its download, if any. The snapshot's files are deleted later by Cleanup.
 func (s *Snapshotter) Remove(ctx context.Context, key string) error {
 	if err := s.Snapshotter.Remove(ctx, key); err != nil {
 		return err
@@ -185,7 +187,7 @@ func (s *Snapshotter) Usage(ctx context.Context, key string) (snapshots.Usage, e
 	return s.Snapshotter.Usage(ctx, key)
 }
 
-// directory returns the directory of a snapshot of any kind.
+// directory returns the directory of the active, view or committed snapshot identified by key.
 func (s *Snapshotter) directory(ctx context.Context, key string) (dir string, err error) {
 	err = s.metadata.WithTransaction(ctx, false, func(ctx context.Context) error {
 		id, _, _, err := storage.GetInfo(ctx, key)

@@ -33,17 +33,17 @@ import (
 const (
 	// dockerNamespace is containerd's namespace for Docker.
 	dockerNamespace = "moby"
-	// snapshotReference, followed by a snapshotter name, is the image config label that protects the top layer from
-	// garbage collection.
+	// snapshotReference is the prefix of the image config label that protects an image's top layer from garbage
+	// collection. The rest of the label is the snapshotter's name.
 	snapshotReference = "containerd.io/gc.ref.snapshot."
 )
 
 // Purge makes containerd remove all snapshots of a running Snapshotter, and any Docker images that only this
-// snapshotter has unpacked. It blocks until they are unmounted and deleted, and fails if a container is using a
+// snapshotter has unpacked. It blocks until the snapshots are unmounted and deleted. It fails if a container is using a
 // snapshot.
 //
-// Deleting the directory is not enough: containerd would remember the snapshots, and could never pull those layers
-// with fast start again.
+// Deleting the directory is not enough: containerd would keep its records of the snapshots, and could never pull those
+// layers with fast start again.
 func Purge(ctx context.Context, cfg Config) error {
 	mounts, err := os.ReadFile("/proc/self/mounts")
 	if err != nil {
@@ -82,8 +82,8 @@ func purgeNamespace(ctx context.Context, conn *grpc.ClientConn, namespace string
 	if err != nil {
 		return err
 	}
-	// Create a snapshot to verify that the Snapshotter is responding. Removing it also makes containerd collect
-	// untracked snapshots left by failed pulls.
+	// Create a snapshot to verify that the Snapshotter is responding. When this snapshot is removed later, containerd
+	// also collects any untracked snapshots left by failed pulls.
 	if _, err := remote.Prepare(leases.WithLease(ctx, lease.ID), lease.ID, ""); err != nil {
 		return err
 	}
@@ -93,8 +93,8 @@ func purgeNamespace(ctx context.Context, conn *grpc.ClientConn, namespace string
 			return err
 		}
 	}
-	// containerd refuses to remove a layer whose children its garbage collector has removed, so drop all references to
-	// the layers and let the collector remove them too.
+	// Removing a layer directly fails if containerd's garbage collector has removed its children. Instead, drop all
+	// references to the layers and let the collector remove them.
 	err = errors.Join(removeUncommitted(ctx, remote), releaseFromImages(ctx, store), releaseFromLeases(ctx, manager))
 	if err != nil {
 		return err
@@ -135,8 +135,8 @@ func releaseFromLeases(ctx context.Context, manager leases.Manager) error {
 	return err
 }
 
-// ignoreNotFound returns nil for a "not found" error, and otherwise err. It is for objects that the garbage collector
-// can remove at any time.
+// ignoreNotFound returns nil if err is a "not found" error, and err otherwise. Such errors are expected, because the
+// garbage collector can remove objects at any time.
 func ignoreNotFound(err error) error {
 	if errdefs.IsNotFound(err) {
 		return nil
@@ -166,13 +166,13 @@ func removeOwnImages(ctx context.Context, images imagesapi.ImagesClient, store c
 	return nil
 }
 
-// snapshottersOf returns the snapshotters that have unpacked an image. It follows the labels of containerd's garbage
-// collector, which can form a cycle.
+// snapshottersOf returns the snapshotters that have unpacked an image. It finds them by walking the image's garbage
+// collection labels, which may contain cycles.
 func snapshottersOf(ctx context.Context, store content.Store, target string) (map[string]bool, error) {
 	users, seen := map[string]bool{}, map[string]bool{target: true}
 	for queue := []string{target}; len(queue) > 0; queue = queue[1:] {
 		info, err := store.Info(ctx, digest.Digest(queue[0]))
-		if ignoreNotFound(err) != nil { // other platforms and skipped layers are missing
+		if ignoreNotFound(err) != nil { // content for other platforms and skipped layers is not stored
 			return nil, err
 		}
 		for label, value := range info.Labels {

@@ -13,8 +13,9 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// checkSameFiles returns an error if the engine would unpack the layer differently from the server, which does not see
-// the layers below it. lower lists the lower snapshot directories, topmost first.
+// checkSameFiles returns an error if the unpacked layer would differ from the result of a normal pull. This can happen
+// because the server unpacks each layer without access to the layers below it. lower lists the lower snapshot
+// directories, topmost first.
 func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 	if layer.Whiteouts && len(lower) == 0 {
 		return errors.New("the image's base layer contains whiteouts (file deletion markers), " +
@@ -28,8 +29,9 @@ func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 	return nil
 }
 
-// checkImplicitDir returns an error if a directory with no tar entry would inherit non-default attributes. containerd
-// copies them from the first lower layer that contains the path.
+// checkImplicitDir checks a directory that has no entry in the layer's tar file. containerd copies such a directory's
+// attributes from the first lower layer that contains the path. It is an error if those attributes differ from the
+// defaults.
 func checkImplicitDir(path string, lower []string) error {
 	for _, dir := range lower {
 		resolved, err := continuity.RootPath(filepath.Join(dir, mountPointName), path)

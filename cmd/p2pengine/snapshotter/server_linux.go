@@ -49,8 +49,8 @@ func Open(ctx context.Context, cfg Config, node Node, log *slog.Logger) (*Snapsh
 // open locks the directory, removes what an earlier process left behind, tests whether the kernel can mount unpacked
 // layers, and starts listening.
 func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
-	// The first transaction acquires the lock, which must be held before deleting a previous process's files and
-	// socket.
+	// Run an empty transaction to acquire the database file lock. The lock must be held before we delete the files and
+	// socket left by a previous process.
 	if err := s.metadata.WithTransaction(ctx, true, func(context.Context) error { return nil }); err != nil {
 		return fmt.Errorf("cannot lock %s (another p2pengine process may be using it): %w", s.dir, err)
 	}
@@ -59,9 +59,9 @@ func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
 	if err != nil {
 		return err
 	}
-	_ = os.Remove(filepath.Join(s.dir, purgedName)) // usually it does not exist
+	_ = os.Remove(filepath.Join(s.dir, purgedName)) // the file usually does not exist
 	incoming := filepath.Join(s.dir, "incoming")
-	_ = unmount(filepath.Join(incoming, mountPointName)) // after a crash in tryMount
+	_ = unmount(filepath.Join(incoming, mountPointName)) // left mounted if a previous process crashed in tryMount
 	if err := errors.Join(os.RemoveAll(incoming), os.Mkdir(incoming, 0o700)); err != nil {
 		return err
 	}
@@ -82,7 +82,7 @@ func listen(ctx context.Context, path string) (net.Listener, error) {
 		return nil, err
 	}
 	if info, err := os.Lstat(path); err == nil && info.Mode().Type() == os.ModeSocket {
-		_ = os.Remove(path) // Listen reports the error
+		_ = os.Remove(path) // remove a stale socket; if this fails, so does Listen
 	}
 	l, err := new(net.ListenConfig).Listen(ctx, "unix", path)
 	if err != nil {
@@ -97,8 +97,8 @@ func listen(ctx context.Context, path string) (net.Listener, error) {
 // MountError returns the reason that this host cannot mount unpacked layers, or nil if it can.
 func (s *Snapshotter) MountError() error { return s.mountErr }
 
-// Run serves containerd until ctx is done, then closes the Snapshotter. Mounts are left in place, so that running
-// containers do not depend on p2pengine.
+// Run serves requests from containerd until ctx is done, then closes the Snapshotter. Mounts are left in place, so that
+// running containers do not depend on p2pengine.
 func (s *Snapshotter) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

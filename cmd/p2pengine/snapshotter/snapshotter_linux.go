@@ -61,7 +61,7 @@ type Snapshotter struct {
 	mounting sync.Mutex // prevents mounting a layer twice
 
 	pending     sync.Map // maps pending snapshot names to *installation
-	withdrawn   sync.Map // set of failed layer queries; the next Prepare falls back to a normal pull
+	withdrawn   sync.Map // set of layer queries that failed and must be retried as a normal pull
 	withdrawing sync.Mutex
 }
 
@@ -75,12 +75,12 @@ func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...s
 		}
 	}
 	if info.Labels[chainLabel] != "" {
-		// containerd 1.7 turns an image's annotations into labels. These two would change the owner of a layer that
-		// other images share.
+		// containerd 1.7 copies image annotations to snapshot labels. Drop the ID mapping labels, so that an image
+		// cannot change the ownership of a layer that it shares with other images.
 		opts = append(opts, withoutLabels(snapshots.LabelSnapshotUIDMapping, snapshots.LabelSnapshotGIDMapping))
 	}
-	// Another pull may have committed the parent as pending. If this pull unpacked the parent itself, it skipped Stat,
-	// so wait here.
+	// Wait for the parent layer, which another pull may still be downloading. A pull normally waits in Stat, but it
+	// does not call Stat if it unpacked the parent itself.
 	if err := s.awaitPending(ctx, parent); err != nil {
 		return nil, err
 	}
@@ -122,10 +122,10 @@ type layerTarget struct {
 func (s *Snapshotter) install(ctx context.Context, target layerTarget, q p2pengineapi.LayerQuery,
 	labels map[string]string,
 ) error {
-	ctx = namespaces.WithNamespace(ctx, target.namespace) // for prefetchOriginal
+	ctx = namespaces.WithNamespace(ctx, target.namespace) // prefetchOriginal needs the namespace
 	download := s.downloads.claim(ctx, q)
 	defer download.discard()
-	for text := range strings.SplitSeq(labels[layersLabel], ",") { // containerd prepares one layer at a time
+	for text := range strings.SplitSeq(labels[layersLabel], ",") { // prefetch: containerd prepares layers serially
 		if d, err := oci.ParseDigest(text); err == nil && d != q.Digest {
 			s.downloads.prefetch(ctx, p2pengineapi.LayerQuery{Image: q.Image, Digest: d})
 		}
@@ -162,11 +162,12 @@ func (s *Snapshotter) install(ctx context.Context, target layerTarget, q p2pengi
 	s.log.Info("layer mounted", slog.String("image", q.Image), slog.String("layer", q.Digest.String()))
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	_ = s.node.LayerMounted(ctx, q) // best effort; only used by p2pctl pulls
+	_ = s.node.LayerMounted(ctx, q) // best effort; only affects p2pctl pulls output
 	return nil
 }
 
-// isLost reports whether the snapshot in dir has lost its unpacked layer and would appear empty.
+// isLost reports whether the snapshot in dir should contain an unpacked layer, but the layer is neither on disk nor
+// mounted. Such a snapshot would appear empty.
 func isLost(dir string) bool {
 	_, err := os.Stat(filepath.Join(dir, recordName))
 	return err == nil && !hasImage(dir) && !isMounted(filepath.Join(dir, mountPointName))
@@ -175,7 +176,7 @@ func isLost(dir string) bool {
 func uninstall(dir string) {
 	_ = os.Remove(filepath.Join(dir, recordName))
 	_ = os.Remove(filepath.Join(dir, imageName))
-	_ = unmount(filepath.Join(dir, mountPointName)) // if this fails, so does the engine's first write
+	_ = unmount(filepath.Join(dir, mountPointName)) // a failure surfaces when the engine writes to the snapshot
 }
 
 // A snapshotKey is a parsed containerd key of the form namespace/serial/name. For a layer, name is the chain ID.
@@ -187,7 +188,8 @@ func parseKey(key string) (k snapshotKey) {
 	return k
 }
 
-// chainIDOf returns the chain ID of a layer on top of the snapshot parent (OCI image specification, "Layer ChainID").
+// chainIDOf returns the chain ID of the layer diffID when it is applied on top of the parent snapshot. See "Layer
+// ChainID" in the OCI image specification.
 func chainIDOf(parent string, diffID oci.Digest) string {
 	if parent == "" {
 		return diffID.String()
@@ -212,9 +214,10 @@ func withoutLabels(names ...string) snapshots.Opt {
 	}
 }
 
-// Walk calls visit for each snapshot. If filters are given, it visits only the caller's namespace. containerd uses a
-// filtered walk to find mounted layers, which cannot be shared between namespaces because each stores its own original
-// layers.
+// Walk calls visit for each snapshot. If filters are given, it visits only snapshots in the caller's namespace.
+//
+// containerd uses a filtered walk to find mounted layers that it can reuse. Layers must not be reused across
+// namespaces, because each namespace stores its own copy of the original layer.
 func (s *Snapshotter) Walk(ctx context.Context, visit snapshots.WalkFunc, filters ...string) error {
 	namespace, hasNamespace := namespaces.Namespace(ctx)
 	if !hasNamespace || len(filters) == 0 {
@@ -249,7 +252,8 @@ func (s *Snapshotter) verifiedMounts(ctx context.Context, key string) ([]mount.M
 	return s.Mounts(ctx, key)
 }
 
-// Mounts returns a snapshot's mounts. It first remounts its unpacked lower layers if necessary, as after a reboot.
+// Mounts returns a snapshot's mounts. It first mounts any unpacked lower layers that are not mounted, for example after
+// a reboot.
 func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, error) {
 	own, lower, err := s.directories(ctx, key)
 	if err != nil {
@@ -267,7 +271,7 @@ func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, er
 	if isStable {
 		mounts[0].Options = append(mounts[0].Options, "xino=on")
 	}
-	if isStable || isCRI { // CRI has no call that archives hard links
+	if isStable || isCRI { // CRI has no export or copy operation that an inode collision could corrupt
 		return mounts, nil
 	}
 	if needed, err := needsXino(own, lower); needed || err != nil {

@@ -14,9 +14,9 @@ import (
 const (
 	CatalogVoter    = "voter"
 	CatalogNonVoter = "non-voter" // a server that has a replica but no vote
-	CatalogAgent    = "agent"     // the node queries servers
+	CatalogAgent    = "agent"     // the node has no replica and queries the servers
 	CatalogNoQuorum = "no quorum"
-	CatalogLost     = "catalog lost"          // hosts remember a non-empty catalog that no server has
+	CatalogLost     = "catalog lost"          // a non-empty catalog existed, but no server has it
 	CatalogWaiting  = "waiting for a catalog" // see NodeCatalog.Trouble for the reason
 	CatalogFailed   = "replica failed"        // this server's replica cannot start; see NodeCatalog.Trouble
 )
@@ -49,7 +49,7 @@ type Voter struct {
 	Leader  bool   `json:"leader"`
 	Alive   bool   `json:"alive"`
 	Trails  int64  `json:"trails"`  // number of log entries behind the leader; -1 if unknown
-	Problem string `json:"problem"` // why it cannot write the catalog to its disk, or ""
+	Problem string `json:"problem"` // why the voter cannot write to its disk, or ""
 }
 
 // Label returns the voter's name, or its node ID if it has no name.
@@ -59,7 +59,7 @@ func (v Voter) Label() string { return cmp.Or(v.Name, v.Node) }
 type RestoreReport struct {
 	Document
 	Source     string       `json:"source"`               // human-readable description of the source
-	LastChange time.Time    `json:"last_change,omitzero"` // later changes are lost
+	LastChange time.Time    `json:"last_change,omitzero"` // changes made after this time are lost
 	Manifests  int          `json:"manifests"`
 	Tags       int          `json:"tags"`
 	Users      List[string] `json:"users"`
@@ -74,18 +74,19 @@ type RestoreReport struct {
 type GarbageReport struct {
 	Document
 	DryRun bool `json:"dry_run"`
-	// Retention lists the tags and manifests that hosted.retention removed first.
+	// Retention lists the tags and manifests that the hosted.retention policy removed before the collection.
 	Retention imageapi.Retention `json:"retention,omitzero"`
 	// Unused counts the repository links that no manifest needs. RepoLinks lists the first 1000 of them.
 	Unused    int                  `json:"unused"`
 	RepoLinks List[UnusedRepoLink] `json:"links"`
 	Nodes     List[NodeGarbage]    `json:"nodes"` // ordered by id
-	// Blobs and Bytes are sums over Nodes: a blob with three replicas counts three times. The server fills them in.
+	// Blobs and Bytes are the totals for all nodes, so each replica of a blob is counted separately. The API server
+	// computes them.
 	Blobs int   `json:"blobs"`
 	Bytes int64 `json:"bytes"`
 }
 
-// UnusedRepoLink is a link from a repository to a blob that none of its manifests needs.
+// UnusedRepoLink is a link from a repository to a blob that no manifest in the repository references.
 type UnusedRepoLink struct {
 	Repository string `json:"repository"`
 	Digest     string `json:"digest"`
@@ -102,8 +103,8 @@ type NodeGarbage struct {
 	Error string `json:"error"` // why the member could not finish, or ""
 }
 
-// A Restore selects the source from which the catalog is restored. The default is the newest replica on any reachable
-// server.
+// Restore holds the options for restoring the catalog. By default, the catalog is restored from the newest replica on
+// any reachable server.
 type Restore struct {
 	Backup   io.Reader // backup to restore, or nil
 	SetAside bool      // restore the catalog that the servers set aside when their token changed
@@ -122,7 +123,7 @@ const (
 // DigestTrailer is the HTTP trailer with the checksum of a backup (RFC 9530). A backup without it is incomplete.
 const DigestTrailer = "Content-Digest"
 
-// FormatDigest returns a SHA-256 sum as the value of a Content-Digest field.
+// FormatDigest formats a SHA-256 sum as a Content-Digest field value.
 func FormatDigest(sum hash.Hash) string {
 	return "sha-256=:" + base64.StdEncoding.EncodeToString(sum.Sum(nil)) + ":"
 }

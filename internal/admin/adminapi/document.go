@@ -23,7 +23,7 @@ func (d *Document) Header() *Document { return d }
 // A Response is a pointer to a struct that embeds Document.
 type Response interface{ Header() *Document }
 
-// List is a slice that JSON encodes as [] instead of null when it is nil.
+// List is a slice whose nil value is encoded in JSON as [] instead of null.
 type List[T any] []T
 
 // MarshalJSON implements json.Marshaler.
@@ -34,7 +34,7 @@ func (l List[T]) MarshalJSON() ([]byte, error) {
 	return json.Marshal([]T(l))
 }
 
-// MemberList lists the members that a node knows, without their status.
+// MemberList lists the members known to a node. It does not include their status.
 type MemberList struct {
 	Document
 	Self    string              `json:"self"`    // id of the responding node

@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// Error is an error response of the API. The server encodes it, and the client returns it.
+// Error describes a failed API request. The server sends it in an ErrorResponse, and the client returns it as an error.
 type Error struct {
 	Status  int    `json:"-"` // HTTP status
 	Code    string `json:"code"`
@@ -21,7 +21,7 @@ type ErrorResponse struct {
 	Error *Error `json:"error"`
 }
 
-// Errors of an adminserver.Backend that have their own error code in the API.
+// Errors that an adminserver.Backend may return. The server maps each to an API error code.
 var (
 	// ErrNoQuorum means that too few catalog voters are reachable.
 	ErrNoQuorum = errors.New("the catalog has no quorum")
@@ -37,7 +37,7 @@ var (
 	ErrNotServer = imageapi.ErrNotServer
 	// ErrInvalid means that the request is invalid. The message gives the reason.
 	ErrInvalid = imageapi.ErrInvalid
-	// ErrNoResponse means that a host that may have the image is unreachable.
+	// ErrNoResponse means that the image was not found, but an unreachable host may have it.
 	ErrNoResponse = imageapi.ErrNoResponse
 	// ErrUnknownID means that no token, node or user has the given id.
 	ErrUnknownID = errors.New("unknown")
@@ -46,8 +46,7 @@ var (
 // maxErrorBytes limits the length of an error message in a document.
 const maxErrorBytes = 300
 
-// Truncate shortens text to at most 300 bytes and appends "...", without splitting a UTF-8 sequence. It returns shorter
-// text unchanged.
+// Truncate shortens text that exceeds 300 bytes and appends "...". It never splits a UTF-8 sequence.
 func Truncate(text string) string {
 	if len(text) <= maxErrorBytes {
 		return text

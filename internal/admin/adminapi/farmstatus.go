@@ -9,9 +9,10 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// FarmStatus describes the whole farm as one node sees it. adminserver.QueryFarm creates it.
+// FarmStatus describes the whole farm as seen by one node. It is created by adminserver.QueryFarm.
 //
-// Trust, Catalog and Hosted summarize the members that responded; each is nil if no member reports it.
+// Catalog and Hosted summarize the members that responded, and Trust comes from the node that collected the status.
+// Each is nil if the information is unavailable.
 type FarmStatus struct {
 	Document
 	AskedAt time.Time `json:"asked_at"`
@@ -24,22 +25,23 @@ type FarmStatus struct {
 	Totals   Totals             `json:"totals"`
 	Trust    *FarmTrust         `json:"trust,omitempty"`
 	Catalog  *FarmCatalog       `json:"catalog,omitempty"`
-	Hosted   *Hosted            `json:"hosted,omitempty"` // a blob with three replicas counts three times
+	Hosted   *Hosted            `json:"hosted,omitempty"` // each replica is counted separately
 	Members  List[MemberStatus] `json:"members"`          // ordered by id
 	Warnings List[Warning]      `json:"warnings"`         // the most urgent first
 	Savings  Savings            `json:"savings"`
-	// Pins omits the pins whose names the client may not see. HiddenPins counts them.
+	// Pins lists the pins that the client is allowed to see. HiddenPins is the number of pins that were omitted.
 	Pins       List[imageapi.Pin] `json:"pins"`
 	HiddenPins int                `json:"hidden_pins"`
-	// SentAway lists some of the repositories whose pulls were rejected (see Upstream.SentAway), if the client is
-	// allowed to see them.
+	// SentAway lists some of the repositories whose pulls were rejected (see Upstream.SentAway). It is set only for
+	// operators.
 	SentAway []string `json:"sent_away,omitempty"`
 }
 
 // MaxBriefMembers is the largest number of members in a brief status.
 const MaxBriefMembers = 50
 
-// Worst returns up to n members: first those with a warning, the most urgent first, and then the servers.
+// Worst returns up to n members, ordered by how urgently they need attention. Members with warnings come first,
+// followed by servers and then agents.
 func (s *FarmStatus) Worst(n int) []MemberStatus {
 	urgency := map[string]int{}
 	for i, w := range s.Warnings {
@@ -52,7 +54,7 @@ func (s *FarmStatus) Worst(n int) []MemberStatus {
 	return sorted[:min(n, len(sorted))]
 }
 
-// MemberStatus is a member with the status that it returned.
+// MemberStatus holds the result of querying one member for its status.
 type MemberStatus struct {
 	member.Member
 	Answered bool        `json:"answered"`
@@ -62,25 +64,26 @@ type MemberStatus struct {
 	LastSeen time.Time   `json:"last_seen,omitzero"` // when the member responded or was declared gone
 }
 
-// Savings compares what engines have pulled with what nodes have fetched from upstreams. Restarts do not reset it.
+// Savings compares the bytes served to engines with the bytes downloaded from upstreams. The counters persist across
+// restarts.
 type Savings struct {
 	Since time.Time `json:"since,omitzero"` // when counting began
 	Total Traffic   `json:"total"`
 	Today Traffic   `json:"today"` // since 00:00 UTC
 }
 
-// Traffic counts the bytes of one period.
+// Traffic holds the byte counts for a period of time.
 type Traffic struct {
 	ServedBytes   int64 `json:"served_bytes"`   // sent to engines
 	UpstreamBytes int64 `json:"upstream_bytes"` // received from upstreams
-	SavedBytes    int64 `json:"saved_bytes"`    // the difference, which can be negative
+	SavedBytes    int64 `json:"saved_bytes"`    // ServedBytes minus UpstreamBytes; may be negative
 }
 
 // Totals holds sums over the members that responded.
 type Totals struct {
 	Members       int    `json:"members"`  // all members
 	Answered      int    `json:"answered"` // members that responded
-	Blobs         int    `json:"blobs"`    // a blob that two members cache counts twice
+	Blobs         int    `json:"blobs"`    // each cached copy is counted separately
 	Bytes         int64  `json:"bytes"`
 	PartialBytes  int64  `json:"partial_bytes"`
 	MaxBytes      int64  `json:"max_bytes"`
@@ -91,23 +94,23 @@ type Totals struct {
 	// than clients requested.
 	SavedBytes int64  `json:"saved_bytes"`
 	Peers      Peers  `json:"peers"`
-	Swarms     Swarms `json:"swarms"` // a swarm with three members counts three times
+	Swarms     Swarms `json:"swarms"` // counted once per participating member
 }
 
-// FarmRing compares the rings of the members.
+// FarmRing describes whether the members agree on the hash ring.
 type FarmRing struct {
-	Hash  string `json:"hash"`  // the ring that most members use
-	Agree bool   `json:"agree"` // all members that responded use it
+	Hash  string `json:"hash"`  // hash of the ring that most members use
+	Agree bool   `json:"agree"` // whether all responding members use that ring
 }
 
 // Differs reports whether hash differs from the ring that most members use. It returns false for "", the hash of a
 // member that has no ring yet.
 func (r FarmRing) Differs(hash string) bool { return hash != "" && hash != r.Hash }
 
-// FarmCatalog describes the catalog that most members know.
+// FarmCatalog describes the catalog reported by most members.
 type FarmCatalog struct {
-	ID     string         `json:"id"`     // "" when no member knows a catalog
-	Leader string         `json:"leader"` // node id; "" when no member knows the leader
+	ID     string         `json:"id"`     // "" if no member reports a catalog
+	Leader string         `json:"leader"` // leader's node ID; "" if unknown
 	Commit uint64         `json:"commit"`
 	Voters int            `json:"voters"` // number of members that are voters
 	States map[string]int `json:"states"` // number of members for each catalog state

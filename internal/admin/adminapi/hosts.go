@@ -6,12 +6,13 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// MissingHosts lists the hosts that belong to the farm but are not running. Gossip may have forgotten them.
+// MissingHosts lists the hosts that belong to the farm but are not running, including hosts that are no longer in the
+// gossip member list.
 type MissingHosts struct {
 	Hosts []member.Member
 	// Err is the error from reading the host list, if any.
 	Err error
-	// ChurnExpected reports whether host churn is normal in this farm, in which case missing hosts cause no warning.
+	// ChurnExpected reports whether hosts are expected to come and go. If so, missing hosts cause no warning.
 	ChurnExpected bool
 }
 
@@ -20,7 +21,7 @@ type HostList struct {
 	Document
 	Self  string              `json:"self"`  // id of the responding node
 	Hosts List[member.Member] `json:"hosts"` // ordered by id
-	// Incomplete explains why missing hosts may be omitted from Hosts. It is empty if the list is complete.
+	// Incomplete is the reason that Hosts may be incomplete, or "" if it is complete.
 	Incomplete string `json:"incomplete,omitempty"`
 }
 
@@ -41,16 +42,17 @@ type NodeDrain struct {
 	Drain
 }
 
-// ProbeTimeout limits the probes of /v1/doctor, which run concurrently.
+// ProbeTimeout is the timeout for the connection tests that /v1/doctor runs concurrently.
 const ProbeTimeout = 8 * time.Second
 
-// Probes holds the results of a node's connection tests, which p2pctl doctor needs in addition to the node's status.
+// Probes holds the results of a node's connection tests. It is used by p2pctl doctor.
 type Probes struct {
 	Document
 	Members List[MemberProbe] `json:"members"` // excludes this node and members that have left
-	// Unprobed is the number of agents omitted from Members because large farms are only sampled.
+	// Unprobed is the number of agents that were not tested. In a large farm, the node tests only a sample.
 	Unprobed int `json:"unprobed,omitempty"`
-	// Upstreams maps each upstream to its error, or to "" if it responds. It is empty with egress: no.
+	// Upstreams maps each upstream to an error message, or to "" if it responded. The map is empty if the node is
+	// configured with "egress: no".
 	Upstreams    map[string]string `json:"upstreams"`
 	MinFreeBytes int64             `json:"min_free_bytes"` // cache.min_free
 	// Failing lists the upstreams that accept connections but then fail or time out.

@@ -27,20 +27,21 @@ type ImageResult struct {
 	imageapi.Result
 }
 
-// FarmResponse is the response of /v1/engine/farm. The snapshotter requests it before each container starts, because
-// fetching the full node status would be too slow.
+// FarmResponse is the response of /v1/engine/farm. The snapshotter calls this endpoint before each container starts. It
+// is separate from the full node status, which would be too slow to fetch.
 type FarmResponse struct {
 	Document
 	Farm string `json:"farm"`
 }
 
-// PullList is the response of GET /v1/pulls. The parameters id and image filter the pulls, and node selects another
-// member. Layers are included only with id.
+// PullList is the response of GET /v1/pulls. The "id" and "image" query parameters filter the pulls, and "node" selects
+// the member to query. Layers are included only if "id" is set.
 type PullList struct {
 	Document
 	Node  string           `json:"node"`
 	Pulls List[pulls.Pull] `json:"pulls"` // newest first
 }
 
-// LayerHeader carries the p2pengineapi.Layer that describes the response body, as JSON.
+// LayerHeader is the HTTP header that describes the layer in the response body. Its value is a JSON-encoded
+// p2pengineapi.Layer.
 const LayerHeader = "Pullonce-Layer"

@@ -19,10 +19,10 @@ type NodeStatus struct {
 	Started       time.Time `json:"started"`
 	UptimeSeconds int64     `json:"uptime_seconds"`
 	InPod         bool      `json:"in_pod,omitempty"` // the node runs in Kubernetes
-	// OnAnyNode reports whether Kubernetes may schedule this server on any node.
+	// OnAnyNode reports whether this server's pod can be scheduled on any Kubernetes node.
 	OnAnyNode bool `json:"on_any_node,omitempty"`
-	// ClockOffset is how many seconds the node's clock is ahead of that of the node that collected the status. It is 0
-	// in the node's own status.
+	// ClockOffset is the node's clock offset in seconds, relative to the node that collected the status. It is positive
+	// if the clock is ahead, and 0 when a node reports on itself.
 	ClockOffset float64   `json:"clock_offset_seconds"`
 	Addresses   Addresses `json:"addresses"`
 
@@ -40,7 +40,7 @@ type NodeStatus struct {
 	Engine            imageapi.EngineStatus `json:"engine,omitzero"`
 	// ProxyProblem explains why Docker does not use the registry proxy that is set up on this host.
 	ProxyProblem string `json:"proxy_problem,omitempty"`
-	// NoUDP reports whether the node knows other members but receives no gossip over UDP.
+	// NoUDP reports whether the node receives no UDP gossip even though it has discovered other members.
 	NoUDP bool `json:"no_udp,omitempty"`
 	// PinCount is the number of pins known to the node. NextPinEnd identifies the next pin to expire, or is zero if no
 	// pin expires.
@@ -57,7 +57,7 @@ type NodeStatus struct {
 	RingDisagreements List[string] `json:"ring_disagreements"`
 	// Alarms describe problems that the operator should fix, in addition to Store.Alarm.
 	Alarms List[string] `json:"alarms"`
-	// WarningsSince holds the start times of the node's own warnings by kind, accurate to a minute.
+	// WarningsSince maps each kind of warning on this node to the time it began, accurate to a minute.
 	WarningsSince map[string]time.Time `json:"warnings_since,omitempty"`
 }
 
@@ -73,7 +73,7 @@ type Addresses struct {
 	Seeds []string `json:"seeds,omitempty"`
 }
 
-// Ring describes the hash ring that a node uses. Nodes that know the same members have the same Hash.
+// Ring describes the hash ring that a node uses. Nodes with the same member list have the same Hash.
 type Ring struct {
 	Hash            string `json:"hash"`  // 16 hex digits
 	Epoch           uint64 `json:"epoch"` // number of changes since the node started
@@ -81,7 +81,7 @@ type Ring struct {
 	OwnedPartitions int    `json:"owned_partitions"`
 }
 
-// Store describes the cached content of a node's blob store. Hosted describes the rest of the store.
+// Store describes the cached content in a node's blob store. Pushed content is described by Hosted.
 type Store struct {
 	Blobs        int    `json:"blobs"`          // complete blobs
 	Bytes        int64  `json:"bytes"`          // size of the complete blobs
@@ -92,7 +92,7 @@ type Store struct {
 	DiskBytes    int64  `json:"disk_bytes"`     // size of the file system; 0 means unknown
 	MinFreeBytes int64  `json:"min_free_bytes"` // cache.min_free
 	BudgetBytes  int64  `json:"budget_bytes"`   // effective cache limit, given the current free space
-	// OversizeBytes is the size of the last layer that was larger than MaxBytes; 0 if there was none in the last day.
+	// OversizeBytes is the size of the most recent layer that exceeded MaxBytes, or 0 if none did in the last day.
 	OversizeBytes int64 `json:"oversize_bytes,omitempty"`
 }
 
@@ -107,7 +107,7 @@ func (n *NodeStatus) LacksHostedSpace() bool { return n.Hosted != nil && n.Hoste
 // IsFull reports whether the disk is too full to store new blobs.
 func (s Store) IsFull() bool { return s.IsLow() && (s.Alarm != "" || s.BudgetBytes == 0) }
 
-// Served counts what clients received, by the source of the bytes.
+// Served holds statistics about the content served to clients, broken down by source.
 type Served struct {
 	Disk     Source  `json:"disk"`
 	Peer     Source  `json:"peer"`
@@ -115,7 +115,7 @@ type Served struct {
 	HitRatio float64 `json:"hit_ratio"` // set by the server; see WithHitRatio
 }
 
-// Source counts what clients received from one source.
+// Source counts the bytes and requests served from one source.
 type Source struct {
 	Bytes    int64 `json:"bytes"`
 	Requests int64 `json:"requests"`
@@ -124,8 +124,8 @@ type Source struct {
 // Bytes returns the total over all sources.
 func (s Served) Bytes() int64 { return s.Disk.Bytes + s.Peer.Bytes + s.Upstream.Bytes }
 
-// WithHitRatio returns s with HitRatio set to the share of bytes, 0 to 1, that did not come from an upstream. The ratio
-// is 0 when nothing was served.
+// WithHitRatio returns a copy of s with HitRatio set to the fraction of bytes that were served from disk or from peers.
+// The ratio is 0 if nothing was served.
 func (s Served) WithHitRatio() Served {
 	s.HitRatio = 0
 	if all := s.Bytes(); all > 0 {
@@ -134,7 +134,7 @@ func (s Served) WithHitRatio() Served {
 	return s
 }
 
-// Upstream counts the requests to all upstreams and what they returned.
+// Upstream holds a node's statistics and settings for all upstreams.
 type Upstream struct {
 	BytesReceived int64                    `json:"bytes_received"`
 	Requests      int64                    `json:"requests"`
@@ -142,14 +142,14 @@ type Upstream struct {
 	NoEgress      bool                     `json:"no_egress,omitempty"` // the node has no access to the upstreams
 	// Builtin lists the upstreams that the node mirrors by default. They appear in Upstreams after their first request.
 	Builtin []string `json:"builtin,omitempty"`
-	// Aliases maps each upstream whose url points to a different host to that host, such as own.example to
-	// 10.0.0.5:5000. Well-known registries are omitted.
+	// Aliases maps an upstream's name to the host in its url setting, if the two differ. For example, own.example may
+	// map to 10.0.0.5:5000. Well-known registries are omitted.
 	Aliases map[string]string `json:"aliases,omitempty"`
 	// ExplicitURL lists the upstreams whose url is set in the configuration.
 	ExplicitURL []string `json:"explicit_url,omitempty"`
-	// Unmirrored lists some of the registries that engines requested in the last day but that the node does not mirror.
+	// Unmirrored lists some of the unmirrored registries that engines requested in the last day.
 	Unmirrored []string `json:"unmirrored,omitempty"`
-	// SentAway counts recent pulls of private images that the node rejected because they had no valid credentials.
+	// SentAway is the number of recent private image pulls that the node rejected for lack of valid credentials.
 	SentAway int `json:"sent_away,omitempty"`
 }
 
@@ -159,7 +159,7 @@ type UpstreamStats struct {
 	Requests      int64 `json:"requests"`
 	RateLimit     int64 `json:"rate_limit"`     // number of pulls that the upstream allows; -1 means unknown
 	RateRemaining int64 `json:"rate_remaining"` // number of pulls left; -1 means unknown
-	// Problem describes recent request failures. It is empty if the latest requests received a response.
+	// Problem describes why recent requests failed. It is empty if the upstream is working.
 	Problem string `json:"problem,omitempty"`
 	// Responses counts the requests that got a response, with any status.
 	Responses int64 `json:"responses,omitempty"`
@@ -180,7 +180,7 @@ const (
 	CauseRateLimit   = "rate_limit"  // the upstream responds with status 429
 )
 
-// Peers counts what a node exchanged with other nodes.
+// Peers holds statistics about a node's transfers to and from other nodes.
 type Peers struct {
 	BytesSent      int64 `json:"bytes_sent"`
 	BytesReceived  int64 `json:"bytes_received"`
@@ -196,7 +196,7 @@ type Peers struct {
 // Swarms counts the swarms that a node takes part in.
 type Swarms struct {
 	Now      int `json:"now"`
-	Fetching int `json:"fetching"` // swarms of blobs that are not complete on this node
+	Fetching int `json:"fetching"` // swarms whose blob this node is still downloading
 }
 
 // NodeTrust describes a node's role and its view of the farm's CA and revocations.
@@ -228,11 +228,11 @@ type Hosted struct {
 	BelowCopies int    `json:"below_copies"` // under-replicated blobs in the farm, including LastCopy and Lost
 	LastCopy    int    `json:"last_copy"`    // blobs in the farm that could be lost if one more server fails
 	Lost        int    `json:"lost"`         // blobs in the farm with no replica on a live server
-	Repairing   int    `json:"repairing"`    // replicas that are still to be fetched
+	Repairing   int    `json:"repairing"`    // replicas waiting to be fetched
 	// Open reports whether the farm has hosted content but no users, so that any client can modify the content.
 	Open bool `json:"open"`
-	// NoSpace reports whether this server rejects pushes because free space would be below hosted.min_free even with an
-	// empty cache.
+	// NoSpace reports whether this server rejects pushes for lack of disk space. It is set if even emptying the cache
+	// would leave less than hosted.min_free.
 	NoSpace bool `json:"no_space,omitempty"`
 	Uploads int  `json:"uploads"` // uploads in progress
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have

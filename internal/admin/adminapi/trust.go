@@ -12,7 +12,8 @@ type FarmCA struct {
 	PEM string `json:"pem"` // one or more certificates
 }
 
-// NewToken is a token with its secret. Formatting and logging a NewToken hides the secret.
+// NewToken describes a newly created token, including its secret. The secret is omitted when a NewToken is formatted or
+// logged.
 type NewToken struct {
 	Document
 	Token   string    `json:"token"`
@@ -21,13 +22,13 @@ type NewToken struct {
 	Expires time.Time `json:"expires,omitzero"` // hosts cannot join with it after this time
 }
 
-// String implements fmt.Stringer without the secret.
+// String implements fmt.Stringer. It omits the secret.
 func (t NewToken) String() string { return fmt.Sprintf("token %s (hidden)", t.ID) }
 
-// GoString implements fmt.GoStringer without the secret.
+// GoString implements fmt.GoStringer. It omits the secret.
 func (t NewToken) GoString() string { return t.String() }
 
-// LogValue implements slog.LogValuer without the secret.
+// LogValue implements slog.LogValuer. It omits the secret.
 func (t NewToken) LogValue() slog.Value { return slog.StringValue(t.String()) }
 
 // Revocation is the result of revoking a node or a token.
@@ -35,9 +36,10 @@ type Revocation struct {
 	Document
 	ID    string       `json:"id"`    // node or token ID
 	Nodes List[string] `json:"nodes"` // names of the known members that are now locked out
-	// OpenToken is the id of the revoked node's agent token, if an attacker could still use it to join under a new id.
+	// OpenToken is the ID of the agent token that the revoked node joined with. It is set only if the token is still
+	// valid, in which case an attacker could use it to rejoin with a new node ID.
 	OpenToken string `json:"open_token"`
-	Missed    int    `json:"missed"` // live members that were not notified; they catch up later
+	Missed    int    `json:"missed"` // number of live members that were not notified; they catch up later
 }
 
 // UserList lists the users of hosted repositories.

@@ -14,13 +14,13 @@ type Warning struct {
 	Text     string    `json:"text"`
 	Since    time.Time `json:"since,omitzero"` // when the problem began; zero if unknown
 	Advice   string    `json:"advice"`         // what to do first
-	Degrades bool      `json:"degrades"`       // false for a notice
+	Degrades bool      `json:"degrades"`       // whether this warning marks the farm as degraded; false for a notice
 }
 
 // The kinds of warnings.
 const (
 	WarnJoin        = "join"        // this node has no farm certificate
-	WarnBlocked     = "blocked"     // engines still run or have a blocked image
+	WarnBlocked     = "blocked"     // a blocked image is still running or tagged
 	WarnOutdated    = "outdated"    // containers run an earlier version of a pinned tag
 	WarnUnreachable = "unreachable" // a member did not respond
 	WarnQuorum      = "quorum"      // too few voters are running
@@ -29,7 +29,7 @@ const (
 	WarnAlarm       = "alarm"       // a member reports a problem
 	WarnRing        = "ring"        // members use different rings, or receive no UDP gossip
 	WarnUpstream    = "upstream"    // requests to an upstream fail
-	WarnRestore     = "restore"     // hosts remember a catalog that no server has
+	WarnRestore     = "restore"     // a catalog existed, but no server has it
 	WarnReplica     = "replica"     // a server's replica of the catalog cannot start
 	WarnCatalog     = "catalog"     // members cannot use the catalog, or it has a problem
 	WarnCopies      = "copies"      // hosted blobs have too few replicas

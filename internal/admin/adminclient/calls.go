@@ -38,7 +38,7 @@ func (c *Client) Node(ctx context.Context, timeout time.Duration) (adminapi.Node
 	return s.NodeStatus, err
 }
 
-// Members returns the members that the node knows.
+// Members returns the members known to the node.
 func (c *Client) Members(ctx context.Context, timeout time.Duration) (adminapi.MemberList, error) {
 	return get[adminapi.MemberList](ctx, c, "/v1/members", timeout)
 }
@@ -53,7 +53,7 @@ func (c *Client) CatalogStatus(ctx context.Context, timeout time.Duration) (admi
 	return get[adminapi.CatalogStatus](ctx, c, "/v1/catalog", timeout)
 }
 
-// RestoreCatalog replaces the farm's catalog with one from the source that how selects.
+// RestoreCatalog replaces the farm's catalog with the one from the source specified in opts.
 func (c *Client) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
 	source, size := adminapi.RestoreNewest, int64(0)
 	switch {
@@ -81,8 +81,8 @@ func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (adminapi.Fa
 	return get[adminapi.FarmCA](ctx, c, "/v1/trust/ca", timeout)
 }
 
-// CreateToken returns the server token, or a new agent token. Hosts can join with an agent token until expires has
-// elapsed; if expires is 0, the token never expires.
+// CreateToken returns the server token if server is set, and a new agent token otherwise. expires is how long hosts can
+// join with the agent token; 0 means that it never expires.
 func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Duration) (adminapi.NewToken, error) {
 	query := url.Values{"server": {strconv.FormatBool(server)}}
 	if expires != 0 {
@@ -96,8 +96,8 @@ func (c *Client) RevokeToken(ctx context.Context, id string) (adminapi.Revocatio
 	return post[adminapi.Revocation](ctx, c, "/v1/trust/tokens/revoke"+idQuery(id), nil, 0)
 }
 
-// RevokeNode revokes the agent with the given ID. With force, it also accepts an ID that the farm has forgotten, or
-// whose node claims to be a server.
+// RevokeNode revokes the agent with the given ID. If force is set, it revokes the node even if it is no longer listed
+// or claims to be a server.
 func (c *Client) RevokeNode(ctx context.Context, node string, force bool) (adminapi.Revocation, error) {
 	query := url.Values{"id": {node}, "force": {strconv.FormatBool(force)}}
 	return post[adminapi.Revocation](ctx, c, "/v1/trust/nodes/revoke?"+query.Encode(), nil, 0)
@@ -114,8 +114,8 @@ func (c *Client) UsersThrough(ctx context.Context, node string, timeout time.Dur
 	return get[adminapi.UserList](ctx, c, "/v1/users?"+url.Values{"node": {node}}.Encode(), timeout)
 }
 
-// SetUsers adds users or changes their passwords, and returns all users. htpasswd has one line of user:hash per user,
-// with bcrypt hashes.
+// SetUsers adds users or changes their passwords, and returns all users. htpasswd contains one "user:hash" line per
+// user, where hash is a bcrypt hash.
 func (c *Client) SetUsers(ctx context.Context, htpasswd []byte) (adminapi.UserList, error) {
 	return post[adminapi.UserList](ctx, c, "/v1/users", bytes.NewReader(htpasswd), int64(len(htpasswd)))
 }
@@ -167,7 +167,7 @@ func drainQuery(id string) url.Values {
 	return url.Values{"id": {id}}
 }
 
-// Probe has the node test its connections to all members and upstreams, and returns the results.
+// Probe asks the node to test its connections to members and upstreams, and returns the results.
 func (c *Client) Probe(ctx context.Context) (adminapi.Probes, error) {
 	return get[adminapi.Probes](ctx, c, "/v1/doctor", 2*adminapi.ProbeTimeout)
 }
@@ -199,7 +199,7 @@ func (c *Client) LayerMounted(ctx context.Context, q p2pengineapi.LayerQuery) er
 	return err
 }
 
-// Farm returns the current value of p2pengineapi.Layer.Farm, or "" if the node has no farm yet.
+// Farm returns the identifier of the node's farm (see p2pengineapi.Layer.Farm), or "" if the node has no token yet.
 func (c *Client) Farm(ctx context.Context) (string, error) {
 	response, err := get[adminapi.FarmResponse](ctx, c, "/v1/engine/farm", 0)
 	return response.Farm, err

@@ -32,21 +32,20 @@ const (
 	responseSlack = 3 * time.Second
 )
 
-// Client calls the API of one node.
+// Client calls the API of one node. Set its exported fields before the first call.
 //
-// A method with a timeout parameter waits slightly longer than that. A timeout of 0 means no limit, as for methods
-// without one. Methods return an *UnreachableError if no node responds, and an *adminapi.Error if the node rejects the
-// request.
+// Methods that take a timeout wait slightly longer, to give the node time to respond. A timeout of 0 means no limit.
+// Methods return an *UnreachableError if the node does not respond, and an *adminapi.Error if it rejects the request.
 //
-// Because any user of a host can listen on a free port and impersonate the node, a Client restricts plain HTTP to
-// read-only requests and verifies the owner of a unix socket. Set the exported fields before the first call.
+// Any local user could listen on a free port and impersonate the node. A Client therefore sends only read-only requests
+// over plain HTTP, and verifies the owner of a unix socket.
 type Client struct {
-	// TrustedUsers holds the IDs of the users who may listen on the unix socket, in addition to root and the user of
-	// this process.
+	// TrustedUsers lists the user IDs that are allowed to listen on the unix socket. Root and the current user are
+	// always trusted.
 	TrustedUsers []int
 	// UserAgent identifies the caller in the node's audit log.
 	UserAgent string
-	// Dial opens the connections. The default uses net.Dialer, and checks the owner of a unix socket.
+	// Dial opens a connection to the node. By default, it uses net.Dialer and verifies the owner of a unix socket.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
 	address string // as passed to the constructor
@@ -55,7 +54,7 @@ type Client struct {
 	creds   *Credentials // nil unless the connection uses TLS
 }
 
-// UnreachableError means that no node responds at an address.
+// UnreachableError is returned when no node responds at an address.
 type UnreachableError struct {
 	Address string
 	Err     error
@@ -112,8 +111,8 @@ func isOnlyHost(u *url.URL) bool {
 		u.User == nil && strings.Trim(u.Path, "/") == "" && u.RawQuery == "" && u.Fragment == ""
 }
 
-// dialChecked connects to address, but rejects a unix socket unless a trusted user listens on it. It checks the peer
-// credentials of the connection, not the socket file, which could be replaced after the check.
+// dialChecked connects to address. For a unix socket, it verifies that the listening process belongs to a trusted user.
+// It uses the connection's peer credentials, because the socket file could be replaced after a check.
 func (c *Client) dialChecked(ctx context.Context, network, address string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, network, address)
 	if err != nil || network != "unix" {
@@ -136,7 +135,8 @@ func (c *Client) dialChecked(ctx context.Context, network, address string) (net.
 var ErrNeedsSocket = errors.New(
 	"this command needs the node's unix socket, because any user could impersonate a node over HTTP")
 
-// RequireSocket returns ErrNeedsSocket if c uses plain HTTP. Call it before writing a response to a file.
+// RequireSocket returns ErrNeedsSocket if c uses plain HTTP. Call it before saving a response to a file, because a
+// plain HTTP response could come from an impostor.
 func (c *Client) RequireSocket() error {
 	if strings.HasPrefix(c.address, "unix:") || c.creds != nil {
 		return nil
@@ -152,8 +152,7 @@ type documentPointer[T any] interface {
 	adminapi.Response
 }
 
-// get sends a GET request and decodes the response as a T. It waits slightly longer than timeout; 0 means no limit. See
-// Client for the errors.
+// get sends a GET request and decodes the response as a T. Timeouts and errors are as described for Client.
 func get[T any, P documentPointer[T]](
 	ctx context.Context, c *Client, path string, timeout time.Duration,
 ) (response T, err error) {
@@ -177,8 +176,8 @@ func get[T any, P documentPointer[T]](
 // post sends a POST request and decodes the response as a T. It sets no timeout. data is the request body or nil, and
 // size is its length in bytes, or -1 if unknown.
 //
-// In addition to the errors described at Client, it returns errors from reading data. If the connection breaks, the
-// node may still have made the change.
+// post returns the errors described for Client, and any error from reading data. If the connection breaks, the node may
+// still have applied the change.
 func post[T any, P documentPointer[T]](
 	ctx context.Context, c *Client, path string, data io.Reader, size int64,
 ) (response T, err error) {
@@ -217,7 +216,7 @@ func postJSON[T any, P documentPointer[T]](ctx context.Context, c *Client, path 
 	return post[T, P](ctx, c, path, bytes.NewReader(body), int64(len(body)))
 }
 
-// errorReader records the error of its Reader, because http.Client does not return it.
+// errorReader wraps a request body and records read errors, which http.Client does not return to the caller.
 type errorReader struct {
 	io.Reader
 	err atomic.Pointer[error]
@@ -231,8 +230,7 @@ func (r *errorReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// fetch sends a request and returns the status and the whole body of the response, whatever the status is. data and
-// size are as for post. A body longer than maxResponseBytes is an error.
+// fetch is like send, but reads the whole response body. It returns an error if the body exceeds maxResponseBytes.
 func (c *Client) fetch(
 	ctx context.Context, method, path string, data io.Reader, size int64,
 ) (status int, body []byte, err error) {
@@ -248,7 +246,7 @@ func (c *Client) fetch(
 	return res.StatusCode, body, err
 }
 
-// send sends a request and returns the response, whatever its status. The caller must close the body of the response.
+// send sends a request and returns the response, regardless of its status. The caller must close the response body.
 func (c *Client) send(ctx context.Context, method, path string, data io.Reader, size int64) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, method, c.base+path, http.NoBody)
 	if err != nil {
@@ -281,8 +279,8 @@ func (c *Client) decode(status int, body []byte, response adminapi.Response) err
 	return nil
 }
 
-// responseError returns the *adminapi.Error in body, possibly wrapped. If there is none, the error reports that the
-// server is not a node.
+// responseError decodes the *adminapi.Error in a response body and returns it, possibly wrapped. If the body is not an
+// API error, it returns an error stating that the server is not a Pullonce node.
 func (c *Client) responseError(status int, body []byte) error {
 	var e adminapi.ErrorResponse
 	if err := json.Unmarshal(body, &e); err != nil || e.Error == nil || e.Error.Code == "" {
@@ -295,8 +293,8 @@ func (c *Client) responseError(status int, body []byte) error {
 	return fmt.Errorf("node at %s: %w", c.address, e.Error)
 }
 
-// unreachable converts the error of a failed request into an UnreachableError with a short message. waited is the
-// request's timeout, which the message includes if it expired.
+// unreachable converts a request error into an UnreachableError with a short message. If the request timed out, the
+// message reports waited as the timeout.
 func (c *Client) unreachable(err error, waited time.Duration) *UnreachableError {
 	if u, ok := errors.AsType[*url.Error](err); ok {
 		err = u.Err

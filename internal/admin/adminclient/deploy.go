@@ -16,7 +16,7 @@ import (
 // connectTimeout limits the time to dial one server and complete the TLS handshake before trying the next.
 const connectTimeout = 10 * time.Second
 
-// A Credentials holds a farm user's credentials.
+// Credentials holds the name and password of a farm user.
 type Credentials struct{ User, Password string }
 
 // NewForDeployer returns a client for a user with deploy permission. addresses is a comma-separated list of server
@@ -40,7 +40,8 @@ func NewForDeployer(addresses string, caPEM []byte, creds Credentials) (*Client,
 	return c, nil
 }
 
-// A serverDialer connects to any of several servers. It fails over before a request is sent, so no request runs twice.
+// A serverDialer connects to one of several servers. Failover happens only while dialing, so a request is never sent
+// twice.
 type serverDialer struct {
 	hosts  []string // as host:port
 	client *Client
@@ -48,8 +49,8 @@ type serverDialer struct {
 	last   atomic.Int64 // index of the last server that accepted a connection
 }
 
-// dial returns a TLS connection to the first server that is reachable and has a valid certificate, starting with the
-// one that worked last.
+// dial tries each server in turn and returns the first TLS connection that succeeds. It starts with the most recently
+// used server.
 func (s *serverDialer) dial(ctx context.Context, network, _ string) (net.Conn, error) {
 	var failures []string
 	first := int(s.last.Load())

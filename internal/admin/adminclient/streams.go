@@ -36,8 +36,8 @@ func (c *Client) open(ctx context.Context, method, path string, data io.Reader, 
 	return res, nil
 }
 
-// ExportImages writes an archive of the images that q selects to w. It sets no timeout. After an error, w may hold a
-// partial archive, which no tool accepts.
+// ExportImages writes an archive of the images selected by q to w. It sets no timeout. After an error, w may contain a
+// partial, invalid archive.
 func (c *Client) ExportImages(
 	ctx context.Context, q imageapi.Export, w io.Writer,
 ) (summary imageapi.Exported, err error) {
@@ -120,7 +120,7 @@ func (r stallReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// OpenLayer requests a layer from the node, and returns as soon as its description has arrived. The caller must verify
+// OpenLayer requests a layer from the node and returns as soon as the response headers arrive. The caller must verify
 // the content and close body.
 func (c *Client) OpenLayer(
 	ctx context.Context, q p2pengineapi.LayerQuery,

@@ -11,9 +11,8 @@ import (
 )
 
 const (
-	// minTokenBytes is the shortest admin token that Config.Validate accepts.
 	minTokenBytes = 16
-	// throttleThreshold is the number of consecutive invalid tokens after which each check is delayed by checkDelay.
+	// After throttleThreshold consecutive invalid tokens, each check is delayed by checkDelay.
 	throttleThreshold = 3
 	checkDelay        = time.Second
 	// failureExpiry is how long checks continue to be delayed after the most recent invalid token.
@@ -22,14 +21,14 @@ const (
 	maxWaiting = 8
 )
 
-// tokenCheck verifies the admin token of requests. It checks one request at a time and slows down after wrong tokens,
-// to prevent brute-force guessing.
+// A tokenCheck verifies admin tokens. To prevent brute-force attacks, it checks one request at a time and adds a delay
+// after repeated failures.
 type tokenCheck struct {
 	want      [sha256.Size]byte
 	waiting   chan struct{}
 	onInvalid func(r *http.Request, failures int) // called for each invalid token
 
-	lock        chan struct{} // guards the fields below; a channel, so that a waiting request can give up
+	lock        chan struct{} // guards the fields below; a channel so that waiting can be cancelled
 	failures    int           // consecutive invalid tokens
 	lastFailure time.Time
 }
@@ -74,7 +73,8 @@ func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 }
 
 // compare reports whether token is the admin token. After throttleThreshold consecutive failures, it first waits for
-// checkDelay. The count resets on success, or failureExpiry after the last failure. The caller must hold t.lock.
+// checkDelay. The failure count is reset by a valid token, or when failureExpiry passes without a failure. The caller
+// must hold t.lock.
 func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 	if time.Since(t.lastFailure) >= failureExpiry {
 		t.failures = 0
@@ -96,7 +96,6 @@ func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 	return false, nil
 }
 
-// unauthorized returns an error with status 401 and sets the header that this status requires.
 func unauthorized(w http.ResponseWriter, message string) error {
 	w.Header().Set("WWW-Authenticate", "Bearer")
 	return newError(http.StatusUnauthorized, codeUnauthorized, message)

@@ -11,12 +11,13 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// Archives moves images between the farm and tar files in the OCI image layout. It returns the same errors as Images.
+// Archives exports and imports images as tar files in the OCI image layout. Its methods return the same errors as those
+// of Images.
 type Archives interface {
 	// ExportImages prepares an archive of the images that q selects.
 	ExportImages(ctx context.Context, q imageapi.Export) (Archive, error)
-	// ImportImages adds the images in an archive to the farm. For a damaged archive it returns ErrInvalid and changes
-	// no tag.
+	// ImportImages adds the images in an archive to the farm. If the archive is damaged, it returns ErrInvalid and
+	// leaves all tags unchanged.
 	ImportImages(ctx context.Context, options imageapi.Import, archive io.Reader) (imageapi.Result, error)
 }
 
@@ -27,8 +28,8 @@ type Archive interface {
 	Write(ctx context.Context, w io.Writer) error
 }
 
-// exportImages streams a tar archive of the requested images. Because the status is sent first, a trailer indicates
-// whether the archive is complete.
+// exportImages streams a tar archive of the requested images. The HTTP status is sent before the outcome is known, so a
+// trailer indicates whether the archive is complete.
 func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 	clearWriteTimeout(w)
 	var q imageapi.Export

@@ -25,7 +25,8 @@ const maxAuditBytes = 16 << 20
 // may share it.
 type AuditLog struct {
 	Path string
-	// Guard calls write, but may return before write does, so that a hung disk does not block commands. It may be nil.
+	// Guard, if non-nil, wraps each write to the file. It may return before write completes, so that a hung disk does
+	// not block commands.
 	Guard func(write func() error) error
 
 	mu sync.Mutex // held during a write
@@ -69,8 +70,8 @@ func (l *AuditLog) write(record auditRecord) error {
 	return errors.Join(rotation, json.NewEncoder(f).Encode(record), f.Sync(), f.Close())
 }
 
-// audit records a finished change or backup with its response and error. It skips invalid requests, which may contain a
-// secret.
+// audit records the outcome of a change or backup in the audit log. It skips invalid requests, because they may contain
+// secrets.
 func (h *Handler) audit(r *http.Request, response adminapi.Response, failure error) {
 	if _, invalid := errors.AsType[*adminapi.Error](failure); invalid {
 		return
@@ -88,8 +89,9 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 	h.writeAudit(r, record)
 }
 
-// auditInvalidToken records an invalid token only if inARow, the number of consecutive failures, is a power of two. It
-// omits client-supplied text. Otherwise any user could flood the log until older records are rotated out.
+// auditInvalidToken records an attempt to use an invalid admin token. It omits client-supplied text, and writes a
+// record only when the number of consecutive failures is a power of two. This prevents clients from flooding the log to
+// rotate out older records.
 func (h *Handler) auditInvalidToken(r *http.Request, failures int) {
 	if bits.OnesCount(uint(failures)) == 1 {
 		h.writeAudit(r, auditRecord{
@@ -98,8 +100,8 @@ func (h *Handler) auditInvalidToken(r *http.Request, failures int) {
 	}
 }
 
-// writeAudit adds the time, the path and the caller to a record, and appends it to the audit log. A write error is only
-// logged, because an operator must be able to drain a host whose disk is full.
+// writeAudit fills in the record's time, path and caller, and appends it to the audit log. Write errors are logged but
+// do not fail the request, because an operator must be able to drain a host whose disk is full.
 func (h *Handler) writeAudit(r *http.Request, record auditRecord) {
 	if h.cfg.Audit == nil {
 		return

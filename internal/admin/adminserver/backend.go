@@ -9,8 +9,9 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// Backend is the node that a Handler serves. Its methods must be safe for concurrent use and return soon after ctx is
-// done. The errors mentioned in their comments are defined in package adminapi.
+// Backend is the interface through which a Handler accesses the node. Its methods must be safe for concurrent use and
+// return promptly when ctx is done. The errors mentioned in their comments, such as ErrNoQuorum, are defined in package
+// adminapi.
 type Backend interface {
 	Farm
 	Catalog
@@ -23,8 +24,8 @@ type Backend interface {
 	Pulls
 	Prober
 
-	// Ready returns nil when the node has joined its farm and, on a server, has the catalog and its replicas. The error
-	// describes what is missing.
+	// Ready returns nil if the node is ready, or an error that explains why it is not. A node is ready once it has
+	// joined its farm. A server also needs the catalog and its replicas.
 	Ready() error
 }
 
@@ -32,18 +33,19 @@ type Backend interface {
 type Farm interface {
 	// NodeStatus returns the status of this node.
 	NodeStatus() adminapi.NodeStatus
-	// Members returns all members that this node knows, including itself.
+	// Members returns all members known to this node, including itself.
 	Members() []member.Member
 	// MissingHosts returns the registered hosts that are not running.
 	MissingHosts(ctx context.Context) adminapi.MissingHosts
 	// StatusOf queries another member for its status.
 	StatusOf(ctx context.Context, memberID string) (adminapi.NodeStatus, error)
-	// GatherStatus returns, by ID, the statuses that other members collect on behalf of this node. In a large farm,
-	// these cover most members.
+	// GatherStatus collects member statuses indirectly, through other members, and returns them by member ID. The
+	// caller must use StatusOf for any member that is missing from the result.
 	GatherStatus(ctx context.Context, members []member.Member) map[string]adminapi.NodeStatus
 	// ReachedBy reports whether another member can reach this node at its advertised peer address.
 	ReachedBy(ctx context.Context, memberID string) (bool, error)
-	// FarmSavings returns the sum of the savings of the members in s, and of members that responded earlier.
+	// FarmSavings returns the total savings of all members. For members that have no status in s, it uses the last
+	// known values.
 	FarmSavings(s *adminapi.FarmStatus) adminapi.Savings
 	// Pins returns the farm's pins, sorted. Unless private is set, it omits the pins of private images and counts them
 	// in hidden.

@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// allowedHosts checks the Host header, to prevent DNS rebinding: a web page can point its own host name at a loopback
-// address, but the browser still sends that name in the Host header.
+// allowedHosts is the set of hosts that are accepted in the Host header. The check prevents DNS rebinding attacks: a
+// web page can point its own host name at a loopback address, but the browser still sends that name in the header.
 type allowedHosts struct {
-	anyAddr bool // the listener accepts all addresses; an IP address in the Host header cannot be rebound
+	anyAddr bool // accept any IP address; only names are subject to DNS rebinding
 	names   map[string]bool
 	addrs   map[netip.Addr]bool
 }
@@ -24,7 +24,7 @@ func newAllowedHosts(cfg Config) allowedHosts {
 	for _, address := range cfg.Listen {
 		host, _, err := net.SplitHostPort(address)
 		if err != nil {
-			continue // Config.Validate reports it
+			continue // reported by Config.Validate
 		}
 		addr, err := netip.ParseAddr(host)
 		unspecified := err == nil && addr.IsUnspecified()
@@ -55,7 +55,7 @@ func (a allowedHosts) allow(host string) bool {
 	return addr.IsLoopback() || a.anyAddr || a.addrs[addr]
 }
 
-// hostname returns the host of "host", "host:port", "[host]" or "[host]:port", and "" for any other text.
+// hostname strips the port and any square brackets from a Host header value. It returns "" if the value is malformed.
 func hostname(host string) string {
 	if inside, ok := strings.CutPrefix(host, "["); ok && strings.HasSuffix(host, "]") {
 		return strings.TrimSuffix(inside, "]")

@@ -19,7 +19,7 @@ const (
 	maxBackupBytes = 1 << 30
 	// uploadIdleTimeout is how long a client may pause while it sends a backup.
 	uploadIdleTimeout = 30 * time.Second
-	// maxRepoLinks limits the repository links that a GarbageReport lists.
+	// maxRepoLinks is the maximum number of repository links in a GarbageReport.
 	maxRepoLinks = 1000
 )
 
@@ -62,9 +62,8 @@ func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (adminapi
 	return &report, nil
 }
 
-// collectGarbage removes unused hosted blobs in the whole farm and returns a report. With the
-// parameter dry_run it only reports them. Unlike other changes it stops when the client disconnects, because a partial
-// collection does no harm.
+// collectGarbage removes unused hosted blobs from the whole farm, or only reports them if the dry_run parameter is set.
+// Unlike other changes, it is cancelled when the client disconnects, because a partial collection is harmless.
 func (h *Handler) collectGarbage(_ context.Context, r *http.Request) (adminapi.Response, error) {
 	dryRun, err := boolParam(r, "dry_run")
 	if err != nil {
@@ -100,15 +99,15 @@ func (h *Handler) backUpCatalog(w http.ResponseWriter, r *http.Request) error {
 	}
 	if err != nil {
 		h.log.LogAttrs(r.Context(), slog.LevelError, "backup failed", slog.Any("error", err))
-		_ = http.NewResponseController(w).Flush() // tells the client that it reached a node
+		_ = http.NewResponseController(w).Flush() // send the headers so that the node does not appear unreachable
 		panic(http.ErrAbortHandler)               // net/http has no other way to abort a started response
 	}
 	w.Header().Set(adminapi.DigestTrailer, adminapi.FormatDigest(out.sum))
 	return nil
 }
 
-// backupWriter sends a backup and computes its checksum. It delays the headers until the first byte, so that the
-// handler can still send an error before that.
+// backupWriter sends a backup and computes its checksum. It does not set the headers until the first write, so that the
+// handler can still respond with an error until then.
 type backupWriter struct {
 	w       http.ResponseWriter
 	sum     hash.Hash
@@ -131,18 +130,18 @@ func (b *backupWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// uploadReader reads a request's body of at most maxBackupBytes. A read fails when the client pauses for
+// uploadReader wraps a request body. It limits the body to maxBackupBytes, and fails if the client is idle for
 // uploadIdleTimeout.
 type uploadReader struct {
 	io.ReadCloser
 	conn *http.ResponseController
 }
 
-// Read reads the next bytes of the body. It returns an *http.MaxBytesError beyond maxBackupBytes,
-// and os.ErrDeadlineExceeded when the client pauses for too long.
+// Read implements io.Reader. It returns an *http.MaxBytesError if the body exceeds maxBackupBytes, and
+// os.ErrDeadlineExceeded if the client is idle for too long.
 func (u *uploadReader) Read(p []byte) (int, error) {
 	_ = u.conn.SetReadDeadline(time.Now().Add(uploadIdleTimeout))
 	n, err := u.ReadCloser.Read(p)
-	_ = u.conn.SetReadDeadline(time.Time{}) // after the body, the server keeps reading to detect a disconnect
+	_ = u.conn.SetReadDeadline(time.Time{}) // net/http keeps reading after the body to detect disconnects
 	return n, err
 }

@@ -16,8 +16,8 @@ type Config struct {
 	UnixSocket bool
 	// Socket is the path of the node's unix socket, for use in error messages. It may be empty.
 	Socket string
-	// Token is the admin token, at least 16 bytes. Over HTTP, requests that change the farm must send it. If it is "",
-	// they are rejected.
+	// Token is the admin token, which must be at least 16 bytes long. HTTP requests that change the farm must include
+	// it. If Token is empty, such requests are always rejected.
 	Token string
 	// Deployers, if non-nil, restricts the Handler to deployment commands from users with deploy permission. Such a
 	// Handler must be served over TLS and accepts any host name. If nil, the Handler serves operators.
@@ -27,8 +27,8 @@ type Config struct {
 	// Profiles enables /debug/pprof. It is allowed on a unix socket only, because profiles cost CPU time and expose the
 	// process's internals.
 	Profiles bool
-	// Listen holds the host:port addresses of the HTTP listener. Clients may use their hosts in the Host header. An
-	// unspecified host, such as 0.0.0.0, allows every IP address.
+	// Listen holds the host:port addresses of the HTTP listener. The host part of each address is accepted in the Host
+	// header. An unspecified address, such as 0.0.0.0, allows any IP address.
 	Listen []string
 	// Hosts holds additional names, without a port, that clients may use in the Host header.
 	Hosts []string

@@ -23,10 +23,9 @@ type Deployers interface {
 	Repositories(q imageapi.Request) ([]oci.Repository, error)
 }
 
-// maxDeployBytes limits the size of a deployer's request, because it is stored in the audit log.
+// maxDeployBytes limits the size of a deployer's request, because requests are stored in the audit log.
 const maxDeployBytes = 64 << 10
 
-// errNoPermission means that a deployer lacks permission for a requested repository.
 var errNoPermission = errors.New("no permission to deploy")
 
 // deployerKey is the context key for the access.Deployer of a request.
@@ -54,8 +53,8 @@ func (h *Handler) deployRoutes() map[string]endpoint {
 	return routes
 }
 
-// forDeployers wraps e to require a deployer's credentials. If confirm is set, they are checked against the leader's
-// current users and permissions.
+// forDeployers wraps e so that it requires a deployer's credentials. If confirm is set, the credentials and permissions
+// are verified with the catalog leader.
 func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
 	return endpoint{hasBody: e.hasBody, serve: func(w http.ResponseWriter, r *http.Request) error {
 		var caller auth.Caller
@@ -108,7 +107,8 @@ func (h *Handler) checkDeployer(ctx context.Context, q imageapi.Request) error {
 	return nil
 }
 
-// hostNames returns only the IDs and names of the hosts, which p2pctl needs to print results.
+// hostNames returns the host list with all fields removed except IDs and names. p2pctl needs the names to print a
+// deployment's results.
 func (h *Handler) hostNames(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
 	list := h.hostList(ctx)
 	for i, m := range list.Hosts {

@@ -1,11 +1,12 @@
-// Package adminserver serves the admin API of one node. Package adminapi defines its documents.
+// Package adminserver serves the admin API of one node. The JSON documents are defined in package adminapi.
 //
-// Any node can report on the whole farm: it queries all members in parallel and has package health assess their
-// statuses, so every client shows the same warnings. Requests that change the farm are accepted on the unix socket, or
-// over HTTP with the admin token. A deployer's image commands are accepted over TLS with a username and password.
+// Any node can report on the whole farm. It queries all members in parallel and passes their statuses to package
+// health, so every client shows the same warnings. Requests that change the farm are accepted on the unix socket, or
+// over HTTP with the admin token. Users with deploy permission can also run image commands over TLS with a username and
+// password.
 //
-// [Handler] is safe for concurrent use. It accesses the node only through [Backend], which package node implements.
-// Start with [New] and the endpoint table in routes.go.
+// [Handler] is safe for concurrent use. It accesses the node only through the [Backend] interface. Start with [New] and
+// the endpoint table in routes.go.
 package adminserver
 
 import (
@@ -35,8 +36,7 @@ const (
 	changeRunning = "another change is in progress; try again later"
 
 	// writeTimeout is how long a client may take to receive a response that is ready.
-	writeTimeout = 30 * time.Second
-	// profileTimeout is how long a profile may take.
+	writeTimeout   = 30 * time.Second
 	profileTimeout = 10 * time.Minute
 	// changeTimeout limits the duration of a request that changes the farm.
 	changeTimeout = 10 * time.Minute
@@ -56,7 +56,7 @@ type Handler struct {
 	changes                  limiter
 }
 
-// New returns a Handler for node. metrics serves /metrics; if it is nil, the path does not exist. cfg must be valid.
+// New returns a Handler for node. If metrics is non-nil, it is served at /metrics. cfg must be valid.
 func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Handler {
 	h := &Handler{
 		cfg: cfg, node: node, log: log, hosts: newAllowedHosts(cfg),
@@ -83,9 +83,10 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 	return h
 }
 
-// Mount adds a GET endpoint for all clients. The argument operator tells serve whether the client used the unix socket
-// or the admin token. A wrong token is rejected before serve runs. If serve returns an error, it must have written
-// nothing. Call Mount before the first request.
+// Mount adds a GET endpoint that is open to all clients. It must be called before the first request.
+//
+// serve is called with operator set if the client used the unix socket or the admin token. Requests with an invalid
+// token are rejected without calling serve. If serve returns an error, it must not have written a response.
 func (h *Handler) Mount(path string, serve func(w http.ResponseWriter, r *http.Request, operator bool) error) {
 	h.endpoints["GET "+path] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
 		operator := h.cfg.UnixSocket || r.Header.Get("Authorization") != ""
@@ -107,8 +108,8 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// serve checks the Host header, the origin and the permissions of a request, and passes it to its endpoint. It rejects
-// a body unless the endpoint takes one. If it returns an error, the caller must send the response.
+// serve checks a request's Host header, origin and permissions, and then dispatches it to its endpoint. If serve
+// returns an error, the caller must send the error response.
 func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	overPlainHTTP := !h.cfg.UnixSocket && h.cfg.Deployers == nil
 	if overPlainHTTP && !h.hosts.allow(r.Host) {
@@ -167,8 +168,8 @@ func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error)
 	return endpoint{}, newError(http.StatusMethodNotAllowed, codeMethod, "this endpoint supports "+methods+" only")
 }
 
-// authorize returns nil when the client may use the endpoint. Endpoints for operators need the unix
-// socket, or the admin token over HTTP. It may block after wrong tokens.
+// authorize returns an error if the client is not allowed to use the endpoint. Operator-only endpoints require the unix
+// socket or the admin token. authorize may block after repeated invalid tokens.
 func (h *Handler) authorize(e endpoint, w http.ResponseWriter, r *http.Request) error {
 	switch {
 	case !e.operatorOnly || h.cfg.UnixSocket:
@@ -194,7 +195,7 @@ func (e endpoint) withBody() endpoint {
 	return e
 }
 
-// A serveFunc writes the response. If it returns an error, it has written nothing.
+// A serveFunc handles a request and writes the response. If it returns an error, it must not have written anything.
 type serveFunc func(w http.ResponseWriter, r *http.Request) error
 
 // A call handles a request whose response is one JSON document.
@@ -283,11 +284,12 @@ func (h *Handler) requireSocket(serve serveFunc) serveFunc {
 	return func(http.ResponseWriter, *http.Request) error { return forbidden(needsSocket) }
 }
 
-// changeError logs the error of a failed change, unless the request was invalid, and converts it into an API error.
-// Unlike other clients, an operator also gets the message of an unknown error.
+// changeError converts the error from a failed change into an API error, and logs it unless the request was invalid.
+// Unlike toError, it keeps the message of an unrecognized error, because only operators and deployers can request
+// changes.
 func (h *Handler) changeError(r *http.Request, err error) error {
 	if _, ok := errors.AsType[*adminapi.Error](err); ok {
-		return err // an invalid request, which may contain a secret that must not be logged
+		return err // do not log invalid requests, which may contain secrets
 	}
 	h.log.LogAttrs(r.Context(), slog.LevelError, "admin change failed", slog.String("path", r.URL.Path),
 		slog.Any("error", err))
@@ -297,7 +299,6 @@ func (h *Handler) changeError(r *http.Request, err error) error {
 	return newError(http.StatusInternalServerError, codeFailed, adminapi.Truncate(err.Error()))
 }
 
-// respond sends a document with status 200.
 func respond(w http.ResponseWriter, response adminapi.Response) {
 	response.Header().SchemaVersion = adminapi.SchemaVersion
 	writeJSON(w, http.StatusOK, response)
@@ -319,7 +320,7 @@ func writeJSON(w http.ResponseWriter, status int, v any) {
 }
 
 func setWriteTimeout(w http.ResponseWriter, d time.Duration) {
-	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(d)) // test recorders have no deadlines
+	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(d)) // not supported by test recorders
 }
 
 func clearWriteTimeout(w http.ResponseWriter) {

@@ -12,7 +12,8 @@ import (
 
 func byID(a, b member.Member) int { return strings.Compare(a.ID, b.ID) }
 
-// allHosts returns the members that have not left, and the missing hosts that gossip has forgotten, ordered by ID.
+// allHosts merges the gossip members and the missing hosts into one list, sorted by ID. It omits members that have
+// left.
 func allHosts(members, missing []member.Member) []member.Member {
 	all := slices.Concat(members, missing)
 	slices.SortStableFunc(all, byID)
@@ -24,8 +25,7 @@ func (h *Handler) listHosts(ctx context.Context, _ *http.Request) (adminapi.Resp
 	return h.hostList(ctx), nil
 }
 
-// hostList returns all hosts of the farm, including missing ones. It queries at most a few servers, and no other
-// member.
+// hostList returns all hosts in the farm, including missing hosts. It contacts at most a few servers and no agents.
 func (h *Handler) hostList(ctx context.Context) *adminapi.HostList {
 	ctx, cancel := context.WithTimeout(ctx, adminapi.DefaultQueryTimeout)
 	defer cancel()
@@ -61,7 +61,7 @@ type Maintenance interface {
 	RemoveNode(ctx context.Context, id string) error
 }
 
-// nodeOrSelf returns the query parameter id, or the ID of this node when it is missing.
+// nodeOrSelf returns the "id" query parameter, which defaults to this node's ID.
 func (h *Handler) nodeOrSelf(r *http.Request) (string, error) {
 	if !r.URL.Query().Has("id") {
 		return h.node.NodeStatus().ID, nil
@@ -83,8 +83,8 @@ func (h *Handler) drainNode(ctx context.Context, r *http.Request) (adminapi.Resp
 	return &adminapi.NodeDrain{Node: id, Drain: d}, err
 }
 
-// drainProgress returns a node's drain progress, which is empty if it is in service. The id parameter defaults to this
-// node.
+// drainProgress returns a node's drain progress. The result is empty if the node is in service. The id parameter
+// defaults to this node.
 func (h *Handler) drainProgress(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id, err := h.nodeOrSelf(r)
 	if err != nil {

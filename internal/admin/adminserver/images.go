@@ -18,7 +18,8 @@ type Images interface {
 	EngineOrders(ctx context.Context, r p2pengineapi.Report) p2pengineapi.Orders
 }
 
-// An imageResponse is the result of an image command together with its request, which only the audit log records.
+// An imageResponse holds the result of an image command and the request that produced it. The request is recorded in
+// the audit log but is not sent to the client.
 type imageResponse struct {
 	adminapi.ImageResult
 	request *imageapi.Request
@@ -43,7 +44,7 @@ func (h *Handler) imageRoutes() map[string]endpoint {
 	return routes
 }
 
-// imageCommand returns a call that passes the imageapi.Request in the body to the node.
+// imageCommand returns a call that decodes an imageapi.Request from the request body and runs command c on the node.
 func (h *Handler) imageCommand(c imageapi.Command) call {
 	return func(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 		var q imageapi.Request

@@ -12,7 +12,6 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// engineOrders passes a p2pengine status report to the node and returns the node's instructions.
 func (h *Handler) engineOrders(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	var report p2pengineapi.Report
 	if err := readJSON(r, &report); err != nil {
@@ -21,7 +20,7 @@ func (h *Handler) engineOrders(ctx context.Context, r *http.Request) (adminapi.R
 	return &adminapi.OrdersResponse{Orders: h.node.EngineOrders(ctx, report)}, nil
 }
 
-// Layers serves the p2pengine snapshotter. See faststart.Sender for the methods.
+// Layers provides layers to the p2pengine snapshotter. SendLayer and LayerMounted are documented on faststart.Sender.
 type Layers interface {
 	SendLayer(ctx context.Context, q p2pengineapi.LayerQuery, begin func(p2pengineapi.Layer) io.Writer) error
 	LayerMounted(q p2pengineapi.LayerQuery)
@@ -58,7 +57,7 @@ func (h *Handler) sendLayer(w http.ResponseWriter, r *http.Request) error {
 			w.Header().Set("Content-Length", strconv.FormatInt(layer.Size, 10))
 		}
 		clearWriteTimeout(w)
-		_ = http.NewResponseController(w).Flush() // a pull waits for the header; the next write reports any error
+		_ = http.NewResponseController(w).Flush() // unblock the waiting pull; errors surface on the next write
 		if q.HardLink {
 			return flushingWriter{w}
 		}
@@ -70,11 +69,10 @@ func (h *Handler) sendLayer(w http.ResponseWriter, r *http.Request) error {
 	case began:
 		panic(http.ErrAbortHandler)
 	}
-	// The snapshotter handles all errors alike.
+	// Report every error as 404, because the snapshotter does not distinguish between errors.
 	return newError(http.StatusNotFound, codeUnknown, adminapi.Truncate(err.Error()))
 }
 
-// A flushingWriter flushes after each write.
 type flushingWriter struct{ w http.ResponseWriter }
 
 func (f flushingWriter) Write(p []byte) (int, error) {

@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// boolParam returns the value of the query parameter name, or false when it is missing.
+// boolParam returns the named query parameter as a bool, or false if it is missing.
 func boolParam(r *http.Request, name string) (bool, error) {
 	text := r.URL.Query().Get(name)
 	if text == "" {
@@ -27,8 +27,8 @@ func boolParam(r *http.Request, name string) (bool, error) {
 	return value, nil
 }
 
-// durationParam returns the value of the query parameter name, or preset if it is missing. A value outside [least,
-// most] is an error.
+// durationParam returns the named query parameter as a duration, or fallback if it is missing. It returns an error if
+// the value is outside the range [minValue, maxValue].
 func durationParam(r *http.Request, name string, fallback, minValue, maxValue time.Duration) (time.Duration, error) {
 	text := r.URL.Query().Get(name)
 	if text == "" {
@@ -69,8 +69,8 @@ func readSmallBody(r *http.Request) ([]byte, error) {
 	return body, nil
 }
 
-// readJSON decodes the body of r into v. It reads the body to its end, because only then does the server notice a
-// client that disconnects.
+// readJSON decodes the body of r into v. It reads to EOF, because net/http cannot detect a client disconnect until the
+// body has been consumed.
 func readJSON(r *http.Request, v any) error {
 	body, err := readSmallBody(r)
 	if err != nil {

@@ -18,7 +18,7 @@ import (
 
 const (
 	maxQueries     = 64 // concurrent status queries
-	maxPingBacks   = 3  // members that test their connection back to this node
+	maxPingBacks   = 3  // members asked to connect back to this node
 	maxPullQueries = 3  // other members queried for rejected pulls, per status request
 )
 
@@ -62,8 +62,9 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 	return s, nil
 }
 
-// sentAwayRepositories returns the sorted repositories of private pulls rejected by this node and a few other members.
-// A member's status contains only a count, because any member or local user can read it.
+// sentAwayRepositories returns a sorted list of the private repositories for which pulls were rejected. It queries this
+// node and a few other members. The names are not part of a member's status, because any member or local user can read
+// the status.
 func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStatus) []string {
 	var names []string
 	others := 0
@@ -77,7 +78,7 @@ func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmSt
 				continue
 			}
 		}
-		list, _ := private.Pulls(ctx, m.ID, pulls.Query{Private: true}) // the notice is useful without names too
+		list, _ := private.Pulls(ctx, m.ID, pulls.Query{Private: true}) // best effort; the names are optional
 		for _, p := range list {
 			if image, err := oci.ParseImage(p.Image); err == nil && p.SentAway {
 				names = append(names, image.Repository.String())
@@ -88,8 +89,8 @@ func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmSt
 	return slices.Compact(names)
 }
 
-// isUnreachable reports whether other members cannot reach this node, although it reaches them. It checks only with
-// members that have the same ring, because others may not know this node yet.
+// isUnreachable reports whether other members are unable to connect to this node. It asks only responding members that
+// have the same ring, because the others may not have discovered this node yet.
 func isUnreachable(ctx context.Context, farm Farm, self adminapi.NodeStatus, members []adminapi.MemberStatus) bool {
 	if self.State != string(member.Active) {
 		return false
@@ -114,9 +115,9 @@ func isUnreachable(ctx context.Context, farm Farm, self adminapi.NodeStatus, mem
 	return failures > 0
 }
 
-// gatherMembers returns, by ID, the statuses that other members collect on behalf of this node within timeout. The time
-// that it reports as waited is capped at timeout, so that slow decoding on a busy host does not use up the time for the
-// remaining members.
+// gatherMembers calls farm.GatherStatus with the given timeout, and returns the statuses by member ID. It also returns
+// the elapsed time, capped at timeout so that slow decoding on a busy host does not reduce the time left for querying
+// the remaining members.
 func gatherMembers(
 	ctx context.Context, farm Farm, members []member.Member, timeout time.Duration,
 ) (_ map[string]*adminapi.MemberStatus, waited time.Duration) {
@@ -135,11 +136,12 @@ func gatherMembers(
 	return statuses, waited
 }
 
-// queryMembers queries the live members directly, at most maxQueries at a time, and returns their statuses by ID. It
-// returns when all have responded, or at the deadline of ctx. timeout is used only in error messages.
+// queryMembers queries the live members directly and returns their statuses by ID. It returns when all members have
+// responded or ctx expires. timeout is used only in error messages.
 //
-// To keep a hung member from blocking the others, a query releases its slot after a while and continues without one.
-// That time is short enough for the last query to start within half of the remaining time, even if all members hang.
+// Concurrency is limited to maxQueries slots. A slow query releases its slot early and keeps running, so that a hung
+// member does not block the others. Even if all members hang, the last query starts before half of the remaining time
+// has passed.
 func queryMembers(
 	ctx context.Context, farm Farm, members []member.Member, self adminapi.NodeStatus, timeout time.Duration,
 ) map[string]*adminapi.MemberStatus {

@@ -15,8 +15,8 @@ func (h *Handler) routes() map[string]endpoint {
 	backups := limit(maxBackups, "too many concurrent backups; try again later")
 	archives := limit(maxArchives, "too many concurrent exports and imports; try again later")
 
-	// Archives can contain private images or change what a public name resolves to, and the snapshotter endpoints use
-	// this host's registry credentials. The admin token is not sufficient for either.
+	// These endpoints require the unix socket; the admin token is not sufficient. An archive can contain private images
+	// or replace a public image, and the snapshotter endpoints use this host's registry credentials.
 	socketOnly := func(serve serveFunc) endpoint { return endpoint{operatorOnly: true, serve: h.requireSocket(serve)} }
 	importImages := socketOnly(archives(h.importImages)).withBody()
 	importImages.unlimitedBody = true

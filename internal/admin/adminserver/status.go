@@ -28,8 +28,9 @@ func (h *Handler) ready(context.Context, *http.Request) (adminapi.Response, erro
 	return &adminapi.Health{Status: "ready"}, nil
 }
 
-// farmStatus queries all members and responds with the farm's status, without the pins that the client may not see. At
-// most maxFarmQueries such requests run concurrently; others wait, and eventually get status 503.
+// farmStatus queries all members and responds with the farm's status. It omits pins that the client is not allowed to
+// see. At most maxFarmQueries such requests run concurrently. Additional requests wait, and fail with status 503 if
+// they time out.
 func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	timeout, err := durationParam(r, "timeout", adminapi.DefaultQueryTimeout, adminapi.MinQueryTimeout,
 		adminapi.MaxQueryTimeout)
@@ -80,7 +81,7 @@ func (h *Handler) nodeStatus(context.Context, *http.Request) (adminapi.Response,
 	return &adminapi.NodeResponse{NodeStatus: s}, nil
 }
 
-// members returns the members that this node knows, without querying them.
+// members returns the members known to this node, without querying them.
 func (h *Handler) members(context.Context, *http.Request) (adminapi.Response, error) {
 	self := h.node.NodeStatus()
 	members := slices.SortedFunc(slices.Values(h.node.Members()), byID)
@@ -93,7 +94,7 @@ func (h *Handler) version(context.Context, *http.Request) (adminapi.Response, er
 
 // A Prober tests the connections of a node.
 type Prober interface {
-	// Probe tests the connections to all members and upstreams. A probe fails if ctx is done before a response arrives.
+	// Probe tests the connections to members and upstreams. A test fails if ctx is done before a response arrives.
 	Probe(ctx context.Context) adminapi.Probes
 }
 
@@ -110,13 +111,13 @@ func (h *Handler) probe(ctx context.Context, _ *http.Request) (adminapi.Response
 
 // Pulls gives access to the recent pulls of each host.
 type Pulls interface {
-	// Pulls returns the pulls of a member, which may be this node. It fails with ErrUnknownID, or if the member does
-	// not respond.
+	// Pulls returns the recent pulls of a member, which may be this node. It returns ErrUnknownID if there is no such
+	// member, and another error if the member does not respond.
 	Pulls(ctx context.Context, memberID string, q pulls.Query) ([]pulls.Pull, error)
 }
 
-// listPulls responds with the recent pulls of a member. Clients on other hosts get no image names. It waits while
-// maxFarmQueries such requests are running.
+// listPulls responds with a member's recent pulls. Image names are hidden from clients on other hosts. At most
+// maxFarmQueries such requests run concurrently; additional requests wait.
 func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 	operator, err := h.isOperator(w, r)
 	if err != nil {

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// Trust gives access to the farm's CA, tokens and revocations. It needs no quorum. All methods but FarmCA work only on
-// a server.
+// Trust gives access to the farm's CA, tokens and revocations. Its methods do not require a catalog quorum. Except for
+// FarmCA, they work only on a server.
 type Trust interface {
 	// FarmCA returns the certificate of the farm's CA as PEM. It fails with ErrNoFarm before the node has joined.
 	FarmCA() (string, error)
@@ -79,8 +79,8 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Re
 	return result, err
 }
 
-// revokeNode revokes the agent given by the id parameter. The force parameter allows revoking an ID that is no longer
-// listed, or an attacker who claims to be a server in gossip.
+// revokeNode revokes the agent given by the id parameter. If the force parameter is set, it also revokes a node that is
+// no longer listed or that claims to be a server, as an attacker might.
 func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id, err := nodeIDParam(r)
 	if err != nil {
@@ -90,7 +90,7 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 	if err != nil {
 		return nil, err
 	}
-	if _, err := h.node.Secret(); err != nil { // report this error before any other
+	if _, err := h.node.Secret(); err != nil { // fail early if this node is not a server
 		return nil, err
 	}
 	own := h.node.NodeStatus().Trust

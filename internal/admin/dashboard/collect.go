@@ -13,14 +13,14 @@ import (
 	"github.com/pullonce/pullonce/internal/support/iolock"
 )
 
-// Lifetimes of cached data in a small farm; see scaled.
+// Base lifetimes of cached data. The scaled method extends them for large farms.
 const (
 	statusLifetime = 5 * time.Second
 	listLifetime   = 10 * time.Second
 	swarmLifetime  = time.Second // while a host is downloading the image
 )
 
-// collectTimeout limits each step that collects data about images.
+// collectTimeout is the timeout for each step of collecting image data.
 const collectTimeout = 5 * time.Second
 
 // errNoImage deliberately does not distinguish private images from nonexistent images.
@@ -28,14 +28,14 @@ var errNoImage = errors.New("the farm does not have this image, or viewing it re
 
 // A cached holds the latest result of a query.
 type cached[T any] struct {
-	mu      iolock.Mutex // held during the query, which has a timeout: other callers need its result
+	mu      iolock.Mutex // held during the query, so that callers share its result; the query has a timeout
 	value   T
 	err     error
 	expires time.Time
 }
 
-// get returns the result with its remaining lifetime. It runs query first when the result has expired. Callers must not
-// change the value.
+// get returns the cached result and its remaining lifetime. If the result has expired, get first calls query to refresh
+// it. Callers must not modify the value.
 func (c *cached[T]) get(query func() (T, time.Duration, error)) (T, time.Duration, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -60,15 +60,15 @@ func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.
 	return d.status.get(func() (*adminapi.FarmStatus, time.Duration, error) {
 		s, err := adminserver.QueryFarm(ctx, d.parts.Farm, adminapi.DefaultQueryTimeout)
 		if err == nil {
-			// Pins are sent with the image list instead, which is filtered per reader.
+			// Omit the pins. They are sent with the image list, which is filtered for each viewer.
 			s.SchemaVersion, s.Pins = adminapi.SchemaVersion, nil
 		}
 		return s, d.scaled(statusLifetime), err
 	})
 }
 
-// images returns the cached list of the images that a reader may see, and the time until it
-// expires. While the catalog is unavailable, the list lacks the hosted images.
+// images returns the cached list of images that the viewer is allowed to see, and the time until the list expires.
+// Hosted images are omitted while the catalog is unavailable.
 func (d *Dashboard) images(ctx context.Context, who viewer) (imageapi.Listing, time.Duration, error) {
 	all, lifetime, err := d.all.get(func() (l imageapi.Listing, _ time.Duration, err error) {
 		if l.Result, err = d.parts.Images.List(ctx, imageapi.Request{}); err != nil {
@@ -113,8 +113,8 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 	}
 }
 
-// swarm returns how much of an image each host has, and the time until that data expires. It returns errNoImage for an
-// image that the reader may not see.
+// swarm returns each host's download progress for an image, and the time until that data expires. It returns errNoImage
+// if the viewer is not allowed to see the image.
 func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (imageapi.Swarm, time.Duration, error) {
 	l, _, _ := d.images(ctx, who)
 	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name == image }) {

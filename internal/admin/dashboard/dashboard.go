@@ -1,8 +1,10 @@
 // Package dashboard serves the farm's web UI and the server-sent events that update it.
 //
-// A [Dashboard] collects data only while a client is connected, shares it among all clients, and is safe for concurrent
-// use. Start with [Dashboard.Mount]. Package adminserver checks each request's host name, origin and admin token, and
-// applies changes. The UI sources are in web, and the bundle is in dist.
+// Start with [Dashboard.Mount]. A [Dashboard] collects data only while a client is connected, and shares the data among
+// all clients. It is safe for concurrent use.
+//
+// Package adminserver checks each request's host name, origin and admin token, and handles requests that change the
+// farm. The UI sources are in the web directory, and the built bundle is in dist.
 package dashboard
 
 import (
@@ -23,11 +25,12 @@ import (
 //go:embed dist
 var dist embed.FS
 
-// contentPolicy allows no inline script or style, and nothing from other origins.
+// contentPolicy is the dashboard's Content-Security-Policy. It blocks inline scripts, inline styles and resources from
+// other origins.
 const contentPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-// maxStreams limits the clients of /v1/events, so that they cannot exhaust the admin API's connections.
+// maxStreams limits the number of /v1/events clients, so that they cannot exhaust the admin API's connections.
 const maxStreams = 32
 
 // Images describes the images of the whole farm. rollout.Operator implements it.

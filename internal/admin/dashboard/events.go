@@ -16,7 +16,7 @@ import (
 // writeTimeout is how long a client may take to receive an event.
 const writeTimeout = 30 * time.Second
 
-// A viewer classifies a client by the image names that it may see.
+// A viewer is a client's access level, which determines the images that it can see.
 type viewer int
 
 const (
@@ -25,11 +25,11 @@ const (
 	operatorViewer               // all images
 )
 
-// A topic returns the data of an event, and the time until the next one.
+// A topic produces one type of event. It returns the event's data and the time to wait before the next event.
 type topic func(context.Context) (data any, next time.Duration, err error)
 
-// topics returns the topics that r subscribes to, keyed by event name: always "status", plus "images" and "swarm" if
-// the query selects them. An operator sees all image names. An invalid image name results in status 400.
+// topics returns the topics that r subscribes to, keyed by event name. The "status" topic is always included. The
+// "images" and "swarm" topics are selected by query parameters. An invalid image name results in status 400.
 func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, error) {
 	who := remoteViewer
 	if operator {
@@ -80,7 +80,7 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 
 // stream writes the events of all topics to w. It returns when ctx is done, a write fails, or the Dashboard is closed.
 func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics map[string]topic) {
-	// A query continues when its client disconnects, because other clients share its result.
+	// Do not cancel queries when this client disconnects, because other clients share their results.
 	queries, abort := context.WithCancel(context.WithoutCancel(ctx))
 	defer abort()
 	go func() {
@@ -101,7 +101,7 @@ func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics ma
 	for {
 		select {
 		case event := <-events:
-			_ = out.SetWriteDeadline(time.Now().Add(writeTimeout)) // test recorders have no deadlines
+			_ = out.SetWriteDeadline(time.Now().Add(writeTimeout)) // not supported by test recorders
 			if _, err := w.Write(event); err != nil || out.Flush() != nil {
 				return
 			}
@@ -113,8 +113,8 @@ func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics ma
 	}
 }
 
-// run evaluates t repeatedly and sends each result to events as a server-sent event with the given name, until done is
-// closed. After a failure, the data has only the field "error".
+// run calls t repeatedly until done is closed. It formats each result as a server-sent event with the given name, and
+// sends it on events. If t fails, the event's data is an object with a single "error" field.
 func (t topic) run(ctx context.Context, done <-chan struct{}, name string, events chan<- []byte) {
 	for {
 		var raw []byte

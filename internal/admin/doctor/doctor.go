@@ -1,8 +1,8 @@
 // Package doctor diagnoses a host and its connections to the farm, and suggests a fix for each problem.
 //
-// Start with [Farm] and [Host], which produce a [Result] for each check. Farm evaluates probes of members and
-// upstreams; the node runs these probes because only it has the keys and proxy settings. Host checks the engines and
-// the registry as a local client sees them.
+// Start with [Farm] and [Host], which produce a [Result] for each check. Farm evaluates the results of probing members
+// and upstreams. The node runs the probes, because they require its keys and proxy settings. Host checks the engines
+// and the registry from the perspective of a local client.
 package doctor
 
 import (
@@ -46,14 +46,14 @@ type Result struct {
 
 const (
 	pullTimeout = time.Minute
-	portTimeout = 3 * time.Second // a firewall may drop the packets
+	portTimeout = 3 * time.Second // a dial hangs if a firewall drops packets
 )
 
 // noEngine is the name of the check that warns about a host without an engine.
 const noEngine = "engine"
 
-// For adapts results to the node n. In a pod, it rewords advice about systemd and drops the warning about a missing
-// engine, because a pod cannot see the host's programs.
+// For adapts results to the environment of node n. If n runs in a pod, For rewrites advice about systemd. It also drops
+// the warning about a missing engine, because a pod cannot see the host's programs.
 func For(n adminapi.NodeStatus, results []Result) (adapted []Result) {
 	for _, r := range results {
 		if n.InPod && r.Check == noEngine {
@@ -91,8 +91,8 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 	return engineconfig.Mirror{}, errors.New("the node's registry.listen setting has no loopback address")
 }
 
-// Host checks the engines, fast start, a test pull of image and the ports of the node n, which must run on this host.
-// It calls report as each check completes. An empty image skips the pull.
+// Host checks the engines, fast start and the ports of node n, which must run on this host. If image is not empty, Host
+// also tests a pull of that image. It calls report as each check completes.
 func Host(
 	ctx context.Context, n adminapi.NodeStatus, engines []engineconfig.Engine, image string, report func(...Result),
 ) {
@@ -115,8 +115,8 @@ func Host(
 	report(<-ports)
 }
 
-// pull tests an anonymous pull of image. It follows the first reference of each manifest down to
-// one blob, usually the image's configuration, and verifies the digests.
+// pull tests an anonymous pull of image. It follows the first reference in each manifest until it reaches a blob,
+// usually the image configuration. It downloads only that blob and the manifests, and verifies their digests.
 func pull(ctx context.Context, image string) error {
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
 	defer cancel()

@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// checkEngines returns results for each engine and its registries. An engine that does not use the mirror causes only a
-// warning if another engine does, because the host may not need both.
+// checkEngines checks each engine and its registries. If at least one engine uses the mirror, setup failures are
+// downgraded to warnings, because the host may not need the other engines.
 func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engineconfig.Mirror) (results []Result) {
 	if len(engines) == 0 {
 		return []Result{{
@@ -27,7 +27,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 		for _, x := range e.ExistingMirrors(ctx, all, unreachable, false) {
 			results = append(results, existingMirrorWarning(e.Name, x))
 			if x.BlocksSetup && !slices.Contains(all.Upstreams, x.Registry) {
-				m = m.Skip(x.Registry) // setup skips it too, so its settings are not out of date
+				m = m.Skip(x.Registry) // p2pctl setup skips this registry, so do not report it as outdated
 			}
 		}
 		var routes []engineconfig.Route
@@ -70,8 +70,8 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 
 const proxyCheck, farmCheck = "proxy", "farm"
 
-// checkUnreachable returns a result for each upstream that the farm cannot reach. A built-in upstream causes only a
-// notice, unless the engine uses the node as its mirror or has outdated settings for it.
+// checkUnreachable returns a result for each upstream that the farm cannot reach. Built-in upstreams are reported only
+// as notices, unless the engine pulls them through the node or has outdated settings for them.
 func checkUnreachable(
 	engine string, m engineconfig.Mirror, unreachable []engineconfig.UnreachableUpstream,
 ) (results []Result) {
@@ -111,7 +111,7 @@ func checkProxy(ctx context.Context, docker engineconfig.Engine, m engineconfig.
 	return Result{proxyCheck, OK, "docker pulls through the proxy", ""}
 }
 
-// checkSetup reports whether an engine needs p2pctl setup.
+// checkSetup checks that an engine uses the mirror and that its settings are up to date.
 func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Route) Result {
 	hint := "run sudo p2pctl setup " + engine
 	if err := m.Verify(routes); err != nil {
@@ -129,10 +129,14 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 	return Result{engine, OK, "uses the mirror at " + m.Address, ""}
 }
 
-// checkRegistries returns a result for each route, and for each registry in use that is not mirrored. A limited route
-// causes a warning only if the operator has configured the registry or its images bypass the farm. Other registries
-// that bypass the farm for the same reason share one notice. An alias needs no route, because its images are pulled by
-// the node's address, unless the engine has images under the alias itself.
+// checkRegistries reports whether the engine's pulls from each registry go through the farm. It also reports registries
+// that are in use but not mirrored.
+//
+// A route that does not fully use the farm is a warning if the operator configured the registry, or if the engine has
+// images from it that bypass the farm. Otherwise it is a notice, and notices with the same cause are merged.
+//
+// An alias normally needs no route, because clients pull its images from the node's address. It needs one only if the
+// engine has images named after the alias.
 func checkRegistries(
 	engine string, m engineconfig.Mirror, routes []engineconfig.Route, inUse []string,
 ) (results []Result) {

@@ -16,14 +16,14 @@ import (
 )
 
 const (
-	maxSkew   = 5 * time.Second // synchronised clocks differ by much less
+	maxSkew   = 5 * time.Second // larger offsets cause a warning; synchronised clocks differ by much less
 	maxListed = 10              // members listed per result
 )
 
 // Farm evaluates the status and probes of node n. It checks members, clocks, quorum, disk space, upstreams, the
 // certificate and internet access, and does no I/O.
 func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []Result {
-	if n.Trust.Waiting != "" { // the remaining checks would fail only because the node has not joined
+	if n.Trust.Waiting != "" { // the node has not joined, so skip the checks that need the farm
 		return slices.Concat([]Result{checkCertificate(n.Trust), checkDisk(n, p.MinFreeBytes)},
 			checkUpstreams(n, p))
 	}
@@ -58,7 +58,8 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 			clocks = append(clocks, fmt.Sprintf("%s (%+.0f s)", m.Label(), m.ClockOffset))
 		}
 	}
-	// add reports one kind of probe. good and bad complete the sentence "N of M ...".
+	// add appends the result for one kind of probe. good and bad are the success and failure messages, which follow the
+	// prefix "N of M".
 	add := func(check string, level Level, failed []string, probed int, good, bad, hint string) {
 		if len(failed) > 0 {
 			names := strings.Join(failed[:min(len(failed), maxListed)], ", ")

@@ -9,8 +9,8 @@ import (
 
 const fastStart = "fast start"
 
-// checkFastStart reports whether fast start works if it is enabled, and otherwise whether the engines support it.
-// Disabled fast start counts as OK.
+// checkFastStart checks that fast start works. If fast start is disabled, the result is OK and states whether each
+// engine supports it.
 func checkFastStart(
 	ctx context.Context, engines []engineconfig.Engine, status imageapi.EngineStatus,
 ) (results []Result) {
@@ -30,7 +30,7 @@ func checkFastStart(
 		}
 		return append([]Result{checkSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
-	if status.FastStart || status.NoSnapshotter { // in a pod, or set up manually
+	if status.FastStart || status.NoSnapshotter { // the node runs in a pod, or fast start was set up manually
 		return append([]Result{checkSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
 	for _, f := range capable {
@@ -43,7 +43,7 @@ func checkFastStart(
 	return results
 }
 
-// checkSnapshotter evaluates the status from a p2pengine that is expected to run its snapshotter.
+// checkSnapshotter checks that p2pengine's snapshotter is in use and can mount layers.
 func checkSnapshotter(status imageapi.EngineStatus) Result {
 	switch {
 	case status.NoSnapshotter:

@@ -12,10 +12,12 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// A warningKind pairs a kind of warning with its advice, which is the first step of its section in docs/runbook.md.
+// A warningKind pairs a kind of warning with its default advice. The advice is the first step in the corresponding
+// section of docs/runbook.md.
 type warningKind struct{ name, advice string }
 
-// warningKinds lists all kinds, the most urgent first. A cause comes before its effects.
+// warningKinds lists all kinds of warnings in order of decreasing urgency. Root causes are listed before their
+// symptoms.
 var warningKinds = [...]warningKind{
 	{adminapi.WarnJoin, "check this host's token, and make sure that a host listed in the 'join' setting is running"},
 	{
@@ -75,8 +77,8 @@ func WarningKinds() []string {
 	return names
 }
 
-// explain completes each warning with its advice, its start time and host names. It then sorts the
-// warnings by urgency and sets s.Summary.
+// explain fills in the advice, start time and host names of each warning. It then sorts the warnings by urgency and
+// sets s.Summary.
 func (s *assessment) explain() {
 	s.dropConsequences()
 	kinds, names := WarningKinds(), s.names()
@@ -95,7 +97,7 @@ func (s *assessment) explain() {
 	s.Summary = s.summary()
 }
 
-// dropConsequences removes farm-related warnings if this node has not joined yet, because it cannot see the farm.
+// dropConsequences removes warnings that are only symptoms of this node not having joined the farm yet.
 func (s *assessment) dropConsequences() {
 	if !slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnJoin }) {
 		return
@@ -109,8 +111,8 @@ func (s *assessment) dropConsequences() {
 	})
 }
 
-// AddPinTags adds the tags of s.Pins to the warnings, which otherwise contain only short digests because any client can
-// read them.
+// AddPinTags annotates the digests in the warnings with the matching tags from s.Pins. By default, warnings contain
+// only short digests, because any client can read them and tags may be private.
 func AddPinTags(s *adminapi.FarmStatus) {
 	var pairs []string
 	for _, pin := range s.Pins {
@@ -133,8 +135,8 @@ func (s *assessment) names() *strings.Replacer {
 	return member.NameReplacer(members)
 }
 
-// startOf returns when the problem behind w began, or zero if that is unknown. For a warning about the whole farm, it
-// returns the earliest time that any member reports.
+// startOf returns the time when the problem described by w began, or the zero time if it is unknown. For a farm-wide
+// warning, it returns the earliest time reported by any member.
 func (s *assessment) startOf(w adminapi.Warning) (first time.Time) {
 	members := s.Members
 	if i, ok := slices.BinarySearchFunc(members, w.Member, func(m adminapi.MemberStatus, id string) int {
@@ -160,8 +162,8 @@ func (s *assessment) startOf(w adminapi.Warning) (first time.Time) {
 	return first
 }
 
-// summary returns one sentence about the most urgent warning. Without warnings, it reports a node that is still
-// joining, or that all is well.
+// summary returns one sentence about the most urgent warning. If there are no warnings, the sentence states either that
+// a node is still joining or that the farm is healthy.
 func (s *assessment) summary() string {
 	if len(s.Warnings) == 0 {
 		for n := range s.statuses() {

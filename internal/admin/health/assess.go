@@ -29,8 +29,9 @@ type assessment struct {
 	missing adminapi.MissingHosts
 }
 
-// AssessFarm fills in the totals, summaries and warnings of status from status.Members, which must be sorted by ID.
-// self is the node that collected them, and selfUnreachable reports that other members cannot connect to it.
+// AssessFarm computes the totals, summaries and warnings in status from status.Members, which must be sorted by ID.
+// self is the node that collected the statuses. selfUnreachable indicates that other members cannot connect to that
+// node.
 func AssessFarm(
 	status *adminapi.FarmStatus, self adminapi.NodeStatus, missing adminapi.MissingHosts, selfUnreachable bool,
 ) {
@@ -86,20 +87,19 @@ func (s *assessment) assess() {
 	s.checkClocks()
 }
 
-// warn adds a warning that marks the farm as degraded. memberID is "" when it concerns the whole farm.
+// warn adds a warning and marks the farm as degraded. memberID is "" for a farm-wide warning.
 func (s *assessment) warn(kind, memberID, text string) {
 	s.notify(kind, memberID, text)
 	s.Warnings[len(s.Warnings)-1].Degrades, s.Degraded = true, true
 }
 
-// notify adds a warning that does not mark the farm as degraded.
+// notify adds a notice, which is a warning that does not mark the farm as degraded.
 func (s *assessment) notify(kind, memberID, text string) {
 	s.Warnings = append(s.Warnings, adminapi.Warning{Kind: kind, Member: memberID, Text: adminapi.Truncate(text)})
 }
 
-// checkMember adds the warnings about one member: that it did not respond, or the problems that it reports. Ring
-// disagreements count only if they persist, because rings differ for a few seconds after each restart. A missing host
-// causes no warning if host churn is expected.
+// checkMember adds warnings if a member did not respond or reports problems. It ignores a missing host if host churn is
+// expected. Only persistent ring disagreements are reported, because rings differ for a few seconds after each restart.
 func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	if s.isExpectedLoss(m) {
 		return
@@ -160,8 +160,6 @@ func (s *assessment) checkHostList() {
 	}
 }
 
-// unreachableText returns the warning text for a member that did not respond: that it is gone, or why the query failed.
-// It includes the member's address, if known.
 func unreachableText(m adminapi.MemberStatus) string {
 	switch {
 	case m.State == member.Gone && m.PeerAddr == "":
@@ -174,7 +172,8 @@ func unreachableText(m adminapi.MemberStatus) string {
 	return fmt.Sprintf("is unreachable: %s: %s", m.PeerAddr, m.Error)
 }
 
-// OwnWarnings returns the warnings that follow from the status of one node alone, without advice.
+// OwnWarnings returns the warnings that can be derived from a single node's status. It does not fill in the default
+// advice.
 func OwnWarnings(n adminapi.NodeStatus) []adminapi.Warning {
 	s := assessment{FarmStatus: &adminapi.FarmStatus{
 		AskedAt: time.Now(), Self: n.ID, Members: []adminapi.MemberStatus{{Member: member.Member{ID: n.ID}, Node: &n}},
@@ -183,8 +182,8 @@ func OwnWarnings(n adminapi.NodeStatus) []adminapi.Warning {
 	return s.Warnings
 }
 
-// checkHost adds notices about a cache that has shrunk or is too small, and about a nearly exhausted quota. They do not
-// mark the farm as degraded, because pulls still work.
+// checkHost adds notices if the node's cache has shrunk or is too small, or if an upstream's pull quota is nearly
+// exhausted. These problems do not degrade the farm, because pulls still work.
 func (s *assessment) checkHost(n *adminapi.NodeStatus) {
 	d := n.Store
 	cacheIsReduced := d.MaxBytes == 0 || d.BudgetBytes < d.MaxBytes
@@ -211,8 +210,9 @@ func formatBytes(n int64) string {
 	return strings.Replace(humanize.IBytes(uint64(max(n, 0))), ".0 ", " ", 1)
 }
 
-// checkNetwork adds a warning if members are missing and this node cannot reach any other member. A catalog without a
-// quorum also counts as evidence of missing members. A refused connection shows that the network works.
+// checkNetwork warns if this node appears to be partitioned from the farm: it cannot reach any other member, and either
+// a member is missing or the catalog has no quorum. A member that refuses the connection is considered reachable,
+// because the network evidently works.
 func (s *assessment) checkNetwork() {
 	missing := s.Catalog != nil && s.Catalog.States[adminapi.CatalogNoQuorum] > 0
 	for _, m := range s.Members {
@@ -229,7 +229,8 @@ func (s *assessment) checkNetwork() {
 	}
 }
 
-// checkUDP warns about members that receive no UDP gossip, provided that another member is running to send it.
+// checkUDP warns about members that receive no UDP gossip. It does nothing unless at least two members responded,
+// because a lone member has no peers to receive gossip from.
 func (s *assessment) checkUDP() {
 	responding := slices.Collect(s.statuses())
 	for _, n := range responding {
@@ -239,8 +240,8 @@ func (s *assessment) checkUDP() {
 	}
 }
 
-// checkProtocols warns about the live members that share no version of the peer protocol with this node. It needs only
-// gossip, because such a member may not respond.
+// checkProtocols warns about live members whose peer protocol versions are incompatible with this node's. It relies
+// only on gossip data, because such members may not respond to queries.
 func (s *assessment) checkProtocols() {
 	at := slices.IndexFunc(s.Members, func(m adminapi.MemberStatus) bool { return m.ID == s.Self })
 	if at < 0 {

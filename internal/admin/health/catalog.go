@@ -10,16 +10,16 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// startupGrace is the grace period after startup during which waiting for the catalog causes no warning.
+// startupGrace is how long a node may wait for the catalog after startup before a warning is raised.
 const startupGrace = time.Minute
 
-// manyServers is the number of servers above which a notice recommends agent tokens, because the leader sends each
-// write to every server, and every server has full control of the farm.
+// manyServers is the largest recommended number of servers. Additional servers are costly, because the leader sends
+// each write to every server, and risky, because every server has full control of the farm.
 const manyServers = 15
 
 // catalog summarizes the catalog that most members report, and counts the members in each catalog state. It returns nil
-// if no member reports a state. If members disagree about the leader, it trusts the member with the highest commit
-// index.
+// if no member reports a state. If members disagree about the leader, it uses the leader reported by the member with
+// the highest commit index.
 func (s *assessment) catalog() *adminapi.FarmCatalog {
 	c := &adminapi.FarmCatalog{States: map[string]int{}}
 	known := s.catalogIDs()
@@ -68,7 +68,7 @@ func (s *assessment) checkCatalog() {
 	for n := range s.statuses() {
 		if n.Catalog != nil && n.Catalog.State == adminapi.CatalogLost {
 			s.warn(adminapi.WarnRestore, "", n.Catalog.Trouble)
-			return // any other catalog problem is a consequence
+			return // other catalog problems are only symptoms of the lost catalog
 		}
 	}
 	if known := s.catalogIDs(); len(known) > 1 {
@@ -99,7 +99,7 @@ func (s *assessment) checkCatalog() {
 	}
 }
 
-// checkReplicas warns about each server whose replica cannot start, and reports whether there is one.
+// checkReplicas warns about each server whose catalog replica cannot start. It reports whether it found any.
 func (s *assessment) checkReplicas() (hasFailed bool) {
 	for n := range s.statuses() {
 		if n.Catalog == nil || n.Catalog.State != adminapi.CatalogFailed {
@@ -107,7 +107,7 @@ func (s *assessment) checkReplicas() (hasFailed bool) {
 		}
 		kind := adminapi.WarnReplica
 		if n.Store.IsFull() {
-			kind = adminapi.WarnCatalog // sorts after the disk warning, which is the cause
+			kind = adminapi.WarnCatalog // rank below the disk warning, which is the root cause
 		}
 		s.warn(kind, "", n.Catalog.Trouble) // the text identifies the server
 		hasFailed = true
@@ -138,7 +138,7 @@ func (s *assessment) checkQuorum() bool {
 		", so you cannot push images or change pins; "+
 		"pulling a hosted image by tag may fail or return an outdated image (see hosted.stale_tags)")
 	for i, w := range s.Warnings {
-		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // node rm needs a quorum
+		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // p2pctl node rm needs a quorum
 			s.Warnings[i].Advice = "check the host's network and the output of `systemctl status p2pd` on that host"
 		}
 	}
@@ -149,7 +149,7 @@ func (s *assessment) checkQuorum() bool {
 // problem, or if the node has just started and is still searching for the catalog.
 func catalogProblem(n *adminapi.NodeStatus) string {
 	switch {
-	case n.Catalog == nil, n.Catalog.State == adminapi.CatalogFailed: // see checkReplicas
+	case n.Catalog == nil, n.Catalog.State == adminapi.CatalogFailed: // reported by checkReplicas
 		return ""
 	case n.Catalog.Usable(), strings.HasPrefix(n.Catalog.Trouble, n.Catalog.State):
 		return n.Catalog.Trouble
@@ -161,7 +161,7 @@ func catalogProblem(n *adminapi.NodeStatus) string {
 	return n.Catalog.State
 }
 
-// AssessCatalog fills in s.Degraded and s.Advice, worded for the operator of the node self.
+// AssessCatalog fills in s.Degraded and s.Advice. The advice is adapted to the environment of node self.
 func AssessCatalog(s *adminapi.CatalogStatus, self adminapi.NodeStatus) {
 	var unreachable, failing []string
 	for _, v := range s.Voters {
@@ -182,8 +182,8 @@ const (
 		"Pulls continue, and hosted tags remain available for the period set in hosted.stale_tags."
 )
 
-// catalogAdvice tells the operator how to fix the catalog, or returns "" if there is nothing to fix. silent lists the
-// unreachable voters, and failing lists the voters that cannot write to their disks.
+// catalogAdvice returns instructions for fixing the catalog, or "" if there is nothing to fix. unreachable lists the
+// voters that do not respond, and failing lists the voters that cannot write to their disks.
 func catalogAdvice(s *adminapi.CatalogStatus, unreachable, failing []string) string {
 	spare := "it cannot tolerate another voter failure"
 	if s.Tolerance > 0 {

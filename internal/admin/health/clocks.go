@@ -12,9 +12,8 @@ import (
 // maxClockOffset is the largest accepted difference between a member's clock and the median.
 const maxClockOffset = 5 * time.Minute
 
-// checkClocks adds a warning for each member whose clock differs by more than maxClockOffset from the median of all
-// members that responded. Comparing with the median identifies the wrong clock even if it belongs to the node that
-// collected the status.
+// checkClocks warns about each member whose clock differs from the median by more than maxClockOffset. Using the median
+// identifies the skewed clock even if it belongs to the node that collected the status.
 func (s *assessment) checkClocks() {
 	var offsets []float64
 	for n := range s.statuses() {

@@ -9,9 +9,9 @@ import (
 const afterReinstall = "; if you have reinstalled the chart with fewer servers, " +
 	"run `p2pctl catalog restore --empty` to start with an empty catalog"
 
-// podWording rewrites advice for the pods of the Helm chart, which have no systemd. The first phrase that matches
-// applies. Several phrases come from errors of other packages, which do not know where the node runs; a test checks
-// that each still occurs.
+// podWording rewrites advice for nodes deployed with the Helm chart, where systemd is not available. If several phrases
+// match, the first one is used. Some phrases come from error messages in other packages, so a test checks that each
+// phrase still appears in the source.
 var podWording = strings.NewReplacer(
 	"the output of `systemctl status p2pd` on that host", "its pod with `kubectl describe pod`",
 	"`journalctl -u p2pd`", "the `kubectl logs` output for the pod",
@@ -37,7 +37,7 @@ var podWording = strings.NewReplacer(
 	"lower catalog.expect with `p2pctl join --expect` or the P2PD_CATALOG_EXPECT environment variable",
 	"lower servers.replicas in the chart's values",
 	"lower catalog.expect", "lower servers.replicas in the chart's values",
-	", or lower cache.min_free", "", // with less free space, the kubelet would evict pods
+	", or lower cache.min_free", "", // omit: lowering it would make the kubelet evict pods
 	"the configuration of all hosts", "the `config` section of the chart's values",
 )
 
@@ -49,7 +49,6 @@ func Advise(n adminapi.NodeStatus, text string) string {
 	return podWording.Replace(text)
 }
 
-// adviseFor applies Advise to the warnings and the summary.
 func (s *assessment) adviseFor(n adminapi.NodeStatus) {
 	for i := range s.Warnings {
 		w := &s.Warnings[i]

@@ -12,12 +12,14 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// pinExpiryNotice is how far in advance a pin's expiry is announced.
+// pinExpiryNotice is how far in advance the operator is notified that a pin will expire.
 const pinExpiryNotice = 24 * time.Hour
 
-// checkEngine adds at most one warning about the node's engine: that it bypasses the node, does not respond, cannot use
-// fast start, or does not follow a pin. The farm is degraded only if the proxy is broken, or if the engine bypasses the
-// node while a tag is pinned. A missed pin is normal until a deployment reaches the host.
+// checkEngine adds at most one warning if the node's engine bypasses the node, does not respond, cannot use fast start,
+// or has the wrong digest for a pinned tag.
+//
+// Only two cases degrade the farm: a broken proxy, and an engine that bypasses the node while a tag is pinned. A wrong
+// digest is only a notice, because it is normal until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	e, since := n.Engine, engineIdleSince(n)
 	isIdle := !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour
@@ -45,13 +47,13 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	}
 }
 
-// engineIdleSince returns the time of the last engine request, or the node's first start if there was none.
+// engineIdleSince returns the time of the last engine request. If there has been none, it returns the time when the
+// node first started.
 func engineIdleSince(n *adminapi.NodeStatus) time.Time {
 	return cmp.Or(n.LastEngineRequest, n.Savings.Since)
 }
 
-// checkKept adds a warning for the images that a server has no space for. The farm is degraded only if one of them is
-// pinned.
+// checkKept warns if a server has no space to keep a pinned or running image. Only a pinned image degrades the farm.
 func (s *assessment) checkKept(n *adminapi.NodeStatus) {
 	if len(n.Unkept) == 0 {
 		return
@@ -95,7 +97,7 @@ func (s *assessment) checkPinExpiry() {
 
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
 
-// checkBlocked adds a warning for each blocked image that containers run, or that an engine would start by its tag.
+// checkBlocked warns about each blocked image that is still running in a container or is still tagged in an engine.
 func (s *assessment) checkBlocked() {
 	running, tagged := map[string][]string{}, map[string][]string{} // hosts by digest
 	var digests []string
@@ -122,7 +124,7 @@ func (s *assessment) checkBlocked() {
 
 // checkOutdated adds a notice for each pinned tag whose earlier version is still running in containers.
 func (s *assessment) checkOutdated() {
-	all, outdated := map[string]int{}, map[string]int{} // hosts by digest
+	all, outdated := map[string]int{}, map[string]int{} // host counts by digest
 	for n := range s.statuses() {
 		for d, runsEarlier := range n.Engine.RunsPins {
 			all[d]++

@@ -54,7 +54,7 @@ func (s *assessment) hosted() *adminapi.Hosted {
 		}
 		sum.Blobs += n.Hosted.Blobs
 		sum.Bytes += n.Hosted.Bytes
-		// Each server counts these for the whole farm.
+		// Every server reports farm-wide values for these counters, so take the maximum instead of the sum.
 		sum.BelowCopies = max(sum.BelowCopies, n.Hosted.BelowCopies)
 		sum.LastCopy = max(sum.LastCopy, n.Hosted.LastCopy)
 		sum.Lost = max(sum.Lost, n.Hosted.Lost)

@@ -6,7 +6,8 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// trust returns the CA and the revocations of the node that collected the status, or nil if it has no farm yet.
+// trust returns the farm's CA and revocations as seen by the node that collected the status. It returns nil if that
+// node has no farm yet.
 func (s *assessment) trust() *adminapi.FarmTrust {
 	for n := range s.statuses() {
 		if n.ID == s.Self && n.Trust.CA != "" {
@@ -16,8 +17,8 @@ func (s *assessment) trust() *adminapi.FarmTrust {
 	return nil
 }
 
-// checkTrust adds a notice for each member that lacks a revocation. That does not degrade the farm, because revocations
-// arrive within seconds.
+// checkTrust adds a notice for each member that has not received all revocations. This does not degrade the farm,
+// because revocations propagate within seconds.
 func (s *assessment) checkTrust() {
 	if s.Trust == nil {
 		return
@@ -31,8 +32,8 @@ func (s *assessment) checkTrust() {
 	}
 }
 
-// checkPlacement adds a notice if a server could be scheduled on any Kubernetes node, which would expose the server
-// token to a compromised node.
+// checkPlacement adds a notice if a server can be scheduled on any Kubernetes node. In that case, any compromised node
+// could obtain the server token.
 func (s *assessment) checkPlacement() {
 	for n := range s.statuses() {
 		if n.OnAnyNode {

@@ -16,8 +16,8 @@ import (
 type upstreamReport struct {
 	members, connected, serversFailed, serversConnected int
 
-	failed       []string               // IDs of members
-	worst        adminapi.UpstreamStats // from one of the failed members
+	failed       []string               // IDs of the members whose requests fail
+	worst        adminapi.UpstreamStats // statistics of one failing member
 	isRepeated   bool
 	loginProblem string
 }
@@ -51,9 +51,9 @@ func isHostSpecific(stats adminapi.UpstreamStats) bool {
 	return false
 }
 
-// degrades reports whether the problem has recurred and affects pulls. A host-specific problem is normally harmless as
-// long as other members can fetch for that host. It still affects pulls if the upstream rejects several hosts, or if no
-// server can reach the upstream, because only servers resolve tags.
+// degrades reports whether the upstream's problem is recurring and affects pulls. A host-specific problem is normally
+// harmless, because other members can download on that host's behalf. The exceptions are when the upstream rejects
+// several hosts, or when no server can reach it to resolve tags.
 func (r *upstreamReport) degrades() bool {
 	noServerConnected := r.serversFailed > 0 && r.serversConnected == 0
 	deniesMany := r.worst.Cause == adminapi.CauseAddress && len(r.failed) > 1
@@ -105,8 +105,8 @@ func (s *assessment) checkUpstreams() {
 	}
 }
 
-// checkHostsWithoutEgress recommends "egress: no" for hosts that have never reached an upstream although other hosts
-// can. Pulls still work, but each waits a few seconds for such a host.
+// checkHostsWithoutEgress recommends "egress: no" for hosts that have never reached an upstream, even though other
+// hosts can. Without that setting, pulls still work but are delayed by a few seconds.
 func (s *assessment) checkHostsWithoutEgress() {
 	reached := map[string]bool{}
 	for n := range s.statuses() {
@@ -140,12 +140,13 @@ func summarizeHosts(hosts []string) string {
 	return fmt.Sprintf("%d hosts such as %s", len(hosts), hosts[0])
 }
 
-// maxDifferences keeps the status short when a host lacks a whole list of upstreams.
+// maxDifferences is the maximum number of missing upstreams to report. It keeps the status short if a host lacks many
+// of them.
 const maxDifferences = 5
 
-// checkUpstreamNames warns about each upstream that only some members mirror. It compares only names, because hosts
-// may need different credentials, proxies and URLs. A built-in upstream causes only a notice, because an upgrade can
-// change the built-in list.
+// checkUpstreamNames warns about each upstream that only some members mirror. It compares only names, because hosts may
+// need different credentials, proxies and URLs. Differences in the built-in upstreams are only a notice, because they
+// can occur during an upgrade.
 func (s *assessment) checkUpstreamNames() {
 	var configured, builtin []string
 	mirrored := map[string][]string{} // by member ID
@@ -165,8 +166,8 @@ func (s *assessment) checkUpstreamNames() {
 	}
 }
 
-// missingUpstreams returns a sentence for each of names that some members do not mirror, up to maxDifferences. mirrored
-// lists each member's upstreams by its ID.
+// missingUpstreams returns a message for each upstream in names that some members do not mirror. It returns at most
+// maxDifferences messages. mirrored maps each member's ID to its upstreams.
 func missingUpstreams(names []string, mirrored map[string][]string) (texts []string) {
 	slices.Sort(names)
 	for _, name := range slices.Compact(names) {
@@ -187,8 +188,9 @@ func missingUpstreams(names []string, mirrored map[string][]string) (texts []str
 	return texts
 }
 
-// checkUnmirrored adds one notice listing the requested registries that are not mirrored. It deliberately suggests no
-// configuration snippet, because any container can add a name to the list and the farm trusts its upstreams.
+// checkUnmirrored adds one notice that lists the registries that clients requested but the farm does not mirror. The
+// notice deliberately includes no configuration snippet. Any container can add a name to the list, and mirroring a
+// malicious registry is unsafe because the farm trusts its upstreams.
 func (s *assessment) checkUnmirrored() {
 	var names []string
 	for n := range s.statuses() {
@@ -202,8 +204,8 @@ func (s *assessment) checkUnmirrored() {
 		"clients have requested registries that are not mirrored: "+strings.Join(slices.Compact(names), ", "))
 }
 
-// checkSentAway adds one notice about the private pulls that nodes have rejected. It does not degrade the farm, because
-// any client can cause it.
+// checkSentAway adds one notice about private image pulls that were rejected for lack of credentials. This does not
+// degrade the farm, because any client can trigger the notice.
 func (s *assessment) checkSentAway() {
 	pulls, hosts := 0, []string{}
 	for n := range s.statuses() {
@@ -223,9 +225,9 @@ func (s *assessment) checkSentAway() {
 	s.notify(adminapi.WarnPrivate, "", text)
 }
 
-// checkEgress warns if no responding server has access to the upstreams. Each host then has to resolve tags itself, and
-// hosts without egress get no new images. If no host has egress, it adds only a notice, because the farm may be meant
-// for hosted images only.
+// checkEgress warns if no responding server has access to the upstreams. In that case, each host must resolve tags
+// itself, and hosts without egress cannot pull new images. If no host has egress at all, checkEgress adds only a
+// notice, because the farm may be intended for hosted images only.
 func (s *assessment) checkEgress() {
 	servers, agentHasEgress := 0, false
 	for _, m := range s.Members {

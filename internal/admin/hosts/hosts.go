@@ -1,7 +1,7 @@
 // Package hosts tracks which hosts belong to the farm, so that missing hosts can be detected.
 //
-// Gossip forgets a member after its hold-down period, and all members after a power failure. The catalog leader
-// therefore records the members in a host list in the catalog. A host remains listed until
+// Gossip alone is not sufficient: it drops a failed member after a hold-down period, and loses all state in a farm-wide
+// power failure. The catalog leader therefore stores a host list in the catalog. A host remains listed until
 //
 //   - it drains and stops, or is revoked,
 //   - a new host takes its name,
@@ -33,23 +33,23 @@ import (
 )
 
 const (
-	// settingPrefix, followed by a host ID, forms the key of that host's catalog setting.
+	// settingPrefix is the key prefix for host entries in the catalog settings. It is followed by the host ID.
 	settingPrefix = "hosts/"
 	// checkInterval is how often the list is reconciled with gossip when membership is stable.
 	checkInterval = 5 * time.Second
 	// checkIntervalPerHost scales the interval in large farms, so that CPU usage does not grow with the farm.
 	checkIntervalPerHost = 10 * time.Millisecond
-	// maxConcurrentWrites is the write concurrency. It lets Raft batch many hosts into one fsync when a large farm
-	// starts.
+	// maxConcurrentWrites limits concurrent catalog writes. Writing concurrently lets Raft batch many hosts into one
+	// fsync when a large farm starts.
 	maxConcurrentWrites = 32
-	// failureDetectionTimeout is how long Remove waits for gossip to declare an unresponsive host gone. That takes
-	// longer in a larger farm, see gossip.LAN.
+	// failureDetectionTimeout is how long Remove waits for gossip to mark an unresponsive host as gone. Failure
+	// detection takes longer in larger farms; see gossip.LAN.
 	failureDetectionTimeout = 3 * time.Minute
 )
 
-// Config specifies how long hosts are remembered. Start from Default.
+// Config configures a Keeper. Use Default to obtain the default values.
 type Config struct {
-	// ForgetAfter is the time after which a missing host is forgotten. Default 72 hours.
+	// ForgetAfter is how long a missing host remains in the list. The default is 72 hours.
 	ForgetAfter time.Duration
 }
 
@@ -85,7 +85,7 @@ type Parts struct {
 	Settings Settings // used only on a server
 	// Conn returns the connection to a peer address.
 	Conn func(address string) (grpc.ClientConnInterface, error)
-	// Reachable reports whether a member responds now.
+	// Reachable reports whether a member is currently responding.
 	Reachable func(context.Context, member.Member) bool
 }
 
@@ -97,18 +97,18 @@ type Keeper struct {
 	changed chan struct{}
 }
 
-// New returns the Keeper of this node.
+// New returns a Keeper for this node.
 func New(cfg Config, parts Parts, log *slog.Logger) *Keeper {
 	return &Keeper{cfg: cfg, parts: parts, log: log, changed: make(chan struct{}, 1)}
 }
 
-// MembersChanged makes Run compare the list with gossip now. It does not block.
+// MembersChanged signals Run to reconcile the host list with gossip immediately. It does not block.
 func (k *Keeper) MembersChanged() {
 	chans.Notify(k.changed)
 }
 
-// Run keeps the list up to date whenever this node leads the catalog, until ctx is done. On an agent it returns
-// immediately.
+// Run keeps the host list up to date while this node is the catalog leader. It returns when ctx is done, or immediately
+// on an agent.
 func (k *Keeper) Run(ctx context.Context) error {
 	if !k.parts.Self.Server {
 		return nil
@@ -130,7 +130,8 @@ func (k *Keeper) Run(ctx context.Context) error {
 	}
 }
 
-// update writes the entries that have changed, and takes forgotten hosts out of the ring.
+// update reconciles the stored host list with gossip. Hosts that are dropped from the list are also removed from the
+// ring.
 func (k *Keeper) update(ctx context.Context) error {
 	stored, err := k.read()
 	if err != nil {
@@ -196,11 +197,11 @@ func (k *Keeper) read() (list, error) {
 var (
 	// ErrAlive means that the host is still running.
 	ErrAlive = errors.New("the host is running")
-	// ErrUnknown means that neither gossip nor the list has the host.
+	// ErrUnknown means that the host is neither a gossip member nor in the host list.
 	ErrUnknown = errors.New("no host has this name or ID")
 )
 
-// Remove forgets a missing host, and takes it out of the ring. Call it only on a server. The error may be ErrAlive,
+// Remove removes a missing host from the host list and the ring. It must be called on a server. It may return ErrAlive,
 // ErrUnknown or catalog.ErrNoQuorum.
 func (k *Keeper) Remove(ctx context.Context, id string) error {
 	if err := k.awaitGone(ctx, id); err != nil {
@@ -222,8 +223,8 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 	return nil
 }
 
-// awaitGone returns ErrAlive for a running host. If the host has just failed, it waits for gossip to detect the
-// failure, because the leader would otherwise list the host again.
+// awaitGone waits until gossip has marked the host as gone, so that the leader does not add it back to the list after
+// its removal. It returns ErrAlive if the host is still running.
 func (k *Keeper) awaitGone(ctx context.Context, id string) error {
 	deadline := time.Now().Add(failureDetectionTimeout)
 	for m := k.member(id); m.Alive(); m = k.member(id) {

@@ -10,20 +10,20 @@ import (
 	hostspb "github.com/pullonce/pullonce/proto/hosts"
 )
 
-// handOverTime is how long a new host may overlap with the host of the same name that it replaces. Two hosts that
-// overlap for longer merely share a name, as clones of one machine do.
+// handOverTime is how long a host and its replacement with the same name may run at the same time. If they overlap for
+// longer, they are treated as separate hosts, such as clones of one machine.
 const handOverTime = 5 * time.Minute
 
-// A list holds hosts by their IDs.
+// A list maps host IDs to their entries.
 type list map[string]*hostspb.Host
 
-// updated returns the list as it should be now, given the members that gossip knows. It does not change stored.
+// updated returns a copy of stored that has been reconciled with the current gossip members.
 func (k *Keeper) updated(stored list, members []member.Member, now time.Time) list {
 	hosts := make(list)
 	for id, h := range stored {
 		hosts[id] = proto.CloneOf(h)
 		if h.MissingSince == 0 {
-			hosts[id].MissingSince = now.Unix() // overwritten below if gossip knows the host
+			hosts[id].MissingSince = now.Unix() // overwritten below if the host is a gossip member
 		}
 	}
 	for _, m := range members {
@@ -53,8 +53,8 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 	return hosts
 }
 
-// entryOf returns the list entry for a member. It keeps the timestamps of the old entry, which may be nil, because
-// nodes see an event at different times and a new leader must not rewrite the whole list.
+// entryOf returns the list entry for a member. If old is non-nil, its timestamps are preserved. Nodes observe events at
+// different times, so a new leader would otherwise rewrite every entry.
 func entryOf(m member.Member, old *hostspb.Host, now time.Time) *hostspb.Host {
 	h := &hostspb.Host{
 		Id: m.ID, Name: m.Name, Server: m.Server, Token: m.Token, Zone: m.Zone, Version: m.Version,

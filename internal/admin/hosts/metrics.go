@@ -6,7 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Describe implements prometheus.Collector. It sends nothing, because only servers have the metrics.
+// Describe implements prometheus.Collector. It sends no descriptors, because only servers export these metrics.
 func (*Keeper) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
@@ -14,7 +14,7 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 	if !k.parts.Self.Server {
 		return
 	}
-	stored, _ := k.read() // without a catalog, the list is empty
+	stored, _ := k.read() // report zero hosts if the catalog is unavailable
 	missing := 0
 	for _, h := range k.updated(stored, k.parts.Gossip.Members(), time.Now()) {
 		if h.MissingSince != 0 {

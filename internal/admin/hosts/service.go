@@ -16,7 +16,8 @@ import (
 	hostspb "github.com/pullonce/pullonce/proto/hosts"
 )
 
-// maxQueried is how many servers Missing queries concurrently, so that an unresponsive server does not delay it.
+// maxQueried is the number of servers that Missing queries concurrently. Querying several avoids waiting for an
+// unresponsive server.
 const maxQueried = 3
 
 var errNoServer = errors.New("no server is running")
@@ -29,8 +30,8 @@ type service struct {
 	k *Keeper
 }
 
-// ListMissing returns the missing hosts. It applies the leader's rules to this server's copy of the list, so the result
-// is correct even without a leader.
+// ListMissing returns the missing hosts. It updates a copy of the stored host list from gossip, as the leader would, so
+// the result is correct even without a leader.
 func (s service) ListMissing(context.Context, *hostspb.ListMissingRequest) (*hostspb.ListMissingReply, error) {
 	stored, err := s.k.read()
 	if err != nil {
@@ -42,15 +43,15 @@ func (s service) ListMissing(context.Context, *hostspb.ListMissingRequest) (*hos
 			continue
 		}
 		if h.MissingSince == now.Unix() {
-			h.MissingSince = stored[id].GetMissingSince() // after a power failure the time is unknown
+			h.MissingSince = stored[id].GetMissingSince() // may be 0 (unknown) after a power failure
 		}
 		reply.Hosts = append(reply.Hosts, h)
 	}
 	return reply, nil
 }
 
-// Missing returns the listed hosts that are not running, in state Gone and in no particular order. It needs one server
-// that has the catalog, but no quorum.
+// Missing returns the registered hosts that are not running, in no particular order. Their state is member.Gone.
+// Missing requires one reachable catalog server, but not a quorum.
 func (k *Keeper) Missing(ctx context.Context) ([]member.Member, error) {
 	reply, err := k.listMissing(ctx)
 	if err != nil {
@@ -63,8 +64,8 @@ func (k *Keeper) Missing(ctx context.Context) ([]member.Member, error) {
 	return missing, nil
 }
 
-// listMissing returns the missing hosts from this server's own list or, on an agent, from the first server that
-// responds.
+// listMissing returns the missing hosts. A server reads its local host list. An agent queries several servers and uses
+// the first successful reply.
 func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, error) {
 	if k.parts.Self.Server {
 		return service{k: k}.ListMissing(ctx, nil)

@@ -12,11 +12,11 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// Describe implements prometheus.Collector. It sends nothing, because the node has no status yet when it registers the
-// Monitor.
+// Describe implements prometheus.Collector. It sends no descriptors, because the node's status is not yet available
+// when the Monitor is registered.
 func (*Monitor) Describe(chan<- *prometheus.Desc) {}
 
-// Collect implements prometheus.Collector. It queries no other node.
+// Collect implements prometheus.Collector. It does not contact other nodes.
 func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge := func(name, help string, value float64, labels prometheus.Labels) {
 		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, labels), prometheus.GaugeValue, value)
@@ -73,7 +73,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// orNaN returns n, or NaN for a negative n, which means unknown.
+// orNaN converts n to a float64. A negative n means "unknown" and becomes NaN.
 func orNaN(n int64) float64 {
 	if n < 0 {
 		return math.NaN()

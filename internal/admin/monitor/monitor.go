@@ -1,8 +1,8 @@
-// Package monitor adds history to the status of a node, and exports the status as metrics.
+// Package monitor tracks a node's status over time and exports it as Prometheus metrics.
 //
-// The history consists of the traffic that the farm has saved, the time of the last request from an engine, and the
-// start time of each warning. The first two are stored in a file and survive restarts. Package health decides what
-// causes a warning.
+// A [Monitor] keeps a history of the farm's bandwidth savings and the time of the last request from a container engine.
+// The history is stored in a file and survives restarts. The Monitor also tracks, in memory, when each warning began.
+// The warnings themselves are defined in package health.
 //
 // A [Monitor] is safe for concurrent use. Start with [Monitor.Status] and [Monitor.Run].
 package monitor
@@ -30,12 +30,12 @@ import (
 // interval is how often the history file is written. A crash loses up to one interval of counts.
 const interval = time.Minute
 
-// A clock that is within smallSkew of the leader's is compared again after skewInterval.
+// While the clock skew is below smallSkew, it is measured only once per skewInterval.
 const smallSkew, skewInterval = 10 * time.Second, time.Hour
 
-// Parts are the functions through which a Monitor reads the state of its node.
+// Parts holds the dependencies of a Monitor.
 type Parts struct {
-	Status  func() adminapi.NodeStatus // without history
+	Status  func() adminapi.NodeStatus // current status, before the Monitor adds history
 	Members func() []member.Member
 	// ClockSkew returns how far this host's clock is ahead of the catalog's leader. It fails if there is no leader or
 	// the leader does not respond.
@@ -52,7 +52,7 @@ type Monitor struct {
 	skew  atomic.Int64 // the last result of ClockSkew
 
 	// These fields are used only by Run.
-	saved           []byte    // the content of the file
+	saved           []byte    // last saved contents of the history file
 	measured        time.Time // when skew was measured
 	measuredAgainst string    // ID of the leader at that time
 
@@ -62,7 +62,8 @@ type Monitor struct {
 	since   map[string]time.Time // start time of each kind of warning
 }
 
-// New returns a Monitor with the history in file. When the file is missing or damaged, counting restarts from zero.
+// New returns a Monitor that loads and saves its history in file. If the file is missing or corrupt, the counters
+// restart from zero.
 func New(file string, parts Parts, log *slog.Logger) *Monitor {
 	m := &Monitor{file: file, parts: parts, log: log}
 	var err error
@@ -93,8 +94,8 @@ func (m *Monitor) Run(ctx context.Context) error {
 	}
 }
 
-// measureSkew compares this host's clock with the leader's. While they agree, it calls the leader only once per
-// skewInterval.
+// measureSkew measures the skew between this host's clock and the catalog leader's clock. While the skew is small and
+// the leader is unchanged, it contacts the leader only once per skewInterval.
 func (m *Monitor) measureSkew(ctx context.Context) {
 	var leader string
 	if c := m.parts.Status().Catalog; c != nil {
@@ -129,14 +130,14 @@ func (m *Monitor) save() {
 	m.saved = raw
 }
 
-// Status updates the history, and returns the status of the node with it.
+// Status updates the history and returns the node's status, including the historical fields.
 func (m *Monitor) Status() adminapi.NodeStatus {
 	s := m.parts.Status()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	h := &m.history
 	h.startDay()
-	// A concurrent call may have counted more already; add ignores negative numbers.
+	// The difference is negative if a concurrent call has recorded newer counters. In that case, add treats it as zero.
 	more := adminapi.Traffic{
 		ServedBytes:   s.Served.Bytes() - m.counted.ServedBytes,
 		UpstreamBytes: s.Upstream.BytesReceived - m.counted.UpstreamBytes,

@@ -6,10 +6,10 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// These limits keep a member's report from overflowing a sum.
+// These limits prevent integer overflow when the members' reported savings are summed.
 const (
-	maxOthers = 32_000  // members whose savings are remembered
-	maxBytes  = 1 << 48 // per counter of one member
+	maxOthers = 32_000  // maximum number of members tracked
+	maxBytes  = 1 << 48 // maximum value of a reported counter
 )
 
 // history is the state persisted in the history file.
@@ -41,8 +41,8 @@ func add(a, b adminapi.Traffic) adminapi.Traffic {
 	return a
 }
 
-// FarmSavings returns the savings of the whole farm. It remembers each member's last report in s, so that the sum does
-// not drop when a host is down or removed. It discards reports from revoked nodes, which cannot be trusted.
+// FarmSavings returns the total savings of all members. It stores the savings reported in s, so that the total does not
+// drop when a host later goes down or is removed. Reports from revoked nodes are untrusted and are discarded.
 func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -73,8 +73,8 @@ func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	return sum
 }
 
-// reported returns the savings of another member. It drops an impossible start time, which JSON
-// might be unable to encode.
+// reported returns the savings that another member reported. It clears an out-of-range start time, which could
+// otherwise make JSON encoding fail.
 func reported(n *adminapi.NodeStatus) adminapi.Savings {
 	s := adminapi.Savings{Total: n.Savings.Total, Today: n.Savings.Today}
 	if since := n.Savings.Since; since.Unix() > 0 && since.Before(time.Now()) {

@@ -27,7 +27,8 @@ const (
 	// RightsKey is the key of the catalog setting that holds the farm's access rules. Without that setting the farm has
 	// no access control.
 	RightsKey = Keys + "rights"
-	// UserKeys is the key prefix of the settings that hold password hashes. The user name follows it.
+	// UserKeys is the key prefix of the settings that hold password hashes. A user's key is UserKeys plus the user
+	// name.
 	UserKeys = Keys + "user/"
 )
 
@@ -36,25 +37,26 @@ const (
 	loginTTL = 5 * time.Minute
 	// maxLogins is how many successful logins are cached.
 	maxLogins = 4096
-	// Per-member rate (per second) and burst of password checks. They slow down password guessing from a compromised
-	// member.
+	// checkRate (per second) and checkBurst limit each member's password checks, to slow down password guessing from a
+	// compromised member.
 	checkRate, checkBurst = 1, 60
 	// maxMembers is the maximum number of per-member rate limiters.
 	maxMembers = 4096
 )
 
-// errInvalidCredentials reports a wrong user or password without revealing which.
+// errInvalidCredentials reports a wrong user name or password, without revealing which one was wrong.
 var errInvalidCredentials = errors.New("wrong user or password")
 
-// ErrUnconfirmed means that no reachable server has a setting, and that there is no leader to confirm its absence.
+// ErrUnconfirmed reports that a setting may or may not exist: no reachable server has it, but there is no leader to
+// confirm its absence.
 var ErrUnconfirmed = errors.New("no reachable server has the requested catalog setting")
 
 // Settings reads and writes the settings of the catalog. All methods fail when no server can be reached.
 type Settings interface {
-	// Setting returns the value of a setting, or nil if there is none. With stale, it reads this node's replica, which
-	// may lack the latest writes. Without stale, it may fail with ErrUnconfirmed.
+	// Setting returns the value of a setting, or nil if it does not exist. If stale is true, it reads the local
+	// replica, which may lack the latest writes. Otherwise it may fail with ErrUnconfirmed.
 	Setting(ctx context.Context, key string, stale bool) ([]byte, error)
-	// Settings returns the values of all settings whose keys begin with prefix, by key.
+	// Settings returns a map of all settings whose keys begin with prefix.
 	Settings(ctx context.Context, prefix string, stale bool) (map[string][]byte, error)
 	// SetSetting writes a setting. It removes the setting when value is nil.
 	SetSetting(ctx context.Context, key string, value []byte) error
@@ -68,7 +70,7 @@ type Authority struct {
 	settings              Settings
 	allowsAnonymousWrites func() bool
 	log                   *slog.Logger
-	limitLog              *rate.Limiter // for warnings about members that send too many logins
+	limitLog              *rate.Limiter // throttles warnings about rate-limited members
 
 	isOpen   atomic.Bool            // the leader confirmed that there are no access rules; reset when any appear
 	rights   atomic.Pointer[rights] // most recently parsed document
@@ -77,19 +79,19 @@ type Authority struct {
 	verified *lru.Cache[memberCredential, successfulLogin] // verified logins, exempt from the member's rate limit
 	members  *lru.Cache[string, *memberLimit]              // by node ID
 	checks   chan struct{}                                 // semaphore: one slot for each password being hashed
-	sample   atomic.Pointer[[]byte]                        // a user's hash, see hashFor
+	sample   atomic.Pointer[[]byte]                        // substitute hash for unknown users; see hashFor
 
-	recorded *lru.Cache[string, struct{}] // record keys that need no write yet; see recordLogin
+	recorded *lru.Cache[string, struct{}] // login records that need not be written yet; see recordLogin
 
 	oldMu sync.Mutex
 	old   []string // keys of possibly expired records; see oldRecords
-	oldAt string   // the day on which old was read
+	oldAt string   // date of the scan that filled old
 }
 
-// A successfulLogin is a cached valid credential. It stays valid as long as its user has this password hash.
+// A successfulLogin is a cache entry for a verified credential. It is valid only while hash is still the user's
+// password hash.
 type successfulLogin struct{ hash []byte }
 
-// A memberCredential is a credential that a member has sent.
 type memberCredential struct {
 	node       string
 	credential auth.Key
@@ -100,8 +102,8 @@ type memberLimit struct {
 	busy chan struct{} // semaphore held while one of the member's passwords is hashed
 }
 
-// NewAuthority returns an Authority that reads users and access rules from settings. prefix is the first element of the
-// names of hosted repositories, such as "farm.internal". allowsAnonymousWrites applies while the farm has no access
+// NewAuthority returns an Authority that reads users and access rules from settings. prefix is the registry name of
+// hosted repositories, such as "farm.internal". allowsAnonymousWrites is consulted only while the farm has no access
 // rules.
 func NewAuthority(prefix string, settings Settings, allowsAnonymousWrites func() bool, log *slog.Logger) *Authority {
 	a := &Authority{
@@ -109,7 +111,7 @@ func NewAuthority(prefix string, settings Settings, allowsAnonymousWrites func()
 		log: log, limitLog: rate.NewLimiter(rate.Every(time.Minute), 1),
 		secret: auth.NewSecret(), logins: lru.New[auth.Key, successfulLogin](maxLogins, loginTTL),
 		members: lru.New[string, *memberLimit](maxMembers, time.Hour),
-		// Leave most of the CPU for pulls, however many clients try to log in.
+		// Limit concurrent hashing so that a flood of logins leaves most of the CPU for pulls.
 		checks:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
 		recorded: lru.New[string, struct{}](maxLogins, 0),
 		verified: lru.New[memberCredential, successfulLogin](maxLogins, loginTTL),
@@ -121,12 +123,14 @@ func NewAuthority(prefix string, settings Settings, allowsAnonymousWrites func()
 // unknownUserHash is the bcrypt hash of a random password, with the default cost.
 var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
 
-// Run polls the leader until it confirms whether the farm has access rules, and then returns nil. Without that
-// confirmation, a freshly started node may have to deny hosted content when the quorum is lost. On an agent, which may
-// not read the setting, Run also returns nil. It returns the error of ctx if ctx ends first.
+// Run polls the leader until it confirms whether the farm has access rules. Without this confirmation, a newly started
+// node might have to deny requests for hosted content if the quorum is later lost.
+//
+// Run returns nil once it has the answer, or if this node is an agent and may not read the rules. If ctx is done first,
+// it returns ctx.Err().
 func (a *Authority) Run(ctx context.Context) error {
 	for {
-		// An agent is denied, and gets its Grants from servers instead.
+		// ErrDenied means that this node is an agent, which gets its Grants from servers instead.
 		if _, err := a.currentRights(ctx); err == nil || errors.Is(err, oci.ErrDenied) {
 			return nil
 		}
@@ -136,10 +140,11 @@ func (a *Authority) Run(ctx context.Context) error {
 	}
 }
 
-// Grant returns the permissions for login, which is empty for an anonymous client. node is the ID of the member that
-// received the credentials; password checks are rate-limited per member. Invalid credentials and rate limiting are
-// reported in Grant.Wrong and Grant.RetryAfter rather than as errors. Grant may block while hashing a password, and
-// records successful password logins in the catalog.
+// Grant authenticates creds and returns the client's permissions. creds is empty for an anonymous client. node is the
+// ID of the member that received the credentials; password checks are rate-limited per member.
+//
+// Invalid credentials and rate limiting are reported in Grant.Wrong and Grant.RetryAfter rather than as errors. Grant
+// may block while it hashes a password or records a successful login in the catalog.
 func (a *Authority) Grant(ctx context.Context, node string, creds auth.Credential) (Grant, error) {
 	r, err := a.currentRights(ctx)
 	mayContinue := errors.Is(err, ErrUnconfirmed) && mayBeStale(ctx) // pulls continue without a quorum
@@ -198,9 +203,11 @@ func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 	return r, nil
 }
 
-// login checks a Basic credential, records that the user has logged in through the member node, and returns the user's
-// name. A successful login is cached until the user's password changes, but at most for loginTTL. errInvalidCredentials
-// and a TooManyLoginsError are rejections; any other error means that the login could not be checked.
+// login verifies a Basic credential, records the login for the given member, and returns the user name. A successful
+// login is cached for loginTTL or until the password changes.
+//
+// login returns errInvalidCredentials or a TooManyLoginsError if it rejects the credential. Any other error means that
+// the check could not be completed.
 func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (user string, err error) {
 	user, password, ok := c.Basic()
 	if !ok || checkUserName(user) != nil {
@@ -210,8 +217,8 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	if err != nil {
 		return "", err
 	}
-	// Credentials cached for other members still count against this member's limit. Otherwise it could guess cached
-	// passwords at an unlimited rate.
+	// Only credentials already verified for this member bypass its rate limit. Otherwise a member could guess other
+	// members' cached passwords at an unlimited rate.
 	own := memberCredential{node, a.secret.KeyOf(c)}
 	if known, ok := a.verified.Get(own); ok && bytes.Equal(known.hash, hash) {
 		a.recordLogin(ctx, node, user)
@@ -264,7 +271,7 @@ func (a *Authority) hashFor(hash []byte) []byte {
 	return hash
 }
 
-// limitOf returns a member's password check limiter, creating it if necessary, and refreshes its TTL.
+// limitOf returns the member's rate limiter, creating it if necessary. Each call postpones the limiter's expiry.
 func (a *Authority) limitOf(node string) *memberLimit {
 	var found *memberLimit
 	a.members.Update(node, func(old *memberLimit, ok bool) *memberLimit {

@@ -9,7 +9,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Deployer is a user who may warm and pin some repositories. The zero Deployer may do nothing.
+// A Deployer is an authenticated user with permission to warm and pin images from certain repositories. The zero
+// Deployer has no permissions.
 type Deployer struct {
 	User  string
 	names []auth.Pattern
@@ -20,11 +21,13 @@ func (d Deployer) May(repo oci.Repository) bool {
 	return slices.ContainsFunc(d.names, func(p auth.Pattern) bool { return p.Match(repo.String()) })
 }
 
-// Deployer authenticates the caller as Login does, and returns what the user may deploy. With confirm, the check uses
-// the leader's users and access rules. A rejection is an UnauthorizedError, a TooManyLoginsError, or a DeniedError for
-// a user who may deploy nothing.
+// Deployer authenticates the caller and returns its deploy permissions. If confirm is true, it checks them against the
+// leader's users and access rules.
+//
+// It returns an UnauthorizedError if the credentials are missing or invalid, a TooManyLoginsError after too many
+// attempts, and a DeniedError if the user has no deploy permissions.
 func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Deployer, error) {
-	g, err := p.grantOf(ctx, c, auth.Deploy) // confirmation alone would bypass the failed-login delay
+	g, err := p.grantOf(ctx, c, auth.Deploy) // needed even with confirm, to apply the failed-login delay
 	if err == nil && g.User != "" && confirm {
 		g, err = p.grantFor(ctx, auth.Request{Caller: c, ConfirmAt: time.Now()})
 	}

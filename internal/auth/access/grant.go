@@ -11,32 +11,32 @@ import (
 type Grant struct {
 	// Open means that the farm has no access control. If it is set, ReadOnly is the only other field in use.
 	Open bool `json:"open,omitempty"`
-	// ReadOnly means that an open farm rejects writes.
+	// ReadOnly, together with Open, means that all writes are rejected.
 	ReadOnly bool `json:"read_only,omitempty"`
 	// Wrong means that the user name, password or token is invalid. The Grant then allows nothing.
 	Wrong bool `json:"wrong,omitempty"`
-	// RetryAfter, if nonzero, is how long to wait because the node was rate-limited. The credentials were not checked.
+	// RetryAfter is nonzero if the requesting node was rate-limited and the credentials were not checked. It is the
+	// time to wait before retrying.
 	RetryAfter time.Duration `json:"retry_after,omitempty"`
 
 	User  string `json:"user,omitempty"`  // "" for anonymous clients and for tokens
-	Rules Rules  `json:"rules,omitempty"` // all rules, reduced to this client's permissions
+	Rules Rules  `json:"rules,omitempty"` // access rules as they apply to this client
 	Token *token `json:"token,omitempty"` // nil unless the client sent a token
-	// Deploy matches the fully qualified names of the repositories that the user may deploy.
+	// Deploy lists patterns for the repositories that the user may deploy. They match fully qualified names.
 	Deploy []auth.Pattern `json:"deploy,omitempty"`
 
-	// Realm and Service tell clients where they get a token. They are empty when the farm has no token service.
+	// Realm and Service tell clients where to get a token. They are empty if the farm has no token service.
 	Realm   string `json:"realm,omitempty"`
 	Service string `json:"service,omitempty"`
 
-	unconfirmed error // why no server responded, if this is a stale Grant from the cache
+	unconfirmed error // refresh error, if this is a stale Grant from the cache
 }
 
-// isUsableFor reports whether g may authorize the action. A Grant that no server has confirmed authorizes only reads.
+// isUsableFor reports whether g is fresh enough to authorize action. A stale Grant can authorize only reads.
 func (g *Grant) isUsableFor(action auth.Action) bool {
 	return g.unconfirmed == nil || action&^(auth.Read|auth.List) == 0
 }
 
-// allowed returns the actions that g allows on the repository at path.
 func (g *Grant) allowed(path string) auth.Action {
 	if g.Wrong || g.RetryAfter > 0 {
 		return 0
@@ -48,8 +48,8 @@ func (g *Grant) allowed(path string) auth.Action {
 	return actions
 }
 
-// allowedEverywhere returns the actions that g allows on every repository. It may omit actions that are allowed
-// everywhere only by a combination of rules.
+// allowedEverywhere returns the actions that g allows on every repository. The result is conservative; see
+// Rules.allowedEverywhere.
 func (g *Grant) allowedEverywhere() auth.Action {
 	if g.Wrong || g.RetryAfter > 0 {
 		return 0

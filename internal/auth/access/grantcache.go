@@ -23,9 +23,10 @@ const (
 	maxPerAddress = 8
 )
 
-// A GrantFunc fetches the Grant for a login from an Authority. isLocal reports whether the Authority runs on this node,
-// in which case the Grant is not cached as fresh, so that changes take effect immediately. It fails if no server is
-// reachable.
+// A GrantFunc fetches the Grant for creds from an Authority. It returns an error if no server is reachable.
+//
+// isLocal reports whether the Authority runs on this node. A local Grant is fetched again for every request, so that
+// permission changes take effect immediately.
 type GrantFunc func(ctx context.Context, creds auth.Credential) (g Grant, isLocal bool, err error)
 
 // grantCache fetches and caches clients' Grants. A failed login delays further attempts by the same user and address.
@@ -33,28 +34,28 @@ type grantCache struct {
 	fetch    GrantFunc
 	secret   *auth.Secret
 	grants   *lru.Cache[auth.Key, cachedGrant]
-	verified *lru.Cache[clientCredential, struct{}] // verified passwords, exempt from delays at the same address
+	verified *lru.Cache[clientCredential, struct{}] // verified logins, exempt from login delays
 	delays   loginDelays
 
 	mu         sync.Mutex
 	inFlight   map[auth.Key]*loginCheck // by credential
-	perAddress map[netip.Addr]int       // number of passwords in inFlight
+	perAddress map[netip.Addr]int       // number of password checks in inFlight
 }
 
-// A clientCredential is a credential that a client has sent.
 type clientCredential struct {
 	from       netip.Addr
 	credential auth.Key
 }
 
-// A cachedGrant is the latest Grant for a credential. After freshUntil it is used only while no server is reachable. It
-// expires completely at the time in the until field.
+// A cachedGrant is the latest Grant for a credential. Between freshUntil and until, it is stale and is used only if no
+// server is reachable.
 type cachedGrant struct {
 	grant             *Grant
 	freshUntil, until time.Time
 }
 
-// A loginCheck is an in-flight check of a login on a server. Requests with the same credential share its result.
+// A loginCheck is an in-flight request for a server to verify a credential. Concurrent requests with the same
+// credential share its result.
 type loginCheck struct {
 	done      chan struct{} // closed when the other fields are set
 	grant     *Grant
@@ -71,9 +72,11 @@ func newGrantCache(fetch GrantFunc) *grantCache {
 	}
 }
 
-// grantOf returns what the caller's credential allows; the caller must not change the result. A wrong credential is not
-// an error; see Grant.Wrong. Unless a cached Grant is usable for the action, grantOf blocks while a server checks the
-// credential, and longer after failed logins. Concurrent calls with the same credential share one check.
+// grantOf returns the Grant for c's credential. The result is shared and must not be modified. An invalid credential is
+// reported in Grant.Wrong rather than as an error.
+//
+// On a cache miss, grantOf waits for any failed-login delay and then for a server to check the credential. Concurrent
+// calls with the same credential share one check.
 func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
 	credential := l.secret.KeyOf(c.Authorization)
 	user, _, isPassword := c.Authorization.Basic()
@@ -85,8 +88,8 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 		known, ok := l.grants.Get(credential)
 		isFresh := ok && time.Now().Before(known.freshUntil) && known.grant.isUsableFor(action)
 		if isFresh && known.grant.Open && action&^(auth.Read|auth.List) != 0 {
-			// Do not deny a write based on a cached Grant. The error message suggests adding a user, and doing so must
-			// take effect immediately.
+			// Check with a server before denying a write. The denial tells the operator to add a user, so a new user
+			// must take effect immediately.
 			isFresh = !known.grant.ReadOnly && c.Local
 		}
 		mayBeGuess := isPassword && !l.wasVerified(source, credential)
@@ -114,16 +117,16 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 	}
 }
 
-// wasVerified reports whether this valid credential has come from the address of source before. Other addresses must
-// wait for their delay, or they could guess a cached password as fast as they can send requests.
+// wasVerified reports whether credential was already verified for source's address. Only that address may skip the
+// failed-login delay. Otherwise an attacker could guess cached passwords at an unlimited rate.
 func (l *grantCache) wasVerified(source loginSource, credential auth.Key) bool {
 	_, ok := l.verified.Get(clientCredential{source.from, credential})
 	return ok
 }
 
-// join returns the in-flight check for the same credential. If there is none, it creates one and first is true: the
-// caller must then query a server and call finish. It returns a TooManyLoginsError if the address already has
-// maxPerAddress passwords in flight.
+// join returns the in-flight check for credential, creating one if necessary. If first is true, the check is new, and
+// the caller must query a server and then call finish. join returns a TooManyLoginsError if the address already has
+// maxPerAddress password checks in flight.
 func (l *grantCache) join(
 	credential auth.Key, from netip.Addr, isPassword bool) (check *loginCheck, first bool, err error,
 ) {
@@ -156,11 +159,11 @@ func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.A
 	close(check.done)
 }
 
-// check fetches the Grant for a login from a server, and caches it unless the login is wrong. If no server is
+// check fetches the Grant for creds from a server and caches it if the credentials are valid. If no server is
 // reachable, it falls back to the cached Grant, marked as unconfirmed.
 //
-// To slow down guessing, check first waits for the delay of the source, unless the login has succeeded from that
-// address before. A wrong password raises the delay, and a correct one resets it.
+// To slow down password guessing, check first waits for source's failed-login delay, unless the credentials were
+// already verified for that address. A wrong password increases the delay, and a correct one resets it.
 func (l *grantCache) check(
 	ctx context.Context, creds auth.Credential, credential auth.Key, source loginSource, isPassword bool,
 ) (*Grant, error) {

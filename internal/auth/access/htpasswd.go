@@ -13,12 +13,12 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-// maxCost is the highest accepted bcrypt cost. Each increment doubles the hashing time, which is seconds at this cost.
+// maxCost is the highest accepted bcrypt cost. Hashing takes seconds at this cost, and each increment doubles the time.
 const maxCost = 16
 
-// ParseHtpasswd parses lines of user:hash, as `htpasswd -B` writes them, and returns the hashes by user. It skips empty
-// lines and comments. The error lists invalid lines and duplicate users, but never includes a hash. The valid lines are
-// returned even with an error.
+// ParseHtpasswd parses user:hash lines, as written by `htpasswd -B`, and returns a map from user name to hash. It skips
+// empty lines and comments. If there are invalid lines or duplicate users, it returns the valid entries along with an
+// error that lists the problems. The error never includes a hash.
 func ParseHtpasswd(raw []byte) (map[string]string, error) {
 	users := make(map[string]string)
 	var problems []error
@@ -62,7 +62,7 @@ func checkUser(user, hash string) error {
 	return nil
 }
 
-// checkUserName returns an error for a name that is empty, too long, not printable or reserved for rules.
+// checkUserName returns an error if user is empty, too long or reserved, or contains invalid characters.
 func checkUserName(user string) error {
 	switch {
 	case user == "" || len(user) > 255 || auth.HasControl(user) || !utf8.ValidString(user) ||

@@ -11,12 +11,14 @@ import (
 )
 
 const (
-	// firstLoginDelay is the delay after the first failed login. It doubles with each further one, up to maxLoginDelay.
+	// firstLoginDelay is the delay after the first failed login. The delay doubles with each failure, up to
+	// maxLoginDelay.
 	firstLoginDelay = 250 * time.Millisecond
 	maxLoginDelay   = 4 * time.Second
-	// maxLoginWait is how long a login may be delayed. It leaves the registry server time to respond.
+	// maxLoginWait is the longest that a login request is held. It is short enough for the registry server to respond
+	// in time.
 	maxLoginWait = 6 * time.Second
-	// failureTTL is how long a failed login delays later ones.
+	// failureTTL is how long failed logins are remembered.
 	failureTTL = 15 * time.Minute
 )
 
@@ -40,9 +42,8 @@ func newLoginDelays(limit int) loginDelays {
 	return loginDelays{lru.New[loginSource, failedLogins](limit, failureTTL)}
 }
 
-// wait blocks until the next login from source may be checked. It reserves that slot, so later logins wait longer. It
-// returns immediately when there were no recent failures. If the delay would exceed maxLoginWait, it returns a
-// TooManyLoginsError immediately.
+// wait blocks until source may attempt another login, and reserves that time slot so that concurrent attempts queue up
+// behind it. If the wait would exceed maxLoginWait, it returns a TooManyLoginsError immediately.
 func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	now := time.Now()
 	known, ok := l.failed.Get(source)
@@ -79,7 +80,7 @@ func (l loginDelays) addFailure(source loginSource) {
 	})
 }
 
-// delayAfter returns the time between two logins after count failed ones.
+// delayAfter returns the required delay between login attempts after count failures.
 func delayAfter(count int) time.Duration {
 	if count < 1 {
 		return 0

@@ -11,22 +11,22 @@ import (
 )
 
 const (
-	// loginKeys is the key prefix of the settings that record logins. It is followed by a node ID, a slash and the user
-	// name. The value is the day of the last login.
-	loginKeys = Keys + "login/"
-	// loginRetention is the retention period for login records.
+	// loginKeys is the key prefix of login records. The full key is loginKeys + "<node ID>/<user>", and the value is
+	// the date of the last login.
+	loginKeys      = Keys + "login/"
 	loginRetention = 30 * 24 * time.Hour
 	// recordTimeout limits how long a login waits for its record to be written.
 	recordTimeout = time.Second
 	// recordRetry is the delay before a failed write of a login record is retried.
 	recordRetry = time.Minute
-	// maxRemovedRecords limits how many old records one login removes. Each login adds only one.
+	// maxRemovedRecords is the maximum number of expired records deleted per login. A login adds at most one record, so
+	// deletion keeps up.
 	maxRemovedRecords = 8
 )
 
-// UsersThrough returns the sorted names of the users who have logged in through a member in the last 30 days, whose
-// passwords an intruder on that host may therefore know. It omits clients with a token, and passwords that the member
-// received but never submitted for a check. It works only on servers.
+// UsersThrough returns the sorted names of users who logged in through the given member in the last 30 days. If that
+// host is compromised, the attacker may know their passwords. The list does not cover tokens, or passwords that the
+// member received but never submitted to a server. UsersThrough works only on servers.
 func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, error) {
 	records, err := a.settings.Settings(ctx, loginKeys+node+"/", false)
 	if err != nil {
@@ -42,9 +42,12 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 	return users, nil
 }
 
-// recordLogin records in the catalog, once a day, that a user logged in through a member. It waits for the write so
-// that the record exists before the member gains access. After recordTimeout it logs a warning and gives up, because
-// logins must work without a quorum. A failed write is not retried until recordRetry has passed.
+// recordLogin records in the catalog that user logged in through the given member. Each record is written at most once
+// a day.
+//
+// recordLogin waits for the write, so that the record exists before the member gains access. Because logins must work
+// without a quorum, it gives up and logs a warning after recordTimeout. A later login retries the write once
+// recordRetry has passed.
 func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	key, now := loginKeys+node+"/"+user, time.Now()
 	if _, isRecorded := a.recorded.Get(key); isRecorded {

@@ -21,9 +21,8 @@ type Policy struct {
 	failureLog *rate.Limiter
 }
 
-// NewPolicy returns a Policy that gets the Grants of clients from fetch. prefix is the farm's own name, and the first
-// element of the names of hosted repositories, such as "farm.internal". The Policy logs failed logins, at most one per
-// second with a burst of ten.
+// NewPolicy returns a Policy that calls fetch to obtain Grants. prefix is the registry name of hosted repositories,
+// such as "farm.internal". Failed logins are logged at a limited rate.
 func NewPolicy(prefix string, fetch GrantFunc, log *slog.Logger) *Policy {
 	return &Policy{
 		prefix: prefix, cache: newGrantCache(fetch), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10),
@@ -31,8 +30,8 @@ func NewPolicy(prefix string, fetch GrantFunc, log *slog.Logger) *Policy {
 }
 
 // Login returns nil if the caller's credential is valid or the farm has no access control. It returns an
-// UnauthorizedError for a missing or wrong credential, and a TooManyLoginsError after too many attempts. Checking an
-// uncached password needs a server and takes a fraction of a second.
+// UnauthorizedError for a missing or wrong credential, and a TooManyLoginsError after too many attempts. Verifying an
+// uncached password requires a reachable server and takes a fraction of a second.
 func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
 	g, err := p.grantOf(ctx, c, 0)
 	if err != nil {
@@ -45,16 +44,18 @@ func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
 	return p.unauthorized(c, g, "", 0)
 }
 
-// Allow returns nil when the caller may perform the action on the hosted repository. A rejection is an
-// UnauthorizedError when another credential could help, a DeniedError when the user lacks the permission, or a
-// TooManyLoginsError. A wrong credential is rejected even for actions that need none, unless it may be a token for an
-// upstream. The result does not depend on whether the repository exists.
+// Allow returns nil if the caller may perform the requested action on the hosted repository. The result does not depend
+// on whether the repository exists.
 //
-// While no server is reachable, Allow can only authorize reads with a cached credential.
+// Allow returns an UnauthorizedError if the client should retry with other credentials, a DeniedError if the user lacks
+// permission, and a TooManyLoginsError after too many attempts. Invalid credentials are rejected even if anonymous
+// access is allowed, except for a token that may be intended for an upstream.
+//
+// While no server is reachable, Allow authorizes only reads, using cached Grants.
 func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
-	// Once a mirror has challenged it, Docker sends the upstream's token with every request, so try anonymous access
-	// first.
+	// The token may be intended for an upstream, so try anonymous access first. After a mirror challenges Docker,
+	// Docker sends the upstream's token with every request to that mirror.
 	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.UsesFarmName && action == auth.Read {
 		anonymous := r
 		anonymous.Caller.Authorization = ""
@@ -78,9 +79,9 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	return p.unauthorized(c, g, path, action)
 }
 
-// Everywhere reports whether the caller may perform the action on every hosted repository. It reports false for a wrong
-// credential, and when no server is reachable. It may also report false if the action is allowed everywhere only by a
-// combination of rules.
+// Everywhere reports whether the caller may perform action on every hosted repository. It returns false if the
+// credential is invalid or cannot be checked. The result is conservative: it may be false if only a combination of
+// rules covers every repository.
 func (p *Policy) Everywhere(ctx context.Context, c auth.Caller, action auth.Action) bool {
 	g, err := p.grantOf(ctx, c, action)
 	if err != nil {
@@ -92,11 +93,11 @@ func (p *Policy) Everywhere(ctx context.Context, c auth.Caller, action auth.Acti
 	return g.allowedEverywhere()&action == action
 }
 
-// confirmKey is the key of Request.ConfirmAt in the context of Authority.Grant.
+// confirmKey is the context key that carries Request.ConfirmAt to Authority.Grant.
 type confirmKey struct{}
 
-// grantFor returns the Grant that applies to r. A request with ConfirmAt bypasses the cache and shares no in-flight
-// check.
+// grantFor returns the Grant that applies to r. If r.ConfirmAt is set, it bypasses the cache and always fetches a new
+// Grant.
 func (p *Policy) grantFor(ctx context.Context, r auth.Request) (*Grant, error) {
 	if r.ConfirmAt.IsZero() {
 		return p.grantOf(ctx, r.Caller, r.Action)
@@ -111,11 +112,11 @@ func (p *Policy) grantFor(ctx context.Context, r auth.Request) (*Grant, error) {
 // mayBeStale reports whether ctx allows credentials to be checked against the local, possibly stale, replica.
 func mayBeStale(ctx context.Context) bool { return ctx.Value(confirmKey{}) == nil }
 
-// grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some
-// people type their password there.
+// grantOf returns the Grant for c's credential and logs failed logins. The log omits the user name, because users
+// sometimes enter their password in its place.
 func (p *Policy) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
 	g, err := p.cache.grantOf(ctx, c, action)
-	if err == nil && !g.isUsableFor(action) { // the credentials are not checked again later
+	if err == nil && !g.isUsableFor(action) { // a stale Grant cannot authorize writes, as they are not rechecked later
 		return nil, g.unconfirmed
 	}
 	if err == nil && g.Wrong && p.failureLog.Allow() {
@@ -124,7 +125,8 @@ func (p *Policy) grantOf(ctx context.Context, c auth.Caller, action auth.Action)
 	return g, err
 }
 
-// allowWithoutAuth returns nil when the action is allowed in a farm without access control, else a DeniedError.
+// allowWithoutAuth authorizes action in a farm without access control. It returns a DeniedError if the action is not
+// allowed.
 func allowWithoutAuth(c auth.Caller, g *Grant, action auth.Action) error {
 	switch {
 	case action&^(auth.Read|auth.List) == 0:
@@ -141,10 +143,11 @@ func allowWithoutAuth(c auth.Caller, g *Grant, action auth.Action) error {
 	return nil
 }
 
-// unauthorized returns an UnauthorizedError that challenges the client for other credentials. If the farm has a token
-// service, the challenge requests a token for action on path, or any token if path is "". Otherwise it is a Basic
-// challenge, sent only if the client used the farm's own name. Under any other name the client gets just a message,
-// because it might reply with another registry's password.
+// unauthorized returns an UnauthorizedError that asks the client for other credentials.
+//
+// If the farm has a token service, the error carries a Bearer challenge, scoped to path and action unless path is
+// empty. Otherwise it carries a Basic challenge, but only if the client used the farm's name. A client that used
+// another name might respond to the challenge with its password for another registry.
 func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.Action) error {
 	e := &auth.UnauthorizedError{Message: "log in as a user who has the required permissions"}
 	_, hasToken := c.Authorization.Bearer()
@@ -154,7 +157,7 @@ func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.
 		if path != "" {
 			e.Challenge += `,scope="repository:` + path + `:` + tokenScope(action) + `"`
 		}
-		if hasToken && g.Wrong { // the error codes of RFC 6750
+		if hasToken && g.Wrong { // error codes from RFC 6750
 			e.Challenge += `,error="invalid_token"`
 		} else if hasToken {
 			e.Challenge += `,error="insufficient_scope"`

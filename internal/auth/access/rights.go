@@ -17,7 +17,7 @@ type rights struct {
 	raw    []byte
 	rules  Rules   // matched against hosted repository paths
 	deploy Rules   // matched against fully qualified names
-	tokens *tokens // nil: the farm has no token service
+	tokens *tokens // nil if the farm has no token service
 }
 
 // DefaultRights is the access rules document for a farm that has users but no rules yet.
@@ -25,21 +25,21 @@ const DefaultRights = `# Anyone can pull images. Logged-in users can also push a
 rules: []
 `
 
-// A rightsDocument is the YAML form of the rights.
+// A rightsDocument is the YAML form of the access rules.
 type rightsDocument struct {
 	Rules []ruleDocument `yaml:"rules"`
 	Token *TokenService  `yaml:"token"`
 }
 
-// A ruleDocument is the YAML form of a Rule. All keys are required: a forgotten key must not mean "nobody" or
-// "nothing".
+// A ruleDocument is the YAML form of a Rule. All keys are required, so that an omitted key is reported as an error
+// instead of being treated as empty.
 type ruleDocument struct {
 	Match *string     `yaml:"match"`
 	Who   *stringList `yaml:"who"`
 	Allow *stringList `yaml:"allow"`
 }
 
-// stringList is a list of strings. In YAML a single string stands for a list of one.
+// stringList is a list of strings that may be written in YAML as either a sequence or a single string.
 type stringList []string
 
 // UnmarshalYAML decodes a string or a list of strings.
@@ -55,7 +55,7 @@ func (w *stringList) UnmarshalYAML(n *yaml.Node) error {
 }
 
 // CheckRights validates an access rules document. The error lists all problems found, with line numbers where possible.
-// An empty document is valid and disables access control. prefix is as for NewAuthority.
+// An empty document is valid and disables access control. prefix is the registry name of hosted repositories.
 func CheckRights(prefix string, document []byte) error {
 	if len(document) == 0 {
 		return nil
@@ -89,8 +89,8 @@ func parseRights(prefix string, document []byte) (*rights, error) {
 	return r, errors.Join(problems...)
 }
 
-// add adds a rule whose pattern is fully qualified. It rejects a pattern without a registry, which would match nothing
-// and leave the intended repositories unprotected.
+// add adds rule to r. The rule's pattern must be "*" or begin with a registry name. Any other pattern is rejected,
+// because it would match nothing and leave the intended repositories unprotected.
 func (r *rights) add(prefix string, rule Rule) error {
 	registry, path, hasPath := strings.Cut(rule.Match.String(), "/")
 	isHosted := hasPath && registry == prefix

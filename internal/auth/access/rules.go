@@ -12,7 +12,7 @@ const (
 	WhoAnonymous = "anonymous" // any client, authenticated or not
 )
 
-// A Rule allows some users some actions on the repositories that match a pattern.
+// A Rule grants actions to a set of users on the repositories that match a pattern.
 type Rule struct {
 	Match auth.Pattern `json:"match"`
 	Who   []string     `json:"who"`
@@ -39,8 +39,8 @@ func (r Rules) allowed(user, path string) auth.Action {
 	return withList(actions)
 }
 
-// allowedEverywhere returns the actions that user may perform on every repository. It may omit actions that are allowed
-// everywhere only by a combination of patterns. An empty user is an anonymous client.
+// allowedEverywhere returns the actions that user may perform on every repository. The result is conservative: it may
+// omit an action if only a combination of patterns covers every repository. An empty user is an anonymous client.
 func (r Rules) allowedEverywhere(user string) auth.Action {
 	anyPath, everyRule := auth.Action(0), auth.RegistryActions
 	for _, rule := range r {
@@ -66,7 +66,7 @@ func (r Rules) forUser(user string) Rules {
 	return own
 }
 
-// allowedByDefault returns the actions that a user may perform on a repository without rules.
+// allowedByDefault returns the actions that user may perform on a repository that no rule matches.
 func allowedByDefault(user string) auth.Action {
 	if user == "" {
 		return auth.Read
@@ -74,7 +74,6 @@ func allowedByDefault(user string) auth.Action {
 	return auth.Read | auth.Write | auth.Delete
 }
 
-// withList adds List to a if it includes Read.
 func withList(a auth.Action) auth.Action {
 	if a&auth.Read != 0 {
 		return a | auth.List

@@ -20,8 +20,8 @@ const (
 	minRSABits = 2048
 )
 
-// parseKeys parses the public keys of a token service: a JSON Web Key Set (RFC 7517), or certificates and public keys
-// in PEM form. It rejects keys that checkKey does not accept.
+// parseKeys parses and validates a token service's public keys. raw is either a JSON Web Key Set (RFC 7517) or
+// PEM-encoded certificates and public keys.
 func parseKeys(raw []byte) ([]jose.JSONWebKey, error) {
 	parse := parsePEM
 	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("{")) {
@@ -44,7 +44,6 @@ func parseKeys(raw []byte) ([]jose.JSONWebKey, error) {
 	return keys, nil
 }
 
-// parseJWKS returns the keys of a JSON Web Key Set. The set may be empty.
 func parseJWKS(raw []byte) ([]jose.JSONWebKey, error) {
 	var set jose.JSONWebKeySet
 	if err := json.Unmarshal(raw, &set); err != nil {
@@ -74,7 +73,7 @@ func parsePEM(raw []byte) ([]jose.JSONWebKey, error) {
 			key, err = x509.ParsePKIXPublicKey(block.Bytes)
 		case "RSA PUBLIC KEY":
 			key, err = x509.ParsePKCS1PublicKey(block.Bytes)
-		default: // notably private keys, which must not leave the token service
+		default: // includes private keys, which must not leave the token service
 			err = fmt.Errorf("unsupported PEM block %.40q: expected a certificate or public key", block.Type)
 		}
 		if err != nil {
@@ -84,8 +83,8 @@ func parsePEM(raw []byte) ([]jose.JSONWebKey, error) {
 	}
 }
 
-// checkKey returns an error for a key that must not be used to check signatures: a private or symmetric key, an RSA key
-// that is too short, or a key for encryption.
+// checkKey returns an error if k is unsuitable for verifying signatures. It rejects private, symmetric and encryption
+// keys, and RSA keys that are too short.
 func checkKey(k jose.JSONWebKey) error {
 	switch key := k.Key.(type) {
 	case *ecdsa.PublicKey, ed25519.PublicKey:

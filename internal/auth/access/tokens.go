@@ -33,8 +33,8 @@ var algorithms = []jose.SignatureAlgorithm{
 // errInvalidToken reports an invalid token without revealing why.
 var errInvalidToken = errors.New("invalid token")
 
-// A TokenService is an external service that issues tokens for registries, as in the token authentication specification
-// of the distribution project. All fields are required.
+// A TokenService configures an external service that issues registry tokens, as defined by the Distribution token
+// authentication specification. All fields are required.
 type TokenService struct {
 	Realm   string `yaml:"realm"`   // the URL where clients get tokens
 	Service string `yaml:"service"` // this registry's service name, and the required token audience
@@ -42,7 +42,7 @@ type TokenService struct {
 	Keys    string `yaml:"keys"`    // certificates or public keys in PEM form, or a JWKS
 }
 
-// tokens checks the Bearer tokens of a TokenService.
+// tokens verifies Bearer tokens issued by a TokenService.
 type tokens struct {
 	service TokenService
 	secret  *auth.Secret
@@ -57,13 +57,11 @@ type token struct {
 	ListAll bool         `json:"catalog,omitempty"` // may read the repository list
 }
 
-// A tokenGrant allows actions on one repository.
 type tokenGrant struct {
 	Path  string      `json:"path"`
 	Allow auth.Action `json:"allow"`
 }
 
-// newTokens checks the settings of a token service, and returns a verifier for its tokens.
 func newTokens(service TokenService) (*tokens, error) {
 	for _, text := range []string{service.Realm, service.Service, service.Issuer} {
 		if text == "" || strings.ContainsAny(text, "\"\\") || auth.HasControl(text) {
@@ -85,9 +83,9 @@ func newTokens(service TokenService) (*tokens, error) {
 	}, nil
 }
 
-// check verifies the Bearer token in c and returns what it allows. It caches valid tokens for a short time. Every error
-// is errInvalidToken; a nil t accepts no token. prefix is the farm's own name, which may precede repository names in a
-// token.
+// check verifies the Bearer token in c and returns its permissions, which are cached for tokenTTL. It returns
+// errInvalidToken on any failure, or if t is nil. prefix is the farm's name, which is optional in the token's
+// repository names.
 func (t *tokens) check(c auth.Credential, prefix string, now time.Time) (*token, error) {
 	text, ok := c.Bearer()
 	if !ok || t == nil {
@@ -114,8 +112,8 @@ type accessClaims struct {
 	} `json:"access"`
 }
 
-// verify parses a token, checks its signature, issuer, audience and times, and returns what it allows. It rejects a
-// token that never expires.
+// verify parses a token and returns its permissions. It checks the signature, issuer, audience and validity period, and
+// rejects a token without an expiry time.
 func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 	parsed, err := jwt.ParseSigned(text, algorithms)
 	if err != nil {
@@ -145,8 +143,8 @@ func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 	return valid, nil
 }
 
-// isSigned reports whether one of the service's keys has signed the token. If so, it decodes the token's payload into
-// claims. It does not check the issuer or the times.
+// isSigned reports whether the token is signed by one of the service's keys. If so, it decodes the payload into claims,
+// but does not validate them.
 func (t *tokens) isSigned(parsed *jwt.JSONWebToken, claims ...any) bool {
 	id := parsed.Headers[0].KeyID
 	for _, key := range t.keys {
@@ -163,9 +161,8 @@ func (t *tokens) isSigned(parsed *jwt.JSONWebToken, claims ...any) bool {
 	return false
 }
 
-// grant adds one entry of a token's access claim to t: the actions on a repository, or permission to read the
-// repository list. It ignores entries of other kinds. prefix is the farm's own name, which is removed from the start of
-// the repository name.
+// grant adds the permissions from one entry of the JWT's access claim to t. It ignores entries that refer to neither a
+// repository nor the repository list. The farm's name, prefix, is stripped from repository names.
 func (t *token) grant(kind, name string, actions []string, prefix string) {
 	switch {
 	case kind == "registry" && name == "catalog" && slices.Contains(actions, "*"):
@@ -179,8 +176,8 @@ func (t *token) grant(kind, name string, actions []string, prefix string) {
 	}
 }
 
-// parseTokenAction returns the actions for one word in a token's access claim: pull, push, delete or *. It returns 0
-// for any other word.
+// parseTokenAction converts "pull", "push", "delete" or "*" from a token's access claim into an Action. It returns 0
+// for any other string.
 func parseTokenAction(word string) auth.Action {
 	switch word {
 	case "pull":
@@ -195,8 +192,7 @@ func parseTokenAction(word string) auth.Action {
 	return 0
 }
 
-// allowed returns the actions that the token allows on the repository path. It returns 0 when the token does not name
-// the repository, except that a token for the repository list allows List everywhere.
+// allowed returns the actions that t allows on the repository at path. If t.ListAll is set, they always include List.
 func (t *token) allowed(path string) auth.Action {
 	actions := auth.Action(0)
 	for _, g := range t.Access {
@@ -210,8 +206,8 @@ func (t *token) allowed(path string) auth.Action {
 	return actions
 }
 
-// tokenScope returns the scope that a token needs for an action: "pull,push" for Write, "delete" for Delete, and
-// otherwise "pull". A push needs pull, too, because clients first check which blobs exist.
+// tokenScope returns the token scope required for action. Write requires "pull" as well as "push", because clients
+// check which blobs exist before pushing.
 func tokenScope(action auth.Action) string {
 	switch action {
 	case auth.Write:

@@ -19,11 +19,11 @@ func (p PutManifest) apply(s *state) error {
 		Subject: p.Subject, Blobs: slices.Concat(p.Blobs, p.Optional), Index: s.index,
 	}
 	if old, ok := s.manifests.get(manifestKey(p.Repository, p.Descriptor.Digest)); ok {
-		// A given manifest always references the same blobs. Merge the lists so that a client cannot get blobs deleted
-		// without permission by omitting them.
+		// A manifest with the same digest always references the same blobs, so keep the existing references. Otherwise,
+		// a client without delete permission could omit blobs to have them garbage collected.
 		m.Blobs = slices.Compact(slices.SortedFunc(slices.Values(append(m.Blobs, old.Blobs...)), compare))
 		both := p
-		// An oversized manifest would make snapshots unreadable.
+		// Check the size again after merging, because an oversized manifest would make snapshots unreadable.
 		if both.Blobs, both.Optional = m.Blobs, nil; both.size() > maxCommandBytes {
 			return fmt.Errorf("%w: the manifest references %d blobs", oci.ErrTooLarge, len(m.Blobs))
 		}
@@ -42,8 +42,7 @@ func (d DeleteManifest) apply(s *state) error {
 	return nil
 }
 
-// missing returns, without duplicates, the given blobs that the repository has neither as a linked blob nor as a
-// manifest.
+// missing returns the distinct digests in blobs that the repository does not contain.
 func (s *state) missing(repository string, blobs []oci.Digest) []oci.Digest {
 	var missing []oci.Digest
 	seen := make(map[oci.Digest]bool, len(blobs))
@@ -56,7 +55,7 @@ func (s *state) missing(repository string, blobs []oci.Digest) []oci.Digest {
 	return missing
 }
 
-// has reports whether a repository has d, as a linked blob or as a manifest.
+// has reports whether the repository contains d, either as a linked blob or as a manifest.
 func (s *state) has(repository string, d oci.Digest) bool {
 	if l, ok := s.repoLinks.get(repoLinkItem{repository: repository, digest: d}); ok && l.index > 0 {
 		return true
@@ -65,8 +64,8 @@ func (s *state) has(repository string, d oci.Digest) bool {
 	return ok
 }
 
-// putManifest adds m to its repository, or replaces the manifest with the same digest and keeps its tags. It updates
-// the referrers and the use counts of the blobs. It does not check that the blobs exist.
+// putManifest adds m to its repository and updates the referrer index and blob use counts. If the manifest already
+// exists, it is replaced but keeps its tags. putManifest does not check that the blobs exist.
 func (s *state) putManifest(m *Manifest) {
 	old, had := s.manifests.get(manifestItem{Manifest: m})
 	if had {
@@ -84,8 +83,8 @@ func (s *state) putManifest(m *Manifest) {
 	}
 }
 
-// interned returns a copy of m whose names and digests share memory with equal ones in the state. The copy has no URLs,
-// and has annotations only when m has a subject. Its blobs are sorted, without duplicates.
+// interned returns a compact copy of m for storage. The copy shares its strings with the state, and its blobs are
+// sorted and deduplicated. URLs are dropped, as are annotations if m has no subject.
 func (s *state) interned(m *Manifest) *Manifest {
 	own := *m
 	own.Repository = s.repository(m.Repository)
@@ -114,8 +113,7 @@ func internMediaType(text string) string {
 	return text
 }
 
-// removeManifest deletes a manifest and its tags from a repository. It reports
-// whether the manifest was there.
+// removeManifest deletes a manifest and its tags, and reports whether the manifest existed.
 func (s *state) removeManifest(repository string, d oci.Digest) bool {
 	m, ok := s.manifests.get(manifestKey(repository, d))
 	if !ok {
@@ -155,10 +153,10 @@ func (d DeleteTag) apply(s *state) error {
 	return nil
 }
 
-// apply does nothing, because every command deletes the pins that have expired.
+// apply does nothing. Expired pins are deleted by state.advance, which runs before every action.
 func (Expire) apply(*state) error { return nil }
 
-// putTag makes a tag point to a manifest, which must be in the state.
+// putTag creates or updates a tag. The target manifest must exist.
 func (s *state) putTag(t tagItem) {
 	s.untag(t)
 	m, _ := s.manifests.get(manifestKey(t.repository, t.digest))
@@ -168,7 +166,6 @@ func (s *state) putTag(t tagItem) {
 	s.tags.put(t)
 }
 
-// removeTag deletes a tag, and reports whether it was there.
 func (s *state) removeTag(repository, tag string) bool {
 	t := tagItem{repository: repository, tag: tag}
 	s.untag(t)
@@ -176,7 +173,7 @@ func (s *state) removeTag(repository, tag string) bool {
 	return ok
 }
 
-// untag decrements the tag count of the manifest that the tag t points to now, if any. It does not delete the tag.
+// untag decrements the tag count of the manifest that t currently points to, if any. It does not delete the tag.
 func (s *state) untag(t tagItem) {
 	if old, ok := s.tags.get(t); ok {
 		m, _ := s.manifests.get(manifestKey(old.repository, old.digest))
@@ -199,14 +196,11 @@ func (s *state) tagsOf(m manifestItem) []string {
 	return tags
 }
 
-// apply links the blob to the repository, or refreshes the index and time of an existing repository link.
 func (l AddRepoLink) apply(s *state) error {
 	s.addRepoLink(repoLinkItem{repository: l.Repository, digest: l.Digest, size: l.Size, index: s.index, time: s.clock})
 	return nil
 }
 
-// apply removes the repository link, or returns oci.ErrNotFound if there is none. It returns ErrInUse if u.IfUnused is
-// set and a manifest lists the blob, and ErrChanged if u.IfIndex is neither 0 nor the repository link's index.
 func (u RemoveRepoLink) apply(s *state) error {
 	l, ok := s.repoLinks.get(repoLinkItem{repository: u.Repository, digest: u.Digest})
 	switch {
@@ -223,7 +217,7 @@ func (u RemoveRepoLink) apply(s *state) error {
 	return nil
 }
 
-// addRepoLink adds a blob to a repository. An existing repository link gets the size, index and time of l.
+// addRepoLink links a blob to a repository. If the link already exists, its size, index and time are updated.
 func (s *state) addRepoLink(l repoLinkItem) {
 	old, ok := s.repoLinks.get(l)
 	if !ok {
@@ -236,8 +230,8 @@ func (s *state) addRepoLink(l repoLinkItem) {
 	s.setRepoLink(l)
 }
 
-// countUse adds by to the number of manifests in a repository that list the blob d. When that number drops to 0, the
-// repository link's time is reset to now, because a push that has found the blob may still need it.
+// countUse adjusts the number of manifests in the repository that reference blob d. When the count drops to zero, it
+// resets the link's time. This delays garbage collection, because a push in progress may still rely on the blob.
 func (s *state) countUse(repository string, d oci.Digest, by int) {
 	l, ok := s.repoLinks.get(repoLinkItem{repository: repository, digest: d})
 	if !ok {
@@ -249,7 +243,7 @@ func (s *state) countUse(repository string, d oci.Digest, by int) {
 	s.setRepoLink(l)
 }
 
-// setRepoLink stores l, or deletes it if the blob is neither linked nor listed by a manifest.
+// setRepoLink stores l, or deletes it if the blob is neither linked nor referenced by a manifest.
 func (s *state) setRepoLink(l repoLinkItem) {
 	if l.index == 0 && l.uses == 0 {
 		s.repoLinks.remove(l)
@@ -270,8 +264,8 @@ func (u Unpin) apply(s *state) error {
 	return nil
 }
 
-// putPin adds a pin and replaces an older one of the same name. A pin that has already expired is deleted by the next
-// command.
+// putPin adds a pin, replacing any existing pin with the same name. If the pin has already expired, the next command
+// deletes it.
 func (s *state) putPin(p pinItem) {
 	s.removePin(p.name)
 	s.pins.put(p)
@@ -280,7 +274,6 @@ func (s *state) putPin(p pinItem) {
 	}
 }
 
-// removePin deletes a pin, and reports whether it was there.
 func (s *state) removePin(name string) bool {
 	p, ok := s.pins.remove(pinItem{name: name})
 	if ok {
@@ -302,7 +295,7 @@ func (c SwapSetting) apply(s *state) error {
 	return nil
 }
 
-// putSetting stores a setting with the state's index. An empty value deletes the setting.
+// putSetting stores a setting at the current log index. An empty value deletes the setting.
 func (s *state) putSetting(key string, value []byte) {
 	if len(value) == 0 {
 		s.settings.remove(settingItem{key: key})

@@ -16,9 +16,10 @@ import (
 // maxCommandBytes is the maximum size of an encoded command. It allows for a manifest with 10,000 blobs.
 const maxCommandBytes = 1 << 20
 
-// A Command is one entry of the log.
+// A Command is an entry in the catalog's Raft log.
 type Command struct {
-	// Time is the leader's clock when it appended the command. Callers of Catalog.Apply leave it zero.
+	// Time is when the leader appended the command, according to the leader's clock. Callers of Catalog.Apply leave it
+	// zero.
 	Time time.Time
 	Do   Action
 }
@@ -27,7 +28,7 @@ type Command struct {
 type Action interface {
 	// check validates the action's names, digests and sizes.
 	check() error
-	// fill stores the action in its field of c.
+	// fill encodes the action into c.Do.
 	fill(c *catalogpb.Command)
 	// apply executes the action. If it returns an error, the action is rejected and s is unchanged.
 	apply(s *state) error
@@ -51,8 +52,9 @@ func (c Command) Marshal() []byte {
 	return marshal(p)
 }
 
-// UnmarshalCommand decodes and checks a command. It returns oci.ErrUnsupported for a command from a later release,
-// oci.ErrTooLarge for an oversized one, and otherwise ErrCommandInvalid or the parse error of a tag or digest.
+// UnmarshalCommand decodes and validates a command. It returns oci.ErrUnsupported if the command requires a newer
+// release, and oci.ErrTooLarge if it is too large. Other invalid commands return ErrCommandInvalid or a tag or digest
+// parse error.
 func UnmarshalCommand(raw []byte) (Command, error) {
 	if len(raw) > maxCommandBytes {
 		return Command{}, fmt.Errorf("%w: command size of %d bytes exceeds the limit of %d",
@@ -116,7 +118,7 @@ type (
 	PutManifest struct {
 		Repository  string
 		Descriptor  oci.Descriptor    // URLs are not stored
-		Annotations map[string]string // stored only with a subject, for the list of referrers
+		Annotations map[string]string // stored only if Subject is set; used to list referrers
 		Subject     oci.Digest        // optional; need not exist in the repository
 		Blobs       []oci.Digest      // config and layers, or other manifests
 		Optional    []oci.Digest      // layers also available from a URL; need not exist in the repository
@@ -135,7 +137,7 @@ type (
 		Repository string
 		Digest     oci.Digest
 	}
-	// AddRepoLink adds a blob to a repository. An existing repository link gets a new index and time.
+	// AddRepoLink links a blob to a repository. If the link already exists, its index and time are refreshed.
 	AddRepoLink struct {
 		Repository string
 		Digest     oci.Digest
@@ -168,7 +170,7 @@ type (
 		Value   []byte
 		IfIndex uint64 // from Catalog.SettingAt, or 0 if the setting must not exist
 	}
-	// Expire only carries the leader's clock, so that pins expire while there are no other writes.
+	// Expire is a no-op that advances the state's clock, so that pins expire even when there are no other writes.
 	Expire struct{}
 )
 
@@ -289,7 +291,6 @@ func checkText(texts ...string) error {
 	return nil
 }
 
-// checkNames returns ErrCommandInvalid for the zero digest and for an invalid name.
 func checkNames(name string, d oci.Digest) error {
 	if d.IsZero() {
 		return fmt.Errorf("%w: the digest is missing", ErrCommandInvalid)
@@ -297,7 +298,6 @@ func checkNames(name string, d oci.Digest) error {
 	return checkName(name)
 }
 
-// checkContent returns ErrCommandInvalid for the zero digest and for an invalid repository.
 func checkContent(repository string, d oci.Digest) error {
 	if err := checkRepository(repository); err != nil {
 		return err
@@ -305,8 +305,8 @@ func checkContent(repository string, d oci.Digest) error {
 	return checkNames(repository, d)
 }
 
-// checkRepository returns ErrCommandInvalid for an invalid repository name. A member can send any name, and clients
-// could neither pull nor delete what is in such a repository.
+// checkRepository returns ErrCommandInvalid if name is not a valid repository name. Without this check, a member could
+// create a repository that clients can neither pull from nor delete.
 func checkRepository(name string) error {
 	if err := oci.CheckPath(name); err != nil {
 		return fmt.Errorf("%w: %w", ErrCommandInvalid, err)
@@ -385,7 +385,7 @@ func readPutManifest(p *catalogpb.PutManifest) (Action, error) {
 	}, err
 }
 
-// message encodes m for commands and snapshots.
+// message converts m to the protobuf form used in commands and snapshots.
 func (m *Manifest) message() *catalogpb.Manifest {
 	return &catalogpb.Manifest{
 		Repository: m.Repository, Digest: m.Descriptor.Digest.String(), MediaType: m.Descriptor.MediaType,
@@ -432,7 +432,7 @@ func fromNanos(n int64) time.Time {
 	return time.Unix(0, n).UTC()
 }
 
-// marshal encodes a message deterministically. It panics on a string that is not UTF-8, which check rules out.
+// marshal encodes m deterministically. It panics if m contains invalid UTF-8, so actions must be validated first.
 func marshal(m proto.Message) []byte {
 	raw, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
@@ -441,7 +441,7 @@ func marshal(m proto.Message) []byte {
 	return raw
 }
 
-// hasUnknownFields reports whether m or a message inside it has fields that this release does not know.
+// hasUnknownFields reports whether m or any nested message has unknown protobuf fields.
 func hasUnknownFields(m protoreflect.Message) bool {
 	if len(m.GetUnknown()) > 0 {
 		return true
@@ -449,7 +449,7 @@ func hasUnknownFields(m protoreflect.Message) bool {
 	found := false
 	m.Range(func(fd protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
-		case fd.Message() == nil || fd.IsMap(): // all maps have strings as values
+		case fd.Message() == nil || fd.IsMap(): // map values are always strings
 		case fd.IsList():
 			for i := range v.List().Len() {
 				found = found || hasUnknownFields(v.List().Get(i).Message())

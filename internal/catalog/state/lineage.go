@@ -8,17 +8,17 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// replacedSetting is the setting with the IDs of the catalogs that this one replaces, one per line.
+// replacedSetting is the key of the setting that lists the IDs of replaced catalogs, one per line.
 const replacedSetting = "replaced_catalogs"
 
-// hostKeys is the key prefix of the settings that hold the list of hosts, which the farm maintains automatically.
+// hostKeys is the key prefix for the farm's automatically maintained host list.
 const hostKeys = "hosts/"
 
-// Written reports whether a user has ever changed the catalog, or an operator has restored it. If not, losing the
-// catalog loses only warm images.
+// Written reports whether the catalog has ever been modified by a user or restored by an operator. An unwritten catalog
+// is expendable: losing it loses only the list of warm images.
 func (v View) Written() bool { return v.s.written }
 
-// isByUser reports whether an action makes the catalog Written.
+// isByUser reports whether do is a user modification, as defined by View.Written.
 func isByUser(do Action) bool {
 	switch do := do.(type) {
 	case Expire:
@@ -47,8 +47,8 @@ func (v View) BackupOf(catalog string, attachment []byte) View {
 	return View{next}
 }
 
-// Replacing returns a copy of v for a new catalog that also replaces the catalogs with these IDs, and has the given
-// settings.
+// Replacing returns a copy of v to use as the initial content of a new catalog. The copy records the given catalog IDs
+// as replaced and includes the given settings.
 func (v View) Replacing(catalogs []string, settings ...Setting) View {
 	next := v.replacing(catalogs)
 	next.written, next.attachment = true, nil
@@ -59,7 +59,8 @@ func (v View) Replacing(catalogs []string, settings ...Setting) View {
 	return View{next}
 }
 
-// replacing returns a copy of the state with catalogs added to Replaced. The caller may modify its settings.
+// replacing returns a copy of the state in which the given catalog IDs are recorded as replaced. The caller may modify
+// the copy's settings.
 func (v View) replacing(catalogs []string) *state {
 	next := *v.s
 	next.settings = copyTree(v.s.settings)
@@ -69,8 +70,9 @@ func (v View) replacing(catalogs []string) *state {
 	return &next
 }
 
-// Replaces reports whether the current catalog has replaced the catalog with ID old, and therefore controls garbage
-// collection of its hosted blobs. It returns catalog.ErrNoQuorum if no leader responds.
+// Replaces reports whether the current catalog has replaced the catalog with ID old. If so, the current catalog is
+// responsible for garbage collecting the old catalog's hosted blobs. Replaces returns catalog.ErrNoQuorum if no leader
+// responds.
 func (query Reader) Replaces(ctx context.Context, old string) (bool, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_REPLACED, Name: old}, false)
 	return res.GetFound(), err

@@ -12,16 +12,16 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Machine applies the commands of raft's log to the state. It implements raft.FSM. Readers use the last published
-// state, which is immutable, and therefore never block.
+// A Machine is the catalog's state machine. It implements raft.FSM. Reads never block, because they use an immutable
+// version of the state.
 type Machine struct {
 	changing sync.Mutex            // serializes changes
-	current  atomic.Pointer[state] // sealed
+	current  atomic.Pointer[state] // latest published state; immutable
 	stuck    atomic.Pointer[stuckError]
 }
 
-// A stuckError means that the log has a command from a later release. The machine applies nothing after it, because its
-// state would diverge.
+// A stuckError reports a command that requires a newer release. The machine stops at such a command, because skipping
+// it would make the state diverge from other replicas.
 type stuckError struct {
 	index uint64
 	err   error
@@ -54,7 +54,7 @@ func (m *Machine) Fork() *Machine {
 // View returns the state after the last batch of commands. It does not block.
 func (m *Machine) View() View { return View{m.current.Load()} }
 
-// Health returns nil, or an error if a command from a later release has stopped the machine.
+// Health returns an error if the machine has stopped at a command that requires a newer release.
 func (m *Machine) Health() error {
 	if e := m.stuck.Load(); e != nil {
 		return e
@@ -73,9 +73,11 @@ func (m *Machine) Apply(entry *raft.Log) any {
 	return m.ApplyBatch([]*raft.Log{entry})[0]
 }
 
-// ApplyBatch implements raft.BatchingFSM: it applies log entries in order, publishes the new state once, and returns a
-// Result for each entry. It skips entries that the state has already: a replica applies the committed part of its log
-// when it starts, and raft passes the same entries again.
+// ApplyBatch implements raft.BatchingFSM. It applies the entries in order, publishes the new state, and returns a
+// Result for each entry.
+//
+// Entries that have already been applied are skipped. This happens at startup, when the replica replays its committed
+// log and raft then delivers the same entries again.
 func (m *Machine) ApplyBatch(entries []*raft.Log) []any {
 	m.changing.Lock()
 	defer m.changing.Unlock()
@@ -88,9 +90,11 @@ func (m *Machine) ApplyBatch(entries []*raft.Log) []any {
 	return results
 }
 
-// step applies one log entry to s, unless s already has it. An entry that is not a valid command only advances the
-// index, and an invalid command also yields an error. A command from a later release stops the machine: it and all
-// later entries fail without changing s, so that this node's state never diverges from the others.
+// step applies one log entry to s, unless it has already been applied. Non-command entries and invalid commands only
+// advance the index.
+//
+// A command that requires a newer release stops the machine, so that this replica cannot diverge from the others. That
+// command and all later entries fail without changing s.
 func (m *Machine) step(s *state, entry *raft.Log) Result {
 	if e := m.stuck.Load(); e != nil {
 		return Result{Index: entry.Index, Err: e}
@@ -108,15 +112,15 @@ func (m *Machine) step(s *state, entry *raft.Log) Result {
 		m.stuck.Store(e)
 		return Result{Index: entry.Index, Err: e}
 	}
-	if err != nil { // every release rejects it
+	if err != nil { // safe to skip: every release rejects this command
 		s.index = entry.Index
 		return Result{Index: entry.Index, Err: err}
 	}
 	return s.apply(entry.Index, c)
 }
 
-// Snapshot implements raft.FSM. It does not block, because the state is written later, concurrently with new commands.
-// It fails on a stopped machine, so that raft keeps the log entries that only a later release can apply.
+// Snapshot implements raft.FSM. It returns an immutable View without blocking. It fails if the machine has stopped (see
+// Health), so that raft retains the unapplied log entries until the node is upgraded.
 func (m *Machine) Snapshot() (raft.FSMSnapshot, error) {
 	if err := m.Health(); err != nil {
 		return nil, err
@@ -124,8 +128,8 @@ func (m *Machine) Snapshot() (raft.FSMSnapshot, error) {
 	return m.View(), nil
 }
 
-// Restore implements raft.FSM: it replaces the state with a snapshot, which also resumes a stopped machine (see
-// Health), and closes r. After an error the state is unchanged.
+// Restore implements raft.FSM. It replaces the state with the snapshot read from r, and closes r. A successful restore
+// resumes a stopped machine (see Health). On error, the state is unchanged.
 func (m *Machine) Restore(r io.ReadCloser) error {
 	v, err := ReadSnapshot(r)
 	if err = errors.Join(err, r.Close()); err != nil {

@@ -12,20 +12,19 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// WarmKeys is the key prefix of the settings that list the images that hosts keep in their caches. It is followed by
-// "REPOSITORY@DIGEST", a space and an ID. Unlike other settings, these are readable by every member.
+// WarmKeys is the key prefix for warm images, which hosts keep in their caches. Keys have the form
+// "warm/REPOSITORY@DIGEST ID". Every member may read these settings.
 const WarmKeys = "warm/"
 
-// KeepKeys is the key prefix of the settings that list the images that stay warm indefinitely. It is followed by a
-// name.
+// KeepKeys is the key prefix for images that stay warm indefinitely. Keys have the form "keep/NAME".
 const KeepKeys = "keep/"
 
-// BlockKeys is the key prefix of the settings that list blocked images. It is followed by a digest. Every member may
-// read these settings.
+// BlockKeys is the key prefix for blocked images. Keys have the form "block/DIGEST". Every member may read these
+// settings.
 const BlockKeys = "block/"
 
-// RunningKeys is the key prefix of the settings that list the images of running containers. It is followed by
-// "REPOSITORY@DIGEST", a space and a platform. Nodes write these settings automatically.
+// RunningKeys is the key prefix for images used by running containers. Keys have the form "running/REPOSITORY@DIGEST
+// PLATFORM". Nodes write these settings automatically.
 const RunningKeys = "running/"
 
 // A Plan is the part of the catalog that every node watches and acts on.
@@ -38,8 +37,8 @@ type Plan struct {
 	Imports []string
 }
 
-// Plan returns all pins, warm images and blocks from the leader. If their hash equals known, the result has only that
-// hash. It returns catalog.ErrNoQuorum if no leader responds.
+// Plan fetches the current Plan from the leader. If its hash equals known, only the Hash field is set. Plan returns
+// catalog.ErrNoQuorum if no leader responds.
 func (query Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_PLAN, KnownHash: known}, false)
 	if err != nil {
@@ -63,7 +62,7 @@ func (query Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 	return plan, nil
 }
 
-// queryPlan stores the Plan's hash in res, and also its content unless q has the same hash.
+// queryPlan stores the Plan and its hash in res. If q already contains that hash, it stores only the hash.
 func queryPlan(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	plan := &catalogpb.QueryResult{}
 	for p := range v.Pins() {
@@ -82,7 +81,7 @@ func queryPlan(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	}
 }
 
-// imports returns Plan.Imports.
+// imports returns the sorted paths of the repositories that hold imported images.
 func (v View) imports() (paths []string) {
 	next := v.Repositories(oci.ImportPaths, 1)
 	for len(next) > 0 && strings.HasPrefix(next[0], oci.ImportPaths) {
@@ -92,7 +91,7 @@ func (v View) imports() (paths []string) {
 	return paths
 }
 
-// PlanHash returns the Plan.Hash of this content.
+// PlanHash returns the hash of the view's Plan.
 func (v View) PlanHash() []byte {
 	res := &catalogpb.QueryResult{}
 	queryPlan(v, nil, res)

@@ -8,8 +8,8 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Query executes a query from a Reader. It returns oci.ErrUnsupported for a kind of query that this release does not
-// know, and a parse error for an invalid digest. A missing item is not an error, but leaves Found false.
+// Query executes a query sent by a Reader. If the requested item does not exist, the result's Found field is false.
+// Query returns oci.ErrUnsupported for an unknown query kind, and a parse error for an invalid digest.
 func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 	d, err := readDigest(q.GetDigest())
 	if err != nil {
@@ -61,7 +61,7 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 	return res, nil
 }
 
-// queryHoldsAll records in res, for each of the first 1,000 digests in q, whether any repository has it.
+// queryHoldsAll implements Reader.HoldsAll. It checks at most maxPage digests.
 func queryHoldsAll(v View, q *catalogpb.Query, res *catalogpb.QueryResult) error {
 	digests, err := oci.ParseDigests(q.GetDigests()[:min(len(q.GetDigests()), maxPage)])
 	for _, d := range digests {
@@ -70,10 +70,8 @@ func queryHoldsAll(v View, q *catalogpb.Query, res *catalogpb.QueryResult) error
 	return err
 }
 
-// queryUnused adds to res one page of the repository links that no manifest needs and that are older than the time in
-// q. The page starts after the link of q's repository to d. res.Next is the cursor for the next page, and is unset
-// after the last one. Because a page also ends after scanning 50,000 repository links, an empty page may have a next
-// one.
+// queryUnused implements Reader.Unused. It adds one page of unused repository links to res, starting after the cursor
+// (q.Repository, d). It scans at most maxScan links, so a page can be empty even though res.Next is set.
 func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryResult) {
 	scanned, n := 0, max(1, min(int(q.GetCount()), maxPage))
 	for l := range v.s.repoLinks.from(repoLinkItem{repository: q.GetRepository(), digest: d}) {
@@ -93,8 +91,8 @@ func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryR
 	}
 }
 
-// querySettings adds to res one setting, or one page of the settings whose keys have a prefix. A page starts after the
-// key q.Name, and ends after q.Count settings (at most 1,000) or 1 MiB. res.More is set if others follow.
+// querySettings looks up a single setting or lists one page of settings by prefix. A page starts after the key q.Name
+// and is limited to q.Count settings (at most 1,000) and about 1 MiB. It sets res.More if there is another page.
 func querySettings(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	if q.GetKind() == catalogpb.Query_KIND_SETTING {
 		s, ok := v.SettingAt(q.GetName())

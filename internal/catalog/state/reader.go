@@ -9,9 +9,11 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A Reader sends a query to a node that has the catalog's state, and returns the result. With stale, any replica may
-// serve it, and recent writes may be missing. Otherwise the result includes every write that was acknowledged before
-// the call. Each method wraps one kind of query, and returns catalog.ErrNoQuorum if no server responds.
+// A Reader sends a query to a catalog replica and returns the result. Each method wraps one kind of query and returns
+// catalog.ErrNoQuorum if no server responds.
+//
+// If stale is true, any replica may serve the query, and recent writes may be missing. Otherwise, the result includes
+// every write acknowledged before the call.
 type Reader func(ctx context.Context, q *catalogpb.Query, stale bool) (*catalogpb.QueryResult, error)
 
 // maxPage is the largest number of items in one query result.
@@ -30,8 +32,8 @@ func (query Reader) Tag(ctx context.Context, repository, tag string, stale bool)
 	return tags[0], true, nil
 }
 
-// Tags returns up to n tags (at most 1,000) of a repository that sort after the given name, and whether the repository
-// exists.
+// Tags returns up to n of the repository's tags, starting after the given tag, and reports whether the repository
+// exists. n is capped at 1,000.
 func (query Reader) Tags(ctx context.Context, repository, after string, n int, stale bool) ([]Tag, bool, error) {
 	res, err := query(ctx, &catalogpb.Query{
 		Kind: catalogpb.Query_KIND_TAGS, Repository: repository, Name: after, Count: page(n),
@@ -43,16 +45,16 @@ func (query Reader) Tags(ctx context.Context, repository, after string, n int, s
 	return tags, res.GetFound(), err
 }
 
-// Repositories returns up to n names (at most 1,000) of repositories that have a manifest and sort after the given
-// name.
+// Repositories returns up to n repository names, starting after the given name. It omits repositories without
+// manifests. n is capped at 1,000.
 func (query Reader) Repositories(ctx context.Context, after string, n int, stale bool) ([]string, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_REPOSITORIES, Name: after, Count: page(n)},
 		stale)
 	return res.GetNames(), err
 }
 
-// Manifest returns a manifest of a repository. It returns oci.ErrNotFound if the repository does not have the manifest,
-// and catalog.ErrNoQuorum if the catalog is unavailable.
+// Manifest returns the manifest with digest d. It returns oci.ErrNotFound if the repository does not contain the
+// manifest, and catalog.ErrNoQuorum if the catalog is unavailable.
 func (query Reader) Manifest(ctx context.Context, repository string, d oci.Digest, stale bool) (*Manifest, error) {
 	res, err := query(ctx,
 		&catalogpb.Query{Kind: catalogpb.Query_KIND_MANIFEST, Repository: repository, Digest: d.String()}, stale)
@@ -65,7 +67,7 @@ func (query Reader) Manifest(ctx context.Context, repository string, d oci.Diges
 	return readManifest(res.GetManifests()[0])
 }
 
-// RepoLink returns the repository link to a blob, and whether it exists.
+// RepoLink returns the link between the repository and blob d, and reports whether it exists.
 func (query Reader) RepoLink(ctx context.Context, repository string, d oci.Digest, stale bool) (RepoLink, bool, error) {
 	res, err := query(ctx,
 		&catalogpb.Query{Kind: catalogpb.Query_KIND_REPO_LINK, Repository: repository, Digest: d.String()}, stale)
@@ -103,7 +105,7 @@ func (query Reader) Pin(ctx context.Context, name string, stale bool) (Pin, bool
 	return Pin{name, d, fromNanos(res.GetPin().GetUntil())}, err == nil, err
 }
 
-// Holds reports whether any repository has d, as a blob or as a manifest.
+// Holds reports whether any repository contains d, either as a blob or as a manifest.
 func (query Reader) Holds(ctx context.Context, d oci.Digest, stale bool) (bool, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_HOLDS, Digest: d.String()}, stale)
 	return res.GetFound(), err
@@ -112,7 +114,7 @@ func (query Reader) Holds(ctx context.Context, d oci.Digest, stale bool) (bool, 
 // page clamps n to a valid page size.
 func page(n int) uint32 { return uint32(max(0, min(n, maxPage))) }
 
-// maxScan is how many repository links are scanned for one page of Unused.
+// maxScan is the maximum number of repository links scanned for one page of Reader.Unused.
 const maxScan = 50_000
 
 // A RepoLinkCursor is a position in a list of repository links. The zero value is the start of the list.
@@ -121,16 +123,15 @@ type RepoLinkCursor struct {
 	Digest     oci.Digest
 }
 
-// An UnusedRepoLink is a repository link to a blob that no manifest of the repository lists.
+// An UnusedRepoLink is a link to a blob that is not referenced by any manifest in the repository.
 type UnusedRepoLink struct {
 	Repository string
 	RepoBlob
-	Names int // number of references to the digest as a link or manifest, including this link
+	Names int // links and manifests with this digest in all repositories, including this link
 }
 
-// HoldsAll reports for each of at most 1,000 digests whether any repository has it, as a blob or as a manifest. With
-// stale, the result may miss recent writes. Without it, HoldsAll needs a quorum, and returns catalog.ErrTwoCatalogs
-// while the farm has another catalog.
+// HoldsAll is like Holds, but checks up to 1,000 digests in one query. If stale is false, it requires a quorum and
+// returns catalog.ErrTwoCatalogs if the farm has a conflicting catalog.
 func (query Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
 	if len(digests) > maxPage {
 		return nil, fmt.Errorf("%w: a query for %d digests exceeds the limit of %d",
@@ -147,10 +148,10 @@ func (query Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bo
 	return res.GetHolds(), err
 }
 
-// Unused returns up to n repository links (at most 1,000) that are older than before and whose blob no manifest of the
-// repository lists. The page starts after the given cursor; next is the cursor for the next page, or nil after the last
-// one. A page may be empty although more follow. Pass RepoLink.Index to RemoveRepoLink.IfIndex, because a link may
-// change meanwhile.
+// Unused returns up to n unused repository links that are older than before, starting after the given cursor. n is
+// capped at 1,000. next is the cursor for the following page, or nil on the last page. Any page may be empty.
+//
+// A link can change after it is listed. When removing it, set RemoveRepoLink.IfIndex to the link's Index.
 func (query Reader) Unused(
 	ctx context.Context, before time.Time, after RepoLinkCursor, n int,
 ) (repoLinks []UnusedRepoLink, next *RepoLinkCursor, err error) {
@@ -178,7 +179,7 @@ func (query Reader) Unused(
 
 // Size limits for listing settings.
 const (
-	maxSettingsPage  = 1 << 20 // bytes in one query result; the last setting may exceed it
+	maxSettingsPage  = 1 << 20 // soft limit on the bytes in one query result
 	maxSettingsBytes = 64 << 20
 )
 
@@ -188,15 +189,16 @@ func (query Reader) Setting(ctx context.Context, key string, stale bool) ([]byte
 	return res.GetValue(), err
 }
 
-// SettingAt returns the value of a setting and the log index of its last change, for SwapSetting.IfIndex; nil and 0
-// when there is none.
+// SettingAt returns a setting's value and the log index of its last change, for use as SwapSetting.IfIndex. It returns
+// nil and 0 if the setting does not exist.
 func (query Reader) SettingAt(ctx context.Context, key string, stale bool) (value []byte, index uint64, err error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_SETTING, Name: key}, stale)
 	return res.GetValue(), res.GetSettingIndex(), err
 }
 
-// Settings returns the settings whose keys begin with prefix, sorted by key, up to 64 MiB. More than 1,000 settings or
-// 1 MiB take several queries, between which settings may change. On an agent it returns oci.ErrDenied.
+// Settings returns the settings whose keys begin with prefix, sorted by key. Large results are fetched in pages of
+// 1,000 settings or 1 MiB, so they may not be a consistent snapshot. Settings returns oci.ErrTooLarge if the total
+// exceeds about 64 MiB, and oci.ErrDenied on an agent.
 func (query Reader) Settings(ctx context.Context, prefix string, stale bool) ([]Setting, error) {
 	var all []Setting
 	for after, size := "", 0; ; {

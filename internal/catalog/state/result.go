@@ -11,11 +11,11 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Reasons why the catalog rejects a command, besides oci.ErrNotFound. Match them with errors.Is.
+// Errors for rejected commands. A command may also fail with oci.ErrNotFound. Test for these errors with errors.Is.
 var (
 	// ErrCommandInvalid means that a name, digest or size in the command is invalid.
 	ErrCommandInvalid = errors.New("invalid command")
-	// ErrInUse means that a manifest of the repository lists the blob.
+	// ErrInUse means that a manifest in the repository references the blob.
 	ErrInUse = errors.New("in use")
 	// ErrChanged means that the repository link or setting has changed since the command's IfIndex.
 	ErrChanged = errors.New("modified concurrently")
@@ -37,7 +37,7 @@ type Result struct {
 	Err   error  // why the command was rejected; nil if it was applied
 }
 
-// Marshal encodes r for the node that sent the command to the leader.
+// Marshal encodes r so that the leader can return it to the node that submitted the command.
 func (r Result) Marshal() []byte {
 	p := &catalogpb.Result{Index: r.Index, Failure: failureOf(r.Err)}
 	if r.Err != nil {
@@ -62,7 +62,7 @@ func UnmarshalResult(raw []byte) (Result, error) {
 	return r, err
 }
 
-// failures maps wire codes to the sentinel errors that errors.Is still matches on the receiving node.
+// failures maps wire codes to sentinel errors, so that errors.Is works on results received from another node.
 func failures() map[catalogpb.Failure]error {
 	return map[catalogpb.Failure]error{
 		catalogpb.Failure_FAILURE_NOT_FOUND:   oci.ErrNotFound,
@@ -90,8 +90,8 @@ func failureOf(err error) catalogpb.Failure {
 	return catalogpb.Failure_FAILURE_OTHER
 }
 
-// errorOf decodes the error with which the command was rejected, which is nil if it was applied. err is set if p has an
-// invalid digest.
+// errorOf decodes the command's error from p. rejection is nil if the command succeeded. err is non-nil if p contains
+// an invalid digest.
 func errorOf(p *catalogpb.Result) (rejection, err error) {
 	switch p.GetFailure() {
 	case catalogpb.Failure_FAILURE_UNSPECIFIED:
@@ -110,7 +110,7 @@ func errorOf(p *catalogpb.Result) (rejection, err error) {
 
 // A rejectedError is a Result.Err received from another node. It preserves the original message and sentinel error.
 type rejectedError struct {
-	sentinel error // sentinel error, or nil if callers do not test for it
+	sentinel error // nil if the error has no dedicated wire code
 	text     string
 }
 

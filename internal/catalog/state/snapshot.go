@@ -19,7 +19,8 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Persist implements raft.FSMSnapshot: it writes the state to sink and closes it, or cancels it after an error.
+// Persist implements raft.FSMSnapshot. It writes the state to sink and closes the sink. On error, it cancels the sink
+// instead.
 func (v View) Persist(sink raft.SnapshotSink) error {
 	if _, err := v.WriteTo(sink); err != nil {
 		_ = sink.Cancel()
@@ -31,9 +32,12 @@ func (v View) Persist(sink raft.SnapshotSink) error {
 // Release implements raft.FSMSnapshot. It does nothing, because a View holds no resources.
 func (View) Release() {}
 
-// A snapshot begins with snapshotMagic, whose last byte is the format version. Records follow, the head first, each
-// prefixed with its length as a varint; a length of 0 ends them. The snapshot ends with the SHA-256 of all preceding
-// bytes.
+// snapshotMagic is the signature at the start of a snapshot. Its last byte is the format version. The signature is
+// followed by:
+//
+//   - a header record and the data records, each prefixed with its length as a varint
+//   - a zero length, which marks the end of the records
+//   - the SHA-256 checksum of all preceding bytes
 const snapshotMagic = "p2pcatl\x01"
 
 // WriteTo writes the state as a deterministic snapshot with a checksum, and returns the number of bytes written.
@@ -52,7 +56,7 @@ func (v View) WriteTo(w io.Writer) (int64, error) {
 	return out.n, nil
 }
 
-// A recordWriter keeps the first error and writes nothing after it.
+// A recordWriter writes a snapshot and computes its checksum. After the first error, all writes are no-ops.
 type recordWriter struct {
 	w   *bufio.Writer
 	sum hash.Hash
@@ -74,7 +78,7 @@ func (o *recordWriter) write(data []byte) {
 	o.n, o.err = o.n+int64(n), err
 }
 
-// record writes one record with its length. It returns false after an error.
+// record writes a length-prefixed record and reports whether it succeeded.
 func (o *recordWriter) record(r *catalogpb.Record) bool {
 	raw := marshal(r)
 	o.write(binary.AppendUvarint(nil, uint64(len(raw))))
@@ -82,8 +86,8 @@ func (o *recordWriter) record(r *catalogpb.Record) bool {
 	return o.err == nil
 }
 
-// records yields the state as the records of a snapshot, in the order in which load needs them. It leaves out indexes
-// that load can rebuild.
+// records yields the state's snapshot records in the order that load requires. It omits derived indexes, which are
+// rebuilt during loading.
 func (s *state) records(yield func(*catalogpb.Record) bool) {
 	head := &catalogpb.Head{Index: s.index, Time: s.clock, Written: s.written}
 	_ = yield(&catalogpb.Record{Record: &catalogpb.Record_Head{Head: head}}) &&
@@ -105,7 +109,7 @@ func (s *state) attachmentRecords(yield func(*catalogpb.Record) bool) bool {
 	return true
 }
 
-// each yields each item's record, skipping nil records. It returns false if yield returns false.
+// each converts every item to a record and yields it, skipping nil records. It returns false if yield returns false.
 func (t tree[T]) each(yield func(*catalogpb.Record) bool, record func(T) *catalogpb.Record) bool {
 	for item := range t.all() {
 		if r := record(item); r != nil && !yield(r) {
@@ -115,9 +119,9 @@ func (t tree[T]) each(yield func(*catalogpb.Record) bool, record func(T) *catalo
 	return true
 }
 
-// record returns the snapshot record of a repository link, or nil for an item that only counts manifests.
+// record returns the snapshot record for l, or nil if the blob is not linked.
 func (l repoLinkItem) record() *catalogpb.Record {
-	if l.index == 0 { // load rebuilds the count from the manifests
+	if l.index == 0 { // the item holds only a use count, which load rebuilds
 		return nil
 	}
 	return &catalogpb.Record{Record: &catalogpb.Record_RepoLink{RepoLink: &catalogpb.RepoLink{
@@ -295,7 +299,7 @@ var errDuplicate = errors.New("duplicate record")
 // beginLoad prepares a new state for calls to load.
 func (s *state) beginLoad() { s.loading = make(map[oci.Digest]*refCountItem) }
 
-// endLoad builds the indexes that load left out. Call it once, after the last record of a snapshot.
+// endLoad builds the reference count tree. Call it once, after loading the last snapshot record.
 func (s *state) endLoad() {
 	held := slices.Collect(maps.Values(s.loading))
 	slices.SortFunc(held, func(a, b *refCountItem) int { return compare(a.digest, b.digest) })
@@ -305,8 +309,7 @@ func (s *state) endLoad() {
 	}
 }
 
-// addLoadedRef takes the place of the hold method between beginLoad and endLoad. It adjusts the reference count of d
-// and returns the state's own copy of d.
+// addLoadedRef implements addRef while a snapshot is being loaded.
 func (s *state) addLoadedRef(d oci.Digest, by int) oci.Digest {
 	h := s.loading[d]
 	if h == nil {
@@ -317,7 +320,7 @@ func (s *state) addLoadedRef(d oci.Digest, by int) oci.Digest {
 	return h.digest
 }
 
-// load adds one record of a snapshot to a state between beginLoad and endLoad.
+// load adds one snapshot record to s. It must be called between beginLoad and endLoad.
 func (s *state) load(r *catalogpb.Record) error {
 	switch r := r.GetRecord().(type) {
 	case *catalogpb.Record_Head:

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Manifest is what the catalog stores about a hosted manifest. Callers must not change it.
+// A Manifest holds the catalog's metadata for a hosted manifest. Callers must not modify it.
 type Manifest struct {
 	Repository  string
 	Descriptor  oci.Descriptor
@@ -20,7 +20,8 @@ type Manifest struct {
 	Index       uint64            // log index of the command that stored it
 }
 
-// A state is the catalog's content after one command. After seal, copies of it can be changed without affecting it.
+// A state is the catalog's content at one log index. Once sealed, it is immutable, and copies of it can be modified
+// independently.
 type state struct {
 	index uint64 // log index of the last command
 	// clock is the leader's time at the last command, in Unix nanoseconds. It can move backward if a new leader's clock
@@ -41,7 +42,8 @@ type state struct {
 	referrers tree[referrerItem]
 	expiries  tree[expiryItem]
 
-	// loading replaces holds while a snapshot is read, because a map is three times as fast; otherwise nil.
+	// loading replaces refCounts while a snapshot is being read, because a map is three times as fast. It is nil at all
+	// other times.
 	loading map[oci.Digest]*refCountItem
 }
 
@@ -59,8 +61,8 @@ func newState() *state {
 	}
 }
 
-// seal freezes s, so that goroutines can share it. Later changes go to a copy of the struct, which duplicates only the
-// tree nodes that it changes.
+// seal makes s immutable and safe to share between goroutines. To make further changes, copy the struct; the trees in
+// the copy are copy-on-write.
 func (s *state) seal() {
 	s.tags.seal()
 	s.manifests.seal()
@@ -72,8 +74,8 @@ func (s *state) seal() {
 	s.expiries.seal()
 }
 
-// apply executes a command at a log index and returns its result. A rejected command only advances the index and the
-// clock, and deletes expired pins.
+// apply executes command c at the given log index and returns its result. Even if the command is rejected, the index
+// and clock advance and expired pins are deleted.
 func (s *state) apply(index uint64, c Command) Result {
 	s.advance(index, toNanos(c.Time))
 	r := Result{Index: index}
@@ -84,8 +86,8 @@ func (s *state) apply(index uint64, c Command) Result {
 	return r
 }
 
-// advance sets the state's index and clock to those of the next command, and deletes pins that have expired by then. A
-// clock of 0 leaves the clock as it is.
+// advance sets the state's index and clock, and then deletes expired pins. If clock is 0, the state's clock is
+// unchanged.
 func (s *state) advance(index uint64, clock int64) {
 	s.index = index
 	if clock != 0 {
@@ -100,7 +102,7 @@ func (s *state) advance(index uint64, clock int64) {
 	}
 }
 
-// repository interns a repository name: it returns the state's existing copy of name, or else name itself.
+// repository returns the state's interned copy of name, or name itself if there is none.
 func (s *state) repository(name string) string {
 	if l, ok := s.repoLinks.first(repoLinkItem{repository: name}); ok && l.repository == name {
 		return l.repository
@@ -111,7 +113,7 @@ func (s *state) repository(name string) string {
 	return name
 }
 
-// digest interns a digest: it returns the state's existing copy of d, or else d itself.
+// digest returns the state's interned copy of d, or d itself if there is none.
 func (s *state) digest(d oci.Digest) oci.Digest {
 	if s.loading != nil {
 		if h := s.loading[d]; h != nil {
@@ -125,8 +127,8 @@ func (s *state) digest(d oci.Digest) oci.Digest {
 	return d
 }
 
-// addRef adds by to the reference count of d, which counts the repositories that have d as a blob or as a manifest, and
-// forgets d at zero. It returns the interned copy of d.
+// addRef adjusts the reference count of d and returns the interned digest. It removes the entry when the count reaches
+// zero.
 func (s *state) addRef(d oci.Digest, by int) oci.Digest {
 	if s.loading != nil {
 		return s.addLoadedRef(d, by)
@@ -153,7 +155,7 @@ func notFound(format string, args ...any) error {
 	return fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), oci.ErrNotFound)
 }
 
-// The items of the state's trees. Equal names and digests share memory.
+// Item types for the state's trees. Repository names and digests are interned to save memory.
 type (
 	tagItem struct {
 		repository, tag string
@@ -164,7 +166,8 @@ type (
 		*Manifest
 		tagged int // number of tags that point to the manifest
 	}
-	// A repoLinkItem exists while the blob is linked to the repository or a manifest lists it.
+	// A repoLinkItem tracks a blob in a repository. It exists as long as the blob is linked or referenced by a
+	// manifest.
 	repoLinkItem struct {
 		repository string
 		digest     oci.Digest
@@ -173,7 +176,7 @@ type (
 		time       int64
 		uses       int // number of manifests in the repository that reference the blob
 	}
-	// A refCountItem counts the repositories that have a digest as a blob, and those that have it as a manifest.
+	// A refCountItem counts the repository links and manifests that have a given digest, across all repositories.
 	refCountItem struct {
 		digest oci.Digest
 		count  int
@@ -192,7 +195,7 @@ type (
 		value []byte
 		index uint64 // log index of the last change; never 0
 	}
-	// An expiryItem is the time at which a pin expires.
+	// An expiryItem indexes a pin by its expiry time.
 	expiryItem struct {
 		at  int64
 		pin string
@@ -206,8 +209,8 @@ func (a tagItem) less(b tagItem) bool {
 	return compareTags(a.tag, b.tag) < 0
 }
 
-// compareTags orders tags as the distribution specification lists them: case-insensitively, and then by bytes. It does
-// not allocate, because most lookups use it.
+// compareTags compares tags case-insensitively, as the OCI distribution specification requires, and breaks ties by byte
+// order. It avoids allocation because it runs on most lookups.
 func compareTags(a, b string) int {
 	for i := range min(len(a), len(b)) {
 		if c := cmp.Compare(folded(a[i]), folded(b[i])); c != 0 {
@@ -261,22 +264,21 @@ func (a expiryItem) less(b expiryItem) bool {
 
 func before(a, b oci.Digest) bool { return a.String() < b.String() }
 
-// compare orders digests by their text, for package slices.
 func compare(a, b oci.Digest) int { return cmp.Compare(a.String(), b.String()) }
 
 // treeDegree is the degree of the B-trees: nodes have up to 63 items.
 const treeDegree = 32
 
-// A tree is an ordered set. Assignment copies it in constant time: the copies share nodes, and a change copies only the
-// nodes on its path. After seal, a tree never changes and goroutines may share it.
+// A tree is a copy-on-write ordered set. A sealed tree is immutable and safe to share between goroutines. It can be
+// copied by assignment in constant time, and modifying the copy duplicates only the affected nodes.
 type tree[T any] struct {
 	items bTree[T]
 	less  func(a, b T) bool
 	clone func(bTree[T]) bTree[T]
-	own   bool // no other tree shares items
+	own   bool // true if items is not shared with another tree
 }
 
-// A bTree is a *btree.BTreeG. The interface keeps builds fast, because Go recompiles a generic type's methods in every
+// bTree hides *btree.BTreeG behind an interface to keep builds fast. Go recompiles a generic type's methods in every
 // package that can reach the type through fields or methods. For this reason, methods of tree must not refer to
 // btree.BTreeG or call newTree.
 type bTree[T any] interface {
@@ -298,7 +300,7 @@ func newTree[T any](less func(a, b T) bool) tree[T] {
 // seal marks the tree as shared, so that subsequent changes are copy-on-write.
 func (t *tree[T]) seal() { t.own = false }
 
-// put adds item, or replaces the one that is equal to it.
+// put inserts item, replacing any equal item.
 func (t *tree[T]) put(item T) {
 	t.writable().ReplaceOrInsert(item)
 }
@@ -312,7 +314,8 @@ func (t *tree[T]) remove(key T) (T, bool) {
 	return t.writable().Delete(key)
 }
 
-// copyTree returns a tree with the same items. Unlike an assignment, it is safe while a Machine changes a copy of t.
+// copyTree copies the items of t into a new tree. Unlike a copy made by assignment, the result is safe to modify while
+// a Machine modifies its copy of t.
 func copyTree[T any](t tree[T]) tree[T] {
 	own := newTree(t.less)
 	for item := range t.all() {

@@ -15,24 +15,24 @@ type View struct{ s *state }
 // NewView returns the content of a new, empty catalog.
 func NewView() View {
 	s := newState()
-	s.index = 1 // to raft, index 0 means that there is no snapshot
+	s.index = 1 // raft treats index 0 as "no snapshot"
 	s.seal()
 	return View{s}
 }
 
-// A Tag is a tag and the manifest that it points to.
+// A Tag maps a tag name to a manifest digest.
 type Tag struct {
 	Name   string
 	Digest oci.Digest
 	Index  uint64 // log index of the command that set the tag
 }
 
-// A RepoLink is a repository link: the record that a repository has a blob.
+// A RepoLink (repository link) records that a blob belongs to a repository.
 type RepoLink struct {
 	Size  int64
 	Index uint64 // log index of the command that added or refreshed the link
 	Since time.Time
-	Used  bool // a manifest of the repository lists the blob
+	Used  bool // true if a manifest in the repository references the blob
 }
 
 // A Pin binds a name to a fixed digest.
@@ -45,7 +45,7 @@ type Pin struct {
 // Index returns the log index of the last command in the view.
 func (v View) Index() uint64 { return v.s.index }
 
-// Time returns the leader's clock at the last command.
+// Time returns the timestamp of the last command, according to the leader's clock.
 func (v View) Time() time.Time { return fromNanos(v.s.clock) }
 
 // Tag returns the manifest that a tag points to.
@@ -54,7 +54,7 @@ func (v View) Tag(repository, tag string) (Tag, bool) {
 	return Tag{t.tag, t.digest, t.index}, ok
 }
 
-// Tags returns up to n tags of a repository that sort after the given name. The order ignores case.
+// Tags returns up to n of the repository's tags in case-insensitive order, starting after the given tag.
 func (v View) Tags(repository, after string, n int) []Tag {
 	var tags []Tag
 	for t := range v.s.tags.from(tagItem{repository: repository, tag: after}) {
@@ -68,10 +68,11 @@ func (v View) Tags(repository, after string, n int) []Tag {
 	return tags
 }
 
-// Repositories returns up to n repositories that have a manifest and sort after the given name, in byte order.
+// Repositories returns up to n repository names in byte order, starting after the given name. It omits repositories
+// without manifests.
 func (v View) Repositories(after string, n int) []string {
 	var names []string
-	next := after + "\x00" // the smallest name that sorts after it
+	next := after + "\x00" // the smallest string greater than after
 	for len(names) < n {
 		m, ok := v.s.manifests.first(manifestKey(next, oci.Digest{}))
 		if !ok {
@@ -99,7 +100,7 @@ func (v View) HasRepository(repository string) bool {
 	return false
 }
 
-// Manifest returns a manifest of a repository.
+// Manifest returns the repository's manifest with digest d and reports whether it exists.
 func (v View) Manifest(repository string, d oci.Digest) (*Manifest, bool) {
 	m, ok := v.s.manifests.get(manifestKey(repository, d))
 	return m.Manifest, ok
@@ -116,7 +117,7 @@ func (v View) Manifests(repository string) iter.Seq[*Manifest] {
 	}
 }
 
-// RepoLink returns the repository link to a blob, and whether it exists.
+// RepoLink returns the link between the repository and blob d, and reports whether it exists.
 func (v View) RepoLink(repository string, d oci.Digest) (RepoLink, bool) {
 	l, ok := v.s.repoLinks.get(repoLinkItem{repository: repository, digest: d})
 	return l.repoLink(), ok && l.index > 0
@@ -148,7 +149,7 @@ func (v View) Referrers(repository string, subject oci.Digest, artifactType stri
 	return found
 }
 
-// Digests yields every digest that any repository has, as a blob or as a manifest, in order.
+// Digests yields the digests of all blobs and manifests in all repositories, in sorted order.
 func (v View) Digests() iter.Seq[oci.Digest] {
 	return func(yield func(oci.Digest) bool) {
 		for h := range v.s.refCounts.all() {
@@ -159,18 +160,20 @@ func (v View) Digests() iter.Seq[oci.Digest] {
 	}
 }
 
-// Holds reports whether any repository has d, as a blob or as a manifest.
+// Holds reports whether any repository contains d, either as a blob or as a manifest.
 func (v View) Holds(d oci.Digest) bool {
 	_, ok := v.s.refCounts.get(refCountItem{digest: d})
 	return ok
 }
 
-// Counts returns the number of tags, of manifests (counted once per repository), and of distinct digests.
+// Counts returns the numbers of tags, manifests and distinct digests. A manifest is counted once for each repository
+// that contains it.
 func (v View) Counts() (tags, manifests, digests int) {
 	return v.s.tags.len(), v.s.manifests.len(), v.s.refCounts.len()
 }
 
-// Pin returns the pin of a name. An expired pin stays until the next command, so that all nodes agree on it.
+// Pin returns the pin for name and reports whether it exists. An expired pin remains visible until the next command is
+// applied, so that all nodes see the same state.
 func (v View) Pin(name string) (Pin, bool) {
 	p, ok := v.s.pins.get(pinItem{name: name})
 	return p.pin(), ok
@@ -178,7 +181,7 @@ func (v View) Pin(name string) (Pin, bool) {
 
 func (p pinItem) pin() Pin { return Pin{p.name, p.digest, fromNanos(p.until)} }
 
-// A Setting is a value that the farm has stored under a key. Callers must not change the value.
+// A Setting is a key-value pair stored in the catalog. Callers must not modify Value.
 type Setting struct {
 	Key   string
 	Value []byte
@@ -191,13 +194,13 @@ func (v View) Setting(key string) []byte {
 	return s.Value
 }
 
-// SettingAt returns a setting with the index of its last change, and whether it exists.
+// SettingAt returns the setting for key, including the index of its last change, and reports whether it exists.
 func (v View) SettingAt(key string) (Setting, bool) {
 	s, ok := v.s.settings.get(settingItem{key: key})
 	return s.setting(), ok
 }
 
-// Settings yields the settings whose keys begin with prefix and sort after the given key, sorted by key.
+// Settings yields the settings whose keys begin with prefix, in key order, starting after the given key.
 func (v View) Settings(prefix, after string) iter.Seq[Setting] {
 	return func(yield func(Setting) bool) {
 		for s := range v.s.settings.from(settingItem{key: max(prefix, after)}) {
@@ -213,8 +216,7 @@ func (v View) Settings(prefix, after string) iter.Seq[Setting] {
 
 func (s settingItem) setting() Setting { return Setting{s.key, s.value, s.index} }
 
-// refCount returns the number of repositories that link d as a blob, plus the number of those that have it as a
-// manifest.
+// refCount returns the number of repository links and manifests with digest d, across all repositories.
 func (v View) refCount(d oci.Digest) int {
 	h, _ := v.s.refCounts.get(refCountItem{digest: d})
 	return h.count

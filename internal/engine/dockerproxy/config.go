@@ -34,7 +34,7 @@ const (
 	Dir        = "/etc/p2pd-proxy"
 	ConfigFile = "proxy.json"
 	KeyFile    = "key.pem"
-	// CertificateFile has a directory of its own, because dockerd trusts every file in that directory.
+	// CertificateFile is kept in a separate directory because dockerd trusts every file in that directory.
 	CertificateFile = "trusted/proxy.crt"
 )
 
@@ -42,21 +42,22 @@ const (
 type Config struct {
 	// Node is the host:port of the node's registry.
 	Node string `json:"node"`
-	// HostedPrefix is the name of the farm's own registry, which only the node serves.
+	// HostedPrefix is the name of the farm's hosted registry. Requests for it always go to the node.
 	HostedPrefix string `json:"hosted_prefix"`
 	// CertsDir contains dockerd's custom certificates, in one subdirectory per registry.
 	CertsDir string `json:"certs_dir"`
-	// Registries are the upstreams whose pulls go to the node, by their name in image references.
+	// Registries lists the upstreams that are pulled through the node, keyed by the name used in image references.
 	Registries map[string]Registry `json:"registries"`
 }
 
-// A Registry holds the settings for the proxy's own connections to an upstream.
+// A Registry configures the proxy's connections to an upstream.
 type Registry struct {
 	// CA holds PEM certificates that are trusted in addition to the system roots.
 	CA string `json:"ca,omitempty"`
 }
 
-// ReadConfig reads ConfigFile in dir. On error, the result has no registries and the default hosted prefix.
+// ReadConfig reads ConfigFile in dir. On error, it also returns a fallback Config with the default hosted prefix and no
+// registries.
 func ReadConfig(dir string) (Config, error) {
 	var c Config
 	path := filepath.Join(dir, ConfigFile)
@@ -103,7 +104,7 @@ func (c Config) NewCertificate() (certificate, key []byte, err error) {
 	template := &x509.Certificate{
 		Subject:               pkix.Name{CommonName: "Pullonce registry proxy"},
 		NotBefore:             time.Unix(0, 0),
-		NotAfter:              time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC), // RFC 5280, section 4.1.2.5
+		NotAfter:              time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC), // no expiry (RFC 5280, 4.1.2.5)
 		KeyUsage:              x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 		BasicConstraintsValid: true,
@@ -124,7 +125,8 @@ func (c Config) NewCertificate() (certificate, key []byte, err error) {
 	return certificate, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: encoded}), err
 }
 
-// ReadCertificate reads the certificate and its key in dir. It fails unless the certificate is for exactly c.Hosts.
+// ReadCertificate loads the certificate and key from dir. It fails unless the certificate's names exactly match
+// c.Hosts.
 func (c Config) ReadCertificate(dir string) (*tls.Certificate, error) {
 	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, CertificateFile), filepath.Join(dir, KeyFile))
 	if err != nil {

@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// A userListener accepts connections from a single local user and counts open connections. Without this restriction,
-// any user could access the corporate proxy with dockerd's credentials.
+// A userListener accepts connections from a single local user and counts open connections. The restriction prevents
+// other users from accessing the parent proxy with dockerd's credentials.
 type userListener struct {
 	*net.TCPListener
 	user      uint32

@@ -18,8 +18,8 @@ const (
 	pingTimeout = 5 * time.Second
 )
 
-// A nodeWatch distinguishes a frozen node from a slow request. Only an unresponsive node is bypassed, because pins,
-// blocks and pulls during upstream outages depend on the node.
+// A nodeWatch detects an unresponsive node by pinging it when a request is slow. The proxy does not bypass a node that
+// is merely slow, because the node enforces pins and blocks and serves pulls during upstream outages.
 type nodeWatch struct {
 	address        string
 	log            *slog.Logger
@@ -52,8 +52,8 @@ func (w *nodeWatch) run(ctx context.Context) {
 	}
 }
 
-// pingTimesOut reports whether GET /v2/ times out. A refused connection does not count, because it does not delay
-// pulls.
+// pingTimesOut reports whether GET /v2/ on the node times out. It returns false if the connection is refused, because
+// an immediate failure does not delay pulls.
 func (w *nodeWatch) pingTimesOut(ctx context.Context) bool {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+w.address+"/v2/", http.NoBody)
 	if err != nil {

@@ -35,8 +35,8 @@ type diagResponse struct {
 	User, Inode         uint32
 }
 
-// socketOwner returns the ID of the user who owns the established TCP socket on this host with these IPv4 addresses. It
-// needs no privileges.
+// socketOwner returns the ID of the user who owns the established TCP socket with the given IPv4 endpoints. It requires
+// no privileges.
 func socketOwner(local, remote netip.AddrPort) (user uint32, err error) {
 	if !local.Addr().Is4() || !remote.Addr().Is4() {
 		return 0, errors.New("not an IPv4 connection")
@@ -54,7 +54,8 @@ func socketOwner(local, remote netip.AddrPort) (user uint32, err error) {
 	if err != nil {
 		return 0, fmt.Errorf("cannot look up the client's socket: %w", err)
 	}
-	// The kernel reports root for a socket that its process has closed, and may report a listener on the same port.
+	// Trust the owner only if the socket is still open and connected. The kernel reports closed sockets as owned by
+	// root, and may return a listening socket on the same port instead.
 	if response.State != unix.BPF_TCP_ESTABLISHED || response.Inode == 0 {
 		return 0, errors.New("the client has closed its socket")
 	}
@@ -72,7 +73,7 @@ func queryKernel(request diagRequest) (response diagResponse, err error) {
 		return response, err
 	}
 	message = make([]byte, 4096)
-	if _, err := unix.Read(socket, message); err != nil { // the kernel has already responded during the write
+	if _, err := unix.Read(socket, message); err != nil { // does not block: the kernel replies during the write
 		return response, err
 	}
 	if _, err := binary.Decode(message, binary.NativeEndian, &response); err != nil {

@@ -67,9 +67,9 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 
 // Serve accepts connections on l from the given user ID until ctx is done. l must listen on IPv4 loopback.
 //
-// After a signal on reload, Serve continues to accept connections but returns as soon as it is idle, so that the caller
-// can restart the process without interrupting a transfer. Connections that are still open after Proxy.MaxReloadWait
-// are closed.
+// When a signal arrives on reload, Serve keeps accepting connections but returns as soon as none are open. The caller
+// can then restart the process without interrupting a transfer. Serve closes any connections that are still open after
+// Proxy.MaxReloadWait.
 func (p *Proxy) Serve(ctx context.Context, l *net.TCPListener, user uint32, reload <-chan os.Signal) error {
 	listener := &userListener{TCPListener: l, user: user, log: p.log, logDenial: rate.Sometimes{Interval: time.Minute}}
 	var tasks sync.WaitGroup
@@ -101,7 +101,7 @@ func (p *Proxy) newServer(ctx context.Context, handler http.Handler) *http.Serve
 		Handler:           handler,
 		BaseContext:       func(net.Listener) context.Context { return ctx },
 		ReadHeaderTimeout: time.Minute,
-		IdleTimeout:       2 * time.Minute, // longer than dockerd's, so that it never reuses a closing connection
+		IdleTimeout:       2 * time.Minute, // longer than dockerd's, so dockerd closes idle connections first
 		ErrorLog:          slog.NewLogLogger(p.log.Handler(), slog.LevelWarn),
 	}
 }
@@ -118,14 +118,15 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	// A client sends nothing before the response to its CONNECT, so the server's buffer is empty.
+	// It is safe to discard the hijacked buffer, because clients send no data until they receive the CONNECT response.
 	client, _, err := http.NewResponseController(w).Hijack()
 	if err != nil {
 		return
 	}
 	defer func() { _ = client.Close() }()
 	defer context.AfterFunc(r.Context(), func() { _ = client.Close() })()
-	// Builds run git with dockerd's proxy but without its CAs, and the same host may serve both git and images.
+	// Always tunnel git traffic, even to a host that also serves images. During builds, git uses dockerd's proxy
+	// settings but does not trust the proxy's certificate.
 	isGit := strings.HasPrefix(r.UserAgent(), "git/")
 	switch {
 	case isHosted && p.hosted == nil:
@@ -166,7 +167,8 @@ func (p *Proxy) intercept(ctx context.Context, client net.Conn, handler http.Han
 	_ = server.Serve(listener)
 }
 
-// singleConnListener is a listener that returns the connection in its channel, and fails when the channel is closed.
+// A singleConnListener lets an http.Server serve one existing connection. After returning that connection, Accept
+// blocks until conns is closed.
 type singleConnListener struct {
 	conns chan net.Conn
 	addr  net.Addr

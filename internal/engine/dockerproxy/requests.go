@@ -15,7 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
-// ProbeHeader marks a test pull by p2pctl. dockerd forwards client headers that start with X-Meta-.
+// ProbeHeader identifies a test pull from p2pctl. Its name starts with X-Meta- because dockerd forwards client headers
+// with that prefix.
 const ProbeHeader = "X-Meta-Pullonce-Probe"
 
 // newTransport returns a transport that does not change requests or responses.
@@ -33,7 +34,7 @@ func (p *Proxy) forward(scheme, address string, transport http.RoundTripper) htt
 	reverse := &httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) {
 			r.Out.URL.Scheme, r.Out.URL.Host = scheme, cmp.Or(address, r.In.URL.Host)
-			r.Out.URL.RawQuery = r.In.URL.RawQuery // upload URLs may be signed
+			r.Out.URL.RawQuery = r.In.URL.RawQuery // keep the exact query; upload URLs may be signed
 		},
 		Transport:     transport,
 		FlushInterval: -1,
@@ -58,15 +59,16 @@ func (p *Proxy) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	}
 	entry := map[string]string{"code": "UNAVAILABLE", "message": "registry proxy: " + err.Error()}
 	w.Header().Set("Content-Type", "application/json")
-	w.Header().Set("Connection", "close") // the next connection may be a tunnel
+	w.Header().Set("Connection", "close") // make dockerd reconnect, so the proxy can switch to a tunnel
 	w.WriteHeader(http.StatusBadGateway)
 	_ = json.NewEncoder(w).Encode(map[string]any{"errors": []any{entry}})
 }
 
-// newHosted returns the handler for the farm's own registry. The node recognizes its requests by their Host header.
+// newHosted returns a handler that forwards requests for the hosted registry to the node. It sets the Host header to
+// the hosted prefix so that the node can identify these requests.
 func (p *Proxy) newHosted(node string) http.Handler {
 	transport := newTransport()
-	transport.DisableKeepAlives = true // an upload cannot be retried if an idle connection was closed
+	transport.DisableKeepAlives = true // an upload that fails on a stale connection cannot be retried
 	forward := p.forward("http", node, transport)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.HasPrefix(r.URL.Path, "/v2/") {

@@ -31,7 +31,7 @@ type router struct {
 	toRegistry http.RoundTripper
 	log        *slog.Logger
 
-	sawUnknownCA atomic.Bool // the registry's last certificate had an unknown CA
+	sawUnknownCA atomic.Bool // true if the registry's certificate was last seen with an unknown CA
 	fallbacks    atomic.Int64
 	logFallback  rate.Sometimes
 }
@@ -54,10 +54,11 @@ func (p *Proxy) newRouter(cfg Config, name string) *router {
 	}
 }
 
-// RoundTrip sends pulls to the node, and returns its response if it succeeds or rejects a blocked image. Otherwise it
-// uses the registry, so that all authentication challenges come from the registry.
+// RoundTrip tries the node first for pulls and sends all other requests to the registry. It returns the node's response
+// if the pull succeeded or the image is blocked. Otherwise it falls back to the registry, so that authentication
+// challenges always come from the registry.
 func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
-	if r.Header.Get(ProbeHeader) != "" { // probes must not wait for the registry
+	if r.Header.Get(ProbeHeader) != "" { // probes never fall back to the registry
 		return t.toNode.RoundTrip(t.forNode(r))
 	}
 	if !isPull(r) {
@@ -103,14 +104,15 @@ func (t *router) sendToRegistry(r *http.Request) (*http.Response, error) {
 	return response, err
 }
 
-// mustTunnel reports whether dockerd has to verify the registry itself, because the operator may have given it a new CA
-// since the setup. The proxy cannot read these files, as they may be readable only by root.
+// mustTunnel reports whether to tunnel a connection so that dockerd can verify the registry's certificate itself. This
+// is necessary if the operator has added a CA to dockerd since the proxy was set up. The proxy does not load dockerd's
+// CA files, because they may be readable only by root.
 func (t *router) mustTunnel(ctx context.Context) bool {
 	if !t.sawUnknownCA.Load() {
 		return false
 	}
 	if _, err := os.Stat(t.certsDir); errors.Is(err, fs.ErrNotExist) {
-		return false // dockerd would fail too, and the node may have the image
+		return false // dockerd would reject the certificate too, and the node may have the image
 	}
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
@@ -129,7 +131,8 @@ func (t *router) mustTunnel(ctx context.Context) bool {
 	return isUnknownCA
 }
 
-// forNode returns r as containerd would send it to a mirror.
+// forNode returns a copy of r addressed to the node. Like containerd, it passes the registry name in the ns query
+// parameter.
 func (t *router) forNode(r *http.Request) *http.Request {
 	r = r.Clone(r.Context())
 	r.URL.Scheme, r.URL.Host, r.Host = "http", t.node.address, t.node.address
@@ -139,11 +142,12 @@ func (t *router) forNode(r *http.Request) *http.Request {
 
 var contentPath = regexp.MustCompile(`^/v2/.+/(manifests|blobs|referrers)/[^/]+$`)
 
-// isPull reports whether r is clearly part of a pull.
+// isPull reports whether r is definitely part of a pull.
 //
-// A push sends a HEAD to learn whether the registry has a blob or manifest already. If the node responded from its
-// cache or a pin, the push would skip the upload and report success. Such a HEAD accepts at most one media type, while
-// a pull accepts all types of manifests.
+// HEAD requests are ambiguous, because a push also uses them to check whether the registry already has a blob or
+// manifest. If the node responded from its cache or a pin, the push would skip the upload and report success. The
+// Accept header distinguishes the two cases: a push accepts at most one media type, while a pull accepts all manifest
+// types.
 func isPull(r *http.Request) bool {
 	found := contentPath.FindStringSubmatch(r.URL.Path)
 	if found == nil || r.ContentLength != 0 {

@@ -28,15 +28,15 @@ func newDirectDialer() *net.Dialer { return &net.Dialer{Timeout: timing.DockerDi
 func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
 	server, err := p.dialer.dial(ctx, "tcp", target)
 	if errors.Is(err, syscall.ECONNREFUSED) || os.IsTimeout(err) {
-		// Without a proxy, these errors make the containerd image store retry an insecure registry on port 80. Behind a
-		// proxy, it does so only if the error contains "TLS handshake timeout".
+		// Preserve the containerd image store's fallback to port 80 for insecure registries. Behind a proxy, it falls
+		// back only if the error message contains "TLS handshake timeout".
 		err = fmt.Errorf("TLS handshake timeout or refusal: %w", err)
 	}
 	if err != nil {
 		rejectConnect(client, http.StatusBadGateway, err.Error())
 		return
 	}
-	_, _ = client.Write([]byte(established)) // after an error, the copies fail too
+	_, _ = client.Write([]byte(established)) // a write error also fails the copies below
 	var upload sync.WaitGroup
 	upload.Go(func() {
 		_, _ = io.Copy(server, client)
@@ -49,11 +49,12 @@ func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
 
 // A dialer connects using dockerd's original proxy settings.
 type dialer struct {
-	// parentFor returns the proxy for a URL, or nil if it is reached directly.
+	// parentFor returns the parent proxy to use for a URL, or nil for a direct connection.
 	parentFor func(*url.URL) (*url.URL, error)
 }
 
-// dial returns a connection on which the caller can begin TLS with address.
+// dial connects to address, either directly or through the parent proxy. It does not perform a TLS handshake with
+// address.
 func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	parent, err := d.parentFor(&url.URL{Scheme: "https", Host: address})
 	if err != nil {
@@ -62,7 +63,7 @@ func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, er
 	if parent == nil {
 		return newDirectDialer().DialContext(ctx, network, address)
 	}
-	ctx, cancel := context.WithTimeout(ctx, 2*timing.DockerDial) // the parent has to connect too
+	ctx, cancel := context.WithTimeout(ctx, 2*timing.DockerDial) // the parent proxy must also dial address
 	defer cancel()
 	conn, err := dialThrough(ctx, parent, address)
 	if err != nil {
@@ -97,7 +98,8 @@ func dialThrough(ctx context.Context, parent *url.URL, address string) (net.Conn
 	return conn, nil
 }
 
-// connect asks the proxy at the other end of conn for a tunnel to address (RFC 9110, section 9.3.6). user may be nil.
+// connect sends a CONNECT request on conn to open a tunnel to address (RFC 9110, section 9.3.6). user holds the proxy
+// credentials and may be nil.
 func connect(conn net.Conn, user *url.Userinfo, address string) error {
 	request := &http.Request{
 		Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{},

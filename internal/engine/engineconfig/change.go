@@ -26,8 +26,8 @@ type Content struct {
 
 // A Change creates, replaces or deletes one file.
 type Change struct {
-	// Root is the directory that Path must not escape. Set it if part of Path comes from the node. It defaults to
-	// Path's directory.
+	// Root is a directory that Path must stay within. It defaults to Path's directory. Set it whenever Path includes
+	// input received from the node.
 	Root   string  `json:"root,omitempty"`
 	Path   string  `json:"path"`
 	Before Content `json:"before"`
@@ -96,7 +96,7 @@ func writeAll(changes []Change) (written []Change, err error) {
 		}
 		if err := c.write(); err != nil {
 			if current, readErr := read(c.Path); readErr == nil && current == c.After {
-				written = append(written, c) // Only the directory sync failed.
+				written = append(written, c) // the file was written; only the directory sync failed
 			}
 			return written, err
 		}
@@ -105,8 +105,9 @@ func writeAll(changes []Change) (written []Change, err error) {
 	return written, nil
 }
 
-// write replaces the file with c.After atomically, or deletes it if c.After does not exist. If the file itself is
-// a symbolic link, write follows it. After an error the file is unchanged, unless only the directory sync failed.
+// write atomically replaces the file with c.After, or deletes it if c.After.Exists is false. When replacing a symbolic
+// link, it writes to the link's target. On error, the file is unchanged, unless the error came from syncing the
+// directory.
 func (c Change) write() error {
 	dir := cmp.Or(c.Root, filepath.Dir(c.Path))
 	name, err := filepath.Rel(dir, c.Path)
@@ -133,7 +134,8 @@ func remove(dir, name string) error {
 		return err
 	}
 	if filepath.Base(name) == hostsFile {
-		// An empty directory would hide _default from containerd.
+		// Remove the registry's directory if it is now empty. Otherwise, containerd would not fall back to the _default
+		// configuration.
 		_ = syscall.Rmdir(filepath.Join(dir, filepath.Dir(name)))
 	}
 	return syncParents(dir, name)

@@ -48,8 +48,8 @@ func (c containerdConfig) hostsDirKey() toml.Key {
 	return toml.Key{"plugins", c.plugin(), "registry", "config_path"}
 }
 
-// importThatConfigures returns a file imported by dir/config.toml that configures one of the plugins, or "". Such a
-// file may override all of the plugin's settings.
+// importThatConfigures returns the path of an imported file that configures any of the plugins, or "" if
+// dir/config.toml imports no such file. An import may override all of a plugin's settings.
 func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (string, error) {
 	for _, pattern := range c.Imports {
 		if !filepath.IsAbs(pattern) {
@@ -113,8 +113,8 @@ func checkRegistryTLS(ctx context.Context, text string) error {
 	return nil
 }
 
-// checkDefaultConfigPath returns an error if a new config_path could hide settings. Without one, containerd 2 can read
-// Docker's certs.d too.
+// checkDefaultConfigPath returns an error if setting config_path could hide certificates from containerd. While
+// config_path is unset, containerd 2 can also read Docker's certs.d directory.
 func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 	dockerDir := filepath.Join(filepath.Dir(e.Dir), "docker", "certs.d")
 	certificates, _ := filepath.Glob(filepath.Join(dockerDir, "*", "*.c*rt"))
@@ -147,7 +147,8 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	files, _ := filepath.Glob(filepath.Join(ownDir, "*", "*"))
 	for _, file := range files {
 		isDeleted := slices.ContainsFunc(changes, func(c Change) bool { return c.Path == file && !c.After.Exists })
-		// Files that predate setup did not depend on config_path.
+		// Keep config_path if a remaining file may depend on it. Files that the undo record shows to be older than
+		// setup cannot depend on it.
 		if !isDeleted && !r.Originals[file].Exists {
 			return changes, nil
 		}

@@ -51,8 +51,8 @@ func PlanContainersUndo(path string) (Change, error) {
 	return c, err
 }
 
-// ApplyToNode changes the node's configuration file, restarts the node if it is running, and calls check. After a
-// failure it restores the file, and starts the node again.
+// ApplyToNode writes c to the node's configuration file, restarts the node if it is running, and calls check. If the
+// restart or the check fails, it restores the file and restarts the node again.
 func ApplyToNode(ctx context.Context, c Change, check func(context.Context) error) error {
 	if err := c.write(); err != nil {
 		return err

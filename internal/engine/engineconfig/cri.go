@@ -17,7 +17,8 @@ import (
 // maxCRIResponse is the maximum response size in bytes. It matches the kubelet's limit.
 const maxCRIResponse = 16 << 20
 
-// criStatus returns the status of the runtime with its active configuration, or nil if the engine rejects the call.
+// criStatus returns the runtime's status, including its active configuration. The response is nil if the engine rejects
+// the call.
 func criStatus(ctx context.Context, socket string) (response *cri.StatusResponse, _ error) {
 	err := callSocket(ctx, socket, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 		response, err = cri.NewRuntimeServiceClient(conn).Status(ctx, &cri.StatusRequest{Verbose: true})
@@ -35,7 +36,7 @@ func criPull(ctx context.Context, socket, image string) error {
 	})
 }
 
-// probeCRI tests through CRI that the engine's pulls from registry reach the node. If not, it returns ErrInactive.
+// probeCRI makes a test pull from registry through CRI. It returns ErrInactive if the pull does not reach the node.
 func (e Engine) probeCRI(ctx context.Context, m Mirror, registry string) error {
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
 		begin()
@@ -54,7 +55,6 @@ func criImages(ctx context.Context, e Engine) (names []string, _ error) {
 	return names, err
 }
 
-// criImageDirs returns the directories in which the engine keeps its images.
 func criImageDirs(ctx context.Context, socket string) (dirs []string, _ error) {
 	err := callSocket(ctx, socket, func(ctx context.Context, conn *grpc.ClientConn) error {
 		info, err := cri.NewImageServiceClient(conn).ImageFsInfo(ctx, &cri.ImageFsInfoRequest{})
@@ -66,8 +66,8 @@ func criImageDirs(ctx context.Context, socket string) (dirs []string, _ error) {
 	return dirs, err
 }
 
-// callSocket runs one gRPC call on a unix socket. It fails only if no complete response arrives in time: a server that
-// rejects the call is running, which is all that some callers want to know.
+// callSocket makes one gRPC call on a Unix socket. It returns an error only if no complete response arrives in time.
+// Errors from the server are ignored, because some callers only need to check that the server is running.
 func callSocket(ctx context.Context, socket string, call func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()

@@ -21,9 +21,9 @@ func HasEngineSocket(host fs.FS) bool {
 	return slices.ContainsFunc(sockets, func(path string) bool { _, err := fs.Stat(host, path); return err == nil })
 }
 
-// LacksMirror reports whether an engine is running on a host although no engine's default configuration mentions the
-// node's port. It does not query the engine, so it misses mirrors configured by a flag or a file elsewhere. host is the
-// host's root directory.
+// LacksMirror reports whether an engine is running but no engine is configured to use the node's port. It reads only
+// the default configuration files, so it misses mirrors that are set by a flag or in another file. host is the host's
+// root directory.
 func LacksMirror(host fs.FS, port string) bool {
 	if !HasEngineSocket(host) || !daemonFilesLackMirror(host, port) {
 		return false
@@ -49,8 +49,9 @@ func ProxyProblem(host fs.FS) string {
 // HostsDirEnv is the environment variable that the Helm chart sets to containerd's hosts.toml directory.
 const HostsDirEnv = "P2PCTL_HOSTS_DIR"
 
-// WasOverwritten reports whether setup has configured an engine whose files now lack the node's port: Docker's
-// daemon.json, or containerd's hosts.toml for one of the registries. host is the host's root directory.
+// WasOverwritten reports whether the mirror that setup added has since been removed from an engine's configuration. It
+// looks for the node's port in Docker's daemon.json and in containerd's hosts.toml files for the given registries. host
+// is the host's root directory.
 func WasOverwritten(host fs.FS, port string, registries []string) bool {
 	has := func(path string) bool { _, err := fs.Stat(host, path); return err == nil }
 	if has("etc/containerd/"+recordFile) && anyHostsFileLacks(host, "etc/containerd/certs.d", port, registries) {
@@ -67,14 +68,14 @@ func daemonFilesLackMirror(host fs.FS, port string) bool {
 	return lacksDockerMirror(host, "etc/docker/"+daemonFile, port) && lacksDockerMirror(host, snapDaemonFile[1:], port)
 }
 
-// lacksDockerMirror reports whether a daemon.json is missing, or has no mirror on the node's loopback port. It parses
-// the file, because insecure-registries often has the same port.
+// lacksDockerMirror reports whether the daemon.json at path is missing or lists no loopback mirror with the given port.
+// A text search would not work, because the port often appears in insecure-registries too.
 func lacksDockerMirror(host fs.FS, path, port string) bool {
 	raw, err := fs.ReadFile(host, path)
 	if err != nil {
 		return errors.Is(err, fs.ErrNotExist)
 	}
-	mirrors, _ := dockerMirrors(string(raw)) // an invalid file has none
+	mirrors, _ := dockerMirrors(string(raw)) // an invalid file has no mirrors
 	return !slices.ContainsFunc(mirrors, func(mirror string) bool {
 		u, err := url.Parse(mirror)
 		if err != nil || u.Port() != port {
@@ -98,9 +99,9 @@ func anyHostsFileLacks(files fs.FS, dir, port string, registries []string) bool 
 	})
 }
 
-// mayContain reports whether a configuration file below dir contains text, or cannot be read. It skips daemon.json,
-// which lacksDockerMirror parses, and two files that are not configuration: the undo record and Docker 20.10's private
-// key.
+// mayContain reports whether any configuration file under dir contains text or is unreadable. It skips daemon.json,
+// which lacksDockerMirror handles. It also skips the undo record and Docker 20.10's private key, which are not
+// configuration.
 func mayContain(host fs.FS, dir, text string) (found bool) {
 	skipped := []string{daemonFile, recordFile, "key.json"}
 	err := fs.WalkDir(host, dir, func(path string, entry fs.DirEntry, err error) error {

@@ -18,12 +18,12 @@ import (
 
 const (
 	daemonFile     = "daemon.json"
-	dockerCertsDir = "/etc/docker/certs.d" // Podman reads it too
+	dockerCertsDir = "/etc/docker/certs.d" // also used by Podman
 	proxyAdvice    = "to avoid this limitation, enable the experimental proxy with p2pctl setup docker --proxy"
 )
 
-// planDocker returns the changes that make m the first of registry-mirrors in daemon.json, and the first host in the
-// hosts.toml of other upstreams if this dockerd reads those files.
+// planDocker returns the changes that make m Docker's first mirror. It edits registry-mirrors in daemon.json for Docker
+// Hub. For other upstreams, it edits hosts.toml files if dockerd supports them.
 func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	info, err := e.queryDocker(ctx)
 	if err != nil {
@@ -79,15 +79,15 @@ func (i dockerInfo) hosts(e Engine) hostsTree {
 	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1)}
 }
 
-// withHostsFile returns the upstreams that get a hosts.toml.
+// withHostsFile returns the upstreams for which setup writes a hosts.toml.
 func (i dockerInfo) withHostsFile(e Engine, m Mirror, upstreams []string) []string {
 	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
 		return i.noHostsFileReason(e, m, name) != ""
 	})
 }
 
-// noHostsFileReason returns the reason why a registry gets no hosts.toml, or "". With a mirror in that file, Docker
-// ignores registry-mirrors and insecure-registries.
+// noHostsFileReason explains why setup does not write a hosts.toml for registry, or returns "" if it does. A mirror in
+// hosts.toml makes Docker ignore registry-mirrors and insecure-registries.
 func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) string {
 	var config struct {
 		Insecure []string `json:"insecure-registries"`
@@ -105,7 +105,7 @@ func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) strin
 		return "this Docker installation supports mirrors only for Docker Hub; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
 		return ""
-	case e.isProxied(i, registry) && !hasDefault: // with a mirror, Docker first tries each request anonymously
+	case e.isProxied(i, registry) && !hasDefault: // a mirror would add an anonymous attempt to each request
 		return "this registry is configured to use the registry proxy"
 	case registry == oci.DockerHub && !own.Exists && !hasDefault:
 		return "the mirror for Docker Hub is configured through the registry-mirrors setting"
@@ -182,7 +182,8 @@ func probeDocker(ctx context.Context, m Mirror, registry string) error {
 	if registry == oci.DockerHub {
 		server = "https://index.docker.io/v1/"
 	}
-	// Supply a dummy token. Otherwise the classic image store gives up if the token service rejects the name.
+	// Supply a dummy token. Otherwise, Docker's classic image store aborts the pull if the registry's token service
+	// rejects the image name.
 	authConfig := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
 		server, dockerproxy.ProbeHeader)
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
@@ -192,8 +193,8 @@ func probeDocker(ctx context.Context, m Mirror, registry string) error {
 	})
 }
 
-// mayBeInsecure reports whether an entry of insecure-registries can apply to the upstream. An entry is a name or a
-// network.
+// mayBeInsecure reports whether any of the insecure-registries entries might match upstream. CIDR entries are always
+// assumed to match.
 func mayBeInsecure(upstream string, entries []string) bool {
 	return slices.ContainsFunc(entries, func(entry string) bool {
 		return entry == upstream || strings.Contains(entry, "/")
@@ -202,7 +203,7 @@ func mayBeInsecure(upstream string, entries []string) bool {
 
 func sameURL(a, b string) bool { return strings.TrimSuffix(a, "/") == strings.TrimSuffix(b, "/") }
 
-// startsWith reports whether m is the first of urls. Engines try later mirrors only when the first one fails.
+// startsWith reports whether the first URL in urls points to m. Engines try later mirrors only if the first one fails.
 func startsWith(urls []string, m Mirror) bool { return len(urls) > 0 && m.hasURL(urls[0]) }
 
 // dockerMirrors returns the registry-mirrors in the text of a daemon.json. The text may be empty.
@@ -214,12 +215,11 @@ func dockerMirrors(text string) ([]string, error) {
 	return config.Mirrors, err
 }
 
-// withDockerMirrors returns the text of a daemon.json with registry-mirrors set to mirrors.
 func withDockerMirrors(text string, mirrors []string) (string, error) {
 	return withJSONValue(text, "registry-mirrors", append([]string{}, mirrors...))
 }
 
-// dockerInfo is what the running dockerd reports about itself.
+// dockerInfo is the output of "docker info".
 type dockerInfo struct {
 	ServerErrors       []string // old clients exit with status 0 despite these errors
 	ServerVersion      string
@@ -259,7 +259,7 @@ func (i dockerInfo) isAtLeast(major, minor int) bool {
 	return checkVersion("Docker", i.ServerVersion, major, minor) == nil
 }
 
-// checkDocker returns nil if dockerd reports m as its first mirror, and has the hosts.toml files that it would read.
+// checkDocker returns nil if the running dockerd uses m as its first mirror.
 func checkDocker(ctx context.Context, e Engine, m Mirror) error {
 	info, err := e.queryDocker(ctx)
 	if err != nil {
@@ -277,7 +277,7 @@ func (e Engine) CheckDockerInfo(response []byte, m Mirror) error {
 	return info.check(e, m)
 }
 
-// check returns ErrInactive unless i lists m as the first mirror, and the hosts.toml files that dockerd reads do too.
+// check returns ErrInactive unless m is the first mirror both in i and in the hosts.toml files that dockerd reads.
 func (i dockerInfo) check(e Engine, m Mirror) error {
 	if mirrors := i.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
 		return fmt.Errorf("%w: the mirrors that Docker reports are %q", ErrInactive, mirrors)
@@ -285,11 +285,11 @@ func (i dockerInfo) check(e Engine, m Mirror) error {
 	return i.hosts(e).check(m, i.withHostsFile(e, m, m.Upstreams)...)
 }
 
-// resetDocker reloads dockerd with the mirrors of c.After, and waits until dockerd reports them. It writes the key even
-// for an empty list, because dockerd keeps its old mirrors when the key is missing.
+// resetDocker reloads dockerd with the mirrors in c.After and waits until dockerd reports them. It writes
+// registry-mirrors even if the list is empty, because dockerd keeps its old mirrors when the key is missing.
 func resetDocker(ctx context.Context, e Engine, c Change) error {
 	if info, err := e.queryDocker(ctx); err == nil && info.hasMirrorFlag() {
-		return nil // this dockerd has never loaded the key, and would reject it
+		return nil // registry-mirrors conflicts with the flag, so it was never loaded
 	}
 	want, err := dockerMirrors(c.After.Text)
 	if err != nil {

@@ -11,8 +11,8 @@ import (
 
 const mirrorFlag = "--registry-mirror"
 
-// checkMirrorFlag returns a ManualSetupError if dockerd has its mirrors from the command line. It would fail to start
-// if daemon.json had the key registry-mirrors as well.
+// checkMirrorFlag returns a ManualSetupError if dockerd was started with --registry-mirror. dockerd fails to start if
+// that flag is combined with registry-mirrors in daemon.json.
 func (i dockerInfo) checkMirrorFlag(e Engine) error {
 	if !i.hasMirrorFlag() {
 		return nil
@@ -48,8 +48,8 @@ func (i dockerInfo) hasMirrorFlag() bool {
 	return false
 }
 
-// startedByRoot reports whether a process has the real user ID 0. Any user can imitate dockerd's command line, which
-// must not block a setup or suppress the reload in an undo.
+// startedByRoot reports whether the process's real user ID is 0. Without this check, any user could imitate dockerd's
+// command line to block setup or to suppress the reload during an undo.
 func startedByRoot(procDir string) bool {
 	status, _ := os.ReadFile(filepath.Join(procDir, "status"))
 	return strings.Contains(string(status), "\nUid:\t0\t")

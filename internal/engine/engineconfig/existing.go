@@ -19,12 +19,12 @@ type ExistingMirror struct {
 	Registry string
 	URL      string // without credentials
 	CAFile   string // the CA certificate that the engine uses for the mirror, or ""
-	// BlocksSetup indicates that setup must skip the registry until the operator has chosen a url. Otherwise the
-	// mirror only warrants a warning.
+	// BlocksSetup indicates that setup must skip the registry until the operator sets the upstream's url. If it is
+	// false, setup only prints a warning.
 	BlocksSetup bool
 }
 
-// KeepSetting returns the YAML entry for upstreams that makes the farm download from the mirror.
+// KeepSetting returns a YAML entry for the node's "upstreams" setting that makes the farm download from the mirror.
 func (x ExistingMirror) KeepSetting() string {
 	if x.CAFile != "" {
 		return fmt.Sprintf("%q: {url: %q, ca_file: %q}", x.Registry, x.URL, x.CAFile)
@@ -32,21 +32,23 @@ func (x ExistingMirror) KeepSetting() string {
 	return fmt.Sprintf("%q: {url: %q}", x.Registry, x.URL)
 }
 
-// BypassSetting returns the YAML entry for upstreams that makes the farm download from the registry itself.
+// BypassSetting returns a YAML entry for the node's "upstreams" setting that makes the farm download directly from the
+// registry.
 func (x ExistingMirror) BypassSetting() string {
-	// Docker Hub keeps its default auth_realm only if the URL has no port.
+	// Omit the default port, because Docker Hub's default auth_realm applies only to a URL without a port.
 	host := strings.TrimSuffix(dockerproxy.Address(x.Registry), ":443")
 	return fmt.Sprintf("%q: {url: %q}", x.Registry, "https://"+host)
 }
 
-// ExistingMirrors returns the responding mirrors that the engine bypasses when it uses m, at most one per registry.
-// It omits registries for which unreached already has a fix. withProxy is the same as for CheckUpstreams.
+// ExistingMirrors returns the engine's current mirrors that would be bypassed once it uses m. It returns at most one
+// mirror per registry, and ignores mirrors that do not respond. It skips a registry if its entry in unreachable has a
+// Fix. withProxy has the same meaning as in CheckUpstreams.
 func (e Engine) ExistingMirrors(
 	ctx context.Context, m Mirror, unreachable []UnreachableUpstream, withProxy bool,
 ) []ExistingMirror {
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
-		return nil // a dry run needs no engine, and Routes reports an engine that does not respond
+		return nil // dry runs work without an engine; otherwise Routes reports the error
 	}
 	found := make([]ExistingMirror, len(m.all()))
 	var checks sync.WaitGroup
@@ -73,8 +75,8 @@ func (e Engine) ExistingMirrors(
 	return slices.DeleteFunc(found, func(x ExistingMirror) bool { return x.URL == "" })
 }
 
-// existingMirror returns the first working mirror. If none works, it returns the first mirror that responds with 403,
-// which may allow only certain repositories, or else the zero value.
+// existingMirror returns the first working mirror for registry, or the zero value. If none works, it falls back to the
+// first mirror that responds with 403, because that mirror may serve only certain repositories.
 func (s registrySettings) existingMirror(ctx context.Context, registry string) (_ ExistingMirror, works bool) {
 	var forbidden ExistingMirror
 	for _, address := range s.mirrors {
@@ -98,7 +100,7 @@ func (s registrySettings) existingMirror(ctx context.Context, registry string) (
 	return forbidden, false
 }
 
-// isRegistryHost reports whether host is the registry itself, which is often listed among its own mirrors.
+// isRegistryHost reports whether host refers to registry itself. Mirror lists often include the registry.
 func isRegistryHost(host, registry string) bool {
 	if host == "index.docker.io" || host == "registry.hub.docker.com" {
 		host = oci.DockerHub
@@ -106,7 +108,8 @@ func isRegistryHost(host, registry string) bool {
 	return dockerproxy.Address(host) == dockerproxy.Address(registry)
 }
 
-// ping requests a nonexistent manifest from base, and reports whether the server responds like a registry or with 403.
+// ping requests a nonexistent manifest from base. works is true if the server responds like a registry, and isForbidden
+// is true if it responds with 403.
 func (s registrySettings) ping(ctx context.Context, base *url.URL) (works, isForbidden bool) {
 	path := checkPath()
 	if strings.Contains(base.Path+"/", "/v2/") {

@@ -27,16 +27,19 @@ const (
 	containerdConfigPath = "/etc/containerd/config.toml"
 
 	unitPath = "/etc/systemd/system/p2pengine.service"
-	// With this drop-in, p2pengine needs no "systemctl enable". Undo therefore only has to restore files.
+	// dropInPath is a systemd drop-in that starts p2pengine with containerd. It avoids "systemctl enable", so Undo only
+	// has to restore files.
 	dropInPath = "/etc/systemd/system/containerd.service.d/pullonce.conf"
 	dropInText = "# Written by p2pctl setup --fast-start.\n[Unit]\nWants=p2pengine.service\n"
 
 	containerdSocket = "/run/containerd/containerd.sock"
-	// managedContainerdSocket is the socket of the containerd that dockerd starts and configures if none is running.
+	// managedContainerdSocket is the socket of dockerd's private containerd. dockerd starts that instance if the
+	// system's containerd is not running.
 	managedContainerdSocket = "/run/docker/containerd/containerd.sock"
 )
 
-// unitText is a whole unit, because a drop-in cannot remove the ordering dependencies of the package's unit.
+// unitText is the systemd unit for p2pengine. It replaces the packaged unit, because a drop-in cannot remove ordering
+// dependencies.
 //
 //go:embed p2pengine.service
 var unitText string
@@ -44,14 +47,14 @@ var unitText string
 // A FastStart enables or disables the p2pengine snapshotter in Docker or containerd. It keeps a separate undo record.
 // Fast start depends on the mirror setup, so it must be undone before the mirror is removed.
 type FastStart struct {
-	Engine Engine // its Reload restarts p2pengine and the engine
+	Engine Engine // Engine.Reload restarts both p2pengine and the engine
 	Root   string // the host's root directory, for all files outside of Engine.Dir
 	// OriginalLayers sets p2pengine's --original-layers flag. The zero value leaves the flag unchanged.
 	OriginalLayers OriginalLayers
 }
 
-// FastStart returns the FastStart for e. It reports false if the engine does not support snapshotters or its files are
-// inaccessible.
+// FastStart returns the FastStart for e. It returns false if the engine does not support snapshotters, or if e is a
+// HostsDir engine, which cannot edit config.toml.
 func (e Engine) FastStart() (FastStart, bool) {
 	if e.restart == "" {
 		return FastStart{}, false
@@ -68,7 +71,7 @@ func (f FastStart) isDocker() bool { return f.Engine.Name == "docker" }
 
 func (f FastStart) path(name string) string { return filepath.Join(f.Root, name) }
 
-// IsSetUp reports whether Apply has changed the engine's files, and Undo has not restored them.
+// IsSetUp reports whether fast start has been applied and not undone.
 func (f FastStart) IsSetUp() bool {
 	_, err := os.Stat(f.Engine.recordPath())
 	return err == nil
@@ -100,8 +103,8 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 	return nil
 }
 
-// checkKernel checks for common reasons why a kernel cannot mount unpacked layers. Only p2pengine's test mount is
-// conclusive.
+// checkKernel returns an error if the kernel is too old or lacks EROFS. Mounts may still fail for other reasons, which
+// only p2pengine's test mount detects.
 func (f FastStart) checkKernel() error {
 	raw, err := os.ReadFile(f.path("/proc/sys/kernel/osrelease"))
 	release := strings.TrimSpace(string(raw))
@@ -181,7 +184,7 @@ func (f FastStart) Plan() ([]Change, error) {
 
 var fastStartFlags = regexp.MustCompile(`(?m)^(ExecStart=\S+ --fast-start)( --original-layers=\w+)?`)
 
-// withOriginalLayers returns the text of p2pengine's unit with f.OriginalLayers.
+// withOriginalLayers sets the --original-layers flag in p2pengine's unit, unless f.OriginalLayers is empty.
 func (f FastStart) withOriginalLayers(unit string) string {
 	if f.OriginalLayers == "" {
 		return unit
@@ -228,8 +231,8 @@ func (f FastStart) Apply(ctx context.Context, changes []Change) error {
 	return f.Engine.apply(ctx, changes, f.Check)
 }
 
-// PlanUndo returns the changes that remove the snapshotter from the engine's files, and keep all other settings. The
-// values that Apply has replaced are restored.
+// PlanUndo returns the changes that remove the snapshotter from the engine's files and restore the values that Apply
+// replaced. All other settings are preserved.
 func (f FastStart) PlanUndo() (changes []Change, err error) {
 	r, _, err := f.Engine.readRecord()
 	if err != nil {
@@ -315,7 +318,7 @@ func (f FastStart) removeEmptyStore() error {
 	return nil
 }
 
-// Effects returns what an operator must know before Apply, one sentence each.
+// Effects describes the consequences of Apply, for display to the operator.
 func (f FastStart) Effects() []string {
 	const trust = "This host will trust the farm's servers to provide the correct image contents, " +
 		"because it cannot verify unpacked layers against the image digest."
@@ -352,7 +355,7 @@ func (f FastStart) Effects() []string {
 	}
 }
 
-// UndoEffects returns what an operator must know before Undo, one sentence each.
+// UndoEffects describes the consequences of Undo, for display to the operator.
 func (f FastStart) UndoEffects() []string {
 	const data = "All containers and layers in " + SnapshotterDir + " will be deleted. Volumes are preserved."
 	if f.isDocker() {

@@ -10,14 +10,15 @@ import (
 	"strings"
 )
 
-// criFlags are p2pengine's flags for containerd. In Kubernetes, the node runs in a pod as the image's user.
+// criFlags are p2pengine's flags when the engine is containerd. 65532 is the user ID of the node's pod in Kubernetes.
 const criFlags = "--engine-socket=" + containerdSocket + " --node-user=65532"
 
-// snapshotterDirPrefix, followed by a snapshotter's name, is the default name of its directory.
+// snapshotterDirPrefix is the prefix that containerd adds to a snapshotter's name to form its default directory name.
 const snapshotterDirPrefix = "io.containerd.snapshotter.v1."
 
 // IsOtherSnapshotter reports whether dir, the image file system reported by CRI, belongs to a snapshotter other than
-// p2pengine's. containerd 2 does not report the name of its default snapshotter.
+// p2pengine. The check relies on the directory because containerd 2 does not report the name of its default
+// snapshotter.
 func IsOtherSnapshotter(dir string) bool {
 	name, hasName := strings.CutPrefix(filepath.Base(dir), snapshotterDirPrefix)
 	return hasName && name != Snapshotter
@@ -35,7 +36,7 @@ func (f FastStart) checkCRI(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for _, dir := range []string{SnapshotterDir, snapshotterDirPrefix + Snapshotter} { // early 1.7 ignores the export
+	for _, dir := range []string{SnapshotterDir, snapshotterDirPrefix + Snapshotter} { // early 1.7 ignores exports.root
 		if slices.ContainsFunc(dirs, func(active string) bool { return strings.Contains(active, dir) }) {
 			return nil
 		}
@@ -64,8 +65,8 @@ func (f FastStart) releaseCRI(ctx context.Context) error {
 	return err
 }
 
-// checkImagesAreComplete returns an error if the snapshotter would be unable to unpack an existing image, because the
-// kubelet would not pull that image again.
+// checkImagesAreComplete returns an error if any existing image lacks its original layers. The snapshotter could not
+// unpack such an image, and the kubelet would not pull it again.
 func (f FastStart) checkImagesAreComplete(ctx context.Context) error {
 	incomplete, err := f.incompleteImages(ctx)
 	if err != nil || len(incomplete) == 0 {

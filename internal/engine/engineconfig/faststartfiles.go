@@ -47,8 +47,8 @@ func withStorageDriver(text string) (string, error) {
 	return withJSONValue(text, "features", features)
 }
 
-// withoutStorageDriver returns the text of a daemon.json with the image store that original selects. If the operator
-// has since chosen another driver, it is kept.
+// withoutStorageDriver restores the storage settings in a daemon.json to their values in original. It changes nothing
+// if the operator has since chosen another driver.
 func withoutStorageDriver(text, original string) (string, error) {
 	now, err := parseDockerStorage(text)
 	if err != nil || now.Driver != Snapshotter {
@@ -77,8 +77,8 @@ func withoutStorageDriver(text, original string) (string, error) {
 	return withJSONValue(text, "features", now.Features)
 }
 
-// withProxyPlugin registers the snapshotter in the text of a config.toml. The kubelet measures free space at the
-// exported root.
+// withProxyPlugin registers the snapshotter as a proxy plugin in a config.toml. It sets exports.root so that the
+// kubelet measures free space in SnapshotterDir.
 func withProxyPlugin(text string) (string, error) {
 	return withValues(text, toml.Key{"proxy_plugins", Snapshotter}, table{
 		"type": "snapshot", "address": SnapshotterSocket, "exports": table{"root": SnapshotterDir},
@@ -88,8 +88,8 @@ func withProxyPlugin(text string) (string, error) {
 // snapshotterValue matches a setting of config.toml that selects the snapshotter.
 var snapshotterValue = regexp.MustCompile(`(?m)^[^#\n]*=\s*["']` + Snapshotter + `["']`)
 
-// withoutSnapshotter returns the text of a config.toml without the tables that are named after the snapshotter, unless
-// original has them too.
+// withoutSnapshotter removes the snapshotter's tables from a config.toml. It keeps any table that also exists in
+// original.
 func withoutSnapshotter(text, original string) (string, error) {
 	var before table
 	if _, err := toml.Decode(original, &before); err != nil {
@@ -114,8 +114,8 @@ func (c containerdConfig) criTables() (handlers, images toml.Key) {
 	return toml.Key{"plugins", c.plugin(), "containerd", "runtimes"}, toml.Key{"plugins", c.plugin(), "containerd"}
 }
 
-// withoutDefaultSnapshotter undoes withDefaultSnapshotter, which was applied to original. If the operator has since
-// chosen another snapshotter, it is kept.
+// withoutDefaultSnapshotter reverts withDefaultSnapshotter. original is the file's content before setup. If the
+// operator has since chosen another snapshotter, that choice is kept.
 func withoutDefaultSnapshotter(text, original string) (string, error) {
 	var c containerdConfig
 	var now, before table
@@ -124,7 +124,7 @@ func withoutDefaultSnapshotter(text, original string) (string, error) {
 		return "", err
 	}
 	handlers, images := c.criTables()
-	// Keep the handler that setup added if the operator has modified it or added another.
+	// Remove the runc handler that setup added, unless the operator has changed the handlers since.
 	if reflect.DeepEqual(lookup(now, handlers...), builtinHandlers()) && lookup(before, handlers...) == nil {
 		runc := slices.Concat(handlers, toml.Key{"runc"})
 		if text, err = withoutSections(text, func(s section) bool { return slices.Equal(s.header, runc) }); err != nil {
@@ -142,8 +142,8 @@ func withoutDefaultSnapshotter(text, original string) (string, error) {
 	return withoutSnapshotter(text, original)
 }
 
-// withDefaultSnapshotter returns the text of the config.toml in dir with the snapshotter as the default for all pods.
-// With mapsIDs, containerd uses id-mapped mounts for pods with a user namespace.
+// withDefaultSnapshotter edits a config.toml to make the snapshotter the default for all pods. dir is the file's
+// directory. If mapsIDs is true, it also enables id-mapped mounts for pods with a user namespace.
 func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 	var c containerdConfig
 	var all table
@@ -168,7 +168,7 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// containerd 2 ignores these settings in a version 2 file that lists no handlers.
+	// containerd 2 ignores the snapshotter settings in a version 2 file unless it lists a runtime handler.
 	if c.Version == 2 && lookup(all, handlers...) == nil {
 		return withValues(text, handlers, builtinHandlers())
 	}
@@ -185,7 +185,8 @@ func (c containerdConfig) checkFastStart(all table, dir string) error {
 	}
 	handlersPath, imagePath := c.criTables()
 	images, _ := lookup(all, imagePath...).(table)
-	// Each snapshotter unpacks images separately, and the kubelet does not pull an image that is already present.
+	// The new snapshotter needs the original layers to unpack existing images, because the kubelet will not pull them
+	// again.
 	if discards, _ := images["discard_unpacked_layers"].(bool); discards {
 		return errors.New("switching snapshotters requires the original layers: " +
 			"set discard_unpacked_layers = false, restart containerd, and remove the existing images")

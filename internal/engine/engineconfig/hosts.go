@@ -14,9 +14,9 @@ import (
 
 const (
 	hostsFile  = "hosts.toml"
-	defaultDir = "_default" // holds the settings of registries without a directory of their own
+	defaultDir = "_default" // settings for registries without their own directory
 
-	// copyHeader marks a generated hostsFile that contains a copy of the settings it shadows.
+	// copyHeader is the first line of a generated hosts.toml that includes settings copied from the files it overrides.
 	copyHeader = "# p2pctl setup writes and deletes this whole file. To keep changes of your own, remove this line.\n"
 )
 
@@ -29,8 +29,8 @@ type hostsTree struct {
 
 func (h hostsTree) roots() []string { return strings.Split(h.configPath, ":") }
 
-// dirs returns the directories in which the engine looks for the settings of a registry. It reads only the first one
-// that exists.
+// dirs returns the directories that the engine searches for a registry's settings, in order. The engine uses only the
+// first directory that exists.
 func (h hostsTree) dirs(registry string) (dirs []string) {
 	for _, root := range h.roots() {
 		if host, port, hasPort := strings.Cut(registry, ":"); hasPort {
@@ -49,8 +49,8 @@ func (h hostsTree) path(registry string) string {
 	return filepath.Join(h.roots()[0], registry, hostsFile)
 }
 
-// plan returns the changes that make m the first host of each registry, and that remove it from the other files that
-// an earlier setup of e has changed.
+// plan returns the changes that make m the first host of each registry. They also remove the node from hosts.toml files
+// that an earlier setup changed for other registries.
 func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, error) {
 	r, _, err := e.readRecord()
 	if err != nil {
@@ -104,8 +104,8 @@ func isFromSetup(text string, m Mirror) bool {
 	return isOnlyNode || strings.HasPrefix(text, copyHeader)
 }
 
-// shadowedSettings returns the registry settings that the generated hosts.toml shadows, in hosts.toml format. current
-// is the generated file's text.
+// shadowedSettings returns the settings that the engine would use for registry if setup's hosts.toml did not override
+// them. The result is in hosts.toml format. current is the text of setup's file.
 func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string, error) {
 	own := filepath.Dir(h.path(registry))
 	isCopy := strings.HasPrefix(current, copyHeader)
@@ -113,7 +113,7 @@ func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string,
 		return settings, nil
 	}
 	if exists(own) && !isCopy {
-		return "", nil // this directory already shadowed the others
+		return "", nil // the engine already ignored the other directories
 	}
 	for _, dir := range h.dirs(registry) {
 		if dir == own || !exists(dir) {
@@ -135,8 +135,8 @@ func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string,
 	return "", nil
 }
 
-// certificateSettings returns hosts.toml settings that list the certificates in dir. Engines find these files by their
-// extensions, but only while there is no hosts.toml.
+// certificateSettings returns hosts.toml settings that list the certificates in dir. They must be listed explicitly,
+// because engines stop discovering certificate files once a hosts.toml exists.
 func certificateSettings(dir string) string {
 	var settings struct {
 		CA     []string   `toml:"ca,omitempty"`
@@ -157,8 +157,8 @@ func certificateSettings(dir string) string {
 
 var quotedText = regexp.MustCompile(`"[^"\n]+"|'[^'\n]+'`)
 
-// withAbsolutePaths makes the paths in a hosts.toml from dir absolute, so that it can be used elsewhere. Any string
-// that refers to an existing file in dir is treated as a relative path.
+// withAbsolutePaths resolves the relative paths in a hosts.toml against dir, so that the text can be copied to another
+// directory. Any string that matches a file in dir is treated as a path.
 func withAbsolutePaths(text, dir string) string {
 	return quotedText.ReplaceAllStringFunc(text, func(quoted string) string {
 		path := filepath.Join(dir, quoted[1:len(quoted)-1])
@@ -171,8 +171,8 @@ func withAbsolutePaths(text, dir string) string {
 
 var tableHeader = regexp.MustCompile(`(?m)^[ \t]*\[(host|header)\b|\z`)
 
-// withHost returns the text of a hosts.toml with m as its first host. It does not reorder hosts: if m is a later host
-// already, the error tells the user to do that.
+// withHost adds m as the first host in a hosts.toml. It returns an error if m is already listed in a later position,
+// because it does not reorder hosts.
 func (h hostsTree) withHost(text string, m Mirror) (string, error) {
 	urls, err := hosts(text)
 	if err != nil {
@@ -182,7 +182,7 @@ func (h hostsTree) withHost(text string, m Mirror) (string, error) {
 		if text != "" && !strings.HasSuffix(text, "\n") {
 			text += "\n"
 		}
-		// Without capabilities, the node would get pushes too.
+		// List the capabilities explicitly, because the default includes "push".
 		at := tableHeader.FindStringIndex(text)[0]
 		text = fmt.Sprintf("%s[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n%s", text[:at], m.url(), text[at:])
 		if urls, _ = hosts(text); !startsWith(urls, m) {
@@ -208,7 +208,8 @@ func (h hostsTree) withReferrers(text, url string) (string, error) {
 	return text, nil
 }
 
-// route returns best, unless the files prevent that route or are out of date.
+// route returns best, with NeedsSetup set if the registry's hosts.toml is out of date. If setup cannot edit that file,
+// it returns a route that bypasses the farm.
 func (h hostsTree) route(best Route, m Mirror) Route {
 	c, err := h.planHost(best.Registry, m)
 	if err != nil {
@@ -253,7 +254,7 @@ func (r record) undoHosts(paths []string) ([]Change, error) {
 	}, paths...)
 }
 
-// withoutHosts returns the text of a hosts.toml without the hosts for whose URL drop reports true.
+// withoutHosts removes a host from a hosts.toml if drop returns true for its URL.
 func withoutHosts(text string, drop func(url string) bool) (string, error) {
 	text, err := withoutSections(text, func(s section) bool {
 		return len(s.header) > 1 && s.header[0] == "host" && drop(s.header[1])

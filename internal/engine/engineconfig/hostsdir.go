@@ -16,9 +16,9 @@ import (
 // probeRegistry is a name that no DNS server resolves (RFC 6761).
 const probeRegistry = "pullonce-check.invalid"
 
-// HostsDir returns an Engine for containerd that changes only the first directory of configPath, for use in a pod. The
-// directories must have the same paths for containerd and for this process. If socket is set, Check also tests that
-// containerd reads the first directory.
+// HostsDir returns an Engine that configures containerd from inside a pod. It changes only the first directory in
+// configPath. The directories must be mounted at the same paths as on the host. If socket is set, Check also verifies
+// that containerd reads the first directory.
 func HostsDir(configPath, socket string) Engine {
 	tree := hostsTree{configPath: configPath}
 	return Engine{
@@ -43,12 +43,12 @@ func HostsDir(configPath, socket string) Engine {
 	}
 }
 
-// fileProber returns the prober for a containerd that cannot be made to pull. It only reads the files.
+// fileProber returns a prober that only inspects the hosts.toml files. It is used when a test pull is not possible.
 func (h hostsTree) fileProber(m Mirror) prober {
 	return prober{
 		expect: func(registry string) Route {
 			r := h.route(Route{Registry: registry, Reach: ThroughFarm, Reason: "according to its hosts.toml"}, m)
-			r.NeedsSetup = r.Reach == BypassesFarm // a pod cannot see all the files that setup copied from
+			r.NeedsSetup = r.Reach == BypassesFarm // a pod lacks the files needed to detect stale copies
 			return r
 		},
 		probe:    func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },

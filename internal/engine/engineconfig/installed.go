@@ -48,8 +48,8 @@ const snapDaemonFile = "/var/snap/docker/current/config/daemon.json"
 
 var errSnap = errors.New("only Docker Hub mirroring is supported when Docker is installed as a snap")
 
-// isSnap reports whether dockerd runs in a snap. If data-root was changed, the reported operating system still
-// identifies the snap.
+// isSnap reports whether dockerd is installed as a snap. It also checks the reported operating system, in case
+// data-root was changed.
 func (i dockerInfo) isSnap() bool {
 	return strings.HasPrefix(i.DockerRootDir, "/var/snap/") || strings.HasPrefix(i.OperatingSystem, "Ubuntu Core")
 }

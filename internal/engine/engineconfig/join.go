@@ -28,8 +28,8 @@ type Join struct {
 	DataDir   string // "" for the default
 }
 
-// PlanJoin returns the change that sets the join key in the node's configuration file to seeds. It keeps all other
-// lines, and adds trust.token_file if that is missing. It sets catalog.expect unless expect is 0.
+// PlanJoin plans the edits to the node's configuration file that are needed to join a farm. It sets "join" to seeds,
+// adds trust.token_file if it is missing, and sets catalog.expect if expect is nonzero. All other lines are preserved.
 func PlanJoin(path string, seeds []string, expect int) (j Join, err error) {
 	j.Config, err = edit(path, func(text string) (string, error) {
 		var keys struct {
@@ -103,7 +103,7 @@ func withExpect(text, value string) (string, error) {
 	return edited, nil
 }
 
-// findExpect returns the value of catalog.expect with its position, or the zero Node.
+// findExpect returns the YAML node for the value of catalog.expect, or the zero Node.
 func findExpect(text string) yaml.Node {
 	var keys struct {
 		Dotted  yaml.Node `yaml:"catalog.expect"`

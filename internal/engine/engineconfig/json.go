@@ -28,7 +28,8 @@ func blankByteOrderMark(text string) string {
 // A jsonMember is a key and its value in the text of a JSON object.
 type jsonMember struct {
 	key string
-	// Offsets in the text. start follows the previous value or the opening brace, so the member includes its comma.
+	// start, value and end are byte offsets. start is just after the previous value or the opening brace, so the member
+	// includes its leading comma.
 	start, value, end int
 }
 
@@ -52,7 +53,7 @@ func jsonMembers(text string) (members []jsonMember, err error) {
 	return members, nil
 }
 
-// withJSONValue returns the text of a JSON object with one key set. The text of all other keys stays as it is.
+// withJSONValue sets key to value in the JSON object in text. It preserves the formatting of all other keys.
 func withJSONValue(text, key string, value any) (string, error) {
 	if strings.TrimSpace(blankByteOrderMark(text)) == "" {
 		text = "{}\n"
@@ -77,7 +78,7 @@ func withJSONValue(text, key string, value any) (string, error) {
 	return strings.Replace(text, "{", fmt.Sprintf("{\n  %q: %s%s", key, encoded, separator), 1), nil
 }
 
-// withoutJSONKey returns the text of a JSON object without a key. The text of all other keys stays as it is.
+// withoutJSONKey removes key from the JSON object in text. It preserves the formatting of all other keys.
 func withoutJSONKey(text, key string) (string, error) {
 	members, err := jsonMembers(text)
 	i := slices.IndexFunc(members, func(m jsonMember) bool { return strings.EqualFold(m.key, key) })

@@ -29,7 +29,7 @@ const (
 	BypassesFarm Reach = "not at all"
 )
 
-// description returns the text that users see. The values themselves appear in JSON and must not change.
+// description returns a human-readable form of r. The Reach values appear in JSON output, so they must not be reworded.
 func (r Reach) description() string {
 	switch r {
 	case ThroughFarm:
@@ -47,8 +47,8 @@ type Route struct {
 	Registry string `json:"registry"`
 	Reach    Reach  `json:"reach"`
 	Reason   string `json:"reason,omitempty"`
-	// NeedsSetup indicates that the engine's configuration is missing or out of date. Otherwise Reach is the best that
-	// setup can do.
+	// NeedsSetup indicates that the engine's configuration is missing or out of date. If it is false, running setup
+	// again will not improve Reach.
 	NeedsSetup bool `json:"needs_setup,omitempty"`
 	// Unchecked explains why the farm's connection to the registry could not be verified, if a check was attempted.
 	Unchecked string `json:"unchecked,omitempty"`
@@ -69,7 +69,7 @@ func (r Route) Summary() string {
 // GroupBypassed merges routes that bypass the farm for the same reason, for display. A merged route has a name such as
 // "ghcr.io and 10 more".
 func GroupBypassed(routes []Route) (grouped []Route) {
-	count := map[string]int{} // by summary
+	count := map[string]int{} // number of routes with each summary
 	for _, r := range routes {
 		count[r.Summary()]++
 	}
@@ -98,9 +98,9 @@ type prober struct {
 	advice string
 }
 
-// Routes returns how the running engine pulls from each upstream of m. It probes them concurrently, except those that
-// the engine is known not to mirror. A probe that times out is retried for up to e.Wait. An error means that the engine
-// or the node did not respond.
+// Routes reports how the running engine pulls from each upstream of m. It makes concurrent test pulls, skipping
+// upstreams that the engine cannot mirror. A pull that times out is retried for up to e.Wait. Routes returns an error
+// if the engine or the node does not respond.
 func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
@@ -138,7 +138,7 @@ func (e Engine) retryProbe(probe func() error) error {
 	}
 }
 
-// Verify returns ErrInactive if the engine bypasses the node for one of m.Upstreams although it could use it.
+// Verify returns ErrInactive if a route to any of m.Upstreams bypasses the farm and needs setup.
 func (m Mirror) Verify(routes []Route) error {
 	for _, r := range routes {
 		if r.Reach == BypassesFarm && r.NeedsSetup && m.requires(r.Registry) {
@@ -149,14 +149,15 @@ func (m Mirror) Verify(routes []Route) error {
 }
 
 const (
-	// probeTimeout starts when the engine begins to pull, because a busy host can take longer to start the client.
+	// probeTimeout limits a test pull. It excludes the startup time of the engine's CLI, which can be long on a busy
+	// host.
 	probeTimeout      = 5 * time.Second
 	probePollInterval = 50 * time.Millisecond
 )
 
 var errProbeTimeout = fmt.Errorf("the node received no request from the test pull within %s", probeTimeout)
 
-// A pullFunc makes an engine pull an image, and calls begin when the engine starts to do so.
+// A pullFunc makes an engine pull an image. It calls begin when the pull starts.
 type pullFunc func(ctx context.Context, image string, begin func()) error
 
 // probe pulls a nonexistent image from registry. It returns nil as soon as the request has reached the node, and
@@ -212,8 +213,8 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 	return response.StatusCode == http.StatusOK, nil
 }
 
-// pullWithCLI runs an engine's CLI with the credentials in logins instead of the operator's. command returns the
-// command line, given the path of the credentials file. begin is called on the first output, because Docker and Podman
+// pullWithCLI runs an engine's CLI with the credentials in authConfig instead of the operator's. command builds the
+// command line from the path of the credentials file. begin is called on the first output, because Docker and Podman
 // both print a line just before pulling an untagged image.
 func pullWithCLI(ctx context.Context, authConfig string, begin func(), command func(file string) []string) error {
 	dir, err := os.MkdirTemp("", "pullonce-probe")

@@ -27,7 +27,8 @@ const (
 	proxyURL     = "http://" + proxyAddress
 	proxyUser    = "p2pd-proxy"
 
-	// proxyDropInPath sorts last, because the last EnvironmentFile wins. The socket starts only while it exists.
+	// proxyDropInPath is named to sort last, because later EnvironmentFile settings take precedence. p2pd-proxy.socket
+	// starts only if this file exists.
 	proxyDropInPath     = "/etc/systemd/system/docker.service.d/zz-pullonce-proxy.conf"
 	writtenByProxySetup = "# Written by p2pctl setup docker --proxy.\n"
 	proxyDropInText     = writtenByProxySetup + `[Unit]
@@ -48,12 +49,12 @@ ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy. *:" /etc/docker/daemon.jso
 	proxyConfigPath = dockerproxy.Dir + "/" + dockerproxy.ConfigFile
 	certificatePath = dockerproxy.Dir + "/" + dockerproxy.CertificateFile
 	keyPath         = dockerproxy.Dir + "/" + dockerproxy.KeyFile
-	// movedProxiesPath stores the "proxies" value removed from daemon.json, where it would override dockerd's
-	// environment.
+	// movedProxiesPath stores the "proxies" setting while the proxy is enabled. Setup removes that setting from
+	// daemon.json because it would override dockerd's environment.
 	movedProxiesPath = dockerproxy.Dir + "/daemon-proxies.json"
 
-	// stopUnusedProxy is appended to every restart command, because a failed setup reruns the command after restoring
-	// the files.
+	// stopUnusedProxy stops the proxy if the drop-in does not exist. It is appended to every restart command, because a
+	// failed setup runs the same command again after restoring the files.
 	stopUnusedProxy = " && { test -e " + proxyDropInPath + " || systemctl stop p2pd-proxy.socket p2pd-proxy.service; }"
 	restartDocker   = "systemctl daemon-reload && systemctl reset-failed docker && systemctl restart docker"
 	restartProxy    = "systemctl restart p2pd-proxy.service"
@@ -71,7 +72,7 @@ type ProxyPlan struct {
 	Changes []Change
 	// RestartsDocker reports whether applying the plan restarts Docker.
 	RestartsDocker bool
-	// Effects lists what an operator must know beforehand, one sentence each.
+	// Effects describes the consequences of the plan, for display to the operator.
 	Effects []string
 
 	settings   proxySettings
@@ -79,14 +80,14 @@ type ProxyPlan struct {
 	hostsFiles []Change // the subset of Changes that belongs to the mirror setup
 }
 
-// After returns an Engine whose Plan assumes that plan has been applied.
+// After returns a copy of e whose Plan method assumes that the given proxy plan has already been applied.
 func (e Engine) After(plan ProxyPlan) Engine {
 	e.plannedProxy = &plan.config
 	return e
 }
 
-// PlanProxy returns the plan that makes the running dockerd pull from the upstreams of m through the registry proxy. e
-// must be Docker. PlanProxy writes nothing.
+// PlanProxy returns a plan that routes dockerd's pulls from m's upstreams through the registry proxy. It writes
+// nothing. The engine must be Docker, and must be running.
 func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err error) {
 	info, err := queryDocker(ctx)
 	if info.isSnap() {
@@ -129,7 +130,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		}
 		files[certificatePath], files[keyPath] = string(certificate), string(key)
 	}
-	// The drop-in sorts last, so dockerd can still start if setup is interrupted at any point.
+	// Sorting puts the drop-in last, so dockerd can still start if setup is interrupted between writes.
 	for _, path := range slices.Sorted(maps.Keys(files)) {
 		c, err := edit(path, func(string) (string, error) { return files[path], nil })
 		if err != nil {
@@ -202,8 +203,8 @@ func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change,
 	return settings, changes, err
 }
 
-// proxiedRegistry returns the settings with which the proxy can connect to a registry as dockerd does. If there are
-// none, the proxy must tunnel that registry, and the error explains why.
+// proxiedRegistry returns the proxy's TLS settings for a registry, based on dockerd's settings. It returns an error if
+// the proxy cannot reproduce them. The proxy must then tunnel connections to that registry.
 func (e Engine) proxiedRegistry(
 	ctx context.Context, info dockerInfo, m Mirror, name string,
 ) (registry dockerproxy.Registry, err error) {
@@ -390,7 +391,7 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 		plan.Changes = append(plan.Changes, Change{Path: path, Before: file})
 	}
 	plan.Changes = slices.DeleteFunc(plan.Changes, func(c Change) bool { return c.Before == c.After })
-	info, _ := queryDocker(ctx) // on error, advice is less accurate and no hosts.toml is restored
+	info, _ := queryDocker(ctx) // on error, Effects is approximate and hosts.toml files are not restored
 	if plan.RestartsDocker = UsesProxy() || info.HTTPSProxy == proxyURL; plan.RestartsDocker {
 		plan.Effects = info.restartEffects()
 	}

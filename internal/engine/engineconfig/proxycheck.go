@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 )
 
-// probeProxy verifies that dockerd's pulls reach the node through the proxy. It uses a hosted image name, which needs
-// no internet access and has no mirror.
+// probeProxy verifies that dockerd's pulls reach the node through the proxy. It pulls a name under m.HostedPrefix, so
+// the test needs no internet access and cannot succeed through a mirror.
 func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
 	info, err := queryDocker(ctx)
 	if err != nil {
@@ -60,13 +60,13 @@ func (e Engine) isProxied(info dockerInfo, registry string) bool {
 	if info.HTTPSProxy != proxyURL || isExempt(dockerproxy.Address(registry), info.NoProxy) {
 		return false
 	}
-	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // without it, the proxy only tunnels
+	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // without a configuration, the proxy tunnels everything
 	_, isListed := config.Registries[registry]
 	return isListed
 }
 
-// proxyRoutes returns the equivalent of dockerRoute for a dockerd that uses the proxy. Registries that are only
-// tunnelled keep their mirror route.
+// proxyRoutes returns a function that replaces dockerRoute when dockerd uses the proxy. For registries that the proxy
+// does not intercept, the function falls back to dockerRoute.
 func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func(registry string) Route {
 	works := e.probeProxy(ctx, m) == nil
 	return func(registry string) Route {
@@ -126,7 +126,7 @@ func getUnverified(
 	return client.Do(request)
 }
 
-// pingRegistry returns nil if a registry responds to a GET of target in time, except with 403 or 5xx.
+// pingRegistry sends a GET request to target. It returns an error if the request fails or the status is 403 or 5xx.
 func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, timeout time.Duration) error {
 	response, err := getUnverified(ctx, proxy, target, timeout)
 	if err != nil {

@@ -26,7 +26,8 @@ type proxySettings struct {
 	certDirs string
 }
 
-// newProxySettings combines dockerd's environment with the value of "proxies" in daemon.json, which has priority.
+// newProxySettings combines dockerd's environment with the "proxies" value from daemon.json. The daemon.json settings
+// take precedence.
 func newProxySettings(env environment, proxies string) (proxySettings, error) {
 	var s proxySettings
 	if err := json.Unmarshal([]byte(cmp.Or(proxies, "{}")), &s); err != nil {
@@ -44,7 +45,7 @@ func (s proxySettings) config() httpproxy.Config {
 	return httpproxy.Config{HTTPProxy: s.HTTP, HTTPSProxy: s.HTTPS, NoProxy: s.NoProxy}
 }
 
-// forProxy returns an environment that gives the registry proxy dockerd's original settings.
+// forProxy returns the registry proxy's environment, which contains dockerd's original settings.
 func (s proxySettings) forProxy() environment {
 	env := environment{"SSL_CERT_FILE": s.certFile, "SSL_CERT_DIR": s.certDirs}
 	env.setBothCases("HTTP_PROXY", s.HTTP)
@@ -53,8 +54,8 @@ func (s proxySettings) forProxy() environment {
 	return env
 }
 
-// forDockerd returns the environment in which dockerd sends its connections to addresses through the registry proxy,
-// and trusts the certificates in trustedDir.
+// forDockerd returns the environment variables for dockerd. They make dockerd connect to the given addresses through
+// the registry proxy, and add trustedDir to the trusted certificate directories.
 func (s proxySettings) forDockerd(addresses []string, trustedDir string) environment {
 	kept := slices.DeleteFunc(strings.Split(s.NoProxy, ","), func(entry string) bool {
 		return slices.ContainsFunc(addresses, func(address string) bool { return isExempt(address, entry) })
@@ -63,7 +64,7 @@ func (s proxySettings) forDockerd(addresses []string, trustedDir string) environ
 	env.setBothCases("HTTPS_PROXY", proxyURL)
 	env.setBothCases("NO_PROXY", strings.Join(kept, ","))
 	if s.HTTP != "" {
-		// The removed NO_PROXY entries also apply to plain HTTP, and now only the registry proxy has them.
+		// Send plain HTTP through the registry proxy too, because only the proxy still has the full NO_PROXY list.
 		env.setBothCases("HTTP_PROXY", proxyURL)
 	}
 	return env
@@ -96,7 +97,7 @@ var (
 	escaped   = regexp.MustCompile(`\\(.)`)
 )
 
-// unquote removes the quotes that systemd prints and reads around a value.
+// unquote removes systemd-style quotes and escapes from a value.
 func unquote(text string) string {
 	if len(text) > 1 && text[0] == '\'' {
 		return strings.TrimSuffix(text[1:], "'")
@@ -110,7 +111,7 @@ func unquote(text string) string {
 	return escaped.ReplaceAllString(text, "$1")
 }
 
-// addLines adds the lines of text that have the form NAME=VALUE. A backslash at the end continues a line.
+// addLines parses the NAME=VALUE lines in text and adds them to env. A trailing backslash continues a line.
 func (env environment) addLines(text string) {
 	for line := range strings.Lines(strings.ReplaceAll(text, "\\\n", "")) {
 		if name, value, ok := strings.Cut(line, "="); ok {
@@ -119,8 +120,8 @@ func (env environment) addLines(text string) {
 	}
 }
 
-// addUnit adds the variables of a unit, from the output of systemctl show for Environment and EnvironmentFiles. It
-// ignores the file at skip.
+// addUnit adds a unit's environment variables to env. properties is the output of "systemctl show" for Environment and
+// EnvironmentFiles. The environment file at path skip is ignored.
 func (env environment) addUnit(properties, skip string) error {
 	var files []string
 	for line := range strings.Lines(properties) {
@@ -148,8 +149,9 @@ func (env environment) addUnit(properties, skip string) error {
 	return nil
 }
 
-// unitEnvironment returns the environment that systemd would give a service without the file at skip. Querying dockerd
-// would not work, because that file may already override the operator's settings.
+// unitEnvironment returns the environment that systemd would give the named service, ignoring the environment file at
+// path skip. This recovers the operator's settings, which the running dockerd no longer reports once setup's file
+// overrides them.
 func unitEnvironment(ctx context.Context, name, skip string) (environment, error) {
 	defaults, err := output(ctx, "systemctl", "show-environment")
 	if err != nil {

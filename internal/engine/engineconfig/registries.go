@@ -35,7 +35,7 @@ func registryNames(e Engine, upstreams []string) []string {
 	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool { return unmirroredReason(e, name) != "" })
 }
 
-// dropInOf returns the path of the file that setup writes. Its name sorts last, because the last file wins.
+// dropInOf returns the path of the drop-in that setup writes. The name sorts last, because later files take precedence.
 func dropInOf(e Engine) string { return filepath.Join(e.Dir, "registries.conf.d", "zz-pullonce.conf") }
 
 // otherRegistriesFiles returns the paths of the operator's files, in the order in which the engine reads them.
@@ -52,7 +52,7 @@ func locationOf(t table) string {
 	return location
 }
 
-// serves reports whether a mirror's location is the node, with or without the upstream's name as its path.
+// serves reports whether a mirror location points to the node. The location may end in "/" + upstream.
 func (m Mirror) serves(upstream, location string) bool {
 	return m.isAt(strings.TrimSuffix(location, "/"+upstream))
 }
@@ -85,7 +85,8 @@ func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 	return []Change{signatures, c}, err
 }
 
-// withMirror returns a copy of the operator's entry for a registry with m as its first mirror. own may be nil.
+// withMirror returns a copy of own with m as the first mirror. own is the operator's entry for registry, and may be
+// nil.
 func withMirror(own table, registry string, m Mirror) (table, error) {
 	entry := table{"location": registry}
 	maps.Copy(entry, own)
@@ -99,8 +100,8 @@ func withMirror(own table, registry string, m Mirror) (table, error) {
 	return entry, nil
 }
 
-// undoRegistries returns the changes that remove the entries that planRegistries has written, and the node from the
-// mirrors in the operator's files.
+// undoRegistries returns the changes that revert planRegistries. They also remove the node from any mirror lists in the
+// operator's files.
 func undoRegistries(e Engine, r record) ([]Change, error) {
 	hasNode := func(entry table) bool {
 		return slices.ContainsFunc(mirrorsOf(entry), func(t table) bool { return r.isNode(locationOf(t)) })
@@ -143,7 +144,8 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 	return slices.Concat(own, signatures, others), err
 }
 
-// entryFor returns the entry that matches name exactly, or else the longest matching wildcard entry, or the zero value.
+// entryFor returns the entry for name. If there is no exact match, it returns the most specific wildcard entry, or the
+// zero value.
 func entryFor[T any](entries map[string]T, name string) T {
 	entry, found := entries[name]
 	for !found && name != "" {
@@ -153,7 +155,7 @@ func entryFor[T any](entries map[string]T, name string) T {
 	return entry
 }
 
-// readRegistries returns the [[registry]] entries of files by prefix. Later files win.
+// readRegistries returns the [[registry]] entries in the given files, keyed by prefix. Later files take precedence.
 func readRegistries(paths []string) (map[string]map[string]any, error) {
 	entries := map[string]map[string]any{}
 	for _, path := range paths {
@@ -209,7 +211,7 @@ func checkCRIO(ctx context.Context, e Engine, _ Mirror) error {
 }
 
 func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) {
-	if err := e.Check(ctx, Mirror{}); err != nil { // without upstreams, it only tests that the engine responds
+	if err := e.Check(ctx, Mirror{}); err != nil { // an empty Mirror only checks that the engine responds
 		return prober{}, err
 	}
 	existing, err := readRegistries(otherRegistriesFiles(e))
@@ -236,8 +238,8 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	return p, err
 }
 
-// mirrorURLs returns the mirrors in an entry of registries.conf, except the node. Any path is placed after /v2/, as in
-// an upstream's url setting.
+// mirrorURLs returns the URLs of the mirrors in a registries.conf entry, excluding the node. It inserts /v2/ before any
+// path, to match the format of an upstream's url setting.
 func mirrorURLs(entry table, m Mirror) (urls []string) {
 	for _, mirror := range mirrorsOf(entry) {
 		location := locationOf(mirror)

@@ -12,8 +12,8 @@ const (
 	reservationMarker = "/var/lib/p2pd-ports.enabled"
 )
 
-// HasNeverReserved reports whether the package is installed, but neither a node nor setup has claimed the registry's
-// ports yet. It is false if the operator has masked the reservation.
+// HasNeverReserved reports whether the port reservation service is installed but has never been enabled by a node or by
+// setup. It returns false if the operator has masked the service.
 func HasNeverReserved() bool {
 	mask, _ := os.Readlink("/etc/systemd/system/p2pd-ports.service")
 	return exists(reservationUnit) && !exists(reservationMarker) && mask != os.DevNull

@@ -10,21 +10,22 @@ import (
 
 // A Restart describes a Docker restart that replaces a reload. The zero value means that no restart is needed.
 type Restart struct {
-	// Effects explains the reason for the restart and its consequences, one sentence each.
+	// Effects describes the reason for the restart and its consequences, for display to the operator.
 	Effects []string
-	// NeedsConsent indicates that Docker has containers or belongs to a swarm. Stopped containers count too, because
-	// their restart policy may start them.
+	// NeedsConsent indicates that the operator must confirm the restart, because Docker has containers or belongs to a
+	// swarm. This includes stopped containers, which a restart policy may start.
 	NeedsConsent bool
 }
 
-// hasReloadBug reports whether a reload corrupts the IP addresses in dockerd's configuration, which breaks "dns" and
-// "host-gateway" for new containers. See https://github.com/moby/moby/issues/52056.
+// hasReloadBug reports whether this Docker version corrupts the IP addresses in its configuration on reload. The bug
+// breaks "dns" and "host-gateway" for new containers. See https://github.com/moby/moby/issues/52056.
 func (i dockerInfo) hasReloadBug() bool { return i.isAtLeast(29, 0) && !i.isAtLeast(29, 3) }
 
 func (e Engine) usesDefaultDockerReload() bool { return e.queryDocker != nil && !e.HasCustomReload }
 
-// PlanRestart returns the Engine on which to call Apply with these changes. On Docker versions that cannot reload
-// safely, that Engine restarts Docker if necessary, including for a rollback. Other engines are returned unchanged.
+// PlanRestart determines whether applying changes requires a Docker restart, because some versions cannot reload
+// safely. The caller must call Apply on the returned Engine, which restarts Docker when needed, including during a
+// rollback. Other engines are returned unchanged.
 func (e Engine) PlanRestart(ctx context.Context, m Mirror, changes []Change) (Engine, Restart, error) {
 	if !e.usesDefaultDockerReload() {
 		return e, Restart{}, nil
@@ -35,7 +36,7 @@ func (e Engine) PlanRestart(ctx context.Context, m Mirror, changes []Change) (En
 	}
 	isLoaded := m.skipsDockerHub || startsWith(info.RegistryConfig.Mirrors, m)
 	if isLoaded && !needReload(changes) {
-		e.Reload = "true" // Apply still retries a failed test pull, but must not reload Docker first.
+		e.Reload = "true" // Use a no-op command, so that Apply retries test pulls without reloading Docker.
 		return e, Restart{}, nil
 	}
 	return e.withRestart(ctx, info)
@@ -56,7 +57,8 @@ func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, 
 }
 
 func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Restart, error) {
-	// Docker survives a reload with an invalid file, but would not come back from a restart, even after a rollback.
+	// Validate daemon.json first. A reload tolerates an invalid file, but after a restart Docker would stay down, even
+	// after a rollback.
 	if path := filepath.Join(e.Dir, daemonFile); exists(path) {
 		_, err := output(ctx, "dockerd", "--validate", "--config-file", path)
 		if err != nil && !errors.Is(err, exec.ErrNotFound) {

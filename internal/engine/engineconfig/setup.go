@@ -32,10 +32,10 @@ import (
 type Mirror struct {
 	Address   string   // host:port of its registry, without TLS
 	Upstreams []string // such as docker.io or example.com:5000
-	// Builtin are the upstreams that the node mirrors only by default. Because the host may never use them, Plan skips
-	// those that conflict with the engine's settings, and Check does not require them.
+	// Builtin lists the upstreams that come from the node's defaults rather than its configuration. The host may never
+	// use them, so Plan skips any that conflict with the engine's settings, and Check does not require them.
 	Builtin []string
-	// Aliases maps each upstream that is an alias for another registry to that registry's host.
+	// Aliases maps each upstream alias to the host of the registry it refers to.
 	Aliases map[string]string
 	// ExplicitURL lists the upstreams for which the operator has set a url.
 	ExplicitURL []string
@@ -52,7 +52,7 @@ type Mirror struct {
 	skipsDockerHub bool // see Skip
 }
 
-// all returns Upstreams, and then Builtin without duplicates.
+// all returns Upstreams followed by Builtin, without duplicates.
 func (m Mirror) all() []string {
 	return slices.Concat(m.Upstreams, slices.DeleteFunc(slices.Clone(m.Builtin), m.requires))
 }
@@ -61,13 +61,14 @@ func (m Mirror) requires(upstream string) bool { return slices.Contains(m.Upstre
 
 func (m Mirror) url() string { return "http://" + m.Address }
 
-// isAt reports whether host:port is the node. A node on 127.0.0.1 or ::1 listens on both, so localhost also matches.
+// isAt reports whether address (host:port) refers to the node. It treats localhost, 127.0.0.1 and ::1 as equivalent,
+// because a node on either IP address listens on both.
 func (m Mirror) isAt(address string) bool {
 	if host, port, _ := net.SplitHostPort(address); strings.EqualFold(host, "localhost") {
 		address = net.JoinHostPort("127.0.0.1", port)
 	}
 	a, err := netip.ParseAddrPort(address)
-	own, _ := netip.ParseAddrPort(m.Address) // Validate reports an error
+	own, _ := netip.ParseAddrPort(m.Address) // checked by Validate
 	if err != nil || !a.Addr().IsLoopback() || a.Port() != own.Port() {
 		return false
 	}
@@ -75,7 +76,7 @@ func (m Mirror) isAt(address string) bool {
 	return bothLocalhost || a == own
 }
 
-// hasURL reports whether an engine can use the node at url.
+// hasURL reports whether url is a plain HTTP URL for the node, without a path.
 func (m Mirror) hasURL(url string) bool {
 	address, isHTTP := strings.CutPrefix(strings.TrimSuffix(url, "/"), "http://")
 	return isHTTP && m.isAt(address)
@@ -83,8 +84,8 @@ func (m Mirror) hasURL(url string) bool {
 
 var upstreamPattern = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]*[a-z0-9])?(:[0-9]+)?$`)
 
-// Validate returns an error unless m has a loopback address, and host names as upstreams. Both come from
-// the node, and root writes them into paths and configuration files.
+// Validate checks that m.Address is a loopback address and that every upstream is a host name. These values come from
+// the node, and must be checked because setup uses them as root in paths and configuration files.
 func (m Mirror) Validate() error {
 	a, err := netip.ParseAddrPort(m.Address)
 	if err != nil || !a.Addr().IsLoopback() || a.Addr().Zone() != "" {
@@ -208,8 +209,8 @@ func clientImages(ctx context.Context, e Engine) ([]string, error) {
 	return strings.Fields(string(out)), err
 }
 
-// apply implements Apply for arbitrary changes. check must return nil once they have taken effect. mirrors are recorded
-// for Undo.
+// apply is like Apply, but accepts arbitrary changes. check must return nil once the changes have taken effect. mirrors
+// lists the node addresses to save in the undo record.
 func (e Engine) apply(
 	ctx context.Context, changes []Change, check func(context.Context) error, mirrors ...string,
 ) error {
@@ -241,21 +242,22 @@ func (e Engine) apply(
 	return fmt.Errorf("%w; the original files were restored", err)
 }
 
-// needReload reports whether a change takes effect only after a reload. containerd reads hosts.toml for each pull.
+// needReload reports whether any of the changes requires an engine reload. Changes to hosts.toml do not, because
+// containerd reads that file on every pull.
 func needReload(changes []Change) bool {
 	return slices.ContainsFunc(changes, func(c Change) bool { return filepath.Base(c.Path) != hostsFile })
 }
 
 func (e Engine) reload(ctx context.Context) error {
 	if e.Reload == "" {
-		return nil // a pod has no shell
+		return nil // avoid running sh, which the pod's image lacks
 	}
 	_, err := output(ctx, "sh", "-c", e.Reload)
 	return err
 }
 
-// reloadUntil reloads the engine and repeats check until it succeeds. After e.Wait it fails with the last error of
-// check.
+// reloadUntil reloads the engine and then retries check until it succeeds or e.Wait has elapsed. It returns the last
+// result of check. If the engine has no reload command, check runs only once.
 func (e Engine) reloadUntil(ctx context.Context, check func(context.Context) error) error {
 	if err := e.reload(ctx); err != nil {
 		return err

@@ -22,8 +22,9 @@ type signatureSettings struct {
 	Docker map[string]table `yaml:"docker"`
 }
 
-// planSignatures returns the change that duplicates the operator's entries in registries.d under the node's name.
-// Podman and CRI-O look them up by the mirror's name for an image, and otherwise reject signed images as unsigned.
+// planSignatures returns the change that copies the operator's registries.d entries to scopes under the node's address.
+// Podman and CRI-O look up signature settings by an image's name on the mirror. Without the copies, they would reject
+// signed images as unsigned.
 func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 	own := signaturesFileOf(e)
 	paths, _ := filepath.Glob(filepath.Join(filepath.Dir(own), "*.yaml"))
@@ -48,7 +49,7 @@ func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 			}
 		}
 	}
-	// A scope that appears in two files makes every pull fail.
+	// Skip scopes that already exist, because a duplicate scope makes every pull fail.
 	maps.DeleteFunc(copies, func(scope string, _ table) bool { _, ok := existing[scope]; return ok })
 
 	c, err := edit(own, func(string) (string, error) {
@@ -61,8 +62,8 @@ func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 	return c, err
 }
 
-// needsLookaside reports whether policy.json requires GPG signatures for images from a registry. These are stored
-// outside the registry under the image's path, and a mirror changes that path.
+// needsLookaside reports whether policy.json requires GPG signatures for images from registry. GPG signatures are
+// stored outside the registry and looked up by image path. A mirror changes that path, so the lookup would fail.
 func needsLookaside(e Engine, registry string) bool {
 	type requirement struct{ Type string }
 	var policy struct {

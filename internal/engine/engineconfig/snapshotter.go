@@ -8,14 +8,14 @@ const (
 	Snapshotter = "pullonce"
 	// SnapshotterSocket is the socket on which p2pengine serves containerd.
 	SnapshotterSocket = "/run/p2pengine/snapshotter.sock"
-	// SnapshotterDir holds all layers and containers of the snapshotter. containerd must see it, and its mounts, under
-	// the same path.
+	// SnapshotterDir holds the snapshotter's layers and containers. The directory and its mounts must be visible to
+	// containerd at the same path.
 	SnapshotterDir = "/var/lib/p2pengine"
 )
 
-// OriginalLayers controls whether the snapshotter also gives the engine the original of each layer that it mounts. The
-// zero value skips them under CRI, and keeps them for all other clients of containerd. *OriginalLayers implements
-// pflag.Value.
+// OriginalLayers controls whether the engine also receives the original layers when the snapshotter mounts their
+// unpacked form. The zero value means SkipOriginals for CRI and KeepOriginals for other containerd clients.
+// *OriginalLayers implements pflag.Value.
 type OriginalLayers string
 
 // The values of OriginalLayers.

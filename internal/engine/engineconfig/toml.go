@@ -75,7 +75,7 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 // withValues calls withValue for each entry in values, recursing into nested tables.
 func withValues(text string, path toml.Key, values table) (_ string, err error) {
 	var inner []string
-	for _, key := range slices.Backward(slices.Sorted(maps.Keys(values))) { // new lines go at the top of the table
+	for _, key := range slices.Backward(slices.Sorted(maps.Keys(values))) { // reversed, because withValue prepends
 		if _, isTable := values[key].(table); isTable {
 			inner = append(inner, key)
 		} else if text, err = withValue(text, append(slices.Clone(path), key), values[key]); err != nil {
@@ -122,8 +122,8 @@ type section struct {
 	values table
 }
 
-// sections splits the text of a TOML file. A line within a value can look like a header, so a section ends only where
-// its text is valid by itself.
+// sections splits a TOML file into sections. A line in a multi-line value can look like a header, so it splits only
+// where the preceding section parses as valid TOML.
 func sections(text string) (all []section) {
 	start := 0
 	for _, at := range anyHeader.FindAllStringIndex(text+"\n", -1) { // the last line may lack a newline
@@ -169,10 +169,10 @@ func join(all []section) string {
 	return b.String()
 }
 
-// trailingComments matches the comments and blank lines at the end of a section. They belong to the next one.
+// trailingComments matches the comments and blank lines at the end of a section, which belong to the next section.
 var trailingComments = regexp.MustCompile(`(?m)(^[ \t]*(#.*)?\r?(\n|\z))*\z`)
 
-// withoutSections returns the text of a TOML file without the sections for which drop reports true.
+// withoutSections removes from a TOML file the sections for which drop returns true.
 func withoutSections(text string, drop func(section) bool) (string, error) {
 	if _, err := toml.Decode(text, new(table)); err != nil {
 		return "", err

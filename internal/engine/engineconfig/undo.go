@@ -13,12 +13,12 @@ import (
 
 const recordFile = "pullonce-undo.json"
 
-// errManualEdit is the error for an entry that is part of an inline table, which Undo cannot edit.
+// errManualEdit is returned when a mirror is defined in an inline table, which Undo cannot edit.
 var errManualEdit = errors.New("cannot edit this file automatically: remove the mirror manually")
 
-// A record holds what Undo cannot learn from the engine's files.
+// A record is the state that Apply saves for Undo.
 type record struct {
-	// Mirrors are the addresses that the node had at each setup.
+	// Mirrors lists every node address that setup has configured.
 	Mirrors []string `json:"mirrors,omitempty"`
 	// Originals holds each changed file's content from before the first setup. Undo uses it to restore replaced values.
 	Originals map[string]Content `json:"originals"`
@@ -36,7 +36,8 @@ func (e Engine) readRecord() (record, Content, error) {
 	return r, file, err
 }
 
-// planRecord returns the change that adds the originals of changes and the addresses of mirrors to the record.
+// planRecord returns the change that updates the undo record. It adds the mirror addresses and the original content of
+// each changed file.
 func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) {
 	r, file, err := e.readRecord()
 	if err != nil {
@@ -57,7 +58,7 @@ func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) 
 	return Change{Path: e.recordPath(), Before: file, After: Content{string(raw), true}}, err
 }
 
-// isNode reports whether a mirror's URL or location leads to the node, whatever its scheme and path.
+// isNode reports whether a mirror URL or location points to the node, ignoring the scheme and path.
 func (r record) isNode(location string) bool {
 	if _, rest, hasScheme := strings.Cut(location, "://"); hasScheme {
 		location = rest
@@ -66,8 +67,8 @@ func (r record) isNode(location string) bool {
 	return slices.ContainsFunc(r.Mirrors, func(own string) bool { return Mirror{Address: own}.isAt(address) })
 }
 
-// revert returns the changes that apply remove to the files. A file that is left without settings is deleted, unless it
-// existed before setup.
+// revert calls remove on the text of each file and returns the resulting changes. A file that ends up with no settings
+// is deleted, unless it existed before setup.
 func (r record) revert(remove func(text string) (string, error), paths ...string) (changes []Change, err error) {
 	for _, path := range paths {
 		c, err := edit(path, remove)
@@ -86,8 +87,8 @@ func (r record) revert(remove func(text string) (string, error), paths ...string
 	return changes, nil
 }
 
-// removeMirrors is like revert, for a remove function that removes the node from a list of mirrors. It skips files
-// without the node's port, so that a syntax error in one of them cannot prevent the undo.
+// removeMirrors is like revert, but skips files that do not contain the node's port. This keeps a syntax error in an
+// unrelated file from blocking the undo.
 func (r record) removeMirrors(remove func(text string) (string, error), paths ...string) ([]Change, error) {
 	return r.revert(func(text string) (string, error) {
 		for _, address := range r.Mirrors {
@@ -99,9 +100,10 @@ func (r record) removeMirrors(remove func(text string) (string, error), paths ..
 	}, paths...)
 }
 
-// PlanUndo returns the changes that remove the node from the engine's files, and keep all other settings. That includes
-// entries for the node that were added manually, because any user can listen on its port once the node is gone. Without
-// an earlier Apply there are no changes. PlanUndo fails while fast start or the proxy is set up.
+// PlanUndo returns the changes that remove the node from the engine's files, preserving all other settings. It also
+// removes manually added entries for the node, because any user can listen on the node's port once the node is gone.
+//
+// PlanUndo returns no changes if Apply has never run. It fails while fast start or the proxy is set up.
 func (e Engine) PlanUndo() ([]Change, error) {
 	if f, ok := e.FastStart(); ok && f.IsSetUp() {
 		return nil, fmt.Errorf("%s is still using fast start: run p2pctl setup %[1]s --fast-start --undo first", e.Name)

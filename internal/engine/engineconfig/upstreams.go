@@ -26,8 +26,8 @@ import (
 type UnreachableUpstream struct {
 	Registry string
 	Cause    string
-	// Fix describes the setting that the node needs, if the engine reaches the registry using custom settings.
-	// Otherwise it is empty, and adding the mirror is harmless.
+	// Fix describes how to copy the engine's custom settings for the registry to the node. It is empty if the engine
+	// has no custom settings that work. In that case, adding the mirror is harmless.
 	Fix string
 	// IsMirrored indicates that the engine's pulls already reach the node. It is only set together with Fix.
 	IsMirrored bool
@@ -36,8 +36,8 @@ type UnreachableUpstream struct {
 	NeedsSetup bool
 }
 
-// CheckUpstreams makes the farm send a request to each registry for which the engine would use m, and returns the
-// unreachable registries. It tests a built-in upstream only if the engine has its own settings for it. withProxy
+// CheckUpstreams checks that the farm can reach each registry that the engine would pull through m, and returns the
+// unreachable registries. Built-in upstreams are checked only if the engine has custom settings for them. withProxy
 // indicates that Docker's registry proxy is about to be enabled.
 func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([]UnreachableUpstream, error) {
 	if m.NotRunning {
@@ -45,7 +45,7 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 	}
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
-		return nil, ctx.Err() // a dry run needs no engine, and Routes reports an unresponsive engine
+		return nil, ctx.Err() // dry runs work without an engine; otherwise Routes reports the error
 	}
 	found := make([]UnreachableUpstream, len(m.all()))
 	var checks sync.WaitGroup
@@ -58,7 +58,7 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 	return slices.DeleteFunc(found, func(u UnreachableUpstream) bool { return u.Cause == "" }), ctx.Err()
 }
 
-// checkUpstream returns the zero value if there is nothing to report.
+// checkUpstream checks that the farm can reach registry. It returns the zero value if there is no problem to report.
 func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) UnreachableUpstream {
 	fix := ""
 	if !m.NeedsPeers {
@@ -68,7 +68,7 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 		return UnreachableUpstream{}
 	}
 	cause := ""
-	if fix != "" && m.LocalProblem != nil { // peers could fetch instead, but each pull would wait for this host
+	if fix != "" && m.LocalProblem != nil { // even if peers can fetch, a local problem delays every pull
 		cause = m.LocalProblem(registry)
 	}
 	if cause == "" {
@@ -90,7 +90,6 @@ func checkPath() string {
 	return "/v2/" + oci.CheckPrefix + strings.ToLower(rand.Text()) + "/manifests/latest"
 }
 
-// checkReachable returns nil if the farm can reach registry.
 func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -113,7 +112,8 @@ func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 	return errors.New(body.Errors[0].Message)
 }
 
-// Without returns m without the upstreams that setup must leave alone, because the node would make their pulls slower.
+// Without returns a copy of m that skips each unreachable upstream that has a Fix and is not mirrored yet. Mirroring
+// such an upstream would slow down pulls that currently work.
 func (m Mirror) Without(unreachable []UnreachableUpstream) Mirror {
 	for _, u := range unreachable {
 		if u.Fix != "" && !u.IsMirrored {
@@ -123,7 +123,7 @@ func (m Mirror) Without(unreachable []UnreachableUpstream) Mirror {
 	return m
 }
 
-// Skip returns m without one upstream, so that setup leaves the engine's settings for it unchanged.
+// Skip returns a copy of m without registry, so that setup leaves the engine's settings for that registry unchanged.
 func (m Mirror) Skip(registry string) Mirror {
 	isSkipped := func(name string) bool { return name == registry }
 	m.Upstreams = slices.DeleteFunc(slices.Clone(m.Upstreams), isSkipped)
@@ -182,7 +182,7 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 	return ""
 }
 
-// proxyEnvironment returns the line of a systemd unit that sets a proxy for a URL scheme, with credentials redacted.
+// proxyEnvironment returns a systemd Environment= line that sets the proxy for scheme. Credentials are redacted.
 func proxyEnvironment(scheme string, proxy url.URL, noProxy string) string {
 	if proxy.User != nil {
 		proxy.User = url.UserPassword("USER", "PASSWORD")
@@ -209,7 +209,7 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 	}
 
 	caFile := func(host string) string {
-		// The list of certificates that setup has written may be out of date.
+		// Prefer the newest certificate on disk, because the list in a generated hosts.toml may be out of date.
 		if path := newestCA(dir); path != "" && strings.HasPrefix(file.Text, copyHeader) {
 			return path
 		}
@@ -234,7 +234,8 @@ func findCA(host string, roots ...string) string {
 	return ""
 }
 
-// newestCA returns the certificate file in dir that was written last, or "". A renewal may leave the old one there.
+// newestCA returns the most recently modified certificate file in dir, or "". Old certificates may remain in dir after
+// a renewal.
 func newestCA(dir string) (newest string) {
 	var written time.Time
 	paths, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
@@ -246,12 +247,12 @@ func newestCA(dir string) (newest string) {
 	return newest
 }
 
-// isInURL reports whether a mirror's URL or location leads to the node.
+// isInURL reports whether a mirror URL or location points to the node.
 func (m Mirror) isInURL(location string) bool {
 	return record{Mirrors: []string{m.Address}}.isNode(location)
 }
 
-// unitProxy returns the proxy settings in the environment of an engine's service. Without systemd there are none.
+// unitProxy returns the proxy settings from a systemd unit's environment. The result is empty on hosts without systemd.
 func unitProxy(ctx context.Context, unit string) httpproxy.Config {
 	env, _ := unitEnvironment(ctx, unit, "")
 	s, _ := newProxySettings(env, "")

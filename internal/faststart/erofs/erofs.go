@@ -37,7 +37,7 @@ const (
 	blocksPerExtent = extentSize / blockSize
 )
 
-// ErrTooLarge reports that an image exceeds the limit of its Writer.
+// ErrTooLarge is returned when an image exceeds the Writer's size limit.
 var ErrTooLarge = errors.New("the file system image is too large")
 
 var le = binary.LittleEndian
@@ -114,7 +114,7 @@ func (w *Writer) WriteContent(r io.Reader, size int64) (Content, error) {
 		c.extents = append(c.extents, uint8(blocks))
 	}
 	if int64(w.nextBlock()-c.firstBlock) == blocksFor(size) {
-		c.extents = nil // the kernel reads a file without an index faster
+		c.extents = nil // uncompressed files read faster without an index
 	}
 	return c, nil
 }
@@ -142,7 +142,8 @@ func (w *Writer) writeExtent(raw []byte) (blocks int64, err error) {
 	if blocks >= rawBlocks {
 		return rawBlocks, w.writeBlocks(raw)
 	}
-	// The padding comes first. The kernel skips zeros, because LZ4 data cannot begin with one.
+	// Put the zero padding before the data. The kernel skips leading zeros, since LZ4 data never starts with a zero
+	// byte.
 	return blocks, w.write(w.zeros[:blocks*blockSize-int64(n)], w.compressed[:n])
 }
 

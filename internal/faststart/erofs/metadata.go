@@ -8,7 +8,7 @@ import (
 )
 
 const (
-	slotSize   = 32 // an inode's number is its offset in the metadata area, in slots
+	slotSize   = 32 // inode number = offset in the metadata area / slotSize
 	inodeSize  = 64
 	direntSize = 12
 )
@@ -20,7 +20,7 @@ const (
 	layoutInline     = 2 // after the inode, in the same block
 )
 
-// A placedInode is an Inode with its place in the image.
+// A placedInode is an Inode together with its layout and location in the image.
 type placedInode struct {
 	*Inode
 	parent     *placedInode // used only for directories
@@ -37,8 +37,7 @@ type tree struct {
 	placed map[*Inode]*placedInode
 }
 
-// Finish writes the directory root and everything below it, and returns the size of the image in bytes. It does not
-// sync.
+// Finish writes the directory tree at root and returns the image size in bytes. It does not sync the file.
 func (w *Writer) Finish(root *Inode) (size int64, err error) {
 	if err := w.scratchBuf.Flush(); err != nil {
 		return 0, err
@@ -77,8 +76,8 @@ func newTree(root *Inode) tree {
 			}
 			child.hardLinks++
 			if child.IsDir() {
-				child.hardLinks++ // its own "."
-				dir.hardLinks++   // its ".."
+				child.hardLinks++ // the child's "." entry
+				dir.hardLinks++   // the child's ".." entry
 			}
 		}
 	}
@@ -90,7 +89,7 @@ func (i *Inode) IsDir() bool { return i.Mode&TypeMask == TypeDir }
 
 // place chooses the layout and the offset of each inode.
 func (t tree) place() error {
-	offset := int64(slotSize) // programs treat inode number 0 as a deleted file
+	offset := int64(slotSize) // skip inode 0, which programs treat as a deleted file
 	for _, i := range t.order {
 		i.size, i.firstBlock = i.Content.size, i.Content.firstBlock
 		if i.IsDir() {
@@ -226,7 +225,7 @@ func encodeXattrs(xattrs map[string]string) ([]byte, error) {
 	return b, nil
 }
 
-// direntTypes has the values of enum erofs_ftype.
+// direntTypes maps file types to their values in enum erofs_ftype.
 var direntTypes = map[uint16]byte{TypeRegular: 1, TypeDir: 2, TypeChar: 3, TypeBlock: 4, TypeFIFO: 5, TypeSymlink: 7}
 
 // directory encodes a directory. Each block holds an array of struct erofs_dirent followed by the names. Entries are
@@ -264,15 +263,15 @@ func (c Content) blocks() (sum uint32) {
 	return sum
 }
 
-// The types of struct z_erofs_lcluster_index.
+// Cluster types in struct z_erofs_lcluster_index.
 const (
 	clusterPlain   = 0 // an uncompressed one-block extent
 	clusterHead    = 1 // start of a compressed extent
 	clusterNonHead = 2 // continuation of an extent
 )
 
-// index returns a struct z_erofs_map_header, and a struct z_erofs_lcluster_index for each block of the uncompressed
-// file.
+// index encodes the index of a compressed file. The index is a struct z_erofs_map_header, followed by one struct
+// z_erofs_lcluster_index per uncompressed block.
 func (c Content) index() []byte {
 	const (
 		bigClusters   = 2       // Z_EROFS_ADVISE_BIG_PCLUSTER_1

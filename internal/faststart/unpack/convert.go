@@ -22,8 +22,8 @@ import (
 // ErrRejected reports that a layer cannot be unpacked because of its content, so retrying is pointless.
 var ErrRejected = errors.New("the layer cannot be unpacked for fast start")
 
-// A layer may expand to baseBytes plus maxRatio times its size, which keeps the time for a layer proportional to its
-// size.
+// The decompressed size of a layer is limited to baseBytes plus maxRatio times its compressed size. This keeps the
+// conversion time proportional to the compressed size.
 const (
 	baseBytes = 256 << 20
 	maxRatio  = 100
@@ -31,9 +31,9 @@ const (
 	maxZstdWindow = 128 << 20
 )
 
-// Convert reads a layer of size bytes from r, and writes its files to w. The layer is a tar archive: plain, or
-// compressed with gzip or zstd. The result has no Digest. The error is ErrRejected when the layer is invalid, exceeds a
-// limit, or would produce different files than containerd does.
+// Convert reads a layer of size bytes from r and writes its files to w. The layer is a tar archive, optionally
+// compressed with gzip or zstd. The returned Layer's Digest is not set. Convert returns ErrRejected if the layer is
+// invalid, exceeds a limit, or cannot be unpacked exactly as containerd would unpack it.
 func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2pengineapi.Layer, error) {
 	limit := baseBytes + maxRatio*size
 	stream, err := decompress(bufio.NewReaderSize(r, 256<<10))
@@ -50,7 +50,7 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 	t := newTree(w)
 	err = t.addAll(entries, content)
 	if err == nil {
-		_, err = io.Copy(io.Discard, archive) // the padding is part of the diff id
+		_, err = io.Copy(io.Discard, archive) // the diff ID also covers trailing padding
 	}
 	layer := p2pengineapi.Layer{
 		DiffID: oci.FromHash(oci.SHA256, diffID), Whiteouts: t.whiteouts, ImplicitDirs: t.implicitDirs,
@@ -71,7 +71,7 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 
 // decompress returns the archive in r. Like containerd, it detects the compression from the first bytes.
 func decompress(r *bufio.Reader) (io.ReadCloser, error) {
-	head, _ := r.Peek(4) // a shorter layer is not compressed
+	head, _ := r.Peek(4) // input under 4 bytes is treated as uncompressed
 	isSkippableFrame := len(head) == 4 && head[0]&0xf0 == 0x50 && string(head[1:]) == "\x2a\x4d\x18"
 	switch {
 	case bytes.HasPrefix(head, []byte("\x1f\x8b\x08")):

@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/faststart/erofs"
 )
 
-// These limits bound the memory for one layer. An entry takes up to 1.3 kB.
+// These limits bound the memory used to convert one layer. Each entry uses up to 1.3 kB.
 const (
 	maxEntries       = 500_000
 	maxTextBytes     = 64 << 20 // total size of names and extended attributes
@@ -41,9 +41,9 @@ const (
 
 const setgid = 0o2000
 
-// A tree holds a layer's files in memory, as containerd would create them in an overlayfs upper directory. The layer is
-// rejected if containerd would fail or its result would depend on the host. File names from the layer are never used on
-// disk.
+// A tree is an in-memory model of the files that containerd would create for a layer in an overlayfs upper directory. A
+// layer is rejected if containerd would fail to unpack it, or if the result would depend on the host. File names from
+// the layer are never used as paths on disk.
 type tree struct {
 	writer       *erofs.Writer
 	root         *erofs.Inode
@@ -61,7 +61,7 @@ func newDirectory(modified time.Time) *erofs.Inode {
 	return &erofs.Inode{Mode: erofs.TypeDir | 0o755, ModTime: modified, Children: map[string]*erofs.Inode{}}
 }
 
-// addAll adds the entries of an archive. content reads the content of the current entry.
+// addAll adds every entry in archive to the tree. It reads file data through content, which must wrap archive.
 func (t *tree) addAll(archive *tar.Reader, content io.Reader) error {
 	for {
 		h, err := archive.Next()
@@ -96,7 +96,7 @@ func (t *tree) add(h *tar.Header, content io.Reader) error {
 	if err != nil {
 		return err
 	}
-	name := strings.Clone(names[len(names)-1]) // the tree must not keep the whole header in memory
+	name := strings.Clone(names[len(names)-1]) // copy, to avoid retaining the whole header
 	t.textBytes += len(name)
 	if strings.HasPrefix(name, whiteoutPrefix) {
 		return t.addWhiteout(dir, name, h)
@@ -120,12 +120,12 @@ func (t *tree) add(h *tar.Header, content io.Reader) error {
 	return t.setAttributes(inode, h)
 }
 
-// splitPath splits an archive path into its components. The root has none.
+// splitPath splits an archive path into its components. It returns an empty slice for the root.
 func splitPath(text string) ([]string, error) {
 	if len(text) > maxPathBytes {
 		return nil, errors.New("the path is too long")
 	}
-	if strings.ContainsRune(text, 0) { // archive/tar permits it in the name of a sparse file
+	if strings.ContainsRune(text, 0) { // archive/tar allows NUL in sparse file names
 		return nil, errors.New("the path contains a NUL byte")
 	}
 	names := strings.Split(text, "/")
@@ -141,7 +141,7 @@ func splitPath(text string) ([]string, error) {
 	return names, nil
 }
 
-// makeParents returns the directory at the path names, creating any directories that had no entry of their own.
+// makeParents returns the directory whose path components are given in names, creating missing directories as needed.
 func (t *tree) makeParents(names []string, modified time.Time) (*erofs.Inode, error) {
 	dir := t.root
 	for i, name := range names {
@@ -212,7 +212,8 @@ func (t *tree) newInode(h *tar.Header, content io.Reader) (inode *erofs.Inode, e
 	return inode, err
 }
 
-// hardLinkTarget returns the inode at the path text, which must be an earlier entry of the layer and not a directory.
+// hardLinkTarget returns the inode for a hard link's target path. The target must appear earlier in the layer and must
+// not be a directory.
 func (t *tree) hardLinkTarget(text string) (*erofs.Inode, error) {
 	names, err := splitPath(text)
 	if err != nil {
@@ -313,8 +314,8 @@ func setDevice(inode *erofs.Inode, h *tar.Header) error {
 	return nil
 }
 
-// modTime returns the modification time of an entry. Like containerd, it uses the epoch for a time that does not fit a
-// non-negative int64 of nanoseconds.
+// modTime returns an entry's modification time. Like containerd, it returns the Unix epoch if the time is before the
+// epoch or overflows int64 nanoseconds.
 func modTime(h *tar.Header) time.Time {
 	epoch := time.Unix(0, 0)
 	if h.ModTime.Before(epoch) || h.ModTime.After(time.Unix(0, math.MaxInt64)) {

@@ -29,7 +29,7 @@ import (
 )
 
 const (
-	// queryTimeout limits a query to one server. A pull waits for the response.
+	// queryTimeout is the timeout for querying one server. It is short because the query delays a pull.
 	queryTimeout    = 2 * time.Second
 	manifestTimeout = 10 * time.Second
 	// maxServersTried is how many servers a node tries in sequence.
@@ -42,14 +42,14 @@ const (
 type Parts struct {
 	Self  member.Member
 	Store *blobstore.Store
-	// TempDir holds an image while it is written.
+	// TempDir is the directory for file system images that are being written.
 	TempDir string
 	// Members returns a new slice of the members, including this node, for which keep returns true.
 	Members func(keep func(*member.Member) bool) []member.Member
 	// Lost returns the IDs of the members that are not responding.
 	Lost func() []string
 	Conn func(address string) (grpc.ClientConnInterface, error)
-	// Manifest returns a manifest of a repository.
+	// Manifest returns the manifest with digest d from repo.
 	Manifest func(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error)
 	// Fetch downloads a blob from repo and blocks until it is in the store.
 	Fetch func(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error
@@ -58,7 +58,7 @@ type Parts struct {
 	Metrics  prometheus.Registerer
 }
 
-// A source is a layer and a repository that has it.
+// A source identifies a layer and a repository to fetch it from.
 type source struct {
 	repo   oci.Repository
 	digest oci.Digest
@@ -69,8 +69,8 @@ type source struct {
 type Unpacker struct {
 	parts    Parts
 	worker   *worker
-	expected chan source    // see Expect
-	pushed   chan oci.Image // see Pushed
+	expected chan source    // layers queued by Expect
+	pushed   chan oci.Image // images queued by Pushed
 }
 
 // New returns an Unpacker, and registers its metrics. The caller must call Run.
@@ -93,7 +93,7 @@ func (u *Unpacker) Run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case s := <-u.expected:
-			_, _ = u.find(ctx, s) // the first host that needs the layer retries
+			_, _ = u.find(ctx, s) // on error, the first pull of the layer queries again
 		case image := <-u.pushed:
 			u.expectManifest(ctx, image)
 		}
@@ -224,8 +224,8 @@ type service struct {
 	u *Unpacker
 }
 
-// Find looks the layer up in this server's records, and then in those of the other servers. If no server knows the
-// layer, it queues the layer here.
+// Find looks up a layer on this server, and then on the other servers. If no server has queued, unpacked or rejected
+// the layer, Find queues it on this server.
 func (s service) Find(ctx context.Context, q *unpackpb.FindRequest) (*unpackpb.FindReply, error) {
 	repo, repoErr := oci.ParseRepository(q.GetUpstream(), q.GetPath())
 	layer, digestErr := oci.ParseDigest(q.GetDigest())
@@ -243,11 +243,11 @@ func (s service) Find(ctx context.Context, q *unpackpb.FindRequest) (*unpackpb.F
 	return reply, nil
 }
 
-// queryOthers queries all servers in parallel, and returns the first reply that knows the layer, or nil.
+// queryOthers queries all servers in parallel. It returns the first reply that has Known set, or nil if there is none.
 func (s service) queryOthers(
 	ctx context.Context, layer oci.Digest, q *unpackpb.FindRequest,
 ) (found *unpackpb.FindReply) {
-	ctx, cancel := context.WithTimeout(ctx, queryTimeout/2) // the caller must get our reply in time
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout/2) // leave time to reply before the caller times out
 	defer cancel()
 	q = &unpackpb.FindRequest{Upstream: q.GetUpstream(), Path: q.GetPath(), Digest: q.GetDigest(), OnlyHere: true}
 	var calls sync.WaitGroup

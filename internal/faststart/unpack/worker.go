@@ -32,8 +32,8 @@ const (
 
 	// maxFetches limits concurrent layer fetches. Layers are converted one at a time, so unpacking uses one core.
 	maxFetches = 4
-	// Fetches are retried because a server without credentials for a private layer can obtain the layer only after the
-	// requesting host starts its own download.
+	// Fetches are retried for the sake of private layers. A server that has no credentials can fetch such a layer only
+	// after the requesting host has started downloading it.
 	maxFetchAttempts, fetchRetryDelay = 4, 3 * time.Second
 	fetchTimeout                      = time.Hour
 	convertTimeout                    = 30 * time.Minute
@@ -41,7 +41,7 @@ const (
 	cacheShare = 4
 )
 
-// The values of the label "result".
+// Values of the "result" metric label.
 const (
 	resultUnpacked = "unpacked"
 	resultRefused  = "refused"
@@ -54,8 +54,8 @@ type worker struct {
 	log        *slog.Logger
 	results    *prometheus.CounterVec
 	queue      chan source
-	convertSem chan struct{} // a semaphore for Convert
-	// unreadable records the first layer in each repository to which access was denied. Later denials are not logged.
+	convertSem chan struct{} // allows one Convert call at a time
+	// unreadable records the first denied layer in each repository, so that each repository is logged only once.
 	unreadable *lru.Cache[oci.Repository, *source]
 
 	mu     sync.Mutex
@@ -85,11 +85,11 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 	return w
 }
 
-// lookUp returns what this server knows about a layer. The reply is Known if the layer is queued, refused or unpacked
-// here, and has a digest only if the unpacked form is still in the store.
+// lookUp returns the layer's status on this server. The reply has Known set if the layer is queued, rejected or
+// unpacked here. It includes a digest only if the unpacked layer is still in the store.
 func (w *worker) lookUp(layer oci.Digest) *unpackpb.FindReply {
 	w.mu.Lock()
-	// Check the queue before the record, because the work may finish in between.
+	// Check the queue before the record. In the opposite order, a layer that finishes in between would be missed.
 	none := &unpackpb.FindReply{Known: w.queued[layer]}
 	w.mu.Unlock()
 	raw, _, err := w.parts.Store.Record(recordKind, layer.String())
@@ -98,14 +98,14 @@ func (w *worker) lookUp(layer oci.Digest) *unpackpb.FindReply {
 		return none
 	}
 	reply.Known = true
-	if reply.GetDigest() == "" { // refused
+	if reply.GetDigest() == "" { // the layer was rejected
 		return reply
 	}
 	d, err := oci.ParseDigest(reply.GetDigest())
 	if err == nil {
 		_, err = w.parts.Store.Stat(d)
 	}
-	if err != nil { // evicted
+	if err != nil { // the unpacked layer was evicted
 		return none
 	}
 	return reply
@@ -143,7 +143,6 @@ func (w *worker) run(ctx context.Context) {
 	tasks.Wait()
 }
 
-// process unpacks a layer, and records the result.
 func (w *worker) process(ctx context.Context, s source) {
 	defer func() {
 		w.mu.Lock()
@@ -166,7 +165,7 @@ func (w *worker) process(ctx context.Context, s source) {
 		err = errors.Join(err, w.record(s.digest, &unpackpb.FindReply{}, time.Now().Add(rejectionTTL)))
 		w.results.WithLabelValues(resultRefused).Inc()
 		w.log.Info("layer not unpacked", name, slog.Any("error", err))
-	case oci.IsRejection(err): // not recorded, because the next host may supply a token
+	case oci.IsRejection(err): // access denied; not cached, as another host may supply a token
 		w.results.WithLabelValues(resultFailed).Inc()
 		if first := w.unreadable.GetOrSet(s.repo, &s); first == &s {
 			w.log.Info("fast start is unavailable for this private repository until a server has credentials for it",
@@ -214,7 +213,7 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	}
 	defer func() { _ = scratch.Close() }()
 
-	// Hosts cannot verify the conversion, so hash the input to detect disk corruption.
+	// Verify the input's digest to detect disk corruption, because hosts cannot check the result against the original.
 	hash := s.digest.New()
 	input := io.TeeReader(io.NewSectionReader(original.File(), 0, original.Size()), hash)
 	layer, err := Convert(ctx, erofs.NewWriter(image, scratch, w.parts.Store.Capacity()/cacheShare), input,
@@ -247,7 +246,8 @@ func (w *worker) fetch(ctx context.Context, s source) (*blobstore.Blob, error) {
 	}, backoff.WithMaxTries(maxFetchAttempts), backoff.WithBackOff(backoff.NewConstantBackOff(fetchRetryDelay)))
 }
 
-// A tempFile is an unlinked file, so that a crash leaves nothing behind. Writes respect the cache's free space limit.
+// A tempFile is a temporary file that is already unlinked, so that a crash leaves nothing behind. Its Write method
+// respects the cache's free space limit.
 type tempFile struct {
 	*os.File
 	store *blobstore.Store

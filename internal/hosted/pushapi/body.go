@@ -18,7 +18,7 @@ const (
 	slowWindows = 3
 	// deadlineStep is the minimum interval between read deadline updates. It avoids an update for every small read.
 	deadlineStep = time.Second
-	// idleThreshold is the idle time after which a client may have lost its connection.
+	// idleThreshold is how long a client can go without sending data before it is presumed to be disconnected.
 	idleThreshold = 2 * time.Second
 )
 
@@ -46,7 +46,6 @@ type requestBody struct {
 	interrupted  bool
 }
 
-// body returns the body of r with the limits in h.cfg.
 func (h *Handler) body(w http.ResponseWriter, r *http.Request) *requestBody {
 	return &requestBody{
 		source: r.Body, control: http.NewResponseController(w), timeout: h.cfg.ClientTimeout,
@@ -78,8 +77,8 @@ func (b *requestBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// extendDeadline gives the client another b.timeout, starting at now, to send a byte. It records the start of the wait
-// for isIdle. After interrupt it returns errUploadTaken.
+// extendDeadline moves the read deadline to b.timeout after now, and records the start of the read for isIdle. It
+// returns errUploadTaken if interrupt has been called.
 func (b *requestBody) extendDeadline(now time.Time) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -107,9 +106,9 @@ func (b *requestBody) isIdle() bool {
 	return !b.waitingSince.IsZero() && time.Since(b.waitingSince) >= idleThreshold
 }
 
-// end marks the body as complete and clears the read deadline. It returns false if interrupt has been called. The
-// caller must then close the connection, because the HTTP server's background read would mistake the expired deadline
-// for a client disconnect.
+// end marks the body as complete and clears the read deadline. It returns false if interrupt has been called, in which
+// case the caller must close the connection. The connection cannot be reused, because net/http would mistake the
+// expired deadline for a client disconnect.
 func (b *requestBody) end() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -121,8 +120,9 @@ func (b *requestBody) end() bool {
 	return true
 }
 
-// interrupt makes pending and future reads fail with errUploadTaken. It may be called concurrently with Read. It does
-// nothing once the body is complete, because the deadline could cancel the next request on the connection.
+// interrupt makes pending and future reads fail with errUploadTaken by expiring the read deadline. It may be called
+// concurrently with Read. It does nothing once the body is complete, because an expired deadline could cancel the next
+// request on the connection.
 func (b *requestBody) interrupt() {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -21,8 +21,8 @@ const retryBusy = time.Second
 // errCommitTimeout is the cancellation cause when commitTimeout expires.
 var errCommitTimeout = fmt.Errorf("replication timed out: %w", oci.ErrUnavailable)
 
-// pushFailures lists the errors that get a different response for a push than for a pull. The cause is the client or
-// this farm, never an upstream.
+// pushFailures maps errors to push-specific responses. Unlike a pull, a push never involves an upstream, so the cause
+// is always the client or the farm.
 var pushFailures = []struct {
 	is       error
 	response *wire.Error
@@ -74,8 +74,8 @@ var (
 	}
 )
 
-// pushFailure maps a push error to the *wire.Error that the client receives. Errors that produce the same response for
-// pulls are returned unchanged, for wire.ErrorFor to convert.
+// pushFailure converts a push error to the *wire.Error to send to the client. Errors that need no push-specific
+// response are returned unchanged and are later converted by wire.ErrorFor.
 func pushFailure(err error) error {
 	if _, ok := errors.AsType[*wire.Error](err); ok || errors.Is(err, oci.ErrNoQuorum) {
 		return err
@@ -96,7 +96,7 @@ func pushFailure(err error) error {
 	}
 	for _, row := range pushFailures {
 		if errors.Is(err, row.is) {
-			return fmt.Errorf("%w: %w", row.response, err) // the log needs the cause
+			return fmt.Errorf("%w: %w", row.response, err) // keep the cause for logging
 		}
 	}
 	return err

@@ -86,7 +86,8 @@ func (h *Handler) allow(ctx context.Context, path string, action auth.Action) er
 	return h.confirm(ctx, path, action, time.Time{})
 }
 
-// confirm is like allow, but rechecks permissions just before a server makes a change; see auth.Request.ConfirmAt.
+// confirm is like allow, but checks the leader's current access rules, and requires any token to be valid at the given
+// time. Servers call it just before making a change; see auth.Request.ConfirmAt.
 func (h *Handler) confirm(ctx context.Context, path string, action auth.Action, at time.Time) error {
 	repo := oci.Repository{Upstream: h.registry.Prefix(), Path: path}
 	err := h.Allow(ctx, auth.Request{Caller: auth.CallerOf(ctx), Repository: repo, Action: action, ConfirmAt: at})

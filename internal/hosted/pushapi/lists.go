@@ -49,9 +49,8 @@ func (h *Handler) repositoryList(w http.ResponseWriter, r *http.Request, q wire.
 	return wire.WriteJSON(w, "application/json", body)
 }
 
-// listVisible returns up to n paths of hosted repositories that follow last and that the client may
-// list. more reports whether further ones follow. Other repositories have no influence on the
-// result.
+// listVisible returns up to n repository paths that sort after last, skipping any that the client may not list. more
+// reports whether there is another page. The result reveals nothing about the skipped repositories.
 func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []string, more bool, err error) {
 	if c := auth.CallerOf(ctx); c.Authorization != "" {
 		if err := h.Login(ctx, c); err != nil {
@@ -85,8 +84,7 @@ func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []s
 	}
 }
 
-// trimPrefix removes prefix from the start of a repository name. It returns any other name, and prefix itself,
-// unchanged.
+// trimPrefix is like strings.TrimPrefix, but returns last unchanged if it equals prefix.
 func trimPrefix(last, prefix string) string {
 	if len(last) > len(prefix) && last[:len(prefix)] == prefix {
 		return last[len(prefix):]
@@ -136,7 +134,6 @@ func (h *Handler) referrers(w http.ResponseWriter, r *http.Request, q wire.Reque
 	return wire.WriteJSON(w, oci.MediaTypeOCIIndex, body)
 }
 
-// pageOf returns the page size for a request for n names, where 0 means unspecified.
 func pageOf(n int) int { return min(cmp.Or(n, maxPage), maxPage) }
 
 // setLinkHeaderAfter sets the Link header for the next page of a list, which starts after the last name in page. It

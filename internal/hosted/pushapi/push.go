@@ -16,7 +16,7 @@ import (
 // Push implements registryapi.Hosting.
 func (h *Handler) Push(w http.ResponseWriter, r *http.Request, q wire.Push) error {
 	b := h.body(w, r)
-	if !b.done { // in case the body is never read; Read sets its own deadline
+	if !b.done { // set a deadline in case the handler never reads the body
 		_ = b.control.SetReadDeadline(time.Now().Add(h.cfg.ReadHeaderTimeout))
 	}
 	err := h.dispatchPush(w, r, q, b)
@@ -40,7 +40,7 @@ func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, parsed wi
 		return h.notHosted()
 	}
 	if r.Method == http.MethodDelete && h.isHosted(q) && errors.Is(err, oci.ErrTagInvalid) {
-		return wire.NotFound(q.Kind) // the specification has no other status for it
+		return wire.NotFound(q.Kind) // the OCI specification has no status for an invalid tag here
 	}
 	if err != nil {
 		return err
@@ -128,8 +128,8 @@ func (h *Handler) withCommitTimeout(r *http.Request) (context.Context, context.C
 	return context.WithTimeoutCause(r.Context(), commitTimeout, errCommitTimeout)
 }
 
-// extendWriteDeadline gives the client its whole timeout to read the response, because the server's own deadline
-// started with the request and an upload may take hours.
+// extendWriteDeadline restarts the timeout for writing the response. The HTTP server's write deadline runs from the
+// start of the request, so it may have expired during a long upload.
 func (h *Handler) extendWriteDeadline(w http.ResponseWriter) {
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(h.cfg.ClientTimeout))
 }
@@ -170,7 +170,6 @@ func (h *Handler) deleteContent(w http.ResponseWriter, r *http.Request, p push) 
 	return h.respond(w, http.StatusAccepted, "")
 }
 
-// blobCreated sends the 201 response for blob d in the repository of q.
 func (h *Handler) blobCreated(w http.ResponseWriter, q wire.Request, d oci.Digest) error {
 	w.Header().Set("Docker-Content-Digest", d.String())
 	return h.respond(w, http.StatusCreated, q.Location("/blobs/"+d.String()))

@@ -19,7 +19,7 @@ type pushQuery struct {
 	tags      []string
 }
 
-// parsePushQuery parses the query parameters that only pushes use. Only "tag" may be repeated.
+// parsePushQuery parses a raw query string. Only the "tag" parameter may be repeated.
 func parsePushQuery(raw string) (pushQuery, error) {
 	values, err := url.ParseQuery(raw)
 	if err != nil {
@@ -51,7 +51,7 @@ func parsePushQuery(raw string) (pushQuery, error) {
 	return p, nil
 }
 
-// parseDigestParameter parses the digest in a query parameter. "" yields the zero Digest.
+// parseDigestParameter is like oci.ParseDigest, but returns the zero Digest if text is empty.
 func parseDigestParameter(text string) (oci.Digest, error) {
 	if text == "" {
 		return oci.Digest{}, nil

@@ -35,7 +35,8 @@ type Writer interface {
 	DeleteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) error
 }
 
-// A Lister returns sorted lists: at most n names after last, and whether others follow.
+// A Lister lists repositories, tags and referrers. The paginated methods return up to n names that sort after last, and
+// report whether there is another page.
 type Lister interface {
 	Repositories(ctx context.Context, n int, last string) (paths []string, more bool, err error)
 	Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error)

@@ -17,7 +17,8 @@ type Relay interface {
 	Pass(r *http.Request, server string) (*relay.Response, error)
 }
 
-// serverSeparator separates the server ID from the original upload ID in the upload IDs that agents return to clients.
+// serverSeparator joins a server ID and an upload ID. Agents give clients IDs of the form <server>_<upload>, so that
+// later requests can be routed to the same server.
 const serverSeparator = "_"
 
 // relayRead forwards a blob HEAD or upload status request to a server and relays the response. If a blob HEAD cannot be
@@ -31,7 +32,7 @@ func (h *Handler) relayRead(w http.ResponseWriter, r *http.Request, q wire.Reque
 	if err == nil {
 		return true, nil
 	}
-	if q.Kind == wire.KindBlob { // the client may be pulling, which needs no server
+	if q.Kind == wire.KindBlob { // this may be a pull, which can succeed without a server
 		return false, nil
 	}
 	return true, pushFailure(err)
@@ -45,7 +46,7 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 	}
 	out := r.WithContext(r.Context())
 	out.URL, out.Body, out.Host = h.relayedURL(r, p, upload), io.NopCloser(p.body), "localhost"
-	if usesFarmName(r) { // the server may then challenge for a password
+	if usesFarmName(r) { // lets the server send an authentication challenge
 		out.Host = h.registry.Prefix()
 	}
 	reply, err := h.servers.Pass(out, server)
@@ -76,13 +77,13 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 	return nil
 }
 
-// relayedURL returns r's URL with fully qualified repository names, because the server does not know the agent's
-// addresses. The upload ID is replaced with upload.
+// relayedURL returns the URL to send to the server, with the upload ID replaced by upload. Repository names are fully
+// qualified, because the server cannot resolve names that depend on the agent's address.
 func (h *Handler) relayedURL(r *http.Request, p push, upload string) *url.URL {
 	query := r.URL.Query()
 	query.Del("ns")
 	if p.from != "" {
-		query.Set("from", "-") // no such repository, so the client has to upload the blob
+		query.Set("from", "-") // an invalid source makes the server fall back to a normal upload
 		if from, err := p.names.Repository(p.from, p.Query.NS); err == nil {
 			query.Set("from", from.String())
 		}

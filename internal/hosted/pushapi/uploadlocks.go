@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// uploadLocks ensures that only one request at a time writes to an upload. A new request takes the upload over from
-// one that still waits for its client: the client has probably lost that connection and is resuming.
+// uploadLocks ensures that only one request at a time writes to an upload. A new request preempts a request that is
+// still waiting for data, because the client has probably lost its connection and is resuming the upload.
 type uploadLocks struct {
 	mu    sync.Mutex
 	locks map[uploadKey]*uploadLock
@@ -26,11 +26,11 @@ type uploadLock struct {
 	opened   chan struct{} // closed when upload is set
 	released chan struct{} // closed when the lock is released
 
-	upload hosted.Upload // nil while it is not open; guarded by uploadLocks.mu
+	upload hosted.Upload // nil unless the upload is open; guarded by uploadLocks.mu
 }
 
-// lock acquires the lock of an upload for the request with body b. If another request holds the
-// lock, lock interrupts it and waits for the release. The caller must call unlock.
+// lock locks an upload on behalf of the request with body b. If another request holds the lock, lock interrupts that
+// request and waits for it to unlock. The caller must call unlock.
 func (t *uploadLocks) lock(ctx context.Context, key uploadKey, b *requestBody) (*uploadLock, error) {
 	mine := &uploadLock{body: b, opened: make(chan struct{}), released: make(chan struct{})}
 	for {
@@ -54,8 +54,8 @@ func (t *uploadLocks) lock(ctx context.Context, key uploadKey, b *requestBody) (
 	}
 }
 
-// setUpload stores the open upload u in its lock, so that offset can read its size. The caller must call closed before
-// it closes u.
+// setUpload attaches u to the lock so that offset can report its progress. The caller must call the returned function
+// before closing u.
 func (t *uploadLocks) setUpload(mine *uploadLock, u hosted.Upload) (closed func()) {
 	t.mu.Lock()
 	mine.upload = u
@@ -68,9 +68,11 @@ func (t *uploadLocks) setUpload(mine *uploadLock, u hosted.Upload) (closed func(
 	}
 }
 
-// offset returns the current size of an upload that another request is writing to. It returns false if there is no
-// writer, or if the writer is idle, in which case the same client has probably reconnected. It may block until the
-// writer has opened the upload or ctx is done.
+// offset returns the current size of an upload that another request is writing to. It may block until that request has
+// opened the upload or ctx is done.
+//
+// It returns false if there is no active writer. An idle writer is ignored, because its client has probably
+// reconnected.
 func (t *uploadLocks) offset(ctx context.Context, key uploadKey) (int64, bool) {
 	t.mu.Lock()
 	held := t.locks[key]
@@ -91,7 +93,6 @@ func (t *uploadLocks) offset(ctx context.Context, key uploadKey) (int64, bool) {
 	return 0, false
 }
 
-// unlock releases the lock of an upload and wakes the requests that wait for it.
 func (t *uploadLocks) unlock(key uploadKey, mine *uploadLock) {
 	t.mu.Lock()
 	delete(t.locks, key)

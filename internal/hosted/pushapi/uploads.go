@@ -43,15 +43,15 @@ func (h *Handler) startUpload(w http.ResponseWriter, r *http.Request, p push) er
 	if err == nil {
 		err = h.commit(r, u, p)
 	}
-	if err != nil { // the client has no id with which to resume
+	if err != nil { // the client has no upload ID, so it cannot resume
 		return errors.Join(err, u.Cancel())
 	}
 	return h.blobCreated(w, p.Request, p.digest)
 }
 
-// mount adds the blob p.mount of another hosted repository to the repository of p, and reports whether it did. It
-// reports false without an error when the client must upload the blob: the other repository is unknown, does not have
-// the blob, or may not be read by the client.
+// mount attempts a cross-repository mount of the blob p.mount and reports whether it succeeded. It returns false, nil
+// if the client must upload the blob instead. This happens if the source repository is unknown, lacks the blob, or is
+// not readable by the client.
 func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	var from oci.Repository
 	if p.from != "" {
@@ -78,9 +78,8 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	return mounted, nil
 }
 
-// mayMount reports whether the client may read repository from, and therefore may mount its blobs. If from is zero, the
-// client must be allowed to read all hosted repositories. Missing permission, or a repository that is not hosted,
-// yields false and no error.
+// mayMount reports whether the client may mount blobs from the given repository. This requires read access to from or,
+// if from is zero, to all hosted repositories. It returns false, nil if access is denied or from is not hosted.
 func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -97,13 +96,13 @@ func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	return err == nil, err
 }
 
-// commit turns an upload into the blob p.digest and replicates it, within commitTimeout. It returns an
-// *oci.MismatchError if the digest does not match.
+// commit stores and replicates u as the blob p.digest, subject to commitTimeout. It returns an *oci.MismatchError if
+// the data does not match the digest.
 func (h *Handler) commit(r *http.Request, u hosted.Upload, p push) error {
 	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
-	// Permissions may have changed during the upload. A token only needs to be valid at the start of the request;
-	// otherwise a large blob could never be pushed.
+	// Recheck permissions, which may have changed during the upload. Token expiry is checked against the start of the
+	// request, because a large upload can outlast its token.
 	if err := h.confirm(ctx, p.Repo.Path, auth.Write, auth.CallerOf(ctx).Arrived); err != nil {
 		return err
 	}
@@ -150,7 +149,8 @@ func (h *Handler) appendUpload(w http.ResponseWriter, r *http.Request, p push) e
 }
 
 // finishUpload handles an upload's final PUT by appending the body, if any, and committing the blob. A digest mismatch
-// deletes the upload, because the corrupt data cannot be located. After other errors, the upload can be resumed.
+// deletes the upload, because there is no way to tell which bytes are wrong. After other errors, the upload can be
+// resumed.
 func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) error {
 	if p.digest.IsZero() {
 		return wire.BadRequest(wire.CodeDigestInvalid, "the digest is missing", "digest")

@@ -30,8 +30,8 @@ import (
 // partBytes is the maximum number of body bytes per message.
 const partBytes = 256 << 10
 
-// maxRetryBodyBytes is the largest body that is buffered for a retry on another server. Nearly all manifests are
-// smaller.
+// maxRetryBodyBytes is the largest request body that is buffered so that it can be resent to another server. Nearly all
+// manifests fit within this limit.
 const maxRetryBodyBytes = 64 << 10
 
 var (
@@ -50,10 +50,10 @@ type Network interface {
 
 // Parts are the dependencies of a Client. All are required.
 type Parts struct {
-	// Zone is this node's zone, whose servers are preferred.
+	// Zone is this node's zone. Servers in the same zone are preferred.
 	Zone string
-	// Members returns the live members. Their roles are only hints; the connection itself ensures that no request is
-	// sent to an agent.
+	// Members returns the live members. Their roles are used only to choose a server. The connection itself enforces
+	// that requests are never sent to an agent.
 	Members func() []member.Member
 	// Conn returns a connection to the peer address of a node. Both ends must use the bulk codec.
 	Conn    func(address string) (grpc.ClientConnInterface, error)
@@ -64,8 +64,8 @@ type Parts struct {
 type Client struct {
 	parts   Parts
 	buffers bulk.Pool
-	last    atomic.Value // a string: the ID of the server that responded last
-	full    atomic.Value // a string: the ID of the server that last had no space
+	last    atomic.Value // string: ID of the last server that responded
+	full    atomic.Value // string: ID of the last server that was out of space
 }
 
 // NewClient returns a Client. It starts no goroutines.
@@ -110,7 +110,7 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 			r.Body = io.NopCloser(bytes.NewReader(body))
 		}
 		response, err = c.passTo(r, m)
-		isFull := err == nil && response.Status == http.StatusInsufficientStorage // the request had no effect
+		isFull := err == nil && response.Status == http.StatusInsufficientStorage // no effect, so safe to retry
 		if err == nil && !isFull && response.Status != http.StatusServiceUnavailable {
 			c.last.Store(m.ID)
 			break
@@ -127,8 +127,8 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	return response, err
 }
 
-// candidates returns the live servers in the order in which to try them, or, if only is set, just the server with the
-// given ID.
+// candidates returns the live servers in order of preference. If only is not empty, the result is limited to the server
+// with that ID.
 func (c *Client) candidates(only string) []member.Member {
 	var servers []member.Member
 	for _, m := range c.parts.Members() {
@@ -160,7 +160,6 @@ func (c *Client) candidates(only string) []member.Member {
 // A bodyError distinguishes a failure to read the client's body from a server failure.
 type bodyError struct{ error }
 
-// passTo sends r to one server.
 func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 	var reply *relaypb.PassReply
 	err := c.parts.Network.Watch(r.Context(), to, func(ctx context.Context) (err error) {
@@ -189,7 +188,7 @@ func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // tells the server that a body is incomplete
+	defer cancel() // aborts the stream if the body was not sent in full
 	stream, err := relaypb.NewRelayClient(peerid.Bind(conn, to.ID)).Pass(ctx)
 	if err != nil {
 		return nil, err
@@ -201,13 +200,14 @@ func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member
 	if err == nil && r.ContentLength != 0 {
 		err = c.sendBody(stream, r.Body)
 	}
-	if err != nil && !errors.Is(err, io.EOF) { // io.EOF: the server has responded early
+	if err != nil && !errors.Is(err, io.EOF) { // io.EOF means that the server responded early
 		return nil, err
 	}
 	return stream.CloseAndRecv()
 }
 
-// sendBody sends the bytes of body as soon as they arrive, because the server measures the client's speed.
+// sendBody streams body to the server. It does not buffer, because the server enforces a minimum upload rate on the
+// client.
 func (c *Client) sendBody(stream grpc.ClientStream, body io.Reader) error {
 	for {
 		buf := c.buffers.Get(partBytes)

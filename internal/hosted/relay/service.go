@@ -19,8 +19,9 @@ import (
 	relaypb "github.com/pullonce/pullonce/proto/relay"
 )
 
-// Register lets agents call handler over a gRPC server, which must use the bulk codec. Because an agent can send any
-// request and responses are buffered in memory, handler must reject requests that are not part of a push.
+// Register registers a service on s that passes relayed requests to handler. s must use the bulk codec. handler must
+// reject requests that are not part of a push, because an agent can send any request and responses are buffered in
+// memory.
 func Register(s grpc.ServiceRegistrar, handler http.Handler) {
 	relaypb.RegisterRelayServer(s, &service{handler: handler})
 }
@@ -52,7 +53,7 @@ func (s *service) Pass(stream grpc.ClientStreamingServer[relaypb.PassRequest, re
 	}
 	w := &responseWriter{header: make(http.Header), status: http.StatusOK, request: b}
 	s.handler.ServeHTTP(w, r.WithContext(stream.Context()))
-	w.header.Del("Connection") // it applies to the connection between agent and client
+	w.header.Del("Connection") // hop-by-hop header; do not forward it to the client
 	return stream.SendAndClose(&relaypb.PassReply{
 		Status: int32(w.status), Headers: encodeHeader(w.header), Body: w.body.Bytes(),
 	})
@@ -65,8 +66,8 @@ type body struct {
 	isComplete atomic.Bool
 }
 
-// newBody returns a body that a goroutine fills from stream. To ensure that the goroutine exits, the stream's handler
-// must close the body before returning.
+// newBody starts a goroutine that copies stream into the returned body. The RPC handler must close the body before
+// returning, or the goroutine may leak.
 func newBody(stream grpc.ServerStream) *body {
 	reader, writer := net.Pipe()
 	b := &body{Conn: reader}
@@ -77,7 +78,7 @@ func newBody(stream grpc.ServerStream) *body {
 	return b
 }
 
-// copyParts writes the data of each message of the stream to w until the stream ends.
+// copyParts copies the payload of each message in stream to w until the stream ends.
 func copyParts(w io.Writer, stream grpc.ServerStream) error {
 	for {
 		m := &bulk.Message{Head: &relaypb.PassRequest{}}
@@ -97,8 +98,8 @@ func copyParts(w io.Writer, stream grpc.ServerStream) error {
 	}
 }
 
-// Read returns io.ErrUnexpectedEOF when the stream has broken, so that a truncated body is never taken for a complete
-// one.
+// Read implements io.Reader. It returns io.ErrUnexpectedEOF if the stream fails, so that a truncated body is never
+// mistaken for a complete one.
 func (b *body) Read(p []byte) (int, error) {
 	n, err := b.Conn.Read(p)
 	if err == io.EOF && !b.isComplete.Load() {

@@ -13,16 +13,16 @@ import (
 )
 
 const (
-	// maxAssumed limits the digests in a dry-run request so that they fit in one message. Above this limit, a dry run
-	// undercounts blobs.
+	// maxAssumed is the maximum number of unlinked digests in a dry-run request, chosen to fit in one message.
+	// Additional digests are dropped, so the dry run may report too few blobs.
 	maxAssumed = 20_000
-	// collectTimeout limits a collection on another server, so that an unresponsive server cannot block all
-	// collections.
+	// collectTimeout is the timeout for garbage collection on a remote server. It prevents an unresponsive server from
+	// blocking all later runs.
 	collectTimeout = 30 * time.Minute
 )
 
-// ErrCatalogReplaced aborts a collection that began under an earlier catalog, because an operator may want the blobs
-// that the new one lacks.
+// ErrCatalogReplaced means that garbage collection was aborted because the catalog was replaced during the run. An
+// operator may still need the blobs that the new catalog does not reference.
 var ErrCatalogReplaced = errors.New("the catalog was replaced during garbage collection")
 
 // Collected reports what a collection removed on one server, or would remove in a dry run.
@@ -35,8 +35,8 @@ type Collected struct {
 	Err   error // why the collection ended early, or nil
 }
 
-// Collect deletes hosted blobs that have no repository link from all servers that gossip considers alive. The result is
-// sorted by node ID.
+// Collect asks every live server to delete the hosted blobs that have no repository link. It returns one result per
+// server, sorted by node ID.
 //
 // Blobs pushed within Config.Grace are retained, as are all blobs on a server that started within Config.Grace. Blobs
 // that were only read in that period are demoted to cached blobs. If dryRun is true, nothing is changed, and the
@@ -55,7 +55,7 @@ func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 	return all
 }
 
-// collectOn runs a collection on server s, which may be this one.
+// collectOn runs garbage collection on s, which may be the local server.
 func (r *Replicator) collectOn(ctx context.Context, s *server, dryRun bool, unlinked []oci.Digest) Collected {
 	if s.isSelf {
 		return r.collect(ctx, dryRun, unlinked)
@@ -115,7 +115,7 @@ type collection struct {
 // removeUnlinked deletes each blob in digests that has no repository link and was not recently used, and updates
 // c.result.
 func (c *collection) removeUnlinked(ctx context.Context, digests []oci.Digest) error {
-	unusedSince := time.Now().Add(-c.r.cfg.Grace) // before the query: a push may add a repository link right after it
+	unusedSince := time.Now().Add(-c.r.cfg.Grace) // computed first, as a push may link a blob after the query
 	hasRepoLink, err := c.r.catalog.HaveRepoLinks(ctx, digests)
 	if err != nil {
 		return err

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// A Config sets how many replicas are kept and how they are repaired. Default fills in all fields.
+// A Config determines how many replicas are kept and how they are repaired. Use Default to initialize it.
 type Config struct {
 	// Node is the ID of this node.
 	Node string
@@ -21,8 +21,8 @@ type Config struct {
 	// RepairDelay is how long blobs remain assigned to an unavailable server, so that a restart does not cause
 	// rebalancing. Default 10 min.
 	RepairDelay time.Duration
-	// RepairRate limits the bytes per second at which this server fetches missing replicas; 0 means no limit. Default
-	// 64 MiB.
+	// RepairRate limits how fast this server fetches missing replicas, in bytes per second; 0 means no limit. Default
+	// 64 MiB/s.
 	RepairRate int64
 	// Grace is how long an unlinked blob is kept after its last use. It must exceed the duration of a push, from the
 	// first blob to the manifest. Default 1 h.

@@ -4,9 +4,10 @@
 // Rendezvous hashing assigns each blob to a subset of the catalog's servers. Replicate sends a blob to these servers
 // and waits until enough of them have it on disk. Servers verify the digest of every blob they receive.
 //
-// Each server repairs only its own replicas. It compares the blobs listed in the catalog with every server's inventory
-// to decide which blobs to fetch and which to demote to cached blobs. Gossip supplies addresses, zones and drain states
-// but is slow to detect crashes, so a server counts as alive only if it responds.
+// Each server repairs only its own replicas. It periodically fetches every server's inventory (its list of hosted
+// blobs) and compares the inventories with the catalog. It then fetches missing replicas and demotes surplus replicas
+// to cached blobs. Gossip supplies addresses, zones and drain states. Because gossip is slow to detect crashes, a
+// server is considered live only if it responds to these requests.
 //
 // Replicator.Collect removes blobs that have no repository link. A Replicator is safe for concurrent use.
 package replicas

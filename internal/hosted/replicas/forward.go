@@ -36,7 +36,7 @@ func (r *Replicator) Forward(ctx context.Context, upload string) {
 	})
 }
 
-// forwardTo streams a growing upload to a server, and returns when that server has stored it.
+// forwardTo streams an in-progress upload to a server and waits until the server has stored it.
 func (r *Replicator) forwardTo(ctx context.Context, to *server, upload string) error {
 	f, err := r.local.store.FollowUpload(upload)
 	if err != nil {
@@ -70,7 +70,8 @@ type forwardedUpload struct {
 	done   map[string]chan struct{} // by server ID; closed when the transfer succeeds or fails
 }
 
-// start calls send for each server in the background, unless too many uploads are forwarded already.
+// start calls send in a new goroutine for each server. It does nothing if maxForwarded uploads are already being
+// forwarded.
 func (u *forwardedUploads) start(
 	ctx context.Context, id string, servers []*server, send func(context.Context, *server),
 ) {
@@ -100,7 +101,7 @@ func (u *forwardedUploads) start(
 	})
 }
 
-// wait blocks until any transfer of the upload to server has finished or ctx is done.
+// wait blocks until upload id is no longer being forwarded to server, or until ctx is done.
 func (u *forwardedUploads) wait(ctx context.Context, id, server string) {
 	u.mu.Lock()
 	upload := u.byID[id]

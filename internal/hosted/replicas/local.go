@@ -13,16 +13,16 @@ import (
 	"github.com/pullonce/pullonce/internal/support/iolock"
 )
 
-// localBlobs manages the hosted blobs on this server's disk and tracks when each was last used: pushed, received or
-// confirmed. Using and removing a blob take the same lock, so a blob that was confirmed to another server is not
-// removed concurrently.
+// localBlobs manages the hosted blobs on this server's disk and tracks when each was last used. A blob is used when it
+// is pushed or received, or when this server confirms to a peer that it has a replica. Uses and removals take the same
+// lock, so a removal cannot race with a confirmation.
 type localBlobs struct {
 	store   *blobstore.Store
 	grace   time.Duration
 	changed func(oci.Digest)
-	started time.Time // earlier uses are not known
+	started time.Time // uses before this time were not recorded
 
-	firstVersion uint64 // random, so that the inventories of two processes differ
+	firstVersion uint64 // random, so that inventory versions are not reused after a restart
 	cached       atomic.Pointer[inventory]
 	stripes      [64]stripe
 }
@@ -47,7 +47,7 @@ func newLocalBlobs(store *blobstore.Store, grace time.Duration, changed func(oci
 	return l
 }
 
-// inventory lists the hosted blobs. The result is cached until they change.
+// inventory returns this server's inventory. The result is cached until a hosted blob is added or removed.
 func (l *localBlobs) inventory() inventory {
 	version := l.firstVersion + l.store.HostedChanges() // read first, so a concurrent change invalidates the cache
 	if cached := l.cached.Load(); cached != nil && cached.version == version {
@@ -70,8 +70,8 @@ func (l *localBlobs) lock(d oci.Digest) *stripe {
 	return s
 }
 
-// use records a use of d. The record is kept for twice the grace period, because a slow collection still needs it after
-// that period.
+// use records that d was just used. Entries are kept for at least twice the grace period, because a slow garbage
+// collection may need them after the grace period has expired.
 func (s *stripe) use(d oci.Digest, grace time.Duration) {
 	s.lastUse[d] = time.Now()
 	if len(s.lastUse) > max(minPrune, s.pruneAt) {
@@ -82,7 +82,8 @@ func (s *stripe) use(d oci.Digest, grace time.Duration) {
 	}
 }
 
-// markUsed records a use of d, which need not be stored yet. It waits for any removal of d in progress.
+// markUsed records that d was just used. The blob does not have to be stored yet. If d is being removed, markUsed waits
+// for the removal to finish.
 func (l *localBlobs) markUsed(d oci.Digest) {
 	s := l.lock(d)
 	defer s.mu.Unlock()
@@ -121,8 +122,9 @@ func (l *localBlobs) release(d oci.Digest, t time.Time) error {
 	return l.store.SetHosted(d, false)
 }
 
-// remove deletes the hosted blob d and reports whether it did or, with dryRun, would. It keeps a blob that may have
-// been used after t, and demotes a blob that was only read after t to a cached one.
+// remove deletes the hosted blob d and reports whether it did. It keeps the blob if it may have been used after t. If
+// the blob was only read after t, remove demotes it to a cached blob. If dryRun is true, remove only reports whether it
+// would delete the blob.
 func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error) {
 	s := l.lock(d)
 	defer s.mu.Unlock()

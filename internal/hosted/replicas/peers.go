@@ -34,15 +34,15 @@ const (
 
 var errStalled = errors.New("the server is not responding")
 
-// peers calls other servers.
+// peers is the RPC client for other servers.
 type peers struct {
 	conn      func(address string) (grpc.ClientConnInterface, error)
 	reachable func(context.Context, member.Member) bool
-	sending   chan struct{} // a semaphore, see maxSending
+	sending   chan struct{} // semaphore of size maxSending
 	buffers   bulk.Pool
 }
 
-// A call is one RPC whose steps have their own timeouts.
+// A call is an RPC in progress. Each step of the call can have a separate timeout.
 type call struct {
 	replicaspb.ReplicasClient
 	cancel context.CancelCauseFunc
@@ -72,8 +72,8 @@ func (p *peers) do(ctx context.Context, to member.Member, rpc func(context.Conte
 	return nil
 }
 
-// retryAfterRestart calls f, and retries once if the server has just restarted, because gRPC backs off for a while
-// after a refused connection.
+// retryAfterRestart calls f, and retries once if f fails with Unavailable but the server turns out to be reachable.
+// This happens just after a server restarts, while gRPC is still backing off from a refused connection.
 func (p *peers) retryAfterRestart(ctx context.Context, to member.Member, f func() error) error {
 	err := f()
 	if status.Code(err) == codes.Unavailable && p.reachable(ctx, to) {
@@ -82,7 +82,8 @@ func (p *peers) retryAfterRestart(ctx context.Context, to member.Member, f func(
 	return err
 }
 
-// list returns the inventory of a server. If it has not changed, nothing is transferred and list returns known.
+// list fetches a server's inventory. If known is still current, list returns it without transferring the inventory
+// again.
 func (p *peers) list(ctx context.Context, from member.Member, known inventory) (inventory, error) {
 	var latest inventory
 	err := p.do(ctx, from, func(ctx context.Context, c call) error {
@@ -109,7 +110,8 @@ func (p *peers) list(ctx context.Context, from member.Member, known inventory) (
 	return latest, err
 }
 
-// keep asks a server to mark up to maxDigests blobs as hosted and recently used, and reports which of them it has.
+// keep asks a server to mark blobs as hosted and recently used, and reports which of the blobs the server has. It
+// accepts at most maxDigests digests.
 func (p *peers) keep(ctx context.Context, on member.Member, digests []oci.Digest) ([]bool, error) {
 	var reply *replicaspb.KeepReply
 	err := p.do(ctx, on, func(ctx context.Context, c call) error {
@@ -140,7 +142,7 @@ func (p *peers) keepOne(ctx context.Context, on member.Member, d oci.Digest) err
 func (p *peers) send(ctx context.Context, to member.Member, d oci.Digest, local *localBlobs) error {
 	return p.retryAfterRestart(ctx, to, func() error {
 		return local.read(d, func(head *replicaspb.Part_Head, from source) error {
-			if head.GetSize() > partBytes { // manifests do not wait for layers
+			if head.GetSize() > partBytes { // small blobs, such as manifests, skip the queue
 				select {
 				case p.sending <- struct{}{}:
 					defer func() { <-p.sending }()
@@ -166,7 +168,7 @@ func (p *peers) store(ctx context.Context, to member.Member, head *replicaspb.Pa
 		}
 		send := func(m any) error { return c.within(stallTimeout, func() error { return stream.SendMsg(m) }) }
 		err = sendParts(ctx, send, &p.buffers, head, from)
-		if err != nil && err != io.EOF { // only gRPC's own io.EOF means that the server has responded early
+		if err != nil && err != io.EOF { // an unwrapped io.EOF from gRPC means the server responded early
 			return err
 		}
 		return c.within(commitTimeout, func() error {
@@ -176,7 +178,7 @@ func (p *peers) store(ctx context.Context, to member.Member, head *replicaspb.Pa
 	})
 }
 
-// fetch copies blob d from a server to local, no faster than pace, and returns its size in bytes.
+// fetch copies blob d from a server to local and returns its size in bytes. limiter throttles the transfer.
 func (p *peers) fetch(
 	ctx context.Context, from member.Member, d oci.Digest, local *localBlobs, limiter *rate.Limiter,
 ) (int64, error) {

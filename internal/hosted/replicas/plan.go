@@ -14,22 +14,23 @@ import (
 )
 
 const (
-	// serversPerCheck is the server count above which the check interval grows beyond Config.CheckInterval.
+	// serversPerCheck scales the check interval with the size of the farm. The interval grows by Config.CheckInterval
+	// for each additional group of this many servers.
 	serversPerCheck = 5
-	// planDelayFactor is the ratio of the pause between plans to the time that planning took. It bounds CPU use with
-	// many blobs.
+	// planDelayFactor limits the CPU time spent on planning when there are many blobs. The pause between plans is at
+	// least the last plan's computation time multiplied by this factor, up to maxPlanDelay.
 	planDelayFactor = 50
 	// maxPlanDelay caps the pause between plans, because a stalled host inflates the measured planning time.
 	maxPlanDelay = time.Minute
-	// lostAfter is how long a missing server can delay Ready, when no other server has one of the blobs.
+	// lostAfter is how long Ready waits for an unresponsive server that may hold the only replica of a blob.
 	lostAfter = 30 * time.Second
 )
 
 // A plan lists the work for this server and counts the farm's blobs that are at risk. It is immutable.
 type plan struct {
-	fingerprint string // fingerprint of all inputs of the plan
+	fingerprint string // identifies the inputs used to compute the plan
 	fetch       []task // blobs to fetch, ordered by fewest replicas first
-	release     []task // demote to a cached blob once all of the task's servers have confirmed their replicas
+	release     []task // blobs to demote once their assigned servers confirm their replicas
 	// notReady, if not nil, is the reason this server will not be ready even after fetching all planned blobs.
 	notReady error
 
@@ -37,7 +38,8 @@ type plan struct {
 	lost                             map[oci.Digest]bool
 }
 
-// A task is a blob, and the other servers that are needed to fetch or release it.
+// A task is a blob to fetch or release. For a fetch, servers lists the possible sources. For a release, it lists the
+// servers that must confirm their replicas first.
 type task struct {
 	digest  oci.Digest
 	servers []*server
@@ -64,8 +66,8 @@ type planner struct {
 	wanted  int       // target number of replicas per blob
 }
 
-// newPlanner returns a planner for the catalog's servers. expected lists unavailable servers that the catalog has
-// dropped but that keep their blob assignments.
+// newPlanner returns a planner for the given servers. expected lists unavailable servers that were removed from the
+// catalog but may return; they keep their blob assignments.
 func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner {
 	p := &planner{cfg: cfg, isReady: isReady, all: servers, usable: filter(servers, (*server).isUsable)}
 	staying := filter(servers, func(s *server) bool { return !s.isLeaving() })
@@ -80,7 +82,6 @@ func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner 
 	return p
 }
 
-// fingerprint returns a fingerprint of the planner's inputs at the given catalog index.
 func (p *planner) fingerprint(index uint64) string {
 	text := fmt.Appendln(nil, index, p.isReady, len(p.placed), p.mayReturn())
 	for _, s := range p.all {
@@ -89,14 +90,13 @@ func (p *planner) fingerprint(index uint64) string {
 	return string(text)
 }
 
-// mayReturn reports whether any server became unavailable less than lostAfter ago, in which case it may just be slow.
+// mayReturn reports whether any server has been unavailable for less than lostAfter. Such a server may just be slow.
 func (p *planner) mayReturn() bool {
 	return slices.ContainsFunc(p.all, func(s *server) bool {
 		return !s.isLive() && time.Since(s.missingSince) < lostAfter
 	})
 }
 
-// plan returns the plan for the blobs of content.
 func (p *planner) plan(content Content) *plan {
 	out := &plan{fingerprint: p.fingerprint(content.Index()), lost: make(map[oci.Digest]bool)}
 	if p.self == nil {
@@ -113,7 +113,7 @@ func (p *planner) plan(content Content) *plan {
 	return out
 }
 
-// planBlob adds blob d to the tasks and counts of out.
+// planBlob adds any task needed for blob d to out and updates the counters.
 func (p *planner) planBlob(out *plan, d oci.Digest) {
 	blob := keyOf(d)
 	hasBlob := func(s *server) bool { return s.has(blob) }
@@ -129,7 +129,7 @@ func (p *planner) planBlob(out *plan, d oci.Digest) {
 	if replicas <= 1 && p.wanted > 1 {
 		out.lastCopy++
 	}
-	if p.self.isLeaving() { // HandOver does the work
+	if p.self.isLeaving() { // HandOver moves a draining server's blobs
 		return
 	}
 
@@ -150,8 +150,8 @@ func (p *planner) planBlob(out *plan, d oci.Digest) {
 	}
 }
 
-// needsTemporaryReplica reports whether this server must fetch a blob assigned to other servers, given its live replica
-// count.
+// needsTemporaryReplica reports whether this server must fetch a blob even though it is assigned to other servers.
+// replicas is the blob's current number of live replicas.
 func (p *planner) needsTemporaryReplica(blob key, replicas int) bool {
 	if replicas >= p.cfg.Copies {
 		return false
@@ -163,13 +163,13 @@ func (p *planner) needsTemporaryReplica(blob key, replicas int) bool {
 	return isAtRisk && slices.Contains(place(blob, p.usable, p.cfg.Copies), p.self)
 }
 
-// makePlans surveys the servers periodically until ctx is done, and makes a new plan when anything has changed.
+// makePlans polls the servers periodically and updates the plan when anything has changed. It runs until ctx is done.
 func (r *Replicator) makePlans(ctx context.Context) error {
 	var start catalogStart
 	for {
 		start.update(ctx, r.catalog)
-		// Read the content first: a push stores a blob before it adds the repository link, so the inventories cannot
-		// lag behind.
+		// Read the catalog before the inventories. A push stores a blob before it adds the repository link, so this
+		// order prevents a new blob from appearing to be missing.
 		content := r.catalog.Local()
 		servers := r.serversFor(ctx, content)
 		began := time.Now()
@@ -188,13 +188,13 @@ func (r *Replicator) makePlans(ctx context.Context) error {
 	}
 }
 
-// A catalogStart is the log index that this server's replica of a catalog must reach before the server can be ready.
+// A catalogStart holds the log index that the local catalog replica must reach before this server is ready.
 type catalogStart struct {
 	catalog string // catalog ID, or "" until the index is known
 	index   uint64
 }
 
-// update fetches the index from the leader, once for each catalog.
+// update fetches the leader's latest log index if the catalog ID has changed since the last successful call.
 func (s *catalogStart) update(ctx context.Context, c Catalog) {
 	id := c.ID()
 	if id == s.catalog {
@@ -206,7 +206,7 @@ func (s *catalogStart) update(ctx context.Context, c Catalog) {
 	}
 }
 
-// serversFor returns the servers with their inventories. While nothing is hosted, it makes no calls.
+// serversFor returns the servers and their inventories. It skips polling the servers if content has no blobs.
 func (r *Replicator) serversFor(ctx context.Context, content Content) []*server {
 	for range content.Digests() {
 		return r.roster.poll(ctx)
@@ -215,8 +215,8 @@ func (r *Replicator) serversFor(ctx context.Context, content Content) []*server 
 	return r.roster.servers()
 }
 
-// updatePlan recomputes the plan if its inputs have changed. It wakes executePlans whenever the plan has work, which
-// also retries failed tasks.
+// updatePlan recomputes the plan if its inputs have changed. It wakes executePlans whenever the plan has work, even if
+// the plan is unchanged, so that failed tasks are retried.
 func (r *Replicator) updatePlan(planner *planner, content Content, isCurrent bool) {
 	p := r.plan.Load()
 	if p.fingerprint != planner.fingerprint(content.Index()) || !r.ready.Load() {

@@ -26,9 +26,10 @@ const (
 	maxRepairBackoff = time.Minute
 )
 
-// Ready returns nil once this server has every replica that it needs and that a live server can supply. The next server
-// may then be replaced. Until then, the error describes what the server is waiting for. Once ready, a server remains
-// ready.
+// Ready returns nil once this server has fetched all the replicas it needs, except those that no live server can
+// supply. Until then, the error describes what this server is waiting for. Once ready, a server remains ready.
+//
+// When servers are replaced one at a time, each new server must be ready before the next server is replaced.
 func (r *Replicator) Ready() error {
 	if r.ready.Load() {
 		return nil
@@ -85,7 +86,7 @@ func (r *Replicator) executePlans(ctx context.Context) {
 	}
 }
 
-// fetchAll fetches the blobs of p. It returns how many of them this server has now, and the first error.
+// fetchAll fetches the blobs in p.fetch. It returns the number of successful fetches and the first error.
 func (r *Replicator) fetchAll(ctx context.Context, p *plan) (int, error) {
 	began := time.Now()
 	var fetched atomic.Int64
@@ -108,7 +109,8 @@ func (r *Replicator) fetchAll(ctx context.Context, p *plan) (int, error) {
 	return int(fetched.Load()), err
 }
 
-// fetch gets a blob from any of the task's servers, unless this server has it in its cache.
+// fetch downloads a blob from one of t.servers. If the blob is already cached locally, fetch marks it as hosted
+// instead.
 func (r *Replicator) fetch(ctx context.Context, t task) error {
 	err := r.local.keep(t.digest)
 	if err == nil {
@@ -126,8 +128,8 @@ func (r *Replicator) fetch(ctx context.Context, t task) error {
 	return err
 }
 
-// releaseAll turns the surplus replicas of p into cached blobs. It does nothing while this server's blobs belong to an
-// earlier catalog, because other servers may then delete their replicas as garbage.
+// releaseAll demotes the surplus replicas in p.release to cached blobs. It does nothing while this server's blobs
+// belong to an earlier catalog, because the other servers might garbage collect their replicas.
 func (r *Replicator) releaseAll(ctx context.Context, p *plan) error {
 	if r.catalog.CheckOwner() != nil {
 		return nil
@@ -140,10 +142,10 @@ func (r *Replicator) releaseAll(ctx context.Context, p *plan) error {
 	return nil
 }
 
-// release demotes hosted blobs to cached blobs after their assigned servers have confirmed their replicas.
+// release demotes hosted blobs to cached blobs once the assigned servers have confirmed their replicas.
 //
-// Two servers that disagree about placement may each rely on the other's replica. They cannot both release the blob,
-// because a confirmation counts as a use and a blob used during the call is retained.
+// Two servers that disagree about placement may each rely on the other's replica. To keep them from both releasing the
+// blob, confirming a replica marks it as used, and release skips any blob that was used during the call.
 func (r *Replicator) release(ctx context.Context, tasks []task) error {
 	began := time.Now()
 	byServer := make(map[*server][]oci.Digest)
@@ -175,10 +177,11 @@ func (r *Replicator) release(ctx context.Context, tasks []task) error {
 	return nil
 }
 
-// HandOver copies this server's hosted blobs, without rate limiting, to the servers that will be responsible for them
-// after it leaves. It returns nil once each blob has Config.MinCopies replicas on other live servers that are not
-// draining. It does not wait for unavailable servers. A failed call can be retried, and skips blobs already
-// transferred.
+// HandOver copies this server's hosted blobs to the servers that will be responsible for them after it leaves. It
+// succeeds once each blob has Config.MinCopies replicas on other live servers that are not draining.
+//
+// HandOver is not rate limited and does not wait for unavailable servers. If it fails, it can be called again and will
+// skip the blobs already transferred.
 func (r *Replicator) HandOver(ctx context.Context) error {
 	needed := r.neededBlobs()
 	if len(needed) == 0 {
@@ -215,11 +218,11 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 	return nil
 }
 
-// neededBlobs returns the hosted blobs on this server, except those that a collection would remove.
+// neededBlobs returns the hosted blobs on this server that are not eligible for garbage collection.
 func (r *Replicator) neededBlobs() []oci.Digest {
 	content, since := r.catalog.Local(), time.Now().Add(-r.cfg.Grace)
 	isForeign := r.catalog.CheckOwner() != nil
-	isUnknown := content.Index() <= 1 // this server's replica of the catalog has failed, or is still empty
+	isUnknown := content.Index() <= 1 // the local catalog replica has failed or is still empty
 	var needed []oci.Digest
 	r.local.store.EachHosted(func(d oci.Digest, _ int64) bool {
 		if isForeign || isUnknown || content.Holds(d) || r.local.usedAfter(d, since) {

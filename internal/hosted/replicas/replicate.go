@@ -14,23 +14,24 @@ import (
 )
 
 const (
-	// checkFirstBytes is the minimum blob size for checking whether a server already has a blob before sending it. For
-	// smaller blobs, sending is cheaper than checking.
+	// checkFirstBytes is the minimum blob size for which deliver first asks the server whether it already has the blob.
+	// Smaller blobs are cheaper to send than to check.
 	checkFirstBytes = 256 << 10
-	// minStragglerGrace is the minimum time that a push with enough replicas waits for the remaining ones.
+	// minStragglerGrace is the minimum time that a push waits for slow servers after it has enough replicas.
 	minStragglerGrace = 3 * time.Second
 )
 
 // ErrTooFew means that too few servers have confirmed a replica.
 var ErrTooFew = errors.New("too few servers have a replica of the content")
 
-// MarkUsed records that blob d is being pushed to this server, so that no collection removes an older replica
-// meanwhile.
+// MarkUsed records that blob d is being pushed to this server. This protects any existing replica of d from garbage
+// collection during the push.
 func (r *Replicator) MarkUsed(d oci.Digest) { r.local.markUsed(d) }
 
-// Replicate copies blob d to its assigned servers, failing over to the next server on error. It returns ErrTooFew
-// unless the blob is on disk on Config.MinCopies servers, or on all servers in a smaller farm. The replicas are
-// protected from garbage collection for Config.Grace, which gives the caller time to add a repository link.
+// Replicate copies blob d to its assigned servers. If a server fails, Replicate tries the next one. It returns
+// ErrTooFew unless Config.MinCopies servers have the blob on disk; in a smaller farm, all servers must have it. The
+// replicas are protected from garbage collection for Config.Grace, which gives the caller time to add a repository
+// link.
 //
 // If this server does not have the blob, Replicate only confirms existing replicas. upload is the ID passed to Forward,
 // or "".
@@ -41,7 +42,8 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 	servers := r.roster.servers()
 	required := min(r.cfg.MinCopies, len(servers))
 	if !slices.ContainsFunc(servers, func(s *server) bool { return s.isSelf }) {
-		// This server is still joining, so its server list may date from when the farm was bootstrapped.
+		// This server is still joining, so its server list may be out of date. Require MinCopies replicas even if the
+		// list is shorter than that.
 		servers = append(servers, &server{Member: member.Member{ID: r.cfg.Node}, isSelf: true})
 		required = r.cfg.MinCopies
 	}
@@ -54,9 +56,11 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 	return nil
 }
 
-// replicateTo delivers blob d to the first Config.Copies candidates that accept it, and returns ErrTooFew if fewer than
-// required store it. Once the required number have stored it, the remaining servers get as much extra time as has
-// already elapsed, but at least minStragglerGrace. Slower servers fetch the blob later.
+// replicateTo delivers blob d to the first Config.Copies candidates that accept it. It returns ErrTooFew if fewer than
+// the required number of servers store the blob.
+//
+// Once enough servers have the blob, the others get a grace period to finish. It equals the time elapsed so far, or
+// minStragglerGrace if that is longer. Servers that miss the deadline fetch the blob later.
 func (r *Replicator) replicateTo(
 	ctx context.Context, d oci.Digest, upload string, candidates []*server, required int,
 ) error {
@@ -102,7 +106,8 @@ func (r *Replicator) replicateTo(
 	return nil
 }
 
-// isNeeded reports whether server s should get a blob, given how many others have it or are receiving it.
+// isNeeded reports whether a blob should be sent to s. others is the number of servers that already have the blob or
+// are receiving it.
 func (r *Replicator) isNeeded(s *server, others, required int) bool {
 	if s.takesPushes() {
 		return others < r.cfg.Copies
@@ -121,7 +126,7 @@ func (r *Replicator) deliver(ctx context.Context, to *server, d oci.Digest, uplo
 	}
 	r.uploads.wait(ctx, upload, to.ID)
 	err = oci.ErrNotFound
-	if info.Size >= checkFirstBytes && info.MediaType == "" { // a manifest is always sent, for its media type
+	if info.Size >= checkFirstBytes && info.MediaType == "" { // always send manifests, to update the media type
 		err = r.peers.keepOne(ctx, to.Member, d)
 	}
 	if errors.Is(err, oci.ErrNotFound) {

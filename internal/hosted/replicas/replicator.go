@@ -28,13 +28,13 @@ type Catalog interface {
 	Local() Content
 	// Index returns the log index of the latest write.
 	Index(ctx context.Context) (uint64, error)
-	// HaveRepoLinks reports for each of at most 1,000 blobs whether it currently has a repository link.
+	// HaveRepoLinks reports whether each blob currently has a repository link. It accepts at most 1,000 digests.
 	HaveRepoLinks(ctx context.Context, digests []oci.Digest) ([]bool, error)
 	// CheckOwner returns an error when the hosted blobs on this server belong to another catalog.
 	CheckOwner() error
 }
 
-// Content is the catalog at one log index.
+// Content is a snapshot of the catalog at a given log index.
 type Content interface {
 	Index() uint64
 	// Digests yields all blobs and manifests that have a repository link.
@@ -46,11 +46,12 @@ type Content interface {
 type Parts struct {
 	Store   *blobstore.Store
 	Catalog Catalog
-	// Member returns what gossip knows about a node, which may be this one.
+	// Member returns the gossip state of a node, including the local node.
 	Member func(id string) (member.Member, bool)
 	// Conn returns a connection to the peer address of a node. Both ends must use the bulk codec.
 	Conn func(address string) (grpc.ClientConnInterface, error)
-	// Reachable probes a node. It waits for the connection to a node that has just restarted.
+	// Reachable reports whether a node responds. If the node has just restarted, it waits for the connection to be
+	// re-established.
 	Reachable func(context.Context, member.Member) bool
 	// Changed is called after a hosted blob was stored or removed. It must not block.
 	Changed func(oci.Digest)
@@ -68,11 +69,11 @@ type Replicator struct {
 	limiter *rate.Limiter // limits repair bandwidth
 	log     *slog.Logger
 
-	collecting chan struct{}        // holds a value while a collection runs
-	plan       atomic.Pointer[plan] // the latest plan
-	planned    chan struct{}        // signals executePlans
+	collecting chan struct{} // semaphore: one garbage collection at a time
+	plan       atomic.Pointer[plan]
+	planned    chan struct{} // signals executePlans
 	ready      atomic.Bool
-	repairErr  atomic.Pointer[error] // the result of the last repairs
+	repairErr  atomic.Pointer[error] // result of the last repair attempt
 
 	repaired, repairedBytes, sent, sentBytes, failed atomic.Int64
 }
@@ -94,7 +95,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		self: cfg.Node, ids: parts.Catalog.Servers, member: parts.Member, local: r.local, peers: r.peers,
 		dropped: make(map[string]*server),
 	}
-	if parts.Store.Usage().Hosted == 0 { // a new server replaces the next server to leave
+	if parts.Store.Usage().Hosted == 0 { // an empty server is new and may replace another; see expectedBack
 		r.roster.lastJoin = time.Now()
 	}
 	if cfg.RepairRate > 0 {
@@ -123,7 +124,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 type Stats struct {
 	// These counts are farm-wide, so all servers report similar values.
 	BelowCopies int // under-replicated blobs, including LastCopy and Lost
-	LastCopy    int // blobs that the loss of one more server would destroy
+	LastCopy    int // blobs that are down to their last replica
 	Lost        int // blobs that no live server has
 
 	Hosted      int   // hosted blobs on this server
@@ -147,5 +148,5 @@ func (r *Replicator) Stats() Stats {
 	}
 }
 
-// IsLost reports whether d has a repository link although no live server had it at the last check.
+// IsLost reports whether d is in the catalog but was not on any live server at the last check.
 func (r *Replicator) IsLost(d oci.Digest) bool { return r.plan.Load().lost[d] }

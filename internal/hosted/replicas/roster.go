@@ -16,12 +16,12 @@ type inventory struct {
 	keys    []key  // sorted
 }
 
-// A server is a snapshot of a catalog server's state, as seen by this node.
+// A server is a snapshot of one server's state, as seen by this node.
 type server struct {
 	member.Member // only ID is set if the server is unknown to gossip
 	isSelf        bool
 	missingSince  time.Time // zero while the server responds
-	inventory     inventory // empty while it is missing, and before the first query
+	inventory     inventory // empty if the server is missing or has not been polled yet
 }
 
 func (s *server) isLive() bool { return s.missingSince.IsZero() }
@@ -31,7 +31,8 @@ func (s *server) isLeaving() bool { return s.State == member.Draining || s.State
 // isUsable reports whether the server can accept replicas and counts toward the replica total.
 func (s *server) isUsable() bool { return s.isLive() && !s.isLeaving() }
 
-// takesPushes reports whether a push should wait for the server. An impaired one fetches its replicas later.
+// takesPushes reports whether pushes should be replicated to the server. Impaired servers are skipped and fetch their
+// replicas later.
 func (s *server) takesPushes() bool { return s.isUsable() && !s.Impaired }
 
 func (s *server) has(blob key) bool {
@@ -48,12 +49,12 @@ type roster struct {
 	peers  *peers
 
 	mu       sync.Mutex
-	last     map[string]*server // the result of the last survey, by ID
+	last     map[string]*server // result of the last poll, by ID
 	dropped  map[string]*server // missing servers that the catalog no longer lists, by ID
 	lastJoin time.Time          // when a server last joined the catalog
 }
 
-// servers returns the catalog's servers with their last known inventories, sorted by ID. It makes no calls.
+// servers returns the catalog's servers with their last known inventories, sorted by ID. It makes no RPCs.
 func (r *roster) servers() []*server {
 	r.mu.Lock()
 	last := r.last
@@ -81,8 +82,7 @@ func (s *server) markMissing() {
 	}
 }
 
-// poll queries all servers that gossip considers alive, and returns the catalog's servers with their current
-// inventories.
+// poll fetches the inventory of every server that is alive according to gossip. It returns all servers in the catalog.
 func (r *roster) poll(ctx context.Context) []*server {
 	servers := r.servers()
 	byID := make(map[string]*server, len(servers))
@@ -96,7 +96,7 @@ func (r *roster) poll(ctx context.Context) []*server {
 		}
 	}
 	calls.Wait()
-	if ctx.Err() == nil { // otherwise live servers may look missing
+	if ctx.Err() == nil { // a canceled poll would make live servers look missing
 		r.record(byID)
 	}
 	return servers
@@ -112,7 +112,7 @@ func (r *roster) refresh(ctx context.Context, s *server) {
 	s.missingSince, s.inventory = time.Time{}, latest
 }
 
-// record stores a survey result and records which servers have joined or left since the previous survey.
+// record saves the result of a poll and tracks which servers have joined or left since the previous poll.
 func (r *roster) record(byID map[string]*server) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -131,9 +131,11 @@ func (r *roster) record(byID map[string]*server) {
 	r.last = byID
 }
 
-// expectedBack returns the servers that the catalog has dropped but that keep their blob assignments for up to delay.
-// This is needed because the catalog replaces an unavailable voter faster than a host can reboot. A server loses its
-// assignments if it leaves, gossip no longer lists it, or a new server has recently joined.
+// expectedBack returns the servers that were removed from the catalog but are expected to return. They keep their blob
+// assignments for up to delay, because the catalog replaces an unavailable voter faster than a host can reboot.
+//
+// A server is not expected back if it has left the farm, if gossip no longer lists it, or if a new server has recently
+// joined.
 func (r *roster) expectedBack(delay time.Duration) []*server {
 	r.mu.Lock()
 	maps.DeleteFunc(r.dropped, func(_ string, s *server) bool { return time.Since(s.missingSince) >= delay })

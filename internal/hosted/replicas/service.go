@@ -15,7 +15,6 @@ import (
 // keysPerMessage is the maximum number of keys per inventory message.
 const keysPerMessage = 64 << 10
 
-// A service handles RPCs from other servers.
 type service struct {
 	replicaspb.UnimplementedReplicasServer
 	r *Replicator
@@ -38,7 +37,7 @@ func (s *service) List(q *replicaspb.ListRequest, stream grpc.ServerStreamingSer
 	return nil
 }
 
-// Keep marks the given blobs as hosted and as used now, and reports for each whether it succeeded.
+// Keep marks the given blobs as hosted and recently used. The reply indicates which of them this server has.
 func (s *service) Keep(_ context.Context, q *replicaspb.KeepRequest) (*replicaspb.KeepReply, error) {
 	digests, err := parseDigests(q.GetDigests())
 	if err != nil {

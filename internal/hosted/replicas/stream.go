@@ -73,7 +73,8 @@ func (l *localBlobs) read(d oci.Digest, f func(*replicaspb.Part_Head, source) er
 	return f(head, &blobSource{Blob: blob, reader: reader})
 }
 
-// sendParts sends a blob over a stream: the head, the data in parts, and then the digest. send is the stream's SendMsg.
+// sendParts streams a blob as a header message, followed by data messages and a final message with the digest. send is
+// the stream's SendMsg method.
 func sendParts(
 	ctx context.Context, send func(any) error, pool *bulk.Pool, head *replicaspb.Part_Head, from source,
 ) error {
@@ -100,8 +101,8 @@ func sendParts(
 	}
 }
 
-// receive stores the blob that arrives on a stream as a hosted blob, and returns when it is synced to disk. recv is the
-// stream's RecvMsg. If this server already has the blob, receive reads only the head.
+// receive reads a blob from a stream, stores it as a hosted blob and syncs it to disk. recv is the stream's RecvMsg
+// method. If this server already has the blob, receive reads only the header.
 func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	first := &replicaspb.Part{}
 	if err := recv(first); err != nil {
@@ -115,7 +116,7 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	if err != nil {
 		return err
 	}
-	defer func() { _ = upload.Close() }() // removes the bytes unless they were committed
+	defer func() { _ = upload.Close() }() // discards uncommitted data
 
 	last := &replicaspb.Part{}
 	err = upload.AppendChunks(ctx, func(context.Context) (blobstore.Chunk, error) { return nextChunk(recv, last) })
@@ -126,7 +127,7 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	if err != nil {
 		return err
 	}
-	l.markUsed(d) // an older replica must not be collected or released now
+	l.markUsed(d) // protect any existing replica from being collected or released
 	if err := upload.Commit(ctx, d, blobstore.Origin{Hosted: true, MediaType: head.GetMediaType()}); err != nil {
 		return err
 	}
@@ -134,8 +135,8 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	return nil
 }
 
-// keepSame reports whether this server already has the blob that head announces, with the same media type. If so, it
-// marks the blob as hosted and used.
+// keepSame reports whether this server already has the blob described by head, with the same media type. If so, it
+// marks the blob as hosted and recently used.
 func (l *localBlobs) keepSame(head *replicaspb.Part_Head) bool {
 	d, err := oci.ParseDigest(head.GetDigest())
 	if err != nil {
@@ -145,8 +146,8 @@ func (l *localBlobs) keepSame(head *replicaspb.Part_Head) bool {
 	return err == nil && info.MediaType == head.GetMediaType() && l.keep(d) == nil
 }
 
-// nextChunk receives a message into part, and returns its bytes without copying them. It returns io.EOF when the
-// message has the digest.
+// nextChunk receives a message into part and returns its data without copying. It returns io.EOF for the final message,
+// which carries the digest.
 func nextChunk(recv func(any) error, part *replicaspb.Part) (blobstore.Chunk, error) {
 	m := &bulk.Message{Head: part}
 	err := recv(m)

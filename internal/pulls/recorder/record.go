@@ -11,14 +11,14 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls"
 )
 
-// These limits bound the memory of one pull.
+// These constants limit the memory used per pull.
 const (
 	maxLayers        = 256
 	maxManifests     = 64
 	maxManifestBytes = 128 << 10 // total for all manifests
 )
 
-// A record is the state of one pull. Recorder.mu guards all fields but id and first, which never change.
+// A record holds the state of one pull. id and first are immutable; Recorder.mu guards all other fields.
 type record struct {
 	id    string
 	first Request
@@ -27,7 +27,7 @@ type record struct {
 	digest           oci.Digest
 	manifests        []Response
 	manifestBytes    int
-	large            bool // some manifests were not kept, so any content in the repository matches this pull
+	large            bool // manifests are not retained, so the pull matches any digest
 	manifestTime     time.Duration
 	layers           []*layer
 	timer            *time.Timer
@@ -41,7 +41,7 @@ func (p *record) isSentAway() bool {
 	return denied && !p.first.Engine.isDoctor() && time.Since(p.last) < sentAwayTTL
 }
 
-// A span describes a group of requests.
+// A span tracks the progress and result of a group of requests.
 type span struct {
 	active int       // requests in progress
 	last   time.Time // when the last request completed
@@ -49,7 +49,7 @@ type span struct {
 	err    error
 }
 
-// until returns when the last request ended, or the current time while one is in progress.
+// until returns the time at which the last request completed, or the current time if a request is in progress.
 func (s *span) until() time.Time {
 	if s.active > 0 {
 		return time.Now()
@@ -68,15 +68,15 @@ type layer struct {
 	mounted   bool
 }
 
-// references reports whether a manifest of the pull contains the digest that q requests. Searching
-// the text is much cheaper than parsing it.
+// references reports whether any of the pull's manifests contains the digest that q requests. It uses a substring
+// search, which is much cheaper than parsing the manifests.
 func (p *record) references(q Request) bool {
 	d := []byte(q.Name.Digest.String())
 	return p.large || slices.ContainsFunc(p.manifests, func(m Response) bool { return bytes.Contains(m.Manifest, d) })
 }
 
-// continuedBy reports whether the manifest request q belongs to this pull: it requests a manifest of the index, or
-// repeats the first request before any layer.
+// continuedBy reports whether the manifest request q belongs to this pull. This is the case if q requests a child of
+// the pull's index, or repeats the initial request before any layer has been requested.
 func (p *record) continuedBy(q Request) bool {
 	sameDigest := q.Name.Tag == "" && q.Name.Digest == p.digest
 	if q.Name == p.first.Name || sameDigest {
@@ -110,8 +110,8 @@ func (p *record) beginLayer(q Request) *layer {
 	return l
 }
 
-// endLayer records the completion of a blob request. A blob that arrived during the pull does not count as served from
-// disk, even if it was prefetched.
+// endLayer records the completion of a blob request. If the node downloaded the blob during the pull, the bytes are
+// attributed to that download's source, even if they were prefetched and then served from disk.
 func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 	p.active--
 	l.active--

@@ -38,7 +38,7 @@ type Engine struct {
 	Name    string // the first word of the User-Agent
 }
 
-// isDoctor reports whether e is p2pctl, whose test pulls do not count as engine activity.
+// isDoctor reports whether e is p2pctl. Its test pulls are not recorded as engine activity.
 func (e Engine) isDoctor() bool { return strings.HasPrefix(e.Name, "p2pctl") }
 
 // A Request is a request for a manifest or blob.
@@ -70,8 +70,8 @@ type Recorder struct {
 	log    *slog.Logger
 
 	mu          sync.Mutex
-	records     []*record   // the oldest first
-	heads       [32]Request // the last HEAD requests for tags, with the digests that they resolved to
+	records     []*record   // oldest first
+	heads       [32]Request // ring buffer of recent tag HEAD requests and their resolved digests
 	nextHead    int
 	lastRequest time.Time
 }
@@ -91,16 +91,16 @@ func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 	return &Recorder{Collector: ended, ended: ended, origin: origin, log: log}
 }
 
-// Manifest records a request for a manifest. Call it before sending the response. A HEAD request begins a pull only if
-// it failed or needs credentials, because no GET will follow.
+// Manifest records a request for a manifest. Call it before sending the response. A HEAD request normally does not
+// start a pull. It starts one only if it failed or needs credentials, because no GET will follow in that case.
 func (r *Recorder) Manifest(q Request, response Response) {
 	if dropped := r.addManifest(q, response); dropped != nil {
 		r.end(dropped, true)
 	}
 }
 
-// addManifest adds a request to its pull, or begins one. It returns the old pull that it has
-// dropped to make room, or nil.
+// addManifest adds a request to an existing pull or starts a new pull. It returns the pull evicted to make room, or
+// nil.
 func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -142,8 +142,9 @@ func (r *Recorder) addDenial(q Request, response Response) (dropped *record) {
 	return dropped
 }
 
-// clearDenials is called once q is authorized. It discards the repository's open refused pulls, which were only first
-// attempts, and clears SentAway on the same engine's completed pulls there. The caller holds r.mu.
+// clearDenials is called when q is authorized. It discards the repository's open refused pulls, because engines try
+// anonymously before they authenticate. It also clears SentAway on the engine's completed pulls from that repository.
+// The caller holds r.mu.
 func (r *Recorder) clearDenials(q Request) {
 	for i, p := range slices.Backward(r.records) {
 		if !p.needsCredentials || p.first.Name.Repository != q.Name.Repository {
@@ -165,11 +166,11 @@ func (r *Recorder) recordRequest(q Request) {
 	}
 }
 
-// withTag returns the first request of the pull that q begins. Docker and containerd resolve a tag with HEAD and then
-// GET the digest, so such a HEAD gives the pull its name and its start. The caller holds r.mu.
+// withTag returns q with the tag and start time of the preceding HEAD request, if there was one. Docker and containerd
+// resolve a tag with HEAD and then GET the manifest by digest, so q itself has no tag. The caller holds r.mu.
 func (r *Recorder) withTag(q Request) Request {
 	first := q
-	for i := range r.heads { // from the oldest to the latest
+	for i := range r.heads { // oldest first
 		head := &r.heads[(r.nextHead+i)%len(r.heads)]
 		if head.Engine == q.Engine && head.Name.ByDigest() == q.Name && q.Start.Sub(head.Start) < idleTimeout {
 			first.Name, first.Start = head.Name.ByTag(), head.Start
@@ -192,8 +193,8 @@ func (r *Recorder) begin(first Request) (p, dropped *record) {
 	return p, dropped
 }
 
-// find returns the latest open pull that has the engine and the repository of q and for which
-// matches returns true, or nil. The caller holds r.mu.
+// find returns the latest open pull that satisfies matches and has the same engine and repository as q. It returns nil
+// if there is none. The caller holds r.mu.
 func (r *Recorder) find(q Request, matches func(*record, Request) bool) *record {
 	for _, p := range slices.Backward(r.records) {
 		if !p.ended && p.first.Engine == q.Engine && p.first.Name.Repository == q.Name.Repository && matches(p, q) {
@@ -219,8 +220,8 @@ func (r *Recorder) Blob(q Request) (done func(Response)) {
 	return r.beginLayer(p, q, q.Name.Digest)
 }
 
-// beginLayer adds the request q to p, and returns the function that ends it. sent is the digest of the blob that is
-// sent in response. The caller holds r.mu.
+// beginLayer adds the request q to p and returns a function to call when the request completes. sent is the digest of
+// the blob that is actually sent, which may be an unpacked layer. The caller holds r.mu.
 func (r *Recorder) beginLayer(p *record, q Request, sent oci.Digest) (done func(Response)) {
 	l := p.beginLayer(q)
 	return func(response Response) {
@@ -237,7 +238,7 @@ func (r *Recorder) Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (do
 	q := Request{Name: oci.Image{Repository: repo, Digest: layer}, Start: time.Now()}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for _, p := range slices.Backward(r.records) { // the snapshotter does not know its engine's address
+	for _, p := range slices.Backward(r.records) { // the engine's address is unknown, so match any engine
 		if !p.ended && p.first.Name.Repository == repo && p.references(q) {
 			return r.beginLayer(p, q, unpacked)
 		}
@@ -245,7 +246,7 @@ func (r *Recorder) Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (do
 	return func(Response) {}
 }
 
-// Mounted records that the snapshotter has mounted a layer, in the latest pull that includes it.
+// Mounted marks the layer d as mounted by the snapshotter in the latest pull that includes it.
 func (r *Recorder) Mounted(repo oci.Repository, d oci.Digest) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -258,9 +259,9 @@ func (r *Recorder) Mounted(repo oci.Repository, d oci.Digest) {
 	}
 }
 
-// headWithoutPull reconstructs the manifest request that the engine skipped before the blob request q, from its latest
-// HEAD in that repository: an engine that still has a manifest does not GET it again. ok is false if there is no such
-// HEAD, or if q already belongs to a pull.
+// headWithoutPull synthesizes a manifest request for the blob request q. An engine that already has a manifest sends
+// only a HEAD request, which does not start a pull. The result is based on the engine's latest HEAD request in the
+// repository. ok is false if there is no such request, or if q already belongs to a pull.
 func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -274,8 +275,8 @@ func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	return manifest, ok && !q.Head && r.find(q, (*record).references) == nil
 }
 
-// end finalizes a pull, and logs and counts it exactly once. Unless force is set, it only restarts the timer of a pull
-// that has not been idle for idleTimeout.
+// end finalizes a pull, and logs and counts it exactly once. If the pull was active within idleTimeout and force is
+// false, end restarts the idle timer instead.
 func (r *Recorder) end(p *record, force bool) {
 	r.mu.Lock()
 	wait := idleTimeout - time.Since(p.until())
@@ -315,7 +316,6 @@ func (r *Recorder) Close() {
 	}
 }
 
-// all returns the records, the oldest first.
 func (r *Recorder) all() []*record {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -329,7 +329,7 @@ func (r *Recorder) LastRequest() time.Time {
 	return r.lastRequest
 }
 
-// SentAway returns the number of remembered pulls with pulls.Pull.SentAway.
+// SentAway returns the number of recorded pulls that have pulls.Pull.SentAway set.
 func (r *Recorder) SentAway() (count int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -341,8 +341,8 @@ func (r *Recorder) SentAway() (count int) {
 	return count
 }
 
-// List returns the pulls that q selects, the latest first. Without q.Private, only pulls of public repositories have
-// names, digests and error texts, and only these can match q.Image.
+// List returns the pulls that match q, newest first. Unless q.Private is set, it omits the names, digests and error
+// messages of pulls from repositories for which public returns false. Such pulls cannot match q.Image.
 func (r *Recorder) List(q pulls.Query, public func(oci.Repository) bool) []pulls.Pull {
 	var list []pulls.Pull
 	for _, p := range slices.Backward(r.all()) {

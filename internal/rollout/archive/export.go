@@ -56,8 +56,8 @@ type tree struct {
 	omitted []string
 }
 
-// Add adds an image, which must have a digest, together with the signatures and other referrers of all its manifests.
-// If the referrers cannot be read, the image stays in the archive and Summary has a warning.
+// Add adds an image to the archive, along with the signatures and other referrers of all its manifests. The image must
+// have a digest. If the referrers cannot be read, Add still adds the image and records a warning for Summary.
 func (x *Export) Add(ctx context.Context, image oci.Image) error {
 	source := x.Images.Source(ctx, image.Repository, image.Digest)
 	subjects, err := x.add(ctx, image, source, x.Choose)
@@ -90,7 +90,8 @@ func (x *Export) warn(format string, args ...any) {
 	}
 }
 
-// add adds an image whose content is in source, and returns the digests of its manifests. It adds nothing if it fails.
+// add reads an image from source, adds it to the archive, and returns its manifest digests. On error, the archive is
+// unchanged.
 func (x *Export) add(
 	ctx context.Context, image oci.Image, source oci.Repository, choose func([]byte) ([]oci.Digest, error),
 ) ([]oci.Digest, error) {
@@ -132,8 +133,8 @@ func (t *tree) entry(image oci.Image) entry {
 	return e
 }
 
-// walk adds the manifest d to t, with its blobs and, recursively, the manifests that it lists. choose selects the
-// platforms of an index; nil selects all.
+// walk recursively adds manifest d, its blobs and its child manifests to t. If d is an index, choose selects the
+// platforms to include. A nil choose selects all platforms.
 func (x *Export) walk(
 	ctx context.Context, t *tree, d oci.Digest, choose func([]byte) ([]oci.Digest, error), depth int,
 ) error {
@@ -174,8 +175,8 @@ func (x *Export) walk(
 	return nil
 }
 
-// addBlob adds a blob to t, unless clients download it from a URL. It checks a hosted blob against the catalog, so that
-// a missing blob or a wrong size is found before Write.
+// addBlob adds a blob to t, unless clients download it from an external URL. Hosted blobs are checked against the
+// catalog, so that a missing blob or incorrect size is detected before Write.
 func (x *Export) addBlob(ctx context.Context, t *tree, blob oci.Descriptor) (err error) {
 	if t.seen[blob.Digest] {
 		return nil
@@ -229,8 +230,8 @@ func (x *Export) wantedIn(
 	return wanted, nil
 }
 
-// addReferrers adds the referrers of the manifests in subjects, recursively, under the repository name repo. It reads
-// them from source.
+// addReferrers recursively adds the referrers of the given subjects. It reads them from source and lists them in the
+// archive under repo.
 func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, subjects []oci.Digest) error {
 	var gone []error // a referrers list may include deleted manifests
 	for before := len(x.entries); len(subjects) > 0; subjects = subjects[1:] {
@@ -255,7 +256,7 @@ func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, 
 	return errors.Join(gone...)
 }
 
-// referrersOf returns the manifests in source whose subject is d, and those under cosign's tags for d.
+// referrersOf returns the referrers of d in source, including manifests that cosign attaches by tag.
 func (x *Export) referrersOf(ctx context.Context, source oci.Repository, d oci.Digest) (found []oci.Image, _ error) {
 	listed, err := x.Images.Referrers(ctx, source, d)
 	if err != nil {
@@ -266,7 +267,7 @@ func (x *Export) referrersOf(ctx context.Context, source oci.Repository, d oci.D
 	}
 	for _, suffix := range cosignSuffixes {
 		tag := d.Algorithm() + "-" + d.Hex() + suffix
-		if oci.CheckTag(tag) != nil { // too long with SHA-512
+		if oci.CheckTag(tag) != nil { // SHA-512 digests exceed the tag length limit
 			continue
 		}
 		tagged, err := x.Resolve(ctx, oci.Image{Repository: source, Tag: tag})
@@ -321,8 +322,8 @@ func (x *Export) writeFile(ctx context.Context, out *tar.Writer, f file) error {
 		}
 		return x.Images.WriteBlob(ctx, out, f.source, oci.Descriptor{Digest: f.digest, Size: f.size})
 	}
-	// Call Allow again before this manifest's blobs are written: other nodes can obtain the farm's token for private
-	// blobs for only a few minutes after each call.
+	// Renew the authorization before writing this manifest's blobs. Allow lets other nodes obtain the farm's token for
+	// private blobs, but only for a few minutes.
 	if err := x.Images.Allow(ctx, f.source, f.digest); err != nil {
 		return err
 	}

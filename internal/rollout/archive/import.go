@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// maxReferences limits the references from indexes and repositories to manifests. Even a small archive could
-	// otherwise produce billions.
+	// maxReferences limits how many manifest references an import follows. Without a limit, even a small archive could
+	// expand to billions of references.
 	maxReferences = 1 << 20
 	// maxImports limits the upstream image names in one archive. Each name enlarges the plan, which every node stores.
 	maxImports = 5000
@@ -38,8 +38,8 @@ type Import struct {
 	Store    *blobstore.Store
 	// ParseName parses a name as operators enter it.
 	ParseName func(text string) (oci.Image, error)
-	// Check, if not nil, can reject a validated archive before any repository changes. It receives the names that Run
-	// will return and a digest reference for every manifest.
+	// Check, if not nil, is called after validation and before any repository is modified. It can reject the archive by
+	// returning an error. It receives the names that Run will return and a digest reference for every manifest.
 	Check func(names, manifests []oci.Image) error
 
 	sizes      map[oci.Digest]int64 // sizes of the archive's files
@@ -60,7 +60,7 @@ type Import struct {
 type manifest struct {
 	mediaType string
 	subject   oci.Digest
-	children  []oci.Digest // the complete manifests of an index
+	children  []oci.Digest // for an index, the children that are fully present
 	isChild   bool
 	err       error // why it cannot be imported
 }
@@ -187,8 +187,8 @@ func (im *Import) check(ctx context.Context, d oci.Descriptor, depth int) error 
 	return m.err
 }
 
-// checkParts returns an error unless the archive has the blobs and manifests that the manifest d lists. It stores the
-// type, the subject and the complete children of d in m.
+// checkParts verifies that the archive contains the blobs and child manifests that manifest d references. It fills in
+// m's mediaType, subject and children.
 func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, depth int) error {
 	pushed, err := im.read(d, m.mediaType)
 	if err != nil {
@@ -245,8 +245,8 @@ func (im *Import) countReference() error {
 	return nil
 }
 
-// subjectOf returns the digest of the manifest in the archive to which e refers, through its subject field or its tag.
-// It returns the zero digest if there is none.
+// subjectOf returns the digest of e's subject, which is identified by the manifest's subject field or by its tag. It
+// returns the zero digest if e has no subject or the subject is not in the archive.
 func (im *Import) subjectOf(e entry) oci.Digest {
 	_, tag := e.name()
 	subject := cmp.Or(im.manifests[e.Digest].subject, oci.Image{Tag: tag, Digest: e.Digest}.TagSubject())
@@ -256,8 +256,8 @@ func (im *Import) subjectOf(e entry) oci.Digest {
 	return subject
 }
 
-// nameEntries decides the repository and the tag of each entry, and schedules the entries for import. given is the
-// result of givenName.
+// nameEntries assigns a repository and tag to each entry and schedules it for import. given is the name from
+// Options.Name, if any.
 func (im *Import) nameEntries(entries []entry, given oci.Image) error {
 	var named []entry
 	for _, e := range entries {
@@ -329,7 +329,7 @@ func (im *Import) add(image oci.Image, isImage bool) error {
 	return im.place(image.ByDigest())
 }
 
-// place adds a manifest to im.order, with its platforms and its nameless referrers.
+// place adds a manifest to im.order, after its children and before its unnamed referrers.
 func (im *Import) place(image oci.Image) error {
 	if err := im.countReference(); err != nil {
 		return invalid("%w", err)
@@ -342,7 +342,7 @@ func (im *Import) place(image oci.Image) error {
 			return err
 		}
 	}
-	if im.placed[image] { // already placed as a referrer of one of its own platforms
+	if im.placed[image] { // an index can be a referrer of its own child
 		return nil
 	}
 	im.placed[image] = true
@@ -356,15 +356,15 @@ func (im *Import) place(image oci.Image) error {
 	return nil
 }
 
-// put adds a manifest and its blobs to their repository, and replicates them. added holds the blobs that their
-// repositories already have; put skips those and records the others.
+// put adds a manifest and its blobs to their repository and replicates them. The added set tracks blobs across calls,
+// so that each blob is normally added to a repository only once.
 func (im *Import) put(ctx context.Context, image oci.Image, added map[oci.Image]bool) error {
 	m, repo := im.manifests[image.Digest], im.Registry.StorageOf(image.Repository)
 	pushed, err := im.read(image.Digest, m.mediaType)
 	if err != nil {
 		return err
 	}
-	if len(added) > maxFiles { // adding a blob twice does no harm
+	if len(added) > maxFiles { // bound memory use; adding a blob twice is harmless
 		clear(added)
 	}
 	copies, copying := errgroup.WithContext(ctx)
@@ -379,7 +379,8 @@ func (im *Import) put(ctx context.Context, image oci.Image, added map[oci.Image]
 	if err := copies.Wait(); err != nil {
 		return err
 	}
-	// The catalog rejects an index that lists a missing platform. Clients still get the original bytes.
+	// Drop missing platforms from the parsed index, because the catalog would reject it otherwise. Clients still
+	// receive the original, unmodified index.
 	pushed.Manifest.Manifests = slices.DeleteFunc(pushed.Manifest.Manifests, func(d oci.Descriptor) bool {
 		return !im.placed[image.At(d.Digest)] && !added[image.At(d.Digest)]
 	})

@@ -38,7 +38,7 @@ const (
 	maxFiles      = 500_000
 	maxIndexBytes = 32 << 20 // about 80,000 names
 	maxDepth      = 8        // levels of nested indexes
-	// maxPadding is how many bytes an import reads after the end of the tar file.
+	// maxPadding limits how much trailing data an import reads after the end of the tar archive.
 	maxPadding = 16 << 20
 )
 
@@ -64,7 +64,8 @@ type entry struct {
 	} `json:"annotations"`
 }
 
-// UnmarshalJSON rejects entries without a digest during decoding, so that millions of them cannot exhaust memory.
+// UnmarshalJSON implements json.Unmarshaler. It rejects an entry without a digest immediately, so that an index with
+// millions of empty entries cannot exhaust memory.
 func (e *entry) UnmarshalJSON(raw []byte) error {
 	type plain entry
 	if err := json.Unmarshal(raw, (*plain)(e)); err != nil {
@@ -126,7 +127,8 @@ func invalid(format string, args ...any) error {
 	return fmt.Errorf("%w archive: %w", imageapi.ErrInvalid, fmt.Errorf(format, args...))
 }
 
-// A checkedReader records a read error as a damaged archive, so that the caller can tell it from a disk error.
+// A checkedReader records errors from reading the archive, so that the caller can distinguish a damaged archive from a
+// disk error.
 type checkedReader struct {
 	io.Reader
 	err error
@@ -147,8 +149,8 @@ func unreadable(err error) error {
 	return invalid("the file is damaged or not a tar file: %w", err)
 }
 
-// readLayout reads a tar file, which may be compressed. It passes each blob to store, and returns the entries of
-// index.json. No name in the archive becomes a path on disk, and hard and symbolic links are skipped.
+// readLayout reads a tar file, which may be compressed. It passes each blob to store and returns the entries in
+// index.json. File names from the archive are never used as paths on disk, and links are skipped.
 func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content io.Reader) error) ([]entry, error) {
 	r, err := decompressed(packed)
 	if err != nil {

@@ -11,8 +11,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Engines pass Order.Grant to the node's registry in one of two ways (ADR 34). Docker includes its API client's
-// User-Agent in its own. Podman and containerd send the grant as a password when they pull an image by its GrantName.
+// Engines pass Order.Grant to the node's registry in one of two ways (ADR 34). With Docker, p2pengine puts the grant in
+// its User-Agent header, which Docker forwards to the registry. Podman and containerd pull the image by its GrantName
+// and send the grant as the password.
 
 const grantProduct = "pullonce-grant/"
 
@@ -45,8 +46,8 @@ func (Grants) Parse(r *http.Request, ns string) (secret string, u *url.URL, err 
 	return secret, r.URL, nil
 }
 
-// usesGrantName reports whether the client pulls a GrantName. containerd sends the name's address as the parameter ns
-// when the node is its mirror for all registries.
+// usesGrantName reports whether r requests an image by its GrantName. The name's registry address is normally in the
+// Host header. If the node is containerd's mirror for all registries, the address is in the ns query parameter instead.
 func usesGrantName(r *http.Request, ns string) bool {
 	return IsGrantAddress(r.Host) || IsGrantAddress(ns)
 }
@@ -54,7 +55,7 @@ func usesGrantName(r *http.Request, ns string) bool {
 // GrantIn extracts the grant from an engine's User-Agent and reports whether one was found.
 func GrantIn(userAgent string) (string, bool) {
 	_, rest, found := strings.Cut(userAgent, grantProduct)
-	grant, _, _ := strings.Cut(rest, ")") // Docker writes UpstreamClient(…)
+	grant, _, _ := strings.Cut(rest, ")") // Docker wraps it in UpstreamClient(…)
 	return grant, found
 }
 
@@ -62,14 +63,17 @@ func GrantIn(userAgent string) (string, bool) {
 const portMark = "__"
 
 // GrantName returns an alias for repo that only p2pengine uses, such as 127.0.0.1:05000/docker.io/team/web. registry is
-// the node's loopback address. Despite the leading zero, engines connect to the same port, but they have no user
-// credentials stored for that address. The node can therefore require the grant as the password.
+// the node's loopback address.
+//
+// The port has a leading zero. Engines still connect to the same port, but treat the address as a different registry
+// for which no user credentials are stored. The node can therefore require the grant as the password.
 func GrantName(registry netip.AddrPort, repo oci.Repository) string {
 	host, port, _ := net.SplitHostPort(registry.String())
 	return net.JoinHostPort(host, "0"+port) + "/" + strings.Replace(repo.Upstream, ":", portMark, 1) + "/" + repo.Path
 }
 
-// IsGrantAddress reports whether address is the first element of a GrantName.
+// IsGrantAddress reports whether address has the form that GrantName uses: a loopback address whose port has a leading
+// zero.
 func IsGrantAddress(address string) bool {
 	if !strings.Contains(address, ":0") {
 		return false

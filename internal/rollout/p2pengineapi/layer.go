@@ -15,8 +15,8 @@ type LayerQuery struct {
 	HardLink bool `json:"hard_link,omitempty"`
 }
 
-// A Layer describes the bytes in the response to a LayerQuery. An original layer has only Digest, Size and Farm. For an
-// unpacked layer, all fields come from a server.
+// A Layer describes the content returned for a LayerQuery. For an original layer, only Digest, Size and Farm are set.
+// For an unpacked layer, a server supplies all fields.
 type Layer struct {
 	Digest oci.Digest `json:"digest"`
 	Size   int64      `json:"size"` // bytes
@@ -27,7 +27,8 @@ type Layer struct {
 	// Whiteouts indicates that the archive deletes files from lower layers. Engines handle whiteouts differently in the
 	// base layer.
 	Whiteouts bool `json:"whiteouts,omitempty"`
-	// ImplicitDirs lists the directories that had no tar entry before their first child. They are created with owner
-	// root and mode 0755, whereas an engine would copy both from the lower layers. Paths need not be valid UTF-8.
+	// ImplicitDirs lists the directories that had no tar entry before their first child. The unpacked layer gives them
+	// owner root and mode 0755, whereas an engine would copy the owner and mode from the lower layers. Paths need not
+	// be valid UTF-8.
 	ImplicitDirs [][]byte `json:"implicit_dirs,omitempty"`
 }

@@ -21,12 +21,13 @@ type Orders struct {
 	// Version changes whenever the orders or the plan change. It is never empty.
 	Version string  `json:"version"`
 	Images  []Order `json:"images,omitempty"`
-	// Pins are all pinned and blocked tags, with their digests. p2pengine only reports on them.
+	// Pins lists all pinned and blocked tags, with their digests. p2pengine reports their state in Report.Tags, but
+	// changes only the tags in Order.Tags.
 	Pins []oci.Image `json:"pins,omitempty"`
 }
 
-// Validate returns an error unless all images in o have digests, and all tags are valid. p2pengine runs as root, and
-// puts these names into the paths of its requests to the engine.
+// Validate checks that all images in o have digests and that all tags are valid. This matters because p2pengine runs as
+// root and uses these names in the URL paths of engine API requests.
 func (o Orders) Validate() error {
 	for _, order := range o.Images {
 		if order.Image.Digest.IsZero() || order.Image.Tag != "" {
@@ -50,15 +51,15 @@ func (o Orders) Validate() error {
 // An Order specifies one image that the engine must have.
 type Order struct {
 	Image oci.Image `json:"image"` // with a digest, without a tag
-	// Grant is a secret that lets a local client read the image's repository, even if it is private. It is valid only
-	// for that repository, because Docker also sends it to any external layer URLs in a manifest.
+	// Grant is a secret that lets a local client read the image's repository, even if it is private. It is limited to
+	// one repository because it can leak: Docker also sends it to any external layer URLs in a manifest.
 	Grant string `json:"grant"`
-	// Pull allows the engine to pull the image if it is missing. It is false until the node has all layers and, if
-	// required, a slot.
+	// Pull allows the engine to pull the image if it is missing. It is false until the node has cached all layers and,
+	// if parallel pulls are limited, acquired a slot from the leader.
 	Pull bool `json:"pull,omitempty"`
 	// Bytes is the compressed size of the image.
 	Bytes int64 `json:"bytes,omitempty"`
-	// Tags lists the engine's tags in the image's repository that must point to the image as soon as the engine has it.
+	// Tags lists the tags to apply to the image as soon as the engine has it. They belong to the image's repository.
 	Tags []string `json:"tags,omitempty"`
 }
 
@@ -81,11 +82,12 @@ type Report struct {
 	NoMirror bool `json:"no_mirror,omitempty"`
 	// Images has the state of each Order.Image.
 	Images map[oci.Image]ImageState `json:"images,omitempty"`
-	// Tags maps each tag in Orders.Pins that exists in the engine to its digest. Keys have no digest. The value is the
-	// pinned digest if the tag points to that image, and zero if the image has no digest, as after a local build.
+	// Tags maps each tag in Orders.Pins to the digest that it has in the engine. Keys have no digest, and tags that the
+	// engine lacks are omitted. If a tag points to the pinned image, the value is the pinned digest. The value is zero
+	// for an image without a digest, such as a local build.
 	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
-	// Running counts running containers by image. Keys are farm names with a digest and no tag. Images without a digest
-	// are omitted.
+	// Running holds the number of running containers for each image. Keys are image names as used in the farm, with a
+	// digest and no tag. Images without a digest are omitted.
 	Running map[oci.Image]int `json:"running,omitempty"`
 }
 

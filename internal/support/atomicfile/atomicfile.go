@@ -11,14 +11,17 @@ import (
 	"github.com/google/renameio/v2"
 )
 
-// Write atomically replaces the file at path. It creates its temporary file in the same directory, so that a crash
-// cannot leak the contents into the system's temporary directory, which renameio prefers. A power failure shortly after
-// Write can restore the previous file; use WriteDurable if that matters.
+// Write atomically replaces the file at path. A power failure shortly after Write can restore the previous file; use
+// WriteDurable if that matters.
+//
+// The temporary file is created in the same directory. By default, renameio would use the system's temporary directory,
+// where a crash could leave the contents behind.
 func Write(path string, data []byte, perm os.FileMode) error {
 	return renameio.WriteFile(path, data, perm, renameio.WithTempDir(filepath.Dir(path)))
 }
 
-// WriteDurable is like Write, but also syncs the directory. If only the sync fails, the file has been replaced.
+// WriteDurable is like Write, but also syncs the directory. If the sync fails, it returns an error even though the file
+// has been replaced.
 func WriteDurable(path string, data []byte, perm os.FileMode) error {
 	if err := Write(path, data, perm); err != nil {
 		return err

@@ -1,8 +1,8 @@
 // Package boltcheck reads potentially corrupt bbolt files without crashing the process.
 //
-// bbolt panics on a corrupt page, and Guard converts such panics to errors. However, bbolt uses a separate goroutine in
-// Tx.Check and when opening a file for writing that has no stored freelist. Panics there cannot be recovered, so read
-// such a file with View first.
+// bbolt panics on a corrupt page, and Guard converts such panics to errors. Guard cannot recover from panics in
+// goroutines that bbolt starts itself. bbolt does so in Tx.Check, and when it opens a file for writing and finds no
+// stored freelist. In those cases, read the file with View first.
 package boltcheck
 
 import (
@@ -57,8 +57,8 @@ func View(path string, read func(*bolt.Tx) error) error {
 	})
 }
 
-// CheckSize returns ErrCorrupt if the file is too short for its two meta pages. Guard cannot help then, because bbolt
-// reads them while it holds a lock.
+// CheckSize returns ErrCorrupt if the file is too short to contain both meta pages. Guard cannot safely recover in that
+// case, because bbolt would panic while holding a lock.
 func CheckSize(path string) error {
 	const minPageSize = 4096
 	info, err := os.Stat(path)
@@ -68,8 +68,8 @@ func CheckSize(path string) error {
 	return err
 }
 
-// CheckHeader returns ErrCorrupt if the file is shorter than either meta page specifies, or if its page size differs
-// from the host's. It accepts a missing or empty file, which bbolt initializes when opening it for writing.
+// CheckHeader returns ErrCorrupt if the file is shorter than the size recorded in either meta page, or if its page size
+// differs from the host's. It accepts a missing or empty file, which bbolt initializes when opening it for writing.
 //
 // View applies only the weaker CheckSize, so that callers can recover data from a truncated file.
 func CheckHeader(path string) error {

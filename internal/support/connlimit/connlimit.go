@@ -1,10 +1,12 @@
 // Package connlimit limits the number of open connections to a port.
 //
-// Start with Limiter.Admit, which assigns each connection a Slot, or use ForHTTP for an HTTP server. When a Group is
-// full, a new connection evicts the oldest idle connection, so a client cannot block the port by holding connections
-// open. If none is idle, it evicts the unprotected connection that has sent the fewest bytes, preferring the oldest.
-// Failing that, the new connection is rejected immediately, because a waiting client would not try another source. The
-// caller defines what idle means and whether bytes are counted.
+// Start with Limiter.Admit, which assigns each connection a Slot, or use ForHTTP for an HTTP server. The caller defines
+// what idle means and whether bytes are counted.
+//
+// When a Group is full, the Limiter evicts the oldest idle connection, so that a client cannot block the port by
+// holding connections open. If no connection is idle, it considers those older than Limiter.Protection and evicts the
+// one that has sent the fewest bytes. If there is still no candidate, it rejects the new connection immediately, so
+// that the client can try another source instead of waiting.
 //
 // All types are safe for concurrent use.
 package connlimit
@@ -26,7 +28,7 @@ type Group struct {
 type Limiter struct {
 	// Grace is how long a new connection is exempt from eviction for being idle or sending little data.
 	Grace time.Duration
-	// Protection is the age below which a busy connection is never evicted.
+	// Protection is the minimum age at which a busy connection can be evicted.
 	Protection time.Duration
 
 	mu     sync.Mutex
@@ -86,7 +88,7 @@ func (l *Limiter) insert(s *Slot) (evicted []*Slot, ok bool) {
 	return evicted, true
 }
 
-// victimIn returns the slot of g that a new connection may take, or nil.
+// victimIn returns the slot in g to evict for a new connection, or nil if none can be evicted.
 func (l *Limiter) victimIn(g Group) *Slot {
 	var unprotected *Slot
 	now := time.Now()

@@ -1,8 +1,8 @@
-// Package dirguard detects that a directory was replaced, for example by a volume that was mounted over it.
+// Package dirguard detects when a directory has been replaced, for example because a volume was mounted over it.
 //
-// Code that reads its state once and later writes by path would overwrite files that it has never read. Checking a
-// Guard before each write prevents this, except in the instant between the check and the write. Prefer os.Root where
-// libraries do not require paths. A Guard is safe for concurrent use.
+// If a program loads its state once and later saves it by path, it could overwrite unrelated files in the new
+// directory. To prevent this, create a Guard with New and check it before each write. A small race remains between the
+// check and the write, so prefer os.Root unless a library requires paths. A Guard is safe for concurrent use.
 package dirguard
 
 import (

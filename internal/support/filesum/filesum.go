@@ -14,9 +14,9 @@ import (
 // A Sum identifies one version of a list of files. Compare sums with ==.
 type Sum [sha256.Size]byte
 
-// Of returns the Sum of the given files, following symbolic links. Unreadable files are treated as missing, as are
-// non-regular files, because reading a pipe could block. Call Of before reading the files, so that a concurrent change
-// is detected next time.
+// Of returns the Sum of the given files, following symbolic links. It treats unreadable files as missing. It also
+// treats non-regular files as missing, because reading a pipe could block. Call Of before reading the files, so that
+// the next call detects any concurrent change.
 func Of(paths ...string) Sum {
 	var sums []byte
 	for _, path := range paths {
@@ -26,7 +26,6 @@ func Of(paths ...string) Sum {
 	return sha256.Sum256(sums)
 }
 
-// ofFile returns the checksum of one file, or zero if the file counts as missing.
 func ofFile(path string) Sum {
 	info, err := os.Stat(path)
 	if err != nil || !info.Mode().IsRegular() {

@@ -23,7 +23,7 @@ var containerInterface = regexp.MustCompile(`^(` +
 // help an attacker (ADR 40).
 func (OS) CheckOnHost(client, local netip.Addr) error {
 	if client.Zone() != "" {
-		return errors.New("the client address is link-local") // every interface has a route to it
+		return errors.New("the client address is link-local") // unverifiable: every interface has a route to it
 	}
 	r, err := lookUpRoute(local.Unmap(), client.Unmap())
 	switch {
@@ -39,7 +39,6 @@ func (OS) CheckOnHost(client, local netip.Addr) error {
 	return nil
 }
 
-// A route is the result of a kernel route lookup.
 type route struct {
 	isLocal    bool // the address belongs to this host
 	hasGateway bool
@@ -58,7 +57,7 @@ func lookUpRoute(from, to netip.Addr) (route, error) {
 		return route{}, err
 	}
 	response := make([]byte, 4096)
-	n, err := unix.Read(socket, response) // the kernel has already responded during the write
+	n, err := unix.Read(socket, response) // never blocks: the response is already queued
 	if err != nil {
 		return route{}, err
 	}
@@ -86,14 +85,13 @@ func lookUpRoute(from, to netip.Addr) (route, error) {
 	return r, err
 }
 
-// routeRequest builds an RTM_GETROUTE netlink message.
 func routeRequest(from, to netip.Addr) []byte {
 	family := uint8(unix.AF_INET6)
 	if to.Is4() {
 		family = unix.AF_INET
 	}
 	var message []byte
-	add := func(part any) { message, _ = binary.Append(message, binary.NativeEndian, part) } // fixed sizes never fail
+	add := func(part any) { message, _ = binary.Append(message, binary.NativeEndian, part) } // cannot fail
 	add(unix.NlMsghdr{Type: unix.RTM_GETROUTE, Flags: unix.NLM_F_REQUEST})
 	add(unix.RtMsg{Family: family, Src_len: uint8(from.BitLen()), Dst_len: uint8(to.BitLen())})
 	for kind, address := range map[uint16][]byte{unix.RTA_SRC: from.AsSlice(), unix.RTA_DST: to.AsSlice()} {

@@ -39,8 +39,8 @@ type Control = func(network, address string, socket syscall.RawConn) error
 
 // OS implements Network using the operating system.
 type OS struct {
-	// Source, if it is an IPv4 loopback address, is the source address for IPv4 loopback connections. Without it, Linux
-	// would use 127.0.0.1 for every node on a machine, and the nodes would share per-client limits.
+	// Source is the source address for IPv4 loopback connections. It is ignored unless it is an IPv4 loopback address.
+	// By default, Linux uses 127.0.0.1, so all nodes on one machine would share the same per-client limits.
 	Source netip.Addr
 	// Cluster resolves the names of Kubernetes Services.
 	Cluster ClusterDNS
@@ -63,7 +63,7 @@ func (o OS) Dial(ctx context.Context, network, address string, control Control) 
 	if network == "tcp" && isLoopback4(o.Source) && isLoopback4(to.Addr()) {
 		dialer.LocalAddr = &net.TCPAddr{IP: o.Source.AsSlice()}
 	}
-	host, port, _ := net.SplitHostPort(address) // a unix socket has no host
+	host, port, _ := net.SplitHostPort(address) // host is "" for a unix socket
 	if name, ok := o.Cluster.serviceName(host); ok {
 		dialer.Resolver, address = o.Cluster.resolver(), net.JoinHostPort(name, port)
 	}

@@ -15,9 +15,9 @@ func localhost() []netip.Addr {
 	return []netip.Addr{netip.AddrFrom4([4]byte{127, 0, 0, 1}), netip.IPv6Loopback()}
 }
 
-// WithLocalhost returns addresses followed by any loopback addresses needed to fully cover localhost on their ports.
-// Clients try both 127.0.0.1 and ::1, so if a server binds only one, another local user could intercept connections on
-// the other.
+// WithLocalhost returns a copy of addresses, extended so that any port reachable as localhost is bound on both
+// 127.0.0.1 and ::1. Clients try both addresses, so if a server bound only one, another local user could intercept
+// connections on the other.
 func WithLocalhost(addresses ...string) []string {
 	all := slices.Clone(addresses)
 	for _, address := range addresses {
@@ -35,7 +35,7 @@ func WithLocalhost(addresses ...string) []string {
 	return all
 }
 
-// covers reports whether a listener on the address listen accepts connections to the address to.
+// covers reports whether a socket bound to listen accepts connections to the given destination.
 func covers(listen string, to netip.AddrPort) bool {
 	a, err := netip.ParseAddrPort(listen)
 	if err != nil || a.Port() != to.Port() {

@@ -13,7 +13,7 @@ type Mutex struct {
 	changed   sync.Cond
 	readers   int
 	hasWriter bool
-	// Each caller takes a ticket and waits until serving reaches it.
+	// nextTicket and serving implement a ticket lock: a caller waits until serving equals its ticket number.
 	nextTicket, serving uint64
 }
 

@@ -29,7 +29,7 @@ const HostEnv = "KUBERNETES_SERVICE_HOST"
 
 const (
 	callTimeout      = 10 * time.Second
-	maxResponseBytes = 4 << 20 // exceeds etcd's object size limit
+	maxResponseBytes = 4 << 20 // larger than any object that etcd can store
 )
 
 // ErrNotFound means that an object does not exist.
@@ -92,7 +92,6 @@ func (c *Client) call(ctx context.Context, method, path string, body, result any
 	return decoder.Decode(result)
 }
 
-// newRequest returns a request with body as JSON, authenticated with the service account's current token.
 func (c *Client) newRequest(ctx context.Context, method, path string, body any) (*http.Request, error) {
 	token, err := os.ReadFile(filepath.Join(c.dir, "token")) // the kubelet rotates the token hourly
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"strings"
 )
 
-// secretKey is the key of the only value in the chart's Secrets.
+// secretKey is the key under which the Helm chart's Secrets store their value.
 const secretKey = "token"
 
 // Token returns the value under the key "token" of a Secret. It returns ErrNotFound if the Secret does not exist.
@@ -49,7 +49,7 @@ func (c *Client) Endpoints(ctx context.Context, service string) ([]string, error
 	for _, slice := range found.Items {
 		for _, port := range slice.Ports {
 			for _, endpoint := range slice.Endpoints {
-				// The API server requires an address, and ignores all but the first.
+				// Kubernetes guarantees at least one address per endpoint, and only the first is meaningful.
 				all = append(all, net.JoinHostPort(endpoint.Addresses[0], strconv.Itoa(port.Port)))
 			}
 		}
@@ -106,7 +106,8 @@ func (c *Client) RemoveTaint(ctx context.Context, node, key string) error {
 		if taint.Key != key {
 			continue
 		}
-		// Kubernetes also modifies a new Node's taints, so test that the index still refers to the same taint.
+		// Kubernetes may be changing a new Node's taints concurrently. The "test" operation verifies that the index
+		// still refers to the same taint.
 		path := fmt.Sprintf("/spec/taints/%d", i)
 		patch = append(patch, map[string]string{"op": "test", "path": path + "/key", "value": key})
 		patch = append(patch, map[string]string{"op": "remove", "path": path})

@@ -1,8 +1,8 @@
-// Package lru provides a bounded cache whose entries can expire.
+// Package lru provides Cache, a bounded LRU cache whose entries can expire.
 //
-// It adds a lock and expiry to golang-lru's simplelru. That library's own expirable.LRU does not fit, because it starts
-// a goroutine that cannot be stopped, and has neither per-entry lifetimes nor atomic updates. This cache removes an
-// expired entry when it is looked up or is the oldest.
+// It adds locking and expiry to golang-lru's simplelru. That library's expirable.LRU is unsuitable because it starts a
+// goroutine that cannot be stopped, and supports neither per-entry lifetimes nor atomic updates. Cache removes expired
+// entries lazily, on lookup or eviction.
 //
 // A Cache is safe for concurrent use.
 package lru
@@ -20,8 +20,8 @@ type Cache[K comparable, V any] struct {
 	lifetime time.Duration // 0 disables expiry
 
 	mu sync.Mutex
-	// An interface keeps builds fast, because Go compiles the methods of a generic type again in every package that can
-	// reach the type through fields.
+	// entries has an interface type to keep builds fast. With a concrete generic type, Go would recompile its methods
+	// in every package that can reach this field.
 	entries simplelru.LRUCache[K, entry[V]]
 }
 
@@ -96,8 +96,8 @@ func (c *Cache[K, V]) GetOrSet(key K, value V) V {
 	return value
 }
 
-// Update atomically replaces the value of key by the result of change, which must not block. ok is false if there was
-// no value.
+// Update atomically replaces the value for key with the result of calling change. The callback receives the current
+// value and whether it exists. It must not block.
 func (c *Cache[K, V]) Update(key K, change func(old V, ok bool) V) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -19,7 +19,7 @@ type Outbox[M any] struct {
 	once   sync.Once
 }
 
-// maxQueue is the queue length above which the peer is assumed to have stopped reading and the outbox is closed.
+// maxQueue is the maximum queue length. A longer queue indicates that the peer has stopped reading.
 const maxQueue = 4096
 
 // New returns an empty Outbox.

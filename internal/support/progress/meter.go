@@ -16,12 +16,12 @@ import (
 
 // A Report describes the progress of a download. The zero Report means that nothing has happened.
 type Report struct {
-	LastProgress time.Time     // when data was last transferred; in the future while waiting on a rate limit
+	LastProgress time.Time     // time of the last transfer; may be in the future during a rate limit delay
 	LastInFlight time.Time     // when a request was last in flight
 	Timeout      time.Duration // idle timeout for that request
 }
 
-// Deadline returns when a wait with the given timeout expires, unless there is further progress.
+// Deadline returns the time at which a wait with the given timeout will expire if there is no further progress.
 func (r Report) Deadline(timeout time.Duration) time.Time {
 	whileOpen := r.LastProgress.Add(r.Timeout)
 	if closed := r.LastInFlight.Add(timeout); closed.Before(whileOpen) {
@@ -44,8 +44,8 @@ func later(a, b time.Time) time.Time {
 	return a
 }
 
-// A Meter records the progress of one download, or of one wait. The zero Meter is ready for use. A nil Meter records
-// nothing.
+// A Meter records the progress of a download, or of a caller that is waiting for downloads. The zero Meter is ready for
+// use. A nil Meter records nothing.
 type Meter struct {
 	mu       sync.Mutex
 	own      Report

@@ -17,8 +17,9 @@ type Watchdog struct {
 	timer   *time.Timer
 }
 
-// Watch returns a context that carries m. The context is cancelled with cause when m has shown no progress for timeout
-// (see Report.Deadline). Call Record first, to mark the start of the wait. The caller stops the Watchdog.
+// Watch starts a Watchdog and returns a context that carries m. The context is cancelled with cause if m shows no
+// progress for timeout (see Report.Deadline). The caller must call Record first to mark the start of the wait, and must
+// stop the Watchdog when done.
 func (m *Meter) Watch(ctx context.Context, timeout time.Duration, cause error) (context.Context, *Watchdog) {
 	w := &Watchdog{meter: m, cause: cause, timeout: timeout}
 	ctx, w.cancel = context.WithCancelCause(With(ctx, m))
@@ -28,8 +29,8 @@ func (m *Meter) Watch(ctx context.Context, timeout time.Duration, cause error) (
 	return ctx, w
 }
 
-// untilCheck returns the time until the deadline, capped at the timeout because the deadline can move earlier when a
-// request completes. The caller must hold mu.
+// untilCheck returns the delay before the next deadline check. The delay never exceeds the timeout, because the
+// deadline can move earlier when a request completes. The caller must hold mu.
 func (w *Watchdog) untilCheck() time.Duration {
 	return min(w.timeout, time.Until(w.meter.Report().Deadline(w.timeout)))
 }
@@ -65,7 +66,7 @@ func (w *Watchdog) Restart(timeout time.Duration) {
 	w.timer.Reset(timeout)
 }
 
-// Stop cancels the context.
+// Stop stops the Watchdog and cancels its context.
 func (w *Watchdog) Stop() {
 	w.Pause()
 	w.cancel(nil)

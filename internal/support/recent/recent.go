@@ -15,12 +15,12 @@ const maxKeys = 8192
 // used key.
 type Set[K comparable] struct{ *lru.Cache[K, struct{}] }
 
-// NewSet returns an empty set whose keys expire after keep, which must be positive.
+// NewSet returns an empty set whose keys expire after ttl, which must be positive.
 func NewSet[K comparable](ttl time.Duration) *Set[K] {
 	return &Set[K]{lru.New[K, struct{}](maxKeys, ttl)}
 }
 
-// Add puts a key into the set, or restarts its lifetime.
+// Add adds key to the set. If the key is already present, Add resets its expiry time.
 func (s *Set[K]) Add(key K) { s.Set(key, struct{}{}) }
 
 // Has reports whether a key is in the set and has not expired.

@@ -15,14 +15,14 @@ const Protocol = 1
 // release is set only by the linker.
 var release string
 
-// String returns the release set at link time. It falls back to the module version recorded by the Go toolchain, which
-// ends in +dirty for a modified checkout, and then to "devel".
+// String returns the release set at link time. If none was set, it returns the module version recorded by the Go
+// toolchain (with the suffix +dirty for a modified checkout), or "devel" if that is unavailable too.
 func String() string {
 	info, _ := debug.ReadBuildInfo()
 	return choose(release, info)
 }
 
-// choose returns the version for String. release and info may be empty.
+// choose implements String. release may be empty, and info may be nil.
 func choose(release string, info *debug.BuildInfo) string {
 	if release != "" {
 		return release
