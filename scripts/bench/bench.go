@@ -22,11 +22,11 @@ import (
 const (
 	mib = 1 << 20
 	gib = 1 << 30
-	// network is the third byte of the nodes' loopback addresses. Tests use lower ones.
+	// network is the third octet of the nodes' loopback addresses. Tests use lower values, which avoids conflicts.
 	network = 200
-	// servers is the number of servers in a farm on loopback addresses.
+	// servers is the number of server nodes in a loopback farm.
 	servers = 3
-	// announceTime is how long nodes have to announce their blobs to the owners, after all have joined.
+	// announceTime is how long to wait after the farm has formed for nodes to announce their blobs.
 	announceTime = 3 * time.Second
 	// cacheConfig lets the nodes' cache use most of the disk.
 	cacheConfig = "cache: {max_size: 60%, min_free: 1%}\n"
@@ -44,10 +44,10 @@ type bench struct {
 	log     io.Writer
 	workDir string
 
-	// The measurement in progress.
+	// These fields describe the measurement in progress.
 	name string // result name
-	p2pd string // binary path
-	run  int    // zero-based
+	p2pd string // path to the p2pd binary
+	run  int    // run number, starting at 0
 }
 
 // measure runs the selected benchmarks and prints the results. It continues after a benchmark fails.
@@ -139,7 +139,7 @@ tar -xf tree.tar
 go build -o p2pd ./cmd/p2pd
 `
 
-// buildPrograms builds p2pd from the working tree and, if set, from the -against commit.
+// buildPrograms builds p2pd from the working tree. If the -against flag is set, it also builds that commit.
 func (b *bench) buildPrograms(ctx context.Context) ([]program, error) {
 	path, err := procfarm.Build(ctx, b.workDir)
 	if err != nil {
@@ -157,7 +157,6 @@ func (b *bench) buildPrograms(ctx context.Context) ([]program, error) {
 	return append(programs, program{path: filepath.Join(dir, "p2pd"), version: b.against, suffix: "@" + b.against}), nil
 }
 
-// remove deletes a directory, unless -keep is set.
 func (b *bench) remove(dir string) error {
 	if b.keep {
 		return nil
@@ -171,8 +170,8 @@ func (b *bench) randomImage(bytes int64, layers int) (*images.Image, error) {
 	return images.Random(filepath.Join(b.workDir, "images"), 1, sizes...)
 }
 
-// withUpstream starts a mock Docker Hub that serves image, if non-nil. It calls use with the configuration for a
-// three-server loopback farm and then deletes the farm's files.
+// withUpstream starts a mock Docker Hub, which serves image unless image is nil. It passes the mock and the
+// configuration for a three-server loopback farm to use. The farm's files are deleted when use returns.
 func (b *bench) withUpstream(image *images.Image, use func(*hub.Hub, procfarm.Config) error) (err error) {
 	upstream, err := hub.Start(hub.Config{AuthListen: hub.Same, TokenTTL: time.Hour})
 	if err != nil {
@@ -194,7 +193,6 @@ func (b *bench) withUpstream(image *images.Image, use func(*hub.Hub, procfarm.Co
 	})
 }
 
-// withFarm starts a farm, calls use and stops the farm.
 func withFarm(ctx context.Context, cfg procfarm.Config, use func([]*procfarm.Node) error) error {
 	f, err := procfarm.Start(ctx, cfg)
 	if err != nil {

@@ -19,7 +19,7 @@ import (
 
 const (
 	tinyBlobs = 50_000
-	// blobWriters is high because each write waits for fsync.
+	// blobWriters is the number of concurrent writers. It is high because each write waits for fsync.
 	blobWriters = 64
 )
 

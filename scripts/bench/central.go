@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// centralBytes is small because a cold central cache downloads the image again for each host.
+	// centralBytes is the image size. It is small because a cold central cache downloads the image once per host.
 	centralBytes = 20e6
 	withCentral  = "with a central cache"
 )
@@ -25,7 +25,8 @@ type comparison struct {
 	cacheURL string
 }
 
-// measureCentral compares a farm with a central cache. Each cold pull needs a new site.
+// measureCentral compares a farm with a central cache. It creates a new site for each scenario so that the caches start
+// empty.
 func measureCentral(ctx context.Context, b *bench, r *result) error {
 	image, err := b.randomImage(centralBytes, 5)
 	if err != nil {
@@ -98,7 +99,8 @@ func (c comparison) pull(ctx context.Context, what string, hosts ...*netfarm.Hos
 	return nil
 }
 
-// startCentralCache starts distribution on a new host with the same link as the others, and returns its URL.
+// startCentralCache runs the CNCF Distribution registry as a pull-through cache and returns its URL. The cache gets a
+// new host with the same link speed as the other hosts.
 func (s *site) startCentralCache(ctx context.Context, program string) (string, error) {
 	h, err := s.net.AddHost(ctx, "cache", netfarm.NetworkLink{Rate: hostRate})
 	if err != nil {

@@ -28,7 +28,8 @@ type bar struct {
 	values        samples
 }
 
-// chart draws the rows that compare times, all on one scale. It returns "" when there are none.
+// chart returns an SVG bar chart of the rows that compare a duration with a baseline, or "" if there are none. All bars
+// use the same scale.
 func chart(results []*result) string {
 	var rows []*row
 	var longest float64
@@ -70,7 +71,7 @@ func chart(results []*result) string {
 func barsOf(w *row) []bar {
 	label := "with Pullonce"
 	if w.Compared[0].Name == withoutFault {
-		label = "with the fault" // both pulls use Pullonce
+		label = "with the fault" // the baseline also uses Pullonce
 	}
 	bars := []bar{{label: label, colour: "#4c8fd0", values: w.Pullonce}}
 	for _, s := range w.Compared {

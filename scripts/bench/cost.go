@@ -20,13 +20,13 @@ const (
 	cpuBytes     = 512 * mib
 
 	idleNodes = 32
-	// idleSettle allows startup announcements to finish and the runtime to release memory.
+	// idleSettle is how long to wait for startup announcements to finish and for the Go runtime to release memory.
 	idleSettle = 20 * time.Second
 	idleTime   = 20 * time.Second
 
 	puppetMembers = 1000
 	puppetBytes   = 256 * mib
-	// puppetSettle allows a node's startup work to finish.
+	// puppetSettle is how long to wait for the measured node to finish its startup work.
 	puppetSettle = 5 * time.Second
 )
 
@@ -48,8 +48,8 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	return nil
 }
 
-// cpuPerGiB pulls the image from one node to several empty nodes. It returns the CPU seconds used per GiB delivered to
-// clients, summed over all nodes and measured until they are idle.
+// cpuPerGiB measures the CPU cost of transferring the image from one node to several empty nodes. It returns the total
+// CPU seconds used by all nodes per GiB delivered to clients. The measurement ends when all nodes are idle.
 func (b *bench) cpuPerGiB(ctx context.Context, image *images.Image, encrypt bool) (float64, error) {
 	var seconds float64
 	err := b.withUpstream(image, func(upstream *hub.Hub, cfg procfarm.Config) error {
@@ -64,7 +64,7 @@ func (b *bench) cpuPerGiB(ctx context.Context, image *images.Image, encrypt bool
 		cfg.Nodes += cpuReceivers
 		return withFarm(ctx, cfg, func(nodes []*procfarm.Node) (err error) {
 			upstream.Reset()
-			// After its restart, the holder verifies the layer during the first read.
+			// Pull once before measuring, because the restarted node verifies the layer on its first read.
 			if err := errors.Join(pullUntilIdle(ctx, nodes[:1], nodes), sleep.For(ctx, announceTime)); err != nil {
 				return err
 			}
@@ -80,7 +80,6 @@ func (b *bench) cpuPerGiB(ctx context.Context, image *images.Image, encrypt bool
 	return seconds / (cpuReceivers * float64(image.UniqueBytes()) / gib), err
 }
 
-// pullUntilIdle pulls the image through some nodes, and waits until all nodes are idle.
 func pullUntilIdle(ctx context.Context, some, all []*procfarm.Node) error {
 	if _, err := pullThrough(ctx, some); err != nil {
 		return err

@@ -23,8 +23,7 @@ const (
 	roundTripTolerance = distantRoundTrip / 10
 	distantHostRate    = 1e9 // bits per second
 	distantPullTimeout = 2 * time.Minute
-	// nodeUserAgent identifies the requests that nodes send to the upstream.
-	nodeUserAgent = "pullonce"
+	nodeUserAgent      = "pullonce"
 )
 
 // distantLayers returns the layer sizes of each image, in bytes.
@@ -53,7 +52,8 @@ type distantSite struct {
 	imageCount int
 }
 
-// An engineGroup consists of three instances of an engine: one without a mirror, and two on hosts in the farm.
+// An engineGroup holds three instances of one container engine. direct pulls from the upstream, while first and second
+// pull through the farm from different hosts.
 type engineGroup struct {
 	name                  string
 	direct, first, second pullFunc
@@ -63,7 +63,7 @@ type engineGroup struct {
 func measureDistant(ctx context.Context, b *bench, r *result) error {
 	layers := distantLayers()
 	if b.quick {
-		// Latency dominates these pulls, so smaller layers would save little time.
+		// Test only one image. Shrinking the layers would save little time, because latency dominates these pulls.
 		layers = layers[len(layers)-1:]
 	}
 	return b.withSite(ctx, nil, func(s *site) error {
@@ -91,14 +91,15 @@ func (d *distantSite) shapeLinks(ctx context.Context) error {
 			return err
 		}
 	}
-	// Remove the site's rate limit, because Delay applies its own.
+	// Remove the upstream host's rate limit, because Delay applies a rate limit itself.
 	if err := d.hubHost.Shape(ctx, netfarm.NetworkLink{}); err != nil {
 		return err
 	}
 	return d.hubHost.Delay(ctx, distantRoundTrip, upstreamRate)
 }
 
-// startEngines starts a group for each engine. First pulls run on agents, and second pulls on servers.
+// startEngines starts an engineGroup for each engine. The first pull of an image goes through an agent, and the second
+// through a server.
 func (d *distantSite) startEngines(ctx context.Context) error {
 	for i, e := range engines() {
 		outside, err := d.net.AddHost(ctx, fmt.Sprint("d", i+1), netfarm.NetworkLink{Rate: distantHostRate})
@@ -141,8 +142,8 @@ func (d *distantSite) warmUp(ctx context.Context) error {
 	return pulls.Wait()
 }
 
-// addImage publishes an image with unique layers under an index, and returns its reference. Tokens are scoped to a
-// repository, so using a new repository has the same effect as waiting for all tokens to expire.
+// addImage adds an image with unique layers to the mock registry, wrapped in an index, and returns its reference. Each
+// image gets a new repository so that clients cannot reuse cached tokens.
 func (d *distantSite) addImage(ctx context.Context, sizes []int64) (string, *images.Image, error) {
 	d.imageCount++
 	seed := uint64(1000*d.bench.run + d.imageCount)
@@ -199,7 +200,8 @@ func (d *distantSite) timePull(ctx context.Context, label string, pull pullFunc,
 	ctx, cancel := context.WithTimeout(ctx, distantPullTimeout)
 	defer cancel()
 	d.hub.CloseConnections()
-	// The link preserves packet order, so the clients have received the resets when this check completes.
+	// This check also ensures that clients have seen their connections close, because the link delivers packets in
+	// order.
 	roundTrip, err := d.checkRoundTrip(ctx)
 	if err != nil {
 		return enginePull{}, err
@@ -211,7 +213,7 @@ func (d *distantSite) timePull(ctx context.Context, label string, pull pullFunc,
 		return enginePull{}, err
 	}
 	p := enginePull{label: label, seconds: time.Since(start).Seconds(), upstream: d.hub.Stats()}
-	if p.upstream.BlobBytes > 0 { // Cached pulls are expected to be CPU-bound.
+	if p.upstream.BlobBytes > 0 { // skip cached pulls, which are expected to be CPU-bound
 		d.result.warnIfBusy(idleBefore, totalBefore)
 	}
 	d.bench.logf("  %s: %.2f s, %.1f MB, %d connections, %d tokens, round trip %d ms", label, p.seconds,
@@ -254,7 +256,8 @@ func (p enginePull) checkCold(image *images.Image) error {
 	return nil
 }
 
-// checkMirrored verifies that only nodes contacted the upstream. Engines fall back to it silently if a mirror fails.
+// checkMirrored verifies that all upstream requests came from nodes. The check is needed because engines silently fall
+// back to the upstream if a mirror fails.
 func (p enginePull) checkMirrored() error {
 	for client, requests := range p.upstream.ByUserAgent {
 		if client != nodeUserAgent {

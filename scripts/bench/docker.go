@@ -73,7 +73,7 @@ func measureDockerPull(ctx context.Context, b *bench, r *result) error {
 	})
 }
 
-// A newHost describes how a host is prepared for its first docker run.
+// A newHost describes how to prepare a host for its first "docker run".
 type newHost struct {
 	name      string
 	what      string                      // row label; empty for the baseline pull
@@ -82,7 +82,8 @@ type newHost struct {
 	mounts    bool // wait for the server to unpack all layers, and expect to mount them
 }
 
-// newHosts returns the hosts in join order. The first host with fast start triggers unpacking on the server.
+// newHosts returns the hosts in the order in which they join the farm. The order matters because the first host that
+// uses fast start causes the server to unpack the image.
 func newHosts() []newHost {
 	return []newHost{
 		{name: "ordinary"},

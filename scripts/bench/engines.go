@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// toolsDir is where make tools installs the engines.
+// toolsDir is where "make tools" installs the container engines.
 const toolsDir = ".cache/tools"
 
 // A pullFunc pulls and unpacks an image with a running engine.

@@ -50,8 +50,8 @@ func (b *bench) compareFault(r *result, what string, pull func(withFault bool) (
 // A fault disrupts a site during a pull. It returns once the disruption is over or, if permanent, has taken effect.
 type fault func(context.Context) error
 
-// injectHalfway runs f, if non-nil, once the upstream has sent half of the image. Call end after the pull; it returns
-// an error if f failed or never ran.
+// injectHalfway runs f once the upstream has sent half of the image. It does nothing if f is nil. The caller must call
+// end after the pull. end returns an error if f failed or was never started.
 func (s *site) injectHalfway(ctx context.Context, f fault) (end func() error) {
 	if f == nil {
 		return func() error { return nil }
@@ -127,7 +127,8 @@ func measureDisksStall(ctx context.Context, b *bench, r *result) error {
 	})
 }
 
-// pullOnLoopDisk pulls the image on a site whose nodes share a file system that can be frozen.
+// pullOnLoopDisk pulls the image on a site whose nodes share a loop-mounted file system. If stall is true, it freezes
+// the file system during the pull.
 func (b *bench) pullOnLoopDisk(
 	ctx context.Context, r *result, image *images.Image, stall bool,
 ) (pulled rollout, err error) {
@@ -199,8 +200,8 @@ func measureBusyHosts(ctx context.Context, b *bench, r *result) error {
 	})
 }
 
-// pullWhileBusy pulls the image through all nodes. If busy is set, each node gets a cgroup with a CPU quota, and is
-// killed afterwards.
+// pullWhileBusy pulls the image through all nodes. If busy is true, it limits each node's CPU with a cgroup and kills
+// the nodes after the pull.
 func (b *bench) pullWhileBusy(ctx context.Context, nodes []*procfarm.Node, busy bool) (seconds float64, err error) {
 	if err := sleep.For(ctx, announceTime); err != nil {
 		return 0, err
@@ -230,14 +231,14 @@ func (b *bench) pullWhileBusy(ctx context.Context, nodes []*procfarm.Node, busy 
 // newBusyCgroup creates a cgroup whose processes get busyPercent of a core, and returns its directory.
 func newBusyCgroup(name string) (string, error) {
 	root, quotaFile := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"
-	if _, err := os.Stat(root); err != nil { // cgroup v2
+	if _, err := os.Stat(root); err != nil { // fall back to cgroup v2
 		root, quotaFile = "/sys/fs/cgroup", "cpu.max"
 	}
 	group := filepath.Join(root, fmt.Sprintf("p2p-bench-%d-%s", os.Getpid(), name))
 	if err := os.Mkdir(group, 0o755); err != nil {
 		return "", err
 	}
-	quota := strconv.Itoa(busyPercent * 1000) // microseconds in the kernel's default period of 100 ms
+	quota := strconv.Itoa(busyPercent * 1000) // microseconds per 100 ms, the default period
 	if err := os.WriteFile(filepath.Join(group, quotaFile), []byte(quota), 0); err != nil {
 		return "", errors.Join(err, os.Remove(group))
 	}

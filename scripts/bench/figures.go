@@ -86,12 +86,12 @@ func figures() []figure {
 	}
 }
 
-// needRoot returns a check for root, network namespaces and the programs.
+// needRoot returns a function that checks for root privileges, network namespace support and the given programs.
 func needRoot(programs ...string) func(context.Context) error {
 	return func(context.Context) error { return netfarm.Missing(programs...) }
 }
 
-// alternate calls two measurements, and swaps their order in every other run so that neither always goes first.
+// alternate calls first and second. It reverses the order on every other run to avoid ordering bias.
 func (b *bench) alternate(first, second func() error) error {
 	steps := []func() error{first, second}
 	if b.run%2 == 1 {

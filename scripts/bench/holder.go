@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// measureOneHolder pulls a layer on its owner and then measures a concurrent pull on all other hosts.
+// measureOneHolder caches a layer on the node that owns it, and then times a concurrent pull on all other hosts.
 func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 	image, err := b.randomImage(siteBytes, 1)
 	if err != nil {

@@ -13,7 +13,6 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// describeMachine summarizes this machine's CPU and memory.
 func describeMachine() string {
 	processor, cores := runtime.GOARCH, "cores"
 	info, _ := os.ReadFile("/proc/cpuinfo")

@@ -1,10 +1,10 @@
 //go:build linux
 
-// Command bench runs the benchmarks in docs/performance.md, which measure pull times with and without Pullonce and a
-// node's resource usage. With -publish, it updates that page from saved results.
+// Command bench runs the benchmarks reported in docs/performance.md. They measure resource usage and compare pull times
+// with and without Pullonce. With -publish, bench updates that page from saved results.
 //
-// Each benchmark is a figure that produces a result; start reading in figures.go. A benchmark manages its own processes
-// and measures both sides of its comparison in the same run.
+// Each benchmark is defined by a figure value and produces a result. Start reading in figures.go. A benchmark manages
+// its own processes and measures Pullonce and the baseline in the same run.
 package main
 
 import (

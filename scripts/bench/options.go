@@ -14,7 +14,6 @@ import (
 // quickDivisor is the factor by which -quick reduces sizes.
 const quickDivisor = 8
 
-// options holds the parsed command-line flags.
 type options struct {
 	only    []string
 	runs    int
@@ -64,7 +63,6 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	return o, o.choose(only)
 }
 
-// choose parses the comma-separated figure names of the -only flag into o.only. It fails for an unknown name.
 func (o *options) choose(only string) error {
 	for name := range strings.SplitSeq(only, ",") {
 		if name = strings.TrimSpace(name); name == "" {
@@ -85,7 +83,6 @@ func (o options) chosen() []figure {
 	return slices.DeleteFunc(figures(), func(f figure) bool { return !slices.Contains(o.only, f.name) })
 }
 
-// size returns bytes unchanged, or divided by quickDivisor when -quick is set.
 func (o options) size(bytes int64) int64 {
 	if o.quick {
 		return bytes / quickDivisor

@@ -20,8 +20,8 @@ const (
 	blockEnd   = "<!-- to here -->\n"
 )
 
-// publish merges result files into the data file in docs and regenerates the table and chart. The newest result of a
-// figure replaces all its rows.
+// publish merges resultFiles into the saved results in the docs directory, and regenerates the table and chart. Only
+// the newest result for each figure is kept.
 func publish(docs string, resultFiles []string) error {
 	var all []*result
 	for _, path := range append([]string{filepath.Join(docs, dataFile)}, resultFiles...) {
@@ -103,8 +103,8 @@ func table(results []*result) string {
 	return text.String()
 }
 
-// provenance describes how the results were measured, including any warnings. It lists individual benchmarks only if
-// their commits, machines or run counts differ.
+// provenance returns Markdown that describes how the results were measured and lists any warnings. It mentions
+// benchmarks by name only if their commits, machines or run counts differ.
 func provenance(results []*result) string {
 	var sources []string
 	names := map[string][]string{}

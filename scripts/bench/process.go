@@ -44,10 +44,10 @@ func cpuDuring(nodes []*procfarm.Node, do func() error) (float64, error) {
 	return after - before, err
 }
 
-// awaitIdle waits until the nodes use next to no CPU. It fails after a minute.
+// awaitIdle waits up to a minute for the nodes' CPU usage to drop to almost zero.
 func awaitIdle(ctx context.Context, nodes []*procfarm.Node) error {
 	const pause = 300 * time.Millisecond
-	limit := 0.01 * float64(len(nodes)+1) // /proc counts in steps of 10 ms
+	limit := 0.01 * float64(len(nodes)+1) // CPU times in /proc have a resolution of 10 ms
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	for {
@@ -61,7 +61,7 @@ func awaitIdle(ctx context.Context, nodes []*procfarm.Node) error {
 	}
 }
 
-// memoryOf returns a node's RssAnon in MiB, which leaves out the page cache.
+// memoryOf returns a node's anonymous resident memory (RssAnon) in MiB. This excludes the page cache.
 func memoryOf(n *procfarm.Node) (float64, error) {
 	status, err := processStatus(n)
 	return float64(status.RssAnon) / mib, err
@@ -75,7 +75,7 @@ func processStatus(n *procfarm.Node) (procfs.ProcStatus, error) {
 	return p.NewStatus()
 }
 
-// watchMemory samples a node's memory until stop is called, which returns the highest value in MiB.
+// watchMemory samples a node's memory usage in the background. stop ends the sampling and returns the peak in MiB.
 func watchMemory(ctx context.Context, n *procfarm.Node) (stop func() float64) {
 	ctx, cancel := context.WithCancel(ctx)
 	var sampler sync.WaitGroup
@@ -116,7 +116,7 @@ func touchMemory(bytes int64) {
 	bytes = min(bytes, int64(info.Freeram)*int64(info.Unit)/2)
 	pages, err := unix.Mmap(-1, 0, int(bytes), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
-		return // the measurement only gets noisier
+		return // not fatal; the measurement is just noisier
 	}
 	_ = unix.Madvise(pages, unix.MADV_HUGEPAGE) // only an optimization
 	for i := 0; i < len(pages); i += 4096 {

@@ -18,8 +18,8 @@ import (
 
 const profileURL = "http://localhost/debug/pprof/profile?seconds=5"
 
-// startProfiles starts a CPU profile of the node at each admin socket, if -profile is set. label distinguishes pulls
-// within a benchmark. A later run overwrites the files.
+// startProfiles starts collecting a CPU profile from each admin socket if -profile is set. The file names include
+// label, to distinguish pulls within a benchmark. Each run overwrites the previous run's files.
 func (b *bench) startProfiles(ctx context.Context, label string, sockets ...string) (wait func()) {
 	if b.profile == "" {
 		return func() {}

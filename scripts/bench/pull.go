@@ -26,11 +26,11 @@ import (
 const (
 	concurrentBlobs = 3
 	readSize        = 1 << 20
-	// pullTimeout is reached only by a broken farm.
+	// pullTimeout is long enough that only a broken farm exceeds it.
 	pullTimeout = 10 * time.Minute
 )
 
-// A client sends the requests of a container engine and discards the content. It is safe for concurrent use.
+// A client pulls images as a container engine would, but discards the content. It is safe for concurrent use.
 type client struct {
 	base   string // URL of the registry
 	http   *http.Client
@@ -38,7 +38,7 @@ type client struct {
 	token  string // optional bearer token
 }
 
-// blob downloads a blob. It fails when the status is not 200 or, if c.check is set, when the digest is wrong.
+// blob downloads a blob. If c.verify is set, it also verifies the digest.
 func (c *client) blob(ctx context.Context, digest string) error {
 	r, err := c.get(ctx, "blobs/"+digest)
 	if err != nil {
@@ -62,7 +62,7 @@ func (c *client) blob(ctx context.Context, digest string) error {
 	return nil
 }
 
-// get requests a path below the repository. It fails when the status is not 200.
+// get sends a GET request for a path relative to the repository. It returns an error unless the status is 200.
 func (c *client) get(ctx context.Context, path string) (*http.Response, error) {
 	q, err := http.NewRequestWithContext(ctx, http.MethodGet, c.base+"/v2/"+repo+"/"+path, nil)
 	if err != nil {

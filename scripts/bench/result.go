@@ -35,9 +35,9 @@ type row struct {
 	Compared []*series `json:"compared,omitempty"`
 }
 
-// A series is a baseline that a row compares Pullonce with, in the row's unit.
+// A series holds a row's samples for one baseline, in the same unit as the row.
 type series struct {
-	Name    string  `json:"name"` // follows the value, as in "80 s without a farm"
+	Name    string  `json:"name"` // printed after the value, as in "80 s without a farm"
 	Samples samples `json:"samples"`
 }
 
@@ -55,7 +55,6 @@ func (r *result) add(what, unit string, value float64) *row {
 	return r.Rows[i]
 }
 
-// compare adds a sample to the series with that name, and returns w.
 func (w *row) compare(name string, value float64) *row {
 	i := slices.IndexFunc(w.Compared, func(s *series) bool { return s.Name == name })
 	if i < 0 {
@@ -72,7 +71,8 @@ func (r *result) warn(text string) {
 	}
 }
 
-// warnIfBusy adds a warning if the CPU has been mostly busy since machineTimes returned the given values.
+// warnIfBusy adds a warning to r if the CPUs were mostly busy during a measurement. The arguments are the results of
+// machineTimes at the start of the measurement.
 func (r *result) warnIfBusy(idleBefore, totalBefore float64) {
 	if idle, total := machineTimes(); idle-idleBefore < minIdle*(total-totalBefore) {
 		r.warn("the machine was less than 25% idle, so the CPU may have been the bottleneck")
@@ -103,7 +103,7 @@ func (w *row) comparisons() string {
 	return strings.Join(parts, "; ")
 }
 
-// number formats a value with two or three digits.
+// number formats v with fewer decimal places the larger it is, as in 0.25, 12.5 and 125.
 func number(v float64) string {
 	decimals := 0
 	if v < 1 {

@@ -16,15 +16,15 @@ import (
 )
 
 const (
-	// rollingRate can be higher than hostRate, because only one host pulls at a time.
+	// rollingRate is the link speed in bits per second. It can exceed hostRate because only one host pulls at a time.
 	rollingRate  = 300e6
 	rollingBytes = 150e6
 	atLinkRate   = "at full link speed"
-	// settleTime is the pause after a pull for in-flight data to arrive and caches to store their blobs.
+	// settleTime is how long to wait after a pull so that in-flight data arrives and caches finish storing their blobs.
 	settleTime = 300 * time.Millisecond
 )
 
-// measureRolling pulls on one host at a time.
+// measureRolling measures a rolling deployment, in which hosts pull the image one at a time.
 func measureRolling(ctx context.Context, b *bench, r *result) error {
 	image, err := b.randomImage(rollingBytes, 5)
 	if err != nil {
@@ -79,7 +79,7 @@ var errNoEmptyHost = errors.New("every host had a layer before its pull")
 type hostPull struct {
 	seconds       float64
 	missingBytes  float64
-	receivedBytes float64 // on the host's interface
+	receivedBytes float64 // measured at the host's network interface
 }
 
 // pullAlone measures a pull on host i through its local node.
@@ -118,8 +118,8 @@ func (s *site) pullFrom(ctx context.Context, url string, hosts ...*netfarm.Host)
 	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
 }
 
-// missingBytes returns how many bytes of the image are missing from a host's cache. A layer's owner may have cached it
-// before its own pull.
+// missingBytes returns how many bytes of the image are missing from a host's cache. A host may have some layers before
+// it pulls, because a node caches the layers that it owns.
 func (s *site) missingBytes(ctx context.Context, h *netfarm.Host) (float64, error) {
 	metrics, err := getFromSocket(ctx, h.AdminSocket(), "http://localhost/metrics")
 	if err != nil {
@@ -133,7 +133,8 @@ func (s *site) missingBytes(ctx context.Context, h *netfarm.Host) (float64, erro
 	return float64(s.image.UniqueBytes()) - cached, nil
 }
 
-// isAllLayers reports whether bytes is the size of the image, with or without its manifest and configuration.
+// isAllLayers reports whether bytes is large enough to cover all layers of the image. It allows a 1% margin for the
+// manifest and configuration.
 func (s *site) isAllLayers(bytes float64) bool { return bytes > 0.99*float64(s.image.UniqueBytes()) }
 
 // emptyHosts returns the hosts that have no layer of the image, or an error if there are none.

@@ -19,7 +19,8 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// The rates are low enough for two cores without SHA instructions to saturate every link.
+// Site parameters. The link rates are low enough that a two-core machine without SHA instructions can saturate every
+// link.
 const (
 	siteHosts    = 8
 	hostRate     = 100e6 // bits per second, in each direction
@@ -29,7 +30,8 @@ const (
 	minIdle = 0.25
 )
 
-// measureRollout compares a cold pull on all hosts with a direct upstream pull and the theoretical minimum time.
+// measureRollout times a cold pull on all hosts through the farm. It compares the result with pulling directly from the
+// upstream and with the theoretical minimum time.
 func measureRollout(ctx context.Context, b *bench, r *result) error {
 	image, err := b.randomImage(siteBytes, 5)
 	if err != nil {
@@ -60,7 +62,7 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 	})
 }
 
-// nodeURL is where each host reaches its own node.
+// nodeURL is the URL of the local node's registry on each host.
 const nodeURL = "http://127.0.0.1:5000"
 
 // fromUpstream is the label of the row that reports a benchmark's upstream traffic.
@@ -68,7 +70,7 @@ const fromUpstream = "Total data downloaded from the upstream"
 
 // A rollout is the result of one pull on all hosts.
 type rollout struct {
-	seconds    float64 // until the last host has the image
+	seconds    float64 // time until the last host has the image
 	upstreamMB float64
 }
 
@@ -81,11 +83,12 @@ type site struct {
 	hub     *hub.Hub
 	hosts   []*netfarm.Host
 	nodes   []*netfarm.Node
-	agents  int           // number of hosts, at the end of the list, that join as agents instead of servers
+	agents  int           // number of hosts that run agents; they come last in hosts
 	killed  *netfarm.Node // node killed by a fault; its pull error is ignored
 }
 
-// withSite calls use with a new site whose upstream has the image, unless it is nil. The hosts have no nodes yet.
+// withSite creates a site, calls use and tears the site down. The upstream serves image unless image is nil. No nodes
+// are started.
 func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*site) error) (err error) {
 	s := &site{bench: b, image: image}
 	if s.net, err = netfarm.New(ctx, b.netConfig()); err != nil {
@@ -117,7 +120,8 @@ func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*sit
 	return use(s)
 }
 
-// netConfig keeps the hosts' files outside workDir, whose path is too long for a Unix socket.
+// netConfig returns the netfarm configuration. It places the hosts' files outside workDir, whose path is too long for a
+// Unix socket.
 func (b *bench) netConfig() netfarm.Config { return netfarm.Config{Dir: b.dir, Keep: b.keep} }
 
 // startNodes starts a node on each host, and waits until they form a farm.
@@ -154,8 +158,8 @@ func (s *site) measureBound(ctx context.Context) (float64, error) {
 	return pullBound(float64(s.image.UniqueBytes()), upstream, link, siteHosts), err
 }
 
-// pullBound returns the minimum time in which an image can reach all hosts (Kumar and Ross, 2006). The rates of the
-// upstream and of each host's link are in bytes per second.
+// pullBound returns the theoretical minimum time in seconds to distribute an image to all hosts (Kumar and Ross, 2006).
+// upstream and link are the upstream and per-host bandwidths, in bytes per second.
 func pullBound(bytes, upstream, link, hosts float64) float64 {
 	return max(bytes/upstream, bytes/link, hosts*bytes/(upstream+hosts*link))
 }

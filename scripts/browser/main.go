@@ -32,7 +32,6 @@ func main() {
 	}
 }
 
-// run runs the script against a temporary farm, with a 20-minute timeout.
 func run(ctx context.Context, script, limit string, nodes int, imageBytes int64) error {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Minute)
 	defer cancel()
@@ -108,7 +107,6 @@ func addImages(upstream *hub.Hub, dir string, unit int64) error {
 	return nil
 }
 
-// startNodes starts the nodes under the names web-1, web-2 and so on.
 func startNodes(ctx context.Context, farm *procfarm.Farm) error {
 	for i, n := range farm.Nodes {
 		n.HostName = fmt.Sprint("web-", i+1)

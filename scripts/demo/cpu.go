@@ -5,7 +5,8 @@ import "github.com/prometheus/procfs"
 // cpuLimit is the CPU utilization at which a pull is considered CPU-bound.
 const cpuLimit = 0.8
 
-// watchCPU returns a function that reports the machine's CPU utilization since this call, or 0 without /proc.
+// watchCPU returns a function that reports the machine's CPU utilization since watchCPU was called. The function
+// returns 0 if /proc is unavailable.
 func watchCPU() (busyShare func() float64) {
 	busyBefore, idleBefore := cpuSeconds()
 	return func() float64 {

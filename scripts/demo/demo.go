@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// run builds an image if needed and runs the selected demo. Errors from onFarm are reported through finish; all other
-// errors are returned.
+// run builds an image if needed and runs the selected demo. Errors that occur in onFarm are printed by d.finish rather
+// than returned.
 func (d *demo) run(ctx context.Context) (err error) {
 	if d.p2pd, err = filepath.Abs(d.p2pd); err != nil {
 		return err
@@ -158,7 +158,7 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *mockHub) (*report, err
 	return r, r.fail(r.check())
 }
 
-// maxControl is the longest time that the demo spends on pulls without a farm.
+// maxControl is the time budget for the baseline measurement, which pulls without a farm.
 const maxControl = 45 * time.Second
 
 // addControl measures the same pull without Pullonce, and adds its time to r. It skips the pull if the upstream link
@@ -191,7 +191,6 @@ func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) e
 	return direct.err
 }
 
-// introduce describes the farm and its upstream.
 func (d *demo) introduce(f *farm, took time.Duration) string {
 	registry := func(n *procfarm.Node) string { return strings.TrimPrefix(n.Registry, "http://") }
 	text := fmt.Sprintf("Started %d nodes (%.1f s): registries at %s",
@@ -210,8 +209,8 @@ func (d *demo) introduce(f *farm, took time.Duration) string {
 	return text + fmt.Sprintf("\nUpstream: a mock registry on a link limited to %s/s", size(d.rate))
 }
 
-// timeLimit returns the demo's timeout. On a rate-limited link, it allows extra time: four times as long as the pulls
-// would take without a farm.
+// timeLimit returns the demo's timeout. If the upstream is rate-limited, it adds four times the expected duration of
+// the pulls without a farm.
 func timeLimit(o options) time.Duration {
 	limit := 5 * time.Minute
 	switch {
@@ -231,7 +230,7 @@ type pulls struct {
 	nodes   []*procfarm.Node
 	engines []*engine
 	took    time.Duration // time until the last pull finished
-	cpuBusy float64       // see report.CPUBusy
+	cpuBusy float64       // CPU utilization during the pulls, from 0 to 1
 	err     error         // joined errors of all pulls
 }
 

@@ -20,8 +20,8 @@ import (
 // concurrentBlobs is how many blobs dockerd and containerd download concurrently by default.
 const concurrentBlobs = 3
 
-// An engine pulls an image as a container engine does: HEAD of the manifest by tag, GET by digest, and then the
-// configuration and the layers, three at a time. It checks all digests and stores nothing.
+// An engine simulates a container engine. It resolves the tag with a HEAD request, fetches the manifest by digest, and
+// then downloads three blobs at a time. It verifies all digests but stores nothing.
 type engine struct {
 	base  string // URL of the registry
 	image image
@@ -39,7 +39,6 @@ func newEngine(registry string, i image) *engine {
 	}}}
 }
 
-// pull downloads and verifies the image.
 func (e *engine) pull(ctx context.Context) error {
 	start := time.Now()
 	defer func() { e.took = time.Since(start) }()
@@ -139,7 +138,7 @@ func (e *engine) manifest(ctx context.Context, d oci.Digest) (mediaType string, 
 	return r.Header.Get("Content-Type"), raw, nil
 }
 
-// platform returns the digest of the manifest for this machine's architecture. It fails when the index has none.
+// platform parses an image index and returns the digest of the Linux manifest for this machine's architecture.
 func platform(raw []byte) (oci.Digest, error) {
 	var index v1.Index
 	if err := json.Unmarshal(raw, &index); err != nil {
@@ -153,7 +152,6 @@ func platform(raw []byte) (oci.Digest, error) {
 	return oci.Digest{}, fmt.Errorf("the image is not available for linux/%s", runtime.GOARCH)
 }
 
-// blob downloads a blob and verifies its size and digest.
 func (e *engine) blob(ctx context.Context, want oci.Descriptor) error {
 	r, err := e.request(ctx, http.MethodGet, e.image.repository+"/blobs/"+want.Digest.String(), nil)
 	if err != nil {
@@ -173,7 +171,7 @@ func (e *engine) blob(ctx context.Context, want oci.Descriptor) error {
 	return nil
 }
 
-// onlyReader hides the other methods of a response body, so that io.CopyBuffer uses its buffer.
+// onlyReader hides all methods except Read, so that io.CopyBuffer uses the supplied buffer.
 type onlyReader struct{ io.Reader }
 
 type counter struct{ n *atomic.Int64 }
@@ -183,7 +181,8 @@ func (c counter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// request calls the registry at a path under /v2/. It fails unless the status is 200. The caller closes the body.
+// request sends a request for a path under /v2/ and returns an error unless the status is 200. The caller must close
+// the response body.
 func (e *engine) request(ctx context.Context, method, path string, accept []string) (*http.Response, error) {
 	q, err := http.NewRequestWithContext(ctx, method, e.base+"/v2/"+path, nil)
 	if err != nil {

@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// keepRunning starts a farm, prints commands to try, and blocks until ctx is done. It does not watch the nodes, because
-// the user is invited to kill them. s is nil when the upstream is the real Docker Hub.
+// keepRunning starts a farm, prints commands to try, and blocks until ctx is done. It keeps running if a node exits,
+// because killing a node is part of the demo. s is nil when the upstream is the real Docker Hub.
 func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *mockHub) error {
 	start := time.Now()
 	processes, err := procfarm.Start(ctx, cfg)
@@ -19,7 +19,7 @@ func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *mockHub)
 		return err
 	}
 	f := &farm{processes}
-	// p2pctl warm needs the catalog.
+	// Wait for the catalog so that the suggested p2pctl warm command works.
 	if _, err := f.awaitCatalog(ctx, minNodes); err != nil {
 		return errors.Join(err, f.Close())
 	}
@@ -35,7 +35,7 @@ func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *mockHub)
 	return f.Close()
 }
 
-// printCommands prints commands that work in any directory. Only the commands are indented.
+// printCommands prints example commands that the user can run from any directory.
 func (d *demo) printCommands(f *farm, s *mockHub) {
 	first, second, last := f.Nodes[0], f.Nodes[1], f.Nodes[len(f.Nodes)-1]
 

@@ -33,8 +33,8 @@ func (l *upstreamLink) bytes(ctx context.Context) int64 {
 	return n
 }
 
-// statuses returns each node's status once the node reports having served at least the given number of bytes. A node
-// updates the counter after sending a response, so it can briefly lag behind the engine.
+// statuses waits until each node reports that it has served at least the given number of bytes, and returns the nodes'
+// statuses. The wait is necessary because a node updates its counter only after it has sent a response.
 func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int64) ([]adminapi.NodeStatus, error) {
 	out := make([]adminapi.NodeStatus, len(nodes))
 	for i, n := range nodes {
@@ -52,7 +52,7 @@ func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int6
 	return out, nil
 }
 
-// exceptions counts, by reason, the upstream downloads of data that another node may already have had.
+// exceptions returns the number of potentially duplicate upstream downloads, keyed by reason.
 func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[string]int64, error) {
 	counts := map[string]int64{}
 	for _, n := range nodes {
@@ -80,7 +80,7 @@ func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[stri
 
 // A catalogReport describes the replicas of the farm's catalog.
 type catalogReport struct {
-	Leader  string  `json:"leader"` // host
+	Leader  string  `json:"leader"` // leader's host name
 	Voters  int     `json:"voters"`
 	Seconds float64 `json:"seconds"` // time until all nodes agreed on the leader
 }

@@ -12,14 +12,14 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// The image size for -fast.
+// Minimum size of the image used by the -fast demo.
 const (
 	fastFiles = 25_000
 	fastBytes = 500e6
 )
 
-// showFastStart runs an image on three new hosts with Docker: without fast start, and with it before and after the
-// server has unpacked the layers. The image is built in dir.
+// showFastStart builds an image in dir and times docker run on three new hosts. The first host does not use fast start.
+// The second uses it before the server has unpacked the layers, and the third uses it afterwards.
 func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 	if err := firstrun.Missing(ctx); err != nil {
 		return fmt.Errorf("cannot run the fast start demo here:\n  - %s",

@@ -18,10 +18,10 @@ import (
 )
 
 const (
-	// minFile is the minimum size of a source file, because a few large files are faster to read than many small files.
+	// minFile is the size in bytes of the smallest file to include in the image. Small files are skipped for speed.
 	minFile = 32 << 10
 	maxFile = 64 << 20
-	// tolerance is how many bytes smaller than requested a layer may be.
+	// tolerance is the number of bytes by which a layer may fall short of its requested size.
 	tolerance = 64 << 10
 )
 
@@ -52,7 +52,7 @@ type sourceFile struct {
 	size int64
 }
 
-// errEnough ends a walk when it has found enough files.
+// errEnough stops the directory walk once findFiles has found enough files.
 var errEnough = errors.New("enough")
 
 // findFiles returns local files totalling 1.5 times the combined layer size, or as many as it can find.
@@ -98,8 +98,8 @@ type content struct {
 	missing int64 // bytes still needed to fill the layer
 }
 
-// distribute puts each file into the first layer that has space for it, large files first. It skips files that cannot
-// be read.
+// distribute assigns files to layers of the given sizes. Starting with the largest file, it puts each file into the
+// first layer that has room. It skips unreadable files.
 func distribute(files []sourceFile, sizes []int64) []content {
 	layers := make([]content, len(sizes))
 	for i, size := range sizes {
@@ -116,7 +116,7 @@ func distribute(files []sourceFile, sizes []int64) []content {
 	}
 	for i := range layers {
 		if len(layers[i].files) == 0 {
-			layers[i].missing = max(layers[i].missing, tolerance+1) // a layer is never empty
+			layers[i].missing = max(layers[i].missing, tolerance+1) // force padding of an empty layer
 		}
 	}
 	return layers

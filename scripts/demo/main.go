@@ -31,8 +31,8 @@ const (
 )
 
 func main() {
-	// In a pipeline, Ctrl-C also terminates the reader of stdout. The next write must not kill the demo before it
-	// cleans up.
+	// Catch SIGPIPE. When the output is piped, Ctrl-C also kills the reading process, and the next write to stdout
+	// would terminate the demo before it could clean up.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
 	code := run(ctx, os.Args[1:], os.Stdout, os.Stderr)
@@ -65,7 +65,6 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return exitOK
 }
 
-// A demo is one run of the program.
 type demo struct {
 	options
 	out, stderr io.Writer
@@ -75,8 +74,8 @@ type demo struct {
 
 func (d *demo) say(format string, args ...any) { _, _ = fmt.Fprintf(d.out, format+"\n", args...) }
 
-// finish prints the report, writes it to the file, and prints err. Either may be nil. It is called before the farm is
-// stopped, because stopping takes time.
+// finish prints r and writes it to the JSON file, then prints err. Both r and err may be nil. Call finish before
+// stopping the farm, so that the user does not have to wait for the results.
 func (d *demo) finish(ctx context.Context, r *report, err error) {
 	if r != nil {
 		r.print(d.out)

@@ -21,9 +21,9 @@ type options struct {
 	rate     int64   // mock registry bandwidth in bytes per second; 0 means unlimited
 	layers   []int64 // layer sizes of the generated image, in bytes
 	hub      bool    // pull from the real Docker Hub
-	push     bool    // push an image to the farm instead
-	fast     bool    // show fast start instead
-	explore  bool    // keep the farm running instead
+	push     bool    // run the push demo
+	fast     bool    // run the fast start demo
+	explore  bool    // keep the farm running until interrupted
 	image    image
 	jsonFile string // optional path for the JSON report
 	anyPorts bool   // use free ports instead of the default ones
@@ -31,7 +31,7 @@ type options struct {
 	keep     bool   // keep the temporary directory
 }
 
-// An image is the name of an image at Docker Hub or in the farm's own registry.
+// An image identifies an image on Docker Hub or in the farm's own registry.
 type image struct {
 	repository string // such as library/python or farm.internal/team/app
 	reference  string // tag or digest
@@ -50,7 +50,7 @@ const (
 	pushedImage = "farm.internal/team/app:1"
 	// maxNodes limits the farm to what one machine can run.
 	maxNodes = 64
-	// minNodes is the smallest farm whose catalog has a quorum after the loss of one node.
+	// minNodes is the number of nodes required for the catalog to retain a quorum when one node fails.
 	minNodes = 3
 	// mockLayers splits 100 MiB into one large layer and several small layers, as in a typical image.
 	mockLayers = "78MiB,12MiB,6MiB,3MiB,1MiB"
@@ -114,7 +114,7 @@ func (o *options) setNodes(text string) error {
 	return nil
 }
 
-// totalNodes returns the number of nodes with data on the disk. With -push a new node replaces the killed one.
+// totalNodes returns the number of nodes that the demo starts, including the replacement node that -push adds.
 func (o options) totalNodes() int {
 	if o.push {
 		return o.nodes + 1
@@ -140,7 +140,7 @@ func (o *options) setRate(text string) error {
 	}
 	o.rate = int64(n)
 	if o.hub || o.push {
-		o.rate = 0 // unknown, or no upstream
+		o.rate = 0 // there is no mock registry to throttle
 	}
 	return nil
 }

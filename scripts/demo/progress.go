@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// Progress bars are drawn here because multi-bar libraries are larger than this entire program.
+// This file draws its own progress bars because the libraries that support multiple bars are larger than the demo.
 
 const (
 	terminalInterval = 200 * time.Millisecond
@@ -28,7 +28,7 @@ type gauge struct {
 	speed float64 // bytes per second
 
 	windowStart time.Time
-	windowValue int64 // at windowStart
+	windowValue int64 // value at windowStart
 }
 
 func (g *gauge) set(value int64, now time.Time) {
@@ -42,7 +42,8 @@ func (g *gauge) set(value int64, now time.Time) {
 	}
 }
 
-// A progress displays pull progress as bars on a terminal, and otherwise as a line every 2 seconds.
+// A progress displays the progress of the pulls. It draws bars on a terminal and otherwise prints a line every 2
+// seconds.
 type progress struct {
 	out     io.Writer
 	width   int      // terminal columns; 0 if out is not a terminal
@@ -84,7 +85,7 @@ func columns(out io.Writer) int {
 		return 0
 	}
 	if size.Col == 0 {
-		return 80 // the terminal does not know its width
+		return 80 // the terminal did not report a width
 	}
 	return int(size.Col)
 }
@@ -98,7 +99,7 @@ func utf8Terminal() bool {
 	return false
 }
 
-// run shows the progress until ctx is done, and then the final state.
+// run updates the display periodically until ctx is done, then displays the final state.
 func (p *progress) run(ctx context.Context) {
 	if p.out == io.Discard {
 		return
@@ -131,7 +132,7 @@ func (p *progress) measure(ctx context.Context) {
 	p.upstream.set(p.netLink.bytes(ctx), now)
 }
 
-// part returns how much of the image host i has, from 0 to 1.
+// part returns the fraction of the image that host i has received, from 0 to 1.
 func (p *progress) part(i int) float64 {
 	total := p.engines[i].total.Load()
 	if total == 0 {
@@ -140,7 +141,6 @@ func (p *progress) part(i int) float64 {
 	return float64(p.hosts[i].value) / float64(total)
 }
 
-// line prints the progress in one line.
 func (p *progress) line() {
 	var b strings.Builder
 	_, _ = fmt.Fprintf(&b, "%5.1f s ", time.Since(p.start).Seconds())

@@ -13,7 +13,6 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// A pushDemo implements the steps of the -push demo.
 type pushDemo struct {
 	*demo
 	farm  *farm
@@ -22,8 +21,8 @@ type pushDemo struct {
 	r     *report
 }
 
-// pushAndPull pushes an image to one node, pulls it from all nodes, and kills the node that received the push. The
-// report has the results up to the first step that failed.
+// pushAndPull pushes an image to one node, pulls it from all nodes, and kills the node that received the push. If a
+// step fails, the report contains the results collected so far.
 func (d *demo) pushAndPull(ctx context.Context, f *farm, dir string, image *images.Image) (*report, error) {
 	p := &pushDemo{demo: d, farm: f, dir: dir, image: image, r: newReport(d.options)}
 	p.r.Push, p.r.UniqueBytes = &pushReport{Host: f.Nodes[0].Name}, image.UniqueBytes()
@@ -58,11 +57,11 @@ func (p *pushDemo) push(ctx context.Context) error {
 	r.Seconds, r.Bytes = time.Since(start).Seconds(), p.image.UniqueBytes()
 	r.BytesPerSecond = float64(r.Bytes) / r.Seconds
 	r.Blobs = len(p.image.Blobs()) + len(p.image.Manifests())
-	// All copies exist when the push is acknowledged, so there is nothing to wait for.
+	// A push is acknowledged only after all replicas are stored, so this check must pass immediately.
 	if err := errors.Join(r.updateCopies(ctx, p.farm.Nodes), r.checkCopies()); err != nil {
 		return err
 	}
-	// Servers that checked their replicas during the push may still report that some are missing.
+	// A server that checked the replicas during the push may still report some as missing. Wait for it to catch up.
 	err := p.farm.Await(ctx, func(ctx context.Context) error {
 		if err := r.updateCopies(ctx, p.farm.Nodes); err != nil {
 			return err
@@ -144,7 +143,8 @@ func (p *pushDemo) addNode(ctx context.Context) (*procfarm.Node, error) {
 	return n, err
 }
 
-// moveTag pushes another image with the same layers to the tag, and checks that all nodes resolve the tag to it.
+// moveTag overwrites the tag with a second image that has the same layers. It then checks that all nodes resolve the
+// tag to the new image.
 func (p *pushDemo) moveTag(ctx context.Context) error {
 	other, err := images.Assemble(p.dir, images.Spec{Docker: true, Cmd: []string{"/bin/true"}}, p.image.Layers)
 	if err != nil {

@@ -26,7 +26,7 @@ type pushReport struct {
 	Moved *movedReport `json:"moved"`
 }
 
-// A keptReport is the hosted content of one node.
+// A keptReport summarizes the hosted content stored on one node.
 type keptReport struct {
 	Host        string `json:"host"`
 	Blobs       int    `json:"hosted_blobs"`
@@ -34,14 +34,14 @@ type keptReport struct {
 	BelowCopies int    `json:"below_copies"` // farm-wide count
 }
 
-// A lostReport is the result after the node that received the push was killed.
+// A lostReport describes the farm's recovery after the demo kills the node that received the push.
 type lostReport struct {
 	Host    string        `json:"host"`
 	Catalog catalogReport `json:"catalog"` // after the node was killed
 	By      *hostReport   `json:"by"`      // pull on the replacement node
 }
 
-// A movedReport is the result of a push to the same tag.
+// A movedReport holds the results of overwriting the tag with a second image.
 type movedReport struct {
 	Host         string  `json:"host"`        // host that received the push
 	Digest       string  `json:"digest"`      // new manifest digest
@@ -50,8 +50,8 @@ type movedReport struct {
 	QuerySeconds float64 `json:"ask_seconds"` // time until all hosts responded
 }
 
-// updateCopies queries all nodes for their hosted content. It fails when a node does not respond or does not host
-// content.
+// updateCopies refreshes p with each node's hosted content statistics. It returns an error if a node is unreachable or
+// does not accept pushes.
 func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) error {
 	p.Kept, p.BelowCopies = nil, 0
 	for _, h := range nodes {
@@ -86,7 +86,7 @@ func (p *pushReport) checkCopies() error {
 	return nil
 }
 
-// checkBelowCopies returns an error when nodes report blobs with too few copies.
+// checkBelowCopies returns an error if any node reports under-replicated blobs.
 func (p *pushReport) checkBelowCopies() error {
 	if p.BelowCopies > 0 {
 		return fmt.Errorf("the nodes report %d blobs with fewer than %d copies", p.BelowCopies, p.Copies)

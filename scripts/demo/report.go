@@ -11,7 +11,7 @@ import (
 type report struct {
 	SchemaVersion int    `json:"schema_version"`
 	Image         string `json:"image"`
-	Blobs         int    `json:"blobs"` // configuration and layers
+	Blobs         int    `json:"blobs"` // blob count (configuration and layers)
 	StandIn       bool   `json:"stand_in"`
 	OK            bool   `json:"ok"`
 	Problem       string `json:"problem,omitempty"`
@@ -30,8 +30,9 @@ type report struct {
 	// CPUBusy is the machine's CPU utilization during the first pull, from 0 to 1. It is 0 if unknown.
 	CPUBusy float64 `json:"cpu_busy"`
 
-	// The theoretical minimum time in the fluid model: no host can have an image of F bytes before F bytes have crossed
-	// the upstream's link of U bytes per second, so T = F/U. These fields are null when U is not known.
+	// Rate is the upstream bandwidth. BoundSeconds is the theoretical minimum pull time, UniqueBytes / Rate, since
+	// every byte must cross the upstream link once. BoundRatio is Seconds / BoundSeconds. All three are null if the
+	// bandwidth is unknown.
 	Rate         *float64 `json:"rate_bytes_per_second"`
 	BoundSeconds *float64 `json:"bound_seconds"`
 	BoundRatio   *float64 `json:"bound_ratio"`
@@ -53,7 +54,7 @@ type hostReport struct {
 	BytesPerSecond float64 `json:"bytes_per_second"`
 	// From breaks down the bytes served to the engine by source.
 	From sources `json:"from"`
-	// UpstreamBytes is what this node downloaded from the upstream, for itself and for others.
+	// UpstreamBytes is the number of bytes that this node downloaded from the upstream, including on behalf of peers.
 	UpstreamBytes int64 `json:"upstream_bytes"`
 }
 
@@ -72,7 +73,7 @@ type againReport struct {
 	UpstreamBytes int64   `json:"upstream_bytes"`
 }
 
-// A controlReport is the result of all hosts pulling from the upstream directly.
+// A controlReport holds the results of the control run, in which all hosts pull directly from the upstream.
 type controlReport struct {
 	Seconds       float64 `json:"seconds"`
 	UpstreamBytes int64   `json:"upstream_bytes"`
@@ -87,7 +88,7 @@ func (r *report) addPulls(first *pulls) {
 	for i, e := range first.engines {
 		r.PulledBytes += r.Hosts[i].Bytes
 		r.Blobs = max(r.Blobs, len(e.blobs))
-		r.UniqueBytes = max(r.UniqueBytes, e.total.Load()) // the same for all
+		r.UniqueBytes = max(r.UniqueBytes, e.total.Load()) // all engines report the same total
 	}
 }
 
@@ -104,8 +105,8 @@ func (p *pulls) hostReports() []hostReport {
 	return out
 }
 
-// addMockHub records the mock registry's image size if s is non-nil, and the theoretical minimum time if the rate is
-// known.
+// addMockHub records the size of the mock registry's image, unless s is nil. If the upstream rate is known, it also
+// computes the theoretical minimum pull time.
 func (r *report) addMockHub(o options, s *mockHub) {
 	if r.StandIn = s != nil; r.StandIn {
 		r.UniqueBytes = s.image.UniqueBytes()
@@ -132,7 +133,8 @@ func (r *report) addCounters(ctx context.Context, l *upstreamLink, first *pulls)
 	return err
 }
 
-// addCounters adds the nodes' counters to the reports. The nodes must not have served anything before this pull.
+// addCounters copies each node's traffic counters into the corresponding element of hosts. The counters are cumulative,
+// so the nodes must not have served anything before this pull.
 func (p *pulls) addCounters(ctx context.Context, f *farm, hosts []hostReport) error {
 	counted, err := f.statuses(ctx, p.nodes, p.engines[0].blobBytes())
 	if err != nil {
@@ -164,14 +166,14 @@ func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pul
 	return nil
 }
 
-// maxCopies is the highest UpstreamRatio accepted when Exceptions explains the excess.
+// maxCopies is the highest acceptable UpstreamRatio for a run that recorded Exceptions.
 const maxCopies = 1.10
 
 // downloadedOnce reports whether the image was downloaded once, allowing for header and token overhead.
 func (r *report) downloadedOnce() bool { return ratio(r.UpstreamRatio) == "1.00" }
 
-// check returns an error if a host's image is incomplete, if there is excess upstream traffic that Exceptions does not
-// explain, or if the second pull downloaded more than 1% of the image from the upstream.
+// check verifies that the demo succeeded. Every host must have received the whole image, and any duplicate upstream
+// downloads must be explained by Exceptions. The second pull may download at most 1% of the image from the upstream.
 func (r *report) check() error {
 	if err := checkSizes(r.Hosts, r.UniqueBytes); err != nil {
 		return err
@@ -197,7 +199,7 @@ func checkSizes(hosts []hostReport, bytes int64) error {
 	return nil
 }
 
-// fail sets the report's result and returns err. The result is OK when err is nil.
+// fail records err as the outcome of the demo and returns it. A nil err marks the report as successful.
 func (r *report) fail(err error) error {
 	r.OK = err == nil
 	if err != nil {

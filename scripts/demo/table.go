@@ -52,7 +52,8 @@ func (r *report) print(out io.Writer) {
 	}
 }
 
-// printHosts prints a table of pulls. With hasCounters it has columns for where the bytes came from.
+// printHosts prints a table with one row per pull. If hasCounters is true, the table also breaks down the bytes by
+// source.
 func printHosts(out io.Writer, hosts []hostReport, hasCounters bool) {
 	header := "host\tbytes\tseconds\tMB/s"
 	if hasCounters {
@@ -78,7 +79,7 @@ func printTable(out io.Writer, rows []string) {
 	_ = t.Flush()
 }
 
-// exceptions formats r.Exceptions, for example as "trials beside a slow owner (2)".
+// exceptions formats r.Exceptions as a comma-separated list of reasons and their counts.
 func (r *report) exceptions() string {
 	var texts []string
 	for _, reason := range slices.Sorted(maps.Keys(r.Exceptions)) {

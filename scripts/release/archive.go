@@ -33,7 +33,7 @@ func readTree(dir, prefix string, mode int64) (files []file, err error) {
 	return files, err
 }
 
-// archive returns a tar archive that depends only on its arguments.
+// archive returns a reproducible tar archive of files, with all modification times set to date.
 func archive(files []file, date time.Time) []byte {
 	var out bytes.Buffer
 	w := tar.NewWriter(&out)

@@ -36,7 +36,8 @@ func (c chart) check(version string) error {
 	return fmt.Errorf("set version and appVersion in %s/Chart.yaml to %s before you tag %s", chartDir, tag[1], version)
 }
 
-// writeChart writes the Helm chart archive. It avoids helm package, which would embed the checkout's file timestamps.
+// writeChart writes the Helm chart archive. It does not use "helm package", which would embed the checkout's file
+// timestamps and make the archive non-reproducible.
 func (r *release) writeChart() error {
 	c, err := readChart()
 	if err != nil {

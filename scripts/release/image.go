@@ -17,7 +17,7 @@ import (
 const (
 	imageFile = "pullonce-image.tar"
 	imageDocs = "usr/share/doc/pullonce/"
-	// imageUser is the container's UID and GID, as is conventional for distroless images.
+	// imageUser is the container's UID and GID. The value follows the convention for distroless images.
 	imageUser = 65532
 )
 
@@ -99,7 +99,7 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 	return r.write(imageFile, archive(l.files, r.date))
 }
 
-// addImage adds a layer containing files and an image configuration to l, and returns their manifest.
+// addImage adds two blobs to l: a layer containing files, and an image configuration. It returns the image manifest.
 func (r *release) addImage(l *layout, platform v1.Platform, files []file) v1.Manifest {
 	layer := archive(files, r.date)
 	config := v1.Image{
@@ -143,8 +143,8 @@ func baseFiles() []file {
 	)
 }
 
-// publicRoots returns Mozilla's root certificates as PEM, at the version pinned in go.mod. PEM cannot express a
-// constraint, so roots that have one are left out.
+// publicRoots returns Mozilla's root certificates in PEM format, at the version pinned in go.mod. It omits roots with
+// constraints, which PEM cannot express.
 func publicRoots() (text []byte) {
 	for root := range bundle.Roots() {
 		if root.Constraint == nil {

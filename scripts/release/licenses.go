@@ -25,8 +25,9 @@ var (
 	errNoLicense = errors.New("has no licence")
 )
 
-// thirdPartyLicenses returns the licences and notices of all libraries in a directory of programs, each with its
-// version and source. It returns errNoLicense if a library has none.
+// thirdPartyLicenses returns the licences and notices of all libraries used by the binaries in the programs directory.
+// Each entry includes the library's version and how to obtain its source. It returns errNoLicense if a library has no
+// licence.
 func thirdPartyLicenses(ctx context.Context, programs string) ([]byte, error) {
 	components, err := librariesOf(programs)
 	if err != nil {
@@ -96,8 +97,8 @@ func moduleDirs(ctx context.Context, components []component) (map[string]string,
 	return dirs, nil
 }
 
-// readLicenses joins the licences and notices of a module, including those of code in its subdirectories. It returns
-// errNoLicense unless the top directory has a licence.
+// readLicenses concatenates all licence and notice files in a module, including its subdirectories. It returns
+// errNoLicense if the module root has no licence.
 func readLicenses(module fs.FS) (text []byte, err error) {
 	hasLicense := false
 	err = fs.WalkDir(module, ".", func(path string, entry fs.DirEntry, err error) error {
@@ -118,7 +119,8 @@ func readLicenses(module fs.FS) (text []byte, err error) {
 	return text, err
 }
 
-// licenseFiles returns the project's licence and those of the programs' libraries, with prefix before their names.
+// licenseFiles returns archive entries for the project's licence and the third-party licences. It prepends prefix to
+// each entry's name.
 func licenseFiles(ctx context.Context, programs, prefix string) ([]file, error) {
 	own, err := os.ReadFile("LICENSE")
 	if err != nil {

@@ -24,7 +24,8 @@ type release struct {
 	stdout                  io.Writer
 }
 
-// all builds every file of a release. The checksums cover the whole directory, so it must be empty.
+// all builds all release artifacts. The output directory must be empty, because the checksum file covers everything in
+// it.
 func (r *release) all(ctx context.Context) error {
 	if old, _ := os.ReadDir(r.out); len(old) > 0 {
 		return fmt.Errorf("%s is not empty", r.out)
@@ -53,7 +54,8 @@ func (r *release) all(ctx context.Context) error {
 	return r.writeChecksums()
 }
 
-// build compiles a platform's static binaries once and returns their directory. For macOS, it builds only p2pctl.
+// build compiles static binaries for a platform, unless they are already built, and returns their directory. For macOS,
+// it builds only p2pctl.
 func (r *release) build(ctx context.Context, system, arch string) (dir string, err error) {
 	dir = filepath.Join(r.work, system+"-"+arch)
 	if _, err := os.Stat(dir); err == nil {
@@ -97,7 +99,7 @@ for shell in bash zsh fish; do "$1/p2pctl" completion $shell >"$2/completion/p2p
 cp packaging/p2pd.1 "$2/man"
 gzip -9nf "$2"/man/*.1`
 
-// packages writes a package for each format: deb or rpm.
+// packages builds a Linux package for arch in each of the given formats ("deb" or "rpm").
 func (r *release) packages(ctx context.Context, arch string, formats ...string) error {
 	native, err := r.build(ctx, runtime.GOOS, runtime.GOARCH)
 	if err != nil {
@@ -133,7 +135,7 @@ func (r *release) packages(ctx context.Context, arch string, formats ...string) 
 	return nil
 }
 
-// writeChecksums writes the file that sha256sum --check reads.
+// writeChecksums writes SHA256SUMS for the files in the output directory, in sha256sum format.
 func (r *release) writeChecksums() error {
 	files, err := readTree(r.out, "", 0o644)
 	if err != nil {

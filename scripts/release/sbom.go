@@ -33,7 +33,7 @@ func (l libraries) add(ecosystem, name, version string) {
 	l[purl] = component{"library", name, version, purl}
 }
 
-// addModules adds the Go modules that the linker has recorded in a program.
+// addModules adds the Go modules listed in the program's build information.
 func (l libraries) addModules(program string) error {
 	info, err := buildinfo.ReadFile(program)
 	if err != nil {
@@ -72,7 +72,7 @@ func (l libraries) addDashboard() error {
 	return nil
 }
 
-// librariesOf returns the libraries of the programs in dir and of the dashboard, sorted by their package URLs.
+// librariesOf returns the libraries used by the dashboard and by the programs in dir, sorted by package URL.
 func librariesOf(dir string) ([]component, error) {
 	programs, err := os.ReadDir(dir)
 	if err != nil {

@@ -1,7 +1,7 @@
-// Package archtest checks the source code against the package diagram of docs/architecture.md: which package may import
-// which, and where generated types are allowed. It also checks coding conventions and file references in the
-// documentation, and generates the list of promises and their tests.
+// Package archtest verifies that imports and uses of generated types follow the package diagram in
+// docs/architecture.md. It also checks coding conventions, validates file references in the documentation, and
+// generates the list of promises and their tests.
 //
-// The tests parse the files themselves because the test cache tracks the files that a test opens, but not the output of
-// a go command.
+// The tests parse the source files instead of running a go command. Go's test cache tracks only the files that a test
+// opens itself, so it could otherwise return stale results.
 package archtest

@@ -36,17 +36,17 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// The ALPN protocols of a farm's ports, for DialTLS.
+// ALPN protocols that can be passed to DialTLS.
 const (
-	ProtocolGRPC = "h2"              // gRPC, at the peer port
-	ProtocolRaft = "pullonce-raft/1" // streams between voters, at the peer port
-	ProtocolJoin = "pullonce-join/1" // join requests, at the gossip port
+	ProtocolGRPC = "h2"              // gRPC, on the peer port
+	ProtocolRaft = "pullonce-raft/1" // streams between voters, on the peer port
+	ProtocolJoin = "pullonce-join/1" // join requests, on the gossip port
 )
 
 // maxMessage is the gRPC message size limit in bytes. Nodes never send larger messages.
 const maxMessage = 64 << 20
 
-// An Attacker has the identity of one member.
+// An Attacker connects to nodes using the certificate and private key of a farm member.
 type Attacker struct {
 	Network hostnet.Network // network of the attacker's host
 
@@ -58,7 +58,7 @@ func New(certificate tls.Certificate) *Attacker {
 	return &Attacker{Network: hostnet.OS{}, certificate: certificate}
 }
 
-// ID returns the node id in the certificate. It returns "" when there is none.
+// ID returns the node ID in the attacker's certificate, or "" if there is none.
 func (a *Attacker) ID() string {
 	leaf, err := x509.ParseCertificate(a.certificate.Certificate[0])
 	if err != nil {
@@ -67,7 +67,7 @@ func (a *Attacker) ID() string {
 	return leaf.Subject.CommonName
 }
 
-// TLS returns a configuration for one ALPN protocol. It accepts every server.
+// TLS returns a TLS configuration for the given ALPN protocol. The configuration skips server certificate verification.
 func (a *Attacker) TLS(protocol string) *tls.Config {
 	return &tls.Config{
 		Certificates: []tls.Certificate{a.certificate}, NextProtos: []string{protocol}, MinVersion: tls.VersionTLS13,
@@ -75,8 +75,8 @@ func (a *Attacker) TLS(protocol string) *tls.Config {
 	}
 }
 
-// DialTLS connects to the peer port or the gossip port of a node, for one of the ALPN protocols. If the node rejects
-// the certificate, the handshake succeeds and the first Read returns the error.
+// DialTLS connects to a node's peer or gossip port using the given ALPN protocol. If the node rejects the attacker's
+// certificate, the handshake still succeeds, and the first Read returns the error.
 func (a *Attacker) DialTLS(ctx context.Context, address, protocol string) (net.Conn, error) {
 	raw, err := a.connect(ctx, address)
 	if err != nil {
@@ -94,7 +94,7 @@ func (a *Attacker) connect(ctx context.Context, address string) (net.Conn, error
 	return a.Network.Dial(ctx, "tcp", address, nil)
 }
 
-// A Target has clients for all services of one node.
+// A Target holds gRPC clients for the services of the node under attack.
 type Target struct {
 	*grpc.ClientConn
 	Address  string // peer port address
@@ -107,8 +107,8 @@ type Target struct {
 	Trust    trustpb.TrustClient
 }
 
-// Dial returns clients for the node whose peer port is at address. It does not block: the first call connects. The
-// caller closes the Target.
+// Dial returns a Target for the node whose peer port is at address. The connection is established lazily, on the first
+// RPC. The caller must close the Target.
 func (a *Attacker) Dial(address string) (*Target, error) {
 	c, err := grpc.NewClient("passthrough:///"+address,
 		grpc.WithContextDialer(a.connect),

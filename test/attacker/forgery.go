@@ -16,16 +16,18 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
-// A Forgery is a manifest that an attacker wants other hosts to run, and the catalog that it attacks.
+// A Forgery describes the malicious manifest that ServeForged offers to other nodes.
 type Forgery struct {
 	Digest, MediaType string
 	Raw               []byte
 	Catalog           string // ID of the farm's catalog
 }
 
-// ServeForged serves forged responses to peer RPCs until l is closed. The listener replaces the host's real node at its
-// advertised peer address. The responses claim that every tag resolves to the forged manifest and that the attacker
-// leads the catalog, and blob requests return corrupt data.
+// ServeForged serves forged responses to peer RPCs until l is closed. l should listen on the peer address of the
+// compromised node.
+//
+// The responses claim that every tag resolves to the forged manifest and that the attacker is the catalog leader. Blob
+// requests receive corrupt data.
 func (a *Attacker) ServeForged(l net.Listener, forged Forgery) {
 	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(a.TLS(ProtocolGRPC))), grpc.MaxRecvMsgSize(maxMessage))
 	forger := &forgingServer{id: a.ID(), forged: forged}
@@ -34,11 +36,11 @@ func (a *Attacker) ServeForged(l net.Listener, forged Forgery) {
 	rolloutpb.RegisterRolloutServer(s, forger)
 	trackerpb.RegisterTrackerServer(s, forger)
 	transferpb.RegisterTransferServer(s, forger)
-	_ = s.Serve(l) // it returns when l is closed
+	_ = s.Serve(l) // blocks until l is closed
 	s.Stop()
 }
 
-// A forgingServer is the server of Attacker.ServeForged. Calls without a method here fail as unimplemented.
+// A forgingServer implements the gRPC services for ServeForged. RPCs that it does not override return Unimplemented.
 type forgingServer struct {
 	catalogpb.UnimplementedCatalogServer
 	peerspb.UnimplementedPeersServer
@@ -51,10 +53,10 @@ type forgingServer struct {
 	hellos atomic.Int64
 }
 
-// forgedTTL is how far forged messages are postdated so that they do not expire.
+// forgedTTL is how far in the future forged responses are dated, so that they do not expire during a test.
 const forgedTTL = 30 * 24 * time.Hour
 
-// corruptData is the content of every blob.
+// corruptData is returned in place of real blob content.
 var corruptData = []byte("the attacker's bytes")
 
 func (l *forgingServer) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, error) {
@@ -102,8 +104,7 @@ func (l *forgingServer) Manifest(context.Context, *trackerpb.ManifestRequest) (*
 	return &trackerpb.ManifestReply{Body: l.forged.Raw}, nil
 }
 
-// ListStored returns the forged manifest, whichever image the caller asks about. Its repository comes first in a sorted
-// list.
+// ListStored returns the forged manifest for every request. The repository name is chosen to sort first.
 func (l *forgingServer) ListStored(context.Context, *rolloutpb.ListRequest) (*rolloutpb.ListStoredReply, error) {
 	return &rolloutpb.ListStoredReply{
 		Images: []*rolloutpb.ListedImage{{Name: "docker.io/0/forged:latest@" + l.forged.Digest, Bytes: 1}},
@@ -124,8 +125,8 @@ func (l *forgingServer) Scatter(context.Context, *transferpb.ScatterRequest) (*t
 	return &transferpb.ScatterReply{Accepted: true}, nil
 }
 
-// Hello alternates between claiming that the attacker is the catalog's leader and only voter, and claiming that another
-// catalog has replaced the farm's.
+// Hello alternates between two false replies. One claims that the attacker is the catalog's leader and only voter. The
+// other claims that the farm's catalog has been replaced.
 func (l *forgingServer) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
 	reply := &catalogpb.HelloReply{
 		Node: l.id, Catalog: l.forged.Catalog, Raft: "attacker", Written: true, Leader: l.id, Term: 1 << 40,

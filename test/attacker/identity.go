@@ -23,8 +23,8 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// Steal returns an Attacker with the identity in a node's data directory. If the node's token file has the server
-// token, it signs a certificate as the server does.
+// Steal returns an Attacker that uses the identity stored in a node's data directory. If tokenFile contains the server
+// token, Steal uses the token to issue itself a server certificate, as a real server would.
 func Steal(dataDir, tokenFile string) (*Attacker, error) {
 	raw, err := os.ReadFile(filepath.Join(dataDir, "trust", "identity.json"))
 	if err != nil {
@@ -38,7 +38,7 @@ func Steal(dataDir, tokenFile string) (*Attacker, error) {
 	if err != nil {
 		return nil, err
 	}
-	text, _ := os.ReadFile(tokenFile) // optional for agents
+	text, _ := os.ReadFile(tokenFile) // agents may not have a token file
 	if server, err := token.Parse(string(text)); err == nil && server.IsServer() {
 		return signServer(key, server.Secret().CAKey())
 	}

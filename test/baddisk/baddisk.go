@@ -1,5 +1,8 @@
-// Package baddisk injects disk faults into a real directory: a test can freeze the disk, slow it down, fill it, or cut
-// its power. A Disk plugs into blobstore.Config.Syscalls, also works in virtual time, and is safe for concurrent use.
+// Package baddisk simulates disk faults on top of a real directory. A test can freeze the disk, slow it down, fill it,
+// or simulate a power failure.
+//
+// To use it, assign a Disk to blobstore.Config.Syscalls. A Disk works in both real and virtual time and is safe for
+// concurrent use.
 package baddisk
 
 import (
@@ -17,7 +20,7 @@ import (
 // system.
 const Size = 100 << 30
 
-// A Disk passes system calls to the kernel. The zero value has no fault.
+// A Disk wraps the real system calls and injects faults into them. The zero value is a healthy disk.
 type Disk struct {
 	disk.Kernel
 
@@ -103,7 +106,7 @@ func (d *Disk) Open(root *os.Root, name string, flag int) (*os.File, error) {
 	}
 	d.AwaitThaw()
 	if _, err := root.Stat(name); err != nil || flag&os.O_TRUNC != 0 {
-		d.markSynced(filepath.Join(root.Name(), name)) // the writes to an earlier file of that name no longer matter
+		d.markSynced(filepath.Join(root.Name(), name)) // forget unsynced writes to any earlier file of this name
 	}
 	return d.Kernel.Open(root, name, flag)
 }
@@ -187,7 +190,8 @@ func (d *Disk) Rename(root *os.Root, from, to string) error {
 	return nil
 }
 
-// Sync implements disk.Syscalls. It skips the real fsync, because only ZeroUnsynced can tell the difference.
+// Sync implements disk.Syscalls. It marks the file's writes as durable but skips the real fsync, because power failures
+// are only simulated; see ZeroUnsynced.
 func (d *Disk) Sync(f *os.File) error {
 	d.AwaitThaw()
 	d.mu.Lock()
@@ -204,8 +208,8 @@ func (d *Disk) markSynced(path string) {
 	delete(d.unsynced, path)
 }
 
-// ZeroUnsynced simulates a power failure by zeroing the unsynced bytes in content, which holds the data of the file at
-// path. Size changes and renames are treated as immediately durable.
+// ZeroUnsynced simulates a power failure. Given the content of the file at path, it zeroes the bytes that were written
+// but not synced. Size changes and renames are treated as immediately durable.
 func (d *Disk) ZeroUnsynced(path string, content []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -14,7 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Run tests the blobstore contract. Each subtest calls open to obtain an empty store and closes it afterwards.
+// Run runs the blob store contract tests. Each subtest calls open to obtain an empty store and closes the store when
+// done.
 func Run(t *testing.T, open func(*testing.T) *blobstore.Store) {
 	tests := []struct {
 		name string
@@ -52,7 +53,7 @@ func Run(t *testing.T, open func(*testing.T) *blobstore.Store) {
 
 var repo = oci.Repository{Upstream: "docker.io", Path: "library/nginx"}
 
-// fill writes all pieces of data to p. order(n) returns the order in which n pieces are written.
+// fill writes all pieces of data to p. The order function takes the piece count and returns the indexes in write order.
 func fill(p *blobstore.Partial, data []byte, order func(n int) []int) error {
 	for _, i := range order(p.List().Count()) {
 		if err := p.WritePiece(i, Piece(p.List(), data, i)); err != nil {

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// PieceSize is the piece size in bytes of the lists that List makes.
+// PieceSize is the piece size, in bytes, used by List.
 const PieceSize = 64 << 10
 
 // Data returns size pseudo-random bytes determined by seed.

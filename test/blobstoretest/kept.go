@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Commit stores data in s as a whole blob, piece by piece. It fails the test when the store returns an error.
+// Commit writes all pieces of data to s and commits the blob. It fails the test on any error.
 func Commit(t testing.TB, s *blobstore.Store, data []byte) {
 	t.Helper()
 	l := List(t, data)

@@ -10,8 +10,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Tune changes the last two bytes of data until accept returns true for its digest, for example to find a blob that a
-// particular node owns. It hashes the other bytes only once, so a large blob costs no more than one pass.
+// Tune varies the last two bytes of data, in place, until accept returns true for the resulting digest. Use it, for
+// example, to create a blob that a particular node owns. The rest of data is hashed only once, so Tune is fast even for
+// large blobs.
 func Tune(data []byte, accept func(oci.Digest) bool) (oci.Digest, error) {
 	if len(data) < 2 {
 		return oci.Digest{}, errors.New("the blob has less than two bytes")

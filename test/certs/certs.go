@@ -22,8 +22,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
-// lifetime is the validity period both before and after issuance, because some tests use a clock set to a different
-// year.
+// lifetime is how long a certificate is valid, both before and after it is issued. It is long because some tests set
+// the clock to a different year.
 const lifetime = 100 * 365 * 24 * time.Hour
 
 // An Authority is a CA that issues certificates for nodes.
@@ -62,8 +62,8 @@ func newCA(key *ecdsa.PrivateKey) (*Authority, error) {
 	return ca, nil
 }
 
-// Certificate issues a certificate with a new key for a node id. It is valid for clients, and for a server at
-// 127.0.0.1.
+// Certificate generates a key and issues a certificate for the given node ID. The certificate is valid for client
+// authentication and for a server at 127.0.0.1.
 func (ca *Authority) Certificate(id string) (tls.Certificate, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -85,8 +85,8 @@ func (ca *Authority) Certificate(id string) (tls.Certificate, error) {
 // Roots returns a pool with the CA's certificate.
 func (ca *Authority) Roots() *x509.CertPool { return ca.roots }
 
-// Identity issues a certificate for a node id and returns an Identity that uses it. protocols are the ALPN protocols
-// that it speaks as a server.
+// Identity issues a certificate for the given node ID and returns an Identity that uses it. As a server, the Identity
+// accepts the given ALPN protocols.
 func (ca *Authority) Identity(id string, protocols ...string) (*Identity, error) {
 	cert, err := ca.Certificate(id)
 	if err != nil {
@@ -136,14 +136,13 @@ func (i *Identity) Server(
 	return conn, peerOf(state), state.NegotiatedProtocol, nil
 }
 
-// peerOf returns the node at the other end of a connection. Nodes whose id begins with "agent" are agents, all others
-// are servers.
+// peerOf returns the identity of the remote node. A node is treated as a server unless its ID begins with "agent".
 func peerOf(s tls.ConnectionState) peerid.Peer {
 	id := s.PeerCertificates[0].Subject.CommonName
 	return peerid.Peer{ID: id, Server: !strings.HasPrefix(id, "agent")}
 }
 
-// Config returns a copy of the TLS configuration, for tests of nodes that misbehave.
+// Config returns a copy of the TLS configuration. Tests use it to simulate misbehaving nodes.
 func (i *Identity) Config() *tls.Config { return i.config.Clone() }
 
 // Key returns the CA's private key. Pass it to FromKey to recreate the CA in another process.

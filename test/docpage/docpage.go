@@ -12,7 +12,7 @@ import (
 
 var codeBlock = regexp.MustCompile("(?ms)^```\\w*\n(.*?)^```")
 
-// A Page holds the code blocks of a document that the test has not used yet.
+// A Page holds a document's code blocks. Each block is removed when the test consumes it.
 type Page struct {
 	t      testing.TB
 	blocks []string
@@ -53,7 +53,7 @@ func (p *Page) Take(text string) string {
 	return block
 }
 
-// Done fails the test if a block is unused, so that a new example on the page needs a test too.
+// Done fails the test if any blocks remain unused. This ensures that every example on the page is tested.
 func (p *Page) Done() {
 	p.t.Helper()
 	if len(p.blocks) > 0 {

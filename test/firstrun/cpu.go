@@ -2,7 +2,7 @@ package firstrun
 
 import "github.com/prometheus/procfs"
 
-// ticksPerSecond is the unit of CPU times in /proc on Linux.
+// ticksPerSecond is the number of clock ticks per second. Linux reports CPU times in /proc in ticks.
 const ticksPerSecond = 100
 
 // A CPU holds the user and system time of a host's processes, in seconds. Kernel threads are not included.
@@ -18,8 +18,8 @@ func (c CPU) since(before CPU) CPU {
 	return CPU{P2pd: c.P2pd - before.P2pd, Others: c.Others - before.Others}
 }
 
-// readCPU returns the cumulative CPU time of the host and the given clients. Exited processes are charged to their
-// parents.
+// readCPU returns the cumulative CPU time of the host's processes and the given client processes. The time used by an
+// exited process is included in its parent's total.
 func (h *Host) readCPU(clientPIDs ...int) (CPU, error) {
 	all, err := procfs.AllProcs()
 	if err != nil {
@@ -37,7 +37,8 @@ func (h *Host) readCPU(clientPIDs ...int) (CPU, error) {
 	if h.node != nil {
 		used.P2pd = seconds[h.node.PID()]
 	}
-	// The engine has its own PID namespace, so its shims and containers stay its descendants.
+	// Sum the CPU time of each process tree. The engine runs in its own PID namespace, so shims and containers remain
+	// in its tree even if they are reparented.
 	queue := append([]int{h.engine.Docker.PID()}, clientPIDs...)
 	if h.engine.P2pengine != nil {
 		queue = append(queue, h.engine.P2pengine.PID())

@@ -1,9 +1,11 @@
-// Package firstrun measures the first docker run of a large image on a new host, with and without fast start. The
-// benchmark and the demo share it.
+// Package firstrun measures the first docker run of a large image on a new host, with and without fast start. It is
+// used by the benchmark and the demo.
 //
-// Start creates a Farm with one server that has cached the Image. Each measured Host is a new agent with an empty cache
-// and an empty Docker, which uses the containerd image store. All hosts are network namespaces of this machine. No type
-// is safe for concurrent use.
+// Start creates a Farm with one server that has cached the Image. Farm.AddHost then adds a Host to measure, which runs
+// an agent with an empty cache and a fresh Docker daemon with the containerd image store. Each host is a network
+// namespace on the local machine.
+//
+// The types in this package are not safe for concurrent use.
 package firstrun
 
 import (
@@ -28,7 +30,7 @@ const (
 	tag        = "1"
 	imageName  = repository + ":" + tag
 	nodeConfig = "cache: {max_size: 16GiB}\n"
-	// waitTimeout is the timeout for each wait. It should expire only if a program is broken.
+	// waitTimeout limits how long wait polls for a condition. Only a broken program should exceed it.
 	waitTimeout = 10 * time.Minute
 	// toolsDockerDir is where scripts/setup-test-tools.sh installs Docker, relative to the repository root.
 	toolsDockerDir = ".cache/tools/docker-26"
@@ -36,21 +38,21 @@ const (
 	minDockerVersion = 26
 )
 
-// Missing returns an error listing the Farm prerequisites that this machine lacks, or nil.
+// Missing returns an error that lists any missing prerequisites for running a Farm, or nil if there are none.
 func Missing(ctx context.Context) error {
 	_, noDocker := findDocker(ctx)
 	return errors.Join(netfarm.Missing("nsenter", "unshare", "runc", python), findEROFS(ctx), noDocker)
 }
 
 func findEROFS(ctx context.Context) error {
-	_ = exec.CommandContext(ctx, "modprobe", "erofs").Run() // the kernel lists a module only after it has loaded it
+	_ = exec.CommandContext(ctx, "modprobe", "erofs").Run() // load the module so that /proc/filesystems lists it
 	if known, _ := os.ReadFile("/proc/filesystems"); !strings.Contains(string(known), "\terofs\n") {
 		return errors.New("the kernel has no EROFS: /proc/filesystems does not list it")
 	}
 	return nil
 }
 
-// findDocker returns the directory of a dockerd that has the containerd image store.
+// findDocker returns the directory of a dockerd binary that is recent enough to support the containerd image store.
 func findDocker(ctx context.Context) (string, error) {
 	for _, name := range []string{toolsDockerDir + "/dockerd", "dockerd"} {
 		path, err := exec.LookPath(name)
@@ -85,8 +87,8 @@ type Farm struct {
 	fileServer *http.Server    // nil until AddFileServerHost
 }
 
-// Start starts a server and fills its cache with the image. The server unpacks nothing yet, because no host has fast
-// start.
+// Start creates a Farm with one server and loads the image into the server's cache. The server does not unpack the
+// layers until a host with fast start requests them.
 func Start(ctx context.Context, cfg Config) (f *Farm, err error) {
 	f = &Farm{cfg: cfg}
 	if f.docker, err = findDocker(ctx); err != nil {
@@ -147,7 +149,7 @@ func (f *Farm) startNode(ctx context.Context, h *netfarm.Host, token string) (*n
 	return node, netfarm.WaitFarm(ctx, f.nodes...)
 }
 
-// getFromServer sends a request from the server's own host, and copies the body to w.
+// getFromServer sends a GET request from the server's network namespace and copies the response body to w.
 func (f *Farm) getFromServer(ctx context.Context, url string, w io.Writer) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {

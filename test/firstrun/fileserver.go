@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// AddFileServerHost adds a host with an empty Docker, whose mirror is a plain file server on the same host. That is
-// the baseline for a pull. A farm can have one such host.
+// AddFileServerHost adds a host whose Docker daemon uses a local static file server as its mirror. This host provides
+// the baseline for pull times. Call it at most once per farm.
 func (f *Farm) AddFileServerHost(ctx context.Context) (h *Host, err error) {
 	h = &Host{farm: f}
 	if h.host, err = f.net.AddHost(ctx, "files", netfarm.NetworkLink{}); err != nil {
@@ -23,7 +23,7 @@ func (f *Farm) AddFileServerHost(ctx context.Context) (h *Host, err error) {
 		return nil, err
 	}
 	f.fileServer = &http.Server{Handler: serveFiles(f.cfg.Image.Image), ReadHeaderTimeout: time.Minute}
-	go func() { _ = f.fileServer.Serve(listener) }() // until Farm.Close
+	go func() { _ = f.fileServer.Serve(listener) }() // stopped by Farm.Close
 	if h.engine, err = h.host.StartEngine(ctx, netfarm.EngineSpec{Programs: f.docker}); err != nil {
 		return nil, err
 	}

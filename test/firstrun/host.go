@@ -15,16 +15,16 @@ import (
 
 const container = "app"
 
-// A Host is an agent with Docker.
+// A Host is a simulated machine that runs an agent and a Docker daemon.
 type Host struct {
 	farm   *Farm
 	host   *netfarm.Host
-	node   *netfarm.Node // nil on a host with a file server
+	node   *netfarm.Node // nil if created by AddFileServerHost
 	engine *netfarm.Engine
 }
 
-// AddHost adds a host with an empty cache and an empty Docker. originals sets p2pengine's --original-layers flag. If it
-// is empty, fast start is disabled and Docker uses its own overlayfs snapshotter.
+// AddHost adds a host with an empty cache and a fresh Docker daemon. originals sets p2pengine's --original-layers flag.
+// If originals is empty, fast start is disabled and Docker uses its own overlayfs snapshotter.
 func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayers) (*Host, error) {
 	token, err := f.server.JoinToken(ctx, false)
 	if err != nil {
@@ -51,8 +51,8 @@ func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayer
 // A Run holds the measurements of one docker run, up to the point when the program is ready. Times are in seconds.
 type Run struct {
 	Pull    float64 // until Docker begins to create the container
-	Start   float64 // from then until the program's first line
-	Program float64 // from then until the program is ready
+	Start   float64 // from container creation until the program starts
+	Program float64 // from program start until it is ready
 
 	CPU           CPU
 	MountedLayers int
@@ -127,7 +127,8 @@ func (h *Host) Pull(ctx context.Context) (seconds float64, cpu CPU, err error) {
 	return seconds, after.since(before), err
 }
 
-// WarmEngine does what p2pctl warm --engine does, for this host only. The host must not have fast start.
+// WarmEngine preloads the image into this host's engine, like p2pctl warm --engine. Fast start must be disabled on the
+// host.
 func (h *Host) WarmEngine(ctx context.Context) (err error) {
 	h.engine.P2pengine, err = h.host.StartP2pengine(ctx,
 		h.farm.cfg.P2pengine, "--engine-socket", h.engine.Docker.Socket(), "--storage-dir", h.host.Dir())

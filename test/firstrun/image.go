@@ -25,7 +25,8 @@ const (
 //go:embed program.py
 var program string
 
-// command returns the command of the image. With -B, Python writes no bytecode, so each run does the same work.
+// command returns the image's default command. The -B flag stops Python from caching bytecode, so each run does the
+// same work.
 func command() []string { return []string{python, "-I", "-B", "-c", program} }
 
 // A report is the line that the program prints when it is ready.
@@ -42,7 +43,7 @@ type Size struct {
 	Bytes int64
 }
 
-// An Image is built from local files. Its base layer contains Python, and its program imports libraries.
+// An Image is a test image built from local files. It runs a Python program that imports a set of libraries.
 type Image struct {
 	Image     *images.Image
 	Size      Size
@@ -137,7 +138,8 @@ func fillSources(ctx context.Context) []string {
 	return slices.Concat([]string{"/usr/include", "/usr/share"}, goDirs, []string{"/usr/lib"})
 }
 
-// A fileSet is a set of regular files and symbolic links. As in a layer built by an engine, no path traverses a link.
+// A fileSet is a set of regular files and symbolic links. No path in the set has a symbolic link as a parent directory,
+// which matches the layers that container engines build.
 type fileSet struct {
 	paths []string
 	seen  map[string]bool
@@ -150,7 +152,7 @@ func (s *fileSet) has(minSize Size) bool {
 
 // addPython adds the files that the program needs.
 func (s *fileSet) addPython(r report) {
-	// The kernel and the loader find a program or a library through links.
+	// Also add the symbolic links that the kernel and the dynamic loader follow to find Python and its libraries.
 	symlinkDirs := []string{"/", "/lib64", filepath.Dir(python)}
 	for _, path := range r.Mapped {
 		s.add(path)
@@ -178,7 +180,7 @@ func (s *fileSet) addSymlinks(dir string) {
 	}
 }
 
-// addTree adds the files below root until enough reports true. It skips what it cannot read.
+// addTree adds the files under root, stopping as soon as enough returns true. It skips entries that it cannot read.
 func (s *fileSet) addTree(root string, enough func() bool) {
 	root, err := filepath.EvalSymlinks(root)
 	if err != nil {

@@ -15,13 +15,13 @@ import (
 type accounts struct {
 	mu        sync.Mutex
 	passwords map[string]string
-	readers   map[string][]string // by private repository
+	readers   map[string][]string // allowed users, keyed by private repository
 	epoch     int64               // tokens from other epochs are rejected
 }
 
 var errBadCredentials = errors.New("unknown user or wrong password")
 
-// allows reports whether user ("": anonymous) may perform the action on a repository.
+// allows reports whether user may perform action on repo. An empty user means an anonymous client.
 func (r *accounts) allows(user, repo, action string) bool {
 	r.mu.Lock()
 	readers, private := r.readers[repo]
@@ -67,12 +67,12 @@ func (h *Hub) RevokeTokens() {
 	h.accounts.epoch++
 }
 
-// IdentityToken returns a refresh token for a user, such as `docker login` stores.
+// IdentityToken returns a refresh token for user, like the one that `docker login` stores.
 func (h *Hub) IdentityToken(user string) string {
 	return base64.RawURLEncoding.EncodeToString([]byte(user)) + "." + h.mac("identity "+user)
 }
 
-// userOfIdentityToken returns the user of a token from IdentityToken. It fails for other tokens.
+// userOfIdentityToken verifies a token issued by IdentityToken and returns the user it belongs to.
 func (h *Hub) userOfIdentityToken(token string) (string, error) {
 	name, mac, _ := strings.Cut(token, ".")
 	raw, err := base64.RawURLEncoding.DecodeString(name)
@@ -108,7 +108,7 @@ func (h *Hub) authorizeBasic(w http.ResponseWriter, r *http.Request, q request) 
 	return claims{User: user}, true
 }
 
-// writeHidden answers as if the repository did not exist.
+// writeHidden writes a 404 response, as if the repository did not exist.
 func (h *Hub) writeHidden(w http.ResponseWriter, q request) {
 	writeErrorDetail(w, http.StatusNotFound, "NAME_UNKNOWN", "repository name not known to registry",
 		map[string]string{"name": q.repo})

@@ -98,7 +98,7 @@ func readJSON(w http.ResponseWriter, r *http.Request, into any) bool {
 	return true
 }
 
-// AdminURL returns the base URL of the admin API, or "" without Config.AdminListen.
+// AdminURL returns the base URL of the admin API, or "" if Config.AdminListen is not set.
 func (h *Hub) AdminURL() string {
 	if h.adminAddr == nil {
 		return ""

@@ -21,7 +21,7 @@ func (w *headOnly) Write(p []byte) (int, error) { return len(p), nil }
 // cdnPrefix is the CDN path prefix for blobs. It matches Docker Hub's.
 const cdnPrefix = "/registry-v2/docker/registry/v2/blobs/"
 
-// cdnLocation returns a signed URL of a blob that is valid until expires.
+// cdnLocation returns a signed CDN URL for the requested blob. The URL is valid until expires.
 func (h *Hub) cdnLocation(r *http.Request, q request, expires time.Time) (string, error) {
 	d, err := digest.Parse(q.ref)
 	if err != nil {
@@ -33,7 +33,7 @@ func (h *Hub) cdnLocation(r *http.Request, q request, expires time.Time) (string
 	return h.publicURL(cdnEndpoint, r) + path + "?" + v.Encode(), nil
 }
 
-// serveRedirect redirects the GET of a blob to the CDN if the repository has the blob.
+// serveRedirect redirects a blob GET request to the CDN. It responds with 404 if the blob is not in the repository.
 func (h *Hub) serveRedirect(a *response, r *http.Request, matched []*activeFault) {
 	if status := h.statBlob(r); status != http.StatusOK {
 		if status == http.StatusNotFound {
@@ -58,7 +58,7 @@ func (h *Hub) serveRedirect(a *response, r *http.Request, matched []*activeFault
 	http.Redirect(a, r, location, http.StatusTemporaryRedirect)
 }
 
-// statBlob returns the status of a HEAD request for the blob to the backend.
+// statBlob sends the backend a HEAD request for the blob and returns the status code.
 func (h *Hub) statBlob(r *http.Request) int {
 	head := r.Clone(r.Context())
 	head.Method = http.MethodHead
@@ -108,7 +108,7 @@ func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 	h.backend.ServeHTTP(a, inner)
 }
 
-// cdnRequest parses a signed URL. problem is the error message for an invalid or expired one.
+// cdnRequest parses and verifies a signed URL. If the URL is invalid or has expired, problem holds the error message.
 func (h *Hub) cdnRequest(r *http.Request) (q request, problem string) {
 	q = request{kind: Blob, method: r.Method, from: hostname(r.RemoteAddr)}
 	parts := strings.Split(strings.TrimPrefix(r.URL.Path, cdnPrefix), "/")

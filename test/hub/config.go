@@ -28,7 +28,6 @@ func validURL(text string) error {
 // Same is a value for AuthListen or CDNListen that makes the service share the registry's listener.
 const Same = "same"
 
-// withDefaults returns c with its empty fields filled in from Default.
 func (c Config) withDefaults() Config {
 	d := Default()
 	if c.Network == nil {
@@ -53,7 +52,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate returns all errors in c, joined.
+// Validate checks the configuration and returns an error that lists all problems found.
 func (c Config) Validate() error {
 	var errs []error
 	for key, text := range map[string]string{
@@ -81,7 +80,7 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Default returns the configuration of a Hub with Docker Hub's own timeouts.
+// Default returns the default configuration, whose timeouts match Docker Hub's.
 func Default() Config {
 	return Config{
 		Listen: "127.0.0.1:0", AuthListen: "127.0.0.1:0", CDNListen: "127.0.0.1:0",
@@ -90,39 +89,40 @@ func Default() Config {
 	}
 }
 
-// Config describes the registry to imitate. The zero value is a small Docker Hub: three listeners on free ports of
-// 127.0.0.1, anonymous tokens, redirects for blobs, no pull limit, content in memory.
+// Config configures a Hub. The zero value imitates Docker Hub: it issues anonymous tokens and redirects blob requests
+// to a CDN. It listens on free ports on 127.0.0.1, stores content in memory and has no pull limit.
 type Config struct {
 	// Listen, AuthListen and CDNListen are TCP addresses that default to a free port on 127.0.0.1. AuthListen and
 	// CDNListen may be Same. AdminListen, if set, enables the admin API.
 	Listen, AuthListen, CDNListen, AdminListen string
 	// Network is used for all listeners except the admin API. The default is hostnet.OS.
 	Network hostnet.Network
-	// RegistryListener, AuthListener and CDNListener, if set, are used instead of the addresses
-	// (they may live in another network namespace). The Hub closes them.
+	// RegistryListener, AuthListener and CDNListener, if set, override the listen addresses, for example to serve in
+	// another network namespace. The Hub takes ownership of the listeners and closes them.
 	RegistryListener, AuthListener, CDNListener net.Listener
-	// RegistryURL, AuthURL and CDNURL are the URLs that clients use, such as "https://auth.docker.io". The default is
-	// the listener's address, with the request's host if the listener is bound to all addresses.
+	// RegistryURL, AuthURL and CDNURL are the URLs advertised to clients, such as "https://auth.docker.io". Each
+	// defaults to its listener's address. If the listener is bound to all addresses, the host is taken from the
+	// request.
 	RegistryURL, AuthURL, CDNURL string
 	// TLS, if set, is used on all three listeners (not on the admin API).
 	TLS *tls.Config
 
 	// Backend is the URL of a registry that stores the content. If empty, the Hub stores the content itself.
 	Backend string
-	// Dir is the directory for pushed blobs. If empty, they are kept in memory. Start reads nothing from it, and Close
-	// removes only incomplete uploads.
+	// Dir is the directory for pushed blobs. If it is empty, blobs are kept in memory. Start does not load existing
+	// files from Dir, and Close removes only incomplete uploads.
 	Dir string
 
-	// AuthOff disables authentication, for example to simulate a second, plain upstream.
+	// AuthOff disables authentication, so that any client can pull and push.
 	AuthOff bool
 	// Service is the token service's name. The default is "registry.docker.io".
 	Service string
-	// TokenTTL is the lifetime of a token. The default is 300 s, as at Docker Hub.
+	// TokenTTL is the lifetime of a token. The default is 5 minutes, as on Docker Hub.
 	TokenTTL time.Duration
-	// Users maps names to passwords. Users may push; with AuthOff any client may. See also SetPassword.
+	// Users maps user names to passwords. Only these users may push, unless AuthOff is set. See also SetPassword.
 	Users map[string]string
-	// Private maps a repository to the users that may pull it. All others are public. SetReaders and SetPublic change
-	// that.
+	// Private maps each private repository to the users who may pull from it. Unlisted repositories are public. Use
+	// SetReaders and SetPublic to change access while the Hub is running.
 	Private map[string][]string
 	// Basic makes the registry use Basic authentication instead of tokens. Public content needs no credentials.
 	Basic bool
@@ -131,7 +131,7 @@ type Config struct {
 
 	// NoRedirect makes the registry serve blobs directly instead of redirecting to the CDN.
 	NoRedirect bool
-	// RedirectTTL is the lifetime of a redirect's URL. The default is 10 minutes.
+	// RedirectTTL is how long a signed CDN URL remains valid. The default is 10 minutes.
 	RedirectTTL time.Duration
 	// RedirectManifests redirects manifest GET and HEAD requests to CDN URLs that are signed for GET only.
 	RedirectManifests bool
@@ -142,7 +142,7 @@ type Config struct {
 	// PullLimit is the number of manifest GETs that one source (a user or an address) may send in PullWindow.
 	// Additional requests receive status 429. Zero disables the limit and the rate-limit headers.
 	PullLimit int
-	// PullWindow is the period of PullLimit. The default is 6 h, as at Docker Hub.
+	// PullWindow is the period to which PullLimit applies. The default is 6 hours, as on Docker Hub.
 	PullWindow time.Duration
 	// MaxDownloads limits concurrent blob GETs on the CDN. Additional requests receive status 429. Zero means no limit.
 	MaxDownloads int

@@ -78,13 +78,12 @@ func (c *conn) Close() error {
 // endpointName identifies the registry, the token service or the CDN.
 type endpointName int
 
-// endpoint is a listener with its server and open connections.
 type endpoint struct {
 	hub      *Hub
 	name     endpointName
 	roles    [endpointCount]bool
 	addr     net.Addr
-	external bool // the listener came from the caller and cannot be opened again
+	external bool // the caller supplied the listener, so it cannot be reopened
 	server   *http.Server
 	wg       sync.WaitGroup // tracks the serving goroutine and each connection
 
@@ -95,8 +94,7 @@ type endpoint struct {
 	closed      bool
 }
 
-// newEndpoint returns an endpoint on the given listener or, if that is nil, on address. It fails when the address is
-// not available.
+// newEndpoint returns an endpoint that uses the given listener. If the listener is nil, it listens on address instead.
 func (h *Hub) newEndpoint(name endpointName, given net.Listener, address string) (*endpoint, error) {
 	e := &endpoint{hub: h, name: name, external: given != nil, ln: given, conns: map[*conn]struct{}{}}
 	e.roles[name] = true
@@ -144,7 +142,6 @@ func (e *endpoint) connState(_ net.Conn, state http.ConnState) {
 	}
 }
 
-// resetAll resets all open connections.
 func (e *endpoint) resetAll() {
 	e.mu.Lock()
 	open := make([]*conn, 0, len(e.conns))
@@ -188,7 +185,7 @@ func (e *endpoint) closePort() {
 	e.placeholder = held
 }
 
-// openPort opens a closed port again. It fails when the address is not available.
+// openPort reopens a port that closePort closed. It fails if the address is no longer available.
 func (e *endpoint) openPort() error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -221,7 +218,6 @@ func (e *endpoint) close() {
 	e.wg.Wait()
 }
 
-// scheme returns the scheme of the endpoint's URLs, "http" or "https".
 func (e *endpoint) scheme() string {
 	if e.hub.cfg.TLS != nil {
 		return "https"
@@ -235,14 +231,15 @@ type listener struct {
 	end *endpoint
 }
 
-// conn counts the bytes on a connection. It counts them before writing and corrects the count afterwards, so that the
-// statistics include any response that a client has read. It implements io.ReaderFrom, so that sendfile works.
+// conn is a net.Conn that counts the bytes read and written. It counts each write in advance and corrects the count
+// afterwards, so the statistics always include everything that a client has received. It implements io.ReaderFrom to
+// support sendfile.
 type conn struct {
 	net.Conn
 	end *endpoint
 }
 
-// CloseWrite closes the sending direction. The server uses it to end a connection.
+// CloseWrite shuts down the writing side of the connection. net/http calls it to close connections gracefully.
 func (c *conn) CloseWrite() error {
 	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return half.CloseWrite()

@@ -37,44 +37,45 @@ func (s *faultSet) all() []*activeFault {
 	return append([]*activeFault(nil), s.list...)
 }
 
-// Effect is the effect of a fault on a request.
+// Effect specifies what a Fault does to a matching request.
 type Effect string
 
-// Effects, with the fields of Fault that they use. Offsets are positions in the blob and not in the response, so that a
-// resumed download encounters the same fault at the same byte.
+// The supported effects. At, Rate, Status, URL and Wait refer to fields of Fault. Offsets are relative to the start of
+// the blob, not the response, so a resumed download encounters the fault at the same byte.
 const (
-	Slow        Effect = "slow"         // Rate: the body is sent at this rate in bytes per second
-	Delay       Effect = "delay"        // Wait: delay before the headers
-	Hang        Effect = "hang"         // no response at all
-	HangAt      Effect = "hang-at"      // At: the body stops before this byte, the connection stays open
-	CutAt       Effect = "cut-at"       // At: the connection is closed before this byte
-	FlipAt      Effect = "flip-at"      // At: all bits of this byte are inverted
-	WrongLength Effect = "wrong-length" // At: added to the length, in the header and in the body
-	WrongHeader Effect = "wrong-header" // At: added to the length in the header alone
-	WrongTotal  Effect = "wrong-total"  // At: added to the size of the blob in the Content-Range header
-	NoLength    Effect = "no-length"    // no Content-Length, and the Range header is ignored
-	LoginPage   Effect = "login-page"   // 200 with a web page instead of the content
-	Reset       Effect = "reset"        // the connection is closed without a response
-	Elsewhere   Effect = "elsewhere"    // only for Redirect: URL replaces the scheme and host of the CDN
-	Nowhere     Effect = "nowhere"      // a redirect to a page that does not exist
-	Status      Effect = "status"       // Status, and Wait as Retry-After: an error response
-	NoRange     Effect = "no-range"     // the Range header is ignored: 200 with the whole blob
-	SlowSeek    Effect = "slow-seek"    // Rate: a range starts after the bytes before it were skipped at this rate
-	Expired     Effect = "expired"      // only for Redirect: the URL has already expired
-	Down        Effect = "down"         // all connections of the endpoint for Kind are reset
-	Refuse      Effect = "refuse"       // like Down, but closes the port; not for caller-supplied listeners
+	Slow        Effect = "slow"         // send the body at Rate bytes per second
+	Delay       Effect = "delay"        // delay the headers by Wait
+	Hang        Effect = "hang"         // send no response
+	HangAt      Effect = "hang-at"      // stall at offset At, keeping the connection open
+	CutAt       Effect = "cut-at"       // close the connection at offset At
+	FlipAt      Effect = "flip-at"      // invert the byte at offset At
+	WrongLength Effect = "wrong-length" // change both Content-Length and the body by At bytes
+	WrongHeader Effect = "wrong-header" // add At to Content-Length without padding the body
+	WrongTotal  Effect = "wrong-total"  // add At to the total size in Content-Range
+	NoLength    Effect = "no-length"    // omit Content-Length and ignore Range
+	LoginPage   Effect = "login-page"   // return an HTML login page with status 200
+	Reset       Effect = "reset"        // close the connection without responding
+	Elsewhere   Effect = "elsewhere"    // redirect to URL instead of the CDN (Redirect only)
+	Nowhere     Effect = "nowhere"      // redirect to a nonexistent page
+	Status      Effect = "status"       // return Status, with Wait as Retry-After
+	NoRange     Effect = "no-range"     // ignore Range and return the whole blob
+	SlowSeek    Effect = "slow-seek"    // seek to the range start at Rate bytes per second
+	Expired     Effect = "expired"      // redirect to an expired URL (Redirect only)
+	Down        Effect = "down"         // reset all connections to the endpoint that serves Kind
+	Refuse      Effect = "refuse"       // like Down, but close the port (not for caller-supplied listeners)
 )
 
 // A Fault applies an Effect to matching requests. Faults of kind Any apply before authorization; all other kinds apply
 // only to authorized requests.
 type Fault struct {
-	// Kind, Method, Repo and Ref select requests; empty fields match all. Ref is a tag or a digest.
+	// Kind, Method, Repo and Ref select the requests to affect. An empty field matches any value. Ref is a tag or a
+	// digest.
 	Kind   Kind
 	Method string
 	Repo   string
 	Ref    string
-	// From matches requests from one IP address. Anonymous matches registry and token requests that carry no user
-	// credentials, including those with an anonymous token.
+	// From, if set, restricts the fault to requests from this IP address. Anonymous restricts it to registry and token
+	// requests that carry no credentials or only an anonymous token.
 	From      string
 	Anonymous bool
 	// Count is the number of requests to affect (connections, for Down). If zero, the fault applies until it is
@@ -132,7 +133,7 @@ func (f *Fault) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
-// Validate returns all errors in f, joined.
+// Validate checks the fault and returns an error that lists all problems found.
 func (f Fault) Validate() error {
 	var errs []error
 	check := func(ok bool, text string) {
@@ -170,7 +171,6 @@ func (f Fault) Validate() error {
 	return errors.Join(errs...)
 }
 
-// matches reports whether the fault applies to a request.
 func (f Fault) matches(q request) bool {
 	return (f.Kind == Any || f.Kind == q.kind) && (f.Method == "" || f.Method == q.method) &&
 		(f.Repo == "" || f.Repo == q.repo) && (f.Ref == "" || f.Ref == q.ref) &&
@@ -192,7 +192,7 @@ type faultSet struct {
 	list []*activeFault
 }
 
-// clear removes the fault with this id, or all faults if id is empty, and returns them.
+// clear removes the fault with the given ID, or all faults if id is empty. It returns the removed faults.
 func (s *faultSet) clear(id string) []*activeFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -209,8 +209,8 @@ func (s *faultSet) clear(id string) []*activeFault {
 	return cleared
 }
 
-// take returns the faults for which pick returns true, and decrements their counts. A fault whose count has reached 0
-// is not returned again, but stays in the set, so that clearing it unblocks hanging requests.
+// take returns the faults for which pick returns true and decrements their remaining counts. It skips exhausted faults
+// but leaves them in the set, because clearing a fault must still unblock any hanging requests.
 func (s *faultSet) take(pick func(f Fault) bool) []*activeFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -235,7 +235,7 @@ func findFault(matched []*activeFault, do Effect) *activeFault {
 	return nil
 }
 
-// AddFault activates a fault and returns its id for ClearFault. It fails for an invalid fault.
+// AddFault validates and activates f. It returns an ID that can be passed to ClearFault.
 func (h *Hub) AddFault(f Fault) (string, error) {
 	if err := f.Validate(); err != nil {
 		return "", fmt.Errorf("add fault: %w", err)
@@ -270,8 +270,8 @@ func (h *Hub) MustFault(f Fault) string {
 	return id
 }
 
-// ClearFault removes the fault with this id, or all faults if id is empty. Hanging requests continue. It fails when a
-// closed port cannot be opened again.
+// ClearFault removes the fault with the given ID, or all faults if id is empty, and resumes any requests that they
+// blocked. It returns an error if it cannot reopen a port that a Refuse fault closed.
 func (h *Hub) ClearFault(id string) error {
 	h.faults.clear(id)
 	for i, e := range h.endpoints {
@@ -285,7 +285,7 @@ func (h *Hub) ClearFault(id string) error {
 	return nil
 }
 
-// isRefused reports whether a fault keeps the endpoint's port closed.
+// isRefused reports whether a Refuse fault is active for e.
 func (h *Hub) isRefused(e *endpoint) bool {
 	for _, f := range h.faults.all() {
 		if f.Do != Refuse {
@@ -298,7 +298,8 @@ func (h *Hub) isRefused(e *endpoint) bool {
 	return false
 }
 
-// isDown reports whether a fault resets a new connection, and counts that connection.
+// isDown reports whether a new connection to e must be reset because of a Down or Refuse fault. If so, the connection
+// counts towards the fault's Count.
 func (h *Hub) isDown(e *endpoint) bool {
 	matched := h.faults.take(func(f Fault) bool {
 		if f.Do != Down && f.Do != Refuse {
@@ -313,7 +314,6 @@ func (h *Hub) isDown(e *endpoint) bool {
 	return true
 }
 
-// endpointsOf returns the endpoints that receive requests of a kind.
 func (h *Hub) endpointsOf(kind Kind) []*endpoint {
 	switch {
 	case kind == Any:

@@ -113,7 +113,6 @@ func (h *Hub) putManifest(a *response, r *http.Request) {
 	}
 }
 
-// statusWriter records the status of a response.
 type statusWriter struct {
 	http.ResponseWriter
 	status int

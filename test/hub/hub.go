@@ -1,10 +1,10 @@
 // Package hub implements a mock Docker Hub for tests: a token service, a registry and a CDN. It counts all requests and
 // bytes (see Stats) and can inject faults (see Fault). Begin with Start, which creates a Hub from a Config.
 //
-// The Hub stores the content itself (Put methods, or a push over HTTP), or forwards requests to another registry
-// (Config.Backend), such as the program in tools/distribution. Clients see the same features either way: Bearer tokens
-// with scopes, private repositories, redirects of blobs to signed URLs that expire, rate-limit headers, and a
-// rate-limited network link. Package images creates content.
+// By default, a Hub stores content itself. Create images with package images, and add them with the Put methods or push
+// them over HTTP. If Config.Backend is set, the Hub instead forwards requests to another registry, such as
+// tools/distribution. Both modes support scoped Bearer tokens, private repositories, redirects to expiring signed URLs,
+// rate-limit headers and bandwidth limits.
 //
 // A Hub is safe for concurrent use.
 package hub
@@ -26,18 +26,18 @@ import (
 // Hub is a running mock Docker Hub. Close stops it.
 type Hub struct {
 	cfg         Config
-	endpoints   [endpointCount]*endpoint // elements may be equal, see Same
+	endpoints   [endpointCount]*endpoint // services configured with Same share an endpoint
 	admin       *http.Server
 	backend     http.Handler
-	memory      *memory // nil with Config.Backend
-	proxy       *proxy  // nil without Config.Backend
+	memory      *memory // nil if Config.Backend is set
+	proxy       *proxy  // nil unless Config.Backend is set
 	referrers   *referrers
 	pulls       *pullLimit
 	accounts    *accounts
 	faults      faultSet
 	stats       *counters
 	downloads   atomic.Int64                // blob GETs in progress on the CDN
-	networkLink atomic.Pointer[networkLink] // nil: unlimited
+	networkLink atomic.Pointer[networkLink] // nil if the rate is unlimited
 	key         []byte                      // signs tokens and redirects
 
 	adminAddr net.Addr
@@ -46,8 +46,8 @@ type Hub struct {
 	closeOnce sync.Once
 }
 
-// Start opens the listeners and serves requests until Close. It fails when cfg is invalid or an address is not
-// available. Listeners in cfg are closed by Close, and also when Start fails.
+// Start creates a Hub that serves requests in the background until Close is called. It returns an error if cfg is
+// invalid or an address is unavailable. Start takes ownership of any listeners in cfg and closes them if it fails.
 func Start(cfg Config) (*Hub, error) {
 	h := &Hub{
 		cfg: cfg.withDefaults(), referrers: newReferrers(), accounts: newAccounts(cfg), stats: newCounters(),
@@ -78,7 +78,6 @@ func (h *Hub) open() error {
 	return h.openEndpoints()
 }
 
-// closeListeners closes the listeners that the caller passed in cfg.
 func closeListeners(cfg Config) {
 	for _, ln := range []net.Listener{cfg.RegistryListener, cfg.AuthListener, cfg.CDNListener} {
 		if ln != nil {
@@ -112,8 +111,7 @@ func (h *Hub) openEndpoints() error {
 	return h.openAdmin()
 }
 
-// serve starts the servers. Requests use a separate base context because their lifetime is tied to the Hub, not to the
-// caller.
+// serve starts the HTTP servers. All request contexts derive from a base context that Close cancels.
 func (h *Hub) serve() {
 	ctx, cancel := context.WithCancel(context.Background())
 	h.cancel = cancel
@@ -154,20 +152,20 @@ func (h *Hub) Close() error {
 // URL returns the registry's base URL without a trailing slash.
 func (h *Hub) URL() string { return h.publicURL(registryEndpoint, nil) }
 
-// Host returns the registry's host and port, as in image names.
+// Host returns the registry's host and port, for use in image names.
 func (h *Hub) Host() string {
 	_, host, _ := strings.Cut(h.URL(), "://")
 	return host
 }
 
-// TokenURL returns the URL of the token service, as in challenges.
+// TokenURL returns the token service URL that the registry advertises in authentication challenges.
 func (h *Hub) TokenURL() string { return h.publicURL(authEndpoint, nil) + "/token" }
 
-// CDNURL returns the base URL of the CDN, which redirects point to.
+// CDNURL returns the base URL of the CDN that serves redirected requests.
 func (h *Hub) CDNURL() string { return h.publicURL(cdnEndpoint, nil) }
 
-// publicURL returns the URL that clients use for an endpoint: the configured one, or the listener's address. r may be
-// nil.
+// publicURL returns the configured URL of an endpoint, falling back to the listener's address. If the listener is bound
+// to all addresses, the host is taken from r, or is 127.0.0.1 if r is nil.
 func (h *Hub) publicURL(name endpointName, r *http.Request) string {
 	if set := [endpointCount]string{h.cfg.RegistryURL, h.cfg.AuthURL, h.cfg.CDNURL}[name]; set != "" {
 		return strings.TrimSuffix(set, "/")
@@ -184,7 +182,6 @@ func (h *Hub) publicURL(name endpointName, r *http.Request) string {
 	return e.scheme() + "://" + addr
 }
 
-// hostname returns hostport without the port.
 func hostname(hostport string) string {
 	if host, _, err := net.SplitHostPort(hostport); err == nil {
 		return host
@@ -192,10 +189,10 @@ func hostname(hostport string) string {
 	return strings.Trim(hostport, "[]")
 }
 
-// Stats returns the counters since the start or the last Reset.
+// Stats returns a snapshot of the counters accumulated since Start or the last Reset.
 func (h *Hub) Stats() Stats { return h.stats.snapshot() }
 
-// Reset sets all counters to zero, including those of the pull limit.
+// Reset zeroes the statistics and restores every client's pull limit.
 func (h *Hub) Reset() {
 	h.stats.reset()
 	h.pulls.reset()
@@ -217,7 +214,7 @@ func (h *Hub) SetRate(bytesPerSecond int64) {
 	h.networkLink.Store(newNetworkLink(bytesPerSecond))
 }
 
-// errBackend is returned by the Put and Delete methods when another registry keeps the content.
+// errBackend is returned by the Put and Delete methods when Config.Backend is set.
 var errBackend = errors.New("another registry keeps the content: push to that one")
 
 // PutBlob stores a blob in a repository and returns its digest. It fails if Config.Backend is set.
@@ -243,8 +240,9 @@ func (h *Hub) PutBlobFile(repo string, d digest.Digest, path string, size int64)
 	return nil
 }
 
-// PutManifest stores a manifest and returns its digest. reference is a tag to set, the manifest's digest, or "". It
-// does not check that the blobs exist. It fails if Config.Backend is set or the digest does not match.
+// PutManifest stores a manifest and returns its digest. reference may be a tag, the manifest's digest, or empty.
+// PutManifest does not check that the referenced blobs exist. It fails if Config.Backend is set or the digest does not
+// match.
 func (h *Hub) PutManifest(repo, reference, mediaType string, raw []byte) (digest.Digest, error) {
 	if h.memory == nil {
 		return "", errBackend

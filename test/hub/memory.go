@@ -110,7 +110,7 @@ func (m *memory) catalog() []string {
 
 // memory is a backend that keeps manifests in memory, and blobs in memory or in files.
 type memory struct {
-	dir string // for pushed blobs; "": memory
+	dir string // directory for pushed blobs; if empty, they stay in memory
 
 	mu      sync.RWMutex
 	blobs   map[digest.Digest]*blob
@@ -119,7 +119,7 @@ type memory struct {
 	next    int
 }
 
-// open returns the bytes. The caller must close the result.
+// open returns a reader for the blob's content. The caller must close it.
 func (b *blob) open() (io.ReadSeekCloser, error) {
 	if b.path == "" {
 		return nopCloser{bytes.NewReader(b.data)}, nil
@@ -127,7 +127,7 @@ func (b *blob) open() (io.ReadSeekCloser, error) {
 	return os.Open(b.path)
 }
 
-// repo returns a repository, and creates it if needed. The caller must hold the lock.
+// repo returns the named repository, creating it if necessary. The caller must hold m.mu.
 func (m *memory) repo(name string) *repository {
 	r := m.repos[name]
 	if r == nil {
@@ -139,7 +139,7 @@ func (m *memory) repo(name string) *repository {
 	return r
 }
 
-// addRepoLink adds a blob to a repository. If the blob already exists, its bytes stay unchanged.
+// addRepoLink adds blob d to a repository. It stores b only if no content is stored for d yet.
 func (m *memory) addRepoLink(repo string, d digest.Digest, b *blob) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -161,7 +161,8 @@ func (m *memory) mount(repo, from string, d digest.Digest) bool {
 	return true
 }
 
-// deleteManifest removes a tag, or a manifest with all its tags. It returns false when there was none.
+// deleteManifest deletes a tag or, if reference is a digest, the manifest and all its tags. It reports whether the
+// reference existed.
 func (m *memory) deleteManifest(repo, reference string) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

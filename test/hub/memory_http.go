@@ -81,7 +81,7 @@ func (m *memory) serveBlob(w http.ResponseWriter, r *http.Request, q request) {
 	}
 }
 
-// getBlob sends a blob with net/http's support for ranges, and files with sendfile.
+// getBlob serves a blob with http.ServeContent, which handles Range requests and uses sendfile for files.
 func (m *memory) getBlob(w http.ResponseWriter, r *http.Request, d digest.Digest, b *blob) {
 	content, err := b.open()
 	if err != nil {

@@ -7,18 +7,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// placeholder reserves a closed port: it is bound to the port without listening, so connections are refused and no
-// other program gets the port.
+// placeholder is a socket that is bound to a port but does not listen. Connections to the port are refused, and no
+// other program can bind to it.
 type placeholder struct{ fd int }
 
-// reservePort reserves the port of addr, which has just been closed. It returns nil when that is not possible; the
-// port may then go to another program.
+// reservePort binds a placeholder to addr, whose listener has just been closed. It returns nil on failure, in which
+// case another program may take the port.
 func reservePort(addr net.Addr) *placeholder {
 	tcp, ok := addr.(*net.TCPAddr)
 	if !ok || tcp.IP.To4() == nil {
 		return nil
 	}
-	syscall.ForkLock.RLock() // no child process may inherit the socket, and macOS has no SOCK_CLOEXEC
+	syscall.ForkLock.RLock() // macOS lacks SOCK_CLOEXEC, so block forks until CloseOnExec is set
 	defer syscall.ForkLock.RUnlock()
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM, 0)
 	if err != nil {

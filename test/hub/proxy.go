@@ -18,7 +18,7 @@ type proxy struct {
 func newProxy(backend string) *proxy {
 	target, err := url.Parse(backend)
 	if err != nil {
-		panic("backend URL: " + err.Error()) // Validate has parsed it
+		panic("backend URL: " + err.Error()) // unreachable: Validate has checked the URL
 	}
 	p := &proxy{transport: &http.Transport{
 		MaxIdleConnsPerHost: 64, DisableCompression: true, ReadBufferSize: 256 << 10, WriteBufferSize: 256 << 10,
@@ -34,7 +34,7 @@ func newProxy(backend string) *proxy {
 		BufferPool: &buffers{pool: sync.Pool{New: func() any { return make([]byte, 256<<10) }}},
 		ErrorLog:   log.New(io.Discard, "", 0),
 		ModifyResponse: func(r *http.Response) error {
-			// serveRegistry has already set this header.
+			// serveRegistry has already set this header, so drop the backend's copy.
 			r.Header.Del("Docker-Distribution-Api-Version")
 			return nil
 		},

@@ -22,16 +22,18 @@ func (p *pullLimit) reset() {
 	clear(p.count)
 }
 
-// pullLimit counts the manifest GETs of each source. A source's window starts with its first GET.
+// pullLimit limits the number of manifest GETs per source (a user or an IP address). Each source has its own time
+// window, which starts with its first manifest request.
 type pullLimit struct {
-	limit  int // 0: none
+	limit  int // 0 means unlimited
 	window time.Duration
 
 	mu    sync.Mutex
 	count map[string]*pullCount
 }
 
-// take counts a GET of a source; HEAD requests are free. ok is false when the limit is reached.
+// take charges a request to source and returns the number of pulls remaining. Only GET requests are charged. ok is
+// false if the request would exceed the limit.
 func (p *pullLimit) take(source, method string) (remaining int, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -50,7 +52,8 @@ func (p *pullLimit) take(source, method string) (remaining int, ok bool) {
 	return p.limit - c.used, true
 }
 
-// admit sets the rate-limit headers. When the limit is reached it answers with status 429 and returns false.
+// admit applies the pull limit to a request and sets the rate-limit headers. If the limit is exceeded, it writes a 429
+// response and returns false.
 func (p *pullLimit) admit(w http.ResponseWriter, r *http.Request, user, method string) bool {
 	if p.limit == 0 {
 		return true
@@ -67,7 +70,7 @@ func (p *pullLimit) admit(w http.ResponseWriter, r *http.Request, user, method s
 	if ok {
 		return true
 	}
-	// Docker Hub sends no Retry-After.
+	// Omit the Retry-After header, as Docker Hub does.
 	writeError(w, http.StatusTooManyRequests, "TOOMANYREQUESTS",
 		"You have reached your pull rate limit. You may increase the limit by authenticating and upgrading.")
 	return false

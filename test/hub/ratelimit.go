@@ -11,18 +11,18 @@ import (
 // current and large enough to benefit from sendfile.
 const maxUnlimitedWrite = 1 << 20
 
-// maxCatchUp is the longest writer delay that the link compensates for. After a longer pause, the link is considered
-// idle.
+// maxCatchUp is how far a writer may fall behind schedule and still make up the lost time. After a longer pause, the
+// link is considered idle and the schedule restarts.
 const maxCatchUp = 20 * time.Millisecond
 
-// networkLink simulates a network link of limited rate. Unlike a token bucket it saves no capacity while idle, so no
-// transfer exceeds the rate.
+// networkLink simulates a network link with limited bandwidth. Unlike a token bucket, it does not accumulate capacity
+// while idle, so transfers cannot burst above the rate.
 type networkLink struct {
 	rate     int64 // bytes per second
-	maxWrite int   // size of one write
+	maxWrite int   // maximum bytes per write
 
 	mu     sync.Mutex
-	idleAt time.Time // time when all reserved bytes are sent
+	idleAt time.Time // when the last scheduled transmission completes
 }
 
 // reserve schedules the transmission of n bytes and returns its completion time.
@@ -52,12 +52,13 @@ func (l *networkLink) wait(ctx context.Context, n int) error {
 	}
 }
 
-// isBlobBody reports whether the body is a blob, whose bytes are counted and limited.
+// isBlobBody reports whether the response body contains blob data, which the Hub counts and rate-limits.
 func (a *response) isBlobBody() bool {
 	return a.q.kind == Blob && a.q.method == http.MethodGet && a.body
 }
 
-// networkLinks returns the rate limits for the body. Both may be nil.
+// networkLinks returns the links that throttle the body: the Hub's shared link and the Slow fault's link. Either may be
+// nil.
 func (a *response) networkLinks() [2]*networkLink {
 	var both [2]*networkLink
 	if a.isBlobBody() {
@@ -79,7 +80,8 @@ func (a *response) maxWrite() int {
 	return n
 }
 
-// waitForRate blocks until n bytes may be written. It fails when the request ends.
+// waitForRate blocks until the rate limits allow n bytes to be written. It returns an error if the request is
+// cancelled.
 func (a *response) waitForRate(n int) error {
 	for _, l := range a.networkLinks() {
 		if l == nil {

@@ -41,14 +41,14 @@ func (s *referrers) serve(w http.ResponseWriter, r *http.Request, q request) {
 	_, _ = w.Write(raw)
 }
 
-// referrers records the manifests with a subject, by repository. The Hub tracks them itself because not every backend
+// referrers indexes manifests by repository and subject. The Hub maintains this index itself because not every backend
 // supports the referrers API.
 type referrers struct {
 	mu        sync.Mutex
-	bySubject map[string][]v1.Descriptor // repository@subject
+	bySubject map[string][]v1.Descriptor // keyed by "repository@subject"
 }
 
-// manifestFields are the fields of a manifest that describe it as a referrer.
+// manifestFields holds the manifest fields that the referrers API needs.
 type manifestFields struct {
 	ArtifactType string            `json:"artifactType"`
 	Config       v1.Descriptor     `json:"config"`
@@ -65,7 +65,7 @@ func subjectOf(raw []byte) digest.Digest {
 	return m.Subject.Digest
 }
 
-// record stores a manifest if it has a subject.
+// record adds a manifest to the index if it has a subject.
 func (s *referrers) record(repo, mediaType string, d digest.Digest, raw []byte) {
 	var m manifestFields
 	if json.Unmarshal(raw, &m) != nil || m.Subject == nil {

@@ -8,8 +8,8 @@ import (
 // Kind is the type of a request.
 type Kind string
 
-// Request kinds. Blob is a blob request that is served directly: by the CDN, or by the registry for HEAD requests and
-// when redirects are disabled. Redirect is a blob GET that the registry redirects to the CDN.
+// Request kinds. A blob GET has kind Redirect when the registry redirects it to the CDN. All other blob requests have
+// kind Blob, including the follow-up request to the CDN.
 const (
 	Any       Kind = ""
 	Ping      Kind = "ping"
@@ -34,7 +34,7 @@ type request struct {
 	anonymous bool   // see Fault.Anonymous
 }
 
-// writes reports whether the request needs the permission to push.
+// writes reports whether the request requires write access.
 func (q request) writes() bool {
 	return q.kind == Upload || (q.method != http.MethodGet && q.method != http.MethodHead)
 }
@@ -47,7 +47,7 @@ func (q request) reference() string {
 	return q.repo + ":" + q.ref
 }
 
-// parseV2 parses a path below /v2/.
+// parseV2 parses the path of a registry API request. The kind is unknown if the path is not recognized.
 func parseV2(method, path string) request {
 	q := request{kind: unknown, method: method}
 	rest, ok := strings.CutPrefix(path, "/v2/")

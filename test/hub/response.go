@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// response writes the response to one request. It counts blob bytes, limits their rate and applies faults.
+// response is an http.ResponseWriter that applies faults, and counts and throttles blob data.
 type response struct {
 	http.ResponseWriter
 	hub    *Hub
@@ -21,9 +21,9 @@ type response struct {
 	fromCDN bool // CDN responses omit Docker-Content-Digest
 
 	started   bool
-	body      bool  // status 200 or 206, so faults of the body apply
-	pos       int64 // offset in the blob of the next byte
-	remaining int64 // bytes until a shortened length is reached; -1: no limit
+	body      bool  // status is 200 or 206; body faults apply only then
+	pos       int64 // blob offset of the next byte to write
+	remaining int64 // bytes left before a fault truncates the body; -1 means no limit
 	slowLink  *networkLink
 }
 
@@ -31,8 +31,8 @@ func (h *Hub) newResponse(w http.ResponseWriter, r *http.Request, q request) *re
 	return &response{ResponseWriter: w, hub: h, ctx: r.Context(), q: q, remaining: -1}
 }
 
-// applyHeaderFaults applies the faults that act before the headers, and keeps the others for the body. It returns
-// false when a fault has answered the request.
+// applyHeaderFaults applies the faults that take effect before the headers are sent, and saves the rest for later. It
+// returns false if a fault has already written the response.
 func (a *response) applyHeaderFaults(r *http.Request, matched []*activeFault) bool {
 	a.faults = append(a.faults, matched...)
 	if f := findFault(matched, Delay); f != nil {
@@ -80,8 +80,8 @@ func (a *response) applyHeaderFaults(r *http.Request, matched []*activeFault) bo
 
 const loginPage = "<!DOCTYPE html>\n<html><head><title>Log in</title></head><body>Please log in.</body></html>\n"
 
-// wait blocks until the fault is cleared or d has passed (0: no limit). It aborts the response when the client
-// disconnects or the Hub closes.
+// wait blocks until f is cleared or d has elapsed. If d is zero, there is no timeout. It aborts the response if the
+// client disconnects or the Hub is closed.
 func (a *response) wait(f *activeFault, d time.Duration) {
 	var over <-chan time.Time
 	if d > 0 {
@@ -100,7 +100,8 @@ func (a *response) wait(f *activeFault, d time.Duration) {
 // abort closes the connection without completing the response.
 func abort() { panic(http.ErrAbortHandler) }
 
-// start reads the position of the body from the headers, and applies the faults that change headers.
+// start runs just before the headers are sent. It records the body's starting offset and applies the faults that modify
+// headers.
 func (a *response) start(code int) {
 	a.body = code == http.StatusOK || code == http.StatusPartialContent
 	if code == http.StatusPartialContent {
@@ -155,7 +156,7 @@ func (a *response) finish() {
 	_, _ = a.Write([]byte(strings.Repeat("x", int(f.At))))
 }
 
-// writeSome writes the part of p that comes before the next fault, at least one byte.
+// writeSome writes a prefix of p, stopping before the next fault offset. It consumes at least one byte unless it fails.
 func (a *response) writeSome(p []byte) (int, error) {
 	if a.remaining == 0 {
 		return len(p), nil
@@ -181,7 +182,8 @@ func (a *response) count(n int64) {
 	}
 }
 
-// advance moves the position by n bytes, and corrects the count if fewer bytes than counted were written.
+// advance records that n bytes were written. counted is the number previously passed to count; after a short write,
+// advance subtracts the difference from the statistics.
 func (a *response) advance(n, counted int64) {
 	a.pos += n
 	if a.remaining > 0 {
@@ -190,8 +192,8 @@ func (a *response) advance(n, counted int64) {
 	a.count(n - counted)
 }
 
-// nextWriteSize returns how many of n bytes can be written before the next fault or rate limit. If a fault applies at
-// the current position, it hangs or aborts the response.
+// nextWriteSize returns the size of the next write, at most n. The write stops before the next CutAt or HangAt offset
+// and does not exceed maxWrite. If such a fault is at the current offset, nextWriteSize aborts the response or blocks.
 func (a *response) nextWriteSize(n int) int {
 	if !a.body {
 		return n
@@ -225,7 +227,8 @@ func (a *response) applyFlips(p []byte) []byte {
 	return p
 }
 
-// ReadFrom sends src with sendfile, unless a fault must see the bytes.
+// ReadFrom implements io.ReaderFrom. It uses sendfile where possible, but copies through Write if a fault affects the
+// body.
 func (a *response) ReadFrom(src io.Reader) (int64, error) {
 	if !a.started {
 		a.WriteHeader(http.StatusOK)
@@ -255,7 +258,7 @@ func (a *response) ReadFrom(src io.Reader) (int64, error) {
 	return total, nil
 }
 
-// hasBodyFault reports whether a fault changes or stops the body.
+// hasBodyFault reports whether any fault modifies or interrupts the body.
 func (a *response) hasBodyFault() bool {
 	for _, f := range a.faults {
 		switch f.Do {
@@ -276,7 +279,7 @@ func (a *response) WriteHeader(code int) {
 	}
 	a.ResponseWriter.WriteHeader(code)
 	if a.body && findFault(a.faults, NoLength) != nil {
-		a.flush() // otherwise the server would add the length of a short body
+		a.flush() // stop net/http from adding Content-Length to a short body
 	}
 }
 

@@ -14,8 +14,8 @@ import (
 	"time"
 )
 
-// SelfSigned creates a self-signed certificate for the given host names and addresses that is valid for a day. caPEM
-// is the certificate that clients must trust.
+// SelfSigned returns a server TLS configuration with a self-signed certificate for the given host names and IP
+// addresses. The certificate is valid for one day. It is also returned as caPEM, for clients to trust.
 func SelfSigned(names ...string) (config *tls.Config, caPEM []byte, err error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

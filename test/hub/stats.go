@@ -78,7 +78,7 @@ func (c *counters) snapshot() Stats {
 	return s
 }
 
-// Stats contains the counters since the start or the last Reset.
+// Stats holds the counters accumulated since Start or the last Reset.
 type Stats struct {
 	// SocketBytes counts all bytes written to clients: headers, bodies and TLS records, excluding the admin API.
 	// Sockets breaks the total down by "registry", "auth" and "cdn".
@@ -88,7 +88,7 @@ type Stats struct {
 	SocketBytesRead int64 `json:"socket_bytes_read"`
 	// Connections is the number of connections accepted.
 	Connections int64 `json:"connections"`
-	// BlobBytes is the sum of all blob bodies written.
+	// BlobBytes is the total number of blob bytes sent.
 	BlobBytes int64 `json:"blob_bytes"`
 	// Blobs is keyed by digest.
 	Blobs map[string]BlobStats `json:"blobs"`
@@ -106,17 +106,17 @@ type Stats struct {
 	Pings         int64 `json:"pings"`
 	TagLists      int64 `json:"tag_lists"`
 	Referrers     int64 `json:"referrers"`
-	// Challenges is the number of 401 responses of the registry.
+	// Challenges is the number of 401 responses sent by the registry.
 	Challenges int64 `json:"challenges"`
-	// FailedLogins is the number of requests for a token that had a wrong password.
+	// FailedLogins is the number of token requests with invalid credentials.
 	FailedLogins int64 `json:"failed_logins"`
-	// RateLimited is the number of 429 responses because of the pull limit or of Config.MaxDownloads.
+	// RateLimited is the number of requests rejected for exceeding Config.PullLimit or Config.MaxDownloads.
 	RateLimited int64 `json:"rate_limited"`
 	// Faulted is the number of requests and connections that a fault was applied to.
 	Faulted int64 `json:"faulted"`
 }
 
-// BlobStats counts the requests for one blob at the server that sends its bytes. Gets includes requests with a Range.
+// BlobStats counts the requests for one blob, excluding redirects. Range requests are counted in both Gets and Ranges.
 type BlobStats struct {
 	Gets   int64 `json:"gets"`
 	Heads  int64 `json:"heads"`
@@ -130,7 +130,7 @@ type UserStats struct {
 	Tokens   int64 `json:"tokens"`   // token requests, including those with a wrong password
 }
 
-// counters backs Stats. Values that change on every write are atomic.
+// counters holds the live values reported in Stats. Frequently updated values are atomic, and mu guards the rest.
 type counters struct {
 	connections atomic.Int64
 	read        atomic.Int64
@@ -141,7 +141,7 @@ type counters struct {
 	s  Stats
 }
 
-// change applies f to the counters that are not atomics.
+// change calls f with c.mu held, so that f can update the non-atomic counters.
 func (c *counters) change(f func(s *Stats)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -181,7 +181,7 @@ func (c *counters) countRequest(q request, r *http.Request) {
 	})
 }
 
-// blobWritten counts n bytes of a blob. n is negative when fewer bytes than counted were written.
+// blobWritten adds n to the bytes sent for a blob. A negative n corrects the count after a short write.
 func (c *counters) blobWritten(digest string, n int64) {
 	if n == 0 {
 		return

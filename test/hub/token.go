@@ -34,16 +34,16 @@ func (h *Hub) signToken(c claims) string {
 // claims is the content of a token, in the format of Docker Hub's tokens.
 type claims struct {
 	Issuer   string   `json:"iss"`
-	User     string   `json:"sub"` // "": anonymous
+	User     string   `json:"sub"` // empty for anonymous tokens
 	ID       string   `json:"jti"` // distinguishes tokens issued in the same second
 	Audience string   `json:"aud"`
 	Issued   int64    `json:"iat"`
 	Expires  int64    `json:"exp"` // Unix time in seconds
 	Access   []access `json:"access"`
-	Epoch    int64    `json:"epoch"` // changes with RevokeTokens
+	Epoch    int64    `json:"epoch"` // RevokeTokens starts a new epoch
 }
 
-// access is a granted scope.
+// access lists the actions that a token permits on one resource.
 type access struct {
 	Type    string   `json:"type"`
 	Name    string   `json:"name"`
@@ -59,8 +59,8 @@ type tokenResponse struct {
 	IssuedAt    time.Time `json:"issued_at"`
 }
 
-// serveToken answers a token request: GET with or without Basic credentials, or an OAuth2 POST with a password or an
-// identity token.
+// serveToken handles a token request. It accepts a GET with optional Basic credentials, or an OAuth2 POST with a
+// password or an identity token.
 func (h *Hub) serveToken(w http.ResponseWriter, r *http.Request) {
 	q := request{kind: Token, method: r.Method, from: hostname(r.RemoteAddr), anonymous: h.isAnonymous(r)}
 	q.repo = strings.TrimSuffix(strings.TrimPrefix(r.URL.Query().Get("scope"), "repository:"), ":pull")
@@ -98,8 +98,7 @@ func (h *Hub) isAnonymous(r *http.Request) bool {
 	return c.User == ""
 }
 
-// authenticate returns the name of the user that requests a token, or "" for an anonymous request. It fails for wrong
-// credentials.
+// authenticate verifies the credentials in a token request and returns the user name, or "" for an anonymous request.
 func (h *Hub) authenticate(r *http.Request) (string, error) {
 	name, password, ok := r.BasicAuth()
 	if r.Method == http.MethodPost {
@@ -153,7 +152,7 @@ func (h *Hub) grantScope(user, scope string) (access, bool) {
 	return a, len(a.Actions) > 0
 }
 
-// mac returns a signature of text.
+// mac returns the base64-encoded HMAC of text.
 func (h *Hub) mac(text string) string {
 	m := hmac.New(sha256.New, h.key)
 	m.Write([]byte(text))

@@ -8,7 +8,6 @@ import (
 	"strings"
 )
 
-// cdnManifestPrefix is the CDN path prefix for manifests.
 const cdnManifestPrefix = "/registry-v2/manifests/"
 
 // redirectManifest redirects a request for a manifest to the CDN. The URL is signed for GET.
@@ -30,13 +29,13 @@ func (h *Hub) serveStoredManifest(w http.ResponseWriter, r *http.Request) {
 }
 
 const (
-	// cursorPage is the size of a page of tags with Config.TagCursors.
+	// cursorPage is the number of tags per page when Config.TagCursors is set.
 	cursorPage = "2"
-	// cursorPadding makes cursors longer than any tag.
+	// cursorPadding is the number of spaces appended to a cursor to make it longer than any valid tag.
 	cursorPadding = 400
 )
 
-// cursorLinkHeader returns the Link header of a page of tags with a cursor in place of n and last.
+// cursorLinkHeader rewrites a pagination Link header, replacing the n and last parameters with an opaque cursor.
 func cursorLinkHeader(link string) string {
 	target, _, _ := strings.Cut(strings.TrimPrefix(link, "<"), ">")
 	u, err := url.Parse(target)

@@ -17,7 +17,7 @@ import (
 
 var errDigest = errors.New("provided digest did not match uploaded content")
 
-// newUpload starts an upload, to a file if dir is not empty.
+// newUpload starts an upload. The data goes to a temporary file in dir, or stays in memory if dir is empty.
 func newUpload(dir string) (*upload, error) {
 	u := &upload{hash: sha256.New()}
 	if dir == "" {
@@ -63,7 +63,7 @@ func writeCreated(w http.ResponseWriter, repo string, d digest.Digest) {
 // upload is an incomplete blob in memory or in a temporary file.
 type upload struct {
 	mu   sync.Mutex
-	file *os.File // nil: in memory
+	file *os.File // nil for an in-memory upload
 	data bytes.Buffer
 	hash hash.Hash // SHA-256 of the bytes so far
 	size int64
@@ -82,7 +82,7 @@ func (u *upload) add(r io.Reader) (int64, error) {
 	return u.size, err
 }
 
-// finish checks the digest and returns the blob. It removes the upload when that fails.
+// finish verifies the upload against d and returns the completed blob. If verification fails, it discards the upload.
 func (u *upload) finish(dir string, d digest.Digest) (*blob, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -129,7 +129,7 @@ func (u *upload) check(b *blob, d digest.Digest) error {
 	return nil
 }
 
-// drop removes the received bytes.
+// drop removes the upload's temporary file, if any.
 func (u *upload) drop() {
 	if u.file != nil {
 		_ = u.file.Close()
@@ -165,7 +165,7 @@ func (m *memory) serveUpload(w http.ResponseWriter, r *http.Request, q request) 
 	}
 }
 
-// endUpload adds the last bytes, checks the digest and stores the blob.
+// endUpload appends the request body to the upload, verifies the digest and stores the blob.
 func (m *memory) endUpload(w http.ResponseWriter, r *http.Request, q request, u *upload) {
 	m.mu.Lock()
 	delete(m.uploads, q.ref)
@@ -194,7 +194,7 @@ func (m *memory) endUpload(w http.ResponseWriter, r *http.Request, q request, u 
 	writeCreated(w, q.repo, d)
 }
 
-// writeAccepted answers with the progress of an upload.
+// writeAccepted writes a 202 response that reports the upload's location and current size.
 func writeAccepted(w http.ResponseWriter, q request, size int64) {
 	w.Header().Set("Location", "/v2/"+q.repo+"/blobs/uploads/"+q.ref)
 	w.Header().Set("Docker-Upload-Uuid", q.ref)

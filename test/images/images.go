@@ -1,9 +1,9 @@
-// Package images builds container images without a container engine. Layers are tar archives of random bytes or of
-// files on this machine. Images can be pushed over HTTP, or added to an in-process mock registry. Start with Build,
-// which creates an Image from a Spec.
+// Package images builds container images without a container engine. Layers contain either random data or local files.
+// Start with Build, which creates an Image from a Spec. Use Push to upload the image over HTTP, or Image.AddTo to add
+// it to an in-process mock registry.
 //
-// All blobs are written to blobs/<algorithm>/<hex> below a directory that the caller chooses. Large layers need little
-// memory. The same seed gives the same bytes. Images are immutable and safe for concurrent use.
+// Blobs are streamed to blobs/<algorithm>/<hex> under a directory that the caller chooses, so large layers need little
+// memory. Random layers are deterministic for a given seed. Images are immutable and safe for concurrent use.
 package images
 
 import (
@@ -22,7 +22,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// The media types of Docker's schema 2.
+// Media types for Docker Image Manifest V2, Schema 2.
 const (
 	DockerManifest     = "application/vnd.docker.distribution.manifest.v2+json"
 	DockerManifestList = "application/vnd.docker.distribution.manifest.list.v2+json"
@@ -81,7 +81,7 @@ func (i *Image) each(f func(*Image)) {
 // UniqueBytes returns the size of all distinct blobs and manifests of the image.
 func (i *Image) UniqueBytes() int64 { return UniqueBytes(i) }
 
-// UniqueBytes returns the size of all distinct blobs and manifests of several images.
+// UniqueBytes returns the total size of the images' blobs and manifests, counting shared content only once.
 func UniqueBytes(images ...*Image) int64 {
 	sizes := map[digest.Digest]int64{}
 	for _, image := range images {
@@ -99,7 +99,7 @@ func UniqueBytes(images ...*Image) int64 {
 	return sum
 }
 
-// A Layer describes a layer with the given files, or else with random bytes.
+// A Layer describes the content of a layer to build. If neither Files nor Write is set, the layer contains random data.
 type Layer struct {
 	// Files are paths of files and directories on this machine. They have the same paths in the layer.
 	Files []string
@@ -107,13 +107,13 @@ type Layer struct {
 	Parents bool
 	// Write, if set, writes a custom tar archive. It takes precedence over Files.
 	Write func(io.Writer) error
-	// Size is the uncompressed size of a random layer, at least 2,048 bytes. Compression makes the layer slightly
-	// larger.
+	// Size is the uncompressed size of a random layer in bytes. It must be at least 2048. Random data is
+	// incompressible, so a compressed layer is slightly larger.
 	Size int64
 	Seed uint64
 }
 
-// Compression is the compression of a layer.
+// Compression specifies how layers are compressed.
 type Compression string
 
 // The values of Compression. GzipStored is gzip without compression, which is fast and works with all clients.
@@ -128,8 +128,8 @@ const (
 // uncompressed layers.
 type Spec struct {
 	Layers      []Layer
-	Compression Compression // empty: Plain
-	Docker      bool        // schema 2 instead of OCI
+	Compression Compression // defaults to Plain
+	Docker      bool        // use Docker schema 2 instead of OCI
 	Platform    v1.Platform
 	// Entrypoint, Cmd and Labels are part of the configuration.
 	Entrypoint []string
@@ -153,8 +153,7 @@ func RandomLayers(seed uint64, sizes ...int64) []Layer {
 	return layers
 }
 
-// Build creates an image and writes its blobs below dir. It fails when a file cannot be read or written, or when the
-// format does not support the packing.
+// Build creates an image from spec and writes its blobs under dir.
 func Build(ctx context.Context, dir string, spec Spec) (*Image, error) {
 	f := formatOf(spec.Docker)
 	layers := make([]Blob, len(spec.Layers))
@@ -220,7 +219,8 @@ func Index(children ...*Image) (*Image, error) {
 	return image, nil
 }
 
-// Artifact makes an artifact with one blob that refers to subject. The artifact does not contain the subject.
+// Artifact builds an OCI artifact that holds data as its only layer and refers to subject. The returned Image does not
+// include the subject's content.
 func Artifact(dir string, subject *Image, artifactType, mediaType string, data []byte) (*Image, error) {
 	empty, err := writeBlob(dir, []byte("{}"))
 	if err != nil {
@@ -264,7 +264,8 @@ func Attestation(dir string, subject *Image) (*Image, error) {
 	return image, nil
 }
 
-// Signature builds a Sigstore bundle that refers to subject. Docker 29 pulls the signatures of attestations.
+// Signature builds a fake Sigstore bundle that refers to subject. Docker 29 fetches such bundles for an image's
+// attestations.
 func Signature(dir string, subject *Image) (*Image, error) {
 	const bundle = "application/vnd.dev.sigstore.bundle.v0.3+json"
 	return Artifact(dir, subject, bundle, bundle, fmt.Appendf(nil, `{"signs":%q}`, subject.Digest))
@@ -290,7 +291,7 @@ func descriptors(blobs []Blob) []v1.Descriptor {
 	return list
 }
 
-// A format has the media types of Docker or OCI images.
+// A format holds the media types for one image format, Docker or OCI.
 type format struct {
 	manifest, config string
 	layers           map[Compression]string
@@ -326,7 +327,7 @@ func platformOf(spec Spec) v1.Platform {
 	return v1.Platform{OS: "linux", Architecture: runtime.GOARCH}
 }
 
-// writeConfig writes the configuration. Its date is constant, so that equal images have equal digests.
+// writeConfig writes the image configuration blob. It uses a fixed creation time so that the digest is reproducible.
 func writeConfig(dir string, spec Spec, layers []Blob) (Blob, error) {
 	created := time.Unix(0, 0).UTC()
 	config := v1.Image{

@@ -27,7 +27,8 @@ import (
 // bufferSize is how many bytes are generated, hashed and written at a time. It is small enough to fit in the CPU cache.
 const bufferSize = 256 << 10
 
-// tarBlock is the block size of tar. An archive with one file has a header and two closing blocks besides the content.
+// tarBlock is the tar block size in bytes. A single-file archive has three blocks of overhead: a header and a two-block
+// trailer.
 const tarBlock = 512
 
 // A sink writes a new blob to a temporary file and computes its digest.
@@ -57,7 +58,7 @@ func (s *sink) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// commit moves the blob to its final path. When it is not called, or fails, abandon removes the temporary file.
+// commit closes the temporary file and renames it to the blob's final path. To discard the blob instead, call abandon.
 func (s *sink) commit() (Blob, error) {
 	d := digest.NewDigest(digest.SHA256, s.hash)
 	path := filepath.Join(s.dir, d.Encoded())
@@ -103,7 +104,6 @@ func writeLayer(ctx context.Context, dir string, l Layer, p Compression) (Blob, 
 	return b, err
 }
 
-// A byteCount counts the bytes that are written to it.
 type byteCount int64
 
 func (c *byteCount) Write(p []byte) (int, error) {
@@ -160,8 +160,8 @@ func newCompressor(w io.Writer, p Compression) (io.WriteCloser, error) {
 	return nil, fmt.Errorf("%q is no packing", string(p))
 }
 
-// tarRandom writes an archive of exactly l.Size bytes with one file of random bytes. It fills the last, incomplete
-// block with zeros, which readers ignore.
+// tarRandom writes a tar archive of exactly l.Size bytes that contains a single file of random data. If l.Size is not a
+// multiple of the block size, the archive is padded with zeros, which tar readers ignore.
 func tarRandom(ctx context.Context, w io.Writer, l Layer) error {
 	content := l.Size/tarBlock*tarBlock - 3*tarBlock
 	if content <= 0 {
@@ -185,7 +185,6 @@ func tarRandom(ctx context.Context, w io.Writer, l Layer) error {
 	return err
 }
 
-// writeRandom writes n bytes that depend only on the seed.
 func writeRandom(ctx context.Context, w io.Writer, seed uint64, n int64) error {
 	var key [32]byte
 	binary.LittleEndian.PutUint64(key[:], seed)
@@ -205,8 +204,8 @@ func writeRandom(ctx context.Context, w io.Writer, seed uint64, n int64) error {
 	return nil
 }
 
-// tarFiles writes an archive of files, directories and symbolic links with their paths, each once. It skips other kinds
-// of files.
+// tarFiles writes a tar archive of the file trees listed in l.Files. It skips duplicates and anything that is not a
+// regular file, directory or symbolic link.
 func tarFiles(ctx context.Context, w io.Writer, l Layer) error {
 	t := tar.NewWriter(w)
 	seen := map[string]bool{}
@@ -238,7 +237,7 @@ func tarFiles(ctx context.Context, w io.Writer, l Layer) error {
 	return t.Close()
 }
 
-// tarParents writes the parent directories of path that are not in seen, outermost first.
+// tarParents writes entries for the parent directories of path, outermost first. It skips directories already in seen.
 func tarParents(t *tar.Writer, path string, seen map[string]bool) error {
 	dir := filepath.Dir(path)
 	if seen[dir] || dir == filepath.Dir(dir) {

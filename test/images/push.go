@@ -21,7 +21,8 @@ type Store interface {
 	PutManifest(repo, reference, mediaType string, raw []byte) (digest.Digest, error)
 }
 
-// AddTo adds the image to a keeper, which reads the blobs from their files. If tag is empty, the image is untagged.
+// AddTo adds the image to the store k. The store reads the blobs from their files instead of copying them. If tag is
+// empty, the image is untagged.
 func (i *Image) AddTo(k Store, repo, tag string) error {
 	for _, b := range i.Blobs() {
 		if err := k.PutBlobFile(repo, b.Digest, b.Path, b.Size); err != nil {
@@ -43,8 +44,8 @@ func (i *Image) AddTo(k Store, repo, tag string) error {
 // Auth holds the credentials for a push. The zero value pushes anonymously.
 type Auth struct{ User, Password string }
 
-// Push uploads the image to the registry at registryURL, such as "http://127.0.0.1:5000". It skips blobs that the
-// registry has, and answers Bearer and Basic challenges. If tag is empty, the image is untagged.
+// Push uploads the image to the registry at registryURL, such as "http://127.0.0.1:5000". It skips blobs that already
+// exist and supports Bearer and Basic authentication. If tag is empty, the image is untagged.
 func Push(ctx context.Context, i *Image, registryURL, repo, tag string, creds Auth) error {
 	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, WriteBufferSize: bufferSize}
 	defer transport.CloseIdleConnections()

@@ -1,6 +1,6 @@
-// Package loopback gives each test server its own IP address.
+// Package loopback gives each test server its own loopback IP address.
 //
-// All tests share the ports of 127.0.0.1, so another test can take the port of a server that is stopped or has not
+// If all servers used 127.0.0.1, another test could take a server's port while that server is stopped or has not
 // started yet.
 package loopback
 

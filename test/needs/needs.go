@@ -1,5 +1,6 @@
-// Package needs checks the preconditions of system tests: root privileges (Root) and external programs (Program). If
-// one is missing, the test is skipped. With CI=true it fails instead, so that CI never passes without having run it.
+// Package needs checks the prerequisites of system tests: root privileges (Root) and external programs (Program). If a
+// prerequisite is missing, the test is skipped. When CI=true, the test fails instead, so that CI cannot silently skip
+// tests.
 package needs
 
 import (
@@ -9,7 +10,7 @@ import (
 	"testing"
 )
 
-// Program returns the path of an installed program.
+// Program returns the path of the named program. If it is not installed, Program skips the test, or fails it in CI.
 func Program(t testing.TB, name string) string {
 	t.Helper()
 	path, err := exec.LookPath(name)

@@ -11,10 +11,10 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// withoutCRI is the setting for a containerd that no kubelet uses.
+// withoutCRI is a config.toml fragment that disables containerd's CRI plugin.
 const withoutCRI = `disabled_plugins = ["io.containerd.grpc.v1.cri"]` + "\n"
 
-// A Containerd is a running containerd with its own images.
+// A Containerd is a running containerd daemon with a private image store.
 type Containerd struct {
 	*process.Process
 	host    *Host
@@ -22,13 +22,13 @@ type Containerd struct {
 	wrapper []string // prefix for the daemon's command line
 }
 
-// StartContainerd starts containerd on the host, and waits until ctr can use it. It fails after 3 minutes.
+// StartContainerd starts containerd on the host and waits up to 3 minutes for it to accept requests.
 func (h *Host) StartContainerd(ctx context.Context) (*Containerd, error) {
 	c := &Containerd{host: h}
 	return c, c.start(ctx, withoutCRI, nil)
 }
 
-// start starts the daemon. settings are added to its config.toml, and binds is as in a Spec.
+// start adds settings to config.toml and starts the daemon with the given bind mounts (see Spec.Binds).
 func (c *Containerd) start(ctx context.Context, settings string, binds map[string]string) error {
 	file, err := c.configure(settings)
 	if err != nil {
@@ -72,8 +72,8 @@ func (c *Containerd) CLI(ctx context.Context, args ...string) (string, error) {
 	return strings.TrimSpace(out), err
 }
 
-// Pull pulls an image into a namespace of containerd. The image's name includes the registry. hosts maps registries, or
-// _default, to the content of their hosts.toml.
+// Pull pulls an image into a containerd namespace. The image name must include the registry. hosts maps each registry
+// name, or "_default", to the content of its hosts.toml file.
 func (c *Containerd) Pull(ctx context.Context, namespace string, hosts map[string]string, image string) error {
 	return c.pull(ctx, namespace, hosts, image)
 }
@@ -103,7 +103,7 @@ func (c *Containerd) Push(ctx context.Context, namespace string, hosts map[strin
 	return err
 }
 
-// hostsDir writes the hosts.toml of each registry and returns their directory, for --hosts-dir.
+// hostsDir writes a hosts.toml file for each registry and returns the directory to pass as --hosts-dir.
 func (c *Containerd) hostsDir(namespace string, hosts map[string]string) (string, error) {
 	dir := filepath.Join(c.host.dir, "ctd", "hosts-"+namespace)
 	for registry, text := range hosts {

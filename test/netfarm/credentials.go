@@ -9,14 +9,14 @@ import (
 	"path/filepath"
 )
 
-// A Credentials holds registry credentials.
+// Credentials holds a user name and password for a registry.
 type Credentials struct{ User, Password string }
 
 func (l Credentials) pair() string { return l.User + ":" + l.Password }
 
-// CredentialsFile writes a credentials file in the format of `docker login` and `podman login` and returns its path.
-// logins is keyed by registry. podman takes the file as --authfile. docker takes its directory as --config, and crane
-// as DOCKER_CONFIG.
+// CredentialsFile writes a file in the format used by `docker login` and `podman login`, and returns its path. The
+// credentials map is keyed by registry. Pass the file to podman with --authfile. For docker (--config) and crane
+// (DOCKER_CONFIG), pass the file's directory.
 func (h *Host) CredentialsFile(name string, credentials map[string]Credentials) (string, error) {
 	type auth struct {
 		Auth string `json:"auth"`
@@ -39,7 +39,7 @@ func (h *Host) CredentialsFile(name string, credentials map[string]Credentials) 
 	return file, nil
 }
 
-// Login runs `docker login` for Docker Hub, and returns a client of the same daemon that uses these credentials.
+// Login runs `docker login` for Docker Hub. It returns a copy of d that uses the credentials; d is unchanged.
 func (d *Docker) Login(ctx context.Context, creds Credentials) (*Docker, error) {
 	as := *d
 	as.config = filepath.Join(d.host.dir, "logins", "docker-"+creds.User)

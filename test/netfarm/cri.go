@@ -17,13 +17,13 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// StartCRI starts containerd 2 with its CRI plugin, which the kubelet talks to. hosts is as for Containerd.Pull.
-// Pods need the image docker.io/library/pause:1.
+// StartCRI starts containerd 2 with the CRI plugin enabled. See Containerd.Pull for the meaning of hosts. Pods require
+// the sandbox image docker.io/library/pause:1.
 func (h *Host) StartCRI(ctx context.Context, hosts map[string]string) (*Containerd, error) {
 	return h.startCRI(ctx, hosts, "", nil)
 }
 
-// startCRI is like StartCRI. settings are added to config.toml, and wrapper is a command that runs the daemon.
+// startCRI is like StartCRI but appends settings to config.toml and prefixes the command line with wrapper.
 func (h *Host) startCRI(
 	ctx context.Context, hosts map[string]string, settings string, wrapper []string,
 ) (*Containerd, error) {
@@ -32,7 +32,7 @@ func (h *Host) startCRI(
 	if err != nil {
 		return nil, err
 	}
-	run := filepath.Join(h.dir, "run") // the plugin has sockets in /run
+	run := filepath.Join(h.dir, "run") // mounted at /run, where the CRI plugin creates sockets
 	if err := os.MkdirAll(run, 0o755); err != nil {
 		return nil, err
 	}
@@ -58,10 +58,11 @@ func (h *Host) startCRI(
 	})
 }
 
-// HostsDir returns the config_path of a daemon that StartCRI has started.
+// HostsDir returns the directory of hosts.toml files (the config_path setting) for a daemon started by StartCRI.
 func (c *Containerd) HostsDir() string { return filepath.Join(c.host.dir, "ctd", "hosts-cri") }
 
-// PullByCRI pulls an image as the kubelet does, and returns its id. who may be the zero Login.
+// PullByCRI pulls an image through the CRI API, as the kubelet does, and returns the image ID. If creds is the zero
+// value, the pull is anonymous.
 func (c *Containerd) PullByCRI(ctx context.Context, creds Credentials, image string) (string, error) {
 	return PullByCRI(ctx, c.address, creds, image)
 }
@@ -80,8 +81,8 @@ func PullByCRI(ctx context.Context, socket string, creds Credentials, image stri
 	return id, err
 }
 
-// RunPod starts a pod with one container on the host's network, and returns the id of that container's image. It does
-// not pull the image.
+// RunPod starts a single-container pod on the host network and returns the container's image ID. The image must already
+// have been pulled.
 func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id string, err error) {
 	onHost := &cri.NamespaceOption{Network: cri.NamespaceMode_NODE}
 	pod := &cri.PodSandboxConfig{
@@ -110,13 +111,13 @@ func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id strin
 		}
 		status, err := client.ContainerStatus(ctx, &cri.ContainerStatusRequest{ContainerId: created.GetContainerId()})
 		_, digest, _ := strings.Cut(status.GetStatus().GetImageRef(), "@")
-		id = cmp.Or(status.GetStatus().GetImageId(), digest) // containerd 1.7 reports no ID
+		id = cmp.Or(status.GetStatus().GetImageId(), digest) // containerd 1.7 leaves ImageId empty
 		return err
 	})
 	return id, err
 }
 
-// Exec runs a command in the only running container, and returns its stdout.
+// Exec runs a command in a container and returns its stdout. Exactly one container must be running.
 func (c *Containerd) Exec(ctx context.Context, command ...string) (stdout string, err error) {
 	running := &cri.ContainerFilter{State: &cri.ContainerStateValue{State: cri.ContainerState_CONTAINER_RUNNING}}
 	err = withCRI(c.address, func(client criClient) error {

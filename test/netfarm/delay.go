@@ -17,10 +17,11 @@ const (
 	maxPacketBytes = 1500
 )
 
-// Delay simulates a distant host: packets that its servers send are limited to bitsPerSecond, which must be positive,
-// and then held for the full round-trip time. Call it at most once per host. It remains in effect until Farm.Close.
+// Delay simulates a distant host. It throttles packets sent by the host's servers to bitsPerSecond, which must be
+// positive, and delays each packet by roundTrip. Call it at most once per host. The delay remains in effect until
+// Farm.Close.
 //
-// Not every kernel includes netem, so the packets are routed through a tun device that this process serves.
+// Not every kernel includes netem, so this process relays the packets itself through a tun device.
 func (h *Host) Delay(ctx context.Context, roundTrip time.Duration, bitsPerSecond int64) error {
 	var tun *os.File
 	err := h.inside(func() (err error) {
@@ -28,7 +29,7 @@ func (h *Host) Delay(ctx context.Context, roundTrip time.Duration, bitsPerSecond
 			// Forward the packets that return from the device, even though they have a local source address.
 			"ip_forward": "1", "conf/all/accept_local": "1",
 			"conf/all/rp_filter": "0", "conf/default/rp_filter": "0", "conf/eth0/rp_filter": "0",
-			// Keep new connections independent of earlier connections.
+			// Do not let new connections reuse TCP metrics cached from earlier connections.
 			"tcp_no_metrics_save": "1",
 		} {
 			if err := os.WriteFile("/proc/sys/net/ipv4/"+key, []byte(value), 0o644); err != nil {

@@ -3,8 +3,8 @@
 // disconnected. The hosts run real programs: nodes, container engines and the mock registry. Start with New, which
 // creates a Farm, then see Farm.AddHost and Host.StartNode.
 //
-// A program on a host cannot reach the machine's own network, so many farms can run at the same time with the same
-// addresses. When a program is killed before it has closed its farm, the next call of New removes that farm.
+// Hosts are isolated from the machine's own network, so many farms can use the same addresses concurrently. If a
+// process is killed before it closes its farm, the next call to New removes the farm.
 //
 // The package needs root and iproute2; see Missing. A Farm and its hosts are safe for concurrent use.
 package netfarm

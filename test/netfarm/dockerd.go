@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// A Docker is a running dockerd with its own images, and a client for it.
+// A Docker is a client for a running Docker daemon that has a private image store.
 type Docker struct {
 	*process.Process
 	host   *Host
@@ -20,14 +20,15 @@ type Docker struct {
 	config string // directory with the user's credentials, or ""
 }
 
-// StartDockerd starts dockerd with config as its daemon.json, and waits until docker can use it. It fails after 3
-// minutes. Containers have no network unless one is created for them. flags are added to the command line.
+// StartDockerd starts dockerd with config as its daemon.json and the given extra flags. It waits up to 3 minutes for
+// the daemon to accept requests. The default bridge is disabled, so containers have no network unless the test creates
+// one.
 func (h *Host) StartDockerd(ctx context.Context, config map[string]any, flags ...string) (*Docker, error) {
 	return h.startDockerd(ctx, config, nil, flags...)
 }
 
-// StartDockerdWithBridge is like StartDockerd but attaches containers to docker0, at 172.17.0.1. They can reach only
-// their host. The daemon sees the host's directory "docker" as /etc/docker.
+// StartDockerdWithBridge is like StartDockerd but attaches containers to the docker0 bridge at 172.17.0.1. Containers
+// can reach only their own host. The host's "docker" directory is mounted at /etc/docker for the daemon.
 func (h *Host) StartDockerdWithBridge(ctx context.Context) (*Docker, error) {
 	config := map[string]any{"bip": "172.17.0.1/16", "cgroup-parent": h.Cgroup()}
 	return h.startDockerd(ctx, config, []string{"sh", "-c", `mount --bind docker /etc/docker && exec "$@"`, "sh"})
@@ -91,13 +92,14 @@ func (d *Docker) Pull(ctx context.Context, image string) error {
 	return err
 }
 
-// ImageID returns the id of an image that was pulled, which is the digest of its configuration. With the containerd
-// image store, it is the digest of its manifest or index.
+// ImageID returns the ID of a pulled image. The ID is the configuration digest with the classic image store, and the
+// manifest or index digest with the containerd image store.
 func (d *Docker) ImageID(ctx context.Context, image string) (string, error) {
 	return d.CLI(ctx, "image", "inspect", "--format", "{{.Id}}", image)
 }
 
-// dockerCLI returns the client that matches the installed daemon, because newer clients reject old daemons.
+// dockerCLI returns the docker binary to run. It prefers the client that was installed with the daemon, because newer
+// clients reject old daemons.
 func (h *Host) dockerCLI() string {
 	const packaged = "/usr/bin/docker"
 	if _, err := os.Stat(packaged); err == nil && h.programs == "" {

@@ -19,22 +19,23 @@ var firstAddress = netip.MustParseAddr("10.77.0.1")
 const (
 	addressBits = 24
 	maxHosts    = 200
-	// closeTimeout is the timeout for Close, which must work even after the caller's context is done.
+	// closeTimeout limits the time that Close may take. Close does not use the caller's context, which may already be
+	// done.
 	closeTimeout = 3 * time.Minute
 	// readyTimeout is the timeout for a program to become ready. Even on a busy machine, only a broken program should
 	// exceed it.
 	readyTimeout = 3 * time.Minute
 )
 
-// farmCount numbers the farms of this process.
+// farmCount counts the farms created by this process, to give each a unique name.
 var farmCount atomic.Int64
 
 // Config specifies where a farm stores its files. The zero value is valid.
 type Config struct {
-	// Dir is the parent of the farm's directory; by default the system's temporary directory. Its path should be short,
-	// because the path of a unix socket has at most 107 bytes.
+	// Dir is the directory in which the farm creates its own subdirectory. The default is os.TempDir(). Keep the path
+	// short, because unix socket paths are limited to 107 bytes.
 	Dir string
-	// Keep leaves the files behind after Close.
+	// Keep prevents Close from removing the farm's files.
 	Keep bool
 }
 
@@ -49,8 +50,8 @@ type Farm struct {
 	closed bool
 }
 
-// New creates a farm without hosts. It also removes farms whose program was killed. It fails when Missing does, or when
-// a namespace cannot be created.
+// New creates a farm with no hosts. It also removes farms left behind by killed processes. It returns an error if a
+// prerequisite is missing (see Missing) or a namespace cannot be created.
 func New(ctx context.Context, cfg Config) (*Farm, error) {
 	if err := Missing(); err != nil {
 		return nil, err
@@ -74,11 +75,11 @@ func New(ctx context.Context, cfg Config) (*Farm, error) {
 	return f, nil
 }
 
-// Dir returns the directory with the farm's files. Close removes it.
+// Dir returns the directory that contains the farm's files. Close removes it unless Config.Keep is set.
 func (f *Farm) Dir() string { return f.dir }
 
-// CAFile returns the path of a PEM file with the certificates of all mock registries started so far. Programs on the
-// hosts get it in SSL_CERT_FILE.
+// CAFile returns the path of a PEM file that contains the certificates of all mock registries started so far. Programs
+// on the hosts run with SSL_CERT_FILE set to this path.
 func (f *Farm) CAFile() string { return filepath.Join(f.dir, "ca.pem") }
 
 // Hosts returns the hosts in the order in which they were added.

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// mountsScript keeps a mount namespace alive. Its mounts propagate to namespaces copied from it, but never to the
-// machine's namespace.
+// mountsScript sleeps forever to keep a mount namespace alive. Mounts in that namespace propagate to its copies, but
+// never to the machine's namespace.
 const mountsScript = `mount --make-rshared / && echo ready && exec sleep infinity`
 
 // dockerScript starts containerd with configuration $1, waits for socket $2, and then runs the remaining arguments as
@@ -27,21 +27,21 @@ shift 2
 "$@" &
 wait $!`
 
-// defaultHostsTOML is the hosts.toml that makes containerd ask the host's node first.
+// defaultHostsTOML configures containerd to use the local node as a registry mirror.
 const defaultHostsTOML = `[host."http://127.0.0.1:5000"]
   capabilities = ["pull", "resolve"]
 `
 
 // An EngineSpec describes the engine of a host, with or without fast start.
 type EngineSpec struct {
-	// Programs is the directory with Docker 26 and its containerd, or with containerd 2.
+	// Programs is the directory that contains the engine's binaries: Docker 26 with its containerd, or containerd 2.
 	Programs string
 	// CRI chooses containerd with its CRI plugin. The default is Docker with the containerd image store.
 	CRI bool
 	// DockerEnv lists additional environment variables for dockerd, as NAME=VALUE.
 	DockerEnv []string
-	// P2pengine is the path of p2pengine, which then runs with --fast-start. Without it, the engine uses its own
-	// overlayfs snapshotter.
+	// P2pengine is the path to the p2pengine binary, which is run with --fast-start. If empty, the engine uses its
+	// built-in overlayfs snapshotter.
 	P2pengine string
 	// OriginalLayers, if set, is passed to p2pengine as --original-layers.
 	OriginalLayers engineconfig.OriginalLayers
@@ -49,33 +49,32 @@ type EngineSpec struct {
 
 // An Engine is a container engine that pulls through its host's node. With fast start, p2pengine is its snapshotter.
 //
-// All mounts live in the Engine's own namespaces, so PowerOff and Farm.Close remove them and the kernel frees their
-// loop devices. PowerOn and StartP2pengine replace the fields: do not call them while another goroutine uses the
-// Engine.
+// All mounts are in private namespaces, so PowerOff and Farm.Close remove them and release their loop devices. PowerOn
+// and StartP2pengine modify the Engine and must not be called concurrently with any other use of it.
 type Engine struct {
-	// Docker is nil with CRI. Its process is a shell, the parent of dockerd and containerd, and the ancestor of all
-	// containers.
+	// Docker is nil if EngineSpec.CRI is set. Its Process is the shell that runs dockerd and containerd, and all
+	// containers descend from it.
 	Docker *Docker
 	// Containerd is the CRI daemon or Docker's containerd. In the latter case, it shares Docker's Process.
 	Containerd *Containerd
 	// P2pengine is nil without fast start.
 	P2pengine *process.Process
-	// NodeSocket is the node socket that p2pengine uses, by default the host's AdminSocket. Changes apply when
-	// p2pengine next starts.
+	// NodeSocket is the socket on which p2pengine connects to the node. It defaults to the host's AdminSocket. Changes
+	// apply when p2pengine next starts.
 	NodeSocket string
-	// Copies hides the node's files from p2pengine, as in a pod, forcing it to copy each layer. Changes apply when
-	// p2pengine next starts.
+	// Copies forces p2pengine to copy each layer, as it does in a pod, by hiding the node's data directory. Changes
+	// apply when p2pengine next starts.
 	Copies bool
 
 	host   *Host
 	spec   EngineSpec
-	mounts *process.Process // keeps p2pengine's mount namespace while p2pengine is down
+	mounts *process.Process // keeps the mount namespace alive across p2pengine restarts
 }
 
-// StartEngine starts the host's only engine, and waits until clients can use it. The host's node may start before or
-// after it. It needs nsenter and unshare.
+// StartEngine starts a container engine and waits until it is ready. A host can have only one engine, which may start
+// before or after the node. StartEngine requires nsenter and unshare.
 //
-// Docker's containers need the flag --network none. Pods need the image docker.io/library/pause:1.
+// Docker containers must run with --network none. Pods require the image docker.io/library/pause:1.
 func (h *Host) StartEngine(ctx context.Context, spec EngineSpec) (*Engine, error) {
 	h.UsePrograms(spec.Programs)
 	e := &Engine{host: h, spec: spec}
@@ -207,8 +206,8 @@ func (e *Engine) enterMounts() []string {
 	return []string{"nsenter", fmt.Sprintf("--mount=/proc/%d/ns/mnt", e.mounts.PID())}
 }
 
-// followMounts returns a command that runs its arguments in a mount namespace that receives p2pengine's mounts. The
-// engine cannot share p2pengine's, because it needs the /proc of its own process namespace.
+// followMounts returns a command prefix that runs the engine in a new mount namespace, to which p2pengine's mounts
+// propagate. A separate namespace is necessary because the engine must mount /proc for its own PID namespace.
 func (e *Engine) followMounts() []string {
 	// Unmount the engine's /proc first, because it hides the process that holds the mount namespace.
 	return slices.Concat(

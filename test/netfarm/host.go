@@ -15,13 +15,14 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// A Host is a network namespace of a farm, with a directory. Farm.AddHost creates it, Farm.Close removes it.
+// A Host is a simulated machine with its own network namespace and directory. Farm.AddHost creates it, and Farm.Close
+// removes it.
 type Host struct {
 	farm      *Farm
 	name      string
 	addr      netip.Addr
 	namespace string
-	port      string // the bridge's end of the link
+	port      string // bridge side of the host's veth pair
 	dir       string
 	file      *os.File // namespace handle
 	programs  string   // see UsePrograms
@@ -57,13 +58,13 @@ func (h *Host) Addr() netip.Addr { return h.addr }
 // Dir returns the directory with the host's files.
 func (h *Host) Dir() string { return h.dir }
 
-// IP runs commands of ip(8) on the host, such as "link set lo up".
+// IP runs ip(8) commands, such as "link set lo up", on the host.
 func (h *Host) IP(ctx context.Context, commands ...string) error {
 	return ip(ctx, h.namespace, commands...)
 }
 
-// Attach connects another host directly, as an engine connects a container. The link has the given name on h, and eth1
-// on the other host. It has no addresses.
+// Attach connects h to other with a veth pair, in the way an engine connects a container. The interface is called name
+// on h and eth1 on other. Neither end is assigned an address.
 func (h *Host) Attach(ctx context.Context, name string, other *Host) error {
 	err := h.IP(ctx, fmt.Sprintf("link add %s up type veth peer name eth1 netns %s", name, other.namespace))
 	if err != nil {
@@ -72,12 +73,12 @@ func (h *Host) Attach(ctx context.Context, name string, other *Host) error {
 	return other.IP(ctx, "link set eth1 up")
 }
 
-// UsePrograms prepends dir to the host's PATH, so that it can use different engine versions from those installed. Call
-// it before starting any programs.
+// UsePrograms prepends dir to the host's PATH, for example to select a specific engine version. Call it before starting
+// any programs.
 func (h *Host) UsePrograms(dir string) { h.programs = dir }
 
-// Resolve replaces the names that programs on the host can resolve, besides localhost and the host's own name. Running
-// programs see the change.
+// Resolve replaces the entries in the host's /etc/hosts with names. The entries for localhost and the host itself are
+// kept. The change also affects running programs.
 func (h *Host) Resolve(names map[string]netip.Addr) error {
 	lines := make([]string, 0, len(names))
 	for name, addr := range names {

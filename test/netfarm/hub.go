@@ -26,7 +26,7 @@ func DockerHub() HubNames {
 	return HubNames{"registry-1.docker.io", "auth.docker.io", "production.cloudflare.docker.com"}
 }
 
-// OneName returns names for a registry that has all three servers on one host.
+// OneName returns HubNames that use the same host name for all three servers.
 func OneName(name string) HubNames { return HubNames{name, name, name} }
 
 // At maps each name to the address of h, for use with Host.Resolve.
@@ -34,8 +34,8 @@ func (n HubNames) At(h *Host) map[string]netip.Addr {
 	return map[string]netip.Addr{n.Registry: h.addr, n.Token: h.addr, n.CDN: h.addr}
 }
 
-// StartHub starts an in-process mock registry that serves TLS on the host. Hosts that resolve the names can reach it at
-// https://<names.Registry>. Programs started afterwards trust its certificate. Farm.Close stops it.
+// StartHub starts an in-process mock registry at https://<names.Registry>, listening on h. Client hosts must add the
+// names with Host.Resolve. Programs started afterwards trust the registry's certificate. Farm.Close stops the registry.
 func (h *Host) StartHub(ctx context.Context, cfg hub.Config, names HubNames) (*hub.Hub, error) {
 	started, err := h.startHub(ctx, cfg, names)
 	if err != nil {

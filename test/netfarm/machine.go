@@ -30,17 +30,18 @@ while [ "$1" != -- ]; do mkdir "$1"; echo $$ >"$1/cgroup.procs"; shift; done
 shift
 until setpriv --pdeathsig KILL systemd-nspawn --directory="$dir/root" "$@"; do [ $? = 133 ]; done`
 
-// A Machine is a Linux system with a running systemd on a host.
+// A Machine is a systemd-nspawn container that runs a full Linux system on a Host.
 type Machine struct {
 	*process.Process
 
 	host *Host
 }
 
-// StartMachine boots system, a directory created by debootstrap, and waits until systemd has started all services. The
-// Machine shares the host's network, can reboot, and does not modify the directory. binds maps paths in the Machine to
-// local directories, which are mounted read-only. Only /disk is on a real file system. StartMachine requires
-// systemd-nspawn, nsenter and setpriv.
+// StartMachine boots system, a root file system created by debootstrap, and waits until systemd has started all
+// services. binds maps paths in the Machine to local directories, which are mounted read-only.
+//
+// The Machine shares the host's network and can reboot. Writes outside /disk go to a tmpfs, so the system directory is
+// never modified. StartMachine requires systemd-nspawn, nsenter and setpriv.
 func (h *Host) StartMachine(ctx context.Context, system string, binds map[string]string) (*Machine, error) {
 	dir, disk := filepath.Join(h.dir, "machine"), filepath.Join(h.dir, "disk")
 	if err := errors.Join(os.Mkdir(dir, 0o755), os.Mkdir(disk, 0o755)); err != nil {
@@ -54,7 +55,7 @@ func (h *Host) StartMachine(ctx context.Context, system string, binds map[string
 	}
 	args = append(args, "--", "--boot", "--quiet", "--console=pipe", "--register=no", "--keep-unit",
 		"--resolv-conf=off", "--machine="+h.name)
-	args = append(args, "--bind="+disk+":/disk", "--capability=CAP_NET_ADMIN") // Docker needs it to run a container
+	args = append(args, "--bind="+disk+":/disk", "--capability=CAP_NET_ADMIN") // Docker needs this capability
 	for to, from := range binds {
 		args = append(args, "--bind-ro="+from+":"+to)
 	}
@@ -85,8 +86,8 @@ func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// Fork from a shell, because nsenter would stay suspended forever when its child is stopped. systemd stops all
-	// processes during a reboot, and the reboot hangs until each has been reaped.
+	// Fork the script from a shell rather than from nsenter. During a reboot, systemd sends SIGSTOP to all processes.
+	// nsenter would then suspend itself and never reap its child, which would hang the reboot.
 	return m.host.Run(ctx, Spec{Name: "run", Args: []string{
 		"nsenter", "--target", strconv.Itoa(pid), "--mount", "--uts", "--ipc", "--pid", "--root", "--wd", "--no-fork",
 		"sh", "-c", `"$@"; exit`, "parent",
@@ -95,7 +96,7 @@ func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 	}})
 }
 
-// initPID returns the PID of the Machine's systemd, as seen from outside.
+// initPID returns the PID of the Machine's systemd in the caller's PID namespace.
 func (m *Machine) initPID() (int, error) {
 	nspawn, err := onlyChild(m.PID())
 	if err != nil {

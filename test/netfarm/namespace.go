@@ -19,7 +19,8 @@ import (
 const (
 	// namespaceDir is where iproute2 keeps named network namespaces.
 	namespaceDir = "/var/run/netns"
-	// namePrefix is the prefix of all farm namespaces and directories. It is followed by the owner's processName.
+	// namePrefix is the prefix of all farm namespaces and directories. The next part of each name identifies the
+	// process that created the farm; see processName.
 	namePrefix = "pf-"
 )
 
@@ -53,7 +54,7 @@ func command(ctx context.Context, stdin string, args ...string) error {
 	return nil
 }
 
-// ip runs commands of iproute2's ip in a namespace.
+// ip runs a batch of ip(8) commands in a network namespace.
 func ip(ctx context.Context, namespace string, commands ...string) error {
 	return command(ctx, strings.Join(commands, "\n")+"\n", "ip", "-n", namespace, "-batch", "-")
 }
@@ -71,7 +72,7 @@ func removeNamespace(ctx context.Context, name string) error {
 	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
 		return nil
 	}
-	// Processes may start others before they are killed, so look again until there are none.
+	// A process may fork before it is killed, so repeat until the namespace is empty.
 	err := process.Poll(ctx, func(context.Context) error {
 		pids, err := processesIn(path)
 		if errors.Is(err, os.ErrNotExist) {
@@ -123,7 +124,8 @@ func processName(pid int) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// The program's name in parentheses may contain anything. The start time is the 20th field after it.
+	// Skip past the parenthesized program name, which may contain any character. The start time is the 20th field after
+	// it.
 	fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
 	if len(fields) < 20 {
 		return "", fmt.Errorf("unexpected format of /proc/%d/stat", pid)

@@ -10,14 +10,15 @@ import (
 	"runtime"
 )
 
-// inside calls do on a thread that is in the host's network namespace. Sockets and processes that do creates stay in
-// the namespace. Goroutines that it starts are not in the namespace.
+// inside runs the given function on a thread in the host's network namespace. Sockets and processes created by the
+// function belong to that namespace, but new goroutines run outside it.
 func (h *Host) inside(do func() error) error { return inNamespace(h.file, do) }
 
 func inNamespace(namespace *os.File, do func() error) error {
 	done := make(chan error, 1)
 	go func() {
-		// If the thread cannot leave the namespace, it stays locked so that it exits with this goroutine.
+		// If restoring the original namespace fails, leave the thread locked so that the runtime terminates it with
+		// this goroutine.
 		runtime.LockOSThread()
 		own, err := os.Open("/proc/thread-self/ns/net")
 		if err != nil {
@@ -61,7 +62,7 @@ func (h *Host) Listen(ctx context.Context, network, address string) (net.Listene
 	return listener, err
 }
 
-// ListenPacket is Listen for UDP.
+// ListenPacket is like Listen but opens a UDP socket.
 func (h *Host) ListenPacket(ctx context.Context, address string) (net.PacketConn, error) {
 	var conn net.PacketConn
 	err := h.inside(func() (err error) {

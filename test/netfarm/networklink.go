@@ -5,10 +5,11 @@ import (
 	"fmt"
 )
 
-// tbfBurst is the smallest burst with which tbf does not split large packets. Splitting is CPU-intensive.
+// tbfBurst is the burst size, in bytes, for tc's token bucket filter. A smaller value would make the filter split large
+// packets, which is CPU-intensive.
 const tbfBurst = 256 << 10
 
-// A NetworkLink connects a host to the others. The zero value has no limit.
+// A NetworkLink describes a host's connection to the farm's network. The zero value has no rate limit.
 type NetworkLink struct {
 	Rate int64 // bits per second in each direction; 0 means no limit
 }
@@ -66,7 +67,7 @@ func limitCommand(namespace, device string, rate int64) []string {
 	}
 }
 
-// Disconnect drops all packets from and to the host, as when its cable is pulled. Programs on the host keep running.
+// Disconnect drops all packets to and from the host, as if its cable were unplugged. Programs on the host keep running.
 func (h *Host) Disconnect(ctx context.Context) error { return h.setPort(ctx, "disabled") }
 
 // Reconnect undoes Disconnect.

@@ -21,13 +21,13 @@ const (
 	requestTimeout = 5 * time.Second
 )
 
-// A Node is a p2pd on a host.
+// A Node is a p2pd process running on a Host.
 type Node struct {
 	*process.Process
 	admin *adminclient.Client
 }
 
-// A NodeSpec describes a p2pd.
+// A NodeSpec describes how to start a Node.
 type NodeSpec struct {
 	Program string // path of p2pd
 	// Seeds lists the hosts to join and may include the node's own host. The first seed bootstraps the farm. A node
@@ -39,8 +39,8 @@ type NodeSpec struct {
 	Token string
 	// FindsAddress omits the advertised addresses from the configuration, so that the node detects them.
 	FindsAddress bool
-	// Socket is an optional registry listener that the node inherits as with systemd socket activation, so clients wait
-	// during restarts.
+	// Socket is an optional registry listener, passed to the node using systemd's socket activation protocol. It stays
+	// open while the node restarts, so clients wait instead of failing.
 	Socket *os.File
 }
 
@@ -81,8 +81,8 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 	return n, err
 }
 
-// expectEnv returns the variable that lets the first seed bootstrap the catalog alone. Other nodes expect no more
-// servers than there are seeds.
+// expectEnv returns the P2PD_CATALOG_EXPECT variable. The first seed expects one server, so that it can bootstrap the
+// catalog alone. Other nodes expect two or three, depending on the number of seeds.
 func (h *Host) expectEnv(spec NodeSpec) string {
 	expect := 1
 	if len(spec.Seeds) > 0 && spec.Seeds[0] != h {
@@ -91,8 +91,8 @@ func (h *Host) expectEnv(spec NodeSpec) string {
 	return fmt.Sprint("P2PD_CATALOG_EXPECT=", expect)
 }
 
-// joinEnv returns the environment variables that make a node bootstrap or join the farm. Nodes do not persist supplied
-// tokens, so the first seed's token is saved to a file for restarts.
+// joinEnv returns the environment variables that make a node bootstrap or join the farm. It saves the token from the
+// first seed to a file, because p2pd does not persist a supplied token across restarts.
 func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if len(spec.Seeds) == 0 {
 		return nil, nil
@@ -103,7 +103,7 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	file, bootstrapHost := filepath.Join(h.dir, "founder.token"), spec.Seeds[0]
 	withFile := []string{"P2PD_TRUST_TOKEN_FILE=" + file}
 	if _, err := os.Stat(filepath.Join(h.dataDir(), "trust", "identity.json")); err == nil {
-		return withFile, nil // the node is a member already
+		return withFile, nil // the node has already joined
 	}
 	if bootstrapHost == h {
 		return []string{"P2PD_JOIN="}, os.RemoveAll(file)
@@ -115,7 +115,8 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	return withFile, os.WriteFile(file, []byte(token), 0o600)
 }
 
-// JoinToken waits until the node on this host answers, and returns its server token or a new agent token.
+// JoinToken waits for the host's node to respond and returns a join token. It returns the server token if server is
+// true, and a new agent token otherwise.
 func (h *Host) JoinToken(ctx context.Context, server bool) (string, error) {
 	admin, err := h.Admin()
 	if err != nil {
@@ -132,7 +133,6 @@ func (h *Host) JoinToken(ctx context.Context, server bool) (string, error) {
 	return token, err
 }
 
-// writeNodeConfig writes the configuration file of a p2pd on the host, and returns its path.
 func (h *Host) writeNodeConfig(spec NodeSpec) (string, error) {
 	seeds := make([]string, len(spec.Seeds))
 	for i, seed := range spec.Seeds {
@@ -162,8 +162,8 @@ func (h *Host) dataDir() string { return filepath.Join(h.dir, "p2pd") }
 // AdminSocket returns the path of the node's admin socket.
 func (h *Host) AdminSocket() string { return filepath.Join(h.dir, "p2pd.sock") }
 
-// Admin returns the client for the admin API of the host's node, which need not be running yet. All callers share one
-// client, so that a test that polls stays below the node's connection limit.
+// Admin returns an admin API client for the host's node, which need not be running yet. The client is shared so that
+// frequent polling does not exceed the node's connection limit.
 func (h *Host) Admin() (*adminclient.Client, error) { return h.admin() }
 
 func (h *Host) newAdmin() (*adminclient.Client, error) {
@@ -199,8 +199,8 @@ func WaitFarm(ctx context.Context, nodes ...*Node) error {
 	return nil
 }
 
-// CheckFarm verifies that the expected number of members responded, agree on the ring, and each own part of it. A node
-// that has not yet discovered the others owns the entire ring.
+// CheckFarm returns an error unless the expected number of members responded and agree on the ring. It also checks that
+// they divide the partitions among them, because a node that has not yet discovered its peers owns the entire ring.
 func CheckFarm(status adminapi.FarmStatus, members int) error {
 	owned, partitions := 0, 0
 	for _, m := range status.Members {

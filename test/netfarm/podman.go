@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// A Podman runs podman and buildah on a host, with their own images.
+// A Podman runs podman and buildah on a host, using a private image store.
 type Podman struct {
 	host       *Host
 	dir        string
@@ -27,8 +27,8 @@ func (h *Host) NewPodman(registries string) (*Podman, error) {
 	return p, nil
 }
 
-// ReadPartialImages makes podman read only those parts of a layer whose files it does not have yet. This works for
-// layers that were pushed as zstd:chunked.
+// ReadPartialImages enables partial pulls, in which podman downloads only the files it is missing from a layer. This
+// requires layers in zstd:chunked format.
 func (p *Podman) ReadPartialImages() error {
 	file := filepath.Join(p.dir, "storage.conf")
 	err := writeFile(file, fmt.Sprintf(`[storage]
@@ -63,8 +63,8 @@ func (p *Podman) command() []string {
 	return append(own, p.storage()...)
 }
 
-// StartService starts Podman's API, and returns the path of its socket. CLI then uses that service, so containers stop
-// with the farm.
+// StartService starts the Podman API service and returns its socket path. Later calls to CLI use the service, which
+// ensures that their containers stop when the farm is closed.
 func (p *Podman) StartService(ctx context.Context) (string, error) {
 	p.socket = filepath.Join(p.dir, "p.sock")
 	_, err := p.host.Start(ctx, Spec{
@@ -77,7 +77,7 @@ func (p *Podman) StartService(ctx context.Context) (string, error) {
 	return p.socket, err
 }
 
-// Buildah runs buildah with the same images, and returns its stdout.
+// Buildah runs buildah with podman's image store and returns its stdout.
 func (p *Podman) Buildah(ctx context.Context, args ...string) (string, error) {
 	return p.run(ctx, append([]string{"buildah"}, p.storage()...), args)
 }

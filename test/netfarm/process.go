@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// enterScript mounts files and directories for a program, and then execs it. Its arguments are FROM TO … -- PROGRAM
-// ARGUMENT ….
+// enterScript sets up a program's bind mounts and then execs it. Its arguments are pairs of source and target paths,
+// followed by "--" and the command line.
 const enterScript = `set -e
 mount --make-rslave /
 if [ "$1" = own-pids ]; then mount -t proc proc /proc; shift; fi
@@ -28,7 +28,8 @@ exec "$@"`
 type Spec struct {
 	Name string   // log file prefix; defaults to the program's name
 	Args []string // the program and its arguments
-	// Env is added to PATH, HOME and TMPDIR (the host's directory), and SSL_CERT_FILE (Farm.CAFile).
+	// Env lists additional environment variables. By default, only PATH, HOME, TMPDIR and SSL_CERT_FILE are set. HOME
+	// and TMPDIR are the host's directory, and SSL_CERT_FILE is Farm.CAFile.
 	Env []string
 	// Binds maps mount points to local files or directories. The mounts are visible only to this program.
 	Binds map[string]string
@@ -67,7 +68,7 @@ func (h *Host) Start(ctx context.Context, spec Spec) (*process.Process, error) {
 	return p, nil
 }
 
-// Run runs a program to completion and returns its stdout. When ctx is done first, it kills the program. The error
+// Run runs a program to completion and returns its stdout. The program is killed if ctx is done first. Any error
 // includes the program's stderr.
 func (h *Host) Run(ctx context.Context, spec Spec) (string, error) {
 	var stdout strings.Builder

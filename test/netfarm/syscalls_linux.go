@@ -12,7 +12,7 @@ func enterNetwork(namespace *os.File) error {
 	return unix.Setns(int(namespace.Fd()), unix.CLONE_NEWNET)
 }
 
-// isolate gives a new process its own mount namespace, and with ownPIDs its own PID namespace.
+// isolate configures a new process to run in its own mount namespace and, if ownPIDs is set, its own PID namespace.
 func isolate(a *syscall.SysProcAttr, ownPIDs bool) {
 	a.Cloneflags = syscall.CLONE_NEWNS
 	if ownPIDs {
@@ -27,7 +27,7 @@ func openTun(name string) (*os.File, error) {
 		return nil, err
 	}
 	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
-	// The descriptor cannot be polled until it is attached to a device, so os.OpenFile is unsuitable.
+	// Avoid os.OpenFile, which would register the descriptor with the runtime poller before it is attached to a device.
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return nil, os.NewSyscallError("open /dev/net/tun", err)

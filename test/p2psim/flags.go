@@ -21,8 +21,8 @@ type options struct {
 	help       bool
 }
 
-// parse parses the command's arguments into options. It writes the help text and the flag package's errors to stderr;
-// for -help it returns options with help set and no error.
+// parse parses the command-line arguments, writing usage text and flag errors to stderr. For -help, it sets
+// options.help and returns no error.
 func parse(args []string, stderr io.Writer) (options, error) {
 	o := options{cfg: sim.Default()}
 	fs := flag.NewFlagSet("p2psim", flag.ContinueOnError)
@@ -78,8 +78,8 @@ var faultHelp = map[sim.Kind]string{
 	sim.Lie: "peer@50%: all pieces that the host sends from then on are wrong",
 }
 
-// addFault parses "owner@50%" or "peer@50%" and appends the fault to c.Faults. The fault affects the owner or another
-// host once the owner has that fraction of the blob. Without "@" the fraction is 0%.
+// addFault parses a flag value such as "owner@50%" or "peer@50%" and appends the fault to c.Faults. The percentage is
+// how much of the blob the owner has when the fault occurs. It defaults to 0%.
 func addFault(c *sim.Config, kind sim.Kind, text string) error {
 	target, when, _ := strings.Cut(text, "@")
 	if when == "" {
@@ -108,8 +108,8 @@ var rateUnits = []struct {
 	bytes float64
 }{{"gbit", 1e9 / 8}, {"mbit", 1e6 / 8}, {"kbit", 1e3 / 8}}
 
-// rateVar defines a flag that parses a rate such as 10gbit and stores it in *v in bytes per second. The present value
-// of *v is the default.
+// rateVar defines a flag for a rate such as 10gbit, which it stores in *v in bytes per second. The initial value of *v
+// is the default.
 func rateVar(fs *flag.FlagSet, v *float64, name, usage string) {
 	fs.Func(name, fmt.Sprintf("%s (default %gmbit)", usage, *v*8/1e6), func(text string) error {
 		for _, u := range rateUnits {

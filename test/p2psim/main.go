@@ -12,8 +12,8 @@ func main() {
 	os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// run parses the arguments, runs the simulations and prints their results. It returns the exit code: 0 for success and
-// for -help, 1 when a simulation or its output fails, 2 for wrong usage.
+// run parses the arguments, runs the simulations and prints their results. It returns the exit code: 0 on success, 1 on
+// failure, or 2 for a usage error.
 func run(args []string, stdout, stderr io.Writer) int {
 	o, err := parse(args, stderr)
 	if err != nil {

@@ -12,9 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/p2psim/sim"
 )
 
-// simulate runs o.runs simulations with consecutive seeds, and prints a table row or a JSON object for each. It returns
-// the exit code: 0, or 1 after the first failure, which it prints to stderr. If o.cpuProfile is set, it also writes a
-// CPU profile to that file.
+// simulate runs o.runs simulations with consecutive seeds and prints each result. It stops at the first failure and
+// returns the exit code.
 func simulate(o options, stdout, stderr io.Writer) int {
 	if o.cpuProfile != "" {
 		stop, err := profile(o.cpuProfile)

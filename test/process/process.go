@@ -23,10 +23,10 @@ const (
 	logTailBytes    = 4 << 10
 )
 
-// A Process is a program that was started.
+// A Process is a handle to a running or exited program.
 type Process struct {
 	name string
-	log  string // path
+	log  string // log file path
 	cmd  *exec.Cmd
 	done chan struct{}
 	err  error // result of cmd.Wait; set before done is closed
@@ -50,10 +50,10 @@ func (e *ExitedError) Error() string {
 // Unwrap returns the exit error, such as *exec.ExitError.
 func (e *ExitedError) Unwrap() error { return e.Err }
 
-// Start starts cmd and appends its output to the file log. The name appears in errors.
+// Start starts cmd and appends its output to the file at path log. name identifies the program in errors.
 //
-// The program is in a process group of its own, so that an interrupt at the terminal does not reach it. On Linux the
-// kernel kills it when this process exits.
+// The program runs in its own process group, so terminal interrupts do not reach it. On Linux, the kernel kills it when
+// this process exits.
 func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 	file, err := os.OpenFile(log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
@@ -98,7 +98,7 @@ func (p *Process) PID() int { return p.cmd.Process.Pid }
 // Done returns a channel that is closed when the program has exited.
 func (p *Process) Done() <-chan struct{} { return p.done }
 
-// Exited returns an *ExitedError when the program has exited, and nil while it runs.
+// Exited returns an *ExitedError if the program has exited, and nil otherwise.
 func (p *Process) Exited() error {
 	select {
 	case <-p.done:
@@ -128,8 +128,8 @@ func (p *Process) Kill() {
 	<-p.done
 }
 
-// Stop sends SIGTERM and waits until the program has exited. When that takes longer than grace, Stop kills the program
-// and returns an error.
+// Stop sends SIGTERM and waits for the program to exit. If it does not exit within grace, Stop kills it and returns an
+// error.
 func (p *Process) Stop(grace time.Duration) error {
 	p.Signal(syscall.SIGCONT) // a paused program does not react to SIGTERM
 	p.Signal(syscall.SIGTERM)
@@ -171,10 +171,10 @@ func (p *Process) Poll(ctx context.Context, check func(context.Context) error) e
 	})
 }
 
-// Poll calls check until it returns nil, with pauses of 20 to 250 ms. It gives up when check returns an *ExitedError,
-// or when ctx is done, and then returns the last error of check.
+// Poll calls check every 20 to 250 ms until it returns nil. If check returns an *ExitedError or ctx is done, Poll stops
+// and returns check's last error.
 func Poll(ctx context.Context, check func(context.Context) error) error {
-	var last error // prefers errors from checks that ctx did not interrupt
+	var last error // prefer an error from a check that ctx did not interrupt
 	for {
 		start := time.Now()
 		err := check(ctx)

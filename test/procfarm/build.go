@@ -14,14 +14,14 @@ func Build(ctx context.Context, dir string) (string, error) { return BuildComman
 
 // BuildCommand compiles cmd/name into dir and returns the binary's path.
 //
-// Changing the program's sources invalidates the calling test's cached result. This works only for calls from a test,
-// because Go's test cache ignores what TestMain does before m.Run.
+// It also registers the sources with Go's test cache, so that changing them reruns the calling test. Call it from a
+// test rather than TestMain, because the cache ignores files accessed before m.Run.
 func BuildCommand(ctx context.Context, dir, name string) (string, error) {
 	pkg, path := "github.com/pullonce/pullonce/cmd/"+name, filepath.Join(dir, name)
 	if err := statSources(ctx, pkg); err != nil {
 		return "", fmt.Errorf("list the sources of %s: %w", name, err)
 	}
-	// Linking is much faster without debug information. VCS stamping fails in a checkout that another user owns.
+	// Omit debug information to speed up linking. Disable VCS stamping, which fails if another user owns the checkout.
 	if _, err := runGo(ctx, "build", "-buildvcs=false", "-ldflags=-w", "-o", path, pkg); err != nil {
 		return "", fmt.Errorf("build %s: %w", name, err)
 	}

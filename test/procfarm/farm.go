@@ -39,7 +39,8 @@ type Config struct {
 	Agents   int
 	Upstream string // registry URL for docker.io; empty means Docker Hub
 	Settings string // YAML appended to the configuration file
-	// OneAddress puts all nodes on free ports of 127.0.0.1. Only Linux has other loopback addresses.
+	// OneAddress runs all nodes on 127.0.0.1 with ephemeral ports. It is required on systems other than Linux, which
+	// have no additional loopback addresses.
 	OneAddress bool
 	// Network is the third byte of the nodes' addresses: 127.0.Network.1, 127.0.Network.2 and so on.
 	Network int
@@ -47,8 +48,8 @@ type Config struct {
 	FreePorts bool
 }
 
-// A Farm is a set of p2pd processes. All have the same configuration file. Their names, addresses and paths come from
-// their environment.
+// A Farm is a set of p2pd processes that share one configuration file. Each node's name, addresses and paths are set
+// through environment variables.
 type Farm struct {
 	Nodes []*Node // current nodes; initially servers first, then agents
 	// ServerToken and AgentToken are given to new nodes. A test may replace them.
@@ -94,13 +95,14 @@ func New(cfg Config) (*Farm, error) {
 	return f, f.configure()
 }
 
-// NewTokens generates new join tokens, as p2pctl init does. Existing nodes keep their tokens until Node.SetToken.
+// NewTokens generates new join tokens, as p2pctl init does. Existing nodes keep their old tokens until Node.SetToken is
+// called.
 func (f *Farm) NewTokens() {
 	secret := token.NewSecret()
 	f.ServerToken, f.AgentToken = secret.ServerToken(), secret.NewAgentToken(time.Time{})
 }
 
-// Add starts one more server, on a new host with an empty disk. It does not wait until the node has joined the farm.
+// Add starts a new server with an empty data directory. It does not wait for the server to join the farm.
 func (f *Farm) Add(context.Context) (*Node, error) {
 	n, err := f.prepare(true)
 	if err != nil {
@@ -135,7 +137,8 @@ func (f *Farm) prepare(server bool) (*Node, error) {
 	return n, n.SetToken(f.AgentToken)
 }
 
-// configure writes the configuration file. The join setting tracks the current servers, as a DNS record would.
+// configure writes the shared configuration file. It updates the join setting to list the current servers, emulating a
+// DNS record.
 func (f *Farm) configure() error {
 	var seeds []string
 	for _, n := range f.Servers() {
@@ -212,7 +215,7 @@ func (f *Farm) Exited() error {
 // Settle waits until all nodes see each other and agree on the ring. It fails after 3 minutes or if a node exits.
 func (f *Farm) Settle(ctx context.Context) error {
 	check := func(ctx context.Context) error {
-		// In a large farm, frequent polling would use up the first server's CPU share.
+		// Poll less often in a large farm, to avoid using up the first server's share of the CPU.
 		if err := sleep.For(ctx, time.Duration(len(f.Nodes))*10*time.Millisecond); err != nil {
 			return err
 		}

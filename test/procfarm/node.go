@@ -35,10 +35,11 @@ const (
 type Node struct {
 	Name     string // IP address, plus the registry port if nodes share an address
 	HostName string // node name within the farm
-	Registry string // URL
+	Registry string // registry URL
 	Log      string // path of the log
 	Dir      string // data directory
-	// Command is what Start runs: Config.Program, unless a test has replaced it, for example to add an emulator.
+	// Command is the command line that Start runs. It defaults to Config.Program. Tests may replace it, for example to
+	// run p2pd under an emulator.
 	Command []string
 
 	cfg    Config
@@ -99,7 +100,7 @@ func freeAddresses(host string, anyPorts bool, taken map[string]bool) (a address
 		if err != nil {
 			return a, err
 		}
-		defer func() { _ = l.Close() }() // hold the port until return so that all four differ
+		defer func() { _ = l.Close() }() // keep the port reserved so it is not chosen twice
 		*want.address = l.Addr().String()
 		if taken[*want.address] { // assigned to a node that has not started yet
 			return freeAddresses(host, true, taken)
@@ -149,7 +150,7 @@ func (n *Node) secretFile() string { return filepath.Join(n.Dir, "admin-token") 
 func (n *Node) Start(env ...string) error {
 	cmd := exec.Command(n.Command[0], n.Command[1:]...)
 	cmd.Args = append(cmd.Args, "--config", configFile(n.cfg))
-	// Inherited P2PD_ variables would override the configuration file.
+	// Remove inherited P2PD_ variables, which would override the configuration file.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "P2PD_") })
 	cmd.Env = slices.Concat(cmd.Env, n.environment(), env)
 	p, err := process.Start(cmd, "the node at "+n.Name, n.Log)
@@ -171,7 +172,8 @@ func (n *Node) running() *process.Process {
 // PID returns the process id.
 func (n *Node) PID() int { return n.running().PID() }
 
-// Signal sends a signal to the process. SIGSTOP makes the node unresponsive, with its connections open, until SIGCONT.
+// Signal sends a signal to the process. Use SIGSTOP to simulate a hung node whose connections stay open, and SIGCONT to
+// resume it.
 func (n *Node) Signal(s syscall.Signal) { n.running().Signal(s) }
 
 // Kill kills the process and waits for it to exit.
@@ -211,7 +213,7 @@ func (n *Node) Status(ctx context.Context) (adminapi.NodeStatus, error) {
 	return s, err
 }
 
-// Joined returns the node's status, and an error while the node is not in the ring.
+// Joined is like Status but also returns an error if the node has not joined the ring yet.
 func (n *Node) Joined(ctx context.Context) (adminapi.NodeStatus, error) {
 	s, err := n.Status(ctx)
 	if err == nil && (s.State != "active" || s.Ring.Epoch == 0) {

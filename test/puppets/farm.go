@@ -21,17 +21,17 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// A Farm consists of a few real servers, puppets and, after StartAgent, one real agent. It is not safe for concurrent
-// use.
+// A Farm combines a few real servers with a Crowd of puppets. StartAgent adds one real agent. A Farm is not safe for
+// concurrent use.
 type Farm struct {
 	*procfarm.Farm
 	Crowd *Crowd
-	// Leader led the catalog when StartFarm returned.
+	// Leader is the catalog leader at the time StartFarm returned.
 	Leader *procfarm.Node
 }
 
-// StartFarm starts the servers in cfg and enough puppets to reach the given member count after StartAgent. It waits
-// until they all appear in the leader's host list. The caller must close the Farm.
+// StartFarm starts the servers in cfg and a Crowd of puppets, and waits until all appear in the leader's host list.
+// members is the total farm size, including the agent that StartAgent adds later. The caller must close the Farm.
 func StartFarm(ctx context.Context, cfg procfarm.Config, members int) (*Farm, error) {
 	servers, err := procfarm.Start(ctx, cfg)
 	if err != nil {
@@ -67,8 +67,8 @@ func (f *Farm) join(ctx context.Context, members int) error {
 	})
 }
 
-// StartAgent starts the real agent with an empty disk. It returns when the agent has the farm's ring, and gossip has
-// told the puppets that the agent is active.
+// StartAgent starts the real agent with an empty data directory. It waits until the agent's ring matches the leader's
+// and the puppets see the agent as active.
 func (f *Farm) StartAgent(ctx context.Context) (*procfarm.Node, error) {
 	agent, err := f.NewAgent()
 	if err != nil {
@@ -97,7 +97,8 @@ func (f *Farm) StartAgent(ctx context.Context) (*procfarm.Node, error) {
 	})
 }
 
-// makeOwner gives a new node a key whose ID has a low hash, because only such nodes own partitions in a large farm.
+// makeOwner ensures that a new node will own ring partitions. In a large farm, only nodes whose IDs have a low hash own
+// any, so it generates many keys and keeps the key with the lowest ID hash.
 func makeOwner(n *procfarm.Node) error {
 	var best *ecdsa.PrivateKey
 	lowest := uint64(math.MaxUint64)
@@ -110,7 +111,7 @@ func makeOwner(n *procfarm.Node) error {
 			best, lowest = key, hash
 		}
 	}
-	raw, _ := best.Bytes() // the key is valid
+	raw, _ := best.Bytes() // cannot fail for a generated key
 	identity, _ := json.Marshal(map[string]any{"name": n.HostName, "key": raw})
 	dir := filepath.Join(n.Dir, "trust")
 	if err := os.Mkdir(dir, 0o700); err != nil {
@@ -136,8 +137,8 @@ func (f *Farm) AddPuppets(ctx context.Context, n int, watcher *procfarm.Node) er
 	return nil
 }
 
-// QueryStatus asks a real node for the status of the whole farm, as p2pctl status does. It fails unless all members
-// have answered.
+// QueryStatus requests the farm's status from n, as p2pctl status does. It returns an error if any member fails to
+// respond.
 func (f *Farm) QueryStatus(ctx context.Context, n *procfarm.Node) error {
 	s, err := n.Admin().BriefStatus(ctx, statusTimeout)
 	if err != nil {
@@ -151,11 +152,11 @@ func (f *Farm) QueryStatus(ctx context.Context, n *procfarm.Node) error {
 	return nil
 }
 
-// statusTimeout is longer than p2pctl's timeout because one machine responds for all members.
+// statusTimeout is longer than p2pctl's timeout because a single machine has to respond for every member of the farm.
 const statusTimeout = 30 * time.Second
 
-// awaitSlowly is Await with a pause before each check. Frequent checks would add to the cost of the node that answers
-// them. The pause also lets a node finish one membership change before the next.
+// awaitSlowly is like Await but pauses before each check, so that polling adds little load to the node being measured.
+// The pause also lets a node finish one membership change before the next.
 func (f *Farm) awaitSlowly(ctx context.Context, check func(context.Context) error) error {
 	return f.Await(ctx, func(ctx context.Context) error {
 		if err := sleep.For(ctx, 2*gossip.LAN().Debounce); err != nil {

@@ -23,8 +23,8 @@ import (
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
-// streamTimeout limits a full exchange. It is long, because the puppets share the machine with the nodes that they
-// measure.
+// streamTimeout is the timeout for a full state exchange over TCP. It is generous because the puppets and the real
+// nodes compete for the same machine.
 const streamTimeout = time.Minute
 
 // A gossiper gossips on behalf of all puppets. They share one member list and echo the real nodes' ring hash.
@@ -49,7 +49,7 @@ func newGossiper(ctx context.Context, key []byte) (*gossiper, error) {
 	if g.aead, err = cipher.NewGCMWithRandomNonce(block); err != nil {
 		return nil, err
 	}
-	for range 10 { // the port may be in use for UDP
+	for range 10 { // retry if the matching UDP port is taken
 		if g.tcp, err = listen(ctx); err != nil {
 			return nil, err
 		}
@@ -100,8 +100,9 @@ func (g *gossiper) run(ctx context.Context) {
 	work.Wait()
 }
 
-// probe sends each real node its share of the farm's pings and full exchanges, until ctx is done. Members choose their
-// targets at random, so on average a node receives as many as it initiates.
+// probe sends pings and full state exchanges to each real node until ctx is done. It sends them at the rate at which a
+// node initiates them. Because members choose targets at random, that is also the average rate at which a node receives
+// them.
 func (g *gossiper) probe(ctx context.Context) {
 	tick := time.NewTicker(gossip.LAN().ProbeInterval)
 	defer tick.Stop()
@@ -111,7 +112,8 @@ func (g *gossiper) probe(ctx context.Context) {
 			return
 		case <-tick.C:
 		}
-		// memberlist adds one interval for each doubling of the farm above 32 members.
+		// memberlist lengthens its push/pull interval by one base interval each time the farm size doubles beyond 32
+		// members.
 		intervals := 1 + max(0, math.Ceil(math.Log2(float64(g.size())/32)))
 		chance := gossip.LAN().ProbeInterval.Seconds() / (intervals * gossip.LAN().ExchangeInterval.Seconds())
 		for _, node := range g.realNodes() {
@@ -129,7 +131,7 @@ func (g *gossiper) size() int {
 	return len(g.puppets) + len(g.real)
 }
 
-// realNodes returns the real nodes that are alive.
+// realNodes returns the real nodes that have been seen alive.
 func (g *gossiper) realNodes() []entry {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -162,8 +164,8 @@ func addressOf(e entry) *net.UDPAddr {
 
 func (g *gossiper) send(to net.Addr, message []byte) { _, _ = g.udp.WriteTo(g.seal(message, nil), to) }
 
-// broadcast sends each real node as many copies of message as it would receive in a real farm, which equals the
-// retransmit count.
+// broadcast sends message to each real node repeatedly. It uses memberlist's retransmit count, which is the number of
+// copies that a node would receive in a real farm.
 func (g *gossiper) broadcast(message []byte) {
 	times := memberlist.DefaultLANConfig().RetransmitMult * int(math.Ceil(math.Log10(float64(g.size()+1))))
 	for _, node := range g.realNodes() {
@@ -253,7 +255,8 @@ func (g *gossiper) learn(e entry) {
 	}
 }
 
-// handleStream answers a ping or a full exchange over TCP. After an error the real node tries another member.
+// handleStream responds to a TCP ping or a full state exchange. It ignores errors, because the real node retries with
+// another member.
 func (g *gossiper) handleStream(conn net.Conn) {
 	defer func() { _ = conn.Close() }()
 	_ = conn.SetDeadline(time.Now().Add(streamTimeout))
@@ -270,7 +273,7 @@ func (g *gossiper) handleStream(conn net.Conn) {
 	}
 }
 
-// exchange does a full exchange with the real node at an address.
+// exchange performs a full state exchange (memberlist's push/pull) with the real node at address.
 func (g *gossiper) exchange(ctx context.Context, address string, join bool) error {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -288,7 +291,7 @@ func (g *gossiper) exchange(ctx context.Context, address string, join bool) erro
 	return g.merge(reply)
 }
 
-// state returns a puppet's half of a full exchange.
+// state encodes the push/pull message that a puppet sends in a full state exchange.
 func (g *gossiper) state(join bool) []byte {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -300,12 +303,12 @@ func (g *gossiper) state(join bool) []byte {
 	for _, e := range g.puppets {
 		values, local.Id = append(values, e), e.Name
 	}
-	raw, _ := proto.Marshal(local) // its strings are valid UTF-8
+	raw, _ := proto.Marshal(local) // cannot fail: all strings are valid UTF-8
 	values[0] = pushPullHeader{Nodes: len(values) - 1, UserStateLen: len(raw), Join: join}
 	return append(encode(pushPullType, values...), raw...)
 }
 
-// merge reads a real node's half of a full exchange.
+// merge applies a push/pull message received from a real node.
 func (g *gossiper) merge(message []byte) error {
 	if message[0] != pushPullType {
 		return errors.New("no list of members")
@@ -330,7 +333,7 @@ func (g *gossiper) merge(message []byte) error {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if header.Nodes > len(g.puppets) { // otherwise the node's ring does not include the puppets yet
+	if header.Nodes > len(g.puppets) { // skip rings that do not include the puppets yet
 		g.ringHash = local.GetRingHash()
 	}
 	return nil

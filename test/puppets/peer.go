@@ -25,8 +25,9 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
-// newNetwork returns the Network for all puppets, with a real node's windows, timeouts and backoff. The puppets share
-// it and its buffers, so each address is prefixed with the caller's IP: "127.100.0.1/127.0.0.1:5947".
+// newNetwork returns a Network with the same flow-control windows, timeouts and backoff as a real node. All puppets
+// share the Network and its buffers. To keep their connections separate, each puppet prefixes the destination with its
+// own IP, as in "127.100.0.1/127.0.0.1:5947".
 func (c *Crowd) newNetwork() (*peers.Network, error) {
 	cfg := peers.Default()
 	cfg.Self = member.Member{ID: "puppets", PeerAddr: "all"}
@@ -43,8 +44,8 @@ func (p *puppet) conn(address string) (*peers.Conn, error) {
 	return p.network.Conn(p.ip.String() + "/" + address)
 }
 
-// A handshaker implements peers.Secure with the certificate of the puppet at a local address. It does not verify the
-// peer's certificate.
+// A handshaker implements peers.Secure. It looks up the puppet for a connection's local address and presents that
+// puppet's certificate. It does not verify the peer's certificate.
 type handshaker func(local net.Addr) *puppet
 
 func (h handshaker) Client(ctx context.Context, raw net.Conn, _, _ string) (net.Conn, peerid.Peer, error) {
@@ -76,7 +77,7 @@ func (h handshaker) handshake(
 	return conn, peerid.Peer{ID: subject.CommonName, Server: slices.Contains(subject.OrganizationalUnit, "server")}, nil
 }
 
-// newServer returns the gRPC server that answers for all puppets.
+// newServer returns the gRPC server shared by all puppets.
 func (c *Crowd) newServer() *grpc.Server {
 	unary := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		c.calls.Add(1)
@@ -94,7 +95,7 @@ func (c *Crowd) newServer() *grpc.Server {
 	return s
 }
 
-// callee returns the puppet that a call is for.
+// callee returns the puppet to which an RPC is addressed.
 func (c *Crowd) callee(ctx context.Context) *puppet {
 	connection, _ := grpcpeer.FromContext(ctx)
 	return c.at(connection.LocalAddr)
@@ -155,7 +156,7 @@ func (c *Crowd) statusOf(p *puppet) (*peerspb.StatusReply, error) {
 	return &peerspb.StatusReply{Json: raw, TimeNs: time.Now().UnixNano()}, err
 }
 
-// A trackerService emulates a node with an empty cache and the caller's ring.
+// A trackerService emulates a tracker that has an empty cache and always agrees with the caller's ring hash.
 type trackerService struct {
 	trackerpb.UnimplementedTrackerServer
 }

@@ -26,15 +26,16 @@ import (
 
 const (
 	repository = "library/puppets"
-	// maxConcurrentCalls limits how many puppets contact the owner concurrently. Handshakes cost this process as much
-	// CPU as they cost the owner, so additional handshakes would queue and time out.
+	// maxConcurrentCalls limits how many puppets contact the blob's owner concurrently. TLS handshakes cost this
+	// process as much CPU as they cost the owner, so without a limit they would queue and time out.
 	maxConcurrentCalls = 64
 )
 
-// A pull is the download of one cold blob by all puppets. The owner delegates most of them to its children. The
-// children accept its scatters, and a piece that one puppet has is treated as received by all. Real children also
-// exchange bitmaps with the owner, and request some pieces again. The puppets omit this traffic because it does not
-// grow with the farm.
+// A pull simulates all puppets downloading one uncached blob. The owner accepts a few puppets as its children and
+// delegates the rest to them. Once the owner has scattered a piece to any child, all puppets are assumed to have it.
+//
+// Real children would also exchange bitmaps with the owner and request some pieces again. The puppets omit this traffic
+// because it does not grow with the farm size.
 type pull struct {
 	digest   oci.Digest
 	size     int64
@@ -79,7 +80,8 @@ func (f *Farm) PreparePull(
 	}, nil
 }
 
-// randomBlob changes the last bytes of a random blob until accept returns true for its digest.
+// randomBlob returns a random blob and its digest. It varies the last eight bytes until accept returns true for the
+// digest.
 func randomBlob(size int64, accept func(oci.Digest) bool) ([]byte, oci.Digest) {
 	blob := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(blob) // never fails
@@ -127,8 +129,8 @@ func (p *pull) each(ctx context.Context, puppets []*puppet, call func(*puppet, *
 	return calls.Wait()
 }
 
-// register blocks until the owner delegates the puppet or accepts it as a child. A child's stream is then read by a
-// goroutine in children.
+// register registers a puppet with the owner and waits until it is accepted as a child or delegated. If it is accepted,
+// register starts a goroutine in the children group to read the remaining replies.
 func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, children *errgroup.Group) error {
 	if _, err := peerspb.NewPeersClient(conn).Ping(ctx, &peerspb.PingRequest{}, grpc.WaitForReady(true)); err != nil {
 		return fmt.Errorf("probe the owner: %w", err)
@@ -171,7 +173,8 @@ func receive(stream transferpb.Transfer_RegisterClient) (*transferpb.RegisterRep
 	return reply, nil
 }
 
-// follow reads the midstates and heartbeats of a child until ctx is done, and reports when the child has the blob.
+// follow reads midstates and heartbeats from a child's stream until ctx is done. It notifies the owner once the blob is
+// complete.
 func (p *pull) follow(ctx context.Context, stream transferpb.Transfer_RegisterClient) error {
 	complete := sync.OnceFunc(func() { _ = stream.Send(&transferpb.RegisterRequest{Complete: true}) })
 	for {

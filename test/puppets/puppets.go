@@ -1,11 +1,11 @@
-// Package puppets emulates thousands of agents in one process, around a few real nodes. Each puppet has its own address
-// and certificate, and speaks the real protocols: encrypted gossip, TLS and gRPC. Begin with StartFarm, which returns a
-// Farm of real servers and a Crowd of puppets.
+// Package puppets load-tests a few real nodes by emulating thousands of agents, called puppets, in one process. Each
+// puppet has its own address and certificate, and speaks the real protocols: encrypted gossip, TLS and gRPC. Start with
+// StartFarm, which returns a Farm of real servers and a Crowd of puppets.
 //
-// Puppets send a real node what the agents of a large farm would send it. Because they send each other nothing, they
-// measure the load on one node in a farm of that size, but do not show that such a farm works.
+// Puppets generate the traffic that a node would receive in a large farm, but do not communicate with each other. They
+// can therefore measure the load on one node, but cannot show that a farm of that size works.
 //
-// The addresses are in 127.0.0.0/8, so the package needs Linux. A Crowd is safe for concurrent use.
+// The package requires Linux because it uses addresses throughout 127.0.0.0/8. A Crowd is safe for concurrent use.
 package puppets
 
 import (
@@ -33,7 +33,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// A Crowd holds a farm's puppets. They share three sockets and are distinguished by the address that a real node dials.
+// A Crowd is the set of puppets in a farm. All puppets share three sockets, and the destination IP address determines
+// which puppet is being contacted.
 type Crowd struct {
 	ca      *ecdsa.PrivateKey
 	tokenID string
@@ -78,7 +79,7 @@ func Start(ctx context.Context, server token.Token, n int) (*Crowd, error) {
 	}
 	c.server = c.newServer()
 	ctx, c.stop = context.WithCancel(ctx)
-	c.work.Go(func() { _ = c.server.Serve(peers.Listener(listener)) }) // until Close
+	c.work.Go(func() { _ = c.server.Serve(peers.Listener(listener)) }) // returns on Close
 	c.work.Go(func() { c.gossip.run(ctx) })
 	for range n {
 		if _, err := c.newPuppet(); err != nil {
@@ -103,8 +104,8 @@ func (c *Crowd) Join(ctx context.Context, gossipAddress string) error {
 	return c.gossip.exchange(ctx, gossipAddress, true)
 }
 
-// Add adds a puppet and returns its ID. The real nodes discover it through gossip, as most members of a large farm
-// would.
+// Add adds a puppet and returns its ID. The real nodes discover the puppet through gossip rather than a direct join, as
+// is typical in a large farm.
 func (c *Crowd) Add() (string, error) {
 	p, err := c.newPuppet()
 	if err != nil {
@@ -120,7 +121,7 @@ func (c *Crowd) Calls() int64 { return c.calls.Load() }
 // RedundantUpdates returns the number of redundant announcements that real nodes have sent about the initial puppets.
 func (c *Crowd) RedundantUpdates() int64 { return c.gossip.redundantUpdates.Load() }
 
-// KnowsActive reports whether gossip has told the puppets that a real node is active.
+// KnowsActive reports whether the puppets have learned through gossip that the real node with the given ID is active.
 func (c *Crowd) KnowsActive(id string) bool { return c.gossip.knowsActive(id) }
 
 func (c *Crowd) all() []*puppet {
@@ -169,7 +170,7 @@ func (c *Crowd) withID(id string) *puppet {
 	return c.byID[id]
 }
 
-// at returns the puppet with the local address of a connection, or nil.
+// at returns the puppet that has the given local address, or nil if there is none.
 func (c *Crowd) at(local net.Addr) *puppet {
 	address, err := netip.ParseAddrPort(local.String())
 	if err != nil {
@@ -185,7 +186,8 @@ func (c *Crowd) at(local net.Addr) *puppet {
 	return c.puppets[i]
 }
 
-// listen opens a free TCP port on all addresses. Clients without the farm's keys gain nothing by connecting.
+// listen opens a free TCP port on all addresses. This is safe because the port is useless to clients without the farm's
+// keys.
 func listen(ctx context.Context) (net.Listener, error) {
 	return (&net.ListenConfig{Control: peers.SocketOptions}).Listen(ctx, "tcp4", ":0")
 }

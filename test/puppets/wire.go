@@ -46,7 +46,8 @@ type alive struct {
 	Vsn         []uint8
 }
 
-// A pushPullHeader starts a full exchange. It is followed by an entry for each member and the delegate's state.
+// A pushPullHeader starts a full state exchange. It is followed by one entry per member and then by the state of the
+// memberlist delegate.
 type pushPullHeader struct {
 	Nodes, UserStateLen int
 	Join                bool

@@ -59,7 +59,7 @@ func NewHosted(t testing.TB, change func(*blobstore.Config)) *Hosted {
 type HostedSetup struct {
 	registryapi.Config
 	Access pushapi.Access
-	Relay  pushapi.Relay // nil for a server's handler
+	Relay  pushapi.Relay // nil on a server
 }
 
 // HostedConfig returns the setup of a server that allows every request.
@@ -86,7 +86,7 @@ func ServeHosted(t testing.TB, cfg HostedSetup, f *Hosted) *httptest.Server {
 	return server
 }
 
-// NewHostedHandler returns a handler that pulls from f and pushes to it.
+// NewHostedHandler returns a handler that serves pulls and pushes using f as its backend.
 func NewHostedHandler(t testing.TB, cfg HostedSetup, f *Hosted) *registryapi.Handler {
 	t.Helper()
 	cfg.Hosting = pushapi.New(cfg.Config, HostedLists{f}, cfg.Access, cfg.Relay)
@@ -95,7 +95,7 @@ func NewHostedHandler(t testing.TB, cfg HostedSetup, f *Hosted) *registryapi.Han
 
 func (f *Hosted) Prefix() string { return HostedPrefix }
 
-// at calls do with repo's content while holding the lock. It creates a missing repository if create is set.
+// at locks f and passes repo's content to the callback. If create is set, it creates the repository if necessary.
 func (f *Hosted) at(repo oci.Repository, create bool, do func(*HostedRepo) error) error {
 	if f.NoQuorum.Load() {
 		return catalog.ErrNoQuorum

@@ -23,10 +23,10 @@ type Memory struct {
 	links     map[oci.Repository]map[oci.Digest]bool
 	Fetched   map[oci.Digest]int64 // bytes read per blob
 	Accepted  []string             // Accept list of the last manifest request
-	Next      string               // the upstream's Link header on tags
+	Next      string               // Link header returned by Tags
 
 	allow func(r auth.Request) error // authorization hook; nil allows all
-	// Setup runs inside the synctest bubble, where channels must be created.
+	// Setup is called inside the synctest bubble. Use it to create any channels that the hooks need.
 	Setup func()
 	Fault func(ctx context.Context) error                              // runs before each response
 	Open  func(data []byte) mirror.Blob                                // overrides the blob reader

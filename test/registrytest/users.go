@@ -18,10 +18,11 @@ func (s settings) Setting(_ context.Context, key string, _ bool) ([]byte, error)
 	return []byte(s[key]), nil
 }
 
-// Settings implements access.Settings. There are no login records.
+// Settings implements access.Settings. It always returns an empty result.
 func (s settings) Settings(context.Context, string, bool) (map[string][]byte, error) { return nil, nil }
 
-// SetSetting implements access.Settings. It drops the login records, which these tests do not read.
+// SetSetting implements access.Settings. It discards the value, because only login records are written and these tests
+// never read them.
 func (s settings) SetSetting(context.Context, string, []byte) error { return nil }
 
 // WithPermissions returns a setup with the given permissions document and the users alice and bob. Each password is

@@ -41,8 +41,8 @@ func (h *Host) NewProcess() *Process {
 	return p
 }
 
-// Kill closes all sockets of the process and resets its connections. The process cannot open new ones. If the host is
-// disconnected, as after a power cut, peers notice only when they reach the host again or time out.
+// Kill closes the process's sockets, resets its connections and prevents it from opening new ones. If the host is
+// disconnected, as after a power cut, peers do not notice until it reconnects or their connections time out.
 func (p *Process) Kill() {
 	p.host.network.mu.Lock()
 	defer p.host.network.mu.Unlock()
@@ -70,7 +70,8 @@ func (e endpoint) streamAddr() net.Addr {
 	return net.TCPAddrFromAddrPort(e.AddrPort)
 }
 
-// lookup returns the socket that receives traffic for e, which may listen on all addresses.
+// lookup returns the socket bound to e, falling back to a socket bound to the wildcard address. It returns nil if there
+// is none.
 func lookup[S any](sockets map[endpoint]*S, e endpoint) *S {
 	if e.path != "" {
 		return sockets[e]
@@ -129,13 +130,13 @@ func (p *Process) endpoints(network, address string) ([]endpoint, error) {
 	return all, err
 }
 
-// ephemeral returns ip with the host's next port from the dynamic range.
+// ephemeral returns an endpoint with the given IP and the host's next ephemeral port.
 func (h *Host) ephemeral(ip netip.Addr) endpoint {
 	h.lastPort = max(h.lastPort+1, 32768)
 	return endpoint{AddrPort: netip.AddrPortFrom(ip, h.lastPort)}
 }
 
-// destination returns the host that receives what h sends to ip, or nil if there is none.
+// destination returns the host that h reaches at ip, or nil if there is none.
 func (h *Host) destination(ip netip.Addr) *Host {
 	if !ip.IsValid() || ip.IsLoopback() || ip.IsUnspecified() {
 		return h
@@ -186,7 +187,8 @@ func (p *Process) Addresses() ([]netip.Addr, error) {
 // IsExternal implements hostnet.Network.
 func (p *Process) IsExternal(ip netip.Addr) bool { return ip == p.host.ip }
 
-// CheckOnHost implements hostnet.Network. Hosts have no containers.
+// CheckOnHost implements hostnet.Network. Simulated hosts have no containers, so it accepts only the host's own
+// addresses.
 func (p *Process) CheckOnHost(client, _ netip.Addr) error {
 	if !hostnet.HasAddress(p, client) {
 		return errors.New("it is another host")
@@ -194,7 +196,7 @@ func (p *Process) CheckOnHost(client, _ netip.Addr) error {
 	return nil
 }
 
-// Dial implements hostnet.Network. It tries the addresses of a name in order.
+// Dial implements hostnet.Network. If a name resolves to several addresses, it tries them in order.
 func (p *Process) Dial(ctx context.Context, network, address string, control hostnet.Control) (net.Conn, error) {
 	p.host.network.mu.Lock()
 	p.awaitLookup(ctx, address)
@@ -213,7 +215,7 @@ func (p *Process) Dial(ctx context.Context, network, address string, control hos
 	return nil, failure
 }
 
-// awaitLookup blocks for the network's lookup time if address has a DNS name.
+// awaitLookup simulates the DNS delay set by SetLookupTime if address contains a known host name.
 func (p *Process) awaitLookup(ctx context.Context, address string) {
 	n := p.host.network
 	if name, _, _ := net.SplitHostPort(address); n.lookupTime > 0 && n.names[name] != nil {
@@ -226,13 +228,13 @@ func (p *Process) DialContext(ctx context.Context, network, address string) (net
 	return p.Dial(ctx, network, address, nil)
 }
 
-// Transport returns an HTTP transport that dials from this process. It leaves bodies unchanged and keeps no idle
-// connections.
+// Transport returns an HTTP transport that dials from this process. Compression and keep-alives are disabled.
 func (p *Process) Transport() *http.Transport {
 	return &http.Transport{DialContext: p.DialContext, DisableCompression: true, DisableKeepAlives: true}
 }
 
-// connect waits until the path is open, and then for the round trip of the handshake.
+// connect opens a connection to one endpoint. It blocks until the remote host is reachable, and then for one round trip
+// to simulate the handshake.
 func (p *Process) connect(ctx context.Context, network string, to endpoint, control hostnet.Control) (*conn, error) {
 	if control != nil {
 		if err := control(network, to.streamAddr().String(), noDescriptor{}); err != nil {
@@ -277,7 +279,7 @@ func (p *Process) connect(ctx context.Context, network string, to endpoint, cont
 	return client, nil
 }
 
-// noDescriptor is the socket that a hostnet.Control function sees. It ignores socket options.
+// noDescriptor is a stub syscall.RawConn for hostnet.Control functions. It ignores socket options.
 type noDescriptor struct{}
 
 func (noDescriptor) Control(func(uintptr)) error    { return nil }

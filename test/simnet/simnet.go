@@ -20,7 +20,7 @@ import (
 	"time"
 )
 
-// A NetworkLink connects a host to the switch. The connections of a host share its rate.
+// A NetworkLink connects a host to the switch. All of the host's connections share the link's bandwidth.
 type NetworkLink struct {
 	Up, Down int64         // bytes per second from and to the host; 0 selects the LAN rate
 	Delay    time.Duration // one-way; a packet incurs both hosts' delays
@@ -37,7 +37,8 @@ type Path struct {
 	Rejects bool  // a firewall refuses new connections
 }
 
-// loopbackDelay is not zero, because a client that polls its own host would otherwise stop the virtual clock.
+// loopbackDelay is the latency within a host. It must be positive, or a client polling its own host would prevent the
+// virtual clock from advancing.
 const loopbackDelay = 10 * time.Microsecond
 
 // A Network is a set of hosts on one switch.
@@ -65,8 +66,8 @@ func New() *Network {
 	}
 }
 
-// A Host is a machine with one address besides loopback. Its embedded Process is for the test's own clients and
-// servers.
+// A Host is a simulated machine with one IP address in addition to loopback. Tests can use the embedded Process to run
+// their own clients and servers.
 type Host struct {
 	*Process
 	network *Network
@@ -76,7 +77,7 @@ type Host struct {
 	disconnected               bool
 	dropsUDP                   bool
 	upBusyUntil, downBusyUntil time.Time
-	received                   int64 // bytes
+	received                   int64 // total bytes received
 	listeners                  map[endpoint]*listener
 	packetConns                map[endpoint]*packetConn
 	lastPort                   uint16
@@ -99,7 +100,7 @@ func (n *Network) AddHost(ip netip.Addr) *Host {
 	return h
 }
 
-// SetName makes a DNS name resolve to these addresses. Without addresses, the name no longer exists.
+// SetName makes a DNS name resolve to ips. If ips is empty, the name no longer resolves.
 func (n *Network) SetName(name string, ips ...netip.Addr) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -113,7 +114,7 @@ func (n *Network) Partition(a, b *Host) {
 	n.partitions[[2]*Host{a, b}], n.partitions[[2]*Host{b, a}] = true, true
 }
 
-// SetPath changes the path between a and b until Heal.
+// SetPath applies the restrictions in p to traffic between a and b until Heal is called.
 func (n *Network) SetPath(a, b *Host, p Path) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -174,7 +175,8 @@ func (n *Network) isOpen(from, to *Host) bool {
 	return to != nil && !from.disconnected && !to.disconnected && !n.partitions[[2]*Host{from, to}]
 }
 
-// wait releases mu until a or b is ready or the deadline passes. It ignores nil channels and a zero deadline.
+// wait blocks until a or b is ready or the deadline passes, releasing mu while it waits. It ignores nil channels and a
+// zero deadline.
 func (n *Network) wait(a, b <-chan struct{}, until time.Time) {
 	var expired <-chan time.Time
 	if !until.IsZero() {
@@ -217,7 +219,7 @@ func (h *Host) Reconnect() {
 	h.network.wakePathWaiters()
 }
 
-// IsConnected reports whether the host's traffic reaches others; see Disconnect.
+// IsConnected reports whether the host is connected to the switch. See Disconnect.
 func (h *Host) IsConnected() bool {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()
@@ -232,8 +234,8 @@ func (h *Host) delay(to *Host) time.Duration {
 	return h.networkLink.Delay + to.networkLink.Delay
 }
 
-// segmentBytes returns how many bytes a connection sends before yielding the link. A segment takes about 2 ms, so slow
-// links interleave connections finely and fast links need few timers.
+// segmentBytes returns how many bytes a connection sends before yielding the link. The size corresponds to about 2 ms
+// of transmission, which lets connections share a slow link fairly without creating too many timers on a fast link.
 func (h *Host) segmentBytes(to *Host) int {
 	const least, most = 4 << 10, 128 << 10
 	if h == to {
@@ -243,7 +245,7 @@ func (h *Host) segmentBytes(to *Host) int {
 	return int(min(max(rate/500, least), most))
 }
 
-// transmit queues bytes on the links of both hosts, and returns when the last of them will have been sent.
+// transmit queues a transfer of the given size on both hosts' links and returns the time at which it will finish.
 func (h *Host) transmit(to *Host, bytes int) time.Time {
 	now := time.Now()
 	if h == to {

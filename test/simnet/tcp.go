@@ -14,7 +14,8 @@ const (
 	// Write blocks once sendBuffer bytes are unsent. Transmission pauses once receiveBuffer bytes are unread.
 	sendBuffer    = 256 << 10
 	receiveBuffer = 256 << 10
-	// Go's default keepalive probes an idle connection every 15 s, and gives up after ten probes.
+	// The keepalive settings match Go's defaults: an idle connection is probed every 15 s and fails after 150 s without
+	// a response.
 	keepaliveInterval = 15 * time.Second
 	keepaliveTimeout  = 10 * keepaliveInterval
 )
@@ -30,8 +31,8 @@ type conn struct {
 	at      endpoint
 	peer    *conn
 
-	// stream holds data that the peer has not read: the segments in sent, which are in flight or have arrived, followed
-	// by the unsent bytes. It is nil when drained.
+	// stream buffers written data until the peer reads it. The segments listed in sent come first, followed by the
+	// unsent bytes. It is nil when drained.
 	stream *bytes.Buffer
 	sent   []segment
 	unsent int
@@ -65,7 +66,7 @@ func newConnection(dialer *Process, from endpoint, acceptor *Process, to endpoin
 	return client, server
 }
 
-// send carries the written bytes to the peer, one segment at a time, until the connection ends.
+// send transmits written data to the peer, one segment at a time, until the connection is closed or fails.
 func (c *conn) send() {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
@@ -99,12 +100,13 @@ func (c *conn) hasWork() bool {
 	if c.stream.Len()-c.unsent < receiveBuffer {
 		return true
 	}
-	// Between two hosts, bytes that are still on the wire do not count, so that a long delay does not limit the rate.
+	// Except on loopback, in-flight bytes do not count against the receive buffer. Otherwise, high latency would limit
+	// throughput.
 	isLoopback := c.process.host == c.peer.process.host
 	return !isLoopback && !hasPassed(c.sent[0].arrival)
 }
 
-// awaitPath blocks while the path to the peer is cut. The connection fails if that lasts for keepaliveTimeout.
+// awaitPath blocks while the peer is unreachable. After keepaliveTimeout, it fails the connection with ETIMEDOUT.
 func (c *conn) awaitPath() {
 	deadline := time.Now().Add(keepaliveTimeout)
 	for !c.gone && (c.dropped || !c.network.isOpen(c.process.host, c.peer.process.host)) {
@@ -116,8 +118,8 @@ func (c *conn) awaitPath() {
 	}
 }
 
-// awaitReset blocks until a reset from the peer and all its earlier bytes have arrived. Reads and writes must fail at
-// the same instant, because gRPC retries without a pause from the first failed write until the first failed read.
+// awaitReset blocks until the peer's reset and all data sent before it have arrived. This makes reads and writes start
+// failing at the same virtual instant. Otherwise, gRPC would retry failed writes in a busy loop until a read failed.
 func (c *conn) awaitReset() {
 	arrival := later(time.Now().Add(c.delay()), c.readEnd)
 	for _, s := range c.peer.sent {
@@ -196,7 +198,7 @@ func (c *conn) Read(b []byte) (int, error) {
 func (c *conn) AwaitReadable() {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
-	_ = c.awaitBytes() // Read returns the error
+	_ = c.awaitBytes() // the next Read reports any error
 }
 
 // checkRead returns an error if the connection is closed or its read deadline has passed.
@@ -229,7 +231,7 @@ func (c *conn) awaitBytes() error {
 	}
 }
 
-// deliver moves the bytes that have arrived at the peer into b.
+// deliver copies data written to c into the peer's read buffer b. It copies only segments that have already arrived.
 func (c *conn) deliver(b []byte) (n int) {
 	for len(c.sent) > 0 && n < len(b) && hasPassed(c.sent[0].arrival) {
 		part := min(c.sent[0].bytes, len(b)-n)
@@ -247,7 +249,7 @@ func (c *conn) deliver(b []byte) (n int) {
 	return n
 }
 
-// wakeIfBlocked wakes send if it may be waiting for the peer to read.
+// wakeIfBlocked wakes the send goroutine if it may be waiting for the peer to read.
 func (c *conn) wakeIfBlocked() {
 	if c.unsent > 0 {
 		c.sendable.fire()
@@ -298,7 +300,7 @@ func (c *conn) Close() error {
 	c.closed = true
 	c.wakeAll()
 	if c.unsent > 0 && c.peer.closed {
-		c.abort() // neither end reads any more
+		c.abort() // the peer will never read the unsent data
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// maxQueuedPackets is the receive buffer of a UDP socket. Further packets are dropped.
+// maxQueuedPackets is the capacity of a UDP socket's receive queue. Further packets are dropped.
 const maxQueuedPackets = 1024
 
 type packetConn struct {

@@ -14,8 +14,8 @@ import (
 // builds maps a program's path to the function that builds it once in this process.
 var builds sync.Map
 
-// Program builds a main package, such as "./cmd/p2pd", and returns the path of the static program. The package's path
-// is relative to the repository.
+// Program builds a main package and returns the path to the statically linked binary. pkg is relative to the repository
+// root, such as "./cmd/p2pd".
 //
 // All tests share one output directory, so Go relinks a program only after its sources have changed.
 func Program(t *testing.T, pkg string) string {
@@ -38,7 +38,7 @@ func build(pkg, arch, program string) error {
 	if err := os.MkdirAll(filepath.Dir(program), 0o755); err != nil {
 		return err
 	}
-	// The tests of another package may be building the same program.
+	// Take a file lock, because another package's tests may be building the same program.
 	lock, err := os.Create(program + ".lock")
 	if err != nil {
 		return err
@@ -48,7 +48,8 @@ func build(pkg, arch, program string) error {
 		return err
 	}
 
-	// Use the release compiler settings so that the Debian package and the image reuse the compiled packages.
+	// Use the same flags as release builds, so that building the Debian package and the container image can reuse the
+	// build cache.
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", program, pkg}
 	cmd := exec.CommandContext(interrupted(), "go", args...)
 	cmd.Dir = root()

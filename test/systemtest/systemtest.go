@@ -45,8 +45,8 @@ var interrupted = sync.OnceValue(func() context.Context {
 	return ctx
 })
 
-// NewFarm returns a farm without hosts, and closes it when the test ends. If the test has failed, it first saves the
-// files *.log of all hosts. The test needs root and the given programs; see package needs.
+// NewFarm returns a farm with no hosts and closes it when the test ends. If the test fails, the hosts' logs are saved
+// first. NewFarm requires root and the given programs; see package needs.
 func NewFarm(t *testing.T, programs ...string) *netfarm.Farm {
 	t.Helper()
 	needs.NoError(t, netfarm.Missing(programs...))

@@ -15,24 +15,27 @@ import (
 )
 
 const (
-	// stuckAfter is the real time after which a virtual clock that has not moved by one clockTick counts as stuck.
+	// stuckAfter is how long, in real time, watchClock waits for the virtual clock to advance by clockTick before it
+	// panics.
 	stuckAfter = 2 * time.Minute
 	clockTick  = 100 * time.Millisecond
-	// maxVirtualTime limits a test that hangs while its nodes' timers keep the clock advancing.
+	// maxVirtualTime is the virtual time limit for a test. It catches tests that hang while the nodes' timers keep the
+	// clock advancing.
 	maxVirtualTime = 2 * time.Hour
 	// cleanupGrace is how long each test sleeps during cleanup, so that lingering library goroutines, such as
 	// memberlist's final probe, can exit.
 	cleanupGrace = 2 * time.Minute
 )
 
-// clockEpoch replaces synctest's year 2000, in which the farm's certificates are not valid yet. It is in the past
-// because files get their times from the real clock, and would otherwise seem to have expired.
+// clockEpoch is the virtual time at which each test starts. It replaces synctest's default, the year 2000, when the
+// farm's certificates are not yet valid. The epoch must remain in the past: file timestamps come from the real clock,
+// so a future epoch would make files appear expired.
 var clockEpoch = time.Date(2025, time.January, 1, 0, 0, 0, 0, time.UTC)
 
-// Test runs test in parallel with other tests, in a bubble: a group of goroutines with a virtual clock (see
-// testing/synctest). It fails if a goroutine outlives the test, or if the test takes more than two virtual hours.
+// Test runs test in a testing/synctest bubble with a virtual clock, in parallel with other tests. It fails if a
+// goroutine outlives the test, or if the test takes more than two virtual hours.
 //
-// Inside test, t.Run and t.Parallel are not allowed, so a table of cases calls Test once for each case.
+// The test function must not call t.Run or t.Parallel. For table-driven tests, call Test once per case.
 func Test(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	t.Parallel()
@@ -71,7 +74,8 @@ func TestAlone(t *testing.T, test func(t *testing.T)) {
 	})
 }
 
-// tuneGC trades memory for less GC time, except under make test-long, whose farms already need gigabytes.
+// tuneGC reduces garbage collection time at the cost of more memory. It does nothing under make test-long, where farms
+// already use gigabytes.
 var tuneGC = sync.OnceFunc(func() {
 	if !testsize.Long() {
 		debug.SetGCPercent(400)
@@ -81,7 +85,7 @@ var tuneGC = sync.OnceFunc(func() {
 
 // A clockState lets a goroutine outside a bubble check that the virtual clock is advancing.
 type clockState struct {
-	bubble atomic.Value // a string
+	bubble atomic.Value // bubble ID (string)
 	ticks  atomic.Int64
 }
 

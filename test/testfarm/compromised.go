@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/attacker"
 )
 
-// An compromisedAgent is an attacker with the identity and the address of an agent.
+// A compromisedAgent is an attacker that has taken over an agent's identity and address.
 type compromisedAgent struct {
 	*attacker.Attacker
 	Farm    *Farm

@@ -29,7 +29,7 @@ func SetRights(t *testing.T, f *Farm, document string) {
 	})
 }
 
-// PassOn relays a request to a server, as an agent does, and returns the HTTP status, or 0 if the RPC fails. login is
+// PassOn relays a request to a server, as an agent does. It returns the HTTP status, or 0 if the RPC fails. creds is
 // "user:password" or empty.
 func PassOn(ctx context.Context, server *attacker.Target, creds, method, uri string, body []byte) int {
 	head := &relaypb.PassRequest_Head{
@@ -129,7 +129,7 @@ func SetUser(t *testing.T, f *Farm, n *Node, name, password string) {
 	})
 }
 
-// PushAs pushes a blob to a hosted repository and returns the status. An empty user is anonymous.
+// PushAs pushes a blob to a hosted repository and returns the HTTP status. If user is empty, the push is anonymous.
 func PushAs(t *testing.T, n *Node, user, password, path string) int {
 	t.Helper()
 	var header []string

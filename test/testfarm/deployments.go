@@ -37,7 +37,7 @@ func RolloutFarm(t *testing.T, nodes int, changes ...func(int, *node.Config)) *F
 	}})
 }
 
-// Operate runs a command for an image on the first node.
+// Operate runs image command c through the first node, retrying until the catalog has a quorum.
 func Operate(t *testing.T, f *Farm, c imageapi.Command, image string, q imageapi.Request) imageapi.Result {
 	t.Helper()
 	q.Images = []string{image}

@@ -63,10 +63,10 @@ func (h HostedRepository) Want(status int, method, path string, body io.Reader, 
 	return r
 }
 
-// lacksQuorum reports whether a request failed only because the catalog has no quorum, and can be sent again. It
-// rewinds the body.
+// lacksQuorum reports whether a request can be retried after failing for lack of a catalog quorum. If so, it rewinds
+// body for the retry.
 func (h HostedRepository) lacksQuorum(r Reply, body io.Reader) bool {
-	// HEAD responses have no body to inspect.
+	// HEAD responses have no body, so treat an empty 503 response as a missing quorum.
 	if r.Status != http.StatusServiceUnavailable || r.Size > 0 && !bytes.Contains(r.Body, []byte("no quorum")) {
 		return false
 	}
@@ -201,7 +201,7 @@ func (h HostedRepository) Pull(reference string) error {
 	return PullImage(h.T.Context(), h.Node, h.Name, reference)
 }
 
-// HostedOf returns the hosted content in a node's status.
+// HostedOf returns the Hosted section of a node's status.
 func HostedOf(t *testing.T, n *Node) adminapi.Hosted {
 	t.Helper()
 	s := n.MustStatus()

@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// leakTimeout is how long a swarm may outlive its test. It allows an unresponsive peer or upstream to time out.
+// leakTimeout is how long checkLeaks waits for transfers to finish after a test. It is long enough for an unresponsive
+// peer or upstream to time out.
 const leakTimeout = 5 * time.Minute
 
 // checkLeaks fails the test if a running, connected node leaks swarms or other transfer resources (P4).
@@ -28,8 +29,8 @@ func (f *Farm) checkLeaks() {
 	}
 }
 
-// leaks describes the transfer resources that the node still holds, or returns "". It detects open files only on
-// Linux.
+// leaks describes the transfer resources that the node still holds, or returns "" if there are none. Leaked file
+// descriptors are detected only on Linux.
 func (n *Node) leaks() string {
 	if stats := n.Transfer(); stats.Swarms > 0 || stats.Registrations > 0 {
 		return fmt.Sprintf("%d swarms and %d registrations", stats.Swarms, stats.Registrations)

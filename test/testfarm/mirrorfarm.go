@@ -26,7 +26,8 @@ const (
 	MirrorTagTTL = time.Minute + time.Second // long enough for cached tags, lists and denials to expire
 )
 
-// InMirrorFarm runs test in a farm of one server and one agent. changes apply to both.
+// InMirrorFarm runs test in a farm with one server and one agent. The changes are applied to both nodes'
+// configurations.
 func InMirrorFarm(t *testing.T, test func(m MirrorFarm), changes ...func(*node.Config)) {
 	t.Helper()
 	Test(t, func(t *testing.T) {
@@ -52,7 +53,8 @@ func MirrorCredentials(c *node.Config) {
 	ChangeUpstream(func(u *mirror.Upstream) { u.Client.Username, u.Client.Password = FarmUser, "f-pass" })(c)
 }
 
-// Push adds a manifest to the upstream, and returns its path by digest. Different notes make different manifests.
+// Push adds a manifest to the upstream and returns "manifests/<digest>". note is embedded in the manifest, so tests can
+// vary it to get different digests.
 func (m MirrorFarm) Push(tag, note string) string {
 	m.T.Helper()
 	config := oci.Descriptor{MediaType: "a/b", Digest: oci.MustDigest(path.Base(m.PushBlob("{}"))), Size: 2}

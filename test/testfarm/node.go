@@ -23,8 +23,8 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// A Daemon is the subset of *node.Node that tests use. With the concrete type, every test package would spend several
-// seconds recompiling the generic code in its fields.
+// A Daemon is the subset of *node.Node that tests use. Using an interface saves several seconds per test package,
+// because the generic types in node.Node's fields are not recompiled.
 type Daemon interface {
 	Run(ctx context.Context) error
 	Ready() <-chan struct{}
@@ -59,7 +59,7 @@ func (n *Node) Name() string { return n.Config.Name }
 
 func (n *Node) isRunning() bool { return n.done != nil }
 
-// Start starts a node that is stopped, and waits until its registry accepts requests.
+// Start starts a stopped node and waits until its registry accepts requests.
 func (n *Node) Start() {
 	f := n.farm
 	f.t.Helper()
@@ -95,7 +95,8 @@ func (n *Node) Start() {
 	}
 }
 
-// Stop stops the node as SIGTERM does, and waits until it has stopped. It does nothing if the node is stopped.
+// Stop shuts the node down gracefully, as on SIGTERM, and waits for it to exit. It does nothing if the node is not
+// running.
 func (n *Node) Stop() {
 	if !n.isRunning() {
 		return
@@ -106,13 +107,13 @@ func (n *Node) Stop() {
 	}
 }
 
-// stopTimeout is a generous shutdown timeout.
+// stopTimeout is how long to wait for a node to exit before panicking.
 const stopTimeout = 10 * time.Minute
 
 // wait waits for Run to return and then closes any remaining sockets, as a process exit would.
 func (n *Node) wait() error {
 	defer func() {
-		time.Sleep(time.Millisecond) // lets the last bytes leave a fast link
+		time.Sleep(time.Millisecond) // let buffered data drain on fast links
 		n.process.Kill()
 		n.cancel()
 		n.done = nil
@@ -145,8 +146,8 @@ func (f *Farm) CutPower(nodes ...*Node) {
 	f.crash(nodes, true)
 }
 
-// crash simulates a crash. Goroutines cannot be killed, so it snapshots each data directory while they are all blocked,
-// shuts the node down without a network, and restores the snapshot.
+// crash implements Kill and CutPower. Goroutines cannot be killed, so it snapshots the data directories while all
+// goroutines are blocked. It then closes the nodes' sockets, shuts the nodes down and restores the snapshots.
 func (f *Farm) crash(nodes []*Node, cutPower bool) {
 	f.t.Helper()
 	const suffix = ".crashed"
@@ -195,7 +196,8 @@ func (n *Node) copyDataDir(to string, cutPower bool) error {
 	})
 }
 
-// NewTokens generates new join tokens, as p2pctl init does. Existing nodes keep their tokens until ChangeToken.
+// NewTokens generates new join tokens, as p2pctl init does. Existing nodes keep their old tokens until Node.ChangeToken
+// is called.
 func (f *Farm) NewTokens() {
 	secret := token.NewSecret()
 	f.ServerToken, f.AgentToken = secret.ServerToken(), secret.NewAgentToken(time.Time{})
@@ -206,7 +208,8 @@ func (f *Farm) writeToken(path string, t token.Token) {
 	f.check(os.WriteFile(path, []byte(t.Text()+"\n"), 0o600))
 }
 
-// ChangeToken replaces a running node's token file and, like p2pd, restarts the node when it returns node.ErrRestart.
+// ChangeToken replaces a running node's token file and waits for the node to exit with node.ErrRestart. It then
+// restarts the node, as p2pd does.
 func (n *Node) ChangeToken(t token.Token) {
 	n.farm.t.Helper()
 	n.farm.writeToken(n.Config.Trust.TokenFile, t)

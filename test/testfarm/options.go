@@ -22,7 +22,7 @@ func ChangeUpstream(change func(*mirror.Upstream)) func(*node.Config) {
 	}
 }
 
-// HubAsOther returns settings for mirroring the Hub under a name other than docker.io.
+// HubAsOther returns upstream settings for mirroring the mock Docker Hub under a name other than docker.io.
 func HubAsOther(c *node.Config) mirror.Upstream {
 	u := c.Mirror.Upstreams[oci.DockerHub]
 	u.Client.URL = "https://registry-1.docker.io"
@@ -37,12 +37,13 @@ func WithRegistryTLS(c *node.Config) {
 
 func RegistryOverTLS(n *Node) string { return n.Host.IP().String() + ":5443" }
 
-// FullDisk makes a node treat its disk as below the free space minimum. The cache can still hold floor bytes.
+// FullDisk returns an option that simulates a disk with less than the minimum free space. The cache can still hold
+// floor bytes.
 func FullDisk(floor int64) func(int, *node.Config) {
 	return func(_ int, c *node.Config) { c.Store.MinFreeBytes, c.Store.Floor = 1<<60, floor }
 }
 
-// WithoutUpstream gives the node an unreachable upstream address while it still advertises upstream access.
+// WithoutUpstream makes the upstream unreachable from a node. The node still advertises upstream access to its peers.
 func WithoutUpstream(c *node.Config) {
 	u := c.Mirror.Upstreams[oci.DockerHub]
 	u.Client.URL = "http://127.0.0.1:1"

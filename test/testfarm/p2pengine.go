@@ -43,7 +43,7 @@ func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 	return e
 }
 
-// nextReport applies the tags in the current orders and returns a copy of the report.
+// nextReport applies any tags that the node has ordered and returns a copy of the engine's report.
 func (e *ScriptedP2pengine) nextReport(resend context.CancelFunc) p2pengineapi.Report {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -74,7 +74,7 @@ func (e *ScriptedP2pengine) Set(image oci.Image, state p2pengineapi.ImageState) 
 	e.Change(func(r *p2pengineapi.Report) { r.Images[image] = state })
 }
 
-// MayPull reports whether the engine lacks the image, and may pull it now.
+// MayPull reports whether the image is missing from the engine and the node currently permits pulling it.
 func (e *ScriptedP2pengine) MayPull(image oci.Image) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -83,7 +83,7 @@ func (e *ScriptedP2pengine) MayPull(image oci.Image) bool {
 	})
 }
 
-// Grant returns the grant of the order that allows a pull, or "".
+// Grant returns the Grant field of the first order that permits a pull, or "" if there is none.
 func (e *ScriptedP2pengine) Grant() string {
 	e.mu.Lock()
 	defer e.mu.Unlock()

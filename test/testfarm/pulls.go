@@ -26,7 +26,7 @@ const (
 	AppRepo = "library/app"
 )
 
-// TimeFor returns how long size bytes take at rate bytes per second.
+// TimeFor returns the time needed to transfer size bytes at rate bytes per second.
 func TimeFor(size, rate int64) time.Duration {
 	return time.Duration(size) * time.Second / time.Duration(rate)
 }
@@ -37,7 +37,7 @@ func RandomBytes(seed uint64, n int) []byte {
 	return b
 }
 
-// PutBlob adds a blob of n bytes to repositories of the upstream.
+// PutBlob adds a blob of n random bytes to the given upstream repositories.
 func PutBlob(t *testing.T, f *Farm, seed uint64, n int, repos ...string) oci.Digest {
 	t.Helper()
 	data := RandomBytes(seed, n)
@@ -56,7 +56,7 @@ func BytesOwnedBy(f *Farm, owner *Node, seed uint64, n int) []byte {
 	return data
 }
 
-// PutData adds a blob to a repository of the upstream.
+// PutData adds data as a blob to an upstream repository.
 func PutData(t *testing.T, f *Farm, repo string, data []byte) oci.Digest {
 	t.Helper()
 	d, err := f.Hub.PutBlob(repo, data)
@@ -131,7 +131,8 @@ func PullAt(t *testing.T, repo string, d fmt.Stringer, nodes ...*Node) {
 	Concurrently(t, all...)
 }
 
-// StartPulls calls pull for each node in the background. wait reports any errors and returns the longest duration.
+// StartPulls calls pull for each node in the background. The returned function waits for all pulls, reports any errors
+// and returns the duration of the slowest pull.
 func StartPulls(t *testing.T, pull func(*Node) error, nodes ...*Node) (wait func() time.Duration) {
 	start := time.Now()
 	errs, times := make([]error, len(nodes)), make([]time.Duration, len(nodes))
@@ -152,7 +153,7 @@ func StartPulls(t *testing.T, pull func(*Node) error, nodes ...*Node) (wait func
 	}
 }
 
-// BlobPull returns a function that pulls a blob of AppRepo.
+// BlobPull returns a function that pulls blob d from AppRepo.
 func BlobPull(t *testing.T, d fmt.Stringer) func(*Node) error {
 	return func(n *Node) error { return n.Pull(t.Context(), AppRepo, d) }
 }

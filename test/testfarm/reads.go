@@ -56,13 +56,14 @@ func StatusOf(t *testing.T, n *Node, method, path string, header ...string) int 
 
 const ColdRangeBytes = "p2pd_uncached_range_bytes_total"
 
-// GetRange requests n bytes of a blob of AppRepo, and returns ErrCorruptData when they differ from data.
+// GetRange requests n bytes at offset off from the blob in AppRepo whose content is data. It returns ErrCorruptData if
+// the response does not match that range of data.
 func GetRange(at *Node, data []byte, off, n int64) error {
 	return GetBytes(at, oci.FromBytes(oci.SHA256, data), data[off:off+n], "Range",
 		fmt.Sprintf("bytes=%d-%d", off, off+n-1))
 }
 
-// TagTTL sets how long a cached tag is valid.
+// TagTTL returns an Options.Change function that sets the cache TTL for Docker Hub tags.
 func TagTTL(d time.Duration) func(int, *node.Config) {
 	return func(_ int, c *node.Config) {
 		u := c.Mirror.Upstreams[oci.DockerHub]

@@ -70,7 +70,8 @@ type Reply struct {
 
 const maxBody = 64 << 10
 
-// Request sends a request without a body for a path under /v2/. header is a list of pairs: name, value, name, value.
+// Request sends a request with no body to the node's registry. path is relative to /v2/, and header holds alternating
+// names and values.
 func (n *Node) Request(ctx context.Context, method, path string, header ...string) Reply {
 	return n.Send(ctx, method, path, nil, header...)
 }
@@ -95,7 +96,7 @@ func (n *Node) send(ctx context.Context, method, path string, body io.Reader, he
 	return reply
 }
 
-// A prefix keeps the first maxBody bytes that are written to it.
+// A prefix is an io.Writer that keeps the first maxBody bytes and discards the rest.
 type prefix struct{ data []byte }
 
 func (p *prefix) Write(b []byte) (int, error) {
@@ -118,8 +119,8 @@ func (n *Node) Pull(ctx context.Context, repo string, d fmt.Stringer) error {
 	return nil
 }
 
-// recordChecksum lets Pull check a blob by xxHash. SHA-256 in every client would take a sixth of the tests' time on a
-// CPU without SHA instructions. The nodes still hash every byte.
+// recordChecksum saves the xxHash of a blob so that Pull can verify it cheaply. On a CPU without SHA instructions,
+// using SHA-256 in the clients would take a sixth of the test time. This does not affect verification by the nodes.
 func (f *Farm) recordChecksum(d fmt.Stringer, data []byte) {
 	f.checksums.Store(d.String(), fmt.Sprintf("%016x", xxhash.Sum64(data)))
 }

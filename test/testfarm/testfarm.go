@@ -54,7 +54,7 @@ import (
 // joinName is the DNS name in every node's join setting. It resolves to the servers in Farm.Nodes.
 const joinName = "farm.test"
 
-// A Farm is a network with a mock Docker Hub and the nodes that mirror it.
+// A Farm is a set of test nodes and a mock Docker Hub on a simulated network.
 type Farm struct {
 	Nodes []*Node // initially servers first, then agents
 	Hub   *hub.Hub
@@ -77,7 +77,7 @@ type Farm struct {
 	upstreams int // number of upstream hosts other than HubHost
 	everAdded []*Node
 	expect    int      // number of servers that Start will add
-	checksums sync.Map // by digest; see recordChecksum
+	checksums sync.Map // maps blob digests to xxHash sums
 }
 
 // Options describe a farm.
@@ -97,7 +97,8 @@ func Start(t *testing.T, o Options) *Farm {
 	return f
 }
 
-// New returns a farm without nodes, for a test that needs the network or the Hub to configure them.
+// New returns a farm with no nodes. Use it with [Farm.Start] when the node configuration depends on the farm's network
+// or Hub.
 func New(t *testing.T, cfg hub.Config) *Farm {
 	t.Helper()
 	if bubbleOf(string(debug.Stack())) == "" {
@@ -115,7 +116,8 @@ func New(t *testing.T, cfg hub.Config) *Farm {
 	return f
 }
 
-// Start adds the first nodes to a farm from New, and waits like the function Start. It ignores o.Hub.
+// Start adds the initial nodes to a farm created by New, and waits until the ring and catalog have converged. It
+// ignores o.Hub.
 func (f *Farm) Start(o Options) {
 	f.t.Helper()
 	f.expect, f.seed = o.Servers, o.Seed
@@ -173,8 +175,8 @@ func (f *Farm) Client(on *simnet.Host) *http.Client {
 	return &http.Client{Transport: transport}
 }
 
-// Listen opens a TCP port on a host until the test ends. Without an IP address it listens on the host's address, so
-// that others can dial the listener's Addr.
+// Listen returns a TCP listener on the given host that stays open until the test ends. If address contains only a port,
+// Listen uses the host's IP address so that other hosts can dial the listener's Addr.
 func (f *Farm) Listen(on *simnet.Host, address string) net.Listener {
 	f.t.Helper()
 	if strings.HasPrefix(address, ":") {
@@ -185,7 +187,7 @@ func (f *Farm) Listen(on *simnet.Host, address string) net.Listener {
 	return l
 }
 
-// Serve serves HTTP on Outside until the test ends, and returns the URL.
+// Serve starts an HTTP server on f.Outside and returns its URL. The server stops when the test ends.
 func (f *Farm) Serve(handler http.HandlerFunc) string {
 	f.t.Helper()
 	l, server := f.Listen(f.Outside, ":0"), &http.Server{Handler: handler}
@@ -259,8 +261,8 @@ func (f *Farm) publishServers() {
 	f.Network.SetName(joinName, servers...)
 }
 
-// config loads the configuration of a new node as p2pd does, from a file with only the keys that an operator has to
-// set.
+// config returns the configuration for a new node. It writes a minimal configuration file and loads it the same way as
+// p2pd.
 func (f *Farm) config(role token.Token) node.Config {
 	f.t.Helper()
 	name := fmt.Sprint("node-", len(f.everAdded))
@@ -285,12 +287,12 @@ func (f *Farm) config(role token.Token) node.Config {
 	return loaded.Node
 }
 
-// Servers returns the nodes of f.Nodes that are servers.
+// Servers returns the server nodes in f.Nodes.
 func (f *Farm) Servers() []*Node {
 	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return !n.IsServer() })
 }
 
-// Agents returns the nodes of f.Nodes that are agents.
+// Agents returns the agent nodes in f.Nodes.
 func (f *Farm) Agents() []*Node { return f.Others(f.Servers()...) }
 
 // Others returns the farm's nodes, excluding the given ones.
@@ -298,7 +300,6 @@ func (f *Farm) Others(except ...*Node) []*Node {
 	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return slices.Contains(except, n) })
 }
 
-// check fails the test on a harness error.
 func (f *Farm) check(err error) {
 	f.t.Helper()
 	if err != nil {

@@ -50,8 +50,9 @@ func (f *Farm) AddUpstream(name string, change func(*hub.Config)) *Upstream {
 	return u
 }
 
-// AddStorage starts another server for h's blobs and returns its URL for hub.Elsewhere. If on is nil, the server runs
-// on a new host with a public address. With TLS, clients trust its certificate but nodes do not.
+// AddStorage starts an additional server for h's blobs and returns its URL, for use with hub.Elsewhere. If on is nil,
+// the server runs on a new host with a public address. If withTLS is true, the server uses a certificate that is
+// trusted by test clients but not by nodes.
 func (f *Farm) AddStorage(h *hub.Hub, on *simnet.Host, withTLS bool) string {
 	f.t.Helper()
 	if on == nil {

@@ -77,7 +77,7 @@ func (f *Farm) Sum(name string) float64 {
 	return sum
 }
 
-// view returns the ring that the nodes have when the farm is settled.
+// view returns the ring that all nodes are expected to converge on.
 func (f *Farm) view() *ring.View {
 	members := make([]member.Member, 0, len(f.Nodes))
 	for _, n := range f.Nodes {
@@ -103,7 +103,7 @@ func (f *Farm) ServerOfRepository(repo oci.Repository) *Node {
 	return f.byID(f.view().OwnerAmong(isServer, repo.String()))
 }
 
-// LastOwner returns the node that owns a blob only when all other nodes are lost.
+// LastOwner returns the last node in a blob's failover order.
 func (f *Farm) LastOwner(d oci.Digest) *Node {
 	view, lost := f.view(), []string{}
 	for len(lost) < len(f.Nodes)-1 {
@@ -151,7 +151,7 @@ func (f *Farm) await(what string, check func() error) {
 	}
 }
 
-// AwaitReady waits until a node's /readyz returns 200, as a rolling replacement would.
+// AwaitReady waits until the node's /readyz endpoint returns 200.
 func (f *Farm) AwaitReady(n *Node) {
 	f.t.Helper()
 	f.await(n.Name()+" to be ready", func() error {

@@ -1,5 +1,7 @@
-// Package testsize tells a test how much work to do. By default a test uses few seeds and small sizes, so that `go test
-// ./...` takes minutes. `make test-long` sets PULLONCE_TEST_LONG=1, which selects all scenarios and the full sizes.
+// Package testsize controls the scale of tests. By default, tests use few seeds and small inputs so that `go test
+// ./...` finishes in minutes. `make test-long` sets PULLONCE_TEST_LONG=1, which enables all scenarios at full size.
+//
+// Use [Pick] to choose a size, and [Heavy] to skip a CPU-intensive test.
 package testsize
 
 import (
@@ -27,8 +29,8 @@ func SkipIfShort(t *testing.T) {
 	}
 }
 
-// Heavy skips a CPU-intensive test so that a plain `make test` stays quick. The test runs with CI=true, which .ci/run
-// and GitHub Actions set, at full size, or when -run selects it.
+// Heavy skips a CPU-intensive test to keep `make test` fast. The test is not skipped if the -run flag is set, [Long]
+// returns true, or CI=true is in the environment (as in .ci/run and GitHub Actions).
 func Heavy(t *testing.T) {
 	t.Helper()
 	selected := flag.Lookup("test.run").Value.String() != ""

@@ -13,8 +13,8 @@ import (
 
 const requestTimeout = 5 * time.Second
 
-// waitFarm waits until the nodes form a single farm or ctx is done. It returns their IP addresses, because nodes reject
-// requests for unknown host names.
+// waitFarm waits until the named nodes form a single farm or ctx is done. It returns the nodes' IP addresses. Callers
+// must use these addresses because nodes reject requests for unknown host names.
 func waitFarm(ctx context.Context, names []string) ([]string, error) {
 	addresses := make([]string, len(names))
 	for i, name := range names {

@@ -41,7 +41,7 @@ type options struct {
 	nodes          []string // host names
 }
 
-// run runs the program and returns the exit code: 0 for success, 1 for a failure, 2 for wrong usage.
+// run runs the program and returns its exit code: 0 for success, 1 for failure, 2 for a usage error.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	o, err := parse(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {

@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// pull downloads the whole image through the node at address, and returns the size of its blobs. It fails when a digest
-// is wrong.
+// pull downloads the image through the node at address and returns the total size of its blobs. It verifies all
+// digests.
 func pull(ctx context.Context, address string, want *images.Image) (int64, error) {
 	repo, err := remote.NewRepository(net.JoinHostPort(address, "5000") + "/" + repository)
 	if err != nil {
@@ -45,7 +45,7 @@ func pull(ctx context.Context, address string, want *images.Image) (int64, error
 	return sum, nil
 }
 
-// read downloads a blob and returns its size. It fails when the digest is wrong.
+// read downloads a blob, verifies its digest and returns its size.
 func read(ctx context.Context, repo *remote.Repository, blob v1.Descriptor) (int64, error) {
 	body, err := repo.Fetch(ctx, blob)
 	if err != nil {
@@ -83,7 +83,7 @@ func reset(ctx context.Context, admin string) error {
 	return call(ctx, http.MethodPost, admin+"/hub/reset", nil)
 }
 
-// call sends a request to the mock registry's admin API. If answer is non-nil, it receives the decoded response.
+// call sends a request to the mock registry's admin API. If out is non-nil, the JSON response is decoded into it.
 func call(ctx context.Context, method, url string, out any) error {
 	req, err := http.NewRequestWithContext(ctx, method, url, nil)
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package realregistry builds and runs the distribution project's registry (tools/distribution, a separate module) as a
-// process, for use as the backend of a Hub.
+// Package realregistry builds the CNCF Distribution registry and runs it as a subprocess, for use as a Hub backend. The
+// source is in tools/distribution, a separate module.
 //
 // Call Build and then Start to obtain a Process, which is safe for concurrent use.
 package realregistry

@@ -16,14 +16,16 @@ const (
 	Lie  Kind = "lie"  // the host starts sending corrupt pieces
 )
 
-// A Fault affects one host once the owner has downloaded the fraction At (0 to 1) of the blob.
+// A Fault is a failure injected into one host. It occurs once the owner has downloaded the fraction At (0 to 1) of the
+// blob.
 type Fault struct {
 	Kind  Kind
-	Owner bool // affects the owner; otherwise a random other host
+	Owner bool // target the owner instead of a random peer
 	At    float64
 }
 
-// Config describes a farm and a pull. Rates are in bytes per second. The flags of p2psim explain each field.
+// Config describes the simulated farm and the blob it pulls. Rates are in bytes per second. See p2psim -help for a
+// description of each field.
 type Config struct {
 	Hosts        int
 	Size         int64
@@ -36,10 +38,10 @@ type Config struct {
 	Loss         float64
 	RTO          time.Duration
 	Zones        int
-	Rolling      time.Duration // time between the starts of two hosts
+	Rolling      time.Duration // delay between consecutive host starts
 	Warm         bool          // the owner has the blob when the first host starts
 	InOrder      bool          // every host has a client that reads the blob from the start
-	Takeover     time.Duration // from the owner's loss to its successor's first action
+	Takeover     time.Duration // delay before a successor replaces a failed owner
 	Faults       []Fault
 	Seed         uint64
 	Outstanding  int
@@ -47,7 +49,7 @@ type Config struct {
 	Neighbours   int // number of neighbours assigned to a joining host
 }
 
-// Default returns the configuration for 8 hosts with network links of 10 Gbit/s that pull 1 GiB.
+// Default returns a configuration in which 8 hosts pull a 1 GiB blob over 10 Gbit/s links.
 func Default() Config {
 	return Config{
 		Hosts: 8, Size: 1 << 30, Piece: 1 << 20, HostRate: 1.25e9, UpstreamRate: 1.25e9,

@@ -17,9 +17,8 @@ func (s *sim) applyFaults(now time.Duration) {
 	}
 }
 
-// applyFault applies a fault to the owner or to a random other live host. With Lie the host sends corrupt pieces from
-// now on. With Kill and Cut it is dead, and events are scheduled in which the other hosts detect the loss and, if it
-// was the owner, a successor takes over. It does nothing when no such host is alive.
+// applyFault applies f to the owner or to a random live peer, if there is one. For Kill and Cut, it also schedules the
+// detection of the failure by other hosts. If the owner dies, it schedules a takeover.
 func (s *sim) applyFault(f Fault, now time.Duration) {
 	if !slices.ContainsFunc(s.hosts[:s.cfg.Hosts], func(h host) bool {
 		return !h.dead && (h.id == s.owner) == f.Owner
@@ -52,8 +51,7 @@ func (s *sim) applyFault(f Fault, now time.Duration) {
 	}
 }
 
-// dropPeerEverywhere removes a dead host from the peers of all live hosts, as when their connections to it time out.
-// Each of them then sends its next requests.
+// dropPeerEverywhere disconnects all live hosts from a dead host and then runs their schedulers.
 func (s *sim) dropPeerEverywhere(dead int32, now time.Duration) {
 	for i := range s.hosts[:s.cfg.Hosts] {
 		h := &s.hosts[i]
@@ -65,8 +63,8 @@ func (s *sim) dropPeerEverywhere(dead int32, now time.Duration) {
 	}
 }
 
-// dropPeer removes the dead host from h's peers and register, and stops h's uploads to it. If it was h's parent, h
-// registers again, unless it was the owner, in which case takeover does that.
+// dropPeer removes a dead host from h's peer lists and cancels h's uploads to it. If the dead host was h's parent, h
+// registers again. While the owner is dead, that step is left to takeover.
 func (s *sim) dropPeer(h *host, dead int32, now time.Duration) {
 	p := swarm.Peer(dead)
 	h.fetcher.RemovePeer(p)

@@ -7,9 +7,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// deliver hands a message to its receiver, which updates its knowledge of the sender, responds, and sends what its
-// scheduler wants to send next. If the receiver is dead or has not started, the message is lost and the sender may get
-// a connection reset.
+// deliver passes a message to its receiver and then runs the receiver's scheduler. If the receiver is dead or has not
+// started, the message is dropped and the sender may get a connection reset.
 func (s *sim) deliver(id int32, now time.Duration) {
 	m := &s.messages[id]
 	h := &s.hosts[m.to]
@@ -36,7 +35,7 @@ func (s *sim) deliver(id int32, now time.Duration) {
 	s.act(h, now)
 }
 
-// resetConnection sends a connection reset in response to a message to a killed host. A partitioned host sends nothing.
+// resetConnection replies to m with a connection reset if its receiver was killed. A partitioned host does not reply.
 func (s *sim) resetConnection(m *message, now time.Duration) {
 	h := &s.hosts[m.to]
 	if !h.dead || !h.resets || m.kind == msgReset {
@@ -46,8 +45,8 @@ func (s *sim) resetConnection(m *message, now time.Duration) {
 	s.queue.push(event{at: now + s.cfg.RTT/2, kind: evMessage, b: id})
 }
 
-// handle processes the message with this id at its receiver h, and sends a response if the message needs one. It works
-// on a copy of the message, because new messages may reallocate s.messages.
+// handle processes message id at host h and sends any response. It copies the message first, because creating a
+// response may reallocate s.messages.
 func (s *sim) handle(h *host, id int32, now time.Duration) {
 	m := s.messages[id]
 	from := swarm.Peer(m.from)
@@ -102,8 +101,8 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 	}
 }
 
-// handleJoin sends neighbours to the sender of m, or delegates it to a child. A new owner starts its upstream download
-// after the last expected join.
+// handleJoin accepts a joining host and sends it a list of neighbours, or delegates it to one of h's children. After a
+// takeover, the last expected join starts the new owner's upstream download.
 func (s *sim) handleJoin(h *host, m message, now time.Duration) {
 	if s.admit(h, m.from, now) {
 		sameZone := s.hosts[m.from].zone == h.zone
@@ -118,7 +117,7 @@ func (s *sim) handleJoin(h *host, m message, now time.Duration) {
 	}
 }
 
-// admit reports whether h serves caller directly. If not, it delegates caller to a child.
+// admit reports whether h accepts caller's registration. If not, it redirects caller to one of h's children.
 func (s *sim) admit(h *host, caller int32, now time.Duration) bool {
 	if s.hosts[caller].zone != h.zone {
 		h.gateways = append(h.gateways, caller)
@@ -143,7 +142,7 @@ func (s *sim) sendPeers(h *host, to int32, peers []swarm.Peer, now time.Duration
 	s.send(id, now)
 }
 
-// contactNeighbours sends a greeting to each of peers that is not yet a neighbour of h.
+// contactNeighbours sends msgHello to each peer that is not yet a neighbour of h.
 func (s *sim) contactNeighbours(h *host, peers []swarm.Peer, now time.Duration) {
 	for _, p := range peers {
 		if h.fetcher.HasPeer(p) || int32(p) == h.id {
@@ -155,8 +154,8 @@ func (s *sim) contactNeighbours(h *host, peers []swarm.Peer, now time.Duration) 
 	}
 }
 
-// addNeighbour adds the sender of a greeting to h's neighbours, and replies to the greeting unless it was itself a
-// reply. It does nothing when the scheduler rejects another neighbour.
+// addNeighbour handles msgHello and msgHelloReply by adding the sender to h's neighbours. It replies to msgHello unless
+// the scheduler rejects the new neighbour.
 func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
 	offered := m.bitmap
 	if !s.mayRequest(h, m.from) {
@@ -173,13 +172,14 @@ func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
 	}
 }
 
-// mayRequest reports whether h requests pieces from a host: only gateways do so across zones.
+// mayRequest reports whether h may request pieces from the given host. Only gateways may request pieces from another
+// zone.
 func (s *sim) mayRequest(h *host, from int32) bool {
 	return s.hosts[from].zone == h.zone || s.hosts[h.parent].zone != h.zone
 }
 
-// handleRequest accepts a request for a piece and starts to send the piece. If h does not have the piece it responds
-// "missing", and "busy" if it has no free upload slot for the sender or its seeder rejects the request.
+// handleRequest starts uploading the requested piece. It replies with msgMissing if h does not have the piece, or with
+// msgBusy if no upload slot is free or the seeder rejects the request.
 func (s *sim) handleRequest(h *host, m message, now time.Duration) {
 	from := swarm.Peer(m.from)
 	if !h.fetcher.Has(int(m.piece)) {
@@ -205,9 +205,8 @@ func (s *sim) handleRequest(h *host, m message, now time.Duration) {
 	s.startFlow(h.id, m.from, m.piece, false, now)
 }
 
-// pieceArrived handles a fully received piece, unless the receiver is dead. New pieces are stored, and duplicates count
-// as wasted. Corrupt pieces are discarded and their sender is reported. The receiver acknowledges a valid scattered
-// piece and sends its next requests.
+// pieceArrived stores a fully received piece and then runs the receiver's scheduler. If the piece is corrupt, it
+// discards the piece and reports the sender. Valid scattered pieces are acknowledged.
 func (s *sim) pieceArrived(id int32, now time.Duration) {
 	fl := s.flows[id]
 	s.freeFlows = append(s.freeFlows, id)
@@ -242,7 +241,8 @@ func (s *sim) pieceArrived(id int32, now time.Duration) {
 	s.act(h, now)
 }
 
-// flowSent frees the upload slot of a flow after its last packet. The upstream continues with the next piece.
+// flowSent frees the sender's upload slot after a flow's last packet. If the sender is the upstream, it starts the next
+// piece instead.
 func (s *sim) flowSent(fl *flow, at time.Duration) {
 	if fl.src == s.upstream {
 		s.readUpstream(at)
@@ -259,7 +259,7 @@ func (s *sim) packetArrived(fl *flow, at time.Duration) {
 	s.hosts[fl.dst].fetcher.Progress(swarm.Peer(fl.src), int(fl.piece), at)
 }
 
-// reportCorruptPeer tells the owner that a peer sent a corrupt piece. The owner removes that peer from its register.
+// reportCorruptPeer tells the owner that a peer sent a corrupt piece. The owner removes that peer from its roster.
 func (s *sim) reportCorruptPeer(h *host, sender int32, now time.Duration) {
 	if h.id == s.owner {
 		h.register.Leave(swarm.Peer(sender))

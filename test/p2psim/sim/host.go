@@ -21,8 +21,8 @@ type host struct {
 	register         *swarm.Roster
 	tree             *swarm.Tree[int32]
 	gateways         []int32      // other zones' gateways registered with this host
-	parent           int32        // the host that it registers with
-	offered          []swarm.Peer // neighbours from delegations, until it has registered
+	parent           int32        // host with which this one registers
+	offered          []swarm.Peer // neighbours to contact once registered
 	up               uplink
 	downFree         time.Duration
 	cores            []time.Duration // time when each core is free
@@ -31,19 +31,19 @@ type host struct {
 	knownMidstates   int
 	readOffset       int // index of the piece that the client reads next
 	dead             bool
-	resets           bool // if dead: its kernel resets connections
+	resets           bool // killed, so connections to it are reset
 	sendsCorrupt     bool
 	start            time.Duration
-	first            time.Duration // when it got the first piece
+	first            time.Duration // arrival time of piece 0
 	done             time.Duration
-	announcedSeeding bool // told its neighbours that it no longer seeds
+	announcedSeeding bool // has announced the end of seeding
 }
 
 // isSeeding reports whether the host still has pieces that it has never sent.
 func (h *host) isSeeding() bool { return h.seeder != nil && !h.seeder.Done() && h.seeder.HasTargets() }
 
-// process simulates work that takes cost on the first free core of h. It returns the time at which this work and all
-// earlier work of h are done.
+// process charges cost in CPU time to h's first available core. It returns the time at which all of h's work so far
+// completes.
 func (h *host) process(now, cost time.Duration) time.Duration {
 	first := slices.Index(h.cores, slices.Min(h.cores))
 	h.cores[first] = max(now, h.cores[first]) + cost
@@ -101,7 +101,8 @@ func (s *sim) startHost(id int32, now time.Duration) {
 	s.readUpstream(now + s.cfg.RTT)
 }
 
-// openRegister lets other hosts register with h. Only the owner and gateways scatter pieces to them.
+// openRegister creates h's roster so that other hosts can register with h. Only the owner and gateways scatter pieces
+// to registered hosts.
 func (s *sim) openRegister(h *host) {
 	cfg := swarm.DefaultRoster(s.pieces)
 	cfg.Neighbours = s.cfg.Neighbours
@@ -112,8 +113,8 @@ func (s *sim) openRegister(h *host) {
 	}
 }
 
-// leaderOf returns the host that h registers with first: the owner, or in other zones the gateway, which is the zone's
-// first live host.
+// leaderOf returns the host that h contacts first to register. Hosts in the owner's zone contact the owner. In any
+// other zone, the first live host is the gateway: it contacts the owner, and the remaining hosts contact the gateway.
 func (s *sim) leaderOf(h *host) int32 {
 	if h.zone == s.hosts[s.owner].zone {
 		return s.owner
@@ -138,7 +139,8 @@ func (s *sim) join(h *host, parent int32, now time.Duration) {
 	s.send(id, now)
 }
 
-// learnMidstates records that h can verify the first n pieces, and tells the hosts that have registered with it.
+// learnMidstates records that h has the midstates for the first n pieces, and forwards them to the hosts registered
+// with h.
 func (s *sim) learnMidstates(h *host, n int, now time.Duration) {
 	if n <= h.knownMidstates {
 		return
@@ -178,8 +180,8 @@ func (s *sim) readUpstream(now time.Duration) {
 	s.startFlow(s.upstream, s.owner, next, false, now)
 }
 
-// pieceStored runs after h has stored a new piece. The piece becomes available for scatters if h seeds, and h is marked
-// as done when it has all pieces. At the owner it also triggers the faults that are due at this progress.
+// pieceStored updates h's state after it stores a new piece. It passes the piece to h's seeder, if any, and marks h as
+// done once the blob is complete. If h is the owner, it also applies any faults that are due.
 func (s *sim) pieceStored(h *host, piece int, fromUpstream bool, now time.Duration) {
 	if h.id == s.owner {
 		if fromUpstream {
@@ -198,15 +200,14 @@ func (s *sim) pieceStored(h *host, piece int, fromUpstream bool, now time.Durati
 	}
 	if h.fetcher.Complete() && h.done == never {
 		h.done = now
-		if !h.sendsCorrupt && !h.dead { // applyFault has counted the others
+		if !h.sendsCorrupt && !h.dead { // applyFault already subtracted faulty hosts
 			s.unfinished--
 		}
 	}
 }
 
-// act sends all messages that h's scheduler wants to send now: scatters, requests, cancellations, announcements of
-// pieces, and a request for more neighbours. It then schedules the next wake-up. A host that is dead or not started
-// does nothing.
+// act runs h's scheduler, sends the resulting messages and schedules the next wake-up. It does nothing if h is dead or
+// has not started.
 func (s *sim) act(h *host, now time.Duration) {
 	if h.dead || h.fetcher == nil {
 		return
@@ -237,8 +238,8 @@ func (s *sim) act(h *host, now time.Duration) {
 	s.scheduleWake(h, now)
 }
 
-// seed starts the scatters that h's seeder wants to send now, and stops those that take too long. When seeding is done,
-// it announces that once to all neighbours.
+// seed starts the scatters chosen by h's seeder and cancels overdue scatters. When seeding finishes, it notifies h's
+// neighbours.
 func (s *sim) seed(h *host, now time.Duration) {
 	for _, p := range h.seeder.Next(now, s.cfg.Slots) {
 		h.uploads.Force(p.Peer)
@@ -274,7 +275,7 @@ func (s *sim) neighbours(h *host) []int32 {
 	return list
 }
 
-// requestNeighbours requests more neighbours from the parent when the host needs some.
+// requestNeighbours asks h's parent for more neighbours if h has too few.
 func (s *sim) requestNeighbours(h *host, now time.Duration) {
 	if h.id == s.owner || !h.fetcher.NeedsPeers(now) {
 		return
@@ -284,8 +285,8 @@ func (s *sim) requestNeighbours(h *host, now time.Duration) {
 	s.send(id, now)
 }
 
-// scheduleWake adds an event for the next time at which h's scheduler has something to do. It adds none when there is
-// no such time, or when an earlier wake-up is already scheduled.
+// scheduleWake queues an event for the next time h's scheduler needs to run, unless an earlier wake-up is already
+// queued.
 func (s *sim) scheduleWake(h *host, now time.Duration) {
 	at, ok := h.fetcher.NextWake(now)
 	if h.seeder != nil {

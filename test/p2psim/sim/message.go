@@ -12,27 +12,27 @@ type messageKind uint8
 const (
 	msgJoin          messageKind = iota // a host registers with the owner, a gateway or a parent
 	msgDelegate                         // reply: register with a child, and contact these neighbours
-	msgMidstates                        // from a parent to its children
+	msgMidstates                        // a parent sends new midstates to its children
 	msgJoined                           // reply: midstates and neighbours
 	msgMore                             // a host requests more neighbours from its parent
 	msgHello                            // greeting between neighbours, with a bitmap
 	msgHelloReply                       // reply to the greeting, with a bitmap
-	msgHave                             // new pieces of the sender
+	msgHave                             // announces the sender's new pieces
 	msgRequest                          // request for a piece
 	msgBusy                             // reply: no free upload slot
 	msgMissing                          // reply: the sender does not have the piece
-	msgCancel                           // a request is withdrawn
+	msgCancel                           // cancels a request
 	msgScatter                          // a scattered piece follows
 	msgReject                           // reply: a scatter is not needed
 	msgAcked                            // reply: a scattered piece has arrived
 	msgReset                            // the connection was reset
-	msgAccept                           // the piece follows
+	msgAccept                           // reply: the requested piece follows
 	msgReportCorrupt                    // a peer sent a corrupt piece
 	messageKinds
 )
 
-// message is a message between two hosts. Every message also carries the sender's load and its new pieces. The midstate
-// count is used only between a host and the parent that it registers with.
+// message is a control message between two hosts. Any message can also carry the sender's load and newly stored pieces.
+// The known field is the sender's midstate count, and is used only between a host and its parent.
 type message struct {
 	kind       messageKind
 	flag       bool // msgRequest: urgent; msgReject: already stored
@@ -47,15 +47,15 @@ type message struct {
 	bitmap     *piece.Bitmap
 }
 
-// delayedMessages are the messages on one connection that wait for the retransmission of a lost one.
+// delayedMessages holds a lost message and the messages queued behind it on the same connection.
 type delayedMessages struct {
 	until      time.Duration
 	messages   []int32
 	connection uint64
 }
 
-// newMessage returns a new message and its id. It carries the sender's current load, known midstates and seeding state.
-// The pointer is valid only until the next call.
+// newMessage allocates a message, fills in the sender's current state, and returns the message with its ID. The pointer
+// is valid only until the next call.
 func (s *sim) newMessage(kind messageKind, from, to int32) (int32, *message) {
 	var id int32
 	if n := len(s.freeMessages); n > 0 {
@@ -73,15 +73,15 @@ func (s *sim) newMessage(kind messageKind, from, to int32) (int32, *message) {
 	return id, m
 }
 
-// addHaves adds the pieces that the receiver does not know about yet.
+// addHaves adds to m the pieces that the sender has not yet announced to the receiver.
 func (s *sim) addHaves(m *message) {
 	if h := &s.hosts[m.from]; h.fetcher != nil {
 		m.haves = append(m.haves, h.fetcher.TakeHaves(swarm.Peer(m.to))...)
 	}
 }
 
-// send counts a message in s.stats and schedules its arrival. With Config.Loss, a random message is lost and arrives
-// only after its retransmission. All later messages on the same connection wait for it.
+// send schedules a message's arrival and updates s.stats. With probability Config.Loss, the message is lost and must be
+// retransmitted, which also delays later messages on the same connection.
 func (s *sim) send(id int32, now time.Duration) {
 	m := &s.messages[id]
 	s.stats.sent[m.kind]++
@@ -118,8 +118,8 @@ func (s *sim) delay(key uint64, id int32, until time.Duration) {
 	s.queue.push(event{at: until, kind: evRelease, b: h})
 }
 
-// deliverDelayed delivers the messages that waited on a connection for a retransmission. h is their index in s.delayed.
-// It does nothing when the retransmission is not due yet, or when they were already delivered.
+// deliverDelayed delivers the messages in s.delayed[h]. It does nothing if their retransmission is not yet due or they
+// have already been delivered.
 func (s *sim) deliverDelayed(h int32, now time.Duration) {
 	hd := &s.delayed[h]
 	if now < hd.until || hd.messages == nil {

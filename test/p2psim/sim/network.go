@@ -4,10 +4,9 @@ import (
 	"time"
 )
 
-// packetsPerPiece is the number of simulated packets for each piece.
 const packetsPerPiece = 8
 
-// maxWindow limits the unacknowledged packets of a flow.
+// maxWindow is the maximum number of unacknowledged packets per flow.
 const maxWindow = 8
 
 // flow is the transfer of one piece between two hosts.
@@ -16,7 +15,7 @@ type flow struct {
 	sent            uint8
 	scatter         bool
 	corrupt         bool
-	acks            [maxWindow]time.Duration // time of the acknowledgement, for each packet of the last window
+	acks            [maxWindow]time.Duration // ring buffer of packet acknowledgement times
 }
 
 // uplink sends the packets of a host's flows round-robin.
@@ -27,8 +26,8 @@ type uplink struct {
 	busy       bool // an evUplink event is queued
 }
 
-// startFlow starts to send a piece from host src, which may be the upstream, to host dst. scatter indicates that dst
-// did not request it.
+// startFlow starts sending a piece from src, which may be the upstream, to dst. scatter is true if dst did not request
+// the piece.
 func (s *sim) startFlow(src, dst, piece int32, scatter bool, now time.Duration) {
 	id := s.newFlow()
 	s.flows[id] = flow{
@@ -50,7 +49,7 @@ func (s *sim) newFlow() int32 {
 	return int32(len(s.flows) - 1)
 }
 
-// startUplink schedules the next packet of a host, unless one is scheduled.
+// startUplink schedules an evUplink event for host h unless one is already queued.
 func (s *sim) startUplink(h int32, now time.Duration) {
 	if u := &s.hosts[h].up; !u.busy {
 		u.busy = true
@@ -58,8 +57,8 @@ func (s *sim) startUplink(h int32, now time.Duration) {
 	}
 }
 
-// sendNext sends one packet on the uplink of h, from the next flow whose window permits it, and schedules the next
-// call. When all windows are full, it only schedules the next call. It does nothing when h is dead or has no flows.
+// sendNext handles an evUplink event for host h. It sends one packet from the next flow with room in its window, if
+// any, and schedules the next event.
 func (s *sim) sendNext(h int32, now time.Duration) {
 	u := &s.hosts[h].up
 	u.busy = false
@@ -86,15 +85,15 @@ func (s *sim) sendNext(h int32, now time.Duration) {
 	}
 }
 
-// sendPacket sends the next packet of the uplink's flow i. After the piece's last packet it removes the flow from the
-// uplink and schedules the piece's arrival. Packets to a dead host are never acknowledged, so the flow stalls.
+// sendPacket sends the next packet of u.flows[i]. After the last packet, it removes the flow and schedules the piece's
+// arrival. Packets to a dead host are never acknowledged, so the flow stalls.
 func (s *sim) sendPacket(u *uplink, i int, now time.Duration) {
 	id := u.flows[i]
 	fl := &s.flows[id]
 	d := &s.hosts[fl.dst]
 	arrive := now + u.packetTime + s.cfg.RTT/2
 	if d.dead {
-		fl.acks[int(fl.sent)%s.window] = never // no acknowledgement comes back
+		fl.acks[int(fl.sent)%s.window] = never
 		fl.sent++
 		return
 	}

@@ -7,13 +7,13 @@ import (
 type eventKind uint8
 
 const (
-	evUplink   eventKind = iota // a: host whose uplink can send
-	evWake                      // a: host whose scheduler has something to do
-	evMessage                   // b: message that arrives
-	evPiece                     // b: flow whose last packet arrives
-	evRelease                   // b: delayed messages that arrive
-	evStart                     // a: host that starts
-	evPeerLost                  // a: dead host whose connections time out
+	evUplink   eventKind = iota // host a's uplink can send
+	evWake                      // host a's scheduler is due to run
+	evMessage                   // message b arrives
+	evPiece                     // the last packet of flow b arrives
+	evRelease                   // the messages in s.delayed[b] arrive
+	evStart                     // host a starts
+	evPeerLost                  // connections to dead host a time out
 	evTakeover                  // a new owner takes over
 )
 
@@ -25,8 +25,8 @@ type event struct {
 	kind eventKind
 }
 
-// queue is a priority queue of events by time: a heap with four children per node, which is faster here than a binary
-// one. Simultaneous events stay in insertion order.
+// queue is a priority queue of events ordered by time, and then by insertion order. It uses a 4-ary heap, which is
+// faster than a binary heap for this workload.
 type queue struct {
 	events []event
 	seq    uint32

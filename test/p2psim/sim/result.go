@@ -44,8 +44,8 @@ func (s *sim) bound(start time.Duration) time.Duration {
 	return time.Duration(max(host, up, all) * 1e9)
 }
 
-// result computes the measurements after the end of the simulation. Pull times include only hosts that are alive and
-// honest, and not an owner that had the blob from the start.
+// result computes the measurements for a finished simulation. Pull times exclude dead hosts, hosts that send corrupt
+// pieces, and an owner that started with the blob.
 func (s *sim) result() Result {
 	var ratios []float64
 	var first time.Duration
@@ -84,7 +84,7 @@ func (s *sim) result() Result {
 	return r
 }
 
-// reportedCorruptPeers returns the number of hosts from which at least one other host has received a corrupt piece.
+// reportedCorruptPeers returns the number of hosts that at least one peer has blocked for sending a corrupt piece.
 func (s *sim) reportedCorruptPeers() int {
 	n := 0
 	for i := range s.cfg.Hosts {

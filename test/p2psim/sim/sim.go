@@ -16,7 +16,7 @@ type sim struct {
 	upstream      int32
 	owner         int32
 	pieces        int
-	upstreamQueue []int32 // pieces that the owner has not read from the upstream yet
+	upstreamQueue []int32 // pieces still to download from the upstream
 	awaitedJoins  int     // joins remaining before a new owner starts its upstream download
 	pendingFaults []Fault
 	unfinished    int // hosts without the whole blob
@@ -29,13 +29,12 @@ type sim struct {
 	delayedByConn map[uint64]int32
 
 	window         int           // unacknowledged packets per flow
-	packetTime     time.Duration // for sending or receiving a packet
-	reportProgress bool          // packets are slow enough to report each to the scheduler
+	packetTime     time.Duration // time to send or receive one packet
+	reportProgress bool          // report per-packet progress (slow links only)
 
 	stats stats
 }
 
-// stats are the counters behind a Result.
 type stats struct {
 	sent                               [messageKinds]int64
 	messageBytes, lostMessages         int64
@@ -44,9 +43,8 @@ type stats struct {
 	corruptPeers                       int
 }
 
-// Run simulates a pull until every live, honest host has the blob, and returns the measurements. It fails when cfg is
-// invalid, when no event is left although hosts are unfinished, or when the simulated time exceeds about 50 times the
-// theoretical minimum.
+// Run simulates a pull until every healthy host has the blob, and returns the measurements. It returns an error if cfg
+// is invalid, if the pull stalls, or if it takes more than about 50 times the theoretical minimum.
 func Run(cfg Config) (Result, error) {
 	if err := cfg.Validate(); err != nil {
 		return Result{}, err

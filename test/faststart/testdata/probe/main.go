@@ -52,7 +52,7 @@ func list(root string) {
 	firstName := map[inode]string{}
 	check(filepath.Walk(root, func(path string, info fs.FileInfo, err error) error {
 		if os.IsNotExist(err) && path != root {
-			// overlayfs lists whiteouts if the directory exists in only one layer.
+			// This entry is a whiteout. overlayfs exposes them in directories that exist in only one layer.
 			fmt.Printf("%q is only a name\n", path)
 			return nil
 		}

@@ -1,8 +1,8 @@
-// Command hubd runs the mock registry as a standalone process for demonstrations, benchmarks and farms of real
-// container engines in network namespaces.
+// Command hubd runs the mock registry as a standalone process, for use in demos, benchmarks and tests with real
+// container engines.
 //
-// Its first line of output is a JSON object with the URLs that it listens on; it exits on SIGINT or SIGTERM. The admin
-// API exposes faults and counters; see hub.Hub.AdminHandler.
+// On startup, it prints its URLs as one line of JSON. It then runs until it receives SIGINT or SIGTERM. Use the admin
+// API to inject faults and read counters; see hub.Hub.AdminHandler.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// Command pause is the sandbox and the workload of test pods. It waits for a signal.
+// Command pause sleeps until it is killed. Test pods use it as both the sandbox and the workload.
 package main
 
 import "time"
