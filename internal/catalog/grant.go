@@ -64,7 +64,7 @@ func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Gr
 // content calls Grant first, and therefore waits here.
 func (c *Catalog) awaitStart(ctx context.Context) {
 	for c.starting.Load() && !c.hasLeader(c.route()) {
-		c.pollVoters()
+		c.pollServers()
 		if sleep.For(ctx, retryDelay) != nil {
 			return
 		}

@@ -73,7 +73,7 @@ type remoteCall func(ctx context.Context, client catalogpb.CatalogClient, catalo
 // to be elected. Otherwise it gives up after Config.QuorumTimeout, and later calls fail fast until the outage ends.
 func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCall) error {
 	if c.outage.ongoing() && c.updateOutage() {
-		c.pollVoters()
+		c.pollServers()
 		return fmt.Errorf("%w: a majority of the voters is unreachable", ErrNoQuorum)
 	}
 	ctx, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
@@ -92,7 +92,7 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 // of the voters.
 func (c *Catalog) hasTimedOut(ran time.Duration, replied time.Time) bool {
 	if ran >= c.cfg.Poll/4 { // avoid extra polls for fast requests
-		c.pollVoters()
+		c.pollServers()
 	}
 	return min(ran, time.Since(replied)) >= c.parts.Latency.Extend(c.cfg.QuorumTimeout)
 }

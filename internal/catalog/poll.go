@@ -73,9 +73,9 @@ func (c *Catalog) pollDelay(rt route, followed bool) time.Duration {
 	return max(pause, spread/2+rand.N(spread+1))
 }
 
-// pollVoters requests an early poll of all servers, without blocking. Such polls run at most twice per Config.Poll
+// pollServers requests an early poll of all servers, without blocking. Such polls run at most twice per Config.Poll
 // interval.
-func (c *Catalog) pollVoters() {
+func (c *Catalog) pollServers() {
 	chans.Notify(c.pollNow)
 }
 

@@ -94,7 +94,7 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 			return Restored{}, err
 		}
 	}
-	c.pollVoters()
+	c.pollServers()
 	return from, nil
 }
 

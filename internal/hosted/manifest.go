@@ -62,7 +62,7 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	if err := r.replicas.Replicate(ctx, m.Digest, ""); err != nil {
 		return err
 	}
-	put := putCommand(repo, m)
+	put := putAction(repo, m)
 	if _, err := r.applyWithRetry(ctx, put, func() bool { return r.tagsUnchanged(ctx, put, before) }); err != nil {
 		return err
 	}
@@ -83,8 +83,8 @@ func (r *Registry) tagsUnchanged(ctx context.Context, put catalog.PutManifest, s
 	return true
 }
 
-// putCommand builds the catalog action that adds m and its tags to repo.
-func putCommand(repo oci.Repository, m PushedManifest) catalog.PutManifest {
+// putAction builds the catalog action that adds m and its tags to repo.
+func putAction(repo oci.Repository, m PushedManifest) catalog.PutManifest {
 	put := catalog.PutManifest{
 		Repository: repo.Path, Tags: m.Tags,
 		Descriptor: oci.Descriptor{

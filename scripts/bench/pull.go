@@ -57,7 +57,7 @@ func (c *client) blob(ctx context.Context, digest string) error {
 		return fmt.Errorf("read %s: %w", digest, err)
 	}
 	if c.verify && "sha256:"+hex.EncodeToString(sum.Sum(nil)) != digest {
-		return fmt.Errorf("wrong bytes of %s", digest)
+		return fmt.Errorf("received corrupt data for %s", digest)
 	}
 	return nil
 }

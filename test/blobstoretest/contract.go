@@ -283,7 +283,7 @@ func onePartial(t *testing.T, s *blobstore.Store) {
 		t.Fatalf("second OpenPartial = %p, %v; want the first %p", second, err, first)
 	}
 	if _, err := s.OpenPartial(List(t, data)); !errors.Is(err, blobstore.ErrListConflict) {
-		t.Errorf("OpenPartial with another list = %v; want ErrOtherList", err)
+		t.Errorf("OpenPartial with another list = %v; want ErrListConflict", err)
 	}
 	found, err := s.FindPartial(l.Digest())
 	if err != nil || found != first {

@@ -126,8 +126,8 @@ func (a *response) start(code int) {
 		a.Header().Del("Content-Length")
 		a.Header().Del("Accept-Ranges")
 	}
-	if networkLink := a.Header().Get("Link"); a.hub.cfg.TagCursors && a.q.kind == Tags && networkLink != "" {
-		a.Header().Set("Link", cursorLinkHeader(networkLink))
+	if link := a.Header().Get("Link"); a.hub.cfg.TagCursors && a.q.kind == Tags && link != "" {
+		a.Header().Set("Link", cursorLinkHeader(link))
 	}
 	f := findFault(a.faults, WrongLength)
 	if f == nil {

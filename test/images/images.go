@@ -315,7 +315,7 @@ func (f format) layer(p Compression) (string, error) {
 	}
 	mediaType, ok := f.layers[p]
 	if !ok {
-		return "", fmt.Errorf("%q is no packing", string(p))
+		return "", fmt.Errorf("unknown compression %q", string(p))
 	}
 	return mediaType, nil
 }

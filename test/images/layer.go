@@ -157,7 +157,7 @@ func newCompressor(w io.Writer, p Compression) (io.WriteCloser, error) {
 	case Zstd:
 		return zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1))
 	}
-	return nil, fmt.Errorf("%q is no packing", string(p))
+	return nil, fmt.Errorf("unknown compression %q", string(p))
 }
 
 // tarRandom writes a tar archive of exactly l.Size bytes that contains a single file of random data. If l.Size is not a

@@ -211,7 +211,7 @@ func (a *announcer) join(
 		return nil, status.Error(codes.ResourceExhausted,
 			"too many peers are already connected to this node to transfer this blob")
 	}
-	a.fetcher.Load(n.handle, int(first.GetLoad()))
+	a.fetcher.SetLoad(n.handle, int(first.GetLoad()))
 	a.neighbours.checkHealth(n, a.fetcher)
 	a.recentNeighbours.Add(n.node.ID)
 	if have.Full() && sameZone && !n.impaired {
@@ -282,7 +282,7 @@ func (a *announcer) recordHaves(n *neighbour, h *transferpb.Haves) {
 			}
 		}
 	}
-	a.fetcher.Load(n.handle, int(h.GetLoad()))
+	a.fetcher.SetLoad(n.handle, int(h.GetLoad()))
 	a.fetcher.SetSeeding(n.handle, h.GetSeeding())
 	if !n.impaired {
 		a.uploads.recordPeerPieces(n, pieces)

@@ -177,7 +177,7 @@ func (d *downloader) fetchPiece(
 	}
 	defer reply.Free()
 	d.mu.Lock()
-	d.fetcher.Load(r.Peer, int(head.GetLoad()))
+	d.fetcher.SetLoad(r.Peer, int(head.GetLoad()))
 	d.mu.Unlock()
 	switch head.GetStatus() {
 	case transferpb.PieceReply_STATUS_OK:

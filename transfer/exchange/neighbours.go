@@ -85,7 +85,7 @@ func (t *neighbourTable) isSameZone(n *neighbour) bool { return n.node.Zone == t
 func (t *neighbourTable) checkHealth(n *neighbour, f *swarm.Fetcher) {
 	id := n.node.ID
 	n.impaired = id == t.bypassed || t.isImpaired(id)
-	f.SetImpaired(n.handle, n.impaired || t.peers.StatusOf(id) != peers.Responsive)
+	f.SetDegraded(n.handle, n.impaired || t.peers.StatusOf(id) != peers.Responsive)
 }
 
 // registered returns the number of open Register streams to this node.

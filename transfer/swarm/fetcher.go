@@ -59,7 +59,7 @@ type Fetcher struct {
 	slotOf        map[Peer]int8
 	present       uint64   // slots in use
 	seeding       uint64   // neighbours with PeerInfo.Seeding set
-	impaired      uint64   // neighbours that are known to be slow
+	degraded      uint64   // neighbours that are known to be slow
 	stalled       uint64   // neighbours that have sent nothing since MarkStalled
 	uninteresting uint64   // neighbours with no requestable pieces
 	holders       []uint64 // neighbours that have each piece

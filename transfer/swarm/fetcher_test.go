@@ -122,7 +122,7 @@ func TestIdlePeersOfTheOwnZoneAreAskedFirst(t *testing.T) {
 	f.AddPeer(1, swarm.PeerInfo{}, bitmap(1, 0))
 	f.AddPeer(2, swarm.PeerInfo{OtherZone: true}, bitmap(1, 0))
 	f.AddPeer(3, swarm.PeerInfo{}, bitmap(1, 0))
-	f.Load(1, 5)
+	f.SetLoad(1, 5)
 	if got := f.Next(0, 1); len(got) != 1 || got[0].Peer != 3 {
 		t.Errorf("Next = %v; want peer 3", got)
 	}
@@ -363,17 +363,17 @@ func TestTheSameSeedMakesTheSameChoices(t *testing.T) {
 	}
 }
 
-func TestAPieceOfAnImpairedNeighbourIsAlsoRequestedFromTheFirstHealthyOne(t *testing.T) {
+func TestAPieceOfADegradedNeighbourIsAlsoRequestedFromTheFirstHealthyOne(t *testing.T) {
 	const count, slow, alsoSlow, healthy = 40, 1, 2, 3
 	f := fetcher(count)
 	f.AddPeer(slow, swarm.PeerInfo{}, piece.FullBitmap(count))
 	open := pieces(f.Next(0, 2))
 	f.AddPeer(alsoSlow, swarm.PeerInfo{}, bitmap(count, open...))
 	f.AddPeer(healthy, swarm.PeerInfo{}, nil)
-	f.SetImpaired(slow, true)
-	f.SetImpaired(alsoSlow, true)
+	f.SetDegraded(slow, true)
+	f.SetDegraded(alsoSlow, true)
 	if got := f.Next(ms, 1); len(got) != 1 || got[0].Duplicate || len(f.Cancels()) != 0 {
-		t.Fatalf("Next while only impaired neighbours have pieces = %v; want a new piece, and no request cancelled",
+		t.Fatalf("Next while only degraded neighbours have pieces = %v; want a new piece, and no request cancelled",
 			got)
 	}
 	f.Have(healthy, []uint32{uint32(open[0])})
@@ -383,12 +383,12 @@ func TestAPieceOfAnImpairedNeighbourIsAlsoRequestedFromTheFirstHealthyOne(t *tes
 	}
 }
 
-func TestRequestsToAnImpairedNeighbourLeaveRoomForOthers(t *testing.T) {
+func TestRequestsToADegradedNeighbourLeaveRoomForOthers(t *testing.T) {
 	const count, slow, healthy = 40, 1, 2
 	f := fetcher(count)
 	f.AddPeer(slow, swarm.PeerInfo{}, piece.FullBitmap(count))
 	f.AddPeer(healthy, swarm.PeerInfo{}, piece.FullBitmap(count))
-	f.SetImpaired(slow, true)
+	f.SetDegraded(slow, true)
 	f.Busy(healthy, 0, 0, 10*ms)
 	for now := time.Duration(0); now < 10*ms; now += ms {
 		f.Next(now, count)

@@ -64,7 +64,7 @@ func (f *Fetcher) RemovePeer(p Peer) {
 	bit := uint64(1) << s
 	f.present &^= bit
 	f.seeding &^= bit
-	f.impaired &^= bit
+	f.degraded &^= bit
 	f.stalled &^= bit
 	f.uninteresting &^= bit
 	for i, h := range f.holders {
@@ -98,8 +98,8 @@ func (f *Fetcher) Have(p Peer, pieces []uint32) {
 	}
 }
 
-// Held reports whether a neighbour that is neither impaired nor stalled has announced the piece.
-func (f *Fetcher) Held(piece int) bool { return f.holders[piece]&^(f.impaired|f.stalled) != 0 }
+// Held reports whether a neighbour that is neither degraded nor stalled has announced the piece.
+func (f *Fetcher) Held(piece int) bool { return f.holders[piece]&^(f.degraded|f.stalled) != 0 }
 
 // SetSeeding updates PeerInfo.Seeding for p. It ignores unknown neighbours.
 func (f *Fetcher) SetSeeding(p Peer, seeding bool) {
@@ -115,21 +115,21 @@ func (f *Fetcher) setSeeding(s int8, seeding bool) {
 	}
 }
 
-// SetImpaired records whether neighbour p is known to be slow. An impaired neighbour is the last choice for new
-// requests. Its pending requests continue, but become overdue as soon as a healthy neighbour has the piece. SetImpaired
+// SetDegraded records whether neighbour p is known to be slow. A degraded neighbour is the last choice for new
+// requests. Its pending requests continue, but become overdue as soon as a healthy neighbour has the piece. SetDegraded
 // ignores unknown neighbours.
-func (f *Fetcher) SetImpaired(p Peer, impaired bool) {
+func (f *Fetcher) SetDegraded(p Peer, degraded bool) {
 	s, ok := f.slotOf[p]
 	if !ok {
 		return
 	}
-	f.impaired &^= 1 << s
-	if impaired {
-		f.impaired |= 1 << s
+	f.degraded &^= 1 << s
+	if degraded {
+		f.degraded |= 1 << s
 	}
 }
 
-func (f *Fetcher) isImpaired(s int) bool { return f.impaired&(1<<s) != 0 }
+func (f *Fetcher) isDegraded(s int) bool { return f.degraded&(1<<s) != 0 }
 
 func (f *Fetcher) addHolder(s int8, piece int32) {
 	bit := uint64(1) << s
@@ -141,9 +141,9 @@ func (f *Fetcher) addHolder(s int8, piece int32) {
 	f.uninteresting &^= bit
 }
 
-// Load records the number of busy upload slots that p has reported. Negative values are treated as 0, because p would
+// SetLoad records the number of busy upload slots that p has reported. Negative values are treated as 0, because p would
 // otherwise attract all requests.
-func (f *Fetcher) Load(p Peer, load int) {
+func (f *Fetcher) SetLoad(p Peer, load int) {
 	if s, ok := f.slotOf[p]; ok {
 		f.slots[s].load = max(0, load)
 	}

@@ -271,7 +271,7 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 		if n.otherZone {
 			cost++
 		}
-		if f.isSlow(n) || f.isImpaired(s) {
+		if f.isSlow(n) || f.isDegraded(s) {
 			cost += 1 << 20
 		}
 		switch {

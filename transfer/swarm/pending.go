@@ -119,10 +119,10 @@ func (f *Fetcher) expiresAt(pd *pendingPiece) time.Duration {
 	return pd.touched + f.cfg.StallAfter + f.slack
 }
 
-// hasBetterSource reports whether a piece requested from an impaired neighbour is available from a healthy one.
-// overdueAt misses this case because the impaired neighbour inflates the time estimate.
+// hasBetterSource reports whether a piece requested from a degraded neighbour is available from a healthy one.
+// overdueAt misses this case because the degraded neighbour inflates the time estimate.
 func (f *Fetcher) hasBetterSource(pd *pendingPiece) bool {
-	return pd.slot != notRequested && f.isImpaired(int(pd.slot)) && f.holders[pd.piece]&^f.impaired != 0
+	return pd.slot != notRequested && f.isDegraded(int(pd.slot)) && f.holders[pd.piece]&^f.degraded != 0
 }
 
 // expirePending marks requests as overdue if they are late or have a better source. It also drops expired entries added

@@ -83,8 +83,8 @@ func TestScattersStayInTheOwnersZone(t *testing.T) {
 	r.Join(1, false, nil, 8)
 	r.Join(2, true, nil, 8)
 	for p, want := range map[swarm.Peer]bool{0: false, 1: false, 2: true} {
-		if got := r.Seeder().Target(p); got != want {
-			t.Errorf("Target(%d) = %v; want %v", p, got, want)
+		if got := r.Seeder().IsTarget(p); got != want {
+			t.Errorf("IsTarget(%d) = %v; want %v", p, got, want)
 		}
 	}
 }

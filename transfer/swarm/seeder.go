@@ -306,7 +306,7 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 //   - p is a target and the piece has yet to be scattered. The piece is then recorded as scattered to p.
 func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 	isWaiting := !s.distributed.Has(piece) || s.retry.Has(piece)
-	if s.Target(p) && isWaiting {
+	if s.IsTarget(p) && isWaiting {
 		s.retry.Clear(piece)
 		s.distributed.Set(piece)
 		s.to[piece] = p

@@ -28,13 +28,13 @@ func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	s.swap(last, other)
 }
 
-// Target reports whether p is a target.
-func (s *Seeder) Target(p Peer) bool { _, ok := s.indexOf[p]; return ok }
+// IsTarget reports whether p is a target.
+func (s *Seeder) IsTarget(p Peer) bool { _, ok := s.indexOf[p]; return ok }
 
 // RemoveTarget stops scattering to a peer that has left, is slow or has sent corrupt data. Pieces scattered to it are
 // requeued unless another node is known to have them. It does nothing if p is not a target.
 func (s *Seeder) RemoveTarget(p Peer) {
-	if !s.Target(p) {
+	if !s.IsTarget(p) {
 		return
 	}
 	for j := len(s.scatters) - 1; j >= 0; j-- {

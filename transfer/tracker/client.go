@@ -139,10 +139,10 @@ func (t *Tracker) QueryServers(ctx context.Context, q Query) []Response {
 const maxHolders = 3
 
 // FetchManifest fetches the manifest d from any node that has it, and verifies it against the digest. It tries the
-// known holders first, then the holders reported by the digest's owner. If everywhere is set or the owner's list may be
+// known holders first, then the holders reported by the digest's owner. If allMembers is set or the owner's list may be
 // incomplete, it finally tries the members selected by nodesToQuery. In a large farm, that is only a subset of the
 // members.
-func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool) {
+func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bool) (manifest []byte, ok bool) {
 	tried := t.Distrusted(d)
 	trySome := func(ids []string) bool {
 		ids = slices.DeleteFunc(ids, func(id string) bool { return slices.Contains(tried, id) })
@@ -161,11 +161,11 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, everywhere bo
 	if trySome(listed) {
 		return manifest, true
 	}
-	if complete && !everywhere {
+	if complete && !allMembers {
 		return nil, false
 	}
 	var found []string
-	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, everywhere), nil) {
+	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil) {
 		if h.Whole {
 			found = append(found, h.Node.ID)
 		}

@@ -102,7 +102,7 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	setSecurityHeaders(w.Header())
 	if err := h.serve(w, r); err != nil {
 		if r.ContentLength != 0 {
-			discardBody(w)
+			closeAfterResponse(w)
 		}
 		h.respondError(w, r, err)
 	}
@@ -327,9 +327,9 @@ func clearWriteTimeout(w http.ResponseWriter) {
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Time{})
 }
 
-// discardBody marks the connection to be closed after the response, so that the server does not wait for the rest of
+// closeAfterResponse marks the connection to be closed after the response, so that the server does not wait for the rest of
 // the request body.
-func discardBody(w http.ResponseWriter) {
+func closeAfterResponse(w http.ResponseWriter) {
 	w.Header().Set("Connection", "close")
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(time.Second))
 }

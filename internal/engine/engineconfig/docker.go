@@ -285,9 +285,9 @@ func (i dockerInfo) check(e Engine, m Mirror) error {
 	return i.hosts(e).check(m, i.withHostsFile(e, m, m.Upstreams)...)
 }
 
-// resetDocker reloads dockerd with the mirrors in c.After and waits until dockerd reports them. It writes
+// reloadDockerMirrors reloads dockerd with the mirrors in c.After and waits until dockerd reports them. It writes
 // registry-mirrors even if the list is empty, because dockerd keeps its old mirrors when the key is missing.
-func resetDocker(ctx context.Context, e Engine, c Change) error {
+func reloadDockerMirrors(ctx context.Context, e Engine, c Change) error {
 	if info, err := e.queryDocker(ctx); err == nil && info.hasMirrorFlag() {
 		return nil // registry-mirrors conflicts with the flag, so it was never loaded
 	}

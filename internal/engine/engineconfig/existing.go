@@ -111,7 +111,7 @@ func isRegistryHost(host, registry string) bool {
 // ping requests a nonexistent manifest from base. works is true if the server responds like a registry, and isForbidden
 // is true if it responds with 403.
 func (s registrySettings) ping(ctx context.Context, base *url.URL) (works, isForbidden bool) {
-	path := checkPath()
+	path := randomManifestPath()
 	if strings.Contains(base.Path+"/", "/v2/") {
 		path = strings.TrimPrefix(path, "/v2")
 	}

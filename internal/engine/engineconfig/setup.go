@@ -134,7 +134,7 @@ func Engines() []Engine {
 	return []Engine{
 		{
 			Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker",
-			plan: planDocker, planUndo: undoDocker, check: checkDocker, beforeUndo: resetDocker,
+			plan: planDocker, planUndo: undoDocker, check: checkDocker, beforeUndo: reloadDockerMirrors,
 			inspect: inspectDocker, images: clientImages, queryDocker: queryDocker,
 			restart: "systemctl restart containerd docker",
 		},

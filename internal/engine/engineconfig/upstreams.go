@@ -85,15 +85,15 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 	}
 }
 
-// checkPath returns a random manifest path, to guarantee a cache miss.
-func checkPath() string {
+// randomManifestPath returns a random manifest path, to guarantee a cache miss.
+func randomManifestPath() string {
 	return "/v2/" + oci.CheckPrefix + strings.ToLower(rand.Text()) + "/manifests/latest"
 }
 
 func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+checkPath()+"?ns="+registry, http.NoBody)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+randomManifestPath()+"?ns="+registry, http.NoBody)
 	if err != nil {
 		return err
 	}
@@ -171,7 +171,7 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 		}
 		var works bool
 		if address == own { // unlike a mirror, the registry itself may respond with an HTML error page
-			works = pingRegistry(ctx, s.proxy, own+checkPath(), probeTimeout) == nil
+			works = pingRegistry(ctx, s.proxy, own+randomManifestPath(), probeTimeout) == nil
 		} else {
 			works, _ = s.ping(ctx, target)
 		}

@@ -68,7 +68,7 @@ func (s *sim) dropPeerEverywhere(dead int32, now time.Duration) {
 func (s *sim) dropPeer(h *host, dead int32, now time.Duration) {
 	p := swarm.Peer(dead)
 	h.fetcher.RemovePeer(p)
-	h.register.Leave(p)
+	h.roster.Leave(p)
 	h.tree.Remove(dead)
 	if h.parent == dead && !s.hosts[s.owner].dead {
 		s.join(h, s.leaderOf(h), now)
@@ -97,7 +97,7 @@ func (s *sim) takeover(now time.Duration) {
 	s.owner = live[s.rng.IntN(len(live))]
 	h := &s.hosts[s.owner]
 	s.hosts[h.parent].tree.Remove(h.id)
-	h.seeder, h.parent = h.register.Seeder(), h.id
+	h.seeder, h.parent = h.roster.Seeder(), h.id
 	s.awaitedJoins = 0
 	for _, id := range live {
 		orphan := &s.hosts[id]
@@ -116,7 +116,7 @@ func (s *sim) takeover(now time.Duration) {
 
 // readMissing makes the new owner h fall back to the upstream for pieces that no live host has.
 func (s *sim) readMissing(h *host, now time.Duration) {
-	missing := h.register.Missing()
+	missing := h.roster.Missing()
 	for i := range s.pieces {
 		if h.fetcher.Has(i) {
 			missing.Clear(i)

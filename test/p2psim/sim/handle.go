@@ -19,13 +19,13 @@ func (s *sim) deliver(id int32, now time.Duration) {
 	}
 	now = h.process(now, s.cfg.MessageCost)
 	from := swarm.Peer(m.from)
-	h.fetcher.Load(from, int(m.load))
+	h.fetcher.SetLoad(from, int(m.load))
 	h.fetcher.SetSeeding(from, m.seeding)
 	if len(m.haves) > 0 {
 		if s.mayRequest(h, m.from) {
 			h.fetcher.Have(from, m.haves)
 		}
-		h.register.Have(from, m.haves)
+		h.roster.Have(from, m.haves)
 		if h.seeder != nil && s.hosts[m.from].zone == h.zone {
 			h.seeder.RecordPeerPieces(m.haves)
 		}
@@ -65,7 +65,7 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 		s.contactNeighbours(h, slices.Concat(m.peers, h.offered), now)
 		h.offered = nil
 	case msgMore:
-		s.sendPeers(h, m.from, h.register.More(from, int(m.piece)), now)
+		s.sendPeers(h, m.from, h.roster.More(from, int(m.piece)), now)
 	case msgHello, msgHelloReply:
 		s.addNeighbour(h, m, now)
 	case msgRequest:
@@ -92,9 +92,9 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 		}
 	case msgAcked:
 		h.seeder.Acked(from, int(m.piece), now)
-		h.register.Have(from, []uint32{uint32(m.piece)})
+		h.roster.Have(from, []uint32{uint32(m.piece)})
 	case msgReportCorrupt:
-		h.register.Leave(swarm.Peer(m.piece))
+		h.roster.Leave(swarm.Peer(m.piece))
 	case msgReset:
 		s.dropPeer(h, m.from, now)
 	case msgHave, msgAccept:
@@ -106,7 +106,7 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 func (s *sim) handleJoin(h *host, m message, now time.Duration) {
 	if s.admit(h, m.from, now) {
 		sameZone := s.hosts[m.from].zone == h.zone
-		s.sendPeers(h, m.from, h.register.Join(swarm.Peer(m.from), sameZone, m.bitmap, int(m.piece)), now)
+		s.sendPeers(h, m.from, h.roster.Join(swarm.Peer(m.from), sameZone, m.bitmap, int(m.piece)), now)
 	}
 	if h.id == s.owner && s.awaitedJoins > 0 {
 		s.learnMidstates(h, int(m.known), now)
@@ -262,7 +262,7 @@ func (s *sim) packetArrived(fl *flow, at time.Duration) {
 // reportCorruptPeer tells the owner that a peer sent a corrupt piece. The owner removes that peer from its roster.
 func (s *sim) reportCorruptPeer(h *host, sender int32, now time.Duration) {
 	if h.id == s.owner {
-		h.register.Leave(swarm.Peer(sender))
+		h.roster.Leave(swarm.Peer(sender))
 		return
 	}
 	id, m := s.newMessage(msgReportCorrupt, h.id, s.owner)

@@ -13,30 +13,30 @@ const never = time.Duration(1<<63 - 1)
 
 // host is one simulated node with its network links.
 type host struct {
-	id               int32
-	zone             int
-	fetcher          *swarm.Fetcher
-	uploads          *swarm.Uploads
-	seeder           *swarm.Seeder
-	register         *swarm.Roster
-	tree             *swarm.Tree[int32]
-	gateways         []int32      // other zones' gateways registered with this host
-	parent           int32        // host with which this one registers
-	offered          []swarm.Peer // neighbours to contact once registered
-	up               uplink
-	downFree         time.Duration
-	cores            []time.Duration // time when each core is free
-	clock            time.Duration
-	wakeAt           time.Duration
-	knownMidstates   int
-	readOffset       int // index of the piece that the client reads next
-	dead             bool
-	resets           bool // killed, so connections to it are reset
-	sendsCorrupt     bool
-	start            time.Duration
-	first            time.Duration // arrival time of piece 0
-	done             time.Duration
-	announcedSeeding bool // has announced the end of seeding
+	id                  int32
+	zone                int
+	fetcher             *swarm.Fetcher
+	uploads             *swarm.Uploads
+	seeder              *swarm.Seeder
+	roster              *swarm.Roster
+	tree                *swarm.Tree[int32]
+	gateways            []int32      // other zones' gateways registered with this host
+	parent              int32        // host with which this one registers
+	offered             []swarm.Peer // neighbours to contact once registered
+	up                  uplink
+	downFree            time.Duration
+	cores               []time.Duration // time when each core is free
+	clock               time.Duration
+	wakeAt              time.Duration
+	knownMidstates      int
+	readOffset          int // index of the piece that the client reads next
+	dead                bool
+	resets              bool // killed, so connections to it are reset
+	sendsCorrupt        bool
+	start               time.Duration
+	first               time.Duration // arrival time of piece 0
+	done                time.Duration
+	announcedSeedingEnd bool // has announced the end of seeding
 }
 
 // isSeeding reports whether the host still has pieces that it has never sent.
@@ -83,7 +83,7 @@ func (s *sim) startHost(id int32, now time.Duration) {
 	h.uploads = swarm.NewUploads(s.cfg.Slots)
 	h.clock = now
 	s.updateWanted(h)
-	s.openRegister(h)
+	s.openRoster(h)
 	if id != s.owner {
 		s.join(h, s.leaderOf(h), now)
 		return
@@ -101,15 +101,15 @@ func (s *sim) startHost(id int32, now time.Duration) {
 	s.readUpstream(now + s.cfg.RTT)
 }
 
-// openRegister creates h's roster so that other hosts can register with h. Only the owner and gateways scatter pieces
+// openRoster creates h's roster so that other hosts can register with h. Only the owner and gateways scatter pieces
 // to registered hosts.
-func (s *sim) openRegister(h *host) {
+func (s *sim) openRoster(h *host) {
 	cfg := swarm.DefaultRoster(s.pieces)
 	cfg.Neighbours = s.cfg.Neighbours
-	h.register, h.tree = swarm.NewRoster(cfg, s.rand()), swarm.NewTree[int32](s.rand())
-	h.register.JoinOwner(swarm.Peer(h.id), h.fetcher.Bitmap())
+	h.roster, h.tree = swarm.NewRoster(cfg, s.rand()), swarm.NewTree[int32](s.rand())
+	h.roster.JoinOwner(swarm.Peer(h.id), h.fetcher.Bitmap())
 	if h.id == s.owner {
-		h.seeder, h.parent = h.register.Seeder(), h.id
+		h.seeder, h.parent = h.roster.Seeder(), h.id
 	}
 }
 
@@ -131,7 +131,7 @@ func (s *sim) leaderOf(h *host) int32 {
 func (s *sim) join(h *host, parent int32, now time.Duration) {
 	h.parent = parent
 	if s.hosts[parent].zone != h.zone {
-		h.seeder = h.register.Seeder()
+		h.seeder = h.roster.Seeder()
 	}
 	id, m := s.newMessage(msgJoin, h.id, parent)
 	m.bitmap = h.fetcher.Bitmap()
@@ -255,8 +255,8 @@ func (s *sim) seed(h *host, now time.Duration) {
 			h.uploads.Done(p.Peer)
 		}
 	}
-	if !h.announcedSeeding && h.seeder.Done() {
-		h.announcedSeeding = true
+	if !h.announcedSeedingEnd && h.seeder.Done() {
+		h.announcedSeedingEnd = true
 		for _, p := range s.neighbours(h) {
 			id, _ := s.newMessage(msgHave, h.id, p)
 			s.send(id, now)
