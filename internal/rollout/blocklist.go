@@ -69,12 +69,14 @@ func (l blocklist) covering(image oci.Image) blocklist {
 // decideBlock returns the catalog actions that store b. The actions also remove the pins and warm-up jobs for the given
 // images and for any other image that b covers.
 func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalog.Action, error) {
-	if settingBytes(v, state.BlockKeys) > maxBlockBytes {
-		return nil, fmt.Errorf("%w: too many images are blocked", imageapi.ErrRefused)
-	}
 	raw, err := json.Marshal(b)
 	if err != nil {
 		return nil, err
+	}
+	// Unblocking one manifest of an index stores a smaller block, which must work even if the blocklist is full.
+	old := v.Setting(blockKey(b.Digest))
+	if len(raw) > len(old) && settingBytes(v, state.BlockKeys) > maxBlockBytes {
+		return nil, fmt.Errorf("%w: too many images are blocked", imageapi.ErrRefused)
 	}
 	actions := []catalog.Action{catalog.SetSetting{Key: blockKey(b.Digest), Value: raw}}
 	isEnded := func(image oci.Image) bool { return b.Covers(image) || slices.Contains(images, image.ByDigest()) }

@@ -38,6 +38,29 @@ func TestPushesLeaveRoomInThePlanForTheOperator(t *testing.T) {
 	}
 }
 
+func TestAManifestCanBeUnblockedWhenTheBlocklistIsFull(t *testing.T) {
+	catalog := state.NewMachine()
+	digest := func(i uint64) oci.Digest { return oci.FromBytes(oci.SHA256, fmt.Append(nil, i)) }
+	var err error
+	for i := uint64(1); i < 10000 && err == nil; i++ {
+		var do []state.Action
+		b := imageapi.Block{Digest: digest(i), Manifests: []oci.Digest{digest(0)}}
+		if do, err = decideBlock(catalog.View(), b, nil); err == nil {
+			catalog.Apply(&raft.Log{Index: i, Data: state.Command{Do: do[0]}.Marshal()})
+		}
+	}
+	if !errors.Is(err, imageapi.ErrRefused) {
+		t.Fatalf("decideBlock with a full blocklist = %v; want ErrRefused", err)
+	}
+	if _, err := decideBlock(catalog.View(), imageapi.Block{Digest: digest(1)}, nil); err != nil {
+		t.Errorf("decideBlock for an existing block without its manifest = %v; want nil", err)
+	}
+	larger := imageapi.Block{Digest: digest(1), Manifests: []oci.Digest{digest(0), digest(2)}}
+	if _, err := decideBlock(catalog.View(), larger, nil); !errors.Is(err, imageapi.ErrRefused) {
+		t.Errorf("decideBlock for an existing block with another manifest = %v; want ErrRefused", err)
+	}
+}
+
 func TestARollbackReachesAllEnginesThatWereWarmed(t *testing.T) {
 	for _, c := range [][3]string{
 		{"", "a", "a"},
