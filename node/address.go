@@ -28,8 +28,8 @@ func (n *Node) findAddress(ctx context.Context) {
 	n.cfg.Gossip.Advertise = advertise(cmp.Or(n.cfg.Gossip.Advertise, n.cfg.Gossip.Listen))
 }
 
-// forRoute returns the configuration for route discovery. The gossip and peer ports advertise the same IP address, so
-// an IPv4-only peer port restricts the route to IPv4.
+// forRoute returns the configuration to pass to gossip.FindRoute. Gossip and the peer port advertise the same IP
+// address, so an IPv4-only peer port restricts the route to IPv4.
 func (c Config) forRoute() gossip.Config {
 	cfg := c.Gossip
 	if peer, _ := netip.ParseAddrPort(c.PeerListen); peer.Addr().Is4() {

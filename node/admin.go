@@ -58,17 +58,17 @@ func (a *adminServer) serve(ctx context.Context, cfg Config) error {
 		if sleep.For(ctx, portRetryInterval) != nil {
 			return nil
 		}
-		l, _ = cfg.listenTCP(ctx, a.address) // on error, keep the alarm and retry
+		l, _ = cfg.listenTCP(ctx, a.address) // retry on any error
 	}
 	a.waiting.Store(false)
 	return ignoreClosed(a.server.Serve(l))
 }
 
-// listenAdmin opens listeners for server on the configured address. key and service are the configuration key and
-// service description to use in messages.
+// listenAdmin opens listeners for server on the configured address. key (the configuration key) and service are used
+// only in messages.
 //
-// If the address is in use, listenAdmin raises an alarm instead of failing. Pulls do not depend on these listeners, and
-// any local user could occupy the port.
+// If the address is in use, listenAdmin raises an alarm instead of failing, because any local user could occupy the
+// port and pulls do not depend on it.
 func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, configured, service string) error {
 	for _, address := range hostnet.WithLocalhost(configured) {
 		l, err := n.cfg.listenTCP(ctx, address)

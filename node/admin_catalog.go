@@ -85,8 +85,8 @@ func (o adminBackend) adminError(err error) error {
 	return err
 }
 
-// noQuorumReason returns an explanation for a catalog.ErrNoQuorum error. If the farm has no catalog yet, err may be an
-// uninformative timeout, so the explanation describes what the node is waiting for instead.
+// noQuorumReason explains a catalog.ErrNoQuorum error. If the farm has no catalog yet, it describes what the node is
+// waiting for, because err may be an uninformative timeout.
 func (o adminBackend) noQuorumReason(err error) string {
 	if s := o.n.catalog.Status(); s.State == catalog.WaitingForCatalog && s.Catalog == "" {
 		return health.Advise(adminapi.NodeStatus{InPod: o.n.cfg.InPod}, s.Trouble)

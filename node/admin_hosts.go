@@ -52,8 +52,7 @@ func (o adminBackend) DrainProgress(ctx context.Context, id string) (adminapi.Dr
 	return adminapi.Drain(p), err
 }
 
-// drainAt starts, cancels or watches a drain on node id, which may be the local node. It returns the drain's progress
-// or an admin API error.
+// drainAt starts, cancels or watches a drain on the node with the given ID, which may be this node.
 func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (drain.Progress, error) {
 	if id == n.id {
 		return n.drainer.Do(ctx, action)

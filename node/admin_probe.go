@@ -19,8 +19,8 @@ import (
 // probeSpacing staggers probes to avoid a burst of handshakes in a large farm.
 const probeSpacing = 2 * time.Millisecond
 
-// maxProbedAgents limits how many agents Probe tests. The work cannot be spread across other nodes, because it tests
-// this node's own connectivity.
+// maxProbedAgents limits how many agents Probe tests. Probe cannot delegate tests to other nodes, because it checks
+// this node's connectivity.
 const maxProbedAgents = 100
 
 // sampleMembers returns all servers and a random sample of the agents, sorted by ID.

@@ -26,16 +26,15 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// NodeStatus returns this node's status, including its savings. It does not contact other nodes.
+// NodeStatus returns this node's status, including its bandwidth savings. It does not contact other nodes.
 func (o adminBackend) NodeStatus() adminapi.NodeStatus { return o.n.monitor.Status() }
 
-// FarmSavings sums the savings of all members, using the last report for any member missing from s.
+// FarmSavings sums the bandwidth savings of all members. For a member missing from s, it uses the last known value.
 func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	return o.n.monitor.FarmSavings(s)
 }
 
-// baseStatus returns this node's status without the savings and timestamps, which package monitor adds. It does not
-// contact other nodes.
+// baseStatus returns this node's status without the fields that package monitor adds. It does not contact other nodes.
 func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	n := o.n
 	self, view := n.gossip.Self(), n.directory.View()
@@ -124,7 +123,7 @@ func hasPushedContent(v catalog.View) bool {
 	return len(first) > 0 && (!strings.HasPrefix(first[0], oci.ImportPaths) || len(v.Repositories(afterImports, 1)) > 0)
 }
 
-// hostedAlarms returns this server's replica and permission problems.
+// hostedAlarms returns alarms for catalog or permission problems that affect this server's hosted images.
 func (n *Node) hostedAlarms() []string {
 	var alarms []string
 	if id := n.catalog.ID(); n.server && id != "" {
@@ -147,8 +146,7 @@ func (o adminBackend) served(s transfer.Source) adminapi.Source {
 	return adminapi.Source{Bytes: served.Bytes, Requests: served.Requests}
 }
 
-// upstreamAliases returns a map from upstream name to actual host, for upstreams whose name differs from the host in
-// their URL. It omits well-known registries.
+// upstreamAliases maps upstream names to the hosts in their URLs, where the two differ. It omits well-known registries.
 func (o adminBackend) upstreamAliases() map[string]string {
 	aliases := map[string]string{}
 	for name, u := range o.n.cfg.Mirror.Upstreams {
@@ -163,7 +161,6 @@ func (o adminBackend) upstreamAliases() map[string]string {
 	return aliases
 }
 
-// isSameHost reports whether two host[:port] values are equal, ignoring case and the default port of HTTPS.
 func isSameHost(a, b string) bool {
 	return strings.EqualFold(strings.TrimSuffix(a, ":443"), strings.TrimSuffix(b, ":443"))
 }
@@ -218,8 +215,8 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 	return decodeStatus(id, peers.StatusReport{JSON: raw, ClockOffset: offset})
 }
 
-// GatherStatus asks other members to collect statuses on this node's behalf, and returns the statuses by member ID. The
-// caller must use StatusOf for any member that is missing from the result.
+// GatherStatus collects the statuses of the given members, keyed by member ID, and delegates part of the work to other
+// nodes. The caller must use StatusOf for any member missing from the result.
 func (o adminBackend) GatherStatus(ctx context.Context, members []member.Member) map[string]adminapi.NodeStatus {
 	gathered := map[string]adminapi.NodeStatus{}
 	for id, report := range o.n.network.GatherStatus(ctx, members) {
@@ -246,8 +243,8 @@ func decodeStatus(id string, report peers.StatusReport) (adminapi.NodeStatus, er
 // operator as a warning.
 const maxReportedProblems = 50
 
-// shortError converts the error from a gRPC call to address into a short message for operators. gRPC reports connection
-// failures only as verbose text, so shortError redials to find the cause.
+// shortError turns a gRPC error into a short message for operators. gRPC reports connection failures only as verbose
+// text, so shortError dials address again to find the cause.
 func shortError(ctx context.Context, host hostnet.Network, address string, err error) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)

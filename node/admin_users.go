@@ -23,7 +23,7 @@ func (o adminBackend) Users(ctx context.Context) ([]string, error) {
 	return names, o.adminError(err)
 }
 
-// UsersThrough returns the users who have logged in through a node in the last 30 days, sorted.
+// UsersThrough returns the sorted names of users who logged in through the given node in the last 30 days.
 func (o adminBackend) UsersThrough(ctx context.Context, node string) ([]string, error) {
 	users, err := o.n.authority.UsersThrough(ctx, node)
 	return users, o.adminError(err)
@@ -80,7 +80,8 @@ func (o adminBackend) SetRights(ctx context.Context, document []byte) error {
 	return o.apply(ctx, catalog.SetSetting{Key: access.RightsKey, Value: document})
 }
 
-// apply commits an operator's action to the catalog. It also returns an error if the action is rejected.
+// apply commits an operator's action to the catalog, and returns an error if the commit fails or the action is
+// rejected.
 func (o adminBackend) apply(ctx context.Context, action catalog.Action) error {
 	result, err := o.n.catalog.Apply(ctx, "", action)
 	if err == nil {

@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// openDataDir creates the data directory and records its identity before anything is read from it.
+// openDataDir creates the data directory and its dirguard.Guard. It must run before anything reads the directory.
 func (n *Node) openDataDir() (err error) {
 	if err := os.MkdirAll(n.cfg.DataDir, 0o750); err != nil {
 		return fmt.Errorf("create data directory: %w", err)
@@ -87,7 +87,7 @@ func (n *Node) openMirror() {
 	}
 }
 
-// copyRecords waits until this server has joined the farm, and then replicates the other servers' records to it.
+// copyRecords waits for this server to join the farm, and then copies cached upstream metadata from the other servers.
 func (n *Node) copyRecords(ctx context.Context) error {
 	if err := chans.Wait(ctx, n.gossip.Joined()); err != nil {
 		return err

@@ -53,12 +53,12 @@ func (n *Node) attachCatalog() (err error) {
 	return nil
 }
 
-// announceVersions gossips this server's catalog and plan versions to the agents.
+// announceVersions gossips the versions of the catalog and the deployment plan, so that agents notice changes.
 func (n *Node) announceVersions(catalogVersion, planVersion uint64) {
 	n.directory.announce(func(m *member.Member) { m.CatalogVersion, m.PlanVersion = catalogVersion, planVersion })
 }
 
-// announceWritten gossips the ID of the catalog that users have written to. See member.Member.WrittenCatalog.
+// announceWritten gossips that the catalog with the given ID contains user data. See member.Member.WrittenCatalog.
 func (n *Node) announceWritten(id string) {
 	if n.gossip.Self().WrittenCatalog != id {
 		n.directory.announce(func(m *member.Member) { m.WrittenCatalog = id })

@@ -18,9 +18,9 @@ const (
 	MirrorAuthOff    MirrorAuth = "off"
 )
 
-// tokenServiceWait is how long a /v2/ request waits for the token service. It must stay below Docker's 15 s timeout. It
-// should not be too short either: if a slow service is treated as down, Docker pulls private images directly from the
-// upstream and bypasses their pins.
+// tokenServiceWait is how long a /v2/ request waits for the token service. It must stay below Docker's 15 s timeout. If
+// it is too short, a slow service appears to be down, so Docker pulls private images directly from the upstream and
+// bypasses their pins.
 const tokenServiceWait = 5 * time.Second
 
 // baseChallenge implements registryapi.Config.BaseChallenge. The challenge is built from the configuration alone,
@@ -30,8 +30,7 @@ func (n *Node) baseChallenge(r *http.Request) string {
 	if n.cfg.MirrorAuth != MirrorAuthBearer || u.AuthRealm == "" || n.cfg.Egress == EgressNo {
 		return ""
 	}
-	// Don't cache this check. A stale success would make pulls fail at the start of an outage, and a stale failure
-	// would let pulls bypass pins after recovery.
+	// Don't cache this check. A stale result would make pulls fail when an outage begins, or bypass pins after it ends.
 	if !n.mirror.TokenServiceResponds(r.Context(), n.cfg.Registry.Names.Default, tokenServiceWait) {
 		n.log.Warn("token service is not responding, so the engine will pull private images from the upstream",
 			slog.String("auth_realm", u.AuthRealm))

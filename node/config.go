@@ -75,7 +75,8 @@ type Config struct {
 	Egress Egress // whether the node may contact the upstreams. Default EgressYes
 	// MirrorAuth has an effect only if the default upstream has an AuthRealm. Default MirrorAuthOff.
 	MirrorAuth MirrorAuth
-	// AnonymousWrites allows unauthenticated pushes to a farm that has tokens but no users. Default false.
+	// AnonymousWrites allows unauthenticated pushes while the farm has no users, even if it uses join tokens. Default
+	// false.
 	AnonymousWrites bool
 	// FastStartExclude lists repositories for which this host does not fetch unpacked layers. Default: none.
 	FastStartExclude []string
@@ -83,9 +84,9 @@ type Config struct {
 	HostFiles fs.FS
 	// HostsDir holds the hosts.toml files installed by the Helm chart. If non-nil, it is checked instead of HostFiles.
 	HostsDir fs.FS
-	// InPod indicates that the node runs in Kubernetes, so advice to operators refers to kubectl.
+	// InPod indicates that the node runs in Kubernetes. Troubleshooting messages then suggest kubectl commands.
 	InPod bool
-	// OnAnyNode indicates that Kubernetes may schedule this server on any cluster node, which triggers a security
+	// OnAnyNode indicates that Kubernetes may schedule this server on any cluster node. Setting it triggers a security
 	// warning.
 	OnAnyNode bool
 	// StopGrace is how long active responses have to finish during shutdown. Default 20 s.
@@ -167,7 +168,6 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// complete returns c with its derived fields filled in.
 func (c Config) complete() Config {
 	if c.Name == "" {
 		c.Name = hostName()

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// withDeployAPI returns a handler that serves the admin API for deployers and passes all other requests to registry.
-// The admin API is served only over TLS, because deployers authenticate with passwords (ADR 36).
+// withDeployAPI wraps the registry handler so that it also serves the admin API to users who deploy images. These users
+// authenticate with passwords, so the API requires TLS (ADR 36).
 func (n *Node) withDeployAPI(registry http.Handler) http.Handler {
 	cfg := adminserver.Default()
 	cfg.Audit, cfg.Deployers = n.audit, adminBackend{n}

@@ -15,27 +15,26 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// A starting node delays pulls until it has joined the farm. Without the ring, it would download content from the
-// upstream even if other nodes already have it.
+// A starting node delays pulls until it has joined the farm. Pulling earlier would download content from the upstream
+// that other nodes may already have.
 const (
-	// joinTimeout is how long pulls are delayed if the seeds are unreachable or reject this node. If a seed is only
-	// slow, the limit is timing.JoinWait.
+	// joinTimeout is how long pulls are delayed if the seed nodes are unreachable or reject this node. If they are
+	// merely slow, timing.JoinWait applies instead.
 	joinTimeout       = 3 * time.Second
 	joinCheckInterval = 250 * time.Millisecond
 )
 
-// A directory tracks the farm's members and recomputes the ring whenever gossip reports a membership change. Other
-// packages use it through their own interfaces. It is safe for concurrent use.
+// A directory tracks the farm's members and recomputes the ring whenever gossip reports a membership change. It is safe
+// for concurrent use.
 type directory struct {
 	gossip *gossip.Gossip
 	log    *slog.Logger
 	// isEnrolling reports whether this node is waiting for a reachable host to respond to its certificate request.
 	isEnrolling func() bool
-	// onChange holds callbacks to run after each membership change.
-	onChange []func()
+	onChange    []func()
 
 	view      atomic.Pointer[ring.View]
-	joined    chan struct{} // closed when the ring is known or the wait times out
+	joined    chan struct{} // closed when this node has joined or stops waiting to join
 	closeOnce sync.Once
 
 	updating sync.Mutex // serializes update
@@ -43,7 +42,7 @@ type directory struct {
 
 	othersMu      sync.Mutex
 	others        []member.Member
-	othersVersion uint64 // gossip version at which others was computed
+	othersVersion uint64 // gossip.Version when the others field was computed
 }
 
 func newDirectory(g *gossip.Gossip, isEnrolling func() bool, partitions int, log *slog.Logger) *directory {
@@ -91,8 +90,8 @@ func (d *directory) activate(ctx context.Context) error {
 	return nil
 }
 
-// limitJoinWait lets pulls proceed without the farm if joining takes too long. Time that a seed spends handling this
-// node's request does not count towards joinTimeout.
+// limitJoinWait unblocks pulls if joining the farm takes too long. Time spent in an exchange with a seed node does not
+// count towards joinTimeout.
 func (d *directory) limitJoinWait(ctx context.Context) error {
 	defer d.setJoined()
 	deadline := time.Now().Add(timing.JoinWait)
@@ -113,7 +112,7 @@ func (d *directory) limitJoinWait(ctx context.Context) error {
 
 func (d *directory) setJoined() { d.closeOnce.Do(func() { close(d.joined) }) }
 
-// waitJoined blocks until the ring is known or the join wait times out.
+// waitJoined blocks until this node has joined the farm or limitJoinWait has timed out.
 func (d *directory) waitJoined(ctx context.Context) error {
 	return chans.Wait(ctx, d.joined)
 }
@@ -131,8 +130,7 @@ func (d *directory) update() {
 	}
 }
 
-// announce applies change to this node's gossip metadata. Errors are logged rather than returned because they are not
-// fatal.
+// announce applies the change function to this node's gossip metadata. Errors are only logged.
 func (d *directory) announce(change func(*member.Member)) {
 	if err := d.gossip.UpdateSelf(change); err != nil {
 		d.log.Warn("cannot announce gossip metadata", slog.Any("error", err))
@@ -176,7 +174,7 @@ func (d *directory) findOthers(keep func(*member.Member) bool) []member.Member {
 	return d.gossip.Find(func(m *member.Member) bool { return keep(m) && m.ID != me && m.Alive() && m.PeerAddr != "" })
 }
 
-// OtherRings returns the IDs of live members whose ring differs from this node's, one for each distinct ring.
+// OtherRings returns one live member's ID for each ring that differs from this node's ring.
 func (d *directory) OtherRings() []string { return d.gossip.OtherRings() }
 
 // Snapshot encodes this node's member list so that another node can pass it to Merge.

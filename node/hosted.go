@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// attachHosted adds the private registry. Its components are created on every node, because agents also resolve hosted
-// names. Their background tasks run only on servers.
+// attachHosted adds the private registry. Every node creates its components, because agents also resolve hosted image
+// names, but only servers run its background tasks.
 func (n *Node) attachHosted() error {
 	n.cfg.Hosted.Node, n.cfg.Hosted.Server = n.id, n.server
 	n.cfg.Replicas.Node = n.id
@@ -65,8 +65,8 @@ func (n *Node) newPushHandler() *pushapi.Handler {
 	return pushapi.New(n.cfg.Registry, n.hosted, n.policy, nil)
 }
 
-// allowsAnonymousWrites reports whether clients may modify hosted images while the farm has no users. This is always
-// allowed on a node that has no tokens, so that the first push requires no setup.
+// allowsAnonymousWrites reports whether clients may modify hosted images while the farm has no users. A node without
+// join tokens always allows this, so that the first push requires no setup.
 func (n *Node) allowsAnonymousWrites() bool { return n.cfg.AnonymousWrites || !n.trust.HasTokens() }
 
 // A replicasCatalog implements replicas.Catalog.
@@ -86,8 +86,8 @@ func (c replicasCatalog) HaveRepoLinks(ctx context.Context, digests []oci.Digest
 	return c.HoldsAll(ctx, digests, false)
 }
 
-// accessSettings implements access.Settings on top of the catalog. It refers to the Node because the catalog may not be
-// open yet.
+// accessSettings implements access.Settings using the catalog. It holds the Node because it is created before the
+// catalog is opened.
 type accessSettings struct{ n *Node }
 
 // Setting returns a setting's value, or nil if it is unset. If stale is true, recent writes may be missing.

@@ -25,7 +25,7 @@ type AddressError struct {
 
 func (e *AddressError) Error() string {
 	if errors.Is(e.Err, syscall.EADDRINUSE) {
-		flag := strings.NewReplacer(".", "-", "_", "-").Replace(e.Key) // every address flag is named after its key
+		flag := strings.NewReplacer(".", "-", "_", "-").Replace(e.Key) // flags are named after configuration keys
 		return fmt.Sprintf("address %s is in use by another program; change %s (--%s)", e.Address, e.Key, flag)
 	}
 	return fmt.Sprintf("listen on %s (%s): %v", e.Address, e.Key, e.Err)
@@ -65,9 +65,9 @@ func (c Config) CheckPorts(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// isMissingLoopback reports whether err means that the host lacks a loopback address that hostnet.WithLocalhost added,
-// such as ::1 on a host without IPv6. Such errors are safe to ignore, because no other user can listen on that address
-// either.
+// isMissingLoopback reports whether listening failed because the host lacks a loopback address, such as ::1 without
+// IPv6. It applies only to addresses added by hostnet.WithLocalhost. The failure is harmless, because no other user can
+// listen there either.
 func isMissingLoopback(address string, configured []string, err error) bool {
 	return err != nil && !errors.Is(err, syscall.EADDRINUSE) && !slices.Contains(configured, address)
 }
@@ -105,8 +105,8 @@ func network(protocol, address string) string {
 	return protocol + "6"
 }
 
-// pullAddress returns the registry address to use in image references. It prefers localhost, but only if the node
-// listens on it. Otherwise, another user could bind the port on localhost and intercept pulls.
+// pullAddress returns the registry address to use in image references. It uses localhost only if the node listens
+// there, because another user could otherwise bind the port and intercept pulls.
 func pullAddress(listen []string) string {
 	for _, address := range listen {
 		if a, err := netip.ParseAddrPort(address); err == nil && hostnet.IsLocalhost(a.Addr()) {
@@ -133,8 +133,8 @@ func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Lis
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("create directory for admin.socket: %w", err)
 	}
-	// Check whether the socket is in use. Although this node has locked its data directory, a node with another
-	// directory may use the same socket path. Ignore cancellation, which would make a live socket look stale.
+	// Check whether the socket is in use, because a node with a different data directory may have the same socket path.
+	// Ignore ctx's cancellation, which would make a live socket look stale.
 	probe, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
 	if c, err := host.Dial(probe, "unix", path, nil); err == nil {

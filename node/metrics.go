@@ -15,7 +15,7 @@ func newMetrics() *prometheus.Registry {
 	return r
 }
 
-// registerMetrics registers collectors for the cache components that do not register their own.
+// registerMetrics registers metrics for the components that do not register themselves.
 func (n *Node) registerMetrics() {
 	n.metrics.MustRegister(
 		n.trust.Collector(), n.gossip.Collector(), upstreamCollector(n.upstreams), transferCollector(n.transfers),

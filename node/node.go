@@ -100,14 +100,15 @@ type Node struct {
 	ready        chan struct{} // closed when the registry and the admin API accept requests
 }
 
-// Open locks the data directory, opens the listeners and creates all components without starting them. If the token
-// belongs to a different farm, Open deletes the old farm's state. It returns an *AddressError if an address is in use,
-// and ErrTrustSetup if the trust configuration is invalid. The caller must call Run or Close.
+// Open locks the data directory, opens the listeners and creates all components without starting them. If the join
+// token belongs to a different farm than before, Open deletes the previous farm's state. It returns an *AddressError if
+// an address is in use, and ErrTrustSetup if the trust configuration is invalid. The caller must call Run or Close.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	return open(ctx, cfg, log, (*Node).attachAll)
 }
 
-// open creates the core cache components and then calls complete to add the rest. complete must call openServers.
+// open creates the core cache components. It then calls the complete function, which must add the remaining components
+// and call openServers.
 func open(
 	ctx context.Context, cfg Config, log *slog.Logger, complete func(*Node, context.Context) error,
 ) (*Node, error) {
@@ -188,7 +189,7 @@ func (n *Node) attachAll(ctx context.Context) error {
 	return n.attachAdmin(ctx)
 }
 
-// openServers creates the drainer and the registry server, which depend on hooks set by the features.
+// openServers creates the drainer and the registry server. Both depend on hooks that the attach functions set.
 func (n *Node) openServers(ctx context.Context) error {
 	n.openDrain()
 	return n.openRegistry(ctx)

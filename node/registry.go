@@ -21,7 +21,7 @@ type registryServer struct {
 	handler    *registryapi.Handler
 	http       *http.Server
 	requests   requestCounter
-	accepted   requestCounter // counts open listeners and connections still on their first request
+	accepted   requestCounter // open listeners, plus connections that have not finished a request
 
 	certificate *registryapi.Certificate // nil unless RegistryTLS.Mode is TLSFiles
 }
@@ -47,7 +47,7 @@ func (s *registryServer) listen(ctx context.Context, cfg Config, log *slog.Logge
 	if cfg.Registry.ContainerPort == 0 {
 		return nil
 	}
-	address := fmt.Sprint("[::]:", cfg.Registry.ContainerPort) // bridge addresses change, so bind all (ADR 40)
+	address := fmt.Sprint("[::]:", cfg.Registry.ContainerPort) // a wildcard, because bridge addresses change (ADR 40)
 	l, err := cfg.listenRegistry(ctx, address)
 	if err != nil {
 		return addressError("registry.container_port", address, err)
@@ -71,8 +71,7 @@ func (s *registryServer) count(h http.Handler) http.Handler {
 	})
 }
 
-// serve starts serving on each listener, using run to launch the goroutines. Each goroutine exits when its listener is
-// closed.
+// serve starts one goroutine per listener by calling run. Each goroutine exits when its listener is closed.
 func (s *registryServer) serve(cfg registryapi.Config, run func(task func() error)) {
 	var fresh sync.Map // connections that have not finished their first request
 	limit := s.http.ConnState
@@ -100,9 +99,8 @@ func (s *registryServer) serve(cfg registryapi.Config, run func(task func() erro
 // firstRequestGrace is how long shutdown waits for a new connection's first request.
 const firstRequestGrace = 5 * time.Second
 
-// stopAccepting closes the listeners and waits for each open connection to finish its first request. Without this wait,
-// http.Server.Shutdown would close new connections without a response. It gives up after firstRequestGrace or when ctx
-// is done.
+// stopAccepting closes the listeners and waits up to firstRequestGrace for each open connection to finish its first
+// request. Without this wait, http.Server.Shutdown would close new connections without a response.
 func (s *registryServer) stopAccepting(ctx context.Context) {
 	s.closeListeners()
 	ctx, cancel := context.WithTimeout(ctx, firstRequestGrace)
@@ -110,8 +108,7 @@ func (s *registryServer) stopAccepting(ctx context.Context) {
 	s.accepted.waitIdle(ctx)
 }
 
-// closeListeners closes the listeners and disables keep-alives, so that clients send further requests to the restarted
-// node.
+// closeListeners closes the listeners and disables keep-alives, so that clients reconnect once the node has restarted.
 func (s *registryServer) closeListeners() {
 	s.http.SetKeepAlivesEnabled(false)
 	for _, l := range s.all() {

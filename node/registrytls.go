@@ -63,9 +63,9 @@ func (n *Node) updateRegistryNames() error {
 	return nil
 }
 
-// registryNames returns the names for the registry's certificate: localhost, the configured host names and the listener
-// addresses. For a wildcard listener, it uses the host addresses in own. Addresses that do not fit within
-// maxRegistryNames are returned in omitted. If all listeners are on loopback, names is nil.
+// registryNames returns the names for the registry's certificate, or nil if all listeners are on loopback. It includes
+// localhost, the configured host names and the listener addresses. A wildcard listener contributes the host's own
+// addresses. Addresses beyond maxRegistryNames are returned separately.
 func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (names []string, omitted []netip.Addr) {
 	names = append([]string{"localhost"}, cfg.Registry.Hosts...)
 	if cfg.Hosted.Prefix != "" {
@@ -112,7 +112,6 @@ func listenAddress(l net.Listener) netip.Addr {
 	return a.Addr().Unmap().WithZone("")
 }
 
-// hostAddresses returns the host's global unicast and loopback addresses, excluding link-local addresses.
 func hostAddresses(host hostnet.Network) ([]netip.Addr, error) {
 	all, err := host.Addresses()
 	var out []netip.Addr

@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// attachRollout adds support for deployments. The mirror applies the farm's plan of pinned tags and blocked images to
-// every pull. Background tasks keep the plan up to date and preload images on this host.
+// attachRollout adds support for deployments. It makes the mirror enforce pinned tags and blocked images, and registers
+// background tasks that refresh these rules and preload images on this host.
 func (n *Node) attachRollout() {
 	cfg := &n.cfg.Rollout
 	cfg.File = filepath.Join(n.cfg.DataDir, planFile)
@@ -37,8 +37,8 @@ func (n *Node) attachRollout() {
 	n.tasks = append(n.tasks, n.rollout.Run, n.operator.Run)
 }
 
-// hasClients reports whether a container engine has pulled through this node or runs on its host. It also looks for an
-// engine socket because a node that has just restarted has not seen any pulls.
+// hasClients reports whether a container engine has pulled through this node or has a socket on this host. The socket
+// check covers a restarted node that has not served any pulls yet.
 func (n *Node) hasClients() bool {
 	if !n.pulls.LastRequest().IsZero() {
 		return true
@@ -46,8 +46,8 @@ func (n *Node) hasClients() bool {
 	return n.cfg.HostFiles != nil && engineconfig.HasEngineSocket(n.cfg.HostFiles)
 }
 
-// lacksMirror reports whether the container engine's configuration files show that it does not use this node as a
-// mirror. The node does not repair the files, because the program that overwrote them would do so again.
+// lacksMirror reports whether this node is missing from the container engine's mirror configuration. The node does not
+// repair the configuration, because whatever overwrote it would do so again.
 func (n *Node) lacksMirror() bool {
 	_, port, _ := net.SplitHostPort(n.cfg.Rollout.Registry)
 	upstreams := n.cfg.Registry.Names.Upstreams
@@ -59,6 +59,6 @@ func (n *Node) lacksMirror() bool {
 	case engineconfig.WasOverwritten(n.cfg.HostFiles, port, upstreams):
 		return true
 	}
-	const trustedFor = 24 * time.Hour // assume that the mirror is in use for this long after a request
+	const trustedFor = 24 * time.Hour // a request this recent shows that the engine uses the mirror
 	return time.Since(n.pulls.LastRequest()) > trustedFor && engineconfig.LacksMirror(n.cfg.HostFiles, port)
 }

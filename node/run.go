@@ -61,18 +61,18 @@ func (n *Node) Run(ctx context.Context) error {
 	// Shut down in reverse dependency order. The servers and gossip stop first, so that no new requests arrive and the
 	// farm is notified immediately.
 	err := servers.Wait()
-	n.drainer.Close()                      // first, because a drain uses all components below
+	n.drainer.Close()                      // first, because draining uses the components stopped below
 	n.pulls.Close()                        // safe now that all pulls have finished
 	n.mirror.Stop()                        // safe now that no client is waiting for the upstream
-	err = errors.Join(err, stopFarm())     // before transfers, whose connections the catalog and replicas use
+	err = errors.Join(err, stopFarm())     // the catalog and replicas use transfer connections, so stop them first
 	err = errors.Join(err, stopTransfer()) // writes the remaining pieces to the store
 	n.network.Close()                      // safe now that peer traffic has stopped
 	err = errors.Join(err, stopStore())    // safe now that nothing writes to the store
 	return errors.Join(err, n.Close())     // finally, unlock the data directory for the next process
 }
 
-// newStage returns functions that start and stop a group of tasks. If a task fails, onFailure is called. Cancelling ctx
-// does not affect the tasks. Instead, stop cancels them, waits for them to exit and returns the first error.
+// newStage returns functions that start and stop a group of tasks. It calls onFailure if a task fails. The tasks ignore
+// the cancellation of ctx. Calling stop cancels them, waits for them to exit and returns the first error.
 func newStage(
 	ctx context.Context, log *slog.Logger, onFailure func(),
 ) (run func(task func(context.Context) error), stop func() error) {
@@ -120,8 +120,8 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 func (n *Node) stopServers(ctx context.Context) {
 	grace, cancel := context.WithTimeout(ctx, n.cfg.StopGrace)
 	defer cancel()
-	// While active requests finish, keep accepting connections so that clients need not wait for the restart. Stop
-	// accepting after three quarters of the grace period, because later requests might not finish in time.
+	// Keep accepting connections while active requests finish, so that clients need not wait for the restart. Close the
+	// listeners before the grace period expires, so that the last requests can finish too.
 	lastAccept := time.AfterFunc(n.cfg.StopGrace*3/4, n.registry.closeListeners)
 	defer lastAccept.Stop()
 	n.registry.requests.waitIdle(grace)
@@ -145,7 +145,6 @@ func (n *Node) stopServers(ctx context.Context) {
 	n.registry.requests.waitIdle(ctx) // http.Server.Close does not wait for handlers
 }
 
-// ignoreClosed returns err, or nil if err only indicates that the server was stopped.
 func ignoreClosed(err error) error {
 	if errors.Is(err, http.ErrServerClosed) || errors.Is(err, grpc.ErrServerStopped) || errors.Is(err, net.ErrClosed) {
 		return nil

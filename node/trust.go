@@ -44,7 +44,7 @@ func (n *Node) openTrust() (err error) {
 }
 
 // adoptDataDir removes state left over from a previous farm, identity or role. It saves the new identity last, so that
-// the cleanup is repeated on the next start if the node crashes.
+// an interrupted cleanup is repeated on the next start.
 func (n *Node) adoptDataDir() error {
 	if err := n.dirGuard.Check(); err != nil {
 		return err
@@ -73,7 +73,7 @@ func (n *Node) forgetFarm() error {
 	return errors.Join(errs...)
 }
 
-// announceTrust passes the current gossip key and revocations to gossip.
+// announceTrust updates gossip with the current encryption key and revocation list.
 func (n *Node) announceTrust() {
 	err := n.gossip.UpdateSelf(func(m *member.Member) {
 		m.Token, m.Revocations = n.trust.TokenID(), n.trust.RevocationsHash()

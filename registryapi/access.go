@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// An Authorizer decides what clients may do with repositories. The Handler calls it for every request before it reads,
-// fetches or changes anything, so no other code needs to check permissions. Allow must be safe for concurrent use.
+// An Authorizer decides what clients may do with repositories. The Handler consults it before reading or fetching
+// content, unless the request has a grant (see Grants). Allow must be safe for concurrent use.
 type Authorizer interface {
 	// Allow returns nil if the request r is permitted. To reject r, it returns an *auth.UnauthorizedError, an
 	// *auth.DeniedError, an *auth.TooManyLoginsError, or oci.ErrNotFound to hide the repository's existence. Any other
@@ -29,7 +29,7 @@ type Authorizer interface {
 func (h *Handler) authorize(w *response, r *http.Request, q wire.Request) error {
 	upstreamUpload := q.Kind == wire.KindUpload && !h.isHosted(q.Repo)
 	if q.Repo == (oci.Repository{}) || upstreamUpload {
-		return nil // /v2/ and _catalog check credentials themselves; upstreams have no uploads
+		return nil // /v2/ and _catalog authorize themselves; upstream uploads are rejected later
 	}
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
@@ -51,8 +51,7 @@ func (h *Handler) Allow(ctx context.Context, r auth.Request) error {
 	return nil
 }
 
-// targetOf returns the manifest or blob requested by q as an auth.Target. For a tag, the Target includes the accepted
-// media types. For all other kinds of request, it returns the zero Target.
+// targetOf returns the manifest or blob that q requests, or the zero Target for any other request.
 func targetOf(q wire.Request, header http.Header) auth.Target {
 	switch {
 	case q.Kind == wire.KindManifest && q.Ref.Tag != "":
@@ -79,14 +78,13 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	// Check the remote address too, because a host can forward outside traffic to its own loopback.
 	c.Local = overLoopback(r) && c.Address.Unmap().IsLoopback() && !h.isFromContainer(r)
 	if isRelayed(r) {
-		c.Local = true // the agent has checked this; it matters only if the farm has no users
+		c.Local = true // the relaying agent has already checked this (see ServeRelayed)
 	}
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 
-// mayUseCredential reports whether the client's credential may be used for q.Repo. Once /v2/ has returned a challenge,
-// Podman sends the default upstream's token with requests for every repository. That token must not leak to other
-// upstreams.
+// mayUseCredential reports whether the client's credential may be used for q.Repo. It prevents the default upstream's
+// token from leaking to other upstreams: after a challenge from /v2/, Podman sends that token with every request.
 func (h *Handler) mayUseCredential(r *http.Request, q wire.Request) bool {
 	if !h.cfg.DefaultUpstreamTokens {
 		return true
@@ -123,9 +121,8 @@ func authorizationOf(header http.Header) (auth.Credential, error) {
 	return "", auth.ErrMalformed
 }
 
-// authorizationError converts an error from authorizationOf into a non-nil error response. The status is 400 for a
-// malformed header and 401 for a scheme other than Basic or Bearer. The 401 includes a challenge if the request is for
-// the farm's host name and the farm has users.
+// authorizationError returns the response for an error from authorizationOf: 400 for a malformed header, or 401 for an
+// unsupported scheme. The 401 includes a challenge only if the client must log in to the farm.
 func (h *Handler) authorizationError(r *http.Request, err error) error {
 	if !errors.Is(err, auth.ErrScheme) {
 		return wire.BadRequest(wire.CodeUnauthorized, "malformed Authorization header", "")
@@ -142,8 +139,8 @@ func (h *Handler) authorizationError(r *http.Request, err error) error {
 // login authenticates a request for /v2/ and returns an error if the client must log in. Requests to the farm's host
 // name require valid credentials if the farm has users.
 //
-// Requests to other host names get at most the Bearer challenge from Config.BaseChallenge. The client may be using this
-// node as a Docker Hub mirror, and dockerd would respond to a Basic challenge with the user's Docker Hub password.
+// Other requests may come from dockerd using this node as a mirror. They get only the optional Bearer challenge from
+// Config.BaseChallenge, because dockerd would answer a Basic challenge with the user's Docker Hub password.
 func (h *Handler) login(r *http.Request) error {
 	c := auth.CallerOf(r.Context())
 	if c.UsesFarmName {
@@ -163,9 +160,9 @@ func (h *Handler) login(r *http.Request) error {
 	return nil
 }
 
-// sendsUpstreamCredentials reports whether the client would respond to a challenge with its credentials for q's
-// upstream. This is certain only if the ns parameter specifies that upstream. It returns false for Docker Hub, so that
-// Docker Hub passwords are never sent to a mirror.
+// sendsUpstreamCredentials reports whether the client would answer a challenge with credentials meant for q's upstream.
+// This is certain only if the ns query parameter specifies that upstream. Docker Hub is excluded, so that its passwords
+// are never sent to a mirror.
 func (h *Handler) sendsUpstreamCredentials(q wire.Request) bool {
 	switch q.Repo.Upstream {
 	case "", oci.DockerHub, h.cfg.Names.HostedPrefix:

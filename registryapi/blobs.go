@@ -90,9 +90,9 @@ func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, se
 	panic(http.ErrAbortHandler)
 }
 
-// awaitFirstByte blocks until the first selected byte of b is available. Delaying the headers until then allows a
-// failure to be reported with an error status. However, containerd waits only 30 s for headers, so they are sent anyway
-// if a slow download takes 1.5 times Config.FirstByteTimeout.
+// awaitFirstByte blocks until the first selected byte of b is available. It delays the response headers, so that a
+// failure can still be reported with an error status. After 1.5 times Config.FirstByteTimeout, it sends them anyway,
+// because containerd waits only 30 s for headers.
 func (h *Handler) awaitFirstByte(ctx context.Context, s *blobWriter, b mirror.Blob, selected selection) error {
 	sent := make(chan struct{})
 	early := time.AfterFunc(time.Until(s.w.start.Add(h.cfg.FirstByteTimeout*3/2)), func() {
@@ -125,9 +125,9 @@ func (h *Handler) statBlob(w *response, r *http.Request, q wire.Request, etag st
 	return nil
 }
 
-// redirectToStorage redirects the client to the upstream's blob storage and reports whether it did so. An error
-// response would fail the pull, because Podman does not fall back to the upstream once a mirror has served the
-// manifest.
+// redirectToStorage tries to redirect the client to the upstream's blob storage, and reports whether it did.
+// Redirecting is better than returning an error, because Podman does not fall back to the upstream once a mirror has
+// served the manifest.
 func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request, cause error) bool {
 	if h.cfg.BlobLocation == nil {
 		return false
@@ -144,7 +144,6 @@ func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request
 
 const blobType = "application/octet-stream"
 
-// blobHeader sets the headers for a blob response with an n-byte body.
 func blobHeader(header http.Header, q wire.Request, etag string, n int64) {
 	setDigestHeaders(header, q.Digest, etag)
 	header.Set("Accept-Ranges", "bytes")

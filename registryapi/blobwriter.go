@@ -38,13 +38,13 @@ type blobWriter struct {
 	clientTimeout time.Duration
 
 	remaining  int64 // bytes left in the body
-	part       int64 // bytes left in the current part
+	part       int64 // bytes left in the current range or multipart separator
 	started    bool
 	clientGone bool // the client has disconnected or stopped reading
 }
 
-// start sends the status and headers unless they have already been sent. n is the size of the caller's next write, or
-// -1 to force a flush. The headers are flushed immediately unless the next write completes the body.
+// start sends the status and headers if they have not been sent. n is the size of the caller's next write. The headers
+// are flushed unless that write completes the body. Pass -1 to force a flush.
 func (s *blobWriter) start(n int64) error {
 	if s.started {
 		return nil
@@ -99,8 +99,8 @@ func (s *blobWriter) writeText(text string) error {
 	return err
 }
 
-// Write sends p to the client, first sending the status and headers if necessary. It returns errOverrun if p extends
-// beyond the current part.
+// Write sends p to the client, preceded by the status and headers if necessary. It returns errOverrun if p exceeds the
+// range being written.
 func (s *blobWriter) Write(p []byte) (int, error) {
 	if int64(len(p)) > s.part {
 		return 0, errOverrun
@@ -130,8 +130,8 @@ func (s *blobWriter) count(n int64) {
 	s.part -= n
 }
 
-// ReadFrom copies src to the client. It uses sendfile if src is a file or an *io.LimitedReader that wraps a file. For
-// an unwrapped file, it stops at the end of the current part.
+// ReadFrom copies src to the client. It uses sendfile if src is a file or an *io.LimitedReader that wraps a file. It
+// never sends more than the range being written.
 func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 	limited, ok := src.(*io.LimitedReader)
 	if !ok {

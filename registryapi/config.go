@@ -19,8 +19,8 @@ type Config struct {
 	Network hostnet.Network
 	// Names maps the image names in requests to repositories. Required.
 	Names oci.Names
-	// Listen lists the addresses that the server listens on, as host:port. They are accepted in the Host header. An
-	// unspecified address (0.0.0.0, [::] or no host) permits every IP address.
+	// Listen lists the server's listen addresses, as host:port. These addresses are also accepted in the Host header.
+	// With a wildcard address (0.0.0.0, [::] or no host), any IP address is accepted.
 	Listen []string
 	// Hosts lists additional names to accept in the Host header, without ports. localhost and loopback addresses are
 	// always accepted. Other names are rejected to prevent DNS rebinding attacks.
@@ -29,9 +29,9 @@ type Config struct {
 	// this port have read-only access and are never treated as local. The default, 0, disables the port.
 	ContainerPort int
 
-	// FirstByteTimeout applies until the response starts. If a request makes no progress for this long (see package
-	// progress), the client receives an error. The default of 10 s is shorter than the timeouts of dockerd (15 s) and
-	// containerd (30 s).
+	// FirstByteTimeout is how long a request may go without progress (see package progress) before it fails. It applies
+	// only until the response starts. The default of 10 s is shorter than the timeouts of dockerd (15 s) and containerd
+	// (30 s).
 	FirstByteTimeout time.Duration
 	// StallTimeout is how long a response may go without progress before it is aborted. Default 20 s.
 	StallTimeout time.Duration
@@ -57,23 +57,22 @@ type Config struct {
 	// none. The challenge directs clients to the upstream's token service. It is not used for requests to the farm's
 	// host name.
 	BaseChallenge func(*http.Request) string
-	// DefaultUpstreamTokens indicates that clients may hold tokens for the default upstream, obtained in response to
-	// BaseChallenge. If it is set, the credentials of a request without an ns parameter are forwarded only to
-	// Names.Default.
+	// DefaultUpstreamTokens indicates that clients may answer BaseChallenge with tokens for the default upstream. If it
+	// is set, credentials are forwarded to other upstreams only for requests with an ns query parameter.
 	DefaultUpstreamTokens bool
 	// Grants authorizes pulls initiated by this node. It may be nil.
 	Grants Grants
-	// OnLocalCredentials is called when a client on this host has read a manifest with a credential or a grant. It may
-	// be nil.
+	// OnLocalCredentials, if non-nil, is called after a client on this host uses a credential or grant to read a
+	// manifest.
 	OnLocalCredentials func(oci.Repository, auth.Caller)
-	// BlobLocation returns the URL of a blob in the upstream's storage. It is called when this node declines to follow
-	// the upstream's redirect, so that the client can download the blob directly. cause is the error from the failed
-	// download. If BlobLocation is nil, the client receives that error.
+	// BlobLocation, if non-nil, returns the URL of a blob in the upstream's storage. It is called when this node
+	// rejects the upstream's redirect, and cause is the resulting error. The client is then redirected to the URL
+	// instead of receiving the error.
 	BlobLocation func(
 		ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
 	) (string, error)
-	// OnUnknownUpstream is called when a client requests an image from a registry that Names does not serve. It may be
-	// nil.
+	// OnUnknownUpstream, if non-nil, is called when a client requests an image from a registry that is not a configured
+	// upstream.
 	OnUnknownUpstream func(registry string)
 	// TLS, if non-nil, enables TLS. Loopback connections normally remain unencrypted (see Listener).
 	TLS *tls.Config

@@ -20,17 +20,17 @@ type Hosting interface {
 	Login(ctx context.Context, c auth.Caller) error
 	// Push authorizes and handles a write request.
 	Push(w http.ResponseWriter, r *http.Request, q wire.Push) error
-	// Read may handle an authorized GET or HEAD request, and reports whether it did. The Handler calls it before
-	// dispatching the request itself.
+	// Read gets the first chance to handle an authorized GET or HEAD request, and reports whether it did.
 	Read(w http.ResponseWriter, r *http.Request, q wire.Request) (handled bool, err error)
 }
 
-// Grants authorizes the pulls that this node has instructed its own container engine to perform.
+// Grants authorizes pulls that this node asks its local container engine to perform. The engine presents a secret,
+// called a grant.
 type Grants interface {
 	// IsClaimed reports whether r claims to have a grant. ns is the value of the ns query parameter.
 	IsClaimed(r *http.Request, ns string) bool
-	// Parse extracts the grant secret from r. It also returns the request URL, rewritten to use the regular repository
-	// name. If the secret is missing, it returns an *auth.UnauthorizedError with a challenge.
+	// Parse returns the grant's secret from r, and the request URL in the form of an ordinary pull. If the secret is
+	// missing, it returns an *auth.UnauthorizedError with a challenge.
 	Parse(r *http.Request, ns string) (secret string, u *url.URL, err error)
 	// Covers reports whether secret grants access to repo.
 	Covers(secret string, repo oci.Repository) bool

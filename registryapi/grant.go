@@ -8,8 +8,7 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// claimsGrant reports whether r claims to be a pull started by p2pengine. It returns false unless the client is on this
-// host.
+// claimsGrant reports whether r comes from this host and claims to be a pull started by p2pengine.
 func (h *Handler) claimsGrant(r *http.Request) bool {
 	if h.cfg.Grants == nil || isRelayed(r) || !auth.CallerOf(r.Context()).Local {
 		return false
@@ -23,8 +22,8 @@ func nsOf(r *http.Request) string {
 	return q.NS
 }
 
-// serveGranted handles a GET or HEAD that claims a grant. Access depends only on the grant, so it works even if the
-// upstream is down.
+// serveGranted handles a GET or HEAD request that presents a grant (see Grants). Authorization does not involve the
+// upstream, so it works during an outage.
 func (h *Handler) serveGranted(w *response, r *http.Request) error {
 	secret, u, err := h.cfg.Grants.Parse(r, nsOf(r))
 	if err != nil {
@@ -49,7 +48,7 @@ func (h *Handler) serveGranted(w *response, r *http.Request) error {
 	r = r.WithContext(mirror.WithRequest(r.Context(), caller))
 	h.beginRecording(w, r, q)
 	if q.Kind == wire.KindBlob {
-		return h.blob(w, r, q) // bypass h.read: it may relay a HEAD to a server, where the grant is invalid
+		return h.blob(w, r, q) // h.read might relay a HEAD to a server, which would reject the grant
 	}
 	return h.read(w, r, q)
 }

@@ -132,12 +132,12 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return h.parseFailure(q, err)
 	}
 	w.anyChallenge = h.sendsUpstreamCredentials(q)
-	// Omit challenges for clients that never send credentials, except on HEAD requests. Docker resolves image names
-	// with HEAD, and without a challenge it would show this node's 401 to a user who misspelled a name.
+	// Don't challenge clients that never send credentials. HEAD is an exception, because without a challenge Docker
+	// would report a misspelled image name as a 401 from this node.
 	w.noChallenge = h.withholdsCredentials(r, q) && r.Method != http.MethodHead
 	if !h.mayUseCredential(r, q) {
 		r = withoutCredential(r)
-		w.noChallenge = true // credentials would be discarded anyway
+		w.noChallenge = true // don't ask for credentials that would be discarded
 	}
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied,
@@ -183,9 +183,9 @@ func (h *Handler) isHosted(repo oci.Repository) bool {
 	return h.cfg.Hosting != nil && repo.Upstream == h.cfg.Names.HostedPrefix
 }
 
-// parseFailure returns the error to send when the request URL cannot be parsed. For a manifest request to an unknown
-// upstream, it also calls Config.OnUnknownUpstream. An invalid tag in a hosted repository results in 404, because no
-// such manifest can exist and the specification defines no other status.
+// parseFailure returns the error to send for an unparsable request URL, and reports unknown upstreams to
+// Config.OnUnknownUpstream. An invalid tag in a hosted repository yields 404, because the specification defines no
+// other status for it.
 func (h *Handler) parseFailure(q wire.Request, err error) error {
 	registry := wire.ErrorFor(err, q.Kind).UnknownUpstream
 	if q.Kind == wire.KindManifest && oci.IsRegistryHost(registry) && h.cfg.OnUnknownUpstream != nil {
@@ -208,8 +208,7 @@ func (h *Handler) base(w *response, r *http.Request) error {
 	return nil
 }
 
-// withFirstByteTimeout returns a context that expires after Config.FirstByteTimeout, regardless of progress. It is used
-// for calls that must complete before the response starts.
+// withFirstByteTimeout returns a context that expires after Config.FirstByteTimeout, regardless of progress.
 func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(r.Context(), h.cfg.FirstByteTimeout, wire.ErrNoFirstByte)
 }

@@ -97,8 +97,8 @@ func (h *Handler) namesFor(r *http.Request) oci.Names {
 	return names
 }
 
-// isSelf reports whether the client that sent r would reach this node at address. The port must match the request's
-// port, because a different port may belong to another registry. A loopback address matches only if the client is on
+// isSelf reports whether address refers to this node from the perspective of r's client. The port must match the
+// request's port, because another port may belong to another registry. A loopback address matches only for clients on
 // this host.
 func (h *Handler) isSelf(r *http.Request, address string) bool {
 	name, host := withoutPort(address), withoutPort(r.Host)
@@ -118,7 +118,6 @@ func (h *Handler) isSelf(r *http.Request, address string) bool {
 	return h.hosts.allow(name) && hostnet.HasAddress(h.cfg.Network, addr)
 }
 
-// isFromThisHost reports whether the client of r runs on the same host as this node.
 func (h *Handler) isFromThisHost(r *http.Request) bool {
 	client, err := netip.ParseAddrPort(r.RemoteAddr)
 	if err != nil {

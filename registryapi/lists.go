@@ -53,8 +53,8 @@ func (h *Handler) referrers(w *response, r *http.Request, q wire.Request) error 
 	return wire.WriteJSON(w, oci.MediaTypeOCIIndex, page.Raw)
 }
 
-// setLinkHeaderFromUpstream rewrites the upstream's Link header to point to path on this node, so that the request for
-// the next page does not bypass the mirror. It does nothing if linkHeader is empty, as it is on the last page.
+// setLinkHeaderFromUpstream rewrites the upstream's Link header to point to this node, so that clients fetch the next
+// page through the mirror. It does nothing if linkHeader is empty.
 func setLinkHeaderFromUpstream(header http.Header, path string, q wire.Query, linkHeader string) error {
 	if linkHeader == "" {
 		return nil

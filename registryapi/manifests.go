@@ -14,9 +14,8 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// manifest handles GET and HEAD of a manifest by tag or digest. It sends the manifest even if the
-// client's Accept header does not list its type, as Docker Hub does. It sends status 304 when the
-// client already has the manifest.
+// manifest handles GET and HEAD requests for a manifest. Like Docker Hub, it sends the manifest even if its media type
+// is not in the Accept header.
 func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()

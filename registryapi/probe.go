@@ -13,13 +13,13 @@ import (
 const (
 	maxProbes     = 256
 	probeLifetime = 5 * time.Minute
-	// probeResponseDelay delays the response to a probe, so that p2pctl can cancel the pull before the engine falls
+	// probeResponseDelay delays the response to a test pull, so that p2pctl can cancel the pull before the engine falls
 	// back to the upstream.
 	probeResponseDelay = 5 * time.Second
 )
 
-// serveProbe handles r if it is a test pull started by p2pctl, or a query about whether such a pull arrived (see
-// oci.ProbePrefix). It reports whether it handled r. These requests expose no content, so they need no access check.
+// serveProbe handles test pulls started by p2pctl, and queries about whether they arrived (see oci.ProbePrefix). It
+// returns false for any other request. Neither kind of request exposes content, so there is no access check.
 func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
 	isRead := r.Method == http.MethodGet || r.Method == http.MethodHead
 	if !isRead || !strings.Contains(r.URL.Path, oci.ProbePrefix) || r.ContentLength != 0 || !h.allowsHost(r) {

@@ -11,10 +11,10 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// A byteSpan is one range from a Range header that has not yet been resolved against the blob's size.
+// A byteSpan is one range from a Range header, before it is resolved against the blob's size.
 type byteSpan struct {
 	first, last int64 // last is math.MaxInt64 for an open range
-	suffix      int64 // number of bytes at the end of the blob, if first is -1
+	suffix      int64 // length of a suffix range; used only if first is -1
 }
 
 // requestedSpans returns the ranges in the Range header, in order. It returns nil, meaning the whole blob, if the
@@ -100,9 +100,9 @@ type selection struct {
 	boundary string
 }
 
-// selectSpans resolves spans against a blob of the given size, skipping unsatisfiable ranges. Multiple spans produce a
-// multipart response. ok is false if no range is satisfiable, or if the ranges add up to more than twice the blob's
-// size (RFC 9110, section 14.2). The caller must then respond with 416.
+// selectSpans resolves spans against a blob of the given size, skipping unsatisfiable spans. ok is false if none is
+// satisfiable, or if their total length exceeds twice the blob's size (RFC 9110, section 14.2). The caller must then
+// respond with 416.
 func selectSpans(spans []byteSpan, size int64) (s selection, ok bool) {
 	s.size = size
 	var total int64

@@ -17,15 +17,14 @@ const maxEngineName = 40
 // A recording holds the state needed to report a request to Config.Pulls.
 type recording struct {
 	request  recorder.Request
-	manifest bool                    // true for a manifest request until it is reported
+	manifest bool                    // a manifest request has yet to be reported
 	hosted   bool                    // the repository has no upstream
 	blobDone func(recorder.Response) // reports the outcome of a layer request; may be nil
-	err      error                   // why the request failed
+	err      error
 }
 
-// beginRecording saves the client and image name in w so that the request can be reported to Config.Pulls later. For a
-// blob request, it also reports the start of the request. It does nothing if Config.Pulls is nil or the request is not
-// for a manifest or blob.
+// beginRecording saves the details of a manifest or blob request in w, so that they can be reported to Config.Pulls
+// later. For a blob, it also reports that the request has started.
 func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 	isContent := q.Kind == wire.KindManifest || q.Kind == wire.KindBlob
 	if h.cfg.Pulls == nil || !isContent || strings.HasPrefix(q.Repo.Path, oci.CheckPrefix) {
@@ -54,8 +53,7 @@ func (h *Handler) recordManifest(w *response, outcome recorder.Response) {
 	}
 }
 
-// endRecording reports the request's outcome to Config.Pulls, unless beginRecording ignored the request or
-// recordManifest has already reported it.
+// endRecording reports the outcome of a recorded request to Config.Pulls, unless it has already been reported.
 func (h *Handler) endRecording(w *response) {
 	outcome := recorder.Response{Result: pulls.OK, Err: w.pull.err, FirstByte: w.firstByteAfter}
 	switch {

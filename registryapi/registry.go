@@ -11,8 +11,8 @@ import (
 // when ctx is done. They return oci.ErrNotFound if the content does not exist, and oci.ErrUnavailable if its existence
 // cannot be determined. Slow operations must report progress to the progress.Meter in ctx to avoid a timeout.
 type Registry interface {
-	// Allow authorizes requests for upstream repositories. The other methods are called only after Allow succeeds, but
-	// they may still return the same authorization errors.
+	// Allow authorizes requests for upstream repositories. The other methods are called only for authorized requests,
+	// but may still return the same errors as Allow.
 	Authorizer
 	// Manifest returns the manifest identified by ref in repo. If headOnly is true, the result's Raw field may be nil.
 	//

@@ -38,7 +38,7 @@ func (w *response) WriteHeader(status int) {
 		w.status = status
 		w.firstByteAfter = time.Since(w.start)
 	}
-	if w.firstByteAfter > time.Second { // don't count this node's delay against the client's write deadline
+	if w.firstByteAfter > time.Second { // restart the write deadline if this node was slow to respond
 		_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(w.clientTimeout))
 	}
 	w.ResponseWriter.WriteHeader(status)
@@ -95,7 +95,7 @@ type metrics struct {
 	inFlight  prometheus.Gauge
 	firstByte *prometheus.HistogramVec
 
-	// Cached label lookups for the most common responses.
+	// Metrics with their labels already resolved, to speed up common responses.
 	okRequests      [wire.KindCount]prometheus.Counter
 	bytesByKind     [wire.KindCount]prometheus.Counter
 	firstByteByKind [wire.KindCount]prometheus.Observer

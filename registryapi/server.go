@@ -36,7 +36,6 @@ func NewServer(cfg Config, handler http.Handler, log *slog.Logger) *http.Server 
 	}
 }
 
-// maxPerAddress limits the number of connections per remote address.
 const maxPerAddress = 256
 
 // groupsOf returns the connection limits that apply to conn. Loopback connections have a separate limit, so that remote

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/filesum"
 )
 
-// Listener wraps l with TLS if cfg.TLS is set. A loopback listener keeps using plain HTTP, as container engines expect,
+// Listener wraps l with TLS if cfg.TLS is set. Loopback listeners use plain HTTP, which container engines expect,
 // unless the server also listens on 0.0.0.0 with the same port.
 //
 // HTTP/2 is not offered, because the server enforces its limits per connection and aborts failed responses by closing
@@ -92,7 +92,6 @@ func (c *Certificate) GetCertificate(*tls.ClientHelloInfo) (*tls.Certificate, er
 	return pair, nil
 }
 
-// filesChanged reports whether the certificate or key file has changed since the last successful Reload.
 func (c *Certificate) filesChanged() bool {
 	seen := c.files.Load()
 	return seen == nil || *seen != filesum.Of(c.certFile, c.keyFile)

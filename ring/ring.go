@@ -1,13 +1,13 @@
 // Package ring determines which member of the farm owns a digest. A [Builder] creates an immutable [View] of the ring
-// after each membership change reported by package gossip. Start reading at [View.Owner].
+// after each membership change. Start reading at [View.Owner].
 //
 // Each digest maps to one of a fixed number of partitions, and each partition is assigned to one member. The assignment
 // uses consistent hashing with bounded loads (buraksezer/consistent with xxhash). Nodes with the same member list
 // compute the same ring, regardless of join order.
 //
-// Only the 128 members with the lowest ID hashes own partitions, and only 32 members per zone act as gateways (ADR 27).
-// These limits keep the cost of building a ring constant as the farm grows. They also mean that adding a member to a
-// large farm rarely reassigns partitions.
+// Only the 128 members with the lowest ID hashes own partitions. Similarly, only 32 members per zone act as gateways,
+// which fetch blobs for their zone (ADR 27). These limits keep the ring cheap to build in a large farm, and mean that
+// adding a member rarely reassigns partitions.
 //
 // A blob's owner fetches it from the upstream, so only members with egress (upstream access) own partitions. If no
 // member has egress, all members are eligible, because they may still have the blob cached.
@@ -102,7 +102,7 @@ func rank(members []node) []*node {
 	return ranked
 }
 
-// A node holds the fields of a member that the ring depends on. Other fields do not affect the View.
+// A node holds the member fields that affect the ring.
 type node struct {
 	ID, Zone string
 	Egress   bool

@@ -13,7 +13,7 @@ import (
 )
 
 // A View is an immutable ring for one set of members. Methods that look up an owner return a member ID, or "" if no
-// member qualifies. Their lost arguments list the IDs of unreachable members to skip.
+// member qualifies. Many of them take a list of lost members, which are unreachable and must be skipped.
 type View struct {
 	partitions int
 	members    []node  // sorted by ID
@@ -25,7 +25,7 @@ type View struct {
 	epoch uint64
 }
 
-// Owners returns the sorted IDs of the members that are eligible to own partitions, excluding those in lost. Members
+// Owners returns the sorted IDs of the members that are eligible to own partitions, excluding the lost members. Members
 // without egress are eligible only if no remaining member has egress.
 func (v *View) Owners(lost ...string) []string {
 	if ids := v.first(maxOwners, lost, hasEgress); len(ids) > 0 {
@@ -38,7 +38,7 @@ func hasEgress(n *node) bool { return n.Egress }
 
 func anyNode(*node) bool { return true }
 
-// first selects up to limit qualifying members in rank order, skipping those in lost, and returns their sorted IDs.
+// first returns the sorted IDs of the highest-ranked members that qualify and are not lost, up to limit.
 func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []string {
 	var ids []string
 	for _, n := range v.ranked {
@@ -53,10 +53,10 @@ func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []str
 	return ids
 }
 
-// choose selects a member for key by rendezvous hashing. The qualifying members are divided, in rank order, into groups
-// of size limit. The result comes from the first group in which at least one member is not lost.
+// choose selects a member for key by rendezvous hashing. It divides the qualifying members, in rank order, into groups
+// of limit members, and chooses from the first group that has a reachable member.
 //
-// Lost members are not replaced within their group, because a replacement would also take over keys from live members.
+// Groups are not refilled when members are lost, because a replacement would also take keys from reachable members.
 func (v *View) choose(key Key, limit int, lost []string, qualifies func(*node) bool) string {
 	best, seen := "", 0
 	for _, n := range v.ranked {
@@ -83,8 +83,8 @@ func (v *View) Owner(d oci.Digest) string { return v.OwnerOf(d.String()) }
 // OwnerOf returns the owner of an arbitrary key, such as a repository and tag.
 func (v *View) OwnerOf(key string) string { return v.PartitionOwner(v.PartitionOf(key)) }
 
-// OwnerWithout returns the owner of d, or its successor if the owner is in lost. The result is always in
-// Owners(lost...). Adding a member to lost changes the result only if that member was the result.
+// OwnerWithout returns the owner of d, or its successor if the owner is among the lost members. The result is always in
+// Owners(lost...). Losing a member reassigns only the digests that it owned.
 func (v *View) OwnerWithout(d oci.Digest, lost ...string) string {
 	return v.OwnerOfWithout(d.String(), lost...)
 }
@@ -100,16 +100,16 @@ func (v *View) OwnerOfWithout(key string, lost ...string) string {
 	return v.choose(KeyOf(key), maxOwners, lost, anyNode)
 }
 
-// OwnerAmong returns the owner of a key that only some members may resolve. The candidates are the members that have
-// egress, are not in lost and satisfy allowed, which must not block. It returns "" if there are no candidates.
+// OwnerAmong returns the owner of key among the members that the allowed function accepts. That function must not
+// block. Lost members and members without egress are skipped. It returns "" if no member qualifies.
 //
 // Nodes with the same member list compute the same owner. Losing a member reassigns only the keys that it owned.
 func (v *View) OwnerAmong(allowed func(id string) bool, key string, lost ...string) string {
 	return v.choose(KeyOf(key), len(v.members), lost, func(n *node) bool { return n.Egress && allowed(n.ID) })
 }
 
-// ZoneOwner returns the gateway for the blob d in zone, skipping the members in lost. The gateway is the member that
-// fetches the blob on behalf of its zone. It does not need egress.
+// ZoneOwner returns the gateway that fetches the blob with digest d on behalf of the given zone. It skips lost members.
+// A gateway does not need egress.
 func (v *View) ZoneOwner(d oci.Digest, zone string, lost ...string) string {
 	return v.choose(KeyOf(d.String()), maxGateways, lost, func(n *node) bool { return n.Zone == zone })
 }
@@ -125,8 +125,8 @@ func (v *View) PartitionOwner(p int) string { return v.table()[p] }
 // Partitions returns the number of partitions.
 func (v *View) Partitions() int { return v.partitions }
 
-// Hash returns a hash of the member list and the partition count, so nodes can check that they have the same ring. If
-// there are more than 128 members, it covers only the partition owners.
+// Hash returns a hash of the members and the partition count, which nodes use to compare rings. If there are more than
+// 128 members, only the partition owners are hashed.
 func (v *View) Hash() uint64 { return v.hash }
 
 // Epoch returns the View's sequence number, which the Builder increments on every change. Epochs from different nodes

@@ -27,11 +27,11 @@ const (
 	seeding               // serving the whole blob
 )
 
-// nearlyDone is the fraction of pieces after which a fetch runs to completion even if no client is waiting.
+// nearlyDone is a fraction of a blob's pieces. A fetch that gets this far completes even if no client is waiting.
 const nearlyDone = 0.9
 
-// A blobSwarm is this node's membership in the swarm for one blob. Only the run goroutine changes the state, which
-// determines the node's role.
+// A blobSwarm is this node's membership in the swarm for one blob. It is a state machine, and only the run goroutine
+// changes its state.
 type blobSwarm struct {
 	*resources
 	digest  oci.Digest
@@ -44,13 +44,13 @@ type blobSwarm struct {
 	local    *localBlob
 	children children
 	reader   atomic.Pointer[upstreamRead] // non-nil in the reading state
-	// fromUpstream is set during an upstream download, and stays set if the download completes the blob.
+	// fromUpstream is true while this node downloads the blob from the upstream, and after that download succeeds.
 	fromUpstream atomic.Bool
 
 	// Events received by run.
 	ticks      chan struct{}      // the swarm is due for a check
 	readers    chan *upstreamRead // receives an upstream download when it starts, and nil when it stops
-	registered chan bool          // receives a value on registration; true if the parent is in another zone
+	registered chan bool          // signals registration with a parent; true if the parent is in another zone
 	// Events sent by run.
 	delays chan search.Delay // tells the search that its sources are too slow
 	stored chan struct{}     // closed once the store has accepted or rejected the blob
@@ -64,8 +64,7 @@ type blobSwarm struct {
 	download   downloadMonitor
 }
 
-// newBlobSwarm returns a swarm for d. The swarm is idle until run is called, and stops when the node context is
-// cancelled.
+// newBlobSwarm returns a swarm for blob d. Call run to start it.
 func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	s := &blobSwarm{
 		resources: r, digest: d, log: r.log.With(slog.String("digest", d.String())), nodeCtx: node,
@@ -81,8 +80,8 @@ func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	return s
 }
 
-// run drives the state machine and returns once the swarm's files are closed. If an earlier swarm exists for the same
-// blob, previous is its closed channel, and run waits on it before opening any files.
+// run runs the state machine and returns once the swarm's files are closed. If previous is non-nil, an earlier swarm
+// may still be using the blob's files, so run waits for previous to be closed before opening them.
 func (s *blobSwarm) run(previous <-chan struct{}) {
 	s.life.stop(s.runStates(previous))
 	s.local.close()
@@ -92,7 +91,7 @@ func (s *blobSwarm) run(previous <-chan struct{}) {
 	close(s.closed)
 }
 
-// runStates runs each state in turn and returns the error that stopped the swarm.
+// runStates steps through the states and returns the error that stopped the swarm.
 func (s *blobSwarm) runStates(previous <-chan struct{}) error {
 	if err := s.runState(opening, func(ctx context.Context) error { return s.open(ctx, previous) }); err != nil {
 		return err
@@ -137,7 +136,7 @@ func (s *blobSwarm) runState(next state, step func(context.Context) error) error
 	}
 }
 
-// enter changes the state and reports the resulting role to the exchange and the registered nodes.
+// enter changes the state, and reports this node's new role to the exchange and to registered peers.
 func (s *blobSwarm) enter(next state) {
 	s.state, s.download = next, downloadMonitor{}
 	s.rootPath.setOwnPace(pace{})
@@ -170,7 +169,7 @@ func (s *blobSwarm) awaitDemand(ctx context.Context) error {
 	return context.Cause(ctx)
 }
 
-// commit moves the blob into the store. When that fails, the blob is still served from its open file.
+// commit moves the blob into the store. If that fails, the swarm continues to serve the blob from the open file.
 func (s *blobSwarm) commit(context.Context) error {
 	defer close(s.stored)
 	if err := s.local.commit(s.demand.origin()); err != nil {
@@ -182,7 +181,7 @@ func (s *blobSwarm) commit(context.Context) error {
 // check stops the swarm if it is no longer used. While the blob is incomplete, it also detects a frozen disk and
 // stalled or slow sources, so that the fetch can fail over.
 func (s *blobSwarm) check() {
-	if s.life.isStopped() { // already stopped, but the step may be blocked on a hung disk
+	if s.life.isStopped() { // a hung disk can keep a stopped swarm from exiting
 		return
 	}
 	x := s.local.current()
@@ -213,8 +212,8 @@ func (s *blobSwarm) check() {
 	}
 }
 
-// checkRestoredPieces ensures that readers do not wait forever for pieces restored from an interrupted download. It
-// releases the piece list after timing.VerificationWait, and retries verification once all pieces are present.
+// checkRestoredPieces keeps readers from waiting forever for pieces left by an interrupted download. It allows the
+// pieces to be served after timing.VerificationWait, and retries verification once all pieces are present.
 func (s *blobSwarm) checkRestoredPieces(x *exchange.Exchange) {
 	if !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.VerificationWait {
 		s.local.markReached(s.local.listed, s.local.released)
@@ -224,8 +223,8 @@ func (s *blobSwarm) checkRestoredPieces(x *exchange.Exchange) {
 	}
 }
 
-// isInUse reports whether the swarm should stay open even without users, because it is serving peers or its fetch is
-// almost complete.
+// isInUse reports whether the swarm is serving peers or has almost finished its fetch. Such a swarm stays open even
+// without users.
 func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
 	if x.IsUsed() {
 		return true
@@ -251,8 +250,8 @@ func (s *blobSwarm) checkNeighbours(x *exchange.Exchange) {
 	s.reader.Load().CheckGaps()
 }
 
-// checkDownload measures the root's download. A slow download is reported to the registered nodes, so that the
-// successor can start a trial.
+// checkDownload measures this node's download from the upstream. If it is slow, registered peers are notified so that
+// the successor can start a trial.
 func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 	reader := s.reader.Load()
 	flow := s.upstreams.Flow(s.demand.Access().Repository)
@@ -285,7 +284,7 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	case p.slowDownload:
 		delay.Rate, delay.InDownload = float64(p.downloadRate), true
 	case x == nil || hasLimit || s.demand.IsHosted(), s.exchanges.IsBacklogged():
-		// A low rate is not the root's fault in these cases, so discard the measurement. For example, an upload backlog
+		// In these cases a low rate is not the root's fault, so discard the measurement. For example, an upload backlog
 		// delays this node's own requests.
 		s.peerRate = peerRateMonitor{}
 		return

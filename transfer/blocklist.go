@@ -12,14 +12,14 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A blocklist tracks the nodes to temporarily avoid as parents for each blob. Nodes that sent corrupt data are also
-// avoided, but the tracker stores that list.
+// A blocklist tracks, for each blob, the nodes to temporarily avoid as parents. It includes the nodes that the tracker
+// distrusts for sending corrupt data.
 type blocklist struct {
 	tracker *tracker.Tracker
 	parents *recent.Set[blobNode] // nodes that failed as a parent; their upstream or disk may be at fault
 	unable  *recent.Set[blobNode] // nodes that cannot fetch the blob but can still serve their pieces
-	// refuted holds the blobs whose piece list was found to be corrupt. No restored list is used for these blobs,
-	// because every host in the interrupted download saved the same corrupt list.
+	// refuted holds the blobs whose piece list was found to be corrupt. An interrupted download of such a blob is not
+	// resumed, because every node saved the same corrupt list.
 	refuted *recent.Set[oci.Digest]
 }
 
@@ -57,10 +57,10 @@ func (r *resources) blameSender(d oci.Digest, node string) error {
 	return &search.CorruptPeerDataError{Node: node, Err: &oci.MismatchError{Digest: d, Piece: -1}}
 }
 
-// ReceivedCorruptPiece implements exchange.Observer. If the mismatch shows that the piece list is corrupt, it rejects
-// the list. Otherwise, if the piece came from a parent, it blocklists that parent and fails over to the next source.
+// ReceivedCorruptPiece implements exchange.Observer. If the piece list itself is at fault, the list is rejected.
+// Otherwise, if the sender is a parent, it is blocklisted and the fetch fails over to the next source.
 func (b *localBlob) ReceivedCorruptPiece(list *piece.List, i int, node string) {
-	// The list is invalid if the node that sent it cannot supply a matching last piece.
+	// If the node that sent the piece list cannot supply a matching last piece, the list must be corrupt.
 	senderContradictsList := i == list.Count()-1 && node == b.listSender()
 	parentDisagrees := b.yieldsToParent(list) && b.rootPath.find(node) != nil
 	if senderContradictsList || parentDisagrees {
@@ -72,15 +72,16 @@ func (b *localBlob) ReceivedCorruptPiece(list *piece.List, i int, node string) {
 	}
 }
 
-// yieldsToParent reports whether list should be rejected if a parent's data conflicts with it. This is true only for a
-// restored list. A root keeps its list, because it can check the list against the upstream's data.
+// yieldsToParent reports whether list should be rejected if it conflicts with a parent's data. This applies only to a
+// list restored from an interrupted download. A root keeps its list, because it can check the list against the
+// upstream's data.
 func (b *localBlob) yieldsToParent(list *piece.List) bool {
 	return b.content.isRestored(list) && !b.isRoot()
 }
 
-// rejectCorruptList stops the swarm so that clients retry with a different piece list. It also blocklists the node that
-// sent the list, unless the list was restored from disk. It does nothing if the list has been replaced, the blob is
-// whole, or the swarm has already stopped.
+// rejectCorruptList stops the swarm so that clients retry with a different piece list. Unless the list was restored
+// from disk, it also blocklists the list's sender. It does nothing if the list has been replaced, the blob is complete,
+// or the swarm has already stopped.
 func (b *localBlob) rejectCorruptList(list *piece.List) {
 	if current, _ := b.content.get(); current != list || b.isWhole() || b.life.failure() != nil {
 		return
@@ -101,9 +102,9 @@ func (b *localBlob) listSender() string {
 	return b.listFrom
 }
 
-// handleCorruptListReport stops the swarm after a parent reports that its piece list does not match the digest. The
-// pieces are deleted and clients start over. If the list came from that parent, a different node issues the next list.
-// A root ignores the report.
+// handleCorruptListReport handles a parent's report that the piece list does not match the digest. Unless this node is
+// the root, it stops the swarm so that the pieces are deleted and clients start over. If that parent sent the list, the
+// parent is blocklisted.
 func (b *localBlob) handleCorruptListReport(parent string) {
 	list, _ := b.content.get()
 	if list == nil || b.isRoot() || b.life.failure() != nil {

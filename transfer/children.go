@@ -15,9 +15,8 @@ type children struct {
 	tree *swarm.Tree[string] // nil until the first child registers
 }
 
-// admit accepts the sender of q as a child or delegates it to an existing child. If the sender is delegated, admit
-// returns the redirect to send. Otherwise it returns a nil reply, and the caller must call leave when the registration
-// ends.
+// admit accepts the sender of q as a child, or delegates it to an existing child by returning a redirect. If the sender
+// is accepted, the redirect is nil and the caller must call leave when the registration ends.
 //
 // Gateways from other zones are always accepted, and no node is delegated to them.
 func (c *children) admit(

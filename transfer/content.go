@@ -47,7 +47,7 @@ func (d blobData) close() {
 	}
 }
 
-// isWhole reports whether d holds a whole blob. It returns false for a partial blob, even if all pieces are present.
+// isWhole reports whether d was opened from a committed blob rather than a partial one.
 func (d blobData) isWhole() bool { return d.blob != nil }
 
 func (d blobData) pieces(list *piece.List) *piece.Bitmap {
@@ -67,8 +67,8 @@ func (c *content) get() (*piece.List, blobData) {
 	return c.list, c.data
 }
 
-// isRestored reports whether list was restored from an interrupted download, on this node or a peer. Such a list may be
-// based on corrupt upstream data, so no node is blamed for sending or contradicting it.
+// isRestored reports whether list was saved by an interrupted download, on this node or a peer. The upstream may have
+// sent corrupt data during that download, so no peer is blamed if the list is wrong.
 func (c *content) isRestored(list *piece.List) bool { return c.restored.Load() == list }
 
 // set replaces the piece list and data, and returns the old data for the caller to close. The caller must hold c.files

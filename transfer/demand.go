@@ -38,8 +38,8 @@ func newDemand(hosted func(oci.Repository) bool, onWanted func()) *demand {
 	return &demand{hosted: hosted, onWanted: onWanted, started: make(chan struct{}), firstWanted: make(chan struct{})}
 }
 
-// add registers a user. If it returns true, the caller must later call release. It returns false if the demand is
-// closed or the upstream has rejected all earlier users; the caller must then start a new swarm.
+// add registers a user and reports whether it succeeded. On success, the caller must later call release. If the demand
+// is closed or the upstream has rejected all earlier users, add fails and the caller must start a new swarm.
 func (d *demand) add(w Want) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -123,9 +123,9 @@ func (d *demand) Access() ingest.Access {
 // IsHosted reports whether the blob is fetched through a repository that has no upstream.
 func (d *demand) IsHosted() bool { return d.hosted(d.Access().Repository) }
 
-// nextAccess advances to the next repository and token to try after err, and reports whether there is one. After a
-// rejection, it may retry the same repository with different credentials. After an upstream failure, it skips to a
-// different repository.
+// nextAccess advances to the next repository and token after err, and reports whether any remain. If the upstream
+// rejected the request, the same repository may be retried with different credentials. If the upstream failed, the
+// repository is skipped.
 func (d *demand) nextAccess(err error) bool {
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	_, isFarmError := errors.AsType[oci.FarmError](err)
@@ -153,9 +153,8 @@ func hasSameCredential(a, b ingest.Access) bool {
 	return a.Token == b.Token && usesLocalCreds(a) == usesLocalCreds(b)
 }
 
-// isRepositoryError reports whether err is specific to one repository or one client's permissions, so that another
-// repository or client may succeed. This includes ingest.ErrNoHolder, because a missing hosted blob may also exist in
-// an upstream repository.
+// isRepositoryError reports whether a fetch that failed with err might succeed with another repository or other
+// credentials. For example, a blob that is missing from a hosted repository may exist in an upstream repository.
 func isRepositoryError(err error) bool {
 	return oci.IsRejection(err) || errors.Is(err, ingest.ErrNoHolder)
 }
@@ -173,8 +172,8 @@ func (d *demand) addConfirmed(repo oci.Repository) {
 	}
 }
 
-// origin returns the origin to save with the blob. It returns the zero value if the repository is unconfirmed, because
-// a peer can claim that the blob is in any repository.
+// origin returns the repository to record as the blob's origin. Peers can claim any repository, so it returns the zero
+// value unless the upstream or the catalog has confirmed the repository.
 func (d *demand) origin() blobstore.Origin {
 	repo := d.Access().Repository
 	d.mu.Lock()

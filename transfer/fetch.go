@@ -23,7 +23,7 @@ var errNoEgress = oci.FarmError("no node with access to the upstream can be reac
 // (fetchFrom) and the upstream (fetchLocally). If the upstream request fails for one client, fetch tries the next
 // client's repository and credentials.
 func (s *blobSwarm) fetch(ctx context.Context) error {
-	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // the restored list is probably corrupt too
+	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // the list on disk is probably corrupt too
 		s.local.rejectCorruptList(s.local.current().List)
 		return s.life.failure()
 	}
@@ -53,8 +53,8 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		if !s.demand.nextAccess(err) {
 			return err
 		}
-		// After a 403, each registered node performs its own failover. Restrict the search to this node, because
-		// repeating the failover for each of them would cause a request storm.
+		// After a 403, each registered peer fails over by itself. When retrying with a peer's token, do not contact
+		// other nodes, because doing so for every peer would cause a request storm.
 		localOnly = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
 	}
 	return nil
@@ -63,9 +63,9 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 // thisNode implements search.Request.Owner for a local-only search.
 func (r *resources) thisNode(*ring.View, []string) string { return r.cfg.Self.ID }
 
-// ownerOf returns the search.Request.Owner function for a blob. If the owner is in another zone, only this zone's
-// gateway contacts it, and the other nodes fetch from the gateway. If only this node can download the blob, it acts as
-// the owner.
+// ownerOf returns the search.Request.Owner function for a blob. If the blob's owner is in another zone, the function
+// selects this zone's gateway, which fetches from the owner. If no peer can access the repository, it selects this
+// node.
 func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) func(*ring.View, []string) string {
 	me := r.cfg.Self
 	if _, err := r.pullToken(ctx, a); err != nil { // no other node can access the repository
@@ -87,10 +87,10 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 	}
 }
 
-// fetchFrom registers with node m and gets the blob from its swarm. It implements search.Request.Remote. Errors that
-// may be specific to m are converted so that the search fails over to another source.
+// fetchFrom implements search.Request.Remote. It registers with node m and fetches the blob from m's swarm. If an error
+// may be specific to m, fetchFrom converts it so that the search tries another source.
 func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []string) error {
-	// Skip m if it has already asked this node for the blob because it cannot fetch the blob itself.
+	// Skip m if it has reported that it cannot fetch the blob.
 	if s.blocklist.unable.Has(blobNode{s.digest, m.ID}) {
 		return search.ErrDeclined
 	}
@@ -118,8 +118,8 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	return err
 }
 
-// fetchLocally fetches the blob as its owner or in the owner's place. It reuses the pieces that peers have and
-// downloads the rest from the upstream. It implements search.Request.Local.
+// fetchLocally implements search.Request.Local. It makes this node the swarm's root, reuses the pieces that peers have,
+// and downloads the rest from the upstream.
 func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 	if a.Trial != nil {
 		return s.runTrial(ctx, *a.Trial, a.Slow)
@@ -149,8 +149,8 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 	return s.readUpstream(ctx, claim, s.newReader())
 }
 
-// readUpstream downloads the pieces that no peer can supply, then releases the claim. It returns a MovedError if
-// another node takes over.
+// readUpstream downloads the pieces that no peer can supply, then releases claim. It returns a MovedError if another
+// node takes over.
 func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, reader *ingest.Reader) error {
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
@@ -160,7 +160,7 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, read
 	if err != nil && !s.local.isWhole() {
 		s.fromUpstream.Store(false)
 	}
-	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // log here: peers get only the error kind
+	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // log the details, which peers do not receive
 		s.log.Warn("cannot download a blob from the upstream", slog.Any("error", err))
 	}
 	s.readers <- nil

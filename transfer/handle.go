@@ -31,7 +31,7 @@ type Handle struct {
 	sent    bool         // the client may have received bytes
 	list    *piece.List  // piece list of the last bytes sent from a swarm, if any
 
-	wasWhole bool // this node had the whole blob when the client asked
+	wasWhole bool // the blob was cached when Get was called
 }
 
 // A blobReader reads the blob's file for one client. One of whole and partial is set.
@@ -51,9 +51,9 @@ const (
 	FromUpstream
 )
 
-// Source reports where the blob's data comes from. It returns FromDisk only if this node already had the whole blob
-// when the Handle was created. Otherwise a small blob would appear to be cached, because its fetch often completes
-// before the client receives the first byte.
+// Source reports where the blob's data comes from. It returns FromDisk only if this node already had the blob when Get
+// was called. A later check would misreport small blobs as cached, because their fetch often completes before the first
+// read.
 func (h *Handle) Source() Source {
 	switch {
 	case h.through != nil:
@@ -90,9 +90,9 @@ func (h *Handle) Ready(ctx context.Context, off int64) error {
 // WriteRange writes n bytes starting at off to w as they arrive. It uses sendfile if w can read directly from an
 // *os.File.
 //
-// The last piece is withheld until the digest is verified. Earlier pieces are checked only against the piece list,
-// which may be corrupt. A Handle uses the same list for all reads, so a client that receives the whole blob always has
-// the correct data, regardless of the order in which it requests ranges.
+// Pieces are checked against the piece list, which may itself be corrupt, so the last piece is withheld until the
+// digest is verified. Because a Handle uses one list for all reads, a client that receives every byte has the correct
+// data, in whatever order it reads.
 func (h *Handle) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	end := off + n
 	return h.do(ctx, func(ctx context.Context) error {
@@ -114,7 +114,7 @@ func (h *Handle) Done(ctx context.Context) error {
 	})
 }
 
-// Stored blocks until the store has accepted or rejected the whole blob. It may be called only if Want.Ahead was set.
+// Stored blocks until the store has committed or rejected the blob. It may be called only if Want.Ahead was set.
 func (h *Handle) Stored(ctx context.Context) error {
 	return h.do(ctx, func(ctx context.Context) error { return h.swarm.life.await(ctx, h.swarm.stored) })
 }
@@ -146,8 +146,8 @@ func (h *Handle) do(ctx context.Context, operation func(context.Context) error) 
 	}
 }
 
-// try runs an operation once. It interrupts the operation when the swarm fails, because a reader would otherwise block
-// forever on a hung disk.
+// try runs operation once. It cancels operation if the swarm fails, so that a hung disk cannot block the client
+// forever.
 func (h *Handle) try(ctx context.Context, operation func(context.Context) error) error {
 	s := h.swarm
 	if s == nil {
@@ -182,7 +182,7 @@ func (h *Handle) prepareRetry(err error) bool {
 	case errors.Is(err, blobstore.ErrNotStored) && h.through == nil && h.want.passesThrough():
 		h.through = newPassThrough(h.manager, h.want)
 		if h.sent {
-			h.through.list = h.list.Clone() // copy, because other clients also append to the list
+			h.through.list = h.list.Clone() // other clients may still append to the original
 			h.through.swarmClosed = h.swarm.closed
 		}
 		h.leaveSwarm()
@@ -234,8 +234,7 @@ func wrapLocalError(d oci.Digest, err error) error {
 	return err
 }
 
-// ready blocks until the byte at off can be read, and makes the scheduler prioritize its piece. It is Ready without
-// retries.
+// ready is like Ready, but does not retry. It makes the scheduler prioritize the piece that contains off.
 func (h *Handle) ready(ctx context.Context, off int64) error {
 	if h.through != nil {
 		if err := h.through.load(ctx, off); err != nil {

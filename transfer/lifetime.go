@@ -17,8 +17,8 @@ var (
 	errAbandoned = errors.New("all clients have stopped waiting for the blob")
 	// errAborted is returned to clients when this node aborts their fetch.
 	errAborted = oci.FarmError("this node stopped the download")
-	// errPieceLost stops a swarm whose partial file lost a piece after the digest was verified. Its clients continue in
-	// a new swarm.
+	// errPieceLost stops a swarm if a piece on disk becomes corrupt after the digest was verified. Its clients continue
+	// in a new swarm.
 	errPieceLost = fmt.Errorf("%w: a piece of the blob is corrupt on disk", errAborted)
 )
 
@@ -54,7 +54,7 @@ func (l *lifetime) failure() error {
 	return l.err
 }
 
-// await blocks until step is closed. If ctx or the swarm ends first, it returns the cause.
+// await blocks until step is closed. If ctx is cancelled or the swarm stops first, it returns the cause.
 func (l *lifetime) await(ctx context.Context, step <-chan struct{}) error {
 	select {
 	case <-step:

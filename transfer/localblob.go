@@ -31,8 +31,9 @@ type localBlob struct {
 	// The following channels are closed in order.
 	sized  chan struct{} // size is known; closed before any I/O, so a hung disk does not delay headers
 	listed chan struct{} // the piece list and exchange exist
-	// released is closed once the list and its pieces may be served to clients and registered nodes. A restored list is
-	// withheld until a parent sends the same midstates, the digest is verified, or timing.VerificationWait elapses.
+	// released is closed once the piece list and pieces may be served to clients and peers. A list restored from an
+	// interrupted download is withheld until a parent confirms it, the digest is verified, or timing.VerificationWait
+	// elapses.
 	released chan struct{}
 	whole    chan struct{} // this process has verified every piece
 
@@ -40,7 +41,7 @@ type localBlob struct {
 	rootBytes atomic.Int64 // bytes downloaded by the root, inferred from the parents' midstates
 
 	isVerifying atomic.Bool // a background call to verify is running
-	isConfirmed atomic.Bool // a parent has sent all midstates of the restored list
+	isConfirmed atomic.Bool // a parent has confirmed the piece list; see isUnconfirmed
 
 	mu       sync.Mutex // must not be held while calling exchange methods
 	exchange *exchange.Exchange
@@ -59,7 +60,7 @@ func newLocalBlob(r *resources, d oci.Digest, life *lifetime, rootPath *rootPath
 	return b
 }
 
-// current returns the exchange of the current piece list, or nil before there is a list.
+// current returns the active exchange, or nil if there is no piece list yet.
 func (b *localBlob) current() *exchange.Exchange {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -117,8 +118,8 @@ func (b *localBlob) BlobComplete() {
 	b.markReached(b.listed, b.released, b.whole)
 }
 
-// verify checks the pieces left by an earlier download once the partial blob is complete. The store reports corrupt
-// pieces to Manager.Corrupted, and the exchange fetches them again.
+// verify checks a complete partial blob that contains pieces from an earlier download. The store reports corrupt pieces
+// to Manager.Corrupted, and the exchange fetches them again.
 func (b *localBlob) verify(partial *blobstore.Partial) {
 	partial.Verify()
 	if _, data := b.content.get(); data.partial == partial && partial.IsVerified() {
@@ -135,8 +136,8 @@ func (b *localBlob) recordMidstates(list *piece.List, n int) {
 	}
 }
 
-// isUnconfirmed reports whether the piece list was restored and has not yet been confirmed by a parent or verified
-// against the digest.
+// isUnconfirmed reports whether the piece list was restored from an interrupted download and has not been checked
+// against a parent's list or the digest.
 func (b *localBlob) isUnconfirmed() bool {
 	list, _ := b.content.get()
 	return list != nil && b.content.isRestored(list) && !b.isConfirmed.Load() && !b.isWhole()
@@ -177,8 +178,8 @@ func (b *localBlob) openStored() error {
 	return b.replace(list, "", blobData{partial: partial})
 }
 
-// useList adopts list and opens a partial blob for it, or opens the whole blob if the store now has it. from is the
-// node that sent the list, or "" if it was issued locally.
+// useList adopts list and opens a partial blob for it. If the blob has since been committed, useList opens that copy
+// instead. from identifies the list's sender, and is "" for a locally issued list.
 func (b *localBlob) useList(list *piece.List, from string) error {
 	b.size.Store(list.Size())
 	b.markReached(b.sized)
@@ -198,8 +199,8 @@ func (b *localBlob) openWhole() error {
 	return b.useWhole(blob)
 }
 
-// openPartial opens a partial blob for list. If list has the same ID as the current list, it only adds the new
-// midstates. Otherwise it replaces the current list and deletes its pieces, unless the blob is already complete.
+// openPartial opens a partial blob for list, deleting any pieces that belong to a different list. If list is already in
+// use, openPartial only adds its new midstates. A complete blob is never replaced.
 func (b *localBlob) openPartial(list *piece.List, from string) error {
 	b.content.files.Lock()
 	defer b.content.files.Unlock()
@@ -236,8 +237,8 @@ func (b *localBlob) useWhole(blob *blobstore.Blob) error {
 	return b.replace(list, "", blobData{blob: blob})
 }
 
-// replace switches to a new piece list and data, and starts a new exchange. It closes the old exchange and deletes the
-// old partial blob. If the blob is already whole, the current list is kept.
+// replace switches to a new piece list, data and exchange. It closes the old exchange and deletes the old partial blob.
+// If the current data was opened from a committed blob, it is not replaced.
 //
 // replace takes ownership of data. The caller must hold content.files for writing.
 func (b *localBlob) replace(list *piece.List, from string, data blobData) error {

@@ -71,8 +71,8 @@ func (mgr *Manager) Run(ctx context.Context) error {
 // Started returns a channel that is closed when Run has begun. Do not call Get before that.
 func (mgr *Manager) Started() <-chan struct{} { return mgr.running }
 
-// closeUnused closes connections to nodes that are not farm members. It keeps connections that a swarm is using,
-// because a new node may register before gossip has announced it.
+// closeUnused closes connections to nodes that are not farm members. Connections in use by a swarm stay open, because a
+// new node may register before it appears in gossip.
 func (mgr *Manager) closeUnused() {
 	used := make(map[string]bool)
 	for _, m := range mgr.members.Others() {
@@ -110,8 +110,8 @@ func (w Want) access() ingest.Access {
 	return ingest.Access{Repository: w.Repository, Node: w.node, Token: w.token, Anonymous: w.Anonymous}
 }
 
-// passesThrough reports whether the request falls back to a pass-through if the disk cannot store the blob. Prefetches
-// and peer requests do not; a peer fails over to the successor instead.
+// passesThrough reports whether the blob may be streamed without being stored if the disk rejects it. Only requests
+// from local clients qualify, excluding prefetches.
 func (w Want) passesThrough() bool { return !w.Ahead && w.node == "" }
 
 // Get starts or joins the fetch of a blob and returns a Handle for reading it. It does not block. The caller must close
@@ -212,8 +212,8 @@ func (mgr *Manager) enter() (done func(), err error) {
 	return mgr.group.Done, nil
 }
 
-// inBackground runs work, which may block on the disk, in a goroutine. If the manager has stopped, work runs
-// synchronously.
+// inBackground runs work in a goroutine so that a hung disk cannot block the caller. If the manager has stopped, work
+// runs synchronously.
 func (mgr *Manager) inBackground(work func()) {
 	done, err := mgr.enter()
 	if err != nil {
@@ -226,9 +226,9 @@ func (mgr *Manager) inBackground(work func()) {
 	}()
 }
 
-// Corrupted notifies the manager that the store deleted the corrupt piece i, or the whole blob if i is -1. If the blob
-// was whole or has been deleted, its swarm stops and the next client starts a new one. Otherwise the swarm fetches the
-// piece again. The change is always announced to the blob's owner.
+// Corrupted notifies the manager that the store deleted corrupt piece i, or the entire blob if i is -1. If the blob is
+// still downloading, the piece is fetched again. If it had finished or was deleted, its swarm stops. The blob's owner
+// is always notified.
 func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	mgr.tracker.BlobChanged(d)
 	s := mgr.find(d)
@@ -249,8 +249,8 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	}
 }
 
-// Deleted notifies the manager that an operator deleted a blob. It stops any swarm that is still serving the whole blob
-// from an open file, and announces the change to the blob's owner.
+// Deleted notifies the manager that an operator deleted a blob. It stops any swarm that is still seeding the blob, and
+// notifies the blob's owner.
 func (mgr *Manager) Deleted(d oci.Digest) {
 	if s := mgr.find(d); s != nil && s.local.isWhole() {
 		s.life.stop(errAborted)

@@ -18,8 +18,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// A parentCall is this node's registration with its parent, which is either the swarm's root or another registered
-// node.
+// A parentCall is this node's Register call to its parent in a swarm.
 type parentCall struct {
 	*resources
 	parent   member.Member
@@ -35,12 +34,12 @@ type parentCall struct {
 	x      *exchange.Exchange // exchange for the parent's piece list; nil until the list arrives
 }
 
-// register joins the parent's swarm and blocks until the blob is whole or the parent fails. without lists the nodes
-// that the search skipped, and token gives the parent access to a private repository. See search.Request.Remote for the
-// errors.
+// register joins the parent's swarm and blocks until the blob is downloaded or the parent fails. The without argument
+// lists the nodes that the search skipped. The token gives the parent access to a private repository. See
+// search.Request.Remote for the errors.
 //
-// Once the blob is whole, the registration stays open until the swarm stops, so that the parent can refer peers to this
-// node.
+// After a successful download, the registration stays open until the swarm stops, so that the parent can refer peers to
+// this node.
 func (c *parentCall) register(ctx context.Context, without []string, token string) error {
 	streamCtx, leave := context.WithCancelCause(c.life.ctx)
 	c.link = &parent{id: c.parent.ID, leave: leave, more: make(chan struct{}, 1)}
@@ -97,8 +96,8 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	return c.stream.Send(q)
 }
 
-// report sends status updates to the parent until the blob is whole or the call finishes. Send errors are ignored,
-// because they mean that the stream is closed and receive will return the cause.
+// report sends status updates to the parent until the blob is downloaded or the call finishes. It ignores send errors,
+// because c.receive returns their cause.
 func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 	wanted := c.demand.firstWanted
 	for !c.local.isWhole() {
@@ -200,8 +199,8 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// recordHeartbeat records the parent's progress and its path to the root. If this node must break a cycle of waiting
-// nodes, recordHeartbeat returns a MovedError that redirects the search to this node.
+// recordHeartbeat records the parent's progress and path to the root. If the path forms a cycle that this node must
+// break, it returns a MovedError that redirects the search to this node.
 func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 	c.life.meter().Add(codec.DecodeProgress(r.GetProgress()))
 	breaksCycle := c.rootPath.recordChain(c.link, r.GetWaitsFor(), pace{
@@ -214,8 +213,8 @@ func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// useList adopts the parent's piece list. An existing list is replaced only if this is the newest parent and this node
-// is not the root.
+// useList adopts the parent's piece list. Only the most recent parent may replace an existing list, and a root never
+// replaces its list.
 func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	list, err := codec.DecodeList(h)
 	if err == nil && list.Digest() != c.local.digest {
@@ -246,7 +245,7 @@ func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 	switch {
 	case r.GetDelegated():
 		c.rootPath.setDelegate(r.GetRedirect())
-	case c.x == nil: // not a handover, so the parent does not have the blob
+	case c.x == nil: // the parent sent no piece list, so it does not have the blob
 		c.tracker.Forget(c.local.digest, c.parent.ID)
 		c.rootPath.addTried(c.parent.ID)
 	}
@@ -257,8 +256,8 @@ func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 	return &search.MovedError{Node: r.GetRedirect()}
 }
 
-// receiveInline verifies and stores a small blob that the parent has sent in one message, after waiting for the
-// download rate limit. If the digest does not match, it blames the parent and returns an error.
+// receiveInline verifies and stores a small blob that the parent sent in one message. It applies the download rate
+// limit, and blocklists the parent if the digest does not match.
 func (c *parentCall) receiveInline(ctx context.Context, data []byte) error {
 	d, n := c.local.digest, int64(len(data))
 	c.traffic.Origins.Add(d, c.parent.ID, n)

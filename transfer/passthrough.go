@@ -23,24 +23,23 @@ import (
 const blockSize = 1 << 20
 
 // A passThrough streams a blob to one client when this node cannot store it. It requests pieces in order from the
-// blob's owner, which fetches the blob on its behalf. If that fails, it falls back to the upstream. It buffers one
-// piece at a time and hashes each piece before sending it, so the last piece is withheld until the digest is verified.
+// blob's owner, and falls back to the upstream if that fails. Each piece is hashed before it is sent, so the client
+// receives the last piece only if the digest matches.
 type passThrough struct {
 	manager *Manager
 	want    Want
 	list    *piece.List // nil until the size is known
-	// swarmClosed is closed when the swarm that supplied list has closed its files. It is nil if list did not come from
-	// a swarm.
+	// swarmClosed is set if the client started reading from a swarm. It is closed once that swarm has closed its files.
 	swarmClosed <-chan struct{}
 
 	index int // index of the piece in data, or -1
 	data  []byte
 	held  int64 // bytes that were acquired from Manager.passThroughBudget
 
-	sender     string    // node that sent the last piece; "" for the upstream
+	sender     string    // node that sent the latest piece; "" for the upstream
 	upstream   io.Reader // open upstream response, or nil
-	upstreamAt int64     // blob offset of the next byte in upstream
-	closeBody  func()    // closes upstream
+	upstreamAt int64     // blob offset of the response's next byte
+	closeBody  func()
 }
 
 // A chunk is a byte range of a blob, received from a single source.
@@ -153,8 +152,8 @@ func (p *passThrough) deletePartial() {
 	})
 }
 
-// issueList creates a private piece list for this pass-through. It takes the blob's size from the first chunk if
-// possible.
+// issueList creates a piece list for use by this pass-through only. If possible, it takes the blob's size from the
+// first chunk.
 func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 	size, inManifest := first.size, p.want.Size
 	manifestDiffers := inManifest > 0 && inManifest != size
@@ -270,7 +269,8 @@ func (p *passThrough) close() {
 	p.closeUpstream()
 }
 
-// readInOrder returns n bytes at off for a peer that cannot store the blob, fetching the whole blob on its behalf.
+// readInOrder returns n bytes at offset off for a peer that cannot store the blob. It fetches the entire blob if
+// necessary.
 func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chunk, error) {
 	if c, err := mgr.readStored(ctx, w.Digest, off, n); err == nil {
 		return c, nil
@@ -280,7 +280,7 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 		return chunk{}, err
 	}
 	defer func() { _ = h.Close() }()
-	defer h.swarm.demand.keepFor(timing.Linger) // keep the swarm open: a blob too large to cache is lost with it
+	defer h.swarm.demand.keepFor(timing.Linger) // a blob too large to cache is deleted when its swarm closes
 	size, err := h.Size(ctx)
 	if err != nil {
 		return chunk{}, err

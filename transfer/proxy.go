@@ -26,9 +26,8 @@ func (r *resources) proxy() ingest.OpenFunc {
 	}
 }
 
-// egressProxy selects a peer to proxy upstream requests if this node has no egress. A proxy is needed only when no node
-// with egress can store the blob. It prefers a responsive peer, but falls back to an unresponsive peer, which may just
-// be busy.
+// egressProxy selects a peer to proxy upstream requests if this node has no egress. Proxying is needed only when no
+// node with egress can store the blob. An unresponsive peer is chosen as a last resort, since it may just be busy.
 func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 	if r.hasEgress() {
 		return proxy, false
@@ -67,7 +66,7 @@ func (r *resources) openViaProxy(
 	return body, err
 }
 
-// A proxyReader reads a range of a blob with one request for each block.
+// A proxyReader reads a blob range through a proxy node, one block per request.
 type proxyReader struct {
 	request  func(off, n int64) (chunk, error)
 	off, end int64 // range that has not been requested yet

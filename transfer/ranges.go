@@ -10,12 +10,12 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 )
 
-// OpenColdRange requests n bytes at off directly from the upstream, provided that no node has the blob or is fetching
-// it. The data is neither verified nor cached, so callers must not assemble a whole blob from such ranges. The caller
-// must close the body.
+// OpenColdRange requests n bytes at offset off directly from the upstream, provided that no node has the blob or is
+// fetching it. The data is neither verified nor cached, so callers must not assemble a blob from such ranges. The
+// caller must close the returned reader.
 //
-// If ok is false, the caller must use Get instead. This happens if the farm may have the blob, or if this node is not
-// allowed or not able to download the range.
+// If ok is false, the caller must use Get instead. This happens if the farm may have the blob or this node cannot
+// download the range.
 func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ io.ReadCloser, ok bool) {
 	defer progress.From(ctx).Open(timing.StallTimeout)()
 	if !mgr.mayReadRanges(w.Repository) || !mgr.isCold(ctx, w.Digest) {
@@ -43,8 +43,8 @@ func (mgr *Manager) mayReadRanges(repo oci.Repository) bool {
 	return mgr.hasEgress() && mgr.tracker.AllowsFallback()
 }
 
-// isCold reports whether no node in the farm has or is fetching any part of the blob. It returns false if this cannot
-// be determined.
+// isCold reports whether the blob is neither cached nor being fetched anywhere in the farm, even in part. If in doubt,
+// it returns false.
 func (mgr *Manager) isCold(ctx context.Context, d oci.Digest) bool {
 	if mgr.find(d) != nil || mgr.store.HasPartial(d) {
 		return false
@@ -55,7 +55,7 @@ func (mgr *Manager) isCold(ctx context.Context, d oci.Digest) bool {
 	return mgr.tracker.IsCold(ctx, d)
 }
 
-// A coldRange counts the bytes of a range that is passed through from the upstream.
+// A coldRange wraps an upstream response and counts the bytes read.
 type coldRange struct {
 	io.ReadCloser
 	resources *resources

@@ -80,13 +80,13 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 }
 
 // swarmFor adds the sender of q as a user of the blob's swarm, starting the swarm if necessary. The caller must call
-// demand.release when done. If the sender should register with another node instead, swarmFor returns a nil swarm and
-// that node's ID in moved.
+// demand.release when done. If the sender should be redirected, swarmFor instead returns a nil swarm and the target
+// node's ID.
 func (mgr *Manager) swarmFor(
 	d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest,
 ) (s *blobSwarm, moved string, err error) {
 	moved = mgr.redirectTarget(d, repo, q)
-	// Do not redirect a node in this zone to another zone. Act as its gateway instead (P11).
+	// Do not redirect a sender from this zone to another zone. Act as its gateway instead (P11).
 	isGateway := q.GetNode().GetZone() == mgr.cfg.Self.Zone && mgr.isInOtherZone(moved)
 	if moved != "" && !isGateway {
 		return nil, moved, nil
@@ -112,7 +112,7 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 		s.stopWaitingFor(q)
 		at := s.rootPath.parent()
 		if at == "" {
-			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node is about to register there too
+			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node will register with the same holder
 		}
 		if slices.Contains(without, at) {
 			return ""
@@ -128,8 +128,8 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 	return mgr.upstreamNodeFor(d, repo, q)
 }
 
-// stopWaitingFor breaks a cycle in which this node waits for the sender of q while the sender has failed over to this
-// node. It does so by cancelling the registration with the current parent.
+// stopWaitingFor prevents this node and the sender of q from waiting for each other. If the sender is on this node's
+// path to the root and has failed over to this node, stopWaitingFor cancels the registration with the parent.
 func (s *blobSwarm) stopWaitingFor(q *transferpb.RegisterRequest) {
 	caller := q.GetNode().GetId()
 	chain, _ := s.rootPath.chain()
@@ -148,8 +148,8 @@ func cannotFetch(q *transferpb.RegisterRequest) bool {
 	return slices.Contains(q.GetLost(), q.GetNode().GetId())
 }
 
-// otherHolders returns additional holders to offer the sender of q, to spread the upload load. moved is the sender's
-// redirect target, or "".
+// otherHolders returns additional holders to offer the sender of q, to spread the upload load. It excludes moved, the
+// node that the sender is being redirected to, if any.
 func (mgr *Manager) otherHolders(d oci.Digest, moved string, q *transferpb.RegisterRequest) []string {
 	without := slices.Concat(q.GetLost(), q.GetTried(), []string{q.GetNode().GetId(), moved})
 	return mgr.tracker.Holders(d, without, exchange.MaxNeighbours)
@@ -167,16 +167,16 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 	view := mgr.members.View()
 	owner := view.OwnerWithout(d, slices.Concat(q.GetLost(), mgr.tracker.Lost())...)
 	alreadyTried := slices.Contains(q.GetTried(), self)
-	// A successor receives no announcements, so it must query all members to find the blob. If the sender is missing
-	// from this node's member list, other new members may be missing too. Let the sender run the query instead.
+	// A successor receives no announcements, so it must query all members to find the blob. If this node's member list
+	// lacks the sender, the list is out of date, so let the sender run the query.
 	_, knowsCaller := mgr.members.Lookup(caller)
 	isSuccessor := owner == self && view.Owner(d) != self
 	if isSuccessor && !knowsCaller && !alreadyTried && !cannotFetch(q) {
 		return caller
 	}
 	if owner != self {
-		// Nodes with different rings can redirect the sender in a loop. Break the loop by locating the blob from this
-		// node.
+		// Nodes that disagree about the ring can redirect the sender in a loop. Break the loop by handling the request
+		// here.
 		if alreadyTried && owner != caller && slices.Contains(q.GetTried(), owner) {
 			return ""
 		}
@@ -196,8 +196,8 @@ func (r *resources) isInOtherZone(node string) bool {
 	return ok && m.Zone != r.cfg.Self.Zone
 }
 
-// countInZone returns how many of the given nodes are alive and in this node's zone. It skips this node and the node
-// with ID except.
+// countInZone returns how many of the given nodes are alive and in this node's zone. It does not count this node or the
+// node identified by the except argument.
 func (r *resources) countInZone(nodes []string, except string) (count int) {
 	for _, id := range nodes {
 		m, ok := r.members.Lookup(id)
@@ -225,7 +225,7 @@ type registration struct {
 	handover      *handover
 	nextHeartbeat <-chan struct{}
 	stream        transferpb.Transfer_RegisterServer
-	joined        chan struct{} // closed when the node is in the swarm and the fields below are set
+	joined        chan struct{} // closed once the peer has joined and the fields below are set
 	ended         chan struct{} // closed when the peer closes the stream
 
 	x         *exchange.Exchange
@@ -246,7 +246,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 		return sendError(r.stream, err)
 	}
 	list, _ := r.swarm.local.content.get()
-	if list.Size() <= r.manager.cfg.InlineMax && list.Count() == 1 { // a peer's list may split even a small blob
+	if list.Size() <= r.manager.cfg.InlineMax && list.Count() == 1 { // a peer's piece list may split even a small blob
 		return r.sendInline(ctx)
 	}
 	if err := r.join(q); err != nil {
@@ -278,7 +278,7 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 	return nil
 }
 
-// sendHeartbeat reports the blob's progress to the registered node, along with the nodes that this node is waiting for.
+// sendHeartbeat sends the blob's progress and this node's path to the root to the registered peer.
 func (r *registration) sendHeartbeat() error {
 	s := r.swarm
 	r.nextHeartbeat = s.rootPath.nextChange()
@@ -290,16 +290,15 @@ func (r *registration) sendHeartbeat() error {
 	if p.slowDownload {
 		reply.SlowDownload = &p.downloadRate
 	}
-	// A successor inherits midstates for pieces that it has not downloaded yet, so peers may have to wait for them. Set
-	// Throttled so that peers do not attribute the delay to a slow link.
+	// After a takeover, the new root has midstates for pieces that it has not downloaded yet. Set Throttled so that
+	// peers waiting for these pieces do not assume a slow link.
 	isSuccessor := s.local.isRoot() && !s.local.isWhole() && s.local.listSender() != ""
 	reply.Throttled = p.throttled || isSuccessor || r.manager.peers.Upload.Rate() > 0
 	return r.stream.Send(reply)
 }
 
 // sendError reports err to a registered peer. A MovedError becomes a redirect, and blobstore.ErrNotStored declines the
-// registration. If this node is just leaving the swarm, the call fails with Unavailable so that the peer registers
-// again. Other errors are sent in the reply.
+// registration. If this node is leaving the swarm, sendError returns Unavailable so that the peer registers again.
 func sendError(stream transferpb.Transfer_RegisterServer, err error) error {
 	if moved, ok := errors.AsType[*search.MovedError](err); ok {
 		return stream.Send(&transferpb.RegisterReply{Redirect: moved.Node})
@@ -315,8 +314,7 @@ func sendError(stream transferpb.Transfer_RegisterServer, err error) error {
 	return stream.Send(&transferpb.RegisterReply{Error: peers.EncodeError(err)})
 }
 
-// sendInline sends a small blob in a single message. It first waits for the blob to be complete and for the upload rate
-// limit.
+// sendInline waits until a small blob is complete and sends it in a single message, subject to the upload rate limit.
 func (r *registration) sendInline(ctx context.Context) error {
 	if err := r.await(ctx, r.swarm.local.whole); err != nil {
 		return sendError(r.stream, err)
@@ -341,7 +339,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 	return r.stream.Send(&transferpb.RegisterReply{IsInline: true, Inline: slices.Clone(*buf)})
 }
 
-// join adds the node to the swarm and queues the first reply: the piece list, midstates and neighbours.
+// join adds the peer to the swarm and queues the first reply: the piece list, midstates and neighbours.
 func (r *registration) join(q *transferpb.RegisterRequest) error {
 	x := r.swarm.local.current()
 	holders := r.manager.otherHolders(r.swarm.digest, "", q)
@@ -400,12 +398,11 @@ func (r *registration) sendLoop(ctx context.Context) error {
 	}
 }
 
-// readReports processes follow-up requests from a registered peer until the stream closes. It raises the blob's
-// priority when one of the peer's clients is waiting, and sends more neighbours on request.
+// readReports processes follow-up requests from a registered peer until the stream closes.
 //
-// Once the peer has the whole blob, readReports records it as a holder and calls release. The peer stays registered but
-// no longer keeps the swarm open. Without this, two nodes that are registered with each other would never close their
-// swarms.
+// Once the peer has the entire blob, readReports records it as a holder and calls release, so that the registration no
+// longer keeps the swarm open. Without the release, two nodes that are registered with each other would never close
+// their swarms.
 func (r *registration) readReports(release func()) {
 	defer close(r.ended)
 	for {

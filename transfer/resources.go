@@ -68,7 +68,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	return r
 }
 
-// conn returns a connection bound to m's ID, so that a corrupt piece is blamed on its actual sender.
+// conn returns a connection that verifies m's ID, so that a corrupt piece is blamed on its actual sender.
 func (r *resources) conn(m member.Member) (grpc.ClientConnInterface, error) {
 	c, err := r.peers.Conn(m.PeerAddr)
 	if err != nil {
@@ -138,9 +138,9 @@ func (r *resources) hasEgress() bool {
 	return !ok || self.Egress
 }
 
-// pullToken returns a token that lets a peer download from a.Repository, or "" if none is needed. If a came from a
-// peer, it returns that peer's token. Otherwise it may call the upstream's token service. An error means that only this
-// node can access the repository.
+// pullToken returns a token that lets a peer download from a.Repository, or "" if none is needed. For a peer's request,
+// it returns that peer's token. For a local request, it may call the upstream's token service. An error means that only
+// this node can access the repository.
 func (r *resources) pullToken(ctx context.Context, a ingest.Access) (string, error) {
 	if r.credentials == nil || a.Node != "" || a.Anonymous || r.isHosted(a.Repository) {
 		return a.Token, nil

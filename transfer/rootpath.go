@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
-// maxWaitChain is the maximum number of nodes that a heartbeat lists on the path to the root.
+// maxWaitChain limits the number of nodes in a heartbeat's path to the root.
 const maxWaitChain = 16
 
 // A rootPath tracks the chain of parents from this node to the swarm's root. The root is the node that is downloading
@@ -23,7 +23,7 @@ type rootPath struct {
 	handover   *handover     // see nextHandover; nil if there are no waiters
 	own        pace          // pace of this node's download while it is the root
 	tried      []string      // nodes that turned out not to have the blob
-	delegate   string        // parent assigned by the most recent delegation
+	delegate   string        // node that this node was last delegated to
 	neighbours []string      // offered in redirects; contacted once there is a piece list
 }
 
@@ -105,8 +105,8 @@ func (r *rootPath) parent() string {
 	return ""
 }
 
-// recordChain records a parent's reported path to the root. While rings differ, nodes may wait for each other in a
-// cycle. recordChain reports whether this node has the lowest ID in such a cycle and must therefore break it.
+// recordChain records the path to the root that parent p reported. The path can form a cycle while nodes disagree about
+// the ring. The node with the lowest ID must break the cycle, and recordChain reports whether that is this node.
 func (r *rootPath) recordChain(p *parent, waitsFor []string, current pace) (breaksCycle bool) {
 	waitsFor = waitsFor[:min(len(waitsFor), maxWaitChain)]
 	if i := slices.Index(waitsFor, r.self); i >= 0 {
@@ -220,8 +220,8 @@ func (r *rootPath) isDelegate(id string) bool {
 	return r.delegate == id
 }
 
-// addNeighbours saves the neighbours offered in a redirect until a piece list is available. It keeps only the first
-// offer, which comes from highest in the delegation tree and so samples the whole swarm.
+// addNeighbours saves the neighbours offered in a redirect until a piece list is available. Only the first offer is
+// kept, because its sender is closest to the root and samples the entire swarm.
 func (r *rootPath) addNeighbours(ids []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -39,8 +39,8 @@ func (mgr *Manager) RegisterService(s *grpc.Server) {
 	s.RegisterService(&desc, mgr)
 }
 
-// handler returns a gRPC handler that decodes each request into a message from newRequest and passes it to serve. It is
-// used instead of the generated handler to avoid copying piece data.
+// handler returns a gRPC handler that decodes each request into a message from newRequest and calls serve with it.
+// Unlike the generated handler, it avoids copying piece data.
 func handler[Q, R any](
 	call string, newRequest func() Q, serve func(context.Context, Q) (R, error),
 ) grpc.MethodHandler {
@@ -114,9 +114,9 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	return s.local.current().Accept(stream, first)
 }
 
-// servingSwarm returns the swarm for a blob requested by a peer, starting a serve-only swarm if the blob is wholly or
-// partly on disk. It waits up to timing.MaxHedgeDelay for the piece list, which the peer may have received first. It
-// returns nil if the blob is unknown or the wait fails.
+// servingSwarm returns the swarm for a blob that a peer requested, or nil if the blob cannot be served. If the blob is
+// at least partly on disk, it starts a swarm as needed. The peer may have received the piece list before this node, so
+// servingSwarm waits up to timing.MaxHedgeDelay for the list.
 func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm {
 	d, err := oci.ParseDigest(digest)
 	if err != nil {

@@ -11,11 +11,11 @@ import (
 )
 
 const (
-	// slowRateThreshold is the rate, in bytes per second, below which a transfer is considered slow and the successor
-	// is also tried. With a higher threshold, a busy LAN or a distant upstream would trigger unnecessary trials.
+	// slowRateThreshold is the rate, in bytes per second, below which a transfer is slow enough for a trial. With a
+	// higher threshold, a busy LAN or a distant upstream would trigger unnecessary trials.
 	slowRateThreshold = 4 << 20
-	// minRateSampleBytes is the minimum sample size for measuring a rate. A source that sends nothing is treated as
-	// unresponsive or stalled instead.
+	// minRateSampleBytes is the number of bytes that must arrive before a rate is calculated. Sources that send nothing
+	// are detected by timeouts instead.
 	minRateSampleBytes = 64 << 10
 )
 
@@ -50,8 +50,7 @@ func (mgr *Manager) supervise(ctx context.Context) {
 
 // awaitTick blocks until the next check is due. It records the timer's latency as a measure of CPU contention.
 func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
-	// Check less often on a busy host. Each wake-up uses CPU time that other nodes on the host may need to send pieces
-	// to this node.
+	// Check less often on a busy host, to leave CPU time for other nodes that may share the host.
 	period, started := max(timing.Tick, mgr.peers.HedgeDelay()/4, mgr.peers.CPUDelay()/4), (<-chan struct{})(nil)
 	if isIdle {
 		period, started = timing.HintTTL, mgr.started
@@ -73,9 +72,9 @@ type peerRateMonitor struct {
 	received int64     // total bytes received across all blobs at the start of the sample
 }
 
-// measure returns the download rate since its last result, in bytes per second, and whether it is too slow. It returns
-// 0, false if the sample is still too small or this node has caught up with the root. The rate covers all blobs,
-// because they share the network link.
+// measure returns the recent download rate in bytes per second, and whether it is too slow. The rate covers all blobs,
+// because they share the network link. measure returns 0, false if the sample is too small or this node has caught up
+// with the root.
 func (w *peerRateMonitor) measure(r *resources, x *exchange.Exchange) (rate float64, isSlow bool) {
 	if !x.LagsBehindRoot() {
 		*w = peerRateMonitor{}
@@ -103,12 +102,12 @@ const minTrialRemainder = 20 * time.Second
 // A downloadMonitor measures a root's download from the upstream.
 type downloadMonitor struct {
 	pace                pace      // the latest result
-	since, lastProgress time.Time // when the measurement began, and when a byte last arrived
+	since, lastProgress time.Time // start of the sample, and arrival of the latest byte
 	before, bytes       int64     // values of Flow.Bytes at since and lastProgress
 }
 
-// measure updates w.pace. remaining is the number of bytes left to download. timeout is both the measurement interval
-// and the time without data after which the upstream is considered unresponsive.
+// measure updates w.pace, given the number of bytes remaining. It calculates the rate once per timeout, and considers
+// the upstream unresponsive if no data arrives for that long.
 func (w *downloadMonitor) measure(flow ingest.Flow, remaining int64, timeout time.Duration) {
 	now, bytes := time.Now(), flow.Bytes
 	restart := downloadMonitor{since: now, lastProgress: now, before: bytes, bytes: bytes}

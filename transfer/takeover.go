@@ -21,8 +21,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// resumeFrom resumes a download from the partial copies in found. It adopts the piece list with the most midstates
-// and connects to the holders.
+// resumeFrom resumes a download from the partial copies found on peers. It adopts the piece list with the most
+// midstates and connects to those peers.
 func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 	if len(b.tracker.Distrusted(b.digest)) > 0 {
 		// A corrupt piece list may have spread through the swarm, so start over instead of adopting a peer's list.
@@ -74,8 +74,8 @@ func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 	return nil
 }
 
-// replacedNodes returns the nodes to notify when this node takes over the download. These are the blob's owner, if the
-// search skipped it, and the current root, if this node still has a parent.
+// replacedNodes returns the nodes to notify when this node takes over the download: the current root, if any, and the
+// blob's owner if the search skipped it.
 func (s *blobSwarm) replacedNodes(a search.Attempt) []string {
 	if !s.hasEgress() && !s.demand.IsHosted() { // a node without egress cannot take over
 		return nil
@@ -96,9 +96,8 @@ func contradicts(a, b *piece.List) bool {
 	return a.ID() == b.ID() && !bytes.HasPrefix(ofA, ofB) && !bytes.HasPrefix(ofB, ofA)
 }
 
-// announceTakeOver asynchronously notifies node id that this node has taken over the download. The peer may be frozen
-// or partitioned, so the call is retried while this node is the root of a running swarm. Otherwise the peer would
-// resume its download when it recovers.
+// announceTakeOver asynchronously notifies node id that this node has taken over the download. It retries for as long
+// as this node is the root, so that a frozen or partitioned node does not resume its own download after recovering.
 func (s *blobSwarm) announceTakeOver(id string, outrun bool) {
 	s.traffic.Takeovers.Add(1)
 	request := &transferpb.TakeOverRequest{Digest: s.digest.String(), Node: s.cfg.Self.ID, Outrun: outrun}

@@ -28,8 +28,7 @@ const (
 	minTrialSpeedup = 3
 	// confirmTime is how long a swarm must stay slow before a trial.
 	confirmTime = 3 * time.Second
-	// maxWriteTime is the longest that writing blockSize bytes may take before the local disk is considered too slow
-	// for a trial.
+	// maxWriteTime is the time limit for a test write of blockSize bytes. A node with a slower disk runs no trial.
 	maxWriteTime = time.Second * blockSize / slowRateThreshold
 )
 
@@ -65,7 +64,8 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	// Give the evaluation its own context. Storing the last piece cancels ctx before the reader has counted that piece.
+	// The evaluation needs its own context, because storing the last piece cancels ctx before the reader counts that
+	// piece.
 	reading, readEnded := context.WithCancel(context.WithoutCancel(ctx))
 	var evaluation sync.WaitGroup
 	evaluation.Go(func() {
@@ -89,10 +89,10 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 	return err
 }
 
-// confirmDelay observes the swarm and reports whether the delay persists. A busy local disk or CPU could be the real
-// cause. In that case, confirmDelay returns false for a low rate and observes an unresponsive upstream for longer.
+// confirmDelay reports whether the delay persists long enough to justify a trial. If the local disk or CPU is busy, it
+// may be the real cause. confirmDelay then ignores a low rate, and waits longer for an unresponsive upstream.
 func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
-	writeTime, err := s.store.TimeWrite(blockSize) // blocks during a disk stall, which may also delay the root
+	writeTime, err := s.store.TimeWrite(blockSize) // waits out a disk stall, which may also affect the root
 	if err != nil {
 		return false
 	}
@@ -129,7 +129,8 @@ func (s *blobSwarm) awaitDelay(ctx context.Context, delay search.Delay, duration
 	return true
 }
 
-// isDelayed reports whether delay.Node is still the root, is responsive, and is slow for the same reason.
+// isDelayed reports whether the delay still applies: delay.Node is still the root, and is responsive but slow for the
+// same reason.
 func (s *blobSwarm) isDelayed(delay search.Delay) bool {
 	chain, p := s.rootPath.chain()
 	if len(chain) == 0 || chain[len(chain)-1] != delay.Node || s.peers.StatusOf(delay.Node) != peers.Responsive {
@@ -141,8 +142,8 @@ func (s *blobSwarm) isDelayed(delay search.Delay) bool {
 	return s.local.current().LagsBehindRoot()
 }
 
-// deliveredBytes returns the swarm's progress in bytes, counting only whole pieces. If the delay is in the root's
-// download, it counts the bytes that the root has downloaded. Otherwise it counts the bytes received from peers.
+// deliveredBytes returns the swarm's progress in bytes, counting only finished pieces. If delay.InDownload is set, it
+// measures the root's download. Otherwise it measures the data received from peers.
 func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 	if delay.InDownload {
 		return s.local.rootBytes.Load()
@@ -153,8 +154,8 @@ func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 // evaluateTrial monitors a trial and reports whether it was fast enough for this node to take over. ctx is cancelled
 // when the trial's download stops.
 //
-// The result depends on how many pieces the trial stored and how many the swarm delivered in the same period. On a slow
-// link a single piece takes a long time, so the raw byte count is also checked to abandon a slow trial early.
+// It compares the pieces that the trial and the swarm delivered in the same period. A single piece can take a long
+// time, so it also checks the byte rate to abandon a slow trial early.
 func (s *blobSwarm) evaluateTrial(ctx context.Context, delay search.Delay, reader *ingest.Reader) (won bool) {
 	before := s.deliveredBytes(delay)
 	for {
@@ -181,7 +182,8 @@ func (s *blobSwarm) evaluateTrial(ctx context.Context, delay search.Delay, reade
 }
 
 // A trialGate allows one trial at a time on a node and enforces a backoff after an unsuccessful trial. Neither
-// restriction applies if the root is receiving no data, because the trial then duplicates almost no traffic.
+// restriction applies if the root is receiving no data from the upstream, because a trial then duplicates almost no
+// traffic.
 type trialGate struct {
 	sem      *semaphore.Weighted
 	lastLost atomic.Pointer[time.Time]

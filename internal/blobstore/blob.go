@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Blob is an open handle to a complete blob. It remains readable even if the blob is deleted. It is safe for
+// A Blob is an open handle to a committed blob. It remains readable even if the blob is deleted. It is safe for
 // concurrent use, and the caller must close it.
 type Blob struct {
 	blobs *blobs
@@ -27,8 +27,8 @@ func (b *Blob) Digest() oci.Digest { return b.entry.digest }
 // Size returns the blob's size in bytes.
 func (b *Blob) Size() int64 { return b.size }
 
-// File returns the underlying file handle, which belongs to b alone. Unless Checked reports true, the contents are
-// unverified; use a Reader to verify them while reading.
+// File returns the underlying file handle, which is not shared with other Blobs. The contents are unverified unless
+// Checked reports true. Use a Reader to verify them while reading.
 func (b *Blob) File() *os.File { return b.file }
 
 // Checked reports whether all bytes were verified by this process within the scrub interval.
@@ -79,7 +79,7 @@ func (b *Blob) Reopen() *os.File {
 	if !b.Checked() {
 		return nil
 	}
-	f, _ := disk.Reopen(b.file) // the caller falls back to ReadPiece
+	f, _ := disk.Reopen(b.file)
 	return f
 }
 

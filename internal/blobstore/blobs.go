@@ -19,15 +19,15 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// lastUseSeconds is the resolution of last-use times. It limits how often a popular blob's time is updated.
+// lastUseSeconds is the resolution of last-use times. It limits index writes for frequently used blobs.
 const lastUseSeconds = 60
 
-// maxFileClockTick is an upper bound on the granularity of file modification times. Two writes within this interval may
-// produce the same stamp.
+// maxFileClockTick is the coarsest expected resolution of file modification times. Two writes within this interval may
+// get the same timestamp.
 const maxFileClockTick = 3 * time.Second
 
-// blobs manages a store's whole (fully downloaded) blobs on disk, in memory and in the index. A blob's files may be
-// changed only while holding its digest lock.
+// blobs manages a store's committed (complete and verified) blobs on disk, in memory and in the index. A blob's files
+// may be changed only while holding its digest lock.
 type blobs struct {
 	cfg       Config
 	dir       *disk.Dir
@@ -41,10 +41,10 @@ type blobs struct {
 	mu            sync.RWMutex
 	entries       map[oci.Digest]*entry
 	hosted        map[oci.Digest]*entry    // subset of entries
-	hostedChanges uint64                   // incremented when hosted changes
-	bytes         int64                    // total size of entries
-	hostedBytes   int64                    // total size of hosted
-	oversizeBytes int64                    // total size of non-hosted blobs that exceed the cache size
+	hostedChanges uint64                   // incremented whenever the hosted map changes
+	bytes         int64                    // total size of all committed blobs
+	hostedBytes   int64                    // total size of hosted blobs
+	oversizeBytes int64                    // total size of non-hosted blobs larger than Config.MaxBytes
 	hardLinked    map[oci.Digest]time.Time // time of ExpectHardLink call; zero if found at startup
 	denied        map[oci.Digest]*entry    // blobs hidden because of a permission error
 
@@ -52,8 +52,7 @@ type blobs struct {
 	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
 }
 
-// An entry is the in-memory state of a whole blob. A blob that is deleted and stored again gets a
-// new entry.
+// An entry is the in-memory state of a committed blob. A blob that is deleted and stored again gets a new entry.
 type entry struct {
 	digest  oci.Digest
 	lastUse atomic.Int64 // Unix seconds
@@ -64,7 +63,7 @@ type entry struct {
 	// stampedAt is when this process last read or wrote the metadata file. It is zero if the metadata came from the
 	// index.
 	stampedAt    time.Time
-	list         *piece.List   // complete list, loaded lazily; nil if missing from the index
+	list         *piece.List   // piece list, loaded lazily; nil if missing from the index
 	verification *verification // most recent verification, or nil
 }
 
@@ -110,7 +109,7 @@ func (b *blobs) list(entries map[oci.Digest]*entry) []*entry {
 	return slices.Collect(maps.Values(entries))
 }
 
-// An Info describes a whole blob.
+// An Info describes a committed blob.
 type Info struct {
 	Digest    oci.Digest
 	Size      int64
@@ -121,7 +120,8 @@ type Info struct {
 	Checked   bool           // all bytes were verified by this process within the scrub interval
 }
 
-// Stat describes a whole blob without updating its last-use time. It returns oci.ErrNotFound if the blob is missing.
+// Stat describes a committed blob without updating its last-use time. It returns oci.ErrNotFound if the blob is
+// missing.
 func (b *blobs) Stat(d oci.Digest) (Info, error) {
 	e, err := b.find(d)
 	if err != nil {
@@ -134,11 +134,11 @@ func (b *blobs) Stat(d oci.Digest) (Info, error) {
 	}, nil
 }
 
-// Each calls f with the digest and size of every whole blob until f returns false. It does not visit blobs added during
-// the iteration. f may call methods of the store.
+// Each calls f with the digest and size of every committed blob until f returns false. It does not visit blobs added
+// during the iteration. f may call methods of the store.
 func (b *blobs) Each(f func(d oci.Digest, size int64) bool) { each(b.all(), f) }
 
-// EachHosted is like Each, but visits only the blobs that are hosted when it is called.
+// EachHosted is like Each, but visits only hosted blobs.
 func (b *blobs) EachHosted(f func(d oci.Digest, size int64) bool) { each(b.list(b.hosted), f) }
 
 func each(all []*entry, f func(oci.Digest, int64) bool) {
@@ -157,8 +157,8 @@ func (b *blobs) HostedChanges() uint64 {
 	return b.hostedChanges
 }
 
-// Open opens a whole blob for reading and updates its last-use time. It returns oci.ErrNotFound if the blob is missing
-// or access to its file is denied. The caller must close the Blob.
+// Open opens a committed blob for reading and updates its last-use time. It returns oci.ErrNotFound if the blob is
+// missing or access to its file is denied. The caller must close the Blob.
 func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	e, err := b.find(d)
 	if err != nil {
@@ -179,8 +179,8 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	return &Blob{blobs: b, entry: e, file: f, size: e.size()}, nil
 }
 
-// openLocked acquires the digest lock and opens the blob's file, so that the blob cannot be deleted or replaced
-// concurrently. If the file was removed manually, it drops the blob's entry and returns oci.ErrNotFound.
+// openLocked opens a blob's file while holding the digest lock, which prevents concurrent deletion or replacement. If
+// the file was deleted manually, openLocked removes the blob from the store and returns oci.ErrNotFound.
 func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 	defer b.locks.lock(d)()
 	e, err := b.find(d)
@@ -239,8 +239,8 @@ func (b *blobs) savePending() {
 // saveToIndex queues an index write with e's last-use time and metadata. The caller must hold the digest's lock, unless
 // the store is still opening.
 //
-// If the metadata file was read or written very recently, it could change again without getting a new stamp. In that
-// case the metadata is left out until a later save, and a restart reads it from the file.
+// If the metadata file was read or written less than maxFileClockTick ago, the metadata is left out until a later save.
+// The file could still change without getting a new timestamp, so a stale index entry would go undetected.
 func (b *blobs) saveToIndex(e *entry) {
 	e.mu.Lock()
 	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
@@ -253,8 +253,9 @@ func (b *blobs) saveToIndex(e *entry) {
 	b.index.Put(blobBucket, e.digest.String(), k.marshal())
 }
 
-// install moves file into the store as a whole blob with metadata m and complete piece list l. On a disk error, file is
-// left in place. The caller must have verified and synced the file, and must hold the digest's lock.
+// install moves file into the store as a committed blob with metadata m and piece list l, which must be complete. On a
+// disk error, file is left in place. The caller must have verified and synced the file, and must hold the digest's
+// lock.
 func (b *blobs) install(l *piece.List, file string, m metadata) error {
 	d := l.Digest()
 	if old := b.hidden(d); old != nil { // keep the hosted flag and repository links of the replaced blob
@@ -273,8 +274,8 @@ func (b *blobs) install(l *piece.List, file string, m metadata) error {
 	return nil
 }
 
-// move writes the metadata file of d and then renames file to the blob's final path. Both changes are durable when it
-// returns. On a disk error it rolls both back.
+// move writes m to the blob's metadata file and renames file to the blob's final path. On success, both changes are
+// durable. On a disk error, both are rolled back.
 func (b *blobs) move(d oci.Digest, file string, m metadata) error {
 	if err := b.dir.Replace(metadataPath(d), m.marshal(), true); err != nil {
 		return err
@@ -305,8 +306,8 @@ func (b *blobs) add(e *entry) {
 	b.saveToIndex(e)
 }
 
-// updateHosted updates b.hosted to match e, and must be called after every metadata change. It does nothing if e has
-// been deleted or replaced.
+// updateHosted adds e to b.hosted or removes it, according to its hosted flag. Call it after every metadata change. It
+// ignores a deleted or replaced entry.
 func (b *blobs) updateHosted(e *entry) {
 	hosted := e.snapshot().Hosted
 	b.mu.Lock()
@@ -336,9 +337,9 @@ func (b *blobs) removeHosted(d oci.Digest) {
 	}
 }
 
-// remove deletes a whole blob and its metadata, if the blob exists. It deletes the metadata file last, so that a crash
-// cannot leave a blob without its hosted flag. The in-memory entry is removed even if a disk error occurs. The caller
-// must hold the digest's lock.
+// remove deletes a committed blob, if it exists. It deletes the blob's metadata file last, so that a crash cannot leave
+// a blob without its hosted flag. The in-memory entry is removed even if a disk error occurs. The caller must hold the
+// digest's lock.
 func (b *blobs) remove(d oci.Digest) error {
 	wasHidden := b.hidden(d) != nil
 	if !b.forget(d) && !wasHidden {
@@ -359,8 +360,8 @@ func (b *blobs) removeVersion(e *entry) (bool, error) {
 	return true, b.remove(e.digest)
 }
 
-// forget removes a whole blob from memory and from the index, but leaves its files on disk. It reports whether the blob
-// had an entry.
+// forget removes a committed blob from memory and from the index, but leaves its files on disk. It reports whether the
+// blob was found.
 func (b *blobs) forget(d oci.Digest) bool {
 	b.mu.Lock()
 	delete(b.denied, d)
@@ -380,11 +381,11 @@ func (b *blobs) forget(d oci.Digest) bool {
 	return e != nil
 }
 
-// changeMetadata applies change to the metadata of whole blob d, and reports whether the blob exists. The caller must
+// changeMetadata applies change to a committed blob's metadata, and reports whether the blob exists. The caller must
 // hold the digest's lock.
 //
-// If the write fails, the change is normally kept in memory so that the pull can continue. A change to the hosted flag
-// must be durable, so in that case changeMetadata discards it and returns ErrNotStored.
+// If the disk write fails, the change is kept in memory so that pulls can continue. However, a change to the hosted
+// flag must be durable, so it fails with ErrNotStored instead.
 func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (found bool, err error) {
 	e, err := b.find(d)
 	if err != nil {
@@ -414,7 +415,7 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 		err = b.dir.SyncDir(blobDir(e.digest))
 	}
 	if err != nil {
-		b.cacheMetadata(e, e.snapshot(), stamp{}) // clear the stamp, as the file may have been replaced
+		b.cacheMetadata(e, e.snapshot(), stamp{}) // clear the stamp, as the metadata file may have changed
 		b.alarm.raise("cannot write metadata", err)
 		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
 	}
@@ -422,8 +423,8 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 	return nil
 }
 
-// cacheMetadata sets the metadata of e in memory and in the index. file is the stamp of the file that contains m, or
-// zero if unknown.
+// cacheMetadata stores m as e's metadata in memory and in the index. The file argument identifies the metadata file's
+// version, and is zero if unknown.
 func (b *blobs) cacheMetadata(e *entry, m metadata, file stamp) {
 	e.mu.Lock()
 	e.metadata, e.stamp, e.stampedAt = m, file, time.Now()

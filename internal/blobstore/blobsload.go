@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// load scans the disk for whole blobs at startup. It takes a blob's metadata from the index if the metadata file is
+// load scans the disk for committed blobs at startup. It takes a blob's metadata from the index if the metadata file is
 // unchanged, and removes index entries for blobs that no longer exist.
 func (b *blobs) load() error {
 	indexed := make(map[oci.Digest]indexedBlob)
@@ -43,8 +43,8 @@ func (b *blobs) load() error {
 	return nil
 }
 
-// loadDir adds the whole blobs in one directory to memory. It deletes files left by a crash: temporary files, and
-// metadata without a blob.
+// loadDir registers the committed blobs in one directory. It deletes any temporary files and orphaned metadata files
+// left by a crash.
 func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBlob) error {
 	dir := path.Join(blobsDir, algorithm, name)
 	files, err := b.dir.List(dir)
@@ -68,9 +68,8 @@ func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBl
 	return nil
 }
 
-// loadFile creates the entry for whole blob d. names is the set of files in the blob's directory. If the metadata is
-// missing or invalid, the blob is loaded without repository links. If the file size does not match the metadata, the
-// blob is deleted.
+// loadFile registers a committed blob found on disk. The names argument lists the files in the blob's directory. A blob
+// without a valid metadata file is loaded without repository links. A blob with the wrong size is deleted.
 func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, indexed map[oci.Digest]indexedBlob) {
 	info, err := file.Info()
 	if err != nil {
@@ -91,7 +90,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 			}
 		}
 	}
-	if e.metadata.Size != info.Size() { // not due to a crash, because data is synced before the rename
+	if e.metadata.Size != info.Size() { // a crash cannot cause this: blobs are synced before they are committed
 		b.log.Warn("removed a blob with the wrong size", slog.String("digest", d.String()),
 			slog.Int64("size", info.Size()))
 		b.dir.RemoveLeftover(blobPath(d), b.log)

@@ -16,7 +16,7 @@ type Config struct {
 	Dir    string // data directory; created if missing
 	Issuer string // this node's ID, recorded in the piece lists it computes
 
-	MaxBytes      int64   // cache size, including partial blobs; active downloads may exceed it; 0 is unlimited
+	MaxBytes      int64   // cache size limit, including partial blobs; active downloads may exceed it; 0 is unlimited
 	MaxHosted     int64   // maximum total size of hosted blobs and uploads; 0 is unlimited
 	MinFreeBytes  int64   // disk space that the cache must leave free; 0 disables the check
 	Floor         int64   // cache size allowed despite MinFreeBytes, excluding blobs protected by Store.Keep
@@ -49,16 +49,16 @@ type Config struct {
 	// MayEvict returns the subset of the given blobs that the farm allows this node to evict. Run calls it before
 	// evicting. It is not called when a new blob needs space immediately. If MayEvict is nil, any blob may be evicted.
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest
-	// OnEvict is called after a whole blob is evicted or its file is found to be missing. It is called with no locks
-	// held and must not block.
+	// OnEvict is called after a committed blob is evicted or its file is found to be missing. It is called with no
+	// locks held and must not block.
 	OnEvict func(oci.Digest)
-	// OnRetain is called when MayEvict approved a blob but the store kept it, because it was pinned or stored again in
-	// the meantime. It is also called when a blob becomes readable again after a permission error. Like OnEvict, it is
+	// OnRetain is called when the store keeps a blob that MayEvict approved for eviction, for example because the blob
+	// has since been pinned. It is also called when a blob becomes readable again after a permission error. It is
 	// called with no locks held and must not block.
 	OnRetain func(oci.Digest)
-	// OnCorrupt is called when a corrupt piece is found on disk. The remaining pieces are normally kept as a partial
-	// blob. piece is -1 if the corrupt piece cannot be identified or access to the file is denied. No lock is held, so
-	// OnCorrupt may call the store.
+	// OnCorrupt is called when a corrupt piece is found on disk. The piece argument is its index, or -1 if the index is
+	// unknown or the file is inaccessible. The remaining pieces are normally kept as a partial blob. No lock is held,
+	// so OnCorrupt may call the store.
 	OnCorrupt func(d oci.Digest, piece int)
 }
 
@@ -93,7 +93,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// oversize returns size if it exceeds the cache size, and 0 otherwise.
+// oversize returns size if it exceeds c.MaxBytes, and 0 otherwise.
 func (c Config) oversize(size int64) int64 {
 	if c.MaxBytes > 0 && size > c.MaxBytes {
 		return size

@@ -24,7 +24,7 @@ func (b *blobs) forgetDeleted() {
 	}
 }
 
-// sample returns the digest of a random whole blob, if any.
+// sample returns the digest of a random committed blob, if any.
 func (b *blobs) sample() (oci.Digest, bool) {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
@@ -34,7 +34,7 @@ func (b *blobs) sample() (oci.Digest, bool) {
 	return oci.Digest{}, false
 }
 
-// forgetIfDeleted removes the entry for whole blob d if its file no longer exists, and reports whether it did. The
+// forgetIfDeleted removes a committed blob from the store if its file no longer exists, and reports whether it did. The
 // caller must hold the digest's lock.
 func (b *blobs) forgetIfDeleted(d oci.Digest) bool {
 	if _, err := b.find(d); err != nil {

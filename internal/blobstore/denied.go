@@ -35,7 +35,7 @@ func (b *blobs) hide(e *entry) bool {
 	return true
 }
 
-// retryDenied restores hidden blobs once an operator has corrected their permissions.
+// retryDenied restores the blobs that hideDenied hid, if their files are readable again.
 func (b *blobs) retryDenied() {
 	for _, e := range b.list(b.denied) {
 		if b.unhide(e) && b.cfg.OnRetain != nil {

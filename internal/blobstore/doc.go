@@ -1,9 +1,9 @@
 // Package blobstore stores blobs on the local disk.
 //
-// Start with Store, in store.go. It provides three kinds of handle: a Blob is a whole (complete and committed) blob, a
-// Partial is a download in progress, and an Upload is a push in progress. The implementation is organized as follows:
+// Start with Store, in store.go. It provides three kinds of handle: a Blob is a committed (complete and verified) blob,
+// a Partial is a download in progress, and an Upload is a push in progress. The implementation is organized as follows:
 //
-//	blobs.go            whole blobs and their metadata
+//	blobs.go            committed blobs and their metadata
 //	partials.go         the set of partial blobs
 //	partialreader.go    reading during a download
 //	verify.go, scrub.go integrity checks

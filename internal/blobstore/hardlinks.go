@@ -47,8 +47,8 @@ func (b *blobs) refreshHardLinks() {
 	}
 }
 
-// hardLinkedBytes returns the total size of hard-linked blobs that are not hosted. oversize is the part of that total
-// from blobs larger than the cache. The caller must hold mu.
+// hardLinkedBytes returns the total size of hard-linked blobs that are not hosted. The second result counts only blobs
+// larger than Config.MaxBytes. The caller must hold mu.
 func (b *blobs) hardLinkedBytes() (all, oversize int64) {
 	for d := range b.hardLinked {
 		if e := b.entries[d]; e != nil && b.hosted[d] == nil {

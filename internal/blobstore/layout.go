@@ -10,9 +10,9 @@ import (
 // Names inside the store's directory.
 const (
 	indexName      = "index.db"
-	blobsDir       = "blobs"   // whole blobs: blobs/<algorithm>/<first two hex digits>/<hex>
+	blobsDir       = "blobs"   // committed blobs: blobs/<algorithm>/<first two hex digits>/<hex>
 	partialDir     = "partial" // partial blobs: partial/<algorithm>-<hex>
-	metadataSuffix = ".meta"   // whole blob metadata
+	metadataSuffix = ".meta"   // metadata of a committed blob
 	dataSuffix     = ".data"   // partial blob contents
 	stateSuffix    = ".state"  // encoded partialState
 )

@@ -44,8 +44,8 @@ func (s *Store) FlushManifest(d oci.Digest) error {
 // Manifest returns the media type and contents of a stored manifest. Recently used manifests are cached in memory, so
 // the caller must not modify raw. If no media type was stored, it is detected from the contents.
 //
-// Manifest returns oci.ErrNotFound if the manifest is missing or corrupt, and deletes it in the latter case. It returns
-// oci.ErrTooLarge if the blob exceeds the manifest size limit.
+// Manifest returns oci.ErrNotFound if the manifest is missing or corrupt, and oci.ErrTooLarge if it exceeds the size
+// limit. A corrupt manifest is deleted.
 func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error) {
 	if m := s.blobs.manifests.get(d); m != nil {
 		s.Touch(d)
@@ -86,9 +86,9 @@ func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err er
 	return manifestType(m.MediaType, raw), raw, err
 }
 
-// manifestType returns a manifest's media type, which is normally the stored type. An unrecognized stored type may be
-// corrupt, because metadata files have no checksum. In that case the type declared in raw is used, if it is a known
-// type.
+// manifestType returns the media type of the manifest raw. It prefers the stored type if that type is recognized. An
+// unrecognized type may be corrupt, because metadata files have no checksum, so manifestType then tries the type
+// declared in raw.
 func manifestType(stored string, raw []byte) string {
 	if stored == "" {
 		return oci.DetectManifestType(raw)
@@ -111,9 +111,8 @@ func (s *Store) cacheManifest(m *manifest, e *entry) {
 	}
 }
 
-// Put verifies data and stores it as the whole blob d. It is meant for small blobs. If the blob already exists, Put
-// only merges o into its metadata. The error is an *oci.MismatchError if data does not match d, and ErrNotStored if the
-// write fails.
+// Put verifies data and stores it as blob d. It is meant for small blobs. If the blob already exists, Put only merges o
+// into its metadata. It returns an *oci.MismatchError if data does not match d, and ErrNotStored if the write fails.
 func (s *Store) Put(ctx context.Context, d oci.Digest, data []byte, o Origin) error {
 	if err := ctx.Err(); err != nil {
 		return fmt.Errorf("put blob %s: %w", d, err)

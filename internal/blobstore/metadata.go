@@ -54,8 +54,7 @@ func (m metadata) marshal() []byte {
 	return append(raw, '\n')
 }
 
-// unknownFields returns the fields of the JSON object raw that metadata does not define. The result is JSON text
-// without the enclosing braces.
+// unknownFields returns the unrecognized fields in the metadata file raw, as JSON text without the enclosing braces.
 func unknownFields(raw []byte) string {
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(raw, &fields) != nil || fields == nil {
@@ -81,7 +80,7 @@ func parseMetadata(raw []byte) (metadata, error) {
 	if m.Size < 0 {
 		return metadata{}, fmt.Errorf("metadata specifies an invalid blob size of %d", m.Size)
 	}
-	if !bytes.Equal(raw, m.marshal()) { // skip the second decode if raw has no unknown fields
+	if !bytes.Equal(raw, m.marshal()) { // look for unknown fields only if re-encoding changes the data
 		m.unknown = unknownFields(raw)
 	}
 	m.RepoLinks = slices.DeleteFunc(m.RepoLinks, func(r oci.Repository) bool {
@@ -128,8 +127,8 @@ func (m metadata) equal(other metadata) bool {
 	return len(m.RepoLinks) == len(other.RepoLinks) && m.MediaType == other.MediaType && m.Hosted == other.Hosted
 }
 
-// withOrigin returns a copy of m with the repository link and media type from o. It never replaces an existing Origin
-// or clears the hosted flag.
+// withOrigin returns a copy of m with the repository link and media type from o. It never overwrites m.Origin or clears
+// m.Hosted.
 func (m metadata) withOrigin(o Origin) metadata {
 	m.MediaType = cmp.Or(o.MediaType, m.MediaType)
 	m.Origin = cmp.Or(m.Origin, o.Repository)
@@ -157,7 +156,7 @@ type stamp struct {
 	Size    int64
 }
 
-// An indexedBlob is the index entry for a whole blob.
+// An indexedBlob is the index entry for a committed blob.
 type indexedBlob struct {
 	lastUse  int64 // Unix seconds
 	stamp    stamp // metadata file version

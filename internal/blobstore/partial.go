@@ -20,8 +20,8 @@ type Partial struct {
 	list  *piece.List
 	file  *os.File
 
-	// writing prevents Commit, Fail and Drop from seeing a half-written piece. They take the write lock, while
-	// WritePiece takes the read lock. The lock is held during I/O, so readers of the blob do not use it.
+	// writing prevents Commit, Fail and Drop from running while a piece is being written. Those methods take the
+	// exclusive lock, and WritePiece takes the shared lock. Reads avoid the lock, because it is held during I/O.
 	writing iolock.Mutex
 	saving  iolock.Mutex  // serializes writes to the state file
 	writer  chan struct{} // semaphore held while a piece is written; see writeAt
@@ -32,7 +32,7 @@ type Partial struct {
 	dirty     bool  // the state file is out of date
 	err       error // set by Fail or Drop
 	committed bool
-	// detached reports that the Partial no longer owns its files, because it was committed, failed, dropped or closed.
+	// detached is set by Commit, Fail, Drop and the last Close. The Partial then no longer owns its files.
 	detached bool
 	changed  chan struct{} // closed on the next change; nil if there are no waiters
 
@@ -47,7 +47,7 @@ func newPartial(ps *partials, l *piece.List) *Partial {
 	}
 }
 
-// List returns the blob's piece list. OpenPartial may add midstates to it later.
+// List returns the blob's piece list. Later calls to OpenPartial may extend the list.
 func (p *Partial) List() *piece.List { return p.list }
 
 // Size returns the blob's size in bytes.
@@ -82,8 +82,8 @@ func (p *Partial) IsVerified() bool {
 	return p.set.verified.Full()
 }
 
-// Verify checks the pieces resumed from an earlier download, and marks corrupt pieces as missing. It skips pieces whose
-// midstates are not yet known.
+// Verify checks the pieces left by an earlier download, and marks corrupt pieces as missing. It skips pieces whose
+// checksums (midstates) are not yet known.
 func (p *Partial) Verify() {
 	for i := 0; i >= 0; {
 		i = p.verifyNext(i)
@@ -137,8 +137,8 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	return nil
 }
 
-// writeAt writes parts to the file, allowing only one writer at a time. The kernel would serialize the writes anyway,
-// but threads waste CPU spinning on its lock.
+// writeAt writes parts to the file, allowing only one writer at a time. The kernel serializes these writes anyway, and
+// concurrent writers would waste CPU spinning on its lock.
 func (p *Partial) writeAt(off int64, parts [][]byte) error {
 	p.writer <- struct{}{}
 	defer func() { <-p.writer }()
@@ -195,7 +195,8 @@ func (p *Partial) Reopen(i int) *os.File {
 	return f
 }
 
-// readResumed reads resumed piece i into buf and verifies it. The caller must pass the result to recordResumed.
+// readResumed reads piece i, which is on disk but unverified, into buf and verifies it. The caller must pass the result
+// to recordResumed.
 func (p *Partial) readResumed(i int, buf []byte) error {
 	off, _ := p.list.Bounds(i)
 	if err := p.store.dir.ReadAt(p.file, buf, off); err != nil {
@@ -204,8 +205,8 @@ func (p *Partial) readResumed(i int, buf []byte) error {
 	return p.list.Check(i, buf)
 }
 
-// recordResumed records the result of readResumed. It marks piece i as verified if err is nil, and calls discardPiece
-// for any error other than os.ErrClosed.
+// recordResumed records the result of readResumed. It marks piece i as verified, or discards it if it is corrupt or
+// unreadable.
 func (p *Partial) recordResumed(i int, err error) {
 	if err == nil {
 		p.recordVerified(i)
@@ -227,8 +228,8 @@ func (p *Partial) verifyResumed(i int) {
 	p.recordResumed(i, err)
 }
 
-// verifyNext verifies the first resumed piece whose index is at least from, and marks it as missing if it is corrupt.
-// It returns the index at which to continue, or -1 if there was nothing to verify.
+// verifyNext verifies the next piece that is on disk but unverified, starting at the given index. It returns the index
+// at which to continue, or -1 if no more pieces can be verified.
 func (p *Partial) verifyNext(from int) (next int) {
 	p.mu.Lock()
 	i, detached := p.set.nextToVerify(from), p.detached
@@ -240,8 +241,8 @@ func (p *Partial) verifyNext(from int) (next int) {
 	return i + 1
 }
 
-// discardPiece marks a corrupt or unreadable piece as missing so that it is fetched again, logs the cause and calls
-// Config.OnCorrupt. It does nothing if the piece is already missing or the blob is whole.
+// discardPiece marks a corrupt or unreadable piece as missing so that it is fetched again, and calls Config.OnCorrupt.
+// It does nothing if the piece is already missing or the blob is committed.
 func (p *Partial) discardPiece(i int, cause error) {
 	p.mu.Lock()
 	removed := !p.committed && p.set.remove(i)
@@ -289,8 +290,8 @@ func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 	}
 }
 
-// readableNow is the non-blocking part of Readable. It returns an end of -1 if the byte at off is not yet readable. In
-// that case, if verify is not -1, the caller must verify that piece and retry. Otherwise it must wait on changed.
+// readableNow is the non-blocking part of Readable. If the byte at off is not yet readable, it returns end == -1. It
+// then also returns either the index of a piece to verify or a channel to wait on before retrying.
 func (p *Partial) readableNow(off int64) (end int64, verify int, changed <-chan struct{}, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

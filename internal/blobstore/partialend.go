@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Commit turns the partial blob into a whole blob. It syncs the file, moves it to its final path, and merges o into the
-// metadata. Committing a second time has no effect. The caller must still close the Partial.
+// Commit adds the downloaded blob to the store. It syncs the file, moves it to its final path, and merges o into the
+// blob's metadata. Committing a second time has no effect. The caller must still close the Partial.
 //
 // Commit returns ErrIncomplete if pieces are missing, and ErrNotStored if the write fails. Open readers are not
 // interrupted, even if Commit fails.
@@ -46,7 +46,7 @@ func (p *Partial) checkCommit() (committed bool, err error) {
 	return false, nil
 }
 
-// install syncs p's data file and installs it as a whole blob. On a disk error it returns ErrNotStored, and the Partial
+// install syncs p's data file and moves it into the store. On a disk error it returns ErrNotStored, and the Partial
 // stays readable. The caller must hold p.writing.
 func (p *Partial) install(o Origin) error {
 	ps, d := p.store, p.list.Digest()
@@ -75,7 +75,7 @@ func (p *Partial) install(o Origin) error {
 	p.committed, p.detached, p.dirty = true, true, false
 	p.notify()
 	p.mu.Unlock()
-	ps.removeOpen(p) // after install, so that lookups never miss the blob
+	ps.removeOpen(p) // must follow install, so that concurrent lookups always find the blob
 	p.logNotRemoved(ps.dir.Remove(partialPath(d, stateSuffix)))
 	return nil
 }
@@ -107,7 +107,7 @@ func (p *Partial) Drop() {
 		p.logNotRemoved(ps.removeFiles(d))
 		return
 	}
-	// If p failed earlier, the download may since have been restarted. Delete the files only if they are not in use and
+	// An earlier Fail may have allowed another download to start. Delete the files only if they are not in use and
 	// still match p's piece list.
 	ps.mu.RLock()
 	reopened := ps.open[d] != nil

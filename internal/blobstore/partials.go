@@ -48,10 +48,10 @@ type closedPartial struct {
 }
 
 // OpenPartial opens or creates the partial blob described by l, evicting other blobs if necessary. Callers share one
-// Partial, and each must close it. Previously stored pieces are kept if they are all consistent with l. If the blob is
-// already open with the same list ID, l's midstates are merged into its list.
+// Partial, and each must close it. Pieces from an earlier download are kept if they are all consistent with l. If the
+// blob is already open, l's midstates are merged into its piece list.
 //
-// It returns ErrAlreadyComplete if the blob is already whole, ErrListConflict if it is open with a different list,
+// It returns ErrAlreadyComplete if the blob is committed, ErrListConflict if it is open with a different list ID,
 // ErrClosed if the store is closed, and ErrNotStored if the disk cannot store the blob.
 func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	d := l.Digest()
@@ -126,9 +126,9 @@ func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 	return ps.space.Reserve(need, d)
 }
 
-// FindPartial opens a partial blob with its stored piece list. Call it before creating a new list, to avoid fetching
-// existing pieces again. It returns oci.ErrNotFound if there is no usable partial blob. The caller must close the
-// Partial.
+// FindPartial opens an existing partial blob, using the piece list saved with it. Call it before creating a new list,
+// to avoid downloading the same pieces again. It returns oci.ErrNotFound if there is no usable partial blob. The caller
+// must close the Partial.
 func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	defer ps.locks.lock(d)()
 	if p, err := ps.acquireOpen(d); err != nil || p != nil {
@@ -143,12 +143,12 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 				return p, nil
 			}
 		}
-		_ = ps.removeFiles(d) // discard unreadable files
+		_ = ps.removeFiles(d)
 	}
 	return nil, fmt.Errorf("partial blob %s: %w", d, oci.ErrNotFound)
 }
 
-// acquireOpen returns the open Partial of d with its reference count incremented, or nil if it is not open.
+// acquireOpen returns a new reference to the open Partial for d, or nil if there is none.
 func (ps *partials) acquireOpen(d oci.Digest) (*Partial, error) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -204,11 +204,11 @@ func (ps *partials) addClosed(st partialState, lastUse time.Time) {
 	ps.closed[st.list.Digest()] = c
 }
 
-// adopt converts the file of a corrupt whole blob into a partial blob, so that only the corrupt piece is fetched again.
-// bad is the index of that piece. The other pieces are reverified before their next use.
+// adopt converts the file of a corrupt committed blob into a partial blob that lacks the piece at index bad. Only that
+// piece must be fetched again. The other pieces are reverified before use.
 //
-// If a partial blob with this digest is already open, or on a disk error, adopt returns an error and leaves the file in
-// place. The caller must hold the digest's lock.
+// adopt fails and leaves the file in place if the partial blob is already open or a disk error occurs. The caller must
+// hold the digest's lock.
 func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error {
 	d := l.Digest()
 	ps.mu.RLock()
@@ -337,8 +337,8 @@ func (ps *partials) close() {
 	ps.save()
 }
 
-// verifyResumed verifies the existing pieces of reopened blobs, so that corruption is detected before peers request
-// them. It runs until ctx is done.
+// verifyResumed verifies pieces left by earlier downloads, to detect corruption before peers request them. It runs
+// until ctx is done.
 func (ps *partials) verifyResumed(ctx context.Context) error {
 	for {
 		select {
@@ -406,8 +406,7 @@ func (ps *partials) load() error {
 	return nil
 }
 
-// loadState registers the partial blob d, unless its state file is invalid, its data file has the wrong size, or the
-// blob is already whole.
+// loadState registers the partial blob d, unless its files are invalid or the blob is already committed.
 func (ps *partials) loadState(d oci.Digest) {
 	if _, err := ps.blobs.find(d); err == nil {
 		return
@@ -433,8 +432,8 @@ func (ps *partials) readState(d oci.Digest) (partialState, error) {
 	return st, err
 }
 
-// DiskUsage implements eviction.Pool. An open blob counts toward Cached at its full size, and its missing bytes count
-// toward Unwritten.
+// DiskUsage implements eviction.Pool. For an open partial blob, Cached includes the full size and Unwritten includes
+// the bytes still missing.
 func (ps *partials) DiskUsage() (u eviction.Usage) {
 	ps.mu.RLock()
 	for _, c := range ps.closed {

@@ -16,8 +16,8 @@ const partialMagic = "pullonce partial 4\n"
 // maxStateBytes limits the size of a state file. It allows for the largest piece list plus repository links.
 const maxStateBytes = 64 << 20
 
-// A partialState is the content of a partial blob's state file. The pieces in has are synced to disk before the state
-// file is written.
+// A partialState is the content of a partial blob's state file. It lists only pieces that have already been synced to
+// disk.
 type partialState struct {
 	list     *piece.List
 	has      *piece.Bitmap
@@ -141,9 +141,8 @@ func (p *Partial) createFile() error {
 	return nil
 }
 
-// addList merges l's midstates into p's list. It returns ErrListConflict if the list IDs differ, or another error if
-// the midstates conflict. The caller must hold the digest's lock. If addList fails, it releases the caller's reference,
-// and the caller must not close p.
+// addList merges l's midstates into p's piece list. It returns ErrListConflict if the list IDs differ. The caller must
+// hold the digest's lock. On any error, addList releases the caller's reference, so the caller must not close p.
 func (p *Partial) addList(l *piece.List) error {
 	var err error
 	if l.ID() != p.list.ID() {
@@ -180,8 +179,8 @@ func (p *Partial) resume() {
 	_ = ps.removeFiles(d)
 }
 
-// compatibleWith reports whether a download that uses list l may reuse the stored pieces. The two lists must have the
-// same blob size and piece size, and the same midstates up to the end of the last stored piece.
+// compatibleWith reports whether a download that uses piece list l may reuse the stored pieces. Both lists must agree
+// on the blob size, the piece size and all midstates through the last stored piece.
 //
 // Mixing pieces from incompatible lists could produce a blob whose digest was never verified. It could also overwrite a
 // piece that a client is still reading.

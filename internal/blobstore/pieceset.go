@@ -17,10 +17,10 @@ func newPieceSet(l *piece.List) *pieceSet {
 // has reports whether piece i is verified or can be verified on demand.
 func (s *pieceSet) has(i int) bool { return s.verified.Has(i) || s.canVerify(i) }
 
-// canVerify reports whether piece i is a resumed piece whose midstates are known.
+// canVerify reports whether piece i is on disk awaiting verification and its midstates are known.
 func (s *pieceSet) canVerify(i int) bool { return s.resumed.Has(i) && i < s.list.Known() }
 
-// nextToVerify returns the first piece at or after from that satisfies canVerify, or -1.
+// nextToVerify returns the first index i >= from for which canVerify is true, or -1.
 func (s *pieceSet) nextToVerify(from int) int {
 	if i := s.resumed.Next(from); i < s.list.Known() {
 		return i
@@ -43,7 +43,6 @@ func (s *pieceSet) complete() bool {
 	return s.verified.Count()+s.resumed.Count() == n && s.list.Known() == n
 }
 
-// add marks piece i as verified.
 func (s *pieceSet) add(i int) {
 	s.verified.Set(i)
 	s.resumed.Clear(i)
@@ -55,7 +54,7 @@ func (s *pieceSet) remove(i int) bool {
 	return verified || resumed
 }
 
-// markUnverified moves piece i from verified to resumed, so that it is verified again before use.
+// markUnverified forces piece i to be verified again before use.
 func (s *pieceSet) markUnverified(i int) {
 	if s.verified.Clear(i) {
 		s.resumed.Set(i)

@@ -17,7 +17,7 @@ const copyStep = 64 << 20
 // checkAhead is the maximum number of pieces verified ahead of the data being sent.
 const checkAhead = 8
 
-// A Reader reads a whole blob for one client, with its own file offset. It is not safe for concurrent use, and the
+// A Reader reads a committed blob for one client, with its own file offset. It is not safe for concurrent use, and the
 // caller must close it.
 type Reader struct {
 	blob *Blob
@@ -44,15 +44,14 @@ func (r *Reader) verification() *verification {
 	return r.blob.blobs.checker.verificationOf(r.blob.entry)
 }
 
-// WriteRange writes n bytes starting at off to w, verifying them as necessary. If w implements io.ReaderFrom, as an
-// http.ResponseWriter or TCP connection does, the copy can use sendfile. When off is 0, the last piece is withheld
-// until all others are verified.
+// WriteRange writes n bytes starting at off to w, verifying them as necessary. If w implements io.ReaderFrom, the copy
+// can use sendfile. When off is 0, the last piece is withheld until all others are verified.
 //
 // WriteRange stops before a corrupt piece and returns an *oci.MismatchError. The blob then becomes a partial blob
 // without that piece.
 //
-// If the piece list was lost, corruption is detected only at the last piece, so corrupt data may already have been
-// sent. The blob is then deleted.
+// If the index has lost the blob's piece list, corruption is detected only at the last piece. Corrupt data may already
+// have been sent by then, and the entire blob is deleted.
 func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	if off < 0 || n < 0 || off+n > r.blob.size {
 		return fmt.Errorf("read blob %s: %d bytes at offset %d are out of range for size %d",

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// records caches small values for other packages, such as tag digests, tag lists and referrers. Records are stored in
-// the index, so they survive a restart but not the loss of the index. Old records are evicted when a limit is exceeded.
+// records is a cache of small values, such as tag lists and referrers, for use by other packages. It is stored in the
+// index, so it survives a restart unless the index is lost. Old records are evicted when a limit is exceeded.
 type records struct {
 	index    *index.Index
 	max      int   // maximum number of records
@@ -89,15 +89,13 @@ func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 }
 
 // PutRecord stores a small value under the given kind (such as "tag") and key, replacing any existing value. It does
-// not wait for the disk. A zero expires means that the record never expires, but any record may be evicted when the
-// cache is full.
+// not wait for the disk. If expires is zero, the record never expires, but it can still be evicted.
 //
 // kind must be non-empty and must not contain NUL. Together, kind and key must be shorter than index.MaxKeyBytes.
 // PutRecord returns oci.ErrTooLarge if the record exceeds half of Config.MaxRecordBytes.
 //
-// A key of the form "name@digest" associates the record with a blob. Part of the cache is reserved for records of blobs
-// protected by Store.Keep, and another part for records of other stored blobs, so unrelated records cannot displace
-// them.
+// A key of the form "name@digest" associates the record with a blob. Records of stored blobs, and of blobs protected by
+// Store.Keep, have reserved shares of the cache, so unrelated records cannot displace them.
 func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
 	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
 		return fmt.Errorf("cannot store the record: either its kind %q is invalid or its key is too long (%d bytes)",
@@ -162,8 +160,8 @@ func (r *records) RecordKeys(kind string) []string {
 // DropRecord deletes a record, if it exists.
 func (r *records) DropRecord(kind, key string) { r.delete(kind+"\x00"+key, nil) }
 
-// DropRecords deletes all records and flushes the index. Call it when the node leaves a farm, because records hold
-// upstream metadata supplied by that farm's servers.
+// DropRecords deletes all records and flushes the index. Call it when the node leaves a farm, to discard the upstream
+// metadata that the farm's servers supplied.
 func (r *records) DropRecords() {
 	r.mu.Lock()
 	for name := range r.known {
@@ -197,7 +195,7 @@ func (r *records) count(name string, info recordInfo) {
 	r.bytes += int64(info.size + len(name))
 }
 
-// uncount reverses count and reports whether the record existed. The caller must hold mu.
+// uncount removes a record from r.known and r.bytes, and reports whether it existed. The caller must hold mu.
 func (r *records) uncount(name string) bool {
 	info, ok := r.known[name]
 	if ok {
@@ -207,16 +205,16 @@ func (r *records) uncount(name string) bool {
 	return ok
 }
 
-// evictionOrder returns the names of all records in the order they should be evicted. Expired records come first. After
-// that, each step takes the oldest record from whichever group is then largest, so that a flood of large lists cannot
-// displace tags. The caller must hold mu.
+// evictionOrder returns the names of all records in eviction order. Expired records come first. The rest are taken,
+// oldest first, from the group that uses the most space, so that one kind of record cannot displace the others. The
+// caller must hold mu.
 func (r *records) evictionOrder() []string {
 	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int {
 		return cmp.Compare(r.known[b].stored, r.known[a].stored)
 	})
 	now := time.Now().UnixNano()
 	byGroup := map[recordGroup]float64{}
-	share := make(map[string]float64, len(names)) // each record's share plus that of newer records in its group
+	share := make(map[string]float64, len(names)) // cache fraction used by a record and newer ones in its group
 	for _, name := range names {
 		info := r.known[name]
 		if info.expired(now) {
@@ -232,8 +230,8 @@ func (r *records) evictionOrder() []string {
 	return names
 }
 
-// shrink evicts records down to 90% of both limits once either is exceeded. The margin avoids sorting on every
-// PutRecord. The caller must hold mu.
+// shrink evicts records if the count or size limit is exceeded. It reduces usage to 90% of both limits, to avoid
+// sorting on every PutRecord. The caller must hold mu.
 func (r *records) shrink() {
 	if len(r.known) <= r.max && r.bytes <= r.maxBytes {
 		return

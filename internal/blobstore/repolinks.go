@@ -7,9 +7,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// AddRepoLink records that repo contains the whole or partial blob d, allowing clients to read it through repo. If the
-// disk write fails, the link lasts until the process exits. It returns oci.ErrNotFound if the blob is missing, and
-// oci.ErrTooLarge if it already has 1,000 other links.
+// AddRepoLink allows clients to read blob d through repo. The blob may be committed or partial. If the disk write
+// fails, the link lasts until the process exits. AddRepoLink returns oci.ErrNotFound if the blob is missing, and
+// oci.ErrTooLarge if the blob already has 1,000 other links.
 func (s *Store) AddRepoLink(repo oci.Repository, d oci.Digest) error {
 	full := false
 	err := s.changeMetadata(d, func(m metadata) metadata {
@@ -22,7 +22,7 @@ func (s *Store) AddRepoLink(repo oci.Repository, d oci.Digest) error {
 	return err
 }
 
-// RemoveRepoLink removes the repository link from repo to the blob d, if there is one.
+// RemoveRepoLink removes any link between repo and blob d.
 func (s *Store) RemoveRepoLink(repo oci.Repository, d oci.Digest) error {
 	if !s.HasRepoLink(repo, d) {
 		return nil
@@ -42,8 +42,8 @@ func (s *Store) RepoLinks(d oci.Digest) []oci.Repository {
 	return slices.Clone(m.RepoLinks)
 }
 
-// SetHosted sets or clears a blob's hosted flag. Hosted blobs are never evicted. The flag can be set only on a whole
-// blob, because a partial blob's piece list may be wrong. For a whole blob, the change is durable.
+// SetHosted sets or clears a blob's hosted flag. Hosted blobs are never evicted. For a committed blob, the change is
+// durable. A partial blob cannot be marked as hosted, because its piece list may be wrong.
 //
 // SetHosted returns oci.ErrNotFound if the blob is missing, and ErrNotStored if the write fails.
 func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
@@ -61,7 +61,7 @@ func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
 	return fmt.Errorf("mark blob %s as hosted: %w", d, oci.ErrNotFound)
 }
 
-// metadata returns the metadata of a whole or partial blob, or false if the blob is missing.
+// metadata returns the metadata of a committed or partial blob, or false if the blob is missing.
 func (s *Store) metadata(d oci.Digest) (metadata, bool) {
 	if m, ok := s.blobs.metadata(d); ok {
 		return m, true
@@ -72,8 +72,8 @@ func (s *Store) metadata(d oci.Digest) (metadata, bool) {
 	return s.blobs.metadata(d) // the blob may have been committed between the two lookups
 }
 
-// changeMetadata applies change to the metadata of a whole or partial blob and persists it. It returns oci.ErrNotFound
-// if the blob is missing; see blobs.changeMetadata for other errors.
+// changeMetadata applies change to the metadata of a committed or partial blob and persists it. It returns
+// oci.ErrNotFound if the blob is missing; see blobs.changeMetadata for other errors.
 func (s *Store) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
 	defer s.locks.lock(d)()
 	if found, err := s.blobs.changeMetadata(d, change); found {

@@ -31,7 +31,7 @@ func (s *Store) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// every calls work periodically and on each receive from wake, which may be nil. It returns when ctx is done.
+// every calls work once per interval, and whenever wake is signalled, until ctx is done. wake may be nil.
 func every(ctx context.Context, interval time.Duration, wake <-chan struct{}, work func()) error {
 	tick := time.NewTicker(interval)
 	defer tick.Stop()

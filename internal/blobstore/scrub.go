@@ -16,7 +16,7 @@ import (
 // scrubIdleDelay is how long the scrubber sleeps when every blob is verified.
 const scrubIdleDelay = 10 * time.Minute
 
-// A scrubber verifies whole blobs in the background, to detect corruption even in blobs that are never read.
+// A scrubber verifies committed blobs in the background, to detect corruption even in blobs that are never read.
 type scrubber struct {
 	blobs *blobs
 	rate  int64 // bytes per second
@@ -24,7 +24,7 @@ type scrubber struct {
 	bytes atomic.Int64 // total verified since startup
 }
 
-// run verifies each whole blob after startup and then once per Config.ScrubInterval, until ctx is done.
+// run verifies each committed blob after startup and then once per Config.ScrubInterval, until ctx is done.
 func (s *scrubber) run(ctx context.Context) error {
 	for {
 		pause := scrubIdleDelay
@@ -54,7 +54,7 @@ func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 	if errors.Is(err, fs.ErrPermission) {
 		s.blobs.hideDenied(e, err)
 	}
-	if err != nil { // the blob was probably deleted; a replacement would not need scrubbing
+	if err != nil { // the blob was probably deleted
 		return err
 	}
 	defer func() { _ = f.Close() }()

@@ -21,7 +21,7 @@ import (
 //
 // Most state lives in the embedded types. Methods declared on Store implement operations that span several of them.
 type Store struct {
-	*blobs    // whole blobs
+	*blobs    // committed blobs
 	*partials // incomplete downloads
 	*records  // key-value cache for other packages
 
@@ -149,8 +149,8 @@ func (s *Store) IsFrozen() bool { return s.dir.HasHungFor(s.cfg.FreezeTimeout) }
 // TimeWrite measures how long it takes to write n bytes. It blocks while the disk is hung.
 func (s *Store) TimeWrite(n int) (time.Duration, error) { return s.dir.TimeWrite(partialDir, n) }
 
-// WatchDisk includes an external operation in the store's hang detection. Call it before starting I/O on the store's
-// disk, and call done when the I/O completes.
+// WatchDisk lets the store detect a hang in I/O that another package performs on its disk. Call WatchDisk before the
+// I/O and the returned function afterwards.
 func (s *Store) WatchDisk() (done func()) { return s.dir.Watch() }
 
 // UnlessDiskHangs runs work, which is expected to write to the store's disk, and returns its error. If the disk hangs,
@@ -162,8 +162,8 @@ func (s *Store) UnlessDiskHangs(work func() error) error {
 	}, nil)
 }
 
-// Delete deletes the whole blob d and its metadata, as well as any partial blob for d that is not open. Existing
-// readers are unaffected. A missing blob is not an error.
+// Delete deletes blob d and its metadata, whether the blob is committed or partial. It skips a partial blob that is
+// open. Existing readers are unaffected. A missing blob is not an error.
 func (s *Store) Delete(d oci.Digest) error {
 	defer s.locks.lock(d)()
 	return s.deleteLocked(d)
@@ -181,7 +181,7 @@ func (s *Store) DeleteCached(d oci.Digest) error {
 	return s.deleteLocked(d)
 }
 
-// DeletePartial is like Delete, but skips whole blobs.
+// DeletePartial is like Delete, but skips committed blobs.
 func (s *Store) DeletePartial(d oci.Digest) error {
 	defer s.locks.lock(d)()
 	return s.partials.removeClosed(d)
@@ -223,7 +223,7 @@ func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
 	return nil
 }
 
-// addOrigin adds o to the metadata of a whole blob, and reports whether the blob exists.
+// addOrigin adds o to a committed blob's metadata, and reports whether the blob exists.
 func (s *Store) addOrigin(d oci.Digest, o Origin) (found bool, err error) {
 	defer s.locks.lock(d)()
 	return s.blobs.changeMetadata(d, func(m metadata) metadata { return m.withOrigin(o) })
@@ -255,10 +255,10 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	return s.commitFile(l, temp, o)
 }
 
-// commitFile installs a synced, verified file as the blob described by l. If a partial blob has the same digest, the
-// new blob inherits its metadata, and the partial blob is deleted unless it is open.
+// commitFile moves a synced, verified file into the store as the blob described by l. If a partial blob has the same
+// digest, the new blob inherits its metadata, and the partial blob is deleted unless it is open.
 //
-// If the whole blob already exists, commitFile only merges o into its metadata. In that case, or after a disk error,
+// If the blob is already committed, commitFile only merges o into its metadata. In that case, or after a disk error,
 // file is left in place.
 func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	d := l.Digest()
@@ -280,9 +280,9 @@ func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	return nil
 }
 
-// handleCorruption is called when piece i of a whole blob is corrupt. It demotes the blob, logs the corruption and
-// calls Config.OnCorrupt. cause is the read error, or nil for a hash mismatch. If several readers report the same
-// piece, only the first report has an effect.
+// handleCorruption responds to corruption in piece i of a committed blob by calling demote and then Config.OnCorrupt.
+// cause is the read error, or nil for a hash mismatch. If several readers report the same piece, only the first report
+// has an effect.
 func (s *Store) handleCorruption(v *verification, i int, cause error) {
 	d := v.list.Digest()
 	if !s.demote(v, i) {
@@ -299,9 +299,9 @@ func (s *Store) handleCorruption(v *verification, i int, cause error) {
 	}
 }
 
-// demote converts a corrupt whole blob into a partial blob without piece i. It deletes the blob instead if the piece
-// list was lost, p2pengine has taken over the file, or the conversion fails. If the blob was deleted or replaced after
-// v began, demote does nothing and returns false.
+// demote converts a corrupt committed blob into a partial blob without piece i. If conversion is impossible, for
+// example because p2pengine has hard-linked the file, demote deletes the blob. It returns false if the blob has already
+// been deleted or replaced.
 func (s *Store) demote(v *verification, i int) bool {
 	d := v.list.Digest()
 	defer s.locks.lock(d)()
@@ -326,9 +326,8 @@ func (s *Store) demote(v *verification, i int) bool {
 	return true
 }
 
-// digestLocks provides one lock per digest, to serialize changes to each blob's files. The locks are held during I/O,
-// so separate locks keep a hung operation from blocking other blobs. A goroutine must not hold more than one digest
-// lock at a time.
+// digestLocks provides one lock per digest, to serialize changes to each blob's files. Because the locks are separate,
+// hung I/O on one blob does not block other blobs. A goroutine must not hold more than one digest lock at a time.
 type digestLocks struct {
 	mu    sync.Mutex
 	inUse map[oci.Digest]*digestLock

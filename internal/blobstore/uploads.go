@@ -74,9 +74,11 @@ func (s *Store) openUpload(open func() (*upload.Upload, error)) (*Upload, error)
 // FollowUpload returns a Follower positioned at the start of a client upload, or oci.ErrNotFound if id is unknown.
 func (s *Store) FollowUpload(id string) (*Follower, error) { return s.uploads.Follow(id) }
 
-// Commit stores the upload as the whole blob d and merges o into its metadata. It returns an *oci.MismatchError if the
-// data does not match d, oci.ErrTooLarge if the blob would have too many pieces, and ErrNotStored if the write fails.
-// On error the blob is not published, and a client upload can continue. After success, only Close may be called.
+// Commit stores the upload as blob d and merges o into its metadata. After success, only Close may be called. After an
+// error, the blob is not stored, and a client upload can continue.
+//
+// Commit returns an *oci.MismatchError if the data does not match d, oci.ErrTooLarge if the blob has too many pieces,
+// and ErrNotStored if the write fails.
 func (u *Upload) Commit(ctx context.Context, d oci.Digest, o Origin) error {
 	return u.Upload.Commit(ctx, d, func(l *piece.List, file string) error { return u.store.commitFile(l, file, o) })
 }

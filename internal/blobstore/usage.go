@@ -9,16 +9,16 @@ import (
 
 // A Usage is a snapshot of the store's disk usage. Sizes are in bytes.
 type Usage struct {
-	Blobs        int    // number of whole blobs
-	Bytes        int64  // total size of whole blobs
-	Hosted       int    // number of hosted whole blobs
+	Blobs        int    // number of committed blobs
+	Bytes        int64  // total size of committed blobs
+	Hosted       int    // number of hosted blobs
 	HostedBytes  int64  // total size of hosted blobs; not counted against MaxBytes
 	Partials     int    // number of partial blobs, open or closed
 	PartialBytes int64  // total size of the pieces stored for partial blobs
 	Uploads      int    // number of client uploads in progress
 	UploadBytes  int64  // total size of client and peer uploads
 	MaxBytes     int64  // Config.MaxBytes
-	Oversize     int64  // size of the last blob larger than MaxBytes; 0 if there was none in the last day
+	Oversize     int64  // size of the most recent blob to exceed MaxBytes in the past day, or 0
 	FreeBytes    int64  // free file system space; -1 if unknown
 	Alarm        string // why blobs cannot be stored; empty if healthy
 }

@@ -20,8 +20,8 @@ import (
 // maxChecks limits concurrent piece verifications, to bound memory use.
 const maxChecks = 16
 
-// A checker verifies whole blobs on disk and keeps their piece lists in the index. A verification remains valid for one
-// scrub interval.
+// A checker verifies committed blobs on disk and keeps their piece lists in the index. A verification remains valid for
+// one scrub interval.
 type checker struct {
 	dir      *disk.Dir
 	index    *index.Index
@@ -32,8 +32,8 @@ type checker struct {
 	onCorrupt func(v *verification, i int, cause error)
 }
 
-// A verification tracks one integrity check of a whole blob and is shared by all its readers. Pieces can normally be
-// checked in any order. If the piece list was lost, they must be hashed sequentially to rebuild it.
+// A verification tracks one integrity check of a committed blob and is shared by all the blob's readers. Pieces can
+// normally be checked in any order. If the piece list was lost, they must be hashed sequentially to rebuild it.
 type verification struct {
 	checker *checker
 	entry   *entry
@@ -131,7 +131,6 @@ func (v *verification) expired() bool {
 	return at != 0 && time.Now().UnixNano()-at >= int64(v.checker.interval)
 }
 
-// has reports whether piece i was verified.
 func (v *verification) has(i int) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -204,9 +203,8 @@ func (v *verification) hashNext(f *os.File) error {
 	return err
 }
 
-// read reads piece i from f and passes it to verify. If either step fails, it treats the piece as corrupt, calls
-// onCorrupt and returns an *oci.MismatchError. The exception is os.ErrClosed, which does not indicate corruption and is
-// returned as is.
+// read reads piece i from f and passes it to verify. If either step fails, it calls onCorrupt and returns an
+// *oci.MismatchError. However, os.ErrClosed does not indicate corruption and is returned unchanged.
 func (v *verification) read(f *os.File, i int, verify func([]byte) error) error {
 	off, n := v.list.Bounds(i)
 	data, release := v.checker.buffers.get(n)
@@ -226,8 +224,8 @@ func (v *verification) read(f *os.File, i int, verify func([]byte) error) error 
 	return &oci.MismatchError{Digest: v.list.Digest(), Piece: i}
 }
 
-// finish records the result of checking piece i. A piece that failed may be checked again. When all pieces have passed,
-// finish marks the blob as verified and, if the piece list was rebuilt, saves it.
+// finish records the result of checking piece i. Once all pieces have passed, it marks the blob as verified and saves
+// the piece list if the list was rebuilt.
 func (v *verification) finish(i int, good bool) {
 	v.mu.Lock()
 	delete(v.busy, i)
@@ -245,7 +243,7 @@ func (v *verification) finish(i int, good bool) {
 	v.entry.mu.Unlock()
 }
 
-// checkRange verifies the pieces from first to last, using all cores.
+// checkRange verifies pieces first through last, inclusive, using all cores.
 func (v *verification) checkRange(ctx context.Context, f *os.File, first, last int) error {
 	if first == last || v.hasher != nil {
 		return v.check(ctx, f, last)

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// An accessControl authorizes client access to upstream content (P6). It queries the upstream through a resolver. See
-// permissions.go for how client credentials are checked.
+// An accessControl authorizes client access to upstream content (P6). See permissions.go for how it checks client
+// credentials.
 type accessControl struct {
 	names     *resolver
 	upstreams *Upstreams
@@ -36,8 +36,8 @@ func newAccessControl(names *resolver) *accessControl {
 	}
 }
 
-// authorized returns the entry for k if the caller in ctx may read it. If Allow has already checked k, authorized
-// reuses that entry, because the tag could have moved to private content since the check.
+// authorized is like authorize, but reuses the lookup result if Allow has already checked k for this request. A second
+// lookup would be unsafe, because the tag may since have moved to private content.
 func (a *accessControl) authorized(ctx context.Context, k cacheKey) (entry, error) {
 	if request := requestOf(ctx); request.allowed == k {
 		return request.entry, nil
@@ -45,9 +45,9 @@ func (a *accessControl) authorized(ctx context.Context, k cacheKey) (entry, erro
 	return a.authorize(ctx, auth.CallerOf(ctx), k)
 }
 
-// authorize returns the entry for k if the caller may read it, and otherwise the error to send to the client. All
-// access decisions for upstream content are made here (P6). Access is allowed if the content is public or shared, the
-// upstream accepts the caller's credentials, or the caller has a p2pengine grant.
+// authorize looks up k and returns the result if the caller may read it. It makes all access decisions for upstream
+// content (P6). It allows access if the content is public or shared, the upstream accepts the caller's credentials, or
+// the caller has a p2pengine grant.
 func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cacheKey) (e entry, err error) {
 	start := time.Now()
 	defer func() {
@@ -90,12 +90,12 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 
 // lookUpOpen looks up k without credentials.
 //
-// Some engines request every layer from the mirror even after access to the repository was denied. lookUpOpen therefore
-// caches the denial and rejects requests for unknown layers without contacting the upstream.
+// Some engines request every layer even after access to the repository was denied. lookUpOpen therefore caches the
+// denial and rejects requests for unknown layers without contacting the upstream.
 //
-// The cached denial is ignored if this node has served public or shared content from the repository, because an engine
-// that received its manifest here might not fall back to the upstream. Only the client's node has this information, so
-// the check cannot run on a server.
+// It ignores the cached denial if this node has served public or shared content from the repository. An engine that
+// received its manifest from this node might not fall back to the upstream for the layers. Servers cannot make this
+// check, because they cannot tell what this node has served.
 func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, error) {
 	rejectErr, wasDenied := a.denied.Get(k.repo)
 	_, servedOpen := a.servedOpen.Get(k.repo)
@@ -126,9 +126,9 @@ func (a *accessControl) refreshWithCredentials(
 	return a.lookUpPrivate(ctx, k, resolved)
 }
 
-// logIn checks that the upstream accepts the caller's credentials for k, and saves them for later requests to the
-// repository. rejectErr is the error from the anonymous request. logIn returns the digest that the upstream reported
-// during the check, or a zero digest if the permission was cached.
+// logIn checks that the upstream accepts the caller's credentials for k, and saves the credentials for later requests
+// to the repository. It returns the digest that the upstream reported, or a zero digest if the permission was cached.
+// rejectErr is the error from the earlier attempt without credentials.
 func (a *accessControl) logIn(
 	ctx context.Context, caller auth.Caller, k cacheKey, rejectErr error,
 ) (resolved oci.Digest, err error) {
@@ -146,12 +146,12 @@ func hasUpstreamCredentials(caller auth.Caller) bool {
 	return caller.Authorization != "" && !caller.UsesFarmName
 }
 
-// lookUpPrivate looks up k with credentials. For a tag, the digest returned by logIn overrides the cached digest.
+// lookUpPrivate looks up k with credentials. If k is a tag, the resolved digest from logIn overrides the cached digest.
 func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, resolved oci.Digest) (entry, error) {
 	if k.kind != tracker.ResolveTag || resolved.IsZero() {
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
-	e, err := a.names.lookUp(ctx, k, withCredentials) // so that servers cache the tag too
+	e, err := a.names.lookUp(ctx, k, withCredentials) // look up the tag anyway, so that servers cache it
 	if err == nil && e.Digest != resolved {
 		a.names.cache.set(k, goneEntry(tagMoved, time.Now()))
 		return a.names.lookUp(ctx, digestKey(k.repo, resolved), withCredentials)
@@ -165,7 +165,7 @@ func (a *accessControl) isAnonymous(ctx context.Context, repo oci.Repository) bo
 	return !caller.Granted && !a.hasPermission(caller, repo)
 }
 
-// deny returns the error for a client without upstream credentials. cause is the error from the anonymous request.
+// deny returns the error for a client without upstream credentials. cause is the error from looking up k anonymously.
 func (a *accessControl) deny(ctx context.Context, caller auth.Caller, k cacheKey, cause error) error {
 	forbiddenLayer := errors.Is(cause, oci.ErrDenied) && a.names.served.isListedInOpenManifest(k.repo, k.ref.Digest)
 	switch {
@@ -184,7 +184,7 @@ func (a *accessControl) deny(ctx context.Context, caller auth.Caller, k cacheKey
 const rejectionPadding = 100 * time.Millisecond
 
 // padRejection delays a not-found or access-denied response, so that its timing does not reveal whether the farm has
-// cached the content. It sleeps until the time since start is a multiple of rejectionPadding.
+// cached the content. It rounds the response time up to a multiple of rejectionPadding.
 func padRejection(ctx context.Context, start time.Time, err error) {
 	if !oci.IsRejection(err) {
 		return
@@ -195,7 +195,7 @@ func padRejection(ctx context.Context, start time.Time, err error) {
 	}
 }
 
-// recordPull records that a client was allowed to read e from repo.
+// recordPull records whether a client has pulled public or private content from repo.
 func (a *accessControl) recordPull(repo oci.Repository, e entry) {
 	if a.upstreams.isOpen(repo, e) {
 		a.servedOpen.Set(repo, struct{}{})

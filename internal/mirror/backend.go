@@ -10,7 +10,7 @@ import (
 )
 
 // A backend serves a single tag, manifest, blob or list. The implementations are upstreamBackend, hostedBackend and
-// importBackend. backendFor chooses the backend once per request, so that other code need not distinguish between them.
+// importBackend. See backendFor.
 type backend interface {
 	imageBackend
 
@@ -74,16 +74,16 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 	return ref
 }
 
-// A clientRequest caches the decisions made for one client request, so that the content served is the same content that
-// Allow checked.
+// A clientRequest caches the decisions made for one client request, so that the response contains exactly the content
+// that Allow checked.
 type clientRequest struct {
 	followed oci.Reference // the result of followPin; zero before the first call
 
-	routed  cacheKey // zero until backendFor is called
-	backend backend  // backend for the routed key
+	routed  cacheKey // the key passed to backendFor, or zero
+	backend backend  // the result of backendFor
 
-	allowed cacheKey // zero until Allow has succeeded
-	entry   entry    // entry for the allowed key
+	allowed cacheKey // the key that Allow accepted, or zero
+	entry   entry    // the lookup result for that key
 }
 
 type clientRequestKey struct{}

@@ -18,10 +18,9 @@ type Blob interface {
 	// Ready blocks until the first byte of parts[0] can be sent. Call it once, before sending the HTTP status. parts
 	// lists all the requested ranges. There must be at least one range, and no range may be empty.
 	Ready(ctx context.Context, parts []Span) error
-	// WriteRange writes n bytes starting at off to w, or returns an error. It withholds the blob's last piece until the
-	// digest is verified. Ranges that end before the last piece are sent without waiting, because clients that request
-	// ranges verify the data themselves. If w implements io.ReaderFrom, WriteRange passes it a file so that it can use
-	// sendfile.
+	// WriteRange writes n bytes starting at off to w. It withholds the blob's last piece until the digest is verified.
+	// A range that ends before the last piece is sent without waiting, because clients that request ranges verify the
+	// data themselves. If w implements io.ReaderFrom, WriteRange passes it a file so that it can use sendfile.
 	WriteRange(ctx context.Context, w io.Writer, off, n int64) error
 	// Close releases the blob.
 	Close() error
@@ -54,9 +53,9 @@ func (b *storedBlob) Size() int64 { return b.blob.Size() }
 // Ready implements Blob.
 func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 
-// WriteRange implements Blob. If it finds corrupt pieces, it fetches them again while the client waits. It returns an
-// *oci.MismatchError instead if a repair was already attempted for this response, or if data has been sent and there is
-// no piece list to locate the corruption.
+// WriteRange implements Blob. If it finds corrupt pieces, it fetches them again while the client waits, at most once
+// per response. It returns an *oci.MismatchError if it finds corruption again, or if corrupt data may already have been
+// sent.
 func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent
@@ -84,9 +83,8 @@ func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int6
 	if size, err := h.Size(ctx); err != nil || size != b.blob.Size() {
 		return errors.Join(oci.ErrUnavailable, err)
 	}
-	// The repair may rely on another node's piece list, so its data is untrusted until the digest is verified. That
-	// normally happens before the last piece is sent, but a later range could read the last piece from the old file and
-	// skip the check. Wait for verification now.
+	// Repaired data may come from an untrusted node, so wait until the digest is verified. Sending the last piece
+	// normally triggers this wait, but a later range could read that piece from the old file instead.
 	if off+n < b.blob.Size() {
 		if err := h.Done(ctx); err != nil {
 			return err
@@ -137,7 +135,7 @@ func (b *streamingBlob) Close() error {
 	return b.handle.Close()
 }
 
-// write writes n bytes starting at off from h to w, and attributes them to the current source of h.
+// write copies a range of h's blob to w, and counts the bytes under h's current source.
 func (sent *bytesBySource) write(ctx context.Context, h *transfer.Handle, w io.Writer, off, n int64) error {
 	source := h.Source()
 	written, err := countWritten(w, func(w io.Writer) error { return h.WriteRange(ctx, w, off, n) })

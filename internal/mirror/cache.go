@@ -15,15 +15,14 @@ import (
 )
 
 const (
-	// maxEntries limits the entries in memory.
 	maxEntries = 50_000
 	// maxTombstones limits the number of cached rejections for keys that had no previous entry.
 	maxTombstones = 4096
 	// repoLinkRewriteInterval is the minimum interval between writes of an unchanged repository link. Without it, every
 	// range request and tag lookup would write to the store.
 	repoLinkRewriteInterval = maxEntryTTL / 10
-	// assumedClockError is used to estimate the age of an undated entry. The entry is assumed to have been written this
-	// long before the node started.
+	// assumedClockError is how long before the node's start an undated entry is assumed to have been written. See
+	// entry.undated.
 	assumedClockError = time.Hour
 )
 
@@ -68,8 +67,8 @@ const (
 	tagMoved                                 // the tag changed, and its new digest is unknown
 )
 
-// goneEntry returns an entry that invalidates older entries. If its Private flag is set, it applies to authenticated
-// requests as well as anonymous requests.
+// goneEntry returns an entry that invalidates older entries. It applies to all requests if Private is set, and only to
+// anonymous requests otherwise.
 func goneEntry(why goneReason, at time.Time) entry {
 	return entry{Gone: true, Private: why != rejectedAnonymous, At: at}
 }
@@ -85,8 +84,9 @@ func isFromWarm(k cacheKey, e entry) bool {
 // isStale reports whether the last attempt to refresh e failed.
 func (e entry) isStale() bool { return !e.retryAt.IsZero() }
 
-// effectiveTime returns the timestamp used to compare e with entries from other servers. An undated denial gets the
-// latest possible timestamp, because it is safer to fail a pull than to serve withdrawn content.
+// effectiveTime returns the timestamp used to compare e with entries from other servers. If e is undated, its age is
+// estimated. An undated rejection is assumed to be as recent as possible, because failing a pull is safer than serving
+// withdrawn content.
 func (e entry) effectiveTime() time.Time {
 	if e.undated && !e.Gone {
 		return e.At.Add(-assumedClockError)
@@ -134,7 +134,7 @@ func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 	}
 }
 
-// latest returns the newest entry for k from the local cache or fromServers. It returns false if there is none.
+// latest returns the newest entry for k, considering both the local cache and the entries in fromServers.
 func (c *entryCache) latest(k cacheKey, r requestAuth, fromServers []entry) (entry, bool) {
 	entries := fromServers
 	own, ok := c.getForOutage(k)
@@ -152,8 +152,8 @@ func (c *entryCache) latest(k cacheKey, r requestAuth, fromServers []entry) (ent
 	return slices.MaxFunc(entries, func(a, b entry) int { return a.effectiveTime().Compare(b.effectiveTime()) }), true
 }
 
-// getForOutage is like get, but has a fallback for tags. If there is no entry for k's client class, it uses the newest
-// entry from a class that accepts more media types. The client must accept that entry's media type.
+// getForOutage is like get, but if a tag has no entry for k's client class, it tries classes that accept more media
+// types. It uses their newest entry, provided that the client accepts the manifest's type.
 func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 	e, ok := c.get(k)
 	if ok || k.kind != tracker.ResolveTag {
@@ -170,7 +170,7 @@ func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 	return e, e.MediaType != "" && k.accepts(e.MediaType)
 }
 
-// get returns the entry for k from memory or from the store, regardless of age, or false if there is none.
+// get returns the entry for k from memory or from the store, regardless of age.
 func (c *entryCache) get(k cacheKey) (entry, bool) {
 	if e, ok := c.copied(k); ok {
 		return e, true
@@ -288,22 +288,20 @@ func (c *entryCache) set(k cacheKey, e entry) {
 	}
 }
 
-// repeatsRepoLink reports whether the repository link e is equivalent to a recently written link, so that it need not
-// be written again.
+// repeatsRepoLink reports whether writing the repository link e would only duplicate a recent write.
 func repeatsRepoLink(e, before entry) bool {
 	return e.agreesWith(before) && !e.Expired && !before.Expired && e.At.Sub(before.At) < repoLinkRewriteInterval
 }
 
-// agreesWith reports whether two entries have the same media type, size and access flags.
 func (e entry) agreesWith(other entry) bool {
 	sameContent := e.MediaType == other.MediaType && e.Size == other.Size
 	sameAccess := e.Private == other.Private && e.Shared == other.Shared && e.Gone == other.Gone
 	return sameContent && sameAccess
 }
 
-// invalidateOtherClasses applies a rejection of the tag k to the tag's entries for other client classes. It skips
-// entries that the rejected request could not have returned, because many registries also respond with "not found" if
-// the client lacks permission or does not accept the manifest's type.
+// invalidateOtherClasses propagates a rejection of the tag k to other client classes. Many registries also return "not
+// found" if the client lacks permission or does not accept the manifest's type. Entries are therefore kept if either
+// cause could explain the rejection.
 func (c *entryCache) invalidateOtherClasses(k cacheKey, gone entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
 		hadAccess := gone.isGoneWithCredentials() || !old.Private || old.Shared
@@ -350,9 +348,9 @@ func (c *entryCache) makePrivate(k cacheKey) bool {
 	return true
 }
 
-// persistBlobLink writes the repository link k to the store if it exists only in memory. This happens if the link was
-// copied from another server or its record was evicted. Links to stored blobs are never revalidated, so the link would
-// otherwise be lost on restart.
+// persistBlobLink writes the repository link k to the store if it exists only in memory, for example because it was
+// copied from another server. Links to stored blobs are never revalidated, so the link would otherwise be lost on
+// restart.
 //
 // The link keeps its timestamp and is not added to the journal. This prevents it from being copied back to a server
 // that has just removed the image.

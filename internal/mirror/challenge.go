@@ -18,8 +18,8 @@ func (m *Mirror) TokenServiceResponds(ctx context.Context, name string, wait tim
 	return err == nil && up
 }
 
-// NeedsCredentials reports whether a client needs upstream credentials to read the manifest of image, because it is
-// neither public, shared nor imported. It does not contact the upstream.
+// NeedsCredentials reports whether a client needs upstream credentials to read the image's manifest. Public, shared and
+// imported images need none. It does not contact the upstream.
 func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
 	m, repo := c.m, image.Repository
 	k := digestKey(repo, image.Digest)

@@ -21,7 +21,7 @@ type Config struct {
 	Prefetch bool
 	// SmallLayerMax is the size in bytes up to which a layer is prefetched even from a slow upstream.
 	SmallLayerMax int64
-	// SlowPiece is the maximum expected wait for the first piece of a layer. After a longer wait, the network is
+	// SlowPiece is a threshold for the time to receive a layer's first piece. If it is exceeded, the network is
 	// considered saturated and prefetching of large layers pauses. Default 3 s.
 	SlowPiece time.Duration
 	// HostedPrefix is the upstream name of the farm's hosted repositories. If empty, hosting is disabled.

@@ -12,7 +12,6 @@ import (
 )
 
 const (
-	// maxCopies limits the number of entries copied from other servers.
 	maxCopies  = 100_000
 	maxJournal = 16_384
 	// duplicateWindow is the maximum difference between two servers' timestamps for the same upstream response. It
@@ -57,9 +56,9 @@ func (m *Mirror) KeepCopy(r tracker.Record, requestedAt time.Time) {
 
 func (m *Mirror) isCopied(k cacheKey) bool { return !k.isList() && !m.cfg.IsHosted(k.repo) }
 
-// supersedes reports whether an entry copied from another server should replace the known entry for k. The copy must be
-// newer and must not be redundant. Copies are stored as expired, so replacing a fresh entry with an equivalent copy
-// would cause an unnecessary upstream request.
+// supersedes reports whether an entry copied from another server should replace the current entry for k. The copy must
+// be newer. An equivalent copy never replaces a fresh repository link, because copies are stored as expired and would
+// force an unnecessary upstream request.
 func supersedes(k cacheKey, copied, known entry) bool {
 	if !isNewerCopy(copied, known) || isDuplicate(copied, known) {
 		return false
@@ -72,8 +71,8 @@ func supersedes(k cacheKey, copied, known entry) bool {
 	return !isFreshLink || !copied.agreesWith(known)
 }
 
-// isNewerCopy reports whether copied should be treated as newer than known. If known is undated, a denial or a recent
-// entry with a different digest is assumed to be newer.
+// isNewerCopy reports whether the copied entry is newer than the current entry. If the current entry is undated, a copy
+// is assumed to be newer if it is a rejection, or if it is recent and has a different digest.
 func isNewerCopy(copied, known entry) bool {
 	switch {
 	case known.undated && !known.Gone && copied.Gone:

@@ -16,8 +16,8 @@ const (
 	maxCovered, coverageTTL = 1024, 10 * time.Minute
 )
 
-// coverage tracks which parts of blobs this host's clients have requested as ranges. It detects clients that download a
-// whole layer in concurrent ranges, such as ollama.
+// coverage tracks the byte ranges that this host's clients have requested from each blob. It detects clients, such as
+// ollama, that download an entire layer as concurrent range requests.
 type coverage struct {
 	mu        sync.Mutex // guards the bitmaps
 	requested *lru.Cache[oci.Digest, *piece.Bitmap]
@@ -27,7 +27,7 @@ func newCoverage() *coverage {
 	return &coverage{requested: lru.New[oci.Digest, *piece.Bitmap](maxCovered, coverageTTL)}
 }
 
-// add records a request for parts of a blob of size bytes.
+// add records the requested ranges of the blob d, which is size bytes long.
 func (c *coverage) add(d oci.Digest, size int64, parts []Span) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

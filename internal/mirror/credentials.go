@@ -24,9 +24,8 @@ const (
 	pullTokenTimeout = 2 * time.Second
 )
 
-// ClientCredentials keeps the client credentials that an upstream has recently accepted for a repository. This node
-// uses them to fetch content that the farm's own credential cannot read. They are kept in memory only. It implements
-// tracker.Credentials.
+// ClientCredentials is an in-memory cache of client credentials that an upstream has recently accepted. This node uses
+// them to fetch content that the farm's credentials cannot read. It implements tracker.Credentials.
 //
 // A client's password never leaves this node. Other nodes receive a pull token scoped to one repository, which they use
 // for a single request and then discard (ADR 11).

@@ -98,8 +98,8 @@ func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Re
 	if !ok {
 		return tracker.Response{}, oci.FarmError("no reachable node has the manifest " + d.String())
 	}
-	// If the manifest has no mediaType field, the digest does not cover its type. Use the type from the catalog if
-	// available, and otherwise infer it from the other fields.
+	// Prefer the media type from the catalog, because a manifest without a mediaType field does not identify its own
+	// type.
 	pushedAs, _ := m.hosted.ResolveManifest(ctx, k.repo, d)
 	return tracker.Response{
 		Digest: d, MediaType: cmp.Or(pushedAs, oci.DetectManifestType(raw)), Size: int64(len(raw)), Body: raw,
@@ -149,8 +149,8 @@ func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {
 	return s.m.hosted.ResolveBlob(ctx, s.repo, s.ref.Digest)
 }
 
-// wantBlob uses the size from the catalog. The size in a manifest may be incorrect, and could disrupt a swarm that also
-// serves other repositories.
+// wantBlob uses the size from the catalog rather than the manifest. An incorrect size could disrupt downloads of the
+// same blob from other repositories.
 func (s hostedBackend) wantBlob(ctx context.Context, _ int64) (transfer.Want, error) {
 	size, err := s.blobSize(ctx)
 	return s.want(size), err

@@ -24,8 +24,8 @@ type requestAuth struct {
 	skipRejectionCache bool // a rejection does not mark the repository as private
 }
 
-// Local lookups use withCredentials once the client is authorized, and withoutCredentials for results that any client
-// may read.
+// withoutCredentials is for lookups whose result any client may read. withCredentials is for lookups on behalf of a
+// local client that is already authorized.
 var (
 	withoutCredentials = requestAuth{}
 	withCredentials    = requestAuth{credentials: true}
@@ -59,9 +59,8 @@ type rejection struct {
 	at  time.Time
 }
 
-// tryIdentities calls request with each identity that r permits, and returns the first successful result. The entry is
-// marked Private unless the identity was anonymous or the content is known to be public. If no identity succeeds, it
-// returns the last error.
+// tryIdentities calls request with each identity that r permits, and returns the first successful entry or the last
+// error. The entry is marked Private if the request used credentials, unless the content is known to be public.
 func (u *Upstreams) tryIdentities(
 	ctx context.Context, k cacheKey, r requestAuth, request func(identity, *upstream.Client) (entry, error),
 ) (entry, error) {
@@ -115,8 +114,8 @@ func (u *Upstreams) tryIdentities(
 	return entry{}, err
 }
 
-// keepOpen returns e with the access flags of the cached entry for k, if that entry is public or shared and has the
-// same digest. This prevents public content from being marked private when a rate limit forces the use of credentials.
+// keepOpen prevents public or shared content from being marked private when a rate limit forces the use of credentials.
+// It returns e with the access flags of the cached entry for k, provided that the digests match.
 func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	before, _ := u.cache.get(k)
 	if e.Private && !k.isList() && before.Digest == e.Digest && u.wasOpen(k) {
@@ -155,7 +154,7 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 	switch {
 	case len(authenticated) > 0:
 		ttl = rejectionTTL
-	case k.kind == tracker.StatBlob: // another server may have served the manifest since; see lookUpOpen
+	case k.kind == tracker.StatBlob: // always try anonymously; lookUpOpen caches denials for blobs
 	default: // there are no credentials to fall back on, so retry sooner
 		ttl = min(rejectionTTL, u.config(k.repo).TagTTL)
 	}
@@ -169,7 +168,6 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 	return append(open, authenticated...)
 }
 
-// recordAnonymousResult records or clears a repository's rejection based on the result of an anonymous request.
 func (u *Upstreams) recordAnonymousResult(k cacheKey, err error) {
 	switch {
 	case err == nil && !k.isList():

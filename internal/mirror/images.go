@@ -29,11 +29,13 @@ type imageBackend interface {
 	blobSize(ctx context.Context) (int64, error)           // see Images.Size
 	// confirmRepoLink checks that the upstream repository contains the blob, and caches the result.
 	confirmRepoLink(ctx context.Context) error
-	// wantBlob returns the transfer request for the blob. inManifest is the size listed in the manifest.
+	// wantBlob returns the transfer request for the backend's blob. inManifest is the blob's size according to its
+	// manifest.
 	wantBlob(ctx context.Context, inManifest int64) (transfer.Want, error)
 }
 
-// Source returns the hosted repository that stores the manifest d if it was imported, and repo otherwise.
+// Source returns the repository from which the manifest d is served. This is repo, unless d was imported into a hosted
+// repository.
 func (c Images) Source(ctx context.Context, repo oci.Repository, d oci.Digest) oci.Repository {
 	return c.m.backendFor(ctx, digestKey(repo, d)).repository()
 }
@@ -78,8 +80,8 @@ func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (o
 // LastKnown returns the latest digest that this node has cached for a tag, and the age of the entry. It returns the
 // zero digest if there is no entry or the tag has since been deleted.
 //
-// If forAll is true, it ignores results that may be specific to one platform, that is, image manifests cached for
-// clients that do not accept both index types.
+// If forAll is true, it ignores digests that may be specific to one platform. An upstream may return such a digest to a
+// client that does not accept both index types.
 func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
 	last, ok := c.newest(repo, c.m.cache.classes(repo, tag), forAll)
 	if !ok {
@@ -103,8 +105,8 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 		return entry{}, false
 	}
 	for k, e := range classes {
-		// A rejection indicates a deletion only if the request had access to the tag and accepted its media type.
-		// Upstreams also respond with "not found" if either condition is not met.
+		// Upstreams also return "not found" if the client lacks access or does not accept the media type. Rule out both
+		// causes before treating the tag as deleted.
 		hadAccess := e.isGoneWithCredentials() || c.m.upstreams.isOpen(repo, last)
 		if e.Gone && hadAccess && k.accepts(last.MediaType) && !e.At.Before(last.At) {
 			return entry{}, false
@@ -219,7 +221,6 @@ func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository,
 	return b.WriteRange(ctx, w, 0, blob.Size)
 }
 
-// openBlob opens a blob for WriteBlob. It first checks that the blob is not blocked and belongs to repo.
 func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Descriptor) (Blob, error) {
 	if err := c.m.CheckBlocked(repo, blob.Digest); err != nil {
 		return nil, err
@@ -254,9 +255,9 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 
 // Known lists the images recorded on this node, possibly with duplicates. It uses only local state.
 //
-// Cached tags come first, starting with the most recently resolved. They include tags copied from other servers and
-// tags whose manifests are not on this node. Tags with a potentially platform-specific digest are omitted, because an
-// operator might pin that digest for all hosts. The manifests on disk follow, listed once per repository.
+// It starts with the cached tags, newest first, even if their manifests are not on this node. It then lists the
+// manifests on disk, once per repository. A tag is omitted if its digest may be platform-specific, because an operator
+// might pin that digest for all hosts.
 func (c Images) Known() []oci.Image {
 	names := c.knownTags()
 	for _, k := range append(c.m.cache.storedKeys(manifestRecord), c.m.cache.copies.keys()...) {
@@ -339,16 +340,15 @@ func (c Images) forgetTag(repo oci.Repository, tag string) {
 	}
 }
 
-// ExpireTag caches image.Digest as an expired entry for image.Tag, with the timestamp at. The next request resolves the
-// tag again, and falls back to this digest only if the upstream is unavailable. ExpireTag keeps newer entries and
-// ignores hosted tags.
+// ExpireTag makes the next request resolve image.Tag again. It caches image.Digest, with the given timestamp, as a
+// fallback in case the upstream is unavailable. It keeps newer entries and ignores hosted tags.
 func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	if c.m.cfg.IsHosted(image.Repository) {
 		return
 	}
 	for k, e := range c.m.cache.classes(image.Repository, image.Tag) {
 		switch {
-		case e.At.After(at): // keep newer entries
+		case e.At.After(at):
 		case e.Digest == image.Digest && !e.Gone: // keep as a fallback for outages
 			e.Expired = true
 			c.m.cache.set(k, e)
@@ -370,9 +370,9 @@ func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 	c.m.served.recent.Remove(repo)
 }
 
-// RevokePublicAccess marks the blob or manifest d of repo as private on this node until the upstream serves it
-// anonymously again. A server immediately rechecks d in the background, because other images may need it during an
-// outage. Content of pinned images stays public.
+// RevokePublicAccess marks the blob or manifest d as private in repo, unless d belongs to a pinned image. This node
+// treats d as private until the upstream serves it anonymously again. If this node is a server, it immediately rechecks
+// d in the background, because other images may need d during an outage.
 func (c Images) RevokePublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	if c.m.cfg.IsHosted(repo) || c.m.policy.IsPinned(repo, d) {
 		return

@@ -30,9 +30,9 @@ func (s importBackend) referrers(ctx context.Context) (Page, error) {
 	return page, err
 }
 
-// exists reports whether the content was imported. It also returns true for the signatures and referrers of an imported
-// manifest, even if there are none, so that clients do not wait for the upstream. If the catalog is unavailable, it
-// returns false and the request goes to the upstream.
+// exists reports whether the requested content was imported. Requests for an imported manifest's signatures or
+// referrers always match, so that clients do not wait for the upstream. If the catalog is unavailable, exists returns
+// false.
 func (s importBackend) exists(ctx context.Context) bool {
 	d := s.ref.Digest
 	switch s.kind {
@@ -54,8 +54,8 @@ func (s importBackend) exists(ctx context.Context) bool {
 // maxImportedTags is the maximum page size for imported tags.
 const maxImportedTags = 10_000
 
-// tagsWithImports returns the upstream's page of tags. If the upstream is unreachable or lacks the repository, it lists
-// the imported tags instead.
+// tagsWithImports returns a page of tags from the upstream. If the upstream is unreachable or lacks the repository, it
+// lists the imported tags instead.
 func (m *Mirror) tagsWithImports(ctx context.Context, k cacheKey) (Page, error) {
 	waiting, cancel := context.WithTimeout(ctx, timing.StaleWait)
 	defer cancel()

@@ -15,8 +15,8 @@ type cacheKey struct {
 	kind tracker.Kind
 	repo oci.Repository
 	ref  oci.Reference // zero for a list of tags
-	// class encodes the media types that a client accepts for a tag; see acceptClass. An upstream may return a
-	// different manifest for each class.
+	// class is the client class: the set of media types that a client accepts (see acceptClass). An upstream may
+	// resolve a tag differently for each class.
 	class int
 	n     int    // page size for a tag list
 	last  string // tag to start after, or artifact type for referrers
@@ -128,9 +128,9 @@ func (k cacheKey) String() string {
 	return kind + " " + key
 }
 
-// ownerKey returns the ring key that selects the server for queries about k. Blob queries are keyed by digest, because
-// a server that owns a blob caches the repository link when it downloads the blob. Other queries are keyed by
-// repository, so that one server can reuse its connection and token (ADR 47).
+// ownerKey returns the ring key that determines which server handles queries about k. Blob queries use the digest,
+// because the blob's owner already caches the repository link during its download. Other queries use the repository, so
+// that one server can reuse its connection and token (ADR 47).
 func (k cacheKey) ownerKey() string {
 	if k.kind == tracker.StatBlob {
 		return k.ref.Digest.String()

@@ -28,8 +28,8 @@ const (
 	renewalWait = 2 * time.Second
 	// failureBackoff is how long startSmall and startLinkCheck are disabled for an upstream after it fails.
 	failureBackoff = time.Minute
-	// maxDirectAttempts limits the attempts that resolveDirectly makes after a 429 without rate limit details. See
-	// oci.TooManyRequestsError.Bare.
+	// maxDirectAttempts limits how many times resolveDirectly sends a request that keeps failing with 429. It retries
+	// only if the response has no rate limit details; see oci.TooManyRequestsError.Bare.
 	maxDirectAttempts = 5
 )
 
@@ -103,9 +103,9 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry
 	return await[entry](ctx, request)
 }
 
-// startLinkCheck looks up the repository link k in the background, so that the client's access check adds no round
-// trips after the download. It does nothing unless the blob is listed in a public or shared manifest. It also skips
-// blobs that a server owns, because that server caches the link during its own download.
+// startLinkCheck looks up the repository link k in the background, so that a later access check does not have to wait.
+// It applies only to blobs in public or shared manifests. It skips blobs owned by a server, because the server caches
+// the link during its own download.
 func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 	d := k.ref.Digest
 	if !n.ring.isOpen() || n.failing.Has(k.repo.Upstream) {
@@ -122,8 +122,8 @@ func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 // afterFailure handles a failed lookup of k, falling back to a cached entry where allowed. If mayResolveDirectly is
 // true, it may first try to resolve a tag at the upstream.
 //
-// Other retries have already happened. tryIdentities retries a 401, 403, 404 or 429 with every permitted identity, and
-// Owners.QueryOwner retries a 403, 429, 5xx or timeout on other nodes.
+// By this point, tryIdentities has retried a 401, 403, 404 or 429 with every permitted identity, and Owners.QueryOwner
+// has retried a 403, 429, 5xx or timeout on other nodes.
 func (n *resolver) afterFailure(
 	ctx context.Context, k cacheKey, r requestAuth, err error, mayResolveDirectly bool,
 ) (entry, error) {
@@ -213,7 +213,7 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 		return true
 	case !k.isRepoLink():
 		return false
-	case k.kind == tracker.GetManifest: // the upstream may have blocked the manifest since
+	case k.kind == tracker.GetManifest: // the upstream may block a manifest at any time
 		return false
 	case n.served.isListedInOpenManifest(k.repo, k.ref.Digest):
 		return true
@@ -224,8 +224,8 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 	return err == nil
 }
 
-// queryOwner fetches and caches a new entry for k from the server that owns it. It queries the upstream if this node is
-// the owner or no server can respond. On error, mayResolveDirectly reports whether the caller should try
+// queryOwner fetches a new entry from the server that owns k, and caches it. It queries the upstream instead if this
+// node is the owner or no server responds. On error, mayResolveDirectly reports whether the caller should try
 // resolveDirectly.
 func (n *resolver) queryOwner(
 	ctx context.Context, k cacheKey, r requestAuth,
@@ -265,8 +265,7 @@ func (n *resolver) queryOwner(
 	return e, false, nil
 }
 
-// cacheEntry caches e and stores its manifest, if it has one. For a tag, it also caches the repository link of the
-// tag's manifest.
+// cacheEntry caches e and stores any manifest in e.Body. For a tag, it also caches the manifest's repository link.
 func (n *resolver) cacheEntry(k cacheKey, e entry) {
 	n.cache.set(k, e)
 	if k.isList() {
@@ -302,10 +301,10 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (en
 	return e, ok
 }
 
-// keptAfter returns an entry for the digest of the warm tag k, if that digest was set after t. It returns false if the
-// client may not read the manifest or does not accept its type.
+// keptAfter returns an entry for the tag k if the tag is kept warm and its digest was updated after t. It returns false
+// if the client may not read the manifest or does not accept its type.
 //
-// Warm tags are updated without client requests, so the cached entry may refer to an older image that has been evicted.
+// Warm tags are updated without client requests, so the cache may still point to an older, evicted image.
 func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t time.Time) (entry, bool) {
 	if k.kind != tracker.ResolveTag {
 		return entry{}, false

@@ -27,7 +27,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 	}
 	repoLink, known := n.cache.get(k)
 	_, isCopy := n.cache.copies.get(k)
-	if held && (!known || isCopy) { // the digest's previous owner may have cached the link
+	if held && (!known || isCopy) { // another server may have cached the link
 		repoLink, known = n.latest(ctx, k, r)
 	}
 	isFresh := known && n.permits(r, k.repo, repoLink) && n.isFresh(k, repoLink)

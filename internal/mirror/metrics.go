@@ -8,7 +8,6 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// sourceNames maps each blob source to its metric label.
 var sourceNames = [...]string{transfer.FromDisk: "disk", transfer.FromPeer: "peer", transfer.FromUpstream: "upstream"}
 
 // bytesBySource counts the bytes of one response by where they came from.

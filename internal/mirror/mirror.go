@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	// queryTimeout is the time allowed for a server or upstream query, in addition to the longest upstream timeout.
+	// queryTimeout is added to the longest configured upstream timeout to get the time limit for a query.
 	queryTimeout = 30 * time.Second
 	// maxRepositories limits the size of each in-memory table that is keyed by repository.
 	maxRepositories = 20_000
@@ -133,7 +133,7 @@ func longestTimeout(cfg Config) (longest time.Duration) {
 	return longest
 }
 
-// extendTimeout extends the client's progress timeout to timeout until done is called.
+// extendTimeout allows the client's request to go without progress for the given timeout, until done is called.
 func extendTimeout(ctx context.Context, timeout time.Duration) (done func()) {
 	meter := progress.From(ctx)
 	closeRequest := meter.Open(timeout)

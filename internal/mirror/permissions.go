@@ -36,8 +36,9 @@ func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) b
 }
 
 // checkPermission returns nil if the upstream allows the caller's credentials to read k. Otherwise it returns the error
-// to send to the client. While the upstream is unavailable, an expired permission remains valid for Upstream.AuthStale.
-// resolved is the manifest digest that the upstream returned during the check, if any.
+// to send to the client. If the check resolves a manifest, it also returns the digest.
+//
+// While the upstream is unavailable, an expired permission remains valid for Upstream.AuthStale.
 func (a *accessControl) checkPermission(
 	ctx context.Context, caller auth.Caller, k cacheKey,
 ) (resolved oci.Digest, _ error) {
@@ -85,8 +86,8 @@ type credentialCheck struct {
 	digest     oci.Digest // digest of the requested manifest, or zero
 }
 
-// requestPermission checks with the upstream whether a credential may read k. If the result applies to the whole
-// repository, it is cached under key.
+// requestPermission checks with the upstream whether a credential may read k. It caches the result if it applies to the
+// whole repository.
 func (a *accessControl) requestPermission(
 	ctx context.Context, key auth.Key, credential auth.Credential, k cacheKey,
 ) (credentialCheck, error) {
@@ -147,8 +148,8 @@ func (a *accessControl) sendProbe(
 }
 
 // probeCredential returns the upstream's error if c cannot read k. It sets Private in the result if the probe confirms
-// pull permission for the whole repository. A public blob does not confirm this permission, and neither does a list,
-// because upstreams may allow listing without pulling.
+// that c may pull from the whole repository. Reading a public blob or a list does not confirm this, because upstreams
+// may allow either without pull permission.
 func probeCredential(ctx context.Context, c *upstream.Client, k cacheKey) (tracker.Response, error) {
 	d, err := probe(ctx, c, k)
 	if err != nil {
@@ -197,8 +198,8 @@ func permissionFrom(err error) (auth.Permission, error) {
 // unauthorized returns an *auth.UnauthorizedError that contains the upstream's WWW-Authenticate challenge. It pings the
 // upstream if the challenge is not cached.
 //
-// If the client sent a token, the challenge reports insufficient_scope (RFC 6750, section 3.1). Otherwise some clients
-// would keep retrying with the same token.
+// If the client sent a token, the challenge reports insufficient_scope (RFC 6750, section 3.1) so that the client does
+// not keep retrying with that token.
 func (a *accessControl) unauthorized(ctx context.Context, caller auth.Caller, repo oci.Repository) error {
 	client, err := a.upstreams.client(repo)
 	if err != nil {

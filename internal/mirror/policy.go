@@ -21,10 +21,10 @@ type Pins interface {
 	// Pinned returns the digest at which a tag is pinned, or false if it is not pinned. It may block for up to two
 	// seconds.
 	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
-	// Keeps reports whether this node retains d because it belongs to a pinned, running or warm image in repo.
+	// Keeps reports whether d is part of an image in repo that this node protects from eviction.
 	Keeps(repo oci.Repository, d oci.Digest) bool
-	// KeptDigest returns the current digest of a warm tag and the time it was set. Both are zero if the tag is not kept
-	// warm.
+	// KeptDigest returns the digest that is kept warm for tag, and when it was set. Both are zero if no keep rule
+	// applies.
 	KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time)
 	// IsPinned reports whether d belongs to a pinned image in repo.
 	IsPinned(repo oci.Repository, d oci.Digest) bool
@@ -42,8 +42,7 @@ type Blocks interface {
 
 // Imports tracks which upstream repositories have images imported from archives (ADR 35).
 type Imports interface {
-	// HasImports reports whether repo has imported images. If mayBlock is true, it may first wait as Blocks.AwaitPlan
-	// does.
+	// HasImports reports whether repo has imported images. If mayBlock is true, it may block like Blocks.AwaitPlan.
 	HasImports(ctx context.Context, repo oci.Repository, mayBlock bool) bool
 }
 

@@ -18,7 +18,7 @@ const (
 	// layersAhead is the number of large layers to prefetch after the requested layer. An engine downloads three layers
 	// concurrently, so a pull has up to ten in flight. The limit also bounds the work wasted by a cancelled pull.
 	layersAhead = 7
-	// slowBackoff is how long prefetching of large layers from an upstream is suspended after a slow layer.
+	// slowBackoff is how long prefetching of large layers is suspended after an upstream exceeds Config.SlowPiece.
 	slowBackoff = time.Minute
 	// maxServed limits the size of prefetcher.engineHas.
 	maxServed = 65_536
@@ -26,10 +26,9 @@ const (
 	maxPrefetches = 256
 )
 
-// A prefetcher fetches the layers of an image before the client requests them, because container engines fetch only
-// three layers at a time, which leaves the network idle. When a client requests a layer of a manifest that it has
-// recently received, the prefetcher joins the swarms of the next layers. It skips earlier
-// layers because engines pull in order, starting after the layers that they already have.
+// A prefetcher fetches an image's layers before the client requests them. Container engines fetch only three layers at
+// a time, which underuses the network. When a client requests a layer, the prefetcher starts downloading the following
+// layers in the manifest. It skips earlier layers, because engines pull in order and already have them.
 //
 // Prefetching a large layer helps only while the network is idle. On a slow link, it would delay the layers that
 // clients are waiting for. Small layers have their own rules; see startSmall and ADR 47.
@@ -42,11 +41,11 @@ type prefetcher struct {
 	log    *slog.Logger
 
 	engineHas *lru.Cache[oci.Digest, struct{}] // blobs that this host's container engine has received
-	delivered *recent.Set[oci.Digest]          // blobs that a client has just received from a download
+	delivered *recent.Set[oci.Digest]          // blobs recently streamed to a client while being downloaded
 	slow      *recent.Set[string]              // upstreams that were recently slow
 	slots     chan struct{}                    // semaphore for maxPrefetches
 	small     *smallBudget
-	fetches   sharedRequests // each is cancelled after timing.Prefetch, unless a client has joined the download
+	fetches   sharedRequests // each times out after timing.Prefetch; downloads that a client has joined continue
 }
 
 func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
@@ -61,8 +60,8 @@ func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
 	}
 }
 
-// onRequest is called when a client requests a whole blob. If the image's config was just downloaded, the source is
-// probably healthy, so onRequest starts prefetching the next small layers. It does not block.
+// onRequest is called when a client requests a blob without a range. It starts prefetching the next small layers if the
+// image's config was just downloaded, which suggests that the source is healthy. It does not block.
 func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
 	next, config := p.layersAfter(requested.Repository, requested.Digest)
 	if p.isEnabled() && p.delivered.Has(config) {
@@ -70,8 +69,8 @@ func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
 	}
 }
 
-// onFirstPiece is called when a whole blob is ready to be sent to a client. waited is how long the client waited for
-// the first piece. onFirstPiece starts prefetching the image's next layers and does not block.
+// onFirstPiece starts prefetching an image's next layers once the requested blob's first piece is available. waited is
+// how long that piece took to arrive. onFirstPiece does not block.
 func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.Want, waited time.Duration) {
 	repo := requested.Repository
 	if waited > p.cfg.SlowPiece {
@@ -97,8 +96,9 @@ func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.Want, 
 // avoid downloading blobs that other nodes already have.
 func (p *prefetcher) isEnabled() bool { return p.cfg.Prefetch && p.names.ring.isOpen() }
 
-// layersAfter finds the most recently served manifest in repo that lists d. It returns the layers after d and the
-// config digest. If d is a config, it returns nothing, because clients also request configs without pulling layers.
+// layersAfter returns the layers that follow d in the most recently served manifest that lists it, along with that
+// manifest's config digest. It returns nothing if d is a config, because clients also request configs without pulling
+// layers.
 func (p *prefetcher) layersAfter(repo oci.Repository, d oci.Digest) (next []listedBlob, config oci.Digest) {
 	list, _ := p.served.recent.Get(repo)
 	for _, one := range slices.Backward(list) {
@@ -109,7 +109,7 @@ func (p *prefetcher) layersAfter(repo oci.Repository, d oci.Digest) (next []list
 	return nil, oci.Digest{}
 }
 
-// largeLayers returns up to layersAhead large layers from next, skipping layers that the engine does not need.
+// largeLayers selects up to layersAhead large layers that the engine still needs.
 func (p *prefetcher) largeLayers(next []listedBlob) []listedBlob {
 	layers := slices.DeleteFunc(slices.Clone(next), func(layer listedBlob) bool {
 		return !p.engineNeeds(layer) || layer.Size <= p.cfg.SmallLayerMax
@@ -160,5 +160,4 @@ func (p *prefetcher) recordReceived(d oci.Digest) {
 	p.delivered.Add(d)
 }
 
-// stop cancels all prefetches and waits for them to exit.
 func (p *prefetcher) stop() { p.fetches.stop() }

@@ -20,8 +20,8 @@ const (
 	smallRetryDelay = time.Minute
 )
 
-// startSmall prefetches the small layers near the start of next. Round trips dominate their download time, so this
-// helps even if the upstream is slow.
+// startSmall prefetches the small layers among the first smallLayerWindow upcoming layers. Round trips dominate their
+// download time, so prefetching helps even if the upstream is slow.
 func (p *prefetcher) startSmall(ctx context.Context, requested transfer.Want, next []listedBlob) {
 	if p.names.failing.Has(requested.Repository.Upstream) {
 		return

@@ -24,8 +24,8 @@ type Manifest struct {
 	Stale     bool   // Digest is the last known value; the upstream or catalog did not respond
 }
 
-// Allow returns nil if the client may read the target. Otherwise it returns the upstream's rejection, which is an
-// *auth.UnauthorizedError with the upstream's challenge, oci.ErrDenied or oci.ErrNotFound.
+// Allow returns nil if the client may read r.Target. Otherwise it returns the upstream's rejection: oci.ErrDenied,
+// oci.ErrNotFound, or an *auth.UnauthorizedError that contains the upstream's challenge.
 //
 // The subsequent read uses the same cache entry that Allow checked. For lists, and for layers of public or shared
 // manifests, the check is deferred until the read, which returns the same errors.
@@ -51,8 +51,9 @@ func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 	return m.backendFor(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
 }
 
-// KnownPublic reports whether this host's clients have pulled from repo since the node started, and all of that content
-// was public. Use it to decide whether a report may show the repository's name, not to grant access.
+// KnownPublic reports whether this host's clients have pulled only public content from repo since the node started. It
+// returns false if they have pulled nothing. Use it to decide whether to display the repository's name, not to grant
+// access.
 func (m *Mirror) KnownPublic(repo oci.Repository) bool {
 	public, _ := m.access.onlyPublic.Get(repo)
 	return public
@@ -110,9 +111,9 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	return b, nil
 }
 
-// BlobLocation returns the URL to which the upstream redirects a blob request with the given method. Use it after a
-// download fails because this node rejected a redirect, and pass that error as cause. The request is anonymous or uses
-// the client's own credentials, so the upstream performs the access check.
+// BlobLocation returns the URL to which the upstream redirects requests for the blob d. Call it after this node has
+// rejected that redirect during a download, and pass the download error as cause. It never uses the farm's credentials,
+// so the upstream checks the client's access.
 func (m *Mirror) BlobLocation(
 	ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
 ) (string, error) {
@@ -180,9 +181,9 @@ func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
 	return h.Stored(ctx)
 }
 
-// openStreaming starts or joins the download of a blob and waits for the first piece. Waiting allows an incorrect piece
-// list to be replaced before the response starts. On a slow network, it stops waiting early so that the client does not
-// time out before receiving the headers.
+// openStreaming starts or joins the download of a blob. It waits for the first piece, so that an incorrect piece list
+// can be replaced before the response starts. The wait is limited, so that the client does not time out before
+// receiving the headers.
 func (m *Mirror) openStreaming(ctx context.Context, want transfer.Want) (Blob, error) {
 	h, err := m.joinSwarm(ctx, want)
 	if err != nil {
@@ -256,8 +257,8 @@ func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Diges
 	return m.backendFor(ctx, referrersKey(repo, d, artifactType)).referrers(ctx)
 }
 
-// noReferrers returns an empty placeholder for an unavailable referrers list, because Docker 29 fails the pull without
-// one. The placeholder is never cached.
+// noReferrers returns an empty referrers list for use when the real list is unavailable, because Docker 29 fails the
+// pull on an error. The result is never cached.
 func (m *Mirror) noReferrers() Page {
 	m.metrics.staleResponses.Inc()
 	const index = `{"schemaVersion":2,"mediaType":"` + oci.MediaTypeOCIIndex + `","manifests":[]}`

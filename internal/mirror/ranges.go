@@ -19,8 +19,8 @@ type Span struct {
 }
 
 const (
-	// longRange is the request size, in bytes, at or above which a range request is treated as part of a full download,
-	// such as a resumed pull. Lazy snapshotters make smaller requests.
+	// longRange is the size in bytes at which a range request is treated as part of a full download, such as a resumed
+	// pull. Lazy snapshotters make smaller requests.
 	longRange = 16 << 20
 	// A client that splits a download is expected to request up to maxSplit ranges within splitWait.
 	maxSplit, splitWait = 32, 100 * time.Millisecond
@@ -67,7 +67,7 @@ func (b *rangeBlob) isDownload(ctx context.Context, parts []Span) bool {
 	for _, p := range parts {
 		requested += p.N
 	}
-	// A response that contains the whole blob must be verified, regardless of the recorded coverage.
+	// Treat a request for the entire blob as a download, so that the response is always verified.
 	if requested >= min(size, longRange) {
 		return true
 	}
@@ -103,7 +103,7 @@ func (b *rangeBlob) joinSwarm(ctx context.Context, off int64) (err error) {
 	if err != nil {
 		return err
 	}
-	if size != b.want.Size { // with a larger size, the response could finish before the blob is verified
+	if size != b.want.Size { // a size mismatch could let the response finish before verification
 		return fmt.Errorf("blob %s is %d bytes long, but its transfer metadata specifies %d bytes: %w",
 			b.want.Digest, b.want.Size, size, oci.ErrUnavailable)
 	}

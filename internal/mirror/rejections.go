@@ -44,8 +44,8 @@ func isForbidden(k cacheKey, err error) bool {
 // Many registries hide private content behind "not found", and authenticated requests have a separate rate limit.
 func credentialMayHelp(err error) bool { return oci.IsRejection(err) || isRateLimited(err) }
 
-// stillReadable returns the repository link k after an upstream rejection, provided that the farm still has the
-// content. A public link is renewed, because anyone could already have copied the content. A private link is returned
+// stillReadable returns the repository link k if its content can still be served from the farm after an upstream
+// rejection. It renews a public link, because anyone could already have copied the content. It returns a private link
 // only if the client has already been authorized.
 func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
@@ -99,7 +99,7 @@ func (n *resolver) deniesFarm(ctx context.Context, k cacheKey, rejectErr error) 
 	if errors.Is(rejectErr, upstream.ErrFarmCredentials) && k.kind != tracker.ResolveTag {
 		return true
 	}
-	// Some upstreams always require authentication, so check only those known to allow anonymous access.
+	// Some upstreams always require authentication, so call DeniesAll only if anonymous access is known to work.
 	client := n.upstreams.clients[k.repo.Upstream]
 	isOpenToAll := !last.Private || client.IsDockerHub()
 	return isOpenToAll && client.DeniesAll(ctx)
@@ -150,7 +150,7 @@ func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
 			n.cache.set(k, goneEntry(missingWithCredentials, now))
 		}
-	case known && k.isRepoLink() && !before.Private: // see stillReadable; the holder may be rebooting
+	case known && k.isRepoLink() && !before.Private: // a node with the content may be rebooting; see stillReadable
 	case known:
 		if n.upstreams.isOpen(k.repo, before) { // anonymous lookups of private content always fail
 			n.cache.set(k, goneEntry(rejectedAnonymous, now))

@@ -143,7 +143,7 @@ func (n *resolver) fetch(ctx context.Context, k cacheKey, r requestAuth) (entry,
 	return e, n.verify(ctx, k, r, e)
 }
 
-// queryUpstream returns the upstream's response for a tag, a blob or a list, which may still need verification.
+// queryUpstream queries the upstream for a tag, blob or list. The response may still need verification.
 func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
 		switch k.kind {

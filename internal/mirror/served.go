@@ -12,7 +12,7 @@ import (
 const (
 	// servedTTL is how long a manifest is tracked after it is served.
 	servedTTL = 3 * time.Minute
-	// renewManifestAfter is the minimum age at which serving a tracked manifest again resets its TTL.
+	// renewManifestAfter is the minimum interval between resets of a tracked manifest's TTL.
 	renewManifestAfter = time.Minute
 	// maxRecentRepositories limits the number of tracked repositories, and maxRecentManifests limits the number of
 	// manifests per repository.
@@ -21,8 +21,8 @@ const (
 	maxListedBlobs = 128
 )
 
-// servedManifests tracks the manifests recently served to this host's clients and the blobs that they list. Clients are
-// likely to request these blobs next, and may be unable to get them elsewhere.
+// servedManifests tracks the manifests recently served to this host's clients, along with each manifest's blobs.
+// Clients are likely to request these blobs next, and may be unable to get them elsewhere.
 type servedManifests struct {
 	mu     sync.Mutex // serializes updates to recent
 	recent *lru.Cache[oci.Repository, []recentManifest]
@@ -48,8 +48,7 @@ type listedBlob struct {
 	External bool  // the descriptor has URLs, so clients get the blob elsewhere
 }
 
-// record records the blobs listed in a manifest that was served to a client. open indicates that the manifest is
-// public or shared.
+// record tracks a manifest that was served to a client. If open is true, the manifest is public or shared.
 func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool) {
 	d := served.Digest
 	s.mu.Lock()

@@ -16,12 +16,12 @@ import (
 )
 
 const (
-	// touchInterval is the minimum interval between marking an image's blobs as used.
+	// touchInterval limits how often an image's blobs are marked as used.
 	touchInterval = 10 * time.Second
 	// maxTouchedChildren limits the number of child manifests marked as used along with an index.
 	maxTouchedChildren = 128
-	// linkDelay is how long linkImage waits before starting. Downloads confirm their own repository links in the
-	// meantime, which avoids separate lookups.
+	// linkDelay is how long linkImage waits before starting. In the meantime, the client's downloads confirm some
+	// repository links, which saves lookups.
 	linkDelay = time.Second
 	// linkLookupInterval is the minimum interval between lookups of a skipped layer.
 	linkLookupInterval = 10 * time.Minute
@@ -29,16 +29,16 @@ const (
 	skippedTimeout = 5 * time.Minute
 )
 
-// skippedLayers maintains the layers that an engine does not request because it already has them. Other engines may
-// need them during an outage (P15), so they must stay cached and linked to the image's repository. The work runs in the
-// background and downloads only small layers that need verification.
+// skippedLayers tracks the layers that an engine skips during a pull because it already has them. Other engines may
+// need these layers during an outage (P15), so it keeps them cached and linked to the image's repository. It runs in
+// the background and downloads only small layers that need verification.
 type skippedLayers struct {
 	names *resolver
 	work  sharedRequests
 
 	touched  *recent.Set[oci.Digest]     // manifests whose blobs were recently marked as used
 	linked   *recent.Set[cacheKey]       // manifests recently passed to linkImage
-	unlinked *lru.Cache[cacheKey, error] // failed lookups on a server; nil means unverified
+	unlinked *lru.Cache[cacheKey, error] // failed link lookups; a nil error means that the link is unverified
 }
 
 func newSkippedLayers(names *resolver) *skippedLayers {
@@ -111,9 +111,9 @@ func (s *skippedLayers) recordBlob(ctx context.Context, repo oci.Repository, d o
 	}
 }
 
-// isPullOf reports whether a request for the blob d indicates a pull of image. A config request is ambiguous, because
-// inspection tools also read configs. It is treated as a pull only if this node has all the layers, since the engine
-// may then have them too and request nothing else.
+// isPullOf reports whether a request for the blob d indicates a pull of image. Inspection tools also read configs, so a
+// config request is treated as a pull only if this node has all the layers. In that case, the engine may already have
+// the layers and request nothing else.
 func (s *skippedLayers) isPullOf(image recentManifest, d oci.Digest) bool {
 	if d != image.config {
 		return !image.isIndex && image.indexOf(d) >= 0
@@ -124,7 +124,7 @@ func (s *skippedLayers) isPullOf(image recentManifest, d oci.Digest) bool {
 	})
 }
 
-// linkImage looks up the missing repository links for an image's blobs sequentially. It stops at the first failure.
+// linkImage looks up an image's missing repository links one at a time. It stops at the first failure.
 func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, image recentManifest) {
 	if sleep.For(ctx, linkDelay) != nil || s.names.ring.await(ctx) != nil {
 		return
@@ -184,8 +184,8 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 	})
 }
 
-// mayLink reports whether the upstream's response e can be accepted as the repository link k. If verification is
-// required, it verifies small layers and rejects large ones, because no client has requested the download.
+// mayLink reports whether the upstream's response e can be accepted as the repository link k. It verifies small layers
+// if necessary. Large layers that need verification are rejected, to avoid a download that no client has requested.
 func (s *skippedLayers) mayLink(ctx context.Context, k cacheKey, e entry) bool {
 	if e.Size < 0 || e.Size >= minDistinctiveSize {
 		return !s.names.needsVerification(ctx, k, e)

@@ -16,7 +16,7 @@ import (
 // An upstreamBackend serves content from an external registry. All client reads go through accessControl.authorize.
 type upstreamBackend struct{ target }
 
-// allow authorizes the caller and saves the entry in the request context, so that the subsequent read can reuse it.
+// allow authorizes the caller. It saves the resulting cache entry in the request context for the subsequent read.
 func (s upstreamBackend) allow(ctx context.Context, caller auth.Caller) error {
 	e, err := s.m.access.authorize(ctx, caller, s.cacheKey)
 	if err != nil {
@@ -98,8 +98,8 @@ func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	return m.newRangeBlob(want), nil
 }
 
-// openChecked opens a whole blob for an authorized client. If an anonymous download is rejected, it retries with the
-// client's credentials. This is necessary if a public blob was evicted and has since become private.
+// openChecked opens a blob for an authorized client. If an anonymous download is rejected, it retries with the client's
+// credentials. This is necessary if a public blob was evicted and has since become private.
 func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (Blob, error) {
 	b, err := s.m.openWhole(ctx, want)
 	if !want.Anonymous || !needsCredentials(ctx, err) {
@@ -112,8 +112,8 @@ func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (B
 	return s.m.openWhole(ctx, want)
 }
 
-// needsCredentials reports whether a request that failed with err should be retried with the client's credentials. If
-// the client sent none, it reports whether to challenge the client.
+// needsCredentials reports whether a request that failed with err should be retried with client credentials. If the
+// client sent none, a true result means that it should be challenged.
 func needsCredentials(ctx context.Context, err error) bool {
 	if hasUpstreamCredentials(auth.CallerOf(ctx)) {
 		return credentialMayHelp(err)
@@ -146,8 +146,8 @@ func (s upstreamBackend) statBlob(ctx context.Context) (int64, error) {
 	return s.checkSize(ctx, repoLink.Size)
 }
 
-// checkSize returns the size of a blob in bytes. announced is the size according to the upstream, or -1. Upstreams and
-// manifests can both be wrong. If they disagree, or neither gives a size, checkSize fetches the whole blob.
+// checkSize returns a blob's size in bytes. announced is the size that the upstream reported, or -1. If the upstream
+// and the manifest disagree, or neither gives a size, checkSize downloads the blob to measure it.
 func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64, error) {
 	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
 		return info.Size, nil

@@ -24,7 +24,7 @@ const maxUnmirrored, unmirroredTTL = 8, 24 * time.Hour
 // ingest.Upstream and must be closed after use.
 type Upstreams struct {
 	cfg               Config
-	clients           map[string]*upstream.Client // by name
+	clients           map[string]*upstream.Client
 	unmirrored        *lru.Cache[string, struct{}]
 	cache             *entryCache
 	credentials       *ClientCredentials
@@ -168,10 +168,10 @@ func (u *Upstreams) Blob(
 	return ingest.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
 }
 
-// confirmRepoLink caches the repository link confirmed by a download, unless the link needs verification.
+// confirmRepoLink caches a repository link after the upstream accepts a download, unless the link needs verification.
 //
-// It does nothing on an agent, so the agent has to query a server for the link. This ensures that a server caches the
-// link, and that other hosts can use the blob while the upstream is down (P3).
+// It does nothing on an agent, which must query a server instead. The server then caches the link, so other hosts can
+// use the blob while the upstream is down (P3).
 func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink entry) {
 	if !u.cfg.Server || u.needsVerification(ctx, k, repoLink) {
 		return

@@ -41,8 +41,8 @@ func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) b
 	return !ok || !exposesNothing(known)
 }
 
-// isWeakClaim reports whether e is insufficient evidence that the upstream has the blob k. This is the case if the blob
-// is private in some repository, and the size in e is wrong or small enough to match by chance.
+// isWeakClaim reports whether the response e is insufficient evidence that the upstream has the blob k. This is the
+// case if the blob is private in any repository and e.Size is wrong or below minDistinctiveSize.
 func (n *resolver) isWeakClaim(ctx context.Context, k cacheKey, e entry) bool {
 	if k.kind != tracker.StatBlob {
 		return false
@@ -78,8 +78,8 @@ func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
 	return held
 }
 
-// verify checks that the upstream has the content described by its response e, by downloading the content and comparing
-// digests. It returns nil if the digests match or no verification is needed.
+// verify confirms the upstream's response e by downloading the content and comparing digests. It returns nil if the
+// digests match or no verification is needed.
 func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entry) error {
 	if k.isList() {
 		return nil

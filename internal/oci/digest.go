@@ -149,13 +149,13 @@ func Strings[T fmt.Stringer](values []T) []string {
 	return texts
 }
 
-// Measure returns the size in bytes of the content with digest d at the start of r. It stops reading as soon as the
-// data matches d, so it tolerates trailing data and incorrect declared sizes. expected is the size listed in a
-// manifest, or 0 if unknown. Measure returns a *MismatchError if it reaches EOF without a match.
+// Measure reads from r until the data matches d, and returns the number of bytes read. It therefore tolerates trailing
+// data and incorrect declared sizes. expected is the size listed in a manifest, or 0 if unknown. Measure returns a
+// *MismatchError if it reaches EOF without a match.
 func (d Digest) Measure(r io.Reader, expected int64) (size int64, err error) {
 	hash, buffer := d.New(), make([]byte, 64<<10)
-	// Compare after each read instead of waiting for EOF. If the declared size is too large, r would try to resume the
-	// download.
+	// Compare after each read instead of waiting for EOF. If the upstream overstated the size, reading further would
+	// make r retry the download.
 	for hex.EncodeToString(hash.Sum(nil)) != d.Hex() {
 		if err == io.EOF {
 			return 0, &MismatchError{Digest: d, Piece: -1}

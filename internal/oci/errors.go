@@ -37,15 +37,15 @@ var (
 	ErrDigestInvalid = errors.New("invalid digest")
 	// ErrTagInvalid means that a tag violates the OCI distribution specification.
 	ErrTagInvalid = errors.New("invalid tag")
-	// ErrManifestInvalid means that bytes are not a manifest of the given media type.
+	// ErrManifestInvalid means that a manifest is malformed or does not match its media type.
 	ErrManifestInvalid = errors.New("invalid manifest")
 	// ErrUnauthorized means that credentials are missing or wrong.
 	ErrUnauthorized = errors.New("authentication required")
 	// ErrDenied means that the credentials are valid but do not permit the request.
 	ErrDenied = errors.New("access denied")
-	// ErrUnavailable means that the request got no usable response, and that a retry may succeed. Unless the error is
-	// also ErrUpstreamFailed, it is assumed to affect only this node, because a timeout or reset may be specific to one
-	// network path.
+	// ErrUnavailable means that the request got no usable response, and that a retry may succeed. A timeout or reset
+	// may be specific to one network path, so the error is assumed to affect only this node unless it is also
+	// ErrUpstreamFailed.
 	ErrUnavailable = errors.New("upstream unavailable")
 	// ErrUpstreamFailed is an ErrUnavailable that affects all nodes: the upstream returned a 5xx status, or accepted a
 	// request and let it time out.

@@ -25,7 +25,7 @@ func (n Names) Image(text string) (Image, error) {
 	return i, CheckPath(i.Repository.String())
 }
 
-// splitImage splits "NAME[:TAG][@DIGEST]" into NAME and an Image with only the tag and the digest.
+// splitImage parses "NAME[:TAG][@DIGEST]". It returns NAME separately and leaves i.Repository unset.
 func splitImage(text string) (name string, i Image, err error) {
 	name, digest, hasDigest := strings.Cut(text, "@")
 	if hasDigest {

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// ImportPaths is the path prefix of the hosted repositories that store imported upstream images (ADR 35). Names rejects
-// these repositories, so no client can read or change them under the hosted prefix.
+// ImportPaths is the path prefix of the hosted repositories that store imported upstream images (ADR 35).
+// [Names.Repository] rejects this prefix, so clients cannot access these repositories directly.
 const ImportPaths = "pullonce.imports/"
 
 // ImportRepository returns the hosted repository that stores imported images for the upstream repository r.
@@ -15,8 +15,8 @@ func ImportRepository(hostedPrefix string, r Repository) Repository {
 	return Repository{Upstream: hostedPrefix, Path: ImportPaths + upstream + "/" + r.Path}
 }
 
-// ImportedAt is the inverse of ImportRepository: it returns the upstream repository whose imports are stored at the
-// hosted path. It returns false for other paths.
+// ImportedAt is the inverse of ImportRepository. It returns the upstream repository for an import path, or false if
+// path is not an import path.
 func ImportedAt(path string) (Repository, bool) {
 	name, ok := strings.CutPrefix(path, ImportPaths)
 	if !ok {

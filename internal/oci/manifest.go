@@ -166,8 +166,7 @@ func (*longEntry) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
-// check returns ErrManifestInvalid when m is both an index and an image, or has a descriptor without a digest or with a
-// negative size.
+// check returns ErrManifestInvalid if m mixes index and image fields or contains an invalid descriptor.
 func (m Manifest) check() error {
 	if len(m.Manifests) > 0 && (len(m.Layers) > 0 || m.Config != nil) {
 		return fmt.Errorf("%w: the manifest contains both index and image fields", ErrManifestInvalid)

@@ -13,7 +13,6 @@ func isLowerAlnum(c byte) bool {
 	return lower || isDigit(c)
 }
 
-// isPort reports whether s looks like a port: one to five digits.
 func isPort(s string) bool {
 	for i := range len(s) {
 		if !isDigit(s[i]) {
@@ -68,7 +67,7 @@ func (n Names) Repository(path, ns string) (Repository, error) {
 	if err != nil {
 		return Repository{}, err
 	}
-	// Validate the full name as well, because it may be too long or have a port outside the upstream name.
+	// Validate the full name as well, because it may be too long or contain a misplaced port.
 	if err := CheckPath(r.String()); err != nil {
 		return Repository{}, err
 	}
@@ -122,7 +121,7 @@ func (n Names) Serves(upstream string) bool {
 	return hosted || slices.Contains(n.Upstreams, upstream)
 }
 
-// complete returns the Repository for upstream and path, adding the "library/" prefix to short Docker Hub names.
+// complete builds a Repository, adding the "library/" prefix to short Docker Hub names.
 func (n Names) complete(upstream, path string) Repository {
 	if upstream == DockerHub && !strings.Contains(path, "/") {
 		path = "library/" + path
@@ -145,8 +144,8 @@ func canonicalUpstream(name string) string {
 	return name
 }
 
-// looksLikeHost reports whether clients treat the first element of an image name as a host, following
-// distribution/reference.
+// looksLikeHost reports whether the first element of an image name is a host, using the rules of the
+// distribution/reference library.
 func looksLikeHost(element string) bool {
 	return strings.ContainsAny(element, ".:") || element == "localhost"
 }
@@ -192,8 +191,7 @@ func validElement(s string) bool {
 	return alnumBefore
 }
 
-// separatorLen returns the length of the separator at the start of s: ".", "_", "__" or any number
-// of "-". It returns 0 when s starts with another character. s must not be empty.
+// separatorLen returns the length of the separator at the start of s, or 0 if there is none. s must not be empty.
 func separatorLen(s string) int {
 	switch s[0] {
 	case '.':

@@ -78,8 +78,7 @@ type addressGuard struct {
 	own scope
 }
 
-// newAddressGuard returns the guard for cfg, which must be valid. The proxies and cfg.AuthRealm are exempt from the
-// address check.
+// newAddressGuard returns the guard for cfg, which must be valid.
 func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 	g := &addressGuard{host: cfg.Network}
 	for _, text := range []string{proxies.HTTPProxy, proxies.HTTPSProxy, cfg.AuthRealm} {
@@ -99,7 +98,6 @@ func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 	return g
 }
 
-// hostPort returns the "host:port" of u, using the scheme's default port if u has none.
 func hostPort(u *url.URL) string {
 	port := u.Port()
 	if port == "" {
@@ -122,7 +120,7 @@ func (g *addressGuard) dial(ctx context.Context, network, address string) (net.C
 }
 
 // check returns oci.ErrInternalAddress if ip is more internal than the guard allows. server is the "host:port" that
-// resolved to ip. The registry itself is always allowed, and check records its scope.
+// resolved to ip. If server is the registry itself, check allows any address and records its scope.
 func (g *addressGuard) check(server string, ip netip.Addr) error {
 	s := scopeOf(ip)
 	host, _, _ := net.SplitHostPort(server) // on error, host is "" and cannot match the registry
@@ -147,8 +145,8 @@ func (g *addressGuard) isConfigured(server string) bool {
 	return slices.ContainsFunc(g.configured, func(other string) bool { return strings.EqualFold(server, other) })
 }
 
-// guardProxy wraps the proxy selection function choose so that the guard also checks proxied requests. It can check
-// only IP literals, because host names are resolved by the proxy.
+// guardProxy wraps a proxy selection function so that the guard also checks proxied requests. Only IP literals can be
+// checked, because the proxy resolves host names.
 func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(*http.Request) (*url.URL, error) {
 	return func(r *http.Request) (*url.URL, error) {
 		proxy, err := choose(r.URL)

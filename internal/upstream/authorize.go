@@ -28,13 +28,13 @@ type authorizer struct {
 	lacksCertificate bool
 
 	tokens    *lru.Cache[challenge, string]
-	scopes    *lru.Cache[string, string] // by repository; only scopes that differ from defaultScope
+	scopes    *lru.Cache[string, string] // keyed by repository; omits default scopes
 	redirects *lru.Cache[redirectKey, *url.URL]
 	flight    singleflight.Group
 
-	// failedChallenge is the last challenge that could not be satisfied. It causes the next request to be sent
-	// unauthenticated, to obtain a fresh challenge. It is tracked per identity because the credentials may have caused
-	// the failure.
+	// failedChallenge is the last challenge that this identity could not satisfy. If that challenge applies to a
+	// request and no token is cached, the request is sent without credentials to obtain a fresh challenge. The field is
+	// per identity, because the credentials may have caused the failure.
 	failedChallenge atomic.Pointer[challenge]
 	loginDenial     atomic.Pointer[loginDenial] // set when the farm's credentials are rejected
 }
@@ -51,16 +51,16 @@ func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
 
 // challengeCache caches a registry's latest challenges for all identities, which saves a 401 round trip per request.
 type challengeCache struct {
-	byRepository *lru.Cache[string, challenge] // "" stands for /v2/
+	byRepository *lru.Cache[string, challenge] // the key "" holds the challenge for /v2/
 
 	mu        sync.Mutex
 	challenge challenge // zero before the first 401
 	varies    bool      // the registry has sent different challenges
 }
 
-// get returns the challenge to use for repository, or the zero challenge if there is none. This is normally the
-// registry's latest challenge. If the registry sends different challenges, any client could influence which is the
-// latest, so get uses the repository's own challenge and falls back to the challenge for /v2/.
+// get returns the challenge to use for repository, or the zero challenge if there is none. Normally, this is the
+// registry's latest challenge. If the registry's challenges vary, any client could influence the latest one, so get
+// returns the challenge cached for the repository, or else for /v2/.
 func (l *challengeCache) get(repository string) challenge {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -123,16 +123,16 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	return authorization, err
 }
 
-// hasToken reports whether a token for the repository is cached. A cached token may be stale, so it must be sent on the
-// first attempt, which can still be retried with a new token.
+// hasToken reports whether a token for the repository is cached. Send a cached token on the first attempt, so that the
+// retry remains available if the token is stale.
 func (a *authorizer) hasToken(ch challenge, repository string) bool {
 	ch.scope = a.scopeFor(repository)
 	_, ok := a.tokens.Get(ch)
 	return ok
 }
 
-// retryAfterChallenge returns the Authorization header to retry with after a 401, or oci.ErrUnauthorized if there is no
-// alternative. rejected is the header that was sent, and headers are the response's WWW-Authenticate values.
+// retryAfterChallenge returns the Authorization header for a retry after a 401, or oci.ErrUnauthorized if a retry
+// cannot help. rejected is the previous Authorization header, and headers holds the response's WWW-Authenticate values.
 func (a *authorizer) retryAfterChallenge(
 	ctx context.Context, repository, rejected string, headers []string,
 ) (string, error) {
@@ -152,8 +152,8 @@ func (a *authorizer) retryAfterChallenge(
 	return a.renew(ctx, ch, scope, rejected)
 }
 
-// retryAfterDenial returns the Authorization header for a second attempt after a 403, or "" when there is no
-// alternative. Some registries respond to an expired password or token with 403, and send no challenge.
+// retryAfterDenial returns the Authorization header for a retry after a 403, or "" if a retry cannot help. Some
+// registries report an expired password or token with 403 instead of a challenge.
 func (a *authorizer) retryAfterDenial(ctx context.Context, repository, rejected string) (string, error) {
 	if a.clientToken != "" {
 		return "", nil
@@ -165,9 +165,9 @@ func (a *authorizer) retryAfterDenial(ctx context.Context, repository, rejected 
 	return authorization, err
 }
 
-// renew returns a new Authorization header to replace rejected, which is "" if no header was sent. It discards the
+// renew returns a replacement for the rejected Authorization header, which is "" if none was sent. It discards the
 // rejected token and reloads the credentials, because either may have expired. It returns oci.ErrUnauthorized if the
-// new header is the same as the rejected header.
+// new header would be the same.
 func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected string) (string, error) {
 	ch.scope = scope
 	if token, _ := a.tokens.Get(ch); rejected == "Bearer "+token { // another request may have renewed it already
@@ -246,9 +246,9 @@ func basicAuthorization(creds Credentials) string {
 	return "Basic " + base64.StdEncoding.EncodeToString([]byte(creds.Username+":"+string(creds.Password)))
 }
 
-// Challenge returns the upstream's WWW-Authenticate header for the repository at path. Config.AuthRealm takes
-// precedence. The result is "" if the upstream has not sent a challenge yet, or if its token service is not trusted
-// with credentials.
+// Challenge returns the upstream's WWW-Authenticate header for the repository at path. If Config.AuthRealm is set, the
+// header is built from the configuration instead. Challenge returns "" if no challenge is known or the token service is
+// not trusted with credentials.
 func (c *Client) Challenge(path string) string {
 	ch := c.lastChallenge.get(path)
 	if c.cfg.AuthRealm != "" {

@@ -66,8 +66,8 @@ func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, man
 	return size, err
 }
 
-// Location returns a blob's redirect URL without following it. The URL grants access with the permissions of c's
-// identity. method specifies whether the URL is for GET or HEAD, because a signed URL may be valid for only one method.
+// Location returns the URL to which the upstream redirects requests for a blob. The URL grants access with the
+// permissions of c's identity. A signed URL may be valid only for the given method, which is GET or HEAD.
 func (c *Client) Location(ctx context.Context, method, path string, d oci.Digest) (string, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
@@ -95,12 +95,12 @@ func (a *response) mayBeWebPage() bool {
 	return !isBinary && a.header.Get("Docker-Content-Digest") == ""
 }
 
-// maxWebPageBytes limits how much of a response isWebPage buffers in order to verify its digest.
+// maxWebPageBytes limits how much of a response isWebPage buffers for digest verification.
 const maxWebPageBytes = 256 << 10
 
-// isWebPage reports whether the response is a web page rather than the blob d. Some registries serve blobs with web
-// page headers, so it inspects the body, waiting up to Config.Timeout. A short text body is considered a web page
-// unless it matches d. A body too long to verify is considered a web page if it looks like HTML.
+// isWebPage reports whether the response is a web page rather than the requested blob. Headers alone are unreliable, so
+// it inspects the body, waiting up to Config.Timeout. A short text body is a web page unless it matches the digest d. A
+// longer body is a web page if it looks like HTML.
 func (a *response) isWebPage(d oci.Digest) bool {
 	if !a.mayBeWebPage() || a.status != http.StatusOK {
 		return false

@@ -35,7 +35,7 @@ type response struct {
 
 	timer       *time.Timer
 	received    int64
-	notBefore   time.Time     // the rate limits delay the next read until this time
+	notBefore   time.Time     // earliest time that the rate limits allow another read
 	windowWait  time.Duration // time spent in reads since the minimum rate was last checked
 	windowBytes int64         // bytes received in that time
 	err         error         // sticky read error
@@ -114,8 +114,8 @@ func (a *response) count(n int) {
 	}
 }
 
-// readError returns the error to report after the underlying read returned err, which may be nil. It detects bodies
-// that are too long, truncated or stalled, and counts them as failures.
+// readError converts the result of the underlying read into the error that Read reports. It also counts a failure if
+// the body is too long, truncated or stalled.
 func (a *response) readError(err error) error {
 	cause := context.Cause(a.ctx)
 	switch {

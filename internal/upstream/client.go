@@ -26,7 +26,7 @@ import (
 type Client struct {
 	*registry
 	identity         identityKind
-	clientAuthorizer *authorizer // set only for identityClient
+	clientAuthorizer *authorizer // nil unless identity is identityClient
 }
 
 // registry is the state that all Clients of one upstream share.
@@ -45,7 +45,7 @@ type registry struct {
 	authorizers     atomic.Pointer[authorizers]
 	lastChallenge   challengeCache
 	challengeProbes *rate.Limiter // limits pings sent to discover the registry's challenge
-	banProbes       *rate.Limiter // limits pings that distinguish an address ban from rejected credentials
+	banProbes       *rate.Limiter // limits the pings sent by checkBan
 	checkingBan     iolock.Mutex
 	canary          singleflight.Group
 
@@ -109,8 +109,8 @@ func (c *Client) Ping(ctx context.Context) error {
 	return a.Close()
 }
 
-// wrapError adds the operation and the upstream's name to err, and counts failures. If ctx is done, its cause replaces
-// err.
+// wrapError adds the operation and the upstream's name to err, and counts failures. If ctx is done, it wraps
+// context.Cause(ctx) instead.
 func (c *Client) wrapError(ctx context.Context, operation string, err error) error {
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
@@ -120,8 +120,8 @@ func (c *Client) wrapError(ctx context.Context, operation string, err error) err
 	return fmt.Errorf("%s at %s: %w", operation, c.cfg.Name, err)
 }
 
-// share deduplicates concurrent calls with the same key, so that call runs once and all callers receive its result. The
-// call has its own timeout and keeps running if a caller's context is cancelled.
+// share runs the given function once for all concurrent callers with the same key, and returns its result to each. The
+// function keeps running until timeout, even if a caller's context is cancelled.
 func share[T any](
 	ctx context.Context, g *singleflight.Group, key string, timeout time.Duration,
 	call func(context.Context) (T, error),

@@ -16,7 +16,7 @@ import (
 
 // Config configures access to one upstream. Use Default to obtain the default values.
 type Config struct {
-	// Name is the first element of the upstream's repository names, such as "docker.io".
+	// Name identifies the upstream in image names, such as "docker.io" in docker.io/library/nginx.
 	Name string
 	// URL is the registry's base URL. If empty, it defaults to "https://" + Name, or to https://registry-1.docker.io
 	// for docker.io. Any path after /v2/, as in https://harbor.example.com/v2/proxy, is prepended to all repository
@@ -27,7 +27,7 @@ type Config struct {
 	Proxy string
 	// NoProxy lists hosts, domains and networks that are reached without a proxy, as in $NO_PROXY.
 	NoProxy []string
-	// EnvironmentProxy holds the service's proxy environment variables. It applies if Proxy is empty. Default: none.
+	// EnvironmentProxy holds the proxy settings from the environment. It applies if Proxy is empty. Default: none.
 	EnvironmentProxy httpproxy.Config
 	// CAFile is an optional file of PEM certificates to trust in addition to the system CAs.
 	CAFile string
@@ -63,21 +63,22 @@ type Config struct {
 	BytesPerSecond int64
 	// Shared limits the combined download rate of all upstreams that use the same Limit. Default nil: no limit.
 	Shared *Limit
-	// Timeout limits the time from the start of a request to the first byte of its body. It includes connecting, token
-	// requests, redirects and retries. Default 60 s, because a cache may not respond until it has fetched the content.
+	// Timeout limits the time from the start of a request to the first byte of the response body. It includes
+	// connecting, token requests, redirects and retries. Default 60 s, because the upstream may be a cache that must
+	// first fetch the content.
 	Timeout time.Duration
 	// AuthTimeout limits pings and token requests, which do not require the server to fetch content. Default 15 s.
 	AuthTimeout time.Duration
 	// StallTimeout is how long a body may deliver no data before a Stream resumes on a new connection. Default 15 s.
 	StallTimeout time.Duration
-	// Retries is the maximum number of retries before a request first succeeds. All attempts must complete within
+	// Retries is the maximum number of times that a failed request is retried. All attempts must complete within
 	// Timeout. Default 3.
 	Retries int
 	// Resumes is the maximum number of attempts to resume an interrupted Stream. The count resets whenever the Stream
 	// makes progress. Default 6.
 	Resumes int
-	// RetryWait is the initial mean backoff for resuming a Stream. It doubles with each attempt, up to 32 times its
-	// initial value. Retries of a new request wait half as long. Default 100 ms.
+	// RetryWait is the average delay before the first attempt to resume a Stream. The delay doubles with each attempt,
+	// up to 32 times RetryWait. Other retries wait half as long. Default 100 ms.
 	RetryWait time.Duration
 	// RedirectTTL is how long a blob's redirect target is cached. Zero disables the cache. Default 60 s.
 	RedirectTTL time.Duration

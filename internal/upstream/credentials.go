@@ -112,15 +112,14 @@ type cachedSource struct {
 
 type sourceResult struct {
 	creds       Credentials
-	err         error // wraps cause, the source's own error
+	err         error // cause, wrapped in ErrFarmCredentials
 	cause       error
 	at, expires time.Time
 }
 
 func (r *sourceResult) isValid() bool { return r != nil && time.Now().Before(r.expires) }
 
-// get returns the cached credentials or error, and calls the source when they have expired. Concurrent callers share
-// one call.
+// get returns the cached result, refreshing it from the source if it has expired. Concurrent callers share one refresh.
 func (m *cachedSource) get(ctx context.Context) (Credentials, error) {
 	if m == nil {
 		return Credentials{}, nil
@@ -156,7 +155,7 @@ func (m *cachedSource) read(ctx context.Context) *sourceResult {
 	return &sourceResult{creds: creds, err: err, cause: cause, at: now, expires: now.Add(max(life, minSourceInterval))}
 }
 
-// expire makes the next get call the source again, unless the last call was less than minSourceInterval ago.
+// expire invalidates the cached result, unless the result is less than minSourceInterval old.
 func (m *cachedSource) expire() {
 	if m == nil {
 		return

@@ -13,7 +13,7 @@ import (
 
 // DockerConfig returns a CredentialSource that reads the credentials for host from the Docker configuration file at
 // path (config.json, or podman's auth.json). If the file specifies a credential helper for host, the CredentialSource
-// runs it. These files identify Docker Hub as "https://index.docker.io/v1/".
+// runs it. For Docker Hub, use "https://index.docker.io/v1/" as host.
 //
 // The credentials package in oras-go is unsuitable here. It applies path-specific entries to the whole host, includes
 // helper output in errors, and passes helpers the full environment, which may contain the farm's token.
@@ -35,8 +35,8 @@ type dockerAuth struct {
 	RegistryToken string `json:"registrytoken"`
 }
 
-// Credentials prefers a host-specific helper to the default helper, and falls back to the file's own entry if the
-// helper has no credentials.
+// Credentials runs the credential helper for the host, or else the default helper. If that yields no credentials, it
+// uses the file's "auths" section.
 func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error) {
 	raw, err := readCredentialFile(d.path)
 	if err != nil {
@@ -88,7 +88,7 @@ func (a dockerAuth) credentials() (Credentials, error) {
 	return creds, nil
 }
 
-// lookUpHost returns the entry for host. A key may be a host name or the URL of its registry API.
+// lookUpHost returns the value for host. The map's keys may be host names or registry URLs.
 func lookUpHost[V any](entries map[string]V, host string) (value V, ok bool) {
 	if value, ok = entries[host]; ok {
 		return value, true

@@ -36,8 +36,8 @@ var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
 // ErrFarmCredentials indicates that the farm's credentials were rejected by the upstream or could not be read.
 var ErrFarmCredentials = errors.New("the farm's credentials were rejected or cannot be read")
 
-// A connError is an oci.ErrUnavailable caused by a connection failure. Its cause contains no repository name, so it is
-// safe to show in the node's status.
+// A connError is an oci.ErrUnavailable caused by a connection failure. Its cause field never contains a repository
+// name, so it can be shown in the node's status.
 type connError struct{ cause error }
 
 func (e *connError) Error() string { return oci.ErrUnavailable.Error() + ": " + e.cause.Error() }
@@ -47,8 +47,8 @@ func (e *connError) Unwrap() []error { return []error{oci.ErrUnavailable, e.caus
 // maxErrorBytes limits how much of an error response's body is read.
 const maxErrorBytes = 8 << 10
 
-// statusError returns the error for the status of a response, or nil for 200 and 206. It may read from the body, but
-// does not close it. The error's type and scope determine how callers react; see mirror.resolver.afterFailure.
+// statusError returns the error for a response's status code, or nil for 200 and 206. It may read the body, but does
+// not close it. See mirror.resolver.afterFailure for how callers handle each error.
 func statusError(resp *http.Response) error {
 	switch status := resp.StatusCode; {
 	case status == http.StatusOK || status == http.StatusPartialContent:
@@ -117,7 +117,6 @@ func serverError(resp *http.Response) error {
 	return &transient{err, wait}
 }
 
-// An errorEntry is one error in the body of a registry's response.
 type errorEntry struct{ Code, Message string }
 
 // readErrorBody returns the first error in the body of resp, or the zero value. Do not log the result: a malicious

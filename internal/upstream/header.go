@@ -23,7 +23,6 @@ func parseRetryAfter(text string, now time.Time) (wait time.Duration, ok bool) {
 	return min(max(at.Sub(now), 0), maxRetryAfter), true
 }
 
-// contentRange is the Content-Range header of a 206 response.
 type contentRange struct {
 	first, length int64
 	total         int64 // blob size, or -1 if unknown

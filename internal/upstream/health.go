@@ -12,16 +12,16 @@ const (
 	// overdueAfter is how long a manifest or list request may be pending before it is recorded as a failure. The
 	// request continues and may still succeed.
 	overdueAfter = 5 * time.Second
-	// problemLifetime is how long a problem is reported after it last occurred. Some kinds of request are rare, so a
-	// problem cannot rely on a later success to clear it.
+	// problemLifetime is how long a problem is reported after it last occurred. Problems must expire because, for rare
+	// kinds of request, there may be no later success to clear them.
 	problemLifetime = 5 * time.Minute
-	// maxRequestGap is how long an upstream is still considered unresponsive after the last unanswered request. After
-	// that, the network may have recovered.
+	// maxRequestGap is how long an unanswered request marks the upstream as unresponsive. The mark expires because the
+	// network may recover.
 	maxRequestGap = 15 * time.Second
-	// canaryLifetime is how long a rejection of the canary image is cached.
+	// canaryLifetime is how long to cache a denied request for the canary image (see canaryPath).
 	canaryLifetime = 10 * time.Second
-	// maxDenialOutage is how long rejection of all requests is treated as an outage. After that, it is assumed to be
-	// deliberate.
+	// maxDenialOutage is how long an upstream may deny all requests before the denials are considered deliberate rather
+	// than an outage.
 	maxDenialOutage = 24 * time.Hour
 )
 
@@ -32,8 +32,8 @@ type health struct {
 	mu   sync.Mutex
 	last [requestKinds]result // the kindPing entry is set by probes
 
-	firstUnanswered, lastUnanswered time.Time // first and latest request sent since the last response
-	lastResponse                    time.Time // excludes CDNs and token services
+	firstUnanswered, lastUnanswered time.Time // send times of requests since the last response
+	lastResponse                    time.Time // from the registry itself, not a CDN or token service
 
 	probe      *probe        // probe in flight, or nil
 	probeTime  time.Duration // duration of the last probe; 0 if it failed
@@ -47,7 +47,7 @@ type health struct {
 type result struct {
 	problem   string // "" if the upstream responded
 	cause     Cause
-	repeated  bool // not an isolated failure
+	repeated  bool
 	began, at time.Time
 }
 
@@ -116,9 +116,9 @@ func (h *health) isUnreachable() bool {
 	return h.nextProbe != nil
 }
 
-// endProbe records the result of probe p, unless a response has already completed it. failure is nil if the probe
-// succeeded. If the probe failed and a request has needed the upstream within problemLifetime, endProbe marks the
-// upstream as unreachable and schedules a call to repeat.
+// endProbe records the result of p, unless p has already completed. failure is nil on success. If the probe failed and
+// the upstream was recently needed (see recordDemand), endProbe marks the upstream as unreachable and calls repeat
+// after probeInterval.
 func (h *health) endProbe(p *probe, failure error, repeat func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -171,8 +171,8 @@ func (h *health) recordProbeProblem(problem string, cause Cause) {
 	h.last[kindPing] = result{problem: problem, cause: cause, repeated: true, at: time.Now()}
 }
 
-// record stores the result of a completed or overdue request. It ignores a failure if another request of the same kind
-// has received a response since this request began.
+// record stores the result of a completed or overdue request. It ignores a failure if the upstream has meanwhile
+// answered another request of the same kind.
 func (h *health) record(kind requestKind, began time.Time, err error) {
 	if kind == kindPing { // p2pctl doctor pings upstreams that the farm may never use
 		return
@@ -196,8 +196,8 @@ func (h *health) record(kind requestKind, began time.Time, err error) {
 	h.last[kind] = now
 }
 
-// clearOthers is called after a healthy response. It clears problems that were recorded for other request kinds and are
-// evidently resolved. The caller must hold mu.
+// clearOthers clears the problems of other request kinds if a healthy response shows that they are resolved. The caller
+// must hold mu.
 func (h *health) clearOthers(kind requestKind, began time.Time, succeeded bool) {
 	if kind == kindOther && h.last[kindManifest].cause != CauseRateLimit { // another manifest GET may not come soon
 		h.last[kindManifest] = result{}
@@ -205,7 +205,7 @@ func (h *health) clearOthers(kind requestKind, began time.Time, succeeded bool) 
 	if succeeded {
 		h.last[kindPing] = result{}
 	}
-	for _, other := range []requestKind{kindOther, kindManifest} { // blob storage may still be unreachable
+	for _, other := range []requestKind{kindOther, kindManifest} { // omit blobs: their storage may still be unreachable
 		if r := h.last[other]; r.isConnectOrTLSFailure() && r.at.Before(began) {
 			h.last[other] = result{}
 		}
@@ -266,7 +266,7 @@ func (h *health) recordCanaryDenial() {
 	h.lastDenial = time.Now()
 }
 
-// recordAnonymousSuccess clears the record of canary rejections and reports whether there were any.
+// recordAnonymousSuccess clears any recorded denials of the canary image and reports whether there were any.
 func (h *health) recordAnonymousSuccess() (endsOutage bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -14,12 +14,12 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// HedgeDelay returns how long this node may wait for a response before another node also tries the upstream. It is 4 s
-// by default, and scales with Config.Timeout to avoid flooding a slow cache with requests.
+// HedgeDelay returns how long this node may wait for a response before another node also tries the upstream. The delay
+// is 4 s by default. It grows with Config.Timeout, so that a slow upstream is not flooded with requests.
 func (g *registry) HedgeDelay() time.Duration { return g.cfg.Timeout / 15 }
 
-// UnresponsiveFor returns how long this node's requests, including abandoned requests, have gone unanswered. It returns
-// 0 if a response has arrived since the last request, or if no request was sent recently.
+// UnresponsiveFor returns how long the upstream has left this node's requests unanswered, including cancelled requests.
+// It returns 0 if no recent request is unanswered.
 func (g *registry) UnresponsiveFor() time.Duration { return g.health.unresponsiveFor() }
 
 // roundTrip sends one HTTP request. It leaves the interpretation of the registry's status code to the caller.
@@ -129,9 +129,9 @@ func (a *attempt) abandon() {
 	}
 }
 
-// isConclusive reports whether a hedged attempt's result is final, so that the original attempt can be abandoned. A
-// 429, a 5xx and connection errors other than timeouts are not final, because a busy upstream may reject the second
-// connection while still serving the first.
+// isConclusive reports whether the second attempt of a hedged request has a final result, so that the first can be
+// abandoned. A busy upstream may reject the second connection while serving the first, so 429, 5xx and non-timeout
+// connection errors are not final.
 func (a *attempt) isConclusive() bool {
 	if a.err != nil {
 		return isTimeout(a.err)
@@ -140,8 +140,8 @@ func (a *attempt) isConclusive() bool {
 }
 
 // failure returns the error for an attempt that got no response. The error normally has oci.ScopeNode, so that another
-// node can try. If the request timed out on an established connection, another node has already tried, so the error is
-// oci.ErrUpstreamFailed.
+// node can try. A timeout on an established connection yields oci.ErrUpstreamFailed instead, because by then another
+// node has also tried (see HedgeDelay).
 func (a *attempt) failure(ctx context.Context) error {
 	cause := context.Cause(ctx)
 	switch {

@@ -22,8 +22,8 @@ const (
 	tokenUser = "<token>"
 )
 
-// Helper returns a CredentialSource that runs the Docker credential helper docker-credential-NAME from $PATH, such as
-// ecr-login.
+// Helper returns a CredentialSource that runs a Docker credential helper from $PATH. For example, the name "ecr-login"
+// runs docker-credential-ecr-login.
 func Helper(name, host string) CredentialSource { return helperSource{name, host} }
 
 type helperSource struct{ name, host string }
@@ -156,7 +156,6 @@ func withoutNodeVariables(environ []string) []string {
 	return slices.DeleteFunc(environ, func(variable string) bool { return strings.HasPrefix(variable, "P2PD_") })
 }
 
-// limitedBuffer is an io.Writer that fails after maxProgramOutput bytes.
 type limitedBuffer struct {
 	buffer bytes.Buffer
 	full   bool

@@ -118,7 +118,7 @@ func (c *Client) Reload(hostCAs *x509.CertPool) error {
 }
 
 const (
-	maxRedirectTargets = 4096             // per farm or anonymous identity
+	maxRedirectTargets = 4096             // cached redirects per identity, except client identities
 	maxClients         = 256              // client identities with cached tokens
 	clientTTL          = 30 * time.Minute // idle time before a client identity is evicted
 	maxClientTokens    = 16               // per client
@@ -165,8 +165,8 @@ func (all *authorizers) forClient(authorization Secret) *authorizer {
 	return a
 }
 
-// newClient returns the authorizer for a client's Authorization header. If the header is neither a valid
-// Bearer token nor valid Basic credentials, all its requests fail.
+// newClient returns the authorizer for a client's Authorization header. If the header is invalid, the authorizer fails
+// every request.
 func (all *authorizers) newClient(authorization string) *authorizer {
 	a := newAuthorizer(all.anonymous.registry, maxClientTokens, maxClientRedirects)
 	scheme, value, _ := strings.Cut(strings.TrimSpace(authorization), " ")
@@ -175,7 +175,7 @@ func (all *authorizers) newClient(authorization string) *authorizer {
 	case schemeBearer:
 		a.malformed = !validToken(value)
 		if !a.malformed {
-			// Copy the token so that the cached authorizer does not retain a header padded with megabytes of spaces.
+			// Copy the token. A substring would keep the whole header, which may be very large, in the cache.
 			a.clientToken = strings.Clone(value)
 		}
 	case schemeBasic:
@@ -191,8 +191,7 @@ func (all *authorizers) newClient(authorization string) *authorizer {
 // errBasic deliberately omits the header, which may contain a password.
 var errBasic = errors.New("no Basic credentials")
 
-// parseBasic decodes the base64-encoded credentials from a Basic Authorization header. It returns errBasic if they are
-// invalid.
+// parseBasic decodes the base64 part of a Basic Authorization header.
 func parseBasic(value string) (Credentials, error) {
 	if len(value) > oci.MaxTokenBytes {
 		return Credentials{}, errBasic
@@ -209,8 +208,8 @@ func parseBasic(value string) (Credentials, error) {
 	return creds, nil
 }
 
-// rules returns c.Credentials, followed by a catch-all rule for Username and Password. The catch-all rule is also added
-// if only a client certificate is configured, because the certificate is used only when a rule matches.
+// rules returns c.Credentials, followed by a catch-all rule if a username or client certificate is configured. The
+// certificate needs this rule because requests that match no rule are anonymous.
 func (c Config) rules() []Rule {
 	rules := c.Credentials
 	if c.Username != "" || c.CertFile != "" {

@@ -14,17 +14,17 @@ import (
 
 const (
 	maxTagsBytes      = 16 << 20 // some registries send all tags in one page
-	minPageBytes      = 16 << 10 // each page counts as at least this size, so cyclic links hit maxTagsBytes
+	minPageBytes      = 16 << 10 // minimum size counted per page, so that a pagination loop reaches maxTagsBytes
 	minCursorPage     = 100      // minimum page size, in tags, when Tags has to merge pages
 	maxReferrersPages = 64
 )
 
-// Tags returns one page of a repository's tags as JSON, starting after the tag last. n is the requested page size, or 0
-// for the upstream's default. nextPage is a Link header value for the next page, `<…>; rel="next"`, or "" on the last
-// page.
+// Tags returns one page of a repository's tags as JSON. If last is not empty, the page starts after that tag. n is the
+// requested page size, or 0 for the upstream's default. nextPage is the Link header value for the next page, or "" on
+// the final page.
 //
-// nextPage uses only the n and last parameters from the OCI distribution specification. If the upstream uses
-// proprietary pagination parameters, Tags fetches the remaining pages and merges them into one.
+// nextPage uses only the pagination parameters of the OCI distribution specification. If the upstream uses other
+// parameters, Tags fetches the remaining pages and merges them into one.
 func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw []byte, nextPage string, err error) {
 	query := url.Values{}
 	if n > 0 {
@@ -73,7 +73,6 @@ type tagList struct {
 	Tags []string `json:"tags"`
 }
 
-// tagsPage returns one page of tags and the URL of the next page, if any.
 func (c *Client) tagsPage(ctx context.Context, path string, query url.Values) (raw []byte, next string, err error) {
 	a, err := c.open(ctx, request{
 		method: http.MethodGet, repository: path, path: "tags/list", query: query,
@@ -107,10 +106,11 @@ func linkHeader(next string) string {
 	return "<" + next + `>; rel="next"`
 }
 
-// Referrers returns an OCI index of the manifests whose subject is d, merging all pages. If artifactType is not empty,
-// the upstream is asked to filter by that type, and filtered reports whether it did. If the upstream lacks the
-// referrers API, Referrers uses the fallback tag defined by the OCI distribution specification. It returns an empty
-// index if that tag does not exist.
+// Referrers returns an OCI index of all manifests whose subject is d. If artifactType is set, filtered reports whether
+// the upstream applied that filter.
+//
+// If the upstream lacks the referrers API, Referrers reads the fallback tag defined by the OCI distribution
+// specification. A missing tag yields an empty index.
 func (c *Client) Referrers(
 	ctx context.Context, path string, d oci.Digest, artifactType string,
 ) (raw []byte, filtered bool, err error) {
@@ -147,7 +147,7 @@ func (c *Client) Referrers(
 		all = append(all, page.Manifests...)
 		next := nextPageURL(header.Values("Link"))
 		if next == "" {
-			if i > 0 { // re-encode only if there were several pages
+			if i > 0 {
 				raw, err = marshalIndex(all)
 			}
 			return raw, artifactType != "" && header.Get("OCI-Filters-Applied") != "", err
@@ -182,8 +182,8 @@ func (c *Client) referrersPage(ctx context.Context, r request) ([]byte, http.Hea
 	return raw, a.header, err
 }
 
-// referrersTag returns the index under the fallback tag, or an empty index when the tag does not exist or is not an
-// index.
+// referrersTag returns the index stored under the referrers fallback tag for d. It returns an empty index if there is
+// none.
 func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([]byte, error) {
 	tag := d.Algorithm() + "-" + d.Hex()[:min(len(d.Hex()), 64)]
 	mediaType, raw, _, err := c.Manifest(ctx, path, tag, []string{oci.MediaTypeOCIIndex})
@@ -201,11 +201,11 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 	return raw, nil
 }
 
-// checkVisible verifies that this identity has read access to the repository. This is necessary because some upstreams
-// respond with 404 to all unauthorized requests, even for an expired token.
+// checkVisible returns nil if c's identity can read the repository. Some upstreams respond to unauthorized requests
+// with 404, so that status alone does not show that content is missing.
 //
-// It tries to resolve the manifest d and returns the resulting error. If d is not found, the farm and anonymous
-// identities also pass the check if they can read the repository's first tag.
+// The check resolves the manifest with digest d. If the manifest is not found, the farm and anonymous identities try
+// the repository's first tag instead.
 func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
 	_, _, err := c.Resolve(ctx, path, d.String(), nil)
 	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.canReadFirstTag(ctx, path) {

@@ -21,7 +21,8 @@ type loginDenial struct {
 	at    time.Time
 }
 
-// checkLoginBackoff returns the previous login error if the current credentials were rejected within loginBackoff.
+// checkLoginBackoff returns the previous login error if the upstream rejected the current credentials less than
+// loginBackoff ago.
 func (a *authorizer) checkLoginBackoff(ctx context.Context) error {
 	rejected := a.loginDenial.Load()
 	if rejected == nil || time.Since(rejected.at) > loginBackoff {
@@ -78,7 +79,7 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 		return err
 	}
 	if c.IsDockerHub() {
-		c.DeniesAll(ctx) // lets Stats report an outage rather than invalid credentials
+		c.DeniesAll(ctx) // detect an outage, so that Stats does not blame the credentials
 	}
 	err = fmt.Errorf("%w: %w", ErrFarmCredentials, err)
 	a.loginDenial.Store(&loginDenial{creds: creds, err: err, at: time.Now()})
@@ -139,8 +140,8 @@ func (c *Client) clearLoginDenials() {
 	}
 }
 
-// canaryPath and canaryTag identify the canary, an official public image. If Docker Hub denies access to the canary, it
-// is assumed to be rejecting all clients.
+// canaryPath and canaryTag identify the canary, an official public image. A denied request for the canary indicates
+// that Docker Hub is rejecting all clients.
 const canaryPath, canaryTag = "library/hello-world", "latest"
 
 // IsDockerHub reports whether the upstream is Docker Hub itself, and not a proxy for it.

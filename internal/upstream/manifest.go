@@ -15,7 +15,7 @@ import (
 
 // Resolve returns the current manifest descriptor for ref, a tag or digest. It uses HEAD, which does not count against
 // Docker Hub's pull limit. If the upstream rejects HEAD or omits a header, Resolve falls back to GET and also returns
-// the manifest in raw. accept lists the accepted media types; nil means oci.ManifestTypes.
+// the raw manifest. A nil accept list means oci.ManifestTypes.
 func (c *Client) Resolve(
 	ctx context.Context, path, ref string, accept []string,
 ) (d oci.Descriptor, raw []byte, err error) {
@@ -63,7 +63,7 @@ func (c *Client) Manifest(
 	return desc.MediaType, raw, desc.Digest, err
 }
 
-// manifestRequest returns the GET request for a manifest. wanted is zero for a tag.
+// manifestRequest returns the GET request for a manifest, and the expected digest if ref is a digest.
 func (c *Client) manifestRequest(path, ref string, accept []string) (r request, wanted oci.Digest, err error) {
 	reference, err := oci.ParseReference(ref)
 	if err != nil {
@@ -104,8 +104,8 @@ func (c *Client) getManifest(ctx context.Context, r request, wanted oci.Digest) 
 
 var errSchema1 = fmt.Errorf("%w: Docker schema 1", oci.ErrUnsupported)
 
-// digestOf returns the digest of raw after verifying that it matches wanted. If wanted is zero, the
-// Docker-Content-Digest header is used instead, if present.
+// digestOf verifies raw against the wanted digest and returns that digest. If wanted is zero, it uses the
+// Docker-Content-Digest header, if present.
 func (a *response) digestOf(wanted oci.Digest, raw []byte) (oci.Digest, error) {
 	want := wanted
 	if want.IsZero() {
@@ -139,7 +139,6 @@ func (a *response) manifestType(raw []byte) string {
 	return cmp.Or(oci.DetectManifestType(raw), header)
 }
 
-// isGenericType reports whether mediaType is a generic Content-Type that does not identify the content.
 func isGenericType(mediaType string) bool {
 	switch mediaType {
 	case "", "application/json", "application/octet-stream", "text/plain", "text/html":

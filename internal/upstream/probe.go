@@ -10,9 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// probeWait is how long requests wait for a probe that is expected to fail, measured from the probe's start. It is
-// short because a client must get an error within 2 s, and may wait for three consecutive probes (on two servers and on
-// its own node).
+// probeWait is how long requests wait for a probe that is expected to fail, measured from the start of the probe. It is
+// short because a pull must fail within 2 s, even if three nodes probe in turn.
 const probeWait = 600 * time.Millisecond
 
 // probeInterval is the interval between background probes of an unreachable upstream.
@@ -35,7 +34,6 @@ func (c *Client) Probe(ctx context.Context) error {
 	return c.startProbe(ctx, probeWait).wait(ctx)
 }
 
-// checkReachable probes the upstream if it is marked as unreachable, and otherwise returns nil immediately.
 func (c *Client) checkReachable(ctx context.Context) error {
 	if !c.health.isUnreachable() {
 		return nil
@@ -43,9 +41,9 @@ func (c *Client) checkReachable(ctx context.Context) error {
 	return c.Probe(ctx)
 }
 
-// CheckResponsive waits for the running probe, if any. If the probe fails or is overdue, it returns an error with
-// oci.ScopeNode. It returns nil if the upstream is already marked as unreachable. The upstream may merely be slow, so
-// only callers that have another source should use CheckResponsive.
+// CheckResponsive waits for the running probe, if any, and returns an error with oci.ScopeNode if the probe fails or is
+// overdue. The upstream may merely be slow, so use CheckResponsive only when another source is available. It returns
+// nil if the upstream is already marked as unreachable.
 func (c *Client) CheckResponsive(ctx context.Context) error {
 	c.health.mu.Lock()
 	p, hasFailed := c.health.probe, c.health.nextProbe != nil
@@ -61,7 +59,7 @@ func (c *Client) CheckResponsive(ctx context.Context) error {
 func (c *Client) watchResponsive(ctx context.Context, abort func(error)) (stop func()) {
 	stopped := make(chan struct{})
 	timer := time.AfterFunc(c.HedgeDelay()/2, func() {
-		if c.health.respondedWithin(c.HedgeDelay() * 3 / 8) { // longer than the retry backoff
+		if c.health.respondedWithin(c.HedgeDelay() * 3 / 8) { // this window exceeds the retry backoff
 			return
 		}
 		c.health.recordDemand()
@@ -80,8 +78,8 @@ func (c *Client) watchResponsive(ctx context.Context, abort func(error)) (stop f
 	}
 }
 
-// startProbe starts a probe unless one is already running, and returns the running probe. wait determines how long
-// requests wait for a new probe.
+// startProbe returns the running probe, starting one if necessary. The wait argument determines when a new probe
+// becomes overdue.
 func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	h := &c.health
 	h.mu.Lock()

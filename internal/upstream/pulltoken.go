@@ -18,8 +18,8 @@ var ErrNoPullToken = errors.New(
 // valid for a few minutes. Another node can use it with ClientIdentity("Bearer "+token), without access to the
 // credentials.
 //
-// PullToken returns ErrNoPullToken if the upstream has no token service, if the token is not restricted in this way, or
-// if the identity uses a client certificate.
+// PullToken returns ErrNoPullToken if the upstream does not issue such tokens, or if the identity uses a client
+// certificate.
 func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expires time.Time, err error) {
 	what := "get a pull token for " + path
 	limited, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
@@ -64,10 +64,10 @@ func (c *Client) IsPublic(ctx context.Context, path string) bool {
 }
 
 // pullTokenExpiry returns the token's expiry time, capped at maxTokenTTL from now. ok reports whether the token is an
-// unexpired JSON Web Token that grants only pulls from the repository at path (see the "Docker Registry v2 Bearer token
-// specification"). Verifying the signature is left to the registry.
+// unexpired JWT that grants only pulls from the repository at path (see the "Docker Registry v2 Bearer token
+// specification"). The signature is not verified.
 //
-// Other token formats are rejected because some token services return the user's long-lived password in encoded form.
+// Tokens in other formats are rejected, because they may contain the user's encoded password.
 func pullTokenExpiry(token, path string, now time.Time) (expires time.Time, ok bool) {
 	parts := strings.Split(token, ".")
 	if len(parts) != 3 {

@@ -20,8 +20,8 @@ type redirectKey struct {
 	blob       oci.Digest
 }
 
-// sendToCachedTarget sends r to the cached redirect target of its blob. If that fails, the next attempt goes to the
-// registry.
+// sendToCachedTarget sends a blob request to its cached redirect target. On failure, it removes the target from the
+// cache.
 func (c *Client) sendToCachedTarget(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
 	resp, err := c.sendToRedirect(ctx, r, target)
 	if err == nil {
@@ -85,9 +85,9 @@ func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL)
 	return c.sendTo(ctx, r, target, authorization)
 }
 
-// sendToOtherHost sends r to a redirect target on another host, such as a CDN or a second registry. Any token that the
-// host requires is requested anonymously. If credentials were used, a CDN could point its challenge at the registry's
-// token service and obtain a token with this identity's permissions.
+// sendToOtherHost sends r to a redirect target on another host, such as a CDN. If that host requires a token,
+// sendToOtherHost requests one anonymously. Using credentials would let a malicious host obtain this identity's token
+// by naming the registry's token service in its challenge.
 func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
 	resp, err := c.sendTo(ctx, r, target, "")
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {
@@ -107,7 +107,7 @@ func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL
 		if _, temporary := errors.AsType[*transient](err); temporary {
 			return discardOnError(resp, err)
 		}
-		if err != nil { // storage services send challenges too, but have no token service
+		if err != nil { // the host may be a storage service without a token service
 			break
 		}
 		discard(resp)

@@ -23,7 +23,7 @@ type request struct {
 	query      url.Values
 	accept     string
 	byteRange  string      // value of the Range header, or ""
-	blob       oci.Digest  // for a blob GET, identifies the cached redirect
+	blob       oci.Digest  // redirect cache key; set only for a blob GET
 	operation  string      // used in errors, such as "get manifest latest of library/nginx"
 	budget     *budget     // if nil, open creates one
 	authorizer *authorizer // set by send
@@ -35,7 +35,7 @@ const (
 	kindOther requestKind = iota
 	kindPing
 	kindManifest // manifest GET, which counts against the pull limit
-	kindBlob     // blob download
+	kindBlob
 	kindBlobSize
 	requestKinds // number of kinds
 )
@@ -52,8 +52,8 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if r.budget == nil {
 		r.budget = c.newBudget()
 	}
-	// Attempt blob downloads even if the upstream is marked as unreachable. Once a client has the manifest, it may no
-	// longer fall back to the upstream itself.
+	// Attempt blob downloads even if the upstream is marked as unreachable, because a client that already has the
+	// manifest might not fall back to the upstream.
 	failsFast := r.kind != kindBlob && r.kind != kindPing
 	if failsFast {
 		if err := c.checkReachable(ctx); err != nil {
@@ -65,7 +65,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 		return nil, c.wrapError(ctx, r.operation, err)
 	}
 	began := time.Now()
-	if !r.kind.isForBlob() { // blobs are never overdue: an upstream cache may need to fetch them first
+	if !r.kind.isForBlob() { // an upstream cache may legitimately be slow to serve a blob
 		defer time.AfterFunc(overdueAfter, func() { c.health.record(r.kind, began, errNoFirstByte) }).Stop()
 	}
 	own, cancel := context.WithCancelCause(ctx)
@@ -120,8 +120,8 @@ func (c *Client) recordHealth(ctx context.Context, kind requestKind, began time.
 		}
 		return
 	}
-	// The caller cancelled the request. If it was still failing to connect after HedgeDelay, record a failure anyway,
-	// because another node takes over long before such a request times out.
+	// The caller cancelled the request. If it was still trying to connect after HedgeDelay, record a failure anyway.
+	// Such requests rarely time out, because another node takes over first.
 	if oci.ScopeOf(err) == oci.ScopeNode && time.Since(began) >= c.HedgeDelay() {
 		c.health.record(kind, began, &connError{errNoConnection})
 	}
@@ -151,7 +151,7 @@ func (c *Client) forIdentity(err error) error {
 // send makes one attempt at r, with authentication and redirects. A status other than 200 and 206 is an error.
 func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 	r.authorizer = c.authorizer(r.repository)
-	if r.kind == kindBlob { // size requests bypass the redirect cache because they also check access
+	if r.kind == kindBlob { // size requests must reach the registry to check access
 		if target, ok := r.authorizer.redirects.Get(redirectKey{r.repository, r.blob}); ok {
 			return c.sendToCachedTarget(ctx, r, target)
 		}

@@ -15,8 +15,8 @@ import (
 const (
 	// maxRetryWait is the longest Retry-After honored for a new request. It is short because a client is waiting.
 	maxRetryWait = time.Second
-	// minProgress is how many bytes a stream must deliver to reset its retry budget. It ensures that a stream
-	// eventually fails if its connection breaks every few bytes.
+	// minProgress is how many bytes a stream must deliver to reset its retry budget. Without this minimum, a connection
+	// that breaks every few bytes would be retried indefinitely.
 	minProgress = 64 << 10
 )
 
@@ -29,18 +29,18 @@ type transient struct {
 func (t *transient) Unwrap() error { return t.error }
 
 // A budget limits the total number of attempts for one request. Retries, token renewals, expired redirects, resumes and
-// the fallback from HEAD to GET all share the budget, so their limits do not multiply. Callers may repeat a failed
-// request with a new budget; docs/protocol.md lists all retry mechanisms.
+// the fallback from HEAD to GET all share the budget, so their limits do not multiply. See docs/protocol.md for all
+// retry mechanisms.
 //
-// A new request is retried up to Config.Retries times, and only for transient errors, because its caller may have a
-// cached result or another source. An open Stream is costlier to abandon, so it gets Config.Resumes attempts and also
-// waits out short rate limits. A request that gets no response within Config.Timeout is never retried.
+// A new request is retried up to Config.Retries times, and only for transient errors, because its caller may have
+// another source. An open Stream is costlier to abandon, so it gets Config.Resumes attempts and also waits out short
+// rate limits. A request that gets no response within Config.Timeout is never retried.
 type budget struct {
 	registry  *registry
 	delays    *backoff.ExponentialBackOff
 	streaming bool
 	spent     int
-	received  int // bytes since the last refill
+	received  int // bytes received since the budget was last reset
 }
 
 func (g *registry) newBudget() *budget {
@@ -87,8 +87,8 @@ func (b *budget) isRetryable(err error) (wait time.Duration, ok bool) {
 	return 0, errors.Is(err, oci.ErrUnavailable)
 }
 
-// chargeRenewal charges the budget for repeating a request with a new token. A renewal is allowed even if the budget is
-// exhausted, because otherwise an expired token would be reported as a permission error.
+// chargeRenewal counts a retry with a new token as an attempt. The retry is allowed even if the budget is exhausted, so
+// that an expired token is not reported as a permission error.
 func (b *budget) chargeRenewal() { b.spent++ }
 
 func (b *budget) recordProgress(n int) {

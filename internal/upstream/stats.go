@@ -55,7 +55,7 @@ func (c *Client) Stats() Stats {
 		Reread: n.discarded.Load(), TooManyRequests: n.tooManyRequests.Load(), RateLimit: RateLimit{-1, -1},
 		Responses: n.responses.Load(),
 	}
-	if _, sinceLast := c.health.canaryDenialAges(); sinceLast > problemLifetime { // outages also cause login errors
+	if _, sinceLast := c.health.canaryDenialAges(); sinceLast > problemLifetime { // omit login errors during an outage
 		s.LoginProblem = c.loginProblem()
 	}
 	c.health.describe(&s)

@@ -29,12 +29,12 @@ type Stream struct {
 	err    error // sticky read error
 }
 
-// Stream requests n bytes of a blob, starting at off. A negative n requests the rest of the blob. It returns ErrNoRange
-// if the range cannot be satisfied. The caller must close the Stream, which counts against Config.MaxConcurrent until
-// then.
+// Stream requests n bytes of a blob, starting at offset off. A negative n requests the rest of the blob. It returns
+// ErrNoRange if the range cannot be satisfied. The Stream counts against Config.MaxConcurrent until the caller closes
+// it.
 //
-// An upstream without range support sends the whole blob. Read then discards the bytes before off (see Skip), and the
-// stream continues to the end of the blob (see End).
+// An upstream without range support sends the whole blob. Read then discards the bytes before the offset (see Skip),
+// and the stream continues to the end of the blob (see End).
 func (c *Client) Stream(ctx context.Context, path string, d oci.Digest, off, n int64) (*Stream, error) {
 	return c.stream(ctx, c.blobRequest(kindBlob, path, d), off, n)
 }
@@ -207,7 +207,7 @@ func (s *Stream) resume(err error) error {
 			return nil
 		}
 	}
-	if err != io.EOF && s.ctx.Err() != nil { // only an unwrapped io.EOF marks the end of the stream
+	if err != io.EOF && s.ctx.Err() != nil { // never wrap io.EOF
 		return s.wrapError(err)
 	}
 	return err

@@ -40,8 +40,8 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 		if err == nil {
 			a.tokens.SetFor(ch, token, ttl)
 		}
-		// Treat a timeout as a failure of this node only, so that another node tries. AuthTimeout is short, and the
-		// problem may be local.
+		// Report a timeout as a connection error, so that another node tries. AuthTimeout is short, and the problem may
+		// be local.
 		if errors.Is(err, errNoFirstByte) && oci.ScopeOf(err) != oci.ScopeNode {
 			err = &connError{errNoFirstByte}
 		}
@@ -99,7 +99,7 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 		if err != nil {
 			continue
 		}
-		// A rejection is still a response: some services reject all requests without credentials or a scope.
+		// Treat a rejection as success, because some healthy services reject requests that lack credentials or a scope.
 		if _, _, err := readTokenResponse(resp); err == nil ||
 			isDenial(err) || resp.StatusCode == http.StatusBadRequest {
 			return true

@@ -17,8 +17,8 @@ import (
 // maxHeaderBytes limits the size of response headers. A signed CDN URL in a Location header takes a few KiB.
 const maxHeaderBytes = 128 << 10
 
-// transports holds the connection pools for one upstream. plain and farm are the same transport unless the farm has a
-// client certificate.
+// transports holds the connection pools for one upstream. The farm pool differs from the plain pool only if a client
+// certificate is configured.
 type transports struct {
 	plain *http.Transport
 	farm  *http.Transport
@@ -117,7 +117,7 @@ func proxyConfig(cfg Config) *httpproxy.Config {
 	return &proxies
 }
 
-// withCAFile returns hostCAs plus the certificates in file, if specified. A nil pool means the system CAs.
+// withCAFile returns hostCAs plus the certificates in the optional file. A nil pool represents the system CAs.
 func withCAFile(hostCAs *x509.CertPool, file string) (*x509.CertPool, error) {
 	if file == "" {
 		return hostCAs, nil

@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// ContextError returns context.Cause(ctx) if ctx is done, and err otherwise. An oci.FarmError is always preserved,
-// because it identifies the source of the failure.
+// ContextError returns context.Cause(ctx) if ctx is done, and err otherwise. As an exception, an oci.FarmError is
+// always returned unchanged, because it identifies the source of the failure.
 func ContextError(ctx context.Context, err error) error {
 	_, isFarmError := errors.AsType[oci.FarmError](err)
 	if cause := context.Cause(ctx); cause != nil && !isFarmError {
@@ -59,7 +59,7 @@ type Error struct {
 	Blocked    bool          // whether to set oci.BlockedHeader
 	// Challenge is the WWW-Authenticate header, or "".
 	Challenge string
-	// UnknownUpstream is the name of the requested upstream if that upstream is not configured. Otherwise it is empty.
+	// UnknownUpstream is set to the upstream's name if the request was for an unconfigured upstream.
 	UnknownUpstream string
 }
 
@@ -161,7 +161,7 @@ var errorTable = []struct {
 	{context.Canceled, upstreamUnavailable},
 }
 
-// upstreamUnavailable has no Retry-After, because some clients would wait for it instead of falling back to the
+// upstreamUnavailable omits Retry-After, because some clients would wait and retry instead of falling back to the
 // upstream.
 var upstreamUnavailable = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream cannot be reached")
 
@@ -198,8 +198,7 @@ func (f *Error) WithUpstream(upstream string) *Error {
 	return &named
 }
 
-// NotFound returns the 404 response with the error code for a request of kind k, such as BLOB_UNKNOWN for a
-// blob.
+// NotFound returns the 404 response for the given kind of request, such as BLOB_UNKNOWN for a blob.
 func NotFound(k Kind) *Error {
 	switch k {
 	case KindUpload:
@@ -253,10 +252,10 @@ var clientsThatWait = []string{"containers/", "podman/", "skopeo/", "buildah/", 
 
 // ForClient returns the response to send to the client with the given User-Agent. It does not modify f.
 //
-// Clients such as Podman wait and retry before falling back to the upstream. For these clients only, ForClient shortens
-// the wait by capping Retry-After at one second and setting it on every 429 response.
+// Clients such as Podman wait and retry before falling back to the upstream. To shorten their wait, ForClient caps
+// Retry-After at one second and adds the header to any 429 response that lacks it. Other clients receive f unchanged.
 func (f *Error) ForClient(userAgent string) *Error {
-	isBare := f.Status == http.StatusTooManyRequests && f.RetryAfter == 0 // clients would otherwise wait 30 s
+	isBare := f.Status == http.StatusTooManyRequests && f.RetryAfter == 0 // without Retry-After, clients wait 30 s
 	if f.RetryAfter <= time.Second && !isBare {
 		return f
 	}

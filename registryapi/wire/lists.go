@@ -20,8 +20,7 @@ func PageSize(text string) (int, error) {
 	return int(n), nil
 }
 
-// TagList returns the JSON body of a tag list for the repository name. tags must not be nil: the client would get null
-// instead of an empty list.
+// TagList returns the JSON tag list for the named repository. tags must not be nil, which would be encoded as null.
 func TagList(name string, tags []string) []byte {
 	body, err := json.Marshal(struct {
 		Name string   `json:"name"`
@@ -33,8 +32,8 @@ func TagList(name string, tags []string) []byte {
 	return body
 }
 
-// SetLinkHeader sets the Link header for the next page of a list. It adds q.NS to the parameters in next and encodes
-// them in the form that ParseQuery expects.
+// SetLinkHeader sets the Link header for the next page of a list. The link's query contains the given parameters and
+// q.NS, encoded as ParseQuery expects.
 func SetLinkHeader(header http.Header, path string, q Query, next url.Values) {
 	if q.NS != "" {
 		next.Set("ns", q.NS)

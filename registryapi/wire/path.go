@@ -53,9 +53,7 @@ type pathParts struct {
 	last string // reference, digest or upload id; "" for kinds without one
 }
 
-// parsePath splits the path of a request into the endpoint's kind, the repository name, and the
-// last element, which is a tag, digest or upload ID. The kind is KindOther when the path is not
-// part of the API.
+// parsePath splits a request path into its components. The kind is KindOther if the path is not part of the API.
 func parsePath(u *url.URL) (pathParts, error) {
 	if u.Path == "/v2/" || u.Path == "/v2" {
 		return pathParts{kind: KindBase}, nil
@@ -207,7 +205,7 @@ type Request struct {
 	Name     string // repository name as the client sent it
 }
 
-// ParseRequest parses a Registry API URL. It uses names to resolve the repository name to an upstream.
+// ParseRequest parses a Registry API URL. The names argument determines which upstream the repository belongs to.
 func ParseRequest(u *url.URL, names oci.Names) (Request, error) {
 	t, err := parsePath(u)
 	q := Request{Kind: t.kind, Name: t.name}
@@ -246,10 +244,10 @@ const UploadsSuffix = "/blobs/uploads"
 // A Push is the parsed URL of a POST, PUT, PATCH or DELETE.
 type Push struct {
 	Request
-	// Err is the error from ParseRequest. The push handler reports it, because the status depends on the method.
+	// Err is the error from parsing the URL. It is left to the push handler because the response status depends on the
+	// request method.
 	Err error
-	// Names holds the rules used to resolve the repository name. They also apply to the source repository of a blob
-	// mount.
+	// Names holds the rules for resolving repository names, including the source repository of a blob mount.
 	Names oci.Names
 }
 
@@ -286,8 +284,8 @@ func (q Request) Location(suffix string) string {
 	return path
 }
 
-// ParseNumber parses a decimal number without a sign. It returns math.MaxInt64 for numbers that are too large, and
-// false when text is empty or contains anything but digits.
+// ParseNumber parses an unsigned decimal number, capping it at math.MaxInt64. It returns false if text is empty or
+// contains a non-digit.
 func ParseNumber(text string) (int64, bool) {
 	var n int64
 	for i := range len(text) {

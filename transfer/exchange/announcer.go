@@ -32,9 +32,9 @@ type announcer struct {
 	wasSeeding bool     // the seeding state last announced
 }
 
-// choose selects the nodes to connect to, given the nodes that a parent has offered. A small blob needs few neighbours,
-// so choose prefers recent neighbours from other swarms. They are already connected and are probably pulling the same
-// image. The caller holds mu.
+// choose selects the nodes to connect to, given the nodes that a parent has offered. For a small blob, it prefers
+// recent neighbours from other swarms, which are already connected and probably pulling the same image. The caller
+// holds mu.
 func (a *announcer) choose(offered []string) []string {
 	wanted := swarm.NeighboursFor(a.List.Count())
 	if wanted == MaxNeighbours || a.offered {
@@ -71,8 +71,8 @@ func (a *announcer) findNeighbours(now time.Duration) {
 	}
 }
 
-// isBusy reports whether local CPU contention could explain late pieces. If so, handshakes with more neighbours would
-// only add load.
+// isBusy reports whether local CPU contention could explain late pieces. Connecting to more neighbours would then only
+// add load.
 func (a *announcer) isBusy() bool {
 	return a.peers.IsCPUStarved() && time.Since(a.meter().Report().LastProgress) < timing.MaxHedgeDelay
 }
@@ -162,8 +162,8 @@ type haveStream interface {
 	Context() context.Context
 }
 
-// runStream runs an Exchange stream until either side closes it. first is the neighbour's first message, and announced
-// holds the pieces that this node has already announced. It always returns an error.
+// runStream runs an Exchange stream until either side closes it, and always returns an error. The caller passes in the
+// neighbour's first message and the pieces that this node has already announced.
 func (a *announcer) runStream(n *neighbour, stream haveStream, first *transferpb.Haves, announced *piece.Bitmap) error {
 	out, err := a.join(n, first, announced)
 	if err != nil {
@@ -187,8 +187,8 @@ func (a *announcer) runStream(n *neighbour, stream haveStream, first *transferpb
 	}
 }
 
-// join adds n as a neighbour and records the pieces listed in first. It returns an outbox for messages to n. Any local
-// pieces that are missing from announced are queued in the outbox.
+// join adds n as a neighbour and records the pieces in its first message. It returns an outbox for messages to n, and
+// queues any local pieces that have not been announced yet.
 func (a *announcer) join(
 	n *neighbour, first *transferpb.Haves, announced *piece.Bitmap,
 ) (*outbox.Outbox[*transferpb.Haves], error) {
@@ -238,9 +238,9 @@ func addedPieces(before, after *piece.Bitmap) (pieces []uint32) {
 // ErrIncompatibleList indicates that two nodes cannot verify each other's pieces.
 var ErrIncompatibleList = errors.New("this node has a different list of piece checksums for the blob")
 
-// compatiblePieces returns the pieces in a neighbour's first message, or an error if this node cannot verify them. The
-// blob and piece sizes must match. The piece lists must also match, unless one side has the whole blob and has
-// therefore verified its list. The caller holds mu.
+// compatiblePieces returns the pieces in a neighbour's first message, or an error if this node cannot verify them. Both
+// nodes must use the same blob size and piece size. They must also use the same piece list, unless one of them has the
+// entire blob and has therefore verified its list. The caller holds mu.
 func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, error) {
 	h := first.GetHeader()
 	if h.GetSize() != a.List.Size() || h.GetPieceSize() != a.List.PieceSize() {

@@ -23,7 +23,7 @@ type Child struct {
 }
 
 // AddChild adds the sender of q to the swarm and returns the neighbours that it should connect to. otherHolders is the
-// number of other holders available to the sender. The caller must call Child.Remove when done. Errors carry a gRPC
+// number of other nodes that can send it the blob. The caller must call Child.Remove when done. Errors carry a gRPC
 // status.
 func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ *Child, neighbours []string, _ error) {
 	x.mu.Lock()
@@ -41,15 +41,15 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	}
 	c := &Child{Replies: outbox.New[*transferpb.RegisterReply](), x: x, node: n}
 	n.registrations = append(n.registrations, c.Replies)
-	// Don't scatter to a node with a download limit: it enforces the limit by pacing its requests.
+	// A node enforces its download limit by pacing its requests, so scatters would bypass the limit.
 	takesScatters := x.neighbours.isSameZone(n) && q.GetDownloadLimit() == 0
 	isFetchingElsewhere := q.GetList() != nil && q.GetNeighbours() > 0
 	if isFetchingElsewhere && x.fetcher.Bitmap().Full() {
-		takesScatters = false // it may already be requesting the same pieces from other holders
+		takesScatters = false // the node may already be requesting these pieces from other holders
 	}
 	have := piecesOf(q, x.List)
 	if x.isImpaired(n.node.ID) {
-		takesScatters, have = false, nil // other nodes cannot rely on it for pieces
+		takesScatters, have = false, nil // an impaired node is an unreliable source of pieces
 	}
 	introduced := roster.Join(n.handle, false, have, neighboursToOffer(q, x.List))
 	if takesScatters {
@@ -62,7 +62,8 @@ func neighboursToOffer(q *transferpb.RegisterRequest, list *piece.List) int {
 	return max(minNeighbours, swarm.NeighboursFor(list.Count())-int(q.GetNeighbours()))
 }
 
-// piecesOf returns a registering node's pieces, or nil if they are malformed or belong to a list other than want.
+// piecesOf returns the pieces that a registering node has. It returns nil if q is malformed or uses a different piece
+// list.
 func piecesOf(q *transferpb.RegisterRequest, want *piece.List) *piece.Bitmap {
 	list, err := codec.DecodeList(q.GetList())
 	if err != nil || list.ID() != want.ID() {

@@ -43,19 +43,19 @@ type openRequest struct {
 var (
 	errBusy     = fmt.Errorf("%w: peer is busy", peers.ErrDeclined)
 	errNoPiece  = fmt.Errorf("%w: peer does not have the piece", peers.ErrDeclined)
-	errNotSaved = errors.New("piece could not be stored") // a local failure
+	errNotSaved = errors.New("piece could not be stored")
 )
 
-// firstRequests limits concurrent requests until the first piece arrives. More requests would delay the piece that the
-// client needs.
+// firstRequests is the limit on concurrent requests until the first piece arrives. More requests would delay the piece
+// that the client needs.
 const firstRequests = 2
 
-// maxGap is how long a peer may pause before it is no longer considered to be sending. It allows for one TCP
+// maxGap is the longest pause allowed in a peer's data before the peer is considered idle. It allows for one TCP
 // retransmission.
 const maxGap = 2 * timing.Tick
 
-// requestPieces starts and cancels requests as directed by the fetcher. It returns the delay imposed by the download
-// limit, or the maximum duration if there is none. The caller holds mu.
+// requestPieces starts and cancels requests as directed by the fetcher. It returns how long to wait for the download
+// rate limit; see limitWait. The caller holds mu.
 func (d *downloader) requestPieces(now time.Duration) time.Duration {
 	d.recordProgress(now)
 	d.cancelUnneeded() // must precede Next, which may reissue a cancelled request
@@ -73,9 +73,8 @@ func (d *downloader) requestPieces(now time.Duration) time.Duration {
 	return limitWait(d.peers.Download, d.meter())
 }
 
-// requestLimit returns how many more pieces may be requested now. It applies the download rate limit before any piece
-// is chosen. If requests waited for the limit instead, they would become overdue and be duplicated to a second
-// neighbour.
+// requestLimit returns how many more pieces may be requested now. The download rate limit is applied here, because a
+// request that was throttled later would look overdue and be sent to a second neighbour.
 func (d *downloader) requestLimit() int {
 	if d.role.Passive {
 		return 0
@@ -152,7 +151,7 @@ func (d *downloader) request(r swarm.Request) {
 			d.traffic.Duplicates.Add(1) // cancelled too late to avoid most of the transfer
 		}
 		if ctx.Err() != nil {
-			return // don't delete the entry: it may belong to a newer request
+			return // keep d.requests[r], which may belong to a newer request
 		}
 		delete(d.requests, r)
 		if err != nil {
@@ -161,7 +160,7 @@ func (d *downloader) request(r swarm.Request) {
 	})
 }
 
-// fetchPiece fetches one piece from a neighbour, checks it and stores it. requestFailed handles its errors.
+// fetchPiece fetches one piece from a neighbour, verifies it and stores it.
 func (d *downloader) fetchPiece(
 	ctx context.Context, conn peers.Invoker, isUnencrypted bool, n *neighbour, r swarm.Request,
 ) error {
@@ -249,7 +248,7 @@ func (d *downloader) receiveScatter(
 }
 
 // expectScatter marks a scattered piece as in flight so that it is not requested. It returns the sender, or nil to
-// reject the piece. had reports whether the piece is already stored.
+// reject the piece, and reports whether the piece is already stored.
 func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) (from *neighbour, had bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -273,8 +272,8 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	return from, false
 }
 
-// awaitMidstate waits, with a timeout, until piece i can be verified. Midstates are sent on a separate stream, so a
-// scatter may arrive first.
+// awaitMidstate waits, with a timeout, for the midstate needed to verify piece i. Midstates use a separate stream, so a
+// scattered piece may arrive first.
 func (d *downloader) awaitMidstate(ctx context.Context, i int) error {
 	deadline := time.NewTimer(d.peers.HedgeDelay() + d.peers.CPUDelay())
 	defer deadline.Stop()
@@ -328,9 +327,8 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	return nil
 }
 
-// recordStored records that piece i is verified and stored, and notifies the observer if the blob is complete. from is
-// the sender, or selfHandle if the piece came from the upstream or the disk. requested is false for scattered pieces.
-// The caller holds mu.
+// recordStored records that piece i is verified and stored, and notifies the observer if the blob is complete. The from
+// argument is the sender, or selfHandle for the upstream or disk. The caller holds mu.
 func (d *downloader) recordStored(i int, from swarm.Peer, requested bool) {
 	d.meter().Record()
 	var isNew bool
@@ -352,8 +350,7 @@ func (d *downloader) recordStored(i int, from swarm.Peer, requested bool) {
 	d.Notify()
 }
 
-// logBadPiece logs and counts corrupt pieces. It also logs storage failures, unless the piece list was replaced. Other
-// errors are ignored.
+// logBadPiece logs corrupt pieces and storage failures, and ignores other errors.
 func (d *downloader) logBadPiece(node string, i int, err error) {
 	switch {
 	case oci.IsMismatch(err):
@@ -364,9 +361,9 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 	}
 }
 
-// blameForPiece blocks n for sending a corrupt piece and notifies the observer, which may stop the swarm. The last
-// piece can also fail verification because the piece list is corrupt, so n is allowed one failure on that piece. The
-// caller holds mu.
+// blameForPiece blocks n for sending a corrupt piece and notifies the observer, which may stop the swarm. A mismatch in
+// the last piece may be caused by a corrupt piece list, so n is not blocked the first time that happens. The caller
+// holds mu.
 func (d *downloader) blameForPiece(n *neighbour, i int) {
 	reason := swarm.Mismatch
 	if i == d.List.Count()-1 && !n.sentCorruptLast {

@@ -33,7 +33,7 @@ type Exchange struct {
 	streams    *announcer  // handles the Exchange RPC
 
 	cancel     context.CancelFunc
-	peerPieces *piece.Bitmap // pieces that live nodes had when this node took over from a lost owner; may be nil
+	peerPieces *piece.Bitmap // pieces that peers are expected to send; see SetPeerPieces. May be nil
 	checked    time.Duration // time of the last check for impaired neighbours
 }
 
@@ -66,7 +66,8 @@ type Store interface {
 	WritePiece(list *piece.List, i int, parts ...[]byte) error
 	// Lacks reports whether WritePiece would add piece i.
 	Lacks(list *piece.List, i int) bool
-	// IsWhole reports whether the blob is stored whole, in which case individual pieces cannot be dropped.
+	// IsWhole reports whether the pieces are read from a committed blob rather than a partial one. If so, individual
+	// pieces cannot be dropped.
 	IsWhole() bool
 }
 
@@ -81,8 +82,8 @@ type Blob struct {
 	Observer Observer
 }
 
-// New returns an exchange for blob that reports progress to the meter in ctx. Call Run to start it and Close to stop
-// it.
+// New returns an exchange for blob. The exchange reports progress to the meter in ctx. Call Run to start it and Close
+// to stop it.
 func New(ctx context.Context, shared *Resources, blob Blob, r Role, log *slog.Logger) *Exchange {
 	list, have, o := blob.List, blob.Have, blob.Observer
 	cfg := swarm.Default(list.Count())
@@ -176,7 +177,7 @@ func (x *Exchange) SetRole(r Role) {
 	x.role = r
 	x.role.Root = r.Root || x.fetcher.Complete()
 	if !hadOwn {
-		x.uploads.seedAll() // nodes may have registered before this node took over from a lost owner
+		x.uploads.seedAll() // peers may have registered before this node became the root
 	}
 	x.Notify()
 }
@@ -220,8 +221,7 @@ func (x *Exchange) Connect(ids []string) {
 	x.streams.connect(ids)
 }
 
-// OfferNeighbours selects neighbours from the nodes offered by a parent and connects to them. A small blob may use only
-// some of the nodes.
+// OfferNeighbours connects to the nodes offered by a parent. For a small blob, it may use only some of them.
 func (x *Exchange) OfferNeighbours(offered []string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

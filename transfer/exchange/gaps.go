@@ -12,8 +12,8 @@ func (x *Exchange) SetPeerPieces(pieces *piece.Bitmap) {
 	x.peerPieces = pieces
 }
 
-// ExpectKnown assumes that peers can supply every piece whose midstate is known, so that these pieces are not
-// downloaded from the upstream.
+// ExpectKnown marks every piece with a known midstate as available from peers, so that it is not downloaded from the
+// upstream.
 func (x *Exchange) ExpectKnown() { x.SetPeerPieces(piece.FullBitmap(x.List.Count())) }
 
 // MarkStalled makes the pieces that were expected from peers eligible for download from the upstream. Call it when no
@@ -34,9 +34,8 @@ func (x *Exchange) SetBypassed(id string) {
 	x.updateImpaired()
 }
 
-// missing returns a function that reports whether piece i must be downloaded from the upstream. A piece that is not
-// stored locally must be downloaded if its midstate is unknown or no peer is expected to send it. The caller must hold
-// mu while using the function.
+// missing returns a function that reports whether piece i must be downloaded from the upstream. The caller must hold mu
+// while using the function.
 func (x *Exchange) missing() func(i int) bool {
 	known := x.List.Known()
 	return func(i int) bool {
@@ -65,16 +64,15 @@ func (x *Exchange) Gap() (from, to int, ok bool) {
 	return from, x.endOfGap(from, n), from < n
 }
 
-// GapEnd returns the index of the first piece after the gap that starts at index from. The result is never greater than
-// to.
+// GapEnd returns the end (exclusive) of the gap that starts at index from, limited to index to.
 func (x *Exchange) GapEnd(from, to int) int {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return x.endOfGap(from, to)
 }
 
-// endOfGap implements GapEnd. While a slow node is bypassed, the gap extends across any pieces received from that node,
-// because skipping each one would cost an extra upstream request. The caller holds mu.
+// endOfGap implements GapEnd. While a slow node is bypassed, the gap extends to the last missing piece, because
+// skipping the available pieces in between would cost extra upstream requests. The caller holds mu.
 func (x *Exchange) endOfGap(from, to int) int {
 	missing := x.missing()
 	if x.neighbours.bypassed != "" {

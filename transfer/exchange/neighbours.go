@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// selfHandle is this node's own handle in every swarm.
+// selfHandle identifies this node to the scheduler in every swarm.
 const selfHandle swarm.Peer = 0
 
 // A neighbour is another node in the swarm. The pieceTable's lock guards all fields but conn, handle and node.ID.
@@ -33,8 +33,8 @@ type neighbour struct {
 	sentCorruptLast bool // its copy of the last piece failed verification
 }
 
-// boundConn returns a connection that verifies the node's ID. The address comes from other nodes, so without this check
-// a corrupt piece could be blamed on the wrong node.
+// boundConn returns a connection that verifies the neighbour's ID. Its address was supplied by other nodes and may be
+// wrong, so a corrupt piece could otherwise be blamed on the wrong node.
 func (n *neighbour) boundConn() grpc.ClientConnInterface {
 	return peerid.Bind(n.conn.Load(), n.node.ID)
 }
@@ -66,7 +66,7 @@ func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 	if n != nil && len(n.exchanges) > 0 {
 		return n, nil
 	}
-	c, err := t.peers.Conn(m.PeerAddr) // get it again, since an idle connection may have been closed
+	c, err := t.peers.Conn(m.PeerAddr) // a previous connection may have been closed while idle
 	if err != nil {
 		return nil, err
 	}

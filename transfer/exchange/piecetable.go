@@ -32,8 +32,8 @@ func (t *pieceTable) Notify() { chans.Notify(t.changed) }
 
 func (t *pieceTable) meter() *progress.Meter { return progress.From(t.ctx) }
 
-// AddMidstates extends the piece list with midstates from another node so that more pieces can be verified. first is
-// the number of pieces that precede the first state.
+// AddMidstates extends the piece list with midstates from another node so that more pieces can be verified. The states
+// begin with the midstate at index first, counting from 1.
 func (t *pieceTable) AddMidstates(first int, states []byte) error {
 	if len(states) == 0 {
 		return nil

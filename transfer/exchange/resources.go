@@ -53,7 +53,7 @@ type Resources struct {
 	upstreamBytes func() int64
 
 	start            time.Time
-	sendMeter        progress.Meter      // upload progress
+	sendMeter        progress.Meter
 	recentNeighbours *recent.Set[string] // nodes that have recently been neighbours in any swarm
 	pieceTimes       latency.Meter       // latency of piece requests across all swarms
 
@@ -90,8 +90,8 @@ func (r *Resources) isImpaired(node string) bool {
 	return m.Impaired
 }
 
-// sender returns the member that n describes. It prefers the gossip record, and falls back to the fields of n if gossip
-// has not announced the node yet.
+// sender returns the member that n describes. It uses the node's gossip record if there is one, and the fields of n
+// otherwise.
 func (r *Resources) sender(n *transferpb.Node) member.Member {
 	if m, ok := r.lookup(n.GetId()); ok {
 		return m
@@ -137,7 +137,7 @@ func (r *Resources) sendProgress() progress.Report {
 		report.LastProgress = time.Now()
 	}
 	if !r.sending.isIdle() {
-		// Progress is recorded only when a piece completes, so allow extra time while a piece is in flight.
+		// Progress is recorded only for finished pieces, so extend the timeout while a piece is in flight.
 		report.LastInFlight, report.Timeout = time.Now(), timing.StallTimeout
 	}
 	return report

@@ -18,7 +18,7 @@ import (
 // A piece that takes twice the usual time is overdue. It no longer counts against the window, and further sends to its
 // receiver are paused.
 type sendWindow struct {
-	limit int64 // maximum window size in bytes; overdue pieces can raise the total in flight to twice this
+	limit int64 // maximum window in bytes; overdue pieces can double the total in flight
 
 	mu          sync.Mutex
 	inFlight    int64
@@ -30,8 +30,8 @@ type sendWindow struct {
 	avgSendTime time.Duration      // moving average of the time to send a piece
 }
 
-// minWindow is the initial window size in bytes, also used after an idle period. The window is enlarged if necessary to
-// fit two pieces.
+// minWindow is the window size in bytes at startup and after an idle period. The window is enlarged if necessary to fit
+// two pieces.
 const minWindow = 2 << 20
 
 // A backlog counts the bytes in flight to one node.
@@ -151,17 +151,17 @@ func (w *sendWindow) isIdle() bool {
 	return w.inFlight == 0
 }
 
-// isBacklogged reports whether pieces have been in flight continuously for a while. If not, this node's upload
-// bandwidth is not a bottleneck.
+// isBacklogged reports whether uploads have been running without a break, which suggests that this node's upload
+// bandwidth is a bottleneck.
 func (w *sendWindow) isBacklogged() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.inFlight > 0 && time.Since(w.busySince) > timing.MinHedgeDelay/2
 }
 
-// A pipeline determines how many of a blob's pieces to keep in flight in one direction. As in TCP Vegas, its depth
-// tracks the bandwidth-delay product: it grows while latency stays near the minimum and shrinks when pieces queue. The
-// sendWindow and Config.Budget limit the total across a node's pipelines.
+// A pipeline determines how many of a blob's pieces to keep in flight in one direction. As in TCP Vegas, this number
+// grows while latency stays near the minimum and shrinks when latency rises. The sendWindow and Config.Budget limit the
+// total across a node's pipelines.
 type pipeline struct {
 	depth, minDepth, maxDepth int
 	pieceSize                 int64

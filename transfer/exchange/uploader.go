@@ -33,10 +33,10 @@ type uploader struct {
 	slots      *uploadSlots
 
 	roster    *swarm.Roster       // nil until the first node registers
-	receivers map[swarm.Peer]bool // nodes eligible for scatters; true once added as a seeder target
+	receivers map[swarm.Peer]bool // nodes that accept scatters; true once added to the seeder
 	scatters  map[swarm.Scatter]openScatter
 	pipeline  pipeline      // limits concurrent scatters
-	busyUntil time.Duration // retries after a busy reply are expected until this time
+	busyUntil time.Duration // peers that got a busy reply may retry until this time
 }
 
 type openScatter struct {
@@ -70,12 +70,10 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 	return reply, nil
 }
 
-// attach adds piece i to m. If asFile is true and the store supports it, the piece is attached as a file so that
-// sendfile can be used. Otherwise it is read into a buffer. sent is called once the data has been written to the
-// socket.
+// attach adds piece i to m, and arranges for sent to be called once the piece is written to the socket. If asFile is
+// true, it attaches a file where possible so that sendfile can be used.
 //
-// A disk error during sendfile is indistinguishable from a broken lane. It is detected when the piece is resent from a
-// buffer.
+// A disk error during sendfile looks like a broken lane. The error is detected when the piece is resent from a buffer.
 func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bool, sent func()) error {
 	_, size := u.List.Bounds(i)
 	if asFile {
@@ -102,7 +100,7 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 }
 
 // admit starts an upload for the requested piece. It returns nil if the request is invalid or this node is busy. For a
-// valid request, it fills in head.Load, and also sets head.Status if this node is busy.
+// valid request, it reports this node's load and any busy status in head.
 func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *transferpb.PieceReply) *upload {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -143,7 +141,7 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 		return u.roster
 	}
 	cfg := swarm.DefaultRoster(u.List.Count())
-	// On a slow link, fewer concurrent scatters let each piece arrive and be forwarded sooner.
+	// Limit concurrent scatters, so that on a slow link each piece arrives and is forwarded sooner.
 	cfg.Seeder.Slots, cfg.Seeder.PerPeer = u.pipeline.depth, scattersPerNode
 	cfg.Connected = func(a, b swarm.Peer) bool { // only this node's own connections are known
 		if a != selfHandle && b != selfHandle {
@@ -159,9 +157,8 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 	return u.roster
 }
 
-// addReceiver adds a registered node that accepts scatters. Scattering starts only once there are more receivers than
-// other holders. Scatters are not announced in advance, so they may duplicate pieces that a receiver has already
-// requested from those holders.
+// addReceiver adds a registered node that accepts scatters. Scattering starts only when the receivers outnumber the
+// blob's other holders, because a scatter may duplicate a piece that was already requested from a holder.
 func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	u.receivers[p] = false
 	if len(u.receivers) <= otherHolders {
@@ -175,7 +172,7 @@ func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	}
 }
 
-// mayScatter reports whether this node is a root or gateway with which a peer has registered.
+// mayScatter reports whether this node is a root or gateway and a peer has registered with it.
 func (u *uploader) mayScatter() bool { return u.roster != nil && u.role.hasOwnPieces() }
 
 // isSeeding reports whether this node still has pieces that were never sent to another node.
@@ -263,10 +260,10 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	for _, p := range s.Next(now, slots) {
 		u.scatter(p)
 	}
-	s.Overdue() // clear the list of overdue scatters, but let them keep running
+	s.Overdue() // reset the seeder's overdue list without cancelling those scatters
 	wait = math.MaxInt64
 	if u.isSeeding() {
-		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats relay this progress to waiting nodes
+		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats report the wait to peers as progress
 	}
 	if at, ok := s.NextWake(now); ok {
 		wait = min(wait, at-now)
@@ -301,7 +298,7 @@ func (u *uploader) scatter(p swarm.Scatter) {
 	u.group.Go(func() {
 		defer cancel()
 		reply, err := u.sendScatter(ctx, n, p.Piece)
-		up.end(err == nil) // end it here, since a call that fails early never releases its buffer
+		up.end(err == nil) // a call that fails early never releases its buffer, so end the upload here
 		u.mu.Lock()
 		defer u.mu.Unlock()
 		delete(u.scatters, p)

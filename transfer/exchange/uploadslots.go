@@ -87,8 +87,8 @@ type upload struct {
 	ended  bool
 }
 
-// expire releases an overdue piece's slot and window space so that an unresponsive receiver does not delay other nodes.
-// The upload continues, because the receiver may just be slow.
+// expire releases an overdue upload's slot and its space in the send window, so that an unresponsive receiver does not
+// delay other nodes. The upload continues, because the receiver may just be slow.
 func (u *upload) expire() {
 	s := u.slots
 	s.mu.Lock()
@@ -104,7 +104,7 @@ func (u *upload) expire() {
 	chans.Notify(s.freed)
 }
 
-// isOvertaken reports whether the piece is overdue even though a later piece has been sent. If so, the bottleneck is
+// isOvertaken reports whether the upload is overdue even though a later upload has completed. If so, the bottleneck is
 // the receiver rather than this node's link.
 func (u *upload) isOvertaken() bool {
 	if time.Since(u.began) < timing.MinHedgeDelay {
@@ -118,7 +118,7 @@ func (u *upload) isOvertaken() bool {
 
 func (u *upload) abandon() { u.end(false) }
 
-// end releases the upload's resources. isSent indicates whether the piece was sent. end is idempotent.
+// end releases the upload's resources. It is idempotent.
 func (u *upload) end(isSent bool) {
 	s := u.slots
 	s.mu.Lock()

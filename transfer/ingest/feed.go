@@ -16,12 +16,11 @@ import (
 )
 
 const (
-	// longRequest and shortRequest are request lengths in pieces. longRequest applies while the throughput of a single
-	// connection is being measured. shortRequest applies with multiple connections, because pieces that arrive early
-	// must be buffered in memory.
+	// longRequest and shortRequest are request lengths, in pieces. A feed uses long requests while it measures a single
+	// connection. With multiple connections it uses short requests, because pieces that arrive early must be buffered.
 	longRequest, shortRequest = 16, 4
-	// lookaheadPieces controls when a feed sends its next request. To hide the round-trip time, the request is sent
-	// while this many pieces are still unread.
+	// lookaheadPieces is the number of pieces still unread when a feed sends its next request. Sending early hides the
+	// round-trip time.
 	lookaheadPieces = 3
 )
 
@@ -45,7 +44,7 @@ type feed struct {
 
 	arrived   atomic.Int64 // total bytes received
 	running   atomic.Int64 // requests still in progress
-	peakConns atomic.Int64 // highest conns of any request that has delivered a piece
+	peakConns atomic.Int64 // most connections in use by any request that delivered data
 
 	firstStored chan struct{} // closed when piece 0 from this feed is stored
 }
@@ -53,7 +52,7 @@ type feed struct {
 // An upstreamRequest is a single request for the pieces [from, to).
 type upstreamRequest struct {
 	from, to int
-	conns    int // feed.conns when the request was sent
+	conns    int // connections in use when the request was sent
 	pieces   chan *[]byte
 	err      error // set before pieces is closed
 	taken    int
@@ -62,7 +61,6 @@ type upstreamRequest struct {
 // bufferDepth returns how many pieces each request may buffer, given the number of concurrent feeds.
 func bufferDepth(feeds int64) int { return int(min(shortRequest, 4*shortRequest/max(feeds, 1))) }
 
-// start reads the pieces of r in a new goroutine, from body or, if body is empty, from a new upstream request.
 func (f *feed) start(r *upstreamRequest, body Body) {
 	r.pieces, r.conns = make(chan *[]byte, f.depth), f.conns
 	f.running.Add(1)
@@ -74,8 +72,8 @@ func (f *feed) start(r *upstreamRequest, body Body) {
 	})
 }
 
-// read splits body into pieces and sends them to r.pieces, blocking while that channel is full. If body is empty, read
-// first requests the pieces from the upstream.
+// read splits body into pieces and sends them to r.pieces. If body is the zero value, read first requests the pieces
+// from the upstream.
 func (f *feed) read(r *upstreamRequest, body Body) error {
 	if body.ReadCloser == nil {
 		off, _ := f.x.List.Bounds(r.from)
@@ -105,8 +103,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			f.recycle(buf)
 			return f.ctx.Err()
 		}
-		// Clients are waiting for the first piece. Delay reading ahead until it is stored, to avoid competing for the
-		// CPU.
+		// Clients are waiting for the first piece, so do not compete for the CPU by reading ahead until it is stored.
 		if i == 0 && r.to > 1 {
 			select {
 			case <-f.firstStored:
@@ -187,9 +184,8 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 	return nil, fmt.Errorf("upstream sent fewer pieces of %s than expected: %w", f.x.List.Digest(), oci.ErrUnavailable)
 }
 
-// requestMore sends enough requests to keep every connection busy. With a single connection, it sends the next request
-// shortly before the current one finishes. If it reaches a piece that is available from another source, it ends the
-// feed there.
+// requestMore sends enough requests to keep every connection busy. It ends the feed at the first piece that is
+// available from another source.
 func (f *feed) requestMore() {
 	for f.requested < f.to {
 		length := longRequest
@@ -255,18 +251,18 @@ const (
 	// firstSample is how long to measure throughput on a single connection. laterSample applies to multiple
 	// connections, and is longer because they pause between requests.
 	firstSample, laterSample = 700 * time.Millisecond, 2 * time.Second
-	// distantLatency is the threshold for a distant upstream: one whose first response takes at least this long.
+	// distantLatency is the response time at which an upstream is considered distant.
 	distantLatency = 100 * time.Millisecond
-	// fastConnection is a rate in bytes per second. If throughput is at least this high, it is safe to open all
-	// connections in one step without starving the first connection.
+	// fastConnection is the throughput, in bytes per second, above which opening all connections together does not
+	// starve the first.
 	fastConnection = 2e6
 	// minGain is the speedup required to keep additional connections.
 	minGain = 1.2
 )
 
-// A connTuner finds the number of connections that saturates the link. It doubles the number for as long as throughput
-// improves. Connections to a distant upstream take a second to ramp up, so the tuner skips straight to the maximum if
-// the upstream is distant and the link is fast.
+// A connTuner finds the number of connections that saturates the link, by doubling the number while throughput
+// improves. If the link is fast and the upstream is distant, it skips to the maximum, because such connections take a
+// second to ramp up.
 type connTuner struct {
 	distant  bool
 	maxConns int
@@ -307,9 +303,8 @@ func (p *connTuner) recordTotal(total int64, now time.Time) int {
 	return p.conns
 }
 
-// compare adjusts the number of connections based on rate, the measured throughput in bytes per second. If throughput
-// improved by a factor of minGain, it tries more connections, up to p.maxConns. Otherwise it settles on the best number
-// so far.
+// compare adjusts the number of connections, given the measured rate in bytes per second. If the rate improved by a
+// factor of minGain, it tries more connections. If not, it settles on the best number so far.
 func (p *connTuner) compare(rate float64) {
 	if p.conns == 1 || rate >= minGain*p.rate {
 		p.rate, p.best = rate, p.conns

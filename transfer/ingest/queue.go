@@ -16,8 +16,8 @@ const (
 	bytesPerBlob = 1 << 20
 	// smallBlob is the size limit for small blobs, which have their own slots and never queue behind large blobs.
 	smallBlob = 1 << 20
-	// slowFirstPiece is how long a client may wait for the first piece of a blob before other downloads pause to free
-	// up bandwidth. Each pause lasts at most maxYield per piece.
+	// slowFirstPiece is how long a client may wait for a blob's first piece before other downloads pause to free up
+	// bandwidth. They pause for at most maxYield between pieces.
 	slowFirstPiece, maxYield = 500 * time.Millisecond, time.Second
 	// slowPiece is the time per piece above which a download is considered slow. If a client is waiting for a slow
 	// download, prefetches pause to free up bandwidth. Each pause lasts at most maxPrefetchPause, because upstreams
@@ -25,15 +25,15 @@ const (
 	slowPiece, maxPrefetchPause = 2 * time.Second, 20 * time.Second
 )
 
-// A readQueue limits concurrent upstream downloads. Blobs that a client is waiting for have priority over prefetches;
-// otherwise the order is first come, first served. Prefetches cannot occupy all slots, and neither can a single
-// upstream, since it may hang. Small blobs have separate slots.
+// A readQueue limits concurrent upstream downloads. Downloads start in arrival order, except that prefetches go last.
+// Prefetches cannot occupy all slots, and neither can a single upstream, since it may hang. Small blobs have separate
+// slots.
 //
-// Downloads from the same upstream compete for bandwidth. If a client is kept waiting for a blob's first piece, the
-// other downloads pause. Prefetches continue to pause for as long as the client's download is slow.
+// While a client is kept waiting for a blob's first piece, other downloads from the same upstream pause to free up
+// bandwidth. Prefetches stay paused for as long as the client's download is slow.
 type readQueue struct {
-	maxRunning    int // maximum concurrent downloads
-	maxPrefetches int // maximum concurrent prefetches
+	maxRunning    int
+	maxPrefetches int
 	perUpstream   int
 	spare         int // extra slots for upstreams with no active download
 
@@ -49,7 +49,7 @@ type queueSlot struct {
 	ready     chan struct{} // closed when the download may start
 	small     bool          // the blob has at most smallBlob bytes
 	throttled bool          // paused after status 429
-	since     time.Time     // time of admission or of the latest piece
+	since     time.Time     // when the download started or last stored a piece
 	started   bool          // the first piece has arrived
 	slow      bool          // the latest piece took longer than slowPiece
 }
@@ -60,8 +60,7 @@ func newReadQueue(budget int64) *readQueue {
 	return &readQueue{maxRunning: limit, maxPrefetches: max(2, limit/8), perUpstream: limit - limit/4, spare: limit / 2}
 }
 
-// enqueue queues a download and returns its slot; see queueSlot for the parameters. The caller must call await and then
-// leave.
+// enqueue queues a download and returns its slot. The caller must call await and then leave.
 func (q *readQueue) enqueue(upstream string, small bool, wanted *atomic.Bool) *queueSlot {
 	s := &queueSlot{upstream: upstream, small: small, wanted: wanted, ready: make(chan struct{})}
 	q.mu.Lock()
@@ -122,8 +121,8 @@ func (q *readQueue) yield(ctx context.Context, s *queueSlot) error {
 	return nil
 }
 
-// pauseFor returns how long s must pause between pieces. A pause is needed if a client is waiting for another blob from
-// the same upstream and that download is slow.
+// pauseFor returns how long s must pause between pieces to free up bandwidth for a slow download from the same
+// upstream. Only downloads that a client is waiting for cause a pause.
 func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -161,16 +160,15 @@ func (q *readQueue) admit() {
 	}
 }
 
-// hasSlotFor reports whether s can start within the total, per-upstream and prefetch limits. The prefetch limit does
-// not apply if wanted is true, meaning that a client is waiting. Small and large blobs are counted separately. The
-// caller holds mu.
+// hasSlotFor reports whether s can start within the total, per-upstream and prefetch limits. Small and large blobs are
+// counted separately. The caller holds mu.
 func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 	all, same, prefetches, throttled := 0, 0, 0, 0
 	for _, r := range q.running {
 		if r.small != s.small {
 			continue
 		}
-		if r.throttled && throttled < q.maxRunning { // capped because paused downloads still use memory
+		if r.throttled && throttled < q.maxRunning { // paused downloads use memory, so limit how many are exempt
 			throttled++
 			continue
 		}

@@ -18,7 +18,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
-// A Blob is this node's copy of the blob that a Reader reads.
+// A Blob is the local copy that a Reader downloads into.
 type Blob interface {
 	// Exchange returns the exchange for the current piece list, or nil if there is no list yet.
 	Exchange() *exchange.Exchange
@@ -61,7 +61,7 @@ type Reader struct {
 	isRequesting atomic.Bool
 
 	slot             *queueSlot  // held while pieces are read
-	sizeFromManifest bool        // the list uses the manifest's size because the upstream reported none
+	sizeFromManifest bool        // the upstream reported no size, so the manifest's size was used
 	sizeVerified     atomic.Bool // the list's size has been verified against the digest
 }
 
@@ -70,8 +70,8 @@ func (u *Upstreams) NewReader(d oci.Digest, local Blob, demand Demand) *Reader {
 	return &Reader{upstreams: u, digest: d, local: local, demand: demand, gaps: make(chan struct{}, 1)}
 }
 
-// SetTrial sets whether the download is a trial, which is a speculative download that runs while another node is
-// downloading the same blob. A trial uses only one connection.
+// SetTrial sets whether the download is a trial: a speculative download of a blob that another node is also
+// downloading. A trial uses only one connection.
 func (r *Reader) SetTrial(isTrial bool) { r.isTrial.Store(isTrial) }
 
 // CheckGaps wakes the Reader to look for pieces that other nodes are no longer expected to send.
@@ -158,9 +158,8 @@ func (r *Reader) hashBacklog(ctx context.Context, x *exchange.Exchange) error {
 	}
 }
 
-// readPieces waits for a queue slot and then downloads the pieces [from, to) in order. If the blob's size is unknown,
-// to is -1. Each piece is hashed and stored while later pieces arrive. Errors should not be retried, because the
-// upstream client has already done so.
+// readPieces waits for a queue slot and then downloads, hashes and stores the pieces [from, to) in order. If the blob's
+// size is unknown, to must be -1. Do not retry errors, because the upstream client has already retried them.
 func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 	slot, leave, err := r.enterQueue(ctx)
 	if err != nil {
@@ -179,9 +178,8 @@ func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 	return cmp.Or(w.wait(), err)
 }
 
-// openFeed sends the first request for the pieces [from, to) and returns a feed, which the caller must close. If the
-// blob's size is unknown, to is -1. openFeed creates the piece list if there is none. It returns nil, nil if there is
-// nothing left to read.
+// openFeed sends the first request for the pieces [from, to) and returns a feed, which the caller must close. It
+// creates the piece list if necessary. It returns nil, nil if there is nothing left to read.
 func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	limit := max(1, r.upstreams.connections(r.demand.Access().Repository))
 	if r.isTrial.Load() {
@@ -223,11 +221,9 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 }
 
 // firstRequest returns the byte range of the first upstream request for the pieces [from, to). If to is -1, the pieces
-// extend to the end of the blob. With multiple connections, the first request of a long download covers only
-// longRequest pieces, leaving the rest to the other connections.
+// extend to the end of the blob. With multiple connections, the range may cover only the first longRequest pieces.
 //
-// The caller must download the pieces [from, end). If some pieces have arrived in the meantime, end is less than to. If
-// none are left, end equals from.
+// Some pieces may have arrived in the meantime, so the caller needs to download only the pieces [from, end).
 func (r *Reader) firstRequest(from, to, connections int) (end int, part Range) {
 	x := r.local.Exchange()
 	if x == nil {
@@ -249,9 +245,8 @@ func (r *Reader) firstRequest(from, to, connections int) (end int, part Range) {
 	return end, part
 }
 
-// firstBytes returns the length of the first upstream request for a blob that has no piece list yet. The request covers
-// longRequest pieces, so that other connections can fetch the rest in parallel. If the blob is small or there is only
-// one connection, firstBytes returns -1 to request the whole blob.
+// firstBytes returns the length of the first upstream request for a blob that has no piece list yet. It returns -1,
+// meaning the entire blob, unless the blob is large enough to download over multiple connections.
 func (r *Reader) firstBytes(connections int) int64 {
 	size := r.demand.ManifestSize()
 	first := longRequest * piece.SizeFor(size)
@@ -280,8 +275,8 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 			return err
 		}
 		w.start(buf)
-		// Overlapping this write with hashing the next piece uses an extra buffer. That saves time only if the next
-		// piece has already arrived, so otherwise wait for the write.
+		// A background write needs an extra buffer and saves time only if the next piece is ready to hash. If it is
+		// not, wait for the write.
 		if i == 0 || !f.hasBuffered() {
 			if err := w.wait(); err != nil {
 				return err
@@ -343,9 +338,8 @@ func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(),
 	}, nil
 }
 
-// request opens a range of the blob on the upstream. If there is no piece list, it creates one using the size in the
-// response. If the upstream, manifest and list disagree on the size, it measures the blob first. The caller must close
-// the body.
+// request opens a range of the blob on the upstream, and creates the piece list if necessary. If the blob's size is in
+// doubt, it measures the blob first; see needsSizeCheck. The caller must close the body.
 func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	x, blob := r.local.Exchange(), r.blob()
 	var list *piece.List
@@ -385,8 +379,7 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 }
 
 // checkPiece verifies piece i against the piece list, or extends the list if i is the next piece to hash. If the piece
-// does not match a known midstate and the list came from another node or an earlier download, checkPiece marks the list
-// as invalid.
+// does not match a known midstate and this download did not create the list, the list is marked as invalid.
 func (r *Reader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data []byte) error {
 	known := x.List.Known()
 	var err error

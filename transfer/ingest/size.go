@@ -8,15 +8,14 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A blob's size comes from the upstream's headers or from a manifest, and either can be wrong. If they agree, the size
-// is accepted. Otherwise the Reader measures the blob and verifies its digest, which costs an extra download.
+// A blob's size comes from the upstream's headers or from a manifest, and either can be wrong. If they disagree, the
+// Reader measures the blob by downloading it an extra time and verifying its digest.
 
 // maxMeasured is the capacity of the measured-size cache.
 const maxMeasured = 4096
 
-// needsSizeCheck reports whether the blob must be measured before it is downloaded. This is necessary if the upstream,
-// the manifest and list disagree on the size, or if none of them provides a usable size. announced is the size reported
-// by the upstream, or negative if unknown. list may be nil.
+// needsSizeCheck reports whether the blob must be measured because its size is unknown or disputed. It compares the
+// sizes in the manifest, in the piece list (which may be nil) and in the upstream's response (negative if unknown).
 func (r *Reader) needsSizeCheck(list *piece.List, announced int64) bool {
 	if r.sizeVerified.Load() {
 		return false

@@ -22,20 +22,20 @@ type Upstream interface {
 // A Range is the part of a blob to read in one request. A negative Length or Total means the rest of the blob.
 type Range struct {
 	Offset, Length int64
-	// Total is the number of bytes needed from Offset, including those planned for later requests. A download that uses
-	// a client's credentials fetches all Total bytes in one request. The node cannot renew those credentials, but
-	// registries check them only when a request starts.
+	// Total is the number of bytes needed from Offset, including later requests. A download that uses a client's
+	// credentials fetches Total bytes in one request, because the node cannot renew the credentials and registries
+	// check them only when a request starts.
 	Total int64
 }
 
-// exactRange returns a Range of exactly n bytes from off, regardless of the credentials used.
+// exactRange returns a Range of n bytes at offset off, with no later requests planned.
 func exactRange(off, n int64) Range { return Range{Offset: off, Length: n, Total: n} }
 
 // A Flow holds a node's download statistics for one upstream.
 type Flow struct {
 	Bytes           int64         // received since the node started
 	Limited         bool          // currently throttled by a configured rate limit or status 429
-	HedgeDelay      time.Duration // how long downloads may be stalled or slow before the successor tries the upstream
+	HedgeDelay      time.Duration // how long a download may be slow before a trial starts
 	UnresponsiveFor time.Duration // how long the upstream has been unresponsive
 }
 

@@ -21,8 +21,8 @@ const (
 	// maxRetryAfter is the longest Retry-After delay that a download waits for. A longer delay indicates an exhausted
 	// quota.
 	maxRetryAfter = 30 * time.Second
-	// maxThrottled limits retries after status 429. A download fails once this node has received nothing from its
-	// upstream for this long.
+	// maxThrottled is how long a download keeps retrying after status 429 while this node receives no data from the
+	// upstream.
 	maxThrottled = 45 * time.Second
 	// clientRetryDelay is the delay after status 429 if a client is waiting. Prefetches use the longer
 	// prefetchRetryDelay so that clients get the upstream's next free connection.
@@ -55,7 +55,7 @@ type Upstreams struct {
 
 	queue    *readQueue
 	meters   progress.Table                // combined progress, by upstream name
-	measured *lru.Cache[oci.Digest, int64] // verified sizes, cached by measure
+	measured *lru.Cache[oci.Digest, int64] // verified blob sizes
 	feeds    atomic.Int64                  // number of active downloads
 	buffered atomic.Int64                  // bytes of pieces in memory
 }
@@ -104,8 +104,8 @@ func (u *Upstreams) Measure(ctx context.Context, a Access, d oci.Digest, inManif
 
 // open is like Upstream.Blob, but downloads through another node if this node has no egress.
 //
-// It also retries while the upstream responds with status 429. Many upstreams limit concurrent downloads, and a client
-// must not get an error just because the farm's prefetches have reached that limit.
+// It also retries after status 429. Many upstreams limit concurrent downloads, and a client must not get an error just
+// because prefetches have reached that limit.
 func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Body, error) {
 	r, d := blob.access, blob.digest
 	if proxy := u.proxy(); proxy != nil {
@@ -119,7 +119,7 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Bo
 	}
 	defer meter.Open(maxThrottled + maxRetryAfter)()
 	defer u.meters.Follow(meter, r.Repository.Upstream)()
-	u.queue.setThrottled(blob.slot, true) // otherwise other downloads would pause for it while holding connections
+	u.queue.setThrottled(blob.slot, true) // keep other downloads from pausing for this one
 	defer u.queue.setThrottled(blob.slot, false)
 	for ok {
 		isStuck := time.Since(start) > maxThrottled && time.Since(meter.Report().LastProgress) > maxThrottled
@@ -135,8 +135,7 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Bo
 	return body, err
 }
 
-// mayRetry returns the Retry-After delay in err, and reports whether err is a status 429 with a delay short enough to
-// wait for.
+// mayRetry reports whether err is a status 429 with an acceptable Retry-After delay, and returns that delay.
 func mayRetry(err error) (time.Duration, bool) {
 	limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
 	if !ok {

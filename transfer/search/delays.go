@@ -6,9 +6,10 @@ import (
 )
 
 const (
-	// maxHedges is the number of successors that hedging tries before this node contacts the upstream itself.
+	// maxHedges is the number of successors to try in parallel with a slow owner before this node contacts the upstream
+	// itself.
 	maxHedges = 2
-	// maxTrials is the maximum number of successors that try an unresponsive upstream.
+	// maxTrials is the maximum number of successors that run a trial when the upstream is unresponsive.
 	maxTrials = 3
 )
 
@@ -19,11 +20,11 @@ type trialRound struct {
 	triedLocally bool
 }
 
-// onHedgeTimeout starts an additional source when the hedge timer expires, because another node may be able to reach an
-// upstream that the running sources cannot. It returns the delay until the next hedge, or zero to stop hedging.
+// onHedgeTimeout starts an additional source when the hedge timer expires, in case the running sources cannot reach the
+// upstream. It returns the delay until the next hedge, or zero to stop hedging.
 func (m *machine) onHedgeTimeout() time.Duration {
 	if m.inSecondTry {
-		m.finish(m.err) // a second try is only worthwhile if it is fast
+		m.finish(m.err) // the successor is too slow, so return the first error
 		return 0
 	}
 	if m.upstreamFailed {
@@ -52,7 +53,7 @@ func (m *machine) onDelay(delay Delay) {
 	case m.inSecondTry && delay.IsUpstreamUnresponsive():
 		m.finish(m.err)
 	case isRunning(m.self):
-	// Ignore the report, because the local download enforces its own timeouts.
+	// A local download enforces its own timeouts, so the report is ignored while one is running.
 	case delay.Stalled != nil:
 		m.replaceStalled(delay)
 	case !m.upstreamFailed:
@@ -81,9 +82,9 @@ func (m *machine) markRunningStalled() {
 	}
 }
 
-// addTrial starts a speculative download (trial) on the successor of the swarm's slow root. To limit upstream traffic,
-// no other node runs a trial. If the successor receives no upstream data either, the next Delay starts a trial on the
-// following successor.
+// addTrial starts a speculative download (trial) when the swarm's root is slow. To limit upstream traffic, only the
+// root's successor runs a trial. If that node also receives no data, the next Delay starts a trial on the following
+// successor.
 func (m *machine) addTrial(delay Delay) {
 	m.resetTrialsAfterProgress()
 	if delay.IsUpstreamUnresponsive() {

@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// maxInterruptions is the number of consecutive interrupted calls, without progress, after which a search gives up on a
-// reachable peer.
+// maxInterruptions is how many consecutive calls to a reachable peer may be interrupted without progress before the
+// search gives up on it.
 const maxInterruptions = 3
 
 // A Searcher runs a node's searches. Set all fields before the first call to Run.

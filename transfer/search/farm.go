@@ -8,7 +8,7 @@ import (
 )
 
 // A Farm provides this node's view of the farm's members. Its methods do not block, and callers must not modify the
-// results. The interface is larger than usual because it covers everything that the state machine can observe.
+// results.
 type Farm interface {
 	// View returns the current ring.
 	View() *ring.View
@@ -26,7 +26,8 @@ type Farm interface {
 	IsIsolated() bool
 }
 
-// A Status describes a node's health. It mirrors peers.Status, so that the policy does not depend on the network stack.
+// A Status describes a node's health. It duplicates peers.Status, so that this package does not depend on the network
+// stack.
 type Status int
 
 // The possible results of a probe.

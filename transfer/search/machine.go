@@ -21,7 +21,7 @@ type machine struct {
 	inSecondTry     bool // see Request.SecondTry
 
 	done bool
-	err  error // the result if done is set, and otherwise the most informative error so far
+	err  error // most informative error so far; the result once done is set
 }
 
 // A call instructs the driver to run Request.Local or Request.Remote.
@@ -31,7 +31,7 @@ type call struct {
 	isFallback bool    // this node contacts the upstream although it is not the owner
 }
 
-// A reason describes why a source is started. The zero value is used for owners and redirect targets.
+// A reason describes why a source is started. It is the zero value for owners and redirect targets.
 type reason struct {
 	lastResort bool
 	trial      *Delay
@@ -90,8 +90,8 @@ func (m *machine) start(id string, why reason) {
 	m.pending = append(m.pending, c)
 }
 
-// isFallback reports whether a local call is a fallback to the upstream. This includes calls on an isolated node that
-// appears to be the owner, because it may be partitioned from the real owner.
+// isFallback reports whether a local call is a fallback to the upstream. On an isolated node this is true even if the
+// node appears to be the owner, because the real owner may be across a network partition.
 func (m *machine) isFallback(why reason) bool {
 	return !m.req.Hosted && (why.lastResort || m.farm.IsIsolated())
 }

@@ -14,8 +14,8 @@ const (
 	// maxNodeErrors is the number of node-specific errors, such as connection timeouts or denied access, after which
 	// this node contacts the upstream itself.
 	maxNodeErrors = 2
-	// maxUnresponsive is the number of unresponsive nodes that a search skips. After that, this node may be partitioned
-	// from the farm, so it contacts the upstream itself.
+	// maxUnresponsive is the number of unresponsive nodes after which a search assumes a network partition and contacts
+	// the upstream directly.
 	maxUnresponsive = 3
 )
 
@@ -49,7 +49,7 @@ func (m *machine) addSource() {
 	}
 }
 
-// addUnresponsiveOwner tries a previously skipped owner during an upstream outage, because it may have a cached copy.
+// addUnresponsiveOwner tries an unresponsive owner during an upstream outage, because the owner may have a cached copy.
 func (m *machine) addUnresponsiveOwner() {
 	id := m.owner(m.sources.ids(isSkipped))
 	if m.farm.Status(id) == Unresponsive && errors.Is(m.err, oci.ErrUpstreamFailed) {
@@ -57,8 +57,8 @@ func (m *machine) addUnresponsiveOwner() {
 	}
 }
 
-// nextOwner returns the first responsive node that is neither skipped nor listed in slow, or "" if there is none. It
-// avoids impaired nodes, unless there is no unimpaired candidate or that candidate has no upstream access.
+// nextOwner returns the next responsive node to try, or "" if there is none. It excludes skipped nodes and the given
+// slow nodes. It chooses an impaired node only if the best unimpaired node lacks egress or there is none.
 func (m *machine) nextOwner(slow []string) string {
 	without := slices.Concat(m.sources.ids(isSkipped), slow)
 	avoided := slices.Concat(without, m.farm.Impaired())
@@ -88,7 +88,7 @@ func (m *machine) firstResponsive(without []string) string {
 	return ""
 }
 
-// owner calls Request.Owner, but never returns a node that is gone or listed in without.
+// owner calls Request.Owner, but never returns a node that is gone or is in the without list.
 func (m *machine) owner(without []string) string {
 	without = slices.Concat(m.farm.Gone(), without)
 	id := m.req.Owner(m.farm.View(), without)

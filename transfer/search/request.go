@@ -13,9 +13,9 @@ import (
 // A Request describes how to fetch one item, such as a blob, a byte range or a tag. Owner, Remote and Local are
 // required. Sources run concurrently, but a search runs at most one call per node at a time.
 type Request struct {
-	// Owner returns the ID of the content's owner, ignoring the nodes in without. It returns "" if no node remains.
+	// Owner returns the ID of the content's owner, excluding the given nodes. It returns "" if no node remains.
 	Owner func(view *ring.View, without []string) string
-	// Remote fetches the content from a peer. without lists the nodes that the search has skipped.
+	// Remote fetches the content from peer m. The last argument lists the nodes that the search has skipped.
 	Remote func(ctx context.Context, m member.Member, without []string) error
 	// Local fetches the content on this node, usually from the upstream.
 	Local func(ctx context.Context, a Attempt) error
@@ -28,9 +28,8 @@ type Request struct {
 
 	// HedgeDelay is how long to wait for a responsive source before also trying its successor. Zero disables hedging.
 	HedgeDelay time.Duration
-	// RepeatHedge continues hedging after the first successor. The search tries a second successor after 1.5 times
-	// HedgeDelay, and the local node after twice HedgeDelay. It is intended for cheap requests that normally take far
-	// less than HedgeDelay.
+	// RepeatHedge adds two more hedges: a second successor after 1.5 times HedgeDelay, and the local node after twice
+	// HedgeDelay. Use it for cheap requests that normally take far less than HedgeDelay.
 	RepeatHedge bool
 	// SecondTry is called if the first source fails with an error that would normally stop the search. If it returns
 	// true, the search tries one successor. isLocal indicates that the failed source was this node.
@@ -62,7 +61,7 @@ type Delay struct {
 	Node       string  // the swarm's root, which downloads from the upstream
 	Rate       float64 // bytes per second
 	InDownload bool    // Rate measures the root's upstream download instead of the transfer to this node
-	Stalled    error   // set if there is no progress at all; the search returns it if no other source is available
+	Stalled    error   // set if there is no progress; returned if no other source remains
 }
 
 // IsUpstreamUnresponsive reports whether the root is receiving no data from the upstream.

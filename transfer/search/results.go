@@ -28,7 +28,7 @@ func (m *machine) onResult(id string, err error) {
 	s.state = failed
 	switch scope := oci.ScopeOf(err); {
 	case s != m.self && isPeerFault(err):
-	// The error reveals nothing about the upstream, so the search just continues with the next source.
+	// A peer's fault reveals nothing about the upstream, so the search just continues with the next source.
 	case scope == oci.ScopeNode || scope == oci.ScopeAddress:
 		m.onNodeError(s, err)
 	default:
@@ -46,7 +46,7 @@ func (m *machine) onNodeError(s *source, err error) {
 	if m.inSecondTry {
 		return // keep the first source's error
 	}
-	// Don't overwrite an upstream response with a connectivity error. Otherwise a 404 could be reported as an outage.
+	// Don't overwrite an upstream response with a connectivity error, or a 404 could be reported as an outage.
 	if oci.ScopeOf(err) != oci.ScopeNode || oci.ScopeOf(m.err) == oci.ScopeNode {
 		m.err = err
 	}
@@ -72,16 +72,16 @@ func (m *machine) onUpstreamError(s *source, err error) {
 
 // finishUnlessWaiting fails the search after an upstream error, unless a source may still succeed.
 func (m *machine) finishUnlessWaiting() {
-	// During an upstream outage, an unresponsive node may have the only copy. Keep waiting for it, unless a source has
-	// already been marked as stalled.
+	// During an upstream outage, an unresponsive node may have the only copy, so keep waiting unless a source has
+	// stalled.
 	awaitUnresponsive := errors.Is(m.err, oci.ErrUpstreamFailed) && m.sources.count(isStalled) == 0
 	if !awaitUnresponsive && !m.hasActiveSource() {
 		m.finish(m.err)
 	}
 }
 
-// addSecondTry starts the successor of the failed source s. It does so only if s was the only source so far and
-// Request.SecondTry returns true for err.
+// addSecondTry starts the successor of the failed source s, if s was the only source tried and Request.SecondTry allows
+// it.
 func (m *machine) addSecondTry(s *source, err error) {
 	wasOnlySource := m.sources.count(isRunning) == 0 && m.sources.count(hasFailed) == 1
 	if !wasOnlySource || m.req.SecondTry == nil || !m.req.SecondTry(err, s == m.self) {
@@ -93,9 +93,8 @@ func (m *machine) addSecondTry(s *source, err error) {
 	}
 }
 
-// onRedirect follows a redirect by starting its target. If the target cannot be started or is not active, the node that
-// sent the redirect is marked as failed. If that is the local node, it first gets one more attempt, in which it may not
-// redirect.
+// onRedirect starts the target of a redirect. If the target is unusable, the redirecting node is marked as failed. As
+// an exception, the local node is first retried once with redirects disabled.
 func (m *machine) onRedirect(from, to *source) {
 	if hasFailed(to) && !to.revived { // the target may have restarted since it failed
 		to.state = idle

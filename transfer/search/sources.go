@@ -6,7 +6,7 @@ type source struct {
 	state   state
 	isTrial bool // the latest call is a local trial
 
-	// These flags are preserved when state changes.
+	// These flags are independent of the state field.
 	stalled bool // too slow, so the search no longer relies on this node
 	revived bool // already retried once because of a redirect
 	starved bool // has received no upstream data since the search last made progress

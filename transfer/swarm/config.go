@@ -16,26 +16,26 @@ type Config struct {
 	// Outstanding limits the pieces in flight to this node, including unrequested pieces (scatters). Overdue pieces are
 	// excluded from the limit, but the total never exceeds three times this value. The default is 8.
 	Outstanding int
-	// WantedOutstanding limits the outstanding requests for pieces that the local client is waiting for. All clients
-	// read a blob from the start, so without a limit, nodes would fetch the same pieces and have nothing to exchange.
-	// The default is 2.
+	// WantedOutstanding limits concurrent requests for pieces that the local client is waiting for. All clients read
+	// from the start, so without a limit, nodes would fetch the same pieces and have nothing to exchange. The default
+	// is 2.
 	WantedOutstanding int
 	// HaveInterval is the maximum delay before announcing a new piece. Rare pieces are announced immediately. The
 	// default is 5 ms.
 	HaveInterval time.Duration
 	// BusyRetry is the initial backoff for a busy peer that did not specify a retry delay. The default is 2 ms.
 	BusyRetry time.Duration
-	// StallAfter is how long a node may receive nothing before it is considered starving. The default is 2 s.
+	// StallAfter is how long a node may receive no pieces before Fetcher.Starving returns true. The default is 2 s.
 	//
 	// A request is never cancelled just for being slow. Instead, an overdue piece is also requested from a second
 	// neighbour.
 	StallAfter time.Duration
-	// SeederDelay is how long a node waits for other neighbours before requesting a piece from a seeding peer. On a
-	// slow link, a piece scattered to another node can take this long to arrive, and asking sooner would waste the
-	// seeder's bandwidth on duplicates. The default is 1 s.
+	// SeederDelay is how long a node waits for other neighbours before requesting a piece from a seeding peer. The
+	// seeder may already be sending the piece to another node, so an earlier request could waste its bandwidth. The
+	// default is 1 s.
 	SeederDelay time.Duration
-	// MinPeers is the minimum number of neighbours. A node with fewer requests more, because it would otherwise get a
-	// smaller share when upload capacity is scarce. The default is NeighboursFor(Pieces).
+	// MinPeers is the number of neighbours below which a node asks for more. A node with few neighbours gets a smaller
+	// share of the swarm's upload capacity. The default is NeighboursFor(Pieces).
 	MinPeers int
 }
 

@@ -18,19 +18,18 @@ type PeerInfo struct {
 	Seeding bool
 }
 
-// A Request is a request to a peer for one piece.
+// A Request asks a peer for one piece.
 type Request struct {
 	Peer  Peer
 	Piece int
 	// Duplicate indicates that the piece is already in flight from another peer.
 	Duplicate bool
-	// LastResort indicates that no other neighbour can supply the piece. A seeding peer serves such requests even
-	// though it normally prioritizes unsent pieces.
+	// LastResort indicates that no other neighbour can supply the piece. A seeding peer serves such a request even if
+	// it has already sent the piece to another node.
 	LastResort bool
 }
 
-// Urgent reports whether the request may use the upload slot that each peer reserves for urgent requests. See
-// Uploads.Admit.
+// Urgent reports whether the request may use the peer's reserved upload slot. See Uploads.Admit.
 func (r Request) Urgent() bool { return r.Duplicate || r.LastResort }
 
 // A Reason describes why a request failed.
@@ -67,7 +66,7 @@ type Fetcher struct {
 
 	pending     pending
 	pieceTime   estimate      // time from request to arrival
-	idleSince   time.Duration // start of the current period with spare capacity but nothing to request, or never
+	idleSince   time.Duration // when the Fetcher ran out of pieces to request, or never
 	lastArrival time.Duration
 	slack       time.Duration // see SetSlack
 	search      search
@@ -113,9 +112,8 @@ func (f *Fetcher) SetKnown(n int) {
 	}
 }
 
-// SetWanted records that the local client is waiting for the pieces in [from, to), which are then requested first and
-// in order. If only a seeding peer has the first piece, it is requested from that peer after Config.SeederDelay. An
-// empty range means that the client is not waiting.
+// SetWanted records that the local client is waiting for the pieces [from, to). These pieces are requested first and in
+// order. An empty range means that the client is not waiting.
 func (f *Fetcher) SetWanted(from, to int) {
 	if from != f.wanted.from {
 		f.wantedSince = never // restart the wait at the next call to Next
@@ -145,9 +143,9 @@ func (f *Fetcher) Outstanding() int { return len(f.pending.all) - f.pending.over
 // HasCandidates reports whether a neighbour has a verifiable piece that is neither stored nor in flight.
 func (f *Fetcher) HasCandidates() bool { return f.order.count > 0 }
 
-// Expect records that a piece will arrive without a request, either as a scatter or from the upstream. The piece is
-// then treated as outstanding and is not requested unless it becomes overdue. Expect returns false and does nothing if
-// the piece is already stored or in flight. The index must be in range.
+// Expect records that a piece will arrive without a request, either as a scatter or from the upstream. The piece is not
+// requested unless it becomes overdue. Expect returns false if the piece is already stored or in flight. The index must
+// be in range.
 func (f *Fetcher) Expect(piece int, now time.Duration) bool {
 	if f.has.Has(piece) || f.pending.perPiece[piece] > 0 {
 		return false
@@ -188,9 +186,8 @@ func (f *Fetcher) Drop(piece int) {
 	}
 }
 
-// store marks a piece as present and queues its announcement. slot identifies the neighbour that sent it. Pending
-// requests for the piece are removed, and any sent to other neighbours are added to Cancels. store returns false if the
-// node already had the piece.
+// store marks a piece from the neighbour in slot as present and queues its announcement. Requests to other neighbours
+// for the piece are added to Cancels. store returns false if the node already had the piece.
 func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := f.pending.all[i]
@@ -213,8 +210,7 @@ func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 	return true
 }
 
-// updateOrder adds, moves or removes piece p in f.order. It must be called whenever the piece's state changes. Adding p
-// also removes its holders from f.uninteresting.
+// updateOrder adds, moves or removes piece p in f.order. It must be called whenever the piece's state changes.
 func (f *Fetcher) updateOrder(p int32) {
 	i := int(p)
 	requestable := i < f.known && f.pending.perPiece[p] == 0 && f.holders[p] != 0 && !f.has.Has(i)

@@ -5,8 +5,7 @@ import (
 	"time"
 )
 
-// rareThreshold determines which pieces are rare. A piece is rare if at most this many neighbours have it. Rare pieces
-// are announced immediately.
+// A piece is rare if at most rareThreshold neighbours have it. Rare pieces are announced immediately.
 const rareThreshold = 2
 
 // A Batch announces new pieces to one neighbour.
@@ -65,8 +64,8 @@ func (f *Fetcher) TakeHaves(p Peer) []uint32 {
 	return f.haves.buffer
 }
 
-// collectHaves appends the pieces to announce to the neighbour in slot s to f.haves.buffer, and marks them as
-// announced. It reports whether there were any.
+// collectHaves appends the unannounced pieces that neighbour s lacks to f.haves.buffer, and marks them as announced. It
+// reports whether there were any.
 func (f *Fetcher) collectHaves(s int8) bool {
 	n := &f.slots[s]
 	before := len(f.haves.buffer)

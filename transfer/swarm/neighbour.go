@@ -21,9 +21,9 @@ type neighbour struct {
 	announced int // number of haves.log entries already announced
 }
 
-// AddPeer adds p as a neighbour with the pieces in have, which may be nil. The caller must send p this node's bitmap.
-// If p is already a neighbour, AddPeer updates its info and adds the pieces. It returns false and adds nothing if p is
-// blocked for sending a corrupt piece, or if adding p would exceed MaxNeighbours.
+// AddPeer adds p as a neighbour, or updates it if it already is one. The have bitmap lists p's pieces and may be nil.
+// The caller must send this node's bitmap to p. AddPeer returns false if p is blocked or the Fetcher already has
+// MaxNeighbours neighbours.
 func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 	if _, ok := f.blocked[p]; ok {
 		return false
@@ -141,15 +141,15 @@ func (f *Fetcher) addHolder(s int8, piece int32) {
 	f.uninteresting &^= bit
 }
 
-// SetLoad records the number of busy upload slots that p has reported. Negative values are treated as 0, because p would
-// otherwise attract all requests.
+// SetLoad records the number of busy upload slots that p has reported. Negative values are treated as 0, so that a
+// faulty peer cannot attract all requests.
 func (f *Fetcher) SetLoad(p Peer, load int) {
 	if s, ok := f.slotOf[p]; ok {
 		f.slots[s].load = max(0, load)
 	}
 }
 
-// maxBusyBackoff caps the backoff for a busy peer. The cap rises to half the mean piece time if that is longer.
+// maxBusyBackoff caps the backoff for a busy peer, unless half the mean transfer time of a piece is longer.
 const maxBusyBackoff = 250 * time.Millisecond
 
 // Busy records that p rejected a request because its upload slots are full. The piece can immediately be requested
@@ -186,11 +186,11 @@ func (f *Fetcher) Progress(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Postpone extends the deadline of a request to the given time. Call it when p is still sending data. All swarms share
-// a node's link, so a late piece is often just queued behind other pieces.
+// Postpone delays the time at which a request becomes overdue. Call it while p is still sending data, because a late
+// piece is often just queued behind other pieces.
 //
-// The extension is limited. Measured from when the request was sent, it cannot exceed Config.StallAfter or four times
-// the mean piece time of the fastest other neighbour, whichever is longer.
+// Measured from when the request was sent, the new deadline cannot exceed Config.StallAfter or four times the fastest
+// other neighbour's mean time per piece, whichever is longer.
 func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -202,7 +202,7 @@ func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	}
 }
 
-// fastestExcept returns the lowest mean piece time among the other neighbours, or 0 if none is known.
+// fastestExcept returns the lowest mean time per piece of any neighbour except the one in slot, or 0 if none is known.
 func (f *Fetcher) fastestExcept(slot int8) (fastest time.Duration) {
 	for m := f.present &^ (1 << slot); m != 0; m &= m - 1 {
 		if pieceTime := f.slots[bits.TrailingZeros64(m)].pieceTime; pieceTime.n > 0 {
@@ -263,10 +263,9 @@ type search struct {
 	wait time.Duration // current backoff interval
 }
 
-// NeedsPeers reports whether the node should request more neighbours from the owner. A node with missing pieces needs
-// more if it is starving or has fewer than Config.MinPeers neighbours. The first time this happens, NeedsPeers returns
-// false, because the initial neighbours may still be connecting. After that, it returns true at exponentially
-// increasing intervals.
+// NeedsPeers reports whether the node should ask the owner for more neighbours, because it is starving or has fewer
+// than Config.MinPeers. It returns true at exponentially increasing intervals, after a short initial delay that lets
+// the first neighbours connect.
 func (f *Fetcher) NeedsPeers(now time.Duration) bool {
 	if now < f.search.at || f.has.Full() {
 		return false

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// lightLoad is the maximum number of uploads on a lightly loaded peer. Such peers are preferred even if busier peers
-// have rarer pieces.
+// lightLoad is the maximum number of uploads in progress on a lightly loaded peer. Such peers are preferred even if
+// busier peers have rarer pieces.
 const lightLoad = 2
 
 // Next returns up to budget requests and marks them as pending. The caller must send all of them. The slice is valid
@@ -113,8 +113,8 @@ func (f *Fetcher) available(now time.Duration) uint64 {
 	return free
 }
 
-// pickRequest chooses the next request to a neighbour in free and marks it as pending. It returns false if there is
-// nothing to request. In order of preference, it chooses:
+// pickRequest chooses the next request to one of the free neighbours and marks it as pending. It returns false if there
+// is nothing to request. In order of preference, it chooses:
 //
 //  1. A duplicate of an overdue request.
 //  2. A piece from a neighbour that is not seeding.
@@ -155,7 +155,7 @@ func (f *Fetcher) needsSeeder(now time.Duration) bool {
 		f.order.has(int32(i)) && f.holders[i]&^f.seeding == 0
 }
 
-// requestFromSeeder makes a last-resort request. free must include a seeding neighbour that has the piece.
+// requestFromSeeder makes a last-resort request. One of the free neighbours must be seeding and have the piece.
 func (f *Fetcher) requestFromSeeder(piece int32, free uint64, now time.Duration) Request {
 	r := f.request(piece, f.bestPeer(f.holders[piece]&free&f.seeding), now,
 		pendingPiece{wanted: f.wanted.has(int(piece))})
@@ -176,8 +176,8 @@ func (f *Fetcher) lightlyLoaded(peers uint64) uint64 {
 	return q
 }
 
-// pickDuplicate requests an overdue piece from another same-zone neighbour in free. It returns false if no such
-// neighbour has an overdue piece.
+// pickDuplicate requests an overdue piece from a second neighbour, chosen among the free neighbours in this zone. It
+// returns false if none of them has such a piece.
 func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) {
 	if f.pending.overdue == 0 {
 		return Request{}, false
@@ -212,9 +212,9 @@ func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) 
 	return Request{}, false
 }
 
-// pickPiece chooses the next piece to request from peers, and returns the subset of peers that should be considered as
-// senders. It prefers a piece that the local client is waiting for, then the rarest piece on a lightly loaded peer,
-// then the rarest piece overall. ok is false if peers have no requestable piece.
+// pickPiece chooses the next piece to request from the given peers, and returns the candidate senders. It prefers a
+// piece that the local client is waiting for, then the rarest piece on a lightly loaded peer, then the rarest piece
+// overall.
 func (f *Fetcher) pickPiece(peers uint64) (piece int32, from uint64, ok bool) {
 	if f.pending.wanted < f.cfg.WantedOutstanding {
 		for i := f.wanted.from; i < f.wanted.to; i++ {
@@ -232,8 +232,8 @@ func (f *Fetcher) pickPiece(peers uint64) (piece int32, from uint64, ok bool) {
 	return piece, peers, ok
 }
 
-// rarest returns the rarest requestable piece held by any of peers, breaking ties randomly. If there is none, it
-// returns false and adds peers to f.uninteresting to avoid repeating the search.
+// rarest returns the rarest requestable piece that the given peers have, breaking ties randomly. If there is none, it
+// marks the peers as uninteresting to avoid repeating the search.
 func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 	if peers&^f.uninteresting == 0 || f.order.count == 0 {
 		return 0, false
@@ -259,8 +259,8 @@ func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 	return 0, false
 }
 
-// bestPeer returns the slot of the best neighbour in peers, which must not be empty. It avoids slow neighbours, then
-// prefers the lowest load, then the local zone. Ties are broken randomly.
+// bestPeer returns the slot of the best neighbour in a non-empty set. It avoids slow neighbours, then prefers the
+// lowest load, then the local zone. Ties are broken randomly.
 func (f *Fetcher) bestPeer(peers uint64) int8 {
 	var found int8
 	least, same := int(^uint(0)>>1), 0
@@ -295,8 +295,8 @@ func (f *Fetcher) isSlow(n *neighbour) bool {
 	return n.pieceTime.n >= 2 && n.pieceTime.mean > 2*f.pieceTime.mean
 }
 
-// request creates a request to the neighbour in slot s and marks it as pending. The caller needs to set only the wanted
-// and duplicate fields of pd.
+// request creates a request to the neighbour in slot s and marks it as pending. The caller sets only pd.wanted and
+// pd.duplicate.
 func (f *Fetcher) request(piece int32, s int8, now time.Duration, pd pendingPiece) Request {
 	pd.piece, pd.slot, pd.sent, pd.touched = piece, s, now, now
 	f.addPending(pd)

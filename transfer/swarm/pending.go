@@ -8,7 +8,7 @@ import (
 // notRequested is the pendingPiece.slot value for an unsolicited piece.
 const notRequested int8 = -1
 
-// A pendingPiece is a piece in flight to this node from one source. The same piece can be in flight from several.
+// A pendingPiece is a piece in flight to this node from one source. A piece can be pending from several sources.
 type pendingPiece struct {
 	piece         int32
 	slot          int8 // the sender's slot, or notRequested
@@ -22,9 +22,9 @@ type pendingPiece struct {
 // pending holds the pieces in flight.
 type pending struct {
 	all      []pendingPiece
-	perPiece []uint8 // number of entries in all for each piece
-	overdue  int     // number of elements in all that are overdue
-	wanted   int     // number of elements in all that are wanted
+	perPiece []uint8 // number of pending entries for each piece
+	overdue  int     // number of overdue entries
+	wanted   int     // number of wanted entries
 }
 
 func (p *pending) add(pd pendingPiece) {
@@ -51,7 +51,6 @@ func (p *pending) remove(i int) pendingPiece {
 	return pd
 }
 
-// find returns the index of the entry for piece and slot, or -1.
 func (p *pending) find(piece int, slot int8) int {
 	return slices.IndexFunc(p.all, func(pd pendingPiece) bool { return pd.piece == int32(piece) && pd.slot == slot })
 }
@@ -85,11 +84,8 @@ func (f *Fetcher) cancelPending(i int) {
 	f.removePending(i)
 }
 
-// recordTime adds the elapsed time of request pd to the per-neighbour and overall estimates. It ignores unsolicited
-// pieces.
-//
-// slot identifies the neighbour that delivered the piece. If pd was sent to that neighbour, recordTime resets its
-// backoff and stalled state. Otherwise pd is still unanswered, and the elapsed time is only a lower bound.
+// recordTime adds the duration of request pd to the time estimates. The slot argument identifies the neighbour that
+// delivered the piece. If pd went to a different neighbour, the duration is only a lower bound.
 func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	if pd.slot == notRequested {
 		return
@@ -105,8 +101,8 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	}
 }
 
-// overdueAt returns the time at which a piece becomes overdue. Until the piece time estimate has four samples, a piece
-// is overdue if no data arrives for a quarter of Config.StallAfter.
+// overdueAt returns the time at which a piece becomes overdue. It uses a fixed timeout until four pieces have been
+// timed.
 func (f *Fetcher) overdueAt(pd *pendingPiece) time.Duration {
 	if f.pieceTime.n < 4 {
 		return max(pd.postponed, pd.touched+f.cfg.StallAfter/4) + f.slack
@@ -119,14 +115,14 @@ func (f *Fetcher) expiresAt(pd *pendingPiece) time.Duration {
 	return pd.touched + f.cfg.StallAfter + f.slack
 }
 
-// hasBetterSource reports whether a piece requested from a degraded neighbour is available from a healthy one.
-// overdueAt misses this case because the degraded neighbour inflates the time estimate.
+// hasBetterSource reports whether a piece requested from a degraded neighbour is available from a healthy neighbour.
+// Such a request may never become overdue, because the degraded neighbour inflates the time estimate.
 func (f *Fetcher) hasBetterSource(pd *pendingPiece) bool {
 	return pd.slot != notRequested && f.isDegraded(int(pd.slot)) && f.holders[pd.piece]&^f.degraded != 0
 }
 
-// expirePending marks requests as overdue if they are late or have a better source. It also drops expired entries added
-// by Expect so that those pieces can be requested.
+// expirePending marks requests as overdue if they are late or have a better source. It also stops waiting for
+// unsolicited pieces that have timed out.
 func (f *Fetcher) expirePending(now time.Duration) {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := &f.pending.all[i]

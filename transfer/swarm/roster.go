@@ -42,7 +42,7 @@ type Roster struct {
 	availability []int32 // number of members that have announced each piece, excluding the owner
 	owner        *member // nil until JoinOwner
 	seeder       *Seeder
-	result       []Peer // reused by introduce
+	result       []Peer // result buffer for Roster.introduce
 }
 
 type member struct {
@@ -66,19 +66,19 @@ func NewRoster(cfg RosterConfig, rng *rand.Rand) *Roster {
 // Seeder returns the owner's Seeder, which scatters pieces to the roster's members.
 func (r *Roster) Seeder() *Seeder { return r.seeder }
 
-// JoinOwner adds the owner p and its pieces to the roster. Unlike Join, it returns no neighbours, because the owner is
-// offered to other nodes and they connect to it.
+// JoinOwner adds the owner p and its pieces to the roster. Unlike Join, it returns no neighbours, because other nodes
+// connect to the owner.
 func (r *Roster) JoinOwner(p Peer, have *piece.Bitmap) {
 	r.owner = r.addMember(p)
 	r.recordPieces(r.owner, have)
 }
 
-// Join adds p and its pieces to the roster; have may be nil. It returns about min(want, RosterConfig.Neighbours)
-// neighbours for p to contact. Those neighbours discover p when it sends its first message. If p joins again, it keeps
-// its existing pieces and neighbours. The result is valid until the next call.
+// Join adds p and its pieces (which may be nil) to the roster. It returns about min(want, RosterConfig.Neighbours)
+// neighbours for p to contact. If p joins again, it keeps its existing pieces and neighbours. The result is valid until
+// the next call.
 //
-// isTarget specifies whether to scatter pieces to a new node. It should be false outside the owner's zone, because a
-// scatter can race with a request and send the same piece across zones twice.
+// If p is a new member, isTarget specifies whether to scatter pieces to it. It should be false outside the owner's
+// zone, because a scatter can race with a request and send the same piece across zones twice.
 func (r *Roster) Join(p Peer, isTarget bool, have *piece.Bitmap, want int) []Peer {
 	m, ok := r.members[p]
 	if !ok {
@@ -159,9 +159,8 @@ func without(list []Peer, p Peer) []Peer {
 	return list
 }
 
-// Have records that p has the given pieces, which keeps Missing and the holder list accurate. The driver calls it when
-// the owner or one of its neighbours gains a piece, and when a scatter is acknowledged. Other members do not need to
-// report every piece.
+// Have records that p has the given pieces. The driver calls it when the owner or one of the owner's neighbours gains a
+// piece, and when a scatter is acknowledged. Other members do not need to report every piece.
 func (r *Roster) Have(p Peer, pieces []uint32) {
 	if m, ok := r.members[p]; ok {
 		for _, i := range pieces {
@@ -185,8 +184,7 @@ func (r *Roster) Missing() *piece.Bitmap {
 }
 
 // More returns about n additional neighbours for p, or nil if p is not a member. n is capped at
-// RosterConfig.MaxNeighbours. The result can exceed n, because up to two holders of the whole blob are added even if
-// n is 1. The result is valid until the next call.
+// RosterConfig.MaxNeighbours. The result is valid until the next call.
 func (r *Roster) More(p Peer, n int) []Peer {
 	m, ok := r.members[p]
 	if !ok {
@@ -195,9 +193,8 @@ func (r *Roster) More(p Peer, n int) []Peer {
 	return r.introduce(m, min(n, r.cfg.MaxNeighbours), true)
 }
 
-// introduce pairs m with about n new neighbours and returns them. It selects up to two holders of the whole blob and
-// then random members. It prefers members that are already connected to m. If balance is true, it also prefers members
-// with few neighbours.
+// introduce pairs m with about n new neighbours and returns them. It selects up to two holders first and then random
+// members, preferring members already connected to m. If balance is true, it also prefers members with few neighbours.
 func (r *Roster) introduce(m *member, n int, balance bool) []Peer {
 	r.result = r.result[:0]
 	if n <= 0 {

@@ -17,8 +17,8 @@ type SeederConfig struct {
 	// PerPeer limits concurrent scatters to one peer. It is raised if there are too few peers to fill all slots. The
 	// default is 4.
 	PerPeer int
-	// StallAfter is the initial timeout for a scatter that makes no progress. Once four scatters have been timed, the
-	// timeout becomes at least four times their mean duration, with a minimum of 50 ms. The default is 10 s.
+	// StallAfter is the initial timeout for a scatter that makes no progress. After four scatters, the timeout is
+	// derived from their durations instead. The default is 10 s.
 	StallAfter time.Duration
 }
 
@@ -42,8 +42,8 @@ type Seeder struct {
 	cfg         SeederConfig
 	rng         *rand.Rand
 	local       *piece.Bitmap // pieces stored locally
-	distributed *piece.Bitmap // pieces that were scattered or that others have
-	announced   *piece.Bitmap // pieces that others have announced
+	distributed *piece.Bitmap // pieces that were scattered or that other nodes have
+	announced   *piece.Bitmap // pieces that other nodes have announced
 	to          []Peer        // the peer that each piece was scattered to, or none
 	retry       *piece.Bitmap // pieces whose scatter failed; they are scattered next
 	queue       []int32       // pieces in the order they were added
@@ -101,8 +101,7 @@ func (s *Seeder) requeue(i int) {
 	}
 }
 
-// markLost records that the last known remote copy of piece i is gone, so it must be scattered again once it is
-// available locally. It does nothing if no remote copy was known.
+// markLost records that the last known remote copy of piece i is gone, so the piece must be scattered again.
 func (s *Seeder) markLost(i int) {
 	if !s.distributed.Has(i) || !s.announced.Clear(i) {
 		return
@@ -137,9 +136,8 @@ func (s *Seeder) RecordPeerBitmap(pieces *piece.Bitmap) {
 	}
 }
 
-// Next returns up to slots scatters and marks them as running. The caller must start all of them. The result is empty
-// if no piece is queued or no target is available, and is valid until the next call. Next also expires stalled
-// scatters; see Overdue.
+// Next returns the scatters to start, limited to the given number of slots. The caller must start all of them. The
+// result is valid until the next call. Next also expires stalled scatters; see Overdue.
 func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 	s.result = s.result[:0]
 	s.expire(now)
@@ -199,8 +197,8 @@ func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Rejected records that p rejected a scatter. If had is true, p already has or is receiving the piece. Otherwise p is
-// at capacity, so the piece is requeued and scatters to p are paused briefly. Unknown scatters are ignored.
+// Rejected records that p rejected a scatter. If the had argument is true, p already has or is receiving the piece. If
+// it is false, p is at capacity, so the piece is requeued and scatters to p pause briefly.
 func (s *Seeder) Rejected(p Peer, piece int, had bool, now time.Duration) {
 	j := s.find(p, piece)
 	if j < 0 {
@@ -265,13 +263,12 @@ func (s *Seeder) hasIdleTarget(p Peer) bool {
 	return slices.ContainsFunc(s.targets, func(t target) bool { return t.id != p && t.unacked == 0 })
 }
 
-// deadline returns the time at which a scatter is considered stalled. after is the result of stallAfter.
+// deadline returns the time at which scatter p is considered stalled.
 func (s *Seeder) deadline(p scatter, after time.Duration) time.Duration {
 	return p.touched + after + s.slack
 }
 
-// stallAfter returns the timeout for a scatter that makes no progress. The underlying estimate includes expired
-// scatters, so each expiry increases the timeout.
+// stallAfter returns the timeout for a scatter that makes no progress. The timeout grows each time a scatter expires.
 func (s *Seeder) stallAfter() time.Duration {
 	if s.scatterTime.n < 4 {
 		return s.cfg.StallAfter
@@ -299,8 +296,8 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 
 // Admit reports whether this node may serve p's request for a piece. The caller must also get a slot from Uploads.
 //
-// While there are targets and scatters are queued or in flight, Admit rejects requests to save bandwidth for pieces
-// that no other node has. There are two exceptions:
+// While it is scattering, the Seeder rejects requests to save bandwidth for pieces that no other node has. There are
+// two exceptions:
 //
 //   - lastResort is set, meaning that p has no other source.
 //   - p is a target and the piece has yet to be scattered. The piece is then recorded as scattered to p.
@@ -332,7 +329,6 @@ func (s *Seeder) Done() bool {
 	return !waiting
 }
 
-// find returns the index of the matching entry in s.scatters, or -1.
 func (s *Seeder) find(p Peer, piece int) int {
 	return slices.IndexFunc(s.scatters, func(other scatter) bool { return other.Scatter == Scatter{p, piece} })
 }

@@ -14,8 +14,8 @@ type target struct {
 	blockedUntil time.Duration
 }
 
-// AddTarget adds p as a scatter target if it is not one already. have lists the pieces that p holds and may be nil.
-// Those pieces no longer need to be scattered.
+// AddTarget adds p as a scatter target, unless it already is one. The have bitmap, which may be nil, lists p's pieces
+// so that they are not scattered.
 func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	s.RecordPeerBitmap(have)
 	if _, ok := s.indexOf[p]; ok {
@@ -83,8 +83,8 @@ func (s *Seeder) target(now time.Duration) *target {
 	return &s.targets[found]
 }
 
-// perPeer returns the limit on concurrent scatters to one peer. The limit stays low until the first acknowledgement, to
-// leave slots for peers that are about to join. On a slow link, they would otherwise wait a long time.
+// perPeer returns the limit on concurrent scatters to one peer. The limit stays low until the first scatter is
+// acknowledged, so that the first peers on a slow link do not take all slots before other peers join.
 func (s *Seeder) perPeer() int {
 	if !s.delivered {
 		return s.cfg.PerPeer

@@ -8,11 +8,9 @@ import (
 const (
 	// MaxChildren is the number of registrations that a node accepts before it delegates new nodes to its children.
 	MaxChildren = 32
-	// crossNeighbours is the number of neighbours from other branches that a node is offered when it is delegated. A
-	// node that is delegated several times keeps only the neighbours offered by the root.
+	// crossNeighbours is the number of neighbours from other branches of the tree that are offered to a delegated node.
 	crossNeighbours = 24
-	// maxSample is the maximum size of the node sample from which cross-branch neighbours are drawn.
-	maxSample = 1024
+	maxSample       = 1024
 )
 
 // A Tree holds one node's part of a swarm's registration tree (ADR 28), which is rooted at the swarm's source. Once a
@@ -37,9 +35,9 @@ type sampled[N comparable] struct {
 // NewTree returns a Tree without children.
 func NewTree[N comparable](rng *rand.Rand) *Tree[N] { return &Tree[N]{rng: rng} }
 
-// Admit registers node n. If this node has fewer than MaxChildren children, n becomes a child and delegated is false.
-// Otherwise Admit returns the next usable child as the parent that n must register with, along with some neighbours for
-// n. If no child is usable, n becomes a child despite the limit.
+// Admit registers node n. If this node has fewer than MaxChildren children, n becomes a child. Otherwise n is
+// delegated: Admit returns a usable child for n to register with, and some neighbours for n. If no child is usable, n
+// becomes a child despite the limit.
 func (t *Tree[N]) Admit(n N, usable func(child N) bool) (parent N, neighbours []N, delegated bool) {
 	defer t.addSample(n)
 	if len(t.children) >= MaxChildren && !slices.Contains(t.children, n) {
@@ -75,7 +73,7 @@ func (t *Tree[N]) addSample(n N) {
 }
 
 // draw returns crossNeighbours random nodes from the sample, possibly with duplicates. It prefers nodes with few
-// neighbours. Otherwise early nodes would collect most of the connections, and later nodes would receive fewer pieces.
+// neighbours, so that the earliest nodes do not collect most of the connections.
 func (t *Tree[N]) draw() []N {
 	nodes := make([]N, crossNeighbours)
 	for i := range nodes {

@@ -8,7 +8,7 @@ type Uploads struct {
 	slots    int
 	used     int
 	byPeer   map[Peer]int
-	rejected map[Peer]time.Duration // time of the last rejection of each peer that held no slot
+	rejected map[Peer]time.Duration // when each peer without a slot was last rejected
 	wait     time.Duration
 }
 
@@ -22,9 +22,9 @@ func NewUploads(slots int) *Uploads {
 // SetSlots changes the number of slots without affecting uploads in flight.
 func (u *Uploads) SetSlots(slots int) { u.slots = slots }
 
-// Admit reserves an upload slot for p; call Done to release it. If there are several slots, the last is reserved for
-// urgent requests. Admit returns false if no slot is available or p has already reached its share, in which case the
-// caller must send a busy reply.
+// Admit takes an upload slot for p; call Done to release it. It returns false if no slot is free or p already has its
+// share, in which case the caller must send a busy reply. If there are several slots, the last is reserved for urgent
+// requests.
 //
 // A peer's share is normally three quarters of the slots. If another peer was recently rejected, the slots are divided
 // equally.
@@ -49,8 +49,7 @@ func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	return true
 }
 
-// share returns how many slots p may use. The limit is normally three quarters, so that a slow peer cannot occupy them
-// all. After a recent rejection, each peer gets an equal share of at least one slot.
+// share returns how many slots p may use. The limit keeps a slow peer from occupying all slots.
 func (u *Uploads) share(p Peer, now time.Duration) int {
 	requesters := len(u.byPeer)
 	for q, at := range u.rejected {

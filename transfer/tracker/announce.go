@@ -25,17 +25,17 @@ import (
 const (
 	// announceInterval is the interval between checks for ring and membership changes.
 	announceInterval = timing.MinHedgeDelay / 2
-	// membersPerInterval slows the checks in large farms, because each check visits every member. The delay grows by
-	// announceInterval for every membersPerInterval members, up to timing.Heartbeat.
+	// membersPerInterval scales announceInterval with the farm's size, because each check visits every member. The
+	// interval is multiplied by 1 + members/membersPerInterval, up to timing.Heartbeat.
 	membersPerInterval = 32
 	// maxAnnouncing limits the number of concurrent announcements.
 	maxAnnouncing = 32
-	// smallFarm is the maximum number of members in a small farm. In a small farm, nodes send an announcement even if
-	// they have nothing to report, so an owner can tell immediately when its records are complete. The cost is
-	// quadratic, so owners in larger farms wait for timing.Settle instead.
+	// smallFarm is the size of the largest farm in which nodes send announcements even if they have nothing to report.
+	// This lets an owner tell immediately when its records are complete. The cost is quadratic, so owners in larger
+	// farms wait for timing.Settle instead.
 	smallFarm = 16
-	// jitterPerMember scales the random delay before announcing to a new owner, so that the owner is not flooded. With
-	// 10,000 members, the delay is up to 10 s.
+	// jitterPerMember, multiplied by the farm's size, is the maximum random delay before announcing to a new owner. The
+	// delay avoids flooding the owner.
 	jitterPerMember = time.Millisecond
 )
 
@@ -61,12 +61,12 @@ type announcer struct {
 
 // A recipient holds the announcement state for one member.
 type recipient struct {
-	synced bool      // no full announcement is needed for this boot and placement
+	synced bool      // the member needs no full announcement
 	known  digestSet // blobs announced to the member since it last restarted
 	busy   bool      // an announcement is in flight
 
 	boot      string // member's boot ID at the last attempt
-	placement string // placement key at the last attempt
+	placement string // message.placement at the last attempt
 	next      time.Time
 	failed    bool // the last attempt failed
 	backoff   backoff.ExponentialBackOff
@@ -77,7 +77,7 @@ type digestSet map[oci.Digest]struct{}
 // A placement determines which live node tracks each blob's holders: the owner, or its successor if the owner is down.
 type placement struct {
 	view *ring.View
-	gone []string // nil while all owners are alive
+	gone []string // dead members; nil while all owners are alive
 }
 
 func (t *Tracker) placement() placement {
@@ -174,7 +174,7 @@ func (a *announcer) round(ctx context.Context) {
 // all other live members, so that every pair of nodes compares rings.
 func (a *announcer) recipients(view *ring.View, owners []string) []member.Member {
 	if view.Len() <= smallFarm {
-		// Check the member count too. While a node is joining a large farm, its ring may still be small.
+		// While a node is joining a large farm, its ring may still be small, so also check the member count.
 		if others := a.t.parts.Members.Others(); len(others) <= smallFarm {
 			return others
 		}
@@ -227,7 +227,7 @@ func (a *announcer) begin(m *message) bool {
 			r.known = digestSet{}
 		}
 		r.boot, r.placement = m.to.BootID, m.placement
-		r.synced = false // even if the ring reverts, the member may have missed changes
+		r.synced = false // even if the ring changes back, the member may have missed updates
 		r.failed, r.next = false, time.Time{}
 		r.backoff.Reset()
 		if m.farmSize > smallFarm {
@@ -268,7 +268,7 @@ func (a *announcer) end(ctx context.Context, m *message) {
 	}
 }
 
-// forget deletes the state of every recipient that is not in others and has no announcement in flight.
+// forget deletes the state of idle recipients that are not in the given list.
 func (a *announcer) forget(others []member.Member) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -333,7 +333,7 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 	return nil
 }
 
-// sendInventory sends a full announcement of i to a member, in batches of at most maxAnnounced digests.
+// sendInventory sends a full announcement to a member, in batches of at most maxAnnounced digests.
 func (a *announcer) sendInventory(ctx context.Context, m *message, i *inventoryDigests) error {
 	if m.retry { // check that the rings match before resending everything
 		if err := a.call(ctx, m, &trackerpb.AnnounceRequest{First: true}); err != nil {

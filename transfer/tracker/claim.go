@@ -32,18 +32,17 @@ type Claim struct {
 	once     sync.Once
 }
 
-// Release releases the claim. ok indicates that the download succeeded, in which case peers continue to be redirected
-// to this node for timing.HintTTL.
+// Release releases the claim. If ok is true, the download succeeded, and peers are still redirected to this node for
+// timing.HintTTL.
 func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c.digest, ok) }) }
 
 // Claim announces that this node will download a blob from the upstream. It returns a MovedError if another node has
-// the whole blob, is downloading it, or has a claim that takes precedence. An owner with a complete list of holders
-// decides locally; other nodes query their peers first. If q.Final is set, Claim sends no queries and always succeeds.
-// The caller must release the claim.
+// the blob, is downloading it, or has a claim that takes precedence. If q.Final is set, Claim always succeeds without
+// querying peers. The caller must release the claim.
 //
-// While their rings differ, two nodes may both act as the owner. Each announces its claim to the other before deciding.
-// A node that has pieces wins, and ties go to the lower ID. This is not a consensus protocol: nodes that cannot reach
-// each other both download the blob.
+// Two nodes that disagree about the ring may both act as the owner. Each announces its claim to the other before
+// deciding. A node that has pieces wins, and ties go to the lower ID. This is not a consensus protocol: nodes that
+// cannot reach each other both download the blob.
 func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	c := &Claim{tracker: t, digest: q.Digest}
 	if q.Final {
@@ -102,8 +101,8 @@ func (t *Tracker) queryClaimants(ctx context.Context, q ClaimRequest) ([]Holding
 	return slices.DeleteFunc(found, func(h Holding) bool { return h.List == nil }), nil
 }
 
-// referredNodes returns the claimants, holders and owners that are mentioned in found but have not been queried yet. It
-// skips a dead owner, because responses keep listing that owner until it is removed from the ring.
+// referredNodes returns the claimants, holders and owners that peers mentioned in their responses, excluding nodes that
+// were already queried. It also excludes dead owners, which peers keep listing until they are removed from the ring.
 func (t *Tracker) referredNodes(found []Holding, queried []member.Member) []member.Member {
 	seen := map[string]bool{t.cfg.Self.ID: true}
 	for _, m := range queried {
@@ -140,7 +139,7 @@ type localClaim struct {
 	users     int  // number of unreleased Claim calls
 	reading   bool // the claim succeeded and this node is downloading
 	hasPieces bool
-	expires   time.Time // expiry time once there are no users
+	expires   time.Time // applies once every Claim is released
 }
 
 // isActive reports whether other nodes must respect the claim. It returns false if m is nil.
@@ -170,9 +169,8 @@ func newClaims(self string) *claims {
 	return &claims{self: self, local: make(map[oci.Digest]*localClaim), remote: make(map[oci.Digest][]nodeClaim)}
 }
 
-// begin increments the reference count of this node's claim on d, creating the claim if necessary. It reports whether
-// this node is already downloading the blob, in which case the caller need not query peers. The caller must pass began
-// to start, and must eventually call release.
+// begin adds a reference to this node's claim on d, creating the claim if necessary. It reports whether this node is
+// already downloading the blob, and returns a clock value for c.start. The caller must eventually call c.release.
 func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -186,9 +184,9 @@ func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64
 	return m.reading, c.clock
 }
 
-// start marks d as being downloaded by this node and returns "". If a peer's claim takes precedence, start returns that
-// peer's ID instead. It considers only claims received since the call to begin, because the caller has already queried
-// earlier claimants. It ignores claims from nodes in without, and all claims if final is set.
+// start marks d as being downloaded by this node and returns "". If a peer's claim takes precedence, it returns that
+// peer's ID instead, unless final is set. It ignores claims from nodes in the without list. It also ignores claims
+// received before c.begin, because the caller has already queried those claimants.
 func (c *claims) start(d oci.Digest, began uint64, without []string, final bool) (winner string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -205,9 +203,8 @@ func (c *claims) start(d oci.Digest, began uint64, without []string, final bool)
 	return ""
 }
 
-// release decrements the reference count of this node's claim on d, and deletes the claim when the count reaches zero.
-// If ok is true, the claim stays visible for timing.HintTTL, which gives peers time to discover that this node has the
-// blob.
+// release drops a reference to this node's claim on d, and deletes the claim when none remain. After a successful
+// download, the claim stays visible for timing.HintTTL so that peers have time to discover the blob.
 func (c *claims) release(d oci.Digest, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -222,8 +219,8 @@ func (c *claims) release(d oci.Digest, ok bool) {
 	}
 }
 
-// compare records the caller's claim, if any, and returns the competing claims. reading reports whether this node is
-// downloading the blob. pending is this node's undecided claim, or nil. others lists the remaining claimants.
+// compare records a peer's claim on d, if any. It returns whether this node is downloading the blob, this node's
+// undecided claim (or nil), and the other claimants.
 func (c *claims) compare(
 	d oci.Digest, caller string, claim *nodeClaim,
 ) (reading bool, pending *nodeClaim, others []string) {

@@ -23,11 +23,11 @@ import (
 const maxDocument = 17 << 20
 
 // QueryOwner sends q to the server that owns key and returns its response or error, such as oci.ErrNotFound. If that
-// server cannot reach the upstream, or receives status 403, 429 or 5xx, the query fails over to the next server. Gossip
-// is used only to select the server; the role table in package peers requires it to have a server certificate.
+// server cannot reach the upstream, or receives status 403, 429 or 5xx, the query fails over to the next server.
+// Servers are selected through gossip, but must present a server certificate.
 //
-// QueryOwner calls local instead if this node is the owner, if only a local client can access the repository, or if all
-// servers fail. In the last case it returns an error if this node may not contact the upstream.
+// QueryOwner calls the local function instead if this node is the owner or if no peer can access the repository. It
+// also does so after all servers have failed, unless upstream fallback is disabled.
 func (t *Tracker) QueryOwner(
 	ctx context.Context, key string, q Query, local func(context.Context, search.Attempt) (Response, error),
 ) (Response, error) {
@@ -45,8 +45,8 @@ func (t *Tracker) QueryOwner(
 		},
 		Local:      func(ctx context.Context, a search.Attempt) error { return keep(local(ctx, a)) },
 		HedgeDelay: q.HedgeDelay,
-		// If the upstream is slow for all nodes, repeated hedging makes every node query it. That is acceptable only
-		// for tags. Manifest requests count against rate limits, and verifying a blob may require downloading it.
+		// With repeated hedging, a slow upstream ends up being queried by every node. Allow that only for tags, because
+		// manifest requests count against rate limits and verifying a blob may require downloading it.
 		RepeatHedge: q.Kind == ResolveTag,
 		SecondTry: func(err error, _ bool) bool {
 			_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
@@ -59,9 +59,9 @@ func (t *Tracker) QueryOwner(
 	return *first.Load(), nil
 }
 
-// serverFor returns the server to send q to, skipping the nodes in without. When a manifest request fails over, the
-// next server is chosen by digest instead of by key. This spreads one repository's requests over all servers, each of
-// which has its own per-address rate limit.
+// serverFor returns the server to send q to, excluding the given nodes. When a manifest request fails over, the next
+// server is chosen by digest instead of by key. This spreads a repository's requests over all servers, because
+// upstreams apply rate limits per address.
 func (t *Tracker) serverFor(view *ring.View, key string, q Query, without []string) string {
 	if q.Kind == GetManifest && slices.Contains(without, t.serverOwner(view, key, t.gone())) {
 		key = q.Reference.Digest.String()
@@ -108,7 +108,7 @@ func (t *Tracker) checkedResponse(m member.Member, q Query, reply *trackerpb.Doc
 	return a, nil
 }
 
-// verifyManifest reports whether raw matches the digest d. If not, it calls Distrust for id, the node that sent raw.
+// verifyManifest reports whether raw matches the digest d. If not, it distrusts the node that sent raw.
 func (t *Tracker) verifyManifest(id string, d oci.Digest, raw []byte) bool {
 	if oci.FromBytes(d.Algorithm(), raw) == d {
 		return true
@@ -138,10 +138,9 @@ func (t *Tracker) QueryServers(ctx context.Context, q Query) []Response {
 // maxHolders is how many holders are tried in each step of FetchManifest.
 const maxHolders = 3
 
-// FetchManifest fetches the manifest d from any node that has it, and verifies it against the digest. It tries the
-// known holders first, then the holders reported by the digest's owner. If allMembers is set or the owner's list may be
-// incomplete, it finally tries the members selected by nodesToQuery. In a large farm, that is only a subset of the
-// members.
+// FetchManifest fetches manifest d from a peer and verifies its digest. It tries the known holders first, then the
+// holders reported by the digest's owner. If allMembers is set or the owner's records are incomplete, it also searches
+// the members selected by nodesToQuery. In a large farm, that is only a subset of the members.
 func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bool) (manifest []byte, ok bool) {
 	tried := t.Distrusted(d)
 	trySome := func(ids []string) bool {
@@ -174,7 +173,7 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bo
 	return manifest, ok
 }
 
-// IsHeld reports whether any live node has the whole blob or manifest d.
+// IsHeld reports whether any live node has stored the blob or manifest d.
 func (t *Tracker) IsHeld(ctx context.Context, d oci.Digest) bool {
 	if t.isStored(d) || len(t.Holders(d, nil, 1)) > 0 {
 		return true
@@ -185,8 +184,8 @@ func (t *Tracker) IsHeld(ctx context.Context, d oci.Digest) bool {
 	return t.FindHolder(ctx, d, nil, false) != ""
 }
 
-// queryOwnerForHolders asks the owner of d which nodes have the whole blob. complete reports whether the owner's
-// records are complete. The result is empty if this node is the owner or the owner does not respond.
+// queryOwnerForHolders asks the owner of d which nodes have the blob, and reports whether the owner's records are
+// complete. The result is empty if this node is the owner or the owner does not respond.
 func (t *Tracker) queryOwnerForHolders(ctx context.Context, d oci.Digest) (ids []string, complete bool) {
 	owner, ok := t.parts.Members.Lookup(t.parts.Members.View().Owner(d))
 	if !ok || owner.ID == t.cfg.Self.ID || t.isGone(owner.ID) {

@@ -59,7 +59,7 @@ func encodeQuery(q Query) *trackerpb.DocumentRequest {
 // maxLast is the maximum length of Query.Last in bytes. It matches the registry API's limit.
 const maxLast = 512
 
-// parseQuery decodes q. It validates the names because they become part of an upstream URL.
+// parseQuery decodes q. It validates the repository and reference because they become part of an upstream URL.
 func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 	repo, err := oci.ParseRepository(q.GetUpstream(), q.GetRepository())
 	if err != nil {

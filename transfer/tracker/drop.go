@@ -9,10 +9,9 @@ import (
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 )
 
-// MayDrop asks each blob's owner whether another node has a copy, and returns the blobs that this node may evict. The
-// owner stops listing this node as a holder of those blobs, so the caller must either evict them or call BlobChanged.
-// If an owner does not respond within timing.Connect, MayDrop allows evicting all of that owner's blobs, since they are
-// only cached copies.
+// MayDrop returns the blobs that this node may evict because their owners know of another copy. The owners stop listing
+// this node as a holder, so the caller must either evict the blobs or call BlobChanged. If an owner does not respond
+// within timing.Connect, all of its blobs may be evicted, since they are only cached copies.
 func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	p := t.placement()
 	byOwner := make(map[string][]oci.Digest)

@@ -21,7 +21,7 @@ const (
 	pruneInterval = 10 * time.Second
 )
 
-// holders records which members have each of the blobs that this node owns. It is kept only in memory, because members
+// holders maps each blob that this node owns to the members that have it. It is kept only in memory, because members
 // announce their blobs again to a new or restarted owner.
 type holders struct {
 	self   member.Member
@@ -45,12 +45,12 @@ type inventory struct {
 	partial    map[oci.Digest]time.Time // expiry time of each partial blob
 	begun      uint64                   // value of holders.clock when the current full announcement began
 	boot       string                   // member's boot ID at its last announcement
-	updated    time.Time                // time of the last update
-	generation generation               // boot and ring for which the inventory is complete; zero if incomplete
+	updated    time.Time
+	generation generation // zero until a full announcement completes
 }
 
-// isOutdated reports whether m has restarted since its last announcement. This check is needed because, in a large
-// farm, a node that restarts with an empty cache announces nothing. Comparing boot IDs alone is not enough, since an
+// isOutdated reports whether m has restarted since its last announcement. The check is needed because, in a large farm,
+// a node that restarts with an empty cache announces nothing. It compares times as well as boot IDs, because an
 // announcement can arrive before gossip reports the restart.
 func (i *inventory) isOutdated(m member.Member) bool {
 	return i.boot != m.BootID && m.Since.After(i.updated)
@@ -85,7 +85,7 @@ func (h *holders) find(d oci.Digest, limit int, accept func(id string) bool) []s
 	return ids
 }
 
-// withPartial returns at most maxQueried members that have announced a part of a blob within partialTTL.
+// withPartial returns up to maxQueried members that recently announced a partial copy of d.
 func (h *holders) withPartial(d oci.Digest) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -158,12 +158,11 @@ func (h *holders) drop(d oci.Digest, id string) {
 	}
 }
 
-// unannounced returns the members in others that have not announced their blobs for the current ring. An owner must
-// query them before downloading from the upstream. If there are none, the owner is settled.
+// unannounced returns the given members that have not announced their blobs for the current ring. An owner must query
+// them before downloading from the upstream.
 //
-// A member is omitted once timing.Settle has passed without an announcement. It may have nothing to announce, and
-// querying it would delay every cold pull. This timeout does not apply while rings differ, because a member with a
-// different ring announces to different owners.
+// After timing.Settle, a member is assumed to have nothing to announce, because querying it would delay every cold
+// pull. This timeout does not apply if ringsDiffer is set, because the member may be announcing to other owners.
 func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiffer bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -211,8 +210,8 @@ type announcement struct {
 	whole, partial, dropped []oci.Digest
 }
 
-// applyAnnouncement applies one announcement message. view is this node's ring. A full announcement may span several
-// messages. After the last one, any of the member's blobs that were not listed are removed.
+// applyAnnouncement applies one announcement message, given this node's ring. A full announcement may span several
+// messages. After the last message, the sender's unlisted blobs are removed.
 func (h *holders) applyAnnouncement(view *ring.View, a announcement) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -274,7 +273,7 @@ func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool
 		}
 		delete(h.byNode, id)
 	}
-	// Keep the records for a while after a ring change, because peers may still route requests using the old ring.
+	// Delay the cleanup after a ring change, because peers may still route requests using the old ring.
 	if h.pruned != view.Hash() && now.Sub(h.since) >= timing.Settle {
 		h.pruned = view.Hash()
 		h.dropForeign(p)
@@ -294,9 +293,8 @@ func (h *holders) dropForeign(p placement) {
 	}
 }
 
-// release reports whether member id may evict a blob because another live member has it. storedHere indicates that this
-// node has such a copy. On success, id is removed as a holder, so that two holders never evict the last two copies
-// concurrently.
+// release reports whether member id may evict a blob because another copy exists, on a live peer or on this node
+// (storedHere). If so, it removes id as a holder, so that the last two holders never evict their copies concurrently.
 func (h *holders) release(d oci.Digest, id string, storedHere bool) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -16,7 +16,7 @@ type Holding struct {
 	Whole bool
 	List  *piece.List   // piece list of a partial blob; nil if the node has no pieces
 	Have  *piece.Bitmap // available pieces; nil if List is nil
-	// Restored indicates that List was restored from an interrupted download and has not been confirmed since.
+	// Restored indicates that List was saved by an interrupted download and has not been checked since.
 	Restored bool
 
 	reading bool       // Node is downloading the blob from the upstream
@@ -27,8 +27,8 @@ type Holding struct {
 	settled bool       // Node is the owner and its holder records are complete
 }
 
-// locate queries nodes for their copies of d and returns the successful responses. It also announces claim, if non-nil.
-// Nodes marked as lost are queried too, because they may just have been busy.
+// locate queries nodes for their copies of d and returns the successful responses. If claim is non-nil, it is sent with
+// the queries. Unresponsive nodes are queried too, because they may just have been busy.
 func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Member, claim *nodeClaim) []Holding {
 	q := &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID}
 	if claim != nil {
@@ -70,8 +70,9 @@ func (t *Tracker) locateAt(
 	return h, nil
 }
 
-// FindHolder returns a node that has the whole blob and is not in without, or "" if there is none. It does not announce
-// a claim. If allMembers is set, it also queries members that have not announced the blob; see nodesToQuery.
+// FindHolder queries peers and returns one that has the entire blob and is not in the without list, or "" if there is
+// none. It does not announce a claim. If allMembers is set, it also queries members that have not announced the blob;
+// see nodesToQuery.
 func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string, allMembers bool) string {
 	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil) {
 		if h.Whole && !slices.Contains(without, h.Node.ID) {
@@ -104,17 +105,16 @@ func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
 // maxQueried limits how many members are queried speculatively about a blob.
 const maxQueried = 32
 
-// nodesToQuery returns the nodes to query before downloading d from the upstream. The result includes the blob's known
-// claimants, a limited number of its whole and partial holders, and one member of each ring that differs from this
-// node's.
+// nodesToQuery returns the nodes to query before downloading d from the upstream:
 //
-// It also includes the members whose blobs are unknown. On the owner, these are the members that have not announced
-// yet, so a settled owner sends no queries for a blob that is new to the farm. On other nodes, or if allMembers is set,
-// they are all live members. allMembers also adds every live server, because servers may hold replicas.
+//   - The blob's known claimants and some of its holders.
+//   - One member of each ring that differs from this node's ring.
+//   - Members that have not announced their blobs yet. If this node is not the owner or allMembers is set, all live
+//     members qualify.
+//   - Every live server if allMembers is set, because servers may hold replicas.
 //
-// If there are more than maxQueried unknown members, only the maxQueried with the lowest IDs are included, so that
-// competing claims reach the same members. The blob's current owner, previous owner and successor are then added,
-// because they receive the announcements.
+// The third group is limited to the maxQueried lowest IDs, so that competing claims reach the same members. If it is
+// truncated, the blob's current owner, previous owner and successor are added, because they receive the announcements.
 func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 	others, view := t.parts.Members.Others(), t.parts.Members.View()
 	otherRings := t.parts.Rings.OtherRings()
@@ -127,7 +127,7 @@ func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 	ids := slices.Concat(
 		t.holders.withPartial(d),
 		t.claims.claimants(d),
-		t.Holders(d, nil, maxHolders), // skipped by the search, but possibly just busy
+		t.Holders(d, nil, maxHolders), // the search skipped these, but they may just be busy
 		otherRings,
 	)
 	if len(unknown) > maxQueried {

@@ -21,7 +21,7 @@ import (
 // members, which stay on the ring for the gossip hold-down time.
 func (t *Tracker) Lost() []string { return slices.Concat(t.parts.Peers.Lost(), t.gone(), t.impaired()) }
 
-// unavailableNodes lists the members that a search avoids. It is valid for one ring and membership version.
+// unavailableNodes caches the members that a search avoids, for one ring and membership version.
 type unavailableNodes struct {
 	view           *ring.View
 	version        uint64
@@ -64,7 +64,7 @@ func (t *Tracker) isGone(id string) bool {
 	return !ok || !m.Alive()
 }
 
-// isIsolated reports whether the ring has other members, and all of them are lost or gone.
+// isIsolated reports whether the ring has other members and none of them is reachable.
 func (t *Tracker) isIsolated() bool {
 	hasOthers := false
 	for id := range t.parts.Members.View().IDs() {
@@ -79,7 +79,7 @@ func (t *Tracker) isIsolated() bool {
 	return hasOthers
 }
 
-// serverOwner returns the server that owns key, excluding nodes in without, or "" if none remains. It prefers the ring
+// serverOwner returns the server that owns key, excluding the given nodes, or "" if none remains. It prefers the ring
 // owner if that is a server, and then a server with egress. All nodes make the same choice.
 func (t *Tracker) serverOwner(view *ring.View, key string, without []string) string {
 	owner := view.OwnerOf(key)
@@ -140,7 +140,7 @@ func queryAll[T any](nodes []member.Member, query func(member.Member) (T, error)
 	return results
 }
 
-// client returns a client bound to m's ID. It does not contact the node.
+// client returns a client that verifies m's ID. It does not contact the node.
 func (t *Tracker) client(m member.Member) (trackerpb.TrackerClient, error) {
 	c, err := t.parts.Peers.Conn(m.PeerAddr)
 	if err != nil {

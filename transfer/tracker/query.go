@@ -18,8 +18,8 @@ type Query struct {
 	Anonymous bool // accept only a response that any client may see
 	// Token is a secret that authorizes upstream pulls from Repository. QueryOwner fills it in unless Anonymous is set.
 	Token string
-	// CheckToken asks the server only to validate Token with the upstream. Response.Private then indicates that the
-	// token authorizes pulls from the whole repository.
+	// CheckToken asks the server only to validate Token with the upstream. In the response, Private is set if the token
+	// authorizes pulls from the entire repository.
 	CheckToken bool
 	CachedOnly bool // the server responds from its own cache, regardless of age
 	// Background marks a StatBlob query that no client is waiting for. If the server has not verified that the blob

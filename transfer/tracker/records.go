@@ -32,8 +32,8 @@ const (
 	recordsPerPage = 1000
 )
 
-// A Record is a query and the upstream's response, as stored by a server. It describes either a tag or a link between a
-// repository and its content.
+// A Record is a query and the upstream's response, as stored by a server. It records either a tag's digest or the fact
+// that a repository contains a manifest or blob.
 type Record struct {
 	Query    Query
 	Response Response
@@ -87,7 +87,7 @@ func (t *Tracker) NewCopier(keep func(r Record, requestedAt time.Time)) *Copier 
 	return &Copier{t: t, keep: keep, cursors: map[string]uint64{}}
 }
 
-// Ready reports whether Run has copied from all its sources once, or has tried for 10 s.
+// Ready reports whether Run has copied from all its source servers once, or has tried for 10 s.
 func (c *Copier) Ready() bool { return c.ready.Load() }
 
 // Run copies records until ctx is done and returns the context's error. Call it only on a server, after the farm's
@@ -139,7 +139,7 @@ func (c *Copier) forgetRemoved() {
 	})
 }
 
-// copyFrom copies new records from m. An older server that lacks the Records RPC is treated as having none.
+// copyFrom copies new records from m. It succeeds without copying if m is too old to support the Records RPC.
 func (c *Copier) copyFrom(ctx context.Context, m member.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, copyTimeout)
 	defer cancel()

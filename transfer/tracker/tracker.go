@@ -136,10 +136,10 @@ type Documents interface {
 
 // Swarms reports on the blobs that this node is fetching or serving.
 type Swarms interface {
-	// Holding returns the piece list of a blob and the pieces that this node has. ok is false when the blob is not in
-	// use or has no piece list yet.
+	// Holding returns a blob's piece list and the pieces that this node has. ok is false if the blob has no swarm or no
+	// piece list yet.
 	Holding(d oci.Digest) (_ Holding, ok bool)
-	// Unfinished returns the blobs that are in use but incomplete on this node.
+	// Unfinished returns the incomplete blobs that have a swarm on this node.
 	Unfinished() []oci.Digest
 }
 
@@ -153,8 +153,8 @@ func (t *Tracker) Register(s *grpc.Server, documents Documents, swarms Swarms) {
 // owner. It does not block.
 func (t *Tracker) BlobChanged(d oci.Digest) { t.announcer.blobChanged(d) }
 
-// Holder returns a live, unimpaired node that has the whole blob, or "" if none is known. It prefers nodes in zone and
-// excludes nodes in without. Only the blob's owner receives announcements, so other nodes usually know of only a few
+// Holder returns a live, unimpaired node that has the entire blob, or "" if none is known. It prefers the given zone
+// and skips the excluded nodes. Only the blob's owner receives announcements, so other nodes usually know of few
 // holders.
 func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
 	without = slices.Concat(without, t.Distrusted(d))
@@ -171,7 +171,7 @@ func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
 	return ""
 }
 
-// Holders returns up to limit live nodes known to have the whole blob, excluding nodes in without.
+// Holders returns up to limit live nodes known to have the entire blob, excluding the given nodes.
 func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
 	without = slices.Concat(without, t.Distrusted(d))
 	return t.holders.find(d, limit, func(id string) bool { return !slices.Contains(without, id) })
@@ -215,7 +215,7 @@ func (t *Tracker) RecordContact(id string, ringHash uint64) {
 	t.parts.Rings.ObserveRingHash(id, ringHash)
 }
 
-// AllowsFallback reports whether this node may download blobs it does not own from the upstream.
+// AllowsFallback reports whether this node may contact the upstream for blobs that it does not own.
 func (t *Tracker) AllowsFallback() bool { return t.cfg.UpstreamFallback }
 
 // Fallbacks returns the number of times this node contacted the upstream because no owner was reachable.

@@ -15,7 +15,7 @@ import (
 const (
 	maxOrigins        = 1024        // maximum number of blobs tracked
 	maxOriginPeers    = 32          // maximum number of senders tracked per blob
-	originIdleTimeout = time.Minute // idle time after which more data starts a new fetch
+	originIdleTimeout = time.Minute // pause after which new data is recorded as a new fetch
 )
 
 // Origins records where recently fetched blobs came from. The records are kept after a swarm ends, because a container

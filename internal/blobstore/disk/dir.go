@@ -70,7 +70,7 @@ func (d *Dir) Close() error {
 	return errors.Join(err, d.root.Close())
 }
 
-// Path returns name joined to the directory's path, for libraries that open files themselves.
+// Path returns the full path of the named file, for libraries that open files themselves.
 func (d *Dir) Path(name string) string { return path.Join(d.path, name) }
 
 // Open opens a file with the flags of os.OpenFile. With os.O_CREATE it also creates missing directories, because an
@@ -204,9 +204,9 @@ func (d *Dir) SyncDir(name string) error {
 	return f.Sync()
 }
 
-// Replace atomically creates or replaces the file name by writing data to a temporary file and renaming it. If sync is
-// true, the data is synced before the rename; the caller must still call SyncDir to make the rename durable. On an
-// error the old file is unchanged.
+// Replace atomically creates or replaces the named file by renaming a temporary file. On error, the old file is
+// unchanged. If sync is true, the data is synced before the rename. The caller must call SyncDir to make the rename
+// durable.
 func (d *Dir) Replace(name string, data []byte, sync bool) error {
 	temp := name + TempSuffix
 	err := d.write(temp, os.O_TRUNC, data, sync)
@@ -220,8 +220,8 @@ func (d *Dir) Replace(name string, data []byte, sync bool) error {
 	return nil
 }
 
-// WriteTemp writes data to a new temporary file in the directory parent, syncs it and returns its name. On error, it
-// removes the file.
+// WriteTemp writes data to a new temporary file in the given directory, syncs the file and returns its name. On error,
+// it removes the file.
 func (d *Dir) WriteTemp(parent string, data []byte) (name string, err error) {
 	name = d.tempName(parent)
 	if err := d.write(name, os.O_EXCL, data, true); err != nil {

@@ -44,14 +44,14 @@ func lockFile(root *os.Root, dir string) (*os.File, error) {
 	// Ignore errors: the PID is only used in error messages, and a full disk must not prevent startup.
 	_ = f.Truncate(0)
 	_, _ = f.WriteAt(lockContent(), 0)
-	_ = f.Sync() // allocate the block that the watchdog's probe overwrites
+	_ = f.Sync() // allocate the disk block now, so that Dir.probe never has to
 	return f, nil
 }
 
 func lockContent() []byte { return []byte(strconv.Itoa(os.Getpid()) + "\n") }
 
-// unlockFile releases the lock on f and closes it. Closing alone is not enough, because a forked child would hold the
-// lock until it calls exec.
+// unlockFile releases the lock on f and closes it. The explicit unlock is needed because a forked child process shares
+// the lock until it calls exec.
 func unlockFile(f *os.File) error {
 	return errors.Join(unix.Flock(int(f.Fd()), unix.LOCK_UN), f.Close())
 }

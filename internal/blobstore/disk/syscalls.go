@@ -38,8 +38,8 @@ func (Kernel) ReadAt(f *os.File, data []byte, off int64) error {
 // maxVector is the largest number of buffers in one pwritev call (IOV_MAX).
 const maxVector = 1024
 
-// WriteAt writes the parts consecutively to f, starting at offset off. It uses pwritev, so that a piece that arrived in
-// many network buffers need not be copied into one. After an error, some of the bytes may have been written.
+// WriteAt writes the parts consecutively to f, starting at offset off. It uses pwritev to avoid copying them into a
+// single buffer. After an error, some bytes may have been written.
 func (Kernel) WriteAt(f *os.File, off int64, parts ...[]byte) error {
 	if len(parts) == 1 {
 		_, err := f.WriteAt(parts[0], off)
@@ -70,7 +70,7 @@ func TotalSize(parts [][]byte) (bytes int64) {
 	return bytes
 }
 
-// skip returns parts without their first n bytes. It copies no data and leaves the caller's slice unchanged.
+// skip returns parts with the first n bytes removed. It copies no data and does not modify its argument.
 func skip(parts [][]byte, n int) [][]byte {
 	for len(parts) > 0 && n >= len(parts[0]) {
 		n -= len(parts[0])
@@ -86,8 +86,7 @@ func skip(parts [][]byte, n int) [][]byte {
 // Truncate sets the size of f. Extending a file creates a hole that uses no disk space.
 func (Kernel) Truncate(f *os.File, size int64) error { return f.Truncate(size) }
 
-// Sync blocks until the data of f is on disk, using fdatasync. After an error, any of the data that was written since
-// the last Sync may be lost.
+// Sync flushes f's data to disk with fdatasync. After an error, any data written since the last Sync may be lost.
 func (Kernel) Sync(f *os.File) error {
 	for {
 		err := syncData(int(f.Fd()))

@@ -16,17 +16,17 @@ const ErrDamaged = unix.EIO
 // in a power failure.
 func syncData(fd int) error { return unix.Fsync(fd) }
 
-// StartWriting does nothing: macOS has no such call.
+// StartWriting is a no-op on macOS.
 func StartWriting(*os.File, int64, int64) {}
 
-// Uncache does nothing: macOS has no such call.
+// Uncache is a no-op on macOS.
 func Uncache(*os.File, int64, int64) error { return nil }
 
 // Reopen opens a new descriptor for f with an independent offset. It works if the file was renamed, but not if it was
 // deleted. It avoids /dev/fd because on macOS such descriptors share the original offset.
 func Reopen(f *os.File) (*os.File, error) {
 	again, err := openCurrentPath(f)
-	if errors.Is(err, os.ErrNotExist) { // may have raced with a rename; a blob is renamed only once
+	if errors.Is(err, os.ErrNotExist) { // retry once, in case the blob was renamed concurrently
 		return openCurrentPath(f)
 	}
 	return again, err

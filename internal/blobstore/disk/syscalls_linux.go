@@ -17,8 +17,8 @@ func StartWriting(f *os.File, off, n int64) {
 	_ = unix.SyncFileRange(int(f.Fd()), off, n, unix.SYNC_FILE_RANGE_WRITE)
 }
 
-// Uncache writes n bytes at offset off to disk and drops them from the page cache. Errors that it returns are not
-// reported again by a later sync.
+// Uncache flushes n bytes at offset off to disk and drops them from the page cache. A later sync does not repeat any
+// error returned here.
 func Uncache(f *os.File, off, n int64) error {
 	const written = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
 	err := unix.SyncFileRange(int(f.Fd()), off, n, written)

@@ -46,8 +46,8 @@ func (w *Watchdog) Watch() (done func()) {
 	}
 }
 
-// runProbe probes the disk and marks it as hung while the probe is overdue. It returns immediately if another probe is
-// in flight.
+// runProbe probes the disk. If the probe times out, the disk is marked as hung until the probe returns. runProbe does
+// nothing if another probe is running.
 func (w *Watchdog) runProbe() {
 	w.mu.Lock()
 	if !w.probed.IsZero() {
@@ -87,9 +87,8 @@ func (w *Watchdog) HasHungFor(d time.Duration) bool {
 	return !w.probed.IsZero() && time.Since(w.probed)+w.timeout/3 >= d
 }
 
-// RunUnlessHung calls work and returns its error. If the disk hangs first, it returns ErrHung and leaves work running
-// in the background, because system calls cannot be cancelled. If the abandoned work later succeeds, undo is called
-// unless it is nil.
+// RunUnlessHung calls work and returns its error. If the disk hangs, it returns ErrHung and leaves work running in the
+// background, because system calls cannot be cancelled. If work later succeeds, the optional undo function is called.
 func (w *Watchdog) RunUnlessHung(work func() error, undo func()) error {
 	if w.IsHung() {
 		return ErrHung

@@ -16,7 +16,7 @@ type Candidate struct {
 	LastUse  int64 // Unix seconds
 	Partial  bool  // an incomplete blob that is no longer open
 	Manifest bool  // a manifest or an index
-	Version  any   // lets Pool.Evict skip a blob that has changed since Candidates
+	Version  any   // lets Pool.Evict detect that the blob has changed since it was listed
 
 	pool Pool
 }
@@ -36,8 +36,8 @@ func compare(a, b Candidate) int {
 	return cmp.Compare(b.Size, a.Size)
 }
 
-// candidates returns the evictable blobs in eviction order. It excludes blobs protected by Space.Keep and, if keep is
-// nonzero, the blob with that digest.
+// candidates returns the evictable blobs in eviction order. It excludes the given digest and all blobs protected by
+// Space.Keep.
 func (s *Space) candidates(keep oci.Digest) []Candidate {
 	var all []Candidate
 	for _, pool := range s.pools {

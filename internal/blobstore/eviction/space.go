@@ -31,8 +31,8 @@ const (
 	maxBatch     = 64       // maximum number of blobs per MayEvict call
 	reclaimBytes = 64 << 20 // bytes to free when the disk fills up unexpectedly
 
-	// recentUse is how long a blob is considered recently used. During a rollout, other hosts are likely to need such a
-	// blob.
+	// recentUse is how long a blob is considered recently used. Other hosts are likely to need recently used blobs
+	// during a rollout.
 	recentUse = 10 * time.Minute
 )
 
@@ -41,14 +41,13 @@ type Config struct {
 	MaxCached, MaxHosted         int64
 	MinFreeCached, MinFreeHosted int64   // free bytes to leave on the file system
 	HighMark, LowMark            float64 // fractions of MaxCached at which Evict starts and stops
-	// Floor is the cache size that is allowed even when disk space is low. A cache of up to Floor bytes only has to
-	// leave MinFreeFloor bytes free on disk, instead of MinFreeCached. Blobs protected by Keep do not count toward
-	// Floor.
+	// Floor is the cache size that is allowed even when disk space is low. Up to this size, the free space requirement
+	// is MinFreeFloor instead of MinFreeCached. Blobs protected by Keep do not count toward Floor.
 	Floor, MinFreeFloor int64
 
 	Free     func() (int64, error)                            // returns the free disk space in bytes
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest // approves blobs for eviction; nil approves all
-	OnEvict  func(oci.Digest)                                 // called after a whole blob was deleted; may be nil
+	OnEvict  func(oci.Digest)                                 // called after a committed blob is evicted; may be nil
 	// OnRetain, if non-nil, is called when MayEvict approved a blob but the blob was not evicted.
 	OnRetain func(oci.Digest)
 	Wake     func() // called when Evict should run soon; must not block
@@ -84,7 +83,7 @@ type Space struct {
 	stuck        atomic.Pointer[sample] // cache size after a failed Evict, or nil; see isStuck
 
 	cached, oversize, hosted atomic.Int64 // reserved bytes not yet counted by a pool
-	evicted                  atomic.Int64 // number of evicted blobs
+	evicted                  atomic.Int64
 }
 
 // A sample is a timestamped size in bytes.
@@ -113,12 +112,11 @@ func (s *Space) usage() (sum Usage) {
 	return sum
 }
 
-// excess returns the number of cached bytes to evict in order to satisfy both the cache size limit and the free space
-// minimum.
+// excess returns how many cached bytes must be evicted to satisfy both the size limit and the free space minimum.
 func (s *Space) excess(share float64) int64 { return max(s.overBudget(share), s.overDisk(share)) }
 
-// overBudget returns the number of bytes by which the cache exceeds share*Config.MaxCached. It ignores blobs larger
-// than the entire cache. Evict deletes such blobs anyway, and counting them would push out every other blob.
+// overBudget returns how many bytes the cache holds beyond the given fraction of Config.MaxCached. It ignores blobs
+// larger than the entire cache, because counting them would evict every other blob.
 func (s *Space) overBudget(share float64) int64 {
 	if s.cfg.MaxCached == 0 {
 		return 0
@@ -127,9 +125,8 @@ func (s *Space) overBudget(share float64) int64 {
 	return max(0, u.Cached-u.Oversize+s.cached.Load()-int64(share*float64(s.cfg.MaxCached)))
 }
 
-// overDisk returns the number of cached bytes to evict in order to keep Config.MinFreeCached bytes free on disk. Once
-// the cache has shrunk to share*Config.Floor, the minimum is Config.MinFreeFloor instead. If share is less than 1, both
-// minimums are raised to leave headroom.
+// overDisk returns how many cached bytes must be evicted to keep enough disk space free; see Config.Floor for the
+// limits. A share below 1 tightens those limits to leave headroom.
 func (s *Space) overDisk(share float64) int64 {
 	u := s.usage()
 	missing := func(minFree int64) int64 { return s.shortage(u, int64((2-share)*float64(minFree))) }
@@ -157,8 +154,8 @@ func (s *Space) keptBytes() (bytes int64) {
 	return bytes
 }
 
-// shortage returns the number of bytes to free so that minFree bytes remain available after all reserved space has been
-// used. It returns 0 if minFree is 0 or the free space cannot be determined.
+// shortage returns how many bytes must be freed to leave minFree bytes on disk after all pending writes. It returns 0
+// if minFree is 0 or the free space is unknown.
 func (s *Space) shortage(u Usage, minFree int64) int64 {
 	if minFree <= 0 {
 		return 0
@@ -202,12 +199,12 @@ func (s *Space) Capacity() int64 {
 // Full reports whether the cache is over budget or free disk space is below the minimum.
 func (s *Space) Full() bool { return s.excess(1) > 0 }
 
-// Reserve reserves need bytes for cached blobs, evicting blobs other than keep if necessary. The caller must call
-// release once the bytes are included in a pool's Usage. On error, release is a no-op. The caller must not hold any
+// Reserve reserves cache space for the given number of bytes, evicting blobs if necessary. It never evicts the blob
+// with the given digest. Call release once a pool's Usage includes the reserved bytes. The caller must not hold any
 // blob's lock.
 //
-// Reserve fails only if the disk is too full. A blob larger than Config.MaxCached is accepted, and is evicted after it
-// has been received.
+// Reserve fails only if the disk is too full, in which case release is a no-op. A blob larger than Config.MaxCached is
+// accepted, but is evicted after its download.
 func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error) {
 	counter := &s.cached
 	if s.isOversize(need) {
@@ -222,19 +219,19 @@ func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error)
 	return release, nil
 }
 
-// Trim evicts blobs other than keep until the cache fits within Config.MaxCached or no evictable blobs remain. The
-// caller must not hold any blob's lock.
+// Trim evicts blobs until the cache fits within Config.MaxCached, if possible. It never evicts the blob with the given
+// digest. The caller must not hold any blob's lock.
 func (s *Space) Trim(keep oci.Digest) {
 	if over := s.overBudget(1); over > 0 {
-		s.cfg.Wake() // have Evict free additional headroom
+		s.cfg.Wake() // ask Evict to free additional headroom
 		s.free(slices.DeleteFunc(s.candidates(keep), func(c Candidate) bool { return s.isOversize(c.Size) }), over)
 	}
 }
 
 func (s *Space) isOversize(size int64) bool { return s.cfg.MaxCached > 0 && size > s.cfg.MaxCached }
 
-// LastOversize returns the size in bytes of the last blob that was larger than the cache. It returns 0 if there was
-// none in the last day.
+// LastOversize returns the size in bytes of the most recent blob that exceeded Config.MaxCached, or 0 if none did in
+// the past day.
 func (s *Space) LastOversize() int64 {
 	last := s.lastOversize.Load()
 	if last == nil || time.Since(last.at) > 24*time.Hour {
@@ -253,9 +250,10 @@ func (s *Space) ReserveHosted(need int64) (release func(), err error) {
 	return s.reserve(&s.hosted, need, oci.Digest{}, func() int64 { return s.shortage(s.usage(), s.cfg.MinFreeHosted) })
 }
 
-// reserve adds need bytes to counter and evicts cached blobs other than keep until excess returns 0. The caller must
-// call release. If eviction cannot free enough space, reserve evicts nothing, cancels the reservation and returns an
-// error.
+// reserve adds the requested bytes to counter, then evicts as many bytes as the excess function reports. It never
+// evicts the blob with the given digest. The caller must call release.
+//
+// If there are too few evictable bytes, reserve evicts nothing, cancels the reservation and returns an error.
 func (s *Space) reserve(
 	counter *atomic.Int64, need int64, keep oci.Digest, excess func() int64,
 ) (release func(), err error) {
@@ -265,7 +263,7 @@ func (s *Space) reserve(
 	if over == 0 {
 		return release, nil
 	}
-	s.cfg.Wake() // have Evict free headroom so that the next caller need not wait
+	s.cfg.Wake() // ask Evict to free headroom so that the next caller need not wait
 	if all := s.candidates(keep); sizeOf(all) >= over {
 		s.free(all, over)
 		over = excess()
@@ -279,8 +277,8 @@ func (s *Space) reserve(
 
 func size(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 
-// free evicts candidates in the given order until it has freed at least bytes, or none are left. It
-// returns the number of bytes freed.
+// free evicts candidates in order until it has freed the given number of bytes or no candidates remain. It returns the
+// number of bytes freed.
 func (s *Space) free(all []Candidate, bytes int64) (freed int64) {
 	for _, c := range all {
 		if freed >= bytes {
@@ -293,17 +291,17 @@ func (s *Space) free(all []Candidate, bytes int64) (freed int64) {
 	return freed
 }
 
-// ReclaimIfFull handles a write that failed with the error cause. If the disk is full, it evicts some blobs other than
-// keep. It reports whether the caller should retry the write.
+// ReclaimIfFull evicts some blobs if cause is a disk-full error, and reports whether the caller should retry the failed
+// write. It never evicts the blob with the given digest.
 func (s *Space) ReclaimIfFull(cause error, keep oci.Digest) (retry bool) {
 	return disk.Full(cause) && s.free(s.candidates(keep), reclaimBytes) > 0
 }
 
-// Evict shrinks the cache to the low mark if the cache exceeds the high mark or free disk space is low. It stops early
-// if ctx is done. Deletion errors are only logged.
+// Evict shrinks the cache to Config.LowMark if it exceeds Config.HighMark or free disk space is low. It stops early if
+// ctx is done. Deletion errors are only logged.
 //
-// Evict starts with the older half of the cache, deleting blobs that other nodes also store. It then continues in LRU
-// order. Recently used blobs are evicted only if a hard limit is exceeded.
+// Evict first deletes older blobs that other nodes also store, and then continues in LRU order. Recently used blobs are
+// evicted only if the cache is over its size limit or free space is below the minimum.
 func (s *Space) Evict(ctx context.Context) {
 	s.evictOversize()
 	if s.excess(s.cfg.HighMark) == 0 || s.isStuck() {
@@ -315,7 +313,8 @@ func (s *Space) Evict(ctx context.Context) {
 		return
 	}
 	if over > 0 {
-		// These blobs may be the farm's last copies, so evict recently used blobs only if a hard limit is exceeded.
+		// The remaining blobs may be the farm's last copies, so evict recently used blobs only if a hard limit is
+		// exceeded.
 		old, recent := splitAt(s.candidates(oci.Digest{}), time.Now().Add(-recentUse))
 		if s.free(old, over) < over {
 			s.free(recent, s.excess(1))
@@ -327,9 +326,9 @@ func (s *Space) Evict(ctx context.Context) {
 	}
 }
 
-// isStuck reports whether Evict should be skipped because a recent run failed to get below the high mark and the cache
-// size has not changed since. Another run would only repeat the same Config.MayEvict calls (P10). isStuck returns false
-// if a hard limit is exceeded.
+// isStuck reports whether eviction recently failed to free enough space and the cache size has not changed since.
+// Retrying would only repeat the same Config.MayEvict calls (P10). isStuck always returns false while Full reports
+// true.
 func (s *Space) isStuck() bool {
 	last := s.stuck.Load()
 	if last == nil || s.Full() {
@@ -338,8 +337,8 @@ func (s *Space) isStuck() bool {
 	return last.size == s.usage().Cached && time.Since(last.at) < recentUse
 }
 
-// freeRedundant is like free, but evicts a whole blob only if Config.MayEvict approves it. It never evicts manifests,
-// because the node needs them to mark an image's layers as used when the image is requested.
+// freeRedundant is like free, but evicts a committed blob only if Config.MayEvict approves it. It skips manifests,
+// because the node needs them to track which layers are in use.
 func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64) (freed int64) {
 	all = slices.DeleteFunc(all, func(c Candidate) bool { return c.Manifest })
 	for freed < bytes && len(all) > 0 && ctx.Err() == nil {
@@ -359,9 +358,8 @@ func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64)
 	return freed
 }
 
-// nextBatch returns just enough leading candidates to free the given number of bytes, up to maxBatch. The batch is kept
-// small because Config.MayEvict has a side effect: once a blob is approved, the farm no longer relies on this node's
-// copy.
+// nextBatch returns just enough candidates to free the given number of bytes, up to maxBatch. Batches must be minimal,
+// because the farm stops relying on this node's copy of any blob that Config.MayEvict approves.
 func nextBatch(all []Candidate, bytes int64) []Candidate {
 	n := 0
 	for bytes > 0 && n < min(len(all), maxBatch) {
@@ -384,8 +382,8 @@ func (s *Space) evictOversize() {
 	}
 }
 
-// mayEvict returns the whole blobs in batch that Config.MayEvict approves for eviction. If Config.MayEvict is nil, all
-// of them are approved.
+// mayEvict returns the committed blobs in batch that Config.MayEvict approves for eviction. A nil Config.MayEvict
+// approves all of them.
 func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]bool {
 	digests := make([]oci.Digest, 0, len(batch))
 	for _, c := range batch {
@@ -403,9 +401,9 @@ func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]
 	return allowed
 }
 
-// evict deletes c and, if it is a whole blob, calls Config.OnEvict. It returns false if the blob has changed or is
+// evict deletes c, and calls Config.OnEvict unless c is a partial blob. It returns false if the blob has changed or is
 // protected by Keep. After a disk error, it logs the error and still reports the blob as evicted. Open readers are
-// unaffected, because the kernel retains the data until they close the file.
+// unaffected.
 func (s *Space) evict(c Candidate) bool {
 	if s.IsKept(c.Digest) {
 		return false

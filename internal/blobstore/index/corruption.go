@@ -8,7 +8,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/boltcheck"
 )
 
-// readAll reads every key and value to find damage.
+// readAll reads every key and value to detect corruption.
 func readAll(db *bolt.DB) error {
 	return db.View(func(tx *bolt.Tx) error {
 		return boltcheck.Guard(func() error { return tx.ForEach(readBucket) })
@@ -17,7 +17,7 @@ func readAll(db *bolt.DB) error {
 
 func readBucket(_ []byte, b *bolt.Bucket) error {
 	return boltcheck.Walk(b, func(_, value []byte) error {
-		_ = crc32.ChecksumIEEE(value) // force a read; a bad value alone does not invalidate the index
+		_ = crc32.ChecksumIEEE(value) // only forces a read; a corrupt value does not invalidate the index
 		return nil
 	})
 }

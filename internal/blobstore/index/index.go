@@ -1,9 +1,8 @@
 // Package index is a write-behind cache in a bbolt file, for small values that can be recomputed or fetched again.
 //
-// Start with Index, which is safe for concurrent use. Put only updates memory, and Flush writes all changes in one
-// synced transaction, so Put never waits for an fsync and an idle node writes nothing. The sync prevents a power
-// failure from corrupting the file. A crash loses the changes since the last Flush. A corrupt file is replaced with an
-// empty one, which the caller refills.
+// Start with Index, which is safe for concurrent use. Put only updates memory, so it never waits for the disk. Flush
+// writes all changes in one transaction and syncs it, so that a power failure cannot corrupt the file. A crash loses
+// the changes since the last Flush. A corrupt file is replaced with an empty one, which the caller refills.
 package index
 
 import (
@@ -26,7 +25,7 @@ const maxQueuedBytes = 8 << 20
 // MaxKeyBytes is the maximum key length.
 const MaxKeyBytes = bolt.MaxKeySize
 
-// ErrUnavailable reports that the file cannot be used. New changes then stay in memory.
+// ErrUnavailable reports that the index file cannot be used. New changes then stay in memory.
 var ErrUnavailable = errors.New("index is not available")
 
 // An Index maps keys to values in named buckets. If its file is unavailable, it keeps changes in memory.
@@ -48,8 +47,8 @@ type Index struct {
 
 type entryKey struct{ bucket, key string }
 
-// Open opens or creates the index at path. It scans the file and replaces it with an empty one if it is corrupt. The
-// Index calls full to request an early Flush.
+// Open opens or creates the index at path, replacing a corrupt file with an empty one. The full callback is invoked
+// when the Index needs an early Flush.
 //
 // Even if Open returns an error, the Index is usable and must be closed. It holds changes in memory until Reopen
 // succeeds.
@@ -100,8 +99,8 @@ func (x *Index) Put(bucket, key string, value []byte) {
 // Delete removes key from bucket. It does nothing if the key does not exist.
 func (x *Index) Delete(bucket, key string) { x.change(bucket, key, nil) }
 
-// change queues a change for Flush. checksummed is the new value with its checksum; nil deletes the key. When more than
-// maxQueuedBytes are queued, change calls x.full to request an early Flush.
+// change queues a new checksummed value for key, or a deletion if the value is nil. It requests an early Flush if the
+// queue exceeds maxQueuedBytes.
 func (x *Index) change(bucket, key string, checksummed []byte) {
 	x.mu.Lock()
 	x.queue[entryKey{bucket, key}] = checksummed
@@ -113,8 +112,8 @@ func (x *Index) change(bucket, key string, checksummed []byte) {
 	}
 }
 
-// Get returns the value of a key, including one that is not flushed yet. It returns nil if the key is missing, the
-// checksum is wrong or the index cannot be read. The caller must not modify the value.
+// Get returns the value for key, including any unflushed change. It returns nil if the key is missing or its value is
+// corrupt or unreadable. The caller must not modify the value.
 func (x *Index) Get(bucket, key string) []byte {
 	x.mu.Lock()
 	checksummed, ok := x.queue[entryKey{bucket, key}]
@@ -161,7 +160,8 @@ func (x *Index) view(f func(*bolt.Tx) error) error {
 }
 
 // withDB calls f with the database, or returns ErrUnavailable if none is open. If f encounters corruption, withDB marks
-// the index as damaged and abandons the database without closing it, because bbolt may still hold its locks.
+// the index as corrupt and stops using the database. It does not close the database, because bbolt may still hold
+// locks.
 func (x *Index) withDB(f func(*bolt.DB) error) error {
 	db := x.db.Load()
 	if db == nil {
@@ -252,7 +252,7 @@ func (x *Index) Recreate() error {
 	return nil
 }
 
-// Reopen retries opening a file that could not be opened before, and reports whether the file is usable.
+// Reopen tries to open the index file if an earlier attempt failed, and reports whether the file is usable.
 func (x *Index) Reopen() bool {
 	x.flushing.Lock()
 	defer x.flushing.Unlock()

@@ -86,16 +86,13 @@ func (b *Bitmap) Clear(i int) bool {
 	return true
 }
 
-// Next returns the first piece at or after from that is in the set, or -1. from must not be
-// negative.
+// Next returns the first piece i >= from that is in the set, or -1. The argument must not be negative.
 func (b *Bitmap) Next(from int) int { return b.scan(from, 0) }
 
-// NextClear returns the first piece at or after from that is not in the set, or -1. from must not
-// be negative.
+// NextClear is like Next, but finds a piece that is not in the set.
 func (b *Bitmap) NextClear(from int) int { return b.scan(from, ^uint64(0)) }
 
-// scan implements Next and NextClear. Each word is XORed with flip, so flip is 0 to find a set bit and all ones to find
-// a clear bit.
+// scan implements Next and NextClear. Pass 0 as flip to find a set bit, or all ones to find a clear bit.
 func (b *Bitmap) scan(from int, flip uint64) int {
 	for from < b.n {
 		w := (b.words[from/64] ^ flip) >> (from % 64)

@@ -7,14 +7,14 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Hasher builds a List by hashing a blob's pieces in order. It is used by the list's issuer.
+// A Hasher builds a List by hashing a blob's pieces in order.
 type Hasher struct {
 	list *List
 	hash hash.Hash
 	next int
 }
 
-// NewHasher returns a Hasher that continues after the last midstate of l. For a list without midstates it starts with
+// NewHasher returns a Hasher that resumes after l's last known midstate. If l has no midstates, the Hasher starts with
 // the first piece.
 func NewHasher(l *List) *Hasher {
 	l.mu.RLock()

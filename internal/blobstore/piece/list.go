@@ -22,12 +22,11 @@ const (
 	MaxBlobSize = MaxCount * MaxSize // maximum blob size in bytes
 
 	maxIssuer      = 255     // maximum issuer length in bytes
-	maxSmallPieces = 1 << 15 // maximum pieces per blob if the piece size is below SizeFor
+	maxSmallPieces = 1 << 15 // maximum pieces per blob if pieces are smaller than the default
 )
 
-// SizeFor returns the piece size in bytes for a blob of blobSize bytes. Pieces are small enough to spread across a
-// swarm, but large enough to keep the list short. A node that receives a list must use the piece size in that list
-// instead.
+// SizeFor returns the default piece size in bytes for a blob. It balances fast distribution across a swarm against the
+// length of the piece list. Lists received from peers specify their own piece size.
 func SizeFor(blobSize int64) int64 {
 	switch {
 	case blobSize <= 4<<30:
@@ -68,8 +67,8 @@ func (h Header) Count() int {
 	return int((h.Size + h.PieceSize - 1) / h.PieceSize)
 }
 
-// Validate checks that a header received from a peer is within the limits for storing and forwarding the list. A Size
-// of 0 is valid only with the empty blob's digest, because an empty response cannot be aborted if verification fails.
+// Validate checks that a header received from a peer is well formed and within the size limits. A Size of 0 requires
+// the empty blob's digest, because an empty response to a client cannot be aborted if verification fails later.
 func (h Header) Validate() error {
 	switch {
 	case h.Digest.IsZero():
@@ -108,9 +107,9 @@ func Issue(d oci.Digest, size, pieceSize int64, issuer string) *List {
 	return newList(h)
 }
 
-// Common returns an empty list with no issuer or nonce, so its ID is the same on every node. As a result, nodes that
-// independently download a blob from the upstream form a single swarm, and a downloader can switch between honest nodes
-// without changing lists.
+// Common returns an empty list whose ID is the same on every node, because it has no issuer or nonce. Nodes that
+// independently download a blob from the upstream therefore form a single swarm, and can exchange pieces without
+// switching lists.
 func Common(d oci.Digest, size int64) *List {
 	return newList(Header{Digest: d, Size: size, PieceSize: SizeFor(size)})
 }
@@ -158,8 +157,8 @@ func (l *List) Bounds(i int) (off, n int64) {
 	return off, min(l.header.PieceSize, l.header.Size-off)
 }
 
-// Known returns the number of leading pieces that can be verified with the known midstates. It equals Count once all
-// midstates are known, because the last piece is verified against the digest.
+// Known returns how many pieces, counting from the first, the list can verify so far. It equals Count once all
+// midstates are known.
 func (l *List) Known() int {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -181,8 +180,8 @@ func (l *List) Grown() <-chan struct{} {
 	return l.grown
 }
 
-// Midstates returns a concatenated copy of the known midstates, starting at index from, where midstate i is the hash
-// state after i pieces. It returns nil if there are none or from is less than 1.
+// Midstates returns a concatenated copy of the known midstates, starting at the given index. Midstate i is the hash
+// state after i pieces. The result is nil if the index is less than 1 or that midstate is not known.
 func (l *List) Midstates(from int) []byte {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -193,7 +192,7 @@ func (l *List) Midstates(from int) []byte {
 	return bytes.Clone(l.states[at:])
 }
 
-// Extend adds concatenated midstates, starting at index first, and wakes callers waiting on Grown. The input may
+// Extend adds concatenated midstates, starting at the given index, and wakes callers waiting on Grown. The input may
 // overlap known midstates. If there is a gap or conflict, Extend returns an error and leaves the list unchanged.
 func (l *List) Extend(first int, states []byte) error {
 	l.mu.Lock()

@@ -32,8 +32,8 @@ func algorithmNamed(name string) algorithm {
 	return algorithm{"sha\x03", sha256.Size, sha256.BlockSize, sha256.New}
 }
 
-// resume returns a hash that continues from state, which is the chaining value after length bytes of input. If state is
-// nil, it returns a new hash. It panics if state has the wrong size.
+// resume returns a hash that continues from state, the midstate reached after the given number of input bytes. If state
+// is nil, it returns a new hash. It panics if state has the wrong size.
 func (a algorithm) resume(state []byte, length int64) hash.Hash {
 	h := a.newHash()
 	if state == nil {
@@ -50,7 +50,7 @@ func (a algorithm) resume(state []byte, length int64) hash.Hash {
 	return h
 }
 
-// state returns h's chaining value, which is a valid midstate only at a block boundary. It panics if h uses a different
+// state returns h's current midstate, which is valid only at a block boundary. It panics if h uses a different
 // algorithm.
 func (a algorithm) state(h hash.Hash) []byte {
 	blob, err := h.(encoding.BinaryMarshaler).MarshalBinary()

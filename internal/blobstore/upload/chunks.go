@@ -51,8 +51,8 @@ func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (C
 	return u.wrap("append to", err)
 }
 
-// writeChunks writes chunks from next to the file until next returns io.EOF. After writing a chunk, it sends the chunk
-// on written. The receiver must free it.
+// writeChunks calls next repeatedly and appends each chunk to the file, until next returns io.EOF. It sends each
+// written chunk on the channel, and the receiver must free it.
 func (u *Upload) writeChunks(
 	ctx context.Context, next func(context.Context) (Chunk, error), written chan<- Chunk,
 ) error {
@@ -72,9 +72,9 @@ func (u *Upload) writeChunks(
 	}
 }
 
-// freePageCache flushes the upload's older data to disk and drops it from the page cache. It is used for peer uploads,
-// which no local process is waiting to read and which could otherwise displace gigabytes of useful pages. On a disk
-// error it returns disk.ErrNotStored, and the upload cannot continue.
+// freePageCache flushes the upload's older data to disk and drops it from the page cache. This prevents peer uploads,
+// which are not read locally, from displacing useful pages. On a disk error it returns disk.ErrNotStored, and the
+// upload cannot continue.
 func (u *Upload) freePageCache() error {
 	n := u.flushed - cachedBytes - u.uncached
 	if n <= 0 {

@@ -19,6 +19,6 @@ var (
 	ErrTooMany = errors.New("too many uploads in progress")
 	// ErrClosed reports that the upload was committed, cancelled or closed.
 	ErrClosed = errors.New("upload is closed")
-	// ErrCancelled reports that the upload was cancelled or rolled back past a Follower's offset.
+	// ErrCancelled reports that the upload was cancelled, or that a rollback discarded data that a Follower had read.
 	ErrCancelled = errors.New("upload was cancelled")
 )

@@ -15,8 +15,8 @@ import (
 // magic is the state file header. Increment its version number when the format changes.
 const magic = "pullonce upload 1\n"
 
-// A state is the content of an upload's state file. All data that builder has hashed is synced before the state file is
-// written. Any later data is truncated when the upload is resumed.
+// A state is the content of an upload's state file. It describes only data that has been synced to disk. Any later data
+// is discarded when the upload is resumed.
 type state struct {
 	repo             oci.Repository
 	created, lastUse time.Time
@@ -65,8 +65,8 @@ func parseState(raw []byte) (state, error) {
 	return state{repo: h.Repository, created: h.Created, lastUse: h.LastUse, builder: builder}, nil
 }
 
-// create creates the data and state files without syncing them, so a power failure may lose an empty upload. Peer
-// uploads have no state file, which causes them to be deleted at startup.
+// create creates the upload's files without syncing them, so a power failure may lose an empty upload. A peer upload
+// gets no state file, so Load deletes it after a restart.
 func (u *Upload) create() (err error) {
 	u.file, err = u.store.dir.Open(dataPath(u.ID()), os.O_RDWR|os.O_CREATE|os.O_EXCL)
 	if err != nil || u.session.fromPeer {

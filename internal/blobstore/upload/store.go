@@ -68,7 +68,7 @@ type Store struct {
 	sessions map[string]*session // keyed by upload ID
 	fromPeer int                 // number of peer sessions
 	written  int64               // bytes on disk
-	reserved int64               // bytes reserved, including written
+	reserved int64               // bytes reserved, including those already written
 }
 
 // A session is the in-memory state of an open or closed upload. It is guarded by Store.mu.
@@ -170,7 +170,7 @@ func (us *Store) Resume(id string) (*Upload, error) {
 		us.release(se)
 		return nil, fmt.Errorf("resume upload %s: %w", id, err)
 	}
-	u.durable = u.saved > 0 // an earlier save has already synced the directory
+	u.durable = u.saved > 0 // the directory was synced when data was first saved
 	return u, nil
 }
 
@@ -197,8 +197,8 @@ func (us *Store) release(se *session) {
 	se.held, se.lastUse = false, time.Now()
 }
 
-// beginAppend acquires an append slot, which the caller must release with endAppend. It returns ErrTooMany after
-// waiting for appendWait, or context.Cause(ctx) if ctx is done first.
+// beginAppend waits until fewer than maxAppends appends are running. After success, the caller must call endAppend. It
+// returns ErrTooMany after appendWait, or context.Cause(ctx) if ctx is done first.
 func (us *Store) beginAppend(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, appendWait, ErrTooMany)
 	defer cancel()
@@ -212,8 +212,8 @@ func (us *Store) beginAppend(ctx context.Context) error {
 
 func (us *Store) endAppend() { <-us.appending }
 
-// setSize records how many bytes of a session are written and how many are reserved. It wakes the
-// Followers if written has changed.
+// setSize records a session's written and reserved byte counts. It wakes any Followers if the written count has
+// changed.
 func (us *Store) setSize(se *session, written, reserved int64) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
@@ -225,8 +225,7 @@ func (us *Store) setSize(se *session, written, reserved int64) {
 	se.written, se.reserved = written, reserved
 }
 
-// setDigest records that the session is complete and has digest d. The zero digest means that more
-// bytes may follow.
+// setDigest marks the session as complete with digest d. A zero digest marks it as incomplete again.
 func (us *Store) setDigest(se *session, d oci.Digest) {
 	us.mu.Lock()
 	defer us.mu.Unlock()

@@ -34,7 +34,7 @@ type Upload struct {
 	repo    oci.Repository
 	created time.Time
 
-	builder  *piece.ListBuilder // hash of the data before offset
+	builder  *piece.ListBuilder // hashes the data received so far
 	offset   atomic.Int64
 	saved    int64     // the offset in the state file
 	savedAt  time.Time // time of the last save attempt
@@ -73,8 +73,10 @@ func (u *Upload) wrap(action string, err error) error {
 }
 
 // Append appends data from r until EOF and returns the number of bytes stored and synced. After an error, the upload
-// can continue at Offset. It returns oci.ErrTooLarge if the upload exceeds Config.MaxBytes, disk.ErrNotStored if the
-// write fails, and ErrTooMany if no append slot becomes available within ten seconds.
+// can continue at Offset.
+//
+// It returns oci.ErrTooLarge if the upload exceeds Config.MaxBytes, disk.ErrNotStored if the write fails, and
+// ErrTooMany if other appends block it for ten seconds.
 func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	if err := u.usable(); err != nil {
 		return 0, u.wrap("append to", err)
@@ -173,7 +175,8 @@ func (u *Upload) write(parts ...[]byte) error {
 	return nil
 }
 
-// reserve reserves disk space up to offset end, plus headroom if available. It may evict cached blobs.
+// reserve reserves enough disk space for the file to grow to the given size, plus headroom if available. It may evict
+// cached blobs.
 func (u *Upload) reserve(end int64) error {
 	us, have := u.store, u.session.reserved
 	if end <= have {
@@ -224,7 +227,7 @@ func (u *Upload) startHashing() *hasher {
 	return h
 }
 
-// wait blocks until all buffers in work are hashed.
+// wait blocks until all queued buffers are hashed.
 func (h *hasher) wait() {
 	a, b := <-h.free, <-h.free
 	h.free <- a
@@ -263,11 +266,12 @@ func (u *Upload) Close() error {
 	return u.wrap("close", err)
 }
 
-// Commit completes the upload as the blob with digest d. It verifies the digest, syncs the file, and calls move with
-// the piece list and the file name. move must rename the file to its final path, unless the blob already exists.
+// Commit completes the upload as the blob with digest d. It verifies the digest, syncs the file, and passes the piece
+// list and file name to the move callback. The callback must rename the file to its final path, unless the blob already
+// exists.
 //
 // Commit returns an *oci.MismatchError if the digest does not match. The upload remains usable after an error, unless
-// it is a peer upload that failed to sync. After a successful Commit, only Close may be called.
+// it is a peer upload that failed to sync. After success, only Close may be called.
 func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.List, file string) error) error {
 	if err := u.usable(); err != nil {
 		return u.wrap("commit", err)

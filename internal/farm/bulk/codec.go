@@ -25,7 +25,7 @@ const dataField = 15
 // MaxMessage is the default size limit for peer messages, in bytes. It is large enough for a piece and its header.
 const MaxMessage = 5 << 20
 
-// The typical size and default size limit of an encoded Message.Head, in bytes.
+// These constants are the typical size and the default size limit of an encoded Message.Head, in bytes.
 const (
 	typicalHeadSize = 512
 	maxHeadSize     = 4 << 10
@@ -38,8 +38,8 @@ type Message struct {
 	Data mem.BufferSlice // payload, freed by the receiver
 	Max  int             // size limit in bytes for a received Head; 0 means 4 KiB
 
-	// File replaces Data in messages sent on a lane (a dedicated data connection). Marshal encodes only the section's
-	// length. The lane sends its contents and then closes it.
+	// File is used instead of Data in messages sent on a lane (a dedicated data connection). Marshal encodes only
+	// File.Size. The lane sends the file's contents and then calls File.Close.
 	File *Section
 }
 
@@ -50,7 +50,7 @@ type Section struct {
 	Close func()
 }
 
-// Free returns the buffers of Data to their pool. Data is empty afterwards.
+// Free returns the Data buffers to their pool and clears Data.
 func (b *Message) Free() {
 	b.Data.Free()
 	b.Data = nil
@@ -109,8 +109,8 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	return nil
 }
 
-// cutHead splits an encoded Message, returning its header and the payload's size and offset. The header may be at most
-// limit bytes long, or maxHeadSize if limit is 0.
+// cutHead splits an encoded Message, returning its header and the payload's size and offset. limit is the maximum
+// header size in bytes; 0 means maxHeadSize.
 func cutHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err error) {
 	if limit == 0 {
 		limit = maxHeadSize
@@ -123,7 +123,7 @@ func cutHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err 
 	}
 }
 
-// parseHead is like cutHead, but always reads up to limit bytes. It fails if the payload does not start within them.
+// parseHead implements cutHead by reading at most limit bytes. It fails if the header is longer.
 func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err error) {
 	front := make([]byte, min(limit, data.Len()))
 	r := data.Reader()
@@ -155,7 +155,7 @@ func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, er
 	return front, 0, data.Len(), nil
 }
 
-// skipBytes returns data without its first skip bytes. The caller frees the result and data separately.
+// skipBytes returns data with the given number of leading bytes removed. The caller must free both data and the result.
 func skipBytes(data mem.BufferSlice, skip int) mem.BufferSlice {
 	var out mem.BufferSlice
 	for _, b := range data {

@@ -6,9 +6,8 @@ import "google.golang.org/grpc/mem"
 const frameSize = 16 << 10
 
 // A FramePool supplies gRPC with buffers for received frames. Unlike gRPC's default pool, it does not zero them, which
-// saves 3% of a transfer's cost. Stale data cannot leak, because gRPC fills a frame completely before using it. Sizes
-// other than a full frame come from the default pool, so that small frames do not retain large buffers. The zero value
-// is ready to use.
+// makes transfers 3% cheaper. Stale data cannot leak, because gRPC overwrites each buffer completely. Only full-size
+// frames use this pool, so that small frames do not retain large buffers. The zero value is ready to use.
 type FramePool struct{ full Pool }
 
 // Get implements mem.BufferPool.

@@ -1,9 +1,9 @@
 // Package drain takes a node out of service so that its host can be shut down.
 //
-// A server is drained once the other live servers form a quorum and hold enough replicas of its blobs. If that is not
-// possible, the drain fails and the node returns to service; it never waits for a missing host, which may not return.
-// An agent only needs to finish its transfers. A drained node still serves its local container engine, and returns to
-// service after [Drainer.Cancel] or a restart.
+// A server is drained once the other live servers form a quorum and hold enough replicas of its blobs. If they cannot,
+// the drain fails and the node returns to service, rather than waiting for missing hosts. An agent only needs to finish
+// its transfers. A drained node still serves its local container engine, and returns to service after [Drainer.Cancel]
+// or a restart.
 //
 // A [Drainer] runs the steps that other packages provide in [Parts], and is safe for concurrent use. Start reading at
 // [Drainer.Start].
@@ -35,8 +35,8 @@ type Parts struct {
 	CanLose func() error
 	// HandOver blocks until other servers have enough replicas of this node's blobs. The field is nil on agents.
 	HandOver func(context.Context) error
-	// Idle reports whether all transfers have finished. A drain waits at most Grace for them, because peers have other
-	// sources.
+	// Idle reports whether all transfers have finished. Grace limits the wait for transfers, since peers can switch to
+	// other sources.
 	Idle  func() bool
 	Grace time.Duration
 }
@@ -140,8 +140,8 @@ func (d *Drainer) run(ctx context.Context) {
 	d.setProgress(Progress{Failed: err.Error()})
 }
 
-// drain takes this node out of service so that its host can be shut down. It leaves the ring, hands a server's Raft
-// vote and replicas over to other servers, and waits up to Parts.Grace for in-flight transfers to finish.
+// drain takes this node out of service. It leaves the ring and, on a server, hands over the Raft vote and replicas. It
+// then waits up to Parts.Grace for transfers to finish.
 func (d *Drainer) drain(ctx context.Context) error {
 	if err := d.parts.Leave(ctx); err != nil {
 		return err
@@ -183,7 +183,7 @@ func (d *Drainer) awaitQuorum(ctx context.Context) error {
 	return nil
 }
 
-// poll calls done until it returns true, limit elapses or ctx is done.
+// poll calls the done function until it returns true, the time limit elapses or ctx is cancelled.
 func poll(ctx context.Context, limit time.Duration, done func() bool) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

@@ -15,7 +15,7 @@ import (
 // others.
 const maxKnownAddresses = 16
 
-// An addressBook persists the gossip addresses of some current and former members.
+// An addressBook persists a sample of current and former members' gossip addresses.
 type addressBook struct {
 	guard dirguard.Guard
 	path  string // empty disables persistence
@@ -47,8 +47,8 @@ func (b *addressBook) list() []string {
 	return b.addresses
 }
 
-// update stores the addresses of the live members, in order, up to maxKnownAddresses. Previously stored addresses fill
-// any remaining space, so that a partitioned node can find its farm again. Only one goroutine may call update.
+// update stores the addresses of the first maxKnownAddresses live members. Older addresses fill any remaining space, so
+// that a partitioned node can find its farm again. Only one goroutine may call update.
 func (b *addressBook) update(live []member.Member) error {
 	old := b.list()
 	var addresses []string

@@ -7,15 +7,15 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// ApplyBlocklist checks every member against Config.Blocked, and removes blocked members from the member list and the
-// ring. A removed node can rejoin by announcing metadata that is not blocked, such as a new token.
+// ApplyBlocklist removes the members that Config.Blocked rejects from the member list and the ring. A removed node can
+// rejoin once it is no longer blocked, for example with a new token.
 func (g *Gossip) ApplyBlocklist() {
 	for _, m := range g.Members() {
 		g.removeIfBlocked(m)
 	}
 }
 
-// removeIfBlocked removes m from the table if it is blocked. Call it after every addition to the table, because the
+// removeIfBlocked removes m from the member table if it is blocked. Call it after adding any member, because the
 // addition may race with ApplyBlocklist.
 func (g *Gossip) removeIfBlocked(m member.Member) {
 	if !g.IsBlocked(m) || !g.table.remove(m) {

@@ -15,17 +15,18 @@ import (
 // 15 announcements per second, and memberlist transmits each announcement 8 to 20 times. During a burst, nodes
 // therefore use full state exchanges (memberlist's push/pull) instead (ADR 29).
 const (
-	// burstSize is the burst threshold: a burst begins when one catchUp round has more changes than this.
+	// burstSize is the threshold for a burst. A burst begins when a catchUp round has more than burstSize changes.
 	burstSize = 16
 	// maxBacklog is the maximum length of the broadcast queue during a burst.
 	maxBacklog = 32
 	// quietRounds is the number of consecutive rounds without changes after which a burst ends.
 	quietRounds = 3
-	// membersPerInterval scales the round length with the farm size, to keep the cost per second constant.
+	// membersPerInterval scales catchUp rounds with the farm size, to keep the cost per second constant. A round lasts
+	// one extra gossip interval for every membersPerInterval members.
 	membersPerInterval = 200
 )
 
-// changeCounter counts the members that have started or changed their state in the current round of catchUp.
+// A changeCounter counts how many times members have started or changed state during the current catchUp round.
 type changeCounter struct {
 	count atomic.Int64
 }
@@ -38,7 +39,7 @@ func (n *changeCounter) add() bool {
 
 func (n *changeCounter) isBurst() bool { return n.count.Load() > burstSize }
 
-// catchUp exchanges full state with a random member once per round during bursts, until ctx is done.
+// catchUp runs until ctx is done. During a burst, it exchanges full state with a random member once per round.
 func (g *Gossip) catchUp(ctx context.Context, list *memberlist.Memberlist) {
 	quiet := quietRounds
 	for {

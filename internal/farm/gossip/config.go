@@ -23,7 +23,7 @@ const DefaultPort = 5946
 type Config struct {
 	// ID is the node's permanent identifier, at most 64 bytes long. It must be unique; Conflict reports duplicates.
 	ID string
-	// Name is the node's display name, at most 64 bytes long. Server is false for agents.
+	// Name is the node's display name, at most 64 bytes long.
 	Name   string
 	Server bool
 	// BootID changes each time the node starts. It is at most 64 bytes long.
@@ -34,10 +34,10 @@ type Config struct {
 	Egress              bool
 	ProtoMin, ProtoMax  uint32
 
-	// Listen is the UDP and TCP address for gossip, "ip:port". Default [::]:5946, which includes IPv4.
+	// Listen is the "ip:port" for gossip over UDP and TCP. The default, [::]:5946, also covers IPv4.
 	Listen string
-	// Advertise is the "ip:port" that other nodes connect to. Port 0 means the listening port. If empty, it defaults to
-	// Listen, which must then not be a wildcard address.
+	// Advertise is the "ip:port" that other nodes connect to. Port 0 means the listening port. It defaults to Listen,
+	// and is required if Listen is a wildcard address.
 	Advertise string
 	// Seeds are the nodes to join, as "host:port" or "host". They may include this node. Without seeds, the node runs
 	// standalone until another node joins it.
@@ -52,8 +52,8 @@ type Config struct {
 	// Key is the 32-byte AES-256 key that encrypts gossip. If it is nil, the node neither sends nor accepts gossip
 	// until SetKey is called.
 	Key []byte
-	// TLSHandler receives TCP connections that start with a TLS handshake, with no data consumed. It must not block,
-	// and must close the connection. If nil, such connections are closed.
+	// TLSHandler receives TCP connections that start with a TLS handshake, before any data is consumed. It must not
+	// block, and must close the connection. If it is nil, TLS connections are rejected.
 	TLSHandler func(net.Conn)
 	// Blocked, if non-nil, reports whether to exclude a node from the farm. It is called often, and must not block or
 	// call Gossip methods. Call ApplyBlocklist when its results change.
@@ -76,25 +76,25 @@ type Timings struct {
 	GossipInterval time.Duration
 	// ExchangeInterval is the interval between full state exchanges with another member.
 	ExchangeInterval time.Duration
-	// StreamTimeout limits an exchange once the connection is established. It is generous because cancelling would only
-	// force a CPU-starved node to repeat the work.
+	// StreamTimeout limits a state exchange once the connection is established. It is long because a timeout would only
+	// make an overloaded node repeat the work.
 	StreamTimeout time.Duration
 	// RetryMin and RetryMax bound the backoff between join attempts while no seed responds.
 	RetryMin, RetryMax time.Duration
-	// RejoinInterval is how often a node that has joined retries absent seeds and members.
+	// RejoinInterval is how often a node tries to contact absent seeds and members after it has joined.
 	RejoinInterval time.Duration
 	// Debounce is the debounce interval for Changed. DebounceMax caps the total delay.
 	Debounce, DebounceMax time.Duration
-	// DisagreeAfter is how long a ring hash mismatch must persist before it is reported. Duplicate IDs are reported
-	// after a multiple of this duration.
+	// DisagreeAfter is how long a ring hash mismatch must persist before it is reported. Duplicate IDs must persist
+	// three times as long.
 	DisagreeAfter time.Duration
 	// LeaveTimeout limits the time spent announcing this node's shutdown.
 	LeaveTimeout time.Duration
 }
 
-// LAN returns the timings for a datacenter. They are conservative because CPU-starved hosts respond late and each false
-// positive causes more gossip. Detecting a dead member takes about 40 s with up to ten nodes, plus 30 s for each
-// tenfold increase. Pulls are not delayed by this, since they probe peers directly.
+// LAN returns timings for a datacenter. They are conservative, so that overloaded hosts are not mistaken for dead ones.
+// Detecting a dead member takes about 40 s with up to ten nodes, plus 30 s for each tenfold increase. This does not
+// delay pulls, which probe peers directly.
 func LAN() Timings {
 	return Timings{
 		ProbeInterval:    5 * time.Second,

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// A conflict records a node ID seen at two addresses. This is expected after a crashed node restarts at a new address,
-// until the old address is declared dead. If it persists, two hosts are using copies of one data directory.
+// A conflict records a node ID seen at two addresses. A brief conflict is normal when a crashed node restarts at a new
+// address. A persistent conflict means that two hosts have copies of the same data directory.
 type conflict struct {
 	mu                  sync.Mutex
 	id                  string
@@ -15,11 +15,11 @@ type conflict struct {
 	firstSeen, lastSeen time.Time
 }
 
-// A conflict is reported once it has lasted conflictGraceMult times Timings.DisagreeAfter. It expires if it is not seen
-// again within conflictTTLMult times that duration.
+// These constants are multiples of Timings.DisagreeAfter. A conflict is reported after the grace period, and expires if
+// it is not seen again within the TTL.
 const conflictGraceMult, conflictTTLMult = 3, 3
 
-// observe records that the member id was seen at two addresses. after is Timings.DisagreeAfter.
+// observe records that a member ID was seen at two addresses. The duration argument is Timings.DisagreeAfter.
 func (c *conflict) observe(id, name, address, otherAddress string, after time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

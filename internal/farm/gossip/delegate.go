@@ -35,8 +35,8 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		d.rejections.count(blockedMember, n.Address())
 		return fmt.Errorf("%s is blocked", m.Label())
 	}
-	// If this node restarted quickly, other members never noticed its absence and still have it in their rings. Add it
-	// to the local ring to match.
+	// After a quick restart, other members still have this node in their rings. Add it to the local ring too, so that
+	// the rings match.
 	isPreviousBoot := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
 	if isPreviousBoot && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
 		d.recordChange()
@@ -47,7 +47,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 // NotifyJoin implements memberlist.EventDelegate.
 func (d delegate) NotifyJoin(n *memberlist.Node) { d.NotifyUpdate(n) }
 
-// NotifyUpdate writes a live member to the table.
+// NotifyUpdate records a live member's metadata in the member table.
 func (d delegate) NotifyUpdate(n *memberlist.Node) {
 	if n.Name == d.cfg.ID {
 		return // this node's own entry is authoritative
@@ -71,7 +71,7 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) {
 	d.recordChange()
 }
 
-// NotifyLeave marks a member that has stopped or is unresponsive as absent.
+// NotifyLeave marks a member as absent when it stops or becomes unresponsive.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
 	if n.Name == d.cfg.ID {
 		return
@@ -109,8 +109,8 @@ func (d delegate) LocalState(bool) []byte {
 	return marshal(state)
 }
 
-// MergeRemoteState merges the result of another node's LocalState. memberlist calls it at the end of an exchange, so
-// the local ring is complete when it returns.
+// MergeRemoteState merges another node's LocalState. memberlist calls it at the end of an exchange, so all members are
+// known when it returns.
 func (d delegate) MergeRemoteState(raw []byte, _ bool) {
 	var state gossippb.LocalState
 	if err := proto.Unmarshal(raw, &state); err != nil {
@@ -144,8 +144,8 @@ func (d delegate) NotifyMsg(raw []byte) {
 	}
 }
 
-// mergeAbsent applies another node's report about an absent member to the table. If the report is a new departure,
-// mergeAbsent rebroadcasts it.
+// mergeAbsent records another node's report about an absent member. If the member has just left the farm, mergeAbsent
+// rebroadcasts the report.
 func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
 	m, err := fromWire(a.Id, a.GossipAddress, a.Meta)
 	if err != nil || g.IsBlocked(m) {

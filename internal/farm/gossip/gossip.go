@@ -39,7 +39,7 @@ type Gossip struct {
 	roundChanges changeCounter
 	rejections   *rejections
 
-	updateMu iolock.Mutex // held while this node's own entry or its key changes
+	updateMu iolock.Mutex // serializes changes to this node's metadata and key
 	meta     atomic.Pointer[[]byte]
 	list     atomic.Pointer[memberlist.Memberlist] // nil unless Run is active
 
@@ -48,11 +48,11 @@ type Gossip struct {
 	joinedOnce sync.Once
 	searchEnd  atomic.Pointer[time.Time] // see HasSearched
 	exchanges  atomic.Int32              // open outgoing connections
-	// onlyTCPSince is the time of the first outgoing connection since the last UDP packet, or nil.
+	// onlyTCPSince is set by the first outgoing TCP connection and reset to nil by any incoming UDP packet.
 	onlyTCPSince atomic.Pointer[time.Time]
 
 	version     atomic.Uint64
-	changes     chan struct{} // signals table changes; runTimers debounces them into changed
+	changes     chan struct{} // signals table changes, before debouncing
 	changed     chan struct{}
 	selfChanged chan struct{}
 	keyChanged  chan struct{}
@@ -145,13 +145,13 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	conf := memberlist.DefaultLANConfig()
 	conf.Name = g.cfg.ID
 	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
-	conf.SuspicionMaxTimeoutMult = 2 // applies to unconfirmed suspicions, as after a mass failure
+	conf.SuspicionMaxTimeoutMult = 2 // speeds up detection after a mass failure
 	// memberlist backs off when probes fail. With the default multiplier of 8, detecting the loss of most hosts would
 	// take five minutes.
 	conf.AwarenessMaxMultiplier = 2
 	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
-	// With fewer than ten members, memberlist sends each broadcast only RetransmitMult times. Send all copies in one
-	// round so that each goes to a different member. A broadcast then always reaches every node in a five-node farm.
+	// In farms with fewer than ten members, memberlist sends each broadcast only RetransmitMult times. Send all copies
+	// in one round, so that each goes to a different member. In a five-node farm, every member then gets a copy.
 	conf.GossipNodes = conf.RetransmitMult
 	conf.GossipToTheDeadTime, conf.TCPTimeout = t.ExchangeInterval, t.StreamTimeout
 	// Allow a dead node to rejoin immediately from a different address.
@@ -185,9 +185,8 @@ func (g *Gossip) Started() <-chan struct{} { return g.started }
 // other seeds to contact.
 func (g *Gossip) Joined() <-chan struct{} { return g.joined }
 
-// HasSearched reports whether the initial search for a farm is complete. That requires trying every seed and allowing
-// time for members that lost their servers to contact this node. Until then, a node without peers must not assume that
-// no farm exists.
+// HasSearched reports whether this node has tried its seeds and has waited briefly for existing members to contact it.
+// Until then, a node without peers must not assume that no farm exists.
 func (g *Gossip) HasSearched() bool {
 	end := g.searchEnd.Load()
 	return end != nil && !time.Now().Before(*end)
@@ -214,9 +213,9 @@ func (g *Gossip) Version() uint64 { return g.version.Load() }
 // than HoldDown.
 func (g *Gossip) Members() []member.Member { return g.table.members() }
 
-// RingMembers returns the members in the ring, sorted by ID. The ring includes active members, and formerly active
-// members that have been absent for less than HoldDown. Zone and Egress keep the values they had when the member was
-// last active.
+// RingMembers returns the members in the ring, sorted by ID. The ring contains the active members, and formerly active
+// members that have been absent for less than HoldDown. Zone and Egress keep their values from when the member was last
+// active.
 func (g *Gossip) RingMembers() []member.Member { return g.table.ring() }
 
 // Member returns the member with the given ID and reports whether it exists.
@@ -237,7 +236,7 @@ func (g *Gossip) saveAddresses() error {
 	return g.known.update(append(servers, g.table.find(maxKnownAddresses, g.isOther)...))
 }
 
-// Self returns this node.
+// Self returns this node's member entry.
 func (g *Gossip) Self() member.Member {
 	m, _ := g.table.member(g.cfg.ID)
 	return m
@@ -265,8 +264,8 @@ func (g *Gossip) SetKey(key []byte) error {
 // lacksKey reports whether this node still has its placeholder key, which no member accepts.
 func (g *Gossip) lacksKey() bool { return bytes.Equal(g.keyring.GetPrimaryKey(), g.placeholder) }
 
-// UpdateSelf calls change to modify this node's entry, and announces the result without waiting for delivery. Changes
-// to ID and BootID are ignored. The state must be Joining, Active or Draining.
+// UpdateSelf applies the change function to this node's member entry and announces the result, without waiting for
+// delivery. Changes to ID and BootID are ignored. The state must be Joining, Active or Draining.
 func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	g.updateMu.Lock()
 	defer g.updateMu.Unlock()
@@ -355,7 +354,7 @@ func ping(list *memberlist.Memberlist, m member.Member) error {
 	return err
 }
 
-// setSelf stores this node's entry and reports whether its encoding changed.
+// setSelf stores this node's member entry and reports whether its encoded metadata changed.
 func (g *Gossip) setSelf(m member.Member) (changed bool, err error) {
 	meta, err := encodeMeta(m, g.padding)
 	if err != nil {
@@ -373,11 +372,11 @@ func (g *Gossip) recordChange() {
 	chans.Notify(g.changes)
 }
 
-// firstRepeat and secondRepeat are the delays, in gossip intervals, after which a node repeats its announcement. By
+// firstRepeat and secondRepeat are the delays, in gossip intervals, after which a node announces its metadata again. By
 // then, the broadcast queue is probably empty.
 //
-// The repeats work around a bug in memberlist v0.7.0, where a broadcast can replace a queued one of the same length.
-// For the same reason, each node adds padding of random length to its metadata.
+// The repeats work around a bug in memberlist v0.7.0, which can drop a queued broadcast when another of the same length
+// is added. For the same reason, each node pads its metadata to a random length.
 const firstRepeat, secondRepeat = 5, 25
 
 // runTimers runs periodic tasks until ctx is done. It sends debounced notifications on Changed, expires absent members,
@@ -400,7 +399,7 @@ func (g *Gossip) runTimers(ctx context.Context) {
 				latest = time.Now().Add(t.DebounceMax)
 			}
 			debounce.Reset(min(t.Debounce, time.Until(latest)))
-			continue // skip expireMembers' full scan: a join causes thousands of changes
+			continue // skip expireMembers, which is too slow to run on every change
 		case <-debounce.C:
 			latest = time.Time{}
 			chans.Notify(g.changed)
@@ -425,8 +424,7 @@ func (g *Gossip) runTimers(ctx context.Context) {
 // jitter returns a random duration between d/2 and 3d/2.
 func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
 
-// expireMembers expires the members whose hold-down has elapsed and resets timer to the next expiry time. It stops the
-// timer if no expiry is pending.
+// expireMembers expires the members whose hold-down has elapsed. It then sets the timer for the next expiry, if any.
 func (g *Gossip) expireMembers(timer *time.Timer) {
 	changed, next := g.table.expire(time.Now())
 	if changed {

@@ -22,8 +22,8 @@ import (
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
-// These constants limit how many addresses are contacted in one join round, so that its cost does not grow with the
-// farm.
+// These constants limit the addresses contacted in one join round, so that large farms do not make rounds more
+// expensive.
 const (
 	maxSeeds   = 8 // a DNS name may resolve to every host
 	maxRejoins = 3 // applies separately to gone members and members with a different ring
@@ -50,7 +50,7 @@ func parseSeed(seed string) (host string, port uint16, err error) {
 }
 
 // join searches for other members until ctx is done. While this node is alone, it retries with exponential backoff.
-// After that, it searches every RejoinInterval to heal network partitions.
+// Once it has joined, it searches every RejoinInterval to heal network partitions.
 func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	t := g.cfg.Timings
 	retry := backoff.NewExponentialBackOff()
@@ -64,7 +64,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	defer seek.Stop()
 	probe := time.NewTicker(t.ProbeInterval)
 	defer probe.Stop()
-	searchEnd := time.Now().Add(2 * t.GossipInterval) // give seekers time to find this node; see isSeeker
+	searchEnd := time.Now().Add(2 * t.GossipInterval) // give existing members time to find this node; see isSeeker
 	var reintroduce <-chan time.Time
 	for {
 		select {
@@ -76,15 +76,15 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			retry.Reset()
 			round.Reset(0)
 		case <-g.idConflict:
-			// This node may have restarted at a new address after a crash. Announce it again later, because members
-			// accept the new address only after declaring the old one dead.
+			// This node may have restarted at a new address after a crash. Members reject the new address until they
+			// declare the old one dead, so announce it again later.
 			if reintroduce == nil {
 				reintroduce = time.After(t.ProbeInterval)
 			}
 		case <-reintroduce:
 			reintroduce = nil
 			g.contactAny(ctx, list)
-			chans.Notify(g.selfChanged) // other members may declare the old address dead later
+			chans.Notify(g.selfChanged) // repeat for members that have not accepted the new address yet
 		case <-seek.C:
 			if g.isSeeker() && len(g.liveServers()) == 0 {
 				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
@@ -115,9 +115,8 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// isSeeker randomly decides whether this node should contact the seeds when no server is reachable. A server that
-// restarts without its data has no agent addresses. Agents must therefore contact it and report the existing catalog
-// before it bootstraps an empty one.
+// isSeeker randomly decides whether this node should contact the seeds when no server is reachable. A server that has
+// lost its data cannot find the agents, so they must contact it. It would otherwise bootstrap an empty catalog.
 func (g *Gossip) isSeeker() bool {
 	return g.Self().WrittenCatalog != "" && !g.lacksKey() && rand.N(max(g.table.size(), 1)) < serverSeekers
 }
@@ -167,8 +166,8 @@ func (g *Gossip) otherSeeds(ctx context.Context) []string {
 	return slices.DeleteFunc(addresses, g.isOwnAddress)
 }
 
-// joinTargets returns the addresses to contact in one join round: nodes that may be in another partition, and members
-// whose ring differed at last contact.
+// joinTargets returns the addresses to contact in one join round. It selects nodes that may be in another partition,
+// and members with a mismatched ring hash.
 func (g *Gossip) joinTargets(seeds []string) []string {
 	gone := gossipAddresses(g.Find(func(m *member.Member) bool { return m.State == member.Gone }))
 	unused := make(map[string]bool)
@@ -204,14 +203,14 @@ func gossipAddresses(members []member.Member) []string {
 	return addresses
 }
 
-// sample shuffles all in place and returns up to n elements.
+// sample shuffles the slice in place and returns up to n elements.
 func sample[T any](all []T, n int) []T {
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all[:min(n, len(all))]
 }
 
-// resolve looks up a seed and returns its addresses as ip:port, or nil for an invalid seed. If the lookup fails, it
-// returns host:port, so that the caller still counts the seed as unreachable.
+// resolve returns a seed's addresses as ip:port, or nil if the seed is invalid. If the DNS lookup fails, it returns
+// host:port, so that the seed is treated as unreachable instead of being dropped.
 func (g *Gossip) resolve(ctx context.Context, seed string) []string {
 	host, port, err := parseSeed(seed)
 	if err != nil {
@@ -269,8 +268,8 @@ func (g *Gossip) Snapshot() []byte {
 	return marshal(s)
 }
 
-// Merge processes a peer's Snapshot. If the snapshot lists members that are unknown or absent locally, Merge contacts a
-// few of them in the background.
+// Merge processes a peer's Snapshot. If the snapshot lists members that this node does not consider alive, Merge
+// contacts a few of them in the background.
 func (g *Gossip) Merge(snapshot []byte) error {
 	var s gossippb.Snapshot
 	if err := proto.Unmarshal(snapshot, &s); err != nil {

@@ -17,7 +17,7 @@ const (
 	// maxReceivedBytes limits the total bytes received on all open connections. It bounds memory use, because
 	// memberlist buffers entire messages before decrypting them.
 	maxReceivedBytes = 32 << 20
-	// newConnGrace is the grace period for a new connection to send data. Members send immediately.
+	// newConnGrace is how long a new connection is exempt from eviction for being idle. Members send data immediately.
 	newConnGrace = 100 * time.Millisecond
 )
 
@@ -70,8 +70,8 @@ func (in *incomingConns) admit(conn net.Conn) *limitedConn {
 	return c
 }
 
-// account adds n to the bytes received on c. If the total exceeds maxReceivedBytes, it returns the connection to evict:
-// the one that has sent the most.
+// account records that n bytes were received on c. If the total for all connections exceeds maxReceivedBytes, it
+// returns the connection that has sent the most, for eviction.
 func (in *incomingConns) account(c *limitedConn, n int) (victim *limitedConn) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -91,7 +91,7 @@ func (in *incomingConns) account(c *limitedConn, n int) (victim *limitedConn) {
 	return victim
 }
 
-// close closes all connections, and makes admit reject new ones.
+// close closes all connections and rejects future ones.
 func (in *incomingConns) close() {
 	in.mu.Lock()
 	open := in.received

@@ -24,7 +24,8 @@ func newLibraryLogger(l *slog.Logger, r *rejections) *log.Logger {
 	return log.New(&libraryLog{log: l, rejections: r, limit: rate.NewLimiter(rate.Every(time.Minute), 3)}, "", 0)
 }
 
-// Write logs a memberlist line. Errors are logged at Warn level, subject to the rate limit, and the rest at Debug.
+// Write logs one line of memberlist output. Errors are logged at Warn level, subject to the rate limit. Other lines are
+// logged at Debug level.
 func (l *libraryLog) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
 	if strings.Contains(text, "no installed keys could decrypt") { // memberlist has no callback for this

@@ -61,7 +61,6 @@ func toWire(m member.Member) *gossippb.Meta {
 	}
 }
 
-// fromWire converts and validates a member's metadata.
 func fromWire(id, gossipAddr string, meta *gossippb.Meta) (member.Member, error) {
 	m := member.Member{
 		ID: id, GossipAddr: gossipAddr, Name: meta.GetName(), Server: meta.GetServer(), BootID: meta.GetBootId(),
@@ -81,7 +80,6 @@ func fromWire(id, gossipAddr string, meta *gossippb.Meta) (member.Member, error)
 	return m, validateMember(m)
 }
 
-// validateMember checks that m has an ID, that its strings are short, valid UTF-8, and that its addresses are ip:port.
 func validateMember(m member.Member) error {
 	if m.ID == "" {
 		return errors.New("node id is empty")

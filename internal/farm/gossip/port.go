@@ -15,8 +15,8 @@ import (
 
 const tlsHandshake = 0x16 // the first byte of a TLS connection
 
-// connectTimeout limits a dial or DNS lookup. It can be short because the kernel accepts connections even for a
-// CPU-starved process.
+// connectTimeout limits a dial or DNS lookup. It can be short, because the peer's kernel accepts connections even if
+// the peer is overloaded.
 const connectTimeout = 5 * time.Second
 
 // A port is a memberlist.Transport that shields memberlist from unauthenticated clients. It limits incoming connections
@@ -42,8 +42,8 @@ func newPort(g *Gossip, inner memberlist.Transport) *port {
 		closing: make(chan struct{}), closed: make(chan struct{}),
 	}
 	p.workers.Go(func() {
-		// Hold back incoming traffic until startup is complete. memberlist starts listening before it creates this
-		// node's entry, so it could otherwise create the entry from stale gossip about the previous run.
+		// Hold back incoming traffic until startup is complete. memberlist starts listening before it has registered
+		// this node, so it could mistake stale gossip from the previous run for this node's current state.
 		select {
 		case <-g.started:
 		case <-p.closing:
@@ -165,8 +165,8 @@ func (c *peekedConn) Read(b []byte) (int, error) {
 // These constants describe the header of an encrypted memberlist message. A packet starts with the format version. On a
 // stream, the version follows the message type and length.
 //
-// The port checks the version because it is not authenticated. An attacker could otherwise make memberlist v0.7.0 panic
-// by replaying a message with version 0.
+// The version byte is not authenticated, so it must be validated here. An attacker could otherwise make memberlist
+// v0.7.0 panic by replaying a message with version 0.
 const (
 	encryptionVersion = 1
 	encryptedMessage  = 10

@@ -20,15 +20,14 @@ type hashDifference struct {
 	firstSeen, lastSeen time.Time
 }
 
-// get returns this node's own ring hash.
 func (a *ringHashes) get() uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.own
 }
 
-// set changes this node's own ring hash. It drops all recorded differences, because members will report their hashes
-// again.
+// set updates this node's ring hash. If the hash has changed, it clears all recorded mismatches, because members will
+// report their hashes again.
 func (a *ringHashes) set(hash uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -38,8 +37,8 @@ func (a *ringHashes) set(hash uint64) {
 	}
 }
 
-// observe records a mismatch if the hash reported by member id differs from this node's hash. Otherwise, it clears the
-// member's mismatch. A zero hash means that a node has no ring yet, and matches any hash.
+// observe compares a member's ring hash with this node's, and records or clears a mismatch. A zero hash matches any
+// hash, because it means that the ring has not been built yet.
 func (a *ringHashes) observe(id string, hash uint64, now time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -68,7 +67,7 @@ func (a *ringHashes) forget(keep func(id string) bool) {
 	maps.DeleteFunc(a.different, func(id string, _ hashDifference) bool { return !keep(id) })
 }
 
-// matching returns the sorted IDs of the members that have a mismatch for which keep returns true.
+// matching returns the sorted IDs of the members whose mismatch satisfies the keep function.
 func (a *ringHashes) matching(keep func(hashDifference) bool) []string {
 	different := a.all()
 	maps.DeleteFunc(different, func(_ string, d hashDifference) bool { return !keep(d) })
@@ -85,8 +84,9 @@ func (g *Gossip) ObserveRingHash(id string, hash uint64) {
 	}
 }
 
-// OtherRings returns the ID of one live member for each ring that differs from this node's. It considers only hashes
-// reported since the local ring last changed. In a large farm, most members never report their hash to this node.
+// OtherRings returns one live member's ID for each ring hash that differs from this node's. It considers only hashes
+// reported since the local ring last changed. The result may be incomplete, because in a large farm most members never
+// report their hash to this node.
 func (g *Gossip) OtherRings() []string {
 	byHash := make(map[uint64]string)
 	for id, d := range g.ringHashes.all() {
@@ -98,7 +98,7 @@ func (g *Gossip) OtherRings() []string {
 }
 
 // Disagreements returns the IDs of members whose ring has differed from this node's for at least Timings.DisagreeAfter.
-// They need an operator's attention.
+// An operator should investigate these members.
 func (g *Gossip) Disagreements() []string {
 	return g.ringHashes.matching(func(d hashDifference) bool {
 		return d.lastSeen.Sub(d.firstSeen) >= g.cfg.Timings.DisagreeAfter

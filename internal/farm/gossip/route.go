@@ -12,12 +12,11 @@ import (
 
 const (
 	routeCheckInterval = 2 * time.Second
-	lookupTimeout      = time.Second // total for all seeds; delays startup while DNS is down
+	lookupTimeout      = time.Second // for all seeds together; kept short because it delays startup
 )
 
-// A Route identifies the local address that this host uses to reach the farm. The node advertises this address. The
-// first interface's address would be a poor choice, because it often belongs to a bridge such as docker0 and is the
-// same on all hosts.
+// A Route identifies the local address that this host uses to reach the farm. The node advertises this address rather
+// than the first interface's, because bridges such as docker0 have the same address on every host.
 type Route struct {
 	From netip.Addr
 	to   netip.Addr // a seed or member; invalid when From is a guess
@@ -32,8 +31,8 @@ func FindRoute(ctx context.Context, cfg Config) Route {
 	return Route{From: anyHostAddress(cfg)}
 }
 
-// AwaitChange blocks until the source address for reaching the farm differs from r.From, and returns the new address.
-// Losing all routes does not count as a change. It returns false if ctx is done first.
+// AwaitChange blocks until this host's source address for the farm differs from r.From, and returns the new address. It
+// keeps waiting while there is no route, and returns false if ctx is done.
 func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 	for sleep.For(ctx, routeCheckInterval) == nil {
 		if from, ok := sourceAddress(cfg.Network, r.to); ok && from == r.From {
@@ -52,16 +51,16 @@ func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 }
 
 // findRoute returns the route to a seed, a known member or the default gateway, in that order of preference. It returns
-// false if there is no route. Seeds come first because two hosts that chose their networks from each other's addresses
-// could keep switching indefinitely.
+// false if there is no route. Seeds come first because they are stable: two hosts that followed each other's addresses
+// could switch networks indefinitely.
 func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 	route := func(to netip.Addr) (Route, bool) {
 		if !cfg.canAdvertise(to) {
 			return Route{}, false
 		}
 		from, ok := sourceAddress(cfg.Network, to)
-		// Ignore local addresses that are not external, since every host may have them. For example, kube-proxy assigns
-		// service addresses to an interface that is down, and load balancers assign addresses to loopback.
+		// Ignore a destination that is one of this host's internal addresses, because every host may have the same
+		// address. Examples include kube-proxy service addresses and load balancer addresses on loopback.
 		if from == to && !cfg.Network.IsExternal(to) {
 			return Route{}, false
 		}
@@ -102,7 +101,7 @@ func seedAddresses(ctx context.Context, cfg Config) []netip.Addr {
 	return all
 }
 
-// sourceAddress returns the local address from which the kernel would send to another host, or false if there is no
+// sourceAddress returns the local address that the kernel uses to reach the given destination, or false if there is no
 // route.
 func sourceAddress(host hostnet.Network, to netip.Addr) (netip.Addr, bool) {
 	if !to.IsValid() || to.IsLoopback() || to.Zone() != "" {
@@ -112,8 +111,7 @@ func sourceAddress(host hostnet.Network, to netip.Addr) (netip.Addr, bool) {
 	return from, err == nil && from.Zone() == ""
 }
 
-// anyHostAddress returns the first address of this host that others could reach, preferring IPv4, or else the loopback
-// address.
+// anyHostAddress returns a global unicast address of this host, preferring IPv4. It falls back to the loopback address.
 func anyHostAddress(cfg Config) netip.Addr {
 	all, _ := cfg.Network.Addresses()
 	all = slices.DeleteFunc(all, func(a netip.Addr) bool { return !a.IsGlobalUnicast() || !cfg.canAdvertise(a) })
@@ -123,7 +121,7 @@ func anyHostAddress(cfg Config) netip.Addr {
 	return all[max(0, slices.IndexFunc(all, netip.Addr.Is4))]
 }
 
-// canAdvertise reports whether a listener on c.Listen accepts connections in a's address family.
+// canAdvertise reports whether c.Listen supports the given address's IP family.
 func (c Config) canAdvertise(a netip.Addr) bool {
 	listen, _ := netip.ParseAddrPort(c.Listen) // checked by Validate
 	return a.Is4() || !listen.Addr().Is4()

@@ -25,7 +25,7 @@ type tableEntry struct {
 	inactiveSince time.Time     // start of the hold-down; zero for an active member
 
 	inRing bool
-	// zone and egress are from when the member was last active.
+	// zone and egress hold the member's values from when it was last active.
 	zone   string
 	egress bool
 }
@@ -65,8 +65,9 @@ func (t *table) position(id string) int {
 	return i
 }
 
-// update writes the announcement of a live member to the table, and returns its previous entry. An active member enters
-// the ring, and a draining one leaves it. A joining member keeps its place until the hold-down is over.
+// update records a live member's announcement and returns the member's previous state. Active members enter the ring,
+// and draining members leave it. A restarted member that is still joining stays in the ring until its hold-down
+// expires.
 func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -132,14 +133,13 @@ func (t *table) markLeft(id string) bool {
 	return true
 }
 
-// An absentMember is a report about a member that has left, or is in the ring but inactive.
+// An absentMember describes a member that has left the farm, or that is inactive but still in the ring.
 type absentMember struct {
 	member    member.Member
 	absentFor time.Duration
 	left      bool
 }
 
-// absent returns a report for each member that has left, or is in the ring but inactive.
 func (t *table) absent(now time.Time) []absentMember {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -155,8 +155,8 @@ func (t *table) absent(now time.Time) []absentMember {
 	return out
 }
 
-// mergeAbsent merges another node's report into the table, so that both nodes build the same ring. It never marks a
-// live member as absent; only memberlist does that. It reports whether the members or the ring changed.
+// mergeAbsent applies another node's report of an absent member, so that both nodes build the same ring. It reports
+// whether the table changed. Only memberlist can mark a live member as absent.
 func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	if report.absentFor < 0 || report.absentFor >= t.holdDown {
 		return false
@@ -189,9 +189,9 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	return false
 }
 
-// expire deletes members that have been absent for t.holdDown. A restarted member that is still joining after that time
-// is removed from the ring but stays in the table. expire reports whether the table changed. It also returns the next
-// expiry time, or the zero time if there is none.
+// expire deletes members that have been absent for t.holdDown. Members that are still joining after that time are only
+// removed from the ring. It reports whether the table changed, and returns the next expiry time (zero if there is
+// none).
 func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -276,8 +276,8 @@ func (t *table) size() int {
 	return len(t.entries)
 }
 
-// remove deletes a member from the table and the ring. It returns false if the member is unknown, or its token has
-// changed.
+// remove deletes a member from the table and the ring. It returns false if the member is unknown or no longer uses
+// m.Token.
 func (t *table) remove(m member.Member) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -21,8 +21,8 @@ const (
 	// packetBufferBytes is the size of the UDP receive buffer. It absorbs the traffic burst when many nodes start
 	// together.
 	packetBufferBytes = 2 << 20
-	// socketErrorBackoff is the wait after a failed accept or read, for example while the process is out of file
-	// descriptors.
+	// socketErrorBackoff is the delay before retrying a failed accept or read, for example while the process is out of
+	// file descriptors.
 	socketErrorBackoff = 100 * time.Millisecond
 )
 

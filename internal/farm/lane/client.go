@@ -29,8 +29,8 @@ type Client struct {
 	broken  error
 }
 
-// NewClient starts HTTP/2 on socket and waits for the server's settings. Large replies are allocated from buffers. The
-// caller must close socket.
+// NewClient starts HTTP/2 on socket and waits for the server's settings. Large replies are allocated from the given
+// pool. The caller must close socket.
 func NewClient(socket net.Conn, buffers *bulk.Pool) (*Client, error) {
 	c := newConn(socket)
 	c.out.WriteString(http2.ClientPreface)

@@ -21,8 +21,8 @@ import (
 	"golang.org/x/net/http2/hpack"
 )
 
-// CallTimeout is the timeout for one call, on both the client and the server. Lanes have no keepalives, so they are
-// intended for links that can transfer a message in far less time.
+// CallTimeout is the timeout for one call, on both the client and the server. Lanes have no keepalives, so use them
+// only on links that can transfer a message well within this time.
 const CallTimeout = 15 * time.Second
 
 const (
@@ -34,15 +34,14 @@ const (
 	frameHeaderBytes                          = 9
 )
 
-// A conn is one end of an HTTP/2 connection with at most one open stream. As an io.Reader, it returns the DATA of that
-// stream.
+// A conn is one end of an HTTP/2 connection with at most one open stream. Read returns that stream's payload.
 type conn struct {
 	socket  net.Conn
 	in      *bufio.Reader // small, so that large reads bypass it
 	out     bytes.Buffer  // frames queued for flush
-	framer  *http2.Framer // reads from in, and writes to out
+	framer  *http2.Framer // uses the in and out buffers
 	fields  bytes.Buffer
-	encoder *hpack.Encoder // writes to fields
+	encoder *hpack.Encoder // writes to the fields buffer
 
 	peerFrame, peerWindow int64 // from the peer's settings
 	sendWindow            int64 // remaining connection send window, in bytes
@@ -227,8 +226,9 @@ func (c *conn) applySettings(f *http2.SettingsFrame) error {
 	return errors.Join(err, c.framer.WriteSettingsAck())
 }
 
-// beginFrame queues the header of a DATA frame of up to left bytes and returns the frame's length. It blocks while the
-// send window is exhausted. If endsStream is set, the final frame carries END_STREAM.
+// beginFrame queues the header of the next DATA frame, given the number of bytes left to send, and returns the frame's
+// payload length. It blocks while the send window is exhausted. If endsStream is set, the final frame carries
+// END_STREAM.
 func (c *conn) beginFrame(left int64, endsStream bool) (int64, error) {
 	for min(c.sendWindow, c.call.sendWindow) <= 0 {
 		if err := c.readFrame(); err != nil {

@@ -14,8 +14,8 @@ import (
 const (
 	// prefixBytes is the size of the gRPC message prefix: a compression flag and a length.
 	prefixBytes = 5
-	// smallBytes is the threshold for small data, which is cheaper to copy than to send with a separate system call or
-	// read into a pooled buffer.
+	// smallBytes is the size up to which copying data is cheaper than making an extra system call or using a pooled
+	// buffer.
 	smallBytes = 4 << 10
 )
 
@@ -55,7 +55,7 @@ func (c *conn) writeMessage(message any, endsStream bool) error {
 	})
 }
 
-// A frameWriter writes one message as the fewest DATA frames that the peer allows.
+// A frameWriter splits one message into HTTP/2 DATA frames, using the largest frames that the peer allows.
 type frameWriter struct {
 	*conn
 	endsStream bool

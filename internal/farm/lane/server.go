@@ -30,7 +30,7 @@ type Server struct {
 // client cancellation is not propagated. The caller must close socket.
 func (s *Server) Serve(ctx context.Context, socket net.Conn) error {
 	c, preface := newConn(socket), make([]byte, len(http2.ClientPreface))
-	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // on a closed socket, the next read fails too
+	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // if this fails, so does the next read
 	if _, err := io.ReadFull(c.in, preface); err != nil || string(preface) != http2.ClientPreface {
 		return errors.Join(errors.New("missing HTTP/2 connection preface"), err)
 	}

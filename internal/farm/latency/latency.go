@@ -15,7 +15,7 @@ import (
 const (
 	halfLife = 10 * time.Second // decay half-life of an observed delay
 	maxDelay = time.Second      // default cap, so that failures are still detected within seconds
-	margin   = 4                // timeouts grow by this multiple of the peak delay
+	margin   = 4                // Extend multiplies the peak delay by this factor
 
 	pollInterval   = 50 * time.Millisecond // polling interval of CancelWhen
 	pauseThreshold = 2 * pollInterval      // a poll delayed by more than this indicates a process pause
@@ -60,9 +60,12 @@ func (m *Meter) WithTimeout(ctx context.Context, timeout time.Duration) (_ conte
 	return m.CancelWhen(ctx, func(ran time.Duration) bool { return ran >= m.Extend(timeout) })
 }
 
-// CancelWhen returns a context that is cancelled with cause context.DeadlineExceeded once expired returns true. It
-// calls expired serially every 50 ms with the elapsed time. Process pauses are excluded from that time and recorded as
-// delays. The caller must call cancel.
+// CancelWhen returns a context with a dynamic timeout. Every 50 ms, it passes the elapsed time to the expired callback,
+// and cancels the context with cause context.DeadlineExceeded if the callback returns true. Calls to the callback never
+// overlap.
+//
+// Time during which the process was paused is recorded as a delay and does not count as elapsed. The caller must call
+// cancel.
 func (m *Meter) CancelWhen(
 	ctx context.Context, expired func(ran time.Duration) bool,
 ) (_ context.Context, cancel context.CancelFunc) {

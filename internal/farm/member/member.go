@@ -29,7 +29,7 @@ const (
 
 // Member is the local view of a node in the farm. The admin API exposes it as JSON.
 type Member struct {
-	// ID stays the same for as long as the node's data directory exists.
+	// ID identifies the node. It is stored in the node's data directory, so it is stable across restarts.
 	ID string `json:"id"`
 	// Name is the node's display name: its host name, unless another one is configured. It need not be unique.
 	Name string `json:"name"`
@@ -66,13 +66,14 @@ type Member struct {
 	Token string `json:"token_id,omitempty"`
 	// Revocations is a hash of the node's set of revocations. Nodes with different hashes exchange their sets.
 	Revocations uint64 `json:"-"`
-	// CatalogVersion is a hash of a server's view of the catalog. PlanVersion is a hash of the pins and warm images,
-	// which only the leader announces. Agents refresh their copies when these change. Both are 0 on agents.
+	// CatalogVersion is a hash of a server's view of the catalog. PlanVersion is a hash of the pins and warm images.
+	// Only servers announce CatalogVersion, and only the leader announces PlanVersion. Agents refresh their cached data
+	// when a hash changes.
 	CatalogVersion uint64 `json:"-"`
 	PlanVersion    uint64 `json:"-"`
-	// WrittenCatalog is the ID of the node's catalog, or "" if no user has written to it. A server that starts with no
-	// data uses it to detect that the farm already exists. The special value "set-aside" means that users wrote only to
-	// an earlier catalog, before the farm's tokens were replaced.
+	// WrittenCatalog is the ID of the node's catalog if that catalog contains user data, and "" otherwise. It lets a
+	// new server detect that the farm already exists. The special value "set-aside" means that only an earlier catalog,
+	// from before the farm's tokens were replaced, contains user data.
 	WrittenCatalog string `json:"written_catalog,omitempty"`
 }
 

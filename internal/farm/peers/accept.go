@@ -27,9 +27,9 @@ func (s serverCredentials) Clone() credentials.TransportCredentials {
 	return serverCredentials{s.TransportCredentials.Clone(), s.n}
 }
 
-// ServerHandshake performs the TLS handshake and routes the connection by its ALPN protocol. A gRPC connection is
-// returned to the caller. For a lane or Raft stream, ServerHandshake hands off the connection and returns
-// ErrConnDispatched. All other connections are rejected. Rejections are counted and logged, except for port checks.
+// ServerHandshake performs the TLS handshake and routes the connection by its ALPN protocol. It returns gRPC
+// connections to the caller. It hands lanes and Raft streams to their own handlers and returns ErrConnDispatched. It
+// rejects all other protocols.
 func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
 	defer cancel()

@@ -8,11 +8,11 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// A Limiter limits the total bandwidth for pieces and documents in one direction. Pings and other small calls are
-// exempt.
+// A Limiter limits the total bandwidth for large transfers, such as pieces, in one direction. Small calls such as pings
+// are exempt.
 //
-// It is a token bucket whose balance may go negative. A message may start whenever the balance is not negative, and is
-// then charged in full.
+// It is a token bucket whose balance may go negative. A message may start whenever the balance is not negative, and its
+// full size is then deducted.
 type Limiter struct {
 	bytesPerSecond int64
 	bucket         *rate.Limiter // nil without a limit

@@ -22,14 +22,13 @@ import (
 // maxForwarded is the maximum number of members in one Forward request. It is enough for a farm of 65,000 nodes.
 const maxForwarded = 256
 
-// Gather sends a request to many members through a two-level tree and returns their replies by ID (ADR 30). Of N
-// agents, about sqrt(N) act as forwarders and relay the request to the rest. Gather returns when all forwarders have
-// finished or ctx is done.
+// Gather sends a request to many members and returns their replies by member ID. It uses a two-level tree (ADR 30):
+// about sqrt(N) of the N agents forward the request to the rest. Gather returns when all forwarders have finished or
+// ctx is done.
 //
-// The result omits servers, forwarders, and any members that a forwarder did not reach. The caller must query the
-// missing members directly, and reserve time to do so. This ensures that a failed forwarder cannot hide members, and
-// that all errors come from direct calls. The result is empty if the farm is small or the call's Rule is not
-// Forwardable.
+// The result omits servers, forwarders and any members that did not reply. It is empty if the farm is small or the call
+// is not Forwardable. The caller must reserve time to query the missing members directly, so that a failed forwarder
+// cannot hide members or their errors.
 func Gather[R any, P interface {
 	*R
 	proto.Message
@@ -118,8 +117,8 @@ func (n *Network) callBranch(
 	}
 }
 
-// Forward implements peerspb.PeersServer. Forwarded calls are made with this node's certificate, so Forward accepts
-// only Forwardable calls, which any member may make.
+// Forward implements peerspb.PeersServer. It accepts only Forwardable calls, because it forwards them with this node's
+// certificate instead of the caller's.
 func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingServer[peerspb.ForwardReply]) error {
 	if !rules[r.GetCall()].Forwardable {
 		return status.Errorf(codes.PermissionDenied, "%.80q may not be forwarded", r.GetCall())
@@ -147,7 +146,6 @@ func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingS
 	return nil
 }
 
-// callLeaf calls member id. It returns the encoded reply and reports whether the call succeeded.
 func (n *Network) callLeaf(ctx context.Context, id, call string, request proto.Message) ([]byte, bool) {
 	m, known := n.opts.Member(id)
 	if !known {

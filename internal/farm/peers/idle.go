@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/peer"
 )
 
-// maxIdleConns limits idle incoming connections. Each uses about 40 KiB, and every host that pulls a blob leaves one
-// open to the blob's owner.
+// maxIdleConns limits the number of idle incoming connections, each of which uses about 40 KiB. They accumulate because
+// every host that pulls a blob connects to the blob's owner.
 const maxIdleConns = 2048
 
 // idleConns limits the number of idle incoming connections by closing the least recently used one. gRPC cannot close a
@@ -29,7 +29,7 @@ type connUse struct {
 	element *list.Element // nil while there are calls
 }
 
-// watch starts tracking conn. The context open must be cancelled when conn closes.
+// watch starts tracking conn. The caller must cancel the given context when conn closes.
 func (l *idleConns) watch(open context.Context, conn io.Closer) *connUse {
 	u := &connUse{conn: conn}
 	l.add(u, 0)
@@ -51,8 +51,8 @@ func (l *idleConns) add(u *connUse, calls int) {
 	}
 }
 
-// update adds calls to u's call count. If there are then too many idle connections, it returns the oldest for the
-// caller to close. Otherwise it returns nil.
+// update adjusts u's call count by the given amount. If the limit on idle connections is then exceeded, it returns the
+// oldest idle connection for the caller to close.
 func (l *idleConns) update(u *connUse, calls int) io.Closer {
 	l.mu.Lock()
 	defer l.mu.Unlock()

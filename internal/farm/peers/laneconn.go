@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/lane"
 )
 
-// maxIncomingLanes limits lanes across all peers. Excess lanes are closed, and transfers use ordinary connections.
+// maxIncomingLanes limits the total number of incoming lanes. Above the limit, peers fall back to ordinary connections.
 const maxIncomingLanes = 512
 
 // A laneConn is a lane's connection after the TLS handshake. Revoking the peer closes it, even if it has switched to
@@ -25,9 +25,10 @@ type laneConn struct {
 	isUnencrypted bool
 }
 
-// negotiateUnencrypted switches to unencrypted mode if the server allows it. The server sends its decision as the last
-// byte over TLS; transfer writes that byte on the server and reads it on the client. The client is the next to write,
-// so neither TLS reader can have buffered unencrypted data.
+// negotiateUnencrypted switches the lane to unencrypted mode if the server allows it. The server sends its decision as
+// a single byte over TLS. The transfer argument is Write on the server and Read on the client.
+//
+// The server then waits for the client to send, so no unencrypted data can end up in a TLS read buffer.
 func (c *laneConn) negotiateUnencrypted(transfer func([]byte) (int, error), allows bool) error {
 	verdict := []byte{0}
 	if allows {
@@ -112,8 +113,8 @@ func (n *Network) HandleOnLanes(method string, handler grpc.MethodHandler) {
 	n.lanes.Methods[method] = handler
 }
 
-// OnUnencryptedLane reports whether the call in ctx arrived on an unencrypted lane. Such a request could be forged. The
-// handler may reply to it with bulk.Message.File.
+// OnUnencryptedLane reports whether the call in ctx arrived on an unencrypted lane. On such a lane, the request could
+// be forged, and the handler may reply with bulk.Message.File.
 func OnUnencryptedLane(ctx context.Context) bool {
 	p, ok := grpcpeer.FromContext(ctx)
 	if !ok {
@@ -123,7 +124,6 @@ func OnUnencryptedLane(ctx context.Context) bool {
 	return info.isUnencrypted
 }
 
-// serveLane serves an incoming lane in the background.
 func (n *Network) serveLane(secured *tlsConn, protocol string) {
 	s, c := &n.lanes, &laneConn{Conn: secured, secured: secured}
 	s.mu.Lock()

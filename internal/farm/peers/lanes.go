@@ -15,11 +15,10 @@ import (
 )
 
 const (
-	maxLanes = 8 // per peer
-	// laneIdleTimeout is how long an unused lane stays open.
+	maxLanes        = 8 // per peer
 	laneIdleTimeout = 10 * time.Second
-	// laneBackoff is how long to wait before opening another lane to a peer after a failed dial. It is also how long
-	// new lanes to a peer stay encrypted after an unencrypted lane fails.
+	// laneBackoff is how long to stop dialing lanes to a peer after a dial fails. If an unencrypted lane fails, new
+	// lanes use encryption for the same period.
 	laneBackoff = time.Minute
 )
 
@@ -31,13 +30,13 @@ type Invoker interface {
 // ErrDeclined indicates that a peer responded normally but will not currently send or accept a piece.
 var ErrDeclined = errors.New("piece request declined")
 
-// TransferPiece calls move to transfer a piece of size bytes to or from node id. move must make a single call and
-// return nil only if the piece arrived intact. If isUnencrypted is true, the call is unencrypted and may use
+// TransferPiece transfers a piece of size bytes to or from the node with the given ID. The move callback must make a
+// single RPC and return nil only if the piece arrived intact. If its isUnencrypted argument is true, the RPC may use
 // bulk.Message.File.
 //
-// TransferPiece uses a lane if one is free, and retries on the ordinary connection if the lane fails. It also retries
-// after any error on an unencrypted lane, so that an on-path attacker's interference is never attributed to the peer.
-// It does not retry once ctx is done.
+// TransferPiece prefers a free lane, and retries on the ordinary connection if the lane fails. It also retries after
+// any error on an unencrypted lane, because the cause may be a network attacker rather than the peer. It does not retry
+// once ctx is done.
 func (c *Conn) TransferPiece(
 	ctx context.Context, id string, size int64, move func(_ Invoker, isUnencrypted bool) error,
 ) error {
@@ -83,7 +82,8 @@ type laneCall struct {
 	isBroken bool
 }
 
-// Invoke implements Invoker. Unencrypted lanes have a short timeout, so that a stall does not make the peer look slow.
+// Invoke implements Invoker. It applies a short timeout on unencrypted lanes, so that a stalled lane is not mistaken
+// for a slow peer.
 func (c *laneCall) Invoke(ctx context.Context, method string, request, reply any, _ ...grpc.CallOption) error {
 	defer c.release()
 	if n := c.lane.network; c.lane.socket.isUnencrypted {
@@ -118,7 +118,7 @@ type lanePool struct {
 	isClosed     bool
 }
 
-// take returns a free lane to the node id, or nil. The caller must release it.
+// take returns a free lane to the given node, or nil. The caller must release the lane.
 func (p *lanePool) take(id string) *outgoingLane {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -146,8 +146,7 @@ func (p *lanePool) release(l *outgoingLane) {
 	}
 }
 
-// recordFailure handles a failed lane by closing all free lanes, which would probably fail too. Calls in flight
-// continue.
+// recordFailure is called when a lane fails. It closes all free lanes, because they would probably fail too.
 func (p *lanePool) recordFailure(isUnencrypted bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -20,9 +20,9 @@ func (l listener) Accept() (net.Conn, error) {
 	return &acceptedConn{Conn: c}, nil
 }
 
-// An acceptedConn lets another owner take over a connection from gRPC. gRPC clears the deadline after every handshake,
-// which would erase a deadline set by the new owner, so acceptedConn ignores SetDeadline after a handover. It needs no
-// lock, because the handover and gRPC's call run in the same goroutine.
+// An acceptedConn is an incoming connection that other code can take over from gRPC. After the handover, it ignores
+// SetDeadline, because gRPC would otherwise clear the new owner's deadline when the handshake returns. It needs no
+// lock, because the handover and SetDeadline run in the same goroutine.
 type acceptedConn struct {
 	net.Conn
 	handedOver bool
@@ -45,8 +45,8 @@ func unwrap(c net.Conn) net.Conn {
 
 var errNotAccepted = errors.New("the gRPC connection was not accepted by a peers.Listener")
 
-// handOver takes c away from gRPC and passes it to the callback, after clearing the handshake deadline. raw is the
-// acceptedConn that underlies c. handOver fails if raw is closed or did not come from a Listener.
+// handOver takes c away from gRPC, clears its handshake deadline and passes it to the callback. raw is the underlying
+// connection, and must come from a Listener.
 func handOver(raw, c net.Conn, to func(net.Conn)) error {
 	a, ok := raw.(*acceptedConn)
 	if !ok {

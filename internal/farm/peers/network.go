@@ -38,8 +38,8 @@ type Network struct {
 	frames bulk.FramePool
 	lanes  laneServer
 
-	// Upload and Download limit the bandwidth for pieces and documents. The Network does not enforce the limits, so
-	// code that transfers such data must call the Limiter.
+	// Upload and Download limit the bandwidth for large transfers, such as pieces. The Network does not enforce these
+	// limits, so the code that transfers the data must call the Limiter.
 	Upload, Download Limiter
 	// Latency is shared with other packages, which use it to extend short timeouts on busy hosts.
 	Latency latency.Meter
@@ -135,9 +135,9 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts 
 	return c.client().Invoke(ctx, method, args, reply, opts...)
 }
 
-// NewStream opens a stream. For a bidirectional stream, it blocks while maxSwarmStreams such streams are open. Swarms
-// keep these streams open for their whole lifetime. Without the limit, they could use up all of the connection's
-// streams and deadlock by blocking their own piece requests.
+// NewStream opens a stream. If the stream is bidirectional, NewStream waits until fewer than maxSwarmStreams such
+// streams are open. Without this limit, long-lived swarm streams could fill the connection and block the piece requests
+// that the swarms need to finish.
 func (c *Conn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
@@ -161,8 +161,8 @@ func (c *Conn) NewStream(
 // IdleTime returns the time since data was last received, or a very large duration if none has been.
 func (c *Conn) IdleTime() time.Duration { return time.Since(time.Unix(0, c.activity.lastByte.Load())) }
 
-// LastData returns when the connection last received bulk data, as opposed to small messages such as heartbeats. It
-// reveals progress before gRPC has received a complete piece.
+// LastData returns when the connection last received bulk data, ignoring small messages such as heartbeats. Callers use
+// it to detect progress while a piece is still arriving.
 func (c *Conn) LastData() time.Time { return time.Unix(0, c.activity.lastData.Load()) }
 
 // minData is the smallest read that updates Conn.LastData. It is less than a full TCP segment.
@@ -256,8 +256,7 @@ func (n *Network) CloseUnused(keep func(address string) bool) {
 	closing.Wait()
 }
 
-// Close closes all outgoing connections and lanes, failing their calls. Conn then returns ErrClosed. Close is
-// idempotent.
+// Close closes all outgoing connections and all lanes, so calls in progress fail. It is idempotent.
 func (n *Network) Close() {
 	n.mu.Lock()
 	n.closed = true

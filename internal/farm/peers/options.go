@@ -25,8 +25,7 @@ const (
 	// writeBuffer is the maximum size of a gRPC socket write.
 	writeBuffer = 512 << 10
 	// readBuffer disables gRPC's read buffer. tlsConn already buffers reads, so a second buffer would only add a copy.
-	readBuffer = 0
-	// idleTimeout is how long an unused connection stays open.
+	readBuffer  = 0
 	idleTimeout = 2 * time.Minute
 	// maxStreams limits concurrent calls per peer: a few per swarm, plus piece requests.
 	maxStreams = 1024
@@ -39,8 +38,8 @@ const (
 	// keepaliveTime is how long a connection with open calls may receive nothing before gRPC sends a keepalive. It is
 	// the minimum that gRPC allows.
 	keepaliveTime = 10 * time.Second
-	// maxUnsent is how many bytes may wait in the kernel unsent, so that a small message does not queue behind
-	// megabytes of pieces on a slow network link.
+	// maxUnsent limits the unsent bytes in a socket's kernel buffer, so that small messages do not queue behind
+	// megabytes of piece data on a slow link.
 	maxUnsent = 256 << 10
 )
 

@@ -44,9 +44,9 @@ func (p *bufferPool) get() *[]byte {
 
 func (p *bufferPool) put(b *[]byte) { p.pool.Put(b) }
 
-// A recordConn buffers I/O between crypto/tls and the socket to save system calls and memory. It reads records in bulk
-// and batches the records of large writes. Read returns at most one record, because crypto/tls would otherwise triple
-// its per-connection buffer. Only one goroutine may read at a time.
+// A recordConn buffers I/O between crypto/tls and the socket, so that one system call can transfer many TLS records.
+// Read still returns at most one record, because crypto/tls would otherwise triple its per-connection buffer. Only one
+// goroutine may read at a time.
 type recordConn struct {
 	net.Conn
 	raw      syscall.RawConn // nil when the connection is not a socket
@@ -88,8 +88,8 @@ func (c *recordConn) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// withinRecord returns the number of bytes that Read may copy from the slice have. The result never exceeds limit or
-// crosses a TLS record boundary. withinRecord advances the position in the current record by that number.
+// withinRecord returns how many of the buffered bytes Read may return, up to limit and without crossing a TLS record
+// boundary. It marks those bytes as consumed.
 func (c *recordConn) withinRecord(have []byte, limit int) int {
 	have = have[:min(len(have), limit)]
 	header := 0
@@ -140,15 +140,15 @@ func (c *recordConn) expect(n int) {
 	c.expected += n
 }
 
-// Write sends one TLS record. After expect, it buffers records until the last one arrives or the batch is full. After
-// an error, all later writes return that error.
+// Write sends one TLS record. If expect has announced a large write, Write buffers records until the last one arrives
+// or the batch is full. After an error, all later writes return the same error.
 func (c *recordConn) Write(record []byte) (int, error) {
 	c.writing.Lock()
 	defer c.writing.Unlock()
 	if c.broken != nil {
 		return 0, c.broken
 	}
-	// An alert sent in the middle of a write is counted too. This is harmless: the batch is just flushed early.
+	// TLS alerts also reduce the expected byte count. This is harmless, because it only flushes the batch early.
 	c.expected = max(0, c.expected-max(0, len(record)-recordHeader-recordOverhead))
 	last := c.expected == 0
 	if last && c.filled == 0 {
@@ -183,8 +183,8 @@ func (c *recordConn) flush() error {
 	return c.send()
 }
 
-// send writes the batch of TLS records to the socket and empties it. After an error, this and all later writes fail.
-// The caller holds writing.
+// send writes the buffered TLS records to the socket. If it fails, all later writes fail too. The caller must hold
+// c.writing.
 func (c *recordConn) send() error {
 	if c.filled == 0 {
 		return c.broken

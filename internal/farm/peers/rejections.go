@@ -7,7 +7,6 @@ import (
 	"time"
 )
 
-// rejectionLogInterval is the minimum interval between log messages about rejected connections.
 const rejectionLogInterval = time.Minute
 
 // A rejectionLog counts rejected connections and rate-limits their logging.

@@ -36,7 +36,7 @@ func (s service) PingBack(ctx context.Context, _ *peerspb.PingBackRequest) (*pee
 	return &peerspb.PingBackReply{Reached: known && s.n.Reachable(ctx, m)}, nil
 }
 
-// PingBack reports whether another node can reach this one.
+// PingBack asks m to ping this node, and reports whether the ping succeeded.
 func (n *Network) PingBack(ctx context.Context, m member.Member) (reached bool, err error) {
 	c, err := n.Conn(m.PeerAddr)
 	if err != nil {
@@ -68,8 +68,8 @@ func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
 // A StatusReport is one member's entry in the result of GatherStatus.
 type StatusReport struct {
 	JSON []byte
-	// ClockOffset is the member's clock skew. It is positive if the member's clock is ahead of the local clock, and
-	// negative if it is behind. Its magnitude is a lower bound on the actual skew.
+	// ClockOffset is how far the member's clock is ahead of the local clock, or a negative value if it is behind. The
+	// actual skew may be larger.
 	ClockOffset time.Duration
 }
 

@@ -64,8 +64,8 @@ func (n *Network) markLost(id string, status Status) {
 	n.statuses.Set(id, status)
 }
 
-// HedgeDelay returns how long to wait for an unresponsive peer before adding another source. It grows with peer
-// response times and local scheduling delays, because load slows down all operations.
+// HedgeDelay returns how long to wait for an unresponsive peer before also trying another source. The delay grows when
+// peers respond slowly or this host is overloaded.
 func (n *Network) HedgeDelay() time.Duration {
 	return min(max(n.responses.Extend(timing.MinHedgeDelay), n.pauses.Extend(timing.MinHedgeDelay)),
 		timing.MaxHedgeDelay)
@@ -74,10 +74,11 @@ func (n *Network) HedgeDelay() time.Duration {
 // RecordPause records a local scheduling delay, measured as how late a timer fired.
 func (n *Network) RecordPause(late time.Duration) { n.pauses.Observe(late) }
 
-// pausesPerTransfer estimates how many times a piece transfer waits for a CPU, counting both ends.
+// pausesPerTransfer estimates how many scheduling delays the sender and receiver incur during one piece transfer.
 const pausesPerTransfer = 100
 
-// CPUDelay returns the extra time to allow a transfer for local CPU contention. It is near zero on an idle host.
+// CPUDelay returns how much to extend a transfer's timeout to compensate for local CPU contention. It is near zero on
+// an idle host.
 func (n *Network) CPUDelay() time.Duration {
 	return min(pausesPerTransfer*n.pauses.Recent(), timing.MaxHedgeDelay-timing.MinHedgeDelay)
 }
@@ -105,8 +106,8 @@ func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	return chans.IsClosed(p.done) && p.responded
 }
 
-// awaitIdle blocks until conn has been idle for HedgeDelay divided by share, and then returns true. The idle period is
-// measured from the time since, at the earliest. awaitIdle returns false if done is closed or ctx is cancelled first.
+// awaitIdle waits until conn has received nothing for HedgeDelay()/share, and then returns true. Idle time before the
+// given start time does not count. awaitIdle returns false if done is closed or ctx is cancelled first.
 func (n *Network) awaitIdle(
 	ctx context.Context, conn *Conn, since time.Time, share time.Duration, done <-chan struct{},
 ) bool {
@@ -199,8 +200,8 @@ func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Durati
 	return time.Unix(0, reply.GetTimeNs()).Sub(sent.Add(time.Since(sent) / 2)), nil
 }
 
-// AwaitUnresponsive blocks until a peer is Unresponsive or Down. It returns false if ctx is done first. It pings the
-// peer only while no other data is arriving from it.
+// AwaitUnresponsive blocks until a peer is Unresponsive or Down. It returns false if ctx is done first. It sends pings
+// only while the connection is idle.
 func (n *Network) AwaitUnresponsive(ctx context.Context, m member.Member) bool {
 	conn, err := n.Conn(m.PeerAddr)
 	if err != nil {
@@ -221,8 +222,8 @@ func (n *Network) AwaitUnresponsive(ctx context.Context, m member.Member) bool {
 var ErrUnresponsive = errors.New("node stopped responding")
 
 // Watch runs call and returns its error. If the peer becomes unresponsive, Watch cancels the call and returns an error
-// wrapping ErrUnresponsive. Use it only for calls that are cheap to retry or skip. A search for content should add
-// another source instead of cancelling.
+// wrapping ErrUnresponsive. Use it only for calls that are cheap to retry or skip. When fetching content, try an
+// additional source instead of cancelling.
 func (n *Network) Watch(ctx context.Context, m member.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var watcher sync.WaitGroup

@@ -5,8 +5,7 @@ import (
 	"sync"
 )
 
-// streamBacklog is how many connections may wait for Accept. A server opens two or three to each
-// other server.
+// streamBacklog is how many connections may wait for Accept. Each remote server opens two or three connections.
 const streamBacklog = 32
 
 // A StreamListener is a net.Listener for connections that other nodes open with DialStream. To use it, set

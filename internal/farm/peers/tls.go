@@ -23,9 +23,10 @@ const (
 	ProtocolUnencryptedLane = "pullonce-clear-lane/1"
 )
 
-// Secure performs TLS handshakes between members. Both methods must be safe for concurrent use, and block until the
-// handshake completes, ctx is done or raw is closed. On error, the caller closes raw. The returned connection must
-// forward every Read, Write and Close to raw and return its errors, optionally wrapped.
+// Secure performs TLS handshakes between members. Both methods must be safe for concurrent use. They block until the
+// handshake completes, ctx is done or raw is closed. On error, the caller closes raw.
+//
+// The returned connection must perform all I/O through raw, close raw when it is closed, and propagate raw's errors.
 type Secure interface {
 	// Client performs the handshake with the peer listener at address and returns the peer's verified identity.
 	Client(ctx context.Context, raw net.Conn, address, protocol string) (c net.Conn, peer peerid.Peer, err error)
@@ -37,12 +38,13 @@ type Secure interface {
 type tlsDialer struct {
 	secure  Secure
 	buffers *ioBuffers
-	// onRejected is called when a handshake fails for a reason other than a network error, such as a bad certificate.
+	// onRejected is called when a handshake is rejected, for example because of a bad certificate. It is not called for
+	// network errors.
 	onRejected func(address string, cause error)
 }
 
-// client performs the TLS handshake for an outgoing connection. Reads are recorded in a, which may be nil. On failure,
-// client closes raw and calls reportRejection.
+// client performs the TLS handshake for an outgoing connection. On failure, it closes raw and calls reportRejection.
+// The readActivity may be nil.
 func (d *tlsDialer) client(
 	ctx context.Context, raw net.Conn, address, protocol string, a *readActivity,
 ) (*tlsConn, error) {

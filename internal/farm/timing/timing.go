@@ -1,6 +1,5 @@
-// Package timing defines the timeouts and intervals for image pulls that depend on each other or on container engine
-// limits. Start reading at those limits, from which many of the constants are derived. Durations used by only one
-// package are defined in that package, and upstream timeouts are configurable.
+// Package timing defines the interdependent timeouts and intervals for image pulls. Many are derived from container
+// engine limits, which are listed first. Durations that only one package uses are defined in that package.
 //
 // When a live peer is slow, a timeout may cause the node to try an additional source, but never cancels the work in
 // progress (ADR 39).
@@ -24,25 +23,26 @@ const (
 const (
 	// JoinWait is how long a newly started node holds a request while it joins its farm.
 	JoinWait = engineHeaders - 10*time.Second
-	// FirstPlanWait is how long a new node holds tag requests while it waits for its first copy of the farm's pins. It
-	// must be less than the 10 s that clients wait for the first byte.
+	// FirstPlanWait is how long a new node delays tag requests until it has received the farm's pins. It must be
+	// shorter than the clients' 10 s timeout for the first byte.
 	FirstPlanWait = 6 * time.Second
-	// FirstPieceWait is the maximum time that response headers are held back while waiting for the first piece of a
-	// blob whose size is known.
+	// FirstPieceWait is how long a node waits for a blob's first piece. After that, it sends the response headers as
+	// soon as the blob's size is known.
 	FirstPieceWait = engineHeaders / 3
 	// StaleWait is how long to wait for the upstream before serving a stale response. If none is cached, the wait
 	// continues.
 	StaleWait = 2*nameLookup + 2*time.Second
-	// DirectRequestWait is how long a node waits for a direct upstream request before serving a tag's last known
-	// digest.
+	// DirectRequestWait is the timeout for resolving a tag directly at the upstream. After it expires, the node serves
+	// the tag's last known digest.
 	DirectRequestWait = 3 * time.Second
-	// ReferrersWait is how long a client waits for a referrers list. It exceeds StaleWait, so that a cached list takes
-	// precedence over an empty one.
+	// ReferrersWait is how long a node waits for a referrers list before returning an empty list. It exceeds StaleWait,
+	// so that a stale list is served first.
 	ReferrersWait = StaleWait + 2*time.Second
 	// ProxyNodeWait is how long the Docker proxy waits for the node to respond before falling back to the registry.
 	ProxyNodeWait = engineHeaders - 10*time.Second
-	// ProxyPingWait is how long the Docker proxy waits for the registry's /v2/ endpoint. Docker fails a pull after a
-	// timeout but continues after an error status, so replying in time lets it pull cached content from the node.
+	// ProxyPingWait is how long the Docker proxy waits for the registry's /v2/ endpoint. The proxy must respond before
+	// Docker's own timeout, which would abort the pull. After an error status, Docker continues and can still pull
+	// cached content.
 	ProxyPingWait = dockerPing - 3*time.Second
 )
 
@@ -50,8 +50,8 @@ const (
 const (
 	// UpstreamDial is the connection timeout. It allows for two unresponsive name servers.
 	UpstreamDial = 3 * nameLookup
-	// Prefetch is the timeout for prefetching a layer that no client has requested. It also limits how long a download
-	// is retried after HTTP 429, because any prefetches that caused the throttling will have finished by then.
+	// Prefetch is the timeout for prefetching a layer that no client has requested. Retries after HTTP 429 use the same
+	// limit, so that they outlast any prefetches that caused the throttling.
 	Prefetch = 3 * time.Minute
 )
 
@@ -62,15 +62,15 @@ const (
 	MinHedgeDelay = time.Second
 	// MaxHedgeDelay is the upper limit for the hedge delay, which grows from MinHedgeDelay on busy hosts.
 	MaxHedgeDelay = engineHeaders / 2
-	// Connect is the TCP connect timeout. It does not grow with load, because the peer's kernel accepts connections.
+	// Connect is the TCP connect timeout. It is fixed, because even a busy peer's kernel accepts connections promptly.
 	Connect = 5 * time.Second
-	// IdleTimeout limits how long a handshake may take, and how long a connection may receive nothing, not even a
-	// keepalive. It also limits the wait for a peer that responds but reports no progress. A healthy host never pauses
-	// this long.
+	// IdleTimeout limits how long a handshake may take, and how long a connection may go without receiving any data,
+	// including keepalives. It also limits the wait for a peer that responds but makes no progress. A healthy host
+	// never pauses this long.
 	IdleTimeout = 30 * time.Second
-	// VerificationWait is how long a node withholds pieces restored from an interrupted download. The delay gives it
-	// time to verify them against the blob's digest or another node, since corrupt pieces would fail every client's
-	// pull. It must be short, because engines time out if no data arrives.
+	// VerificationWait limits how long a node delays serving pieces left on disk by an interrupted download. The node
+	// uses this time to verify the pieces, because corrupt data would fail every client's pull. The delay must be
+	// shorter than the engines' timeouts.
 	VerificationWait = 15 * time.Second
 	// StallTimeout is how long a client's request may make no progress before the node fails it. Engines do not fail
 	// over from a hung mirror, so the node must return an error. This is a last resort: the node normally runs out of
@@ -90,14 +90,14 @@ const (
 const (
 	// Linger is how long a fetch continues after its last client disconnects, to give the engine time to retry.
 	Linger = 20 * time.Second
-	// SeedTime is how long a finished swarm stays open for nodes that join slightly late. Later nodes must reopen it.
+	// SeedTime is how long a swarm stays open after its download finishes, so that late nodes can still join.
 	SeedTime = 2 * time.Second
 )
 
 // Lifetimes of cached state.
 const (
-	// HintTTL is how long to cache volatile facts, such as an unreachable peer, a claimed blob or a lack of space. It
-	// roughly matches gossip's propagation time.
+	// HintTTL is how long to cache short-lived state, such as a peer being unreachable or out of space. It roughly
+	// matches gossip's propagation time.
 	HintTTL = 10 * time.Second
 	// Settle is how long an owner waits for members to announce their blobs after the ring changes. It allows for one
 	// full gossip exchange.

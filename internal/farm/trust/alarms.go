@@ -63,8 +63,8 @@ func (t *Trust) Joined() error {
 	if err := t.alarms.get(revokedAlarm); err != nil {
 		return fmt.Errorf("%s: %w", revokedAlarm, err)
 	}
-	// A node that first ran without a join list, as in the quick start, has created its own farm. If it now has a join
-	// list, treat it as joined only if that farm has other members.
+	// A node that first ran without a join list has created its own farm. If it now has a join list but is still the
+	// only member, it has not joined yet.
 	aloneInOwnFarm := t.identity.SelfMade && t.cfg.HasJoin && t.isAlone()
 	if t.credentials.Load() != nil && !aloneInOwnFarm {
 		return nil
@@ -122,8 +122,8 @@ func (t *Trust) isAlone() bool {
 const firstFarmCheck, farmCheckInterval = 2 * time.Second, 30 * time.Second
 
 // watchForOtherFarm raises an alarm if this node is isolated because a host in its join list belongs to another farm.
-// The problem would otherwise go unreported, because farms cannot decrypt each other's gossip. It also checks
-// periodically whether this node has been revoked, and runs until ctx is done.
+// Gossip cannot detect this, because each farm uses a different encryption key. watchForOtherFarm also checks
+// periodically whether this node has been revoked. It runs until ctx is done.
 func (t *Trust) watchForOtherFarm(ctx context.Context) {
 	if !t.cfg.HasJoin {
 		return
@@ -140,9 +140,9 @@ func (t *Trust) watchForOtherFarm(ctx context.Context) {
 	}
 }
 
-// findRevocation returns an error if this agent or its token has been revoked. A revoked agent no longer receives
-// revocations, so findRevocation tests for one by requesting a certificate. It skips the request if a live server has
-// the same revocation list as this node.
+// findRevocation returns an error if this agent or its token has been revoked. Revoked agents are not notified, so it
+// requests a certificate and checks whether the server rejects the request. It skips this check if the agent's
+// revocation list matches a live server's.
 func (t *Trust) findRevocation(ctx context.Context) error {
 	own := t.RevocationsHash()
 	isInSync := len(t.parts.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0

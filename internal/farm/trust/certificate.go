@@ -27,7 +27,7 @@ const (
 
 const gossipKeyBytes = 32
 
-// A principal is the node that a verified certificate belongs to.
+// A principal is the node identity in a verified certificate.
 type principal struct {
 	peerid.Peer
 	token string // id of the agent token; "" for a server
@@ -42,8 +42,8 @@ type credentials struct {
 	ca        *x509.Certificate
 }
 
-// newCredentials builds a node's credentials from DER certificates. It verifies that the CA's fingerprint equals farm,
-// that the CA signed certificate, and that certificate matches key.
+// newCredentials builds a node's credentials from DER certificates. It verifies that the CA has the farm's fingerprint,
+// and that the node certificate is signed by the CA and matches key.
 func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, gossipKey []byte) (*credentials, error) {
 	chain, err := x509.ParseCertificates(slices.Concat(certificate, caDER))
 	if err != nil {
@@ -138,8 +138,8 @@ func (i *issuer) issueNode(key any, role, tokenID string) ([]byte, error) {
 	template := nonExpiringTemplate(pkix.Name{
 		CommonName: token.NodeID(key), OrganizationalUnit: []string{role}, SerialNumber: tokenID,
 	})
-	// Restrict the certificate to client authentication, so that clients that trust the farm's CA do not accept it as a
-	// registry certificate. Nodes ignore this restriction.
+	// Restrict the certificate to client authentication, so that registry clients cannot mistake it for a registry
+	// certificate. Nodes ignore this restriction.
 	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	return x509.CreateCertificate(rand.Reader, template, i.ca, key, i.key)
 }

@@ -29,15 +29,13 @@ import (
 const ProtocolJoin = "pullonce-join/1"
 
 const (
-	// An enrolling agent contacts one host at a time, to limit the handshake load on servers. It tries the next host if
-	// the connection is not accepted within connectWait, or no reply arrives within replyWait. Earlier requests stay in
-	// flight.
+	// An enrolling agent staggers its requests to limit the load on servers. It waits connectWait for a connection and
+	// replyWait for a reply, and then also tries the next host.
 	connectWait, replyWait = 250 * time.Millisecond, 5 * time.Second
 	// connectTimeout can be short because the kernel accepts connections even for a CPU-starved process.
 	connectTimeout = 5 * time.Second
 	// maxReferrals is the maximum number of server addresses that an agent returns in reply to a join request.
-	maxReferrals = 8
-	// The backoff between two attempts grows from minJoinBackoff to maxJoinBackoff.
+	maxReferrals                   = 8
 	minJoinBackoff, maxJoinBackoff = 200 * time.Millisecond, 5 * time.Second
 )
 
@@ -176,9 +174,9 @@ func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
 	return addresses
 }
 
-// requestFrom requests a certificate from the member at address, and calls connected once the connection is accepted. A
-// server replies with a certificate, and an agent with referrals. The token's proof is sent only to a server of the
-// token's farm.
+// requestFrom requests a certificate from the member at address. A server replies with a certificate, and an agent
+// replies with server addresses. requestFrom calls the connected callback once the TCP connection is established. It
+// sends the token only to a server in the token's farm.
 func (t *Trust) requestFrom(
 	ctx context.Context, address string, connected func(),
 ) (reply *trustpb.JoinReply, fromServer bool, err error) {

@@ -21,17 +21,17 @@ const (
 	directory       = "trust"
 	identityFile    = "identity.json"
 	revocationsFile = "revocations"
-	issuedFile      = "tokens-issued" // created when a self-made farm issues its first token
+	issuedFile      = "tokens-issued" // exists once a farm that this node created has issued a token
 )
 
-// An identity is what a node stores about itself and its farm. It is kept in a single file, so that updates are atomic.
-// A configured token is never stored, because the data directory may remain after the node is no longer entitled to the
+// An identity is a node's persistent record of itself and its farm. It is stored in a single file, so that updates are
+// atomic. It never includes a configured token, because the data directory may outlive the node's right to use that
 // token.
 type identity struct {
 	Name   string `json:"name"`
 	ID     string `json:"id"`
 	Key    []byte `json:"key"`  // P-256
-	Farm   string `json:"farm"` // the fingerprint of the CA; "" before the first token
+	Farm   string `json:"farm"` // CA fingerprint; "" if the node has never had a token
 	Server bool   `json:"server"`
 
 	// ServerToken is the token that the node generated when it created its own farm. It is the only copy of the farm's
@@ -78,8 +78,8 @@ func (i identity) write(cfg Config) error {
 	return writeState(cfg, identityFile, raw)
 }
 
-// withName returns a copy of i for the node called name. If the name has changed, the data directory is assumed to be a
-// clone, and the copy gets a new key. ServerToken is preserved, because it may not exist anywhere else.
+// withName returns a copy of i with the given node name. A changed name indicates a cloned data directory, so the copy
+// gets a new key. ServerToken is preserved, because it may not exist anywhere else.
 func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)) (identity, error) {
 	if i.Key != nil && i.Name == name {
 		return i, nil
@@ -97,7 +97,7 @@ func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)
 func (i identity) withToken(t token.Token) identity {
 	next := identity{Name: i.Name, Key: i.Key, Farm: t.Farm(), Server: t.IsServer()}
 	staysAgent := !i.Server && !next.Server
-	if staysAgent && next.Farm == i.Farm { // the old certificate stays in use until there is a new one
+	if staysAgent && next.Farm == i.Farm { // keep the old certificate until a new one is issued
 		next.CA, next.Certificate, next.GossipKey = i.CA, i.Certificate, i.GossipKey
 	}
 	return next

@@ -18,7 +18,8 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// An entry identifies a revoked agent, or a revoked token and all certificates issued for it.
+// An entry identifies a revoked agent or a revoked token. Revoking a token also revokes every certificate obtained with
+// it.
 type entry struct{ node, token string }
 
 // digest returns the hash that the CA signs to revoke e. The fixed prefix ensures that a revocation signature can never
@@ -35,7 +36,7 @@ func (i *issuer) sign(e entry) (*trustpb.Revocations, error) {
 	}, err
 }
 
-// errForeignRevocations means that an entry is not signed by this farm's CA.
+// errForeignRevocations means that a revocation is not signed by this farm's CA.
 var errForeignRevocations = errors.New("the revocation list belongs to another farm")
 
 // revocations is a grow-only set. The zero value is empty.

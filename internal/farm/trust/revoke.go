@@ -30,8 +30,8 @@ const (
 	parallelSyncs = 32
 )
 
-// RevokeNode permanently revokes an agent, without requiring a quorum. It notifies all live members and returns the
-// number it could not reach. These members receive the revocation later. On an agent, RevokeNode returns ErrNotServer.
+// RevokeNode permanently revokes an agent, without requiring a quorum. It notifies all live members and returns how
+// many were unreachable; they receive the revocation later. On an agent, RevokeNode returns ErrNotServer.
 func (t *Trust) RevokeNode(ctx context.Context, id string) (missed int, err error) {
 	return t.revoke(ctx, entry{node: id})
 }
@@ -41,7 +41,7 @@ func (t *Trust) RevokeToken(ctx context.Context, id string) (missed int, err err
 	return t.revoke(ctx, entry{token: id})
 }
 
-// revoke signs e, applies it locally and sends it to all live members. It returns how many of them it could not reach.
+// revoke signs e, applies it locally and sends it to all live members. It returns the number of unreachable members.
 func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
 	if t.issuer == nil {
 		return 0, ErrNotServer
@@ -111,8 +111,8 @@ func (t *Trust) MergeRevocations(raw []byte) error {
 	return nil
 }
 
-// merge adds revocations and closes the connections that they affect. They take effect even if they cannot be written
-// to disk.
+// merge adds revocations and closes any connections to the revoked nodes. The revocations take effect even if they
+// cannot be saved.
 func (t *Trust) merge(list *trustpb.Revocations) error {
 	ca := t.current().ca
 	if ca == nil {

@@ -53,7 +53,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	var mu sync.Mutex
 	var probes sync.WaitGroup
 	for _, address := range t.resolve(ctx, seeds) {
-		// Treat loopback addresses as local. Debian resolves the host's name to 127.0.1.1, which is on no interface.
+		// Treat loopback addresses as local, because Debian resolves the host's name to 127.0.1.1.
 		if a, _ := netip.ParseAddrPort(address); slices.Contains(own, a.Addr()) || a.Addr().IsLoopback() {
 			check.HasSelf = true
 			continue

@@ -34,20 +34,21 @@ func (t *Trust) WatchToken(ctx context.Context) bool {
 	return false
 }
 
-// usesToken reports whether found is the token in use. If an agent started without a token, found is compared with the
-// token ID in its stored certificate.
+// usesToken reports whether the given token is the one in use. An agent that started without a token compares against
+// the token ID in its stored certificate.
 func (t *Trust) usesToken(found token.Token) bool {
 	if !t.token.IsZero() {
 		return found == t.token
 	}
 	if t.identity.Server || found.IsServer() {
-		return false // a server must reopen to load the token or delete its stored copy
+		return false // a server must restart to load the token or delete its stored copy
 	}
 	return found.Farm() == t.identity.Farm && found.ID() == t.TokenID()
 }
 
 // readTokenFile returns the token in the token file, or the zero Token if there is no valid token. A missing or empty
-// file raises an alarm only if the node is a server that will need the file at its next start.
+// file raises an alarm only on a server that was started with a token, because that server needs the token again to
+// restart.
 func (t *Trust) readTokenFile() token.Token {
 	if t.cfg.TokenFile == "" {
 		return token.Token{}

@@ -21,7 +21,7 @@ import (
 // Limits on unauthenticated connections, applied separately to the peer and gossip ports.
 const (
 	maxHandshakes      = 256
-	maxWaiting         = 1024 // a whole farm may call one owner at the same moment
+	maxWaiting         = 1024 // all nodes may connect to a blob's owner simultaneously
 	maxHandshakesPerIP = 64
 	// handshakeTimeout is generous because cancelling would only force a CPU-starved host to repeat the handshake.
 	handshakeTimeout = 30 * time.Second
@@ -57,7 +57,8 @@ func (t *Trust) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer
 	return c, c.peer, c.ConnectionState().NegotiatedProtocol, nil
 }
 
-// Client implements peers.Secure. It rejects the peer if gossip lists only other members at address.
+// Client implements peers.Secure. It rejects the peer if its ID conflicts with the members that gossip lists at
+// address.
 func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol string) (net.Conn, peerid.Peer, error) {
 	own := t.credentials.Load()
 	if own == nil {
@@ -102,8 +103,8 @@ func (t *Trust) verify(chain []*x509.Certificate) (principal, error) {
 	return other, nil
 }
 
-// checkExpected verifies that id is one of the members that gossip lists at address, if there are any. Several members
-// can share an address, because a new host may reuse it before gossip detects that the old host is gone.
+// checkExpected returns an error if gossip lists members at address and none has the given ID. An address can have
+// several members, because a new host may reuse it before gossip removes the old host.
 func (t *Trust) checkExpected(address, id string) error {
 	var expected []string
 	for _, m := range t.parts.Others(func(m *member.Member) bool { return m.PeerAddr == address }) {
@@ -116,7 +117,7 @@ func (t *Trust) checkExpected(address, id string) error {
 		fmt.Errorf("found node %s at %s, but expected %s", id, address, expected[0]))
 }
 
-// closeRevoked closes the open connections whose certificates would no longer pass a handshake.
+// closeRevoked closes all open connections to revoked nodes.
 func (t *Trust) closeRevoked() {
 	for _, c := range t.connections.all() {
 		if _, err := t.verify(c.chain); err != nil {
@@ -129,7 +130,6 @@ func (t *Trust) closeRevoked() {
 	}
 }
 
-// A connection is a TLS connection to a member.
 type connection struct {
 	*tls.Conn
 	raw   net.Conn

@@ -34,7 +34,7 @@ type Trust struct {
 	parts Parts
 	log   *slog.Logger
 
-	before, identity identity // as read from disk, and as updated by Open
+	before, identity identity // the identity as read from disk, and as updated by Open
 	key              *ecdsa.PrivateKey
 	token            token.Token // from the configuration; zero if there was none at Open
 	issuer           *issuer     // nil except on a server
@@ -89,9 +89,8 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	return t, nil
 }
 
-// applyToken applies the configured token. If there is no token or the token file is invalid, the node stays in its
-// current farm: an agent uses its stored certificate, and a server waits for its token. A new node with no token and no
-// join list creates its own farm.
+// applyToken applies the configured token. Without a valid token, an existing node stays in its farm: an agent uses its
+// stored certificate, and a server waits for its token. A new node with no token and no join list creates its own farm.
 func (t *Trust) applyToken() (err error) {
 	if t.cfg.Token != "" {
 		if t.token, err = token.Parse(t.cfg.Token); err != nil {
@@ -153,8 +152,8 @@ func (t *Trust) lacksServerToken() bool {
 	return t.identity.Server && t.token.IsZero() && t.identity.ServerToken == ""
 }
 
-// needsTokenToJoin reports whether the node has a join list but lacks the credentials to join. This includes a node
-// that previously ran standalone, unless it has issued tokens for its own farm.
+// needsTokenToJoin reports whether the node has a join list but no credentials for joining. The credentials of a farm
+// that the node created itself count only if that farm has issued tokens.
 func (t *Trust) needsTokenToJoin() bool {
 	if !t.cfg.HasJoin || !t.token.IsZero() {
 		return false
@@ -218,7 +217,7 @@ func (t *Trust) ID() string { return t.identity.ID }
 // IsServer reports whether this node is a server. It returns false while a server is waiting for its token.
 func (t *Trust) IsServer() bool { return t.identity.Server && !t.lacksServerToken() }
 
-// Farm returns the fingerprint of the farm's CA, or "" before the first token.
+// Farm returns the fingerprint of the farm's CA, or "" if the node has never had a token.
 func (t *Trust) Farm() string { return t.identity.Farm }
 
 // TokenID returns the id of the agent token that this node's certificate came from, or "".
@@ -230,7 +229,7 @@ func (t *Trust) GossipKey() []byte { return t.current().gossipKey }
 // CAPEM returns the certificate of the farm's CA, or nil.
 func (t *Trust) CAPEM() []byte { return t.current().caPEM }
 
-// current returns the node's credentials, or empty credentials if it has none. It never returns nil.
+// current returns the node's credentials, or empty credentials if it has none.
 func (t *Trust) current() *credentials {
 	if c := t.credentials.Load(); c != nil {
 		return c

@@ -37,12 +37,11 @@ type Side struct {
 	Verify func(tls.ConnectionState) error
 }
 
-// Server performs the server side of a TLS handshake on raw. It blocks until the handshake completes, ctx ends, a
-// deadline of raw passes, or Handshaker.Timeout expires. slot is the connection's slot in the Limiter.
+// Server performs the server side of a TLS handshake on raw, using the given Limiter slot. It blocks until the
+// handshake completes, times out or is cancelled. It closes raw on any error.
 //
-// It returns and counts a RejectedError if the client does not support TLS 1.3, offers none of the protocols in s,
-// fails s.Verify, or abandons the handshake. A port check from this host returns io.EOF and is not counted. Server
-// closes raw on any error.
+// If the client is rejected or abandons the handshake, Server counts the rejection and returns a RejectedError. For a
+// port check from this host, it returns io.EOF and counts nothing.
 func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Side) (*tls.Conn, error) {
 	h.Incoming.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
@@ -81,11 +80,11 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 	return conn, nil
 }
 
-// Client performs the client side of a TLS handshake on raw. It blocks until the handshake completes, ctx ends, a
-// deadline of raw passes, or Handshaker.Timeout expires. It returns and counts a RejectedError if the server supports
-// none of the protocols in s or fails s.Verify. Client closes raw on any error.
+// Client performs the client side of a TLS handshake on raw. It blocks until the handshake completes, times out or is
+// cancelled. It closes raw on any error. If the server fails s.Verify or supports none of s.Protocols, Client counts
+// the rejection and returns a RejectedError.
 //
-// The server may still refuse this node after Client has returned, in which case the next Read fails.
+// The server may still reject this node after Client returns, in which case the next Read fails.
 func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Conn, error) {
 	h.Outgoing.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
@@ -136,8 +135,9 @@ func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
 	}
 }
 
-// classifyError classifies a failed server handshake. err comes from crypto/tls, and rejection is this node's reason
-// for rejecting the client, if any. The result is a RejectedError unless ctx was cancelled for an unrelated reason.
+// classifyError converts the crypto/tls error from a failed server handshake into a RejectedError. If this node
+// rejected the client, rejection holds the reason and is returned instead. If the caller cancelled the handshake, the
+// result is an ordinary error.
 func classifyError(ctx context.Context, err, rejection error) error {
 	if rejection != nil {
 		return rejection
@@ -158,7 +158,6 @@ func classifyError(ctx context.Context, err, rejection error) error {
 	return Reject(Failed, fmt.Errorf("handshake: %w", err))
 }
 
-// classifyCancel converts a context's cancellation cause to a handshake error.
 func classifyCancel(cause error) error {
 	switch {
 	case errors.Is(cause, errNoRoom):

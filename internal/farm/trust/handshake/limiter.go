@@ -16,8 +16,8 @@ import (
 // only a few milliseconds of CPU time, but can take seconds on an overloaded host.
 const evictionGrace = 10 * time.Second
 
-// maxTurn is how long a handshake counts against Limits.Running. A handshake that takes longer continues, but the next
-// queued handshake may start. This keeps a client that stalls after its ClientHello from blocking others for long.
+// maxTurn is how long a handshake counts against Limits.Running. After that, the next queued handshake may start, so
+// that a stalled client cannot block the queue for long.
 const maxTurn = time.Second
 
 // errNoRoom is the context cause when a Limiter evicts a handshake.
@@ -30,13 +30,13 @@ type Limits struct {
 	PerIP   int // running and queued connections per IP address
 }
 
-// A Limiter limits the number of unauthenticated connections, both in total and per IP address, to bound the number of
-// goroutines. After its ClientHello, a connection waits for its turn in arrival order. It is queued rather than
-// rejected, because a rejected member would treat this node as down.
+// A Limiter limits the number of unauthenticated connections, both in total and per IP address. Connections that have
+// sent a ClientHello wait in a queue for their handshake. They are not rejected, because a rejected member would treat
+// this node as down.
 //
-// When a limit is reached, a new connection evicts the oldest idle connection. Members send their ClientHello
-// immediately, so idle clients cannot lock them out. After its ClientHello, a connection is protected from eviction for
-// evictionGrace, so that members connecting in a burst do not evict each other. A member that gets no slot retries.
+// When a limit is reached, a new connection evicts the oldest connection that has not sent a ClientHello. Members send
+// it immediately, so idle clients cannot lock them out. The ClientHello protects a connection from eviction for
+// evictionGrace, so that members connecting in a burst do not evict each other.
 type Limiter struct {
 	limits Limits
 	conns  connlimit.Limiter

@@ -100,8 +100,8 @@ func (r *Rejections) Add(from net.Addr, err error) {
 		slog.String("address", address), slog.Any("error", rejected.Err), slog.Int64("suppressed", suppressed))
 }
 
-// mayLog reports whether a rejection may be logged at time now, which is allowed once per logInterval. If so, it also
-// returns the number of rejections suppressed since the last log line. If not, it counts this rejection as suppressed.
+// mayLog reports whether logInterval has elapsed since the last logged rejection. If so, it returns the number of
+// rejections suppressed in the meantime. If not, it counts the current rejection as suppressed.
 func (r *Rejections) mayLog(now time.Time) (suppressed int64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

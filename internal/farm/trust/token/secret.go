@@ -83,8 +83,8 @@ func (s Secret) derive(purpose string) []byte {
 	return key
 }
 
-// Fingerprint returns 160 bits of the hash of a public key, as 32 letters and digits. It returns "" for a key that is
-// not P-256.
+// Fingerprint returns a 160-bit hash of a public key, encoded as 32 letters and digits. It returns "" if the key is not
+// a P-256 key.
 func Fingerprint(key any) string {
 	public, ok := key.(*ecdsa.PublicKey)
 	if !ok || public == nil || public.Curve != elliptic.P256() { // x509 returns a nil pointer for a point off the curve

@@ -1,8 +1,10 @@
 // Package token creates and parses server and agent tokens, and derives the farm's keys.
 //
-// A server [Token] contains the farm's [Secret]. All keys are derived from it, so servers agree on them without
-// communicating. An agent token contains an ID, the CA fingerprint, and a proof that any server can recompute from the
-// ID, so servers need no token list. Start reading at [NewSecret] and [Parse]. All types are safe for concurrent use.
+// A server [Token] contains the farm's [Secret]. All keys are derived from the secret, so servers agree on them without
+// communicating. An agent token contains an ID, the CA fingerprint and a proof, which is an HMAC of the ID. Any server
+// can recompute the proof, so servers need no token list.
+//
+// Start reading at [NewSecret] and [Parse]. All types are safe for concurrent use.
 package token
 
 import (
@@ -40,8 +42,8 @@ var (
 	errMalformed = errors.New("the token is incomplete or mistyped")
 )
 
-// A Token is a server token or an agent token. The zero Token is neither. Compare tokens with ==. Only Text reveals the
-// secret.
+// A Token is a server token or an agent token. The zero Token is neither. Tokens can be compared with ==. String omits
+// the secret.
 type Token struct {
 	farm      string
 	secret    Secret // server tokens only
