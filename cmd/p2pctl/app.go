@@ -96,8 +96,8 @@ func (a *app) prepare() error {
 	return err
 }
 
-// queryTimeout returns how long nodes may take to report their state. It is half of --timeout, clamped to the API's
-// limits. If one node hangs, the command still has time to print the other nodes' responses.
+// queryTimeout returns how long to wait for nodes to report their state. It uses half of --timeout, so that the command
+// has time to print partial results if a node hangs.
 func (a *app) queryTimeout() time.Duration {
 	if a.timeout == 0 {
 		return adminapi.DefaultQueryTimeout
@@ -105,9 +105,8 @@ func (a *app) queryTimeout() time.Duration {
 	return min(max(a.timeout/2, adminapi.MinQueryTimeout), adminapi.MaxQueryTimeout)
 }
 
-// command adapts f to cobra's RunE signature and applies --timeout. It ensures that every error from f is an exitError,
-// so that run can distinguish it from a cobra usage error. Unless f sets an exit code, the code is exitUnreachable if
-// no node is reachable, and exitFailed otherwise.
+// command adapts f to cobra's RunE signature and applies --timeout. It converts every error from f to an exitError, so
+// that the run function can distinguish a failed command from a cobra usage error.
 func (a *app) command(f func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		ctx := cmd.Context()
@@ -150,7 +149,7 @@ func degradedIf(degraded bool) error {
 	return nil
 }
 
-// print writes result to stdout as JSON if -o json is set. Otherwise, it writes text.
+// print writes to stdout. It encodes result if the output format is JSON, and prints text otherwise.
 func (a *app) print(result any, text string) error {
 	if a.output == "json" {
 		return writeJSON(a.stdout, result)

@@ -57,7 +57,8 @@ func (a *app) backUp(ctx context.Context, file string) error {
 	return a.print(backupResult{header, file, n}, fmt.Sprintf("saved %s to %s\n", formatSize(n), printable(file)))
 }
 
-// saveToFile atomically replaces file with the output of write, and returns its size in bytes.
+// saveToFile atomically replaces file with the data produced by the write callback. It returns the number of bytes
+// written.
 func (a *app) saveToFile(file string, write func(io.Writer) error) (int64, error) {
 	if info, err := os.Stat(file); err == nil && !info.Mode().IsRegular() {
 		return 0, fmt.Errorf("cannot save to %s: not a regular file", file)

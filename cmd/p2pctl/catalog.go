@@ -29,8 +29,7 @@ If the quorum is lost permanently, use p2pctl catalog restore to recover the cat
 	return cmd
 }
 
-// catalogStatus prints the state of the catalog. It returns errDegraded, after printing, when the
-// catalog has a problem.
+// catalogStatus prints the catalog status. It returns errDegraded if the catalog has a problem.
 func (a *app) catalogStatus(ctx context.Context, _ []string) error {
 	s, err := a.client.CatalogStatus(ctx, a.queryTimeout())
 	if err != nil {

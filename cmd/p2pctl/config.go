@@ -63,8 +63,8 @@ warning, not an error.`,
 	return cmd
 }
 
-// checkConfig runs "p2pd check" and prints the problems it finds. args optionally holds the path of the configuration
-// file. The exit code is 1 if any problem is more severe than a warning.
+// checkConfig runs "p2pd check" and prints the problems it finds. If args is not empty, args[0] is the configuration
+// file to check.
 func (a *app) checkConfig(ctx context.Context, args []string) error {
 	var flags []string
 	if len(args) > 0 {
@@ -100,7 +100,7 @@ func (a *app) printProblems(problems []configProblem, err error) error {
 	return nil
 }
 
-// Values of configProblem.Source for problems outside the configuration.
+// Values of configProblem.Source for problems that do not come from a configuration setting.
 const (
 	tokenSource = "token file" // the token in trust.token_file
 	portsSource = "ports"      // a port conflict; Text ends with the configuration key

@@ -7,8 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-// containersSetup returns a plan that configures the engine's mirror and opens the node's port for local containers. If
-// undo is set, the plan closes the port but keeps the mirror.
+// containersSetup returns a plan that configures the engine's mirror and opens a port through which local containers
+// can pull from the node. If undo is set, the plan closes the port but keeps the mirror.
 func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, yes bool) (setupPlan, error) {
 	path := nodeConfigFile()
 	if undo {

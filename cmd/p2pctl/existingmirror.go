@@ -38,9 +38,8 @@ func existingMirrorsText(engine string, mirrors []engineconfig.ExistingMirror) s
 	return fmt.Sprintf(existingMirrorAdvice, engine, keep.String(), bypass.String())
 }
 
-// skipExistingMirrors returns m without the registries whose existing mirror blocks setup, and adds them to p.skipped.
-// The operator must set the upstream's "url" before such a registry can be set up. Skipping an explicitly configured
-// upstream also sets p.failure; skipping a built-in upstream does not.
+// skipExistingMirrors returns m without the registries whose existing mirror conflicts with setup, and records those
+// registries in p.skipped. If a skipped registry is an explicitly configured upstream, it also sets p.failure.
 func (p *setupPlan) skipExistingMirrors(
 	m engineconfig.Mirror, mirrors []engineconfig.ExistingMirror,
 ) engineconfig.Mirror {

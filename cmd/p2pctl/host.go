@@ -175,16 +175,17 @@ type setupPlan struct {
 	effects []string
 	done    string                      // success message
 	routes  func() []engineconfig.Route // returns the routes that apply detected; may be nil
-	// unreachable lists the upstreams that the farm cannot reach. If the engine can reach one of them, and that
-	// upstream is explicitly configured, failure holds the error to report.
+	// unreachable lists the upstreams that the farm cannot reach. failure is the error to report if the farm cannot
+	// reach an explicitly configured upstream that the engine can reach, or would bypass its existing mirror.
 	unreachable []engineconfig.UnreachableUpstream
 	failure     error
-	skipped     []engineconfig.Route // registries that keep their existing mirror
-	// restartsDocker indicates that the plan restarts Docker, so its effects must be shown even if no files change.
+	skipped     []engineconfig.Route // registries skipped because they already have another mirror
+	// restartsDocker is true if the plan restarts Docker. Setup then prints the plan's effects even if no files change.
 	restartsDocker bool
 }
 
-// mirrorSetup returns a plan that adds the mirror to e, or removes it if undo is set.
+// mirrorSetup returns a plan that configures the engine to use the node as its mirror. If undo is set, the plan removes
+// the mirror instead.
 func (a *app) mirrorSetup(
 	ctx context.Context, e engineconfig.Engine, given engineconfig.Mirror, undo, yes bool,
 ) (setupPlan, error) {
@@ -234,7 +235,7 @@ func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 		return nil
 	}
 	if m.NotRunning {
-		problems, _ := a.serviceProblems(ctx, "ports") // fails without systemd, but then no service is running either
+		problems, _ := a.serviceProblems(ctx, "ports") // ignore errors: without systemd, there is no service to check
 		if err := a.checkConflicts(problems); err != nil {
 			return err
 		}
@@ -295,8 +296,8 @@ func routesText(routes []engineconfig.Route) string {
 	return text.String()
 }
 
-// setUp prints the plan's affected files and effects, then applies it. If dryRun is set, it prints the diff and effects
-// without changing anything.
+// setUp lists the files that the plan changes and its effects on the host, then applies the plan. If dryRun is set, it
+// prints a diff and changes nothing.
 func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun bool) error {
 	result := setupResult{Document: header, Engine: name, Changed: len(plan.changes) > 0 && !dryRun}
 	for _, c := range plan.changes {
@@ -332,8 +333,8 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 	return cmp.Or(a.print(result, routesText(result.Registries)+summary+"\n"), plan.failure)
 }
 
-// mirror returns the mirror settings to use for setup. If --mirror was set, it uses the settings in given. Otherwise,
-// it queries the node.
+// mirror returns the mirror settings for setup. It uses the command-line settings if --mirror was specified, and
+// queries the node otherwise.
 func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconfig.Mirror, error) {
 	if given.Address != "" {
 		given.NotRunning = true
@@ -440,7 +441,7 @@ func (a *app) runDoctor(ctx context.Context, engines []engineconfig.Engine, imag
 	if err := probing.Wait(); err != nil {
 		return err
 	}
-	if n, err = a.client.Node(ctx, a.queryTimeout()); err != nil { // the test pull may have updated the rate limit
+	if n, err = a.client.Node(ctx, a.queryTimeout()); err != nil { // the test pull may have changed the quota
 		return err
 	}
 	catalog, err := a.client.CatalogStatus(ctx, a.queryTimeout())

@@ -75,11 +75,10 @@ p2pctl node revoke.`,
 	}
 }
 
-// minIDPrefix is the minimum length of an abbreviated ID.
 const minIDPrefix = 8
 
 // resolveNode converts a host name, ID or ID prefix to a full node ID. It returns an error if several hosts match. If
-// none matches, it returns text unchanged, so that commands also accept IDs that are no longer in the member list.
+// no host matches, it returns the input unchanged, so that commands also accept the IDs of former members.
 func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 	if text == "" {
 		return "", nil

@@ -30,8 +30,8 @@ digest to its first six hex digits.`,
 	return cmd
 }
 
-// runForImage returns a RunE function for a command that takes image names as arguments. The function runs c on the
-// node and prints the result, using text to format it.
+// runForImage returns a RunE function that sends command c to the node, passing the arguments as image names. The text
+// callback formats the result for printing.
 func (a *app) runForImage(c imageapi.Command, text func(imageapi.Result) string) func(*cobra.Command, []string) error {
 	return a.command(func(ctx context.Context, args []string) error {
 		return a.showImageCommand(ctx, c, imageapi.Request{Images: args}, text)
@@ -61,7 +61,6 @@ at least one platform. The exit code is 3 if a member does not respond.`,
 	return cmd
 }
 
-// digestText formats d for a table, abbreviating it unless --wide is set.
 func (a *app) digestText(d oci.Digest) string {
 	if a.wide {
 		return d.String()
@@ -139,9 +138,9 @@ func newImageInspect(a *app) *cobra.Command {
 	}
 }
 
-// enginesText returns a table that shows which digests of the inspected repository each engine has tagged and is
-// running. Hosts in the same state share a row, so that outdated hosts stand out in a large farm. It returns "" if r
-// has no engine reports.
+// enginesText returns a table that shows which digests of the inspected repository each engine is running and has
+// tagged. Hosts in the same state share a row, so that outdated hosts stand out in a large farm. It returns "" if no
+// engine has reported.
 func (a *app) enginesText(r imageapi.Result) string {
 	type state struct{ tag, runs string }
 	hosts := map[state][]string{}

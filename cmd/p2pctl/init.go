@@ -91,11 +91,11 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// loadOrCreateToken returns the token stored at path. If the file does not exist, it creates the file with fresh as its
-// token. Creation uses a hard link to be atomic, so concurrent runs all get the same token.
+// loadOrCreateToken returns the token stored at path, first saving the supplied token there if the file does not exist.
+// The file is created atomically, so concurrent runs all get the same token.
 func loadOrCreateToken(path string, fresh token.Token) (token.Token, error) {
 	if !exists(path) {
-		temp, err := os.CreateTemp(filepath.Dir(path), ".token") // with mode 0600
+		temp, err := os.CreateTemp(filepath.Dir(path), ".token") // CreateTemp uses mode 0600
 		if err != nil {
 			return token.Token{}, err
 		}

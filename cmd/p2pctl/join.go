@@ -128,7 +128,7 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return err
 	}
 	if check.Accepted {
-		_ = retryFor(ctx, joinTimeout, a.checkJoined) // reportJoin reports any failure
+		_ = retryFor(ctx, joinTimeout, a.checkJoined) // reportJoin repeats this check and reports errors
 	}
 	if err := a.setUpEngines(ctx, engines, o); err != nil {
 		return fmt.Errorf("the node is running, but %w", err)
@@ -137,8 +137,8 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	return a.reportJoin(ctx, isFirstServer, o.expect)
 }
 
-// runsWith reports whether the running node already uses the given token and seeds, and has loaded the latest
-// configuration file. The node's settings can differ from the files on disk after an interrupted join or a manual edit.
+// runsWith reports whether the running node already uses tok, seeds and the current configuration file. After an
+// interrupted join or a manual edit, the files on disk may be newer than the node's settings.
 func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) bool {
 	n, err := a.client.Node(ctx, a.queryTimeout())
 	if file, err := os.Stat(nodeConfigFile()); err == nil && file.ModTime().After(n.Started) {
@@ -184,9 +184,9 @@ func firstServerSummary(expect int) string {
 	return waits
 }
 
-// checkVoters returns an error unless the catalog is healthy on all running servers. Callers should retry, because the
-// leader takes a few seconds to promote a new server to a voter. The check is skipped on agents and when fewer than
-// three servers are running.
+// checkVoters returns an error unless the catalog is healthy on all running servers. Callers should retry, because
+// promoting a new server to a voter takes a few seconds. It returns nil on an agent, or if fewer than three servers are
+// running.
 func (a *app) checkVoters(ctx context.Context) error {
 	const minVoters = 3
 	s, err := a.client.BriefStatus(ctx, a.queryTimeout())
@@ -258,7 +258,7 @@ func (a *app) checkConfigText(ctx context.Context, text string) error {
 	}
 	problems, err := a.configProblems(ctx, strings.NewReader(text), env, "--config", "/dev/stdin", "ports")
 	for _, p := range problems {
-		if p.Source != tokenSource && p.Source != portsSource && !p.IsWarning { // join overwrites the token file
+		if p.Source != tokenSource && p.Source != portsSource && !p.IsWarning { // join will replace a bad token
 			return fmt.Errorf("%s: %s: %s", nodeConfigFile(), cmp.Or(p.Key, p.Source), p.Text)
 		}
 	}
@@ -284,8 +284,8 @@ func (a *app) checkConflicts(problems []configProblem) error {
 	return nil
 }
 
-// checkMayLeave checks that joining with tok is safe without --force. It returns an error if the host would be demoted
-// from server to agent, or would leave a farm that may still have other members or user data.
+// checkMayLeave returns an error if joining with tok requires --force. The flag is required to demote a server to an
+// agent, or to leave a farm that may still have other members or user data.
 func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string) error {
 	farm, isServer, err := trust.StoredRole(dataDir)
 	if err != nil || farm == "" {
@@ -323,8 +323,8 @@ func withGossipPort(seeds []string) []string {
 	return addresses
 }
 
-// checkSeeds asks the seeds to verify tok. For an agent, a rejected token or a closed peer port is an error. For a
-// server, it is only a warning, because the other servers may not have joined yet.
+// checkSeeds asks the seed hosts to verify tok. If they reject the token or their peer port is closed, an agent gets an
+// error. A server only gets a warning, because the other servers may not have joined yet.
 func (a *app) checkSeeds(
 	ctx context.Context, tok token.Token, addresses []string, expect int,
 ) (trust.SeedCheck, error) {
@@ -418,7 +418,6 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	return nil
 }
 
-// stepsFor returns the options for each setup step that e needs.
 func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	mirror := setupOptions{yes: o.yes, reload: o.reload, wait: o.wait}
 	fastStart := mirror
@@ -433,8 +432,8 @@ func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	return steps
 }
 
-// confirmAndSetUp runs one setup step. Enabling fast start or changing containerd's config.toml restarts the engine, so
-// it asks for confirmation in those cases unless --yes is set.
+// confirmAndSetUp runs one setup step. If the step enables fast start or changes containerd's config.toml, the engine
+// must restart, so confirmAndSetUp first asks for confirmation unless --yes is set.
 func (a *app) confirmAndSetUp(ctx context.Context, engine string, o setupOptions) error {
 	plan, err := a.planSetup(ctx, engine, o)
 	if err != nil {

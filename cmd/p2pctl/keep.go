@@ -28,8 +28,8 @@ instead of using this command.`,
 	}
 }
 
-// keep asks the farm to keep images warm until p2pctl unkeep is run, and marks them as kept in r. names holds the image
-// names as given on the command line, and q holds the warm options.
+// keep asks the farm to keep the named images cached until the user runs p2pctl unkeep. On success, it sets Kept on
+// each image in r.
 func (a *app) keep(ctx context.Context, names []string, q imageapi.Request, r *adminapi.ImageResult) error {
 	q.Images = nil
 	for _, name := range names {

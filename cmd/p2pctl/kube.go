@@ -19,8 +19,8 @@ import (
 const (
 	// imageUser is p2pd's UID and GID in the container image.
 	imageUser = 65532
-	// kubeAPITimeout is how long a starting pod retries API server requests to read its zone or label its Node. After
-	// the timeout, the pod starts anyway.
+	// kubeAPITimeout limits how long a starting pod retries Kubernetes API requests for its Node's labels. After the
+	// timeout, the pod starts anyway.
 	kubeAPITimeout = 30 * time.Second
 	// cleanupTimeout is how long an uninstall waits for cleanup to finish on all nodes, some of which may be down.
 	cleanupTimeout = 2 * time.Minute
@@ -63,7 +63,7 @@ func openKube() (*kube.Client, error) {
 	return kube.Open(net.JoinHostPort(os.Getenv(kube.HostEnv), os.Getenv("KUBERNETES_SERVICE_PORT")), kube.AccountDir)
 }
 
-// retryFor calls try until it succeeds or limit has passed, and returns the last error.
+// retryFor calls the try function repeatedly until it succeeds or the time limit expires. It returns the last error.
 func retryFor(ctx context.Context, limit time.Duration, try func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -108,8 +108,8 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 	return nil
 }
 
-// loadOrCreateTokenSecret returns the token stored in the named Secret. If the Secret does not exist, it creates the
-// Secret with fresh as its token.
+// loadOrCreateTokenSecret returns the token stored in the named Secret. If the Secret does not exist, it is created
+// with the supplied token.
 func loadOrCreateTokenSecret(
 	ctx context.Context, client *kube.Client, secret string, fresh token.Token,
 ) (token.Token, error) {

@@ -24,8 +24,8 @@ func newKubePrepare(a *app) *cobra.Command {
 		Use: "prepare FROM TO", Short: "Copy the configuration and add settings discovered from the cluster",
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			// Make runDir group-writable, so that this container can still write the configuration there after the
-			// chown. The container does not have CAP_DAC_OVERRIDE.
+			// This container lacks CAP_DAC_OVERRIDE, so runDir must be group-writable for the container to write the
+			// configuration there after the chown.
 			if err := errors.Join(chownToImageUser(dataDir, 0o700), chownToImageUser(runDir, 0o770)); err != nil {
 				return err
 			}
@@ -69,7 +69,7 @@ type clusterInfo struct {
 	resolvConf []byte   // the pod's resolv.conf, which lists the cluster DNS server
 }
 
-// addTo merges the settings in f into file, which holds the contents of p2pd.yaml, and returns the updated YAML.
+// addTo merges the discovered settings into the contents of p2pd.yaml and returns the updated YAML.
 func (f clusterInfo) addTo(file []byte) ([]byte, error) {
 	config := map[string]any{}
 	if err := yaml.Unmarshal(file, &config); err != nil {

@@ -62,8 +62,7 @@ func (a *app) pinnedText(r imageapi.Result) string {
 const pinLimits = "A pin applies only to pulls of the tag through Pullonce. " +
 	"It does not affect engines that pull by digest or fall back to the upstream.\n"
 
-// missedPinLine returns a message stating how many members have not stored the pin, or "" if all members have stored
-// it.
+// missedPinLine returns a message with the number of members that failed to store the pin, or "" if there are none.
 func missedPinLine(r imageapi.Result) string {
 	if len(r.Failed) == 0 {
 		return ""
@@ -90,8 +89,7 @@ func untilText(pin imageapi.Pin) string {
 	return "until " + formatTime(pin.Until)
 }
 
-// pullLines returns an indented line for each image in r. Each line consists of command followed by the image's digest
-// reference.
+// pullLines returns one indented line per image in r, containing the command prefix and the image's digest reference.
 func pullLines(r imageapi.Result, command string) string {
 	var out strings.Builder
 	for _, i := range r.Images {
@@ -120,7 +118,7 @@ func (a *app) imageCommand(ctx context.Context, c imageapi.Command, q imageapi.R
 	return r, err
 }
 
-// showImageCommand runs an image command on the node and prints the result, using text to format it. It returns
+// showImageCommand runs an image command on the node and prints the result, formatted by the text callback. It returns
 // errDegraded if the command failed on any member.
 func (a *app) showImageCommand(
 	ctx context.Context, c imageapi.Command, q imageapi.Request, text func(imageapi.Result) string,
@@ -175,8 +173,8 @@ func shortDigest(d oci.Digest) string {
 // maxNamedHosts limits how many hosts the text output lists. The JSON output has all of them.
 const maxNamedHosts = 20
 
-// hostWarnings formats warnings for the hosts that are not ready, preceded by a blank line. Hosts in the same state
-// share a warning. If there are too many warnings to show, errors take priority. It returns "" if all hosts are ready.
+// hostWarnings formats warnings for the hosts that are not ready, or returns "" if there are none. Hosts in the same
+// state share a warning. If the output must be truncated, errors are listed first.
 func (a *app) hostWarnings(hosts []imageapi.Host) string {
 	groups := groupHosts(slices.DeleteFunc(slices.Clone(hosts), func(h imageapi.Host) bool { return h.Ready }))
 	if len(groups) == 0 {

@@ -20,7 +20,7 @@ func (a *app) privateWarnings(pinned imageapi.Result) string {
 	return out.String()
 }
 
-// dockerSendsCredentials reports whether Docker is configured to send its credentials for i to the node. It assumes
+// dockerSendsCredentials reports whether Docker sends its credentials to the node when pulling the image. It assumes
 // that all hosts have the same proxy setting as this host.
 func dockerSendsCredentials(i imageapi.Image) bool { return i.Bearer || engineconfig.UsesProxy() }
 

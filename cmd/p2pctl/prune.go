@@ -54,7 +54,7 @@ func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 	return nil
 }
 
-// maxRepoLinks is the maximum number of repository links that garbageText lists.
+// maxRepoLinks limits the number of unused blob-to-repository links that p2pctl image prune prints.
 const maxRepoLinks = 100
 
 func (a *app) garbageText(r adminapi.GarbageReport) string {

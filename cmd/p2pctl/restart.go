@@ -6,8 +6,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-// withRestart adds the effects of a Docker restart to plan. If the restart requires confirmation and yes is false, the
-// returned plan prompts the user before it changes anything.
+// withRestart adds the effects of a Docker restart to plan. If the restart requires confirmation, the returned plan
+// prompts the user before changing anything, unless --yes is set.
 func (a *app) withRestart(plan setupPlan, restart engineconfig.Restart, yes bool) setupPlan {
 	plan.effects = append(plan.effects, restart.Effects...)
 	plan.restartsDocker = len(restart.Effects) > 0

@@ -42,8 +42,8 @@ The command lists the new catalog's users and pins. Review them if a server was 
 	return cmd
 }
 
-// restore replaces the farm's catalog and prints a summary of the restored catalog. args optionally holds the path of a
-// backup file.
+// restore replaces the farm's catalog and prints a summary. If args is not empty, args[0] is the backup file to
+// restore.
 func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore) error {
 	sources := slices.DeleteFunc([]bool{len(args) > 0, opts.SetAside, opts.Empty}, func(chosen bool) bool {
 		return !chosen

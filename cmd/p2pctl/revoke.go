@@ -66,8 +66,8 @@ func (a *app) reportMissed(members int) {
 	}
 }
 
-// reportExposedUsers prints the users who have logged in through the revoked node id, because an attacker may have seen
-// their passwords.
+// reportExposedUsers lists the users who have logged in through a revoked node. An attacker who compromised the node
+// may have seen their passwords.
 func (a *app) reportExposedUsers(ctx context.Context, id string) {
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
 	switch {

@@ -38,8 +38,8 @@ The exit codes are the same as for p2pctl warm.`,
 	return cmd
 }
 
-// rollBack preloads an earlier version of image and pins the tag to it. The target is the digest in the image
-// reference, if present, and otherwise the tag's previous digest.
+// rollBack preloads an earlier version of image and pins the tag to that version. If image includes a digest, rollBack
+// uses that digest instead of the tag's previous one.
 //
 // The --engine and --hosts flags default to the values used for the last deployment. isSet reports whether the user set
 // a flag explicitly.

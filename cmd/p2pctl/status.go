@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// The polling interval for status --watch is watchIntervalPerMember times the number of members, but at least
-	// watchInterval.
+	// status --watch polls once per watchInterval. In a large farm, the interval grows to watchIntervalPerMember times
+	// the number of members.
 	watchInterval, watchIntervalPerMember = 2 * time.Second, 2 * time.Millisecond
 	// When a farm has more than adminapi.MaxBriefMembers members, status shows at most worstHosts hosts and at most
 	// warningsPerKind warnings of each kind.
@@ -110,8 +110,8 @@ type statusView struct {
 	before            map[string]adminapi.MemberStatus // previous status by member ID; if nil, rates are not shown
 }
 
-// text formats the summary, members, pins, savings and warnings. The trust, hosted content and catalog lines appear
-// only in the wide view or if there is a related warning.
+// text formats the output of p2pctl status. Details about trust, hosted content and the catalog appear only with --wide
+// or if there is a related warning.
 func (v statusView) text(s adminapi.FarmStatus) string {
 	var out strings.Builder
 	line := func(text string, alarm bool) { out.WriteString(red(printable(text), v.colour && alarm) + "\n") }
@@ -168,7 +168,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 
 func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
 
-// foldWarnings limits the per-host warnings to warningsPerKind of each kind, and replaces the rest with a count. The
+// foldWarnings keeps at most warningsPerKind per-host warnings of each kind, and replaces the rest with a count. The
 // input must be grouped by kind.
 func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 	for len(warnings) > 0 {
@@ -311,9 +311,8 @@ func cellsIf(show bool, cells ...string) []string {
 	return nil
 }
 
-// lastSeen formats the LAST SEEN column for an offline member. detected is the time at which gossip marked the member
-// as gone. Failure detection takes at least 40 seconds, so the result is only a lower bound. It is empty for the first
-// minute after detection.
+// lastSeen formats the LAST SEEN column for an offline member, such as "over 5m0s ago". The duration is only a lower
+// bound: it is measured from when gossip detected the failure, and detection takes at least 40 seconds.
 func lastSeen(detected, now time.Time) string {
 	if detected.IsZero() || now.Sub(detected) < time.Minute {
 		return ""
@@ -329,8 +328,8 @@ func timeAgo(t, now time.Time) string {
 	return max(now.Sub(t), 0).Round(time.Second).String() + " ago"
 }
 
-// memberRates formats a member's upstream download, peer send and peer receive rates between two status responses. It
-// returns empty cells if there is no earlier response or the node has restarted in between.
+// memberRates formats the FETCHING, SENDING and RECEIVING columns by comparing two status reports from a member. The
+// cells are empty if the earlier report is missing or the node has restarted since then.
 func memberRates(before, now adminapi.MemberStatus) []string {
 	a, b, seconds := before.Node, now.Node, now.LastSeen.Sub(before.LastSeen).Seconds()
 	if a == nil || a.BootID != b.BootID || seconds <= 0 {

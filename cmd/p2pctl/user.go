@@ -138,8 +138,8 @@ passwords. Users who log in through an external token service are not listed.`,
 	return cmd
 }
 
-// listUsers returns the users who have logged in through node, or all users if node is empty. An unknown node is an
-// error, so that a typo cannot falsely suggest that no passwords were exposed.
+// listUsers returns the users who have logged in through the given node, or all users if node is "". It returns an
+// error for an unknown node, because an empty list would wrongly suggest that no passwords were exposed.
 func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, error) {
 	if node == "" {
 		return a.client.Users(ctx, a.queryTimeout())
@@ -149,7 +149,7 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 		return adminapi.UserList{}, err
 	}
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
-	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // accept any full ID, as revoked nodes are unlisted
+	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // a full ID may belong to a revoked node
 		return list, err
 	}
 	hosts, err := a.client.Hosts(ctx, a.queryTimeout())
@@ -206,8 +206,8 @@ grant only the "deploy" permission do not restrict access.`,
 	return cmd
 }
 
-// userRights prints the permissions document. If args specifies a file, it first replaces the document with the file's
-// contents. If remove is set, it first deletes the document, which disables access control.
+// userRights prints the YAML document that defines user permissions. Before printing, it replaces the document if args
+// specifies a file, or deletes it if remove is set. Deleting the document disables access control.
 func (a *app) userRights(ctx context.Context, args []string, remove bool) error {
 	var rights adminapi.Rights
 	var err error

@@ -22,11 +22,10 @@ import (
 // defaultWarmTTL is the default time for which warmed images are protected from eviction.
 const defaultWarmTTL = 2 * time.Hour
 
-// switchGrace is how long warm may continue to switch tags after --timeout expires. Interrupting the switch would leave
-// it unclear which tags were changed.
+// switchGrace is the extra time that warm gets after --timeout expires to finish pinning tags to their new digests.
+// Interrupting that step would leave it unclear which tags were changed.
 const switchGrace = time.Minute
 
-// warmOptions holds the flags for p2pctl warm and p2pctl rollback.
 type warmOptions struct {
 	hosts, wait, parallel string
 	platforms             []string
@@ -88,7 +87,6 @@ towards --wait unless you list them in --hosts.`,
 	return cmd
 }
 
-// request validates the flags and builds the warm request for images.
 func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	q := imageapi.Request{
 		Images: images, Hosts: o.hosts, Platforms: o.platforms, Engine: o.engine, Parallel: o.parallel, Hold: o.pin,
@@ -109,8 +107,8 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	return q, nil
 }
 
-// warm preloads images on the selected hosts, waits for them, pins the tags if o.pin is set, and prints the result. It
-// fails if too few hosts become ready, and returns errDegraded if a pin has not reached all members.
+// warm preloads images on the selected hosts and prints the result. With --pin, it also pins the tags once enough hosts
+// are ready. It fails if too few hosts become ready, and returns errDegraded if a pin has not reached all members.
 func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	q, err := o.request(images)
 	if err != nil {
@@ -166,7 +164,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	}
 	if o.keep && o.pin {
 		if err := a.keep(ctx, images, q, &r); err != nil {
-			exitErr = &exitError{exitDegraded, err} // exit code 1 would imply that no tag was switched
+			exitErr = &exitError{exitDegraded, err} // exitFailed would imply that no tag was pinned
 		}
 	}
 	return cmp.Or(a.print(r, warmedText(r.Result, o.engine)+text), exitErr)
@@ -195,7 +193,8 @@ func (a *app) reportWarmFailure(r adminapi.ImageResult, percent float64) error {
 // releaseTimeout is the timeout for removing temporary pins after a failed or interrupted deployment.
 const releaseTimeout = 10 * time.Second
 
-// release removes a failed deployment's temporary pins (holds) and warm-up jobs, and returns the remaining pins.
+// release cleans up after a failed warm --pin by removing its temporary pins and preload jobs. It returns the remaining
+// pins.
 func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.Pin) []imageapi.Pin {
 	isHeld := func(pin imageapi.Pin) bool { return pin.Held }
 	if !q.Hold {
@@ -281,7 +280,7 @@ func (a *app) awaitHosts(
 	}
 }
 
-// warmedText formats the result of a successful warm, with the commands to run next.
+// warmedText formats the output of a successful p2pctl warm, including the commands to run next.
 func warmedText(r imageapi.Result, inEngines bool) string {
 	var out strings.Builder
 	for _, i := range r.Images {
@@ -385,7 +384,6 @@ func (d *warmDisplay) show(r imageapi.Result) {
 	d.lines = len(hosts) + 1
 }
 
-// erase removes the bars from the terminal.
 func (d *warmDisplay) erase() {
 	if d.lines > 0 {
 		_, _ = fmt.Fprintf(d.w, "\r\x1b[%dA\x1b[J", d.lines)

@@ -15,9 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// newCheck returns the hidden command "p2pd check", which is used by p2pctl config check. The command validates the
-// configuration without starting the node, and prints a JSON array of config.Problem values. Its exit code is 0 even if
-// it finds problems. With the "ports" argument, it also reports port conflicts.
+// newCheck returns the hidden command "p2pd check", which p2pctl config check runs. The command validates the
+// configuration and prints a JSON array of config.Problem values. It exits with code 0 even if it finds problems.
 func newCheck(stdout io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:       "check [ports]",

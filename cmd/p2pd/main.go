@@ -40,13 +40,12 @@ const (
 const gcPercent = 30
 
 // gcBallast is the size in bytes of a heap ballast, an unused allocation that makes garbage collection less frequent.
-// The ballast uses no physical memory and lets about 10 MiB of garbage accumulate between collections. Without it, a
-// new node spends a third of the CPU time for its first pull on garbage collection.
+// The ballast uses no physical memory. Without it, garbage collection takes a third of the CPU time during a node's
+// first pull.
 const gcBallast = 32 << 20
 
-// ballastBytes is the size of a second heap ballast, which is allocated before the node opens. It lets another 5 MiB or
-// so of garbage accumulate. Without it, a node with a small heap would run a collection for every MiB allocated, which
-// adds latency.
+// ballastBytes is the size of a second heap ballast (see gcBallast), allocated before the node opens. Without it, a
+// node with a small heap would collect garbage after every MiB allocated, which adds latency.
 const ballastBytes = 16 << 20
 
 func main() {
@@ -76,11 +75,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return exitFailed
 }
 
-// errUsage marks command-line errors.
 var errUsage = errors.New("see p2pd --help")
 
-// errFirstStart marks a port conflict on a node's first start. It results in exitUsage, so that systemd does not
-// restart p2pd. With automatic restarts, p2pd could take the port while the program that owns it is restarting.
+// errFirstStart marks a port conflict during a node's first start. p2pd then exits with exitUsage, so that systemd does
+// not restart it. If p2pd kept retrying, it could take the port while the other program is restarting.
 var errFirstStart = errors.New("p2pd will not retry automatically: resolve the port conflict, then start it again")
 
 const examples = `  p2pd --data-dir ./.p2pd
@@ -142,7 +140,7 @@ func runNode(
 	if listen, err := netip.ParseAddrPort(cfg.Node.PeerListen); err == nil {
 		cfg.Node.Network = hostnet.OS{Source: listen.Addr(), Cluster: cfg.ClusterDNS}
 	}
-	probing := cfg // port checks use a copy of cfg, so that the manager does not keep their sockets open
+	probing := cfg // a separate config for port checks, so that the manager does not keep their sockets open
 	probing.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
 		return manager.newListener(ctx, network, address)
 	}
@@ -211,9 +209,8 @@ func serve(
 	return n.Run(ctx)
 }
 
-// annotateStartupError adds detail to a startup error. If the data directory is locked, it identifies the process that
-// holds the lock. If an address is in use, it lists all conflicting addresses. Other errors are returned unchanged. The
-// node must already be closed.
+// annotateStartupError adds detail to a startup error, such as the PID that has locked the data directory, or the full
+// list of addresses that are in use. The node must already be closed.
 func annotateStartupError(ctx context.Context, cfg config.Config, err error) error {
 	if locked, ok := errors.AsType[*blobstore.LockedError](err); ok {
 		return fmt.Errorf("another p2pd (pid %d) is already using the data directory %s", locked.PID, locked.Dir)

@@ -23,8 +23,8 @@ import (
 const (
 	// fdStoreName is the name of the registry's sockets in systemd's file descriptor store.
 	fdStoreName = "registry"
-	// restartTimeout is how long clients may wait for p2pd to restart. After the timeout, their connections are closed
-	// so that they fall back to the upstream. It is shorter than dockerd's own timeout of 15 seconds.
+	// restartTimeout is how long clients may wait for p2pd to restart before their connections are closed, making them
+	// fall back to the upstream. It is shorter than dockerd's 15-second timeout.
 	restartTimeout = 10 * time.Second
 )
 
@@ -39,13 +39,12 @@ type serviceManager struct {
 	log    *slog.Logger
 
 	mu      sync.Mutex
-	sockets map[string]*net.TCPListener // keyed by address; listen returns duplicates of these
+	sockets map[string]*net.TCPListener // keyed by listen address
 	timer   *time.Timer                 // closes inherited sockets if startup takes too long
 }
 
-// newServiceManager returns a serviceManager that inherits the previous process's listening sockets from systemd. It
-// closes these sockets unless listen is called within restartTimeout. Without systemd, sockets are preserved when the
-// node reopens, but not when the process restarts.
+// newServiceManager returns a serviceManager that inherits the previous process's listening sockets from systemd. The
+// manager closes these sockets unless m.listen is called within restartTimeout.
 func newServiceManager(log *slog.Logger) *serviceManager {
 	m := &serviceManager{socket: os.Getenv("NOTIFY_SOCKET"), log: log, sockets: make(map[string]*net.TCPListener)}
 	for _, file := range activation.Files(true) {
@@ -72,8 +71,8 @@ func (m *serviceManager) listen(ctx context.Context, network, address string) (n
 		if err != nil {
 			return nil, err
 		}
-		// On a host without IPv6, listening on [::] binds 0.0.0.0, so an inherited socket may exist under that address.
-		// Use the inherited socket, because the kernel would otherwise distribute connections across both sockets.
+		// On a host without IPv6, listening on [::] actually binds 0.0.0.0. If an inherited socket already has that
+		// address, use it instead of the new socket. Keeping both would make the kernel split connections between them.
 		if actual := l.Addr().String(); m.sockets[actual] != nil {
 			_ = l.Close()
 			l = m.sockets[actual]
@@ -94,9 +93,8 @@ func (m *serviceManager) newListener(ctx context.Context, network, address strin
 	return (&net.ListenConfig{Control: m.setReusePort}).Listen(ctx, network, address)
 }
 
-// setReusePort enables SO_REUSEPORT, so that the socket can share its port with the reservation made by "p2pd reserve".
-// Without systemd it does nothing, because there is no reservation and the option would only let two nodes use the same
-// port by accident.
+// setReusePort enables SO_REUSEPORT, so that the socket can bind to a port held by "p2pd reserve". It does nothing
+// without systemd, where ports are never reserved and the option could let two nodes share a port by accident.
 func (m *serviceManager) setReusePort(_, _ string, socket syscall.RawConn) (err error) {
 	if m.socket == "" {
 		return nil

@@ -23,8 +23,8 @@ const tcpListen = 10
 // foreignSockets holds the local addresses that other programs are using.
 type foreignSockets struct {
 	listening, udp []netip.AddrPort
-	// blocked lists registry addresses that cannot be bound. The registry does not set SO_REUSEADDR, so other programs'
-	// connections in TIME_WAIT also block an address.
+	// blocked lists the registry addresses that cannot be bound. Even another program's connection in TIME_WAIT can
+	// block an address, because the registry does not set SO_REUSEADDR.
 	blocked []netip.AddrPort
 }
 
@@ -108,7 +108,7 @@ func (s foreignSockets) conflicts(cfg node.Config) (problems []config.Problem) {
 	return problems
 }
 
-// takenPort returns the port of the first address that conflicts with an entry in taken, or 0 if there is no conflict.
+// takenPort returns the first port in addresses that is already taken, or 0 if all are free.
 func takenPort(addresses []string, taken []netip.AddrPort) uint16 {
 	for _, address := range addresses {
 		wanted, _ := netip.ParseAddrPort(address) // an empty address yields port 0

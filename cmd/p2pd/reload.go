@@ -18,7 +18,7 @@ const (
 	// debounceDelay is how long to wait after the last file system event before checking the files. The delay is needed
 	// because programs often replace a file in several steps.
 	debounceDelay = 200 * time.Millisecond
-	// maxDebounceDelay is the maximum time that a continuous stream of events can postpone the check.
+	// maxDebounceDelay limits how long a continuous stream of file system events can postpone a reload.
 	maxDebounceDelay = 2 * time.Second
 )
 

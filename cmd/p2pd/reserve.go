@@ -23,12 +23,12 @@ func newReserve() *cobra.Command {
 	}
 }
 
-// reserve binds a socket to each registry address and saves the sockets in systemd's file descriptor store. This
-// prevents other users from listening on those ports while p2pd is stopped. Engines would trust any process that
-// listened there. The sockets do not listen, so the kernel still refuses connections.
+// reserve prevents other users from impersonating the registry while p2pd is stopped. It binds a socket to each
+// registry address and saves the sockets in systemd's file descriptor store. The sockets do not listen, so the kernel
+// still refuses connections.
 //
-// On success, the new sockets replace the previous reservation. On error, the previous reservation also stays in place,
-// because engines may still use its addresses.
+// On success, the new sockets replace those saved earlier. On error, the earlier sockets are kept, because engines may
+// still use their addresses.
 func reserve(systemd string) error {
 	addresses, failure := config.RegistryAddresses(config.FromProcess())
 	var sockets []int // closed when the process exits

@@ -7,9 +7,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// bindReserved returns a TCP socket that is bound to a but is not listening. While the socket is open, another socket
-// can listen on that address only if it belongs to the same user and sets SO_REUSEPORT. The same restriction applies to
-// the wildcard address on that port.
+// bindReserved returns a TCP socket that is bound to the given address but is not listening. While it is open, only the
+// same user can listen on that address (or on the wildcard address with the same port), and only by setting
+// SO_REUSEPORT.
 //
 // Never set SO_REUSEADDR on the socket, even temporarily. Linux records the option for the port at bind time, and then
 // lets any user listen on the port by setting both SO_REUSEADDR and SO_REUSEPORT.

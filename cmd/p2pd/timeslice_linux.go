@@ -13,11 +13,11 @@ import (
 // timeSlice is the shortest scheduler time slice that Linux allows.
 const timeSlice = 100 * time.Microsecond
 
-// requestShortTimeSlices asks the kernel to schedule this process in shorter, more frequent time slices. This reduces
-// wake-up latency on a busy host, from 30 ms to 2 ms with 20 busy processes per core. The process gets no additional
-// CPU time, so it takes none away from the host's workload. New threads and child processes inherit the setting.
+// requestShortTimeSlices asks the kernel to schedule this process in shorter, more frequent time slices. On a host with
+// 20 busy processes per core, this reduces wake-up latency from 30 ms to 2 ms without taking CPU time from other
+// workloads. New threads and child processes inherit the setting.
 //
-// Linux supports this since 6.12; older kernels ignore the request.
+// Kernels older than Linux 6.12 ignore the request.
 func requestShortTimeSlices() error {
 	done := map[string]bool{}
 	for before := -1; before != len(done); { // repeat to catch threads created during the previous pass

@@ -90,7 +90,7 @@ func (c containerd) containers(ctx context.Context) ([]container, error) {
 	return running, err
 }
 
-// pull pulls the image under a temporary name (see grantName), then gives it its canonical name.
+// pull pulls the image under a temporary alias (see grantName), then renames it to its canonical name.
 func (c containerd) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
 	name := s.grantName(wanted)
 	pulled, err := c.images.PullImage(ctx, &cri.PullImageRequest{
@@ -140,11 +140,11 @@ func (c containerd) addName(ctx context.Context, i image, name string) error {
 	}
 }
 
-// callImages calls a method of containerd's Images service in the CRI namespace. To avoid a dependency on containerd's
-// client library, it sends value as field 1 of the request and returns field 1 of the response.
+// callImages calls a method of containerd's Images service in the CRI namespace. To avoid depending on containerd's
+// client library, it handles only protobuf field 1 of the request and the response.
 //
-// Depending on the method, that field holds an image name or an encoded image record. Field 1 of a record is the image
-// name.
+// That field holds an image name or an encoded image record, depending on the method. Within a record, field 1 is the
+// image name.
 func (c containerd) callImages(ctx context.Context, method string, value []byte) ([]byte, error) {
 	ctx = metadata.AppendToOutgoingContext(ctx, "containerd-namespace", "k8s.io")
 	var response wrapperspb.BytesValue // decodes only field 1

@@ -45,8 +45,8 @@ func (d *docker) describe(ctx context.Context, m engineconfig.Mirror) (setup, er
 	return s, nil
 }
 
-// names returns the names that Docker may use for repo. Pulling the first name always goes through the node. That name
-// may include the node's address, because most Docker releases support mirrors only for Docker Hub.
+// names returns the names under which Docker may store repo. The first name is the one that pulls through the node. It
+// may be prefixed with the node's address, because most Docker releases support mirrors only for Docker Hub.
 func (*docker) names(s setup, repo oci.Repository) []string {
 	switch {
 	case repo.Upstream == oci.DockerHub && !s.noMirror:
@@ -73,7 +73,8 @@ func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 	return i, err
 }
 
-// pull pulls the image under its user-facing name, because Docker cannot add a digest reference afterwards.
+// pull pulls the image directly under its final name, because Docker cannot add a name@digest reference to an existing
+// image.
 func (d *docker) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
 	query := url.Values{"fromImage": {d.names(s, wanted.Repository)[0]}, "tag": {wanted.Digest.String()}}
 	return d.post(ctx, "/images/create", query, http.Header{"User-Agent": {p2pengineapi.UserAgent(grant)}})

@@ -117,7 +117,8 @@ func (a *dockerAPI) containers(ctx context.Context) ([]container, error) {
 	for _, entry := range list {
 		c, ok := a.known[entry.ID]
 		if !ok {
-			// Inspect the container, because the list shows an image ID instead of a name once the tag has moved.
+			// Inspect the container to get its image name. The container list shows only an image ID if the tag has
+			// since moved to another image.
 			var details struct {
 				Image  string
 				Config struct{ Image string }

@@ -34,7 +34,7 @@ type driver interface {
 	tag(ctx context.Context, i image, name, tag string) error
 }
 
-// A setup describes how the local node and the container engine are configured.
+// setup holds the node and container engine settings that affect pulls.
 type setup struct {
 	registry   netip.AddrPort // the node's registry address
 	storageDir string
@@ -95,8 +95,8 @@ func knownEngine(name string) engineconfig.Engine {
 // isInactive reports whether err indicates that the engine does not use the node. Other errors are inconclusive.
 func isInactive(err error) bool { return errors.Is(err, engineconfig.ErrInactive) }
 
-// grantName returns the alias that an engine uses to pull i from the node. Pulls of this alias must supply the order's
-// grant as the password.
+// grantName returns the alias that an engine uses to pull the image from the node. To pull this alias, the engine must
+// use p2pengineapi.Order.Grant as its password.
 func (s setup) grantName(i oci.Image) string {
 	return p2pengineapi.GrantName(s.registry, i.Repository) + "@" + i.Digest.String()
 }
@@ -104,7 +104,7 @@ func (s setup) grantName(i oci.Image) string {
 // localhost returns the node's address as it appears in image names.
 func (s setup) localhost() string {
 	if !hostnet.IsLocalhost(s.registry.Addr()) {
-		return s.registry.String() // avoid "localhost", where another user could listen and steal the grant
+		return s.registry.String() // another user could listen on localhost and steal Order.Grant
 	}
 	return fmt.Sprintf("localhost:%d", s.registry.Port())
 }
@@ -131,8 +131,8 @@ func (s setup) farmName(name string) oci.Image {
 	return i.ByDigest()
 }
 
-// digestsOf returns the canonical digest references for i. An image has several references if it was pulled from
-// multiple repositories, or if Podman lists both its index and its manifest.
+// digestsOf returns the image's canonical name@digest references. There are several if the image was pulled from
+// multiple repositories, or if Podman lists both the index digest and the manifest digest.
 func (s setup) digestsOf(i image) []oci.Image {
 	var all []oci.Image
 	for _, name := range i.repoDigests {

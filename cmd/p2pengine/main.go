@@ -147,7 +147,8 @@ type localNode struct {
 	snapshotter *snapshotter.Snapshotter // nil without fast start
 }
 
-// EngineOrders adds the snapshotter's state to r, sends the report to the node, and returns the node's orders.
+// EngineOrders adds the snapshotter's state to the report and sends it to the node. The node responds with the images
+// to pull and tag.
 func (n localNode) EngineOrders(ctx context.Context, r p2pengineapi.Report) (p2pengineapi.Orders, error) {
 	r.FastStart = n.snapshotter != nil
 	if r.FastStart && n.snapshotter.MountError() != nil {

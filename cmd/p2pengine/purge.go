@@ -13,7 +13,8 @@ import (
 // purgeTimeout prevents a hung engine from blocking p2pctl setup --undo --fast-start.
 const purgeTimeout = 10 * time.Minute
 
-// purge deletes all containers, layers and build cache that use the snapshotter of a running p2pengine.
+// purge deletes all containers, layers and build cache created with fast start. The snapshotter must be running in
+// another p2pengine process.
 func purge(ctx context.Context, o options) error {
 	ctx, cancel := context.WithTimeout(ctx, purgeTimeout)
 	defer cancel()
@@ -31,9 +32,8 @@ func purge(ctx context.Context, o options) error {
 	return snapshotter.Purge(ctx, o.snapshotter)
 }
 
-// pruneFastStart removes the stopped containers and build cache that Docker created with fast start enabled. Data from
-// before fast start was enabled is not affected, because Docker prunes only data that belongs to its current storage
-// driver.
+// pruneFastStart removes the stopped containers and build cache that Docker created with fast start enabled. Older data
+// is not affected, because Docker prunes only the data of its current storage driver.
 func (d *docker) pruneFastStart(ctx context.Context) error {
 	var info struct{ Driver string }
 	if err := d.get(ctx, "/info", &info); err != nil || info.Driver != engineconfig.Snapshotter {

@@ -28,11 +28,11 @@ func (c spaceCheck) dirs(s setup) []string {
 	return dirs
 }
 
-// check returns an error if there is not enough disk space to pull an image whose layers total compressedBytes. Each
-// directory that the pull writes to must have c.factor times that size free. check also fails while fast start is being
-// disabled.
+// check returns an error if any directory that a pull writes to has less than c.factor times compressedBytes free. It
+// also returns an error while fast start is being disabled.
 func (c spaceCheck) check(s setup, compressedBytes int64) error {
-	// Reject pulls after a purge, so that the worker does not pull the warmed images again before it is restarted.
+	// After a purge, reject pulls until p2pengine restarts, so that the worker does not download the purged images
+	// again.
 	if c.snapshotterDir != "" && snapshotter.IsPurged(c.snapshotterDir) {
 		return errors.New("cannot pull images while fast start is being turned off: " +
 			"if you did not mean to turn it off, restart p2pengine")

@@ -26,8 +26,8 @@ func (s store) find(ctx context.Context, wanted oci.Image) (image, error) {
 	return image{}, nil
 }
 
-// pull pulls an image and verifies that the engine can find it by digest. Without this check, the worker could repeat
-// the pull in a tight loop.
+// pull pulls an image and verifies that the engine can find it by digest. Without this check, an image that still
+// appeared to be missing would be pulled again in a tight loop.
 func (s store) pull(ctx context.Context, wanted oci.Image, grant string) error {
 	if err := s.engine.pull(ctx, s.setup, wanted, grant); err != nil {
 		return err
@@ -56,8 +56,8 @@ func (s store) moveTags(ctx context.Context, i image, order p2pengineapi.Order) 
 	return moved, nil
 }
 
-// tags returns the digest that each pinned tag resolves to in the engine. The engine may store a tag under two
-// repository names. If they disagree, tags reports the digest that differs from the pin.
+// tags returns the digest that each pinned tag resolves to in the engine. An engine may store the same tag under two
+// repository names. If only one of them matches the pin, the mismatching digest is returned.
 func (s store) tags(ctx context.Context, pins []oci.Image) (map[oci.Image]oci.Digest, error) {
 	tags := map[oci.Image]oci.Digest{}
 	for _, pin := range pins {
@@ -112,9 +112,8 @@ func (s store) running(ctx context.Context, orders p2pengineapi.Orders) (map[oci
 	return counts, nil
 }
 
-// identify chooses a canonical digest reference for i. It first narrows the candidates to references in repo, if there
-// are any, and then prefers a reference listed in planned. repo may be the zero value. If the image has no digest, the
-// result's digest is zero.
+// identify returns a single canonical name@digest reference for an image that may have several. It prefers references
+// in repo, and among those, references in the planned list. The result has a zero digest if the image has no digest.
 func (s store) identify(i image, repo oci.Repository, planned []oci.Image) oci.Image {
 	all := s.setup.digestsOf(i)
 	if len(all) == 0 && repo != (oci.Repository{}) {

@@ -23,8 +23,7 @@ const (
 	// to the node.
 	callTimeout = 30 * time.Second
 	// pullTimeout limits the duration of a pull, so that a hung pull does not block other images.
-	pullTimeout = time.Hour
-	// nodeRetryDelay is the delay before a failed request for orders is retried.
+	pullTimeout    = time.Hour
 	nodeRetryDelay = 2 * time.Second
 	// The delay after a failed pull doubles from minBackoff to maxBackoff.
 	minBackoff, maxBackoff = 5 * time.Second, time.Minute
@@ -39,9 +38,10 @@ type node interface {
 	mirror(ctx context.Context) (engineconfig.Mirror, error)
 }
 
-// A worker runs the reconciliation loop. In each round, it compares the engine's state with the node's orders, corrects
-// any differences, and reports the result. Restarts of p2pd, p2pengine or the engine therefore need no special
-// handling. Pulls run in the background and can span several rounds.
+// A worker runs the reconciliation loop. In each round, it compares the engine's state with the state requested by the
+// node (its orders), corrects any differences, and reports the result. Because every round reads the current state,
+// restarts of p2pd, p2pengine or the engine need no special handling. Pulls run in the background and can span several
+// rounds.
 type worker struct {
 	node    node
 	connect func(context.Context) (driver, error)
@@ -165,7 +165,7 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 		if err != nil {
 			return p2pengineapi.Report{}, err
 		}
-		beingPulled := w.pull != nil && w.pull.image == order.Image // pull may still be renaming the image
+		beingPulled := w.pull != nil && w.pull.image == order.Image // the pull may still be renaming the image
 		if found.id == "" || beingPulled {
 			report.Images[order.Image] = p2pengineapi.ImageState{Error: w.failures[order.Image].text}
 			continue
@@ -251,8 +251,8 @@ func (w *worker) collectPull() {
 	w.log.Warn("cannot pull an image", name, slog.Any("error", p.err))
 }
 
-// startPull starts pulling the first missing image that is ready to be pulled, and clears that image's error in states.
-// It does nothing if a pull is already in progress.
+// startPull starts a background pull of the first missing image that is due for a pull, and clears its previous error
+// in states. It does nothing if another pull is in progress.
 func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineapi.ImageState) {
 	next := slices.IndexFunc(w.orders.Images, func(o p2pengineapi.Order) bool {
 		return o.Pull && !states[o.Image].Present && !time.Now().Before(w.failures[o.Image].retryAt)
@@ -286,7 +286,7 @@ func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineap
 				_ = flush(dir)
 			}
 		}
-		if p.err != nil && grant != "" { // redact the grant, because the error is logged and sent to other hosts
+		if p.err != nil && grant != "" { // redact the secret: the error is logged and sent to other hosts
 			p.err = errors.New(strings.ReplaceAll(p.err.Error(), grant, "GRANT"))
 		}
 	}()

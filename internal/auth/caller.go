@@ -12,11 +12,10 @@ type Caller struct {
 	Authorization Credential
 	// Local reports whether the request came over loopback.
 	Local bool
-	// UsesFarmName reports whether the client addressed this registry by the farm's name. If not, the client must not
-	// be challenged for a password: it may be using the farm as a mirror, and would reply with its password for the
-	// mirrored registry.
+	// UsesFarmName reports whether the client addressed this registry by the farm's name. Only such clients may be
+	// asked for a password. Other clients may be using the farm as a mirror, and would send their upstream password.
 	UsesFarmName bool
-	// Granted reports whether the request carries a secret that was issued to this host's p2pengine for the requested
+	// Granted reports whether the request carries the secret that lets this host's p2pengine access the requested
 	// repository.
 	Granted bool
 	// Address is the client's IP address, or the zero Addr if unknown.

@@ -10,8 +10,8 @@ import (
 // MaxCredential is the maximum size of a Credential in bytes. It is larger than any token seen in practice.
 const MaxCredential = 16 << 10
 
-// A Credential is the value of an Authorization header: "Basic" or "Bearer", a space, and the secret. Logs and error
-// messages show it as "[secret]". Convert it to string to use it.
+// A Credential is the value of a Basic or Bearer Authorization header. It is printed as "[secret]" in logs and errors.
+// Convert it to a string to get the actual value.
 type Credential string
 
 // Errors returned by ParseCredential. They never include the credential.

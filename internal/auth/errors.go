@@ -10,8 +10,8 @@ import (
 // An UnauthorizedError reports that the client's credential is missing or was not accepted. It wraps
 // oci.ErrUnauthorized.
 type UnauthorizedError struct {
-	// Challenge is the value for WWW-Authenticate, such as `Bearer realm="…",service="…",scope="…"`. It is "" when the
-	// client must not be challenged, because it would send a credential that is meant for another registry.
+	// Challenge is the value of the WWW-Authenticate header. It is empty if a challenge could cause the client to send
+	// its credential for another registry.
 	Challenge string
 	// Message is an optional human-readable explanation.
 	Message string

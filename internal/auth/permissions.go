@@ -70,16 +70,15 @@ func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permi
 	return found.permission, ok && now.Before(found.freshUntil), ok
 }
 
-// Grant records that a credential may read repo. The entry is fresh for ttl. It then becomes stale, and is removed from
-// the cache once ttl+stale has elapsed.
+// Grant records that a credential may read repo. The cached result is fresh for ttl and expires after ttl+stale.
 func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time.Duration) {
 	now, key := time.Now(), permissionKey{credential, repo}
 	p.granted.SetFor(key, timedPermission{Granted, now.Add(ttl)}, ttl+max(0, stale))
 	p.denied.Remove(key)
 }
 
-// Deny records that the upstream rejected a credential for repo, replacing any earlier entry. The new entry expires
-// after ttl. how is the kind of rejection; Deny panics if it is Granted.
+// Deny records that the upstream rejected a credential for repo. The result is cached for ttl and replaces any earlier
+// result. Deny panics if how == Granted.
 func (p *Permissions) Deny(credential Key, repo oci.Repository, how Permission, ttl time.Duration) {
 	if how == Granted {
 		panic("auth: Deny must not be called with Granted")

@@ -9,16 +9,16 @@ import (
 // A Request describes an action that a client wants to perform on a repository. Authorization depends on the
 // repository, the action and the caller's credential.
 type Request struct {
-	// ConfirmAt is set for the final check just before a server applies a change. That check reads users and access
-	// rules from the leader, because the local replica may be stale. If the client sent a token, it must be valid at
-	// ConfirmAt.
+	// ConfirmAt is nonzero when a server rechecks authorization just before applying a change. The server then reads
+	// users and access rules from the catalog leader, because its own replica may be stale. If the client sent a token,
+	// the token must be valid at ConfirmAt.
 	ConfirmAt time.Time
 
 	Caller     Caller
 	Repository oci.Repository
 	Action     Action
-	// Target is the item that the client wants to read. Permissions apply to the whole repository, but checking them
-	// with an upstream requires requesting a specific item.
+	// Target is the manifest or blob that the client wants to read. The node requests it from the upstream to check the
+	// client's access to the entire repository.
 	Target Target
 }
 

@@ -24,8 +24,8 @@ const (
 	setAsideMarkerFile = "set-aside"        // empty marker, on nodes with nothing to back up
 )
 
-// hasSetAside reports whether SetAside has archived a catalog with user data on this node. Agents ignore any backup
-// left from when they were servers, so that a standalone node can join a new farm as an agent.
+// hasSetAside reports whether SetAside has archived a catalog with user data on this node. Agents ignore backup files,
+// so that a former standalone server can join a new farm as an agent.
 func hasSetAside(cfg Config) bool {
 	exists := func(name string) bool {
 		_, err := os.Stat(filepath.Join(cfg.Dir, name))
@@ -51,8 +51,8 @@ func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 	return err
 }
 
-// Latest returns the content of this server's replica, including every write that was acknowledged before the call. It
-// returns the same errors as Backup.
+// Latest returns a view of the catalog that includes every write acknowledged before the call. It returns the same
+// errors as Backup.
 func (c *Catalog) Latest(ctx context.Context) (View, error) {
 	r, err := c.awaitCatchUp(ctx)
 	if err != nil {
@@ -61,8 +61,8 @@ func (c *Catalog) Latest(ctx context.Context) (View, error) {
 	return r.machine.View(), nil
 }
 
-// Local returns the content of this server's own replica, which may be stale. It is empty on a node without a replica.
-// It does not block.
+// Local returns a possibly stale view of this server's replica, without blocking. The view is empty if the node has no
+// replica.
 func (c *Catalog) Local() View {
 	if r := c.local.current(); r != nil {
 		return r.machine.View()
@@ -108,7 +108,7 @@ func SetAside(dir string) error {
 	}
 	if view.Written() {
 		err = writeSetAside(dir, catalog, view)
-	} else if id.Written { // no local copy; a compromised server may have held the only replica
+	} else if id.Written { // nothing to back up; leave a marker in case a compromised server had the only replica
 		err = atomicfile.Write(filepath.Join(dir, setAsideMarkerFile), nil, 0o600)
 	}
 	if err != nil {
@@ -120,9 +120,8 @@ func SetAside(dir string) error {
 	return removeState(dir)
 }
 
-// writeSetAside writes a backup of content to setAsideFile, and a second copy named after the catalog ID. The copy is
-// needed because each SetAside call overwrites setAsideFile. Otherwise, joining with the wrong token could destroy the
-// only backup of the original catalog.
+// writeSetAside backs up content to setAsideFile and to a second file named after the catalog ID. The second file
+// protects the original catalog if the node joins with the wrong token and a later SetAside overwrites setAsideFile.
 func writeSetAside(dir, catalog string, content state.View) error {
 	backup := content.BackupOf(catalog, nil)
 	if err := writeBackup(replacedPath(dir, catalog), backup); err != nil {
@@ -149,11 +148,11 @@ func readClosedReplica(dir string, id identity) (catalog string, content state.V
 	return cmp.Or(id.Catalog, in.catalog()), in.content(), in.damage
 }
 
-// lastState returns a backup of this server's replica. The backup includes unapplied log entries, because the leader
-// may have committed them. Unreadable parts of a damaged replica are omitted.
+// lastState returns a backup of this server's replica, omitting any unreadable parts. It includes unapplied log
+// entries, because the leader may have committed them.
 //
-// If setAside is true, lastState returns the backup written by SetAside instead. In either case, it returns
-// ErrNothingToRestore if the catalog does not exist.
+// If setAside is true, lastState returns the backup written by SetAside instead. It returns ErrNothingToRestore if
+// there is no data to return.
 func (c *Catalog) lastState(setAside bool) (state.View, error) {
 	if setAside {
 		raw, err := os.ReadFile(filepath.Join(c.cfg.Dir, setAsideFile))

@@ -18,7 +18,7 @@ import (
 // one.
 func (c *Catalog) chooseCatalog(ctx context.Context) error {
 	return c.local.change(ctx, func() error {
-		c.updateLost(ctx) // check first, so that a replacement for a lost catalog never serves requests
+		c.updateLost(ctx) // check first, so that no empty catalog is served in place of a lost one
 		if c.local.failure() != nil {
 			return nil // only replaceFailed and Restore may discard a failed replica
 		}
@@ -42,13 +42,13 @@ func (c *Catalog) joinOrBootstrap(ctx context.Context) error {
 
 type catalogSummary struct {
 	id       string
-	own      bool // this node belongs to it
-	written  bool // a user has written to it
-	replaced bool // an operator has replaced it
+	own      bool // this node belongs to the catalog
+	written  bool // the catalog has user data
+	replaced bool // an operator has replaced the catalog
 }
 
 // replicaReplies returns the Hello replies of all reachable servers that have a replica, including this server. It
-// skips empty replicas: their catalog may be unusable if the server that bootstrapped it never comes back.
+// skips empty replicas, because their catalog is unusable if the server that created it never returns.
 func (c *Catalog) replicaReplies() []*catalogpb.HelloReply {
 	replies := append(slices.Collect(maps.Values(c.members.recentReplies())), c.hello())
 	return slices.DeleteFunc(replies, func(reply *catalogpb.HelloReply) bool { return reply.GetApplied() == 0 })
@@ -77,9 +77,9 @@ func (c *Catalog) visibleCatalogs() []catalogSummary {
 	return all
 }
 
-// bestCatalog returns the ID of the catalog that this node should belong to, or "" if seen is empty. It prefers
-// catalogs with user data, and then older catalogs. If the node's current catalog has user data, the node stays with it
-// until an operator replaces it. All nodes rank catalogs the same way, so two groups of nodes cannot swap catalogs.
+// bestCatalog returns the ID of the catalog that this node should belong to, or "" if there are no candidates. A node
+// stays with its current catalog if that catalog has user data and has not been replaced. Otherwise it prefers catalogs
+// with user data, and then older catalogs. All nodes use the same ranking, so two groups of nodes cannot swap catalogs.
 func bestCatalog(seen []catalogSummary) string {
 	if len(seen) == 0 {
 		return ""
@@ -108,7 +108,7 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 	isReplaced := c.isReplaced()
 	if old := c.local.detach(); old != nil {
 		closeErr := old.close(false)
-		if old.machine.View().Written() && !isReplaced { // a user has just written to it, so keep it
+		if old.machine.View().Written() && !isReplaced { // keep a catalog that has just received user data
 			c.local.resume(ctx)
 			return closeErr
 		}
@@ -127,8 +127,8 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 // mayBootstrap returns nil if this server should bootstrap the catalog now, or an error describing what it is waiting
 // for. Call it only when no catalog is known.
 //
-// Newly started servers may have different views of the farm, so having the lowest known ID is not sufficient. If
-// Config.Expect is greater than 1, every live server must also have selected this server.
+// If Config.Expect is greater than 1, all live servers must agree that this server has the lowest ID. Agreement is
+// needed because newly started servers may have different views of the farm.
 func (c *Catalog) mayBootstrap() error {
 	if c.parts.DiscoveryDone != nil && !c.parts.DiscoveryDone() {
 		return errors.New("this server is still looking for its farm")
@@ -160,7 +160,7 @@ func (c *Catalog) mayBootstrap() error {
 	return nil
 }
 
-// founder returns the server that may bootstrap the catalog: the live server with the lowest ID, possibly this one.
+// founder returns the ID of the server that may bootstrap the catalog, which is the lowest ID among live servers.
 func (c *Catalog) founder() string { return slices.Min(append(c.members.liveServers(), c.cfg.Node)) }
 
 // bootstrap creates a new catalog with the given content and this server as its only voter. It must be called within
@@ -177,8 +177,8 @@ func (c *Catalog) bootstrap(ctx context.Context, content state.View) error {
 	if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
 		return fmt.Errorf("bootstrap catalog: %w", err)
 	}
-	// Write the identity last. A crash before this point leaves the node without a catalog, and the next reset deletes
-	// the snapshot.
+	// Save the node's identity last, so that a crash cannot leave it in a half-created catalog. The next reset deletes
+	// any leftover snapshot.
 	if err := c.local.join(ctx, id); err != nil {
 		return fmt.Errorf("bootstrap catalog: %w", err)
 	}

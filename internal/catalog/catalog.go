@@ -26,8 +26,8 @@ type Catalog struct {
 	parts   Parts
 	log     *slog.Logger
 	metrics requestMetrics
-	members *members      // the other servers and their latest replies
-	local   *localReplica // this node's own replica
+	members *members // the other servers and their latest replies
+	local   *localReplica
 	voters  *voterManager // active while this node is the leader
 	outage  *outage       // makes requests fail fast while there is no quorum
 	pollNow chan struct{} // signaled when a request needs to know which voters are reachable
@@ -35,7 +35,7 @@ type Catalog struct {
 	observer    Observer // set by Run before this node can become the leader
 	hasSetAside bool     // cached result of hasSetAside
 
-	lastRoute atomic.Pointer[route] // last known route, used if no server is reachable
+	lastRoute atomic.Pointer[route] // last known leader and voters; used if no server is reachable
 	readiness atomic.Pointer[error] // the result of Ready
 	lost      atomic.Bool           // see checkLost
 	starting  atomic.Bool           // see awaitStart
@@ -94,7 +94,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	c.Reader = c.query
 	c.starting.Store(true)
 	c.hasSetAside = hasSetAside(cfg)
-	c.announceWritten(id) // before gossip starts, so that the first gossip message includes it
+	c.announceWritten(id) // must precede gossip, so that the first message has the catalog ID
 	return c, nil
 }
 
@@ -132,8 +132,8 @@ func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 	return err
 }
 
-// Close prevents further changes to this node's identity or replica, such as Restore. It does not stop Run. Close is
-// idempotent and always returns nil.
+// Close prevents operations such as Restore from changing this node's identity or replica. It does not stop Run. Close
+// is idempotent and always returns nil.
 func (c *Catalog) Close() error {
 	c.local.stop.Do(func() { close(c.local.stopped) })
 	return nil

@@ -24,8 +24,8 @@ type clocks struct {
 	readings map[string]clockReading // by node ID
 }
 
-// A clockReading is another server's wall-clock time. It is extrapolated with the local monotonic clock, so a jump in
-// the local wall clock is detected immediately.
+// A clockReading is a sample of another server's wall clock. The local monotonic clock measures the sample's age, so
+// jumps in the local wall clock are detected immediately.
 type clockReading struct{ date, arrived time.Time }
 
 func (c *clocks) record(node string, date time.Time) {
@@ -34,8 +34,8 @@ func (c *clocks) record(node string, date time.Time) {
 	c.readings[node] = clockReading{date, time.Now()}
 }
 
-// isSkewed reports whether a majority of servers agree on a time that differs from the local time. It discards readings
-// from nodes that are not in servers.
+// isSkewed reports whether a majority of the given servers agree with each other but not with the local clock. It
+// discards readings from all other nodes.
 func (c *clocks) isSkewed(servers []string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

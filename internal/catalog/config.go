@@ -23,8 +23,7 @@ type Config struct {
 	DirGuard dirguard.Guard
 	// Node is this node's member ID.
 	Node string
-	// Server specifies whether this node is a server, which stores a replica. Otherwise it is an agent, which queries
-	// the servers.
+	// Server is true if this node stores a replica, and false if it is an agent that queries the servers.
 	Server bool
 	// Expect is the number of servers that must discover each other before one of them bootstraps the catalog. If it is
 	// 0 (the default) or 1, a server bootstraps as soon as it has confirmed that no live server has a catalog.
@@ -33,21 +32,21 @@ type Config struct {
 	// because simulated hosts otherwise share one clock.
 	Clock func() time.Time
 
-	// Heartbeat is how long a voter waits for its leader before it starts an election. Default 2 s. The leader sends
-	// about seven heartbeats in that time, and half as many while all voters respond quickly.
+	// Heartbeat is how long a voter waits to hear from the leader before it starts an election. Default 2 s. The leader
+	// sends several heartbeats in that time.
 	Heartbeat time.Duration
 	// Lease is how long a leader stays leader without hearing from a majority. Default 2 s, at most Heartbeat.
 	Lease time.Duration
 	// RPC is the timeout of one Raft RPC. Default 2 s.
 	RPC time.Duration
-	// CallTimeout is the timeout of one call to another node. Default 700 ms. CallTimeout, QuorumTimeout and
-	// VoterTimeout grow on busy hosts; see Parts.Latency.
+	// CallTimeout limits each call to another node. Default 700 ms. Parts.Latency extends CallTimeout, QuorumTimeout
+	// and VoterTimeout on busy hosts.
 	CallTimeout time.Duration
 	// QuorumTimeout is how long a read or a write waits while a majority of the voters is unreachable. Default 1.8 s,
 	// so that a client gets its error within 2 s when there is no quorum.
 	QuorumTimeout time.Duration
-	// Election is the additional time, beyond QuorumTimeout, that a request waits for a leader election while a
-	// majority of the voters is reachable. The default of 6.5 s keeps a pull within the registry's 10 s deadline.
+	// Election is how much longer than QuorumTimeout a request may wait for a leader to be elected. It applies only
+	// while a majority of the voters is reachable. Default 6.5 s, to keep pulls within the registry's 10 s deadline.
 	Election time.Duration
 	// Poll is the interval at which nodes poll each other's state. Default 1 s.
 	Poll time.Duration
@@ -60,9 +59,8 @@ type Config struct {
 	// StabilizationTime is the minimum uptime before a server can be promoted to balance voters across zones. Default 1
 	// min.
 	StabilizationTime time.Duration
-	// SnapshotInterval is the interval between checks for whether a snapshot is due. Default 30 s. SnapshotThreshold is
-	// the number of new entries that triggers a snapshot. Default 8,192. TrailingLogs is the number of log entries
-	// retained for slow voters. Default 10,240.
+	// Every SnapshotInterval (default 30 s), Raft takes a snapshot if the log has at least SnapshotThreshold new
+	// entries (default 8,192). It keeps TrailingLogs entries (default 10,240) so that slow voters can catch up.
 	SnapshotInterval                time.Duration
 	SnapshotThreshold, TrailingLogs uint64
 	// NoSync disables fsync. It is for tests only, because a power failure may lose acknowledged writes.
@@ -119,8 +117,8 @@ type Parts struct {
 	Farm Farm
 	// Authorizer verifies client credentials. It may use the Catalog, because it is not called before Run.
 	Authorizer Authorizer
-	// Announce gossips this server's Member.CatalogVersion and Member.PlanVersion. If it is nil, agents poll this
-	// server.
+	// Announce gossips this server's Member.CatalogVersion and Member.PlanVersion. If it is nil, agents must poll for
+	// changes.
 	Announce func(catalogVersion, planVersion uint64)
 	// AnnounceWritten gossips this node's Member.WrittenCatalog. It is called often with the same value, and may be
 	// nil.
@@ -133,8 +131,8 @@ type Parts struct {
 	// DiscoveryDone reports whether the node has completed its initial farm discovery, which must precede bootstrapping
 	// a catalog. If nil, discovery is assumed to be complete.
 	DiscoveryDone func() bool
-	// Attachment returns additional farm state to include in backups, currently the revocations. Restore passes this
-	// data to RestoreAttachment before replacing the catalog. Both functions may be nil.
+	// Attachment returns extra data to include in backups, currently the farm's revocations. Restore passes this data
+	// to RestoreAttachment before replacing the catalog. Both functions may be nil.
 	Attachment        func() []byte
 	RestoreAttachment func([]byte) error
 	// Streams accepts the raft streams that other nodes open to this one. Run closes it.

@@ -24,16 +24,15 @@ type Authorizer interface {
 	Grant(ctx context.Context, node string, creds auth.Credential) (access.Grant, error)
 }
 
-// grantTimeout is the timeout of Grant. Hashing a password takes a fraction of a second, and longer during concurrent
-// logins.
+// grantTimeout limits the duration of Grant. It allows for slow password hashing during concurrent logins.
 const grantTimeout = 8 * time.Second
 
 // startupGrace is how long a starting node delays its clients' requests while it looks for the leader.
 const startupGrace = 5 * time.Second
 
 // Grant returns a client's permissions on hosted repositories. A server verifies the credentials locally and sets
-// isLocal. An agent forwards them to any available server, which does not require a quorum. If no server responds, the
-// agent returns ErrNoQuorum.
+// isLocal. An agent forwards them to any reachable server, so no quorum is needed. It returns ErrNoQuorum if no server
+// responds.
 func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Grant, isLocal bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, grantTimeout)
 	defer cancel()
@@ -59,9 +58,8 @@ func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Gr
 	return g, false, err
 }
 
-// awaitStart blocks until this node first finds the leader or startupGrace expires. The delay is needed because a node
-// that has just started cannot tell whether the servers are down or not yet discovered. Every request for hosted
-// content calls Grant first, and therefore waits here.
+// awaitStart blocks until this node first finds the leader or startupGrace expires. The wait keeps requests for hosted
+// content from failing just after startup, when the node has not yet discovered the servers.
 func (c *Catalog) awaitStart(ctx context.Context) {
 	for c.starting.Load() && !c.hasLeader(c.route()) {
 		c.pollServers()

@@ -64,9 +64,9 @@ func (c *Catalog) retryStart(ctx context.Context) {
 	})
 }
 
-// replaceFailed replaces a failed replica with an empty one, which then catches up from the leader. It does so only if
-// the replica is damaged or an operator has replaced its catalog. To avoid losing data, it first checks that other
-// servers have every entry that the old replica may have acknowledged.
+// replaceFailed replaces a failed replica with an empty one, which then catches up from the leader. It acts only if the
+// replica is damaged or an operator has replaced the catalog. To avoid losing acknowledged writes, it first checks that
+// a quorum of other voters is up to date.
 func (c *Catalog) replaceFailed(ctx context.Context) error {
 	id, failed := c.local.identity(), c.local.failure()
 	if failed == nil {
@@ -99,9 +99,8 @@ func (c *Catalog) replaceFailed(ctx context.Context) error {
 	})
 }
 
-// quorumCaughtUp reports whether a quorum of voters in id.Catalog is healthy and has applied the leader's entire log.
-// This server is not counted. The check is retried briefly, because followers apply an entry only after the leader's
-// next message.
+// quorumCaughtUp reports whether a quorum of voters, excluding this server, is healthy and has applied the leader's
+// entire log for id.Catalog. It retries briefly, because followers apply an entry only after the leader's next message.
 func (c *Catalog) quorumCaughtUp(ctx context.Context, id identity) bool {
 	leader := c.helloLeader(ctx, id.Catalog)
 	lacksContent := id.Written && !leader.GetWritten()
@@ -135,8 +134,8 @@ func (c *Catalog) helloLeader(ctx context.Context, catalog string) *catalogpb.He
 	return nil
 }
 
-// quorumHasApplied reports whether a quorum of healthy voters has applied the leader's entire log, according to
-// replies, which is keyed by node ID.
+// quorumHasApplied reports whether a quorum of healthy voters has applied the leader's entire log. The replies are
+// keyed by node ID.
 func quorumHasApplied(leader *catalogpb.HelloReply, replies map[string]*catalogpb.HelloReply) bool {
 	voters, complete := 0, 0
 	for _, s := range leader.GetServers() {

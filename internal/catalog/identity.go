@@ -15,8 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// An identity records which catalog a data directory belongs to. It is saved to disk before it is announced to other
-// nodes.
+// An identity records which catalog a data directory belongs to, and the Raft name of its replica.
 type identity struct {
 	// Raft is the replica's name. Raft counts votes by name, so the name must never be reused after the replica loses
 	// its log or is discarded.
@@ -26,7 +25,8 @@ type identity struct {
 	// Written is true once users have written to the catalog. After that, the node leaves the catalog only if an
 	// operator replaces it.
 	Written bool `json:"written,omitempty"`
-	// Checksum covers Raft, Catalog and Written, and must not be extended to new fields. Older releases omit it.
+	// Checksum covers Raft, Catalog and Written. For compatibility, it must not cover any new fields. Older releases
+	// omit it.
 	Checksum string `json:"checksum,omitempty"`
 
 	// damage is set if a replica exists but its identity file is missing or corrupt. In that case the Raft field is
@@ -34,8 +34,8 @@ type identity struct {
 	damage error
 }
 
-// hasCatalog reports whether the node belongs to a catalog. This is also true if the identity file is damaged and the
-// catalog ID is unknown.
+// hasCatalog reports whether the node belongs to a catalog, even if a damaged identity file leaves the catalog ID
+// unknown.
 func (id identity) hasCatalog() bool { return id.Catalog != "" || id.damage != nil }
 
 func (id identity) checksum() string {
@@ -59,9 +59,9 @@ func isCatalogID(text string) bool {
 	return err == nil && len(raw) == 12
 }
 
-// loadIdentity reads the identity from dir. If the file is missing or corrupt, the result depends on whether dir
-// contains a replica. If it does, the identity is marked as damaged; otherwise a new identity is generated.
-// loadIdentity returns an error only if the file exists but cannot be read.
+// loadIdentity reads the node's identity from dir. If the file is missing or corrupt, it generates a new identity,
+// unless dir contains a replica. In that case it returns an identity marked as damaged. It returns an error only if the
+// file exists but cannot be read.
 func loadIdentity(dir string) (identity, error) {
 	path := filepath.Join(dir, identityFile)
 	id, err := readIdentity(path)

@@ -22,9 +22,8 @@ import (
 // errDamaged means that a replica file is missing or corrupt.
 var errDamaged = errors.New("is damaged")
 
-// classify wraps an error from reading the file at path. The result matches errDamaged unless the cause is
-// environmental, such as a lock, missing permissions, exhausted resources or a newer file format. It returns nil if err
-// is nil.
+// classify wraps an error from reading the file at path, and returns nil if err is nil. The result matches errDamaged
+// if the file is missing or corrupt, but not for problems such as denied access or a newer file format.
 func classify(path string, err error) error {
 	if err == nil {
 		return nil
@@ -52,11 +51,11 @@ type inspection struct {
 	stable    map[string][]byte // the content of stableBucket
 
 	damage     error // non-nil if the files are too damaged to start raft
-	badEntries error // first error in a log entry, even if the snapshot includes that entry
+	badEntries error // first error in any log entry, including entries covered by the snapshot
 }
 
-// inspect reads and verifies the replica in dir without changing it. Damage is reported in the result; only
-// environmental failures (see classify) are returned as errors.
+// inspect reads and verifies the replica in dir without changing it. Missing or corrupt files are reported in the
+// result. Other failures, such as denied access, are returned as errors.
 func inspect(dir string) (*inspection, error) {
 	snapshots, err := readSnapshots(dir)
 	if err != nil {
@@ -101,11 +100,12 @@ func (in *inspection) readLog(tx *bolt.Tx) error {
 	return cmp.Or(stableErr, entriesErr, boltcheck.CheckMetaPages(tx.DB()))
 }
 
-// maxGap is the number of consecutive unreadable entries at which readEntries stops. It exceeds the typical log length.
+// maxGap is how many consecutive unreadable entries readEntries skips before giving up. It exceeds the typical log
+// length.
 const maxGap = 1 << 15
 
-// readEntries reads the entries starting at index from, and returns an error if it cannot determine where the log ends.
-// It looks up each key separately, because a cursor cannot skip a damaged page.
+// readEntries reads the log from the given index onward, and returns an error if it cannot determine where the log
+// ends. It looks up each key separately, because a cursor cannot skip a damaged page.
 func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 	last, lastErr := lastIndexOf(bucket)
 	for index, gap := from, 0; gap < maxGap; index++ {
@@ -132,8 +132,8 @@ func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 	return lastErr
 }
 
-// lastIndexOf returns the index of the last log entry. Because the key may be corrupt, it returns an error unless the
-// entry has a valid checksum or directly follows the previous key.
+// lastIndexOf returns the index of the last log entry. The entry's key may be corrupt, so it is accepted only if the
+// checksum is valid or the key directly follows the previous key.
 func lastIndexOf(bucket *bolt.Bucket) (last uint64, err error) {
 	err = boltcheck.Guard(func() error {
 		cursor := bucket.Cursor()

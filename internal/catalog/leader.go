@@ -66,11 +66,11 @@ type localCall func(ctx context.Context, r *replica) error
 // the request.
 type remoteCall func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error)
 
-// atLeader executes a request on the leader and returns the request's error. It calls local if this node is the leader,
-// and remote otherwise. It returns ErrNoQuorum if it cannot find a leader in time.
+// atLeader executes a request on the leader, using the local function if this node is the leader and the remote
+// function otherwise. It returns the request's error, or ErrNoQuorum if it cannot find a leader in time.
 //
-// If a majority of the voters is reachable, atLeader waits up to Config.QuorumTimeout plus Config.Election for a leader
-// to be elected. Otherwise it gives up after Config.QuorumTimeout, and later calls fail fast until the outage ends.
+// If a majority of the voters is unreachable, atLeader gives up after Config.QuorumTimeout, and later calls fail fast
+// until the outage ends. With a reachable majority, it waits an additional Config.Election for a new leader.
 func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCall) error {
 	if c.outage.ongoing() && c.updateOutage() {
 		c.pollServers()
@@ -87,9 +87,8 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 	return c.findLeader(ctx, local, remote)
 }
 
-// hasTimedOut reports whether a request has gone without a reply for Config.QuorumTimeout. ran is the request's
-// duration so far, and replied is the time of the last reply. If the request is slow, hasTimedOut also triggers a poll
-// of the voters.
+// hasTimedOut reports whether a request has gone without a reply for Config.QuorumTimeout, given its duration so far
+// and the time of the last reply. For a slow request, it also triggers a poll of the voters.
 func (c *Catalog) hasTimedOut(ran time.Duration, replied time.Time) bool {
 	if ran >= c.cfg.Poll/4 { // avoid extra polls for fast requests
 		c.pollServers()
@@ -109,9 +108,8 @@ func (c *Catalog) updateOutage() bool {
 // restart the result may be up to a minute too early.
 func (c *Catalog) LeaderSeen() time.Time { return c.outage.leaderSeen() }
 
-// findLeader retries a request until it reaches the leader. It calls local if this node is the leader, and remote
-// otherwise. If a call fails with errNotLeader, findLeader follows the redirect or tries another server. Any other
-// result is returned to the caller. It returns ErrNoQuorum if ctx is done first.
+// findLeader implements the retry loop of atLeader. If a call fails with errNotLeader, it follows the redirect or tries
+// another server. Any other result is returned to the caller. It returns ErrNoQuorum if ctx is done first.
 func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remoteCall) error {
 	var last error
 	var hint string             // the leader according to the last redirect
@@ -134,7 +132,7 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 			redirect, err := c.callServer(call, node, remote)
 			cancel()
 			if err == nil && c.route().leader != node {
-				c.members.helloOne(ctx, node) // update the route, because the former leader may be down
+				c.members.helloOne(ctx, node) // refresh the cached leader, as the old leader may be down
 			}
 			if !errors.Is(err, errNotLeader) {
 				return err
@@ -152,8 +150,8 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 	}
 }
 
-// UntilReplaced returns a context that is canceled when a leader other than node is elected. This keeps calls from
-// waiting for a timeout when the leader has lost power or its disk hangs.
+// UntilReplaced returns a context that is canceled when a new leader replaces the given node. Use it to abandon calls
+// to a failed leader without waiting for a timeout.
 func (c *Catalog) UntilReplaced(ctx context.Context, node string) (context.Context, context.CancelFunc) {
 	term := c.route().term
 	return c.parts.Latency.CancelWhen(ctx, func(time.Duration) bool {
@@ -162,14 +160,14 @@ func (c *Catalog) UntilReplaced(ctx context.Context, node string) (context.Conte
 	})
 }
 
-// noQuorum returns an error that wraps both ErrNoQuorum and last. If last is nil, context.Cause(ctx) is used instead.
+// noQuorum wraps the given error in ErrNoQuorum. If that error is nil, it wraps context.Cause(ctx) instead.
 func noQuorum(ctx context.Context, last error) error {
 	return fmt.Errorf("%w: %w", ErrNoQuorum, cmp.Or(last, context.Cause(ctx)))
 }
 
-// nextToCall returns the next node to try in the search for the leader, or "" if none is left. It tries hint first, and
-// then the last known leader. A node without a replica also tries the remaining servers. This node and the nodes in
-// failed are skipped.
+// nextToCall returns the next node to try in the search for the leader, or "" if none is left. It tries hint, then the
+// last known leader. If this node has no replica, it also tries the remaining servers. It skips nodes that have already
+// failed.
 func (c *Catalog) nextToCall(hint string, failed map[string]bool) string {
 	rt := c.route()
 	r := c.local.current()
@@ -182,9 +180,9 @@ func (c *Catalog) nextToCall(hint string, failed map[string]bool) string {
 	return ""
 }
 
-// callServer calls remote with a client for node, and converts a redirect to an error. It returns errNotLeader if node
-// did not execute the request; the redirect may then identify the leader. It returns ErrUncertain if node may have
-// applied the write, and ErrTwoCatalogs if the farm has two catalogs. Errors from remote are wrapped.
+// callServer sends a request to the given node and converts any redirect to an error. It returns errNotLeader if the
+// node did not execute the request; the redirect may then identify the leader. It returns ErrUncertain if the node may
+// have applied the write, and ErrTwoCatalogs if the farm has two catalogs.
 func (c *Catalog) callServer(ctx context.Context, node string, remote remoteCall) (*catalogpb.Redirect, error) {
 	client, err := c.members.client(node)
 	if err != nil {

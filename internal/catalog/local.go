@@ -24,15 +24,15 @@ type localReplica struct {
 	log     *slog.Logger
 	confirm confirmer
 
-	// changing is a semaphore that serializes changes of the identity and the replica. newLocalReplica acquires it, and
-	// Catalog.Run releases it after the replica has started.
+	// changing is a semaphore that serializes changes to the identity and the replica. It is held from construction
+	// until Catalog.Run has started the replica.
 	changing chan struct{}
 	stopped  chan struct{} // closed when no further change may start
 	stop     sync.Once
 
 	mu      sync.Mutex
 	id      identity
-	replica *replica // nil on an agent, on a server without a catalog, and while failed is set
+	replica *replica // nil on an agent, before joining a catalog, or after a failed start
 	failed  *failure // why the last start failed, or nil
 }
 
@@ -70,11 +70,11 @@ func (l *localReplica) layer() *streamLayer {
 	return nil
 }
 
-// change calls f while holding the semaphore that serializes changes to the identity and the replica. After
-// Catalog.Close, it returns errStopped without calling f.
+// change calls f with exclusive access to the node's identity and replica. It returns errStopped after Catalog.Close,
+// and dirguard.ErrReplaced if the data directory was replaced.
 //
-// change returns dirguard.ErrReplaced if the data directory was replaced, because the new directory may contain a
-// different replica. Since f can run for seconds, each step that modifies the replica repeats this check.
+// A replaced directory may contain a different replica. Because f can run for seconds, it must recheck the directory
+// before each modification.
 func (l *localReplica) change(ctx context.Context, f func() error) error {
 	select {
 	case l.changing <- struct{}{}:
@@ -154,7 +154,7 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 	return r, nil
 }
 
-// dropCoveredDamage removes damaged snapshots and log entries that are not needed to rebuild the replica's state.
+// dropCoveredDamage removes damaged snapshots and log entries. The replica's state must be recoverable without them.
 func (l *localReplica) dropCoveredDamage(ctx context.Context, in *inspection) error {
 	if err := l.quarantine(ctx, in.snapshots.damaged); err != nil {
 		return err
@@ -185,8 +185,8 @@ func (l *localReplica) restart(ctx context.Context, r *replica, cause error) err
 	return err
 }
 
-// join assigns id to a node that has no replica, and starts a replica if the node is a server. It creates the log
-// first, because a missing log is treated as damage once the identity refers to a catalog.
+// join saves id as the node's identity and, on a server, starts a new replica. The node must not already have a
+// replica. The Raft log is created first, because a catalog ID without a log is treated as damage.
 func (l *localReplica) join(ctx context.Context, id identity) error {
 	if l.cfg.Server {
 		if err := createLog(l.cfg); err != nil {
@@ -203,7 +203,7 @@ func (l *localReplica) join(ctx context.Context, id identity) error {
 	return nil
 }
 
-// detach removes the replica from l and returns it, or nil. The replica is still running, and the caller must close it.
+// detach removes and returns the current replica, or nil if there is none. The caller must close the replica.
 func (l *localReplica) detach() *replica {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -260,8 +260,8 @@ func (l *localReplica) keepBackup(ctx context.Context, view state.View) error {
 	return nil
 }
 
-// preserve backs up the readable content of a replica that is about to be replaced. If the replica has failed, it also
-// moves its files aside. The backup is written first, so that nothing changes if the disk is full.
+// preserve backs up the readable content of a replica that is about to be replaced. It then quarantines the files of a
+// failed replica. If the backup fails, for example on a full disk, nothing is moved.
 func (l *localReplica) preserve(ctx context.Context) error {
 	if r := l.current(); r != nil {
 		return l.keepBackup(ctx, r.machine.View())
@@ -277,7 +277,6 @@ func (l *localReplica) preserve(ctx context.Context) error {
 	return l.quarantineReplica(ctx)
 }
 
-// quarantineReplica preserves a failed replica's files before the replica is replaced.
 func (l *localReplica) quarantineReplica(ctx context.Context) error {
 	return l.quarantine(ctx, stateFiles(l.cfg.Dir))
 }

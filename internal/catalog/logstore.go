@@ -95,8 +95,8 @@ func (s *logStore) reportDamage(err error) error {
 	return err
 }
 
-// transact calls use in a transaction. If it detects corruption, it requests a restart and returns errDamaged. It
-// avoids DB.Update, because after a panic the rollback in DB.Update would reread the damaged page in another goroutine.
+// transact runs the given function in a transaction. On corruption, it requests a replica restart and returns
+// errDamaged. It avoids DB.Update, whose rollback after a panic would reread the damaged page in another goroutine.
 func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 	if err := classify(s.path, boltcheck.CheckSize(s.path)); errors.Is(err, errDamaged) {
 		return s.reportDamage(err)
@@ -120,8 +120,7 @@ func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 
 func (s *logStore) view(read func(*bolt.Tx) error) error { return s.transact(false, read) }
 
-// update calls change in a write transaction. If the write fails, update delays before returning the error; see
-// recordWrite.
+// update runs the given function in a write transaction. It returns errors only after a delay; see recordWrite.
 func (s *logStore) update(change func(*bolt.Tx) error) error {
 	done := s.disk.WatchDisk()
 	err := s.transact(true, change)
@@ -131,9 +130,8 @@ func (s *logStore) update(change func(*bolt.Tx) error) error {
 
 // recordWrite stores the result of a write in s.failed and returns it.
 //
-// If the write failed, recordWrite sleeps past the RPC timeout so that the leader sees a timeout instead of a
-// rejection. Raft responds to each rejection by sending older entries, and eventually a snapshot that does not line up
-// with this voter's log. That cycle would repeat forever.
+// After a failed write, it sleeps past the RPC timeout so that the leader sees a timeout instead of a rejection. The
+// leader would treat a rejection as a log mismatch, and endlessly resend older entries and snapshots.
 func (s *logStore) recordWrite(err error) error {
 	if err == nil {
 		s.failed.Store(nil)
@@ -165,7 +163,7 @@ func (s *logStore) FirstIndex() (uint64, error) { return s.bound((*bolt.Cursor).
 // LastIndex returns the index of the last entry, or 0 when the log is empty.
 func (s *logStore) LastIndex() (uint64, error) { return s.bound((*bolt.Cursor).Last) }
 
-// bound returns the first or last index in the log, depending on the cursor method passed as move. It returns 0 if the
+// bound returns the index of the first or last log entry, as selected by the given cursor method. It returns 0 if the
 // log is empty.
 func (s *logStore) bound(move func(*bolt.Cursor) (key, value []byte)) (index uint64, err error) {
 	err = s.view(func(tx *bolt.Tx) error {
@@ -205,8 +203,8 @@ var errBadEntry = errors.New("invalid log entry")
 // checksumFieldSize is the encoded size of LogEntry.checksum, in bytes.
 const checksumFieldSize = 5
 
-// encodeEntry encodes l as a LogEntry. The checksum comes first, so that a corrupt length in another field cannot hide
-// it.
+// encodeEntry encodes l as a LogEntry. The checksum is written first, so that it remains readable if another field's
+// length is corrupt.
 func encodeEntry(l *raft.Log) ([]byte, error) {
 	rest, err := proto.Marshal(&catalogpb.LogEntry{
 		Term: l.Term, Type: uint32(l.Type), Data: l.Data, Extensions: l.Extensions,
@@ -218,8 +216,8 @@ func encodeEntry(l *raft.Log) ([]byte, error) {
 	return append(checksum, rest...), err
 }
 
-// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. Older releases write neither a checksum nor
-// unknown fields, so an unknown field in an entry without a checksum indicates corruption.
+// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. Entries from older releases have no checksum.
+// They are treated as corrupt if they contain unknown fields.
 func decodeEntry(index uint64, raw []byte) (*raft.Log, error) {
 	var e catalogpb.LogEntry
 	if len(raw) == 0 || proto.Unmarshal(raw, &e) != nil {
@@ -308,9 +306,8 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 	return nil
 }
 
-// deleteSome deletes up to maxDeletes entries between low and high, and reports whether any remain. It works backward
-// if the range extends to the end of the log, and forward otherwise. This ensures that a crash between calls cannot
-// leave a gap.
+// deleteSome deletes up to maxDeletes entries between low and high, and reports whether any remain. It deletes from
+// whichever end of the log the range touches, so that a crash between calls cannot leave a gap.
 func (s *logStore) deleteSome(low, high uint64) (more bool, err error) {
 	err = s.update(func(tx *bolt.Tx) error {
 		c := tx.Bucket(logBucket).Cursor()

@@ -11,12 +11,12 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// If all servers restart without their data, they bootstrap an empty catalog, which would accept anonymous pushes and
-// have no pins. To detect this, every node saves and gossips the catalog's ID once the catalog has user data. Nodes
-// stay with that catalog until an operator replaces it, and catalog requests fail for as long as it is missing (ADR 8).
+// If all servers lose their data, they bootstrap an empty catalog, which would accept anonymous pushes and have no
+// pins. To detect this loss, every node saves and gossips the catalog's ID once the catalog has user data. If that
+// catalog goes missing, catalog requests fail until it reappears or an operator replaces it (ADR 8).
 
-// ErrLost means that a catalog that users have written to no longer exists on any server. It matches both
-// oci.ErrCatalogLost and ErrNoQuorum, because callers treat it as an outage.
+// ErrLost means that a catalog with user data no longer exists on any server. It matches oci.ErrCatalogLost. It also
+// matches ErrNoQuorum, so that callers treat it as an outage.
 var ErrLost error = lostError{}
 
 type lostError struct{}
@@ -28,8 +28,7 @@ func (lostError) Error() string {
 
 func (lostError) Is(target error) bool { return target == oci.ErrCatalogLost || target == ErrNoQuorum }
 
-// setAsideMark is gossiped in place of a catalog ID after SetAside has archived a catalog with user data. This happens
-// when the node's tokens or identity change.
+// setAsideMark is gossiped in place of a catalog ID after SetAside has archived a catalog with user data.
 const setAsideMark = "set-aside"
 
 // checkLost returns ErrLost if the most recent poll found that the catalog is lost.
@@ -53,11 +52,11 @@ func (c *Catalog) updateLost(ctx context.Context) {
 	c.log.LogAttrs(ctx, slog.LevelError, "catalog is lost", slog.Any("remembered_by", c.missingCatalogs()))
 }
 
-// isLost reports whether a catalog with user data is recorded by some node but no longer exists on any server. If
-// another node is the leader, isLost returns that leader's result.
+// isLost reports whether a node remembers a catalog with user data that no longer exists on any server. If another node
+// is the leader, isLost returns the leader's result.
 func (c *Catalog) isLost() bool {
-	// Defer to the leader, because only the leader polls all servers. Check the catalog ID first, since a reply cached
-	// before a restore describes the old catalog.
+	// Use the leader's result, because only the leader polls all servers. Ignore a cached reply that describes a
+	// different catalog, as happens after a restore.
 	rt := c.route()
 	if leader := c.members.recentReplies()[rt.leader]; leader != nil && leader.GetCatalog() == rt.catalog {
 		return leader.GetLost()
@@ -69,7 +68,7 @@ func (c *Catalog) isLost() bool {
 		return false // the failed replica may still contain the catalog
 	}
 	if c.ID() == "" && c.unreachableHolder() != "" {
-		return false // an unreachable server may have the catalog, and it also blocks bootstrapping
+		return false // an unreachable server may still have the catalog, and bootstrapping waits for that server
 	}
 	return len(c.missingCatalogs()) > 0 || c.awaitsSetAside()
 }
@@ -82,8 +81,8 @@ func (c *Catalog) membersWithWrittenCatalog() []member.Member {
 	})
 }
 
-// unreachableHolder returns the name of a server that may still have a missing catalog, or "" if there is none. Such a
-// server is alive and announces the catalog in gossip, but does not respond to Hello.
+// unreachableHolder returns the name of a live server that announces a missing catalog in gossip but does not respond
+// to Hello. That server may still have the catalog. The result is "" if there is none.
 func (c *Catalog) unreachableHolder() string {
 	missing := c.missingCatalogs()
 	for _, m := range c.membersWithWrittenCatalog() {
@@ -112,9 +111,9 @@ func (c *Catalog) seesWrittenCatalog() bool {
 	return slices.ContainsFunc(c.visibleCatalogs(), func(s catalogSummary) bool { return s.written })
 }
 
-// missingCatalogs returns the catalogs that are announced in gossip but not found on any server, excluding catalogs
-// that an operator has replaced. It maps each catalog ID to the name of a node that announces it, preferring live
-// nodes.
+// missingCatalogs returns the catalogs that are announced in gossip but not found on any server. The result maps each
+// catalog ID to the name of an announcing node, preferably a live one. Catalogs that an operator has replaced are
+// excluded.
 func (c *Catalog) missingCatalogs() map[string]string {
 	missing := map[string]string{}
 	for _, m := range c.membersWithWrittenCatalog() {
@@ -132,16 +131,15 @@ func (c *Catalog) missingCatalogs() map[string]string {
 	return missing
 }
 
-// awaitsSetAside reports whether any node has archived a catalog with SetAside and the farm has no catalog with user
-// data. If the farm already has user data, archived catalogs are ignored, so that a former standalone node can join as
-// a server.
+// awaitsSetAside reports whether a catalog archived by SetAside still needs to be restored. It returns false if the
+// farm already has a catalog with user data, so that a former standalone node can join as a server.
 func (c *Catalog) awaitsSetAside() bool {
 	hasSetAside := func(m member.Member) bool { return m.WrittenCatalog == setAsideMark }
 	return !c.seesWrittenCatalog() && slices.ContainsFunc(c.membersWithWrittenCatalog(), hasSetAside)
 }
 
-// recordWritten checks whether this node's catalog has user data and, if so, saves that fact to disk and gossips it. It
-// must be called within localReplica.change.
+// recordWritten saves and gossips the Written flag once this node's catalog has user data. It must be called within
+// localReplica.change.
 func (c *Catalog) recordWritten() error {
 	id := c.local.identity()
 	isWritten := slices.ContainsFunc(c.visibleCatalogs(), func(s catalogSummary) bool { return s.own && s.written })

@@ -27,8 +27,7 @@ type members struct {
 
 const (
 	maxConcurrentHellos = 16
-	// staleAfter is the lifetime of a cached reply, as a multiple of Config.Poll. For comparison, most nodes poll every
-	// 4*Config.Poll.
+	// staleAfter is the number of Config.Poll intervals after which a cached Hello reply expires.
 	staleAfter = 10
 )
 
@@ -37,9 +36,9 @@ type cachedReply struct {
 	at    time.Time
 }
 
-// confirm reports whether a majority of the voters, including r, is still in the given term or an earlier one. If so, r
-// was still the leader when confirm was called, because a new leader needs a majority in a later term. It returns false
-// if ctx is done before a majority has responded.
+// confirm reports whether r was still the leader at the start of the call. It checks that a majority of the voters has
+// not advanced past the given term, which rules out a newer leader. It returns false if ctx is done before a majority
+// has responded.
 func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -73,7 +72,7 @@ func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	return agree > voters/2
 }
 
-// confirmOne reports whether the current term of voter s is at most term. It returns false if the call fails.
+// confirmOne reports whether voter s is still in the given term or an earlier one. It returns false if the call fails.
 func (ms *members) confirmOne(ctx context.Context, catalog string, s raft.Server, term uint64) bool {
 	name, node := parseReplicaAddress(s.Address)
 	client, err := ms.client(node)
@@ -176,8 +175,7 @@ func (ms *members) repliedAt(node string) time.Time {
 }
 
 // majorityRepliedAt returns the last time that a majority of the voters in rt was known to be reachable, or the zero
-// time if there is no such majority. This node is considered reachable if hasReplica is true. A voter whose replica is
-// missing or not writable is considered unreachable.
+// time. Voters without a writable replica are not counted. This node is counted if hasReplica is true.
 func (ms *members) majorityRepliedAt(rt route, hasReplica bool) time.Time {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()

@@ -40,8 +40,8 @@ func newRequestMetrics() requestMetrics {
 	return m
 }
 
-// observe records a completed request. ErrNoQuorum counts as a timeout; any other outcome is added to the duration
-// histogram.
+// observe records a completed request. It increments the timeout counter for ErrNoQuorum, and records the duration
+// otherwise.
 func (m requestMetrics) observe(kind string, began time.Time, err error) {
 	if errors.Is(err, ErrNoQuorum) {
 		m.timeouts.WithLabelValues(kind).Inc()
@@ -50,8 +50,7 @@ func (m requestMetrics) observe(kind string, began time.Time, err error) {
 	m.seconds.WithLabelValues(kind).Observe(time.Since(began).Seconds())
 }
 
-// Collector returns the Prometheus collector for this node's requests to the catalog and for its Status. The caller
-// registers it.
+// Collector returns a Prometheus collector for the catalog's status and request metrics. The caller must register it.
 func (c *Catalog) Collector() prometheus.Collector { return collector{c} }
 
 type collector struct{ catalog *Catalog }

@@ -10,13 +10,13 @@ import (
 )
 
 const (
-	// leaderSeenFile is an empty file in Config.Dir whose modification time records when a leader was last known.
+	// leaderSeenFile is an empty file in Config.Dir. Its modification time records when this node last saw a leader.
 	leaderSeenFile     = "leader-seen"
 	leaderSeenInterval = time.Minute // minimum interval between file updates
 )
 
-// An outage records that a majority of the voters is unreachable, so that requests fail fast instead of waiting. It
-// also records when a leader was last known.
+// An outage tracks whether a majority of the voters is unreachable, so that requests can fail fast. It also records
+// when this node last saw a leader.
 type outage struct {
 	path  string    // path of leaderSeenFile
 	saved time.Time // the last timestamp written by save
@@ -25,11 +25,11 @@ type outage struct {
 	since  time.Time // start of the outage, or zero if there is none
 	leader string    // the presumed leader at the last update, or ""
 	term   uint64    // the leader's term
-	seen   time.Time // when a leader was last known
+	seen   time.Time // when this node last saw a leader
 }
 
-// openOutage returns an outage tracker with no outage in progress. It loads the time a leader was last seen from dir,
-// defaulting to the current time.
+// openOutage returns an outage tracker with no outage in progress. It reads leaderSeenFile in dir, and uses the current
+// time if the file is missing.
 func openOutage(dir string) *outage {
 	o := &outage{path: filepath.Join(dir, leaderSeenFile), seen: time.Now()}
 	if info, err := os.Stat(o.path); err == nil && info.ModTime().Before(o.seen) {
@@ -51,8 +51,8 @@ func (o *outage) ongoing() bool {
 	return !o.since.IsZero()
 }
 
-// update records the current leader from rt. It clears the outage if there is a new leader, or if a majority of the
-// voters has replied since the outage began. The majority argument is the result of majorityRepliedAt.
+// update records the current leader from rt. The majority argument is the last time that a majority of the voters was
+// reachable. update clears the outage if that time is after the outage began, or if there is a new leader.
 func (o *outage) update(rt route, majority time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -73,8 +73,8 @@ func (o *outage) leaderSeen() time.Time {
 	return o.seen
 }
 
-// save persists the time a leader was last seen, at most once a minute. It must not be called concurrently. Errors are
-// ignored, because at worst the node overestimates how stale its state is after a restart.
+// save updates leaderSeenFile, at most once a minute. It must not be called concurrently. Errors are ignored, because
+// at worst a restarted node overestimates how long it has been without a leader.
 func (o *outage) save(guard dirguard.Guard) {
 	if seen := o.leaderSeen(); seen.Sub(o.saved) >= leaderSeenInterval && guard.Check() == nil {
 		o.saved = seen

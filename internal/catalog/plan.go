@@ -9,15 +9,15 @@ import (
 // A replicaStatus is the leader's view of one replica in the Raft configuration.
 type replicaStatus struct {
 	name, node, zone string
-	since            time.Time // when its node started
+	since            time.Time // start time of the replica's node
 	voter            bool
 	self             bool
 	unresponsive     bool
 	gone             bool // unresponsive for Config.VoterTimeout, or its disk is not writable
-	obsolete         bool // gone, and not expected back
-	leaving          bool // its node is draining
-	caughtUp         bool // it has nearly caught up with the leader
-	stable           bool // its node has been up for Config.StabilizationTime
+	obsolete         bool // gone and not expected to return
+	leaving          bool // the node is draining
+	caughtUp         bool // the replica has nearly caught up with the leader
+	stable           bool // the node has been up for Config.StabilizationTime
 }
 
 // stays reports whether the replica is expected to remain available, even if it is briefly unresponsive.
@@ -34,12 +34,12 @@ type configChange struct {
 type changeKind int
 
 const (
-	noChange           changeKind = iota
-	add                           // add the replica as a non-voter
-	promote                       // make it a voter
-	demote                        // make it a non-voter
-	remove                        // remove it
-	transferLeadership            // make it the leader
+	noChange changeKind = iota
+	add                 // add the replica as a non-voter
+	promote             // make the replica a voter
+	demote              // make the replica a non-voter
+	remove
+	transferLeadership // make the replica the leader
 )
 
 func (k changeKind) String() string {
@@ -88,7 +88,7 @@ func choose(servers []replicaStatus) configChange {
 	fewest := votersFor(len(filter(servers, replicaStatus.isHealthy)))
 	most := votersFor(len(filter(servers, replicaStatus.stays)))
 
-	// Remove a lost voter before promoting its replacement, because a fourth voter would raise the quorum.
+	// Remove a failed voter before promoting its replacement, because an extra voter would increase the quorum size.
 	for _, s := range servers {
 		switch {
 		case s.obsolete:
@@ -96,7 +96,7 @@ func choose(servers []replicaStatus) configChange {
 		case !s.voter || !s.gone:
 		case len(spares) > 0:
 			return remove.of(s)
-		case len(staying) >= 3: // below three voters, demotion gains nothing, so keep the vote
+		case len(staying) >= 3: // demotion helps only if at least three voters remain
 			return demote.of(s)
 		}
 	}
@@ -154,7 +154,7 @@ func countZones(voters []replicaStatus) map[string]int {
 	return zones
 }
 
-// improvesSpread reports whether moving a voter from the zone with the most voters to the given zone would improve the
+// improvesSpread reports whether moving one voter from the most represented zone to the given zone would improve the
 // balance.
 func improvesSpread(voters []replicaStatus, zone string) bool {
 	zones, most := countZones(voters), 0

@@ -15,7 +15,7 @@ import (
 )
 
 // poll periodically sends Hello to the servers until ctx is done. After each round it joins, bootstraps or switches
-// catalogs if necessary. An agent skips servers whose gossiped version is unchanged, unless a request is waiting.
+// catalogs if necessary. Idle agents skip servers whose state, according to gossip, has not changed.
 func (c *Catalog) poll(ctx context.Context) error {
 	pollAll := true
 	for {
@@ -56,7 +56,7 @@ func (c *Catalog) poll(ctx context.Context) error {
 	}
 }
 
-// pollDelay returns the delay before the next polling round. followed indicates whether this node was following a
+// pollDelay returns the delay before the next polling round. The followed argument is true if this node was following a
 // leader before the last round.
 func (c *Catalog) pollDelay(rt route, followed bool) time.Duration {
 	pause := c.cfg.Poll
@@ -79,9 +79,9 @@ func (c *Catalog) pollServers() {
 	chans.Notify(c.pollNow)
 }
 
-// serversToPoll returns the IDs of the servers to poll next. A node that follows a leader polls only the leader, unless
-// all is true. Servers in the Raft configuration are polled even if gossip reports them as down, because an agent can
-// forge gossip messages.
+// serversToPoll returns the IDs of the servers to poll next. A follower polls only the leader, unless the all flag is
+// set. Servers in the Raft configuration are polled even if gossip reports them as down, because an agent can forge
+// gossip messages.
 func (c *Catalog) serversToPoll(all bool) []string {
 	rt := c.route()
 	if c.follows(rt) && !all {
@@ -92,14 +92,14 @@ func (c *Catalog) serversToPoll(all bool) []string {
 	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == c.cfg.Node })
 }
 
-// follows reports whether another node is the leader and this node has a direct reply from it. Information relayed by
-// other servers is not sufficient, because it may be stale.
+// follows reports whether this node has a direct reply from the leader, which must be another node. Other servers'
+// reports about the leader are ignored, because they may be stale.
 func (c *Catalog) follows(rt route) bool { return !c.members.repliedAt(rt.leader).IsZero() }
 
 func (c *Catalog) hasLeader(rt route) bool { return rt.leader == c.cfg.Node || c.follows(rt) }
 
-// maintain does periodic housekeeping until ctx is done. It runs separately from poll, whose rounds block on
-// unresponsive hosts.
+// maintain does periodic housekeeping until ctx is done. It runs separately from poll, which can block on unresponsive
+// hosts.
 func (c *Catalog) maintain(ctx context.Context) error {
 	tick := time.NewTicker(c.cfg.Poll / 2)
 	defer tick.Stop()
@@ -120,8 +120,8 @@ func (c *Catalog) maintain(ctx context.Context) error {
 	}
 }
 
-// busyThreshold determines when the farm's hosts are considered busy. It is compared with the time that Parts.Latency
-// adds to timeouts, and corresponds to an observed delay of 50 ms.
+// Hosts are considered busy once Parts.Latency extends timeouts by busyThreshold. This corresponds to an observed delay
+// of 50 ms.
 const busyThreshold = 200 * time.Millisecond
 
 // canSlowHeartbeats reports whether r is the leader, all other voters are responding, and no recent response was slow.

@@ -71,10 +71,10 @@ func isSettingsQuery(q *catalogpb.Query) bool {
 	return q.GetKind() == catalogpb.Query_KIND_SETTING || q.GetKind() == catalogpb.Query_KIND_SETTINGS
 }
 
-// isBehind reports whether r is missing changes that another server has applied. Such changes can be critical, for
-// example the creation of the farm's first users.
+// isBehind reports whether r is missing changes that another server has applied. Reading from r could then miss a
+// critical change, such as enabling access control.
 func (c *Catalog) isBehind(r *replica) bool {
-	has := r.raft.LastIndex() // if there is a leader, r will apply these entries shortly
+	has := r.raft.LastIndex() // with a leader, entries already in r's log will be applied soon
 	if leader, _ := r.leader(); leader == "" {
 		has = r.progress()
 	}
@@ -86,16 +86,16 @@ func (c *Catalog) isBehind(r *replica) bool {
 	return false
 }
 
-// IsUnsetDuringOutage reports whether the catalog has no quorum and the given setting is unset locally. It checks both
-// the replica's state and its unapplied log entries. It returns false if the local data may be incomplete: there is a
-// leader, another server has applied more entries, or the log is unreadable.
+// IsUnsetDuringOutage reports whether the catalog has no quorum and the given setting appears in neither the local
+// replica nor its unapplied log entries. It returns false if the local data may be incomplete, for example because
+// another server has applied more entries.
 func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 	r := c.local.current()
 	if r == nil || c.lost.Load() || !c.outage.ongoing() || c.route().leader != "" || c.isBehind(r) {
 		return false
 	}
 	view := r.machine.View()
-	for i := view.Index() + 1; i <= r.raft.LastIndex(); i++ { // these entries may have been committed
+	for i := view.Index() + 1; i <= r.raft.LastIndex(); i++ { // unapplied entries may already be committed
 		var entry raft.Log
 		if r.store.GetLog(i, &entry) != nil || bytes.Contains(entry.Data, []byte(key)) {
 			return false
@@ -104,9 +104,9 @@ func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 	return view.Index() > 0 && len(view.Setting(key)) == 0
 }
 
-// atAnyServer calls remote on each of the other servers in turn, until a call returns something other than
-// errNotLeader. It tries the leader first, if there is one, and then the most up-to-date servers. It returns
-// ErrNoQuorum if ctx is done or no server responds.
+// atAnyServer sends a request to the other servers in turn, until a call returns something other than errNotLeader. It
+// tries the leader first and then the most up-to-date servers. It returns ErrNoQuorum if ctx is done or no server
+// responds.
 func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	c.awaitVoters(ctx)
 	last := errors.New("no server can be reached")
@@ -127,9 +127,9 @@ func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	return noQuorum(ctx, last)
 }
 
-// awaitVoters waits until the list of voters is known or ctx is done. At startup, gossip can discover servers before
-// that list is available. After Config.QuorumTimeout, awaitVoters records an outage and returns. It returns immediately
-// if there are no live servers or an outage is in progress.
+// awaitVoters waits for the list of voters, which may still be unknown just after gossip has discovered the servers.
+// After Config.QuorumTimeout, it records an outage and returns. It returns early if ctx is done, no server is alive, or
+// an outage is in progress.
 func (c *Catalog) awaitVoters(ctx context.Context) {
 	for began := time.Now(); len(c.route().servers) == 0 && !c.outage.ongoing() && len(c.members.liveServers()) > 0; {
 		if c.hasTimedOut(time.Since(began), time.Time{}) {
@@ -142,8 +142,8 @@ func (c *Catalog) awaitVoters(ctx context.Context) {
 }
 
 // queryAsLeader executes q on r as a linearizable read. It returns errNotLeader if r is not the leader. If the farm has
-// a second catalog, KIND_HOLDS_ALL queries fail with ErrTwoCatalogs, because blobs that appear unused may be referenced
-// by the other catalog.
+// two catalogs, queries for unused blobs (KIND_HOLDS_ALL) fail with ErrTwoCatalogs, because the other catalog may
+// reference those blobs.
 func (c *Catalog) queryAsLeader(ctx context.Context, r *replica, q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 	if q.GetKind() == catalogpb.Query_KIND_HOLDS_ALL && c.hasConflictingCatalog() {
 		return nil, ErrTwoCatalogs

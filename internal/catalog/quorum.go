@@ -12,12 +12,12 @@ import (
 
 var errCatchingUp = errors.New("this server has not finished replicating the catalog")
 
-// Ready returns nil when it is safe for a rolling restart to stop the next server. This requires that the local replica
-// has caught up and, with three or more servers, that the catalog can lose any one server and keep its quorum. An agent
-// is always ready. Ready does not block.
+// Ready returns nil when a rolling restart may safely stop the next server. It does not block. An agent is always
+// ready. A server is ready once its replica has caught up. With three or more servers, the catalog must also be able to
+// survive the loss of one.
 //
-// Once a server is ready it stays ready, so that a rolling restart cannot deadlock. The exception is a lost catalog:
-// Ready then returns ErrLost to stop deployment tools from replacing the remaining hosts.
+// Once a server is ready it stays ready, so that a rolling restart cannot deadlock. However, if the catalog is lost,
+// Ready returns ErrLost to stop deployment tools from replacing the remaining hosts.
 func (c *Catalog) Ready() error {
 	if !c.cfg.Server {
 		return nil
@@ -43,8 +43,8 @@ func (c *Catalog) becomeReady(ctx context.Context) error {
 	}
 }
 
-// checkReady returns an error describing the first unmet condition of Ready, or nil. It calls all servers, because
-// gossip and cached replies may still include a server that was just killed.
+// checkReady returns nil if this server is ready, or an error explaining why not. It contacts every server, because
+// gossip and cached replies may still list a server that has just stopped.
 func (c *Catalog) checkReady(ctx context.Context) error {
 	if failed := c.local.failure(); failed != nil {
 		return fmt.Errorf("%s: %w", Failed, failed.err)
@@ -97,8 +97,8 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	return nil
 }
 
-// CanLose returns nil if the catalog would keep its quorum without the server with the given ID. Draining servers do
-// not count toward the quorum. CanLose polls the voters, so it may block for up to Config.CallTimeout.
+// CanLose returns nil if the catalog would keep its quorum after the given server stops. Draining servers do not count
+// toward the quorum. CanLose polls the voters, so it may block for up to Config.CallTimeout.
 func (c *Catalog) CanLose(id string) error {
 	servers := c.route().servers
 	if !slices.Contains(nodesOf(servers), id) {
@@ -127,8 +127,8 @@ func (c *Catalog) probe(ctx context.Context, servers []*catalogpb.Server) map[st
 	return replies
 }
 
-// isReplicaHealthy reports whether reply shows that replica s is present and writable, and that its node is not
-// draining or stopping. It returns false if reply is nil.
+// isReplicaHealthy reports whether, according to reply, replica s is writable and its node is neither draining nor
+// stopping. It returns false if reply is nil.
 func isReplicaHealthy(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
 	return hostsReplica(reply, s) && reply.GetProblem() == "" && !reply.GetDraining() && !reply.GetStopping()
 }

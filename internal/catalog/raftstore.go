@@ -22,8 +22,8 @@ type retryingStable struct {
 	log    *slog.Logger
 }
 
-// SetUint64 writes a value to raft's stable store, retrying every second until it succeeds. It always returns nil; if
-// the replica is closed first, the value is not stored.
+// SetUint64 writes a value to raft's stable store, retrying every second until it succeeds or the replica is closed. It
+// always returns nil.
 func (s retryingStable) SetUint64(key []byte, value uint64) error {
 	for {
 		err := s.StableStore.SetUint64(key, value)
@@ -46,9 +46,9 @@ type guardedLog struct {
 	started *atomic.Bool // false until raft.NewRaft returns; see GetLog
 }
 
-// GetLog reads a log entry. If the entry is damaged and raft has started, GetLog calls runtime.Goexit instead of
-// returning the error. This does not prevent raft from shutting down, and the logStore has already requested a restart
-// of the replica.
+// GetLog reads a log entry. If the entry is damaged after raft has started, GetLog terminates the calling goroutine,
+// because returning the error would make raft panic. Raft can still shut down, and the logStore has already requested a
+// restart.
 func (g guardedLog) GetLog(index uint64, l *raft.Log) error {
 	err := g.logStore.GetLog(index, l)
 	if errors.Is(err, errDamaged) && g.started.Load() {
@@ -86,8 +86,8 @@ func (l *raftLog) Debug(text string, args ...any) { l.write(slog.LevelDebug-4, t
 func (l *raftLog) Info(text string, args ...any)  { l.write(slog.LevelDebug, text, args) }
 func (l *raftLog) Warn(text string, args ...any)  { l.write(slog.LevelDebug, text, args) }
 
-// Error logs at Info level. Messages that raft repeats every second while a server is down are logged at Debug level,
-// because the status already reports the failure.
+// Error logs at Info level. It uses Debug level for errors that repeat while a server is down, because Catalog.Status
+// already reports that failure.
 func (l *raftLog) Error(text string, args ...any) {
 	level := slog.LevelInfo
 	switch text {

@@ -43,7 +43,7 @@ type replica struct {
 
 	started atomic.Bool   // the raft field has been set
 	ready   atomic.Uint64 // latest term in which this replica committed an entry as leader
-	applied atomic.Uint64 // all commands up to at least this index have been applied
+	applied atomic.Uint64 // all commands up to this index are known to be applied
 	saved   uint64        // the index that saveApplied stored last
 	barrier barrier
 	ctx     context.Context //nolint:containedctx // ends when the replica is closed; raft's futures take no context
@@ -92,9 +92,8 @@ func (r *replica) start() error {
 	}
 	r.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Logger: log, Stream: r.layer, MaxPool: 3, Timeout: r.cfg.RPC,
-		// Disable pipelining by allowing only one in-flight request per voter. If raft aborts a pipeline after a
-		// response, the next send can block forever, and the leader can then neither step down nor shut down. New
-		// entries are still batched into the next request.
+		// Allow only one in-flight request per voter, which disables pipelining. An aborted raft pipeline can block
+		// forever and prevent the leader from stepping down or shutting down. New entries are still sent in batches.
 		MaxRPCsInFlight: 1,
 	})
 	trimming := newTrimmingTransport(r.transport, r.store)
@@ -113,9 +112,9 @@ func (r *replica) start() error {
 	return nil
 }
 
-// applyCommitted replays the log up to the index stored by saveApplied. Raft itself replays the log only once there is
-// a leader, but the content must also be available without a quorum, when this replica may be the last copy. Raft's
-// RestoreCommittedLogs option is unsuitable because it loses voter changes.
+// applyCommitted replays the log up to the index stored by saveApplied, so that the catalog is readable even without a
+// quorum. Raft itself replays the log only once there is a leader. Its RestoreCommittedLogs option is unsuitable
+// because it loses voter changes.
 func (r *replica) applyCommitted() (err error) {
 	if r.saved, err = r.store.GetUint64(appliedKey); err != nil {
 		return err
@@ -149,8 +148,8 @@ func applyLog(machine *state.Machine, log *logStore, limit uint64) error {
 // isEmpty reports whether the replica is still waiting for its first snapshot from the leader.
 func (r *replica) isEmpty() bool { return r.machine.View().Index() == 0 }
 
-// progress returns the index of the last applied log entry. It also checks the state machine, because after a restart
-// raft's applied index does not advance until there is a leader.
+// progress returns the index of the last applied log entry. After a restart, raft's applied index lags until there is a
+// leader, so the state machine's index is also checked.
 func (r *replica) progress() uint64 {
 	if r.isEmpty() {
 		return 0
@@ -168,12 +167,12 @@ func (r *replica) stat(name string) uint64 {
 	return n
 }
 
-// trySnapshot requests a snapshot and waits for at most Config.RPC. It retries, because raft rejects the request during
-// configuration changes. A snapshot in progress completes before close returns.
+// trySnapshot tries to take a snapshot, waiting at most Config.RPC. It retries on error, because raft rejects snapshots
+// during configuration changes. Closing the replica waits for any snapshot still in progress.
 func (r *replica) trySnapshot(ctx context.Context) {
 	ctx, cancel := r.latency.WithTimeout(ctx, r.cfg.RPC)
 	defer cancel()
-	r.spawn(func() { // Snapshot itself can block until raft shuts down
+	r.spawn(func() { // use a goroutine, because Snapshot can block until raft shuts down
 		defer cancel()
 		for ctx.Err() == nil && futureError(ctx, r.raft.Snapshot()) != nil {
 			_ = sleep.For(ctx, retryDelay)
@@ -182,8 +181,8 @@ func (r *replica) trySnapshot(ctx context.Context) {
 	<-ctx.Done()
 }
 
-// saveApplied persists the applied log index if it has changed. It is called periodically from a single goroutine. It
-// does nothing while the disk is not writable, and relies on raft's next write to detect that the disk has recovered.
+// saveApplied persists the applied log index if it has changed. It must not be called concurrently. After a disk error,
+// it does nothing until one of raft's own writes succeeds.
 func (r *replica) saveApplied() {
 	applied := r.machine.View().Index()
 	if applied != r.saved && r.store.problem() == "" && r.store.SetUint64(appliedKey, applied) == nil {
@@ -201,14 +200,14 @@ func (r *replica) electIfSoleVoter() {
 	longer := conf
 	longer.HeartbeatTimeout++
 	longer.ElectionTimeout++
-	// Raft rechecks for a leader whenever its timeout is shortened, so raise the timeout and then restore it. Errors
-	// can be ignored because both configurations are valid.
+	// Trigger an election by raising the timeout and then restoring it: raft checks for a leader whenever the timeout
+	// is shortened. Both configurations are valid, so errors can be ignored.
 	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
 }
 
-// setSlowHeartbeats halves the leader's heartbeat rate if slow is true, and restores it otherwise. It works by doubling
-// the leader's heartbeat timeout, from which raft derives the rate. Followers keep their original timeouts, so they
-// detect a failed leader just as quickly.
+// setSlowHeartbeats switches the leader between the normal heartbeat rate and half that rate. It changes only the
+// leader's heartbeat timeout, from which raft derives the rate. Followers therefore detect a failed leader just as
+// quickly.
 func (r *replica) setSlowHeartbeats(slow bool) {
 	timeout := r.cfg.Heartbeat
 	if slow {
@@ -307,8 +306,9 @@ func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
 	return r.applyChecked(ctx, c, func(View, Action) error { return nil })
 }
 
-// applyChecked is like apply, but first calls check with the current content and the command's action. If check fails,
-// its error becomes Result.Err and nothing is appended. No Transact runs between the check and the append.
+// applyChecked is like apply, but first validates the command's action against the current View by calling check. If
+// check fails, its error becomes Result.Err and nothing is appended. Transact cannot run between the check and the
+// append.
 func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, Action) error) (Result, error) {
 	c.Time = r.cfg.now()
 	if !r.isLeader() || r.hasClockSkew() {
@@ -395,8 +395,8 @@ func (r *replica) confirmLeadership() (uint64, error) {
 	return index, nil
 }
 
-// commitOwnTerm ensures that this leader has committed an entry in the given term. Until it has, its commit index may
-// not include all entries committed by earlier leaders. It returns errNotLeader if the commit fails or ctx is done.
+// commitOwnTerm ensures that this leader has committed an entry in the given term. Only then does its commit index
+// cover all entries from earlier leaders. It returns errNotLeader if the commit fails or ctx is done.
 func (r *replica) commitOwnTerm(ctx context.Context, term uint64) error {
 	if r.ready.Load() == term {
 		return nil
@@ -467,9 +467,8 @@ type round struct {
 	err   error
 }
 
-// wait returns a fresh result from fetch, never the result of a call that was already in progress. Concurrent callers
-// share a single call to fetch, which runs in a goroutine started by spawn. wait returns ErrNoQuorum if ctx is done
-// first or spawn fails.
+// wait returns the result of a call to fetch that starts after wait is called. Concurrent callers share one call, which
+// runs in a goroutine started by spawn. wait returns ErrNoQuorum if ctx is done first or spawn fails.
 func (b *barrier) wait(ctx context.Context, spawn func(func()) bool, fetch func() (uint64, error)) (uint64, error) {
 	b.mu.Lock()
 	if b.next == nil {
@@ -490,8 +489,7 @@ func (b *barrier) wait(ctx context.Context, spawn func(func()) bool, fetch func(
 	}
 }
 
-// drain serves the waiting callers in batches until none is left. It calls fetch once per batch, and passes the
-// resulting log index or error to all callers in that batch.
+// drain calls fetch once for each batch of waiting callers, until no callers remain.
 func (b *barrier) drain(fetch func() (uint64, error)) {
 	for {
 		b.mu.Lock()

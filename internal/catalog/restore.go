@@ -32,7 +32,7 @@ var (
 )
 
 // RestoreOptions configures Restore. By default, Restore uses the newest replica on any reachable server. If that
-// replica has no user data, Restore prefers an old catalog that a server has set aside.
+// replica has no user data, Restore first looks for an old catalog saved by the SetAside function.
 type RestoreOptions struct {
 	Backup   io.Reader // the output of Backup, or nil
 	SetAside bool      // restore the old catalog saved by the SetAside function
@@ -83,7 +83,7 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 		}
 	}
 	content := from.Content.Replacing(replaced, o.Settings...)
-	if err := ctx.Err(); err != nil { // cancellation may have left replies incomplete
+	if err := ctx.Err(); err != nil { // the poll above may have been interrupted
 		return Restored{}, err
 	}
 	if err := c.local.change(ctx, func() error { return c.bootstrap(ctx, content) }); err != nil {
@@ -111,8 +111,8 @@ func (c *Catalog) hasQuorum(ctx context.Context, leader *catalogpb.HelloReply) b
 	return responsive >= quorumOf(voters)
 }
 
-// contentFor loads the content to restore from the source that o selects. replies maps the ID of each reachable server
-// to its Hello reply.
+// contentFor loads the content to restore from the source that o selects. replies holds each reachable server's Hello
+// reply, keyed by node ID.
 func (c *Catalog) contentFor(
 	ctx context.Context, o RestoreOptions, replies map[string]*catalogpb.HelloReply,
 ) (Restored, error) {
@@ -152,9 +152,9 @@ func isSalvageable(reply *catalogpb.HelloReply) bool {
 	return reply.GetApplied() == 0 && reply.GetWritten()
 }
 
-// newestReplica returns the reply from the server with the most up-to-date log for catalog, or nil if there is none. It
-// prefers a running replica unless a damaged replica has more readable entries. If catalog is empty because no replica
-// is running, it considers damaged replicas of any catalog.
+// newestReplica returns the reply that describes the given catalog's most up-to-date replica, or nil if there is none.
+// A damaged replica is chosen over a running replica only if it has more readable entries. An empty catalog ID matches
+// damaged replicas of any catalog.
 func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *catalogpb.HelloReply {
 	var newest *catalogpb.HelloReply
 	for _, reply := range replies {
@@ -178,7 +178,7 @@ func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *ca
 	return newest
 }
 
-// newestSetAside fetches the old catalogs that the servers have set aside and returns the most recently modified.
+// newestSetAside returns the most recently modified catalog that SetAside has saved on any of the servers.
 func (c *Catalog) newestSetAside(ctx context.Context, servers []string) (Restored, error) {
 	var newest Restored
 	for _, node := range servers {

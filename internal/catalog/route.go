@@ -15,8 +15,8 @@ type route struct {
 	term    uint64
 }
 
-// route returns the most recent route, based on the local replica and the servers' cached replies. If neither source
-// lists any servers, it falls back to the last known servers.
+// route returns the catalog's current leader and servers, according to the local replica and cached Hello replies. If
+// neither source lists any servers, it uses the last known list.
 func (c *Catalog) route() route {
 	catalog := c.ID()
 	if catalog == "" {
@@ -44,7 +44,7 @@ func (c *Catalog) route() route {
 	return best
 }
 
-// Servers returns the sorted IDs of the servers in Raft's configuration, voters and non-voters. It does not block.
+// Servers returns the sorted IDs of all servers in the Raft configuration, including non-voters. It does not block.
 func (c *Catalog) Servers() []string { return nodesOf(c.route().servers) }
 
 // nodesOf returns the servers' node IDs, sorted and deduplicated. Duplicates occur briefly after a node replaces a lost

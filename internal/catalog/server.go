@@ -49,7 +49,7 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 	reply.Leader, _ = r.leader()
 	reply.Written, reply.Replaced = view.Written(), view.Replaced()
 	reply.Term, reply.Commit, reply.Last = r.raft.CurrentTerm(), r.raft.CommitIndex(), r.raft.LastIndex()
-	reply.Applied, reply.LastTerm = r.progress(), reply.GetTerm() // every leader begins its term with an entry
+	reply.Applied, reply.LastTerm = r.progress(), reply.GetTerm() // every leader appends an entry when its term starts
 	if reply.GetLeader() == "" {
 		reply.LastTerm = r.lastTerm()
 	}
@@ -63,7 +63,7 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 	return reply
 }
 
-// hostsReplica reports whether the node that sent reply still has replica s. reply may be nil.
+// hostsReplica reports whether reply, which may be nil, comes from a node that still has replica s.
 func hostsReplica(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
 	return reply.GetRaft() == s.GetRaft()
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/catalog/state"
 )
 
-// A snapshotStore adds metadata validation to raft's store, which verifies only a snapshot's content.
+// A snapshotStore wraps raft's snapshot store to validate snapshot metadata. Raft itself verifies only the content.
 type snapshotStore struct {
 	*raft.FileSnapshotStore
 	dir string // contains one subdirectory per snapshot ID
@@ -85,8 +85,8 @@ type watchedSnapshots struct {
 	replica *replica
 }
 
-// Create implements raft.SnapshotStore. It fails if the data directory has been replaced, because the new snapshot
-// could evict another replica's snapshots.
+// Create implements raft.SnapshotStore. It fails if the data directory has been replaced, because raft could then
+// delete another replica's snapshots.
 func (s watchedSnapshots) Create(
 	version raft.SnapshotVersion, index, term uint64, servers raft.Configuration, serversIndex uint64,
 	transport raft.Transport,
@@ -97,8 +97,8 @@ func (s watchedSnapshots) Create(
 	return s.snapshotStore.Create(version, index, term, servers, serversIndex, transport)
 }
 
-// List implements raft.SnapshotStore. It reports damage if the latest snapshot is missing from the list, because raft's
-// store silently skips snapshots with unreadable metadata.
+// List implements raft.SnapshotStore. Raft's store silently skips snapshots with unreadable metadata, so List marks the
+// replica as damaged if the latest snapshot is missing.
 func (s watchedSnapshots) List() ([]*raft.SnapshotMeta, error) {
 	if !s.replica.started.Load() {
 		return s.snapshotStore.List()
@@ -121,7 +121,7 @@ func (s watchedSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, er
 type snapshotFiles struct {
 	found   bool           // a valid snapshot exists
 	machine *state.Machine // content of the newest valid snapshot
-	last    position       // last entry in the newest valid snapshot; the initial index if there is none
+	last    position       // last entry in the newest valid snapshot, or the initial index
 
 	newestIndex uint64   // highest index of any snapshot, valid or damaged
 	damaged     []string // paths of the damaged snapshots

@@ -28,7 +28,7 @@ type Status struct {
 	Catalog string // catalog ID, or "" if unknown
 	Leader  string // node ID, or "" if unknown
 	Voters  []VoterStatus
-	// Commit is the last committed log index. Applied is the last index that this node has applied.
+	// Commit is the last committed log index, and Applied is the last index applied on this node.
 	Commit, Applied, Term uint64
 	// Tolerance is the number of additional voter failures that the catalog can survive without losing quorum. A voter
 	// that cannot write is treated as failed.
@@ -38,8 +38,8 @@ type Status struct {
 	Trouble string
 }
 
-// NoQuorumWarning returns an operator warning for the NoQuorum state: what stops working, which voters are missing, and
-// what to do. staleTags indicates whether hosted tags still resolve.
+// NoQuorumWarning returns a message that explains the effects of losing quorum and how to recover. staleTags indicates
+// whether hosted tags still resolve.
 func (s Status) NoQuorumWarning(staleTags bool) string {
 	effect, todo := "all pushes fail, and hosted images cannot be pulled by tag", "see"
 	if staleTags {
@@ -61,11 +61,9 @@ func (s Status) NoQuorumWarning(staleTags bool) string {
 type VoterStatus struct {
 	Node, Name, Replica, Zone string
 	Leader, Alive             bool
-	// Trails is the number of commands by which the voter lags behind the leader, or -1 if the voter has not replied
-	// recently.
+	// Trails is how many commands the voter is behind the leader, or -1 if the voter has not replied recently.
 	Trails int64
-	// Problem describes why the voter cannot write to its replica, and therefore cannot acknowledge commands. It is
-	// empty if there is no such problem.
+	// Problem describes why the voter cannot write to its replica. It is empty if the voter can write.
 	Problem string
 }
 
@@ -97,7 +95,7 @@ func (c *Catalog) Status() Status {
 	return s
 }
 
-// state returns this node's current State. r is nil if the node has no replica.
+// state returns this node's current State. r is the local replica, or nil.
 func (c *Catalog) state(r *replica, rt route) State {
 	switch {
 	case c.lost.Load():

@@ -24,8 +24,8 @@ const (
 	maxPrefaceBytes = 4096
 )
 
-// replicaAddress returns a replica's raft address, "name@node". It omits the network address, which Dial looks up for
-// each stream, so that a node can change its IP address.
+// replicaAddress returns a replica's raft address, in the form "name@node". The result contains no IP address, so a
+// node's IP address can change without reconfiguring raft.
 func replicaAddress(name, node string) raft.ServerAddress {
 	return raft.ServerAddress(name + "@" + node)
 }
@@ -66,8 +66,8 @@ type trackedConn struct {
 
 var errDiskHung = errors.New("this server's disk is unresponsive")
 
-// Write writes b to the connection, but fails while the local disk is unresponsive. This forces a leader with a hung
-// disk to step down. It would otherwise remain the leader, because heartbeats need no disk I/O.
+// Write fails while the local disk is unresponsive, which forces a leader with a hung disk to step down. Heartbeats
+// need no disk I/O, so the leader would otherwise keep its role.
 func (t *trackedConn) Write(b []byte) (int, error) {
 	if t.layer.disk.IsHung() {
 		return 0, errDiskHung
@@ -190,8 +190,8 @@ func (l *streamLayer) handshake(c net.Conn, name, node string, timeout time.Dura
 	return c.SetDeadline(time.Time{})
 }
 
-// rejectionReason validates the preface of an incoming stream. It returns the reason for rejecting the stream, or "" to
-// accept it. l may be nil if the node has no replica.
+// rejectionReason returns the reason to reject an incoming stream that starts with p, or "" to accept the stream. l is
+// nil if the node has no replica.
 func (l *streamLayer) rejectionReason(p *catalogpb.Preface) string {
 	switch {
 	case p.GetProtocol() != streamProtocol:
@@ -240,8 +240,8 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func()
 	}
 }
 
-// serveStreams accepts raft streams from other nodes and passes them to the local replica. When ctx is done, it closes
-// the listener and returns nil. If the listener is closed earlier, serveStreams still blocks until ctx is done.
+// serveStreams accepts raft streams from other nodes and passes them to the local replica. It blocks until ctx is done,
+// even if the stream listener is closed first.
 func (c *Catalog) serveStreams(ctx context.Context) error {
 	var handshakes sync.WaitGroup
 	defer handshakes.Wait()

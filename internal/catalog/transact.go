@@ -47,7 +47,7 @@ func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Ac
 	c.observer.Pushed(ctx, put, result.Index, node, user)
 }
 
-// userOf returns the user name for the given credentials if action pushes a manifest or a tag, and "" otherwise.
+// userOf returns the user name for creds. It returns "" unless action pushes a manifest or a tag.
 func (c *Catalog) userOf(ctx context.Context, creds auth.Credential, action Action) string {
 	_, putsManifest := action.(PutManifest)
 	_, putsTag := action.(PutTag)

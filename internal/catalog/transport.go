@@ -8,8 +8,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// raftTransport combines raft.Transport with raft's optional transport interfaces. A wrapper that embeds it still
-// passes raft's type assertions.
+// raftTransport combines raft.Transport with raft's optional transport interfaces, so that wrappers can embed it
+// without hiding the optional methods.
 type raftTransport interface {
 	raft.Transport
 	raft.WithPreVote
@@ -19,16 +19,16 @@ type raftTransport interface {
 // A trimmingTransport trims the leader's requests to omit entries that are already in this follower's snapshot. This is
 // safe because a snapshot contains only committed entries, which every later leader also has (Raft paper, section 5.4).
 //
-// It works around a defect in raft 1.8: a follower rejects a request whose previous entry is no longer in its log, so
-// the leader resends its snapshot indefinitely. If that snapshot is older than the follower's, the follower reverts to
-// it and then panics because the intervening entries are missing.
+// Trimming works around a bug in raft 1.8. A follower rejects a request if the preceding log entry has been compacted,
+// and the leader then resends its snapshot indefinitely. If the leader's snapshot is older than the follower's,
+// installing it leaves a gap in the log and the follower panics.
 type trimmingTransport struct {
 	raftTransport
 	store   *logStore
 	trimmed chan raft.RPC
 }
 
-// newTrimmingTransport wraps network. Raft receives no requests until the caller runs serve.
+// newTrimmingTransport wraps the given transport. Raft receives no requests until the caller runs serve.
 func newTrimmingTransport(network raftTransport, store *logStore) trimmingTransport {
 	return trimmingTransport{raftTransport: network, store: store, trimmed: make(chan raft.RPC)}
 }
@@ -81,9 +81,10 @@ func (t trimmingTransport) install(
 	return response, t.deleteConflicts(q.LastLogIndex, q.LastLogTerm)
 }
 
-// deleteConflicts removes log entries that conflict with a snapshot ending at index and term. If the entry at index has
-// a different term, it deletes the log up to and including that entry (Raft paper, figure 13). Raft would otherwise
-// keep the entry and reject all entries after the snapshot. Later entries can stay, because raft overwrites them.
+// deleteConflicts compares the log with a snapshot that ends at index and term. If the log entry at index has a
+// different term, it deletes that entry and all earlier entries (Raft paper, figure 13). Raft itself would keep the
+// conflicting entry and reject every entry that follows the snapshot. Later entries can stay, because raft overwrites
+// them.
 func (t trimmingTransport) deleteConflicts(index, term uint64) error {
 	var entry raft.Log
 	err := t.store.GetLog(index, &entry)
@@ -112,11 +113,11 @@ func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response 
 	}
 }
 
-// errLogTruncated means that raft deleted conflicting entries but failed to store their replacements. Raft's last index
-// then still counts the deleted entries, so continuing would leave a gap in the log.
+// errLogTruncated means that raft deleted conflicting entries but failed to store their replacements. Raft's cached
+// last index is then too high, so further appends would leave a gap in the log.
 var errLogTruncated = errors.New("a write to this server's raft log failed after the log was truncated")
 
-// compactedIndex returns the index of the last entry that is in the snapshot but not in the log, or 0.
+// compactedIndex returns the index of the last entry that is stored only in the snapshot, or 0.
 func (t trimmingTransport) compactedIndex(r *raft.Raft) (uint64, error) {
 	counted, applied := r.LastIndex(), r.AppliedIndex()
 	first, firstErr := t.store.FirstIndex()
@@ -134,7 +135,7 @@ func (t trimmingTransport) compactedIndex(r *raft.Raft) (uint64, error) {
 	return min(first-1, applied), nil
 }
 
-// trimEntries returns a copy of q without the entries whose index is at most compacted.
+// trimEntries returns a copy of q that omits all entries up to and including the compacted index.
 func trimEntries(q raft.AppendEntriesRequest, compacted uint64) *raft.AppendEntriesRequest {
 	count := uint64(len(q.Entries))
 	// Do not commit past the end of this request, because the follower's later entries may differ from the leader's

@@ -12,12 +12,12 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Idle agents do not poll the servers. Instead, each server announces a version of its state through gossip, and an
-// agent calls the server only when that version differs from the cached one (ADR 30). Any member can forge gossip, so
-// versions are only an optimization and never determine a response to a client.
+// Idle agents do not poll the servers. Instead, each server gossips a version number for its state, and an agent calls
+// the server only when that number changes (ADR 30). Any member can forge gossip, so version numbers are only an
+// optimization and never determine a response to a client.
 
-// delayPerMember staggers agents' calls after a change, limiting each server to about 200 calls per second regardless
-// of farm size.
+// delayPerMember spreads out the calls that agents make after a version change. It limits each server to about 200
+// calls per second, regardless of farm size.
 const delayPerMember = 5 * time.Millisecond
 
 // announce publishes this server's catalog and plan versions through gossip whenever they change. It runs until ctx is
@@ -65,14 +65,15 @@ func planVersion(hash []byte) uint64 {
 	return binary.BigEndian.Uint64(hash)
 }
 
-// AnnouncesPlan reports whether the leader is alive and its gossiped plan version matches hash. It does not block.
+// AnnouncesPlan reports whether the leader is alive and gossips a plan version that matches the given Plan.Hash. It
+// does not block.
 func (c *Catalog) AnnouncesPlan(hash []byte) bool {
 	leader, _ := c.parts.Farm.Member(c.route().leader)
 	return leader.Alive() && leader.PlanVersion != 0 && leader.PlanVersion == planVersion(hash)
 }
 
-// isUnchanged reports whether the cached reply from node is still current, according to the version that node announces
-// through gossip. It always returns false on a server.
+// isUnchanged reports whether node's gossiped version matches the version in its cached Hello reply. It always returns
+// false on a server.
 func (ms *members) isUnchanged(node string) bool {
 	if ms.cfg.Server {
 		return false // servers also need current log positions

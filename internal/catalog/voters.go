@@ -44,8 +44,8 @@ type leaderState struct {
 	lastReply map[string]time.Time // by replica name
 	lastAdded time.Time            // when a server was last added
 	expired   time.Time            // time of the last check for expired pins
-	// differsSince is when a replica's configuration was first seen to differ from the leader's. It is zero while all
-	// replicas agree.
+	// differsSince is when the leader first detected a replica with a different Raft configuration. It is zero while
+	// all replicas agree.
 	differsSince time.Time
 }
 
@@ -120,9 +120,9 @@ func (vm *voterManager) step(ctx context.Context, t *leaderState) (changed bool,
 	return true, nil
 }
 
-// nextChange returns the next change to make to the Raft configuration. If the cached replies suggest a change, it
-// polls the servers again to confirm it. Stale replies could cause it to promote a server that has just stopped, so
-// that one more failure would break quorum.
+// nextChange returns the next change to make to the Raft configuration. It confirms the change by polling the servers
+// again, because a cached reply may come from a server that has since stopped. Promoting such a server would endanger
+// quorum.
 func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configChange {
 	if m := vm.nextAddition(t.replica); m.kind == add && vm.members.helloOne(ctx, m.node) != nil {
 		return vm.nextAddition(t.replica)
@@ -141,9 +141,9 @@ func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configCh
 	return plan(vm.replicaStatuses(t))
 }
 
-// nextAddition looks for a server that has a replica but is missing from the Raft configuration. It returns a change
-// that adds the server, or the zero configChange if there is none. Removed servers keep their replicas, so they are
-// added again when they return.
+// nextAddition returns a change that adds a missing server to the Raft configuration, or the zero configChange if there
+// is none. A server is added only if it has a replica. Removed servers keep their replicas, so they are added again
+// when they come back online.
 func (vm *voterManager) nextAddition(r *replica) configChange {
 	servers, replies := r.wireServers(), vm.members.recentReplies()
 	for _, node := range slices.Sorted(maps.Keys(replies)) {
@@ -156,9 +156,8 @@ func (vm *voterManager) nextAddition(r *replica) configChange {
 	return configChange{}
 }
 
-// replicaStatuses returns the status of each replica in the Raft configuration. Gossip alone never causes a server to
-// be demoted or removed, because agents can influence it. It can only speed up the removal of a server that has stopped
-// responding.
+// replicaStatuses returns the status of each replica in the Raft configuration. Agents can influence gossip, so gossip
+// alone never causes a demotion or removal. It only speeds up the removal of an unresponsive server.
 func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 	r, now := t.replica, time.Now()
 	replies := vm.members.recentReplies()
@@ -225,9 +224,9 @@ func (r *replica) reconfigure(ctx context.Context, m configChange) error {
 	return err
 }
 
-// reapplyConfiguration appends the current configuration to the log again if a replica's configuration has differed
-// from the leader's for at least reapplyAfter. This works around raft 1.8, which can miss a configuration entry when it
-// truncates its log.
+// reapplyConfiguration works around a bug in raft 1.8, which can miss a configuration entry when it truncates its log.
+// If a replica's configuration has differed from the leader's for reapplyAfter, the leader appends its configuration
+// again.
 func (vm *voterManager) reapplyConfiguration(ctx context.Context, t *leaderState) error {
 	r, replies := t.replica, vm.members.recentReplies()
 	servers := r.wireServers()
@@ -279,8 +278,8 @@ func (vm *voterManager) expirePins(ctx context.Context, t *leaderState) error {
 	return nil
 }
 
-// recordLeader records when this node last heard from the leader. If this node becomes the next leader, it uses that
-// time to compute its predecessor's downtime.
+// recordLeader records when this node last heard from the leader. If this node is elected next, it uses that time to
+// compute the previous leader's downtime.
 func (vm *voterManager) recordLeader() {
 	r := vm.local.current()
 	if r == nil || r.isLeader() {
@@ -293,8 +292,8 @@ func (vm *voterManager) recordLeader() {
 	}
 }
 
-// lastContact returns the time of this node's last contact with the named replica before the election. Only contact
-// with the previous leader is recorded, so it returns now for any other replica.
+// lastContact returns when this node last heard from the named replica, if that replica was the previous leader. For
+// any other replica, it returns now.
 func (vm *voterManager) lastContact(name string, now time.Time) time.Time {
 	vm.mu.Lock()
 	defer vm.mu.Unlock()

@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// values is a snapshot of the configuration before any host-dependent settings are derived.
+// A values struct is a snapshot of the configuration, taken before host-dependent settings are derived.
 type values struct {
 	texts     map[string]string // formatted values, by key path
 	upstreams []string

@@ -17,12 +17,12 @@ import (
 )
 
 const (
-	maxSocketPath = 107 // the kernel's limit on the length of a unix socket's path, in bytes
+	maxSocketPath = 107 // kernel limit, in bytes
 	minAdminToken = 16  // in bytes; a shorter token could be guessed
 )
 
 // check validates the configuration as a whole. It records problems for conflicting keys, missing keys and unusable
-// files. Call it after derive.
+// files. It must be called after l.derive.
 func (l *loader) check() {
 	l.checkPaths()
 	l.checkTrust()
@@ -49,7 +49,6 @@ func checkReadable(path string) error {
 	return err
 }
 
-// checkPaths validates the data directory, the admin socket path and the admin token file.
 func (l *loader) checkPaths() {
 	n := l.settings.Node
 	if strings.TrimSpace(n.DataDir) == "" {
@@ -71,8 +70,7 @@ func (l *loader) checkPaths() {
 	}
 }
 
-// checkTrust verifies that trust.token is well formed, that trust.token_file is a path rather than a token, and that at
-// most one of the two is set.
+// checkTrust validates trust.token and trust.token_file, which are mutually exclusive.
 func (l *loader) checkTrust() {
 	t := l.settings.Node.Trust
 	if token.Resembles(t.TokenFile) {
@@ -86,8 +84,8 @@ func (l *loader) checkTrust() {
 	}
 }
 
-// checkTLS validates the registry.tls settings. The "files" mode requires a matching certificate and key; other modes
-// allow neither. If the registry listens on a non-loopback address, the mode must be set, even if only to "off".
+// checkTLS validates the registry.tls settings. Only the "files" mode takes a certificate and key. If the registry
+// listens on a non-loopback address, the user must choose a mode explicitly.
 func (l *loader) checkTLS() {
 	n := l.settings.Node
 	t := n.RegistryTLS
@@ -165,8 +163,8 @@ func overlap(a, b netip.Addr) bool {
 	return false
 }
 
-// checkUpstreams validates each upstream's username, password file and TLS files. It also verifies that the default
-// upstream is configured, and that it has an auth_realm if mirror_auth is "bearer".
+// checkUpstreams validates each upstream's credentials and TLS files. It also verifies that the default upstream is
+// configured correctly.
 func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default

@@ -4,10 +4,9 @@
 // Load reports all errors together, each with the line, variable or flag that caused it. Lower-level packages do not
 // read the environment.
 //
-// Each setting is a field in the Config struct of the package that uses it; [node.Config] combines these structs. The
-// table in keys.go binds each [Key] to a field and defines its syntax and help text. Defaults come from each package's
-// Default function. The table also generates the environment variables, the flags, docs/configuration.md and the Helm
-// chart's schema.
+// Each package defines its own Config struct and Default function, and [node.Config] combines these structs. The table
+// in keys.go binds each [Key] to a struct field and defines its syntax and help text. The environment variables, flags,
+// docs/configuration.md and Helm chart schema are generated from this table.
 //
 // To add a key, add an entry to the table and run the tests with -update. If its default depends on the host or on
 // another key, compute it in derive.go.
@@ -27,11 +26,11 @@ type Config struct {
 	Log  Log
 	// ClusterDNS configures how the node's Network resolves Kubernetes Service names.
 	ClusterDNS hostnet.ClusterDNS
-	// SecretFiles lists the files that the node must reload when they change, sorted by path. These are the registry's
-	// TLS files and the upstreams' password and Docker config files.
+	// SecretFiles lists the files that the node reloads on change, sorted by path. It includes TLS files for the
+	// registry, and password and Docker config files for upstreams.
 	SecretFiles []string
 
-	// Warnings lists the retired keys that were set and ignored.
+	// Warnings lists the keys that were ignored because they are no longer supported.
 	Warnings []Problem
 
 	values values // for ChangedKeys
@@ -43,8 +42,8 @@ type Log struct {
 	Format string     // "text", "json", or "auto" for text on a terminal and JSON elsewhere. Default: auto
 }
 
-// settings is a Config under construction. Its extra fields hold raw values, such as disk percentages, that derive
-// later converts to Config fields.
+// A settings struct is a Config under construction. It also holds raw values, such as disk percentages, that
+// loader.derive converts to Config fields.
 type settings struct {
 	Config
 	cacheMax, cacheFree   diskShare
@@ -54,7 +53,7 @@ type settings struct {
 	builtinUpstreams      []string
 }
 
-// defaults returns the defaults of all packages. No upstream is configured.
+// defaults returns the default settings, which include no upstreams.
 func defaults() *settings {
 	s := &settings{
 		Config:     Config{Node: node.Default(""), Log: Log{Level: slog.LevelInfo, Format: "auto"}},

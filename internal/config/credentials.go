@@ -13,19 +13,18 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// upstreamSettings holds one upstream's settings, including the credential fields that the rules method converts to
-// upstream.Rule values.
+// upstreamSettings holds one upstream's settings, including its credentials as they appear in the configuration.
 type upstreamSettings struct {
 	mirror.Upstream
 	credentials            []credential
-	username, passwordFile string // for repositories that no rule in credentials matches
+	username, passwordFile string // used if no entry in credentials matches
 }
 
 // A credential is an entry in upstreams.<name>.credentials. It specifies the credentials for repositories that match a
 // pattern. Exactly one of passwordFile, dockerConfig, helper and exec is set.
 //
-// To support another source of credentials, add a field here, a key in credentialSyntax, a case in source, and an
-// implementation of upstream.CredentialSource.
+// To support another kind of credentials, add a field here, a key in credentialSyntax, a case in credential.source, and
+// an implementation of upstream.CredentialSource.
 type credential struct {
 	match        auth.Pattern // the zero Pattern stands for "*"
 	username     string       // used with passwordFile, or with an exec program that prints only a token
@@ -48,8 +47,8 @@ func (c credential) source(host string) upstream.CredentialSource {
 	return upstream.PasswordFile(c.username, c.passwordFile)
 }
 
-// rules returns the upstream's credential rules. If username and passwordFile are set, they form a final catch-all
-// rule. rules does not read files or run programs.
+// rules returns the upstream's credential rules, without reading files or running programs. If username and
+// passwordFile are set, they form a final catch-all rule.
 func (u *upstreamSettings) rules() []upstream.Rule {
 	credentials := u.credentials
 	if u.username != "" {
@@ -65,7 +64,7 @@ func (u *upstreamSettings) rules() []upstream.Rule {
 	return rules
 }
 
-// dockerHost returns the name that identifies the upstream in Docker config files and to credential helpers.
+// dockerHost returns the name that Docker config files and credential helpers use for the upstream.
 func (u *upstreamSettings) dockerHost() string {
 	if u.Client.Name == dockerHub {
 		return "https://index.docker.io/v1/"

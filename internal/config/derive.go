@@ -50,9 +50,9 @@ func (l *loader) isSet(path string) bool {
 	return ok
 }
 
-// derivePaths sets the defaults for data_dir and admin.socket. The data directory is rootDataDir for root and the
-// service user, and userDataDir for other users. A system-wide installation puts the socket in runSocketDir if that
-// directory exists. Otherwise, the socket is in the data directory.
+// derivePaths sets the defaults for data_dir and admin.socket. Root and the service user share the system-wide data
+// directory. The socket is placed in the data directory, except that a system-wide installation uses runSocketDir if it
+// exists.
 func (l *loader) derivePaths(s Sources) {
 	n := &l.settings.Node
 	if !l.isSet("data_dir") {
@@ -110,9 +110,8 @@ func diskSize(dir string) (int64, error) {
 	}
 }
 
-// deriveUpstreams populates Node.Mirror.Upstreams, including credential rules and proxy settings. It adds the built-in
-// upstreams, and adds docker.io if it is the default upstream. Unless auth_realm or a custom URL is set, docker.io uses
-// Docker Hub's token service.
+// deriveUpstreams populates Node.Mirror.Upstreams from the configured and built-in upstreams. It also fills in the
+// default token service for Docker Hub.
 func (l *loader) deriveUpstreams() {
 	n := &l.settings.Node
 	if n.Registry.Names.Default == dockerHub {
@@ -137,7 +136,6 @@ func (l *loader) deriveUpstreams() {
 	}
 }
 
-// secretFiles returns the sorted, deduplicated paths for Config.SecretFiles.
 func (l *loader) secretFiles() []string {
 	n := l.settings.Node
 	files := []string{n.RegistryTLS.CertFile, n.RegistryTLS.KeyFile}

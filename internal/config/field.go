@@ -10,7 +10,7 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// A field binds a key to a configuration struct field and defines its value syntax.
+// A field parses and formats the value of one configuration key.
 type field struct {
 	unit   string                                // syntax of a value, for the documentation
 	isList bool                                  // whether the key takes any number of values
@@ -70,8 +70,7 @@ func enumField[T ~string](target *T, words ...T) field {
 	return single(target, alternatives(words), oneOf(words...))
 }
 
-// switchField returns a boolean field that is configured with one of two words. The arguments yes and no are the words
-// for true and false.
+// switchField returns a boolean field whose true and false values are written as the two given words.
 func switchField(target *bool, yes, no string) field {
 	words := map[bool]string{true: yes, false: no}
 	word := words[*target]

@@ -13,9 +13,8 @@ import (
 
 const maxFileBytes = 1 << 20
 
-// readFile applies the configuration file at path. If path is empty, it falls back to the path in fromEnvironment and
-// then to defaultFile. It records a problem if the file is unreadable, too large or invalid, but ignores a missing
-// defaultFile.
+// readFile applies the configuration file at path. If path is empty, it uses fromEnvironment, or defaultFile if both
+// are empty. A missing file is a problem only if it was specified explicitly.
 func (l *loader) readFile(path, fromEnvironment string) {
 	if path == "" {
 		path = fromEnvironment
@@ -36,7 +35,6 @@ func (l *loader) readFile(path, fromEnvironment string) {
 
 const fileAdvice = "; fix or restore the file"
 
-// readLimited reads a file. It fails if the file is larger than maxFileBytes.
 func readLimited(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -91,8 +89,8 @@ func (l *loader) yamlError(at origin, err error) {
 	l.problems.add(at, "", "invalid YAML: "+strings.ReplaceAll(text, "\n", " ")+fileAdvice)
 }
 
-// section applies the keys in a YAML mapping and records problems with their line numbers. prefix is the section's path
-// with a trailing dot, or "" at the top level. Duplicate keys and aliases are errors; empty sections are allowed.
+// section applies the keys in a YAML mapping. prefix is the section's path with a trailing dot, or "" at the top level.
+// Duplicate keys and YAML aliases are recorded as problems.
 func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 	at.line = n.Line
 	name := strings.TrimSuffix(prefix, ".")
@@ -127,8 +125,8 @@ func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 	}
 }
 
-// entry applies one entry of a YAML mapping: it adds an upstream, reads a nested section, or sets a key. It records a
-// problem in l for an unknown key, an invalid upstream name or an invalid value.
+// entry applies one entry of a YAML mapping, which can be an upstream, a nested section or a single key. It records a
+// problem if the entry is unknown or invalid.
 func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 	path := prefix + name
 	if prefix == "upstreams." {
@@ -193,7 +191,6 @@ func scalars(n *yaml.Node) ([]string, error) {
 	return texts, nil
 }
 
-// isNull reports whether n is missing or null.
 func isNull(n *yaml.Node) bool {
 	if n.Kind == 0 {
 		return true
@@ -213,8 +210,8 @@ func (l *loader) example(prefix string) string {
 	return ""
 }
 
-// suggestion returns "; did you mean KEY?" if another key has the same last element as path, and "" otherwise. It
-// prefers sibling keys and sections. The comparison ignores case, "-", "_" and a trailing "s".
+// suggestion returns a "did you mean" hint for an unknown key path, or "" if no key has a similar name. Keys in the
+// same section are preferred.
 func suggestion(path string) string {
 	plain := func(path string) string {
 		name := strings.ToLower(path[strings.LastIndex(path, ".")+1:])

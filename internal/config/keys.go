@@ -24,7 +24,7 @@ func Keys() []Key {
 	return append(defaults().keys(), newUpstream("<name>").keys("<name>")...)
 }
 
-// keys returns all keys except the per-upstream keys, bound to the fields of s.
+// keys returns the configuration keys, bound to the fields of s. Per-upstream keys are not included.
 func (s *settings) keys() []Key { //nolint:funlen // a table
 	n, r := &s.Node, &s.Node.Registry
 	return complete([]Key{
@@ -364,8 +364,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 	})
 }
 
-// complete fills in each key's Env and Unit fields and returns keys. If Default is empty, complete sets it to the
-// field's current value, or to "none" if that value is also empty.
+// complete fills in each key's Env and Unit fields and returns keys. An empty Default is set to the key's current
+// value, or to "none".
 func complete(keys []Key) []Key {
 	for i := range keys {
 		k := &keys[i]

@@ -56,9 +56,9 @@ func Load(s Sources) (Config, error) {
 	return l.settings.Config, l.problems.err()
 }
 
-// RegistryAddresses returns the addresses that the registry listens on. Unlike Load, it skips validation of the
-// configuration as a whole, and it does not use the network. If parsing fails, it returns an *Error along with the
-// configured addresses, or the defaults if those are invalid.
+// RegistryAddresses returns the addresses that the registry listens on. Unlike Load, it only parses the configuration,
+// and it does not use the network. If parsing fails, it returns an *Error along with the addresses, using defaults for
+// invalid values.
 func RegistryAddresses(s Sources) ([]string, error) {
 	l := read(s, retiredKeys())
 	registry := l.settings.Node.Registry
@@ -125,8 +125,8 @@ func (l *loader) setText(at origin, k *Key, text string) {
 	}
 }
 
-// report records a problem with the value of the key at path. If the value came from an environment variable or flag,
-// the problem omits the path, because the source already identifies the key.
+// report records a problem with the key at path. For an environment variable or flag, the message omits the path,
+// because the variable or flag name already identifies the key.
 func (l *loader) report(path, text string) {
 	at, ok := l.origins[path]
 	if !ok {
@@ -211,7 +211,6 @@ func upstreamOf(variable string) string {
 	return strings.ReplaceAll(strings.ToLower(shortest), "_", ".")
 }
 
-// readFlags applies the flags to the settings, and reports each one that is unknown or invalid.
 func (l *loader) readFlags(flags map[string]string) {
 	for _, name := range slices.Sorted(maps.Keys(flags)) {
 		at := origin{kind: fromFlag, name: name}

@@ -165,8 +165,8 @@ func intInRange(minimum, maximum int) parser[int] {
 	}
 }
 
-// oneOf returns a parser that accepts the given words and their Boolean synonyms: "true" and "on" for "yes", "false"
-// and "off" for "no", and "false" for "off".
+// oneOf returns a parser that accepts the given words. It also accepts Boolean synonyms, such as "true" for "yes" and
+// "false" for "off".
 func oneOf[T ~string](words ...T) parser[T] {
 	return func(text string) (T, error) {
 		if slices.Contains(words, T(text)) {
@@ -216,7 +216,8 @@ func parseLevel(text string) (slog.Level, error) {
 	return level, level.UnmarshalText([]byte(text))
 }
 
-// label returns a parser for printable text up to the gossip limit of 64 bytes. If required is set, it rejects "".
+// label returns a parser for printable text of at most 64 bytes, the limit for gossip. If required is true, the parser
+// rejects empty text.
 func label(required bool) parser[string] {
 	return func(text string) (string, error) {
 		switch {
@@ -239,7 +240,7 @@ func anyText(text string) (string, error) {
 	return text, nil
 }
 
-// listenAddress parses "ip:port". It rejects host names, except that it converts localhost to 127.0.0.1.
+// listenAddress parses "ip:port". The only host name allowed is localhost, which becomes 127.0.0.1.
 func listenAddress(text string) (string, error) {
 	if port, ok := strings.CutPrefix(text, "localhost:"); ok {
 		text = "127.0.0.1:" + port
@@ -392,8 +393,8 @@ func hostedPrefix(text string) (string, error) {
 	return text, nil
 }
 
-// imageName validates an image name in docker pull syntax and returns it unchanged. It accepts any registry, because
-// other keys determine which upstreams exist.
+// imageName validates an image name in docker pull syntax and returns it unchanged. It does not check that the image's
+// registry is a configured upstream.
 func imageName(text string) (string, error) {
 	anyRegistry := oci.Names{Default: dockerHub, IsSelf: func(string) bool { return true }}
 	if _, err := anyRegistry.Image(text); err != nil {

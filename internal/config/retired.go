@@ -6,7 +6,7 @@ import (
 )
 
 // A retiredKey is a key that is no longer supported. Setting it normally causes only a warning, so that nodes still
-// start after an upgrade. If ignoring the key would weaken security, isFatal makes it an error instead.
+// start after an upgrade. Set isFatal to make it an error if ignoring the key would weaken security.
 // docs/configuration.md lists the nonfatal keys.
 type retiredKey struct {
 	path, advice string
@@ -16,7 +16,7 @@ type retiredKey struct {
 // retiredKeys returns the keys that have been removed. There are none yet.
 func retiredKeys() []retiredKey { return nil }
 
-// IgnoredKeys returns the retired keys that cause only a warning. Only Path and Env are set.
+// IgnoredKeys returns the unsupported keys that Load ignores with a warning. Only Path and Env are set.
 func IgnoredKeys() (keys []Key) {
 	for _, k := range retiredKeys() {
 		if !k.isFatal {
@@ -30,8 +30,8 @@ func (l *loader) isRetiredSection(path string) bool {
 	return slices.ContainsFunc(l.retired, func(k retiredKey) bool { return strings.HasPrefix(k.path, path+".") })
 }
 
-// reportUnknown records text as a problem for an unknown key. If matches identifies the key as retired, reportUnknown
-// records the retired key's advice instead, as a warning unless the key is fatal.
+// reportUnknown records text as a problem for an unknown key. If the matches function identifies the key as a
+// retiredKey, reportUnknown records that key's advice instead. The advice is only a warning, unless isFatal is set.
 func (l *loader) reportUnknown(at origin, key, text string, matches func(path string) bool) {
 	keys := l.retired
 	switch i := slices.IndexFunc(keys, func(k retiredKey) bool { return matches(k.path) }); {

@@ -15,7 +15,7 @@ type ruleSyntax[R any] struct {
 	defaults R
 	keys     []ruleKey[R]
 	check    func(rule R) (key string, err error) // validates a complete rule; key is the invalid key, if any
-	// Examples for error messages: the list and one rule in YAML, and the list in JSON.
+	// These examples appear in error messages. listExample and ruleExample are written in YAML.
 	listExample, ruleExample, jsonExample string
 }
 
@@ -31,8 +31,8 @@ type ruleError struct {
 	text string
 }
 
-// rules returns a field that parses a list of rules from YAML or JSON. The field replaces *target only when all
-// rules are valid, and otherwise returns all errors.
+// rules returns a field that parses a list of rules from YAML or JSON into *target. If any rule is invalid, *target is
+// unchanged.
 func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
 	text := "" // normalized text of the current rules
 	assign := func(n *yaml.Node) []ruleError {

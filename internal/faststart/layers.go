@@ -24,9 +24,9 @@ import (
 	"github.com/pullonce/pullonce/internal/support/lru"
 )
 
-// Limits for the credentials cache. The engine does not pass credentials to p2pengine's snapshotter, so the Sender
-// reuses the credentials from the repository's most recent local manifest request. That request normally comes from the
-// engine itself.
+// Limits for the credentials cache. The engine does not pass credentials to the snapshotter, so the Sender reuses the
+// credentials from the last local manifest request for the repository. That request normally comes from the engine
+// itself.
 const (
 	maxCachedCredentials = 1024
 	credentialsTTL       = 10 * time.Minute
@@ -57,14 +57,14 @@ func NewSender(parts Parts) *Sender {
 	return &Sender{parts: parts, credentials: credentials}
 }
 
-// CacheCredentials records the local client that read a manifest from repo, so that SendLayer can use its credentials.
+// CacheCredentials saves the credentials from a local manifest request for repo, so that SendLayer can reuse them.
 func (s *Sender) CacheCredentials(repo oci.Repository, c auth.Caller) { s.credentials.Set(repo, c) }
 
 // SendLayer sends an unpacked layer to this host's snapshotter, or the original layer if q.Original is set. If
 // q.HardLink is set, it stores the unpacked layer on this node instead, and writes only newlines to signal progress.
 //
-// SendLayer calls begin with the layer's description, then writes to the writer that begin returns. If SendLayer fails
-// before calling begin, either the requested form of the layer is unavailable or this host may not read it.
+// The begin callback receives the layer's description and returns the writer for its data. If SendLayer fails before
+// calling begin, either the requested form of the layer is unavailable or access was denied.
 func (s *Sender) SendLayer(
 	ctx context.Context, q p2pengineapi.LayerQuery, begin func(p2pengineapi.Layer) io.Writer,
 ) error {
@@ -89,8 +89,8 @@ func (s *Sender) SendLayer(
 			return s.parts.Mirror.Blob(ctx, repo, q.Digest, false)
 		})
 	}
-	// The block check applies only to unpacked layers. The original of a mounted layer must remain available, because
-	// other images may share its snapshot.
+	// Reject blocked images only when sending unpacked layers. An original layer must remain available, because other
+	// images may share its mounted snapshot.
 	if err := s.parts.Mirror.CheckBlocked(repo, image.Digest); err != nil {
 		return err
 	}
@@ -125,8 +125,8 @@ func (s *Sender) LayerMounted(q p2pengineapi.LayerQuery) {
 
 // excludes reports whether an image is excluded from fast start, so that the engine must unpack it.
 //
-// An agent that runs in a pod must exclude its own image. After a token rotation, mounted layers cannot be used until
-// the agent has verified them, so the agent's own container would be unable to start.
+// An agent that runs in a pod must exclude its own image. After a token rotation, mounted layers are unusable until the
+// agent verifies them, so the agent could not start from such layers.
 func (s *Sender) excludes(name string) bool {
 	image, err := s.parts.Names.Image(name)
 	if err != nil {

@@ -26,9 +26,9 @@ const (
 	guardInterval = 2 * time.Second
 )
 
-// A CatalogGuard records which catalog owns this server's hosted blobs, so that no other catalog can garbage collect
-// them. For example, changing a farm's tokens creates an empty catalog, and the blobs must survive until the old
-// catalog is restored. A CatalogGuard is safe for concurrent use.
+// A CatalogGuard records which catalog owns this server's hosted blobs, and prevents any other catalog from garbage
+// collecting them. For example, changing a farm's tokens creates an empty catalog, but the blobs must survive until the
+// old catalog is restored. A CatalogGuard is safe for concurrent use.
 type CatalogGuard struct {
 	path     string
 	dirGuard dirguard.Guard
@@ -49,7 +49,7 @@ func OpenCatalogGuard(dir string, dirGuard dirguard.Guard, store *blobstore.Stor
 	return g
 }
 
-// Check returns an error for the operator if the hosted blobs belong to a catalog other than current.
+// Check returns an error with recovery instructions if the hosted blobs do not belong to the given catalog.
 func (g *CatalogGuard) Check(current string) error {
 	owner := g.owner.Load()
 	if g.store.Usage().Hosted == 0 || owner == anyCatalog {
@@ -69,8 +69,8 @@ type GuardedCatalog interface {
 	ID() string
 	// Local returns a view of this server's catalog replica.
 	Local() catalog.View
-	// Replaces reports whether the current catalog is the successor of the catalog with ID old, for example because it
-	// was restored from a backup of old.
+	// Replaces reports whether the current catalog is the successor of the given catalog, for example because it was
+	// restored from that catalog's backup.
 	Replaces(ctx context.Context, old string) (bool, error)
 }
 

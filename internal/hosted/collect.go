@@ -14,7 +14,7 @@ import (
 
 // A Collection reports what a garbage collection removed, or would remove.
 type Collection struct {
-	// RepoLinks lists the repository links that were removed because no manifest in the repository used the blob.
+	// RepoLinks lists the unused repository links that were removed.
 	RepoLinks []catalog.UnusedRepoLink
 	// Servers holds each server's result or error.
 	Servers []replicas.Collected
@@ -94,7 +94,7 @@ func (r *Registry) removeUnused(ctx context.Context, l catalog.UnusedRepoLink) (
 	return err == nil, err
 }
 
-// withoutOtherRepoLinks returns the blobs whose repository links are all in unused.
+// withoutOtherRepoLinks returns the blobs that would have no repository link left if the given links were removed.
 func withoutOtherRepoLinks(unused []catalog.UnusedRepoLink) []oci.Digest {
 	left := make(map[oci.Digest]int)
 	var out []oci.Digest

@@ -68,16 +68,16 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 	return g
 }
 
-// addPart records that retaining parent also retains part. It does nothing unless both are in the repository and they
-// are different manifests.
+// addPart records that retaining parent also retains part. It ignores self-references and manifests that are not in the
+// repository.
 func (g *graph) addPart(parent, part oci.Digest) {
 	if parent != part && g.byDigest[parent] != nil && g.byDigest[part] != nil {
 		g.parts[parent], g.isPart[part] = append(g.parts[parent], part), true
 	}
 }
 
-// breakCycles treats manifests that are unreachable from every top-level image as top-level images themselves.
-// Manifests can be unreachable when invalid metadata forms a reference cycle.
+// breakCycles marks a manifest as top-level if no top-level manifest leads to it. Such manifests exist only when
+// invalid references form a cycle.
 func (g *graph) breakCycles() {
 	reached := map[oci.Digest]bool{}
 	for d := range g.byDigest {
@@ -103,7 +103,8 @@ func (g *graph) keep(d oci.Digest, reason string) {
 	}
 }
 
-// keepPinned retains pinned manifests, and the manifests that pinned tags will resolve to once they are unpinned.
+// keepPinned retains the pinned manifests. It also retains each pinned tag's own manifest, which clients will pull
+// after the pin is removed.
 func (g *graph) keepPinned() {
 	for _, t := range g.tags {
 		if d, ok := g.pins[t.Name]; ok {

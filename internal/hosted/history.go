@@ -19,7 +19,6 @@ import (
 const (
 	// maxRecordedPulls is how many pull records the leader caches.
 	maxRecordedPulls = 65_536
-	// maxPullPrecision is the upper limit for Config.pullPrecision.
 	maxPullPrecision = time.Hour
 
 	// pushKeys and pullKeys are the key prefixes for push and pull records in the catalog settings. A full key has the
@@ -42,7 +41,7 @@ func pushKeyPrefix(repository string) string { return pushKeys + repository + "@
 // pullKey returns the key of the setting that holds the time of a manifest's last pull.
 func pullKey(repository string, d oci.Digest) string { return pullKeys + repository + "@" + d.String() }
 
-// store returns a catalog action that saves p. index is the log index of the push, and becomes part of the key.
+// store returns a catalog action that saves p, keyed by the push's log index.
 func (p pushRecord) store(repository string, index uint64) catalog.SetSetting {
 	raw, _ := json.Marshal(p) //nolint:errchkjson // it has only texts and the present time
 	return catalog.SetSetting{Key: fmt.Sprintf("%s%016x", pushKeyPrefix(repository), index), Value: raw}
@@ -85,7 +84,7 @@ func (r *Registry) RecordPull(repository string, d oci.Digest) {
 	chans.Notify(r.newPulls)
 }
 
-// storePulls writes the records that RecordPull has queued. It blocks until ctx is done.
+// storePulls writes queued pull records to the catalog until ctx is done.
 func (r *Registry) storePulls(ctx context.Context) {
 	for {
 		select {
@@ -112,7 +111,7 @@ func pulledNow(key string) catalog.SetSetting {
 // up to Config.pullPrecision later.
 func (r *Registry) lastPull(v catalog.View, repository string, d oci.Digest) time.Time {
 	key := pullKey(repository, d)
-	if at, pending := r.pendingPulls.Load(key); pending { // may have been evicted from r.pulled
+	if at, pending := r.pendingPulls.Load(key); pending { // r.pulled may have evicted this key
 		return at.(time.Time)
 	}
 	stored, _ := time.Parse(time.RFC3339Nano, string(v.Setting(key)))

@@ -26,8 +26,8 @@ func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]ca
 	return err
 }
 
-// Retag moves image.Tag to image.Digest. If the tag is pinned, the pin moves too. node is recorded in the history as
-// the origin of the change. Retag must be called on the catalog leader.
+// Retag points image.Tag at image.Digest. If the tag is pinned, it updates the pin too. The history attributes the
+// change to the given node. Retag must be called on the catalog leader.
 func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) error {
 	path := image.Repository.Path
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
@@ -46,9 +46,9 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 	})
 }
 
-// Remove deletes a tag or, if image has no tag, all tags that point to its digest. It also deletes the manifest and its
-// children and referrers, unless other images need them. Children and referrers that were pushed with their own tag are
-// kept. Remove returns the deleted tags and manifests. Their blobs remain until Collect runs.
+// Remove deletes image's tag, or all tags that point to its digest if no tag is given. It also deletes the manifest
+// with its children and referrers, but keeps any that other images need. Children and referrers that once had their own
+// tag are also kept. Blobs remain until Collect runs. The result lists the deleted tags and top-level manifest.
 //
 // Remove must be called on the catalog leader. It returns imageapi.ErrRefused if the image is pinned, or if it is
 // specified by digest and an index references it.
@@ -85,8 +85,8 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 // keepFormerImages retains every manifest that was once pushed with a tag, except for signatures and the manifest being
 // removed. It must be called after keepAllBut.
 //
-// Any user with push access could overwrite an image's tag and then list the image in an index. Removing that index
-// must not delete the image.
+// Without this rule, a user with push access could overwrite an image's tag and add the image to an index. Removing the
+// index would then delete the image.
 func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
 	if g.kept[removed] == "" { // prevent a reference cycle from retaining the manifest
 		g.kept[removed] = "is being removed"
@@ -123,8 +123,8 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	return tags
 }
 
-// maxRecounted limits the work that Images does on shared manifests, measured in blobs visited more than once. Without
-// a limit, a client could slow Images down by creating many indexes that reference one huge manifest.
+// maxRecounted limits how many blobs Images may revisit when several indexes share a manifest. Without the limit, a
+// client could slow down listings by pushing many indexes that reference one huge manifest.
 const maxRecounted = 1 << 19
 
 // Images returns all hosted and imported tags and all untagged top-level manifests, with their sizes. Sizes may be
@@ -183,8 +183,8 @@ func (g *graph) names() []oci.Image {
 	return names
 }
 
-// addContent adds an entry to sizes for d and for every blob and manifest that d references. It descends into a
-// manifest only if follow returns true.
+// addContent records the size of d and of everything that d references. It descends into a manifest only if follow
+// returns true.
 func addContent(
 	v catalog.View, repository string, d oci.Digest, sizes map[oci.Digest]int64, follow func(*catalog.Manifest) bool,
 ) {

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// StorageOf returns the hosted repository that stores repo's images. If repo is hosted, that is repo itself. For an
-// upstream repository, it is the hidden repository that holds the imported images.
+// StorageOf returns the hosted repository that stores repo's images. For an upstream repository, this is the hidden
+// repository that holds its imports. A hosted repository is returned unchanged.
 func (r *Registry) StorageOf(repo oci.Repository) oci.Repository {
 	if r.Hosts(repo) {
 		return repo
@@ -55,9 +55,11 @@ func (r *Registry) AddStoredBlob(ctx context.Context, repo oci.Repository, d oci
 	return r.publish(ctx, "", receivedBlob{repo, d, size})
 }
 
-// SetTags sets the tag of each hosted or imported image to that image's digest. For hosted images, the history records
-// node as the origin of the change. If a hosted tag is pinned to another digest, SetTags fails without making changes,
-// unless movePins is set. Unlike a push, it does not trigger hosted.on_push. It must be called on the catalog leader.
+// SetTags points each image's tag at its digest. The images must be hosted or imported. SetTags must be called on the
+// catalog leader.
+//
+// If a hosted tag is pinned to another digest and movePins is false, SetTags fails without making changes. For hosted
+// images, the history attributes the change to the given node. Unlike a push, SetTags does not trigger hosted.on_push.
 func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string, movePins bool) error {
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		for _, image := range images {
@@ -129,7 +131,7 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 		if isNamed(t) {
 			tags = append(tags, t)
 		} else if d, pinned := g.pins[t.Name]; pinned && isNamed(catalog.Tag{Name: t.Name, Digest: d}) {
-			// The tag has since been imported again. Removing its pin would silently switch clients to the newer image.
+			// The tag now points to a newer import. Removing the pin would silently switch clients to that image.
 			return nil, nil, fmt.Errorf("%w: %s:%s is pinned to this previously imported image: run p2pctl unpin first",
 				imageapi.ErrRefused, image.Repository, t.Name)
 		}
@@ -142,7 +144,7 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 	return pins, tags, nil
 }
 
-// keepOtherImports marks all manifests as kept, except those needed only by the tags and pins in named.
+// keepOtherImports marks all manifests as kept, except for manifests that are needed only by the given tags and pins.
 func (g *graph) keepOtherImports(named []catalog.Tag) {
 	own, removing := map[oci.Digest]bool{}, map[oci.Image]bool{}
 	for _, t := range named {
@@ -166,8 +168,8 @@ func (g *graph) keepOtherImports(named []catalog.Tag) {
 	}
 }
 
-// removedNames returns the references to report as removed: the tags in named, followed by the manifests that are
-// deleted with them. The result has no duplicates.
+// removedNames returns the references to report as removed, without duplicates: first the given tags, then their
+// deleted manifests.
 func (g *graph) removedNames(repo oci.Repository, named []catalog.Tag) []oci.Image {
 	var tags, manifests []oci.Image
 	for _, t := range named {

@@ -50,8 +50,8 @@ func (r *Registry) Tags(
 	})
 }
 
-// readPages calls read repeatedly to collect up to n names after last. It reads one extra name to determine whether
-// more follow.
+// readPages calls read repeatedly to collect up to n names that sort after last. It reads one extra name to detect
+// whether another page exists.
 func readPages(
 	n int, last string, read func(after string, n int) ([]string, error),
 ) (names []string, more bool, err error) {

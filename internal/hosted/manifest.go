@@ -45,8 +45,8 @@ func (m PushedManifest) Referrer() Referrer {
 // PutManifest atomically stores a manifest in repo and sets its tags. It returns once the manifest is on disk on enough
 // servers and recorded in the catalog. If it returns catalog.ErrNoQuorum, the tags may still have been set.
 //
-// It returns a *catalog.MissingError if a referenced blob or manifest is not in repo, except for the subject and layers
-// with URLs. It returns an *auth.DeniedError if a tag is pinned.
+// It returns an *auth.DeniedError if a tag is pinned, and a *catalog.MissingError if repo lacks a referenced blob or
+// manifest. The subject and external layers need not exist.
 func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m PushedManifest) error {
 	if err := r.ready(ctx); err != nil {
 		return err
@@ -70,8 +70,8 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	return nil
 }
 
-// tagsUnchanged reports whether put can be retried without undoing a later push. It returns false if any tag in put was
-// moved to another manifest after log index since, or if the catalog cannot be read.
+// tagsUnchanged reports whether put can be retried without undoing a later push. It returns false if any of its tags
+// moved to another manifest after the given log index, or if the catalog cannot be read.
 func (r *Registry) tagsUnchanged(ctx context.Context, put catalog.PutManifest, since uint64) bool {
 	for _, name := range put.Tags {
 		tag, _, err := r.catalog.Tag(ctx, put.Repository, name, false)
@@ -104,7 +104,7 @@ func putAction(repo oci.Repository, m PushedManifest) catalog.PutManifest {
 const maxAnnotationBytes, annotationOverhead = 4 << 10, 32
 
 // shortestAnnotations returns as many annotations as fit in maxAnnotationBytes. It prefers short annotations, because
-// clients filter referrers by values such as dates and fingerprints. The manifest itself is not modified.
+// clients filter referrers by short values such as dates and fingerprints.
 func shortestAnnotations(all map[string]string) map[string]string {
 	size := func(key string) int { return len(key) + len(all[key]) + annotationOverhead }
 	keys := slices.Sorted(maps.Keys(all))
@@ -127,8 +127,8 @@ func digestsOf(descriptors []oci.Descriptor) (digests []oci.Digest) {
 	return digests
 }
 
-// listedBy returns the deduplicated descriptors in m: an index's manifests, or an image's config and layers. Required
-// content must be in the repository before m is accepted. Layers that clients can download from a URL are optional.
+// listedBy returns the unique descriptors that m references. The required descriptors must exist in the repository
+// before m is accepted. The optional descriptors are layers with external URLs.
 func listedBy(m oci.Manifest) (required, optional []oci.Descriptor) {
 	all := m.Manifests
 	if !m.Index() {

@@ -54,7 +54,6 @@ func (r *Registry) checkContent(v catalog.View, path string, d oci.Digest) error
 	return nil
 }
 
-// pinnedError returns the error for an attempt to modify a pinned image.
 func pinnedError(pin catalog.Pin) error {
 	until := ""
 	if !pin.Until.IsZero() {

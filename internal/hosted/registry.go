@@ -43,8 +43,8 @@ func Default() Config {
 	}
 }
 
-// Catalog is the replicated state of the farm. Its reads are linearizable unless stale is true. Reads and writes fail
-// with catalog.ErrNoQuorum when no leader can be reached.
+// Catalog is the replicated state of the farm. Reads are linearizable unless their stale argument is true. Reads and
+// writes fail with catalog.ErrNoQuorum if no leader is reachable.
 type Catalog interface {
 	writer
 	resolver
@@ -120,9 +120,9 @@ type Registry struct {
 	log       *slog.Logger
 
 	unpublished *lru.Cache[string, receivedBlob] // by upload ID
-	pulled      *lru.Cache[string, time.Time]    // last queue time, by pullKey
-	// pendingPulls holds the pull times that have not been stored yet, by pullKey. Entries are never evicted, because
-	// retention could then remove images that are in use.
+	pulled      *lru.Cache[string, time.Time]    // time of the last recorded pull, by pullKey
+	// pendingPulls holds the pull times that are not in the catalog yet, by pullKey. It has no size limit, because
+	// losing a pull could let retention remove an image that is in use.
 	pendingPulls sync.Map
 	newPulls     chan struct{} // wakes storePulls
 }
@@ -158,7 +158,7 @@ func (r *Registry) Hosts(repo oci.Repository) bool {
 const maxRetries = 3
 
 // apply submits an action to the catalog on behalf of the caller in ctx. If the catalog rejects the action, apply
-// returns an error along with a result that holds the log index of the rejection.
+// returns an error, but the result still holds the log index.
 func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Result, error) {
 	result, err := r.catalog.Apply(ctx, auth.CallerOf(ctx).Authorization, action)
 	if errors.Is(result.Err, oci.ErrDenied) { // the image is pinned or blocked
@@ -170,9 +170,8 @@ func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Re
 	return result, err
 }
 
-// applyWithRetry is like apply, but lets a push survive a leader election. If the leader changes before it responds,
-// the action may or may not have been applied. In that case, applyWithRetry waits for a new leader and retries if
-// isSafe returns true.
+// applyWithRetry is like apply, but retries if a leader change leaves the outcome unknown. Before each retry, it waits
+// for a new leader and checks that isSafe returns true.
 func (r *Registry) applyWithRetry(
 	ctx context.Context, action catalog.Action, isSafe func() bool,
 ) (catalog.Result, error) {

@@ -77,9 +77,9 @@ func (r *Registry) Holds(ctx context.Context, d oci.Digest) (bool, error) {
 
 // StatBlob returns the size of blob d in bytes.
 //
-// Clients skip the upload of a blob that already exists. If no manifest uses d yet, StatBlob therefore renews its
-// replicas and repository link, so that it is not garbage collected before the manifest arrives. If too few replicas
-// remain, StatBlob returns oci.ErrNotFound so that the client uploads the blob again.
+// A client that is pushing an image skips the upload if StatBlob succeeds. StatBlob therefore renews an unreferenced
+// blob's replicas and repository link, so that the blob survives until the manifest arrives. If too few replicas
+// remain, it returns oci.ErrNotFound so that the client uploads the blob again.
 func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
 	repoLink, err := r.findRepoLink(ctx, repo, d)
 	if err != nil {
@@ -87,7 +87,7 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	}
 	mayBeCollected := !repoLink.Used && time.Since(repoLink.Since) >= r.cfg.Grace/2
 	isAtRisk := mayBeCollected || r.replicas.IsLost(d)
-	if !isAtRisk || !r.cfg.Server { // agents only get here when no server is up to accept pushes
+	if !isAtRisk || !r.cfg.Server { // an agent gets here only if no server can accept a push
 		return repoLink.Size, nil
 	}
 	if err := r.replicas.Replicate(ctx, d, ""); err != nil {
@@ -107,8 +107,8 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 // findRepoLink returns the repository link for blob d in repo. If the catalog has no such link, findRepoLink evicts it
 // from the local cache and returns oci.ErrNotFound.
 //
-// Without a quorum, it tries a stale catalog read and then the nodes' link caches. If both miss, it returns
-// catalog.ErrNoQuorum, because the blob may still exist.
+// Without a quorum, it falls back to a stale catalog read and then to the nodes' link caches. If neither has the link,
+// it returns catalog.ErrNoQuorum, because the link may still exist.
 func (r *Registry) findRepoLink(ctx context.Context, repo oci.Repository, d oci.Digest) (catalog.RepoLink, error) {
 	repoLink, found, err := r.catalog.RepoLink(ctx, repo.Path, d, false)
 	if errors.Is(err, catalog.ErrNoQuorum) {

@@ -51,11 +51,11 @@ func (c Config) pullPrecision() time.Duration {
 	return precision
 }
 
-// Retain removes the tags and manifests that Config.Retention does not keep, and reports why the rest are retained. It
-// also deletes outdated history records. Blobs remain until Collect runs. If dryRun is true, nothing is changed.
+// Retain applies the rules in Config.Retention and reports which tags and manifests it removed or kept. It also deletes
+// outdated history records. Blobs remain until Collect runs. If dryRun is true, nothing is changed.
 //
-// Retain must be called on the catalog leader. Each decision and its removal are atomic with respect to pushes and
-// pins. On error, some removals may have been applied.
+// Retain must be called on the catalog leader. It processes each repository atomically with respect to pushes and pins.
+// On error, some removals may have been applied.
 func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retention, err error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
@@ -139,8 +139,8 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 		pushes: readPushes(slices.Collect(v.Settings(pushKeyPrefix(repository), ""))),
 		pushed: map[oci.Digest]time.Time{}, pulled: map[oci.Digest]time.Time{}, keptTags: map[string]string{},
 	}
-	// Push and pull records are written separately from manifests and tags, so they can be out of date. Ignore records
-	// that predate a manifest's last change, because they would make the manifest look older than it is.
+	// Ignore push and pull records that predate a manifest's last change, because they would make the manifest look
+	// older than it is. Records can be out of date because they are written separately from manifests and tags.
 	changed := map[oci.Digest]uint64{}
 	for _, t := range slices.Backward(s.tags) {
 		changed[t.Digest] = t.Index
@@ -169,7 +169,7 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 	return s
 }
 
-// ruleFor returns the rule for a tag, or for images without a tag if tag is "". It returns nil when none matches.
+// ruleFor returns the first rule that matches tag, or nil. An empty tag stands for untagged images.
 func (s *selection) ruleFor(tag string) *Rule {
 	for i, rule := range s.cfg.Retention {
 		if ok, _ := path.Match(rule.Tags, tag); ok && rule.Match.Match(s.repo.Path) {
@@ -198,9 +198,9 @@ func (s *selection) inUse(rule *Rule, d oci.Digest) string {
 	return ""
 }
 
-// keepTags applies the retention rules to the repository's tags. It records each tag that must not be deleted in
-// s.keptTags, with the reason, and marks its manifest as kept. It skips the signature tags of this repository's
-// manifests, because a signature is kept or deleted together with the manifest that it signs.
+// keepTags applies the retention rules to the repository's tags. It records each retained tag in s.keptTags and marks
+// its manifest as kept. It skips a signature tag if the signed manifest is in the repository, because the two are kept
+// or deleted together.
 func (s *selection) keepTags() {
 	newer := map[*Rule]int{}
 	for _, t := range s.tags {
@@ -248,8 +248,8 @@ func (s *selection) keepDigests() {
 	}
 }
 
-// versions returns an entry for each current or former tag of each manifest, newest first. Top-level manifests with no
-// recorded tag are included with an empty tag.
+// versions returns the digests that each tag points to now or pointed to earlier, newest first. Top-level manifests
+// with no recorded tag are included with an empty tag.
 func (s *selection) versions() []oci.Image {
 	var all []oci.Image
 	seen, tagged := map[oci.Image]bool{}, map[oci.Digest]bool{}
@@ -322,8 +322,8 @@ func (s *selection) decide(tag string, d oci.Digest, reason string) {
 	})
 }
 
-// actions returns the catalog actions that apply the selection. In addition to the removals, it adds a pull record for
-// each retained manifest of unknown age, so that the manifest starts aging now.
+// actions returns the catalog actions that remove everything not retained. It also adds a pull record for each retained
+// manifest of unknown age, so that its age is measured from now.
 func (s *selection) actions() []catalog.Action {
 	actions := s.removals(s.removedTags)
 	for d := range s.kept {

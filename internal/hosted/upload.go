@@ -25,12 +25,12 @@ type Upload interface {
 	ID() string
 	// Offset returns the number of bytes received.
 	Offset() int64
-	// Append copies r to the upload and returns the number of bytes stored, even on error. It may return
-	// oci.ErrTooLarge, blobstore.ErrNotStored if the disk is full, or an error from r.
+	// Append copies r to the upload and returns the number of bytes stored, even on error. Errors include
+	// oci.ErrTooLarge, blobstore.ErrNotStored (disk full) and errors from r.
 	Append(ctx context.Context, r io.Reader) (int64, error)
 	// Commit stores the upload as blob d. It returns once the blob is on disk on enough servers and linked to the
-	// repository in the catalog. It may return an *oci.MismatchError if the content does not match d,
-	// replicas.ErrTooFew or catalog.ErrNoQuorum. A failed Commit may be retried.
+	// repository. Errors include *oci.MismatchError, replicas.ErrTooFew and catalog.ErrNoQuorum. A failed Commit may be
+	// retried.
 	Commit(ctx context.Context, d oci.Digest) error
 	// Cancel discards the upload and its data.
 	Cancel() error
@@ -124,8 +124,7 @@ func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
 	return n, err
 }
 
-// Commit replicates the blob that this node has already stored, and adds it to the repository. d must be that blob's
-// digest.
+// Commit replicates the stored blob and adds it to the repository. d must be the blob's digest.
 func (u *receivedUpload) Commit(ctx context.Context, d oci.Digest) error {
 	if d != u.digest {
 		return &oci.MismatchError{Digest: d, Piece: -1}
@@ -155,7 +154,7 @@ func (r *Registry) publish(ctx context.Context, uploadID string, b receivedBlob)
 	return nil
 }
 
-// addRepoLink records in the catalog that repo contains the blob d, which makes it visible to clients.
+// addRepoLink adds blob d to repo in the catalog, making the blob visible to clients.
 func (r *Registry) addRepoLink(ctx context.Context, repo oci.Repository, d oci.Digest, size int64) error {
 	repoLink := catalog.AddRepoLink{Repository: repo.Path, Digest: d, Size: size}
 	if _, err := r.applyWithRetry(ctx, repoLink, func() bool { return true }); err != nil {
@@ -165,9 +164,11 @@ func (r *Registry) addRepoLink(ctx context.Context, repo oci.Repository, d oci.D
 	return nil
 }
 
-// Mount links blob d from another repository into repo, so that the client need not upload it. If from is zero, any
-// repository may be the source, but the blob must be on this node's disk. Mount returns false, nil if the client must
-// upload the blob: the source is not hosted or does not contain it, or too few replicas remain.
+// Mount links blob d from another repository into repo, so that the client need not upload it. It returns false, nil if
+// the source is not hosted, the source lacks the blob, or too few replicas remain. The client must then upload the
+// blob.
+//
+// If the source repository is the zero value, Mount accepts any source, but the blob must be on this node's disk.
 func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
 	if err := r.writable(ctx); err != nil {
 		return false, err
@@ -186,8 +187,8 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	return err == nil, err
 }
 
-// sizeIn returns the size of blob d in bytes and reports whether the repository from contains it. If from is zero, the
-// blob may be in any repository, but must be on this node's disk.
+// sizeIn returns the size of blob d in bytes and reports whether the given repository contains it. The zero repository
+// matches any repository, provided that the blob is on this node's disk.
 func (r *Registry) sizeIn(ctx context.Context, from oci.Repository, d oci.Digest) (size int64, found bool, err error) {
 	if from != (oci.Repository{}) {
 		repoLink, found, err := r.catalog.RepoLink(ctx, from.Path, d, false)

@@ -41,7 +41,7 @@ type Replacement struct {
 	Pinned bool       `json:"pinned,omitempty"`
 }
 
-// State returns "pinned" for a pinned tag, and otherwise its kind.
+// State returns "pinned" if the tag is pinned, and r.Kind otherwise.
 func (r Replacement) State() string {
 	if r.Pinned {
 		return "pinned"

@@ -13,12 +13,12 @@ const MaxReasonBytes = 200
 // A Block makes every node reject a digest, under any name.
 type Block struct {
 	Digest oci.Digest `json:"digest"`
-	// Manifests lists the child manifests if Digest is an index. The children are blocked only in the repositories
-	// listed in Repositories, because a malicious index could reference a legitimate image.
+	// Manifests lists the child manifests if Digest is an index. They are blocked only within Repositories, because a
+	// malicious index could reference a legitimate image.
 	Manifests    []oci.Digest `json:"manifests,omitempty"`
 	Repositories []string     `json:"repositories,omitempty"`
-	// Incomplete indicates that some child manifests may not be blocked. This happens if a manifest is unreadable, the
-	// index is too large, or the index is found in no repositories or in too many.
+	// Incomplete indicates that some child manifests may not be blocked, for example because the index is unreadable or
+	// too large.
 	Incomplete bool `json:"incomplete,omitempty"`
 	// Name is the repository and tag that the operator specified. It is zero for a bare digest.
 	Name   oci.Image `json:"name,omitzero"`

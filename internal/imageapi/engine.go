@@ -13,8 +13,8 @@ const (
 	Unpacking = "unpacking" // the engine is pulling the images
 )
 
-// An Engine describes a host's container engine. The host reports this data itself, and it is not verified. It covers
-// only the repositories that the command refers to.
+// An Engine is a host's unverified report on its container engine. The report covers only the repositories that the
+// command refers to.
 type Engine struct {
 	ID string `json:"id"` // node ID
 	// Name is "docker", "podman" or "containerd". It is empty if the host does not run p2pengine, in which case only
@@ -23,8 +23,8 @@ type Engine struct {
 	Error string `json:"error,omitempty"` // why the engine does not respond
 	// NoMirror indicates that the engine is known to bypass the local node when it pulls, so pins have no effect on it.
 	NoMirror bool `json:"no_mirror,omitempty"`
-	// Tags maps each pinned tag to the digest that it has in the engine. Tags that the engine does not have are
-	// omitted. The digest is zero if the image was built on the host.
+	// Tags maps pinned tags to their digests in the engine, omitting tags that the engine lacks. The digest is zero if
+	// the image was built on the host.
 	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
 	// Running is the number of running containers for each image. The keys include the digest.
 	Running map[oci.Image]int `json:"running,omitempty"`
@@ -45,14 +45,13 @@ type EngineStatus struct {
 	// NoSnapshotter indicates that fast start is expected on the host, but the engine is not using the p2pengine
 	// snapshotter.
 	NoSnapshotter bool `json:"no_snapshotter,omitempty"`
-	// MissedPins lists the pins whose tags point to a different digest in the engine. Pins are identified by short
-	// digest.
+	// MissedPins lists the short digests of pins whose tag points to a different image in the engine.
 	MissedPins []string `json:"missed_pins,omitempty"`
-	// RunsPins reports which pinned tags have running containers, keyed by the pin's short digest. The value is true if
-	// any of the containers runs an earlier image instead of the pinned one.
+	// RunsPins has an entry for each pinned tag that has running containers, keyed by the pin's short digest. The value
+	// is true if any container runs an older image than the pinned one.
 	RunsPins map[string]bool `json:"runs_pins,omitempty"`
 	// BlockedRunning lists the blocked images that have running containers. BlockedTagged lists the blocked images that
-	// the engine still has under the tag that was blocked. Both hold short digests.
+	// still have the blocked tag in the engine. Both contain short digests.
 	BlockedRunning []string `json:"blocked_running,omitempty"`
 	BlockedTagged  []string `json:"blocked_tagged,omitempty"`
 }

@@ -54,7 +54,7 @@ type Request struct {
 	// Hosts selects the hosts to warm: "all" or "", "50%", "zone=a", "role=agent", or a comma-separated list of node
 	// IDs, host names and zones.
 	Hosts string `json:"hosts,omitempty"`
-	// Platforms lists the platforms to fetch, such as "linux/arm64". By default, each host fetches its own.
+	// Platforms lists the platforms to fetch, such as "linux/arm64". By default, each host fetches its native platform.
 	Platforms []string `json:"platforms,omitempty"`
 	// Percent is the minimum percentage (0 to 100) of the selected hosts that must be able to store the images.
 	Percent float64 `json:"percent,omitempty"`
@@ -62,8 +62,8 @@ type Request struct {
 	Seconds float64 `json:"seconds,omitempty"`
 	// Extend prevents the request from shortening an existing warm-up job for the same images and hosts.
 	Extend bool `json:"extend,omitempty"`
-	// Hold temporarily pins the tags to their old digests while the hosts are warmed. The hold ends on Release. It also
-	// expires after about a minute unless a command renews it through IfPinned.
+	// Hold temporarily pins the tags to their old digests while the hosts are warmed. The Release command removes these
+	// pins. They also expire after about a minute unless renewed through IfPinned.
 	Hold bool `json:"hold,omitempty"`
 	// FollowPins makes Warm use a tag's pinned digest, if any, instead of querying the upstream.
 	FollowPins bool `json:"follow_pins,omitempty"`
@@ -124,14 +124,14 @@ type Image struct {
 	Kind string    `json:"kind,omitempty"`
 	// Pull is the digest reference to pass to docker pull on a host in the farm.
 	Pull string `json:"pull,omitempty"`
-	// Private indicates that clients need upstream credentials, because the image is neither public nor shared. It is
-	// set only by commands that publish a change to the farm, such as SetPin.
+	// Private indicates that clients need upstream credentials to pull the image. Only commands that change the farm,
+	// such as SetPin, set this field.
 	Private bool `json:"private,omitempty"`
 	// Bearer indicates that the node requires every client to present a token issued by the image's upstream
 	// (mirror_auth: bearer). It is set by the same commands as Private.
 	Bearer bool `json:"bearer,omitempty"`
 	// Bytes is the total size of the image's manifests, configs and layers. For a cached image, it is the largest size
-	// that any one host reports, so it may not include every platform.
+	// reported by a host, and may not cover every platform.
 	Bytes int64 `json:"bytes,omitempty"`
 	// SharedBytes is the portion of Bytes that is shared with other images.
 	SharedBytes int64 `json:"shared_bytes,omitempty"`
@@ -152,8 +152,8 @@ type Pin struct {
 	Held bool `json:"held,omitempty"`
 }
 
-// A Keep is a rule that keeps an image warm on current and future hosts. If Name is a tag, the rule follows the tag's
-// pinned digest, or its upstream digest if it is not pinned.
+// A Keep is a rule that keeps an image warm on current and future hosts. If Name is a tag, the rule uses the pinned
+// digest if there is one, and otherwise follows the upstream.
 type Keep struct {
 	Name       string     `json:"name"`            // includes a tag or a digest
 	Digest     oci.Digest `json:"digest,omitzero"` // digest currently kept warm, if any
@@ -191,7 +191,7 @@ type Host struct {
 	Final bool `json:"final,omitempty"`
 }
 
-// Enough reports whether count is at least the given percentage of all. It returns false if all is 0.
+// Enough reports whether count/all is at least the given percentage. It returns false if the total is 0.
 func Enough(count, all int, percent float64) bool {
 	return all > 0 && float64(count)*100 >= percent*float64(all)
 }
@@ -233,7 +233,8 @@ type Sizes struct {
 	firstUse      map[oci.Digest]use   // by blob
 }
 
-// A use records the first image to reference a blob. unshared is the number of bytes not yet counted as shared.
+// A use records the first image that referenced a blob. The unshared field holds the blob's size until a second image
+// references it.
 type use struct {
 	image    oci.Digest
 	unshared int64

@@ -23,7 +23,7 @@ type Layer struct {
 	Size   int64      `json:"size"`
 }
 
-// A SwarmHost describes one node's download of an image. The node reports this data itself, and it is not verified.
+// A SwarmHost is one node's unverified report on its download of an image.
 type SwarmHost struct {
 	ID     string          `json:"id"`
 	Layers []LayerProgress `json:"layers,omitempty"` // parallel to Swarm.Layers; empty if the node did not respond

@@ -33,7 +33,7 @@ const (
 // A Pull describes one pull of an image by an engine.
 type Pull struct {
 	ID string `json:"id"`
-	// Image includes the tag or digest that the engine requested. It is "" if the client may not see it.
+	// Image is the image name that the engine requested, with its tag or digest. It is empty after HideImage.
 	Image   string     `json:"image"`
 	Digest  oci.Digest `json:"digest,omitzero"`
 	Engine  string     `json:"engine"` // the first word of the User-Agent, such as docker/27.1.1
@@ -43,8 +43,8 @@ type Pull struct {
 	ManifestSeconds float64 `json:"manifest_seconds"`
 	Result          string  `json:"result"`
 	Error           string  `json:"error,omitempty"`
-	// SentAway reports whether the node denied a private image because the engine lacked valid credentials, and the
-	// engine did not retry successfully. It is reset after a day, or when the engine gains access to the repository.
+	// SentAway reports whether the pull was denied because the engine lacked valid credentials for a private image. It
+	// is reset after a day, or when the engine gains access to the repository.
 	SentAway bool  `json:"sent_away,omitempty"`
 	Bytes    Bytes `json:"bytes"`
 	Mounted  int   `json:"mounted,omitempty"` // the number of mounted layers
@@ -74,8 +74,8 @@ type Layer struct {
 	Source string     `json:"source"`          // the source that supplied the most bytes
 	Peers  []string   `json:"peers,omitempty"` // IDs of the nodes that sent pieces, most bytes first
 	Bytes  int64      `json:"bytes"`
-	// Mounted reports whether the host has mounted the unpacked form of the layer. The other fields then describe that
-	// form.
+	// Mounted reports whether the host has mounted the unpacked layer. If so, the other fields describe the unpacked
+	// layer.
 	Mounted bool `json:"mounted,omitempty"`
 	// StartSeconds is the time from the start of the pull to the first request. Seconds and FirstByteSeconds are
 	// measured from that request.
@@ -87,7 +87,7 @@ type Layer struct {
 	WaitedFor string `json:"waited_for"`
 }
 
-// Total returns the sum of all sources.
+// Total returns the total bytes from all sources.
 func (b Bytes) Total() int64 { return b.Disk + b.Peer + b.Upstream }
 
 // Source returns the source that supplied the most bytes, or None if the total is zero.

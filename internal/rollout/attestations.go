@@ -54,7 +54,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 	return errors.Join(append(errs, wr.fetchContent(ctx, t, c))...)
 }
 
-// awaitsAttestations reports whether the image of t has attestations that this node has not yet tried to fetch.
+// awaitsAttestations reports whether t's image has attestations that this node has not yet tried to fetch.
 func (wr *Warmer) awaitsAttestations(t *task) bool {
 	if !t.state().content.attested {
 		return false
@@ -73,7 +73,7 @@ func findAttestations(read manifestReader, g target) ([]oci.Digest, error) {
 	if err != nil {
 		return nil, err
 	}
-	chosen, _ := choosePlatforms(raw, g.platformList()) // reported by the image's main task
+	chosen, _ := choosePlatforms(raw, g.platformList()) // the image's main task reports any error
 	found := attestationsOf(raw, chosen)
 	return found[:min(len(found), maxAttestations)], nil
 }

@@ -14,15 +14,15 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Length limits for imageapi.Block.Manifests and Repositories, so that a block fits in one catalog setting.
+// These constants limit imageapi.Block.Manifests and Repositories, so that a block fits in one catalog setting.
 const maxBlockedManifests, maxBlockedRepositories = 400, 20
 
-// Block makes all nodes reject an image. q.Images must contain exactly one name or bare digest. Block removes the
-// image's pins and warm-up jobs, and returns once all reachable members have stored the block. It works even if the
+// Block makes all nodes reject an image, and removes the image's pins and warm-up jobs. q.Images must contain exactly
+// one name or bare digest. Block returns once all reachable members have stored the change. It works even if the
 // upstream is unavailable. Blocking the same digest again replaces the reason.
 //
-// If q.KeepPins is set and the image has a pin other than a hold, Block changes nothing. The result then lists the
-// affected pins, and its Blocks field is empty.
+// If q.KeepPins is set and the image has a pin other than a hold, Block changes nothing. It then returns the affected
+// pins and an empty Result.Blocks.
 func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	if err := checkReason(q.Reason); err != nil {
 		return out, err
@@ -71,7 +71,8 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	return out, nil
 }
 
-// repositoriesOf returns the image's repository or, for a bare digest, the farm's repositories that contain it.
+// repositoriesOf returns the image's repository. For a bare digest, it returns every repository that contains the
+// digest.
 func (o *Operator) repositoriesOf(ctx context.Context, p *imagePlan, image oci.Image) (names []string) {
 	if image.Repository != (oci.Repository{}) {
 		return []string{image.Repository.String()}
@@ -94,8 +95,7 @@ func checkReason(reason string) error {
 	return nil
 }
 
-// beginBlock validates a command that takes one image or a bare digest and runs only on servers. It returns the image
-// and the current plan.
+// beginBlock validates a Block or Unblock request, and returns its image and the current plan. It fails on an agent.
 func (o *Operator) beginBlock(ctx context.Context, q imageapi.Request) (oci.Image, *imagePlan, error) {
 	image, err := o.parseOne(ctx, q)
 	if err != nil {
@@ -148,7 +148,7 @@ func (o *Operator) childManifests(ctx context.Context, image oci.Image) (found [
 	return found, errors.Join(errs...)
 }
 
-// readAnywhere returns the image's manifest from any node's cache, falling back to its repository if specified.
+// readAnywhere reads the image's manifest from any node's cache. It falls back to image.Repository, if that is set.
 func (o *Operator) readAnywhere(ctx context.Context, image oci.Image) (oci.Manifest, error) {
 	images := o.parts.Images
 	mediaType, raw, err := images.HeldManifest(ctx, image.Digest)

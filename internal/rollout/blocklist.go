@@ -33,8 +33,8 @@ func blocksIn(v catalog.View) blocklist {
 	return parseBlocks(slices.Collect(v.Settings(state.BlockKeys, "")))
 }
 
-// check returns an *auth.DeniedError if any of the digests is blocked in repo. The error includes the operator's
-// reason. It omits the repository that the operator specified, to avoid disclosing that name to the client.
+// check returns an *auth.DeniedError if any of the digests is blocked in repo. The error includes the operator's reason
+// but omits the blocked image's name, to avoid disclosing it to the client.
 func (l blocklist) check(repo oci.Repository, digests ...oci.Digest) error {
 	for _, b := range l {
 		for _, d := range digests {
@@ -47,8 +47,8 @@ func (l blocklist) check(repo oci.Repository, digests ...oci.Digest) error {
 	return nil
 }
 
-// checkImage returns an error if image is blocked or is an index that lists a blocked manifest. Clients can still pull
-// the other platforms of such an index, but the farm does not pin, warm or keep it. If read fails, only the image's own
+// checkImage returns an error if the image or any of its platforms is blocked. The farm does not pin or warm such an
+// image, although clients can still pull its other platforms. If the manifest is unreadable, only the image's own
 // digest is checked.
 func (l blocklist) checkImage(read manifestReader, image oci.Image) error {
 	if len(l) == 0 {

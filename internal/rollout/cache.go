@@ -19,9 +19,9 @@ type cache struct {
 	walks  chan struct{} // semaphore that serializes eachStored
 }
 
-// storedNames returns the names of all images whose tags or manifests are stored on this node, grouped by digest.
-// Untagged manifests are omitted if an index in the same repository lists them. order lists the digests, starting with
-// the most recently resolved. The result is incomplete if ctx is cancelled.
+// storedNames returns the names of this node's stored images, grouped by digest. It also returns the digests, most
+// recently resolved first. An untagged manifest is omitted if an index in the same repository lists it. The result is
+// incomplete if ctx is cancelled.
 func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Image, order []oci.Digest) {
 	all := c.parts.Images.Known()
 	known := make(map[oci.Image]bool, len(all))
@@ -82,11 +82,12 @@ func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names
 	return context.Cause(ctx)
 }
 
-// list returns the images on this node's disk. An image's Hosts field contains this node if it has all layers for at
-// least one platform. If the "also" parameter is nonzero, that image is listed even if it belongs to an index.
+// list returns the images on this node's disk. An image is complete if all layers of at least one platform are stored;
+// its Hosts field then contains this node. The "also" parameter specifies an image to list even if it belongs to an
+// index.
 //
-// Callers may truncate the list, so complete images come first, then images whose manifest is stored, and then bare
-// tags. Within each group, recently resolved tags come first.
+// Callers may truncate the list, so complete images come first, then partial images, and then tags without a manifest.
+// Within each group, recently resolved tags come first.
 func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, error) {
 	var complete, partial, tagsOnly []imageapi.Image
 	sizes := imageapi.NewSizes()
@@ -120,9 +121,9 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 	return images, err
 }
 
-// remove removes an image and all its tags from this node's cache. parts lists the image's manifests and blobs, which
-// are deleted unless another image uses them. A part that only other repositories use is unlinked from the image's
-// repository. A part that is still used in the same repository stays linked, but is no longer marked as public.
+// remove deletes an image and its tags from this node's cache. parts lists the image's manifests and blobs. A part that
+// another image uses stays on disk. If that image is in the same repository, the part is marked private. Otherwise, it
+// is unlinked from this repository.
 func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
 	unused, unlinked, err := c.unusedByOthers(ctx, image, parts)
 	if err != nil {
@@ -144,8 +145,8 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 	return errors.Join(errs...)
 }
 
-// unusedByOthers returns the parts that no other image or task on this node uses. The first result considers all
-// repositories, and the second considers only the image's repository.
+// unusedByOthers returns the manifests and blobs in parts that no other image or task on this node uses. The first
+// result considers all repositories, and the second only the image's repository.
 func (c *cache) unusedByOthers(
 	ctx context.Context, image oci.Image, parts []oci.Digest,
 ) (anywhere, inRepository map[oci.Digest]bool, err error) {

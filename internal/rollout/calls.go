@@ -106,9 +106,8 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 	return unmarshalReply[R](encoded)
 }
 
-// unmarshalReply decodes a reply, or returns an error if it exceeds maxReplyFields. Replies are received into an empty
-// message, which preserves their raw bytes as unknown fields. The limit can thus be checked before decoding allocates
-// any memory.
+// unmarshalReply decodes a reply, or returns an error if it exceeds maxReplyFields. The argument holds the raw reply as
+// unknown fields, so that the limit can be checked before decoding allocates memory.
 func unmarshalReply[R proto.Message](encoded *emptypb.Empty) (none R, _ error) {
 	raw := encoded.ProtoReflect().GetUnknown()
 	if countFields(raw, none.ProtoReflect().Descriptor()) > maxReplyFields {
@@ -246,7 +245,7 @@ func toStatus(err error) error {
 	return status.Error(codes.Unknown, err.Error())
 }
 
-// fromStatus converts the gRPC error of a call into an error that operators can read.
+// fromStatus converts a gRPC error into an error that operators can read.
 func fromStatus(err error) error {
 	s := status.Convert(err)
 	if errors.Is(err, peers.ErrUnresponsive) ||

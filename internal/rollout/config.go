@@ -36,11 +36,11 @@ type Config struct {
 	Bearer bool
 	// Platform is this host's platform, as "os/architecture[/variant]". Default: Linux on this program's architecture.
 	Platform string
-	// Copies is the number of servers that keep the layers of a pinned or running image.
+	// Copies is the number of servers that store the layers of each image that is pinned or used by a container.
 	Copies int
 	// MaxKept limits the total bytes of pinned images, running images and hosted blobs on a server. 0 means no limit.
 	MaxKept int64
-	// PlanTimeout is how long a tag request waits for an up-to-date plan before using this node's existing copy.
+	// PlanTimeout is how long a tag request waits for an up-to-date plan before falling back to the cached plan.
 	// Default 2 s.
 	PlanTimeout time.Duration
 	// PollInterval is how often an idle node compares its plan with the version advertised in gossip. It is also how
@@ -48,7 +48,7 @@ type Config struct {
 	PollInterval time.Duration
 	// OnPush lists the actions to take after a tag is pushed. All matching rules apply. Default: none.
 	OnPush []PushRule
-	// Keep lists the images that stay warm on all hosts while this node leads the catalog. Default: none.
+	// Keep lists the images to keep warm on all hosts. Only the catalog leader's list takes effect.
 	Keep []string
 	// ExpectFastStart makes this host's status report a problem if fast start is inactive. Default false.
 	ExpectFastStart bool
@@ -57,7 +57,7 @@ type Config struct {
 // A PushRule describes the actions to take after a tag is pushed to a matching hosted repository.
 type PushRule struct {
 	Match   auth.Pattern // repository pattern, without the hosted prefix
-	Warm    string       // hosts, as in imageapi.Request.Hosts; "" for none
+	Warm    string       // hosts to warm, as in imageapi.Request.Hosts; "" for none
 	Webhook string       // URL that gets a POST request after the hosts are warm; "" for none
 }
 

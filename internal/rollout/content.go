@@ -24,7 +24,7 @@ var errNoPlatform = errors.New("the image is not available for the platform")
 // A content lists an image's manifests and blobs for a set of platforms.
 type content struct {
 	sizes map[oci.Digest]int64 // manifest and blob sizes in bytes
-	blobs []oci.Descriptor     // unique configs and layers: only digest, size and, for layers, media type
+	blobs []oci.Descriptor     // unique configs and layers, with digest, size and layer media type only
 	// images lists the blobs of each platform, excluding attestations.
 	images [][]oci.Descriptor
 	listed int // number of blob references, including duplicates
@@ -66,8 +66,7 @@ func readManifests(read manifestReader, queue []oci.Digest, platforms []string) 
 	return c, errors.Join(errs...)
 }
 
-// add reads manifest d and adds it and its blobs to c. If d is an index, add returns the child manifests for the given
-// platforms.
+// add adds the manifest d and its blobs to c. If d is an index, it returns the child manifests for the given platforms.
 func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]oci.Digest, error) {
 	mediaType, raw, err := read(d)
 	if err != nil {
@@ -168,8 +167,8 @@ func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err e
 	return chosen, nil
 }
 
-// checkConfigPlatform returns errNoPlatform unless the image configuration raw matches every platform, using the same
-// rules as for an index. A configuration without a platform always matches.
+// checkConfigPlatform parses raw as an image configuration, and returns errNoPlatform unless it matches every platform.
+// A configuration without a platform always matches.
 func checkConfigPlatform(raw []byte, platforms []string) error {
 	var p platformFields
 	_ = json.Unmarshal(raw, &p) // leave it to the engine to report invalid JSON

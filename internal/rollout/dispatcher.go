@@ -112,8 +112,8 @@ func (d *Dispatcher) Grants(secret string, repo oci.Repository) bool {
 	return slices.ContainsFunc(d.engineJobs(), func(w warmupJob) bool { return w.Image.Repository == repo })
 }
 
-// engineJobs returns the warm-up jobs that require an image in this host's engine, one for each image. Pinned images
-// come first, because a new host needs them most.
+// engineJobs returns one warm-up job for each image that this host's engine must have. Pinned images come first,
+// because a new host needs them most.
 func (d *Dispatcher) engineJobs() []warmupJob {
 	var first, others []warmupJob
 	self, p := d.parts.Members.Self(), d.follower.latest().plan
@@ -139,7 +139,7 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 	tags := map[oci.Image][]string{}
 	for _, pin := range d.follower.latest().plan.sortedPins() {
 		orders.Pins = append(orders.Pins, pin.Name)
-		if !pin.Held { // the tag would not be restored if the deployment failed
+		if !pin.Held { // skip holds, because a failed deployment would not restore the tag
 			tags[pin.Name.ByDigest()] = append(tags[pin.Name.ByDigest()], pin.Name.Tag)
 		}
 	}
@@ -178,8 +178,8 @@ func (d *Dispatcher) missingInEngine() []warmupJob {
 	})
 }
 
-// addEngineProgress adds the engine's progress to h, which initially describes only the cache. The host is then
-// reported as ready only if its engine has all the images.
+// addEngineProgress adds the engine's progress to the cache progress in h. It marks the host as ready only if the
+// engine has all the images.
 func (d *Dispatcher) addEngineProgress(h *rolloutpb.HostReply, images []oci.Image) {
 	r := d.lastReport()
 	isCached := h.Ready
@@ -201,8 +201,8 @@ func (d *Dispatcher) addEngineProgress(h *rolloutpb.HostReply, images []oci.Imag
 	}
 }
 
-// awaitEngineTags waits up to tagWait for p2pengine to update the engine's tags for any of the images that are pinned.
-// It returns an error for each tag that should have been updated but was not.
+// awaitEngineTags waits up to tagWait for p2pengine to update the engine's tags for the given images. It ignores images
+// that are not pinned. It returns an error for each tag that should have been updated but was not.
 func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) error {
 	pins := d.follower.latest().plan.Pins
 	pinned := slices.DeleteFunc(slices.Clone(images), func(i oci.Image) bool {
@@ -250,7 +250,7 @@ func (d *Dispatcher) describeEngine(images ...oci.Image) *rolloutpb.Engine {
 	return e
 }
 
-// runsAny reports whether a container on this host runs an image that is or contains one of these digests.
+// runsAny reports whether any of the digests belongs to an image that is running on this host.
 func (d *Dispatcher) runsAny(ctx context.Context, digests []oci.Digest) bool {
 	for image := range d.lastReport().Running {
 		parts := d.storedContent(ctx, image.Digest).sizes

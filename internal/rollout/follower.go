@@ -22,9 +22,10 @@ import (
 const (
 	// planTTL is the maximum plan age when resolving an unpinned tag. It bounds how long a node can miss a new pin.
 	planTTL = time.Second
-	// shortPlanTimeout is how long a request for an unpinned tag waits for the plan after a failed read.
+	// shortPlanTimeout is how long a request for an unpinned tag waits for the plan after follower.graceUntil has
+	// passed.
 	shortPlanTimeout = 250 * time.Millisecond
-	// readRetryDelay is the minimum time between a failed read of the plan and the next one.
+	// readRetryDelay is the minimum delay before retrying a failed read of the plan.
 	readRetryDelay = 100 * time.Millisecond
 )
 
@@ -60,8 +61,7 @@ type readResult struct {
 
 var errNotRead = errors.New("the catalog has not been read yet")
 
-// newFollower returns a follower with the plan from cfg.File. If that is missing or damaged, the plan is empty until
-// the first read.
+// newFollower returns a follower initialized from cfg.File. If the file is missing or corrupt, the plan starts empty.
 func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, error)) *follower {
 	stored := &imagePlan{}
 	if raw, err := os.ReadFile(cfg.File); err != nil || json.Unmarshal(raw, stored) != nil {
@@ -75,8 +75,7 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	}
 }
 
-// run reads the plan whenever a caller requests a newer one, until ctx is done. It calls changed before any caller sees
-// a new plan.
+// run reads the plan on demand until ctx is done. It invokes the changed callback before any caller sees a new plan.
 func (f *follower) run(ctx context.Context, changed func(old, now *imagePlan)) {
 	f.restartGrace()
 	for {
@@ -91,8 +90,8 @@ func (f *follower) run(ctx context.Context, changed func(old, now *imagePlan)) {
 	}
 }
 
-// readOnce reads the plan, wakes all waiting callers, and returns the catalog's error. After an error it keeps the
-// previous plan, without the entries that have expired.
+// readOnce reads the plan and wakes all waiting callers. If the read fails, it keeps the previous plan, drops any
+// expired entries, and returns the error.
 func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePlan)) error {
 	f.mu.Lock()
 	old := f.last
@@ -137,7 +136,7 @@ func (f *follower) restartGrace() {
 	}
 }
 
-// lacksPlan reports whether this node has neither read the plan nor found it on its disk.
+// lacksPlan reports whether this node has yet to load a plan from the catalog or from disk.
 func (f *follower) lacksPlan() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -203,9 +202,8 @@ func (f *follower) since(ctx context.Context, t time.Time) readResult {
 	}
 }
 
-// pinned returns the digest to which tag is pinned, if any. If the cached plan has a pin for the tag, pinned always
-// queries the leader to confirm it. If the leader has not responded within Config.PlanTimeout of the request's arrival,
-// pinned falls back to the cached plan.
+// pinned returns the digest to which tag is pinned, if any. It always confirms a cached pin with the leader. If the
+// leader has not responded within Config.PlanTimeout of the request's arrival, it falls back to the cached plan.
 func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time) (oci.Digest, bool) {
 	f.mu.Lock()
 	r, graceUntil := f.last, f.waitDeadline(arrived)

@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// pinHistoryKeys is the key prefix for pin histories, followed by the tag name. Values are JSON arrays, newest
+	// pinHistoryKeys is the key prefix for pin histories. Each key ends with a tag, and holds a JSON array, newest
 	// first.
 	pinHistoryKeys = "pins/"
 	// maxPinHistory is the maximum number of history entries per tag.
@@ -147,7 +147,8 @@ func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]
 	return history, nil
 }
 
-// mergeHistories merges two histories by time. It preserves each one's order, because some entries lack a timestamp.
+// mergeHistories merges two histories by time. It preserves the order within each history, because some entries lack a
+// timestamp.
 func mergeHistories(pins, pushes []imageapi.Push) (all []imageapi.Push) {
 	for len(pins) > 0 && len(pushes) > 0 {
 		if pins[0].Time.After(pushes[0].Time) {

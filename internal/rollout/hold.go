@@ -63,8 +63,8 @@ func unmarkHold(v catalog.View, tag oci.Image) []catalog.Action {
 	return []catalog.Action{catalog.SetSetting{Key: holdKey(tag)}}
 }
 
-// renewals returns the actions that extend any of the given pins that are about to expire. It extends regular pins as
-// well as holds, because a tag must not move during a deployment.
+// renewals returns the actions that extend the given pins if they expire soon. It extends regular pins as well as
+// holds, because a tag must not move during a deployment.
 func renewals(v catalog.View, pins []oci.Image) (actions []catalog.Action) {
 	for _, image := range pins {
 		pin, isHeld := heldPin(v, image)
@@ -100,9 +100,9 @@ func releases(v catalog.View, images []oci.Image) (actions []catalog.Action) {
 	return actions
 }
 
-// deleteWarmupJobs returns the actions that delete image's warm-up jobs, so that new hosts do not fetch a digest that
-// its tag no longer uses. It returns nil if another tag is pinned to the digest. It skips jobs that belong to keep
-// rules, which keepRuleSet.sync manages.
+// deleteWarmupJobs returns the actions that delete image's warm-up jobs, so that new hosts do not fetch an obsolete
+// digest. It returns nil if another tag is pinned to the digest. Jobs that belong to keep rules are left to
+// keepRuleSet.sync.
 func deleteWarmupJobs(v catalog.View, image oci.Image) (actions []catalog.Action) {
 	for pin := range v.Pins() {
 		name, err := oci.ParseImage(pin.Name)
@@ -138,7 +138,7 @@ func (o *Operator) oldDigests(ctx context.Context, p *imagePlan, images []oci.Im
 	return found, nil
 }
 
-// hold starts a hold for each unpinned tag of images, and notifies all members.
+// hold creates a hold for each image whose tag is not pinned, and notifies all members.
 func (o *Operator) hold(ctx context.Context, images []oci.Image, user string) error {
 	if len(images) == 0 {
 		return nil
@@ -147,14 +147,14 @@ func (o *Operator) hold(ctx context.Context, images []oci.Image, user string) er
 	return err
 }
 
-// startRenewing renews pins in the background until stop is called. It renews them at least once, and skips pins whose
-// tags are not in images. Errors can be ignored, because the leader does not switch a tag to its new digest if the hold
-// has expired.
+// startRenewing renews the given pins in the background until stop is called, and always at least once. It skips pins
+// whose tags are not in images. It ignores errors, because the leader does not switch a tag to its new digest if the
+// hold has expired.
 func (o *Operator) startRenewing(ctx context.Context, images, pins []oci.Image) (stop func()) {
 	known := o.follower.latest().plan.Pins
 	pins = slices.DeleteFunc(slices.Clone(pins), func(pin oci.Image) bool {
-		// Renew only the tags in images, because the deployer's permissions were not checked for other tags. See
-		// Repositories.
+		// Renew only the tags of the requested images, because the deployer's permissions were not checked for other
+		// tags.
 		isOwn := slices.ContainsFunc(images, func(i oci.Image) bool { return i.ByTag() == pin.ByTag() })
 		neverExpires := known[pin.ByTag()] == imageapi.Pin{Name: pin}
 		return !isOwn || neverExpires

@@ -69,8 +69,8 @@ func roundUp(x float64) int {
 	return int(math.Ceil(x - roundingError))
 }
 
-// joinHosts returns a host selector that matches all hosts matched by a or b. The result may match additional hosts. An
-// empty a matches no hosts.
+// joinHosts returns a host selector that covers both a and b, and possibly additional hosts. If a is empty, it is
+// ignored.
 func joinHosts(a, b string) string {
 	const maxBytes = 2048 // maxPinHistory selectors must fit in one setting
 	shareA, _ := parseShare(a)
@@ -92,8 +92,8 @@ func joinHosts(a, b string) string {
 	return joined
 }
 
-// newSelector returns the selector for text in a farm with these members. A percentage refers to the live members and
-// is rounded up. It returns imageapi.ErrInvalid for a name or zone that matches no member.
+// newSelector parses text into a selector for the given members. A percentage applies to the live members and is
+// rounded up. It returns imageapi.ErrInvalid for a name or zone that matches no member.
 func newSelector(text string, members []member.Member) (selector, error) {
 	share, err := parseShare(text)
 	switch {

@@ -14,8 +14,8 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// List returns the images of q.Kind in the whole farm, sorted by name, with their pins and all blocks. Listing cached
-// images needs no quorum.
+// List returns the farm's images of kind q.Kind, sorted by name. The result includes their pins and all of the farm's
+// blocks. Listing cached images needs no quorum.
 func (o *Operator) List(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	if !slices.Contains([]string{"", imageapi.Hosted, imageapi.Cached}, q.Kind) {
 		return imageapi.Result{}, fmt.Errorf("%w kind %.40q", imageapi.ErrInvalid, q.Kind)
@@ -66,7 +66,6 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 	return out, nil
 }
 
-// kindOf returns imageapi.Hosted or imageapi.Cached.
 func (o *Operator) kindOf(image oci.Image) string {
 	if o.parts.Hosted.Hosts(image.Repository) {
 		return imageapi.Hosted
@@ -152,7 +151,7 @@ func withoutTags(images []imageapi.Image) []imageapi.Image {
 	return images
 }
 
-// An inventory combines the lists of several nodes.
+// An inventory combines the image lists of several nodes.
 type inventory struct {
 	names     map[oci.Image]bool
 	byDigest  map[oci.Digest]imageapi.Image
@@ -161,8 +160,8 @@ type inventory struct {
 	truncated bool
 }
 
-// add merges one node's images into the inventory. An empty node means that the images come from the catalog. Sizes
-// from the catalog take precedence; otherwise, the largest reported size is used.
+// add merges one node's images into the inventory. node is "" for images from the catalog. Sizes from the catalog take
+// precedence; otherwise, the largest reported size is used.
 func (v *inventory) add(node string, images []imageapi.Image) {
 	v.truncated = v.truncated || len(images) >= imageapi.MaxListed
 	receives := map[oci.Digest]bool{}

@@ -12,7 +12,6 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/archive"
 )
 
-// maxTagsPerRequest is the maximum number of imported tags per request to the leader.
 const maxTagsPerRequest = 5000
 
 // parseImported parses the name of an image in an archive. It rejects a short digest.
@@ -34,7 +33,7 @@ func (o *Operator) parseImported(text string) (oci.Image, error) {
 // replicated.
 //
 // Import rejects an archive that contains a blocked image. Unless options.Replace is set, it also rejects an archive
-// that would move a pinned or hosted tag; the result still lists the tags that would be replaced.
+// that would move a pinned or hosted tag, and lists the affected tags in the result.
 func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Reader) (out imageapi.Result, err error) {
 	if err := o.checkServer(); err != nil {
 		return out, err
@@ -74,8 +73,8 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	return out, nil
 }
 
-// tagImported sets the tags in names and pins the upstream tags. It returns the members that failed to store the new
-// plan.
+// tagImported sets the tags of the imported images and pins any upstream tags. It returns the members that failed to
+// store the new plan.
 func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace bool) ([]imageapi.Host, error) {
 	var tags, pins []oci.Image
 	changesPlan := replace // replacing a hosted tag also moves its pin
@@ -133,8 +132,8 @@ func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Ima
 	return out, nil
 }
 
-// Export reads the manifests of the images that q selects, and returns an archive that is ready to be written. A tag
-// resolves to its pin if it has one, and otherwise through its upstream.
+// Export reads the manifests of the images that q selects, and returns an archive that is ready to be written. Pinned
+// tags are exported at their pinned digests.
 func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Export, error) {
 	x := &archive.Export{Images: o.parts.Images, Registry: o.parts.Hosted, Resolve: o.current}
 	if q.Hosted || q.Imported {

@@ -33,7 +33,7 @@ const maxResolves = 8
 type keepRule struct {
 	warmupJob
 	configured bool
-	err        error // set if the farm does not serve the configured name
+	err        error // error from parsing the name in Config.Keep
 }
 
 // keepRuleName returns the name that identifies image's keep rule. If image has both a tag and a digest, the tag is
@@ -61,7 +61,7 @@ type keepRuleSet struct {
 	errs map[string]error // errors from the last refresh, by rule name; leader only
 }
 
-// configured returns the keep rules of Config.Keep, by name.
+// configured returns the keep rules from Config.Keep, keyed by name.
 func (l *keepRuleSet) configured() map[string]keepRule {
 	rules := map[string]keepRule{}
 	everywhere, _ := newSelector(allHosts, nil)
@@ -76,7 +76,7 @@ func (l *keepRuleSet) configured() map[string]keepRule {
 	return rules
 }
 
-// all returns all keep rules, by name. A keep rule from a command overrides a configured one.
+// all returns all keep rules, keyed by name. Rules added by Operator.Keep override configured rules.
 func (l *keepRuleSet) all(v catalog.View) map[string]keepRule {
 	rules := l.configured()
 	for _, w := range warmupJobsIn(v, state.KeepKeys) {
@@ -85,7 +85,7 @@ func (l *keepRuleSet) all(v catalog.View) map[string]keepRule {
 	return rules
 }
 
-// jobsByKeepRule returns the warm-up jobs that the leader maintains, by the names of their keep rules.
+// jobsByKeepRule returns each keep rule's warm-up job, keyed by rule name.
 func jobsByKeepRule(v catalog.View) map[string]warmupJob {
 	kept := map[string]warmupJob{}
 	for _, w := range warmupJobsIn(v, state.WarmKeys) {
@@ -96,8 +96,8 @@ func jobsByKeepRule(v catalog.View) map[string]warmupJob {
 	return kept
 }
 
-// sync returns the actions that create a warm-up job for each keep rule and delete outdated jobs. digests maps rule
-// names to newly resolved digests. A rule that is missing from digests keeps its old digest, so that an upstream outage
+// sync returns the actions that create a warm-up job for each keep rule and delete outdated jobs. The digests map holds
+// newly resolved digests by rule name. A rule that was not resolved keeps its old digest, so that an upstream outage
 // does not cause evictions.
 func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests map[string]oci.Digest) []catalog.Action {
 	var actions []catalog.Action
@@ -227,8 +227,8 @@ func (o *Operator) Unkeep(ctx context.Context, q imageapi.Request) (imageapi.Res
 	return o.publish(ctx, change{Kind: changeUnkeep, Images: images})
 }
 
-// resolveKeepRule resolves a keep rule's name to its pinned digest, if any, or else to the upstream's current digest.
-// If the digest differs from known, it also checks that the farm can warm the image.
+// resolveKeepRule resolves a keep rule's name to its pinned digest or, if there is no pin, to its current digest.
+// Unless the result is the known digest, it also checks that the farm can warm the image.
 func (o *Operator) resolveKeepRule(
 	ctx context.Context, p *imagePlan, name oci.Image, known oci.Digest,
 ) (oci.Image, error) {

@@ -152,7 +152,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	return actions, nil
 }
 
-// expiry returns when the change expires if it begins now, or the zero time if it never does.
+// expiry returns the time q.Duration from now, or the zero time if q does not expire.
 func (q change) expiry() time.Time {
 	if q.Duration <= 0 {
 		return time.Time{}
@@ -175,8 +175,8 @@ func settingBytes(v catalog.View, keys string) (size int) {
 	return size
 }
 
-// checkPinSpace returns imageapi.ErrRefused if the plan has no space for another pin. Deployers, identified by a
-// non-empty user, may fill only half of the space, so that operators can always add pins.
+// checkPinSpace returns imageapi.ErrRefused if the plan has no space for another pin. A non-empty user indicates a
+// deployer. Deployers may fill only half of the space, so that operators can always add pins.
 func checkPinSpace(v catalog.View, user string) error {
 	size, limit := 0, maxPlanBytes
 	if user != "" {
@@ -191,8 +191,8 @@ func checkPinSpace(v catalog.View, user string) error {
 	return nil
 }
 
-// decideWarmupJob returns the action that stores w, or an error if the plan is full. If w replaces an unexpired job and
-// w.Engine is false, w inherits that job's engine options. If extend is set, the later of the two expiry times applies.
+// decideWarmupJob returns the action that stores w, or an error if the plan is full. If w replaces an unexpired job
+// that warms engines, w continues to warm them. If extend is set, the later expiry time is kept.
 func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, error) {
 	var old warmupJob
 	exists := json.Unmarshal(v.Setting(w.key()), &old) == nil && !expired(old.Until)
@@ -263,7 +263,6 @@ func (l *leader) deleteExpired(ctx context.Context) {
 	})
 }
 
-// expiredSettings returns the keys of expired pin histories, warm-up jobs and running-image records.
 func expiredSettings(v catalog.View) []string {
 	keys := oldPinHistories(v)
 	for _, w := range warmupJobsIn(v, state.WarmKeys) {

@@ -19,8 +19,8 @@ var withShortDigest = regexp.MustCompile(`^([^@]+)@(?:sha256:([0-9a-f]{6,63})|([
 // bareDigest matches a full or abbreviated digest without a repository.
 var bareDigest = regexp.MustCompile(`^sha(256|512):[0-9a-f]+$`)
 
-// parseName parses an image name as an operator enters it. If the name has a short digest, parseName returns its hex
-// digits in short, and image has no digest.
+// parseName parses an image name entered by an operator. An abbreviated digest is returned separately as hex digits,
+// and image.Digest is then zero.
 func (o *Operator) parseName(text string) (image oci.Image, short string, err error) {
 	names := o.cfg.Names
 	names.IsSelf = func(address string) bool {

@@ -50,8 +50,8 @@ type push struct {
 	rule PushRule
 }
 
-// Pushed queues a manifest that was pushed with these tags, so that Run applies Config.OnPush to it. It does not block.
-// Call it on only one node for each push.
+// Pushed notifies the Operator that the manifest d was pushed with the given tags. Run applies Config.OnPush to it
+// asynchronously. Call Pushed on only one node per push.
 func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user string) {
 	for _, rule := range o.cfg.OnPush {
 		if len(tags) == 0 || !rule.Match.Match(repo.Path) {
@@ -122,8 +122,8 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	return err
 }
 
-// checkPushLimits limits the work that a pushed image can cause on every host. It returns oci.ErrTooLarge when the
-// image d exceeds maxPushParts or maxPushBytes.
+// checkPushLimits returns oci.ErrTooLarge if the image d exceeds maxPushParts or maxPushBytes. This limits the work
+// that a push can cause on every host.
 func (o *Operator) checkPushLimits(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	parts, size := 1, 0
 	for queue := []oci.Digest{d}; len(queue) > 0; queue = queue[1:] {

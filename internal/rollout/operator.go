@@ -62,8 +62,8 @@ func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.
 	return images, checkPlatforms(q.Platforms)
 }
 
-// begin validates a command that runs only on servers, and returns the request's images and the current plan. With
-// needTags, each image must have a tag.
+// begin validates a server-only command, and returns the requested images and the current plan. If needTags is set,
+// each image must have a tag.
 func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool) ([]oci.Image, *imagePlan, error) {
 	images, err := o.parse(ctx, q)
 	if err != nil {
@@ -144,9 +144,9 @@ func (o *Operator) checkBlocked(ctx context.Context, image oci.Image) error {
 	return o.follower.latest().plan.Blocks.checkImage(o.heldManifests(ctx), image)
 }
 
-// served resolves image's tag to the digest that hosts last pulled, without querying the upstream. If image already has
-// a digest, it is returned unchanged. If forAll is set, platform-specific digests are ignored. served returns
-// oci.ErrNotFound if no server has a record of the tag.
+// served resolves image's tag to its pinned digest or to the digest that hosts last pulled, without querying the
+// upstream. An image that already has a digest is returned unchanged. If forAll is set, platform-specific digests are
+// ignored. served returns oci.ErrNotFound if no server has a record of the tag.
 func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, forAll bool) (_ oci.Image, err error) {
 	image.Digest = cmp.Or(image.Digest, p.Pins[image].Name.Digest)
 	if !image.Digest.IsZero() {
@@ -185,7 +185,7 @@ func (o *Operator) notFound(failed []imageapi.Host) error {
 	return fmt.Errorf("%w: %s; the image was %w on the other hosts", imageapi.ErrNoResponse, hosts, oci.ErrNotFound)
 }
 
-// describe returns a result with the images and their pins. It fills in fields derived from the names and the plan.
+// describe returns a result that lists the images along with their pins and warm-up state.
 func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
 	cfg, p := o.cfg, o.follower.latest().plan
 	named, kept, warmUntil := map[oci.Image]bool{}, map[oci.Image]bool{}, map[oci.Image]time.Time{}

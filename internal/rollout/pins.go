@@ -57,8 +57,8 @@ func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 	return &Pins{deps: parts, logger: log, follower: newFollower(cfg, read), failures: map[oci.Image]time.Time{}}
 }
 
-// Pinned returns the digest at which a tag is pinned, and false if it is not pinned. It may wait for the leader for up
-// to Config.PlanTimeout, or timing.FirstPlanWait on a new node. It implements mirror.Pins.
+// Pinned implements mirror.Pins. It returns the digest to which a tag is pinned, if any. It may wait for the leader for
+// up to Config.PlanTimeout, or timing.FirstPlanWait on a new node.
 func (p *Pins) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
 	name, arrived := oci.Image{Repository: repo, Tag: tag}, cmp.Or(auth.CallerOf(ctx).Arrived, time.Now())
 	if p.follower.lacksPlan() && p.deps.Joined(ctx) == nil && p.isPlanAnnounced() {
@@ -91,8 +91,7 @@ func (p *Pins) NextPinEnd() (next imageapi.PinEnd) {
 	return next
 }
 
-// AwaitPlan waits for the plan during the grace period after this node starts or reconnects. Otherwise, it returns
-// immediately. It implements mirror.Blocks.
+// AwaitPlan implements mirror.Blocks. It waits briefly for the plan if this node has just started or reconnected.
 func (p *Pins) AwaitPlan(ctx context.Context) {
 	if !p.follower.latest().succeeded() && p.follower.shouldRetryRead() {
 		p.Pinned(ctx, oci.Repository{}, "")
@@ -160,8 +159,7 @@ func (p *Pins) IsPinned(repo oci.Repository, d oci.Digest) bool {
 	})
 }
 
-// isPartOf reports whether d is the image itself, or a manifest or blob of any of its platforms. It reads only stored
-// manifests.
+// isPartOf reports whether d is one of the image's manifests or blobs, on any platform. It reads only stored manifests.
 func (p *Pins) isPartOf(image, d oci.Digest) bool {
 	isManifest := false
 	c, _ := readContent(func(manifest oci.Digest) (string, []byte, error) {
@@ -191,8 +189,8 @@ func (p *Pins) PullFailed(repo oci.Repository, d oci.Digest, err error) {
 	}
 }
 
-// alarms returns alarms for a stale plan and for recent failed pulls of pinned images. It discards failures that are
-// older than alarmTTL or whose pin has changed.
+// alarms returns alarms for a stale plan and for recent failed pulls of pinned images. A failure is forgotten after
+// alarmTTL or when the pin changes.
 func (p *Pins) alarms() (alarms []string) {
 	r := p.follower.latest()
 	if r.err != nil && !r.began.IsZero() && len(r.plan.Pins) > 0 {

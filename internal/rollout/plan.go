@@ -18,7 +18,7 @@ import (
 // An imagePlan is the desired state of the farm's images: pins, warm-up jobs and blocks. It is immutable. Config.File
 // stores it as JSON.
 type imagePlan struct {
-	Hash       []byte                     `json:"hash"` // catalog's hash; nil if the plan may not match it
+	Hash       []byte                     `json:"hash"` // hash from the catalog; nil if it may be outdated
 	Pins       map[oci.Image]imageapi.Pin `json:"pins"` // by name without digest
 	WarmupJobs []warmupJob                `json:"warms"`
 	// Imports lists the sorted paths of the hosted repositories that store imported images.
@@ -35,8 +35,9 @@ type warmupJob struct {
 	Platforms []string  `json:"platforms,omitempty"` // if empty, each host uses its own platform
 	Since     time.Time `json:"since"`
 	Until     time.Time `json:"until"`
-	// Automatic indicates that a push triggered the job. Such jobs may use only half of the plan's size limit and half
-	// of each cache, so that pushes cannot crowd out operators' jobs.
+	// Automatic indicates that a push triggered the job, or that the job belongs to a keep rule for a hosted image.
+	// Such jobs may use only half of the plan's size limit and half of each cache, so that pushes cannot crowd out
+	// operators' jobs.
 	Automatic bool `json:"automatic,omitempty"`
 	// Engine indicates that the hosts' engines must pull the image too. At most Parallel of them pull concurrently; 0
 	// means no limit.
@@ -50,8 +51,8 @@ type warmupJob struct {
 	Shared bool `json:"shared,omitempty"`
 }
 
-// key returns the catalog setting key for w. Jobs with the same image digest, hosts and platforms share a key, so a new
-// job replaces the old one. Holds are keyed by tag, and keep rule jobs by digest and tag.
+// key returns the catalog setting key for w. Jobs with the same digest, hosts and platforms share a key, so a new job
+// replaces the old one. Hold markers and keep rule jobs have separate keys.
 func (w warmupJob) key() string {
 	if w.Hold {
 		return holdKey(w.Image)
@@ -113,7 +114,7 @@ func (p *imagePlan) rememberEarlier(old *imagePlan) {
 	}
 }
 
-// pinnedImages returns the set of the pinned images, without their tags.
+// pinnedImages returns the set of pinned images, without their tags.
 func (p *imagePlan) pinnedImages() map[oci.Image]bool {
 	pinned := map[oci.Image]bool{}
 	for _, pin := range p.Pins {
@@ -122,9 +123,8 @@ func (p *imagePlan) pinnedImages() map[oci.Image]bool {
 	return pinned
 }
 
-// versionsIn computes imageapi.EngineStatus.RunsPins from a host's running containers. The result has an entry for each
-// pin that the host runs in some version, keyed by short digest. The value is true if the host still runs an earlier
-// version.
+// versionsIn computes imageapi.EngineStatus.RunsPins from a host's running containers. A pin's short digest maps to
+// true if the host runs an earlier version, and to false if it runs only the pinned version. Other pins are omitted.
 func (p *imagePlan) versionsIn(running map[oci.Image]int) map[string]bool {
 	versions, pinned := map[string]bool{}, p.pinnedImages()
 	for tag, pin := range p.Pins {
@@ -174,8 +174,7 @@ func (p *imagePlan) hasImports(repo oci.Repository) bool {
 	return found
 }
 
-// isAutomatic reports whether all of an image's warm-up jobs were triggered by pushes. It returns true if the image has
-// no jobs.
+// isAutomatic reports whether all of an image's warm-up jobs are Automatic. It returns true if the image has no jobs.
 func (p *imagePlan) isAutomatic(image oci.Image) bool {
 	return !slices.ContainsFunc(p.WarmupJobs, func(w warmupJob) bool {
 		return !w.Automatic && w.Image.ByDigest() == image

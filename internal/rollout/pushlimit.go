@@ -50,8 +50,8 @@ func (l *pushLimiter) do(ctx context.Context, repo oci.Repository, handle func(c
 	return err
 }
 
-// add queues p and assigns it its repository's semaphore. If the queue overflows, it cancels the oldest push of the
-// repository with the most pending pushes.
+// add queues p and gives it the semaphore for p.repo. If the queue overflows, it cancels the busiest repository's
+// oldest push.
 func (l *pushLimiter) add(p *pendingPush) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

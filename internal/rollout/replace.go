@@ -10,7 +10,8 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// replacements returns the tags in names that an import would move to a different digest. It queries no upstream.
+// replacements returns the tags that importing the given images would move to a different digest. It does not query
+// upstreams.
 func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found []imageapi.Replacement, _ error) {
 	parts := o.parts
 	v, err := parts.Catalog.Latest(ctx)

@@ -10,12 +10,12 @@ import (
 )
 
 const (
-	// runningTTL is how long an image is considered running after a host last reported it. This also keeps a recently
-	// stopped image available for a rollback.
+	// runningTTL is how long an image is considered running after a host last reported a container using it. The delay
+	// keeps recently stopped images available for a rollback.
 	runningTTL = 24 * time.Hour
 	// reportInterval is how often hosts report each running image, and how often the leader renews its record.
 	reportInterval = runningTTL / 4
-	// maxRunning limits the running-image records in the catalog. maxReported limits the images per call.
+	// maxRunning limits the runningImage records in the catalog. maxReported limits the images in one report.
 	maxRunning, maxReported = 4096, 256
 )
 
@@ -28,7 +28,7 @@ type runningImage struct {
 
 func (r runningImage) key() string { return state.RunningKeys + r.image.String() + " " + r.platform }
 
-// runningImages returns the records of running images with their expiry times.
+// runningImages returns all runningImage records with their expiry times.
 func runningImages(v catalog.View) map[runningImage]time.Time {
 	all := map[runningImage]time.Time{}
 	for s := range v.Settings(state.RunningKeys, "") {

@@ -42,8 +42,8 @@ type Service struct {
 	alive     atomic.Int64 // number of live members at the last change
 }
 
-// New returns a Service whose Run method keeps this node's copy of the plan up to date. Images in the stored plan are
-// protected from eviction immediately.
+// New returns a Service. It immediately protects the images in the saved plan from eviction. Call Run to keep the plan
+// up to date.
 func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
 	e, f := &env{cfg: cfg, parts: parts, log: log}, pins.follower
 	s := &Service{env: e, Pins: pins, Warmer: newWarmer(e, pins), follower: f, keepRules: &keepRuleSet{env: e}}
@@ -146,7 +146,7 @@ func (s *Service) MembersChanged() {
 	}
 }
 
-// Alarms returns a sorted list of problems with pins and kept images. Any user on the host can read alarms, so they
+// Alarms returns a sorted list of problems with pins and keep rules. Any user on the host can read alarms, so they
 // identify images only by short digest. Names and errors are in the log.
 func (s *Service) Alarms() []string {
 	alarms := slices.Concat(s.Pins.alarms(), s.keepRules.alarms())

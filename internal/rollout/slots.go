@@ -36,8 +36,8 @@ type slots struct {
 
 func newSlots() *slots { return &slots{released: newSignal(), until: map[string]time.Time{}} }
 
-// acquire blocks until fewer than limit other nodes hold a slot, and gives one to node. It returns false after
-// slotWait, or when ctx is done.
+// acquire waits until fewer than limit other nodes hold a slot, and then grants a slot to the given node. It returns
+// false after slotWait, or when ctx is done.
 func (s *slots) acquire(ctx context.Context, node string, limit int) bool {
 	return s.released.await(ctx, slotWait, func() bool {
 		s.mu.Lock()
@@ -110,8 +110,8 @@ func (s *scheduler) run(ctx context.Context) {
 	}
 }
 
-// pull acquires a slot if w needs one, and allows the engine to pull the image of w. It returns when the pull has
-// succeeded or failed.
+// pull acquires a slot if necessary, and allows the engine to pull w's image. It returns when the pull has succeeded or
+// failed.
 func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 	image := w.Image.ByDigest()
 	isOver := func() bool {
@@ -137,8 +137,8 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 	}
 }
 
-// acquireSlot blocks until the leader grants this node a slot. limit is the total number of slots. If isUnneeded
-// returns true while waiting, acquireSlot returns an error. The slot is renewed in the background until release is
+// acquireSlot blocks until the leader grants this node a slot. It gives up and returns an error if isUnneeded returns
+// true while it is waiting. limit is the total number of slots. The slot is renewed in the background until release is
 // called.
 func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func() bool) (release func(), err error) {
 	request := func(ctx context.Context, action rolloutpb.SlotRequest_Action) (acquired bool, _ error) {

@@ -31,7 +31,7 @@ type target struct {
 	attestations bool
 }
 
-// isKept reports whether g is a pinned or running image whose layers this server stores on behalf of the farm.
+// isKept reports whether this server stores g's layers on behalf of the farm.
 func (g target) isKept() bool { return g.layers && (g.pinned || g.running) }
 
 func (g target) platformList() []string { return strings.Split(g.platforms, ",") }
@@ -127,7 +127,7 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 		wr.log.Warn("cannot fetch an image, retrying", slog.String("image", t.target.image.String()),
 			slog.Bool("attestations", t.target.attestations), slog.Any("error", err))
 	}
-	// A failure releases the reservation, because a layer may never become available.
+	// Release the reserved space after a failure, because a layer may never become available.
 	t.update(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err })
 	wr.changed.broadcast()
 	return err == nil
@@ -207,9 +207,9 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error 
 	return checkConfigPlatform(raw, g.platformList())
 }
 
-// allow returns an error if this node may not fetch g's image. A running image is allowed only if it is public or has
-// already been pulled through the farm. Otherwise, any agent could claim to run a private image and have it fetched
-// with the farm's credentials (P12).
+// allow returns an error if this node may not fetch g's image. An image that a host reports as running must be public
+// or must have been pulled through the farm. This prevents an agent from obtaining private images with the farm's
+// credentials by claiming to run them (P12).
 func (wr *Warmer) allow(ctx context.Context, g target) error {
 	images, repo, d := wr.parts.Images, g.image.Repository, g.image.Digest
 	if !g.running {
@@ -221,8 +221,8 @@ func (wr *Warmer) allow(ctx context.Context, g target) error {
 	return fmt.Errorf("%w: the image is not public and has not been pulled through the farm", oci.ErrDenied)
 }
 
-// correctSizes replaces the blob sizes in c with those that the repository reports, because a manifest can declare any
-// size for any blob. It stops at the first blob that does not exist.
+// correctSizes replaces the blob sizes in c with the sizes from the repository, because manifests are untrusted. It
+// stops at the first missing blob.
 func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c content) error {
 	for _, blob := range c.blobs {
 		size, err := wr.parts.Images.Size(ctx, repo, blob.Digest)
@@ -236,8 +236,7 @@ func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c conte
 	return nil
 }
 
-// checkStored verifies that a blob that was just fetched is on disk. If it is not, the error includes the store's alarm
-// message.
+// checkStored verifies that a newly fetched blob is on disk. Its error includes the store's alarm message.
 func (wr *Warmer) checkStored(d oci.Digest) error {
 	if _, err := wr.parts.Store.Stat(d); err != nil {
 		return fmt.Errorf("cannot store the image because there is not enough space, or the disk is failing: %s",
@@ -297,8 +296,8 @@ func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
 	return checkFits(missing, free, "the hosted.max_size limit leaves only %s for images that are pinned or in use")
 }
 
-// checkSpace returns errNoSpace if there is no room for the wanted blobs, given as a map from digest to size. The
-// available space is capacity, in bytes, minus the space that existing tasks use or have reserved.
+// checkSpace returns errNoSpace if the wanted blobs do not fit in capacity, after subtracting the space that existing
+// tasks use or have reserved. All sizes are in bytes.
 func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error {
 	sizes := maps.Clone(wanted)
 	for _, t := range wr.currentTasks() {
@@ -326,8 +325,8 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 
 var errNoSpace = errors.New("not enough space")
 
-// checkFits returns errNoSpace if missing exceeds free, both in bytes. limit is a format string that describes the free
-// space.
+// checkFits returns errNoSpace if the missing bytes exceed the free bytes. limit is a format string that describes the
+// free space.
 func checkFits(missing, free int64, limit string) error {
 	if free = max(0, free); missing > free {
 		return fmt.Errorf("%w: the image needs another %s, but "+limit, errNoSpace, humanize.IBytes(uint64(missing)),
@@ -336,8 +335,8 @@ func checkFits(missing, free int64, limit string) error {
 	return nil
 }
 
-// fetchBlobs fetches blobs of repo to this node concurrently. After the first error it starts no more fetches, waits
-// for those in flight, and returns that error.
+// fetchBlobs fetches blobs from repo concurrently. After the first error, it waits for the fetches in flight and
+// returns that error.
 func (wr *Warmer) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []oci.Descriptor) error {
 	g, untilError := errgroup.WithContext(ctx)
 	for _, blob := range blobs {

@@ -68,8 +68,8 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	}
 	jobs := slices.Clone(images)
 	for i := range jobs {
-		// If a job has a tag, hosts record its digest as the tag's latest value. Drop the tag if the digest did not
-		// come from the upstream, or if the tag is being held at its old digest.
+		// Hosts record a job's digest as the latest value of its tag. Drop the tag if the digest did not come from the
+		// upstream, or if the tag is being held at its old digest.
 		if !requested[i].Digest.IsZero() || q.Hold {
 			jobs[i].Tag = ""
 		}
@@ -127,8 +127,8 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 // invokeHosts sends Check or Progress to the selected hosts and returns their replies in Result.Hosts.
 //
 // Offline members are listed in Result.Failed instead, so that they do not delay a deployment. If engine is set, the
-// same applies to servers that have no known container engine. Hosts that the selector lists by name or ID always
-// appear in Result.Hosts.
+// same applies to servers that have no known container engine. Hosts selected by name or ID always appear in
+// Result.Hosts.
 func (o *Operator) invokeHosts(
 	ctx context.Context, hosts selector, c call[*rolloutpb.HostRequest, *rolloutpb.HostReply],
 	images []oci.Image, platforms []string, engine bool,

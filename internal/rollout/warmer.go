@@ -66,9 +66,9 @@ func (wr *Warmer) targets(p *imagePlan, self member.Member) map[target]bool {
 	return targets
 }
 
-// serverTargets returns the targets that this server stores on behalf of the farm. Every server stores the manifests of
-// all pinned and running images, but only a subset of servers stores each image's layers; see keepers. Pinned images
-// are stored for this server's platform and for every platform that has running containers.
+// serverTargets returns the images that this server stores for the farm because they are pinned or used by a container.
+// Every server stores their manifests, but only the servers chosen by keepers store their layers. Pinned images are
+// stored for this server's platform and for every platform that has running containers.
 func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 	var all []target
 	platforms := map[string]bool{wr.cfg.Platform: true}
@@ -106,7 +106,7 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 	return all
 }
 
-// keepers returns the n servers that keep the layers of an image, by rendezvous hashing.
+// keepers uses rendezvous hashing to choose n servers to store an image's layers.
 func keepers(image oci.Digest, servers []string, n int) []string {
 	sorted := slices.SortedFunc(slices.Values(servers), ring.KeyOf(image.String()).Compare)
 	return sorted[:min(n, len(sorted))]
@@ -124,8 +124,8 @@ func (wr *Warmer) pinTarget(image oci.Image) target {
 	return target{image: image.ByDigest(), platforms: wr.cfg.Platform, pinned: true}
 }
 
-// update creates tasks for new targets in the latest plan and stops obsolete tasks. It returns all current tasks.
-// Service.Run is responsible for starting them.
+// update creates tasks for new targets in the latest plan, stops obsolete tasks, and returns all current tasks.
+// Service.Run starts the new tasks.
 func (wr *Warmer) update() map[target]*task {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
@@ -170,7 +170,7 @@ func (wr *Warmer) storedPart(g target) content {
 	return c
 }
 
-// currentTasks returns the tasks of the last update. The caller must not change the map.
+// currentTasks returns the tasks from the last update. The caller must not change the map.
 func (wr *Warmer) currentTasks() map[target]*task {
 	wr.mu.Lock()
 	defer wr.mu.Unlock()
@@ -210,7 +210,7 @@ func (wr *Warmer) retryNow(g target) {
 	}
 }
 
-// tasksOf returns the tasks that warm the images. It reads the plan again if one of them has no task yet.
+// tasksOf returns the tasks that warm the images. It refreshes the plan if an image has no task yet.
 func (wr *Warmer) tasksOf(ctx context.Context, images []oci.Image, platforms []string) (tasks []*task, _ error) {
 	for _, image := range images {
 		g := wr.warmTarget(image, platforms)
@@ -229,8 +229,8 @@ func (wr *Warmer) tasksOf(ctx context.Context, images []oci.Image, platforms []s
 	return tasks, nil
 }
 
-// sync updates the tasks to match the latest plan and saves the plan to disk. It also fetches the manifests for any of
-// the given images that are pinned.
+// sync updates the tasks to match the latest plan and saves the plan to disk. It also fetches the given images'
+// manifests if they are pinned.
 func (wr *Warmer) sync(ctx context.Context, images []oci.Image) error {
 	tasks := wr.update()
 	errs := []error{wr.parts.Store.UnlessDiskHangs(wr.follower.save)}
@@ -242,8 +242,8 @@ func (wr *Warmer) sync(ctx context.Context, images []oci.Image) error {
 	return errors.Join(errs...)
 }
 
-// cacheState returns the state of the task that warms an image for this host's own platform, or the zero state if there
-// is none.
+// cacheState returns the state of the image's warm-up task for this host's platform, or the zero state if there is
+// none.
 func (wr *Warmer) cacheState(image oci.Image) taskState {
 	if t := wr.currentTasks()[wr.warmTarget(image, nil)]; t != nil {
 		return t.state()
@@ -251,7 +251,7 @@ func (wr *Warmer) cacheState(image oci.Image) taskState {
 	return taskState{}
 }
 
-// Unkept returns the pinned and running images for which this server has no space, sorted.
+// Unkept returns a sorted list of the pinned or in-use images that this server has no space to store.
 func (wr *Warmer) Unkept() []imageapi.Unkept {
 	var images []imageapi.Unkept
 	for g, t := range wr.currentTasks() {
@@ -266,8 +266,8 @@ func (wr *Warmer) Unkept() []imageapi.Unkept {
 	return images[:min(len(images), imageapi.MaxUnkept)]
 }
 
-// FetchAlarms reports the pinned and kept images that this node cannot fetch. No command waits for these fetches, so
-// their errors would otherwise go unnoticed.
+// FetchAlarms reports failures to fetch images that are pinned or have a keep rule. No command waits for these fetches,
+// so their errors would otherwise go unnoticed.
 func (wr *Warmer) FetchAlarms() (alarms []string) {
 	p := wr.follower.latest().plan
 	for g, t := range wr.currentTasks() {

@@ -12,7 +12,7 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// maxWatched limits the blobs in one call of Watch.
+// maxWatched limits the number of blobs per Watch call.
 const maxWatched = 1024
 
 // Layers returns an image's layers for every platform whose manifest is stored in the farm. It does not query the

@@ -157,7 +157,6 @@ func decodeEngine(from *rolloutpb.Engine) imageapi.Engine {
 	return e
 }
 
-// decodeHost returns the progress that a member has reported, or the error of the call.
 func decodeHost(o outcome[*rolloutpb.HostReply]) imageapi.Host {
 	if o.err != nil {
 		return imageapi.Host{ID: o.member.ID, Error: errorText(o.err)}

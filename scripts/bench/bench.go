@@ -22,11 +22,12 @@ import (
 const (
 	mib = 1 << 20
 	gib = 1 << 30
-	// network is the third octet of the nodes' loopback addresses. Tests use lower values, which avoids conflicts.
+	// network is the third octet of the nodes' loopback addresses. It is higher than the values in tests, to avoid
+	// conflicts.
 	network = 200
 	// servers is the number of server nodes in a loopback farm.
 	servers = 3
-	// announceTime is how long to wait after the farm has formed for nodes to announce their blobs.
+	// announceTime is how long the nodes of a new farm are given to announce their blobs.
 	announceTime = 3 * time.Second
 	// cacheConfig lets the nodes' cache use most of the disk.
 	cacheConfig = "cache: {max_size: 60%, min_free: 1%}\n"
@@ -45,7 +46,7 @@ type bench struct {
 	workDir string
 
 	// These fields describe the measurement in progress.
-	name string // result name
+	name string
 	p2pd string // path to the p2pd binary
 	run  int    // run number, starting at 0
 }
@@ -164,14 +165,14 @@ func (b *bench) remove(dir string) error {
 	return os.RemoveAll(dir)
 }
 
-// randomImage builds an image of the given size from equal-sized random layers. -quick reduces the size.
+// randomImage builds an image of the given size from equal-sized random layers. The -quick flag reduces the size.
 func (b *bench) randomImage(bytes int64, layers int) (*images.Image, error) {
 	sizes := slices.Repeat([]int64{b.size(bytes) / int64(layers)}, layers)
 	return images.Random(filepath.Join(b.workDir, "images"), 1, sizes...)
 }
 
-// withUpstream starts a mock Docker Hub, which serves image unless image is nil. It passes the mock and the
-// configuration for a three-server loopback farm to use. The farm's files are deleted when use returns.
+// withUpstream starts a mock Docker Hub that serves image, if non-nil. It then calls the use function with the mock and
+// a configuration for a three-server farm, and deletes the farm's files afterwards.
 func (b *bench) withUpstream(image *images.Image, use func(*hub.Hub, procfarm.Config) error) (err error) {
 	upstream, err := hub.Start(hub.Config{AuthListen: hub.Same, TokenTTL: time.Hour})
 	if err != nil {

@@ -18,7 +18,7 @@ const (
 	withCentral  = "with a central cache"
 )
 
-// A comparison is a site with both a farm and a central pull-through cache.
+// A comparison is a benchmark site with both a farm and a central pull-through cache.
 type comparison struct {
 	*site
 	result   *result
@@ -77,7 +77,7 @@ func (c comparison) pullStaged(ctx context.Context) error {
 	return c.pull(ctx, fmt.Sprintf("warm pull on %d hosts at once", len(rest)), rest...)
 }
 
-// pull measures the same pull through the farm and through the cache, and records both results.
+// pull measures the same pull through the farm and the central cache, and records both results.
 func (c comparison) pull(ctx context.Context, what string, hosts ...*netfarm.Host) error {
 	var farm, cache rollout
 	err := c.bench.alternate(func() (err error) {

@@ -48,13 +48,13 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	return nil
 }
 
-// cpuPerGiB measures the CPU cost of transferring the image from one node to several empty nodes. It returns the total
-// CPU seconds used by all nodes per GiB delivered to clients. The measurement ends when all nodes are idle.
+// cpuPerGiB transfers the image from one node to several empty nodes. It returns the CPU seconds that all nodes use
+// until they are idle again, per GiB delivered to clients.
 func (b *bench) cpuPerGiB(ctx context.Context, image *images.Image, encrypt bool) (float64, error) {
 	var seconds float64
 	err := b.withUpstream(image, func(upstream *hub.Hub, cfg procfarm.Config) error {
 		cfg.Settings += fmt.Sprintf("peer: {encrypt_layers: %t}\n", encrypt)
-		// Populate the first node before the others join, or the layer's owner would also get a copy.
+		// Fill the first node's cache before the others join, so that the layer's owner does not also get a copy.
 		cfg.Nodes = 1
 		if err := withFarm(ctx, cfg, func(nodes []*procfarm.Node) error {
 			return pullUntilIdle(ctx, nodes, nodes)

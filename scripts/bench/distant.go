@@ -52,8 +52,8 @@ type distantSite struct {
 	imageCount int
 }
 
-// An engineGroup holds three instances of one container engine. direct pulls from the upstream, while first and second
-// pull through the farm from different hosts.
+// An engineGroup holds three instances of one container engine. The direct instance pulls from the upstream, and the
+// other two pull through the farm from different hosts.
 type engineGroup struct {
 	name                  string
 	direct, first, second pullFunc
@@ -200,8 +200,7 @@ func (d *distantSite) timePull(ctx context.Context, label string, pull pullFunc,
 	ctx, cancel := context.WithTimeout(ctx, distantPullTimeout)
 	defer cancel()
 	d.hub.CloseConnections()
-	// This check also ensures that clients have seen their connections close, because the link delivers packets in
-	// order.
+	// Packets arrive in order, so after this round trip the clients have also seen their connections close.
 	roundTrip, err := d.checkRoundTrip(ctx)
 	if err != nil {
 		return enginePull{}, err

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// The minimum size of the image, which is built from local files.
+// The minimum file count and size of the benchmark image.
 const (
 	appFiles = 25_000
 	appBytes = 500e6
@@ -20,7 +20,7 @@ const (
 	appMemory = 4 * appBytes
 )
 
-// withDockerFarm calls use with a new farm whose server has the image in its cache.
+// withDockerFarm starts a farm whose server has cached the benchmark image, and passes it to the use function.
 func (b *bench) withDockerFarm(ctx context.Context, use func(*firstrun.Farm, *firstrun.Image) error) error {
 	image, err := firstrun.OpenImage(ctx, ".cache/bench",
 		firstrun.Size{Files: int(b.size(appFiles)), Bytes: b.size(appBytes)})

@@ -91,7 +91,7 @@ func needRoot(programs ...string) func(context.Context) error {
 	return func(context.Context) error { return netfarm.Missing(programs...) }
 }
 
-// alternate calls first and second. It reverses the order on every other run to avoid ordering bias.
+// alternate calls both functions, reversing their order on every other run to avoid ordering bias.
 func (b *bench) alternate(first, second func() error) error {
 	steps := []func() error{first, second}
 	if b.run%2 == 1 {

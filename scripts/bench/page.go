@@ -46,7 +46,7 @@ func publish(docs string, resultFiles []string) error {
 	return nil
 }
 
-// newest returns the latest result of each benchmark in table order, omitting -against results.
+// newest returns the latest result of each benchmark, in table order. It omits results for the -against commit.
 func newest(results []*result) []*result {
 	slices.SortStableFunc(results, func(a, b *result) int { return a.Date.Compare(b.Date) })
 	byFigure := map[string]*result{}
@@ -103,8 +103,7 @@ func table(results []*result) string {
 	return text.String()
 }
 
-// provenance returns Markdown that describes how the results were measured and lists any warnings. It mentions
-// benchmarks by name only if their commits, machines or run counts differ.
+// provenance returns Markdown that describes how the results were measured and lists any warnings.
 func provenance(results []*result) string {
 	var sources []string
 	names := map[string][]string{}

@@ -31,7 +31,7 @@ func cpuOf(nodes ...*procfarm.Node) (seconds float64, err error) {
 	return seconds, nil
 }
 
-// cpuDuring returns the CPU time that the nodes use while do runs, in seconds.
+// cpuDuring calls the given function and returns the CPU seconds that the nodes use meanwhile.
 func cpuDuring(nodes []*procfarm.Node, do func() error) (float64, error) {
 	before, err := cpuOf(nodes...)
 	if err != nil {

@@ -38,7 +38,6 @@ type client struct {
 	token  string // optional bearer token
 }
 
-// blob downloads a blob. If c.verify is set, it also verifies the digest.
 func (c *client) blob(ctx context.Context, digest string) error {
 	r, err := c.get(ctx, "blobs/"+digest)
 	if err != nil {

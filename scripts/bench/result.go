@@ -16,7 +16,7 @@ import (
 	"time"
 )
 
-// A result holds all samples of one figure. It is one line of a result file.
+// A result holds all samples of one benchmark. It is stored as one line of a result file.
 type result struct {
 	Figure  string    `json:"figure"`
 	Version string    `json:"version"`
@@ -44,7 +44,7 @@ type series struct {
 // samples has one value for each run.
 type samples []float64
 
-// add appends a sample to the row labelled what, creating the row if necessary.
+// add appends a sample to the row with the given label, creating the row if necessary.
 func (r *result) add(what, unit string, value float64) *row {
 	i := slices.IndexFunc(r.Rows, func(w *row) bool { return w.What == what })
 	if i < 0 {
@@ -103,7 +103,7 @@ func (w *row) comparisons() string {
 	return strings.Join(parts, "; ")
 }
 
-// number formats v with fewer decimal places the larger it is, as in 0.25, 12.5 and 125.
+// number formats v with a precision that suits its magnitude, as in 0.25, 12.5 and 125.
 func number(v float64) string {
 	decimals := 0
 	if v < 1 {

@@ -105,7 +105,6 @@ func (s *site) pullAlone(ctx context.Context, i int) (hostPull, error) {
 	return hostPull{pull.seconds, missing, after - before}, nil
 }
 
-// pullFrom pulls from the registry at url on the given hosts concurrently.
 func (s *site) pullFrom(ctx context.Context, url string, hosts ...*netfarm.Host) (rollout, error) {
 	var clients []*client
 	for _, h := range hosts {
@@ -133,11 +132,11 @@ func (s *site) missingBytes(ctx context.Context, h *netfarm.Host) (float64, erro
 	return float64(s.image.UniqueBytes()) - cached, nil
 }
 
-// isAllLayers reports whether bytes is large enough to cover all layers of the image. It allows a 1% margin for the
+// isAllLayers reports whether the given byte count covers all layers of the image. It allows a 1% margin for the
 // manifest and configuration.
 func (s *site) isAllLayers(bytes float64) bool { return bytes > 0.99*float64(s.image.UniqueBytes()) }
 
-// emptyHosts returns the hosts that have no layer of the image, or an error if there are none.
+// emptyHosts returns the hosts that have cached none of the image's layers. It fails if there is no such host.
 func (s *site) emptyHosts(ctx context.Context) ([]*netfarm.Host, error) {
 	var empty []*netfarm.Host
 	for _, h := range s.hosts {

@@ -83,12 +83,12 @@ type site struct {
 	hub     *hub.Hub
 	hosts   []*netfarm.Host
 	nodes   []*netfarm.Node
-	agents  int           // number of hosts that run agents; they come last in hosts
+	agents  int           // number of trailing entries in hosts that run agents
 	killed  *netfarm.Node // node killed by a fault; its pull error is ignored
 }
 
-// withSite creates a site, calls use and tears the site down. The upstream serves image unless image is nil. No nodes
-// are started.
+// withSite creates a site without starting its nodes, passes it to the use function, and then tears it down. The
+// upstream serves image, if non-nil.
 func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*site) error) (err error) {
 	s := &site{bench: b, image: image}
 	if s.net, err = netfarm.New(ctx, b.netConfig()); err != nil {
@@ -164,7 +164,6 @@ func pullBound(bytes, upstream, link, hosts float64) float64 {
 	return max(bytes/upstream, bytes/link, hosts*bytes/(upstream+hosts*link))
 }
 
-// pullDirectly pulls from the upstream on all hosts, bypassing the farm.
 func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 	authorities, err := os.ReadFile(s.net.CAFile())
 	if err != nil {
@@ -191,8 +190,8 @@ func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
 }
 
-// pullThroughNodes pulls on all hosts through their local nodes. It injects f, if non-nil, once the upstream has sent
-// half of the image.
+// pullThroughNodes pulls on all hosts through their local nodes. If f is non-nil, that fault is injected halfway
+// through the upstream download.
 func (s *site) pullThroughNodes(ctx context.Context, r *result, f fault) (rollout, error) {
 	var clients []*client
 	var sockets []string

@@ -18,8 +18,7 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// run builds an image if needed and runs the selected demo. Errors that occur in onFarm are printed by d.finish rather
-// than returned.
+// run builds an image if needed and runs the selected demo. Errors from onFarm are printed rather than returned.
 func (d *demo) run(ctx context.Context) (err error) {
 	if d.p2pd, err = filepath.Abs(d.p2pd); err != nil {
 		return err
@@ -96,14 +95,13 @@ func (d *demo) makeImage(ctx context.Context, dir string) (*images.Image, error)
 	return made, nil
 }
 
-// A mockHub is a mock Docker Hub with one image.
 type mockHub struct {
 	*hub.Hub
 	image *images.Image
 }
 
-// onFarm starts a farm, calls show with it, prints the report, and stops the farm. show may return both a report and an
-// error.
+// onFarm starts a farm, runs the show function on it, prints the resulting report and stops the farm. show may return
+// both a report and an error.
 func (d *demo) onFarm(ctx context.Context, cfg procfarm.Config, show func(context.Context, *farm) (*report, error)) {
 	limited, cancel := context.WithTimeout(ctx, timeLimit(d.options))
 	defer cancel()
@@ -209,8 +207,7 @@ func (d *demo) introduce(f *farm, took time.Duration) string {
 	return text + fmt.Sprintf("\nUpstream: a mock registry on a link limited to %s/s", size(d.rate))
 }
 
-// timeLimit returns the demo's timeout. If the upstream is rate-limited, it adds four times the expected duration of
-// the pulls without a farm.
+// timeLimit returns the demo's timeout. The timeout is longer if the upstream is rate-limited.
 func timeLimit(o options) time.Duration {
 	limit := 5 * time.Minute
 	switch {

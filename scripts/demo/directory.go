@@ -25,7 +25,7 @@ func makeDirectory(keep bool) (string, error) {
 	return os.MkdirTemp("", directoryPrefix+owner+"-")
 }
 
-// removeAbandoned removes directories in dir that were left behind by demo processes that are no longer running.
+// removeAbandoned removes the temporary directories in dir whose demo processes have exited.
 func removeAbandoned(dir string) {
 	found, _ := filepath.Glob(filepath.Join(dir, directoryPrefix+"*-*"))
 	for _, path := range found {
@@ -37,8 +37,8 @@ func removeAbandoned(dir string) {
 	}
 }
 
-// checkSpace returns an error unless the disk has room for the image and one copy per node. On a full disk, the nodes
-// would still serve the image but would not cache it.
+// checkSpace returns an error unless the disk has room for the image and one copy per node. Without this check, a full
+// disk would silently disable caching.
 func checkSpace(dir string, o options) error {
 	var s unix.Statfs_t
 	if err := unix.Statfs(dir, &s); err != nil {

@@ -64,7 +64,7 @@ func (e *engine) blobBytes() int64 {
 	return n
 }
 
-// resolve fetches the image's manifest and returns its unique blobs. It also sets e.total.
+// resolve fetches the image's manifest and returns the descriptors of its distinct blobs. It also sets e.total.
 func (e *engine) resolve(ctx context.Context) ([]oci.Descriptor, error) {
 	ping, err := e.request(ctx, http.MethodGet, "", nil)
 	if err != nil {

@@ -52,7 +52,7 @@ func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int6
 	return out, nil
 }
 
-// exceptions returns the number of potentially duplicate upstream downloads, keyed by reason.
+// exceptions counts the upstream downloads that may have been duplicates, grouped by reason.
 func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[string]int64, error) {
 	counts := map[string]int64{}
 	for _, n := range nodes {

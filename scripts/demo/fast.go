@@ -18,8 +18,8 @@ const (
 	fastBytes = 500e6
 )
 
-// showFastStart builds an image in dir and times docker run on three new hosts. The first host does not use fast start.
-// The second uses it before the server has unpacked the layers, and the third uses it afterwards.
+// showFastStart builds an image in dir and measures docker run on three new hosts. The first host performs an ordinary
+// pull. The other two use fast start: one before the server has unpacked the layers, and one after.
 func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 	if err := firstrun.Missing(ctx); err != nil {
 		return fmt.Errorf("cannot run the fast start demo here:\n  - %s",

@@ -55,7 +55,7 @@ type sourceFile struct {
 // errEnough stops the directory walk once findFiles has found enough files.
 var errEnough = errors.New("enough")
 
-// findFiles returns local files totalling 1.5 times the combined layer size, or as many as it can find.
+// findFiles collects local files until their total size is 1.5 times the sum of sizes, or no files remain.
 func findFiles(ctx context.Context, sizes []int64) []sourceFile {
 	var found []sourceFile
 	var have, want int64
@@ -116,7 +116,7 @@ func distribute(files []sourceFile, sizes []int64) []content {
 	}
 	for i := range layers {
 		if len(layers[i].files) == 0 {
-			layers[i].missing = max(layers[i].missing, tolerance+1) // force padding of an empty layer
+			layers[i].missing = max(layers[i].missing, tolerance+1) // ensure that makeImage adds random data
 		}
 	}
 	return layers

@@ -74,8 +74,8 @@ type demo struct {
 
 func (d *demo) say(format string, args ...any) { _, _ = fmt.Fprintf(d.out, format+"\n", args...) }
 
-// finish prints r and writes it to the JSON file, then prints err. Both r and err may be nil. Call finish before
-// stopping the farm, so that the user does not have to wait for the results.
+// finish prints the report r, saves it to the JSON file, and prints err. Both r and err may be nil. Call finish before
+// stopping the farm, so that shutdown does not delay the results.
 func (d *demo) finish(ctx context.Context, r *report, err error) {
 	if r != nil {
 		r.print(d.out)

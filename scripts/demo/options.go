@@ -145,7 +145,7 @@ func (o *options) setRate(text string) error {
 	return nil
 }
 
-// minLayer is the minimum layer size in bytes. A single-file tar archive has three blocks of overhead.
+// minLayer is the minimum layer size in bytes. It leaves room for the tar header and trailer.
 const minLayer = 4096
 
 func (o *options) setLayers(text string) error {

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// This file draws its own progress bars because the libraries that support multiple bars are larger than the demo.
+// The demo draws its own progress bars to avoid a large dependency.
 
 const (
 	terminalInterval = 200 * time.Millisecond
@@ -196,7 +196,7 @@ func (p *progress) bar(part float64) string {
 	return strings.Repeat(p.glyphs[0], full) + strings.Repeat(p.glyphs[1], p.barColumns()-full)
 }
 
-// arrow returns the label that replaces the bar on the upstream line.
+// arrow returns the "total downloaded" label, padded or truncated to the width of a progress bar.
 func (p *progress) arrow() string {
 	n := p.barColumns()
 	return fmt.Sprintf("%*s", n, "total downloaded: ")[max(0, len("total downloaded: ")-n):]

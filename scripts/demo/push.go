@@ -61,7 +61,7 @@ func (p *pushDemo) push(ctx context.Context) error {
 	if err := errors.Join(r.updateCopies(ctx, p.farm.Nodes), r.checkCopies()); err != nil {
 		return err
 	}
-	// A server that checked the replicas during the push may still report some as missing. Wait for it to catch up.
+	// A server's count of missing replicas may date from before the push finished. Wait until the count is updated.
 	err := p.farm.Await(ctx, func(ctx context.Context) error {
 		if err := r.updateCopies(ctx, p.farm.Nodes); err != nil {
 			return err
@@ -143,8 +143,7 @@ func (p *pushDemo) addNode(ctx context.Context) (*procfarm.Node, error) {
 	return n, err
 }
 
-// moveTag overwrites the tag with a second image that has the same layers. It then checks that all nodes resolve the
-// tag to the new image.
+// moveTag pushes a second image under the same tag. It then checks that all nodes resolve the tag to the new image.
 func (p *pushDemo) moveTag(ctx context.Context) error {
 	other, err := images.Assemble(p.dir, images.Spec{Docker: true, Cmd: []string{"/bin/true"}}, p.image.Layers)
 	if err != nil {
@@ -192,7 +191,7 @@ func (p *pushDemo) resolveTag(ctx context.Context) ([]oci.Digest, error) {
 	return digests, err
 }
 
-// checkUpstream returns an error when a node has received bytes from an upstream.
+// checkUpstream returns an error if any node has downloaded data from an upstream.
 func (p *pushDemo) checkUpstream(ctx context.Context) error {
 	p.r.UpstreamBytes = max(p.r.UpstreamBytes, (&upstreamLink{farm: p.farm}).bytes(ctx))
 	p.say("Upstream        %s downloaded during the entire demo", size(p.r.UpstreamBytes))

@@ -22,7 +22,7 @@ type pushReport struct {
 	BelowCopies int          `json:"below_copies"` // under-replicated blobs
 	Kept        []keptReport `json:"kept"`
 
-	Lost  *lostReport  `json:"lost"` // nil if the demo stopped before this step
+	Lost  *lostReport  `json:"lost"` // nil until a node is killed
 	Moved *movedReport `json:"moved"`
 }
 
@@ -94,7 +94,6 @@ func (p *pushReport) checkBelowCopies() error {
 	return nil
 }
 
-// print prints a table of the hosted content, and the result of the push.
 func (p *pushReport) print(out io.Writer) {
 	rows := []string{"host\thosted blobs\thosted bytes\tbelow copies"}
 	for _, k := range p.Kept {

@@ -30,9 +30,8 @@ type report struct {
 	// CPUBusy is the machine's CPU utilization during the first pull, from 0 to 1. It is 0 if unknown.
 	CPUBusy float64 `json:"cpu_busy"`
 
-	// Rate is the upstream bandwidth. BoundSeconds is the theoretical minimum pull time, UniqueBytes / Rate, since
-	// every byte must cross the upstream link once. BoundRatio is Seconds / BoundSeconds. All three are null if the
-	// bandwidth is unknown.
+	// Rate is the upstream bandwidth. BoundSeconds is the theoretical minimum pull time, UniqueBytes / Rate. BoundRatio
+	// is Seconds / BoundSeconds. All three are null if the bandwidth is unknown.
 	Rate         *float64 `json:"rate_bytes_per_second"`
 	BoundSeconds *float64 `json:"bound_seconds"`
 	BoundRatio   *float64 `json:"bound_ratio"`
@@ -42,7 +41,7 @@ type report struct {
 
 	Push *pushReport `json:"push,omitempty"` // with -push only
 
-	hasCounters bool // node and link counters have been collected
+	hasCounters bool // whether addCounters has run
 	printed     bool
 }
 
@@ -52,20 +51,19 @@ type hostReport struct {
 	Bytes          int64   `json:"bytes"` // bytes received by the engine
 	Seconds        float64 `json:"seconds"`
 	BytesPerSecond float64 `json:"bytes_per_second"`
-	// From breaks down the bytes served to the engine by source.
+	// From splits the bytes served to the engine into upstream, peer and disk traffic.
 	From sources `json:"from"`
 	// UpstreamBytes is the number of bytes that this node downloaded from the upstream, including on behalf of peers.
 	UpstreamBytes int64 `json:"upstream_bytes"`
 }
 
-// sources holds byte counts by origin.
 type sources struct {
 	Upstream int64 `json:"upstream"`
 	Peers    int64 `json:"peers"`
 	Disk     int64 `json:"disk"`
 }
 
-// An againReport holds the second pull's totals for all hosts.
+// An againReport holds the results of pulling the image a second time, totalled across all hosts.
 type againReport struct {
 	Seconds       float64 `json:"seconds"`
 	PulledBytes   int64   `json:"pulled_bytes"`
@@ -81,7 +79,7 @@ type controlReport struct {
 
 func newReport(o options) *report { return &report{SchemaVersion: 1, Image: o.image.String()} }
 
-// addPulls adds the results of the first pull.
+// addPulls records the duration and per-host results of the demo's first pull.
 func (r *report) addPulls(first *pulls) {
 	r.Seconds, r.Hosts = first.took.Seconds(), first.hostReports()
 	r.CPUBusy = first.cpuBusy
@@ -92,7 +90,7 @@ func (r *report) addPulls(first *pulls) {
 	}
 }
 
-// hostReports returns the result of each pull, without the nodes' counters.
+// hostReports returns a report for each host. Call addCounters to fill in the From and UpstreamBytes fields.
 func (p *pulls) hostReports() []hostReport {
 	var out []hostReport
 	for i, e := range p.engines {
@@ -105,7 +103,7 @@ func (p *pulls) hostReports() []hostReport {
 	return out
 }
 
-// addMockHub records the size of the mock registry's image, unless s is nil. If the upstream rate is known, it also
+// addMockHub records the image size from the mock registry s, which may be nil. If the upstream rate is known, it also
 // computes the theoretical minimum pull time.
 func (r *report) addMockHub(o options, s *mockHub) {
 	if r.StandIn = s != nil; r.StandIn {
@@ -119,7 +117,7 @@ func (r *report) addMockHub(o options, s *mockHub) {
 	}
 }
 
-// addCounters records the node and link counters for the first pull.
+// addCounters records where each host's data came from during the first pull, and the total upstream traffic.
 func (r *report) addCounters(ctx context.Context, l *upstreamLink, first *pulls) error {
 	if err := first.addCounters(ctx, l.farm, r.Hosts); err != nil {
 		return err
@@ -166,14 +164,14 @@ func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pul
 	return nil
 }
 
-// maxCopies is the highest acceptable UpstreamRatio for a run that recorded Exceptions.
+// maxCopies is the highest acceptable UpstreamRatio when report.Exceptions explains the duplicate downloads.
 const maxCopies = 1.10
 
 // downloadedOnce reports whether the image was downloaded once, allowing for header and token overhead.
 func (r *report) downloadedOnce() bool { return ratio(r.UpstreamRatio) == "1.00" }
 
-// check verifies that the demo succeeded. Every host must have received the whole image, and any duplicate upstream
-// downloads must be explained by Exceptions. The second pull may download at most 1% of the image from the upstream.
+// check verifies that every host received the whole image and that r.Exceptions explains any duplicate upstream
+// downloads. It also verifies that the second pull was served from the cache.
 func (r *report) check() error {
 	if err := checkSizes(r.Hosts, r.UniqueBytes); err != nil {
 		return err
@@ -189,7 +187,6 @@ func (r *report) check() error {
 	return nil
 }
 
-// checkSizes verifies that every host received the given number of bytes.
 func checkSizes(hosts []hostReport, bytes int64) error {
 	for _, h := range hosts {
 		if h.Bytes != bytes {
@@ -232,7 +229,7 @@ func (r *report) write(file *os.File) error {
 
 func ratio(r float64) string { return fmt.Sprintf("%.2f", r) }
 
-// size formats a byte count, such as "419.5 MB", in the decimal units used for network links.
+// size formats a byte count in decimal units, such as "419.5 MB".
 func size(n int64) string {
 	switch {
 	case n >= 1e9:

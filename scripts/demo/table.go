@@ -79,7 +79,6 @@ func printTable(out io.Writer, rows []string) {
 	_ = t.Flush()
 }
 
-// exceptions formats r.Exceptions as a comma-separated list of reasons and their counts.
 func (r *report) exceptions() string {
 	var texts []string
 	for _, reason := range slices.Sorted(maps.Keys(r.Exceptions)) {

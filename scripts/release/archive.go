@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// A file is an entry of an archive. The name of a directory ends with a slash.
+// A file is an archive entry. Directory names end with a slash.
 type file struct {
 	name  string
 	mode  int64

@@ -10,7 +10,7 @@ import (
 
 const chartDir = "packaging/helm/pullonce"
 
-// A chart holds the versions in Chart.yaml. AppVersion is the tag of the image that the chart installs.
+// A chart holds the version fields of Chart.yaml. AppVersion is the image tag that the chart installs.
 type chart struct {
 	Version    string `yaml:"version"`
 	AppVersion string `yaml:"appVersion"`
@@ -24,7 +24,7 @@ func readChart() (c chart, err error) {
 	return c, yaml.Unmarshal(text, &c)
 }
 
-// releaseTag matches a release tag, but not the git describe output for a later commit.
+// releaseTag matches release tags such as v1.2.0. It does not match development versions such as v1.2.0-3-gabc1234.
 var releaseTag = regexp.MustCompile(`^v(\d+\.\d+\.\d+(-(alpha|beta|rc)\.?\d+)?)$`)
 
 // check returns an error if version is a release tag, such as v1.2.0, and Chart.yaml specifies a different version.

@@ -48,8 +48,8 @@ func encode(value any) []byte {
 	return data
 }
 
-// writeImage writes an archive with an image for the given architectures. It needs no container engine and no base
-// image.
+// writeImage writes the container image for the given architectures as a tar archive. It needs no container engine or
+// base image.
 func (r *release) writeImage(ctx context.Context, architectures ...string) error {
 	name := r.image
 	if name == "" {
@@ -99,7 +99,8 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 	return r.write(imageFile, archive(l.files, r.date))
 }
 
-// addImage adds two blobs to l: a layer containing files, and an image configuration. It returns the image manifest.
+// addImage packs files into a single layer, and adds the layer and an image configuration to l. It returns the image
+// manifest.
 func (r *release) addImage(l *layout, platform v1.Platform, files []file) v1.Manifest {
 	layer := archive(files, r.date)
 	config := v1.Image{
@@ -121,7 +122,7 @@ func (r *release) addImage(l *layout, platform v1.Platform, files []file) v1.Man
 	}
 }
 
-// baseFiles returns all entries of the image except the programs and the licences.
+// baseFiles returns the image's directories, user database and CA certificates.
 func baseFiles() []file {
 	var files []file
 	for _, dir := range []string{
@@ -154,7 +155,7 @@ func publicRoots() (text []byte) {
 	return text
 }
 
-// parseImageName returns the fully qualified name, as containerd stores it, and the tag.
+// parseImageName returns an image's fully qualified name, in the form that containerd uses, and its tag.
 func parseImageName(name string) (fullName, tag string, err error) {
 	_, tag, _ = strings.Cut(name[strings.LastIndex(name, "/")+1:], ":")
 	if tag == "" || strings.Contains(name, "@") {

@@ -25,9 +25,8 @@ var (
 	errNoLicense = errors.New("has no licence")
 )
 
-// thirdPartyLicenses returns the licences and notices of all libraries used by the binaries in the programs directory.
-// Each entry includes the library's version and how to obtain its source. It returns errNoLicense if a library has no
-// licence.
+// thirdPartyLicenses returns the licence text for all libraries used by the binaries in the given directory. It returns
+// errNoLicense if a library has no licence.
 func thirdPartyLicenses(ctx context.Context, programs string) ([]byte, error) {
 	components, err := librariesOf(programs)
 	if err != nil {

@@ -54,8 +54,8 @@ func (r *release) all(ctx context.Context) error {
 	return r.writeChecksums()
 }
 
-// build compiles static binaries for a platform, unless they are already built, and returns their directory. For macOS,
-// it builds only p2pctl.
+// build compiles static binaries for a platform and returns their directory. It reuses the result of an earlier call.
+// For macOS, it builds only p2pctl.
 func (r *release) build(ctx context.Context, system, arch string) (dir string, err error) {
 	dir = filepath.Join(r.work, system+"-"+arch)
 	if _, err := os.Stat(dir); err == nil {

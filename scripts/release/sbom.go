@@ -12,7 +12,7 @@ import (
 	"strings"
 )
 
-// dashboardLock lists the dashboard's npm packages. p2pd embeds all but the development dependencies.
+// dashboardLock is the dashboard's npm lock file. p2pd embeds every package in it except the development dependencies.
 const dashboardLock = "internal/admin/dashboard/web/package-lock.json"
 
 const standardLibrary = "stdlib"
@@ -90,7 +90,7 @@ func librariesOf(dir string) ([]component, error) {
 	return slices.SortedFunc(maps.Values(found), func(a, b component) int { return strings.Compare(a.URL, b.URL) }), nil
 }
 
-// writeSBOM writes the list of all libraries in the Linux programs.
+// writeSBOM writes a software bill of materials for the Linux binaries.
 func (r *release) writeSBOM(ctx context.Context) error {
 	dir, err := r.build(ctx, "linux", "amd64")
 	if err != nil {

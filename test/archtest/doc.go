@@ -1,7 +1,6 @@
-// Package archtest verifies that imports and uses of generated types follow the package diagram in
-// docs/architecture.md. It also checks coding conventions, validates file references in the documentation, and
-// generates the list of promises and their tests.
+// Package archtest verifies that the code follows the package diagram in docs/architecture.md. It also checks coding
+// conventions and file references in the documentation, and generates the list of promises and their tests.
 //
-// The tests parse the source files instead of running a go command. Go's test cache tracks only the files that a test
-// opens itself, so it could otherwise return stale results.
+// The tests parse the source files directly. If they ran a go command instead, Go's test cache would not detect source
+// changes and could return stale results.
 package archtest

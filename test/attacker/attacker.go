@@ -1,6 +1,6 @@
 // Package attacker simulates an attacker who has compromised one host of a farm. An Attacker has a member's certificate
-// and private key, but runs no node. It can send any message to any node, accepts every response, and forges responses
-// to the calls of other nodes.
+// and private key, but does not run a node. It can send arbitrary requests to nodes and forge responses to their
+// requests.
 //
 // Tests use it to check that no peer RPC lets a member exceed its permissions (promise P12). Start with Steal or Join
 // to create an Attacker, then use Dial to obtain a Target. An Attacker is safe for concurrent use.
@@ -127,9 +127,8 @@ func (a *Attacker) Dial(address string) (*Target, error) {
 	}, nil
 }
 
-// Send invokes the RPC at path (see Methods) with a single message and waits for the first reply. It returns nil if the
-// node replies or completes the call without an error. The message may be of any type; use emptypb.Empty for an empty
-// request.
+// Send sends one message of any type to the RPC at path (see Methods) and waits for the first reply. It returns nil if
+// the node replies or the call completes successfully.
 func (t *Target) Send(ctx context.Context, path string, message proto.Message) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -137,7 +136,7 @@ func (t *Target) Send(ctx context.Context, path string, message proto.Message) e
 	if err != nil {
 		return err
 	}
-	// A send error only indicates that the call has finished. RecvMsg returns the cause.
+	// Ignore a SendMsg error, because RecvMsg returns the call's actual status.
 	if err := stream.SendMsg(message); err == nil {
 		_ = stream.CloseSend()
 	}
@@ -147,8 +146,8 @@ func (t *Target) Send(ctx context.Context, path string, message proto.Message) e
 	return nil
 }
 
-// ProbeAll invokes every peer RPC with an empty message and returns the resulting errors (nil for success), keyed by
-// gRPC path. It omits calls that fail with Unavailable or receive no response within 5 seconds.
+// ProbeAll calls every peer RPC with an empty message and returns a map from gRPC path to error (nil for success). It
+// omits calls that fail with Unavailable or time out after 5 seconds.
 func (t *Target) ProbeAll(ctx context.Context) map[string]error {
 	results := map[string]error{}
 	for _, call := range Methods() {

@@ -104,7 +104,7 @@ func (l *forgingServer) Manifest(context.Context, *trackerpb.ManifestRequest) (*
 	return &trackerpb.ManifestReply{Body: l.forged.Raw}, nil
 }
 
-// ListStored returns the forged manifest for every request. The repository name is chosen to sort first.
+// ListStored always returns the forged manifest, under a repository name that sorts before the real names.
 func (l *forgingServer) ListStored(context.Context, *rolloutpb.ListRequest) (*rolloutpb.ListStoredReply, error) {
 	return &rolloutpb.ListStoredReply{
 		Images: []*rolloutpb.ListedImage{{Name: "docker.io/0/forged:latest@" + l.forged.Digest, Bytes: 1}},

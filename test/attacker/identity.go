@@ -24,7 +24,7 @@ import (
 )
 
 // Steal returns an Attacker that uses the identity stored in a node's data directory. If tokenFile contains the server
-// token, Steal uses the token to issue itself a server certificate, as a real server would.
+// token, Steal uses it to issue a server certificate for the Attacker.
 func Steal(dataDir, tokenFile string) (*Attacker, error) {
 	raw, err := os.ReadFile(filepath.Join(dataDir, "trust", "identity.json"))
 	if err != nil {

@@ -30,9 +30,9 @@ type Disk struct {
 	busyUntil time.Time
 	syncTime  time.Duration
 	readTime  time.Duration
-	free      int64 // see SetFree; 0 for the default
+	free      int64 // set by SetFree; 0 means the default
 	isFull    bool
-	unsynced  map[string][]extent // by path
+	unsynced  map[string][]extent // keyed by file path
 }
 
 // An extent is a range of bytes in a file.
@@ -106,7 +106,7 @@ func (d *Disk) Open(root *os.Root, name string, flag int) (*os.File, error) {
 	}
 	d.AwaitThaw()
 	if _, err := root.Stat(name); err != nil || flag&os.O_TRUNC != 0 {
-		d.markSynced(filepath.Join(root.Name(), name)) // forget unsynced writes to any earlier file of this name
+		d.markSynced(filepath.Join(root.Name(), name)) // discard the unsynced extents of the old file
 	}
 	return d.Kernel.Open(root, name, flag)
 }
@@ -121,7 +121,7 @@ func (d *Disk) Free(string) (int64, error) {
 	return cmp.Or(d.free, Size/5*4), nil
 }
 
-// SetFree changes the free space that the disk reports. Writes do not reduce it.
+// SetFree sets the free space that the disk reports. Later writes do not change the value.
 func (d *Disk) SetFree(bytes int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -208,8 +208,8 @@ func (d *Disk) markSynced(path string) {
 	delete(d.unsynced, path)
 }
 
-// ZeroUnsynced simulates a power failure. Given the content of the file at path, it zeroes the bytes that were written
-// but not synced. Size changes and renames are treated as immediately durable.
+// ZeroUnsynced simulates a power failure. The caller passes the content of the file at path, and ZeroUnsynced zeroes
+// the bytes in content that were written but not synced. Size changes and renames are treated as immediately durable.
 func (d *Disk) ZeroUnsynced(path string, content []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -53,7 +53,7 @@ func Run(t *testing.T, open func(*testing.T) *blobstore.Store) {
 
 var repo = oci.Repository{Upstream: "docker.io", Path: "library/nginx"}
 
-// fill writes all pieces of data to p. The order function takes the piece count and returns the indexes in write order.
+// fill writes all pieces of data to p, in the sequence returned by order(pieceCount).
 func fill(p *blobstore.Partial, data []byte, order func(n int) []int) error {
 	for _, i := range order(p.List().Count()) {
 		if err := p.WritePiece(i, Piece(p.List(), data, i)); err != nil {

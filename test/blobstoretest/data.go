@@ -24,8 +24,7 @@ func Data(seed uint64, size int) []byte {
 // Digest returns the SHA-256 digest of data.
 func Digest(data []byte) oci.Digest { return oci.FromBytes(oci.SHA256, data) }
 
-// List returns a complete piece list for data, with pieces of PieceSize bytes. Each call returns a list with a new ID.
-// It fails the test when the data cannot be hashed.
+// List returns a complete piece list for data, with pieces of PieceSize bytes. Each list has a new ID.
 func List(t testing.TB, data []byte) *piece.List {
 	t.Helper()
 	l := piece.Issue(Digest(data), int64(len(data)), PieceSize, "issuer")

@@ -1,4 +1,4 @@
-// Package certs secures connections between nodes in tests and benchmarks that need no real farm.
+// Package certs provides TLS identities for tests and benchmarks that connect nodes without starting a farm.
 //
 // Start with New, which creates an Authority that issues certificates for node IDs. An Identity uses such a certificate
 // for mutual TLS 1.3, with the same handshake methods as trust.Trust. Revocation and renewal are not supported.
@@ -22,7 +22,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
-// lifetime is how long a certificate is valid, both before and after it is issued. It is long because some tests set
+// lifetime is how far a certificate's validity extends into the past and the future. It is long because some tests set
 // the clock to a different year.
 const lifetime = 100 * 365 * 24 * time.Hour
 
@@ -148,8 +148,7 @@ func (i *Identity) Config() *tls.Config { return i.config.Clone() }
 // Key returns the CA's private key. Pass it to FromKey to recreate the CA in another process.
 func (ca *Authority) Key() ([]byte, error) { return x509.MarshalPKCS8PrivateKey(ca.key) }
 
-// FromKey recreates a CA from the output of Key. The two CAs have different root certificates but accept each other's
-// node certificates.
+// FromKey recreates a CA from the output of Key. The new CA and the original accept each other's node certificates.
 func FromKey(raw []byte) (*Authority, error) {
 	parsed, err := x509.ParsePKCS8PrivateKey(raw)
 	if err != nil {

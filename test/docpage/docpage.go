@@ -32,7 +32,7 @@ func Read(t testing.TB, path string) *Page {
 	return p
 }
 
-// Next consumes and returns the next unused block. It fails the test unless the block contains text.
+// Next consumes and returns the next unused block. It fails the test unless the block contains the given substring.
 func (p *Page) Next(text string) string {
 	p.t.Helper()
 	if len(p.blocks) == 0 || !strings.Contains(p.blocks[0], text) {
@@ -41,7 +41,8 @@ func (p *Page) Next(text string) string {
 	return p.Take(text)
 }
 
-// Take consumes and returns the first unused block that contains text. It fails the test if there is none.
+// Take consumes and returns the first unused block that contains the given substring. It fails the test if there is
+// none.
 func (p *Page) Take(text string) string {
 	p.t.Helper()
 	i := slices.IndexFunc(p.blocks, func(block string) bool { return strings.Contains(block, text) })

@@ -2,7 +2,7 @@ package firstrun
 
 import "github.com/prometheus/procfs"
 
-// ticksPerSecond is the number of clock ticks per second. Linux reports CPU times in /proc in ticks.
+// ticksPerSecond converts the CPU times in /proc from clock ticks to seconds.
 const ticksPerSecond = 100
 
 // A CPU holds the user and system time of a host's processes, in seconds. Kernel threads are not included.

@@ -1,9 +1,9 @@
 // Package firstrun measures the first docker run of a large image on a new host, with and without fast start. It is
 // used by the benchmark and the demo.
 //
-// Start creates a Farm with one server that has cached the Image. Farm.AddHost then adds a Host to measure, which runs
-// an agent with an empty cache and a fresh Docker daemon with the containerd image store. Each host is a network
-// namespace on the local machine.
+// Start creates a Farm with one server that has cached the Image. Farm.AddHost then adds a Host to measure. Each Host
+// is a network namespace that runs an agent and a Docker daemon, both with empty caches. Docker uses the containerd
+// image store.
 //
 // The types in this package are not safe for concurrent use.
 package firstrun
@@ -30,7 +30,7 @@ const (
 	tag        = "1"
 	imageName  = repository + ":" + tag
 	nodeConfig = "cache: {max_size: 16GiB}\n"
-	// waitTimeout limits how long wait polls for a condition. Only a broken program should exceed it.
+	// waitTimeout is the timeout for wait. It is generous, so that slow machines do not cause failures.
 	waitTimeout = 10 * time.Minute
 	// toolsDockerDir is where scripts/setup-test-tools.sh installs Docker, relative to the repository root.
 	toolsDockerDir = ".cache/tools/docker-26"
@@ -77,7 +77,7 @@ type Config struct {
 	Image           *Image
 }
 
-// A Farm consists of a server that caches the image and any hosts added later.
+// A Farm consists of one server, which caches the image, and the hosts under test.
 type Farm struct {
 	cfg        Config
 	docker     string // directory of the Docker binaries

@@ -27,7 +27,7 @@ func (f *Farm) AddFileServerHost(ctx context.Context) (h *Host, err error) {
 	if h.engine, err = h.host.StartEngine(ctx, netfarm.EngineSpec{Programs: f.docker}); err != nil {
 		return nil, err
 	}
-	syscall.Sync() // keep other hosts' writeback out of the measurement
+	syscall.Sync() // flush pending writes so that they do not skew the measurement
 	return h, nil
 }
 

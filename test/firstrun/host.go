@@ -23,8 +23,8 @@ type Host struct {
 	engine *netfarm.Engine
 }
 
-// AddHost adds a host with an empty cache and a fresh Docker daemon. originals sets p2pengine's --original-layers flag.
-// If originals is empty, fast start is disabled and Docker uses its own overlayfs snapshotter.
+// AddHost adds a host with an empty cache and a fresh Docker daemon. The originals argument sets p2pengine's
+// --original-layers flag. An empty value disables fast start.
 func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayers) (*Host, error) {
 	token, err := f.server.JoinToken(ctx, false)
 	if err != nil {
@@ -44,7 +44,7 @@ func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayer
 	if h.engine, err = h.host.StartEngine(ctx, spec); err != nil {
 		return nil, err
 	}
-	syscall.Sync() // keep other hosts' writeback out of the measurement
+	syscall.Sync() // flush pending writes so that they do not skew the measurement
 	return h, nil
 }
 
@@ -147,7 +147,7 @@ func (h *Host) WarmEngine(ctx context.Context) (err error) {
 		return err
 	}
 	q.Images[0] = started.Images[0].Name.String()
-	defer syscall.Sync() // keep the warm-up job's writeback out of the measurement
+	defer syscall.Sync() // flush pending writes so that they do not skew the measurement
 	return wait(ctx, h.engine.P2pengine, func(ctx context.Context) error {
 		progress, err := admin.RunImageCommand(ctx, imageapi.Progress, q)
 		if err == nil && progress.Ready() == 0 {

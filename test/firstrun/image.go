@@ -18,7 +18,7 @@ import (
 
 const (
 	python = "/usr/bin/python3"
-	// fillLayers is the number of layers above the Python layer.
+	// fillLayers is the number of layers that pad the image to the requested size.
 	fillLayers = 4
 )
 
@@ -29,7 +29,7 @@ var program string
 // same work.
 func command() []string { return []string{python, "-I", "-B", "-c", program} }
 
-// A report is the line that the program prints when it is ready.
+// A report is the JSON output that program.py prints when it is ready.
 type report struct {
 	Began, Ready float64 // Unix times in seconds
 	Modules      int
@@ -138,8 +138,8 @@ func fillSources(ctx context.Context) []string {
 	return slices.Concat([]string{"/usr/include", "/usr/share"}, goDirs, []string{"/usr/lib"})
 }
 
-// A fileSet is a set of regular files and symbolic links. No path in the set has a symbolic link as a parent directory,
-// which matches the layers that container engines build.
+// A fileSet is a set of regular files and symbolic links. As in layers built by container engines, no path in the set
+// traverses a symbolic link.
 type fileSet struct {
 	paths []string
 	seen  map[string]bool
@@ -150,7 +150,7 @@ func (s *fileSet) has(minSize Size) bool {
 	return s.size.Files >= minSize.Files && s.size.Bytes >= minSize.Bytes
 }
 
-// addPython adds the files that the program needs.
+// addPython adds the interpreter, libraries and modules that program.py needs.
 func (s *fileSet) addPython(r report) {
 	// Also add the symbolic links that the kernel and the dynamic loader follow to find Python and its libraries.
 	symlinkDirs := []string{"/", "/lib64", filepath.Dir(python)}
@@ -180,7 +180,7 @@ func (s *fileSet) addSymlinks(dir string) {
 	}
 }
 
-// addTree adds the files under root, stopping as soon as enough returns true. It skips entries that it cannot read.
+// addTree adds the files under root until enough() returns true. It skips unreadable entries.
 func (s *fileSet) addTree(root string, enough func() bool) {
 	root, err := filepath.EvalSymlinks(root)
 	if err != nil {

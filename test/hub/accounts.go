@@ -11,12 +11,12 @@ import (
 	"sync"
 )
 
-// accounts contains the users and their permissions. Both can change while the Hub runs.
+// accounts holds the Hub's users and their permissions. It is safe for concurrent use.
 type accounts struct {
 	mu        sync.Mutex
 	passwords map[string]string
 	readers   map[string][]string // allowed users, keyed by private repository
-	epoch     int64               // tokens from other epochs are rejected
+	epoch     int64               // incremented to revoke existing tokens
 }
 
 var errBadCredentials = errors.New("unknown user or wrong password")
@@ -38,8 +38,8 @@ func (r *accounts) allows(user, repo, action string) bool {
 	return false
 }
 
-// SetReaders makes a repository private and allows only the given users, if any, to read it. As on Docker Hub, existing
-// tokens remain valid until they expire; use RevokeTokens to invalidate them.
+// SetReaders makes a repository private, so that only the given users can read it. As on Docker Hub, existing tokens
+// remain valid until they expire; use RevokeTokens to invalidate them.
 func (h *Hub) SetReaders(repo string, users ...string) {
 	h.accounts.mu.Lock()
 	defer h.accounts.mu.Unlock()
@@ -83,8 +83,8 @@ func (h *Hub) userOfIdentityToken(token string) (string, error) {
 	return string(raw), nil
 }
 
-// authorizeBasic authorizes q when Config.Basic is set. It returns the user's claims, which are empty for an anonymous
-// request. If access is denied, it writes an error response and returns false.
+// authorizeBasic authorizes q using Basic authentication and returns the user's claims. If access is denied, it writes
+// an error response and returns false.
 func (h *Hub) authorizeBasic(w http.ResponseWriter, r *http.Request, q request) (claims, bool) {
 	user, password, given := r.BasicAuth()
 	if given && h.accounts.check(user, password) != nil || !given && (q.repo == "" || q.writes()) {

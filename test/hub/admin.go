@@ -9,7 +9,6 @@ import (
 	"time"
 )
 
-// openAdmin starts the admin API if Config.AdminListen is set. It fails when the address is not available.
 func (h *Hub) openAdmin() error {
 	if h.cfg.AdminListen == "" {
 		return nil

@@ -18,10 +18,10 @@ func (w *headOnly) WriteHeader(status int) { w.status = status }
 
 func (w *headOnly) Write(p []byte) (int, error) { return len(p), nil }
 
-// cdnPrefix is the CDN path prefix for blobs. It matches Docker Hub's.
+// cdnPrefix is the path prefix that Docker Hub's CDN uses for blobs.
 const cdnPrefix = "/registry-v2/docker/registry/v2/blobs/"
 
-// cdnLocation returns a signed CDN URL for the requested blob. The URL is valid until expires.
+// cdnLocation returns a signed CDN URL for the requested blob, with the given expiry time.
 func (h *Hub) cdnLocation(r *http.Request, q request, expires time.Time) (string, error) {
 	d, err := digest.Parse(q.ref)
 	if err != nil {
@@ -108,7 +108,8 @@ func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 	h.backend.ServeHTTP(a, inner)
 }
 
-// cdnRequest parses and verifies a signed URL. If the URL is invalid or has expired, problem holds the error message.
+// cdnRequest parses and verifies a signed URL. It returns a non-empty error message if the URL is invalid or has
+// expired.
 func (h *Hub) cdnRequest(r *http.Request) (q request, problem string) {
 	q = request{kind: Blob, method: r.Method, from: hostname(r.RemoteAddr)}
 	parts := strings.Split(strings.TrimPrefix(r.URL.Path, cdnPrefix), "/")

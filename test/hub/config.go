@@ -92,25 +92,25 @@ func Default() Config {
 // Config configures a Hub. The zero value imitates Docker Hub: it issues anonymous tokens and redirects blob requests
 // to a CDN. It listens on free ports on 127.0.0.1, stores content in memory and has no pull limit.
 type Config struct {
-	// Listen, AuthListen and CDNListen are TCP addresses that default to a free port on 127.0.0.1. AuthListen and
-	// CDNListen may be Same. AdminListen, if set, enables the admin API.
+	// Listen, AuthListen and CDNListen are the TCP addresses of the registry, token service and CDN. Each defaults to a
+	// free port on 127.0.0.1; see also Same. AdminListen, if set, enables the admin API.
 	Listen, AuthListen, CDNListen, AdminListen string
 	// Network is used for all listeners except the admin API. The default is hostnet.OS.
 	Network hostnet.Network
 	// RegistryListener, AuthListener and CDNListener, if set, override the listen addresses, for example to serve in
 	// another network namespace. The Hub takes ownership of the listeners and closes them.
 	RegistryListener, AuthListener, CDNListener net.Listener
-	// RegistryURL, AuthURL and CDNURL are the URLs advertised to clients, such as "https://auth.docker.io". Each
-	// defaults to its listener's address. If the listener is bound to all addresses, the host is taken from the
-	// request.
+	// RegistryURL, AuthURL and CDNURL are the URLs advertised to clients, such as "https://auth.docker.io". By default,
+	// each URL is derived from its listener's address. If the listener is bound to all addresses, the host is taken
+	// from the request.
 	RegistryURL, AuthURL, CDNURL string
-	// TLS, if set, is used on all three listeners (not on the admin API).
+	// TLS, if set, enables HTTPS for the registry, token service and CDN.
 	TLS *tls.Config
 
 	// Backend is the URL of a registry that stores the content. If empty, the Hub stores the content itself.
 	Backend string
-	// Dir is the directory for pushed blobs. If it is empty, blobs are kept in memory. Start does not load existing
-	// files from Dir, and Close removes only incomplete uploads.
+	// Dir is the directory for pushed blobs. If it is empty, blobs are kept in memory. Stored blobs remain in Dir after
+	// Close, but a new Hub does not load them.
 	Dir string
 
 	// AuthOff disables authentication, so that any client can pull and push.
@@ -133,14 +133,16 @@ type Config struct {
 	NoRedirect bool
 	// RedirectTTL is how long a signed CDN URL remains valid. The default is 10 minutes.
 	RedirectTTL time.Duration
-	// RedirectManifests redirects manifest GET and HEAD requests to CDN URLs that are signed for GET only.
+	// RedirectManifests redirects manifest requests to the CDN. The URLs are signed for GET only, so redirected HEAD
+	// requests fail.
 	RedirectManifests bool
-	// TagCursors makes tag pagination links use a long "cursor" parameter instead of n and last.
+	// TagCursors makes tag pagination links use a long, opaque "cursor" parameter instead of the standard "n" and
+	// "last".
 	TagCursors bool
 	// NoReferrersAPI makes the registry return 404 for /referrers/, as registries before OCI 1.1 do.
 	NoReferrersAPI bool
-	// PullLimit is the number of manifest GETs that one source (a user or an address) may send in PullWindow.
-	// Additional requests receive status 429. Zero disables the limit and the rate-limit headers.
+	// PullLimit is the number of manifest GETs allowed per user or IP address in each PullWindow. Additional requests
+	// receive status 429. Zero disables the limit and the rate-limit headers.
 	PullLimit int
 	// PullWindow is the period to which PullLimit applies. The default is 6 hours, as on Docker Hub.
 	PullWindow time.Duration

@@ -94,7 +94,7 @@ type endpoint struct {
 	closed      bool
 }
 
-// newEndpoint returns an endpoint that uses the given listener. If the listener is nil, it listens on address instead.
+// newEndpoint returns an endpoint that uses the given listener, or listens on address if the listener is nil.
 func (h *Hub) newEndpoint(name endpointName, given net.Listener, address string) (*endpoint, error) {
 	e := &endpoint{hub: h, name: name, external: given != nil, ln: given, conns: map[*conn]struct{}{}}
 	e.roles[name] = true
@@ -231,9 +231,8 @@ type listener struct {
 	end *endpoint
 }
 
-// conn is a net.Conn that counts the bytes read and written. It counts each write in advance and corrects the count
-// afterwards, so the statistics always include everything that a client has received. It implements io.ReaderFrom to
-// support sendfile.
+// conn is a net.Conn that counts the bytes read and written. It counts bytes before writing them, so the statistics
+// always include everything that a client has received.
 type conn struct {
 	net.Conn
 	end *endpoint

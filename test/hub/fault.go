@@ -40,8 +40,8 @@ func (s *faultSet) all() []*activeFault {
 // Effect specifies what a Fault does to a matching request.
 type Effect string
 
-// The supported effects. At, Rate, Status, URL and Wait refer to fields of Fault. Offsets are relative to the start of
-// the blob, not the response, so a resumed download encounters the fault at the same byte.
+// The supported effects. At, Rate, Status, URL and Wait refer to fields of Fault. Offsets are measured from the start
+// of the blob, so a resumed download encounters the fault at the same byte.
 const (
 	Slow        Effect = "slow"         // send the body at Rate bytes per second
 	Delay       Effect = "delay"        // delay the headers by Wait
@@ -59,14 +59,14 @@ const (
 	Nowhere     Effect = "nowhere"      // redirect to a nonexistent page
 	Status      Effect = "status"       // return Status, with Wait as Retry-After
 	NoRange     Effect = "no-range"     // ignore Range and return the whole blob
-	SlowSeek    Effect = "slow-seek"    // seek to the range start at Rate bytes per second
+	SlowSeek    Effect = "slow-seek"    // delay the headers by the range offset divided by Rate
 	Expired     Effect = "expired"      // redirect to an expired URL (Redirect only)
 	Down        Effect = "down"         // reset all connections to the endpoint that serves Kind
 	Refuse      Effect = "refuse"       // like Down, but close the port (not for caller-supplied listeners)
 )
 
-// A Fault applies an Effect to matching requests. Faults of kind Any apply before authorization; all other kinds apply
-// only to authorized requests.
+// A Fault applies an Effect to matching requests. If Kind is Any, the fault applies before authorization. With any
+// other Kind, it affects only authorized requests.
 type Fault struct {
 	// Kind, Method, Repo and Ref select the requests to affect. An empty field matches any value. Ref is a tag or a
 	// digest.
@@ -74,12 +74,12 @@ type Fault struct {
 	Method string
 	Repo   string
 	Ref    string
-	// From, if set, restricts the fault to requests from this IP address. Anonymous restricts it to registry and token
-	// requests that carry no credentials or only an anonymous token.
+	// From, if set, restricts the fault to requests from this IP address. Anonymous restricts the fault to registry and
+	// token requests that have no user credentials.
 	From      string
 	Anonymous bool
-	// Count is the number of requests to affect (connections, for Down). If zero, the fault applies until it is
-	// cleared.
+	// Count is the number of requests to affect. For a Down fault, it is the number of connections. Zero means no
+	// limit.
 	Count int
 
 	Do     Effect
@@ -209,8 +209,8 @@ func (s *faultSet) clear(id string) []*activeFault {
 	return cleared
 }
 
-// take returns the faults for which pick returns true and decrements their remaining counts. It skips exhausted faults
-// but leaves them in the set, because clearing a fault must still unblock any hanging requests.
+// take returns the faults that match pick and decrements their remaining counts. Exhausted faults are skipped. They
+// stay in the set so that clear can still unblock their hanging requests.
 func (s *faultSet) take(pick func(f Fault) bool) []*activeFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -270,8 +270,8 @@ func (h *Hub) MustFault(f Fault) string {
 	return id
 }
 
-// ClearFault removes the fault with the given ID, or all faults if id is empty, and resumes any requests that they
-// blocked. It returns an error if it cannot reopen a port that a Refuse fault closed.
+// ClearFault removes the fault with the given ID, or all faults if id is empty. Requests blocked by a removed fault
+// resume. ClearFault returns an error if it cannot reopen a port that a Refuse fault closed.
 func (h *Hub) ClearFault(id string) error {
 	h.faults.clear(id)
 	for i, e := range h.endpoints {
@@ -298,8 +298,8 @@ func (h *Hub) isRefused(e *endpoint) bool {
 	return false
 }
 
-// isDown reports whether a new connection to e must be reset because of a Down or Refuse fault. If so, the connection
-// counts towards the fault's Count.
+// isDown reports whether a Down or Refuse fault applies to a new connection to e. It decrements each matching fault's
+// remaining count.
 func (h *Hub) isDown(e *endpoint) bool {
 	matched := h.faults.take(func(f Fault) bool {
 		if f.Do != Down && f.Do != Refuse {
@@ -332,10 +332,10 @@ func (h *Hub) endpointsOf(kind Kind) []*endpoint {
 	return []*endpoint{h.endpoints[registryEndpoint]}
 }
 
-// connectionFaults returns the faults that apply before the token is checked.
+// connectionFaults returns the faults that apply to q before authorization.
 func (h *Hub) connectionFaults(q request) []*activeFault { return h.takeFaults(q, true) }
 
-// requestFaults returns the faults that apply to an authorized request.
+// requestFaults returns the faults that apply to q after authorization.
 func (h *Hub) requestFaults(q request) []*activeFault { return h.takeFaults(q, false) }
 
 func (h *Hub) takeFaults(q request, wantAny bool) []*activeFault {

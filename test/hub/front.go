@@ -88,7 +88,7 @@ func (h *Hub) dispatch(a *response, r *http.Request, matched []*activeFault) {
 	}
 }
 
-// putManifest stores a manifest in the backend and records its subject.
+// putManifest stores a manifest in the backend and updates the referrers index.
 func (h *Hub) putManifest(a *response, r *http.Request) {
 	raw, err := io.ReadAll(io.LimitReader(r.Body, maxManifest+1))
 	if err != nil {

@@ -164,8 +164,8 @@ func (h *Hub) TokenURL() string { return h.publicURL(authEndpoint, nil) + "/toke
 // CDNURL returns the base URL of the CDN that serves redirected requests.
 func (h *Hub) CDNURL() string { return h.publicURL(cdnEndpoint, nil) }
 
-// publicURL returns the configured URL of an endpoint, falling back to the listener's address. If the listener is bound
-// to all addresses, the host is taken from r, or is 127.0.0.1 if r is nil.
+// publicURL returns an endpoint's configured URL or, by default, a URL for its listener. A wildcard listen address is
+// replaced with the host from r, or with 127.0.0.1 if r is nil.
 func (h *Hub) publicURL(name endpointName, r *http.Request) string {
 	if set := [endpointCount]string{h.cfg.RegistryURL, h.cfg.AuthURL, h.cfg.CDNURL}[name]; set != "" {
 		return strings.TrimSuffix(set, "/")
@@ -192,7 +192,7 @@ func hostname(hostport string) string {
 // Stats returns a snapshot of the counters accumulated since Start or the last Reset.
 func (h *Hub) Stats() Stats { return h.stats.snapshot() }
 
-// Reset zeroes the statistics and restores every client's pull limit.
+// Reset clears the statistics and every client's pull count.
 func (h *Hub) Reset() {
 	h.stats.reset()
 	h.pulls.reset()
@@ -240,9 +240,9 @@ func (h *Hub) PutBlobFile(repo string, d digest.Digest, path string, size int64)
 	return nil
 }
 
-// PutManifest stores a manifest and returns its digest. reference may be a tag, the manifest's digest, or empty.
-// PutManifest does not check that the referenced blobs exist. It fails if Config.Backend is set or the digest does not
-// match.
+// PutManifest stores a manifest and returns its digest. The reference argument may be a tag, the manifest's digest, or
+// empty. The manifest's blobs do not have to exist. PutManifest fails if Config.Backend is set or if reference is a
+// digest that does not match raw.
 func (h *Hub) PutManifest(repo, reference, mediaType string, raw []byte) (digest.Digest, error) {
 	if h.memory == nil {
 		return "", errBackend

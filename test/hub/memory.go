@@ -25,7 +25,7 @@ type manifest struct {
 	raw       []byte
 }
 
-// A blob's content is stored either in data or in the file at path.
+// A blob holds content either in memory (data) or in a file (path).
 type blob struct {
 	data []byte
 	path string
@@ -139,7 +139,8 @@ func (m *memory) repo(name string) *repository {
 	return r
 }
 
-// addRepoLink adds blob d to a repository. It stores b only if no content is stored for d yet.
+// addRepoLink adds blob b to a repository under digest d. If the digest is already stored, the existing content is
+// kept.
 func (m *memory) addRepoLink(repo string, d digest.Digest, b *blob) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

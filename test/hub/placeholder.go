@@ -11,8 +11,7 @@ import (
 // other program can bind to it.
 type placeholder struct{ fd int }
 
-// reservePort binds a placeholder to addr, whose listener has just been closed. It returns nil on failure, in which
-// case another program may take the port.
+// reservePort reserves addr after its listener has been closed. It returns nil if the port cannot be reserved.
 func reservePort(addr net.Addr) *placeholder {
 	tcp, ok := addr.(*net.TCPAddr)
 	if !ok || tcp.IP.To4() == nil {

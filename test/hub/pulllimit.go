@@ -32,8 +32,8 @@ type pullLimit struct {
 	count map[string]*pullCount
 }
 
-// take charges a request to source and returns the number of pulls remaining. Only GET requests are charged. ok is
-// false if the request would exceed the limit.
+// take counts a GET request against the pull limit of source and returns the number of pulls remaining. Other methods
+// are not counted. ok is false if the request would exceed the limit.
 func (p *pullLimit) take(source, method string) (remaining int, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

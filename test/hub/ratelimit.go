@@ -11,8 +11,8 @@ import (
 // current and large enough to benefit from sendfile.
 const maxUnlimitedWrite = 1 << 20
 
-// maxCatchUp is how far a writer may fall behind schedule and still make up the lost time. After a longer pause, the
-// link is considered idle and the schedule restarts.
+// maxCatchUp is the longest delay that a throttled writer may compensate for by sending faster. After a longer delay,
+// the link is considered idle.
 const maxCatchUp = 20 * time.Millisecond
 
 // networkLink simulates a network link with limited bandwidth. Unlike a token bucket, it does not accumulate capacity

@@ -31,7 +31,7 @@ type request struct {
 	ref    string // tag, digest or upload session
 
 	from      string // the client's IP address
-	anonymous bool   // see Fault.Anonymous
+	anonymous bool   // the request has no user credentials
 }
 
 // writes reports whether the request requires write access.
@@ -47,7 +47,8 @@ func (q request) reference() string {
 	return q.repo + ":" + q.ref
 }
 
-// parseV2 parses the path of a registry API request. The kind is unknown if the path is not recognized.
+// parseV2 parses the path of a registry API request. If the path is not recognized, the returned request has kind
+// "unknown".
 func parseV2(method, path string) request {
 	q := request{kind: unknown, method: method}
 	rest, ok := strings.CutPrefix(path, "/v2/")

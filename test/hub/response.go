@@ -21,7 +21,7 @@ type response struct {
 	fromCDN bool // CDN responses omit Docker-Content-Digest
 
 	started   bool
-	body      bool  // status is 200 or 206; body faults apply only then
+	body      bool  // whether the status is 200 or 206, which enables body faults
 	pos       int64 // blob offset of the next byte to write
 	remaining int64 // bytes left before a fault truncates the body; -1 means no limit
 	slowLink  *networkLink
@@ -31,8 +31,8 @@ func (h *Hub) newResponse(w http.ResponseWriter, r *http.Request, q request) *re
 	return &response{ResponseWriter: w, hub: h, ctx: r.Context(), q: q, remaining: -1}
 }
 
-// applyHeaderFaults applies the faults that take effect before the headers are sent, and saves the rest for later. It
-// returns false if a fault has already written the response.
+// applyHeaderFaults applies the faults that take effect before the headers are sent, and stores the other faults in
+// a.faults. It returns false if a fault has already written the response.
 func (a *response) applyHeaderFaults(r *http.Request, matched []*activeFault) bool {
 	a.faults = append(a.faults, matched...)
 	if f := findFault(matched, Delay); f != nil {
@@ -156,7 +156,8 @@ func (a *response) finish() {
 	_, _ = a.Write([]byte(strings.Repeat("x", int(f.At))))
 }
 
-// writeSome writes a prefix of p, stopping before the next fault offset. It consumes at least one byte unless it fails.
+// writeSome writes the next chunk of p and returns the number of bytes consumed. Data beyond the end of a truncated
+// body is discarded.
 func (a *response) writeSome(p []byte) (int, error) {
 	if a.remaining == 0 {
 		return len(p), nil
@@ -175,15 +176,16 @@ func (a *response) writeSome(p []byte) (int, error) {
 	return n, err
 }
 
-// count records blob bytes before they are written, so that the statistics never lag behind the client.
+// count adds n blob bytes to the statistics. Call it before writing, so that the statistics include everything the
+// client has received.
 func (a *response) count(n int64) {
 	if a.isBlobBody() {
 		a.hub.stats.blobWritten(a.q.ref, n)
 	}
 }
 
-// advance records that n bytes were written. counted is the number previously passed to count; after a short write,
-// advance subtracts the difference from the statistics.
+// advance moves the body position forward by the n bytes just written. The counted argument is the number of bytes
+// previously passed to count. After a short write, advance subtracts the unwritten bytes from the statistics.
 func (a *response) advance(n, counted int64) {
 	a.pos += n
 	if a.remaining > 0 {
@@ -192,8 +194,8 @@ func (a *response) advance(n, counted int64) {
 	a.count(n - counted)
 }
 
-// nextWriteSize returns the size of the next write, at most n. The write stops before the next CutAt or HangAt offset
-// and does not exceed maxWrite. If such a fault is at the current offset, nextWriteSize aborts the response or blocks.
+// nextWriteSize limits a write of n bytes so that it does not exceed maxWrite or cross a CutAt or HangAt offset. At a
+// CutAt offset it aborts the response, and at a HangAt offset it blocks.
 func (a *response) nextWriteSize(n int) int {
 	if !a.body {
 		return n

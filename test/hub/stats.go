@@ -32,7 +32,6 @@ func (c *counters) reset() {
 	c.s.ByUserAgent = map[string]int64{}
 }
 
-// byUser applies f to a user's counters.
 func (c *counters) byUser(user string, f func(u *UserStats)) {
 	c.change(func(s *Stats) {
 		u := s.ByUser[user]
@@ -80,8 +79,8 @@ func (c *counters) snapshot() Stats {
 
 // Stats holds the counters accumulated since Start or the last Reset.
 type Stats struct {
-	// SocketBytes counts all bytes written to clients: headers, bodies and TLS records, excluding the admin API.
-	// Sockets breaks the total down by "registry", "auth" and "cdn".
+	// SocketBytes counts all bytes written to clients, including headers and TLS overhead. Admin API traffic is
+	// excluded. Sockets breaks the total down by "registry", "auth" and "cdn".
 	SocketBytes int64            `json:"socket_bytes"`
 	Sockets     map[string]int64 `json:"sockets"`
 	// SocketBytesRead counts all bytes read from clients.
@@ -148,7 +147,6 @@ func (c *counters) change(f func(s *Stats)) {
 	f(&c.s)
 }
 
-// countRequest counts an authorized request.
 func (c *counters) countRequest(q request, r *http.Request) {
 	c.change(func(s *Stats) {
 		s.ByUserAgent[r.UserAgent()]++

@@ -31,7 +31,7 @@ func (h *Hub) signToken(c claims) string {
 	return signed + "." + h.mac(signed)
 }
 
-// claims is the content of a token, in the format of Docker Hub's tokens.
+// claims is the payload of a token, in Docker Hub's format.
 type claims struct {
 	Issuer   string   `json:"iss"`
 	User     string   `json:"sub"` // empty for anonymous tokens

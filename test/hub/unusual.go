@@ -10,7 +10,7 @@ import (
 
 const cdnManifestPrefix = "/registry-v2/manifests/"
 
-// redirectManifest redirects a request for a manifest to the CDN. The URL is signed for GET.
+// redirectManifest redirects a manifest request to a CDN URL that is valid only for GET.
 func (h *Hub) redirectManifest(w http.ResponseWriter, r *http.Request) {
 	path := cdnManifestPrefix + strings.TrimPrefix(r.URL.Path, "/v2/")
 	http.Redirect(w, r, h.publicURL(cdnEndpoint, r)+path+"?signature="+h.mac("GET "+path), http.StatusTemporaryRedirect)
@@ -35,7 +35,7 @@ const (
 	cursorPadding = 400
 )
 
-// cursorLinkHeader rewrites a pagination Link header, replacing the n and last parameters with an opaque cursor.
+// cursorLinkHeader rewrites a pagination Link header, replacing the "n" and "last" parameters with an opaque cursor.
 func cursorLinkHeader(link string) string {
 	target, _, _ := strings.Cut(strings.TrimPrefix(link, "<"), ">")
 	u, err := url.Parse(target)
@@ -47,7 +47,7 @@ func cursorLinkHeader(link string) string {
 	return "<" + u.String() + `>; rel="next"`
 }
 
-// cursorQuery converts a cursor to the standard n and last parameters. A missing cursor selects the first page.
+// cursorQuery converts a cursor to the standard "n" and "last" parameters. A missing cursor selects the first page.
 func cursorQuery(given url.Values) url.Values {
 	text, _ := base64.URLEncoding.DecodeString(given.Get("cursor")) // an invalid cursor selects the first page
 	return url.Values{"n": {cursorPage}, "last": {strings.TrimSpace(string(text))}}

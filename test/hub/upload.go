@@ -69,7 +69,6 @@ type upload struct {
 	size int64
 }
 
-// add appends all bytes of r and returns the new size.
 func (u *upload) add(r io.Reader) (int64, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -106,7 +105,7 @@ func (u *upload) finish(dir string, d digest.Digest) (*blob, error) {
 	return b, nil
 }
 
-// check returns errDigest when the bytes do not match d. For algorithms other than SHA-256, it rereads the content.
+// check returns errDigest if the uploaded content does not match d.
 func (u *upload) check(b *blob, d digest.Digest) error {
 	if d.Algorithm() == digest.SHA256 {
 		if digest.NewDigest(digest.SHA256, u.hash) != d {

@@ -37,7 +37,7 @@ type Blob struct {
 	v1.Descriptor
 	Path     string
 	DiffID   digest.Digest // digest of the uncompressed archive (layers only)
-	TarBytes int64         // size of the uncompressed archive (layers created by Build only)
+	TarBytes int64         // uncompressed layer size; set only by Build
 }
 
 // An Image is an image manifest with its blobs, or an index with its images.
@@ -101,7 +101,7 @@ func UniqueBytes(images ...*Image) int64 {
 
 // A Layer describes the content of a layer to build. If neither Files nor Write is set, the layer contains random data.
 type Layer struct {
-	// Files are paths of files and directories on this machine. They have the same paths in the layer.
+	// Files lists local files and directories to copy into the layer under the same paths.
 	Files []string
 	// Parents adds entries for the files' parent directories, as container engines do.
 	Parents bool
@@ -131,11 +131,11 @@ type Spec struct {
 	Compression Compression // defaults to Plain
 	Docker      bool        // use Docker schema 2 instead of OCI
 	Platform    v1.Platform
-	// Entrypoint, Cmd and Labels are part of the configuration.
+	// Entrypoint, Cmd and Labels are written to the image configuration.
 	Entrypoint []string
 	Cmd        []string
 	Labels     map[string]string
-	// Annotations are part of the manifest of an OCI image.
+	// Annotations are written to the image manifest.
 	Annotations map[string]string
 }
 
@@ -219,7 +219,7 @@ func Index(children ...*Image) (*Image, error) {
 	return image, nil
 }
 
-// Artifact builds an OCI artifact that holds data as its only layer and refers to subject. The returned Image does not
+// Artifact builds an OCI artifact with the given subject. Its only layer contains data. The returned Image does not
 // include the subject's content.
 func Artifact(dir string, subject *Image, artifactType, mediaType string, data []byte) (*Image, error) {
 	empty, err := writeBlob(dir, []byte("{}"))

@@ -111,8 +111,8 @@ func (c *byteCount) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// pack writes the layer's compressed archive to s, and returns the digest of the uncompressed archive. tarBytes
-// receives the uncompressed size.
+// pack writes the layer to s as a compressed tar archive. It returns the digest of the uncompressed archive and adds
+// that archive's size to tarBytes.
 func pack(ctx context.Context, s *sink, l Layer, p Compression, tarBytes *byteCount) (digest.Digest, error) {
 	buffered := bufio.NewWriterSize(s, bufferSize)
 	compressor, err := newCompressor(buffered, p)
@@ -160,8 +160,8 @@ func newCompressor(w io.Writer, p Compression) (io.WriteCloser, error) {
 	return nil, fmt.Errorf("unknown compression %q", string(p))
 }
 
-// tarRandom writes a tar archive of exactly l.Size bytes that contains a single file of random data. If l.Size is not a
-// multiple of the block size, the archive is padded with zeros, which tar readers ignore.
+// tarRandom writes a tar archive that contains a single file of random data. The archive is padded with zeros to
+// exactly l.Size bytes.
 func tarRandom(ctx context.Context, w io.Writer, l Layer) error {
 	content := l.Size/tarBlock*tarBlock - 3*tarBlock
 	if content <= 0 {
@@ -237,7 +237,8 @@ func tarFiles(ctx context.Context, w io.Writer, l Layer) error {
 	return t.Close()
 }
 
-// tarParents writes entries for the parent directories of path, outermost first. It skips directories already in seen.
+// tarParents writes entries for the parent directories of path, outermost first. It uses the seen map to skip
+// duplicates.
 func tarParents(t *tar.Writer, path string, seen map[string]bool) error {
 	dir := filepath.Dir(path)
 	if seen[dir] || dir == filepath.Dir(dir) {

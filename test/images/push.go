@@ -21,8 +21,8 @@ type Store interface {
 	PutManifest(repo, reference, mediaType string, raw []byte) (digest.Digest, error)
 }
 
-// AddTo adds the image to the store k. The store reads the blobs from their files instead of copying them. If tag is
-// empty, the image is untagged.
+// AddTo adds the image to the store k. The blob files are not copied, so they must remain in place. If tag is empty,
+// the image is untagged.
 func (i *Image) AddTo(k Store, repo, tag string) error {
 	for _, b := range i.Blobs() {
 		if err := k.PutBlobFile(repo, b.Digest, b.Path, b.Size); err != nil {
@@ -138,7 +138,7 @@ func (p *pusher) manifest(ctx context.Context, m *Image, reference string) error
 	return nil
 }
 
-// want is like do but fails unless the response has the given status.
+// want sends a request and returns an error unless the response has the given status.
 func (p *pusher) want(
 	ctx context.Context, status int, method, target, mediaType string, open func() (io.ReadCloser, error), size int64,
 ) (*http.Response, error) {

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// Program returns the path of the named program. If it is not installed, Program skips the test, or fails it in CI.
+// Program returns the path of the named program. If the program is missing, the test is skipped (or fails in CI).
 func Program(t testing.TB, name string) string {
 	t.Helper()
 	path, err := exec.LookPath(name)
@@ -18,7 +18,7 @@ func Program(t testing.TB, name string) string {
 	return path
 }
 
-// Root skips the test, or fails it in CI, unless it runs as root.
+// Root skips the test if the process is not running as root. In CI, it fails the test instead.
 func Root(t testing.TB) {
 	t.Helper()
 	if os.Geteuid() != 0 {
@@ -26,7 +26,7 @@ func Root(t testing.TB) {
 	}
 }
 
-// NoError skips the test, or fails it in CI, if a prerequisite check returned an error.
+// NoError skips the test if err, the result of a prerequisite check, is non-nil. In CI, it fails the test instead.
 func NoError(t testing.TB, err error) {
 	t.Helper()
 	if err == nil {

@@ -45,7 +45,7 @@ func (c *Containerd) start(ctx context.Context, settings string, binds map[strin
 	return err
 }
 
-// configure writes the daemon's config.toml with the settings, and returns its path.
+// configure writes the daemon's config.toml, including the extra settings, and returns its path.
 func (c *Containerd) configure(settings string) (string, error) {
 	dir := filepath.Join(c.host.dir, "ctd")
 	c.address = filepath.Join(dir, "c.sock")
@@ -72,8 +72,8 @@ func (c *Containerd) CLI(ctx context.Context, args ...string) (string, error) {
 	return strings.TrimSpace(out), err
 }
 
-// Pull pulls an image into a containerd namespace. The image name must include the registry. hosts maps each registry
-// name, or "_default", to the content of its hosts.toml file.
+// Pull pulls an image into a containerd namespace. The image name must include the registry. The hosts argument maps
+// each registry name, or "_default", to the content of its hosts.toml file.
 func (c *Containerd) Pull(ctx context.Context, namespace string, hosts map[string]string, image string) error {
 	return c.pull(ctx, namespace, hosts, image)
 }

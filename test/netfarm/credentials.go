@@ -14,9 +14,8 @@ type Credentials struct{ User, Password string }
 
 func (l Credentials) pair() string { return l.User + ":" + l.Password }
 
-// CredentialsFile writes a file in the format used by `docker login` and `podman login`, and returns its path. The
-// credentials map is keyed by registry. Pass the file to podman with --authfile. For docker (--config) and crane
-// (DOCKER_CONFIG), pass the file's directory.
+// CredentialsFile writes credentials, keyed by registry, to a file in `docker login` format and returns its path. Pass
+// this path to podman with --authfile. Pass its parent directory to docker (--config) or crane (DOCKER_CONFIG).
 func (h *Host) CredentialsFile(name string, credentials map[string]Credentials) (string, error) {
 	type auth struct {
 		Auth string `json:"auth"`

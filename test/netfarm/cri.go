@@ -58,7 +58,7 @@ func (h *Host) startCRI(
 	})
 }
 
-// HostsDir returns the directory of hosts.toml files (the config_path setting) for a daemon started by StartCRI.
+// HostsDir returns the directory from which a daemon started by StartCRI reads hosts.toml files.
 func (c *Containerd) HostsDir() string { return filepath.Join(c.host.dir, "ctd", "hosts-cri") }
 
 // PullByCRI pulls an image through the CRI API, as the kubelet does, and returns the image ID. If creds is the zero

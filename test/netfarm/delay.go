@@ -17,16 +17,15 @@ const (
 	maxPacketBytes = 1500
 )
 
-// Delay simulates a distant host. It throttles packets sent by the host's servers to bitsPerSecond, which must be
-// positive, and delays each packet by roundTrip. Call it at most once per host. The delay remains in effect until
-// Farm.Close.
+// Delay simulates a distant host. Packets sent by the host's servers are delayed by roundTrip and throttled to
+// bitsPerSecond, which must be positive. Call Delay at most once per host. Its effect lasts until Farm.Close.
 //
 // Not every kernel includes netem, so this process relays the packets itself through a tun device.
 func (h *Host) Delay(ctx context.Context, roundTrip time.Duration, bitsPerSecond int64) error {
 	var tun *os.File
 	err := h.inside(func() (err error) {
 		for key, value := range map[string]string{
-			// Forward the packets that return from the device, even though they have a local source address.
+			// Forward packets relayed through the tun device, even though they have a local source address.
 			"ip_forward": "1", "conf/all/accept_local": "1",
 			"conf/all/rp_filter": "0", "conf/default/rp_filter": "0", "conf/eth0/rp_filter": "0",
 			// Do not let new connections reuse TCP metrics cached from earlier connections.
@@ -57,8 +56,8 @@ func (h *Host) Delay(ctx context.Context, roundTrip time.Duration, bitsPerSecond
 		fmt.Sprintf("rule add from %s iif lo table 9", h.addr))
 }
 
-// delayPackets writes each packet back to the device, in order, after its transmission time plus the delay. It returns
-// when the device is closed and the queue has drained.
+// delayPackets reads packets from device and writes them back in order, simulating a link with the given delay and
+// bandwidth. It returns when the device is closed and no packets remain.
 func delayPackets(device io.ReadWriter, delay time.Duration, bitsPerSecond int64) {
 	type packet struct {
 		data []byte

@@ -28,7 +28,7 @@ func (h *Host) StartDockerd(ctx context.Context, config map[string]any, flags ..
 }
 
 // StartDockerdWithBridge is like StartDockerd but attaches containers to the docker0 bridge at 172.17.0.1. Containers
-// can reach only their own host. The host's "docker" directory is mounted at /etc/docker for the daemon.
+// can reach only their own host. The daemon reads /etc/docker from the "docker" subdirectory of h.Dir().
 func (h *Host) StartDockerdWithBridge(ctx context.Context) (*Docker, error) {
 	config := map[string]any{"bip": "172.17.0.1/16", "cgroup-parent": h.Cgroup()}
 	return h.startDockerd(ctx, config, []string{"sh", "-c", `mount --bind docker /etc/docker && exec "$@"`, "sh"})
@@ -92,8 +92,8 @@ func (d *Docker) Pull(ctx context.Context, image string) error {
 	return err
 }
 
-// ImageID returns the ID of a pulled image. The ID is the configuration digest with the classic image store, and the
-// manifest or index digest with the containerd image store.
+// ImageID returns the ID of a pulled image. With the classic image store, this is the configuration digest. With the
+// containerd image store, it is the manifest or index digest.
 func (d *Docker) ImageID(ctx context.Context, image string) (string, error) {
 	return d.CLI(ctx, "image", "inspect", "--format", "{{.Id}}", image)
 }

@@ -17,13 +17,10 @@ import (
 var firstAddress = netip.MustParseAddr("10.77.0.1")
 
 const (
-	addressBits = 24
-	maxHosts    = 200
-	// closeTimeout limits the time that Close may take. Close does not use the caller's context, which may already be
-	// done.
+	addressBits  = 24
+	maxHosts     = 200
 	closeTimeout = 3 * time.Minute
-	// readyTimeout is the timeout for a program to become ready. Even on a busy machine, only a broken program should
-	// exceed it.
+	// readyTimeout is how long a program may take to become ready. It is generous, to allow for busy machines.
 	readyTimeout = 3 * time.Minute
 )
 
@@ -102,7 +99,8 @@ func (f *Farm) AddHost(ctx context.Context, name string, link NetworkLink) (*Hos
 	return h, nil
 }
 
-// newHost registers a host before its network is created, so that Close cleans it up even if open fails.
+// newHost adds a Host to the farm without creating its network. Registering it first lets Close clean up if network
+// setup fails.
 func (f *Farm) newHost(name string) (*Host, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

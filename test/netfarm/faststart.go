@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// mountsScript sleeps forever to keep a mount namespace alive. Mounts in that namespace propagate to its copies, but
-// never to the machine's namespace.
+// mountsScript sleeps forever to keep a mount namespace alive. New mounts propagate to namespaces cloned from this one,
+// but never to the machine's namespace.
 const mountsScript = `mount --make-rshared / && echo ready && exec sleep infinity`
 
 // dockerScript starts containerd with configuration $1, waits for socket $2, and then runs the remaining arguments as
@@ -34,9 +34,10 @@ const defaultHostsTOML = `[host."http://127.0.0.1:5000"]
 
 // An EngineSpec describes the engine of a host, with or without fast start.
 type EngineSpec struct {
-	// Programs is the directory that contains the engine's binaries: Docker 26 with its containerd, or containerd 2.
+	// Programs is the directory that contains the engine's binaries. They must be either Docker 26 and its containerd,
+	// or containerd 2.
 	Programs string
-	// CRI chooses containerd with its CRI plugin. The default is Docker with the containerd image store.
+	// CRI selects containerd with the CRI plugin as the engine. The default is Docker with the containerd image store.
 	CRI bool
 	// DockerEnv lists additional environment variables for dockerd, as NAME=VALUE.
 	DockerEnv []string
@@ -47,23 +48,25 @@ type EngineSpec struct {
 	OriginalLayers engineconfig.OriginalLayers
 }
 
-// An Engine is a container engine that pulls through its host's node. With fast start, p2pengine is its snapshotter.
+// An Engine is a container engine that pulls through its host's node. With fast start, it uses p2pengine as its
+// snapshotter.
 //
-// All mounts are in private namespaces, so PowerOff and Farm.Close remove them and release their loop devices. PowerOn
-// and StartP2pengine modify the Engine and must not be called concurrently with any other use of it.
+// Its mounts are in private namespaces, so they disappear on PowerOff or Farm.Close. PowerOn and StartP2pengine must
+// not be called concurrently with any other use of the Engine.
 type Engine struct {
-	// Docker is nil if EngineSpec.CRI is set. Its Process is the shell that runs dockerd and containerd, and all
-	// containers descend from it.
+	// Docker is the Docker daemon, or nil if EngineSpec.CRI is set. Its Process is the shell that runs both dockerd and
+	// containerd.
 	Docker *Docker
-	// Containerd is the CRI daemon or Docker's containerd. In the latter case, it shares Docker's Process.
+	// Containerd is the engine's containerd daemon. If the engine is Docker, Containerd.Process is the same as
+	// Docker.Process.
 	Containerd *Containerd
 	// P2pengine is nil without fast start.
 	P2pengine *process.Process
 	// NodeSocket is the socket on which p2pengine connects to the node. It defaults to the host's AdminSocket. Changes
 	// apply when p2pengine next starts.
 	NodeSocket string
-	// Copies forces p2pengine to copy each layer, as it does in a pod, by hiding the node's data directory. Changes
-	// apply when p2pengine next starts.
+	// Copies hides the node's data directory from p2pengine, as in a pod, so that p2pengine must copy each layer.
+	// Changes apply when p2pengine next starts.
 	Copies bool
 
 	host   *Host
@@ -97,8 +100,8 @@ func (e *Engine) PowerOn(ctx context.Context) error {
 	return e.startDocker(ctx)
 }
 
-// PowerOff kills the engine, its containers and p2pengine. All mounts are removed, and the files that a real host keeps
-// in /run are deleted. The host's node keeps running.
+// PowerOff kills the engine, its containers and p2pengine, and removes their mounts and runtime state. The host's node
+// keeps running.
 func (e *Engine) PowerOff() error {
 	e.Containerd.Kill()
 	if e.P2pengine != nil {
@@ -160,7 +163,8 @@ func (e *Engine) Purge(ctx context.Context) error {
 	return err
 }
 
-// SnapshotterDir returns p2pengine's directory. This process can see its files but not its mounts.
+// SnapshotterDir returns the directory in which p2pengine stores layers. Mounts under it are not visible to the test
+// process.
 func (e *Engine) SnapshotterDir() string { return filepath.Join(e.host.dir, "layers") }
 
 // MountedLayers returns the mount points of unpacked layers, as the engine sees them.
@@ -206,10 +210,10 @@ func (e *Engine) enterMounts() []string {
 	return []string{"nsenter", fmt.Sprintf("--mount=/proc/%d/ns/mnt", e.mounts.PID())}
 }
 
-// followMounts returns a command prefix that runs the engine in a new mount namespace, to which p2pengine's mounts
-// propagate. A separate namespace is necessary because the engine must mount /proc for its own PID namespace.
+// followMounts returns a command prefix that runs the engine in a new mount namespace that receives p2pengine's mounts.
+// The engine cannot share p2pengine's namespace because it needs its own /proc.
 func (e *Engine) followMounts() []string {
-	// Unmount the engine's /proc first, because it hides the process that holds the mount namespace.
+	// Unmount the engine's /proc first, so that nsenter can find e.mounts in the machine's /proc.
 	return slices.Concat(
 		[]string{"sh", "-c", `umount /proc && exec "$@"`, "sh"}, e.enterMounts(),
 		[]string{"unshare", "--mount-proc", "--propagation", "slave"},

@@ -63,8 +63,8 @@ func (h *Host) IP(ctx context.Context, commands ...string) error {
 	return ip(ctx, h.namespace, commands...)
 }
 
-// Attach connects h to other with a veth pair, in the way an engine connects a container. The interface is called name
-// on h and eth1 on other. Neither end is assigned an address.
+// Attach connects two hosts with a veth pair, as an engine does for a container. The interface on h has the given name,
+// and the interface on the other host is eth1. Neither is assigned an address.
 func (h *Host) Attach(ctx context.Context, name string, other *Host) error {
 	err := h.IP(ctx, fmt.Sprintf("link add %s up type veth peer name eth1 netns %s", name, other.namespace))
 	if err != nil {
@@ -77,8 +77,8 @@ func (h *Host) Attach(ctx context.Context, name string, other *Host) error {
 // any programs.
 func (h *Host) UsePrograms(dir string) { h.programs = dir }
 
-// Resolve replaces the entries in the host's /etc/hosts with names. The entries for localhost and the host itself are
-// kept. The change also affects running programs.
+// Resolve writes the given names to the host's /etc/hosts, replacing any names from earlier calls. The change also
+// affects running programs.
 func (h *Host) Resolve(names map[string]netip.Addr) error {
 	lines := make([]string, 0, len(names))
 	for name, addr := range names {

@@ -18,7 +18,7 @@ const (
 	cdnPort      = 445
 )
 
-// HubNames are the host names of a mock registry's three servers.
+// HubNames holds the host names of a mock registry, its token service and its CDN.
 type HubNames struct{ Registry, Token, CDN string }
 
 // DockerHub returns the host names of the real Docker Hub.
@@ -34,8 +34,9 @@ func (n HubNames) At(h *Host) map[string]netip.Addr {
 	return map[string]netip.Addr{n.Registry: h.addr, n.Token: h.addr, n.CDN: h.addr}
 }
 
-// StartHub starts an in-process mock registry at https://<names.Registry>, listening on h. Client hosts must add the
-// names with Host.Resolve. Programs started afterwards trust the registry's certificate. Farm.Close stops the registry.
+// StartHub starts an in-process mock registry on h, at https://<names.Registry>. Call Host.Resolve on each client host
+// so that the names resolve. Programs started afterwards trust the registry's certificate. Farm.Close stops the
+// registry.
 func (h *Host) StartHub(ctx context.Context, cfg hub.Config, names HubNames) (*hub.Hub, error) {
 	started, err := h.startHub(ctx, cfg, names)
 	if err != nil {

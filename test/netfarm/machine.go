@@ -13,12 +13,13 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// cgroupDirs lists the cgroup hierarchies that a Machine's systemd needs, if they exist. The first applies to pure
-// cgroup v2 systems, and the others to v1 and hybrid systems.
+// cgroupDirs lists the cgroup hierarchies that systemd may use inside a Machine. The first is for cgroup v2, and the
+// others are for v1 and hybrid systems.
 var cgroupDirs = []string{"/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"}
 
-// machineScript boots the root file system in $2. Writes go to a tmpfs at $1 and are discarded on exit. The remaining
-// arguments are the cgroups, "--", and flags for systemd-nspawn, which exits with status 133 on reboot.
+// machineScript boots the root file system $2 with systemd-nspawn, using a tmpfs at $1 for writes. The remaining
+// arguments are cgroup directories, "--", and systemd-nspawn flags. The script restarts systemd-nspawn after exit
+// status 133, which indicates a reboot.
 const machineScript = `set -e
 dir=$1 system=$2
 shift 2
@@ -37,11 +38,11 @@ type Machine struct {
 	host *Host
 }
 
-// StartMachine boots system, a root file system created by debootstrap, and waits until systemd has started all
+// StartMachine boots the debootstrap root file system at the given path and waits until systemd has started all
 // services. binds maps paths in the Machine to local directories, which are mounted read-only.
 //
-// The Machine shares the host's network and can reboot. Writes outside /disk go to a tmpfs, so the system directory is
-// never modified. StartMachine requires systemd-nspawn, nsenter and setpriv.
+// The Machine shares the host's network and can reboot. Writes outside /disk go to a tmpfs, so the original file system
+// is never modified. StartMachine requires systemd-nspawn, nsenter and setpriv.
 func (h *Host) StartMachine(ctx context.Context, system string, binds map[string]string) (*Machine, error) {
 	dir, disk := filepath.Join(h.dir, "machine"), filepath.Join(h.dir, "disk")
 	if err := errors.Join(os.Mkdir(dir, 0o755), os.Mkdir(disk, 0o755)); err != nil {
@@ -86,8 +87,8 @@ func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// Fork the script from a shell rather than from nsenter. During a reboot, systemd sends SIGSTOP to all processes.
-	// nsenter would then suspend itself and never reap its child, which would hang the reboot.
+	// Make a shell, not nsenter, the script's parent. During a reboot, systemd sends SIGSTOP to all processes. nsenter
+	// would then suspend itself and never reap the script, so the reboot would hang.
 	return m.host.Run(ctx, Spec{Name: "run", Args: []string{
 		"nsenter", "--target", strconv.Itoa(pid), "--mount", "--uts", "--ipc", "--pid", "--root", "--wd", "--no-fork",
 		"sh", "-c", `"$@"; exit`, "parent",

@@ -19,13 +19,13 @@ import (
 const (
 	// namespaceDir is where iproute2 keeps named network namespaces.
 	namespaceDir = "/var/run/netns"
-	// namePrefix is the prefix of all farm namespaces and directories. The next part of each name identifies the
-	// process that created the farm; see processName.
+	// namePrefix is the prefix of all namespace and directory names that a farm creates. The next part of each name
+	// identifies the process that created the farm; see processName.
 	namePrefix = "pf-"
 )
 
-// Missing checks the prerequisites for New. It returns an error unless the process runs as root and both the given
-// programs and the package's own tools are installed.
+// Missing returns an error if the process is not running as root or a required program is not installed. It checks the
+// given programs in addition to those that New needs.
 func Missing(programs ...string) error {
 	if os.Geteuid() != 0 {
 		return errors.New("network namespaces need root")
@@ -118,14 +118,13 @@ func processesIn(path string) ([]int, error) {
 	return pids, nil
 }
 
-// processName returns "PID-START", which identifies a process even if its PID is later reused.
+// processName returns a process's PID and start time, joined by "-". The result stays unique even if the PID is reused.
 func processName(pid int) (string, error) {
 	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
 		return "", err
 	}
-	// Skip past the parenthesized program name, which may contain any character. The start time is the 20th field after
-	// it.
+	// Skip the parenthesized program name, which may contain spaces. The start time is the 20th field after it.
 	fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
 	if len(fields) < 20 {
 		return "", fmt.Errorf("unexpected format of /proc/%d/stat", pid)
@@ -151,7 +150,7 @@ func isAbandoned(name string) bool {
 	return err == nil && owner != parts[0]+"-"+parts[1]
 }
 
-// removeAbandoned removes the namespaces and cgroups of farms whose process has exited, and their directories below
+// removeAbandoned cleans up farms whose process has exited. It removes their namespaces, cgroups and subdirectories of
 // dir. It ignores errors, because another process may be removing the same farms.
 func removeAbandoned(ctx context.Context, dir string) {
 	for _, parent := range append([]string{namespaceDir, dir}, cgroupDirs...) {

@@ -16,8 +16,8 @@ type NetworkLink struct {
 
 func (f *Farm) bridgeNamespace() string { return f.name + "-switch" }
 
-// addBridge creates the bridge in its own namespace, because a local container engine's firewall rules may drop bridged
-// traffic in the machine's namespace.
+// addBridge creates the farm's bridge in a separate namespace. In the machine's namespace, a container engine's
+// firewall rules could drop the bridged traffic.
 func (f *Farm) addBridge(ctx context.Context) error {
 	if err := addNamespace(ctx, f.bridgeNamespace()); err != nil {
 		return err

@@ -35,7 +35,7 @@ type NodeSpec struct {
 	Seeds  []*Host
 	Config string   // YAML that is added to the configuration file
 	Env    []string // added to the environment
-	// Token is the join token. If empty, the first seed bootstraps the farm and the other nodes use its server token.
+	// Token is the join token. If empty, the node uses the first seed's server token.
 	Token string
 	// FindsAddress omits the advertised addresses from the configuration, so that the node detects them.
 	FindsAddress bool
@@ -44,8 +44,8 @@ type NodeSpec struct {
 	Socket *os.File
 }
 
-// StartNode starts p2pd on the host and waits until its admin API responds. If a new node needs a join token, StartNode
-// first waits for the first seed to provide one. Each wait times out after 3 minutes.
+// StartNode starts p2pd on the host and waits up to 3 minutes for its admin API to respond. If the node needs a join
+// token, StartNode first requests one from spec.Seeds[0].
 func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 	file, err := h.writeNodeConfig(spec)
 	if err != nil {
@@ -81,8 +81,8 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 	return n, err
 }
 
-// expectEnv returns the P2PD_CATALOG_EXPECT variable. The first seed expects one server, so that it can bootstrap the
-// catalog alone. Other nodes expect two or three, depending on the number of seeds.
+// expectEnv returns the P2PD_CATALOG_EXPECT variable, the number of servers needed to bootstrap the catalog. It is 1
+// for the first seed, so that only this node can bootstrap alone.
 func (h *Host) expectEnv(spec NodeSpec) string {
 	expect := 1
 	if len(spec.Seeds) > 0 && spec.Seeds[0] != h {
@@ -91,8 +91,8 @@ func (h *Host) expectEnv(spec NodeSpec) string {
 	return fmt.Sprint("P2PD_CATALOG_EXPECT=", expect)
 }
 
-// joinEnv returns the environment variables that make a node bootstrap or join the farm. It saves the token from the
-// first seed to a file, because p2pd does not persist a supplied token across restarts.
+// joinEnv returns the environment variables that make a node bootstrap or join the farm. A token obtained from the
+// first seed is saved to a file, because p2pd needs it again after a restart.
 func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if len(spec.Seeds) == 0 {
 		return nil, nil
@@ -115,8 +115,8 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	return withFile, os.WriteFile(file, []byte(token), 0o600)
 }
 
-// JoinToken waits for the host's node to respond and returns a join token. It returns the server token if server is
-// true, and a new agent token otherwise.
+// JoinToken waits until the host's node responds, then returns a new agent token or, if server is true, the server
+// token.
 func (h *Host) JoinToken(ctx context.Context, server bool) (string, error) {
 	admin, err := h.Admin()
 	if err != nil {
@@ -200,7 +200,7 @@ func WaitFarm(ctx context.Context, nodes ...*Node) error {
 }
 
 // CheckFarm returns an error unless the expected number of members responded and agree on the ring. It also checks that
-// they divide the partitions among them, because a node that has not yet discovered its peers owns the entire ring.
+// the members' partition counts add up, because a node that has not discovered its peers claims every partition.
 func CheckFarm(status adminapi.FarmStatus, members int) error {
 	owned, partitions := 0, 0
 	for _, m := range status.Members {

@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// StartP2pengine runs the given p2pengine command with --socket set to the host's node, and waits until p2pengine has
-// found its engine.
+// StartP2pengine runs the given p2pengine command against the host's node, and waits until p2pengine has detected the
+// container engine.
 func (h *Host) StartP2pengine(ctx context.Context, command ...string) (*process.Process, error) {
 	p, err := h.Start(ctx, Spec{Name: "p2pengine", Args: append(command, "--socket", h.AdminSocket())})
 	if err != nil {

@@ -16,7 +16,7 @@ type Podman struct {
 	socket     string // API socket; empty until StartService
 }
 
-// NewPodman prepares podman on the host, with registries as the content of registries.conf.
+// NewPodman prepares podman on the host. The registries argument is written to registries.conf.
 func (h *Host) NewPodman(registries string) (*Podman, error) {
 	p := &Podman{host: h, dir: filepath.Join(h.dir, "podman")}
 	p.registries = filepath.Join(p.dir, "registries.conf")
@@ -63,8 +63,8 @@ func (p *Podman) command() []string {
 	return append(own, p.storage()...)
 }
 
-// StartService starts the Podman API service and returns its socket path. Later calls to CLI use the service, which
-// ensures that their containers stop when the farm is closed.
+// StartService starts the Podman API service and returns its socket path. Later calls to CLI go through the service, so
+// that closing the farm also stops any containers.
 func (p *Podman) StartService(ctx context.Context) (string, error) {
 	p.socket = filepath.Join(p.dir, "p.sock")
 	_, err := p.host.Start(ctx, Spec{
@@ -99,7 +99,7 @@ func (p *Podman) Pull(ctx context.Context, image string) error {
 	return err
 }
 
-// ImageID returns the id of a pulled image: the digest of its configuration in hex, without "sha256:".
+// ImageID returns the ID of a pulled image, which is its configuration digest without the "sha256:" prefix.
 func (p *Podman) ImageID(ctx context.Context, image string) (string, error) {
 	return p.CLI(ctx, "image", "inspect", "--format", "{{.Id}}", image)
 }

@@ -35,8 +35,8 @@ type Spec struct {
 	Binds map[string]string
 	// Files are inherited as file descriptors, starting at 3.
 	Files []*os.File
-	// OwnPIDs runs the program in its own PID namespace, so that its descendants are killed when it exits. Container
-	// engines need this.
+	// OwnPIDs runs the program in its own PID namespace, so that its descendants are killed when it exits. Set it for
+	// container engines.
 	OwnPIDs bool
 	// Ready is polled until it returns nil. If Ready is nil, the program is considered ready immediately.
 	Ready func(context.Context) error
@@ -110,7 +110,7 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	// Use a separate process group so that a terminal interrupt reaches only this process, which then closes the farm.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	isolate(cmd.SysProcAttr, spec.OwnPIDs)
-	// Orphaned child processes may keep stdout open.
+	// Limit the wait for output, because orphaned children may keep stdout open.
 	cmd.WaitDelay = time.Second
 
 	h.mu.Lock()

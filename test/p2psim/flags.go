@@ -108,8 +108,7 @@ var rateUnits = []struct {
 	bytes float64
 }{{"gbit", 1e9 / 8}, {"mbit", 1e6 / 8}, {"kbit", 1e3 / 8}}
 
-// rateVar defines a flag for a rate such as 10gbit, which it stores in *v in bytes per second. The initial value of *v
-// is the default.
+// rateVar defines a flag for a rate such as 10gbit. The rate is stored in *v as bytes per second.
 func rateVar(fs *flag.FlagSet, v *float64, name, usage string) {
 	fs.Func(name, fmt.Sprintf("%s (default %gmbit)", usage, *v*8/1e6), func(text string) error {
 		for _, u := range rateUnits {

@@ -52,7 +52,7 @@ func simulate(o options, stdout, stderr io.Writer) int {
 	return 0
 }
 
-// row prints a result as one row of the table. took is the simulation's wall-clock time.
+// row prints one table row with a simulation's result and wall-clock duration.
 func row(w io.Writer, r sim.Result, took time.Duration) {
 	fmt.Fprintf(w, "%d\t%s\t%.3f\t%.3f\t%.3f\t%.3f\t%s\t%.3f\t%.3f\t%.2f%%\t%.3f%%\t%.1f\t%d\t%d\t%d\t%s\n",
 		r.Hosts, r.Bound.Round(time.Millisecond), r.Mean, r.P50, r.P99, r.Max, r.First.Round(100*time.Microsecond),

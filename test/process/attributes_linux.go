@@ -2,7 +2,8 @@ package process
 
 import "syscall"
 
-// Attributes returns attributes that put a process in its own group and kill it when the thread that started it exits.
+// Attributes returns attributes that run a process in its own process group. The kernel kills the process when its
+// parent thread exits.
 func Attributes() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }

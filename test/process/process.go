@@ -1,8 +1,7 @@
 // Package process runs programs in the background for tests, benchmarks and the demo.
 //
-// Start returns a Process, which can stop the program, report when and how it exited, and return the tail of its log.
-// Poll waits for a condition. Callers provide what the program needs to run: configuration, network and data. All
-// functions are safe for concurrent use.
+// Start returns a Process, which can stop the program, report how it exited, and return the tail of its log. Poll waits
+// for a condition. All functions are safe for concurrent use.
 package process
 
 import (
@@ -50,7 +49,7 @@ func (e *ExitedError) Error() string {
 // Unwrap returns the exit error, such as *exec.ExitError.
 func (e *ExitedError) Unwrap() error { return e.Err }
 
-// Start starts cmd and appends its output to the file at path log. name identifies the program in errors.
+// Start starts cmd and appends its output to the given log file. The name is used in error messages.
 //
 // The program runs in its own process group, so terminal interrupts do not reach it. On Linux, the kernel kills it when
 // this process exits.
@@ -79,8 +78,8 @@ func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 	return watch(cmd, name, log, func() error { return <-exited }), nil
 }
 
-// Watch returns a Process for cmd, which the caller has started. The caller must not call cmd.Wait. The name appears in
-// errors, and log is the path of the file with the program's output.
+// Watch returns a Process for a command that is already running and writing to the given log file. The name is used in
+// error messages. The caller must not call cmd.Wait.
 func Watch(cmd *exec.Cmd, name, log string) *Process { return watch(cmd, name, log, cmd.Wait) }
 
 func watch(cmd *exec.Cmd, name, log string, wait func() error) *Process {
@@ -128,8 +127,8 @@ func (p *Process) Kill() {
 	<-p.done
 }
 
-// Stop sends SIGTERM and waits for the program to exit. If it does not exit within grace, Stop kills it and returns an
-// error.
+// Stop sends SIGTERM and waits for the program to exit. If the program is still running after the grace period, Stop
+// kills it and returns an error.
 func (p *Process) Stop(grace time.Duration) error {
 	p.Signal(syscall.SIGCONT) // a paused program does not react to SIGTERM
 	p.Signal(syscall.SIGTERM)
@@ -174,7 +173,7 @@ func (p *Process) Poll(ctx context.Context, check func(context.Context) error) e
 // Poll calls check every 20 to 250 ms until it returns nil. If check returns an *ExitedError or ctx is done, Poll stops
 // and returns check's last error.
 func Poll(ctx context.Context, check func(context.Context) error) error {
-	var last error // prefer an error from a check that ctx did not interrupt
+	var last error // most recent error from before ctx was done, if any
 	for {
 		start := time.Now()
 		err := check(ctx)
@@ -187,7 +186,7 @@ func Poll(ctx context.Context, check func(context.Context) error) error {
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
-		// Scale the pause so that an expensive check, such as running a program, does not saturate a core.
+		// Pause longer after a slow check, so that polling does not saturate a core.
 		delay := min(max(3*time.Since(start), pollInterval), maxPollInterval)
 		select {
 		case <-time.After(delay):

@@ -12,7 +12,7 @@ import (
 // Build compiles p2pd into dir and returns the path of the program. See BuildCommand.
 func Build(ctx context.Context, dir string) (string, error) { return BuildCommand(ctx, dir, "p2pd") }
 
-// BuildCommand compiles cmd/name into dir and returns the binary's path.
+// BuildCommand compiles the named program from the cmd directory into dir and returns the binary's path.
 //
 // It also registers the sources with Go's test cache, so that changing them reruns the calling test. Call it from a
 // test rather than TestMain, because the cache ignores files accessed before m.Run.
@@ -28,7 +28,8 @@ func BuildCommand(ctx context.Context, dir, name string) (string, error) {
 	return path, nil
 }
 
-// sourcesTemplate makes go list print go.mod, and the directory and files of each package in this module.
+// sourcesTemplate is a go list template that prints the path of go.mod and each local package's directory and source
+// files.
 const sourcesTemplate = `{{if and .Module .Module.Main}}{{$dir := .Dir}}
 {{.Module.GoMod}}
 {{$dir}}

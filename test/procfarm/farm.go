@@ -39,8 +39,8 @@ type Config struct {
 	Agents   int
 	Upstream string // registry URL for docker.io; empty means Docker Hub
 	Settings string // YAML appended to the configuration file
-	// OneAddress runs all nodes on 127.0.0.1 with ephemeral ports. It is required on systems other than Linux, which
-	// have no additional loopback addresses.
+	// OneAddress runs all nodes on 127.0.0.1 with ephemeral ports. It is required on non-Linux systems, where only that
+	// loopback address is available.
 	OneAddress bool
 	// Network is the third byte of the nodes' addresses: 127.0.Network.1, 127.0.Network.2 and so on.
 	Network int
@@ -137,8 +137,7 @@ func (f *Farm) prepare(server bool) (*Node, error) {
 	return n, n.SetToken(f.AgentToken)
 }
 
-// configure writes the shared configuration file. It updates the join setting to list the current servers, emulating a
-// DNS record.
+// configure writes the shared configuration file, listing up to maxSeeds current servers in the join setting.
 func (f *Farm) configure() error {
 	var seeds []string
 	for _, n := range f.Servers() {
@@ -185,8 +184,8 @@ func (f *Farm) Close() error {
 	return errors.Join(errs...)
 }
 
-// Await polls check for up to 3 minutes until it returns nil. It returns check's last error on timeout, or a
-// *process.ExitedError as soon as a node exits.
+// Await polls check until it returns nil. After 3 minutes, Await returns check's last error. If a node exits, it
+// immediately returns a *process.ExitedError.
 func (f *Farm) Await(ctx context.Context, check func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
 	defer cancel()
@@ -215,7 +214,7 @@ func (f *Farm) Exited() error {
 // Settle waits until all nodes see each other and agree on the ring. It fails after 3 minutes or if a node exits.
 func (f *Farm) Settle(ctx context.Context) error {
 	check := func(ctx context.Context) error {
-		// Poll less often in a large farm, to avoid using up the first server's share of the CPU.
+		// Poll less often in a large farm, so that status requests do not overload the first server.
 		if err := sleep.For(ctx, time.Duration(len(f.Nodes))*10*time.Millisecond); err != nil {
 			return err
 		}

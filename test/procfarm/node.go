@@ -27,7 +27,7 @@ const (
 	requestTimeout = 5 * time.Second
 	// stopGrace is how long a node may take to stop before it is killed.
 	stopGrace = 30 * time.Second
-	// tokenFile is the name of trust.token_file within the data directory.
+	// tokenFile is the name of the join token file in a node's data directory.
 	tokenFile = "token"
 )
 
@@ -55,7 +55,7 @@ type Node struct {
 
 type addresses struct{ registry, peer, gossip, admin string }
 
-// newNode prepares the node with index i and records its addresses in taken.
+// newNode prepares the node with index i and marks its addresses as taken.
 func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
 	n := &Node{cfg: cfg, Dir: nodeDir(cfg, i), Command: []string{cfg.Program}, secret: rand.Text()}
 	n.HostName = filepath.Base(n.Dir)
@@ -144,9 +144,8 @@ func (n *Node) IsServer() bool {
 
 func (n *Node) secretFile() string { return filepath.Join(n.Dir, "admin-token") }
 
-// Start launches a stopped node with its existing data and addresses, without waiting for it to join the farm. env
-// holds extra environment variables, such as "P2PD_PEER_ADVERTISE=127.0.0.1:9000", which override the configuration
-// file.
+// Start launches a stopped node with its existing data and addresses. It does not wait for the node to join the farm.
+// The env argument lists extra environment variables as NAME=VALUE, which override the configuration file.
 func (n *Node) Start(env ...string) error {
 	cmd := exec.Command(n.Command[0], n.Command[1:]...)
 	cmd.Args = append(cmd.Args, "--config", configFile(n.cfg))

@@ -30,8 +30,9 @@ type Farm struct {
 	Leader *procfarm.Node
 }
 
-// StartFarm starts the servers in cfg and a Crowd of puppets, and waits until all appear in the leader's host list.
-// members is the total farm size, including the agent that StartAgent adds later. The caller must close the Farm.
+// StartFarm starts the servers in cfg and a Crowd of puppets, and waits until the catalog leader lists all of them. The
+// members argument is the total farm size, including the agent that StartAgent adds later. The caller must close the
+// Farm.
 func StartFarm(ctx context.Context, cfg procfarm.Config, members int) (*Farm, error) {
 	servers, err := procfarm.Start(ctx, cfg)
 	if err != nil {
@@ -97,8 +98,8 @@ func (f *Farm) StartAgent(ctx context.Context) (*procfarm.Node, error) {
 	})
 }
 
-// makeOwner ensures that a new node will own ring partitions. In a large farm, only nodes whose IDs have a low hash own
-// any, so it generates many keys and keeps the key with the lowest ID hash.
+// makeOwner gives n an identity that will own ring partitions. In a large farm, only the nodes with the lowest ID
+// hashes own partitions, so makeOwner generates many keys and picks the lowest hash.
 func makeOwner(n *procfarm.Node) error {
 	var best *ecdsa.PrivateKey
 	lowest := uint64(math.MaxUint64)
@@ -120,7 +121,7 @@ func makeOwner(n *procfarm.Node) error {
 	return os.WriteFile(filepath.Join(dir, "identity.json"), identity, 0o600)
 }
 
-// AddPuppets adds n puppets one at a time and waits until watcher sees them all.
+// AddPuppets adds n puppets one at a time and waits until the watcher node reports them as active.
 func (f *Farm) AddPuppets(ctx context.Context, n int, watcher *procfarm.Node) error {
 	for range n {
 		if _, err := f.Crowd.Add(); err != nil {

@@ -27,7 +27,8 @@ import (
 // nodes compete for the same machine.
 const streamTimeout = time.Minute
 
-// A gossiper gossips on behalf of all puppets. They share one member list and echo the real nodes' ring hash.
+// A gossiper runs the gossip protocol for all puppets. The puppets share one member list and report the ring hash last
+// received from a real node.
 type gossiper struct {
 	sealer
 	tcp              net.Listener
@@ -100,9 +101,8 @@ func (g *gossiper) run(ctx context.Context) {
 	work.Wait()
 }
 
-// probe sends pings and full state exchanges to each real node until ctx is done. It sends them at the rate at which a
-// node initiates them. Because members choose targets at random, that is also the average rate at which a node receives
-// them.
+// probe sends pings and full state exchanges to each real node until ctx is done. The rate matches what a node would
+// receive on average in a real farm.
 func (g *gossiper) probe(ctx context.Context) {
 	tick := time.NewTicker(gossip.LAN().ProbeInterval)
 	defer tick.Stop()
@@ -112,8 +112,7 @@ func (g *gossiper) probe(ctx context.Context) {
 			return
 		case <-tick.C:
 		}
-		// memberlist lengthens its push/pull interval by one base interval each time the farm size doubles beyond 32
-		// members.
+		// Scale the push/pull interval with the farm size, as memberlist does above 32 members.
 		intervals := 1 + max(0, math.Ceil(math.Log2(float64(g.size())/32)))
 		chance := gossip.LAN().ProbeInterval.Seconds() / (intervals * gossip.LAN().ExchangeInterval.Seconds())
 		for _, node := range g.realNodes() {
@@ -164,8 +163,7 @@ func addressOf(e entry) *net.UDPAddr {
 
 func (g *gossiper) send(to net.Addr, message []byte) { _, _ = g.udp.WriteTo(g.seal(message, nil), to) }
 
-// broadcast sends message to each real node repeatedly. It uses memberlist's retransmit count, which is the number of
-// copies that a node would receive in a real farm.
+// broadcast sends message to each real node as many times as memberlist would retransmit it in a real farm.
 func (g *gossiper) broadcast(message []byte) {
 	times := memberlist.DefaultLANConfig().RetransmitMult * int(math.Ceil(math.Log10(float64(g.size()+1))))
 	for _, node := range g.realNodes() {
@@ -175,7 +173,7 @@ func (g *gossiper) broadcast(message []byte) {
 	}
 }
 
-// announce broadcasts a puppet's entry with a new incarnation. It does nothing for a real node.
+// announce increments a puppet's incarnation number and broadcasts an alive message. It ignores IDs of real nodes.
 func (g *gossiper) announce(id string) {
 	g.mu.Lock()
 	e, ok := g.puppets[id]
@@ -231,7 +229,7 @@ func (g *gossiper) handle(message []byte, from net.Addr) {
 	}
 }
 
-// refute reannounces a puppet that is suspected or declared dead.
+// refute broadcasts a new alive message for a puppet that was reported as suspect or dead.
 func (g *gossiper) refute(suspicion alive) {
 	g.mu.Lock()
 	current := g.puppets[suspicion.Node].Incarnation == suspicion.Incarnation
@@ -333,7 +331,7 @@ func (g *gossiper) merge(message []byte) error {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if header.Nodes > len(g.puppets) { // skip rings that do not include the puppets yet
+	if header.Nodes > len(g.puppets) { // ignore the hash until the sender knows the puppets
 		g.ringHash = local.GetRingHash()
 	}
 	return nil

@@ -25,9 +25,8 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
-// newNetwork returns a Network with the same flow-control windows, timeouts and backoff as a real node. All puppets
-// share the Network and its buffers. To keep their connections separate, each puppet prefixes the destination with its
-// own IP, as in "127.100.0.1/127.0.0.1:5947".
+// newNetwork returns the peers.Network that all puppets share, configured as on a real node. To get its own
+// connections, each puppet prefixes the destination address with its IP address, as in "127.100.0.1/127.0.0.1:5947".
 func (c *Crowd) newNetwork() (*peers.Network, error) {
 	cfg := peers.Default()
 	cfg.Self = member.Member{ID: "puppets", PeerAddr: "all"}

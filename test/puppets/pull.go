@@ -26,16 +26,17 @@ import (
 
 const (
 	repository = "library/puppets"
-	// maxConcurrentCalls limits how many puppets contact the blob's owner concurrently. TLS handshakes cost this
-	// process as much CPU as they cost the owner, so without a limit they would queue and time out.
+	// maxConcurrentCalls limits how many puppets contact the blob's owner concurrently. Without a limit, their TLS
+	// handshakes would saturate this process's CPU and time out.
 	maxConcurrentCalls = 64
 )
 
 // A pull simulates all puppets downloading one uncached blob. The owner accepts a few puppets as its children and
-// delegates the rest to them. Once the owner has scattered a piece to any child, all puppets are assumed to have it.
+// delegates the other puppets to those children. Once the owner has sent a piece to any child, all puppets are assumed
+// to have it.
 //
-// Real children would also exchange bitmaps with the owner and request some pieces again. The puppets omit this traffic
-// because it does not grow with the farm size.
+// Puppets do not exchange bitmaps with the owner or request pieces, because that traffic does not grow with the farm
+// size.
 type pull struct {
 	digest   oci.Digest
 	size     int64
@@ -48,8 +49,8 @@ type pull struct {
 	complete  chan struct{} // closed when the owner has scattered every piece
 }
 
-// PreparePull uploads a blob of size bytes to the upstream, choosing a digest that maps to owner. The returned function
-// makes all puppets pull the blob and waits until they have announced it.
+// PreparePull adds a random blob of the given size to the upstream, with a digest that the ring assigns to owner. The
+// returned function makes all puppets pull the blob and waits until they have announced it.
 func (f *Farm) PreparePull(
 	ctx context.Context, owner *procfarm.Node, upstream *hub.Hub, size int64,
 ) (func(context.Context) error, error) {
@@ -113,7 +114,7 @@ func (p *pull) run(ctx context.Context, puppets []*puppet) error {
 	return errors.Join(children.Wait(), err)
 }
 
-// each invokes call with every puppet's connection to the owner.
+// each runs the callback concurrently for every puppet, passing the puppet's connection to the owner.
 func (p *pull) each(ctx context.Context, puppets []*puppet, call func(*puppet, *peers.Conn) error) error {
 	calls, ctx := errgroup.WithContext(ctx)
 	calls.SetLimit(maxConcurrentCalls)
@@ -129,8 +130,8 @@ func (p *pull) each(ctx context.Context, puppets []*puppet, call func(*puppet, *
 	return calls.Wait()
 }
 
-// register registers a puppet with the owner and waits until it is accepted as a child or delegated. If it is accepted,
-// register starts a goroutine in the children group to read the remaining replies.
+// register registers a puppet with the owner and waits for the owner to accept or delegate it. For an accepted puppet,
+// a goroutine in the given errgroup reads the remaining replies.
 func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, children *errgroup.Group) error {
 	if _, err := peerspb.NewPeersClient(conn).Ping(ctx, &peerspb.PingRequest{}, grpc.WaitForReady(true)); err != nil {
 		return fmt.Errorf("probe the owner: %w", err)
@@ -159,7 +160,7 @@ func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, child
 	}
 }
 
-// receive returns the owner's next reply, or an error when the owner does not serve the blob.
+// receive returns the owner's next reply. It converts error replies and redirects to another owner into errors.
 func receive(stream transferpb.Transfer_RegisterClient) (*transferpb.RegisterReply, error) {
 	reply, err := stream.Recv()
 	switch {

@@ -118,7 +118,8 @@ func (c *Crowd) Add() (string, error) {
 // Calls returns how many calls the real nodes have made to puppets.
 func (c *Crowd) Calls() int64 { return c.calls.Load() }
 
-// RedundantUpdates returns the number of redundant announcements that real nodes have sent about the initial puppets.
+// RedundantUpdates returns how many alive messages the real nodes have gossiped about puppets created by Start. These
+// messages are redundant because every member already knows those puppets.
 func (c *Crowd) RedundantUpdates() int64 { return c.gossip.redundantUpdates.Load() }
 
 // KnowsActive reports whether the puppets have learned through gossip that the real node with the given ID is active.
@@ -130,8 +131,7 @@ func (c *Crowd) all() []*puppet {
 	return slices.Clone(c.puppets)
 }
 
-// firstNetwork is the second octet of puppet addresses: puppet i uses 127.firstNetwork.0.0 + i. Real nodes use lower
-// addresses.
+// firstNetwork is the second octet of every puppet's address. Real nodes use addresses outside 127.100.0.0/16.
 const firstNetwork = 100
 
 func (c *Crowd) newPuppet() (*puppet, error) {
@@ -186,8 +186,8 @@ func (c *Crowd) at(local net.Addr) *puppet {
 	return c.puppets[i]
 }
 
-// listen opens a free TCP port on all addresses. This is safe because the port is useless to clients without the farm's
-// keys.
+// listen opens a free TCP port on all addresses, so that one socket can serve every puppet. This is safe because
+// clients cannot use the port without the farm's keys.
 func listen(ctx context.Context) (net.Listener, error) {
 	return (&net.ListenConfig{Control: peers.SocketOptions}).Listen(ctx, "tcp4", ":0")
 }

@@ -36,7 +36,8 @@ type probe struct {
 	Node  string
 }
 
-// An alive message announces a member. Suspect and dead messages share its first two fields.
+// alive is the message that announces a member. It is also used to decode suspect and dead messages, which share its
+// first two fields.
 type alive struct {
 	Incarnation uint32
 	Node        string

@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/registryapi"
 )
 
-// Send sends a request to server with the given Host header. header holds alternating names and values.
+// Send sends a request to server with the given Host header. Additional headers are passed as name-value pairs.
 func Send(t testing.TB, server *httptest.Server, host, method, path string, body io.Reader, header ...string) Response {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), method, server.URL+path, body)

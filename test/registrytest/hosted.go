@@ -62,7 +62,7 @@ type HostedSetup struct {
 	Relay  pushapi.Relay // nil on a server
 }
 
-// HostedConfig returns the setup of a server that allows every request.
+// HostedConfig returns a HostedSetup for a server that allows every request.
 func HostedConfig() HostedSetup {
 	cfg := Config()
 	cfg.Names.HostedPrefix = HostedPrefix
@@ -95,7 +95,7 @@ func NewHostedHandler(t testing.TB, cfg HostedSetup, f *Hosted) *registryapi.Han
 
 func (f *Hosted) Prefix() string { return HostedPrefix }
 
-// at locks f and passes repo's content to the callback. If create is set, it creates the repository if necessary.
+// at locks f and passes the repository to the callback. If create is true, a missing repository is created first.
 func (f *Hosted) at(repo oci.Repository, create bool, do func(*HostedRepo) error) error {
 	if f.NoQuorum.Load() {
 		return catalog.ErrNoQuorum
@@ -237,7 +237,8 @@ func (f *Hosted) DeleteBlob(_ context.Context, repo oci.Repository, d oci.Digest
 	})
 }
 
-// pageAfter sorts the slice, returns up to n entries after last, and reports whether more remain.
+// pageAfter sorts the slice and returns up to n entries that follow the given entry. It also reports whether more
+// remain.
 func pageAfter(all []string, n int, last string) ([]string, bool) {
 	slices.Sort(all)
 	at, found := slices.BinarySearch(all, last)

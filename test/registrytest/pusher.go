@@ -28,7 +28,7 @@ func NewPusher(t *testing.T) (Pusher, *Hosted) {
 	return Pusher{T: t, Server: ServeHosted(t, HostedConfig(), f), Repo: HostedPrefix + "/team/app"}, f
 }
 
-// Do sends a request to a path below the repository, or to a Location. header holds alternating names and values.
+// Do sends a request to a repository-relative path or an upload Location. Headers are passed as name-value pairs.
 func (p Pusher) Do(method, path string, body io.Reader, header ...string) Response {
 	p.T.Helper()
 	target := path

@@ -21,8 +21,7 @@ func (s settings) Setting(_ context.Context, key string, _ bool) ([]byte, error)
 // Settings implements access.Settings. It always returns an empty result.
 func (s settings) Settings(context.Context, string, bool) (map[string][]byte, error) { return nil, nil }
 
-// SetSetting implements access.Settings. It discards the value, because only login records are written and these tests
-// never read them.
+// SetSetting implements access.Settings. It discards the value, which the tests never read.
 func (s settings) SetSetting(context.Context, string, []byte) error { return nil }
 
 // WithPermissions returns a setup with the given permissions document and the users alice and bob. Each password is

@@ -19,7 +19,7 @@ import (
 // connectTimeout matches Linux's timeout for an unanswered connection attempt.
 const connectTimeout = 127 * time.Second
 
-// errKilled is returned to the goroutines of a killed Process, which keep running in the simulation.
+// errKilled is returned when a killed Process tries to open a socket.
 var errKilled = errors.New("the process was killed")
 
 // A Process is a group of sockets on a host that can be killed together. It implements hostnet.Network.
@@ -41,8 +41,8 @@ func (h *Host) NewProcess() *Process {
 	return p
 }
 
-// Kill closes the process's sockets, resets its connections and prevents it from opening new ones. If the host is
-// disconnected, as after a power cut, peers do not notice until it reconnects or their connections time out.
+// Kill closes the process's sockets, resets its connections and prevents it from opening new sockets. If the host is
+// disconnected, peers do not see the resets until it reconnects.
 func (p *Process) Kill() {
 	p.host.network.mu.Lock()
 	defer p.host.network.mu.Unlock()
@@ -87,7 +87,7 @@ func lookup[S any](sockets map[endpoint]*S, e endpoint) *S {
 	return nil
 }
 
-// bind chooses an endpoint that is not already in sockets. Port 0 selects an ephemeral port.
+// bind returns the local endpoint for address, or an error if the endpoint is in use. Port 0 selects an ephemeral port.
 func bind[S any](p *Process, sockets map[endpoint]*S, network, address string) (endpoint, error) {
 	candidates, err := p.endpoints(network, address)
 	if err != nil {
@@ -136,7 +136,7 @@ func (h *Host) ephemeral(ip netip.Addr) endpoint {
 	return endpoint{AddrPort: netip.AddrPortFrom(ip, h.lastPort)}
 }
 
-// destination returns the host that h reaches at ip, or nil if there is none.
+// destination returns the host that receives packets sent from h to ip, or nil if there is none.
 func (h *Host) destination(ip netip.Addr) *Host {
 	if !ip.IsValid() || ip.IsLoopback() || ip.IsUnspecified() {
 		return h

@@ -22,11 +22,11 @@ import (
 
 // A NetworkLink connects a host to the switch. All of the host's connections share the link's bandwidth.
 type NetworkLink struct {
-	Up, Down int64         // bytes per second from and to the host; 0 selects the LAN rate
+	Up, Down int64         // upload and download bytes per second; 0 selects the LAN rate
 	Delay    time.Duration // one-way; a packet incurs both hosts' delays
 }
 
-// LAN returns the default link: 1 Gbit/s, and a round trip of 0.2 ms between two such hosts.
+// LAN returns the default link, with a rate of 1 Gbit/s and a host-to-host round-trip time of 0.2 ms.
 func LAN() NetworkLink {
 	return NetworkLink{Up: 125_000_000, Down: 125_000_000, Delay: 50 * time.Microsecond}
 }
@@ -37,7 +37,7 @@ type Path struct {
 	Rejects bool  // a firewall refuses new connections
 }
 
-// loopbackDelay is the latency within a host. It must be positive, or a client polling its own host would prevent the
+// loopbackDelay is the latency within a host. With zero latency, a client polling its own host would prevent the
 // virtual clock from advancing.
 const loopbackDelay = 10 * time.Microsecond
 
@@ -77,7 +77,7 @@ type Host struct {
 	disconnected               bool
 	dropsUDP                   bool
 	upBusyUntil, downBusyUntil time.Time
-	received                   int64 // total bytes received
+	received                   int64
 	listeners                  map[endpoint]*listener
 	packetConns                map[endpoint]*packetConn
 	lastPort                   uint16
@@ -175,8 +175,8 @@ func (n *Network) isOpen(from, to *Host) bool {
 	return to != nil && !from.disconnected && !to.disconnected && !n.partitions[[2]*Host{from, to}]
 }
 
-// wait blocks until a or b is ready or the deadline passes, releasing mu while it waits. It ignores nil channels and a
-// zero deadline.
+// wait blocks until either channel is ready or the deadline passes. It ignores nil channels and a zero deadline. The
+// caller must hold n.mu, which wait releases while it blocks.
 func (n *Network) wait(a, b <-chan struct{}, until time.Time) {
 	var expired <-chan time.Time
 	if !until.IsZero() {
@@ -234,8 +234,8 @@ func (h *Host) delay(to *Host) time.Duration {
 	return h.networkLink.Delay + to.networkLink.Delay
 }
 
-// segmentBytes returns how many bytes a connection sends before yielding the link. The size corresponds to about 2 ms
-// of transmission, which lets connections share a slow link fairly without creating too many timers on a fast link.
+// segmentBytes returns how many bytes a connection may send at a time, about 2 ms of traffic. Larger segments would
+// share slow links unfairly, and smaller segments would need too many timers.
 func (h *Host) segmentBytes(to *Host) int {
 	const least, most = 4 << 10, 128 << 10
 	if h == to {

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// Write blocks once sendBuffer bytes are unsent. Transmission pauses once receiveBuffer bytes are unread.
+	// sendBuffer limits the unsent bytes on a connection, and receiveBuffer limits the unread bytes.
 	sendBuffer    = 256 << 10
 	receiveBuffer = 256 << 10
 	// The keepalive settings match Go's defaults: an idle connection is probed every 15 s and fails after 150 s without
@@ -20,8 +20,8 @@ const (
 	keepaliveTimeout  = 10 * keepaliveInterval
 )
 
-// streams is a pool of empty buffers. Idle connections hold no buffer, because a large farm has tens of thousands of
-// connections.
+// streams pools the buffers for conn.stream. Idle connections release their buffers because a large farm has tens of
+// thousands of connections.
 var streams = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
 // A conn is one end of a connection. Its send goroutine delivers written data to the peer.
@@ -31,8 +31,8 @@ type conn struct {
 	at      endpoint
 	peer    *conn
 
-	// stream buffers written data until the peer reads it. The segments listed in sent come first, followed by the
-	// unsent bytes. It is nil when drained.
+	// stream buffers written data until the peer reads it, and is nil when empty. It holds the segments listed in
+	// c.sent, followed by c.unsent bytes.
 	stream *bytes.Buffer
 	sent   []segment
 	unsent int
@@ -40,7 +40,7 @@ type conn struct {
 	closed  bool      // Close was called; unsent bytes are still delivered
 	gone    bool      // the host has discarded the connection and answers packets with a reset
 	dropped bool      // all packets are dropped; see Network.BlackholeConns
-	readErr error     // returned by Read after the last byte, once readEnd has passed
+	readErr error     // Read returns this after all data, once readEnd has passed
 	readEnd time.Time // when the peer's FIN or reset arrives
 
 	readDeadline, writeDeadline time.Time
@@ -92,7 +92,7 @@ func (c *conn) send() {
 
 func (c *conn) delay() time.Duration { return c.process.host.delay(c.peer.process.host) }
 
-// hasWork reports whether there is a segment or a FIN to send, and the peer has room for it.
+// hasWork reports whether c can send a FIN, or has unsent data that fits in the peer's receive buffer.
 func (c *conn) hasWork() bool {
 	if c.unsent == 0 {
 		return c.closed
@@ -100,7 +100,7 @@ func (c *conn) hasWork() bool {
 	if c.stream.Len()-c.unsent < receiveBuffer {
 		return true
 	}
-	// Except on loopback, in-flight bytes do not count against the receive buffer. Otherwise, high latency would limit
+	// Between hosts, do not count in-flight bytes against the receive buffer, so that high latency does not limit
 	// throughput.
 	isLoopback := c.process.host == c.peer.process.host
 	return !isLoopback && !hasPassed(c.sent[0].arrival)
@@ -118,8 +118,8 @@ func (c *conn) awaitPath() {
 	}
 }
 
-// awaitReset blocks until the peer's reset and all data sent before it have arrived. This makes reads and writes start
-// failing at the same virtual instant. Otherwise, gRPC would retry failed writes in a busy loop until a read failed.
+// awaitReset blocks until the peer's reset and all earlier data have arrived, so that reads and writes start failing
+// together. If writes failed first, gRPC would retry them in a busy loop.
 func (c *conn) awaitReset() {
 	arrival := later(time.Now().Add(c.delay()), c.readEnd)
 	for _, s := range c.peer.sent {
@@ -148,7 +148,8 @@ func (c *conn) sendSegment() {
 	c.sleepUntil(done)
 }
 
-// endReading makes Read return err after delay, once in-flight data has been read. Only the first call has an effect.
+// endReading makes Read return err once the delay has passed and all in-flight data has been read. Only the first call
+// has an effect.
 func (c *conn) endReading(err error, delay time.Duration) {
 	if c.readErr == nil {
 		c.readErr, c.readEnd = err, time.Now().Add(delay)
@@ -231,7 +232,7 @@ func (c *conn) awaitBytes() error {
 	}
 }
 
-// deliver copies data written to c into the peer's read buffer b. It copies only segments that have already arrived.
+// deliver copies the segments that have arrived at the peer into b, and returns the number of bytes copied.
 func (c *conn) deliver(b []byte) (n int) {
 	for len(c.sent) > 0 && n < len(b) && hasPassed(c.sent[0].arrival) {
 		part := min(c.sent[0].bytes, len(b)-n)

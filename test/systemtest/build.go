@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// builds maps a program's path to the function that builds it once in this process.
+// builds maps each program's path to a sync.OnceValue function that builds the program.
 var builds sync.Map
 
 // Program builds a main package and returns the path to the statically linked binary. pkg is relative to the repository

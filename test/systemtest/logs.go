@@ -13,14 +13,14 @@ import (
 	"time"
 )
 
-// logPatterns match the program and Kubernetes pod logs in each host's directory.
+// logPatterns match the log files of programs and Kubernetes pods in each host's directory.
 var logPatterns = []string{"*/*.log", "*/log/pods/*/*/*.log"}
 
 // unsafeInPath matches characters in test names that a shell or an artifact store might reject in a path.
 var unsafeInPath = regexp.MustCompile(`[^A-Za-z0-9_./-]`)
 
-// SaveLogs copies a failed test's logs and notes to .cache/test-logs/TEST and prints that path. dir must contain a
-// subdirectory for each host. SaveLogs does nothing if the test has not failed.
+// SaveLogs copies a failed test's logs and Notef output to .cache/test-logs/TEST and prints that path. It does nothing
+// if the test has not failed. The directory dir must contain a subdirectory for each host.
 func SaveLogs(t *testing.T, dir string) {
 	t.Helper()
 	if !t.Failed() {
@@ -60,7 +60,7 @@ func writeFile(path string, text []byte) error {
 	return os.WriteFile(path, text, 0o644)
 }
 
-// notes holds the notes of all tests in this process. Each begins with the name of its test.
+// notes holds the messages recorded by Notef, each prefixed with its test's name.
 var notes struct {
 	mu  sync.Mutex
 	all []string

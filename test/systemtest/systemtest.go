@@ -22,8 +22,7 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// OnlyLong skips the test unless it runs in make test-long. The reason should state what provides equivalent coverage
-// in CI.
+// OnlyLong skips the test except under make test-long. The reason should state what provides equivalent coverage in CI.
 func OnlyLong(t *testing.T, reason string) {
 	t.Helper()
 	if !testsize.Long() {
@@ -31,8 +30,8 @@ func OnlyLong(t *testing.T, reason string) {
 	}
 }
 
-// Context returns a context that is done when the test ends, after limit, or when the process is interrupted. An
-// interrupted test then fails and cleans up, so it leaves no daemons or namespaces behind.
+// Context returns a context that is cancelled when the test ends, the time limit expires, or the process is
+// interrupted. This lets an interrupted test clean up its daemons and namespaces.
 func Context(t *testing.T, limit time.Duration) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(interrupted(), limit)

@@ -25,8 +25,7 @@ type Layout map[string][]byte
 
 func PathInLayout(d digest.Digest) string { return "blobs/sha256/" + d.Encoded() }
 
-// LayoutOf returns an OCI layout that contains only image i, in the form that third-party tools produce. ref is the
-// ref.name annotation and may be empty.
+// LayoutOf returns an OCI layout that contains only the given image. ref sets the ref.name annotation and may be empty.
 func LayoutOf(t *testing.T, i *images.Image, ref string) Layout {
 	t.Helper()
 	l := Layout{}

@@ -15,8 +15,7 @@ import (
 )
 
 const (
-	// stuckAfter is how long, in real time, watchClock waits for the virtual clock to advance by clockTick before it
-	// panics.
+	// stuckAfter is how long the virtual clock may stall, in real time, before watchClock panics.
 	stuckAfter = 2 * time.Minute
 	clockTick  = 100 * time.Millisecond
 	// maxVirtualTime is the virtual time limit for a test. It catches tests that hang while the nodes' timers keep the
@@ -27,15 +26,15 @@ const (
 	cleanupGrace = 2 * time.Minute
 )
 
-// clockEpoch is the virtual time at which each test starts. It replaces synctest's default, the year 2000, when the
-// farm's certificates are not yet valid. The epoch must remain in the past: file timestamps come from the real clock,
-// so a future epoch would make files appear expired.
+// clockEpoch is the virtual time at which each test starts. The synctest default, the year 2000, predates the validity
+// of farm certificates. Keep the epoch in the past: file timestamps come from the real clock, so a future epoch would
+// make files appear expired.
 var clockEpoch = time.Date(2025, time.January, 1, 0, 0, 0, 0, time.UTC)
 
-// Test runs test in a testing/synctest bubble with a virtual clock, in parallel with other tests. It fails if a
-// goroutine outlives the test, or if the test takes more than two virtual hours.
+// Test runs the given function in a testing/synctest bubble with a virtual clock, in parallel with other tests. The
+// test fails if it leaks a goroutine or takes more than two virtual hours.
 //
-// The test function must not call t.Run or t.Parallel. For table-driven tests, call Test once per case.
+// The function must not call t.Run or t.Parallel. For table-driven tests, call Test once per case.
 func Test(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	t.Parallel()
@@ -107,9 +106,8 @@ func (c *clockState) countTicks(test string, finished <-chan struct{}) {
 		test, maxVirtualTime, logPattern(test), c.stacks(isTest)))
 }
 
-// watchClock runs outside the bubble and panics with the offending stacks if the virtual clock is stuck. The clock
-// advances only when all goroutines are blocked on channels or timers. It stalls if a loop never sleeps, or if a
-// goroutine waits for a mutex that is held during network or disk I/O.
+// watchClock runs outside the synctest bubble. If the virtual clock stops advancing, it panics with the stacks of the
+// goroutines responsible. Typical causes are a loop that never sleeps and a wait for a mutex that is held during I/O.
 func watchClock(test string, clock *clockState, done <-chan struct{}) {
 	for last := int64(-1); clock.ticks.Load() != last; {
 		last = clock.ticks.Load()
@@ -124,7 +122,7 @@ func watchClock(test string, clock *clockState, done <-chan struct{}) {
 		test, logPattern(test), clock.stacks(holdsClock)))
 }
 
-// stacks returns the stack traces of the bubble's goroutines for which keep returns true.
+// stacks returns the stack traces of the bubble's goroutines, filtered by keep.
 func (c *clockState) stacks(keep func(stack string) bool) string {
 	dump := make([]byte, 64<<20)
 	dump = dump[:runtime.Stack(dump, true)]

@@ -32,7 +32,7 @@ func BlobFile(n *Node, d oci.Digest) string {
 	return filepath.Join(n.Config.DataDir, "blobs", d.Algorithm(), d.Hex()[:2], d.Hex())
 }
 
-// AwaitBlobs waits until the node has stored an image's blobs, which can happen after the pull completes.
+// AwaitBlobs waits until the node has stored all of an image's blobs. A pull can complete before they are stored.
 func AwaitBlobs(f *Farm, n *Node, i *images.Image) {
 	for _, b := range i.Blobs() {
 		f.Eventually("a blob on disk", func() bool {
@@ -42,7 +42,8 @@ func AwaitBlobs(f *Farm, n *Node, i *images.Image) {
 	}
 }
 
-// StatusAt returns the farm status reported by n and the state of member id, or "" if that member is not listed.
+// StatusAt returns the farm status reported by n, and the state of the member with the given ID. The state is "" for an
+// unlisted member.
 func StatusAt(t *testing.T, n *Node, id string) (adminapi.FarmStatus, member.State) {
 	t.Helper()
 	s, err := n.Admin().Status(t.Context(), 10*time.Second)
@@ -56,7 +57,7 @@ func StatusAt(t *testing.T, n *Node, id string) (adminapi.FarmStatus, member.Sta
 	return s, s.Members[i].State
 }
 
-// ScrapedFarm starts a single-node farm with metrics.listen set. scrape fetches its metrics.
+// ScrapedFarm starts a single-node farm with metrics.listen set. The returned function fetches the node's metrics.
 func ScrapedFarm(t *testing.T) (f *Farm, scrape func() string) {
 	t.Helper()
 	f = Start(t, Options{Servers: 1, Change: func(_ int, c *node.Config) {
@@ -91,7 +92,7 @@ func IsTimeout(err error) bool {
 	return errors.As(err, &timeout) && timeout.Timeout()
 }
 
-// HasAlarm reports whether any of the node's alarms contains text.
+// HasAlarm reports whether any of the node's alarms contains the given substring.
 func HasAlarm(n *Node, text string) bool {
 	return slices.ContainsFunc(n.MustStatus().Alarms, func(alarm string) bool { return strings.Contains(alarm, text) })
 }

@@ -21,8 +21,8 @@ type compromisedAgent struct {
 	Forged  attacker.Forgery
 }
 
-// CompromiseAgent starts a farm with three servers and a compromised agent. The attacker answers calls to the agent
-// with forged responses. The real node keeps running so that it remains in gossip and in the ring.
+// CompromiseAgent starts a farm with three servers and one agent. An attacker receives the agent's peer RPCs and
+// returns forged responses. The agent keeps running so that it remains a member of the ring.
 func CompromiseAgent(t *testing.T) *compromisedAgent {
 	t.Helper()
 	f := Start(t, Options{Servers: 3, Agents: 1})

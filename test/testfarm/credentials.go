@@ -52,7 +52,7 @@ func BasicAuth(creds string) string {
 	return "Basic " + base64.StdEncoding.EncodeToString([]byte(creds))
 }
 
-// Fixtures for PrivateFarm. alice and FarmUser can read SecretRepo; bob cannot.
+// Fixtures for PrivateFarm. The users alice and FarmUser can read SecretRepo, but bob cannot.
 const (
 	SecretRepo    = "team/secret"
 	OpenRepo      = "library/open"
@@ -91,8 +91,8 @@ func PrivateFarmAt(
 	})
 }
 
-// BearerOf requests a pull token and returns it as an Authorization header for Request. It returns nil if user is
-// empty.
+// BearerOf requests a pull token for user and returns it as an Authorization header, ready to pass to Node.Request. It
+// returns nil if user is empty.
 func BearerOf(t *testing.T, f *Farm, user, repo string) []string {
 	t.Helper()
 	if user == "" {

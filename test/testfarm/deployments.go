@@ -27,7 +27,7 @@ const (
 	Hour      = 3600 // seconds
 )
 
-// RolloutFarm starts a farm of servers, applying changes to each server's configuration.
+// RolloutFarm starts a farm of servers and applies the given functions to each server's configuration.
 func RolloutFarm(t *testing.T, nodes int, changes ...func(int, *node.Config)) *Farm {
 	t.Helper()
 	return Start(t, Options{Servers: nodes, Change: func(i int, c *node.Config) {
@@ -37,7 +37,7 @@ func RolloutFarm(t *testing.T, nodes int, changes ...func(int, *node.Config)) *F
 	}})
 }
 
-// Operate runs image command c through the first node, retrying until the catalog has a quorum.
+// Operate runs an image command on the first node, retrying until the catalog has a quorum.
 func Operate(t *testing.T, f *Farm, c imageapi.Command, image string, q imageapi.Request) imageapi.Result {
 	t.Helper()
 	q.Images = []string{image}

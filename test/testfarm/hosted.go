@@ -21,8 +21,8 @@ func voters(nodes int) int {
 	return nodes
 }
 
-// SettleCatalog waits until the nodes agree on the catalog ID and leader, and all voters have caught up. nodes must
-// include every running node.
+// SettleCatalog waits until the nodes agree on the catalog ID and leader, and all voters have caught up. Pass every
+// running node.
 func (f *Farm) SettleCatalog(nodes ...*Node) {
 	f.t.Helper()
 	f.await("a settled catalog", func() error { return catalogIsSettled(nodes) })

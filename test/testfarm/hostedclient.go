@@ -63,8 +63,8 @@ func (h HostedRepository) Want(status int, method, path string, body io.Reader, 
 	return r
 }
 
-// lacksQuorum reports whether a request can be retried after failing for lack of a catalog quorum. If so, it rewinds
-// body for the retry.
+// lacksQuorum reports whether a request failed because the catalog has no quorum. It rewinds body for a retry, and
+// returns false if that is impossible.
 func (h HostedRepository) lacksQuorum(r Reply, body io.Reader) bool {
 	// HEAD responses have no body, so treat an empty 503 response as a missing quorum.
 	if r.Status != http.StatusServiceUnavailable || r.Size > 0 && !bytes.Contains(r.Body, []byte("no quorum")) {
@@ -196,7 +196,7 @@ func (h HostedRepository) PushImage(tag string, seed uint64, sizes ...int64) *im
 	return i
 }
 
-// Pull pulls an image.
+// Pull pulls the image with the given tag or digest.
 func (h HostedRepository) Pull(reference string) error {
 	return PullImage(h.T.Context(), h.Node, h.Name, reference)
 }

@@ -12,7 +12,8 @@ import (
 // peer or upstream to time out.
 const leakTimeout = 5 * time.Minute
 
-// checkLeaks fails the test if a running, connected node leaks swarms or other transfer resources (P4).
+// checkLeaks fails the test if a node still holds swarms or other transfer resources (P4). It skips stopped and
+// disconnected nodes.
 func (f *Farm) checkLeaks() {
 	deadline := time.Now().Add(leakTimeout)
 	for _, n := range f.everAdded {

@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-// A MirrorFarm is a small farm for tests that use only SecretRepo. Paths are relative to that repository. Initially,
-// alice and FarmUser can read it and bob cannot. An empty user name means an anonymous client.
+// A MirrorFarm is a small farm whose methods operate on the upstream repository SecretRepo. The users alice and
+// FarmUser can initially read it, but bob cannot. An empty user name means an anonymous client.
 type MirrorFarm struct {
 	*Farm
 	T             *testing.T
@@ -26,7 +26,7 @@ const (
 	MirrorTagTTL = time.Minute + time.Second // long enough for cached tags, lists and denials to expire
 )
 
-// InMirrorFarm runs test in a farm with one server and one agent. The changes are applied to both nodes'
+// InMirrorFarm runs the test function in a farm with one server and one agent, applying the changes to both nodes'
 // configurations.
 func InMirrorFarm(t *testing.T, test func(m MirrorFarm), changes ...func(*node.Config)) {
 	t.Helper()
@@ -53,8 +53,8 @@ func MirrorCredentials(c *node.Config) {
 	ChangeUpstream(func(u *mirror.Upstream) { u.Client.Username, u.Client.Password = FarmUser, "f-pass" })(c)
 }
 
-// Push adds a manifest to the upstream and returns "manifests/<digest>". note is embedded in the manifest, so tests can
-// vary it to get different digests.
+// Push adds a manifest to the upstream and returns "manifests/<digest>". The note argument is embedded in the manifest,
+// so different notes produce different digests.
 func (m MirrorFarm) Push(tag, note string) string {
 	m.T.Helper()
 	config := oci.Descriptor{MediaType: "a/b", Digest: oci.MustDigest(path.Base(m.PushBlob("{}"))), Size: 2}

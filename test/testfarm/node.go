@@ -23,8 +23,8 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// A Daemon is the subset of *node.Node that tests use. Using an interface saves several seconds per test package,
-// because the generic types in node.Node's fields are not recompiled.
+// A Daemon is the subset of *node.Node that tests use. The interface speeds up test builds, because the generic types
+// in node.Node need not be recompiled for each package.
 type Daemon interface {
 	Run(ctx context.Context) error
 	Ready() <-chan struct{}
@@ -146,8 +146,8 @@ func (f *Farm) CutPower(nodes ...*Node) {
 	f.crash(nodes, true)
 }
 
-// crash implements Kill and CutPower. Goroutines cannot be killed, so it snapshots the data directories while all
-// goroutines are blocked. It then closes the nodes' sockets, shuts the nodes down and restores the snapshots.
+// crash implements Kill and CutPower. Because goroutines cannot be killed, crash copies the data directories, shuts the
+// nodes down, and then restores the copies. This discards anything written during shutdown.
 func (f *Farm) crash(nodes []*Node, cutPower bool) {
 	f.t.Helper()
 	const suffix = ".crashed"

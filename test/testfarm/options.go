@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// ChangeUpstream returns an option that applies change to a node's docker.io upstream.
+// ChangeUpstream returns an option that modifies a node's docker.io upstream with the given function.
 func ChangeUpstream(change func(*mirror.Upstream)) func(*node.Config) {
 	return func(c *node.Config) {
 		u := c.Mirror.Upstreams[oci.DockerHub]
@@ -29,7 +29,7 @@ func HubAsOther(c *node.Config) mirror.Upstream {
 	return u
 }
 
-// WithRegistryTLS makes a node serve the registry with the farm's certificate on port 5443 of its host.
+// WithRegistryTLS makes a node serve its registry over TLS on port 5443, using its farm certificate.
 func WithRegistryTLS(c *node.Config) {
 	c.Registry.Listen = []string{"127.0.0.1:5000", "0.0.0.0:5443"}
 	c.RegistryTLS.Mode = node.TLSFarm
@@ -37,8 +37,8 @@ func WithRegistryTLS(c *node.Config) {
 
 func RegistryOverTLS(n *Node) string { return n.Host.IP().String() + ":5443" }
 
-// FullDisk returns an option that simulates a disk with less than the minimum free space. The cache can still hold
-// floor bytes.
+// FullDisk returns an option that simulates a disk below its minimum free space. floor is the number of bytes that the
+// cache can still hold.
 func FullDisk(floor int64) func(int, *node.Config) {
 	return func(_ int, c *node.Config) { c.Store.MinFreeBytes, c.Store.Floor = 1<<60, floor }
 }
@@ -56,7 +56,8 @@ func SlowDown(f *Farm, d oci.Digest, rate int64) string {
 	return f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.Slow, Rate: rate})
 }
 
-// WithQuorum retries change until the catalog has a quorum, and returns the result. Any other error fails the test.
+// WithQuorum calls the given function, retrying while the catalog has no quorum, and returns its result. Any other
+// error fails the test.
 func WithQuorum[T any](t *testing.T, f *Farm, change func(context.Context) (T, error)) (result T) {
 	t.Helper()
 	f.Eventually("a quorum", func() bool {

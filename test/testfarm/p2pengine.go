@@ -12,8 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// A ScriptedP2pengine is a fake p2pengine whose pulls complete under the test's control. test/e2e covers the real
-// program.
+// A ScriptedP2pengine is a fake p2pengine that lets a test control when pulls complete.
 type ScriptedP2pengine struct {
 	mu     sync.Mutex
 	report p2pengineapi.Report
@@ -43,7 +42,7 @@ func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 	return e
 }
 
-// nextReport applies any tags that the node has ordered and returns a copy of the engine's report.
+// nextReport applies the tags that the node has requested and returns a copy of the engine's status report.
 func (e *ScriptedP2pengine) nextReport(resend context.CancelFunc) p2pengineapi.Report {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -74,7 +73,7 @@ func (e *ScriptedP2pengine) Set(image oci.Image, state p2pengineapi.ImageState) 
 	e.Change(func(r *p2pengineapi.Report) { r.Images[image] = state })
 }
 
-// MayPull reports whether the image is missing from the engine and the node currently permits pulling it.
+// MayPull reports whether the engine lacks the image and has the node's permission to pull it.
 func (e *ScriptedP2pengine) MayPull(image oci.Image) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()

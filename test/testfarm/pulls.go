@@ -67,7 +67,8 @@ func PutData(t *testing.T, f *Farm, repo string, data []byte) oci.Digest {
 	return oci.MustDigest(d.String())
 }
 
-// PutOwnedBy adds an n-byte blob to AppRepo, choosing content whose digest the ring assigns to owner.
+// PutOwnedBy adds a blob of n random bytes to the upstream repository AppRepo. The content is chosen so that the ring
+// assigns the blob to owner.
 func PutOwnedBy(t *testing.T, f *Farm, owner *Node, seed uint64, n int) oci.Digest {
 	t.Helper()
 	return PutData(t, f, AppRepo, BytesOwnedBy(f, owner, seed, n))
@@ -107,7 +108,7 @@ func WantCopies(t *testing.T, f *Farm, i *images.Image, maxCopies float64) {
 	}
 }
 
-// Concurrently calls all functions concurrently, and reports their errors.
+// Concurrently runs the functions in parallel, waits for them, and reports their errors to t.
 func Concurrently(t *testing.T, all ...func() error) {
 	t.Helper()
 	var group sync.WaitGroup
@@ -121,7 +122,7 @@ func Concurrently(t *testing.T, all ...func() error) {
 	group.Wait()
 }
 
-// PullAt pulls a blob through all nodes concurrently.
+// PullAt pulls a blob through the given nodes concurrently.
 func PullAt(t *testing.T, repo string, d fmt.Stringer, nodes ...*Node) {
 	t.Helper()
 	var all []func() error
@@ -184,8 +185,7 @@ var AcceptAll = func() []string {
 	return pairs
 }()
 
-// PullImage is like PullImageOnce but retries while the catalog has no quorum, because resolving a hosted tag requires
-// one.
+// PullImage is like PullImageOnce but retries while the catalog has no quorum.
 func PullImage(ctx context.Context, n *Node, repo, reference string) error {
 	for end := time.Now().Add(quorumTimeout); ; time.Sleep(50 * time.Millisecond) {
 		err := PullImageOnce(ctx, n, repo, reference)

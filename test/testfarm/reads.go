@@ -56,8 +56,8 @@ func StatusOf(t *testing.T, n *Node, method, path string, header ...string) int 
 
 const ColdRangeBytes = "p2pd_uncached_range_bytes_total"
 
-// GetRange requests n bytes at offset off from the blob in AppRepo whose content is data. It returns ErrCorruptData if
-// the response does not match that range of data.
+// GetRange requests n bytes of a blob in AppRepo, starting at offset off. data must hold the blob's full content.
+// GetRange returns ErrCorruptData if the response differs from the expected bytes.
 func GetRange(at *Node, data []byte, off, n int64) error {
 	return GetBytes(at, oci.FromBytes(oci.SHA256, data), data[off:off+n], "Range",
 		fmt.Sprintf("bytes=%d-%d", off, off+n-1))
@@ -72,7 +72,8 @@ func TagTTL(d time.Duration) func(int, *node.Config) {
 	}
 }
 
-// WantStale requests a tag and fails the test unless the node returns want's manifest with a Warning header.
+// WantStale requests a tag and fails the test unless the node returns the expected image's manifest with a Warning
+// header.
 func WantStale(t *testing.T, n *Node, path string, want *images.Image) {
 	t.Helper()
 	r := n.Request(t.Context(), http.MethodGet, path, AcceptAll...)

@@ -76,8 +76,8 @@ func (n *Node) Request(ctx context.Context, method, path string, header ...strin
 	return n.Send(ctx, method, path, nil, header...)
 }
 
-// Send is like Request, with a body. It sends a Content-Length when body is a *bytes.Reader, *bytes.Buffer or
-// *strings.Reader, and uses chunked encoding otherwise. The path may begin with /v2/, as in a Location header.
+// Send is like Request but includes a body. As in net/http, a body of unknown length uses chunked encoding. The path
+// may begin with /v2/, as in a Location header.
 func (n *Node) Send(ctx context.Context, method, path string, body io.Reader, header ...string) Reply {
 	return n.send(ctx, method, path, body, header, sha256.New())
 }
@@ -119,13 +119,14 @@ func (n *Node) Pull(ctx context.Context, repo string, d fmt.Stringer) error {
 	return nil
 }
 
-// recordChecksum saves the xxHash of a blob so that Pull can verify it cheaply. On a CPU without SHA instructions,
-// using SHA-256 in the clients would take a sixth of the test time. This does not affect verification by the nodes.
+// recordChecksum saves a blob's xxHash so that Node.Pull can verify downloads without computing SHA-256, which is slow
+// on some CPUs. The nodes themselves still verify the digest.
 func (f *Farm) recordChecksum(d fmt.Stringer, data []byte) {
 	f.checksums.Store(d.String(), fmt.Sprintf("%016x", xxhash.Sum64(data)))
 }
 
-// checksumOf returns the cheapest hash that can verify a blob, and the expected sum in hex.
+// checksumOf returns a hash for verifying a blob, and the expected sum in hex. It uses xxHash if recordChecksum was
+// called, and SHA-256 otherwise.
 func (f *Farm) checksumOf(d fmt.Stringer) (sum hash.Hash, want string) {
 	if known, ok := f.checksums.Load(d.String()); ok {
 		return xxhash.New(), known.(string)

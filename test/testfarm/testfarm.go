@@ -97,8 +97,8 @@ func Start(t *testing.T, o Options) *Farm {
 	return f
 }
 
-// New returns a farm with no nodes. Use it with [Farm.Start] when the node configuration depends on the farm's network
-// or Hub.
+// New returns a farm with no nodes. If the nodes' configuration depends on the farm's network or Hub, call New and then
+// [Farm.Start].
 func New(t *testing.T, cfg hub.Config) *Farm {
 	t.Helper()
 	if bubbleOf(string(debug.Stack())) == "" {
@@ -221,8 +221,7 @@ func (f *Farm) add(role token.Token, on *simnet.Host, change func(*node.Config))
 	return n
 }
 
-// stopAll checks for leaks and then stops all nodes concurrently, so that they do not spend time reacting to each
-// other's departure.
+// stopAll checks for leaks and then stops all nodes. It stops them concurrently, so that no time is spent on failovers.
 func (f *Farm) stopAll() {
 	for _, n := range f.everAdded {
 		n.Disk.Repair()
@@ -235,8 +234,8 @@ func (f *Farm) stopAll() {
 	stopping.Wait()
 }
 
-// Replace removes a node, and starts one with the same role and an empty disk. Pass old.Host to reuse the address of a
-// stopped node.
+// Replace removes old and starts a node with the same role and an empty disk on the given host. To reuse a stopped
+// node's address, pass old.Host.
 func (f *Farm) Replace(old *Node, on *simnet.Host, change func(*node.Config)) *Node {
 	f.t.Helper()
 	f.Remove(old)
@@ -328,8 +327,8 @@ func logPattern(test string) string {
 	return filepath.Join(os.TempDir(), "pullonce-farm-"+regexp.MustCompile(`\W`).ReplaceAllString(test, "_")+"-*.log")
 }
 
-// newLog returns a logger that writes to a file, which is kept only if the test fails or panics. With -v it includes
-// debug lines.
+// newLog returns a logger that writes to a file. The file is kept only if the test fails or panics. The -v flag enables
+// debug logging.
 func newLog(t *testing.T) *slog.Logger {
 	t.Helper()
 	file, err := os.CreateTemp(filepath.Split(logPattern(t.Name())))

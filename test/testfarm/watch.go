@@ -89,12 +89,12 @@ func (f *Farm) view() *ring.View {
 // Owner returns the node that owns a blob.
 func (f *Farm) Owner(d oci.Digest) *Node { return f.byID(f.view().Owner(d)) }
 
-// OwnerOfRepository returns the node that owns a repository's name on the ring. It may be an agent.
+// OwnerOfRepository returns the node that a repository's name hashes to on the ring. It may be an agent.
 func (f *Farm) OwnerOfRepository(repo oci.Repository) *Node {
 	return f.byID(f.view().OwnerOf(repo.String()))
 }
 
-// ServerOfRepository returns the server that resolves a repository's tags, manifests and lists.
+// ServerOfRepository returns the server that handles tag, manifest and list requests for a repository.
 func (f *Farm) ServerOfRepository(repo oci.Repository) *Node {
 	if owner := f.OwnerOfRepository(repo); owner.IsServer() {
 		return owner
@@ -123,7 +123,7 @@ func (f *Farm) byID(id string) *Node {
 	return nil
 }
 
-// awaitTimeout is the virtual-time limit for await. Tests that depend on a longer timer must sleep first.
+// awaitTimeout is how long await polls, in virtual time. A test that needs to wait longer must sleep first.
 const awaitTimeout = 3 * time.Minute
 
 const statusTimeout = 30 * time.Second
@@ -139,7 +139,7 @@ func (f *Farm) Eventually(what string, ok func() bool) {
 	})
 }
 
-// await polls until check returns nil. It backs off because each poll costs real time.
+// await polls until check returns nil. It polls less often as time passes, to save CPU time.
 func (f *Farm) await(what string, check func() error) {
 	f.t.Helper()
 	start := time.Now()

@@ -21,7 +21,7 @@ func Pick[T any](usual, long T) T {
 	return usual
 }
 
-// SkipIfShort skips a test under go test -short. It is used by package randomday and by tests that start processes.
+// SkipIfShort skips a test under go test -short.
 func SkipIfShort(t *testing.T) {
 	t.Helper()
 	if testing.Short() {

@@ -63,8 +63,8 @@ func run(ctx context.Context, args []string, stdout io.Writer) error {
 	return serve(ctx, ln, app)
 }
 
-// settings returns the configuration for a registry stored in dir. The only optional features enabled are deletion and
-// the descriptor cache, which Distribution's example configuration also uses.
+// settings returns the configuration for a registry stored in dir. Like Distribution's example configuration, it
+// enables deletion and the descriptor cache.
 func settings(dir string) *configuration.Configuration {
 	config := &configuration.Configuration{Version: configuration.CurrentVersion}
 	config.Storage = configuration.Storage{

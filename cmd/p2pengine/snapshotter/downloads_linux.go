@@ -24,8 +24,8 @@ const (
 	responseTimeout = 5 * time.Second
 	// stallTimeout is how long a download may go without receiving data before it is aborted.
 	stallTimeout = 30 * time.Second
-	// prefetchTTL is how long an unclaimed prefetched layer is kept after its pull was last active. A timeout is needed
-	// because containerd does not report when a pull finishes.
+	// prefetchTTL is how long an unclaimed prefetched layer is kept after the image's pull was last active. A timeout
+	// is needed because containerd does not report when a pull finishes.
 	prefetchTTL = 2 * time.Minute
 )
 
@@ -47,7 +47,8 @@ type downloads struct {
 
 	mu  sync.Mutex
 	all map[*download]bool
-	// waiting holds unclaimed prefetches. The key includes the image because access is authorized per repository.
+	// waiting holds prefetched downloads that no pull has claimed yet. The key includes the image name, because access
+	// is authorized per repository.
 	waiting map[p2pengineapi.LayerQuery]*download
 	stopped bool
 }
@@ -90,9 +91,8 @@ func (ds *downloads) claim(ctx context.Context, q p2pengineapi.LayerQuery) *down
 	return d
 }
 
-// prefetch starts downloading the unpacked layer for q in the background, so that it is ready when the pull reaches
-// that layer. The download is discarded if no pull claims it within prefetchTTL. Another call for the same q only
-// restarts that timer.
+// prefetch starts downloading an unpacked layer in the background, before the pull needs it. The download is discarded
+// if no pull claims it within prefetchTTL. Prefetching the same layer again only restarts that timer.
 func (ds *downloads) prefetch(ctx context.Context, q p2pengineapi.LayerQuery) {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
@@ -109,8 +109,8 @@ func (ds *downloads) prefetch(ctx context.Context, q p2pengineapi.LayerQuery) {
 	ds.waiting[q] = d
 }
 
-// release is called when the prefetch d expires. It removes d from ds.waiting and reports whether it did so. If a pull
-// is still processing another layer of the same image, release restarts the expiry timer instead.
+// release removes an expired prefetch from ds.waiting and reports whether it did so. If the image is still being
+// pulled, release keeps the prefetch and restarts its expiry timer instead.
 func (ds *downloads) release(q p2pengineapi.LayerQuery, d *download) bool {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
@@ -159,7 +159,7 @@ func (ds *downloads) stop() {
 	ds.tasks.Wait()
 }
 
-// run hard-links the node's layer file, falling back to a copy.
+// run fetches the layer by hard-linking the node's file. If linking is not possible, it downloads a copy.
 func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
 	source, err := openNodeDir(d.manager.nodeDir, d.manager.dir)
 	if err != nil {

@@ -16,10 +16,11 @@ import (
 )
 
 const (
-	// farmTimeout limits how long a container's start is delayed if the node does not respond with its farm ID.
+	// farmTimeout is the timeout for requesting the farm ID from the node. It is short because container startup waits
+	// for the response.
 	farmTimeout = 2 * time.Second
-	// A new farm must unpack a layer before it can confirm the layer. confirmAll polls every confirmPollInterval and
-	// gives up after confirmTimeout.
+	// Timeout and polling interval for confirmAll, which waits for the current farm to unpack layers that came from a
+	// previous farm.
 	confirmTimeout, confirmPollInterval = time.Minute, 500 * time.Millisecond
 )
 
@@ -27,8 +28,8 @@ const removeAdvice = "remove all containers and images that use the layer"
 
 var errLayerMismatch = errors.New("the layer differs from this farm's copy and may be forged: " + removeAdvice)
 
-// A record is the content of farm.json. It holds the request for a mounted layer and the metadata returned for it,
-// including the farm that produced the layer.
+// A record is the content of a snapshot's farm.json file. It stores how the layer was requested and which farm unpacked
+// it.
 type record struct {
 	Query p2pengineapi.LayerQuery `json:"query"`
 	Layer p2pengineapi.Layer      `json:"layer"`
@@ -50,19 +51,20 @@ func readRecord(dir string) (r record, err error) {
 	return r, err
 }
 
-// A farmCheck ensures that new snapshots cannot use a layer forged by a compromised server once the farm's tokens have
-// been replaced. Unpacking is deterministic, so the new farm can confirm a genuine layer by unpacking it again.
+// A farmCheck protects new snapshots from layers forged by a compromised server. After a compromise, the operator
+// replaces the tokens, which creates a new farm. Unpacking is deterministic, so the new farm can verify an existing
+// layer by unpacking it again.
 //
-// The check runs whenever a snapshot is created on top of the layer. Checking only when the layer is pulled would not
-// be enough, because containerd reuses existing layers by chain ID without calling Prepare, and cannot be forced to
-// unpack them again.
+// The check runs whenever a snapshot is created on top of the layer. Checking only during pulls would not be enough,
+// because containerd reuses existing layers by chain ID without calling Prepare, and cannot be forced to unpack them
+// again.
 type farmCheck struct {
 	file string // path of the file that caches the node's last known farm ID
 	node Node
 }
 
-// check verifies that the node's farm has produced or confirmed every mounted layer in dirs. It succeeds if the farm is
-// not known yet.
+// check ensures that every mounted layer in dirs was produced or verified by the node's current farm. It returns nil if
+// the farm ID is not known yet.
 func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 	records := map[string]record{}
 	for _, dir := range dirs {
@@ -128,8 +130,8 @@ func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) e
 	}
 }
 
-// confirm requests a layer from the node again and compares its digests with r. If they match, it updates the record in
-// dir to refer to the current farm. If they differ, it returns errLayerMismatch.
+// confirm verifies a mounted layer by requesting it from the node again and comparing the digests. If they match, it
+// records the current farm in the snapshot's farm.json. If they differ, it returns errLayerMismatch.
 func (f *farmCheck) confirm(ctx context.Context, dir string, r record) error {
 	layer, body, err := openLayer(ctx, f.node, r.Query)
 	if err != nil {

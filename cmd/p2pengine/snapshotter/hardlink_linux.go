@@ -12,12 +12,12 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// takenOverXattr marks a file whose ownership takeOver has transferred from the node to root. The node cannot forge it,
-// because only root can set attributes in the "trusted" namespace.
+// takenOverXattr is the extended attribute that takeOver sets after transferring a file from the node to root. The node
+// cannot forge the attribute, because only root can write to the "trusted" namespace.
 const takenOverXattr = "trusted.pullonce.taken-over"
 
-// Retry limits for takeReadLease. The node may briefly keep a finished blob open for writing, until its last read of
-// the partial file returns. The kernel denies the lease during that time.
+// Retry limits for takeReadLease. The kernel denies a read lease while the file is open for writing, and the node may
+// keep a blob open briefly after its download completes.
 const maxLeaseAttempts, leaseRetryDelay = 10, 20 * time.Millisecond
 
 // A nodeDir is an open handle to the node's data directory. The node is less trusted than root and can modify the
@@ -28,8 +28,8 @@ type nodeDir struct {
 	user uint32 // the node's UID
 }
 
-// openNodeDir opens the node's data directory. It returns an error if users other than the owner can write to dir, or
-// if its blobs cannot be hard-linked into target because they are on a different mount.
+// openNodeDir opens the node's data directory. It returns an error if users other than the owner can write to dir. It
+// also fails if the blobs and target are on different mounts, because hard links cannot cross mounts.
 func openNodeDir(dir, target string) (nodeDir, error) {
 	fd, err := unix.Open(dir, unix.O_PATH|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -81,8 +81,8 @@ func (n nodeDir) hardLink(layer p2pengineapi.Layer, target string) error {
 	return os.NewSyscallError("link "+name, unix.Linkat(fd, "", unix.AT_FDCWD, target, unix.AT_EMPTY_PATH))
 }
 
-// checkBlob verifies that fd refers to a complete blob. The file must either belong to the node or be marked with
-// takenOverXattr.
+// checkBlob verifies that fd refers to a regular, read-only blob file. The file must either belong to the node or be
+// marked with takenOverXattr.
 func (n nodeDir) checkBlob(fd int) error {
 	var stat unix.Stat_t
 	if err := unix.Fstat(fd, &stat); err != nil {
@@ -117,8 +117,8 @@ func takeOver(fd int, size int64) error {
 	if err := unix.Fsync(fd); err != nil {
 		return os.NewSyscallError("sync", err)
 	}
-	// Check that the lease is still held. A concurrent open for writing could have passed its permission check before
-	// the chown and then broken the lease.
+	// Check that the lease is still held. Another process could have started to open the file for writing before the
+	// chown, and finished after the lease was acquired.
 	if lease, err := unix.FcntlInt(uintptr(fd), unix.F_GETLEASE, 0); err != nil || lease != unix.F_RDLCK {
 		return errWritable
 	}

@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// needsXino reports whether a snapshot must be mounted with xino=on, which makes inode numbers unique across layers.
-// own is the snapshot's directory, and lower lists the directories of its lower layers.
+// needsXino reports whether a snapshot must be mounted with xino=on, which makes inode numbers unique across layers. It
+// takes the directories of the snapshot and of its lower layers.
 //
 // Each mounted layer is a separate file system, so different layers can use the same inode number. Docker's export,
 // commit, cp and COPY --from detect hard links by inode number alone, and would merge unrelated hard-linked files whose

@@ -86,7 +86,7 @@ func tryMount(dir string) error {
 	return nil
 }
 
-// writeProbeImage writes an EROFS image to path that contains a single file, named "file", with the given content.
+// writeProbeImage creates an EROFS image at path. The image contains the given content in a single file named "file".
 func writeProbeImage(path string, content []byte) error {
 	f, err := os.Create(path)
 	if err != nil {

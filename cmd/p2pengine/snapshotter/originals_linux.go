@@ -45,8 +45,8 @@ func (c Config) dialContainerd() (*grpc.ClientConn, error) {
 	return grpc.NewClient("unix:"+c.ContainerdSocket, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
-// prefetchOriginal stores the original layer while the unpacked layer is still downloading. It does nothing unless
-// originals are kept for the namespace in ctx. Errors are ignored, because install retries the operation.
+// prefetchOriginal stores the original layer in containerd while the unpacked layer is still downloading. It does
+// nothing if keepsOriginals is false. Errors are ignored, because s.install tries again later.
 func (s *Snapshotter) prefetchOriginal(ctx context.Context, q p2pengineapi.LayerQuery, layer p2pengineapi.Layer) {
 	if namespace, _ := namespaces.Namespace(ctx); s.cfg.keepsOriginals(namespace) {
 		_ = s.storeOriginal(ctx, namespace, q, layer.DiffID)
@@ -71,7 +71,7 @@ func (s *Snapshotter) storeOriginal(ctx context.Context, namespace string, q p2p
 		return nil
 	}
 
-	// The lease protects the unfinished write from garbage collection.
+	// Create a lease to protect the blob from garbage collection while it is being written.
 	manager := leasesproxy.NewLeaseManager(leasesapi.NewLeasesClient(conn))
 	lease, err := manager.Create(ctx, leases.WithID("pullonce-"+rand.Text()), leases.WithExpiration(storeTimeout))
 	if err != nil {

@@ -21,10 +21,10 @@ import (
 )
 
 // maxPrepareWait is how long Prepare waits for a layer. It must be short, because containerd holds a read lock during
-// Prepare. The lock blocks garbage collection, and a blocked collection prevents new containers from starting.
+// Prepare. Garbage collection waits for that lock, and new containers cannot start while it is waiting.
 //
-// A layer that takes longer is committed as pending. The pull then waits in Stat, which containerd calls next without
-// holding the lock.
+// If a layer takes longer, its snapshot is committed and marked as pending. The pull then waits in Stat, which
+// containerd calls next without holding the lock.
 const maxPrepareWait = time.Second
 
 // An installation is a background task that installs an unpacked layer in a snapshot directory.
@@ -174,8 +174,8 @@ func (s *Snapshotter) Remove(ctx context.Context, key string) error {
 	return nil
 }
 
-// Usage returns a snapshot's disk usage. For unpacked layers, it reads the image file's size, because the size of a
-// pending layer is unknown at commit time.
+// Usage returns a snapshot's disk usage. For an unpacked layer, it returns the current size of the EROFS image, because
+// the snapshot may have been committed before the size was known.
 func (s *Snapshotter) Usage(ctx context.Context, key string) (snapshots.Usage, error) {
 	dir, err := s.directory(ctx, key)
 	if err != nil {

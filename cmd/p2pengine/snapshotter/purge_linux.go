@@ -31,16 +31,15 @@ import (
 )
 
 const (
-	// dockerNamespace is containerd's namespace for Docker.
 	dockerNamespace = "moby"
-	// snapshotReference is the prefix of the image config label that protects an image's top layer from garbage
-	// collection. The rest of the label is the snapshotter's name.
+	// snapshotReference is the prefix of a containerd garbage collection label, and is followed by the snapshotter's
+	// name. The label on an image's config keeps the image's top snapshot from being collected.
 	snapshotReference = "containerd.io/gc.ref.snapshot."
 )
 
-// Purge makes containerd remove all snapshots of a running Snapshotter, and any Docker images that only this
-// snapshotter has unpacked. It blocks until the snapshots are unmounted and deleted. It fails if a container is using a
-// snapshot.
+// Purge makes containerd remove all snapshots that belong to a running Snapshotter. It also removes Docker images that
+// were unpacked only by this snapshotter. It blocks until the snapshots are deleted, and fails if a container is using
+// one.
 //
 // Deleting the directory is not enough: containerd would keep its records of the snapshots, and could never pull those
 // layers with fast start again.
@@ -72,8 +71,8 @@ func Purge(ctx context.Context, cfg Config) error {
 	return nil
 }
 
-// purgeNamespace makes containerd delete all of this snapshotter's snapshots in one namespace, and waits for its
-// garbage collection.
+// purgeNamespace makes containerd delete this snapshotter's snapshots in one namespace, and waits for garbage
+// collection to finish.
 func purgeNamespace(ctx context.Context, conn *grpc.ClientConn, namespace string) error {
 	ctx = namespaces.WithNamespace(ctx, namespace)
 	remote := snapshotsproxy.NewSnapshotter(snapshotsapi.NewSnapshotsClient(conn), engineconfig.Snapshotter)
@@ -82,8 +81,8 @@ func purgeNamespace(ctx context.Context, conn *grpc.ClientConn, namespace string
 	if err != nil {
 		return err
 	}
-	// Create a snapshot to verify that the Snapshotter is responding. When this snapshot is removed later, containerd
-	// also collects any untracked snapshots left by failed pulls.
+	// Create a temporary snapshot to verify that the Snapshotter is responding. Removing it later also makes containerd
+	// clean up any snapshots left by failed pulls.
 	if _, err := remote.Prepare(leases.WithLease(ctx, lease.ID), lease.ID, ""); err != nil {
 		return err
 	}
@@ -93,8 +92,8 @@ func purgeNamespace(ctx context.Context, conn *grpc.ClientConn, namespace string
 			return err
 		}
 	}
-	// Removing a layer directly fails if containerd's garbage collector has removed its children. Instead, drop all
-	// references to the layers and let the collector remove them.
+	// Drop all references to the layers and let containerd's garbage collector remove them. Removing a layer directly
+	// would fail if the collector had already removed its children.
 	err = errors.Join(removeUncommitted(ctx, remote), releaseFromImages(ctx, store), releaseFromLeases(ctx, manager))
 	if err != nil {
 		return err
@@ -144,8 +143,8 @@ func ignoreNotFound(err error) error {
 	return err
 }
 
-// removeOwnImages removes the images that only this snapshotter has unpacked, which frees their original layers. Other
-// images predate fast start and are kept.
+// removeOwnImages removes the images that were unpacked only by this snapshotter, which frees their original layers.
+// Images that predate fast start are kept.
 func removeOwnImages(ctx context.Context, images imagesapi.ImagesClient, store content.Store) error {
 	list, err := images.List(ctx, &imagesapi.ListImagesRequest{})
 	if err != nil {

@@ -13,9 +13,9 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// checkSameFiles returns an error if the unpacked layer would differ from the result of a normal pull. This can happen
-// because the server unpacks each layer without access to the layers below it. lower lists the lower snapshot
-// directories, topmost first.
+// checkSameFiles returns an error if mounting the unpacked layer would give different files than a normal pull. This
+// can happen because the server unpacks each layer without the layers below it. The directories in lower must be
+// ordered topmost first.
 func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 	if layer.Whiteouts && len(lower) == 0 {
 		return errors.New("the image's base layer contains whiteouts (file deletion markers), " +
@@ -29,9 +29,9 @@ func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 	return nil
 }
 
-// checkImplicitDir checks a directory that has no entry in the layer's tar file. containerd copies such a directory's
-// attributes from the first lower layer that contains the path. It is an error if those attributes differ from the
-// defaults.
+// checkImplicitDir checks a directory that has no entry in the layer's tar file. The server gives such a directory
+// default attributes, whereas containerd copies them from a lower layer. checkImplicitDir returns an error if the two
+// would differ.
 func checkImplicitDir(path string, lower []string) error {
 	for _, dir := range lower {
 		resolved, err := continuity.RootPath(filepath.Join(dir, mountPointName), path)

@@ -46,8 +46,6 @@ func Open(ctx context.Context, cfg Config, node Node, log *slog.Logger) (*Snapsh
 	return s, nil
 }
 
-// open locks the directory, removes what an earlier process left behind, tests whether the kernel can mount unpacked
-// layers, and starts listening.
 func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
 	// Run an empty transaction to acquire the database file lock. The lock must be held before we delete the files and
 	// socket left by a previous process.

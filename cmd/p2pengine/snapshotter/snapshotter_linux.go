@@ -61,7 +61,7 @@ type Snapshotter struct {
 	mounting sync.Mutex // prevents mounting a layer twice
 
 	pending     sync.Map // maps pending snapshot names to *installation
-	withdrawn   sync.Map // set of layer queries that failed and must be retried as a normal pull
+	withdrawn   sync.Map // set of failed LayerQuery values; the retry uses a normal pull
 	withdrawing sync.Mutex
 }
 
@@ -79,8 +79,8 @@ func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...s
 		// cannot change the ownership of a layer that it shares with other images.
 		opts = append(opts, withoutLabels(snapshots.LabelSnapshotUIDMapping, snapshots.LabelSnapshotGIDMapping))
 	}
-	// Wait for the parent layer, which another pull may still be downloading. A pull normally waits in Stat, but it
-	// does not call Stat if it unpacked the parent itself.
+	// Wait for the parent layer, which another pull may still be downloading. Pulls normally wait in Stat, but
+	// containerd skips that call if the current pull unpacked the parent itself.
 	if err := s.awaitPending(ctx, parent); err != nil {
 		return nil, err
 	}
@@ -139,7 +139,8 @@ func (s *Snapshotter) install(ctx context.Context, target layerTarget, q p2pengi
 			slog.String("layer", q.Digest.String()), slog.Any("reason", download.linkErr))
 	}
 
-	// Snapshots are shared by chain ID, so a forged ID in one image's config could replace another image's files.
+	// Verify the chain ID claimed by the image config. Images share snapshots by chain ID, so a forged ID could replace
+	// another image's files.
 	if chainIDOf(target.parent, layer.DiffID) != labels[chainLabel] {
 		return errors.New("the layer's diff ID does not match the image configuration")
 	}
@@ -166,8 +167,8 @@ func (s *Snapshotter) install(ctx context.Context, target layerTarget, q p2pengi
 	return nil
 }
 
-// isLost reports whether the snapshot in dir should contain an unpacked layer, but the layer is neither on disk nor
-// mounted. Such a snapshot would appear empty.
+// isLost reports whether the unpacked layer that was installed in dir has disappeared, leaving neither a file nor a
+// mount. Such a snapshot would appear empty.
 func isLost(dir string) bool {
 	_, err := os.Stat(filepath.Join(dir, recordName))
 	return err == nil && !hasImage(dir) && !isMounted(filepath.Join(dir, mountPointName))
@@ -188,8 +189,8 @@ func parseKey(key string) (k snapshotKey) {
 	return k
 }
 
-// chainIDOf returns the chain ID of the layer diffID when it is applied on top of the parent snapshot. See "Layer
-// ChainID" in the OCI image specification.
+// chainIDOf computes a layer's chain ID from its diff ID and its parent snapshot. See "Layer ChainID" in the OCI image
+// specification.
 func chainIDOf(parent string, diffID oci.Digest) string {
 	if parent == "" {
 		return diffID.String()
@@ -199,8 +200,8 @@ func chainIDOf(parent string, diffID oci.Digest) string {
 	}).String()
 }
 
-// Commit commits a snapshot that the engine has populated. It strips chainLabel, which containerd uses to find mounted
-// layers.
+// Commit commits a snapshot that the engine has populated. It removes chainLabel, so that containerd does not mistake
+// the snapshot for a mounted layer.
 func (s *Snapshotter) Commit(ctx context.Context, name, key string, opts ...snapshots.Opt) error {
 	return s.Snapshotter.Commit(ctx, name, key, append(opts, withoutLabels(chainLabel))...)
 }
@@ -239,8 +240,8 @@ func (s *Snapshotter) View(ctx context.Context, key, parent string, opts ...snap
 	return s.verifiedMounts(ctx, key)
 }
 
-// verifiedMounts is like Mounts but first checks that the node's farm trusts the lower layers. Only new snapshots are
-// checked, so existing containers are unaffected.
+// verifiedMounts is like Mounts, but first checks that the current farm has produced or verified the lower layers. It
+// is called only for new snapshots, so existing containers are unaffected.
 func (s *Snapshotter) verifiedMounts(ctx context.Context, key string) ([]mount.Mount, error) {
 	_, lower, err := s.directories(ctx, key)
 	if err != nil {
@@ -283,7 +284,8 @@ func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, er
 	return mounts, nil
 }
 
-// mountLayers mounts the unpacked layers in dirs that are not mounted yet. It fails if one is incomplete or lost.
+// mountLayers ensures that the unpacked layers in dirs are mounted. It fails if a layer is incomplete or its file is
+// missing.
 func (s *Snapshotter) mountLayers(dirs []string) error {
 	s.mounting.Lock()
 	defer s.mounting.Unlock()
@@ -301,7 +303,7 @@ func (s *Snapshotter) mountLayers(dirs []string) error {
 	return nil
 }
 
-// directories returns an uncommitted snapshot's own directory and its lower layer directories, topmost first.
+// directories returns the directories of an uncommitted snapshot and of its lower layers, topmost first.
 func (s *Snapshotter) directories(ctx context.Context, key string) (own string, lower []string, err error) {
 	err = s.metadata.WithTransaction(ctx, false, func(ctx context.Context) error {
 		snapshot, err := storage.GetSnapshot(ctx, key)
@@ -325,8 +327,8 @@ func (s *Snapshotter) Cleanup(ctx context.Context) error {
 		all, err := os.ReadDir(filepath.Join(s.dir, "snapshots"))
 		for _, entry := range all {
 			if _, isKept := kept[entry.Name()]; !isKept && entry.IsDir() {
-				// Unmount recursively, because deletion would descend into any remaining mount, including manual
-				// mounts.
+				// Unmount recursively, so that deleting the directory does not descend into any mount, including one
+				// that was created manually.
 				dir := filepath.Join(s.dir, "snapshots", entry.Name())
 				err = errors.Join(err, mount.UnmountRecursive(dir, unix.MNT_DETACH))
 			}

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// The catalog states of a node.
+// Values of NodeCatalog.State.
 const (
 	CatalogVoter    = "voter"
 	CatalogNonVoter = "non-voter" // a server that has a replica but no vote
@@ -65,7 +65,8 @@ type RestoreReport struct {
 	Users      List[string] `json:"users"`
 	Pins       List[string] `json:"pins"` // as name@digest
 	Catalog    NodeCatalog  `json:"catalog"`
-	// Damage describes any corruption in the source. Skipped is a lower bound on the number of unreadable log entries.
+	// Damage describes any corruption in the restored data. Skipped is a lower bound on the number of unreadable log
+	// entries.
 	Damage  string `json:"damage,omitempty"`
 	Skipped uint64 `json:"skipped,omitempty"`
 }
@@ -76,17 +77,16 @@ type GarbageReport struct {
 	DryRun bool `json:"dry_run"`
 	// Retention lists the tags and manifests that the hosted.retention policy removed before the collection.
 	Retention imageapi.Retention `json:"retention,omitzero"`
-	// Unused counts the repository links that no manifest needs. RepoLinks lists the first 1000 of them.
+	// Unused is the number of unused repository links (see UnusedRepoLink). RepoLinks lists the first 1000.
 	Unused    int                  `json:"unused"`
 	RepoLinks List[UnusedRepoLink] `json:"links"`
 	Nodes     List[NodeGarbage]    `json:"nodes"` // ordered by id
-	// Blobs and Bytes are the totals for all nodes, so each replica of a blob is counted separately. The API server
-	// computes them.
+	// Blobs and Bytes are the totals removed from all nodes. Each replica of a blob is counted separately.
 	Blobs int   `json:"blobs"`
 	Bytes int64 `json:"bytes"`
 }
 
-// UnusedRepoLink is a link from a repository to a blob that no manifest in the repository references.
+// UnusedRepoLink identifies a blob that belongs to a repository but is not referenced by any of its manifests.
 type UnusedRepoLink struct {
 	Repository string `json:"repository"`
 	Digest     string `json:"digest"`
@@ -107,7 +107,7 @@ type NodeGarbage struct {
 // any reachable server.
 type Restore struct {
 	Backup   io.Reader // backup to restore, or nil
-	SetAside bool      // restore the catalog that the servers set aside when their token changed
+	SetAside bool      // restore the catalog saved before the server token changed
 	Empty    bool      // start with an empty catalog
 	Force    bool      // replace even a working catalog that contains user data
 }

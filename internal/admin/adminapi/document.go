@@ -55,7 +55,7 @@ type Health struct {
 	Status string `json:"status"`
 }
 
-// VersionOf returns this program's version document for the given release.
+// VersionOf returns a Version with the given release and this program's protocol and Go versions.
 func VersionOf(release string) *Version {
 	return &Version{Document{SchemaVersion}, release, version.Protocol, runtime.Version()}
 }

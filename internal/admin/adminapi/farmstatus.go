@@ -32,12 +32,12 @@ type FarmStatus struct {
 	// Pins lists the pins that the client is allowed to see. HiddenPins is the number of pins that were omitted.
 	Pins       List[imageapi.Pin] `json:"pins"`
 	HiddenPins int                `json:"hidden_pins"`
-	// SentAway lists some of the repositories whose pulls were rejected (see Upstream.SentAway). It is set only for
-	// operators.
+	// SentAway lists some of the private repositories whose pulls were rejected for lack of valid credentials. Only
+	// operators receive this field.
 	SentAway []string `json:"sent_away,omitempty"`
 }
 
-// MaxBriefMembers is the largest number of members in a brief status.
+// MaxBriefMembers is the maximum number of members that /v1/status?brief=true returns.
 const MaxBriefMembers = 50
 
 // Worst returns up to n members, ordered by how urgently they need attention. Members with warnings come first,
@@ -103,8 +103,8 @@ type FarmRing struct {
 	Agree bool   `json:"agree"` // whether all responding members use that ring
 }
 
-// Differs reports whether hash differs from the ring that most members use. It returns false for "", the hash of a
-// member that has no ring yet.
+// Differs reports whether a member's ring hash differs from the most common one. It returns false if hash is empty,
+// because the member has no ring yet.
 func (r FarmRing) Differs(hash string) bool { return hash != "" && hash != r.Hash }
 
 // FarmCatalog describes the catalog reported by most members.

@@ -29,7 +29,7 @@ type HostList struct {
 type Drain struct {
 	// Drained reports whether the host can safely be shut down.
 	Drained bool `json:"drained"`
-	// Waiting describes what the drain is waiting for; "" if it has finished or the node is in service.
+	// Waiting describes what the drain is waiting for. It is empty if no drain is in progress.
 	Waiting string `json:"waiting"`
 	// Failed is the reason the last drain failed. A failed drain returns the node to service.
 	Failed string `json:"failed,omitempty"`

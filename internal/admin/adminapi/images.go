@@ -27,8 +27,8 @@ type ImageResult struct {
 	imageapi.Result
 }
 
-// FarmResponse is the response of /v1/engine/farm. The snapshotter calls this endpoint before each container starts. It
-// is separate from the full node status, which would be too slow to fetch.
+// FarmResponse is the response of /v1/engine/farm, which returns only the farm ID. The snapshotter needs the ID before
+// each container starts, and fetching the full node status would be too slow.
 type FarmResponse struct {
 	Document
 	Farm string `json:"farm"`

@@ -21,8 +21,8 @@ type NodeStatus struct {
 	InPod         bool      `json:"in_pod,omitempty"` // the node runs in Kubernetes
 	// OnAnyNode reports whether this server's pod can be scheduled on any Kubernetes node.
 	OnAnyNode bool `json:"on_any_node,omitempty"`
-	// ClockOffset is the node's clock offset in seconds, relative to the node that collected the status. It is positive
-	// if the clock is ahead, and 0 when a node reports on itself.
+	// ClockOffset is the number of seconds by which this node's clock is ahead of the querying node's clock. It is 0
+	// when a node reports on itself.
 	ClockOffset float64   `json:"clock_offset_seconds"`
 	Addresses   Addresses `json:"addresses"`
 
@@ -38,7 +38,8 @@ type NodeStatus struct {
 	// restarts.
 	LastEngineRequest time.Time             `json:"last_engine_request,omitzero"`
 	Engine            imageapi.EngineStatus `json:"engine,omitzero"`
-	// ProxyProblem explains why Docker does not use the registry proxy that is set up on this host.
+	// ProxyProblem explains why Docker is not using this host's registry proxy. It is empty if the proxy works or is
+	// not set up.
 	ProxyProblem string `json:"proxy_problem,omitempty"`
 	// NoUDP reports whether the node receives no UDP gossip even though it has discovered other members.
 	NoUDP bool `json:"no_udp,omitempty"`
@@ -57,7 +58,7 @@ type NodeStatus struct {
 	RingDisagreements List[string] `json:"ring_disagreements"`
 	// Alarms describe problems that the operator should fix, in addition to Store.Alarm.
 	Alarms List[string] `json:"alarms"`
-	// WarningsSince maps each kind of warning on this node to the time it began, accurate to a minute.
+	// WarningsSince maps each kind of active warning to its start time, accurate to a minute.
 	WarningsSince map[string]time.Time `json:"warnings_since,omitempty"`
 }
 
@@ -92,7 +93,8 @@ type Store struct {
 	DiskBytes    int64  `json:"disk_bytes"`     // size of the file system; 0 means unknown
 	MinFreeBytes int64  `json:"min_free_bytes"` // cache.min_free
 	BudgetBytes  int64  `json:"budget_bytes"`   // effective cache limit, given the current free space
-	// OversizeBytes is the size of the most recent layer that exceeded MaxBytes, or 0 if none did in the last day.
+	// OversizeBytes is the size of the last layer that was too large for the cache, or 0 if there was none in the past
+	// day.
 	OversizeBytes int64 `json:"oversize_bytes,omitempty"`
 }
 
@@ -142,10 +144,10 @@ type Upstream struct {
 	NoEgress      bool                     `json:"no_egress,omitempty"` // the node has no access to the upstreams
 	// Builtin lists the upstreams that the node mirrors by default. They appear in Upstreams after their first request.
 	Builtin []string `json:"builtin,omitempty"`
-	// Aliases maps an upstream's name to the host in its url setting, if the two differ. For example, own.example may
+	// Aliases maps an upstream's name to the host in its "url" setting, if the two differ. For example, own.example may
 	// map to 10.0.0.5:5000. Well-known registries are omitted.
 	Aliases map[string]string `json:"aliases,omitempty"`
-	// ExplicitURL lists the upstreams whose url is set in the configuration.
+	// ExplicitURL lists the upstreams that have an explicit "url" setting.
 	ExplicitURL []string `json:"explicit_url,omitempty"`
 	// Unmirrored lists some of the unmirrored registries that engines requested in the last day.
 	Unmirrored []string `json:"unmirrored,omitempty"`
@@ -189,7 +191,7 @@ type Peers struct {
 	Duplicates     int64 `json:"duplicates"` // pieces that arrived twice
 	Mismatches     int64 `json:"mismatches"` // pieces that did not match the piece list
 
-	// Unencrypted counts the nodes whose peer.encrypt_layers is false.
+	// Unencrypted is the number of nodes that have disabled peer.encrypt_layers.
 	Unencrypted int `json:"unencrypted,omitempty"`
 }
 
@@ -231,8 +233,8 @@ type Hosted struct {
 	Repairing   int    `json:"repairing"`    // replicas waiting to be fetched
 	// Open reports whether the farm has hosted content but no users, so that any client can modify the content.
 	Open bool `json:"open"`
-	// NoSpace reports whether this server rejects pushes for lack of disk space. It is set if even emptying the cache
-	// would leave less than hosted.min_free.
+	// NoSpace reports whether this server rejects pushes because its free disk space would be below hosted.min_free
+	// even with an empty cache.
 	NoSpace bool `json:"no_space,omitempty"`
 	Uploads int  `json:"uploads"` // uploads in progress
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have

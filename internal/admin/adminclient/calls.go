@@ -53,7 +53,7 @@ func (c *Client) CatalogStatus(ctx context.Context, timeout time.Duration) (admi
 	return get[adminapi.CatalogStatus](ctx, c, "/v1/catalog", timeout)
 }
 
-// RestoreCatalog replaces the farm's catalog with the one from the source specified in opts.
+// RestoreCatalog replaces the farm's catalog, using the source that opts specifies.
 func (c *Client) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
 	source, size := adminapi.RestoreNewest, int64(0)
 	switch {
@@ -81,8 +81,8 @@ func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (adminapi.Fa
 	return get[adminapi.FarmCA](ctx, c, "/v1/trust/ca", timeout)
 }
 
-// CreateToken returns the server token if server is set, and a new agent token otherwise. expires is how long hosts can
-// join with the agent token; 0 means that it never expires.
+// CreateToken returns a new agent token, or the server token if server is true. Hosts can join with an agent token for
+// the given duration, or indefinitely if the duration is 0.
 func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Duration) (adminapi.NewToken, error) {
 	query := url.Values{"server": {strconv.FormatBool(server)}}
 	if expires != 0 {
@@ -130,7 +130,7 @@ func (c *Client) Rights(ctx context.Context, timeout time.Duration) (adminapi.Ri
 	return get[adminapi.Rights](ctx, c, "/v1/users/rights", timeout)
 }
 
-// SetRights replaces the access policy. An empty document disables access control, so clients need no credentials.
+// SetRights replaces the access policy. An empty document disables access control.
 func (c *Client) SetRights(ctx context.Context, document []byte) (adminapi.Rights, error) {
 	return post[adminapi.Rights](ctx, c, "/v1/users/rights", bytes.NewReader(document), int64(len(document)))
 }
@@ -205,8 +205,8 @@ func (c *Client) Farm(ctx context.Context) (string, error) {
 	return response.Farm, err
 }
 
-// Pulls returns the recent pulls of a member, or of the node if memberID is "". q.Private is ignored, because the node
-// decides which names the client may see.
+// Pulls returns a member's recent pulls. An empty memberID selects the connected node. q.Private is ignored, because
+// the node decides which image names the client may see.
 func (c *Client) Pulls(
 	ctx context.Context, memberID string, q pulls.Query, timeout time.Duration,
 ) (adminapi.PullList, error) {

@@ -111,8 +111,8 @@ func isOnlyHost(u *url.URL) bool {
 		u.User == nil && strings.Trim(u.Path, "/") == "" && u.RawQuery == "" && u.Fragment == ""
 }
 
-// dialChecked connects to address. For a unix socket, it verifies that the listening process belongs to a trusted user.
-// It uses the connection's peer credentials, because the socket file could be replaced after a check.
+// dialChecked connects to address. For a unix socket, it uses the connection's peer credentials to verify that the
+// listening process belongs to a trusted user. Checking the socket file's owner instead would be racy.
 func (c *Client) dialChecked(ctx context.Context, network, address string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, network, address)
 	if err != nil || network != "unix" {
@@ -135,8 +135,8 @@ func (c *Client) dialChecked(ctx context.Context, network, address string) (net.
 var ErrNeedsSocket = errors.New(
 	"this command needs the node's unix socket, because any user could impersonate a node over HTTP")
 
-// RequireSocket returns ErrNeedsSocket if c uses plain HTTP. Call it before saving a response to a file, because a
-// plain HTTP response could come from an impostor.
+// RequireSocket returns ErrNeedsSocket if c uses plain HTTP rather than a unix socket or TLS. Call it before trusting a
+// response, because any local user could impersonate the node over plain HTTP.
 func (c *Client) RequireSocket() error {
 	if strings.HasPrefix(c.address, "unix:") || c.creds != nil {
 		return nil
@@ -173,11 +173,11 @@ func get[T any, P documentPointer[T]](
 	return response, err
 }
 
-// post sends a POST request and decodes the response as a T. It sets no timeout. data is the request body or nil, and
-// size is its length in bytes, or -1 if unknown.
+// post sends a POST request with no timeout and decodes the response as a T. The request body may be nil, and its size
+// is -1 if unknown.
 //
-// post returns the errors described for Client, and any error from reading data. If the connection breaks, the node may
-// still have applied the change.
+// post returns the errors described for Client, and any error from reading the request body. If the connection breaks,
+// the node may still have applied the change.
 func post[T any, P documentPointer[T]](
 	ctx context.Context, c *Client, path string, data io.Reader, size int64,
 ) (response T, err error) {
@@ -263,8 +263,8 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 	return c.http.Do(req)
 }
 
-// decode parses a response body into response and checks its schema version. For a status other than 200, it returns
-// the error that the node sent.
+// decode parses a JSON response body and checks its schema version. If the status is not 200, it returns the error that
+// the node sent.
 func (c *Client) decode(status int, body []byte, response adminapi.Response) error {
 	if status != http.StatusOK {
 		return c.responseError(status, body)
@@ -293,8 +293,8 @@ func (c *Client) responseError(status int, body []byte) error {
 	return fmt.Errorf("node at %s: %w", c.address, e.Error)
 }
 
-// unreachable converts a request error into an UnreachableError with a short message. If the request timed out, the
-// message reports waited as the timeout.
+// unreachable converts a request error into an UnreachableError with a short message. The duration is used only in
+// timeout messages.
 func (c *Client) unreachable(err error, waited time.Duration) *UnreachableError {
 	if u, ok := errors.AsType[*url.Error](err); ok {
 		err = u.Err

@@ -108,7 +108,7 @@ func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) 
 	return n, nil
 }
 
-// stallReader resets a backup's stall timer after each read.
+// stallReader resets an idle timer after each read.
 type stallReader struct {
 	io.Reader
 	timer *time.Timer

@@ -15,7 +15,7 @@ const (
 	// After throttleThreshold consecutive invalid tokens, each check is delayed by checkDelay.
 	throttleThreshold = 3
 	checkDelay        = time.Second
-	// failureExpiry is how long checks continue to be delayed after the most recent invalid token.
+	// failureExpiry is how long the failure count is kept after the last invalid token.
 	failureExpiry = time.Minute
 	// maxWaiting limits the queue of token checks. Additional requests are rejected immediately.
 	maxWaiting = 8
@@ -41,8 +41,8 @@ func newTokenCheck(token string, onInvalid func(r *http.Request, failures int)) 
 	}
 }
 
-// check returns nil if r carries the admin token and comes from this host. After repeated failures, it delays every
-// check, even if the token is valid. It rejects a request with an *adminapi.Error of status 401, 403 or 429.
+// check returns nil if r carries the admin token and comes from this host. Otherwise, it returns an *adminapi.Error
+// with status 401, 403 or 429. After repeated failures, even valid requests are delayed.
 func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	if !fromLoopback(r) {
 		return forbidden(
@@ -72,9 +72,8 @@ func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	return err
 }
 
-// compare reports whether token is the admin token. After throttleThreshold consecutive failures, it first waits for
-// checkDelay. The failure count is reset by a valid token, or when failureExpiry passes without a failure. The caller
-// must hold t.lock.
+// compare reports whether token is the admin token, and updates the failure count. After throttleThreshold consecutive
+// failures, it waits for checkDelay before comparing. The caller must hold t.lock.
 func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 	if time.Since(t.lastFailure) >= failureExpiry {
 		t.failures = 0

@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// Archives exports and imports images as tar files in the OCI image layout. Its methods return the same errors as those
-// of Images.
+// Archives exports and imports images as tar files in the OCI image layout. It returns the same errors as
+// Images.RunImageCommand.
 type Archives interface {
 	// ExportImages prepares an archive of the images that q selects.
 	ExportImages(ctx context.Context, q imageapi.Export) (Archive, error)
@@ -59,7 +59,6 @@ func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// importImages imports the tar archive in the request body, and responds with the imported images.
 func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	clearWriteTimeout(w)
 	partial, err := boolParam(r, "partial")
@@ -77,7 +76,7 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	response := &imageResponse{ImageResult: adminapi.ImageResult{Result: result}}
 	h.audit(r, response, err)
 	w.Header().Set("Connection", "close")
-	if errors.Is(err, adminapi.ErrRefused) && len(result.Replaced) > 0 { // toError would truncate the list of names
+	if errors.Is(err, adminapi.ErrRefused) && len(result.Replaced) > 0 { // bypass toError, which truncates the tag list
 		err = newError(http.StatusConflict, codeRefused, err.Error())
 	}
 	if err != nil {

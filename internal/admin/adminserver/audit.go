@@ -25,8 +25,8 @@ const maxAuditBytes = 16 << 20
 // may share it.
 type AuditLog struct {
 	Path string
-	// Guard, if non-nil, wraps each write to the file. It may return before write completes, so that a hung disk does
-	// not block commands.
+	// Guard, if non-nil, wraps each write to the file. It may return before the write completes, so that a hung disk
+	// does not block commands.
 	Guard func(write func() error) error
 
 	mu sync.Mutex // held during a write
@@ -90,8 +90,8 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 }
 
 // auditInvalidToken records an attempt to use an invalid admin token. It omits client-supplied text, and writes a
-// record only when the number of consecutive failures is a power of two. This prevents clients from flooding the log to
-// rotate out older records.
+// record only when the number of consecutive failures is a power of two. A client could otherwise flood the log until
+// older records are rotated out.
 func (h *Handler) auditInvalidToken(r *http.Request, failures int) {
 	if bits.OnesCount(uint(failures)) == 1 {
 		h.writeAudit(r, auditRecord{

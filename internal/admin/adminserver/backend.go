@@ -24,8 +24,8 @@ type Backend interface {
 	Pulls
 	Prober
 
-	// Ready returns nil if the node is ready, or an error that explains why it is not. A node is ready once it has
-	// joined its farm. A server also needs the catalog and its replicas.
+	// Ready returns an error that explains why the node is not ready, or nil. An agent is ready once it has joined its
+	// farm. A server also needs the catalog and its replicas of hosted blobs.
 	Ready() error
 }
 
@@ -47,8 +47,8 @@ type Farm interface {
 	// FarmSavings returns the total savings of all members. For members that have no status in s, it uses the last
 	// known values.
 	FarmSavings(s *adminapi.FarmStatus) adminapi.Savings
-	// Pins returns the farm's pins, sorted. Unless private is set, it omits the pins of private images and counts them
-	// in hidden.
+	// Pins returns the farm's pins, sorted. If private is false, it omits the pins of private images and returns the
+	// number omitted.
 	Pins(ctx context.Context, private bool) (pins []imageapi.Pin, hidden int)
 }
 

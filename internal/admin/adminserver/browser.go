@@ -40,8 +40,8 @@ func newAllowedHosts(cfg Config) allowedHosts {
 	return a
 }
 
-// allow reports whether the Host header identifies this listener: one of its host names, an address that it listens on,
-// or a loopback address. The port may differ.
+// allow reports whether a Host header value is an allowed name, a listen address or a loopback address. It ignores the
+// port.
 func (a allowedHosts) allow(host string) bool {
 	name := strings.ToLower(hostname(host))
 	if a.names[name] {

@@ -84,8 +84,8 @@ func (h *Handler) collectGarbage(_ context.Context, r *http.Request) (adminapi.R
 	return &report, nil
 }
 
-// backUpCatalog streams a backup of the catalog, with its checksum in a trailer. An error after the
-// first byte closes the connection, so that the client cannot mistake a partial backup for a complete one.
+// backUpCatalog streams a backup of the catalog, with its checksum in a trailer. If an error occurs while streaming, it
+// aborts the connection, so that the client cannot mistake a partial backup for a complete one.
 func (h *Handler) backUpCatalog(w http.ResponseWriter, r *http.Request) error {
 	if r.Method == http.MethodHead {
 		w.Header().Set("Content-Type", "application/octet-stream")
@@ -106,8 +106,8 @@ func (h *Handler) backUpCatalog(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// backupWriter sends a backup and computes its checksum. It does not set the headers until the first write, so that the
-// handler can still respond with an error until then.
+// backupWriter sends a backup and computes its checksum. It delays setting the headers until the first write, so that
+// an earlier failure can still be sent as an error response.
 type backupWriter struct {
 	w       http.ResponseWriter
 	sum     hash.Hash
@@ -130,8 +130,7 @@ func (b *backupWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// uploadReader wraps a request body. It limits the body to maxBackupBytes, and fails if the client is idle for
-// uploadIdleTimeout.
+// uploadReader wraps a size-limited request body and fails if the client is idle for uploadIdleTimeout.
 type uploadReader struct {
 	io.ReadCloser
 	conn *http.ResponseController

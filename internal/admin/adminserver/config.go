@@ -19,8 +19,8 @@ type Config struct {
 	// Token is the admin token, which must be at least 16 bytes long. HTTP requests that change the farm must include
 	// it. If Token is empty, such requests are always rejected.
 	Token string
-	// Deployers, if non-nil, restricts the Handler to deployment commands from users with deploy permission. Such a
-	// Handler must be served over TLS and accepts any host name. If nil, the Handler serves operators.
+	// Deployers, if non-nil, makes the Handler serve only deployment commands, such as warm and pin, to users with
+	// deploy permission. Such a Handler must be served over TLS, and accepts any Host header.
 	Deployers Deployers
 	// Audit records changes, backups and invalid tokens. If nil, auditing is disabled.
 	Audit *AuditLog

@@ -53,8 +53,8 @@ func (h *Handler) deployRoutes() map[string]endpoint {
 	return routes
 }
 
-// forDeployers wraps e so that it requires a deployer's credentials. If confirm is set, the credentials and permissions
-// are verified with the catalog leader.
+// forDeployers wraps an endpoint so that only users with deploy permission can call it. If confirm is true, their
+// credentials and permissions are verified with the catalog leader.
 func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
 	return endpoint{hasBody: e.hasBody, serve: func(w http.ResponseWriter, r *http.Request) error {
 		var caller auth.Caller
@@ -107,8 +107,7 @@ func (h *Handler) checkDeployer(ctx context.Context, q imageapi.Request) error {
 	return nil
 }
 
-// hostNames returns the host list with all fields removed except IDs and names. p2pctl needs the names to print a
-// deployment's results.
+// hostNames returns only the IDs and names of the farm's hosts. p2pctl needs the names to print a deployment's results.
 func (h *Handler) hostNames(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
 	list := h.hostList(ctx)
 	for i, m := range list.Hosts {

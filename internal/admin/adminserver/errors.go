@@ -12,7 +12,6 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Error codes of the API.
 const (
 	codeBadBackup    = "bad_backup"
 	codeBadRequest   = "bad_request"
@@ -60,7 +59,7 @@ var backendErrors = []struct {
 	{errNoPermission, http.StatusForbidden, codeForbidden},
 	{adminapi.ErrRefused, http.StatusConflict, codeRefused},
 	{adminapi.ErrInvalid, http.StatusBadRequest, codeBadRequest},
-	{adminapi.ErrNoResponse, http.StatusGatewayTimeout, codeTimeout}, // must precede ErrNotFound, which also matches
+	{adminapi.ErrNoResponse, http.StatusGatewayTimeout, codeTimeout}, // also matches ErrNotFound, so must come first
 	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},
 }
 

@@ -85,8 +85,8 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 
 // Mount adds a GET endpoint that is open to all clients. It must be called before the first request.
 //
-// serve is called with operator set if the client used the unix socket or the admin token. Requests with an invalid
-// token are rejected without calling serve. If serve returns an error, it must not have written a response.
+// The callback's operator argument is true if the client used the unix socket or the admin token. Requests with an
+// invalid token never reach the callback. If the callback returns an error, it must not have written a response.
 func (h *Handler) Mount(path string, serve func(w http.ResponseWriter, r *http.Request, operator bool) error) {
 	h.endpoints["GET "+path] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
 		operator := h.cfg.UnixSocket || r.Header.Get("Authorization") != ""
@@ -108,8 +108,8 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// serve checks a request's Host header, origin and permissions, and then dispatches it to its endpoint. If serve
-// returns an error, the caller must send the error response.
+// serve checks a request's Host header, origin and permissions, and then calls the matching endpoint. The caller must
+// send any returned error to the client.
 func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	overPlainHTTP := !h.cfg.UnixSocket && h.cfg.Deployers == nil
 	if overPlainHTTP && !h.hosts.allow(r.Host) {
@@ -141,8 +141,8 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	return e.serve(w, r)
 }
 
-// find returns the endpoint for the method and the path of r, or an error with status 404 or 405.
-// For 405 it also sets the Allow header.
+// find returns the endpoint that matches r's method and path, or an error with status 404 or 405. For 405, it also sets
+// the Allow header.
 func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error) {
 	get, hasGet := h.endpoints["GET "+r.URL.Path]
 	post, hasPost := h.endpoints["POST "+r.URL.Path]
@@ -221,11 +221,11 @@ func read(f call) endpoint {
 	})}
 }
 
-// change returns an operator-only endpoint that runs f under the given limiter, writes an audit record and sends the
-// result.
+// change returns an operator-only endpoint for a request that modifies the farm. The endpoint applies the concurrency
+// limit, runs f and writes an audit record.
 //
-// f keeps running for up to changeTimeout even if the client disconnects, because a change that stops halfway can leave
-// the farm broken.
+// f keeps running for up to changeTimeout even if the client disconnects, because an interrupted change could leave the
+// farm inconsistent.
 func (h *Handler) change(limited limiter, f call) endpoint {
 	audited := func(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), changeTimeout)
@@ -259,8 +259,7 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 // A limiter wraps serveFuncs so that they share one limit on concurrent requests.
 type limiter func(serveFunc) serveFunc
 
-// limit returns a limiter that admits n concurrent requests, and rejects additional requests with status 503 and
-// message.
+// limit returns a limiter that allows n concurrent requests. Additional requests get status 503 with the given message.
 func limit(n int, message string) limiter {
 	slots := make(chan struct{}, n)
 	return func(serve serveFunc) serveFunc {
@@ -276,7 +275,7 @@ func limit(n int, message string) limiter {
 	}
 }
 
-// requireSocket returns serve if h serves the unix socket, and otherwise a serveFunc that rejects every request.
+// requireSocket wraps a serveFunc so that it rejects requests that did not arrive on the unix socket.
 func (h *Handler) requireSocket(serve serveFunc) serveFunc {
 	if h.cfg.UnixSocket {
 		return serve
@@ -285,8 +284,8 @@ func (h *Handler) requireSocket(serve serveFunc) serveFunc {
 }
 
 // changeError converts the error from a failed change into an API error, and logs it unless the request was invalid.
-// Unlike toError, it keeps the message of an unrecognized error, because only operators and deployers can request
-// changes.
+// Unlike toError, it reveals the messages of unrecognized errors. This is safe because only authenticated clients can
+// request changes.
 func (h *Handler) changeError(r *http.Request, err error) error {
 	if _, ok := errors.AsType[*adminapi.Error](err); ok {
 		return err // do not log invalid requests, which may contain secrets
@@ -304,8 +303,7 @@ func respond(w http.ResponseWriter, response adminapi.Response) {
 	writeJSON(w, http.StatusOK, response)
 }
 
-// writeJSON sends the status and v as JSON. When v cannot be encoded, it sends status 500 instead. Connection errors
-// are ignored.
+// writeJSON sends v as a JSON response with the given status, or status 500 if v cannot be encoded.
 func writeJSON(w http.ResponseWriter, status int, v any) {
 	setWriteTimeout(w, writeTimeout)
 	body, err := json.MarshalIndent(v, "", "  ")
@@ -327,8 +325,8 @@ func clearWriteTimeout(w http.ResponseWriter) {
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Time{})
 }
 
-// closeAfterResponse marks the connection to be closed after the response, so that the server does not wait for the rest of
-// the request body.
+// closeAfterResponse makes the server close the connection after responding, instead of waiting for the rest of the
+// request body.
 func closeAfterResponse(w http.ResponseWriter) {
 	w.Header().Set("Connection", "close")
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(time.Second))
@@ -337,11 +335,10 @@ func closeAfterResponse(w http.ResponseWriter) {
 // maxConnections limits the number of open connections per server.
 const maxConnections = 256
 
-// NewServer returns an HTTP/1.1 server for handler, with limits on headers, idle time and connections. The caller calls
-// Serve and Shutdown.
+// NewServer returns an HTTP/1.1 server for handler, with limits on headers, idle time and connections.
 //
-// The server has no ReadTimeout and no WriteTimeout, because some requests take minutes. Handler sets the deadlines of
-// each request instead.
+// The server has no ReadTimeout or WriteTimeout, because some requests take minutes. Handler sets per-request deadlines
+// instead.
 func NewServer(handler http.Handler, log *slog.Logger) *http.Server {
 	protocols := new(http.Protocols)
 	protocols.SetHTTP1(true)

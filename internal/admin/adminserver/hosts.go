@@ -25,7 +25,7 @@ func (h *Handler) listHosts(ctx context.Context, _ *http.Request) (adminapi.Resp
 	return h.hostList(ctx), nil
 }
 
-// hostList returns all hosts in the farm, including missing hosts. It contacts at most a few servers and no agents.
+// hostList returns all hosts in the farm, including missing hosts. It never contacts agents.
 func (h *Handler) hostList(ctx context.Context) *adminapi.HostList {
 	ctx, cancel := context.WithTimeout(ctx, adminapi.DefaultQueryTimeout)
 	defer cancel()

@@ -40,8 +40,8 @@ func layerQueryOf(r *http.Request) (q p2pengineapi.LayerQuery, err error) {
 	return q, err
 }
 
-// sendLayer streams a layer to the snapshotter, with its description in a header. An error after the header aborts the
-// connection.
+// sendLayer streams a layer to the snapshotter, with the layer's metadata in a header. If an error occurs while
+// streaming, it aborts the connection.
 func (h *Handler) sendLayer(w http.ResponseWriter, r *http.Request) error {
 	q, err := layerQueryOf(r)
 	if err != nil {

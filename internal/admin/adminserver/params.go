@@ -41,10 +41,8 @@ func durationParam(r *http.Request, name string, fallback, minValue, maxValue ti
 	return value, nil
 }
 
-// maxIDBytes is the maximum length of a node ID.
 const maxIDBytes = 64
 
-// nodeIDParam returns the id query parameter, validated as a node ID.
 func nodeIDParam(r *http.Request) (string, error) {
 	id := r.URL.Query().Get("id")
 	if id == "" || len(id) > maxIDBytes || !utf8.ValidString(id) || strings.ContainsFunc(id, unicode.IsControl) {

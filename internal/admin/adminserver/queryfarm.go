@@ -22,14 +22,14 @@ const (
 	maxPullQueries = 3  // other members queried for rejected pulls, per status request
 )
 
-// QueryFarm queries all members for their status, and returns the results with totals and warnings. It waits for at
-// most timeout. Missing hosts, and members that have not responded by then, are listed with an error. Pins of private
-// images are hidden. QueryFarm fails only if ctx is done.
+// QueryFarm queries all members and returns the farm's status, including totals and warnings. Hosts that are missing or
+// do not respond within the timeout are listed with an error. Pins of private images are omitted. QueryFarm fails only
+// if ctx is done.
 func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*adminapi.FarmStatus, error) {
 	return queryFarm(ctx, farm, nil, timeout)
 }
 
-// queryFarm implements QueryFarm. If private is non-nil, it also lists the repositories of rejected private pulls.
+// queryFarm implements QueryFarm. If the Pulls argument is non-nil, it also fills in FarmStatus.SentAway.
 func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Duration) (*adminapi.FarmStatus, error) {
 	self := farm.NodeStatus()
 	s := &adminapi.FarmStatus{AskedAt: time.Now().UTC(), Self: self.ID}
@@ -62,9 +62,9 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 	return s, nil
 }
 
-// sentAwayRepositories returns a sorted list of the private repositories for which pulls were rejected. It queries this
-// node and a few other members. The names are not part of a member's status, because any member or local user can read
-// the status.
+// sentAwayRepositories returns the sorted names of private repositories whose pulls were rejected, from this node and a
+// few other members. The names need a separate query, because a member's status is readable by any member or local
+// user.
 func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStatus) []string {
 	var names []string
 	others := 0
@@ -89,8 +89,8 @@ func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmSt
 	return slices.Compact(names)
 }
 
-// isUnreachable reports whether other members are unable to connect to this node. It asks only responding members that
-// have the same ring, because the others may not have discovered this node yet.
+// isUnreachable reports whether other members are unable to connect to this node. It asks only members whose hash ring
+// matches this node's, because the rest may not have discovered this node yet.
 func isUnreachable(ctx context.Context, farm Farm, self adminapi.NodeStatus, members []adminapi.MemberStatus) bool {
 	if self.State != string(member.Active) {
 		return false
@@ -115,9 +115,8 @@ func isUnreachable(ctx context.Context, farm Farm, self adminapi.NodeStatus, mem
 	return failures > 0
 }
 
-// gatherMembers calls farm.GatherStatus with the given timeout, and returns the statuses by member ID. It also returns
-// the elapsed time, capped at timeout so that slow decoding on a busy host does not reduce the time left for querying
-// the remaining members.
+// gatherMembers calls farm.GatherStatus and returns the statuses by member ID, along with the time spent. That time is
+// capped at the timeout, so that the caller always has time left to query the remaining members.
 func gatherMembers(
 	ctx context.Context, farm Farm, members []member.Member, timeout time.Duration,
 ) (_ map[string]*adminapi.MemberStatus, waited time.Duration) {
@@ -137,11 +136,10 @@ func gatherMembers(
 }
 
 // queryMembers queries the live members directly and returns their statuses by ID. It returns when all members have
-// responded or ctx expires. timeout is used only in error messages.
+// responded or ctx expires. The timeout argument is used only in error messages.
 //
-// Concurrency is limited to maxQueries slots. A slow query releases its slot early and keeps running, so that a hung
-// member does not block the others. Even if all members hang, the last query starts before half of the remaining time
-// has passed.
+// Concurrency is limited to maxQueries slots. A slow query releases its slot early and keeps running, so that hung
+// members cannot prevent the others from being queried.
 func queryMembers(
 	ctx context.Context, farm Farm, members []member.Member, self adminapi.NodeStatus, timeout time.Duration,
 ) map[string]*adminapi.MemberStatus {
@@ -177,8 +175,8 @@ func queryMembers(
 	return statuses
 }
 
-// queryMember queries one member and stores its status in m. If the query fails, or a node with another ID responds, it
-// stores the reason in m.Error. timeout is used only in that message.
+// queryMember queries one member and stores its status in m, or the failure in m.Error. The timeout argument is used
+// only in error messages.
 func queryMember(ctx context.Context, farm Farm, m *adminapi.MemberStatus, timeout time.Duration) {
 	start := time.Now()
 	node, err := farm.StatusOf(ctx, m.ID)

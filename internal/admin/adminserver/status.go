@@ -15,7 +15,6 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls"
 )
 
-// live serves /livez. It always succeeds.
 func (h *Handler) live(context.Context, *http.Request) (adminapi.Response, error) {
 	return &adminapi.Health{Status: "live"}, nil
 }
@@ -98,7 +97,6 @@ type Prober interface {
 	Probe(ctx context.Context) adminapi.Probes
 }
 
-// probe tests the node's connections to members and upstreams, for p2pctl doctor.
 func (h *Handler) probe(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
 	ctx, cancel := context.WithTimeout(ctx, adminapi.ProbeTimeout)
 	defer cancel()

@@ -19,8 +19,8 @@ type Trust interface {
 	FarmCA() (string, error)
 	// Secret returns the secret from which the farm's tokens are derived.
 	Secret() (token.Secret, error)
-	// RevokeToken revokes an agent token and all agents that have joined with it. missed counts the
-	// live members that it could not notify.
+	// RevokeToken revokes an agent token and all agents that joined with it. It returns the number of live members that
+	// could not be notified.
 	RevokeToken(ctx context.Context, id string) (missed int, err error)
 	// RevokeNode revokes one agent.
 	RevokeNode(ctx context.Context, id string) (missed int, err error)
@@ -79,8 +79,8 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Re
 	return result, err
 }
 
-// revokeNode revokes the agent given by the id parameter. If the force parameter is set, it also revokes a node that is
-// no longer listed or that claims to be a server, as an attacker might.
+// revokeNode revokes the agent given by the "id" query parameter. The "force" parameter allows revoking a node that is
+// no longer listed, or an agent that impersonates a server.
 func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id, err := nodeIDParam(r)
 	if err != nil {

@@ -26,7 +26,7 @@ const collectTimeout = 5 * time.Second
 // errNoImage deliberately does not distinguish private images from nonexistent images.
 var errNoImage = errors.New("the farm does not have this image, or viewing it requires the admin token")
 
-// A cached holds the latest result of a query.
+// cached holds the latest result of a query.
 type cached[T any] struct {
 	mu      iolock.Mutex // held during the query, so that callers share its result; the query has a timeout
 	value   T
@@ -50,7 +50,8 @@ func (c *cached[T]) get(query func() (T, time.Duration, error)) (T, time.Duratio
 // A cachedSwarm caches an image's layers and each host's download progress.
 type cachedSwarm struct{ layers, hosts cached[imageapi.Swarm] }
 
-// scaled lengthens a cache lifetime in proportion to the size of the farm, because each query calls all members.
+// scaled lengthens a cache lifetime in proportion to the farm's size, because refreshing the cache queries every
+// member.
 func (d *Dashboard) scaled(lifetime time.Duration) time.Duration {
 	return lifetime * time.Duration(1+len(d.parts.Farm.Members())/200)
 }
@@ -88,8 +89,8 @@ func (d *Dashboard) images(ctx context.Context, who viewer) (imageapi.Listing, t
 	})
 }
 
-// onlyPublic returns the images and pins of l that an anonymous client can pull. Entries that cannot be checked within
-// collectTimeout stay hidden until a later call checks them.
+// onlyPublic filters a listing down to the images and pins that an anonymous client can pull. It omits any image whose
+// visibility cannot be determined within collectTimeout.
 func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi.Listing {
 	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 	defer cancel()

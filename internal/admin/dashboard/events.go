@@ -28,8 +28,8 @@ const (
 // A topic produces one type of event. It returns the event's data and the time to wait before the next event.
 type topic func(context.Context) (data any, next time.Duration, err error)
 
-// topics returns the topics that r subscribes to, keyed by event name. The "status" topic is always included. The
-// "images" and "swarm" topics are selected by query parameters. An invalid image name results in status 400.
+// topics returns the topics that r subscribes to, keyed by event name. "status" is always included, whereas "images"
+// and "swarm" are selected by query parameters.
 func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, error) {
 	who := remoteViewer
 	if operator {
@@ -113,8 +113,8 @@ func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics ma
 	}
 }
 
-// run calls t repeatedly until done is closed. It formats each result as a server-sent event with the given name, and
-// sends it on events. If t fails, the event's data is an object with a single "error" field.
+// run polls the topic until done is closed, and writes each result to the events channel as a server-sent event. If a
+// poll fails, the event's data is a JSON object with a single "error" field.
 func (t topic) run(ctx context.Context, done <-chan struct{}, name string, events chan<- []byte) {
 	for {
 		var raw []byte

@@ -52,8 +52,8 @@ const (
 // noEngine is the name of the check that warns about a host without an engine.
 const noEngine = "engine"
 
-// For adapts results to the environment of node n. If n runs in a pod, For rewrites advice about systemd. It also drops
-// the warning about a missing engine, because a pod cannot see the host's programs.
+// For adapts results to the environment of node n. For a node in a pod, it replaces systemd advice with kubectl advice.
+// It also drops the warning about a missing engine, because a pod cannot see the host's programs.
 func For(n adminapi.NodeStatus, results []Result) (adapted []Result) {
 	for _, r := range results {
 		if n.InPod && r.Check == noEngine {
@@ -91,8 +91,8 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 	return engineconfig.Mirror{}, errors.New("the node's registry.listen setting has no loopback address")
 }
 
-// Host checks the engines, fast start and the ports of node n, which must run on this host. If image is not empty, Host
-// also tests a pull of that image. It calls report as each check completes.
+// Host checks the local host's container engines, fast start setup and ports. n must be the status of the local node.
+// If image is not empty, Host also runs a test pull. It calls report as each check completes.
 func Host(
 	ctx context.Context, n adminapi.NodeStatus, engines []engineconfig.Engine, image string, report func(...Result),
 ) {

@@ -70,8 +70,8 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 
 const proxyCheck, farmCheck = "proxy", "farm"
 
-// checkUnreachable returns a result for each upstream that the farm cannot reach. Built-in upstreams are reported only
-// as notices, unless the engine pulls them through the node or has outdated settings for them.
+// checkUnreachable returns a result for each upstream that the farm cannot reach. For a built-in upstream that the
+// engine is not configured to mirror, the result is normally only a notice.
 func checkUnreachable(
 	engine string, m engineconfig.Mirror, unreachable []engineconfig.UnreachableUpstream,
 ) (results []Result) {
@@ -132,11 +132,9 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 // checkRegistries reports whether the engine's pulls from each registry go through the farm. It also reports registries
 // that are in use but not mirrored.
 //
-// A route that does not fully use the farm is a warning if the operator configured the registry, or if the engine has
-// images from it that bypass the farm. Otherwise it is a notice, and notices with the same cause are merged.
-//
-// An alias normally needs no route, because clients pull its images from the node's address. It needs one only if the
-// engine has images named after the alias.
+// A registry that bypasses the farm causes a warning if the engine has images from it, or if it is an explicitly
+// configured upstream other than Docker Hub. Other cases cause only a notice. So does an alias that appears in none of
+// the engine's image names, because clients normally pull an alias's images from the node's address.
 func checkRegistries(
 	engine string, m engineconfig.Mirror, routes []engineconfig.Route, inUse []string,
 ) (results []Result) {

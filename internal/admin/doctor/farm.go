@@ -58,8 +58,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 			clocks = append(clocks, fmt.Sprintf("%s (%+.0f s)", m.Label(), m.ClockOffset))
 		}
 	}
-	// add appends the result for one kind of probe. good and bad are the success and failure messages, which follow the
-	// prefix "N of M".
+	// add appends the result for one kind of probe. Its text is "N of M" followed by the success or failure message.
 	add := func(check string, level Level, failed []string, probed int, good, bad, hint string) {
 		if len(failed) > 0 {
 			names := strings.Join(failed[:min(len(failed), maxListed)], ", ")
@@ -108,8 +107,8 @@ func checkQuorum(c adminapi.CatalogStatus) Result {
 	}
 }
 
-// checkDisk returns Warning when there is too little space for the cache or for pushes. It returns Failed when the free
-// space is unknown, or the store has an alarm despite enough space.
+// checkDisk returns Warning if there is too little space for the cache or for pushes. It returns Failed if the free
+// space is unknown or the blob store reports another problem.
 func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 	s := n.Store
 	const broken = "check the disk that contains data_dir, and see journalctl -u p2pd"
@@ -187,7 +186,7 @@ func checkCertificate(t adminapi.NodeTrust) Result {
 	return Result{"certificate", OK, "this node is an agent", ""}
 }
 
-// checkInternet returns OK if this node is a server that reaches an upstream, or if another server has egress.
+// checkInternet returns OK if at least one server appears to have access to the upstreams.
 func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
 	if n.Trust.Server && slices.Contains(slices.Collect(maps.Values(p.Upstreams)), "") {
 		return Result{"internet", OK, "this server can reach an upstream", ""}

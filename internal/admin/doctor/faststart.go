@@ -69,8 +69,8 @@ func checkSnapshotter(status imageapi.EngineStatus) Result {
 	return Result{fastStart, OK, "on; p2pengine can mount unpacked layers", ""}
 }
 
-// checkIDMaps returns a warning about the cost of user namespaces if the engine is containerd and the kernel lacks
-// id-mapped mounts. root is the host's root directory.
+// checkIDMaps warns if the engine is containerd and the kernel lacks ID-mapped mounts. Without them, the image is
+// copied for every pod that uses a user namespace. root is the host's root directory.
 func checkIDMaps(root string, status imageapi.EngineStatus) []Result {
 	if status.Name != "containerd" || engineconfig.CanMapIDs(root) {
 		return nil

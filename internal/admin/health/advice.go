@@ -97,7 +97,7 @@ func (s *assessment) explain() {
 	s.Summary = s.summary()
 }
 
-// dropConsequences removes warnings that are only symptoms of this node not having joined the farm yet.
+// dropConsequences removes secondary warnings, such as unreachable members, if this node has not joined the farm yet.
 func (s *assessment) dropConsequences() {
 	if !slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnJoin }) {
 		return
@@ -111,8 +111,8 @@ func (s *assessment) dropConsequences() {
 	})
 }
 
-// AddPinTags annotates the digests in the warnings with the matching tags from s.Pins. By default, warnings contain
-// only short digests, because any client can read them and tags may be private.
+// AddPinTags adds the matching tag from s.Pins after each digest in the warning texts. Warnings initially contain only
+// digests, because tags may be private and any client can read the warnings.
 func AddPinTags(s *adminapi.FarmStatus) {
 	var pairs []string
 	for _, pin := range s.Pins {
@@ -162,8 +162,7 @@ func (s *assessment) startOf(w adminapi.Warning) (first time.Time) {
 	return first
 }
 
-// summary returns one sentence about the most urgent warning. If there are no warnings, the sentence states either that
-// a node is still joining or that the farm is healthy.
+// summary returns a one-sentence description of the farm's health, based on the most urgent warning if there is one.
 func (s *assessment) summary() string {
 	if len(s.Warnings) == 0 {
 		for n := range s.statuses() {

@@ -29,9 +29,9 @@ type assessment struct {
 	missing adminapi.MissingHosts
 }
 
-// AssessFarm computes the totals, summaries and warnings in status from status.Members, which must be sorted by ID.
-// self is the node that collected the statuses. selfUnreachable indicates that other members cannot connect to that
-// node.
+// AssessFarm fills in the totals, summaries and warnings of a FarmStatus. status.Members must already be populated and
+// sorted by ID. self is the node that collected the statuses, and selfUnreachable is true if other members cannot
+// connect to it.
 func AssessFarm(
 	status *adminapi.FarmStatus, self adminapi.NodeStatus, missing adminapi.MissingHosts, selfUnreachable bool,
 ) {
@@ -60,7 +60,6 @@ func (s *assessment) statuses() iter.Seq[*adminapi.NodeStatus] {
 	}
 }
 
-// assess fills in the totals, the summaries, the warnings and Degraded from the statuses in s.Members.
 func (s *assessment) assess() {
 	s.Totals = s.totals()
 	s.Ring = s.commonRing()
@@ -98,8 +97,9 @@ func (s *assessment) notify(kind, memberID, text string) {
 	s.Warnings = append(s.Warnings, adminapi.Warning{Kind: kind, Member: memberID, Text: adminapi.Truncate(text)})
 }
 
-// checkMember adds warnings if a member did not respond or reports problems. It ignores a missing host if host churn is
-// expected. Only persistent ring disagreements are reported, because rings differ for a few seconds after each restart.
+// checkMember adds warnings if a member did not respond or reports problems. It ignores missing hosts in farms where
+// hosts are expected to come and go. Only persistent ring disagreements are reported, because rings differ for a few
+// seconds after each restart.
 func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	if s.isExpectedLoss(m) {
 		return
@@ -211,8 +211,8 @@ func formatBytes(n int64) string {
 }
 
 // checkNetwork warns if this node appears to be partitioned from the farm: it cannot reach any other member, and either
-// a member is missing or the catalog has no quorum. A member that refuses the connection is considered reachable,
-// because the network evidently works.
+// a member is unexpectedly missing or the catalog has no quorum. A member that refuses the connection is considered
+// reachable, because the refusal shows that the network works.
 func (s *assessment) checkNetwork() {
 	missing := s.Catalog != nil && s.Catalog.States[adminapi.CatalogNoQuorum] > 0
 	for _, m := range s.Members {

@@ -17,9 +17,8 @@ const startupGrace = time.Minute
 // each write to every server, and risky, because every server has full control of the farm.
 const manyServers = 15
 
-// catalog summarizes the catalog that most members report, and counts the members in each catalog state. It returns nil
-// if no member reports a state. If members disagree about the leader, it uses the leader reported by the member with
-// the highest commit index.
+// catalog summarizes the catalog that most members report, or returns nil if no member reports a catalog state. If
+// members disagree about the leader, the member with the highest commit index takes precedence.
 func (s *assessment) catalog() *adminapi.FarmCatalog {
 	c := &adminapi.FarmCatalog{States: map[string]int{}}
 	known := s.catalogIDs()
@@ -109,14 +108,14 @@ func (s *assessment) checkReplicas() (hasFailed bool) {
 		if n.Store.IsFull() {
 			kind = adminapi.WarnCatalog // rank below the disk warning, which is the root cause
 		}
-		s.warn(kind, "", n.Catalog.Trouble) // the text identifies the server
+		s.warn(kind, "", n.Catalog.Trouble) // no member ID: the text already identifies the server
 		hasFailed = true
 	}
 	return hasFailed
 }
 
-// checkQuorum warns and returns true if missing servers have caused a loss of quorum. checkHostList handles the case
-// where no server responds.
+// checkQuorum reports whether the catalog has lost its quorum because servers are missing, and adds a warning if so. If
+// no server responds at all, checkHostList adds the warning instead.
 func (s *assessment) checkQuorum() bool {
 	var missing []string
 	stuck := 0
@@ -145,8 +144,8 @@ func (s *assessment) checkQuorum() bool {
 	return true
 }
 
-// catalogProblem explains why the node cannot use the catalog, or what is wrong with it. It returns "" if there is no
-// problem, or if the node has just started and is still searching for the catalog.
+// catalogProblem describes the node's problem with the catalog. It returns "" if there is none, or if the node has just
+// started and is still waiting for the catalog.
 func catalogProblem(n *adminapi.NodeStatus) string {
 	switch {
 	case n.Catalog == nil, n.Catalog.State == adminapi.CatalogFailed: // reported by checkReplicas
@@ -161,7 +160,8 @@ func catalogProblem(n *adminapi.NodeStatus) string {
 	return n.Catalog.State
 }
 
-// AssessCatalog fills in s.Degraded and s.Advice. The advice is adapted to the environment of node self.
+// AssessCatalog fills in s.Degraded and s.Advice. If the local node runs in a pod, the advice refers to kubectl instead
+// of systemd.
 func AssessCatalog(s *adminapi.CatalogStatus, self adminapi.NodeStatus) {
 	var unreachable, failing []string
 	for _, v := range s.Voters {
@@ -182,8 +182,8 @@ const (
 		"Pulls continue, and hosted tags remain available for the period set in hosted.stale_tags."
 )
 
-// catalogAdvice returns instructions for fixing the catalog, or "" if there is nothing to fix. unreachable lists the
-// voters that do not respond, and failing lists the voters that cannot write to their disks.
+// catalogAdvice returns instructions for fixing the catalog, or "" if there is nothing to fix. It takes the names of
+// the voters that are unreachable and of those that cannot write to disk.
 func catalogAdvice(s *adminapi.CatalogStatus, unreachable, failing []string) string {
 	spare := "it cannot tolerate another voter failure"
 	if s.Tolerance > 0 {

@@ -26,7 +26,7 @@ func (s *assessment) checkHosted() {
 		if !m.Server || m.Node == nil {
 			return false
 		}
-		return m.Node.Store.IsFull() || m.Node.LacksHostedSpace() // checkMember already warns about both
+		return m.Node.Store.IsFull() || m.Node.LacksHostedSpace() // reported by checkMember
 	})
 	if h.BelowCopies > h.Lost+h.LastCopy && !hasFullServer {
 		s.warn(adminapi.WarnCopies, "",

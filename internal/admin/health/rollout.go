@@ -15,11 +15,10 @@ import (
 // pinExpiryNotice is how far in advance the operator is notified that a pin will expire.
 const pinExpiryNotice = 24 * time.Hour
 
-// checkEngine adds at most one warning if the node's engine bypasses the node, does not respond, cannot use fast start,
-// or has the wrong digest for a pinned tag.
+// checkEngine adds a warning for the most serious problem with the node's container engine, if there is one.
 //
-// Only two cases degrade the farm: a broken proxy, and an engine that bypasses the node while a tag is pinned. A wrong
-// digest is only a notice, because it is normal until a deployment reaches the host.
+// Only two problems mark the farm as degraded: a broken proxy, and an engine that bypasses the node while a tag is
+// pinned. A stale digest for a pinned tag is only a notice, because it is normal until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	e, since := n.Engine, engineIdleSince(n)
 	isIdle := !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour
@@ -53,7 +52,8 @@ func engineIdleSince(n *adminapi.NodeStatus) time.Time {
 	return cmp.Or(n.LastEngineRequest, n.Savings.Since)
 }
 
-// checkKept warns if a server has no space to keep a pinned or running image. Only a pinned image degrades the farm.
+// checkKept warns if a server has no space for a pinned or running image. The farm is marked as degraded only if the
+// image is pinned.
 func (s *assessment) checkKept(n *adminapi.NodeStatus) {
 	if len(n.Unkept) == 0 {
 		return

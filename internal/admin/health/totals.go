@@ -41,8 +41,7 @@ func addSource(sum *adminapi.Source, s adminapi.Source) {
 	sum.Requests += s.Requests
 }
 
-// hosted aggregates the members' statistics for pushed images. It sums per-node counts and takes the maximum of
-// farm-wide counts. It returns nil if no member reports any.
+// hosted aggregates the members' statistics for pushed images. It returns nil if no member reports any.
 func (s *assessment) hosted() *adminapi.Hosted {
 	var sum *adminapi.Hosted
 	for n := range s.statuses() {
@@ -66,9 +65,8 @@ func (s *assessment) hosted() *adminapi.Hosted {
 	return sum
 }
 
-// commonRing returns the hash of the ring that most members use, and whether all members use the same one. If several
-// rings are equally common, it prefers the ring of the node that collected the status, and then the lowest hash. The
-// hash is "" when no member reports a ring.
+// commonRing returns the most common ring hash, or "" if no member has a ring, and whether all members agree. Ties are
+// resolved in favour of the node that collected the status.
 func (s *assessment) commonRing() adminapi.FarmRing {
 	count := map[string]int{}
 	own := ""

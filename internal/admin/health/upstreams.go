@@ -51,9 +51,10 @@ func isHostSpecific(stats adminapi.UpstreamStats) bool {
 	return false
 }
 
-// degrades reports whether the upstream's problem is recurring and affects pulls. A host-specific problem is normally
-// harmless, because other members can download on that host's behalf. The exceptions are when the upstream rejects
-// several hosts, or when no server can reach it to resolve tags.
+// degrades reports whether the upstream's failures should mark the farm as degraded. The failures must be recurring and
+// affect pulls. Host-specific failures are normally harmless, because other members can download on behalf of the
+// affected hosts. They affect pulls if the upstream rejects several hosts, or if no server can reach it to resolve
+// tags.
 func (r *upstreamReport) degrades() bool {
 	noServerConnected := r.serversFailed > 0 && r.serversConnected == 0
 	deniesMany := r.worst.Cause == adminapi.CauseAddress && len(r.failed) > 1
@@ -140,8 +141,7 @@ func summarizeHosts(hosts []string) string {
 	return fmt.Sprintf("%d hosts such as %s", len(hosts), hosts[0])
 }
 
-// maxDifferences is the maximum number of missing upstreams to report. It keeps the status short if a host lacks many
-// of them.
+// maxDifferences limits the number of warnings about upstreams that are configured on only some members.
 const maxDifferences = 5
 
 // checkUpstreamNames warns about each upstream that only some members mirror. It compares only names, because hosts may
@@ -166,8 +166,8 @@ func (s *assessment) checkUpstreamNames() {
 	}
 }
 
-// missingUpstreams returns a message for each upstream in names that some members do not mirror. It returns at most
-// maxDifferences messages. mirrored maps each member's ID to its upstreams.
+// missingUpstreams returns a message for each of the named upstreams that some members do not mirror, up to
+// maxDifferences messages. The map lists each member's upstreams by member ID.
 func missingUpstreams(names []string, mirrored map[string][]string) (texts []string) {
 	slices.Sort(names)
 	for _, name := range slices.Compact(names) {
@@ -188,9 +188,9 @@ func missingUpstreams(names []string, mirrored map[string][]string) (texts []str
 	return texts
 }
 
-// checkUnmirrored adds one notice that lists the registries that clients requested but the farm does not mirror. The
-// notice deliberately includes no configuration snippet. Any container can add a name to the list, and mirroring a
-// malicious registry is unsafe because the farm trusts its upstreams.
+// checkUnmirrored adds a notice if clients have requested registries that the farm does not mirror. The notice
+// deliberately omits a configuration snippet, because any container can add a malicious registry to the list. Mirroring
+// such a registry would be unsafe, since the farm trusts its upstreams.
 func (s *assessment) checkUnmirrored() {
 	var names []string
 	for n := range s.statuses() {
@@ -225,9 +225,9 @@ func (s *assessment) checkSentAway() {
 	s.notify(adminapi.WarnPrivate, "", text)
 }
 
-// checkEgress warns if no responding server has access to the upstreams. In that case, each host must resolve tags
-// itself, and hosts without egress cannot pull new images. If no host has egress at all, checkEgress adds only a
-// notice, because the farm may be intended for hosted images only.
+// checkEgress warns if no responding server has access to the upstreams, because hosts that lack their own access then
+// cannot pull new images. If no agent has access either, it adds only a notice, because the farm may be intended for
+// hosted images only.
 func (s *assessment) checkEgress() {
 	servers, agentHasEgress := 0, false
 	for _, m := range s.Members {

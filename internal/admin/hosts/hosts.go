@@ -35,9 +35,9 @@ import (
 const (
 	// settingPrefix is the key prefix for host entries in the catalog settings. It is followed by the host ID.
 	settingPrefix = "hosts/"
-	// checkInterval is how often the list is reconciled with gossip when membership is stable.
+	// checkInterval is how often the host list is reconciled with gossip when membership is stable.
 	checkInterval = 5 * time.Second
-	// checkIntervalPerHost scales the interval in large farms, so that CPU usage does not grow with the farm.
+	// checkIntervalPerHost lengthens checkInterval in large farms to keep CPU usage constant.
 	checkIntervalPerHost = 10 * time.Millisecond
 	// maxConcurrentWrites limits concurrent catalog writes. Writing concurrently lets Raft batch many hosts into one
 	// fsync when a large farm starts.
@@ -223,8 +223,8 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 	return nil
 }
 
-// awaitGone waits until gossip has marked the host as gone, so that the leader does not add it back to the list after
-// its removal. It returns ErrAlive if the host is still running.
+// awaitGone waits until gossip has marked the host as gone. Removing the host any earlier would let the leader add it
+// back. awaitGone returns ErrAlive if the host is still running.
 func (k *Keeper) awaitGone(ctx context.Context, id string) error {
 	deadline := time.Now().Add(failureDetectionTimeout)
 	for m := k.member(id); m.Alive(); m = k.member(id) {
@@ -238,7 +238,7 @@ func (k *Keeper) awaitGone(ctx context.Context, id string) error {
 	return nil
 }
 
-// member returns gossip's entry for an ID, or the zero Member if there is none.
+// member returns the gossip member with the given ID, or the zero Member if there is none.
 func (k *Keeper) member(id string) member.Member {
 	for _, m := range k.parts.Gossip.Members() {
 		if m.ID == id {

@@ -10,14 +10,14 @@ import (
 	hostspb "github.com/pullonce/pullonce/proto/hosts"
 )
 
-// handOverTime is how long a host and its replacement with the same name may run at the same time. If they overlap for
-// longer, they are treated as separate hosts, such as clones of one machine.
+// handOverTime is how long a host may overlap with a replacement of the same name. Hosts that overlap for longer, such
+// as cloned machines, are listed separately.
 const handOverTime = 5 * time.Minute
 
 // A list maps host IDs to their entries.
 type list map[string]*hostspb.Host
 
-// updated returns a copy of stored that has been reconciled with the current gossip members.
+// updated returns a copy of the stored host list, reconciled with the current gossip members.
 func (k *Keeper) updated(stored list, members []member.Member, now time.Time) list {
 	hosts := make(list)
 	for id, h := range stored {
@@ -53,8 +53,8 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 	return hosts
 }
 
-// entryOf returns the list entry for a member. If old is non-nil, its timestamps are preserved. Nodes observe events at
-// different times, so a new leader would otherwise rewrite every entry.
+// entryOf returns the host list entry for m, keeping any timestamps from its previous entry, old. Each node observes
+// slightly different times, so replacing the timestamps would make a new leader rewrite every entry.
 func entryOf(m member.Member, old *hostspb.Host, now time.Time) *hostspb.Host {
 	h := &hostspb.Host{
 		Id: m.ID, Name: m.Name, Server: m.Server, Token: m.Token, Zone: m.Zone, Version: m.Version,

@@ -30,8 +30,8 @@ type service struct {
 	k *Keeper
 }
 
-// ListMissing returns the missing hosts. It updates a copy of the stored host list from gossip, as the leader would, so
-// the result is correct even without a leader.
+// ListMissing returns the registered hosts that are not running. It compares the stored host list with gossip, so the
+// result is current even if the catalog has no leader.
 func (s service) ListMissing(context.Context, *hostspb.ListMissingRequest) (*hostspb.ListMissingReply, error) {
 	stored, err := s.k.read()
 	if err != nil {
@@ -103,7 +103,7 @@ func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, er
 	return last.reply, last.err
 }
 
-// liveServers returns the live servers in random order.
+// liveServers returns the running catalog servers in random order.
 func (k *Keeper) liveServers() []member.Member {
 	servers := slices.DeleteFunc(k.parts.Gossip.Members(), func(m member.Member) bool {
 		return !m.Server || !m.Alive()

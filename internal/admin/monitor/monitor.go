@@ -58,7 +58,7 @@ type Monitor struct {
 
 	mu      sync.Mutex
 	history history
-	counted adminapi.Traffic     // portion of this process's counters already added to history
+	counted adminapi.Traffic     // traffic since startup that is already included in history
 	since   map[string]time.Time // start time of each kind of warning
 }
 
@@ -113,8 +113,7 @@ func (m *Monitor) measureSkew(ctx context.Context) {
 	}
 }
 
-// save updates the history and writes it to the file if it has changed. An error is only logged, and the next call
-// retries.
+// save updates the history and writes any changes to the history file. Errors are only logged.
 func (m *Monitor) save() {
 	m.Status()
 	m.mu.Lock()
@@ -130,14 +129,16 @@ func (m *Monitor) save() {
 	m.saved = raw
 }
 
-// Status updates the history and returns the node's status, including the historical fields.
+// Status returns the node's status, including its savings and the start time of each warning. It also updates the
+// history.
 func (m *Monitor) Status() adminapi.NodeStatus {
 	s := m.parts.Status()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	h := &m.history
 	h.startDay()
-	// The difference is negative if a concurrent call has recorded newer counters. In that case, add treats it as zero.
+	// Compute the traffic since the last call. A concurrent call can make the result negative, which add treats as
+	// zero.
 	more := adminapi.Traffic{
 		ServedBytes:   s.Served.Bytes() - m.counted.ServedBytes,
 		UpstreamBytes: s.Upstream.BytesReceived - m.counted.UpstreamBytes,

@@ -33,7 +33,7 @@ func (h *history) startDay() {
 	}
 }
 
-// add returns the sum of a and b, after clamping the counters of b to the range from 0 to maxBytes.
+// add returns the sum of a and b. It first clamps b's counters to [0, maxBytes].
 func add(a, b adminapi.Traffic) adminapi.Traffic {
 	a.ServedBytes += min(max(b.ServedBytes, 0), maxBytes)
 	a.UpstreamBytes += min(max(b.UpstreamBytes, 0), maxBytes)
@@ -41,8 +41,8 @@ func add(a, b adminapi.Traffic) adminapi.Traffic {
 	return a
 }
 
-// FarmSavings returns the total savings of all members. It stores the savings reported in s, so that the total does not
-// drop when a host later goes down or is removed. Reports from revoked nodes are untrusted and are discarded.
+// FarmSavings returns the total bandwidth savings of all members. It remembers each member's savings from s, so that
+// the total does not drop when a member goes down or is removed. Revoked members are untrusted and are excluded.
 func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -34,11 +34,10 @@ const (
 
 const (
 	// loginTTL is how long a successful login is cached, so that its password is not hashed again.
-	loginTTL = 5 * time.Minute
-	// maxLogins is how many successful logins are cached.
+	loginTTL  = 5 * time.Minute
 	maxLogins = 4096
-	// checkRate (per second) and checkBurst limit each member's password checks, to slow down password guessing from a
-	// compromised member.
+	// checkRate (per second) and checkBurst limit the password checks that each member can request. This slows down
+	// password guessing by a compromised member.
 	checkRate, checkBurst = 1, 60
 	// maxMembers is the maximum number of per-member rate limiters.
 	maxMembers = 4096
@@ -47,14 +46,13 @@ const (
 // errInvalidCredentials reports a wrong user name or password, without revealing which one was wrong.
 var errInvalidCredentials = errors.New("wrong user or password")
 
-// ErrUnconfirmed reports that a setting may or may not exist: no reachable server has it, but there is no leader to
-// confirm its absence.
+// ErrUnconfirmed reports that no reachable server has the setting, and that there is no leader to confirm its absence.
 var ErrUnconfirmed = errors.New("no reachable server has the requested catalog setting")
 
 // Settings reads and writes the settings of the catalog. All methods fail when no server can be reached.
 type Settings interface {
-	// Setting returns the value of a setting, or nil if it does not exist. If stale is true, it reads the local
-	// replica, which may lack the latest writes. Otherwise it may fail with ErrUnconfirmed.
+	// Setting returns the value of a setting, or nil if it does not exist. A stale read uses the local replica, which
+	// may lack the latest writes. A non-stale read may fail with ErrUnconfirmed.
 	Setting(ctx context.Context, key string, stale bool) ([]byte, error)
 	// Settings returns a map of all settings whose keys begin with prefix.
 	Settings(ctx context.Context, prefix string, stale bool) (map[string][]byte, error)
@@ -72,8 +70,8 @@ type Authority struct {
 	log                   *slog.Logger
 	limitLog              *rate.Limiter // throttles warnings about rate-limited members
 
-	isOpen   atomic.Bool            // the leader confirmed that there are no access rules; reset when any appear
-	rights   atomic.Pointer[rights] // most recently parsed document
+	isOpen   atomic.Bool            // set when the leader confirms that there are no access rules
+	rights   atomic.Pointer[rights] // most recently parsed access rules
 	secret   *auth.Secret
 	logins   *lru.Cache[auth.Key, successfulLogin]
 	verified *lru.Cache[memberCredential, successfulLogin] // verified logins, exempt from the member's rate limit
@@ -81,10 +79,10 @@ type Authority struct {
 	checks   chan struct{}                                 // semaphore: one slot for each password being hashed
 	sample   atomic.Pointer[[]byte]                        // substitute hash for unknown users; see hashFor
 
-	recorded *lru.Cache[string, struct{}] // login records that need not be written yet; see recordLogin
+	recorded *lru.Cache[string, struct{}] // login records written or attempted recently; see recordLogin
 
 	oldMu sync.Mutex
-	old   []string // keys of possibly expired records; see oldRecords
+	old   []string // keys of expired login records; see oldRecords
 	oldAt string   // date of the scan that filled old
 }
 
@@ -123,11 +121,11 @@ func NewAuthority(prefix string, settings Settings, allowsAnonymousWrites func()
 // unknownUserHash is the bcrypt hash of a random password, with the default cost.
 var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
 
-// Run polls the leader until it confirms whether the farm has access rules. Without this confirmation, a newly started
-// node might have to deny requests for hosted content if the quorum is later lost.
+// Run polls the catalog leader until it has determined whether the farm has access rules. Checking at startup lets the
+// node keep serving hosted content if quorum is lost later.
 //
-// Run returns nil once it has the answer, or if this node is an agent and may not read the rules. If ctx is done first,
-// it returns ctx.Err().
+// Run returns nil on success, or if this node is an agent, because agents may not read the rules. It returns ctx.Err()
+// if ctx is done first.
 func (a *Authority) Run(ctx context.Context) error {
 	for {
 		// ErrDenied means that this node is an agent, which gets its Grants from servers instead.
@@ -203,11 +201,11 @@ func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 	return r, nil
 }
 
-// login verifies a Basic credential, records the login for the given member, and returns the user name. A successful
-// login is cached for loginTTL or until the password changes.
+// login verifies a Basic credential and returns the user name. It records that the user logged in through the given
+// node. A successful login is cached for loginTTL or until the password changes.
 //
 // login returns errInvalidCredentials or a TooManyLoginsError if it rejects the credential. Any other error means that
-// the check could not be completed.
+// the check failed to complete.
 func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (user string, err error) {
 	user, password, ok := c.Basic()
 	if !ok || checkUserName(user) != nil {
@@ -217,8 +215,8 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	if err != nil {
 		return "", err
 	}
-	// Only credentials already verified for this member bypass its rate limit. Otherwise a member could guess other
-	// members' cached passwords at an unlimited rate.
+	// Skip the rate limit only if this member has already submitted this credential successfully. Skipping it for all
+	// cached credentials would allow unlimited password guessing.
 	own := memberCredential{node, a.secret.KeyOf(c)}
 	if known, ok := a.verified.Get(own); ok && bytes.Equal(known.hash, hash) {
 		a.recordLogin(ctx, node, user)
@@ -247,8 +245,8 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	return user, nil
 }
 
-// compare reports whether password matches hash. It first waits for a hashing slot. Each member may use only one slot
-// at a time, so that the clients of one host cannot starve all others.
+// compare reports whether password matches hash. Concurrent comparisons are limited, and each member may run only one
+// at a time, so that it cannot starve other members.
 func (a *Authority) compare(ctx context.Context, limit *memberLimit, hash []byte, password string) (bool, error) {
 	for _, slots := range []chan struct{}{limit.busy, a.checks} {
 		select {

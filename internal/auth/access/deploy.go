@@ -21,13 +21,13 @@ func (d Deployer) May(repo oci.Repository) bool {
 	return slices.ContainsFunc(d.names, func(p auth.Pattern) bool { return p.Match(repo.String()) })
 }
 
-// Deployer authenticates the caller and returns its deploy permissions. If confirm is true, it checks them against the
-// leader's users and access rules.
+// Deployer authenticates the caller and returns its deploy permissions. If confirm is true, the permissions are read
+// from the catalog leader.
 //
 // It returns an UnauthorizedError if the credentials are missing or invalid, a TooManyLoginsError after too many
 // attempts, and a DeniedError if the user has no deploy permissions.
 func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Deployer, error) {
-	g, err := p.grantOf(ctx, c, auth.Deploy) // needed even with confirm, to apply the failed-login delay
+	g, err := p.grantOf(ctx, c, auth.Deploy) // always called, because it enforces the failed-login delay
 	if err == nil && g.User != "" && confirm {
 		g, err = p.grantFor(ctx, auth.Request{Caller: c, ConfirmAt: time.Now()})
 	}

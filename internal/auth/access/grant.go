@@ -11,25 +11,25 @@ import (
 type Grant struct {
 	// Open means that the farm has no access control. If it is set, ReadOnly is the only other field in use.
 	Open bool `json:"open,omitempty"`
-	// ReadOnly, together with Open, means that all writes are rejected.
+	// ReadOnly means that all writes are rejected. It applies only if Open is set.
 	ReadOnly bool `json:"read_only,omitempty"`
 	// Wrong means that the user name, password or token is invalid. The Grant then allows nothing.
 	Wrong bool `json:"wrong,omitempty"`
-	// RetryAfter is nonzero if the requesting node was rate-limited and the credentials were not checked. It is the
-	// time to wait before retrying.
+	// RetryAfter is how long a rate-limited node must wait before retrying. If it is nonzero, the credentials were not
+	// checked.
 	RetryAfter time.Duration `json:"retry_after,omitempty"`
 
 	User  string `json:"user,omitempty"`  // "" for anonymous clients and for tokens
 	Rules Rules  `json:"rules,omitempty"` // access rules as they apply to this client
 	Token *token `json:"token,omitempty"` // nil unless the client sent a token
-	// Deploy lists patterns for the repositories that the user may deploy. They match fully qualified names.
+	// Deploy lists the repositories that the user may deploy from, as patterns that include the registry name.
 	Deploy []auth.Pattern `json:"deploy,omitempty"`
 
 	// Realm and Service tell clients where to get a token. They are empty if the farm has no token service.
 	Realm   string `json:"realm,omitempty"`
 	Service string `json:"service,omitempty"`
 
-	unconfirmed error // refresh error, if this is a stale Grant from the cache
+	unconfirmed error // why this cached Grant could not be refreshed; nil if it is fresh
 }
 
 // isUsableFor reports whether g is fresh enough to authorize action. A stale Grant can authorize only reads.

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// grantFresh is how long a Grant from another node is cached, and thus how long a removed user can still read.
+	// grantFresh is how long a Grant from another node is cached. A removed user may keep read access for this long.
 	grantFresh = 2 * time.Minute
 	// grantStale is how long a stale Grant is used for reads while no server is reachable.
 	grantStale = 24 * time.Hour
@@ -47,8 +47,7 @@ type clientCredential struct {
 	credential auth.Key
 }
 
-// A cachedGrant is the latest Grant for a credential. Between freshUntil and until, it is stale and is used only if no
-// server is reachable.
+// A cachedGrant is the latest Grant for a credential. After freshUntil, it is used only if no server is reachable.
 type cachedGrant struct {
 	grant             *Grant
 	freshUntil, until time.Time
@@ -88,8 +87,8 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 		known, ok := l.grants.Get(credential)
 		isFresh := ok && time.Now().Before(known.freshUntil) && known.grant.isUsableFor(action)
 		if isFresh && known.grant.Open && action&^(auth.Read|auth.List) != 0 {
-			// Check with a server before denying a write. The denial tells the operator to add a user, so a new user
-			// must take effect immediately.
+			// Never deny a write based on a cached Grant. The error tells the operator to add a user, so a new user
+			// must be able to write immediately.
 			isFresh = !known.grant.ReadOnly && c.Local
 		}
 		mayBeGuess := isPassword && !l.wasVerified(source, credential)
@@ -117,16 +116,16 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 	}
 }
 
-// wasVerified reports whether credential was already verified for source's address. Only that address may skip the
-// failed-login delay. Otherwise an attacker could guess cached passwords at an unlimited rate.
+// wasVerified reports whether a client at source's address has already logged in with credential. Only such clients
+// skip the failed-login delay, so an attacker elsewhere cannot guess cached passwords at an unlimited rate.
 func (l *grantCache) wasVerified(source loginSource, credential auth.Key) bool {
 	_, ok := l.verified.Get(clientCredential{source.from, credential})
 	return ok
 }
 
-// join returns the in-flight check for credential, creating one if necessary. If first is true, the check is new, and
-// the caller must query a server and then call finish. join returns a TooManyLoginsError if the address already has
-// maxPerAddress password checks in flight.
+// join returns the in-flight check for credential, creating one if necessary. For a new check, it returns first ==
+// true, and the caller must query a server and then call finish. join returns a TooManyLoginsError if the client's
+// address already has maxPerAddress password checks in flight.
 func (l *grantCache) join(
 	credential auth.Key, from netip.Addr, isPassword bool) (check *loginCheck, first bool, err error,
 ) {
@@ -162,8 +161,8 @@ func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.A
 // check fetches the Grant for creds from a server and caches it if the credentials are valid. If no server is
 // reachable, it falls back to the cached Grant, marked as unconfirmed.
 //
-// To slow down password guessing, check first waits for source's failed-login delay, unless the credentials were
-// already verified for that address. A wrong password increases the delay, and a correct one resets it.
+// To slow down password guessing, check first waits for any failed-login delay, unless the credentials were already
+// verified for the client's address. A wrong password increases the delay, and a correct password resets it.
 func (l *grantCache) check(
 	ctx context.Context, creds auth.Credential, credential auth.Key, source loginSource, isPassword bool,
 ) (*Grant, error) {

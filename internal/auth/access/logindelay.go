@@ -15,15 +15,13 @@ const (
 	// maxLoginDelay.
 	firstLoginDelay = 250 * time.Millisecond
 	maxLoginDelay   = 4 * time.Second
-	// maxLoginWait is the longest that a login request is held. It is short enough for the registry server to respond
-	// in time.
+	// maxLoginWait limits how long a login is delayed, so that the registry can still respond in time.
 	maxLoginWait = 6 * time.Second
-	// failureTTL is how long failed logins are remembered.
-	failureTTL = 15 * time.Minute
+	failureTTL   = 15 * time.Minute
 )
 
-// loginDelays slows down password guessing by delaying logins after a failure. Delays apply per user and address, so an
-// attacker cannot lock a user out from another address.
+// loginDelays slows down password guessing by delaying logins after a failure. Each combination of user and client
+// address has its own delay, so an attacker elsewhere cannot lock a user out.
 type loginDelays struct {
 	failed *lru.Cache[loginSource, failedLogins]
 }
@@ -42,8 +40,8 @@ func newLoginDelays(limit int) loginDelays {
 	return loginDelays{lru.New[loginSource, failedLogins](limit, failureTTL)}
 }
 
-// wait blocks until source may attempt another login, and reserves that time slot so that concurrent attempts queue up
-// behind it. If the wait would exceed maxLoginWait, it returns a TooManyLoginsError immediately.
+// wait blocks until source may attempt another login. Concurrent attempts are queued, one per delay period. If the wait
+// would exceed maxLoginWait, it returns a TooManyLoginsError immediately.
 func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	now := time.Now()
 	known, ok := l.failed.Get(source)

@@ -19,14 +19,14 @@ const (
 	recordTimeout = time.Second
 	// recordRetry is the delay before a failed write of a login record is retried.
 	recordRetry = time.Minute
-	// maxRemovedRecords is the maximum number of expired records deleted per login. A login adds at most one record, so
-	// deletion keeps up.
+	// maxRemovedRecords is the maximum number of expired login records that each login deletes. A login adds at most
+	// one record, so expired records do not accumulate.
 	maxRemovedRecords = 8
 )
 
-// UsersThrough returns the sorted names of users who logged in through the given member in the last 30 days. If that
-// host is compromised, the attacker may know their passwords. The list does not cover tokens, or passwords that the
-// member received but never submitted to a server. UsersThrough works only on servers.
+// UsersThrough returns the sorted names of users who logged in through the given node in the last 30 days. An attacker
+// who compromised that node may know their passwords. Tokens are not tracked, nor are passwords that the node never
+// forwarded to a server. UsersThrough works only on servers.
 func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, error) {
 	records, err := a.settings.Settings(ctx, loginKeys+node+"/", false)
 	if err != nil {
@@ -42,18 +42,17 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 	return users, nil
 }
 
-// recordLogin records in the catalog that user logged in through the given member. Each record is written at most once
-// a day.
+// recordLogin records in the catalog that user logged in through the given node. Each record is written at most once a
+// day.
 //
-// recordLogin waits for the write, so that the record exists before the member gains access. Because logins must work
-// without a quorum, it gives up and logs a warning after recordTimeout. A later login retries the write once
-// recordRetry has passed.
+// recordLogin waits for the write, so that the record exists before access is granted. It gives up after recordTimeout,
+// because logins must work without a quorum. A later login retries the write.
 func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	key, now := loginKeys+node+"/"+user, time.Now()
 	if _, isRecorded := a.recorded.Get(key); isRecorded {
 		return
 	}
-	// Ignore cancellation, which a member could otherwise use to avoid being recorded.
+	// Ignore cancellation, so that a member cannot hide a login by cancelling its request.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), recordTimeout)
 	defer cancel()
 	next := now.UTC().Truncate(24 * time.Hour).Add(24 * time.Hour)
@@ -78,7 +77,7 @@ func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) 
 	old, err := a.oldRecords(ctx, now)
 	errs := []error{err}
 	for _, key := range old {
-		last, err := a.settings.Setting(ctx, key, true) // the user may have logged in since the list was read
+		last, err := a.settings.Setting(ctx, key, true) // reread, in case the user has logged in since the scan
 		if err == nil && len(last) > 0 && isOld(last, now) {
 			err = a.settings.SetSetting(ctx, key, nil)
 		}
@@ -87,8 +86,8 @@ func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) 
 	return errors.Join(errs...)
 }
 
-// oldRecords returns the keys of up to maxRemovedRecords expired login records. Only the first call of a day scans all
-// records; later calls return further keys from that scan.
+// oldRecords returns the next batch of expired login record keys. It scans the catalog once a day, and returns up to
+// maxRemovedRecords keys from that scan per call.
 func (a *Authority) oldRecords(ctx context.Context, now time.Time) ([]string, error) {
 	a.oldMu.Lock()
 	isRead := a.oldAt == day(now)

@@ -48,14 +48,14 @@ func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
 // on whether the repository exists.
 //
 // Allow returns an UnauthorizedError if the client should retry with other credentials, a DeniedError if the user lacks
-// permission, and a TooManyLoginsError after too many attempts. Invalid credentials are rejected even if anonymous
-// access is allowed, except for a token that may be intended for an upstream.
+// permission, and a TooManyLoginsError after too many attempts. Invalid credentials are rejected even if the repository
+// allows anonymous access. The only exception is a token that may be intended for an upstream.
 //
 // While no server is reachable, Allow authorizes only reads, using cached Grants.
 func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
-	// The token may be intended for an upstream, so try anonymous access first. After a mirror challenges Docker,
-	// Docker sends the upstream's token with every request to that mirror.
+	// Try anonymous access first, because the token may be intended for an upstream. Once Docker has obtained an
+	// upstream's token through a mirror, it sends that token with every request to the mirror.
 	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.UsesFarmName && action == auth.Read {
 		anonymous := r
 		anonymous.Caller.Authorization = ""
@@ -80,8 +80,8 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 }
 
 // Everywhere reports whether the caller may perform action on every hosted repository. It returns false if the
-// credential is invalid or cannot be checked. The result is conservative: it may be false if only a combination of
-// rules covers every repository.
+// credential is invalid or cannot be checked. It may also return false when several rules are needed to cover all
+// repositories.
 func (p *Policy) Everywhere(ctx context.Context, c auth.Caller, action auth.Action) bool {
 	g, err := p.grantOf(ctx, c, action)
 	if err != nil {
@@ -109,7 +109,7 @@ func (p *Policy) grantFor(ctx context.Context, r auth.Request) (*Grant, error) {
 	return &g, err
 }
 
-// mayBeStale reports whether ctx allows credentials to be checked against the local, possibly stale, replica.
+// mayBeStale reports whether the request in ctx may be authorized from the local catalog replica, which can be stale.
 func mayBeStale(ctx context.Context) bool { return ctx.Value(confirmKey{}) == nil }
 
 // grantOf returns the Grant for c's credential and logs failed logins. The log omits the user name, because users
@@ -145,9 +145,9 @@ func allowWithoutAuth(c auth.Caller, g *Grant, action auth.Action) error {
 
 // unauthorized returns an UnauthorizedError that asks the client for other credentials.
 //
-// If the farm has a token service, the error carries a Bearer challenge, scoped to path and action unless path is
-// empty. Otherwise it carries a Basic challenge, but only if the client used the farm's name. A client that used
-// another name might respond to the challenge with its password for another registry.
+// If the farm has a token service, the error carries a Bearer challenge. Without a token service, it carries a Basic
+// challenge if the client used the farm's name. Other clients are not challenged, because they might send their
+// password for another registry.
 func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.Action) error {
 	e := &auth.UnauthorizedError{Message: "log in as a user who has the required permissions"}
 	_, hasToken := c.Authorization.Bearer()

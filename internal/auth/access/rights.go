@@ -89,8 +89,8 @@ func parseRights(prefix string, document []byte) (*rights, error) {
 	return r, errors.Join(problems...)
 }
 
-// add adds rule to r. The rule's pattern must be "*" or begin with a registry name. Any other pattern is rejected,
-// because it would match nothing and leave the intended repositories unprotected.
+// add adds rule to r. It rejects a pattern other than "*" that lacks a registry name. Such a pattern would match
+// nothing and leave the intended repositories unprotected.
 func (r *rights) add(prefix string, rule Rule) error {
 	registry, path, hasPath := strings.Cut(rule.Match.String(), "/")
 	isHosted := hasPath && registry == prefix

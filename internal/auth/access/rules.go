@@ -19,9 +19,8 @@ type Rule struct {
 	Allow auth.Action  `json:"allow"`
 }
 
-// Rules define what users may do with hosted repositories. If any rules match a repository, a client gets the union of
-// the actions that those rules grant it. Otherwise any client may read the repository, and any authenticated user may
-// write and delete.
+// Rules define what clients may do with hosted repositories. A client gets the combined permissions of all rules that
+// match a repository. If no rule matches, all clients may read, and authenticated users may also write and delete.
 type Rules []Rule
 
 // allowed returns the actions that user may perform on the repository at path. An empty user is an anonymous client.
@@ -39,8 +38,8 @@ func (r Rules) allowed(user, path string) auth.Action {
 	return withList(actions)
 }
 
-// allowedEverywhere returns the actions that user may perform on every repository. The result is conservative: it may
-// omit an action if only a combination of patterns covers every repository. An empty user is an anonymous client.
+// allowedEverywhere returns the actions that user may perform on every repository. It may omit an action when several
+// rules are needed to cover all repositories. An empty user is an anonymous client.
 func (r Rules) allowedEverywhere(user string) auth.Action {
 	anyPath, everyRule := auth.Action(0), auth.RegistryActions
 	for _, rule := range r {
@@ -56,7 +55,7 @@ func (r Rules) allowedEverywhere(user string) auth.Action {
 	return withList(everyRule & allowedByDefault(user))
 }
 
-// forUser returns rules that are equivalent to r for user but do not reveal other user names. An empty user is an
+// forUser returns a copy of r that grants user the same permissions but contains no user names. An empty user is an
 // anonymous client.
 func (r Rules) forUser(user string) Rules {
 	own := make(Rules, len(r))

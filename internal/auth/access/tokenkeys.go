@@ -73,7 +73,7 @@ func parsePEM(raw []byte) ([]jose.JSONWebKey, error) {
 			key, err = x509.ParsePKIXPublicKey(block.Bytes)
 		case "RSA PUBLIC KEY":
 			key, err = x509.ParsePKCS1PublicKey(block.Bytes)
-		default: // includes private keys, which must not leave the token service
+		default: // also rejects private keys, which must stay on the token service
 			err = fmt.Errorf("unsupported PEM block %.40q: expected a certificate or public key", block.Type)
 		}
 		if err != nil {

@@ -17,10 +17,8 @@ import (
 
 const (
 	// leeway is the tolerated clock skew between the token service and this node.
-	leeway = time.Minute
-	// tokenTTL is how long a verified token is cached.
-	tokenTTL = time.Minute
-	// maxTokens bounds how many valid tokens are cached.
+	leeway    = time.Minute
+	tokenTTL  = time.Minute
 	maxTokens = 4096
 )
 
@@ -83,9 +81,9 @@ func newTokens(service TokenService) (*tokens, error) {
 	}, nil
 }
 
-// check verifies the Bearer token in c and returns its permissions, which are cached for tokenTTL. It returns
-// errInvalidToken on any failure, or if t is nil. prefix is the farm's name, which is optional in the token's
-// repository names.
+// check verifies the Bearer token in c and returns its permissions. Valid tokens are cached for tokenTTL. The prefix
+// argument is the farm's name, which repository names in the token may include or omit. check returns errInvalidToken
+// on any failure, or if t is nil.
 func (t *tokens) check(c auth.Credential, prefix string, now time.Time) (*token, error) {
 	text, ok := c.Bearer()
 	if !ok || t == nil {
@@ -161,8 +159,8 @@ func (t *tokens) isSigned(parsed *jwt.JSONWebToken, claims ...any) bool {
 	return false
 }
 
-// grant adds the permissions from one entry of the JWT's access claim to t. It ignores entries that refer to neither a
-// repository nor the repository list. The farm's name, prefix, is stripped from repository names.
+// grant adds the permissions from one entry of the JWT's access claim to t. Unsupported entry types are ignored. If a
+// repository name starts with the farm's name (prefix), that part is removed.
 func (t *token) grant(kind, name string, actions []string, prefix string) {
 	switch {
 	case kind == "registry" && name == "catalog" && slices.Contains(actions, "*"):

@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// apply stores the manifest and points its tags to it. An existing manifest retains its previous blob references. It
-// returns a *MissingError if a referenced blob or manifest is not in the repository.
+// apply stores the manifest and points p.Tags to it. It returns a *MissingError if a referenced blob or manifest is not
+// in the repository.
 func (p PutManifest) apply(s *state) error {
 	if missing := s.missing(p.Repository, p.Blobs); len(missing) > 0 {
 		return &MissingError{p.Repository, missing}
@@ -19,8 +19,8 @@ func (p PutManifest) apply(s *state) error {
 		Subject: p.Subject, Blobs: slices.Concat(p.Blobs, p.Optional), Index: s.index,
 	}
 	if old, ok := s.manifests.get(manifestKey(p.Repository, p.Descriptor.Digest)); ok {
-		// A manifest with the same digest always references the same blobs, so keep the existing references. Otherwise,
-		// a client without delete permission could omit blobs to have them garbage collected.
+		// Keep the stored manifest's blob references. If they were replaced, a client without delete permission could
+		// push the manifest again with fewer references and get blobs garbage collected.
 		m.Blobs = slices.Compact(slices.SortedFunc(slices.Values(append(m.Blobs, old.Blobs...)), compare))
 		both := p
 		// Check the size again after merging, because an oversized manifest would make snapshots unreadable.
@@ -83,8 +83,8 @@ func (s *state) putManifest(m *Manifest) {
 	}
 }
 
-// interned returns a compact copy of m for storage. The copy shares its strings with the state, and its blobs are
-// sorted and deduplicated. URLs are dropped, as are annotations if m has no subject.
+// interned returns a copy of m that uses less memory. The copy shares strings with the state, lists each blob once in
+// sorted order, and has no URLs. Annotations are kept only if m has a subject.
 func (s *state) interned(m *Manifest) *Manifest {
 	own := *m
 	own.Repository = s.repository(m.Repository)
@@ -105,7 +105,6 @@ func (s *state) interned(m *Manifest) *Manifest {
 	return &own
 }
 
-// internMediaType interns text if it is a known manifest media type.
 func internMediaType(text string) string {
 	if i := slices.Index(oci.ManifestTypes(), text); i >= 0 {
 		return oci.ManifestTypes()[i]
@@ -128,7 +127,7 @@ func (s *state) removeManifest(repository string, d oci.Digest) bool {
 	return true
 }
 
-// removeReferences reverts the blob use counts and the referrer entry that putManifest added for m.
+// removeReferences decrements the use counts of m's blobs and removes m from the referrer index.
 func (s *state) removeReferences(m *Manifest) {
 	for _, d := range m.Blobs {
 		s.countUse(m.Repository, d, -1)
@@ -231,7 +230,7 @@ func (s *state) addRepoLink(l repoLinkItem) {
 }
 
 // countUse adjusts the number of manifests in the repository that reference blob d. When the count drops to zero, it
-// resets the link's time. This delays garbage collection, because a push in progress may still rely on the blob.
+// restarts the garbage collection grace period, because a push in progress may still need the blob.
 func (s *state) countUse(repository string, d oci.Digest, by int) {
 	l, ok := s.repoLinks.get(repoLinkItem{repository: repository, digest: d})
 	if !ok {

@@ -18,8 +18,7 @@ const maxCommandBytes = 1 << 20
 
 // A Command is an entry in the catalog's Raft log.
 type Command struct {
-	// Time is when the leader appended the command, according to the leader's clock. Callers of Catalog.Apply leave it
-	// zero.
+	// Time is the leader's clock time when it appended the command. Callers of Catalog.Apply leave it zero.
 	Time time.Time
 	Do   Action
 }
@@ -43,7 +42,7 @@ func (c Command) Check() error {
 	return c.Do.check()
 }
 
-// Marshal encodes the command for the log, deterministically.
+// Marshal returns the command's deterministic encoding for the Raft log.
 func (c Command) Marshal() []byte {
 	p := &catalogpb.Command{Time: toNanos(c.Time)}
 	if c.Do != nil {
@@ -53,8 +52,7 @@ func (c Command) Marshal() []byte {
 }
 
 // UnmarshalCommand decodes and validates a command. It returns oci.ErrUnsupported if the command requires a newer
-// release, and oci.ErrTooLarge if it is too large. Other invalid commands return ErrCommandInvalid or a tag or digest
-// parse error.
+// release. For an invalid command, it returns oci.ErrTooLarge, ErrCommandInvalid or a parse error.
 func UnmarshalCommand(raw []byte) (Command, error) {
 	if len(raw) > maxCommandBytes {
 		return Command{}, fmt.Errorf("%w: command size of %d bytes exceeds the limit of %d",
@@ -111,7 +109,7 @@ func actionOf(p *catalogpb.Command) (Action, error) {
 	return nil, fmt.Errorf("%w: no action specified", ErrCommandInvalid)
 }
 
-// Action implementations. Repositories are identified by their path, without the hosted name prefix.
+// The following types implement Action. Repository names omit the hosted prefix.
 type (
 	// PutManifest adds a manifest to a repository and points tags to it. It fails with a *MissingError if a referenced
 	// blob or manifest is not in the repository.
@@ -174,7 +172,6 @@ type (
 	Expire struct{}
 )
 
-// Size limits for command fields.
 const (
 	maxNameBytes    = 512
 	maxSettingBytes = 64 << 10
@@ -305,8 +302,8 @@ func checkContent(repository string, d oci.Digest) error {
 	return checkNames(repository, d)
 }
 
-// checkRepository returns ErrCommandInvalid if name is not a valid repository name. Without this check, a member could
-// create a repository that clients can neither pull from nor delete.
+// checkRepository returns ErrCommandInvalid if name is not a valid repository name. Clients would be unable to pull
+// from or delete a repository with such a name.
 func checkRepository(name string) error {
 	if err := oci.CheckPath(name); err != nil {
 		return fmt.Errorf("%w: %w", ErrCommandInvalid, err)

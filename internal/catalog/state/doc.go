@@ -3,8 +3,8 @@
 // commands with Raft.
 //
 // A Machine applies each Command in the log to a set of copy-on-write trees. A View is an immutable version of those
-// trees, so reads and snapshots never block writes. A Reader encodes queries and decodes their results, and View.Query
-// executes them. Start with the actions in command.go, then read Machine.ApplyBatch.
+// trees, so reads and snapshots never block writes. A Reader sends queries to a replica, where View.Query executes
+// them. Start with the actions in command.go, then read Machine.ApplyBatch.
 //
-// Raft is a Machine's only writer. Machine.View and the Views it returns are safe for concurrent use.
+// Only Raft modifies a Machine. Machine.View and the Views it returns are safe for concurrent use.
 package state

@@ -14,11 +14,11 @@ const replacedSetting = "replaced_catalogs"
 // hostKeys is the key prefix for the farm's automatically maintained host list.
 const hostKeys = "hosts/"
 
-// Written reports whether the catalog has ever been modified by a user or restored by an operator. An unwritten catalog
-// is expendable: losing it loses only the list of warm images.
+// Written reports whether a user has ever modified or restored the catalog. If not, the catalog is safe to discard, and
+// only the list of warm images would be lost.
 func (v View) Written() bool { return v.s.written }
 
-// isByUser reports whether do is a user modification, as defined by View.Written.
+// isByUser reports whether the action is a change made by a user (see View.Written).
 func isByUser(do Action) bool {
 	switch do := do.(type) {
 	case Expire:
@@ -35,7 +35,7 @@ func isByUser(do Action) bool {
 // Replaced returns the IDs of the catalogs that this catalog or its predecessors replaced.
 func (v View) Replaced() []string { return strings.Fields(string(v.Setting(replacedSetting))) }
 
-// Attachment returns the attachment passed to BackupOf.
+// Attachment returns the additional farm state stored in a backup (see BackupOf).
 func (v View) Attachment() []byte { return v.s.attachment }
 
 // BackupOf returns a copy of v to use as a backup of the catalog with the given ID. A catalog restored from the backup
@@ -59,8 +59,8 @@ func (v View) Replacing(catalogs []string, settings ...Setting) View {
 	return View{next}
 }
 
-// replacing returns a copy of the state in which the given catalog IDs are recorded as replaced. The caller may modify
-// the copy's settings.
+// replacing returns a copy of the state that records the given catalog IDs as replaced. The caller may modify the
+// copy's settings.
 func (v View) replacing(catalogs []string) *state {
 	next := *v.s
 	next.settings = copyTree(v.s.settings)
@@ -70,9 +70,8 @@ func (v View) replacing(catalogs []string) *state {
 	return &next
 }
 
-// Replaces reports whether the current catalog has replaced the catalog with ID old. If so, the current catalog is
-// responsible for garbage collecting the old catalog's hosted blobs. Replaces returns catalog.ErrNoQuorum if no leader
-// responds.
+// Replaces reports whether the current catalog has replaced the catalog with the given ID, and is therefore responsible
+// for garbage collecting its hosted blobs. It returns catalog.ErrNoQuorum if no leader responds.
 func (query Reader) Replaces(ctx context.Context, old string) (bool, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_REPLACED, Name: old}, false)
 	return res.GetFound(), err

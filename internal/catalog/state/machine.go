@@ -90,11 +90,11 @@ func (m *Machine) ApplyBatch(entries []*raft.Log) []any {
 	return results
 }
 
-// step applies one log entry to s, unless it has already been applied. Non-command entries and invalid commands only
-// advance the index.
+// step applies one log entry to s, unless the entry has already been applied. Non-command entries and invalid commands
+// only advance the index.
 //
-// A command that requires a newer release stops the machine, so that this replica cannot diverge from the others. That
-// command and all later entries fail without changing s.
+// If a command requires a newer release, the machine stops to avoid diverging from other replicas. That command and all
+// later entries fail without changing s.
 func (m *Machine) step(s *state, entry *raft.Log) Result {
 	if e := m.stuck.Load(); e != nil {
 		return Result{Index: entry.Index, Err: e}

@@ -27,7 +27,7 @@ const BlockKeys = "block/"
 // PLATFORM". Nodes write these settings automatically.
 const RunningKeys = "running/"
 
-// A Plan is the part of the catalog that every node watches and acts on.
+// A Plan holds the catalog data that every node watches: pins and warm, blocked and imported images.
 type Plan struct {
 	Hash   []byte // hash of the plan's content
 	Pins   []Pin
@@ -37,8 +37,8 @@ type Plan struct {
 	Imports []string
 }
 
-// Plan fetches the current Plan from the leader. If its hash equals known, only the Hash field is set. Plan returns
-// catalog.ErrNoQuorum if no leader responds.
+// Plan fetches the current Plan from the leader. known is the hash of the caller's cached Plan. If the Plan is
+// unchanged, only Hash is set in the result. Plan returns catalog.ErrNoQuorum if no leader responds.
 func (query Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_PLAN, KnownHash: known}, false)
 	if err != nil {
@@ -62,7 +62,7 @@ func (query Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 	return plan, nil
 }
 
-// queryPlan stores the Plan and its hash in res. If q already contains that hash, it stores only the hash.
+// queryPlan stores the Plan and its hash in res. It omits the Plan if the hash equals q.KnownHash.
 func queryPlan(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	plan := &catalogpb.QueryResult{}
 	for p := range v.Pins() {
@@ -81,7 +81,6 @@ func queryPlan(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	}
 }
 
-// imports returns the sorted paths of the repositories that hold imported images.
 func (v View) imports() (paths []string) {
 	next := v.Repositories(oci.ImportPaths, 1)
 	for len(next) > 0 && strings.HasPrefix(next[0], oci.ImportPaths) {

@@ -71,7 +71,7 @@ func queryHoldsAll(v View, q *catalogpb.Query, res *catalogpb.QueryResult) error
 }
 
 // queryUnused implements Reader.Unused. It adds one page of unused repository links to res, starting after the cursor
-// (q.Repository, d). It scans at most maxScan links, so a page can be empty even though res.Next is set.
+// (q.Repository, d). It scans at most maxScan links, so a page can be empty even if more pages follow.
 func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryResult) {
 	scanned, n := 0, max(1, min(int(q.GetCount()), maxPage))
 	for l := range v.s.repoLinks.from(repoLinkItem{repository: q.GetRepository(), digest: d}) {
@@ -91,8 +91,8 @@ func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryR
 	}
 }
 
-// querySettings looks up a single setting or lists one page of settings by prefix. A page starts after the key q.Name
-// and is limited to q.Count settings (at most 1,000) and about 1 MiB. It sets res.More if there is another page.
+// querySettings looks up a single setting or lists one page of settings by prefix. A page starts after the key q.Name.
+// It sets res.More if there is another page.
 func querySettings(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	if q.GetKind() == catalogpb.Query_KIND_SETTING {
 		s, ok := v.SettingAt(q.GetName())

@@ -77,7 +77,8 @@ func (query Reader) RepoLink(ctx context.Context, repository string, d oci.Diges
 	}, res.GetFound(), err
 }
 
-// Referrers returns the manifests in a repository whose subject is d, filtered by artifactType if it is not empty.
+// Referrers returns the repository's manifests that have d as their subject. If artifactType is not empty, it returns
+// only manifests of that type.
 func (query Reader) Referrers(
 	ctx context.Context, repository string, d oci.Digest, artifactType string, stale bool,
 ) ([]*Manifest, error) {
@@ -123,7 +124,7 @@ type RepoLinkCursor struct {
 	Digest     oci.Digest
 }
 
-// An UnusedRepoLink is a link to a blob that is not referenced by any manifest in the repository.
+// An UnusedRepoLink is a repository link whose blob is not referenced by any manifest in that repository.
 type UnusedRepoLink struct {
 	Repository string
 	RepoBlob
@@ -148,8 +149,9 @@ func (query Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bo
 	return res.GetHolds(), err
 }
 
-// Unused returns up to n unused repository links that are older than before, starting after the given cursor. n is
-// capped at 1,000. next is the cursor for the following page, or nil on the last page. Any page may be empty.
+// Unused returns up to n repository links that have been unused since before the given time, starting after the given
+// cursor. n is capped at 1,000. next is the cursor for the following page, or nil on the last page. Any page may be
+// empty.
 //
 // A link can change after it is listed. When removing it, set RemoveRepoLink.IfIndex to the link's Index.
 func (query Reader) Unused(
@@ -177,7 +179,6 @@ func (query Reader) Unused(
 	return repoLinks, &RepoLinkCursor{res.GetNext().GetRepository(), d}, err
 }
 
-// Size limits for listing settings.
 const (
 	maxSettingsPage  = 1 << 20 // soft limit on the bytes in one query result
 	maxSettingsBytes = 64 << 20

@@ -17,11 +17,12 @@ var (
 	ErrCommandInvalid = errors.New("invalid command")
 	// ErrInUse means that a manifest in the repository references the blob.
 	ErrInUse = errors.New("in use")
-	// ErrChanged means that the repository link or setting has changed since the command's IfIndex.
+	// ErrChanged means that a conditional command failed because IfIndex did not match the link's or setting's current
+	// index.
 	ErrChanged = errors.New("modified concurrently")
 )
 
-// A MissingError lists the blobs that a manifest references but its repository does not contain.
+// A MissingError lists a manifest's blobs that are missing from its repository.
 type MissingError struct {
 	Repository string
 	Blobs      []oci.Digest
@@ -49,8 +50,8 @@ func (r Result) Marshal() []byte {
 	return marshal(p)
 }
 
-// UnmarshalResult decodes the output of Result.Marshal. Result.Err keeps its message and still matches the sentinel
-// errors that callers test with errors.Is.
+// UnmarshalResult decodes the output of Result.Marshal. The decoded Result.Err has the original message. It also
+// matches the original sentinel error under errors.Is, provided that the error has a wire code.
 func UnmarshalResult(raw []byte) (Result, error) {
 	p := &catalogpb.Result{}
 	if err := proto.Unmarshal(raw, p); err != nil {
@@ -90,8 +91,8 @@ func failureOf(err error) catalogpb.Failure {
 	return catalogpb.Failure_FAILURE_OTHER
 }
 
-// errorOf decodes the command's error from p. rejection is nil if the command succeeded. err is non-nil if p contains
-// an invalid digest.
+// errorOf decodes the error stored in p and returns it as rejection, which is nil if the command succeeded. err reports
+// a decoding failure.
 func errorOf(p *catalogpb.Result) (rejection, err error) {
 	switch p.GetFailure() {
 	case catalogpb.Failure_FAILURE_UNSPECIFIED:

@@ -68,7 +68,6 @@ func newRecordWriter(w io.Writer) *recordWriter {
 	return &recordWriter{w: bufio.NewWriterSize(w, 64<<10), sum: sha256.New()}
 }
 
-// write appends data to the file and to the checksum.
 func (o *recordWriter) write(data []byte) {
 	if o.err != nil {
 		return
@@ -86,8 +85,8 @@ func (o *recordWriter) record(r *catalogpb.Record) bool {
 	return o.err == nil
 }
 
-// records yields the state's snapshot records in the order that load requires. It omits derived indexes, which are
-// rebuilt during loading.
+// records yields the state's snapshot records in the order that the load method requires. Derived indexes are omitted
+// and rebuilt during loading.
 func (s *state) records(yield func(*catalogpb.Record) bool) {
 	head := &catalogpb.Head{Index: s.index, Time: s.clock, Written: s.written}
 	_ = yield(&catalogpb.Record{Record: &catalogpb.Record_Head{Head: head}}) &&
@@ -121,7 +120,7 @@ func (t tree[T]) each(yield func(*catalogpb.Record) bool, record func(T) *catalo
 
 // record returns the snapshot record for l, or nil if the blob is not linked.
 func (l repoLinkItem) record() *catalogpb.Record {
-	if l.index == 0 { // the item holds only a use count, which load rebuilds
+	if l.index == 0 { // the item is only a use count, which is rebuilt on load
 		return nil
 	}
 	return &catalogpb.Record{Record: &catalogpb.Record_RepoLink{RepoLink: &catalogpb.RepoLink{
@@ -199,8 +198,8 @@ func (in *recordReader) magic() error {
 	return nil
 }
 
-// state reads all records of a snapshot and returns the state that they describe. It returns ErrSnapshotInvalid if a
-// record is damaged, missing or duplicated, and oci.ErrUnsupported for a record from a later release.
+// state builds a state from the snapshot's records. It returns ErrSnapshotInvalid if a record is corrupt, missing or
+// duplicated, and oci.ErrUnsupported if a record requires a newer release.
 func (in *recordReader) state() (*state, error) {
 	s := newState()
 	s.beginLoad()

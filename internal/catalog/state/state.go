@@ -20,8 +20,7 @@ type Manifest struct {
 	Index       uint64            // log index of the command that stored it
 }
 
-// A state is the catalog's content at one log index. Once sealed, it is immutable, and copies of it can be modified
-// independently.
+// A state is the catalog's content at one log index. A sealed state is immutable, but copies of it can be modified.
 type state struct {
 	index uint64 // log index of the last command
 	// clock is the leader's time at the last command, in Unix nanoseconds. It can move backward if a new leader's clock
@@ -42,8 +41,8 @@ type state struct {
 	referrers tree[referrerItem]
 	expiries  tree[expiryItem]
 
-	// loading replaces refCounts while a snapshot is being read, because a map is three times as fast. It is nil at all
-	// other times.
+	// loading is used instead of refCounts while a snapshot is being read, because a map is three times as fast. It is
+	// otherwise nil.
 	loading map[oci.Digest]*refCountItem
 }
 
@@ -127,8 +126,8 @@ func (s *state) digest(d oci.Digest) oci.Digest {
 	return d
 }
 
-// addRef adjusts the reference count of d and returns the interned digest. It removes the entry when the count reaches
-// zero.
+// addRef adjusts the reference count of d and returns the interned digest. It removes d from refCounts when the count
+// reaches zero.
 func (s *state) addRef(d oci.Digest, by int) oci.Digest {
 	if s.loading != nil {
 		return s.addLoadedRef(d, by)
@@ -146,7 +145,6 @@ func (s *state) addRef(d oci.Digest, by int) oci.Digest {
 	return h.digest
 }
 
-// manifestKey returns a lookup key for the manifests tree.
 func manifestKey(repository string, d oci.Digest) manifestItem {
 	return manifestItem{Manifest: &Manifest{Repository: repository, Descriptor: oci.Descriptor{Digest: d}}}
 }
@@ -176,7 +174,7 @@ type (
 		time       int64
 		uses       int // number of manifests in the repository that reference the blob
 	}
-	// A refCountItem counts the repository links and manifests that have a given digest, across all repositories.
+	// A refCountItem counts how often a digest appears as a repository link or a manifest, across all repositories.
 	refCountItem struct {
 		digest oci.Digest
 		count  int
@@ -266,7 +264,7 @@ func before(a, b oci.Digest) bool { return a.String() < b.String() }
 
 func compare(a, b oci.Digest) int { return cmp.Compare(a.String(), b.String()) }
 
-// treeDegree is the degree of the B-trees: nodes have up to 63 items.
+// treeDegree is the B-tree degree, which allows up to 63 items per node.
 const treeDegree = 32
 
 // A tree is a copy-on-write ordered set. A sealed tree is immutable and safe to share between goroutines. It can be
@@ -314,8 +312,8 @@ func (t *tree[T]) remove(key T) (T, bool) {
 	return t.writable().Delete(key)
 }
 
-// copyTree copies the items of t into a new tree. Unlike a copy made by assignment, the result is safe to modify while
-// a Machine modifies its copy of t.
+// copyTree returns a full copy of t. Unlike a copy made by assignment, the result is safe to modify while a Machine is
+// applying commands.
 func copyTree[T any](t tree[T]) tree[T] {
 	own := newTree(t.less)
 	for item := range t.all() {
@@ -341,7 +339,6 @@ func (t tree[T]) from(key T) func(yield func(T) bool) {
 	return func(yield func(T) bool) { t.items.AscendGreaterOrEqual(key, yield) }
 }
 
-// all yields all items in order.
 func (t tree[T]) all() func(yield func(T) bool) {
 	return func(yield func(T) bool) { t.items.Ascend(yield) }
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // A View is the catalog's content at one log index. It is immutable, so paginated results from one View are consistent.
-// Repositories are identified by their path, without the hosted name prefix.
+// Repository names omit the hosted prefix.
 type View struct{ s *state }
 
 // NewView returns the content of a new, empty catalog.
@@ -133,8 +133,8 @@ func (l repoLinkItem) repoLink() RepoLink {
 	return RepoLink{l.size, l.index, fromNanos(l.time), l.uses > 0}
 }
 
-// Referrers returns the manifests in a repository that have the given subject, sorted by digest and filtered by
-// artifactType if it is not empty.
+// Referrers returns the repository's manifests that have the given subject, sorted by digest. If artifactType is not
+// empty, it returns only manifests of that type.
 func (v View) Referrers(repository string, subject oci.Digest, artifactType string) []*Manifest {
 	var found []*Manifest
 	for r := range v.s.referrers.from(referrerItem{repository: repository, subject: subject}) {
@@ -222,7 +222,7 @@ func (v View) refCount(d oci.Digest) int {
 	return h.count
 }
 
-// HasExpired reports whether the view has a pin that expires at or before now.
+// HasExpired reports whether any pin has expired as of the given time.
 func (v View) HasExpired(now time.Time) bool {
 	e, ok := v.s.expiries.items.Min()
 	return ok && e.at <= toNanos(now)

@@ -1,9 +1,9 @@
-// Package dockerproxy implements an HTTPS proxy for dockerd. It forwards pulls from mirrored registries to the node
-// along with the user's token, which Docker never sends to a mirror (ADR 41).
+// Package dockerproxy implements an HTTPS proxy for dockerd. For mirrored registries, it forwards pulls to the local
+// node along with the user's token, which Docker never sends to a mirror (ADR 41).
 //
 // The proxy terminates TLS only for the hosts in its [Config] and tunnels all other connections. If the node cannot
-// serve a request and has not blocked the image, the proxy falls back to the registry, so pulls do not depend on the
-// node. It keeps no farm state or credentials. Package engineconfig writes its files.
+// serve a request, the proxy falls back to the registry, unless the image is blocked. The proxy stores no farm state or
+// credentials. Package engineconfig writes its configuration files.
 //
 // Start with [Proxy], which is safe for concurrent use. Request routing is in router.go.
 package dockerproxy
@@ -34,7 +34,7 @@ const (
 	Dir        = "/etc/p2pd-proxy"
 	ConfigFile = "proxy.json"
 	KeyFile    = "key.pem"
-	// CertificateFile is kept in a separate directory because dockerd trusts every file in that directory.
+	// CertificateFile has its own directory, because dockerd is configured to trust every file there.
 	CertificateFile = "trusted/proxy.crt"
 )
 
@@ -94,8 +94,8 @@ func (c Config) Hosts() []string {
 	return slices.Compact(hosts)
 }
 
-// NewCertificate returns a self-signed certificate for c.Hosts and its key, both as PEM. The certificate is not a CA,
-// so it cannot be used to impersonate other hosts. It never expires, because nothing would renew it.
+// NewCertificate returns a self-signed certificate for c.Hosts and the private key, both PEM-encoded. The certificate
+// is not a CA, so it cannot be used to impersonate other hosts. It never expires, because the proxy does not renew it.
 func (c Config) NewCertificate() (certificate, key []byte, err error) {
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// A userListener accepts connections from a single local user and counts open connections. The restriction prevents
-// other users from accessing the parent proxy with dockerd's credentials.
+// A userListener accepts connections from a single local user and counts open connections. Other users are rejected so
+// that they cannot access the parent (corporate) proxy with dockerd's credentials.
 type userListener struct {
 	*net.TCPListener
 	user      uint32

@@ -12,14 +12,15 @@ import (
 )
 
 const (
-	// healthCheckDelay is how long a request waits for the node before the proxy checks whether the node is frozen.
+	// healthCheckDelay is how long a request to the node can be pending before it triggers a health check.
 	healthCheckDelay = time.Second
-	// pingTimeout is the timeout for the node's /v2/ endpoint, which does not depend on the disk, peers or upstreams.
+	// pingTimeout is the timeout for a health check. The node responds to it without accessing the disk, peers or
+	// upstreams.
 	pingTimeout = 5 * time.Second
 )
 
-// A nodeWatch detects an unresponsive node by pinging it when a request is slow. The proxy does not bypass a node that
-// is merely slow, because the node enforces pins and blocks and serves pulls during upstream outages.
+// A nodeWatch detects an unresponsive node by pinging it when a request is slow. The proxy keeps using a slow node that
+// responds to pings, because bypassing it would disable pins, image blocking and pulls during upstream outages.
 type nodeWatch struct {
 	address        string
 	log            *slog.Logger
@@ -32,8 +33,8 @@ func (w *nodeWatch) scheduleCheck() (done func() bool) {
 	return time.AfterFunc(healthCheckDelay, func() { chans.Notify(w.checkRequested) }).Stop
 }
 
-// run performs requested health checks until ctx is done. While the node is frozen, a check is always in flight, so
-// recovery is detected immediately.
+// run performs requested health checks until ctx is done. It pings an unresponsive node continuously, so that recovery
+// is detected immediately.
 func (w *nodeWatch) run(ctx context.Context) {
 	for {
 		select {

@@ -54,8 +54,8 @@ func socketOwner(local, remote netip.AddrPort) (user uint32, err error) {
 	if err != nil {
 		return 0, fmt.Errorf("cannot look up the client's socket: %w", err)
 	}
-	// Trust the owner only if the socket is still open and connected. The kernel reports closed sockets as owned by
-	// root, and may return a listening socket on the same port instead.
+	// The reported owner is reliable only while the socket is connected. After the client closes its socket, the kernel
+	// reports root as the owner, or may return a listening socket on the same port.
 	if response.State != unix.BPF_TCP_ESTABLISHED || response.Inode == 0 {
 		return 0, errors.New("the client has closed its socket")
 	}

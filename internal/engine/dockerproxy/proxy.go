@@ -67,8 +67,8 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 
 // Serve accepts connections on l from the given user ID until ctx is done. l must listen on IPv4 loopback.
 //
-// When a signal arrives on reload, Serve keeps accepting connections but returns as soon as none are open. The caller
-// can then restart the process without interrupting a transfer. Serve closes any connections that are still open after
+// After a reload signal, Serve keeps accepting connections but returns as soon as none are open. The caller can then
+// restart the process without interrupting a transfer. Serve closes any connections that are still open after
 // Proxy.MaxReloadWait.
 func (p *Proxy) Serve(ctx context.Context, l *net.TCPListener, user uint32, reload <-chan os.Signal) error {
 	listener := &userListener{TCPListener: l, user: user, log: p.log, logDenial: rate.Sometimes{Interval: time.Minute}}
@@ -101,7 +101,7 @@ func (p *Proxy) newServer(ctx context.Context, handler http.Handler) *http.Serve
 		Handler:           handler,
 		BaseContext:       func(net.Listener) context.Context { return ctx },
 		ReadHeaderTimeout: time.Minute,
-		IdleTimeout:       2 * time.Minute, // longer than dockerd's, so dockerd closes idle connections first
+		IdleTimeout:       2 * time.Minute, // exceeds dockerd's timeout, so dockerd closes idle connections first
 		ErrorLog:          slog.NewLogLogger(p.log.Handler(), slog.LevelWarn),
 	}
 }

@@ -22,7 +22,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A router sends each request for one mirrored registry to the node or to the registry.
+// A router handles the requests for one mirrored registry. It sends each request either to the node or directly to the
+// registry.
 type router struct {
 	name       string // registry name, such as docker.io
 	certsDir   string // dockerd's CA directory for the registry
@@ -31,7 +32,7 @@ type router struct {
 	toRegistry http.RoundTripper
 	log        *slog.Logger
 
-	sawUnknownCA atomic.Bool // true if the registry's certificate was last seen with an unknown CA
+	sawUnknownCA atomic.Bool // the registry's most recent certificate had an unknown CA
 	fallbacks    atomic.Int64
 	logFallback  rate.Sometimes
 }
@@ -54,9 +55,9 @@ func (p *Proxy) newRouter(cfg Config, name string) *router {
 	}
 }
 
-// RoundTrip tries the node first for pulls and sends all other requests to the registry. It returns the node's response
-// if the pull succeeded or the image is blocked. Otherwise it falls back to the registry, so that authentication
-// challenges always come from the registry.
+// RoundTrip sends pulls to the node and all other requests to the registry. If the node returns an error, RoundTrip
+// falls back to the registry, unless the image is blocked. Authentication challenges therefore always come from the
+// registry.
 func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
 	if r.Header.Get(ProbeHeader) != "" { // probes never fall back to the registry
 		return t.toNode.RoundTrip(t.forNode(r))
@@ -112,7 +113,7 @@ func (t *router) mustTunnel(ctx context.Context) bool {
 		return false
 	}
 	if _, err := os.Stat(t.certsDir); errors.Is(err, fs.ErrNotExist) {
-		return false // dockerd would reject the certificate too, and the node may have the image
+		return false // dockerd has no custom CA either, so try the node's cache
 	}
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()

@@ -28,8 +28,8 @@ func newDirectDialer() *net.Dialer { return &net.Dialer{Timeout: timing.DockerDi
 func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
 	server, err := p.dialer.dial(ctx, "tcp", target)
 	if errors.Is(err, syscall.ECONNREFUSED) || os.IsTimeout(err) {
-		// Preserve the containerd image store's fallback to port 80 for insecure registries. Behind a proxy, it falls
-		// back only if the error message contains "TLS handshake timeout".
+		// For insecure registries, Docker's containerd image store falls back to port 80 if HTTPS fails. Behind a
+		// proxy, it does so only if the error contains "TLS handshake timeout".
 		err = fmt.Errorf("TLS handshake timeout or refusal: %w", err)
 	}
 	if err != nil {
@@ -53,8 +53,7 @@ type dialer struct {
 	parentFor func(*url.URL) (*url.URL, error)
 }
 
-// dial connects to address, either directly or through the parent proxy. It does not perform a TLS handshake with
-// address.
+// dial connects to address, either directly or through the parent proxy. The caller performs any TLS handshake.
 func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	parent, err := d.parentFor(&url.URL{Scheme: "https", Host: address})
 	if err != nil {
@@ -63,7 +62,7 @@ func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, er
 	if parent == nil {
 		return newDirectDialer().DialContext(ctx, network, address)
 	}
-	ctx, cancel := context.WithTimeout(ctx, 2*timing.DockerDial) // the parent proxy must also dial address
+	ctx, cancel := context.WithTimeout(ctx, 2*timing.DockerDial) // allow time for the parent proxy's own dial
 	defer cancel()
 	conn, err := dialThrough(ctx, parent, address)
 	if err != nil {

@@ -26,8 +26,8 @@ type Content struct {
 
 // A Change creates, replaces or deletes one file.
 type Change struct {
-	// Root is a directory that Path must stay within. It defaults to Path's directory. Set it whenever Path includes
-	// input received from the node.
+	// Root is the directory that must contain Path. It defaults to Path's directory. Set it whenever Path includes
+	// untrusted input from the node.
 	Root   string  `json:"root,omitempty"`
 	Path   string  `json:"path"`
 	Before Content `json:"before"`
@@ -105,9 +105,8 @@ func writeAll(changes []Change) (written []Change, err error) {
 	return written, nil
 }
 
-// write atomically replaces the file with c.After, or deletes it if c.After.Exists is false. When replacing a symbolic
-// link, it writes to the link's target. On error, the file is unchanged, unless the error came from syncing the
-// directory.
+// write atomically replaces the file with c.After, or deletes it if c.After.Exists is false. Replacement follows
+// symbolic links. On error, the file is unchanged, unless only the directory sync failed.
 func (c Change) write() error {
 	dir := cmp.Or(c.Root, filepath.Dir(c.Path))
 	name, err := filepath.Rel(dir, c.Path)
@@ -134,15 +133,15 @@ func remove(dir, name string) error {
 		return err
 	}
 	if filepath.Base(name) == hostsFile {
-		// Remove the registry's directory if it is now empty. Otherwise, containerd would not fall back to the _default
-		// configuration.
+		// Remove the registry's directory if it is empty, because an empty directory prevents containerd from using the
+		// _default configuration.
 		_ = syscall.Rmdir(filepath.Join(dir, filepath.Dir(name)))
 	}
 	return syncParents(dir, name)
 }
 
-// replace atomically writes a file under dir. It preserves the owner of an existing file, and usually its mode; see
-// permissionsFor.
+// replace atomically writes a file under dir, preserving the owner of an existing file. permissionsFor determines the
+// mode.
 func replace(dir, name, text string) error {
 	if err := atomicfile.MkdirAll(dir, 0o755); err != nil {
 		return err
@@ -181,9 +180,9 @@ func replace(dir, name, text string) error {
 	return syncParents(dir, name)
 }
 
-// permissionsFor returns the options that set the mode of a file with the given name and text. Undo records and HTTP
-// headers can contain passwords, so only the owner can read a new file that has them. An existing file keeps its mode,
-// unless it is a generated hosts.toml with headers that were copied from another file.
+// permissionsFor returns the options that set a file's mode. New files that contain undo records or HTTP headers get
+// mode 0600, because they may hold passwords. Existing files keep their mode, except for generated hosts.toml files
+// with copied headers.
 func permissionsFor(name, text string) []renameio.Option {
 	hasHeaders := strings.Contains(text, "header]")
 	mode := fs.FileMode(0o644)
@@ -197,7 +196,7 @@ func permissionsFor(name, text string) []renameio.Option {
 	return append(options, renameio.WithExistingPermissions())
 }
 
-// syncParents syncs each existing directory from the parent of name up to dir, because any of them may have changed.
+// syncParents syncs the parent directories of the named file, up to and including dir. It skips missing directories.
 func syncParents(dir, name string) error {
 	for name != filepath.Dir(name) {
 		name = filepath.Dir(name)

@@ -16,7 +16,7 @@ import (
 
 const emptyContainerdConfig = "version = 2" // equivalent to a missing config.toml
 
-// containerdConfig is the part of config.toml that decides where mirrors are configured.
+// containerdConfig holds the config.toml settings that affect registry mirrors.
 type containerdConfig struct {
 	Version  int
 	Imports  []string
@@ -48,8 +48,8 @@ func (c containerdConfig) hostsDirKey() toml.Key {
 	return toml.Key{"plugins", c.plugin(), "registry", "config_path"}
 }
 
-// importThatConfigures returns the path of an imported file that configures any of the plugins, or "" if
-// dir/config.toml imports no such file. An import may override all of a plugin's settings.
+// importThatConfigures searches the imports of dir/config.toml for a file that configures one of the given plugins. It
+// returns the file's path, or "". Such a file can override all of the plugin's settings.
 func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (string, error) {
 	for _, pattern := range c.Imports {
 		if !filepath.IsAbs(pattern) {
@@ -71,8 +71,8 @@ func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (s
 	return "", nil
 }
 
-// planContainerd returns the changes that make m the first host in the hosts.toml of each upstream.
-// They also set config_path in config.toml if it is empty.
+// planContainerd returns the changes that make m the first host in each upstream's hosts.toml. The changes also set
+// config_path in config.toml if it is unset.
 func planContainerd(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	var dir string
 	c, err := edit(filepath.Join(e.Dir, "config.toml"), func(text string) (edited string, err error) {
@@ -91,8 +91,8 @@ func planContainerd(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	return append([]Change{c}, files...), err
 }
 
-// checkRegistryTLS returns an error if the text of a config.toml has TLS settings for a registry. Combined with
-// config_path, they prevent the CRI plugin of containerd 1 from starting. containerd 2 ignores them.
+// checkRegistryTLS returns an error if the given config.toml text has per-registry TLS settings and containerd is older
+// than version 2. In those versions, the CRI plugin fails to start if config_path is also set.
 func checkRegistryTLS(ctx context.Context, text string) error {
 	var c containerdConfig
 	if _, err := toml.Decode(text, &c); err != nil {
@@ -130,8 +130,8 @@ func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 		"then manually set config_path to the destination directory", certificates[0], filepath.Join(e.Dir, "certs.d"))
 }
 
-// undoContainerd returns the changes that remove the node from all hosts.toml files. They also unset the config_path
-// that setup added, unless other files now depend on it.
+// undoContainerd returns the changes that remove the node from all hosts.toml files. If setup added config_path and no
+// remaining file depends on it, the changes also remove that setting.
 func undoContainerd(e Engine, r record) ([]Change, error) {
 	path, ownDir := filepath.Join(e.Dir, "config.toml"), filepath.Join(e.Dir, "certs.d")
 	var c containerdConfig
@@ -147,8 +147,8 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	files, _ := filepath.Glob(filepath.Join(ownDir, "*", "*"))
 	for _, file := range files {
 		isDeleted := slices.ContainsFunc(changes, func(c Change) bool { return c.Path == file && !c.After.Exists })
-		// Keep config_path if a remaining file may depend on it. Files that the undo record shows to be older than
-		// setup cannot depend on it.
+		// Keep config_path if a remaining file may depend on it. Files that existed before setup, according to the undo
+		// record, cannot depend on it.
 		if !isDeleted && !r.Originals[file].Exists {
 			return changes, nil
 		}
@@ -159,8 +159,8 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	return append(changes, config...), err
 }
 
-// withConfigPath sets config_path to dir if it is empty. It returns the edited config.toml and the effective
-// config_path.
+// withConfigPath sets config_path to dir in the given config.toml text, unless it is already set. It returns the new
+// text and the effective config_path.
 func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	var c containerdConfig
 	if _, err := toml.Decode(text, &c); err != nil || c.hostsDir() != "" {
@@ -208,7 +208,7 @@ func activeConfigPath(ctx context.Context, e Engine) (path string, hasCRI bool, 
 	return c.hostsDir(), status != nil, nil
 }
 
-// checkContainerd returns nil if containerd is running and m is the first host of each upstream in its config_path.
+// checkContainerd verifies that containerd is running and that m is the first host in each upstream's hosts.toml.
 func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
 	path, _, err := activeConfigPath(ctx, e)
 	if err != nil {

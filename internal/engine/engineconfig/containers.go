@@ -10,8 +10,8 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// containersLine makes the node reachable from containers. The dotted key is valid even if the file already has a
-// "registry" section.
+// containersLine is the p2pd.yaml line that makes the node reachable from containers. It uses a dotted key to avoid
+// conflicting with an existing "registry" section.
 const containersLine = "registry.container_port: 5020 # p2pctl setup --containers\n"
 
 // containerPortKey matches a line that enables the container port.
@@ -36,7 +36,7 @@ func PlanContainers(path string) (Change, error) {
 	return c, err
 }
 
-// PlanContainersUndo returns the change that reverts PlanContainers. It keeps all other lines.
+// PlanContainersUndo returns the change that removes the line added by PlanContainers.
 func PlanContainersUndo(path string) (Change, error) {
 	c, err := edit(path, func(text string) (string, error) {
 		text = strings.Replace(text, containersLine, "", 1)

@@ -66,12 +66,12 @@ func criImageDirs(ctx context.Context, socket string) (dirs []string, _ error) {
 	return dirs, err
 }
 
-// callSocket makes one gRPC call on a Unix socket. It returns an error only if no complete response arrives in time.
-// Errors from the server are ignored, because some callers only need to check that the server is running.
+// callSocket makes one gRPC call on a Unix socket. It returns an error only if the call times out or no complete
+// response arrives. Error responses are ignored, because some callers only check that the server is running.
 func callSocket(ctx context.Context, socket string, call func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	// Dial here, because gRPC would flatten a dial error to a string.
+	// Dial outside gRPC, which would convert a dial error to a plain string.
 	raw, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 	if err != nil {
 		return err

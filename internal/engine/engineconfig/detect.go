@@ -21,9 +21,8 @@ func HasEngineSocket(host fs.FS) bool {
 	return slices.ContainsFunc(sockets, func(path string) bool { _, err := fs.Stat(host, path); return err == nil })
 }
 
-// LacksMirror reports whether an engine is running but no engine is configured to use the node's port. It reads only
-// the default configuration files, so it misses mirrors that are set by a flag or in another file. host is the host's
-// root directory.
+// LacksMirror reports whether the host runs a container engine but has no engine configured to use the node's port. It
+// checks only the default configuration files. host is the host's root directory.
 func LacksMirror(host fs.FS, port string) bool {
 	if !HasEngineSocket(host) || !daemonFilesLackMirror(host, port) {
 		return false
@@ -31,8 +30,8 @@ func LacksMirror(host fs.FS, port string) bool {
 	return !slices.ContainsFunc(Engines(), func(e Engine) bool { return mayContain(host, e.Dir[1:], ":"+port) })
 }
 
-// ProxyProblem explains why Docker's pulls do not go through the registry proxy that setup enabled. It returns "" if it
-// finds no problem. host is the host's root directory.
+// ProxyProblem returns the reason why Docker cannot use the registry proxy. It returns "" if the proxy is not set up or
+// no problem is found. host is the host's root directory.
 func ProxyProblem(host fs.FS) string {
 	if _, err := fs.Stat(host, proxyDropInPath[1:]); err != nil {
 		return ""
@@ -49,9 +48,9 @@ func ProxyProblem(host fs.FS) string {
 // HostsDirEnv is the environment variable that the Helm chart sets to containerd's hosts.toml directory.
 const HostsDirEnv = "P2PCTL_HOSTS_DIR"
 
-// WasOverwritten reports whether the mirror that setup added has since been removed from an engine's configuration. It
-// looks for the node's port in Docker's daemon.json and in containerd's hosts.toml files for the given registries. host
-// is the host's root directory.
+// WasOverwritten reports whether the mirror that setup added has been removed from an engine's configuration. It looks
+// for the node's port in Docker's daemon.json and in the given registries' containerd hosts.toml files. host is the
+// host's root directory.
 func WasOverwritten(host fs.FS, port string, registries []string) bool {
 	has := func(path string) bool { _, err := fs.Stat(host, path); return err == nil }
 	if has("etc/containerd/"+recordFile) && anyHostsFileLacks(host, "etc/containerd/certs.d", port, registries) {
@@ -85,8 +84,8 @@ func lacksDockerMirror(host fs.FS, path, port string) bool {
 	})
 }
 
-// WasOverwrittenInPod is like WasOverwritten for a hosts.toml directory set up by the Helm chart. It also detects
-// deleted files, because the chart always writes a file for Docker Hub.
+// WasOverwrittenInPod is like WasOverwritten for a hosts.toml directory set up by the Helm chart. It also returns true
+// if Docker Hub's file is missing, because the chart always writes that file.
 func WasOverwrittenInPod(hostsDir fs.FS, port string, registries []string) bool {
 	_, err := fs.Stat(hostsDir, filepath.Join(oci.DockerHub, hostsFile))
 	return errors.Is(err, fs.ErrNotExist) || anyHostsFileLacks(hostsDir, ".", port, registries)
@@ -99,9 +98,8 @@ func anyHostsFileLacks(files fs.FS, dir, port string, registries []string) bool 
 	})
 }
 
-// mayContain reports whether any configuration file under dir contains text or is unreadable. It skips daemon.json,
-// which lacksDockerMirror handles. It also skips the undo record and Docker 20.10's private key, which are not
-// configuration.
+// mayContain reports whether any configuration file under dir contains the given text or is unreadable. It skips
+// daemon.json (see lacksDockerMirror), the undo record and Docker's private key.
 func mayContain(host fs.FS, dir, text string) (found bool) {
 	skipped := []string{daemonFile, recordFile, "key.json"}
 	err := fs.WalkDir(host, dir, func(path string, entry fs.DirEntry, err error) error {

@@ -74,20 +74,20 @@ func undoDocker(e Engine, r record) ([]Change, error) {
 
 func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
 
-// hosts returns dockerd's hosts.toml files. Docker 29.1 is the first release that supports the "referrers" capability.
+// hosts returns dockerd's hostsTree. The "referrers" capability requires Docker 29.1 or later.
 func (i dockerInfo) hosts(e Engine) hostsTree {
 	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1)}
 }
 
-// withHostsFile returns the upstreams for which setup writes a hosts.toml.
+// withHostsFile returns the subset of upstreams that need a hosts.toml.
 func (i dockerInfo) withHostsFile(e Engine, m Mirror, upstreams []string) []string {
 	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
 		return i.noHostsFileReason(e, m, name) != ""
 	})
 }
 
-// noHostsFileReason explains why setup does not write a hosts.toml for registry, or returns "" if it does. A mirror in
-// hosts.toml makes Docker ignore registry-mirrors and insecure-registries.
+// noHostsFileReason returns the reason why setup should not write a hosts.toml for registry, or "" if there is none.
+// Such a file can make Docker ignore registry-mirrors and insecure-registries.
 func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) string {
 	var config struct {
 		Insecure []string `json:"insecure-registries"`
@@ -105,7 +105,7 @@ func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) strin
 		return "this Docker installation supports mirrors only for Docker Hub; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
 		return ""
-	case e.isProxied(i, registry) && !hasDefault: // a mirror would add an anonymous attempt to each request
+	case e.isProxied(i, registry) && !hasDefault: // Docker would try the mirror anonymously first
 		return "this registry is configured to use the registry proxy"
 	case registry == oci.DockerHub && !own.Exists && !hasDefault:
 		return "the mirror for Docker Hub is configured through the registry-mirrors setting"
@@ -115,8 +115,7 @@ func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) strin
 	return ""
 }
 
-// dockerRoute returns dockerd's expected route to a registry. Routes other than BypassesFarm are later verified by a
-// probe.
+// dockerRoute predicts dockerd's route to a registry from its configuration, without a test pull.
 func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
 	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker does not send credentials to mirrors"}
 	if !info.isSnap() {
@@ -176,14 +175,14 @@ func (e Engine) corporateProxy(ctx context.Context, info dockerInfo) httpproxy.C
 	return settings.config()
 }
 
-// probeDocker returns nil if dockerd's pull from a registry has reached the node, and ErrInactive if it has not.
+// probeDocker makes a test pull from registry with Docker. It returns ErrInactive if the pull does not reach the node.
 func probeDocker(ctx context.Context, m Mirror, registry string) error {
 	server := registry
 	if registry == oci.DockerHub {
 		server = "https://index.docker.io/v1/"
 	}
-	// Supply a dummy token. Otherwise, Docker's classic image store aborts the pull if the registry's token service
-	// rejects the image name.
+	// Supply a dummy token so that Docker skips the registry's token service. If that service rejected the image name,
+	// the classic image store would abort the pull.
 	authConfig := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
 		server, dockerproxy.ProbeHeader)
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
@@ -206,7 +205,7 @@ func sameURL(a, b string) bool { return strings.TrimSuffix(a, "/") == strings.Tr
 // startsWith reports whether the first URL in urls points to m. Engines try later mirrors only if the first one fails.
 func startsWith(urls []string, m Mirror) bool { return len(urls) > 0 && m.hasURL(urls[0]) }
 
-// dockerMirrors returns the registry-mirrors in the text of a daemon.json. The text may be empty.
+// dockerMirrors parses the registry-mirrors list from daemon.json text, which may be empty.
 func dockerMirrors(text string) ([]string, error) {
 	var config struct {
 		Mirrors []string `json:"registry-mirrors"`
@@ -268,7 +267,7 @@ func checkDocker(ctx context.Context, e Engine, m Mirror) error {
 	return info.check(e, m)
 }
 
-// CheckDockerInfo is like Check, but uses dockerd's response to GET /info instead of querying it.
+// CheckDockerInfo is like Check, but takes dockerd's GET /info response as an argument instead of querying dockerd.
 func (e Engine) CheckDockerInfo(response []byte, m Mirror) error {
 	var info dockerInfo
 	if err := json.Unmarshal(response, &info); err != nil {
@@ -277,7 +276,8 @@ func (e Engine) CheckDockerInfo(response []byte, m Mirror) error {
 	return info.check(e, m)
 }
 
-// check returns ErrInactive unless m is the first mirror both in i and in the hosts.toml files that dockerd reads.
+// check returns ErrInactive unless m is the first mirror in both the "docker info" output and dockerd's hosts.toml
+// files.
 func (i dockerInfo) check(e Engine, m Mirror) error {
 	if mirrors := i.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
 		return fmt.Errorf("%w: the mirrors that Docker reports are %q", ErrInactive, mirrors)
@@ -289,7 +289,7 @@ func (i dockerInfo) check(e Engine, m Mirror) error {
 // registry-mirrors even if the list is empty, because dockerd keeps its old mirrors when the key is missing.
 func reloadDockerMirrors(ctx context.Context, e Engine, c Change) error {
 	if info, err := e.queryDocker(ctx); err == nil && info.hasMirrorFlag() {
-		return nil // registry-mirrors conflicts with the flag, so it was never loaded
+		return nil // the flag prevents dockerd from loading registry-mirrors
 	}
 	want, err := dockerMirrors(c.After.Text)
 	if err != nil {

@@ -30,8 +30,8 @@ func (i dockerInfo) checkMirrorFlag(e Engine) error {
 	}
 }
 
-// hasMirrorFlag reports whether one of dockerd's mirrors comes from its command line. Docker's API does not expose
-// that, so it searches the process list. It ignores daemons in other network namespaces, such as Docker-in-Docker.
+// hasMirrorFlag reports whether dockerd was started with --registry-mirror. Docker's API does not report flags, so it
+// searches the process list. It ignores daemons in other network namespaces, such as Docker-in-Docker.
 func (i dockerInfo) hasMirrorFlag() bool {
 	ownNetwork, _ := os.Readlink("/proc/self/ns/net")
 	processes, _ := filepath.Glob("/proc/[0-9]*")
@@ -48,8 +48,8 @@ func (i dockerInfo) hasMirrorFlag() bool {
 	return false
 }
 
-// startedByRoot reports whether the process's real user ID is 0. Without this check, any user could imitate dockerd's
-// command line to block setup or to suppress the reload during an undo.
+// startedByRoot reports whether the process's real user ID is 0. The check prevents other users from disrupting setup
+// or undo by imitating dockerd's command line.
 func startedByRoot(procDir string) bool {
 	status, _ := os.ReadFile(filepath.Join(procDir, "status"))
 	return strings.Contains(string(status), "\nUid:\t0\t")

@@ -13,14 +13,14 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An ExistingMirror is a mirror in an engine's configuration that the farm would bypass, because the node has no
-// explicit url setting for the registry.
+// An ExistingMirror is a mirror that the engine used before setup. The farm would bypass it unless the operator sets it
+// as the upstream's url.
 type ExistingMirror struct {
 	Registry string
 	URL      string // without credentials
 	CAFile   string // the CA certificate that the engine uses for the mirror, or ""
-	// BlocksSetup indicates that setup must skip the registry until the operator sets the upstream's url. If it is
-	// false, setup only prints a warning.
+	// BlocksSetup indicates that setup must skip the registry until the operator sets the upstream's url, rather than
+	// only printing a warning.
 	BlocksSetup bool
 }
 
@@ -40,15 +40,15 @@ func (x ExistingMirror) BypassSetting() string {
 	return fmt.Sprintf("%q: {url: %q}", x.Registry, "https://"+host)
 }
 
-// ExistingMirrors returns the engine's current mirrors that would be bypassed once it uses m. It returns at most one
-// mirror per registry, and ignores mirrors that do not respond. It skips a registry if its entry in unreachable has a
-// Fix. withProxy has the same meaning as in CheckUpstreams.
+// ExistingMirrors returns the mirrors that the engine would stop using after it switches to m. It returns at most one
+// responsive mirror per registry. Unreachable upstreams that have a Fix are skipped. withProxy is the same as in
+// CheckUpstreams.
 func (e Engine) ExistingMirrors(
 	ctx context.Context, m Mirror, unreachable []UnreachableUpstream, withProxy bool,
 ) []ExistingMirror {
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
-		return nil // dry runs work without an engine; otherwise Routes reports the error
+		return nil // a dry run needs no engine; Routes reports the error later
 	}
 	found := make([]ExistingMirror, len(m.all()))
 	var checks sync.WaitGroup
@@ -75,8 +75,8 @@ func (e Engine) ExistingMirrors(
 	return slices.DeleteFunc(found, func(x ExistingMirror) bool { return x.URL == "" })
 }
 
-// existingMirror returns the first working mirror for registry, or the zero value. If none works, it falls back to the
-// first mirror that responds with 403, because that mirror may serve only certain repositories.
+// existingMirror returns the first working mirror for registry. If none works, it returns the first mirror that
+// responds with 403, which may serve only certain repositories. Failing that, it returns the zero value.
 func (s registrySettings) existingMirror(ctx context.Context, registry string) (_ ExistingMirror, works bool) {
 	var forbidden ExistingMirror
 	for _, address := range s.mirrors {
@@ -100,7 +100,7 @@ func (s registrySettings) existingMirror(ctx context.Context, registry string) (
 	return forbidden, false
 }
 
-// isRegistryHost reports whether host refers to registry itself. Mirror lists often include the registry.
+// isRegistryHost reports whether host is the registry itself, which often appears in mirror lists.
 func isRegistryHost(host, registry string) bool {
 	if host == "index.docker.io" || host == "registry.hub.docker.com" {
 		host = oci.DockerHub
@@ -108,8 +108,8 @@ func isRegistryHost(host, registry string) bool {
 	return dockerproxy.Address(host) == dockerproxy.Address(registry)
 }
 
-// ping requests a nonexistent manifest from base. works is true if the server responds like a registry, and isForbidden
-// is true if it responds with 403.
+// ping requests a nonexistent manifest from base. It reports whether the server responded like a working registry, and
+// whether it responded with 403.
 func (s registrySettings) ping(ctx context.Context, base *url.URL) (works, isForbidden bool) {
 	path := randomManifestPath()
 	if strings.Contains(base.Path+"/", "/v2/") {

@@ -27,8 +27,8 @@ const (
 	containerdConfigPath = "/etc/containerd/config.toml"
 
 	unitPath = "/etc/systemd/system/p2pengine.service"
-	// dropInPath is a systemd drop-in that starts p2pengine with containerd. It avoids "systemctl enable", so Undo only
-	// has to restore files.
+	// dropInPath is the systemd drop-in that starts p2pengine with containerd. Unlike "systemctl enable", a drop-in can
+	// be undone by restoring files.
 	dropInPath = "/etc/systemd/system/containerd.service.d/pullonce.conf"
 	dropInText = "# Written by p2pctl setup --fast-start.\n[Unit]\nWants=p2pengine.service\n"
 
@@ -44,8 +44,8 @@ const (
 //go:embed p2pengine.service
 var unitText string
 
-// A FastStart enables or disables the p2pengine snapshotter in Docker or containerd. It keeps a separate undo record.
-// Fast start depends on the mirror setup, so it must be undone before the mirror is removed.
+// A FastStart enables or disables the p2pengine snapshotter in Docker or containerd. Fast start depends on the mirror
+// setup but has its own undo record. It must be undone before the mirror is removed.
 type FastStart struct {
 	Engine Engine // Engine.Reload restarts both p2pengine and the engine
 	Root   string // the host's root directory, for all files outside of Engine.Dir
@@ -53,13 +53,13 @@ type FastStart struct {
 	OriginalLayers OriginalLayers
 }
 
-// FastStart returns the FastStart for e. It returns false if the engine does not support snapshotters, or if e is a
-// HostsDir engine, which cannot edit config.toml.
+// FastStart returns the FastStart for e. It returns false if the engine does not support snapshotters. It also returns
+// false for an Engine created by HostsDir, which cannot edit config.toml.
 func (e Engine) FastStart() (FastStart, bool) {
 	if e.restart == "" {
 		return FastStart{}, false
 	}
-	// This command works for both setup and undo: if the drop-in exists, starting containerd starts p2pengine first.
+	// The same command serves both setup and undo, because containerd starts p2pengine only if the drop-in exists.
 	e.Reload = "systemctl daemon-reload && systemctl stop p2pengine && systemctl reset-failed " +
 		e.Name + " && " + e.restart +
 		" && if systemctl --quiet is-enabled p2pengine; then systemctl start p2pengine; fi"
@@ -103,8 +103,8 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 	return nil
 }
 
-// checkKernel returns an error if the kernel is too old or lacks EROFS. Mounts may still fail for other reasons, which
-// only p2pengine's test mount detects.
+// checkKernel returns an error if the kernel is too old or lacks EROFS. p2pengine detects other problems later, with a
+// test mount.
 func (f FastStart) checkKernel() error {
 	raw, err := os.ReadFile(f.path("/proc/sys/kernel/osrelease"))
 	release := strings.TrimSpace(string(raw))
@@ -247,7 +247,7 @@ func (f FastStart) PlanUndo() (changes []Change, err error) {
 			case filepath.Base(path) == daemonFile:
 				return withoutStorageDriver(text, original)
 			case path != f.path(containerdConfigPath):
-				return original, nil // the unit and the drop-in have no other settings
+				return original, nil // setup wrote the entire unit and drop-in
 			case f.isDocker():
 				return withoutSnapshotter(text, original)
 			}
@@ -262,7 +262,8 @@ func (f FastStart) PlanUndo() (changes []Change, err error) {
 }
 
 // Undo deletes the snapshotter's containers and layers, writes the changes from PlanUndo, and restarts p2pengine and
-// the engine. It fails while a container uses the snapshotter. If the deletion fails, fast start is still turned off.
+// the engine. It fails if a running container uses the snapshotter. Fast start is turned off even if the deletion
+// fails.
 func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 	mounts, err := read(f.path("/proc/self/mounts"))
 	if err != nil {
@@ -305,8 +306,8 @@ func (f FastStart) purge(ctx context.Context) error {
 	return nil
 }
 
-// removeEmptyStore removes the files left by an empty snapshotter. It does not recurse, so it cannot follow a mount or
-// symlink to other files. It keeps SnapshotterDir, which may be a mount point.
+// removeEmptyStore removes the files that remain in SnapshotterDir after a purge. It does not recurse, so it cannot
+// follow a mount or symlink. The directory itself is kept, because it may be a mount point.
 func (f FastStart) removeEmptyStore() error {
 	dir := f.path(SnapshotterDir)
 	if err := syscall.Rmdir(filepath.Join(dir, "snapshots")); err != nil && !errors.Is(err, os.ErrNotExist) {

@@ -13,18 +13,18 @@ import (
 // criFlags are p2pengine's flags when the engine is containerd. 65532 is the user ID of the node's pod in Kubernetes.
 const criFlags = "--engine-socket=" + containerdSocket + " --node-user=65532"
 
-// snapshotterDirPrefix is the prefix that containerd adds to a snapshotter's name to form its default directory name.
+// snapshotterDirPrefix is the prefix of containerd's default snapshotter directory names.
 const snapshotterDirPrefix = "io.containerd.snapshotter.v1."
 
 // IsOtherSnapshotter reports whether dir, the image file system reported by CRI, belongs to a snapshotter other than
-// p2pengine. The check relies on the directory because containerd 2 does not report the name of its default
-// snapshotter.
+// p2pengine. It uses the directory because containerd 2 does not report the name of its default snapshotter.
 func IsOtherSnapshotter(dir string) bool {
 	name, hasName := strings.CutPrefix(filepath.Base(dir), snapshotterDirPrefix)
 	return hasName && name != Snapshotter
 }
 
-// CanMapIDs reports whether the kernel of the host at root supports id-mapped mounts for overlayfs and EROFS.
+// CanMapIDs reports whether the kernel supports id-mapped mounts for overlayfs and EROFS. root is the host's root
+// directory.
 func CanMapIDs(root string) bool {
 	release, _ := os.ReadFile(filepath.Join(root, "/proc/sys/kernel/osrelease")) // CheckSupport reports the error
 	return checkVersion("Linux", string(release), 5, 19) == nil
@@ -44,10 +44,11 @@ func (f FastStart) checkCRI(ctx context.Context) error {
 	return errors.New("containerd's CRI plugin is not using the snapshotter " + Snapshotter)
 }
 
-// releaseCRI prepares the CRI plugin for the removal of the snapshotter.
+// releaseCRI prepares the CRI plugin for the removal of the snapshotter. It fails if pods exist, because containerd
+// could not delete their containers afterwards.
 //
-// It fails while pods exist, because containerd cannot delete a container whose snapshotter is gone. It removes the
-// images that lack original layers: no other snapshotter could unpack them, and the kubelet would not pull them again.
+// It also removes images that lack their original layers. No other snapshotter could unpack these images, and the
+// kubelet would not pull them again.
 func (f FastStart) releaseCRI(ctx context.Context) error {
 	containers, err := f.ctr(ctx, "containers", "list", "--quiet")
 	if err != nil {
@@ -76,7 +77,7 @@ func (f FastStart) checkImagesAreComplete(ctx context.Context) error {
 		"remove them with crictl rmi", strings.Join(incomplete, ", "))
 }
 
-// incompleteImages returns the names of the images whose original layers containerd does not have.
+// incompleteImages returns the names of the images that lack their original layers.
 func (f FastStart) incompleteImages(ctx context.Context) (names []string, err error) {
 	images, err := f.ctr(ctx, "images", "check")
 	for line := range strings.Lines(images) {

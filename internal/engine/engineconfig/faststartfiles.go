@@ -31,7 +31,7 @@ func parseDockerStorage(text string) (config dockerStorage, err error) {
 	return config, err
 }
 
-// withStorageDriver returns the text of a daemon.json that uses the containerd image store with the snapshotter.
+// withStorageDriver edits daemon.json text to select the containerd image store and the p2pengine snapshotter.
 func withStorageDriver(text string) (string, error) {
 	config, err := parseDockerStorage(text)
 	if err != nil {
@@ -47,8 +47,8 @@ func withStorageDriver(text string) (string, error) {
 	return withJSONValue(text, "features", features)
 }
 
-// withoutStorageDriver restores the storage settings in a daemon.json to their values in original. It changes nothing
-// if the operator has since chosen another driver.
+// withoutStorageDriver restores the storage settings in a daemon.json from the original text. It changes nothing if the
+// operator has since chosen another driver.
 func withoutStorageDriver(text, original string) (string, error) {
 	now, err := parseDockerStorage(text)
 	if err != nil || now.Driver != Snapshotter {
@@ -88,8 +88,8 @@ func withProxyPlugin(text string) (string, error) {
 // snapshotterValue matches a setting of config.toml that selects the snapshotter.
 var snapshotterValue = regexp.MustCompile(`(?m)^[^#\n]*=\s*["']` + Snapshotter + `["']`)
 
-// withoutSnapshotter removes the snapshotter's tables from a config.toml. It keeps any table that also exists in
-// original.
+// withoutSnapshotter removes the snapshotter's tables from a config.toml, except for tables that were in the original
+// text.
 func withoutSnapshotter(text, original string) (string, error) {
 	var before table
 	if _, err := toml.Decode(original, &before); err != nil {
@@ -105,7 +105,7 @@ func withoutSnapshotter(text, original string) (string, error) {
 	return text, err
 }
 
-// criTables returns the paths of the CRI plugin's runtime handler and image settings tables.
+// criTables returns the keys of the CRI plugin's tables for runtime handlers and for image settings.
 func (c containerdConfig) criTables() (handlers, images toml.Key) {
 	if c.Version > 2 {
 		handlers = toml.Key{"plugins", "io.containerd.cri.v1.runtime", "containerd", "runtimes"}
@@ -124,7 +124,7 @@ func withoutDefaultSnapshotter(text, original string) (string, error) {
 		return "", err
 	}
 	handlers, images := c.criTables()
-	// Remove the runc handler that setup added, unless the operator has changed the handlers since.
+	// Remove the runc handler that setup added, unless the operator has modified the handlers.
 	if reflect.DeepEqual(lookup(now, handlers...), builtinHandlers()) && lookup(before, handlers...) == nil {
 		runc := slices.Concat(handlers, toml.Key{"runc"})
 		if text, err = withoutSections(text, func(s section) bool { return slices.Equal(s.header, runc) }); err != nil {
@@ -168,7 +168,7 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// containerd 2 ignores the snapshotter settings in a version 2 file unless it lists a runtime handler.
+	// containerd 2 ignores the snapshotter settings in a version 2 file that lists no runtime handler.
 	if c.Version == 2 && lookup(all, handlers...) == nil {
 		return withValues(text, handlers, builtinHandlers())
 	}
@@ -177,8 +177,8 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 
 func builtinHandlers() table { return table{"runc": table{"runtime_type": runcType}} }
 
-// checkFastStart returns an error if changing the default snapshotter would break the config.toml in dir. all is the
-// decoded file.
+// checkFastStart returns an error if the config.toml in dir is incompatible with fast start. The decoded file is passed
+// as a table.
 func (c containerdConfig) checkFastStart(all table, dir string) error {
 	if c.Version < 2 {
 		return errors.New("fast start needs version 2 or later of the containerd configuration format")

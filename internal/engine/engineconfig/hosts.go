@@ -16,14 +16,15 @@ const (
 	hostsFile  = "hosts.toml"
 	defaultDir = "_default" // settings for registries without their own directory
 
-	// copyHeader is the first line of a generated hosts.toml that includes settings copied from the files it overrides.
+	// copyHeader marks a generated hosts.toml that contains settings copied from other files.
 	copyHeader = "# p2pctl setup writes and deletes this whole file. To keep changes of your own, remove this line.\n"
 )
 
 // A hostsTree represents the hosts.toml files of containerd or Docker.
 type hostsTree struct {
 	configPath string // one directory, or a colon-separated list
-	// referrers reports whether the engine needs the "referrers" capability. Older engines ignore files that list it.
+	// referrers is true if the engine needs the "referrers" capability. Older engines ignore any hosts.toml that lists
+	// this capability.
 	referrers bool
 }
 
@@ -41,7 +42,8 @@ func (h hostsTree) dirs(registry string) (dirs []string) {
 	return dirs
 }
 
-// path returns the file that setup writes for a registry. Its directory takes precedence over all others.
+// path returns the path of the hosts.toml that setup writes for a registry. That file takes precedence over the
+// registry's settings in any other directory.
 func (h hostsTree) path(registry string) string {
 	if first := h.dirs(registry)[0]; exists(first) {
 		return filepath.Join(first, hostsFile)
@@ -49,8 +51,8 @@ func (h hostsTree) path(registry string) string {
 	return filepath.Join(h.roots()[0], registry, hostsFile)
 }
 
-// plan returns the changes that make m the first host of each registry. They also remove the node from hosts.toml files
-// that an earlier setup changed for other registries.
+// plan returns the changes that make m the first host of each given registry. The changes also remove the node from any
+// other registries that an earlier setup configured.
 func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, error) {
 	r, _, err := e.readRecord()
 	if err != nil {
@@ -105,7 +107,7 @@ func isFromSetup(text string, m Mirror) bool {
 }
 
 // shadowedSettings returns the settings that the engine would use for registry if setup's hosts.toml did not override
-// them. The result is in hosts.toml format. current is the text of setup's file.
+// them. It takes the current text of setup's file, and returns text in hosts.toml format.
 func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string, error) {
 	own := filepath.Dir(h.path(registry))
 	isCopy := strings.HasPrefix(current, copyHeader)
@@ -171,8 +173,8 @@ func withAbsolutePaths(text, dir string) string {
 
 var tableHeader = regexp.MustCompile(`(?m)^[ \t]*\[(host|header)\b|\z`)
 
-// withHost adds m as the first host in a hosts.toml. It returns an error if m is already listed in a later position,
-// because it does not reorder hosts.
+// withHost adds m as the first host in a hosts.toml. It does not reorder hosts, so it fails if m is already listed but
+// is not first.
 func (h hostsTree) withHost(text string, m Mirror) (string, error) {
 	urls, err := hosts(text)
 	if err != nil {
@@ -208,8 +210,8 @@ func (h hostsTree) withReferrers(text, url string) (string, error) {
 	return text, nil
 }
 
-// route returns best, with NeedsSetup set if the registry's hosts.toml is out of date. If setup cannot edit that file,
-// it returns a route that bypasses the farm.
+// route adjusts the best-case route to reflect the registry's hosts.toml. It sets NeedsSetup if the file is out of
+// date. If setup cannot edit the file, the route bypasses the farm.
 func (h hostsTree) route(best Route, m Mirror) Route {
 	c, err := h.planHost(best.Registry, m)
 	if err != nil {
@@ -242,7 +244,8 @@ func (h hostsTree) files() (paths []string) {
 
 // undoHosts returns the changes that remove the node from hosts.toml files.
 func (r record) undoHosts(paths []string) ([]Change, error) {
-	// Keep entries with a path. The operator added them for hosted images, and a later setup would not restore them.
+	// Keep node URLs that include a repository path. The operator added them for hosted images, and setup would not
+	// restore them.
 	isMirror := func(url string) bool {
 		return r.isNode(url) && !strings.Contains(strings.TrimSuffix(url, "/"), "/v2/")
 	}
@@ -265,7 +268,7 @@ func withoutHosts(text string, drop func(url string) bool) (string, error) {
 	return text, err
 }
 
-// hosts returns the URLs of a hosts.toml in the order in which containerd tries them.
+// hosts returns the host URLs in a hosts.toml, in the order that containerd tries them.
 func hosts(text string) (urls []string, err error) {
 	meta, err := toml.Decode(text, new(map[string]any))
 	for _, key := range meta.Keys() {

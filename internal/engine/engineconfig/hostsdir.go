@@ -48,7 +48,7 @@ func (h hostsTree) fileProber(m Mirror) prober {
 	return prober{
 		expect: func(registry string) Route {
 			r := h.route(Route{Registry: registry, Reach: ThroughFarm, Reason: "according to its hosts.toml"}, m)
-			r.NeedsSetup = r.Reach == BypassesFarm // a pod lacks the files needed to detect stale copies
+			r.NeedsSetup = r.Reach == BypassesFarm // stale copied settings cannot be detected from a pod
 			return r
 		},
 		probe:    func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },
@@ -56,9 +56,8 @@ func (h hostsTree) fileProber(m Mirror) prober {
 	}
 }
 
-// checkReadsDir returns ErrInactive unless containerd reads e.Dir. It writes a hosts.toml that points a dummy registry
-// at a local listener, makes containerd pull from that registry, and checks that the request arrives. Unlike probe,
-// it works before the node runs.
+// checkReadsDir returns ErrInactive unless containerd reads e.Dir. To test this, it configures a dummy registry in
+// e.Dir and checks that a pull reaches a temporary listener. The node does not need to be running.
 func checkReadsDir(ctx context.Context, e Engine) (err error) {
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {

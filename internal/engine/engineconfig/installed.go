@@ -43,18 +43,18 @@ func dockerIsPodman() bool {
 	return execsPodman.Match(head)
 }
 
-// snapDaemonFile is the configuration of Docker's snap. Setup does not edit it, because the snap manages it too.
+// snapDaemonFile is the daemon.json of the Docker snap. Setup does not edit it, because the snap manages it.
 const snapDaemonFile = "/var/snap/docker/current/config/daemon.json"
 
 var errSnap = errors.New("only Docker Hub mirroring is supported when Docker is installed as a snap")
 
-// isSnap reports whether dockerd is installed as a snap. It also checks the reported operating system, in case
-// data-root was changed.
+// isSnap reports whether dockerd is installed as a snap. The operating system name identifies snaps that use a custom
+// data-root.
 func (i dockerInfo) isSnap() bool {
 	return strings.HasPrefix(i.DockerRootDir, "/var/snap/") || strings.HasPrefix(i.OperatingSystem, "Ubuntu Core")
 }
 
-// A ManualSetupError means that the engine lacks the mirror, and that only the operator can add it.
+// A ManualSetupError means that setup cannot add the mirror to the engine, so the operator must add it.
 type ManualSetupError struct {
 	Cause, Fix string
 }

@@ -28,8 +28,8 @@ type Join struct {
 	DataDir   string // "" for the default
 }
 
-// PlanJoin plans the edits to the node's configuration file that are needed to join a farm. It sets "join" to seeds,
-// adds trust.token_file if it is missing, and sets catalog.expect if expect is nonzero. All other lines are preserved.
+// PlanJoin returns the configuration changes needed to join a farm. It sets the "join" key to seeds and adds
+// trust.token_file if it is missing. If expect is nonzero, it also sets catalog.expect. All other lines are preserved.
 func PlanJoin(path string, seeds []string, expect int) (j Join, err error) {
 	j.Config, err = edit(path, func(text string) (string, error) {
 		var keys struct {
@@ -122,8 +122,8 @@ var (
 	yamlComment = regexp.MustCompile(`#.*`)
 )
 
-// Apply writes the token and configuration, then enables and starts p2pd. It restarts a running node only if either
-// file changed, or if isOutdated indicates that the node has not loaded them.
+// Apply writes the token and configuration, then enables and starts p2pd. A running node is restarted only if either
+// file changed or isOutdated is true, meaning that the node has not loaded the current files.
 func (j Join) Apply(ctx context.Context, token string, isOutdated bool) error {
 	action := "start"
 	if old, _ := read(j.TokenFile); isOutdated || strings.TrimSpace(old.Text) != token {

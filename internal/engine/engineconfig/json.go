@@ -28,8 +28,7 @@ func blankByteOrderMark(text string) string {
 // A jsonMember is a key and its value in the text of a JSON object.
 type jsonMember struct {
 	key string
-	// start, value and end are byte offsets. start is just after the previous value or the opening brace, so the member
-	// includes its leading comma.
+	// start, value and end are byte offsets in the text. The range from start to end includes any leading comma.
 	start, value, end int
 }
 

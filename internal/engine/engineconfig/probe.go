@@ -19,7 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Reach describes which of an engine's pulls from a registry use the farm.
+// A Reach describes how much an engine uses the farm for a registry's images.
 type Reach string
 
 // The values of Reach.
@@ -29,7 +29,8 @@ const (
 	BypassesFarm Reach = "not at all"
 )
 
-// description returns a human-readable form of r. The Reach values appear in JSON output, so they must not be reworded.
+// description returns a human-readable form of r. The Reach constants themselves must not be reworded, because they
+// appear in JSON output.
 func (r Reach) description() string {
 	switch r {
 	case ThroughFarm:
@@ -50,7 +51,7 @@ type Route struct {
 	// NeedsSetup indicates that the engine's configuration is missing or out of date. If it is false, running setup
 	// again will not improve Reach.
 	NeedsSetup bool `json:"needs_setup,omitempty"`
-	// Unchecked explains why the farm's connection to the registry could not be verified, if a check was attempted.
+	// Unchecked is the reason why the farm's access to the registry could not be verified, or "".
 	Unchecked string `json:"unchecked,omitempty"`
 }
 
@@ -98,9 +99,9 @@ type prober struct {
 	advice string
 }
 
-// Routes reports how the running engine pulls from each upstream of m. It makes concurrent test pulls, skipping
-// upstreams that the engine cannot mirror. A pull that times out is retried for up to e.Wait. Routes returns an error
-// if the engine or the node does not respond.
+// Routes reports how the running engine pulls from each upstream of m. It makes concurrent test pulls from the
+// upstreams that the engine can mirror, retrying timeouts for up to e.Wait. It returns an error if the engine or the
+// node does not respond.
 func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
@@ -138,7 +139,7 @@ func (e Engine) retryProbe(probe func() error) error {
 	}
 }
 
-// Verify returns ErrInactive if a route to any of m.Upstreams bypasses the farm and needs setup.
+// Verify returns ErrInactive if any registry in m.Upstreams has a route that bypasses the farm and needs setup.
 func (m Mirror) Verify(routes []Route) error {
 	for _, r := range routes {
 		if r.Reach == BypassesFarm && r.NeedsSetup && m.requires(r.Registry) {
@@ -160,8 +161,8 @@ var errProbeTimeout = fmt.Errorf("the node received no request from the test pul
 // A pullFunc makes an engine pull an image. It calls begin when the pull starts.
 type pullFunc func(ctx context.Context, image string, begin func()) error
 
-// probe pulls a nonexistent image from registry. It returns nil as soon as the request has reached the node, and
-// ErrInactive if the pull finishes or times out first.
+// probe pulls a nonexistent image from registry. It returns nil as soon as the request reaches the node. It returns
+// ErrInactive if the pull finishes or times out without reaching the node.
 func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error {
 	path := oci.ProbePrefix + strings.ToLower(rand.Text())
 	pulling, stop := context.WithTimeout(ctx, callTimeout)
@@ -194,7 +195,7 @@ func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error 
 	}
 }
 
-// hasSeen asks the node whether an engine has requested a probe's repository.
+// hasSeen reports whether the node has received a test pull for the given repository path.
 func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -213,9 +214,9 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 	return response.StatusCode == http.StatusOK, nil
 }
 
-// pullWithCLI runs an engine's CLI with the credentials in authConfig instead of the operator's. command builds the
-// command line from the path of the credentials file. begin is called on the first output, because Docker and Podman
-// both print a line just before pulling an untagged image.
+// pullWithCLI runs an engine's CLI with a temporary credentials file that contains authConfig. The command function
+// receives that file's path and returns the command line. begin is called on the first output, because Docker and
+// Podman print a line just before pulling an untagged image.
 func pullWithCLI(ctx context.Context, authConfig string, begin func(), command func(file string) []string) error {
 	dir, err := os.MkdirTemp("", "pullonce-probe")
 	if err != nil {

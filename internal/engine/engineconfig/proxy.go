@@ -27,8 +27,8 @@ const (
 	proxyURL     = "http://" + proxyAddress
 	proxyUser    = "p2pd-proxy"
 
-	// proxyDropInPath is named to sort last, because later EnvironmentFile settings take precedence. p2pd-proxy.socket
-	// starts only if this file exists.
+	// proxyDropInPath is the dockerd drop-in that enables the proxy. Its name sorts last, so that its settings take
+	// precedence. p2pd-proxy.socket starts only if this file exists.
 	proxyDropInPath     = "/etc/systemd/system/docker.service.d/zz-pullonce-proxy.conf"
 	writtenByProxySetup = "# Written by p2pctl setup docker --proxy.\n"
 	proxyDropInText     = writtenByProxySetup + `[Unit]
@@ -49,12 +49,12 @@ ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy. *:" /etc/docker/daemon.jso
 	proxyConfigPath = dockerproxy.Dir + "/" + dockerproxy.ConfigFile
 	certificatePath = dockerproxy.Dir + "/" + dockerproxy.CertificateFile
 	keyPath         = dockerproxy.Dir + "/" + dockerproxy.KeyFile
-	// movedProxiesPath stores the "proxies" setting while the proxy is enabled. Setup removes that setting from
-	// daemon.json because it would override dockerd's environment.
+	// movedProxiesPath stores the "proxies" setting from daemon.json while the registry proxy is enabled. In
+	// daemon.json, the setting would override dockerd's environment.
 	movedProxiesPath = dockerproxy.Dir + "/daemon-proxies.json"
 
-	// stopUnusedProxy stops the proxy if the drop-in does not exist. It is appended to every restart command, because a
-	// failed setup runs the same command again after restoring the files.
+	// stopUnusedProxy is a command suffix that stops the proxy if its drop-in does not exist. Every restart command
+	// includes it, because a rollback reruns the command after restoring the files.
 	stopUnusedProxy = " && { test -e " + proxyDropInPath + " || systemctl stop p2pd-proxy.socket p2pd-proxy.service; }"
 	restartDocker   = "systemctl daemon-reload && systemctl reset-failed docker && systemctl restart docker"
 	restartProxy    = "systemctl restart p2pd-proxy.service"
@@ -77,7 +77,7 @@ type ProxyPlan struct {
 
 	settings   proxySettings
 	config     dockerproxy.Config
-	hostsFiles []Change // the subset of Changes that belongs to the mirror setup
+	hostsFiles []Change // the entries in Changes that restore hosts.toml files
 }
 
 // After returns a copy of e whose Plan method assumes that the given proxy plan has already been applied.
@@ -130,7 +130,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		}
 		files[certificatePath], files[keyPath] = string(certificate), string(key)
 	}
-	// Sorting puts the drop-in last, so dockerd can still start if setup is interrupted between writes.
+	// Sort the paths so that the drop-in is written last. dockerd can then still start if setup is interrupted.
 	for _, path := range slices.Sorted(maps.Keys(files)) {
 		c, err := edit(path, func(string) (string, error) { return files[path], nil })
 		if err != nil {
@@ -203,8 +203,8 @@ func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change,
 	return settings, changes, err
 }
 
-// proxiedRegistry returns the proxy's TLS settings for a registry, based on dockerd's settings. It returns an error if
-// the proxy cannot reproduce them. The proxy must then tunnel connections to that registry.
+// proxiedRegistry converts dockerd's TLS settings for a registry to the proxy's format. It returns an error if the
+// proxy does not support the settings, in which case connections to the registry must be tunneled.
 func (e Engine) proxiedRegistry(
 	ctx context.Context, info dockerInfo, m Mirror, name string,
 ) (registry dockerproxy.Registry, err error) {
@@ -275,7 +275,7 @@ func (s tlsSettings) authorities(dir string) (paths []string) {
 	return paths
 }
 
-// isInsecure reports whether insecure-registries covers a registry, by its name or by its address.
+// isInsecure reports whether insecure-registries matches a registry's name or address.
 func (i dockerInfo) isInsecure(ctx context.Context, m Mirror, registry string) bool {
 	// Built-in upstreams have public addresses, so they need no lookup.
 	return i.isListedInsecure(registry) || (m.requires(registry) && i.hasInsecureAddress(ctx, registry))
@@ -314,7 +314,7 @@ func (i dockerInfo) restartEffects() []string {
 		"daemon.json, and run systemctl reload docker."}
 }
 
-// forProxy returns a copy of e for changing the proxy's files, which have a separate undo record.
+// forProxy returns a copy of e that manages the proxy's files, with a separate undo record.
 func (e Engine) forProxy(reload string) Engine {
 	e.Dir, e.Reload, e.beforeUndo = dockerproxy.Dir, reload+stopUnusedProxy, nil
 	return e
@@ -339,8 +339,8 @@ func (e Engine) ApplyProxy(ctx context.Context, m Mirror, plan ProxyPlan) error 
 	})
 }
 
-// makeProxyDir creates the directory for the proxy's key and the corporate proxy's password. Only root and the proxy
-// can read it.
+// makeProxyDir creates the proxy's configuration directory. Only root and the proxy can read it, because it holds
+// secrets.
 func makeProxyDir() error {
 	group, err := user.LookupGroup(proxyUser)
 	if err != nil {
@@ -400,7 +400,7 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 	return plan, nil
 }
 
-// planHostsFiles returns the changes that restore hosts.toml files for the proxied registries.
+// planHostsFiles returns the changes that add the mirror back to the hosts.toml of each proxied registry.
 func (e Engine) planHostsFiles(info dockerInfo) (changes []Change) {
 	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // a corrupt file yields no registries
 	m := Mirror{Address: config.Node, Builtin: slices.Sorted(maps.Keys(config.Registries))}

@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 )
 
-// probeProxy verifies that dockerd's pulls reach the node through the proxy. It pulls a name under m.HostedPrefix, so
-// the test needs no internet access and cannot succeed through a mirror.
+// probeProxy verifies that dockerd's pulls reach the node through the proxy. It pulls an image under m.HostedPrefix,
+// because such a pull needs no internet access and cannot use a mirror.
 func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
 	info, err := queryDocker(ctx)
 	if err != nil {
@@ -65,8 +65,8 @@ func (e Engine) isProxied(info dockerInfo, registry string) bool {
 	return isListed
 }
 
-// proxyRoutes returns a function that replaces dockerRoute when dockerd uses the proxy. For registries that the proxy
-// does not intercept, the function falls back to dockerRoute.
+// proxyRoutes returns a function that predicts dockerd's route to a registry when the proxy is enabled. Registries that
+// the proxy does not intercept use dockerRoute.
 func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func(registry string) Route {
 	works := e.probeProxy(ctx, m) == nil
 	return func(registry string) Route {

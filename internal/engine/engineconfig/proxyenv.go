@@ -64,13 +64,14 @@ func (s proxySettings) forDockerd(addresses []string, trustedDir string) environ
 	env.setBothCases("HTTPS_PROXY", proxyURL)
 	env.setBothCases("NO_PROXY", strings.Join(kept, ","))
 	if s.HTTP != "" {
-		// Send plain HTTP through the registry proxy too, because only the proxy still has the full NO_PROXY list.
+		// Send plain HTTP through the registry proxy too. dockerd's NO_PROXY list was shortened above, but the proxy
+		// has the original.
 		env.setBothCases("HTTP_PROXY", proxyURL)
 	}
 	return env
 }
 
-// isExempt reports whether the NO_PROXY value noProxy makes dockerd connect to address directly.
+// isExempt reports whether address matches the given NO_PROXY value.
 func isExempt(address, noProxy string) bool {
 	config := httpproxy.Config{HTTPSProxy: proxyURL, NoProxy: noProxy}
 	proxy, _ := config.ProxyFunc()(&url.URL{Scheme: "https", Host: address})
@@ -120,8 +121,8 @@ func (env environment) addLines(text string) {
 	}
 }
 
-// addUnit adds a unit's environment variables to env. properties is the output of "systemctl show" for Environment and
-// EnvironmentFiles. The environment file at path skip is ignored.
+// addUnit adds a systemd unit's environment variables to env. properties is the unit's "systemctl show" output. skip is
+// the path of an environment file to ignore.
 func (env environment) addUnit(properties, skip string) error {
 	var files []string
 	for line := range strings.Lines(properties) {
@@ -149,9 +150,8 @@ func (env environment) addUnit(properties, skip string) error {
 	return nil
 }
 
-// unitEnvironment returns the environment that systemd would give the named service, ignoring the environment file at
-// path skip. This recovers the operator's settings, which the running dockerd no longer reports once setup's file
-// overrides them.
+// unitEnvironment returns the environment that systemd would give the named service. skip is the path of an environment
+// file to ignore. Ignoring setup's file recovers the operator's settings, which the running dockerd no longer reports.
 func unitEnvironment(ctx context.Context, name, skip string) (environment, error) {
 	defaults, err := output(ctx, "systemctl", "show-environment")
 	if err != nil {

@@ -38,7 +38,7 @@ func registryNames(e Engine, upstreams []string) []string {
 // dropInOf returns the path of the drop-in that setup writes. The name sorts last, because later files take precedence.
 func dropInOf(e Engine) string { return filepath.Join(e.Dir, "registries.conf.d", "zz-pullonce.conf") }
 
-// otherRegistriesFiles returns the paths of the operator's files, in the order in which the engine reads them.
+// otherRegistriesFiles returns the operator's registries.conf files, in the order that the engine reads them.
 func otherRegistriesFiles(e Engine) []string {
 	paths, _ := filepath.Glob(filepath.Join(e.Dir, "registries.conf.d", "*.conf"))
 	paths = slices.DeleteFunc(paths, func(path string) bool { return path == dropInOf(e) })
@@ -85,8 +85,7 @@ func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 	return []Change{signatures, c}, err
 }
 
-// withMirror returns a copy of own with m as the first mirror. own is the operator's entry for registry, and may be
-// nil.
+// withMirror returns a copy of the operator's registries.conf entry, with m as the first mirror. The entry may be nil.
 func withMirror(own table, registry string, m Mirror) (table, error) {
 	entry := table{"location": registry}
 	maps.Copy(entry, own)
@@ -106,7 +105,8 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 	hasNode := func(entry table) bool {
 		return slices.ContainsFunc(mirrorsOf(entry), func(t table) bool { return r.isNode(locationOf(t)) })
 	}
-	// Remove whole entries, because a copy of the operator's entry would hide later changes to the original.
+	// Remove entire entries from the drop-in. They are copies of the operator's entries, and would override later edits
+	// to the originals.
 	own, err := r.revert(func(text string) (string, error) {
 		var all table
 		if _, err := toml.Decode(text, &all); err != nil {
@@ -188,7 +188,8 @@ func checkPodman(ctx context.Context, e Engine, m Mirror) error {
 	return e.CheckPodmanRegistries(out, m)
 }
 
-// CheckPodmanRegistries is like Check, but uses the given "registries" field of Podman's info response.
+// CheckPodmanRegistries is like Check, but takes the "registries" field of Podman's info response instead of querying
+// Podman.
 func (e Engine) CheckPodmanRegistries(response []byte, m Mirror) error {
 	var registries map[string]json.RawMessage // the "search" value has a different type
 	if err := json.Unmarshal(response, &registries); err != nil {

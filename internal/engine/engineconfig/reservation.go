@@ -12,8 +12,8 @@ const (
 	reservationMarker = "/var/lib/p2pd-ports.enabled"
 )
 
-// HasNeverReserved reports whether the port reservation service is installed but has never been enabled by a node or by
-// setup. It returns false if the operator has masked the service.
+// HasNeverReserved reports whether the port reservation service is installed, is not masked, and has never been
+// enabled.
 func HasNeverReserved() bool {
 	mask, _ := os.Readlink("/etc/systemd/system/p2pd-ports.service")
 	return exists(reservationUnit) && !exists(reservationMarker) && mask != os.DevNull

@@ -8,12 +8,13 @@ import (
 	"path/filepath"
 )
 
-// A Restart describes a Docker restart that replaces a reload. The zero value means that no restart is needed.
+// A Restart describes a Docker restart that is needed because reloading is unsafe. The zero value means that no restart
+// is needed.
 type Restart struct {
 	// Effects describes the reason for the restart and its consequences, for display to the operator.
 	Effects []string
 	// NeedsConsent indicates that the operator must confirm the restart, because Docker has containers or belongs to a
-	// swarm. This includes stopped containers, which a restart policy may start.
+	// swarm. Stopped containers also count, because a restart policy may start them.
 	NeedsConsent bool
 }
 
@@ -23,9 +24,9 @@ func (i dockerInfo) hasReloadBug() bool { return i.isAtLeast(29, 0) && !i.isAtLe
 
 func (e Engine) usesDefaultDockerReload() bool { return e.queryDocker != nil && !e.HasCustomReload }
 
-// PlanRestart determines whether applying changes requires a Docker restart, because some versions cannot reload
+// PlanRestart determines whether the changes require a Docker restart, because some Docker versions cannot reload
 // safely. The caller must call Apply on the returned Engine, which restarts Docker when needed, including during a
-// rollback. Other engines are returned unchanged.
+// rollback. Engines other than Docker are returned unchanged.
 func (e Engine) PlanRestart(ctx context.Context, m Mirror, changes []Change) (Engine, Restart, error) {
 	if !e.usesDefaultDockerReload() {
 		return e, Restart{}, nil
@@ -57,8 +58,8 @@ func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, 
 }
 
 func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Restart, error) {
-	// Validate daemon.json first. A reload tolerates an invalid file, but after a restart Docker would stay down, even
-	// after a rollback.
+	// Validate daemon.json first. A reload tolerates an invalid file, but a restart would leave Docker down, even after
+	// a rollback.
 	if path := filepath.Join(e.Dir, daemonFile); exists(path) {
 		_, err := output(ctx, "dockerd", "--validate", "--config-file", path)
 		if err != nil && !errors.Is(err, exec.ErrNotFound) {
@@ -66,7 +67,7 @@ func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Resta
 		}
 	}
 	e.Reload = "systemctl reset-failed docker && systemctl restart docker"
-	e.beforeUndo = nil // Unlike a reload, a restart clears the mirrors when the key is missing.
+	e.beforeUndo = nil // Only a reload needs this hook to clear the mirrors.
 
 	reason := "Reloading Docker " + info.ServerVersion + " would break new containers because of a bug that is fixed " +
 		"in Docker 29.3.0."

@@ -1,13 +1,12 @@
 // Package engineconfig configures container engines to pull through the local node or use fast start, and reverts those
 // changes. It can also configure the node to accept pulls from engines inside containers.
 //
-// An [Engine] represents a container engine, a [Mirror] the node, and a [Change] an edit to one file. Start with
-// [Engine.Plan] and [Engine.Apply]. [FastStart] and [ProxyPlan] build on the mirror setup.
+// [Engine] represents a container engine, [Mirror] describes the local node, and [Change] is an edit to one file. Start
+// with [Engine.Plan] and [Engine.Apply]. [FastStart] and [ProxyPlan] build on the mirror setup.
 //
-// Because engines silently ignore invalid settings, a change succeeds only if a test pull reaches the node; otherwise
-// the files are restored. To keep existing pulls working, setup either preserves the engine's settings for a registry
-// or skips that registry. Undo removes only Pullonce's entries, so later edits survive. Only one process may change an
-// engine at a time.
+// Engines silently ignore invalid settings, so setup verifies its changes with a test pull and restores the files if
+// the pull does not reach the node. It skips any registry whose existing settings it cannot preserve. Undo removes only
+// Pullonce's entries, so later edits survive. Only one process may change an engine at a time.
 package engineconfig
 
 import (
@@ -28,14 +27,14 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// A Mirror is the node that an engine should use.
+// A Mirror describes the local node that an engine should use as its registry mirror.
 type Mirror struct {
-	Address   string   // host:port of its registry, without TLS
+	Address   string   // host:port of the node's plain HTTP registry
 	Upstreams []string // such as docker.io or example.com:5000
-	// Builtin lists the upstreams that come from the node's defaults rather than its configuration. The host may never
-	// use them, so Plan skips any that conflict with the engine's settings, and Check does not require them.
+	// Builtin lists the upstreams that the node mirrors without being configured to. The host may never use them, so
+	// Plan skips any that conflict with the engine's settings, and Check does not require them.
 	Builtin []string
-	// Aliases maps each upstream alias to the host of the registry it refers to.
+	// Aliases maps each upstream alias to its registry host.
 	Aliases map[string]string
 	// ExplicitURL lists the upstreams for which the operator has set a url.
 	ExplicitURL []string
@@ -43,10 +42,10 @@ type Mirror struct {
 	HostedPrefix string
 	// NotRunning indicates that the node has not started yet, so test pulls are not possible.
 	NotRunning bool
-	// NeedsPeers indicates that the node depends on hosts that may start later: it has no egress, or has not joined
-	// yet.
+	// NeedsPeers indicates that the node has no egress or has not joined the farm yet. It therefore depends on other
+	// hosts, which may not have started.
 	NeedsPeers bool
-	// LocalProblem returns the reason this node cannot reach an upstream directly, or "". It may be nil.
+	// LocalProblem, if non-nil, returns the reason why this node cannot reach an upstream directly, or "".
 	LocalProblem func(registry string) string
 
 	skipsDockerHub bool // see Skip
@@ -84,8 +83,8 @@ func (m Mirror) hasURL(url string) bool {
 
 var upstreamPattern = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]*[a-z0-9])?(:[0-9]+)?$`)
 
-// Validate checks that m.Address is a loopback address and that every upstream is a host name. These values come from
-// the node, and must be checked because setup uses them as root in paths and configuration files.
+// Validate checks that m.Address is a loopback address and that every upstream is a host name. These values are
+// untrusted input from the node, and setup uses them in paths and configuration files while running as root.
 func (m Mirror) Validate() error {
 	a, err := netip.ParseAddrPort(m.Address)
 	if err != nil || !a.Addr().IsLoopback() || a.Addr().Zone() != "" {
@@ -110,7 +109,7 @@ type Engine struct {
 	Reload string        // shell command that reloads the configuration; "" if not needed
 	Socket string        // CRI socket path
 	Wait   time.Duration // how long to wait for a change to take effect
-	// HasCustomReload indicates that the operator specified Reload, so it is never replaced by a restart.
+	// HasCustomReload indicates that the operator specified the Reload command, so PlanRestart must not replace it.
 	HasCustomReload bool
 
 	plan     func(context.Context, Engine, Mirror) ([]Change, error)
@@ -187,8 +186,7 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes [
 	return routes, err
 }
 
-// ImageRegistries returns the sorted names of the registries that the engine's images come from, except those on this
-// host.
+// ImageRegistries returns the sorted registry names of the engine's images. It omits registries on the local host.
 func (e Engine) ImageRegistries(ctx context.Context) (registries []string, err error) {
 	if e.images == nil {
 		return nil, nil
@@ -209,8 +207,8 @@ func clientImages(ctx context.Context, e Engine) ([]string, error) {
 	return strings.Fields(string(out)), err
 }
 
-// apply is like Apply, but accepts arbitrary changes. check must return nil once the changes have taken effect. mirrors
-// lists the node addresses to save in the undo record.
+// apply is like Apply, but accepts arbitrary changes. The check function must return nil once the changes have taken
+// effect. The given node addresses are saved in the undo record.
 func (e Engine) apply(
 	ctx context.Context, changes []Change, check func(context.Context) error, mirrors ...string,
 ) error {
@@ -218,7 +216,7 @@ func (e Engine) apply(
 	if err != nil {
 		return err
 	}
-	// Write the record first, so that Undo also works after a crash.
+	// Write the undo record first, so that Undo works after a crash.
 	written, err := writeAll(append([]Change{record}, changes...))
 	reloaded := false
 	if err == nil {

@@ -22,9 +22,9 @@ type signatureSettings struct {
 	Docker map[string]table `yaml:"docker"`
 }
 
-// planSignatures returns the change that copies the operator's registries.d entries to scopes under the node's address.
-// Podman and CRI-O look up signature settings by an image's name on the mirror. Without the copies, they would reject
-// signed images as unsigned.
+// planSignatures returns the change that duplicates the operator's registries.d entries under the node's address.
+// Podman and CRI-O look up signature settings by an image's name on the mirror. Without the duplicates, they would
+// reject signed images as unsigned.
 func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 	own := signaturesFileOf(e)
 	paths, _ := filepath.Glob(filepath.Join(filepath.Dir(own), "*.yaml"))

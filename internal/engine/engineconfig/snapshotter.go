@@ -13,9 +13,9 @@ const (
 	SnapshotterDir = "/var/lib/p2pengine"
 )
 
-// OriginalLayers controls whether the engine also receives the original layers when the snapshotter mounts their
-// unpacked form. The zero value means SkipOriginals for CRI and KeepOriginals for other containerd clients.
-// *OriginalLayers implements pflag.Value.
+// OriginalLayers controls whether the engine downloads an image's original layers in addition to the unpacked layers
+// that the snapshotter mounts. The zero value means SkipOriginals for CRI and KeepOriginals for other containerd
+// clients. *OriginalLayers implements pflag.Value.
 type OriginalLayers string
 
 // The values of OriginalLayers.

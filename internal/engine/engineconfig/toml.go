@@ -11,7 +11,6 @@ import (
 	"github.com/BurntSushi/toml"
 )
 
-// A table is a decoded TOML table.
 type table = map[string]any
 
 // lookup returns the value at a path of keys, or nil.
@@ -53,7 +52,8 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 	}
 	line := strings.TrimSpace(string(encoded))
 
-	// The same key may appear in other tables, so try each position and parse the result to verify it.
+	// Find the right position by trial and error, because the same key may appear in several tables. Each candidate is
+	// verified by parsing it.
 	var candidates []string
 	oldLine := regexp.MustCompile(regexp.QuoteMeta(key) + `\s*=\s*("[^"]*"|'[^']*'|\w+|\[[^]]*\])`)
 	for _, at := range oldLine.FindAllStringIndex(text, -1) {
@@ -90,8 +90,8 @@ func withValues(text string, path toml.Key, values table) (_ string, err error) 
 	return text, nil
 }
 
-// withOriginalValue restores a key in a TOML file to its value in original. If original lacks the key, it removes the
-// line and any header that withValue added for it.
+// withOriginalValue restores a key in a TOML file from the original text. If the key was originally absent, it removes
+// the key and any table header that withValue added.
 func withOriginalValue(text, original string, path toml.Key) (string, error) {
 	var before table
 	if _, err := toml.Decode(original, &before); err != nil {
@@ -122,8 +122,7 @@ type section struct {
 	values table
 }
 
-// sections splits a TOML file into sections. A line in a multi-line value can look like a header, so it splits only
-// where the preceding section parses as valid TOML.
+// sections splits a TOML file at its table headers. It ignores lines in multi-line values that only look like headers.
 func sections(text string) (all []section) {
 	start := 0
 	for _, at := range anyHeader.FindAllStringIndex(text+"\n", -1) { // the last line may lack a newline
@@ -146,7 +145,7 @@ func parseSection(text string) (section, error) {
 	return s, nil
 }
 
-// tables returns the tables in a decoded value, which is one table or an array of them.
+// tables converts a decoded TOML table or array of tables to a slice.
 func tables(value any) (all []table) {
 	switch value := value.(type) {
 	case table:
@@ -169,7 +168,8 @@ func join(all []section) string {
 	return b.String()
 }
 
-// trailingComments matches the comments and blank lines at the end of a section, which belong to the next section.
+// trailingComments matches the comments and blank lines at the end of a section. These usually describe the next
+// section.
 var trailingComments = regexp.MustCompile(`(?m)(^[ \t]*(#.*)?\r?(\n|\z))*\z`)
 
 // withoutSections removes from a TOML file the sections for which drop returns true.

@@ -26,7 +26,7 @@ type record struct {
 
 func (e Engine) recordPath() string { return filepath.Join(e.Dir, cmp.Or(e.record, recordFile)) }
 
-// readRecord returns the record and the file that holds it. A missing record is empty.
+// readRecord returns the undo record and its raw file content. A missing file yields an empty record.
 func (e Engine) readRecord() (record, Content, error) {
 	r := record{Originals: map[string]Content{}}
 	file, err := read(e.recordPath())
@@ -67,8 +67,8 @@ func (r record) isNode(location string) bool {
 	return slices.ContainsFunc(r.Mirrors, func(own string) bool { return Mirror{Address: own}.isAt(address) })
 }
 
-// revert calls remove on the text of each file and returns the resulting changes. A file that ends up with no settings
-// is deleted, unless it existed before setup.
+// revert applies the remove function to each file's text and returns the resulting changes. A file left without
+// settings is deleted, unless it existed before setup.
 func (r record) revert(remove func(text string) (string, error), paths ...string) (changes []Change, err error) {
 	for _, path := range paths {
 		c, err := edit(path, remove)
@@ -101,7 +101,7 @@ func (r record) removeMirrors(remove func(text string) (string, error), paths ..
 }
 
 // PlanUndo returns the changes that remove the node from the engine's files, preserving all other settings. It also
-// removes manually added entries for the node, because any user can listen on the node's port once the node is gone.
+// removes manually added entries for the node, because any user could listen on the node's port once it is free.
 //
 // PlanUndo returns no changes if Apply has never run. It fails while fast start or the proxy is set up.
 func (e Engine) PlanUndo() ([]Change, error) {

@@ -26,8 +26,8 @@ import (
 type UnreachableUpstream struct {
 	Registry string
 	Cause    string
-	// Fix describes how to copy the engine's custom settings for the registry to the node. It is empty if the engine
-	// has no custom settings that work. In that case, adding the mirror is harmless.
+	// Fix tells the operator how to configure the node with the engine's custom settings for the registry. It is empty
+	// if the engine has no working custom settings, in which case adding the mirror is harmless.
 	Fix string
 	// IsMirrored indicates that the engine's pulls already reach the node. It is only set together with Fix.
 	IsMirrored bool
@@ -36,16 +36,16 @@ type UnreachableUpstream struct {
 	NeedsSetup bool
 }
 
-// CheckUpstreams checks that the farm can reach each registry that the engine would pull through m, and returns the
-// unreachable registries. Built-in upstreams are checked only if the engine has custom settings for them. withProxy
-// indicates that Docker's registry proxy is about to be enabled.
+// CheckUpstreams returns the registries that the engine would pull through m but that the farm cannot reach. Built-in
+// upstreams are checked only if the engine has custom settings for them. withProxy indicates that Docker's registry
+// proxy is about to be enabled.
 func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([]UnreachableUpstream, error) {
 	if m.NotRunning {
 		return nil, nil
 	}
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
-		return nil, ctx.Err() // dry runs work without an engine; otherwise Routes reports the error
+		return nil, ctx.Err() // a dry run needs no engine; Routes reports the error later
 	}
 	found := make([]UnreachableUpstream, len(m.all()))
 	var checks sync.WaitGroup
@@ -112,8 +112,9 @@ func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 	return errors.New(body.Errors[0].Message)
 }
 
-// Without returns a copy of m that skips each unreachable upstream that has a Fix and is not mirrored yet. Mirroring
-// such an upstream would slow down pulls that currently work.
+// Without returns a copy of m that omits upstreams that the engine can reach but the node cannot (see
+// UnreachableUpstream.Fix). Mirroring them would slow down pulls that currently work. Upstreams that are already
+// mirrored are kept.
 func (m Mirror) Without(unreachable []UnreachableUpstream) Mirror {
 	for _, u := range unreachable {
 		if u.Fix != "" && !u.IsMirrored {
@@ -132,7 +133,7 @@ func (m Mirror) Skip(registry string) Mirror {
 	return m
 }
 
-// registrySettings are the settings with which an engine connects to one registry.
+// registrySettings describes how an engine connects to one registry.
 type registrySettings struct {
 	proxy   httpproxy.Config
 	mirrors []string // mirror URLs, excluding the node
@@ -224,7 +225,7 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 	return registrySettings{proxy, slices.DeleteFunc(mirrors, m.isInURL), caFile}
 }
 
-// findCA returns a certificate file for a host in directories such as /etc/docker/certs.d, or "".
+// findCA returns the path of a CA certificate for host, or "". It searches directories such as /etc/docker/certs.d.
 func findCA(host string, roots ...string) string {
 	for _, root := range roots {
 		if path := newestCA(filepath.Join(root, host)); path != "" {

@@ -60,10 +60,10 @@ type Content struct {
 	size       int64
 	scratchAt  int64   // the offset in the scratch file, if size is below blockSize
 	firstBlock uint32  // the first data block, for larger files
-	extents    []uint8 // the number of blocks that each extent takes; nil if none is compressed
+	extents    []uint8 // stored size of each extent, in blocks; nil if none is compressed
 }
 
-// A File receives a Writer's output, starting at offset 0. *os.File implements it.
+// A File receives a Writer's output, starting at offset 0. It is usually an *os.File.
 type File interface {
 	io.Writer
 	io.ReaderAt
@@ -114,7 +114,7 @@ func (w *Writer) WriteContent(r io.Reader, size int64) (Content, error) {
 		c.extents = append(c.extents, uint8(blocks))
 	}
 	if int64(w.nextBlock()-c.firstBlock) == blocksFor(size) {
-		c.extents = nil // uncompressed files read faster without an index
+		c.extents = nil // nothing was compressed, and reads are faster without an index
 	}
 	return c, nil
 }

@@ -136,7 +136,7 @@ func (w *Writer) writeRemainingBlocks(t tree) error {
 	return nil
 }
 
-// unwrittenData returns the data of a directory or a small file. It is valid until the next call.
+// unwrittenData returns the data of a directory or small file. The result is valid until the next call.
 func (w *Writer) unwrittenData(t tree, i *placedInode) ([]byte, error) {
 	if i.IsDir() {
 		return t.directory(i), nil
@@ -145,7 +145,6 @@ func (w *Writer) unwrittenData(t tree, i *placedInode) ([]byte, error) {
 	return w.raw[:i.size], err
 }
 
-// writeInodes writes the metadata area.
 func (w *Writer) writeInodes(t tree) error {
 	start := w.imageSize
 	for serial, i := range t.order {
@@ -312,7 +311,7 @@ func (c Content) index() []byte {
 func (t tree) superblock(metadataBlock, blocks uint32) []byte {
 	const (
 		magic       = 0xe0f5e1e2
-		features    = 1 | 2 // zero padding; big physical clusters, with settings for each algorithm
+		features    = 1 | 2 // enables zero padding and big physical clusters
 		onlyLZ4     = 1
 		lz4Size     = 14
 		lz4Distance = 65535

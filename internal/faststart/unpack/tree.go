@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/faststart/erofs"
 )
 
-// These limits bound the memory used to convert one layer. Each entry uses up to 1.3 kB.
+// These limits bound the memory used to convert one layer. Each tar entry uses up to 1.3 kB.
 const (
 	maxEntries       = 500_000
 	maxTextBytes     = 64 << 20 // total size of names and extended attributes
@@ -141,7 +141,7 @@ func splitPath(text string) ([]string, error) {
 	return names, nil
 }
 
-// makeParents returns the directory whose path components are given in names, creating missing directories as needed.
+// makeParents returns the directory with the given path components, creating any missing directories.
 func (t *tree) makeParents(names []string, modified time.Time) (*erofs.Inode, error) {
 	dir := t.root
 	for i, name := range names {
@@ -183,7 +183,8 @@ func (t *tree) addWhiteout(dir *erofs.Inode, name string, h *tar.Header) error {
 	return setOwner(dir.Children[name], h)
 }
 
-// newInode returns an entry's inode without setting its attributes. For a hard link, it returns the target's inode.
+// newInode returns the inode for a tar entry, without setting its attributes. For a hard link, it returns the target's
+// inode.
 func (t *tree) newInode(h *tar.Header, content io.Reader) (inode *erofs.Inode, err error) {
 	inode = &erofs.Inode{}
 	switch h.Typeflag {

@@ -32,7 +32,7 @@ const (
 	// queryTimeout is the timeout for querying one server. It is short because the query delays a pull.
 	queryTimeout    = 2 * time.Second
 	manifestTimeout = 10 * time.Second
-	// maxServersTried is how many servers a node tries in sequence.
+	// maxServersTried is how many servers a node tries, one after another, before its query fails.
 	maxServersTried = 2
 	// maxQueued limits the layers queued on one node. Excess layers are dropped until a later query requeues them.
 	maxQueued = 1024
@@ -182,8 +182,8 @@ func (u *Unpacker) find(ctx context.Context, s source) (reply *unpackpb.FindRepl
 	return reply, err
 }
 
-// serversFor returns the available servers in rendezvous hash order, so the responsible server is first. It avoids the
-// ring, which changes whenever autoscaling adds an agent.
+// serversFor returns the available servers in rendezvous hash order for a layer. The first server is responsible for
+// unpacking it. The ring is not used, because it changes whenever an agent joins.
 func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
 	lost := u.parts.Lost()
 	servers := u.parts.Members(func(m *member.Member) bool {
@@ -200,7 +200,6 @@ func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
 	return servers
 }
 
-// query sends q to one server, which may be this node, and waits at most queryTimeout.
 func (u *Unpacker) query(
 	ctx context.Context, server member.Member, q *unpackpb.FindRequest,
 ) (*unpackpb.FindReply, error) {

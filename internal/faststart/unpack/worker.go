@@ -23,21 +23,21 @@ import (
 )
 
 const (
-	// recordKind identifies the records that map a layer to a FindReply. Change it if a bug in Convert invalidates old
-	// results.
+	// recordKind is the store's record type for unpacking results. Change the value to invalidate old results after
+	// fixing a bug in Convert.
 	recordKind = "unpacked-1"
-	// rejectionTTL is how long a server remembers that it rejected a layer. Rejections expire because the size limit
+	// rejectionTTL is how long a server caches its rejection of a layer. Rejections expire because the size limit
 	// depends on free space.
 	rejectionTTL = time.Hour
 
 	// maxFetches limits concurrent layer fetches. Layers are converted one at a time, so unpacking uses one core.
 	maxFetches = 4
-	// Fetches are retried for the sake of private layers. A server that has no credentials can fetch such a layer only
-	// after the requesting host has started downloading it.
+	// Fetches are retried because a server without credentials cannot fetch a private layer until the requesting host
+	// has started downloading it.
 	maxFetchAttempts, fetchRetryDelay = 4, 3 * time.Second
 	fetchTimeout                      = time.Hour
 	convertTimeout                    = 30 * time.Minute
-	// An image may take at most 1/cacheShare of the cache.
+	// An unpacked layer may use at most 1/cacheShare of the cache.
 	cacheShare = 4
 )
 
@@ -55,7 +55,7 @@ type worker struct {
 	results    *prometheus.CounterVec
 	queue      chan source
 	convertSem chan struct{} // allows one Convert call at a time
-	// unreadable records the first denied layer in each repository, so that each repository is logged only once.
+	// unreadable tracks the repositories that denied this server access, so that each is logged only once.
 	unreadable *lru.Cache[oci.Repository, *source]
 
 	mu     sync.Mutex
@@ -89,7 +89,8 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 // unpacked here. It includes a digest only if the unpacked layer is still in the store.
 func (w *worker) lookUp(layer oci.Digest) *unpackpb.FindReply {
 	w.mu.Lock()
-	// Check the queue before the record. In the opposite order, a layer that finishes in between would be missed.
+	// Check the queue before the stored result. Otherwise a layer that finishes unpacking between the two checks would
+	// be missed.
 	none := &unpackpb.FindReply{Known: w.queued[layer]}
 	w.mu.Unlock()
 	raw, _, err := w.parts.Store.Record(recordKind, layer.String())
@@ -185,7 +186,7 @@ func (w *worker) record(layer oci.Digest, reply *unpackpb.FindReply, expires tim
 	return w.parts.Store.PutRecord(recordKind, layer.String(), raw, expires)
 }
 
-// unpack fetches a layer, converts it, and stores the image.
+// unpack fetches a layer, converts it, and stores the result.
 func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, error) {
 	original, err := w.fetch(ctx, s)
 	if err != nil {
@@ -213,7 +214,8 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	}
 	defer func() { _ = scratch.Close() }()
 
-	// Verify the input's digest to detect disk corruption, because hosts cannot check the result against the original.
+	// Verify the original layer's digest to detect disk corruption, because hosts cannot compare the unpacked layer
+	// with the original.
 	hash := s.digest.New()
 	input := io.TeeReader(io.NewSectionReader(original.File(), 0, original.Size()), hash)
 	layer, err := Convert(ctx, erofs.NewWriter(image, scratch, w.parts.Store.Capacity()/cacheShare), input,
@@ -272,7 +274,7 @@ func (f tempFile) Write(p []byte) (int, error) {
 	return f.File.Write(p)
 }
 
-// store copies an image into the cache, and returns its digest.
+// store copies an unpacked layer into the cache, and returns its digest.
 func (w *worker) store(ctx context.Context, image io.ReaderAt, size int64) (oci.Digest, error) {
 	upload, err := w.parts.Store.StartPeerUpload(oci.SHA256, size)
 	if err != nil {

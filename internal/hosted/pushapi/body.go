@@ -16,7 +16,7 @@ const (
 	// The upload rate is measured over slowWindow. A request fails after slowWindows consecutive windows below minRate.
 	slowWindow  = time.Minute
 	slowWindows = 3
-	// deadlineStep is the minimum interval between read deadline updates. It avoids an update for every small read.
+	// deadlineStep is the minimum interval between read deadline updates, to keep small reads cheap.
 	deadlineStep = time.Second
 	// idleThreshold is how long a client can go without sending data before it is presumed to be disconnected.
 	idleThreshold = 2 * time.Second
@@ -77,8 +77,8 @@ func (b *requestBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// extendDeadline moves the read deadline to b.timeout after now, and records the start of the read for isIdle. It
-// returns errUploadTaken if interrupt has been called.
+// extendDeadline restarts the idle timeout at the beginning of a read. It returns errUploadTaken if interrupt has been
+// called.
 func (b *requestBody) extendDeadline(now time.Time) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -106,9 +106,8 @@ func (b *requestBody) isIdle() bool {
 	return !b.waitingSince.IsZero() && time.Since(b.waitingSince) >= idleThreshold
 }
 
-// end marks the body as complete and clears the read deadline. It returns false if interrupt has been called, in which
-// case the caller must close the connection. The connection cannot be reused, because net/http would mistake the
-// expired deadline for a client disconnect.
+// end marks the body as complete and clears the read deadline. It returns false if interrupt has been called. The
+// caller must then close the connection, because net/http would mistake the expired deadline for a client disconnect.
 func (b *requestBody) end() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -133,8 +132,7 @@ func (b *requestBody) interrupt() {
 	_ = b.control.SetReadDeadline(time.Unix(1, 0))
 }
 
-// readError maps a connection error to errUploadTaken after an interrupt, or to errTooSlow after a timeout. It wraps
-// other errors.
+// readError converts a read error to errUploadTaken after an interrupt, or to errTooSlow after a timeout.
 func (b *requestBody) readError(err error) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -1,8 +1,8 @@
 // Package pushapi serves the Registry API endpoints specific to hosted repositories: login, push, deletion and listing.
 // Manifest and blob pulls are served by the mirror.
 //
-// Handler implements registryapi.Hosting. It checks permissions with Access and stores content in a Registry or, on an
-// agent, forwards pushes to a server through a Relay. Start with Handler.Push and Handler.Read.
+// Handler implements registryapi.Hosting and checks permissions with Access. On a server, it stores content in a
+// Registry. On an agent, it forwards pushes through a Relay. Start with Handler.Push and Handler.Read.
 //
 // Only hosted repositories accept pushes, so a push cannot replace an upstream image. Slow clients are disconnected and
 // can resume their uploads. Temporary errors include a Retry-After header, because a push cannot fall back to another
@@ -22,8 +22,8 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// commitTimeout limits replication time after a push has been received. It is generous to allow for large blobs on slow
-// links; unresponsive nodes are skipped much sooner.
+// commitTimeout limits how long a push may take to replicate. It is long enough for large blobs on slow links. Shorter
+// timeouts detect unresponsive servers.
 const commitTimeout = time.Hour
 
 // Access decides what clients may do with hosted repositories; *access.Policy implements it.
@@ -44,7 +44,7 @@ type Handler struct {
 	uploadLocks uploadLocks
 }
 
-// New returns a Handler that uses the timeouts in cfg. servers must be nil on a server, which handles pushes itself.
+// New returns a Handler that uses the timeouts in cfg. The Relay is for agents, and must be nil on a server.
 func New(cfg registryapi.Config, registry Registry, access Access, servers Relay) *Handler {
 	return &Handler{Access: access, cfg: cfg, registry: registry, servers: servers}
 }
@@ -80,14 +80,13 @@ func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, contex
 	return context.WithTimeoutCause(r.Context(), h.cfg.FirstByteTimeout, wire.ErrNoFirstByte)
 }
 
-// allow returns nil if the caller in ctx may perform action on the hosted repository at path. Otherwise it returns the
-// authorization error or, if ctx is done, its cause.
+// allow returns an error unless the caller in ctx may perform action on the hosted repository at path.
 func (h *Handler) allow(ctx context.Context, path string, action auth.Action) error {
 	return h.confirm(ctx, path, action, time.Time{})
 }
 
-// confirm is like allow, but checks the leader's current access rules, and requires any token to be valid at the given
-// time. Servers call it just before making a change; see auth.Request.ConfirmAt.
+// confirm is like allow, but checks the catalog leader's current access rules. If the caller has a token, it must be
+// valid at the given time. Servers call confirm just before making a change; see auth.Request.ConfirmAt.
 func (h *Handler) confirm(ctx context.Context, path string, action auth.Action, at time.Time) error {
 	repo := oci.Repository{Upstream: h.registry.Prefix(), Path: path}
 	err := h.Allow(ctx, auth.Request{Caller: auth.CallerOf(ctx), Repository: repo, Action: action, ConfirmAt: at})

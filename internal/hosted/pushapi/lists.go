@@ -15,7 +15,6 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// maxPage is the largest number of names in one page of a list.
 const maxPage = 10_000
 
 // repositoryList handles GET /v2/_catalog. It responds with one page of the hosted repositories that the client may
@@ -84,7 +83,7 @@ func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []s
 	}
 }
 
-// trimPrefix is like strings.TrimPrefix, but returns last unchanged if it equals prefix.
+// trimPrefix is like strings.TrimPrefix, but does not trim if the result would be empty.
 func trimPrefix(last, prefix string) string {
 	if len(last) > len(prefix) && last[:len(prefix)] == prefix {
 		return last[len(prefix):]
@@ -136,8 +135,7 @@ func (h *Handler) referrers(w http.ResponseWriter, r *http.Request, q wire.Reque
 
 func pageOf(n int) int { return min(cmp.Or(n, maxPage), maxPage) }
 
-// setLinkHeaderAfter sets the Link header for the next page of a list, which starts after the last name in page. It
-// does nothing when more is false or page is empty.
+// setLinkHeaderAfter sets a Link header that points to the next page of a list, if there is one.
 func setLinkHeaderAfter(header http.Header, path string, q wire.Query, n int, page []string, more bool) {
 	if !more || len(page) == 0 {
 		return

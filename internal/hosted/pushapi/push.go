@@ -115,7 +115,6 @@ func allowed(q wire.Request) string {
 	return "GET, HEAD"
 }
 
-// notHosted returns the error for a push to a repository that is not hosted.
 func (h *Handler) notHosted() error {
 	return &wire.Error{
 		Status: http.StatusForbidden, Code: wire.CodeDenied,
@@ -123,7 +122,6 @@ func (h *Handler) notHosted() error {
 	}
 }
 
-// withCommitTimeout returns a context for a replicated write. It expires after commitTimeout.
 func (h *Handler) withCommitTimeout(r *http.Request) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(r.Context(), commitTimeout, errCommitTimeout)
 }
@@ -134,8 +132,7 @@ func (h *Handler) extendWriteDeadline(w http.ResponseWriter) {
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(h.cfg.ClientTimeout))
 }
 
-// respond sends the status of a successful push, without a body. It sets the Location header unless location is empty.
-// It always returns nil.
+// respond sends a success response with no body and an optional Location header. It always returns nil.
 func (h *Handler) respond(w http.ResponseWriter, status int, location string) error {
 	h.extendWriteDeadline(w)
 	if location != "" {

@@ -17,12 +17,12 @@ type Relay interface {
 	Pass(r *http.Request, server string) (*relay.Response, error)
 }
 
-// serverSeparator joins a server ID and an upload ID. Agents give clients IDs of the form <server>_<upload>, so that
-// later requests can be routed to the same server.
+// serverSeparator joins a server ID and an upload ID. An agent returns the combined ID to the client, so that later
+// requests can be routed to the same server.
 const serverSeparator = "_"
 
-// relayRead forwards a blob HEAD or upload status request to a server and relays the response. If a blob HEAD cannot be
-// forwarded, it is left for the mirror to handle.
+// relayRead forwards a blob HEAD or upload status request to a server and relays the response. If forwarding a blob
+// HEAD fails, the mirror handles the request instead.
 func (h *Handler) relayRead(w http.ResponseWriter, r *http.Request, q wire.Request) (handled bool, err error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -77,8 +77,8 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 	return nil
 }
 
-// relayedURL returns the URL to send to the server, with the upload ID replaced by upload. Repository names are fully
-// qualified, because the server cannot resolve names that depend on the agent's address.
+// relayedURL returns the URL to send to the server, using the server's own upload ID. It fully qualifies repository
+// names, because short names can depend on the agent's address.
 func (h *Handler) relayedURL(r *http.Request, p push, upload string) *url.URL {
 	query := r.URL.Query()
 	query.Del("ns")

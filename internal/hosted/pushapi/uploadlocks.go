@@ -54,7 +54,7 @@ func (t *uploadLocks) lock(ctx context.Context, key uploadKey, b *requestBody) (
 	}
 }
 
-// setUpload attaches u to the lock so that offset can report its progress. The caller must call the returned function
+// setUpload attaches u to the lock, so that the offset method can report its progress. Call the returned function
 // before closing u.
 func (t *uploadLocks) setUpload(mine *uploadLock, u hosted.Upload) (closed func()) {
 	t.mu.Lock()

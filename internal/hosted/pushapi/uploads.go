@@ -15,8 +15,8 @@ import (
 )
 
 // startUpload handles a POST to the uploads endpoint. The "mount" parameter requests a cross-repository mount, and
-// "digest" indicates a single-request upload. Without either, or if the blob cannot be mounted, it starts an upload
-// session.
+// "digest" indicates a single-request upload. If neither is set or the mount is not possible, startUpload starts an
+// upload session.
 func (h *Handler) startUpload(w http.ResponseWriter, r *http.Request, p push) error {
 	if !p.mount.IsZero() {
 		mounted, err := h.mount(r, p)
@@ -49,9 +49,8 @@ func (h *Handler) startUpload(w http.ResponseWriter, r *http.Request, p push) er
 	return h.blobCreated(w, p.Request, p.digest)
 }
 
-// mount attempts a cross-repository mount of the blob p.mount and reports whether it succeeded. It returns false, nil
-// if the client must upload the blob instead. This happens if the source repository is unknown, lacks the blob, or is
-// not readable by the client.
+// mount attempts a cross-repository mount of the blob p.mount. It returns false, nil if the client must upload the blob
+// instead, because the source repository is unknown, is not readable, or lacks the blob.
 func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	var from oci.Repository
 	if p.from != "" {
@@ -78,8 +77,8 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	return mounted, nil
 }
 
-// mayMount reports whether the client may mount blobs from the given repository. This requires read access to from or,
-// if from is zero, to all hosted repositories. It returns false, nil if access is denied or from is not hosted.
+// mayMount reports whether the client may mount blobs from the given repository. The repository must be hosted, and the
+// client must have read access. The zero repository requires read access to all hosted repositories.
 func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -115,8 +114,8 @@ func (h *Handler) commit(r *http.Request, u hosted.Upload, p push) error {
 	return nil
 }
 
-// withUpload calls f with exclusive access to p's upload and returns its error. It first interrupts any other request
-// that is using the upload.
+// withUpload calls f with exclusive access to p's upload. It first interrupts any other request that is using the
+// upload.
 func (h *Handler) withUpload(r *http.Request, p push, f func(u hosted.Upload) error) error {
 	key := uploadKey{p.Repo, p.UploadID}
 	ctx, cancel := h.withFirstByteTimeout(r)
@@ -148,9 +147,9 @@ func (h *Handler) appendUpload(w http.ResponseWriter, r *http.Request, p push) e
 	})
 }
 
-// finishUpload handles an upload's final PUT by appending the body, if any, and committing the blob. A digest mismatch
-// deletes the upload, because there is no way to tell which bytes are wrong. After other errors, the upload can be
-// resumed.
+// finishUpload handles an upload's final PUT by appending the body, if any, and committing the blob. If the digest does
+// not match, it deletes the upload, because the corrupt data cannot be located. After other errors, the client can
+// resume the upload.
 func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) error {
 	if p.digest.IsZero() {
 		return wire.BadRequest(wire.CodeDigestInvalid, "the digest is missing", "digest")
@@ -244,7 +243,7 @@ func (h *Handler) cancelUpload(w http.ResponseWriter, r *http.Request, p push) e
 	})
 }
 
-// respondUploadState sends status with the headers from uploadHeader. It always returns nil.
+// respondUploadState sends a response with the upload's location and offset. It always returns nil.
 func (h *Handler) respondUploadState(w http.ResponseWriter, q wire.Request, status int, id string, offset int64) error {
 	uploadHeader(w.Header(), q, id, offset)
 	return h.respond(w, status, "")

@@ -30,7 +30,7 @@ import (
 // partBytes is the maximum number of body bytes per message.
 const partBytes = 256 << 10
 
-// maxRetryBodyBytes is the largest request body that is buffered so that it can be resent to another server. Nearly all
+// maxRetryBodyBytes limits the size of request bodies that are buffered for a retry on another server. Nearly all
 // manifests fit within this limit.
 const maxRetryBodyBytes = 64 << 10
 
@@ -52,8 +52,8 @@ type Network interface {
 type Parts struct {
 	// Zone is this node's zone. Servers in the same zone are preferred.
 	Zone string
-	// Members returns the live members. Their roles are used only to choose a server. The connection itself enforces
-	// that requests are never sent to an agent.
+	// Members returns the live members. Their advertised roles are only a hint, because the connection itself verifies
+	// that the peer is a server.
 	Members func() []member.Member
 	// Conn returns a connection to the peer address of a node. Both ends must use the bulk codec.
 	Conn    func(address string) (grpc.ClientConnInterface, error)
@@ -110,7 +110,7 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 			r.Body = io.NopCloser(bytes.NewReader(body))
 		}
 		response, err = c.passTo(r, m)
-		isFull := err == nil && response.Status == http.StatusInsufficientStorage // no effect, so safe to retry
+		isFull := err == nil && response.Status == http.StatusInsufficientStorage // nothing stored; safe to retry
 		if err == nil && !isFull && response.Status != http.StatusServiceUnavailable {
 			c.last.Store(m.ID)
 			break
@@ -127,8 +127,7 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	return response, err
 }
 
-// candidates returns the live servers in order of preference. If only is not empty, the result is limited to the server
-// with that ID.
+// candidates returns the live servers in order of preference. If a server ID is given, it returns at most that server.
 func (c *Client) candidates(only string) []member.Member {
 	var servers []member.Member
 	for _, m := range c.parts.Members() {
@@ -181,7 +180,6 @@ func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 	}, nil
 }
 
-// exchange sends r over one stream and returns the reply.
 func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member) (*relaypb.PassReply, error) {
 	conn, err := c.parts.Conn(to.PeerAddr)
 	if err != nil {
@@ -206,8 +204,8 @@ func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member
 	return stream.CloseAndRecv()
 }
 
-// sendBody streams body to the server. It does not buffer, because the server enforces a minimum upload rate on the
-// client.
+// sendBody streams body to the server. It sends data as soon as it arrives, because the server enforces a minimum
+// upload rate.
 func (c *Client) sendBody(stream grpc.ClientStream, body io.Reader) error {
 	for {
 		buf := c.buffers.Get(partBytes)

@@ -19,9 +19,10 @@ import (
 	relaypb "github.com/pullonce/pullonce/proto/relay"
 )
 
-// Register registers a service on s that passes relayed requests to handler. s must use the bulk codec. handler must
-// reject requests that are not part of a push, because an agent can send any request and responses are buffered in
-// memory.
+// Register registers a service on s that passes relayed requests to handler. The gRPC server must use the bulk codec.
+//
+// Agents can send arbitrary requests, and responses are buffered in memory, so handler must reject any request that is
+// not part of a push.
 func Register(s grpc.ServiceRegistrar, handler http.Handler) {
 	relaypb.RegisterRelayServer(s, &service{handler: handler})
 }

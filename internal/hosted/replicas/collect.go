@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// maxAssumed is the maximum number of unlinked digests in a dry-run request, chosen to fit in one message.
-	// Additional digests are dropped, so the dry run may report too few blobs.
+	// maxAssumed limits the number of digests in a dry-run request, so that the request fits in one message. If digests
+	// are dropped, the dry run may report too few blobs.
 	maxAssumed = 20_000
 	// collectTimeout is the timeout for garbage collection on a remote server. It prevents an unresponsive server from
 	// blocking all later runs.
@@ -38,9 +38,10 @@ type Collected struct {
 // Collect asks every live server to delete the hosted blobs that have no repository link. It returns one result per
 // server, sorted by node ID.
 //
-// Blobs pushed within Config.Grace are retained, as are all blobs on a server that started within Config.Grace. Blobs
-// that were only read in that period are demoted to cached blobs. If dryRun is true, nothing is changed, and the
-// digests in unlinked are treated as having no repository link.
+// Blobs that were pushed within the last Config.Grace are kept. Blobs that were only read in that period are demoted to
+// cached blobs. A server that started in that period keeps all of its blobs.
+//
+// If dryRun is true, nothing is changed, and the given digests are treated as unlinked.
 func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked []oci.Digest) []Collected {
 	servers := filter(r.roster.servers(), func(s *server) bool { return s.isSelf || s.Alive() })
 	all := make([]Collected, len(servers))
@@ -55,7 +56,6 @@ func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 	return all
 }
 
-// collectOn runs garbage collection on s, which may be the local server.
 func (r *Replicator) collectOn(ctx context.Context, s *server, dryRun bool, unlinked []oci.Digest) Collected {
 	if s.isSelf {
 		return r.collect(ctx, dryRun, unlinked)
@@ -115,7 +115,7 @@ type collection struct {
 // removeUnlinked deletes each blob in digests that has no repository link and was not recently used, and updates
 // c.result.
 func (c *collection) removeUnlinked(ctx context.Context, digests []oci.Digest) error {
-	unusedSince := time.Now().Add(-c.r.cfg.Grace) // computed first, as a push may link a blob after the query
+	unusedSince := time.Now().Add(-c.r.cfg.Grace) // set before the query, to protect concurrent pushes
 	hasRepoLink, err := c.r.catalog.HaveRepoLinks(ctx, digests)
 	if err != nil {
 		return err

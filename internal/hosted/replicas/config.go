@@ -15,8 +15,8 @@ type Config struct {
 	// MinCopies is the number of servers that must have a blob before a push or a drain succeeds. Default 2.
 	MinCopies int
 
-	// CheckInterval is the interval between replica checks. It is longer in farms with many servers or blobs. Default 2
-	// s.
+	// CheckInterval is the base interval between replica checks. Farms with many servers or blobs check less often.
+	// Default 2 s.
 	CheckInterval time.Duration
 	// RepairDelay is how long blobs remain assigned to an unavailable server, so that a restart does not cause
 	// rebalancing. Default 10 min.

@@ -14,15 +14,15 @@ const (
 	// maxForwarded limits the number of uploads forwarded concurrently. Additional uploads are replicated once they are
 	// complete.
 	maxForwarded = 8
-	// clientIdleTimeout is how long a forwarded upload waits for its client's next byte.
+	// clientIdleTimeout is how long to wait for more client data while forwarding an upload.
 	clientIdleTimeout = time.Minute
 )
 
-// Forward starts streaming an upload to the other servers while it is still being received, so that Replicate completes
-// sooner. It returns immediately, and canceling ctx does not stop the transfer.
+// Forward starts streaming an incoming upload to the other servers, so that Replicate completes sooner. It returns
+// immediately, and canceling ctx does not stop the transfer.
 //
-// Forward does nothing if more than Config.Copies servers accept pushes, because placement then depends on the digest,
-// which is not yet known.
+// Forward does nothing if more than Config.Copies servers accept pushes. In that case, the choice of servers depends on
+// the digest, which is not yet known.
 func (r *Replicator) Forward(ctx context.Context, upload string) {
 	usable := filter(r.roster.servers(), (*server).takesPushes)
 	if len(usable) > r.cfg.Copies {
@@ -101,7 +101,7 @@ func (u *forwardedUploads) start(
 	})
 }
 
-// wait blocks until upload id is no longer being forwarded to server, or until ctx is done.
+// wait blocks until the given upload is no longer being forwarded to the given server, or ctx is done.
 func (u *forwardedUploads) wait(ctx context.Context, id, server string) {
 	u.mu.Lock()
 	upload := u.byID[id]

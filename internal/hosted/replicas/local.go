@@ -15,7 +15,7 @@ import (
 
 // localBlobs manages the hosted blobs on this server's disk and tracks when each was last used. A blob is used when it
 // is pushed or received, or when this server confirms to a peer that it has a replica. Uses and removals take the same
-// lock, so a removal cannot race with a confirmation.
+// lock, so they cannot race.
 type localBlobs struct {
 	store   *blobstore.Store
 	grace   time.Duration
@@ -70,8 +70,8 @@ func (l *localBlobs) lock(d oci.Digest) *stripe {
 	return s
 }
 
-// use records that d was just used. Entries are kept for at least twice the grace period, because a slow garbage
-// collection may need them after the grace period has expired.
+// use records that d was just used. The timestamp is kept for at least twice the grace period, because a slow garbage
+// collection may still need it.
 func (s *stripe) use(d oci.Digest, grace time.Duration) {
 	s.lastUse[d] = time.Now()
 	if len(s.lastUse) > max(minPrune, s.pruneAt) {
@@ -97,7 +97,7 @@ func (l *localBlobs) usedAfter(d oci.Digest, t time.Time) bool {
 	return l.started.After(t) || s.lastUse[d].After(t)
 }
 
-// keep marks blob d as hosted and records a use. It returns oci.ErrNotFound unless this server has the complete blob.
+// keep marks blob d as hosted and recently used. It returns oci.ErrNotFound if the blob is not in the store.
 func (l *localBlobs) keep(d oci.Digest) error {
 	s := l.lock(d)
 	defer s.mu.Unlock()
@@ -122,8 +122,8 @@ func (l *localBlobs) release(d oci.Digest, t time.Time) error {
 	return l.store.SetHosted(d, false)
 }
 
-// remove deletes the hosted blob d and reports whether it did. It keeps the blob if it may have been used after t. If
-// the blob was only read after t, remove demotes it to a cached blob. If dryRun is true, remove only reports whether it
+// remove deletes the hosted blob d and reports whether it did. It keeps a blob that may have been used after t. If the
+// blob was only read after t, remove demotes it to a cached blob. If dryRun is true, remove only reports whether it
 // would delete the blob.
 func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error) {
 	s := l.lock(d)

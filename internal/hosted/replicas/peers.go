@@ -55,7 +55,6 @@ func (c call) within(timeout time.Duration, step func() error) error {
 	return step()
 }
 
-// do runs one RPC to a server.
 func (p *peers) do(ctx context.Context, to member.Member, rpc func(context.Context, call) error) error {
 	if to.PeerAddr == "" {
 		return fmt.Errorf("server %s has no known address", cmp.Or(to.Name, to.ID))
@@ -72,8 +71,8 @@ func (p *peers) do(ctx context.Context, to member.Member, rpc func(context.Conte
 	return nil
 }
 
-// retryAfterRestart calls f, and retries once if f fails with Unavailable but the server turns out to be reachable.
-// This happens just after a server restarts, while gRPC is still backing off from a refused connection.
+// retryAfterRestart calls f, and retries once if f fails with Unavailable although the server is reachable. The first
+// call after a server restart can fail in this way.
 func (p *peers) retryAfterRestart(ctx context.Context, to member.Member, f func() error) error {
 	err := f()
 	if status.Code(err) == codes.Unavailable && p.reachable(ctx, to) {
@@ -82,8 +81,8 @@ func (p *peers) retryAfterRestart(ctx context.Context, to member.Member, f func(
 	return err
 }
 
-// list fetches a server's inventory. If known is still current, list returns it without transferring the inventory
-// again.
+// list fetches a server's inventory. It skips the transfer and returns the given inventory if that version is still
+// current.
 func (p *peers) list(ctx context.Context, from member.Member, known inventory) (inventory, error) {
 	var latest inventory
 	err := p.do(ctx, from, func(ctx context.Context, c call) error {
@@ -138,7 +137,7 @@ func (p *peers) keepOne(ctx context.Context, on member.Member, d oci.Digest) err
 	})
 }
 
-// send stores the local blob d on a server.
+// send copies the local blob d to another server.
 func (p *peers) send(ctx context.Context, to member.Member, d oci.Digest, local *localBlobs) error {
 	return p.retryAfterRestart(ctx, to, func() error {
 		return local.read(d, func(head *replicaspb.Part_Head, from source) error {
@@ -178,7 +177,7 @@ func (p *peers) store(ctx context.Context, to member.Member, head *replicaspb.Pa
 	})
 }
 
-// fetch copies blob d from a server to local and returns its size in bytes. limiter throttles the transfer.
+// fetch downloads blob d from a server at the rate that limiter allows, and returns its size in bytes.
 func (p *peers) fetch(
 	ctx context.Context, from member.Member, d oci.Digest, local *localBlobs, limiter *rate.Limiter,
 ) (int64, error) {

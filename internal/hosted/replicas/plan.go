@@ -17,8 +17,8 @@ const (
 	// serversPerCheck scales the check interval with the size of the farm. The interval grows by Config.CheckInterval
 	// for each additional group of this many servers.
 	serversPerCheck = 5
-	// planDelayFactor limits the CPU time spent on planning when there are many blobs. The pause between plans is at
-	// least the last plan's computation time multiplied by this factor, up to maxPlanDelay.
+	// planDelayFactor limits the CPU time spent on planning. After computing a plan, the server waits at least this
+	// many times as long as the computation took, up to maxPlanDelay.
 	planDelayFactor = 50
 	// maxPlanDelay caps the pause between plans, because a stalled host inflates the measured planning time.
 	maxPlanDelay = time.Minute
@@ -29,9 +29,9 @@ const (
 // A plan lists the work for this server and counts the farm's blobs that are at risk. It is immutable.
 type plan struct {
 	fingerprint string // identifies the inputs used to compute the plan
-	fetch       []task // blobs to fetch, ordered by fewest replicas first
+	fetch       []task // blobs to fetch; those with the fewest replicas come first
 	release     []task // blobs to demote once their assigned servers confirm their replicas
-	// notReady, if not nil, is the reason this server will not be ready even after fetching all planned blobs.
+	// notReady explains why fetching the planned blobs is not enough to make this server ready. It may be nil.
 	notReady error
 
 	belowCopies, lastCopy, misplaced int
@@ -47,15 +47,16 @@ type task struct {
 
 func (p *plan) hasWork() bool { return len(p.fetch)+len(p.release) > 0 }
 
-// A planner uses all servers' inventories to decide which blobs to fetch or release. This server fetches a blob if:
+// A planner uses all servers' inventories to decide which blobs to fetch or release. This server fetches a blob in any
+// of these cases:
 //
-//   - The blob is assigned to it. An unavailable server keeps its assignments for Config.RepairDelay, so a restart
-//     does not cause rebalancing.
-//   - The blob is at risk of being lost and would be assigned to this server if unavailable servers were excluded.
-//   - The blob is under-replicated and this server is not ready yet. This lets a new server replace an unavailable
-//     one, so that the next server can be replaced as soon as the new server is ready.
+//   - The blob is assigned to this server. Unavailable servers keep their assignments for Config.RepairDelay, so that a
+//     restart does not cause rebalancing.
+//   - The blob is at risk of being lost, and this server is next in line to store it.
+//   - The blob is under-replicated and this server is not ready yet. A new server therefore restores redundancy before
+//     it becomes ready, so that the next server can then be replaced safely.
 //
-// This server releases a blob that is assigned to other servers once all of them have it.
+// This server releases a surplus replica once all of the assigned servers have the blob.
 type planner struct {
 	cfg     Config
 	isReady bool
@@ -66,8 +67,8 @@ type planner struct {
 	wanted  int       // target number of replicas per blob
 }
 
-// newPlanner returns a planner for the given servers. expected lists unavailable servers that were removed from the
-// catalog but may return; they keep their blob assignments.
+// newPlanner returns a planner for the given servers. The expected servers were removed from the catalog but may
+// return, so they keep their blob assignments.
 func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner {
 	p := &planner{cfg: cfg, isReady: isReady, all: servers, usable: filter(servers, (*server).isUsable)}
 	staying := filter(servers, func(s *server) bool { return !s.isLeaving() })
@@ -113,7 +114,6 @@ func (p *planner) plan(content Content) *plan {
 	return out
 }
 
-// planBlob adds any task needed for blob d to out and updates the counters.
 func (p *planner) planBlob(out *plan, d oci.Digest) {
 	blob := keyOf(d)
 	hasBlob := func(s *server) bool { return s.has(blob) }
@@ -150,8 +150,8 @@ func (p *planner) planBlob(out *plan, d oci.Digest) {
 	}
 }
 
-// needsTemporaryReplica reports whether this server must fetch a blob even though it is assigned to other servers.
-// replicas is the blob's current number of live replicas.
+// needsTemporaryReplica reports whether this server must fetch a blob that is assigned to other servers, given the
+// blob's number of live replicas.
 func (p *planner) needsTemporaryReplica(blob key, replicas int) bool {
 	if replicas >= p.cfg.Copies {
 		return false
@@ -206,7 +206,7 @@ func (s *catalogStart) update(ctx context.Context, c Catalog) {
 	}
 }
 
-// serversFor returns the servers and their inventories. It skips polling the servers if content has no blobs.
+// serversFor polls the servers and returns them with their inventories. It skips the poll if the catalog has no blobs.
 func (r *Replicator) serversFor(ctx context.Context, content Content) []*server {
 	for range content.Digests() {
 		return r.roster.poll(ctx)

@@ -26,10 +26,10 @@ const (
 	maxRepairBackoff = time.Minute
 )
 
-// Ready returns nil once this server has fetched all the replicas it needs, except those that no live server can
-// supply. Until then, the error describes what this server is waiting for. Once ready, a server remains ready.
+// Ready returns nil once this server has fetched all the replicas that it needs and that a live server can supply.
+// Until then, the error describes what this server is waiting for. Once ready, a server remains ready.
 //
-// When servers are replaced one at a time, each new server must be ready before the next server is replaced.
+// When replacing servers, wait for each new server to become ready before replacing the next.
 func (r *Replicator) Ready() error {
 	if r.ready.Load() {
 		return nil
@@ -144,8 +144,8 @@ func (r *Replicator) releaseAll(ctx context.Context, p *plan) error {
 
 // release demotes hosted blobs to cached blobs once the assigned servers have confirmed their replicas.
 //
-// Two servers that disagree about placement may each rely on the other's replica. To keep them from both releasing the
-// blob, confirming a replica marks it as used, and release skips any blob that was used during the call.
+// If two servers disagree about placement, each could release a blob because the other has it. To prevent this, a
+// server marks a blob as used when it confirms its replica, and release skips blobs that were used during the call.
 func (r *Replicator) release(ctx context.Context, tasks []task) error {
 	began := time.Now()
 	byServer := make(map[*server][]oci.Digest)

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// checkFirstBytes is the minimum blob size for which deliver first asks the server whether it already has the blob.
-	// Smaller blobs are cheaper to send than to check.
+	// checkFirstBytes is the minimum blob size for checking whether a server already has the blob. Smaller blobs are
+	// cheaper to send than to check.
 	checkFirstBytes = 256 << 10
 	// minStragglerGrace is the minimum time that a push waits for slow servers after it has enough replicas.
 	minStragglerGrace = 3 * time.Second
@@ -28,13 +28,12 @@ var ErrTooFew = errors.New("too few servers have a replica of the content")
 // collection during the push.
 func (r *Replicator) MarkUsed(d oci.Digest) { r.local.markUsed(d) }
 
-// Replicate copies blob d to its assigned servers. If a server fails, Replicate tries the next one. It returns
-// ErrTooFew unless Config.MinCopies servers have the blob on disk; in a smaller farm, all servers must have it. The
-// replicas are protected from garbage collection for Config.Grace, which gives the caller time to add a repository
-// link.
+// Replicate copies blob d to its assigned servers, substituting other servers for any that fail. It returns ErrTooFew
+// unless Config.MinCopies servers (or all servers, in a smaller farm) have the blob on disk. The caller then has
+// Config.Grace to add a repository link before the replicas can be garbage collected.
 //
-// If this server does not have the blob, Replicate only confirms existing replicas. upload is the ID passed to Forward,
-// or "".
+// If this server does not have the blob, Replicate only confirms existing replicas. The upload argument is the ID
+// passed to Forward, or "".
 func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string) error {
 	if r.local.keep(d) == nil {
 		r.local.changed(d)
@@ -57,10 +56,10 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 }
 
 // replicateTo delivers blob d to the first Config.Copies candidates that accept it. It returns ErrTooFew if fewer than
-// the required number of servers store the blob.
+// the required number store the blob.
 //
-// Once enough servers have the blob, the others get a grace period to finish. It equals the time elapsed so far, or
-// minStragglerGrace if that is longer. Servers that miss the deadline fetch the blob later.
+// Once enough servers have the blob, slower servers get a grace period to finish. This period equals the time elapsed
+// so far, but is at least minStragglerGrace. Servers that miss the deadline fetch the blob later.
 func (r *Replicator) replicateTo(
 	ctx context.Context, d oci.Digest, upload string, candidates []*server, required int,
 ) error {
@@ -106,8 +105,7 @@ func (r *Replicator) replicateTo(
 	return nil
 }
 
-// isNeeded reports whether a blob should be sent to s. others is the number of servers that already have the blob or
-// are receiving it.
+// isNeeded reports whether to send a blob to s, given how many other servers have it or are receiving it.
 func (r *Replicator) isNeeded(s *server, others, required int) bool {
 	if s.takesPushes() {
 		return others < r.cfg.Copies

@@ -95,7 +95,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		self: cfg.Node, ids: parts.Catalog.Servers, member: parts.Member, local: r.local, peers: r.peers,
 		dropped: make(map[string]*server),
 	}
-	if parts.Store.Usage().Hosted == 0 { // an empty server is new and may replace another; see expectedBack
+	if parts.Store.Usage().Hosted == 0 { // a server with no blobs is new; see expectedBack
 		r.roster.lastJoin = time.Now()
 	}
 	if cfg.RepairRate > 0 {

@@ -131,11 +131,12 @@ func (r *roster) record(byID map[string]*server) {
 	r.last = byID
 }
 
-// expectedBack returns the servers that were removed from the catalog but are expected to return. They keep their blob
-// assignments for up to delay, because the catalog replaces an unavailable voter faster than a host can reboot.
+// expectedBack returns the servers that were removed from the catalog but are expected to return. The catalog can
+// replace an unavailable voter before its host has rebooted, so such servers keep their blob assignments for the given
+// delay.
 //
-// A server is not expected back if it has left the farm, if gossip no longer lists it, or if a new server has recently
-// joined.
+// The result excludes servers that have left the farm or are unknown to gossip. It is empty if a new server has
+// recently joined.
 func (r *roster) expectedBack(delay time.Duration) []*server {
 	r.mu.Lock()
 	maps.DeleteFunc(r.dropped, func(_ string, s *server) bool { return time.Since(s.missingSince) >= delay })

@@ -12,7 +12,6 @@ import (
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 
-// keysPerMessage is the maximum number of keys per inventory message.
 const keysPerMessage = 64 << 10
 
 type service struct {

@@ -25,8 +25,7 @@ type source interface {
 	Digest() oci.Digest
 }
 
-// A blobSource reads a complete blob from disk. To detect corruption, it verifies pieces that were not checked
-// recently.
+// A blobSource reads a stored blob. To detect corruption, it verifies pieces that were not checked recently.
 type blobSource struct {
 	*blobstore.Blob
 	reader *blobstore.Reader

@@ -35,7 +35,6 @@ type record struct {
 	needsCredentials bool // the pull's requests lacked valid credentials
 }
 
-// isSentAway implements pulls.Pull.SentAway.
 func (p *record) isSentAway() bool {
 	denied := p.needsCredentials && p.ended && p.result == pulls.Refused
 	return denied && !p.first.Engine.isDoctor() && time.Since(p.last) < sentAwayTTL
@@ -97,7 +96,7 @@ func (p *record) addManifest(q Request, response Response) {
 	}
 }
 
-// beginLayer adds a request for a blob and returns its layer. Layers beyond maxLayers are not listed in the pull.
+// beginLayer records the start of a blob request and returns the blob's state. The pull lists at most maxLayers layers.
 func (p *record) beginLayer(q Request) *layer {
 	l := &layer{digest: q.Name.Digest, start: q.Start}
 	if i := slices.IndexFunc(p.layers, func(l *layer) bool { return l.digest == q.Name.Digest }); i >= 0 {

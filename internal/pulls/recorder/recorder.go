@@ -142,9 +142,9 @@ func (r *Recorder) addDenial(q Request, response Response) (dropped *record) {
 	return dropped
 }
 
-// clearDenials is called when q is authorized. It discards the repository's open refused pulls, because engines try
-// anonymously before they authenticate. It also clears SentAway on the engine's completed pulls from that repository.
-// The caller holds r.mu.
+// clearDenials is called once q is authorized. It discards any open pulls from q's repository that lacked credentials,
+// because engines try anonymously before they authenticate. It also clears SentAway on the engine's completed pulls
+// from that repository. The caller holds r.mu.
 func (r *Recorder) clearDenials(q Request) {
 	for i, p := range slices.Backward(r.records) {
 		if !p.needsCredentials || p.first.Name.Repository != q.Name.Repository {
@@ -193,8 +193,7 @@ func (r *Recorder) begin(first Request) (p, dropped *record) {
 	return p, dropped
 }
 
-// find returns the latest open pull that satisfies matches and has the same engine and repository as q. It returns nil
-// if there is none. The caller holds r.mu.
+// find returns the latest matching open pull with the same engine and repository as q, or nil. The caller holds r.mu.
 func (r *Recorder) find(q Request, matches func(*record, Request) bool) *record {
 	for _, p := range slices.Backward(r.records) {
 		if !p.ended && p.first.Engine == q.Engine && p.first.Name.Repository == q.Name.Repository && matches(p, q) {
@@ -220,8 +219,8 @@ func (r *Recorder) Blob(q Request) (done func(Response)) {
 	return r.beginLayer(p, q, q.Name.Digest)
 }
 
-// beginLayer adds the request q to p and returns a function to call when the request completes. sent is the digest of
-// the blob that is actually sent, which may be an unpacked layer. The caller holds r.mu.
+// beginLayer adds the request q to p and returns a function to call when the request completes. sent identifies the
+// blob actually transferred, which may be an unpacked layer. The caller holds r.mu.
 func (r *Recorder) beginLayer(p *record, q Request, sent oci.Digest) (done func(Response)) {
 	l := p.beginLayer(q)
 	return func(response Response) {
@@ -232,8 +231,8 @@ func (r *Recorder) beginLayer(p *record, q Request, sent oci.Digest) (done func(
 	}
 }
 
-// Unpacked records that the snapshotter starts downloading the unpacked form of a layer. The caller must call done when
-// the download completes.
+// Unpacked records the start of the snapshotter's download of an unpacked layer. The caller must call done when the
+// download completes.
 func (r *Recorder) Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (done func(Response)) {
 	q := Request{Name: oci.Image{Repository: repo, Digest: layer}, Start: time.Now()}
 	r.mu.Lock()
@@ -259,9 +258,9 @@ func (r *Recorder) Mounted(repo oci.Repository, d oci.Digest) {
 	}
 }
 
-// headWithoutPull synthesizes a manifest request for the blob request q. An engine that already has a manifest sends
-// only a HEAD request, which does not start a pull. The result is based on the engine's latest HEAD request in the
-// repository. ok is false if there is no such request, or if q already belongs to a pull.
+// headWithoutPull synthesizes a manifest request from the engine's latest HEAD request in the same repository, so that
+// the blob request q can start a pull. This is needed because an engine that already has a manifest never sends a GET
+// for it. ok is false if there was no recent HEAD request, or if q already belongs to a pull.
 func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -275,8 +274,8 @@ func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	return manifest, ok && !q.Head && r.find(q, (*record).references) == nil
 }
 
-// end finalizes a pull, and logs and counts it exactly once. If the pull was active within idleTimeout and force is
-// false, end restarts the idle timer instead.
+// end finalizes, logs and counts a pull exactly once. If the pull was active within idleTimeout and force is false, it
+// restarts the idle timer instead.
 func (r *Recorder) end(p *record, force bool) {
 	r.mu.Lock()
 	wait := idleTimeout - time.Since(p.until())
@@ -341,8 +340,9 @@ func (r *Recorder) SentAway() (count int) {
 	return count
 }
 
-// List returns the pulls that match q, newest first. Unless q.Private is set, it omits the names, digests and error
-// messages of pulls from repositories for which public returns false. Such pulls cannot match q.Image.
+// List returns the pulls that match q, newest first. It calls public to determine whether a repository is public.
+// Unless q.Private is set, pulls from non-public repositories have their names, digests and error messages removed, and
+// cannot match q.Image.
 func (r *Recorder) List(q pulls.Query, public func(oci.Repository) bool) []pulls.Pull {
 	var list []pulls.Pull
 	for _, p := range slices.Backward(r.all()) {

@@ -40,7 +40,6 @@ type Export struct {
 	warnings []string
 }
 
-// A file is a manifest or a blob for the archive.
 type file struct {
 	source    oci.Repository
 	digest    oci.Digest
@@ -70,8 +69,8 @@ func (x *Export) Add(ctx context.Context, image oci.Image) error {
 	return ctx.Err()
 }
 
-// AddStored adds an image that hosted.Registry.Contents has listed. It skips a blocked or incomplete image with a
-// warning, because one broken image must not prevent a backup.
+// AddStored adds an image returned by hosted.Registry.Contents. It skips a blocked or incomplete image with a warning,
+// because one broken image must not prevent a backup.
 func (x *Export) AddStored(ctx context.Context, image oci.Image) error {
 	_, err := x.add(ctx, image, x.Registry.StorageOf(image.Repository), nil)
 	if errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrManifestInvalid) || errors.Is(err, oci.ErrDenied) {
@@ -123,7 +122,7 @@ func (x *Export) add(
 	return manifests, nil
 }
 
-// entry returns the index.json entry that lists t under the name image.
+// entry returns the index.json entry for t, with the given image name.
 func (t *tree) entry(image oci.Image) entry {
 	e := entry{MediaType: t.files[0].mediaType, Digest: image.Digest, Size: t.files[0].size}
 	e.Annotations.Ref, e.Annotations.Omitted = image.String(), strings.Join(t.omitted, ",")
@@ -133,8 +132,8 @@ func (t *tree) entry(image oci.Image) entry {
 	return e
 }
 
-// walk recursively adds manifest d, its blobs and its child manifests to t. If d is an index, choose selects the
-// platforms to include. A nil choose selects all platforms.
+// walk recursively adds manifest d, its blobs and its child manifests to t. If d is an index, the choose function
+// selects its platforms; nil selects all.
 func (x *Export) walk(
 	ctx context.Context, t *tree, d oci.Digest, choose func([]byte) ([]oci.Digest, error), depth int,
 ) error {
@@ -201,7 +200,7 @@ func (x *Export) addBlob(ctx context.Context, t *tree, blob oci.Descriptor) (err
 	return nil
 }
 
-// wantedIn returns the set of an index's manifests to export.
+// wantedIn returns the child manifests to export from an index.
 func (x *Export) wantedIn(
 	ctx context.Context, t *tree, raw []byte, manifests []oci.Descriptor, choose func([]byte) ([]oci.Digest, error),
 ) (map[oci.Digest]bool, error) {
@@ -322,8 +321,8 @@ func (x *Export) writeFile(ctx context.Context, out *tar.Writer, f file) error {
 		}
 		return x.Images.WriteBlob(ctx, out, f.source, oci.Descriptor{Digest: f.digest, Size: f.size})
 	}
-	// Renew the authorization before writing this manifest's blobs. Allow lets other nodes obtain the farm's token for
-	// private blobs, but only for a few minutes.
+	// Renew the authorization before writing this manifest's blobs, because it lasts only a few minutes. Other nodes
+	// need it to fetch private blobs.
 	if err := x.Images.Allow(ctx, f.source, f.digest); err != nil {
 		return err
 	}

@@ -47,10 +47,10 @@ type Import struct {
 	manifests  map[oci.Digest]*manifest
 	references int
 
-	// nameless maps a subject to its referrers that have no repository name. They are imported into every repository
-	// that receives the subject.
+	// nameless holds the referrers that have no repository name, keyed by subject. Each referrer is imported into the
+	// same repositories as its subject.
 	nameless map[oci.Digest][]entry
-	placed   map[oci.Image]bool       // images already added to the order field
+	placed   map[oci.Image]bool       // the set of images in the order field
 	order    []oci.Image              // digest references, children before their index
 	tags     map[oci.Image]oci.Digest // keyed by repository and tag
 	names    []oci.Image
@@ -157,7 +157,7 @@ func (im *Import) checkEntries(ctx context.Context, entries []entry) error {
 	return nil
 }
 
-// checkFile returns an error unless the archive has the file that d describes.
+// checkFile returns an error unless the archive contains a file with d's digest and size.
 func (im *Import) checkFile(d oci.Descriptor) error {
 	size, ok := im.sizes[d.Digest]
 	if !ok {
@@ -187,8 +187,8 @@ func (im *Import) check(ctx context.Context, d oci.Descriptor, depth int) error 
 	return m.err
 }
 
-// checkParts verifies that the archive contains the blobs and child manifests that manifest d references. It fills in
-// m's mediaType, subject and children.
+// checkParts verifies that the archive contains the blobs and child manifests of manifest d. It fills in m's mediaType,
+// subject and children.
 func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, depth int) error {
 	pushed, err := im.read(d, m.mediaType)
 	if err != nil {
@@ -245,8 +245,8 @@ func (im *Import) countReference() error {
 	return nil
 }
 
-// subjectOf returns the digest of e's subject, which is identified by the manifest's subject field or by its tag. It
-// returns the zero digest if e has no subject or the subject is not in the archive.
+// subjectOf returns the digest that e refers to through its subject field or tag. It returns the zero digest if there
+// is no such subject in the archive.
 func (im *Import) subjectOf(e entry) oci.Digest {
 	_, tag := e.name()
 	subject := cmp.Or(im.manifests[e.Digest].subject, oci.Image{Tag: tag, Digest: e.Digest}.TagSubject())
@@ -256,7 +256,7 @@ func (im *Import) subjectOf(e entry) oci.Digest {
 	return subject
 }
 
-// nameEntries assigns a repository and tag to each entry and schedules it for import. given is the name from
+// nameEntries assigns a repository and tag to each entry and schedules it for import. The last argument is the parsed
 // Options.Name, if any.
 func (im *Import) nameEntries(entries []entry, given oci.Image) error {
 	var named []entry

@@ -33,7 +33,7 @@ const (
 	layoutFile = "oci-layout"
 )
 
-// These limits bound memory use during an import. Exports observe them too.
+// These limits bound memory use during an import. They also apply to exports.
 const (
 	maxFiles      = 500_000
 	maxIndexBytes = 32 << 20 // about 80,000 names
@@ -59,7 +59,7 @@ type entry struct {
 		Ref string `json:"org.opencontainers.image.ref.name,omitempty"`
 		// Name is the full name, as containerd and Docker write it.
 		Name string `json:"io.containerd.image.name,omitempty"`
-		// Omitted lists the digests of the platforms that the export skipped on purpose, separated by commas.
+		// Omitted is a comma-separated list of the platform manifest digests that the export deliberately skipped.
 		Omitted string `json:"io.github.pullonce.omitted,omitempty"`
 	} `json:"annotations"`
 }
@@ -122,7 +122,6 @@ func blobAt(name string) (oci.Digest, bool) {
 	return d, ok && err == nil
 }
 
-// invalid returns the error for an archive that cannot be imported.
 func invalid(format string, args ...any) error {
 	return fmt.Errorf("%w archive: %w", imageapi.ErrInvalid, fmt.Errorf(format, args...))
 }

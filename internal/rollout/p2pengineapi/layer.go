@@ -4,8 +4,7 @@ import "github.com/pullonce/pullonce/internal/oci"
 
 // A LayerQuery is a request for a layer, sent by p2pengine's snapshotter to its node.
 type LayerQuery struct {
-	// Image is the name that the engine is pulling. The node serves the layer only if the image's repository contains
-	// it.
+	// Image is the name of the image being pulled. The node serves only layers in that image's repository.
 	Image  string     `json:"image"`
 	Digest oci.Digest `json:"digest"` // as in the manifest
 	// Original requests the layer itself instead of its unpacked form.
@@ -27,8 +26,8 @@ type Layer struct {
 	// Whiteouts indicates that the archive deletes files from lower layers. Engines handle whiteouts differently in the
 	// base layer.
 	Whiteouts bool `json:"whiteouts,omitempty"`
-	// ImplicitDirs lists the directories that had no tar entry before their first child. The unpacked layer gives them
-	// owner root and mode 0755, whereas an engine would copy the owner and mode from the lower layers. Paths need not
-	// be valid UTF-8.
+	// ImplicitDirs lists the directories that the archive uses before declaring them, or never declares. In the
+	// unpacked layer they have owner root and mode 0755, whereas an engine would copy both from the lower layers. Paths
+	// need not be valid UTF-8.
 	ImplicitDirs [][]byte `json:"implicit_dirs,omitempty"`
 }

@@ -78,13 +78,13 @@ type Report struct {
 	Error string `json:"error,omitempty"`
 	// OtherSnapshotter indicates that containerd is known to use a snapshotter other than p2pengine's for pod images.
 	OtherSnapshotter bool `json:"other_snapshotter,omitempty"`
-	// NoMirror indicates that the engine is known not to pull through the node.
+	// NoMirror indicates that the engine is known to bypass the node.
 	NoMirror bool `json:"no_mirror,omitempty"`
 	// Images has the state of each Order.Image.
 	Images map[oci.Image]ImageState `json:"images,omitempty"`
-	// Tags maps each tag in Orders.Pins to the digest that it has in the engine. Keys have no digest, and tags that the
-	// engine lacks are omitted. If a tag points to the pinned image, the value is the pinned digest. The value is zero
-	// for an image without a digest, such as a local build.
+	// Tags maps each tag in Orders.Pins to its digest in the engine. Keys have no digest, and tags that the engine
+	// lacks are omitted. The value is the pinned digest if the tag points to the pinned image, and zero for an image
+	// without a digest, such as a local build.
 	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
 	// Running holds the number of running containers for each image. Keys are image names as used in the farm, with a
 	// digest and no tag. Images without a digest are omitted.

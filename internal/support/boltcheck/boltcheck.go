@@ -1,7 +1,7 @@
 // Package boltcheck reads potentially corrupt bbolt files without crashing the process.
 //
-// bbolt panics on a corrupt page, and Guard converts such panics to errors. Guard cannot recover from panics in
-// goroutines that bbolt starts itself. bbolt does so in Tx.Check, and when it opens a file for writing and finds no
+// bbolt panics on a corrupt page, and Guard converts such panics to errors. However, Guard cannot recover from panics
+// in bbolt's own goroutines. bbolt starts goroutines in Tx.Check, and when opening a file for writing if it has no
 // stored freelist. In those cases, read the file with View first.
 package boltcheck
 
@@ -31,7 +31,7 @@ const (
 // ErrCorrupt indicates that a file's structure is corrupt.
 var ErrCorrupt = errors.New("bad page")
 
-// Guard calls use, and converts a panic or a fault on mapped memory to ErrCorrupt.
+// Guard calls the given function, and converts a panic or memory fault to ErrCorrupt.
 func Guard(use func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {

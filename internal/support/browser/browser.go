@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// IsCrossOrigin reports whether r's headers identify it as a cross-origin request. Only browsers set these headers, and
-// they sometimes omit them; see HidesOrigin.
+// IsCrossOrigin reports whether r's Origin or Sec-Fetch-Site header indicates a cross-origin request. Only browsers
+// send these headers, and not always; see HidesOrigin.
 func IsCrossOrigin(r *http.Request) bool {
 	switch r.Header.Get("Sec-Fetch-Site") {
 	case "", "same-origin", "none": // "none" indicates user-initiated navigation

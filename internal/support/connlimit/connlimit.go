@@ -4,9 +4,9 @@
 // what idle means and whether bytes are counted.
 //
 // When a Group is full, the Limiter evicts the oldest idle connection, so that a client cannot block the port by
-// holding connections open. If no connection is idle, it considers those older than Limiter.Protection and evicts the
-// one that has sent the fewest bytes. If there is still no candidate, it rejects the new connection immediately, so
-// that the client can try another source instead of waiting.
+// holding connections open. If none is idle, it evicts the connection that has sent the fewest bytes, among connections
+// older than Limiter.Protection. If there is still no candidate, it rejects the new connection immediately, so that the
+// client can try another source.
 //
 // All types are safe for concurrent use.
 package connlimit
@@ -42,7 +42,7 @@ type Slot struct {
 	groups  []Group
 	evict   func()
 
-	// These are guarded by limiter.mu.
+	// The following fields are guarded by limiter.mu.
 	element *list.Element // nil once the slot is free
 	since   time.Time
 	isBusy  bool
@@ -134,7 +134,7 @@ func (s *Slot) SetBusy() {
 	s.isBusy = true
 }
 
-// AddBytes records that the connection has sent n more bytes, which also makes it busy.
+// AddBytes marks the connection as busy and records that it has sent n more bytes.
 func (s *Slot) AddBytes(n int) {
 	s.limiter.mu.Lock()
 	defer s.limiter.mu.Unlock()

@@ -8,11 +8,12 @@ import (
 	"sync"
 )
 
-// ForHTTP returns an http.Server.ConnState hook that limits the number of connections. It uses a hook because wrapping
-// the connections would disable sendfile. groupsOf returns a new connection's groups, narrowest first.
+// ForHTTP returns an http.Server.ConnState hook that limits the number of connections. It is a hook because wrapping
+// the connections would disable sendfile. groupsOf returns the groups that a new connection belongs to, narrowest
+// first.
 //
-// A connection is considered idle during its TLS handshake and until all headers of its next request have arrived. It
-// is never evicted during a request.
+// Only idle connections are evicted. A connection counts as idle during its TLS handshake and until all headers of its
+// next request have arrived.
 func ForHTTP(groupsOf func(net.Conn) []Group) func(net.Conn, http.ConnState) {
 	l := &Limiter{Protection: math.MaxInt64}
 	var slots sync.Map // map[net.Conn]*Slot

@@ -17,7 +17,7 @@ import (
 // ErrReplaced means that a path no longer refers to the original directory.
 var ErrReplaced = errors.New("was replaced or removed after startup, possibly because a volume was mounted over it")
 
-// A Guard remembers which directory a path referred to. The zero Guard passes every check.
+// A Guard records the identity of the directory at a path. The zero Guard passes every check.
 type Guard struct {
 	path     string
 	original fs.FileInfo

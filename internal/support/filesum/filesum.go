@@ -14,9 +14,9 @@ import (
 // A Sum identifies one version of a list of files. Compare sums with ==.
 type Sum [sha256.Size]byte
 
-// Of returns the Sum of the given files, following symbolic links. It treats unreadable files as missing. It also
-// treats non-regular files as missing, because reading a pipe could block. Call Of before reading the files, so that
-// the next call detects any concurrent change.
+// Of returns the Sum of the given files, following symbolic links. Unreadable files are treated as missing, as are
+// special files such as pipes, which could block. Call Of before reading the files, so that the next call detects any
+// concurrent change.
 func Of(paths ...string) Sum {
 	var sums []byte
 	for _, path := range paths {

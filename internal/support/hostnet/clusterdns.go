@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// clusterLookupTimeout limits a cluster DNS lookup. It is short because a node resolves all of its join addresses
-// before contacting any of them, and a healthy server responds from memory.
+// clusterLookupTimeout limits a cluster DNS lookup. It is short because a node cannot start joining the farm until it
+// has resolved all of its join addresses.
 const clusterLookupTimeout = time.Second
 
 // ClusterDNS identifies a Kubernetes cluster's DNS server, which is used only for Service names. Other names use the

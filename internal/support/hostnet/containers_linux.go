@@ -23,7 +23,7 @@ var containerInterface = regexp.MustCompile(`^(` +
 // help an attacker (ADR 40).
 func (OS) CheckOnHost(client, local netip.Addr) error {
 	if client.Zone() != "" {
-		return errors.New("the client address is link-local") // unverifiable: every interface has a route to it
+		return errors.New("the client address is link-local") // the route is ambiguous for link-local addresses
 	}
 	r, err := lookUpRoute(local.Unmap(), client.Unmap())
 	switch {

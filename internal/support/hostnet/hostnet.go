@@ -12,7 +12,8 @@ import (
 	"syscall"
 )
 
-// A Network is the network stack of one host. Network names, addresses and errors are those of package net.
+// A Network is the network stack of one host. Its methods use the same network names, address formats and errors as
+// package net.
 type Network interface {
 	// Listen opens a TCP or unix socket. control may be nil.
 	Listen(ctx context.Context, network, address string, control Control) (net.Listener, error)
@@ -26,10 +27,10 @@ type Network interface {
 	Route(to netip.Addr) (from netip.Addr, err error)
 	// Addresses returns the addresses of this host.
 	Addresses() ([]netip.Addr, error)
-	// IsExternal reports whether ip is on an interface of this host that is up and is not a loopback interface.
+	// IsExternal reports whether ip is assigned to an active, non-loopback interface of this host.
 	IsExternal(ip netip.Addr) bool
-	// CheckOnHost returns an error unless a connection from client to local originates on this host or in one of its
-	// containers.
+	// CheckOnHost returns an error unless client is this host or one of its containers. local is the address that the
+	// client connected to.
 	CheckOnHost(client, local netip.Addr) error
 }
 
@@ -39,8 +40,9 @@ type Control = func(network, address string, socket syscall.RawConn) error
 
 // OS implements Network using the operating system.
 type OS struct {
-	// Source is the source address for IPv4 loopback connections. It is ignored unless it is an IPv4 loopback address.
-	// By default, Linux uses 127.0.0.1, so all nodes on one machine would share the same per-client limits.
+	// Source is the source address for IPv4 loopback connections. Setting it gives each node on a machine separate
+	// per-client limits, because Linux otherwise uses 127.0.0.1 for all nodes. It is ignored unless it is an IPv4
+	// loopback address.
 	Source netip.Addr
 	// Cluster resolves the names of Kubernetes Services.
 	Cluster ClusterDNS
@@ -140,10 +142,11 @@ func HasAddress(n Network, ip netip.Addr) bool {
 	return slices.Contains(all, ip.WithZone("").Unmap())
 }
 
-// ClientNetwork returns the key used to apply per-client limits to c, or the zero Addr if c has no IP address.
+// ClientNetwork returns the address that identifies c's client for per-client limits, or the zero Addr if c has no IP
+// address.
 //
-// IPv6 addresses are grouped by /64 prefix, because one host can use an entire prefix. Addresses in this host's own
-// prefix are counted individually, because the whole farm may share it.
+// IPv6 clients are grouped by /64 prefix, because one host can use an entire prefix. Clients in this host's prefix are
+// not grouped, because the whole farm may share that prefix.
 func ClientNetwork(c net.Conn) netip.Addr {
 	remote := ipOf(c.RemoteAddr())
 	if !remote.Is6() {

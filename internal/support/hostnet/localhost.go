@@ -35,7 +35,7 @@ func WithLocalhost(addresses ...string) []string {
 	return all
 }
 
-// covers reports whether a socket bound to listen accepts connections to the given destination.
+// covers reports whether a socket bound to the listen address accepts connections to the given destination.
 func covers(listen string, to netip.AddrPort) bool {
 	a, err := netip.ParseAddrPort(listen)
 	if err != nil || a.Port() != to.Port() {

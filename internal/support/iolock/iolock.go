@@ -42,7 +42,7 @@ func (m *Mutex) RLock() {
 	defer m.mu.Unlock()
 	m.queueUntil(func() bool { return !m.hasWriter })
 	m.readers++
-	m.changed.Broadcast() // the next in line may be a reader too
+	m.changed.Broadcast() // wake the next waiter, which may also be a reader
 }
 
 // RUnlock releases a read lock.

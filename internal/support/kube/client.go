@@ -43,8 +43,8 @@ type Client struct {
 	http      *http.Client
 }
 
-// Open returns a client for the API server at address (host:port). Like AccountDir, dir must contain the files token,
-// ca.crt and namespace.
+// Open returns a client for the API server at address (host:port). dir is normally AccountDir, and must contain the
+// files token, ca.crt and namespace.
 func Open(address, dir string) (*Client, error) {
 	namespace, err := os.ReadFile(filepath.Join(dir, "namespace"))
 	if err != nil {
@@ -66,7 +66,8 @@ func Open(address, dir string) (*Client, error) {
 	}, nil
 }
 
-// call sends body as JSON, and decodes the response into result. Both may be nil. The body of a PATCH is a JSON patch.
+// call sends body as JSON and decodes the response into result. Either may be nil. For PATCH requests, body must be a
+// JSON patch.
 func (c *Client) call(ctx context.Context, method, path string, body, result any) error {
 	request, err := c.newRequest(ctx, method, path, body)
 	if err != nil {

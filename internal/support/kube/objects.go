@@ -12,7 +12,6 @@ import (
 	"strings"
 )
 
-// secretKey is the key under which the Helm chart's Secrets store their value.
 const secretKey = "token"
 
 // Token returns the value under the key "token" of a Secret. It returns ErrNotFound if the Secret does not exist.

@@ -19,7 +19,7 @@ type Outbox[M any] struct {
 	once   sync.Once
 }
 
-// maxQueue is the maximum queue length. A longer queue indicates that the peer has stopped reading.
+// maxQueue limits the queue length. Exceeding it indicates that the peer has stopped reading.
 const maxQueue = 4096
 
 // New returns an empty Outbox.
@@ -55,7 +55,7 @@ func (o *Outbox[M]) Ready() <-chan struct{} { return o.ready }
 // Closed returns a channel that is closed when the outbox is closed.
 func (o *Outbox[M]) Closed() <-chan struct{} { return o.closed }
 
-// Close tells SendAll to return after sending the messages it has dequeued. It is idempotent.
+// Close makes SendAll return once it has sent its current batch of messages. Close is idempotent.
 func (o *Outbox[M]) Close() { o.once.Do(func() { close(o.closed) }) }
 
 // ErrClosed indicates that the stream was closed locally.

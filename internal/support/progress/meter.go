@@ -1,8 +1,8 @@
 // Package progress distinguishes a slow download from a stalled one.
 //
-// Start with Meter. A download records progress on the Meter in its context, and callers waiting for the data track it
-// with Meter.Follow. A Watchdog cancels the wait if there is no progress within its timeout. While a request with a
-// longer timeout is in flight, such as an upstream request, the longer timeout applies.
+// Start with Meter. A download records progress on the Meter in its context, and callers waiting for the data observe
+// that progress with Meter.Follow. A Watchdog cancels the wait if there is no progress within its timeout. If an
+// in-flight request has a longer timeout, the Watchdog uses that timeout instead.
 //
 // All types are safe for concurrent use.
 package progress
@@ -16,7 +16,7 @@ import (
 
 // A Report describes the progress of a download. The zero Report means that nothing has happened.
 type Report struct {
-	LastProgress time.Time     // time of the last transfer; may be in the future during a rate limit delay
+	LastProgress time.Time     // when data last arrived; may be in the future while rate-limited
 	LastInFlight time.Time     // when a request was last in flight
 	Timeout      time.Duration // idle timeout for that request
 }
@@ -69,7 +69,7 @@ func From(ctx context.Context) *Meter {
 // Record records that data was just transferred.
 func (m *Meter) Record() { m.Add(Report{LastProgress: time.Now()}) }
 
-// Add merges r, such as a report from another node, into m.
+// Add merges r into m. The report may come from another node.
 func (m *Meter) Add(r Report) {
 	if m == nil {
 		return
@@ -95,7 +95,7 @@ func (m *Meter) countOpen(n int, timeout time.Duration) {
 	m.own = m.own.merge(Report{LastInFlight: time.Now(), Timeout: timeout})
 }
 
-// Follow includes other's progress in m until stop is called. Cycles are allowed.
+// Follow makes m include the progress of the other meter until stop is called. Meters may follow each other.
 func (m *Meter) Follow(other *Meter) (stop func()) {
 	if m == nil || other == nil {
 		return func() {}

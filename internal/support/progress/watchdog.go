@@ -17,8 +17,8 @@ type Watchdog struct {
 	timer   *time.Timer
 }
 
-// Watch starts a Watchdog and returns a context that carries m. The context is cancelled with cause if m shows no
-// progress for timeout (see Report.Deadline). The caller must call Record first to mark the start of the wait, and must
+// Watch starts a Watchdog and returns a context that carries m. If m shows no progress within timeout (see
+// Report.Deadline), the context is cancelled with the given cause. The caller must call Record before Watch, and must
 // stop the Watchdog when done.
 func (m *Meter) Watch(ctx context.Context, timeout time.Duration, cause error) (context.Context, *Watchdog) {
 	w := &Watchdog{meter: m, cause: cause, timeout: timeout}
@@ -35,7 +35,6 @@ func (w *Watchdog) untilCheck() time.Duration {
 	return min(w.timeout, time.Until(w.meter.Report().Deadline(w.timeout)))
 }
 
-// check runs when the timer fires. It cancels the context if the deadline has passed, and otherwise resets the timer.
 func (w *Watchdog) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -1,5 +1,5 @@
-// Package recent provides Set, which remembers keys for a limited time, such as nodes that recently failed to respond.
-// A Set is safe for concurrent use.
+// Package recent provides Set, which stores keys for a limited time. One use is to track nodes that recently failed to
+// respond. A Set is safe for concurrent use.
 package recent
 
 import (
@@ -11,8 +11,7 @@ import (
 // maxKeys limits the size of a Set, because other nodes can add keys as fast as they can send requests.
 const maxKeys = 8192
 
-// A Set holds keys that expire. When it has maxKeys keys, a new one replaces the least recently
-// used key.
+// A Set holds up to maxKeys expiring keys. When full, it evicts the least recently used key.
 type Set[K comparable] struct{ *lru.Cache[K, struct{}] }
 
 // NewSet returns an empty set whose keys expire after ttl, which must be positive.

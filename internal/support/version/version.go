@@ -22,7 +22,6 @@ func String() string {
 	return choose(release, info)
 }
 
-// choose implements String. release may be empty, and info may be nil.
 func choose(release string, info *debug.BuildInfo) string {
 	if release != "" {
 		return release

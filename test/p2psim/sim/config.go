@@ -16,8 +16,8 @@ const (
 	Lie  Kind = "lie"  // the host starts sending corrupt pieces
 )
 
-// A Fault is a failure injected into one host. It occurs once the owner has downloaded the fraction At (0 to 1) of the
-// blob.
+// A Fault is a failure injected into one host. At is the fraction of the blob (0 to 1) that the owner has downloaded
+// when the fault occurs.
 type Fault struct {
 	Kind  Kind
 	Owner bool // target the owner instead of a random peer

@@ -2,16 +2,13 @@
 // scheduler (package swarm) and compares pull times with the theoretical minimum, the fluid bound of Kumar and Ross
 // (2006).
 //
-// Each host has an uplink and a downlink of the same rate, and the upstream is modelled as an additional uplink. A
-// piece transfer, or flow, is a sequence of packets limited by a window. Uplinks serve flows round-robin and downlinks
-// receive packets in arrival order, so flows share a link roughly as TCP connections do. A control message takes half a
-// round trip, plus CPU time at the receiver.
+// Each host has an uplink and a downlink of the same rate. The upstream has only an uplink. A piece transfer, called a
+// flow, is a sequence of packets limited by a window. Flows share a link roughly as TCP connections do. A control
+// message takes half a round trip, plus CPU time at the receiver.
 //
-// Loss is modelled on TCP. A lost message is delayed by the retransmission timeout (200 ms by default) and blocks later
-// messages on its connection. If another message is sent in the meantime, its acknowledgement reveals the loss, and
-// both arrive 1.5 round trips later. Losing a packet within a piece costs only one round trip, because many packets
-// follow it.
+// Loss is modelled on TCP. A lost message is delayed by the retransmission timeout (200 ms by default). If another
+// message follows on the same connection, the loss is detected early, and both messages arrive 1.5 round trips later. A
+// lost packet within a piece costs one round trip.
 //
-// Start with Run, which takes a Config and returns a Result. The result is deterministic for a given Config, including
-// its Seed.
+// Start with Run, which takes a Config and returns a Result. The same Config always produces the same Result.
 package sim

@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// applyFaults applies the faults that are due after the owner has stored another piece.
+// applyFaults applies each pending fault whose At threshold the owner has reached.
 func (s *sim) applyFaults(now time.Duration) {
 	have := float64(s.hosts[s.owner].fetcher.Count()) / float64(s.pieces)
 	for len(s.pendingFaults) > 0 && have >= s.pendingFaults[0].At {
@@ -17,8 +17,8 @@ func (s *sim) applyFaults(now time.Duration) {
 	}
 }
 
-// applyFault applies f to the owner or to a random live peer, if there is one. For Kill and Cut, it also schedules the
-// detection of the failure by other hosts. If the owner dies, it schedules a takeover.
+// applyFault applies f to the owner or to a random live peer. If the fault stops the host, applyFault schedules its
+// detection by other hosts and, for the owner, a takeover.
 func (s *sim) applyFault(f Fault, now time.Duration) {
 	if !slices.ContainsFunc(s.hosts[:s.cfg.Hosts], func(h host) bool {
 		return !h.dead && (h.id == s.owner) == f.Owner
@@ -63,8 +63,8 @@ func (s *sim) dropPeerEverywhere(dead int32, now time.Duration) {
 	}
 }
 
-// dropPeer removes a dead host from h's peer lists and cancels h's uploads to it. If the dead host was h's parent, h
-// registers again. While the owner is dead, that step is left to takeover.
+// dropPeer removes a dead host from h's peer lists and cancels h's uploads to it. If h has lost its parent, it
+// registers again, unless the owner is dead; takeover handles that case.
 func (s *sim) dropPeer(h *host, dead int32, now time.Duration) {
 	p := swarm.Peer(dead)
 	h.fetcher.RemovePeer(p)
@@ -81,8 +81,8 @@ func (s *sim) dropPeer(h *host, dead int32, now time.Duration) {
 	}
 }
 
-// takeover promotes a random live host to owner and makes orphaned hosts register again. Once they have joined, the new
-// owner falls back to the upstream for pieces that no live host has. It does nothing if every host is dead.
+// takeover promotes a random live host to owner. Hosts whose parent is dead register again. The new owner then
+// downloads from the upstream any pieces that no live host has.
 func (s *sim) takeover(now time.Duration) {
 	var live []int32
 	for i := range s.hosts[:s.cfg.Hosts] {
@@ -114,7 +114,7 @@ func (s *sim) takeover(now time.Duration) {
 	}
 }
 
-// readMissing makes the new owner h fall back to the upstream for pieces that no live host has.
+// readMissing starts the new owner's upstream download of the pieces that no live host has.
 func (s *sim) readMissing(h *host, now time.Duration) {
 	missing := h.roster.Missing()
 	for i := range s.pieces {

@@ -45,8 +45,8 @@ func (s *sim) resetConnection(m *message, now time.Duration) {
 	s.queue.push(event{at: now + s.cfg.RTT/2, kind: evMessage, b: id})
 }
 
-// handle processes message id at host h and sends any response. It copies the message first, because creating a
-// response may reallocate s.messages.
+// handle processes the message with the given ID at host h and sends any response. It copies the message first, because
+// creating a response may reallocate s.messages.
 func (s *sim) handle(h *host, id int32, now time.Duration) {
 	m := s.messages[id]
 	from := swarm.Peer(m.from)
@@ -102,7 +102,7 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 }
 
 // handleJoin accepts a joining host and sends it a list of neighbours, or delegates it to one of h's children. After a
-// takeover, the last expected join starts the new owner's upstream download.
+// takeover, the new owner starts its upstream download once all orphaned hosts have joined.
 func (s *sim) handleJoin(h *host, m message, now time.Duration) {
 	if s.admit(h, m.from, now) {
 		sameZone := s.hosts[m.from].zone == h.zone
@@ -117,7 +117,8 @@ func (s *sim) handleJoin(h *host, m message, now time.Duration) {
 	}
 }
 
-// admit reports whether h accepts caller's registration. If not, it redirects caller to one of h's children.
+// admit reports whether h accepts the host that is registering. If not, admit redirects that host to one of h's
+// children.
 func (s *sim) admit(h *host, caller int32, now time.Duration) bool {
 	if s.hosts[caller].zone != h.zone {
 		h.gateways = append(h.gateways, caller)
@@ -154,8 +155,8 @@ func (s *sim) contactNeighbours(h *host, peers []swarm.Peer, now time.Duration) 
 	}
 }
 
-// addNeighbour handles msgHello and msgHelloReply by adding the sender to h's neighbours. It replies to msgHello unless
-// the scheduler rejects the new neighbour.
+// addNeighbour adds the sender of a msgHello or msgHelloReply to h's neighbours. If the scheduler accepts the
+// neighbour, a msgHello is answered with msgHelloReply.
 func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
 	offered := m.bitmap
 	if !s.mayRequest(h, m.from) {
@@ -206,7 +207,7 @@ func (s *sim) handleRequest(h *host, m message, now time.Duration) {
 }
 
 // pieceArrived stores a fully received piece and then runs the receiver's scheduler. If the piece is corrupt, it
-// discards the piece and reports the sender. Valid scattered pieces are acknowledged.
+// discards the piece and reports the sender.
 func (s *sim) pieceArrived(id int32, now time.Duration) {
 	fl := s.flows[id]
 	s.freeFlows = append(s.freeFlows, id)
@@ -241,8 +242,8 @@ func (s *sim) pieceArrived(id int32, now time.Duration) {
 	s.act(h, now)
 }
 
-// flowSent frees the sender's upload slot after a flow's last packet. If the sender is the upstream, it starts the next
-// piece instead.
+// flowSent is called after a flow's last packet is sent. For a host, it frees the upload slot. For the upstream, it
+// starts the next piece.
 func (s *sim) flowSent(fl *flow, at time.Duration) {
 	if fl.src == s.upstream {
 		s.readUpstream(at)

@@ -20,7 +20,7 @@ type host struct {
 	seeder              *swarm.Seeder
 	roster              *swarm.Roster
 	tree                *swarm.Tree[int32]
-	gateways            []int32      // other zones' gateways registered with this host
+	gateways            []int32      // gateways from other zones that registered here
 	parent              int32        // host with which this one registers
 	offered             []swarm.Peer // neighbours to contact once registered
 	up                  uplink
@@ -36,14 +36,14 @@ type host struct {
 	start               time.Duration
 	first               time.Duration // arrival time of piece 0
 	done                time.Duration
-	announcedSeedingEnd bool // has announced the end of seeding
+	announcedSeedingEnd bool
 }
 
 // isSeeding reports whether the host still has pieces that it has never sent.
 func (h *host) isSeeding() bool { return h.seeder != nil && !h.seeder.Done() && h.seeder.HasTargets() }
 
-// process charges cost in CPU time to h's first available core. It returns the time at which all of h's work so far
-// completes.
+// process queues a task of the given CPU cost on h's first available core. It returns the time at which all queued
+// tasks complete.
 func (h *host) process(now, cost time.Duration) time.Duration {
 	first := slices.Index(h.cores, slices.Min(h.cores))
 	h.cores[first] = max(now, h.cores[first]) + cost
@@ -65,8 +65,8 @@ func peer(i int) swarm.Peer { return swarm.Peer(i) }
 // rand returns a new generator seeded from the simulation's generator.
 func (s *sim) rand() *rand.Rand { return rand.New(rand.NewPCG(s.rng.Uint64(), s.rng.Uint64())) }
 
-// startHost starts a host, unless it is dead. The owner starts downloading from the upstream, or has the whole blob
-// from the start if the simulation is warm. Other hosts join the swarm.
+// startHost starts a host, unless it is dead. The owner begins downloading from the upstream, and other hosts join the
+// swarm. With Config.Warm, the owner already has the blob.
 func (s *sim) startHost(id int32, now time.Duration) {
 	h := &s.hosts[id]
 	if h.dead {
@@ -101,8 +101,7 @@ func (s *sim) startHost(id int32, now time.Duration) {
 	s.readUpstream(now + s.cfg.RTT)
 }
 
-// openRoster creates h's roster so that other hosts can register with h. Only the owner and gateways scatter pieces
-// to registered hosts.
+// openRoster creates h's roster so that other hosts can register with h.
 func (s *sim) openRoster(h *host) {
 	cfg := swarm.DefaultRoster(s.pieces)
 	cfg.Neighbours = s.cfg.Neighbours
@@ -113,8 +112,8 @@ func (s *sim) openRoster(h *host) {
 	}
 }
 
-// leaderOf returns the host that h contacts first to register. Hosts in the owner's zone contact the owner. In any
-// other zone, the first live host is the gateway: it contacts the owner, and the remaining hosts contact the gateway.
+// leaderOf returns the host to which h sends its first registration. In the owner's zone, that is the owner. Each other
+// zone uses its first live host as a gateway, and only the gateway registers with the owner.
 func (s *sim) leaderOf(h *host) int32 {
 	if h.zone == s.hosts[s.owner].zone {
 		return s.owner
@@ -127,7 +126,7 @@ func (s *sim) leaderOf(h *host) int32 {
 	return s.owner
 }
 
-// join registers h with another host.
+// join sends h's registration to parent.
 func (s *sim) join(h *host, parent int32, now time.Duration) {
 	h.parent = parent
 	if s.hosts[parent].zone != h.zone {
@@ -180,8 +179,8 @@ func (s *sim) readUpstream(now time.Duration) {
 	s.startFlow(s.upstream, s.owner, next, false, now)
 }
 
-// pieceStored updates h's state after it stores a new piece. It passes the piece to h's seeder, if any, and marks h as
-// done once the blob is complete. If h is the owner, it also applies any faults that are due.
+// pieceStored updates h's seeder, read position and completion time after h stores a new piece. If h is the owner, it
+// also applies any faults that are due.
 func (s *sim) pieceStored(h *host, piece int, fromUpstream bool, now time.Duration) {
 	if h.id == s.owner {
 		if fromUpstream {
@@ -200,7 +199,7 @@ func (s *sim) pieceStored(h *host, piece int, fromUpstream bool, now time.Durati
 	}
 	if h.fetcher.Complete() && h.done == never {
 		h.done = now
-		if !h.sendsCorrupt && !h.dead { // applyFault already subtracted faulty hosts
+		if !h.sendsCorrupt && !h.dead { // applyFault already removed faulty hosts from the count
 			s.unfinished--
 		}
 	}
@@ -238,8 +237,8 @@ func (s *sim) act(h *host, now time.Duration) {
 	s.scheduleWake(h, now)
 }
 
-// seed starts the scatters chosen by h's seeder and cancels overdue scatters. When seeding finishes, it notifies h's
-// neighbours.
+// seed starts the scatters (unrequested piece uploads) chosen by h's seeder and cancels overdue scatters. When seeding
+// finishes, it notifies h's neighbours.
 func (s *sim) seed(h *host, now time.Duration) {
 	for _, p := range h.seeder.Next(now, s.cfg.Slots) {
 		h.uploads.Force(p.Peer)

@@ -11,7 +11,7 @@ type messageKind uint8
 
 const (
 	msgJoin          messageKind = iota // a host registers with the owner, a gateway or a parent
-	msgDelegate                         // reply: register with a child, and contact these neighbours
+	msgDelegate                         // reply: register with the given child instead
 	msgMidstates                        // a parent sends new midstates to its children
 	msgJoined                           // reply: midstates and neighbours
 	msgMore                             // a host requests more neighbours from its parent
@@ -23,7 +23,7 @@ const (
 	msgMissing                          // reply: the sender does not have the piece
 	msgCancel                           // cancels a request
 	msgScatter                          // a scattered piece follows
-	msgReject                           // reply: a scatter is not needed
+	msgReject                           // reply: the scattered piece is not needed
 	msgAcked                            // reply: a scattered piece has arrived
 	msgReset                            // the connection was reset
 	msgAccept                           // reply: the requested piece follows
@@ -31,8 +31,8 @@ const (
 	messageKinds
 )
 
-// message is a control message between two hosts. Any message can also carry the sender's load and newly stored pieces.
-// The known field is the sender's midstate count, and is used only between a host and its parent.
+// message is a control message between two hosts. Every message also carries the sender's upload load and midstate
+// count (known), and may list newly stored pieces (haves).
 type message struct {
 	kind       messageKind
 	flag       bool // msgRequest: urgent; msgReject: already stored
@@ -118,8 +118,7 @@ func (s *sim) delay(key uint64, id int32, until time.Duration) {
 	s.queue.push(event{at: until, kind: evRelease, b: h})
 }
 
-// deliverDelayed delivers the messages in s.delayed[h]. It does nothing if their retransmission is not yet due or they
-// have already been delivered.
+// deliverDelayed delivers the messages in s.delayed[h] if their retransmission is due.
 func (s *sim) deliverDelayed(h int32, now time.Duration) {
 	hd := &s.delayed[h]
 	if now < hd.until || hd.messages == nil {

@@ -26,7 +26,7 @@ type uplink struct {
 	busy       bool // an evUplink event is queued
 }
 
-// startFlow starts sending a piece from src, which may be the upstream, to dst. scatter is true if dst did not request
+// startFlow starts sending a piece from src to dst. The source may be the upstream. Set scatter if dst did not request
 // the piece.
 func (s *sim) startFlow(src, dst, piece int32, scatter bool, now time.Duration) {
 	id := s.newFlow()
@@ -38,7 +38,7 @@ func (s *sim) startFlow(src, dst, piece int32, scatter bool, now time.Duration) 
 	s.startUplink(src, now)
 }
 
-// newFlow returns the ID of an unused flow, whose fields may be stale.
+// newFlow returns the ID of an unused flow. The caller must initialize it.
 func (s *sim) newFlow() int32 {
 	if n := len(s.freeFlows); n > 0 {
 		id := s.freeFlows[n-1]
@@ -57,8 +57,8 @@ func (s *sim) startUplink(h int32, now time.Duration) {
 	}
 }
 
-// sendNext handles an evUplink event for host h. It sends one packet from the next flow with room in its window, if
-// any, and schedules the next event.
+// sendNext sends one packet on host h's uplink and schedules the next evUplink event. It takes flows round-robin,
+// skipping any with a full window.
 func (s *sim) sendNext(h int32, now time.Duration) {
 	u := &s.hosts[h].up
 	u.busy = false
@@ -129,8 +129,8 @@ func (s *sim) countPacket(fl *flow) {
 	}
 }
 
-// stopFlow stops the upload of a piece from src to dst. It returns false when there is no such upload or its last
-// packet has been sent. scatter distinguishes scattered pieces from requested ones.
+// stopFlow cancels the upload of a piece from src to dst, and reports whether such an upload was in progress. The
+// scatter argument selects a scattered upload instead of a requested one.
 func (s *sim) stopFlow(src, dst, piece int32, scatter bool) bool {
 	u := &s.hosts[src].up
 	for i, id := range u.flows {

@@ -13,7 +13,7 @@ const (
 	evPiece                     // the last packet of flow b arrives
 	evRelease                   // the messages in s.delayed[b] arrive
 	evStart                     // host a starts
-	evPeerLost                  // connections to dead host a time out
+	evPeerLost                  // other hosts detect that host a is dead
 	evTakeover                  // a new owner takes over
 )
 

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// Result contains the measurements of a run. Mean, P50, P99 and Max summarize the ratio of each host's pull time to its
-// theoretical minimum. The owner counts as a host.
+// Result contains the measurements of a run. Mean, P50, P99 and Max summarize the ratio of each healthy host's pull
+// time to the theoretical minimum. The owner is included unless Config.Warm is set.
 type Result struct {
 	Hosts int           `json:"hosts"`
 	Bound time.Duration `json:"bound_ns"`
@@ -31,7 +31,7 @@ type Result struct {
 	Accused       int           `json:"hosts_accused"` // peers that sent corrupt pieces and were detected
 }
 
-// bound returns the theoretical minimum pull time for a host that begins at start, given the host and upstream rates.
+// bound returns the theoretical minimum pull time for a host with the given start time.
 func (s *sim) bound(start time.Duration) time.Duration {
 	f := float64(s.pieces) * float64(s.cfg.Piece)
 	host := f / s.cfg.HostRate
@@ -84,7 +84,7 @@ func (s *sim) result() Result {
 	return r
 }
 
-// reportedCorruptPeers returns the number of hosts that at least one peer has blocked for sending a corrupt piece.
+// reportedCorruptPeers returns the number of hosts that any peer has blocked for sending corrupt pieces.
 func (s *sim) reportedCorruptPeers() int {
 	n := 0
 	for i := range s.cfg.Hosts {

@@ -19,7 +19,7 @@ type sim struct {
 	upstreamQueue []int32 // pieces still to download from the upstream
 	awaitedJoins  int     // joins remaining before a new owner starts its upstream download
 	pendingFaults []Fault
-	unfinished    int // hosts without the whole blob
+	unfinished    int // healthy hosts that do not have the whole blob yet
 
 	flows         []flow
 	freeFlows     []int32
@@ -28,7 +28,7 @@ type sim struct {
 	delayed       []delayedMessages
 	delayedByConn map[uint64]int32
 
-	window         int           // unacknowledged packets per flow
+	window         int           // maximum unacknowledged packets per flow
 	packetTime     time.Duration // time to send or receive one packet
 	reportProgress bool          // report per-packet progress (slow links only)
 

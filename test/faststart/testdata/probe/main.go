@@ -52,7 +52,8 @@ func list(root string) {
 	firstName := map[inode]string{}
 	check(filepath.Walk(root, func(path string, info fs.FileInfo, err error) error {
 		if os.IsNotExist(err) && path != root {
-			// This entry is a whiteout. overlayfs exposes them in directories that exist in only one layer.
+			// A listed entry that does not exist is a whiteout. overlayfs lists whiteouts in directories that exist in
+			// only one layer.
 			fmt.Printf("%q is only a name\n", path)
 			return nil
 		}
@@ -60,7 +61,7 @@ func list(root string) {
 		stat := info.Sys().(*syscall.Stat_t)
 		fmt.Printf("%q %v %d:%d links=%d device=%x xattrs=%q",
 			path, info.Mode(), stat.Uid, stat.Gid, stat.Nlink, stat.Rdev, xattrs(path))
-		// Directories named "implicit" have no tar entry, so the engine sets their mtime to the pull time.
+		// Omit the mtime of directories named "implicit". They have no tar entry, so their mtime varies between pulls.
 		if info.Name() != "implicit" {
 			fmt.Printf(" time=%d", info.ModTime().UnixNano())
 		}
