@@ -38,7 +38,7 @@ const (
 	Query_KIND_PIN          Query_Kind = 7
 	Query_KIND_HOLDS        Query_Kind = 9
 	Query_KIND_SETTING      Query_Kind = 10
-	Query_KIND_PLAN         Query_Kind = 11 // all pins and warm images, with their hash as the value
+	Query_KIND_PLAN         Query_Kind = 11 // pins, warm images, blocks and imports; QueryResult.value is their hash
 	Query_KIND_HOLDS_ALL    Query_Kind = 12
 	Query_KIND_UNUSED       Query_Kind = 13
 	Query_KIND_SETTINGS     Query_Kind = 14
@@ -246,7 +246,7 @@ type Server struct {
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Raft          string                 `protobuf:"bytes,2,opt,name=raft,proto3" json:"raft,omitempty"`
 	Voter         bool                   `protobuf:"varint,3,opt,name=voter,proto3" json:"voter,omitempty"`
-	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"` // the replica's disk write error, as known to the leader; empty if none
+	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"` // disk write error that the replica reported to the leader, if any
 	Silent        bool                   `protobuf:"varint,5,opt,name=silent,proto3" json:"silent,omitempty"`  // the replica is not responding to the leader
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -358,9 +358,9 @@ type HelloReply struct {
 	Node     string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Draining bool                   `protobuf:"varint,2,opt,name=draining,proto3" json:"draining,omitempty"`
 	Stopping bool                   `protobuf:"varint,3,opt,name=stopping,proto3" json:"stopping,omitempty"`
-	Founder  string                 `protobuf:"bytes,4,opt,name=founder,proto3" json:"founder,omitempty"` // lowest known server ID; set only while the server has no catalog
+	Founder  string                 `protobuf:"bytes,4,opt,name=founder,proto3" json:"founder,omitempty"` // lowest ID of any live server; set only while the replica is missing or empty
 	Catalog  string                 `protobuf:"bytes,5,opt,name=catalog,proto3" json:"catalog,omitempty"` // ID of the server's catalog; empty if none
-	Lost     bool                   `protobuf:"varint,18,opt,name=lost,proto3" json:"lost,omitempty"`     // nodes remember a catalog with user data, but no server has it
+	Lost     bool                   `protobuf:"varint,18,opt,name=lost,proto3" json:"lost,omitempty"`     // a catalog that contained user data no longer exists on any server
 	Time     int64                  `protobuf:"varint,19,opt,name=time,proto3" json:"time,omitempty"`     // the server's clock, in Unix nanoseconds; 0 if unknown
 	// The other fields describe the server's replica.
 	Raft     string    `protobuf:"bytes,6,opt,name=raft,proto3" json:"raft,omitempty"`       // the replica's name in Raft
@@ -374,8 +374,8 @@ type HelloReply struct {
 	Written  bool      `protobuf:"varint,14,opt,name=written,proto3" json:"written,omitempty"`                   // a user has written to the catalog
 	Replaced []string  `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`                  // catalogs that an operator has replaced with this catalog
 	Problem  string    `protobuf:"bytes,16,opt,name=problem,proto3" json:"problem,omitempty"`                    // startup or disk write error; empty if none
-	Skipped  uint64    `protobuf:"varint,20,opt,name=skipped,proto3" json:"skipped,omitempty"`                   // number of unreadable entries in a damaged replica, which reports applied as 0
-	// A hash of this reply, excluding log positions, that the server also announces through gossip. 0 if not announced.
+	Skipped  uint64    `protobuf:"varint,20,opt,name=skipped,proto3" json:"skipped,omitempty"`                   // number of unreadable log entries; if the replica is damaged, applied is 0
+	// Hash of this reply, excluding the time and log positions. The server also gossips it. 0 if not announced.
 	Version       uint64 `protobuf:"fixed64,17,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1011,7 +1011,7 @@ type Query struct {
 	Digests       []string               `protobuf:"bytes,6,rep,name=digests,proto3" json:"digests,omitempty"`                      // for KIND_HOLDS_ALL
 	Before        int64                  `protobuf:"varint,7,opt,name=before,proto3" json:"before,omitempty"`                       // selects repository links older than this time, in Unix nanoseconds
 	Prefix        string                 `protobuf:"bytes,8,opt,name=prefix,proto3" json:"prefix,omitempty"`                        // setting key prefix
-	KnownHash     []byte                 `protobuf:"bytes,9,opt,name=known_hash,json=knownHash,proto3" json:"known_hash,omitempty"` // hash of the caller's pins and warm images; the result omits them if it matches
+	KnownHash     []byte                 `protobuf:"bytes,9,opt,name=known_hash,json=knownHash,proto3" json:"known_hash,omitempty"` // hash of the caller's cached plan; if it matches, the result omits the plan
 	NoClient      bool                   `protobuf:"varint,10,opt,name=no_client,json=noClient,proto3" json:"no_client,omitempty"`  // an internal read that does not count as a pull
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1336,7 +1336,7 @@ func (x *QueryReply) GetResult() *QueryResult {
 
 type LastStateRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	SetAside      bool                   `protobuf:"varint,1,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"` // send the catalog that the server had before its token changed, not its replica
+	SetAside      bool                   `protobuf:"varint,1,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"` // send the catalog that the server set aside when its token changed
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

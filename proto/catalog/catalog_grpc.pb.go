@@ -48,9 +48,9 @@ type CatalogClient interface {
 	QuerySettings(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (*QueryReply, error)
 	// Apply appends a command to the leader's log.
 	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyReply, error)
-	// Confirm returns the term of a voter.
+	// Confirm returns a voter's term, so that the caller can confirm that it is still the leader.
 	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmReply, error)
-	// LastState streams a backup of a server's replica, even without a quorum. It sends nothing if the server has none.
+	// LastState streams a backup of the server's replica, if it has one. It does not require a quorum.
 	LastState(ctx context.Context, in *LastStateRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LastStateReply], error)
 }
 
@@ -157,9 +157,9 @@ type CatalogServer interface {
 	QuerySettings(context.Context, *QueryRequest) (*QueryReply, error)
 	// Apply appends a command to the leader's log.
 	Apply(context.Context, *ApplyRequest) (*ApplyReply, error)
-	// Confirm returns the term of a voter.
+	// Confirm returns a voter's term, so that the caller can confirm that it is still the leader.
 	Confirm(context.Context, *ConfirmRequest) (*ConfirmReply, error)
-	// LastState streams a backup of a server's replica, even without a quorum. It sends nothing if the server has none.
+	// LastState streams a backup of the server's replica, if it has one. It does not require a quorum.
 	LastState(*LastStateRequest, grpc.ServerStreamingServer[LastStateReply]) error
 	mustEmbedUnimplementedCatalogServer()
 }

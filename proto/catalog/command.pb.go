@@ -98,7 +98,7 @@ func (Failure) EnumDescriptor() ([]byte, []int) {
 // Command is one entry of the log.
 type Command struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Time  int64                  `protobuf:"varint,1,opt,name=time,proto3" json:"time,omitempty"` // the leader's clock when it appended the command, in nanoseconds since 1970
+	Time  int64                  `protobuf:"varint,1,opt,name=time,proto3" json:"time,omitempty"` // when the leader appended the command, in Unix nanoseconds
 	// Types that are valid to be assigned to Do:
 	//
 	//	*Command_PutManifest
@@ -844,7 +844,7 @@ type SwapSetting struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`                     // empty deletes the setting
-	IfIndex       uint64                 `protobuf:"varint,3,opt,name=if_index,json=ifIndex,proto3" json:"if_index,omitempty"` // log index of the setting's last change; 0: the setting must not exist
+	IfIndex       uint64                 `protobuf:"varint,3,opt,name=if_index,json=ifIndex,proto3" json:"if_index,omitempty"` // log index of the setting's last change, or 0 if the setting must not exist
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1288,7 +1288,7 @@ func (*Record_Attachment) isRecord_Record() {}
 type Head struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`     // log index of the last applied command
-	Time          int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`       // the leader's clock at that command, in nanoseconds since 1970
+	Time          int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`       // when the leader appended that command, in Unix nanoseconds
 	Written       bool                   `protobuf:"varint,3,opt,name=written,proto3" json:"written,omitempty"` // a user has written to the catalog
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1502,7 +1502,7 @@ type Setting struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Index         uint64                 `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"` // log index of the command that changed it last
+	Index         uint64                 `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"` // log index of the setting's last change
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1558,7 +1558,7 @@ func (x *Setting) GetIndex() uint64 {
 	return 0
 }
 
-// LogEntry is one entry of raft's log as the log store writes it to disk. Its key is the entry's index.
+// LogEntry is the on-disk format of a Raft log entry. Entries are keyed by log index.
 type LogEntry struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Term       uint64                 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`

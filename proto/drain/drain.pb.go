@@ -116,7 +116,7 @@ func (x *ChangeRequest) GetAction() ChangeRequest_Action {
 	return ChangeRequest_ACTION_UNSPECIFIED
 }
 
-// Progress is empty while the node is in service and its last drain has not failed.
+// Progress is empty while the node is in service, unless its last drain failed.
 type Progress struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Drained       bool                   `protobuf:"varint,1,opt,name=drained,proto3" json:"drained,omitempty"` // the host can be shut down

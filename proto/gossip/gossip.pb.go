@@ -4,7 +4,7 @@
 // 	protoc        (unknown)
 // source: proto/gossip/gossip.proto
 
-// Messages that nodes exchange by gossip. memberlist itself transports a member's ID (as node name) and gossip address.
+// Gossip messages. The memberlist library itself carries each member's ID (as the node name) and gossip address.
 
 package gossippb
 
@@ -88,7 +88,7 @@ type Meta struct {
 	ProtocolMin  uint32                 `protobuf:"varint,9,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"`
 	ProtocolMax  uint32                 `protobuf:"varint,10,opt,name=protocol_max,json=protocolMax,proto3" json:"protocol_max,omitempty"`
 	PeerAddress  string                 `protobuf:"bytes,11,opt,name=peer_address,json=peerAddress,proto3" json:"peer_address,omitempty"`    // ip:port
-	PeerAddress6 string                 `protobuf:"bytes,12,opt,name=peer_address6,json=peerAddress6,proto3" json:"peer_address6,omitempty"` // a second address over IPv6, or empty
+	PeerAddress6 string                 `protobuf:"bytes,12,opt,name=peer_address6,json=peerAddress6,proto3" json:"peer_address6,omitempty"` // optional additional IPv6 address
 	Revocations  uint64                 `protobuf:"fixed64,13,opt,name=revocations,proto3" json:"revocations,omitempty"`                     // a hash of the node's set of revocations
 	// Random-length padding that makes equal message lengths unlikely. memberlist v0.7.0 may drop one of two queued
 	// messages of equal length.
@@ -96,7 +96,7 @@ type Meta struct {
 	Token          string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"`                                           // ID of the agent token that the node has joined with
 	Impaired       bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"`                                    // the node cannot store blobs
 	CatalogVersion uint64 `protobuf:"fixed64,20,opt,name=catalog_version,json=catalogVersion,proto3" json:"catalog_version,omitempty"` // servers only: the catalog's HelloReply.version
-	PlanVersion    uint64 `protobuf:"fixed64,21,opt,name=plan_version,json=planVersion,proto3" json:"plan_version,omitempty"`          // catalog leader only: hash prefix of the pins and warm images
+	PlanVersion    uint64 `protobuf:"fixed64,21,opt,name=plan_version,json=planVersion,proto3" json:"plan_version,omitempty"`          // catalog leader only: first 8 bytes of the plan's hash
 	FastStart      bool   `protobuf:"varint,22,opt,name=fast_start,json=fastStart,proto3" json:"fast_start,omitempty"`                 // the host mounts unpacked layers
 	WrittenCatalog string `protobuf:"bytes,23,opt,name=written_catalog,json=writtenCatalog,proto3" json:"written_catalog,omitempty"`   // the node's catalog ID once it contains user data, or "set-aside"
 	unknownFields  protoimpl.UnknownFields
@@ -266,7 +266,7 @@ func (x *Meta) GetWrittenCatalog() string {
 	return ""
 }
 
-// LocalState is part of every full exchange between two nodes.
+// LocalState is sent in every full state sync between two nodes.
 type LocalState struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -335,7 +335,7 @@ type AbsentMember struct {
 	GossipAddress string                 `protobuf:"bytes,2,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
 	Meta          *Meta                  `protobuf:"bytes,3,opt,name=meta,proto3" json:"meta,omitempty"`                          // zone and egress hold the values that the ring uses
 	AbsentMs      int64                  `protobuf:"varint,4,opt,name=absent_ms,json=absentMs,proto3" json:"absent_ms,omitempty"` // duration of the absence
-	Left          bool                   `protobuf:"varint,5,opt,name=left,proto3" json:"left,omitempty"`                         // the member is not in the ring any more
+	Left          bool                   `protobuf:"varint,5,opt,name=left,proto3" json:"left,omitempty"`                         // the member has left the ring
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

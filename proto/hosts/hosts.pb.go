@@ -33,8 +33,8 @@ type Host struct {
 	Zone          string                 `protobuf:"bytes,5,opt,name=zone,proto3" json:"zone,omitempty"`
 	Version       string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
 	PeerAddress   string                 `protobuf:"bytes,7,opt,name=peer_address,json=peerAddress,proto3" json:"peer_address,omitempty"`
-	Joined        int64                  `protobuf:"varint,8,opt,name=joined,proto3" json:"joined,omitempty"`                                 // Unix time in seconds at which the host entered the list
-	MissingSince  int64                  `protobuf:"varint,9,opt,name=missing_since,json=missingSince,proto3" json:"missing_since,omitempty"` // Unix time in seconds; 0 while the host runs
+	Joined        int64                  `protobuf:"varint,8,opt,name=joined,proto3" json:"joined,omitempty"`                                 // when the host was added, in Unix seconds
+	MissingSince  int64                  `protobuf:"varint,9,opt,name=missing_since,json=missingSince,proto3" json:"missing_since,omitempty"` // in Unix seconds; 0 while the host is running
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

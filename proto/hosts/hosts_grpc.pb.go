@@ -28,7 +28,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type HostsClient interface {
-	// ListMissing returns the listed hosts that are not running. It needs no quorum.
+	// ListMissing returns the listed hosts that are not running. It works without a quorum.
 	ListMissing(ctx context.Context, in *ListMissingRequest, opts ...grpc.CallOption) (*ListMissingReply, error)
 }
 
@@ -54,7 +54,7 @@ func (c *hostsClient) ListMissing(ctx context.Context, in *ListMissingRequest, o
 // All implementations must embed UnimplementedHostsServer
 // for forward compatibility.
 type HostsServer interface {
-	// ListMissing returns the listed hosts that are not running. It needs no quorum.
+	// ListMissing returns the listed hosts that are not running. It works without a quorum.
 	ListMissing(context.Context, *ListMissingRequest) (*ListMissingReply, error)
 	mustEmbedUnimplementedHostsServer()
 }

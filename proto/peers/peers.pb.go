@@ -491,7 +491,7 @@ type Error struct {
 	Code          Error_Code             `protobuf:"varint,1,opt,name=code,proto3,enum=pullonce.peers.Error_Code" json:"code,omitempty"`
 	Text          string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
 	RetryAfterMs  int64                  `protobuf:"varint,3,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	InFarm        bool                   `protobuf:"varint,4,opt,name=in_farm,json=inFarm,proto3" json:"in_farm,omitempty"` // with CODE_UNAVAILABLE: the fault is in the farm, and text identifies it
+	InFarm        bool                   `protobuf:"varint,4,opt,name=in_farm,json=inFarm,proto3" json:"in_farm,omitempty"` // with CODE_UNAVAILABLE: the error originated in the farm; see text
 	Status        int32                  `protobuf:"varint,5,opt,name=status,proto3" json:"status,omitempty"`               // with CODE_STATUS
 	Inconclusive  bool                   `protobuf:"varint,6,opt,name=inconclusive,proto3" json:"inconclusive,omitempty"`   // the rejection does not invalidate the last known response
 	unknownFields protoimpl.UnknownFields

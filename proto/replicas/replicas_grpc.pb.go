@@ -35,7 +35,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type ReplicasClient interface {
-	// List returns the server's hosted blobs. It sends no message when they have not changed since the given version.
+	// List returns the server's hosted blobs. It sends nothing if the caller's version of the list is current.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ListReply], error)
 	// Keep reports which of the given blobs the server has, and marks them as hosted and recently used.
 	Keep(ctx context.Context, in *KeepRequest, opts ...grpc.CallOption) (*KeepReply, error)
@@ -43,7 +43,7 @@ type ReplicasClient interface {
 	Store(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[Part, StoreReply], error)
 	// Fetch gets one blob from the server.
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Part], error)
-	// Collect removes the hosted blobs on the server that have no repository link.
+	// Collect deletes the server's hosted blobs that have no repository link.
 	Collect(ctx context.Context, in *CollectRequest, opts ...grpc.CallOption) (*CollectReply, error)
 }
 
@@ -130,7 +130,7 @@ func (c *replicasClient) Collect(ctx context.Context, in *CollectRequest, opts .
 // All implementations must embed UnimplementedReplicasServer
 // for forward compatibility.
 type ReplicasServer interface {
-	// List returns the server's hosted blobs. It sends no message when they have not changed since the given version.
+	// List returns the server's hosted blobs. It sends nothing if the caller's version of the list is current.
 	List(*ListRequest, grpc.ServerStreamingServer[ListReply]) error
 	// Keep reports which of the given blobs the server has, and marks them as hosted and recently used.
 	Keep(context.Context, *KeepRequest) (*KeepReply, error)
@@ -138,7 +138,7 @@ type ReplicasServer interface {
 	Store(grpc.ClientStreamingServer[Part, StoreReply]) error
 	// Fetch gets one blob from the server.
 	Fetch(*FetchRequest, grpc.ServerStreamingServer[Part]) error
-	// Collect removes the hosted blobs on the server that have no repository link.
+	// Collect deletes the server's hosted blobs that have no repository link.
 	Collect(context.Context, *CollectRequest) (*CollectReply, error)
 	mustEmbedUnimplementedReplicasServer()
 }

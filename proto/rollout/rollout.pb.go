@@ -214,10 +214,10 @@ func (SlotRequest_Action) EnumDescriptor() ([]byte, []int) {
 // Engine describes a host's container engine, for the repositories in the request.
 type Engine struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // "" without p2pengine
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // empty if the host has no p2pengine
 	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
 	NoMirror      bool                   `protobuf:"varint,3,opt,name=no_mirror,json=noMirror,proto3" json:"no_mirror,omitempty"`                                                         // the engine is known not to pull through its node
-	Tags          map[string]string      `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`        // the engine's digest of each pinned tag; "" for an image that was built on the host
+	Tags          map[string]string      `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`        // the engine's digest for each pinned tag; empty for locally built images
 	Running       map[string]int64       `protobuf:"bytes,5,rep,name=running,proto3" json:"running,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // number of running containers, by image
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -292,7 +292,7 @@ type HostRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Images        []string               `protobuf:"bytes,1,rep,name=images,proto3" json:"images,omitempty"`
 	Platforms     []string               `protobuf:"bytes,2,rep,name=platforms,proto3" json:"platforms,omitempty"` // defaults to the host's platform
-	Engine        bool                   `protobuf:"varint,3,opt,name=engine,proto3" json:"engine,omitempty"`      // Progress: the host is ready when its engine has the images
+	Engine        bool                   `protobuf:"varint,3,opt,name=engine,proto3" json:"engine,omitempty"`      // Progress: report ready only once the engine has the images
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -355,7 +355,7 @@ type HostReply struct {
 	Bytes         int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"` // bytes stored on the node
 	Total         int64                  `protobuf:"varint,4,opt,name=total,proto3" json:"total,omitempty"` // bytes; 0 until the node has the manifests
 	Error         string                 `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
-	Final         bool                   `protobuf:"varint,6,opt,name=final,proto3" json:"final,omitempty"` // the image itself causes the error, so a retry cannot succeed
+	Final         bool                   `protobuf:"varint,6,opt,name=final,proto3" json:"final,omitempty"` // the error is caused by the image, so retrying will not help
 	Engine        *Engine                `protobuf:"bytes,7,opt,name=engine,proto3" json:"engine,omitempty"`
 	NoEngine      bool                   `protobuf:"varint,8,opt,name=no_engine,json=noEngine,proto3" json:"no_engine,omitempty"` // the node has no p2pengine, and has not detected an engine
 	unknownFields protoimpl.UnknownFields
@@ -728,11 +728,11 @@ func (x *LastKnownReply) GetAgeNs() int64 {
 	return 0
 }
 
-// ListRequest selects images. The empty request selects all.
+// ListRequest filters the images. An empty request matches all images.
 type ListRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Image         string                 `protobuf:"bytes,1,opt,name=image,proto3" json:"image,omitempty"`     // filters by this image's repository and, if present, its digest
-	Digests       []string               `protobuf:"bytes,2,rep,name=digests,proto3" json:"digests,omitempty"` // if image is empty, filters all repositories by the first digest
+	Digests       []string               `protobuf:"bytes,2,rep,name=digests,proto3" json:"digests,omitempty"` // if image is empty, matches the first digest in any repository
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -786,7 +786,7 @@ type ListedImage struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	SharedBytes   int64                  `protobuf:"varint,3,opt,name=shared_bytes,json=sharedBytes,proto3" json:"shared_bytes,omitempty"` // bytes shared with other images
-	Complete      bool                   `protobuf:"varint,4,opt,name=complete,proto3" json:"complete,omitempty"`                          // ListStored: the node has all layers of a platform
+	Complete      bool                   `protobuf:"varint,4,opt,name=complete,proto3" json:"complete,omitempty"`                          // ListStored: the node has all layers for at least one platform
 	Receiving     bool                   `protobuf:"varint,5,opt,name=receiving,proto3" json:"receiving,omitempty"`                        // ListStored: the node is downloading a layer
 	Kind          string                 `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"`                                   // ListHosted: "imported" for an import
 	unknownFields protoimpl.UnknownFields
@@ -928,7 +928,7 @@ func (x *ListStoredReply) GetRuns() bool {
 type ListHostedReply struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Images        []*ListedImage          `protobuf:"bytes,1,rep,name=images,proto3" json:"images,omitempty"`
-	Keeps         []*ListHostedReply_Keep `protobuf:"bytes,2,rep,name=keeps,proto3" json:"keeps,omitempty"` // only for the empty request
+	Keeps         []*ListHostedReply_Keep `protobuf:"bytes,2,rep,name=keeps,proto3" json:"keeps,omitempty"` // set only if the request is empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1354,14 +1354,14 @@ type ChangeRequest struct {
 	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                                // ID of the caller; ignored when the caller has a certificate
 	User          string                 `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`                                // pin, hold: the deployer's user name; empty for an operator
 	DurationNs    int64                  `protobuf:"varint,5,opt,name=duration_ns,json=durationNs,proto3" json:"duration_ns,omitempty"` // pin, warm: 0 means no expiry
-	IfPinned      []string               `protobuf:"bytes,6,rep,name=if_pinned,json=ifPinned,proto3" json:"if_pinned,omitempty"`        // pin: pins that must be unchanged
+	IfPinned      []string               `protobuf:"bytes,6,rep,name=if_pinned,json=ifPinned,proto3" json:"if_pinned,omitempty"`        // pin: fail if these pins have changed
 	Hosts         *Hosts                 `protobuf:"bytes,7,opt,name=hosts,proto3" json:"hosts,omitempty"`                              // warm, keep
 	Platforms     []string               `protobuf:"bytes,8,rep,name=platforms,proto3" json:"platforms,omitempty"`                      // warm, keep
 	Engine        bool                   `protobuf:"varint,9,opt,name=engine,proto3" json:"engine,omitempty"`                           // warm, keep: the engines pull the images too
 	Parallel      int64                  `protobuf:"varint,10,opt,name=parallel,proto3" json:"parallel,omitempty"`                      // warm, keep: how many engines may pull at the same time; 0 means no limit
 	Extend        bool                   `protobuf:"varint,11,opt,name=extend,proto3" json:"extend,omitempty"`                          // warm: do not shorten an existing warm-up job
 	Automatic     bool                   `protobuf:"varint,12,opt,name=automatic,proto3" json:"automatic,omitempty"`                    // warm: triggered by a push
-	Replace       bool                   `protobuf:"varint,13,opt,name=replace,proto3" json:"replace,omitempty"`                        // set tags: pinned and hosted tags may move
+	Replace       bool                   `protobuf:"varint,13,opt,name=replace,proto3" json:"replace,omitempty"`                        // set tags: allow overwriting pinned and hosted tags
 	Block         *Block                 `protobuf:"bytes,14,opt,name=block,proto3" json:"block,omitempty"`                             // block, unblock
 	Ended         []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs are removed
 	unknownFields protoimpl.UnknownFields
@@ -1940,7 +1940,7 @@ type WatchReply_Layer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Bytes         int64                  `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Receiving     bool                   `protobuf:"varint,2,opt,name=receiving,proto3" json:"receiving,omitempty"`
-	Pieces        string                 `protobuf:"bytes,3,opt,name=pieces,proto3" json:"pieces,omitempty"` // one digit for each section of an incomplete layer, from 0 (no piece) to 9 (all)
+	Pieces        string                 `protobuf:"bytes,3,opt,name=pieces,proto3" json:"pieces,omitempty"` // progress of each section of an incomplete layer, from 0 (empty) to 9 (complete)
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -46,7 +46,7 @@ type RolloutClient interface {
 	// Check reports whether the node can store images. It fetches only their manifests.
 	Check(ctx context.Context, in *HostRequest, opts ...grpc.CallOption) (*HostReply, error)
 	// Progress reports the node's download progress. If the node is not warming the images yet, it first reloads the plan
-	// (the farm's pins and warm images).
+	// (the farm's pins, warm images, blocks and imports).
 	Progress(ctx context.Context, in *HostRequest, opts ...grpc.CallOption) (*HostReply, error)
 	// Sync makes the node reload the plan. It returns once the pins and image manifests are on disk.
 	Sync(ctx context.Context, in *SyncRequest, opts ...grpc.CallOption) (*SyncReply, error)
@@ -54,13 +54,13 @@ type RolloutClient interface {
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*ResolveReply, error)
 	// LastKnown returns the digest that the node has cached for a tag.
 	LastKnown(ctx context.Context, in *LastKnownRequest, opts ...grpc.CallOption) (*LastKnownReply, error)
-	// ListStored returns the images on the node's disk. The caller ignores their tags.
+	// ListStored returns the images on the node's disk. Callers do not trust the tags.
 	ListStored(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListStoredReply, error)
-	// ListTagged is like ListStored but is called on servers, whose tags the caller trusts.
+	// ListTagged is like ListStored, but only servers provide it, so callers trust the tags.
 	ListTagged(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListStoredReply, error)
 	// Watch reports which pieces of the given blobs the node has, and where they came from.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (*WatchReply, error)
-	// RemoveCached deletes an upstream's image from the node's cache.
+	// RemoveCached deletes an upstream image from the node's cache.
 	RemoveCached(ctx context.Context, in *RemoveCachedRequest, opts ...grpc.CallOption) (*RemoveCachedReply, error)
 	// Change pins, warms, blocks, retags or removes images.
 	Change(ctx context.Context, in *ChangeRequest, opts ...grpc.CallOption) (*ChangeReply, error)
@@ -229,7 +229,7 @@ type RolloutServer interface {
 	// Check reports whether the node can store images. It fetches only their manifests.
 	Check(context.Context, *HostRequest) (*HostReply, error)
 	// Progress reports the node's download progress. If the node is not warming the images yet, it first reloads the plan
-	// (the farm's pins and warm images).
+	// (the farm's pins, warm images, blocks and imports).
 	Progress(context.Context, *HostRequest) (*HostReply, error)
 	// Sync makes the node reload the plan. It returns once the pins and image manifests are on disk.
 	Sync(context.Context, *SyncRequest) (*SyncReply, error)
@@ -237,13 +237,13 @@ type RolloutServer interface {
 	Resolve(context.Context, *ResolveRequest) (*ResolveReply, error)
 	// LastKnown returns the digest that the node has cached for a tag.
 	LastKnown(context.Context, *LastKnownRequest) (*LastKnownReply, error)
-	// ListStored returns the images on the node's disk. The caller ignores their tags.
+	// ListStored returns the images on the node's disk. Callers do not trust the tags.
 	ListStored(context.Context, *ListRequest) (*ListStoredReply, error)
-	// ListTagged is like ListStored but is called on servers, whose tags the caller trusts.
+	// ListTagged is like ListStored, but only servers provide it, so callers trust the tags.
 	ListTagged(context.Context, *ListRequest) (*ListStoredReply, error)
 	// Watch reports which pieces of the given blobs the node has, and where they came from.
 	Watch(context.Context, *WatchRequest) (*WatchReply, error)
-	// RemoveCached deletes an upstream's image from the node's cache.
+	// RemoveCached deletes an upstream image from the node's cache.
 	RemoveCached(context.Context, *RemoveCachedRequest) (*RemoveCachedReply, error)
 	// Change pins, warms, blocks, retags or removes images.
 	Change(context.Context, *ChangeRequest) (*ChangeReply, error)

@@ -90,7 +90,7 @@ type LocateRequest struct {
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`                             // ID of the sender
 	Claim         bool                   `protobuf:"varint,3,opt,name=claim,proto3" json:"claim,omitempty"`                          // the sender is about to download the blob from the upstream
-	HasPieces     bool                   `protobuf:"varint,4,opt,name=has_pieces,json=hasPieces,proto3" json:"has_pieces,omitempty"` // with claim: the sender has a piece list, perhaps without pieces
+	HasPieces     bool                   `protobuf:"varint,4,opt,name=has_pieces,json=hasPieces,proto3" json:"has_pieces,omitempty"` // with claim: the sender has a piece list, even if it has no pieces yet
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -171,7 +171,7 @@ type LocateReply struct {
 	Claims        []string `protobuf:"bytes,6,rep,name=claims,proto3" json:"claims,omitempty"`
 	Holders       []string `protobuf:"bytes,9,rep,name=holders,proto3" json:"holders,omitempty"`     // a subset of the other nodes known to have the whole blob
 	Settled       bool     `protobuf:"varint,10,opt,name=settled,proto3" json:"settled,omitempty"`   // this node owns the blob and has received announcements from all members
-	Restored      bool     `protobuf:"varint,11,opt,name=restored,proto3" json:"restored,omitempty"` // list was restored from an interrupted download and is unverified
+	Restored      bool     `protobuf:"varint,11,opt,name=restored,proto3" json:"restored,omitempty"` // the piece list comes from an interrupted download and is unverified
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -290,9 +290,9 @@ type AnnounceRequest struct {
 	RingHash      uint64                 `protobuf:"fixed64,3,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"` // hash of the ring that the sender uses to find owners
 	Digests       []string               `protobuf:"bytes,4,rep,name=digests,proto3" json:"digests,omitempty"`                     // blobs that the sender has
 	Partial       []string               `protobuf:"bytes,5,rep,name=partial,proto3" json:"partial,omitempty"`                     // partially stored blobs; only in the last message of a full announcement
-	Dropped       []string               `protobuf:"bytes,6,rep,name=dropped,proto3" json:"dropped,omitempty"`                     // blobs that it no longer has
+	Dropped       []string               `protobuf:"bytes,6,rep,name=dropped,proto3" json:"dropped,omitempty"`                     // blobs that the sender no longer has
 	First         bool                   `protobuf:"varint,7,opt,name=first,proto3" json:"first,omitempty"`                        // first message of a full announcement
-	Last          bool                   `protobuf:"varint,8,opt,name=last,proto3" json:"last,omitempty"`                          // last message of a full announcement: the sender has nothing else
+	Last          bool                   `protobuf:"varint,8,opt,name=last,proto3" json:"last,omitempty"`                          // last message of a full announcement
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -533,8 +533,8 @@ type DocumentRequest struct {
 	Last       string                 `protobuf:"bytes,6,opt,name=last,proto3" json:"last,omitempty"`
 	Accept     []string               `protobuf:"bytes,7,rep,name=accept,proto3" json:"accept,omitempty"`
 	CachedOnly bool                   `protobuf:"varint,8,opt,name=cached_only,json=cachedOnly,proto3" json:"cached_only,omitempty"` // the server responds from its cache only, and sends no manifest
-	Token      string                 `protobuf:"bytes,9,opt,name=token,proto3" json:"token,omitempty"`                              // allows pulls from the repository at the upstream
-	Anonymous  bool                   `protobuf:"varint,10,opt,name=anonymous,proto3" json:"anonymous,omitempty"`                    // accept only a response that any client may see
+	Token      string                 `protobuf:"bytes,9,opt,name=token,proto3" json:"token,omitempty"`                              // upstream pull token for the repository
+	Anonymous  bool                   `protobuf:"varint,10,opt,name=anonymous,proto3" json:"anonymous,omitempty"`                    // accept only a public response
 	// Only validate the token. The reply sets private if the token allows pulls from the repository.
 	CheckToken bool `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"`
 	// With KIND_STAT_BLOB: no client is waiting for the blob. The reply has no digest if the repository link is
@@ -666,7 +666,7 @@ type DocumentReply struct {
 	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
 	Body          []byte                 `protobuf:"bytes,5,opt,name=body,proto3" json:"body,omitempty"`
 	LinkHeader    string                 `protobuf:"bytes,6,opt,name=link_header,json=linkHeader,proto3" json:"link_header,omitempty"` // the Link header of a page of tags
-	Filtered      bool                   `protobuf:"varint,7,opt,name=filtered,proto3" json:"filtered,omitempty"`                      // only referrers of the wanted artifact type are listed
+	Filtered      bool                   `protobuf:"varint,7,opt,name=filtered,proto3" json:"filtered,omitempty"`                      // the referrers are filtered by artifact type
 	Private       bool                   `protobuf:"varint,8,opt,name=private,proto3" json:"private,omitempty"`                        // the upstream required credentials
 	Shared        bool                   `protobuf:"varint,9,opt,name=shared,proto3" json:"shared,omitempty"`                          // the farm's own credentials were used, for a repository configured as shared
 	Gone          bool                   `protobuf:"varint,10,opt,name=gone,proto3" json:"gone,omitempty"`                             // with cached_only: the upstream denied the last request or reported "not found"

@@ -39,13 +39,12 @@ type TrackerClient interface {
 	// Locate reports which parts of a blob the node has. The caller can also claim the blob, announcing that it is about
 	// to download it from the upstream. Claims expire after 10 s.
 	Locate(ctx context.Context, in *LocateRequest, opts ...grpc.CallOption) (*LocateReply, error)
-	// Announce reports the blobs that the sender has to the node that owns them.
+	// Announce tells an owner which of its blobs the sender has.
 	Announce(ctx context.Context, in *AnnounceRequest, opts ...grpc.CallOption) (*AnnounceReply, error)
 	// MayDrop asks an owner which of the listed blobs the sender may evict. The owner records the approved blobs as
 	// evicted.
 	MayDrop(ctx context.Context, in *MayDropRequest, opts ...grpc.CallOption) (*MayDropReply, error)
-	// Document queries a server for upstream metadata, such as a tag's digest, a list, or whether a repository contains a
-	// blob.
+	// Document queries a server for upstream metadata. DocumentRequest.Kind lists the supported queries.
 	Document(ctx context.Context, in *DocumentRequest, opts ...grpc.CallOption) (*DocumentReply, error)
 	// Manifest returns a manifest from the node's disk, or the status NOT_FOUND.
 	Manifest(ctx context.Context, in *ManifestRequest, opts ...grpc.CallOption) (*ManifestReply, error)
@@ -138,13 +137,12 @@ type TrackerServer interface {
 	// Locate reports which parts of a blob the node has. The caller can also claim the blob, announcing that it is about
 	// to download it from the upstream. Claims expire after 10 s.
 	Locate(context.Context, *LocateRequest) (*LocateReply, error)
-	// Announce reports the blobs that the sender has to the node that owns them.
+	// Announce tells an owner which of its blobs the sender has.
 	Announce(context.Context, *AnnounceRequest) (*AnnounceReply, error)
 	// MayDrop asks an owner which of the listed blobs the sender may evict. The owner records the approved blobs as
 	// evicted.
 	MayDrop(context.Context, *MayDropRequest) (*MayDropReply, error)
-	// Document queries a server for upstream metadata, such as a tag's digest, a list, or whether a repository contains a
-	// blob.
+	// Document queries a server for upstream metadata. DocumentRequest.Kind lists the supported queries.
 	Document(context.Context, *DocumentRequest) (*DocumentReply, error)
 	// Manifest returns a manifest from the node's disk, or the status NOT_FOUND.
 	Manifest(context.Context, *ManifestRequest) (*ManifestReply, error)

@@ -130,7 +130,7 @@ func (PieceReply_Status) EnumDescriptor() ([]byte, []int) {
 	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{8, 0}
 }
 
-// ListHeader is the part of a piece list that is fixed when it is issued.
+// ListHeader is the immutable part of a piece list.
 type ListHeader struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
@@ -275,20 +275,20 @@ type RegisterRequest struct {
 	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // blob size in bytes, from the manifest; 0 if unknown
 	Node          *Node                  `protobuf:"bytes,5,opt,name=node,proto3" json:"node,omitempty"`  // the sender
 	Lost          []string               `protobuf:"bytes,6,rep,name=lost,proto3" json:"lost,omitempty"`  // nodes that the sender has skipped, for example because they are unreachable
-	List          *ListHeader            `protobuf:"bytes,7,opt,name=list,proto3" json:"list,omitempty"`  // piece list of the sender's pieces, if it has any
+	List          *ListHeader            `protobuf:"bytes,7,opt,name=list,proto3" json:"list,omitempty"`  // the sender's piece list, if any
 	Have          []byte                 `protobuf:"bytes,9,opt,name=have,proto3" json:"have,omitempty"`  // bitmap of verified pieces
 	RingHash      uint64                 `protobuf:"fixed64,10,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"`
 	More          bool                   `protobuf:"varint,11,opt,name=more,proto3" json:"more,omitempty"`                                        // later requests: the sender needs more neighbours
 	Complete      bool                   `protobuf:"varint,13,opt,name=complete,proto3" json:"complete,omitempty"`                                // later requests: the node has the whole blob
-	Neighbours    int32                  `protobuf:"varint,14,opt,name=neighbours,proto3" json:"neighbours,omitempty"`                            // how many neighbours the sender has already
+	Neighbours    int32                  `protobuf:"varint,14,opt,name=neighbours,proto3" json:"neighbours,omitempty"`                            // the sender's current neighbour count
 	Tried         []string               `protobuf:"bytes,15,rep,name=tried,proto3" json:"tried,omitempty"`                                       // nodes that turned out not to have the blob
 	Ahead         bool                   `protobuf:"varint,16,opt,name=ahead,proto3" json:"ahead,omitempty"`                                      // a prefetch: no client is waiting for the blob yet
 	Wanted        bool                   `protobuf:"varint,17,opt,name=wanted,proto3" json:"wanted,omitempty"`                                    // later requests: a client is now waiting
-	Token         string                 `protobuf:"bytes,18,opt,name=token,proto3" json:"token,omitempty"`                                       // allows pulls from the repository at its upstream; "" when none is needed
+	Token         string                 `protobuf:"bytes,18,opt,name=token,proto3" json:"token,omitempty"`                                       // upstream pull token for the repository, if required
 	DownloadLimit int64                  `protobuf:"varint,19,opt,name=download_limit,json=downloadLimit,proto3" json:"download_limit,omitempty"` // bytes per second that the sender accepts from all peers; 0 means no limit
-	Delegated     bool                   `protobuf:"varint,23,opt,name=delegated,proto3" json:"delegated,omitempty"`                              // the called node's parent has delegated the sender to it
+	Delegated     bool                   `protobuf:"varint,23,opt,name=delegated,proto3" json:"delegated,omitempty"`                              // the receiver's parent redirected the sender to the receiver
 	Refuted       bool                   `protobuf:"varint,24,opt,name=refuted,proto3" json:"refuted,omitempty"`                                  // the blob recently had a corrupt piece list, so do not use restored lists
-	OtherHolders  int32                  `protobuf:"varint,25,opt,name=other_holders,json=otherHolders,proto3" json:"other_holders,omitempty"`    // number of additional holders in the sender's zone that a redirect listed
+	OtherHolders  int32                  `protobuf:"varint,25,opt,name=other_holders,json=otherHolders,proto3" json:"other_holders,omitempty"`    // number of other holders in the sender's zone, learned from a redirect
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -473,12 +473,12 @@ type RegisterReply struct {
 	Midstates     []byte                 `protobuf:"bytes,6,opt,name=midstates,proto3" json:"midstates,omitempty"`
 	Neighbours    []string               `protobuf:"bytes,7,rep,name=neighbours,proto3" json:"neighbours,omitempty"`              // node IDs; addresses come from gossip
 	Redirect      string                 `protobuf:"bytes,8,opt,name=redirect,proto3" json:"redirect,omitempty"`                  // register with this node instead
-	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                    // with a redirect, when the rings differ: an encoded pullonce.gossip.Snapshot
+	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                    // with a redirect, when the rings differ: an encoded pullonce.gossip.v1.Snapshot
 	WaitsFor      []string               `protobuf:"bytes,10,rep,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"` // the chain of nodes that this node is waiting for, nearest first
 	Progress      *Progress              `protobuf:"bytes,11,opt,name=progress,proto3" json:"progress,omitempty"`                 // heartbeats: this node's download progress
 	Declined      bool                   `protobuf:"varint,12,opt,name=declined,proto3" json:"declined,omitempty"`                // this node cannot store the blob: fail over to its successor
-	Delegated     bool                   `protobuf:"varint,13,opt,name=delegated,proto3" json:"delegated,omitempty"`              // with a redirect: this node has enough children and redirects to one of them
-	// Heartbeats: slow delivery is expected, because of a rate limit or a cross-zone link.
+	Delegated     bool                   `protobuf:"varint,13,opt,name=delegated,proto3" json:"delegated,omitempty"`              // this node has reached its child limit; redirect identifies one of its children
+	// Heartbeats: expect slow delivery because of a rate limit, a cross-zone link or a takeover.
 	Throttled bool `protobuf:"varint,14,opt,name=throttled,proto3" json:"throttled,omitempty"`
 	// Heartbeats: the root's upstream download rate in bytes per second. Set only while the download is too slow.
 	SlowDownload  *int64 `protobuf:"varint,15,opt,name=slow_download,json=slowDownload,proto3,oneof" json:"slow_download,omitempty"`
@@ -1191,7 +1191,7 @@ type TakeOverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`      // ID of the sender
-	Outrun        bool                   `protobuf:"varint,3,opt,name=outrun,proto3" json:"outrun,omitempty"` // the called node is responding, but a trial has shown that the sender is much faster
+	Outrun        bool                   `protobuf:"varint,3,opt,name=outrun,proto3" json:"outrun,omitempty"` // the receiver is responsive, but the sender was much faster in a trial download
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -36,9 +36,9 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type TransferClient interface {
-	// Register joins the blob's swarm, which the receiver leads. The first request identifies the blob, and later
-	// requests report changes. Replies carry the piece list, midstates as they become known, neighbours, and a heartbeat
-	// every 5 s.
+	// Register joins a blob's swarm, with the receiver as the parent. The first request identifies the blob, and later
+	// requests report changes. Replies carry the piece list, new midstates (intermediate hash states), neighbours, and a
+	// heartbeat every 5 s.
 	Register(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RegisterRequest, RegisterReply], error)
 	// Exchange streams piece availability between two neighbours until either closes the stream.
 	Exchange(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[Haves, Haves], error)
@@ -132,9 +132,9 @@ func (c *transferClient) TakeOver(ctx context.Context, in *TakeOverRequest, opts
 // All implementations must embed UnimplementedTransferServer
 // for forward compatibility.
 type TransferServer interface {
-	// Register joins the blob's swarm, which the receiver leads. The first request identifies the blob, and later
-	// requests report changes. Replies carry the piece list, midstates as they become known, neighbours, and a heartbeat
-	// every 5 s.
+	// Register joins a blob's swarm, with the receiver as the parent. The first request identifies the blob, and later
+	// requests report changes. Replies carry the piece list, new midstates (intermediate hash states), neighbours, and a
+	// heartbeat every 5 s.
 	Register(grpc.BidiStreamingServer[RegisterRequest, RegisterReply]) error
 	// Exchange streams piece availability between two neighbours until either closes the stream.
 	Exchange(grpc.BidiStreamingServer[Haves, Haves]) error

@@ -28,8 +28,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type UnpackClient interface {
-	// Find returns the unpacked form of a layer, if a server has it. Otherwise the server queues the layer, and responds
-	// immediately.
+	// Find returns the unpacked form of a layer. If no server has it, Find queues it for unpacking and does not wait.
 	Find(ctx context.Context, in *FindRequest, opts ...grpc.CallOption) (*FindReply, error)
 }
 
@@ -55,8 +54,7 @@ func (c *unpackClient) Find(ctx context.Context, in *FindRequest, opts ...grpc.C
 // All implementations must embed UnimplementedUnpackServer
 // for forward compatibility.
 type UnpackServer interface {
-	// Find returns the unpacked form of a layer, if a server has it. Otherwise the server queues the layer, and responds
-	// immediately.
+	// Find returns the unpacked form of a layer. If no server has it, Find queues it for unpacking and does not wait.
 	Find(context.Context, *FindRequest) (*FindReply, error)
 	mustEmbedUnimplementedUnpackServer()
 }
