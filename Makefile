@@ -6,7 +6,7 @@ BIN     := bin
 VERSION := $(shell git describe --tags --always --dirty 2>/dev/null || echo devel)
 LDFLAGS := -X github.com/pullonce/pullonce/internal/support/version.release=$(VERSION)
 
-# Each tool has its own go.mod, so that go.mod lists only what the programs need.
+# Each tool has its own go.mod to keep its dependencies out of the main module.
 BUF      := $(GO) tool -modfile=tools/buf/go.mod buf
 GOFUMPT  := $(GO) tool -modfile=tools/gofumpt/go.mod gofumpt
 GOLANGCI := $(GO) tool -modfile=tools/golangci-lint/go.mod golangci-lint
@@ -69,7 +69,7 @@ SYSTEM_TOOLS += $(if $(PULLONCE_TEST_LONG),buildkit compose gitea qemu)
 # PKG=./test/kube  only these packages
 # RUN=regexp       only these tests; implies V=1, so that skipped tests are shown
 # V=1              print each test and its progress
-# KEEP=1           keep the hosts' directories in the temporary directory
+# KEEP=1           keep the test hosts' temporary directories
 .PHONY: test-system
 test-system: ## install engines, systemd, Ansible and Kubernetes, and run the system tests; needs root
 	./scripts/setup-test-tools.sh $(SYSTEM_TOOLS)
@@ -134,7 +134,7 @@ lint: ## check format, linters and generated code; the first run builds the tool
 	@if base=$$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null); then echo "compatibility with $$base" && \
 		git archive --format=tar $$base proto | $(BUF) breaking --against '-#format=tar' && \
 		./scripts/check-compatibility.sh $$base; fi
-	@# Ignore the line with the compiler's version.
+	@# Ignore the protoc version line.
 	@out=$$(mktemp -d) && trap 'rm -rf $$out' EXIT && $(BUF) generate -o $$out && \
 		if ! diff -r -x '*.proto' -I '^//.*[^-]protoc ' proto $$out/proto; then echo "generated code is old (run make proto)"; exit 1; fi
 

@@ -6,8 +6,8 @@
 #
 #   engines   Debian packages, Docker 26 and 29, buildx, containerd 2, crane, and a Debian system
 #   buildkit  BuildKit
-#   browser   a Debian package
-#   qemu      a Debian package
+#   browser   Chromium, from Debian
+#   qemu      qemu-user, from Debian
 #   release   Debian packages, and programs from conda-forge
 #   ansible, compose, docs, gitea, kube
 #             programs from conda-forge
@@ -22,7 +22,7 @@ docker_release=trixie
 
 store=${XDG_CACHE_HOME:-$HOME/.cache}/pullonce
 
-# debian_tools prints the programs of a group that come from Debian, as program:package.
+# debian_tools prints a group's Debian tools as program:package pairs.
 debian_tools() {
 	case $1 in
 	engines)
@@ -38,7 +38,7 @@ debian_tools() {
 	esac
 }
 
-# A user's PATH may lack the directories of daemons and network tools.
+# Daemons and network tools are in sbin, which may not be in PATH.
 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
 
 # missing prints the programs that are not installed. "missing packages" prints their package names instead.
