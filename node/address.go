@@ -28,8 +28,8 @@ func (n *Node) findAddress(ctx context.Context) {
 	n.cfg.Gossip.Advertise = advertise(cmp.Or(n.cfg.Gossip.Advertise, n.cfg.Gossip.Listen))
 }
 
-// forRoute returns the configuration to pass to gossip.FindRoute. Gossip and the peer port advertise the same IP
-// address, so an IPv4-only peer port restricts the route to IPv4.
+// forRoute returns the configuration to pass to gossip.FindRoute. The node advertises one IP address for both gossip
+// and the peer port, so if the peer port listens only on IPv4, FindRoute must choose an IPv4 address.
 func (c Config) forRoute() gossip.Config {
 	cfg := c.Gossip
 	if peer, _ := netip.ParseAddrPort(c.PeerListen); peer.Addr().Is4() {

@@ -40,7 +40,7 @@ func (o adminBackend) imageError(err error) error {
 	if errors.Is(err, adminapi.ErrInvalid) {
 		return err
 	}
-	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // from an upstream or a block rule
+	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // rejected by an upstream or a block rule
 		return fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
 	}
 	return o.adminError(err)

@@ -29,7 +29,8 @@ import (
 // NodeStatus returns this node's status, including its bandwidth savings. It does not contact other nodes.
 func (o adminBackend) NodeStatus() adminapi.NodeStatus { return o.n.monitor.Status() }
 
-// FarmSavings sums the bandwidth savings of all members. For a member missing from s, it uses the last known value.
+// FarmSavings sums the bandwidth savings of all members. If a member is missing from s, its last known savings are
+// used.
 func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	return o.n.monitor.FarmSavings(s)
 }

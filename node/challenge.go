@@ -8,8 +8,8 @@ import (
 )
 
 // A MirrorAuth controls whether /v2/ responds with a challenge that points to the default upstream's token service.
-// Docker sends a token to a mirror only after receiving this challenge. The challenge makes every pull depend on the
-// token service, so it is omitted while that service is down.
+// Without this challenge, Docker sends no token to a mirror and so cannot pull private images through it. With it,
+// every pull depends on the token service, so the node omits the challenge while that service is down.
 type MirrorAuth string
 
 // The values of MirrorAuth.
@@ -30,7 +30,8 @@ func (n *Node) baseChallenge(r *http.Request) string {
 	if n.cfg.MirrorAuth != MirrorAuthBearer || u.AuthRealm == "" || n.cfg.Egress == EgressNo {
 		return ""
 	}
-	// Don't cache this check. A stale result would make pulls fail when an outage begins, or bypass pins after it ends.
+	// Don't cache this check. A stale success would make pulls fail at the start of an outage, and a stale failure
+	// would let them bypass pins after the service recovers.
 	if !n.mirror.TokenServiceResponds(r.Context(), n.cfg.Registry.Names.Default, tokenServiceWait) {
 		n.log.Warn("token service is not responding, so the engine will pull private images from the upstream",
 			slog.String("auth_realm", u.AuthRealm))

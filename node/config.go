@@ -75,8 +75,8 @@ type Config struct {
 	Egress Egress // whether the node may contact the upstreams. Default EgressYes
 	// MirrorAuth has an effect only if the default upstream has an AuthRealm. Default MirrorAuthOff.
 	MirrorAuth MirrorAuth
-	// AnonymousWrites allows unauthenticated pushes while the farm has no users, even if it uses join tokens. Default
-	// false.
+	// AnonymousWrites allows unauthenticated pushes while the farm has no users. Without it, such pushes are allowed
+	// only until the node receives or issues a join token. Default false.
 	AnonymousWrites bool
 	// FastStartExclude lists repositories for which this host does not fetch unpacked layers. Default: none.
 	FastStartExclude []string

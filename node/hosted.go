@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// attachHosted adds the private registry. Every node creates its components, because agents also resolve hosted image
-// names, but only servers run its background tasks.
+// attachHosted adds the private registry. Only servers run the registry's background tasks, but agents also create its
+// components, because they need to resolve hosted image names.
 func (n *Node) attachHosted() error {
 	n.cfg.Hosted.Node, n.cfg.Hosted.Server = n.id, n.server
 	n.cfg.Replicas.Node = n.id
@@ -65,8 +65,8 @@ func (n *Node) newPushHandler() *pushapi.Handler {
 	return pushapi.New(n.cfg.Registry, n.hosted, n.policy, nil)
 }
 
-// allowsAnonymousWrites reports whether clients may modify hosted images while the farm has no users. A node without
-// join tokens always allows this, so that the first push requires no setup.
+// allowsAnonymousWrites reports whether clients may modify hosted images while the farm has no users. This is always
+// allowed until the node receives or issues a join token, so that the first push requires no setup.
 func (n *Node) allowsAnonymousWrites() bool { return n.cfg.AnonymousWrites || !n.trust.HasTokens() }
 
 // A replicasCatalog implements replicas.Catalog.

@@ -65,9 +65,9 @@ func (c Config) CheckPorts(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// isMissingLoopback reports whether listening failed because the host lacks a loopback address, such as ::1 without
-// IPv6. It applies only to addresses added by hostnet.WithLocalhost. The failure is harmless, because no other user can
-// listen there either.
+// isMissingLoopback reports whether listening failed because the host lacks a loopback address that
+// hostnet.WithLocalhost added, such as ::1 on a host without IPv6. The failure is harmless: the address is added only
+// to keep other users from listening on it, and they cannot do so either.
 func isMissingLoopback(address string, configured []string, err error) bool {
 	return err != nil && !errors.Is(err, syscall.EADDRINUSE) && !slices.Contains(configured, address)
 }
@@ -134,7 +134,7 @@ func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Lis
 		return nil, fmt.Errorf("create directory for admin.socket: %w", err)
 	}
 	// Check whether the socket is in use, because a node with a different data directory may have the same socket path.
-	// Ignore ctx's cancellation, which would make a live socket look stale.
+	// Ignore ctx's cancellation, because a cancelled dial would make a live socket look stale.
 	probe, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
 	if c, err := host.Dial(probe, "unix", path, nil); err == nil {

@@ -13,8 +13,9 @@ var (
 	errNotJoined = errors.New("this node has not joined its farm: none of the configured join addresses is responding")
 )
 
-// Ready implements adminserver.Backend. It returns nil if the node is in service. A rolling update restarts the next
-// host as soon as this one is ready, so a server is not ready until the farm can tolerate losing another server.
+// Ready implements adminserver.Backend. It returns nil if the node is in service. A server is ready only once the farm
+// can tolerate the loss of a different server, because a rolling update restarts the next host as soon as this one is
+// ready.
 func (o adminBackend) Ready() error {
 	n := o.n
 	if err := n.trust.Joined(); err != nil {

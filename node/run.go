@@ -64,7 +64,7 @@ func (n *Node) Run(ctx context.Context) error {
 	n.drainer.Close()                      // first, because draining uses the components stopped below
 	n.pulls.Close()                        // safe now that all pulls have finished
 	n.mirror.Stop()                        // safe now that no client is waiting for the upstream
-	err = errors.Join(err, stopFarm())     // the catalog and replicas use transfer connections, so stop them first
+	err = errors.Join(err, stopFarm())     // must precede stopTransfer: the catalog and replicas use its connections
 	err = errors.Join(err, stopTransfer()) // writes the remaining pieces to the store
 	n.network.Close()                      // safe now that peer traffic has stopped
 	err = errors.Join(err, stopStore())    // safe now that nothing writes to the store
@@ -120,8 +120,8 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 func (n *Node) stopServers(ctx context.Context) {
 	grace, cancel := context.WithTimeout(ctx, n.cfg.StopGrace)
 	defer cancel()
-	// Keep accepting connections while active requests finish, so that clients need not wait for the restart. Close the
-	// listeners before the grace period expires, so that the last requests can finish too.
+	// Keep accepting connections while active requests finish, so that clients need not wait for the restart. Stop
+	// accepting after three quarters of the grace period, which leaves time for the last requests to finish.
 	lastAccept := time.AfterFunc(n.cfg.StopGrace*3/4, n.registry.closeListeners)
 	defer lastAccept.Stop()
 	n.registry.requests.waitIdle(grace)

@@ -83,8 +83,9 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 
-// mayUseCredential reports whether the client's credential may be used for q.Repo. It prevents the default upstream's
-// token from leaking to other upstreams: after a challenge from /v2/, Podman sends that token with every request.
+// mayUseCredential reports whether the client's credential may be used for q.Repo. Once Podman has obtained a token for
+// the default upstream from the /v2/ challenge, it sends that token with every request. This check keeps the token from
+// leaking to other upstreams.
 func (h *Handler) mayUseCredential(r *http.Request, q wire.Request) bool {
 	if !h.cfg.DefaultUpstreamTokens {
 		return true
@@ -160,9 +161,9 @@ func (h *Handler) login(r *http.Request) error {
 	return nil
 }
 
-// sendsUpstreamCredentials reports whether the client would answer a challenge with credentials meant for q's upstream.
-// This is certain only if the ns query parameter specifies that upstream. Docker Hub is excluded, so that its passwords
-// are never sent to a mirror.
+// sendsUpstreamCredentials reports whether the client is known to answer a challenge with credentials meant for q's
+// upstream, which is the case when the ns query parameter specifies that upstream. It always returns false for Docker
+// Hub, so that Docker Hub passwords are never sent to a mirror.
 func (h *Handler) sendsUpstreamCredentials(q wire.Request) bool {
 	switch q.Repo.Upstream {
 	case "", oci.DockerHub, h.cfg.Names.HostedPrefix:

@@ -145,7 +145,8 @@ func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 	}
 	s.watchdog.Pause()
 	defer s.watchdog.Restart(s.stallTimeout)
-	// Flush the headers first, because sendFile needs an exact count of the file bytes sent.
+	// Flush the headers first. Otherwise, net/http would buffer the start of the file along with them, and sendFile
+	// could not tell exactly how many bytes were sent.
 	if err := s.start(-1); err != nil {
 		s.clientGone = true
 		return 0, err

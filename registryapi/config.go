@@ -66,8 +66,8 @@ type Config struct {
 	// manifest.
 	OnLocalCredentials func(oci.Repository, auth.Caller)
 	// BlobLocation, if non-nil, returns the URL of a blob in the upstream's storage. It is called when this node
-	// rejects the upstream's redirect, and cause is the resulting error. The client is then redirected to the URL
-	// instead of receiving the error.
+	// refuses to follow the upstream's redirect, so that the client can be redirected there instead of receiving an
+	// error. cause is the error that the client would otherwise receive.
 	BlobLocation func(
 		ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
 	) (string, error)

@@ -42,8 +42,9 @@ type relayedKey struct{}
 // ServeRelayed handles a request that an agent has relayed to this server. It rejects requests that are not part of a
 // push.
 //
-// The agent may be compromised, so the server checks the client's credentials as usual. If the farm has no users, the
-// server relies on the agent to check that the client connected over loopback.
+// The agent may be compromised, so the server checks the client's credentials as usual. However, if the farm has no
+// users, there are no credentials to check, and the server trusts the agent to verify that the client connected over
+// loopback.
 func (h *Handler) ServeRelayed(w http.ResponseWriter, r *http.Request) {
 	h.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), relayedKey{}, true)))
 }

@@ -185,7 +185,7 @@ func (h *Handler) isHosted(repo oci.Repository) bool {
 
 // parseFailure returns the error to send for an unparsable request URL, and reports unknown upstreams to
 // Config.OnUnknownUpstream. An invalid tag in a hosted repository yields 404, because the specification defines no
-// other status for it.
+// other status for that case.
 func (h *Handler) parseFailure(q wire.Request, err error) error {
 	registry := wire.ErrorFor(err, q.Kind).UnknownUpstream
 	if q.Kind == wire.KindManifest && oci.IsRegistryHost(registry) && h.cfg.OnUnknownUpstream != nil {

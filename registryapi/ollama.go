@@ -13,9 +13,9 @@ const ollamaRegistry = "registry.ollama.ai"
 
 func isOllama(r *http.Request) bool { return strings.HasPrefix(r.UserAgent(), "ollama/") }
 
-// setBlobLocation sets the Location header for Ollama, which requires it even with status 200. The URL includes the
-// upstream's name, because Ollama's subsequent range requests use a different User-Agent and so get a different default
-// upstream.
+// setBlobLocation sets the Location header for Ollama, which requires it even with status 200. The URL must include the
+// upstream's name. The node selects Ollama's default upstream by User-Agent, but Ollama sends a different User-Agent in
+// the range requests that follow.
 func setBlobLocation(header http.Header, r *http.Request, q wire.Request) {
 	if isOllama(r) {
 		header.Set("Location", "/v2/"+q.Repo.String()+"/blobs/"+q.Digest.String())

@@ -18,8 +18,9 @@ const (
 	probeResponseDelay = 5 * time.Second
 )
 
-// serveProbe handles test pulls started by p2pctl, and queries about whether they arrived (see oci.ProbePrefix). It
-// returns false for any other request. Neither kind of request exposes content, so there is no access check.
+// serveProbe handles two kinds of request: test pulls started by p2pctl, and queries that ask whether a test pull
+// arrived (see oci.ProbePrefix). Neither exposes content, so there is no access check. For any other request,
+// serveProbe returns false.
 func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
 	isRead := r.Method == http.MethodGet || r.Method == http.MethodHead
 	if !isRead || !strings.Contains(r.URL.Path, oci.ProbePrefix) || r.ContentLength != 0 || !h.allowsHost(r) {

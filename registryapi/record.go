@@ -45,7 +45,7 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 	}
 }
 
-// recordManifest reports a manifest request at most once.
+// recordManifest reports the outcome of a manifest request to Config.Pulls, unless it has already been reported.
 func (h *Handler) recordManifest(w *response, outcome recorder.Response) {
 	if w.pull.manifest {
 		w.pull.manifest = false

@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/filesum"
 )
 
-// Listener wraps l with TLS if cfg.TLS is set. Loopback listeners use plain HTTP, which container engines expect,
-// unless the server also listens on 0.0.0.0 with the same port.
+// Listener wraps l with TLS if cfg.TLS is set. Loopback listeners normally stay on plain HTTP, because container
+// engines expect it. They use TLS only if the server also listens on the same port at 0.0.0.0.
 //
 // HTTP/2 is not offered, because the server enforces its limits per connection and aborts failed responses by closing
 // the connection.

@@ -9,8 +9,8 @@ import (
 // in every farm; testdata/golden.txt guards against this.
 const (
 	loadFactor = 1.25
-	// virtualNodes is kept low because the consistent package re-sorts all virtual nodes each time it adds a member.
-	// loadFactor keeps the ring balanced regardless.
+	// virtualNodes is kept low because buraksezer/consistent re-sorts all virtual nodes each time it adds a member. The
+	// ring stays balanced anyway, because loadFactor caps each member's share of the partitions.
 	virtualNodes = 20
 )
 

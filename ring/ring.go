@@ -12,8 +12,9 @@
 // A blob's owner fetches it from the upstream, so only members with egress (upstream access) own partitions. If no
 // member has egress, all members are eligible, because they may still have the blob cached.
 //
-// Rendezvous hashing (see [Key]) selects the successor of an unreachable owner, the gateway for a zone, and the owner
-// within a subset of members. It needs no lookup table, so the ring is not rebuilt when a member becomes unreachable.
+// Rendezvous hashing (see [Key]) is used to choose a successor for an unreachable owner, a gateway for a zone, or an
+// owner from a subset of the members. These choices are computed on each lookup, so they can skip unreachable members
+// without rebuilding the ring.
 //
 // Builder and View are safe for concurrent use.
 package ring

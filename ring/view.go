@@ -53,10 +53,11 @@ func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []str
 	return ids
 }
 
-// choose selects a member for key by rendezvous hashing. It divides the qualifying members, in rank order, into groups
-// of limit members, and chooses from the first group that has a reachable member.
+// choose selects a member for key by rendezvous hashing. It splits the qualifying members, in rank order, into groups
+// of size limit, and chooses from the first group that has a reachable member.
 //
-// Groups are not refilled when members are lost, because a replacement would also take keys from reachable members.
+// A lost member keeps its place in its group. If another member moved up to replace it, that member would also take
+// over keys from members that are still reachable.
 func (v *View) choose(key Key, limit int, lost []string, qualifies func(*node) bool) string {
 	best, seen := "", 0
 	for _, n := range v.ranked {

@@ -27,7 +27,7 @@ const (
 	seeding               // serving the whole blob
 )
 
-// nearlyDone is a fraction of a blob's pieces. A fetch that gets this far completes even if no client is waiting.
+// nearlyDone is the fraction of a blob's pieces after which a fetch runs to completion even if no client is waiting.
 const nearlyDone = 0.9
 
 // A blobSwarm is this node's membership in the swarm for one blob. It is a state machine, and only the run goroutine
@@ -213,7 +213,8 @@ func (s *blobSwarm) check() {
 }
 
 // checkRestoredPieces keeps readers from waiting forever for pieces left by an interrupted download. It allows the
-// pieces to be served after timing.VerificationWait, and retries verification once all pieces are present.
+// pieces to be served once the fetch has run for timing.VerificationWait, and retries verification when all pieces are
+// present.
 func (s *blobSwarm) checkRestoredPieces(x *exchange.Exchange) {
 	if !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.VerificationWait {
 		s.local.markReached(s.local.listed, s.local.released)
@@ -223,8 +224,8 @@ func (s *blobSwarm) checkRestoredPieces(x *exchange.Exchange) {
 	}
 }
 
-// isInUse reports whether the swarm is serving peers or has almost finished its fetch. Such a swarm stays open even
-// without users.
+// isInUse reports whether the swarm is serving peers or has almost finished its fetch. Such a swarm stays open even if
+// it has no registered users (see demand.add).
 func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
 	if x.IsUsed() {
 		return true
@@ -284,8 +285,8 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	case p.slowDownload:
 		delay.Rate, delay.InDownload = float64(p.downloadRate), true
 	case x == nil || hasLimit || s.demand.IsHosted(), s.exchanges.IsBacklogged():
-		// In these cases a low rate is not the root's fault, so discard the measurement. For example, an upload backlog
-		// delays this node's own requests.
+		// Discard the measurement, because a low rate would not be the root's fault. For example, an upload backlog
+		// delays this node's own piece requests.
 		s.peerRate = peerRateMonitor{}
 		return
 	default:

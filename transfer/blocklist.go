@@ -18,8 +18,8 @@ type blocklist struct {
 	tracker *tracker.Tracker
 	parents *recent.Set[blobNode] // nodes that failed as a parent; their upstream or disk may be at fault
 	unable  *recent.Set[blobNode] // nodes that cannot fetch the blob but can still serve their pieces
-	// refuted holds the blobs whose piece list was found to be corrupt. An interrupted download of such a blob is not
-	// resumed, because every node saved the same corrupt list.
+	// refuted holds the blobs whose piece list was found to be corrupt. Interrupted downloads of these blobs are not
+	// resumed: nodes share piece lists, so any saved list is probably corrupt too.
 	refuted *recent.Set[oci.Digest]
 }
 
@@ -60,7 +60,8 @@ func (r *resources) blameSender(d oci.Digest, node string) error {
 // ReceivedCorruptPiece implements exchange.Observer. If the piece list itself is at fault, the list is rejected.
 // Otherwise, if the sender is a parent, it is blocklisted and the fetch fails over to the next source.
 func (b *localBlob) ReceivedCorruptPiece(list *piece.List, i int, node string) {
-	// If the node that sent the piece list cannot supply a matching last piece, the list must be corrupt.
+	// The last piece is checked against the blob's digest, so it also tests the list. If the list's own sender supplies
+	// a last piece that fails this check, the list must be corrupt.
 	senderContradictsList := i == list.Count()-1 && node == b.listSender()
 	parentDisagrees := b.yieldsToParent(list) && b.rootPath.find(node) != nil
 	if senderContradictsList || parentDisagrees {
@@ -72,9 +73,9 @@ func (b *localBlob) ReceivedCorruptPiece(list *piece.List, i int, node string) {
 	}
 }
 
-// yieldsToParent reports whether list should be rejected if it conflicts with a parent's data. This applies only to a
-// list restored from an interrupted download. A root keeps its list, because it can check the list against the
-// upstream's data.
+// yieldsToParent reports whether list should be rejected if it conflicts with a parent's data. That is the case if the
+// list was restored from an interrupted download and this node is not the root. The root keeps its list, because it can
+// check the list against the upstream's data.
 func (b *localBlob) yieldsToParent(list *piece.List) bool {
 	return b.content.isRestored(list) && !b.isRoot()
 }
@@ -88,7 +89,7 @@ func (b *localBlob) rejectCorruptList(list *piece.List) {
 	}
 	sender := b.listSender()
 	if b.content.isRestored(list) {
-		sender = "" // the corrupt midstates may have come from disk rather than from the sender
+		sender = "" // do not blame the sender; the midstates may have come from disk
 		b.blocklist.refuted.Add(b.digest)
 	}
 	b.life.stop(b.blameSender(b.digest, sender))

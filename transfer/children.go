@@ -15,10 +15,10 @@ type children struct {
 	tree *swarm.Tree[string] // nil until the first child registers
 }
 
-// admit accepts the sender of q as a child, or delegates it to an existing child by returning a redirect. If the sender
-// is accepted, the redirect is nil and the caller must call leave when the registration ends.
+// admit either accepts the sender of q as a child or returns a reply that redirects it to an existing child. If the
+// sender is accepted, the reply is nil and the caller must call leave when the registration ends.
 //
-// Gateways from other zones are always accepted, and no node is delegated to them.
+// Gateways from other zones are always accepted, and are never the target of a redirect.
 func (c *children) admit(
 	r *resources, q *transferpb.RegisterRequest,
 ) (delegation *transferpb.RegisterReply, leave func()) {

@@ -60,8 +60,10 @@ type Parts struct {
 	// the upstream does not support ranges, and a negative number if the upstream is not configured. If Connections is
 	// nil, Config.UpstreamConnections is used.
 	Connections func(oci.Repository) int
-	// Hosted reports whether a repository is hosted by the farm and has no upstream. Before calling Get for a hosted
-	// repository, check that it contains the blob. If Hosted is nil, no repository is hosted.
+	// Hosted reports whether a repository is hosted by the farm and has no upstream. If Hosted is nil, no repository is
+	// hosted.
+	//
+	// Get assumes that a hosted repository contains the requested blob, so callers must check the catalog first.
 	Hosted      func(oci.Repository) bool
 	Credentials tracker.Credentials // optional
 	// SetImpaired, if non-nil, publishes this node's member.Member.Impaired flag.

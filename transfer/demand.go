@@ -38,8 +38,9 @@ func newDemand(hosted func(oci.Repository) bool, onWanted func()) *demand {
 	return &demand{hosted: hosted, onWanted: onWanted, started: make(chan struct{}), firstWanted: make(chan struct{})}
 }
 
-// add registers a user and reports whether it succeeded. On success, the caller must later call release. If the demand
-// is closed or the upstream has rejected all earlier users, add fails and the caller must start a new swarm.
+// add registers a user and reports whether it succeeded. On success, the caller must later call release. It fails if
+// the demand is closed, or if w needs a fetch and every repository and token has already failed. The caller must then
+// start a new swarm.
 func (d *demand) add(w Want) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -123,9 +124,9 @@ func (d *demand) Access() ingest.Access {
 // IsHosted reports whether the blob is fetched through a repository that has no upstream.
 func (d *demand) IsHosted() bool { return d.hosted(d.Access().Repository) }
 
-// nextAccess advances to the next repository and token after err, and reports whether any remain. If the upstream
-// rejected the request, the same repository may be retried with different credentials. If the upstream failed, the
-// repository is skipped.
+// nextAccess moves on to the next repository and token after a fetch fails with err, and reports whether there is one
+// to try. If the upstream rejected the request, the same repository may be tried again with different credentials. If
+// the upstream failed, for example because of an outage or a rate limit, the repository is skipped.
 func (d *demand) nextAccess(err error) bool {
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	_, isFarmError := errors.AsType[oci.FarmError](err)

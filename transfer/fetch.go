@@ -19,9 +19,9 @@ import (
 
 var errNoEgress = oci.FarmError("no node with access to the upstream can be reached")
 
-// fetch blocks until every piece has been received and verified. The search chooses between another node's swarm
-// (fetchFrom) and the upstream (fetchLocally). If the upstream request fails for one client, fetch tries the next
-// client's repository and credentials.
+// fetch blocks until every piece has been received and verified. It runs a search that chooses between another node's
+// swarm (fetchFrom) and the upstream (fetchLocally). If the upstream request fails, fetch retries with the repository
+// and credentials of the next client that requested the blob.
 func (s *blobSwarm) fetch(ctx context.Context) error {
 	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // the list on disk is probably corrupt too
 		s.local.rejectCorruptList(s.local.current().List)
@@ -34,8 +34,8 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 			localErr = s.fetchLocally(ctx, a)
 			return localErr
 		},
-		// If the upstream returns a server error, the owner retries through its successor on behalf of all registered
-		// nodes.
+		// If the upstream returns a server error to this node, retry through the successor. This one retry serves all
+		// registered nodes.
 		SecondTry: func(err error, isLocal bool) bool { return isLocal && errors.Is(err, oci.ErrServerStatus) },
 	}
 	localOnly := false
@@ -53,8 +53,9 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		if !s.demand.nextAccess(err) {
 			return err
 		}
-		// After a 403, each registered peer fails over by itself. When retrying with a peer's token, do not contact
-		// other nodes, because doing so for every peer would cause a request storm.
+		// If this node received a 403 and the next attempt uses a registered peer's token, make that attempt on this
+		// node only. Each peer already fails over by itself, so contacting other nodes for every peer would cause a
+		// request storm.
 		localOnly = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
 	}
 	return nil
@@ -74,8 +75,8 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 	return func(view *ring.View, without []string) string {
 		owner := view.OwnerWithout(d, without...)
 		m, ok := view.Member(owner)
-		// If this node has already failed to download from the upstream, contact the owner directly. The zone's next
-		// gateway would only redirect back to this node.
+		// If this node has already failed to download from the upstream, contact the owner directly. The search now
+		// skips this node, so it would pick another gateway, which would only redirect back here.
 		upstreamFailedHere := slices.Contains(without, me.ID) && !r.store.Unwritable()
 		if !ok || m.Zone == me.Zone || upstreamFailedHere {
 			return owner

@@ -52,8 +52,8 @@ const (
 )
 
 // Source reports where the blob's data comes from. It returns FromDisk only if this node already had the blob when Get
-// was called. A later check would misreport small blobs as cached, because their fetch often completes before the first
-// read.
+// was called. Checking any later would misreport small blobs as cached, because their fetch often completes before the
+// first read.
 func (h *Handle) Source() Source {
 	switch {
 	case h.through != nil:
@@ -91,8 +91,8 @@ func (h *Handle) Ready(ctx context.Context, off int64) error {
 // *os.File.
 //
 // Pieces are checked against the piece list, which may itself be corrupt, so the last piece is withheld until the
-// digest is verified. Because a Handle uses one list for all reads, a client that receives every byte has the correct
-// data, in whatever order it reads.
+// digest is verified. That check also validates all earlier reads, because a Handle uses one list throughout. A client
+// that receives every byte, in any order, therefore has the correct data.
 func (h *Handle) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	end := off + n
 	return h.do(ctx, func(ctx context.Context) error {
@@ -128,7 +128,7 @@ func (h *Handle) Close() error {
 	return nil
 }
 
-// maxRetries limits how often a Handle restarts a fetch.
+// maxRetries is the maximum number of times a Handle restarts a fetch.
 const maxRetries = 3
 
 // do runs operation. If it fails with a recoverable error, do retries it using another source or a pass-through.
@@ -197,7 +197,7 @@ func (h *Handle) prepareRetry(err error) bool {
 		return true
 	case errors.Is(err, exchange.ErrListReplaced):
 		h.closeReader()
-		h.swarm.local.content.files.RLock() // wait until the new list is in place
+		h.swarm.local.content.files.RLock() // block until the piece list has been replaced
 		defer h.swarm.local.content.files.RUnlock()
 		return true
 	case isCorrupt:

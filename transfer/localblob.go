@@ -238,12 +238,12 @@ func (b *localBlob) useWhole(blob *blobstore.Blob) error {
 }
 
 // replace switches to a new piece list, data and exchange. It closes the old exchange and deletes the old partial blob.
-// If the current data was opened from a committed blob, it is not replaced.
+// If a committed blob is already open, replace keeps that blob instead.
 //
 // replace takes ownership of data. The caller must hold content.files for writing.
 func (b *localBlob) replace(list *piece.List, from string, data blobData) error {
 	if _, old := b.content.get(); old.partial != nil && old.partial != data.partial {
-		old.partial.Drop() // drop first, or readers could mistake old pieces for verified data
+		old.partial.Drop() // drop before switching, so that readers cannot mistake old pieces for verified data
 	}
 	b.mu.Lock()
 	if b.closed {

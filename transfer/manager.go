@@ -110,8 +110,8 @@ func (w Want) access() ingest.Access {
 	return ingest.Access{Repository: w.Repository, Node: w.node, Token: w.token, Anonymous: w.Anonymous}
 }
 
-// passesThrough reports whether the blob may be streamed without being stored if the disk rejects it. Only requests
-// from local clients qualify, excluding prefetches.
+// passesThrough reports whether a blob that the disk rejects may be streamed without being stored. Prefetches and
+// requests from peers do not qualify.
 func (w Want) passesThrough() bool { return !w.Ahead && w.node == "" }
 
 // Get starts or joins the fetch of a blob and returns a Handle for reading it. It does not block. The caller must close
@@ -227,8 +227,8 @@ func (mgr *Manager) inBackground(work func()) {
 }
 
 // Corrupted notifies the manager that the store deleted corrupt piece i, or the entire blob if i is -1. If the blob is
-// still downloading, the piece is fetched again. If it had finished or was deleted, its swarm stops. The blob's owner
-// is always notified.
+// still downloading, the piece is fetched again. If the blob was complete or has been deleted, its swarm stops. The
+// blob's owner is always notified.
 func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	mgr.tracker.BlobChanged(d)
 	s := mgr.find(d)

@@ -35,8 +35,8 @@ type parentCall struct {
 }
 
 // register joins the parent's swarm and blocks until the blob is downloaded or the parent fails. The without argument
-// lists the nodes that the search skipped. The token gives the parent access to a private repository. See
-// search.Request.Remote for the errors.
+// lists the nodes that the search skipped, and token gives the parent access to a private repository. See
+// search.Request.Remote for the errors that register can return.
 //
 // After a successful download, the registration stays open until the swarm stops, so that the parent can refer peers to
 // this node.
@@ -96,8 +96,8 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	return c.stream.Send(q)
 }
 
-// report sends status updates to the parent until the blob is downloaded or the call finishes. It ignores send errors,
-// because c.receive returns their cause.
+// report sends status updates to the parent until the blob is downloaded or the call ends. It ignores send errors,
+// because c.receive reports why the stream failed.
 func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 	wanted := c.demand.firstWanted
 	for !c.local.isWhole() {
@@ -115,7 +115,7 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 		case <-ctx.Done():
 			if !c.local.isWhole() {
 				c.link.leave(nil)
-				return <-ended // wait, or a late reply could overwrite the next parent's piece list
+				return <-ended // wait so that a late reply cannot overwrite the next parent's piece list
 			}
 		}
 	}
@@ -199,8 +199,8 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// recordHeartbeat records the parent's progress and path to the root. If the path forms a cycle that this node must
-// break, it returns a MovedError that redirects the search to this node.
+// recordHeartbeat records the parent's progress and path to the root. If the path forms a cycle in which this node has
+// the lowest ID, recordHeartbeat breaks the cycle by returning a MovedError that redirects the search to this node.
 func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 	c.life.meter().Add(codec.DecodeProgress(r.GetProgress()))
 	breaksCycle := c.rootPath.recordChain(c.link, r.GetWaitsFor(), pace{

@@ -280,7 +280,7 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 		return chunk{}, err
 	}
 	defer func() { _ = h.Close() }()
-	defer h.swarm.demand.keepFor(timing.Linger) // a blob too large to cache is deleted when its swarm closes
+	defer h.swarm.demand.keepFor(timing.Linger) // a blob too large to cache lasts only while its swarm is open
 	size, err := h.Size(ctx)
 	if err != nil {
 		return chunk{}, err

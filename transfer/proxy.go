@@ -26,8 +26,9 @@ func (r *resources) proxy() ingest.OpenFunc {
 	}
 }
 
-// egressProxy selects a peer to proxy upstream requests if this node has no egress. Proxying is needed only when no
-// node with egress can store the blob. An unresponsive peer is chosen as a last resort, since it may just be busy.
+// egressProxy selects a peer to proxy upstream requests if this node has no egress. Normally a node with egress
+// downloads the blob, so a proxy is needed only when no such node can store it. An unresponsive peer is chosen as a
+// last resort, since it may just be busy.
 func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 	if r.hasEgress() {
 		return proxy, false

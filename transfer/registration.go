@@ -112,7 +112,7 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 		s.stopWaitingFor(q)
 		at := s.rootPath.parent()
 		if at == "" {
-			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node will register with the same holder
+			return mgr.tracker.Holder(d, caller.GetZone(), without) // the holder that this node will also register with
 		}
 		if slices.Contains(without, at) {
 			return ""
@@ -128,8 +128,8 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 	return mgr.upstreamNodeFor(d, repo, q)
 }
 
-// stopWaitingFor prevents this node and the sender of q from waiting for each other. If the sender is on this node's
-// path to the root and has failed over to this node, stopWaitingFor cancels the registration with the parent.
+// stopWaitingFor prevents this node and the sender of q from waiting for each other. This can happen if a node on the
+// path to the root fails over to this node. In that case, this node cancels its own registration with its parent.
 func (s *blobSwarm) stopWaitingFor(q *transferpb.RegisterRequest) {
 	caller := q.GetNode().GetId()
 	chain, _ := s.rootPath.chain()
@@ -142,8 +142,8 @@ func (s *blobSwarm) stopWaitingFor(q *transferpb.RegisterRequest) {
 	}
 }
 
-// cannotFetch reports whether the sender of q lists itself as lost. A node does this when it is impaired or cannot
-// reach the upstream.
+// cannotFetch reports whether the sender of q is impaired or cannot reach the upstream. A node signals this by
+// including its own ID in q.Lost.
 func cannotFetch(q *transferpb.RegisterRequest) bool {
 	return slices.Contains(q.GetLost(), q.GetNode().GetId())
 }
@@ -167,8 +167,9 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 	view := mgr.members.View()
 	owner := view.OwnerWithout(d, slices.Concat(q.GetLost(), mgr.tracker.Lost())...)
 	alreadyTried := slices.Contains(q.GetTried(), self)
-	// A successor receives no announcements, so it must query all members to find the blob. If this node's member list
-	// lacks the sender, the list is out of date, so let the sender run the query.
+	// Holders announce blobs to the owner, so a successor must query all members to find the blob. If this node does
+	// not know the sender, its member list is stale and the query could miss a holder. Let the sender run the query
+	// instead.
 	_, knowsCaller := mgr.members.Lookup(caller)
 	isSuccessor := owner == self && view.Owner(d) != self
 	if isSuccessor && !knowsCaller && !alreadyTried && !cannotFetch(q) {
@@ -182,8 +183,8 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 		}
 		return owner
 	}
-	// No node in this zone needs the blob, so let the sender download it in its own zone. If that fails, the sender
-	// registers with this node again.
+	// If the sender is in another zone, let it download the blob there, since no node in this zone has requested the
+	// blob. If that fails, the sender registers with this node again.
 	if m, _ := view.Member(caller); m.Egress && mgr.isInOtherZone(caller) && !mgr.isHosted(repo) && !alreadyTried {
 		mgr.tracker.AddPartialHolder(d, caller)
 		return caller
@@ -290,8 +291,8 @@ func (r *registration) sendHeartbeat() error {
 	if p.slowDownload {
 		reply.SlowDownload = &p.downloadRate
 	}
-	// After a takeover, the new root has midstates for pieces that it has not downloaded yet. Set Throttled so that
-	// peers waiting for these pieces do not assume a slow link.
+	// After a takeover, the new root has midstates for pieces that it has not downloaded yet. Peers infer the root's
+	// progress from midstates and would blame the delay on a slow link. Set Throttled to prevent this.
 	isSuccessor := s.local.isRoot() && !s.local.isWhole() && s.local.listSender() != ""
 	reply.Throttled = p.throttled || isSuccessor || r.manager.peers.Upload.Rate() > 0
 	return r.stream.Send(reply)

@@ -23,7 +23,7 @@ type rootPath struct {
 	handover   *handover     // see nextHandover; nil if there are no waiters
 	own        pace          // pace of this node's download while it is the root
 	tried      []string      // nodes that turned out not to have the blob
-	delegate   string        // node that this node was last delegated to
+	delegate   string        // node to which a full parent last redirected this node
 	neighbours []string      // offered in redirects; contacted once there is a piece list
 }
 
@@ -106,7 +106,7 @@ func (r *rootPath) parent() string {
 }
 
 // recordChain records the path to the root that parent p reported. The path can form a cycle while nodes disagree about
-// the ring. The node with the lowest ID must break the cycle, and recordChain reports whether that is this node.
+// the ring. recordChain reports whether this node has the lowest ID in such a cycle and must therefore break it.
 func (r *rootPath) recordChain(p *parent, waitsFor []string, current pace) (breaksCycle bool) {
 	waitsFor = waitsFor[:min(len(waitsFor), maxWaitChain)]
 	if i := slices.Index(waitsFor, r.self); i >= 0 {
@@ -221,7 +221,7 @@ func (r *rootPath) isDelegate(id string) bool {
 }
 
 // addNeighbours saves the neighbours offered in a redirect until a piece list is available. Only the first offer is
-// kept, because its sender is closest to the root and samples the entire swarm.
+// kept, because its sender is closest to the root and picks nodes from across the swarm.
 func (r *rootPath) addNeighbours(ids []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

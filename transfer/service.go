@@ -114,9 +114,9 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	return s.local.current().Accept(stream, first)
 }
 
-// servingSwarm returns the swarm for a blob that a peer requested, or nil if the blob cannot be served. If the blob is
-// at least partly on disk, it starts a swarm as needed. The peer may have received the piece list before this node, so
-// servingSwarm waits up to timing.MaxHedgeDelay for the list.
+// servingSwarm returns the swarm for a blob that a peer requested, or nil if the blob cannot be served. It starts a
+// swarm if necessary, provided that the blob is at least partly on disk. The peer may have received the piece list
+// before this node, so servingSwarm waits up to timing.MaxHedgeDelay for the list.
 func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm {
 	d, err := oci.ParseDigest(digest)
 	if err != nil {

@@ -95,8 +95,8 @@ func (w *peerRateMonitor) measure(r *resources, x *exchange.Exchange) (rate floa
 	return rate, rate < slowRateThreshold && !isNearlyDone
 }
 
-// minTrialRemainder is the minimum remaining download time that justifies a trial. A trial lasts about a second, so it
-// extends the download by at most 5% even if all hosts share one link.
+// minTrialRemainder is the minimum remaining download time that justifies a trial. If all hosts share one link, a trial
+// takes bandwidth from the root. It lasts about a second, so it extends the download by at most 5%.
 const minTrialRemainder = 20 * time.Second
 
 // A downloadMonitor measures a root's download from the upstream.
@@ -106,15 +106,15 @@ type downloadMonitor struct {
 	before, bytes       int64     // values of Flow.Bytes at since and lastProgress
 }
 
-// measure updates w.pace, given the number of bytes remaining. It calculates the rate once per timeout, and considers
-// the upstream unresponsive if no data arrives for that long.
+// measure updates w.pace, given the number of bytes remaining. It averages the rate over periods of length timeout, and
+// considers the upstream unresponsive if no data arrives for that long.
 func (w *downloadMonitor) measure(flow ingest.Flow, remaining int64, timeout time.Duration) {
 	now, bytes := time.Now(), flow.Bytes
 	restart := downloadMonitor{since: now, lastProgress: now, before: bytes, bytes: bytes}
 	isUnresponsive := w.pace == pace{slowDownload: true}
 	hasProgressed := bytes > w.bytes
 	isFast := float64(bytes-w.before) >= slowRateThreshold*timeout.Seconds()
-	if w.since.IsZero() { // include any time for which the upstream was already unresponsive
+	if w.since.IsZero() { // the upstream may have stalled before the first measurement
 		restart.lastProgress = now.Add(-flow.UnresponsiveFor)
 	}
 	if w.since.IsZero() || isFast || (isUnresponsive && hasProgressed) {

@@ -23,8 +23,9 @@ import (
 // persists and its own host is not overloaded (ADR 45).
 
 const (
-	// minTrialSpeedup is the factor by which a trial must outperform the swarm for the successor to take over. If a
-	// shared network link is the bottleneck, the trial is at best as fast as the root's download.
+	// minTrialSpeedup is the factor by which a trial must outperform the swarm for the successor to take over. The
+	// margin prevents a takeover when a shared link is the bottleneck, since the trial is then no faster than the
+	// root's download.
 	minTrialSpeedup = 3
 	// confirmTime is how long a swarm must stay slow before a trial.
 	confirmTime = 3 * time.Second
@@ -64,8 +65,8 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	// The evaluation needs its own context, because storing the last piece cancels ctx before the reader counts that
-	// piece.
+	// Give evaluateTrial its own context, so that its result includes the last piece. Storing that piece cancels ctx
+	// before the reader has counted it.
 	reading, readEnded := context.WithCancel(context.WithoutCancel(ctx))
 	var evaluation sync.WaitGroup
 	evaluation.Go(func() {
@@ -89,10 +90,11 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 	return err
 }
 
-// confirmDelay reports whether the delay persists long enough to justify a trial. If the local disk or CPU is busy, it
-// may be the real cause. confirmDelay then ignores a low rate, and waits longer for an unresponsive upstream.
+// confirmDelay reports whether the delay persists long enough to justify a trial. A busy local disk or CPU may be the
+// real cause of the delay. On a busy host, confirmDelay therefore ignores a low rate and waits longer for an
+// unresponsive upstream.
 func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
-	writeTime, err := s.store.TimeWrite(blockSize) // waits out a disk stall, which may also affect the root
+	writeTime, err := s.store.TimeWrite(blockSize) // blocks during a disk stall, which may also affect the root
 	if err != nil {
 		return false
 	}
@@ -129,8 +131,8 @@ func (s *blobSwarm) awaitDelay(ctx context.Context, delay search.Delay, duration
 	return true
 }
 
-// isDelayed reports whether the delay still applies: delay.Node is still the root, and is responsive but slow for the
-// same reason.
+// isDelayed reports whether delay still applies: delay.Node is still the root, is responsive, and is slow for the
+// reason recorded in delay.
 func (s *blobSwarm) isDelayed(delay search.Delay) bool {
 	chain, p := s.rootPath.chain()
 	if len(chain) == 0 || chain[len(chain)-1] != delay.Node || s.peers.StatusOf(delay.Node) != peers.Responsive {
@@ -151,11 +153,11 @@ func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 	return s.traffic.Origins.PeerBytes(s.digest)
 }
 
-// evaluateTrial monitors a trial and reports whether it was fast enough for this node to take over. ctx is cancelled
-// when the trial's download stops.
+// evaluateTrial monitors a trial and reports whether it was fast enough for this node to take over. The caller cancels
+// ctx when the trial's download stops.
 //
-// It compares the pieces that the trial and the swarm delivered in the same period. A single piece can take a long
-// time, so it also checks the byte rate to abandon a slow trial early.
+// evaluateTrial compares the pieces that the trial and the swarm delivered in the same period. Because a single piece
+// can take a long time, it also checks the byte rate to abandon a slow trial early.
 func (s *blobSwarm) evaluateTrial(ctx context.Context, delay search.Delay, reader *ingest.Reader) (won bool) {
 	before := s.deliveredBytes(delay)
 	for {

@@ -47,7 +47,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return exitOK
 	}
 	exit, ok := errors.AsType[*exitError](err)
-	if !ok { // only cobra's usage errors lack an exit code
+	if !ok { // any other error is a usage error from cobra
 		_, _ = fmt.Fprintf(stderr, "p2pctl: %v\n%s", err, usageHint(cmd))
 		return exitUsage
 	}
@@ -149,7 +149,7 @@ func degradedIf(degraded bool) error {
 	return nil
 }
 
-// print writes to stdout. It encodes result if the output format is JSON, and prints text otherwise.
+// print writes result to stdout if the output format is JSON. Otherwise, it writes text.
 func (a *app) print(result any, text string) error {
 	if a.output == "json" {
 		return writeJSON(a.stdout, result)

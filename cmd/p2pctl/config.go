@@ -73,8 +73,8 @@ func (a *app) checkConfig(ctx context.Context, args []string) error {
 	return a.printProblems(a.configProblems(ctx, nil, nil, flags...))
 }
 
-// serviceProblems checks the configuration using p2pd.service's environment. It omits token errors, because they do not
-// prevent the node from starting.
+// serviceProblems checks the configuration using p2pd.service's environment. It omits problems with the token file,
+// because they do not prevent the node from starting.
 func (a *app) serviceProblems(ctx context.Context, args ...string) ([]configProblem, error) {
 	env, err := engineconfig.ServiceEnvironment(ctx)
 	if err != nil {

@@ -47,7 +47,8 @@ func (a *app) newClient() (*adminclient.Client, error) {
 	return client, nil
 }
 
-// trustedUsers returns the UIDs that may own the node's socket: the package's service user, and the user who ran sudo.
+// trustedUsers returns the additional UIDs that the client trusts to listen on the node's socket: the service user, and
+// the user who ran sudo.
 func trustedUsers() []int {
 	uids := adminclient.InstalledUsers()
 	if uid, err := strconv.Atoi(os.Getenv("SUDO_UID")); err == nil {

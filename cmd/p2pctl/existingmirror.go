@@ -38,8 +38,8 @@ func existingMirrorsText(engine string, mirrors []engineconfig.ExistingMirror) s
 	return fmt.Sprintf(existingMirrorAdvice, engine, keep.String(), bypass.String())
 }
 
-// skipExistingMirrors returns m without the registries whose existing mirror conflicts with setup, and records those
-// registries in p.skipped. If a skipped registry is an explicitly configured upstream, it also sets p.failure.
+// skipExistingMirrors returns m without the registries that setup must skip because they already have a mirror. It
+// records them in p.skipped. If the operator explicitly configured one of them as an upstream, it also sets p.failure.
 func (p *setupPlan) skipExistingMirrors(
 	m engineconfig.Mirror, mirrors []engineconfig.ExistingMirror,
 ) engineconfig.Mirror {

@@ -28,8 +28,8 @@ func (a *app) fastStartSetup(ctx context.Context, e engineconfig.Engine, given e
 	if err := f.CheckSupport(ctx); err != nil {
 		return setupPlan{}, err
 	}
-	// Check that the engine already uses the mirror. containerd is exempt, because new Kubernetes nodes enable fast
-	// start before the agent and mirror are set up.
+	// Check that the engine already uses the mirror. Skip the check for containerd, because a new Kubernetes node
+	// enables fast start before its agent is running or its mirror is configured.
 	if e.Name != "containerd" {
 		m, err := a.mirror(ctx, given)
 		if err != nil {

@@ -174,13 +174,15 @@ type setupPlan struct {
 	apply   func(context.Context, []engineconfig.Change) error
 	effects []string
 	done    string                      // success message
-	routes  func() []engineconfig.Route // returns the routes that apply detected; may be nil
-	// unreachable lists the upstreams that the farm cannot reach. failure is the error to report if the farm cannot
-	// reach an explicitly configured upstream that the engine can reach, or would bypass its existing mirror.
+	routes  func() []engineconfig.Route // returns the routes detected by apply; may be nil
+	// unreachable lists the upstreams that the farm cannot reach. failure is the error to report if an explicitly
+	// configured upstream is reachable from the engine but not from the farm, or if the farm would bypass that
+	// upstream's existing mirror.
 	unreachable []engineconfig.UnreachableUpstream
 	failure     error
 	skipped     []engineconfig.Route // registries skipped because they already have another mirror
-	// restartsDocker is true if the plan restarts Docker. Setup then prints the plan's effects even if no files change.
+	// restartsDocker is true if the plan restarts Docker. If so, setup prints the plan's effects even if no files
+	// change.
 	restartsDocker bool
 }
 
@@ -228,8 +230,9 @@ func (a *app) mirrorSetup(
 	return a.withRestart(plan, restart, yes), err
 }
 
-// reservePorts enables the service that reserves the registry's ports. It must run before an engine is configured to
-// trust the mirror. If the node is not running, it first checks that no other program is using the ports.
+// reservePorts enables the service that reserves the registry's ports. Call it before configuring an engine to trust
+// the mirror, so that other users cannot impersonate the registry. If the node is not running, reservePorts first
+// checks that no other program is using the ports.
 func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 	if !engineconfig.HasNeverReserved() {
 		return nil

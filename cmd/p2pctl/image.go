@@ -138,9 +138,9 @@ func newImageInspect(a *app) *cobra.Command {
 	}
 }
 
-// enginesText returns a table that shows which digests of the inspected repository each engine is running and has
-// tagged. Hosts in the same state share a row, so that outdated hosts stand out in a large farm. It returns "" if no
-// engine has reported.
+// enginesText returns a table that shows, for each engine, which digests of the inspected repository it is running and
+// which digest its local tag points to. Hosts in the same state share a row, so that outdated hosts stand out in a
+// large farm. It returns "" if no engine has reported.
 func (a *app) enginesText(r imageapi.Result) string {
 	type state struct{ tag, runs string }
 	hosts := map[state][]string{}

@@ -91,8 +91,8 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// loadOrCreateToken returns the token stored at path, first saving the supplied token there if the file does not exist.
-// The file is created atomically, so concurrent runs all get the same token.
+// loadOrCreateToken returns the token stored at path. If the file does not exist, it is created with the supplied
+// token. Creation is atomic, so concurrent runs all get the same token.
 func loadOrCreateToken(path string, fresh token.Token) (token.Token, error) {
 	if !exists(path) {
 		temp, err := os.CreateTemp(filepath.Dir(path), ".token") // CreateTemp uses mode 0600

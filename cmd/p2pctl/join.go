@@ -323,8 +323,8 @@ func withGossipPort(seeds []string) []string {
 	return addresses
 }
 
-// checkSeeds asks the seed hosts to verify tok. If they reject the token or their peer port is closed, an agent gets an
-// error. A server only gets a warning, because the other servers may not have joined yet.
+// checkSeeds asks the seed hosts to verify tok. It returns an error if they reject the token or their peer port is
+// closed. If tok is a server token, it prints a warning instead, because the other servers may not have joined yet.
 func (a *app) checkSeeds(
 	ctx context.Context, tok token.Token, addresses []string, expect int,
 ) (trust.SeedCheck, error) {
@@ -412,7 +412,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	if len(failures) > 0 {
 		return errors.Join(failures...)
 	}
-	if o.p2pengine && !o.fastStart { // with fast start, p2pengine starts together with containerd
+	if o.p2pengine && !o.fastStart { // fast start already starts p2pengine along with containerd
 		return engineconfig.EnableP2pengine(ctx)
 	}
 	return nil

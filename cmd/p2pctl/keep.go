@@ -33,7 +33,7 @@ instead of using this command.`,
 func (a *app) keep(ctx context.Context, names []string, q imageapi.Request, r *adminapi.ImageResult) error {
 	q.Images = nil
 	for _, name := range names {
-		if q.Hold { // with --pin, drop the digest so that the kept image follows the tag's pin
+		if q.Hold { // with --pin, keep whichever digest the tag is pinned to
 			name, _, _ = strings.Cut(name, "@")
 		}
 		q.Images = append(q.Images, name)

@@ -19,8 +19,8 @@ import (
 const (
 	// imageUser is p2pd's UID and GID in the container image.
 	imageUser = 65532
-	// kubeAPITimeout limits how long a starting pod retries Kubernetes API requests for its Node's labels. After the
-	// timeout, the pod starts anyway.
+	// kubeAPITimeout limits how long a starting pod tries to access its Node's labels through the Kubernetes API. After
+	// the timeout, the pod starts anyway.
 	kubeAPITimeout = 30 * time.Second
 	// cleanupTimeout is how long an uninstall waits for cleanup to finish on all nodes, some of which may be down.
 	cleanupTimeout = 2 * time.Minute

@@ -24,8 +24,9 @@ func newKubePrepare(a *app) *cobra.Command {
 		Use: "prepare FROM TO", Short: "Copy the configuration and add settings discovered from the cluster",
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			// This container lacks CAP_DAC_OVERRIDE, so runDir must be group-writable for the container to write the
-			// configuration there after the chown.
+			// Make runDir group-writable, so that this container can still write the configuration there after the
+			// chown. Even when the container runs as root, it lacks CAP_DAC_OVERRIDE, so it relies on its group
+			// membership.
 			if err := errors.Join(chownToImageUser(dataDir, 0o700), chownToImageUser(runDir, 0o770)); err != nil {
 				return err
 			}

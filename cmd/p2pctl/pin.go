@@ -89,7 +89,8 @@ func untilText(pin imageapi.Pin) string {
 	return "until " + formatTime(pin.Until)
 }
 
-// pullLines returns one indented line per image in r, containing the command prefix and the image's digest reference.
+// pullLines lists the images in r by digest, one per indented line. Each line starts with command, such as "docker pull
+// ".
 func pullLines(r imageapi.Result, command string) string {
 	var out strings.Builder
 	for _, i := range r.Images {
@@ -174,7 +175,7 @@ func shortDigest(d oci.Digest) string {
 const maxNamedHosts = 20
 
 // hostWarnings formats warnings for the hosts that are not ready, or returns "" if there are none. Hosts in the same
-// state share a warning. If the output must be truncated, errors are listed first.
+// state share a warning. If there are too many warnings to print, those that report errors take priority.
 func (a *app) hostWarnings(hosts []imageapi.Host) string {
 	groups := groupHosts(slices.DeleteFunc(slices.Clone(hosts), func(h imageapi.Host) bool { return h.Ready }))
 	if len(groups) == 0 {

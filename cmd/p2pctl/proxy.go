@@ -45,7 +45,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	if err != nil {
 		return plan, err
 	}
-	if plan.failure != nil && !engineconfig.UsesProxy() { // fail early to avoid a second Docker restart later
+	if plan.failure != nil && !engineconfig.UsesProxy() { // fail now, or the retry would restart Docker again
 		return plan, fmt.Errorf("nothing has changed: %w", plan.failure)
 	}
 	proxy, err := e.PlanProxy(ctx, m)

@@ -54,7 +54,7 @@ func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 	return nil
 }
 
-// maxRepoLinks limits the number of unused blob-to-repository links that p2pctl image prune prints.
+// maxRepoLinks is the maximum number of unused repository links that p2pctl image prune lists.
 const maxRepoLinks = 100
 
 func (a *app) garbageText(r adminapi.GarbageReport) string {

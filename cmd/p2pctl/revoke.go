@@ -71,7 +71,7 @@ func (a *app) reportMissed(members int) {
 func (a *app) reportExposedUsers(ctx context.Context, id string) {
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
 	switch {
-	case err != nil: // unlike revocation, this query needs a catalog quorum
+	case err != nil: // the query needs a quorum, so it can fail after a successful revocation
 		a.inform("cannot list the users who have logged in through the revoked node: %v; "+
 			"to retry, run p2pctl user ls --node %s", err, id)
 	case len(list.Users) > 0:

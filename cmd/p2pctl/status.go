@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// status --watch polls once per watchInterval. In a large farm, the interval grows to watchIntervalPerMember times
-	// the number of members.
+	// The polling interval for status --watch is watchIntervalPerMember times the number of members, but at least
+	// watchInterval.
 	watchInterval, watchIntervalPerMember = 2 * time.Second, 2 * time.Millisecond
 	// When a farm has more than adminapi.MaxBriefMembers members, status shows at most worstHosts hosts and at most
 	// warningsPerKind warnings of each kind.
@@ -168,8 +168,8 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 
 func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
 
-// foldWarnings keeps at most warningsPerKind per-host warnings of each kind, and replaces the rest with a count. The
-// input must be grouped by kind.
+// foldWarnings limits the warnings about individual hosts to warningsPerKind for each kind, and replaces the rest with
+// a count. The input must be grouped by kind.
 func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 	for len(warnings) > 0 {
 		first, kept, omitted := warnings[0], 0, 0

@@ -149,7 +149,7 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 		return adminapi.UserList{}, err
 	}
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
-	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // a full ID may belong to a revoked node
+	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // trust a full ID, as revoked nodes are not listed
 		return list, err
 	}
 	hosts, err := a.client.Hosts(ctx, a.queryTimeout())

@@ -22,8 +22,8 @@ import (
 // defaultWarmTTL is the default time for which warmed images are protected from eviction.
 const defaultWarmTTL = 2 * time.Hour
 
-// switchGrace is the extra time that warm gets after --timeout expires to finish pinning tags to their new digests.
-// Interrupting that step would leave it unclear which tags were changed.
+// switchGrace is how long warm may run past --timeout to finish pinning tags to their new digests. Interrupting that
+// step would leave it unclear which tags were changed.
 const switchGrace = time.Minute
 
 type warmOptions struct {
@@ -164,7 +164,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	}
 	if o.keep && o.pin {
 		if err := a.keep(ctx, images, q, &r); err != nil {
-			exitErr = &exitError{exitDegraded, err} // exitFailed would imply that no tag was pinned
+			exitErr = &exitError{exitDegraded, err} // not exitFailed, which would imply that no tag was pinned
 		}
 	}
 	return cmp.Or(a.print(r, warmedText(r.Result, o.engine)+text), exitErr)
@@ -175,7 +175,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 func (a *app) reportWarmFailure(r adminapi.ImageResult, percent float64) error {
 	if final := permanentlyFailedHosts(r.Result); hasTooFewHosts(r.Result, percent) && len(groupHosts(final)) == 1 {
 		cause := final[0].Error
-		if len(final) < len(r.Hosts) && !r.Started { // omit host names once started, because more hosts may fail
+		if len(final) < len(r.Hosts) && !r.Started { // after warming starts, the list of failed hosts may be incomplete
 			cause = a.joinHostNames(final) + ": " + cause
 		}
 		return cmp.Or(a.print(r, ""), errors.New(cause))

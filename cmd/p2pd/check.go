@@ -47,8 +47,8 @@ func newCheck(stdout io.Writer) *cobra.Command {
 	return cmd
 }
 
-// checkTokenFile returns an error if the file contains an invalid token. An invalid token does not prevent the node
-// from starting, because pulls must keep working. A missing token is not an error, because it can be added later.
+// checkTokenFile returns an error if the file contains an invalid token. A missing token is not an error, because it
+// can be added later. The node starts in either case, so that pulls keep working.
 func checkTokenFile(path string) error {
 	raw, _ := os.ReadFile(path)
 	if len(bytes.TrimSpace(raw)) == 0 {

@@ -78,7 +78,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 var errUsage = errors.New("see p2pd --help")
 
 // errFirstStart marks a port conflict during a node's first start. p2pd then exits with exitUsage, so that systemd does
-// not restart it. If p2pd kept retrying, it could take the port while the other program is restarting.
+// not restart it. Otherwise, p2pd would keep retrying, and could steal the port from the program that uses it when that
+// program restarts.
 var errFirstStart = errors.New("p2pd will not retry automatically: resolve the port conflict, then start it again")
 
 const examples = `  p2pd --data-dir ./.p2pd
@@ -140,7 +141,7 @@ func runNode(
 	if listen, err := netip.ParseAddrPort(cfg.Node.PeerListen); err == nil {
 		cfg.Node.Network = hostnet.OS{Source: listen.Addr(), Cluster: cfg.ClusterDNS}
 	}
-	probing := cfg // a separate config for port checks, so that the manager does not keep their sockets open
+	probing := cfg // check ports with temporary sockets, which the manager does not keep open
 	probing.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
 		return manager.newListener(ctx, network, address)
 	}

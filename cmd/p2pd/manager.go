@@ -23,8 +23,8 @@ import (
 const (
 	// fdStoreName is the name of the registry's sockets in systemd's file descriptor store.
 	fdStoreName = "registry"
-	// restartTimeout is how long clients may wait for p2pd to restart before their connections are closed, making them
-	// fall back to the upstream. It is shorter than dockerd's 15-second timeout.
+	// restartTimeout is how long clients may wait for p2pd to restart. After that, their connections are closed, and
+	// the clients fall back to the upstream. The limit is shorter than dockerd's 15-second timeout.
 	restartTimeout = 10 * time.Second
 )
 

@@ -114,7 +114,7 @@ func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, st
 		}
 	}
 	drained := make(chan struct{})
-	go func() { // errors indicate lost events; logging is enough, because the next event rechecks all files
+	go func() { // just log errors about lost events, because the next event rechecks all files
 		defer close(drained)
 		for err := range w.Errors {
 			r.warn(ctx, "", err)

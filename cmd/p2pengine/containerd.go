@@ -140,11 +140,12 @@ func (c containerd) addName(ctx context.Context, i image, name string) error {
 	}
 }
 
-// callImages calls a method of containerd's Images service in the CRI namespace. To avoid depending on containerd's
-// client library, it handles only protobuf field 1 of the request and the response.
+// callImages calls a method of containerd's Images service in the CRI namespace. It sends value as protobuf field 1 of
+// the request, and returns field 1 of the response. Handling only this field avoids a dependency on containerd's client
+// library.
 //
-// That field holds an image name or an encoded image record, depending on the method. Within a record, field 1 is the
-// image name.
+// Depending on the method, the field holds an image name or an encoded image record. A record stores the image name in
+// its own field 1.
 func (c containerd) callImages(ctx context.Context, method string, value []byte) ([]byte, error) {
 	ctx = metadata.AppendToOutgoingContext(ctx, "containerd-namespace", "k8s.io")
 	var response wrapperspb.BytesValue // decodes only field 1

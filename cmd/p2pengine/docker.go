@@ -40,18 +40,18 @@ func (d *docker) describe(ctx context.Context, m engineconfig.Mirror) (setup, er
 		[2]string{"driver-type", "io.containerd.snapshotter.v1"}))
 	ownContainerd := exists(filepath.Join(info.DockerRootDir, "containerd", "daemon"))
 	if d.containerdStore.Load() && !ownContainerd {
-		s.storageDir = "/var/lib/containerd" // Docker does not report this directory
+		s.storageDir = "/var/lib/containerd" // assume the default, because Docker does not report it
 	}
 	return s, nil
 }
 
-// names returns the names under which Docker may store repo. The first name is the one that pulls through the node. It
-// may be prefixed with the node's address, because most Docker releases support mirrors only for Docker Hub.
+// names returns the names under which Docker may store repo. Use the first name to pull through the node. That name may
+// be prefixed with the node's address, because most Docker releases support mirrors only for Docker Hub.
 func (*docker) names(s setup, repo oci.Repository) []string {
 	switch {
 	case repo.Upstream == oci.DockerHub && !s.noMirror:
 		return []string{repo.String()}
-	case strings.Contains(repo.Upstream, ":"): // an image path cannot contain a port
+	case strings.Contains(repo.Upstream, ":"): // an upstream with a port cannot be part of an image path
 		return []string{p2pengineapi.GrantName(s.registry, repo), repo.String()}
 	}
 	return []string{s.localhost() + "/" + repo.String(), repo.String()}
@@ -73,8 +73,8 @@ func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 	return i, err
 }
 
-// pull pulls the image directly under its final name, because Docker cannot add a name@digest reference to an existing
-// image.
+// pull pulls the image directly under its final name. Unlike the other drivers, it cannot use a temporary alias,
+// because Docker cannot add a name@digest reference to an existing image.
 func (d *docker) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
 	query := url.Values{"fromImage": {d.names(s, wanted.Repository)[0]}, "tag": {wanted.Digest.String()}}
 	return d.post(ctx, "/images/create", query, http.Header{"User-Agent": {p2pengineapi.UserAgent(grant)}})

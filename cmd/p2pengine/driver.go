@@ -104,7 +104,7 @@ func (s setup) grantName(i oci.Image) string {
 // localhost returns the node's address as it appears in image names.
 func (s setup) localhost() string {
 	if !hostnet.IsLocalhost(s.registry.Addr()) {
-		return s.registry.String() // another user could listen on localhost and steal Order.Grant
+		return s.registry.String() // avoid localhost, where another user could listen and steal Order.Grant
 	}
 	return fmt.Sprintf("localhost:%d", s.registry.Port())
 }

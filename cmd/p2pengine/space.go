@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/cmd/p2pengine/snapshotter"
 )
 
-// A spaceCheck prevents pulls from filling the host's disk. It uses an estimate, because manifests do not record
-// unpacked layer sizes.
+// A spaceCheck prevents pulls from filling the host's disk. It estimates the space that a pull needs, because manifests
+// do not record unpacked layer sizes.
 type spaceCheck struct {
 	dir            string  // defaults to the directory that the engine reports
 	snapshotterDir string  // empty if fast start is disabled

@@ -113,7 +113,8 @@ func (s store) running(ctx context.Context, orders p2pengineapi.Orders) (map[oci
 }
 
 // identify returns a single canonical name@digest reference for an image that may have several. It prefers references
-// in repo, and among those, references in the planned list. The result has a zero digest if the image has no digest.
+// in repo, and among those, references in planned, which lists the images that the node has pinned or requested. If the
+// image's digest is unknown, the result has a zero Digest.
 func (s store) identify(i image, repo oci.Repository, planned []oci.Image) oci.Image {
 	all := s.setup.digestsOf(i)
 	if len(all) == 0 && repo != (oci.Repository{}) {

@@ -251,8 +251,8 @@ func (w *worker) collectPull() {
 	w.log.Warn("cannot pull an image", name, slog.Any("error", p.err))
 }
 
-// startPull starts a background pull of the first missing image that is due for a pull, and clears its previous error
-// in states. It does nothing if another pull is in progress.
+// startPull starts a background pull of the first missing image that is not waiting to be retried. It also resets that
+// image's entry in states, to clear any previous error. It does nothing if another pull is in progress.
 func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineapi.ImageState) {
 	next := slices.IndexFunc(w.orders.Images, func(o p2pengineapi.Order) bool {
 		return o.Pull && !states[o.Image].Present && !time.Now().Before(w.failures[o.Image].retryAt)
@@ -279,9 +279,9 @@ func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineap
 			p.err = s.pull(ctx, order.Image, grant)
 		}
 		if p.err == nil {
-			// Flush the pulled data to disk now. Unmounting overlayfs syncs the underlying file system, so the first
-			// container would otherwise have to wait for these writes. Errors are ignored because this is only an
-			// optimization.
+			// Flush the pulled data to disk now, so that the first container does not have to wait for these writes.
+			// The engine unmounts an overlayfs while creating a container, which syncs the underlying file system.
+			// Errors are ignored because this is only an optimization.
 			for _, dir := range w.space.dirs(s.setup) {
 				_ = flush(dir)
 			}

@@ -17,8 +17,8 @@ type Request struct {
 	Caller     Caller
 	Repository oci.Repository
 	Action     Action
-	// Target is the manifest or blob that the client wants to read. The node requests it from the upstream to check the
-	// client's access to the entire repository.
+	// Target is the manifest or blob that the client wants to read. To check the client's access, the node requests
+	// Target from the upstream and applies the result to the entire repository.
 	Target Target
 }
 

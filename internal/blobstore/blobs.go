@@ -239,8 +239,9 @@ func (b *blobs) savePending() {
 // saveToIndex queues an index write with e's last-use time and metadata. The caller must hold the digest's lock, unless
 // the store is still opening.
 //
-// If the metadata file was read or written less than maxFileClockTick ago, the metadata is left out until a later save.
-// The file could still change without getting a new timestamp, so a stale index entry would go undetected.
+// If the metadata file was read or written less than maxFileClockTick ago, saveToIndex defers the metadata to a later
+// save. Within that period, the file could change again and keep the same timestamp, and the store would not notice
+// that the index entry was stale.
 func (b *blobs) saveToIndex(e *entry) {
 	e.mu.Lock()
 	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
@@ -384,8 +385,8 @@ func (b *blobs) forget(d oci.Digest) bool {
 // changeMetadata applies change to a committed blob's metadata, and reports whether the blob exists. The caller must
 // hold the digest's lock.
 //
-// If the disk write fails, the change is kept in memory so that pulls can continue. However, a change to the hosted
-// flag must be durable, so it fails with ErrNotStored instead.
+// If the disk write fails, changeMetadata keeps the change in memory so that pulls can continue. If the change affects
+// the hosted flag, which must be durable, changeMetadata discards it and returns ErrNotStored instead.
 func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (found bool, err error) {
 	e, err := b.find(d)
 	if err != nil {

@@ -19,7 +19,7 @@ type Config struct {
 	MaxBytes      int64   // cache size limit, including partial blobs; active downloads may exceed it; 0 is unlimited
 	MaxHosted     int64   // maximum total size of hosted blobs and uploads; 0 is unlimited
 	MinFreeBytes  int64   // disk space that the cache must leave free; 0 disables the check
-	Floor         int64   // cache size allowed despite MinFreeBytes, excluding blobs protected by Store.Keep
+	Floor         int64   // cache size allowed even if free space is below MinFreeBytes; excludes Store.Keep blobs
 	MinFreeFloor  int64   // free disk space below which Floor has no effect
 	MinFreeHosted int64   // free disk space below which pushes are rejected; 0 disables the check
 	HighMark      float64 // fraction of MaxBytes at which eviction starts; default 0.95
@@ -56,9 +56,9 @@ type Config struct {
 	// has since been pinned. It is also called when a blob becomes readable again after a permission error. It is
 	// called with no locks held and must not block.
 	OnRetain func(oci.Digest)
-	// OnCorrupt is called when a corrupt piece is found on disk. The piece argument is its index, or -1 if the index is
-	// unknown or the file is inaccessible. The remaining pieces are normally kept as a partial blob. No lock is held,
-	// so OnCorrupt may call the store.
+	// OnCorrupt is called when a corrupt piece is found on disk. The piece argument is the piece number, or -1 if the
+	// number is unknown or the file is inaccessible. The remaining pieces are normally kept as a partial blob. No lock
+	// is held, so OnCorrupt may call the store.
 	OnCorrupt func(d oci.Digest, piece int)
 }
 

@@ -19,8 +19,8 @@ import (
 const hardLinkGrace = time.Minute
 
 // ExpectHardLink tells the store that another program is about to hard-link the file of blob d. The blob may still be
-// downloading. Polling every file would be too expensive, so without this call the store detects the link only after a
-// restart.
+// downloading. Without this call, the store detects the link only after a restart, because polling every file for new
+// links would be too expensive.
 func (b *blobs) ExpectHardLink(d oci.Digest) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

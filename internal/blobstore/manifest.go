@@ -86,9 +86,9 @@ func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err er
 	return manifestType(m.MediaType, raw), raw, err
 }
 
-// manifestType returns the media type of the manifest raw. It prefers the stored type if that type is recognized. An
-// unrecognized type may be corrupt, because metadata files have no checksum, so manifestType then tries the type
-// declared in raw.
+// manifestType returns the media type of the manifest raw. It returns the stored type if that is a known manifest type.
+// Otherwise it prefers the type declared in raw, because metadata files have no checksum and the stored type may be
+// corrupt.
 func manifestType(stored string, raw []byte) string {
 	if stored == "" {
 		return oci.DetectManifestType(raw)

@@ -20,8 +20,9 @@ type Partial struct {
 	list  *piece.List
 	file  *os.File
 
-	// writing prevents Commit, Fail and Drop from running while a piece is being written. Those methods take the
-	// exclusive lock, and WritePiece takes the shared lock. Reads avoid the lock, because it is held during I/O.
+	// writing is the lock that keeps Commit, Fail and Drop from running while a piece is being written. Those methods
+	// hold it exclusively, and WritePiece holds it in shared mode. Reads do not take it, so they never wait for those
+	// methods' disk I/O.
 	writing iolock.Mutex
 	saving  iolock.Mutex  // serializes writes to the state file
 	writer  chan struct{} // semaphore held while a piece is written; see writeAt

@@ -51,8 +51,8 @@ type closedPartial struct {
 // Partial, and each must close it. Pieces from an earlier download are kept if they are all consistent with l. If the
 // blob is already open, l's midstates are merged into its piece list.
 //
-// It returns ErrAlreadyComplete if the blob is committed, ErrListConflict if it is open with a different list ID,
-// ErrClosed if the store is closed, and ErrNotStored if the disk cannot store the blob.
+// OpenPartial returns ErrAlreadyComplete if the blob is committed, ErrListConflict if it is open with a different list
+// ID, ErrClosed if the store is closed, and ErrNotStored if the disk cannot store the blob.
 func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	d := l.Digest()
 	release, noSpace := ps.reserve(l) // must precede locking, because eviction locks other blobs
@@ -204,11 +204,11 @@ func (ps *partials) addClosed(st partialState, lastUse time.Time) {
 	ps.closed[st.list.Digest()] = c
 }
 
-// adopt converts the file of a corrupt committed blob into a partial blob that lacks the piece at index bad. Only that
-// piece must be fetched again. The other pieces are reverified before use.
+// adopt converts the file of a corrupt committed blob into a partial blob. bad is the index of the corrupt piece, the
+// only one that must be fetched again. The other pieces are reverified before use.
 //
-// adopt fails and leaves the file in place if the partial blob is already open or a disk error occurs. The caller must
-// hold the digest's lock.
+// adopt fails and leaves the file in place if a partial blob with the same digest is open, or if a disk error occurs.
+// The caller must hold the digest's lock.
 func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error {
 	d := l.Digest()
 	ps.mu.RLock()
@@ -272,8 +272,8 @@ func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
 	return metadata{}, false
 }
 
-// changeMetadata applies change to a partial blob's metadata. For a closed blob, it writes the state file immediately;
-// for an open blob, the next save writes it. A write failure raises an alarm but is not returned. The caller must hold
+// changeMetadata applies change to a partial blob's metadata. The state file is updated immediately if the blob is
+// closed, or by the next save if it is open. A write failure raises an alarm but is not returned. The caller must hold
 // the digest's lock.
 func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
 	ps.mu.Lock()
@@ -432,8 +432,8 @@ func (ps *partials) readState(d oci.Digest) (partialState, error) {
 	return st, err
 }
 
-// DiskUsage implements eviction.Pool. For an open partial blob, Cached includes the full size and Unwritten includes
-// the bytes still missing.
+// DiskUsage implements eviction.Pool. It counts the full size of each open partial blob in u.Cached, and the bytes that
+// are still missing in u.Unwritten.
 func (ps *partials) DiskUsage() (u eviction.Usage) {
 	ps.mu.RLock()
 	for _, c := range ps.closed {

@@ -162,7 +162,7 @@ func (p *Partial) resume() {
 	ps, d := p.store, p.list.Digest()
 	st, err := ps.readState(d)
 	if err == nil && st.list.ID() == p.list.ID() {
-		_ = p.list.Extend(1, st.list.Midstates(1)) // compatibleWith detects any conflict below
+		_ = p.list.Extend(1, st.list.Midstates(1)) // a conflict is caught by compatibleWith below
 	}
 	if err == nil && st.compatibleWith(p.list) {
 		f, err := ps.dir.Open(partialPath(d, dataSuffix), os.O_RDWR)

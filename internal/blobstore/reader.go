@@ -50,8 +50,8 @@ func (r *Reader) verification() *verification {
 // WriteRange stops before a corrupt piece and returns an *oci.MismatchError. The blob then becomes a partial blob
 // without that piece.
 //
-// If the index has lost the blob's piece list, corruption is detected only at the last piece. Corrupt data may already
-// have been sent by then, and the entire blob is deleted.
+// If the index has lost the blob's piece list, corruption is detected only at the last piece, so corrupt data may
+// already have been sent. The entire blob is then deleted, because the corrupt piece cannot be identified.
 func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	if off < 0 || n < 0 || off+n > r.blob.size {
 		return fmt.Errorf("read blob %s: %d bytes at offset %d are out of range for size %d",

@@ -171,8 +171,8 @@ func (r *records) DropRecords() {
 	_ = r.index.Flush() // on failure, Run retries the flush and raises an alarm
 }
 
-// delete deletes the named record. If version is non-nil, it deletes the record only if it still matches version, so
-// that a concurrent update is not lost.
+// delete deletes the named record. If version is non-nil and no longer matches the record, delete does nothing, so that
+// a concurrent update is not lost.
 func (r *records) delete(name string, version *recordInfo) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -205,16 +205,16 @@ func (r *records) uncount(name string) bool {
 	return ok
 }
 
-// evictionOrder returns the names of all records in eviction order. Expired records come first. The rest are taken,
-// oldest first, from the group that uses the most space, so that one kind of record cannot displace the others. The
-// caller must hold mu.
+// evictionOrder returns the names of all records in eviction order. Expired records come first. After that, the next
+// record is always the oldest one in whichever group still uses the most space. This prevents one kind of record from
+// displacing the others. The caller must hold mu.
 func (r *records) evictionOrder() []string {
 	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int {
 		return cmp.Compare(r.known[b].stored, r.known[a].stored)
 	})
 	now := time.Now().UnixNano()
 	byGroup := map[recordGroup]float64{}
-	share := make(map[string]float64, len(names)) // cache fraction used by a record and newer ones in its group
+	share := make(map[string]float64, len(names)) // cache share of each record plus newer records in its group
 	for _, name := range names {
 		info := r.known[name]
 		if info.expired(now) {

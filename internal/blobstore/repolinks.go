@@ -69,7 +69,7 @@ func (s *Store) metadata(d oci.Digest) (metadata, bool) {
 	if m, ok := s.partials.metadata(d); ok {
 		return m, true
 	}
-	return s.blobs.metadata(d) // the blob may have been committed between the two lookups
+	return s.blobs.metadata(d) // check again, in case the blob was just committed
 }
 
 // changeMetadata applies change to the metadata of a committed or partial blob and persists it. It returns

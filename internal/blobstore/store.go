@@ -153,8 +153,8 @@ func (s *Store) TimeWrite(n int) (time.Duration, error) { return s.dir.TimeWrite
 // I/O and the returned function afterwards.
 func (s *Store) WatchDisk() (done func()) { return s.dir.Watch() }
 
-// UnlessDiskHangs runs work, which is expected to write to the store's disk, and returns its error. If the disk hangs,
-// it returns ErrHung immediately, and work may continue in the background.
+// UnlessDiskHangs calls the work function, which is expected to write to the store's disk, and returns its error. If
+// the disk hangs, UnlessDiskHangs returns ErrHung immediately, and the function may keep running in the background.
 func (s *Store) UnlessDiskHangs(work func() error) error {
 	return s.dir.RunUnlessHung(func() error {
 		defer s.dir.Watch()()
@@ -299,9 +299,9 @@ func (s *Store) handleCorruption(v *verification, i int, cause error) {
 	}
 }
 
-// demote converts a corrupt committed blob into a partial blob without piece i. If conversion is impossible, for
-// example because p2pengine has hard-linked the file, demote deletes the blob. It returns false if the blob has already
-// been deleted or replaced.
+// demote converts a corrupt committed blob into a partial blob without piece i. If that is impossible, demote deletes
+// the blob instead. For example, a file that p2pengine has hard-linked cannot be repaired in place. demote returns
+// false if the blob has already been deleted or replaced.
 func (s *Store) demote(v *verification, i int) bool {
 	d := v.list.Digest()
 	defer s.locks.lock(d)()

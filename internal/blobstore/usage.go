@@ -18,7 +18,7 @@ type Usage struct {
 	Uploads      int    // number of client uploads in progress
 	UploadBytes  int64  // total size of client and peer uploads
 	MaxBytes     int64  // Config.MaxBytes
-	Oversize     int64  // size of the most recent blob to exceed MaxBytes in the past day, or 0
+	Oversize     int64  // size of the last blob larger than MaxBytes; 0 if none in the past day
 	FreeBytes    int64  // free file system space; -1 if unknown
 	Alarm        string // why blobs cannot be stored; empty if healthy
 }

@@ -203,8 +203,9 @@ func (v *verification) hashNext(f *os.File) error {
 	return err
 }
 
-// read reads piece i from f and passes it to verify. If either step fails, it calls onCorrupt and returns an
-// *oci.MismatchError. However, os.ErrClosed does not indicate corruption and is returned unchanged.
+// read reads piece i from f and passes it to verify. If either step fails, read calls onCorrupt and returns an
+// *oci.MismatchError. The exception is os.ErrClosed, which is returned unchanged because it does not indicate
+// corruption.
 func (v *verification) read(f *os.File, i int, verify func([]byte) error) error {
 	off, n := v.list.Bounds(i)
 	data, release := v.checker.buffers.get(n)

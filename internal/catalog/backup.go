@@ -24,8 +24,9 @@ const (
 	setAsideMarkerFile = "set-aside"        // empty marker, on nodes with nothing to back up
 )
 
-// hasSetAside reports whether SetAside has archived a catalog with user data on this node. Agents ignore backup files,
-// so that a former standalone server can join a new farm as an agent.
+// hasSetAside reports whether SetAside has archived a catalog with user data on this node. If so, the farm may report
+// the catalog as lost until an operator restores it. Agents ignore backup files, so that a former standalone server can
+// join a new farm as an agent without making that farm's catalog appear lost.
 func hasSetAside(cfg Config) bool {
 	exists := func(name string) bool {
 		_, err := os.Stat(filepath.Join(cfg.Dir, name))
@@ -108,7 +109,7 @@ func SetAside(dir string) error {
 	}
 	if view.Written() {
 		err = writeSetAside(dir, catalog, view)
-	} else if id.Written { // nothing to back up; leave a marker in case a compromised server had the only replica
+	} else if id.Written { // nothing to back up; leave a marker in case the only replica was on a compromised server
 		err = atomicfile.Write(filepath.Join(dir, setAsideMarkerFile), nil, 0o600)
 	}
 	if err != nil {
@@ -121,7 +122,8 @@ func SetAside(dir string) error {
 }
 
 // writeSetAside backs up content to setAsideFile and to a second file named after the catalog ID. The second file
-// protects the original catalog if the node joins with the wrong token and a later SetAside overwrites setAsideFile.
+// preserves the backup if a later SetAside overwrites setAsideFile. That can happen if the node first joins the wrong
+// farm.
 func writeSetAside(dir, catalog string, content state.View) error {
 	backup := content.BackupOf(catalog, nil)
 	if err := writeBackup(replacedPath(dir, catalog), backup); err != nil {

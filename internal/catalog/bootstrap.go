@@ -18,7 +18,7 @@ import (
 // one.
 func (c *Catalog) chooseCatalog(ctx context.Context) error {
 	return c.local.change(ctx, func() error {
-		c.updateLost(ctx) // check first, so that no empty catalog is served in place of a lost one
+		c.updateLost(ctx) // detect a lost catalog first, so that an empty one is not served in its place
 		if c.local.failure() != nil {
 			return nil // only replaceFailed and Restore may discard a failed replica
 		}
@@ -48,7 +48,8 @@ type catalogSummary struct {
 }
 
 // replicaReplies returns the Hello replies of all reachable servers that have a replica, including this server. It
-// skips empty replicas, because their catalog is unusable if the server that created it never returns.
+// skips replicas that have not applied any log entries, because their catalog may be unusable if the server that
+// created it never returns.
 func (c *Catalog) replicaReplies() []*catalogpb.HelloReply {
 	replies := append(slices.Collect(maps.Values(c.members.recentReplies())), c.hello())
 	return slices.DeleteFunc(replies, func(reply *catalogpb.HelloReply) bool { return reply.GetApplied() == 0 })
@@ -79,7 +80,8 @@ func (c *Catalog) visibleCatalogs() []catalogSummary {
 
 // bestCatalog returns the ID of the catalog that this node should belong to, or "" if there are no candidates. A node
 // stays with its current catalog if that catalog has user data and has not been replaced. Otherwise it prefers catalogs
-// with user data, and then older catalogs. All nodes use the same ranking, so two groups of nodes cannot swap catalogs.
+// with user data, and then older catalogs. All nodes use the same ranking, so two groups of nodes cannot both switch to
+// each other's catalog.
 func bestCatalog(seen []catalogSummary) string {
 	if len(seen) == 0 {
 		return ""
@@ -102,7 +104,7 @@ func (c *Catalog) hasConflictingCatalog() bool {
 }
 
 // moveTo makes this node a member of another catalog. A server starts an empty replica, which the leader then adds to
-// Raft's configuration. It must be called within localReplica.change.
+// Raft's configuration. moveTo must be called within localReplica.change.
 func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 	defer c.updateLost(ctx)
 	isReplaced := c.isReplaced()
@@ -177,8 +179,8 @@ func (c *Catalog) bootstrap(ctx context.Context, content state.View) error {
 	if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
 		return fmt.Errorf("bootstrap catalog: %w", err)
 	}
-	// Save the node's identity last, so that a crash cannot leave it in a half-created catalog. The next reset deletes
-	// any leftover snapshot.
+	// Save the identity last, so that a crash cannot leave the node as a member of a half-created catalog. The next
+	// call to localReplica.reset deletes any leftover snapshot.
 	if err := c.local.join(ctx, id); err != nil {
 		return fmt.Errorf("bootstrap catalog: %w", err)
 	}

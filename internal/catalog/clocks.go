@@ -24,8 +24,8 @@ type clocks struct {
 	readings map[string]clockReading // by node ID
 }
 
-// A clockReading is a sample of another server's wall clock. The local monotonic clock measures the sample's age, so
-// jumps in the local wall clock are detected immediately.
+// A clockReading is a sample of another server's wall clock. Adding the sample's age gives that server's current time.
+// The age is measured with the monotonic clock, so a jump in the local wall clock shows up as skew immediately.
 type clockReading struct{ date, arrived time.Time }
 
 func (c *clocks) record(node string, date time.Time) {
@@ -62,7 +62,7 @@ func (c *clocks) isSkewed(servers []string) bool {
 func (r *replica) hasClockSkew() bool { return r.clocks.isSkewed(nodesOf(r.wireServers())) }
 
 // Now returns the local time. It returns ErrClockSkew if the local clock disagrees with a majority of the servers. Now
-// polls every server first, because a follower normally polls only the leader.
+// first polls all servers to read their clocks, because a follower normally polls only the leader.
 func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
 	c.members.helloAll(ctx, c.serversToPoll(true))
 	now := c.cfg.now()

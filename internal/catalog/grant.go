@@ -19,8 +19,8 @@ import (
 // An Authorizer verifies client credentials. The Catalog calls it only on servers, because password hashes must not
 // reach agents.
 type Authorizer interface {
-	// Grant returns the permissions for creds, which is empty for an anonymous client. node is the member that received
-	// the credentials. Invalid credentials are not an error; see access.Grant.
+	// Grant returns a client's permissions. creds is empty for an anonymous client, and node is the member that
+	// received the credentials. Invalid credentials are reported in access.Grant.Wrong, not as an error.
 	Grant(ctx context.Context, node string, creds auth.Credential) (access.Grant, error)
 }
 
@@ -30,9 +30,9 @@ const grantTimeout = 8 * time.Second
 // startupGrace is how long a starting node delays its clients' requests while it looks for the leader.
 const startupGrace = 5 * time.Second
 
-// Grant returns a client's permissions on hosted repositories. A server verifies the credentials locally and sets
-// isLocal. An agent forwards them to any reachable server, so no quorum is needed. It returns ErrNoQuorum if no server
-// responds.
+// Grant returns a client's permissions on hosted repositories. On a server, it verifies the credentials locally, and
+// isLocal is true. On an agent, it forwards them to any reachable server, so no quorum is needed. It returns
+// ErrNoQuorum if no server responds.
 func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Grant, isLocal bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, grantTimeout)
 	defer cancel()

@@ -25,8 +25,8 @@ type identity struct {
 	// Written is true once users have written to the catalog. After that, the node leaves the catalog only if an
 	// operator replaces it.
 	Written bool `json:"written,omitempty"`
-	// Checksum covers Raft, Catalog and Written. For compatibility, it must not cover any new fields. Older releases
-	// omit it.
+	// Checksum covers Raft, Catalog and Written. It must not be extended to cover new fields, because all releases must
+	// compute the same value. It is empty in files written by older releases.
 	Checksum string `json:"checksum,omitempty"`
 
 	// damage is set if a replica exists but its identity file is missing or corrupt. In that case the Raft field is
@@ -59,9 +59,8 @@ func isCatalogID(text string) bool {
 	return err == nil && len(raw) == 12
 }
 
-// loadIdentity reads the node's identity from dir. If the file is missing or corrupt, it generates a new identity,
-// unless dir contains a replica. In that case it returns an identity marked as damaged. It returns an error only if the
-// file exists but cannot be read.
+// loadIdentity reads the node's identity from dir. A missing or corrupt file yields an identity marked as damaged if
+// dir contains a replica, and a new identity otherwise. It returns an error only if the file exists but cannot be read.
 func loadIdentity(dir string) (identity, error) {
 	path := filepath.Join(dir, identityFile)
 	id, err := readIdentity(path)

@@ -132,8 +132,8 @@ func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 	return lastErr
 }
 
-// lastIndexOf returns the index of the last log entry. The entry's key may be corrupt, so it is accepted only if the
-// checksum is valid or the key directly follows the previous key.
+// lastIndexOf returns the index of the last log entry. The index comes from the entry's key, which may be corrupt, so
+// lastIndexOf returns an error unless the entry passes its checksum or the key directly follows the previous key.
 func lastIndexOf(bucket *bolt.Bucket) (last uint64, err error) {
 	err = boltcheck.Guard(func() error {
 		cursor := bucket.Cursor()

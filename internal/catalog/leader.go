@@ -87,8 +87,9 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 	return c.findLeader(ctx, local, remote)
 }
 
-// hasTimedOut reports whether a request has gone without a reply for Config.QuorumTimeout, given its duration so far
-// and the time of the last reply. For a slow request, it also triggers a poll of the voters.
+// hasTimedOut reports whether a request has waited Config.QuorumTimeout without hearing from a majority of the voters.
+// ran is the request's duration so far, and replied is when a majority last replied. If the request is slow,
+// hasTimedOut also triggers a poll of the voters.
 func (c *Catalog) hasTimedOut(ran time.Duration, replied time.Time) bool {
 	if ran >= c.cfg.Poll/4 { // avoid extra polls for fast requests
 		c.pollServers()

@@ -186,7 +186,8 @@ func (l *localReplica) restart(ctx context.Context, r *replica, cause error) err
 }
 
 // join saves id as the node's identity and, on a server, starts a new replica. The node must not already have a
-// replica. The Raft log is created first, because a catalog ID without a log is treated as damage.
+// replica. The Raft log is created before id is saved, because a catalog ID without a log would look like corruption
+// after a crash.
 func (l *localReplica) join(ctx context.Context, id identity) error {
 	if l.cfg.Server {
 		if err := createLog(l.cfg); err != nil {
@@ -212,8 +213,9 @@ func (l *localReplica) detach() *replica {
 	return r
 }
 
-// reset closes and deletes this node's replica, leaving the node without a catalog. It deletes the files only after
-// saving a new identity, because a replica with its old name and an empty log could vote twice in one term.
+// reset closes and deletes this node's replica, leaving the node without a catalog. It saves a new Raft name before
+// deleting the files. Otherwise, after a crash, the replica could restart with its old name and an empty log, and vote
+// twice in one term.
 func (l *localReplica) reset() error {
 	var err error
 	if r := l.detach(); r != nil {
@@ -260,8 +262,8 @@ func (l *localReplica) keepBackup(ctx context.Context, view state.View) error {
 	return nil
 }
 
-// preserve backs up the readable content of a replica that is about to be replaced. It then quarantines the files of a
-// failed replica. If the backup fails, for example on a full disk, nothing is moved.
+// preserve backs up the readable content of a replica that is about to be replaced. If the replica has failed, preserve
+// also quarantines its files. If the backup fails, for example on a full disk, nothing is moved.
 func (l *localReplica) preserve(ctx context.Context) error {
 	if r := l.current(); r != nil {
 		return l.keepBackup(ctx, r.machine.View())

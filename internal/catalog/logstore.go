@@ -96,7 +96,8 @@ func (s *logStore) reportDamage(err error) error {
 }
 
 // transact runs the given function in a transaction. On corruption, it requests a replica restart and returns
-// errDamaged. It avoids DB.Update, whose rollback after a panic would reread the damaged page in another goroutine.
+// errDamaged. It avoids DB.Update, whose rollback after a panic rereads the damaged page in another goroutine, where a
+// second panic could not be recovered.
 func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 	if err := classify(s.path, boltcheck.CheckSize(s.path)); errors.Is(err, errDamaged) {
 		return s.reportDamage(err)
@@ -120,7 +121,8 @@ func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 
 func (s *logStore) view(read func(*bolt.Tx) error) error { return s.transact(false, read) }
 
-// update runs the given function in a write transaction. It returns errors only after a delay; see recordWrite.
+// update runs the given function in a write transaction. If the write fails, it sleeps before returning the error; see
+// recordWrite.
 func (s *logStore) update(change func(*bolt.Tx) error) error {
 	done := s.disk.WatchDisk()
 	err := s.transact(true, change)
@@ -216,8 +218,8 @@ func encodeEntry(l *raft.Log) ([]byte, error) {
 	return append(checksum, rest...), err
 }
 
-// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. Entries from older releases have no checksum.
-// They are treated as corrupt if they contain unknown fields.
+// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. Entries from older releases have no checksum, so
+// they are considered corrupt if they contain unknown fields.
 func decodeEntry(index uint64, raw []byte) (*raft.Log, error) {
 	var e catalogpb.LogEntry
 	if len(raw) == 0 || proto.Unmarshal(raw, &e) != nil {

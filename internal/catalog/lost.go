@@ -11,9 +11,10 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// If all servers lose their data, they bootstrap an empty catalog, which would accept anonymous pushes and have no
-// pins. To detect this loss, every node saves and gossips the catalog's ID once the catalog has user data. If that
-// catalog goes missing, catalog requests fail until it reappears or an operator replaces it (ADR 8).
+// This file detects that the catalog has been lost. Without this check, servers that had all lost their data would
+// silently start over with an empty catalog, which has no pins and accepts anonymous pushes. Once a catalog has user
+// data, every node saves and gossips its ID. If that catalog goes missing, catalog requests fail until it reappears or
+// an operator replaces it (ADR 8).
 
 // ErrLost means that a catalog with user data no longer exists on any server. It matches oci.ErrCatalogLost. It also
 // matches ErrNoQuorum, so that callers treat it as an outage.
@@ -81,8 +82,8 @@ func (c *Catalog) membersWithWrittenCatalog() []member.Member {
 	})
 }
 
-// unreachableHolder returns the name of a live server that announces a missing catalog in gossip but does not respond
-// to Hello. That server may still have the catalog. The result is "" if there is none.
+// unreachableHolder returns the name of a server that may still have a missing catalog, or "" if there is none. Such a
+// server is alive and gossips the catalog's ID, but does not respond to Hello.
 func (c *Catalog) unreachableHolder() string {
 	missing := c.missingCatalogs()
 	for _, m := range c.membersWithWrittenCatalog() {
@@ -132,7 +133,8 @@ func (c *Catalog) missingCatalogs() map[string]string {
 }
 
 // awaitsSetAside reports whether a catalog archived by SetAside still needs to be restored. It returns false if the
-// farm already has a catalog with user data, so that a former standalone node can join as a server.
+// farm already has a catalog with user data. Without that exception, a former standalone node that joined as a server
+// would make that catalog appear lost.
 func (c *Catalog) awaitsSetAside() bool {
 	hasSetAside := func(m member.Member) bool { return m.WrittenCatalog == setAsideMark }
 	return !c.seesWrittenCatalog() && slices.ContainsFunc(c.membersWithWrittenCatalog(), hasSetAside)

@@ -84,7 +84,8 @@ func choose(servers []replicaStatus) configChange {
 	staying := filter(voters, replicaStatus.stays)
 	working := filter(voters, replicaStatus.isHealthy)
 	spares := filter(servers, func(s replicaStatus) bool { return !s.voter && s.isHealthy() && s.caughtUp })
-	// Use a range for the target number of voters, so that a briefly unresponsive server does not trigger a change.
+	// Compute the target number of voters twice, first excluding and then including servers that are briefly
+	// unresponsive. Any number in that range is acceptable, so a short outage does not trigger a change.
 	fewest := votersFor(len(filter(servers, replicaStatus.isHealthy)))
 	most := votersFor(len(filter(servers, replicaStatus.stays)))
 

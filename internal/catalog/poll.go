@@ -120,8 +120,8 @@ func (c *Catalog) maintain(ctx context.Context) error {
 	}
 }
 
-// Hosts are considered busy once Parts.Latency extends timeouts by busyThreshold. This corresponds to an observed delay
-// of 50 ms.
+// busyThreshold determines when hosts are too busy for slow heartbeats, which is the case once Parts.Latency extends
+// timeouts by at least this much. It corresponds to an observed delay of 50 ms.
 const busyThreshold = 200 * time.Millisecond
 
 // canSlowHeartbeats reports whether r is the leader, all other voters are responding, and no recent response was slow.

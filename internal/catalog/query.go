@@ -86,9 +86,9 @@ func (c *Catalog) isBehind(r *replica) bool {
 	return false
 }
 
-// IsUnsetDuringOutage reports whether the catalog has no quorum and the given setting appears in neither the local
-// replica nor its unapplied log entries. It returns false if the local data may be incomplete, for example because
-// another server has applied more entries.
+// IsUnsetDuringOutage reports whether the given setting appears to be unset while there is no quorum to confirm it. It
+// checks both the local replica and its unapplied log entries. It returns false if there is no outage, or if the local
+// data may be incomplete, for example because another server has applied more entries.
 func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 	r := c.local.current()
 	if r == nil || c.lost.Load() || !c.outage.ongoing() || c.route().leader != "" || c.isBehind(r) {
@@ -127,9 +127,9 @@ func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	return noQuorum(ctx, last)
 }
 
-// awaitVoters waits for the list of voters, which may still be unknown just after gossip has discovered the servers.
-// After Config.QuorumTimeout, it records an outage and returns. It returns early if ctx is done, no server is alive, or
-// an outage is in progress.
+// awaitVoters blocks until this node knows the voters. There may be a short delay after gossip first discovers the
+// servers. If the voters are still unknown after Config.QuorumTimeout, it records an outage and gives up. It returns
+// early if ctx is done, no server is alive, or an outage is in progress.
 func (c *Catalog) awaitVoters(ctx context.Context) {
 	for began := time.Now(); len(c.route().servers) == 0 && !c.outage.ongoing() && len(c.members.liveServers()) > 0; {
 		if c.hasTimedOut(time.Since(began), time.Time{}) {

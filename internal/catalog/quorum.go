@@ -14,10 +14,11 @@ var errCatchingUp = errors.New("this server has not finished replicating the cat
 
 // Ready returns nil when a rolling restart may safely stop the next server. It does not block. An agent is always
 // ready. A server is ready once its replica has caught up. With three or more servers, the catalog must also be able to
-// survive the loss of one.
+// survive one server failure.
 //
-// Once a server is ready it stays ready, so that a rolling restart cannot deadlock. However, if the catalog is lost,
-// Ready returns ErrLost to stop deployment tools from replacing the remaining hosts.
+// Once a server is ready it stays ready. Otherwise, stopping one server could make the others unready and deadlock the
+// rolling restart. However, if the catalog is lost, Ready returns ErrLost to stop deployment tools from replacing the
+// remaining hosts.
 func (c *Catalog) Ready() error {
 	if !c.cfg.Server {
 		return nil

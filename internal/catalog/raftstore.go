@@ -46,9 +46,9 @@ type guardedLog struct {
 	started *atomic.Bool // false until raft.NewRaft returns; see GetLog
 }
 
-// GetLog reads a log entry. If the entry is damaged after raft has started, GetLog terminates the calling goroutine,
-// because returning the error would make raft panic. Raft can still shut down, and the logStore has already requested a
-// restart.
+// GetLog reads a log entry. Once raft has started, returning errDamaged would make it panic, so GetLog terminates the
+// calling goroutine instead. This is safe because the logStore has already requested a restart, and raft can shut down
+// without that goroutine.
 func (g guardedLog) GetLog(index uint64, l *raft.Log) error {
 	err := g.logStore.GetLog(index, l)
 	if errors.Is(err, errDamaged) && g.started.Load() {

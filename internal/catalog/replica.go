@@ -168,7 +168,7 @@ func (r *replica) stat(name string) uint64 {
 }
 
 // trySnapshot tries to take a snapshot, waiting at most Config.RPC. It retries on error, because raft rejects snapshots
-// during configuration changes. Closing the replica waits for any snapshot still in progress.
+// during configuration changes. A slow snapshot continues in the background, and close waits for it.
 func (r *replica) trySnapshot(ctx context.Context) {
 	ctx, cancel := r.latency.WithTimeout(ctx, r.cfg.RPC)
 	defer cancel()
@@ -205,9 +205,9 @@ func (r *replica) electIfSoleVoter() {
 	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
 }
 
-// setSlowHeartbeats switches the leader between the normal heartbeat rate and half that rate. It changes only the
-// leader's heartbeat timeout, from which raft derives the rate. Followers therefore detect a failed leader just as
-// quickly.
+// setSlowHeartbeats switches the leader between the normal heartbeat rate and half that rate. It changes the leader's
+// heartbeat timeout, from which raft derives the rate. Followers keep their own timeout, so they detect a failed leader
+// just as quickly.
 func (r *replica) setSlowHeartbeats(slow bool) {
 	timeout := r.cfg.Heartbeat
 	if slow {
@@ -299,9 +299,9 @@ func (r *replica) leader() (node, name string) {
 // servers returns the voters and non-voters in the latest Raft configuration.
 func (r *replica) servers() []raft.Server { return r.raft.GetConfiguration().Configuration().Servers }
 
-// apply appends a command to the log and waits until this leader has applied it. If the catalog rejects the command,
-// Result.Err holds the reason. It returns errNotLeader if the command was not appended, and ErrUncertain if
-// cancellation or a leader change left the outcome unknown.
+// apply appends a command to the log and waits until this leader has applied it. It returns errNotLeader if the command
+// was not appended, and ErrUncertain if cancellation or a leader change left the outcome unknown. If the catalog
+// rejects the command, Result.Err holds the reason.
 func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
 	return r.applyChecked(ctx, c, func(View, Action) error { return nil })
 }

@@ -134,7 +134,7 @@ func (c *Catalog) contentFor(
 		if o.SetAside || !errors.Is(err, ErrNothingToRestore) {
 			return from, err
 		}
-		// There is no user data to recover, so restore only if the catalog has lost quorum.
+		// There is no user data to recover, so a restore is useful only to regain a lost quorum.
 		if newest == nil || c.hasQuorum(ctx, newest) {
 			return Restored{}, ErrNothingToRestore
 		}
@@ -153,8 +153,8 @@ func isSalvageable(reply *catalogpb.HelloReply) bool {
 }
 
 // newestReplica returns the reply that describes the given catalog's most up-to-date replica, or nil if there is none.
-// A damaged replica is chosen over a running replica only if it has more readable entries. An empty catalog ID matches
-// damaged replicas of any catalog.
+// A damaged replica is chosen over a running replica only if it has more readable entries. If catalog is "", damaged
+// replicas of any catalog are considered.
 func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *catalogpb.HelloReply {
 	var newest *catalogpb.HelloReply
 	for _, reply := range replies {

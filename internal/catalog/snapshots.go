@@ -97,8 +97,8 @@ func (s watchedSnapshots) Create(
 	return s.snapshotStore.Create(version, index, term, servers, serversIndex, transport)
 }
 
-// List implements raft.SnapshotStore. Raft's store silently skips snapshots with unreadable metadata, so List marks the
-// replica as damaged if the latest snapshot is missing.
+// List implements raft.SnapshotStore. It marks the replica as damaged if the list does not include the latest snapshot.
+// The check is needed because raft's store silently skips snapshots with unreadable metadata.
 func (s watchedSnapshots) List() ([]*raft.SnapshotMeta, error) {
 	if !s.replica.started.Load() {
 		return s.snapshotStore.List()

@@ -120,8 +120,8 @@ func (c *Catalog) state(r *replica, rt route) State {
 	return NonVoter
 }
 
-// voterStatus returns the status of one voter. Followers do not poll each other, so they use the status that the leader
-// reports.
+// voterStatus returns the status of one voter. Followers do not poll each other, so a follower relies on the leader's
+// reports about the other voters.
 func (c *Catalog) voterStatus(
 	server *catalogpb.Server, s Status, replies map[string]*catalogpb.HelloReply,
 ) VoterStatus {
@@ -166,7 +166,7 @@ func (c *Catalog) problem(r *replica, s Status, working int) string {
 	case len(s.Voters) >= 3:
 		return fmt.Sprintf("only %d of %d voters are healthy, so pushes will fail if one more server is lost",
 			working, len(s.Voters))
-	case c.cfg.Expect >= 3: // do not warn if the farm is meant to have only one or two servers
+	case c.cfg.Expect >= 3: // warn only if the farm is meant to have three or more servers
 		return "the catalog has fewer than 3 voters, so pushes will fail if one server is lost: " +
 			"add servers, or lower catalog.expect"
 	}

@@ -19,9 +19,9 @@ type raftTransport interface {
 // A trimmingTransport trims the leader's requests to omit entries that are already in this follower's snapshot. This is
 // safe because a snapshot contains only committed entries, which every later leader also has (Raft paper, section 5.4).
 //
-// Trimming works around a bug in raft 1.8. A follower rejects a request if the preceding log entry has been compacted,
-// and the leader then resends its snapshot indefinitely. If the leader's snapshot is older than the follower's,
-// installing it leaves a gap in the log and the follower panics.
+// Trimming works around a bug in raft 1.8. Without it, a follower rejects a request if the preceding log entry has been
+// compacted, and the leader then resends its snapshot indefinitely. Worse, if the leader's snapshot is older than the
+// follower's, installing it leaves a gap in the log and the follower panics.
 type trimmingTransport struct {
 	raftTransport
 	store   *logStore
@@ -82,9 +82,9 @@ func (t trimmingTransport) install(
 }
 
 // deleteConflicts compares the log with a snapshot that ends at index and term. If the log entry at index has a
-// different term, it deletes that entry and all earlier entries (Raft paper, figure 13). Raft itself would keep the
-// conflicting entry and reject every entry that follows the snapshot. Later entries can stay, because raft overwrites
-// them.
+// different term, deleteConflicts deletes that entry and all earlier entries (Raft paper, figure 13). Raft itself would
+// keep the conflicting entry and reject every entry that follows the snapshot. Later entries can stay, because raft
+// overwrites them.
 func (t trimmingTransport) deleteConflicts(index, term uint64) error {
 	var entry raft.Log
 	err := t.store.GetLog(index, &entry)
@@ -117,7 +117,7 @@ func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response 
 // last index is then too high, so further appends would leave a gap in the log.
 var errLogTruncated = errors.New("a write to this server's raft log failed after the log was truncated")
 
-// compactedIndex returns the index of the last entry that is stored only in the snapshot, or 0.
+// compactedIndex returns the index of the last entry that is stored only in the snapshot, or 0 if there is none.
 func (t trimmingTransport) compactedIndex(r *raft.Raft) (uint64, error) {
 	counted, applied := r.LastIndex(), r.AppliedIndex()
 	first, firstErr := t.store.FirstIndex()

@@ -156,8 +156,9 @@ func (vm *voterManager) nextAddition(r *replica) configChange {
 	return configChange{}
 }
 
-// replicaStatuses returns the status of each replica in the Raft configuration. Agents can influence gossip, so gossip
-// alone never causes a demotion or removal. It only speeds up the removal of an unresponsive server.
+// replicaStatuses returns the status of each replica in the Raft configuration. A replica's health comes from its Hello
+// replies, because agents can forge gossip. Gossip can speed up the removal of an unresponsive server, but never causes
+// a demotion or removal by itself.
 func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 	r, now := t.replica, time.Now()
 	replies := vm.members.recentReplies()

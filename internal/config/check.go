@@ -163,8 +163,8 @@ func overlap(a, b netip.Addr) bool {
 	return false
 }
 
-// checkUpstreams validates each upstream's credentials and TLS files. It also verifies that the default upstream is
-// configured correctly.
+// checkUpstreams validates each upstream's credentials and TLS files. It also verifies that the default upstream exists
+// and, if mirror_auth requires it, has an auth_realm.
 func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default

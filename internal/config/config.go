@@ -26,8 +26,8 @@ type Config struct {
 	Log  Log
 	// ClusterDNS configures how the node's Network resolves Kubernetes Service names.
 	ClusterDNS hostnet.ClusterDNS
-	// SecretFiles lists the files that the node reloads on change, sorted by path. It includes TLS files for the
-	// registry, and password and Docker config files for upstreams.
+	// SecretFiles lists the files that the node reloads when they change, sorted by path. These are the registry's TLS
+	// files and the upstreams' credential files.
 	SecretFiles []string
 
 	// Warnings lists the keys that were ignored because they are no longer supported.

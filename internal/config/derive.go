@@ -50,9 +50,9 @@ func (l *loader) isSet(path string) bool {
 	return ok
 }
 
-// derivePaths sets the defaults for data_dir and admin.socket. Root and the service user share the system-wide data
-// directory. The socket is placed in the data directory, except that a system-wide installation uses runSocketDir if it
-// exists.
+// derivePaths sets the defaults for data_dir and admin.socket. The data directory is rootDataDir for root and the
+// service user, and userDataDir for other users. The socket goes in runSocketDir if that directory exists and the
+// installation is system-wide, and in the data directory otherwise.
 func (l *loader) derivePaths(s Sources) {
 	n := &l.settings.Node
 	if !l.isSet("data_dir") {

@@ -15,7 +15,7 @@ type Error struct {
 // Problem describes one configuration error or warning.
 type Problem struct {
 	Source string `json:"source"` // "p2pd.yaml:7", "environment P2PD_ZONE", "flag --zone" or "default"
-	Key    string `json:"key"`    // key path; "" if implied by Source or not applicable
+	Key    string `json:"key"`    // key path; "" if no key is involved or Source already identifies it
 	Text   string `json:"text"`
 	// IsWarning indicates that the problem does not prevent the node from starting.
 	IsWarning bool `json:"warning,omitempty"`

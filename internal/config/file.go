@@ -13,8 +13,8 @@ import (
 
 const maxFileBytes = 1 << 20
 
-// readFile applies the configuration file at path. If path is empty, it uses fromEnvironment, or defaultFile if both
-// are empty. A missing file is a problem only if it was specified explicitly.
+// readFile applies the configuration file, using the first of path, fromEnvironment and defaultFile that is not empty.
+// A missing file is a problem only if it was specified explicitly.
 func (l *loader) readFile(path, fromEnvironment string) {
 	if path == "" {
 		path = fromEnvironment

@@ -56,9 +56,9 @@ func Load(s Sources) (Config, error) {
 	return l.settings.Config, l.problems.err()
 }
 
-// RegistryAddresses returns the addresses that the registry listens on. Unlike Load, it only parses the configuration,
-// and it does not use the network. If parsing fails, it returns an *Error along with the addresses, using defaults for
-// invalid values.
+// RegistryAddresses returns the addresses that the registry listens on. It parses the configuration without running
+// Load's other checks or using the network. If parsing fails, it returns an *Error along with the addresses, using
+// defaults in place of invalid values.
 func RegistryAddresses(s Sources) ([]string, error) {
 	l := read(s, retiredKeys())
 	registry := l.settings.Node.Registry

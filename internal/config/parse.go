@@ -254,8 +254,8 @@ func listenAddress(text string) (string, error) {
 	return a.String(), nil
 }
 
-// farmListenAddress is like listenAddress, but also accepts ":port" to listen on all addresses. Use it only for ports
-// that authenticate every caller, because the short form makes it easy to expose a port by accident.
+// farmListenAddress is like listenAddress, but also accepts ":port" to listen on all addresses. This form makes it easy
+// to expose a port by accident, so use farmListenAddress only for listeners that authenticate every caller.
 func farmListenAddress(text string) (string, error) {
 	if a, err := netip.ParseAddrPort("[::]" + text); err == nil {
 		return a.String(), nil

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// A retiredKey is a key that is no longer supported. Setting it normally causes only a warning, so that nodes still
-// start after an upgrade. Set isFatal to make it an error if ignoring the key would weaken security.
+// A retiredKey is a key that is no longer supported. Using it normally causes only a warning, so that nodes still start
+// after an upgrade. If ignoring the key would weaken security, set isFatal to report an error instead.
 // docs/configuration.md lists the nonfatal keys.
 type retiredKey struct {
 	path, advice string
@@ -30,8 +30,8 @@ func (l *loader) isRetiredSection(path string) bool {
 	return slices.ContainsFunc(l.retired, func(k retiredKey) bool { return strings.HasPrefix(k.path, path+".") })
 }
 
-// reportUnknown records text as a problem for an unknown key. If the matches function identifies the key as a
-// retiredKey, reportUnknown records that key's advice instead. The advice is only a warning, unless isFatal is set.
+// reportUnknown reports an unknown key, using text as the error message. If matches returns true for a retired key's
+// path, the message is the retired key's advice instead, and is only a warning unless isFatal is set.
 func (l *loader) reportUnknown(at origin, key, text string, matches func(path string) bool) {
 	keys := l.retired
 	switch i := slices.IndexFunc(keys, func(k retiredKey) bool { return matches(k.path) }); {

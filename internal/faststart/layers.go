@@ -89,8 +89,8 @@ func (s *Sender) SendLayer(
 			return s.parts.Mirror.Blob(ctx, repo, q.Digest, false)
 		})
 	}
-	// Reject blocked images only when sending unpacked layers. An original layer must remain available, because other
-	// images may share its mounted snapshot.
+	// Reject a blocked image only when sending an unpacked layer. An original layer must remain available, because
+	// other images that share the mounted snapshot may still need it.
 	if err := s.parts.Mirror.CheckBlocked(repo, image.Digest); err != nil {
 		return err
 	}
@@ -101,7 +101,7 @@ func (s *Sender) SendLayer(
 	done := s.parts.Pulls.Unpacked(repo, q.Digest, unpacked.Digest)
 	w := begin(unpacked)
 	if q.HardLink {
-		progress := func() { _, _ = io.WriteString(w, "\n") } // a disconnect cancels ctx
+		progress := func() { _, _ = io.WriteString(w, "\n") } // ignore errors: a client disconnect cancels ctx
 		err = s.parts.Mirror.StoreUnpackedLayer(ctx, unpacked.Digest, unpacked.Size, progress)
 	} else {
 		err = copyBlob(ctx, w, func() (mirror.Blob, error) {
@@ -126,7 +126,7 @@ func (s *Sender) LayerMounted(q p2pengineapi.LayerQuery) {
 // excludes reports whether an image is excluded from fast start, so that the engine must unpack it.
 //
 // An agent that runs in a pod must exclude its own image. After a token rotation, mounted layers are unusable until the
-// agent verifies them, so the agent could not start from such layers.
+// agent has verified them, so the agent would have to be running before its own container could start.
 func (s *Sender) excludes(name string) bool {
 	image, err := s.parts.Names.Image(name)
 	if err != nil {

@@ -76,8 +76,8 @@ func (g *graph) addPart(parent, part oci.Digest) {
 	}
 }
 
-// breakCycles marks a manifest as top-level if no top-level manifest leads to it. Such manifests exist only when
-// invalid references form a cycle.
+// breakCycles finds the manifests that cannot be reached from any top-level manifest, and makes them top-level too.
+// This happens only when invalid references form a cycle.
 func (g *graph) breakCycles() {
 	reached := map[oci.Digest]bool{}
 	for d := range g.byDigest {
@@ -103,8 +103,8 @@ func (g *graph) keep(d oci.Digest, reason string) {
 	}
 }
 
-// keepPinned retains the pinned manifests. It also retains each pinned tag's own manifest, which clients will pull
-// after the pin is removed.
+// keepPinned retains the pinned manifests. If a pinned tag points to a different manifest than its pin, that manifest
+// is retained too, because clients will pull it after the pin is removed.
 func (g *graph) keepPinned() {
 	for _, t := range g.tags {
 		if d, ok := g.pins[t.Name]; ok {

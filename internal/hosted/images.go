@@ -85,8 +85,8 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 // keepFormerImages retains every manifest that was once pushed with a tag, except for signatures and the manifest being
 // removed. It must be called after keepAllBut.
 //
-// Without this rule, a user with push access could overwrite an image's tag and add the image to an index. Removing the
-// index would then delete the image.
+// Without this rule, a user with push access could trick an operator into deleting an image. The user could overwrite
+// the image's tag and add the now untagged image to an index. Removing that index would then delete the image too.
 func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
 	if g.kept[removed] == "" { // prevent a reference cycle from retaining the manifest
 		g.kept[removed] = "is being removed"

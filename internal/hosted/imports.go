@@ -120,7 +120,8 @@ func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed [
 	return removed, err
 }
 
-// selectImport returns the pins and imported tags that match image, excluding pins to digests that were not imported.
+// selectImport returns the pins and imported tags that match image. It ignores a pin if the pinned manifest was not
+// imported.
 func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error) {
 	isNamed := func(t catalog.Tag) bool {
 		tagFits := image.Tag == "" || t.Name == image.Tag
@@ -194,7 +195,7 @@ func (r *Registry) Contents(v catalog.View) []oci.Image {
 		var tags []oci.Image
 		for _, t := range slices.Backward(g.tags) {
 			if pinned := g.pins[t.Name]; repo != g.repo && g.byDigest[pinned] != nil {
-				t.Digest = pinned // use the pinned digest, so that re-importing preserves a rollback
+				t.Digest = pinned // the pin may be a rollback, which a re-import must not undo
 			}
 			reached[t.Digest] = true
 			tags = append(tags, oci.Image{Repository: repo, Tag: t.Name, Digest: t.Digest})

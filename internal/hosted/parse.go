@@ -49,8 +49,8 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 		return PushedManifest{}, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
 	}
 	m.MediaType, m.Annotations = m.Manifest.MediaType, more.Annotations
-	// Reject manifests whose media type is ambiguous. Nodes store one media type per digest, so pushing the same bytes
-	// with another type would change the manifest in other repositories.
+	// Reject a manifest if its media type cannot be determined from its content. Nodes store one media type per digest,
+	// so pushing the same bytes with another Content-Type would change the manifest's type in other repositories.
 	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
 		return PushedManifest{}, fmt.Errorf("%w: a Docker manifest must have a mediaType field", oci.ErrManifestInvalid)
 	}

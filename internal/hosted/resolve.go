@@ -77,9 +77,9 @@ func (r *Registry) Holds(ctx context.Context, d oci.Digest) (bool, error) {
 
 // StatBlob returns the size of blob d in bytes.
 //
-// A client that is pushing an image skips the upload if StatBlob succeeds. StatBlob therefore renews an unreferenced
-// blob's replicas and repository link, so that the blob survives until the manifest arrives. If too few replicas
-// remain, it returns oci.ErrNotFound so that the client uploads the blob again.
+// A client that is pushing an image skips the upload if StatBlob succeeds, so the blob must survive until the manifest
+// arrives. If the blob could soon be garbage collected, StatBlob restarts the grace period of its replicas and
+// repository link. If too few replicas remain, it returns oci.ErrNotFound so that the client uploads the blob again.
 func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
 	repoLink, err := r.findRepoLink(ctx, repo, d)
 	if err != nil {
@@ -87,7 +87,7 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	}
 	mayBeCollected := !repoLink.Used && time.Since(repoLink.Since) >= r.cfg.Grace/2
 	isAtRisk := mayBeCollected || r.replicas.IsLost(d)
-	if !isAtRisk || !r.cfg.Server { // an agent gets here only if no server can accept a push
+	if !isAtRisk || !r.cfg.Server { // agents forward this request unless no server can accept a push
 		return repoLink.Size, nil
 	}
 	if err := r.replicas.Replicate(ctx, d, ""); err != nil {
@@ -96,8 +96,8 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	if !mayBeCollected {
 		return repoLink.Size, nil
 	}
-	// Check that the link still exists before renewing it. Otherwise a client with read-only access could undo a
-	// concurrent deletion.
+	// Renewing the link adds it to the catalog again, so check that it was not deleted in the meantime. Otherwise a
+	// client with read-only access could undo the deletion with a HEAD request.
 	if repoLink, err = r.findRepoLink(ctx, repo, d); err != nil {
 		return 0, err
 	}

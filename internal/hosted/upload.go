@@ -164,11 +164,11 @@ func (r *Registry) addRepoLink(ctx context.Context, repo oci.Repository, d oci.D
 	return nil
 }
 
-// Mount links blob d from another repository into repo, so that the client need not upload it. It returns false, nil if
-// the source is not hosted, the source lacks the blob, or too few replicas remain. The client must then upload the
-// blob.
+// Mount links blob d from another repository into repo, so that the client need not upload it. It returns false and no
+// error if the source repository is not hosted or lacks the blob, or if too few replicas remain. The client must then
+// upload the blob.
 //
-// If the source repository is the zero value, Mount accepts any source, but the blob must be on this node's disk.
+// If from is the zero value, the blob may come from any hosted repository, but it must be on this node's disk.
 func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
 	if err := r.writable(ctx); err != nil {
 		return false, err
@@ -187,8 +187,8 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	return err == nil, err
 }
 
-// sizeIn returns the size of blob d in bytes and reports whether the given repository contains it. The zero repository
-// matches any repository, provided that the blob is on this node's disk.
+// sizeIn returns the size of blob d in bytes and reports whether the repository contains it. If from is the zero value,
+// the blob may be in any repository, but it must be on this node's disk.
 func (r *Registry) sizeIn(ctx context.Context, from oci.Repository, d oci.Digest) (size int64, found bool, err error) {
 	if from != (oci.Repository{}) {
 		repoLink, found, err := r.catalog.RepoLink(ctx, from.Path, d, false)

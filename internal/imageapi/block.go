@@ -13,8 +13,8 @@ const MaxReasonBytes = 200
 // A Block makes every node reject a digest, under any name.
 type Block struct {
 	Digest oci.Digest `json:"digest"`
-	// Manifests lists the child manifests if Digest is an index. They are blocked only within Repositories, because a
-	// malicious index could reference a legitimate image.
+	// Manifests lists the child manifests if Digest is an index. They are blocked only within Repositories. Otherwise,
+	// blocking a malicious index that references a legitimate image would block that image everywhere.
 	Manifests    []oci.Digest `json:"manifests,omitempty"`
 	Repositories []string     `json:"repositories,omitempty"`
 	// Incomplete indicates that some child manifests may not be blocked, for example because the index is unreadable or

@@ -13,8 +13,8 @@ const (
 	Unpacking = "unpacking" // the engine is pulling the images
 )
 
-// An Engine is a host's unverified report on its container engine. The report covers only the repositories that the
-// command refers to.
+// An Engine describes a host's container engine. The information is reported by the host and is not verified. It covers
+// only the repositories in the request.
 type Engine struct {
 	ID string `json:"id"` // node ID
 	// Name is "docker", "podman" or "containerd". It is empty if the host does not run p2pengine, in which case only
@@ -45,7 +45,7 @@ type EngineStatus struct {
 	// NoSnapshotter indicates that fast start is expected on the host, but the engine is not using the p2pengine
 	// snapshotter.
 	NoSnapshotter bool `json:"no_snapshotter,omitempty"`
-	// MissedPins lists the short digests of pins whose tag points to a different image in the engine.
+	// MissedPins lists pins, by short digest, for which the engine has a different image under the pinned tag.
 	MissedPins []string `json:"missed_pins,omitempty"`
 	// RunsPins has an entry for each pinned tag that has running containers, keyed by the pin's short digest. The value
 	// is true if any container runs an older image than the pinned one.

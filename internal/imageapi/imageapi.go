@@ -60,7 +60,8 @@ type Request struct {
 	Percent float64 `json:"percent,omitempty"`
 	// Seconds is how long the images stay warm or pinned. For a pin, 0 means no expiry.
 	Seconds float64 `json:"seconds,omitempty"`
-	// Extend prevents the request from shortening an existing warm-up job for the same images and hosts.
+	// Extend keeps the expiry time of an existing warm-up job for the same images and hosts, if it is later than the
+	// requested expiry.
 	Extend bool `json:"extend,omitempty"`
 	// Hold temporarily pins the tags to their old digests while the hosts are warmed. The Release command removes these
 	// pins. They also expire after about a minute unless renewed through IfPinned.
@@ -191,7 +192,7 @@ type Host struct {
 	Final bool `json:"final,omitempty"`
 }
 
-// Enough reports whether count/all is at least the given percentage. It returns false if the total is 0.
+// Enough reports whether count/all is at least the given percentage. It returns false if all is 0.
 func Enough(count, all int, percent float64) bool {
 	return all > 0 && float64(count)*100 >= percent*float64(all)
 }

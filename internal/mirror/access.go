@@ -69,7 +69,7 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 		if k.kind == tracker.ResolveTag && credentialMayHelp(e.staleCause) && hasUpstreamCredentials(caller) {
 			return a.refreshWithCredentials(ctx, caller, k, e)
 		}
-		if isOutage(err) && a.hasPulledPrivate(k.repo) { // clients send credentials only after a 401
+		if isOutage(err) && a.hasPulledPrivate(k.repo) { // send a 401 to make the client retry with credentials
 			err = oci.ErrUnauthorized
 		}
 		isWithdrawn := k.kind == tracker.ListReferrers && errors.Is(err, oci.ErrInconclusive)
@@ -93,9 +93,9 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 // Some engines request every layer even after access to the repository was denied. lookUpOpen therefore caches the
 // denial and rejects requests for unknown layers without contacting the upstream.
 //
-// It ignores the cached denial if this node has served public or shared content from the repository. An engine that
-// received its manifest from this node might not fall back to the upstream for the layers. Servers cannot make this
-// check, because they cannot tell what this node has served.
+// The cached denial is ignored if this node has served public or shared content from the repository. An engine that
+// received its manifest from this node might not fall back to the upstream, so rejecting a layer could fail the pull.
+// This logic cannot move to the servers, because they do not know what this node has served.
 func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, error) {
 	rejectErr, wasDenied := a.denied.Get(k.repo)
 	_, servedOpen := a.servedOpen.Get(k.repo)

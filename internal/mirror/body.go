@@ -83,8 +83,9 @@ func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int6
 	if size, err := h.Size(ctx); err != nil || size != b.blob.Size() {
 		return errors.Join(oci.ErrUnavailable, err)
 	}
-	// Repaired data may come from an untrusted node, so wait until the digest is verified. Sending the last piece
-	// normally triggers this wait, but a later range could read that piece from the old file instead.
+	// Repaired data may come from an untrusted node, so the digest must be verified before the response completes. A
+	// range that includes the last piece waits for verification automatically. Other ranges must wait here, because the
+	// rest of the response could be read from the old file without waiting.
 	if off+n < b.blob.Size() {
 		if err := h.Done(ctx); err != nil {
 			return err

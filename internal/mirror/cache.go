@@ -21,8 +21,8 @@ const (
 	// repoLinkRewriteInterval is the minimum interval between writes of an unchanged repository link. Without it, every
 	// range request and tag lookup would write to the store.
 	repoLinkRewriteInterval = maxEntryTTL / 10
-	// assumedClockError is how long before the node's start an undated entry is assumed to have been written. See
-	// entry.undated.
+	// assumedClockError is used to estimate the age of an undated entry, which is assumed to have been written this
+	// long before the node started. See entry.undated.
 	assumedClockError = time.Hour
 )
 
@@ -76,7 +76,8 @@ func goneEntry(why goneReason, at time.Time) entry {
 func (e entry) isAnonymousRejection() bool  { return e.Gone && !e.Private }
 func (e entry) isGoneWithCredentials() bool { return e.Gone && e.Private }
 
-// isFromWarm reports whether the entry e for k was created by ExpireTag rather than from an upstream response.
+// isFromWarm reports whether the entry e for k came from ExpireTag rather than from an upstream response. ExpireTag
+// creates such entries when a tag is warmed or pinned.
 func isFromWarm(k cacheKey, e entry) bool {
 	return k.kind == tracker.ResolveTag && e.MediaType == "" && !e.Gone
 }
@@ -299,9 +300,9 @@ func (e entry) agreesWith(other entry) bool {
 	return sameContent && sameAccess
 }
 
-// invalidateOtherClasses propagates a rejection of the tag k to other client classes. Many registries also return "not
-// found" if the client lacks permission or does not accept the manifest's type. Entries are therefore kept if either
-// cause could explain the rejection.
+// invalidateOtherClasses propagates a rejection of the tag k to other client classes. A rejection does not always mean
+// that the tag was deleted: many registries return "not found" if the client lacks permission or does not accept the
+// manifest's type. Entries are kept if either could explain the rejection.
 func (c *entryCache) invalidateOtherClasses(k cacheKey, gone entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
 		hadAccess := gone.isGoneWithCredentials() || !old.Private || old.Shared
@@ -349,8 +350,8 @@ func (c *entryCache) makePrivate(k cacheKey) bool {
 }
 
 // persistBlobLink writes the repository link k to the store if it exists only in memory, for example because it was
-// copied from another server. Links to stored blobs are never revalidated, so the link would otherwise be lost on
-// restart.
+// copied from another server. Links to stored blobs are never revalidated, so nothing else would write the link, and it
+// would be lost on restart.
 //
 // The link keeps its timestamp and is not added to the journal. This prevents it from being copied back to a server
 // that has just removed the image.

@@ -21,8 +21,8 @@ type Config struct {
 	Prefetch bool
 	// SmallLayerMax is the size in bytes up to which a layer is prefetched even from a slow upstream.
 	SmallLayerMax int64
-	// SlowPiece is a threshold for the time to receive a layer's first piece. If it is exceeded, the network is
-	// considered saturated and prefetching of large layers pauses. Default 3 s.
+	// SlowPiece is how long a layer's first piece may take to arrive before the network is considered saturated and
+	// prefetching of large layers pauses. Default 3 s.
 	SlowPiece time.Duration
 	// HostedPrefix is the upstream name of the farm's hosted repositories. If empty, hosting is disabled.
 	HostedPrefix string

@@ -72,7 +72,7 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 			return m.findHostedManifest(ctx, k)
 		}
 		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), queryLocal)
-		if isOutage(err) && !searched { // QueryOwner may skip queryLocal if upstream access is disabled
+		if isOutage(err) && !searched { // QueryOwner may skip queryLocal if upstream fallback is disabled
 			reply, err = queryLocal(ctx, search.Attempt{})
 		}
 		if err == nil {
@@ -149,8 +149,8 @@ func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {
 	return s.m.hosted.ResolveBlob(ctx, s.repo, s.ref.Digest)
 }
 
-// wantBlob uses the size from the catalog rather than the manifest. An incorrect size could disrupt downloads of the
-// same blob from other repositories.
+// wantBlob gets the blob's size from the catalog. It does not trust the manifest, because an incorrect size could
+// disrupt downloads of the same blob from other repositories.
 func (s hostedBackend) wantBlob(ctx context.Context, _ int64) (transfer.Want, error) {
 	size, err := s.blobSize(ctx)
 	return s.want(size), err

@@ -114,8 +114,9 @@ func (u *Upstreams) tryIdentities(
 	return entry{}, err
 }
 
-// keepOpen prevents public or shared content from being marked private when a rate limit forces the use of credentials.
-// It returns e with the access flags of the cached entry for k, provided that the digests match.
+// keepOpen returns e with its Private and Shared fields copied from the cached entry for k, if that entry is public or
+// shared and has the same digest. This prevents such content from being marked private when a rate limit forces the use
+// of credentials.
 func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	before, _ := u.cache.get(k)
 	if e.Private && !k.isList() && before.Digest == e.Digest && u.wasOpen(k) {
@@ -154,7 +155,7 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 	switch {
 	case len(authenticated) > 0:
 		ttl = rejectionTTL
-	case k.kind == tracker.StatBlob: // always try anonymously; lookUpOpen caches denials for blobs
+	case k.kind == tracker.StatBlob: // ignore earlier rejections, because lookUpOpen already caches blob denials
 	default: // there are no credentials to fall back on, so retry sooner
 		ttl = min(rejectionTTL, u.config(k.repo).TagTTL)
 	}

@@ -105,8 +105,8 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 		return entry{}, false
 	}
 	for k, e := range classes {
-		// Upstreams also return "not found" if the client lacks access or does not accept the media type. Rule out both
-		// causes before treating the tag as deleted.
+		// Treat the tag as deleted only if the rejected request had access and accepted the media type. Otherwise, an
+		// upstream may return "not found" for a tag that exists.
 		hadAccess := e.isGoneWithCredentials() || c.m.upstreams.isOpen(repo, last)
 		if e.Gone && hadAccess && k.accepts(last.MediaType) && !e.At.Before(last.At) {
 			return entry{}, false
@@ -149,7 +149,7 @@ func (c Images) Manifest(
 		return "", nil, err
 	}
 	_ = c.m.store.FlushManifest(d)
-	_ = c.m.store.AddRepoLink(src.repository(), d) // Known needs this link to list the manifest
+	_ = c.m.store.AddRepoLink(src.repository(), d) // lets Images.Known list the manifest
 	return found.MediaType, found.Raw, nil
 }
 
@@ -269,7 +269,8 @@ func (c Images) Known() []oci.Image {
 	c.m.store.Each(func(d oci.Digest, _ int64) bool {
 		if c.isManifest(d) {
 			repos := c.m.store.RepoLinks(d)
-			// A replica's repositories are recorded only in the catalog, so use a placeholder name.
+			// For a replica of a hosted manifest, only the catalog knows the repository. Known uses only local state,
+			// so list the manifest under a placeholder name.
 			if info, _ := c.m.store.Stat(d); info.Hosted && len(repos) == 0 {
 				repos = []oci.Repository{{Upstream: c.m.cfg.HostedPrefix, Path: "replica"}}
 			}
@@ -371,8 +372,8 @@ func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 }
 
 // RevokePublicAccess marks the blob or manifest d as private in repo, unless d belongs to a pinned image. This node
-// treats d as private until the upstream serves it anonymously again. If this node is a server, it immediately rechecks
-// d in the background, because other images may need d during an outage.
+// treats d as private until the upstream serves it anonymously again. If this node is a server, it immediately checks
+// in the background whether d is still public, because other images may need d during a later outage.
 func (c Images) RevokePublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	if c.m.cfg.IsHosted(repo) || c.m.policy.IsPinned(repo, d) {
 		return

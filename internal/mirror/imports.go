@@ -30,8 +30,8 @@ func (s importBackend) referrers(ctx context.Context) (Page, error) {
 	return page, err
 }
 
-// exists reports whether the requested content was imported. Requests for an imported manifest's signatures or
-// referrers always match, so that clients do not wait for the upstream. If the catalog is unavailable, exists returns
+// exists reports whether the requested content was imported. The signatures and referrers of an imported manifest
+// always count as imported, so that clients do not wait for the upstream. If the catalog is unavailable, exists returns
 // false.
 func (s importBackend) exists(ctx context.Context) bool {
 	d := s.ref.Digest

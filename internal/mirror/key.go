@@ -128,9 +128,9 @@ func (k cacheKey) String() string {
 	return kind + " " + key
 }
 
-// ownerKey returns the ring key that determines which server handles queries about k. Blob queries use the digest,
-// because the blob's owner already caches the repository link during its download. Other queries use the repository, so
-// that one server can reuse its connection and token (ADR 47).
+// ownerKey returns the ring key that determines which server handles queries about k. Blob queries are routed by
+// digest, because the blob's owner caches the repository link when it downloads the blob. Other queries are routed by
+// repository, so that one server can reuse its connection and token (ADR 47).
 func (k cacheKey) ownerKey() string {
 	if k.kind == tracker.StatBlob {
 		return k.ref.Digest.String()

@@ -155,9 +155,9 @@ func (n *resolver) afterFailure(
 	return entry{}, err
 }
 
-// resolveDirectly bypasses the servers and resolves a tag at the upstream, because a server's failure may be specific
-// to its request or address (P16). It ignores errors, since this node may be firewalled, banned or missing the farm's
-// credentials.
+// resolveDirectly resolves a tag by querying the upstream from this node, bypassing the servers. This can succeed if a
+// server's failure affected only one request or that server's address (P16). Errors are ignored, since this node may be
+// firewalled, banned or missing the farm's credentials.
 func (n *resolver) resolveDirectly(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	ctx, cancel := context.WithTimeout(ctx, timing.DirectRequestWait)
 	defer cancel()
@@ -217,7 +217,7 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 		return false
 	case n.served.isListedInOpenManifest(k.repo, k.ref.Digest):
 		return true
-	case e.Private: // revalidate shared links only; client permissions expire separately
+	case e.Private: // client permissions expire separately, so only shared links need revalidation
 		return !n.upstreams.isOpen(k.repo, e)
 	}
 	_, err := n.store.Stat(k.ref.Digest) // see stillReadable
@@ -272,8 +272,8 @@ func (n *resolver) cacheEntry(k cacheKey, e entry) {
 		return
 	}
 	if e.Body != nil {
-		// Detect the media type from the content instead of trusting the upstream, because hosted repositories may
-		// serve the same stored manifest.
+		// Detect the media type from the content instead of trusting the upstream. The manifest is stored only once, so
+		// a wrong type could affect hosted repositories that serve it too.
 		n.storeManifest(k.repo, e.Digest, cmp.Or(oci.DetectManifestType(e.Body), oci.MediaTypeOCIManifest), e.Body)
 	}
 	if k.kind != tracker.ResolveTag || e.MediaType == "" {
@@ -301,10 +301,11 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (en
 	return e, ok
 }
 
-// keptAfter returns an entry for the tag k if the tag is kept warm and its digest was updated after t. It returns false
-// if the client may not read the manifest or does not accept its type.
+// keptAfter returns an entry for the tag k if a keep rule updated the tag's digest after t. It returns false if the
+// client may not read the manifest or does not accept its type.
 //
-// Warm tags are updated without client requests, so the cache may still point to an older, evicted image.
+// A keep rule follows its tag even if no client requests it, so the rule may have a newer digest while the cache still
+// points to an evicted image.
 func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t time.Time) (entry, bool) {
 	if k.kind != tracker.ResolveTag {
 		return entry{}, false

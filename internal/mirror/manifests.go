@@ -65,7 +65,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 		}
 		return e, err
 	})
-	if knownPublic { // a download with farm credentials does not confirm that the manifest is still public
+	if knownPublic { // keep the old timestamp, because anonymous access may not have been rechecked
 		e.At = repoLink.At
 	}
 	return e, err

@@ -54,7 +54,7 @@ type Parts struct {
 	Upstreams *Upstreams
 	Owners    Owners
 	Swarms    Swarms
-	// Joined is closed once this node has joined the ring or the wait for it has timed out. Until then, pulls block
+	// Joined is closed once this node has joined the ring or has timed out waiting to join. Until then, pulls block
 	// unless the content is stored locally.
 	Joined <-chan struct{}
 	// HasEgress indicates that this node may contact the upstreams.

@@ -86,7 +86,7 @@ type credentialCheck struct {
 	digest     oci.Digest // digest of the requested manifest, or zero
 }
 
-// requestPermission checks with the upstream whether a credential may read k. It caches the result if it applies to the
+// requestPermission asks the upstream whether a credential may read k. The result is cached only if it applies to the
 // whole repository.
 func (a *accessControl) requestPermission(
 	ctx context.Context, key auth.Key, credential auth.Credential, k cacheKey,

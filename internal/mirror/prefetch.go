@@ -45,7 +45,7 @@ type prefetcher struct {
 	slow      *recent.Set[string]              // upstreams that were recently slow
 	slots     chan struct{}                    // semaphore for maxPrefetches
 	small     *smallBudget
-	fetches   sharedRequests // each times out after timing.Prefetch; downloads that a client has joined continue
+	fetches   sharedRequests // prefetches time out after timing.Prefetch, but a download continues if a client joins
 }
 
 func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
@@ -60,8 +60,9 @@ func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
 	}
 }
 
-// onRequest is called when a client requests a blob without a range. It starts prefetching the next small layers if the
-// image's config was just downloaded, which suggests that the source is healthy. It does not block.
+// onRequest is called when a client requests a blob without a range. If the image's config was just downloaded, the
+// source is probably healthy, so onRequest starts prefetching the next small layers without waiting for the blob's
+// first piece. It does not block.
 func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
 	next, config := p.layersAfter(requested.Repository, requested.Digest)
 	if p.isEnabled() && p.delivered.Has(config) {
@@ -127,7 +128,7 @@ func (p *prefetcher) isStored(layer listedBlob) bool {
 	return err == nil
 }
 
-// fetch downloads a layer with the repository and permissions of the client's request, and logs any failure.
+// fetch downloads a layer and logs any failure. It uses the same repository and permissions as the client's request.
 func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer listedBlob) {
 	want := requested
 	want.Digest, want.Size, want.Ahead = layer.Digest, layer.Size, true

@@ -111,9 +111,9 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	return b, nil
 }
 
-// BlobLocation returns the URL to which the upstream redirects requests for the blob d. Call it after this node has
-// rejected that redirect during a download, and pass the download error as cause. It never uses the farm's credentials,
-// so the upstream checks the client's access.
+// BlobLocation returns the URL to which the upstream redirects requests for the blob d, so that the client can follow a
+// redirect that this node has rejected. cause is the error from the failed download. BlobLocation never uses the farm's
+// credentials, so the upstream checks the client's own access.
 func (m *Mirror) BlobLocation(
 	ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
 ) (string, error) {

@@ -22,7 +22,8 @@ const (
 	// longRange is the size in bytes at which a range request is treated as part of a full download, such as a resumed
 	// pull. Lazy snapshotters make smaller requests.
 	longRange = 16 << 20
-	// A client that splits a download is expected to request up to maxSplit ranges within splitWait.
+	// If a request covers at least 1/maxSplit of a blob, the client may be splitting a download into concurrent ranges.
+	// isDownload then waits splitWait for the other ranges to arrive.
 	maxSplit, splitWait = 32, 100 * time.Millisecond
 	// maxColdParts limits the number of ranges proxied per request, because each requires an upstream request.
 	maxColdParts = 32

@@ -45,8 +45,8 @@ func isForbidden(k cacheKey, err error) bool {
 func credentialMayHelp(err error) bool { return oci.IsRejection(err) || isRateLimited(err) }
 
 // stillReadable returns the repository link k if its content can still be served from the farm after an upstream
-// rejection. It renews a public link, because anyone could already have copied the content. It returns a private link
-// only if the client has already been authorized.
+// rejection. A public link is renewed: anyone could already have copied the content, so continuing to serve it exposes
+// nothing. A private link is returned only if the client has already been authorized.
 func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
 	if !ok || (e.Private && !r.credentials) {
@@ -86,8 +86,8 @@ func (n *resolver) isKept(k cacheKey) bool {
 	return k.isRepoLink() && n.policy.Keeps(k.repo, k.ref.Digest)
 }
 
-// deniesFarm reports whether the upstream is rejecting the farm as a whole rather than access to k. This is the case if
-// k was public or shared, and the upstream now rejects either the farm's credentials or all requests.
+// deniesFarm reports whether the upstream's rejection applies to the whole farm rather than only to k. This is the case
+// if k was public or shared, and the upstream now rejects either the farm's credentials or all requests.
 //
 // For a tag, rejected credentials alone are not enough. The tag may have moved, and the engine may be able to resolve
 // it with its own credentials (P16).
@@ -99,7 +99,8 @@ func (n *resolver) deniesFarm(ctx context.Context, k cacheKey, rejectErr error) 
 	if errors.Is(rejectErr, upstream.ErrFarmCredentials) && k.kind != tracker.ResolveTag {
 		return true
 	}
-	// Some upstreams always require authentication, so call DeniesAll only if anonymous access is known to work.
+	// DeniesAll relies on an anonymous request, which always fails on a Docker Hub proxy that requires authentication.
+	// Call it only if anonymous access is known to work.
 	client := n.upstreams.clients[k.repo.Upstream]
 	isOpenToAll := !last.Private || client.IsDockerHub()
 	return isOpenToAll && client.DeniesAll(ctx)
@@ -146,11 +147,12 @@ func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 	case !oci.IsRejection(err):
 	case errors.Is(err, oci.ErrDenied) && n.upstreams.clients[k.repo.Upstream].IsBanned():
 	case r.credentials:
-		// Some upstreams return "not found" for an expired token, so another node's token cannot confirm a deletion.
+		// Do not record a deletion for a remote query. It uses the requesting node's pull token, which may have
+		// expired, and some upstreams return "not found" for an expired token.
 		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
 			n.cache.set(k, goneEntry(missingWithCredentials, now))
 		}
-	case known && k.isRepoLink() && !before.Private: // a node with the content may be rebooting; see stillReadable
+	case known && k.isRepoLink() && !before.Private: // keep the link, as a holder may be rebooting; see stillReadable
 	case known:
 		if n.upstreams.isOpen(k.repo, before) { // anonymous lookups of private content always fail
 			n.cache.set(k, goneEntry(rejectedAnonymous, now))

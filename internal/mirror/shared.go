@@ -15,7 +15,7 @@ import (
 // leave early while the request continues for other callers, and it can wait for all requests to exit.
 //
 // A request is cancelled when its last caller leaves, unless it has already been sent to an upstream. Without this
-// exception, requests to a slow upstream would never complete.
+// exception, a request would never complete if callers always gave up before a slow upstream responded.
 type sharedRequests struct {
 	timeout time.Duration // per request
 	running sync.WaitGroup

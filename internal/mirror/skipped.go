@@ -30,8 +30,8 @@ const (
 )
 
 // skippedLayers tracks the layers that an engine skips during a pull because it already has them. Other engines may
-// need these layers during an outage (P15), so it keeps them cached and linked to the image's repository. It runs in
-// the background and downloads only small layers that need verification.
+// need these layers during an outage (P15), so they are kept cached and linked to the image's repository. This work
+// runs in the background. A layer is downloaded only if it is small and needs verification.
 type skippedLayers struct {
 	names *resolver
 	work  sharedRequests
@@ -95,8 +95,8 @@ func (s *skippedLayers) touchManifest(d oci.Digest) (children []oci.Descriptor) 
 }
 
 // recordBlob is called when a client downloads the blob d. If d belongs to a public or shared image, recordBlob looks
-// up the image's missing repository links in the background. It considers only the latest manifest that lists d,
-// because a scanner may have read many manifests with the same base layer.
+// up the image's missing repository links in the background. It considers only the latest manifest that lists d.
+// Otherwise, one base layer could trigger lookups for every manifest that a scanner has read.
 func (s *skippedLayers) recordBlob(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	images, _ := s.names.served.recent.Get(repo)
 	for _, image := range slices.Backward(images) {
@@ -111,9 +111,9 @@ func (s *skippedLayers) recordBlob(ctx context.Context, repo oci.Repository, d o
 	}
 }
 
-// isPullOf reports whether a request for the blob d indicates a pull of image. Inspection tools also read configs, so a
-// config request is treated as a pull only if this node has all the layers. In that case, the engine may already have
-// the layers and request nothing else.
+// isPullOf reports whether a request for the blob d indicates a pull of image. A config request may come from an
+// inspection tool, or from an engine that already has every layer and will request nothing else. It therefore counts as
+// a pull only if this node has all the layers.
 func (s *skippedLayers) isPullOf(image recentManifest, d oci.Digest) bool {
 	if d != image.config {
 		return !image.isIndex && image.indexOf(d) >= 0
@@ -150,7 +150,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	q.Anonymous, q.Background = true, true
 	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
-			if !s.names.cfg.Server { // a result cached on an agent would not help other nodes
+			if !s.names.cfg.Server { // fail on an agent, whose cache would not help other nodes
 				return tracker.Response{}, oci.FarmError("no server is responding")
 			}
 			return s.resolve(ctx, k)

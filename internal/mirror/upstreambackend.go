@@ -122,8 +122,8 @@ func needsCredentials(ctx context.Context, err error) bool {
 }
 
 // openBeforeCheck opens a layer of a public or shared manifest, and defers the access check until the first piece
-// arrives. This saves an upstream request if a server owns the blob, because the server caches the repository link
-// during its download. If an agent owns the blob, the link is looked up in parallel with the download.
+// arrives. The check needs the repository link. If a server owns the blob, it caches the link while downloading, which
+// saves an upstream request. If an agent owns the blob, the link is looked up in parallel with the download.
 func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
 	s.m.names.startLinkCheck(ctx, s.cacheKey)
 	b, err := s.m.openStreaming(ctx, want)

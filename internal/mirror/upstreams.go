@@ -170,7 +170,7 @@ func (u *Upstreams) Blob(
 
 // confirmRepoLink caches a repository link after the upstream accepts a download, unless the link needs verification.
 //
-// It does nothing on an agent, which must query a server instead. The server then caches the link, so other hosts can
+// It does nothing on an agent. This forces the agent to query a server, which caches the link so that other hosts can
 // use the blob while the upstream is down (P3).
 func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink entry) {
 	if !u.cfg.Server || u.needsVerification(ctx, k, repoLink) {

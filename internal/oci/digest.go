@@ -154,8 +154,8 @@ func Strings[T fmt.Stringer](values []T) []string {
 // *MismatchError if it reaches EOF without a match.
 func (d Digest) Measure(r io.Reader, expected int64) (size int64, err error) {
 	hash, buffer := d.New(), make([]byte, 64<<10)
-	// Compare after each read instead of waiting for EOF. If the upstream overstated the size, reading further would
-	// make r retry the download.
+	// Compare after each read instead of waiting for EOF. If the upstream overstated the size, reading past the end of
+	// the data would look like an interrupted download, and r would retry it.
 	for hex.EncodeToString(hash.Sum(nil)) != d.Hex() {
 		if err == io.EOF {
 			return 0, &MismatchError{Digest: d, Piece: -1}

@@ -134,8 +134,8 @@ func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if IsSchema1(mediaType) {
 		return Manifest{}, fmt.Errorf("%w: Docker schema 1", ErrUnsupported)
 	}
-	// Reject undersized descriptors before decoding them. Otherwise each "{}" in the input would allocate a whole
-	// Descriptor.
+	// Before decoding the descriptors, reject any that are too short to be valid. Otherwise, a manifest full of "{}"
+	// entries would allocate a whole Descriptor for every few bytes of input.
 	var lists struct{ Layers, Manifests []longEntry }
 	if err := json.Unmarshal(raw, &lists); err != nil {
 		return Manifest{}, fmt.Errorf("%w: %w", ErrManifestInvalid, err)

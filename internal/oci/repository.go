@@ -97,9 +97,9 @@ func (n Names) repository(path, ns string) (Repository, error) {
 	return Repository{}, fmt.Errorf("%w: upstream %q is not configured", ErrNameUnknown, first)
 }
 
-// inNamespace returns the repository for a request whose "ns" parameter specifies the upstream. With override_path,
-// containerd repeats the hosted prefix in path, so inNamespace strips it. Other upstream names are not stripped,
-// because a repository path may legitimately begin with its upstream's name.
+// inNamespace returns the repository for a request whose "ns" parameter specifies the upstream. It strips the hosted
+// prefix from path, because containerd sends the prefix in both "ns" and the path when override_path is set. It does
+// not strip the name of any other upstream, because a repository path may legitimately begin with that name.
 func (n Names) inNamespace(path, upstream string) (Repository, error) {
 	if !n.Serves(upstream) {
 		return Repository{}, fmt.Errorf("%w: upstream %.100q is not configured", ErrNameUnknown, upstream)

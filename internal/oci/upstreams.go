@@ -4,8 +4,9 @@ import "strings"
 
 // BuiltinUpstreams returns the registries that a node mirrors by default.
 //
-// All upstreams share one store, so each must be trusted to report which digests its repositories contain. The list
-// omits registries that let tenants proxy their own servers, because a tenant's server would gain the same trust.
+// All upstreams share one store, so the node must trust each of them to report truthfully which digests its
+// repositories contain. Some registries can act as a proxy for a server that a tenant controls. The list omits them,
+// because the node would have to trust that server too.
 func BuiltinUpstreams() []string {
 	return []string{
 		DockerHub, "ghcr.io", "quay.io", "registry.k8s.io", "registry.gitlab.com", "nvcr.io",

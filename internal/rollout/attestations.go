@@ -15,8 +15,8 @@ const maxAttestations = 64
 // forAttestations returns a target for the attestations of g's image.
 //
 // Docker 29 pulls each platform's attestation, along with its referrers list and signatures. Other engines do not need
-// this content, and a registry or archive may lack it. A separate task therefore fetches it, so that errors do not fail
-// commands or raise alarms.
+// this content, and a registry or archive may lack it, so a failure to fetch it must not fail a command or raise an
+// alarm. Attestations therefore have their own task.
 func (g target) forAttestations() target {
 	g.attestations = true
 	return g

@@ -47,7 +47,7 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 		old := p.Blocks[i]
 		b.Name, b.Since = cmp.Or(b.Name, old.Name), old.Since
 		b.Repositories = slices.Compact(slices.Sorted(slices.Values(append(b.Repositories, old.Repositories...))))
-		if b.Incomplete && len(old.Manifests) >= len(b.Manifests) { // the index may no longer be cached
+		if b.Incomplete && len(old.Manifests) >= len(b.Manifests) { // keep the old list; the index may not be cached
 			b.Manifests, b.Incomplete = old.Manifests, old.Incomplete
 		}
 	}

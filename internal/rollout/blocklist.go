@@ -56,7 +56,7 @@ func (l blocklist) checkImage(read manifestReader, image oci.Image) error {
 	}
 	digests := []oci.Digest{image.Digest}
 	if mediaType, raw, err := read(image.Digest); err == nil && oci.IsIndexType(mediaType) {
-		listed, _ := choosePlatforms(raw, nil) // clients cannot pull from an invalid index
+		listed, _ := choosePlatforms(raw, nil) // ignore errors: clients cannot pull from an invalid index
 		digests = append(digests, listed...)
 	}
 	return l.check(image.Repository, digests...)

@@ -34,7 +34,7 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 				delete(known, name.ByDigest().At(d))
 			}
 			if info, _ := c.parts.Store.Stat(d); !oci.IsIndexType(info.MediaType) || ctx.Err() != nil {
-				return "", nil, oci.ErrNotFound // only an index lists manifests
+				return "", nil, oci.ErrNotFound // skip manifests that are not indexes
 			}
 			return c.parts.Store.PeekManifest(d)
 		}, name.Digest, nil)
@@ -54,7 +54,7 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 }
 
 // eachStored calls visit for each image on this node's disk, until ctx is done. The "also" parameter specifies an
-// additional image to visit if it is stored.
+// additional image that storedNames might omit. That image is visited only if it is stored.
 //
 // Any client can fill the cache with huge manifests. To limit memory use, only one call runs at a time, and visit must
 // not retain the content.
@@ -121,9 +121,9 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 	return images, err
 }
 
-// remove deletes an image and its tags from this node's cache. parts lists the image's manifests and blobs. A part that
-// another image uses stays on disk. If that image is in the same repository, the part is marked private. Otherwise, it
-// is unlinked from this repository.
+// remove deletes an image and its tags from this node's cache. parts lists the image's manifests and blobs. A part
+// stays on disk if another image uses it. Such a part is marked private if an image in the same repository uses it, and
+// is unlinked from the repository if only images in other repositories do.
 func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
 	unused, unlinked, err := c.unusedByOthers(ctx, image, parts)
 	if err != nil {
@@ -145,8 +145,8 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 	return errors.Join(errs...)
 }
 
-// unusedByOthers returns the manifests and blobs in parts that no other image or task on this node uses. The first
-// result considers all repositories, and the second only the image's repository.
+// unusedByOthers returns two subsets of parts. The first holds the manifests and blobs that no other image or task on
+// this node uses. The second holds those that no other image or task in the same repository uses.
 func (c *cache) unusedByOthers(
 	ctx context.Context, image oci.Image, parts []oci.Digest,
 ) (anywhere, inRepository map[oci.Digest]bool, err error) {
@@ -211,7 +211,8 @@ func (c *cache) layerProgress(d oci.Digest) *rolloutpb.WatchReply_Layer {
 	return layer
 }
 
-// sections encodes a set of pieces as imageapi.LayerProgress.Pieces.
+// sections encodes a piece bitmap in the format of imageapi.LayerProgress.Pieces. It divides the pieces into sections
+// and returns one digit per section, on a scale from 0 (empty) to 9 (complete).
 func sections(have *piece.Bitmap) string {
 	digits := make([]byte, min(have.Len(), imageapi.MaxSections))
 	for s := range digits {

@@ -88,6 +88,7 @@ type Parts struct {
 	Warmed func(oci.Repository, []oci.Descriptor)
 	// HasClients reports whether an engine has pulled through this node or runs on its host.
 	HasClients func() bool
-	// LacksMirror reports whether this host's engine is known to bypass the node. It does not rely on p2pengine.
+	// LacksMirror reports whether this host's engine is known to bypass the node. It is used when p2pengine reports no
+	// engine.
 	LacksMirror func() bool
 }

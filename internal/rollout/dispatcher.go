@@ -132,14 +132,14 @@ func (d *Dispatcher) engineJobs() []warmupJob {
 	return slices.CompactFunc(jobs, func(a, b warmupJob) bool { return a.Image.ByDigest() == b.Image.ByDigest() })
 }
 
-// orders returns the current orders for p2pengine. If a pinned digest is being warmed in this host's engine, the orders
-// also tell the engine to point its local tag at that digest.
+// orders returns the current orders for p2pengine. If this host's engine must have an image that is pinned, the order
+// for that image includes the pinned tags, so that the engine applies them to its copy.
 func (d *Dispatcher) orders() p2pengineapi.Orders {
 	var orders p2pengineapi.Orders
 	tags := map[oci.Image][]string{}
 	for _, pin := range d.follower.latest().plan.sortedPins() {
 		orders.Pins = append(orders.Pins, pin.Name)
-		if !pin.Held { // skip holds, because a failed deployment would not restore the tag
+		if !pin.Held { // skip holds: a failed deployment would not restore the engine's tag
 			tags[pin.Name.ByDigest()] = append(tags[pin.Name.ByDigest()], pin.Name.Tag)
 		}
 	}

@@ -10,7 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An env holds the settings and dependencies shared by a Service's components and the Operator. It is stateless.
+// An env holds the settings and dependencies shared by a Service's components and the Operator. It has no mutable
+// state.
 type env struct {
 	cfg   Config
 	parts Parts

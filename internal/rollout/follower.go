@@ -20,7 +20,8 @@ import (
 )
 
 const (
-	// planTTL is the maximum plan age when resolving an unpinned tag. It bounds how long a node can miss a new pin.
+	// planTTL is how old the plan may be when a node uses it to resolve an unpinned tag. It limits how long the node
+	// can remain unaware of a new pin.
 	planTTL = time.Second
 	// shortPlanTimeout is how long a request for an unpinned tag waits for the plan after follower.graceUntil has
 	// passed.

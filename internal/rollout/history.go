@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// pinHistoryKeys is the key prefix for pin histories. Each key ends with a tag, and holds a JSON array, newest
-	// first.
+	// pinHistoryKeys is the key prefix for pin histories. Each key ends with a tag, and its value is a JSON array with
+	// the newest entry first.
 	pinHistoryKeys = "pins/"
 	// maxPinHistory is the maximum number of history entries per tag.
 	maxPinHistory = 20
@@ -37,13 +37,13 @@ func parsePinHistory(raw []byte) []imageapi.Push {
 	return history
 }
 
-// recordEngines returns the actions that add q.Hosts to EngineHosts in the history of every tag that is pinned to
-// image. It returns nil if q.Engine is false.
+// recordEngines returns the actions that record which engines were warmed with image, or nil if q.Engine is false. The
+// engines apply every tag that is pinned to image, so q.Hosts is added to EngineHosts in each tag's history.
 func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog.Action) {
 	if !q.Engine {
 		return nil
 	}
-	for pin := range v.Pins() { // engines will update their tags to match these pins
+	for pin := range v.Pins() {
 		name, err := oci.ParseImage(pin.Name)
 		if err != nil || name.At(pin.Digest).ByDigest() != image.ByDigest() {
 			continue

@@ -147,9 +147,9 @@ func (o *Operator) hold(ctx context.Context, images []oci.Image, user string) er
 	return err
 }
 
-// startRenewing renews the given pins in the background until stop is called, and always at least once. It skips pins
-// whose tags are not in images. It ignores errors, because the leader does not switch a tag to its new digest if the
-// hold has expired.
+// startRenewing renews the given pins in the background until stop is called. It renews them at least once, and skips
+// pins whose tags are not in images. Errors are safe to ignore: if a hold expires, the leader does not switch the tag
+// to its new digest.
 func (o *Operator) startRenewing(ctx context.Context, images, pins []oci.Image) (stop func()) {
 	known := o.follower.latest().plan.Pins
 	pins = slices.DeleteFunc(slices.Clone(pins), func(pin oci.Image) bool {

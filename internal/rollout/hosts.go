@@ -72,7 +72,7 @@ func roundUp(x float64) int {
 // joinHosts returns a host selector that covers both a and b, and possibly additional hosts. If a is empty, it is
 // ignored.
 func joinHosts(a, b string) string {
-	const maxBytes = 2048 // maxPinHistory selectors must fit in one setting
+	const maxBytes = 2048 // keeps a full pin history within one setting
 	shareA, _ := parseShare(a)
 	shareB, _ := parseShare(b)
 	joined := allHosts

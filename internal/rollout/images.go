@@ -36,7 +36,7 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 	}
 	p := o.follower.fresh(ctx).plan
 	image, err := o.served(ctx, p, requested, true)
-	if errors.Is(err, oci.ErrNotFound) { // omit the tag, because the digest may be platform-specific
+	if errors.Is(err, oci.ErrNotFound) { // fall back to a platform-specific digest, without the tag
 		image, err = o.served(ctx, p, requested, false)
 		image.Tag = ""
 	}

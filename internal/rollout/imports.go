@@ -124,7 +124,7 @@ func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Ima
 		return out, err
 	}
 	var failed []imageapi.Host
-	for _, name := range removed { // hosts still cache the previously pinned digest
+	for _, name := range removed { // make hosts forget the previously pinned digest
 		failed = o.removeCached(ctx, name, nil)
 	}
 	out = o.describe(o.asImported(removed)...)

@@ -113,7 +113,7 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 		}
 		w := k.warmupJob
 		w.Image, w.Kept, w.Since = w.Image.At(d), true, old.Since
-		w.Automatic = l.parts.Hosted.Hosts(w.Image.Repository) // any user who can push controls the tag
+		w.Automatic = l.parts.Hosted.Hosts(w.Image.Repository) // limit the job, since any pusher can move the tag
 		wanted[w.key()] = true
 		if !reflect.DeepEqual(w, old) {
 			w.Since = time.Now().UTC()
@@ -195,7 +195,7 @@ func (l *keepRuleSet) alarms() []string {
 }
 
 // Keep keeps q.Images warm on q.Hosts until Unkeep is called. If a name includes a digest, that digest is kept even if
-// the tag moves. Keep does not check the hosts or wait for the layers, so call Warm first.
+// the tag moves. Keep neither checks that the hosts can store the images nor waits for the layers, so call Warm first.
 func (o *Operator) Keep(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, false)
 	if err != nil {
@@ -227,8 +227,9 @@ func (o *Operator) Unkeep(ctx context.Context, q imageapi.Request) (imageapi.Res
 	return o.publish(ctx, change{Kind: changeUnkeep, Images: images})
 }
 
-// resolveKeepRule resolves a keep rule's name to its pinned digest or, if there is no pin, to its current digest.
-// Unless the result is the known digest, it also checks that the farm can warm the image.
+// resolveKeepRule resolves a keep rule's name to its pinned digest or, if there is no pin, to its current digest. known
+// is the digest that the rule already keeps warm, if any. If the result differs from known, resolveKeepRule also checks
+// that the farm can warm the image.
 func (o *Operator) resolveKeepRule(
 	ctx context.Context, p *imagePlan, name oci.Image, known oci.Digest,
 ) (oci.Image, error) {
@@ -259,8 +260,8 @@ func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warmupJob
 	return errors.New(hosts[0].Error)
 }
 
-// followKeepRules periodically refreshes the keep rules while this node leads the catalog. On a server, it blocks until
-// ctx is done.
+// followKeepRules periodically refreshes the keep rules while this node leads the catalog. It returns when ctx is done,
+// or immediately on an agent.
 func (o *Operator) followKeepRules(ctx context.Context) {
 	for o.parts.Members.Self().Server && sleep.For(ctx, o.cfg.PollInterval) == nil {
 		var failed map[string]error

@@ -192,7 +192,7 @@ func checkPinSpace(v catalog.View, user string) error {
 }
 
 // decideWarmupJob returns the action that stores w, or an error if the plan is full. If w replaces an unexpired job
-// that warms engines, w continues to warm them. If extend is set, the later expiry time is kept.
+// that warms engines, the new job warms them too. If extend is set, the new job gets the later of the two expiry times.
 func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, error) {
 	var old warmupJob
 	exists := json.Unmarshal(v.Setting(w.key()), &old) == nil && !expired(old.Until)

@@ -161,7 +161,7 @@ func (o *Operator) callWebhook(ctx context.Context, p push) error {
 	}
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
-		ctx, cancel := context.WithTimeout(ctx, webhookTimeout) // net/http lets a dial outlive its request
+		ctx, cancel := context.WithTimeout(ctx, webhookTimeout) // the client's timeout does not cancel a dial
 		defer cancel()
 		return o.cfg.Network.Dial(ctx, network, address, nil)
 	}

@@ -41,7 +41,7 @@ type Pins struct {
 	follower *follower
 
 	mu       sync.Mutex
-	kept     []oci.Image             // images that the Warmer protects; replaced, never modified
+	kept     []oci.Image             // images that the Warmer protects; never modified in place
 	failures map[oci.Image]time.Time // time of the last failed pull, by pin name
 }
 
@@ -57,8 +57,8 @@ func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 	return &Pins{deps: parts, logger: log, follower: newFollower(cfg, read), failures: map[oci.Image]time.Time{}}
 }
 
-// Pinned implements mirror.Pins. It returns the digest to which a tag is pinned, if any. It may wait for the leader for
-// up to Config.PlanTimeout, or timing.FirstPlanWait on a new node.
+// Pinned implements mirror.Pins. It returns the digest to which a tag is pinned, if any. It may wait up to
+// Config.PlanTimeout for the leader to respond. A new node that has no plan yet may wait up to timing.FirstPlanWait.
 func (p *Pins) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
 	name, arrived := oci.Image{Repository: repo, Tag: tag}, cmp.Or(auth.CallerOf(ctx).Arrived, time.Now())
 	if p.follower.lacksPlan() && p.deps.Joined(ctx) == nil && p.isPlanAnnounced() {

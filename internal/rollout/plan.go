@@ -123,14 +123,15 @@ func (p *imagePlan) pinnedImages() map[oci.Image]bool {
 	return pinned
 }
 
-// versionsIn computes imageapi.EngineStatus.RunsPins from a host's running containers. A pin's short digest maps to
-// true if the host runs an earlier version, and to false if it runs only the pinned version. Other pins are omitted.
+// versionsIn computes imageapi.EngineStatus.RunsPins from a host's running containers. The result maps each pin's short
+// digest to true if the host runs an earlier version, and to false if it runs only the pinned version. A pin is omitted
+// if the host runs neither.
 func (p *imagePlan) versionsIn(running map[oci.Image]int) map[string]bool {
 	versions, pinned := map[string]bool{}, p.pinnedImages()
 	for tag, pin := range p.Pins {
 		runsEarlier := slices.ContainsFunc(p.Earlier[tag], func(d oci.Digest) bool {
 			earlier := tag.At(d).ByDigest()
-			return running[earlier] > 0 && !pinned[earlier] // another tag may still be pinned to it
+			return running[earlier] > 0 && !pinned[earlier] // ignore digests that another tag still pins
 		})
 		if runsEarlier || running[pin.Name.ByDigest()] > 0 {
 			short := imageapi.ShortDigest(pin.Name)

@@ -93,8 +93,8 @@ func (s *Service) Run(ctx context.Context) error {
 	}
 }
 
-// planChanged expires the cached digests of newly pinned or warmed tags, so that a tag cannot revert to an older digest
-// when it is unpinned. It also logs pins that have expired or been removed.
+// planChanged expires the cached digests of newly pinned or warmed tags. Otherwise, a tag could revert to an older
+// cached digest once it is unpinned. It also logs pins that have expired or been removed.
 func (s *Service) planChanged(old, now *imagePlan) {
 	for _, w := range now.WarmupJobs {
 		known := slices.ContainsFunc(old.WarmupJobs, func(o warmupJob) bool {

@@ -137,9 +137,9 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 	}
 }
 
-// acquireSlot blocks until the leader grants this node a slot. It gives up and returns an error if isUnneeded returns
-// true while it is waiting. limit is the total number of slots. The slot is renewed in the background until release is
-// called.
+// acquireSlot blocks until the leader grants this node a slot, and then renews the slot in the background until release
+// is called. limit is the total number of slots. If isUnneeded returns true before a slot is granted, acquireSlot gives
+// up and returns an error.
 func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func() bool) (release func(), err error) {
 	request := func(ctx context.Context, action rolloutpb.SlotRequest_Action) (acquired bool, _ error) {
 		q := &rolloutpb.SlotRequest{Action: action, Limit: int64(limit), Node: s.parts.Members.Self().ID}

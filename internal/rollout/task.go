@@ -85,7 +85,7 @@ func (t *task) update(f func(*taskState)) {
 // until t is removed or ctx is done.
 func (wr *Warmer) runTask(ctx context.Context, t *task) {
 	retry := &backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: wr.cfg.PollInterval}
-	if t.target.running || t.target.attestations { // content may be permanently unavailable
+	if t.target.running || t.target.attestations { // retry less often, as the content may never be available
 		retry.MaxInterval *= 60
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -221,8 +221,8 @@ func (wr *Warmer) allow(ctx context.Context, g target) error {
 	return fmt.Errorf("%w: the image is not public and has not been pulled through the farm", oci.ErrDenied)
 }
 
-// correctSizes replaces the blob sizes in c with the sizes from the repository, because manifests are untrusted. It
-// stops at the first missing blob.
+// correctSizes looks up the size of each blob in repo and stores it in c, because the sizes in a manifest are
+// untrusted. It stops at the first missing blob.
 func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c content) error {
 	for _, blob := range c.blobs {
 		size, err := wr.parts.Images.Size(ctx, repo, blob.Digest)
@@ -262,7 +262,7 @@ func (wr *Warmer) reserve(t *task, c content) (err error) {
 		err = wr.checkKeptSpace(t.target, c.sizes)
 	}
 	if err != nil && automatic {
-		c = content{} // do not protect layers that clients pull later
+		c = content{} // don't protect the layers, even if clients pull them later
 	}
 	t.update(func(s *taskState) { s.content, s.reserved = c, t.target.layers && err == nil })
 	wr.protect()

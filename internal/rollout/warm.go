@@ -126,8 +126,8 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 
 // invokeHosts sends Check or Progress to the selected hosts and returns their replies in Result.Hosts.
 //
-// Offline members are listed in Result.Failed instead, so that they do not delay a deployment. If engine is set, the
-// same applies to servers that have no known container engine. Hosts selected by name or ID always appear in
+// Hosts that should not delay a deployment are listed in Result.Failed instead: offline members and, if engine is set,
+// servers that have no known container engine. However, a host that was selected by name or ID always appears in
 // Result.Hosts.
 func (o *Operator) invokeHosts(
 	ctx context.Context, hosts selector, c call[*rolloutpb.HostRequest, *rolloutpb.HostReply],

@@ -160,7 +160,7 @@ func (wr *Warmer) update() map[target]*task {
 	return tasks
 }
 
-// storedPart returns the content listed in g's locally stored manifests.
+// storedPart lists g's manifests and blobs, using only the manifests that are stored locally.
 func (wr *Warmer) storedPart(g target) content {
 	read, roots := wr.parts.Store.Manifest, []oci.Digest{g.image.Digest}
 	if g.attestations {
@@ -266,8 +266,8 @@ func (wr *Warmer) Unkept() []imageapi.Unkept {
 	return images[:min(len(images), imageapi.MaxUnkept)]
 }
 
-// FetchAlarms reports failures to fetch images that are pinned or have a keep rule. No command waits for these fetches,
-// so their errors would otherwise go unnoticed.
+// FetchAlarms reports failures to fetch images that are pinned or covered by a keep rule. These fetches run in the
+// background, so their errors would otherwise go unnoticed.
 func (wr *Warmer) FetchAlarms() (alarms []string) {
 	p := wr.follower.latest().plan
 	for g, t := range wr.currentTasks() {

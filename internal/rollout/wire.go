@@ -116,7 +116,7 @@ func encodeImages(images []imageapi.Image) (listed []*rolloutpb.ListedImage) {
 	return listed
 }
 
-// decodeImages returns the first imageapi.MaxListed images that a node has listed. It skips invalid names.
+// decodeImages converts a node's image list. It reads at most imageapi.MaxListed entries and skips invalid names.
 func decodeImages(node string, listed []*rolloutpb.ListedImage) (images []imageapi.Image) {
 	for _, l := range listed[:min(len(listed), imageapi.MaxListed)] {
 		name, err := oci.ParseImage(l.GetName())

@@ -73,8 +73,8 @@ type addressGuard struct {
 
 	mu    sync.Mutex
 	known bool // whether own has been set
-	// own is the most public scope that the registry's address has resolved to. It never increases, so DNS rebinding
-	// cannot unlock redirects to other internal hosts.
+	// own is the most public scope that the registry's address has resolved to. It never becomes more internal, so a
+	// registry cannot use DNS rebinding to make the guard allow redirects to internal hosts.
 	own scope
 }
 

@@ -32,9 +32,9 @@ type authorizer struct {
 	redirects *lru.Cache[redirectKey, *url.URL]
 	flight    singleflight.Group
 
-	// failedChallenge is the last challenge that this identity could not satisfy. If that challenge applies to a
-	// request and no token is cached, the request is sent without credentials to obtain a fresh challenge. The field is
-	// per identity, because the credentials may have caused the failure.
+	// failedChallenge is the last challenge that this identity could not satisfy. A request that would use the same
+	// challenge and has no cached token is sent without credentials, to obtain a fresh challenge. Each identity tracks
+	// its own failure, because its credentials may have been the cause.
 	failedChallenge atomic.Pointer[challenge]
 	loginDenial     atomic.Pointer[loginDenial] // set when the farm's credentials are rejected
 }
@@ -59,8 +59,9 @@ type challengeCache struct {
 }
 
 // get returns the challenge to use for repository, or the zero challenge if there is none. Normally, this is the
-// registry's latest challenge. If the registry's challenges vary, any client could influence the latest one, so get
-// returns the challenge cached for the repository, or else for /v2/.
+// registry's latest challenge. If the registry's challenges vary, get instead returns the challenge cached for the
+// repository, or else for /v2/. This prevents one client's requests from determining the challenge used for other
+// repositories.
 func (l *challengeCache) get(repository string) challenge {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -123,8 +124,8 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	return authorization, err
 }
 
-// hasToken reports whether a token for the repository is cached. Send a cached token on the first attempt, so that the
-// retry remains available if the token is stale.
+// hasToken reports whether a token for the repository is cached. If so, authorize sends it on the first attempt, so
+// that the retry after a 401 is still available if the token turns out to be stale.
 func (a *authorizer) hasToken(ch challenge, repository string) bool {
 	ch.scope = a.scopeFor(repository)
 	_, ok := a.tokens.Get(ch)
@@ -165,9 +166,9 @@ func (a *authorizer) retryAfterDenial(ctx context.Context, repository, rejected 
 	return authorization, err
 }
 
-// renew returns a replacement for the rejected Authorization header, which is "" if none was sent. It discards the
-// rejected token and reloads the credentials, because either may have expired. It returns oci.ErrUnauthorized if the
-// new header would be the same.
+// renew returns a new Authorization header to replace the rejected header, which is "" if the request had none. It
+// discards the rejected token and reloads the credentials, because either may have expired. It returns
+// oci.ErrUnauthorized if the new header would be the same.
 func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected string) (string, error) {
 	ch.scope = scope
 	if token, _ := a.tokens.Get(ch); rejected == "Bearer "+token { // another request may have renewed it already
@@ -198,7 +199,7 @@ func (a *authorizer) learnChallenge(repository string, headers []string) (challe
 	return ch, ok
 }
 
-// chooseChallenge selects a supported challenge. It prefers Bearer to Basic, which would expose the password to the
+// chooseChallenge selects a supported challenge. It prefers Bearer, because Basic would expose the password to the
 // registry.
 func chooseChallenge(all []challenge) (challenge, bool) {
 	for _, scheme := range []string{schemeBearer, schemeBasic} {

@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// minFirstRead is the minimum timeout for the first read. It allows a caller that starts reading after the deadline to
-// receive data that has already arrived.
+// minFirstRead is the minimum timeout for the first read. It lets a caller receive data that has already arrived, even
+// if the caller starts reading after the first-byte deadline has passed.
 const minFirstRead = time.Second
 
 // A response is a successful (200 or 206) upstream response. Reads enforce the stall timeout, the minimum rate and the

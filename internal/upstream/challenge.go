@@ -89,8 +89,8 @@ func quoted(text string) string {
 	return `"` + strings.NewReplacer(`\`, `\\`, `"`, `\"`).Replace(text) + `"`
 }
 
-// tokenBytes lists the characters allowed in a token (RFC 9110). It includes "/" so that the parser can skip token68
-// values.
+// tokenBytes lists the characters allowed in a token (RFC 9110), plus "/". The slash occurs in token68 values, such as
+// base64 data, which the parser must be able to skip.
 const tokenBytes = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789!#$%&'*+-.^_`|~/"
 
 // cutValue parses `= value` at the start of text. A quoted value without a closing quote extends to the end of text.

@@ -121,7 +121,7 @@ func (c *Client) wrapError(ctx context.Context, operation string, err error) err
 }
 
 // share runs the given function once for all concurrent callers with the same key, and returns its result to each. The
-// function keeps running until timeout, even if a caller's context is cancelled.
+// function's context expires after timeout, but is not cancelled when a caller's context is.
 func share[T any](
 	ctx context.Context, g *singleflight.Group, key string, timeout time.Duration,
 	call func(context.Context) (T, error),

@@ -69,7 +69,7 @@ type Config struct {
 	Timeout time.Duration
 	// AuthTimeout limits pings and token requests, which do not require the server to fetch content. Default 15 s.
 	AuthTimeout time.Duration
-	// StallTimeout is how long a body may deliver no data before a Stream resumes on a new connection. Default 15 s.
+	// StallTimeout is how long a Stream waits for more data before it resumes on a new connection. Default 15 s.
 	StallTimeout time.Duration
 	// Retries is the maximum number of times that a failed request is retried. All attempts must complete within
 	// Timeout. Default 3.

@@ -13,8 +13,8 @@
 // The package verifies manifests against their digests, but leaves blob verification to package transfer. It does not
 // cache manifests or tags, or decide which clients may read a repository.
 //
-// If even GET /v2/ gets no response (see probe.go and health.go), requests other than blob downloads and pings fail
-// fast with oci.ErrUnreachable. An error status from the registry never has that effect.
+// If the upstream does not respond to a GET /v2/ probe (see probe.go and health.go), requests other than blob downloads
+// and pings fail fast with oci.ErrUnreachable. An error status from the registry still counts as a response.
 //
 // The retry policy is in retry.go. A request that exhausts its retries returns oci.ErrUpstreamFailed if the failure
 // affects all nodes, and oci.ErrUnavailable otherwise (see oci.Scope). Rejections map to the other errors in package

@@ -36,8 +36,8 @@ var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
 // ErrFarmCredentials indicates that the farm's credentials were rejected by the upstream or could not be read.
 var ErrFarmCredentials = errors.New("the farm's credentials were rejected or cannot be read")
 
-// A connError is an oci.ErrUnavailable caused by a connection failure. Its cause field never contains a repository
-// name, so it can be shown in the node's status.
+// A connError is an oci.ErrUnavailable caused by a connection failure. Its cause is safe to show in the node's status,
+// because it never contains a repository name, which could be private.
 type connError struct{ cause error }
 
 func (e *connError) Error() string { return oci.ErrUnavailable.Error() + ": " + e.cause.Error() }

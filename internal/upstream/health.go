@@ -15,10 +15,10 @@ const (
 	// problemLifetime is how long a problem is reported after it last occurred. Problems must expire because, for rare
 	// kinds of request, there may be no later success to clear them.
 	problemLifetime = 5 * time.Minute
-	// maxRequestGap is how long an unanswered request marks the upstream as unresponsive. The mark expires because the
-	// network may recover.
+	// maxRequestGap is how long the upstream is considered unresponsive after the last unanswered request was sent.
+	// After that, the network may have recovered.
 	maxRequestGap = 15 * time.Second
-	// canaryLifetime is how long to cache a denied request for the canary image (see canaryPath).
+	// canaryLifetime is how long a denial of the canary image is cached (see canaryPath).
 	canaryLifetime = 10 * time.Second
 	// maxDenialOutage is how long an upstream may deny all requests before the denials are considered deliberate rather
 	// than an outage.
@@ -32,7 +32,7 @@ type health struct {
 	mu   sync.Mutex
 	last [requestKinds]result // the kindPing entry is set by probes
 
-	firstUnanswered, lastUnanswered time.Time // send times of requests since the last response
+	firstUnanswered, lastUnanswered time.Time // when the first and last unanswered requests were sent
 	lastResponse                    time.Time // from the registry itself, not a CDN or token service
 
 	probe      *probe        // probe in flight, or nil
@@ -174,10 +174,10 @@ func (h *health) recordProbeProblem(problem string, cause Cause) {
 // record stores the result of a completed or overdue request. It ignores a failure if the upstream has meanwhile
 // answered another request of the same kind.
 func (h *health) record(kind requestKind, began time.Time, err error) {
-	if kind == kindPing { // p2pctl doctor pings upstreams that the farm may never use
+	if kind == kindPing { // ignore p2pctl doctor's pings: the farm may never use this upstream
 		return
 	}
-	if kind == kindManifest && oci.IsRejection(err) { // a rejection does not show that the pull limit has reset
+	if kind == kindManifest && oci.IsRejection(err) { // a rejection must not clear a recorded rate limit problem
 		kind = kindOther
 	}
 	h.mu.Lock()

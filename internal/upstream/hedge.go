@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// HedgeDelay returns how long this node may wait for a response before another node also tries the upstream. The delay
-// is 4 s by default. It grows with Config.Timeout, so that a slow upstream is not flooded with requests.
+// HedgeDelay returns how long a request to the upstream may go unanswered before the farm also tries from another node.
+// The delay is 4 s by default. It grows with Config.Timeout, so that a slow upstream is not flooded with requests.
 func (g *registry) HedgeDelay() time.Duration { return g.cfg.Timeout / 15 }
 
 // UnresponsiveFor returns how long the upstream has left this node's requests unanswered, including cancelled requests.

@@ -208,8 +208,8 @@ func parseBasic(value string) (Credentials, error) {
 	return creds, nil
 }
 
-// rules returns c.Credentials, followed by a catch-all rule if a username or client certificate is configured. The
-// certificate needs this rule because requests that match no rule are anonymous.
+// rules returns c.Credentials, followed by a catch-all rule if a username or client certificate is configured. Requests
+// that match no rule are anonymous, so without the catch-all they would not present the certificate.
 func (c Config) rules() []Rule {
 	rules := c.Credentials
 	if c.Username != "" || c.CertFile != "" {

@@ -14,7 +14,7 @@ import (
 
 const (
 	maxTagsBytes      = 16 << 20 // some registries send all tags in one page
-	minPageBytes      = 16 << 10 // minimum size counted per page, so that a pagination loop reaches maxTagsBytes
+	minPageBytes      = 16 << 10 // each page counts as at least this size, which bounds the number of pages
 	minCursorPage     = 100      // minimum page size, in tags, when Tags has to merge pages
 	maxReferrersPages = 64
 )
@@ -204,8 +204,8 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 // checkVisible returns nil if c's identity can read the repository. Some upstreams respond to unauthorized requests
 // with 404, so that status alone does not show that content is missing.
 //
-// The check resolves the manifest with digest d. If the manifest is not found, the farm and anonymous identities try
-// the repository's first tag instead.
+// checkVisible first resolves the manifest with digest d. If the manifest is not found, it tries the repository's first
+// tag, unless c uses a client's credentials.
 func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
 	_, _, err := c.Resolve(ctx, path, d.String(), nil)
 	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.canReadFirstTag(ctx, path) {

@@ -86,8 +86,8 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	return err
 }
 
-// renewLoginBackoff handles a 429 response to a login. If creds were rejected before, the account is probably locked,
-// so it restarts the backoff and returns the earlier error. Otherwise, it returns err.
+// renewLoginBackoff handles a 429 response to a login. If creds were rejected before, it assumes that the account is
+// locked, restarts the backoff and returns the earlier error. Otherwise, it returns err.
 func (a *authorizer) renewLoginBackoff(creds Credentials, err error) error {
 	rejected := a.loginDenial.Load()
 	if rejected == nil || !creds.equalSecrets(rejected.creds) {

@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// probeWait is how long requests wait for a probe that is expected to fail, measured from the start of the probe. It is
-// short because a pull must fail within 2 s, even if three nodes probe in turn.
+// probeWait is how long requests wait for a probe when the upstream is believed to be unreachable. The wait is measured
+// from the start of the probe. It is short because a pull must fail within 2 s, even if three nodes probe in turn.
 const probeWait = 600 * time.Millisecond
 
 // probeInterval is the interval between background probes of an unreachable upstream.
@@ -42,8 +42,10 @@ func (c *Client) checkReachable(ctx context.Context) error {
 }
 
 // CheckResponsive waits for the running probe, if any, and returns an error with oci.ScopeNode if the probe fails or is
-// overdue. The upstream may merely be slow, so use CheckResponsive only when another source is available. It returns
-// nil if the upstream is already marked as unreachable.
+// overdue. If the upstream is already marked as unreachable, it returns nil and leaves the check to the request itself.
+//
+// An upstream that is merely slow can also cause an error, so call CheckResponsive only when another source is
+// available.
 func (c *Client) CheckResponsive(ctx context.Context) error {
 	c.health.mu.Lock()
 	p, hasFailed := c.health.probe, c.health.nextProbe != nil
@@ -59,7 +61,7 @@ func (c *Client) CheckResponsive(ctx context.Context) error {
 func (c *Client) watchResponsive(ctx context.Context, abort func(error)) (stop func()) {
 	stopped := make(chan struct{})
 	timer := time.AfterFunc(c.HedgeDelay()/2, func() {
-		if c.health.respondedWithin(c.HedgeDelay() * 3 / 8) { // this window exceeds the retry backoff
+		if c.health.respondedWithin(c.HedgeDelay() * 3 / 8) { // long enough to span a pause between retries
 			return
 		}
 		c.health.recordDemand()
@@ -87,8 +89,8 @@ func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	if h.probe != nil {
 		return h.probe
 	}
-	// Allow the probe at least AuthTimeout, whose default matches dockerd, and longer if the operator has raised
-	// Timeout for a slow upstream.
+	// Allow the probe at least AuthTimeout, which by default is as long as dockerd would wait. Allow longer if the
+	// operator has raised Timeout for a slow upstream.
 	timeout := max(c.cfg.AuthTimeout, c.cfg.Timeout/4)
 	ctx = context.WithoutCancel(ctx)
 	limited, cancel := context.WithTimeoutCause(ctx, timeout, errNoFirstByte)

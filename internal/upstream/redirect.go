@@ -86,8 +86,8 @@ func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL)
 }
 
 // sendToOtherHost sends r to a redirect target on another host, such as a CDN. If that host requires a token,
-// sendToOtherHost requests one anonymously. Using credentials would let a malicious host obtain this identity's token
-// by naming the registry's token service in its challenge.
+// sendToOtherHost requests one anonymously. If it used credentials, a malicious host could point its challenge at the
+// registry's token service and receive a token issued for this identity.
 func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
 	resp, err := c.sendTo(ctx, r, target, "")
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {

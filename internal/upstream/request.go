@@ -52,8 +52,8 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if r.budget == nil {
 		r.budget = c.newBudget()
 	}
-	// Attempt blob downloads even if the upstream is marked as unreachable, because a client that already has the
-	// manifest might not fall back to the upstream.
+	// Attempt blob downloads even if the upstream is marked as unreachable. A client that got the manifest from this
+	// node might not fall back to the upstream, so an error here could fail its pull.
 	failsFast := r.kind != kindBlob && r.kind != kindPing
 	if failsFast {
 		if err := c.checkReachable(ctx); err != nil {
@@ -121,7 +121,7 @@ func (c *Client) recordHealth(ctx context.Context, kind requestKind, began time.
 		return
 	}
 	// The caller cancelled the request. If it was still trying to connect after HedgeDelay, record a failure anyway.
-	// Such requests rarely time out, because another node takes over first.
+	// Another node usually takes over before such a request times out, so the problem could otherwise go unnoticed.
 	if oci.ScopeOf(err) == oci.ScopeNode && time.Since(began) >= c.HedgeDelay() {
 		c.health.record(kind, began, &connError{errNoConnection})
 	}

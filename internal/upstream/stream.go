@@ -207,7 +207,7 @@ func (s *Stream) resume(err error) error {
 			return nil
 		}
 	}
-	if err != io.EOF && s.ctx.Err() != nil { // never wrap io.EOF
+	if err != io.EOF && s.ctx.Err() != nil { // callers compare io.EOF with ==, so never wrap it
 		return s.wrapError(err)
 	}
 	return err

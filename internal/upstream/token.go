@@ -40,8 +40,8 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 		if err == nil {
 			a.tokens.SetFor(ch, token, ttl)
 		}
-		// Report a timeout as a connection error, so that another node tries. AuthTimeout is short, and the problem may
-		// be local.
+		// Report a timeout as a connection error, so that another node retries the request. AuthTimeout is short, and
+		// the problem may affect only this node.
 		if errors.Is(err, errNoFirstByte) && oci.ScopeOf(err) != oci.ScopeNode {
 			err = &connError{errNoFirstByte}
 		}
@@ -99,7 +99,8 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 		if err != nil {
 			continue
 		}
-		// Treat a rejection as success, because some healthy services reject requests that lack credentials or a scope.
+		// A rejection also counts as a response, because some healthy services reject requests that lack credentials or
+		// a scope.
 		if _, _, err := readTokenResponse(resp); err == nil ||
 			isDenial(err) || resp.StatusCode == http.StatusBadRequest {
 			return true
@@ -195,7 +196,8 @@ func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
 	return token, ttl * 9 / 10, nil
 }
 
-// validToken reports whether token is printable ASCII without spaces, not empty, and at most oci.MaxTokenBytes long.
+// validToken reports whether token consists of 1 to oci.MaxTokenBytes printable ASCII characters and contains no
+// spaces.
 func validToken(token string) bool {
 	for i := range len(token) {
 		if token[i] <= ' ' || token[i] >= 0x7f {

@@ -17,8 +17,8 @@ import (
 // maxHeaderBytes limits the size of response headers. A signed CDN URL in a Location header takes a few KiB.
 const maxHeaderBytes = 128 << 10
 
-// transports holds the connection pools for one upstream. The farm pool differs from the plain pool only if a client
-// certificate is configured.
+// transports holds the connection pools for one upstream. Requests made as the farm use the farm pool, which presents
+// the client certificate if one is configured. All other requests use the plain pool.
 type transports struct {
 	plain *http.Transport
 	farm  *http.Transport

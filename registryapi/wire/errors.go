@@ -253,7 +253,8 @@ var clientsThatWait = []string{"containers/", "podman/", "skopeo/", "buildah/", 
 // ForClient returns the response to send to the client with the given User-Agent. It does not modify f.
 //
 // Clients such as Podman wait and retry before falling back to the upstream. To shorten their wait, ForClient caps
-// Retry-After at one second and adds the header to any 429 response that lacks it. Other clients receive f unchanged.
+// Retry-After at one second. It also adds the header to a 429 response that lacks it, because these clients' default
+// delay is much longer. Other clients receive f unchanged.
 func (f *Error) ForClient(userAgent string) *Error {
 	isBare := f.Status == http.StatusTooManyRequests && f.RetryAfter == 0 // without Retry-After, clients wait 30 s
 	if f.RetryAfter <= time.Second && !isBare {

@@ -32,8 +32,8 @@ func TagList(name string, tags []string) []byte {
 	return body
 }
 
-// SetLinkHeader sets the Link header for the next page of a list. The link's query contains the given parameters and
-// q.NS, encoded as ParseQuery expects.
+// SetLinkHeader sets the Link header for the next page of a list. The link's query consists of next and q.NS. Spaces
+// are encoded as %20, because ParseQuery does not decode "+".
 func SetLinkHeader(header http.Header, path string, q Query, next url.Values) {
 	if q.NS != "" {
 		next.Set("ns", q.NS)

@@ -244,8 +244,8 @@ const UploadsSuffix = "/blobs/uploads"
 // A Push is the parsed URL of a POST, PUT, PATCH or DELETE.
 type Push struct {
 	Request
-	// Err is the error from parsing the URL. It is left to the push handler because the response status depends on the
-	// request method.
+	// Err is the error from parsing the URL, if any. The push handler reports it, because the response status depends
+	// on the request method.
 	Err error
 	// Names holds the rules for resolving repository names, including the source repository of a blob mount.
 	Names oci.Names

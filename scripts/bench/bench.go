@@ -22,8 +22,8 @@ import (
 const (
 	mib = 1 << 20
 	gib = 1 << 30
-	// network is the third octet of the nodes' loopback addresses. It is higher than the values in tests, to avoid
-	// conflicts.
+	// network is the third octet of the nodes' loopback addresses. The tests use lower values, so their addresses do
+	// not conflict with the benchmark's.
 	network = 200
 	// servers is the number of server nodes in a loopback farm.
 	servers = 3

@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	// centralBytes is the image size. It is small because a cold central cache downloads the image once per host.
+	// centralBytes is the image size. It is kept small because a cold central cache downloads a separate copy for each
+	// concurrent pull.
 	centralBytes = 20e6
 	withCentral  = "with a central cache"
 )

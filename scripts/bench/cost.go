@@ -48,8 +48,8 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	return nil
 }
 
-// cpuPerGiB transfers the image from one node to several empty nodes. It returns the CPU seconds that all nodes use
-// until they are idle again, per GiB delivered to clients.
+// cpuPerGiB measures the CPU cost of transferring the image from one node to several empty nodes, in CPU seconds per
+// GiB delivered to clients. It counts the CPU time of all nodes until they are idle again.
 func (b *bench) cpuPerGiB(ctx context.Context, image *images.Image, encrypt bool) (float64, error) {
 	var seconds float64
 	err := b.withUpstream(image, func(upstream *hub.Hub, cfg procfarm.Config) error {

@@ -98,8 +98,8 @@ func (d *distantSite) shapeLinks(ctx context.Context) error {
 	return d.hubHost.Delay(ctx, distantRoundTrip, upstreamRate)
 }
 
-// startEngines starts an engineGroup for each engine. The first pull of an image goes through an agent, and the second
-// through a server.
+// startEngines starts an engineGroup for each engine. Each group's first instance runs on an agent's host, and its
+// second on a server's host.
 func (d *distantSite) startEngines(ctx context.Context) error {
 	for i, e := range engines() {
 		outside, err := d.net.AddHost(ctx, fmt.Sprint("d", i+1), netfarm.NetworkLink{Rate: distantHostRate})
@@ -200,7 +200,7 @@ func (d *distantSite) timePull(ctx context.Context, label string, pull pullFunc,
 	ctx, cancel := context.WithTimeout(ctx, distantPullTimeout)
 	defer cancel()
 	d.hub.CloseConnections()
-	// Packets arrive in order, so after this round trip the clients have also seen their connections close.
+	// Packets arrive in order, so this round trip also ensures that the clients have seen CloseConnections take effect.
 	roundTrip, err := d.checkRoundTrip(ctx)
 	if err != nil {
 		return enginePull{}, err

@@ -50,8 +50,8 @@ func (b *bench) compareFault(r *result, what string, pull func(withFault bool) (
 // A fault disrupts a site during a pull. It returns once the disruption is over or, if permanent, has taken effect.
 type fault func(context.Context) error
 
-// injectHalfway runs the fault f, if non-nil, once the upstream has sent half of the image. After the pull, the caller
-// must call the returned function, which returns an error if f failed or never ran.
+// injectHalfway injects the fault f when the upstream has sent half of the image. It does nothing if f is nil. The
+// caller must call end after the pull; end returns an error if f failed or never ran.
 func (s *site) injectHalfway(ctx context.Context, f fault) (end func() error) {
 	if f == nil {
 		return func() error { return nil }

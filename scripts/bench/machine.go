@@ -34,8 +34,8 @@ func describeMachine() string {
 	return text
 }
 
-// version returns the output of git describe, or "unknown" if git fails. The "-dirty" suffix ignores documentation
-// changes, because publishing results edits the documentation.
+// version returns the output of git describe, or "unknown" if git fails. It appends "-dirty" if there are uncommitted
+// changes. Documentation changes do not count, because publishing results edits the documentation.
 func version(ctx context.Context) string {
 	out, err := exec.CommandContext(ctx, "git", "describe", "--tags", "--always").Output()
 	if err != nil {

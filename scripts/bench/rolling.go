@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// rollingRate is the link speed in bits per second. It can exceed hostRate because only one host pulls at a time.
+	// rollingRate is the link speed in bits per second. It can be higher than hostRate without overloading the CPU,
+	// because only one host pulls at a time.
 	rollingRate  = 300e6
 	rollingBytes = 150e6
 	atLinkRate   = "at full link speed"

@@ -86,7 +86,8 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 	return cmd.Run()
 }
 
-// addImages adds the scripts' test images to the upstream. unit is 1% of the largest image's size, in bytes.
+// addImages populates the upstream with the images that the test scripts use. Layer sizes are multiples of unit, which
+// is in bytes. The largest image totals 100 units.
 func addImages(upstream *hub.Hub, dir string, unit int64) error {
 	for seed, i := range []struct {
 		repo, tag string

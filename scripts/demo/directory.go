@@ -12,7 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// directoryPrefix is the prefix for temporary directories. It is followed by the process ID or "kept".
+// directoryPrefix starts the name of each temporary directory. The next part of the name is the process ID, or "kept"
+// if -keep is set.
 const directoryPrefix = "p2p-demo-"
 
 // makeDirectory creates a temporary directory. If this process is killed, a later run removes the directory, unless

@@ -44,7 +44,8 @@ func (d *demo) printCommands(f *farm, s *mockHub) {
 	d.say("  export P2PCTL_ADDRESS=%s", first.Admin().Address())
 	d.say("  p2pctl status")
 
-	// With the real Docker Hub, the layer digests are unknown until the image is pulled.
+	// With the mock registry, suggest pulling a layer. With the real Docker Hub, the layer digests are not known yet,
+	// so suggest pulling the manifest instead.
 	what, path := "the manifest", "manifests/"+d.image.reference
 	if s != nil {
 		what, path = "a layer", "blobs/"+s.image.Layers[0].Digest.String()

@@ -116,7 +116,7 @@ func distribute(files []sourceFile, sizes []int64) []content {
 	}
 	for i := range layers {
 		if len(layers[i].files) == 0 {
-			layers[i].missing = max(layers[i].missing, tolerance+1) // ensure that makeImage adds random data
+			layers[i].missing = max(layers[i].missing, tolerance+1) // force makeImage to fill the empty layer
 		}
 	}
 	return layers

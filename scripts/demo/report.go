@@ -164,7 +164,8 @@ func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pul
 	return nil
 }
 
-// maxCopies is the highest acceptable UpstreamRatio when report.Exceptions explains the duplicate downloads.
+// maxCopies is the highest UpstreamRatio that the demo accepts. A ratio that rounds to more than 1.00 is accepted only
+// if report.Exceptions explains the duplicate downloads.
 const maxCopies = 1.10
 
 // downloadedOnce reports whether the image was downloaded once, allowing for header and token overhead.

@@ -73,7 +73,8 @@ func (c component) source() string {
 
 // moduleDirs maps each Go module path to the directory that contains its licence.
 func moduleDirs(ctx context.Context, components []component) (map[string]string, error) {
-	// Some distributions remove LICENSE from GOROOT, so use the copy in golang.org/x/sys.
+	// Some distributions remove LICENSE from GOROOT, so read Go's licence from golang.org/x/sys, which uses the same
+	// text.
 	const goProject = "golang.org/x/sys"
 	args := []string{"list", "-m", "-f", "{{.Path}} {{.Dir}}", goProject}
 	for _, c := range components {

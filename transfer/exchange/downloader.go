@@ -73,8 +73,8 @@ func (d *downloader) requestPieces(now time.Duration) time.Duration {
 	return limitWait(d.peers.Download, d.meter())
 }
 
-// requestLimit returns how many more pieces may be requested now. The download rate limit is applied here, because a
-// request that was throttled later would look overdue and be sent to a second neighbour.
+// requestLimit returns how many more pieces may be requested now. It applies the download rate limit before requests
+// are sent, because a request throttled in flight would look overdue and be sent to a second neighbour.
 func (d *downloader) requestLimit() int {
 	if d.role.Passive {
 		return 0
@@ -327,8 +327,8 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	return nil
 }
 
-// recordStored records that piece i is verified and stored, and notifies the observer if the blob is complete. The from
-// argument is the sender, or selfHandle for the upstream or disk. The caller holds mu.
+// recordStored records that piece i is verified and stored, and notifies the observer if the blob is complete. from is
+// the sender, or selfHandle if the piece came from the upstream or disk. The caller holds mu.
 func (d *downloader) recordStored(i int, from swarm.Peer, requested bool) {
 	d.meter().Record()
 	var isNew bool
@@ -361,9 +361,9 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 	}
 }
 
-// blameForPiece blocks n for sending a corrupt piece and notifies the observer, which may stop the swarm. A mismatch in
-// the last piece may be caused by a corrupt piece list, so n is not blocked the first time that happens. The caller
-// holds mu.
+// blameForPiece blocks n for sending a corrupt piece and notifies the observer, which may stop the swarm. As an
+// exception, n is not blocked for its first mismatch in the last piece, because the piece list itself may be corrupt.
+// The caller holds mu.
 func (d *downloader) blameForPiece(n *neighbour, i int) {
 	reason := swarm.Mismatch
 	if i == d.List.Count()-1 && !n.sentCorruptLast {

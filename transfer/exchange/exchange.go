@@ -198,8 +198,8 @@ func (x *Exchange) SendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 	return x.uploads.sendPiece(ctx, q)
 }
 
-// ReceiveScatter serves the Scatter RPC by verifying and storing the piece in b. isParent indicates that this node has
-// registered with the sender; any other sender must be a neighbour.
+// ReceiveScatter serves the Scatter RPC by verifying and storing the piece in b. It accepts pieces only from neighbours
+// and parents. isParent indicates that this node has registered with the sender.
 func (x *Exchange) ReceiveScatter(
 	ctx context.Context, b *bulk.Message, isParent bool,
 ) (*transferpb.ScatterReply, error) {

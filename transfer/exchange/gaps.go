@@ -4,8 +4,8 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
-// SetPeerPieces records which pieces are available from live peers. Gap excludes these pieces until MarkStalled is
-// called, which gives the peers time to send them.
+// SetPeerPieces records which pieces are available from live peers. To give the peers time to send these pieces, Gap
+// excludes them until MarkStalled is called.
 func (x *Exchange) SetPeerPieces(pieces *piece.Bitmap) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -64,7 +64,7 @@ func (x *Exchange) Gap() (from, to int, ok bool) {
 	return from, x.endOfGap(from, n), from < n
 }
 
-// GapEnd returns the end (exclusive) of the gap that starts at index from, limited to index to.
+// GapEnd returns the exclusive end of the gap at the start of the piece range [from, to).
 func (x *Exchange) GapEnd(from, to int) int {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -33,8 +33,8 @@ type neighbour struct {
 	sentCorruptLast bool // its copy of the last piece failed verification
 }
 
-// boundConn returns a connection that verifies the neighbour's ID. Its address was supplied by other nodes and may be
-// wrong, so a corrupt piece could otherwise be blamed on the wrong node.
+// boundConn returns a connection that verifies the neighbour's ID. The neighbour's address comes from other nodes and
+// may be wrong. Without the check, a corrupt piece could be blamed on the wrong node.
 func (n *neighbour) boundConn() grpc.ClientConnInterface {
 	return peerid.Bind(n.conn.Load(), n.node.ID)
 }

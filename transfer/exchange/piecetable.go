@@ -32,8 +32,8 @@ func (t *pieceTable) Notify() { chans.Notify(t.changed) }
 
 func (t *pieceTable) meter() *progress.Meter { return progress.From(t.ctx) }
 
-// AddMidstates extends the piece list with midstates from another node so that more pieces can be verified. The states
-// begin with the midstate at index first, counting from 1.
+// AddMidstates extends the piece list with midstates from another node so that more pieces can be verified. first is
+// the 1-based index of the first midstate in states.
 func (t *pieceTable) AddMidstates(first int, states []byte) error {
 	if len(states) == 0 {
 		return nil
@@ -73,8 +73,8 @@ func (t *pieceTable) Drop(i int) {
 	t.Notify()
 }
 
-// ReadPiece returns piece i in a buffer that the caller must recycle. If a piece of a partial blob cannot be read, it
-// is dropped and fetched again.
+// ReadPiece returns piece i in a buffer that the caller must recycle. If the read fails and the blob is partial, the
+// piece is dropped and fetched again.
 func (t *pieceTable) ReadPiece(ctx context.Context, i int) (*[]byte, error) {
 	buf, err := t.store.ReadPiece(ctx, t.List, i)
 	if err != nil && ctx.Err() == nil && !t.store.IsWhole() {

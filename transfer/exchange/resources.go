@@ -70,7 +70,7 @@ func NewResources(cfg Config, parts Parts) *Resources {
 		group: parts.Group, upstreamBytes: parts.UpstreamBytes, start: time.Now(),
 		recentNeighbours: recent.NewSet[string](timing.HintTTL),
 		pieceTimes:       latency.Meter{Max: timing.MaxHedgeDelay},
-		sending:          sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // enough for any network
+		sending:          sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // ample for any link speed
 		hashing:          make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
 		writing:          semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
 	}

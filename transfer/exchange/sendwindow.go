@@ -11,8 +11,8 @@ import (
 
 // A sendWindow limits the bytes in flight to other nodes across all swarms.
 //
-// Like TCP slow start, the window starts small and grows with the amount sent in roughly the last second. A larger
-// window would build a queue on a slow link, delaying every piece and this node's own requests. A single receiver may
+// As in TCP slow start, the window starts small and grows with the amount sent in roughly the last second. This avoids
+// building a queue on a slow link, which would delay every piece and this node's own requests. A single receiver may
 // use at most half of the window.
 //
 // A piece that takes twice the usual time is overdue. It no longer counts against the window, and further sends to its

@@ -73,7 +73,8 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 // attach adds piece i to m, and arranges for sent to be called once the piece is written to the socket. If asFile is
 // true, it attaches a file where possible so that sendfile can be used.
 //
-// A disk error during sendfile looks like a broken lane. The error is detected when the piece is resent from a buffer.
+// If sendfile hits a disk error, the lane appears to have broken. The real cause is detected only when the piece is
+// read into a buffer to be resent.
 func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bool, sent func()) error {
 	_, size := u.List.Bounds(i)
 	if asFile {
@@ -158,7 +159,8 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 }
 
 // addReceiver adds a registered node that accepts scatters. Scattering starts only when the receivers outnumber the
-// blob's other holders, because a scatter may duplicate a piece that was already requested from a holder.
+// blob's other holders. Until then, receivers can request pieces from those holders, and a scatter might duplicate a
+// requested piece.
 func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	u.receivers[p] = false
 	if len(u.receivers) <= otherHolders {
@@ -217,8 +219,8 @@ func (u *uploader) recordPeerPieces(n *neighbour, pieces []uint32) {
 	}
 	u.roster.Have(n.handle, pieces)
 	u.roster.Seeder().RecordPeerPieces(pieces)
-	// Cancel scatters of these pieces to other nodes. Leave scatters to n running, because a receiver announces a piece
-	// before it replies to the scatter.
+	// Cancel scatters of these pieces to other nodes. Leave scatters to n running: a receiver announces a piece before
+	// it replies, so such a scatter may be about to succeed.
 	u.cancelScatters(func(p swarm.Scatter) bool {
 		return p.Peer != n.handle && slices.Contains(pieces, uint32(p.Piece))
 	})
@@ -260,7 +262,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	for _, p := range s.Next(now, slots) {
 		u.scatter(p)
 	}
-	s.Overdue() // reset the seeder's overdue list without cancelling those scatters
+	s.Overdue() // discard the list of overdue scatters; they keep running
 	wait = math.MaxInt64
 	if u.isSeeding() {
 		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats report the wait to peers as progress

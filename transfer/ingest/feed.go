@@ -16,8 +16,9 @@ import (
 )
 
 const (
-	// longRequest and shortRequest are request lengths, in pieces. A feed uses long requests while it measures a single
-	// connection. With multiple connections it uses short requests, because pieces that arrive early must be buffered.
+	// longRequest and shortRequest are request lengths, in pieces. A feed uses long requests while it measures the
+	// throughput of a single connection. With multiple connections it uses short requests, because pieces that arrive
+	// early must be buffered.
 	longRequest, shortRequest = 16, 4
 	// lookaheadPieces is the number of pieces still unread when a feed sends its next request. Sending early hides the
 	// round-trip time.
@@ -103,7 +104,8 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			f.recycle(buf)
 			return f.ctx.Err()
 		}
-		// Clients are waiting for the first piece, so do not compete for the CPU by reading ahead until it is stored.
+		// Do not read ahead until the first piece is stored. Clients are waiting for that piece, and reading ahead
+		// would compete for the CPU.
 		if i == 0 && r.to > 1 {
 			select {
 			case <-f.firstStored:
@@ -221,7 +223,8 @@ func (f *feed) hasFreeConnection() bool {
 	if f.conns == 1 {
 		return open == 0
 	}
-	// A finished request frees its connection, but its pieces stay buffered until earlier pieces are consumed.
+	// Limit buffered data as well as connections, because a finished request's pieces stay in memory until earlier
+	// pieces are consumed.
 	hasMemory := open < f.conns || f.buffered.Load() < f.budget/4
 	return hasMemory && f.running.Load() < int64(f.conns)
 }
@@ -253,16 +256,16 @@ const (
 	firstSample, laterSample = 700 * time.Millisecond, 2 * time.Second
 	// distantLatency is the response time at which an upstream is considered distant.
 	distantLatency = 100 * time.Millisecond
-	// fastConnection is the throughput, in bytes per second, above which opening all connections together does not
-	// starve the first.
+	// fastConnection is the throughput, in bytes per second, at which a link is fast enough to open all remaining
+	// connections without starving the first one.
 	fastConnection = 2e6
 	// minGain is the speedup required to keep additional connections.
 	minGain = 1.2
 )
 
 // A connTuner finds the number of connections that saturates the link, by doubling the number while throughput
-// improves. If the link is fast and the upstream is distant, it skips to the maximum, because such connections take a
-// second to ramp up.
+// improves. If the link is fast and the upstream is distant, the tuner skips straight to the maximum. Doubling would be
+// slow in that case, because each new connection takes a second to ramp up.
 type connTuner struct {
 	distant  bool
 	maxConns int

@@ -26,8 +26,8 @@ const (
 )
 
 // A readQueue limits concurrent upstream downloads. Downloads start in arrival order, except that prefetches go last.
-// Prefetches cannot occupy all slots, and neither can a single upstream, since it may hang. Small blobs have separate
-// slots.
+// Prefetches cannot occupy all slots. Each upstream also has a limit, so that a hung upstream cannot block the others.
+// Small blobs have separate slots.
 //
 // While a client is kept waiting for a blob's first piece, other downloads from the same upstream pause to free up
 // bandwidth. Prefetches stay paused for as long as the client's download is slow.
@@ -122,7 +122,7 @@ func (q *readQueue) yield(ctx context.Context, s *queueSlot) error {
 }
 
 // pauseFor returns how long s must pause between pieces to free up bandwidth for a slow download from the same
-// upstream. Only downloads that a client is waiting for cause a pause.
+// upstream. It ignores slow downloads that no client is waiting for.
 func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -168,7 +168,7 @@ func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 		if r.small != s.small {
 			continue
 		}
-		if r.throttled && throttled < q.maxRunning { // paused downloads use memory, so limit how many are exempt
+		if r.throttled && throttled < q.maxRunning { // paused downloads use memory, so only some free their slots
 			throttled++
 			continue
 		}

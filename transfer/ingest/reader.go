@@ -159,7 +159,8 @@ func (r *Reader) hashBacklog(ctx context.Context, x *exchange.Exchange) error {
 }
 
 // readPieces waits for a queue slot and then downloads, hashes and stores the pieces [from, to) in order. If the blob's
-// size is unknown, to must be -1. Do not retry errors, because the upstream client has already retried them.
+// size is unknown, pass -1 as the end of the range. Callers should not retry on error, because the upstream client has
+// already retried.
 func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 	slot, leave, err := r.enterQueue(ctx)
 	if err != nil {
@@ -223,7 +224,8 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 // firstRequest returns the byte range of the first upstream request for the pieces [from, to). If to is -1, the pieces
 // extend to the end of the blob. With multiple connections, the range may cover only the first longRequest pieces.
 //
-// Some pieces may have arrived in the meantime, so the caller needs to download only the pieces [from, end).
+// The caller needs to download only the pieces [from, end). This range may be shorter than [from, to), because pieces
+// can arrive while the download is queued.
 func (r *Reader) firstRequest(from, to, connections int) (end int, part Range) {
 	x := r.local.Exchange()
 	if x == nil {
@@ -275,8 +277,8 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 			return err
 		}
 		w.start(buf)
-		// A background write needs an extra buffer and saves time only if the next piece is ready to hash. If it is
-		// not, wait for the write.
+		// Wait for the write unless the next piece is ready to hash. With nothing to hash, a background write saves no
+		// time and needs an extra buffer.
 		if i == 0 || !f.hasBuffered() {
 			if err := w.wait(); err != nil {
 				return err
@@ -364,7 +366,8 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	if list != nil {
 		return body, nil
 	}
-	// Close the body on cancellation even if the disk hangs, because an open request keeps clients waiting.
+	// issueList blocks if the disk hangs. Close the body on cancellation anyway, because clients keep waiting as long
+	// as a request is open.
 	defer context.AfterFunc(ctx, func() { _ = body.Close() })()
 	err = r.issueList(body.Size)
 	if err == nil && chans.IsClosed(r.local.Whole()) {

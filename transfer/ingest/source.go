@@ -23,8 +23,8 @@ type Upstream interface {
 type Range struct {
 	Offset, Length int64
 	// Total is the number of bytes needed from Offset, including later requests. A download that uses a client's
-	// credentials fetches Total bytes in one request, because the node cannot renew the credentials and registries
-	// check them only when a request starts.
+	// credentials fetches Total bytes in one request, because the credentials could expire between requests and the
+	// node cannot renew them. Registries check credentials only when a request starts.
 	Total int64
 }
 

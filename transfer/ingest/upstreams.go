@@ -24,8 +24,8 @@ const (
 	// maxThrottled is how long a download keeps retrying after status 429 while this node receives no data from the
 	// upstream.
 	maxThrottled = 45 * time.Second
-	// clientRetryDelay is the delay after status 429 if a client is waiting. Prefetches use the longer
-	// prefetchRetryDelay so that clients get the upstream's next free connection.
+	// clientRetryDelay is the delay before retrying after status 429 if a client is waiting. Prefetches use the longer
+	// prefetchRetryDelay, so that client requests go first when the upstream has capacity again.
 	clientRetryDelay, prefetchRetryDelay = 500 * time.Millisecond, 10 * time.Second
 )
 
@@ -119,7 +119,7 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Bo
 	}
 	defer meter.Open(maxThrottled + maxRetryAfter)()
 	defer u.meters.Follow(meter, r.Repository.Upstream)()
-	u.queue.setThrottled(blob.slot, true) // keep other downloads from pausing for this one
+	u.queue.setThrottled(blob.slot, true) // other downloads need not yield to this one while it waits
 	defer u.queue.setThrottled(blob.slot, false)
 	for ok {
 		isStuck := time.Since(start) > maxThrottled && time.Since(meter.Report().LastProgress) > maxThrottled

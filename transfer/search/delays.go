@@ -53,7 +53,7 @@ func (m *machine) onDelay(delay Delay) {
 	case m.inSecondTry && delay.IsUpstreamUnresponsive():
 		m.finish(m.err)
 	case isRunning(m.self):
-	// A local download enforces its own timeouts, so the report is ignored while one is running.
+	// Ignore the delay report, because a local download enforces its own timeouts.
 	case delay.Stalled != nil:
 		m.replaceStalled(delay)
 	case !m.upstreamFailed:
@@ -83,8 +83,8 @@ func (m *machine) markRunningStalled() {
 }
 
 // addTrial starts a speculative download (trial) when the swarm's root is slow. To limit upstream traffic, only the
-// root's successor runs a trial. If that node also receives no data, the next Delay starts a trial on the following
-// successor.
+// root's successor runs a trial. If a later Delay reports that the successor is receiving no upstream data, the next
+// node in ownership order runs one.
 func (m *machine) addTrial(delay Delay) {
 	m.resetTrialsAfterProgress()
 	if delay.IsUpstreamUnresponsive() {

@@ -46,7 +46,8 @@ func newMachine(req Request, farm Farm, self string, allowFallback bool) *machin
 	return m
 }
 
-// advance adds a source if none is active, and returns the calls to make. The search fails if nothing is left running.
+// advance returns the calls to make, after adding a source if no running source is still expected to succeed. It fails
+// the search if no source is running at all.
 func (m *machine) advance() []call {
 	if !m.done && !m.hasActiveSource() {
 		m.addSource()

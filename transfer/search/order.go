@@ -58,7 +58,7 @@ func (m *machine) addUnresponsiveOwner() {
 }
 
 // nextOwner returns the next responsive node to try, or "" if there is none. It excludes skipped nodes and the given
-// slow nodes. It chooses an impaired node only if the best unimpaired node lacks egress or there is none.
+// slow nodes. It considers impaired nodes only if no unimpaired node is available or the best one lacks egress.
 func (m *machine) nextOwner(slow []string) string {
 	without := slices.Concat(m.sources.ids(isSkipped), slow)
 	avoided := slices.Concat(without, m.farm.Impaired())

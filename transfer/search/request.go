@@ -28,8 +28,9 @@ type Request struct {
 
 	// HedgeDelay is how long to wait for a responsive source before also trying its successor. Zero disables hedging.
 	HedgeDelay time.Duration
-	// RepeatHedge adds two more hedges: a second successor after 1.5 times HedgeDelay, and the local node after twice
-	// HedgeDelay. Use it for cheap requests that normally take far less than HedgeDelay.
+	// RepeatHedge continues hedging after the first successor. The search tries a second successor after another
+	// HedgeDelay/2, and the local node after a further HedgeDelay/2. Use it for cheap requests that normally take far
+	// less than HedgeDelay.
 	RepeatHedge bool
 	// SecondTry is called if the first source fails with an error that would normally stop the search. If it returns
 	// true, the search tries one successor. isLocal indicates that the failed source was this node.

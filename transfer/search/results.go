@@ -28,7 +28,7 @@ func (m *machine) onResult(id string, err error) {
 	s.state = failed
 	switch scope := oci.ScopeOf(err); {
 	case s != m.self && isPeerFault(err):
-	// A peer's fault reveals nothing about the upstream, so the search just continues with the next source.
+	// Continue with the next source. The peer caused this error, so it reveals nothing about the upstream.
 	case scope == oci.ScopeNode || scope == oci.ScopeAddress:
 		m.onNodeError(s, err)
 	default:
@@ -72,8 +72,8 @@ func (m *machine) onUpstreamError(s *source, err error) {
 
 // finishUnlessWaiting fails the search after an upstream error, unless a source may still succeed.
 func (m *machine) finishUnlessWaiting() {
-	// During an upstream outage, an unresponsive node may have the only copy, so keep waiting unless a source has
-	// stalled.
+	// During an upstream outage, keep waiting for unresponsive nodes, because they may have the only copy. If a source
+	// has already stalled, wait only for active sources.
 	awaitUnresponsive := errors.Is(m.err, oci.ErrUpstreamFailed) && m.sources.count(isStalled) == 0
 	if !awaitUnresponsive && !m.hasActiveSource() {
 		m.finish(m.err)
@@ -93,8 +93,8 @@ func (m *machine) addSecondTry(s *source, err error) {
 	}
 }
 
-// onRedirect starts the target of a redirect. If the target is unusable, the redirecting node is marked as failed. As
-// an exception, the local node is first retried once with redirects disabled.
+// onRedirect starts the target of a redirect. If the target is unusable, it marks the redirecting node as failed. If
+// that node is the local node, it first gets one more attempt, with redirects disabled.
 func (m *machine) onRedirect(from, to *source) {
 	if hasFailed(to) && !to.revived { // the target may have restarted since it failed
 		to.state = idle

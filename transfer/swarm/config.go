@@ -13,12 +13,12 @@ const MaxNeighbours = 64
 type Config struct {
 	// Pieces is the number of pieces in the blob. It is required.
 	Pieces int
-	// Outstanding limits the pieces in flight to this node, including unrequested pieces (scatters). Overdue pieces are
-	// excluded from the limit, but the total never exceeds three times this value. The default is 8.
+	// Outstanding limits the pieces in flight to this node, including pieces sent without a request (scatters). Overdue
+	// pieces count only towards a separate, overall limit of 3*Outstanding. The default is 8.
 	Outstanding int
-	// WantedOutstanding limits concurrent requests for pieces that the local client is waiting for. All clients read
-	// from the start, so without a limit, nodes would fetch the same pieces and have nothing to exchange. The default
-	// is 2.
+	// WantedOutstanding limits concurrent requests for pieces that the local client is waiting for. All clients read a
+	// blob from its beginning. Without a limit, their nodes would fetch the same pieces and have nothing to exchange.
+	// The default is 2.
 	WantedOutstanding int
 	// HaveInterval is the maximum delay before announcing a new piece. Rare pieces are announced immediately. The
 	// default is 5 ms.
@@ -27,8 +27,8 @@ type Config struct {
 	BusyRetry time.Duration
 	// StallAfter is how long a node may receive no pieces before Fetcher.Starving returns true. The default is 2 s.
 	//
-	// A request is never cancelled just for being slow. Instead, an overdue piece is also requested from a second
-	// neighbour.
+	// StallAfter is not a request timeout. A slow request keeps running, and once its piece is overdue, the piece is
+	// also requested from a second neighbour.
 	StallAfter time.Duration
 	// SeederDelay is how long a node waits for other neighbours before requesting a piece from a seeding peer. The
 	// seeder may already be sending the piece to another node, so an earlier request could waste its bandwidth. The

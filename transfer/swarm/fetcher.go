@@ -10,8 +10,8 @@ import (
 
 // A PeerInfo describes a neighbour.
 type PeerInfo struct {
-	// OtherZone marks a peer in another zone. Equally loaded peers in the local zone are preferred, and duplicate
-	// requests are never sent to other zones.
+	// OtherZone marks a peer in another zone. When peers have the same load, the Fetcher prefers one in the local zone.
+	// It never sends duplicate requests to other zones.
 	OtherZone bool
 	// Seeding marks a peer that is still distributing the first copy of its pieces. The Fetcher requests pieces from it
 	// only after waiting Config.SeederDelay for other neighbours.
@@ -66,7 +66,7 @@ type Fetcher struct {
 
 	pending     pending
 	pieceTime   estimate      // time from request to arrival
-	idleSince   time.Duration // when the Fetcher ran out of pieces to request, or never
+	idleSince   time.Duration // when the Fetcher ran out of pieces to request; equals never if not idle
 	lastArrival time.Duration
 	slack       time.Duration // see SetSlack
 	search      search
@@ -121,8 +121,8 @@ func (f *Fetcher) SetWanted(from, to int) {
 	f.wanted = span{max(from, 0), min(to, f.cfg.Pieces)}
 }
 
-// SetSlack extends all piece timeouts by slack. It is used under CPU contention, when duplicate requests would only add
-// load.
+// SetSlack extends all piece timeouts by slack. It is used under CPU contention, when the duplicate requests triggered
+// by timeouts would only add load.
 func (f *Fetcher) SetSlack(slack time.Duration) { f.slack = slack }
 
 // Has reports whether the node has piece i.
@@ -186,8 +186,8 @@ func (f *Fetcher) Drop(piece int) {
 	}
 }
 
-// store marks a piece from the neighbour in slot as present and queues its announcement. Requests to other neighbours
-// for the piece are added to Cancels. store returns false if the node already had the piece.
+// store marks a piece as present and queues its announcement. slot identifies the neighbour that sent the piece;
+// requests to other neighbours for it are added to Cancels. store returns false if the node already had the piece.
 func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := f.pending.all[i]

@@ -149,7 +149,8 @@ func (f *Fetcher) SetLoad(p Peer, load int) {
 	}
 }
 
-// maxBusyBackoff caps the backoff for a busy peer, unless half the mean transfer time of a piece is longer.
+// maxBusyBackoff caps the backoff for a busy peer. If transfers are slow, the cap rises to half the mean time per
+// piece.
 const maxBusyBackoff = 250 * time.Millisecond
 
 // Busy records that p rejected a request because its upload slots are full. The piece can immediately be requested
@@ -189,8 +190,8 @@ func (f *Fetcher) Progress(p Peer, piece int, now time.Duration) {
 // Postpone delays the time at which a request becomes overdue. Call it while p is still sending data, because a late
 // piece is often just queued behind other pieces.
 //
-// Measured from when the request was sent, the new deadline cannot exceed Config.StallAfter or four times the fastest
-// other neighbour's mean time per piece, whichever is longer.
+// The new deadline is at most max(Config.StallAfter, 4*t) after the request was sent, where t is the lowest mean time
+// per piece among the other neighbours.
 func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -264,8 +265,8 @@ type search struct {
 }
 
 // NeedsPeers reports whether the node should ask the owner for more neighbours, because it is starving or has fewer
-// than Config.MinPeers. It returns true at exponentially increasing intervals, after a short initial delay that lets
-// the first neighbours connect.
+// than Config.MinPeers. It returns false for a short initial period so that the first neighbours can connect. After
+// that, it spaces out requests with exponential backoff.
 func (f *Fetcher) NeedsPeers(now time.Duration) bool {
 	if now < f.search.at || f.has.Full() {
 		return false

@@ -85,7 +85,8 @@ func (f *Fetcher) cancelPending(i int) {
 }
 
 // recordTime adds the duration of request pd to the time estimates. The slot argument identifies the neighbour that
-// delivered the piece. If pd went to a different neighbour, the duration is only a lower bound.
+// delivered the piece. If another source delivered it before pd completed, the recorded duration is only a lower bound
+// on how long pd would have taken.
 func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	if pd.slot == notRequested {
 		return
@@ -116,7 +117,8 @@ func (f *Fetcher) expiresAt(pd *pendingPiece) time.Duration {
 }
 
 // hasBetterSource reports whether a piece requested from a degraded neighbour is available from a healthy neighbour.
-// Such a request may never become overdue, because the degraded neighbour inflates the time estimate.
+// Without this check, such a request might never become overdue, because the degraded neighbour inflates the time
+// estimate.
 func (f *Fetcher) hasBetterSource(pd *pendingPiece) bool {
 	return pd.slot != notRequested && f.isDegraded(int(pd.slot)) && f.holders[pd.piece]&^f.degraded != 0
 }

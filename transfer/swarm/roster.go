@@ -31,8 +31,8 @@ func DefaultRoster(pieces int) RosterConfig {
 	}
 }
 
-// A Roster tracks the nodes that have registered with this node, as well as known holders of the blob. Use JoinOwner
-// to offer this node itself as a neighbour.
+// A Roster tracks the nodes that have registered with this node and the known holders of the blob, and offers them to
+// each other as neighbours. Call JoinOwner to include this node itself.
 type Roster struct {
 	cfg          RosterConfig
 	rng          *rand.Rand
@@ -77,8 +77,8 @@ func (r *Roster) JoinOwner(p Peer, have *piece.Bitmap) {
 // neighbours for p to contact. If p joins again, it keeps its existing pieces and neighbours. The result is valid until
 // the next call.
 //
-// If p is a new member, isTarget specifies whether to scatter pieces to it. It should be false outside the owner's
-// zone, because a scatter can race with a request and send the same piece across zones twice.
+// If p is a new member, isTarget specifies whether to scatter pieces to it. Pass false if p is outside the owner's
+// zone. Otherwise a scatter could race with a request for the same piece, and the piece would cross zones twice.
 func (r *Roster) Join(p Peer, isTarget bool, have *piece.Bitmap, want int) []Peer {
 	m, ok := r.members[p]
 	if !ok {

@@ -197,8 +197,8 @@ func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Rejected records that p rejected a scatter. If the had argument is true, p already has or is receiving the piece. If
-// it is false, p is at capacity, so the piece is requeued and scatters to p pause briefly.
+// Rejected records that p rejected a scatter. The had argument is true if p already has the piece or is receiving it.
+// Otherwise p is at capacity, so Rejected requeues the piece and briefly stops scattering to p.
 func (s *Seeder) Rejected(p Peer, piece int, had bool, now time.Duration) {
 	j := s.find(p, piece)
 	if j < 0 {

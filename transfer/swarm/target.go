@@ -84,7 +84,8 @@ func (s *Seeder) target(now time.Duration) *target {
 }
 
 // perPeer returns the limit on concurrent scatters to one peer. The limit stays low until the first scatter is
-// acknowledged, so that the first peers on a slow link do not take all slots before other peers join.
+// acknowledged. Otherwise the first peers to join would take all the slots, and on a slow link, later peers would have
+// a long wait.
 func (s *Seeder) perPeer() int {
 	if !s.delivered {
 		return s.cfg.PerPeer

@@ -30,9 +30,10 @@ const (
 	membersPerInterval = 32
 	// maxAnnouncing limits the number of concurrent announcements.
 	maxAnnouncing = 32
-	// smallFarm is the size of the largest farm in which nodes send announcements even if they have nothing to report.
-	// This lets an owner tell immediately when its records are complete. The cost is quadratic, so owners in larger
-	// farms wait for timing.Settle instead.
+	// smallFarm is the largest number of members for which a farm counts as small. In a small farm, nodes send
+	// announcements even if they have nothing to report, so an owner knows that its records are complete once it has
+	// heard from every member. The number of messages grows quadratically, so owners in larger farms wait for
+	// timing.Settle instead.
 	smallFarm = 16
 	// jitterPerMember, multiplied by the farm's size, is the maximum random delay before announcing to a new owner. The
 	// delay avoids flooding the owner.
@@ -171,7 +172,8 @@ func (a *announcer) round(ctx context.Context) {
 }
 
 // recipients returns the members to send announcements to, normally the other live owners. In a small farm it returns
-// all other live members, so that every pair of nodes compares rings.
+// all other live members. Announcements also exchange ring hashes, so any two nodes can then detect that their rings
+// differ.
 func (a *announcer) recipients(view *ring.View, owners []string) []member.Member {
 	if view.Len() <= smallFarm {
 		// While a node is joining a large farm, its ring may still be small, so also check the member count.
@@ -227,7 +229,7 @@ func (a *announcer) begin(m *message) bool {
 			r.known = digestSet{}
 		}
 		r.boot, r.placement = m.to.BootID, m.placement
-		r.synced = false // even if the ring changes back, the member may have missed updates
+		r.synced = false // resend everything: the member may have missed updates, even if the ring changes back
 		r.failed, r.next = false, time.Time{}
 		r.backoff.Reset()
 		if m.farmSize > smallFarm {

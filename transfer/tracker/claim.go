@@ -139,7 +139,7 @@ type localClaim struct {
 	users     int  // number of unreleased Claim calls
 	reading   bool // the claim succeeded and this node is downloading
 	hasPieces bool
-	expires   time.Time // applies once every Claim is released
+	expires   time.Time // ignored until users drops to zero
 }
 
 // isActive reports whether other nodes must respect the claim. It returns false if m is nil.
@@ -184,9 +184,11 @@ func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64
 	return m.reading, c.clock
 }
 
-// start marks d as being downloaded by this node and returns "". If a peer's claim takes precedence, it returns that
-// peer's ID instead, unless final is set. It ignores claims from nodes in the without list. It also ignores claims
-// received before c.begin, because the caller has already queried those claimants.
+// start marks d as being downloaded by this node and returns "". If final is false and a peer's claim takes precedence,
+// start returns that peer's ID instead.
+//
+// began is the clock value returned by c.begin. Claims received before then are ignored, because the caller has already
+// queried those claimants. Claims from nodes in the without list are also ignored.
 func (c *claims) start(d oci.Digest, began uint64, without []string, final bool) (winner string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -219,8 +221,9 @@ func (c *claims) release(d oci.Digest, ok bool) {
 	}
 }
 
-// compare records a peer's claim on d, if any. It returns whether this node is downloading the blob, this node's
-// undecided claim (or nil), and the other claimants.
+// compare handles a peer's query about d. It records the peer's claim, if any, unless this node is already downloading
+// the blob. The reading result reports whether this node is downloading, pending is this node's undecided claim (or
+// nil), and others lists the remaining claimants.
 func (c *claims) compare(
 	d oci.Digest, caller string, claim *nodeClaim,
 ) (reading bool, pending *nodeClaim, others []string) {

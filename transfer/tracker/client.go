@@ -24,10 +24,10 @@ const maxDocument = 17 << 20
 
 // QueryOwner sends q to the server that owns key and returns its response or error, such as oci.ErrNotFound. If that
 // server cannot reach the upstream, or receives status 403, 429 or 5xx, the query fails over to the next server.
-// Servers are selected through gossip, but must present a server certificate.
+// QueryOwner uses gossip to find servers, but requires each to present a server certificate.
 //
-// QueryOwner calls the local function instead if this node is the owner or if no peer can access the repository. It
-// also does so after all servers have failed, unless upstream fallback is disabled.
+// If this node is the owner or no peer can access the repository, QueryOwner calls local to answer the query. It also
+// calls local after all servers have failed, unless upstream fallback is disabled.
 func (t *Tracker) QueryOwner(
 	ctx context.Context, key string, q Query, local func(context.Context, search.Attempt) (Response, error),
 ) (Response, error) {
@@ -59,9 +59,9 @@ func (t *Tracker) QueryOwner(
 	return *first.Load(), nil
 }
 
-// serverFor returns the server to send q to, excluding the given nodes. When a manifest request fails over, the next
-// server is chosen by digest instead of by key. This spreads a repository's requests over all servers, because
-// upstreams apply rate limits per address.
+// serverFor returns the server to send q to, excluding the given nodes. This is the owner of key, which usually
+// identifies the repository. After a failover, manifest requests are routed by digest instead, which spreads them over
+// all servers. This helps because upstreams apply rate limits per address.
 func (t *Tracker) serverFor(view *ring.View, key string, q Query, without []string) string {
 	if q.Kind == GetManifest && slices.Contains(without, t.serverOwner(view, key, t.gone())) {
 		key = q.Reference.Digest.String()

@@ -11,7 +11,7 @@ import (
 
 // MayDrop returns the blobs that this node may evict because their owners know of another copy. The owners stop listing
 // this node as a holder, so the caller must either evict the blobs or call BlobChanged. If an owner does not respond
-// within timing.Connect, all of its blobs may be evicted, since they are only cached copies.
+// within timing.Connect, the result includes all of that owner's digests, since the local blobs are only cached copies.
 func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	p := t.placement()
 	byOwner := make(map[string][]oci.Digest)

@@ -49,9 +49,11 @@ type inventory struct {
 	generation generation // zero until a full announcement completes
 }
 
-// isOutdated reports whether m has restarted since its last announcement. The check is needed because, in a large farm,
-// a node that restarts with an empty cache announces nothing. It compares times as well as boot IDs, because an
-// announcement can arrive before gossip reports the restart.
+// isOutdated reports whether m has restarted since its last announcement. In a large farm, a node that restarts with an
+// empty cache announces nothing, so without this check its old inventory would remain in use.
+//
+// A different boot ID does not prove that the inventory is outdated, because an announcement can arrive before gossip
+// reports the restart. isOutdated therefore also compares times.
 func (i *inventory) isOutdated(m member.Member) bool {
 	return i.boot != m.BootID && m.Since.After(i.updated)
 }
@@ -158,11 +160,12 @@ func (h *holders) drop(d oci.Digest, id string) {
 	}
 }
 
-// unannounced returns the given members that have not announced their blobs for the current ring. An owner must query
-// them before downloading from the upstream.
+// unannounced returns the members in others that have not announced their blobs for the current ring. An owner must
+// query them before downloading from the upstream.
 //
-// After timing.Settle, a member is assumed to have nothing to announce, because querying it would delay every cold
-// pull. This timeout does not apply if ringsDiffer is set, because the member may be announcing to other owners.
+// Once both the ring and a member are older than timing.Settle, the member is assumed to have nothing to announce,
+// because querying it would delay every cold pull. This timeout does not apply if ringsDiffer is set, because the
+// member may be announcing to other owners.
 func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiffer bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -293,8 +296,9 @@ func (h *holders) dropForeign(p placement) {
 	}
 }
 
-// release reports whether member id may evict a blob because another copy exists, on a live peer or on this node
-// (storedHere). If so, it removes id as a holder, so that the last two holders never evict their copies concurrently.
+// release reports whether member id may evict a blob, which requires that another live node has a copy. storedHere
+// indicates that this node has one. When release returns true, it also removes id as a holder, so that the last two
+// holders never evict their copies concurrently.
 func (h *holders) release(d oci.Digest, id string, storedHere bool) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

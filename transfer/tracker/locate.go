@@ -108,13 +108,14 @@ const maxQueried = 32
 // nodesToQuery returns the nodes to query before downloading d from the upstream:
 //
 //   - The blob's known claimants and some of its holders.
-//   - One member of each ring that differs from this node's ring.
-//   - Members that have not announced their blobs yet. If this node is not the owner or allMembers is set, all live
-//     members qualify.
+//   - For each ring that differs from this node's, one member that uses it.
+//   - Members whose blobs are unknown because they have not announced them yet. If this node is not the owner or
+//     allMembers is set, all live members count as unknown.
 //   - Every live server if allMembers is set, because servers may hold replicas.
 //
-// The third group is limited to the maxQueried lowest IDs, so that competing claims reach the same members. If it is
-// truncated, the blob's current owner, previous owner and successor are added, because they receive the announcements.
+// If more than maxQueried members are unknown, only the maxQueried lowest IDs are used, so that competing claims reach
+// the same members. The blob's current owner, previous owner and successor are then added, because the omitted members
+// may have announced the blob to them.
 func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 	others, view := t.parts.Members.Others(), t.parts.Members.View()
 	otherRings := t.parts.Rings.OtherRings()

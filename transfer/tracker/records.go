@@ -81,8 +81,8 @@ type Copier struct {
 	cursors map[string]uint64 // keyed by server ID
 }
 
-// NewCopier returns a Copier that calls keep for each record it receives. The record's age is relative to requestedAt.
-// keep must be safe for concurrent use.
+// NewCopier returns a Copier that calls keep for each record it receives. The record's age is relative to requestedAt,
+// the time at which the Copier requested it. keep must be safe for concurrent use.
 func (t *Tracker) NewCopier(keep func(r Record, requestedAt time.Time)) *Copier {
 	return &Copier{t: t, keep: keep, cursors: map[string]uint64{}}
 }

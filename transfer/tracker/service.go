@@ -42,7 +42,7 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	}
 	var mine *nodeClaim
 	r.Reading, mine, r.Claims = s.t.claims.compare(d, q.GetNode(), theirs)
-	r.Claims = append(r.Claims, s.t.holders.withPartial(d)...) // one of them may be downloading the blob for its zone
+	r.Claims = append(r.Claims, s.t.holders.withPartial(d)...) // a partial holder may be downloading for its zone
 	if mine != nil {
 		r.Claim, r.HasPieces = true, mine.hasPieces
 	}

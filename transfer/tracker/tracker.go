@@ -154,8 +154,8 @@ func (t *Tracker) Register(s *grpc.Server, documents Documents, swarms Swarms) {
 func (t *Tracker) BlobChanged(d oci.Digest) { t.announcer.blobChanged(d) }
 
 // Holder returns a live, unimpaired node that has the entire blob, or "" if none is known. It prefers the given zone
-// and skips the excluded nodes. Only the blob's owner receives announcements, so other nodes usually know of few
-// holders.
+// and skips the nodes in without. Holders announce a blob only to its owner, so on other nodes Holder often finds
+// nothing.
 func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
 	without = slices.Concat(without, t.Distrusted(d))
 	for _, anyZone := range []bool{false, true} {

@@ -41,8 +41,8 @@ type Node interface {
 // Config configures a Snapshotter.
 type Config struct {
 	Dir string // snapshot root directory; containerd must see it at the same path
-	// NodeDir is the node's data directory, from which layers are hard-linked. Users other than root must not be able
-	// to replace it.
+	// NodeDir is the node's data directory. The snapshotter creates hard links to the layers in it, so users other than
+	// root must not be able to rename or replace the directory.
 	NodeDir          string
 	Socket           string // where the Snapshotter listens
 	ContainerdSocket string // used to store original layers and to remove failed layers

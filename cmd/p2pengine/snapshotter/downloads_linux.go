@@ -24,8 +24,8 @@ const (
 	responseTimeout = 5 * time.Second
 	// stallTimeout is how long a download may go without receiving data before it is aborted.
 	stallTimeout = 30 * time.Second
-	// prefetchTTL is how long an unclaimed prefetched layer is kept after the image's pull was last active. A timeout
-	// is needed because containerd does not report when a pull finishes.
+	// prefetchTTL is how long to keep a prefetched layer that no pull has claimed, measured from the last activity in
+	// the image's pull. A timeout is needed because containerd does not report when a pull finishes.
 	prefetchTTL = 2 * time.Minute
 )
 
@@ -202,7 +202,7 @@ func (d *download) awaitFile(ctx context.Context, q p2pengineapi.LayerQuery) (p2
 	}
 	defer func() { _ = body.Close() }()
 	_, err = io.Copy(io.Discard, body)
-	if errors.Is(err, io.ErrUnexpectedEOF) { // the node's disk may be full, but streaming can still work
+	if errors.Is(err, io.ErrUnexpectedEOF) { // the node's disk may be full, so let the caller stream a copy
 		return layer, errNoFile
 	}
 	return layer, err

@@ -52,8 +52,8 @@ func readRecord(dir string) (r record, err error) {
 }
 
 // A farmCheck protects new snapshots from layers forged by a compromised server. After a compromise, the operator
-// replaces the tokens, which creates a new farm. Unpacking is deterministic, so the new farm can verify an existing
-// layer by unpacking it again.
+// replaces the tokens, which creates a new farm, but hosts still have the layers that the old farm unpacked. Unpacking
+// is deterministic, so the new farm can verify such a layer by unpacking it again.
 //
 // The check runs whenever a snapshot is created on top of the layer. Checking only during pulls would not be enough,
 // because containerd reuses existing layers by chain ID without calling Prepare, and cannot be forced to unpack them

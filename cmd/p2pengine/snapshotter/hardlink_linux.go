@@ -118,7 +118,7 @@ func takeOver(fd int, size int64) error {
 		return os.NewSyscallError("sync", err)
 	}
 	// Check that the lease is still held. Another process could have started to open the file for writing before the
-	// chown, and finished after the lease was acquired.
+	// chown, and continued after the lease was acquired. Such an open breaks the lease.
 	if lease, err := unix.FcntlInt(uintptr(fd), unix.F_GETLEASE, 0); err != nil || lease != unix.F_RDLCK {
 		return errWritable
 	}

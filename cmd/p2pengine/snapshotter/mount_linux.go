@@ -93,7 +93,7 @@ func writeProbeImage(path string, content []byte) error {
 		return err
 	}
 	defer func() { _ = f.Close() }()
-	w := erofs.NewWriter(f, nil, 1<<20) // no scratch file: the writer uses it only for small files
+	w := erofs.NewWriter(f, nil, 1<<20) // only files smaller than a block need a scratch file
 	file := &erofs.Inode{Mode: erofs.TypeRegular | 0o400}
 	if file.Content, err = w.WriteContent(bytes.NewReader(content), int64(len(content))); err != nil {
 		return err

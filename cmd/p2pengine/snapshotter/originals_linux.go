@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	// criNamespace is the containerd namespace that Kubernetes uses. Original layers are not kept there by default,
-	// because CRI cannot save, push or export images.
+	// criNamespace is the containerd namespace that Kubernetes uses. By default, the snapshotter stores only unpacked
+	// layers in this namespace. The original layers are needed to save, push or export images, which CRI cannot do.
 	criNamespace = "k8s.io"
 	storeTimeout = time.Hour
 )

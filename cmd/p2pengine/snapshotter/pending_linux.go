@@ -143,7 +143,7 @@ func (s *Snapshotter) withdraw(ctx context.Context, key string) error {
 	if _, err := s.Snapshotter.Stat(ctx, key); err != nil {
 		return err // another pull already removed the snapshot, and containerd may have reused its name
 	}
-	if value, ok := s.pending.Load(key); ok { // a failure from before a restart is not recorded, so it is retried
+	if value, ok := s.pending.Load(key); ok { // a restart clears pending, so the next pull retries fast start
 		i := value.(*installation)
 		s.withdrawn.Store(i.query, true)
 		s.log.Warn("layer not mounted", slog.String("layer", i.query.Digest.String()), slog.Any("error", i.err))

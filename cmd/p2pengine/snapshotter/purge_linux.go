@@ -32,8 +32,9 @@ import (
 
 const (
 	dockerNamespace = "moby"
-	// snapshotReference is the prefix of a containerd garbage collection label, and is followed by the snapshotter's
-	// name. The label on an image's config keeps the image's top snapshot from being collected.
+	// snapshotReference is the prefix of a containerd garbage collection label. The full label ends with the
+	// snapshotter's name. containerd sets it on an image's config to keep the image's top snapshot from being
+	// collected.
 	snapshotReference = "containerd.io/gc.ref.snapshot."
 )
 
@@ -171,7 +172,7 @@ func snapshottersOf(ctx context.Context, store content.Store, target string) (ma
 	users, seen := map[string]bool{}, map[string]bool{target: true}
 	for queue := []string{target}; len(queue) > 0; queue = queue[1:] {
 		info, err := store.Info(ctx, digest.Digest(queue[0]))
-		if ignoreNotFound(err) != nil { // content for other platforms and skipped layers is not stored
+		if ignoreNotFound(err) != nil { // skipped layers and other platforms' content are not stored
 			return nil, err
 		}
 		for label, value := range info.Labels {

@@ -61,7 +61,7 @@ type Snapshotter struct {
 	mounting sync.Mutex // prevents mounting a layer twice
 
 	pending     sync.Map // maps pending snapshot names to *installation
-	withdrawn   sync.Map // set of failed LayerQuery values; the retry uses a normal pull
+	withdrawn   sync.Map // set of LayerQuery values that failed; their next pull skips fast start
 	withdrawing sync.Mutex
 }
 
@@ -177,7 +177,7 @@ func isLost(dir string) bool {
 func uninstall(dir string) {
 	_ = os.Remove(filepath.Join(dir, recordName))
 	_ = os.Remove(filepath.Join(dir, imageName))
-	_ = unmount(filepath.Join(dir, mountPointName)) // a failure surfaces when the engine writes to the snapshot
+	_ = unmount(filepath.Join(dir, mountPointName)) // if this fails, the engine's writes to the snapshot fail
 }
 
 // A snapshotKey is a parsed containerd key of the form namespace/serial/name. For a layer, name is the chain ID.

@@ -16,7 +16,7 @@ const (
 	CatalogNonVoter = "non-voter" // a server that has a replica but no vote
 	CatalogAgent    = "agent"     // the node has no replica and queries the servers
 	CatalogNoQuorum = "no quorum"
-	CatalogLost     = "catalog lost"          // a non-empty catalog existed, but no server has it
+	CatalogLost     = "catalog lost"          // a non-empty catalog once existed, but no server has it now
 	CatalogWaiting  = "waiting for a catalog" // see NodeCatalog.Trouble for the reason
 	CatalogFailed   = "replica failed"        // this server's replica cannot start; see NodeCatalog.Trouble
 )

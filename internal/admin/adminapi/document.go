@@ -41,7 +41,7 @@ type MemberList struct {
 	Members List[member.Member] `json:"members"` // ordered by id
 }
 
-// Version describes the release of a program.
+// Version holds a program's version information.
 type Version struct {
 	Document
 	Version  string `json:"version"`

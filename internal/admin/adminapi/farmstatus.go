@@ -61,7 +61,7 @@ type MemberStatus struct {
 	Millis   int64       `json:"millis"`             // time until the member responded or the query was abandoned
 	Error    string      `json:"error"`              // why the query failed, or ""
 	Node     *NodeStatus `json:"node"`               // nil if the query failed
-	LastSeen time.Time   `json:"last_seen,omitzero"` // when the member responded or was declared gone
+	LastSeen time.Time   `json:"last_seen,omitzero"` // when the member responded or was marked as missing
 }
 
 // Savings compares the bytes served to engines with the bytes downloaded from upstreams. The counters persist across

@@ -35,7 +35,7 @@ type Drain struct {
 	Failed string `json:"failed,omitempty"`
 }
 
-// NodeDrain is the response to a request about one node's drain.
+// NodeDrain reports a node's drain progress. It is the response of /v1/nodes/drain.
 type NodeDrain struct {
 	Document
 	Node string `json:"node"`

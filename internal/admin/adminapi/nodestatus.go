@@ -56,7 +56,7 @@ type NodeStatus struct {
 	Drain *Drain `json:"drain,omitempty"`
 	// RingDisagreements lists the peers whose ring persistently differs from this node's.
 	RingDisagreements List[string] `json:"ring_disagreements"`
-	// Alarms describe problems that the operator should fix, in addition to Store.Alarm.
+	// Alarms describes problems that the operator should fix. It includes Store.Alarm, if that is set.
 	Alarms List[string] `json:"alarms"`
 	// WarningsSince maps each kind of active warning to its start time, accurate to a minute.
 	WarningsSince map[string]time.Time `json:"warnings_since,omitempty"`
@@ -149,7 +149,8 @@ type Upstream struct {
 	Aliases map[string]string `json:"aliases,omitempty"`
 	// ExplicitURL lists the upstreams that have an explicit "url" setting.
 	ExplicitURL []string `json:"explicit_url,omitempty"`
-	// Unmirrored lists some of the unmirrored registries that engines requested in the last day.
+	// Unmirrored lists registries that engines requested in the last day but that the node does not mirror. The list
+	// may be incomplete.
 	Unmirrored []string `json:"unmirrored,omitempty"`
 	// SentAway is the number of recent private image pulls that the node rejected for lack of valid credentials.
 	SentAway int `json:"sent_away,omitempty"`

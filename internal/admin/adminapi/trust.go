@@ -36,8 +36,8 @@ type Revocation struct {
 	Document
 	ID    string       `json:"id"`    // node or token ID
 	Nodes List[string] `json:"nodes"` // names of the known members that are now locked out
-	// OpenToken is the ID of the agent token that the revoked node joined with. It is empty if the token is unknown or
-	// no longer valid. An attacker could use a valid token to rejoin with a new node ID.
+	// OpenToken is the ID of the agent token that the revoked node joined with, if that token is known and still valid.
+	// The operator should revoke the token too, because an attacker could use it to rejoin with a new node ID.
 	OpenToken string `json:"open_token"`
 	Missed    int    `json:"missed"` // number of live members that were not notified; they catch up later
 }

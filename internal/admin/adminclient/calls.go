@@ -43,7 +43,7 @@ func (c *Client) Members(ctx context.Context, timeout time.Duration) (adminapi.M
 	return get[adminapi.MemberList](ctx, c, "/v1/members", timeout)
 }
 
-// Version returns the release of the node.
+// Version returns the node's software version.
 func (c *Client) Version(ctx context.Context, timeout time.Duration) (adminapi.Version, error) {
 	return get[adminapi.Version](ctx, c, "/v1/version", timeout)
 }
@@ -81,8 +81,8 @@ func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (adminapi.Fa
 	return get[adminapi.FarmCA](ctx, c, "/v1/trust/ca", timeout)
 }
 
-// CreateToken returns a new agent token, or the server token if server is true. Hosts can join with an agent token for
-// the given duration, or indefinitely if the duration is 0.
+// CreateToken returns a new agent token, or the server token if server is true. expires is how long an agent token can
+// be used to join the farm; 0 means no limit.
 func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Duration) (adminapi.NewToken, error) {
 	query := url.Values{"server": {strconv.FormatBool(server)}}
 	if expires != 0 {
@@ -96,8 +96,8 @@ func (c *Client) RevokeToken(ctx context.Context, id string) (adminapi.Revocatio
 	return post[adminapi.Revocation](ctx, c, "/v1/trust/tokens/revoke"+idQuery(id), nil, 0)
 }
 
-// RevokeNode revokes the agent with the given ID. If force is set, it revokes the node even if it is no longer listed
-// or claims to be a server.
+// RevokeNode revokes the agent with the given ID. Set force to revoke a node that is no longer in the host list or that
+// claims to be a server.
 func (c *Client) RevokeNode(ctx context.Context, node string, force bool) (adminapi.Revocation, error) {
 	query := url.Values{"id": {node}, "force": {strconv.FormatBool(force)}}
 	return post[adminapi.Revocation](ctx, c, "/v1/trust/nodes/revoke?"+query.Encode(), nil, 0)
@@ -108,8 +108,8 @@ func (c *Client) Users(ctx context.Context, timeout time.Duration) (adminapi.Use
 	return get[adminapi.UserList](ctx, c, "/v1/users", timeout)
 }
 
-// UsersThrough returns the names of the users who logged in through a node in the last 30 days. An attacker who has
-// compromised that host may know their passwords.
+// UsersThrough returns the names of the users who logged in through the given node in the last 30 days. If the node has
+// been compromised, the attacker may know these users' passwords.
 func (c *Client) UsersThrough(ctx context.Context, node string, timeout time.Duration) (adminapi.UserList, error) {
 	return get[adminapi.UserList](ctx, c, "/v1/users?"+url.Values{"node": {node}}.Encode(), timeout)
 }

@@ -26,7 +26,8 @@ import (
 )
 
 const (
-	// maxResponseBytes limits the size of a response. It is several times the size of a 10,000-node farm's status.
+	// maxResponseBytes limits the size of a response. The limit is several times larger than the status response for a
+	// farm of 10,000 nodes.
 	maxResponseBytes = 256 << 20
 	// responseSlack is added to request timeouts to allow for processing time on the node.
 	responseSlack = 3 * time.Second
@@ -293,8 +294,8 @@ func (c *Client) responseError(status int, body []byte) error {
 	return fmt.Errorf("node at %s: %w", c.address, e.Error)
 }
 
-// unreachable converts a request error into an UnreachableError with a short message. The duration is used only in
-// timeout messages.
+// unreachable converts a request error into an UnreachableError with a short message. If the request timed out, the
+// message includes the waited duration.
 func (c *Client) unreachable(err error, waited time.Duration) *UnreachableError {
 	if u, ok := errors.AsType[*url.Error](err); ok {
 		err = u.Err

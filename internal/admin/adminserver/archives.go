@@ -76,7 +76,7 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	response := &imageResponse{ImageResult: adminapi.ImageResult{Result: result}}
 	h.audit(r, response, err)
 	w.Header().Set("Connection", "close")
-	if errors.Is(err, adminapi.ErrRefused) && len(result.Replaced) > 0 { // bypass toError, which truncates the tag list
+	if errors.Is(err, adminapi.ErrRefused) && len(result.Replaced) > 0 { // toError would truncate the listed tags
 		err = newError(http.StatusConflict, codeRefused, err.Error())
 	}
 	if err != nil {

@@ -26,7 +26,7 @@ const maxAuditBytes = 16 << 20
 type AuditLog struct {
 	Path string
 	// Guard, if non-nil, wraps each write to the file. It may return before the write completes, so that a hung disk
-	// does not block commands.
+	// does not block API requests.
 	Guard func(write func() error) error
 
 	mu sync.Mutex // held during a write
@@ -89,9 +89,9 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 	h.writeAudit(r, record)
 }
 
-// auditInvalidToken records an attempt to use an invalid admin token. It omits client-supplied text, and writes a
-// record only when the number of consecutive failures is a power of two. A client could otherwise flood the log until
-// older records are rotated out.
+// auditInvalidToken records an attempt to use an invalid admin token. A client must not be able to flood the log until
+// older records are rotated out. The record therefore omits client-supplied text, and is written only when the number
+// of consecutive failures is a power of two.
 func (h *Handler) auditInvalidToken(r *http.Request, failures int) {
 	if bits.OnesCount(uint(failures)) == 1 {
 		h.writeAudit(r, auditRecord{

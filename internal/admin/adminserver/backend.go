@@ -24,8 +24,8 @@ type Backend interface {
 	Pulls
 	Prober
 
-	// Ready returns an error that explains why the node is not ready, or nil. An agent is ready once it has joined its
-	// farm. A server also needs the catalog and its replicas of hosted blobs.
+	// Ready returns nil if the node is ready, or an error that explains why it is not. An agent is ready once it has
+	// joined its farm. A server must also be able to use the catalog, and have the hosted blobs assigned to it.
 	Ready() error
 }
 

@@ -141,6 +141,6 @@ type uploadReader struct {
 func (u *uploadReader) Read(p []byte) (int, error) {
 	_ = u.conn.SetReadDeadline(time.Now().Add(uploadIdleTimeout))
 	n, err := u.ReadCloser.Read(p)
-	_ = u.conn.SetReadDeadline(time.Time{}) // net/http keeps reading after the body to detect disconnects
+	_ = u.conn.SetReadDeadline(time.Time{}) // clear it, or net/http's disconnect detection would time out
 	return n, err
 }

@@ -32,7 +32,7 @@ type Config struct {
 	Listen []string
 	// Hosts holds additional names, without a port, that clients may use in the Host header.
 	Hosts []string
-	// Version is the release that /v1/version returns. Default: the release of this program.
+	// Version is the version string that /v1/version returns. It defaults to this program's version.
 	Version string
 }
 

@@ -107,7 +107,8 @@ func (h *Handler) checkDeployer(ctx context.Context, q imageapi.Request) error {
 	return nil
 }
 
-// hostNames returns only the IDs and names of the farm's hosts. p2pctl needs the names to print a deployment's results.
+// hostNames serves the host list to deployers, omitting everything except IDs and names. p2pctl needs the names to
+// print a deployment's results.
 func (h *Handler) hostNames(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
 	list := h.hostList(ctx)
 	for i, m := range list.Hosts {

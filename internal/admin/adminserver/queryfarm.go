@@ -19,7 +19,7 @@ import (
 const (
 	maxQueries     = 64 // concurrent status queries
 	maxPingBacks   = 3  // members asked to connect back to this node
-	maxPullQueries = 3  // other members queried for rejected pulls, per status request
+	maxPullQueries = 3  // other members that sentAwayRepositories queries
 )
 
 // QueryFarm queries all members and returns the farm's status, including totals and warnings. Hosts that are missing or
@@ -29,7 +29,7 @@ func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*adminapi
 	return queryFarm(ctx, farm, nil, timeout)
 }
 
-// queryFarm implements QueryFarm. If the Pulls argument is non-nil, it also fills in FarmStatus.SentAway.
+// queryFarm implements QueryFarm. If private is non-nil, queryFarm also fills in FarmStatus.SentAway.
 func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Duration) (*adminapi.FarmStatus, error) {
 	self := farm.NodeStatus()
 	s := &adminapi.FarmStatus{AskedAt: time.Now().UTC(), Self: self.ID}
@@ -62,9 +62,9 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 	return s, nil
 }
 
-// sentAwayRepositories returns the sorted names of private repositories whose pulls were rejected, from this node and a
-// few other members. The names need a separate query, because a member's status is readable by any member or local
-// user.
+// sentAwayRepositories queries this node and a few other members for private repositories whose pulls were rejected,
+// and returns the sorted names. A member's status does not include these names, because any member or local user can
+// read it.
 func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStatus) []string {
 	var names []string
 	others := 0
@@ -115,8 +115,9 @@ func isUnreachable(ctx context.Context, farm Farm, self adminapi.NodeStatus, mem
 	return failures > 0
 }
 
-// gatherMembers calls farm.GatherStatus and returns the statuses by member ID, along with the time spent. That time is
-// capped at the timeout, so that the caller always has time left to query the remaining members.
+// gatherMembers calls farm.GatherStatus and returns the statuses by member ID, along with the time spent waiting. The
+// caller subtracts this time from its own, longer timeout. The reported time is capped at the timeout argument, so that
+// the caller always has time left to query the remaining members.
 func gatherMembers(
 	ctx context.Context, farm Farm, members []member.Member, timeout time.Duration,
 ) (_ map[string]*adminapi.MemberStatus, waited time.Duration) {

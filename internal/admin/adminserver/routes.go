@@ -15,9 +15,9 @@ func (h *Handler) routes() map[string]endpoint {
 	backups := limit(maxBackups, "too many concurrent backups; try again later")
 	archives := limit(maxArchives, "too many concurrent exports and imports; try again later")
 
-	// socketOnly creates an endpoint that requires the unix socket, even for clients with the admin token. Exports can
-	// contain private images, imports can replace public images, and the snapshotter endpoints use this host's registry
-	// credentials.
+	// socketOnly creates an endpoint that requires the unix socket, even for clients with the admin token. It protects
+	// the most sensitive endpoints: exports can contain private images, imports can replace public images, and the
+	// snapshotter endpoints use this host's registry credentials.
 	socketOnly := func(serve serveFunc) endpoint { return endpoint{operatorOnly: true, serve: h.requireSocket(serve)} }
 	importImages := socketOnly(archives(h.importImages)).withBody()
 	importImages.unlimitedBody = true

@@ -120,8 +120,8 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 	return result, err
 }
 
-// findHost returns the host with the given ID. It also finds missing hosts, because a compromised host has usually been
-// shut down.
+// findHost returns the host with the given ID. It also finds missing hosts, because operators usually shut down a
+// compromised host before revoking it.
 func (h *Handler) findHost(ctx context.Context, id string) (member.Member, bool) {
 	for _, m := range h.hostList(ctx).Hosts {
 		if m.ID == id {

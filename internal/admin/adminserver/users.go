@@ -45,7 +45,8 @@ func (h *Handler) rights(ctx context.Context, _ *http.Request) (adminapi.Respons
 	return &adminapi.Rights{Rights: string(text)}, err
 }
 
-// setRights replaces the access policy with the request body, and returns it. An empty body disables access control.
+// setRights replaces the access policy with the request body, and returns the new policy. An empty body disables access
+// control.
 func (h *Handler) setRights(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	text, err := readSmallBody(r)
 	if err != nil {

@@ -130,7 +130,7 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (ima
 		ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 		defer cancel()
 		s, err := d.parts.Images.Layers(ctx, image)
-		return s, d.scaled(listLifetime), err // a host may pull another platform later
+		return s, d.scaled(listLifetime), err // cache briefly, because a host may pull another platform later
 	})
 	if err != nil {
 		return layers, lifetime, err

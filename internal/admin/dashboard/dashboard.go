@@ -70,7 +70,7 @@ func New(parts Parts) *Dashboard {
 	}
 }
 
-// Mount adds the pages and /v1/events to an admin API.
+// Mount registers the dashboard's static files and /v1/events with api.
 func (d *Dashboard) Mount(api *adminserver.Handler) {
 	api.Mount("/v1/events", d.serveEvents)
 	for _, name := range []string{"", "app.js", "app.css", "icon.svg", "licenses.txt"} {

@@ -70,8 +70,9 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 
 const proxyCheck, farmCheck = "proxy", "farm"
 
-// checkUnreachable returns a result for each upstream that the farm cannot reach. For a built-in upstream that the
-// engine is not configured to mirror, the result is normally only a notice.
+// checkUnreachable returns a result for each upstream that the farm cannot reach. For a built-in upstream, the result
+// is only a notice, unless the engine already pulls from that upstream through the node or has outdated settings for
+// it.
 func checkUnreachable(
 	engine string, m engineconfig.Mirror, unreachable []engineconfig.UnreachableUpstream,
 ) (results []Result) {
@@ -133,8 +134,8 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 // that are in use but not mirrored.
 //
 // A registry that bypasses the farm causes a warning if the engine has images from it, or if it is an explicitly
-// configured upstream other than Docker Hub. Other cases cause only a notice. So does an alias that appears in none of
-// the engine's image names, because clients normally pull an alias's images from the node's address.
+// configured upstream other than Docker Hub. Otherwise it causes a notice. An alias causes a warning only if it appears
+// in the engine's image names, because clients normally pull aliased images directly from the node's address.
 func checkRegistries(
 	engine string, m engineconfig.Mirror, routes []engineconfig.Route, inUse []string,
 ) (results []Result) {

@@ -111,8 +111,9 @@ func (s *assessment) dropConsequences() {
 	})
 }
 
-// AddPinTags adds the matching tag from s.Pins after each digest in the warning texts. Warnings initially contain only
-// digests, because tags may be private and any client can read the warnings.
+// AddPinTags adds the matching tag from s.Pins after each digest in the warning texts. Tags are added in this separate
+// step because they may be private, whereas any client can read the warnings. The caller must first limit s.Pins to the
+// pins that the client may see.
 func AddPinTags(s *adminapi.FarmStatus) {
 	var pairs []string
 	for _, pin := range s.Pins {

@@ -51,10 +51,10 @@ func isHostSpecific(stats adminapi.UpstreamStats) bool {
 	return false
 }
 
-// degrades reports whether the upstream's failures should mark the farm as degraded. The failures must be recurring and
-// affect pulls. Host-specific failures are normally harmless, because other members can download on behalf of the
-// affected hosts. They affect pulls if the upstream rejects several hosts, or if no server can reach it to resolve
-// tags.
+// degrades reports whether the upstream's failures should mark the farm as degraded, which is the case if they recur
+// and affect pulls. Host-specific failures do not normally affect pulls, because other members can download on behalf
+// of the failing hosts. The exceptions are when the upstream rejects several hosts, and when no server can reach it to
+// resolve tags.
 func (r *upstreamReport) degrades() bool {
 	noServerConnected := r.serversFailed > 0 && r.serversConnected == 0
 	deniesMany := r.worst.Cause == adminapi.CauseAddress && len(r.failed) > 1
@@ -107,7 +107,7 @@ func (s *assessment) checkUpstreams() {
 }
 
 // checkHostsWithoutEgress recommends "egress: no" for hosts that have never reached an upstream, even though other
-// hosts can. Without that setting, pulls still work but are delayed by a few seconds.
+// hosts can. Without that setting, these hosts keep trying to connect, which delays their pulls by a few seconds.
 func (s *assessment) checkHostsWithoutEgress() {
 	reached := map[string]bool{}
 	for n := range s.statuses() {
@@ -188,9 +188,9 @@ func missingUpstreams(names []string, mirrored map[string][]string) (texts []str
 	return texts
 }
 
-// checkUnmirrored adds a notice if clients have requested registries that the farm does not mirror. The notice
-// deliberately omits a configuration snippet, because any container can add a malicious registry to the list. Mirroring
-// such a registry would be unsafe, since the farm trusts its upstreams.
+// checkUnmirrored adds a notice that lists the registries that clients have requested but the farm does not mirror. The
+// notice deliberately does not suggest a configuration for mirroring them. Any container can put a malicious registry
+// on this list by requesting it, and the farm would trust that registry if it became an upstream.
 func (s *assessment) checkUnmirrored() {
 	var names []string
 	for n := range s.statuses() {
@@ -225,9 +225,9 @@ func (s *assessment) checkSentAway() {
 	s.notify(adminapi.WarnPrivate, "", text)
 }
 
-// checkEgress warns if no responding server has access to the upstreams, because hosts that lack their own access then
-// cannot pull new images. If no agent has access either, it adds only a notice, because the farm may be intended for
-// hosted images only.
+// checkEgress warns if no responding server has access to the upstreams, because hosts without their own access then
+// cannot pull new images. If no agent has access either, the farm may be intended for hosted images only, so the
+// warning is downgraded to a notice.
 func (s *assessment) checkEgress() {
 	servers, agentHasEgress := 0, false
 	for _, m := range s.Members {

@@ -37,7 +37,8 @@ const (
 	settingPrefix = "hosts/"
 	// checkInterval is how often the host list is reconciled with gossip when membership is stable.
 	checkInterval = 5 * time.Second
-	// checkIntervalPerHost lengthens checkInterval in large farms to keep CPU usage constant.
+	// checkIntervalPerHost scales the check interval in large farms to keep CPU usage constant. The interval is
+	// checkIntervalPerHost times the number of members, but at least checkInterval.
 	checkIntervalPerHost = 10 * time.Millisecond
 	// maxConcurrentWrites limits concurrent catalog writes. Writing concurrently lets Raft batch many hosts into one
 	// fsync when a large farm starts.

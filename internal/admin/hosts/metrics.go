@@ -6,7 +6,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Describe implements prometheus.Collector. It sends no descriptors, because only servers export these metrics.
+// Describe implements prometheus.Collector. It sends no descriptors, which makes the Keeper an unchecked collector,
+// because the set of metrics varies: servers export them and agents do not.
 func (*Keeper) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.

@@ -41,8 +41,9 @@ func add(a, b adminapi.Traffic) adminapi.Traffic {
 	return a
 }
 
-// FarmSavings returns the total bandwidth savings of all members. It remembers each member's savings from s, so that
-// the total does not drop when a member goes down or is removed. Revoked members are untrusted and are excluded.
+// FarmSavings returns the total bandwidth savings of all members. It records the savings that each member reports in s,
+// so that the total does not drop when a member later goes down or is removed. Revoked members are excluded because
+// they are untrusted.
 func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -121,11 +121,12 @@ func NewAuthority(prefix string, settings Settings, allowsAnonymousWrites func()
 // unknownUserHash is the bcrypt hash of a random password, with the default cost.
 var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
 
-// Run polls the catalog leader until it has determined whether the farm has access rules. Checking at startup lets the
-// node keep serving hosted content if quorum is lost later.
+// Run polls the catalog until it has determined whether the farm has access rules. Only the leader can confirm that
+// there are none. Obtaining that confirmation at startup lets the node keep serving hosted content if quorum is lost
+// later.
 //
-// Run returns nil on success, or if this node is an agent, because agents may not read the rules. It returns ctx.Err()
-// if ctx is done first.
+// Run returns nil on success, or if this node is an agent, because agents are not allowed to read the rules. It returns
+// ctx.Err() if ctx is done first.
 func (a *Authority) Run(ctx context.Context) error {
 	for {
 		// ErrDenied means that this node is an agent, which gets its Grants from servers instead.
@@ -215,8 +216,9 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	if err != nil {
 		return "", err
 	}
-	// Skip the rate limit only if this member has already submitted this credential successfully. Skipping it for all
-	// cached credentials would allow unlimited password guessing.
+	// Skip the rate limit only if this member has already submitted this credential successfully. If every cached
+	// credential skipped it, a rate-limited member could keep guessing passwords, because a correct guess would still
+	// succeed.
 	own := memberCredential{node, a.secret.KeyOf(c)}
 	if known, ok := a.verified.Get(own); ok && bytes.Equal(known.hash, hash) {
 		a.recordLogin(ctx, node, user)
@@ -259,8 +261,9 @@ func (a *Authority) compare(ctx context.Context, limit *memberLimit, hash []byte
 	return bcrypt.CompareHashAndPassword(hash, []byte(password)) == nil, nil
 }
 
-// hashFor returns the hash to compare a password against. For an unknown user (empty hash), it substitutes the most
-// recently used hash, so that timing does not reveal which users exist.
+// hashFor returns the hash to compare a password against. If hash is empty because the user is unknown, it returns the
+// hash of the last real user it saw. The comparison then takes the usual time, so timing does not reveal which users
+// exist.
 func (a *Authority) hashFor(hash []byte) []byte {
 	if len(hash) == 0 {
 		return *a.sample.Load()

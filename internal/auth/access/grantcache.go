@@ -87,8 +87,8 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 		known, ok := l.grants.Get(credential)
 		isFresh := ok && time.Now().Before(known.freshUntil) && known.grant.isUsableFor(action)
 		if isFresh && known.grant.Open && action&^(auth.Read|auth.List) != 0 {
-			// Never deny a write based on a cached Grant. The error tells the operator to add a user, so a new user
-			// must be able to write immediately.
+			// Never deny a write based on a cached Grant. The denial message tells the operator to add a user, and that
+			// user must be able to write immediately.
 			isFresh = !known.grant.ReadOnly && c.Local
 		}
 		mayBeGuess := isPassword && !l.wasVerified(source, credential)
@@ -117,7 +117,8 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 }
 
 // wasVerified reports whether a client at source's address has already logged in with credential. Only such clients
-// skip the failed-login delay, so an attacker elsewhere cannot guess cached passwords at an unlimited rate.
+// skip the failed-login delay. If every cached credential skipped it, an attacker could test guesses against the cache
+// at an unlimited rate.
 func (l *grantCache) wasVerified(source loginSource, credential auth.Key) bool {
 	_, ok := l.verified.Get(clientCredential{source.from, credential})
 	return ok

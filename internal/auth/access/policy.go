@@ -49,7 +49,8 @@ func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
 //
 // Allow returns an UnauthorizedError if the client should retry with other credentials, a DeniedError if the user lacks
 // permission, and a TooManyLoginsError after too many attempts. Invalid credentials are rejected even if the repository
-// allows anonymous access. The only exception is a token that may be intended for an upstream.
+// allows anonymous access. As an exception, a client that uses the farm as a mirror can read anonymously even if it
+// sends a token, which may belong to an upstream.
 //
 // While no server is reachable, Allow authorizes only reads, using cached Grants.
 func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
@@ -116,7 +117,7 @@ func mayBeStale(ctx context.Context) bool { return ctx.Value(confirmKey{}) == ni
 // sometimes enter their password in its place.
 func (p *Policy) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
 	g, err := p.cache.grantOf(ctx, c, action)
-	if err == nil && !g.isUsableFor(action) { // a stale Grant cannot authorize writes, as they are not rechecked later
+	if err == nil && !g.isUsableFor(action) { // reject writes if the Grant is stale, as they might not be rechecked
 		return nil, g.unconfirmed
 	}
 	if err == nil && g.Wrong && p.failureLog.Allow() {
@@ -146,8 +147,8 @@ func allowWithoutAuth(c auth.Caller, g *Grant, action auth.Action) error {
 // unauthorized returns an UnauthorizedError that asks the client for other credentials.
 //
 // If the farm has a token service, the error carries a Bearer challenge. Without a token service, it carries a Basic
-// challenge if the client used the farm's name. Other clients are not challenged, because they might send their
-// password for another registry.
+// challenge if the client used the farm's name. Other clients may be using the farm as a mirror and would respond with
+// their upstream password, so they are not challenged.
 func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.Action) error {
 	e := &auth.UnauthorizedError{Message: "log in as a user who has the required permissions"}
 	_, hasToken := c.Authorization.Bearer()

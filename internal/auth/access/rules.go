@@ -38,8 +38,8 @@ func (r Rules) allowed(user, path string) auth.Action {
 	return withList(actions)
 }
 
-// allowedEverywhere returns the actions that user may perform on every repository. It may omit an action when several
-// rules are needed to cover all repositories. An empty user is an anonymous client.
+// allowedEverywhere returns the actions that user may perform on every repository. The result is conservative: it may
+// omit an action that is allowed everywhere only through a combination of rules. An empty user is an anonymous client.
 func (r Rules) allowedEverywhere(user string) auth.Action {
 	anyPath, everyRule := auth.Action(0), auth.RegistryActions
 	for _, rule := range r {

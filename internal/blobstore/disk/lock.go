@@ -13,7 +13,7 @@ import (
 
 const lockName = "lock"
 
-// A LockedError reports that another process uses the directory.
+// A LockedError reports that another process is using the directory.
 type LockedError struct {
 	Dir string
 	PID int // 0 if unknown
@@ -50,8 +50,8 @@ func lockFile(root *os.Root, dir string) (*os.File, error) {
 
 func lockContent() []byte { return []byte(strconv.Itoa(os.Getpid()) + "\n") }
 
-// unlockFile releases the lock on f and closes it. The explicit unlock is needed because a forked child process shares
-// the lock until it calls exec.
+// unlockFile releases the lock on f and closes the file. Closing alone might not release the lock, because a forked
+// child process shares it until the child calls exec.
 func unlockFile(f *os.File) error {
 	return errors.Join(unix.Flock(int(f.Fd()), unix.LOCK_UN), f.Close())
 }

@@ -22,8 +22,9 @@ func StartWriting(*os.File, int64, int64) {}
 // Uncache is a no-op on macOS.
 func Uncache(*os.File, int64, int64) error { return nil }
 
-// Reopen opens a new descriptor for f with an independent offset. It works if the file was renamed, but not if it was
-// deleted. It avoids /dev/fd because on macOS such descriptors share the original offset.
+// Reopen opens a new descriptor for f with an independent offset. It works if the file has been renamed, but not if it
+// has been deleted. Reopen does not use /dev/fd, because on macOS a descriptor opened that way shares its offset with
+// the original.
 func Reopen(f *os.File) (*os.File, error) {
 	again, err := openCurrentPath(f)
 	if errors.Is(err, os.ErrNotExist) { // retry once, in case the blob was renamed concurrently

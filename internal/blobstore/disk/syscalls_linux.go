@@ -17,8 +17,8 @@ func StartWriting(f *os.File, off, n int64) {
 	_ = unix.SyncFileRange(int(f.Fd()), off, n, unix.SYNC_FILE_RANGE_WRITE)
 }
 
-// Uncache flushes n bytes at offset off to disk and drops them from the page cache. A later sync does not repeat any
-// error returned here.
+// Uncache flushes n bytes at offset off to disk and drops them from the page cache. The caller must handle any error,
+// because a later sync will not report it again.
 func Uncache(f *os.File, off, n int64) error {
 	const written = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
 	err := unix.SyncFileRange(int(f.Fd()), off, n, written)
@@ -26,8 +26,8 @@ func Uncache(f *os.File, off, n int64) error {
 	return err
 }
 
-// Reopen opens the same file again, with a separate offset. It also works after the file was
-// renamed or deleted.
+// Reopen opens a new descriptor for f with an independent offset. It works even if the file has been renamed or
+// deleted.
 func Reopen(f *os.File) (*os.File, error) {
 	return os.Open(fmt.Sprintf("/proc/self/fd/%d", f.Fd()))
 }

@@ -80,15 +80,17 @@ func (w *Watchdog) IsHung() bool {
 	return chans.IsClosed(w.hungChan())
 }
 
-// HasHungFor reports whether the disk has been unresponsive for at least d, which must exceed the timeout.
+// HasHungFor reports whether the disk has been unresponsive for at least d, which must be longer than the hangTimeout
+// passed to Open.
 func (w *Watchdog) HasHungFor(d time.Duration) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return !w.probed.IsZero() && time.Since(w.probed)+w.timeout/3 >= d
 }
 
-// RunUnlessHung calls work and returns its error. If the disk hangs, it returns ErrHung and leaves work running in the
-// background, because system calls cannot be cancelled. If work later succeeds, the optional undo function is called.
+// RunUnlessHung calls the work function and returns its error. If the disk hangs, RunUnlessHung returns ErrHung, and
+// the function keeps running in the background because system calls cannot be cancelled. If the function later succeeds
+// and undo is non-nil, undo is called.
 func (w *Watchdog) RunUnlessHung(work func() error, undo func()) error {
 	if w.IsHung() {
 		return ErrHung

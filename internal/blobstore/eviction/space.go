@@ -48,7 +48,7 @@ type Config struct {
 	Free     func() (int64, error)                            // returns the free disk space in bytes
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest // approves blobs for eviction; nil approves all
 	OnEvict  func(oci.Digest)                                 // called after a committed blob is evicted; may be nil
-	// OnRetain, if non-nil, is called when MayEvict approved a blob but the blob was not evicted.
+	// OnRetain, if non-nil, is called for each blob that stays in the store even though MayEvict approved its eviction.
 	OnRetain func(oci.Digest)
 	Wake     func() // called when Evict should run soon; must not block
 }
@@ -125,8 +125,8 @@ func (s *Space) overBudget(share float64) int64 {
 	return max(0, u.Cached-u.Oversize+s.cached.Load()-int64(share*float64(s.cfg.MaxCached)))
 }
 
-// overDisk returns how many cached bytes must be evicted to keep enough disk space free; see Config.Floor for the
-// limits. A share below 1 tightens those limits to leave headroom.
+// overDisk returns how many cached bytes must be evicted to keep enough disk space free, as described at Config.Floor.
+// Pass 1 as share to apply the configured limits, or a smaller fraction to tighten them and leave headroom.
 func (s *Space) overDisk(share float64) int64 {
 	u := s.usage()
 	missing := func(minFree int64) int64 { return s.shortage(u, int64((2-share)*float64(minFree))) }
@@ -199,9 +199,8 @@ func (s *Space) Capacity() int64 {
 // Full reports whether the cache is over budget or free disk space is below the minimum.
 func (s *Space) Full() bool { return s.excess(1) > 0 }
 
-// Reserve reserves cache space for the given number of bytes, evicting blobs if necessary. It never evicts the blob
-// with the given digest. Call release once a pool's Usage includes the reserved bytes. The caller must not hold any
-// blob's lock.
+// Reserve reserves need bytes of cache space, evicting blobs if necessary. It never evicts the blob identified by keep.
+// Call release once a pool's Usage includes the reserved bytes. The caller must not hold any blob's lock.
 //
 // Reserve fails only if the disk is too full, in which case release is a no-op. A blob larger than Config.MaxCached is
 // accepted, but is evicted after its download.
@@ -250,10 +249,10 @@ func (s *Space) ReserveHosted(need int64) (release func(), err error) {
 	return s.reserve(&s.hosted, need, oci.Digest{}, func() int64 { return s.shortage(s.usage(), s.cfg.MinFreeHosted) })
 }
 
-// reserve adds the requested bytes to counter, then evicts as many bytes as the excess function reports. It never
-// evicts the blob with the given digest. The caller must call release.
+// reserve adds need to counter, calls excess to find out how many bytes must be freed, and evicts blobs to free them.
+// It never evicts the blob identified by keep. The caller must call release.
 //
-// If there are too few evictable bytes, reserve evicts nothing, cancels the reservation and returns an error.
+// If there are not enough evictable blobs, reserve evicts nothing, cancels the reservation and returns an error.
 func (s *Space) reserve(
 	counter *atomic.Int64, need int64, keep oci.Digest, excess func() int64,
 ) (release func(), err error) {
@@ -297,11 +296,12 @@ func (s *Space) ReclaimIfFull(cause error, keep oci.Digest) (retry bool) {
 	return disk.Full(cause) && s.free(s.candidates(keep), reclaimBytes) > 0
 }
 
-// Evict shrinks the cache to Config.LowMark if it exceeds Config.HighMark or free disk space is low. It stops early if
-// ctx is done. Deletion errors are only logged.
+// Evict shrinks the cache to Config.LowMark when the cache exceeds Config.HighMark or free disk space is low. It stops
+// early if ctx is done. Deletion errors are only logged.
 //
-// Evict first deletes older blobs that other nodes also store, and then continues in LRU order. Recently used blobs are
-// evicted only if the cache is over its size limit or free space is below the minimum.
+// Evict starts with the least recently used half of the cache, deleting only partial blobs and blobs that other nodes
+// also store. If that is not enough, it deletes other blobs in LRU order. Recently used blobs are evicted only if the
+// cache is over its size limit or free space is below the minimum.
 func (s *Space) Evict(ctx context.Context) {
 	s.evictOversize()
 	if s.excess(s.cfg.HighMark) == 0 || s.isStuck() {
@@ -358,8 +358,9 @@ func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64)
 	return freed
 }
 
-// nextBatch returns just enough candidates to free the given number of bytes, up to maxBatch. Batches must be minimal,
-// because the farm stops relying on this node's copy of any blob that Config.MayEvict approves.
+// nextBatch returns just enough candidates to free the given number of bytes, but no more than maxBatch candidates. It
+// avoids including extra blobs, because the farm stops relying on this node's copy of any blob that Config.MayEvict
+// approves.
 func nextBatch(all []Candidate, bytes int64) []Candidate {
 	n := 0
 	for bytes > 0 && n < min(len(all), maxBatch) {
@@ -402,8 +403,8 @@ func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]
 }
 
 // evict deletes c, and calls Config.OnEvict unless c is a partial blob. It returns false if the blob has changed or is
-// protected by Keep. After a disk error, it logs the error and still reports the blob as evicted. Open readers are
-// unaffected.
+// protected by Keep. A disk error is only logged, and the blob still counts as evicted because its pool no longer lists
+// it. Open readers are unaffected.
 func (s *Space) evict(c Candidate) bool {
 	if s.IsKept(c.Digest) {
 		return false

@@ -17,7 +17,7 @@ func readAll(db *bolt.DB) error {
 
 func readBucket(_ []byte, b *bolt.Bucket) error {
 	return boltcheck.Walk(b, func(_, value []byte) error {
-		_ = crc32.ChecksumIEEE(value) // only forces a read; a corrupt value does not invalidate the index
+		_ = crc32.ChecksumIEEE(value) // only check that the value is readable; Get verifies its checksum
 		return nil
 	})
 }

@@ -209,8 +209,8 @@ func (x *Index) FlushIfFull() {
 	}
 }
 
-// requeue puts the changes from a failed Flush back in the queue, unless a key has a newer change. It drops the
-// remaining changes once the queue is half full. The caller must hold mu.
+// requeue puts the changes from a failed Flush back in the queue, skipping keys that have a newer change. Once the
+// queue is half full, the rest of the batch is dropped. The caller must hold mu.
 func (x *Index) requeue(batch map[entryKey][]byte) {
 	for key, value := range batch {
 		if _, newer := x.queue[key]; !newer && x.queued < maxQueuedBytes/2 {

@@ -50,7 +50,7 @@ func (t *ListBuilder) Write(data []byte) (int, error) {
 	return n, nil
 }
 
-// Digest returns the digest of the bytes that were hashed so far.
+// Digest returns the digest of the data written so far.
 func (t *ListBuilder) Digest() oci.Digest { return oci.FromHash(t.algorithm, t.hash) }
 
 // List returns the complete piece list for the data written so far. issuer is this node's ID.

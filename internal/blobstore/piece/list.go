@@ -25,8 +25,8 @@ const (
 	maxSmallPieces = 1 << 15 // maximum pieces per blob if pieces are smaller than the default
 )
 
-// SizeFor returns the default piece size in bytes for a blob. It balances fast distribution across a swarm against the
-// length of the piece list. Lists received from peers specify their own piece size.
+// SizeFor returns the default piece size in bytes for a blob. Small pieces spread through a swarm faster, but large
+// blobs use larger pieces to keep the piece list short. Lists received from peers specify their own piece size.
 func SizeFor(blobSize int64) int64 {
 	switch {
 	case blobSize <= 4<<30:
@@ -67,8 +67,9 @@ func (h Header) Count() int {
 	return int((h.Size + h.PieceSize - 1) / h.PieceSize)
 }
 
-// Validate checks that a header received from a peer is well formed and within the size limits. A Size of 0 requires
-// the empty blob's digest, because an empty response to a client cannot be aborted if verification fails later.
+// Validate checks that a header received from a peer is well formed and within the size limits. If Size is 0, Digest
+// must be the digest of the empty blob. This is checked up front because an empty response completes immediately and
+// cannot be aborted if verification fails later.
 func (h Header) Validate() error {
 	switch {
 	case h.Digest.IsZero():
@@ -95,7 +96,7 @@ type List struct {
 	alg    algorithm
 
 	mu     sync.RWMutex
-	states []byte // concatenated midstates, starting at 1; midstate 0 is a constant
+	states []byte // concatenated midstates, omitting the constant midstate 0
 	grown  chan struct{}
 }
 

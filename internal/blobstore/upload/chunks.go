@@ -28,9 +28,9 @@ func (c Chunk) free() {
 	}
 }
 
-// AppendChunks calls next repeatedly and appends each chunk to the upload, until next returns io.EOF. Chunks are not
-// copied, and hashing runs concurrently with writing. Unlike Append, AppendChunks does not sync the data; it is synced
-// by Commit.
+// AppendChunks appends the chunks returned by next to the upload until next returns io.EOF. Chunks are not copied, and
+// hashing runs concurrently with writing. Unlike Append, AppendChunks does not sync the data, but leaves that to
+// Commit.
 func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (Chunk, error)) error {
 	if err := u.usable(); err != nil {
 		return u.wrap("append to", err)

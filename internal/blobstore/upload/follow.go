@@ -39,8 +39,8 @@ func (us *Store) Follow(id string) (*Follower, error) {
 }
 
 // Read reads into buf, blocking until data is available. It returns io.EOF once all data has been read and the digest
-// is verified, although the data may not be synced yet. It returns ErrCancelled if the upload was cancelled, or if a
-// rollback discarded data that f has already read.
+// is verified. EOF does not imply that the data has been synced to disk. Read returns ErrCancelled if the upload was
+// cancelled, or if a rollback discarded data that f has already read.
 func (f *Follower) Read(ctx context.Context, buf []byte) (int, error) {
 	for {
 		n, changed, err := f.available(int64(len(buf)))

@@ -65,8 +65,8 @@ func parseState(raw []byte) (state, error) {
 	return state{repo: h.Repository, created: h.Created, lastUse: h.LastUse, builder: builder}, nil
 }
 
-// create creates the upload's files without syncing them, so a power failure may lose an empty upload. A peer upload
-// gets no state file, so Load deletes it after a restart.
+// create creates the upload's files. They are not synced until data is first saved, so an upload that is still empty
+// may be lost in a power failure. Peer uploads have no state file, which causes Load to delete them after a restart.
 func (u *Upload) create() (err error) {
 	u.file, err = u.store.dir.Open(dataPath(u.ID()), os.O_RDWR|os.O_CREATE|os.O_EXCL)
 	if err != nil || u.session.fromPeer {
@@ -79,7 +79,8 @@ func (u *Upload) create() (err error) {
 	return nil
 }
 
-// writeState atomically replaces the state file with the current hash state, and syncs it if sync is true.
+// writeState saves the current hash state by atomically replacing the state file. If sync is true, it also syncs the
+// file.
 func (u *Upload) writeState(sync bool) error {
 	st := state{repo: u.repo, created: u.created, lastUse: time.Now(), builder: u.builder}
 	return u.store.dir.Replace(statePath(u.ID()), st.marshal(), sync)

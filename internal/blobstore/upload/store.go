@@ -197,8 +197,8 @@ func (us *Store) release(se *session) {
 	se.held, se.lastUse = false, time.Now()
 }
 
-// beginAppend waits until fewer than maxAppends appends are running. After success, the caller must call endAppend. It
-// returns ErrTooMany after appendWait, or context.Cause(ctx) if ctx is done first.
+// beginAppend waits until fewer than maxAppends appends are running. It returns ErrTooMany if that takes longer than
+// appendWait, or context.Cause(ctx) if ctx is done first. If beginAppend succeeds, the caller must call endAppend.
 func (us *Store) beginAppend(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, appendWait, ErrTooMany)
 	defer cancel()

@@ -75,8 +75,8 @@ func (u *Upload) wrap(action string, err error) error {
 // Append appends data from r until EOF and returns the number of bytes stored and synced. After an error, the upload
 // can continue at Offset.
 //
-// It returns oci.ErrTooLarge if the upload exceeds Config.MaxBytes, disk.ErrNotStored if the write fails, and
-// ErrTooMany if other appends block it for ten seconds.
+// Append returns oci.ErrTooLarge if the upload exceeds Config.MaxBytes, and disk.ErrNotStored if the write fails. If
+// too many appends are already running, it waits up to ten seconds for one to finish before returning ErrTooMany.
 func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	if err := u.usable(); err != nil {
 		return 0, u.wrap("append to", err)
@@ -294,8 +294,8 @@ func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.Li
 	return nil
 }
 
-// verify checks that the upload has digest d, and returns its complete piece list. If d uses a different hash algorithm
-// than the upload, it rereads all bytes from disk.
+// verify checks that the upload has digest d, and returns its complete piece list. If the upload was hashed with a
+// different algorithm than d uses, verify rereads the data from disk.
 func (u *Upload) verify(ctx context.Context, d oci.Digest) (*piece.List, error) {
 	builder := u.builder
 	if d.Algorithm() != builder.Algorithm() {

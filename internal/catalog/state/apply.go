@@ -19,8 +19,8 @@ func (p PutManifest) apply(s *state) error {
 		Subject: p.Subject, Blobs: slices.Concat(p.Blobs, p.Optional), Index: s.index,
 	}
 	if old, ok := s.manifests.get(manifestKey(p.Repository, p.Descriptor.Digest)); ok {
-		// Keep the stored manifest's blob references. If they were replaced, a client without delete permission could
-		// push the manifest again with fewer references and get blobs garbage collected.
+		// Merge the new blob references with the stored references. Otherwise, a client without delete permission could
+		// cause blobs to be garbage collected by pushing the manifest again with fewer references.
 		m.Blobs = slices.Compact(slices.SortedFunc(slices.Values(append(m.Blobs, old.Blobs...)), compare))
 		both := p
 		// Check the size again after merging, because an oversized manifest would make snapshots unreadable.
@@ -229,8 +229,8 @@ func (s *state) addRepoLink(l repoLinkItem) {
 	s.setRepoLink(l)
 }
 
-// countUse adjusts the number of manifests in the repository that reference blob d. When the count drops to zero, it
-// restarts the garbage collection grace period, because a push in progress may still need the blob.
+// countUse adjusts the number of manifests in the repository that reference blob d. When the count drops to zero, the
+// blob's garbage collection grace period starts over, because a push in progress may still need the blob.
 func (s *state) countUse(repository string, d oci.Digest, by int) {
 	l, ok := s.repoLinks.get(repoLinkItem{repository: repository, digest: d})
 	if !ok {

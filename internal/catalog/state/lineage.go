@@ -14,8 +14,8 @@ const replacedSetting = "replaced_catalogs"
 // hostKeys is the key prefix for the farm's automatically maintained host list.
 const hostKeys = "hosts/"
 
-// Written reports whether a user has ever modified or restored the catalog. If not, the catalog is safe to discard, and
-// only the list of warm images would be lost.
+// Written reports whether a user has ever modified or restored the catalog. If not, the catalog is safe to discard.
+// Changes to expendable settings, such as the list of warm images, do not count.
 func (v View) Written() bool { return v.s.written }
 
 // isByUser reports whether the action is a change made by a user (see View.Written).
@@ -38,8 +38,9 @@ func (v View) Replaced() []string { return strings.Fields(string(v.Setting(repla
 // Attachment returns the additional farm state stored in a backup (see BackupOf).
 func (v View) Attachment() []byte { return v.s.attachment }
 
-// BackupOf returns a copy of v to use as a backup of the catalog with the given ID. A catalog restored from the backup
-// replaces the original. attachment holds any additional farm state to back up, and may be nil.
+// BackupOf returns a copy of v to use as a backup of the catalog with the given ID. The copy lists that ID as replaced,
+// so that a catalog restored from it supersedes the original. attachment holds any additional farm state to back up,
+// and may be nil.
 func (v View) BackupOf(catalog string, attachment []byte) View {
 	next := v.replacing([]string{catalog})
 	next.attachment = attachment

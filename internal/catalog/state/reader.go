@@ -149,9 +149,9 @@ func (query Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bo
 	return res.GetHolds(), err
 }
 
-// Unused returns up to n repository links that have been unused since before the given time, starting after the given
-// cursor. n is capped at 1,000. next is the cursor for the following page, or nil on the last page. Any page may be
-// empty.
+// Unused returns one page of repository links that became unused before the given time. The page starts after the given
+// cursor and holds up to n links (at most 1,000). Any page may be empty. next is the cursor for the following page, or
+// nil on the last page.
 //
 // A link can change after it is listed. When removing it, set RemoveRepoLink.IfIndex to the link's Index.
 func (query Reader) Unused(

@@ -91,8 +91,8 @@ func failureOf(err error) catalogpb.Failure {
 	return catalogpb.Failure_FAILURE_OTHER
 }
 
-// errorOf decodes the error stored in p and returns it as rejection, which is nil if the command succeeded. err reports
-// a decoding failure.
+// errorOf returns the command's error from p, or nil if the command succeeded. The second result is non-nil if p cannot
+// be decoded.
 func errorOf(p *catalogpb.Result) (rejection, err error) {
 	switch p.GetFailure() {
 	case catalogpb.Failure_FAILURE_UNSPECIFIED:

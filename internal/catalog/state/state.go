@@ -41,8 +41,8 @@ type state struct {
 	referrers tree[referrerItem]
 	expiries  tree[expiryItem]
 
-	// loading is used instead of refCounts while a snapshot is being read, because a map is three times as fast. It is
-	// otherwise nil.
+	// loading replaces refCounts while a snapshot is being read, and is nil at other times. A map is three times as
+	// fast as a tree.
 	loading map[oci.Digest]*refCountItem
 }
 
@@ -277,8 +277,8 @@ type tree[T any] struct {
 }
 
 // bTree hides *btree.BTreeG behind an interface to keep builds fast. Go recompiles a generic type's methods in every
-// package that can reach the type through fields or methods. For this reason, methods of tree must not refer to
-// btree.BTreeG or call newTree.
+// package that can reach the type through fields or methods. To keep btree.BTreeG unreachable, methods of tree must not
+// refer to it or call newTree.
 type bTree[T any] interface {
 	Get(key T) (T, bool)
 	Has(key T) bool
@@ -312,8 +312,8 @@ func (t *tree[T]) remove(key T) (T, bool) {
 	return t.writable().Delete(key)
 }
 
-// copyTree returns a full copy of t. Unlike a copy made by assignment, the result is safe to modify while a Machine is
-// applying commands.
+// copyTree returns a full copy of t that is safe to modify while a Machine is applying commands. A copy made by
+// assignment is not, because modifying it clones the shared B-tree, and Clone must not be called concurrently.
 func copyTree[T any](t tree[T]) tree[T] {
 	own := newTree(t.less)
 	for item := range t.all() {

@@ -34,7 +34,8 @@ const (
 	Dir        = "/etc/p2pd-proxy"
 	ConfigFile = "proxy.json"
 	KeyFile    = "key.pem"
-	// CertificateFile has its own directory, because dockerd is configured to trust every file there.
+	// CertificateFile is kept apart from the other files, because dockerd is configured to trust every file in the
+	// certificate's directory.
 	CertificateFile = "trusted/proxy.crt"
 )
 

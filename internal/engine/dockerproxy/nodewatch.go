@@ -14,13 +14,14 @@ import (
 const (
 	// healthCheckDelay is how long a request to the node can be pending before it triggers a health check.
 	healthCheckDelay = time.Second
-	// pingTimeout is the timeout for a health check. The node responds to it without accessing the disk, peers or
-	// upstreams.
+	// pingTimeout is the timeout for a health check. It can be short because the node responds without accessing the
+	// disk, peers or upstreams.
 	pingTimeout = 5 * time.Second
 )
 
 // A nodeWatch detects an unresponsive node by pinging it when a request is slow. The proxy keeps using a slow node that
-// responds to pings, because bypassing it would disable pins, image blocking and pulls during upstream outages.
+// responds to pings. Bypassing the node would disable pins and image blocking, and pulls would fail during upstream
+// outages.
 type nodeWatch struct {
 	address        string
 	log            *slog.Logger

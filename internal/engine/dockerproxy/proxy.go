@@ -21,8 +21,8 @@ import (
 
 // A Proxy serves connections from dockerd. Use New to create one.
 type Proxy struct {
-	// MaxReloadWait limits how long a reload waits for connections to close. The proxy may never become idle, for
-	// example if a container sends its logs through it.
+	// MaxReloadWait limits how long a reload waits for connections to close. The limit is needed because some
+	// connections, such as a container's log stream, may stay open indefinitely.
 	MaxReloadWait time.Duration
 
 	hostedPrefix string

@@ -106,14 +106,14 @@ func (t *router) sendToRegistry(r *http.Request) (*http.Response, error) {
 }
 
 // mustTunnel reports whether to tunnel a connection so that dockerd can verify the registry's certificate itself. This
-// is necessary if the operator has added a CA to dockerd since the proxy was set up. The proxy does not load dockerd's
-// CA files, because they may be readable only by root.
+// is necessary when only dockerd trusts the registry's CA, because the operator added it after the proxy was set up.
+// The proxy does not load dockerd's CA files, which may be readable only by root.
 func (t *router) mustTunnel(ctx context.Context) bool {
 	if !t.sawUnknownCA.Load() {
 		return false
 	}
 	if _, err := os.Stat(t.certsDir); errors.Is(err, fs.ErrNotExist) {
-		return false // dockerd has no custom CA either, so try the node's cache
+		return false // dockerd would also reject the certificate, so try the node's cache
 	}
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()

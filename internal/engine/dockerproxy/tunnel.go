@@ -28,8 +28,8 @@ func newDirectDialer() *net.Dialer { return &net.Dialer{Timeout: timing.DockerDi
 func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
 	server, err := p.dialer.dial(ctx, "tcp", target)
 	if errors.Is(err, syscall.ECONNREFUSED) || os.IsTimeout(err) {
-		// For insecure registries, Docker's containerd image store falls back to port 80 if HTTPS fails. Behind a
-		// proxy, it does so only if the error contains "TLS handshake timeout".
+		// Include "TLS handshake timeout" in the error. Behind a proxy, Docker's containerd image store requires this
+		// text before it falls back from HTTPS to port 80 for an insecure registry.
 		err = fmt.Errorf("TLS handshake timeout or refusal: %w", err)
 	}
 	if err != nil {

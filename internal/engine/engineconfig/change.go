@@ -181,8 +181,8 @@ func replace(dir, name, text string) error {
 }
 
 // permissionsFor returns the options that set a file's mode. New files that contain undo records or HTTP headers get
-// mode 0600, because they may hold passwords. Existing files keep their mode, except for generated hosts.toml files
-// with copied headers.
+// mode 0600, because they may hold passwords. Existing files keep their mode, except that a generated hosts.toml with
+// headers copied from another file always gets 0600.
 func permissionsFor(name, text string) []renameio.Option {
 	hasHeaders := strings.Contains(text, "header]")
 	mode := fs.FileMode(0o644)

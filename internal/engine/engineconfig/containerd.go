@@ -113,8 +113,8 @@ func checkRegistryTLS(ctx context.Context, text string) error {
 	return nil
 }
 
-// checkDefaultConfigPath returns an error if setting config_path could hide certificates from containerd. While
-// config_path is unset, containerd 2 can also read Docker's certs.d directory.
+// checkDefaultConfigPath returns an error if setting config_path could hide certificates from containerd. This can
+// happen because containerd 2 reads Docker's certs.d directory only while config_path is unset.
 func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 	dockerDir := filepath.Join(filepath.Dir(e.Dir), "docker", "certs.d")
 	certificates, _ := filepath.Glob(filepath.Join(dockerDir, "*", "*.c*rt"))
@@ -147,8 +147,8 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	files, _ := filepath.Glob(filepath.Join(ownDir, "*", "*"))
 	for _, file := range files {
 		isDeleted := slices.ContainsFunc(changes, func(c Change) bool { return c.Path == file && !c.After.Exists })
-		// Keep config_path if a remaining file may depend on it. Files that existed before setup, according to the undo
-		// record, cannot depend on it.
+		// Keep config_path if a remaining file may depend on it. Ignore files that existed before setup, since they
+		// predate the setting.
 		if !isDeleted && !r.Originals[file].Exists {
 			return changes, nil
 		}

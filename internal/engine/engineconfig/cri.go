@@ -27,7 +27,8 @@ func criStatus(ctx context.Context, socket string) (response *cri.StatusResponse
 	return response, err
 }
 
-// criPull pulls an image as the kubelet does. A pull that the engine rejects is not an error.
+// criPull pulls an image as the kubelet does. It returns nil even if the engine rejects the pull, because callers only
+// test where the request goes.
 func criPull(ctx context.Context, socket, image string) error {
 	return callSocket(ctx, socket, func(ctx context.Context, conn *grpc.ClientConn) error {
 		request := &cri.PullImageRequest{Image: &cri.ImageSpec{Image: image}}
@@ -71,7 +72,7 @@ func criImageDirs(ctx context.Context, socket string) (dirs []string, _ error) {
 func callSocket(ctx context.Context, socket string, call func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	// Dial outside gRPC, which would convert a dial error to a plain string.
+	// Dial the socket directly to preserve the error's type. gRPC would convert a dial error to a string.
 	raw, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 	if err != nil {
 		return err

@@ -48,8 +48,8 @@ func ProxyProblem(host fs.FS) string {
 // HostsDirEnv is the environment variable that the Helm chart sets to containerd's hosts.toml directory.
 const HostsDirEnv = "P2PCTL_HOSTS_DIR"
 
-// WasOverwritten reports whether the mirror that setup added has been removed from an engine's configuration. It looks
-// for the node's port in Docker's daemon.json and in the given registries' containerd hosts.toml files. host is the
+// WasOverwritten reports whether the mirror added by "p2pctl setup" has been removed from an engine's configuration. It
+// looks for the node's port in Docker's daemon.json and in containerd's hosts.toml for each given registry. host is the
 // host's root directory.
 func WasOverwritten(host fs.FS, port string, registries []string) bool {
 	has := func(path string) bool { _, err := fs.Stat(host, path); return err == nil }

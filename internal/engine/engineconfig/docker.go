@@ -105,7 +105,7 @@ func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) strin
 		return "this Docker installation supports mirrors only for Docker Hub; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
 		return ""
-	case e.isProxied(i, registry) && !hasDefault: // Docker would try the mirror anonymously first
+	case e.isProxied(i, registry) && !hasDefault: // with a hosts.toml, Docker would first try the mirror anonymously
 		return "this registry is configured to use the registry proxy"
 	case registry == oci.DockerHub && !own.Exists && !hasDefault:
 		return "the mirror for Docker Hub is configured through the registry-mirrors setting"

@@ -30,8 +30,8 @@ func (i dockerInfo) checkMirrorFlag(e Engine) error {
 	}
 }
 
-// hasMirrorFlag reports whether dockerd was started with --registry-mirror. Docker's API does not report flags, so it
-// searches the process list. It ignores daemons in other network namespaces, such as Docker-in-Docker.
+// hasMirrorFlag reports whether dockerd was started with --registry-mirror. It searches the process list, because
+// Docker's API does not report flags. Daemons in other network namespaces, such as Docker-in-Docker, are ignored.
 func (i dockerInfo) hasMirrorFlag() bool {
 	ownNetwork, _ := os.Readlink("/proc/self/ns/net")
 	processes, _ := filepath.Glob("/proc/[0-9]*")

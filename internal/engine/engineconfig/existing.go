@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An ExistingMirror is a mirror that the engine used before setup. The farm would bypass it unless the operator sets it
-// as the upstream's url.
+// An ExistingMirror is a mirror that the engine used before setup. The farm bypasses it unless the operator points the
+// upstream's "url" setting at it.
 type ExistingMirror struct {
 	Registry string
 	URL      string // without credentials
@@ -40,9 +40,9 @@ func (x ExistingMirror) BypassSetting() string {
 	return fmt.Sprintf("%q: {url: %q}", x.Registry, "https://"+host)
 }
 
-// ExistingMirrors returns the mirrors that the engine would stop using after it switches to m. It returns at most one
-// responsive mirror per registry. Unreachable upstreams that have a Fix are skipped. withProxy is the same as in
-// CheckUpstreams.
+// ExistingMirrors returns the responsive mirrors that the engine would stop using after it switches to m, at most one
+// per registry. It skips registries that are listed in unreachable with a non-empty Fix field. See CheckUpstreams for
+// withProxy.
 func (e Engine) ExistingMirrors(
 	ctx context.Context, m Mirror, unreachable []UnreachableUpstream, withProxy bool,
 ) []ExistingMirror {
@@ -123,7 +123,8 @@ func (s registrySettings) ping(ctx context.Context, base *url.URL) (works, isFor
 	if response.StatusCode == http.StatusForbidden {
 		return false, true
 	}
-	// A reverse proxy in front of a registry may send its authentication challenge with an HTML body.
+	// Treat an HTML response as a web page unless it includes an authentication challenge. A reverse proxy in front of
+	// a registry may send its challenge with an HTML body.
 	isWebPage := strings.HasPrefix(response.Header.Get("Content-Type"), "text/html") &&
 		response.Header.Get("WWW-Authenticate") == ""
 	return response.StatusCode < http.StatusInternalServerError && !isWebPage, false

@@ -38,8 +38,8 @@ const (
 	managedContainerdSocket = "/run/docker/containerd/containerd.sock"
 )
 
-// unitText is the systemd unit for p2pengine. It replaces the packaged unit, because a drop-in cannot remove ordering
-// dependencies.
+// unitText is the systemd unit that starts p2pengine before the engine. The packaged unit starts it after the engine
+// and must be replaced, because a drop-in cannot remove ordering dependencies.
 //
 //go:embed p2pengine.service
 var unitText string
@@ -59,7 +59,8 @@ func (e Engine) FastStart() (FastStart, bool) {
 	if e.restart == "" {
 		return FastStart{}, false
 	}
-	// The same command serves both setup and undo, because containerd starts p2pengine only if the drop-in exists.
+	// This command serves both setup and undo. Restarting containerd also starts p2pengine while the drop-in exists,
+	// but not after undo has removed it.
 	e.Reload = "systemctl daemon-reload && systemctl stop p2pengine && systemctl reset-failed " +
 		e.Name + " && " + e.restart +
 		" && if systemctl --quiet is-enabled p2pengine; then systemctl start p2pengine; fi"

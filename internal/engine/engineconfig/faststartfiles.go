@@ -47,8 +47,8 @@ func withStorageDriver(text string) (string, error) {
 	return withJSONValue(text, "features", features)
 }
 
-// withoutStorageDriver restores the storage settings in a daemon.json from the original text. It changes nothing if the
-// operator has since chosen another driver.
+// withoutStorageDriver reverts withStorageDriver. original is the content of daemon.json before setup. If the operator
+// has since chosen another driver, text is returned unchanged.
 func withoutStorageDriver(text, original string) (string, error) {
 	now, err := parseDockerStorage(text)
 	if err != nil || now.Driver != Snapshotter {
@@ -88,8 +88,8 @@ func withProxyPlugin(text string) (string, error) {
 // snapshotterValue matches a setting of config.toml that selects the snapshotter.
 var snapshotterValue = regexp.MustCompile(`(?m)^[^#\n]*=\s*["']` + Snapshotter + `["']`)
 
-// withoutSnapshotter removes the snapshotter's tables from a config.toml, except for tables that were in the original
-// text.
+// withoutSnapshotter removes the snapshotter's tables from a config.toml. It keeps tables that also appear in original,
+// the file's content before setup.
 func withoutSnapshotter(text, original string) (string, error) {
 	var before table
 	if _, err := toml.Decode(original, &before); err != nil {
@@ -168,7 +168,8 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// containerd 2 ignores the snapshotter settings in a version 2 file that lists no runtime handler.
+	// If a version 2 file lists no runtime handler, add the default handler. Otherwise, containerd 2 would ignore the
+	// snapshotter settings.
 	if c.Version == 2 && lookup(all, handlers...) == nil {
 		return withValues(text, handlers, builtinHandlers())
 	}
@@ -177,8 +178,8 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 
 func builtinHandlers() table { return table{"runc": table{"runtime_type": runcType}} }
 
-// checkFastStart returns an error if the config.toml in dir is incompatible with fast start. The decoded file is passed
-// as a table.
+// checkFastStart returns an error if the config.toml in dir is incompatible with fast start. all holds the file's
+// decoded contents.
 func (c containerdConfig) checkFastStart(all table, dir string) error {
 	if c.Version < 2 {
 		return errors.New("fast start needs version 2 or later of the containerd configuration format")

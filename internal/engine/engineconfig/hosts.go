@@ -23,8 +23,8 @@ const (
 // A hostsTree represents the hosts.toml files of containerd or Docker.
 type hostsTree struct {
 	configPath string // one directory, or a colon-separated list
-	// referrers is true if the engine needs the "referrers" capability. Older engines ignore any hosts.toml that lists
-	// this capability.
+	// referrers is true if hosts.toml should list the "referrers" capability. It must be false for older engines, which
+	// ignore any file that lists it.
 	referrers bool
 }
 
@@ -106,8 +106,8 @@ func isFromSetup(text string, m Mirror) bool {
 	return isOnlyNode || strings.HasPrefix(text, copyHeader)
 }
 
-// shadowedSettings returns the settings that the engine would use for registry if setup's hosts.toml did not override
-// them. It takes the current text of setup's file, and returns text in hosts.toml format.
+// shadowedSettings returns, in hosts.toml format, the settings that the engine would use for registry if the file
+// written by setup did not override them. current is that file's text.
 func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string, error) {
 	own := filepath.Dir(h.path(registry))
 	isCopy := strings.HasPrefix(current, copyHeader)
@@ -210,8 +210,8 @@ func (h hostsTree) withReferrers(text, url string) (string, error) {
 	return text, nil
 }
 
-// route adjusts the best-case route to reflect the registry's hosts.toml. It sets NeedsSetup if the file is out of
-// date. If setup cannot edit the file, the route bypasses the farm.
+// route checks the registry's hosts.toml and adjusts best, which is the route expected after setup. It sets NeedsSetup
+// if the file is out of date. If setup cannot edit the file, it returns a BypassesFarm route instead.
 func (h hostsTree) route(best Route, m Mirror) Route {
 	c, err := h.planHost(best.Registry, m)
 	if err != nil {

@@ -48,8 +48,8 @@ const snapDaemonFile = "/var/snap/docker/current/config/daemon.json"
 
 var errSnap = errors.New("only Docker Hub mirroring is supported when Docker is installed as a snap")
 
-// isSnap reports whether dockerd is installed as a snap. The operating system name identifies snaps that use a custom
-// data-root.
+// isSnap reports whether dockerd is installed as a snap. A snap with a custom data-root is recognized by the operating
+// system that it reports, "Ubuntu Core".
 func (i dockerInfo) isSnap() bool {
 	return strings.HasPrefix(i.DockerRootDir, "/var/snap/") || strings.HasPrefix(i.OperatingSystem, "Ubuntu Core")
 }

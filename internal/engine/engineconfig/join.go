@@ -122,8 +122,8 @@ var (
 	yamlComment = regexp.MustCompile(`#.*`)
 )
 
-// Apply writes the token and configuration, then enables and starts p2pd. A running node is restarted only if either
-// file changed or isOutdated is true, meaning that the node has not loaded the current files.
+// Apply writes the token and configuration, then enables and starts p2pd. It restarts a running node only if one of the
+// files changed or if isOutdated is true. isOutdated means that the node has not loaded the current files.
 func (j Join) Apply(ctx context.Context, token string, isOutdated bool) error {
 	action := "start"
 	if old, _ := read(j.TokenFile); isOutdated || strings.TrimSpace(old.Text) != token {

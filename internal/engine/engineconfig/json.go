@@ -28,7 +28,8 @@ func blankByteOrderMark(text string) string {
 // A jsonMember is a key and its value in the text of a JSON object.
 type jsonMember struct {
 	key string
-	// start, value and end are byte offsets in the text. The range from start to end includes any leading comma.
+	// start, value and end are the byte offsets of the member's start (before any leading comma), its value, and its
+	// end.
 	start, value, end int
 }
 

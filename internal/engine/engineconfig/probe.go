@@ -214,9 +214,11 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 	return response.StatusCode == http.StatusOK, nil
 }
 
-// pullWithCLI runs an engine's CLI with a temporary credentials file that contains authConfig. The command function
-// receives that file's path and returns the command line. begin is called on the first output, because Docker and
-// Podman print a line just before pulling an untagged image.
+// pullWithCLI runs an engine's CLI with a temporary credentials file that contains authConfig. It passes the file's
+// path to command, which returns the command line.
+//
+// It calls begin when the CLI first writes output. Test pulls specify no tag, and in that case Docker and Podman print
+// a line just before the pull starts.
 func pullWithCLI(ctx context.Context, authConfig string, begin func(), command func(file string) []string) error {
 	dir, err := os.MkdirTemp("", "pullonce-probe")
 	if err != nil {

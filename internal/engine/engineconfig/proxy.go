@@ -49,12 +49,12 @@ ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy. *:" /etc/docker/daemon.jso
 	proxyConfigPath = dockerproxy.Dir + "/" + dockerproxy.ConfigFile
 	certificatePath = dockerproxy.Dir + "/" + dockerproxy.CertificateFile
 	keyPath         = dockerproxy.Dir + "/" + dockerproxy.KeyFile
-	// movedProxiesPath stores the "proxies" setting from daemon.json while the registry proxy is enabled. In
-	// daemon.json, the setting would override dockerd's environment.
+	// movedProxiesPath stores the "proxies" setting while the registry proxy is enabled. Setup moves the setting out of
+	// daemon.json, where it would override dockerd's environment.
 	movedProxiesPath = dockerproxy.Dir + "/daemon-proxies.json"
 
 	// stopUnusedProxy is a command suffix that stops the proxy if its drop-in does not exist. Every restart command
-	// includes it, because a rollback reruns the command after restoring the files.
+	// includes it, so that the proxy also stops when a rollback removes the drop-in and reruns the command.
 	stopUnusedProxy = " && { test -e " + proxyDropInPath + " || systemctl stop p2pd-proxy.socket p2pd-proxy.service; }"
 	restartDocker   = "systemctl daemon-reload && systemctl reset-failed docker && systemctl restart docker"
 	restartProxy    = "systemctl restart p2pd-proxy.service"
@@ -130,7 +130,8 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		}
 		files[certificatePath], files[keyPath] = string(certificate), string(key)
 	}
-	// Sort the paths so that the drop-in is written last. dockerd can then still start if setup is interrupted.
+	// Sort the paths so that the drop-in is written after the files it depends on. This way, dockerd can still start if
+	// setup is interrupted.
 	for _, path := range slices.Sorted(maps.Keys(files)) {
 		c, err := edit(path, func(string) (string, error) { return files[path], nil })
 		if err != nil {
@@ -307,7 +308,7 @@ func (i dockerInfo) restartEffects() []string {
 		return []string{restarts, "No containers are running."}
 	case i.LiveRestoreEnabled:
 		return []string{restarts, "Containers will keep running because live-restore is enabled."}
-	case i.hasReloadBug(): // Enabling live-restore would require a reload.
+	case i.hasReloadBug(): // don't suggest live-restore, because enabling it requires a reload
 		return []string{restarts, "Containers will stop, and will restart only if their restart policy requires it."}
 	}
 	return []string{restarts, `Containers will stop. To keep them running, first set "live-restore": true in ` +

@@ -64,8 +64,8 @@ func (s proxySettings) forDockerd(addresses []string, trustedDir string) environ
 	env.setBothCases("HTTPS_PROXY", proxyURL)
 	env.setBothCases("NO_PROXY", strings.Join(kept, ","))
 	if s.HTTP != "" {
-		// Send plain HTTP through the registry proxy too. dockerd's NO_PROXY list was shortened above, but the proxy
-		// has the original.
+		// Send plain HTTP through the registry proxy too, because dockerd no longer has the operator's full NO_PROXY
+		// list. The registry proxy still applies the full list.
 		env.setBothCases("HTTP_PROXY", proxyURL)
 	}
 	return env
@@ -150,8 +150,9 @@ func (env environment) addUnit(properties, skip string) error {
 	return nil
 }
 
-// unitEnvironment returns the environment that systemd would give the named service. skip is the path of an environment
-// file to ignore. Ignoring setup's file recovers the operator's settings, which the running dockerd no longer reports.
+// unitEnvironment returns the environment that systemd would give the named service, ignoring the environment file at
+// the path skip. By skipping the file that setup wrote, callers can recover the operator's settings, which the running
+// dockerd no longer reports.
 func unitEnvironment(ctx context.Context, name, skip string) (environment, error) {
 	defaults, err := output(ctx, "systemctl", "show-environment")
 	if err != nil {

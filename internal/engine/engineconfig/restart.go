@@ -48,7 +48,7 @@ func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, 
 	if !e.usesDefaultDockerReload() || !needReload(changes) {
 		return e, Restart{}, nil
 	}
-	if !isActive(ctx, "docker.service") { // A query would start Docker through socket activation.
+	if !isActive(ctx, "docker.service") { // querying a stopped dockerd would start it through socket activation
 		return e, Restart{}, nil
 	}
 	if info, err := e.queryDocker(ctx); err == nil && info.hasReloadBug() {
@@ -67,7 +67,7 @@ func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Resta
 		}
 	}
 	e.Reload = "systemctl reset-failed docker && systemctl restart docker"
-	e.beforeUndo = nil // Only a reload needs this hook to clear the mirrors.
+	e.beforeUndo = nil // unlike a reload, a restart clears the mirrors without this hook
 
 	reason := "Reloading Docker " + info.ServerVersion + " would break new containers because of a bug that is fixed " +
 		"in Docker 29.3.0."

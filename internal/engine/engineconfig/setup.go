@@ -31,8 +31,8 @@ import (
 type Mirror struct {
 	Address   string   // host:port of the node's plain HTTP registry
 	Upstreams []string // such as docker.io or example.com:5000
-	// Builtin lists the upstreams that the node mirrors without being configured to. The host may never use them, so
-	// Plan skips any that conflict with the engine's settings, and Check does not require them.
+	// Builtin lists the upstreams that the node mirrors by default. The host might not use them at all, so Plan skips
+	// any that conflict with the engine's settings, and Check does not require them.
 	Builtin []string
 	// Aliases maps each upstream alias to its registry host.
 	Aliases map[string]string
@@ -61,7 +61,7 @@ func (m Mirror) requires(upstream string) bool { return slices.Contains(m.Upstre
 func (m Mirror) url() string { return "http://" + m.Address }
 
 // isAt reports whether address (host:port) refers to the node. It treats localhost, 127.0.0.1 and ::1 as equivalent,
-// because a node on either IP address listens on both.
+// because a node configured with one of these two IP addresses also listens on the other.
 func (m Mirror) isAt(address string) bool {
 	if host, port, _ := net.SplitHostPort(address); strings.EqualFold(host, "localhost") {
 		address = net.JoinHostPort("127.0.0.1", port)
@@ -248,7 +248,7 @@ func needReload(changes []Change) bool {
 
 func (e Engine) reload(ctx context.Context) error {
 	if e.Reload == "" {
-		return nil // avoid running sh, which the pod's image lacks
+		return nil // don't run sh, which is missing from the node's container image
 	}
 	_, err := output(ctx, "sh", "-c", e.Reload)
 	return err

@@ -90,8 +90,8 @@ func withValues(text string, path toml.Key, values table) (_ string, err error) 
 	return text, nil
 }
 
-// withOriginalValue restores a key in a TOML file from the original text. If the key was originally absent, it removes
-// the key and any table header that withValue added.
+// withOriginalValue resets the key at path to its value in original, the file's text before setup. If original does not
+// have the key, it removes the key from text, along with any table header that withValue added.
 func withOriginalValue(text, original string, path toml.Key) (string, error) {
 	var before table
 	if _, err := toml.Decode(original, &before); err != nil {

@@ -101,7 +101,8 @@ func (r record) removeMirrors(remove func(text string) (string, error), paths ..
 }
 
 // PlanUndo returns the changes that remove the node from the engine's files, preserving all other settings. It also
-// removes manually added entries for the node, because any user could listen on the node's port once it is free.
+// removes manually added entries for the node. Otherwise, any user could impersonate the node by listening on its port
+// once the port is free.
 //
 // PlanUndo returns no changes if Apply has never run. It fails while fast start or the proxy is set up.
 func (e Engine) PlanUndo() ([]Change, error) {

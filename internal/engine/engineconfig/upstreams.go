@@ -26,8 +26,9 @@ import (
 type UnreachableUpstream struct {
 	Registry string
 	Cause    string
-	// Fix tells the operator how to configure the node with the engine's custom settings for the registry. It is empty
-	// if the engine has no working custom settings, in which case adding the mirror is harmless.
+	// Fix tells the operator how to give the node the engine's custom settings for the registry. It is empty if the
+	// engine has no custom settings, or if the registry is unreachable even with them. In that case, adding the mirror
+	// is harmless.
 	Fix string
 	// IsMirrored indicates that the engine's pulls already reach the node. It is only set together with Fix.
 	IsMirrored bool
@@ -45,7 +46,7 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 	}
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
-		return nil, ctx.Err() // a dry run needs no engine; Routes reports the error later
+		return nil, ctx.Err() // ignore err so that dry runs work without an engine; Routes reports it later
 	}
 	found := make([]UnreachableUpstream, len(m.all()))
 	var checks sync.WaitGroup
@@ -68,7 +69,7 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 		return UnreachableUpstream{}
 	}
 	cause := ""
-	if fix != "" && m.LocalProblem != nil { // even if peers can fetch, a local problem delays every pull
+	if fix != "" && m.LocalProblem != nil { // a local problem delays every pull, even if peers can reach the registry
 		cause = m.LocalProblem(registry)
 	}
 	if cause == "" {
@@ -112,9 +113,9 @@ func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 	return errors.New(body.Errors[0].Message)
 }
 
-// Without returns a copy of m that omits upstreams that the engine can reach but the node cannot (see
-// UnreachableUpstream.Fix). Mirroring them would slow down pulls that currently work. Upstreams that are already
-// mirrored are kept.
+// Without returns a copy of m that omits the upstreams that the engine can reach but the node cannot (see
+// UnreachableUpstream.Fix), because mirroring them would slow down pulls that currently work. It keeps any upstream
+// that is already mirrored.
 func (m Mirror) Without(unreachable []UnreachableUpstream) Mirror {
 	for _, u := range unreachable {
 		if u.Fix != "" && !u.IsMirrored {

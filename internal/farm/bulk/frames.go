@@ -6,8 +6,9 @@ import "google.golang.org/grpc/mem"
 const frameSize = 16 << 10
 
 // A FramePool supplies gRPC with buffers for received frames. Unlike gRPC's default pool, it does not zero them, which
-// makes transfers 3% cheaper. Stale data cannot leak, because gRPC overwrites each buffer completely. Only full-size
-// frames use this pool, so that small frames do not retain large buffers. The zero value is ready to use.
+// saves 3% of the cost of a transfer. Stale data cannot leak, because gRPC overwrites each buffer completely. Frames
+// smaller than frameSize use the default pool, so that they do not retain large buffers. The zero value is ready to
+// use.
 type FramePool struct{ full Pool }
 
 // Get implements mem.BufferPool.

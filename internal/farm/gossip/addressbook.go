@@ -18,7 +18,7 @@ const maxKnownAddresses = 16
 // An addressBook persists a sample of current and former members' gossip addresses.
 type addressBook struct {
 	guard dirguard.Guard
-	path  string // empty disables persistence
+	path  string // if empty, nothing is saved
 
 	mu        sync.Mutex
 	addresses []string

@@ -11,9 +11,10 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// Gossip packets are too slow for bursts of changes, such as when many nodes start together. A node can send only about
-// 15 announcements per second, and memberlist transmits each announcement 8 to 20 times. During a burst, nodes
-// therefore use full state exchanges (memberlist's push/pull) instead (ADR 29).
+// These constants control how a node handles a burst of changes, such as when many nodes start together. Gossip packets
+// are too slow for a burst: a node can send only about 15 announcements per second, and memberlist transmits each
+// announcement 8 to 20 times. Nodes therefore switch to full state exchanges (memberlist's push/pull) until the burst
+// ends (ADR 29).
 const (
 	// burstSize is the threshold for a burst. A burst begins when a catchUp round has more than burstSize changes.
 	burstSize = 16

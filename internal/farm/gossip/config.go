@@ -76,8 +76,8 @@ type Timings struct {
 	GossipInterval time.Duration
 	// ExchangeInterval is the interval between full state exchanges with another member.
 	ExchangeInterval time.Duration
-	// StreamTimeout limits a state exchange once the connection is established. It is long because a timeout would only
-	// make an overloaded node repeat the work.
+	// StreamTimeout limits a state exchange once the connection is established. It is long because an exchange that
+	// times out must be repeated, which adds work for an overloaded node.
 	StreamTimeout time.Duration
 	// RetryMin and RetryMax bound the backoff between join attempts while no seed responds.
 	RetryMin, RetryMax time.Duration

@@ -19,7 +19,8 @@ type conflict struct {
 // it is not seen again within the TTL.
 const conflictGraceMult, conflictTTLMult = 3, 3
 
-// observe records that a member ID was seen at two addresses. The duration argument is Timings.DisagreeAfter.
+// observe records that a member ID was seen at two addresses. Callers pass Timings.DisagreeAfter as the after
+// parameter.
 func (c *conflict) observe(id, name, address, otherAddress string, after time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -35,8 +35,8 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		d.rejections.count(blockedMember, n.Address())
 		return fmt.Errorf("%s is blocked", m.Label())
 	}
-	// After a quick restart, other members still have this node in their rings. Add it to the local ring too, so that
-	// the rings match.
+	// If this node restarted quickly, other members still have it in their rings and gossip about its previous run. In
+	// that case, add this node to its own ring too, so that the rings match.
 	isPreviousBoot := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
 	if isPreviousBoot && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
 		d.recordChange()
@@ -109,8 +109,8 @@ func (d delegate) LocalState(bool) []byte {
 	return marshal(state)
 }
 
-// MergeRemoteState merges another node's LocalState. memberlist calls it at the end of an exchange, so all members are
-// known when it returns.
+// MergeRemoteState merges another node's LocalState. memberlist calls it at the end of an exchange, after it has merged
+// that node's live members.
 func (d delegate) MergeRemoteState(raw []byte, _ bool) {
 	var state gossippb.LocalState
 	if err := proto.Unmarshal(raw, &state); err != nil {

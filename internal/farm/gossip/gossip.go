@@ -146,8 +146,8 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	conf.Name = g.cfg.ID
 	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
 	conf.SuspicionMaxTimeoutMult = 2 // speeds up detection after a mass failure
-	// memberlist backs off when probes fail. With the default multiplier of 8, detecting the loss of most hosts would
-	// take five minutes.
+	// Limit how far memberlist backs off when probes fail. With the default limit of 8 probe intervals, detecting the
+	// loss of most hosts would take five minutes.
 	conf.AwarenessMaxMultiplier = 2
 	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
 	// In farms with fewer than ten members, memberlist sends each broadcast only RetransmitMult times. Send all copies
@@ -372,11 +372,11 @@ func (g *Gossip) recordChange() {
 	chans.Notify(g.changes)
 }
 
-// firstRepeat and secondRepeat are the delays, in gossip intervals, after which a node announces its metadata again. By
-// then, the broadcast queue is probably empty.
+// firstRepeat and secondRepeat are the delays, in gossip intervals, after which a node announces its metadata again.
 //
 // The repeats work around a bug in memberlist v0.7.0, which can drop a queued broadcast when another of the same length
-// is added. For the same reason, each node pads its metadata to a random length.
+// is added. The delays give the queue time to empty. Each node also pads its metadata to a random length to avoid the
+// bug.
 const firstRepeat, secondRepeat = 5, 25
 
 // runTimers runs periodic tasks until ctx is done. It sends debounced notifications on Changed, expires absent members,

@@ -26,7 +26,7 @@ import (
 // expensive.
 const (
 	maxSeeds   = 8 // a DNS name may resolve to every host
-	maxRejoins = 3 // applies separately to gone members and members with a different ring
+	maxRejoins = 3 // separate limits for gone members and for ring mismatches
 )
 
 // serverSeekers is the approximate number of members that contact the seeds per gossip interval when no server is
@@ -77,7 +77,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			round.Reset(0)
 		case <-g.idConflict:
 			// This node may have restarted at a new address after a crash. Members reject the new address until they
-			// declare the old one dead, so announce it again later.
+			// declare the node at the old address dead, so repeat the announcement later.
 			if reintroduce == nil {
 				reintroduce = time.After(t.ProbeInterval)
 			}
@@ -116,7 +116,8 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 }
 
 // isSeeker randomly decides whether this node should contact the seeds when no server is reachable. A server that has
-// lost its data cannot find the agents, so they must contact it. It would otherwise bootstrap an empty catalog.
+// lost its data no longer knows the agents' addresses. Unless an agent contacts it, the server will bootstrap an empty
+// catalog.
 func (g *Gossip) isSeeker() bool {
 	return g.Self().WrittenCatalog != "" && !g.lacksKey() && rand.N(max(g.table.size(), 1)) < serverSeekers
 }

@@ -71,7 +71,7 @@ func (in *incomingConns) admit(conn net.Conn) *limitedConn {
 }
 
 // account records that n bytes were received on c. If the total for all connections exceeds maxReceivedBytes, it
-// returns the connection that has sent the most, for eviction.
+// returns the connection with the highest byte count, which the caller should evict.
 func (in *incomingConns) account(c *limitedConn, n int) (victim *limitedConn) {
 	in.mu.Lock()
 	defer in.mu.Unlock()

@@ -12,7 +12,7 @@ import (
 // Rejection reasons, used as metric label values.
 const (
 	foreignPacket = "packet"  // a packet that is not encrypted gossip
-	foreignStream = "stream"  // a connection that is neither encrypted gossip nor for Config.TLSHandler
+	foreignStream = "stream"  // a connection that is not encrypted gossip and is not passed to Config.TLSHandler
 	wrongKey      = "key"     // a message encrypted with a different key
 	timedOut      = "timeout" // a connection that timed out before sending data
 	limitReached  = "limit"   // a connection evicted to enforce the limits

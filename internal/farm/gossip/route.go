@@ -51,16 +51,17 @@ func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 }
 
 // findRoute returns the route to a seed, a known member or the default gateway, in that order of preference. It returns
-// false if there is no route. Seeds come first because they are stable: two hosts that followed each other's addresses
-// could switch networks indefinitely.
+// false if there is no route. Seeds come first because their addresses are stable. If two hosts each chose a route
+// based on the other's address, they could keep switching networks indefinitely.
 func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 	route := func(to netip.Addr) (Route, bool) {
 		if !cfg.canAdvertise(to) {
 			return Route{}, false
 		}
 		from, ok := sourceAddress(cfg.Network, to)
-		// Ignore a destination that is one of this host's internal addresses, because every host may have the same
-		// address. Examples include kube-proxy service addresses and load balancer addresses on loopback.
+		// Ignore a destination that is assigned to this host but not to an external interface, such as a kube-proxy
+		// service address or a load balancer address on loopback. Every host may have that same address, so the node
+		// must not advertise it.
 		if from == to && !cfg.Network.IsExternal(to) {
 			return Route{}, false
 		}

@@ -156,7 +156,7 @@ func (t *table) absent(now time.Time) []absentMember {
 }
 
 // mergeAbsent applies another node's report of an absent member, so that both nodes build the same ring. It reports
-// whether the table changed. Only memberlist can mark a live member as absent.
+// whether the table changed. It never marks a live member as absent, because that decision is left to memberlist.
 func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	if report.absentFor < 0 || report.absentFor >= t.holdDown {
 		return false
@@ -189,9 +189,9 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	return false
 }
 
-// expire deletes members that have been absent for t.holdDown. Members that are still joining after that time are only
-// removed from the ring. It reports whether the table changed, and returns the next expiry time (zero if there is
-// none).
+// expire deletes members that have been absent for t.holdDown. A member that is still joining after that time is
+// removed from the ring but stays in the table. expire reports whether the table changed, and returns the next expiry
+// time (zero if there is none).
 func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -76,7 +76,7 @@ func listenBoth(
 		return nil, nil, errors.Join(err, tcp.Close())
 	}
 	if socket, ok := udp.(*net.UDPConn); ok {
-		_ = socket.SetReadBuffer(packetBufferBytes) // a smaller buffer only loses packets, which gossip tolerates
+		_ = socket.SetReadBuffer(packetBufferBytes) // best effort; gossip tolerates packet loss from a smaller buffer
 	}
 	return tcp, udp, nil
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/bulk"
 )
 
-// cancelGrace is how long a cancelled call has to finish. Interrupting a call requires closing the lane, and
-// reconnecting costs more than finishing a message.
+// cancelGrace is how long a cancelled call may keep running before it is interrupted. Interrupting a call requires
+// closing the lane, and reconnecting costs more than finishing a message.
 const cancelGrace = 100 * time.Millisecond
 
 // A Client makes calls on a lane.

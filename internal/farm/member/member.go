@@ -72,8 +72,8 @@ type Member struct {
 	CatalogVersion uint64 `json:"-"`
 	PlanVersion    uint64 `json:"-"`
 	// WrittenCatalog is the ID of the node's catalog if that catalog contains user data, and "" otherwise. It lets a
-	// new server detect that the farm already exists. The special value "set-aside" means that only an earlier catalog,
-	// from before the farm's tokens were replaced, contains user data.
+	// new server detect that the farm already exists. The special value "set-aside" means that the current catalog has
+	// no user data, but an earlier catalog did. This can happen after the farm's tokens are replaced.
 	WrittenCatalog string `json:"written_catalog,omitempty"`
 }
 

@@ -36,7 +36,7 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	c, protocol, sentBytes, err := s.n.dialer.server(ctx, unwrap(raw), &readActivity{total: &s.n.received})
 	switch {
 	case err != nil && !sentBytes && errors.Is(err, io.EOF):
-		return nil, nil, io.EOF // do not log port checks
+		return nil, nil, io.EOF // don't log clients that only check whether the port is open
 	case err == nil && protocol == ProtocolGRPC:
 		return c, connInfo{AuthInfo: tlsInfo{}, open: c.open, peer: c.peer, use: s.n.idle.watch(c.open, raw)}, nil
 	case err == nil && (protocol == ProtocolLane || protocol == ProtocolUnencryptedLane):

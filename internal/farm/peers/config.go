@@ -21,9 +21,9 @@ type Config struct {
 
 	// EncryptLayers requires TLS on lanes. A lane is unencrypted only if this is false at both ends. Default: true.
 	EncryptLayers bool
-	// LaneCost controls when another lane to a peer is opened. It is the number of bytes that must first be transferred
-	// over the ordinary connection because no lane was free. The default of 4 MiB keeps handshake overhead low and
-	// avoids opening lanes for small blobs.
+	// LaneCost controls when another lane to a peer is opened. When no lane is free, transfers use the ordinary
+	// connection. A new lane is opened only after such transfers add up to LaneCost bytes. The default of 4 MiB keeps
+	// handshake overhead low and avoids opening lanes for small blobs.
 	LaneCost int64
 
 	// Dial opens a network connection to the peer listener at address. Nil means Dialer(hostnet.OS{}).

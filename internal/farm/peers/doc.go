@@ -4,8 +4,8 @@
 // tracks each peer's [Status], so that all callers share failure detection. Start reading at [Network.Conn].
 //
 // All connections begin with mutual TLS. Raft streams and lanes (dedicated data connections; see lanes.go) share the
-// listener and are distinguished by ALPN. Each RPC has a [Rule] that specifies which ends must present a server
-// certificate.
+// listener and are distinguished by ALPN. Each RPC has a [Rule] that specifies whether the caller, the callee or both
+// must present a server certificate.
 //
 // Types are safe for concurrent use unless documented otherwise.
 package peers

@@ -75,7 +75,7 @@ func DecodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 func decodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 	switch e.GetCode() {
 	case peerspb.Error_CODE_STATUS:
-		if status := int(e.GetStatus()); status >= 400 && status < 500 { // a peer must not be able to report success
+		if status := int(e.GetStatus()); status >= 400 && status < 500 { // 4xx only, so a peer cannot report success
 			return &oci.StatusError{Status: status, Message: fmt.Sprintf("%.500s", e.GetText())}
 		}
 	case peerspb.Error_CODE_TOO_MANY_REQUESTS:

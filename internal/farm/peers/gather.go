@@ -26,9 +26,9 @@ const maxForwarded = 256
 // about sqrt(N) of the N agents forward the request to the rest. Gather returns when all forwarders have finished or
 // ctx is done.
 //
-// The result omits servers, forwarders and any members that did not reply. It is empty if the farm is small or the call
-// is not Forwardable. The caller must reserve time to query the missing members directly, so that a failed forwarder
-// cannot hide members or their errors.
+// The result contains only forwarded replies, so it omits servers, the forwarders themselves and any members that did
+// not reply. It is empty if the farm is small or the call is not Forwardable. The caller must leave enough time to
+// query the missing members directly. Otherwise, a failed forwarder could hide members or their errors.
 func Gather[R any, P interface {
 	*R
 	proto.Message

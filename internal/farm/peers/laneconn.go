@@ -26,9 +26,10 @@ type laneConn struct {
 }
 
 // negotiateUnencrypted switches the lane to unencrypted mode if the server allows it. The server sends its decision as
-// a single byte over TLS. The transfer argument is Write on the server and Read on the client.
+// a single byte over TLS, so the server passes c.Write as transfer and the client passes c.Read.
 //
-// The server then waits for the client to send, so no unencrypted data can end up in a TLS read buffer.
+// After that byte, the server sends nothing until it hears from the client. Otherwise the client's TLS layer could
+// buffer unencrypted data, which would be lost in the switch.
 func (c *laneConn) negotiateUnencrypted(transfer func([]byte) (int, error), allows bool) error {
 	verdict := []byte{0}
 	if allows {

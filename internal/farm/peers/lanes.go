@@ -17,8 +17,8 @@ import (
 const (
 	maxLanes        = 8 // per peer
 	laneIdleTimeout = 10 * time.Second
-	// laneBackoff is how long to stop dialing lanes to a peer after a dial fails. If an unencrypted lane fails, new
-	// lanes use encryption for the same period.
+	// laneBackoff is how long to wait before dialing another lane to a peer after a dial fails. It is also how long new
+	// lanes use encryption after an unencrypted lane fails.
 	laneBackoff = time.Minute
 )
 
@@ -49,7 +49,7 @@ func (c *Conn) TransferPiece(
 		isSuspect := isUnencrypted && err != nil && !errors.Is(err, ErrDeclined)
 		hasFailed := !isCancelled && (call.isBroken || isSuspect)
 		if isUnencrypted && call.isBroken {
-			hasFailed = true // even if cancelled: a stall may have caused the cancellation
+			hasFailed = true // even if ctx was cancelled, since a stalled lane may be the cause
 		}
 		if hasFailed {
 			c.lanes.recordFailure(isUnencrypted)
@@ -109,7 +109,7 @@ type lanePool struct {
 	dialing sync.WaitGroup
 
 	mu           sync.Mutex
-	open, free   []*outgoingLane    // free is a stack, so that surplus lanes time out
+	open, free   []*outgoingLane    // free is LIFO, so surplus lanes stay idle and time out
 	stopDialing  context.CancelFunc // nil unless a dial is in flight
 	missedBytes  int64              // bytes transferred without a free lane
 	lastMiss     time.Time
@@ -158,8 +158,8 @@ func (p *lanePool) recordFailure(isUnencrypted bool) {
 	}
 }
 
-// recordMiss records a piece transferred without a lane, and dials a lane in the background once the total reaches
-// p.cost.
+// recordMiss records that a piece of size bytes was transferred without a lane. Once such pieces add up to p.cost
+// bytes, it dials a lane in the background.
 func (p *lanePool) recordMiss(size int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

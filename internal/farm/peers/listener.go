@@ -45,8 +45,8 @@ func unwrap(c net.Conn) net.Conn {
 
 var errNotAccepted = errors.New("the gRPC connection was not accepted by a peers.Listener")
 
-// handOver takes c away from gRPC, clears its handshake deadline and passes it to the callback. raw is the underlying
-// connection, and must come from a Listener.
+// handOver takes c away from gRPC, clears its handshake deadline and calls to(c). raw is the connection underlying c,
+// and must have been accepted by a Listener.
 func handOver(raw, c net.Conn, to func(net.Conn)) error {
 	a, ok := raw.(*acceptedConn)
 	if !ok {

@@ -2,6 +2,6 @@ package peers
 
 import "golang.org/x/sys/unix"
 
-// useBBR selects BBR congestion control if it is available. With CUBIC, concurrent piece transfers would fill the
-// link's queue and delay the ACKs for upstream downloads.
+// useBBR selects BBR congestion control if it is available. With CUBIC, sending pieces to peers would fill the link's
+// queue. That would delay the ACKs that this node sends while downloading from an upstream.
 func useBBR(fd int) { _ = unix.SetsockoptString(fd, unix.IPPROTO_TCP, unix.TCP_CONGESTION, "bbr") }

@@ -6,14 +6,14 @@ import (
 	"errors"
 )
 
-// maxReportValues limits the number of JSON values in a member's report, because even a tiny value can use hundreds of
-// bytes once decoded.
+// maxReportValues limits the number of JSON values in a member's report, because even a tiny value can take hundreds of
+// bytes of memory once decoded.
 const maxReportValues = 1 << 18
 
 var errLargeReport = errors.New("the report from another node is too large")
 
-// DecodeReport decodes a member's JSON report into v. It rejects a report that is too large or cannot be re-encoded, so
-// that one member cannot break a farm-wide response.
+// DecodeReport decodes a member's JSON report into v. It rejects a report that is too large or cannot be re-encoded.
+// Reports are combined into a farm-wide response, so one bad report could otherwise break the whole response.
 func DecodeReport(raw []byte, v any) error {
 	if bytes.Count(raw, []byte{','}) > maxReportValues {
 		return errLargeReport

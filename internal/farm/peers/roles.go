@@ -150,8 +150,8 @@ func (n *Network) checkCallers() []grpc.ServerOption {
 // choosing a connection and before sending the request.
 type checkCallee struct{}
 
-// GetRequestMetadata checks the peer's role and adds no metadata. It fails with code Unavailable, so that the caller
-// tries the next server.
+// GetRequestMetadata checks the peer's role and adds no metadata. If the call requires a server but the peer is an
+// agent, it fails with code Unavailable, so that the caller tries the next server.
 func (checkCallee) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	request, _ := credentials.RequestInfoFromContext(ctx)
 	if rules[request.Method].ToServer && !isServer(request.AuthInfo) {

@@ -68,8 +68,8 @@ func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
 // A StatusReport is one member's entry in the result of GatherStatus.
 type StatusReport struct {
 	JSON []byte
-	// ClockOffset is how far the member's clock is ahead of the local clock, or a negative value if it is behind. The
-	// actual skew may be larger.
+	// ClockOffset is the member's clock minus the local clock. The actual skew may be larger, because any difference
+	// that the duration of the request could explain is excluded.
 	ClockOffset time.Duration
 }
 

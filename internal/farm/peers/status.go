@@ -91,8 +91,8 @@ const starvationThreshold = 15 * time.Millisecond
 // unreliable.
 func (n *Network) IsCPUStarved() bool { return n.pauses.Recent() >= starvationThreshold }
 
-// Reachable reports whether a peer responds to a ping, and updates its Status. It gives up once the connection has been
-// idle for HedgeDelay, or immediately if the connection is refused.
+// Reachable reports whether a peer responds to a ping, and updates the peer's Status. It gives up if no data arrives
+// from the peer for HedgeDelay. If the connection is refused, it returns false immediately.
 func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	conn, err := n.Conn(m.PeerAddr)
 	if err != nil {
@@ -187,8 +187,8 @@ func (n *Network) ping(ctx context.Context, address string) (id string, reply *p
 	return responder.AuthInfo.(connInfo).peer.ID, reply, nil
 }
 
-// ClockOffset returns how far a node's clock is ahead of the local clock, or a negative value if it is behind. The
-// result is accurate to half the round-trip time.
+// ClockOffset returns how far a node's clock is ahead of the local clock. The result is negative if the node's clock is
+// behind, and is accurate to within half the round-trip time.
 func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.HedgeDelay())
 	defer cancel()
@@ -222,8 +222,10 @@ func (n *Network) AwaitUnresponsive(ctx context.Context, m member.Member) bool {
 var ErrUnresponsive = errors.New("node stopped responding")
 
 // Watch runs call and returns its error. If the peer becomes unresponsive, Watch cancels the call and returns an error
-// wrapping ErrUnresponsive. Use it only for calls that are cheap to retry or skip. When fetching content, try an
-// additional source instead of cancelling.
+// wrapping ErrUnresponsive.
+//
+// An unresponsive peer may only be busy, so use Watch only for calls that are cheap to retry or skip. When fetching
+// content, leave the call running and try an additional source.
 func (n *Network) Watch(ctx context.Context, m member.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var watcher sync.WaitGroup

@@ -56,7 +56,8 @@ func (d *tlsDialer) client(
 		return nil, fmt.Errorf("TLS handshake with %s: %w", address, err)
 	}
 	secured := newTLSConn(c, records, peer)
-	// In TLS 1.3, a client learns that its certificate was rejected only after its handshake completes.
+	// Also report a failure of the first read. In TLS 1.3, a client learns that its certificate was rejected only after
+	// its handshake completes.
 	secured.firstReadFailed = func(err error) { d.reportRejection(ctx, address, err) }
 	return secured, nil
 }

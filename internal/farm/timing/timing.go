@@ -40,9 +40,9 @@ const (
 	ReferrersWait = StaleWait + 2*time.Second
 	// ProxyNodeWait is how long the Docker proxy waits for the node to respond before falling back to the registry.
 	ProxyNodeWait = engineHeaders - 10*time.Second
-	// ProxyPingWait is how long the Docker proxy waits for the registry's /v2/ endpoint. The proxy must respond before
-	// Docker's own timeout, which would abort the pull. After an error status, Docker continues and can still pull
-	// cached content.
+	// ProxyPingWait is how long the Docker proxy waits for the registry's /v2/ endpoint before returning an error
+	// status. It is shorter than dockerPing because Docker aborts the pull on a timeout. After an error status, Docker
+	// continues and can still pull cached content.
 	ProxyPingWait = dockerPing - 3*time.Second
 )
 
@@ -50,8 +50,8 @@ const (
 const (
 	// UpstreamDial is the connection timeout. It allows for two unresponsive name servers.
 	UpstreamDial = 3 * nameLookup
-	// Prefetch is the timeout for prefetching a layer that no client has requested. Retries after HTTP 429 use the same
-	// limit, so that they outlast any prefetches that caused the throttling.
+	// Prefetch is the timeout for prefetching a layer that no client has requested. It also limits how long a download
+	// is retried after HTTP 429, so that any prefetches that caused the throttling end before the download gives up.
 	Prefetch = 3 * time.Minute
 )
 
@@ -62,7 +62,8 @@ const (
 	MinHedgeDelay = time.Second
 	// MaxHedgeDelay is the upper limit for the hedge delay, which grows from MinHedgeDelay on busy hosts.
 	MaxHedgeDelay = engineHeaders / 2
-	// Connect is the TCP connect timeout. It is fixed, because even a busy peer's kernel accepts connections promptly.
+	// Connect is the TCP connect timeout. Unlike the hedge delay, it does not grow under load, because even a busy
+	// peer's kernel accepts connections promptly.
 	Connect = 5 * time.Second
 	// IdleTimeout limits how long a handshake may take, and how long a connection may go without receiving any data,
 	// including keepalives. It also limits the wait for a peer that responds but makes no progress. A healthy host

@@ -82,7 +82,7 @@ func (t *Trust) Joined() error {
 
 // tokenAdvice returns an error that tells the operator how to give this node its missing token.
 func (t *Trust) tokenAdvice() error {
-	if t.lacksServerToken() { // generating new tokens would create a different farm
+	if t.lacksServerToken() { // don't suggest new tokens, which would create a different farm
 		place := cmp.Or(t.cfg.TokenFile, "trust.token_file")
 		return fmt.Errorf("it was previously a server, but its server token is missing from %s: "+
 			"copy the token from another server", place)
@@ -118,7 +118,8 @@ func (t *Trust) isAlone() bool {
 	return len(t.parts.Others(func(*member.Member) bool { return true })) == 0
 }
 
-// The first check for another farm is delayed to give the node time to join through gossip.
+// firstFarmCheck delays the first check for another farm, to give the node time to join through gossip.
+// farmCheckInterval is the time between later checks.
 const firstFarmCheck, farmCheckInterval = 2 * time.Second, 30 * time.Second
 
 // watchForOtherFarm raises an alarm if this node is isolated because a host in its join list belongs to another farm.
@@ -140,9 +141,9 @@ func (t *Trust) watchForOtherFarm(ctx context.Context) {
 	}
 }
 
-// findRevocation returns an error if this agent or its token has been revoked. Revoked agents are not notified, so it
-// requests a certificate and checks whether the server rejects the request. It skips this check if the agent's
-// revocation list matches a live server's.
+// findRevocation returns an error if this agent or its token has been revoked. Revoked agents are not notified, so
+// findRevocation requests a certificate to see whether the server rejects the request. The request is unnecessary if
+// the agent already has the same revocation list as a live server.
 func (t *Trust) findRevocation(ctx context.Context) error {
 	own := t.RevocationsHash()
 	isInSync := len(t.parts.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0

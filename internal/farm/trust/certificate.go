@@ -139,7 +139,8 @@ func (i *issuer) issueNode(key any, role, tokenID string) ([]byte, error) {
 		CommonName: token.NodeID(key), OrganizationalUnit: []string{role}, SerialNumber: tokenID,
 	})
 	// Restrict the certificate to client authentication, so that registry clients cannot mistake it for a registry
-	// certificate. Nodes ignore this restriction.
+	// certificate. Nodes do not check the extended key usage, so they still accept the certificate from either end of a
+	// connection.
 	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	return x509.CreateCertificate(rand.Reader, template, i.ca, key, i.key)
 }

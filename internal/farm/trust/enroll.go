@@ -29,8 +29,8 @@ import (
 const ProtocolJoin = "pullonce-join/1"
 
 const (
-	// An enrolling agent staggers its requests to limit the load on servers. It waits connectWait for a connection and
-	// replyWait for a reply, and then also tries the next host.
+	// An enrolling agent staggers its requests to limit the load on servers. It tries an additional host if the current
+	// host does not accept the connection within connectWait, or accepts it but does not reply within replyWait.
 	connectWait, replyWait = 250 * time.Millisecond, 5 * time.Second
 	// connectTimeout can be short because the kernel accepts connections even for a CPU-starved process.
 	connectTimeout = 5 * time.Second
@@ -175,8 +175,9 @@ func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
 }
 
 // requestFrom requests a certificate from the member at address. A server replies with a certificate, and an agent
-// replies with server addresses. requestFrom calls the connected callback once the TCP connection is established. It
-// sends the token only to a server in the token's farm.
+// replies with server addresses. The token is sent only if the member is a server in the farm that issued it.
+//
+// The connected function is called once the TCP connection is established.
 func (t *Trust) requestFrom(
 	ctx context.Context, address string, connected func(),
 ) (reply *trustpb.JoinReply, fromServer bool, err error) {

@@ -78,8 +78,9 @@ func (i identity) write(cfg Config) error {
 	return writeState(cfg, identityFile, raw)
 }
 
-// withName returns a copy of i with the given node name. A changed name indicates a cloned data directory, so the copy
-// gets a new key. ServerToken is preserved, because it may not exist anywhere else.
+// withName returns a copy of i with the given node name. If the name has changed, the data directory was probably
+// cloned from another node, so withName generates a new key. It preserves ServerToken, which may not be stored anywhere
+// else.
 func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)) (identity, error) {
 	if i.Key != nil && i.Name == name {
 		return i, nil

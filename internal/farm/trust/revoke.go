@@ -142,7 +142,8 @@ func (t *Trust) loadRevocations() error {
 	if err := proto.Unmarshal(raw, &list); err != nil {
 		return corruptFileError(t.cfg.Dir, revocationsFile, err)
 	}
-	// The list may belong to another farm if the operator deleted the identity and changed the token.
+	// Ignore a list from another farm. One can be left behind if the operator deletes the identity and changes the
+	// token.
 	if _, err := t.revocations.add(ca, &list); !errors.Is(err, errForeignRevocations) {
 		return err
 	}

@@ -48,7 +48,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 		},
 	}
 	var check SeedCheck
-	var agentPortErr error // agents are untrusted, so report this only if no peer port is reachable
+	var agentPortErr error // reported only if no peer port is reachable, since an agent could fake it
 	isAnyOpen := false
 	var mu sync.Mutex
 	var probes sync.WaitGroup

@@ -41,7 +41,7 @@ func (t *Trust) usesToken(found token.Token) bool {
 		return found == t.token
 	}
 	if t.identity.Server || found.IsServer() {
-		return false // a server must restart to load the token or delete its stored copy
+		return false // a server must restart to load the new token or delete a stored token
 	}
 	return found.Farm() == t.identity.Farm && found.ID() == t.TokenID()
 }

@@ -57,8 +57,7 @@ func (t *Trust) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer
 	return c, c.peer, c.ConnectionState().NegotiatedProtocol, nil
 }
 
-// Client implements peers.Secure. It rejects the peer if its ID conflicts with the members that gossip lists at
-// address.
+// Client implements peers.Secure. If gossip lists any members at address, the peer must be one of them.
 func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol string) (net.Conn, peerid.Peer, error) {
 	own := t.credentials.Load()
 	if own == nil {

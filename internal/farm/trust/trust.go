@@ -152,8 +152,8 @@ func (t *Trust) lacksServerToken() bool {
 	return t.identity.Server && t.token.IsZero() && t.identity.ServerToken == ""
 }
 
-// needsTokenToJoin reports whether the node has a join list but no credentials for joining. The credentials of a farm
-// that the node created itself count only if that farm has issued tokens.
+// needsTokenToJoin reports whether the node has a join list but no credentials for joining. If the node created its own
+// farm and never issued a token, its credentials do not count, because no other host can belong to that farm.
 func (t *Trust) needsTokenToJoin() bool {
 	if !t.cfg.HasJoin || !t.token.IsZero() {
 		return false

@@ -1,9 +1,9 @@
 // Package unpack converts layers into mountable file system images, once per farm (ADR 37).
 //
-// Start with [Unpacker.Find], which queries the server responsible for a layer. The server responds without waiting for
-// a conversion. If no server has the unpacked layer, the responsible server creates it in the background with
-// [Convert]. The result is a cached blob and a record that describes it. If either is evicted, the next query recreates
-// both. Callers must check that the client may read the layer.
+// Start with [Unpacker.Find], which queries the server responsible for a layer. If no server has the unpacked layer,
+// the responsible server creates it in the background with [Convert], and replies without waiting. The result is a
+// cached blob and a record that describes it. If either is evicted, the next query recreates both. Callers must check
+// that the client may read the layer.
 //
 // An [Unpacker] is safe for concurrent use.
 package unpack
@@ -147,9 +147,9 @@ func (u *Unpacker) Expect(repo oci.Repository, blobs []oci.Descriptor) {
 	}
 }
 
-// Find returns the unpacked form of a layer of size bytes. The caller must have checked that repo has the layer. Find
-// never waits for unpacking: it returns oci.ErrNotFound if there is no unpacked form yet, and oci.ErrUnavailable if the
-// query fails.
+// Find returns the unpacked form of a layer. size is the original layer's size in bytes. The caller must have checked
+// that repo has the layer. Find never waits for unpacking: it returns oci.ErrNotFound if there is no unpacked form yet,
+// and oci.ErrUnavailable if the query fails.
 func (u *Unpacker) Find(
 	ctx context.Context, repo oci.Repository, layer oci.Digest, size int64,
 ) (p2pengineapi.Layer, error) {
@@ -183,7 +183,8 @@ func (u *Unpacker) find(ctx context.Context, s source) (reply *unpackpb.FindRepl
 }
 
 // serversFor returns the available servers in rendezvous hash order for a layer. The first server is responsible for
-// unpacking it. The ring is not used, because it changes whenever an agent joins.
+// unpacking it. The hash ring that assigns downloads is unsuitable here, because it would reassign layers whenever an
+// agent joins.
 func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
 	lost := u.parts.Lost()
 	servers := u.parts.Members(func(m *member.Member) bool {

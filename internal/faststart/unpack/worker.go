@@ -32,8 +32,8 @@ const (
 
 	// maxFetches limits concurrent layer fetches. Layers are converted one at a time, so unpacking uses one core.
 	maxFetches = 4
-	// Fetches are retried because a server without credentials cannot fetch a private layer until the requesting host
-	// has started downloading it.
+	// Fetches are retried because a server without credentials depends on the requesting host for access to a private
+	// layer. That host may not have started its own download yet.
 	maxFetchAttempts, fetchRetryDelay = 4, 3 * time.Second
 	fetchTimeout                      = time.Hour
 	convertTimeout                    = 30 * time.Minute
@@ -166,7 +166,7 @@ func (w *worker) process(ctx context.Context, s source) {
 		err = errors.Join(err, w.record(s.digest, &unpackpb.FindReply{}, time.Now().Add(rejectionTTL)))
 		w.results.WithLabelValues(resultRefused).Inc()
 		w.log.Info("layer not unpacked", name, slog.Any("error", err))
-	case oci.IsRejection(err): // access denied; not cached, as another host may supply a token
+	case oci.IsRejection(err): // don't cache a denial: another host may supply credentials
 		w.results.WithLabelValues(resultFailed).Inc()
 		if first := w.unreadable.GetOrSet(s.repo, &s); first == &s {
 			w.log.Info("fast start is unavailable for this private repository until a server has credentials for it",

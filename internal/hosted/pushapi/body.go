@@ -106,8 +106,9 @@ func (b *requestBody) isIdle() bool {
 	return !b.waitingSince.IsZero() && time.Since(b.waitingSince) >= idleThreshold
 }
 
-// end marks the body as complete and clears the read deadline. It returns false if interrupt has been called. The
-// caller must then close the connection, because net/http would mistake the expired deadline for a client disconnect.
+// end marks the body as complete and clears the read deadline. If interrupt has already expired the deadline, end does
+// nothing and returns false. The caller must then close the connection, because net/http would mistake the expired
+// deadline for a client disconnect.
 func (b *requestBody) end() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()

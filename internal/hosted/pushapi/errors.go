@@ -21,8 +21,8 @@ const retryBusy = time.Second
 // errCommitTimeout is the cancellation cause when commitTimeout expires.
 var errCommitTimeout = fmt.Errorf("replication timed out: %w", oci.ErrUnavailable)
 
-// pushFailures maps errors to push-specific responses. Unlike a pull, a push never involves an upstream, so the cause
-// is always the client or the farm.
+// pushFailures maps errors to push-specific responses. A push never involves an upstream, so these responses attribute
+// the failure to the client or the farm.
 var pushFailures = []struct {
 	is       error
 	response *wire.Error

@@ -22,8 +22,8 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// commitTimeout limits how long a push may take to replicate. It is long enough for large blobs on slow links. Shorter
-// timeouts detect unresponsive servers.
+// commitTimeout limits how long a push may take to replicate. It is long enough for large blobs on slow links.
+// Unresponsive servers are detected by separate, shorter timeouts.
 const commitTimeout = time.Hour
 
 // Access decides what clients may do with hosted repositories; *access.Policy implements it.

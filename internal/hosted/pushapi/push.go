@@ -40,7 +40,7 @@ func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, parsed wi
 		return h.notHosted()
 	}
 	if r.Method == http.MethodDelete && h.isHosted(q) && errors.Is(err, oci.ErrTagInvalid) {
-		return wire.NotFound(q.Kind) // the OCI specification has no status for an invalid tag here
+		return wire.NotFound(q.Kind) // the OCI specification allows 404 here, but has no invalid-tag error
 	}
 	if err != nil {
 		return err

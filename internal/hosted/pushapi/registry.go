@@ -22,8 +22,8 @@ type Uploader interface {
 	StartUpload(ctx context.Context, repo oci.Repository, algorithm string) (hosted.Upload, error)
 	// OpenUpload reopens an upload. The Handler always closes an upload before reopening it.
 	OpenUpload(ctx context.Context, repo oci.Repository, id string) (hosted.Upload, error)
-	// Mount links blob d from another repository into repo and reports whether it succeeded. A zero source matches any
-	// repository. The Handler passes a zero source only if the client can read all repositories.
+	// Mount links blob d from another repository into repo and reports whether it succeeded. If from is the zero value,
+	// the blob may come from any repository. The Handler allows this only if the client can read all repositories.
 	Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error)
 }
 

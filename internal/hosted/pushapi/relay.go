@@ -78,7 +78,7 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 }
 
 // relayedURL returns the URL to send to the server, using the server's own upload ID. It fully qualifies repository
-// names, because short names can depend on the agent's address.
+// names, because a client may include the agent's address in a name, and the server would not recognize that address.
 func (h *Handler) relayedURL(r *http.Request, p push, upload string) *url.URL {
 	query := r.URL.Query()
 	query.Del("ns")

@@ -71,8 +71,8 @@ func (t *uploadLocks) setUpload(mine *uploadLock, u hosted.Upload) (closed func(
 // offset returns the current size of an upload that another request is writing to. It may block until that request has
 // opened the upload or ctx is done.
 //
-// It returns false if there is no active writer. An idle writer is ignored, because its client has probably
-// reconnected.
+// It returns false if there is no writer or the writer is idle. An idle writer has probably lost its connection, so the
+// caller should interrupt it.
 func (t *uploadLocks) offset(ctx context.Context, key uploadKey) (int64, bool) {
 	t.mu.Lock()
 	held := t.locks[key]

@@ -78,7 +78,7 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 }
 
 // mayMount reports whether the client may mount blobs from the given repository. The repository must be hosted, and the
-// client must have read access. The zero repository requires read access to all hosted repositories.
+// client must have read access. If from is the zero value, the client needs read access to all hosted repositories.
 func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -148,8 +148,8 @@ func (h *Handler) appendUpload(w http.ResponseWriter, r *http.Request, p push) e
 }
 
 // finishUpload handles an upload's final PUT by appending the body, if any, and committing the blob. If the digest does
-// not match, it deletes the upload, because the corrupt data cannot be located. After other errors, the client can
-// resume the upload.
+// not match, it deletes the upload, because there is no way to tell which bytes are corrupt. After other errors, the
+// client can resume the upload.
 func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) error {
 	if p.digest.IsZero() {
 		return wire.BadRequest(wire.CodeDigestInvalid, "the digest is missing", "digest")

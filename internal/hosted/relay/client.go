@@ -52,8 +52,8 @@ type Network interface {
 type Parts struct {
 	// Zone is this node's zone. Servers in the same zone are preferred.
 	Zone string
-	// Members returns the live members. Their advertised roles are only a hint, because the connection itself verifies
-	// that the peer is a server.
+	// Members returns the live members. Their advertised roles are used only to find candidates; the connection
+	// verifies that the peer really is a server.
 	Members func() []member.Member
 	// Conn returns a connection to the peer address of a node. Both ends must use the bulk codec.
 	Conn    func(address string) (grpc.ClientConnInterface, error)

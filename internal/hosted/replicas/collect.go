@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// maxAssumed limits the number of digests in a dry-run request, so that the request fits in one message. If digests
-	// are dropped, the dry run may report too few blobs.
+	// maxAssumed limits the number of digests in a dry-run request, so that the request fits in one message. Any
+	// further digests are omitted, so the dry run may report too few blobs.
 	maxAssumed = 20_000
 	// collectTimeout is the timeout for garbage collection on a remote server. It prevents an unresponsive server from
 	// blocking all later runs.
@@ -38,8 +38,9 @@ type Collected struct {
 // Collect asks every live server to delete the hosted blobs that have no repository link. It returns one result per
 // server, sorted by node ID.
 //
-// Blobs that were pushed within the last Config.Grace are kept. Blobs that were only read in that period are demoted to
-// cached blobs. A server that started in that period keeps all of its blobs.
+// Recent activity, within the last Config.Grace, protects a blob from deletion. A recently pushed blob is kept, and a
+// recently read blob is demoted to a cached blob. A recently started server keeps all of its blobs, because it has no
+// record of earlier pushes.
 //
 // If dryRun is true, nothing is changed, and the given digests are treated as unlinked.
 func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked []oci.Digest) []Collected {

@@ -122,9 +122,9 @@ func (l *localBlobs) release(d oci.Digest, t time.Time) error {
 	return l.store.SetHosted(d, false)
 }
 
-// remove deletes the hosted blob d and reports whether it did. It keeps a blob that may have been used after t. If the
-// blob was only read after t, remove demotes it to a cached blob. If dryRun is true, remove only reports whether it
-// would delete the blob.
+// remove deletes the hosted blob d and reports whether it did. It keeps a blob that may have been used after t. Reads
+// do not count as uses, but a blob that was read after t is demoted to a cached blob instead of being deleted. If
+// dryRun is true, remove only reports whether it would delete the blob.
 func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error) {
 	s := l.lock(d)
 	defer s.mu.Unlock()

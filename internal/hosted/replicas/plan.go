@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// serversPerCheck scales the check interval with the size of the farm. The interval grows by Config.CheckInterval
-	// for each additional group of this many servers.
+	// serversPerCheck scales the check interval with the size of the farm. The interval is one Config.CheckInterval for
+	// every serversPerCheck servers, rounding up.
 	serversPerCheck = 5
 	// planDelayFactor limits the CPU time spent on planning. After computing a plan, the server waits at least this
 	// many times as long as the computation took, up to maxPlanDelay.
@@ -31,7 +31,8 @@ type plan struct {
 	fingerprint string // identifies the inputs used to compute the plan
 	fetch       []task // blobs to fetch; those with the fewest replicas come first
 	release     []task // blobs to demote once their assigned servers confirm their replicas
-	// notReady explains why fetching the planned blobs is not enough to make this server ready. It may be nil.
+	// notReady is nil if this server will be ready once it has fetched the planned blobs. Otherwise it describes what
+	// else the server is waiting for.
 	notReady error
 
 	belowCopies, lastCopy, misplaced int
@@ -67,8 +68,8 @@ type planner struct {
 	wanted  int       // target number of replicas per blob
 }
 
-// newPlanner returns a planner for the given servers. The expected servers were removed from the catalog but may
-// return, so they keep their blob assignments.
+// newPlanner returns a planner for the given servers. The expected argument lists servers that were removed from the
+// catalog but may return. They keep their blob assignments.
 func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner {
 	p := &planner{cfg: cfg, isReady: isReady, all: servers, usable: filter(servers, (*server).isUsable)}
 	staying := filter(servers, func(s *server) bool { return !s.isLeaving() })

@@ -129,7 +129,8 @@ func (r *Replicator) fetch(ctx context.Context, t task) error {
 }
 
 // releaseAll demotes the surplus replicas in p.release to cached blobs. It does nothing while this server's blobs
-// belong to an earlier catalog, because the other servers might garbage collect their replicas.
+// belong to an earlier catalog. The current catalog may not reference those blobs, so the other servers could garbage
+// collect the remaining replicas.
 func (r *Replicator) releaseAll(ctx context.Context, p *plan) error {
 	if r.catalog.CheckOwner() != nil {
 		return nil

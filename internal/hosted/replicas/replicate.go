@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// checkFirstBytes is the minimum blob size for checking whether a server already has the blob. Smaller blobs are
-	// cheaper to send than to check.
+	// checkFirstBytes is the minimum blob size for which the sender first asks whether the receiver already has the
+	// blob. For smaller blobs, sending is cheaper than asking.
 	checkFirstBytes = 256 << 10
 	// minStragglerGrace is the minimum time that a push waits for slow servers after it has enough replicas.
 	minStragglerGrace = 3 * time.Second
@@ -29,8 +29,8 @@ var ErrTooFew = errors.New("too few servers have a replica of the content")
 func (r *Replicator) MarkUsed(d oci.Digest) { r.local.markUsed(d) }
 
 // Replicate copies blob d to its assigned servers, substituting other servers for any that fail. It returns ErrTooFew
-// unless Config.MinCopies servers (or all servers, in a smaller farm) have the blob on disk. The caller then has
-// Config.Grace to add a repository link before the replicas can be garbage collected.
+// unless Config.MinCopies servers (or all servers, in a smaller farm) have the blob on disk. On success, the caller
+// must add a repository link within Config.Grace, or the replicas may be garbage collected.
 //
 // If this server does not have the blob, Replicate only confirms existing replicas. The upload argument is the ID
 // passed to Forward, or "".

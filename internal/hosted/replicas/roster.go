@@ -131,12 +131,12 @@ func (r *roster) record(byID map[string]*server) {
 	r.last = byID
 }
 
-// expectedBack returns the servers that were removed from the catalog but are expected to return. The catalog can
-// replace an unavailable voter before its host has rebooted, so such servers keep their blob assignments for the given
-// delay.
+// expectedBack returns the servers that were removed from the catalog but are expected to return. The catalog may
+// remove a voter that is merely rebooting, so a removed server keeps its blob assignments until it has been unavailable
+// for the given delay.
 //
 // The result excludes servers that have left the farm or are unknown to gossip. It is empty if a new server has
-// recently joined.
+// recently joined, because that server is assumed to be a replacement.
 func (r *roster) expectedBack(delay time.Duration) []*server {
 	r.mu.Lock()
 	maps.DeleteFunc(r.dropped, func(_ string, s *server) bool { return time.Since(s.missingSince) >= delay })

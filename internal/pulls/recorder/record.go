@@ -27,7 +27,7 @@ type record struct {
 	digest           oci.Digest
 	manifests        []Response
 	manifestBytes    int
-	large            bool // manifests are not retained, so the pull matches any digest
+	large            bool // manifests were too large or never seen; match any digest
 	manifestTime     time.Duration
 	layers           []*layer
 	timer            *time.Timer
@@ -109,8 +109,9 @@ func (p *record) beginLayer(q Request) *layer {
 	return l
 }
 
-// endLayer records the completion of a blob request. If the node downloaded the blob during the pull, the bytes are
-// attributed to that download's source, even if they were prefetched and then served from disk.
+// endLayer records the completion of a blob request. If the node downloaded the blob during the pull, the bytes count
+// as coming from the peers or upstream that supplied them. This applies even if the node prefetched the blob and then
+// served it from disk.
 func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 	p.active--
 	l.active--

@@ -38,7 +38,7 @@ type Engine struct {
 	Name    string // the first word of the User-Agent
 }
 
-// isDoctor reports whether e is p2pctl. Its test pulls are not recorded as engine activity.
+// isDoctor reports whether e is p2pctl, whose test pulls do not count toward LastRequest or SentAway.
 func (e Engine) isDoctor() bool { return strings.HasPrefix(e.Name, "p2pctl") }
 
 // A Request is a request for a manifest or blob.
@@ -119,7 +119,7 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 		return nil
 	}
 	if response.cachedByEngine && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
-		return nil // another layer request already started the pull
+		return nil // a concurrent call to Blob already started the pull
 	}
 	p := r.find(q, (*record).continuedBy)
 	if p == nil {
@@ -231,7 +231,7 @@ func (r *Recorder) beginLayer(p *record, q Request, sent oci.Digest) (done func(
 	}
 }
 
-// Unpacked records the start of the snapshotter's download of an unpacked layer. The caller must call done when the
+// Unpacked records that the snapshotter has started to download an unpacked layer. The caller must call done when the
 // download completes.
 func (r *Recorder) Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (done func(Response)) {
 	q := Request{Name: oci.Image{Repository: repo, Digest: layer}, Start: time.Now()}
@@ -258,9 +258,10 @@ func (r *Recorder) Mounted(repo oci.Repository, d oci.Digest) {
 	}
 }
 
-// headWithoutPull synthesizes a manifest request from the engine's latest HEAD request in the same repository, so that
-// the blob request q can start a pull. This is needed because an engine that already has a manifest never sends a GET
-// for it. ok is false if there was no recent HEAD request, or if q already belongs to a pull.
+// headWithoutPull returns a synthetic manifest request with which to start a pull for the blob request q. An engine
+// that already has a manifest skips the GET that normally starts a pull, so the result is based on the engine's latest
+// HEAD request in the same repository. ok is false if there was no recent HEAD request, or if q already belongs to a
+// pull.
 func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -274,8 +275,8 @@ func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	return manifest, ok && !q.Head && r.find(q, (*record).references) == nil
 }
 
-// end finalizes, logs and counts a pull exactly once. If the pull was active within idleTimeout and force is false, it
-// restarts the idle timer instead.
+// end marks p as ended, and logs and counts it. It does nothing if p has already ended. If p was active within
+// idleTimeout and force is false, end only restarts the idle timer.
 func (r *Recorder) end(p *record, force bool) {
 	r.mu.Lock()
 	wait := idleTimeout - time.Since(p.until())

@@ -216,7 +216,7 @@ func (x *Export) wantedIn(
 		return wanted, err
 	}
 	for _, child := range manifests {
-		if x.Registry.Hosts(t.source) { // an import may have only some platforms
+		if x.Registry.Hosts(t.source) { // an imported image might lack some platforms
 			if _, err := x.Registry.ResolveManifest(ctx, t.source, child.Digest); errors.Is(err, oci.ErrNotFound) {
 				continue
 			}
@@ -321,8 +321,8 @@ func (x *Export) writeFile(ctx context.Context, out *tar.Writer, f file) error {
 		}
 		return x.Images.WriteBlob(ctx, out, f.source, oci.Descriptor{Digest: f.digest, Size: f.size})
 	}
-	// Renew the authorization before writing this manifest's blobs, because it lasts only a few minutes. Other nodes
-	// need it to fetch private blobs.
+	// Other nodes need a current authorization to fetch private blobs. Authorizations expire after a few minutes, so
+	// renew this one before writing the manifest's blobs.
 	if err := x.Images.Allow(ctx, f.source, f.digest); err != nil {
 		return err
 	}

@@ -21,7 +21,8 @@ const (
 	// maxReferences limits how many manifest references an import follows. Without a limit, even a small archive could
 	// expand to billions of references.
 	maxReferences = 1 << 20
-	// maxImports limits the upstream image names in one archive. Each name enlarges the plan, which every node stores.
+	// maxImports limits the number of upstream image names in one archive. Each name enlarges the plan, which every
+	// node stores.
 	maxImports = 5000
 	// parallelCopies is how many blobs are copied to other servers concurrently.
 	parallelCopies = 4
@@ -38,8 +39,9 @@ type Import struct {
 	Store    *blobstore.Store
 	// ParseName parses a name as operators enter it.
 	ParseName func(text string) (oci.Image, error)
-	// Check, if not nil, is called after validation and before any repository is modified. It can reject the archive by
-	// returning an error. It receives the names that Run will return and a digest reference for every manifest.
+	// Check, if not nil, is called after validation and before any repository is modified. Its arguments are the names
+	// that Run will return and a digest reference for every manifest. If Check returns an error, the archive is
+	// rejected.
 	Check func(names, manifests []oci.Image) error
 
 	sizes      map[oci.Digest]int64 // sizes of the archive's files
@@ -245,8 +247,8 @@ func (im *Import) countReference() error {
 	return nil
 }
 
-// subjectOf returns the digest that e refers to through its subject field or tag. It returns the zero digest if there
-// is no such subject in the archive.
+// subjectOf returns the digest of e's subject, taken from the manifest's subject field or from a tag such as
+// "sha256-HEX.sig". It returns the zero digest if e has no subject in the archive.
 func (im *Import) subjectOf(e entry) oci.Digest {
 	_, tag := e.name()
 	subject := cmp.Or(im.manifests[e.Digest].subject, oci.Image{Tag: tag, Digest: e.Digest}.TagSubject())
@@ -256,14 +258,14 @@ func (im *Import) subjectOf(e entry) oci.Digest {
 	return subject
 }
 
-// nameEntries assigns a repository and tag to each entry and schedules it for import. The last argument is the parsed
-// Options.Name, if any.
+// nameEntries assigns a repository and tag to each entry and schedules it for import. The parameter given holds the
+// parsed Options.Name, if any.
 func (im *Import) nameEntries(entries []entry, given oci.Image) error {
 	var named []entry
 	for _, e := range entries {
 		repository, tag := e.name()
 		subject := im.subjectOf(e)
-		// Some tools also list each platform manifest in index.json.
+		// Some tools also list each platform manifest in index.json. Don't import those entries as separate images.
 		isOnlyPlatform := repository == "" && tag == "" && im.manifests[e.Digest].isChild
 		if repository == "" && !subject.IsZero() {
 			im.nameless[subject] = append(im.nameless[subject], e)
@@ -379,8 +381,8 @@ func (im *Import) put(ctx context.Context, image oci.Image, added map[oci.Image]
 	if err := copies.Wait(); err != nil {
 		return err
 	}
-	// Drop missing platforms from the parsed index, because the catalog would reject it otherwise. Clients still
-	// receive the original, unmodified index.
+	// The catalog rejects an index that references missing manifests, so drop the missing platforms from the parsed
+	// copy. Clients still receive the original bytes of the index.
 	pushed.Manifest.Manifests = slices.DeleteFunc(pushed.Manifest.Manifests, func(d oci.Descriptor) bool {
 		return !im.placed[image.At(d.Digest)] && !added[image.At(d.Digest)]
 	})

@@ -66,7 +66,8 @@ const portMark = "__"
 // the node's loopback address.
 //
 // The port has a leading zero. Engines still connect to the same port, but treat the address as a different registry
-// for which no user credentials are stored. The node can therefore require the grant as the password.
+// for which no user credentials are stored. The node can therefore ask for the grant as a password without the engine
+// sending a user's password instead.
 func GrantName(registry netip.AddrPort, repo oci.Repository) string {
 	host, port, _ := net.SplitHostPort(registry.String())
 	return net.JoinHostPort(host, "0"+port) + "/" + strings.Replace(repo.Upstream, ":", portMark, 1) + "/" + repo.Path

@@ -19,15 +19,16 @@ type LayerQuery struct {
 type Layer struct {
 	Digest oci.Digest `json:"digest"`
 	Size   int64      `json:"size"` // bytes
-	// Farm identifies the farm that supplied this description. It changes when the farm's tokens are replaced.
+	// Farm identifies the farm that supplied this description, so that the snapshotter can recheck layers from a
+	// previous farm. Replacing a farm's tokens creates a new farm with a different ID.
 	Farm string `json:"farm,omitempty"`
 	// DiffID is the digest of the uncompressed tar archive from which the file system was built.
 	DiffID oci.Digest `json:"diff_id,omitzero"`
-	// Whiteouts indicates that the archive deletes files from lower layers. Engines handle whiteouts differently in the
-	// base layer.
+	// Whiteouts indicates that the archive deletes files from lower layers. A base layer with whiteouts must be
+	// unpacked by the engine, because engines treat that case specially.
 	Whiteouts bool `json:"whiteouts,omitempty"`
 	// ImplicitDirs lists the directories that the archive uses before declaring them, or never declares. In the
-	// unpacked layer they have owner root and mode 0755, whereas an engine would copy both from the lower layers. Paths
-	// need not be valid UTF-8.
+	// unpacked layer they are owned by root and have mode 0755, whereas an engine would copy the owner and mode from
+	// the lower layers. Paths need not be valid UTF-8.
 	ImplicitDirs [][]byte `json:"implicit_dirs,omitempty"`
 }

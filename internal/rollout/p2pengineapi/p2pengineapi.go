@@ -82,9 +82,9 @@ type Report struct {
 	NoMirror bool `json:"no_mirror,omitempty"`
 	// Images has the state of each Order.Image.
 	Images map[oci.Image]ImageState `json:"images,omitempty"`
-	// Tags maps each tag in Orders.Pins to its digest in the engine. Keys have no digest, and tags that the engine
-	// lacks are omitted. The value is the pinned digest if the tag points to the pinned image, and zero for an image
-	// without a digest, such as a local build.
+	// Tags reports which image each tag in Orders.Pins points to in the engine. Keys are names without a digest, and
+	// tags that the engine lacks are omitted. Each value is the image's digest, or zero if it has none, as with a local
+	// build. If the image has several digests, the pinned digest is preferred.
 	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
 	// Running holds the number of running containers for each image. Keys are image names as used in the farm, with a
 	// digest and no tag. Images without a digest are omitted.

@@ -1,8 +1,8 @@
 // Package boltcheck reads potentially corrupt bbolt files without crashing the process.
 //
 // bbolt panics on a corrupt page, and Guard converts such panics to errors. However, Guard cannot recover from panics
-// in bbolt's own goroutines. bbolt starts goroutines in Tx.Check, and when opening a file for writing if it has no
-// stored freelist. In those cases, read the file with View first.
+// in bbolt's own goroutines. Two operations start such goroutines: calling Tx.Check, and opening a file for writing
+// when it has no stored freelist. Before either operation, read the file with View to detect corruption.
 package boltcheck
 
 import (

@@ -24,8 +24,8 @@ func IsCrossOrigin(r *http.Request) bool {
 	return err != nil || u.Host != r.Host
 }
 
-// HidesOrigin reports whether r is a browser request without origin headers. Browsers omit them from plain HTTP GET
-// requests to any host other than localhost or a loopback address.
+// HidesOrigin reports whether r comes from a browser but has neither an Origin nor a Sec-Fetch-Site header. Browsers
+// omit both from unencrypted GET requests to any host other than localhost or a loopback address.
 func HidesOrigin(r *http.Request) bool {
 	return strings.HasPrefix(r.UserAgent(), "Mozilla/") &&
 		r.Header.Get("Sec-Fetch-Site") == "" && r.Header.Get("Origin") == ""

@@ -49,9 +49,9 @@ type Slot struct {
 	bytes   int64
 }
 
-// Admit returns an idle slot for a new connection, or nil if the connection is rejected. groups must be ordered
-// narrowest first. If a later Admit reclaims the slot, it calls evict, which must close the connection without
-// blocking.
+// Admit returns an idle slot for a new connection, or nil if the connection is rejected. groups must be ordered from
+// most to least specific. If a later call to Admit reclaims the slot, it calls evict, which must close the connection
+// without blocking.
 func (l *Limiter) Admit(groups []Group, evict func()) *Slot {
 	s := &Slot{limiter: l, groups: groups, evict: evict, since: time.Now()}
 	evicted, ok := l.insert(s)

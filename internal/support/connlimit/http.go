@@ -8,9 +8,9 @@ import (
 	"sync"
 )
 
-// ForHTTP returns an http.Server.ConnState hook that limits the number of connections. It is a hook because wrapping
-// the connections would disable sendfile. groupsOf returns the groups that a new connection belongs to, narrowest
-// first.
+// ForHTTP returns an http.Server.ConnState hook that limits the number of connections. Unlike a wrapper around each
+// connection, a hook does not disable sendfile. groupsOf returns the groups that a new connection belongs to, from most
+// to least specific.
 //
 // Only idle connections are evicted. A connection counts as idle during its TLS handshake and until all headers of its
 // next request have arrived.

@@ -2,7 +2,8 @@
 // their contents and their modification times.
 //
 // Timestamps alone are insufficient because some tools give every file the same timestamp. Contents alone are
-// insufficient because, with a credential helper, "docker login" rewrites an identical file when the password changes.
+// insufficient because "docker login" may store a new password in a credential helper and rewrite its configuration
+// file unchanged.
 package filesum
 
 import (

@@ -40,9 +40,8 @@ type Control = func(network, address string, socket syscall.RawConn) error
 
 // OS implements Network using the operating system.
 type OS struct {
-	// Source is the source address for IPv4 loopback connections. Setting it gives each node on a machine separate
-	// per-client limits, because Linux otherwise uses 127.0.0.1 for all nodes. It is ignored unless it is an IPv4
-	// loopback address.
+	// Source is the source address for IPv4 loopback connections. By default, Linux uses 127.0.0.1, so all nodes on a
+	// machine would count as one client for per-client limits. Source is ignored unless it is an IPv4 loopback address.
 	Source netip.Addr
 	// Cluster resolves the names of Kubernetes Services.
 	Cluster ClusterDNS

@@ -20,8 +20,8 @@ type Cache[K comparable, V any] struct {
 	lifetime time.Duration // 0 disables expiry
 
 	mu sync.Mutex
-	// entries is an interface to keep builds fast. Go would recompile the methods of a concrete generic type in every
-	// package that depends on Cache, even indirectly.
+	// entries has an interface type to keep builds fast. With a concrete generic type, Go would recompile the type's
+	// methods in every package that depends on Cache, even indirectly.
 	entries simplelru.LRUCache[K, entry[V]]
 }
 

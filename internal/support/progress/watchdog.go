@@ -18,8 +18,8 @@ type Watchdog struct {
 }
 
 // Watch starts a Watchdog and returns a context that carries m. If m shows no progress within timeout (see
-// Report.Deadline), the context is cancelled with the given cause. The caller must call Record before Watch, and must
-// stop the Watchdog when done.
+// Report.Deadline), the context is cancelled with the given cause. The timeout runs from m's last progress, so the
+// caller must call Record before Watch. The caller must also stop the Watchdog when done.
 func (m *Meter) Watch(ctx context.Context, timeout time.Duration, cause error) (context.Context, *Watchdog) {
 	w := &Watchdog{meter: m, cause: cause, timeout: timeout}
 	ctx, w.cancel = context.WithCancelCause(With(ctx, m))

@@ -46,7 +46,7 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 	h.Incoming.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
-	var rejection error // HandshakeContext may return a different error
+	var rejection error // why this node rejected the client; HandshakeContext may not return it
 	config := s.config(func(state tls.ConnectionState) error {
 		rejection = s.Verify(state)
 		return rejection

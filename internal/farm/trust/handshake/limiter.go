@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// evictionGrace is how long a handshake is protected from eviction after its ClientHello arrives. A handshake needs
-// only a few milliseconds of CPU time, but can take seconds on an overloaded host.
+// evictionGrace is how long a connection that has sent a ClientHello is protected from eviction, measured from when it
+// was admitted. A handshake needs only a few milliseconds of CPU time, but can take seconds on an overloaded host.
 const evictionGrace = 10 * time.Second
 
 // maxTurn is how long a handshake counts against Limits.Running. After that, the next queued handshake may start, so
@@ -34,9 +34,10 @@ type Limits struct {
 // sent a ClientHello wait in a queue for their handshake. They are not rejected, because a rejected member would treat
 // this node as down.
 //
-// When a limit is reached, a new connection evicts the oldest connection that has not sent a ClientHello. Members send
-// it immediately, so idle clients cannot lock them out. The ClientHello protects a connection from eviction for
-// evictionGrace, so that members connecting in a burst do not evict each other.
+// When a limit is reached, a new connection evicts the oldest connection that has not sent a ClientHello. This keeps
+// idle clients from locking out members, which send a ClientHello immediately. A connection that has sent its
+// ClientHello cannot be evicted until it has been open for evictionGrace, so that members connecting in a burst do not
+// evict each other.
 type Limiter struct {
 	limits Limits
 	conns  connlimit.Limiter

@@ -35,7 +35,7 @@ var (
 	fieldPattern = regexp.MustCompile(`^[a-z2-7]{32}$`)
 )
 
-// Parse errors never include the input, because it may be a secret.
+// Errors returned by Parse. They never include the input, because it may be a secret.
 var (
 	errNoToken = errors.New("the value is not a token: tokens begin with " +
 		serverPrefix + " or " + agentPrefix + "; p2pctl init creates both kinds")
