@@ -10,8 +10,8 @@ import (
 // An UnauthorizedError reports that the client's credential is missing or was not accepted. It wraps
 // oci.ErrUnauthorized.
 type UnauthorizedError struct {
-	// Challenge is the value of the WWW-Authenticate header. It is empty if the client might respond to a challenge
-	// with a credential that belongs to another registry.
+	// Challenge is the value of the WWW-Authenticate header. It is left empty to avoid prompting a client that uses the
+	// farm as a mirror, because that client would send the farm its upstream credentials.
 	Challenge string
 	// Message is an optional human-readable explanation.
 	Message string

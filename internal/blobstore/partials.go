@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// partials tracks a store's partial blobs, both open and closed. A blob's files may be changed only while holding its
-// digest lock.
+// The partials type tracks a store's partial blobs. A partial blob is open while a caller is using it, and closed
+// otherwise. A blob's files may be changed only while holding its digest lock.
 type partials struct {
 	cfg     Config
 	dir     *disk.Dir
@@ -162,7 +162,8 @@ func (ps *partials) acquireOpen(d oci.Digest) (*Partial, error) {
 	return p, nil
 }
 
-// takeClosed removes d from the closed partial blobs and reports whether it was there.
+// takeClosed removes the entry for d from the ps.closed map and reports whether the entry existed. The blob's files
+// stay on disk.
 func (ps *partials) takeClosed(d oci.Digest) bool {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()

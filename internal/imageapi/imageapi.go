@@ -60,8 +60,8 @@ type Request struct {
 	Percent float64 `json:"percent,omitempty"`
 	// Seconds is how long the images stay warm or pinned. For a pin, 0 means no expiry.
 	Seconds float64 `json:"seconds,omitempty"`
-	// Extend keeps the expiry time of an existing warm-up job for the same images and hosts, if it is later than the
-	// requested expiry.
+	// Extend prevents the request from shortening an existing warm-up job for the same images, hosts and platforms. The
+	// job expires at its current expiry time or the requested time, whichever is later.
 	Extend bool `json:"extend,omitempty"`
 	// Hold temporarily pins the tags to their old digests while the hosts are warmed. The Release command removes these
 	// pins. They also expire after about a minute unless renewed through IfPinned.

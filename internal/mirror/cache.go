@@ -114,6 +114,9 @@ func entryFromPeer(e tracker.Response, now time.Time) entry {
 
 // An entryCache keeps the latest entry for each key, in memory and in the store's index. Losing an entry cannot expose
 // private content, because content without an entry is never served.
+//
+// A tag has a separate entry for each client class, which is a group of clients that accept the same manifest media
+// types. An upstream may resolve the tag differently for each class.
 type entryCache struct {
 	store   *blobstore.Store
 	log     *slog.Logger
@@ -300,9 +303,14 @@ func (e entry) agreesWith(other entry) bool {
 	return sameContent && sameAccess
 }
 
-// invalidateOtherClasses propagates a rejection of the tag k to other client classes. A rejection does not always mean
-// that the tag was deleted: many registries return "not found" if the client lacks permission or does not accept the
-// manifest's type. Entries are kept if either could explain the rejection.
+// invalidateOtherClasses is called when the upstream rejects a request for the tag k. It invalidates the tag's older
+// entries for other client classes (see entryCache).
+//
+// A rejection does not always mean that the tag was deleted, because many registries also return "not found" if the
+// client lacks permission or does not accept the manifest's media type. An entry is therefore kept in two cases:
+//
+//   - The entry required a client's credentials, but the rejected request was anonymous.
+//   - The entry's class accepts a media type that the rejected request did not.
 func (c *entryCache) invalidateOtherClasses(k cacheKey, gone entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
 		hadAccess := gone.isGoneWithCredentials() || !old.Private || old.Shared

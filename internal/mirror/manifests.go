@@ -92,8 +92,8 @@ func (n *resolver) findManifest(ctx context.Context, d oci.Digest, everywhere bo
 	return n.owners.FetchManifest(ctx, d, everywhere)
 }
 
-// withStoredBody loads e.Body from disk if k is a manifest, and returns false if the manifest is not stored. It returns
-// other entries unchanged.
+// withStoredBody returns e with its Body loaded from disk, if k identifies a manifest by digest. The boolean result is
+// false if that manifest cannot be read. For any other kind of key, such as a tag, the result is e unchanged and true.
 func (n *resolver) withStoredBody(k cacheKey, e entry) (entry, bool) {
 	if k.kind != tracker.GetManifest {
 		return e, true

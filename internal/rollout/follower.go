@@ -43,8 +43,9 @@ type follower struct {
 
 	mu   sync.Mutex
 	last readResult
-	// graceUntil is the end of the grace period for reaching the catalog. After it, requests for unpinned tags wait at
-	// most shortPlanTimeout for the plan. It is zero while reads are succeeding.
+	// graceUntil is the end of the grace period, during which requests for unpinned tags wait up to Config.PlanTimeout
+	// for the plan and retry failed reads. Afterwards, they wait at most shortPlanTimeout, so that a catalog outage
+	// does not stall pulls. It is zero while reads are succeeding.
 	graceUntil time.Time
 	// firstPlanDeadline is the deadline shared by all requests that wait for the first plan. The first such request
 	// sets it.
@@ -127,8 +128,9 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 
 func (r readResult) succeeded() bool { return r.err == nil }
 
-// restartGrace starts a new grace period if the last read failed, so that tag requests wait for the plan again. Call it
-// when the farm may have become reachable.
+// restartGrace starts a new grace period (see graceUntil) if the most recent attempt to read the plan from the catalog
+// failed. Call it when the catalog may have become reachable, so that tag requests wait for a current plan instead of
+// quickly falling back to the cached copy.
 func (f *follower) restartGrace() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -157,7 +159,7 @@ func (f *follower) awaitFirstPlan(ctx context.Context, arrived time.Time) {
 	}
 }
 
-// latest returns the result of the last read. It does not block.
+// latest returns the result of the most recent attempt to read the plan. It does not block.
 func (f *follower) latest() readResult {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -182,7 +182,8 @@ func (l *keepRuleSet) list() (list []*rolloutpb.ListHostedReply_Keep) {
 	return list
 }
 
-// alarms returns an alarm if a keep rule has an error and no warm-up job to fall back on.
+// alarms returns an alarm if an image is not being kept warm because its keep rule failed to refresh and has no warm-up
+// job. A failed rule that still has a job raises no alarm, because its previous digest stays warm.
 func (l *keepRuleSet) alarms() []string {
 	l.mu.Lock()
 	hasErrors := len(l.errs) > 0

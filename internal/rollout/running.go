@@ -13,14 +13,16 @@ const (
 	// runningTTL is how long an image is considered running after a host last reported a container using it. The delay
 	// keeps recently stopped images available for a rollback.
 	runningTTL = 24 * time.Hour
-	// reportInterval is how often hosts report each running image, and how often the leader renews its record.
+	// reportInterval is how often hosts report each running image, and how often the leader renews the image's record
+	// in the catalog.
 	reportInterval = runningTTL / 4
 	// maxRunning limits the runningImage records in the catalog. maxReported limits the images in one report.
 	maxRunning, maxReported = 4096, 256
 )
 
-// A runningImage identifies an image that containers are using on a given platform. The catalog stores it as a setting
-// whose value is the expiry time.
+// A runningImage identifies an image that containers are using on a given platform. The catalog records each one as a
+// setting whose value is the time at which the record expires. The leader renews the record while hosts keep reporting
+// the image; see runningTTL.
 type runningImage struct {
 	image    oci.Image // without a tag
 	platform string

@@ -124,8 +124,9 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	return authorization, err
 }
 
-// hasToken reports whether a token for the repository is cached. If so, authorize sends it on the first attempt, so
-// that the retry after a 401 is still available if the token turns out to be stale.
+// hasToken reports whether a token for the repository is cached. If so, authorize sends the token on the first attempt,
+// even if ch failed earlier. A rejected request is retried only once (see sendToRegistry). An anonymous first attempt
+// would spend that retry on the cached token, leaving no chance to replace the token if it is stale.
 func (a *authorizer) hasToken(ch challenge, repository string) bool {
 	ch.scope = a.scopeFor(repository)
 	_, ok := a.tokens.Get(ch)

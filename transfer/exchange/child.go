@@ -41,8 +41,8 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	}
 	c := &Child{Replies: outbox.New[*transferpb.RegisterReply](), x: x, node: n}
 	n.registrations = append(n.registrations, c.Replies)
-	// Do not scatter to a node with a download limit. It enforces the limit by pacing its requests, which scatters
-	// bypass.
+	// Do not scatter to a node with a download limit. It enforces the limit by pacing its requests, so unrequested
+	// pieces would bypass the limit.
 	takesScatters := x.neighbours.isSameZone(n) && q.GetDownloadLimit() == 0
 	isFetchingElsewhere := q.GetList() != nil && q.GetNeighbours() > 0
 	if isFetchingElsewhere && x.fetcher.Bitmap().Full() {

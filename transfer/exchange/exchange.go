@@ -153,9 +153,13 @@ func (x *Exchange) step() time.Duration {
 	return max(wait, 200*time.Microsecond)
 }
 
-// updateImpaired tells the fetcher which neighbours are impaired, unresponsive or bypassed. The fetcher uses these
-// neighbours only as a last resort, and a root downloads their pieces from the upstream instead. Requests in flight are
-// not cancelled. The caller holds mu.
+// updateImpaired tells the fetcher which neighbours to avoid because they are impaired, unresponsive or bypassed (see
+// SetBypassed). The fetcher requests pieces from these neighbours only as a last resort, but does not cancel requests
+// in flight.
+//
+// If this node is a root, it downloads a piece from the upstream when only these neighbours have it.
+//
+// The caller holds mu.
 func (x *Exchange) updateImpaired() {
 	for _, n := range x.neighbours.byHandle {
 		x.neighbours.checkHealth(n, x.fetcher)

@@ -21,8 +21,8 @@ import (
 )
 
 const (
-	minScatters     = 4 // concurrent scatters on a low-latency network
-	scattersPerNode = 2 // concurrent scatters per receiver; raised if there are few receivers
+	minScatters     = 4 // pieces scattered concurrently on a low-latency network
+	scattersPerNode = 2 // pieces scattered concurrently per receiver; raised if there are few receivers
 )
 
 // An uploader serves piece requests and scatters new pieces to registered nodes. Its methods must be called with mu
@@ -33,9 +33,9 @@ type uploader struct {
 	slots      *uploadSlots
 
 	roster    *swarm.Roster       // nil until the first node registers
-	receivers map[swarm.Peer]bool // nodes that accept scatters; true once added to the seeder
+	receivers map[swarm.Peer]bool // nodes that accept unrequested pieces; true once added to the seeder
 	scatters  map[swarm.Scatter]openScatter
-	pipeline  pipeline      // limits concurrent scatters
+	pipeline  pipeline      // limits how many pieces are scattered concurrently
 	busyUntil time.Duration // peers that got a busy reply may retry until this time
 }
 
@@ -142,7 +142,8 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 		return u.roster
 	}
 	cfg := swarm.DefaultRoster(u.List.Count())
-	// Limit concurrent scatters, so that on a slow link each piece arrives and is forwarded sooner.
+	// Limit how many pieces the seeder sends concurrently, so that on a slow link each piece arrives and is forwarded
+	// sooner.
 	cfg.Seeder.Slots, cfg.Seeder.PerPeer = u.pipeline.depth, scattersPerNode
 	cfg.Connected = func(a, b swarm.Peer) bool { // only this node's own connections are known
 		if a != selfHandle && b != selfHandle {
@@ -158,9 +159,9 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 	return u.roster
 }
 
-// addReceiver adds a registered node that accepts scatters. Scattering starts only when the receivers outnumber the
-// blob's other holders. Until then, receivers can request pieces from those holders, and a scatter might duplicate a
-// requested piece.
+// addReceiver adds a registered node that accepts unrequested pieces. Scattering starts only when the receivers
+// outnumber the blob's other holders. Until then, receivers can request pieces from those holders, and the seeder might
+// send a piece that they have already requested.
 func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	u.receivers[p] = false
 	if len(u.receivers) <= otherHolders {
@@ -219,8 +220,8 @@ func (u *uploader) recordPeerPieces(n *neighbour, pieces []uint32) {
 	}
 	u.roster.Have(n.handle, pieces)
 	u.roster.Seeder().RecordPeerPieces(pieces)
-	// Cancel scatters of these pieces to other nodes. Leave scatters to n running: a receiver announces a piece before
-	// it replies, so such a scatter may be about to succeed.
+	// Stop sending these pieces to other nodes. Let transfers to n continue: a receiver announces a piece before it
+	// replies, so such a transfer may be about to succeed.
 	u.cancelScatters(func(p swarm.Scatter) bool {
 		return p.Peer != n.handle && slices.Contains(pieces, uint32(p.Piece))
 	})
@@ -241,8 +242,8 @@ func (u *uploader) cancelScatters(match func(swarm.Scatter) bool) {
 	}
 }
 
-// scatterPieces starts scatters for the pieces that no other node has yet. Each piece goes to one registered node. An
-// overdue piece is also sent to a second node, and the slower scatter is cancelled. scatterPieces returns how long to
+// scatterPieces starts sending the pieces that no other node has yet. Each piece goes to one registered node. An
+// overdue piece is also sent to a second node, and the slower transfer is cancelled. scatterPieces returns how long to
 // wait before calling it again.
 func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	if !u.mayScatter() {
@@ -253,7 +254,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 		if u.neighbours.byHandle[p.Peer].isActive() {
 			s.Progress(p.Peer, p.Piece, now)
 		} else if open.upload.isOvertaken() {
-			s.RemoveTarget(p.Peer) // stop new scatters to this node; it can still request pieces
+			s.RemoveTarget(p.Peer) // send this node only the pieces that it requests
 		}
 		if p.Piece == 0 && u.neighbours.registered() == 1 {
 			slots = 0 // send the first piece alone, because a client is waiting for it
@@ -262,7 +263,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	for _, p := range s.Next(now, slots) {
 		u.scatter(p)
 	}
-	s.Overdue() // discard the list of overdue scatters; they keep running
+	s.Overdue() // discard the list of overdue transfers; they keep running
 	wait = math.MaxInt64
 	if u.isSeeding() {
 		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats report the wait to peers as progress
@@ -276,7 +277,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 // scatter starts a goroutine that sends a piece to a registered node, and reports the result to the seeder.
 func (u *uploader) scatter(p swarm.Scatter) {
 	n, s := u.neighbours.byHandle[p.Peer], u.roster.Seeder()
-	if _, ok := u.scatters[p]; ok { // the same scatter is overdue but still running
+	if _, ok := u.scatters[p]; ok { // an overdue transfer of this piece to this node is still running
 		return
 	}
 	if !u.fetcher.Has(p.Piece) {

@@ -75,7 +75,7 @@ func (s *uploadSlots) begin(
 }
 
 // An upload is a piece in flight to a neighbour. If the neighbour requested the piece, the upload completes when the
-// data is written to the socket. If the piece was sent unrequested (a scatter), it completes when the reply arrives.
+// data is written to the socket. If the piece was sent without a request, it completes when the reply arrives.
 type upload struct {
 	slots *uploadSlots
 	to    swarm.Peer

@@ -11,7 +11,7 @@ import (
 )
 
 // The senders' windows shrink during the congestion, so they refuse most requests after it. Meanwhile the receiver has
-// registered with a second holder, whose scatters would duplicate its requests.
+// registered with a second holder, which must not send it pieces that it is already requesting.
 func TestAWarmPullUsesItsLinkFullyAndOnceAfterCongestion(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {

@@ -13,8 +13,8 @@ const MaxNeighbours = 64
 type Config struct {
 	// Pieces is the number of pieces in the blob. It is required.
 	Pieces int
-	// Outstanding limits the pieces in flight to this node, including pieces sent without a request (scatters). Overdue
-	// pieces count only towards a separate, overall limit of 3*Outstanding. The default is 8.
+	// Outstanding limits the pieces in flight to this node, including pieces sent without a request. Overdue pieces
+	// count only towards a separate, overall limit of 3*Outstanding. The default is 8.
 	Outstanding int
 	// WantedOutstanding limits concurrent requests for pieces that the local client is waiting for. All clients read a
 	// blob from its beginning. Without a limit, their nodes would fetch the same pieces and have nothing to exchange.

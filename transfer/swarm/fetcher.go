@@ -143,9 +143,9 @@ func (f *Fetcher) Outstanding() int { return len(f.pending.all) - f.pending.over
 // HasCandidates reports whether a neighbour has a verifiable piece that is neither stored nor in flight.
 func (f *Fetcher) HasCandidates() bool { return f.order.count > 0 }
 
-// Expect records that a piece will arrive without a request, either as a scatter or from the upstream. The piece is not
-// requested unless it becomes overdue. Expect returns false if the piece is already stored or in flight. The index must
-// be in range.
+// Expect records that a piece will arrive without a request, from a peer's Seeder or from the upstream. The piece is
+// not requested unless it becomes overdue. Expect returns false if the piece is already stored or in flight. The index
+// must be in range.
 func (f *Fetcher) Expect(piece int, now time.Duration) bool {
 	if f.has.Has(piece) || f.pending.perPiece[piece] > 0 {
 		return false
@@ -162,8 +162,8 @@ func (f *Fetcher) Unexpect(piece int) {
 }
 
 // Stored records that the node has stored a verified piece without requesting it from a neighbour. The piece may come
-// from a scatter, the upstream or the disk. Pending requests for it are added to Cancels. Stored returns false if the
-// node already had the piece.
+// from a peer's Seeder, the upstream or the disk. Pending requests for it are added to Cancels. Stored returns false if
+// the node already had the piece.
 func (f *Fetcher) Stored(piece int, now time.Duration) bool {
 	return f.store(int32(piece), notRequested, now)
 }

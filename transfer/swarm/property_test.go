@@ -134,7 +134,7 @@ func (w *world) ask(budget int) {
 	for _, c := range w.f.Cancels() {
 		delete(w.asked, key(c.Peer, c.Piece))
 	}
-	if got := w.f.Outstanding(); got > 8+w.n { // scatters may come on top of what was asked for
+	if got := w.f.Outstanding(); got > 8+w.n { // unrequested pieces may arrive in addition to requested pieces
 		w.t.Errorf("Outstanding = %d", got)
 	}
 	if len(w.asked) > 24 {

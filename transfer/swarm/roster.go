@@ -78,7 +78,7 @@ func (r *Roster) JoinOwner(p Peer, have *piece.Bitmap) {
 // the next call.
 //
 // If p is a new member, isTarget specifies whether to scatter pieces to it. Pass false if p is outside the owner's
-// zone. Otherwise a scatter could race with a request for the same piece, and the piece would cross zones twice.
+// zone. Otherwise the Seeder could send a piece that p is also requesting, and the piece would cross zones twice.
 func (r *Roster) Join(p Peer, isTarget bool, have *piece.Bitmap, want int) []Peer {
 	m, ok := r.members[p]
 	if !ok {
@@ -160,7 +160,7 @@ func without(list []Peer, p Peer) []Peer {
 }
 
 // Have records that p has the given pieces. The driver calls it when the owner or one of the owner's neighbours gains a
-// piece, and when a scatter is acknowledged. Other members do not need to report every piece.
+// piece, and when a peer acknowledges a piece from the Seeder. Other members do not need to report every piece.
 func (r *Roster) Have(p Peer, pieces []uint32) {
 	if m, ok := r.members[p]; ok {
 		for _, i := range pieces {

@@ -12,13 +12,13 @@ import (
 type SeederConfig struct {
 	// Pieces is the number of pieces in the blob. It is required.
 	Pieces int
-	// Slots limits concurrent scatters. The default is 8.
+	// Slots limits how many pieces the Seeder sends concurrently. The default is 8.
 	Slots int
-	// PerPeer limits concurrent scatters to one peer. It is raised if there are too few peers to fill all slots. The
-	// default is 4.
+	// PerPeer limits how many pieces are sent concurrently to one peer. It is raised if there are too few peers to fill
+	// all slots. The default is 4.
 	PerPeer int
-	// StallAfter is the initial timeout for a scatter that makes no progress. After four scatters, the timeout is
-	// derived from their durations instead. The default is 10 s.
+	// StallAfter is the initial timeout for a piece transfer that makes no progress. After four transfers, the timeout
+	// is derived from their durations instead. The default is 10 s.
 	StallAfter time.Duration
 }
 
@@ -33,8 +33,9 @@ type Scatter struct {
 	Piece int
 }
 
-// A Seeder distributes the pieces that no other node has. It sends (scatters) each piece to one peer, which passes it
-// on. Unless a scatter fails, no piece is sent twice until all have been sent once.
+// A Seeder distributes the pieces that no other node has. It sends each piece to one peer without waiting for a
+// request, and that peer passes it on. This is called scattering. Unless a transfer fails, no piece is sent twice until
+// all have been sent once.
 //
 // A blob's owner uses a Seeder for the nodes in its Roster. A zone's gateway and a blob's only holder each use one for
 // their neighbours.
@@ -45,7 +46,7 @@ type Seeder struct {
 	distributed *piece.Bitmap // pieces that were scattered or that other nodes have
 	announced   *piece.Bitmap // pieces that other nodes have announced
 	to          []Peer        // the peer that each piece was scattered to, or none
-	retry       *piece.Bitmap // pieces whose scatter failed; they are scattered next
+	retry       *piece.Bitmap // pieces that failed to arrive; they are sent next
 	queue       []int32       // pieces in the order they were added
 	head        int           // queue[:head] has been distributed
 	targets     []target
@@ -57,7 +58,7 @@ type Seeder struct {
 	scatterTime estimate
 	slack       time.Duration // see SetSlack
 
-	delivered bool // a scatter has been acknowledged
+	delivered bool // a peer has acknowledged at least one piece
 }
 
 type scatter struct {
@@ -87,10 +88,10 @@ func (s *Seeder) Add(piece int) {
 	}
 }
 
-// SetSlack extends each scatter's timeout by slack. See Fetcher.SetSlack.
+// SetSlack extends the timeout for sending each piece by slack. See Fetcher.SetSlack.
 func (s *Seeder) SetSlack(slack time.Duration) { s.slack = slack }
 
-// SetSlots changes SeederConfig.Slots without affecting scatters in flight.
+// SetSlots changes SeederConfig.Slots without affecting pieces in flight.
 func (s *Seeder) SetSlots(slots int) { s.cfg.Slots = slots }
 
 // requeue makes Next scatter piece i again, unless another node is known to have it.
@@ -136,8 +137,8 @@ func (s *Seeder) RecordPeerBitmap(pieces *piece.Bitmap) {
 	}
 }
 
-// Next returns the scatters to start, limited to the given number of slots. The caller must start all of them. The
-// result is valid until the next call. Next also expires stalled scatters; see Overdue.
+// Next returns the pieces to send and their recipients, limited to the given number of slots. The caller must send all
+// of them. The result is valid until the next call. Next also expires stalled transfers; see Overdue.
 func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 	s.result = s.result[:0]
 	s.expire(now)
@@ -163,8 +164,8 @@ func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 	return s.result
 }
 
-// Overdue returns the scatters that have timed out since the last call. The driver may let them continue while the
-// pieces are also scattered to other peers. The slice is valid until the next call to Next.
+// Overdue returns the piece transfers that have timed out since the last call. The driver may let them continue while
+// the pieces are also scattered to other peers. The slice is valid until the next call to Next.
 func (s *Seeder) Overdue() []Scatter {
 	l := s.overdue
 	s.overdue = s.overdue[:0]
@@ -197,8 +198,8 @@ func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Rejected records that p rejected a scatter. The had argument is true if p already has the piece or is receiving it.
-// Otherwise p is at capacity, so Rejected requeues the piece and briefly stops scattering to p.
+// Rejected records that p rejected a piece that the Seeder sent. The had argument is true if p already has the piece or
+// is receiving it. Otherwise p is at capacity, so Rejected requeues the piece and briefly stops scattering to p.
 func (s *Seeder) Rejected(p Peer, piece int, had bool, now time.Duration) {
 	j := s.find(p, piece)
 	if j < 0 {
@@ -214,7 +215,7 @@ func (s *Seeder) Rejected(p Peer, piece int, had bool, now time.Duration) {
 	}
 }
 
-// Failed records that a scatter was interrupted. It requeues the piece and applies exponential backoff to p.
+// Failed records that sending a piece to p was interrupted. It requeues the piece and applies exponential backoff to p.
 func (s *Seeder) Failed(p Peer, piece int, now time.Duration) {
 	if j := s.find(p, piece); j >= 0 {
 		s.requeue(piece)
@@ -231,15 +232,15 @@ func (s *Seeder) block(p Peer, now time.Duration) {
 	}
 }
 
-// Progress resets a scatter's stall timer. Drivers must call it if sending a piece can take longer than
-// SeederConfig.StallAfter.
+// Progress resets the stall timer for a piece being sent to p. Drivers must call it if sending a piece can take longer
+// than SeederConfig.StallAfter.
 func (s *Seeder) Progress(p Peer, piece int, now time.Duration) {
 	if j := s.find(p, piece); j >= 0 {
 		s.scatters[j].touched = now
 	}
 }
 
-// expire marks stalled scatters as failed and adds them to Overdue. A scatter expires only if another target is idle.
+// expire marks stalled transfers as failed and adds them to Overdue. A transfer expires only if another target is idle.
 // If all targets are busy, this node's own link may be the bottleneck, and resending would waste bandwidth.
 func (s *Seeder) expire(now time.Duration) {
 	after := s.stallAfter()
@@ -258,17 +259,19 @@ func (s *Seeder) expire(now time.Duration) {
 	}
 }
 
-// hasIdleTarget reports whether a target other than p has no scatter in flight.
+// hasIdleTarget reports whether there is a target other than p to which no piece is being sent.
 func (s *Seeder) hasIdleTarget(p Peer) bool {
 	return slices.ContainsFunc(s.targets, func(t target) bool { return t.id != p && t.unacked == 0 })
 }
 
-// deadline returns the time at which scatter p is considered stalled.
+// deadline returns the time at which the piece transfer p is considered stalled, unless it makes further progress. The
+// after argument is the timeout from stallAfter.
 func (s *Seeder) deadline(p scatter, after time.Duration) time.Duration {
 	return p.touched + after + s.slack
 }
 
-// stallAfter returns the timeout for a scatter that makes no progress. The timeout grows each time a scatter expires.
+// stallAfter returns the timeout for a piece transfer that makes no progress. The timeout grows each time a transfer
+// expires.
 func (s *Seeder) stallAfter() time.Duration {
 	if s.scatterTime.n < 4 {
 		return s.cfg.StallAfter
@@ -316,7 +319,7 @@ func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 	return !waiting && len(s.scatters) == 0
 }
 
-// HasTargets reports whether any peer accepts scatters.
+// HasTargets reports whether the Seeder has any peers to send new pieces to.
 func (s *Seeder) HasTargets() bool { return len(s.targets) > 0 }
 
 // Done reports whether every piece has reached at least one other node. From then on, this node acts as an ordinary

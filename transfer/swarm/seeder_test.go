@@ -141,7 +141,7 @@ func TestSlackExtendsTheWaitForAScatter(t *testing.T) {
 	}
 }
 
-// This node's own link may be slow, and then a scatter that starts again never ends.
+// If this node's own link is slow, a piece would never arrive if its transfer kept being restarted.
 func TestNoScatterIsGivenUpWhileAllPeersWaitForOne(t *testing.T) {
 	s := seeder(2, 1, 2)
 	s.Add(0)

@@ -6,7 +6,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
-// A target is a peer that accepts scatters.
+// A target is a peer to which the Seeder may send new pieces without a request.
 type target struct {
 	id           Peer
 	unacked      int
@@ -14,8 +14,8 @@ type target struct {
 	blockedUntil time.Duration
 }
 
-// AddTarget adds p as a scatter target, unless it already is one. The have bitmap, which may be nil, lists p's pieces
-// so that they are not scattered.
+// AddTarget adds p as a target, unless it already is one. The have bitmap, which may be nil, lists p's pieces so that
+// they are not scattered.
 func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	s.RecordPeerBitmap(have)
 	if _, ok := s.indexOf[p]; ok {
@@ -23,7 +23,7 @@ func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	}
 	s.indexOf[p] = len(s.targets)
 	s.targets = append(s.targets, target{id: p})
-	// Shuffle so that the scatter order does not follow the join order.
+	// Shuffle so that peers do not receive pieces in the order in which they joined.
 	last, other := len(s.targets)-1, s.rng.IntN(len(s.targets))
 	s.swap(last, other)
 }
@@ -59,8 +59,8 @@ func (s *Seeder) swap(i, j int) {
 	s.indexOf[s.targets[i].id], s.indexOf[s.targets[j].id] = i, j
 }
 
-// target returns the peer that should receive the next scatter, or nil if all peers are blocked or at their limit. It
-// picks the peer with the fewest unacknowledged scatters, and breaks ties in round-robin order.
+// target returns the peer that should receive the next piece, or nil if all peers are blocked or at their limit. It
+// picks the peer with the fewest unacknowledged pieces, and breaks ties in round-robin order.
 func (s *Seeder) target(now time.Duration) *target {
 	found := -1
 	for k := range s.targets {
@@ -83,7 +83,7 @@ func (s *Seeder) target(now time.Duration) *target {
 	return &s.targets[found]
 }
 
-// perPeer returns the limit on concurrent scatters to one peer. The limit stays low until the first scatter is
+// perPeer returns how many pieces may be sent to one peer concurrently. The limit stays low until the first piece is
 // acknowledged. Otherwise the first peers to join would take all the slots, and on a slow link, later peers would have
 // a long wait.
 func (s *Seeder) perPeer() int {

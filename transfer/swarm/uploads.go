@@ -71,7 +71,7 @@ func (u *Uploads) largestShare() int { return max(1, u.slots*3/4) }
 // Exhausted reports whether p holds the maximum number of slots for one peer.
 func (u *Uploads) Exhausted(p Peer) bool { return u.byPeer[p] >= u.largestShare() }
 
-// Force takes a slot for p even if none is free. It is used for scatters, which this node initiates itself.
+// Force takes a slot for p even if none is free. It is used when this node sends a piece that p has not requested.
 func (u *Uploads) Force(p Peer) {
 	u.used++
 	u.byPeer[p]++

@@ -22,9 +22,11 @@ type signatureSettings struct {
 	Docker map[string]table `yaml:"docker"`
 }
 
-// planSignatures returns the change that duplicates the operator's registries.d entries under the node's address.
-// Podman and CRI-O look up signature settings by an image's name on the mirror. Without the duplicates, they would
-// reject signed images as unsigned.
+// planSignatures returns the change that keeps signature verification working for images pulled through the node.
+//
+// Podman and CRI-O look up signature settings in registries.d by image name. For a mirrored image, that name starts
+// with the node's address, so the operator's entries do not match and signed images would be rejected as unsigned. The
+// change therefore copies each relevant entry and prefixes its name with the node's address.
 func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 	own := signaturesFileOf(e)
 	paths, _ := filepath.Glob(filepath.Join(filepath.Dir(own), "*.yaml"))
@@ -49,7 +51,8 @@ func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 			}
 		}
 	}
-	// Skip scopes that already exist, because a duplicate scope makes every pull fail.
+	// Skip any scope (registry or repository name) that another file already defines, because a duplicate makes every
+	// pull fail.
 	maps.DeleteFunc(copies, func(scope string, _ table) bool { _, ok := existing[scope]; return ok })
 
 	c, err := edit(own, func(string) (string, error) {

@@ -27,13 +27,14 @@ type UnreachableUpstream struct {
 	Registry string
 	Cause    string
 	// Fix tells the operator how to give the node the engine's custom settings for the registry. It is empty if the
-	// engine has no custom settings, or if the registry is unreachable even with them. In that case, adding the mirror
-	// is harmless.
+	// engine has no custom settings, or if the registry is unreachable even with them. If Fix is empty, adding the
+	// mirror is harmless.
 	Fix string
-	// IsMirrored indicates that the engine's pulls already reach the node. It is only set together with Fix.
+	// IsMirrored indicates that the engine's pulls already go through the node. It is checked only if Fix is not empty,
+	// and is false otherwise.
 	IsMirrored bool
 	// NeedsSetup indicates that the engine's settings for the registry are out of date, which can cause pulls to fail.
-	// It is only set together with Fix.
+	// It is checked only if Fix is not empty, and is false otherwise.
 	NeedsSetup bool
 }
 

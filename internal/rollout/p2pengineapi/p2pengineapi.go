@@ -1,9 +1,10 @@
 // Package p2pengineapi defines the messages exchanged between a node and the p2pengine on its host.
 //
-// Start with [Report] and [Orders]. p2pengine posts a Report to the node's Unix socket and receives Orders in response.
-// The request is a long poll: the node waits up to [MaxWait] for the orders to differ from Report.Version. If
-// p2pengine's state changes in the meantime, it cancels the request and posts again. Both messages carry the full
-// state, so either program can restart at any time. All messages are plain values.
+// Start with [Report] and [Orders]. p2pengine posts a Report to the node's Unix socket and receives Orders, the list of
+// images that the engine must have, in response. The request is a long poll: the node waits up to [MaxWait] for
+// Orders.Version to differ from Report.Version. If p2pengine's state changes in the meantime, it cancels the request
+// and posts again. Both messages carry the full state, so either program can restart at any time. All messages are
+// plain values.
 package p2pengineapi
 
 import (
@@ -65,8 +66,9 @@ type Order struct {
 
 // A Report describes the engine's images and running containers.
 type Report struct {
-	// Version is the version of the last orders received, or "". The other fields were collected after those orders
-	// arrived and their tags were applied. Pulls may still be in progress.
+	// Version is the Orders.Version that p2pengine last received from the node, or "" if it has received none. Before
+	// collecting the other fields, p2pengine tags the images that the engine already has, as specified by Order.Tags in
+	// that message. It does not wait for pulls to finish.
 	Version string `json:"version"`
 	// Engine is "docker", "podman" or "containerd".
 	Engine string `json:"engine"`
