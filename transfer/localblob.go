@@ -184,7 +184,7 @@ func (b *localBlob) useList(list *piece.List, from string) error {
 	b.size.Store(list.Size())
 	b.markReached(b.sized)
 	err := b.openPartial(list, from)
-	if errors.Is(err, blobstore.ErrAlreadyComplete) { // the blob was stored concurrently
+	if errors.Is(err, blobstore.ErrAlreadyCommitted) { // the blob was stored concurrently
 		return b.openWhole()
 	}
 	return b.checkDisk(err)

@@ -9,8 +9,8 @@ import (
 
 // Errors that callers distinguish with errors.Is.
 var (
-	// ErrAlreadyComplete reports that the store already has the entire blob. Use Store.Open to read it.
-	ErrAlreadyComplete = errors.New("blob is already complete")
+	// ErrAlreadyCommitted reports that the store already has the entire blob. Use Store.Open to read it.
+	ErrAlreadyCommitted = errors.New("blob is already complete")
 	// ErrListConflict reports that the partial blob is open with a different piece list. Call Drop or Fail on it first.
 	ErrListConflict = errors.New("partial blob is already open with a different list of piece checksums")
 	// ErrNotStored reports that valid data could not be stored, because the disk is full, faulty or read-only, or a

@@ -229,7 +229,7 @@ func TestAStopAfterAnyDiskOperationLeavesAStoreThatOpens(t *testing.T) {
 			}
 			return true
 		})
-		if err := pull(t, s, arriving); err != nil && !errors.Is(err, blobstore.ErrAlreadyComplete) {
+		if err := pull(t, s, arriving); err != nil && !errors.Is(err, blobstore.ErrAlreadyCommitted) {
 			t.Errorf("stop after %d operations: pull afterwards = %v; want nil", n, err)
 		}
 		if err := s.Close(); err != nil {

@@ -51,7 +51,7 @@ type closedPartial struct {
 // Partial, and each must close it. Pieces from an earlier download are kept if they are all consistent with l. If the
 // blob is already open, l's midstates are merged into its piece list.
 //
-// OpenPartial returns ErrAlreadyComplete if the blob is committed, ErrListConflict if it is open with a different list
+// OpenPartial returns ErrAlreadyCommitted if the blob is committed, ErrListConflict if it is open with a different list
 // ID, ErrClosed if the store is closed, and ErrNotStored if the disk cannot store the blob.
 func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	d := l.Digest()
@@ -72,7 +72,7 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 		return p, nil
 	}
 	if _, err := ps.blobs.find(d); err == nil {
-		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrAlreadyComplete)
+		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrAlreadyCommitted)
 	}
 	p = newPartial(ps, l)
 	if ps.takeClosed(d) {

@@ -77,7 +77,7 @@ func disturb(t *testing.T, s *blobstore.Store, data []byte, r *rand.Rand) error 
 		}
 		return nil
 	case 5, 6, 7:
-		return allowed(pull(t, s, data), blobstore.ErrAlreadyComplete, blobstore.ErrListConflict, blobstore.ErrDropped,
+		return allowed(pull(t, s, data), blobstore.ErrAlreadyCommitted, blobstore.ErrListConflict, blobstore.ErrDropped,
 			blobstore.ErrIncomplete)
 	default:
 		got, err := blobstoretest.Read(t, s, d)

@@ -59,8 +59,8 @@ func commit(t *testing.T, s *blobstore.Store) {
 	if err != nil || info.Size != int64(len(data)) || info.Origin != repo || !info.Checked {
 		t.Errorf("Stat = %+v, %v; want the size, the origin, checked", info, err)
 	}
-	if _, err := s.OpenPartial(List(t, data)); !errors.Is(err, blobstore.ErrAlreadyComplete) {
-		t.Errorf("OpenPartial of a whole blob = %v; want ErrAlreadyComplete", err)
+	if _, err := s.OpenPartial(List(t, data)); !errors.Is(err, blobstore.ErrAlreadyCommitted) {
+		t.Errorf("OpenPartial of a whole blob = %v; want ErrAlreadyCommitted", err)
 	}
 	b, err := s.Open(d)
 	if err != nil {

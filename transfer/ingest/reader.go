@@ -372,7 +372,7 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	err = r.issueList(body.Size)
 	if err == nil && chans.IsClosed(r.local.Whole()) {
 		// Another writer stored the blob in the meantime.
-		err = fmt.Errorf("read %s: %w", r.digest, blobstore.ErrAlreadyComplete)
+		err = fmt.Errorf("read %s: %w", r.digest, blobstore.ErrAlreadyCommitted)
 	}
 	if err != nil {
 		_ = body.Close()
