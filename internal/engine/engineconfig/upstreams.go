@@ -95,7 +95,8 @@ func randomManifestPath() string {
 func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+randomManifestPath()+"?ns="+registry, http.NoBody)
+	manifestURL := m.url() + randomManifestPath() + "?ns=" + registry
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, manifestURL, http.NoBody)
 	if err != nil {
 		return err
 	}
