@@ -19,8 +19,8 @@ import (
 // probeSpacing staggers probes to avoid a burst of handshakes in a large farm.
 const probeSpacing = 2 * time.Millisecond
 
-// maxProbedAgents limits how many agents Probe tests. The limit is needed because Probe checks this node's own
-// connectivity and so cannot share the work with other nodes.
+// maxProbedAgents limits how many agents Probe connects to in a large farm. Probe tests this node's own connectivity,
+// so it must open every connection itself.
 const maxProbedAgents = 100
 
 // sampleMembers returns all servers and a random sample of the agents, sorted by ID.

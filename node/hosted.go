@@ -86,8 +86,8 @@ func (c replicasCatalog) HaveRepoLinks(ctx context.Context, digests []oci.Digest
 	return c.HoldsAll(ctx, digests, false)
 }
 
-// accessSettings implements access.Settings using the catalog. It holds the Node because it is created before the
-// catalog is opened.
+// accessSettings implements access.Settings using the catalog. It reaches the catalog through the Node, because the
+// catalog is not open yet when accessSettings is created.
 type accessSettings struct{ n *Node }
 
 // Setting returns a setting's value, or nil if it is unset. If stale is true, recent writes may be missing.

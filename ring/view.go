@@ -110,7 +110,7 @@ func (v *View) OwnerAmong(allowed func(id string) bool, key string, lost ...stri
 }
 
 // ZoneOwner returns the gateway that fetches the blob with digest d on behalf of the given zone. It skips lost members.
-// A gateway does not need egress.
+// A gateway fetches the blob from another zone, so members without egress are also eligible.
 func (v *View) ZoneOwner(d oci.Digest, zone string, lost ...string) string {
 	return v.choose(KeyOf(d.String()), maxGateways, lost, func(n *node) bool { return n.Zone == zone })
 }

@@ -21,7 +21,7 @@ const (
 
 var errNoPlatform = errors.New("the image is not available for the platform")
 
-// A content lists an image's manifests and blobs for a set of platforms.
+// content describes an image's manifests and blobs for a set of platforms.
 type content struct {
 	sizes map[oci.Digest]int64 // manifest and blob sizes in bytes
 	blobs []oci.Descriptor     // unique configs and layers, with digest, size and layer media type only

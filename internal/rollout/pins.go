@@ -45,8 +45,8 @@ type Pins struct {
 	failures map[oci.Image]time.Time // time of the last failed pull, by pin name
 }
 
-// NewPins returns a Pins initialized with the plan that this node last saved to disk. The caller must pass it to New,
-// because the plan is updated only while a Service is running.
+// NewPins returns a Pins initialized with the plan that this node last saved to disk. The caller must pass the result
+// to New, because the plan is updated only while the Service that New creates is running.
 func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 	read := func(ctx context.Context, knownHash []byte) (catalog.Plan, error) {
 		if parts.Catalog.ID() == "" { // without a catalog there is no leader to wait for

@@ -22,9 +22,9 @@ type Child struct {
 	node *neighbour
 }
 
-// AddChild adds the sender of q to the swarm and returns the neighbours that it should connect to. otherHolders is the
-// number of other nodes that can send it the blob. The caller must call Child.Remove when done. Errors carry a gRPC
-// status.
+// AddChild adds a registering node to the swarm as this node's child, and returns the neighbours that the child should
+// connect to. otherHolders is the number of other nodes from which the child can download the blob. The caller must
+// call Child.Remove when done. Errors carry a gRPC status.
 func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ *Child, neighbours []string, _ error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

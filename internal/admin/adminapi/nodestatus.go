@@ -241,7 +241,7 @@ type Hosted struct {
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have
 }
 
-// NodeResponse is the response of /v1/node.
+// NodeResponse is the response from /v1/node.
 type NodeResponse struct {
 	Document
 	NodeStatus

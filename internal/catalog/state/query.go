@@ -91,8 +91,8 @@ func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryR
 	}
 }
 
-// querySettings looks up a single setting or lists one page of settings by prefix. A page starts after the key q.Name.
-// It sets res.More if there is another page.
+// querySettings looks up a single setting or lists one page of settings by prefix. The page starts after the key
+// q.Name, and res.More reports whether another page follows.
 func querySettings(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	if q.GetKind() == catalogpb.Query_KIND_SETTING {
 		s, ok := v.SettingAt(q.GetName())

@@ -185,7 +185,7 @@ func ServiceState(ctx context.Context) string {
 	return unit["ActiveState"] + " (" + unit["Result"] + ")"
 }
 
-// ServiceEnvironment returns the variables that systemd gives p2pd.service, in the form of os.Environ.
+// ServiceEnvironment returns the variables that systemd gives p2pd.service, in the same format as os.Environ.
 func ServiceEnvironment(ctx context.Context) ([]string, error) {
 	env, err := unitEnvironment(ctx, "p2pd.service", "")
 	list := []string{}

@@ -44,7 +44,7 @@ type Parts struct {
 	Store *blobstore.Store
 	// TempDir is the directory for file system images that are being written.
 	TempDir string
-	// Members returns a new slice of the members, including this node, for which keep returns true.
+	// Members returns a new slice of the members for which keep returns true. This node is also a candidate.
 	Members func(keep func(*member.Member) bool) []member.Member
 	// Lost returns the IDs of the members that are not responding.
 	Lost func() []string
