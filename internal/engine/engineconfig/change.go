@@ -180,11 +180,14 @@ func replace(dir, name, text string) error {
 	return syncParents(dir, name)
 }
 
+// headerKey matches the TOML key "header" in a table name, a dotted key or an assignment, with or without quotes.
+var headerKey = regexp.MustCompile(`(?i)\bheader["']?[ \t]*[\].=]`)
+
 // permissionsFor returns the options that set a file's mode. New files that contain undo records or HTTP headers get
 // mode 0600, because they may hold passwords. Existing files keep their mode, except that a generated hosts.toml with
 // headers copied from another file always gets 0600.
 func permissionsFor(name, text string) []renameio.Option {
-	hasHeaders := strings.Contains(text, "header]")
+	hasHeaders := headerKey.MatchString(text)
 	mode := fs.FileMode(0o644)
 	if name == recordFile || name == fastStartRecord || hasHeaders {
 		mode = 0o600

@@ -104,3 +104,22 @@ func TestHeadersCopiedIntoAnExistingHostsFileArePrivate(t *testing.T) {
 		t.Errorf("mode of %s = %#o; want 0600", path, got)
 	}
 }
+
+func TestCopiedHeadersArePrivateInEveryTOMLSyntax(t *testing.T) {
+	for text, want := range map[string]os.FileMode{
+		"[ header ]\nAuthorization = 'x'\n":              0o600,
+		"[\"header\"]\nAuthorization = 'x'\n":            0o600,
+		"header = { Authorization = 'x' }\n":             0o600,
+		"header.authorization = 'x'\n":                   0o600,
+		"[host.a]\n[host.a.header]\nAuthorization='x'\n": 0o600,
+		"[host.\"https://headers.example\"]\n":           0o644,
+	} {
+		e, _ := twoHostsDirs(t, map[string]string{"second/ghcr.io/hosts.toml": text})
+		apply(t, e, mirror)
+		info, err := os.Stat(filepath.Join(e.Dir, "ghcr.io", hostsFile))
+		must(t, err)
+		if got := info.Mode().Perm(); got != want {
+			t.Errorf("mode of the copy of %q = %#o; want %#o", text, got, want)
+		}
+	}
+}
