@@ -206,3 +206,16 @@ func separatorLen(s string) int {
 	}
 	return 0
 }
+
+// SameRegistry reports whether two host names, each with an optional port, refer to the same registry. It ignores case
+// and port 443, and treats all of Docker Hub's host names as equal.
+func SameRegistry(a, b string) bool {
+	canonical := func(host string) string {
+		return canonicalUpstream(strings.ToLower(strings.TrimSuffix(host, ":443")))
+	}
+	return canonical(a) == canonical(b)
+}
+
+// UserAgent is the User-Agent header of requests to registries. Some reverse proxies route a request to the registry
+// only if this header contains "docker".
+const UserAgent = "pullonce (docker-compatible)"

@@ -20,7 +20,7 @@ type Config struct {
 	Name string
 	// URL is the registry's base URL. If empty, it defaults to "https://" + Name, or to https://registry-1.docker.io
 	// for docker.io. Any path after /v2/, as in https://harbor.example.com/v2/proxy, is prepended to all repository
-	// names.
+	// names. Without such a path, requests to a host other than Name include the query parameter ns=Name.
 	URL string
 	// Proxy is the URL of an HTTP, HTTPS or SOCKS5 proxy for all requests, including requests to token services and
 	// CDNs. Requests to loopback addresses bypass it. If Proxy is empty, EnvironmentProxy is used.

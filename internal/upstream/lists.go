@@ -86,7 +86,7 @@ func (c *Client) tagsPage(ctx context.Context, path string, query url.Values) (r
 }
 
 // isStandardTagPage reports whether the next-page URL uses only the parameters in the OCI distribution specification:
-// "last", which must be a valid tag, and optionally "n".
+// "last", which must be a valid tag, and optionally "n" and "ns".
 func isStandardTagPage(next string) bool {
 	u, err := url.Parse(next)
 	if err != nil {
@@ -96,6 +96,7 @@ func isStandardTagPage(next string) bool {
 	last := query.Get("last")
 	query.Del("last")
 	query.Del("n")
+	query.Del("ns")
 	return len(query) == 0 && oci.CheckTag(last) == nil
 }
 

@@ -161,8 +161,8 @@ func TestAcceptIsTheCallersListOrAllManifestTypes(t *testing.T) {
 	var accept []string
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		accept = append(accept, strings.Join(q.Header["Accept"], "|"))
-		if q.Header.Get("Accept-Encoding") != "identity" || q.Header.Get("User-Agent") != "pullonce" {
-			t.Errorf("headers are %v; want Accept-Encoding identity, User-Agent pullonce", q.Header)
+		if q.Header.Get("Accept-Encoding") != "identity" || q.Header.Get("User-Agent") != oci.UserAgent {
+			t.Errorf("headers are %v; want Accept-Encoding identity, User-Agent %s", q.Header, oci.UserAgent)
 		}
 		_, _ = w.Write([]byte(minimalManifest))
 	})

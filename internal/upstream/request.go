@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
 	"slices"
@@ -253,7 +254,7 @@ func (c *Client) sendTo(ctx context.Context, r request, target *url.URL, authori
 
 func newRequest(method string, target *url.URL) *http.Request {
 	return &http.Request{Method: method, URL: target, Host: target.Host, Header: http.Header{
-		"User-Agent":      {clientID},
+		"User-Agent":      {oci.UserAgent},
 		"Accept-Encoding": {"identity"}, // compressed bytes would not match the digest
 	}}
 }
@@ -264,8 +265,21 @@ func (c *Client) registryURL(r request) *url.URL {
 	if r.repository != "" {
 		u.Path += c.prefix + r.repository + "/" + r.path
 	}
-	u.RawQuery = r.query.Encode()
+
+	query := url.Values{}
+	maps.Copy(query, r.query)
+	if r.repository != "" && c.needsNamespace() {
+		query.Set("ns", c.cfg.Name)
+	}
+	u.RawQuery = query.Encode()
 	return &u
+}
+
+// needsNamespace reports whether requests must identify the upstream in the "ns" parameter, as containerd's do. Another
+// host may mirror several registries, and would otherwise return an image from its default registry. A project in the
+// URL already selects the registry.
+func (c *Client) needsNamespace() bool {
+	return c.prefix == "" && !oci.SameRegistry(c.base.Host, c.cfg.Name)
 }
 
 func sameOrigin(a, b *url.URL) bool { return a.Scheme == b.Scheme && a.Host == b.Host }

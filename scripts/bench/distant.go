@@ -23,7 +23,7 @@ const (
 	roundTripTolerance = distantRoundTrip / 10
 	distantHostRate    = 1e9 // bits per second
 	distantPullTimeout = 2 * time.Minute
-	nodeUserAgent      = "pullonce"
+	nodeUserAgent      = "pullonce (docker-compatible)"
 )
 
 // distantLayers returns the layer sizes of each image, in bytes.

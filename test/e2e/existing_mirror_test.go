@@ -3,7 +3,14 @@
 package e2e
 
 import (
+	"cmp"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/pullonce/pullonce/test/hub"
@@ -63,4 +70,54 @@ func TestSetupRejectsTheMirrorFlagOfDockerd(t *testing.T) {
 	s.run(`echo '{"registry-mirrors": ["http://127.0.0.1:5000"], "debug": true}' >` + file)
 	s.run(`echo '{"mirrors": ["127.0.0.1:5000"]}' >/etc/docker/pullonce-undo.json`)
 	s.run("p2pctl setup docker --undo --reload-timeout 1s; cat"+file, `^{ "debug": true}$`)
+}
+
+// If one mirror serves all registries, the setting that setup suggests must not change which image a name refers to
+// (P16).
+func TestSetupKeepsMultiRegistryMirror(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, "containerd")
+	hosts := w.hosts(t, "h", 1)
+
+	backends := map[string]http.Handler{}
+	want := map[string]*images.Image{}
+	for i, name := range []string{"docker.io", "ghcr.io"} {
+		registry, err := hub.Start(hub.Config{AuthOff: true, NoRedirect: true})
+		must(t, err)
+		defer registry.Close()
+		target, err := url.Parse(registry.URL())
+		must(t, err)
+
+		backends[name] = httputil.NewSingleHostReverseProxy(target)
+		spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(uint64(i), 4096)}
+		want[name] = w.image(t, registry, "acme/app", "1", spec)
+	}
+
+	listener, err := hosts[0].Listen(w.ctx, "tcp", "127.0.0.1:8080")
+	must(t, err)
+	route := func(w http.ResponseWriter, r *http.Request) {
+		cmp.Or(backends[r.URL.Query().Get("ns")], backends["docker.io"]).ServeHTTP(w, r)
+	}
+	mirror := &httptest.Server{Listener: listener, Config: &http.Server{Handler: http.HandlerFunc(route)}}
+	mirror.Start()
+	defer mirror.Close()
+
+	s := newShell(t, w, hosts[0], "containerd")
+	s.run(`PATH=$REAL; mkdir -p containerd/certs.d/_default
+echo '[host."http://127.0.0.1:8080"]' >containerd/certs.d/_default/hosts.toml`)
+	s.startContainerd("[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/etc/containerd/certs.d'\n")
+
+	keep := []string{`"docker.io": {url: "http://127.0.0.1:8080"}`, `"ghcr.io": {url: "http://127.0.0.1:8080"}`}
+	s.until("p2pctl setup containerd --dry-run --mirror 127.0.0.1:5000 --upstreams docker.io", keep...)
+	w.nodes(t, hosts, "builtin_upstreams: []\nupstreams: {"+strings.Join(keep, ", ")+"}")
+	s.run("p2pctl setup containerd --reload-timeout 3m", "^ghcr.io +all pulls use the farm$")
+
+	socket := filepath.Join(s.binds["/run"], "containerd/containerd.sock")
+	for name, image := range want {
+		got, err := netfarm.PullByCRI(w.ctx, socket, nobody, name+"/acme/app:1")
+		if err != nil || got != image.Config.Digest.String() {
+			t.Errorf("pull of %s/acme/app:1 = %s, %v; want %s", name, got, err, image.Config.Digest)
+		}
+	}
+	s.awaitServed()
 }
