@@ -147,7 +147,11 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 	}
 	switch {
 	case o.fastStart:
-		return a.fastStartSetup(ctx, e, o.given, o.reload, o.originals, o.undo)
+		plan, err := a.fastStartSetup(ctx, e, o.given, o.reload, o.originals, o.undo)
+		if len(plan.changes) > 0 && e.MayQueryOtherDaemon() && !o.yes {
+			plan = a.withConfirmation(plan, "Running containers cannot be detected. Restart Docker now?")
+		}
+		return plan, err
 	case o.originals != "":
 		return setupPlan{}, usageError("--original-layers requires --fast-start")
 	case o.proxy:

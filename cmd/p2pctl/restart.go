@@ -14,9 +14,14 @@ func (a *app) withRestart(plan setupPlan, restart engineconfig.Restart, yes bool
 	if yes || !restart.NeedsConsent {
 		return plan
 	}
+	return a.withConfirmation(plan, "Docker 29.0 to 29.2 cannot reload safely. Restart Docker now?")
+}
+
+// withConfirmation returns a plan that changes nothing unless the user answers yes to question.
+func (a *app) withConfirmation(plan setupPlan, question string) setupPlan {
 	apply := plan.apply
 	plan.apply = func(ctx context.Context, changes []engineconfig.Change) error {
-		if err := a.confirm(ctx, "Docker 29.0 to 29.2 cannot reload safely. Restart Docker now?"); err != nil {
+		if err := a.confirm(ctx, question); err != nil {
 			return err
 		}
 		return apply(ctx, changes)

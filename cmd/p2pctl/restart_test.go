@@ -17,10 +17,12 @@ func mockDocker(t *testing.T, version, info string) engineconfig.Engine {
 	t.Helper()
 	e := engineconfig.Engines()[0]
 	e.Dir = t.TempDir()
+	e.Socket = filepath.Join(e.Dir, "docker.sock")
 	for name, script := range map[string]string{
 		"docker": fmt.Sprintf(`echo '{%s "ServerVersion": %q, "RegistryConfig": {"Mirrors": ['$(cat active)']}}'`,
 			info, version),
-		"dockerd": "! grep unknown-key daemon.json >&2",
+		"docker.sock": "",
+		"dockerd":     "! grep unknown-key daemon.json >&2",
 		"systemctl": `case $1 in reload | restart)
 			echo $1 >>calls
 			grep -q ignored daemon.json || grep -o '"http[^"]*"' daemon.json >active
@@ -92,5 +94,30 @@ func TestSetupRestartsDockerVersionsWithTheReloadBug(t *testing.T) {
 				t.Errorf("setup recommends a reload: %s", &out)
 			}
 		})
+	}
+}
+
+// The Docker client's context can select an empty daemon, while docker.service has running containers.
+func TestSetupRestartIgnoresDockerContext(t *testing.T) {
+	const containers = `"Containers": '$(test "$DOCKER_CONTEXT$DOCKER_HOST" = "unix://$PWD/docker.sock" && ` +
+		`echo 1 || echo 0)',`
+
+	for _, hasSocket := range []bool{true, false} {
+		e := mockDocker(t, "29.1.3", containers)
+		t.Setenv("DOCKER_HOST", "unix:///other.sock")
+		t.Setenv("DOCKER_CONTEXT", "other")
+		if !hasSocket {
+			e.Socket += ".missing"
+		}
+
+		_, restart, err := e.PlanRestart(t.Context(), engineconfig.Mirror{Address: "127.0.0.1:5000"}, nil)
+		if err != nil || !restart.NeedsConsent {
+			t.Errorf("PlanRestart with socket %s = %+v, %v; want NeedsConsent", e.Socket, restart, err)
+		}
+
+		_, restart, err = e.PlanUndoRestart(t.Context(), []engineconfig.Change{{Path: "daemon.json"}})
+		if err != nil || !restart.NeedsConsent {
+			t.Errorf("PlanUndoRestart with socket %s = %+v, %v; want NeedsConsent", e.Socket, restart, err)
+		}
 	}
 }

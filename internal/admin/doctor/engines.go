@@ -51,7 +51,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 		results = append(results, checkSetup(e.Name, m, routes))
 		if e.Name == "docker" && engineconfig.UsesProxy() {
 			results = append(results, checkProxy(ctx, e, m))
-		} else if e.Name == "docker" && engineconfig.DockerProxiesHostedNames(ctx, m) {
+		} else if e.Name == "docker" && e.ProxiesHostedNames(ctx, m) {
 			results = append(results, Result{
 				m.HostedPrefix, Notice, "docker sends requests for this registry to its HTTP proxy",
 				"add " + m.HostedPrefix + " to Docker's NO_PROXY",

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -25,7 +26,7 @@ const (
 // planDocker returns the changes that make m Docker's first mirror. It edits registry-mirrors in daemon.json for Docker
 // Hub. For other upstreams, it edits hosts.toml files if dockerd supports them.
 func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
-	info, err := e.queryDocker(ctx)
+	info, err := e.queryDocker(ctx, e)
 	if err != nil {
 		return nil, err
 	}
@@ -132,7 +133,7 @@ func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
 }
 
 func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
-	info, err := e.queryDocker(ctx)
+	info, err := e.queryDocker(ctx, e)
 	if err != nil {
 		return prober{}, err
 	}
@@ -155,7 +156,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 		}
 		return s
 	}
-	p := prober{expect: expect, probe: probeDocker, settings: settings}
+	p := prober{expect: expect, probe: e.probeDocker, settings: settings}
 	if info.isSnap() { // the snap's client has a private /tmp, so it cannot read the probe's credentials
 		p.probe = func(context.Context, Mirror, string) error { return nil }
 		return p, info.checkSnap(m)
@@ -176,7 +177,7 @@ func (e Engine) corporateProxy(ctx context.Context, info dockerInfo) httpproxy.C
 }
 
 // probeDocker makes a test pull from registry with Docker. It returns ErrInactive if the pull does not reach the node.
-func probeDocker(ctx context.Context, m Mirror, registry string) error {
+func (e Engine) probeDocker(ctx context.Context, m Mirror, registry string) error {
 	server := registry
 	if registry == oci.DockerHub {
 		server = "https://index.docker.io/v1/"
@@ -186,7 +187,7 @@ func probeDocker(ctx context.Context, m Mirror, registry string) error {
 	authConfig := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
 		server, dockerproxy.ProbeHeader)
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
-		return pullWithCLI(ctx, authConfig, begin, func(file string) []string {
+		return pullWithCLI(ctx, e.clientEnv(), authConfig, begin, func(file string) []string {
 			return []string{"docker", "--config", filepath.Dir(file), "pull", image}
 		})
 	})
@@ -237,13 +238,33 @@ type dockerInfo struct {
 		InsecureRegistryCIDRs []netip.Prefix
 		IndexConfigs          map[string]struct{ Secure bool }
 	}
+
+	mayBeOtherDaemon bool // see Engine.MayQueryOtherDaemon
 }
 
-func queryDocker(ctx context.Context) (info dockerInfo, err error) {
+// clientEnv returns an environment that connects the Docker client to the daemon that setup reloads, regardless of
+// DOCKER_HOST and the current context. It returns nil if that daemon's socket is unknown or the engine is not Docker.
+func (e Engine) clientEnv() []string {
+	if !e.usesDefaultDockerReload() || !exists(e.Socket) {
+		return nil
+	}
+
+	env := slices.DeleteFunc(os.Environ(), func(entry string) bool {
+		return strings.HasPrefix(entry, "DOCKER_CONTEXT=") || strings.HasPrefix(entry, "DOCKER_TLS")
+	})
+	return append(env, "DOCKER_HOST=unix://"+e.Socket)
+}
+
+// MayQueryOtherDaemon reports whether the Docker client might connect to a daemon other than the one that setup
+// restarts. In that case, setup cannot tell which containers a restart would stop.
+func (e Engine) MayQueryOtherDaemon() bool { return e.usesDefaultDockerReload() && !exists(e.Socket) }
+
+func queryDocker(ctx context.Context, e Engine) (info dockerInfo, err error) {
 	if dockerIsPodman() {
 		return info, errPodmanWrapper
 	}
-	out, err := output(ctx, "docker", "info", "--format", "{{json .}}")
+	info.mayBeOtherDaemon = e.MayQueryOtherDaemon()
+	out, err := outputWithEnv(ctx, e.clientEnv(), "docker", "info", "--format", "{{json .}}")
 	if err != nil {
 		return info, err
 	}
@@ -260,7 +281,7 @@ func (i dockerInfo) isAtLeast(major, minor int) bool {
 
 // checkDocker returns nil if the running dockerd uses m as its first mirror.
 func checkDocker(ctx context.Context, e Engine, m Mirror) error {
-	info, err := e.queryDocker(ctx)
+	info, err := e.queryDocker(ctx, e)
 	if err != nil {
 		return err
 	}
@@ -288,7 +309,7 @@ func (i dockerInfo) check(e Engine, m Mirror) error {
 // reloadDockerMirrors reloads dockerd with the mirrors in c.After and waits until dockerd reports them. It writes
 // registry-mirrors even if the list is empty, because dockerd keeps its old mirrors when the key is missing.
 func reloadDockerMirrors(ctx context.Context, e Engine, c Change) error {
-	if info, err := e.queryDocker(ctx); err == nil && info.hasMirrorFlag() {
+	if info, err := e.queryDocker(ctx, e); err == nil && info.hasMirrorFlag() {
 		return nil // the flag prevents dockerd from loading registry-mirrors
 	}
 	want, err := dockerMirrors(c.After.Text)
@@ -303,7 +324,7 @@ func reloadDockerMirrors(ctx context.Context, e Engine, c Change) error {
 		return err
 	}
 	return e.reloadUntil(ctx, func(ctx context.Context) error {
-		info, err := queryDocker(ctx)
+		info, err := queryDocker(ctx, e)
 		got := info.RegistryConfig.Mirrors
 		if err == nil && !slices.EqualFunc(got, want, sameURL) {
 			return fmt.Errorf("docker info still lists the mirrors %q", got)

@@ -80,10 +80,10 @@ const (
 )
 
 // dockerOf returns the queryDocker of a dockerd that lists the node as its mirror.
-func dockerOf(version, store string) func(context.Context) (dockerInfo, error) {
+func dockerOf(version, store string) func(context.Context, Engine) (dockerInfo, error) {
 	info := dockerInfo{ServerVersion: version, DriverStatus: [][2]string{{"driver-type", store}}}
 	info.RegistryConfig.Mirrors = []string{mirror.url() + "/"}
-	return func(context.Context) (dockerInfo, error) { return info, nil }
+	return func(context.Context, Engine) (dockerInfo, error) { return info, nil }
 }
 
 // Each row is an upgrade or a downgrade of the same host, whose files the next setup must mend.
@@ -107,7 +107,7 @@ func TestHostsFilesFollowTheVersionOfDocker(t *testing.T) {
 		if err := checkDocker(t.Context(), e, mirror); !errors.Is(err, c.check) {
 			t.Errorf("check of Docker %s with %q = %v; want %v", c.version, c.store, err, c.check)
 		}
-		info, _ := e.queryDocker(t.Context())
+		info, _ := e.queryDocker(t.Context(), e)
 		if got := dockerRoute(e, info, mirror, "ghcr.io"); got.NeedsSetup != c.needsSetup {
 			t.Errorf("Docker %s with %q has the route %+v; want NeedsSetup %v", c.version, c.store, got, c.needsSetup)
 		}

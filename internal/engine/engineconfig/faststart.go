@@ -87,7 +87,7 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 		out, err := output(ctx, "containerd", "--version")
 		return cmp.Or(err, checkVersion("containerd", string(out), 1, 7))
 	}
-	info, err := queryDocker(ctx)
+	info, err := queryDocker(ctx, f.Engine)
 	if err := cmp.Or(err, checkVersion("Docker", info.ServerVersion, 26, 0)); err != nil {
 		return err
 	}
@@ -199,7 +199,7 @@ func (f FastStart) Check(ctx context.Context) error {
 		return fmt.Errorf("p2pengine's snapshotter is not responding: %w", err)
 	}
 	if f.isDocker() {
-		info, err := queryDocker(ctx)
+		info, err := queryDocker(ctx, f.Engine)
 		if err == nil && info.Driver != Snapshotter {
 			return fmt.Errorf("the storage driver that Docker reports is %q, not the fast start "+
 				"snapshotter", info.Driver)
@@ -216,7 +216,7 @@ func (f FastStart) Apply(ctx context.Context, changes []Change) error {
 		return f.Check(ctx)
 	}
 	if f.isDocker() {
-		info, err := queryDocker(ctx)
+		info, err := queryDocker(ctx, f.Engine)
 		if err != nil {
 			return err
 		}

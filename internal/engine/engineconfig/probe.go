@@ -215,11 +215,13 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 }
 
 // pullWithCLI runs an engine's CLI with a temporary credentials file that contains authConfig. It passes the file's
-// path to command, which returns the command line.
+// path to command, which returns the command line. If env is nil, the CLI inherits the environment.
 //
 // It calls begin when the CLI first writes output. Test pulls specify no tag, and in that case Docker and Podman print
 // a line just before the pull starts.
-func pullWithCLI(ctx context.Context, authConfig string, begin func(), command func(file string) []string) error {
+func pullWithCLI(
+	ctx context.Context, env []string, authConfig string, begin func(), command func(file string) []string,
+) error {
 	dir, err := os.MkdirTemp("", "pullonce-probe")
 	if err != nil {
 		return err
@@ -232,6 +234,7 @@ func pullWithCLI(ctx context.Context, authConfig string, begin func(), command f
 	args := command(file)
 	out := &watchedOutput{onFirst: begin}
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd.Env = env
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = out, out, time.Second
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("%w: %s", err, strings.Join(strings.Fields(out.text.String()), " "))

@@ -89,7 +89,7 @@ func (e Engine) After(plan ProxyPlan) Engine {
 // PlanProxy returns a plan that routes dockerd's pulls from m's upstreams through the registry proxy. It writes
 // nothing. The engine must be Docker, and must be running.
 func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err error) {
-	info, err := queryDocker(ctx)
+	info, err := queryDocker(ctx, e)
 	if info.isSnap() {
 		return plan, errSnap
 	}
@@ -302,6 +302,8 @@ func (i dockerInfo) hasInsecureAddress(ctx context.Context, registry string) boo
 func (i dockerInfo) restartEffects() []string {
 	const restarts = "Docker will restart."
 	switch {
+	case i.mayBeOtherDaemon:
+		return []string{restarts, "Containers may stop. Setup cannot check, because /run/docker.sock does not exist."}
 	case i.Swarm.LocalNodeState == "active":
 		return []string{restarts, "Swarm tasks will stop. Drain this node first with docker node update."}
 	case i.ContainersRunning == 0:
@@ -392,7 +394,7 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 		plan.Changes = append(plan.Changes, Change{Path: path, Before: file})
 	}
 	plan.Changes = slices.DeleteFunc(plan.Changes, func(c Change) bool { return c.Before == c.After })
-	info, _ := queryDocker(ctx) // on error, Effects is approximate and hosts.toml files are not restored
+	info, _ := queryDocker(ctx, e) // on error, Effects is approximate and hosts.toml files are not restored
 	if plan.RestartsDocker = UsesProxy() || info.HTTPSProxy == proxyURL; plan.RestartsDocker {
 		plan.Effects = info.restartEffects()
 	}

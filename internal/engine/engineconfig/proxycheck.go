@@ -21,7 +21,7 @@ import (
 // probeProxy verifies that dockerd's pulls reach the node through the proxy. It pulls an image under m.HostedPrefix,
 // because such a pull needs no internet access and cannot use a mirror.
 func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
-	info, err := queryDocker(ctx)
+	info, err := queryDocker(ctx, e)
 	if err != nil {
 		return err
 	}
@@ -31,7 +31,7 @@ func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
 	if !isActive(ctx, "p2pd-proxy.socket") { // another process could be listening on the proxy's port
 		return errors.New("p2pd-proxy.socket is not active")
 	}
-	if err := e.retryProbe(func() error { return probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
+	if err := e.retryProbe(func() error { return e.probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
 		cause := strings.ReplaceAll(err.Error(), ErrInactive.Error()+" for "+m.HostedPrefix+"\n", "")
 		return fmt.Errorf("a test pull through the proxy failed (%s); see journalctl -u p2pd-proxy", cause)
 	}
@@ -140,9 +140,9 @@ func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, ti
 	return errors.New(strings.TrimSpace(string(cause)))
 }
 
-// DockerProxiesHostedNames reports whether dockerd would send requests for hosted images to a corporate proxy.
-func DockerProxiesHostedNames(ctx context.Context, m Mirror) bool {
-	info, err := queryDocker(ctx)
+// ProxiesHostedNames reports whether dockerd would send requests for hosted images to a corporate proxy.
+func (e Engine) ProxiesHostedNames(ctx context.Context, m Mirror) bool {
+	info, err := queryDocker(ctx, e)
 	hasProxy := err == nil && info.HTTPSProxy != ""
 	_, port, _ := net.SplitHostPort(m.Address)
 	return hasProxy && m.HostedPrefix != "" && !isExempt(net.JoinHostPort(m.HostedPrefix, port), info.NoProxy)

@@ -258,7 +258,7 @@ func mirrorURLs(entry table, m Mirror) (urls []string) {
 
 func probePodman(ctx context.Context, m Mirror, registry string) error {
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
-		return pullWithCLI(ctx, "{}", begin, func(file string) []string {
+		return pullWithCLI(ctx, nil, "{}", begin, func(file string) []string {
 			return []string{"podman", "pull", "--authfile", file, image}
 		})
 	})

@@ -13,8 +13,8 @@ import (
 type Restart struct {
 	// Effects describes the reason for the restart and its consequences, for display to the operator.
 	Effects []string
-	// NeedsConsent indicates that the operator must confirm the restart, because Docker has containers or belongs to a
-	// swarm. Stopped containers also count, because a restart policy may start them.
+	// NeedsConsent indicates that the operator must confirm the restart, because Docker may have containers or belong
+	// to a swarm. Stopped containers also count, because a restart policy may start them.
 	NeedsConsent bool
 }
 
@@ -31,7 +31,7 @@ func (e Engine) PlanRestart(ctx context.Context, m Mirror, changes []Change) (En
 	if !e.usesDefaultDockerReload() {
 		return e, Restart{}, nil
 	}
-	info, err := e.queryDocker(ctx)
+	info, err := e.queryDocker(ctx, e)
 	if err != nil || !info.hasReloadBug() {
 		return e, Restart{}, err
 	}
@@ -51,7 +51,7 @@ func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, 
 	if !isActive(ctx, "docker.service") { // querying a stopped dockerd would start it through socket activation
 		return e, Restart{}, nil
 	}
-	if info, err := e.queryDocker(ctx); err == nil && info.hasReloadBug() {
+	if info, err := e.queryDocker(ctx, e); err == nil && info.hasReloadBug() {
 		return e.withRestart(ctx, info)
 	}
 	return e, Restart{}, nil
@@ -74,6 +74,6 @@ func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Resta
 	isInSwarm := info.Swarm.LocalNodeState != "" && info.Swarm.LocalNodeState != "inactive"
 	return e, Restart{
 		Effects:      append([]string{reason}, info.restartEffects()...),
-		NeedsConsent: info.Containers > 0 || isInSwarm,
+		NeedsConsent: info.Containers > 0 || isInSwarm || info.mayBeOtherDaemon,
 	}, nil
 }

@@ -107,7 +107,7 @@ type Engine struct {
 	Name   string        // engine and executable name
 	Dir    string        // configuration directory
 	Reload string        // shell command that reloads the configuration; "" if not needed
-	Socket string        // CRI socket path
+	Socket string        // path of the CRI socket, or of Docker's API socket
 	Wait   time.Duration // how long to wait for a change to take effect
 	// HasCustomReload indicates that the operator specified the Reload command, so PlanRestart must not replace it.
 	HasCustomReload bool
@@ -118,7 +118,7 @@ type Engine struct {
 	inspect  func(context.Context, Engine, Mirror) (prober, error)
 	images   func(context.Context, Engine) (names []string, err error) // may be nil
 	// queryDocker is only set for Docker.
-	queryDocker func(context.Context) (dockerInfo, error)
+	queryDocker func(context.Context, Engine) (dockerInfo, error)
 	// plannedProxy is the pending registry proxy configuration, or nil. See After.
 	plannedProxy *dockerproxy.Config
 	// beforeUndo runs before Undo writes a file that needs a reload. It may be nil.
@@ -132,7 +132,7 @@ type Engine struct {
 func Engines() []Engine {
 	return []Engine{
 		{
-			Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker",
+			Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker", Socket: "/run/docker.sock",
 			plan: planDocker, planUndo: undoDocker, check: checkDocker, beforeUndo: reloadDockerMirrors,
 			inspect: inspectDocker, images: clientImages, queryDocker: queryDocker,
 			restart: "systemctl restart containerd docker",
@@ -203,7 +203,7 @@ func (e Engine) ImageRegistries(ctx context.Context) (registries []string, err e
 }
 
 func clientImages(ctx context.Context, e Engine) ([]string, error) {
-	out, err := output(ctx, e.Name, "images", "--format", "{{.Repository}}")
+	out, err := outputWithEnv(ctx, e.clientEnv(), e.Name, "images", "--format", "{{.Repository}}")
 	return strings.Fields(string(out)), err
 }
 
@@ -278,10 +278,16 @@ const callTimeout = 2 * time.Minute
 // output runs a program and returns its stdout. When the program fails or exceeds callTimeout, the error includes its
 // stderr.
 func output(ctx context.Context, args ...string) ([]byte, error) {
+	return outputWithEnv(ctx, nil, args...)
+}
+
+// outputWithEnv is like output, but replaces the program's environment unless env is nil.
+func outputWithEnv(ctx context.Context, env []string, args ...string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd.Env = env
 	cmd.Stderr, cmd.WaitDelay = &stderr, 10*time.Second
 	out, err := cmd.Output()
 	if err != nil && stderr.Len() == 0 {
