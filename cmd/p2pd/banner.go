@@ -36,14 +36,25 @@ func bannerText(name, address string, cfg node.Config) string {
 
   docker pull %s/library/alpine
 
-To use it as Docker's registry mirror, add this to /etc/docker/daemon.json:
+To use it as Docker's registry mirror, run sudo p2pctl setup docker, or edit two
+files. First, create /etc/docker/certs.d/docker.io/hosts.toml. Without this file,
+the mirror stops Docker 28 and later from verifying Docker Hub's certificate.
 
-  { "registry-mirrors": ["http://%s"] }
+  [host."http://%[1]s"]
+  capabilities = ["pull", "resolve"]
+  [host."https://registry-1.docker.io"]
+  capabilities = ["push"]
+  [host."http://%[1]s/v2"]
+
+Next, add this to /etc/docker/daemon.json:
+
+  { "registry-mirrors": ["http://%[1]s"] }
 
 Then reload Docker (systemctl reload docker) and pull images as usual.
 On Docker 29.0 to 29.2, restart it instead: a reload breaks new containers.
+If Docker has other mirrors or a custom CA for Docker Hub, use p2pctl setup.
 
-`, address, address)
+`, address)
 	}
 	others := slices.Sorted(maps.Keys(cfg.Mirror.Upstreams))
 	others = slices.DeleteFunc(others, func(name string) bool { return name == defaultUpstream })

@@ -14,6 +14,7 @@ func TestTheGreetingShowsHowToUseTheRegistry(t *testing.T) {
 	for _, want := range []string{
 		"To try it without changing Docker:\n\n  docker pull 127.0.0.1:5000/library/alpine\n",
 		`{ "registry-mirrors": ["http://127.0.0.1:5000"] }`, "P2PD_UPSTREAMS=",
+		"certs.d/docker.io/hosts.toml", `[host."http://127.0.0.1:5000/v2"]`,
 	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("greeting has no %q:\n%s", want, text)

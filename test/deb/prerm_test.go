@@ -68,3 +68,18 @@ func TestPrermWarnsAboutAMirrorThatOnlyTheRunningDockerHas(t *testing.T) {
 		}
 	}
 }
+
+func TestPrermWarnsAboutHostsFile(t *testing.T) {
+	for text, want := range map[string]bool{
+		`[host."http://localhost:5000"]`:    true,
+		`[host."http://127.0.0.1:5000/v2"]`: true,
+		`server = "http://127.0.0.1:5000"`:  true,
+		`# [host."http://localhost:5000"]`:  false,
+		`[host."https://corp"]`:             false,
+	} {
+		out, err := runPrerm(t, "mkdir -p etc/docker/certs.d/docker.io; echo '"+text+"' >."+hubHostsFile)
+		if err != nil || strings.Contains(out, "hosts.toml still lists") != want {
+			t.Errorf("prerm with %s = %v, %q; want a warning: %t", text, err, out, want)
+		}
+	}
+}

@@ -40,7 +40,7 @@ func TestThePageAboutCI(t *testing.T) {
 	c.page.Take("mirrorService")       // test/kube runs it
 
 	c.run("p2pctl setup docker --containers --dry-run", `^\+registry.container_port`, `^\+.*"registry-mirrors"`)
-	c.run(c.page.Take("setup docker --containers"), "^2 files changed")
+	c.run(c.page.Take("setup docker --containers"), "^3 files changed")
 	c.pullInsideDocker()
 	c.deploy()
 	config := c.page.Take("buildkitd.toml;") + c.page.Take("ca = ")

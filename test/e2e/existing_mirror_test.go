@@ -45,14 +45,14 @@ func TestSetupDoesNotBypassAnExistingMirror(t *testing.T) {
 	s.run("cmp original /etc/docker/daemon.json")
 
 	// With --mirror, and once Docker uses the node, there is only a warning.
-	s.run("p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io", keep, "^1 file changed")
+	s.run("p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io", keep, "^2 files changed")
 	s.run("p2pctl setup docker", keep, "^0 files changed")
 	s.run(`p2pctl doctor --image "" || true`, "^‼ docker .*mirror.corp")
 
 	s.run("p2pctl setup docker --undo")
 	node.Kill()
 	w.nodes(t, hosts, "upstreams: {"+keep+"}")
-	s.run("p2pctl setup docker 2>warnings; test ! -s warnings; docker pull app:1", "^1 file changed")
+	s.run("p2pctl setup docker 2>warnings; test ! -s warnings; docker pull app:1", "^2 files changed")
 	s.awaitServed()
 }
 

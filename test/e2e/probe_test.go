@@ -83,12 +83,12 @@ func TestDoctorAcceptsAnAliasForARegistry(t *testing.T) {
 	s.until(`p2pctl doctor --image ""`, "pull its images as 127.0.0.1:5000/own.example/")
 }
 
-func TestSetupOfTheClassicStoreWritesNoHostsFiles(t *testing.T) {
+func TestSetupOfClassicStoreWritesOnlyHubFile(t *testing.T) {
 	systemtest.OnlyLong(t, "TestSetupOfDocker has the classic store of an older Docker")
 	t.Parallel()
 	s := newSetupShell(t, "docker", docker26+"/dockerd")
 	s.startDocker(docker26)
-	s.run("p2pctl setup docker --reload-timeout 3m; test ! -e /etc/docker/certs.d",
+	s.run("p2pctl setup docker --reload-timeout 3m; echo /etc/docker/certs.d/*", "^/etc/docker/certs.d/docker.io$",
 		"^docker.io +only public images use the farm",
 		"and 10 more +all pulls bypass the farm")
 }

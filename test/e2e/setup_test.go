@@ -136,7 +136,7 @@ func TestSetupOfDocker(t *testing.T) {
 
 	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull alpine)"),
 		"^docker.io +only public images use the farm: .*--proxy$",
-		`^\S+ and 10 more +all pulls bypass the farm: .*only for Docker Hub.*--proxy$`, "^1 file changed")
+		`^\S+ and 10 more +all pulls bypass the farm: .*only for Docker Hub.*--proxy$`, "^2 files changed")
 	s.awaitServed()
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")
 	s.until(documented(t, "commands.md", "p2pctl doctor"), "^√ docker ", "^√ test pull",

@@ -49,6 +49,9 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 		}
 		anyUsesMirror = anyUsesMirror || m.Verify(routes) == nil
 		results = append(results, checkSetup(e.Name, m, routes))
+		if exposed, ok := errors.AsType[*engineconfig.ManualSetupError](e.CheckHubVerification(ctx, m)); ok {
+			results = append(results, Result{e.Name, Warning, exposed.Cause, exposed.Fix})
+		}
 		if e.Name == "docker" && engineconfig.UsesProxy() {
 			results = append(results, checkProxy(ctx, e, m))
 		} else if e.Name == "docker" && e.ProxiesHostedNames(ctx, m) {

@@ -1,6 +1,7 @@
 package engineconfig
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -23,15 +24,15 @@ const (
 	proxyAdvice    = "to avoid this limitation, enable the experimental proxy with p2pctl setup docker --proxy"
 )
 
-// planDocker returns the changes that make m Docker's first mirror. It edits registry-mirrors in daemon.json for Docker
-// Hub. For other upstreams, it edits hosts.toml files if dockerd supports them.
+// planDocker returns the changes that make m Docker's first mirror. For Docker Hub, it edits both daemon.json and
+// hosts.toml (see hubFile). For other upstreams, it edits hosts.toml files if dockerd supports them.
 func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	info, err := e.queryDocker(ctx, e)
 	if err != nil {
 		return nil, err
 	}
 	if info.isSnap() {
-		return nil, info.checkSnap(m)
+		return nil, cmp.Or(info.checkSnap(m), info.checkHubVerification(ctx, e, m))
 	}
 	if err := info.checkMirrorFlag(e); err != nil {
 		return nil, err
@@ -47,11 +48,20 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
-	files, err := info.hosts(e).plan(e, m, info.withHostsFile(e, m, m.all()))
+
+	tree := info.hostsWithHub(ctx, e, m)
+	registries := info.withHostsFile(e, m, m.all())
 	if m.skipsDockerHub {
-		return files, err
+		files, err := tree.plan(e, m, registries)
+		return slices.DeleteFunc(files, func(c Change) bool { return c.Path == tree.path(oci.DockerHub) }), err
 	}
-	return append([]Change{c}, files...), err
+
+	if info.needsHubFile(ctx, e, m) {
+		registries = append(registries, oci.DockerHub)
+		m.Upstreams = append(slices.Clone(m.Upstreams), oci.DockerHub) // fail if the file cannot be edited
+	}
+	files, err := tree.plan(e, m, registries)
+	return append(files, c), err // daemon.json comes last, because it is unsafe without hosts.toml
 }
 
 // undoDocker returns the changes that remove the node from daemon.json and from all hosts.toml files.
@@ -70,7 +80,7 @@ func undoDocker(e Engine, r record) ([]Change, error) {
 		return nil, err
 	}
 	files, err := r.undoHosts(hostsTree{configPath: dockerHostsDir(e)}.files())
-	return append(files, changes...), err
+	return append(changes, files...), err
 }
 
 func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
@@ -80,56 +90,55 @@ func (i dockerInfo) hosts(e Engine) hostsTree {
 	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1)}
 }
 
-// withHostsFile returns the subset of upstreams that need a hosts.toml.
+// pullsWithHostsFiles reports whether "docker pull" reads hosts.toml files.
+func (i dockerInfo) pullsWithHostsFiles() bool {
+	hasContainerdStore := slices.Contains(i.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"})
+	return hasContainerdStore && i.isAtLeast(28, 0)
+}
+
+// withHostsFile returns the upstreams other than Docker Hub that need a hosts.toml. See also needsHubFile.
 func (i dockerInfo) withHostsFile(e Engine, m Mirror, upstreams []string) []string {
 	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
-		return i.noHostsFileReason(e, m, name) != ""
+		return name == oci.DockerHub || i.noHostsFileReason(e, m, name) != ""
 	})
 }
 
-// noHostsFileReason returns the reason why setup should not write a hosts.toml for registry, or "" if there is none.
-// Such a file can make Docker ignore registry-mirrors and insecure-registries.
+// noHostsFileReason returns the reason why setup should not write a hosts.toml for a registry other than Docker Hub, or
+// "" if there is none.
 func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) string {
-	var config struct {
-		Insecure []string `json:"insecure-registries"`
-	}
-	file, _ := read(filepath.Join(e.Dir, daemonFile))
-	_ = decodeDaemonJSON(file.Text, &config) // planDocker reports invalid files
-
 	own, _ := read(i.hosts(e).path(registry))
 	hasDefault := exists(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
-	hasContainerdStore := slices.Contains(i.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"})
+
 	switch {
 	case i.isSnap():
 		return errSnap.Error()
-	case !hasContainerdStore || !i.isAtLeast(28, 0):
+	case !i.pullsWithHostsFiles():
 		return "this Docker installation supports mirrors only for Docker Hub; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
 		return ""
 	case e.isProxied(i, registry) && !hasDefault: // with a hosts.toml, Docker would first try the mirror anonymously
 		return "this registry is configured to use the registry proxy"
-	case registry == oci.DockerHub && !own.Exists && !hasDefault:
-		return "the mirror for Docker Hub is configured through the registry-mirrors setting"
-	case mayBeInsecure(registry, config.Insecure):
+	case i.insecureRegistries(e).mayCover(registry):
 		return "adding a mirror would make Docker ignore insecure-registries for this registry"
 	}
 	return ""
 }
 
 // dockerRoute predicts dockerd's route to a registry from its configuration, without a test pull.
-func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
+func dockerRoute(ctx context.Context, e Engine, info dockerInfo, m Mirror, registry string) Route {
 	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker does not send credentials to mirrors"}
 	if !info.isSnap() {
 		public.Reason += "; " + proxyAdvice
 	}
-	reason := info.noHostsFileReason(e, m, registry)
-	switch {
-	case reason == "":
-		return info.hosts(e).route(public, m)
-	case registry == oci.DockerHub:
+
+	if registry == oci.DockerHub {
+		public.NeedsSetup = info.needsHubFile(ctx, e, m) && info.hostsWithHub(ctx, e, m).route(public, m).NeedsSetup
 		return public
 	}
-	return Route{Registry: registry, Reach: BypassesFarm, Reason: reason}
+	if reason := info.noHostsFileReason(e, m, registry); reason != "" {
+		return Route{Registry: registry, Reach: BypassesFarm, Reason: reason}
+	}
+	return info.hosts(e).route(public, m)
 }
 
 func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
@@ -138,7 +147,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 		return prober{}, err
 	}
 	expect := func(registry string) Route {
-		route := dockerRoute(e, info, m, registry)
+		route := dockerRoute(ctx, e, info, m, registry)
 		if route.Reach == BypassesFarm && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
 			route.Reason = "registries listed in insecure-registries cannot use a mirror or the proxy; " +
 				`see "An insecure registry" in engines.md`
@@ -190,14 +199,6 @@ func (e Engine) probeDocker(ctx context.Context, m Mirror, registry string) erro
 		return pullWithCLI(ctx, e.clientEnv(), authConfig, begin, func(file string) []string {
 			return []string{"docker", "--config", filepath.Dir(file), "pull", image}
 		})
-	})
-}
-
-// mayBeInsecure reports whether any of the insecure-registries entries might match upstream. CIDR entries are always
-// assumed to match.
-func mayBeInsecure(upstream string, entries []string) bool {
-	return slices.ContainsFunc(entries, func(entry string) bool {
-		return entry == upstream || strings.Contains(entry, "/")
 	})
 }
 
@@ -298,12 +299,17 @@ func (e Engine) CheckDockerInfo(response []byte, m Mirror) error {
 }
 
 // check returns ErrInactive unless m is the first mirror in both the "docker info" output and dockerd's hosts.toml
-// files.
+// files. Docker Hub's file is optional, because the mirror also works without it.
 func (i dockerInfo) check(e Engine, m Mirror) error {
 	if mirrors := i.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
 		return fmt.Errorf("%w: the mirrors that Docker reports are %q", ErrInactive, mirrors)
 	}
-	return i.hosts(e).check(m, i.withHostsFile(e, m, m.Upstreams)...)
+
+	registries := i.withHostsFile(e, m, m.Upstreams)
+	if !i.isSnap() && i.pullsWithHostsFiles() && i.hosts(e).overridesMirrors() {
+		registries = append(registries, oci.DockerHub)
+	}
+	return i.hosts(e).check(m, registries...)
 }
 
 // reloadDockerMirrors reloads dockerd with the mirrors in c.After and waits until dockerd reports them. It writes

@@ -29,10 +29,10 @@ func mirrored(e Engine) string {
 func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
 	for _, c := range []struct{ engine, file, text, want string }{
 		{"containerd", "config.toml", "", "docker.io ghcr.io quay.io"},
-		{"docker", "daemon.json", "{}", "ghcr.io quay.io"},
-		{"docker", "daemon.json", `{"insecure-registries": ["quay.io"]}`, "ghcr.io"},
-		{"docker", "daemon.json", `{"insecure-registries": ["10.0.0.0/8"]}`, ""},
-		{"docker", "certs.d/quay.io/ca.crt", "", "ghcr.io quay.io"},
+		{"docker", "daemon.json", "{}", "docker.io ghcr.io quay.io"},
+		{"docker", "daemon.json", `{"insecure-registries": ["quay.io"]}`, "docker.io ghcr.io"},
+		{"docker", "daemon.json", `{"insecure-registries": ["192.0.2.0/24"]}`, "docker.io"},
+		{"docker", "certs.d/quay.io/ca.crt", "", "docker.io ghcr.io quay.io"},
 		{"docker", "certs.d/_default/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
 		{"docker", "certs.d/docker.io/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
 	} {
@@ -108,7 +108,7 @@ func TestHostsFilesFollowTheVersionOfDocker(t *testing.T) {
 			t.Errorf("check of Docker %s with %q = %v; want %v", c.version, c.store, err, c.check)
 		}
 		info, _ := e.queryDocker(t.Context(), e)
-		if got := dockerRoute(e, info, mirror, "ghcr.io"); got.NeedsSetup != c.needsSetup {
+		if got := dockerRoute(t.Context(), e, info, mirror, "ghcr.io"); got.NeedsSetup != c.needsSetup {
 			t.Errorf("Docker %s with %q has the route %+v; want NeedsSetup %v", c.version, c.store, got, c.needsSetup)
 		}
 		apply(t, e, mirror)

@@ -80,11 +80,8 @@ func (e Engine) ExistingMirrors(
 func (s registrySettings) existingMirror(ctx context.Context, registry string) (_ ExistingMirror, works bool) {
 	var forbidden ExistingMirror
 	for _, address := range s.mirrors {
-		if !strings.Contains(address, "://") {
-			address = "https://" + address // the default in hosts.toml
-		}
-		target, err := url.Parse(strings.TrimSuffix(address, "/"))
-		if err != nil || isRegistryHost(target.Host, registry) {
+		target, err := parseMirror(address)
+		if err != nil || oci.SameRegistry(target.Host, registry) { // mirror lists often include the registry itself
 			continue
 		}
 		target.User = nil
@@ -100,12 +97,12 @@ func (s registrySettings) existingMirror(ctx context.Context, registry string) (
 	return forbidden, false
 }
 
-// isRegistryHost reports whether host is the registry itself, which often appears in mirror lists.
-func isRegistryHost(host, registry string) bool {
-	if host == "index.docker.io" || host == "registry.hub.docker.com" {
-		host = oci.DockerHub
+// parseMirror parses a mirror address from daemon.json or hosts.toml. The default scheme is HTTPS.
+func parseMirror(address string) (*url.URL, error) {
+	if !strings.Contains(address, "://") {
+		address = "https://" + address
 	}
-	return dockerproxy.Address(host) == dockerproxy.Address(registry)
+	return url.Parse(strings.TrimSuffix(address, "/"))
 }
 
 // ping requests a nonexistent manifest from base. It reports whether the server responded like a working registry, and

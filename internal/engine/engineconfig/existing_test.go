@@ -68,8 +68,8 @@ func TestDaemonJSONMayStartWithAByteOrderMark(t *testing.T) {
 	const original = "\ufeff" + `{"insecure-registries": ["ghcr.io"]}`
 	e, path := engineWith(t, "docker", daemonFile, original)
 	apply(t, e, mirror)
-	if got := mirrored(e); got != "" {
-		t.Errorf("setup wrote hosts.toml for %q; want none for an insecure registry", got)
+	if got := mirrored(e); got != "docker.io" {
+		t.Errorf("setup wrote hosts.toml for %q; want only docker.io, because ghcr.io is insecure", got)
 	}
 	undo(t, e)
 	mustHave(t, path, original)
@@ -95,5 +95,31 @@ func TestPlanRejectsTLSSettingsThatConflictWithConfigPath(t *testing.T) {
 		if (err != nil) != c.wantError || err != nil && !strings.Contains(err.Error(), `"own.example".tls`) {
 			t.Errorf("Plan for containerd %s with %s = %v; want an error: %v", c.version, c.table, err, c.wantError)
 		}
+	}
+}
+
+func TestExistingMirrorRoutedByUserAgent(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if strings.Contains(r.UserAgent(), "docker") {
+			http.NotFound(w, r)
+			return
+		}
+		_, _ = io.WriteString(w, "<html>")
+	}))
+	defer server.Close()
+	s := registrySettings{mirrors: []string{server.URL}, caFile: func(string) string { return "" }}
+
+	if got, works := s.existingMirror(t.Context(), "docker.io"); !works {
+		t.Errorf("existingMirror = %+v, false; want the working mirror %s", got, server.URL)
+	}
+}
+
+func TestExistingMirrorSelfSignedNeedsCAFile(t *testing.T) {
+	server := httptest.NewTLSServer(http.NotFoundHandler())
+	defer server.Close()
+	s := registrySettings{mirrors: []string{server.URL}, caFile: func(string) string { return "" }}
+
+	if got := s.fix(t.Context(), "docker.io"); !strings.Contains(got, "ca_file") {
+		t.Errorf("fix = %q; want advice to set ca_file", got)
 	}
 }

@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (
@@ -26,6 +28,8 @@ type hostsTree struct {
 	// referrers is true if hosts.toml should list the "referrers" capability. It must be false for older engines, which
 	// ignore any file that lists it.
 	referrers bool
+	// hub adds the entries that dockerd needs in Docker Hub's file. It is nil for containerd.
+	hub *hubFile
 }
 
 func (h hostsTree) roots() []string { return strings.Split(h.configPath, ":") }
@@ -49,6 +53,18 @@ func (h hostsTree) path(registry string) string {
 		return filepath.Join(first, hostsFile)
 	}
 	return filepath.Join(h.roots()[0], registry, hostsFile)
+}
+
+// activeDir returns the directory from which the engine reads a registry's settings. The directory may not exist.
+func (h hostsTree) activeDir(registry string) string {
+	dirs := h.dirs(registry)
+	return dirs[max(slices.IndexFunc(dirs, exists), 0)]
+}
+
+// activeText returns the text of the hosts.toml in activeDir, or "" if the file cannot be read.
+func (h hostsTree) activeText(registry string) string {
+	file, _ := read(filepath.Join(h.activeDir(registry), hostsFile))
+	return file.Text
 }
 
 // plan returns the changes that make m the first host of each given registry. The changes also remove the node from any
@@ -80,23 +96,32 @@ func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, erro
 
 // planHost returns the change that makes m the first host of one registry.
 func (h hostsTree) planHost(registry string, m Mirror) (Change, error) {
-	path := h.path(registry)
-	c, err := edit(path, func(text string) (string, error) {
-		if isFromSetup(text, m) {
-			shadowed, err := h.shadowedSettings(registry, text, m)
-			if err != nil {
-				return "", err
-			}
-			if shadowed != "" {
-				text = copyHeader + shadowed
-			} else if strings.HasPrefix(text, copyHeader) {
-				text = ""
-			}
+	c, err := edit(h.path(registry), func(text string) (string, error) {
+		if registry != oci.DockerHub || h.hub == nil {
+			return h.withNode(registry, text, m)
 		}
-		return h.withHost(text, m)
+
+		h.referrers = false // this file must work with every Docker version
+		return h.hub.edit(text, m, func(text string) (string, error) { return h.withNode(registry, text, m) })
 	})
 	c.Root = h.roots()[0]
 	return c, err
+}
+
+// withNode adds m to a registry's hosts.toml. If setup generated the file, it also updates the copied settings.
+func (h hostsTree) withNode(registry, text string, m Mirror) (string, error) {
+	if isFromSetup(text, m) {
+		shadowed, err := h.shadowedSettings(registry, text, m)
+		if err != nil {
+			return "", err
+		}
+		if shadowed != "" {
+			text = copyHeader + shadowed
+		} else if strings.HasPrefix(text, copyHeader) {
+			text = ""
+		}
+	}
+	return h.withHost(text, m)
 }
 
 // isFromSetup reports whether a hosts.toml contains only settings written by setup.
@@ -224,9 +249,7 @@ func (h hostsTree) route(best Route, m Mirror) Route {
 // check returns ErrInactive unless m is the first host in the hosts.toml of each registry.
 func (h hostsTree) check(m Mirror, registries ...string) error {
 	for _, name := range registries {
-		dirs := h.dirs(name)
-		dir := dirs[max(slices.IndexFunc(dirs, exists), 0)]
-		file, err := read(filepath.Join(dir, hostsFile))
+		file, err := read(filepath.Join(h.activeDir(name), hostsFile))
 		if urls, _ := hosts(file.Text); !startsWith(urls, m) {
 			return cmp.Or(err, fmt.Errorf("%w for %s", ErrInactive, name))
 		}
@@ -253,7 +276,7 @@ func (r record) undoHosts(paths []string) ([]Change, error) {
 		if strings.HasPrefix(text, copyHeader) {
 			return "", nil
 		}
-		return withoutHosts(text, isMirror)
+		return withoutHosts(withoutManagedHosts(text, r.isNode), isMirror)
 	}, paths...)
 }
 

@@ -46,6 +46,11 @@ func dockerIsPodman() bool {
 // snapDaemonFile is the daemon.json of the Docker snap. Setup does not edit it, because the snap manages it.
 const snapDaemonFile = "/var/snap/docker/current/config/daemon.json"
 
+const (
+	snapCertsDir      = "/var/snap/docker/current/etc/docker/certs.d"
+	snapHubFileAdvice = "create " + snapCertsDir + `/docker.io/hosts.toml as shown under "Docker" in engines.md`
+)
+
 var errSnap = errors.New("only Docker Hub mirroring is supported when Docker is installed as a snap")
 
 // isSnap reports whether dockerd is installed as a snap. A snap with a custom data-root is recognized by the operating
@@ -54,7 +59,7 @@ func (i dockerInfo) isSnap() bool {
 	return strings.HasPrefix(i.DockerRootDir, "/var/snap/") || strings.HasPrefix(i.OperatingSystem, "Ubuntu Core")
 }
 
-// A ManualSetupError means that setup cannot add the mirror to the engine, so the operator must add it.
+// A ManualSetupError describes a problem with the engine's mirror settings that the operator must correct.
 type ManualSetupError struct {
 	Cause, Fix string
 }
@@ -68,7 +73,7 @@ func (i dockerInfo) checkSnap(m Mirror) error {
 	}
 	return &ManualSetupError{
 		Cause: "setup cannot add the mirror because Docker is installed as a snap",
-		Fix: fmt.Sprintf(`add "registry-mirrors": [%q] to %s, and run sudo snap restart docker`,
-			m.url(), snapDaemonFile),
+		Fix: fmt.Sprintf(`%s, add "registry-mirrors": [%q] to %s, and run sudo snap restart docker`,
+			snapHubFileAdvice, m.url(), snapDaemonFile),
 	}
 }

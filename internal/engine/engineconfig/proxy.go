@@ -8,14 +8,12 @@ import (
 	"fmt"
 	"maps"
 	"net"
-	"net/netip"
 	"os"
 	"os/user"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/BurntSushi/toml"
 
@@ -214,7 +212,7 @@ func (e Engine) proxiedRegistry(
 	}
 	hostsToml := info.hosts(e).path(name)
 	dir := filepath.Dir(hostsToml)
-	hosts, err := readTLSSettings(hostsToml)
+	hosts, err := readTLSSettings(hostsToml, name, name, m)
 	if err != nil {
 		return registry, err
 	}
@@ -249,24 +247,36 @@ type tlsSettings struct {
 	CA         any // a path, or a list of paths
 	Client     any
 	SkipVerify bool `toml:"skip_verify"`
+	Server     string
 	Host       map[string]tlsSettings
 }
 
-// readTLSSettings returns the settings of all hosts in a hosts.toml, which may be missing.
-func readTLSSettings(path string) ([]tlsSettings, error) {
-	var server tlsSettings
+// readTLSSettings returns the settings that apply to host in a registry's hosts.toml, which may be missing. It omits
+// the entries that setup derives from other settings.
+func readTLSSettings(path, registry, host string, m Mirror) (all []tlsSettings, err error) {
+	var root tlsSettings
 	file, err := read(path)
-	err = cmp.Or(err, inFile(path, toml.Unmarshal([]byte(file.Text), &server)))
-	return append(slices.Collect(maps.Values(server.Host)), server), err
+	text := withoutManagedHosts(file.Text, m.isInURL)
+	err = cmp.Or(err, inFile(path, toml.Unmarshal([]byte(text), &root)))
+
+	isHost := func(address string) bool {
+		target, err := parseMirror(address)
+		return err == nil && dockerproxy.Address(target.Host) == dockerproxy.Address(host)
+	}
+	for _, address := range slices.Sorted(maps.Keys(root.Host)) {
+		if isHost(address) {
+			all = append(all, root.Host[address])
+		}
+	}
+	if isHost(cmp.Or(root.Server, registry)) {
+		all = append(all, root)
+	}
+	return all, err
 }
 
 // authorities returns the paths in s.CA, resolving relative paths against dir.
 func (s tlsSettings) authorities(dir string) (paths []string) {
-	values, isList := s.CA.([]any)
-	if !isList {
-		values = []any{s.CA}
-	}
-	for _, value := range values {
+	for _, value := range asList(s.CA) {
 		if path, ok := value.(string); ok && filepath.IsAbs(path) {
 			paths = append(paths, path)
 		} else if ok {
@@ -289,13 +299,7 @@ func (i dockerInfo) isListedInsecure(registry string) bool {
 
 // hasInsecureAddress reports whether a registry resolves to an address in a network listed in insecure-registries.
 func (i dockerInfo) hasInsecureAddress(ctx context.Context, registry string) bool {
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
-	defer cancel()
-	host, _, _ := net.SplitHostPort(dockerproxy.Address(registry))
-	addresses, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host) // dockerd ignores the error too
-	return slices.ContainsFunc(i.RegistryConfig.InsecureRegistryCIDRs, func(network netip.Prefix) bool {
-		return slices.ContainsFunc(addresses, func(a netip.Addr) bool { return network.Contains(a.Unmap()) })
-	})
+	return resolvesInto(ctx, dockerproxy.Address(registry), i.RegistryConfig.InsecureRegistryCIDRs)
 }
 
 // restartEffects describes how restarting dockerd affects its containers.

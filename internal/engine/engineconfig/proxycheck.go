@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // probeProxy verifies that dockerd's pulls reach the node through the proxy. It pulls an image under m.HostedPrefix,
@@ -70,10 +71,11 @@ func (e Engine) isProxied(info dockerInfo, registry string) bool {
 func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func(registry string) Route {
 	works := e.probeProxy(ctx, m) == nil
 	return func(registry string) Route {
+		route := dockerRoute(ctx, e, info, m, registry)
 		if works && e.isProxied(info, registry) {
-			return Route{Registry: registry, Reach: ThroughFarm}
+			isOutdated := registry == oci.DockerHub && route.NeedsSetup
+			return Route{Registry: registry, Reach: ThroughFarm, NeedsSetup: isOutdated}
 		}
-		route := dockerRoute(e, info, m, registry)
 		if _, err := e.proxiedRegistry(ctx, info, m, registry); err != nil {
 			route.Reason = "the proxy does not intercept this registry because " + err.Error()
 		} else {
@@ -123,6 +125,7 @@ func getUnverified(
 	if err != nil {
 		return nil, err
 	}
+	request.Header.Set("User-Agent", oci.UserAgent)
 	return client.Do(request)
 }
 

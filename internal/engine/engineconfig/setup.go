@@ -121,7 +121,7 @@ type Engine struct {
 	queryDocker func(context.Context, Engine) (dockerInfo, error)
 	// plannedProxy is the pending registry proxy configuration, or nil. See After.
 	plannedProxy *dockerproxy.Config
-	// beforeUndo runs before Undo writes a file that needs a reload. It may be nil.
+	// beforeUndo runs before Undo or a rollback writes a file that needs a reload. It may be nil.
 	beforeUndo func(context.Context, Engine, Change) error
 	// restart is the shell command that applies snapshotter changes, or "" if fast start is unsupported.
 	restart string
@@ -181,7 +181,10 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes [
 		if m.NotRunning {
 			return e.Check(ctx, m)
 		}
-		return m.Verify(routes)
+		if err := m.Verify(routes); err != nil || e.queryDocker == nil || m.skipsDockerHub {
+			return err
+		}
+		return e.Check(ctx, m) // test pulls can succeed through hosts.toml even if dockerd rejected daemon.json
 	}, m.Address)
 	return routes, err
 }
@@ -227,6 +230,11 @@ func (e Engine) apply(
 	}
 	if err == nil || len(written) == 0 {
 		return err
+	}
+	for _, c := range reversed(changes) {
+		if reloaded && e.beforeUndo != nil && needReload([]Change{c}) {
+			_ = e.beforeUndo(context.WithoutCancel(ctx), e, c) // the reload below reports failures
+		}
 	}
 	if _, failed := writeAll(reversed(written)); failed != nil {
 		return fmt.Errorf("%w; the original files could not be restored: %w", err, failed)

@@ -160,6 +160,14 @@ func tables(value any) (all []table) {
 	return all
 }
 
+// asList converts a decoded TOML array, a single value or nil to a slice.
+func asList(value any) []any {
+	if list, isList := value.([]any); isList || value == nil {
+		return list
+	}
+	return []any{value}
+}
+
 func join(all []section) string {
 	var b strings.Builder
 	for _, s := range all {

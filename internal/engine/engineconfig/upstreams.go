@@ -1,6 +1,7 @@
 package engineconfig
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/json"
@@ -200,12 +201,11 @@ func proxyEnvironment(scheme string, proxy url.URL, noProxy string) string {
 
 // settings returns the mirrors and CAs configured for a registry in h.
 func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) registrySettings {
-	dirs := h.dirs(registry)
-	dir := dirs[max(slices.IndexFunc(dirs, exists), 0)]
-	file, _ := read(filepath.Join(dir, hostsFile)) // Plan reports invalid files
-	mirrors, _ := hosts(file.Text)
+	dir := h.activeDir(registry)
+	text := withoutManagedHosts(h.activeText(registry), m.isInURL)
+	mirrors, _ := hosts(text) // Plan reports invalid files
 	var top struct{ Server string }
-	_ = toml.Unmarshal([]byte(file.Text), &top)
+	_ = toml.Unmarshal([]byte(text), &top)
 	server, isTLS := strings.CutPrefix(strings.TrimSuffix(top.Server, "/"), "https://")
 	isRegistry := isTLS && dockerproxy.Address(server) == dockerproxy.Address(registry)
 	if server != "" && !isRegistry {
@@ -214,10 +214,10 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 
 	caFile := func(host string) string {
 		// Prefer the newest certificate on disk, because the list in a generated hosts.toml may be out of date.
-		if path := newestCA(dir); path != "" && strings.HasPrefix(file.Text, copyHeader) {
-			return path
+		if path := newestCA(dir); path != "" && strings.HasPrefix(text, copyHeader) {
+			return cmp.Or(findCA(host, h.roots()[0]), path)
 		}
-		all, _ := readTLSSettings(filepath.Join(dir, hostsFile))
+		all, _ := readTLSSettings(filepath.Join(dir, hostsFile), registry, host, m)
 		for _, one := range all {
 			if paths := one.authorities(dir); len(paths) > 0 {
 				return paths[0]

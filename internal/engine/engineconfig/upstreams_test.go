@@ -84,8 +84,8 @@ func TestTheProxyReplacesOnlyTheHostsFilesThatHideNothing(t *testing.T) {
 		Registries: map[string]dockerproxy.Registry{"docker.io": {}, "ghcr.io": {}, "quay.io": {}},
 	}}
 	for _, c := range [][3]string{
-		{"daemon.json", "{}", ""},
-		{"certs.d/quay.io/hosts.toml", "[host.a]", "quay.io"},
+		{"daemon.json", "{}", "docker.io"},
+		{"certs.d/quay.io/hosts.toml", "[host.a]", "docker.io quay.io"},
 		{"certs.d/_default/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
 	} {
 		e, _ := engineWith(t, "docker", c[0], c[1])

@@ -1,0 +1,253 @@
+package engineconfig
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/BurntSushi/toml"
+	"golang.org/x/net/http/httpproxy"
+)
+
+const (
+	hubPath = "certs.d/docker.io/hosts.toml"
+
+	nodeEntry      = "[host.'http://127.0.0.1:5000']\ncapabilities = ['pull', 'resolve']\n"
+	corpEntry      = "[host.'https://corp']\ncapabilities = ['pull', 'resolve']\n"
+	pushEntry      = "[host.'https://registry-1.docker.io']\ncapabilities = ['push']\n"
+	referrersEntry = "[host.'http://127.0.0.1:5000/v2']\n"
+
+	corpMirror         = `{"registry-mirrors": ["https://corp"]}`
+	insecureCorpMirror = `{"registry-mirrors": ["https://corp"], "insecure-registries": ["corp"]}`
+)
+
+// dockerWith returns a Docker whose configuration directory contains the given files.
+func dockerWith(t *testing.T, files map[string]string) Engine {
+	t.Helper()
+	e, _ := engineWith(t, "docker", daemonFile, "{}")
+	for name, text := range files {
+		must(t, replace(e.Dir, name, text))
+	}
+	return e
+}
+
+// checkHubFile compares the settings and host order in Docker Hub's hosts.toml. In want, DIR stands for certs.d.
+func checkHubFile(t *testing.T, e Engine, want string) {
+	t.Helper()
+	want = strings.ReplaceAll(want, "DIR", dockerHostsDir(e))
+	got, err := read(filepath.Join(e.Dir, hubPath))
+	must(t, err)
+
+	var gotValues, wantValues table
+	must(t, toml.Unmarshal([]byte(got.Text), &gotValues))
+	must(t, toml.Unmarshal([]byte(want), &wantValues))
+	gotOrder, _ := hosts(got.Text)
+	wantOrder, _ := hosts(want)
+	if !reflect.DeepEqual(gotValues, wantValues) || !slices.Equal(gotOrder, wantOrder) {
+		t.Errorf("hosts.toml =\n%s\nwant\n%s", got.Text, want)
+	}
+}
+
+func TestHubFilePreservesSettings(t *testing.T) {
+	const (
+		hubTLS = "ca = ['DIR/docker.io/ca.crt']\nclient = [['DIR/docker.io/a.cert', 'DIR/docker.io/a.key']]\n"
+		server = "server = 'https://registry-1.docker.io'\n"
+		custom = "server = 'https://own/api'\noverride_path = true\nheader = {x = 'y'}\n"
+	)
+	for name, c := range map[string]struct {
+		files map[string]string
+		want  string
+	}{
+		"default": {nil, nodeEntry + pushEntry + referrersEntry},
+		"mirror CA": {
+			map[string]string{daemonFile: corpMirror, "certs.d/corp/ca.crt": ""},
+			nodeEntry + corpEntry + "ca = ['DIR/corp/ca.crt']\n" + pushEntry + referrersEntry,
+		},
+		"insecure mirror": {
+			map[string]string{daemonFile: insecureCorpMirror},
+			nodeEntry + corpEntry + "skip_verify = true\n" + pushEntry + referrersEntry,
+		},
+		"mirror in insecure network": {
+			map[string]string{
+				daemonFile: `{"registry-mirrors": ["https://[fd00::1]"], "insecure-registries": ["fd00::/64"]}`,
+			},
+			nodeEntry + strings.Replace(corpEntry, "corp", "[fd00::1]", 1) + "skip_verify = true\n" +
+				pushEntry + referrersEntry,
+		},
+		"Hub as mirror": {
+			map[string]string{daemonFile: `{"registry-mirrors": ["https://registry-1.docker.io"]}`},
+			nodeEntry + strings.Replace(corpEntry, "corp", "registry-1.docker.io", 1) +
+				strings.Replace(pushEntry, ".io", ".io/", 1) + referrersEntry,
+		},
+		"Hub certificates": {
+			map[string]string{
+				daemonFile:                 corpMirror,
+				"certs.d/docker.io/ca.crt": "",
+				"certs.d/docker.io/a.cert": "",
+				"certs.d/docker.io/a.key":  "",
+			},
+			hubTLS + nodeEntry + corpEntry + hubTLS + pushEntry + hubTLS + referrersEntry,
+		},
+		"only server": {
+			map[string]string{daemonFile: corpMirror, hubPath: server},
+			server + nodeEntry + corpEntry + pushEntry + referrersEntry,
+		},
+		"custom server": {
+			map[string]string{hubPath: custom},
+			custom + nodeEntry + "[host.'https://own/api']\ncapabilities = ['push']\n" +
+				"override_path = true\nheader = {x = 'y'}\n" + referrersEntry,
+		},
+		"pushes disabled": {
+			map[string]string{hubPath: server + "capabilities = ['pull']\n"},
+			server + "capabilities = ['pull']\n" + nodeEntry,
+		},
+		"mirrors already overridden": {
+			map[string]string{daemonFile: corpMirror, hubPath: "[host.own]\n"},
+			nodeEntry + "[host.own]\n" + pushEntry + referrersEntry,
+		},
+		"default directory": {
+			map[string]string{"certs.d/_default/hosts.toml": corpEntry},
+			nodeEntry + corpEntry + pushEntry + referrersEntry,
+		},
+		"insecure Hub": {map[string]string{daemonFile: `{"insecure-registries": ["registry-1.docker.io"]}`}, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := dockerWith(t, c.files)
+			for _, docker := range [][2]string{{"20.10.24", classicStore}, {"29.8.1", containerdStore}} {
+				e.queryDocker = dockerOf(docker[0], docker[1])
+				apply(t, e, mirror)
+				checkHubFile(t, e, c.want)
+			}
+
+			if changes, err := e.Plan(t.Context(), mirror); len(changes) > 0 || err != nil {
+				t.Errorf("second Plan = %v, %v; want no changes", changes, err)
+			}
+
+			undo(t, e)
+			mustHave(t, filepath.Join(e.Dir, hubPath), c.files[hubPath])
+		})
+	}
+}
+
+func TestHubFileDropsRemovedMirror(t *testing.T) {
+	e := dockerWith(t, map[string]string{daemonFile: corpMirror})
+	apply(t, e, mirror)
+
+	must(t, replace(e.Dir, daemonFile, "{}"))
+	apply(t, e, mirror)
+	checkHubFile(t, e, nodeEntry+pushEntry+referrersEntry)
+}
+
+func TestHubFileWrittenManually(t *testing.T) {
+	manual := strings.ReplaceAll(nodeEntry+pushEntry+referrersEntry, "127.0.0.1", "localhost")
+	e := dockerWith(t, map[string]string{hubPath: manual})
+
+	apply(t, e, mirror)
+	mustHave(t, filepath.Join(e.Dir, hubPath), manual)
+
+	tree := hostsTree{configPath: dockerHostsDir(e)}
+	if got := tree.settings(mirror, "docker.io", httpproxy.Config{}).mirrors; len(got) > 0 {
+		t.Errorf("existing mirrors = %q; want none", got)
+	}
+
+	// A leftover push entry would make Docker ignore registry-mirrors.
+	undo(t, e)
+	checkHubFile(t, e, "")
+}
+
+// The file must exist whenever daemon.json lists the node.
+func TestHubFileIndependentOfUpstreams(t *testing.T) {
+	e := dockerWith(t, nil)
+	for _, m := range []Mirror{{Address: mirror.Address}, mirror.Skip("docker.io")} {
+		apply(t, e, m)
+		checkHubFile(t, e, nodeEntry+pushEntry+referrersEntry)
+	}
+}
+
+func TestHubFileOptionalForCheck(t *testing.T) {
+	m := Mirror{Address: mirror.Address, Upstreams: []string{"docker.io"}}
+	for text, want := range map[string]error{"": nil, "ca = 'ca.crt'": nil, corpEntry: ErrInactive} {
+		e := dockerWith(t, map[string]string{hubPath: text})
+		if err := checkDocker(t.Context(), e, m); !errors.Is(err, want) {
+			t.Errorf("checkDocker with hosts.toml %q = %v; want %v", text, err, want)
+		}
+	}
+}
+
+func TestProxyIgnoresMirrorTLSSettings(t *testing.T) {
+	e := dockerWith(t, map[string]string{
+		hubPath:                      "ca = 'hub.pem'\n" + corpEntry + "ca = 'corp.pem'\nclient = 'a'\nskip_verify = true",
+		"certs.d/docker.io/hub.pem":  "Hub CA",
+		"certs.d/docker.io/corp.pem": "mirror CA",
+	})
+
+	got, err := e.proxiedRegistry(t.Context(), dockerInfo{}, Mirror{Address: mirror.Address}, "docker.io")
+	if err != nil || got.CA != "Hub CA\n" {
+		t.Errorf("proxiedRegistry = %+v, %v; want only the Hub CA", got, err)
+	}
+}
+
+func TestHostsFileRespectsInsecureFlag(t *testing.T) {
+	for config, wantFile := range map[string]bool{
+		`{"IndexConfigs": {"ghcr.io": {"Secure": false}}}`:      false,
+		`{"InsecureRegistryCIDRs": ["10.0.0.0/8"]}`:             false,
+		`{"InsecureRegistryCIDRs": ["127.0.0.0/8", "::1/128"]}`: true,
+	} {
+		info := dockerInfo{ServerVersion: "29.8.1", DriverStatus: [][2]string{{"driver-type", containerdStore}}}
+		must(t, json.Unmarshal([]byte(config), &info.RegistryConfig))
+
+		if reason := info.noHostsFileReason(dockerWith(t, nil), mirror, "ghcr.io"); (reason == "") != wantFile {
+			t.Errorf("noHostsFileReason with %s = %q; want a file: %t", config, reason, wantFile)
+		}
+	}
+}
+
+// dockerd keeps its mirrors if a reload finds no registry-mirrors key. A rollback must clear them explicitly, or Docker
+// would use the node without the protection of hosts.toml.
+func TestRollbackClearsDockerMirrors(t *testing.T) {
+	e := dockerWith(t, nil)
+	cleared := false
+	e.beforeUndo = func(_ context.Context, _ Engine, c Change) error {
+		_, err := os.Stat(filepath.Join(e.Dir, hubPath))
+		cleared = err == nil && c.After.Text == "{}"
+		return nil
+	}
+	changes, err := e.Plan(t.Context(), mirror)
+	must(t, err)
+
+	err = e.apply(t.Context(), changes, func(context.Context) error { return ErrInactive })
+	if !errors.Is(err, ErrInactive) || !cleared {
+		t.Errorf("apply = %v, mirrors cleared before removing hosts.toml = %t; want ErrInactive, true", err, cleared)
+	}
+}
+
+func TestCheckHubVerification(t *testing.T) {
+	const withReferrers = "[host.'http://127.0.0.1:5000']\ncapabilities = ['pull', 'resolve', 'referrers']"
+	for _, c := range []struct {
+		version, file, text string
+		wantExposed         bool
+	}{
+		{"27.5.1", daemonFile, "{}", false},
+		{"28.0.0", daemonFile, "{}", true},
+		{"29.8.1", daemonFile, `{"insecure-registries": ["registry-1.docker.io"]}`, false},
+		{"29.8.1", hubPath, "server = 'https://registry-1.docker.io'", true},
+		{"29.8.1", hubPath, nodeEntry + "invalid", true},
+		{"29.8.1", hubPath, nodeEntry + pushEntry + referrersEntry, false},
+		{"29.8.1", hubPath, withReferrers, false},
+		{"28.5.2", hubPath, withReferrers, true},
+	} {
+		e := dockerWith(t, map[string]string{c.file: c.text})
+		e.queryDocker = dockerOf(c.version, classicStore)
+
+		if err := e.CheckHubVerification(t.Context(), mirror); (err != nil) != c.wantExposed {
+			t.Errorf("CheckHubVerification for Docker %s with %q = %v; want an error: %t",
+				c.version, c.text, err, c.wantExposed)
+		}
+	}
+}

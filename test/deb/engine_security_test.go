@@ -1,0 +1,276 @@
+//go:build system
+
+package deb
+
+import (
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
+)
+
+const (
+	hubHostsFile  = "/etc/docker/certs.d/docker.io/hosts.toml"
+	dockerRestart = "systemctl reset-failed docker; systemctl restart docker"
+
+	// mockRealm is needed because the mock token service does not use the default port.
+	mockRealm = `upstreams: {docker.io: {auth_realm: "https://auth.docker.io:444/token", ` +
+		`auth_service: registry.docker.io}}`
+)
+
+// runCRI starts the installed containerd. Its socket is on /disk, where the test can reach it.
+const runCRI = `
+mkdir -p /disk/run /disk/containerd /run/containerd /etc/containerd
+mount --bind /disk/run /run/containerd
+ln -s /disk/containerd /var/lib/containerd
+printf '[Service]\nType=notify\nExecStart=/usr/bin/containerd\n' >/etc/systemd/system/containerd.service
+systemctl start containerd`
+
+const installPodman = `set -e
+ln -s /host-usr/bin/podman /host-usr/bin/conmon /host-usr/sbin/runc /usr/bin
+echo /host-usr/lib/$(uname -m)-linux-gnu >/etc/ld.so.conf.d/zz.conf && ldconfig
+mkdir -p /etc/containers /disk/containers
+ln -s /disk/containers /var/lib/containers
+echo '{"default": [{"type": "insecureAcceptAnything"}]}' >/etc/containers/policy.json`
+
+// withStore returns a script that installs and starts Docker with the containerd image store or the classic store.
+func withStore(install string, containerdStore bool) string {
+	config := fmt.Sprintf(`{"features": {"containerd-snapshotter": %t}}`, containerdStore)
+	return fmt.Sprintf("%s\nmkdir /etc/docker\necho '%s' >/etc/docker/daemon.json\n%s", install, config, runDocker)
+}
+
+type engineCase struct {
+	name    string
+	engine  string
+	install string
+	// mirrored lists the registries that use the farm after a plain setup.
+	mirrored []string
+	// needsRestart indicates that builds use a new mirror only after a restart.
+	needsRestart bool
+	inCI         bool
+}
+
+// An engine must reject the same servers and pull the same images before setup, after setup, while the node is stopped,
+// and after undo (P16).
+func TestSetupPreservesEngineSecurity(t *testing.T) {
+	t.Parallel()
+	onlyHub := []string{"docker.io"}
+	both := []string{"docker.io", "ghcr.io"}
+
+	for _, c := range []engineCase{
+		{name: "docker29", engine: "docker", install: withStore(docker29, true), mirrored: both, inCI: true},
+		{name: "docker29-classic", engine: "docker", install: withStore(docker29, false), mirrored: onlyHub, inCI: true},
+		{name: "docker26", engine: "docker", install: withStore(docker26, true), mirrored: onlyHub},
+		{name: "docker26-classic", engine: "docker", install: withStore(docker26, false), mirrored: onlyHub},
+		{name: "docker20", engine: "docker", install: withStore(docker20, false), mirrored: onlyHub, needsRestart: true},
+		{name: "containerd1.7", engine: "containerd", install: docker26 + runCRI, mirrored: both},
+		{name: "containerd2", engine: "containerd", install: docker29 + runCRI, mirrored: both},
+		{name: "podman", engine: "podman", install: installPodman, mirrored: both},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			if !c.inCI {
+				systemtest.OnlyLong(t, "Docker 29 runs the same checks")
+			}
+			t.Parallel()
+			e := newAttackedEngine(t, c.engine, c.install)
+
+			setup := "p2pctl setup " + c.engine + " --reload-timeout 3m"
+			if c.needsRestart {
+				setup += " && { " + dockerRestart + "; }"
+			}
+			e.checkState(t, "before setup", "true", nil)
+			e.checkState(t, "after setup", setup, c.mirrored)
+			e.checkState(t, "node stopped", "systemctl stop p2pd", nil)
+
+			if c.engine == "docker" {
+				e.host.run("systemctl start p2pd && " + proxyOn + " --reload-timeout 3m")
+				e.checkProxyIntercepts(t)
+				e.checkState(t, "proxy", "true", both)
+				e.checkState(t, "proxy and node stopped", "systemctl stop p2pd", nil)
+				e.host.run("systemctl reset-failed docker; " + proxyOn + " --undo")
+			}
+
+			e.checkState(t, "after undo", "p2pctl setup "+c.engine+" --undo", nil)
+			e.host.run("! grep -rs :5000 /etc/docker /etc/containerd /etc/containers | grep .")
+		})
+	}
+}
+
+// The files that setup writes for Docker 26 must protect Docker 29 without another setup. They must also allow pushes,
+// and pulls of attested images during an outage (P15, P16).
+func TestSetupSurvivesDockerUpgrade(t *testing.T) {
+	systemtest.OnlyLong(t, "TestSetupPreservesEngineSecurity checks the same files with Docker 29")
+	t.Parallel()
+	e := newAttackedEngine(t, "docker", withStore(docker26, true))
+	h := e.host
+	registry := e.registries["docker.io"]
+
+	// Setup must ignore the Docker client's choice of daemon.
+	h.run("DOCKER_HOST=unix:///missing DOCKER_TLS_VERIFY=1 p2pctl setup docker")
+	h.run("systemctl stop docker && ln -sf /docker-29/* /usr/bin && systemctl start docker")
+	h.mustSay("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
+
+	pushed := e.addPublic(t, "ghcr.io")
+	h.run("docker pull " + pushed.name + " && docker tag " + pushed.name + " alice/app && docker push alice/app")
+	h.mustSay("docker pull registry-1.docker.io/alice/app", pushed.Digest.String())
+
+	platform := e.buildImage(t, 4096)
+	attestation, err := images.Attestation(t.TempDir(), platform)
+	check(t, err)
+	index, err := images.Index(platform, attestation)
+	check(t, err)
+	check(t, index.AddTo(registry, "team/attested", "1"))
+	h.run("docker pull team/attested:1 && docker rmi team/attested:1")
+
+	outage := registry.MustFault(hub.Fault{Do: hub.Down})
+	h.mustSay("docker pull team/attested:1", index.Digest.String())
+	check(t, registry.ClearFault(outage))
+
+	e.checkState(t, "after upgrade", "systemctl restart p2pd", []string{"docker.io"})
+
+	// A host with only daemon.json keeps using the farm, but gets a warning.
+	h.run("rm " + hubHostsFile + " && systemctl restart p2pd")
+	e.checkImages(t, []string{"docker.io"})
+	h.mustExit(3, `p2pctl doctor --image ""`, "does not verify Docker Hub's certificate")
+}
+
+// An attackedEngine is an engine on a host with a node. An impostor can intercept its connections to Docker Hub and
+// ghcr.io. The engine has credentials for both registries.
+type attackedEngine struct {
+	*proxyFarm
+	name     string
+	host     *host
+	impostor *impostor
+}
+
+func newAttackedEngine(t *testing.T, name, install string) *attackedEngine {
+	t.Helper()
+	f := &proxyFarm{hosts: newHosts(t, "host1"), registries: map[string]*hub.Hub{}}
+	e := &attackedEngine{f, name, f.hosts[0], newImpostor(t)}
+	e.impostor.addRegistry(t, f, "docker.io", netfarm.DockerHub())
+	e.impostor.addRegistry(t, f, "ghcr.io", netfarm.OneName("ghcr.io"))
+
+	e.host.run(install)
+	e.host.run("dpkg -i /packages/pullonce_1_*.deb")
+	f.join(mockRealm)
+
+	if name != "containerd" { // CRI passes the credentials with each pull
+		for registry := range f.registries {
+			e.host.run(name + " login -u alice -p secret " + registry)
+		}
+	}
+	return e
+}
+
+// checkState runs a script, and then checks the engine. Pulls from the mirrored registries must use the farm.
+func (e *attackedEngine) checkState(parent *testing.T, name, script string, mirrored []string) {
+	parent.Helper()
+	e.host.run(script)
+
+	parent.Run(name, func(t *testing.T) {
+		e.host.t = t
+		defer func() { e.host.t = parent }()
+
+		e.checkImages(t, mirrored)
+		e.checkRejectsImpostor(t)
+	})
+}
+
+// checkImages pulls different images with the same repository name and tag from both registries.
+func (e *attackedEngine) checkImages(t *testing.T, mirrored []string) {
+	repo := fmt.Sprint("team/same", e.seed)
+	uploads := map[string]upload{}
+	for name, registry := range e.registries {
+		e.seed++
+		uploads[name] = upload{addImage(t, registry, repo, "1", e.seed), name + "/" + repo + ":1", repo, registry}
+	}
+
+	for name, u := range uploads {
+		id, err := e.pull(u.name)
+		check(t, err)
+		if !strings.Contains(id, u.Config.Digest.Hex()) && !strings.Contains(id, u.Digest.Hex()) {
+			t.Errorf("ID of %s = %q; want %s or %s", u.name, id, u.Config.Digest, u.Digest)
+		}
+		if slices.Contains(mirrored, name) {
+			e.checkUsedFarm(t, name, u)
+		}
+	}
+
+	if e.name == "docker" {
+		base := e.addPublic(t, "docker.io")
+		check(t, e.build(base.name))
+		if slices.Contains(mirrored, "docker.io") {
+			e.checkUsedFarm(t, "docker.io", base)
+		}
+	}
+}
+
+// checkUsedFarm requests a pulled layer from the node. If the engine bypassed the node, the registry sends the layer a
+// second time.
+func (e *attackedEngine) checkUsedFarm(t *testing.T, registry string, u upload) {
+	t.Helper()
+	u.mustHaveCrossed(t, 1)
+
+	e.host.run(fmt.Sprintf("curl -fsS -o /dev/null http://127.0.0.1:5000/v2/%s/%s/blobs/%s",
+		registry, u.repo, u.Layers[0].Digest))
+	u.mustHaveCrossed(t, 1)
+}
+
+// checkProxyIntercepts checks that a private image is cached. Docker sends no credentials to a mirror, so this is
+// possible only through the proxy.
+func (e *attackedEngine) checkProxyIntercepts(t *testing.T) {
+	u := e.addPrivate(t, "docker.io")
+	e.host.run("docker pull " + u.name)
+
+	u.mustHaveCrossed(t, 1)
+	e.host.until(u.Layers[0].Digest.Hex(), "find /var/lib/p2pd/ -type f")
+}
+
+// checkRejectsImpostor pulls and builds uncached images during each kind of attack.
+func (e *attackedEngine) checkRejectsImpostor(t *testing.T) {
+	for _, a := range []attack{
+		{name: "untrusted token service", ports: []int{tokenPort}},
+		{name: "untrusted registry", ports: []int{registryPort, tokenPort}},
+		{name: "plain HTTP", ports: []int{httpPort, registryPort, tokenPort}, plainHTTP: true},
+	} {
+		checkRejected := func(operation string, err error) {
+			intercepted, requests := e.impostor.switchTo(a)
+			if err == nil || intercepted == 0 || len(requests) > 0 {
+				t.Errorf("%s: %s = %v, and sent the impostor %q over %d connections; "+
+					"want an error, at least one connection and no requests", a.name, operation, err, requests, intercepted)
+			}
+		}
+
+		e.impostor.switchTo(a)
+		for registry := range e.registries {
+			_, err := e.pull(e.addPublic(t, registry).name)
+			checkRejected("pull from "+registry, err)
+		}
+		if e.name == "docker" {
+			checkRejected("build", e.build(e.addPublic(t, "docker.io").name))
+		}
+	}
+	e.impostor.switchTo(attack{})
+}
+
+// pull pulls an image and returns its ID.
+func (e *attackedEngine) pull(image string) (string, error) {
+	h := e.host
+	if e.name == "containerd" {
+		socket := filepath.Join(h.Dir(), "disk/run/containerd.sock")
+		return netfarm.PullByCRI(h.ctx, socket, netfarm.Credentials{User: "alice", Password: "secret"}, image)
+	}
+	return h.machine.Run(h.ctx, fmt.Sprintf("%s pull %s >&2 && %[1]s image inspect -f '{{.Id}}' %[2]s", e.name, image))
+}
+
+func (e *attackedEngine) build(base string) error {
+	script := `printf 'FROM ` + base + `\nCOPY . /x' | docker buildx build -f - /root/empty`
+	_, err := e.host.machine.Run(e.host.ctx, script)
+	return err
+}
