@@ -15,6 +15,11 @@ p2pd.yaml:
 
 upstreams:
 %s
+If the mirror requires a password, also set username, password_file and shared for the
+upstream, or pulls will bypass the farm. With "shared: true", any client of the farm can
+pull everything that this account can read, without credentials. To limit that, list the
+repositories instead, as in shared: ["library/*"].
+
 To download directly from the registry, add this instead:
 
 upstreams:

@@ -35,7 +35,7 @@ const setupHelp = `p2pctl setup configures a container engine to use this host's
 preserves all other settings, and reloads the engine. It then tests each mirrored registry
 and reports which pulls use the farm. If a test pull does not reach the node, setup restores
 the original files. Run it as root. The command is safe to repeat; run it again after you
-add an upstream or a registry certificate, or upgrade Docker.
+add an upstream or a registry certificate, change registry-mirrors, or upgrade Docker.
 
 If the engine has an existing mirror that the farm would bypass, setup skips that registry
 and stops with an error. It prints two alternative "url" settings for p2pd.yaml: one that

@@ -103,7 +103,8 @@ func existingMirrorWarning(engine string, x engineconfig.ExistingMirror) Result 
 		engine, Warning, "the farm does not use the existing mirror " + x.URL + " for " + x.Registry,
 		fmt.Sprintf("on all hosts, add %s under 'upstreams' in p2pd.yaml to use the mirror, or %s to bypass it, "+
 			"then restart p2pd; the URL that you configure will receive "+
-			"both your users' credentials and the farm's credentials",
+			"both your users' credentials and the farm's credentials; "+
+			`if the mirror requires a password, see "Hosts with an existing mirror" in engines.md`,
 			x.KeepSetting(), x.BypassSetting()),
 	}
 }

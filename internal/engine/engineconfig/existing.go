@@ -2,6 +2,9 @@ package engineconfig
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -86,11 +89,11 @@ func (s registrySettings) existingMirror(ctx context.Context, registry string) (
 		}
 		target.User = nil
 		x := ExistingMirror{Registry: registry, URL: target.String(), CAFile: s.caFile(target.Host)}
-		works, isForbidden := s.ping(ctx, target)
-		if works {
+		result := s.ping(ctx, target)
+		if result.works {
 			return x, true
 		}
-		if isForbidden && forbidden.URL == "" {
+		if result.isForbidden && forbidden.URL == "" {
 			forbidden = x
 		}
 	}
@@ -105,24 +108,43 @@ func parseMirror(address string) (*url.URL, error) {
 	return url.Parse(strings.TrimSuffix(address, "/"))
 }
 
-// ping requests a nonexistent manifest from base. It reports whether the server responded like a working registry, and
-// whether it responded with 403.
-func (s registrySettings) ping(ctx context.Context, base *url.URL) (works, isForbidden bool) {
+type pingResult struct {
+	works        bool // the server responded like a working registry
+	isForbidden  bool // the status was 403
+	hasUnknownCA bool // the system does not trust the issuer of the server's certificate
+}
+
+// ping requests a nonexistent manifest from base.
+func (s registrySettings) ping(ctx context.Context, base *url.URL) pingResult {
 	path := randomManifestPath()
 	if strings.Contains(base.Path+"/", "/v2/") {
 		path = strings.TrimPrefix(path, "/v2")
 	}
 	response, err := getUnverified(ctx, s.proxy, base.String()+path, probeTimeout)
 	if err != nil {
-		return false, false
+		return pingResult{}
 	}
 	_ = response.Body.Close()
 	if response.StatusCode == http.StatusForbidden {
-		return false, true
+		return pingResult{isForbidden: true}
 	}
 	// Treat an HTML response as a web page unless it includes an authentication challenge. A reverse proxy in front of
 	// a registry may send its challenge with an HTML body.
 	isWebPage := strings.HasPrefix(response.Header.Get("Content-Type"), "text/html") &&
 		response.Header.Get("WWW-Authenticate") == ""
-	return response.StatusCode < http.StatusInternalServerError && !isWebPage, false
+	return pingResult{
+		works:        response.StatusCode < http.StatusInternalServerError && !isWebPage,
+		hasUnknownCA: response.TLS != nil && hasUnknownCA(response.TLS),
+	}
+}
+
+func hasUnknownCA(state *tls.ConnectionState) bool {
+	options := x509.VerifyOptions{Intermediates: x509.NewCertPool()}
+	for _, certificate := range state.PeerCertificates[1:] {
+		options.Intermediates.AddCert(certificate)
+	}
+
+	_, err := state.PeerCertificates[0].Verify(options)
+	_, isUnknown := errors.AsType[x509.UnknownAuthorityError](err)
+	return isUnknown
 }

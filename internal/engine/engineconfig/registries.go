@@ -222,7 +222,7 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	}
 	p.settings = func(registry string) registrySettings {
 		caFile := func(host string) string { return findCA(host, filepath.Join(e.Dir, "certs.d"), dockerCertsDir) }
-		return registrySettings{proxy, mirrorURLs(entryFor(existing, registry), m), caFile}
+		return registrySettings{proxy: proxy, mirrors: mirrorURLs(entryFor(existing, registry), m), caFile: caFile}
 	}
 	p.expect = func(registry string) Route {
 		own := entryFor(existing, registry)

@@ -65,7 +65,9 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) UnreachableUpstream {
 	fix := ""
 	if !m.NeedsPeers {
-		fix = p.settings(registry).fix(ctx, registry)
+		settings := p.settings(registry)
+		settings.nodeHasURL = slices.Contains(m.ExplicitURL, registry)
+		fix = settings.fix(ctx, registry)
 	}
 	if fix == "" && !m.requires(registry) {
 		return UnreachableUpstream{}
@@ -143,7 +145,12 @@ type registrySettings struct {
 	mirrors []string // mirror URLs, excluding the node
 	// caFile returns the path of the CA for a host:port, or "".
 	caFile func(host string) string
+	// nodeHasURL indicates that p2pd.yaml already sets a url for the registry.
+	nodeHasURL bool
 }
+
+// mirrorCAPath is the suggested location for the CA certificate of a mirror.
+const mirrorCAPath = "/etc/p2pd/mirror-ca.crt"
 
 // fix returns instructions for applying these settings to the node. It returns "" if there are no custom settings, or
 // if the registry is unreachable even with them.
@@ -154,18 +161,33 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 		if err != nil {
 			continue
 		}
+
 		var keys, steps []string
-		host := registry
+		caFile := s.caFile(registry)
 		if address != own {
-			host, target.User = target.Host, nil
+			target.User = nil
+			result := s.ping(ctx, target)
+			if !result.works {
+				continue
+			}
+
 			keys = append(keys, "url: "+target.String())
+			caFile = s.caFile(target.Host)
+			if caFile == "" && result.hasUnknownCA { // the engine may skip verification, but the node cannot
+				caFile = mirrorCAPath
+				steps = append(steps, "save the CA certificate of "+target.Host+" as "+caFile)
+			}
 		}
-		if path := s.caFile(host); path != "" {
-			keys = append(keys, "ca_file: "+path)
+
+		if caFile != "" {
+			keys = append(keys, "ca_file: "+caFile)
 		}
 		if len(keys) > 0 {
-			steps = append(steps,
-				fmt.Sprintf("add %q: {%s} to upstreams in p2pd.yaml", registry, strings.Join(keys, ", ")))
+			format := "add %q: {%s} to upstreams in p2pd.yaml"
+			if s.nodeHasURL {
+				format = "update the upstream in p2pd.yaml so that it includes %q: {%s}"
+			}
+			steps = append(steps, fmt.Sprintf(format, registry, strings.Join(keys, ", ")))
 		}
 		if proxy, _ := s.proxy.ProxyFunc()(target); proxy != nil {
 			steps = append(steps, "add "+proxyEnvironment(target.Scheme, *proxy, s.proxy.NoProxy)+
@@ -174,13 +196,9 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 		if len(steps) == 0 {
 			continue
 		}
-		var works bool
-		if address == own { // unlike a mirror, the registry itself may respond with an HTML error page
-			works = pingRegistry(ctx, s.proxy, own+randomManifestPath(), probeTimeout) == nil
-		} else {
-			works, _ = s.ping(ctx, target)
-		}
-		if works {
+
+		// Unlike a mirror, the registry itself may respond with an HTML error page.
+		if address != own || pingRegistry(ctx, s.proxy, own+randomManifestPath(), probeTimeout) == nil {
 			return strings.Join(steps, ", and ")
 		}
 	}
@@ -225,7 +243,7 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 		}
 		return findCA(host, h.roots()...)
 	}
-	return registrySettings{proxy, slices.DeleteFunc(mirrors, m.isInURL), caFile}
+	return registrySettings{proxy: proxy, mirrors: slices.DeleteFunc(mirrors, m.isInURL), caFile: caFile}
 }
 
 // findCA returns the path of a CA certificate for host, or "". It searches directories such as /etc/docker/certs.d.
