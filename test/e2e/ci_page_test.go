@@ -121,10 +121,17 @@ func (c *ciHost) pullInsideDocker() {
 		"env", "PATH=/opt:/usr/sbin:/usr/bin", "dockerd", "--iptables=false", "--storage-driver=vfs")
 	c.w.image(c.t, c.w.hub, "library/alpine", "3",
 		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(1, mib)})
-	c.run("docker network create jobs\n" + c.page.Take("docker:dind"))
-	c.until("docker logs dind; docker inspect --format '{{.State.Status}}' dind", "API listen on|^exited$")
-	c.run("docker logs --tail 10 dind; docker exec dind docker pull alpine:3")
-	c.run("docker exec dind docker pull 172.17.0.1:5020/docker.io/library/alpine:3; docker rm --force dind")
+	c.run("docker network create jobs")
+
+	start := strings.TrimSpace(c.page.Take("docker:dind"))
+	for image, flags := range map[string]string{
+		"alpine:3": "",
+		"172.17.0.1:5020/docker.io/library/alpine:3": " --insecure-registry 172.17.0.1:5020",
+	} {
+		c.run(start + flags)
+		c.until("docker logs dind; docker inspect --format '{{.State.Status}}' dind", "API listen on|^exited$")
+		c.run("docker logs --tail 10 dind; docker exec dind docker pull " + image + "; docker rm --force dind")
+	}
 }
 
 // deploy lets the jobs of the page deploy two versions from the runner, and roll back.
