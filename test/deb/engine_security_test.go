@@ -120,12 +120,7 @@ func TestSetupSurvivesDockerUpgrade(t *testing.T) {
 	h.run("docker pull " + pushed.name + " && docker tag " + pushed.name + " alice/app && docker push alice/app")
 	h.mustSay("docker pull registry-1.docker.io/alice/app", pushed.Digest.String())
 
-	platform := e.buildImage(t, 4096)
-	attestation, err := images.Attestation(t.TempDir(), platform)
-	check(t, err)
-	index, err := images.Index(platform, attestation)
-	check(t, err)
-	check(t, index.AddTo(registry, "team/attested", "1"))
+	index := e.addAttested(t, "docker.io")
 	h.run("docker pull team/attested:1 && docker rmi team/attested:1")
 
 	outage := registry.MustFault(hub.Fault{Do: hub.Down})
@@ -138,6 +133,38 @@ func TestSetupSurvivesDockerUpgrade(t *testing.T) {
 	h.run("rm " + hubHostsFile + " && systemctl restart p2pd")
 	e.checkImages(t, []string{"docker.io"})
 	h.mustExit(3, `p2pctl doctor --image ""`, "does not verify Docker Hub's certificate")
+}
+
+// Docker Hub's hosts.toml overrides registry-mirrors. A host that can reach only its company's self-signed mirror must
+// still pull from it while the node is stopped (P16).
+func TestSetupKeepsFallbackMirror(t *testing.T) {
+	systemtest.OnlyLong(t, "TestHubFilePreservesSettings checks the file")
+	t.Parallel()
+	e := newAttackedEngine(t, "docker", withStore(docker29, true))
+	h := e.host
+	e.addUntrusted(t, "mirror.corp", hub.Config{AuthOff: true, TLS: e.impostor.untrusted})
+	h.write("/etc/docker/daemon.json",
+		`{"registry-mirrors": ["https://mirror.corp"], "insecure-registries": ["mirror.corp"]}`)
+
+	h.run("systemctl stop p2pd && p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io")
+	e.checkRejectsImpostor(t)
+
+	index := e.addAttested(t, "mirror.corp")
+	e.registries["docker.io"].MustFault(hub.Fault{Do: hub.Down})
+	h.mustSay("docker pull team/attested:1", index.Digest.String())
+}
+
+// addAttested adds team/attested:1 to a registry. Docker 29 requests referrers when it pulls such an image.
+func (f *proxyFarm) addAttested(t *testing.T, registry string) *images.Image {
+	t.Helper()
+	platform := f.buildImage(t, 4096)
+	attestation, err := images.Attestation(t.TempDir(), platform)
+	check(t, err)
+	index, err := images.Index(platform, attestation)
+	check(t, err)
+
+	check(t, index.AddTo(f.registries[registry], "team/attested", "1"))
+	return index
 }
 
 // An attackedEngine is an engine on a host with a node. An impostor can intercept its connections to Docker Hub and
@@ -248,7 +275,7 @@ func (e *attackedEngine) checkRejectsImpostor(t *testing.T) {
 		}
 
 		e.impostor.switchTo(a)
-		for registry := range e.registries {
+		for _, registry := range []string{"docker.io", "ghcr.io"} {
 			_, err := e.pull(e.addPublic(t, registry).name)
 			checkRejected("pull from "+registry, err)
 		}

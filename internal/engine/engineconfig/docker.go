@@ -83,6 +83,13 @@ func undoDocker(e Engine, r record) ([]Change, error) {
 	return append(changes, files...), err
 }
 
+// dockerListsNode reports whether dockerd is running with a mirror that setup has added.
+func (e Engine) dockerListsNode(ctx context.Context) bool {
+	r, _, _ := e.readRecord() // PlanUndo has checked the record
+	info, err := e.queryDocker(context.WithoutCancel(ctx), e)
+	return err == nil && slices.ContainsFunc(info.RegistryConfig.Mirrors, r.isNode)
+}
+
 func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
 
 // hosts returns dockerd's hostsTree. The "referrers" capability requires Docker 29.1 or later.

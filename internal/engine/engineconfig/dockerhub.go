@@ -17,8 +17,7 @@ import (
 )
 
 const (
-	hubHost = "registry-1.docker.io"
-	hubURL  = "https://" + hubHost
+	hubURL = "https://registry-1.docker.io"
 
 	// managedMarker follows the header of each hosts.toml entry that setup derives from other settings.
 	managedMarker = " # managed by p2pctl setup"
@@ -62,7 +61,16 @@ func (i dockerInfo) needsHubFile(ctx context.Context, e Engine, m Mirror) bool {
 
 	urls, _ := hosts(withoutManagedHosts(i.hosts(e).activeText(oci.DockerHub), m.isInURL))
 	hasOtherHosts := len(slices.DeleteFunc(urls, m.isInURL)) > 0
-	return hasOtherHosts || !i.insecureRegistries(e).covers(ctx, hubHost)
+	return hasOtherHosts || !i.isHubInsecure(ctx, e)
+}
+
+// isHubInsecure reports whether insecure-registries covers Docker Hub, or the server that replaces it in hosts.toml.
+func (i dockerInfo) isHubInsecure(ctx context.Context, e Engine) bool {
+	var file struct{ Server string }
+	_, _ = toml.Decode(i.hosts(e).activeText(oci.DockerHub), &file) // Plan reports invalid files
+
+	server, err := parseMirror(cmp.Or(file.Server, hubURL))
+	return err == nil && i.insecureRegistries(e).covers(ctx, server.Host)
 }
 
 // edit returns the new text of the file. withNode adds the node as the first host. If the file already has the right
@@ -80,7 +88,7 @@ func (f *hubFile) edit(text string, m Mirror, withNode func(string) (string, err
 	return edited, nil
 }
 
-// withManagedHosts appends the other mirrors, the push entry and the referrers entry to a hosts.toml whose first host
+// withManagedHosts appends the other mirrors, the push entry and the referrers entries to a hosts.toml whose first host
 // is the node.
 func (f *hubFile) withManagedHosts(text string) (string, error) {
 	var root table
@@ -93,18 +101,25 @@ func (f *hubFile) withManagedHosts(text string) (string, error) {
 	delete(root, "host")
 
 	urls, _ := hosts(text)
-	if len(urls) == 1 { // otherwise, the operator's hosts already override registry-mirrors
-		for _, mirror := range f.mirrors {
-			text = appendManagedHost(text, mirror.url.String(), f.mirrorSettings(mirror, root))
-		}
+	mirrors := f.mirrors
+	if len(urls) > 1 {
+		mirrors = nil // the operator's hosts already override registry-mirrors
+	}
+	for _, mirror := range mirrors {
+		settings := f.mirrorSettings(mirror, root)
+		settings["capabilities"] = []string{"pull", "resolve"}
+		text = appendManagedHost(text, mirror.url.String(), settings)
 	}
 
-	// The last entry has the default capabilities, which include "referrers" in the versions that support it. They also
-	// include "push", so the registry must precede it as the target for pushes.
+	// The last entries have the default capabilities, which include "referrers" in the versions that support it. They
+	// also include "push", so the registry must come first as the target for pushes.
 	if len(capabilities) == 0 || slices.Contains(capabilities, "push") {
 		root["capabilities"] = []string{"push"}
 		text = appendManagedHost(text, cmp.Or(server, hubURL), root)
 		text = appendManagedHost(text, strings.TrimSuffix(urls[0], "/")+"/v2", table{})
+		for _, mirror := range mirrors {
+			text = appendManagedHost(text, mirror.url.String(), f.mirrorSettings(mirror, root))
+		}
 	}
 
 	_, err := hosts(text)
@@ -115,7 +130,7 @@ func (f *hubFile) withManagedHosts(text string) (string, error) {
 // classic image store uses, with the file's top-level settings, which Docker 28 and later apply to registry-mirrors.
 func (f *hubFile) mirrorSettings(mirror daemonMirror, root table) table {
 	settings := maps.Clone(root)
-	settings["capabilities"] = []string{"pull", "resolve"}
+	delete(settings, "capabilities")
 	delete(settings, "override_path")
 
 	if mirror.url.Scheme == "http" { // any TLS setting would make Docker try HTTPS first
@@ -165,7 +180,7 @@ func withoutManagedHosts(text string, isNode func(url string) bool) string {
 		} else if followsPushEntry && isNode(address) && strings.HasSuffix(address, "/v2") {
 			managed = append(managed, hubURL, address)
 		}
-		followsPushEntry = address == hubURL && reflect.DeepEqual(s.values, table{"capabilities": []any{"push"}})
+		followsPushEntry = address == hubURL && reflect.DeepEqual(s.values["capabilities"], []any{"push"})
 	}
 
 	rest, err := withoutHosts(text, func(url string) bool { return slices.Contains(managed, url) })
@@ -227,7 +242,7 @@ func (i dockerInfo) checkHubVerification(ctx context.Context, e Engine, m Mirror
 	}
 
 	isAffected := i.isAtLeast(28, 0) && slices.ContainsFunc(i.RegistryConfig.Mirrors, m.hasURL)
-	if !isAffected || tree.overridesMirrors() || i.insecureRegistries(e).covers(ctx, hubHost) {
+	if !isAffected || tree.overridesMirrors() || i.isHubInsecure(ctx, e) {
 		return nil
 	}
 	return &ManualSetupError{

@@ -22,6 +22,7 @@ const (
 	corpEntry      = "[host.'https://corp']\ncapabilities = ['pull', 'resolve']\n"
 	pushEntry      = "[host.'https://registry-1.docker.io']\ncapabilities = ['push']\n"
 	referrersEntry = "[host.'http://127.0.0.1:5000/v2']\n"
+	corpReferrers  = "[host.'https://corp/']\n"
 
 	corpMirror         = `{"registry-mirrors": ["https://corp"]}`
 	insecureCorpMirror = `{"registry-mirrors": ["https://corp"], "insecure-registries": ["corp"]}`
@@ -67,23 +68,26 @@ func TestHubFilePreservesSettings(t *testing.T) {
 		"default": {nil, nodeEntry + pushEntry + referrersEntry},
 		"mirror CA": {
 			map[string]string{daemonFile: corpMirror, "certs.d/corp/ca.crt": ""},
-			nodeEntry + corpEntry + "ca = ['DIR/corp/ca.crt']\n" + pushEntry + referrersEntry,
+			nodeEntry + corpEntry + "ca = ['DIR/corp/ca.crt']\n" + pushEntry + referrersEntry +
+				corpReferrers + "ca = ['DIR/corp/ca.crt']\n",
 		},
 		"insecure mirror": {
 			map[string]string{daemonFile: insecureCorpMirror},
-			nodeEntry + corpEntry + "skip_verify = true\n" + pushEntry + referrersEntry,
+			nodeEntry + corpEntry + "skip_verify = true\n" + pushEntry + referrersEntry +
+				corpReferrers + "skip_verify = true\n",
 		},
 		"mirror in insecure network": {
 			map[string]string{
 				daemonFile: `{"registry-mirrors": ["https://[fd00::1]"], "insecure-registries": ["fd00::/64"]}`,
 			},
 			nodeEntry + strings.Replace(corpEntry, "corp", "[fd00::1]", 1) + "skip_verify = true\n" +
-				pushEntry + referrersEntry,
+				pushEntry + referrersEntry + "[host.'https://[fd00::1]/']\nskip_verify = true\n",
 		},
 		"Hub as mirror": {
 			map[string]string{daemonFile: `{"registry-mirrors": ["https://registry-1.docker.io"]}`},
 			nodeEntry + strings.Replace(corpEntry, "corp", "registry-1.docker.io", 1) +
-				strings.Replace(pushEntry, ".io", ".io/", 1) + referrersEntry,
+				strings.Replace(pushEntry, ".io", ".io/", 1) + referrersEntry +
+				"[host.'https://registry-1.docker.io//']\n",
 		},
 		"Hub certificates": {
 			map[string]string{
@@ -92,11 +96,11 @@ func TestHubFilePreservesSettings(t *testing.T) {
 				"certs.d/docker.io/a.cert": "",
 				"certs.d/docker.io/a.key":  "",
 			},
-			hubTLS + nodeEntry + corpEntry + hubTLS + pushEntry + hubTLS + referrersEntry,
+			hubTLS + nodeEntry + corpEntry + hubTLS + pushEntry + hubTLS + referrersEntry + corpReferrers + hubTLS,
 		},
 		"only server": {
 			map[string]string{daemonFile: corpMirror, hubPath: server},
-			server + nodeEntry + corpEntry + pushEntry + referrersEntry,
+			server + nodeEntry + corpEntry + pushEntry + referrersEntry + corpReferrers,
 		},
 		"custom server": {
 			map[string]string{hubPath: custom},
@@ -114,6 +118,10 @@ func TestHubFilePreservesSettings(t *testing.T) {
 		"default directory": {
 			map[string]string{"certs.d/_default/hosts.toml": corpEntry},
 			nodeEntry + corpEntry + pushEntry + referrersEntry,
+		},
+		"insecure server": {
+			map[string]string{daemonFile: `{"insecure-registries": ["own"]}`, hubPath: custom},
+			custom,
 		},
 		"insecure Hub": {map[string]string{daemonFile: `{"insecure-registries": ["registry-1.docker.io"]}`}, ""},
 	} {
@@ -249,5 +257,48 @@ func TestCheckHubVerification(t *testing.T) {
 			t.Errorf("CheckHubVerification for Docker %s with %q = %v; want an error: %t",
 				c.version, c.text, err, c.wantExposed)
 		}
+	}
+}
+
+func TestHubFileWrittenManuallyWithCA(t *testing.T) {
+	const ca = "ca = 'hub.pem'\n"
+	e := dockerWith(t, map[string]string{hubPath: ca + nodeEntry + pushEntry + ca + referrersEntry})
+	apply(t, e, mirror)
+
+	undo(t, e)
+	checkHubFile(t, e, ca)
+}
+
+func TestUndoKeepsHubFileIfReloadFails(t *testing.T) {
+	e := dockerWith(t, nil)
+	apply(t, e, mirror)
+	changes, err := e.PlanUndo()
+	must(t, err)
+
+	e.beforeUndo = func(context.Context, Engine, Change) error { return errors.New("reload failed") }
+	if err := e.Undo(t.Context(), changes); err == nil {
+		t.Error("Undo succeeded while Docker still lists the node; want an error")
+	}
+	checkHubFile(t, e, nodeEntry+pushEntry+referrersEntry)
+
+	if again, err := e.PlanUndo(); err != nil || !slices.Equal(again, changes) {
+		t.Errorf("PlanUndo after the failure = %v, %v; want %v", again, err, changes)
+	}
+}
+
+func TestTopLevelCAAppliesToAliasAndMirrors(t *testing.T) {
+	e := dockerWith(t, map[string]string{
+		hubPath:                     "server = 'https://index.docker.io'\nca = 'hub.pem'\n",
+		"certs.d/docker.io/hub.pem": "Hub CA",
+	})
+
+	got, err := e.proxiedRegistry(t.Context(), dockerInfo{}, mirror, "docker.io")
+	if err != nil || got.CA != "Hub CA\n" {
+		t.Errorf("proxiedRegistry = %+v, %v; want the Hub CA", got, err)
+	}
+
+	settings := dockerInfo{}.hosts(e).settings(mirror, "docker.io", httpproxy.Config{})
+	if got := settings.caFile("corp"); filepath.Base(got) != "hub.pem" {
+		t.Errorf("caFile for an entry in registry-mirrors = %q; want hub.pem", got)
 	}
 }

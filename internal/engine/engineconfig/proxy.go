@@ -18,6 +18,7 @@ import (
 	"github.com/BurntSushi/toml"
 
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (
@@ -261,14 +262,16 @@ func readTLSSettings(path, registry, host string, m Mirror) (all []tlsSettings, 
 
 	isHost := func(address string) bool {
 		target, err := parseMirror(address)
-		return err == nil && dockerproxy.Address(target.Host) == dockerproxy.Address(host)
+		return err == nil && oci.SameRegistry(target.Host, host)
 	}
 	for _, address := range slices.Sorted(maps.Keys(root.Host)) {
 		if isHost(address) {
 			all = append(all, root.Host[address])
 		}
 	}
-	if isHost(cmp.Or(root.Server, registry)) {
+
+	isDaemonMirror := host != registry && len(all) == 0 // Docker applies the top-level settings to registry-mirrors
+	if isDaemonMirror || isHost(cmp.Or(root.Server, registry)) {
 		all = append(all, root)
 	}
 	return all, err

@@ -120,12 +120,18 @@ func (e Engine) PlanUndo() ([]Change, error) {
 }
 
 // Undo writes the changes from PlanUndo, deletes the record, and reloads the engine if necessary. If the reload fails,
-// Undo returns an error, but the files are still restored.
+// Undo returns an error, but the files are still restored. The exception is a running Docker that keeps using the node:
+// its files stay unchanged, because that is unsafe without Docker Hub's hosts.toml.
 func (e Engine) Undo(ctx context.Context, changes []Change) error {
 	var reloadErr error
 	for _, c := range changes {
 		if e.beforeUndo != nil && needReload([]Change{c}) {
 			reloadErr = e.beforeUndo(ctx, e, c)
+			if reloadErr != nil && e.dockerListsNode(ctx) {
+				_, err := writeAll(reversed([]Change{c}))
+				return errors.Join(fmt.Errorf("the mirror was not removed, because Docker did not reload: %w; "+
+					"check Docker's log, or specify another command with --reload", reloadErr), err)
+			}
 		}
 		if err := c.write(); err != nil {
 			return err
