@@ -30,6 +30,8 @@ type hostsTree struct {
 	referrers bool
 	// hub adds the entries that dockerd needs in Docker Hub's file. It is nil for containerd.
 	hub *hubFile
+	// previous holds the node's previous addresses, which planHost removes. It is set by plan.
+	previous record
 }
 
 func (h hostsTree) roots() []string { return strings.Split(h.configPath, ":") }
@@ -68,7 +70,7 @@ func (h hostsTree) activeText(registry string) string {
 }
 
 // plan returns the changes that make m the first host of each given registry. The changes also remove the node from any
-// other registries that an earlier setup configured.
+// other registries that an earlier setup configured, and replace its previous addresses.
 func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, error) {
 	r, _, err := e.readRecord()
 	if err != nil {
@@ -82,6 +84,8 @@ func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, erro
 	if err != nil {
 		return nil, err
 	}
+
+	h.previous = r.without(m)
 	for _, name := range registries {
 		c, err := h.planHost(name, m)
 		if err != nil && m.requires(name) {
@@ -97,6 +101,13 @@ func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, erro
 // planHost returns the change that makes m the first host of one registry.
 func (h hostsTree) planHost(registry string, m Mirror) (Change, error) {
 	c, err := edit(h.path(registry), func(text string) (string, error) {
+		if urls, _ := hosts(text); slices.ContainsFunc(urls, h.previous.isMirror) {
+			var err error
+			if text, err = h.previous.withoutNode(text); err != nil {
+				return "", err
+			}
+		}
+
 		if registry != oci.DockerHub || h.hub == nil {
 			return h.withNode(registry, text, m)
 		}
@@ -265,18 +276,24 @@ func (h hostsTree) files() (paths []string) {
 	return paths
 }
 
+// isMirror reports whether a host URL uses the node as a mirror. This excludes URLs with a repository path, which must
+// be kept: the operator added them for hosted images, and setup would not restore them.
+func (r record) isMirror(url string) bool {
+	return r.isNode(url) && !strings.Contains(strings.TrimSuffix(url, "/"), "/v2/")
+}
+
+// withoutNode removes the node's addresses, and the entries that setup adds with them, from a hosts.toml.
+func (r record) withoutNode(text string) (string, error) {
+	return withoutHosts(withoutManagedHosts(text, r.isNode), r.isMirror)
+}
+
 // undoHosts returns the changes that remove the node from hosts.toml files.
 func (r record) undoHosts(paths []string) ([]Change, error) {
-	// Keep node URLs that include a repository path. The operator added them for hosted images, and setup would not
-	// restore them.
-	isMirror := func(url string) bool {
-		return r.isNode(url) && !strings.Contains(strings.TrimSuffix(url, "/"), "/v2/")
-	}
 	return r.removeMirrors(func(text string) (string, error) {
 		if strings.HasPrefix(text, copyHeader) {
 			return "", nil
 		}
-		return withoutHosts(withoutManagedHosts(text, r.isNode), isMirror)
+		return r.withoutNode(text)
 	}, paths...)
 }
 

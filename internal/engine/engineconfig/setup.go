@@ -186,7 +186,10 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes [
 		}
 		return e.Check(ctx, m) // test pulls can succeed through hosts.toml even if dockerd rejected daemon.json
 	}, m.Address)
-	return routes, err
+	if err != nil {
+		return routes, err
+	}
+	return routes, e.forgetPreviousAddresses(m)
 }
 
 // ImageRegistries returns the sorted registry names of the engine's images. It omits registries on the local host.

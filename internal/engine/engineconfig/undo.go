@@ -18,7 +18,7 @@ var errManualEdit = errors.New("cannot edit this file automatically: remove the 
 
 // A record is the state that Apply saves for Undo.
 type record struct {
-	// Mirrors lists every node address that setup has configured.
+	// Mirrors lists the node's address, and any previous addresses that may remain in the engine's files.
 	Mirrors []string `json:"mirrors,omitempty"`
 	// Originals holds each changed file's content from before the first setup. Undo uses it to restore replaced values.
 	Originals map[string]Content `json:"originals"`
@@ -54,8 +54,50 @@ func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) 
 			delete(r.Originals, c.Path) // the file is back to its original content
 		}
 	}
+	return e.recordChange(file, r)
+}
+
+// recordChange returns the change that replaces file, the current undo record, with r.
+func (e Engine) recordChange(file Content, r record) (Change, error) {
 	raw, err := json.MarshalIndent(r, "", "  ")
 	return Change{Path: e.recordPath(), Before: file, After: Content{string(raw), true}}, err
+}
+
+// forgetPreviousAddresses removes the node's previous addresses from the undo record, so that the operator can reuse
+// them for other mirrors. It keeps any address that Undo still has to remove from a file.
+func (e Engine) forgetPreviousAddresses(m Mirror) error {
+	r, file, err := e.readRecord()
+	if err != nil {
+		return err
+	}
+
+	r.Mirrors = slices.DeleteFunc(r.Mirrors, func(address string) bool {
+		return !m.isAt(address) && !e.mayListMirror(address)
+	})
+
+	c, err := e.recordChange(file, r)
+	if err != nil || c.Before == c.After {
+		return err
+	}
+	return c.write()
+}
+
+// mayListMirror reports whether the engine's files list a mirror at address, or cannot be checked.
+func (e Engine) mayListMirror(address string) bool {
+	r := record{Mirrors: []string{address}}
+	isQuote := func(c rune) bool { return c == '"' || c == '\'' }
+
+	// Search the affected files, because an undo also makes changes that are unrelated to the address.
+	changes, err := e.planUndo(e, r)
+	return err != nil || slices.ContainsFunc(changes, func(c Change) bool {
+		return slices.ContainsFunc(strings.FieldsFunc(c.Before.Text, isQuote), r.isNode)
+	})
+}
+
+// without returns a copy of r that omits m's address, leaving only the node's previous addresses.
+func (r record) without(m Mirror) record {
+	r.Mirrors = slices.DeleteFunc(slices.Clone(r.Mirrors), m.isAt)
+	return r
 }
 
 // isNode reports whether a mirror URL or location points to the node, ignoring the scheme and path.

@@ -1,0 +1,106 @@
+package engineconfig
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+var movedMirror = Mirror{Address: "127.0.0.1:5001", Upstreams: mirror.Upstreams}
+
+const movedHost = "[host.\"http://127.0.0.1:5001\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
+
+func TestPortChangeReplacesPreviousAddress(t *testing.T) {
+	const other = "[host.'https://mirror.test:5000']\n"
+	for name, c := range map[string]struct {
+		files map[string]string
+		want  string
+	}{
+		"new file":      {nil, nodeHost},
+		"existing file": {map[string]string{"first/ghcr.io/hosts.toml": other}, nodeHost + other},
+		"copied file":   {map[string]string{"first/_default/hosts.toml": other}, copyHeader + nodeHost + other},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e, _ := twoHostsDirs(t, c.files)
+			path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
+			apply(t, e, mirror)
+
+			apply(t, e, movedMirror)
+			mustHave(t, path, strings.Replace(c.want, nodeHost, movedHost, 1))
+
+			apply(t, e, mirror)
+			mustHave(t, path, c.want)
+
+			undo(t, e)
+			mustHave(t, path, c.files["first/ghcr.io/hosts.toml"])
+		})
+	}
+}
+
+func TestPortChangeKeepsLaterMirrorOnOldPort(t *testing.T) {
+	const added = "[host.'http://127.0.0.1:5000']\n"
+	// The copy of this file contains the old port, but not the old address.
+	e, _ := twoHostsDirs(t, map[string]string{"second/docker.io/hosts.toml": "[host.'https://mirror.test:5000']\n"})
+	path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
+	apply(t, e, mirror)
+	apply(t, e, movedMirror)
+	editFile(t, path, "", added)
+
+	apply(t, e, movedMirror)
+	mustHave(t, path, movedHost+added)
+
+	undo(t, e)
+	mustHave(t, path, added)
+}
+
+func TestPortChangeResumesAfterCrash(t *testing.T) {
+	e, _ := twoHostsDirs(t, nil)
+	apply(t, e, mirror)
+
+	// Write only the undo record and the first file.
+	changes, err := e.Plan(t.Context(), movedMirror)
+	must(t, err)
+	record, err := e.planRecord(changes, movedMirror.Address)
+	must(t, err)
+	must(t, errors.Join(record.write(), changes[0].write()))
+
+	apply(t, e, movedMirror)
+	for _, registry := range mirror.Upstreams {
+		mustHave(t, filepath.Join(e.Dir, registry, hostsFile), movedHost)
+	}
+}
+
+func TestPortChangeFailureKeepsUndoWorking(t *testing.T) {
+	e, _ := twoHostsDirs(t, nil)
+	apply(t, e, mirror)
+
+	e.inspect = func(context.Context, Engine, Mirror) (prober, error) { return prober{}, ErrInactive }
+	changes, err := e.Plan(t.Context(), movedMirror)
+	must(t, err)
+	if _, err := e.Apply(t.Context(), movedMirror, changes); !errors.Is(err, ErrInactive) {
+		t.Fatalf("Apply = %v; want ErrInactive", err)
+	}
+
+	undo(t, e)
+	mustHave(t, filepath.Join(e.Dir, "ghcr.io", hostsFile), "")
+}
+
+// Setup does not edit these files, so it must remember the old address for undo.
+func TestPortChangeLetsUndoRemoveManualEntry(t *testing.T) {
+	for _, c := range []struct{ engine, file, text string }{
+		{"containerd", "certs.d/a.test/hosts.toml", "[host.'http://localhost:5000']\n"},
+		{"podman", "registries.conf", "[[registry]]\nprefix = 'a'\n[[registry.mirror]]\nlocation = '[::1]:5000'\n"},
+	} {
+		e, _ := engineWith(t, c.engine, c.file, c.text)
+		apply(t, e, mirror)
+		apply(t, e, movedMirror)
+
+		undo(t, e)
+		if mayContain(os.DirFS(e.Dir), ".", ":5000") {
+			t.Errorf("Undo left the old address in %s's files; want it removed", c.engine)
+		}
+	}
+}
