@@ -23,6 +23,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/test/docpage"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/netfarm"
@@ -232,6 +233,31 @@ const containerdConfig = `version = 3
   path = '/run/opt'
 `
 
+// containerd17Node is the node that runs containerd 1.7. All other nodes run containerd 2.
+const containerd17Node = "n1"
+
+// containerd17Config is appended to the guide's configuration for containerd 1.7.
+const containerd17Config = `
+[plugins.'io.containerd.grpc.v1.cri']
+  sandbox_image = 'docker.io/library/pause:1'
+  restrict_oom_score_adj = true
+  cni = {bin_dir = '%s/../lib/cni'}
+[plugins.'io.containerd.internal.v1.opt']
+  path = '/run/opt'
+`
+
+// containerdFor returns the program search path and the containerd configuration for a node.
+func (c *cluster) containerdFor(t *testing.T, node string) (path, config string) {
+	t.Helper()
+	if node != containerd17Node {
+		return c.path, fmt.Sprintf(containerdConfig, c.tools)
+	}
+
+	path = filepath.Dir(tool(t, "docker-26/containerd")) + ":" + c.tools
+	config = docpage.Read(t, "../../docs/kubernetes.md").Take("version = 2")
+	return path, config + fmt.Sprintf(containerd17Config, c.tools)
+}
+
 const kubeletConfig = `apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 cgroupDriver: cgroupfs
@@ -268,7 +294,8 @@ func (c *cluster) prepareNode(t *testing.T, name string, kubeletArgs ...string) 
 	t.Helper()
 	host, err := c.farm.AddHost(t.Context(), name, netfarm.NetworkLink{})
 	must(t, err)
-	host.UsePrograms(c.path)
+	path, config := c.containerdFor(t, name)
+	host.UsePrograms(path)
 	// These become files of the node's /usr/bin.
 	bin := filepath.Join(host.Dir(), "usr-bin")
 	must(t, os.Mkdir(bin, 0o755))
@@ -287,7 +314,7 @@ func (c *cluster) prepareNode(t *testing.T, name string, kubeletArgs ...string) 
 		"etc/machine-id":             strings.Repeat(name[1:], 32) + "\n",
 		"etc/resolv.conf":            "nameserver " + c.hubHost.Addr().String() + "\n",
 		"etc/cni/net.d/1.conflist":   `{"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]}`,
-		"etc/containerd/config.toml": fmt.Sprintf(containerdConfig, c.tools),
+		"etc/containerd/config.toml": config,
 
 		"etc/containerd/certs.d/docker.io/hosts.toml": ownHostsFile,
 	})

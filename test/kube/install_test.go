@@ -50,6 +50,11 @@ func (l life) install(t *testing.T) {
 	l.awaitPods(t, servers, 1)
 	l.awaitPods(t, agents, 1)
 
+	runtime := l.run(t, "kubectl", "get", "node", containerd17Node, "-o", "jsonpath={..containerRuntimeVersion}")
+	if !strings.HasPrefix(runtime, "containerd://1.7.") {
+		t.Errorf("%s runs %s; want containerd 1.7", containerd17Node, runtime)
+	}
+
 	// doctor may warn, for example about this machine's disk.
 	out, _ := l.try(t.Context(), "sh", "-c", documented(t, "p2pctl doctor")+" --image docker.io/library/pause:1")
 	for _, want := range []string{"√ containerd", "√ test pull", "√ inside.example"} {

@@ -77,7 +77,8 @@ func checkReadsDir(ctx context.Context, e Engine) (err error) {
 	defer func() { _ = server.Close() }()
 
 	probe := Change{Root: e.Dir, Path: filepath.Join(e.Dir, probeRegistry, hostsFile)}
-	probe.After = Content{fmt.Sprintf("server = \"http://%s\"\n", listener.Addr()), true}
+	// Older containerd 1.7 releases reject a hosts.toml that has no host table.
+	probe.After = Content{fmt.Sprintf("server = \"http://%s\"\n[host]\n", listener.Addr()), true}
 	if err := probe.write(); err != nil {
 		return err
 	}
