@@ -129,7 +129,7 @@ plugin prevents kubelets from setting labels in the domain that is checked here.
 {{- define "pullonce.placement" -}}
 {{- $ := first . }}
 {{- $values := eq (last .) "agent" | ternary $.Values.agent $.Values.servers }}
-{{- $tolerations := $values.tolerations }}
+{{- $tolerations := $values.tolerations | default list }}
 {{- if $.Values.startupTaint.enabled }}
 {{- $tolerations = append $tolerations (dict "key" $.Values.startupTaint.key "operator" "Exists") }}
 {{- end }}
