@@ -120,6 +120,11 @@ tokens:
   serverSecret: ""
   agentSecret: ""
 
+cleanup:
+  # Whether helm uninstall restores the hosts.toml files and deletes the agents' caches. Set to false if you deploy with
+  # helm template and kubectl apply, which would run the cleanup whenever an agent restarts.
+  enabled: true
+
 # To delay pods until the agent is ready, enable this option and create new nodes with this taint. The agent removes the
 # taint after it joins the farm, or when the timeout expires.
 startupTaint:

@@ -146,6 +146,11 @@ tolerations: {{ toJson $tolerations }}
 affinity: {{ toJson $affinity }}
 {{- end }}
 
+{{/* Returns "true" unless the cleanup hooks are disabled. The value can be missing after helm upgrade --reuse-values. */}}
+{{- define "pullonce.cleanupEnabled" -}}
+{{- if dig "enabled" true (.Values.cleanup | default dict) }}true{{ end }}
+{{- end }}
+
 {{/* The annotations of a hook. It takes (list EVENTS WEIGHT). */}}
 {{- define "pullonce.hook" -}}
 annotations:

@@ -1,3 +1,4 @@
+{{- if include "pullonce.cleanupEnabled" $ }}
 # After an uninstall, this DaemonSet removes what the agents have left on the nodes.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -47,3 +48,4 @@ spec:
         {{- if .Values.containerd.setup }}
         - {name: hosts, hostPath: {path: {{ .Values.containerd.hostsDir | quote }}, type: DirectoryOrCreate}}
         {{- end }}
+{{- end }}
