@@ -16,6 +16,9 @@ import (
 // section of docs/runbook.md.
 type warningKind struct{ name, advice string }
 
+const privateAdvice = "for Docker, run `p2pctl setup docker --proxy` and log in; " +
+	"for other engines, add the repositories to upstreams.NAME.shared"
+
 // warningKinds lists all kinds of warnings in order of decreasing urgency. Root causes are listed before their
 // symptoms.
 var warningKinds = [...]warningKind{
@@ -52,11 +55,7 @@ var warningKinds = [...]warningKind{
 		"mirror only registries that you trust, because an upstream registry can read private layers; " +
 			"any container can trigger this notice, so it does not mean that the registry is safe",
 	},
-	{
-		adminapi.WarnPrivate,
-		"for Docker, run `p2pctl setup docker --proxy` and log in; " +
-			"for other engines, add the repositories to upstreams.NAME.shared",
-	},
+	{adminapi.WarnPrivate, privateAdvice},
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
 	{adminapi.WarnTag, "pull the tag on that host to get the pinned image"},
 	{adminapi.WarnOutdated, "replace the outdated containers; `p2pctl image inspect` lists the affected hosts"},

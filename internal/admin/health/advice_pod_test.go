@@ -1,6 +1,8 @@
 package health
 
 import (
+	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -8,13 +10,61 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// A chart that is installed again with fewer servers can cause either warning.
-func TestAPodWithoutAQuorumLearnsHowToStartAfresh(t *testing.T) {
-	for _, name := range []string{adminapi.WarnCatalog, adminapi.WarnQuorum} {
-		i := slices.IndexFunc(warningKinds[:], func(k warningKind) bool { return k.name == name })
-		got := Advise(adminapi.NodeStatus{InPod: true}, warningKinds[i].advice)
-		if !strings.Contains(got, "restore --empty") {
-			t.Errorf("the advice for %s in a pod = %q; want restore --empty", name, got)
+func adviceInPod(kind string) string {
+	i := slices.IndexFunc(warningKinds[:], func(k warningKind) bool { return k.name == kind })
+	return Advise(adminapi.NodeStatus{InPod: true}, warningKinds[i].advice)
+}
+
+func TestPodAdviceKeepsCatalogWithoutQuorum(t *testing.T) {
+	for _, kind := range []string{adminapi.WarnCatalog, adminapi.WarnQuorum} {
+		if got := adviceInPod(kind); strings.Contains(got, "--empty") {
+			t.Errorf("advice for %s = %q; want no --empty", kind, got)
 		}
+	}
+}
+
+func TestPodAdviceRecoversServersBeforeRestore(t *testing.T) {
+	catalogAdviceInPod := func(state string) string {
+		var s adminapi.CatalogStatus
+		s.State = state
+		return Advise(adminapi.NodeStatus{InPod: true}, catalogAdvice(&s, []string{"b", "c"}, nil))
+	}
+
+	for _, c := range []struct{ advice, want string }{
+		{adviceInPod(adminapi.WarnQuorum), "servers.replicas.*permanently lost.*catalog restore"},
+		{catalogAdviceInPod(adminapi.CatalogNoQuorum), "servers.replicas.*permanently lost.*catalog restore"},
+		{adviceInPod(adminapi.WarnRestore), "move it back.*catalog restore"},
+		{catalogAdviceInPod(adminapi.CatalogLost), "move it back.*catalog restore"},
+	} {
+		if !regexp.MustCompile(c.want).MatchString(c.advice) {
+			t.Errorf("advice = %q; want a match for %q", c.advice, c.want)
+		}
+	}
+}
+
+func TestPodAdviceKeepsImagesPrivate(t *testing.T) {
+	got := adviceInPod(adminapi.WarnPrivate)
+	if !strings.Contains(got, "imagePullSecrets") || strings.Contains(got, "shared") {
+		t.Errorf("advice = %q; want imagePullSecrets instead of shared", got)
+	}
+}
+
+func TestPodAdviceOmitsHostInstructions(t *testing.T) {
+	all := append(slices.Collect(maps.Values(upstreamAdvice)), credentialsAdvice)
+	for _, kind := range warningKinds {
+		all = append(all, kind.advice)
+	}
+
+	hostOnly := regexp.MustCompile(`p2pd\.yaml|p2pctl setup|trust store|ca_file`)
+	for _, advice := range all {
+		if got := Advise(adminapi.NodeStatus{InPod: true}, advice); hostOnly.MatchString(got) {
+			t.Errorf("advice = %q; want no mention of %s", got, hostOnly.FindString(got))
+		}
+	}
+}
+
+func TestOutageAdviceMentionsPrivateImages(t *testing.T) {
+	if got := upstreamAdvice[adminapi.CauseOutage]; !strings.Contains(got, "private images") {
+		t.Errorf("advice = %q; want the exception for private images", got)
 	}
 }

@@ -6,8 +6,9 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-const afterReinstall = "; if you have reinstalled the chart with fewer servers, " +
-	"run `p2pctl catalog restore --empty` to start with an empty catalog"
+// DocsURL is the location of the online documentation. Advice for pods refers to it, because the container image does
+// not include the documentation.
+const DocsURL = "https://github.com/pullonce/pullonce/blob/main/docs"
 
 // podWording rewrites advice for nodes deployed with the Helm chart, where systemd is not available. If several phrases
 // match, the first one is used. Some phrases come from error messages in other packages, so a test checks that each
@@ -23,8 +24,20 @@ var podWording = strings.NewReplacer(
 	"start empty with `p2pctl catalog restore --empty`",
 	"start empty with `p2pctl catalog restore --empty`. "+
 		"No server is ready until you restore the catalog, so the pod disruption budget blocks `kubectl drain`",
-	"run `p2pctl catalog`", "run `p2pctl catalog`"+afterReinstall,
-	"between them and this host", "between them and this host"+afterReinstall,
+	"run `p2pctl catalog restore [FILE]`",
+	"if a server pod has left the node that has its data, move it back; otherwise run `p2pctl catalog restore [FILE]`",
+	"If a server still has its data, start it", "If a server pod has left the node that has its data, move it back",
+	"start p2pd on these servers, or check the network between them and this host",
+	"bring these servers back: check their pods and the network, and restore servers.replicas if it was lowered; "+
+		"if they are permanently lost, run `p2pctl catalog restore` on a remaining server",
+	"If they are permanently lost",
+	"If servers.replicas was lowered, restore its previous value. If the servers are permanently lost",
+	privateAdvice, "check the image name and the pod's imagePullSecrets",
+	credentialsAdvice, "correct the credentials in the chart value config.upstreams, "+
+		"or in the Secret specified by credentialsSecret",
+	"to p2pd.yaml and restart p2pd", "with the chart values config.upstreams and credentialsSecret",
+	"the registry's ca_file or to the host's trust store; a restart is required only if the ca_file path changes",
+	"the ConfigMap specified by the chart value caBundleConfigMap, and restart the agent and server pods",
 	"restart p2pd", "delete the pod with kubectl",
 	"start p2pd", "use kubectl to bring back the pod",
 	"Start p2pd", "Use kubectl to bring back the pod",

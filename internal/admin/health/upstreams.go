@@ -62,11 +62,14 @@ func (r *upstreamReport) degrades() bool {
 	return hasNoFallback && r.isRepeated
 }
 
+const credentialsAdvice = "correct the credentials in p2pd.yaml or in the password file"
+
 // upstreamAdvice overrides the default advice for causes other than connection failures.
 var upstreamAdvice = map[string]string{
 	adminapi.CauseAddress: "find out why the upstream or a proxy rejects that host's IP address, " +
 		"or set `egress: no` on that host",
-	adminapi.CauseOutage: "check the upstream's status page; the farm continues to serve cached images",
+	adminapi.CauseOutage: "check the upstream's status page; the farm continues to serve cached public images, " +
+		"but pulls of private images may fail",
 	adminapi.CauseCertificate: "if the certificate is valid, " +
 		"add its CA to the registry's ca_file or to the host's trust store; " +
 		"a restart is required only if the ca_file path changes",
@@ -88,7 +91,7 @@ func (s *assessment) checkUpstreams() {
 		r := reports[name]
 		if r.loginProblem != "" {
 			s.warn(adminapi.WarnUpstream, "", name+": "+r.loginProblem)
-			advise("correct the credentials in p2pd.yaml or in the password file")
+			advise(credentialsAdvice)
 		}
 		if len(r.failed) == 0 {
 			continue
