@@ -12,6 +12,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
+	"github.com/pullonce/pullonce/internal/admin/health"
 )
 
 const (
@@ -24,6 +25,14 @@ const (
 
 // docsDir is the installed documentation directory, which messages refer to.
 const docsDir = "/usr/share/doc/pullonce"
+
+// docsPage returns the path of a documentation page. In a pod, where the pages are not installed, it returns a URL.
+func docsPage(name string) string {
+	if inPod() {
+		return health.DocsURL + "/" + name
+	}
+	return docsDir + "/" + name
+}
 
 // app holds the global flags and the state that all commands share.
 type app struct {

@@ -99,5 +99,7 @@ func firstSocket(paths []string) string {
 func mayBeStoppedService(err *adminclient.UnreachableError) bool {
 	isLocal := err.Address == defaultHTTP || strings.HasPrefix(err.Address, "unix://")
 	hasNoListener := errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, os.ErrNotExist)
-	return isLocal && hasNoListener && os.Getenv(kube.HostEnv) == ""
+	return isLocal && hasNoListener && !inPod()
 }
+
+func inPod() bool { return os.Getenv(kube.HostEnv) != "" }

@@ -105,7 +105,7 @@ func newSetup(a *app) *cobra.Command {
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
 			} else if errors.Is(err, engineconfig.ErrInactive) {
-				return fmt.Errorf("%s: %w; see the engine's log, and %s/troubleshooting.md", name, err, docsDir)
+				return fmt.Errorf("%s: %w; see the engine's log, and %s", name, err, docsPage("troubleshooting.md"))
 			}
 			return err
 		}),

@@ -160,7 +160,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 		}
 		out.WriteString(warningText(text, v.colour))
 		if w.Advice != "" && (i+1 == len(warnings) || warnings[i+1].Advice != w.Advice) {
-			line("  to do: "+w.Advice+" ("+docsDir+"/runbook.md#"+w.Kind+")", false)
+			line("  to do: "+w.Advice+" ("+docsPage("runbook.md#"+w.Kind)+")", false)
 		}
 	}
 	return out.String()

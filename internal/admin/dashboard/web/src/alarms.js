@@ -1,7 +1,7 @@
 // The page that says what is wrong and what to do.
 import { html } from 'htm/preact';
 import { ago, clock, count } from './format.js';
-import { foldWarnings, rebootRisks } from './model.js';
+import { foldWarnings, rebootRisks, runbook } from './model.js';
 import { Badge, Empty, HostLink, Paged, Table, prose } from './parts.js';
 import { hostName, status, useDocument } from './state.js';
 
@@ -20,7 +20,7 @@ function Alarm({ warning: w, catalog }) {
       <small>${w.since ? `began ${ago(w.since, status.value.asked_at)} · ${clock(w.since)}` : 'start time unknown'}</small></div>
     <h2>${prose(w.text)}</h2>
     <div class="pair">
-      <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>For details, see <code>/usr/share/doc/pullonce/runbook.md#${w.kind}</code></small></div>
+      <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>For details, see <code>${runbook(status.value)}#${w.kind}</code></small></div>
       ${member && html`<div><h3>If you reboot ${hostName(member.id)}</h3><${Reboot} member=${member} catalog=${catalog} /></div>`}
     </div></section>`;
 }
@@ -33,7 +33,7 @@ function Group({ warnings }) {
   return html`<section class="card alarm ${tone}">
     <span><${Badge} tone=${tone}>${first.degrades ? 'alarm' : 'notice'}<//></span>
     <h2>${count(hosts, 'host')}: ${first.kind}</h2>
-    <div><h3>What to do</h3><p>${prose(first.advice)}</p><small>For details, see <code>/usr/share/doc/pullonce/runbook.md#${first.kind}</code></small></div>
+    <div><h3>What to do</h3><p>${prose(first.advice)}</p><small>For details, see <code>${runbook(status.value)}#${first.kind}</code></small></div>
     <${Table} first=${5} rows=${warnings.map((w, row) => ({ ...w, row }))} text=${w => `${w.row} ${describe(w)}`} columns=${{
       Host: w => html`<${HostLink} id=${w.member} />`, Problem: w => prose(w.text), Began: w => w.since && ago(w.since, status.value.asked_at),
     }} /></section>`;

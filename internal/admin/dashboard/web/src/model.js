@@ -109,3 +109,9 @@ export function foldWarnings(warnings, most) {
   }
   return [...groups.values()].flatMap(group => (group.length > most ? [group] : group.map(w => [w])));
 }
+
+// runbook returns the location of the runbook. Pods use the online copy, because the image has no documentation.
+export function runbook({ members }) {
+  const inPod = members.some(m => m.node?.in_pod);
+  return inPod ? 'https://github.com/pullonce/pullonce/blob/main/docs/runbook.md' : '/usr/share/doc/pullonce/runbook.md';
+}

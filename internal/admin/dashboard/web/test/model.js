@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import test from 'node:test';
 import { bytes, sum } from '../src/format.js';
-import { OTHERS, deployment, foldWarnings, graph, linkRates, rebootRisks, rollout } from '../src/model.js';
+import { OTHERS, deployment, foldWarnings, graph, linkRates, rebootRisks, rollout, runbook } from '../src/model.js';
 
 const time = second => new Date(1000 * second).toISOString();
 const swarm = (second, slowBytes) => ({
@@ -55,4 +55,9 @@ test('a reboot breaks the quorum only when no voter may fail', () => {
 test('many warnings of one kind about hosts are one group', () => {
   const warnings = [['disk', 'a'], ['disk', 'b'], ['disk', 'c'], ['clock', 'a'], ['clock', 'b'], ...Array(3).fill(['trust', ''])];
   assert.deepEqual(foldWarnings(warnings.map(([kind, member]) => ({ kind, member })), 2).map(group => group.length), [3, 1, 1, 1, 1, 1]);
+});
+
+test('runbook returns a URL only for pods', () => {
+  assert.match(runbook({ members: [{}, { node: { in_pod: true } }] }), /^https:/);
+  assert.match(runbook({ members: [{}, { node: {} }] }), /^\/usr\/share/);
 });
