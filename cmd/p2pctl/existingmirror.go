@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/admin/doctor"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
@@ -28,6 +29,15 @@ The address in the "url" setting receives the registry credentials of both
 your users and the farm. Set the same value on all nodes, and restart them with
 sudo systemctl restart p2pd.
 `
+
+// warnAboutMirrors prints a warning if the engine has existing mirrors that the farm would bypass.
+func (a *app) warnAboutMirrors(e engineconfig.Engine, mirrors []engineconfig.ExistingMirror) {
+	if e.IsHostsDir && len(mirrors) > 0 {
+		a.inform("warning: the farm bypasses containerd's existing mirror; see %s", doctor.ExistingMirrorGuide)
+		return
+	}
+	_, _ = fmt.Fprint(a.stderr, existingMirrorsText(e.Name, mirrors))
+}
 
 // existingMirrorsText returns a warning that explains how to keep or bypass each of the engine's existing mirrors. It
 // returns "" if mirrors is empty.
@@ -57,7 +67,7 @@ func (p *setupPlan) skipExistingMirrors(
 			engineconfig.Route{Registry: x.Registry, Reach: engineconfig.BypassesFarm, Reason: reason})
 		if slices.Contains(m.Upstreams, x.Registry) {
 			p.failure = cmp.Or(p.failure, fmt.Errorf(
-				"%s was not set up, because %s: add one of the \"url\" settings shown above, restart p2pd, and "+
+				"%s was not set up, because %s: set its \"url\" (see the warning above), restart p2pd, and "+
 					"repeat this command",
 				x.Registry, reason))
 		}

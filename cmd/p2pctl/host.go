@@ -269,7 +269,7 @@ func (a *app) checkUpstreams(
 		plan.failure = cmp.Or(plan.failure, err)
 	}
 	existing := e.ExistingMirrors(ctx, m, plan.unreachable, withProxy)
-	_, _ = fmt.Fprint(a.stderr, existingMirrorsText(e.Name, existing))
+	a.warnAboutMirrors(e, existing)
 	m = plan.skipExistingMirrors(m.Without(plan.unreachable), existing)
 	return m, plan, cmp.Or(err, ctx.Err())
 }

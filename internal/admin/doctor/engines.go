@@ -7,9 +7,16 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/admin/health"
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
 )
+
+// ExistingMirrorGuide is the URL of the instructions for Kubernetes nodes that already have a mirror. Pods link to it
+// instead of suggesting a url setting, because the mirror may be another peer-to-peer cache, such as Spegel.
+const ExistingMirrorGuide = health.DocsURL + "/kubernetes.md#keep-an-existing-mirror"
+
+const registriesGuide = health.DocsURL + "/kubernetes.md#registries"
 
 // checkEngines checks each engine and its registries. If at least one engine uses the mirror, setup failures are
 // downgraded to warnings, because the host may not need the other engines.
@@ -25,7 +32,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 		unreachable, err := e.CheckUpstreams(ctx, all, false)
 		m := all.Without(unreachable)
 		for _, x := range e.ExistingMirrors(ctx, all, unreachable, false) {
-			results = append(results, existingMirrorWarning(e.Name, x))
+			results = append(results, existingMirrorWarning(e, x))
 			if x.BlocksSetup && !slices.Contains(all.Upstreams, x.Registry) {
 				m = m.Skip(x.Registry) // p2pctl setup skips this registry, so do not report it as outdated
 			}
@@ -61,7 +68,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 			})
 		}
 		results = append(results, checkRegistries(e.Name, all, routes, inUse)...)
-		results = append(results, checkUnreachable(e.Name, all, unreachable)...)
+		results = append(results, checkUnreachable(e, all, unreachable)...)
 	}
 	for i, r := range results {
 		if anyUsesMirror && r.Level == Failed && r.Check != proxyCheck && r.Check != farmCheck {
@@ -77,13 +84,17 @@ const proxyCheck, farmCheck = "proxy", "farm"
 // is only a notice, unless the engine already pulls from that upstream through the node or has outdated settings for
 // it.
 func checkUnreachable(
-	engine string, m engineconfig.Mirror, unreachable []engineconfig.UnreachableUpstream,
+	e engineconfig.Engine, m engineconfig.Mirror, unreachable []engineconfig.UnreachableUpstream,
 ) (results []Result) {
+	engine := e.Name
 	for _, u := range unreachable {
 		r := Result{farmCheck, Warning, u.Cause, "see p2pctl status, and run p2pctl doctor on a server"}
 		if u.Fix != "" {
 			r.Level, r.Text = Failed, engine+" can reach "+u.Registry+", but the farm cannot"
 			r.Hint = "on all hosts, " + u.Fix + "; then restart p2pd, and run p2pctl setup " + engine
+			if e.IsHostsDir {
+				r.Hint = "configure the registry in the chart's values; see " + registriesGuide
+			}
 		}
 		if u.NeedsSetup {
 			r.Text = "the farm cannot reach " + u.Registry + ", and " + engine +
@@ -98,9 +109,14 @@ func checkUnreachable(
 	return results
 }
 
-func existingMirrorWarning(engine string, x engineconfig.ExistingMirror) Result {
+func existingMirrorWarning(e engineconfig.Engine, x engineconfig.ExistingMirror) Result {
+	text := "the farm does not use the existing mirror " + x.URL + " for " + x.Registry
+	if e.IsHostsDir {
+		return Result{e.Name, Warning, text, "see " + ExistingMirrorGuide}
+	}
+
 	return Result{
-		engine, Warning, "the farm does not use the existing mirror " + x.URL + " for " + x.Registry,
+		e.Name, Warning, text,
 		fmt.Sprintf("on all hosts, add %s under 'upstreams' in p2pd.yaml to use the mirror, or %s to bypass it, "+
 			"then restart p2pd; the URL that you configure will receive "+
 			"both your users' credentials and the farm's credentials; "+

@@ -1,15 +1,21 @@
 package doctor
 
 import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
 	"strings"
 	"testing"
+	"testing/fstest"
 
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 func TestOutdatedSettingsOfAnUnreachedRegistryNeedSetupFirst(t *testing.T) {
 	unreached := []engineconfig.UnreachableUpstream{{Registry: "quay.io", Fix: "add ca_file", NeedsSetup: true}}
-	got := checkUnreachable("docker", engineconfig.Mirror{Builtin: []string{"quay.io"}}, unreached)[0]
+	docker := engineconfig.Engine{Name: "docker"}
+	got := checkUnreachable(docker, engineconfig.Mirror{Builtin: []string{"quay.io"}}, unreached)[0]
 	if got.Level != Failed || !strings.HasPrefix(got.Hint, "run sudo p2pctl setup docker") {
 		t.Errorf("checkUnreachable = %+v; want a failure that advises setup first", got)
 	}
@@ -29,6 +35,33 @@ func TestAnAliasIsAWarningOnlyIfTheEnginePullsByThatName(t *testing.T) {
 		}
 		if got := checkRegistries("docker", m, routes, []string{"own.example"})[0]; got.Level != Warning {
 			t.Errorf("checkRegistries(%s) with images of own.example = %+v; want a warning", reach, got)
+		}
+	}
+}
+
+// In a cluster, the existing mirror may be Spegel, which must not become an upstream's url.
+func TestCheckEnginesInPodPointsToGuide(t *testing.T) {
+	existing := httptest.NewServer(http.NotFoundHandler())
+	defer existing.Close()
+	node := httptest.NewServer(http.NotFoundHandler())
+	defer node.Close()
+
+	dir := t.TempDir()
+	hosts := fmt.Appendf(nil, "[host.%q]\n[host.%q]\n", node.URL, existing.URL)
+	if err := os.CopyFS(dir, fstest.MapFS{"docker.io/hosts.toml": {Data: hosts}}); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, problem := range []string{"", "connection refused"} {
+		m := engineconfig.Mirror{
+			Address:      node.Listener.Addr().String(),
+			Upstreams:    []string{"docker.io"},
+			LocalProblem: func(string) string { return problem },
+		}
+
+		got := fmt.Sprint(checkEngines(t.Context(), []engineconfig.Engine{engineconfig.HostsDir(dir, "")}, m))
+		if !strings.Contains(got, "kubernetes.md#") || strings.Contains(got, "p2pd.yaml") {
+			t.Errorf("checkEngines with problem %q = %s; want a link to the guide instead of p2pd.yaml", problem, got)
 		}
 	}
 }

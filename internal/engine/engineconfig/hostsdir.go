@@ -22,7 +22,11 @@ const probeRegistry = "pullonce-check.invalid"
 func HostsDir(configPath, socket string) Engine {
 	tree := hostsTree{configPath: configPath}
 	return Engine{
-		Name: "containerd", Dir: tree.roots()[0], Socket: socket,
+		Name:       "containerd",
+		Dir:        tree.roots()[0],
+		Socket:     socket,
+		IsHostsDir: true,
+
 		plan: func(_ context.Context, e Engine, m Mirror) ([]Change, error) { return tree.plan(e, m, m.all()) },
 		planUndo: func(e Engine, r record) ([]Change, error) {
 			return r.undoHosts(hostsTree{configPath: e.Dir}.files())

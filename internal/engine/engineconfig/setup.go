@@ -111,6 +111,8 @@ type Engine struct {
 	Wait   time.Duration // how long to wait for a change to take effect
 	// HasCustomReload indicates that the operator specified the Reload command, so PlanRestart must not replace it.
 	HasCustomReload bool
+	// IsHostsDir indicates that HostsDir created the engine, so advice must be suitable for the Helm chart.
+	IsHostsDir bool
 
 	plan     func(context.Context, Engine, Mirror) ([]Change, error)
 	planUndo func(Engine, record) ([]Change, error)
