@@ -96,7 +96,7 @@ func TestSetupProvesTheWayToTheRegistry(t *testing.T) {
 			h.write("/etc/docker/daemon.json", `{"registry-mirrors": ["http://plain.corp"]}`)
 			h.until("plain.corp", "systemctl reload docker && docker info")
 			defer dropPackets(t, f.registryHosts["docker.io"], "to "+h.Addr().String())()
-			h.mustExit(1, "p2pctl setup docker", "url: http://plain.corp")
+			h.mustExit(1, "p2pctl setup docker", `url: "http://plain.corp"`)
 			h.run("! grep :5000 /etc/docker/daemon.json")
 
 			configure("egress: no")

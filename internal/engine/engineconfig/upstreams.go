@@ -171,7 +171,7 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 				continue
 			}
 
-			keys = append(keys, "url: "+target.String())
+			keys = append(keys, fmt.Sprintf("url: %q", target))
 			caFile = s.caFile(target.Host)
 			if caFile == "" && result.hasUnknownCA { // the engine may skip verification, but the node cannot
 				caFile = mirrorCAPath
