@@ -76,6 +76,7 @@ type step struct {
 func (l life) usualSteps() []step {
 	return []step{
 		{"install on one node", l.install},
+		{"roll back a port change", l.rollBackPortChange},
 		{"a second node without cluster DNS", l.addNodeWithoutDNS},
 		{"a third node", func(t *testing.T) { l.addNode(t, "n3") }},
 		{"grow to three servers", l.grow},
@@ -89,9 +90,12 @@ func (l life) usualSteps() []step {
 func (l life) allSteps() []step {
 	return []step{
 		{"install on one node", l.install},
+		{"roll back a port change", l.rollBackPortChange},
 		{"a second node without cluster DNS", l.addNodeWithoutDNS},
+		{"move the only server", l.moveOnlyServer},
 		{"fast start on a third node", l.startFast},
 		{"grow to three servers", l.grow},
+		{"roll back to one server", l.rollBackToOneServer},
 		{"deploy", l.deploy},
 		{"roll out by digest", l.rollOut},
 		{"pin", l.pin},
@@ -109,6 +113,7 @@ func (l life) allSteps() []step {
 		{"uninstall", l.uninstall},
 		{"clean a node later", l.cleanLater},
 		{"start afresh with one server", l.startAfresh},
+		{"helm template", l.deployWithKubectl},
 		{"one server on a volume", l.installWithVolume},
 		{"restore", l.restore},
 	}
@@ -345,9 +350,9 @@ func (l life) setUpWrongDirectory(t *testing.T) {
 }
 
 func (l life) changeTokens(t *testing.T) {
-	printCA := []string{"kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "ca"}
-	restore := documented(t, "catalog restore")
-	old := l.run(t, printCA...)
+	printCA := documented(t, "p2pctl ca\n")
+	old := l.run(t, "sh", "-c", printCA)
+
 	l.follow(t, "delete secret")
 	l.follow(t, "--reuse-values")
 	// Without a change of its pod, the kubelet reads a Secret up to 90 s later. The command fails when Kubernetes
@@ -356,13 +361,20 @@ func (l life) changeTokens(t *testing.T) {
 		_, err := l.try(ctx, "kubectl", "annotate", "pods", "--all", "--overwrite", "changed=now")
 		return err
 	})
-	eventually(t, "the catalog is restored in a new farm", func(ctx context.Context) error {
-		if now, err := l.try(ctx, printCA...); err != nil || now == old {
-			return errors.Join(err, errors.New("the farm has its old CA"))
-		}
-		_, err := l.try(ctx, "sh", "-c", restore)
-		return err
-	})
+
+	for i := range 3 {
+		server := fmt.Sprint("pullonce-server-", i)
+		eventually(t, server+" has a new CA", func(ctx context.Context) error {
+			now, err := l.try(ctx, "sh", "-c", strings.Replace(printCA, "pullonce-server-0", server, 1))
+			if err != nil || now == old {
+				return errors.Join(err, errors.New("the CA is unchanged"))
+			}
+			return nil
+		})
+	}
+	l.awaitOutput(t, documented(t, "p2pctl catalog status"), "catalog lost")
+
+	l.follow(t, "catalog restore")
 	l.awaitPushedImage(t)
 	l.awaitFarm(t)
 }
@@ -419,9 +431,7 @@ func (l life) uninstall(t *testing.T) {
 func (l life) cleanLater(t *testing.T) {
 	cache := filepath.Join(l.nodes["n5"].Dir(), "lib/pullonce/agent")
 	writeFiles(t, cache, map[string]string{"index.db": "left behind"})
-	l.follow(t, "templates/clean.yaml")
-	l.follow(t, "rollout status", "--timeout", waitLimit.String())
-	l.follow(t, "delete daemonset", "--cascade=foreground")
+	l.runManualCleanup(t)
 	if _, err := os.Stat(cache); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("stat of the cache = %v; want that it is gone", err)
 	}
@@ -430,13 +440,7 @@ func (l life) cleanLater(t *testing.T) {
 // startAfresh installs one server on the data of three, and uninstalls it again.
 func (l life) startAfresh(t *testing.T) {
 	l.run(t, l.firstCommand(t, "--wait=hookOnly")...)
-	eventually(t, "status says how to start afresh", func(ctx context.Context) error {
-		out, err := l.try(ctx, "sh", "-c", documented(t, "p2pctl status"))
-		if !strings.Contains(out, "restore --empty") {
-			return errors.Join(err, fmt.Errorf("status says %s", out))
-		}
-		return nil
-	})
+	l.awaitOutput(t, documented(t, "p2pctl catalog status"), "servers.replicas")
 	l.follow(t, "restore --empty")
 	l.awaitPods(t, servers, 1)
 	l.follow(t, "helm uninstall")
