@@ -138,14 +138,27 @@ func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer l
 }
 
 // fetchLayer downloads a layer and blocks until it is stored. It does nothing if maxPrefetches downloads are already
-// running.
+// running, and returns an error if the layer is blocked.
 func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.Want) error {
+	if err := p.names.policy.CheckBlocked(layer.Repository, layer.Digest); err != nil {
+		return err
+	}
+
 	select {
 	case p.slots <- struct{}{}:
 		defer func() { <-p.slots }()
 	default:
 		return nil
 	}
+
+	// The lookup records whether the layer is private. Without that record, another upstream could expose the stored
+	// layer by claiming to have it (P6; see isWeakClaim).
+	if !layer.Anonymous && !p.cfg.IsHosted(layer.Repository) {
+		if _, err := p.names.lookUp(ctx, blobKey(layer.Repository, layer.Digest), withCredentials); err != nil {
+			return err
+		}
+	}
+
 	h, err := p.swarms.Get(layer)
 	if err != nil {
 		return err
