@@ -35,7 +35,6 @@ func (p *prefetcher) startSmall(ctx context.Context, requested transfer.Want, ne
 		if !p.small.reserve(k, layer.Size) {
 			continue
 		}
-		p.names.startLinkCheck(ctx, k)
 		p.fetches.start(ctx, "small "+k.String(), func(ctx context.Context) {
 			defer p.small.release(k)
 			p.fetch(ctx, requested, layer)

@@ -95,8 +95,13 @@ func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, 
 	a := &attempt{done: make(chan struct{})}
 	ctx, a.cancel = context.WithCancel(ctx)
 	req = req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		// GetConn is called again if an idle connection turns out to be closed, so reset the flag.
-		GetConn: func(string) { a.connected.Store(false) },
+		// If a reused connection fails, net/http calls GetConn again and replays the request. It stops only when a new
+		// connection fails, so close the idle connections to limit the replays (P17).
+		GetConn: func(string) {
+			if isReplay := a.connected.Swap(false); isReplay {
+				transport.CloseIdleConnections()
+			}
+		},
 		GotConn: func(info httptrace.GotConnInfo) {
 			a.connected.Store(true)
 			a.reused.Store(info.Reused)
