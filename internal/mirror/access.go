@@ -45,19 +45,29 @@ func (a *accessControl) authorized(ctx context.Context, k cacheKey) (entry, erro
 	return a.authorize(ctx, auth.CallerOf(ctx), k)
 }
 
-// authorize looks up k and returns the result if the caller may read it. It makes all access decisions for upstream
-// content (P6). It allows access if the content is public or shared, the upstream accepts the caller's credentials, or
-// the caller has a p2pengine grant.
-func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cacheKey) (e entry, err error) {
+// authorize looks up k and returns the result if the caller may read it. If k is a manifest or blob, a rejection is
+// delayed by padRejection.
+func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
 	start := time.Now()
-	defer func() {
-		if err == nil {
-			a.recordPull(k.repo, e)
-		} else if k.isRepoLink() {
-			padRejection(ctx, start, err)
-		}
-	}()
+	e, err := a.authorizeUnpadded(ctx, caller, k)
+	if k.isRepoLink() {
+		padRejection(ctx, start, err)
+	}
+	return e, err
+}
 
+// authorizeUnpadded is like authorize, but does not delay a rejection.
+func (a *accessControl) authorizeUnpadded(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
+	e, err := a.decide(ctx, caller, k)
+	if err == nil {
+		a.recordPull(k.repo, e)
+	}
+	return e, err
+}
+
+// decide makes all access decisions for upstream content (P6). It returns the entry for k if the content is public or
+// shared, the upstream accepts the caller's credentials, or the caller has a p2pengine grant.
+func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheKey) (e entry, err error) {
 	if e, ok := a.names.cached(k, withoutCredentials); ok {
 		return e, nil
 	}
@@ -183,8 +193,8 @@ func (a *accessControl) deny(ctx context.Context, caller auth.Caller, k cacheKey
 
 const rejectionPadding = 100 * time.Millisecond
 
-// padRejection delays a not-found or access-denied response, so that its timing does not reveal whether the farm has
-// cached the content. It rounds the response time up to a multiple of rejectionPadding.
+// padRejection delays a not-found or access-denied response, so that its timing reveals less about what the farm has
+// cached. It rounds the response time up to a multiple of rejectionPadding, which cannot hide larger differences.
 func padRejection(ctx context.Context, start time.Time, err error) {
 	if !oci.IsRejection(err) {
 		return

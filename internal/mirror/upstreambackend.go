@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/timing"
 
@@ -13,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// An upstreamBackend serves content from an external registry. All client reads go through accessControl.authorize.
+// An upstreamBackend serves content from an external registry. All client reads go through accessControl.decide.
 type upstreamBackend struct{ target }
 
 // allow authorizes the caller. It saves the resulting cache entry in the request context for the subsequent read.
@@ -69,7 +70,24 @@ func (s upstreamBackend) manifestOfTag(ctx context.Context, tag entry) (entry, e
 	return e, err
 }
 
+// blob pads a rejection once, after all steps. The steps depend on where the blob is cached, so padding each of them
+// would still reveal that information.
 func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
+	start := time.Now()
+	b, err := s.openBlob(ctx, ranged)
+	padRejection(ctx, start, err)
+	return b, err
+}
+
+// checkLink is like accessControl.authorized, but does not delay a rejection.
+func (s upstreamBackend) checkLink(ctx context.Context) (entry, error) {
+	if request := requestOf(ctx); request.allowed == s.cacheKey {
+		return request.entry, nil
+	}
+	return s.m.access.authorizeUnpadded(ctx, auth.CallerOf(ctx), s.cacheKey)
+}
+
+func (s upstreamBackend) openBlob(ctx context.Context, ranged bool) (Blob, error) {
 	m, repo, d := s.m, s.repo, s.ref.Digest
 	want := s.want(m.served.sizeOf(repo, d))
 	want.Anonymous = m.access.isAnonymous(ctx, repo)
@@ -81,7 +99,7 @@ func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 		}
 	}
 
-	repoLink, err := m.access.authorized(ctx, s.cacheKey)
+	repoLink, err := s.checkLink(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -131,7 +149,7 @@ func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want
 		return nil, err
 	}
 	// The check is still required, because a manifest can reference any digest.
-	if _, err := s.m.access.authorized(ctx, s.cacheKey); err != nil {
+	if _, err := s.checkLink(ctx); err != nil {
 		_ = b.Close()
 		return nil, err
 	}
