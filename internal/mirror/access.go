@@ -8,8 +8,18 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/sleep"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// These constants limit the retries of a blob's access check after status 429.
+const (
+	maxCheckRetries = 3
+	checkRetryDelay = 500 * time.Millisecond // unless Retry-After is longer
+	// checkRetryWindow is how long after the first attempt a retry may start. The engine is waiting for the response
+	// headers during this time.
+	checkRetryWindow = 10 * time.Second
 )
 
 // An accessControl authorizes client access to upstream content (P6). See permissions.go for how it checks client
@@ -57,12 +67,39 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 }
 
 // authorizeUnpadded is like authorize, but does not delay a rejection.
+//
+// It retries a blob's check after status 429, because an error for one layer can fail the whole pull. The retries
+// happen only if decide has found no cached entry to fall back on.
 func (a *accessControl) authorizeUnpadded(ctx context.Context, caller auth.Caller, k cacheKey) (entry, error) {
-	e, err := a.decide(ctx, caller, k)
-	if err == nil {
-		a.recordPull(k.repo, e)
+	deadline := time.Now().Add(checkRetryWindow)
+	for retries := 0; ; retries++ {
+		e, err := a.decide(ctx, caller, k)
+		if err == nil {
+			a.recordPull(k.repo, e)
+			return e, nil
+		}
+
+		mayRetry := k.kind == tracker.StatBlob && retries < maxCheckRetries
+		if !mayRetry || !awaitRateLimit(ctx, err, deadline) {
+			return e, err
+		}
 	}
-	return e, err
+}
+
+// awaitRateLimit waits until a check that failed with err may be retried, and reports whether to retry it. It returns
+// false immediately if err is not a rate limit, or if the wait would extend beyond the deadline.
+func awaitRateLimit(ctx context.Context, err error, deadline time.Time) bool {
+	limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
+	if !ok {
+		return false
+	}
+	wait := max(checkRetryDelay, limit.RetryAfter)
+	if wait > time.Until(deadline) {
+		return false
+	}
+
+	defer extendTimeout(ctx, checkRetryWindow)()
+	return sleep.For(ctx, wait) == nil
 }
 
 // decide makes all access decisions for upstream content (P6). It returns the entry for k if the content is public or
