@@ -41,6 +41,7 @@ type registry struct {
 
 	transports atomic.Pointer[transports]
 	readingCAs iolock.Mutex // held while replacing transports
+	hasStarted atomic.Bool  // set by the first request; see preconnectRealm
 
 	authorizers     atomic.Pointer[authorizers]
 	lastChallenge   challengeCache

@@ -10,6 +10,8 @@
 // Config.StallTimeout limits pauses within a body. Requests report their activity to the progress.Meter in the caller's
 // context, so that waiting clients do not time out.
 //
+// To save round trips, a request connects to the token service, the registry and the CDN in parallel (see pool.go).
+//
 // The package verifies manifests against their digests, but leaves blob verification to package transfer. It does not
 // cache manifests or tags, or decide which clients may read a repository.
 //

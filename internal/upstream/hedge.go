@@ -52,17 +52,18 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 
 // An attempt is one HTTP request on one connection.
 type attempt struct {
-	connected, reused atomic.Bool
-	cancel            context.CancelFunc
-	done              chan struct{} // closed when resp and err are set
-	resp              *http.Response
-	err               error
+	connected  atomic.Bool
+	mayBeStale atomic.Bool // the connection is not new
+	cancel     context.CancelFunc
+	done       chan struct{} // closed when resp and err are set
+	resp       *http.Response
+	err        error
 }
 
 // sendHedged sends req and returns the attempt whose result should be used. If a reused connection is slow to respond,
 // a NAT gateway may have dropped it, so sendHedged races a second attempt on a new connection.
-func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, req *http.Request) *attempt {
-	first := g.startAttempt(ctx, transport, req)
+func (g *registry) sendHedged(ctx context.Context, conns *pool, req *http.Request) *attempt {
+	first := g.startAttempt(ctx, conns, req)
 	timer := time.NewTimer(g.HedgeDelay() / 2)
 	defer timer.Stop()
 	select {
@@ -70,12 +71,12 @@ func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, re
 		return first
 	case <-timer.C:
 	}
-	if !first.reused.Load() {
+	if !first.mayBeStale.Load() {
 		return first.wait()
 	}
 
-	transport.CloseIdleConnections() // the other idle connections are probably stale too
-	second := g.startAttempt(ctx, transport, req)
+	conns.closeIdle() // the other idle connections are probably stale too
+	second := g.startAttempt(ctx, conns, req)
 	select {
 	case <-first.done:
 		if first.err != nil {
@@ -91,7 +92,7 @@ func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, re
 	return first.wait()
 }
 
-func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, req *http.Request) *attempt {
+func (g *registry) startAttempt(ctx context.Context, conns *pool, req *http.Request) *attempt {
 	a := &attempt{done: make(chan struct{})}
 	ctx, a.cancel = context.WithCancel(ctx)
 	req = req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
@@ -99,12 +100,13 @@ func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, 
 		// connection fails, so close the idle connections to limit the replays (P17).
 		GetConn: func(string) {
 			if isReplay := a.connected.Swap(false); isReplay {
-				transport.CloseIdleConnections()
+				conns.closeIdle()
 			}
 		},
 		GotConn: func(info httptrace.GotConnInfo) {
 			a.connected.Store(true)
-			a.reused.Store(info.Reused)
+			// An early connection counts as new, unless it has been idle for longer than a token request can take.
+			a.mayBeStale.Store(markUsed(info.Conn) || info.IdleTime > g.cfg.AuthTimeout)
 		},
 	}))
 	if req.GetBody != nil {
@@ -114,7 +116,7 @@ func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, 
 	g.health.recordRequest()
 	go func() {
 		defer close(a.done)
-		a.resp, a.err = transport.RoundTrip(req) //nolint:bodyclose // the caller or abandon closes it
+		a.resp, a.err = conns.roundTrip(req) //nolint:bodyclose // the caller or abandon closes it
 		if a.err == nil && a.resp.StatusCode != http.StatusProxyAuthRequired {
 			g.health.recordResponse(sameOrigin(req.URL, g.base))
 		}

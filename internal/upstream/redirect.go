@@ -68,6 +68,7 @@ func (c *Client) followRedirects(ctx context.Context, r request, resp *http.Resp
 	err := targetError(resp)
 	if err == nil && !r.blob.IsZero() && !sameOrigin(at, c.base) {
 		r.authorizer.redirects.SetFor(redirectKey{r.repository, r.blob}, at, c.cfg.RedirectTTL)
+		r.authorizer.pool().cdn.Store(&url.URL{Scheme: at.Scheme, Host: at.Host})
 	}
 	return discardOnError(resp, err)
 }

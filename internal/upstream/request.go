@@ -156,6 +156,11 @@ func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 		if target, ok := r.authorizer.redirects.Get(redirectKey{r.repository, r.blob}); ok {
 			return c.sendToCachedTarget(ctx, r, target)
 		}
+		// Retries get no early connection, because net/http would replay each retry that failed on it.
+		if r.budget.spent == 0 {
+			conns := r.authorizer.pool()
+			conns.preconnect(ctx, conns.cdn.Load())
+		}
 	}
 	resp, err := c.sendToRegistry(ctx, r)
 	if err != nil {
@@ -177,6 +182,7 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	if err := c.checkLogin(ctx, a); err != nil {
 		return nil, err
 	}
+	a.preconnectRealm(ctx)
 	first, err := a.authorize(ctx, r.repository)
 	if err != nil {
 		return nil, err

@@ -79,11 +79,29 @@ func (a *authorizer) requestToken(
 	if err != nil {
 		return "", 0, err
 	}
+	if !sameOrigin(req.URL, a.registry.base) {
+		a.pool().preconnect(ctx, a.registry.base)
+	}
+
 	resp, err := a.roundTrip(ctx, req) //nolint:bodyclose // readTokenResponse closes it
 	if err != nil {
 		return "", 0, err
 	}
 	return readTokenResponse(resp)
+}
+
+// preconnectRealm connects to Config.AuthRealm while the first request is waiting for the registry's challenge. It does
+// not request a token, because the registry may be a transparent mirror with a different challenge, or with none.
+func (a *authorizer) preconnectRealm(ctx context.Context) {
+	g := a.registry
+	if g.hasStarted.Swap(true) || g.lastChallenge.get("").scheme != "" {
+		return
+	}
+
+	realm, err := g.tokenServiceURL(challenge{realm: g.cfg.AuthRealm})
+	if err == nil && !sameOrigin(realm, g.base) {
+		a.pool().preconnect(ctx, realm)
+	}
 }
 
 // TokenServiceResponds reports whether the service at Config.AuthRealm currently responds to an anonymous token

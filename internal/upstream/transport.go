@@ -20,8 +20,8 @@ const maxHeaderBytes = 128 << 10
 // transports holds the connection pools for one upstream. Requests made as the farm use the farm pool, which presents
 // the client certificate if one is configured. All other requests use the plain pool.
 type transports struct {
-	plain *http.Transport
-	farm  *http.Transport
+	plain *pool
+	farm  *pool
 	roots *x509.CertPool // nil means the system CAs loaded at startup
 }
 
@@ -32,7 +32,7 @@ func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (*tr
 	if err != nil {
 		return nil, err
 	}
-	plain := newTransport(cfg, guard, roots)
+	plain := newPool(newTransport(cfg, guard, roots))
 	if cfg.CertFile == "" {
 		return &transports{plain, plain, roots}, nil
 	}
@@ -42,15 +42,17 @@ func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (*tr
 	}
 	farm := newTransport(cfg, guard, roots)
 	farm.TLSClientConfig.Certificates = []tls.Certificate{certificate}
-	return &transports{plain, farm, roots}, nil
+	return &transports{plain, newPool(farm), roots}, nil
 }
 
-func (t *transports) forIdentity(a *authorizer) *http.Transport {
+func (t *transports) forIdentity(a *authorizer) *pool {
 	if a.isFarm {
 		return t.farm
 	}
 	return t.plain
 }
+
+func (a *authorizer) pool() *pool { return a.registry.transports.Load().forIdentity(a) }
 
 func (t *transports) hasSameCAs(other *transports) bool {
 	system := systemCAs()
@@ -58,8 +60,8 @@ func (t *transports) hasSameCAs(other *transports) bool {
 }
 
 func (t *transports) closeIdle() {
-	t.plain.CloseIdleConnections()
-	t.farm.CloseIdleConnections()
+	t.plain.closeIdle()
+	t.farm.closeIdle()
 }
 
 // refreshCAs reloads the certificate files, replaces the transports if the CAs have changed, and returns the current

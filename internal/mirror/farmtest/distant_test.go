@@ -48,7 +48,7 @@ func pullLayers(t *testing.T, n *testfarm.Node, layers []images.Blob) (longest t
 // P1, P17.
 func TestTheFirstPullFromADistantUpstreamTakesFewRoundTrips(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const large, small, maxRoundTrips = 300 * kB, 5 * kB, 34
+		const large, small, maxRoundTrips = 300 * kB, 5 * kB, 28
 		f := startDistantFarm(t, testfarm.Options{Servers: 3, Agents: 5})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "amd64",
 			large, small, small, large, small, small, small, large, small, small, large, small, small, small)

@@ -1,0 +1,157 @@
+package upstream_test
+
+import (
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"net/http"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/simnet"
+)
+
+// downloadAndIdle lets c discover the token service and the CDN, and waits until its connections and token expire.
+func (r *distantRegistry) downloadAndIdle(c *upstream.Client) {
+	r.t.Helper()
+	r.check(read(r.t.Context(), c, repo, digestOf(nil)))
+	time.Sleep(2 * time.Minute)
+	r.reset()
+}
+
+func TestPreconnectSavesRoundTrips(t *testing.T) {
+	type cost struct{ roundTrips, dials, requests int }
+
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		c := r.client()
+
+		for _, step := range []struct {
+			repository string
+			idle       time.Duration
+			want       cost
+		}{
+			{"first/request", 0, cost{8, 3, 4}},
+			{"open/connections", time.Second, cost{3, 0, 3}},
+			{"closed/connections", 2 * time.Minute, cost{5, 3, 3}},
+		} {
+			time.Sleep(step.idle)
+			r.reset()
+
+			took := elapsed(func() { r.check(read(t.Context(), c, step.repository, digestOf(nil))) })
+			got := cost{int(took / roundTripTime), r.count("dial"), r.count("request")}
+			if got != step.want {
+				t.Errorf("download from %s cost %+v; want %+v", step.repository, got, step.want)
+			}
+		}
+	})
+}
+
+// net/http reports an early connection as reused, but a slow response on it does not indicate a stale connection.
+func TestPreconnectDoesNotRepeatSlowRequests(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		c := r.client()
+		r.downloadAndIdle(c)
+		r.handle(registryHost, func(w http.ResponseWriter, q *http.Request) {
+			time.Sleep(3 * time.Second)
+			serveRegistry(w, q)
+		})
+
+		_, _, _, err := c.Manifest(t.Context(), repo, "1", nil)
+		r.check(err)
+		time.Sleep(5 * time.Second) // lets all handlers return
+
+		if got := r.count("request " + registryHost + " GET /v2/" + repo); got != 1 {
+			t.Errorf("Manifest sent %d requests for the manifest; want 1", got)
+		}
+	})
+}
+
+// A NAT gateway may drop an early connection that has remained unused for a long time.
+func TestPreconnectReplacesStaleConnection(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		c := r.client()
+		r.downloadAndIdle(c)
+
+		c.IsPublic(t.Context(), repo) // requests a token, but sends nothing to the registry
+		time.Sleep(time.Minute)
+		r.network.BlackholeConns(r.clientHost, r.serverHost)
+
+		withToken := c.As(upstream.ClientIdentity("Bearer token"))
+		took := elapsed(func() { r.check(read(t.Context(), withToken, repo, digestOf(nil))) })
+		if took > 4*time.Second {
+			t.Errorf("download took %v; want at most 4s", took)
+		}
+	})
+}
+
+// The redirect target of an anonymous request must not receive the farm's client certificate.
+func TestPreconnectKeepsCDNPerPool(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		config, certificate, err := hub.SelfSigned("farm")
+		r.check(err)
+		key, err := x509.MarshalPKCS8PrivateKey(config.Certificates[0].PrivateKey)
+		r.check(err)
+		file := filepath.Join(t.TempDir(), "farm.pem")
+		keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
+		r.check(os.WriteFile(file, append(certificate, keyPEM...), 0o600))
+
+		farm := r.client(func(cfg *upstream.Config) {
+			cfg.CertFile = file
+			cfg.KeyFile = file
+			cfg.Username = "farm"
+			cfg.Password = password
+		})
+		r.downloadAndIdle(farm.As(upstream.Anonymous()))
+
+		r.handle(registryHost, serveBlob)
+		r.check(read(t.Context(), farm, repo, digestOf(nil)))
+
+		if got := r.count("dial " + cdnHost); got != 0 {
+			t.Errorf("the farm's download dialled the CDN %d times; want 0", got)
+		}
+	})
+}
+
+func TestPreconnectChecksAddress(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		c := r.client()
+		r.downloadAndIdle(c)
+
+		internal := r.network.AddHost(netip.MustParseAddr("10.0.0.2"))
+		_, err := internal.Listen(t.Context(), "tcp", ":443", nil)
+		r.check(err)
+		r.network.SetName(cdnHost, internal.IP())
+
+		err = read(t.Context(), c, repo, digestOf(nil))
+		if got := internal.Received(); got != 0 || !errors.Is(err, oci.ErrInternalAddress) {
+			t.Errorf("download = %v, and the internal host received %d bytes; want ErrInternalAddress and 0", err, got)
+		}
+	})
+}
+
+// A former CDN that no longer accepts connections must not be dialled for every blob (P17).
+func TestPreconnectIsRateLimited(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		r.serverHost.SetNetworkLink(simnet.LAN())
+		c := r.client()
+		r.downloadAndIdle(c)
+
+		r.handle(registryHost, serveBlob)
+		r.network.SetName(cdnHost)
+		for range 25 {
+			r.check(read(t.Context(), c, repo, digestOf(nil)))
+			time.Sleep(100 * time.Millisecond)
+		}
+
+		// The limit allows a burst of eight and two more connections, of which the registry uses one.
+		if got := r.count("dial " + cdnHost); got != 9 {
+			t.Errorf("25 downloads in 2.5s dialled the CDN %d times; want 9", got)
+		}
+	})
+}
