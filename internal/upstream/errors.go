@@ -23,6 +23,8 @@ var (
 	errServer       = errors.New("status") // 408, or 500 and above
 	// errNotImplemented is the error for status 501. Unlike other server errors, it is not transient.
 	errNotImplemented = serverStatusError(http.StatusNotImplemented)
+	// errNotPublic indicates that Docker Hub denied access with two different anonymous tokens.
+	errNotPublic = fmt.Errorf("%w", oci.ErrUnauthorized)
 	// errWebPage reports a response that is not from a registry, such as the login page of a proxy.
 	errWebPage = fmt.Errorf("%w: response is not from a registry and may be a login page", oci.ErrUnavailable)
 )
@@ -87,7 +89,7 @@ func isStatusError(err error) bool {
 // mayAllowGet reports whether a GET request may succeed although the HEAD request failed with err. Some registries
 // reject HEAD with an arbitrary status, and some storage URLs are signed for GET only.
 func mayAllowGet(err error) bool {
-	if errors.Is(err, errNoToken) || errors.Is(err, ErrFarmCredentials) {
+	if errors.Is(err, errNoToken) || errors.Is(err, ErrFarmCredentials) || errors.Is(err, errNotPublic) {
 		return false
 	}
 	return oci.IsRejection(err) || isStatusError(err) ||

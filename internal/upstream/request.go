@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -172,8 +173,8 @@ func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 	return discardOnError(resp, statusError(resp))
 }
 
-// sendToRegistry sends r to the registry itself and returns the response regardless of status. If r is rejected, it
-// reauthenticates and retries once.
+// sendToRegistry sends r to the registry itself and returns the response, which may have an error status. If r is
+// rejected, it reauthenticates and retries once.
 func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response, error) {
 	if r.kind == kindPing {
 		return c.ping(ctx, r.authorizer)
@@ -210,7 +211,20 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	if first != "" {
 		r.budget.chargeRenewal()
 	}
-	return c.sendTo(ctx, r, target, second)
+
+	retried, err := c.sendTo(ctx, r, target, second)
+	if err == nil && c.isScopeDenial(a, resp) && c.isScopeDenial(a, retried) {
+		return discardOnError(retried, errNotPublic)
+	}
+	return retried, err
+}
+
+// isScopeDenial reports whether resp is Docker Hub's rejection of an anonymous token that does not grant access to the
+// repository. A single rejection is not conclusive, because the token service may have issued a faulty token.
+func (c *Client) isScopeDenial(a *authorizer, resp *http.Response) bool {
+	sentAnonymousToken := a.source == nil && resp.Request.Header.Get("Authorization") != ""
+	return c.IsDockerHub() && sentAnonymousToken && resp.StatusCode == http.StatusUnauthorized &&
+		strings.Contains(resp.Header.Get("WWW-Authenticate"), `error="insufficient_scope"`)
 }
 
 // authorizeWithoutChallenge returns an Authorization header for a registry that rejected an anonymous request without

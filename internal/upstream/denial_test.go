@@ -1,0 +1,61 @@
+package upstream_test
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+)
+
+func TestResolveSkipsGetAfterScopeDenial(t *testing.T) {
+	const (
+		scope   = "insufficient_scope"
+		invalid = "invalid_token"
+	)
+	for name, tc := range map[string]struct {
+		host     string
+		user     string
+		problems []string // the errors in the registry's first responses
+		wantErr  error
+		wantGets int
+	}{
+		"private":        {registryHost, "", []string{scope, scope}, oci.ErrUnauthorized, 0},
+		"one bad token":  {registryHost, "", []string{scope}, nil, 0},
+		"expired token":  {registryHost, "", []string{invalid, scope}, nil, 1},
+		"other error":    {registryHost, "", []string{scope, invalid}, nil, 1},
+		"credentials":    {registryHost, "ann", []string{scope, scope}, nil, 1},
+		"other registry": {cdnHost, "", []string{scope, scope}, nil, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+				r.handle(tc.host, serveRegistry)
+				c := r.client(func(cfg *upstream.Config) {
+					cfg.URL = "https://" + tc.host
+					cfg.Username = tc.user
+				})
+				r.check(c.Ping(t.Context()))
+
+				r.reset()
+				r.handle(tc.host, func(w http.ResponseWriter, q *http.Request) {
+					n := r.count("request " + tc.host)
+					if n > len(tc.problems) {
+						serveRegistry(w, q)
+						return
+					}
+					w.Header().Set("WWW-Authenticate",
+						fmt.Sprintf(`Bearer realm="https://%s/token",error=%q`, tokenHost, tc.problems[n-1]))
+					w.WriteHeader(http.StatusUnauthorized)
+				})
+
+				_, _, err := c.Resolve(t.Context(), repo, "1", nil)
+				gets := r.count("request " + tc.host + " GET")
+				if !errors.Is(err, tc.wantErr) || gets != tc.wantGets {
+					t.Errorf("Resolve = %v after %d GET requests; want %v after %d", err, gets, tc.wantErr, tc.wantGets)
+				}
+			})
+		})
+	}
+}
