@@ -95,6 +95,23 @@ func IsRejectedRedirect(err error) bool {
 		errors.Is(err, ErrUntrustedStorage)
 }
 
+// A StorageConnError indicates that this node got no response from the storage server or CDN to which the upstream
+// redirected a request.
+type StorageConnError struct {
+	Host string // may be shown to clients, unlike the rest of a signed URL
+	Err  error
+}
+
+func (e *StorageConnError) Error() string { return e.Summary() + ": " + e.Err.Error() }
+
+// Summary returns a message for clients. It omits the cause, which may contain internal addresses.
+func (e *StorageConnError) Summary() string {
+	return fmt.Sprintf("the upstream's storage server %.200s cannot be reached", e.Host)
+}
+
+// Unwrap returns e.Err.
+func (e *StorageConnError) Unwrap() error { return e.Err }
+
 // A Scope describes how widely a failure applies, which determines what to try next.
 type Scope int
 

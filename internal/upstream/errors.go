@@ -46,6 +46,12 @@ func (e *connError) Error() string { return oci.ErrUnavailable.Error() + ": " + 
 
 func (e *connError) Unwrap() []error { return []error{oci.ErrUnavailable, e.cause} }
 
+// A responseError describes an unusable response. It is safe to show in the node's status, because it contains no part
+// of a URL other than the host.
+type responseError string
+
+func (e responseError) Error() string { return string(e) }
+
 // maxErrorBytes limits how much of an error response's body is read.
 const maxErrorBytes = 8 << 10
 

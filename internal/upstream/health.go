@@ -222,10 +222,13 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 		return result{problem: what + how, cause: cause, began: began, at: time.Now()}
 	}
 	path, isConnErr := errors.AsType[*connError](err)
+	unusable, isUnusable := errors.AsType[responseError](err)
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	switch {
 	case isConnErr:
 		return failed("fail: "+path.cause.Error(), connCause(path.cause))
+	case isUnusable:
+		return failed("fail: "+unusable.Error(), CauseUnknown)
 	case errors.Is(err, errNoFirstByte):
 		return failed("get no response", CauseConnection)
 	case errors.Is(err, errServer):

@@ -90,7 +90,7 @@ func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL)
 // sendToOtherHost requests one anonymously. If it used credentials, a malicious host could point its challenge at the
 // registry's token service and receive a token issued for this identity.
 func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
-	resp, err := c.sendTo(ctx, r, target, "")
+	resp, err := c.sendToStorage(ctx, r, target, "")
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {
 		return resp, err
 	}
@@ -115,13 +115,31 @@ func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL
 		if rejected != "" {
 			r.budget.chargeRenewal()
 		}
-		resp, err = c.sendTo(ctx, r, target, authorization)
+		resp, err = c.sendToStorage(ctx, r, target, authorization)
 		if err != nil || resp.StatusCode != http.StatusUnauthorized {
 			return resp, err
 		}
 		rejected = authorization
 	}
 	return resp, nil
+}
+
+// sendToStorage is like sendTo, but adds the target's host to a connection error. The cause does not always include it,
+// for example if a proxy rejects the connection.
+func (c *Client) sendToStorage(
+	ctx context.Context, r request, target *url.URL, authorization string,
+) (*http.Response, error) {
+	resp, err := c.sendTo(ctx, r, target, authorization)
+	failure, ok := errors.AsType[*connError](err)
+	if !ok || oci.IsRejectedRedirect(err) {
+		return resp, err
+	}
+
+	withHost := &connError{&oci.StorageConnError{Host: target.Host, Err: failure.cause}}
+	if _, isTransient := errors.AsType[*transient](err); isTransient {
+		return nil, &transient{error: withHost}
+	}
+	return nil, withHost
 }
 
 func isRedirect(resp *http.Response) bool {
@@ -150,8 +168,8 @@ func targetError(resp *http.Response) error {
 	if resp.StatusCode == http.StatusForbidden {
 		rejection = ErrStorageDenied
 	}
-	err := fmt.Errorf("%w: %w: %s returned status %d",
-		oci.ErrUnavailable, rejection, resp.Request.URL.Host, resp.StatusCode)
+	cause := responseError(fmt.Sprintf("%.200s returned status %d", resp.Request.URL.Host, resp.StatusCode))
+	err := fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, rejection, cause)
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
 	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // S3 or CloudFront signed URL has expired
 		return &transient{error: err}

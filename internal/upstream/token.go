@@ -132,12 +132,26 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 func readTokenResponse(resp *http.Response) (token string, ttl time.Duration, err error) {
 	defer discard(resp)
 	switch err := statusError(resp); {
+	case isRedirect(resp):
+		return "", 0, tokenRedirectError(resp)
 	case errors.Is(err, oci.ErrNotFound), errors.Is(err, oci.ErrNameUnknown), errors.Is(err, oci.ErrUnsupported):
 		return "", 0, fmt.Errorf("%w: token service returned status %d", oci.ErrUnavailable, resp.StatusCode)
 	case err != nil:
 		return "", 0, err
 	}
 	return readToken(resp.Body)
+}
+
+// tokenRedirectError returns the error for a redirect by the token service. Such redirects are never followed, because
+// a 401 from a sign-in page would look like the upstream's denial and invalidate cached tags.
+func tokenRedirectError(resp *http.Response) error {
+	destination := "an invalid URL"
+	if target, err := redirectTarget(resp.Request.URL, resp); err == nil {
+		destination = target.Host
+	}
+
+	cause := responseError(fmt.Sprintf("the token service redirected the request to %.200s", destination))
+	return fmt.Errorf("%w: %w", oci.ErrUnavailable, cause)
 }
 
 // tokenRequest builds a token request. It returns an error rather than send credentials to an untrusted host.

@@ -97,7 +97,7 @@ func ErrorFor(err error, k Kind) *Error {
 	}
 	for _, row := range errorTable {
 		if errors.Is(err, row.is) {
-			return row.response.withFarmError(err)
+			return row.response.withCause(err)
 		}
 	}
 	if errors.Is(err, oci.ErrNotFound) {
@@ -171,16 +171,19 @@ var upstreamFailed = NewError(http.StatusServiceUnavailable, CodeUnavailable,
 var upstreamTimeout = NewError(http.StatusServiceUnavailable, CodeUnavailable,
 	"the upstream did not send any data in time")
 
-// withFarmError avoids blaming the upstream for a failure within the farm. If f describes an upstream failure but err
-// is an oci.FarmError, it returns a copy of f with the FarmError's message. Otherwise it returns f.
-func (f *Error) withFarmError(err error) *Error {
-	fault, inFarm := errors.AsType[oci.FarmError](err)
-	if !f.isUpstreamFailure() || !inFarm {
+// withCause avoids blaming the upstream registry for a failure elsewhere. If f describes an upstream failure but err is
+// an oci.FarmError or an *oci.StorageConnError, the result has that error's message. Otherwise it returns f.
+func (f *Error) withCause(err error) *Error {
+	if !f.isUpstreamFailure() {
 		return f
 	}
-	named := *f
-	named.Message = fault.Error()
-	return &named
+	if fault, ok := errors.AsType[oci.FarmError](err); ok {
+		return NewError(f.Status, f.Code, fault.Error())
+	}
+	if storage, ok := errors.AsType[*oci.StorageConnError](err); ok {
+		return NewError(f.Status, f.Code, storage.Summary())
+	}
+	return f
 }
 
 func (f *Error) isUpstreamFailure() bool {

@@ -47,7 +47,10 @@ func (m *machine) onNodeError(s *source, err error) {
 		return // keep the first source's error
 	}
 	// Don't overwrite an upstream response with a connectivity error, or a 404 could be reported as an outage.
-	if oci.ScopeOf(err) != oci.ScopeNode || oci.ScopeOf(m.err) == oci.ScopeNode {
+	// Also keep a local error that identifies an unreachable host, because errors from peers lack that detail.
+	_, hasHost := errors.AsType[*oci.StorageConnError](m.err)
+	isReplaceable := oci.ScopeOf(m.err) == oci.ScopeNode && !hasHost
+	if oci.ScopeOf(err) != oci.ScopeNode || isReplaceable {
 		m.err = err
 	}
 	if m.upstreamFailed {
