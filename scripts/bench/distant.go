@@ -48,18 +48,28 @@ func missingForDistant(context.Context) error {
 type distantSite struct {
 	*site
 	result     *result
-	groups     []*engineGroup
+	groups     map[string]*engineGroup // by engine name
 	imageCount int
 }
 
 // An engineGroup holds three instances of one container engine. The direct instance pulls from the upstream, and the
 // other two pull through the farm from different hosts.
 type engineGroup struct {
-	name                  string
 	direct, first, second pullFunc
 }
 
+// A distantCase describes one comparison of a direct pull with pulls through the farm.
+type distantCase struct {
+	engine  string
+	sizes   []int64             // layer sizes in bytes
+	creds   netfarm.Credentials // zero for a public image
+	newFarm bool                // no node has contacted the upstream yet
+}
+
+func (c distantCase) isPrivate() bool { return c.creds.User != "" }
+
 // measureDistant compares direct pulls from a distant registry with pulls through a farm, for each engine and image.
+// It also measures the farm's very first pull and a private image, each with one engine.
 func measureDistant(ctx context.Context, b *bench, r *result) error {
 	layers := distantLayers()
 	if b.quick {
@@ -67,22 +77,43 @@ func measureDistant(ctx context.Context, b *bench, r *result) error {
 		layers = layers[len(layers)-1:]
 	}
 	return b.withSite(ctx, nil, func(s *site) error {
-		d := &distantSite{site: s, result: r}
+		d := &distantSite{site: s, result: r, groups: map[string]*engineGroup{}}
 		s.agents = siteHosts - servers
-		for _, step := range []func(context.Context) error{d.shapeLinks, d.startNodes, d.startEngines, d.warmUp} {
+		for _, step := range []func(context.Context) error{d.shapeLinks, d.startNodes, d.startEngines} {
 			if err := step(ctx); err != nil {
 				return err
 			}
 		}
-		for _, g := range d.groups {
+
+		if err := d.compareAll(ctx, distantCase{engine: docker29, sizes: layers[0], newFarm: true}); err != nil {
+			return err
+		}
+		if err := d.warmUp(ctx); err != nil {
+			return err
+		}
+
+		var cases []distantCase
+		for _, e := range engines() {
 			for _, sizes := range layers {
-				if err := d.compare(ctx, g, sizes); err != nil {
-					return fmt.Errorf("%s, %d layers: %w", g.name, len(sizes), err)
-				}
+				cases = append(cases, distantCase{engine: e.name, sizes: sizes})
 			}
 		}
-		return nil
+		cases = append(cases, distantCase{
+			engine: containerd2,
+			sizes:  layers[len(layers)-1],
+			creds:  netfarm.Credentials{User: "bench", Password: "bench-password"},
+		})
+		return d.compareAll(ctx, cases...)
 	})
+}
+
+func (d *distantSite) compareAll(ctx context.Context, cases ...distantCase) error {
+	for _, c := range cases {
+		if err := d.compare(ctx, c); err != nil {
+			return fmt.Errorf("%s, %d layers: %w", c.engine, len(c.sizes), err)
+		}
+	}
+	return nil
 }
 
 func (d *distantSite) shapeLinks(ctx context.Context) error {
@@ -109,7 +140,7 @@ func (d *distantSite) startEngines(ctx context.Context) error {
 		if err := outside.Resolve(netfarm.DockerHub().At(d.hubHost)); err != nil {
 			return err
 		}
-		g := &engineGroup{name: e.name}
+		g := &engineGroup{}
 		if g.direct, err = e.start(ctx, outside); err != nil {
 			return err
 		}
@@ -119,7 +150,7 @@ func (d *distantSite) startEngines(ctx context.Context) error {
 		if g.second, err = e.start(ctx, d.hosts[i], nodeURL); err != nil {
 			return err
 		}
-		d.groups = append(d.groups, g)
+		d.groups[e.name] = g
 	}
 	return nil
 }
@@ -132,11 +163,11 @@ func (d *distantSite) warmUp(ctx context.Context) error {
 	var pulls errgroup.Group
 	for _, g := range d.groups {
 		for _, pull := range []pullFunc{g.direct, g.first, g.second} {
-			reference, _, err := d.addImage(ctx, slices.Repeat([]int64{4e3}, 6))
+			reference, _, err := d.addImage(ctx, distantCase{sizes: slices.Repeat([]int64{4e3}, 6)})
 			if err != nil {
 				return errors.Join(err, pulls.Wait())
 			}
-			pulls.Go(func() error { return pull(ctx, reference) })
+			pulls.Go(func() error { return pull(ctx, reference, netfarm.Credentials{}) })
 		}
 	}
 	return pulls.Wait()
@@ -144,11 +175,11 @@ func (d *distantSite) warmUp(ctx context.Context) error {
 
 // addImage adds an image with unique layers to the mock registry, wrapped in an index, and returns its reference. Each
 // image gets a new repository so that clients cannot reuse cached tokens.
-func (d *distantSite) addImage(ctx context.Context, sizes []int64) (string, *images.Image, error) {
+func (d *distantSite) addImage(ctx context.Context, c distantCase) (string, *images.Image, error) {
 	d.imageCount++
 	seed := uint64(1000*d.bench.run + d.imageCount)
 	image, err := images.Build(ctx, filepath.Join(d.net.Dir(), "images"),
-		images.Spec{Compression: images.GzipStored, Layers: images.RandomLayers(seed, sizes...)})
+		images.Spec{Compression: images.GzipStored, Layers: images.RandomLayers(seed, c.sizes...)})
 	if err != nil {
 		return "", nil, err
 	}
@@ -157,30 +188,37 @@ func (d *distantSite) addImage(ctx context.Context, sizes []int64) (string, *ima
 		return "", nil, err
 	}
 	name := fmt.Sprint(repo, seed)
+	if c.isPrivate() {
+		d.hub.SetPassword(c.creds.User, c.creds.Password)
+		d.hub.SetReaders(name, c.creds.User)
+	}
 	return "docker.io/" + name + ":" + tag, image, index.AddTo(d.hub, name, tag)
 }
 
-// compare pulls a new image with each engine in the group, verifies the upstream traffic and records the times.
-func (d *distantSite) compare(ctx context.Context, g *engineGroup, sizes []int64) error {
-	reference, image, err := d.addImage(ctx, sizes)
+// compare pulls a new image with each instance of an engine, verifies the upstream traffic and records the times.
+func (d *distantSite) compare(ctx context.Context, c distantCase) error {
+	reference, image, err := d.addImage(ctx, c)
 	if err != nil {
 		return err
 	}
 	touchMemory(siteHosts * image.UniqueBytes())
+
+	g := d.groups[c.engine]
 	var direct, first, second enginePull
 	err = d.bench.alternate(func() (err error) {
-		direct, err = d.timePull(ctx, g.name+", direct", g.direct, reference)
+		direct, err = d.timePull(ctx, c.engine+", direct", g.direct, reference, c.creds)
 		return err
 	}, func() (err error) {
-		if first, err = d.timePull(ctx, g.name+", first host", g.first, reference); err != nil {
+		if first, err = d.timePull(ctx, c.engine+", first host", g.first, reference, c.creds); err != nil {
 			return err
 		}
-		second, err = d.timePull(ctx, g.name+", second host", g.second, reference)
+		second, err = d.timePull(ctx, c.engine+", second host", g.second, reference, c.creds)
 		return err
 	})
 	if err != nil {
 		return err
 	}
+
 	err = errors.Join(direct.checkCold(image), first.checkCold(image), first.checkMirrored(), second.checkMirrored())
 	if err != nil {
 		return err
@@ -188,15 +226,28 @@ func (d *distantSite) compare(ctx context.Context, g *engineGroup, sizes []int64
 	if n := second.upstream.BlobBytes; n > 0 {
 		return fmt.Errorf("the second host's pull downloaded %d bytes from the upstream; want 0", n)
 	}
-	label := fmt.Sprintf("a %d-layer, %s image with %s", len(sizes), megabytes(image.UniqueBytes()), g.name)
+
+	kind := "image"
+	if c.isPrivate() {
+		kind = "private image"
+	}
+	label := fmt.Sprintf("a %d-layer, %s %s with %s", len(c.sizes), megabytes(image.UniqueBytes()), kind, c.engine)
 	what := "Cold pull of " + label + " from a distant registry"
+	if c.newFarm {
+		what += ", just after the farm has started"
+	}
+
 	d.result.add(what, "s", first.seconds).compare("without a farm", direct.seconds)
-	d.result.add("Warm pull of "+label+" on a second host", "s", second.seconds)
+	if !c.newFarm {
+		d.result.add("Warm pull of "+label+" on a second host", "s", second.seconds)
+	}
 	return nil
 }
 
 // timePull closes all connections to the upstream, verifies the link's latency and measures one pull.
-func (d *distantSite) timePull(ctx context.Context, label string, pull pullFunc, reference string) (enginePull, error) {
+func (d *distantSite) timePull(
+	ctx context.Context, label string, pull pullFunc, reference string, creds netfarm.Credentials,
+) (enginePull, error) {
 	ctx, cancel := context.WithTimeout(ctx, distantPullTimeout)
 	defer cancel()
 	d.hub.CloseConnections()
@@ -208,7 +259,7 @@ func (d *distantSite) timePull(ctx context.Context, label string, pull pullFunc,
 	d.hub.Reset()
 	idleBefore, totalBefore := machineTimes()
 	start := time.Now()
-	if err := pull(ctx, reference); err != nil {
+	if err := pull(ctx, reference, creds); err != nil {
 		return enginePull{}, err
 	}
 	p := enginePull{label: label, seconds: time.Since(start).Seconds(), upstream: d.hub.Stats()}

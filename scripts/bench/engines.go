@@ -13,8 +13,14 @@ import (
 // toolsDir is where "make tools" installs the container engines.
 const toolsDir = ".cache/tools"
 
-// A pullFunc pulls and unpacks an image with a running engine.
-type pullFunc func(ctx context.Context, reference string) error
+const (
+	docker29    = "Docker 29"
+	containerd2 = "containerd 2"
+)
+
+// A pullFunc pulls and unpacks an image with a running engine. Only containerd uses the credentials, because Docker
+// does not send credentials to a mirror by default.
+type pullFunc func(ctx context.Context, reference string, creds netfarm.Credentials) error
 
 // An engine is a specific version of a container engine.
 type engine struct {
@@ -26,8 +32,8 @@ type engine struct {
 func engines() []engine {
 	return []engine{
 		{"Docker 26", "docker-26/dockerd", launchDocker},
-		{"Docker 29", "docker-29/dockerd", launchDocker},
-		{"containerd 2", "containerd-2/containerd", launchContainerd},
+		{docker29, "docker-29/dockerd", launchDocker},
+		{containerd2, "containerd-2/containerd", launchContainerd},
 	}
 }
 
@@ -50,7 +56,9 @@ func launchDocker(ctx context.Context, h *netfarm.Host, mirrors []string) (pullF
 	if err != nil {
 		return nil, err
 	}
-	return docker.Pull, nil
+	return func(ctx context.Context, reference string, _ netfarm.Credentials) error {
+		return docker.Pull(ctx, reference)
+	}, nil
 }
 
 func launchContainerd(ctx context.Context, h *netfarm.Host, mirrors []string) (pullFunc, error) {
@@ -62,8 +70,8 @@ func launchContainerd(ctx context.Context, h *netfarm.Host, mirrors []string) (p
 	if err != nil {
 		return nil, err
 	}
-	return func(ctx context.Context, reference string) error {
-		_, err := containerd.PullByCRI(ctx, netfarm.Credentials{}, reference)
+	return func(ctx context.Context, reference string, creds netfarm.Credentials) error {
+		_, err := containerd.PullByCRI(ctx, creds, reference)
 		return err
 	}, nil
 }

@@ -45,7 +45,7 @@ func figures() []figure {
 		},
 		{
 			name: "distant", about: "Docker and containerd pull from a registry 200 ms away, with and without a farm",
-			runTime: 200 * time.Second, missing: missingForDistant, measure: measureDistant,
+			runTime: 220 * time.Second, missing: missingForDistant, measure: measureDistant,
 		},
 		{
 			name: "docker-pull", about: "docker pull from a warm peer, and from a file server on the same host",

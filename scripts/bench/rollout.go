@@ -126,8 +126,12 @@ func (b *bench) netConfig() netfarm.Config { return netfarm.Config{Dir: b.dir, K
 
 // startNodes starts a node on each host, and waits until they form a farm.
 func (s *site) startNodes(ctx context.Context) error {
+	// The default auth_realm does not apply, because the mock token service uses a different port than Docker Hub's.
+	config := cacheConfig + fmt.Sprintf("upstreams: {docker.io: {auth_realm: %q, auth_service: %q}}\n",
+		s.hub.TokenURL(), hub.Default().Service)
+
 	for i, h := range s.hosts {
-		spec := netfarm.NodeSpec{Program: s.bench.p2pd, Seeds: s.hosts[:3], Config: cacheConfig}
+		spec := netfarm.NodeSpec{Program: s.bench.p2pd, Seeds: s.hosts[:3], Config: config}
 		if i >= len(s.hosts)-s.agents {
 			token, err := s.hosts[0].JoinToken(ctx, false)
 			if err != nil {

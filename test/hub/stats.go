@@ -95,7 +95,8 @@ type Stats struct {
 	Manifests map[string]ManifestStats `json:"manifests"`
 	// ByUser is keyed by user name; "" stands for anonymous requests.
 	ByUser map[string]UserStats `json:"by_user"`
-	// ByUserAgent counts authorized requests by their User-Agent header.
+	// ByUserAgent counts authorized requests by their User-Agent header. It excludes token requests, which an engine
+	// sends itself even if it pulls a private image through a mirror.
 	ByUserAgent map[string]int64 `json:"by_user_agent"`
 	// ManifestGets is the number of manifest GETs. Unlike HEAD requests, they count towards the pull limit.
 	ManifestGets  int64 `json:"manifest_gets"`
@@ -149,7 +150,9 @@ func (c *counters) change(f func(s *Stats)) {
 
 func (c *counters) countRequest(q request, r *http.Request) {
 	c.change(func(s *Stats) {
-		s.ByUserAgent[r.UserAgent()]++
+		if q.kind != Token {
+			s.ByUserAgent[r.UserAgent()]++
+		}
 		switch q.kind {
 		case Manifest:
 			c.manifest(s, q)
