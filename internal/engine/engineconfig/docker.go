@@ -39,11 +39,11 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	}
 	c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
-		if err != nil || startsWith(mirrors, m) {
+		hasPrevious := slices.ContainsFunc(mirrors, e.previousAddresses(m).isMirror)
+		if err != nil || (startsWith(mirrors, m) && !hasPrevious) {
 			return text, err
 		}
-		others := slices.DeleteFunc(mirrors, m.hasURL)
-		return withDockerMirrors(text, append([]string{m.url()}, others...))
+		return withDockerMirrors(text, append([]string{m.url()}, e.otherMirrors(mirrors, m)...))
 	})
 	if err != nil {
 		return nil, err
@@ -62,6 +62,20 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	}
 	files, err := tree.plan(e, m, registries)
 	return append(files, c), err // daemon.json comes last, because it is unsafe without hosts.toml
+}
+
+// previousAddresses returns a record of the addresses that the node had before m.Address.
+func (e Engine) previousAddresses(m Mirror) record {
+	r, _, _ := e.readRecord() // hostsTree.plan reports an invalid record
+	return r.without(m)
+}
+
+// otherMirrors returns the URLs that refer to neither the node's current address nor a previous address.
+func (e Engine) otherMirrors(urls []string, m Mirror) []string {
+	previous := e.previousAddresses(m)
+	return slices.DeleteFunc(slices.Clone(urls), func(url string) bool {
+		return m.hasURL(url) || previous.isMirror(url)
+	})
 }
 
 // undoDocker returns the changes that remove the node from daemon.json and from all hosts.toml files.

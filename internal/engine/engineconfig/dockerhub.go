@@ -44,7 +44,7 @@ func (i dockerInfo) hostsWithHub(ctx context.Context, e Engine, m Mirror) hostsT
 
 	tree := i.hosts(e)
 	tree.hub = &hubFile{certsDir: tree.configPath}
-	for _, address := range slices.DeleteFunc(addresses, m.hasURL) {
+	for _, address := range e.otherMirrors(addresses, m) {
 		if target, err := parseMirror(address); err == nil {
 			tree.hub.mirrors = append(tree.hub.mirrors, daemonMirror{target, insecure.covers(ctx, target.Host)})
 		}

@@ -302,3 +302,12 @@ func TestTopLevelCAAppliesToAliasAndMirrors(t *testing.T) {
 		t.Errorf("caFile for an entry in registry-mirrors = %q; want hub.pem", got)
 	}
 }
+
+func TestPortChangeUpdatesBothDockerFiles(t *testing.T) {
+	e := dockerWith(t, map[string]string{daemonFile: corpMirror})
+	apply(t, e, Mirror{Address: "127.0.0.1:5001"})
+
+	apply(t, e, mirror)
+	checkHubFile(t, e, nodeEntry+corpEntry+pushEntry+referrersEntry+corpReferrers)
+	mustHave(t, filepath.Join(e.Dir, daemonFile), `{"registry-mirrors": ["http://127.0.0.1:5000","https://corp"]}`)
+}
