@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -264,17 +263,13 @@ type dockerInfo struct {
 	mayBeOtherDaemon bool // see Engine.MayQueryOtherDaemon
 }
 
-// clientEnv returns an environment that connects the Docker client to the daemon that setup reloads, regardless of
+// clientEnv returns the variables that connect the Docker client to the daemon that setup reloads, regardless of
 // DOCKER_HOST and the current context. It returns nil if that daemon's socket is unknown or the engine is not Docker.
 func (e Engine) clientEnv() []string {
 	if !e.usesDefaultDockerReload() || !exists(e.Socket) {
 		return nil
 	}
-
-	env := slices.DeleteFunc(os.Environ(), func(entry string) bool {
-		return strings.HasPrefix(entry, "DOCKER_CONTEXT=") || strings.HasPrefix(entry, "DOCKER_TLS")
-	})
-	return append(env, "DOCKER_HOST=unix://"+e.Socket)
+	return []string{"DOCKER_HOST=unix://" + e.Socket, "DOCKER_CONTEXT=", "DOCKER_TLS=", "DOCKER_TLS_VERIFY="}
 }
 
 // MayQueryOtherDaemon reports whether the Docker client might connect to a daemon other than the one that setup

@@ -215,7 +215,7 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 }
 
 // pullWithCLI runs an engine's CLI with a temporary credentials file that contains authConfig. It passes the file's
-// path to command, which returns the command line. If env is nil, the CLI inherits the environment.
+// path to command, which returns the command line. It adds env to the CLI's environment.
 //
 // It calls begin when the CLI first writes output. Test pulls specify no tag, and in that case Docker and Podman print
 // a line just before the pull starts.
@@ -234,7 +234,7 @@ func pullWithCLI(
 	args := command(file)
 	out := &watchedOutput{onFirst: begin}
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Env = env
+	cmd.Env = append(cmd.Environ(), env...)
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = out, out, time.Second
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("%w: %s", err, strings.Join(strings.Fields(out.text.String()), " "))

@@ -294,13 +294,13 @@ func output(ctx context.Context, args ...string) ([]byte, error) {
 	return outputWithEnv(ctx, nil, args...)
 }
 
-// outputWithEnv is like output, but replaces the program's environment unless env is nil.
+// outputWithEnv is like output, but adds env to the program's environment.
 func outputWithEnv(ctx context.Context, env []string, args ...string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Env = env
+	cmd.Env = append(cmd.Environ(), env...)
 	cmd.Stderr, cmd.WaitDelay = &stderr, 10*time.Second
 	out, err := cmd.Output()
 	if err != nil && stderr.Len() == 0 {
