@@ -33,7 +33,8 @@ sudo systemctl restart p2pd.
 // warnAboutMirrors prints a warning if the engine has existing mirrors that the farm would bypass.
 func (a *app) warnAboutMirrors(e engineconfig.Engine, mirrors []engineconfig.ExistingMirror) {
 	if e.IsHostsDir && len(mirrors) > 0 {
-		a.inform("warning: the farm bypasses containerd's existing mirror; see %s", doctor.ExistingMirrorGuide)
+		a.inform("warning: the farm bypasses containerd's existing mirror unless you have configured it as an "+
+			"upstream; see %s", doctor.ExistingMirrorGuide)
 		return
 	}
 	_, _ = fmt.Fprint(a.stderr, existingMirrorsText(e.Name, mirrors))

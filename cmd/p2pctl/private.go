@@ -11,6 +11,10 @@ import (
 
 // privateWarnings returns a warning for each pinned private image that engines would pull directly from the upstream.
 func (a *app) privateWarnings(pinned imageapi.Result) string {
+	if inPod() { // containerd sends the pod's credentials to the node
+		return ""
+	}
+
 	var out strings.Builder
 	for _, i := range pinned.Images {
 		if i.Private && !dockerSendsCredentials(i) {

@@ -31,3 +31,12 @@ func TestAPrivatePinNamesTheCuresThatApply(t *testing.T) {
 		}
 	}
 }
+
+func TestPrivateWarningOmittedInPod(t *testing.T) {
+	t.Setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+	a := &app{stdout: io.Discard}
+
+	if got := a.privateWarnings(imageapi.Result{Images: []imageapi.Image{{Private: true}}}); got != "" {
+		t.Errorf("privateWarnings in a pod = %q; want none", got)
+	}
+}

@@ -3,7 +3,6 @@ package engineconfig
 import (
 	"context"
 	"errors"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -88,19 +87,13 @@ func TestPortChangeFailureKeepsUndoWorking(t *testing.T) {
 	mustHave(t, filepath.Join(e.Dir, "ghcr.io", hostsFile), "")
 }
 
-// Setup does not edit these files, so it must remember the old address for undo.
-func TestPortChangeLetsUndoRemoveManualEntry(t *testing.T) {
-	for _, c := range []struct{ engine, file, text string }{
-		{"containerd", "certs.d/a.test/hosts.toml", "[host.'http://localhost:5000']\n"},
-		{"podman", "registries.conf", "[[registry]]\nprefix = 'a'\n[[registry.mirror]]\nlocation = '[::1]:5000'\n"},
-	} {
-		e, _ := engineWith(t, c.engine, c.file, c.text)
-		apply(t, e, mirror)
-		apply(t, e, movedMirror)
+// A local registry on the node's old port is a common reason to change the port.
+func TestPortChangeKeepsRegistryOnOldPort(t *testing.T) {
+	const own = "[host.'http://localhost:5000']\n"
+	e, path := engineWith(t, "containerd", "certs.d/localhost:5000/hosts.toml", own)
+	apply(t, e, mirror)
+	apply(t, e, movedMirror)
 
-		undo(t, e)
-		if mayContain(os.DirFS(e.Dir), ".", ":5000") {
-			t.Errorf("Undo left the old address in %s's files; want it removed", c.engine)
-		}
-	}
+	undo(t, e)
+	mustHave(t, path, own)
 }

@@ -64,7 +64,7 @@ func (e Engine) recordChange(file Content, r record) (Change, error) {
 }
 
 // forgetPreviousAddresses removes the node's previous addresses from the undo record, so that the operator can reuse
-// them for other mirrors. It keeps any address that Undo still has to remove from a file.
+// them for other mirrors. It keeps any address that remains in a file that setup has changed.
 func (e Engine) forgetPreviousAddresses(m Mirror) error {
 	r, file, err := e.readRecord()
 	if err != nil {
@@ -72,7 +72,7 @@ func (e Engine) forgetPreviousAddresses(m Mirror) error {
 	}
 
 	r.Mirrors = slices.DeleteFunc(r.Mirrors, func(address string) bool {
-		return !m.isAt(address) && !e.mayListMirror(address)
+		return !m.isAt(address) && !e.mayListMirror(address, r.Originals)
 	})
 
 	c, err := e.recordChange(file, r)
@@ -82,15 +82,16 @@ func (e Engine) forgetPreviousAddresses(m Mirror) error {
 	return c.write()
 }
 
-// mayListMirror reports whether the engine's files list a mirror at address, or cannot be checked.
-func (e Engine) mayListMirror(address string) bool {
+// mayListMirror reports whether any of the changed files lists a mirror at address, or cannot be checked.
+func (e Engine) mayListMirror(address string, changed map[string]Content) bool {
 	r := record{Mirrors: []string{address}}
 	isQuote := func(c rune) bool { return c == '"' || c == '\'' }
 
 	// Search the affected files, because an undo also makes changes that are unrelated to the address.
 	changes, err := e.planUndo(e, r)
 	return err != nil || slices.ContainsFunc(changes, func(c Change) bool {
-		return slices.ContainsFunc(strings.FieldsFunc(c.Before.Text, isQuote), r.isNode)
+		_, wasChanged := changed[c.Path]
+		return wasChanged && slices.ContainsFunc(strings.FieldsFunc(c.Before.Text, isQuote), r.isNode)
 	})
 }
 
