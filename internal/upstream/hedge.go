@@ -52,26 +52,20 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 
 // An attempt is one HTTP request on one connection.
 type attempt struct {
-	connected  atomic.Bool
-	mayBeStale atomic.Bool // the connection is not new
-	cancel     context.CancelFunc
-	done       chan struct{} // closed when resp and err are set
-	resp       *http.Response
-	err        error
+	connected atomic.Bool
+	reused    atomic.Bool // the connection has carried a request before
+	wasIdle   atomic.Bool // the connection came from the pool
+	cancel    context.CancelFunc
+	done      chan struct{} // closed when resp and err are set
+	resp      *http.Response
+	err       error
 }
 
 // sendHedged sends req and returns the attempt whose result should be used. If a reused connection is slow to respond,
 // a NAT gateway may have dropped it, so sendHedged races a second attempt on a new connection.
 func (g *registry) sendHedged(ctx context.Context, conns *pool, req *http.Request) *attempt {
 	first := g.startAttempt(ctx, conns, req)
-	timer := time.NewTimer(g.HedgeDelay() / 2)
-	defer timer.Stop()
-	select {
-	case <-first.done:
-		return first
-	case <-timer.C:
-	}
-	if !first.mayBeStale.Load() {
+	if !g.seemsStale(first) {
 		return first.wait()
 	}
 
@@ -92,6 +86,27 @@ func (g *registry) sendHedged(ctx context.Context, conns *pool, req *http.Reques
 	return first.wait()
 }
 
+// seemsStale waits until an attempt is overdue, and reports whether its connection may have been dropped. The first
+// request on an early connection gets more time, because a slow upstream is the more likely cause.
+func (g *registry) seemsStale(a *attempt) bool {
+	if a.finishesWithin(g.HedgeDelay() / 2) {
+		return false
+	}
+	if a.reused.Load() {
+		return true
+	}
+	return a.wasIdle.Load() && !a.finishesWithin(g.HedgeDelay()*3/2)
+}
+
+func (a *attempt) finishesWithin(timeout time.Duration) bool {
+	select {
+	case <-a.done:
+		return true
+	case <-time.After(timeout):
+		return false
+	}
+}
+
 func (g *registry) startAttempt(ctx context.Context, conns *pool, req *http.Request) *attempt {
 	a := &attempt{done: make(chan struct{})}
 	ctx, a.cancel = context.WithCancel(ctx)
@@ -105,8 +120,8 @@ func (g *registry) startAttempt(ctx context.Context, conns *pool, req *http.Requ
 		},
 		GotConn: func(info httptrace.GotConnInfo) {
 			a.connected.Store(true)
-			// An early connection counts as new, unless it has been idle for longer than a token request can take.
-			a.mayBeStale.Store(markUsed(info.Conn) || info.IdleTime > g.cfg.AuthTimeout)
+			a.reused.Store(markUsed(info.Conn))
+			a.wasIdle.Store(info.WasIdle)
 		},
 	}))
 	if req.GetBody != nil {

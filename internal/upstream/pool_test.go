@@ -72,20 +72,20 @@ func TestPreconnectDoesNotRepeatSlowRequests(t *testing.T) {
 	})
 }
 
-// A NAT gateway may drop an early connection that has remained unused for a long time.
+// A NAT gateway may drop an early connection that has not been used yet.
 func TestPreconnectReplacesStaleConnection(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
 		r.downloadAndIdle(c)
 
 		c.IsPublic(t.Context(), repo) // requests a token, but sends nothing to the registry
-		time.Sleep(time.Minute)
+		time.Sleep(10 * time.Second)
 		r.network.BlackholeConns(r.clientHost, r.serverHost)
 
 		withToken := c.As(upstream.ClientIdentity("Bearer token"))
 		took := elapsed(func() { r.check(read(t.Context(), withToken, repo, digestOf(nil))) })
-		if took > 4*time.Second {
-			t.Errorf("download took %v; want at most 4s", took)
+		if took > 10*time.Second {
+			t.Errorf("download took %v; want at most 10s", took)
 		}
 	})
 }
@@ -152,6 +152,27 @@ func TestPreconnectIsRateLimited(t *testing.T) {
 		// The limit allows a burst of eight and two more connections, of which the registry uses one.
 		if got := r.count("dial " + cdnHost); got != 9 {
 			t.Errorf("25 downloads in 2.5s dialled the CDN %d times; want 9", got)
+		}
+	})
+}
+
+func TestPreconnectIdleSendsSlowRequestOnce(t *testing.T) {
+	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
+		c := r.client()
+		r.downloadAndIdle(c)
+		c.IsPublic(t.Context(), repo) // leaves an unused connection to the registry
+		time.Sleep(20 * time.Second)
+
+		r.handle(registryHost, func(w http.ResponseWriter, req *http.Request) {
+			time.Sleep(3 * time.Second)
+			serveRegistry(w, req)
+		})
+		_, _, _, err := c.Manifest(t.Context(), repo, "1", nil)
+		r.check(err)
+
+		time.Sleep(10 * time.Second) // lets a duplicate request finish
+		if got := r.count("request " + registryHost + " GET /v2/" + repo); got != 1 {
+			t.Errorf("Manifest sent %d requests; want 1", got)
 		}
 	})
 }
