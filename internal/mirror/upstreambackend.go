@@ -93,9 +93,12 @@ func (s upstreamBackend) openBlob(ctx context.Context, ranged bool) (Blob, error
 	want.Anonymous = m.access.isAnonymous(ctx, repo)
 	if !ranged && m.served.isListedInOpenManifest(repo, d) && !m.isStored(d) {
 		b, err := s.openBeforeCheck(ctx, want)
+		if err == nil {
+			return s.checkOpened(ctx, b)
+		}
 		// If the layer requires the client's credentials, continue to the access check below, which supplies them.
 		if !needsCredentials(ctx, err) {
-			return b, err
+			return nil, err
 		}
 	}
 
@@ -141,14 +144,16 @@ func needsCredentials(ctx context.Context, err error) bool {
 
 // openBeforeCheck opens a layer of a public or shared manifest, and defers the access check until the first piece
 // arrives. The check needs the repository link. If a server owns the blob, it caches the link while downloading, which
-// saves an upstream request. If an agent owns the blob, the link is looked up in parallel with the download.
+// saves an upstream request. If an agent owns the blob, the link is looked up in parallel with the download. The
+// caller must pass the blob to checkOpened.
 func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
 	s.m.names.startLinkCheck(ctx, s.cacheKey)
-	b, err := s.m.openStreaming(ctx, want)
-	if err != nil {
-		return nil, err
-	}
-	// The check is still required, because a manifest can reference any digest.
+	return s.m.openStreaming(ctx, want)
+}
+
+// checkOpened returns a blob from openBeforeCheck if the client may read it, and closes it otherwise. The check is
+// required because a manifest can reference any digest.
+func (s upstreamBackend) checkOpened(ctx context.Context, b Blob) (Blob, error) {
 	if _, err := s.checkLink(ctx); err != nil {
 		_ = b.Close()
 		return nil, err

@@ -53,3 +53,24 @@ func TestLinkCheckRetriesAfterRateLimit(t *testing.T) {
 		}
 	})
 }
+
+// A client's credentials must not start a second series of retries for a layer of a public image (P17).
+func TestLinkCheckRetriesOnceForPublicLayer(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		t := m.T
+		r := putRelease(t, m.Farm, testfarm.AppRepo, testfarm.BytesOwnedBy(m.Farm, m.Agent, 1, kB))
+		token := testfarm.BearerOf(t, m.Farm, "bob", r.repo)
+		testfarm.GetManifest(t, m.Agent, r.repo+"/manifests/latest")
+		m.Hub.MustFault(hub.Fault{
+			Kind:   hub.Blob,
+			Method: http.MethodHead,
+			Do:     hub.Status,
+			Status: http.StatusTooManyRequests,
+		})
+
+		got := m.Agent.Request(t.Context(), http.MethodGet, r.repo+"/blobs/"+r.blobs[1].Digest.String(), token...)
+		if got.Status != http.StatusTooManyRequests || got.Took >= 2*time.Second {
+			t.Errorf("GET = %d after %v; want 429 in less than 2s", got.Status, got.Took)
+		}
+	})
+}
