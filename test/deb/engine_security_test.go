@@ -49,8 +49,8 @@ type engineCase struct {
 	name    string
 	engine  string
 	install string
-	// mirrored lists the registries that use the farm after a plain setup.
-	mirrored []string
+	// farm lists the registries that use the farm after a plain setup.
+	farm []string
 	// needsRestart indicates that builds use a new mirror only after a restart.
 	needsRestart bool
 	inCI         bool
@@ -64,14 +64,14 @@ func TestSetupPreservesEngineSecurity(t *testing.T) {
 	both := []string{"docker.io", "ghcr.io"}
 
 	for _, c := range []engineCase{
-		{name: "docker29", engine: "docker", install: withStore(docker29, true), mirrored: both, inCI: true},
-		{name: "docker29-classic", engine: "docker", install: withStore(docker29, false), mirrored: onlyHub, inCI: true},
-		{name: "docker26", engine: "docker", install: withStore(docker26, true), mirrored: onlyHub},
-		{name: "docker26-classic", engine: "docker", install: withStore(docker26, false), mirrored: onlyHub},
-		{name: "docker20", engine: "docker", install: withStore(docker20, false), mirrored: onlyHub, needsRestart: true},
-		{name: "containerd1.7", engine: "containerd", install: docker26 + runCRI, mirrored: both},
-		{name: "containerd2", engine: "containerd", install: docker29 + runCRI, mirrored: both},
-		{name: "podman", engine: "podman", install: installPodman, mirrored: both},
+		{name: "docker29", engine: "docker", install: withStore(docker29, true), farm: both, inCI: true},
+		{name: "docker29-classic", engine: "docker", install: withStore(docker29, false), farm: onlyHub, inCI: true},
+		{name: "docker26", engine: "docker", install: withStore(docker26, true), farm: onlyHub},
+		{name: "docker26-classic", engine: "docker", install: withStore(docker26, false), farm: onlyHub},
+		{name: "docker20", engine: "docker", install: withStore(docker20, false), farm: onlyHub, needsRestart: true},
+		{name: "containerd1.7", engine: "containerd", install: docker26 + runCRI, farm: both},
+		{name: "containerd2", engine: "containerd", install: docker29 + runCRI, farm: both},
+		{name: "podman", engine: "podman", install: installPodman, farm: both},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if !c.inCI {
@@ -85,7 +85,7 @@ func TestSetupPreservesEngineSecurity(t *testing.T) {
 				setup += " && { " + dockerRestart + "; }"
 			}
 			e.checkState(t, "before setup", "true", nil)
-			e.checkState(t, "after setup", setup, c.mirrored)
+			e.checkState(t, "after setup", setup, c.farm)
 			e.checkState(t, "node stopped", "systemctl stop p2pd", nil)
 
 			if c.engine == "docker" {
@@ -270,7 +270,8 @@ func (e *attackedEngine) checkRejectsImpostor(t *testing.T) {
 			intercepted, requests := e.impostor.switchTo(a)
 			if err == nil || intercepted == 0 || len(requests) > 0 {
 				t.Errorf("%s: %s = %v, and sent the impostor %q over %d connections; "+
-					"want an error, at least one connection and no requests", a.name, operation, err, requests, intercepted)
+					"want an error, at least one connection and no requests",
+					a.name, operation, err, requests, intercepted)
 			}
 		}
 

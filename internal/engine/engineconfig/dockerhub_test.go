@@ -189,8 +189,9 @@ func TestHubFileOptionalForCheck(t *testing.T) {
 }
 
 func TestProxyIgnoresMirrorTLSSettings(t *testing.T) {
+	const mirrorTLS = "ca = 'corp.pem'\nclient = 'a'\nskip_verify = true"
 	e := dockerWith(t, map[string]string{
-		hubPath:                      "ca = 'hub.pem'\n" + corpEntry + "ca = 'corp.pem'\nclient = 'a'\nskip_verify = true",
+		hubPath:                      "ca = 'hub.pem'\n" + corpEntry + mirrorTLS,
 		"certs.d/docker.io/hub.pem":  "Hub CA",
 		"certs.d/docker.io/corp.pem": "mirror CA",
 	})
