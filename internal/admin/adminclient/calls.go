@@ -55,22 +55,26 @@ func (c *Client) CatalogStatus(ctx context.Context, timeout time.Duration) (admi
 
 // RestoreCatalog replaces the farm's catalog, using the source that opts specifies.
 func (c *Client) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
-	source, size := adminapi.RestoreNewest, int64(0)
+	query := url.Values{}
+	var size int64
 	switch {
 	case opts.Backup != nil:
-		source, size = adminapi.RestoreBackup, -1
+		query.Set("source", adminapi.RestoreBackup)
+		size = -1
 	case opts.SetAside:
-		source = adminapi.RestoreSetAside
+		query.Set("source", adminapi.RestoreSetAside)
 	case opts.Empty:
-		source = adminapi.RestoreEmpty
+		query.Set("source", adminapi.RestoreEmpty)
 	}
-	query := url.Values{"source": {source}, "force": {strconv.FormatBool(opts.Force)}}
+	setFlag(query, "force", opts.Force)
 	return post[adminapi.RestoreReport](ctx, c, "/v1/catalog/restore?"+query.Encode(), opts.Backup, size)
 }
 
 // CollectGarbage removes hosted blobs that no manifest needs. With dryRun it only reports them.
 func (c *Client) CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error) {
-	return post[adminapi.GarbageReport](ctx, c, "/v1/gc?dry_run="+strconv.FormatBool(dryRun), nil, 0)
+	query := url.Values{}
+	setFlag(query, "dry_run", dryRun)
+	return post[adminapi.GarbageReport](ctx, c, "/v1/gc?"+query.Encode(), nil, 0)
 }
 
 // FarmCA returns the certificates of the farm's CA.
@@ -84,7 +88,8 @@ func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (adminapi.Fa
 // CreateToken returns a new agent token, or the server token if server is true. expires is how long an agent token can
 // be used to join the farm; 0 means no limit.
 func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Duration) (adminapi.NewToken, error) {
-	query := url.Values{"server": {strconv.FormatBool(server)}}
+	query := url.Values{}
+	setFlag(query, "server", server)
 	if expires != 0 {
 		query.Set("expires", expires.String())
 	}
@@ -99,7 +104,8 @@ func (c *Client) RevokeToken(ctx context.Context, id string) (adminapi.Revocatio
 // RevokeNode revokes the agent with the given ID. Set force to revoke a node that is no longer in the host list or that
 // claims to be a server.
 func (c *Client) RevokeNode(ctx context.Context, node string, force bool) (adminapi.Revocation, error) {
-	query := url.Values{"id": {node}, "force": {strconv.FormatBool(force)}}
+	query := url.Values{"id": {node}}
+	setFlag(query, "force", force)
 	return post[adminapi.Revocation](ctx, c, "/v1/trust/nodes/revoke?"+query.Encode(), nil, 0)
 }
 
@@ -135,6 +141,14 @@ func (c *Client) SetRights(ctx context.Context, document []byte) (adminapi.Right
 	return post[adminapi.Rights](ctx, c, "/v1/users/rights", bytes.NewReader(document), int64(len(document)))
 }
 
+// setFlag adds a Boolean parameter to query if it is enabled. Requests must omit unused options, because an older node
+// rejects parameters that it does not recognize.
+func setFlag(query url.Values, name string, enabled bool) {
+	if enabled {
+		query.Set(name, "true")
+	}
+}
+
 func idQuery(id string) string { return "?" + url.Values{"id": {id}}.Encode() }
 
 // Hosts returns the hosts of the farm, including missing ones.
@@ -151,7 +165,7 @@ func (c *Client) RemoveNode(ctx context.Context, id string) (adminapi.HostList, 
 // that c is connected to. DrainNode does not wait for completion; poll DrainProgress before shutting down the host.
 func (c *Client) DrainNode(ctx context.Context, id string, cancel bool) (adminapi.NodeDrain, error) {
 	query := drainQuery(id)
-	query.Set("cancel", strconv.FormatBool(cancel))
+	setFlag(query, "cancel", cancel)
 	return post[adminapi.NodeDrain](ctx, c, "/v1/nodes/drain?"+query.Encode(), nil, 0)
 }
 

@@ -70,8 +70,12 @@ func (c *Client) ExportImages(
 func (c *Client) ImportImages(
 	ctx context.Context, options imageapi.Import, archive io.Reader,
 ) (adminapi.ImageResult, error) {
-	query := url.Values{"name": {options.Name}, "partial": {strconv.FormatBool(options.Partial)}}
-	query.Set("replace", strconv.FormatBool(options.Replace))
+	query := url.Values{}
+	if options.Name != "" {
+		query.Set("name", options.Name)
+	}
+	setFlag(query, "partial", options.Partial)
+	setFlag(query, "replace", options.Replace)
 	return post[adminapi.ImageResult](ctx, c, "/v1/images/import?"+query.Encode(), archive, -1)
 }
 

@@ -56,7 +56,7 @@ func (h *Handler) deployRoutes() map[string]endpoint {
 // forDeployers wraps an endpoint so that only users with deploy permission can call it. If confirm is true, their
 // credentials and permissions are verified with the catalog leader.
 func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
-	return endpoint{hasBody: e.hasBody, serve: func(w http.ResponseWriter, r *http.Request) error {
+	return endpoint{hasBody: e.hasBody, params: e.params, serve: func(w http.ResponseWriter, r *http.Request) error {
 		var caller auth.Caller
 		// Treat malformed credentials as missing.
 		caller.Authorization, _ = auth.ParseCredential(r.Header.Get("Authorization"))

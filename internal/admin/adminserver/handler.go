@@ -131,6 +131,11 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if err := h.authorize(e, w, r); err != nil {
 		return err
 	}
+	if isStrict(r) {
+		if err := checkQuery(r, e.params); err != nil {
+			return err
+		}
+	}
 	if r.ContentLength != 0 && !e.hasBody {
 		return badRequest("this request must not have a body")
 	}
@@ -186,8 +191,14 @@ func (h *Handler) authorize(e endpoint, w http.ResponseWriter, r *http.Request) 
 type endpoint struct {
 	operatorOnly  bool // changes the farm or returns secrets
 	hasBody       bool
-	unlimitedBody bool // the body has no size limit and no timeout
+	unlimitedBody bool     // the body has no size limit and no timeout
+	params        []string // the query parameters that a POST request may have; see isStrict
 	serve         serveFunc
+}
+
+func (e endpoint) withParams(names ...string) endpoint {
+	e.params = names
+	return e
 }
 
 func (e endpoint) withBody() endpoint {

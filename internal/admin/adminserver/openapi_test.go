@@ -6,6 +6,7 @@ import (
 	"flag"
 	"maps"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"path"
 	"reflect"
@@ -199,6 +200,23 @@ func describePaths(t *testing.T, types schemas) map[string]object {
 		t.Errorf("operations lacks a row for %s", route)
 	}
 	return paths
+}
+
+func TestOpenAPIListsAcceptedParameters(t *testing.T) {
+	h := New(Default(), nil, nil, nil)
+
+	for _, o := range operations {
+		method, target, _ := strings.Cut(strings.ReplaceAll(o.route, "!", ""), " ")
+		r := httptest.NewRequest(method, target, nil)
+		if !isStrict(r) {
+			continue
+		}
+
+		accepted := h.endpoints[method+" "+r.URL.Path].params
+		if checkQuery(r, accepted) != nil || len(accepted) != len(r.URL.Query()) {
+			t.Errorf("%s accepts %q; want exactly the documented parameters", o.route, accepted)
+		}
+	}
 }
 
 func TestOpenAPIDescribesEveryEndpoint(t *testing.T) {

@@ -1,10 +1,14 @@
 package adminserver
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
+	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -14,13 +18,37 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
+// isStrict reports whether unknown parameters and fields in r are errors. Ignoring a misspelled option could cause an
+// unintended change. Requests from p2pengine are exempt, because it can be newer than the node.
+func isStrict(r *http.Request) bool {
+	return r.Method == http.MethodPost && !strings.HasPrefix(r.URL.Path, "/v1/engine")
+}
+
+// checkQuery returns an error if the query of r is malformed, or if it has a repeated or unknown parameter.
+func checkQuery(r *http.Request, known []string) error {
+	query, err := url.ParseQuery(r.URL.RawQuery)
+	if err != nil {
+		return badRequest("invalid query: %v", err)
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(query)) {
+		if !slices.Contains(known, name) {
+			return badRequest("unknown parameter %q", adminapi.Truncate(name))
+		}
+		if len(query[name]) > 1 {
+			return badRequest("parameter %q must not be repeated", name)
+		}
+	}
+	return nil
+}
+
 // boolParam returns the named query parameter as a bool, or false if it is missing.
 func boolParam(r *http.Request, name string) (bool, error) {
-	text := r.URL.Query().Get(name)
-	if text == "" {
+	query := r.URL.Query()
+	if !query.Has(name) {
 		return false, nil
 	}
-	value, err := strconv.ParseBool(text)
+	value, err := strconv.ParseBool(query.Get(name))
 	if err != nil {
 		return false, badRequest("%s must be true or false", name)
 	}
@@ -30,11 +58,11 @@ func boolParam(r *http.Request, name string) (bool, error) {
 // durationParam returns the named query parameter as a duration, or fallback if it is missing. It returns an error if
 // the value is outside the range [minValue, maxValue].
 func durationParam(r *http.Request, name string, fallback, minValue, maxValue time.Duration) (time.Duration, error) {
-	text := r.URL.Query().Get(name)
-	if text == "" {
+	query := r.URL.Query()
+	if !query.Has(name) {
 		return fallback, nil
 	}
-	value, err := time.ParseDuration(text)
+	value, err := time.ParseDuration(query.Get(name))
 	if err != nil || value < minValue || value > maxValue {
 		return 0, badRequest("%s must be a duration from %v to %v", name, minValue, maxValue)
 	}
@@ -68,14 +96,22 @@ func readSmallBody(r *http.Request) ([]byte, error) {
 }
 
 // readJSON decodes the body of r into v. It reads to EOF, because net/http cannot detect a client disconnect until the
-// body has been consumed.
+// body has been consumed. Unknown fields are errors if isStrict(r) is true.
 func readJSON(r *http.Request, v any) error {
 	body, err := readSmallBody(r)
 	if err != nil {
 		return err
 	}
-	if err := json.Unmarshal(body, v); err != nil {
+
+	decoder := json.NewDecoder(bytes.NewReader(body))
+	if isStrict(r) {
+		decoder.DisallowUnknownFields()
+	}
+	if err := decoder.Decode(v); err != nil {
 		return badRequest("invalid request body: %s", adminapi.Truncate(err.Error()))
+	}
+	if rest := body[decoder.InputOffset():]; len(bytes.TrimSpace(rest)) > 0 {
+		return badRequest("invalid request body: unexpected data after the JSON value")
 	}
 	return nil
 }

@@ -19,7 +19,7 @@ func (h *Handler) routes() map[string]endpoint {
 	// the most sensitive endpoints: exports can contain private images, imports can replace public images, and the
 	// snapshotter endpoints use this host's registry credentials.
 	socketOnly := func(serve serveFunc) endpoint { return endpoint{operatorOnly: true, serve: h.requireSocket(serve)} }
-	importImages := socketOnly(archives(h.importImages)).withBody()
+	importImages := socketOnly(archives(h.importImages)).withParams("name", "partial", "replace").withBody()
 	importImages.unlimitedBody = true
 
 	routes := map[string]endpoint{
@@ -35,24 +35,24 @@ func (h *Handler) routes() map[string]endpoint {
 
 		"GET /v1/catalog":          read(h.catalogStatus),
 		"GET /v1/catalog/backup":   {operatorOnly: true, serve: backups(h.backUpCatalog)},
-		"POST /v1/catalog/restore": h.change(catalogChanges, h.restoreCatalog).withBody(),
-		"POST /v1/gc":              h.change(catalogChanges, h.collectGarbage),
+		"POST /v1/catalog/restore": h.change(catalogChanges, h.restoreCatalog).withParams("source", "force").withBody(),
+		"POST /v1/gc":              h.change(catalogChanges, h.collectGarbage).withParams("dry_run"),
 
 		"GET /v1/trust/ca":             read(h.farmCA),
-		"POST /v1/trust/tokens":        h.change(h.changes, h.createToken),
-		"POST /v1/trust/tokens/revoke": h.change(h.changes, h.revokeToken),
-		"POST /v1/trust/nodes/revoke":  h.change(h.changes, h.revokeNode),
+		"POST /v1/trust/tokens":        h.change(h.changes, h.createToken).withParams("expires", "server"),
+		"POST /v1/trust/tokens/revoke": h.change(h.changes, h.revokeToken).withParams("id"),
+		"POST /v1/trust/nodes/revoke":  h.change(h.changes, h.revokeNode).withParams("id", "force"),
 
 		"GET /v1/hosts":         read(h.listHosts),
 		"GET /v1/nodes/drain":   read(h.drainProgress),
-		"POST /v1/nodes/drain":  h.change(h.changes, h.drainNode),
-		"POST /v1/nodes/remove": h.change(h.changes, h.removeNode),
+		"POST /v1/nodes/drain":  h.change(h.changes, h.drainNode).withParams("id", "cancel"),
+		"POST /v1/nodes/remove": h.change(h.changes, h.removeNode).withParams("id"),
 
 		// Only operators may read usernames, because knowing them makes password guessing easier.
 		"GET /v1/users":         {operatorOnly: true, serve: read(h.users).serve},
 		"GET /v1/users/rights":  {operatorOnly: true, serve: read(h.rights).serve},
 		"POST /v1/users":        h.change(h.changes, h.setUsers).withBody(),
-		"POST /v1/users/remove": h.change(h.changes, h.removeUser),
+		"POST /v1/users/remove": h.change(h.changes, h.removeUser).withParams("id"),
 		"POST /v1/users/rights": h.change(h.changes, h.setRights).withBody(),
 
 		"POST /v1/images/export": socketOnly(archives(h.exportImages)).withBody(),
