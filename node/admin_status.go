@@ -49,7 +49,7 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	s := adminapi.NodeStatus{
 		ID: n.id, Name: self.Name, BootID: n.bootID, Version: n.cfg.Version, Zone: n.cfg.Zone,
 		State: string(self.State), Started: n.started, UptimeSeconds: int64(time.Since(n.started).Seconds()),
-		InPod: n.cfg.InPod, OnAnyNode: n.cfg.OnAnyNode, Trust: o.trustStatus(),
+		Server: n.server, InPod: n.cfg.InPod, OnAnyNode: n.cfg.OnAnyNode, Trust: o.trustStatus(),
 		Addresses: adminapi.Addresses{
 			Registry: n.RegistryAddresses(), Peer: self.PeerAddr, Gossip: self.GossipAddr, Admin: n.cfg.AdminListen,
 			Containers: n.ContainerAddress(), Seeds: n.cfg.Gossip.Seeds,

@@ -170,3 +170,15 @@ func TestMetricsStaySmallWithAThousandBlobs(t *testing.T) {
 		}
 	})
 }
+
+func TestNodeStatusReportsRole(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+
+		for i, want := range []bool{true, false} {
+			if got := f.Nodes[i].MustStatus().Server; got != want {
+				t.Errorf("Server of node %d = %v; want %v", i, got, want)
+			}
+		}
+	})
+}
