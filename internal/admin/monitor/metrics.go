@@ -2,6 +2,7 @@ package monitor
 
 import (
 	"math"
+	"runtime"
 	"slices"
 	"time"
 
@@ -22,6 +23,8 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, labels), prometheus.GaugeValue, value)
 	}
 	s := m.Status()
+	gauge("p2pd_build_info", "Always 1. The labels identify the p2pd release and the Go version that built it.", 1,
+		prometheus.Labels{"version": s.Version, "goversion": runtime.Version()})
 	gauge("p2pd_disk_size_bytes", "Size of the file system that holds the data directory.", float64(s.Store.DiskBytes),
 		nil)
 	gauge("p2pd_disk_free_bytes", "Free space on the data directory's disk; NaN when unknown.",
@@ -64,7 +67,10 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	for _, w := range health.OwnWarnings(s) {
 		kinds[w.Kind]++
 	}
-	needsOthers := []string{adminapi.WarnNetwork, adminapi.WarnServers, adminapi.WarnUnreachable, adminapi.WarnClock}
+	needsOthers := []string{
+		adminapi.WarnNetwork, adminapi.WarnServers, adminapi.WarnUnreachable, adminapi.WarnClock,
+		adminapi.WarnQuorum, adminapi.WarnVersion, adminapi.WarnTrust, adminapi.WarnBypass,
+	}
 	for _, kind := range health.WarningKinds() {
 		if !slices.Contains(needsOthers, kind) {
 			gauge("p2pd_warnings", "Active warnings about this node, by kind. The runbook describes each kind.",
