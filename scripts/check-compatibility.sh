@@ -53,6 +53,7 @@ dir=$(mktemp -d)
 trap 'rm -r "$dir"' EXIT
 git show "$release:docs/openapi.yaml" >"$dir/api.yaml"
 echo "response-optional-property-removed err" >"$dir/levels"
+# The fast start endpoints are experimental.
 "${GO:-go}" tool -modfile=tools/oasdiff/go.mod oasdiff breaking --fail-on WARN --severity-levels "$dir/levels" \
-	"$dir/api.yaml" docs/openapi.yaml || status=1
+	--unmatch-path '^/v1/engine/(layer|farm|mounted)$' "$dir/api.yaml" docs/openapi.yaml || status=1
 exit "$status"
