@@ -46,9 +46,13 @@ components:
           type: integer
         degraded:
           type: boolean
+        failure_tolerance:
+          type: integer
         id:
           type: string
         leader:
+          type: string
+        problem:
           type: string
         schema_version:
           type: integer
@@ -58,10 +62,6 @@ components:
           type: string
         term:
           type: integer
-        tolerance:
-          type: integer
-        trouble:
-          type: string
         voters:
           items:
             $ref: '#/components/schemas/Voter'
@@ -74,9 +74,9 @@ components:
       - leader
       - commit
       - applied
-      - trouble
+      - problem
       - term
-      - tolerance
+      - failure_tolerance
       - voters
       - degraded
       - advice
@@ -170,13 +170,17 @@ components:
       type: object
     FarmStatus:
       properties:
-        asked_at:
-          format: date-time
-          type: string
         catalog:
           $ref: '#/components/schemas/FarmCatalog'
+        collected_at:
+          format: date-time
+          type: string
         degraded:
           type: boolean
+        denied_private_repositories:
+          items:
+            type: string
+          type: array
         hidden_pins:
           type: integer
         hosted:
@@ -197,10 +201,6 @@ components:
           type: integer
         self:
           type: string
-        sent_away:
-          items:
-            type: string
-          type: array
         summary:
           type: string
         totals:
@@ -213,7 +213,7 @@ components:
           type: array
       required:
       - schema_version
-      - asked_at
+      - collected_at
       - self
       - summary
       - degraded
@@ -262,12 +262,12 @@ components:
           $ref: '#/components/schemas/imageapi.Retention'
         schema_version:
           type: integer
-        unused:
+        unused_links:
           type: integer
       required:
       - schema_version
       - dry_run
-      - unused
+      - unused_links
       - links
       - nodes
       - blobs
@@ -302,7 +302,9 @@ components:
       type: object
     Hosted:
       properties:
-        below_copies:
+        anonymously_writable:
+          type: boolean
+        at_risk_blobs:
           type: integer
         blobs:
           type: integer
@@ -310,17 +312,15 @@ components:
           type: integer
         copies:
           type: integer
-        last_copy:
-          type: integer
         lost:
           type: integer
         no_space:
           type: boolean
-        open:
-          type: boolean
         prefix:
           type: string
         repairing:
+          type: integer
+        underreplicated_blobs:
           type: integer
         uploads:
           type: integer
@@ -328,11 +328,11 @@ components:
       - prefix
       - blobs
       - bytes
-      - below_copies
-      - last_copy
+      - underreplicated_blobs
+      - at_risk_blobs
       - lost
       - repairing
-      - open
+      - anonymously_writable
       - uploads
       - copies
       type: object
@@ -362,7 +362,7 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Image'
           type: array
-        keeps:
+        keep_rules:
           items:
             $ref: '#/components/schemas/imageapi.Keep'
           type: array
@@ -498,7 +498,7 @@ components:
         last_seen:
           format: date-time
           type: string
-        millis:
+        latency_ms:
           type: integer
         name:
           type: string
@@ -543,7 +543,7 @@ components:
       - protocol_min
       - protocol_max
       - answered
-      - millis
+      - latency_ms
       - error
       - node
       type: object
@@ -576,9 +576,9 @@ components:
           type: string
         leader:
           type: string
-        state:
+        problem:
           type: string
-        trouble:
+        state:
           type: string
       required:
       - state
@@ -586,7 +586,7 @@ components:
       - leader
       - commit
       - applied
-      - trouble
+      - problem
       type: object
     NodeDrain:
       properties:
@@ -616,15 +616,15 @@ components:
           type: string
         id:
           type: string
-        kept:
+        in_grace_period:
           type: integer
-        young:
+        kept:
           type: integer
       required:
       - id
       - blobs
       - bytes
-      - young
+      - in_grace_period
       - kept
       - error
       type: object
@@ -650,6 +650,10 @@ components:
           $ref: '#/components/schemas/Hosted'
         id:
           type: string
+        images_without_space:
+          items:
+            $ref: '#/components/schemas/imageapi.ImageWithoutSpace'
+          type: array
         in_pod:
           type: boolean
         last_engine_request:
@@ -657,11 +661,9 @@ components:
           type: string
         name:
           type: string
-        next_pin_end:
-          $ref: '#/components/schemas/imageapi.PinEnd'
+        next_pin_expiry:
+          $ref: '#/components/schemas/imageapi.PinExpiry'
         no_udp:
-          type: boolean
-        on_any_node:
           type: boolean
         peers:
           $ref: '#/components/schemas/Peers'
@@ -694,10 +696,8 @@ components:
           $ref: '#/components/schemas/Swarms'
         trust:
           $ref: '#/components/schemas/NodeTrust'
-        unkept:
-          items:
-            $ref: '#/components/schemas/imageapi.Unkept'
-          type: array
+        unrestricted_placement:
+          type: boolean
         upstream:
           $ref: '#/components/schemas/Upstream'
         uptime_seconds:
@@ -757,6 +757,10 @@ components:
           $ref: '#/components/schemas/Hosted'
         id:
           type: string
+        images_without_space:
+          items:
+            $ref: '#/components/schemas/imageapi.ImageWithoutSpace'
+          type: array
         in_pod:
           type: boolean
         last_engine_request:
@@ -764,11 +768,9 @@ components:
           type: string
         name:
           type: string
-        next_pin_end:
-          $ref: '#/components/schemas/imageapi.PinEnd'
+        next_pin_expiry:
+          $ref: '#/components/schemas/imageapi.PinExpiry'
         no_udp:
-          type: boolean
-        on_any_node:
           type: boolean
         peers:
           $ref: '#/components/schemas/Peers'
@@ -799,10 +801,8 @@ components:
           $ref: '#/components/schemas/Swarms'
         trust:
           $ref: '#/components/schemas/NodeTrust'
-        unkept:
-          items:
-            $ref: '#/components/schemas/imageapi.Unkept'
-          type: array
+        unrestricted_placement:
+          type: boolean
         upstream:
           $ref: '#/components/schemas/Upstream'
         uptime_seconds:
@@ -896,7 +896,7 @@ components:
           type: integer
         pieces_sent:
           type: integer
-        unencrypted:
+        unencrypted_nodes:
           type: integer
       required:
       - bytes_sent
@@ -905,6 +905,16 @@ components:
       - pieces_received
       - duplicates
       - mismatches
+      type: object
+    Permissions:
+      properties:
+        permissions:
+          type: string
+        schema_version:
+          type: integer
+      required:
+      - schema_version
+      - permissions
       type: object
     Probes:
       properties:
@@ -987,32 +997,22 @@ components:
       properties:
         id:
           type: string
-        missed:
-          type: integer
         nodes:
           items:
             type: string
           type: array
-        open_token:
-          type: string
         schema_version:
           type: integer
+        unnotified_members:
+          type: integer
+        unrevoked_token_id:
+          type: string
       required:
       - schema_version
       - id
       - nodes
-      - open_token
-      - missed
-      type: object
-    Rights:
-      properties:
-        rights:
-          type: string
-        schema_version:
-          type: integer
-      required:
-      - schema_version
-      - rights
+      - unrevoked_token_id
+      - unnotified_members
       type: object
     Ring:
       properties:
@@ -1104,12 +1104,12 @@ components:
       type: object
     Swarms:
       properties:
+        active:
+          type: integer
         fetching:
           type: integer
-        now:
-          type: integer
       required:
-      - now
+      - active
       - fetching
       type: object
     Totals:
@@ -1190,6 +1190,8 @@ components:
           type: array
         bytes_received:
           type: integer
+        denied_private_pulls:
+          type: integer
         explicit_url:
           items:
             type: string
@@ -1197,8 +1199,6 @@ components:
         no_egress:
           type: boolean
         requests:
-          type: integer
-        sent_away:
           type: integer
         unmirrored:
           items:
@@ -1273,6 +1273,8 @@ components:
       properties:
         alive:
           type: boolean
+        lag_entries:
+          type: integer
         leader:
           type: boolean
         name:
@@ -1283,8 +1285,6 @@ components:
           type: string
         replica:
           type: string
-        trails:
-          type: integer
         zone:
           type: string
       required:
@@ -1294,7 +1294,7 @@ components:
       - zone
       - leader
       - alive
-      - trails
+      - lag_entries
       - problem
       type: object
     Warning:
@@ -1395,7 +1395,7 @@ components:
           type: string
         fast_start:
           type: boolean
-        missed_pins:
+        mismatched_pins:
           items:
             type: string
           type: array
@@ -1407,7 +1407,7 @@ components:
           type: boolean
         no_snapshotter:
           type: boolean
-        runs_pins:
+        outdated_by_pin:
           additionalProperties:
             type: boolean
           type: object
@@ -1433,7 +1433,7 @@ components:
           type: integer
         error:
           type: string
-        final:
+        error_permanent:
           type: boolean
         id:
           type: string
@@ -1478,6 +1478,18 @@ components:
           type: string
       required:
       - name
+      type: object
+    imageapi.ImageWithoutSpace:
+      properties:
+        digest:
+          type: string
+        pinned:
+          type: boolean
+        reason:
+          type: string
+      required:
+      - digest
+      - reason
       type: object
     imageapi.Keep:
       properties:
@@ -1546,7 +1558,7 @@ components:
           items:
             $ref: '#/components/schemas/imageapi.Image'
           type: array
-        keeps:
+        keep_rules:
           items:
             $ref: '#/components/schemas/imageapi.Keep'
           type: array
@@ -1587,7 +1599,7 @@ components:
       required:
       - name
       type: object
-    imageapi.PinEnd:
+    imageapi.PinExpiry:
       properties:
         at:
           format: date-time
@@ -1663,17 +1675,17 @@ components:
           type: boolean
         kind:
           type: string
+        min_hosts_percent:
+          type: number
         parallel:
           type: string
-        percent:
-          type: number
         platforms:
           items:
             type: string
           type: array
         reason:
           type: string
-        seconds:
+        ttl_seconds:
           type: number
       type: object
     imageapi.Retention:
@@ -1740,18 +1752,6 @@ components:
           type: integer
       required:
       - id
-      type: object
-    imageapi.Unkept:
-      properties:
-        digest:
-          type: string
-        pinned:
-          type: boolean
-        reason:
-          type: string
-      required:
-      - digest
-      - reason
       type: object
     member.Member:
       properties:
@@ -1934,12 +1934,12 @@ components:
           type: number
         mounted:
           type: integer
+        needs_credentials:
+          type: boolean
         result:
           type: string
         seconds:
           type: number
-        sent_away:
-          type: boolean
         started:
           format: date-time
           type: string
@@ -2404,7 +2404,7 @@ paths:
       security:
       - adminToken: []
       summary: Get the progress of a warm-up job
-  /v1/images/release:
+  /v1/images/release-holds:
     post:
       requestBody:
         content:
@@ -2792,6 +2792,36 @@ paths:
       security:
       - adminToken: []
       summary: Add users from user:hash lines
+  /v1/users/permissions:
+    get:
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/Permissions'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Get user permissions
+    post:
+      requestBody:
+        content:
+          text/plain: {}
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/Permissions'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Replace user permissions
   /v1/users/remove:
     post:
       parameters:
@@ -2812,36 +2842,6 @@ paths:
       security:
       - adminToken: []
       summary: Remove a user
-  /v1/users/rights:
-    get:
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/Rights'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Get user permissions
-    post:
-      requestBody:
-        content:
-          text/plain: {}
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/Rights'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Replace user permissions
   /v1/version:
     get:
       responses:

@@ -18,23 +18,28 @@ import (
 // CatalogStatus returns this node's view of the catalog and its voters, without querying other nodes.
 func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 	s := o.n.catalog.Status()
-	out := adminapi.CatalogStatus{Self: o.n.id, NodeCatalog: *o.nodeCatalog(s), Term: s.Term, Tolerance: s.Tolerance}
+	out := adminapi.CatalogStatus{
+		Self:             o.n.id,
+		NodeCatalog:      *o.nodeCatalog(s),
+		Term:             s.Term,
+		FailureTolerance: s.FailureTolerance,
+	}
 	for _, v := range s.Voters {
 		out.Voters = append(out.Voters, adminapi.Voter{
 			Node: v.Node, Name: v.Name, Replica: v.Replica, Zone: v.Zone, Leader: v.Leader, Alive: v.Alive,
-			Trails: v.Trails, Problem: v.Problem,
+			LagEntries: v.LagEntries, Problem: v.Problem,
 		})
 	}
 	return out
 }
 
 func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
-	if s.State == catalog.NoQuorum && s.Trouble == "" {
-		s.Trouble = s.NoQuorumWarning(o.n.hosted.StaleTagsLeft() > 0)
+	if s.State == catalog.NoQuorum && s.Problem == "" {
+		s.Problem = s.NoQuorumWarning(o.n.hosted.StaleTagsLeft() > 0)
 	}
 	return &adminapi.NodeCatalog{
 		State: string(s.State), ID: s.Catalog, Leader: s.Leader, Commit: s.Commit, Applied: s.Applied,
-		Trouble: s.Trouble,
+		Problem: s.Problem,
 	}
 }
 
@@ -47,7 +52,7 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 // content.
 func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
 	restored, err := o.n.catalog.Restore(ctx, catalog.RestoreOptions{
-		Backup: opts.Backup, SetAside: opts.SetAside, Empty: opts.Empty, Force: opts.Force,
+		Backup: opts.Backup, SetAside: opts.PreRotation, Empty: opts.Empty, Force: opts.Force,
 		Settings: []catalog.Setting{hosted.CollectionPause()},
 	})
 	if err != nil {
@@ -89,7 +94,7 @@ func (o adminBackend) adminError(err error) error {
 // waiting for, because err may be an uninformative timeout.
 func (o adminBackend) noQuorumReason(err error) string {
 	if s := o.n.catalog.Status(); s.State == catalog.WaitingForCatalog && s.Catalog == "" {
-		return health.Advise(adminapi.NodeStatus{InPod: o.n.cfg.InPod}, s.Trouble)
+		return health.Advise(adminapi.NodeStatus{InPod: o.n.cfg.InPod}, s.Problem)
 	}
 	return strings.Replace(err.Error(), catalog.ErrNoQuorum.Error()+": ", "", 1)
 }
@@ -103,7 +108,7 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 	}
 	out := adminapi.GarbageReport{DryRun: dryRun, Retention: retention}
 	c, err := o.n.hosted.Collect(ctx, dryRun)
-	out.Unused = len(c.RepoLinks)
+	out.UnusedLinks = len(c.RepoLinks)
 	for _, l := range c.RepoLinks {
 		out.RepoLinks = append(out.RepoLinks, adminapi.UnusedRepoLink{
 			Repository: o.n.hosted.Prefix() + "/" + l.Repository, Digest: l.Digest.String(), Bytes: l.Size,
@@ -111,7 +116,7 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 	}
 	for _, s := range c.Servers {
 		g := adminapi.NodeGarbage{
-			ID: s.Node, Blobs: int(s.Blobs), Bytes: s.Bytes, Young: int(s.Young), Kept: int(s.Kept),
+			ID: s.Node, Blobs: int(s.Blobs), Bytes: s.Bytes, InGracePeriod: int(s.InGracePeriod), Kept: int(s.Kept),
 		}
 		if s.Err != nil {
 			g.Error = s.Err.Error()

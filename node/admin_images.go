@@ -30,7 +30,7 @@ func (o adminBackend) RunImageCommand(
 		imageapi.List: op.List, imageapi.Inspect: op.Inspect, imageapi.History: op.History,
 		imageapi.Previous: op.Previous, imageapi.Retag: op.Retag, imageapi.Remove: op.Remove,
 		imageapi.SetBlock: op.Block, imageapi.Unblock: op.Unblock,
-		imageapi.Release: op.Release, imageapi.SetKeep: op.Keep, imageapi.Unkeep: op.Unkeep,
+		imageapi.ReleaseHolds: op.ReleaseHolds, imageapi.SetKeep: op.Keep, imageapi.Unkeep: op.Unkeep,
 	}
 	result, err := commands[c](ctx, q)
 	return result, o.imageError(err)

@@ -49,7 +49,10 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	s := adminapi.NodeStatus{
 		ID: n.id, Name: self.Name, BootID: n.bootID, Version: n.cfg.Version, Zone: n.cfg.Zone,
 		State: string(self.State), Started: n.started, UptimeSeconds: int64(time.Since(n.started).Seconds()),
-		Server: n.server, InPod: n.cfg.InPod, OnAnyNode: n.cfg.OnAnyNode, Trust: o.trustStatus(),
+		Server:                n.server,
+		InPod:                 n.cfg.InPod,
+		UnrestrictedPlacement: n.cfg.UnrestrictedPlacement,
+		Trust:                 o.trustStatus(),
 		Addresses: adminapi.Addresses{
 			Registry: n.RegistryAddresses(), Peer: self.PeerAddr, Gossip: self.GossipAddr, Admin: n.cfg.AdminListen,
 			Containers: n.ContainerAddress(), Seeds: n.cfg.Gossip.Seeds,
@@ -72,24 +75,24 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 			BytesSent: moved.SentBytes, BytesReceived: moved.ReceivedBytes, PiecesSent: moved.PiecesSent,
 			PiecesReceived: moved.PiecesReceived, Duplicates: moved.Duplicates, Mismatches: moved.Mismatches,
 		},
-		Swarms:            adminapi.Swarms{Now: moved.Swarms, Fetching: moved.Fetching},
+		Swarms:            adminapi.Swarms{Active: moved.Swarms, Fetching: moved.Fetching},
 		LastEngineRequest: n.pulls.LastRequest().UTC(),
 		RingDisagreements: n.gossip.Disagreements(),
 		Catalog:           o.nodeCatalog(n.catalog.Status()),
 		Hosted:            o.hostedStatus(),
 	}
 	if !n.cfg.Peers.EncryptLayers {
-		s.Peers.Unencrypted = 1
+		s.Peers.UnencryptedNodes = 1
 	}
 	if p := n.drainer.Progress(); p.OutOfService() {
 		s.Drain = new(adminapi.Drain(p))
 	}
-	s.Engine, s.Unkept = n.rollout.EngineStatus(), n.rollout.Unkept()
+	s.Engine, s.ImagesWithoutSpace = n.rollout.EngineStatus(), n.rollout.ImagesWithoutSpace()
 	if n.cfg.HostFiles != nil {
 		s.ProxyProblem = engineconfig.ProxyProblem(n.cfg.HostFiles)
 	}
 	s.NoUDP = n.gossip.ReceivesNoUDP()
-	s.PinCount, s.NextPinEnd = len(n.pins.KnownPins()), n.pins.NextPinEnd()
+	s.PinCount, s.NextPinExpiry = len(n.pins.KnownPins()), n.pins.NextPinExpiry()
 	alarms := slices.Concat([]string{usage.Alarm}, n.trust.Alarms(), n.portAlarms(), n.rollout.Alarms(),
 		[]string{n.gossip.Conflict()}, n.hostedAlarms())
 	if !s.Store.IsFull() { // these alarms are redundant when the store is full
@@ -111,9 +114,9 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	return &adminapi.Hosted{
 		NoSpace: n.server && usage.FreeBytes >= 0 && freeWithoutCache < n.cfg.Store.MinFreeHosted,
 		Prefix:  n.cfg.Hosted.Prefix, Copies: n.cfg.Replicas.Copies, Blobs: s.Hosted, Bytes: s.HostedBytes,
-		BelowCopies: s.BelowCopies, LastCopy: s.LastCopy, Lost: s.Lost, Repairing: s.Repairing,
-		Uploads: usage.Uploads,
-		Open:    isOpen && hasPushedContent(content),
+		UnderreplicatedBlobs: s.UnderreplicatedBlobs, AtRiskBlobs: s.AtRiskBlobs, Lost: s.Lost, Repairing: s.Repairing,
+		Uploads:             usage.Uploads,
+		AnonymouslyWritable: isOpen && hasPushedContent(content),
 	}
 }
 
@@ -136,7 +139,7 @@ func (n *Node) hostedAlarms() []string {
 		alarms = append(alarms,
 			"requests for hosted images are denied because the stored permissions are invalid: "+
 				"start each match pattern with "+
-				n.cfg.Hosted.Prefix+"/, and run p2pctl user rights FILE")
+				n.cfg.Hosted.Prefix+"/, and run p2pctl user permissions FILE")
 	}
 	return alarms
 }
@@ -170,10 +173,10 @@ func isSameHost(a, b string) bool {
 func (o adminBackend) upstreamStatus() adminapi.Upstream {
 	u := adminapi.Upstream{
 		NoEgress: !o.n.gossip.Self().Egress, Upstreams: make(map[string]adminapi.UpstreamStats),
-		Unmirrored: o.n.upstreams.Unmirrored(),
-		Builtin:    o.n.upstreams.Builtin(),
-		Aliases:    o.upstreamAliases(),
-		SentAway:   o.n.pulls.SentAway(),
+		Unmirrored:         o.n.upstreams.Unmirrored(),
+		Builtin:            o.n.upstreams.Builtin(),
+		Aliases:            o.upstreamAliases(),
+		DeniedPrivatePulls: o.n.pulls.DeniedPrivatePulls(),
 	}
 	for name, configured := range o.n.cfg.Mirror.Upstreams {
 		if configured.Client.URL != "" {

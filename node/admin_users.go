@@ -65,15 +65,15 @@ func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	return o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name})
 }
 
-// Rights returns the farm's permissions document, or nil if access control is disabled.
-func (o adminBackend) Rights(ctx context.Context) ([]byte, error) {
+// Permissions returns the farm's permissions document, or nil if access control is disabled.
+func (o adminBackend) Permissions(ctx context.Context) ([]byte, error) {
 	document, err := o.n.catalog.Setting(ctx, access.RightsKey, false)
 	return document, o.adminError(err)
 }
 
-// SetRights replaces the farm's permissions document. An empty document disables access control. It returns
+// SetPermissions replaces the farm's permissions document. An empty document disables access control. It returns
 // adminapi.ErrInvalid if the document is invalid.
-func (o adminBackend) SetRights(ctx context.Context, document []byte) error {
+func (o adminBackend) SetPermissions(ctx context.Context, document []byte) error {
 	if err := access.CheckRights(o.n.cfg.Hosted.Prefix, document); err != nil {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}

@@ -20,7 +20,7 @@ func TestUsersAndRightsSurviveARestoreOfTheCatalog(t *testing.T) {
 	if err := o.SetUsers(t.Context(), []byte("alice:"+hash+"\nbob:"+hash+"\n")); err != nil {
 		t.Fatal(err)
 	}
-	if err := o.SetRights(t.Context(), []byte(rights)); err != nil {
+	if err := o.SetPermissions(t.Context(), []byte(rights)); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 200 { // records of logins
@@ -53,7 +53,7 @@ func TestUsersAndRightsSurviveARestoreOfTheCatalog(t *testing.T) {
 	if users, err := o.Users(t.Context()); err != nil || !slices.Equal(users, []string{"alice", "bob"}) {
 		t.Errorf("Users after the restore = %v, %v; want alice and bob", users, err)
 	}
-	if got, err := o.Rights(t.Context()); err != nil || string(got) != rights {
+	if got, err := o.Permissions(t.Context()); err != nil || string(got) != rights {
 		t.Errorf("Rights after the restore = %q, %v; want %q", got, err, rights)
 	}
 }

@@ -86,9 +86,9 @@ type Config struct {
 	HostsDir fs.FS
 	// InPod indicates that the node runs in Kubernetes. Troubleshooting messages then suggest kubectl commands.
 	InPod bool
-	// OnAnyNode indicates that Kubernetes may schedule this server on any cluster node. Setting it triggers a security
-	// warning.
-	OnAnyNode bool
+	// UnrestrictedPlacement indicates that Kubernetes may schedule this server on any cluster node. Setting it triggers
+	// a security warning.
+	UnrestrictedPlacement bool
 	// StopGrace is how long active responses have to finish during shutdown. Default 20 s.
 	StopGrace time.Duration
 }

@@ -114,7 +114,7 @@ func FuzzDeployRequests(f *testing.F) {
 	pinned, pinErr := o.RunImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: []string{rival}})
 	hash, hashErr := bcrypt.GenerateFromPassword([]byte("secret"), bcrypt.MinCost)
 	usersErr := o.SetUsers(ctx, fmt.Appendf(nil, "ci:%s\n", hash))
-	rightsErr := o.SetRights(ctx, []byte("rules: [{match: farm.internal/team/*, who: ci, allow: deploy}]"))
+	rightsErr := o.SetPermissions(ctx, []byte("rules: [{match: farm.internal/team/*, who: ci, allow: deploy}]"))
 	if err := errors.Join(pinErr, hashErr, usersErr, rightsErr); err != nil {
 		f.Fatal(err)
 	}
@@ -128,11 +128,11 @@ func FuzzDeployRequests(f *testing.F) {
 	api := n.withDeployAPI(http.NotFoundHandler())
 
 	for _, command := range []string{"warm", "progress", "pin", "unpin", "inspect", "history", "previous", "list"} {
-		f.Add(command, fmt.Sprintf(`{"images":[%q],"hosts":"50%%","seconds":1,"platforms":["linux/arm64"]}`, own))
-		f.Add(command, fmt.Sprintf(`{"images":[%q],"Images":["localhost:5000/%s"],"seconds":1}`, own, rival))
+		f.Add(command, fmt.Sprintf(`{"images":[%q],"hosts":"50%%","ttl_seconds":1,"platforms":["linux/arm64"]}`, own))
+		f.Add(command, fmt.Sprintf(`{"images":[%q],"Images":["localhost:5000/%s"],"ttl_seconds":1}`, own, rival))
 	}
 	f.Add("pin", fmt.Sprintf(`{"images":["%s@%.6s"],"if_pinned":[%q]}`, own, secret.Digest.Hex(), rival))
-	f.Add("warm", fmt.Sprintf(`{"images":[%q],"hold":true,"engine":true,"parallel":"1%%","seconds":1}`, own))
+	f.Add("warm", fmt.Sprintf(`{"images":[%q],"hold":true,"engine":true,"parallel":"1%%","ttl_seconds":1}`, own))
 	f.Fuzz(func(t *testing.T, command, body string) {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/", strings.NewReader(body))
 		r.URL.Path, r.TLS = "/v1/images/"+command, &tls.ConnectionState{}

@@ -51,14 +51,14 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 			"Blob bytes received from peers in other zones.")
 		counter(out, "p2pd_transfer_sent_pieces_total", s.PiecesSent, "Pieces sent to peers.")
 		counter(out, "p2pd_transfer_received_pieces_total", s.PiecesReceived, "Pieces received from peers.")
-		counter(out, "p2pd_transfer_pushed_pieces_total", s.Scatters,
+		counter(out, "p2pd_transfer_unsolicited_pieces_total", s.Scatters,
 			"Blob pieces that this node sent to peers proactively, without waiting for a request.")
-		counter(out, "p2pd_transfer_busy_answers_total", s.Busy, "Peer requests rejected because this node was busy.")
+		counter(out, "p2pd_transfer_busy_responses_total", s.Busy, "Peer requests rejected because this node was busy.")
 		counter(out, "p2pd_transfer_duplicate_pieces_total", s.Duplicates,
 			"Duplicate transfers of the same blob piece, including transfers that were cancelled.")
 		counter(out, "p2pd_transfer_mismatched_pieces_total", s.Mismatches,
 			"Pieces that failed checksum verification after being received from a peer.")
-		counter(out, "p2pd_transfer_false_lists_total", s.FalseLists,
+		counter(out, "p2pd_transfer_invalid_piece_lists_total", s.InvalidPieceLists,
 			"Lists of piece checksums that were rejected because the assembled blob did not match its digest.")
 		counter(out, "p2pd_transfer_takeover_fetches_total", s.Takeovers,
 			"Downloads that this node took over "+
@@ -85,9 +85,9 @@ func replicasCollector(r *replicas.Replicator) prometheus.CollectorFunc {
 		out, s := sampleSink{ch: ch}, r.Stats()
 		gauge(out, "p2pd_replicas_hosted_blobs", s.Hosted, "Hosted blobs on this server.")
 		gauge(out, "p2pd_replicas_hosted_bytes", s.HostedBytes, "Size of the hosted blobs on this server.")
-		gauge(out, "p2pd_hosted_underreplicated_blobs", s.BelowCopies,
+		gauge(out, "p2pd_hosted_underreplicated_blobs", s.UnderreplicatedBlobs,
 			"Hosted blobs with too few replicas on running servers. Each server reports the farm-wide total.")
-		gauge(out, "p2pd_replicas_last_copy_blobs", s.LastCopy,
+		gauge(out, "p2pd_replicas_at_risk_blobs", s.AtRiskBlobs,
 			"Hosted blobs in the farm that could be lost if one more server fails.")
 		gauge(out, "p2pd_replicas_lost_blobs", s.Lost, "Hosted blobs in the farm with no replica on a running server.")
 		gauge(out, "p2pd_replicas_misplaced_blobs", s.Misplaced,

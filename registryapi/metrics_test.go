@@ -43,7 +43,7 @@ func TestRequestsAndBytesAreCounted(t *testing.T) {
 	wantCounted(t, reg, map[string]float64{
 		"p2pd_registry_requests_total,200,blob": 2, "p2pd_registry_requests_total,206,blob": 1,
 		"p2pd_registry_requests_total,200,manifest": 1, "p2pd_registry_requests_total,404,manifest": 1,
-		"p2pd_registry_requests_total,gone,manifest": 1, "p2pd_registry_requests_total,405,other": 1,
+		"p2pd_registry_requests_total,client_closed,manifest": 1, "p2pd_registry_requests_total,405,other": 1,
 		"p2pd_registry_requests_total,200,tags": 0, "p2pd_registry_in_flight_requests": 0,
 		"p2pd_registry_bytes_total,blob":        float64(img.Layers[0].Size + 100),
 		"p2pd_registry_first_byte_seconds,blob": 3,

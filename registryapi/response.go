@@ -72,15 +72,15 @@ func (w *response) count(n int64) {
 // Unwrap returns the server's ResponseWriter for http.ResponseController.
 func (w *response) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-// code returns the response's status for metrics, such as "200". It returns "gone" when the client disconnected early,
-// and "aborted" when this node aborted the response.
+// code returns the response's status for metrics, such as "200". It returns "client_closed" when the client
+// disconnected early, and "aborted" when this node aborted the response.
 func (w *response) code() string {
 	noResponse := w.status == 0 && !w.clientGone
 	switch {
 	case w.aborted || noResponse:
 		return "aborted"
 	case w.clientGone:
-		return "gone"
+		return "client_closed"
 	case w.status == http.StatusOK:
 		return "200" // avoids an allocation for most requests
 	}
@@ -106,7 +106,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "p2pd_registry_requests_total",
 			Help: "Completed client requests, by kind and status code. The code is 'aborted' if the response was " +
-				"truncated, or 'gone' if the client disconnected.",
+				"truncated, or 'client_closed' if the client disconnected.",
 		}, []string{"kind", "code"}),
 		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "p2pd_registry_bytes_total",

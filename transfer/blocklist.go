@@ -50,7 +50,7 @@ func (b *blocklist) nodesFor(d oci.Digest) []string {
 // blameSender blocklists the node that sent a corrupt piece list and returns a CorruptPeerDataError. node is "" if the
 // list did not come from a peer.
 func (r *resources) blameSender(d oci.Digest, node string) error {
-	r.traffic.FalseLists.Add(1)
+	r.traffic.InvalidPieceLists.Add(1)
 	if node != "" {
 		r.tracker.Distrust(d, node)
 	}

@@ -99,7 +99,7 @@ type Stats struct {
 	Trials             int64 // upstream downloads started in parallel with a slow swarm
 	PassedThrough      int64 // blobs that were streamed to a client without being stored
 	ColdRangeBytes     int64 // subset of UpstreamBytes served as ranges without being stored
-	FalseLists         int64 // piece lists that did not match the digest
+	InvalidPieceLists  int64 // piece lists that did not match the digest
 	Lost               int64 // times that a node was found unreachable
 	RefusedConnections int64 // incoming peer connections that were rejected
 	Swarms             int   // active swarms
@@ -115,7 +115,7 @@ func (mgr *Manager) Stats() Stats {
 		SentBytes: c.SentBytes.Load(), ReceivedBytes: c.ReceivedBytes.Load(), CrossZoneBytes: c.CrossZoneBytes.Load(),
 		PiecesSent: c.PiecesSent.Load(), PiecesReceived: c.PiecesReceived.Load(),
 		Scatters: c.Scatters.Load(), Busy: c.Busy.Load(),
-		Duplicates: c.Duplicates.Load(), Mismatches: c.Mismatches.Load(), FalseLists: c.FalseLists.Load(),
+		Duplicates: c.Duplicates.Load(), Mismatches: c.Mismatches.Load(), InvalidPieceLists: c.InvalidPieceLists.Load(),
 		Trials: c.Trials.Load(), Takeovers: c.Takeovers.Load(), PassedThrough: c.PassedThrough.Load(),
 		Fallbacks: mgr.tracker.Fallbacks(), Lost: network.Lost, RefusedConnections: network.Rejected,
 		Registrations: int(mgr.registrations.Load()),

@@ -44,7 +44,8 @@ func catalogText(s adminapi.CatalogStatus, withHostNames func(id string) string,
 	var out strings.Builder
 	out.WriteString(printable(withHostNames(catalogLine(s))) + "\n")
 	self := withHostNames(s.Self)
-	out.WriteString(printable(fmt.Sprintf("node %s: %s, applied index %d", self, s.State, s.Applied)) + "\n")
+	state := adminapi.DescribeCatalogState(s.State)
+	out.WriteString(printable(fmt.Sprintf("node %s: %s, applied index %d", self, state, s.Applied)) + "\n")
 	if len(s.Voters) > 0 {
 		out.WriteString("\n" + voterTable(s).String())
 	}
@@ -70,10 +71,10 @@ func catalogLine(s adminapi.CatalogStatus) string {
 	switch {
 	case s.Leader == "" || len(s.Voters) == 0:
 		return line
-	case s.Tolerance == 0:
+	case s.FailureTolerance == 0:
 		return line + ", tolerates no voter failures"
 	}
-	return fmt.Sprintf("%s, tolerates %s", line, plural(s.Tolerance, "voter failure"))
+	return fmt.Sprintf("%s, tolerates %s", line, plural(s.FailureTolerance, "voter failure"))
 }
 
 func voterTable(s adminapi.CatalogStatus) *table {
@@ -88,8 +89,8 @@ func voterTable(s adminapi.CatalogStatus) *table {
 		} else if v.Problem != "" {
 			state = "cannot write"
 		}
-		if v.Trails >= 0 {
-			behind = strconv.FormatInt(v.Trails, 10)
+		if v.LagEntries >= 0 {
+			behind = strconv.FormatInt(v.LagEntries, 10)
 		}
 		t.add(markSelf(v.Label(), v.Node == s.Self), v.Zone, role, state, behind)
 	}
@@ -99,7 +100,7 @@ func voterTable(s adminapi.CatalogStatus) *table {
 func catalogWarnings(s adminapi.CatalogStatus) []string {
 	var out []string
 	if !s.Usable() {
-		out = append(out, s.State)
+		out = append(out, adminapi.DescribeCatalogState(s.State))
 	}
 	for _, v := range s.Voters {
 		if !v.Alive {
@@ -108,8 +109,8 @@ func catalogWarnings(s adminapi.CatalogStatus) []string {
 			out = append(out, fmt.Sprintf("voter %s cannot write to the catalog: %s", v.Label(), v.Problem))
 		}
 	}
-	if s.Trouble != "" && !strings.HasPrefix(s.Trouble, s.State) {
-		out = append(out, s.Trouble)
+	if s.Problem != "" && !strings.HasPrefix(s.Problem, adminapi.DescribeCatalogState(s.State)) {
+		out = append(out, s.Problem)
 	}
 	return out
 }

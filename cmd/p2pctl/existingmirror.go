@@ -65,7 +65,7 @@ func (p *setupPlan) skipExistingMirrors(
 		}
 		reason := "the farm would bypass the existing mirror " + x.URL
 		p.skipped = append(p.skipped,
-			engineconfig.Route{Registry: x.Registry, Reach: engineconfig.BypassesFarm, Reason: reason})
+			engineconfig.Route{Registry: x.Registry, Coverage: engineconfig.BypassesFarm, Reason: reason})
 		if slices.Contains(m.Upstreams, x.Registry) {
 			p.failure = cmp.Or(p.failure, fmt.Errorf(
 				"%s was not set up, because %s: set its \"url\" (see the warning above), restart p2pd, and "+

@@ -222,7 +222,7 @@ func (a *app) mirrorSetup(
 		routes, err = e.Apply(ctx, m, changes)
 		if m.NotRunning { // no test pull was possible, so report only routes that bypass the farm
 			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool {
-				return r.Reach != engineconfig.BypassesFarm
+				return r.Coverage != engineconfig.BypassesFarm
 			})
 		}
 		return err
@@ -283,9 +283,9 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 			at, routes = len(routes), append(routes, engineconfig.Route{Registry: u.Registry})
 		}
 		if u.Fix == "" {
-			routes[at].Unchecked = u.Cause
+			routes[at].ProbeError = u.Cause
 		} else {
-			routes[at].Reach, routes[at].Reason = engineconfig.BypassesFarm, "the node cannot reach it: "+u.Fix
+			routes[at].Coverage, routes[at].Reason = engineconfig.BypassesFarm, "the node cannot reach it: "+u.Fix
 		}
 	}
 	return routes

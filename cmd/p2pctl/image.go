@@ -95,7 +95,7 @@ func (a *app) imagesText(r imageapi.Result) string {
 	if r.Truncated {
 		text += fmt.Sprintf("list truncated: each node lists at most %d images\n", imageapi.MaxListed)
 	}
-	return text + keepsText(r.Keeps) + a.blocksText(r.Blocks)
+	return text + keepsText(r.KeepRules) + a.blocksText(r.Blocks)
 }
 
 func newImageInspect(a *app) *cobra.Command {

@@ -199,7 +199,7 @@ func (a *app) checkVoters(ctx context.Context) error {
 		return nil
 	}
 	for _, m := range servers {
-		if c := m.Node.Catalog; c == nil || !c.Usable() || c.Trouble != "" {
+		if c := m.Node.Catalog; c == nil || !c.Usable() || c.Problem != "" {
 			return fmt.Errorf("the catalog is not ready on %s", m.Label())
 		}
 	}

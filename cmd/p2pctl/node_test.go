@@ -181,7 +181,7 @@ func (n fileNode) RestoreCatalog(_ context.Context, how adminapi.Restore) (r adm
 			return r, err
 		}
 	}
-	err = errors.Join(n.replaceCatalog(how.Force, "restore set-aside=%v force=%v", how.SetAside, how.Force),
+	err = errors.Join(n.replaceCatalog(how.Force, "restore pre-rotation=%v force=%v", how.PreRotation, how.Force),
 		n.read("restored.json", &r))
 	return r, err
 }
@@ -242,14 +242,14 @@ func (n fileNode) RemoveUser(_ context.Context, name string) error {
 	return n.change("remove user %s", name)
 }
 
-func (n fileNode) Rights(context.Context) ([]byte, error) {
-	text, err := os.ReadFile(filepath.Join(n.dir, "rights"))
+func (n fileNode) Permissions(context.Context) ([]byte, error) {
+	text, err := os.ReadFile(filepath.Join(n.dir, "permissions"))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	}
 	return text, err
 }
 
-func (n fileNode) SetRights(_ context.Context, document []byte) error {
-	return errors.Join(n.change("set rights"), os.WriteFile(filepath.Join(n.dir, "rights"), document, 0o600))
+func (n fileNode) SetPermissions(_ context.Context, document []byte) error {
+	return errors.Join(n.change("set permissions"), os.WriteFile(filepath.Join(n.dir, "permissions"), document, 0o600))
 }

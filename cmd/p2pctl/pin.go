@@ -19,7 +19,7 @@ import (
 
 func newPin(a *app) *cobra.Command {
 	var digest string
-	var until time.Duration
+	var ttl time.Duration
 	cmd := &cobra.Command{
 		Use:   "pin IMAGE",
 		Short: "Make all hosts resolve a tag to one digest",
@@ -30,18 +30,18 @@ tag while it is pinned. To list the pins, use p2pctl image ls.
 The command returns when all members have stored the pin and the manifests. The exit code
 is 3 if some members were unreachable or if an engine does not pull through Pullonce.
 Unreachable members receive the pin when they reconnect.`,
-		Example: "  p2pctl pin team/web:stable\n  p2pctl pin team/web:stable --digest 4f2a9c --until 8h",
+		Example: "  p2pctl pin team/web:stable\n  p2pctl pin team/web:stable --digest 4f2a9c --ttl 8h",
 		Args:    cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			if digest != "" {
 				args[0] = withDigest(args[0], digest)
 			}
-			return a.showImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: args, Seconds: until.Seconds()},
+			return a.showImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: args, TTLSeconds: ttl.Seconds()},
 				a.pinnedText)
 		}),
 	}
 	cmd.Flags().StringVar(&digest, "digest", "", "digest to pin the tag to (at least the first six hex digits)")
-	cmd.Flags().DurationVar(&until, "until", 0, "time after which the pin expires (default: never)")
+	cmd.Flags().DurationVar(&ttl, "ttl", 0, "time after which the pin expires (default: never)")
 	return cmd
 }
 

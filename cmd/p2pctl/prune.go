@@ -65,7 +65,7 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 		action = "would remove"
 	}
 	fmt.Fprintf(&out, "%s %s (%s) and %s\n\n",
-		action, plural(r.Blobs, "blob replica"), formatSize(r.Bytes), plural(r.Unused, "unused repository link"))
+		action, plural(r.Blobs, "blob replica"), formatSize(r.Bytes), plural(r.UnusedLinks, "unused repository link"))
 	out.WriteString(garbageTable(r, withHostNames).String())
 	if len(r.RepoLinks) > 0 {
 		t := newTable("REPOSITORY", "DIGEST", ">BYTES")
@@ -76,8 +76,8 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 			t.add(l.Repository, l.Digest, formatSize(l.Bytes))
 		}
 		out.WriteString("\n" + t.String())
-		if r.Unused > maxRepoLinks {
-			fmt.Fprintf(&out, "and %d more\n", r.Unused-maxRepoLinks)
+		if r.UnusedLinks > maxRepoLinks {
+			fmt.Fprintf(&out, "and %d more\n", r.UnusedLinks-maxRepoLinks)
 		}
 	}
 	separator := "\n"
@@ -96,9 +96,9 @@ func garbageTable(r adminapi.GarbageReport, withHostNames func(string) string) *
 	t := newTable("HOST", ">BLOBS", ">BYTES", ">TOO NEW", ">IN USE")
 	tooNew, kept := 0, 0
 	for _, n := range r.Nodes {
-		t.add(withHostNames(n.ID), strconv.Itoa(n.Blobs), formatSize(n.Bytes), strconv.Itoa(n.Young),
+		t.add(withHostNames(n.ID), strconv.Itoa(n.Blobs), formatSize(n.Bytes), strconv.Itoa(n.InGracePeriod),
 			strconv.Itoa(n.Kept))
-		tooNew += n.Young
+		tooNew += n.InGracePeriod
 		kept += n.Kept
 	}
 	if len(r.Nodes) > 1 {

@@ -29,9 +29,9 @@ func TestJoinOfTheThirdServerWaitsForTheVoters(t *testing.T) {
 }
 
 func TestLastSeenAllowsForTheTimeToDetectAFailure(t *testing.T) {
-	s := adminapi.FarmStatus{AskedAt: time.Now()}
+	s := adminapi.FarmStatus{CollectedAt: time.Now()}
 	for detected, want := range map[time.Duration]string{0: "", 200 * time.Second: "over 3m20s ago"} {
-		members := []adminapi.MemberStatus{{LastSeen: s.AskedAt.Add(-detected)}}
+		members := []adminapi.MemberStatus{{LastSeen: s.CollectedAt.Add(-detected)}}
 		const lastSeenColumn = 4
 		got := statusView{}.memberTable(s, members, false).rows[1][lastSeenColumn]
 		if strings.Trim(got, "-") != want {

@@ -36,7 +36,7 @@ The command lists the new catalog's users and pins. Review them if a server was 
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, opts) }),
 	}
 	cmd.Flags().BoolVar(&opts.Force, "force", false, "replace the catalog even if it is working and contains user data")
-	cmd.Flags().BoolVar(&opts.SetAside, "set-aside", false,
+	cmd.Flags().BoolVar(&opts.PreRotation, "pre-rotation", false,
 		"restore the catalog that the servers had before their token changed")
 	cmd.Flags().BoolVar(&opts.Empty, "empty", false, "start with an empty catalog: no users, pins or pushed images")
 	return cmd
@@ -45,11 +45,11 @@ The command lists the new catalog's users and pins. Review them if a server was 
 // restore replaces the farm's catalog and prints a summary. If args is not empty, args[0] is the backup file to
 // restore.
 func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore) error {
-	sources := slices.DeleteFunc([]bool{len(args) > 0, opts.SetAside, opts.Empty}, func(chosen bool) bool {
+	sources := slices.DeleteFunc([]bool{len(args) > 0, opts.PreRotation, opts.Empty}, func(chosen bool) bool {
 		return !chosen
 	})
 	if len(sources) > 1 {
-		return usageError("use only one of FILE, --set-aside and --empty")
+		return usageError("use only one of FILE, --pre-rotation and --empty")
 	}
 	if len(args) > 0 {
 		backup, err := openBackup(args[0])

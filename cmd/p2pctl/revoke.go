@@ -18,7 +18,7 @@ command on a server; it does not require a quorum. When it returns, all reachabl
 closed their connections to the agent. Other members apply the revocation when they reconnect.
 
 An attacker who also has the agent's token can rejoin under a new ID. To prevent that, give
-all hosts a new agent token and remove the old one with p2pctl token rm.
+all hosts a new agent token and revoke the old one with p2pctl token revoke.
 
 A server cannot be revoked, because it has the farm's secret. If a server is compromised,
 generate new tokens with p2pctl init and give them to all hosts.
@@ -51,12 +51,12 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 	if err := a.print(r, printable(text)+"\n"); err != nil {
 		return err
 	}
-	if r.OpenToken != "" {
+	if r.UnrevokedTokenID != "" {
 		a.inform("an attacker can still rejoin with this node's token: give the remaining hosts a new token from "+
-			"p2pctl token create, then run p2pctl token rm %s", r.OpenToken)
+			"p2pctl token create, then run p2pctl token revoke %s", r.UnrevokedTokenID)
 	}
 	a.reportExposedUsers(ctx, r.ID)
-	a.reportMissed(r.Missed)
+	a.reportMissed(r.UnnotifiedMembers)
 	return nil
 }
 

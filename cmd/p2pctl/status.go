@@ -198,8 +198,8 @@ func farmLine(s adminapi.FarmStatus) string {
 		members += fmt.Sprintf(" (%d responded)", t.Answered)
 	}
 	line := fmt.Sprintf("farm: %s, %s cached in %s", members, formatSize(t.Bytes), plural(t.Blobs, "blob"))
-	if t.Peers.Unencrypted > 0 {
-		line += ", layers unencrypted on " + plural(t.Peers.Unencrypted, "host")
+	if t.Peers.UnencryptedNodes > 0 {
+		line += ", layers unencrypted on " + plural(t.Peers.UnencryptedNodes, "host")
 	}
 	return line
 }
@@ -227,9 +227,9 @@ func trustLine(t adminapi.FarmTrust) string {
 func hostedLine(h adminapi.Hosted) string {
 	line := fmt.Sprintf("hosted under %s: %s (%s), %d per blob",
 		h.Prefix, plural(h.Blobs, "replica"), formatSize(h.Bytes), h.Copies)
-	if h.BelowCopies > 0 {
+	if h.UnderreplicatedBlobs > 0 {
 		line += fmt.Sprintf(", %s with too few replicas, %d of them being copied",
-			plural(h.BelowCopies, "blob"), h.Repairing)
+			plural(h.UnderreplicatedBlobs, "blob"), h.Repairing)
 	}
 	if h.Uploads > 0 {
 		line += ", " + plural(h.Uploads, "open upload")
@@ -250,7 +250,7 @@ func farmCatalogLine(c adminapi.FarmCatalog, members []adminapi.MemberStatus) st
 	}
 	for _, state := range slices.Sorted(maps.Keys(c.States)) {
 		if state != adminapi.CatalogVoter {
-			line += fmt.Sprintf(", %d %s", c.States[state], state)
+			line += fmt.Sprintf(", %d %s", c.States[state], adminapi.DescribeCatalogState(state))
 		}
 	}
 	return line
@@ -276,7 +276,7 @@ func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.Member
 		n, release := m.Node, cellsIf(v.wide, m.Zone, m.Version)
 		if n == nil {
 			row := append([]string{
-				m.Label(), m.Role(), m.PeerAddr, unresponsiveState(m.State), lastSeen(m.LastSeen, s.AskedAt),
+				m.Label(), m.Role(), m.PeerAddr, unresponsiveState(m.State), lastSeen(m.LastSeen, s.CollectedAt),
 			}, release...)
 			t.add(append(row, make([]string, len(t.rows[0])-len(row))...)...)
 			continue
@@ -297,8 +297,8 @@ func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.Member
 			cellsIf(v.before != nil, memberRates(v.before[m.ID], m)...),
 			cellsIf(v.wide, formatSize(n.Store.BudgetBytes), strconv.Itoa(n.Store.Blobs),
 				formatSize(n.Served.Disk.Bytes), formatSize(n.Served.Peer.Bytes), formatSize(n.Served.Upstream.Bytes),
-				formatSize(n.Peers.BytesSent), formatSize(n.Peers.BytesReceived), strconv.Itoa(n.Swarms.Now),
-				timeAgo(n.LastEngineRequest, s.AskedAt)),
+				formatSize(n.Peers.BytesSent), formatSize(n.Peers.BytesReceived), strconv.Itoa(n.Swarms.Active),
+				timeAgo(n.LastEngineRequest, s.CollectedAt)),
 			cellsIf(ring, hash))...)
 	}
 	return t

@@ -12,11 +12,11 @@ import (
 )
 
 func newToken(a *app) *cobra.Command {
-	return newGroup("token", "Create and remove tokens for a running farm",
+	return newGroup("token", "Create and revoke tokens for a running farm",
 		`A host's token makes it a server or an agent of the farm. Run these commands on a server.
 They do not require a quorum. The farm does not keep a list of tokens. To see which token
 each agent joined with, run p2pctl node ls -o json.`,
-		newTokenCreate(a), newTokenRemove(a))
+		newTokenCreate(a), newTokenRevoke(a))
 }
 
 func newTokenCreate(a *app) *cobra.Command {
@@ -55,7 +55,7 @@ func (a *app) createToken(ctx context.Context, server bool, expires time.Duratio
 	case expires > 0:
 		a.inform("agent token %s lets hosts join until %s", t.ID, formatTime(t.Expires))
 	default:
-		a.inform("agent token %s lets hosts join until you remove it with p2pctl token rm", t.ID)
+		a.inform("agent token %s lets hosts join until you revoke it with p2pctl token revoke", t.ID)
 	}
 	address := "HOST"
 	if node, err := a.client.Node(ctx, a.queryTimeout()); err == nil && node.Addresses.Gossip != "" {
@@ -69,31 +69,31 @@ func (a *app) createToken(ctx context.Context, server bool, expires time.Duratio
 	return nil
 }
 
-func newTokenRemove(a *app) *cobra.Command {
+func newTokenRevoke(a *app) *cobra.Command {
 	yes := false
 	cmd := &cobra.Command{
-		Use:   "rm ID",
+		Use:   "revoke ID",
 		Short: "Revoke an agent token and all agents that joined with it",
-		Long: `p2pctl token rm permanently revokes an agent token and all certificates issued for it.
+		Long: `p2pctl token revoke permanently revokes an agent token and all certificates issued for it.
 First run p2pctl join with a new token on the hosts that you want to keep. If agents still
 use the token, the command asks for confirmation.
 
 ID is the part of the token between the first two dots. You can also pass the whole token.`,
 		Args: cobra.ExactArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.removeToken(ctx, args[0], yes) }),
+		RunE: a.command(func(ctx context.Context, args []string) error { return a.revokeToken(ctx, args[0], yes) }),
 	}
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false,
 		"do not ask for confirmation, even if agents still use the token and will be locked out")
 	return cmd
 }
 
-// removeToken revokes an agent token and lists the agents that are locked out as a result. id is either the token's ID
+// revokeToken revokes an agent token and lists the agents that are locked out as a result. id is either the token's ID
 // or the full token.
-func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
+func (a *app) revokeToken(ctx context.Context, id string, yes bool) error {
 	if parsed, err := token.Parse(id); err == nil {
 		if parsed.IsServer() {
 			return errors.New(
-				"the server token cannot be removed: generate new tokens with p2pctl init, and give them to all hosts")
+				"the server token cannot be revoked: generate new tokens with p2pctl init, and give them to all hosts")
 		}
 		id = parsed.ID()
 	}
@@ -109,16 +109,16 @@ func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
 	if err != nil {
 		return err
 	}
-	if err := a.print(r, "removed token "+id+"\n"); err != nil {
+	if err := a.print(r, "revoked token "+id+"\n"); err != nil {
 		return err
 	}
 	if len(r.Nodes) > 0 {
-		a.inform("these agents joined with the removed token and are locked out until they get a new token: %s",
+		a.inform("these agents joined with the revoked token and are locked out until they get a new token: %s",
 			strings.Join(r.Nodes, ", "))
 	} else {
 		a.inform("check that the token ID is correct: the farm keeps no list of tokens and cannot detect a typo")
 	}
-	a.reportMissed(r.Missed)
+	a.reportMissed(r.UnnotifiedMembers)
 	return nil
 }
 

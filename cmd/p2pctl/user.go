@@ -23,12 +23,12 @@ import (
 func newUser(a *app) *cobra.Command {
 	return newGroup("user", "Manage the farm's users and their permissions",
 		`By default, any client can pull hosted images, but only logged-in users can push and delete
-them. To change these permissions, use p2pctl user rights. If no users exist, pushes are
+them. To change this, use p2pctl user permissions. If no users exist, pushes are
 accepted only if the farm consists of a single node or if hosted.anonymous_writes is set.
 Users and permissions apply to the whole farm.
 
 Run these commands on a server.`,
-		newUserAdd(a), newUserPasswd(a), newUserRemove(a), newUserList(a), newUserImport(a), newUserRights(a))
+		newUserAdd(a), newUserPasswd(a), newUserRemove(a), newUserList(a), newUserImport(a), newUserPermissions(a))
 }
 
 const passwordHelp = `The command prompts for the password. If stdin is not a terminal, the command reads the
@@ -77,7 +77,8 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	}
 	if len(list.Users) == 1 && isNew {
 		a.inform(
-			"from now on, only logged-in users can push to the farm; run p2pctl user rights to see their permissions")
+			"from now on, only logged-in users can push to the farm; " +
+				"run p2pctl user permissions to see what they can access")
 	}
 	return a.printUsers(list, nil)
 }
@@ -176,11 +177,11 @@ passwords of existing users, and keeps users who are not in the file.`,
 	}
 }
 
-func newUserRights(a *app) *cobra.Command {
+func newUserPermissions(a *app) *cobra.Command {
 	remove := false
 	cmd := &cobra.Command{
-		Use: "rights [FILE]", Short: "Show user permissions, or set them from FILE (- for stdin)",
-		Long: `p2pctl user rights prints the YAML document that defines user permissions.
+		Use: "permissions [FILE]", Short: "Show user permissions, or set them from FILE (- for stdin)",
+		Long: `p2pctl user permissions prints the YAML document that defines user permissions.
 With FILE, it replaces that document:
 
   rules:                                  # each pattern starts with a registry name
@@ -199,23 +200,23 @@ If any rule matches a repository, only the users listed in the matching rules ha
 all other repositories, any client can read, and all users can write and delete. Rules that
 grant only the "deploy" permission do not restrict access.`,
 		Args: cobra.MaximumNArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.userRights(ctx, args, remove) }),
+		RunE: a.command(func(ctx context.Context, args []string) error { return a.userPermissions(ctx, args, remove) }),
 	}
 	cmd.Flags().BoolVar(&remove, "remove", false,
 		"turn off access control; the hosted.anonymous_writes setting then determines who can push")
 	return cmd
 }
 
-// userRights prints the YAML document that defines user permissions. Before printing, it replaces the document if args
-// specifies a file, or deletes it if remove is set. Deleting the document disables access control.
-func (a *app) userRights(ctx context.Context, args []string, remove bool) error {
-	var rights adminapi.Rights
+// userPermissions prints the YAML document that defines user permissions. Before printing, it replaces the document if
+// args specifies a file, or deletes it if remove is set. Deleting the document disables access control.
+func (a *app) userPermissions(ctx context.Context, args []string, remove bool) error {
+	var permissions adminapi.Permissions
 	var err error
 	switch {
 	case remove && len(args) > 0:
 		return usageError("specify a file or --remove, not both")
 	case remove:
-		rights, err = a.client.SetRights(ctx, nil)
+		permissions, err = a.client.SetPermissions(ctx, nil)
 	case len(args) > 0:
 		var document []byte
 		if document, err = readInput(args[0]); err != nil {
@@ -224,17 +225,17 @@ func (a *app) userRights(ctx context.Context, args []string, remove bool) error 
 		if len(document) == 0 {
 			return fmt.Errorf("%s is empty: use --remove to turn off access control", args[0])
 		}
-		rights, err = a.client.SetRights(ctx, document)
+		permissions, err = a.client.SetPermissions(ctx, document)
 	default:
-		rights, err = a.client.Rights(ctx, a.queryTimeout())
+		permissions, err = a.client.Permissions(ctx, a.queryTimeout())
 	}
 	if err != nil {
 		return err
 	}
-	if rights.Rights == "" {
-		return a.print(rights, "# no access control: hosted.anonymous_writes decides who may push\n")
+	if permissions.Permissions == "" {
+		return a.print(permissions, "# no access control: hosted.anonymous_writes decides who may push\n")
 	}
-	return a.print(rights, rights.Rights)
+	return a.print(permissions, permissions.Permissions)
 }
 
 // readInput returns the content of a file, or of stdin if file is "-".

@@ -30,7 +30,7 @@ type warmOptions struct {
 	hosts, wait, parallel string
 	platforms             []string
 	pin, engine, keep     bool
-	until, timeout        time.Duration
+	ttl, timeout          time.Duration
 }
 
 // addFlags adds the flags that warm and rollback share.
@@ -42,7 +42,7 @@ func (o *warmOptions) addFlags(flags *pflag.FlagSet) {
 		"also pull the images into the container engines; requires p2pengine on the hosts")
 	flags.StringVar(&o.parallel, "parallel", "25%",
 		"number or percentage of hosts that unpack the images at the same time when --engine is used")
-	flags.DurationVar(&o.until, "until", 0,
+	flags.DurationVar(&o.ttl, "ttl", 0,
 		"how long to keep the pins and protect the layers from eviction (default: no expiry for pins, 2h for layers)")
 	flags.StringVar(&o.wait, "wait", "95%",
 		"wait until this percentage of hosts have the images; use 0% to skip waiting")
@@ -83,7 +83,7 @@ towards --wait unless you list them in --hosts.`,
 		"platforms to download the images for, such as linux/arm64 (default: each host's own platform)")
 	cmd.Flags().BoolVar(&o.pin, "pin", false, "pin the tags when enough hosts have the images")
 	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the images cached and up to date until you run p2pctl unkeep")
-	cmd.MarkFlagsMutuallyExclusive("keep", "until")
+	cmd.MarkFlagsMutuallyExclusive("keep", "ttl")
 	return cmd
 }
 
@@ -92,17 +92,17 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 		Images: images, Hosts: o.hosts, Platforms: o.platforms, Engine: o.engine, Parallel: o.parallel, Hold: o.pin,
 		FollowPins: o.keep && !o.pin,
 	}
-	q.Seconds = cmp.Or(o.until, defaultWarmTTL).Seconds()
+	q.TTLSeconds = cmp.Or(o.ttl, defaultWarmTTL).Seconds()
 	number, isShare := strings.CutSuffix(o.wait, "%")
 	percent, err := strconv.ParseFloat(number, 64)
-	q.Percent = percent
+	q.MinHostsPercent = percent
 	lacksUnit := !isShare && percent != 0
 	inRange := percent >= 0 && percent <= 100
 	if err != nil || lacksUnit || !inRange {
 		return q, usageError("--wait %s: expected a percentage from 0%% to 100%%", o.wait)
 	}
-	if o.until < 0 || o.timeout <= 0 {
-		return q, usageError("--until and --timeout must be greater than 0")
+	if o.ttl < 0 || o.timeout <= 0 {
+		return q, usageError("--ttl and --timeout must be greater than 0")
 	}
 	return q, nil
 }
@@ -126,7 +126,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	}
 	a.withHostNames("") // cache the host names now, because Ctrl-C cancels all requests
 	if !started.Started {
-		return a.reportWarmFailure(started, q.Percent)
+		return a.reportWarmFailure(started, q.MinHostsPercent)
 	}
 	q.Images = nil
 	for _, i := range started.Images {
@@ -141,7 +141,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	if err != nil {
 		r.Pins = a.release(ctx, q, r.Pins)
 		if errors.Is(err, errTooFewHosts) {
-			return a.reportWarmFailure(r, q.Percent)
+			return a.reportWarmFailure(r, q.MinHostsPercent)
 		}
 		if waiting.Err() != nil {
 			err = fmt.Errorf("fewer than %s of the hosts are ready; no tags were changed", o.wait)
@@ -152,7 +152,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	text := a.hostWarnings(slices.Concat(r.Hosts, r.Failed, engineWarnings(r.Result)))
 	var exitErr error
 	if o.pin {
-		q.Seconds = o.until.Seconds()
+		q.TTLSeconds = o.ttl.Seconds()
 		if text, err = a.switchTags(ctx, q, &r); err != nil {
 			a.release(ctx, q, started.Pins)
 			return err
@@ -202,7 +202,7 @@ func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.P
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
-	if _, err := a.imageCommand(ctx, imageapi.Release, imageapi.Request{Images: q.Images}); err != nil {
+	if _, err := a.imageCommand(ctx, imageapi.ReleaseHolds, imageapi.Request{Images: q.Images}); err != nil {
 		a.inform("cannot release the temporary pins, so the tags stay at their old digests for up to a minute: %v", err)
 		return pins
 	}
@@ -245,11 +245,11 @@ func hasTooFewHosts(r imageapi.Result, percent float64) bool {
 }
 
 func permanentlyFailedHosts(r imageapi.Result) []imageapi.Host {
-	return slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool { return !h.Final })
+	return slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool { return !h.ErrorPermanent })
 }
 
-// awaitHosts waits until q.Percent of the hosts are ready, showing progress on stderr. It returns the most recent
-// result, even on error.
+// awaitHosts waits until q.MinHostsPercent of the hosts are ready, showing progress on stderr. It returns the most
+// recent result, even on error.
 func (a *app) awaitHosts(
 	ctx context.Context, q imageapi.Request, last adminapi.ImageResult,
 ) (adminapi.ImageResult, error) {
@@ -268,10 +268,10 @@ func (a *app) awaitHosts(
 			return last, err
 		}
 		last, last.Started = now, true
-		if imageapi.Enough(last.Ready(), len(last.Hosts), q.Percent) {
+		if imageapi.Enough(last.Ready(), len(last.Hosts), q.MinHostsPercent) {
 			return last, nil
 		}
-		if hasTooFewHosts(last.Result, q.Percent) {
+		if hasTooFewHosts(last.Result, q.MinHostsPercent) {
 			return last, errTooFewHosts
 		}
 		if err := sleep.For(ctx, 200*time.Millisecond+time.Duration(len(last.Hosts))*time.Millisecond); err != nil {
@@ -353,7 +353,7 @@ func (d *warmDisplay) show(r imageapi.Result) {
 	d.erase()
 	for _, h := range r.Hosts {
 		isNew := h.Error != "" && !d.shown[h.Error]
-		if isNew && !h.Final && len(d.shown) < maxNamedHosts { // permanent errors are printed with the result
+		if isNew && !h.ErrorPermanent && len(d.shown) < maxNamedHosts { // permanent errors are printed with the result
 			d.shown[h.Error] = true
 			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(d.withHostNames(h.ID)+": "+h.Error))
 		}

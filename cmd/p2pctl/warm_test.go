@@ -109,7 +109,7 @@ func TestADeploymentThatTimesOutOrIsInterruptedLeavesThePinsAsTheyWere(t *testin
 		}
 		d.wantNoTrace()
 
-		before, err := d.command(imageapi.SetPin, imageapi.Request{Seconds: 3600})
+		before, err := d.command(imageapi.SetPin, imageapi.Request{TTLSeconds: 3600})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -236,10 +236,10 @@ func TestAKeptTagDoesNotFollowToAPlatformThatNoHostHas(t *testing.T) {
 		d.publish(2, v1.Platform{OS: "plan9", Architecture: "mips"})
 		time.Sleep(3 * time.Minute)
 		r, err := d.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.List, imageapi.Request{})
-		if err != nil || len(r.Keeps) != 1 {
-			t.Fatalf("the keep rules are %v, %v; want one", r.Keeps, err)
+		if err != nil || len(r.KeepRules) != 1 {
+			t.Fatalf("the keep rules are %v, %v; want one", r.KeepRules, err)
 		}
-		if k := r.Keeps[0]; k.Digest.String() != d.v1.Digest.String() || !strings.Contains(k.Error, "plan9") {
+		if k := r.KeepRules[0]; k.Digest.String() != d.v1.Digest.String() || !strings.Contains(k.Error, "plan9") {
 			t.Errorf("the keep rule is %+v; want version 1, and the reason", k)
 		}
 	})

@@ -42,7 +42,7 @@ type Config struct {
 	MaxRecords     int   // maximum number of records; default 50,000
 	MaxRecordBytes int64 // maximum total size of records; default 64 MiB
 
-	MaxUpload    int64         // maximum size of a client upload; 0 is unlimited
+	MaxBlobSize  int64         // maximum size of a client upload; 0 is unlimited
 	MaxUploads   int           // maximum number of client uploads, including abandoned uploads; default 4096
 	UploadExpiry time.Duration // how long an unused upload is kept; default 24 h
 
@@ -132,6 +132,6 @@ func (c Config) Validate() error {
 		check(v > 0, "%s must be positive, got %v", name, v)
 	}
 	check(f.ManifestCache > 0 && f.MaxRecords > 0 && f.MaxRecordBytes > 0, "cache limits must be positive")
-	check(c.MaxUpload >= 0 && f.MaxUploads > 0, "upload limits must not be negative")
+	check(c.MaxBlobSize >= 0 && f.MaxUploads > 0, "upload limits must not be negative")
 	return errors.Join(errs...)
 }

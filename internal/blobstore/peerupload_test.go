@@ -31,7 +31,7 @@ func chunks(data []byte, n int, freed *atomic.Int64) func(context.Context) (blob
 
 func TestAPeerUploadBecomesAWholeBlob(t *testing.T) {
 	t.Parallel()
-	s := openStore(t, func(c *blobstore.Config) { c.MaxUploads, c.MaxUpload = 1, 1000 })
+	s := openStore(t, func(c *blobstore.Config) { c.MaxUploads, c.MaxBlobSize = 1, 1000 })
 	startUpload(t, s) // takes the only place for clients
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		for _, size := range []int{0, 1, mebi, 5*mebi + 3, 41*mebi + 3} {

@@ -100,7 +100,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		unverified: make(chan *Partial, 64),
 	}
 	s.uploads = upload.New(upload.Config{
-		Issuer: cfg.Issuer, MaxBytes: cfg.MaxUpload, MaxUploads: cfg.MaxUploads, Expiry: cfg.UploadExpiry,
+		Issuer: cfg.Issuer, MaxBytes: cfg.MaxBlobSize, MaxUploads: cfg.MaxUploads, Expiry: cfg.UploadExpiry,
 		SyncInterval: cfg.SyncInterval,
 	}, dir, s.space, s.alarm.raise, log)
 	s.space.Add(s.blobs, s.partials, s.uploads)

@@ -247,7 +247,7 @@ func TestUploadsThatTakeBytesAtOnceAreBounded(t *testing.T) {
 }
 
 func TestAnUploadEndsAtTheLimit(t *testing.T) {
-	s := openStore(t, func(c *blobstore.Config) { c.MaxUpload = 600_000 })
+	s := openStore(t, func(c *blobstore.Config) { c.MaxBlobSize = 600_000 })
 	data := blobstoretest.Data(6, 600_001)
 	u := startUpload(t, s)
 	appendAll(t, u, data[:100_000])

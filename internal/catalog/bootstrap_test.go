@@ -23,7 +23,7 @@ func TestALoneNodeIsACatalogOfOneFromItsFirstSecond(t *testing.T) {
 		a.crash()
 		a.start()
 		n.until(4*time.Second, "a write after a restart", func() bool { return a.set("k", "w") == nil })
-		if s := a.catalog.Status(); s.State != Voter || s.Leader != "a" || s.Tolerance != 0 {
+		if s := a.catalog.Status(); s.State != Voter || s.Leader != "a" || s.FailureTolerance != 0 {
 			t.Errorf("Status() = %+v; want a voter that leads", s)
 		}
 		w.one()
@@ -115,7 +115,7 @@ func TestAServerSaysWhatItWaitsFor(t *testing.T) {
 		for _, f := range all[:2] {
 			s := f.catalog.Status()
 			if s.State != WaitingForCatalog ||
-				!strings.Contains(s.Trouble, "2 of 3 servers") || f.catalog.Ready() == nil {
+				!strings.Contains(s.Problem, "2 of 3 servers") || f.catalog.Ready() == nil {
 				t.Errorf("Status() of %s = %+v, Ready() = %v; want it to wait for a third server",
 					f.id, s, f.catalog.Ready())
 			}
@@ -128,8 +128,8 @@ func TestAServerSaysWhatItWaitsFor(t *testing.T) {
 		n.ready(all...)
 		n.votersAre(10*time.Second, 2)
 		for _, f := range all {
-			if s := f.catalog.Status(); s.Trouble != "" {
-				t.Errorf("in a farm that expects two servers, %s says %q; want no warning", f.id, s.Trouble)
+			if s := f.catalog.Status(); s.Problem != "" {
+				t.Errorf("in a farm that expects two servers, %s says %q; want no warning", f.id, s.Problem)
 			}
 		}
 	})
@@ -198,7 +198,7 @@ func TestTwoWrittenCatalogsStayApartUntilARestore(t *testing.T) {
 			if tag, _, err := f.catalog.Tag(t.Context(), "r", "t", false); err != nil || tag.Digest != digestOf(f.id) {
 				t.Errorf("Tag() on %s = %v, %v; want that of its own catalog", f.id, tag, err)
 			}
-			if got := n.nodes[f.catalog.Status().Leader].catalog.Status().Trouble; got != ErrTwoCatalogs.Error() {
+			if got := n.nodes[f.catalog.Status().Leader].catalog.Status().Problem; got != ErrTwoCatalogs.Error() {
 				t.Errorf("the leader of %s says %q; want an alarm", f.id, got)
 			}
 			if _, err := f.catalog.HoldsAll(t.Context(), []oci.Digest{digestOf("x")}, false); !errors.Is(err,
@@ -213,7 +213,7 @@ func TestTwoWrittenCatalogsStayApartUntilARestore(t *testing.T) {
 		d.restore(RestoreOptions{Force: true})
 		n.votersAre(40*time.Second, 5)
 		n.reads("r", "t", "d")
-		if got := n.leaderStatus().Trouble; got != "" {
+		if got := n.leaderStatus().Problem; got != "" {
 			t.Errorf("after the restore the leader says %q; want no alarm", got)
 		}
 	})

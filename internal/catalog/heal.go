@@ -150,7 +150,7 @@ func quorumHasApplied(leader *catalogpb.HelloReply, replies map[string]*catalogp
 	return complete >= quorumOf(voters)
 }
 
-// failureProblem returns the Status.Trouble message for the Failed state. The message includes the server name, the
+// failureProblem returns the Status.Problem message for the Failed state. The message includes the server name, the
 // error and the recommended action.
 func (c *Catalog) failureProblem(f *failure, hasLeader bool) string {
 	next := "Start any missing servers. If none can be recovered, run `p2pctl catalog restore`"
@@ -160,5 +160,5 @@ func (c *Catalog) failureProblem(f *failure, hasLeader bool) string {
 	case hasLeader:
 		next = "The server will receive a new replica when the other voters have caught up"
 	}
-	return fmt.Sprintf("%s on server %s: %v. %s", Failed, c.members.nameOf(c.cfg.Node), f.err, next)
+	return fmt.Sprintf("%s on server %s: %v. %s", Failed.description(), c.members.nameOf(c.cfg.Node), f.err, next)
 }

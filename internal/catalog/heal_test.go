@@ -114,7 +114,7 @@ func (f *fakeNode) movedAside() []string {
 func (f *fakeNode) reports(texts ...string) {
 	f.net.t.Helper()
 	for _, want := range texts {
-		if got := f.catalog.Status().Trouble; !strings.Contains(got, want) {
+		if got := f.catalog.Status().Problem; !strings.Contains(got, want) {
 			f.net.t.Errorf("trouble of %s = %q; want %q in it", f.id, got, want)
 		}
 	}
@@ -372,7 +372,7 @@ func TestAFollowerRestartsItsReplicaWhenAWriteFailsAfterATruncation(t *testing.T
 		all[1].fill()
 		time.Sleep(30 * time.Second) // raft has backed off
 		n.isFilled(all...)
-		if s := a.catalog.Status(); a.replicaName() != name || s.Tolerance != 1 {
+		if s := a.catalog.Status(); a.replicaName() != name || s.FailureTolerance != 1 {
 			t.Errorf("Status = %+v; want three healthy voters with their old names", s)
 		}
 	})

@@ -23,7 +23,7 @@ var ErrLost error = lostError{}
 type lostError struct{}
 
 func (lostError) Error() string {
-	return string(Lost) + ": no server has the farm's users, pins and pushed images, " +
+	return Lost.description() + ": no server has the farm's users, pins and pushed images, " +
 		"so requests for hosted images fail with status 503"
 }
 
@@ -95,7 +95,7 @@ func (c *Catalog) unreachableHolder() string {
 	return ""
 }
 
-// lostProblem returns the Status.Trouble message for the Lost state.
+// lostProblem returns the Status.Problem message for the Lost state.
 func (c *Catalog) lostProblem() string {
 	names := slices.Sorted(maps.Values(c.missingCatalogs()))
 	if len(names) == 0 || !c.seesWrittenCatalog() {
@@ -104,7 +104,7 @@ func (c *Catalog) lostProblem() string {
 	return fmt.Sprintf(
 		"%s: %s previously used a different catalog, so requests for hosted images fail with status 503. "+
 			"To keep the current catalog, run `p2pctl catalog restore --force`. "+
-			"To restore a different catalog instead, you must also specify --force", Lost,
+			"To restore a different catalog instead, you must also specify --force", Lost.description(),
 		names[0])
 }
 

@@ -29,7 +29,7 @@ func newRequestMetrics() requestMetrics {
 			Buckets: []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2},
 		}, []string{"kind"}),
 		timeouts: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "p2pd_catalog_unanswered_total",
+			Name: "p2pd_catalog_request_timeouts_total",
 			Help: "Number of catalog requests from this node that timed out waiting for a leader, by kind.",
 		}, []string{"kind"}),
 	}
@@ -115,7 +115,7 @@ func (m collector) gauges(s Status) []gauge {
 		{
 			"p2pd_catalog_failure_tolerance",
 			"Number of voters that can fail without losing quorum.",
-			uint64(s.Tolerance),
+			uint64(s.FailureTolerance),
 		},
 		{"p2pd_catalog_tags", "Number of tags in this node's catalog replica.", uint64(tags)},
 		{

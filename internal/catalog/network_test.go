@@ -644,7 +644,7 @@ func (n *fakeNetwork) dump() string {
 		if f := n.running(id); f != nil {
 			s, servers := f.catalog.Status(), f.catalog.route().servers
 			fmt.Fprintf(&b, "%s: %s of %s, leader %q, term %d, applied %d, %q:",
-				id, s.State, s.Catalog, s.Leader, s.Term, s.Applied, s.Trouble)
+				id, s.State, s.Catalog, s.Leader, s.Term, s.Applied, s.Problem)
 			for _, server := range servers {
 				fmt.Fprintf(&b, " %s(votes: %v)", server.GetNode(), server.GetVoter())
 			}

@@ -48,11 +48,11 @@ func (c *Catalog) becomeReady(ctx context.Context) error {
 // gossip and cached replies may still list a server that has just stopped.
 func (c *Catalog) checkReady(ctx context.Context) error {
 	if failed := c.local.failure(); failed != nil {
-		return fmt.Errorf("%s: %w", Failed, failed.err)
+		return fmt.Errorf("%s: %w", Failed.description(), failed.err)
 	}
 	r := c.local.current()
 	if r == nil || r.isEmpty() {
-		return fmt.Errorf("%s: %s", WaitingForCatalog, c.waitingFor())
+		return fmt.Errorf("%s: %s", WaitingForCatalog.description(), c.waitingFor())
 	}
 	leader, _ := r.leader()
 	if leader == "" {

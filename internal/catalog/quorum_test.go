@@ -119,7 +119,7 @@ func TestAServerStaysReadyAndWarnsWhileAnotherIsDown(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 		for _, f := range all[1:] {
-			if s := f.catalog.Status(); f.catalog.Ready() != nil || !strings.Contains(s.Trouble, "one more server") {
+			if s := f.catalog.Status(); f.catalog.Ready() != nil || !strings.Contains(s.Problem, "one more server") {
 				t.Errorf("%s: Ready() = %v, Status() = %+v; want nil, and a warning", f.id, f.catalog.Ready(), s)
 			}
 		}
@@ -129,7 +129,7 @@ func TestAServerStaysReadyAndWarnsWhileAnotherIsDown(t *testing.T) {
 		all[0].start()
 		n.ready(all[0])
 		n.until(10*time.Second, "no warning", func() bool {
-			return !slices.ContainsFunc(all, func(f *fakeNode) bool { return f.catalog.Status().Trouble != "" })
+			return !slices.ContainsFunc(all, func(f *fakeNode) bool { return f.catalog.Status().Problem != "" })
 		})
 	})
 }

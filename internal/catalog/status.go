@@ -8,19 +8,36 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A State describes a node's catalog role or condition in human-readable form.
+// A State describes a node's catalog role or condition. Its values appear in the admin API and in metric labels.
 type State string
 
 // The states of a node.
 const (
-	WaitingForCatalog State = "waiting for a catalog"
+	WaitingForCatalog State = "waiting"
 	Voter             State = "voter"
 	NonVoter          State = "non-voter" // a server that has a replica but does not vote
 	Agent             State = "agent"
-	NoQuorum          State = "no quorum"
-	Lost              State = "catalog lost"   // see ErrLost
-	Failed            State = "replica failed" // this server's replica cannot start
+	NoQuorum          State = "no_quorum"
+	Lost              State = "lost"           // see ErrLost
+	Failed            State = "replica_failed" // this server's replica cannot start
 )
+
+// description returns the form of s that is used in messages. It must match adminapi.DescribeCatalogState, because
+// clients check whether a message already starts with the state.
+func (s State) description() string {
+	switch s {
+	case NoQuorum:
+		return "no quorum"
+	case Lost:
+		return "catalog lost"
+	case WaitingForCatalog:
+		return "waiting for a catalog"
+	case Failed:
+		return "replica failed"
+	default:
+		return string(s)
+	}
+}
 
 // A Status is this node's view of the catalog.
 type Status struct {
@@ -30,12 +47,12 @@ type Status struct {
 	Voters  []VoterStatus
 	// Commit is the last committed log index, and Applied is the last index applied on this node.
 	Commit, Applied, Term uint64
-	// Tolerance is the number of additional voter failures that the catalog can survive without losing quorum. A voter
-	// that cannot write is treated as failed.
-	Tolerance int
-	// Trouble is a problem that an operator should investigate, or "". In the WaitingForCatalog state, it describes
+	// FailureTolerance is the number of additional voter failures that the catalog can survive without losing quorum. A
+	// voter that cannot write is treated as failed.
+	FailureTolerance int
+	// Problem is a problem that an operator should investigate, or "". In the WaitingForCatalog state, it describes
 	// what the node is waiting for.
-	Trouble string
+	Problem string
 }
 
 // NoQuorumWarning returns a message that explains the effects of losing quorum and how to recover. staleTags indicates
@@ -54,15 +71,15 @@ func (s Status) NoQuorumWarning(staleTags bool) string {
 	if len(missing) > 0 {
 		todo = "start p2pd on " + strings.Join(missing, ", ") + ", or see"
 	}
-	return fmt.Sprintf("%s: %s (hosted.stale_tags); %s p2pctl catalog", NoQuorum, effect, todo)
+	return fmt.Sprintf("%s: %s (hosted.stale_tag_ttl); %s p2pctl catalog", NoQuorum.description(), effect, todo)
 }
 
 // A VoterStatus describes one voter.
 type VoterStatus struct {
 	Node, Name, Replica, Zone string
 	Leader, Alive             bool
-	// Trails is how many commands the voter is behind the leader, or -1 if the voter has not replied recently.
-	Trails int64
+	// LagEntries is how many commands the voter is behind the leader, or -1 if the voter has not replied recently.
+	LagEntries int64
 	// Problem describes why the voter cannot write to its replica. It is empty if the voter can write.
 	Problem string
 }
@@ -87,10 +104,10 @@ func (c *Catalog) Status() Status {
 			s.Voters = append(s.Voters, v)
 		}
 	}
-	s.Tolerance = max(0, working-quorumOf(len(s.Voters)))
-	s.Trouble = c.problem(r, s, working)
+	s.FailureTolerance = max(0, working-quorumOf(len(s.Voters)))
+	s.Problem = c.problem(r, s, working)
 	if failed := c.local.failure(); failed != nil {
-		s.State, s.Trouble = Failed, c.failureProblem(failed, c.follows(rt))
+		s.State, s.Problem = Failed, c.failureProblem(failed, c.follows(rt))
 	}
 	return s
 }
@@ -129,10 +146,10 @@ func (c *Catalog) voterStatus(
 	m, _ := c.parts.Farm.Member(node)
 	v := VoterStatus{
 		Node: node, Name: c.members.nameOf(node), Replica: server.GetRaft(), Zone: m.Zone, Leader: node == s.Leader,
-		Trails: -1,
+		LagEntries: -1,
 	}
 	if reply := replies[node]; hostsReplica(reply, server) {
-		v.Alive, v.Trails, v.Problem = true, max(0, int64(s.Commit)-int64(reply.GetApplied())), reply.GetProblem()
+		v.Alive, v.LagEntries, v.Problem = true, max(0, int64(s.Commit)-int64(reply.GetApplied())), reply.GetProblem()
 	}
 	if s.Leader == "" || s.Leader == c.cfg.Node || node == c.cfg.Node {
 		return v
@@ -146,7 +163,7 @@ func (c *Catalog) voterStatus(
 	return v
 }
 
-// problem returns the text for Status.Trouble. working is the number of voters that are reachable and can write.
+// problem returns the text for Status.Problem. working is the number of voters that are reachable and can write.
 func (c *Catalog) problem(r *replica, s Status, working int) string {
 	switch {
 	case s.State == Lost:
@@ -161,7 +178,7 @@ func (c *Catalog) problem(r *replica, s Status, working int) string {
 		return "this server cannot write the catalog to its disk: " + r.store.problem()
 	case c.hasConflictingCatalog():
 		return ErrTwoCatalogs.Error()
-	case s.State == NoQuorum || s.Tolerance > 0:
+	case s.State == NoQuorum || s.FailureTolerance > 0:
 		return ""
 	case len(s.Voters) >= 3:
 		return fmt.Sprintf("only %d of %d voters are healthy, so pushes will fail if one more server is lost",

@@ -16,7 +16,7 @@ func TestAVoterWhoseDiskTakesNoWritesHasFailed(t *testing.T) {
 		tolerance := func(want int) func() bool {
 			return func() bool {
 				for _, f := range all {
-					if f.catalog.Status().Tolerance != want {
+					if f.catalog.Status().FailureTolerance != want {
 						return false
 					}
 				}
@@ -27,7 +27,7 @@ func TestAVoterWhoseDiskTakesNoWritesHasFailed(t *testing.T) {
 			t.Fatal(err)
 		}
 		n.until(20*time.Second, "all voters have the whole log", func() bool {
-			return !slices.ContainsFunc(n.leaderStatus().Voters, func(v VoterStatus) bool { return v.Trails != 0 })
+			return !slices.ContainsFunc(n.leaderStatus().Voters, func(v VoterStatus) bool { return v.LagEntries != 0 })
 		})
 		n.until(20*time.Second, "one voter may fail, as all nodes say", tolerance(1))
 		leader := n.leaderStatus().Leader

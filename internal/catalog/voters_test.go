@@ -79,7 +79,7 @@ func TestAVoterThatIsGoneForGoodIsReplacedWithinTenSeconds(t *testing.T) {
 			gone.crash()
 			n.until(10*time.Second-time.Since(start), "another voter", func() bool {
 				s := n.leaderStatus()
-				return len(s.Voters) == 5 && s.Tolerance == 2 && !hasVoter(s, gone.id)
+				return len(s.Voters) == 5 && s.FailureTolerance == 2 && !hasVoter(s, gone.id)
 			})
 			gone.start()
 			time.Sleep(10 * time.Second)
@@ -223,7 +223,7 @@ func TestFormerVotersThatWereOffElectNoLeaderAmongThemselves(t *testing.T) {
 			n.nodes[id].crash()
 			n.until(time.Minute, "another voter", func() bool {
 				s := n.leaderStatus()
-				return len(s.Voters) == 5 && s.Tolerance == 2 && !hasVoter(s, id)
+				return len(s.Voters) == 5 && s.FailureTolerance == 2 && !hasVoter(s, id)
 			})
 		}
 		for _, f := range all {

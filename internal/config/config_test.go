@@ -316,26 +316,26 @@ func TestListenersOnTheSameAddressAreReported(t *testing.T) {
 
 func TestInvalidFilesAreReportedWithTheirLine(t *testing.T) {
 	for text, want := range map[string]string{
-		"zone: [":                  "p2pd.yaml:",
-		"- a\n- b\n":               "expected key-value pairs",
-		"just text":                "expected key-value pairs",
-		"zone: a\n---\nzone: b\n":  "multiple documents",
-		"zone: &z a\nfarm: *z\n":   "p2pd.yaml:2: farm: YAML aliases are not supported",
-		"? [a]\n: b\n":             "keys must be plain strings",
-		"registry: 127.0.0.1:5000": "p2pd.yaml:1: registry: expected nested keys, such as listen",
-		"\n\nzone: {a: b}":         "p2pd.yaml:3: zone: expected a value",
-		"zone:":                    "p2pd.yaml:1: zone: has no value",
-		"zone: [a]":                "p2pd.yaml:1: zone: expected a single value, not a list",
-		"join: [[a]]":              "p2pd.yaml:1: join: expected a list of values",
-		"registry: {lissten: a}":   "p2pd.yaml:1: registry.lissten: unknown key",
-		"registry: {listens: a}":   "did you mean registry.listen?",
-		"listen: a":                "did you mean registry.listen?",
-		"upstream: a":              "did you mean upstreams?",
-		"limit: {upload: 1MB}":     "did you mean limits?",
-		"limits: {upstreams: 1MB}": "did you mean limits.upstream?",
-		"peer: {listens: a}":       "did you mean peer.listen?",
-		"registry: {listen: []}":   "p2pd.yaml:1: registry.listen: is empty",
-		"default_upstream: a.test": "p2pd.yaml:1: default_upstream: a.test is not a configured upstream",
+		"zone: [":                   "p2pd.yaml:",
+		"- a\n- b\n":                "expected key-value pairs",
+		"just text":                 "expected key-value pairs",
+		"zone: a\n---\nzone: b\n":   "multiple documents",
+		"zone: &z a\nfarm: *z\n":    "p2pd.yaml:2: farm: YAML aliases are not supported",
+		"? [a]\n: b\n":              "keys must be plain strings",
+		"registry: 127.0.0.1:5000":  "p2pd.yaml:1: registry: expected nested keys, such as listen",
+		"\n\nzone: {a: b}":          "p2pd.yaml:3: zone: expected a value",
+		"zone:":                     "p2pd.yaml:1: zone: has no value",
+		"zone: [a]":                 "p2pd.yaml:1: zone: expected a single value, not a list",
+		"join: [[a]]":               "p2pd.yaml:1: join: expected a list of values",
+		"registry: {lissten: a}":    "p2pd.yaml:1: registry.lissten: unknown key",
+		"registry: {listens: a}":    "did you mean registry.listen?",
+		"listen: a":                 "did you mean registry.listen?",
+		"upstream: a":               "did you mean upstreams?",
+		"limit: {peer_upload: 1MB}": "did you mean limits?",
+		"limits: {upstreams: 1MB}":  "did you mean limits.upstream?",
+		"peer: {listens: a}":        "did you mean peer.listen?",
+		"registry: {listen: []}":    "p2pd.yaml:1: registry.listen: is empty",
+		"default_upstream: a.test":  "p2pd.yaml:1: default_upstream: a.test is not a configured upstream",
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
 		if err == nil || !strings.Contains(err.Error(), want) {
@@ -389,7 +389,9 @@ func TestSizesAreBytesOrPartsOfTheDisk(t *testing.T) {
 }
 
 func TestASizeNeedsAUnit(t *testing.T) {
-	for _, text := range []string{"cache: {max_size: 50}", "limits: {upload: 1.5}", "hosted: {max_upload: 1048576}"} {
+	for _, text := range []string{
+		"cache: {max_size: 50}", "limits: {peer_upload: 1.5}", "hosted: {max_blob_size: 1048576}",
+	} {
 		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil ||
 			!strings.Contains(err.Error(), "with a unit") {
 			t.Errorf("Load(%s) = %v; want an error that asks for a unit", text, err)
@@ -446,10 +448,10 @@ func TestTheMinimumOfCopiesFollowsTheirNumber(t *testing.T) {
 			t.Errorf("Load(%q) = %v; want %q", text, err, want)
 		}
 	}
-	c := load(t, config.Sources{File: file(t, "hosted: {gc_interval: 0, max_upload: 10GiB}")}).Node
-	if c.Hosted.CollectInterval != 0 || c.Store.MaxUpload != 10<<30 {
+	c := load(t, config.Sources{File: file(t, "hosted: {gc_interval: 0, max_blob_size: 10GiB}")}).Node
+	if c.Hosted.CollectInterval != 0 || c.Store.MaxBlobSize != 10<<30 {
 		t.Errorf("Load gives garbage collection every %v and uploads of %d bytes; want never and 10 GiB",
-			c.Hosted.CollectInterval, c.Store.MaxUpload)
+			c.Hosted.CollectInterval, c.Store.MaxBlobSize)
 	}
 }
 
@@ -462,7 +464,7 @@ func FuzzLoad(f *testing.F) {
 		f.Add(string(raw), "P2PD_ZONE=a\nP2PD_UPSTREAMS_GHCR_IO_URL=https://ghcr.io")
 	}
 	f.Add("a: &a [*a]", "P2PD_UPSTREAMS=,,a\nP2PD_UPSTREAMS__URL=x")
-	f.Add("<<: {zone: a}", "P2PD_LIMITS_MEMORY=999999999999999999TiB")
+	f.Add("<<: {zone: a}", "P2PD_LIMITS_BUFFER_MEMORY=999999999999999999TiB")
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, text, environ string) {
 		path := filepath.Join(dir, "p2pd.yaml")

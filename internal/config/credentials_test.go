@@ -128,11 +128,11 @@ func TestSharedIsABoolOrAListOfPatterns(t *testing.T) {
 	s := empty(t)
 	s.Environ = []string{
 		"P2PD_UPSTREAMS_GHCR_IO_SHARED=team/*, library/app", "P2PD_UPSTREAMS_GHCR_IO_AUTH_TTL=1m",
-		"P2PD_UPSTREAMS_GHCR_IO_AUTH_STALE=0s",
+		"P2PD_UPSTREAMS_GHCR_IO_AUTH_STALE_TTL=0s",
 	}
 	u := load(t, s).Node.Mirror.Upstreams["ghcr.io"]
 	if !reflect.DeepEqual(u.Shared, patterns(t, "team/*", "library/app")) ||
-		u.AuthTTL != time.Minute || u.AuthStale != 0 {
+		u.AuthTTL != time.Minute || u.AuthStaleTTL != 0 {
 		t.Errorf("from the environment: %+v", u)
 	}
 }

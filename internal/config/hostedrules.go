@@ -32,21 +32,22 @@ func retentionSyntax() ruleSyntax[hosted.Rule] {
 			parsedKey("tags", tagPattern, func(r *hosted.Rule) *string { return &r.Tags }),
 			parsedKey("keep_tags", intInRange(0, 1<<20), func(r *hosted.Rule) *int { return &r.KeepTags }),
 			parsedKey("keep_digests", intInRange(1, 1<<20), func(r *hosted.Rule) *int { return &r.KeepDigests }),
-			parsedKey("keep_pushed", zeroOrDurationAtLeast(time.Second), func(r *hosted.Rule) *time.Duration {
-				return &r.KeepPushed
+			parsedKey("keep_pushed_within", zeroOrDurationAtLeast(time.Second), func(r *hosted.Rule) *time.Duration {
+				return &r.KeepPushedWithin
 			}),
-			parsedKey("keep_pulled", zeroOrDurationAtLeast(time.Second), func(r *hosted.Rule) *time.Duration {
-				return &r.KeepPulled
+			parsedKey("keep_pulled_within", zeroOrDurationAtLeast(time.Second), func(r *hosted.Rule) *time.Duration {
+				return &r.KeepPulledWithin
 			}),
 		},
 		check: func(r hosted.Rule) (string, error) {
 			switch {
 			case r.Match == auth.Pattern{}:
 				return "", errNoMatch
-			case r.KeepTags == 0 && r.KeepPushed == 0:
-				return ".keep_tags", errors.New("a value of 0 would delete newly pushed tags: also set keep_pushed")
-			case r.KeepPushed > 0 && r.KeepTags == hosted.KeepAll && r.KeepDigests == hosted.KeepAll:
-				return ".keep_pushed", errors.New("has no effect on its own: also set keep_tags or keep_digests")
+			case r.KeepTags == 0 && r.KeepPushedWithin == 0:
+				return ".keep_tags", errors.New(
+					"a value of 0 would delete newly pushed tags: also set keep_pushed_within")
+			case r.KeepPushedWithin > 0 && r.KeepTags == hosted.KeepAll && r.KeepDigests == hosted.KeepAll:
+				return ".keep_pushed_within", errors.New("has no effect on its own: also set keep_tags or keep_digests")
 			}
 			return "", nil
 		},

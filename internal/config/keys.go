@@ -215,8 +215,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 				"before it rejects a push.",
 		},
 		{
-			Path: "hosted.max_upload", field: single(&n.Store.MaxUpload, sizeUnit+", or 0 for no limit", parseBytes),
-			Help: "Maximum size of a pushed blob.",
+			Path:  "hosted.max_blob_size",
+			field: single(&n.Store.MaxBlobSize, sizeUnit+", or 0 for no limit", parseBytes),
+			Help:  "Maximum size of a pushed blob.",
 		},
 		{
 			Path: "hosted.repair_rate", field: rateField(&n.Replicas.RepairRate),
@@ -230,8 +231,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 				"key if you use `join` with only one or two servers.",
 		},
 		{
-			Path:  "hosted.stale_tags",
-			field: single(&n.Hosted.StaleTags, "duration, or 0 to disable", zeroOrDurationAtLeast(time.Second)),
+			Path:  "hosted.stale_tag_ttl",
+			field: single(&n.Hosted.StaleTagTTL, "duration, or 0 to disable", zeroOrDurationAtLeast(time.Second)),
 			Help: "How long hosted tags continue to resolve to their last known digest after the catalog loses " +
 				"quorum. After this period, requests for hosted tags fail with status 503.",
 		},
@@ -297,11 +298,11 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 
 		{
-			Path: "limits.upload", field: rateField(&n.Peers.Upload),
+			Path: "limits.peer_upload", field: rateField(&n.Peers.Upload),
 			Help: "Maximum rate at which this node uploads to other nodes.",
 		},
 		{
-			Path: "limits.download", field: rateField(&n.Peers.Download),
+			Path: "limits.peer_download", field: rateField(&n.Peers.Download),
 			Help: "Maximum rate at which this node downloads from other nodes.",
 		},
 		{
@@ -309,7 +310,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Maximum combined rate at which this node downloads from all upstreams.",
 		},
 		{
-			Path: "limits.memory", field: single(&n.Transfer.Budget, sizeUnit, bytesAtLeast(16<<20)),
+			Path: "limits.buffer_memory", field: single(&n.Transfer.Budget, sizeUnit, bytesAtLeast(16<<20)),
 			Help: "Maximum memory used to buffer incoming layer data. The node can use up to 50% more memory to " +
 				"buffer outgoing data. The same limit applies separately to the buffers for blobs that the node " +
 				"serves without caching them. The value must be at least 16MiB.",

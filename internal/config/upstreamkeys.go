@@ -75,7 +75,7 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 				"the upstream again.",
 		},
 		{
-			Path: "auth_stale", field: durationField(&u.AuthStale, 0),
+			Path: "auth_stale_ttl", field: durationField(&u.AuthStaleTTL, 0),
 			Help: "How long a cached authorization remains valid beyond `auth_ttl` while the upstream is " +
 				"unavailable. The client must present the same password or token, so engines that request a new " +
 				"token for each pull do not benefit. If the upstream responds with status 429 (Too Many Requests), " +

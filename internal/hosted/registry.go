@@ -28,9 +28,9 @@ type Config struct {
 	// Grace is how long an unreferenced blob is kept. It must exceed the duration of a push, from the first blob to the
 	// manifest. Default 1 h.
 	Grace time.Duration
-	// StaleTags is how long tags resolve to their last known digest after the catalog has lost its quorum; 0 means
+	// StaleTagTTL is how long tags resolve to their last known digest after the catalog has lost its quorum; 0 means
 	// never. Default 1 h.
-	StaleTags time.Duration
+	StaleTagTTL time.Duration
 	// Retention determines which tags and manifests are removed before each garbage collection. Default: none.
 	Retention []Rule
 }
@@ -39,7 +39,7 @@ type Config struct {
 func Default() Config {
 	return Config{
 		Prefix: oci.DefaultHostedPrefix, CollectInterval: 24 * time.Hour, Grace: time.Hour,
-		StaleTags: time.Hour,
+		StaleTagTTL: time.Hour,
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 // ResolveTag returns the digest that a tag in repo points to, or oci.ErrNotFound.
 //
 // While the catalog has no quorum, it returns the last digest known to a reachable server and sets stale. It returns
-// catalog.ErrNoQuorum if that lookup fails or the outage has exceeded Config.StaleTags.
+// catalog.ErrNoQuorum if that lookup fails or the outage has exceeded Config.StaleTagTTL.
 func (r *Registry) ResolveTag(
 	ctx context.Context, repo oci.Repository, name string,
 ) (d oci.Digest, stale bool, err error) {
@@ -31,7 +31,7 @@ func (r *Registry) ResolveTag(
 
 // StaleTagsLeft returns how much longer tags can be resolved without a catalog quorum, or 0 if that period has expired.
 func (r *Registry) StaleTagsLeft() time.Duration {
-	return max(0, r.cfg.StaleTags-time.Since(r.catalog.LeaderSeen()))
+	return max(0, r.cfg.StaleTagTTL-time.Since(r.catalog.LeaderSeen()))
 }
 
 // ResolveManifest returns the media type of manifest d in repo, or oci.ErrNotFound. Without a quorum it uses the last

@@ -30,22 +30,22 @@ type Rule struct {
 	KeepTags int
 	// KeepDigests is the number of digests to retain per matching tag, including the current one. Default KeepAll.
 	KeepDigests int
-	// KeepPushed and KeepPulled protect images that were pushed or pulled within the given duration, regardless of the
-	// limits above. KeepPushed defaults to 0 and KeepPulled to 7 days.
-	KeepPushed, KeepPulled time.Duration
+	// KeepPushedWithin and KeepPulledWithin protect images that were pushed or pulled within the given duration,
+	// regardless of the limits above. KeepPushedWithin defaults to 0 and KeepPulledWithin to 7 days.
+	KeepPushedWithin, KeepPulledWithin time.Duration
 }
 
 // DefaultRule returns a rule that keeps everything. The caller must set Match.
 func DefaultRule() Rule {
-	return Rule{Tags: "*", KeepTags: KeepAll, KeepDigests: KeepAll, KeepPulled: 7 * 24 * time.Hour}
+	return Rule{Tags: "*", KeepTags: KeepAll, KeepDigests: KeepAll, KeepPulledWithin: 7 * 24 * time.Hour}
 }
 
 // pullPrecision returns the minimum interval between recorded pulls of a manifest.
 func (c Config) pullPrecision() time.Duration {
 	precision := maxPullPrecision
 	for _, rule := range c.Retention {
-		if rule.KeepPulled > 0 {
-			precision = min(precision, rule.KeepPulled/10)
+		if rule.KeepPulledWithin > 0 {
+			precision = min(precision, rule.KeepPulledWithin/10)
 		}
 	}
 	return precision
@@ -190,9 +190,9 @@ func (s *selection) inUse(rule *Rule, d oci.Digest) string {
 		return "is warm or running"
 	case pushed.IsZero() && pulled.IsZero():
 		return "push time is unknown, so its age is measured from the first prune"
-	case s.now.Sub(cmp.Or(pushed, pulled)) < rule.KeepPushed:
+	case s.now.Sub(cmp.Or(pushed, pulled)) < rule.KeepPushedWithin:
 		return "pushed recently"
-	case rule.KeepPulled > 0 && s.now.Sub(pulled) < rule.KeepPulled+s.cfg.pullPrecision():
+	case rule.KeepPulledWithin > 0 && s.now.Sub(pulled) < rule.KeepPulledWithin+s.cfg.pullPrecision():
 		return "pulled recently"
 	}
 	return ""
@@ -281,7 +281,7 @@ func (s *selection) keepParts() {
 	longest := &Rule{}
 	for _, rule := range s.cfg.Retention {
 		if rule.Match.Match(s.repo.Path) {
-			longest.KeepPulled = max(longest.KeepPulled, rule.KeepPulled)
+			longest.KeepPulledWithin = max(longest.KeepPulledWithin, rule.KeepPulledWithin)
 		}
 	}
 	for _, m := range s.manifests {

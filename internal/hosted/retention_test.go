@@ -51,7 +51,13 @@ type repository struct {
 // keeping returns a rule for app that keeps pulled manifests for a minute.
 func keeping(tags string, keepTags, keepDigests int) hosted.Rule {
 	match, _ := auth.ParsePattern("team/*")
-	return hosted.Rule{Match: match, Tags: tags, KeepTags: keepTags, KeepDigests: keepDigests, KeepPulled: time.Minute}
+	return hosted.Rule{
+		Match:            match,
+		Tags:             tags,
+		KeepTags:         keepTags,
+		KeepDigests:      keepDigests,
+		KeepPulledWithin: time.Minute,
+	}
 }
 
 // withRetention runs a test in virtual time, with an empty repository.
@@ -154,18 +160,18 @@ func TestRetentionKeepsWhatIsPinnedPulledOrHasAnotherTag(t *testing.T) {
 
 func TestRetentionKeepsTheLastAndTheYoungTags(t *testing.T) {
 	rule := keeping("pr-*", 1, hosted.KeepAll)
-	rule.KeepPushed = 10 * time.Second
+	rule.KeepPushedWithin = 10 * time.Second
 	withRetention(t, rule, func(p *repository) {
 		p.push("a", "pr-1", "v1")
 		p.push("b", "pr-2")
 		p.push("c", "pr-2")
 		p.push("untagged")
 		p.push("untagged", "sha256-"+p.named["untagged"].Digest.Hex()) // no signature
-		time.Sleep(rule.KeepPushed)
+		time.Sleep(rule.KeepPushedWithin)
 		p.push("d", "pr-3")
 		p.push("e", "pr-4")
 		p.retains("a d e untagged")
-		time.Sleep(rule.KeepPushed)
+		time.Sleep(rule.KeepPushedWithin)
 		p.retains("a e untagged")
 		if tags, _, err := p.r.Tags(p.t.Context(), app, 10, ""); !slices.Equal(tags,
 			[]string{"pr-4", "sha256-" + p.named["untagged"].Digest.Hex(), "v1"}) {
@@ -245,10 +251,10 @@ func TestAPinnedImageCannotBeChangedOrDeleted(t *testing.T) {
 
 func TestATagWhoseRecordIsLostDoesNotInheritTheAgeOfItsDigest(t *testing.T) {
 	rule := keeping("pr-*", 0, 1)
-	rule.KeepPushed = 10 * time.Second
+	rule.KeepPushedWithin = 10 * time.Second
 	withRetention(t, rule, func(p *repository) {
 		p.push("a", "pr-1")
-		time.Sleep(rule.KeepPushed)
+		time.Sleep(rule.KeepPushedWithin)
 		p.f.registry = nil
 		p.push("a", "pr-2")
 		p.retains("a")
@@ -322,7 +328,7 @@ func TestRemovingAnIndexRemovesNoEarlierImageThatItLists(t *testing.T) {
 // Every member may ask the leader for manifests, also without a login.
 func TestAFloodOfPullsHidesNoPullFromRetention(t *testing.T) {
 	rule := keeping("*", 1, 1)
-	rule.KeepPulled = time.Hour
+	rule.KeepPulledWithin = time.Hour
 	withRetention(t, rule, func(p *repository) {
 		p.push("deployed", "v1")
 		p.push("new", "v2")

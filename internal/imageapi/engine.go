@@ -45,11 +45,11 @@ type EngineStatus struct {
 	// NoSnapshotter indicates that fast start is expected on the host, but the engine is not using the p2pengine
 	// snapshotter.
 	NoSnapshotter bool `json:"no_snapshotter,omitempty"`
-	// MissedPins lists pins, by short digest, for which the engine has a different image under the pinned tag.
-	MissedPins []string `json:"missed_pins,omitempty"`
-	// RunsPins has an entry for each pinned tag that has running containers, keyed by the pin's short digest. The value
-	// is true if any container runs an older image than the pinned one.
-	RunsPins map[string]bool `json:"runs_pins,omitempty"`
+	// MismatchedPins lists pins, by short digest, for which the engine has a different image under the pinned tag.
+	MismatchedPins []string `json:"mismatched_pins,omitempty"`
+	// OutdatedByPin has an entry for each pinned tag that has running containers, keyed by the pin's short digest. The
+	// value is true if any container runs an older image than the pinned one.
+	OutdatedByPin map[string]bool `json:"outdated_by_pin,omitempty"`
 	// BlockedRunning lists the blocked images that have running containers. BlockedTagged lists the blocked images that
 	// still have the blocked tag in the engine. Both contain short digests.
 	BlockedRunning []string `json:"blocked_running,omitempty"`
@@ -60,18 +60,18 @@ type EngineStatus struct {
 // on the host can read the reports and names may be private.
 func ShortDigest(image oci.Image) string { return fmt.Sprintf("%.19s", image.Digest) }
 
-// An Unkept describes a pinned or running image that a server cannot keep because it is out of space.
-type Unkept struct {
+// An ImageWithoutSpace describes a pinned or running image that a server cannot keep because it is out of space.
+type ImageWithoutSpace struct {
 	Digest string `json:"digest"` // see ShortDigest
 	Pinned bool   `json:"pinned,omitempty"`
 	Reason string `json:"reason"`
 }
 
-// MaxUnkept is the maximum number of Unkept images that a server reports. Pinned images come first.
-const MaxUnkept = 100
+// MaxImagesWithoutSpace is the maximum number of images without space that a server reports. Pinned images come first.
+const MaxImagesWithoutSpace = 100
 
-// A PinEnd holds a pin's expiry time.
-type PinEnd struct {
+// A PinExpiry holds a pin's expiry time.
+type PinExpiry struct {
 	Digest string    `json:"digest"` // see ShortDigest
 	At     time.Time `json:"at"`
 }

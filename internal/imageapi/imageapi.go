@@ -29,21 +29,21 @@ type Command string
 
 // Commands supported by the admin API.
 const (
-	Warm     Command = "warm"
-	Progress Command = "progress"
-	Release  Command = "release"
-	SetKeep  Command = "keep"
-	Unkeep   Command = "unkeep"
-	SetPin   Command = "pin"
-	Unpin    Command = "unpin"
-	List     Command = "list"
-	Inspect  Command = "inspect"
-	History  Command = "history"
-	Previous Command = "previous"
-	Retag    Command = "retag"
-	Remove   Command = "remove"
-	SetBlock Command = "block"
-	Unblock  Command = "unblock"
+	Warm         Command = "warm"
+	Progress     Command = "progress"
+	ReleaseHolds Command = "release-holds"
+	SetKeep      Command = "keep"
+	Unkeep       Command = "unkeep"
+	SetPin       Command = "pin"
+	Unpin        Command = "unpin"
+	List         Command = "list"
+	Inspect      Command = "inspect"
+	History      Command = "history"
+	Previous     Command = "previous"
+	Retag        Command = "retag"
+	Remove       Command = "remove"
+	SetBlock     Command = "block"
+	Unblock      Command = "unblock"
 )
 
 // A Request holds the parameters of a command. Each command uses some of the fields.
@@ -56,15 +56,15 @@ type Request struct {
 	Hosts string `json:"hosts,omitempty"`
 	// Platforms lists the platforms to fetch, such as "linux/arm64". By default, each host fetches its native platform.
 	Platforms []string `json:"platforms,omitempty"`
-	// Percent is the minimum percentage (0 to 100) of the selected hosts that must be able to store the images.
-	Percent float64 `json:"percent,omitempty"`
-	// Seconds is how long the images stay warm or pinned. For a pin, 0 means no expiry.
-	Seconds float64 `json:"seconds,omitempty"`
+	// MinHostsPercent is the minimum percentage (0 to 100) of the selected hosts that must be able to store the images.
+	MinHostsPercent float64 `json:"min_hosts_percent,omitempty"`
+	// TTLSeconds is how long the images stay warm or pinned. For a pin, 0 means no expiry.
+	TTLSeconds float64 `json:"ttl_seconds,omitempty"`
 	// Extend prevents the request from shortening an existing warm-up job for the same images, hosts and platforms. The
 	// job expires at its current expiry time or the requested time, whichever is later.
 	Extend bool `json:"extend,omitempty"`
-	// Hold temporarily pins the tags to their old digests while the hosts are warmed. The Release command removes these
-	// pins. They also expire after about a minute unless renewed through IfPinned.
+	// Hold temporarily pins the tags to their old digests while the hosts are warmed. The ReleaseHolds command removes
+	// these pins. They also expire after about a minute unless renewed through IfPinned.
 	Hold bool `json:"hold,omitempty"`
 	// FollowPins makes Warm use a tag's pinned digest, if any, instead of querying the upstream.
 	FollowPins bool `json:"follow_pins,omitempty"`
@@ -99,8 +99,8 @@ type Result struct {
 	Pins    []Pin   `json:"pins,omitempty"`
 	History []Push  `json:"history,omitempty"` // newest first
 	Blocks  []Block `json:"blocks,omitempty"`
-	// Keeps lists the keep rules, sorted by name.
-	Keeps []Keep `json:"keeps,omitempty"`
+	// KeepRules lists the keep rules, sorted by name.
+	KeepRules []Keep `json:"keep_rules,omitempty"`
 	// Unpinned lists the pins that a block removed.
 	Unpinned []oci.Image `json:"unpinned,omitempty"`
 	// RunsOn lists the IDs of nodes where p2pengine reports a container running the inspected image, under any name.
@@ -188,8 +188,8 @@ type Host struct {
 	Bytes int64  `json:"bytes"`          // bytes on disk so far
 	Total int64  `json:"total"`          // total bytes; 0 until the node has the manifests
 	Error string `json:"error,omitempty"`
-	// Final indicates that Error is caused by the image itself, so retrying will not help.
-	Final bool `json:"final,omitempty"`
+	// ErrorPermanent indicates that Error is caused by the image itself, so retrying will not help.
+	ErrorPermanent bool `json:"error_permanent,omitempty"`
 }
 
 // Enough reports whether count/all is at least the given percentage. It returns false if all is 0.

@@ -30,7 +30,7 @@ type SwarmHost struct {
 	// FromPeers counts the bytes received from each peer, by node ID. It covers only recent downloads.
 	FromPeers    map[string]int64 `json:"from_peers,omitempty"`
 	FromUpstream int64            `json:"from_upstream,omitempty"`
-	Limit        int64            `json:"limit,omitempty"` // limits.download, in bytes per second
+	Limit        int64            `json:"limit,omitempty"` // limits.peer_download, in bytes per second
 	Error        string           `json:"error,omitempty"`
 	Engine       Engine           `json:"engine,omitzero"`
 }

@@ -48,9 +48,9 @@ type Upstream struct {
 	// Shared lists the repositories that any client may read using the farm's credentials.
 	Shared []auth.Pattern
 	// AuthTTL is how long a client may keep reading a private repository before its credential is checked with the
-	// upstream again. Default 5 min. AuthStale is the additional time allowed while the upstream is unreachable.
+	// upstream again. Default 5 min. AuthStaleTTL is the additional time allowed while the upstream is unreachable.
 	// Default 1 h.
-	AuthTTL, AuthStale time.Duration
+	AuthTTL, AuthStaleTTL time.Duration
 }
 
 // Default returns the configuration of a mirror of Docker Hub.
@@ -65,5 +65,11 @@ func Default() Config {
 func DefaultUpstream(name string) Upstream {
 	client := upstream.Default()
 	client.Name = name
-	return Upstream{Client: client, TagTTL: time.Second, Connections: 4, AuthTTL: 5 * time.Minute, AuthStale: time.Hour}
+	return Upstream{
+		Client:       client,
+		TagTTL:       time.Second,
+		Connections:  4,
+		AuthTTL:      5 * time.Minute,
+		AuthStaleTTL: time.Hour,
+	}
 }

@@ -45,15 +45,15 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		return c
 	}
 	m := &metrics{
-		staleResponses: counter("p2pd_mirror_stale_answers_total",
+		staleResponses: counter("p2pd_mirror_stale_responses_total",
 			"Tag lookups and list requests served from expired cache entries because the upstream did not respond."),
 		stalePermissions: counter("p2pd_mirror_stale_permissions_total",
 			"Private image pulls allowed by an expired cached authorization "+
 				"because the upstream did not respond."),
-		proofs: counter("p2pd_mirror_proof_downloads_total",
+		proofs: counter("p2pd_mirror_verification_downloads_total",
 			"Downloads made to verify that an upstream also has a blob that is already stored as "+
 				"part of a hosted or private image."),
-		repaired: counter("p2pd_mirror_repaired_answers_total",
+		repaired: counter("p2pd_mirror_repaired_responses_total",
 			"Responses for which part of a blob had to be downloaded again because the copy on disk was corrupt."),
 	}
 	served := prometheus.NewCounterVec(prometheus.CounterOpts{

@@ -38,7 +38,7 @@ func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) b
 // checkPermission returns nil if the upstream allows the caller's credentials to read k. Otherwise it returns the error
 // to send to the client. If the check resolves a manifest, it also returns the digest.
 //
-// While the upstream is unavailable, an expired permission remains valid for Upstream.AuthStale.
+// While the upstream is unavailable, an expired permission remains valid for Upstream.AuthStaleTTL.
 func (a *accessControl) checkPermission(
 	ctx context.Context, caller auth.Caller, k cacheKey,
 ) (resolved oci.Digest, _ error) {
@@ -103,7 +103,7 @@ func (a *accessControl) requestPermission(
 	cfg := a.upstreams.config(k.repo)
 	switch {
 	case permission == auth.Granted && result.Private:
-		a.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStale)
+		a.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStaleTTL)
 	case permission == auth.Granted: // the grant applies only to k, so do not cache it
 	case permission == auth.NotFound, k.isList(): // the rejection may apply only to k
 		a.permissions.Forget(key, k.repo)

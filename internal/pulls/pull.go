@@ -43,11 +43,11 @@ type Pull struct {
 	ManifestSeconds float64 `json:"manifest_seconds"`
 	Result          string  `json:"result"`
 	Error           string  `json:"error,omitempty"`
-	// SentAway reports whether the pull was denied because the engine lacked valid credentials for a private image. It
-	// is reset after a day, or when the engine gains access to the repository.
-	SentAway bool  `json:"sent_away,omitempty"`
-	Bytes    Bytes `json:"bytes"`
-	Mounted  int   `json:"mounted,omitempty"` // the number of mounted layers
+	// NeedsCredentials reports whether the pull was denied because the engine lacked valid credentials for a private
+	// image. It is reset after a day, or when the engine gains access to the repository.
+	NeedsCredentials bool  `json:"needs_credentials,omitempty"`
+	Bytes            Bytes `json:"bytes"`
+	Mounted          int   `json:"mounted,omitempty"` // the number of mounted layers
 	// Layers is ordered by first request, and includes the config blob.
 	Layers []Layer `json:"layers,omitempty"`
 }
@@ -82,7 +82,7 @@ type Layer struct {
 	StartSeconds     float64 `json:"start_seconds"`
 	FirstByteSeconds float64 `json:"first_byte_seconds"`
 	Seconds          float64 `json:"seconds"`
-	// WaitedFor is the main cause of delay: "upstream", "peers", "lookup", "next piece" or "engine". It is empty while
+	// WaitedFor is the main cause of delay: "upstream", "peers", "lookup", "next_piece" or "engine". It is empty while
 	// a request is in progress.
 	WaitedFor string `json:"waited_for"`
 }

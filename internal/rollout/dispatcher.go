@@ -281,10 +281,10 @@ func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 	p := d.follower.latest().plan
 	for _, pin := range p.sortedPins() {
 		if digest, hasTag := r.Tags[pin.Name.ByTag()]; hasTag && digest != pin.Name.Digest && !pin.Held {
-			s.MissedPins = append(s.MissedPins, imageapi.ShortDigest(pin.Name))
+			s.MismatchedPins = append(s.MismatchedPins, imageapi.ShortDigest(pin.Name))
 		}
 	}
-	s.RunsPins = p.versionsIn(r.Running)
+	s.OutdatedByPin = p.versionsIn(r.Running)
 	for _, b := range p.Blocks {
 		short := imageapi.ShortDigest(oci.Image{Digest: b.Digest})
 		if slices.ContainsFunc(slices.Collect(maps.Keys(r.Running)), b.Covers) {

@@ -180,9 +180,9 @@ func (o *Operator) startRenewing(ctx context.Context, images, pins []oci.Image) 
 	}
 }
 
-// Release immediately removes the holds on the tags in q.Images and the warm-up jobs for their digests. It does not
-// affect regular pins, or holds that several deployments share.
-func (o *Operator) Release(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
+// ReleaseHolds immediately removes the holds on the tags in q.Images and the warm-up jobs for their digests. It does
+// not affect regular pins, or holds that several deployments share.
+func (o *Operator) ReleaseHolds(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, _, err := o.begin(ctx, q, true)
 	if err == nil {
 		err = o.release(ctx, images)

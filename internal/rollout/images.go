@@ -132,7 +132,7 @@ func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return kind != "" && o.kindOf(name) != kind })
 	out := o.describe(all.images()...)
-	out.Keeps = keepRules
+	out.KeepRules = keepRules
 	outcomes := slices.Concat(ofServers, ofAgents)
 	out.Failed, out.Engines, out.Truncated = failures(outcomes), engines(outcomes), all.truncated
 	for _, r := range outcomes {

@@ -254,7 +254,7 @@ func (o *Operator) resolveKeepRule(
 // unsupported platform. The caller should then keep the previous digest.
 func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warmupJob) error {
 	hosts := o.invokeHosts(ctx, w.Hosts, callCheck, []oci.Image{image}, w.Platforms, false).Hosts
-	mayUse := func(h imageapi.Host) bool { return !h.Final }
+	mayUse := func(h imageapi.Host) bool { return !h.ErrorPermanent }
 	if len(hosts) == 0 || slices.ContainsFunc(hosts, mayUse) {
 		return nil
 	}

@@ -104,7 +104,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 		return err
 	}
 	q := imageapi.Request{
-		Images: []string{p.Repository + "@" + p.Digest.String()}, Hosts: p.rule.Warm, Seconds: pushWarmTTL.Seconds(),
+		Images: []string{p.Repository + "@" + p.Digest.String()}, Hosts: p.rule.Warm, TTLSeconds: pushWarmTTL.Seconds(),
 		Extend: true,
 	}
 	r, err := o.warm(ctx, q, true)

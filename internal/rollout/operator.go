@@ -46,7 +46,7 @@ func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.
 	if len(q.Images) == 0 || len(q.Images) > maxImages {
 		return nil, fmt.Errorf("%w: specify between 1 and %d images", imageapi.ErrInvalid, maxImages)
 	}
-	if min(q.Seconds, q.Percent) < 0 || q.Seconds > maxDuration.Seconds() || q.Percent > 100 {
+	if min(q.TTLSeconds, q.MinHostsPercent) < 0 || q.TTLSeconds > maxDuration.Seconds() || q.MinHostsPercent > 100 {
 		return nil, fmt.Errorf("%w: the duration is negative or too long, or the percentage is not between 0 and 100",
 			imageapi.ErrInvalid)
 	}
@@ -254,9 +254,9 @@ func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, erro
 	return out, nil
 }
 
-// Pin pins the tags in q.Images for q.Seconds, or indefinitely if q.Seconds is zero. If a name has no digest, Pin uses
-// the digest that the farm last resolved for the tag, falling back to the upstream's current digest. Pin returns once
-// all reachable members have stored the pins and manifests.
+// Pin pins the tags in q.Images for q.TTLSeconds, or indefinitely if q.TTLSeconds is zero. If a name has no digest, Pin
+// uses the digest that the farm last resolved for the tag, falling back to the upstream's current digest. Pin returns
+// once all reachable members have stored the pins and manifests.
 func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {
@@ -272,7 +272,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 		}
 	}
 	return o.publish(ctx,
-		change{Kind: changePin, Images: images, Duration: seconds(q.Seconds), IfPinned: q.IfPinned, User: q.User})
+		change{Kind: changePin, Images: images, Duration: seconds(q.TTLSeconds), IfPinned: q.IfPinned, User: q.User})
 }
 
 // Unpin removes the pins on the tags in q.Images. It returns oci.ErrNotFound if a tag is not pinned.

@@ -80,12 +80,12 @@ func (p *Pins) isPlanAnnounced() bool {
 	})
 }
 
-// NextPinEnd returns the next pin to expire, ignoring holds. It returns the zero value if there is none.
-func (p *Pins) NextPinEnd() (next imageapi.PinEnd) {
+// NextPinExpiry returns the next pin to expire, ignoring holds. It returns the zero value if there is none.
+func (p *Pins) NextPinExpiry() (next imageapi.PinExpiry) {
 	for _, pin := range p.follower.latest().plan.Pins {
 		isEarlier := next.At.IsZero() || pin.Until.Before(next.At)
 		if time.Now().Before(pin.Until) && isEarlier && !pin.Held {
-			next = imageapi.PinEnd{Digest: imageapi.ShortDigest(pin.Name), At: pin.Until}
+			next = imageapi.PinExpiry{Digest: imageapi.ShortDigest(pin.Name), At: pin.Until}
 		}
 	}
 	return next

@@ -123,9 +123,9 @@ func (p *imagePlan) pinnedImages() map[oci.Image]bool {
 	return pinned
 }
 
-// versionsIn computes imageapi.EngineStatus.RunsPins from a host's running containers. The result maps each pin's short
-// digest to true if the host runs an earlier version, and to false if it runs only the pinned version. A pin is omitted
-// if the host runs neither.
+// versionsIn computes imageapi.EngineStatus.OutdatedByPin from a host's running containers. The result maps each pin's
+// short digest to true if the host runs an earlier version, and to false if it runs only the pinned version. A pin is
+// omitted if the host runs neither.
 func (p *imagePlan) versionsIn(running map[oci.Image]int) map[string]bool {
 	versions, pinned := map[string]bool{}, p.pinnedImages()
 	for tag, pin := range p.Pins {

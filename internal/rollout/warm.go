@@ -11,12 +11,12 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// Warm tells q.Hosts to fetch q.Images and keep them cached for q.Seconds. Tags are resolved against the upstream. Warm
-// returns as soon as the hosts have started. To monitor them, pass the image names from the result to Progress.
+// Warm tells q.Hosts to fetch q.Images and keep them cached for q.TTLSeconds. Tags are resolved against the upstream.
+// Warm returns as soon as the hosts have started. To monitor them, pass the image names from the result to Progress.
 //
-// The hosts first check their free space. If fewer than q.Percent of them can store the images, Warm changes nothing
-// and Result.Started is false. If q.Hold is set, the tags are held at their old digests before any layer is fetched;
-// see hold.go.
+// The hosts first check their free space. If fewer than q.MinHostsPercent of them can store the images, Warm changes
+// nothing and Result.Started is false. If q.Hold is set, the tags are held at their old digests before any layer is
+// fetched; see hold.go.
 func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	return o.warm(ctx, q, false)
 }
@@ -48,7 +48,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool {
 		return h.Error != "" && h.Error != errNoResponse.Error()
 	}))
-	if !imageapi.Enough(able, len(checked.Hosts), q.Percent) {
+	if !imageapi.Enough(able, len(checked.Hosts), q.MinHostsPercent) {
 		return checked, nil
 	}
 	if q.Hold {
@@ -75,7 +75,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		}
 	}
 	c := change{
-		Kind: changeWarm, Images: jobs, Hosts: hosts, Platforms: q.Platforms, Duration: seconds(q.Seconds),
+		Kind: changeWarm, Images: jobs, Hosts: hosts, Platforms: q.Platforms, Duration: seconds(q.TTLSeconds),
 		Extend: q.Extend, Automatic: automatic, Engine: q.Engine,
 	}
 	c.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // validated by checkWarmupOptions
@@ -88,7 +88,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 }
 
 func checkWarmupOptions(q imageapi.Request) error {
-	if q.Seconds <= 0 {
+	if q.TTLSeconds <= 0 {
 		return fmt.Errorf("%w: a warm-up job requires a duration", imageapi.ErrInvalid)
 	}
 	return checkEngineOptions(q)
@@ -140,7 +140,7 @@ func (o *Operator) invokeHosts(
 	for _, r := range outcomes {
 		h, isOptional := decodeHost(r), errors.Is(r.err, errGone)
 		if engine && r.err == nil && r.reply.GetEngine().GetName() == "" {
-			h.Ready, h.Error, h.Final = false, "p2pengine is not connected", false
+			h.Ready, h.Error, h.ErrorPermanent = false, "p2pengine is not connected", false
 			isOptional = r.member.Server && r.reply.GetNoEngine()
 			if !isOptional {
 				h.Error += "; run `sudo systemctl enable --now p2pengine` on that host, " +

@@ -251,19 +251,22 @@ func (wr *Warmer) cacheState(image oci.Image) taskState {
 	return taskState{}
 }
 
-// Unkept returns a sorted list of the pinned or in-use images that this server has no space to store.
-func (wr *Warmer) Unkept() []imageapi.Unkept {
-	var images []imageapi.Unkept
+// ImagesWithoutSpace returns a sorted list of the pinned or in-use images that this server has no space to store.
+func (wr *Warmer) ImagesWithoutSpace() []imageapi.ImageWithoutSpace {
+	var images []imageapi.ImageWithoutSpace
 	for g, t := range wr.currentTasks() {
 		if err := t.state().err; g.isKept() && !g.attestations && errors.Is(err, errNoSpace) {
-			images = append(images,
-				imageapi.Unkept{Digest: imageapi.ShortDigest(g.image), Pinned: g.pinned, Reason: err.Error()})
+			images = append(images, imageapi.ImageWithoutSpace{
+				Digest: imageapi.ShortDigest(g.image),
+				Pinned: g.pinned,
+				Reason: err.Error(),
+			})
 		}
 	}
-	slices.SortFunc(images, func(a, b imageapi.Unkept) int {
+	slices.SortFunc(images, func(a, b imageapi.ImageWithoutSpace) int {
 		return cmp.Compare(fmt.Sprint(!a.Pinned, a), fmt.Sprint(!b.Pinned, b))
 	})
-	return images[:min(len(images), imageapi.MaxUnkept)]
+	return images[:min(len(images), imageapi.MaxImagesWithoutSpace)]
 }
 
 // FetchAlarms reports failures to fetch images that are pinned or covered by a keep rule. These fetches run in the
@@ -275,7 +278,7 @@ func (wr *Warmer) FetchAlarms() (alarms []string) {
 		if err == nil || g.attestations {
 			continue
 		}
-		if g.pinned && !errors.Is(err, errNoSpace) { // Unkept reports errNoSpace
+		if g.pinned && !errors.Is(err, errNoSpace) { // ImagesWithoutSpace reports errNoSpace
 			alarms = append(alarms,
 				fmt.Sprintf("the pinned image %s cannot be fetched or stored", imageapi.ShortDigest(g.image)))
 		}

@@ -164,7 +164,7 @@ func decodeHost(o outcome[*rolloutpb.HostReply]) imageapi.Host {
 	r := o.reply
 	h := imageapi.Host{
 		ID: o.member.ID, Ready: r.GetReady(), Bytes: r.GetBytes(), Total: r.GetTotal(),
-		Error: fmt.Sprintf("%.500s", r.GetError()), Final: r.GetFinal(),
+		Error: fmt.Sprintf("%.500s", r.GetError()), ErrorPermanent: r.GetFinal(),
 	}
 	switch r.GetStep() {
 	case rolloutpb.HostReply_STEP_QUEUED:

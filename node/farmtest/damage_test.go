@@ -123,7 +123,7 @@ func startStockedFarm(t *testing.T) *stockedFarm {
 	testfarm.PutImage(t, f.Farm, 3, testfarm.Web, "stable", layerBytes) // a node that loses the pin serves this one
 	f.pushed = testfarm.HostedAt(t, founder, pushedRepo).PushImage("stable", 4, layerBytes)
 	testfarm.SetUser(t, f.Farm, founder, "alice", "secret")
-	testfarm.SetRights(t, f.Farm, `rules:
+	testfarm.SetPermissions(t, f.Farm, `rules:
   - {match: farm.internal/team/*, who: anonymous, allow: [read]}
   - {match: farm.internal/team/*, who: alice, allow: [read, write]}`)
 	for _, n := range f.byRole {

@@ -138,8 +138,8 @@ func TestAFarmIsRestartedHostByHostWithoutAFailedPullOrPush(t *testing.T) {
 			f.Settle()
 			engines[n].start()
 		}
-		if below := testfarm.BelowCopies(t, f.Nodes); below > 0 {
-			f.Eventually("all copies", func() bool { return testfarm.BelowCopies(t, f.Nodes) == 0 })
+		if below := testfarm.UnderreplicatedBlobs(t, f.Nodes); below > 0 {
+			f.Eventually("all copies", func() bool { return testfarm.UnderreplicatedBlobs(t, f.Nodes) == 0 })
 		}
 	})
 }

@@ -23,8 +23,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports a problem: run p2pctl status"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#alarm
-      - alert: PullonceNoQuorum
-        expr: p2pd_catalog_state{state=~"no quorum|catalog lost|replica failed"} == 1
+      - alert: PullonceCatalogUnhealthy
+        expr: p2pd_catalog_state{state=~"no_quorum|lost|replica_failed"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports that the catalog will lose its quorum if another voting server fails"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
-      - alert: PullonceReplicasEndangered
+      - alert: PullonceBlobsUnderReplicated
         expr: p2pd_hosted_underreplicated_blobs > 0
         for: 30m
         labels: {severity: critical}
@@ -58,7 +58,7 @@ groups:
         annotations:
           summary: "The clock on {{ $labels.instance }} differs from the farm's median by more than 60 seconds"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#clock
-      - alert: PullonceCacheReduced
+      - alert: PullonceDiskSpaceLow
         expr: p2pd_warnings{kind="disk"} > 0
         for: 15m
         labels: {severity: warning}
@@ -72,26 +72,26 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has less than 10% of its pull quota left for {{ $labels.upstream }}"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#quota
-      - alert: PullonceEngineSilent
+      - alert: PullonceEngineProblem
         expr: p2pd_warnings{kind="engine"} > 0
         for: 15m
         labels: {severity: info}
         annotations:
           summary: "A container engine on {{ $labels.instance }} is bypassing the node or is not responding"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#engine
-      - alert: PulloncePinEnds
+      - alert: PulloncePinExpiringSoon
         expr: bottomk by (job) (1, p2pd_pin_remaining_seconds < 3600)
         labels: {severity: warning}
         annotations:
           summary: "A pin expires within an hour, after which its tag may resolve to a different image"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#pin
-      - alert: PullonceImageNotKept
-        expr: p2pd_warnings{kind="kept"} > 0
+      - alert: PullonceNoSpaceForImage
+        expr: p2pd_warnings{kind="image_space"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not have enough space for a pinned or running image"
-          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#kept
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#image_space
       - alert: PullonceRingsDiffer
         expr: p2pd_warnings{kind="ring"} > 0
         for: 10m

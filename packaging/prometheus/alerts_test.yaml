@@ -12,8 +12,8 @@ tests:
       - {series: 'p2pd_farm_members{job="p2pd", instance="bad", state="gone"}', values: 2x60}
       - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="alarm"}', values: 0x58 1 1}
       - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="alarm"}', values: 1x60}
-      - {series: 'p2pd_catalog_state{job="p2pd", instance="good", state="no quorum"}', values: 0x58 1 1}
-      - {series: 'p2pd_catalog_state{job="p2pd", instance="bad", state="no quorum"}', values: 1x60}
+      - {series: 'p2pd_catalog_state{job="p2pd", instance="good", state="no_quorum"}', values: 0x58 1 1}
+      - {series: 'p2pd_catalog_state{job="p2pd", instance="bad", state="no_quorum"}', values: 1x60}
       - {series: 'p2pd_catalog_failure_tolerance{job="p2pd", instance="good"}', values: 0x60}
       - {series: 'p2pd_catalog_failure_tolerance{job="p2pd", instance="bad"}', values: 0x60}
       - {series: 'p2pd_catalog_voters{job="p2pd", instance="good"}', values: 1x60}
@@ -37,8 +37,8 @@ tests:
       - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="engine"}', values: 1x60}
       - {series: 'p2pd_pin_remaining_seconds{job="p2pd", instance="good"}', values: 7300-60x60}
       - {series: 'p2pd_pin_remaining_seconds{job="p2pd", instance="bad"}', values: 4000-60x60}
-      - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="kept"}', values: 0x58 1 1}
-      - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="kept"}', values: 1x60}
+      - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="image_space"}', values: 0x58 1 1}
+      - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="image_space"}', values: 1x60}
       - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="ring"}', values: 0x58 1 1}
       - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="ring"}', values: 1x60}
       - {series: 'p2pd_pulls_total{job="p2pd", instance="good", result="failed"}', values: 0+1x60}
@@ -53,15 +53,15 @@ tests:
           - {labels: '{alertname="PullonceNodeDown", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceNodeIsolated", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceAlarm", instance="bad"}', value: 1}
-          - {labels: '{alertname="PullonceNoQuorum", instance="bad"}', value: 1}
+          - {labels: '{alertname="PullonceCatalogUnhealthy", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceQuorumAtRisk", instance="bad"}', value: 1}
-          - {labels: '{alertname="PullonceReplicasEndangered", instance="bad"}', value: 1}
+          - {labels: '{alertname="PullonceBlobsUnderReplicated", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceUpstreamUnreachable", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceClockSkew", instance="bad"}', value: 1}
-          - {labels: '{alertname="PullonceCacheReduced", instance="bad"}', value: 1}
+          - {labels: '{alertname="PullonceDiskSpaceLow", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceQuotaLow", instance="bad"}', value: 1}
-          - {labels: '{alertname="PullonceEngineSilent", instance="bad"}', value: 1}
-          - {labels: '{alertname="PulloncePinEnds", instance="bad"}', value: 1}
-          - {labels: '{alertname="PullonceImageNotKept", instance="bad"}', value: 1}
+          - {labels: '{alertname="PullonceEngineProblem", instance="bad"}', value: 1}
+          - {labels: '{alertname="PulloncePinExpiringSoon", instance="bad"}', value: 1}
+          - {labels: '{alertname="PullonceNoSpaceForImage", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceRingsDiffer", instance="bad"}', value: 1}
           - {labels: '{alertname="PulloncePullsFail", instance="bad"}', value: 1}

@@ -1034,7 +1034,7 @@ type WatchReply struct {
 	Layers        []*WatchReply_Layer    `protobuf:"bytes,1,rep,name=layers,proto3" json:"layers,omitempty"`                                                                                                   // in the order of the request
 	FromPeers     map[string]int64       `protobuf:"bytes,2,rep,name=from_peers,json=fromPeers,proto3" json:"from_peers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // bytes, by node ID
 	FromUpstream  int64                  `protobuf:"varint,3,opt,name=from_upstream,json=fromUpstream,proto3" json:"from_upstream,omitempty"`                                                                  // bytes
-	Limit         int64                  `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`                                                                                                    // limits.download, in bytes per second
+	Limit         int64                  `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`                                                                                                    // limits.peer_download, in bytes per second
 	Error         string                 `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	Engine        *Engine                `protobuf:"bytes,6,opt,name=engine,proto3" json:"engine,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -22,7 +22,7 @@ import (
 func main() {
 	nodes, megabytes := flag.Int("nodes", 3, "number of nodes"), flag.Int64("mb", 24,
 		"size of the image shop/api:2.4, in MB")
-	limit := flag.String("limit", "", "limits.download of the last node, so that there is a slow host to show")
+	limit := flag.String("limit", "", "limits.peer_download of the last node, so that there is a slow host to show")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	err := run(ctx, flag.Arg(0), *limit, *nodes, *megabytes*1e6)
@@ -63,7 +63,8 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 		return err
 	}
 	if slow := farm.Nodes[nodes-1]; limit != "" {
-		if err := errors.Join(slow.Stop(), slow.Start("P2PD_LIMITS_DOWNLOAD="+limit), farm.Settle(ctx)); err != nil {
+		err := errors.Join(slow.Stop(), slow.Start("P2PD_LIMITS_PEER_DOWNLOAD="+limit), farm.Settle(ctx))
+		if err != nil {
 			return err
 		}
 	}

@@ -116,13 +116,15 @@ func (f *farm) catalog(ctx context.Context) (catalogReport, error) {
 		case s.Catalog == nil:
 			return c, fmt.Errorf("node %s did not report a catalog status", n.Name)
 		case s.Catalog.Leader == "":
-			return c, fmt.Errorf("node %s reports no catalog leader: %s", n.Name, s.Catalog.State)
+			return c, fmt.Errorf("node %s reports no catalog leader: %s",
+				n.Name, adminapi.DescribeCatalogState(s.Catalog.State))
 		case leader != "" && s.Catalog.Leader != leader:
 			return c, errors.New("the nodes report different catalog leaders")
 		case s.Catalog.State == adminapi.CatalogVoter:
 			c.Voters++
 		case !s.Catalog.Usable():
-			return c, fmt.Errorf("the catalog is unavailable on node %s: %s", n.Name, s.Catalog.State)
+			return c, fmt.Errorf("the catalog is unavailable on node %s: %s",
+				n.Name, adminapi.DescribeCatalogState(s.Catalog.State))
 		}
 		leader, names[s.ID] = s.Catalog.Leader, n.Name
 	}

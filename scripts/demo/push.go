@@ -66,7 +66,7 @@ func (p *pushDemo) push(ctx context.Context) error {
 		if err := r.updateCopies(ctx, p.farm.Nodes); err != nil {
 			return err
 		}
-		return errors.Join(r.checkCopies(), r.checkBelowCopies())
+		return errors.Join(r.checkCopies(), r.checkUnderreplicated())
 	})
 	r.print(p.out)
 	return err

@@ -14,12 +14,12 @@ func TestCopiesThatAreMissingAreTold(t *testing.T) {
 		t.Errorf("checkCopies() with 5 of 6 copies = %v; want that told", err)
 	}
 	p.Kept[2] = keptReport{"c", 2, 20, 1}
-	p.BelowCopies = 1
+	p.UnderreplicatedBlobs = 1
 	if err := p.checkCopies(); err != nil {
 		t.Errorf("checkCopies() with 6 of 6 copies = %v; want nil", err)
 	}
-	if err := p.checkBelowCopies(); err == nil {
-		t.Error("checkBelowCopies() with a blob that a node misses copies of = nil; want it told")
+	if err := p.checkUnderreplicated(); err == nil {
+		t.Error("checkUnderreplicated() with a blob that a node misses copies of = nil; want it told")
 	}
 	var out bytes.Buffer
 	p.print(&out)

@@ -17,10 +17,10 @@ type pushReport struct {
 	Bytes          int64   `json:"bytes"`
 	BytesPerSecond float64 `json:"bytes_per_second"`
 
-	Blobs       int          `json:"blobs"`        // blob count, including the manifest
-	Copies      int          `json:"copies"`       // replication factor
-	BelowCopies int          `json:"below_copies"` // under-replicated blobs
-	Kept        []keptReport `json:"kept"`
+	Blobs                int          `json:"blobs"`                 // blob count, including the manifest
+	Copies               int          `json:"copies"`                // replication factor
+	UnderreplicatedBlobs int          `json:"underreplicated_blobs"` // under-replicated blobs
+	Kept                 []keptReport `json:"kept"`
 
 	Lost  *lostReport  `json:"lost"` // nil until a node is killed
 	Moved *movedReport `json:"moved"`
@@ -28,10 +28,10 @@ type pushReport struct {
 
 // A keptReport summarizes the hosted content stored on one node.
 type keptReport struct {
-	Host        string `json:"host"`
-	Blobs       int    `json:"hosted_blobs"`
-	Bytes       int64  `json:"hosted_bytes"`
-	BelowCopies int    `json:"below_copies"` // farm-wide count
+	Host                 string `json:"host"`
+	Blobs                int    `json:"hosted_blobs"`
+	Bytes                int64  `json:"hosted_bytes"`
+	UnderreplicatedBlobs int    `json:"underreplicated_blobs"` // farm-wide count
 }
 
 // A lostReport describes the farm's recovery after the demo kills the node that received the push.
@@ -53,7 +53,7 @@ type movedReport struct {
 // updateCopies refreshes p with each node's hosted content statistics. It returns an error if a node is unreachable or
 // does not accept pushes.
 func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) error {
-	p.Kept, p.BelowCopies = nil, 0
+	p.Kept, p.UnderreplicatedBlobs = nil, 0
 	for _, h := range nodes {
 		s, err := h.Status(ctx)
 		if err != nil {
@@ -62,9 +62,9 @@ func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) e
 		if s.Hosted == nil {
 			return fmt.Errorf("node %s does not accept pushes", h.Name)
 		}
-		p.Kept = append(p.Kept, keptReport{h.Name, s.Hosted.Blobs, s.Hosted.Bytes, s.Hosted.BelowCopies})
+		p.Kept = append(p.Kept, keptReport{h.Name, s.Hosted.Blobs, s.Hosted.Bytes, s.Hosted.UnderreplicatedBlobs})
 		p.Copies = s.Hosted.Copies
-		p.BelowCopies = max(p.BelowCopies, s.Hosted.BelowCopies)
+		p.UnderreplicatedBlobs = max(p.UnderreplicatedBlobs, s.Hosted.UnderreplicatedBlobs)
 	}
 	return nil
 }
@@ -86,10 +86,10 @@ func (p *pushReport) checkCopies() error {
 	return nil
 }
 
-// checkBelowCopies returns an error if any node reports under-replicated blobs.
-func (p *pushReport) checkBelowCopies() error {
-	if p.BelowCopies > 0 {
-		return fmt.Errorf("the nodes report %d blobs with fewer than %d copies", p.BelowCopies, p.Copies)
+// checkUnderreplicated returns an error if any node reports under-replicated blobs.
+func (p *pushReport) checkUnderreplicated() error {
+	if p.UnderreplicatedBlobs > 0 {
+		return fmt.Errorf("the nodes report %d blobs with fewer than %d copies", p.UnderreplicatedBlobs, p.Copies)
 	}
 	return nil
 }
@@ -97,12 +97,12 @@ func (p *pushReport) checkBelowCopies() error {
 func (p *pushReport) print(out io.Writer) {
 	rows := []string{"host\thosted blobs\thosted bytes\tbelow copies"}
 	for _, k := range p.Kept {
-		rows = append(rows, fmt.Sprintf("%s\t%d\t%s\t%d", k.Host, k.Blobs, size(k.Bytes), k.BelowCopies))
+		rows = append(rows, fmt.Sprintf("%s\t%d\t%s\t%d", k.Host, k.Blobs, size(k.Bytes), k.UnderreplicatedBlobs))
 	}
 	printTable(out, rows)
 	blobs, bytes := p.sum()
 	_, _ = fmt.Fprintf(out, "\nPushed          %s in %.2f s, %s, acknowledged when %d hosts had each blob on disk\n",
 		size(p.Bytes), p.Seconds, perSecond(p.BytesPerSecond), p.Copies)
 	_, _ = fmt.Fprintf(out, "Copies          %d copies of %d blobs, %s; %d blobs have fewer than %d copies\n\n",
-		blobs, p.Blobs, size(bytes), p.BelowCopies, p.Copies)
+		blobs, p.Blobs, size(bytes), p.UnderreplicatedBlobs, p.Copies)
 }

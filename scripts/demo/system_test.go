@@ -206,7 +206,7 @@ func checkPush(t *testing.T, r report) {
 	}
 	have, _ := p.sum()
 	if p.Host != r.Hosts[0].Host ||
-		p.Bytes != r.UniqueBytes || p.Copies != 3 || p.BelowCopies != 0 || p.Blobs != 5 || have < 3*5 {
+		p.Bytes != r.UniqueBytes || p.Copies != 3 || p.UnderreplicatedBlobs != 0 || p.Blobs != 5 || have < 3*5 {
 		t.Errorf("push = %+v; want 5 blobs of %d bytes, 3 copies of each", p, r.UniqueBytes)
 	}
 	if p.Catalog.Voters < 3 || p.Lost.Host != p.Host || p.Lost.Catalog.Leader == p.Host {

@@ -77,7 +77,7 @@ var inspections = []struct{ script, want string }{
 	{"skopeo --override-arch arm64 inspect --format '{{.Architecture}}' oci-archive:pullonce-image.tar", "arm64"},
 	{"skopeo --override-arch amd64 inspect --config oci-archive:pullonce-image.tar", "65532:65532"},
 	{
-		"helm template pullonce-*.tgz --set servers.anyNode=true",
+		"helm template pullonce-*.tgz --set servers.allowAnyNode=true",
 		"kind: DaemonSet",
 	},
 	{"tar -xOf pullonce_7_linux_amd64.tar.gz THIRD-PARTY-LICENSES", "go mod download github.com/hashicorp/raft@v"},

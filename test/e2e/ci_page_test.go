@@ -139,7 +139,7 @@ func (c *ciHost) deploy() {
 	c.until("p2pctl user ls") // the catalog is founded
 	c.write("rules.yaml", c.page.Take("allow: deploy"))
 	commands := strings.Replace(c.page.Take("user add ci"), `# put the rules below in place of "rules: []"`,
-		"; cp rules.yaml rights.yaml", 1)
+		"; cp rules.yaml permissions.yaml", 1)
 	c.run("echo " + ciPassword + " | {\n" + commands + "}")
 	_, err := c.h.StartP2pengine(c.w.ctx, systemtest.Program(c.t, "./cmd/p2pengine"), "--engine-socket",
 		c.docker.Socket())

@@ -278,8 +278,8 @@ func (f *engineFarm) hostPrivately(name string, image *images.Image) {
 	const script = `set -e
 "$1" copy 127.0.0.1:5000/team/source:1 "127.0.0.1:5000/$3"
 echo a-long-password | "$2" user add alice
-echo 'rules: [{match: "*", who: alice, allow: read}]' >rights.yaml
-"$2" user rights rights.yaml`
+echo 'rules: [{match: "*", who: alice, allow: read}]' >permissions.yaml
+"$2" user permissions permissions.yaml`
 	h := f.leader()
 	f.must(errorOf(h.Run(f.ctx, netfarm.Spec{
 		Args: []string{"sh", "-c", script, "sh", f.programs.crane, f.programs.p2pctl, name},

@@ -192,12 +192,12 @@ func (d *day) addPinAndUser() {
 	hash, err := bcrypt.GenerateFromPassword([]byte("a-long-password"), bcrypt.DefaultCost)
 	d.must(err)
 	for file, text := range map[string]string{
-		"rights": "rules: [{match: farm.internal/*, who: anonymous, allow: [read, write]}]",
-		"users":  "alice:" + string(hash),
+		"permissions": "rules: [{match: farm.internal/*, who: anonymous, allow: [read, write]}]",
+		"users":       "alice:" + string(hash),
 	} {
 		d.must(os.WriteFile(filepath.Join(d.all[0].Dir(), file), []byte(text), 0o600))
 	}
-	d.operate("user", "rights", filepath.Join(d.all[0].Dir(), "rights"))
+	d.operate("user", "permissions", filepath.Join(d.all[0].Dir(), "permissions"))
 	d.operate("user", "import", filepath.Join(d.all[0].Dir(), "users"))
 	image, err := images.Random(d.t.TempDir(), 6000, 5000)
 	d.must(err)

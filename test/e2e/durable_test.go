@@ -229,7 +229,8 @@ func (k *killedFarm) awaitCopies(t *testing.T, pushes []pushed) {
 			return err
 		}
 		for _, m := range status.Members {
-			if m.Node == nil || m.Node.Hosted == nil || m.Node.Hosted.BelowCopies > 0 || m.Node.Hosted.Repairing > 0 {
+			if m.Node == nil || m.Node.Hosted == nil ||
+				m.Node.Hosted.UnderreplicatedBlobs > 0 || m.Node.Hosted.Repairing > 0 {
 				return errors.New("copies are missing")
 			}
 		}

@@ -136,7 +136,7 @@ func TestDockerGetsPrivateImagesFromTheHubUnlessAskedToLogIn(t *testing.T) {
 
 	if err := process.Poll(f.ctx, func(ctx context.Context) error {
 		s, err := f.running[0].Status(ctx)
-		if err == nil && !slices.Equal(s.SentAway, []string{"docker.io/team/secret"}) {
+		if err == nil && !slices.Equal(s.DeniedPrivateRepositories, []string{"docker.io/team/secret"}) {
 			return fmt.Errorf("the status says %q; want it to name the private repository", s.Summary)
 		}
 		return err

@@ -66,13 +66,13 @@ func TestARightThatIsTakenBackEndsForAClient(t *testing.T) {
 	}
 }
 
-// While the upstream is down, a cached permission is valid for auth_stale. This helps clients that send the same
+// While the upstream is down, a cached permission is valid for auth_stale_ttl. This helps clients that send the same
 // credential again, as crane does with the password. Clients that need a new token for each pull are refused.
 func TestWithoutTheUpstreamARememberedPasswordIsGoodForAWhile(t *testing.T) {
-	systemtest.OnlyLong(t, "it races with auth_stale on a busy machine, and test/testfarm checks the same rule")
+	systemtest.OnlyLong(t, "it races with auth_stale_ttl on a busy machine, and test/testfarm checks the same rule")
 	t.Parallel()
 	const stale = 20 * time.Second
-	f := newPrivateFarm(t, 2, privacy{upstream: fmt.Sprintf("auth_ttl: 1s, auth_stale: %v, ", stale)}, "containerd",
+	f := newPrivateFarm(t, 2, privacy{upstream: fmt.Sprintf("auth_ttl: 1s, auth_stale_ttl: %v, ", stale)}, "containerd",
 		"ctr")
 	const repo, name = "team/secret", "docker.io/team/secret:1"
 	secret := f.private(t, repo, 91)

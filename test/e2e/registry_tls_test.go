@@ -108,7 +108,7 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 		t.Error(err)
 	}
 
-	if _, err := admin.SetRights(w.ctx,
+	if _, err := admin.SetPermissions(w.ctx,
 		[]byte("rules: [{match: farm.internal/team/*, who: alice, allow: deploy}]")); err != nil {
 		t.Fatal(err)
 	}

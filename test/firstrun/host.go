@@ -140,7 +140,11 @@ func (h *Host) WarmEngine(ctx context.Context) (err error) {
 		return err
 	}
 	q := imageapi.Request{
-		Images: []string{imageName}, Hosts: h.host.Name(), Engine: true, Seconds: time.Hour.Seconds(), Percent: 100,
+		Images:          []string{imageName},
+		Hosts:           h.host.Name(),
+		Engine:          true,
+		TTLSeconds:      time.Hour.Seconds(),
+		MinHostsPercent: 100,
 	}
 	started, err := admin.RunImageCommand(ctx, imageapi.Warm, q)
 	if err != nil {

@@ -251,7 +251,7 @@ func (f *fleet) addUserAndPin() {
 	h := f.aServer()
 	_, err := h.p2pctl(interrupted, "a long password\n", "user", "add", "alice")
 	f.must(err)
-	f.operate(h, "user", "rights", f.write("rights.yaml", rights))
+	f.operate(h, "user", "permissions", f.write("permissions.yaml", rights))
 
 	old, err1 := f.load.newImage("library/web", 20<<10)
 	moved, err2 := f.load.newImage("library/web", 20<<10)

@@ -92,7 +92,7 @@ func TestAStolenAgentIsShutOut(t *testing.T) {
 		0o600))
 	f.awaitTokens()
 	f.awaitReady(f.hosts...)
-	f.operate(f.aServer(), "token", "rm", "--yes", string(oldToken))
+	f.operate(f.aServer(), "token", "revoke", "--yes", string(oldToken))
 	f.checkShutOut(thief)
 	f.checkShutOut(thiefAgain)
 

@@ -41,7 +41,7 @@ func TestAllValuesRenderTheSameEachTime(t *testing.T) {
 func TestServersPreferTheirDataBesideTheOperatorsAffinity(t *testing.T) {
 	const own = "servers.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=7"
 	out, err := helm(t, "template", "pullonce", chart, "-n", namespace, "-s", "templates/servers.yaml",
-		"--set", "image.repository=a/b,servers.anyNode=true,"+own)
+		"--set", "image.repository=a/b,servers.allowAnyNode=true,"+own)
 	want := `affinity: {"nodeAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"weight":7},` +
 		`{"preference":{"matchExpressions":[{"key":"` + dataLabel + `","operator":"Exists"}]},"weight":100}]}}`
 	if err != nil || !strings.Contains(out, want) {
@@ -62,7 +62,7 @@ func TestTheChartNeedsOnlyASafeLabelForTheServers(t *testing.T) {
 func TestTheGuideReplacesTheTokensForProduction(t *testing.T) {
 	page, err := os.ReadFile("../../docs/kubernetes.md")
 	must(t, err)
-	_, production, _ := strings.Cut(string(page), "servers.anyNode=false")
+	_, production, _ := strings.Cut(string(page), "servers.allowAnyNode=false")
 	production, _, _ = strings.Cut(production, "\n## ")
 	for _, step := range []string{"delete secret", "--reuse-values", "catalog restore"} {
 		if !strings.Contains(production, step) {
@@ -74,23 +74,23 @@ func TestTheGuideReplacesTheTokensForProduction(t *testing.T) {
 func TestTheChartRefusesValuesThatCannotWork(t *testing.T) {
 	for values, want := range map[string]string{
 		"image.repository=": "repository",
-		"servers.anyNode=false,servers.nodeSelector.role=infra": "node-restriction",
-		"image.repository=a/b,servers.anyNode=false":            "servers.nodeSelector",
-		"image.repository=farm.internal/pullonce":               "must not be in the farm",
-		"image.repository=a/b,server.replicas=1":                "server",
-		"image.repository=a/b,servers.replicas=0":               "replicas",
-		"image.repository=a/b,registryService.enabled=true":     "needs config.hosted.prefix",
+		"servers.allowAnyNode=false,servers.nodeSelector.role=infra": "node-restriction",
+		"image.repository=a/b,servers.allowAnyNode=false":            "servers.nodeSelector",
+		"image.repository=farm.internal/pullonce":                    "must not be in the farm",
+		"image.repository=a/b,server.replicas=1":                     "server",
+		"image.repository=a/b,servers.replicas=0":                    "replicas",
+		"image.repository=a/b,registryService.enabled=true":          "needs config.hosted.prefix",
 
 		"image.repository=a/b,p2pengine.enabled=true,containerd.socket=": "p2pengine needs containerd.socket",
 
 		"image.repository=a/b,image.digest=latest":                    "digest",
 		"image.repository=a/b,config.cache.maxsize=1GB":               "maxsize",
 		"image.repository=a/b,config.cache=1GB":                       "cache",
-		"image.repository=a/b,agent.config.egres=no":                  "egres",
+		"image.repository=a/b,agents.config.egres=no":                 "egres",
 		"image.repository=a/b,servers.config.upstreams.a.pasword=b":   "pasword",
 		"image.repository=a/b,config.hosted.retention[0].keep_last=1": "keep_last",
 	} {
-		out, err := helm(t, "template", chart, "--set", "servers.anyNode=true,"+values)
+		out, err := helm(t, "template", chart, "--set", "servers.allowAnyNode=true,"+values)
 		if err == nil || !strings.Contains(out, want) {
 			t.Errorf("helm template --set %s: %v, %.200q; want an error about %q", values, err, out, want)
 		}

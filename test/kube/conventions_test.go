@@ -122,7 +122,7 @@ func TestEveryContainerGetsTheDigestAndItsResources(t *testing.T) {
 	digest := "sha256:" + strings.Repeat("a", 64)
 	values := []string{"image.digest=" + digest}
 	for i, key := range []string{
-		"agent.resources", "servers.resources", "p2pengine.resources", "initResources", "hookResources",
+		"agents.resources", "servers.resources", "p2pengine.resources", "initResources", "hookResources",
 	} {
 		values = append(values, fmt.Sprintf("%s.limits.memory=%dGi", key, i+1))
 	}
@@ -147,7 +147,7 @@ func TestEveryContainerGetsTheDigestAndItsResources(t *testing.T) {
 // Kubernetes refuses to apply a variable twice.
 // Helm deletes a key whose value is null, as after "podLabels:" without entries.
 func TestOptionalValuesMayBeNull(t *testing.T) {
-	keys := "commonLabels podLabels podAnnotations agent.podAnnotations warm mirrorService monitoring.labels"
+	keys := "commonLabels podLabels podAnnotations agents.podAnnotations warm mirrorService monitoring.labels"
 	objects := renderAllValues(t, strings.ReplaceAll(keys, " ", "=null,")+"=null")
 	if !slices.ContainsFunc(objects, func(o object) bool { return o.Kind == "DaemonSet" }) {
 		t.Errorf("the chart has %v; want a DaemonSet", objects)
@@ -170,7 +170,7 @@ func TestTheChartWorksAsASubchart(t *testing.T) {
 		"Chart.yaml": `{apiVersion: v2, name: parent, version: 1.0.0,
   dependencies: [{name: pullonce, version: "*", condition: pullonce.enabled}]}`,
 		"values.yaml": "{global: {region: eu}, pullonce: {enabled: true, image: {repository: a/b}, monitoring: " +
-			"{dashboard: true}, servers: {anyNode: true}}}",
+			"{dashboard: true}, servers: {allowAnyNode: true}}}",
 	})
 	objects := render(t, "platform", parent)
 	find(t, objects, "StatefulSet/platform-pullonce-server")
@@ -196,7 +196,7 @@ func TestTheGuidesRemedyForTheAutoscalerListsAllLocalVolumes(t *testing.T) {
 	writeFiles(t, dir, map[string]string{
 		"values.yaml": string(regexp.MustCompile("servers:\n[^`]*" + annotation + "[^`]*").Find(page)),
 	})
-	objects := render(t, "pullonce", chart, "--set", "image.repository=a/b,servers.anyNode=true",
+	objects := render(t, "pullonce", chart, "--set", "image.repository=a/b,servers.allowAnyNode=true",
 		"-f", dir+"/values.yaml")
 	pod := find(t, objects, "StatefulSet/pullonce-server").Spec.Template
 	var local []string

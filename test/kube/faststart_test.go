@@ -34,7 +34,7 @@ const fastDeployment = `{apiVersion: apps/v1, kind: Deployment, metadata: {name:
 
 // startFast follows docs/fast-start.md for a new node, and turns fast start off again.
 func (l life) startFast(t *testing.T) {
-	const allAtOnce = "agent.maxUnavailable=3"
+	const allAtOnce = "agents.maxUnavailable=3"
 	l.follow(t, "p2pengine.fastStart=true", "--set", allAtOnce)
 	l.addFastNode(t)
 	l.awaitHostsWithoutFastStart(t, "n1", "n2")
@@ -49,7 +49,7 @@ func (l life) startFast(t *testing.T) {
 	l.runInUserNamespace(t)
 
 	before := l.awaitPods(t, "start=fast", 1)[0].Status.ContainerStatuses[0]
-	l.follow(t, "p2pengine.fastStart=true", "--set", "agent.podAnnotations.upgraded=once")
+	l.follow(t, "p2pengine.fastStart=true", "--set", "agents.podAnnotations.upgraded=once")
 	l.run(t, "kubectl", "rollout", "status", "daemonset/pullonce-agent", "--timeout", waitLimit.String())
 	l.awaitHostsWithoutFastStart(t, "n1", "n2")
 	if after := l.awaitPods(t, "start=fast", 1)[0].Status.ContainerStatuses[0]; after != before {

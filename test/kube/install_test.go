@@ -138,7 +138,7 @@ func (l life) grow(t *testing.T) {
 	}
 	out, _ := l.try(t.Context(), "sh", "-c", documented(t, "p2pctl status"))
 	if !strings.Contains(out, "servers may run on any node") {
-		t.Errorf("status says\n%s\nwant a notice about servers.anyNode", out)
+		t.Errorf("status says\n%s\nwant a notice about servers.allowAnyNode", out)
 	}
 	l.follow(t, "servers.replicas=3")
 	l.run(t, "kubectl", "rollout", "status", "statefulset/pullonce-server", "--timeout", waitLimit.String())

@@ -175,7 +175,7 @@ func (l life) upgrade(t *testing.T) {
 		"kubectl", "get", "secrets", "pullonce-server-token", "pullonce-agent-token", "-o", "jsonpath={.items[*].data}",
 	}
 	before := l.run(t, tokens...)
-	l.follow(t, "image.tag=next", "--set", "agent.maxUnavailable=2", "-f", mirrorValues(t),
+	l.follow(t, "image.tag=next", "--set", "agents.maxUnavailable=2", "-f", mirrorValues(t),
 		"--set",
 		"p2pengine.enabled=true,startupTaint.enabled=true,registryService.enabled=true,"+
 			"config.hosted.prefix=farm.internal",
@@ -455,7 +455,7 @@ func (l life) installWithVolume(t *testing.T) {
   nodeAffinity: {required: {nodeSelectorTerms:
    [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [n5]}]}]}}}}`)
 	l.run(t, "helm", "install", "pullonce", absolute(t, chart), "--wait",
-		"--set", "servers.anyNode=true",
+		"--set", "servers.allowAnyNode=true",
 		"--set", "image.repository=pullonce/pullonce,servers.replicas=1,servers.storageClass=local,"+
 			ignoreFullDisk)
 	l.awaitPods(t, servers, 1)

@@ -29,7 +29,7 @@ func (l life) awaitOutput(t *testing.T, command, want string) {
 }
 
 func (l life) rollBackPortChange(t *testing.T) {
-	l.run(t, l.firstCommand(t, "--set agent.ports.registry=5001")...)
+	l.run(t, l.firstCommand(t, "--set agents.ports.registry=5001")...)
 	l.awaitRollout(t, "daemonset/pullonce-agent")
 	l.checkOnlyMirror(t, "127.0.0.1:5001")
 

@@ -30,7 +30,7 @@ func TestCleanupValueControlsBothHooks(t *testing.T) {
 
 func TestStartupTaintAllowsNullTolerations(t *testing.T) {
 	out, err := helm(t, "template", chart, "--set",
-		"servers.anyNode=true,startupTaint.enabled=true,agent.tolerations=null,servers.tolerations=null")
+		"servers.allowAnyNode=true,startupTaint.enabled=true,agents.tolerations=null,servers.tolerations=null")
 
 	want := `tolerations: [{"key":"` + startupTaint + `","operator":"Exists"}]`
 	if err != nil || !strings.Contains(out, want) {
@@ -42,7 +42,7 @@ func TestStartupTaintAllowsNullTolerations(t *testing.T) {
 func (l life) deployWithKubectl(t *testing.T) {
 	// Use another directory, because earlier steps have left server data in the default one.
 	deploy := func(tag string) {
-		l.follow(t, ">pullonce.yaml", "--set", "hostPath=/var/lib/rendered,agent.maxUnavailable=100%,image.tag="+tag,
+		l.follow(t, ">pullonce.yaml", "--set", "hostPath=/var/lib/rendered,agents.maxUnavailable=100%,image.tag="+tag,
 			"--set", ignoreFullDisk)
 		l.follow(t, "delete job")
 		l.follow(t, "apply -f pullonce.yaml")

@@ -95,7 +95,7 @@ func TestSystemTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T
 		out, _ := left.Control(ctx, p2pctl(t), "status").Output()
 		if !strings.Contains(strings.Join(strings.Fields(string(out)), " "),
 			"pulling a hosted image by tag may fail or return an outdated image "+
-				"(see hosted.stale_tags); start p2pd on") {
+				"(see hosted.stale_tag_ttl); start p2pd on") {
 			return fmt.Errorf("p2pctl status does not say what is missing:\n%s", out)
 		}
 		return nil

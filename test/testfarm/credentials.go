@@ -21,11 +21,11 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// SetRights replaces the farm's permissions document.
-func SetRights(t *testing.T, f *Farm, document string) {
+// SetPermissions replaces the farm's permissions document.
+func SetPermissions(t *testing.T, f *Farm, document string) {
 	t.Helper()
-	WithQuorum(t, f, func(ctx context.Context) (adminapi.Rights, error) {
-		return f.Nodes[0].Admin().SetRights(ctx, []byte(document))
+	WithQuorum(t, f, func(ctx context.Context) (adminapi.Permissions, error) {
+		return f.Nodes[0].Admin().SetPermissions(ctx, []byte(document))
 	})
 }
 

@@ -49,7 +49,7 @@ func Operate(t *testing.T, f *Farm, c imageapi.Command, image string, q imageapi
 // WarmAll preloads an image on all hosts and waits until they are ready.
 func WarmAll(t *testing.T, f *Farm, image string, seconds float64) {
 	t.Helper()
-	r := Operate(t, f, imageapi.Warm, image, imageapi.Request{Seconds: seconds, Percent: 100})
+	r := Operate(t, f, imageapi.Warm, image, imageapi.Request{TTLSeconds: seconds, MinHostsPercent: 100})
 	if !r.Started {
 		t.Fatalf("warm %s has not started: %+v", image, r.Hosts)
 	}

@@ -41,7 +41,7 @@ func catalogIsSettled(nodes []*Node) error {
 		}
 		settled := s.Leader != "" && s.Leader == first.Leader && s.ID == first.ID
 		if n.IsServer() {
-			isBehind := func(v adminapi.Voter) bool { return !v.Alive || v.Trails > 0 }
+			isBehind := func(v adminapi.Voter) bool { return !v.Alive || v.LagEntries > 0 }
 			hasVoters := len(s.Voters) == voters(len(servers)) && !slices.ContainsFunc(s.Voters, isBehind)
 			settled = settled && hasVoters && !s.Degraded
 		}

@@ -211,10 +211,10 @@ func HostedOf(t *testing.T, n *Node) adminapi.Hosted {
 	return *s.Hosted
 }
 
-func BelowCopies(t *testing.T, nodes []*Node) (sum int) {
+func UnderreplicatedBlobs(t *testing.T, nodes []*Node) (sum int) {
 	t.Helper()
 	for _, n := range nodes {
-		sum += HostedOf(t, n).BelowCopies
+		sum += HostedOf(t, n).UnderreplicatedBlobs
 	}
 	return sum
 }

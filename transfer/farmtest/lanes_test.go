@@ -133,8 +133,8 @@ func TestLayersAreClearOnlyBetweenHostsThatBothAllowIt(t *testing.T) {
 				if got := tap.clearBytes.Load(); (got > 0) != c.isClear || (c.isClear && got < 4*mib) {
 					t.Errorf("%d bytes were not encrypted; want pieces unencrypted: %v", got, c.isClear)
 				}
-				if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); c.isClear && s.Totals.Peers.Unencrypted != 2 {
-					t.Errorf("status counts %d hosts that do not encrypt; want 2", s.Totals.Peers.Unencrypted)
+				if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); c.isClear && s.Totals.Peers.UnencryptedNodes != 2 {
+					t.Errorf("status counts %d hosts that do not encrypt; want 2", s.Totals.Peers.UnencryptedNodes)
 				}
 			})
 		})

@@ -34,7 +34,7 @@ func TestAForgedPieceListIsCountedAndTheBlobIsReadOnceFromTheUpstream(t *testing
 		a.play(newScript(d, forgedBytes(size)))
 		n := f.Nodes[0]
 		wantSoon(t, f, "a forged list", func() error { return getWhole(n, data) })
-		if got := n.Metric("p2pd_transfer_false_lists_total"); got != 1 {
+		if got := n.Metric("p2pd_transfer_invalid_piece_lists_total"); got != 1 {
 			t.Errorf("%v false lists were counted; want 1", got)
 		}
 		if got := testfarm.UpstreamBytes(f, d); got != size {

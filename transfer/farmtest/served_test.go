@@ -67,7 +67,7 @@ func TestAHealedAnswerIsCountedWithWhatCameFromDisk(t *testing.T) {
 		if s.Disk.Bytes < 2*mib {
 			t.Errorf("served %d bytes from disk; want what stood before the wrong piece", s.Disk.Bytes)
 		}
-		if got := n.Metric("p2pd_mirror_repaired_answers_total"); got != 1 {
+		if got := n.Metric("p2pd_mirror_repaired_responses_total"); got != 1 {
 			t.Errorf("%v answers were counted as healed; want 1", got)
 		}
 	})

@@ -14,7 +14,7 @@ type Counters struct {
 	UpstreamBytes, ColdRangeBytes              atomic.Int64
 	SentBytes, ReceivedBytes, CrossZoneBytes   atomic.Int64
 	PiecesSent, PiecesReceived, Scatters, Busy atomic.Int64
-	Duplicates, Mismatches, FalseLists         atomic.Int64
+	Duplicates, Mismatches, InvalidPieceLists  atomic.Int64
 	Trials, Takeovers, PassedThrough           atomic.Int64
 
 	Origins Origins

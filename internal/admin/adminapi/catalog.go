@@ -15,11 +15,26 @@ const (
 	CatalogVoter    = "voter"
 	CatalogNonVoter = "non-voter" // a server that has a replica but no vote
 	CatalogAgent    = "agent"     // the node has no replica and queries the servers
-	CatalogNoQuorum = "no quorum"
-	CatalogLost     = "catalog lost"          // a non-empty catalog once existed, but no server has it now
-	CatalogWaiting  = "waiting for a catalog" // see NodeCatalog.Trouble for the reason
-	CatalogFailed   = "replica failed"        // this server's replica cannot start; see NodeCatalog.Trouble
+	CatalogNoQuorum = "no_quorum"
+	CatalogLost     = "lost"           // a non-empty catalog once existed, but no server has it now
+	CatalogWaiting  = "waiting"        // see NodeCatalog.Problem for the reason
+	CatalogFailed   = "replica_failed" // this server's replica cannot start; see NodeCatalog.Problem
 )
+
+// DescribeCatalogState returns a human-readable form of a NodeCatalog.State value.
+func DescribeCatalogState(state string) string {
+	switch state {
+	case CatalogNoQuorum:
+		return "no quorum"
+	case CatalogLost:
+		return "catalog lost"
+	case CatalogWaiting:
+		return "waiting for a catalog"
+	case CatalogFailed:
+		return "replica failed"
+	}
+	return state
+}
 
 // Usable reports whether the node can use the catalog.
 func (c NodeCatalog) Usable() bool {
@@ -32,9 +47,9 @@ type CatalogStatus struct {
 	Self string `json:"self"` // ID of the responding node
 	NodeCatalog
 	Term uint64 `json:"term"`
-	// Tolerance is the number of additional voter failures that the catalog can survive without losing quorum.
-	Tolerance int         `json:"tolerance"`
-	Voters    List[Voter] `json:"voters"`
+	// FailureTolerance is the number of additional voter failures that the catalog can survive without losing quorum.
+	FailureTolerance int         `json:"failure_tolerance"`
+	Voters           List[Voter] `json:"voters"`
 	// Degraded reports whether the operator should act, and Advice explains how.
 	Degraded bool   `json:"degraded"`
 	Advice   string `json:"advice"`
@@ -42,14 +57,14 @@ type CatalogStatus struct {
 
 // Voter describes a node that keeps a replica of the catalog and votes.
 type Voter struct {
-	Node    string `json:"node"`
-	Name    string `json:"name"`
-	Replica string `json:"replica"` // replica ID; changes when the node loses its data
-	Zone    string `json:"zone"`
-	Leader  bool   `json:"leader"`
-	Alive   bool   `json:"alive"`
-	Trails  int64  `json:"trails"`  // number of log entries behind the leader; -1 if unknown
-	Problem string `json:"problem"` // why the voter cannot write to its disk, or ""
+	Node       string `json:"node"`
+	Name       string `json:"name"`
+	Replica    string `json:"replica"` // replica ID; changes when the node loses its data
+	Zone       string `json:"zone"`
+	Leader     bool   `json:"leader"`
+	Alive      bool   `json:"alive"`
+	LagEntries int64  `json:"lag_entries"` // number of log entries behind the leader; -1 if unknown
+	Problem    string `json:"problem"`     // why the voter cannot write to its disk, or ""
 }
 
 // Label returns the voter's name, or its node ID if it has no name.
@@ -77,10 +92,10 @@ type GarbageReport struct {
 	DryRun bool `json:"dry_run"`
 	// Retention lists the tags and manifests that the hosted.retention policy removed before the collection.
 	Retention imageapi.Retention `json:"retention,omitzero"`
-	// Unused is the number of unused repository links (see UnusedRepoLink). RepoLinks lists the first 1000.
-	Unused    int                  `json:"unused"`
-	RepoLinks List[UnusedRepoLink] `json:"links"`
-	Nodes     List[NodeGarbage]    `json:"nodes"` // ordered by id
+	// UnusedLinks is the number of unused repository links (see UnusedRepoLink). RepoLinks lists the first 1000.
+	UnusedLinks int                  `json:"unused_links"`
+	RepoLinks   List[UnusedRepoLink] `json:"links"`
+	Nodes       List[NodeGarbage]    `json:"nodes"` // ordered by id
 	// Blobs and Bytes are the totals removed from all nodes. Each replica of a blob is counted separately.
 	Blobs int   `json:"blobs"`
 	Bytes int64 `json:"bytes"`
@@ -95,29 +110,29 @@ type UnusedRepoLink struct {
 
 // NodeGarbage describes what a garbage collection did on one member.
 type NodeGarbage struct {
-	ID    string `json:"id"`
-	Blobs int    `json:"blobs"` // removed blobs
-	Bytes int64  `json:"bytes"` // size of the removed blobs
-	Young int    `json:"young"` // unused blobs that are too new to be removed
-	Kept  int    `json:"kept"`  // blobs that are in use
-	Error string `json:"error"` // why the member could not finish, or ""
+	ID            string `json:"id"`
+	Blobs         int    `json:"blobs"`           // removed blobs
+	Bytes         int64  `json:"bytes"`           // size of the removed blobs
+	InGracePeriod int    `json:"in_grace_period"` // unused blobs that are too new to be removed
+	Kept          int    `json:"kept"`            // blobs that are in use
+	Error         string `json:"error"`           // why the member could not finish, or ""
 }
 
 // Restore holds the options for restoring the catalog. By default, the catalog is restored from the newest replica on
 // any reachable server.
 type Restore struct {
-	Backup   io.Reader // backup to restore, or nil
-	SetAside bool      // restore the catalog saved before the server token changed
-	Empty    bool      // start with an empty catalog
-	Force    bool      // replace even a working catalog that contains user data
+	Backup      io.Reader // backup to restore, or nil
+	PreRotation bool      // restore the catalog saved before the server token changed
+	Empty       bool      // start with an empty catalog
+	Force       bool      // replace even a working catalog that contains user data
 }
 
 // Values of the source parameter of /v1/catalog/restore.
 const (
-	RestoreNewest   = "newest"
-	RestoreBackup   = "backup"
-	RestoreSetAside = "set-aside"
-	RestoreEmpty    = "empty"
+	RestoreNewest      = "newest"
+	RestoreBackup      = "backup"
+	RestorePreRotation = "pre-rotation"
+	RestoreEmpty       = "empty"
 )
 
 // DigestTrailer is the HTTP trailer with the checksum of a backup (RFC 9530). A backup without it is incomplete.

@@ -15,8 +15,8 @@ import (
 // Each is nil if the information is unavailable.
 type FarmStatus struct {
 	Document
-	AskedAt time.Time `json:"asked_at"`
-	Self    string    `json:"self"` // id of the node that collected the status
+	CollectedAt time.Time `json:"collected_at"`
+	Self        string    `json:"self"` // id of the node that collected the status
 	// Summary describes the farm's health in one sentence, with advice if there is a problem.
 	Summary string `json:"summary"`
 	// Degraded reports whether the operator should act. Warnings lists the reasons.
@@ -32,9 +32,9 @@ type FarmStatus struct {
 	// Pins lists the pins that the client is allowed to see. HiddenPins is the number of pins that were omitted.
 	Pins       List[imageapi.Pin] `json:"pins"`
 	HiddenPins int                `json:"hidden_pins"`
-	// SentAway lists some of the private repositories whose pulls were rejected for lack of valid credentials. Only
-	// operators receive this field.
-	SentAway []string `json:"sent_away,omitempty"`
+	// DeniedPrivateRepositories lists some of the private repositories whose pulls were rejected for lack of valid
+	// credentials. Only operators receive this field.
+	DeniedPrivateRepositories []string `json:"denied_private_repositories,omitempty"`
 }
 
 // MaxBriefMembers is the maximum number of members that /v1/status?brief=true returns.
@@ -57,11 +57,11 @@ func (s *FarmStatus) Worst(n int) []MemberStatus {
 // MemberStatus holds the result of querying one member for its status.
 type MemberStatus struct {
 	member.Member
-	Answered bool        `json:"answered"`
-	Millis   int64       `json:"millis"`             // time until the member responded or the query was abandoned
-	Error    string      `json:"error"`              // why the query failed, or ""
-	Node     *NodeStatus `json:"node"`               // nil if the query failed
-	LastSeen time.Time   `json:"last_seen,omitzero"` // when the member responded or was marked as missing
+	Answered      bool        `json:"answered"`
+	LatencyMillis int64       `json:"latency_ms"`         // time until the member responded or the query was abandoned
+	Error         string      `json:"error"`              // why the query failed, or ""
+	Node          *NodeStatus `json:"node"`               // nil if the query failed
+	LastSeen      time.Time   `json:"last_seen,omitzero"` // when the member responded or was marked as missing
 }
 
 // Savings compares the bytes served to engines with the bytes downloaded from upstreams. The counters persist across

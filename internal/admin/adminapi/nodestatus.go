@@ -19,8 +19,8 @@ type NodeStatus struct {
 	Started       time.Time `json:"started"`
 	UptimeSeconds int64     `json:"uptime_seconds"`
 	InPod         bool      `json:"in_pod,omitempty"` // the node runs in Kubernetes
-	// OnAnyNode reports whether this server's pod can be scheduled on any Kubernetes node.
-	OnAnyNode bool `json:"on_any_node,omitempty"`
+	// UnrestrictedPlacement reports whether this server's pod can be scheduled on any Kubernetes node.
+	UnrestrictedPlacement bool `json:"unrestricted_placement,omitempty"`
 	// ClockOffset is the number of seconds by which this node's clock is ahead of the querying node's clock. It is 0
 	// when a node reports on itself.
 	ClockOffset float64   `json:"clock_offset_seconds"`
@@ -43,11 +43,11 @@ type NodeStatus struct {
 	ProxyProblem string `json:"proxy_problem,omitempty"`
 	// NoUDP reports whether the node receives no UDP gossip even though it has discovered other members.
 	NoUDP bool `json:"no_udp,omitempty"`
-	// PinCount is the number of pins known to the node. NextPinEnd identifies the next pin to expire, or is zero if no
-	// pin expires.
-	PinCount   int               `json:"pin_count,omitempty"`
-	NextPinEnd imageapi.PinEnd   `json:"next_pin_end,omitzero"`
-	Unkept     []imageapi.Unkept `json:"unkept,omitempty"`
+	// PinCount is the number of pins known to the node. NextPinExpiry identifies the next pin to expire, or is zero if
+	// no pin expires.
+	PinCount           int                          `json:"pin_count,omitempty"`
+	NextPinExpiry      imageapi.PinExpiry           `json:"next_pin_expiry,omitzero"`
+	ImagesWithoutSpace []imageapi.ImageWithoutSpace `json:"images_without_space,omitempty"`
 
 	Catalog *NodeCatalog `json:"catalog,omitempty"` // nil when the node uses no catalog
 	Hosted  *Hosted      `json:"hosted,omitempty"`
@@ -152,8 +152,9 @@ type Upstream struct {
 	// Unmirrored lists registries that engines requested in the last day but that the node does not mirror. The list
 	// may be incomplete.
 	Unmirrored []string `json:"unmirrored,omitempty"`
-	// SentAway is the number of recent private image pulls that the node rejected for lack of valid credentials.
-	SentAway int `json:"sent_away,omitempty"`
+	// DeniedPrivatePulls is the number of recent private image pulls that the node rejected for lack of valid
+	// credentials.
+	DeniedPrivatePulls int `json:"denied_private_pulls,omitempty"`
 }
 
 // UpstreamStats describes a node's connection to one upstream.
@@ -192,13 +193,13 @@ type Peers struct {
 	Duplicates     int64 `json:"duplicates"` // pieces that arrived twice
 	Mismatches     int64 `json:"mismatches"` // pieces that did not match the piece list
 
-	// Unencrypted is the number of nodes that have disabled peer.encrypt_layers.
-	Unencrypted int `json:"unencrypted,omitempty"`
+	// UnencryptedNodes is the number of nodes that have disabled peer.encrypt_layers.
+	UnencryptedNodes int `json:"unencrypted_nodes,omitempty"`
 }
 
 // Swarms counts the swarms that a node takes part in.
 type Swarms struct {
-	Now      int `json:"now"`
+	Active   int `json:"active"`
 	Fetching int `json:"fetching"` // swarms whose blob this node is still downloading
 }
 
@@ -220,20 +221,21 @@ type NodeCatalog struct {
 	Leader  string `json:"leader"`  // leader's node ID; "" if unknown
 	Commit  uint64 `json:"commit"`  // index of the last log entry replicated to a majority of voters
 	Applied uint64 `json:"applied"` // index of the last log entry that this node has applied
-	Trouble string `json:"trouble"` // a problem that the operator should look into, or ""
+	Problem string `json:"problem"` // a problem that the operator should look into, or ""
 }
 
 // Hosted describes the hosted content of a node, or of all members together.
 type Hosted struct {
-	Prefix      string `json:"prefix"` // first element of the repository names that clients can push to
-	Blobs       int    `json:"blobs"`
-	Bytes       int64  `json:"bytes"`
-	BelowCopies int    `json:"below_copies"` // under-replicated blobs in the farm, including LastCopy and Lost
-	LastCopy    int    `json:"last_copy"`    // blobs in the farm that could be lost if one more server fails
-	Lost        int    `json:"lost"`         // blobs in the farm with no replica on a live server
-	Repairing   int    `json:"repairing"`    // replicas waiting to be fetched
-	// Open reports whether the farm has hosted content but no users, so that any client can modify the content.
-	Open bool `json:"open"`
+	Prefix               string `json:"prefix"` // first element of the repository names that clients can push to
+	Blobs                int    `json:"blobs"`
+	Bytes                int64  `json:"bytes"`
+	UnderreplicatedBlobs int    `json:"underreplicated_blobs"` // farm-wide; includes AtRiskBlobs and Lost
+	AtRiskBlobs          int    `json:"at_risk_blobs"`         // farm-wide; lost if one more server fails
+	Lost                 int    `json:"lost"`                  // blobs in the farm with no replica on a live server
+	Repairing            int    `json:"repairing"`             // replicas waiting to be fetched
+	// AnonymouslyWritable reports whether the farm has hosted content but no users, so that any client can modify the
+	// content.
+	AnonymouslyWritable bool `json:"anonymously_writable"`
 	// NoSpace reports whether this server rejects pushes because its free disk space would be below hosted.min_free
 	// even with an empty cache.
 	NoSpace bool `json:"no_space,omitempty"`

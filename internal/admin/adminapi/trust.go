@@ -36,10 +36,10 @@ type Revocation struct {
 	Document
 	ID    string       `json:"id"`    // node or token ID
 	Nodes List[string] `json:"nodes"` // names of the known members that are now locked out
-	// OpenToken is the ID of the agent token that the revoked node joined with, if that token is known and still valid.
-	// The operator should revoke the token too, because an attacker could use it to rejoin with a new node ID.
-	OpenToken string `json:"open_token"`
-	Missed    int    `json:"missed"` // number of live members that were not notified; they catch up later
+	// UnrevokedTokenID is the ID of the agent token that the revoked node joined with, if that token is known and still
+	// valid. The operator should revoke the token too, because an attacker could use it to rejoin with a new node ID.
+	UnrevokedTokenID  string `json:"unrevoked_token_id"`
+	UnnotifiedMembers int    `json:"unnotified_members"` // number of live members that will be notified later
 }
 
 // UserList lists the users of hosted repositories.
@@ -48,8 +48,8 @@ type UserList struct {
 	Users List[string] `json:"users"` // sorted
 }
 
-// Rights holds the access policy for hosted repositories.
-type Rights struct {
+// Permissions holds the access policy for hosted repositories.
+type Permissions struct {
 	Document
-	Rights string `json:"rights"` // YAML; "" when the farm has no access control
+	Permissions string `json:"permissions"` // YAML; "" when the farm has no access control
 }

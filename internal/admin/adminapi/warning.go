@@ -19,35 +19,35 @@ type Warning struct {
 
 // The kinds of warnings.
 const (
-	WarnJoin        = "join"        // this node has no farm certificate
-	WarnBlocked     = "blocked"     // a blocked image is still running or tagged
-	WarnOutdated    = "outdated"    // containers run an earlier version of a pinned tag
-	WarnUnreachable = "unreachable" // a member did not respond
-	WarnQuorum      = "quorum"      // too few voters are running
-	WarnVersion     = "version"     // a member uses an incompatible peer protocol
-	WarnServers     = "servers"     // no server responds
-	WarnAlarm       = "alarm"       // a member reports a problem
-	WarnRing        = "ring"        // members use different rings, or receive no UDP gossip
-	WarnUpstream    = "upstream"    // requests to an upstream fail
-	WarnRestore     = "restore"     // a catalog existed, but no server has it
-	WarnReplica     = "replica"     // a server's replica of the catalog cannot start
-	WarnCatalog     = "catalog"     // members cannot use the catalog, or it has a problem
-	WarnCopies      = "copies"      // hosted blobs have too few replicas
-	WarnAccess      = "access"      // any client can modify hosted images
-	WarnTrust       = "trust"       // a member has not received a revocation
-	WarnClock       = "clock"       // a member's clock is skewed
-	WarnNetwork     = "network"     // this node cannot reach, or be reached by, other members
-	WarnDisk        = "disk"        // a member's disk is full, or so full that its cache is reduced
-	WarnCache       = "cache"       // a layer was larger than a member's cache
-	WarnQuota       = "quota"       // an upstream's pull quota is nearly used up
-	WarnBypass      = "bypass"      // only some hosts mirror a registry
-	WarnUnmirrored  = "unmirrored"  // clients request a registry that the farm does not mirror
-	WarnPlacement   = "placement"   // Kubernetes may start a server on any node
-	WarnPrivate     = "private"     // private pulls bypass the farm because they lack valid credentials
-	WarnEngine      = "engine"      // a member's engine bypasses the node or has another problem
-	WarnTag         = "tag"         // an engine has a different digest for a pinned tag
-	WarnPin         = "pin"         // a pin expires soon
-	WarnKept        = "kept"        // a server has no space for a pinned or running image
+	WarnJoin             = "join"              // this node has no farm certificate
+	WarnBlocked          = "blocked"           // a blocked image is still running or tagged
+	WarnOutdated         = "outdated"          // containers run an earlier version of a pinned tag
+	WarnUnreachable      = "unreachable"       // a member did not respond
+	WarnQuorum           = "quorum"            // too few voters are running
+	WarnVersion          = "version"           // a member uses an incompatible peer protocol
+	WarnServers          = "servers"           // no server responds
+	WarnAlarm            = "alarm"             // a member reports a problem
+	WarnRing             = "ring"              // members use different rings, or receive no UDP gossip
+	WarnUpstream         = "upstream"          // requests to an upstream fail
+	WarnCatalogLost      = "catalog_lost"      // a catalog existed, but no server has it
+	WarnCatalogReplica   = "catalog_replica"   // a server's replica of the catalog cannot start
+	WarnCatalog          = "catalog"           // members cannot use the catalog, or it has a problem
+	WarnCopies           = "copies"            // hosted blobs have too few replicas
+	WarnAccess           = "access"            // any client can modify hosted images
+	WarnTrust            = "trust"             // a member has not received a revocation
+	WarnClock            = "clock"             // a member's clock is skewed
+	WarnNetwork          = "network"           // this node cannot reach, or be reached by, other members
+	WarnDisk             = "disk"              // a member's disk is full, or so full that its cache is reduced
+	WarnCache            = "cache"             // a layer was larger than a member's cache
+	WarnQuota            = "quota"             // an upstream's pull quota is nearly used up
+	WarnUpstreamMismatch = "upstream_mismatch" // only some hosts mirror a registry
+	WarnUnmirrored       = "unmirrored"        // clients request a registry that the farm does not mirror
+	WarnPlacement        = "placement"         // Kubernetes may start a server on any node
+	WarnPrivate          = "private"           // private pulls bypass the farm because they lack valid credentials
+	WarnEngine           = "engine"            // a member's engine bypasses the node or has another problem
+	WarnTag              = "tag"               // an engine has a different digest for a pinned tag
+	WarnPin              = "pin"               // a pin expires soon
+	WarnImageSpace       = "image_space"       // a server has no space for a pinned or running image
 )
 
 // String returns the text of the warning, prefixed with the member that it concerns.

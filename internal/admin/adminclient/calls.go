@@ -61,8 +61,8 @@ func (c *Client) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adm
 	case opts.Backup != nil:
 		query.Set("source", adminapi.RestoreBackup)
 		size = -1
-	case opts.SetAside:
-		query.Set("source", adminapi.RestoreSetAside)
+	case opts.PreRotation:
+		query.Set("source", adminapi.RestorePreRotation)
 	case opts.Empty:
 		query.Set("source", adminapi.RestoreEmpty)
 	}
@@ -131,14 +131,14 @@ func (c *Client) RemoveUser(ctx context.Context, name string) (adminapi.UserList
 	return post[adminapi.UserList](ctx, c, "/v1/users/remove"+idQuery(name), nil, 0)
 }
 
-// Rights returns the access policy.
-func (c *Client) Rights(ctx context.Context, timeout time.Duration) (adminapi.Rights, error) {
-	return get[adminapi.Rights](ctx, c, "/v1/users/rights", timeout)
+// Permissions returns the access policy.
+func (c *Client) Permissions(ctx context.Context, timeout time.Duration) (adminapi.Permissions, error) {
+	return get[adminapi.Permissions](ctx, c, "/v1/users/permissions", timeout)
 }
 
-// SetRights replaces the access policy. An empty document disables access control.
-func (c *Client) SetRights(ctx context.Context, document []byte) (adminapi.Rights, error) {
-	return post[adminapi.Rights](ctx, c, "/v1/users/rights", bytes.NewReader(document), int64(len(document)))
+// SetPermissions replaces the access policy. An empty document disables access control.
+func (c *Client) SetPermissions(ctx context.Context, document []byte) (adminapi.Permissions, error) {
+	return post[adminapi.Permissions](ctx, c, "/v1/users/permissions", bytes.NewReader(document), int64(len(document)))
 }
 
 // setFlag adds a Boolean parameter to query if it is enabled. Requests must omit unused options, because an older node

@@ -79,9 +79,9 @@ type Users interface {
 	SetUsers(ctx context.Context, htpasswd []byte) error
 	// RemoveUser removes a user. It fails with ErrUnknownID when there is no such user.
 	RemoveUser(ctx context.Context, name string) error
-	// Rights returns the access policy, or nil if access control is disabled.
-	Rights(ctx context.Context) ([]byte, error)
-	// SetRights replaces the access policy. A nil document disables access control. It returns ErrInvalid if the
+	// Permissions returns the access policy, or nil if access control is disabled.
+	Permissions(ctx context.Context) ([]byte, error)
+	// SetPermissions replaces the access policy. A nil document disables access control. It returns ErrInvalid if the
 	// document is invalid.
-	SetRights(ctx context.Context, document []byte) error
+	SetPermissions(ctx context.Context, document []byte) error
 }

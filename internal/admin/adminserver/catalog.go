@@ -43,13 +43,13 @@ func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (adminapi
 	case r.ContentLength != 0:
 		return nil, fmt.Errorf("%w: a request that includes a backup must specify source=%s",
 			adminapi.ErrInvalid, adminapi.RestoreBackup)
-	case source == adminapi.RestoreSetAside:
-		opts.SetAside = true
+	case source == adminapi.RestorePreRotation:
+		opts.PreRotation = true
 	case source == adminapi.RestoreEmpty:
 		opts.Empty = true
 	case source != adminapi.RestoreNewest && source != "":
 		return nil, fmt.Errorf("%w: source must be %s, %s, %s or %s",
-			adminapi.ErrInvalid, adminapi.RestoreNewest, adminapi.RestoreBackup, adminapi.RestoreSetAside,
+			adminapi.ErrInvalid, adminapi.RestoreNewest, adminapi.RestoreBackup, adminapi.RestorePreRotation,
 			adminapi.RestoreEmpty)
 	}
 	report, err := h.node.RestoreCatalog(ctx, opts)

@@ -62,7 +62,7 @@ func (f *catalogFarm) RestoreCatalog(ctx context.Context, how adminapi.Restore) 
 		}
 	}
 	return adminapi.RestoreReport{Tags: 3}, f.do(ctx,
-		fmt.Sprint("restore ", how.Backup != nil, how.SetAside, how.Force))
+		fmt.Sprint("restore ", how.Backup != nil, how.PreRotation, how.Force))
 }
 
 func (f *catalogFarm) CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error) {
@@ -143,7 +143,7 @@ func TestClientChangesTheCatalog(t *testing.T) {
 	if _, err := c.RestoreCatalog(t.Context(), adminapi.Restore{}); err != nil {
 		t.Errorf("RestoreCatalog(newest) = %v; want no error", err)
 	}
-	if r, err := c.RestoreCatalog(t.Context(), adminapi.Restore{SetAside: true}); err != nil || r.Tags != 3 {
+	if r, err := c.RestoreCatalog(t.Context(), adminapi.Restore{PreRotation: true}); err != nil || r.Tags != 3 {
 		t.Errorf("RestoreCatalog(set aside) = %+v, %v; want 3 tags", r, err)
 	}
 	d, err := c.CollectGarbage(t.Context(), true)
@@ -281,7 +281,7 @@ func TestCatalogStatusAdvisesTheOperator(t *testing.T) {
 	} {
 		f := newCatalogFarm()
 		f.status = adminapi.CatalogStatus{
-			NodeCatalog: adminapi.NodeCatalog{State: row.state, Trouble: row.trouble}, Voters: row.voters,
+			NodeCatalog: adminapi.NodeCatalog{State: row.state, Problem: row.trouble}, Voters: row.voters,
 		}
 		s, err := socketClient(t, f).CatalogStatus(t.Context(), time.Second)
 		if err != nil || s.Degraded != row.degraded ||

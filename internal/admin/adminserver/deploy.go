@@ -41,7 +41,7 @@ func deployerOf(ctx context.Context) access.Deployer {
 func (h *Handler) deployRoutes() map[string]endpoint {
 	isChange := map[imageapi.Command]bool{
 		imageapi.Warm: true, imageapi.SetPin: true, imageapi.Unpin: true,
-		imageapi.Release: true, imageapi.SetKeep: true, imageapi.Unkeep: true,
+		imageapi.ReleaseHolds: true, imageapi.SetKeep: true, imageapi.Unkeep: true,
 		imageapi.Progress: false, imageapi.Inspect: false, imageapi.History: false, imageapi.Previous: false,
 	}
 	images := h.imageRoutes()

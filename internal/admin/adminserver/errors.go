@@ -13,25 +13,25 @@ import (
 )
 
 const (
-	codeBadBackup    = "bad_backup"
-	codeBadRequest   = "bad_request"
-	codeBusy         = "busy"
-	codeFailed       = "failed"
-	codeForbidden    = "forbidden"
-	codeInternal     = "internal"
-	codeMethod       = "method_not_allowed"
-	codeNoFarm       = "no_farm"
-	codeNoQuorum     = "no_quorum"
-	codeNotFound     = "not_found"
-	codeNotReady     = "not_ready"
-	codeQuorum       = "has_quorum"
-	codeNotServer    = "not_server"
-	codeRefused      = "refused"
-	codeTimeout      = "timeout"
-	codeUnauthorized = "unauthorized"
-	codeUnknown      = "unknown"
-	codeUnreachable  = "unreachable"
-	codeWrongHost    = "wrong_host"
+	codeBadBackup      = "bad_backup"
+	codeBadRequest     = "bad_request"
+	codeBusy           = "busy"
+	codeFailed         = "failed"
+	codeForbidden      = "forbidden"
+	codeInternal       = "internal"
+	codeMethod         = "method_not_allowed"
+	codeNoFarm         = "no_farm"
+	codeNoQuorum       = "no_quorum"
+	codeNoSuchEndpoint = "no_such_endpoint"
+	codeNotReady       = "not_ready"
+	codeQuorum         = "has_quorum"
+	codeNotServer      = "not_server"
+	codeRefused        = "refused"
+	codeTimeout        = "timeout"
+	codeUnauthorized   = "unauthorized"
+	codeNotFound       = "not_found"
+	codeUnreachable    = "unreachable"
+	codeWrongHost      = "wrong_host"
 )
 
 func newError(status int, code, message string) *adminapi.Error {
@@ -54,13 +54,13 @@ var backendErrors = []struct {
 	{adminapi.ErrHasQuorum, http.StatusConflict, codeQuorum},
 	{adminapi.ErrBadBackup, http.StatusBadRequest, codeBadBackup},
 	{adminapi.ErrNoFarm, http.StatusNotFound, codeNoFarm},
-	{adminapi.ErrUnknownID, http.StatusNotFound, codeUnknown},
+	{adminapi.ErrUnknownID, http.StatusNotFound, codeNotFound},
 	{adminapi.ErrNotServer, http.StatusForbidden, codeNotServer},
 	{errNoPermission, http.StatusForbidden, codeForbidden},
 	{adminapi.ErrRefused, http.StatusConflict, codeRefused},
 	{adminapi.ErrInvalid, http.StatusBadRequest, codeBadRequest},
 	{adminapi.ErrNoResponse, http.StatusGatewayTimeout, codeTimeout}, // also matches ErrNotFound, so must come first
-	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},
+	{oci.ErrNotFound, http.StatusNotFound, codeNotFound},
 }
 
 // redundantPrefix matches message prefixes that only repeat the error code.

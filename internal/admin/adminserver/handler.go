@@ -164,9 +164,10 @@ func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error)
 	case hasPost && r.Method == http.MethodPost:
 		return post, nil
 	case len(allowed) == 0 && h.cfg.Deployers != nil:
-		return endpoint{}, newError(http.StatusNotFound, codeNotFound, "this command must be run as root on a server")
+		return endpoint{}, newError(http.StatusNotFound, codeNoSuchEndpoint,
+			"this command must be run as root on a server")
 	case len(allowed) == 0:
-		return endpoint{}, newError(http.StatusNotFound, codeNotFound, "no such endpoint")
+		return endpoint{}, newError(http.StatusNotFound, codeNoSuchEndpoint, "no such endpoint")
 	}
 	methods := strings.Join(allowed, ", ")
 	w.Header().Set("Allow", methods)

@@ -100,11 +100,11 @@ func TestInvalidRequestsGetAJSONError(t *testing.T) {
 		status     int
 		code       string
 	}{
-		{"unknown path", "/v1/nothing", nil, 404, "not_found"},
-		{"root", "/", nil, 404, "not_found"},
-		{"path with a trailing slash", "/v1/status/", nil, 404, "not_found"},
-		{"path with dots", "/v1/../v1/status", nil, 404, "not_found"},
-		{"profiles on loopback", "/debug/pprof/", nil, 404, "not_found"},
+		{"unknown path", "/v1/nothing", nil, 404, "no_such_endpoint"},
+		{"root", "/", nil, 404, "no_such_endpoint"},
+		{"path with a trailing slash", "/v1/status/", nil, 404, "no_such_endpoint"},
+		{"path with dots", "/v1/../v1/status", nil, 404, "no_such_endpoint"},
+		{"profiles on loopback", "/debug/pprof/", nil, 404, "no_such_endpoint"},
 		{"POST", "/v1/status", func(r *http.Request) { r.Method = http.MethodPost }, 405, "method_not_allowed"},
 		{"OPTIONS", "/v1/status", func(r *http.Request) { r.Method = http.MethodOptions }, 405, "method_not_allowed"},
 		{"body", "/v1/status", func(r *http.Request) { r.ContentLength = -1 }, 400, "bad_request"},
@@ -216,7 +216,7 @@ func TestProfilesNeedTheUnixSocket(t *testing.T) {
 		!strings.Contains(w.Body.String(), "goroutine profile") {
 		t.Errorf("profile: %d %.80s; want a goroutine profile", w.Code, w.Body)
 	}
-	wantError(t, "no metrics handler", get(h, "/metrics", nil), 404, "not_found")
+	wantError(t, "no metrics handler", get(h, "/metrics", nil), 404, "no_such_endpoint")
 	if w := get(h, "/livez", func(r *http.Request) { r.Host = "any name" }); w.Code != http.StatusOK {
 		t.Errorf("unix socket with another Host: %d; want 200", w.Code)
 	}
@@ -225,7 +225,8 @@ func TestProfilesNeedTheUnixSocket(t *testing.T) {
 		t.Error("Validate() of profiles on loopback = nil; want an error")
 	}
 	wantError(t, "profiles over TCP",
-		get(adminserver.New(cfg, newFarm(testMember{id: "a"}), nil, discard()), "/debug/pprof/", nil), 404, "not_found")
+		get(adminserver.New(cfg, newFarm(testMember{id: "a"}), nil, discard()), "/debug/pprof/", nil),
+		404, "no_such_endpoint")
 }
 
 func TestValidateReportsAllProblems(t *testing.T) {

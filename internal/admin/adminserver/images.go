@@ -30,7 +30,7 @@ func (h *Handler) imageRoutes() map[string]endpoint {
 	routes := map[string]endpoint{}
 	for _, c := range []imageapi.Command{
 		imageapi.Warm, imageapi.SetPin, imageapi.Unpin, imageapi.Retag, imageapi.Remove,
-		imageapi.SetBlock, imageapi.Unblock, imageapi.Release, imageapi.SetKeep, imageapi.Unkeep,
+		imageapi.SetBlock, imageapi.Unblock, imageapi.ReleaseHolds, imageapi.SetKeep, imageapi.Unkeep,
 	} {
 		routes["POST /v1/images/"+string(c)] = h.change(h.changes, h.imageCommand(c)).withBody()
 	}

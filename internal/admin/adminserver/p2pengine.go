@@ -70,7 +70,7 @@ func (h *Handler) sendLayer(w http.ResponseWriter, r *http.Request) error {
 		panic(http.ErrAbortHandler)
 	}
 	// Report every error as 404, because the snapshotter does not distinguish between errors.
-	return newError(http.StatusNotFound, codeUnknown, adminapi.Truncate(err.Error()))
+	return newError(http.StatusNotFound, codeNotFound, adminapi.Truncate(err.Error()))
 }
 
 type flushingWriter struct{ w http.ResponseWriter }

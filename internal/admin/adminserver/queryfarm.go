@@ -19,7 +19,7 @@ import (
 const (
 	maxQueries     = 64 // concurrent status queries
 	maxPingBacks   = 3  // members asked to connect back to this node
-	maxPullQueries = 3  // other members that sentAwayRepositories queries
+	maxPullQueries = 3  // other members that deniedRepositories queries
 )
 
 // QueryFarm queries all members and returns the farm's status, including totals and warnings. Hosts that are missing or
@@ -29,10 +29,10 @@ func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*adminapi
 	return queryFarm(ctx, farm, nil, timeout)
 }
 
-// queryFarm implements QueryFarm. If private is non-nil, queryFarm also fills in FarmStatus.SentAway.
+// queryFarm implements QueryFarm. If private is non-nil, queryFarm also fills in FarmStatus.DeniedPrivateRepositories.
 func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Duration) (*adminapi.FarmStatus, error) {
 	self := farm.NodeStatus()
-	s := &adminapi.FarmStatus{AskedAt: time.Now().UTC(), Self: self.ID}
+	s := &adminapi.FarmStatus{CollectedAt: time.Now().UTC(), Self: self.ID}
 	members := farm.Members()
 	statuses, waited := gatherMembers(ctx, farm, members, timeout/2)
 	queryCtx, cancel := context.WithTimeout(ctx, timeout-waited)
@@ -54,7 +54,7 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 		}
 	}
 	if private != nil {
-		s.SentAway = sentAwayRepositories(queryCtx, private, s)
+		s.DeniedPrivateRepositories = deniedRepositories(queryCtx, private, s)
 	}
 	health.AssessFarm(s, self, missing, isUnreachable(queryCtx, farm, self, s.Members))
 	s.Savings = farm.FarmSavings(s)
@@ -62,14 +62,14 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 	return s, nil
 }
 
-// sentAwayRepositories queries this node and a few other members for private repositories whose pulls were rejected,
+// deniedRepositories queries this node and a few other members for private repositories whose pulls were rejected,
 // and returns the sorted names. A member's status does not include these names, because any member or local user can
 // read it.
-func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStatus) []string {
+func deniedRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStatus) []string {
 	var names []string
 	others := 0
 	for _, m := range s.Members {
-		if m.Node == nil || m.Node.Upstream.SentAway <= 0 {
+		if m.Node == nil || m.Node.Upstream.DeniedPrivatePulls <= 0 {
 			continue
 		}
 		if m.ID != s.Self {
@@ -80,7 +80,7 @@ func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmSt
 		}
 		list, _ := private.Pulls(ctx, m.ID, pulls.Query{Private: true}) // best effort; the names are optional
 		for _, p := range list {
-			if image, err := oci.ParseImage(p.Image); err == nil && p.SentAway {
+			if image, err := oci.ParseImage(p.Image); err == nil && p.NeedsCredentials {
 				names = append(names, image.Repository.String())
 			}
 		}
@@ -129,7 +129,7 @@ func gatherMembers(
 	statuses := make(map[string]*adminapi.MemberStatus, len(members))
 	for _, m := range members {
 		if node, ok := gathered[m.ID]; ok && node.ID == m.ID {
-			statuses[m.ID] = &adminapi.MemberStatus{Member: m, Millis: waited.Milliseconds()}
+			statuses[m.ID] = &adminapi.MemberStatus{Member: m, LatencyMillis: waited.Milliseconds()}
 			setStatus(statuses[m.ID], node)
 		}
 	}
@@ -181,7 +181,7 @@ func queryMembers(
 func queryMember(ctx context.Context, farm Farm, m *adminapi.MemberStatus, timeout time.Duration) {
 	start := time.Now()
 	node, err := farm.StatusOf(ctx, m.ID)
-	m.Millis = time.Since(start).Milliseconds()
+	m.LatencyMillis = time.Since(start).Milliseconds()
 	switch {
 	case err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded):
 		m.Error = timeoutError(timeout)

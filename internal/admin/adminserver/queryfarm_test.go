@@ -56,7 +56,7 @@ func TestQueryFarmReturnsWhenAllMembersHaveAnswered(t *testing.T) {
 		if !slices.Equal(ids, []string{"a", "b", "c"}) {
 			t.Errorf("members are %v; want a, b, c", ids)
 		}
-		if got := byID(t, s, "b").Millis; got != 300 {
+		if got := byID(t, s, "b").LatencyMillis; got != 300 {
 			t.Errorf("b took %d ms; want 300", got)
 		}
 		if s.Degraded || !s.Ring.Agree || len(s.Warnings) != 0 {
@@ -78,7 +78,7 @@ func TestQueryFarmReturnsAtTheTimeoutWhenMembersHang(t *testing.T) {
 		}
 		for _, id := range []string{"b", "d"} {
 			m := byID(t, s, id)
-			if m.Answered || m.Node != nil || m.Error != "no response within 2s" || m.Millis != 2000 {
+			if m.Answered || m.Node != nil || m.Error != "no response within 2s" || m.LatencyMillis != 2000 {
 				t.Errorf("%s: %+v; want no response within 2s", id, m)
 			}
 		}

@@ -75,7 +75,7 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Re
 		}
 	}
 	var err error
-	result.Missed, err = h.node.RevokeToken(ctx, id)
+	result.UnnotifiedMembers, err = h.node.RevokeToken(ctx, id)
 	return result, err
 }
 
@@ -114,9 +114,9 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 		result.Nodes = append(result.Nodes, m.Label())
 	}
 	if !slices.Contains(own.RevokedTokens, m.Token) && !token.Expired(m.Token) {
-		result.OpenToken = m.Token
+		result.UnrevokedTokenID = m.Token
 	}
-	result.Missed, err = h.node.RevokeNode(ctx, id)
+	result.UnnotifiedMembers, err = h.node.RevokeNode(ctx, id)
 	return result, err
 }
 

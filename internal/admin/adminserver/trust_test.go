@@ -130,7 +130,7 @@ func TestOnlyAgentsAreRevoked(t *testing.T) {
 			}
 			continue
 		}
-		if err != nil || r.OpenToken != row.openToken || !slices.Equal(f.calls, []string{"revoke " + row.id}) {
+		if err != nil || r.UnrevokedTokenID != row.openToken || !slices.Equal(f.calls, []string{"revoke " + row.id}) {
 			t.Errorf("RevokeNode(%s, %v) = %+v, %v and changed %v; want %+v", row.node, row.force, r, err, f.calls, row)
 		}
 	}
@@ -170,7 +170,7 @@ func TestBackendErrorsHaveCodes(t *testing.T) {
 		status int
 		code   string
 	}{
-		{fmt.Errorf("revoke: %w", adminapi.ErrUnknownID), http.StatusNotFound, "unknown"},
+		{fmt.Errorf("revoke: %w", adminapi.ErrUnknownID), http.StatusNotFound, "not_found"},
 		{adminapi.ErrNoQuorum, http.StatusServiceUnavailable, "no_quorum"},
 		{errors.New("disk on fire"), http.StatusInternalServerError, "failed"},
 	} {
@@ -398,7 +398,7 @@ func TestBackupNeedsOperatorRights(t *testing.T) {
 			t.Errorf("a backup %s: %d %.100s; want %d", row.name, w.Code, w.Body, row.status)
 		}
 	}
-	for _, path := range []string{"/v1/users", "/v1/users/rights"} {
+	for _, path := range []string{"/v1/users", "/v1/users/permissions"} {
 		if w := get(with, path, says("", here)); w.Code != http.StatusUnauthorized {
 			t.Errorf("GET %s without the token = %d; want 401", path, w.Code)
 		}

@@ -40,20 +40,20 @@ func (h *Handler) removeUser(ctx context.Context, r *http.Request) (adminapi.Res
 	return h.users(ctx, r)
 }
 
-func (h *Handler) rights(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
-	text, err := h.node.Rights(ctx)
-	return &adminapi.Rights{Rights: string(text)}, err
+func (h *Handler) permissions(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
+	text, err := h.node.Permissions(ctx)
+	return &adminapi.Permissions{Permissions: string(text)}, err
 }
 
-// setRights replaces the access policy with the request body, and returns the new policy. An empty body disables access
-// control.
-func (h *Handler) setRights(ctx context.Context, r *http.Request) (adminapi.Response, error) {
+// setPermissions replaces the access policy with the request body, and returns the new policy. An empty body disables
+// access control.
+func (h *Handler) setPermissions(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	text, err := readSmallBody(r)
 	if err != nil {
 		return nil, err
 	}
-	if err := h.node.SetRights(ctx, text); err != nil {
+	if err := h.node.SetPermissions(ctx, text); err != nil {
 		return nil, err
 	}
-	return h.rights(ctx, r)
+	return h.permissions(ctx, r)
 }

@@ -52,7 +52,7 @@ func (f *farm) List(context.Context, imageapi.Request) (r imageapi.Result, _ err
 		r.Images, r.Pins = append(r.Images, imageapi.Image{Name: name}), append(r.Pins, imageapi.Pin{Name: name})
 	}
 	secret := r.Images[1].Name
-	r.Keeps = []imageapi.Keep{{Name: secret.String()}}
+	r.KeepRules = []imageapi.Keep{{Name: secret.String()}}
 	r.Blocks = []imageapi.Block{{Reason: "a flaw in " + secret.String()}}
 	return r, nil
 }

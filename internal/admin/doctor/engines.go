@@ -165,10 +165,10 @@ func checkRegistries(
 	var notices []engineconfig.Route
 	for _, r := range routes {
 		isListed := slices.Contains(m.Upstreams, r.Registry) && r.Registry != oci.DockerHub
-		isBypassed := r.Reach == engineconfig.BypassesFarm && slices.Contains(inUse, r.Registry)
+		isBypassed := r.Coverage == engineconfig.BypassesFarm && slices.Contains(inUse, r.Registry)
 		needsNoRoute := m.Aliases[r.Registry] != "" && !slices.Contains(inUse, r.Registry)
 		switch {
-		case r.Reach == engineconfig.ThroughFarm:
+		case r.Coverage == engineconfig.ThroughFarm:
 			report(OK, r)
 		case needsNoRoute:
 			hint := pullAdvice(m, r.Registry)

@@ -26,8 +26,8 @@ func TestAnAliasIsAWarningOnlyIfTheEnginePullsByThatName(t *testing.T) {
 		Address: "127.0.0.1:5000", Upstreams: []string{"own.example"},
 		Aliases: map[string]string{"own.example": "10.0.0.5:5000"},
 	}
-	for _, reach := range []engineconfig.Reach{engineconfig.BypassesFarm, engineconfig.PublicOnly} {
-		routes := []engineconfig.Route{{Registry: "own.example", Reach: reach}}
+	for _, reach := range []engineconfig.Coverage{engineconfig.BypassesFarm, engineconfig.PublicOnly} {
+		routes := []engineconfig.Route{{Registry: "own.example", Coverage: reach}}
 		for _, got := range checkRegistries("docker", m, routes, []string{"10.0.0.5:5000"}) {
 			if got.Level != Notice || !strings.Contains(got.Hint, "as 127.0.0.1:5000/own.example/") {
 				t.Errorf("checkRegistries(%s) has %+v; want a notice with the name to pull", reach, got)

@@ -95,14 +95,15 @@ func checkQuorum(c adminapi.CatalogStatus) Result {
 	hint := cmp.Or(c.Advice, "see p2pctl catalog")
 	switch {
 	case !c.Usable():
-		return Result{"quorum", Failed, c.State, hint}
+		return Result{"quorum", Failed, adminapi.DescribeCatalogState(c.State), hint}
 	case c.Degraded:
-		return Result{"quorum", Warning, cmp.Or(c.Trouble, "a catalog voter is unhealthy"), hint}
+		return Result{"quorum", Warning, cmp.Or(c.Problem, "a catalog voter is unhealthy"), hint}
 	}
 	return Result{
 		"quorum", OK,
 		fmt.Sprintf(
-			"the catalog is working and can tolerate the loss of %d of its %d voters", c.Tolerance, len(c.Voters)),
+			"the catalog is working and can tolerate the loss of %d of its %d voters",
+			c.FailureTolerance, len(c.Voters)),
 		"",
 	}
 }

@@ -24,10 +24,10 @@ const privateAdvice = "for Docker, run `p2pctl setup docker --proxy` and log in;
 var warningKinds = [...]warningKind{
 	{adminapi.WarnJoin, "check this host's token, and make sure that a host listed in the 'join' setting is running"},
 	{
-		adminapi.WarnRestore,
+		adminapi.WarnCatalogLost,
 		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
 	},
-	{adminapi.WarnReplica, "do not delete that server's data, and do not stop any other server"},
+	{adminapi.WarnCatalogReplica, "do not delete that server's data, and do not stop any other server"},
 	{adminapi.WarnVersion, "upgrade the older hosts, one release at a time"},
 	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
@@ -49,7 +49,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnClock, "run `timedatectl` on that host"},
 	{adminapi.WarnCache, "raise cache.max_size on that host"},
 	{adminapi.WarnQuota, "configure credentials for the upstream, or wait for the quota to reset"},
-	{adminapi.WarnBypass, "list the same registries in the configuration of all hosts"},
+	{adminapi.WarnUpstreamMismatch, "list the same registries in the configuration of all hosts"},
 	{
 		adminapi.WarnUnmirrored,
 		"mirror only registries that you trust, because an upstream registry can read private layers; " +
@@ -59,8 +59,8 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
 	{adminapi.WarnTag, "pull the tag on that host to get the pinned image"},
 	{adminapi.WarnOutdated, "replace the outdated containers; `p2pctl image inspect` lists the affected hosts"},
-	{adminapi.WarnKept, "raise hosted.max_size or cache.max_size on that server"},
-	{adminapi.WarnPin, "pin the tag again without --until, or check that the upstream tag points to the right digest"},
+	{adminapi.WarnImageSpace, "raise hosted.max_size or cache.max_size on that server"},
+	{adminapi.WarnPin, "pin the tag again without --ttl, or check that the upstream tag points to the right digest"},
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},
 	{adminapi.WarnAccess, "add a user with `p2pctl user add`; pushes will then require credentials"},
 	{adminapi.WarnPlacement, "set servers.nodeSelector in the chart's values"},
@@ -167,8 +167,9 @@ func (s *assessment) summary() string {
 	if len(s.Warnings) == 0 {
 		for n := range s.statuses() {
 			searching := n.Catalog != nil && n.Catalog.State == adminapi.CatalogWaiting
-			if searching && n.Catalog.Trouble != "" {
-				return fmt.Sprintf("Pulls work, but the farm is still %s: %s.", n.Catalog.State, n.Catalog.Trouble)
+			if searching && n.Catalog.Problem != "" {
+				return fmt.Sprintf("Pulls work, but the farm is still %s: %s.",
+					adminapi.DescribeCatalogState(n.Catalog.State), n.Catalog.Problem)
 			}
 			if searching || n.State == string(member.Joining) {
 				return fmt.Sprintf("Node %s is still joining the farm; if this persists, "+

@@ -33,7 +33,7 @@ func TestPodAdviceRecoversServersBeforeRestore(t *testing.T) {
 	for _, c := range []struct{ advice, want string }{
 		{adviceInPod(adminapi.WarnQuorum), "servers.replicas.*permanently lost.*catalog restore"},
 		{catalogAdviceInPod(adminapi.CatalogNoQuorum), "servers.replicas.*permanently lost.*catalog restore"},
-		{adviceInPod(adminapi.WarnRestore), "move it back.*catalog restore"},
+		{adviceInPod(adminapi.WarnCatalogLost), "move it back.*catalog restore"},
 		{catalogAdviceInPod(adminapi.CatalogLost), "move it back.*catalog restore"},
 	} {
 		if !regexp.MustCompile(c.want).MatchString(c.advice) {

@@ -77,7 +77,7 @@ func (s *assessment) assess() {
 	s.checkUpstreamNames()
 	s.checkEgress()
 	s.checkUnmirrored()
-	s.checkSentAway()
+	s.checkDeniedPulls()
 	s.checkPinExpiry()
 	s.checkBlocked()
 	s.checkOutdated()
@@ -176,7 +176,9 @@ func unreachableText(m adminapi.MemberStatus) string {
 // advice.
 func OwnWarnings(n adminapi.NodeStatus) []adminapi.Warning {
 	s := assessment{FarmStatus: &adminapi.FarmStatus{
-		AskedAt: time.Now(), Self: n.ID, Members: []adminapi.MemberStatus{{Member: member.Member{ID: n.ID}, Node: &n}},
+		CollectedAt: time.Now(),
+		Self:        n.ID,
+		Members:     []adminapi.MemberStatus{{Member: member.Member{ID: n.ID}, Node: &n}},
 	}}
 	s.assess()
 	return s.Warnings

@@ -23,7 +23,7 @@ type testMember struct {
 // assess returns the assessment of a farm with these members, which are sorted by ID. The first one collects the
 // status.
 func assess(members ...testMember) *adminapi.FarmStatus {
-	s := &adminapi.FarmStatus{AskedAt: time.Now(), Self: members[0].id}
+	s := &adminapi.FarmStatus{CollectedAt: time.Now(), Self: members[0].id}
 	for _, m := range members {
 		m.state = cmp.Or(m.state, member.Active)
 		m.node.ID, m.node.State = m.id, string(m.state)

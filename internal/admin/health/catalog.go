@@ -66,7 +66,7 @@ func (s *assessment) checkCatalog() {
 	hasFailed := s.checkReplicas()
 	for n := range s.statuses() {
 		if n.Catalog != nil && n.Catalog.State == adminapi.CatalogLost {
-			s.warn(adminapi.WarnRestore, "", n.Catalog.Trouble)
+			s.warn(adminapi.WarnCatalogLost, "", n.Catalog.Problem)
 			return // other catalog problems are only symptoms of the lost catalog
 		}
 	}
@@ -104,11 +104,11 @@ func (s *assessment) checkReplicas() (hasFailed bool) {
 		if n.Catalog == nil || n.Catalog.State != adminapi.CatalogFailed {
 			continue
 		}
-		kind := adminapi.WarnReplica
+		kind := adminapi.WarnCatalogReplica
 		if n.Store.IsFull() {
 			kind = adminapi.WarnCatalog // rank below the disk warning, which is the root cause
 		}
-		s.warn(kind, "", n.Catalog.Trouble) // no member ID: the text already identifies the server
+		s.warn(kind, "", n.Catalog.Problem) // no member ID: the text already identifies the server
 		hasFailed = true
 	}
 	return hasFailed
@@ -135,7 +135,7 @@ func (s *assessment) checkQuorum() bool {
 	}
 	s.warn(adminapi.WarnQuorum, "", "no quorum without "+summarizeList(missing)+
 		", so you cannot push images or change pins; "+
-		"pulling a hosted image by tag may fail or return an outdated image (see hosted.stale_tags)")
+		"pulling a hosted image by tag may fail or return an outdated image (see hosted.stale_tag_ttl)")
 	for i, w := range s.Warnings {
 		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // p2pctl node rm needs a quorum
 			s.Warnings[i].Advice = "check the host's network and the output of `systemctl status p2pd` on that host"
@@ -147,17 +147,22 @@ func (s *assessment) checkQuorum() bool {
 // catalogProblem describes the node's problem with the catalog. It returns "" if there is none, or if the node has just
 // started and is still waiting for the catalog.
 func catalogProblem(n *adminapi.NodeStatus) string {
-	switch {
-	case n.Catalog == nil, n.Catalog.State == adminapi.CatalogFailed: // reported by checkReplicas
+	if n.Catalog == nil {
 		return ""
-	case n.Catalog.Usable(), strings.HasPrefix(n.Catalog.Trouble, n.Catalog.State):
-		return n.Catalog.Trouble
+	}
+
+	state := adminapi.DescribeCatalogState(n.Catalog.State)
+	switch {
+	case n.Catalog.State == adminapi.CatalogFailed: // reported by checkReplicas
+		return ""
+	case n.Catalog.Usable(), strings.HasPrefix(n.Catalog.Problem, state):
+		return n.Catalog.Problem
 	case n.Catalog.State == adminapi.CatalogWaiting && time.Duration(n.UptimeSeconds)*time.Second < startupGrace:
 		return ""
-	case n.Catalog.State == adminapi.CatalogWaiting && n.Catalog.Trouble != "":
-		return n.Catalog.State + ": " + n.Catalog.Trouble
+	case n.Catalog.State == adminapi.CatalogWaiting && n.Catalog.Problem != "":
+		return state + ": " + n.Catalog.Problem
 	}
-	return n.Catalog.State
+	return state
 }
 
 // AssessCatalog fills in s.Degraded and s.Advice. If the local node runs in a pod, the advice refers to kubectl instead
@@ -171,30 +176,30 @@ func AssessCatalog(s *adminapi.CatalogStatus, self adminapi.NodeStatus) {
 			failing = append(failing, v.Label())
 		}
 	}
-	s.Degraded = !s.Usable() || s.Trouble != "" || len(unreachable)+len(failing) > 0
-	s.Trouble, s.Advice = Advise(self, s.Trouble), Advise(self, catalogAdvice(s, unreachable, failing))
+	s.Degraded = !s.Usable() || s.Problem != "" || len(unreachable)+len(failing) > 0
+	s.Problem, s.Advice = Advise(self, s.Problem), Advise(self, catalogAdvice(s, unreachable, failing))
 }
 
 const (
 	withoutCatalog = "In the meantime, requests to push an image or to pull a hosted image by tag " +
 		"fail with status 503. Other pulls continue to work."
 	withoutQuorum = "In the meantime, pushes fail with status 503. " +
-		"Pulls continue, and hosted tags remain available for the period set in hosted.stale_tags."
+		"Pulls continue, and hosted tags remain available for the period set in hosted.stale_tag_ttl."
 )
 
 // catalogAdvice returns instructions for fixing the catalog, or "" if there is nothing to fix. It takes the names of
 // the voters that are unreachable and of those that cannot write to disk.
 func catalogAdvice(s *adminapi.CatalogStatus, unreachable, failing []string) string {
 	spare := "it cannot tolerate another voter failure"
-	if s.Tolerance > 0 {
-		spare = fmt.Sprintf("it can tolerate the loss of only %d more of its voters", s.Tolerance)
+	if s.FailureTolerance > 0 {
+		spare = fmt.Sprintf("it can tolerate the loss of only %d more of its voters", s.FailureTolerance)
 	}
 	switch {
 	case s.State == adminapi.CatalogWaiting:
 		return "Servers create the catalog automatically once the number of connected servers " +
 			"reaches catalog.expect. " + withoutCatalog
 	case s.State == adminapi.CatalogFailed:
-		return s.Trouble + "."
+		return s.Problem + "."
 	case s.State == adminapi.CatalogNoQuorum && len(failing) > 0:
 		return fmt.Sprintf("The replica on %s has failed, and the other voters have no quorum without it. "+
 			"Run p2pctl status for advice. %s", strings.Join(failing, ", "), withoutQuorum)

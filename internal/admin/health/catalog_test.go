@@ -46,7 +46,7 @@ func TestFarmStatusSummarizesHostedContent(t *testing.T) {
 
 func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 	voter := adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Leader: "a"}
-	lost := adminapi.NodeCatalog{State: adminapi.CatalogNoQuorum, ID: "x", Trouble: "disk full"}
+	lost := adminapi.NodeCatalog{State: adminapi.CatalogNoQuorum, ID: "x", Problem: "disk full"}
 	waiting := adminapi.NodeCatalog{State: adminapi.CatalogWaiting}
 	three := adminapi.Hosted{Copies: 3}
 	for _, row := range []struct {
@@ -83,9 +83,9 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 			true, `["catalog : members report 2 catalogs, but a farm must have only one: x, y"]`,
 		},
 		{
-			"trouble",
+			"problem",
 			[]testMember{
-				with("a", 1, adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Trouble: "disk full"}, three),
+				with("a", 1, adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "x", Problem: "disk full"}, three),
 				with("b", 1, voter, three),
 			},
 			true, `["catalog a: disk full"]`,
@@ -93,15 +93,17 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 		{
 			"below copies",
 			[]testMember{
-				with("a", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 2, Repairing: 1}),
-				with("b", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 1}),
+				with("a", 1, voter, adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 2, Repairing: 1}),
+				with("b", 1, voter, adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 1}),
 			},
 			true,
 			`["copies : the farm has fewer than 3 copies of 2 of its hosted blobs, and is replicating 1 of them"]`,
 		},
 		{
 			"last copies",
-			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 3, LastCopy: 2, Lost: 1})},
+			[]testMember{
+				with("a", 1, voter, adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 3, AtRiskBlobs: 2, Lost: 1}),
+			},
 			true,
 			`["copies : no running server has a copy of 1 of the hosted blobs; ` +
 				`start the missing servers, or push the affected images again" ` +
@@ -109,7 +111,7 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 		},
 		{
 			"no users",
-			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, Open: true})},
+			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, AnonymouslyWritable: true})},
 			false,
 			`["access : the farm has no users, so every client on every host can replace or delete hosted images"]`,
 		},

@@ -18,9 +18,9 @@ func (s *assessment) checkHosted() {
 			"no running server has a copy of %d of the hosted blobs; "+
 				"start the missing servers, or push the affected images again", h.Lost))
 	}
-	if h.LastCopy > 0 {
+	if h.AtRiskBlobs > 0 {
 		s.warn(adminapi.WarnCopies, "",
-			fmt.Sprintf("%d of the hosted blobs could be lost if one more server fails", h.LastCopy))
+			fmt.Sprintf("%d of the hosted blobs could be lost if one more server fails", h.AtRiskBlobs))
 	}
 	hasFullServer := slices.ContainsFunc(s.Members, func(m adminapi.MemberStatus) bool {
 		if !m.Server || m.Node == nil {
@@ -28,12 +28,12 @@ func (s *assessment) checkHosted() {
 		}
 		return m.Node.Store.IsFull() || m.Node.LacksHostedSpace() // reported by checkMember
 	})
-	if h.BelowCopies > h.Lost+h.LastCopy && !hasFullServer {
+	if h.UnderreplicatedBlobs > h.Lost+h.AtRiskBlobs && !hasFullServer {
 		s.warn(adminapi.WarnCopies, "",
 			fmt.Sprintf("the farm has fewer than %d copies of %d of its hosted blobs, and is replicating %d of them",
-				h.Copies, h.BelowCopies, h.Repairing))
+				h.Copies, h.UnderreplicatedBlobs, h.Repairing))
 	}
-	if h.Open {
+	if h.AnonymouslyWritable {
 		s.notify(adminapi.WarnAccess, "",
 			"the farm has no users, so every client on every host can replace or delete hosted images")
 	}

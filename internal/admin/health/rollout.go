@@ -21,7 +21,7 @@ const pinExpiryNotice = 24 * time.Hour
 // pinned. A stale digest for a pinned tag is only a notice, because it is normal until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	e, since := n.Engine, engineIdleSince(n)
-	isIdle := !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour
+	isIdle := !since.IsZero() && s.CollectedAt.Sub(since) > 24*time.Hour
 	switch {
 	case n.ProxyProblem != "":
 		s.warn(adminapi.WarnEngine, n.ID, n.ProxyProblem)
@@ -37,9 +37,9 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	case e.MountError != "":
 		s.notify(adminapi.WarnEngine, n.ID,
 			"p2pengine cannot mount unpacked layers, so fast start has no effect: "+e.MountError)
-	case len(e.MissedPins) > 0:
+	case len(e.MismatchedPins) > 0:
 		s.notify(adminapi.WarnTag, n.ID,
-			"the engine's local tag has a different digest from the pinned image "+summarizeList(e.MissedPins))
+			"the engine's local tag has a different digest from the pinned image "+summarizeList(e.MismatchedPins))
 	case isIdle && e.Name == "":
 		s.notify(adminapi.WarnEngine, n.ID,
 			"the engine has sent no requests for a day, so it is probably not configured to use the mirror")
@@ -55,20 +55,20 @@ func engineIdleSince(n *adminapi.NodeStatus) time.Time {
 // checkKept warns if a server has no space for a pinned or running image. The farm is marked as degraded only if the
 // image is pinned.
 func (s *assessment) checkKept(n *adminapi.NodeStatus) {
-	if len(n.Unkept) == 0 {
+	if len(n.ImagesWithoutSpace) == 0 {
 		return
 	}
 	var digests []string
-	for _, image := range n.Unkept {
+	for _, image := range n.ImagesWithoutSpace {
 		digests = append(digests, image.Digest)
 	}
 	kind, add := "running", s.notify
-	if n.Unkept[0].Pinned {
+	if n.ImagesWithoutSpace[0].Pinned {
 		kind, add = "pinned", s.warn
 	}
-	add(adminapi.WarnKept, n.ID,
+	add(adminapi.WarnImageSpace, n.ID,
 		fmt.Sprintf("this server cannot keep a copy of the %s image %s: %s",
-			kind, summarizeList(digests), n.Unkept[0].Reason))
+			kind, summarizeList(digests), n.ImagesWithoutSpace[0].Reason))
 }
 
 // summarizeList joins the first three texts with commas and appends a count of the rest.
@@ -82,13 +82,13 @@ func summarizeList(texts []string) string {
 
 // checkPinExpiry adds a notice if the next pin expires within pinExpiryNotice.
 func (s *assessment) checkPinExpiry() {
-	var next imageapi.PinEnd
+	var next imageapi.PinExpiry
 	for n := range s.statuses() {
 		if n.ID == s.Self {
-			next = n.NextPinEnd
+			next = n.NextPinExpiry
 		}
 	}
-	if !next.At.IsZero() && next.At.Sub(s.AskedAt) < pinExpiryNotice {
+	if !next.At.IsZero() && next.At.Sub(s.CollectedAt) < pinExpiryNotice {
 		s.notify(adminapi.WarnPin, "", fmt.Sprintf(
 			"the pin to %s expires at %s, after which the tag may resolve to a different image",
 			next.Digest, formatTime(next.At)))
@@ -126,7 +126,7 @@ func (s *assessment) checkBlocked() {
 func (s *assessment) checkOutdated() {
 	all, outdated := map[string]int{}, map[string]int{} // host counts by digest
 	for n := range s.statuses() {
-		for d, runsEarlier := range n.Engine.RunsPins {
+		for d, runsEarlier := range n.Engine.OutdatedByPin {
 			all[d]++
 			if runsEarlier {
 				outdated[d]++

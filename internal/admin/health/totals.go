@@ -13,7 +13,7 @@ func (s *assessment) totals() adminapi.Totals {
 	for n := range s.statuses() {
 		t.Answered++
 		t.Blobs += n.Store.Blobs
-		t.Peers.Unencrypted += n.Peers.Unencrypted
+		t.Peers.UnencryptedNodes += n.Peers.UnencryptedNodes
 		t.Bytes += n.Store.Bytes
 		t.PartialBytes += n.Store.PartialBytes
 		t.MaxBytes += n.Store.MaxBytes
@@ -28,7 +28,7 @@ func (s *assessment) totals() adminapi.Totals {
 		t.Peers.PiecesReceived += n.Peers.PiecesReceived
 		t.Peers.Duplicates += n.Peers.Duplicates
 		t.Peers.Mismatches += n.Peers.Mismatches
-		t.Swarms.Now += n.Swarms.Now
+		t.Swarms.Active += n.Swarms.Active
 		t.Swarms.Fetching += n.Swarms.Fetching
 	}
 	t.Served = t.Served.WithHitRatio()
@@ -54,10 +54,10 @@ func (s *assessment) hosted() *adminapi.Hosted {
 		sum.Blobs += n.Hosted.Blobs
 		sum.Bytes += n.Hosted.Bytes
 		// Every server reports farm-wide values for these counters, so take the maximum instead of the sum.
-		sum.BelowCopies = max(sum.BelowCopies, n.Hosted.BelowCopies)
-		sum.LastCopy = max(sum.LastCopy, n.Hosted.LastCopy)
+		sum.UnderreplicatedBlobs = max(sum.UnderreplicatedBlobs, n.Hosted.UnderreplicatedBlobs)
+		sum.AtRiskBlobs = max(sum.AtRiskBlobs, n.Hosted.AtRiskBlobs)
 		sum.Lost = max(sum.Lost, n.Hosted.Lost)
-		sum.Open = sum.Open || n.Hosted.Open
+		sum.AnonymouslyWritable = sum.AnonymouslyWritable || n.Hosted.AnonymouslyWritable
 		sum.Repairing += n.Hosted.Repairing
 		sum.Uploads += n.Hosted.Uploads
 		sum.Copies = max(sum.Copies, n.Hosted.Copies)

@@ -21,7 +21,7 @@ func TestTotalsAddEveryCounter(t *testing.T) {
 		Peers: adminapi.Peers{
 			BytesSent: 12, BytesReceived: 13, PiecesSent: 14, PiecesReceived: 15, Duplicates: 16, Mismatches: 17,
 		},
-		Swarms: adminapi.Swarms{Now: 18, Fetching: 19},
+		Swarms: adminapi.Swarms{Active: 18, Fetching: 19},
 	}
 	s := assess(testMember{id: "a", node: one}, testMember{id: "b", err: errors.New("down")},
 		testMember{id: "c", node: one})
@@ -36,7 +36,7 @@ func TestTotalsAddEveryCounter(t *testing.T) {
 		Peers: adminapi.Peers{
 			BytesSent: 24, BytesReceived: 26, PiecesSent: 28, PiecesReceived: 30, Duplicates: 32, Mismatches: 34,
 		},
-		Swarms: adminapi.Swarms{Now: 36, Fetching: 38},
+		Swarms: adminapi.Swarms{Active: 36, Fetching: 38},
 	}
 	if got != want {
 		t.Errorf("Totals are\n%+v\nwant\n%+v", got, want)
@@ -69,12 +69,16 @@ func TestTotalsDoNotDependOnTheOrderOfMembers(t *testing.T) {
 func TestAMemberCannotHideTheMissingReplicasOfOthers(t *testing.T) {
 	for _, lie := range []int{-2, math.MaxInt} {
 		s := assess(
-			testMember{id: "a", node: adminapi.NodeStatus{Hosted: &adminapi.Hosted{Copies: 3, BelowCopies: 2}}},
-			testMember{id: "liar", node: adminapi.NodeStatus{Hosted: &adminapi.Hosted{Copies: 3, BelowCopies: lie}}},
+			testMember{id: "a", node: adminapi.NodeStatus{
+				Hosted: &adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: 2},
+			}},
+			testMember{id: "liar", node: adminapi.NodeStatus{
+				Hosted: &adminapi.Hosted{Copies: 3, UnderreplicatedBlobs: lie},
+			}},
 		)
-		if !s.Degraded || s.Hosted.BelowCopies < 2 {
+		if !s.Degraded || s.Hosted.UnderreplicatedBlobs < 2 {
 			t.Errorf("with a report of %d: %q, %d blobs with too few replicas; want a warning and at least 2",
-				lie, s.Summary, s.Hosted.BelowCopies)
+				lie, s.Summary, s.Hosted.UnderreplicatedBlobs)
 		}
 	}
 }

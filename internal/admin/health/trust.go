@@ -36,7 +36,7 @@ func (s *assessment) checkTrust() {
 // could obtain the server token.
 func (s *assessment) checkPlacement() {
 	for n := range s.statuses() {
-		if n.OnAnyNode {
+		if n.UnrestrictedPlacement {
 			s.notify(adminapi.WarnPlacement, "",
 				"servers may run on any node, so anyone with root access to a node can take over the farm")
 			return

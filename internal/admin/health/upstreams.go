@@ -162,10 +162,10 @@ func (s *assessment) checkUpstreamNames() {
 		}
 	}
 	for _, text := range missingUpstreams(configured, mirrored) {
-		s.warn(adminapi.WarnBypass, "", "the `upstreams` setting differs between members: "+text)
+		s.warn(adminapi.WarnUpstreamMismatch, "", "the `upstreams` setting differs between members: "+text)
 	}
 	if texts := missingUpstreams(builtin, mirrored); len(texts) > 0 {
-		s.notify(adminapi.WarnBypass, "", "builtin_upstreams differs between members: "+texts[0])
+		s.notify(adminapi.WarnUpstreamMismatch, "", "builtin_upstreams differs between members: "+texts[0])
 	}
 }
 
@@ -207,13 +207,13 @@ func (s *assessment) checkUnmirrored() {
 		"clients have requested registries that are not mirrored: "+strings.Join(slices.Compact(names), ", "))
 }
 
-// checkSentAway adds one notice about private image pulls that were rejected for lack of credentials. This does not
+// checkDeniedPulls adds one notice about private image pulls that were rejected for lack of credentials. This does not
 // degrade the farm, because any client can trigger the notice.
-func (s *assessment) checkSentAway() {
+func (s *assessment) checkDeniedPulls() {
 	pulls, hosts := 0, []string{}
 	for n := range s.statuses() {
-		if n.Upstream.SentAway > 0 {
-			pulls += n.Upstream.SentAway
+		if n.Upstream.DeniedPrivatePulls > 0 {
+			pulls += n.Upstream.DeniedPrivatePulls
 			hosts = append(hosts, n.ID)
 		}
 	}
@@ -222,8 +222,8 @@ func (s *assessment) checkSentAway() {
 	}
 	text := fmt.Sprintf("private images bypass the farm: %s on %s had no valid credentials",
 		english.Plural(pulls, "pull", "pulls"), summarizeHosts(hosts))
-	if len(s.SentAway) > 0 {
-		text += " (" + strings.Join(s.SentAway, ", ") + ")"
+	if len(s.DeniedPrivateRepositories) > 0 {
+		text += " (" + strings.Join(s.DeniedPrivateRepositories, ", ") + ")"
 	}
 	s.notify(adminapi.WarnPrivate, "", text)
 }

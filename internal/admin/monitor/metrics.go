@@ -42,8 +42,8 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 			"Measured once an hour, or once a minute while the clocks differ by 10 seconds or more.",
 		time.Duration(m.skew.Load()).Seconds(), nil)
 	pinLeft := math.NaN()
-	if !s.NextPinEnd.At.IsZero() {
-		pinLeft = time.Until(s.NextPinEnd.At).Seconds()
+	if !s.NextPinExpiry.At.IsZero() {
+		pinLeft = time.Until(s.NextPinExpiry.At).Seconds()
 	}
 	gauge("p2pd_pins", "Pinned tags known to this node.", float64(s.PinCount), nil)
 	gauge("p2pd_pin_remaining_seconds", "Time until the next pin expires; NaN if no pin has an expiry time.", pinLeft,
@@ -69,7 +69,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	}
 	needsOthers := []string{
 		adminapi.WarnNetwork, adminapi.WarnServers, adminapi.WarnUnreachable, adminapi.WarnClock,
-		adminapi.WarnQuorum, adminapi.WarnVersion, adminapi.WarnTrust, adminapi.WarnBypass,
+		adminapi.WarnQuorum, adminapi.WarnVersion, adminapi.WarnTrust, adminapi.WarnUpstreamMismatch,
 	}
 	for _, kind := range health.WarningKinds() {
 		if !slices.Contains(needsOthers, kind) {

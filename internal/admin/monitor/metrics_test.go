@@ -35,11 +35,11 @@ func TestCollectOmitsFarmWideWarnings(t *testing.T) {
 	metrics := scrape(t, adminapi.NodeStatus{})
 
 	for kind, want := range map[string]bool{
-		adminapi.WarnAlarm:   true,
-		adminapi.WarnQuorum:  false,
-		adminapi.WarnVersion: false,
-		adminapi.WarnTrust:   false,
-		adminapi.WarnBypass:  false,
+		adminapi.WarnAlarm:            true,
+		adminapi.WarnQuorum:           false,
+		adminapi.WarnVersion:          false,
+		adminapi.WarnTrust:            false,
+		adminapi.WarnUpstreamMismatch: false,
 	} {
 		series := `p2pd_warnings{kind="` + kind + `"}`
 		if got := strings.Contains(metrics, series); got != want {

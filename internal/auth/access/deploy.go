@@ -38,7 +38,7 @@ func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Dep
 		return Deployer{}, &auth.UnauthorizedError{Message: "wrong user or password"}
 	case len(g.Deploy) == 0:
 		return Deployer{}, &auth.DeniedError{
-			Message: "no rule allows this user to deploy; run `p2pctl user rights` on a server to see the rules",
+			Message: "no rule allows this user to deploy; run `p2pctl user permissions` on a server to see the rules",
 		}
 	}
 	return Deployer{User: g.User, names: g.Deploy}, nil

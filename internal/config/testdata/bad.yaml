@@ -8,7 +8,7 @@ gossip: {listen: "0.0.0.0:5946", hold_down: soon}
 admin: {listen: "127.0.0.1:5946", socket: }
 join: 10.0.0.11:99999
 cache: {max_size: 200%, min_free: 5XB}
-limits: {memory: 1MiB, uploads: 7}
+limits: {buffer_memory: 1MiB, peer_uploads: 7}
 egress: perhaps
 zone: rack-13
 default_upstream: other.example.com

@@ -7,7 +7,7 @@ admin:    {listen: "127.0.0.1:5080", socket: /run/p2pd/p2pd.sock}   # /livez /re
 join: ["10.0.0.11:5946", "10.0.0.12:5946"]
 trust: {token_file: /etc/p2pd/token}                                # p2pctl token create
 cache: {max_size: 20%, min_free: 20%}
-limits: {upload: 0, download: 0, upstream: 0, memory: 64MiB}        # bytes per second; 0 = no limit
+limits: {peer_upload: 0, peer_download: 0, upstream: 0, buffer_memory: 64MiB}  # bytes per second; 0 = no limit
 default_upstream: docker.io
 egress: yes
 upstream_fallback: direct

@@ -232,7 +232,7 @@ func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		return p, nil
 	}
 	p.probe = e.probeCRI
-	p.expect = func(registry string) Route { return tree.route(Route{Registry: registry, Reach: ThroughFarm}, m) }
+	p.expect = func(registry string) Route { return tree.route(Route{Registry: registry, Coverage: ThroughFarm}, m) }
 	if path == "" {
 		p.advice = "; config_path is empty"
 	} else if strings.Contains(path, ":") {

@@ -146,7 +146,7 @@ func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) strin
 
 // dockerRoute predicts dockerd's route to a registry from its configuration, without a test pull.
 func dockerRoute(ctx context.Context, e Engine, info dockerInfo, m Mirror, registry string) Route {
-	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker does not send credentials to mirrors"}
+	public := Route{Registry: registry, Coverage: PublicOnly, Reason: "Docker does not send credentials to mirrors"}
 	if !info.isSnap() {
 		public.Reason += "; " + proxyAdvice
 	}
@@ -156,7 +156,7 @@ func dockerRoute(ctx context.Context, e Engine, info dockerInfo, m Mirror, regis
 		return public
 	}
 	if reason := info.noHostsFileReason(e, m, registry); reason != "" {
-		return Route{Registry: registry, Reach: BypassesFarm, Reason: reason}
+		return Route{Registry: registry, Coverage: BypassesFarm, Reason: reason}
 	}
 	return info.hosts(e).route(public, m)
 }
@@ -168,7 +168,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	}
 	expect := func(registry string) Route {
 		route := dockerRoute(ctx, e, info, m, registry)
-		if route.Reach == BypassesFarm && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
+		if route.Coverage == BypassesFarm && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
 			route.Reason = "registries listed in insecure-registries cannot use a mirror or the proxy; " +
 				`see "An insecure registry" in engines.md`
 		}

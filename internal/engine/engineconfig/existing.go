@@ -62,7 +62,7 @@ func (e Engine) ExistingMirrors(
 		if hasFix || slices.Contains(m.ExplicitURL, registry) {
 			continue
 		}
-		if route := p.expect(registry); route.Reach == BypassesFarm && !route.NeedsSetup && !withProxy {
+		if route := p.expect(registry); route.Coverage == BypassesFarm && !route.NeedsSetup && !withProxy {
 			continue // setup does not change how the engine pulls from this registry
 		}
 		checks.Go(func() {

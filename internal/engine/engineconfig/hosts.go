@@ -251,7 +251,7 @@ func (h hostsTree) withReferrers(text, url string) (string, error) {
 func (h hostsTree) route(best Route, m Mirror) Route {
 	c, err := h.planHost(best.Registry, m)
 	if err != nil {
-		return Route{Registry: best.Registry, Reach: BypassesFarm, Reason: err.Error(), NeedsSetup: true}
+		return Route{Registry: best.Registry, Coverage: BypassesFarm, Reason: err.Error(), NeedsSetup: true}
 	}
 	best.NeedsSetup = c.Before.Exists && c.Before != c.After
 	return best

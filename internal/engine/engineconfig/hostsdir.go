@@ -51,8 +51,8 @@ func HostsDir(configPath, socket string) Engine {
 func (h hostsTree) fileProber(m Mirror) prober {
 	return prober{
 		expect: func(registry string) Route {
-			r := h.route(Route{Registry: registry, Reach: ThroughFarm, Reason: "according to its hosts.toml"}, m)
-			r.NeedsSetup = r.Reach == BypassesFarm // stale copied settings cannot be detected from a pod
+			r := h.route(Route{Registry: registry, Coverage: ThroughFarm, Reason: "according to its hosts.toml"}, m)
+			r.NeedsSetup = r.Coverage == BypassesFarm // stale copied settings cannot be detected from a pod
 			return r
 		},
 		probe:    func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },

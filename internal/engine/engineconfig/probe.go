@@ -19,19 +19,19 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Reach describes how much an engine uses the farm for a registry's images.
-type Reach string
+// A Coverage describes how much an engine uses the farm for a registry's images.
+type Coverage string
 
-// The values of Reach.
+// The values of Coverage.
 const (
-	ThroughFarm  Reach = "through the farm"
-	PublicOnly   Reach = "public images only"
-	BypassesFarm Reach = "not at all"
+	ThroughFarm  Coverage = "all"
+	PublicOnly   Coverage = "public_only"
+	BypassesFarm Coverage = "none"
 )
 
-// description returns a human-readable form of r. The Reach constants themselves must not be reworded, because they
+// description returns a human-readable form of r. The Coverage constants themselves must not be reworded, because they
 // appear in JSON output.
-func (r Reach) description() string {
+func (r Coverage) description() string {
 	switch r {
 	case ThroughFarm:
 		return "all pulls use the farm"
@@ -45,24 +45,24 @@ func (r Reach) description() string {
 
 // A Route describes how an engine pulls from one mirrored registry.
 type Route struct {
-	Registry string `json:"registry"`
-	Reach    Reach  `json:"reach"`
-	Reason   string `json:"reason,omitempty"`
+	Registry string   `json:"registry"`
+	Coverage Coverage `json:"coverage"`
+	Reason   string   `json:"reason,omitempty"`
 	// NeedsSetup indicates that the engine's configuration is missing or out of date. If it is false, running setup
-	// again will not improve Reach.
+	// again will not improve Coverage.
 	NeedsSetup bool `json:"needs_setup,omitempty"`
-	// Unchecked is the reason why the farm's access to the registry could not be verified, or "".
-	Unchecked string `json:"unchecked,omitempty"`
+	// ProbeError is the reason why the farm's access to the registry could not be verified, or "".
+	ProbeError string `json:"probe_error,omitempty"`
 }
 
-// Summary returns the reach and its reason as one line.
+// Summary returns the coverage and its reason as one line.
 func (r Route) Summary() string {
-	text := r.Reach.description()
+	text := r.Coverage.description()
 	if r.Reason != "" {
 		text += ": " + r.Reason
 	}
-	if r.Unchecked != "" {
-		text += "; could not verify that the farm can reach the registry: " + r.Unchecked
+	if r.ProbeError != "" {
+		text += "; could not verify that the farm can reach the registry: " + r.ProbeError
 	}
 	return text
 }
@@ -76,7 +76,7 @@ func GroupBypassed(routes []Route) (grouped []Route) {
 	}
 	for _, r := range routes {
 		same := count[r.Summary()]
-		if r.Reach == BypassesFarm && same > 1 {
+		if r.Coverage == BypassesFarm && same > 1 {
 			r.Registry += fmt.Sprintf(" and %d more", same-1)
 			count[r.Summary()] = 0
 		}
@@ -111,7 +111,7 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	var probes errgroup.Group
 	for i, registry := range m.all() {
 		routes[i] = p.expect(registry)
-		if routes[i].Reach == BypassesFarm || m.NotRunning {
+		if routes[i].Coverage == BypassesFarm || m.NotRunning {
 			continue
 		}
 		probes.Go(func() error {
@@ -120,7 +120,7 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 				return err
 			}
 			routes[i] = Route{
-				Registry: registry, Reach: BypassesFarm,
+				Registry: registry, Coverage: BypassesFarm,
 				Reason:     "the engine's pulls are not reaching the node" + p.advice,
 				NeedsSetup: true,
 			}
@@ -142,7 +142,7 @@ func (e Engine) retryProbe(probe func() error) error {
 // Verify returns ErrInactive if any registry in m.Upstreams has a route that bypasses the farm and needs setup.
 func (m Mirror) Verify(routes []Route) error {
 	for _, r := range routes {
-		if r.Reach == BypassesFarm && r.NeedsSetup && m.requires(r.Registry) {
+		if r.Coverage == BypassesFarm && r.NeedsSetup && m.requires(r.Registry) {
 			return fmt.Errorf("%w for %s: %s", ErrInactive, r.Registry, r.Reason)
 		}
 	}

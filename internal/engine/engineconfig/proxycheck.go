@@ -74,7 +74,7 @@ func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func
 		route := dockerRoute(ctx, e, info, m, registry)
 		if works && e.isProxied(info, registry) {
 			isOutdated := registry == oci.DockerHub && route.NeedsSetup
-			return Route{Registry: registry, Reach: ThroughFarm, NeedsSetup: isOutdated}
+			return Route{Registry: registry, Coverage: ThroughFarm, NeedsSetup: isOutdated}
 		}
 		if _, err := e.proxiedRegistry(ctx, info, m, registry); err != nil {
 			route.Reason = "the proxy does not intercept this registry because " + err.Error()

@@ -232,9 +232,9 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		}
 		isManual := slices.ContainsFunc(mirrorsOf(own), func(t table) bool { return m.serves(registry, locationOf(t)) })
 		if reason != "" && !isManual {
-			return Route{Registry: registry, Reach: BypassesFarm, Reason: reason}
+			return Route{Registry: registry, Coverage: BypassesFarm, Reason: reason}
 		}
-		return Route{Registry: registry, Reach: PublicOnly, Reason: e.Name + " does not send credentials to mirrors"}
+		return Route{Registry: registry, Coverage: PublicOnly, Reason: e.Name + " does not send credentials to mirrors"}
 	}
 	return p, err
 }

@@ -21,7 +21,7 @@ func engineWith(t *testing.T, name, file, text string) (e Engine, path string) {
 	e.Dir, e.Reload, e.beforeUndo = t.TempDir(), "", nil
 	e.check = func(context.Context, Engine, Mirror) error { return nil }
 	e.inspect = func(context.Context, Engine, Mirror) (prober, error) {
-		return prober{expect: func(string) Route { return Route{Reach: BypassesFarm} }}, nil
+		return prober{expect: func(string) Route { return Route{Coverage: BypassesFarm} }}, nil
 	}
 	e.queryDocker = dockerOf("28.5.2", containerdStore)
 	path = filepath.Join(e.Dir, file)

@@ -53,7 +53,7 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 	found := make([]UnreachableUpstream, len(m.all()))
 	var checks sync.WaitGroup
 	for i, registry := range m.all() {
-		if withProxy || p.expect(registry).Reach != BypassesFarm {
+		if withProxy || p.expect(registry).Coverage != BypassesFarm {
 			checks.Go(func() { found[i] = p.checkUpstream(ctx, m, registry) })
 		}
 	}

@@ -153,7 +153,7 @@ func TestPushAndWarmUnpackOnlyInAFarmWithFastStart(t *testing.T) {
 		testfarm.AwaitUnpacked(t, f, agent, testfarm.LayerOf(testfarm.Web, warmed.Layers[0]))
 
 		testfarm.SetUser(t, f, server, "alice", "a")
-		testfarm.SetRights(t, f, "rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")
+		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")
 		hosted := testfarm.LayerOf("farm.internal/team/app:1", pushed.Layers[1])
 		if _, err := testfarm.OpenLayer(t, agent, hosted); err == nil {
 			t.Error("a host without a login gets the hosted layer (P6)")

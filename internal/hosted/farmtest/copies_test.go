@@ -33,7 +33,7 @@ func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 		}
 		running := f.Others(others[0])
 		f.Eventually("a status that counts blobs below their copies", func() bool {
-			return testfarm.BelowCopies(t, running) > 0
+			return testfarm.UnderreplicatedBlobs(t, running) > 0
 		})
 
 		voters[2].Stop()
@@ -65,7 +65,7 @@ func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 					return false
 				}
 			}
-			return testfarm.BelowCopies(t, f.Nodes) == 0
+			return testfarm.UnderreplicatedBlobs(t, f.Nodes) == 0
 		})
 		h.Put(again, "refused")
 		for _, n := range f.Nodes {

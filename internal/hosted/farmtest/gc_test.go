@@ -58,7 +58,7 @@ func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
 		cached := testfarm.PutBlob(t, f, 7002, 600<<10, "library/cached")
 		testfarm.PullAt(t, "library/cached", cached, f.Nodes...)
 
-		if c := collect(t, f.Nodes[0], false); c.Unused != 0 || c.Blobs != 0 {
+		if c := collect(t, f.Nodes[0], false); c.UnusedLinks != 0 || c.Blobs != 0 {
 			t.Errorf("collection while all is needed: %+v; want nothing removed", c)
 		}
 		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+gone.Digest.String(), nil)
@@ -76,7 +76,7 @@ func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
 			}
 			slices.Sort(cut)
 			slices.Sort(repoLinks)
-			if c.DryRun != dryRun || c.Unused != 3 ||
+			if c.DryRun != dryRun || c.UnusedLinks != 3 ||
 				!slices.Equal(cut, repoLinks) || c.Blobs != 9 || c.Bytes != bytesGone || len(c.Nodes) != 3 {
 				t.Errorf("collection, dry run %v: %+v; want 3 links and, on 3 nodes, 3 blobs of %d bytes in all",
 					dryRun, c, bytesGone)
@@ -111,7 +111,7 @@ func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
 		if got := testfarm.UpstreamBytes(f, cached); got != 600<<10 {
 			t.Errorf("upstream sent %d bytes of a cached blob; want it once, whatever is collected", got)
 		}
-		if c := collect(t, f.Nodes[1], false); c.Unused != 0 || c.Blobs != 0 {
+		if c := collect(t, f.Nodes[1], false); c.UnusedLinks != 0 || c.Blobs != 0 {
 			t.Errorf("second collection: %+v; want nothing left to remove", c)
 		}
 	})
@@ -132,7 +132,7 @@ func TestCollectionsDuringPushesLoseNothing(t *testing.T) {
 				for ctx.Err() == nil {
 					// Else there is no quorum for a moment.
 					if c, err := f.Nodes[2*i].Admin().CollectGarbage(t.Context(), false); err == nil {
-						removed.Add(int64(c.Unused))
+						removed.Add(int64(c.UnusedLinks))
 					}
 					time.Sleep(10 * time.Millisecond)
 				}

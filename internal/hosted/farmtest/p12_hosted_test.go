@@ -31,7 +31,7 @@ func TestAnAgentCannotChangePinsUsersOrHostedContent(t *testing.T) {
 		upload := app.Start()
 		testfarm.SetUser(t, f, server, "alice", "a")
 		testfarm.SetUser(t, f, server, "bob", "b")
-		if _, err := server.Admin().SetRights(ctx,
+		if _, err := server.Admin().SetPermissions(ctx,
 			[]byte("rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")); err != nil {
 			t.Fatal(err)
 		}

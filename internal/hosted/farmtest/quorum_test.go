@@ -122,13 +122,13 @@ func withoutQuorum(h testfarm.HostedRepository, m testfarm.Document, big, up *im
 func TestStaleTagsEnd(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) {
-			c.Hosted.StaleTags = time.Second
+			c.Hosted.StaleTagTTL = time.Second
 		}})
 		h := testfarm.HostedAt(t, f.Nodes[0], "quorum/app")
 		h.Small(4004, "1")
 		f.Nodes[1].Stop()
 		f.Eventually("a warning that tags fail", func() bool {
-			return strings.Contains(h.Node.MustStatus().Catalog.Trouble, "hosted images cannot be pulled by tag")
+			return strings.Contains(h.Node.MustStatus().Catalog.Problem, "hosted images cannot be pulled by tag")
 		})
 		wantUnavailable(h, http.MethodGet, "/manifests/1", nil, testfarm.AcceptAll...)
 	})

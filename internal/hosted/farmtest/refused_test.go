@@ -16,7 +16,7 @@ import (
 func TestHostedPushesThatAreRefused(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) {
-			c.Store.MaxUpload = 8 * mib
+			c.Store.MaxBlobSize = 8 * mib
 		}})
 		testfarm.PutImage(t, f, 3000, "library/shadowed", "1", 3000)
 		outsideOfThePrefix(t, f)

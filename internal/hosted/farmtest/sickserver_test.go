@@ -57,7 +57,7 @@ func startWithClocks(t *testing.T) (*testfarm.Farm, func(*testfarm.Node, time.Du
 	testfarm.NoError(t, err)
 	var offsets sync.Map // by the server's name
 	f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
-		c.Hosted.Retention = []hosted.Rule{{Match: all, Tags: "*", KeepPushed: 14 * day}}
+		c.Hosted.Retention = []hosted.Rule{{Match: all, Tags: "*", KeepPushedWithin: 14 * day}}
 		c.Hosted.CollectInterval = 10 * time.Second
 		c.Catalog.Clock = func() time.Time {
 			offset, _ := offsets.LoadOrStore(c.Name, time.Duration(0))
@@ -76,7 +76,7 @@ func TestAClockThatMostServersContradictDeletesNothing(t *testing.T) {
 		h.PushImage("kept", 6001, 5000)
 		h.PushImage("pinned", 6002, 5000)
 		unfinished := h.Blob([]byte("a layer whose manifest is yet to come"))
-		testfarm.Operate(t, f, imageapi.SetPin, h.Name+":pinned", imageapi.Request{Seconds: (30 * day).Seconds()})
+		testfarm.Operate(t, f, imageapi.SetPin, h.Name+":pinned", imageapi.Request{TTLSeconds: (30 * day).Seconds()})
 
 		setClock(leader, 365*day)
 		_, _ = leader.Admin().CollectGarbage(t.Context(), false)

@@ -19,8 +19,8 @@ func TestAVoterThatHasMissedTheFirstUserOpensNoHostedContent(t *testing.T) {
 		voters, others := f.Nodes[0].Voters()
 		stale, other := voters[slices.IndexFunc(voters, func(n *testfarm.Node) bool { return n != leader })], others[0]
 		setRights := func(document string) {
-			testfarm.WithQuorum(t, f, func(ctx context.Context) (adminapi.Rights, error) {
-				return leader.Admin().SetRights(ctx, []byte(document))
+			testfarm.WithQuorum(t, f, func(ctx context.Context) (adminapi.Permissions, error) {
+				return leader.Admin().SetPermissions(ctx, []byte(document))
 			})
 		}
 		path := "/v2/farm.internal/team/app/blobs/" + testfarm.Sum256([]byte("a blob of team/app")).String()

@@ -37,8 +37,8 @@ func TestUsersAndRightsCountOnAllNodes(t *testing.T) {
 		push(http.StatusUnauthorized, "", "", "team/app")
 		push(http.StatusCreated, "alice", "a", "team/app")
 		admin := f.Nodes[2].Admin()
-		testfarm.WithQuorum(t, f, func(ctx context.Context) (adminapi.Rights, error) {
-			return admin.SetRights(ctx,
+		testfarm.WithQuorum(t, f, func(ctx context.Context) (adminapi.Permissions, error) {
+			return admin.SetPermissions(ctx,
 				[]byte("rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]"))
 		})
 		f.Eventually("the rights on all nodes", func() bool {
@@ -81,7 +81,7 @@ func TestRightsForAnEarlierPrefixRaiseAnAlarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n := f.Nodes[0]
-		testfarm.SetRights(t, f, "rules: [{match: farm.internal/team/*, who: anonymous, allow: read}]")
+		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/team/*, who: anonymous, allow: read}]")
 		const prefix = "registry.pullonce.svc"
 		n.Config.Hosted.Prefix, n.Config.Registry.Names.HostedPrefix = prefix, prefix
 		n.Restart()

@@ -74,7 +74,7 @@ func TestAnUploadGoesOnAfterTheDiskWasFull(t *testing.T) {
 	}
 	p.Created(p.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data[last+1:])), d, data)
 
-	big := registrytest.NewHosted(t, func(c *blobstore.Config) { c.MaxUpload, c.MaxUploads = 1000, 1 })
+	big := registrytest.NewHosted(t, func(c *blobstore.Config) { c.MaxBlobSize, c.MaxUploads = 1000, 1 })
 	q := registrytest.Pusher{
 		T: t, Server: registrytest.ServeHosted(t, registrytest.HostedConfig(), big),
 		Repo: registrytest.HostedPrefix + "/x",

@@ -27,12 +27,12 @@ var ErrCatalogReplaced = errors.New("the catalog was replaced during garbage col
 
 // Collected reports what a collection removed on one server, or would remove in a dry run.
 type Collected struct {
-	Node  string
-	Blobs int64
-	Bytes int64
-	Young int64 // unlinked blobs retained because of recent use
-	Kept  int64 // blobs with a repository link
-	Err   error // why the collection ended early, or nil
+	Node          string
+	Blobs         int64
+	Bytes         int64
+	InGracePeriod int64 // unlinked blobs retained because of recent use
+	Kept          int64 // blobs with a repository link
+	Err           error // why the collection ended early, or nil
 }
 
 // Collect asks every live server to delete the hosted blobs that have no repository link. It returns one result per
@@ -70,7 +70,11 @@ func (r *Replicator) collectOn(ctx context.Context, s *server, dryRun bool, unli
 		})
 	})
 	return Collected{
-		Blobs: reply.GetBlobs(), Bytes: reply.GetBytes(), Young: reply.GetYoung(), Kept: reply.GetKept(), Err: err,
+		Blobs:         reply.GetBlobs(),
+		Bytes:         reply.GetBytes(),
+		InGracePeriod: reply.GetYoung(),
+		Kept:          reply.GetKept(),
+		Err:           err,
 	}
 }
 
@@ -137,7 +141,7 @@ func (c *collection) removeUnlinked(ctx context.Context, digests []oci.Digest) e
 			return err
 		}
 		if !removed {
-			c.result.Young++
+			c.result.InGracePeriod++
 			continue
 		}
 		c.result.Blobs++

@@ -85,7 +85,7 @@ func TestARestartMovesNoBlobs(t *testing.T) {
 			n.kill()
 			n.announce(member.Gone)
 			time.Sleep(repairDelay / 2)
-			if s := f.live()[0].Stats(); s.BelowCopies == 0 || s.LastCopy != 0 || f.repaired() != 0 {
+			if s := f.live()[0].Stats(); s.UnderreplicatedBlobs == 0 || s.AtRiskBlobs != 0 || f.repaired() != 0 {
 				t.Fatalf("while %s is down: %+v, %d repairs; want blobs below their copies, none at risk, no repair",
 					n.id, s, f.repaired())
 			}
@@ -193,7 +193,7 @@ func TestALostBlobIsReportedAndBlocksNothing(t *testing.T) {
 		f.node("s3").kill()
 		time.Sleep(5 * time.Second)
 		if s := last.Stats(); s.Lost != 1 ||
-			s.LastCopy != 1 || s.BelowCopies != 2 || !last.IsLost(lost) || last.Ready() != nil {
+			s.AtRiskBlobs != 1 || s.UnderreplicatedBlobs != 2 || !last.IsLost(lost) || last.Ready() != nil {
 			t.Errorf("Stats = %+v, Ready = %v; want one blob lost, one at risk, and a server that stays ready",
 				s, last.Ready())
 		}

@@ -123,9 +123,9 @@ func (r *Replicator) Run(ctx context.Context) error {
 // Stats holds this server's view of replication. Counters are cumulative since the server started.
 type Stats struct {
 	// These counts are farm-wide, so all servers report similar values.
-	BelowCopies int // under-replicated blobs, including LastCopy and Lost
-	LastCopy    int // blobs that are down to their last replica
-	Lost        int // blobs that no live server has
+	UnderreplicatedBlobs int // under-replicated blobs, including AtRiskBlobs and Lost
+	AtRiskBlobs          int // blobs that are down to their last replica
+	Lost                 int // blobs that no live server has
 
 	Hosted      int   // hosted blobs on this server
 	HostedBytes int64 // total size of the hosted blobs
@@ -141,7 +141,7 @@ type Stats struct {
 func (r *Replicator) Stats() Stats {
 	p, used := r.plan.Load(), r.local.store.Usage()
 	return Stats{
-		BelowCopies: p.belowCopies, LastCopy: p.lastCopy, Lost: len(p.lost),
+		UnderreplicatedBlobs: p.belowCopies, AtRiskBlobs: p.lastCopy, Lost: len(p.lost),
 		Hosted: used.Hosted, HostedBytes: used.HostedBytes, Repairing: len(p.fetch), Misplaced: p.misplaced,
 		Repaired: r.repaired.Load(), RepairedBytes: r.repairedBytes.Load(),
 		Sent: r.sent.Load(), SentBytes: r.sentBytes.Load(), Failed: r.failed.Load(),

@@ -78,7 +78,7 @@ func (s *service) Collect(ctx context.Context, q *replicaspb.CollectRequest) (*r
 	if c.Err != nil {
 		return nil, status.Error(codes.Aborted, c.Err.Error())
 	}
-	return &replicaspb.CollectReply{Blobs: c.Blobs, Bytes: c.Bytes, Young: c.Young, Kept: c.Kept}, nil
+	return &replicaspb.CollectReply{Blobs: c.Blobs, Bytes: c.Bytes, Young: c.InGracePeriod, Kept: c.Kept}, nil
 }
 
 func parseDigests(texts []string) ([]oci.Digest, error) {

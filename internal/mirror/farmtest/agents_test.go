@@ -174,7 +174,7 @@ func TestQueriesToTheFarmPassThroughAgents(t *testing.T) {
 			c.Peers.MaxDirect = 1
 		}})
 		testfarm.PutImage(t, f, 6440, testfarm.Web, "stable", 3000)
-		q := imageapi.Request{Seconds: 600, Percent: 100}
+		q := imageapi.Request{TTLSeconds: 600, MinHostsPercent: 100}
 		name := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q).Images[0].Name.String()
 		f.Eventually("all hosts are ready", func() bool {
 			return testfarm.Operate(t, f, imageapi.Progress, name, q).Ready() == 5

@@ -115,7 +115,7 @@ func TestATokenForAnUpstreamReadsWhatEverybodyMayRead(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		n := f.Nodes[0]
 		testfarm.SetUser(t, f, n, "alice", "a")
-		testfarm.SetRights(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
+		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
 		for path, want := range map[string]int{"open/app": http.StatusOK, "closed/app": http.StatusUnauthorized} {
 			if got := testfarm.PushAs(t, n, "alice", "a", path); got != http.StatusCreated {
 				t.Fatalf("push to %s = %d; want 201", path, got)
@@ -179,7 +179,7 @@ func TestAHostedNameKeepsItsLoginWithMirrorAuthBearer(t *testing.T) {
 		f := challengeFarm(t, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer })
 		n := f.Nodes[0]
 		testfarm.SetUser(t, f, n, "alice", "a")
-		testfarm.SetRights(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
+		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
 		testfarm.PushAs(t, n, "alice", "a", "closed/app")
 		blob := "farm.internal/closed/app/blobs/" + testfarm.Sum256([]byte("a blob of closed/app")).String()
 		r := n.Request(t.Context(), http.MethodGet, blob, "Authorization", testfarm.BasicAuth("alice:a"))

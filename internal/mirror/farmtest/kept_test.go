@@ -80,7 +80,7 @@ func TestAnOutageDoesNotOpenAPrivateKeptDigest(t *testing.T) {
 		public := m.keepLatest()
 		m.restrict(testfarm.FarmUser)
 		private := m.moveKeptTag()
-		keeps := testfarm.Operate(m.T, m.Farm, imageapi.List, "", imageapi.Request{}).Keeps
+		keeps := testfarm.Operate(m.T, m.Farm, imageapi.List, "", imageapi.Request{}).KeepRules
 		if len(keeps) != 1 || "manifests/"+keeps[0].Digest.String() != private {
 			m.T.Fatalf("the keep rules are %+v; want one at %s", keeps, private)
 		}

@@ -319,7 +319,7 @@ func TestAPrivateImageThatIsWarmedIntoEnginesOutlastsAnOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		i := testfarm.PutImage(m.T, m.Farm, 4650, testfarm.SecretRepo, "1", mib)
 		engine := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent)
-		warm := imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true}
+		warm := imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true}
 		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.SecretRepo+":1", warm)
 		var grant string
 		m.Eventually("the order to pull", func() bool {

@@ -332,7 +332,7 @@ func TestNothingOfAnUpstreamIsMountedIntoAHostedRepository(t *testing.T) {
 // remember sets how long permissions are cached, and how much longer they are valid while the upstream is down.
 func remember(c *node.Config, ttl, stale time.Duration) {
 	u := c.Mirror.Upstreams[oci.DockerHub]
-	u.AuthTTL, u.AuthStale = ttl, stale
+	u.AuthTTL, u.AuthStaleTTL = ttl, stale
 	c.Mirror.Upstreams[oci.DockerHub] = u
 }
 

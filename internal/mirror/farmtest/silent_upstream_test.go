@@ -46,7 +46,7 @@ func TestCachedTagsAnswerQuicklyWhileTheUpstreamIsSilent(t *testing.T) {
 				}
 			}
 		}
-		warm := imageapi.Request{Images: []string{"library/app:0"}, Seconds: testfarm.Hour}
+		warm := imageapi.Request{Images: []string{"library/app:0"}, TTLSeconds: testfarm.Hour}
 		_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Warm, warm)
 		if err == nil || !strings.Contains(err.Error(), "resolve") {
 			t.Errorf("warm of a cached tag = %v; want that it cannot resolve the tag", err)

@@ -35,9 +35,9 @@ type record struct {
 	needsCredentials bool // the pull's requests lacked valid credentials
 }
 
-func (p *record) isSentAway() bool {
+func (p *record) wasRecentlyDenied() bool {
 	denied := p.needsCredentials && p.ended && p.result == pulls.Refused
-	return denied && !p.first.Engine.isDoctor() && time.Since(p.last) < sentAwayTTL
+	return denied && !p.first.Engine.isDoctor() && time.Since(p.last) < needsCredentialsTTL
 }
 
 // A span tracks the progress and result of a group of requests.
@@ -131,7 +131,7 @@ func (p *record) describe() pulls.Pull {
 		ID: p.id, Image: p.first.Name.String(), Digest: p.digest, Engine: p.first.Engine.Name,
 		Started: p.first.Start.UTC(),
 		Seconds: p.until().Sub(p.first.Start).Seconds(), ManifestSeconds: p.manifestTime.Seconds(), Result: p.result,
-		SentAway: p.isSentAway(),
+		NeedsCredentials: p.wasRecentlyDenied(),
 	}
 	order, err := []string{pulls.OK, pulls.Cancelled, pulls.Refused, pulls.Failed, pulls.Running}, p.err
 	for _, l := range p.layers {
@@ -175,7 +175,7 @@ func (l *layer) describe(pullStart time.Time) (pulls.Layer, pulls.Bytes) {
 	case l.firstByte > took/2:
 		one.WaitedFor = "lookup"
 	case l.result == pulls.Failed:
-		one.WaitedFor = "next piece"
+		one.WaitedFor = "next_piece"
 	default:
 		one.WaitedFor = "engine"
 	}

@@ -29,8 +29,8 @@ import (
 // idleTimeout is the period of inactivity after which a pull is considered complete.
 const idleTimeout = 10 * time.Second
 
-// sentAwayTTL is how long pulls.Pull.SentAway remains set.
-const sentAwayTTL = 24 * time.Hour
+// needsCredentialsTTL is how long pulls.Pull.NeedsCredentials remains set.
+const needsCredentialsTTL = 24 * time.Hour
 
 // An Engine identifies a client.
 type Engine struct {
@@ -38,7 +38,7 @@ type Engine struct {
 	Name    string // the first word of the User-Agent
 }
 
-// isDoctor reports whether e is p2pctl, whose test pulls do not count toward LastRequest or SentAway.
+// isDoctor reports whether e is p2pctl, whose test pulls do not count toward LastRequest or DeniedPrivatePulls.
 func (e Engine) isDoctor() bool { return strings.HasPrefix(e.Name, "p2pctl") }
 
 // A Request is a request for a manifest or blob.
@@ -143,8 +143,8 @@ func (r *Recorder) addDenial(q Request, response Response) (dropped *record) {
 }
 
 // clearDenials is called once q is authorized. It discards any open pulls from q's repository that lacked credentials,
-// because engines try anonymously before they authenticate. It also clears SentAway on the engine's completed pulls
-// from that repository. The caller holds r.mu.
+// because engines try anonymously before they authenticate. It also clears NeedsCredentials on the engine's completed
+// pulls from that repository. The caller holds r.mu.
 func (r *Recorder) clearDenials(q Request) {
 	for i, p := range slices.Backward(r.records) {
 		if !p.needsCredentials || p.first.Name.Repository != q.Name.Repository {
@@ -329,12 +329,12 @@ func (r *Recorder) LastRequest() time.Time {
 	return r.lastRequest
 }
 
-// SentAway returns the number of recorded pulls that have pulls.Pull.SentAway set.
-func (r *Recorder) SentAway() (count int) {
+// DeniedPrivatePulls returns the number of recorded pulls that have pulls.Pull.NeedsCredentials set.
+func (r *Recorder) DeniedPrivatePulls() (count int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, p := range r.records {
-		if p.isSentAway() {
+		if p.wasRecentlyDenied() {
 			count++
 		}
 	}

@@ -172,10 +172,10 @@ func TestAPullCountsAsSentAwayOnceNoLoginHasFollowedAndForADay(t *testing.T) {
 		var got []int
 		for _, wait := range []time.Duration{9 * time.Second, 23 * time.Hour, time.Hour} {
 			time.Sleep(wait)
-			got = append(got, h.SentAway())
+			got = append(got, h.DeniedPrivatePulls())
 		}
 		if want := []int{0, 1, 0}; !reflect.DeepEqual(got, want) {
-			t.Errorf("SentAway after 9 s, 23 h and 24 h = %v; want %v", got, want)
+			t.Errorf("DeniedPrivatePulls after 9 s, 23 h and 24 h = %v; want %v", got, want)
 		}
 	})
 }

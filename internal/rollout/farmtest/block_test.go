@@ -41,7 +41,7 @@ func wantReason(t *testing.T, what string, err error) {
 }
 
 func tryCommand(t *testing.T, n *testfarm.Node, c imageapi.Command, image string) error {
-	q := imageapi.Request{Images: []string{image}, Seconds: testfarm.Hour, Reason: "another reason"}
+	q := imageapi.Request{Images: []string{image}, TTLSeconds: testfarm.Hour, Reason: "another reason"}
 	_, err := n.Admin().RunImageCommand(t.Context(), c, q)
 	return err
 }
@@ -156,7 +156,7 @@ func TestABlockNeedsNoUpstreamAndHoldsWithoutServers(t *testing.T) {
 				testfarm.PullImage(t.Context(), n, testfarm.Web, "good")))
 		}
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":good",
-			imageapi.Request{Seconds: 600}) // its end must not end the block
+			imageapi.Request{TTLSeconds: 600}) // its end must not end the block
 		deleted := f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusNotFound})
 		away.Stop()
 
@@ -186,9 +186,9 @@ func TestABlockEndsPinsAndWarmsAndNamesTheHostsThatRunTheImage(t *testing.T) {
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		bad := testfarm.PutImage(t, f, 3621, testfarm.Web, "stable", 2048)
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-			imageapi.Request{Seconds: testfarm.Hour, Engine: true})
+			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+bad.Digest.String(),
-			imageapi.Request{Seconds: testfarm.Hour})
+			imageapi.Request{TTLSeconds: testfarm.Hour})
 		f.Eventually("the order to pull", func() bool { return idle.MayPull(testfarm.WebAt(bad)) })
 		index, err := images.Index(bad, testfarm.RandomImage(t, 3622, "arm64"))
 		testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "multi")))
@@ -216,7 +216,7 @@ func TestABlockEndsPinsAndWarmsAndNamesTheHostsThatRunTheImage(t *testing.T) {
 
 		// A rollback and the next deployment pass over the blocked digest.
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable+"@"+good.Digest.String(),
-			imageapi.Request{Seconds: testfarm.Hour, Hold: true})
+			imageapi.Request{TTLSeconds: testfarm.Hour, Hold: true})
 		fixed := testfarm.PutImage(t, f, 3623, testfarm.Web, "stable", 2048)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+fixed.Digest.String(), imageapi.Request{})
 		got := testfarm.Operate(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{}).Images[0].Name.Digest
@@ -233,10 +233,10 @@ func TestServersKeepNoBlockedImageThatStillRuns(t *testing.T) {
 		testfarm.AttachP2pengine(t, f,
 			f.Nodes[0]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(bad)] = 1 })
 		f.Eventually("the server tries to keep the image", func() bool {
-			return len(f.Nodes[0].MustStatus().Unkept) == 1
+			return len(f.Nodes[0].MustStatus().ImagesWithoutSpace) == 1
 		})
 		testfarm.BlockImage(t, f, testfarm.WebStable)
-		if got := f.Nodes[0].MustStatus().Unkept; len(got) > 0 {
+		if got := f.Nodes[0].MustStatus().ImagesWithoutSpace; len(got) > 0 {
 			t.Errorf("the server still tries to keep %v", got)
 		}
 	})

@@ -25,7 +25,7 @@ func deployFarm(t *testing.T) (f *testfarm.Farm, address string, ca []byte) {
 		testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) { testfarm.WithRegistryTLS(c) }})
 	n := f.Nodes[0]
 	testfarm.SetUser(t, f, n, "ci", "secret")
-	testfarm.SetRights(t, f, "rules: [{match: docker.io/team/*, who: ci, allow: deploy}]")
+	testfarm.SetPermissions(t, f, "rules: [{match: docker.io/team/*, who: ci, allow: deploy}]")
 	authority, err := n.Admin().FarmCA(t.Context(), 0)
 	if err != nil {
 		t.Fatal(err)
@@ -62,13 +62,13 @@ func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
 		commands := []imageapi.Command{
 			imageapi.Warm, imageapi.Progress, imageapi.SetPin, imageapi.Inspect, imageapi.Unpin,
 		}
-		commands = append(commands, imageapi.Release, imageapi.SetKeep, imageapi.Unkeep)
+		commands = append(commands, imageapi.ReleaseHolds, imageapi.SetKeep, imageapi.Unkeep)
 		for _, c := range commands {
 			r := testfarm.WithQuorum(t, f, func(ctx context.Context) (adminapi.ImageResult, error) {
 				return ci.RunImageCommand(ctx, c,
 					imageapi.Request{
-						Images:  []string{testfarm.WebStable + "@" + want.Digest.String()},
-						Seconds: testfarm.Hour,
+						Images:     []string{testfarm.WebStable + "@" + want.Digest.String()},
+						TTLSeconds: testfarm.Hour,
 					})
 			})
 			if raw, _ := json.Marshal(r); strings.Contains(string(raw), "rival") {
@@ -80,7 +80,8 @@ func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
 				{"farm.internal/" + testfarm.WebStable},
 				{"localhost:5000/farm.internal/docker.io/" + testfarm.WebStable},
 			} {
-				_, err := ci.RunImageCommand(t.Context(), c, imageapi.Request{Images: images, Seconds: testfarm.Hour})
+				_, err := ci.RunImageCommand(t.Context(), c,
+					imageapi.Request{Images: images, TTLSeconds: testfarm.Hour})
 				wantAdminStatus(t, string(c)+" of "+strings.Join(images, " "), err, http.StatusForbidden)
 			}
 		}
@@ -114,7 +115,7 @@ func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
 			}
 		}
 
-		testfarm.SetRights(t, f, "rules: []")
+		testfarm.SetPermissions(t, f, "rules: []")
 		_, err = ci.RunImageCommand(t.Context(), imageapi.SetPin,
 			imageapi.Request{Images: []string{testfarm.WebStable}})
 		if err == nil || !strings.Contains(err.Error(), "no rule allows this user to deploy") {

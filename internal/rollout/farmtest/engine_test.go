@@ -29,7 +29,7 @@ func TestOnlySoManyEnginesUnpackAtOnce(t *testing.T) {
 			engines = append(engines, testfarm.AttachP2pengine(t, f, n))
 		}
 		name := testfarm.WebAt(testfarm.PutImage(t, f, 2700, testfarm.Web, "stable", 2048))
-		q := imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true, Parallel: "50%"}
+		q := imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true, Parallel: "50%"}
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q)
 		for done := range len(engines) {
 			var pulling []*testfarm.ScriptedP2pengine
@@ -67,7 +67,7 @@ func TestTheEnginesTagFollowsTheSwitchAndAHostThatStaysBehindIsNamed(t *testing.
 		testfarm.Operate(t, f, imageapi.SetPin, tag.At(old.Digest).String(), imageapi.Request{})
 
 		full.Set(next, p2pengineapi.ImageState{Error: "not enough space"})
-		q := imageapi.Request{Seconds: testfarm.Hour, Engine: true, Parallel: "1", Hold: true}
+		q := imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Parallel: "1", Hold: true}
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q)
 		f.Eventually("a host that fails does not keep its turn", func() bool { return good.MayPull(next) })
 		good.Set(next, p2pengineapi.ImageState{Present: true})
@@ -90,7 +90,7 @@ func TestTheEnginesTagFollowsTheSwitchAndAHostThatStaysBehindIsNamed(t *testing.
 			t.Errorf("warnings = %s; want one about the engine's tag", got)
 		}
 		other := testfarm.WebAt(testfarm.PutImage(t, f, 2712, testfarm.Web, "other", 2048))
-		testfarm.Operate(t, f, imageapi.Warm, other.String(), imageapi.Request{Seconds: testfarm.Hour, Engine: true})
+		testfarm.Operate(t, f, imageapi.Warm, other.String(), imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 		f.Eventually("the host with a failing image pulls another one", func() bool { return full.MayPull(other) })
 		back := testfarm.Operate(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{})
 		if back.Images[0].Name.Digest != old.Digest || back.History[0].EngineHosts != "all" {
@@ -107,10 +107,10 @@ func TestAHoldMovesNoTagInAnEngineAndEndsByItself(t *testing.T) {
 		old := testfarm.PutImage(t, f, 2715, testfarm.Web, "stable", 2048)
 		engine.Set(testfarm.WebAt(old), p2pengineapi.ImageState{Present: true})
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-			imageapi.Request{Seconds: testfarm.Hour, Engine: true})
+			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 		next := testfarm.PutImage(t, f, 2716, testfarm.Web, "stable", 2048)
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-			imageapi.Request{Seconds: testfarm.Hour, Engine: true, Hold: true})
+			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Hold: true})
 		testfarm.WantStable(t, old, f.Nodes...)
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); got != "[]" {
 			t.Errorf("warnings = %s; want no notice of the hold's end", got)
@@ -147,7 +147,7 @@ func TestHostsWithoutP2pengineOrWithoutTheMirrorAreNamed(t *testing.T) {
 		testfarm.AttachP2pengine(t, f, f.Nodes[1])
 		testfarm.PutImage(t, f, 2720, testfarm.Web, "stable", 2048)
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-			imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true})
+			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
 		if r.Started || !advisesP2pengine(r.Hosts, bare) {
 			t.Errorf("warm = %+v; want a refusal that names the agent without p2pengine", r)
 		}
@@ -183,7 +183,7 @@ func TestAServerWithAnEngineCountsBeforeItsFirstPull(t *testing.T) {
 		testfarm.AttachP2pengine(t, f, f.Nodes[0])
 		testfarm.PutImage(t, f, 2721, testfarm.Web, "stable", 2048)
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-			imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true})
+			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
 		if r.Started || !advisesP2pengine(r.Hosts, withDocker) {
 			t.Errorf("warm = %+v; want a failure that identifies the server with Docker", r)
 		}
@@ -198,7 +198,7 @@ func TestAPinHasNoEndUnlessOneIsGivenAndThatIsAnnounced(t *testing.T) {
 		f, scrape := testfarm.ScrapedFarm(t)
 		f.SettleCatalog(f.Nodes...)
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 2730, testfarm.Web, "stable", 2048), f.Nodes...)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{Seconds: testfarm.Hour})
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{TTLSeconds: testfarm.Hour})
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "expires at") ||
 			!strings.Contains(scrape(), "\np2pd_pin_remaining_seconds 3") {
 			t.Errorf("warnings = %s; want the end of the pin, and about an hour in the metric", got)
@@ -304,7 +304,7 @@ func TestStatusNamesAPinnedImageThatDoesNotFitIntoTheHostedSize(t *testing.T) {
 		second := testfarm.PutImage(t, f, 2781, testfarm.Web, "other", 2*mib)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":other", imageapi.Request{})
 		f.Eventually("the warning", func() bool {
-			got := testfarm.WarningsOf(t, f, adminapi.WarnKept)
+			got := testfarm.WarningsOf(t, f, adminapi.WarnImageSpace)
 			return strings.Contains(got,
 				second.Digest.String()[:19]+" (docker.io/"+testfarm.Web+":other): ") &&
 				strings.Contains(got, "cannot keep a copy of the pinned image") &&
@@ -337,7 +337,7 @@ func TestWarmBelievesNoSizeAndNoLayerInAManifest(t *testing.T) {
 				t.Fatal(err)
 			}
 			r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-				imageapi.Request{Seconds: testfarm.Hour, Percent: 100})
+				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
 			if r.Started || !strings.Contains(r.Hosts[0].Error, want) {
 				t.Errorf("warm = %+v; want the refusal %q", r.Hosts, want)
 			}
@@ -353,7 +353,7 @@ func TestWarmBelievesNoSizeAndNoLayerInAManifest(t *testing.T) {
 func TestAGrantOpensOneRepository(t *testing.T) {
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		engine, warm := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent),
-			imageapi.Request{Seconds: testfarm.Hour, Engine: true}
+			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true}
 		public, secret := testfarm.PutImage(m.T, m.Farm, 4800, testfarm.Web, "1", 2048),
 			testfarm.PutImage(m.T, m.Farm, 4801, testfarm.SecretRepo, "1", 2048)
 		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.Web+":1", warm)

@@ -61,7 +61,7 @@ func TestAKeptImageReachesLaterHostsAndFollowsItsTagItsPinAndBlocks(t *testing.T
 		testfarm.BlockImage(t, f, v1.Digest.String())
 		time.Sleep(time.Minute)
 		f.Eventually("the alarm", func() bool { return testfarm.HasAlarm(f.Nodes[0], "should be kept warm") })
-		keeps := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Keeps
+		keeps := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).KeepRules
 		if len(keeps) != 1 || !keeps[0].Digest.IsZero() || !strings.Contains(keeps[0].Error, testfarm.BlockReason) {
 			t.Errorf("the keep rules are %+v; want one without a digest, and the reason of the block", keeps)
 		}

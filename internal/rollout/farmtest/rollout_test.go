@@ -46,7 +46,8 @@ func TestAllHostsSwitchAtTheSameMoment(t *testing.T) {
 		old := testfarm.PutImage(t, f, 1400, testfarm.Web, "stable", mib)
 		testfarm.WantStable(t, old, f.Nodes[3])
 		next := testfarm.PutImage(t, f, 1401, testfarm.Web, "stable", 2*mib)
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, imageapi.Request{Seconds: testfarm.Hour, Hold: true})
+		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			imageapi.Request{TTLSeconds: testfarm.Hour, Hold: true})
 		later := testfarm.PutImage(t, f, 1402, testfarm.Web, "stable", mib)
 		awaitHolders(t, f, testfarm.Web+"@"+next.Digest.String(), 4)
 		testfarm.WantStable(t, old, f.Nodes...)
@@ -93,7 +94,7 @@ func TestAMemberGetsThePinsThatItMissedAndKeepsThemAlone(t *testing.T) {
 		away.Stop()
 		pin := func() []imageapi.Host {
 			return testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+next.Digest.String(),
-				imageapi.Request{Seconds: testfarm.Hour}).Failed
+				imageapi.Request{TTLSeconds: testfarm.Hour}).Failed
 		}
 		if failed := pin(); len(failed) != 1 || failed[0].ID != away.ID() {
 			t.Errorf("pin has not reached %v; want %s", failed, away.ID())
@@ -121,7 +122,7 @@ func TestAPinEndsByItselfAndNoOlderDigestComesBack(t *testing.T) {
 		pinned := testfarm.WebStable + "@" + testfarm.PutImage(t, f, 1421, testfarm.Web, "stable", 2048).Digest.String()
 		later := testfarm.PutImage(t, f, 1422, testfarm.Web, "stable", 2048)
 		testfarm.Operate(t, f, imageapi.SetPin, pinned, imageapi.Request{})
-		testfarm.Operate(t, f, imageapi.SetPin, pinned, imageapi.Request{Seconds: 0.1})
+		testfarm.Operate(t, f, imageapi.SetPin, pinned, imageapi.Request{TTLSeconds: 0.1})
 		f.Eventually("the upstream's digest", func() bool {
 			return testfarm.StableAt(t, f.Nodes[0]) == later.Digest.String()
 		})
@@ -201,14 +202,14 @@ func TestWarmLayersStayAndAHostWithoutSpaceSaysSoFirst(t *testing.T) {
 		}
 		warmOther := func() imageapi.Result {
 			return testfarm.Operate(t, f, imageapi.Warm, testfarm.Web+":other",
-				imageapi.Request{Seconds: testfarm.Hour, Percent: 100})
+				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
 		}
 		if r := warmOther(); r.Started ||
 			!strings.Contains(r.Hosts[0].Error, "not enough space") || testfarm.UpstreamBytes(f, other.Digest) != 0 {
 			t.Errorf("warm without space = %+v, and the upstream sent %d bytes; want a refusal before any byte",
 				r, testfarm.UpstreamBytes(f, other.Digest))
 		}
-		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, imageapi.Request{Seconds: 0.1})
+		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, imageapi.Request{TTLSeconds: 0.1})
 		f.Eventually("space after the end of the first warm-up job", func() bool { return warmOther().Started })
 	})
 }
@@ -226,7 +227,7 @@ func TestAFalseSizeInAWarmImageTakesNoSpaceFromOthers(t *testing.T) {
 			"false")
 		f.Eventually("the start of the warm-up job", func() bool {
 			return testfarm.Operate(t, f, imageapi.Warm, stolen.Name+":false",
-				imageapi.Request{Seconds: testfarm.Hour, Percent: 100}).Started
+				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100}).Started
 		})
 		testfarm.WarmAll(t, f, stolen.Name+":false", testfarm.Hour)
 		testfarm.PutImage(t, f, 1460, testfarm.Web, "stable", 5000)
@@ -271,7 +272,7 @@ func TestPrivateImagesAreWarmedWithTheFarmsCredentialAndStayPrivate(t *testing.T
 		testfarm.PutImage(t, f, 1461, testfarm.Web, "stable", 2048)
 		f.Hub.SetReaders(testfarm.Web, "alice")
 		_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Warm,
-			imageapi.Request{Images: []string{testfarm.WebStable}, Seconds: testfarm.Hour})
+			imageapi.Request{Images: []string{testfarm.WebStable}, TTLSeconds: testfarm.Hour})
 		if err == nil || !strings.Contains(err.Error(), "upstreams.docker.io.credentials") {
 			t.Errorf("warm of an image that the farm may not read = %v; want an error that names the key", err)
 		}
@@ -468,7 +469,7 @@ func TestAWarmImageWhoseLayerCannotBeFetchedTakesNoSpaceFromOthers(t *testing.T)
 			Kind: hub.Blob, Method: http.MethodGet, Ref: missing, Do: hub.Status, Status: http.StatusNotFound,
 		})
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.Web+":false",
-			imageapi.Request{Seconds: testfarm.Hour, Percent: 100})
+			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
 		f.Eventually("the failure of the fetch", func() bool {
 			return testfarm.Operate(t, f, imageapi.Progress, r.Images[0].Name.String(),
 				imageapi.Request{}).Hosts[0].Error != ""
@@ -476,7 +477,7 @@ func TestAWarmImageWhoseLayerCannotBeFetchedTakesNoSpaceFromOthers(t *testing.T)
 		testfarm.PutImage(t, f, 1461, testfarm.Web, "stable", 3*mib)
 		f.Eventually("space for another image", func() bool {
 			return testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-				imageapi.Request{Seconds: testfarm.Hour, Percent: 100}).Started
+				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100}).Started
 		})
 	})
 }

@@ -43,7 +43,7 @@ func TestAWarmOfChosenHostsDoesNotDependOnAMember(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		a := testfarm.CompromiseAgent(t)
 		testfarm.PutImage(t, a.Farm, 1496, testfarm.Web, "stable", 2048)
-		q := imageapi.Request{Seconds: testfarm.Hour, Percent: 100}
+		q := imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100}
 		if r := testfarm.Operate(t, a.Farm, imageapi.Warm, testfarm.WebStable, q); r.Started {
 			t.Fatalf("warm of all hosts = %+v; want that the member blocks it", r)
 		}

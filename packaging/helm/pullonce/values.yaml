@@ -38,7 +38,7 @@ warm:
 
 containerd:
   # Whether to configure containerd automatically. If false, configure each engine to use
-  # http://127.0.0.1:<agent.ports.registry> as its mirror.
+  # http://127.0.0.1:<agents.ports.registry> as its mirror.
   setup: true
   # Must match the directory in containerd's config_path setting.
   hostsDir: /etc/containerd/certs.d
@@ -69,7 +69,7 @@ clusterDomain: cluster.local
 # depend on its availability.
 nodeResolvConf: /etc/resolv.conf
 
-agent:
+agents:
   # Host ports. Only the peer and gossip ports need to be open between nodes.
   ports: {registry: 5000, admin: 5080, metrics: 5081, gossip: 5946, peer: 5947}
   # p2pd.yaml settings for agents only.
@@ -95,7 +95,7 @@ servers:
   # If empty, data is stored under hostPath. Each server then labels its node and prefers that node when it is
   # rescheduled.
   storageClass: ""
-  size: 50Gi
+  storageSize: 50Gi
   ports: {registry: 5010, admin: 5090, metrics: 5091, gossip: 5956, peer: 5957}
   # p2pd.yaml settings for servers only.
   config: {}
@@ -107,7 +107,7 @@ servers:
   # cannot set, such as {node-restriction.kubernetes.io/pullonce: server}.
   nodeSelector: {}
   # Set to true to install without a restricted label. Anyone with root access to any node can then take over the farm.
-  anyNode: false
+  allowAnyNode: false
   tolerations: []
   affinity: {}
   podAnnotations: {}

@@ -14,8 +14,8 @@ hostPath: /data/pullonce
 zoneLabel: rack
 clusterDomain: example.local
 nodeResolvConf: ""
-agent: {ports: {registry: 6000}, config: {egress: "no"}, maxUnavailable: 1, priorityClassName: ""}
-servers: {nodeSelector: {pool: servers, node-restriction.kubernetes.io/pullonce: server}, replicas: 1, storageClass: fast, size: 1Gi, tolerations: [{key: infra, operator: Exists}]}
+agents: {ports: {registry: 6000}, config: {egress: "no"}, maxUnavailable: 1, priorityClassName: ""}
+servers: {nodeSelector: {pool: servers, node-restriction.kubernetes.io/pullonce: server}, replicas: 1, storageClass: fast, storageSize: 1Gi, tolerations: [{key: infra, operator: Exists}]}
 tokens: {serverSecret: own-server, agentSecret: own-agent}
 startupTaint: {enabled: true, key: example.com/starting, timeout: 2m}
 registryService: {enabled: true, tlsSecret: certificate}

@@ -133,7 +133,7 @@ func TestWithTheUpstreamAndTheOwnersLostANodeServesWhatAnotherHolds(t *testing.T
 		testfarm.WantStale(t, without, "library/left/manifests/latest", i)
 		stale := 0.0
 		for _, n := range rest {
-			stale += n.Metric("p2pd_mirror_stale_answers_total")
+			stale += n.Metric("p2pd_mirror_stale_responses_total")
 		}
 		if stale == 0 {
 			t.Error("no node has counted a stale answer")

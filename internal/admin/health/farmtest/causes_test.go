@@ -163,7 +163,7 @@ func TestKeepingAPinnedTagFollowsThePin(t *testing.T) {
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.BlockImage(t, f, testfarm.WebAt(testfarm.PutImage(t, f, 4908, testfarm.Web, "stable", 2048)).String())
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-			imageapi.Request{Seconds: testfarm.Hour, FollowPins: true})
+			imageapi.Request{TTLSeconds: testfarm.Hour, FollowPins: true})
 		if r.Images[0].Name.Digest != good.Digest {
 			t.Errorf("the hosts are warmed with %s; want the pin %s", r.Images[0].Name, good)
 		}
@@ -177,15 +177,15 @@ func TestANewHostUnpacksOnlyWantedImagesAndPinnedOnesFirst(t *testing.T) {
 		deploy := func(seed uint64, end imageapi.Command) oci.Image {
 			i := testfarm.WebAt(testfarm.PutImage(t, f, seed, testfarm.Web, "stable", 2048))
 			testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
-				imageapi.Request{Seconds: testfarm.Hour, Engine: true, Hold: true})
+				imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Hold: true})
 			testfarm.Operate(t, f, end, testfarm.WebStable+"@"+i.Digest.String(), imageapi.Request{})
 			return i
 		}
 		deploy(4909, imageapi.SetPin) // superseded
 		wanted := deploy(4910, imageapi.SetPin)
-		deploy(4911, imageapi.Release) // failed
+		deploy(4911, imageapi.ReleaseHolds) // failed
 		testfarm.PutImage(t, f, 4912, "a/first", "1", 2048)
-		testfarm.Operate(t, f, imageapi.Warm, "a/first:1", imageapi.Request{Seconds: testfarm.Hour, Engine: true})
+		testfarm.Operate(t, f, imageapi.Warm, "a/first:1", imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 
 		engine := testfarm.AttachP2pengine(t, f, f.AddAgent(nil))
 		time.Sleep(time.Minute)

@@ -93,7 +93,7 @@ func TestARevocationNeedsNoQuorumAndReachesNodesThatWereOff(t *testing.T) {
 			n.Stop()
 		}
 		r, err := server.Admin().RevokeNode(t.Context(), stolen.ID(), false)
-		if err != nil || r.ID != stolen.ID() || r.OpenToken != f.AgentToken.ID() {
+		if err != nil || r.ID != stolen.ID() || r.UnrevokedTokenID != f.AgentToken.ID() {
 			t.Fatalf("RevokeNode() = %+v, %v; want the node's id and its token", r, err)
 		}
 		for _, target := range targets {

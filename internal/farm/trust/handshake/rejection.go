@@ -15,7 +15,7 @@ type Reason string
 
 // Rejection reasons.
 const (
-	WrongCA        Reason = "authority"       // the farm's CA did not sign the certificate
+	WrongCA        Reason = "unknown_ca"      // the farm's CA did not sign the certificate
 	WrongNode      Reason = "other_node"      // a different member is at the address
 	Revoked        Reason = "revoked"         // the node or its token is revoked
 	BadCertificate Reason = "bad_certificate" // the certificate is not a node certificate
@@ -23,10 +23,10 @@ const (
 	OldVersion     Reason = "tls_version"     // the other side does not speak TLS 1.3
 	WrongProtocol  Reason = "protocol"        // ALPN finds no common protocol
 	NotTLS         Reason = "not_tls"         // the other side does not speak TLS
-	TimedOut       Reason = "slow"            // the handshake took too long
-	NoRoom         Reason = "no_room"         // too many concurrent handshakes
-	Disconnected   Reason = "left"            // the other side closed the connection during the handshake
-	Failed         Reason = "broken"          // the handshake failed for any other reason
+	TimedOut       Reason = "timeout"         // the handshake took too long
+	NoRoom         Reason = "limit"           // too many concurrent handshakes
+	Disconnected   Reason = "disconnected"    // the other side closed the connection during the handshake
+	Failed         Reason = "other"           // the handshake failed for any other reason
 	BadToken       Reason = "token"           // an agent token is invalid, expired or removed
 	BadRequest     Reason = "request"         // a request for a certificate is invalid
 )

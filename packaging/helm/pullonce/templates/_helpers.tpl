@@ -67,7 +67,7 @@ Kubelets cannot set labels with this prefix, so a compromised node cannot use it
 {{/* Settings shared by all containers. */}}
 {{- define "pullonce.container" -}}
 {{- $registry := .Values.image.repository | splitList "/" | first }}
-{{- $agentPort := toString .Values.agent.ports.registry }}
+{{- $agentPort := toString .Values.agents.ports.registry }}
 {{- if has $registry (list (include "pullonce.hostedPrefix" .) (print "localhost:" $agentPort) (print "127.0.0.1:" $agentPort)) }}
 {{- fail "image.repository must not be in the farm, because a new node has to pull the image before its agent is running; use an external registry" }}
 {{- end }}
@@ -128,7 +128,7 @@ plugin prevents kubelets from setting labels in the domain that is checked here.
 {{/* The scheduling constraints for a role's pods. */}}
 {{- define "pullonce.placement" -}}
 {{- $ := first . }}
-{{- $values := eq (last .) "agent" | ternary $.Values.agent $.Values.servers }}
+{{- $values := eq (last .) "agent" | ternary $.Values.agents $.Values.servers }}
 {{- $tolerations := $values.tolerations | default list }}
 {{- if $.Values.startupTaint.enabled }}
 {{- $tolerations = append $tolerations (dict "key" $.Values.startupTaint.key "operator" "Exists") }}

@@ -2,7 +2,7 @@
 {{- define "pullonce.config" -}}
 {{- $ := first . }}
 {{- $server := eq (last .) "server" }}
-{{- $values := $server | ternary $.Values.servers $.Values.agent }}
+{{- $values := $server | ternary $.Values.servers $.Values.agents }}
 {{- $ports := $values.ports }}
 {{- $registry := dict "listen" (list (printf "127.0.0.1:%v" $ports.registry)) }}
 {{- if and $server $.Values.registryService.enabled }}
@@ -44,7 +44,7 @@
 {{- $ := first . }}
 {{- $role := last . }}
 {{- $server := eq $role "server" }}
-{{- $values := $server | ternary $.Values.servers $.Values.agent }}
+{{- $values := $server | ternary $.Values.servers $.Values.agents }}
 {{- $config := include "pullonce.config" . | fromYaml }}
 {{- $claim := and $server (not (empty $.Values.servers.storageClass)) }}
 {{- $setup := and (not $server) $.Values.containerd.setup }}

@@ -7,6 +7,6 @@ spec:
     matchLabels:
       {{- include "pullonce.selector" (list $ "agent") | nindent 6 }}
   updateStrategy:
-    rollingUpdate: {maxUnavailable: {{ toJson .Values.agent.maxUnavailable }}}
+    rollingUpdate: {maxUnavailable: {{ toJson .Values.agents.maxUnavailable }}}
   template:
     {{- include "pullonce.template" (list $ "agent") | nindent 4 }}

@@ -42,7 +42,7 @@ spec:
           command: [p2pctl, kube, idle]
           # Requesting the agent's port prevents this pod from being scheduled until the agent has terminated.
           ports:
-            - containerPort: {{ .Values.agent.ports.peer }}
+            - containerPort: {{ .Values.agents.ports.peer }}
       volumes:
         - {name: data, hostPath: {path: {{ .Values.hostPath | quote }}, type: DirectoryOrCreate}}
         {{- if .Values.containerd.setup }}

@@ -1,5 +1,5 @@
-{{- if and (include "pullonce.onAnyNode" $) (not .Values.servers.anyNode) }}
-{{- fail "set servers.nodeSelector to a label under node-restriction.kubernetes.io/. A compromised node can assign itself other labels to attract a server pod and take over the farm. To accept this risk, set servers.anyNode=true" }}
+{{- if and (include "pullonce.onAnyNode" $) (not .Values.servers.allowAnyNode) }}
+{{- fail "set servers.nodeSelector to a label under node-restriction.kubernetes.io/. A compromised node can assign itself other labels to attract a server pod and take over the farm. To accept this risk, set servers.allowAnyNode=true" }}
 {{- end }}
 {{- /* Rerunning the guide's single-server install command must not shrink a farm that was scaled up. */}}
 {{- $present := lookup "apps/v1" "StatefulSet" .Release.Namespace (print (include "pullonce.fullname" $) "-server") }}
@@ -29,7 +29,7 @@ spec:
         storageClassName: {{ quote . }}
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: {{ quote $.Values.servers.size }}}
+          requests: {storage: {{ quote $.Values.servers.storageSize }}}
   {{- end }}
 ---
 apiVersion: v1

@@ -17,7 +17,7 @@ function Alarm({ warning: w, catalog }) {
   const member = status.value.members.find(m => m.id === w.member), tone = w.degrades ? 'bad' : 'warn';
   return html`<section class="card alarm ${tone}">
     <div class="row"><span><${Badge} tone=${tone}>${w.degrades ? 'alarm' : 'notice'}<//> on ${member ? html`<${HostLink} id=${member.id} />` : 'the farm'}</span>
-      <small>${w.since ? `began ${ago(w.since, status.value.asked_at)} · ${clock(w.since)}` : 'start time unknown'}</small></div>
+      <small>${w.since ? `began ${ago(w.since, status.value.collected_at)} · ${clock(w.since)}` : 'start time unknown'}</small></div>
     <h2>${prose(w.text)}</h2>
     <div class="pair">
       <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>For details, see <code>${runbook(status.value)}#${w.kind}</code></small></div>
@@ -35,7 +35,7 @@ function Group({ warnings }) {
     <h2>${count(hosts, 'host')}: ${first.kind}</h2>
     <div><h3>What to do</h3><p>${prose(first.advice)}</p><small>For details, see <code>${runbook(status.value)}#${first.kind}</code></small></div>
     <${Table} first=${5} rows=${warnings.map((w, row) => ({ ...w, row }))} text=${w => `${w.row} ${describe(w)}`} columns=${{
-      Host: w => html`<${HostLink} id=${w.member} />`, Problem: w => prose(w.text), Began: w => w.since && ago(w.since, status.value.asked_at),
+      Host: w => html`<${HostLink} id=${w.member} />`, Problem: w => prose(w.text), Began: w => w.since && ago(w.since, status.value.collected_at),
     }} /></section>`;
 }
 

@@ -47,7 +47,7 @@ function App() {
         ${name === 'Alarms' && s?.warnings.length > 0 && html` <${Badge} tone=${s.degraded ? 'bad' : 'warn'}>${s.warnings.length}<//>`}</a>`)}</nav>
       <small class="health ${offline.value ? 'bad' : 'good'}">${s && hostName(s.self)}</small><${Unlock} /></header>
     <main>
-      ${offline.value && html`<p role="alert" class="card alarm bad">No connection to this node: ${offline.value}. ${s && `Showing data from ${clock(s.asked_at)}.`} You can also open the dashboard on another host.</p>`}
+      ${offline.value && html`<p role="alert" class="card alarm bad">No connection to this node: ${offline.value}. ${s && `Showing data from ${clock(s.collected_at)}.`} You can also open the dashboard on another host.</p>`}
       ${s ? html`<${Page} />` : html`<${Pending} />`}
       <div role="status" class="notice">${notice.value && html`<p class="card row">${notice.value}<button onClick=${() => { notice.value = ''; }}>Close</button></p>`}</div>
     </main>`;

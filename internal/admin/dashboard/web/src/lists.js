@@ -1,7 +1,7 @@
 // The pages for hosts, images and the catalog.
 import { html } from 'htm/preact';
 import { Reboot } from './alarms.js';
-import { ago, bytes, count, duration, shortDigest, shortName, someOf } from './format.js';
+import { ago, bytes, catalogState, count, duration, shortDigest, shortName, someOf } from './format.js';
 import { served } from './model.js';
 import { Badge, Bar, Card, Change, Empty, HostLink, Pending, Pin, Stat, Table, prose } from './parts.js';
 import { byName, hostName, images, link, params, status, useDocument } from './state.js';
@@ -55,7 +55,7 @@ export function Hosts() {
     Cache: ifResponded(({ store }) => html`${bytes(store.bytes)}${store.max_bytes > 0 && html` <small>of ${bytes(store.budget_bytes)}</small>
       <${Bar} parts=${{ disk: store.bytes }} total=${Math.max(store.budget_bytes, store.bytes)} />`}`),
     Served: ifResponded(n => bytes(served(n))), 'From upstreams': ifResponded(n => bytes(n.upstream.bytes_received)),
-    'Last request': ifResponded(n => ago(n.last_engine_request, s.asked_at)),
+    'Last request': ifResponded(n => ago(n.last_engine_request, s.collected_at)),
   }} /><//>`;
 }
 
@@ -83,17 +83,17 @@ export function Images() {
 export function Catalog() {
   const c = useDocument('catalog'), { hosted } = status.value;
   if (!c?.voters) return html`<h1>Catalog</h1><${Pending} of=${c} />`;
-  return html`<div><h1>Catalog</h1><p class="muted">The catalog stores hosted tags, pins, users and the host list on the servers. Status on this node: ${c.state}.</p></div>
-    ${c.degraded && html`<p class="card alarm bad">${prose(c.advice || c.trouble)}</p>`}
+  return html`<div><h1>Catalog</h1><p class="muted">The catalog stores hosted tags, pins, users and the host list on the servers. Status on this node: ${catalogState(c.state)}.</p></div>
+    ${c.degraded && html`<p class="card alarm bad">${prose(c.advice || c.problem)}</p>`}
     <div class="stats">
       <${Stat} label="Leader" value=${c.leader ? hostName(c.leader) : 'none'} note="term ${c.term}, log entry ${c.commit}" />
-      <${Stat} label="Catalog failure tolerance" value=${Math.max(0, c.tolerance)} note="of ${count(c.voters.length, 'voter')} can fail without losing quorum" />
+      <${Stat} label="Catalog failure tolerance" value=${Math.max(0, c.failure_tolerance)} note="of ${count(c.voters.length, 'voter')} can fail without losing quorum" />
       <${Stat} label="Hosted content" value=${bytes(hosted?.bytes)} note=${count(hosted?.blobs ?? 0, 'replica')} />
-      <${Stat} label="Under-replicated blobs" value=${hosted?.below_copies ?? 0}
-        note="${hosted?.last_copy ?? 0} with one replica, ${hosted?.lost ?? 0} with none" /></div>
+      <${Stat} label="Under-replicated blobs" value=${hosted?.underreplicated_blobs ?? 0}
+        note="${hosted?.at_risk_blobs ?? 0} with one replica, ${hosted?.lost ?? 0} with none" /></div>
     <${Card} title="Voters"><${Table} rows=${c.voters} text=${v => `${v.node}${v.replica} ${v.name}`} columns=${{
       Host: v => html`<${HostLink} id=${v.node} /> <small>${v.zone}</small>`, Role: v => (v.leader ? 'leader' : 'follower'),
       State: v => html`<${Badge} tone=${v.alive && !v.problem ? 'good' : 'bad'}>${v.alive ? v.problem || 'alive' : 'no response'}<//>`,
-      'Log entries behind': v => (v.trails < 0 ? 'unknown' : v.trails),
+      'Log entries behind': v => (v.lag_entries < 0 ? 'unknown' : v.lag_entries),
     }} /><//>`;
 }

@@ -12,7 +12,7 @@ const sourcesOf = host => new Map([...Object.entries(host.from_peers ?? {}), [UP
 export function linkRates(before, now) {
   const old = new Map(before.members.map(m => [m.id, m.node]));
   const nodes = now.members.map(m => m.node).filter(n => n && n.boot_id === old.get(n.id)?.boot_id);
-  return [served, n => n.upstream.bytes_received].map(f => sum(nodes, n => f(n) - f(old.get(n.id))) / secondsBetween(before.asked_at, now.asked_at));
+  return [served, n => n.upstream.bytes_received].map(f => sum(nodes, n => f(n) - f(old.get(n.id))) / secondsBetween(before.collected_at, now.collected_at));
 }
 
 // progressOf returns the progress of a host with the platform of which it has most. old is its report of some seconds ago, if any.
@@ -37,7 +37,7 @@ function progressOf(swarm, host, old, seconds) {
 // causeOf returns the likely reason why a host is slow. node is its status, if any.
 function causeOf(host, node) {
   if (node?.store.alarm) return node.store.alarm;
-  if (host.limit && !(host.speed < host.limit / 10)) return `limits.download allows only ${rate(host.limit)} from other hosts`;
+  if (host.limit && !(host.speed < host.limit / 10)) return `limits.peer_download allows only ${rate(host.limit)} from other hosts`;
   if (host.speed === 0) return 'no data received in the last few seconds';
   if (host.sources.every(s => s.id === UPSTREAM)) return 'no data received from other hosts';
   return 'this host may have started later, or have a slower network or disk';
@@ -91,8 +91,8 @@ export function rebootRisks(member, status, catalog) {
   const resolves = m => m.egress && m.server;
   const hosts = node?.hosted?.blobs > 0 && !node.drain?.drained;
   return [
-    catalog.voters.some(v => v.node === member.id && v.alive) && catalog.tolerance < 1 && 'The catalog would have no quorum, so pushes and pin changes would fail.',
-    hosts && (status.hosted.copies < 2 || status.hosted.last_copy > 0 || !others.some(m => m.server)) &&
+    catalog.voters.some(v => v.node === member.id && v.alive) && catalog.failure_tolerance < 1 && 'The catalog would have no quorum, so pushes and pin changes would fail.',
+    hosts && (status.hosted.copies < 2 || status.hosted.at_risk_blobs > 0 || !others.some(m => m.server)) &&
       'Some hosted images may have no other reachable replica.',
     node && others.length && resolves(member) && !others.some(resolves) && 'The farm would be unable to resolve tags, because no other server has internet access.',
     node?.hosted?.uploads && `${count(node.hosted.uploads, 'upload')} to this host would be interrupted.`,

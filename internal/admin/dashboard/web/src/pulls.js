@@ -14,7 +14,7 @@ function Waterfall({ pull: p, node }) {
   const layers = p.layers ?? [], total = Math.max(p.seconds, ...layers.map(l => l.start_seconds + l.seconds));
   const facts = l => [
     l.result !== 'ok' && l.result, seconds(l.seconds), l.seconds > 0 && rate(l.bytes / l.seconds),
-    l.source && `from ${l.peers?.slice(0, 3).map(hostName).join(', ') ?? sources[l.source]}`, l.waited_for && `waited for ${l.waited_for}`,
+    l.source && `from ${l.peers?.slice(0, 3).map(hostName).join(', ') ?? sources[l.source]}`, l.waited_for && `waited for ${l.waited_for.replace('_', ' ')}`,
   ].filter(Boolean).join(' · ');
   return html`
     <div class="row"><div class="row"><h1>${nameOf(p)}</h1><${Result} of=${p} /></div><a href=${link('pulls', { node })}>All pulls on ${hostName(node)}</a></div>
@@ -39,7 +39,7 @@ export function Pulls() {
     ${!response?.pulls ? html`<${Pending} of=${response} />` : !response.pulls.length ? html`<${Empty}>No pulls since this node started.<//>` : html`
       <${Card} title="Recent pulls" aside=${html`<${Legend} items=${sources} />`}><${Table} rows=${response.pulls} text=${p => `${p.id} ${p.image}`} columns=${{
         Image: p => html`<a href=${link('pulls', { node, id: p.id })}>${nameOf(p)}</a>`, Result: p => html`<${Result} of=${p} />`,
-        Started: p => ago(p.started, s.asked_at), Took: p => seconds(p.seconds), Engine: p => p.engine,
+        Started: p => ago(p.started, s.collected_at), Took: p => seconds(p.seconds), Engine: p => p.engine,
         Size: p => html`${bytes(sizeOf(p))}<${Bar} parts=${p.bytes} total=${sizeOf(p)} />`,
       }} /><//>`}`;
 }

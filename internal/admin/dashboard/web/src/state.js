@@ -55,8 +55,8 @@ const handlers = {
   swarm(data) { swarms.value = [...swarms.value.filter(s => s.image === data.image).slice(-8), data]; },
   status(data) {
     if (data.error) throw new Error(data.error);
-    if (status.value && status.value.asked_at !== data.asked_at) {
-      rates.value = [...rates.value.slice(-599), [Date.parse(data.asked_at) / 1000, ...linkRates(status.value, data)]];
+    if (status.value && status.value.collected_at !== data.collected_at) {
+      rates.value = [...rates.value.slice(-599), [Date.parse(data.collected_at) / 1000, ...linkRates(status.value, data)]];
     }
     status.value = data;
   },

@@ -72,7 +72,7 @@ export async function pretendLargeFarm(page) {
   const template = status.members.find(m => m.node), isGone = i => i % 50 === 7, size = 2 ** 28;
   Object.assign(template.node.store, { max_bytes: 50 * 2 ** 30, budget_bytes: 2 * 2 ** 30 });
   const members = ids.map((id, i) => ({ ...template, id, name: id, server: i < 3, ...(isGone(i) && { state: 'gone', node: null }) }));
-  const warn = (has, warning) => ids.filter((_, i) => has(i)).map(id => ({ member: id, name: id, since: status.asked_at, ...warning }));
+  const warn = (has, warning) => ids.filter((_, i) => has(i)).map(id => ({ member: id, name: id, since: status.collected_at, ...warning }));
   const warnings = [
     ...warn(isGone, { kind: 'unreachable', text: 'is gone', advice: "check the host's network", degrades: true }),
     ...warn(i => i % 5 === 1, { kind: 'disk', text: 'cache reduced to 2 GiB', advice: 'free disk space on that host', degrades: false }),
@@ -83,7 +83,7 @@ export async function pretendLargeFarm(page) {
     const bytes = size * (i % 100 === 3 ? 0.125 : Math.min(1, 0.75 + (i % 4) / 8)), pieces = '9'.repeat(8 * bytes / size).padEnd(8, '0');
     return isGone(i) ? { id, error: 'is gone' } : { id, layers: [{ bytes, receiving: true, pieces }], from_peers: { [ids.at(i - 1)]: bytes } };
   });
-  const swarm = { image: 'docker.io/large:1', at: status.asked_at, layers: [{ digest: 'sha256:0', size }], platforms: [[0]], hosts };
+  const swarm = { image: 'docker.io/large:1', at: status.collected_at, layers: [{ digest: 'sha256:0', size }], platforms: [[0]], hosts };
   const body = Object.entries({ status, swarm }).map(([name, data]) => `event: ${name}\ndata: ${JSON.stringify(data)}\n\n`).join('');
   await page.route(/v1\/events/, route => route.fulfill({ body }));
   return swarm.image;

@@ -17,7 +17,7 @@ const hosts = deployment(swarm(2, 300), swarm(0, 200), { members: [] });
 
 test('the slow host comes first, with its rate, time, cause and senders', () => {
   assert.deepEqual(hosts.map(h => `${h.id} ${h.state}`), ['c receiving', 'd silent', 'a ready', 'b ready']);
-  assert.deepEqual([hosts[0].speed, hosts[0].left, hosts[0].slow], [50, 14, 'limits.download allows only 50 B/s from other hosts']);
+  assert.deepEqual([hosts[0].speed, hosts[0].left, hosts[0].slow], [50, 14, 'limits.peer_download allows only 50 B/s from other hosts']);
   assert.deepEqual(hosts[0].sources, [{ id: 'b', bytes: 200, active: true }, { id: 'a', bytes: 100, active: false }]);
 });
 
@@ -38,7 +38,7 @@ test('sizes have the units of p2pctl', () => {
 
 test('a restart does not count as traffic', () => {
   const status = (second, boot_id, bytes) => ({
-    asked_at: time(second),
+    collected_at: time(second),
     members: [{ id: 'a', node: { id: 'a', boot_id, upstream: { bytes_received: bytes }, served: { disk: { bytes }, peer: { bytes }, upstream: { bytes } } } }],
   });
   assert.deepEqual(linkRates(status(0, 'x', 10), status(2, 'x', 30)), [30, 10]);
@@ -47,7 +47,7 @@ test('a restart does not count as traffic', () => {
 
 test('a reboot breaks the quorum only when no voter may fail', () => {
   const member = { id: 'a', node: { swarms: {} } };
-  const risks = tolerance => rebootRisks(member, { members: [member] }, { tolerance, voters: [{ node: 'a', alive: true }] });
+  const risks = tolerance => rebootRisks(member, { members: [member] }, { failure_tolerance: tolerance, voters: [{ node: 'a', alive: true }] });
   assert.deepEqual(risks(1), []);
   assert.match(risks(0)[0], /no quorum/);
 });

@@ -41,7 +41,7 @@
   run_once: true # noqa: run-once[task]
   block:
     - name: Restore pushed images, pins and users
-      ansible.builtin.command: p2pctl catalog restore --set-aside
+      ansible.builtin.command: p2pctl catalog restore --pre-rotation
       delegate_to: "{{ groups.pullonce_servers | first }}"
       register: pullonce_restored
       changed_when: pullonce_restored.rc == 0
