@@ -89,6 +89,7 @@ func newMan(a *app) *cobra.Command {
 	}
 	cmd.RunE = a.command(func(_ context.Context, args []string) error {
 		cmd.Root().DisableAutoGenTag = true
+		cmd.Root().Long += "\n\n" + connectingHelp // help topics have no man page of their own
 		toMarkdown(cmd.Root())
 		return doc.GenManTree(cmd.Root(), &doc.GenManHeader{Source: "Pullonce " + version.String(), Manual: "Pullonce"},
 			args[0])

@@ -32,7 +32,7 @@ func TestEveryCommandHasAnExampleAManPageAndATestedSection(t *testing.T) {
 	}
 	for queue := []*cobra.Command{newRoot(io.Discard, io.Discard)}; len(queue) > 0; queue = queue[1:] {
 		cmd, path := queue[0], queue[0].CommandPath()
-		if queue = append(queue, cmd.Commands()...); cmd.Hidden {
+		if queue = append(queue, cmd.Commands()...); cmd.Hidden || cmd.IsAdditionalHelpTopicCommand() {
 			continue
 		}
 		for example := range strings.SplitSeq(cmd.Example, "\n") {
@@ -78,7 +78,7 @@ func TestTheListOfStableCommandsIsUpToDate(t *testing.T) {
 	var list strings.Builder
 	for queue := []*cobra.Command{newRoot(io.Discard, io.Discard)}; len(queue) > 0; queue = queue[1:] {
 		cmd := queue[0]
-		if cmd.Hidden {
+		if cmd.Hidden || cmd.IsAdditionalHelpTopicCommand() {
 			continue
 		}
 		queue = append(queue, cmd.Commands()...)

@@ -11,15 +11,10 @@ import (
 	"github.com/pullonce/pullonce/internal/support/version"
 )
 
-func newRoot(stdout, stderr io.Writer) *cobra.Command {
-	a := &app{stdout: stdout, stderr: stderr}
-	root := newGroup("p2pctl", "Inspect and manage a farm",
-		`p2pctl inspects and manages a farm. It connects to one node, which queries the others.
-
-Select the node with --socket, --address or the environment variable `+addressEnv+`.
+const connectingHelp = `Select the node with --socket, --address or the environment variable ` + addressEnv + `.
 By default, p2pctl uses the first of these addresses where a node is listening:
 /run/p2pd/p2pd.sock, /var/lib/p2pd/p2pd.sock, ./.p2pd/p2pd.sock,
-`+defaultHTTP+`.
+` + defaultHTTP + `.
 
 Over HTTP, p2pctl runs only read-only commands, because any local user could impersonate a
 node by listening on an unused port. Over a Unix socket, p2pctl trusts the node only if the
@@ -27,18 +22,28 @@ node runs as root, as you, or as the owner of /run/p2pd or /var/lib/p2pd.
 
 To connect from outside the farm, you need the "deploy" permission. Set --address to a
 comma-separated list of servers in the form https://host:port, and set the environment
-variables `+caFileEnv+`, `+userEnv+`, and `+passwordEnv+` or
-`+passwordFileEnv+`. See `+docsDir+`/ci.md.
+variables ` + caFileEnv + `, ` + userEnv + `, and ` + passwordEnv + ` or
+` + passwordFileEnv + `. See ` + docsDir + `/ci.md.`
+
+func newRoot(stdout, stderr io.Writer) *cobra.Command {
+	a := &app{stdout: stdout, stderr: stderr}
+	root := newGroup("p2pctl", "Inspect and manage a farm",
+		`p2pctl inspects and manages a farm. It connects to one node, which queries the others.
+To connect to a node on another host, see "p2pctl help connecting".
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 success but the farm has a
 problem that needs attention, 4 no node is reachable.`,
-		newStatus(a), newPulls(a), newWarm(a), newUnkeep(a), newPin(a), newUnpin(a), newRollback(a), newImage(a),
-		newInit(a), newJoin(a), newCatalog(a), newToken(a), newUser(a), newNode(a),
-		newCA(a), newConfig(a), newSetup(a), newDoctor(a), newVersion(a), newMan(a), newKube(a))
+		newMan(a), newKube(a))
+	addCommands(a, root)
 	root.Version = versionLine(*adminapi.VersionOf(version.String()))
 	root.SetVersionTemplate("p2pctl {{.Version}}")
 	root.SilenceUsage, root.SilenceErrors = true, true
-	root.PersistentPreRunE = func(*cobra.Command, []string) error { return a.prepare() }
+	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+		if cmd.Name() == "help" { // help must work even if the address is invalid
+			return nil
+		}
+		return a.prepare()
+	}
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.socket, "socket", "", "path of the node's unix socket")
 	flags.StringVar(&a.address, "address", "",
@@ -50,7 +55,31 @@ problem that needs attention, 4 no node is reachable.`,
 	root.SetOut(stdout)
 	addCompletion(a, root)
 	addExamples(root)
+	explainArgumentErrors(root)
+	root.SetFlagErrorFunc(explainFlagError)
 	return root
+}
+
+// addCommands adds the visible commands and help topics to root. The help lists the sections in this order.
+func addCommands(a *app, root *cobra.Command) {
+	section := func(title string, commands ...*cobra.Command) {
+		root.AddGroup(&cobra.Group{ID: title, Title: title + ":"})
+		for _, cmd := range commands {
+			cmd.GroupID = title
+			root.AddCommand(cmd)
+		}
+	}
+	section("Monitor the farm", newStatus(a), newPulls(a), newDoctor(a))
+	section("Set up hosts", newSetup(a), newInit(a), newJoin(a), newConfig(a))
+	section("Deploy and manage images", newWarm(a), newUnkeep(a), newPin(a), newUnpin(a), newRollback(a), newImage(a))
+	section("Administer the farm", newNode(a), newCatalog(a), newToken(a), newUser(a), newCA(a))
+
+	const other = "Other commands"
+	section(other, newVersion(a))
+	root.SetHelpCommandGroupID(other)
+	root.SetCompletionCommandGroupID(other)
+
+	root.AddCommand(&cobra.Command{Use: "connecting", Short: "How p2pctl connects to a node", Long: connectingHelp})
 }
 
 // newGroup returns a command that groups subcommands. Running it without a subcommand is a usage error.
