@@ -9,8 +9,8 @@ import (
 
 const fastStart = "fast start"
 
-// checkFastStart checks that fast start works. If fast start is disabled, the result is OK and states whether each
-// engine supports it.
+// checkFastStart checks that fast start works. If fast start is disabled, it returns a notice for each engine that
+// could use it.
 func checkFastStart(
 	ctx context.Context, engines []engineconfig.Engine, status imageapi.EngineStatus,
 ) (results []Result) {
@@ -34,11 +34,12 @@ func checkFastStart(
 		return append([]Result{checkSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
 	for _, f := range capable {
-		text := "off; this kernel and " + f.Engine.Name + " support it"
-		if err := f.CheckSupport(ctx); err != nil {
-			text = "off; not supported on this host: " + err.Error()
+		name := f.Engine.Name
+		text := "off; this kernel and " + name + " support it"
+		if f.CheckSupport(ctx) != nil {
+			text = "off; to see what this optional feature needs, run p2pctl setup " + name + " --fast-start --dry-run"
 		}
-		results = append(results, Result{fastStart, OK, text, ""})
+		results = append(results, Result{fastStart, Notice, text, ""})
 	}
 	return results
 }

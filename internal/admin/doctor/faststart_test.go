@@ -42,3 +42,18 @@ func TestDoctorSaysWhatUserNamespacesCostOnAnOldKernel(t *testing.T) {
 		}
 	}
 }
+
+func TestCheckFastStartOffIsNotice(t *testing.T) {
+	t.Setenv("PATH", t.TempDir()) // every engine command fails
+
+	results := checkFastStart(t.Context(), engineconfig.Engines(), imageapi.EngineStatus{})
+
+	if len(results) == 0 {
+		t.Fatal("checkFastStart() returned no results; want a notice")
+	}
+	for _, r := range results {
+		if r.Level != Notice || !strings.HasPrefix(r.Text, "off") || strings.Contains(r.Text, "not found") {
+			t.Errorf("checkFastStart() = %+v; want a notice that fast start is off, without an error", r)
+		}
+	}
+}
