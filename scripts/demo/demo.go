@@ -72,6 +72,9 @@ func (d *demo) run(ctx context.Context) (err error) {
 	}
 	cfg.Upstream = h.URL()
 	if d.explore {
+		if err := addDoctorImage(ctx, dir, h); err != nil {
+			return fmt.Errorf("add hello-world to the mock registry: %w", err)
+		}
 		return d.keepRunning(ctx, cfg, &mockHub{h, image})
 	}
 	d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) {

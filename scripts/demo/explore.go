@@ -44,15 +44,19 @@ func (d *demo) printCommands(f *farm, s *mockHub) {
 	d.say("  export P2PCTL_ADDRESS=%s", first.Admin().Address())
 	d.say("  p2pctl status")
 
-	// With the mock registry, suggest pulling a layer. With the real Docker Hub, the layer digests are not known yet,
-	// so suggest pulling the manifest instead.
-	what, path := "the manifest", "manifests/"+d.image.reference
+	// Request the manifest first, because a node records a pull only if it begins with a manifest. With the real Docker
+	// Hub, the layer digests are not known yet.
+	what := "the manifest"
+	paths := []string{"manifests/" + d.image.reference}
 	if s != nil {
-		what, path = "a layer", "blobs/"+s.image.Layers[0].Digest.String()
+		what = "a layer"
+		paths = append(paths, "blobs/"+s.image.Layers[0].Digest.String())
 	}
 	d.say("\nPull %s of %s through two nodes. The upstream sends it only once:", what, d.image)
 	for _, n := range []*procfarm.Node{first, second} {
-		d.say("  curl -f -o /dev/null %s/v2/%s/%s", n.Registry, d.image.repository, path)
+		for _, path := range paths {
+			d.say("  curl -f -o /dev/null %s/v2/%s/%s", n.Registry, d.image.repository, path)
+		}
 	}
 
 	d.say("\nOr pull the whole image, if Docker Engine is running on this machine:")

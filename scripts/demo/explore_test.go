@@ -48,6 +48,8 @@ func TestSystemTheCommandsThatMakeFarmPrintsWork(t *testing.T) {
 		{"curl -fsS " + find(`Dashboard: (.*)`), "<title>"},
 		{status, "3 members"},
 		{pull, ""},
+		{"p2pctl pulls", "docker.io/"},
+		{"p2pctl doctor || true", "√ test pull"}, // the other checks depend on this machine's engines
 		{find(`  (p2pctl warm .*)`), "3 of 3 hosts ready"},
 		{find(`  (kill .*)`), ""},
 	} {

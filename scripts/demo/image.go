@@ -47,6 +47,15 @@ func makeImage(ctx context.Context, dir string, sizes []int64) (*images.Image, e
 	return image, nil
 }
 
+// addDoctorImage builds a small image in dir, and stores it under the name that p2pctl doctor uses for its test pull.
+func addDoctorImage(ctx context.Context, dir string, registry images.Store) error {
+	image, err := images.Build(ctx, dir, images.Spec{Layers: images.RandomLayers(1, 4<<10)})
+	if err != nil {
+		return err
+	}
+	return image.AddTo(registry, "library/hello-world", "latest")
+}
+
 type sourceFile struct {
 	path string
 	size int64
