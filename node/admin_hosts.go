@@ -27,9 +27,10 @@ func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
 	err := o.n.hosts.Remove(ctx, id)
 	switch {
 	case errors.Is(err, hosts.ErrAlive):
+		m, _ := o.n.gossip.Member(id)
 		return fmt.Errorf(
-			"%w: %w: drain it with p2pctl node drain, then stop it; the node will be removed automatically",
-			adminapi.ErrRefused, err)
+			"%w: %w: drain it with p2pctl node drain %s, then stop it; the node will be removed automatically",
+			adminapi.ErrRefused, err, adminapi.HostArgument(m.Name, id))
 	case errors.Is(err, hosts.ErrUnknown):
 		return fmt.Errorf("%w: %w: see p2pctl node ls", adminapi.ErrUnknownID, err)
 	}
@@ -65,7 +66,7 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 		return drain.Progress{}, adminapi.ErrUnknownID
 	}
 	if !m.Alive() {
-		const advice = "if its host is permanently gone, use p2pctl node rm"
+		advice := "if its host is permanently gone, use p2pctl node rm " + adminapi.HostArgument(m.Name, id)
 		return drain.Progress{}, fmt.Errorf("%w: node %s is not running: %s", adminapi.ErrRefused, m.Name, advice)
 	}
 	conn, err := n.conn(m.PeerAddr)

@@ -59,7 +59,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	}
 	var late error
 	if len(r.Blocks) > 0 && to != "" {
-		a.inform("no tag was pinned to the image, so --to has no effect; to pin a tag, use p2pctl warm --pin")
+		a.inform("no tag was pinned to the image, so --to has no effect; to pin a tag, use p2pctl warm IMAGE --pin")
 	}
 	if len(r.Blocks) == 0 {
 		if to == "" {

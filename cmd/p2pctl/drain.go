@@ -73,9 +73,10 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 		return err
 	}
 	if !wait {
-		return a.print(d,
-			printable(fmt.Sprintf(
-				"node %s is draining: run p2pctl node drain to wait until it finishes", a.withHostNames(d.Node)))+"\n")
+		name := a.withHostNames(d.Node)
+		text := fmt.Sprintf("node %s is draining: run p2pctl node drain %s to wait until it finishes",
+			name, adminapi.HostArgument(name, d.Node))
+		return a.print(d, printable(text)+"\n")
 	}
 	if d, err = a.awaitDrain(ctx, id, d); err != nil {
 		return err

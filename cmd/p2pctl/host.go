@@ -261,7 +261,7 @@ func (a *app) checkUpstreams(
 			"and repeat this command", e.Name, u.Registry, u.Cause, u.Fix)
 		if u.IsMirrored {
 			err = fmt.Errorf(
-				"%w. Until then, the mirror makes pulls slower; to remove it, use p2pctl setup --undo", err)
+				"%w. Until then, the mirror makes pulls slower; to remove it, use p2pctl setup %s --undo", err, e.Name)
 		}
 		plan.failure = cmp.Or(plan.failure, err)
 	}

@@ -36,5 +36,5 @@ func privateWarning(image oci.Image) string {
 	}
 	return fmt.Sprintf("%s is private. Docker and Podman do not send credentials to mirrors, so they bypass the pin "+
 		"and pull from the upstream. For Docker, %s. For any engine, add the repository to upstreams.%s.shared, "+
-		"or use p2pctl warm --pin --engine.", image.ByTag(), forDocker, upstream)
+		"or use p2pctl warm %[1]s --pin --engine.", image.ByTag(), forDocker, upstream)
 }

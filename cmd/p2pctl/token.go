@@ -55,7 +55,7 @@ func (a *app) createToken(ctx context.Context, server bool, expires time.Duratio
 	case expires > 0:
 		a.inform("agent token %s lets hosts join until %s", t.ID, formatTime(t.Expires))
 	default:
-		a.inform("agent token %s lets hosts join until you revoke it with p2pctl token revoke", t.ID)
+		a.inform("agent token %s lets hosts join until you revoke it with p2pctl token revoke %[1]s", t.ID)
 	}
 	address := "HOST"
 	if node, err := a.client.Node(ctx, a.queryTimeout()); err == nil && node.Addresses.Gossip != "" {

@@ -60,7 +60,7 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	}
 	switch exists := slices.Contains(list.Users, name); {
 	case exists && isNew:
-		return fmt.Errorf("user %s already exists: use p2pctl user passwd to change the password", name)
+		return fmt.Errorf("user %s already exists: use p2pctl user passwd %[1]s to change the password", name)
 	case !exists && !isNew:
 		return fmt.Errorf("there is no user %s: run p2pctl user ls to list all users", name)
 	}

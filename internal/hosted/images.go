@@ -68,7 +68,8 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 		for _, t := range tags {
 			tag := oci.Image{Repository: g.repo, Tag: t.Name, Digest: t.Digest}
 			if _, pinned := g.pins[t.Name]; pinned {
-				return nil, fmt.Errorf("%w: %s is pinned: run p2pctl unpin first", imageapi.ErrRefused, tag.ByTag())
+				return nil, fmt.Errorf("%w: %s is pinned: run p2pctl unpin %[2]s first",
+					imageapi.ErrRefused, tag.ByTag())
 			}
 			removed = append(removed, tag)
 		}

@@ -133,7 +133,8 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 			tags = append(tags, t)
 		} else if d, pinned := g.pins[t.Name]; pinned && isNamed(catalog.Tag{Name: t.Name, Digest: d}) {
 			// The tag now points to a newer import. Removing the pin would silently switch clients to that image.
-			return nil, nil, fmt.Errorf("%w: %s:%s is pinned to this previously imported image: run p2pctl unpin first",
+			return nil, nil, fmt.Errorf(
+				"%w: %s:%s is pinned to this previously imported image: run p2pctl unpin %[2]s:%[3]s first",
 				imageapi.ErrRefused, image.Repository, t.Name)
 		}
 	}

@@ -60,6 +60,7 @@ func pinnedError(pin catalog.Pin) error {
 		until = " until " + pin.Until.Format(time.RFC3339)
 	}
 	return &auth.DeniedError{
-		Message: fmt.Sprintf("%s is pinned at %s%s: run p2pctl unpin to remove the pin", pin.Name, pin.Digest, until),
+		Message: fmt.Sprintf("%s is pinned at %s%s: run p2pctl unpin %[1]s to remove the pin",
+			pin.Name, pin.Digest, until),
 	}
 }

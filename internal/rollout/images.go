@@ -215,7 +215,7 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	}
 	if o.kindOf(images[0]) != imageapi.Hosted {
 		return imageapi.Result{}, fmt.Errorf(
-			"%w: %s belongs to an upstream registry: use p2pctl rollback to pin it to an "+
+			"%w: %s belongs to an upstream registry: use p2pctl rollback %[2]s to pin it to an "+
 				"earlier digest", imageapi.ErrRefused, images[0].ByTag())
 	}
 	if err := o.checkBlocked(ctx, images[0]); err != nil {
@@ -248,7 +248,8 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 		return out, err
 	}
 	if pins := o.describe(imageapi.Image{Name: image}).Pins; len(pins) > 0 {
-		return out, fmt.Errorf("%w: %s is pinned: run p2pctl unpin first", imageapi.ErrRefused, pins[0].Name.ByTag())
+		return out, fmt.Errorf("%w: %s is pinned: run p2pctl unpin %[2]s first",
+			imageapi.ErrRefused, pins[0].Name.ByTag())
 	}
 	// A layer's owner may not have the manifest, so send every member the image's full list of digests.
 	c, _ := readContent(o.heldManifests(ctx), image.Digest, nil)

@@ -1,6 +1,7 @@
 package adminapi
 
 import (
+	"regexp"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -66,4 +67,17 @@ type MemberProbe struct {
 	ReachesBack bool    `json:"reaches_back"`         // whether it can reach this node's peer port
 	UDP         bool    `json:"udp"`                  // whether it responds to gossip over UDP
 	ClockOffset float64 `json:"clock_offset_seconds"` // how far its clock is ahead of this node's
+}
+
+var plainWord = regexp.MustCompile(`^\w[\w.-]*$`)
+
+// HostArgument returns the argument that identifies a host in a suggested command. Hosts choose their own names, so it
+// falls back to the ID, and then to a placeholder, if the name is not safe to paste into a shell.
+func HostArgument(name, id string) string {
+	for _, text := range []string{name, id} {
+		if plainWord.MatchString(text) {
+			return text
+		}
+	}
+	return "NAME"
 }

@@ -70,7 +70,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	}
 	reached := len(members) - len(to)
 	hint := "start p2pd on the affected hosts and open the TCP ports shown; if a host is permanently gone, " +
-		"remove it with p2pctl node rm"
+		"remove it with p2pctl node rm NAME"
 	if reached == 0 {
 		hint = "check this host's network first; then " + hint
 	}

@@ -16,6 +16,8 @@ import (
 // section of docs/runbook.md.
 type warningKind struct{ name, advice string }
 
+const unreachableAdvice = "check the host's network and the output of `systemctl status p2pd` on that host"
+
 const privateAdvice = "for Docker, run `p2pctl setup docker --proxy` and log in; " +
 	"for other engines, add the repositories to upstreams.NAME.shared"
 
@@ -32,14 +34,11 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
 	{adminapi.WarnServers, "start a server"},
-	{
-		adminapi.WarnUnreachable, "check the host's network and the output of `systemctl status p2pd` on that host, " +
-			"or run `p2pctl node rm` if the host is permanently gone",
-	},
+	{adminapi.WarnUnreachable, unreachableAdvice},
 	{
 		adminapi.WarnBlocked,
 		"replace the containers that use the blocked image, and remove the image; " +
-			"`p2pctl image inspect` lists the affected hosts",
+			"`p2pctl image inspect IMAGE` lists the affected hosts",
 	},
 	{adminapi.WarnDisk, "free disk space on that host, or lower cache.min_free"},
 	{adminapi.WarnAlarm, "read `journalctl -u p2pd` on that host"},
@@ -58,7 +57,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnPrivate, privateAdvice},
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
 	{adminapi.WarnTag, "pull the tag on that host to get the pinned image"},
-	{adminapi.WarnOutdated, "replace the outdated containers; `p2pctl image inspect` lists the affected hosts"},
+	{adminapi.WarnOutdated, "replace the outdated containers; `p2pctl image inspect IMAGE` lists the affected hosts"},
 	{adminapi.WarnImageSpace, "raise hosted.max_size or cache.max_size on that server"},
 	{adminapi.WarnPin, "pin the tag again without --ttl, or check that the upstream tag points to the right digest"},
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},

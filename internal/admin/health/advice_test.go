@@ -82,3 +82,11 @@ func TestTheSummaryNamesANodeThatIsStillJoining(t *testing.T) {
 		}
 	})
 }
+
+func TestAdviceIncludesHostToRemove(t *testing.T) {
+	s := assess(testMember{id: "a"}, testMember{id: "b", err: syscall.ECONNREFUSED})
+
+	if got, want := s.Warnings[0].Advice, "`p2pctl node rm b`"; !strings.Contains(got, want) {
+		t.Errorf("advice = %q; want it to contain %q", got, want)
+	}
+}

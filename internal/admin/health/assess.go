@@ -106,6 +106,9 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	}
 	if m.Node == nil {
 		s.warn(adminapi.WarnUnreachable, m.ID, unreachableText(m))
+		s.Warnings[len(s.Warnings)-1].Advice = fmt.Sprintf(
+			"%s, or run `p2pctl node rm %s` if the host is permanently gone",
+			unreachableAdvice, adminapi.HostArgument(m.Name, m.ID))
 		return
 	}
 	s.checkHost(m.Node)

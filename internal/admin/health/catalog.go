@@ -138,7 +138,7 @@ func (s *assessment) checkQuorum() bool {
 		"pulling a hosted image by tag may fail or return an outdated image (see hosted.stale_tag_ttl)")
 	for i, w := range s.Warnings {
 		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // p2pctl node rm needs a quorum
-			s.Warnings[i].Advice = "check the host's network and the output of `systemctl status p2pd` on that host"
+			s.Warnings[i].Advice = unreachableAdvice
 		}
 	}
 	return true
