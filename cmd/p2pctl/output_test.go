@@ -15,7 +15,7 @@ import (
 )
 
 func TestWarningsAreRedOnlyInColour(t *testing.T) {
-	s := adminapi.FarmStatus{Warnings: []adminapi.Warning{{Kind: adminapi.WarnTrust, Text: "none"}}}
+	s := adminapi.FarmStatus{Warnings: []adminapi.Warning{{Kind: adminapi.WarnTrust, Text: "none", Degrades: true}}}
 	if got := (statusView{colour: true}).text(s); !strings.HasSuffix(got, "\n\x1b[31mwarning: none\x1b[0m\n") {
 		t.Errorf("text(colour) = %q; want a red warning at its end", got)
 	}

@@ -30,8 +30,8 @@ func newStatus(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the farm's health, its hosts, and the traffic it has saved",
-		Long: `p2pctl status reports whether the farm is healthy and, if not, what to do. It then lists the
-hosts, the pins, and the traffic saved. If the farm has more than 50 hosts, only 20 are
+		Long: `p2pctl status reports whether the farm is healthy. It then lists the hosts, the pins, the
+traffic saved, and any problems with advice. If the farm has more than 50 hosts, only 20 are
 shown: hosts with a problem first, then the servers.
 
   SERVED   bytes that the host's engines have pulled
@@ -118,8 +118,8 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	shows := func(kind string) bool {
 		return v.wide || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == kind })
 	}
-	if s.Summary != "" {
-		line(s.Summary, s.Degraded)
+	if text := headline(s); text != "" {
+		line(text, s.Degraded)
 		line("", false)
 	}
 	members, warnings := s.Members, s.Warnings
@@ -153,17 +153,56 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	if len(s.Warnings) > 0 {
 		line("", false)
 	}
-	for i, w := range warnings {
-		text := w.String()
-		if !w.Since.IsZero() {
-			text += " (since " + formatTime(w.Since) + ")"
-		}
-		out.WriteString(warningText(text, v.colour))
-		if w.Advice != "" && (i+1 == len(warnings) || warnings[i+1].Advice != w.Advice) {
+	for _, w := range warnings {
+		line(problemLine(w), w.Degrades)
+		if w.Advice != "" {
 			line("  to do: "+w.Advice+" ("+docsPage("runbook.md#"+w.Kind)+")", false)
 		}
 	}
 	return out.String()
+}
+
+// headline returns the first line of the status. It only counts the problems, because they are listed at the end.
+func headline(s adminapi.FarmStatus) string {
+	if len(s.Warnings) == 0 {
+		return s.Summary
+	}
+
+	warnings := 0
+	for _, w := range s.Warnings {
+		if w.Degrades {
+			warnings++
+		}
+	}
+	var counts []string
+	if warnings > 0 {
+		counts = append(counts, plural(warnings, "warning"))
+	}
+	if notices := len(s.Warnings) - warnings; notices > 0 {
+		counts = append(counts, plural(notices, "notice"))
+	}
+
+	verdict := "The farm works."
+	if s.Degraded {
+		verdict = "The farm needs attention."
+	}
+	return fmt.Sprintf("%s See %s below.", verdict, strings.Join(counts, " and "))
+}
+
+// problemLine formats a warning or notice, including the time when the problem began.
+func problemLine(w adminapi.Warning) string {
+	text := "notice: " + w.String()
+	if w.Degrades {
+		text = "warning: " + w.String()
+	}
+
+	if w.Since.IsZero() {
+		return text
+	}
+	if unclosed, ok := strings.CutSuffix(text, ")"); ok { // avoid two parentheses in a row
+		return unclosed + "; since " + formatTime(w.Since) + ")"
+	}
+	return text + " (since " + formatTime(w.Since) + ")"
 }
 
 func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
@@ -173,7 +212,7 @@ func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Memb
 func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 	for len(warnings) > 0 {
 		first, kept, omitted := warnings[0], 0, 0
-		for len(warnings) > 0 && warnings[0].Kind == first.Kind {
+		for len(warnings) > 0 && warnings[0].Kind == first.Kind && warnings[0].Degrades == first.Degrades {
 			w := warnings[0]
 			warnings = warnings[1:]
 			if w.Member != "" && kept >= warningsPerKind {
@@ -185,7 +224,7 @@ func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 		}
 		if omitted > 0 {
 			text := fmt.Sprintf("and %d more of type %q", omitted, first.Kind)
-			folded = append(folded, adminapi.Warning{Kind: first.Kind, Advice: first.Advice, Text: text})
+			folded = append(folded, adminapi.Warning{Kind: first.Kind, Degrades: first.Degrades, Text: text})
 		}
 	}
 	return folded

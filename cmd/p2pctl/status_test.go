@@ -65,7 +65,7 @@ func TestTheStatusOfALargeFarmFitsOnAScreen(t *testing.T) {
 		adminapi.Warning{Kind: adminapi.WarnAlarm, Member: "host-500", Text: "broken"})
 	text := statusView{}.text(s)
 	lines := strings.Split(text, "\n")
-	if len(lines) > 40 || !strings.HasPrefix(lines[1], "host-500") {
+	if len(lines) > 40 || !strings.HasPrefix(lines[3], "host-500") {
 		t.Errorf("status is\n%s\nwant at most 40 lines, and host-500 first", text)
 	}
 	for _, want := range []string{"and 980 more hosts", "broken", `and 297 more of type "disk"`, "free it"} {
@@ -75,5 +75,40 @@ func TestTheStatusOfALargeFarmFitsOnAScreen(t *testing.T) {
 	}
 	if rows := strings.Count(statusView{all: true}.text(s), "host-"); rows != 1301 {
 		t.Errorf("status --all names hosts %d times; want 1000 rows and 301 warnings", rows)
+	}
+}
+
+func TestStatusPrintsEachProblemOnce(t *testing.T) {
+	s := adminapi.FarmStatus{
+		Summary:  "The farm needs attention: a is gone; start it.",
+		Degraded: true,
+		Warnings: []adminapi.Warning{
+			{Kind: adminapi.WarnUnreachable, Member: "a", Text: "is gone", Advice: "start it", Degrades: true},
+			{Kind: adminapi.WarnUnreachable, Member: "b", Text: "is gone", Advice: "start it", Degrades: true},
+		},
+	}
+
+	text := statusView{}.text(s)
+
+	for _, problem := range []string{"a is gone", "b is gone"} {
+		if strings.Count(text, problem) != 1 || !strings.Contains(text, problem+"\n  to do: start it") {
+			t.Errorf("status is\n%s\nwant %q once, with its advice on the next line", text, problem)
+		}
+	}
+}
+
+func TestStatusNoticeIsNotRed(t *testing.T) {
+	s := adminapi.FarmStatus{Warnings: []adminapi.Warning{{Kind: adminapi.WarnPin, Text: "a pin expires"}}}
+
+	if got := (statusView{colour: true}).text(s); strings.Contains(got, "\x1b") {
+		t.Errorf("status = %q; want no colour", got)
+	}
+}
+
+func TestStatusSanitizesSummary(t *testing.T) {
+	got := statusView{}.text(adminapi.FarmStatus{Summary: "\x1b[2J"})
+
+	if want := "?[2J\n"; !strings.HasPrefix(got, want) {
+		t.Errorf("status = %q; want the prefix %q", got, want)
 	}
 }

@@ -93,9 +93,8 @@ func TestSystemTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T
 	}
 	must(f.Await(ctx, func(ctx context.Context) error {
 		out, _ := left.Control(ctx, p2pctl(t), "status").Output()
-		if !strings.Contains(strings.Join(strings.Fields(string(out)), " "),
-			"pulling a hosted image by tag may fail or return an outdated image "+
-				"(see hosted.stale_tag_ttl); start p2pd on") {
+		const effect = "pulling a hosted image by tag may fail or return an outdated image (see hosted.stale_tag_ttl"
+		if !strings.Contains(string(out), effect) || !strings.Contains(string(out), "to do: start p2pd on") {
 			return fmt.Errorf("p2pctl status does not say what is missing:\n%s", out)
 		}
 		return nil

@@ -58,5 +58,5 @@ func (w Warning) String() string {
 	case w.Kind == WarnUnreachable:
 		return cmp.Or(w.Name, w.Member) + " " + w.Text
 	}
-	return fmt.Sprintf("%s: %s: %s", cmp.Or(w.Name, w.Member), w.Kind, w.Text)
+	return fmt.Sprintf("on %s, %s", cmp.Or(w.Name, w.Member), w.Text)
 }

@@ -181,12 +181,8 @@ func (s *assessment) summary() string {
 	if s.Degraded {
 		opening = "The farm needs attention:"
 	}
-	problem := w.String()
-	if w.Member != "" && w.Kind != adminapi.WarnUnreachable {
-		problem = "on " + cmp.Or(w.Name, w.Member) + ", " + w.Text
-	}
 	if len(s.Warnings) > 1 {
 		more = fmt.Sprintf(" (first of %d warnings)", len(s.Warnings))
 	}
-	return fmt.Sprintf("%s %s; %s%s.", opening, problem, w.Advice, more)
+	return fmt.Sprintf("%s %s; %s%s.", opening, w, w.Advice, more)
 }
