@@ -230,7 +230,7 @@ func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) 
 	if err != nil && client.HasCredentials(s.repo.Path) {
 		d, _, err = client.As(upstream.Farm()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
 	}
-	return d.Digest, explainDenial(s.repo, err)
+	return d.Digest, explainDenial(s.repo, upstream.TrimRequest(err))
 }
 
 func (s upstreamBackend) allowFarm(ctx context.Context) error {

@@ -68,8 +68,8 @@ const (
 )
 
 var (
-	errGone       = errors.New("is gone")
-	errNoResponse = errors.New("is not responding")
+	errGone       = errors.New("the node is offline")
+	errNoResponse = errors.New("the node is not responding")
 )
 
 // A client makes calls to members, including this node. Use it through invoke, invokeAll and invokeLeader.

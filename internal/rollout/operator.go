@@ -118,7 +118,7 @@ func (o *Operator) resolve(ctx context.Context, image oci.Image) (oci.Image, err
 		image.Digest, err = oci.ParseDigest(r.GetDigest())
 	}
 	if err != nil {
-		return image, fmt.Errorf("resolve %s: %w", image, err)
+		return image, fmt.Errorf("cannot resolve %s: %w", image, err)
 	}
 	return image, nil
 }

@@ -118,7 +118,24 @@ func (c *Client) wrapError(ctx context.Context, operation string, err error) err
 	} else if errors.Is(err, oci.ErrUnavailable) {
 		c.counters.failures.Add(1)
 	}
-	return fmt.Errorf("%s at %s: %w", operation, c.cfg.Name, err)
+	return &requestError{request: operation + " at " + c.cfg.Name, cause: err}
+}
+
+type requestError struct {
+	request string
+	cause   error
+}
+
+func (e *requestError) Error() string { return fmt.Sprintf("%s: %v", e.request, e.cause) }
+func (e *requestError) Unwrap() error { return e.cause }
+
+// TrimRequest removes the description of the request from a Client's error, for callers that provide their own.
+// It returns other errors unchanged.
+func TrimRequest(err error) error {
+	if failed, ok := errors.AsType[*requestError](err); ok {
+		return failed.cause
+	}
+	return err
 }
 
 // share runs the given function once for all concurrent callers with the same key, and returns its result to each. The
