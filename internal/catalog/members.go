@@ -112,6 +112,16 @@ func (ms *members) isDraining() bool {
 	return self.State == member.Draining
 }
 
+// drainedServer returns the name of a running server that is out of service, or "" if there is none.
+func (ms *members) drainedServer() string {
+	for _, m := range ms.parts.Farm.Members() {
+		if m.Server && m.State == member.Draining {
+			return m.Label()
+		}
+	}
+	return ""
+}
+
 // nameOf returns a node's name, or its ID if the name is unknown.
 func (ms *members) nameOf(node string) string {
 	m, _ := ms.parts.Farm.Member(node)

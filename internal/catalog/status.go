@@ -184,8 +184,12 @@ func (c *Catalog) problem(r *replica, s Status, working int) string {
 		return fmt.Sprintf("only %d of %d voters are healthy, so pushes will fail if one more server is lost",
 			working, len(s.Voters))
 	case c.cfg.Expect >= 3: // warn only if the farm is meant to have three or more servers
+		if name := c.members.drainedServer(); name != "" {
+			return "the catalog has fewer than 3 voters while " + name + " is drained, " +
+				"so pushes will fail if another server is lost"
+		}
 		return "the catalog has fewer than 3 voters, so pushes will fail if one server is lost: " +
-			"add servers, or lower catalog.expect"
+			"start any stopped servers, add servers, or lower catalog.expect"
 	}
 	return ""
 }

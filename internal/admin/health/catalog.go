@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // startupGrace is how long a node may wait for the catalog after startup before a warning is raised.
@@ -89,13 +90,31 @@ func (s *assessment) checkCatalog() {
 		}
 	}
 	for _, problem := range slices.Sorted(maps.Keys(members)) {
-		if ids := members[problem]; len(ids) == 1 && len(s.Members) > 1 {
+		switch ids := members[problem]; {
+		case len(ids) == 1 && len(s.Members) > 1:
 			s.warn(adminapi.WarnCatalog, ids[0], problem)
-		} else {
-			s.warn(adminapi.WarnCatalog, "",
-				fmt.Sprintf("%s, on %d of %d members", problem, len(ids), s.Totals.Members))
+		case len(ids) >= s.Totals.Answered:
+			s.warn(adminapi.WarnCatalog, "", problem)
+		default:
+			s.warn(adminapi.WarnCatalog, "", problem+" (reported by "+summarizeList(ids)+")")
+		}
+		s.Warnings[len(s.Warnings)-1].Advice = s.drainAdvice()
+	}
+}
+
+// drainAdvice suggests returning a drained server to service if the catalog has a leader but too few voters to tolerate
+// a failure. Otherwise, it returns "".
+func (s *assessment) drainAdvice() string {
+	if s.Catalog.Leader == "" || s.Catalog.Voters >= 3 {
+		return ""
+	}
+	for _, m := range s.Members {
+		if m.Server && m.Answered && m.State == member.Draining {
+			return fmt.Sprintf("if the maintenance of %s is finished, run `p2pctl node drain %[1]s --cancel`",
+				adminapi.HostArgument(m.Name, m.ID))
 		}
 	}
+	return ""
 }
 
 // checkReplicas warns about each server whose catalog replica cannot start. It reports whether it found any.

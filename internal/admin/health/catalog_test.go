@@ -59,7 +59,7 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 			"no quorum",
 			[]testMember{with("a", 100, lost, three), with("b", 100, lost, three)},
 			true,
-			`["catalog : no quorum, on 2 of 2 members"]`,
+			`["catalog : no quorum"]`,
 		},
 		{
 			"one without",
@@ -67,12 +67,18 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 			true,
 			`["catalog b: no quorum"]`,
 		},
+		{
+			"two without",
+			[]testMember{with("a", 100, voter, three), with("b", 100, lost, three), with("c", 100, lost, three)},
+			true,
+			`["catalog : no quorum (reported by b, c)"]`,
+		},
 		{"just started", []testMember{with("a", 10, waiting, three)}, false, `[]`},
 		{
 			"still waiting",
 			[]testMember{with("a", 100, waiting, three)},
 			true,
-			`["catalog : waiting for a catalog, on 1 of 1 members"]`,
+			`["catalog : waiting for a catalog"]`,
 		},
 		{
 			"two catalogs",

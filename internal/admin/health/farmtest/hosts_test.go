@@ -7,6 +7,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -92,6 +93,53 @@ func TestARestartRaisesNoWarningAboutTheRingOrTheAddress(t *testing.T) {
 				}
 				return state == member.Active
 			})
+		}
+	})
+}
+
+func TestRemoveNodeAdviceIncludesTarget(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		agent := f.Nodes[1]
+
+		_, err := f.Nodes[0].Admin().RemoveNode(t.Context(), agent.ID())
+
+		if want := "p2pctl node drain " + agent.Config.Name; err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("RemoveNode() of a running host = %v; want an error with %q", err, want)
+		}
+	})
+}
+
+func TestStatusReportsDrainedServer(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		server := f.Nodes[0]
+		drained := f.Nodes[1]
+		time.Sleep(time.Minute) // all servers become voters
+
+		if _, err := server.Admin().DrainNode(t.Context(), drained.ID(), false); err != nil {
+			t.Fatal(err)
+		}
+		f.Eventually("a drained server", func() bool {
+			d, err := server.Admin().DrainProgress(t.Context(), drained.ID(), adminapi.DefaultQueryTimeout)
+			return err == nil && d.Drained
+		})
+		time.Sleep(time.Minute)
+
+		name := drained.Config.Name
+		wantFirstLine(t, server, true, "while "+name+" is drained.*`p2pctl node drain "+name+" --cancel`")
+	})
+}
+
+func TestPinErrorMentionsOperationOnce(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		request := imageapi.Request{Images: []string{"team/missing:1"}}
+
+		_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.SetPin, request)
+
+		if err == nil || strings.Count(err.Error(), "resolve") != 1 {
+			t.Errorf("pin of a missing image = %v; want an error that mentions the operation once", err)
 		}
 	})
 }
