@@ -63,7 +63,7 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 	}
 	m, known := n.gossip.Member(id)
 	if !known {
-		return drain.Progress{}, adminapi.ErrUnknownID
+		return drain.Progress{}, fmt.Errorf("%w: %w: see p2pctl node ls", adminapi.ErrUnknownID, hosts.ErrUnknown)
 	}
 	if !m.Alive() {
 		advice := "if its host is permanently gone, use p2pctl node rm " + adminapi.HostArgument(m.Name, id)
