@@ -74,7 +74,8 @@ var upstreamAdvice = map[string]string{
 		"add its CA to the registry's ca_file or to the host's trust store; " +
 		"a restart is required only if the ca_file path changes",
 	adminapi.CauseRateLimit: "add credentials for the upstream to p2pd.yaml and restart p2pd, " +
-		"or look up the image's digest with `p2pctl image ls` and pin the tag with `p2pctl pin --digest`",
+		"or look up the image's digest with `p2pctl image ls` " +
+		"and pin the tag with `p2pctl pin --digest DIGEST IMAGE`",
 }
 
 // checkUpstreams adds a warning or a notice for each upstream whose requests fail on some members.

@@ -135,11 +135,11 @@ func allowWithoutAuth(c auth.Caller, g *Grant, action auth.Action) error {
 	case g.ReadOnly:
 		return &auth.DeniedError{Message: "pushing or deleting hosted images requires a user account, " +
 			"but none exists: " +
-			"add one with `p2pctl user add`, or set `hosted.anonymous_writes: true` on the servers"}
+			"add one with `p2pctl user add NAME`, or set `hosted.anonymous_writes: true` on the servers"}
 	case !c.Local:
 		return &auth.DeniedError{Message: "pushing or deleting images from another host requires a user account, " +
 			"but none exists: " +
-			"add one with `p2pctl user add`, or push through a loopback address"}
+			"add one with `p2pctl user add NAME`, or push through a loopback address"}
 	}
 	return nil
 }
