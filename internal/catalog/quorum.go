@@ -113,7 +113,7 @@ func (c *Catalog) CanLose(id string) error {
 	}
 	if need := quorumOf(len(voters)); left < need {
 		return fmt.Errorf(
-			"the catalog needs %d of its %d voters, but only %d healthy voters would remain: add a server first",
+			"%d of its %d voters must be healthy, but only %d would remain; start or add a server first",
 			need, len(voters), left)
 	}
 	return nil
