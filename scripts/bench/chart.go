@@ -13,14 +13,15 @@ import (
 const (
 	chartWidth = 820
 	barsLeft   = 10
-	barsWidth  = 540
+	barsWidth  = 500
 	lineHeight = 18
 )
 
 const chartStart = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %[1]d %[2]d" width="%[1]d" ` +
-	`font-family="sans-serif" font-size="12">
+	`font-family="sans-serif" font-size="13">
 <rect width="%[1]d" height="%[2]d" fill="white"/>
-<text x="10" y="20" fill="#555">Shorter is better. Bars show the median, and thin lines show the range.</text>
+<text x="10" y="20" fill="#555">Shorter is better. Bars show the median, and thin lines show the range.
+Each scenario has its own scale.</text>
 `
 
 type bar struct {
@@ -28,34 +29,26 @@ type bar struct {
 	values        samples
 }
 
-// chart returns an SVG bar chart of the rows that compare a duration with a baseline, or "" if there are none. All bars
-// use the same scale.
-func chart(results []*result) string {
-	var rows []*row
-	var longest float64
-	for _, r := range results {
-		for _, w := range r.Rows {
-			if w.Unit != "s" || len(w.Compared) == 0 {
-				continue
-			}
-			rows = append(rows, w)
-			for _, b := range barsOf(w) {
-				longest = max(longest, slices.Max(b.values))
-			}
-		}
-	}
-	if len(rows) == 0 {
-		return ""
-	}
-
-	x := func(seconds float64) int { return barsLeft + int(barsWidth*seconds/longest) }
+// chart returns an SVG bar chart with one panel for each row. Each panel has its own scale, because the rows measure
+// unrelated scenarios.
+func chart(summary []summaryRow) string {
 	var body strings.Builder
 	y := 20
-	for _, w := range rows {
-		y += lineHeight + 10
-		title := html.EscapeString(strings.ReplaceAll(w.What, "`", ""))
-		fmt.Fprintf(&body, "<text x=\"%d\" y=\"%d\" font-weight=\"bold\">%s</text>\n", barsLeft, y, title)
-		for _, b := range barsOf(w) {
+	for _, w := range summary {
+		y += 2 * lineHeight
+		fmt.Fprintf(&body, "<text x=\"%d\" y=\"%d\" font-weight=\"bold\">%s</text>\n",
+			barsLeft, y, html.EscapeString(w.What))
+		y += lineHeight
+		fmt.Fprintf(&body, "<text x=\"%d\" y=\"%d\" fill=\"#555\">%s</text>\n", barsLeft, y, html.EscapeString(w.links))
+
+		baseline := w.Compared[0]
+		longest := max(slices.Max(w.Pullonce), slices.Max(baseline.Samples))
+		x := func(seconds float64) int { return barsLeft + int(barsWidth*seconds/longest) }
+		bars := []bar{
+			{label: "with Pullonce", colour: "#4c8fd0", values: w.Pullonce},
+			{label: baseline.Name, colour: "#c4c4c4", values: baseline.Samples},
+		}
+		for _, b := range bars {
 			y += lineHeight
 			left, right := x(slices.Min(b.values)), x(slices.Max(b.values))
 			fmt.Fprintf(&body, `<path d="M%d %dH%d" stroke="%s" stroke-width="14"/>`,
@@ -66,16 +59,4 @@ func chart(results []*result) string {
 		}
 	}
 	return fmt.Sprintf(chartStart, chartWidth, y+lineHeight) + body.String() + "</svg>\n"
-}
-
-func barsOf(w *row) []bar {
-	label := "with Pullonce"
-	if w.Compared[0].Name == withoutFault {
-		label = "with the fault" // the baseline also uses Pullonce
-	}
-	bars := []bar{{label: label, colour: "#4c8fd0", values: w.Pullonce}}
-	for _, s := range w.Compared {
-		bars = append(bars, bar{label: s.Name, colour: "#c4c4c4", values: s.Samples})
-	}
-	return bars
 }

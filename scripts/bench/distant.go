@@ -19,6 +19,7 @@ import (
 )
 
 const (
+	distantFigure      = "distant"
 	distantRoundTrip   = 200 * time.Millisecond
 	roundTripTolerance = distantRoundTrip / 10
 	distantHostRate    = 1e9 // bits per second
@@ -227,21 +228,26 @@ func (d *distantSite) compare(ctx context.Context, c distantCase) error {
 		return fmt.Errorf("the second host's pull downloaded %d bytes from the upstream; want 0", n)
 	}
 
+	c.record(d.result, image.UniqueBytes(), direct.seconds, first.seconds, second.seconds)
+	return nil
+}
+
+// record adds the pull times, in seconds, to r. The labels must match distantLabel.
+func (c distantCase) record(r *result, imageBytes int64, direct, cold, warm float64) {
 	kind := "image"
 	if c.isPrivate() {
 		kind = "private image"
 	}
-	label := fmt.Sprintf("a %d-layer, %s %s with %s", len(c.sizes), megabytes(image.UniqueBytes()), kind, c.engine)
+	label := fmt.Sprintf("a %d-layer, %s %s with %s", len(c.sizes), megabytes(imageBytes), kind, c.engine)
 	what := "Cold pull of " + label + " from a distant registry"
 	if c.newFarm {
 		what += ", just after the farm has started"
 	}
 
-	d.result.add(what, "s", first.seconds).compare("without a farm", direct.seconds)
+	r.add(what, "s", cold).compare("without a farm", direct)
 	if !c.newFarm {
-		d.result.add("Warm pull of "+label+" on a second host", "s", second.seconds)
+		r.add("Warm pull of "+label+" on a second host", "s", warm)
 	}
-	return nil
 }
 
 // timePull closes all connections to the upstream, verifies the link's latency and measures one pull.

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// A figure is one benchmark. It fills one or more rows of the table in docs/performance.md.
+// A figure is one benchmark. It fills one or more rows of a table in docs/performance.md.
 type figure struct {
 	name  string
 	about string
@@ -24,7 +24,7 @@ type figure struct {
 	measure func(context.Context, *bench, *result) error
 }
 
-// figures returns all benchmarks in table order.
+// figures returns all benchmarks in the order in which they run. Each must also be listed in sections.
 func figures() []figure {
 	return []figure{
 		{
@@ -44,7 +44,8 @@ func figures() []figure {
 			runTime: 80 * time.Second, missing: needRoot(), measure: measureCentral,
 		},
 		{
-			name: "distant", about: "Docker and containerd pull from a registry 200 ms away, with and without a farm",
+			name:    distantFigure,
+			about:   "Docker and containerd pull from a registry 200 ms away, with and without a farm",
 			runTime: 220 * time.Second, missing: missingForDistant, measure: measureDistant,
 		},
 		{

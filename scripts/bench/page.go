@@ -20,7 +20,19 @@ const (
 	blockEnd   = "<!-- to here -->\n"
 )
 
-// publish merges resultFiles into the saved results in the docs directory, and regenerates the table and chart. Only
+// blockFormat lays out the generated section: the summary table, the chart, the detailed tables and their provenance.
+const blockFormat = `%s
+![Bar chart of the times in the preceding table](%s)
+
+## Benchmark results
+
+See [Test conditions](#test-conditions) for the link speeds and other details of each benchmark.
+
+%s### Source of the results
+
+%s`
+
+// publish merges resultFiles into the saved results in the docs directory, and regenerates the tables and chart. Only
 // the newest result for each figure is kept.
 func publish(docs string, resultFiles []string) error {
 	var all []*result
@@ -46,7 +58,8 @@ func publish(docs string, resultFiles []string) error {
 	return nil
 }
 
-// newest returns the latest result of each benchmark, in table order. It omits results for the -against commit.
+// newest returns the latest result of each benchmark, in the order of figures. It omits results for the -against
+// commit.
 func newest(results []*result) []*result {
 	slices.SortStableFunc(results, func(a, b *result) int { return a.Date.Compare(b.Date) })
 	byFigure := map[string]*result{}
@@ -68,15 +81,14 @@ func render(docs string, results []*result) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	files := map[string]string{dataFile: data}
-	block := "Nothing has been measured yet.\n"
-	if len(results) > 0 {
-		block = table(results) + "\n" + provenance(results)
+	tables, err := sectionTables(results)
+	if err != nil {
+		return nil, err
 	}
-	if svg := chart(results); svg != "" {
-		files[chartFile] = svg
-		block += "\n![Bar chart comparing the measured times with their baselines](" + chartFile + ")\n"
-	}
+
+	summary := summarize(results)
+	files := map[string]string{dataFile: data, chartFile: chart(summary)}
+	block := fmt.Sprintf(blockFormat, summaryTable(summary), chartFile, tables, provenance(results))
 
 	page, err := os.ReadFile(filepath.Join(docs, pageFile))
 	if err != nil {
@@ -89,18 +101,6 @@ func render(docs string, results []*result) (map[string]string, error) {
 	}
 	files[pageFile] = before + blockStart + "\n" + block + "\n" + blockEnd + after
 	return files, nil
-}
-
-func table(results []*result) string {
-	var text strings.Builder
-	text.WriteString("| Measurement | With Pullonce | Baseline | Command |\n| --- | --- | --- | --- |\n")
-	for _, r := range results {
-		for _, w := range r.Rows {
-			fmt.Fprintf(&text, "| %s | **%s** | %s | `make bench ONLY=%s` |\n",
-				w.What, w.format(w.Pullonce), w.comparisons(), r.Figure)
-		}
-	}
-	return text.String()
 }
 
 // provenance returns Markdown that describes how the results were measured and lists any warnings.

@@ -43,12 +43,15 @@ func newDocs(t *testing.T) string {
 	return docs
 }
 
+// pullLabel is the label of a row that appears in the summary.
+const pullLabel = "Time for 8 hosts to pull an uncached 60 MB image"
+
 // resultOf returns a result from a day of May, in which a pull without a farm takes eight times as long.
 func resultOf(figure, version string, day int, seconds ...float64) *result {
 	date := time.Date(2026, 5, day, 0, 0, 0, 0, time.UTC)
 	r := &result{Figure: figure, Version: version, Machine: "a Xeon", Date: date}
 	for _, s := range seconds {
-		r.add("a pull", "s", s).compare("without a farm", 8*s)
+		r.add(pullLabel, "s", s).compare("without a farm", 8*s)
 	}
 	return r
 }
@@ -76,11 +79,11 @@ func TestTheNewestResultOfAFigureReplacesOnlyItsRows(t *testing.T) {
 	for name, parts := range map[string][]string{
 		pageFile: {
 			"before\n", "after\n", chartFile,
-			"| a pull | **0.50 s** | 4.0 s without a farm | `make bench ONLY=rollout` |\n" +
-				"| a pull | **20.0 s** | 160 s without a farm | `make bench ONLY=cpu` |\n\n",
+			"| `rollout` | " + pullLabel + " | **0.50 s** | 4.0 s without a farm |\n\n",
+			"| `cpu` | " + pullLabel + " | **20.0 s** | 160 s without a farm |\n\n",
 			"- The results for `rollout` are medians of 2 runs at commit v3, measured on a machine with a Xeon.\n",
 		},
-		chartFile: {">0.50 s with Pullonce<", ">160 s without a farm<"},
+		chartFile: {">0.50 s with Pullonce<", ">4.0 s without a farm<"},
 	} {
 		text, _ := os.ReadFile(filepath.Join(docs, name))
 		for _, want := range parts {
