@@ -1,0 +1,111 @@
+package farmtest
+
+import (
+	"context"
+	"net/http"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// Docker Hub's pull limit counts manifest downloads, but not HEAD requests. A farm downloads each manifest once,
+// whereas direct pulls download it once per host. The README and docs/performance.md quote these counts.
+func TestDeploymentManifestDownloads(t *testing.T) {
+	t.Parallel()
+	tests := []struct {
+		name       string
+		deployment quotaDeployment
+		wantDirect int64
+		wantFarm   int64
+	}{
+		{"concurrent", quotaDeployment{}, 20, 2},
+		{"rolling", quotaDeployment{interval: 10 * time.Second}, 20, 2},
+		{"podman", quotaDeployment{isPodman: true}, 20, 2},
+		{"attestation", quotaDeployment{pullsAttestation: true}, 30, 3},
+	}
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := startDistantFarm(t, testfarm.Options{Servers: 3, Agents: 7})
+				image := newAttested(t)
+				testfarm.NoError(t, image.index.AddTo(f.Hub, testfarm.AppRepo, "1"))
+				upstreamURL := func(*testfarm.Node) string { return f.Hub.URL() }
+
+				if got := tt.deployment.run(t, f, image, upstreamURL); got != tt.wantDirect {
+					t.Errorf("direct pulls downloaded %d manifests; want %d", got, tt.wantDirect)
+				}
+
+				if got := tt.deployment.run(t, f, image, (*testfarm.Node).URL); got != tt.wantFarm {
+					t.Errorf("pulls through the farm downloaded %d manifests; want %d", got, tt.wantFarm)
+				}
+
+				time.Sleep(time.Minute) // let the cached tag expire
+				if got := tt.deployment.run(t, f, image, (*testfarm.Node).URL); got != 0 {
+					t.Errorf("pulls of the cached image downloaded %d manifests; want 0", got)
+				}
+			})
+		})
+	}
+}
+
+// A quotaDeployment describes how the hosts of a farm pull a multi-platform image that their engines do not have.
+type quotaDeployment struct {
+	interval         time.Duration // delay between the starts of consecutive pulls
+	isPodman         bool          // get the index by tag, instead of resolving the tag with HEAD first
+	pullsAttestation bool          // also pull the platform's attestation, as Docker 29 does
+}
+
+// run pulls the image on every host from the URL that source returns. It returns the number of manifest downloads
+// from the upstream.
+func (d quotaDeployment) run(t *testing.T, f *testfarm.Farm, image attested, source func(*testfarm.Node) string) int64 {
+	t.Helper()
+	before := f.Hub.Stats().ManifestGets
+
+	var pulls errgroup.Group
+	for _, n := range f.Nodes {
+		client := &pullState{
+			engine: engine{isPodman: d.isPodman, client: n.Client()},
+			repo:   testfarm.AppRepo,
+			hosts:  []string{source(n)},
+			tokens: map[string]string{},
+		}
+		pulls.Go(func() error { return d.pull(t.Context(), client, image) })
+		time.Sleep(d.interval)
+	}
+	testfarm.NoError(t, pulls.Wait())
+
+	return f.Hub.Stats().ManifestGets - before
+}
+
+func (d quotaDeployment) pull(ctx context.Context, client *pullState, image attested) error {
+	if _, err := client.run(ctx); err != nil { // resolves the tag and downloads the index
+		return err
+	}
+
+	children := []*images.Image{image.platform}
+	if d.pullsAttestation {
+		children = append(children, image.attestation)
+	}
+	for _, child := range children {
+		r, err := client.fetch(ctx, http.MethodGet, "manifests/"+child.Digest.String())
+		if err != nil {
+			return err
+		}
+		manifest, err := oci.ParseManifest(r.header.Get("Content-Type"), r.body)
+		if err != nil {
+			return err
+		}
+
+		for _, blob := range manifest.Blobs() {
+			if _, err := client.fetch(ctx, http.MethodGet, "blobs/"+blob.Digest.String()); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
