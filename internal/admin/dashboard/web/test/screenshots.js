@@ -1,10 +1,30 @@
 // Writes the picture of the README, and all pages to .cache/screenshots.
-import { browser, inEachLook, loaded, newPage, nodes, pretendLargeFarm, pull, setRate } from './farm.js';
+import { writeFile } from 'node:fs/promises';
+import { browser, eventually, get, inEachLook, loaded, newPage, nodes, pretendLargeFarm, pull, setRate } from './farm.js';
 
 const page = await newPage({ colorScheme: 'dark', deviceScaleFactor: 1.5 });
 const shoot = name => inEachLook(page, look => page.screenshot({ path: `.cache/screenshots/${name}-${look}.png`, fullPage: true, scale: 'css' }));
 const open = title => page.goto(`/#${title.toLowerCase()}`).then(() => loaded(page, title));
 
+// checkHealthy throws an error if the farm has any warnings.
+async function checkHealthy() {
+  const { warnings } = JSON.parse(await get(`${nodes[0].admin}/v1/status`));
+  if (warnings.length) throw new Error(`the farm has warnings: ${JSON.stringify(warnings)}`);
+}
+
+// shootWithoutAlarm returns a screenshot of a deployment in progress. It throws an error if the page shows an alarm, which a busy
+// machine can trigger briefly.
+async function shootWithoutAlarm() {
+  const linkWithoutBadge = page.getByRole('link', { name: 'Alarms', exact: true });
+  await linkWithoutBadge.waitFor();
+  await page.locator('.node text', { hasText: /^[5-9]\d%/ }).first().waitFor();
+  const wasHealthy = await linkWithoutBadge.isVisible();
+  const picture = await page.screenshot({ clip: { x: 0, y: 0, width: 1440, height: 862 } });
+  if (!wasHealthy || !await linkWithoutBadge.isVisible()) throw new Error('the screenshot shows an alarm');
+  return picture;
+}
+
+await eventually(checkHealthy);
 await pull(nodes, 'library/redis', '8');
 await pull(nodes, 'library/redis', '8');
 await open('Overview');
@@ -13,8 +33,7 @@ const pulling = pull(nodes.slice(0, -1), 'shop/api', '2.4');
 pull(nodes.slice(-1), 'shop/api', '2.4').catch(() => {}); // the slow host is killed before it is ready
 await page.getByText(/with Pullonce: [\d.]+ MiB/).waitFor();
 await open('Deployment');
-await page.locator('.node text', { hasText: /^[6-9]\d%/ }).first().waitFor();
-await page.screenshot({ path: 'docs/dashboard.png', clip: { x: 0, y: 0, width: 1440, height: 862 } });
+await writeFile('docs/dashboard.png', await eventually(shootWithoutAlarm));
 await shoot('deployment');
 await pulling;
 for (const title of ['Overview', 'Hosts', 'Images', 'Catalog', 'Pulls']) await open(title).then(() => shoot(title.toLowerCase()));
