@@ -19,7 +19,7 @@ type highlight struct {
 	baselineLabel string
 }
 
-// highlights returns the scenarios in which Pullonce helps most, followed by those in which it has little to offer.
+// highlights returns the scenarios in which Pullonce helps most, followed by those in which it does not help.
 func highlights() []highlight {
 	const distantImage = "a 14-layer, 15 MB image with " + docker29
 	distantLinks := fmt.Sprintf("%s with a %d ms round trip",
@@ -56,6 +56,12 @@ func highlights() []highlight {
 			links:  "No bandwidth limit",
 			figure: "docker-pull",
 			label:  "Time for `docker pull` to get a 500 MB image",
+		},
+		{
+			title:  "One host pulls a new 15 MB private image with " + containerd2,
+			links:  distantLinks,
+			figure: distantFigure,
+			label:  "Cold pull of a 14-layer, 15 MB private image with " + containerd2,
 		},
 	}
 }
