@@ -29,7 +29,7 @@ image name to filter the list. Specify a pull ID to show each layer and its main
   upstream    this node was downloading the layer from the upstream
   peers       the layer was arriving from other nodes, which may have waited for the upstream
   lookup      the node was checking permissions and locating the layer
-  next piece  the transfer stalled while the node waited for the next piece of the layer
+  next_piece  the transfer stalled while the node waited for the next piece of the layer
   engine      the layer was cached, and the engine or the disk was the bottleneck
 
 With fast start, the result "mounted" means that the engine did not have to unpack a layer.

@@ -43,7 +43,10 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnDisk, "free disk space on that host, or lower cache.min_free"},
 	{adminapi.WarnAlarm, "read `journalctl -u p2pd` on that host"},
 	{adminapi.WarnCatalog, "run `p2pctl catalog`"},
-	{adminapi.WarnCopies, "do not shut down any server until replication is complete"},
+	{
+		adminapi.WarnCopies,
+		"start or replace any missing servers, and do not shut down any server until replication is complete",
+	},
 	{adminapi.WarnUpstream, "check the internet connection, the proxy and the upstream's status page"},
 	{adminapi.WarnClock, "run `timedatectl` on that host"},
 	{adminapi.WarnCache, "raise cache.max_size on that host"},

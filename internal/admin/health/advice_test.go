@@ -90,3 +90,11 @@ func TestAdviceIncludesHostToRemove(t *testing.T) {
 		t.Errorf("advice = %q; want it to contain %q", got, want)
 	}
 }
+
+func TestAdviceUsesIDForAmbiguousName(t *testing.T) {
+	s := assess(testMember{id: "id-1", name: "web"}, testMember{id: "id-2", name: "web", err: syscall.ECONNREFUSED})
+
+	if got, want := s.Warnings[0].Advice, "`p2pctl node rm id-2`"; !strings.Contains(got, want) {
+		t.Errorf("advice = %q; want it to contain %q", got, want)
+	}
+}

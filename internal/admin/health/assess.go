@@ -97,6 +97,17 @@ func (s *assessment) notify(kind, memberID, text string) {
 	s.Warnings = append(s.Warnings, adminapi.Warning{Kind: kind, Member: memberID, Text: adminapi.Truncate(text)})
 }
 
+// hostArgument identifies m in a suggested command. It uses the ID if another member has the same name, as happens
+// after a host is reinstalled.
+func (s *assessment) hostArgument(m adminapi.MemberStatus) string {
+	for _, other := range s.Members {
+		if other.Name == m.Name && other.ID != m.ID {
+			return adminapi.HostArgument("", m.ID)
+		}
+	}
+	return adminapi.HostArgument(m.Name, m.ID)
+}
+
 // checkMember adds warnings if a member did not respond or reports problems. It ignores missing hosts in farms where
 // hosts are expected to come and go. Only persistent ring disagreements are reported, because rings differ for a few
 // seconds after each restart.
@@ -108,7 +119,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 		s.warn(adminapi.WarnUnreachable, m.ID, unreachableText(m))
 		s.Warnings[len(s.Warnings)-1].Advice = fmt.Sprintf(
 			"%s, or run `p2pctl node rm %s` if the host is permanently gone",
-			unreachableAdvice, adminapi.HostArgument(m.Name, m.ID))
+			unreachableAdvice, s.hostArgument(m))
 		return
 	}
 	s.checkHost(m.Node)

@@ -15,6 +15,7 @@ import (
 // testMember is one member of a farm.
 type testMember struct {
 	id    string
+	name  string
 	state member.State
 	err   error // the result of the status query, if it failed
 	node  adminapi.NodeStatus
@@ -29,6 +30,7 @@ func assess(members ...testMember) *adminapi.FarmStatus {
 		m.node.ID, m.node.State = m.id, string(m.state)
 		m.node.Ring.Hash = cmp.Or(m.node.Ring.Hash, "00000000000000aa")
 		status := adminapi.MemberStatus{Member: member.Member{ID: m.id, State: m.state}, Answered: true, Node: &m.node}
+		status.Name = m.name
 		if m.err != nil {
 			status.Answered, status.Node, status.Error = false, nil, m.err.Error()
 		}

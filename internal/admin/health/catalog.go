@@ -111,7 +111,7 @@ func (s *assessment) drainAdvice() string {
 	for _, m := range s.Members {
 		if m.Server && m.Answered && m.State == member.Draining {
 			return fmt.Sprintf("if the maintenance of %s is finished, run `p2pctl node drain %[1]s --cancel`",
-				adminapi.HostArgument(m.Name, m.ID))
+				s.hostArgument(m))
 		}
 	}
 	return ""
