@@ -139,7 +139,8 @@ func (n *Node) openAdmin(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		cfg.UnixSocket, cfg.Profiles = true, true
+		cfg.UnixSocket = true
+		cfg.Profiles = true
 		n.admin = append(n.admin, &adminServer{server: newServer(cfg), listener: l})
 	}
 	return nil
@@ -167,15 +168,18 @@ func (n *Node) openMetricsServer(ctx context.Context) error {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{MaxRequestsInFlight: 4}))
 	server := adminserver.NewServer(mux, n.log)
-	server.ReadTimeout, server.WriteTimeout = 30*time.Second, 30*time.Second
+	server.ReadTimeout = 30 * time.Second
+	server.WriteTimeout = 30 * time.Second
 	return n.listenAdmin(ctx, server, "metrics.listen", n.cfg.MetricsListen, "metrics")
 }
 
 func (n *Node) openMonitor() {
 	n.audit = &adminserver.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
 	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Parts{
-		DirGuard: n.dirGuard,
-		Status:   adminBackend{n}.baseStatus, Members: n.gossip.Members, ClockSkew: n.clockSkew,
+		DirGuard:  n.dirGuard,
+		Status:    adminBackend{n}.baseStatus,
+		Members:   n.gossip.Members,
+		ClockSkew: n.clockSkew,
 	}, n.log)
 	n.metrics.MustRegister(n.monitor)
 	n.tasks = append(n.tasks, n.monitor.Run)

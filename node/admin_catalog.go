@@ -26,8 +26,14 @@ func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 	}
 	for _, v := range s.Voters {
 		out.Voters = append(out.Voters, adminapi.Voter{
-			Node: v.Node, Name: v.Name, Replica: v.Replica, Zone: v.Zone, Leader: v.Leader, Alive: v.Alive,
-			LagEntries: v.LagEntries, Problem: v.Problem,
+			Node:       v.Node,
+			Name:       v.Name,
+			Replica:    v.Replica,
+			Zone:       v.Zone,
+			Leader:     v.Leader,
+			Alive:      v.Alive,
+			LagEntries: v.LagEntries,
+			Problem:    v.Problem,
 		})
 	}
 	return out
@@ -38,7 +44,11 @@ func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 		s.Problem = s.NoQuorumWarning(o.n.hosted.StaleTagsLeft() > 0)
 	}
 	return &adminapi.NodeCatalog{
-		State: string(s.State), ID: s.Catalog, Leader: s.Leader, Commit: s.Commit, Applied: s.Applied,
+		State:   string(s.State),
+		ID:      s.Catalog,
+		Leader:  s.Leader,
+		Commit:  s.Commit,
+		Applied: s.Applied,
 		Problem: s.Problem,
 	}
 }
@@ -52,7 +62,10 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 // content.
 func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
 	restored, err := o.n.catalog.Restore(ctx, catalog.RestoreOptions{
-		Backup: opts.Backup, SetAside: opts.PreRotation, Empty: opts.Empty, Force: opts.Force,
+		Backup:   opts.Backup,
+		SetAside: opts.PreRotation,
+		Empty:    opts.Empty,
+		Force:    opts.Force,
 		Settings: []catalog.Setting{hosted.CollectionPause()},
 	})
 	if err != nil {
@@ -60,7 +73,10 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 	}
 	content := restored.Content
 	report := adminapi.RestoreReport{
-		Source: restored.Source, LastChange: content.Time().UTC(), Damage: restored.Damage, Skipped: restored.Skipped,
+		Source:     restored.Source,
+		LastChange: content.Time().UTC(),
+		Damage:     restored.Damage,
+		Skipped:    restored.Skipped,
 	}
 	report.Tags, report.Manifests, _ = content.Counts()
 	for user := range content.Settings(access.UserKeys, "") {
@@ -111,12 +127,18 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 	out.UnusedLinks = len(c.RepoLinks)
 	for _, l := range c.RepoLinks {
 		out.RepoLinks = append(out.RepoLinks, adminapi.UnusedRepoLink{
-			Repository: o.n.hosted.Prefix() + "/" + l.Repository, Digest: l.Digest.String(), Bytes: l.Size,
+			Repository: o.n.hosted.Prefix() + "/" + l.Repository,
+			Digest:     l.Digest.String(),
+			Bytes:      l.Size,
 		})
 	}
 	for _, s := range c.Servers {
 		g := adminapi.NodeGarbage{
-			ID: s.Node, Blobs: int(s.Blobs), Bytes: s.Bytes, InGracePeriod: int(s.InGracePeriod), Kept: int(s.Kept),
+			ID:            s.Node,
+			Blobs:         int(s.Blobs),
+			Bytes:         s.Bytes,
+			InGracePeriod: int(s.InGracePeriod),
+			Kept:          int(s.Kept),
 		}
 		if s.Err != nil {
 			g.Error = s.Err.Error()

@@ -15,8 +15,11 @@ func runNode(t testing.TB) *Node {
 	t.Helper()
 	cfg := Default(t.TempDir())
 	cfg.Registry.Listen, cfg.Egress = []string{"127.0.0.1:0"}, EgressNo
-	cfg.PeerListen, cfg.PeerAdvertise, cfg.Gossip.Listen = "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"
-	cfg.AdminListen, cfg.AdminSocket = "", ""
+	cfg.PeerListen = "127.0.0.1:0"
+	cfg.PeerAdvertise = "127.0.0.1:0"
+	cfg.Gossip.Listen = "127.0.0.1:0"
+	cfg.AdminListen = ""
+	cfg.AdminSocket = ""
 	ctx, stop := context.WithCancel(t.Context())
 	n, err := Open(ctx, cfg, slog.New(slog.DiscardHandler))
 	if err != nil {

@@ -83,7 +83,10 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 
 func (n *Node) openHosts() {
 	n.hosts = hosts.New(n.cfg.Hosts, hosts.Parts{
-		Self: n.gossip.Self(), Gossip: n.gossip, Settings: hostSettings{n}, Conn: n.conn,
+		Self:      n.gossip.Self(),
+		Gossip:    n.gossip,
+		Settings:  hostSettings{n},
+		Conn:      n.conn,
 		Reachable: n.network.Reachable,
 	}, n.log)
 	n.directory.onChange = append(n.directory.onChange, n.hosts.MembersChanged)

@@ -26,11 +26,21 @@ func (o adminBackend) RunImageCommand(
 ) (imageapi.Result, error) {
 	op := o.n.operator
 	commands := map[imageapi.Command]func(context.Context, imageapi.Request) (imageapi.Result, error){
-		imageapi.Warm: op.Warm, imageapi.Progress: op.Progress, imageapi.SetPin: op.Pin, imageapi.Unpin: op.Unpin,
-		imageapi.List: op.List, imageapi.Inspect: op.Inspect, imageapi.History: op.History,
-		imageapi.Previous: op.Previous, imageapi.Retag: op.Retag, imageapi.Remove: op.Remove,
-		imageapi.SetBlock: op.Block, imageapi.Unblock: op.Unblock,
-		imageapi.ReleaseHolds: op.ReleaseHolds, imageapi.SetKeep: op.Keep, imageapi.Unkeep: op.Unkeep,
+		imageapi.Warm:         op.Warm,
+		imageapi.Progress:     op.Progress,
+		imageapi.SetPin:       op.Pin,
+		imageapi.Unpin:        op.Unpin,
+		imageapi.List:         op.List,
+		imageapi.Inspect:      op.Inspect,
+		imageapi.History:      op.History,
+		imageapi.Previous:     op.Previous,
+		imageapi.Retag:        op.Retag,
+		imageapi.Remove:       op.Remove,
+		imageapi.SetBlock:     op.Block,
+		imageapi.Unblock:      op.Unblock,
+		imageapi.ReleaseHolds: op.ReleaseHolds,
+		imageapi.SetKeep:      op.Keep,
+		imageapi.Unkeep:       op.Unkeep,
 	}
 	result, err := commands[c](ctx, q)
 	return result, o.imageError(err)

@@ -56,8 +56,9 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	all := len(members)
 	members = sampleMembers(members)
 	p := adminapi.Probes{
-		Unprobed: all - len(members),
-		Members:  make([]adminapi.MemberProbe, len(members)), Upstreams: map[string]string{},
+		Unprobed:     all - len(members),
+		Members:      make([]adminapi.MemberProbe, len(members)),
+		Upstreams:    map[string]string{},
 		MinFreeBytes: n.cfg.Store.MinFreeBytes,
 	}
 	problems := make([]error, len(names))

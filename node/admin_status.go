@@ -47,33 +47,57 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	}
 	usage, moved := n.store.Usage(), n.transfers.Stats()
 	s := adminapi.NodeStatus{
-		ID: n.id, Name: self.Name, BootID: n.bootID, Version: n.cfg.Version, Zone: n.cfg.Zone,
-		State: string(self.State), Started: n.started, UptimeSeconds: int64(time.Since(n.started).Seconds()),
+		ID:                    n.id,
+		Name:                  self.Name,
+		BootID:                n.bootID,
+		Version:               n.cfg.Version,
+		Zone:                  n.cfg.Zone,
+		State:                 string(self.State),
+		Started:               n.started,
+		UptimeSeconds:         int64(time.Since(n.started).Seconds()),
 		Server:                n.server,
 		InPod:                 n.cfg.InPod,
 		UnrestrictedPlacement: n.cfg.UnrestrictedPlacement,
 		Trust:                 o.trustStatus(),
 		Addresses: adminapi.Addresses{
-			Registry: n.RegistryAddresses(), Peer: self.PeerAddr, Gossip: self.GossipAddr, Admin: n.cfg.AdminListen,
-			Containers: n.ContainerAddress(), Seeds: n.cfg.Gossip.Seeds,
+			Registry:   n.RegistryAddresses(),
+			Peer:       self.PeerAddr,
+			Gossip:     self.GossipAddr,
+			Admin:      n.cfg.AdminListen,
+			Containers: n.ContainerAddress(),
+			Seeds:      n.cfg.Gossip.Seeds,
 		},
 		Ring: adminapi.Ring{
-			Hash: fmt.Sprintf("%016x", view.Hash()), Epoch: view.Epoch(), Partitions: view.Partitions(),
+			Hash:            fmt.Sprintf("%016x", view.Hash()),
+			Epoch:           view.Epoch(),
+			Partitions:      view.Partitions(),
 			OwnedPartitions: owned,
 		},
 		Store: adminapi.Store{
-			Blobs: usage.Blobs - usage.Hosted, Bytes: usage.Bytes - usage.HostedBytes, PartialBytes: usage.PartialBytes,
-			MaxBytes: usage.MaxBytes, OversizeBytes: usage.Oversize, FreeBytes: usage.FreeBytes, Alarm: usage.Alarm,
-			DiskBytes: n.cfg.DiskBytes, MinFreeBytes: n.cfg.Store.MinFreeBytes, BudgetBytes: n.store.Capacity(),
+			Blobs:         usage.Blobs - usage.Hosted,
+			Bytes:         usage.Bytes - usage.HostedBytes,
+			PartialBytes:  usage.PartialBytes,
+			MaxBytes:      usage.MaxBytes,
+			OversizeBytes: usage.Oversize,
+			FreeBytes:     usage.FreeBytes,
+			Alarm:         usage.Alarm,
+			DiskBytes:     n.cfg.DiskBytes,
+			MinFreeBytes:  n.cfg.Store.MinFreeBytes,
+			BudgetBytes:   n.store.Capacity(),
 		},
 		Served: adminapi.Served{
-			Disk: o.served(transfer.FromDisk), Peer: o.served(transfer.FromPeer),
+			Disk:     o.served(transfer.FromDisk),
+			Peer:     o.served(transfer.FromPeer),
 			Upstream: o.served(transfer.FromUpstream),
 		},
 		Upstream: o.upstreamStatus(),
 		Peers: adminapi.Peers{
-			BytesSent: moved.SentBytes, BytesReceived: moved.ReceivedBytes, PiecesSent: moved.PiecesSent,
-			PiecesReceived: moved.PiecesReceived, Duplicates: moved.Duplicates, Mismatches: moved.Mismatches,
+			BytesSent:      moved.SentBytes,
+			BytesReceived:  moved.ReceivedBytes,
+			PiecesSent:     moved.PiecesSent,
+			PiecesReceived: moved.PiecesReceived,
+			Duplicates:     moved.Duplicates,
+			Mismatches:     moved.Mismatches,
 		},
 		Swarms:            adminapi.Swarms{Active: moved.Swarms, Fetching: moved.Fetching},
 		LastEngineRequest: n.pulls.LastRequest().UTC(),
@@ -112,11 +136,17 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	usage := n.store.Usage()
 	freeWithoutCache := usage.FreeBytes + usage.Bytes - usage.HostedBytes
 	return &adminapi.Hosted{
-		NoSpace: n.server && usage.FreeBytes >= 0 && freeWithoutCache < n.cfg.Store.MinFreeHosted,
-		Prefix:  n.cfg.Hosted.Prefix, Copies: n.cfg.Replicas.Copies, Blobs: s.Hosted, Bytes: s.HostedBytes,
-		UnderreplicatedBlobs: s.UnderreplicatedBlobs, AtRiskBlobs: s.AtRiskBlobs, Lost: s.Lost, Repairing: s.Repairing,
-		Uploads:             usage.Uploads,
-		AnonymouslyWritable: isOpen && hasPushedContent(content),
+		NoSpace:              n.server && usage.FreeBytes >= 0 && freeWithoutCache < n.cfg.Store.MinFreeHosted,
+		Prefix:               n.cfg.Hosted.Prefix,
+		Copies:               n.cfg.Replicas.Copies,
+		Blobs:                s.Hosted,
+		Bytes:                s.HostedBytes,
+		UnderreplicatedBlobs: s.UnderreplicatedBlobs,
+		AtRiskBlobs:          s.AtRiskBlobs,
+		Lost:                 s.Lost,
+		Repairing:            s.Repairing,
+		Uploads:              usage.Uploads,
+		AnonymouslyWritable:  isOpen && hasPushedContent(content),
 	}
 }
 
@@ -172,7 +202,8 @@ func isSameHost(a, b string) bool {
 // upstreamStatus returns per-upstream counters and their totals. A rate limit of -1 means that none was reported.
 func (o adminBackend) upstreamStatus() adminapi.Upstream {
 	u := adminapi.Upstream{
-		NoEgress: !o.n.gossip.Self().Egress, Upstreams: make(map[string]adminapi.UpstreamStats),
+		NoEgress:           !o.n.gossip.Self().Egress,
+		Upstreams:          make(map[string]adminapi.UpstreamStats),
 		Unmirrored:         o.n.upstreams.Unmirrored(),
 		Builtin:            o.n.upstreams.Builtin(),
 		Aliases:            o.upstreamAliases(),
@@ -186,9 +217,15 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 	slices.Sort(u.ExplicitURL)
 	for name, s := range o.n.upstreams.Stats() {
 		stats := adminapi.UpstreamStats{
-			BytesReceived: s.Bytes, Requests: s.Requests, RateLimit: s.RateLimit.Limit,
-			RateRemaining: s.RateLimit.Remaining, Responses: s.Responses,
-			Problem: s.Problem, Cause: string(s.Cause), Repeated: s.Repeated, LoginProblem: s.LoginProblem,
+			BytesReceived: s.Bytes,
+			Requests:      s.Requests,
+			RateLimit:     s.RateLimit.Limit,
+			RateRemaining: s.RateLimit.Remaining,
+			Responses:     s.Responses,
+			Problem:       s.Problem,
+			Cause:         string(s.Cause),
+			Repeated:      s.Repeated,
+			LoginProblem:  s.LoginProblem,
 		}
 		u.Upstreams[name] = stats
 		u.BytesReceived += s.Bytes

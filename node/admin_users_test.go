@@ -25,7 +25,8 @@ func TestUsersAndRightsSurviveARestoreOfTheCatalog(t *testing.T) {
 	}
 	for i := range 200 { // records of logins
 		if err := o.apply(t.Context(), catalog.SetSetting{
-			Key: fmt.Sprintf("%slogin/node/user%d", access.Keys, i), Value: []byte("2026-01-31"),
+			Key:   fmt.Sprintf("%slogin/node/user%d", access.Keys, i),
+			Value: []byte("2026-01-31"),
 		}); err != nil {
 			t.Fatal(err)
 		}

@@ -59,7 +59,10 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 	}
 	n.cfg.Tracker.Self = self
 	n.tracker, err = tracker.New(n.cfg.Tracker, tracker.Parts{
-		Peers: n.network, Store: n.store, Members: n.directory, Rings: n.directory,
+		Peers:       n.network,
+		Store:       n.store,
+		Members:     n.directory,
+		Rings:       n.directory,
 		Credentials: n.upstreams.Credentials(),
 		IsServer:    n.isServer,
 	}, n.log)
@@ -68,18 +71,29 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 	}
 	n.cfg.Transfer.Self = self
 	n.transfers, err = transfer.New(n.cfg.Transfer, transfer.Parts{
-		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: n.upstreams,
+		Store:       n.store,
+		Peers:       n.network,
+		Tracker:     n.tracker,
+		Members:     n.directory,
+		Upstream:    n.upstreams,
 		SetImpaired: n.directory.setImpaired,
-		Connections: n.upstreams.Connections, Credentials: n.upstreams.Credentials(),
-		Hosted: func(r oci.Repository) bool { return n.cfg.Mirror.IsHosted(r) || r == oci.UnpackedLayers() },
+		Connections: n.upstreams.Connections,
+		Credentials: n.upstreams.Credentials(),
+		Hosted:      func(r oci.Repository) bool { return n.cfg.Mirror.IsHosted(r) || r == oci.UnpackedLayers() },
 	}, n.log)
 	return err
 }
 
 func (n *Node) openMirror() {
 	n.mirror = mirror.New(n.cfg.Mirror, mirror.Parts{
-		Store: n.store, Upstreams: n.upstreams, Owners: n.tracker, Swarms: n.transfers, Joined: n.directory.joined,
-		HasEgress: n.cfg.Egress != EgressNo, MayFallBack: n.cfg.Tracker.UpstreamFallback, Metrics: n.metrics,
+		Store:       n.store,
+		Upstreams:   n.upstreams,
+		Owners:      n.tracker,
+		Swarms:      n.transfers,
+		Joined:      n.directory.joined,
+		HasEgress:   n.cfg.Egress != EgressNo,
+		MayFallBack: n.cfg.Tracker.UpstreamFallback,
+		Metrics:     n.metrics,
 	}, n.log)
 	if n.server {
 		n.copier = n.tracker.NewCopier(n.mirror.KeepCopy)

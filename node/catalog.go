@@ -23,7 +23,8 @@ func (n *Node) attachCatalog() (err error) {
 	cfg := n.cfg.Catalog
 	cfg.Dir = filepath.Join(n.cfg.DataDir, catalogDir)
 	cfg.DirGuard = n.dirGuard
-	cfg.Node, cfg.Server = n.id, n.server
+	cfg.Node = n.id
+	cfg.Server = n.server
 	if cfg.Expect == 0 && len(n.cfg.Gossip.Seeds) > 0 {
 		cfg.Expect = defaultExpectedServers
 	}
@@ -32,10 +33,18 @@ func (n *Node) attachCatalog() (err error) {
 		hasSearched = n.gossip.HasSearched
 	}
 	n.catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: n.gossip, DiscoveryDone: hasSearched, Authorizer: n.authority,
-		Announce: n.announceVersions, AnnounceWritten: n.announceWritten,
-		Attachment: n.trust.Revocations, RestoreAttachment: n.trust.MergeRevocations,
-		Disk: n.store, Latency: &n.network.Latency, Streams: n.streams, Dial: n.network.DialStream, Conn: n.conn,
+		Farm:              n.gossip,
+		DiscoveryDone:     hasSearched,
+		Authorizer:        n.authority,
+		Announce:          n.announceVersions,
+		AnnounceWritten:   n.announceWritten,
+		Attachment:        n.trust.Revocations,
+		RestoreAttachment: n.trust.MergeRevocations,
+		Disk:              n.store,
+		Latency:           &n.network.Latency,
+		Streams:           n.streams,
+		Dial:              n.network.DialStream,
+		Conn:              n.conn,
 	}, n.log)
 	if err != nil {
 		return err

@@ -123,14 +123,27 @@ func Default(dir string) Config {
 	registry := registryapi.Default()
 	registry.Listen = []string{"127.0.0.1:5000"}
 	return Config{
-		DataDir: dir, Version: "dev", Network: hostnet.OS{},
-		Registry:   registry,
-		PeerListen: "[::]:5947", AdminListen: "127.0.0.1:5080",
-		Partitions: ring.DefaultPartitions, Gossip: gossip.Default(),
-		Hosts: hosts.Default(),
-		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
-		Mirror: mirror.Default(), Hosted: hosted.Default(), Replicas: replicas.Default(""), Catalog: catalog.Default(),
-		Rollout: rollout.Default(), Egress: EgressYes, MirrorAuth: MirrorAuthOff, StopGrace: 20 * time.Second,
+		DataDir:     dir,
+		Version:     "dev",
+		Network:     hostnet.OS{},
+		Registry:    registry,
+		PeerListen:  "[::]:5947",
+		AdminListen: "127.0.0.1:5080",
+		Partitions:  ring.DefaultPartitions,
+		Gossip:      gossip.Default(),
+		Hosts:       hosts.Default(),
+		Store:       blobstore.Default(dir),
+		Peers:       peers.Default(),
+		Tracker:     tracker.Default(),
+		Transfer:    transfer.Default(),
+		Mirror:      mirror.Default(),
+		Hosted:      hosted.Default(),
+		Replicas:    replicas.Default(""),
+		Catalog:     catalog.Default(),
+		Rollout:     rollout.Default(),
+		Egress:      EgressYes,
+		MirrorAuth:  MirrorAuthOff,
+		StopGrace:   20 * time.Second,
 	}
 }
 
@@ -149,7 +162,8 @@ func (c Config) Validate() error {
 		bad("the number of partitions must be at least 1, got %d", c.Partitions)
 	}
 	for name, a := range map[string]string{
-		"peer": c.PeerListen, "peer advertise": cmp.Or(c.PeerAdvertise, c.PeerListen),
+		"peer":           c.PeerListen,
+		"peer advertise": cmp.Or(c.PeerAdvertise, c.PeerListen),
 	} {
 		if _, _, err := net.SplitHostPort(a); err != nil {
 			bad("%s address %q: %w", name, a, err)

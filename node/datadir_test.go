@@ -24,8 +24,11 @@ func lateVolume(t *testing.T) (cfg Config, mount func()) {
 	t.Helper()
 	cfg = Default(t.TempDir())
 	cfg.Registry.Listen, cfg.Egress = []string{"127.0.0.1:0"}, EgressNo
-	cfg.PeerListen, cfg.PeerAdvertise, cfg.Gossip.Listen = "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"
-	cfg.AdminListen, cfg.AdminSocket = "", ""
+	cfg.PeerListen = "127.0.0.1:0"
+	cfg.PeerAdvertise = "127.0.0.1:0"
+	cfg.Gossip.Listen = "127.0.0.1:0"
+	cfg.AdminListen = ""
+	cfg.AdminSocket = ""
 
 	volume, want := t.TempDir(), map[string]string{}
 	for _, name := range []string{"catalog/catalog.json", "catalog/raft.db", "trust/identity.json"} {

@@ -19,7 +19,8 @@ import (
 // authenticate with passwords, so the API requires TLS (ADR 36).
 func (n *Node) withDeployAPI(registry http.Handler) http.Handler {
 	cfg := adminserver.Default()
-	cfg.Audit, cfg.Deployers = n.audit, adminBackend{n}
+	cfg.Audit = n.audit
+	cfg.Deployers = adminBackend{n}
 	api := adminserver.New(cfg, adminBackend{n}, nil, n.log)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil && strings.HasPrefix(r.URL.Path, "/v1/") {

@@ -47,8 +47,11 @@ type directory struct {
 
 func newDirectory(g *gossip.Gossip, isEnrolling func() bool, partitions int, log *slog.Logger) *directory {
 	d := &directory{
-		gossip: g, isEnrolling: isEnrolling, log: log, joined: make(chan struct{}),
-		builder: ring.NewBuilder(partitions),
+		gossip:      g,
+		isEnrolling: isEnrolling,
+		log:         log,
+		joined:      make(chan struct{}),
+		builder:     ring.NewBuilder(partitions),
 	}
 	d.update()
 	return d
@@ -160,7 +163,8 @@ func (d *directory) Others() []member.Member {
 	d.othersMu.Lock()
 	defer d.othersMu.Unlock()
 	if version := d.gossip.Version(); version != d.othersVersion {
-		d.others, d.othersVersion = d.findOthers(func(*member.Member) bool { return true }), version
+		d.others = d.findOthers(func(*member.Member) bool { return true })
+		d.othersVersion = version
 	}
 	return d.others
 }

@@ -11,7 +11,10 @@ import (
 // n.drainParts.
 func (n *Node) openDrain() {
 	parts := n.drainParts
-	parts.Leave, parts.Rejoin, parts.Idle, parts.Grace = n.leaveRing, n.rejoinRing, n.transfers.Idle, n.cfg.StopGrace
+	parts.Leave = n.leaveRing
+	parts.Rejoin = n.rejoinRing
+	parts.Idle = n.transfers.Idle
+	parts.Grace = n.cfg.StopGrace
 	n.drainer = drain.New(parts, n.log)
 	n.drainer.Register(n.peerServer)
 }

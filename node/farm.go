@@ -19,17 +19,27 @@ func (n *Node) listenForPeers(ctx context.Context) (member.Member, error) {
 	n.peerListener = l
 	address, err := advertised(n.cfg.PeerAdvertise, l)
 	return member.Member{
-		ID: n.id, BootID: n.bootID, PeerAddr: address, Zone: n.cfg.Zone, Name: n.cfg.Name, Server: n.server,
+		ID:       n.id,
+		BootID:   n.bootID,
+		PeerAddr: address,
+		Zone:     n.cfg.Zone,
+		Name:     n.cfg.Name,
+		Server:   n.server,
 	}, err
 }
 
 // openGossip creates the gossip service and the directory, which computes the ring from the member list.
 func (n *Node) openGossip(self member.Member) (err error) {
 	cfg := n.cfg.Gossip
-	cfg.ID, cfg.BootID, cfg.Name, cfg.Server = self.ID, self.BootID, self.Name, self.Server
+	cfg.ID = self.ID
+	cfg.BootID = self.BootID
+	cfg.Name = self.Name
+	cfg.Server = self.Server
 	cfg.Zone, cfg.PeerAddr, cfg.Version = self.Zone, self.PeerAddr, n.cfg.Version
 	cfg.Egress = n.cfg.Egress != EgressNo
-	cfg.Key, cfg.TLSHandler, cfg.Blocked = n.trust.GossipKey(), n.trust.ServeJoin, n.trust.Blocks
+	cfg.Key = n.trust.GossipKey()
+	cfg.TLSHandler = n.trust.ServeJoin
+	cfg.Blocked = n.trust.Blocks
 	n.gossip, err = gossip.New(cfg, n.log)
 	if err != nil {
 		return err
@@ -45,8 +55,10 @@ func (n *Node) openNetwork(self member.Member) (err error) {
 	cfg := n.cfg.Peers
 	cfg.Self = self
 	options := peers.Options{
-		Streams: n.streams.Add, Member: n.gossip.Member, Status: adminBackend{n}.statusJSON,
-		Pulls: adminBackend{n}.pullsJSON,
+		Streams: n.streams.Add,
+		Member:  n.gossip.Member,
+		Status:  adminBackend{n}.statusJSON,
+		Pulls:   adminBackend{n}.pullsJSON,
 	}
 	n.network, err = peers.New(cfg, n.trust, options, n.log)
 	return err

@@ -15,14 +15,25 @@ import (
 func (n *Node) attachFastStart() {
 	images := n.mirror.Images()
 	n.unpacker = unpack.New(unpack.Parts{
-		Self: n.self, Store: n.store, TempDir: n.cfg.DataDir, Members: n.gossip.Find, Lost: n.network.Lost,
+		Self:     n.self,
+		Store:    n.store,
+		TempDir:  n.cfg.DataDir,
+		Members:  n.gossip.Find,
+		Lost:     n.network.Lost,
 		Conn:     n.conn,
-		Manifest: images.Manifest, Fetch: images.FetchForPeer, Announce: n.tracker.BlobChanged, Metrics: n.metrics,
+		Manifest: images.Manifest,
+		Fetch:    images.FetchForPeer,
+		Announce: n.tracker.BlobChanged,
+		Metrics:  n.metrics,
 	}, n.log)
 	n.layers = faststart.NewSender(faststart.Parts{
-		Names: n.cfg.Registry.Names, Listen: n.cfg.Registry.Listen, Exclude: n.cfg.FastStartExclude,
-		Allow:  func(ctx context.Context, r auth.Request) error { return n.registry.handler.Allow(ctx, r) },
-		Mirror: n.mirror, Unpacker: n.unpacker, Pulls: n.pulls,
+		Names:    n.cfg.Registry.Names,
+		Listen:   n.cfg.Registry.Listen,
+		Exclude:  n.cfg.FastStartExclude,
+		Allow:    func(ctx context.Context, r auth.Request) error { return n.registry.handler.Allow(ctx, r) },
+		Mirror:   n.mirror,
+		Unpacker: n.unpacker,
+		Pulls:    n.pulls,
 	})
 
 	n.cfg.Registry.OnLocalCredentials = n.layers.CacheCredentials

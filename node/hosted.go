@@ -25,14 +25,21 @@ func (n *Node) attachHosted() error {
 	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.dirGuard, n.store, n.log)
 	var err error
 	n.replicas, err = replicas.New(n.cfg.Replicas, replicas.Parts{
-		Store: n.store, Catalog: replicasCatalog{n.catalog, n.guard}, Changed: n.tracker.BlobChanged,
-		Member: n.gossip.Member, Conn: n.conn, Reachable: n.network.Reachable,
+		Store:     n.store,
+		Catalog:   replicasCatalog{n.catalog, n.guard},
+		Changed:   n.tracker.BlobChanged,
+		Member:    n.gossip.Member,
+		Conn:      n.conn,
+		Reachable: n.network.Reachable,
 	}, n.log)
 	if err != nil {
 		return err
 	}
 	n.hosted = hosted.New(n.cfg.Hosted, hosted.Parts{
-		Store: n.store, Catalog: n.catalog, Replicas: n.replicas, Ready: n.directory.waitJoined,
+		Store:     n.store,
+		Catalog:   n.catalog,
+		Replicas:  n.replicas,
+		Ready:     n.directory.waitJoined,
 		RepoLinks: mirror.NewRepoLinks(n.upstreams, n.tracker),
 	}, n.log)
 
@@ -55,7 +62,10 @@ func (n *Node) attachHosted() error {
 func (n *Node) newPushHandler() *pushapi.Handler {
 	if !n.server {
 		servers := relay.NewClient(relay.Parts{
-			Zone: n.cfg.Zone, Members: n.directory.Others, Conn: n.conn, Network: n.network,
+			Zone:    n.cfg.Zone,
+			Members: n.directory.Others,
+			Conn:    n.conn,
+			Network: n.network,
 		})
 		return pushapi.New(n.cfg.Registry, n.hosted, n.policy, servers)
 	}

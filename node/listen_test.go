@@ -18,7 +18,10 @@ import (
 
 func TestListenersUseTheIPVersionOfTheirAddress(t *testing.T) {
 	for address, want := range map[string]string{
-		"127.0.0.1:5000": "tcp4", "0.0.0.0:5000": "tcp4", "[::1]:5000": "tcp6", "[fd00::5]:5000": "tcp6",
+		"127.0.0.1:5000": "tcp4",
+		"0.0.0.0:5000":   "tcp4",
+		"[::1]:5000":     "tcp6",
+		"[fd00::5]:5000": "tcp6",
 		"[::]:5000":      "tcp",
 		"localhost:5000": "tcp",
 	} {
@@ -81,7 +84,9 @@ func TestTheRegistryWarnsWhenOtherHostsReachItWithoutTLS(t *testing.T) {
 
 func TestTheRegistryNeedsIPv6OnlyIfTheHostHasIt(t *testing.T) {
 	for failure, want := range map[syscall.Errno]error{
-		syscall.EADDRNOTAVAIL: nil, syscall.EAFNOSUPPORT: nil, syscall.EADDRINUSE: syscall.EADDRINUSE,
+		syscall.EADDRNOTAVAIL: nil,
+		syscall.EAFNOSUPPORT:  nil,
+		syscall.EADDRINUSE:    syscall.EADDRINUSE,
 	} {
 		cfg := Default(t.TempDir())
 		cfg.ListenRegistry = func(network, _ string) (net.Listener, error) {

@@ -20,11 +20,20 @@ func (n *Node) attachRollout() {
 	cfg.Registry, cfg.MaxKept = pullAddress(n.cfg.Registry.Listen), n.cfg.Store.MaxHosted
 	cfg.Bearer = n.cfg.MirrorAuth == MirrorAuthBearer
 	n.pins = rollout.NewPins(*cfg, rollout.PinsParts{
-		Store: n.store, Catalog: n.catalog, Members: n.gossip, Joined: n.directory.waitJoined,
+		Store:   n.store,
+		Catalog: n.catalog,
+		Members: n.gossip,
+		Joined:  n.directory.waitJoined,
 	}, n.log)
 	n.rollout = rollout.New(n.cfg.Rollout, n.pins, rollout.Parts{
-		Store: n.store, Catalog: n.catalog, Hosted: n.hosted, Images: n.mirror.Images(), Peers: n.network,
-		Members: n.gossip, Transfers: n.transfers, Warmed: n.unpacker.Expect,
+		Store:       n.store,
+		Catalog:     n.catalog,
+		Hosted:      n.hosted,
+		Images:      n.mirror.Images(),
+		Peers:       n.network,
+		Members:     n.gossip,
+		Transfers:   n.transfers,
+		Warmed:      n.unpacker.Expect,
 		HasClients:  n.hasClients,
 		LacksMirror: n.lacksMirror,
 	}, n.log)

@@ -36,8 +36,11 @@ func TestAStoppedNodeSendsNoRequests(t *testing.T) {
 	defer hanging.Close()
 	cfg := Default(t.TempDir())
 	cfg.Registry.Listen, cfg.Egress = []string{"127.0.0.1:0"}, EgressYes
-	cfg.PeerListen, cfg.PeerAdvertise, cfg.Gossip.Listen = "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"
-	cfg.AdminListen, cfg.AdminSocket = "", ""
+	cfg.PeerListen = "127.0.0.1:0"
+	cfg.PeerAdvertise = "127.0.0.1:0"
+	cfg.Gossip.Listen = "127.0.0.1:0"
+	cfg.AdminListen = ""
+	cfg.AdminSocket = ""
 	client := upstream.Default()
 	client.URL = hanging.URL
 	cfg.Mirror.Upstreams = map[string]mirror.Upstream{oci.DockerHub: {Client: client}}

@@ -34,8 +34,10 @@ func (h *Handler) authorize(w *response, r *http.Request, q wire.Request) error 
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
 	return h.Allow(ctx, auth.Request{
-		Caller: auth.CallerOf(ctx), Repository: q.Repo, Action: wire.ActionOf(r.Method, q),
-		Target: targetOf(q, r.Header),
+		Caller:     auth.CallerOf(ctx),
+		Repository: q.Repo,
+		Action:     wire.ActionOf(r.Method, q),
+		Target:     targetOf(q, r.Header),
 	})
 }
 

@@ -63,7 +63,8 @@ func pushAs(t testing.TB, server *httptest.Server, authorization, path, tag stri
 func everyRequest(path string, blob, manifest oci.Digest, upload string) map[string]auth.Action {
 	base := "/v2/" + registrytest.HostedPrefix + "/" + path
 	return map[string]auth.Action{
-		"GET " + base + "/manifests/1": auth.Read, "HEAD " + base + "/manifests/1": auth.Read,
+		"GET " + base + "/manifests/1":                                          auth.Read,
+		"HEAD " + base + "/manifests/1":                                         auth.Read,
 		"GET " + base + "/manifests/" + manifest.String():                       auth.Read,
 		"HEAD " + base + "/manifests/" + manifest.String():                      auth.Read,
 		"GET " + base + "/blobs/" + blob.String():                               auth.Read,
@@ -80,7 +81,8 @@ func everyRequest(path string, blob, manifest oci.Digest, upload string) map[str
 		"PUT " + base + "/manifests/2":                                          auth.Write,
 		"DELETE " + base + "/manifests/1":                                       auth.Delete,
 		"DELETE " + base + "/manifests/" +
-			manifest.String(): auth.Delete, "DELETE " + base + "/blobs/" + blob.String(): auth.Delete,
+			manifest.String(): auth.Delete,
+		"DELETE " + base + "/blobs/" + blob.String(): auth.Delete,
 	}
 }
 
@@ -324,7 +326,9 @@ func TestNoHostButTheFarmsOwnNameAsksForAPassword(t *testing.T) {
 						path := "/v2/" + repo + rest
 						if rest == "" {
 							path = map[string]string{
-								"library/app": "/v2/", "app": "/v2", "quay.io/a/b": "/v2/_catalog",
+								"library/app": "/v2/",
+								"app":         "/v2",
+								"quay.io/a/b": "/v2/_catalog",
 							}[repo]
 							if path == "" {
 								continue
@@ -400,7 +404,9 @@ func TestNothingIsReadBeforePermissionIsGiven(t *testing.T) {
 		return oci.ErrDenied
 	}
 	server := serve(t, registrytest.Config(), registry)
-	tag, manifest, blob := oci.Reference{Tag: "1"}, oci.Reference{Digest: img.Index.Digest}, img.Layers[0].Digest
+	tag := oci.Reference{Tag: "1"}
+	manifest := oci.Reference{Digest: img.Index.Digest}
+	blob := img.Layers[0].Digest
 	for path, want := range map[string]auth.Target{
 		"/manifests/1":                    {Manifest: tag, Accept: []string{"a/b"}},
 		"/manifests/" + manifest.String(): {Manifest: manifest},

@@ -41,9 +41,13 @@ func (h *Handler) blob(w *response, r *http.Request, q wire.Request) error {
 		status = http.StatusPartialContent
 	}
 	s := &blobWriter{
-		w: w, control: http.NewResponseController(w.ResponseWriter), status: status, remaining: selected.length(),
-		watchdog:     watchdog,
-		stallTimeout: h.cfg.StallTimeout, clientTimeout: h.cfg.ClientTimeout,
+		w:             w,
+		control:       http.NewResponseController(w.ResponseWriter),
+		status:        status,
+		remaining:     selected.length(),
+		watchdog:      watchdog,
+		stallTimeout:  h.cfg.StallTimeout,
+		clientTimeout: h.cfg.ClientTimeout,
 	}
 	n := s.remaining
 	s.setHeader = func() {
@@ -80,7 +84,8 @@ func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, se
 		return err
 	}
 	s.w.clientGone = s.clientGone || errors.Is(err, context.Canceled)
-	s.w.aborted, s.w.pull.err = !s.w.clientGone, err
+	s.w.aborted = !s.w.clientGone
+	s.w.pull.err = err
 	level := slog.LevelWarn
 	if s.w.clientGone { // client cancellations are routine
 		level = slog.LevelDebug

@@ -89,7 +89,10 @@ func TestDockerdPulls(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	c := client{
-		t: t, server: serve(t, registrytest.Config(), registry), prefix: "library/app", accept: dockerAccept,
+		t:      t,
+		server: serve(t, registrytest.Config(), registry),
+		prefix: "library/app",
+		accept: dockerAccept,
 		random: true,
 		header: []string{"Connection", "close", "Accept-Encoding", "gzip"},
 	}
@@ -129,7 +132,9 @@ func TestContainerdPulls(t *testing.T) {
 		{prefix: "library/app", query: "?ns=docker.io"},
 		{prefix: "team/tool", query: "?ns=quay.io"},
 	} {
-		c.t, c.server, c.accept = t, server, accept
+		c.t = t
+		c.server = server
+		c.accept = accept
 		c.header = []string{"Accept-Encoding", "zstd;q=1.0, gzip;q=0.8, deflate;q=0.5"}
 		head := c.manifest("HEAD", "1")
 		c.pull(c.manifest("GET", head.Header.Get("Docker-Content-Digest")))
@@ -172,7 +177,9 @@ func TestCranePullsAndLists(t *testing.T) {
 	registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
 	c := client{
-		t: t, server: server, prefix: "library/app",
+		t:      t,
+		server: server,
+		prefix: "library/app",
 		accept: []string{strings.Join([]string{oci.MediaTypeDockerManifest, oci.MediaTypeDockerList}, ",")},
 	}
 	c.pull(c.manifest("GET", "1"))

@@ -42,6 +42,9 @@ func ask(t testing.TB, server *httptest.Server, method, path string, header ...s
 		t.Fatalf("%s %s: reading the body: %v", method, path, err)
 	}
 	return registrytest.Response{
-		Status: resp.StatusCode, Header: resp.Header, Length: resp.ContentLength, Body: string(body),
+		Status: resp.StatusCode,
+		Header: resp.Header,
+		Length: resp.ContentLength,
+		Body:   string(body),
 	}
 }

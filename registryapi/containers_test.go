@@ -58,7 +58,10 @@ func TestContainersOnlyReadWhatTheirLoginAllows(t *testing.T) {
 		}
 	}
 	for host, want := range map[string]int{
-		bridge: 200, "[fd00::1]:5020": 200, "host.docker.internal:5020": 200, "rebound.example.com:5020": 421,
+		bridge:                      200,
+		"[fd00::1]:5020":            200,
+		"host.docker.internal:5020": 200,
+		"rebound.example.com:5020":  421,
 	} {
 		if got := registrytest.Send(t, server, host, http.MethodGet, "/v2/", nil).Status; got != want {
 			t.Errorf("GET /v2/ for the host %s: status %d; want %d", host, got, want)

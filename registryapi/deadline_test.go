@@ -91,8 +91,10 @@ func hang(ctx context.Context) error {
 // P3.
 func TestARegistryThatHangsIsAnswered503InTime(t *testing.T) {
 	for name, path := range map[string]string{
-		"manifest": "/v2/library/app/manifests/1", "tags": "/v2/library/app/tags/list",
-		"blob": "/v2/library/app/blobs/" + registrytest.Unknown, "referrers": "/v2/library/app/referrers/" +
+		"manifest": "/v2/library/app/manifests/1",
+		"tags":     "/v2/library/app/tags/list",
+		"blob":     "/v2/library/app/blobs/" + registrytest.Unknown,
+		"referrers": "/v2/library/app/referrers/" +
 			registrytest.Unknown,
 	} {
 		t.Run(name, func(t *testing.T) {

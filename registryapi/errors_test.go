@@ -24,8 +24,10 @@ func TestErrorsHaveTheSpecificationsCodes(t *testing.T) {
 	registry.Refer = func(oci.Digest, string) (mirror.Page, error) { return mirror.Page{}, nil }
 	server := serve(t, registrytest.Config(), registry)
 	paths := map[string]string{
-		"manifest": "/v2/library/app/manifests/1", "blob": "/v2/library/app/blobs/" + registrytest.Unknown,
-		"tags": "/v2/library/app/tags/list", "referrers": "/v2/library/app/referrers/" + registrytest.Unknown,
+		"manifest":  "/v2/library/app/manifests/1",
+		"blob":      "/v2/library/app/blobs/" + registrytest.Unknown,
+		"tags":      "/v2/library/app/tags/list",
+		"referrers": "/v2/library/app/referrers/" + registrytest.Unknown,
 	}
 	for _, test := range []struct {
 		err    error
@@ -133,8 +135,11 @@ func TestValidateReturnsAllErrors(t *testing.T) {
 	if err := cfg.Validate(); err != nil {
 		t.Fatalf("Default().Validate() = %v; want none", err)
 	}
-	cfg.StallTimeout, cfg.MaxConnections, cfg.Names.Default = 0, 0, ""
-	cfg.Listen, cfg.Hosts = []string{"nowhere"}, []string{"with:port"}
+	cfg.StallTimeout = 0
+	cfg.MaxConnections = 0
+	cfg.Names.Default = ""
+	cfg.Listen = []string{"nowhere"}
+	cfg.Hosts = []string{"with:port"}
 	_, err := registryapi.New(cfg, registrytest.NewMemory(), registrytest.DiscardLogger(), nil)
 	if err == nil {
 		t.Fatal("New took a configuration with five problems")

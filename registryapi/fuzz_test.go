@@ -33,8 +33,14 @@ func FuzzRequest(f *testing.F) {
 			t.Skip() // answered 400 by net/http
 		}
 		r := &http.Request{
-			Method: method, URL: u, Host: host, RequestURI: target, Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
-			Header: http.Header{"Range": {rangeText}, "If-None-Match": {etags}, "Accept": {accept}},
+			Method:     method,
+			URL:        u,
+			Host:       host,
+			RequestURI: target,
+			Proto:      "HTTP/1.1",
+			ProtoMajor: 1,
+			ProtoMinor: 1,
+			Header:     http.Header{"Range": {rangeText}, "If-None-Match": {etags}, "Accept": {accept}},
 		}
 		w := httptest.NewRecorder()
 		handler.ServeHTTP(w, r.WithContext(t.Context()))

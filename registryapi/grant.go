@@ -31,7 +31,8 @@ func (h *Handler) serveGranted(w *response, r *http.Request) error {
 		return err
 	}
 	q, err := wire.ParseRequest(u, h.namesFor(r))
-	w.kind, w.bytesCounter = q.Kind, h.metrics.bytesByKind[q.Kind]
+	w.kind = q.Kind
+	w.bytesCounter = h.metrics.bytesByKind[q.Kind]
 	if err != nil {
 		return err
 	}

@@ -53,7 +53,11 @@ func New(cfg Config, registry Registry, log *slog.Logger, reg prometheus.Registe
 		return nil, fmt.Errorf("register registry API metrics: %w", err)
 	}
 	return &Handler{
-		cfg: cfg, registry: registry, hosts: hosts, metrics: m, log: log,
+		cfg:                cfg,
+		registry:           registry,
+		hosts:              hosts,
+		metrics:            m,
+		log:                log,
 		unknownUpstreamLog: rate.NewLimiter(rate.Every(time.Minute), 1),
 		probes:             lru.New[oci.Repository, struct{}](maxProbes, probeLifetime),
 	}, nil
@@ -70,8 +74,10 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 		return
 	}
 	w := &response{
-		ResponseWriter: rw, start: time.Now(), clientTimeout: h.cfg.ClientTimeout,
-		bytesCounter: h.metrics.bytesByKind[wire.KindOther],
+		ResponseWriter: rw,
+		start:          time.Now(),
+		clientTimeout:  h.cfg.ClientTimeout,
+		bytesCounter:   h.metrics.bytesByKind[wire.KindOther],
 	}
 	w.meter.Record()
 	h.metrics.inFlight.Inc()
@@ -115,7 +121,8 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	}
 	if !pull && takesPushes {
 		q := wire.ParsePush(r.URL, h.namesFor(r))
-		w.kind, w.bytesCounter = q.Kind, h.metrics.bytesByKind[q.Kind]
+		w.kind = q.Kind
+		w.bytesCounter = h.metrics.bytesByKind[q.Kind]
 		return h.cfg.Hosting.Push(w, r, q)
 	}
 	if !pull {
@@ -127,7 +134,8 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return h.serveGranted(w, r)
 	}
 	q, err := wire.ParseRequest(r.URL, h.namesFor(r))
-	w.kind, w.bytesCounter = q.Kind, h.metrics.bytesByKind[q.Kind]
+	w.kind = q.Kind
+	w.bytesCounter = h.metrics.bytesByKind[q.Kind]
 	if err != nil {
 		return h.parseFailure(q, err)
 	}
@@ -216,7 +224,8 @@ func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, contex
 // writeError sends the error response for err and logs the failure. Server errors and requests for unconfigured
 // upstreams are logged as warnings.
 func (h *Handler) writeError(w *response, r *http.Request, err error) {
-	w.clientGone, w.pull.err = r.Context().Err() != nil, err
+	w.clientGone = r.Context().Err() != nil
+	w.pull.err = err
 	f := wire.ErrorFor(err, w.kind).WithUpstream(w.Header().Get("OCI-Namespace")).ForClient(r.UserAgent())
 	level := slog.LevelDebug
 	if f.Status >= http.StatusInternalServerError && !w.clientGone {

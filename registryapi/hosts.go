@@ -26,7 +26,9 @@ type hostFilter struct {
 // listen address.
 func newHostFilter(listen, names []string) (hostFilter, error) {
 	h := hostFilter{
-		knownHeaders: map[string]bool{}, names: map[string]bool{"localhost": true}, addrs: map[netip.Addr]bool{},
+		knownHeaders: map[string]bool{},
+		names:        map[string]bool{"localhost": true},
+		addrs:        map[netip.Addr]bool{},
 	}
 	var problems []error
 	for _, name := range names {

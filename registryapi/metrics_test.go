@@ -41,12 +41,16 @@ func TestRequestsAndBytesAreCounted(t *testing.T) {
 	handler.ServeHTTP(httptest.NewRecorder(), r)
 
 	wantCounted(t, reg, map[string]float64{
-		"p2pd_registry_requests_total,200,blob": 2, "p2pd_registry_requests_total,206,blob": 1,
-		"p2pd_registry_requests_total,200,manifest": 1, "p2pd_registry_requests_total,404,manifest": 1,
-		"p2pd_registry_requests_total,client_closed,manifest": 1, "p2pd_registry_requests_total,405,other": 1,
-		"p2pd_registry_requests_total,200,tags": 0, "p2pd_registry_in_flight_requests": 0,
-		"p2pd_registry_bytes_total,blob":        float64(img.Layers[0].Size + 100),
-		"p2pd_registry_first_byte_seconds,blob": 3,
+		"p2pd_registry_requests_total,200,blob":               2,
+		"p2pd_registry_requests_total,206,blob":               1,
+		"p2pd_registry_requests_total,200,manifest":           1,
+		"p2pd_registry_requests_total,404,manifest":           1,
+		"p2pd_registry_requests_total,client_closed,manifest": 1,
+		"p2pd_registry_requests_total,405,other":              1,
+		"p2pd_registry_requests_total,200,tags":               0,
+		"p2pd_registry_in_flight_requests":                    0,
+		"p2pd_registry_bytes_total,blob":                      float64(img.Layers[0].Size + 100),
+		"p2pd_registry_first_byte_seconds,blob":               3,
 	})
 }
 
@@ -71,8 +75,9 @@ func TestAnAbortedBodyIsCounted(t *testing.T) {
 		handler.ServeHTTP(httptest.NewRecorder(), r)
 	}()
 	wantCounted(t, reg, map[string]float64{
-		"p2pd_registry_requests_total,aborted,blob": 1, "p2pd_registry_requests_total,200,blob": 0,
-		"p2pd_registry_bytes_total,blob": 3,
+		"p2pd_registry_requests_total,aborted,blob": 1,
+		"p2pd_registry_requests_total,200,blob":     0,
+		"p2pd_registry_bytes_total,blob":            3,
 	})
 }
 

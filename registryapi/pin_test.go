@@ -82,8 +82,12 @@ func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 	joined := make(chan struct{})
 	close(joined)
 	m := mirror.New(cfg, mirror.Parts{
-		Store: store, Upstreams: upstreams, Owners: onlyNode{}, Joined: joined,
-		HasEgress: true, Metrics: prometheus.NewRegistry(),
+		Store:     store,
+		Upstreams: upstreams,
+		Owners:    onlyNode{},
+		Joined:    joined,
+		HasEgress: true,
+		Metrics:   prometheus.NewRegistry(),
 	}, registrytest.DiscardLogger())
 	m.AttachPolicy(plan)
 	t.Cleanup(m.Stop)

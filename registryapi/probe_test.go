@@ -24,7 +24,8 @@ func TestAProbeIsNotedAndReachesNothingElse(t *testing.T) {
 		"http://farm.internal/v2/" + path + "/manifests/latest":     registrytest.HostedPrefix,
 	} {
 		cfg, metrics := registrytest.HostedConfig(), prometheus.NewRegistry()
-		cfg.Hosting, cfg.Pulls = struct{ registryapi.Hosting }{}, struct{ registryapi.Recorder }{}
+		cfg.Hosting = struct{ registryapi.Hosting }{}
+		cfg.Pulls = struct{ registryapi.Recorder }{}
 		handler := registrytest.NewHandler(t, cfg.Config, struct{ registryapi.Registry }{}, metrics)
 		synctest.Test(t, func(t *testing.T) {
 			expect := func(url string, want int) {

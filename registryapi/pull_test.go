@@ -45,9 +45,12 @@ func TestManifestIsServedUnchanged(t *testing.T) {
 					got.Body, img.Index.Size, want)
 			}
 			for name, want := range map[string]string{
-				"Content-Type": oci.MediaTypeDockerList, "Docker-Content-Digest": img.Index.Digest.String(),
-				"Etag": `"` + img.Index.Digest.String() + `"`, "OCI-Namespace": "docker.io", "Content-Encoding": "",
-				"Warning": "",
+				"Content-Type":          oci.MediaTypeDockerList,
+				"Docker-Content-Digest": img.Index.Digest.String(),
+				"Etag":                  `"` + img.Index.Digest.String() + `"`,
+				"OCI-Namespace":         "docker.io",
+				"Content-Encoding":      "",
+				"Warning":               "",
 			} {
 				if got.Header.Get(name) != want {
 					t.Errorf("%s %s: %s is %q; want %q", method, ref, name, got.Header.Get(name), want)
@@ -165,8 +168,11 @@ func TestBlobByGetAndHead(t *testing.T) {
 				layer.Size, len(want))
 		}
 		for name, want := range map[string]string{
-			"Content-Type": "application/octet-stream", "Docker-Content-Digest": layer.Digest.String(),
-			"Etag": `"` + layer.Digest.String() + `"`, "Accept-Ranges": "bytes", "OCI-Namespace": "quay.io",
+			"Content-Type":          "application/octet-stream",
+			"Docker-Content-Digest": layer.Digest.String(),
+			"Etag":                  `"` + layer.Digest.String() + `"`,
+			"Accept-Ranges":         "bytes",
+			"OCI-Namespace":         "quay.io",
 		} {
 			if got.Header.Get(name) != want {
 				t.Errorf("%s: %s is %q; want %q", method, name, got.Header.Get(name), want)
@@ -289,7 +295,11 @@ func TestIfNoneMatchSavesTheBody(t *testing.T) {
 	} {
 		etag := `"` + d.String() + `"`
 		for value, want := range map[string]int{
-			etag: 304, `"x", W/` + etag: 304, "*": 304, `"x"`: 200, d.String(): 200,
+			etag:             304,
+			`"x", W/` + etag: 304,
+			"*":              304,
+			`"x"`:            200,
+			d.String():       200,
 		} {
 			got := ask(t, server, "GET", path, "If-None-Match", value)
 			if got.Status != want ||

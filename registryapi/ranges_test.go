@@ -32,7 +32,8 @@ func FuzzRange(f *testing.F) {
 				t.Fatalf("%q of %d bytes: %d at %d", text, size, n, off)
 			}
 			written := strings.TrimSuffix(strings.TrimPrefix(selection{
-				size: size, parts: []mirror.Span{{Off: off, N: n}},
+				size:  size,
+				parts: []mirror.Span{{Off: off, N: n}},
 			}.contentRange(0), "bytes "), "/"+strconv.FormatInt(size, 10))
 			again, _, ok := parseRange("bytes=" + written)
 			if !ok || len(again) != 1 {

@@ -33,9 +33,11 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 	name, _, _ := strings.Cut(r.UserAgent(), " ")
 	w.pull.request = recorder.Request{
 		Engine: recorder.Engine{
-			Address: auth.CallerOf(r.Context()).Address, Name: name[:min(len(name), maxEngineName)],
+			Address: auth.CallerOf(r.Context()).Address,
+			Name:    name[:min(len(name), maxEngineName)],
 		},
-		Name: oci.Image{Repository: q.Repo, Tag: q.Ref.Tag, Digest: q.Ref.Digest}, Head: r.Method == http.MethodHead,
+		Name:  oci.Image{Repository: q.Repo, Tag: q.Ref.Tag, Digest: q.Ref.Digest},
+		Head:  r.Method == http.MethodHead,
 		Start: w.start,
 	}
 	w.pull.manifest, w.pull.hosted = q.Kind == wire.KindManifest, h.isHosted(q.Repo)

@@ -41,8 +41,12 @@ func writePair(t testing.TB, dir, name string) (certFile, keyFile string) {
 		t.Fatal(err)
 	}
 	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, DNSNames: []string{name},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(240 * time.Hour), IsCA: true,
+		SerialNumber:          big.NewInt(1),
+		Subject:               pkix.Name{CommonName: name},
+		DNSNames:              []string{name},
+		NotBefore:             time.Now().Add(-time.Hour),
+		NotAfter:              time.Now().Add(240 * time.Hour),
+		IsCA:                  true,
 		BasicConstraintsValid: true,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
@@ -102,12 +106,14 @@ func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
 		t.Fatal(err)
 	}
 	client := &http.Client{Transport: &http.Transport{
-		TLSClientConfig: &tls.Config{RootCAs: pool, ServerName: "registry.example"}, ForceAttemptHTTP2: true,
+		TLSClientConfig:   &tls.Config{RootCAs: pool, ServerName: "registry.example"},
+		ForceAttemptHTTP2: true,
 	}}
 	defer client.CloseIdleConnections()
 	path := "/v2/library/app/blobs/" + img.Layers[0].Digest.String()
 	for url, host := range map[string]string{
-		"http://" + addresses[false] + path: "localhost", "https://" + addresses[true] + path: "registry.example",
+		"http://" + addresses[false] + path: "localhost",
+		"https://" + addresses[true] + path: "registry.example",
 	} {
 		r, err := http.NewRequestWithContext(t.Context(), "GET", url, nil)
 		if err != nil {

@@ -129,7 +129,8 @@ func TestLosingAMemberChangesOnlyTheChoicesThatNamedIt(t *testing.T) {
 				if len(lost) < n && !slices.Contains(v.Owners(lost...), next) {
 					t.Fatalf("OwnerWithout(%s, %v) = %q; want one of %v", d, lost, next, v.Owners(lost...))
 				}
-				owner, gateway = next, nextGateway
+				owner = next
+				gateway = nextGateway
 			}
 		}
 	}

@@ -67,11 +67,19 @@ type blobSwarm struct {
 // newBlobSwarm returns a swarm for blob d. Call run to start it.
 func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	s := &blobSwarm{
-		resources: r, digest: d, log: r.log.With(slog.String("digest", d.String())), nodeCtx: node,
-		life: &lifetime{}, demand: newDemand(r.isHosted, r.upstreams.Reprioritize),
-		rootPath: &rootPath{self: r.cfg.Self.ID},
-		ticks:    make(chan struct{}, 1), readers: make(chan *upstreamRead), registered: make(chan bool),
-		delays: make(chan search.Delay), stored: make(chan struct{}), closed: make(chan struct{}),
+		resources:  r,
+		digest:     d,
+		log:        r.log.With(slog.String("digest", d.String())),
+		nodeCtx:    node,
+		life:       &lifetime{},
+		demand:     newDemand(r.isHosted, r.upstreams.Reprioritize),
+		rootPath:   &rootPath{self: r.cfg.Self.ID},
+		ticks:      make(chan struct{}, 1),
+		readers:    make(chan *upstreamRead),
+		registered: make(chan bool),
+		delays:     make(chan search.Delay),
+		stored:     make(chan struct{}),
+		closed:     make(chan struct{}),
 	}
 	meter, release := r.meters.Acquire(d.String())
 	s.life.ctx, s.life.cancel = context.WithCancel(progress.With(node, meter))
@@ -138,7 +146,8 @@ func (s *blobSwarm) runState(next state, step func(context.Context) error) error
 
 // enter changes the state, and reports this node's new role to the exchange and to registered peers.
 func (s *blobSwarm) enter(next state) {
-	s.state, s.download = next, downloadMonitor{}
+	s.state = next
+	s.download = downloadMonitor{}
 	s.rootPath.setOwnPace(pace{})
 	s.local.setRole(exchange.Role{Passive: next < fetching, Root: next >= reading, Gateway: s.gateway})
 	s.rootPath.sendHeartbeats()
@@ -283,7 +292,8 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 		root, _ := s.members.Lookup(delay.Node)
 		delay.Stalled = oci.FarmError("the node " + root.Label() + " is not sending any data")
 	case p.slowDownload:
-		delay.Rate, delay.InDownload = float64(p.downloadRate), true
+		delay.Rate = float64(p.downloadRate)
+		delay.InDownload = true
 	case x == nil || hasLimit || s.demand.IsHosted(), s.exchanges.IsBacklogged():
 		// Discard the measurement, because a low rate would not be the root's fault. For example, an upload backlog
 		// delays this node's own piece requests.

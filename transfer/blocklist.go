@@ -30,7 +30,9 @@ type blobNode struct {
 
 func newBlocklist(t *tracker.Tracker) *blocklist {
 	return &blocklist{
-		tracker: t, parents: recent.NewSet[blobNode](timing.HintTTL), unable: recent.NewSet[blobNode](timing.HintTTL),
+		tracker: t,
+		parents: recent.NewSet[blobNode](timing.HintTTL),
+		unable:  recent.NewSet[blobNode](timing.HintTTL),
 		refuted: recent.NewSet[oci.Digest](timing.BanDuration),
 	}
 }

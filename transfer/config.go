@@ -39,8 +39,11 @@ func (c Config) Validate() error {
 		errs = append(errs, errors.New("transfer: node id and address are required"))
 	}
 	for name, n := range map[string]int64{
-		"Outstanding": int64(c.Outstanding), "UploadSlots": int64(c.UploadSlots), "Budget": c.Budget,
-		"InlineMax": c.InlineMax, "UpstreamConnections": int64(c.UpstreamConnections),
+		"Outstanding":         int64(c.Outstanding),
+		"UploadSlots":         int64(c.UploadSlots),
+		"Budget":              c.Budget,
+		"InlineMax":           c.InlineMax,
+		"UpstreamConnections": int64(c.UpstreamConnections),
 	} {
 		if n <= 0 {
 			errs = append(errs, fmt.Errorf("transfer: %s is %d, but must be positive", name, n))

@@ -77,7 +77,8 @@ func (c *content) set(list *piece.List, data blobData) blobData {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	old := c.data
-	c.list, c.data = list, data
+	c.list = list
+	c.data = data
 	return old
 }
 

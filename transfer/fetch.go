@@ -29,7 +29,9 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 	}
 	var localErr error // needs no lock, because RunSearch waits for Local to return
 	request := search.Request{
-		Remote: s.fetchFrom, Progress: s.local.pieceCount, Delays: s.delays,
+		Remote:   s.fetchFrom,
+		Progress: s.local.pieceCount,
+		Delays:   s.delays,
 		Local: func(ctx context.Context, a search.Attempt) error {
 			localErr = s.fetchLocally(ctx, a)
 			return localErr
@@ -97,8 +99,14 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	}
 	token, tokenErr := s.pullToken(ctx, s.demand.Access())
 	call := &parentCall{
-		resources: s.resources, parent: m, life: s.life, demand: s.demand, rootPath: s.rootPath, local: s.local,
-		stored: s.stored, opened: s.registered,
+		resources: s.resources,
+		parent:    m,
+		life:      s.life,
+		demand:    s.demand,
+		rootPath:  s.rootPath,
+		local:     s.local,
+		stored:    s.stored,
+		opened:    s.registered,
 	}
 	err := call.register(ctx, without, token)
 	if s.local.isWhole() {
@@ -129,9 +137,12 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 		return s.local.checkDisk(err)
 	}
 	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{
-		Digest: s.digest, HasPieces: s.local.current() != nil, Without: a.Without, Final: a.Final,
-		QueryAll: s.demand.IsHosted(),
-		Avoid:    slices.Concat(s.blocklist.nodesFor(s.digest), a.Stalled),
+		Digest:    s.digest,
+		HasPieces: s.local.current() != nil,
+		Without:   a.Without,
+		Final:     a.Final,
+		QueryAll:  s.demand.IsHosted(),
+		Avoid:     slices.Concat(s.blocklist.nodesFor(s.digest), a.Stalled),
 	})
 	if err != nil {
 		return err

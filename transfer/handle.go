@@ -281,7 +281,8 @@ func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (in
 	if err := h.openReader(); err != nil {
 		return off, err
 	}
-	h.sent, h.list = true, h.reader.x.List
+	h.sent = true
+	h.list = h.reader.x.List
 	if h.reader.whole != nil {
 		return end, h.reader.whole.WriteRange(ctx, w, off, end-off)
 	}

@@ -52,9 +52,15 @@ type localBlob struct {
 
 func newLocalBlob(r *resources, d oci.Digest, life *lifetime, rootPath *rootPath, log *slog.Logger) *localBlob {
 	b := &localBlob{
-		resources: r, digest: d, log: log, life: life, rootPath: rootPath,
-		sized: make(chan struct{}), listed: make(chan struct{}), released: make(chan struct{}),
-		whole: make(chan struct{}),
+		resources: r,
+		digest:    d,
+		log:       log,
+		life:      life,
+		rootPath:  rootPath,
+		sized:     make(chan struct{}),
+		listed:    make(chan struct{}),
+		released:  make(chan struct{}),
+		whole:     make(chan struct{}),
 	}
 	b.content = &content{r: r, digest: d, checkDisk: b.checkDisk}
 	return b
@@ -259,7 +265,8 @@ func (b *localBlob) replace(list *piece.List, from string, data blobData) error 
 	blob := exchange.Blob{List: list, Have: data.pieces(list), Store: b.content, Observer: b}
 	x := exchange.New(b.life.ctx, b.exchanges, blob, b.role, b.log)
 	previous, old := b.exchange, b.content.set(list, data)
-	b.exchange, b.listFrom = x, from
+	b.exchange = x
+	b.listFrom = from
 	b.mu.Unlock()
 	if previous != nil {
 		previous.Close()

@@ -44,10 +44,12 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
 	}
 	r := newResources(cfg, parts, log)
 	return &Manager{
-		resources: r, setImpaired: parts.SetImpaired,
+		resources:         r,
+		setImpaired:       parts.SetImpaired,
 		passThroughBudget: semaphore.NewWeighted(cfg.Budget),
-		started:           make(chan struct{}, 1), running: make(chan struct{}),
-		latest: make(map[oci.Digest]*blobSwarm),
+		started:           make(chan struct{}, 1),
+		running:           make(chan struct{}),
+		latest:            make(map[oci.Digest]*blobSwarm),
 	}, nil
 }
 

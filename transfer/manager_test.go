@@ -45,7 +45,8 @@ func newManager(tb testing.TB, size int, disk *baddisk.Disk) (_ *Manager, farm *
 	farm = &fixedMembers{byID: map[string]member.Member{}}
 	for i := range size {
 		m := member.Member{ID: fmt.Sprint("n", i), PeerAddr: "host:1", State: member.Active, Egress: true}
-		farm.all, farm.byID[m.ID] = append(farm.all, m), m
+		farm.all = append(farm.all, m)
+		farm.byID[m.ID] = m
 	}
 	farm.view = ring.NewBuilder(64).Update(farm.all)
 

@@ -78,11 +78,19 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 		return err
 	}
 	q := &transferpb.RegisterRequest{
-		Ahead: !c.demand.wanted.Load(), Digest: c.local.digest.String(), Upstream: repo.Upstream, Repository: repo.Path,
-		Size: c.demand.ManifestSize(),
-		Node: codec.EncodeNode(c.cfg.Self), Lost: without, Tried: c.rootPath.triedNodes(),
-		RingHash: c.members.View().Hash(), Refuted: c.blocklist.refuted.Has(c.local.digest),
-		Token: token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.rootPath.isDelegate(c.parent.ID),
+		Ahead:         !c.demand.wanted.Load(),
+		Digest:        c.local.digest.String(),
+		Upstream:      repo.Upstream,
+		Repository:    repo.Path,
+		Size:          c.demand.ManifestSize(),
+		Node:          codec.EncodeNode(c.cfg.Self),
+		Lost:          without,
+		Tried:         c.rootPath.triedNodes(),
+		RingHash:      c.members.View().Hash(),
+		Refuted:       c.blocklist.refuted.Has(c.local.digest),
+		Token:         token,
+		DownloadLimit: c.peers.Download.Rate(),
+		Delegated:     c.rootPath.isDelegate(c.parent.ID),
 	}
 	if x := c.local.current(); x != nil {
 		q.Neighbours = int32(x.NeighbourCount())
@@ -110,7 +118,8 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 			wanted = nil
 		case <-c.link.more:
 			_ = c.stream.Send(&transferpb.RegisterRequest{
-				More: true, Neighbours: int32(c.local.current().NeighbourCount()),
+				More:       true,
+				Neighbours: int32(c.local.current().NeighbourCount()),
 			})
 		case <-ctx.Done():
 			if !c.local.isWhole() {
@@ -205,7 +214,8 @@ func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 	c.life.meter().Add(codec.DecodeProgress(r.GetProgress()))
 	breaksCycle := c.rootPath.recordChain(c.link, r.GetWaitsFor(), pace{
 		throttled:    r.GetThrottled() || c.isCrossZone(),
-		slowDownload: r.SlowDownload != nil, downloadRate: r.GetSlowDownload(),
+		slowDownload: r.SlowDownload != nil,
+		downloadRate: r.GetSlowDownload(),
 	})
 	if breaksCycle && !c.local.isRoot() {
 		return &search.MovedError{Node: c.cfg.Self.ID}

@@ -133,14 +133,17 @@ func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 		return p.blame(err)
 	}
 	progress.From(ctx).Record()
-	p.index, p.data = i, c.data
+	p.index = i
+	p.data = c.data
 	return nil
 }
 
 // deletePartial asynchronously deletes the partial blob that the swarm left on disk. It is called when a piece fails
 // verification, because the swarm's piece list may be corrupt.
 func (p *passThrough) deletePartial() {
-	mgr, d, closed := p.manager, p.want.Digest, p.swarmClosed
+	mgr := p.manager
+	d := p.want.Digest
+	closed := p.swarmClosed
 	if closed == nil {
 		return
 	}
@@ -192,7 +195,9 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 	}
 	p.closeUpstream()
 
-	e, d, hosted := p.manager, p.want.Digest, p.manager.isHosted(p.want.Repository)
+	e := p.manager
+	d := p.want.Digest
+	hosted := p.manager.isHosted(p.want.Repository)
 	owner, avoided := e.ownerOf(ctx, d, p.want.access()), e.blocklist.nodesFor(d)
 	var first firstChunk
 	err := e.tracker.RunSearch(ctx, search.Request{
@@ -214,7 +219,9 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 			}
 			return first.keep(p.openUpstream(ctx, off, n))
 		},
-		Without: avoided, Hosted: hosted, Impaired: true,
+		Without:  avoided,
+		Hosted:   hosted,
+		Impaired: true,
 	})
 	if err != nil {
 		return chunk{}, err
@@ -233,7 +240,8 @@ func (p *passThrough) openUpstream(ctx context.Context, off, n int64) (chunk, er
 		cancel()
 		return chunk{}, err
 	}
-	p.upstream, p.upstreamAt = body, off
+	p.upstream = body
+	p.upstreamAt = off
 	p.closeBody = func() {
 		cancel()
 		_ = body.Close()
@@ -261,7 +269,9 @@ func (p *passThrough) closeUpstream() {
 
 func (p *passThrough) dropPiece() {
 	p.manager.passThroughBudget.Release(p.held)
-	p.index, p.data, p.held = -1, nil, 0
+	p.index = -1
+	p.data = nil
+	p.held = 0
 }
 
 func (p *passThrough) close() {

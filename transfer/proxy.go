@@ -41,7 +41,8 @@ func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 		if m.Alive() && r.peers.StatusOf(id) == peers.Responsive {
 			return m, true
 		}
-		proxy, ok = m, true
+		proxy = m
+		ok = true
 	}
 	return proxy, ok
 }

@@ -46,8 +46,15 @@ func (r *resources) requestRange(
 	head := &transferpb.PieceReply{}
 	reply := &bulk.Message{Head: head}
 	err = conn.Invoke(ctx, transferpb.Transfer_Range_FullMethodName, &transferpb.RangeRequest{
-		Digest: w.Digest.String(), Upstream: w.Repository.Upstream, Repository: w.Repository.Path,
-		Size: w.Size, Offset: off, Length: n, Token: token, Node: r.cfg.Self.ID, Mode: mode,
+		Digest:     w.Digest.String(),
+		Upstream:   w.Repository.Upstream,
+		Repository: w.Repository.Path,
+		Size:       w.Size,
+		Offset:     off,
+		Length:     n,
+		Token:      token,
+		Node:       r.cfg.Self.ID,
+		Mode:       mode,
 	}, reply)
 	if err != nil {
 		return chunk{}, fmt.Errorf("%w: %w", search.ErrInterrupted, err)
@@ -86,7 +93,8 @@ func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest)
 	case err != nil:
 		head.Error = peers.EncodeError(err)
 	default:
-		head.Status, head.Size = transferpb.PieceReply_STATUS_OK, c.size
+		head.Status = transferpb.PieceReply_STATUS_OK
+		head.Size = c.size
 		reply.Data = mem.BufferSlice{mem.SliceBuffer(c.data)}
 		mgr.traffic.SentBytes.Add(int64(len(c.data)))
 	}

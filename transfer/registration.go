@@ -72,8 +72,13 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	}
 	defer leave()
 	r := &registration{
-		manager: mgr, swarm: s, stream: stream, node: q.GetNode().GetId(),
-		joined: make(chan struct{}), ended: make(chan struct{}), handover: s.rootPath.nextHandover(),
+		manager:  mgr,
+		swarm:    s,
+		stream:   stream,
+		node:     q.GetNode().GetId(),
+		joined:   make(chan struct{}),
+		ended:    make(chan struct{}),
+		handover: s.rootPath.nextHandover(),
 	}
 	mgr.group.Go(func() { r.readReports(release) })
 	return r.serve(stream.Context(), q)
@@ -95,8 +100,12 @@ func (mgr *Manager) swarmFor(
 		mgr.blocklist.unable.Add(blobNode{d, q.GetNode().GetId()})
 	}
 	s, err = mgr.swarm(Want{
-		Repository: repo, Digest: d, Size: max(0, q.GetSize()), Ahead: q.GetAhead(), node: q.GetNode().GetId(),
-		token: q.GetToken(),
+		Repository: repo,
+		Digest:     d,
+		Size:       max(0, q.GetSize()),
+		Ahead:      q.GetAhead(),
+		node:       q.GetNode().GetId(),
+		token:      q.GetToken(),
 	})
 	return s, "", err
 }
@@ -349,7 +358,9 @@ func (r *registration) join(q *transferpb.RegisterRequest) error {
 	if err != nil {
 		return err
 	}
-	r.x, r.child, r.midstates = x, child, 1
+	r.x = x
+	r.child = child
+	r.midstates = 1
 	first := r.newMidstates()
 	first.List = codec.EncodeHeader(x.List.Header())
 	first.Neighbours = slices.Concat(neighbours, sampleHolders(holders))

@@ -49,20 +49,36 @@ type resources struct {
 
 func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	r := &resources{
-		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log,
-		tracker: parts.Tracker, hosted: parts.Hosted, credentials: parts.Credentials, connections: parts.Connections,
-		trials:     trialGate{sem: semaphore.NewWeighted(1)},
-		diskFailed: make(chan struct{}, 1),
-		blocklist:  newBlocklist(parts.Tracker), unstorable: recent.NewSet[oci.Digest](timing.HintTTL),
-		traffic: traffic.New(cfg.Self.Zone),
+		cfg:         cfg,
+		store:       parts.Store,
+		peers:       parts.Peers,
+		members:     parts.Members,
+		log:         log,
+		tracker:     parts.Tracker,
+		hosted:      parts.Hosted,
+		credentials: parts.Credentials,
+		connections: parts.Connections,
+		trials:      trialGate{sem: semaphore.NewWeighted(1)},
+		diskFailed:  make(chan struct{}, 1),
+		blocklist:   newBlocklist(parts.Tracker),
+		unstorable:  recent.NewSet[oci.Digest](timing.HintTTL),
+		traffic:     traffic.New(cfg.Self.Zone),
 	}
 	r.upstreams = ingest.New(cfg.Budget, ingest.Parts{
-		Upstream: parts.Upstream, Connections: r.connectionsTo, Proxy: r.proxy, Buffers: &r.buffers, Traffic: r.traffic,
+		Upstream:    parts.Upstream,
+		Connections: r.connectionsTo,
+		Proxy:       r.proxy,
+		Buffers:     &r.buffers,
+		Traffic:     r.traffic,
 	}, log)
 	r.exchanges = exchange.NewResources(
 		exchange.Config{Self: cfg.Self, Outstanding: cfg.Outstanding, UploadSlots: cfg.UploadSlots, Budget: cfg.Budget},
 		exchange.Parts{
-			Peers: r.peers, Lookup: r.members.Lookup, Buffers: &r.buffers, Traffic: r.traffic, Group: &r.group,
+			Peers:         r.peers,
+			Lookup:        r.members.Lookup,
+			Buffers:       &r.buffers,
+			Traffic:       r.traffic,
+			Group:         &r.group,
 			UpstreamBytes: r.upstreams.Buffered,
 		})
 	return r
@@ -111,14 +127,25 @@ type Stats struct {
 func (mgr *Manager) Stats() Stats {
 	c, network := mgr.traffic, mgr.peers.Stats()
 	s := Stats{
-		UpstreamBytes: c.UpstreamBytes.Load(), ColdRangeBytes: c.ColdRangeBytes.Load(),
-		SentBytes: c.SentBytes.Load(), ReceivedBytes: c.ReceivedBytes.Load(), CrossZoneBytes: c.CrossZoneBytes.Load(),
-		PiecesSent: c.PiecesSent.Load(), PiecesReceived: c.PiecesReceived.Load(),
-		Scatters: c.Scatters.Load(), Busy: c.Busy.Load(),
-		Duplicates: c.Duplicates.Load(), Mismatches: c.Mismatches.Load(), InvalidPieceLists: c.InvalidPieceLists.Load(),
-		Trials: c.Trials.Load(), Takeovers: c.Takeovers.Load(), PassedThrough: c.PassedThrough.Load(),
-		Fallbacks: mgr.tracker.Fallbacks(), Lost: network.Lost, RefusedConnections: network.Rejected,
-		Registrations: int(mgr.registrations.Load()),
+		UpstreamBytes:      c.UpstreamBytes.Load(),
+		ColdRangeBytes:     c.ColdRangeBytes.Load(),
+		SentBytes:          c.SentBytes.Load(),
+		ReceivedBytes:      c.ReceivedBytes.Load(),
+		CrossZoneBytes:     c.CrossZoneBytes.Load(),
+		PiecesSent:         c.PiecesSent.Load(),
+		PiecesReceived:     c.PiecesReceived.Load(),
+		Scatters:           c.Scatters.Load(),
+		Busy:               c.Busy.Load(),
+		Duplicates:         c.Duplicates.Load(),
+		Mismatches:         c.Mismatches.Load(),
+		InvalidPieceLists:  c.InvalidPieceLists.Load(),
+		Trials:             c.Trials.Load(),
+		Takeovers:          c.Takeovers.Load(),
+		PassedThrough:      c.PassedThrough.Load(),
+		Fallbacks:          mgr.tracker.Fallbacks(),
+		Lost:               network.Lost,
+		RefusedConnections: network.Rejected,
+		Registrations:      int(mgr.registrations.Load()),
 	}
 	for _, b := range mgr.swarms() {
 		s.Swarms++

@@ -116,7 +116,8 @@ func (r *rootPath) recordChain(p *parent, waitsFor []string, current pace) (brea
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !slices.Equal(p.waitsFor, waitsFor) || p.pace != current {
-		p.waitsFor, p.pace = waitsFor, current
+		p.waitsFor = waitsFor
+		p.pace = current
 		r.broadcast()
 	}
 	return breaksCycle

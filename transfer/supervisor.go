@@ -53,7 +53,8 @@ func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 	// Check less often on a busy host, to leave CPU time for other nodes that may share the host.
 	period, started := max(timing.Tick, mgr.peers.HedgeDelay()/4, mgr.peers.CPUDelay()/4), (<-chan struct{})(nil)
 	if isIdle {
-		period, started = timing.HintTTL, mgr.started
+		period = timing.HintTTL
+		started = mgr.started
 	}
 	due := time.Now().Add(period)
 	select {
@@ -122,7 +123,8 @@ func (w *downloadMonitor) measure(flow ingest.Flow, remaining int64, timeout tim
 		return
 	}
 	if hasProgressed {
-		w.lastProgress, w.bytes = now, bytes
+		w.lastProgress = now
+		w.bytes = bytes
 	}
 	switch took := now.Sub(w.since); {
 	case now.Sub(w.lastProgress) >= timeout:

@@ -20,7 +20,8 @@ func newExport(a *app) *cobra.Command {
 	var q imageapi.Export
 	var file string
 	cmd := &cobra.Command{
-		Use: "export [IMAGE...]", Short: "Export images to an archive for backup or transfer to another site",
+		Use:   "export [IMAGE...]",
+		Short: "Export images to an archive for backup or transfer to another site",
 		Example: "  p2pctl image export nginx:1 team/web:stable --file images.tar\n" +
 			"  p2pctl image export --hosted --imported --file backup.tar",
 		Long: `p2pctl image export writes images, with their signatures and other attached artifacts (OCI
@@ -80,7 +81,9 @@ func (a *app) export(ctx context.Context, q imageapi.Export, file string) (err e
 func newImport(a *app) *cobra.Command {
 	var options imageapi.Import
 	cmd := &cobra.Command{
-		Use: "import FILE", Short: "Import images from an archive into the farm", Args: cobra.ExactArgs(1),
+		Use:     "import FILE",
+		Short:   "Import images from an archive into the farm",
+		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image import images.tar\n  p2pctl image import layout --name docker.io/library/nginx:1",
 		Long: `p2pctl image import reads an OCI image layout from a tar file (plain, gzip or zstd), a directory,
 or stdin if FILE is -. Run it as root on a server. If the archive is damaged or incomplete,

@@ -21,7 +21,9 @@ func newBlock(a *app) *cobra.Command {
 	var to string
 	var noRollback bool
 	cmd := &cobra.Command{
-		Use: "block IMAGE|DIGEST", Short: "Block an image on all hosts", Args: cobra.ExactArgs(1),
+		Use:     "block IMAGE|DIGEST",
+		Short:   "Block an image on all hosts",
+		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image block team/web:stable --reason backdoor --no-rollback",
 		Long: `p2pctl image block makes every node reject requests for a digest, regardless of the image
 name. If you specify a tag, it blocks the digest that hosts last received for that tag.
@@ -36,7 +38,8 @@ When a node rejects a request, the container engine falls back to the upstream, 
 a firewall prevents it. Running containers are not stopped. To find the hosts that run them, use
 p2pctl image inspect.`,
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			q.Images, q.KeepPins = args, !noRollback
+			q.Images = args
+			q.KeepPins = !noRollback
 			return a.block(ctx, q, to)
 		}),
 	}
@@ -111,7 +114,8 @@ func (a *app) rollBackAll(ctx context.Context, pins []imageapi.Pin, to string) (
 		}
 	}
 	steps := *a
-	steps.stdout, steps.output = a.stderr, "table"
+	steps.stdout = a.stderr
+	steps.output = "table"
 	o, defaults := warmOptions{pin: true}, pflag.NewFlagSet("rollback", pflag.ContinueOnError)
 	o.addFlags(defaults)
 	for _, pin := range pins {
@@ -152,7 +156,9 @@ func blockedText(r imageapi.Result) string {
 
 func newUnblock(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "unblock IMAGE|DIGEST", Short: "Unblock an image", Args: cobra.ExactArgs(1),
+		Use:     "unblock IMAGE|DIGEST",
+		Short:   "Unblock an image",
+		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image unblock team/web:stable",
 		Long: `p2pctl image unblock removes a block. If you specify a tag, it unblocks the digest that the
 tag pointed to when you blocked it. To unblock a single platform of a multi-platform image,

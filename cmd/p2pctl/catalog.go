@@ -22,8 +22,10 @@ their last known digest. All other pulls continue.
 
 If the quorum is lost permanently, use p2pctl catalog restore to recover the catalog.`,
 		&cobra.Command{
-			Use: "status", Short: "Show the state of the catalog and its voters", Args: cobra.NoArgs,
-			RunE: a.command(a.catalogStatus),
+			Use:   "status",
+			Short: "Show the state of the catalog and its voters",
+			Args:  cobra.NoArgs,
+			RunE:  a.command(a.catalogStatus),
 		}, newBackup(a), newRestore(a))
 	cmd.RunE = a.command(a.catalogStatus)
 	return cmd
@@ -80,7 +82,9 @@ func catalogLine(s adminapi.CatalogStatus) string {
 func voterTable(s adminapi.CatalogStatus) *table {
 	t := newTable("HOST", "ZONE", "ROLE", "STATE", ">BEHIND")
 	for _, v := range s.Voters {
-		role, state, behind := "voter", "up", ""
+		role := "voter"
+		state := "up"
+		behind := ""
 		if v.Leader {
 			role = "leader"
 		}

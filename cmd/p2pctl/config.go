@@ -116,7 +116,9 @@ func (a *app) configProblems(
 		return nil, err
 	}
 	cmd := exec.CommandContext(ctx, p2pd, append([]string{"check"}, args...)...)
-	cmd.Stdin, cmd.Stderr, cmd.Env = stdin, a.stderr, env
+	cmd.Stdin = stdin
+	cmd.Stderr = a.stderr
+	cmd.Env = env
 	out, err := cmd.Output()
 	if err == nil {
 		err = json.Unmarshal(out, &found)

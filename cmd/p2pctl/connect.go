@@ -40,7 +40,8 @@ func (a *app) newClient() (*adminclient.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	client.TrustedUsers, client.UserAgent = trustedUsers(), "p2pctl"
+	client.TrustedUsers = trustedUsers()
+	client.UserAgent = "p2pctl"
 	if user := os.Getenv("SUDO_USER"); user != "" {
 		client.UserAgent += " (sudo by " + url.PathEscape(user) + ")"
 	}

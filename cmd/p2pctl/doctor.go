@@ -122,8 +122,10 @@ func (a *app) diagnoseService(ctx context.Context) error {
 		return nil
 	}
 	results := []doctor.Result{{
-		Check: "service", Level: doctor.Failed, Text: "p2pd.service is " + state,
-		Hint: "see journalctl -u p2pd, and run sudo systemctl restart p2pd",
+		Check: "service",
+		Level: doctor.Failed,
+		Text:  "p2pd.service is " + state,
+		Hint:  "see journalctl -u p2pd, and run sudo systemctl restart p2pd",
 	}}
 	problems, _ := a.serviceProblems(ctx, "ports") // report the service state even if this fails
 	for _, p := range slices.DeleteFunc(problems, func(p configProblem) bool { return p.IsWarning }) {
@@ -149,7 +151,10 @@ type doctorResults struct {
 
 func resultText(r doctor.Result, colour bool) string {
 	marks := map[doctor.Level]string{
-		doctor.OK: "√", doctor.Notice: "•", doctor.Warning: "‼", doctor.Failed: red("×", colour),
+		doctor.OK:      "√",
+		doctor.Notice:  "•",
+		doctor.Warning: "‼",
+		doctor.Failed:  red("×", colour),
 	}
 	text := fmt.Sprintf("%s %-12s  %s\n", marks[r.Level], printable(r.Check), printable(r.Text))
 	if r.Hint != "" {

@@ -107,7 +107,8 @@ func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (
 		}
 		next, err := a.client.DrainProgress(ctx, id, a.queryTimeout())
 		if err == nil {
-			d, lastResponse = next, time.Now()
+			d = next
+			lastResponse = time.Now()
 		} else if time.Since(lastResponse) > drainResponseTimeout {
 			return d, err
 		}

@@ -40,7 +40,12 @@ func TestSystemFarmScripts(t *testing.T) {
 			return nil
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
-			"exits": exits, "until": until, "capture": capture, "push": push, "get": get, "pull": pullLatest,
+			"exits":      exits,
+			"until":      until,
+			"capture":    capture,
+			"push":       push,
+			"get":        get,
+			"pull":       pullLatest,
 			"documented": documented,
 		},
 	})

@@ -85,7 +85,10 @@ func (a *app) completeHost(cmd *cobra.Command, args []string, _ string) (names [
 // newMan returns the hidden command that generates the man pages for "make package".
 func newMan(a *app) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "man DIR", Short: "Write a man page for each command", Hidden: true, Args: cobra.ExactArgs(1),
+		Use:    "man DIR",
+		Short:  "Write a man page for each command",
+		Hidden: true,
+		Args:   cobra.ExactArgs(1),
 	}
 	cmd.RunE = a.command(func(_ context.Context, args []string) error {
 		cmd.Root().DisableAutoGenTag = true

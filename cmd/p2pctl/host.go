@@ -92,7 +92,8 @@ func newSetup(a *app) *cobra.Command {
 		Use:       "setup " + strings.Join(engineNames(), "|"),
 		Short:     "Configure a container engine to pull through this host's node",
 		Long:      setupHelp,
-		ValidArgs: engineNames(), Args: cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
+		ValidArgs: engineNames(),
+		Args:      cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			name := args[0]
 			plan, err := a.planSetup(ctx, name, o)
@@ -140,7 +141,8 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 	}
 	e.Wait = o.wait
 	if o.reload != "" {
-		e.Reload, e.HasCustomReload = o.reload, true
+		e.Reload = o.reload
+		e.HasCustomReload = true
 	}
 	switch {
 	case o.fastStart:
@@ -285,7 +287,8 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 		if u.Fix == "" {
 			routes[at].ProbeError = u.Cause
 		} else {
-			routes[at].Coverage, routes[at].Reason = engineconfig.BypassesFarm, "the node cannot reach it: "+u.Fix
+			routes[at].Coverage = engineconfig.BypassesFarm
+			routes[at].Reason = "the node cannot reach it: " + u.Fix
 		}
 	}
 	return routes

@@ -20,9 +20,10 @@ func newNode(a *app) *cobra.Command {
 
 func newNodeList(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "ls", Aliases: []string{"list"},
-		Short: "List the farm's hosts, including those that are offline",
-		Args:  cobra.NoArgs,
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List the farm's hosts, including those that are offline",
+		Args:    cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			list, err := a.client.Hosts(ctx, a.queryTimeout())
 			if err != nil {

@@ -41,8 +41,10 @@ func (a *app) runForImage(c imageapi.Command, text func(imageapi.Result) string)
 func newImageList(a *app) *cobra.Command {
 	var hosted, cached bool
 	cmd := &cobra.Command{
-		Use: "ls", Short: "List images and show which are pinned or blocked", Example: "  p2pctl image ls --hosted",
-		Args: cobra.NoArgs,
+		Use:     "ls",
+		Short:   "List images and show which are pinned or blocked",
+		Example: "  p2pctl image ls --hosted",
+		Args:    cobra.NoArgs,
 		Long: `p2pctl image ls lists the farm's images. The HOSTS column shows how many hosts have all layers for
 at least one platform. The exit code is 3 if a member does not respond.`,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
@@ -100,7 +102,8 @@ func (a *app) imagesText(r imageapi.Result) string {
 
 func newImageInspect(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "inspect IMAGE|DIGEST", Short: "Show an image's size and pins, and the hosts that cache or run it",
+		Use:     "inspect IMAGE|DIGEST",
+		Short:   "Show an image's size and pins, and the hosts that cache or run it",
 		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image inspect team/web:stable",
 		RunE: a.runForImage(imageapi.Inspect, func(r imageapi.Result) string {
@@ -179,7 +182,8 @@ func runningText(e imageapi.Engine) string {
 
 func newImageHistory(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "history IMAGE", Short: "Show a tag's pin history (last 20 pins) and, for a hosted tag, its push history",
+		Use:     "history IMAGE",
+		Short:   "Show a tag's pin history (last 20 pins) and, for a hosted tag, its push history",
 		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image history team/web:stable",
 		RunE:    a.runForImage(imageapi.History, a.historyText),
@@ -212,7 +216,8 @@ func (a *app) historyText(r imageapi.Result) string {
 
 func newRetag(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "retag IMAGE DIGEST", Short: "Point a hosted tag to another digest, and update its pin if it has one",
+		Use:     "retag IMAGE DIGEST",
+		Short:   "Point a hosted tag to another digest, and update its pin if it has one",
 		Args:    cobra.ExactArgs(2),
 		Example: "  p2pctl image retag farm.internal/team/api:latest 4f2a9c",
 		RunE: a.command(func(ctx context.Context, args []string) error {
@@ -230,7 +235,9 @@ func newRetag(a *app) *cobra.Command {
 
 func newImageRemove(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "rm IMAGE", Short: "Remove an image from all hosts", Args: cobra.ExactArgs(1),
+		Use:     "rm IMAGE",
+		Short:   "Remove an image from all hosts",
+		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image rm team/web:stable",
 		Long: `p2pctl image rm removes an image, unless it is pinned. Layers that other images need are kept.
 

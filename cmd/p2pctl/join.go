@@ -164,7 +164,8 @@ func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) er
 	}
 	summary := s.Summary
 	if isFirstServer && errors.Is(problem, errNoPeers) {
-		summary, problem = firstServerSummary(expect), nil
+		summary = firstServerSummary(expect)
+		problem = nil
 	}
 	err = a.print(s, printable(plural(s.Totals.Members, "member")+". "+summary)+"\n")
 	if err != nil || problem == nil {
@@ -393,7 +394,8 @@ func (a *app) checkJoined(ctx context.Context) error {
 // setUpEngines runs the setup steps for each engine, writing their output to stderr.
 func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o joinOptions) error {
 	steps := *a
-	steps.stdout, steps.output = a.stderr, "table"
+	steps.stdout = a.stderr
+	steps.output = "table"
 	if len(engines) == 0 {
 		a.inform("no container engine is installed: run p2pctl setup after you install one")
 	}
@@ -421,7 +423,9 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	mirror := setupOptions{yes: o.yes, reload: o.reload, wait: o.wait}
 	fastStart := mirror
-	mirror.containers, fastStart.fastStart, fastStart.originals = o.containers, true, o.originals
+	mirror.containers = o.containers
+	fastStart.fastStart = true
+	fastStart.originals = o.originals
 	steps := []setupOptions{mirror}
 	if o.proxy && e.Name == "docker" {
 		steps = append(steps, setupOptions{proxy: true, yes: o.yes, wait: o.wait})

@@ -13,7 +13,9 @@ import (
 
 func newUnkeep(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "unkeep IMAGE...", Short: "Stop keeping images warm", Args: cobra.MinimumNArgs(1),
+		Use:   "unkeep IMAGE...",
+		Short: "Stop keeping images warm",
+		Args:  cobra.MinimumNArgs(1),
 		Long: `p2pctl unkeep undoes p2pctl warm --keep. The layers stay cached until they are evicted. If
 the image is listed in the warm.keep setting, remove it from that setting on the servers
 instead of using this command.`,

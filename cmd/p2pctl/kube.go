@@ -41,17 +41,22 @@ func newKube(a *app) *cobra.Command {
 			}),
 		},
 		&cobra.Command{
-			Use: "clean DIR", Short: "Delete an agent's data directory", Args: cobra.ExactArgs(1),
-			RunE: a.command(func(_ context.Context, args []string) error { return os.RemoveAll(args[0]) }),
+			Use:   "clean DIR",
+			Short: "Delete an agent's data directory",
+			Args:  cobra.ExactArgs(1),
+			RunE:  a.command(func(_ context.Context, args []string) error { return os.RemoveAll(args[0]) }),
 		},
 		&cobra.Command{
-			Use: "idle", Short: "Keep a DaemonSet pod running until it receives a signal", Args: cobra.NoArgs,
-			Run: func(cmd *cobra.Command, _ []string) { <-cmd.Context().Done() },
+			Use:   "idle",
+			Short: "Keep a DaemonSet pod running until it receives a signal",
+			Args:  cobra.NoArgs,
+			Run:   func(cmd *cobra.Command, _ []string) { <-cmd.Context().Done() },
 		},
 		&cobra.Command{
-			Use: "await DAEMONSET", Short: "Wait until a DaemonSet has finished cleanup on all running nodes",
-			Args: cobra.ExactArgs(1),
-			RunE: a.command(func(ctx context.Context, args []string) error { return a.awaitDaemonSet(ctx, args[0]) }),
+			Use:   "await DAEMONSET",
+			Short: "Wait until a DaemonSet has finished cleanup on all running nodes",
+			Args:  cobra.ExactArgs(1),
+			RunE:  a.command(func(ctx context.Context, args []string) error { return a.awaitDaemonSet(ctx, args[0]) }),
 		})
 	for _, cmd := range append(group.Commands(), group) {
 		cmd.Hidden = true
@@ -130,7 +135,8 @@ func loadOrCreateTokenSecret(
 func newKubeUntaint(a *app) *cobra.Command {
 	wait := time.Minute
 	cmd := &cobra.Command{
-		Use: "untaint NODE KEY", Short: "Remove a Node's taint once the agent at --address is ready, then keep " +
+		Use: "untaint NODE KEY",
+		Short: "Remove a Node's taint once the agent at --address is ready, then keep " +
 			"running until stopped",
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {

@@ -21,8 +21,9 @@ const endpointsTimeout = 10 * time.Second
 func newKubePrepare(a *app) *cobra.Command {
 	var node, label, dataDir, runDir, dataLabel, service string
 	cmd := &cobra.Command{
-		Use: "prepare FROM TO", Short: "Copy the configuration and add settings discovered from the cluster",
-		Args: cobra.ExactArgs(2),
+		Use:   "prepare FROM TO",
+		Short: "Copy the configuration and add settings discovered from the cluster",
+		Args:  cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			// Make runDir group-writable, so that this container can still write the configuration there after the
 			// chown. Even when the container runs as root, it lacks CAP_DAC_OVERRIDE, so it relies on its group

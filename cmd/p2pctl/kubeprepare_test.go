@@ -4,7 +4,8 @@ import "testing"
 
 func TestPrepareAddsTheClustersFactsAndKeepsTheOperatorsKeys(t *testing.T) {
 	facts := clusterInfo{
-		zone: "1", servers: []string{"10.0.0.1:5956"},
+		zone:       "1",
+		servers:    []string{"10.0.0.1:5956"},
 		resolvConf: []byte("search svc.cluster.local\nnameserver 10.96.0.10\nnameserver 10.96.0.11\n"),
 	}
 	for file, want := range map[string]string{

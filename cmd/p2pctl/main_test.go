@@ -48,7 +48,9 @@ func runScripts(t *testing.T, dir string) {
 			return nil
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
-			"answers": serveFiles, "node": startNode, "exits": exits,
+			"answers": serveFiles,
+			"node":    startNode,
+			"exits":   exits,
 		},
 		Condition: func(cond string) (bool, error) {
 			_, err := os.Stat(defaultSockets[0])

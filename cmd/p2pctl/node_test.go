@@ -28,9 +28,13 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 		ts.Fatalf("usage: node DIR SOCKET|http")
 	}
 	dir := ts.MkAbs(args[0])
-	cfg, network, address := adminserver.Default(), "unix", ts.MkAbs(args[1])
+	cfg := adminserver.Default()
+	network := "unix"
+	address := ts.MkAbs(args[1])
 	if args[1] == "http" {
-		network, address, cfg.Socket = "tcp", "127.0.0.1:0", "/run/p2pd/p2pd.sock"
+		network = "tcp"
+		address = "127.0.0.1:0"
+		cfg.Socket = "/run/p2pd/p2pd.sock"
 	} else {
 		cfg.UnixSocket = true
 	}

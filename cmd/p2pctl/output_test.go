@@ -101,7 +101,11 @@ func TestTableAlignsColumnsAndReplacesControlCharacters(t *testing.T) {
 
 func TestFormatSize(t *testing.T) {
 	for n, want := range map[int64]string{
-		0: "0 B", 1023: "1023 B", 1 << 20: "1.0 MiB", 123 << 30: "123 GiB", -2048: "-2.0 KiB",
+		0:         "0 B",
+		1023:      "1023 B",
+		1 << 20:   "1.0 MiB",
+		123 << 30: "123 GiB",
+		-2048:     "-2.0 KiB",
 	} {
 		if got := formatSize(n); got != want {
 			t.Errorf("formatSize(%d) = %q; want %q", n, got, want)
@@ -116,7 +120,9 @@ func TestMembersWithoutAnAnswerAreMarked(t *testing.T) {
 		}
 	}
 	w := adminapi.Warning{
-		Kind: adminapi.WarnUnreachable, Member: "vm-1", Text: "is unreachable: 10.0.0.3:5947: connection refused",
+		Kind:   adminapi.WarnUnreachable,
+		Member: "vm-1",
+		Text:   "is unreachable: 10.0.0.3:5947: connection refused",
 	}
 	if got, want := w.String(), "vm-1 is unreachable: 10.0.0.3:5947: connection refused"; got != want {
 		t.Errorf("String() = %q; want %q", got, want)

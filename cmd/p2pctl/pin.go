@@ -101,8 +101,10 @@ func pullLines(r imageapi.Result, command string) string {
 
 func newUnpin(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "unpin IMAGE", Short: "Unpin a tag", Example: "  p2pctl unpin team/web:stable",
-		Args: cobra.ExactArgs(1),
+		Use:     "unpin IMAGE",
+		Short:   "Unpin a tag",
+		Example: "  p2pctl unpin team/web:stable",
+		Args:    cobra.ExactArgs(1),
 		RunE: a.runForImage(imageapi.Unpin, func(r imageapi.Result) string {
 			return fmt.Sprintf("%s is no longer pinned\n", r.Images[0].Name.ByTag())
 		}),
@@ -154,7 +156,8 @@ func engineWarnings(r imageapi.Result) (hosts []imageapi.Host) {
 		for _, pin := range r.Pins {
 			if d, hasTag := e.Tags[pin.Name.ByTag()]; hasTag && d != pin.Name.Digest {
 				hosts = append(hosts, imageapi.Host{
-					ID: e.ID, Error: fmt.Sprintf("its engine will resolve %s to %s until it pulls the tag again",
+					ID: e.ID,
+					Error: fmt.Sprintf("its engine will resolve %s to %s until it pulls the tag again",
 						pin.Name.ByTag(), shortDigest(d)),
 				})
 			}

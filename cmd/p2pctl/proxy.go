@@ -63,8 +63,10 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 		}
 	}
 	var routes []engineconfig.Route
-	plan.changes, plan.effects = slices.Concat(proxy.Changes, mirror), proxy.Effects
-	plan.done, plan.routes = "docker now pulls through the proxy.", func() []engineconfig.Route { return routes }
+	plan.changes = slices.Concat(proxy.Changes, mirror)
+	plan.effects = proxy.Effects
+	plan.done = "docker now pulls through the proxy."
+	plan.routes = func() []engineconfig.Route { return routes }
 	plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
 		if err := mayRestart(ctx, proxy); err != nil {
 			return err

@@ -68,7 +68,9 @@ func TestSetupRestartsDockerVersionsWithTheReloadBug(t *testing.T) {
 			e := mockDocker(t, cmp.Or(c.version, "29.1.3"), c.info)
 			e.HasCustomReload = c.explicit
 			for file, text := range map[string]string{
-				"daemon.json": c.config, "active": c.active, "pullonce-undo.json": `{"mirrors": ["127.0.0.1:5000"]}`,
+				"daemon.json":        c.config,
+				"active":             c.active,
+				"pullonce-undo.json": `{"mirrors": ["127.0.0.1:5000"]}`,
 			} {
 				if err := os.WriteFile(filepath.Join(e.Dir, file), []byte(text), 0o644); err != nil {
 					t.Fatal(err)

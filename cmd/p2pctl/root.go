@@ -37,7 +37,8 @@ problem that needs attention, 4 no node is reachable.`,
 	addCommands(a, root)
 	root.Version = versionLine(*adminapi.VersionOf(version.String()))
 	root.SetVersionTemplate("p2pctl {{.Version}}")
-	root.SilenceUsage, root.SilenceErrors = true, true
+	root.SilenceUsage = true
+	root.SilenceErrors = true
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		if cmd.Name() == "help" { // help must work even if the address is invalid
 			return nil
@@ -85,8 +86,12 @@ func addCommands(a *app, root *cobra.Command) {
 // newGroup returns a command that groups subcommands. Running it without a subcommand is a usage error.
 func newGroup(name, short, long string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: name, Short: short, Long: long, Args: rejectUnknownCommand, SuggestionsMinimumDistance: 2,
-		RunE: func(*cobra.Command, []string) error { return fmt.Errorf("%s needs a subcommand", name) },
+		Use:                        name,
+		Short:                      short,
+		Long:                       long,
+		Args:                       rejectUnknownCommand,
+		SuggestionsMinimumDistance: 2,
+		RunE:                       func(*cobra.Command, []string) error { return fmt.Errorf("%s needs a subcommand", name) },
 	}
 	cmd.AddCommand(commands...)
 	return cmd

@@ -211,7 +211,9 @@ func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Memb
 // a count. The input must be grouped by kind.
 func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 	for len(warnings) > 0 {
-		first, kept, omitted := warnings[0], 0, 0
+		first := warnings[0]
+		kept := 0
+		omitted := 0
 		for len(warnings) > 0 && warnings[0].Kind == first.Kind && warnings[0].Degrades == first.Degrades {
 			w := warnings[0]
 			warnings = warnings[1:]
@@ -370,7 +372,9 @@ func timeAgo(t, now time.Time) string {
 // memberRates formats the FETCHING, SENDING and RECEIVING columns by comparing two status reports from a member. The
 // cells are empty if the earlier report is missing or the node has restarted since then.
 func memberRates(before, now adminapi.MemberStatus) []string {
-	a, b, seconds := before.Node, now.Node, now.LastSeen.Sub(before.LastSeen).Seconds()
+	a := before.Node
+	b := now.Node
+	seconds := now.LastSeen.Sub(before.LastSeen).Seconds()
 	if a == nil || a.BootID != b.BootID || seconds <= 0 {
 		return make([]string, 3)
 	}

@@ -36,18 +36,21 @@ password from the first line of stdin. Only a hash of the password is sent to th
 
 func newUserAdd(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "add NAME", Short: "Add a user", Long: "p2pctl user add adds a user.\n\n" + passwordHelp,
-		Args: cobra.ExactArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], true) }),
+		Use:   "add NAME",
+		Short: "Add a user",
+		Long:  "p2pctl user add adds a user.\n\n" + passwordHelp,
+		Args:  cobra.ExactArgs(1),
+		RunE:  a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], true) }),
 	}
 }
 
 func newUserPasswd(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "passwd NAME", Short: "Change a user's password",
-		Long: "p2pctl user passwd changes a user's password.\n\n" + passwordHelp,
-		Args: cobra.ExactArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], false) }),
+		Use:   "passwd NAME",
+		Short: "Change a user's password",
+		Long:  "p2pctl user passwd changes a user's password.\n\n" + passwordHelp,
+		Args:  cobra.ExactArgs(1),
+		RunE:  a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], false) }),
 	}
 }
 
@@ -115,7 +118,9 @@ func (a *app) readPassword(in *os.File) (string, error) {
 
 func newUserRemove(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "rm NAME", Short: "Remove a user", Args: cobra.ExactArgs(1),
+		Use:   "rm NAME",
+		Short: "Remove a user",
+		Args:  cobra.ExactArgs(1),
 		Long: `p2pctl user rm removes a user. The user loses write access immediately, but nodes may accept
 the credentials for pulls for up to two more minutes.
 
@@ -129,7 +134,9 @@ If you remove the last user, no client can push until you add another.`,
 func newUserList(a *app) *cobra.Command {
 	node := ""
 	cmd := &cobra.Command{
-		Use: "ls", Short: "List all users", Args: cobra.NoArgs,
+		Use:   "ls",
+		Short: "List all users",
+		Args:  cobra.NoArgs,
 		Long: `p2pctl user ls lists all users. With --node, it lists only those who have logged in through
 that node in the last 30 days. An attacker who has compromised that host may know their
 passwords. Users who log in through an external token service are not listed.`,
@@ -163,8 +170,9 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 
 func newUserImport(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "import FILE", Short: "Import users from an htpasswd file, or from stdin if FILE is -",
-		Args: cobra.ExactArgs(1),
+		Use:   "import FILE",
+		Short: "Import users from an htpasswd file, or from stdin if FILE is -",
+		Args:  cobra.ExactArgs(1),
 		Long: `p2pctl user import adds all users in a file written by htpasswd -B. It replaces the
 passwords of existing users, and keeps users who are not in the file.`,
 		RunE: a.command(func(ctx context.Context, args []string) error {
@@ -180,7 +188,8 @@ passwords of existing users, and keeps users who are not in the file.`,
 func newUserPermissions(a *app) *cobra.Command {
 	remove := false
 	cmd := &cobra.Command{
-		Use: "permissions [FILE]", Short: "Show user permissions, or set them from FILE (- for stdin)",
+		Use:   "permissions [FILE]",
+		Short: "Show user permissions, or set them from FILE (- for stdin)",
 		Long: `p2pctl user permissions prints the YAML document that defines user permissions.
 With FILE, it replaces that document:
 

@@ -89,7 +89,12 @@ towards --wait unless you list them in --hosts.`,
 
 func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	q := imageapi.Request{
-		Images: images, Hosts: o.hosts, Platforms: o.platforms, Engine: o.engine, Parallel: o.parallel, Hold: o.pin,
+		Images:     images,
+		Hosts:      o.hosts,
+		Platforms:  o.platforms,
+		Engine:     o.engine,
+		Parallel:   o.parallel,
+		Hold:       o.pin,
 		FollowPins: o.keep && !o.pin,
 	}
 	q.TTLSeconds = cmp.Or(o.ttl, defaultWarmTTL).Seconds()
@@ -218,7 +223,9 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.Im
 	late := slices.DeleteFunc(slices.Concat(r.Hosts, r.Failed), func(h imageapi.Host) bool {
 		return slices.ContainsFunc(pinned.Failed, func(failed imageapi.Host) bool { return failed.ID == h.ID })
 	})
-	r.Pins, r.Failed, r.Engines = pinned.Pins, pinned.Failed, pinned.Engines
+	r.Pins = pinned.Pins
+	r.Failed = pinned.Failed
+	r.Engines = pinned.Engines
 	warnings := a.hostWarnings(slices.Concat(late, r.Failed, engineWarnings(r.Result)))
 	if !q.Engine {
 		warnings = a.privateWarnings(pinned.Result) + warnings
@@ -254,8 +261,10 @@ func (a *app) awaitHosts(
 	ctx context.Context, q imageapi.Request, last adminapi.ImageResult,
 ) (adminapi.ImageResult, error) {
 	display := &warmDisplay{
-		w: a.stderr, withHostNames: a.withHostNames, terminal: isTerminal(a.stderr),
-		shown: map[string]bool{},
+		w:             a.stderr,
+		withHostNames: a.withHostNames,
+		terminal:      isTerminal(a.stderr),
+		shown:         map[string]bool{},
 	}
 	defer display.erase()
 	for _, i := range last.Images {
@@ -314,7 +323,8 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 func readyLine(r imageapi.Result) string {
 	var bytes, total int64
 	for _, h := range r.Hosts {
-		bytes, total = bytes+h.Bytes, total+h.Total
+		bytes = bytes + h.Bytes
+		total = total + h.Total
 	}
 	return fmt.Sprintf("%d of %s ready, %s of %s",
 		r.Ready(), plural(len(r.Hosts), "host"), formatSize(bytes), formatSize(total))

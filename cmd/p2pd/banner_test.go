@@ -32,8 +32,10 @@ func TestTheGreetingShowsHowToUseTheRegistry(t *testing.T) {
 
 func TestTheGreetingNamesAnAddressThatClientsCanUse(t *testing.T) {
 	for address, want := range map[string]string{
-		"0.0.0.0:5000": "127.0.0.1:5000", "[::]:5001": "127.0.0.1:5001", "127.0.0.7:5000": "127.0.0.7:5000",
-		"10.0.0.5:5000": "10.0.0.5:5000",
+		"0.0.0.0:5000":   "127.0.0.1:5000",
+		"[::]:5001":      "127.0.0.1:5001",
+		"127.0.0.7:5000": "127.0.0.7:5000",
+		"10.0.0.5:5000":  "10.0.0.5:5000",
 	} {
 		if got := clientAddress(address); got != want {
 			t.Errorf("clientAddress(%q) = %q; want %q", address, got, want)

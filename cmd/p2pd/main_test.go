@@ -43,7 +43,11 @@ func TestStories(t *testing.T) {
 			return nil
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
-			"exits": exits, "ports": ports, "takes": takes, "starts": starts, "stops": stops,
+			"exits":  exits,
+			"ports":  ports,
+			"takes":  takes,
+			"starts": starts,
+			"stops":  stops,
 		},
 	})
 }
@@ -110,7 +114,9 @@ func starts(ts *testscript.TestScript, neg bool, args []string) {
 	log, err := os.Create(ts.MkAbs(args[0] + ".log"))
 	ts.Check(err)
 	cmd := exec.Command(path, args[2:]...)
-	cmd.Dir, cmd.Stdout, cmd.Stderr = ts.MkAbs("."), log, log
+	cmd.Dir = ts.MkAbs(".")
+	cmd.Stdout = log
+	cmd.Stderr = log
 	cmd.Env = append(os.Environ(), "HOME="+ts.MkAbs("."))
 	ts.Check(cmd.Start())
 	ended := make(chan struct{})

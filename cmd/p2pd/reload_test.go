@@ -20,7 +20,8 @@ import (
 func private(t *testing.T, tags int) *hub.Hub {
 	t.Helper()
 	h, err := hub.Start(hub.Config{
-		Users: map[string]string{"ann": "first-pw"}, Private: map[string][]string{"team/app": {"ann"}},
+		Users:    map[string]string{"ann": "first-pw"},
+		Private:  map[string][]string{"team/app": {"ann"}},
 		TokenTTL: time.Hour,
 	})
 	if err != nil {

@@ -18,9 +18,12 @@ func TestAFileInABusyFolderIsReadAnew(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		var read []time.Duration
-		begin, changes, done := time.Now(), make(chan fsnotify.Event), make(chan struct{})
+		begin := time.Now()
+		changes := make(chan fsnotify.Event)
+		done := make(chan struct{})
 		r := &reloader{
-			files: []string{secret}, log: slog.New(slog.DiscardHandler),
+			files:  []string{secret},
+			log:    slog.New(slog.DiscardHandler),
 			reload: func() { read = append(read, time.Since(begin)) },
 		}
 		go func() {
@@ -50,7 +53,9 @@ func TestAFolderThatIsQuietIsNotWaitedForLong(t *testing.T) {
 		var read []time.Time
 		changes, done := make(chan fsnotify.Event), make(chan struct{})
 		r := &reloader{
-			files: []string{secret}, log: slog.New(slog.DiscardHandler), reload: func() {
+			files: []string{secret},
+			log:   slog.New(slog.DiscardHandler),
+			reload: func() {
 				read = append(read, time.Now())
 			},
 		}
@@ -82,7 +87,9 @@ func TestADockerLoginWithAHelperCausesAReload(t *testing.T) {
 	write(t, config, `{"auths":{"registry.test":{}},"credsStore":"pass"}`)
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		reloads, changes, done := 0, make(chan fsnotify.Event), make(chan struct{})
+		reloads := 0
+		changes := make(chan fsnotify.Event)
+		done := make(chan struct{})
 		r := &reloader{files: []string{config}, log: slog.New(slog.DiscardHandler), reload: func() { reloads++ }}
 		go func() {
 			defer close(done)

@@ -132,7 +132,8 @@ func (a *dockerAPI) containers(ctx context.Context) ([]container, error) {
 			}
 			c = container{imageID: details.Image, imageName: details.Config.Image}
 		}
-		running, known[entry.ID] = append(running, c), c
+		running = append(running, c)
+		known[entry.ID] = c
 	}
 	a.known = known
 	return running, nil

@@ -125,7 +125,8 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 	if err != nil {
 		return err
 	}
-	client.TrustedUsers, client.UserAgent = append(adminclient.InstalledUsers(), o.nodeUsers...), "p2pengine"
+	client.TrustedUsers = append(adminclient.InstalledUsers(), o.nodeUsers...)
+	client.UserAgent = "p2pengine"
 	connect := func(ctx context.Context) (driver, error) { return connectEngine(ctx, o.engineSocket, o.hostsDir) }
 	node := localNode{Client: client}
 	tasks, ctx := errgroup.WithContext(ctx)

@@ -211,7 +211,8 @@ func (w *worker) refreshSetup(ctx context.Context) error {
 	if s.registry, err = netip.ParseAddrPort(m.Address); err != nil {
 		return err
 	}
-	w.setup, w.setupReadAt = s, time.Now()
+	w.setup = s
+	w.setupReadAt = time.Now()
 	return nil
 }
 

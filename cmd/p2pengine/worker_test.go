@@ -50,7 +50,9 @@ type host struct {
 // startHost runs a worker until the test ends. The engine has these images.
 func startHost(t *testing.T, present ...oci.Image) *host {
 	h := &host{
-		news: make(chan struct{}, 1), images: map[string]oci.Image{}, orders: p2pengineapi.Orders{Version: "none"},
+		news:   make(chan struct{}, 1),
+		images: map[string]oci.Image{},
+		orders: p2pengineapi.Orders{Version: "none"},
 	}
 	for _, i := range present {
 		h.images[i.String()] = i
@@ -155,7 +157,9 @@ func TestATagMovesAtOnceWhileAnotherImageIsPulled(t *testing.T) {
 
 func TestOnlyAllowedImagesArePulledOneAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		waiting, first, second := webImage("0"), webImage("1"), webImage("2")
+		waiting := webImage("0")
+		first := webImage("1")
+		second := webImage("2")
 		h := startHost(t)
 		h.order(p2pengineapi.Order{Image: waiting}, p2pengineapi.Order{Image: first, Pull: true},
 			p2pengineapi.Order{Image: second, Pull: true})
@@ -255,7 +259,8 @@ func TestNamesInTheEngineBecomeNamesOfTheFarm(t *testing.T) {
 func TestDockerPullsFromLocalhostOnlyIfTheNodeListensThere(t *testing.T) {
 	repo := oci.Repository{Upstream: "ghcr.io", Path: "web"}
 	for listen, want := range map[string]string{
-		"127.0.0.1:5000": "localhost:5000", "127.0.0.2:5000": "127.0.0.2:5000",
+		"127.0.0.1:5000": "localhost:5000",
+		"127.0.0.2:5000": "127.0.0.2:5000",
 	} {
 		s := setup{registry: netip.MustParseAddrPort(listen)}
 		if got := new(docker).names(s, repo)[0]; got != want+"/ghcr.io/web" {

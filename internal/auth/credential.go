@@ -52,7 +52,9 @@ func ParseCredential(text string) (Credential, error) {
 func isToken(text string) bool {
 	body := strings.TrimRight(text, "=")
 	return body != "" && !strings.ContainsFunc(body, func(r rune) bool {
-		lower, upper, digit := r >= 'a' && r <= 'z', r >= 'A' && r <= 'Z', r >= '0' && r <= '9'
+		lower := r >= 'a' && r <= 'z'
+		upper := r >= 'A' && r <= 'Z'
+		digit := r >= '0' && r <= '9'
 		return !lower && !upper && !digit && !strings.ContainsRune("-._~+/", r)
 	})
 }

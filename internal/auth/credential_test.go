@@ -26,16 +26,26 @@ func TestCredentialsAreReadStrictly(t *testing.T) {
 		}
 	}
 	for text, want := range map[string]error{
-		"": auth.ErrMalformed, " ": auth.ErrMalformed, "Basic": auth.ErrMalformed, "Bearer": auth.ErrMalformed,
-		"Bearer ":    auth.ErrMalformed,
-		"Bearer a b": auth.ErrMalformed, "Bearer a,b": auth.ErrMalformed, "Bearer =": auth.ErrMalformed,
-		"Bearer é":       auth.ErrMalformed,
-		"Basic dXNlcg==": auth.ErrMalformed, "Basic dXNlcjpwYXNz=": auth.ErrMalformed,
-		"Basic dXNlcjpwYXN":  auth.ErrMalformed,
-		"Basic dXNlcjoAeA==": auth.ErrMalformed, "Basic dXNl\r\ncjpwYXNz": auth.ErrMalformed,
-		"Basic Og=h": auth.ErrMalformed, "Basic OgF=": auth.ErrMalformed,
+		"":                       auth.ErrMalformed,
+		" ":                      auth.ErrMalformed,
+		"Basic":                  auth.ErrMalformed,
+		"Bearer":                 auth.ErrMalformed,
+		"Bearer ":                auth.ErrMalformed,
+		"Bearer a b":             auth.ErrMalformed,
+		"Bearer a,b":             auth.ErrMalformed,
+		"Bearer =":               auth.ErrMalformed,
+		"Bearer é":               auth.ErrMalformed,
+		"Basic dXNlcg==":         auth.ErrMalformed,
+		"Basic dXNlcjpwYXNz=":    auth.ErrMalformed,
+		"Basic dXNlcjpwYXN":      auth.ErrMalformed,
+		"Basic dXNlcjoAeA==":     auth.ErrMalformed,
+		"Basic dXNl\r\ncjpwYXNz": auth.ErrMalformed,
+		"Basic Og=h":             auth.ErrMalformed,
+		"Basic OgF=":             auth.ErrMalformed,
 		"Bearer " + strings.Repeat("a", auth.MaxCredential): auth.ErrMalformed,
-		"Digest x=y": auth.ErrScheme, "Negotiate": auth.ErrScheme, "BasicdXNlcjpwYXNz": auth.ErrScheme,
+		"Digest x=y":        auth.ErrScheme,
+		"Negotiate":         auth.ErrScheme,
+		"BasicdXNlcjpwYXNz": auth.ErrScheme,
 	} {
 		if got, err := auth.ParseCredential(text); !errors.Is(err, want) || got != "" {
 			t.Errorf("ParseCredential(%.40q) = %v, %v; want %v", text, got, err, want)

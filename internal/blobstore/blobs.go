@@ -129,8 +129,13 @@ func (b *blobs) Stat(d oci.Digest) (Info, error) {
 	}
 	m := e.snapshot()
 	return Info{
-		Digest: d, Size: m.Size, MediaType: m.MediaType, Origin: m.Origin, Hosted: m.Hosted,
-		LastUse: time.Unix(e.lastUse.Load(), 0), Checked: b.checker.verified(e),
+		Digest:    d,
+		Size:      m.Size,
+		MediaType: m.MediaType,
+		Origin:    m.Origin,
+		Hosted:    m.Hosted,
+		LastUse:   time.Unix(e.lastUse.Load(), 0),
+		Checked:   b.checker.verified(e),
 	}, nil
 }
 
@@ -249,7 +254,8 @@ func (b *blobs) saveToIndex(e *entry) {
 	e.mu.Unlock()
 	if recent {
 		b.saveLater(e)
-		k.stamp, k.metadata = stamp{}, metadata{Size: k.metadata.Size}
+		k.stamp = stamp{}
+		k.metadata = metadata{Size: k.metadata.Size}
 	}
 	b.index.Put(blobBucket, e.digest.String(), k.marshal())
 }
@@ -269,7 +275,8 @@ func (b *blobs) install(l *piece.List, file string, m metadata) error {
 		return errors.Join(err, b.dir.Chmod(file, 0o600))
 	}
 	e := newEntry(d, m)
-	e.stamp, e.stampedAt = b.stampOf(metadataPath(d)), time.Now()
+	e.stamp = b.stampOf(metadataPath(d))
+	e.stampedAt = time.Now()
 	b.checker.setVerified(e, l)
 	b.add(e)
 	return nil
@@ -428,7 +435,9 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 // version, and is zero if unknown.
 func (b *blobs) cacheMetadata(e *entry, m metadata, file stamp) {
 	e.mu.Lock()
-	e.metadata, e.stamp, e.stampedAt = m, file, time.Now()
+	e.metadata = m
+	e.stamp = file
+	e.stampedAt = time.Now()
 	e.mu.Unlock()
 	b.updateHosted(e)
 	b.saveToIndex(e)
@@ -449,7 +458,9 @@ func (b *blobs) DiskUsage() eviction.Usage {
 	defer b.mu.RUnlock()
 	hardLinked, oversize := b.hardLinkedBytes()
 	return eviction.Usage{
-		Cached: b.bytes - b.hostedBytes - hardLinked, Oversize: b.oversizeBytes - oversize, Hosted: b.hostedBytes,
+		Cached:   b.bytes - b.hostedBytes - hardLinked,
+		Oversize: b.oversizeBytes - oversize,
+		Hosted:   b.hostedBytes,
 	}
 }
 
@@ -462,7 +473,11 @@ func (b *blobs) Candidates() []eviction.Candidate {
 		_, hardLinked := b.hardLinked[d]
 		if m := e.snapshot(); !m.Hosted && !hardLinked {
 			all = append(all, eviction.Candidate{
-				Digest: d, Size: m.Size, LastUse: e.lastUse.Load(), Manifest: m.MediaType != "", Version: e,
+				Digest:   d,
+				Size:     m.Size,
+				LastUse:  e.lastUse.Load(),
+				Manifest: m.MediaType != "",
+				Version:  e,
 			})
 		}
 	}

@@ -83,10 +83,13 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 	}
 	if names[file.Name()+metadataSuffix] {
 		if current := b.stampOf(metadataPath(d)); k.stamp != (stamp{}) && k.stamp == current {
-			e.metadata, e.stamp = k.metadata, current
+			e.metadata = k.metadata
+			e.stamp = current
 		} else if raw, err := b.dir.ReadFile(metadataPath(d), maxMetadataBytes); err == nil {
 			if m, err := parseMetadata(raw); err == nil {
-				e.metadata, e.stamp, e.stampedAt = m, current, time.Now()
+				e.metadata = m
+				e.stamp = current
+				e.stampedAt = time.Now()
 			}
 		}
 	}

@@ -65,12 +65,21 @@ type Config struct {
 // Default returns the default Config for the data directory dir. It sets no cache size limit and no minimum free space.
 func Default(dir string) Config {
 	return Config{
-		Dir: dir, HighMark: 0.95, LowMark: 0.85,
-		ScrubInterval: 7 * 24 * time.Hour, ScrubRate: 2 << 20,
-		SyncInterval: time.Second, PartialTTL: 24 * time.Hour, Syscalls: disk.Kernel{},
-		HangTimeout: 3 * time.Second, FreezeTimeout: 30 * time.Second,
-		ManifestCache: 8 << 20, MaxRecords: 50_000, MaxRecordBytes: 64 << 20,
-		MaxUploads: 4096, UploadExpiry: 24 * time.Hour,
+		Dir:            dir,
+		HighMark:       0.95,
+		LowMark:        0.85,
+		ScrubInterval:  7 * 24 * time.Hour,
+		ScrubRate:      2 << 20,
+		SyncInterval:   time.Second,
+		PartialTTL:     24 * time.Hour,
+		Syscalls:       disk.Kernel{},
+		HangTimeout:    3 * time.Second,
+		FreezeTimeout:  30 * time.Second,
+		ManifestCache:  8 << 20,
+		MaxRecords:     50_000,
+		MaxRecordBytes: 64 << 20,
+		MaxUploads:     4096,
+		UploadExpiry:   24 * time.Hour,
 	}
 }
 
@@ -125,9 +134,12 @@ func (c Config) Validate() error {
 		f.LowMark, f.HighMark)
 	check(c.ScrubRate >= 0, "scrub rate %d is negative", c.ScrubRate)
 	for name, v := range map[string]time.Duration{
-		"scrub interval": f.ScrubInterval, "sync interval": f.SyncInterval,
+		"scrub interval":              f.ScrubInterval,
+		"sync interval":               f.SyncInterval,
 		"partial blob retention time": f.PartialTTL,
-		"time to keep uploads":        f.UploadExpiry, "hang timeout": f.HangTimeout, "freeze timeout": f.FreezeTimeout,
+		"time to keep uploads":        f.UploadExpiry,
+		"hang timeout":                f.HangTimeout,
+		"freeze timeout":              f.FreezeTimeout,
 	} {
 		check(v > 0, "%s must be positive, got %v", name, v)
 	}

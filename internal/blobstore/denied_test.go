@@ -16,7 +16,10 @@ import (
 // The blob may be the only copy, so it must come back when the error ends (P5, P18).
 func TestABlobCountsAsMissingOnlyWhileAccessIsDenied(t *testing.T) {
 	for cause, wantMissing := range map[syscall.Errno]bool{
-		syscall.EACCES: true, syscall.EPERM: true, syscall.EMFILE: false, syscall.ENOMEM: false,
+		syscall.EACCES: true,
+		syscall.EPERM:  true,
+		syscall.EMFILE: false,
+		syscall.ENOMEM: false,
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			data := blobstoretest.Data(1, 1000)

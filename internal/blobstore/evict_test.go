@@ -71,7 +71,8 @@ func TestBlobsThatMayEvictRefusesStay(t *testing.T) {
 		precious := blobstoretest.Data(0, mebi)
 		var asked atomic.Int64
 		s := openStore(t, func(c *blobstore.Config) {
-			c.MaxBytes, c.ScrubRate = 10*mebi, 0
+			c.MaxBytes = 10 * mebi
+			c.ScrubRate = 0
 			c.MayEvict = func(_ context.Context, ask []oci.Digest) []oci.Digest {
 				asked.Add(int64(len(ask)))
 				var may []oci.Digest
@@ -104,7 +105,8 @@ func TestABlobThatIsPushedDuringItsEvictionStays(t *testing.T) {
 		pushed := blobstoretest.Data(0, mebi)
 		var s *blobstore.Store
 		s = openStore(t, func(c *blobstore.Config) {
-			c.MaxBytes, c.ScrubRate = 10*mebi, 0
+			c.MaxBytes = 10 * mebi
+			c.ScrubRate = 0
 			c.MayEvict = func(_ context.Context, ask []oci.Digest) []oci.Digest {
 				if err := s.SetHosted(blobstoretest.Digest(pushed), true); err != nil {
 					t.Error(err)

@@ -198,8 +198,10 @@ func TestAnUnreadablePieceIsRemoved(t *testing.T) {
 // The disk fails for good after n operations, for every n, as if the process was killed there. A store on the same
 // files then has every blob that was acknowledged before, and no wrong one (P9).
 func TestAStopAfterAnyDiskOperationLeavesAStoreThatOpens(t *testing.T) {
-	old, arriving, small := blobstoretest.Data(1, 2*blobstoretest.PieceSize), blobstoretest.Data(2,
-		3*blobstoretest.PieceSize), []byte("{}")
+	old := blobstoretest.Data(1, 2*blobstoretest.PieceSize)
+	arriving := blobstoretest.Data(2,
+		3*blobstoretest.PieceSize)
+	small := []byte("{}")
 	base := t.TempDir()
 	s := openDir(t, base, nil)
 	blobstoretest.Commit(t, s, old)

@@ -36,14 +36,18 @@ func TestAHardLinkedBlobIsOutsideTheCacheUntilItsLinkIsGone(t *testing.T) {
 	for name, limit := range map[string]func(*blobstore.Config){
 		"max_size": func(c *blobstore.Config) { c.MaxBytes = 4 * mebi },
 		"min_free": func(c *blobstore.Config) {
-			c.Syscalls, c.MinFreeBytes = diskWithFree{free: 100 * mebi}, 200*mebi
-			c.Floor, c.MinFreeFloor = 4*mebi, 10*mebi
+			c.Syscalls = diskWithFree{free: 100 * mebi}
+			c.MinFreeBytes = 200 * mebi
+			c.Floor = 4 * mebi
+			c.MinFreeFloor = 10 * mebi
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				dir := t.TempDir()
-				mounted, old, later := blobstoretest.Data(1, 3*mebi), blobstoretest.Data(2, mebi), blobstoretest.Data(3,
+				mounted := blobstoretest.Data(1, 3*mebi)
+				old := blobstoretest.Data(2, mebi)
+				later := blobstoretest.Data(3,
 					mebi)
 				s := openDir(t, dir, limit)
 				blobstoretest.Commit(t, s, mounted)
@@ -83,7 +87,9 @@ func TestAHardLinkedBlobIsNoSpaceThatEvictionCouldFree(t *testing.T) {
 	mounted, other := blobstoretest.Data(1, 3*mebi), blobstoretest.Data(2, mebi)
 	dir := t.TempDir()
 	s := openDir(t, dir, func(c *blobstore.Config) {
-		c.Syscalls, c.MinFreeBytes, c.Floor = diskWithFree{free: 104 * mebi}, 100*mebi, 0
+		c.Syscalls = diskWithFree{free: 104 * mebi}
+		c.MinFreeBytes = 100 * mebi
+		c.Floor = 0
 	})
 	blobstoretest.Commit(t, s, mounted)
 	blobstoretest.Commit(t, s, other)

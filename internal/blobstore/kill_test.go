@@ -122,7 +122,9 @@ func TestAKillLosesNoCommittedBlob(t *testing.T) {
 	dir := t.TempDir()
 	kept := make(map[oci.Digest][]byte)
 	unsure := make(map[oci.Digest]bool)
-	begin, rounds, writes := time.Now(), 0, 0
+	begin := time.Now()
+	rounds := 0
+	writes := 0
 	for ; rounds < least || time.Since(begin) < budget; rounds++ {
 		writes += killOneRound(t, dir, rounds, kept, unsure)
 		verifyAfterKill(t, dir, kept, unsure)

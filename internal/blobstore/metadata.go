@@ -178,7 +178,8 @@ func parseIndexedBlob(raw []byte) (indexedBlob, bool) {
 	return indexedBlob{
 		lastUse: int64(binary.BigEndian.Uint64(raw)),
 		stamp: stamp{
-			ModTime: int64(binary.BigEndian.Uint64(raw[8:])), Size: int64(binary.BigEndian.Uint64(raw[16:])),
+			ModTime: int64(binary.BigEndian.Uint64(raw[8:])),
+			Size:    int64(binary.BigEndian.Uint64(raw[16:])),
 		},
 		metadata: m,
 	}, err == nil

@@ -43,7 +43,10 @@ type Partial struct {
 
 func newPartial(ps *partials, l *piece.List) *Partial {
 	return &Partial{
-		store: ps, list: l, set: newPieceSet(l), writer: make(chan struct{}, 1),
+		store:    ps,
+		list:     l,
+		set:      newPieceSet(l),
+		writer:   make(chan struct{}, 1),
 		metadata: metadata{Size: l.Size()},
 	}
 }

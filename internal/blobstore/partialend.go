@@ -72,7 +72,9 @@ func (p *Partial) install(o Origin) error {
 	}
 	disk.DropWriteAccess(p.file) // p2pengine will not hard-link a file that is still open for writing
 	p.mu.Lock()
-	p.committed, p.detached, p.dirty = true, true, false
+	p.committed = true
+	p.detached = true
+	p.dirty = false
 	p.notify()
 	p.mu.Unlock()
 	ps.removeOpen(p) // must follow install, so that concurrent lookups always find the blob
@@ -126,7 +128,8 @@ func (p *Partial) abort(err error) (last partialState, ended bool) {
 		return partialState{}, false
 	}
 	last = p.state()
-	p.err, p.detached = err, true
+	p.err = err
+	p.detached = true
 	p.notify()
 	p.store.removeOpen(p)
 	return last, true

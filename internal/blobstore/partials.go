@@ -197,8 +197,9 @@ func (ps *partials) removeOpen(p *Partial) {
 
 func (ps *partials) addClosed(st partialState, lastUse time.Time) {
 	c := &closedPartial{
-		metadata: st.metadata, bytes: pieceBytes(st.list, st.has.Count(), st.has.Has(st.list.Count()-1)),
-		lastUse: lastUse,
+		metadata: st.metadata,
+		bytes:    pieceBytes(st.list, st.has.Count(), st.has.Has(st.list.Count()-1)),
+		lastUse:  lastUse,
 	}
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -287,7 +288,8 @@ func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata)
 	case p != nil:
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		p.metadata, p.dirty = change(p.metadata), true
+		p.metadata = change(p.metadata)
+		p.dirty = true
 		return nil
 	case c == nil:
 		return fmt.Errorf("change metadata of blob %s: %w", d, oci.ErrNotFound)

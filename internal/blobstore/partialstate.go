@@ -170,7 +170,8 @@ func (p *Partial) resume() {
 			if info, err := f.Stat(); err == nil && info.Size() == p.list.Size() {
 				p.file = f
 				p.set.resumed = st.has
-				p.metadata, p.dirty = p.metadata.merged(st.metadata), true
+				p.metadata = p.metadata.merged(st.metadata)
+				p.dirty = true
 				return
 			}
 			_ = f.Close()
@@ -194,7 +195,9 @@ func (st partialState) compatibleWith(l *piece.List) bool {
 
 // commonMidstates returns the number of leading midstates that a and b share.
 func commonMidstates(a, b *piece.List) (n int) {
-	ofA, ofB, size := a.Midstates(1), b.Midstates(1), a.Digest().New().Size()
+	ofA := a.Midstates(1)
+	ofB := b.Midstates(1)
+	size := a.Digest().New().Size()
 	for at := 0; at+size <= min(len(ofA), len(ofB)) && bytes.Equal(ofA[at:at+size], ofB[at:at+size]); at += size {
 		n++
 	}

@@ -81,7 +81,9 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	size, end, fromStart := v.list.PieceSize(), off+n, off == 0
+	size := v.list.PieceSize()
+	end := off + n
+	fromStart := off == 0
 	check := func(first, last int) <-chan error {
 		done := make(chan error, 1)
 		go func() {
@@ -111,7 +113,9 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 			<-done
 			return err
 		}
-		first, last, off = last+1, next, sendTo
+		first = last + 1
+		last = next
+		off = sendTo
 	}
 }
 

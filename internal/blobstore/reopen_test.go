@@ -135,7 +135,9 @@ func TestFilesOverrideAnOlderIndex(t *testing.T) {
 	dir := t.TempDir()
 	index := filepath.Join(dir, "index.db")
 	s := openDir(t, dir, nil)
-	kept, gone, late := []byte("kept"), []byte("gone"), []byte("late")
+	kept := []byte("kept")
+	gone := []byte("gone")
+	late := []byte("late")
 	blobstoretest.Commit(t, s, kept)
 	blobstoretest.Commit(t, s, gone)
 	if err := s.Close(); err != nil {

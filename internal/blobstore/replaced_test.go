@@ -70,7 +70,8 @@ func TestEvictionLeavesABlobThatWasStoredAgainSinceItWasChosen(t *testing.T) {
 		d := blobstoretest.Digest(old)
 		var s *blobstore.Store
 		s = openStore(t, func(c *blobstore.Config) {
-			c.MaxBytes, c.ScrubRate = 10*mebi, 0
+			c.MaxBytes = 10 * mebi
+			c.ScrubRate = 0
 			c.MayEvict = func(ctx context.Context, ask []oci.Digest) []oci.Digest {
 				if err := errors.Join(s.Delete(d), s.Put(ctx, d, old, blobstore.Origin{})); err != nil {
 					t.Errorf("store the blob again: %v", err)

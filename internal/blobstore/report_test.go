@@ -13,7 +13,8 @@ func TestOnEvictReportsEveryEvictedBlob(t *testing.T) {
 	var mu sync.Mutex
 	dropped := make(map[oci.Digest]bool)
 	s := openStore(t, func(c *blobstore.Config) {
-		c.MaxBytes, c.ScrubRate = 4*mebi, 0
+		c.MaxBytes = 4 * mebi
+		c.ScrubRate = 0
 		c.OnEvict = func(d oci.Digest) {
 			mu.Lock()
 			defer mu.Unlock()

@@ -64,8 +64,13 @@ func Open(cfg Config, log *slog.Logger) (*Store, error) {
 // an alarm and continues.
 func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	s := &Store{
-		cfg: cfg, log: log, dir: dir, locks: newDigestLocks(), alarm: &alarm{log: log},
-		corrupted: new(atomic.Int64), evictSoon: make(chan struct{}, 1),
+		cfg:       cfg,
+		log:       log,
+		dir:       dir,
+		locks:     newDigestLocks(),
+		alarm:     &alarm{log: log},
+		corrupted: new(atomic.Int64),
+		evictSoon: make(chan struct{}, 1),
 	}
 	x, err := index.Open(dir.Path(indexName), log, s.wakeEviction)
 	if err != nil {
@@ -73,16 +78,34 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	}
 	s.index = x
 	s.space = eviction.New(eviction.Config{
-		MaxCached: cfg.MaxBytes, MaxHosted: cfg.MaxHosted, MinFreeCached: cfg.MinFreeBytes,
+		MaxCached:     cfg.MaxBytes,
+		MaxHosted:     cfg.MaxHosted,
+		MinFreeCached: cfg.MinFreeBytes,
 		MinFreeHosted: cfg.MinFreeHosted,
-		HighMark:      cfg.HighMark, LowMark: cfg.LowMark, Floor: cfg.Floor, MinFreeFloor: cfg.MinFreeFloor,
-		Free: dir.Free, MayEvict: cfg.MayEvict, OnEvict: cfg.OnEvict, OnRetain: cfg.OnRetain, Wake: s.wakeEviction,
+		HighMark:      cfg.HighMark,
+		LowMark:       cfg.LowMark,
+		Floor:         cfg.Floor,
+		MinFreeFloor:  cfg.MinFreeFloor,
+		Free:          dir.Free,
+		MayEvict:      cfg.MayEvict,
+		OnEvict:       cfg.OnEvict,
+		OnRetain:      cfg.OnRetain,
+		Wake:          s.wakeEviction,
 	}, log)
 	buffers := newPieceBuffers()
 	s.blobs = &blobs{
-		cfg: cfg, dir: dir, index: x, locks: s.locks, alarm: s.alarm, log: log,
+		cfg:   cfg,
+		dir:   dir,
+		index: x,
+		locks: s.locks,
+		alarm: s.alarm,
+		log:   log,
 		checker: &checker{
-			dir: dir, index: x, buffers: buffers, issuer: cfg.Issuer, interval: cfg.ScrubInterval,
+			dir:       dir,
+			index:     x,
+			buffers:   buffers,
+			issuer:    cfg.Issuer,
+			interval:  cfg.ScrubInterval,
 			onCorrupt: s.handleCorruption,
 		},
 		manifests:  newManifestCache(cfg.ManifestCache),
@@ -94,13 +117,24 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	}
 	s.scrubber = &scrubber{blobs: s.blobs, rate: cfg.ScrubRate, log: log}
 	s.partials = &partials{
-		cfg: cfg, dir: dir, locks: s.locks, blobs: s.blobs, space: s.space, buffers: buffers, alarm: s.alarm, log: log,
-		corrupted: s.corrupted,
-		open:      make(map[oci.Digest]*Partial), closed: make(map[oci.Digest]*closedPartial),
+		cfg:        cfg,
+		dir:        dir,
+		locks:      s.locks,
+		blobs:      s.blobs,
+		space:      s.space,
+		buffers:    buffers,
+		alarm:      s.alarm,
+		log:        log,
+		corrupted:  s.corrupted,
+		open:       make(map[oci.Digest]*Partial),
+		closed:     make(map[oci.Digest]*closedPartial),
 		unverified: make(chan *Partial, 64),
 	}
 	s.uploads = upload.New(upload.Config{
-		Issuer: cfg.Issuer, MaxBytes: cfg.MaxBlobSize, MaxUploads: cfg.MaxUploads, Expiry: cfg.UploadExpiry,
+		Issuer:       cfg.Issuer,
+		MaxBytes:     cfg.MaxBlobSize,
+		MaxUploads:   cfg.MaxUploads,
+		Expiry:       cfg.UploadExpiry,
 		SyncInterval: cfg.SyncInterval,
 	}, dir, s.space, s.alarm.raise, log)
 	s.space.Add(s.blobs, s.partials, s.uploads)

@@ -19,7 +19,9 @@ import (
 func TestConcurrentUseOfATinyStore(t *testing.T) {
 	span := testsize.Pick(time.Second, 3*time.Second)
 	s := openStore(t, func(c *blobstore.Config) {
-		c.MaxBytes, c.SyncInterval, c.ScrubRate = 3*mebi, 5*time.Millisecond, 100*mebi
+		c.MaxBytes = 3 * mebi
+		c.SyncInterval = 5 * time.Millisecond
+		c.ScrubRate = 100 * mebi
 	})
 	stop := running(t, s)
 	var blobs [][]byte

@@ -104,7 +104,9 @@ func TestUploadsContinueAfterAKill(t *testing.T) {
 	testsize.SkipIfShort(t)
 	t.Parallel()
 	budget, least := testsize.Pick(time.Second, 10*time.Second), 5
-	begin, rounds, resumed := time.Now(), 0, 0
+	begin := time.Now()
+	rounds := 0
+	resumed := 0
 	for ; rounds < least || time.Since(begin) < budget; rounds++ {
 		dir := t.TempDir()
 		said := killUploads(t, dir, rounds)

@@ -30,8 +30,10 @@ func (s *Store) Usage() Usage {
 		u.Alarm = "the disk that holds " + s.cfg.Dir + " is unresponsive, so this node cannot store blobs"
 	}
 	s.blobs.mu.RLock()
-	u.Blobs, u.Bytes = len(s.blobs.entries), s.blobs.bytes
-	u.Hosted, u.HostedBytes = len(s.blobs.hosted), s.blobs.hostedBytes
+	u.Blobs = len(s.blobs.entries)
+	u.Bytes = s.blobs.bytes
+	u.Hosted = len(s.blobs.hosted)
+	u.HostedBytes = s.blobs.hostedBytes
 	s.blobs.mu.RUnlock()
 	u.Partials, u.PartialBytes = s.partials.total()
 	u.Uploads, u.UploadBytes, _ = s.uploads.Total()

@@ -104,7 +104,8 @@ func (c *checker) setVerified(e *entry, l *piece.List) {
 	v.good = piece.FullBitmap(l.Count())
 	v.doneAt.Store(time.Now().UnixNano())
 	e.mu.Lock()
-	e.list, e.verification = l, v
+	e.list = l
+	e.verification = v
 	e.mu.Unlock()
 	c.saveList(l)
 }

@@ -172,7 +172,8 @@ func TestACatalogThatNoUserHasWrittenToGivesWay(t *testing.T) {
 		}
 		want, text := min(a.catalog.ID(), d.catalog.ID()), ""
 		if written := []*fakeNode{a, d, nil}[n.intn(3)]; written != nil {
-			want, text = written.catalog.ID(), "x"
+			want = written.catalog.ID()
+			text = "x"
 			if err := written.push("r", "t", text); err != nil {
 				t.Fatal(err)
 			}

@@ -44,7 +44,12 @@ func TestAStreamInAnothersNameIsRefused(t *testing.T) {
 				done <- receive(t.Context(), certified{there, id}, time.Second, func() *streamLayer { return l })
 			}()
 			preface := &catalogpb.Preface{
-				Protocol: 1, Catalog: "c", FromNode: "a", FromRaft: "ra", ToNode: "b", ToRaft: "rb",
+				Protocol: 1,
+				Catalog:  "c",
+				FromNode: "a",
+				FromRaft: "ra",
+				ToNode:   "b",
+				ToRaft:   "rb",
 			}
 			reply := &catalogpb.PrefaceReply{}
 			if err := writeFrame(here, preface); err != nil {

@@ -87,9 +87,15 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	ms := &members{cfg: cfg, parts: parts, replies: map[string]cachedReply{}}
 	l := newLocalReplica(cfg, parts, log, id, ms.confirm)
 	c := &Catalog{
-		cfg: cfg, parts: parts, log: log, metrics: newRequestMetrics(), members: ms, local: l,
-		voters: &voterManager{cfg: cfg, farm: parts.Farm, log: log, local: l, members: ms, due: make(chan struct{}, 1)},
-		outage: openOutage(cfg.Dir), pollNow: make(chan struct{}, 1),
+		cfg:     cfg,
+		parts:   parts,
+		log:     log,
+		metrics: newRequestMetrics(),
+		members: ms,
+		local:   l,
+		voters:  &voterManager{cfg: cfg, farm: parts.Farm, log: log, local: l, members: ms, due: make(chan struct{}, 1)},
+		outage:  openOutage(cfg.Dir),
+		pollNow: make(chan struct{}, 1),
 	}
 	c.Reader = c.query
 	c.starting.Store(true)

@@ -73,10 +73,19 @@ type Config struct {
 // Default returns the default configuration. The caller must still set Dir, Node and Server.
 func Default() Config {
 	return Config{
-		Heartbeat: 2 * time.Second, Lease: 2 * time.Second, Election: 6500 * time.Millisecond, Poll: time.Second,
-		RPC: 2 * time.Second, CallTimeout: 700 * time.Millisecond, QuorumTimeout: 1800 * time.Millisecond,
-		VoterTimeout: 5500 * time.Millisecond, ServerTimeout: time.Hour, StabilizationTime: time.Minute,
-		SnapshotInterval: 30 * time.Second, SnapshotThreshold: 8192, TrailingLogs: 10240,
+		Heartbeat:         2 * time.Second,
+		Lease:             2 * time.Second,
+		Election:          6500 * time.Millisecond,
+		Poll:              time.Second,
+		RPC:               2 * time.Second,
+		CallTimeout:       700 * time.Millisecond,
+		QuorumTimeout:     1800 * time.Millisecond,
+		VoterTimeout:      5500 * time.Millisecond,
+		ServerTimeout:     time.Hour,
+		StabilizationTime: time.Minute,
+		SnapshotInterval:  30 * time.Second,
+		SnapshotThreshold: 8192,
+		TrailingLogs:      10240,
 	}
 }
 
@@ -96,10 +105,17 @@ func (c Config) Validate() error {
 		}
 	}
 	for name, d := range map[string]time.Duration{
-		"heartbeat": c.Heartbeat, "lease": c.Lease, "rpc": c.RPC, "call timeout": c.CallTimeout,
-		"quorum timeout": c.QuorumTimeout, "poll": c.Poll, "election": c.Election, "voter timeout": c.VoterTimeout,
-		"stabilization time": c.StabilizationTime, "server timeout": c.ServerTimeout,
-		"snapshot interval": c.SnapshotInterval,
+		"heartbeat":          c.Heartbeat,
+		"lease":              c.Lease,
+		"rpc":                c.RPC,
+		"call timeout":       c.CallTimeout,
+		"quorum timeout":     c.QuorumTimeout,
+		"poll":               c.Poll,
+		"election":           c.Election,
+		"voter timeout":      c.VoterTimeout,
+		"stabilization time": c.StabilizationTime,
+		"server timeout":     c.ServerTimeout,
+		"snapshot interval":  c.SnapshotInterval,
 	} {
 		if d < 5*time.Millisecond {
 			errs = append(errs, fmt.Errorf("the catalog timing setting %q is %v, but must be at least 5ms", name, d))

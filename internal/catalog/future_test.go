@@ -13,7 +13,9 @@ import (
 func TestAWriteThatRaftHasNotAnsweredDoesNotBlockTheShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conf, store := raft.DefaultConfig(), raft.NewInmemStore()
-		conf.LocalID, conf.BatchApplyCh, conf.LogOutput = "a", true, io.Discard
+		conf.LocalID = "a"
+		conf.BatchApplyCh = true
+		conf.LogOutput = io.Discard
 		_, transport := raft.NewInmemTransport("a")
 		r, err := raft.NewRaft(conf, &raft.MockFSM{}, store, store, raft.NewInmemSnapshotStore(), transport)
 		if err != nil {

@@ -26,7 +26,8 @@ func (noUsers) Grant(context.Context, string, auth.Credential) (access.Grant, er
 // catalog, reveal a setting, or end the process.
 func FuzzCallsOfAgents(f *testing.F) {
 	n := newNetwork(f, 1)
-	n.delay, n.users = 0, noUsers{}
+	n.delay = 0
+	n.users = noUsers{}
 	node := n.add("a", "")
 	node.start()
 	f.Cleanup(n.close)
@@ -46,7 +47,8 @@ func FuzzCallsOfAgents(f *testing.F) {
 		&catalogpb.GrantRequest{Catalog: id.Catalog, Credential: "Basic eDp5"},
 		&catalogpb.HelloRequest{},
 		&catalogpb.QueryRequest{
-			Catalog: id.Catalog, Query: &catalogpb.Query{Kind: catalogpb.Query_KIND_SETTINGS, Count: 10},
+			Catalog: id.Catalog,
+			Query:   &catalogpb.Query{Kind: catalogpb.Query_KIND_SETTINGS, Count: 10},
 		},
 	} {
 		raw, err := proto.Marshal(m)

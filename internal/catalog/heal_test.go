@@ -174,7 +174,9 @@ func TestADamagedFounderGetsANewReplicaAfterAllServersRestart(t *testing.T) {
 func TestADamagedReplicaIsKeptUntilAQuorumHasEverything(t *testing.T) {
 	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
-		a, b, c := all[0], all[1], all[2]
+		a := all[0]
+		b := all[1]
+		c := all[2]
 		c.crash()
 		a.fill()
 		name := b.replicaName()

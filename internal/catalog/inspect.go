@@ -90,7 +90,8 @@ func (in *inspection) readLog(tx *bolt.Tx) error {
 		if previous != 0 && index != previous+1 {
 			return fmt.Errorf("%w %d: missing", errBadEntry, previous+1)
 		}
-		first, previous = cmp.Or(first, index), index
+		first = cmp.Or(first, index)
+		previous = index
 		return nil
 	})
 	if bucket == nil {

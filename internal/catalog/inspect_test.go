@@ -150,7 +150,8 @@ func TestAnIdentityWithoutAChecksumNeedsKnownKeys(t *testing.T) {
 
 func TestAnIdentityThatCannotBeOpenedStopsTheNode(t *testing.T) {
 	cfg := Default()
-	cfg.Dir, cfg.Node = t.TempDir(), "a"
+	cfg.Dir = t.TempDir()
+	cfg.Node = "a"
 	must(t, os.Symlink(identityFile, filepath.Join(cfg.Dir, identityFile))) // a loop stops root too
 	if _, err := Open(cfg, Parts{}, slog.New(slog.DiscardHandler)); !errors.Is(err, syscall.ELOOP) {
 		t.Errorf("Open = %v; want %v", err, syscall.ELOOP)

@@ -210,8 +210,10 @@ func (c *Catalog) callServer(ctx context.Context, node string, remote remoteCall
 // ID if another node is the leader.
 func (c *Catalog) redirectOf(err error) *catalogpb.Redirect {
 	d := &catalogpb.Redirect{
-		Leader: c.route().leader, Refusal: err.Error(),
-		Appended: errors.Is(err, ErrUncertain), TwoCatalogs: errors.Is(err, ErrTwoCatalogs),
+		Leader:      c.route().leader,
+		Refusal:     err.Error(),
+		Appended:    errors.Is(err, ErrUncertain),
+		TwoCatalogs: errors.Is(err, ErrTwoCatalogs),
 	}
 	if d.GetLeader() == c.cfg.Node {
 		d.Leader = ""

@@ -77,7 +77,8 @@ func (h *history) run(client int, in registerInput, do func() (registerOutput, e
 	at := h.clock.Add(1)
 	switch {
 	case errors.Is(err, ErrUncertain) && in.kind != "read":
-		out.unknown, at = true, 1<<62
+		out.unknown = true
+		at = 1 << 62
 	case err != nil:
 		return
 	}
@@ -104,7 +105,8 @@ func (h *history) client(ctx context.Context, number int, f *fakeNode, random *r
 		c := running.catalog
 		key := fmt.Sprintf("%s%d", []string{"tag", "tag", "pin", "set"}[random.IntN(4)], random.IntN(2))
 		in := registerInput{
-			kind: []string{"put", "put", "delete", "read", "read", "read", "read"}[random.IntN(7)], key: key,
+			kind: []string{"put", "put", "delete", "read", "read", "read", "read"}[random.IntN(7)],
+			key:  key,
 		}
 		if key[:3] == "set" && in.kind != "read" {
 			h.swap(number, c, in, random)
@@ -234,7 +236,8 @@ func record(t *testing.T, seed uint64, stale bool) *history {
 		n.votersAre(60*time.Second, 5)
 		for i := range manifests {
 			if r, err := all[0].catalog.Apply(t.Context(), "", PutManifest{
-				Repository: "r", Descriptor: oci.Descriptor{MediaType: "m", Digest: manifestOf(i), Size: 1},
+				Repository: "r",
+				Descriptor: oci.Descriptor{MediaType: "m", Digest: manifestOf(i), Size: 1},
 			}); err != nil || r.Err != nil {
 				t.Fatalf("PutManifest = %v, %v", r.Err, err)
 			}

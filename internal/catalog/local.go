@@ -38,8 +38,13 @@ type localReplica struct {
 
 func newLocalReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) *localReplica {
 	l := &localReplica{
-		cfg: cfg, parts: parts, log: log, confirm: confirm, id: id, changing: make(chan struct{}, 1),
-		stopped: make(chan struct{}),
+		cfg:      cfg,
+		parts:    parts,
+		log:      log,
+		confirm:  confirm,
+		id:       id,
+		changing: make(chan struct{}, 1),
+		stopped:  make(chan struct{}),
 	}
 	l.changing <- struct{}{}
 	return l
@@ -112,7 +117,8 @@ func (l *localReplica) resume(ctx context.Context) {
 	r, failed := l.start(ctx, id)
 	l.mu.Lock()
 	previous := l.failed
-	l.replica, l.failed = r, failed
+	l.replica = r
+	l.failed = failed
 	l.mu.Unlock()
 	if failed != nil {
 		l.log.LogAttrs(ctx, slog.LevelError, "cannot start the catalog replica", slog.Any("error", failed.err))
@@ -138,7 +144,10 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 	}
 	if damage := cmp.Or(id.damage, in.damage); damage != nil {
 		return nil, &failure{
-			err: damage, written: in.content().Written(), last: position{in.lastTerm(), in.end}, skipped: in.skipped(),
+			err:     damage,
+			written: in.content().Written(),
+			last:    position{in.lastTerm(), in.end},
+			skipped: in.skipped(),
 		}
 	}
 	if err := l.dropCoveredDamage(ctx, in); err != nil {

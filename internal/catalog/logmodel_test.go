@@ -36,7 +36,8 @@ func TestALogIsWhatWasStoredInIt(t *testing.T) {
 				s = reopened(t, s)
 			}
 			if first > last || last == 0 {
-				first, last = 0, 0
+				first = 0
+				last = 0
 			}
 			has(t, s, first, last)
 		}

@@ -61,7 +61,10 @@ func createLog(cfg Config) error {
 // the store.
 func openLogStore(path string, cfg Config) (*logStore, error) {
 	db, err := bolt.Open(path, 0o600, &bolt.Options{
-		Timeout: time.Second, FreelistType: bolt.FreelistMapType, NoFreelistSync: true, NoSync: cfg.NoSync,
+		Timeout:        time.Second,
+		FreelistType:   bolt.FreelistMapType,
+		NoFreelistSync: true,
+		NoSync:         cfg.NoSync,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open raft log: %w", err)
@@ -75,8 +78,12 @@ func openLogStore(path string, cfg Config) (*logStore, error) {
 		return nil, errors.Join(fmt.Errorf("open raft log: %w", err), db.Close())
 	}
 	return &logStore{
-		db: db, path: path, beforeWrite: cfg.BeforeSync, rpc: cfg.RPC, disk: unwatchedDisk{},
-		broken: make(chan error, 1),
+		db:          db,
+		path:        path,
+		beforeWrite: cfg.BeforeSync,
+		rpc:         cfg.RPC,
+		disk:        unwatchedDisk{},
+		broken:      make(chan error, 1),
 	}, nil
 }
 
@@ -209,7 +216,10 @@ const checksumFieldSize = 5
 // length is corrupt.
 func encodeEntry(l *raft.Log) ([]byte, error) {
 	rest, err := proto.Marshal(&catalogpb.LogEntry{
-		Term: l.Term, Type: uint32(l.Type), Data: l.Data, Extensions: l.Extensions,
+		Term:       l.Term,
+		Type:       uint32(l.Type),
+		Data:       l.Data,
+		Extensions: l.Extensions,
 	})
 	if err != nil {
 		return nil, err
@@ -232,7 +242,10 @@ func decodeEntry(index uint64, raw []byte) (*raft.Log, error) {
 		return nil, fmt.Errorf("%w %d: checksum mismatch", errBadEntry, index)
 	}
 	return &raft.Log{
-		Index: index, Term: e.GetTerm(), Type: raft.LogType(e.GetType()), Data: e.GetData(),
+		Index:      index,
+		Term:       e.GetTerm(),
+		Type:       raft.LogType(e.GetType()),
+		Data:       e.GetData(),
 		Extensions: e.GetExtensions(),
 	}, nil
 }

@@ -171,7 +171,9 @@ func TestEntriesAfterAGapReplaceTheLog(t *testing.T) {
 func TestOneTransactionDeletesFewEntries(t *testing.T) {
 	const last = 5 * maxDeletes
 	for name, r := range map[string]struct{ low, high uint64 }{
-		"old entries": {1, last - 100}, "latest entries": {101, last}, "all entries": {1, last + 5},
+		"old entries":    {1, last - 100},
+		"latest entries": {101, last},
+		"all entries":    {1, last + 5},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := smallLog(t, filepath.Join(t.TempDir(), "raft.db"))
@@ -193,7 +195,8 @@ func TestOneTransactionDeletesFewEntries(t *testing.T) {
 					end -= deleted
 				}
 				if first > end {
-					first, end = 0, 0
+					first = 0
+					end = 0
 				}
 				has(t, s, first, end)
 			}

@@ -43,11 +43,17 @@ func TestMetricsShowTheCatalogAsItIs(t *testing.T) {
 		n.reads("r", "t", "x")
 		got := gathered(t, f.catalog.Collector())
 		for name, want := range map[string]float64{
-			"p2pd_catalog_leader": 1, "p2pd_catalog_voters": 1, "p2pd_catalog_failure_tolerance": 0,
-			"p2pd_catalog_tags": 1, "p2pd_catalog_manifests": 1, "p2pd_catalog_digests": 2,
-			"p2pd_catalog_state voter": 1, "p2pd_catalog_state no_quorum": 0,
+			"p2pd_catalog_leader":                1,
+			"p2pd_catalog_voters":                1,
+			"p2pd_catalog_failure_tolerance":     0,
+			"p2pd_catalog_tags":                  1,
+			"p2pd_catalog_manifests":             1,
+			"p2pd_catalog_digests":               2,
+			"p2pd_catalog_state voter":           1,
+			"p2pd_catalog_state no_quorum":       0,
 			"p2pd_catalog_state waiting":         0,
-			"p2pd_catalog_request_seconds write": 3, "p2pd_catalog_request_seconds read": 1,
+			"p2pd_catalog_request_seconds write": 3,
+			"p2pd_catalog_request_seconds read":  1,
 		} {
 			if got, ok := got[name]; !ok || got != want {
 				t.Errorf("%s = %v, %v; want %v", name, got, ok, want)

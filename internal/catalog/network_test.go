@@ -93,10 +93,16 @@ type fakeNode struct {
 
 func newNetwork(t testing.TB, seed uint64) *fakeNetwork {
 	n := &fakeNetwork{
-		t: t, dir: testDir(t), rand: rand.New(rand.NewPCG(seed, 1)), nodes: map[string]*fakeNode{},
-		cut: map[[2]string]bool{}, dead: map[string]bool{}, seen: map[[2]string]*gossipView{},
-		delay: 2 * time.Millisecond, slow: map[string]time.Duration{},
-		stop: make(chan struct{}),
+		t:     t,
+		dir:   testDir(t),
+		rand:  rand.New(rand.NewPCG(seed, 1)),
+		nodes: map[string]*fakeNode{},
+		cut:   map[[2]string]bool{},
+		dead:  map[string]bool{},
+		seen:  map[[2]string]*gossipView{},
+		delay: 2 * time.Millisecond,
+		slow:  map[string]time.Duration{},
+		stop:  make(chan struct{}),
 	}
 	n.done.Go(n.gossip)
 	return n
@@ -142,7 +148,8 @@ func (n *fakeNetwork) look() {
 			case there:
 				s.lost = time.Time{}
 				if !s.gone.IsZero() {
-					s.gone, s.since = time.Time{}, time.Now()
+					s.gone = time.Time{}
+					s.since = time.Now()
 				}
 			case s != nil && s.lost.IsZero():
 				s.lost = time.Now()
@@ -219,15 +226,21 @@ func (f *fakeNode) dir() string { return filepath.Join(f.net.dir, f.id) }
 func (f *fakeNode) start() {
 	f.net.t.Helper()
 	cfg := Default()
-	cfg.Dir, cfg.Node, cfg.NoSync = f.dir(), f.id, true
-	cfg.SnapshotThreshold, cfg.SnapshotInterval, cfg.TrailingLogs = 100, 5*time.Second, 20
+	cfg.Dir = f.dir()
+	cfg.Node = f.id
+	cfg.NoSync = true
+	cfg.SnapshotThreshold = 100
+	cfg.SnapshotInterval = 5 * time.Second
+	cfg.TrailingLogs = 20
 	cfg.BeforeSync = f.sync
 	if f.pace > 0 {
-		cfg.Heartbeat, cfg.Lease = f.pace, f.pace
+		cfg.Heartbeat = f.pace
+		cfg.Lease = f.pace
 	}
 	f.net.mu.Lock()
 	f.boots++
-	cfg.Server, cfg.Expect = !f.agent, f.expect
+	cfg.Server = !f.agent
+	cfg.Expect = f.expect
 	if f.founds && f.boots == 1 {
 		cfg.Expect = 1
 	}
@@ -242,7 +255,11 @@ func (f *fakeNode) start() {
 	}
 	listener := &fakeListener{id: f.id, arrived: make(chan net.Conn), closed: make(chan struct{})}
 	c, err := Open(cfg, Parts{
-		Farm: f, Authorizer: f.net.users, Streams: listener, Dial: f.dialStream, Conn: f.conn,
+		Farm:              f,
+		Authorizer:        f.net.users,
+		Streams:           listener,
+		Dial:              f.dialStream,
+		Conn:              f.conn,
 		Announce:          func(catalog, plan uint64) { f.catalogVersion.Store(catalog); f.planVersion.Store(plan) },
 		AnnounceWritten:   func(id string) { f.writtenCatalog.Store(id) },
 		Attachment:        func() []byte { return []byte("revoked by " + f.id) },
@@ -258,7 +275,11 @@ func (f *fakeNode) start() {
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	f.net.mu.Lock()
-	f.catalog, f.listener, f.cancel, f.ended, f.started = c, listener, cancel, ended, time.Now()
+	f.catalog = c
+	f.listener = listener
+	f.cancel = cancel
+	f.ended = ended
+	f.started = time.Now()
 	delete(f.net.dead, f.id)
 	f.net.mu.Unlock()
 	go func() { ended <- c.Run(ctx, f.net.observer) }()
@@ -299,7 +320,8 @@ func (f *fakeNode) serve(c *Catalog) {
 	server, listener := grpc.NewServer(), bufconn.Listen(64<<10)
 	c.Register(server)
 	f.net.mu.Lock()
-	f.server, f.calls = server, listener
+	f.server = server
+	f.calls = listener
 	f.net.mu.Unlock()
 	go func() { _ = server.Serve(listener) }()
 }
@@ -370,8 +392,13 @@ func (f *fakeNode) lookup(id string) (member.Member, bool) {
 		return member.Member{}, false
 	}
 	m := member.Member{
-		ID: id, BootID: fmt.Sprintf("%s-%d", id, node.boots), PeerAddr: id, Zone: node.zone, State: node.state,
-		Since: f.started, Server: !node.agent,
+		ID:       id,
+		BootID:   fmt.Sprintf("%s-%d", id, node.boots),
+		PeerAddr: id,
+		Zone:     node.zone,
+		State:    node.state,
+		Since:    f.started,
+		Server:   !node.agent,
 	}
 	m.CatalogVersion, m.PlanVersion = node.catalogVersion.Load(), node.planVersion.Load()
 	m.WrittenCatalog, _ = node.writtenCatalog.Load().(string)
@@ -382,7 +409,8 @@ func (f *fakeNode) lookup(id string) (member.Member, bool) {
 	if s == nil {
 		return member.Member{}, false
 	}
-	m.Since, m.GoneSince = s.since, s.gone
+	m.Since = s.since
+	m.GoneSince = s.gone
 	switch {
 	case f.net.lie != "":
 		m.State = f.net.lie
@@ -589,7 +617,8 @@ func (n *fakeNetwork) addAgent(id string) *fakeNode {
 	f := n.add(id, "")
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	f.agent, f.founds = true, false
+	f.agent = true
+	f.founds = false
 	return f
 }
 

@@ -61,7 +61,8 @@ func (o *outage) update(rt route, majority time.Time) {
 	if hasNewLeader || majority.After(o.since) {
 		o.since = time.Time{}
 	}
-	o.leader, o.term = rt.leader, rt.term
+	o.leader = rt.leader
+	o.term = rt.term
 	if rt.leader != "" {
 		o.seen = time.Now()
 	}

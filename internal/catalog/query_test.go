@@ -21,7 +21,8 @@ func (f *fakeNode) push(repository, tag, text string) error {
 		PutManifest{
 			Repository: repository,
 			Descriptor: oci.Descriptor{MediaType: "m", Digest: oci.FromBytes(oci.SHA256, []byte(text)), Size: 5},
-			Blobs:      []oci.Digest{layer}, Tags: []string{tag},
+			Blobs:      []oci.Digest{layer},
+			Tags:       []string{tag},
 		},
 	} {
 		if r, err := f.catalog.Apply(context.Background(), "", do); errors.Join(err, r.Err) != nil {

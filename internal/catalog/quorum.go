@@ -69,7 +69,9 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 		return errCatchingUp
 	}
 
-	working, workingVoters, voters := 0, 0, 0
+	working := 0
+	workingVoters := 0
+	voters := 0
 	for _, s := range servers {
 		reply := replies[s.GetNode()]
 		voters += b2i(s.GetVoter())

@@ -30,8 +30,11 @@ func startVoter(t *testing.T, dir string) voter {
 	}
 	cfg := raft.DefaultConfig()
 	cfg.LocalID, cfg.Logger = "a", hclog.NewNullLogger()
-	cfg.HeartbeatTimeout, cfg.ElectionTimeout = 50*time.Millisecond, 50*time.Millisecond
-	cfg.LeaderLeaseTimeout, cfg.CommitTimeout, cfg.TrailingLogs = 50*time.Millisecond, time.Millisecond, 5
+	cfg.HeartbeatTimeout = 50 * time.Millisecond
+	cfg.ElectionTimeout = 50 * time.Millisecond
+	cfg.LeaderLeaseTimeout = 50 * time.Millisecond
+	cfg.CommitTimeout = time.Millisecond
+	cfg.TrailingLogs = 5
 	address, transport := raft.NewInmemTransport("a")
 	voters := raft.Configuration{Servers: []raft.Server{{ID: "a", Address: address}}}
 	if known, err := raft.HasExistingState(store, store, snapshots); err != nil {

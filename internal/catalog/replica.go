@@ -63,9 +63,15 @@ type confirmer func(ctx context.Context, r *replica, term uint64) bool
 // stays empty until a leader contacts it. The caller must close the replica.
 func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
 	r := &replica{
-		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(),
-		layer: newStreamLayer(id.Catalog, id.Raft, cfg, parts), confirm: confirm, latency: parts.Latency,
-		clocks: parts.clocks,
+		catalog: id.Catalog,
+		name:    id.Raft,
+		cfg:     cfg,
+		log:     log,
+		machine: state.NewMachine(),
+		layer:   newStreamLayer(id.Catalog, id.Raft, cfg, parts),
+		confirm: confirm,
+		latency: parts.Latency,
+		clocks:  parts.clocks,
 	}
 	r.ctx, r.cancel = context.WithCancel(doneContext{r.layer.closed})
 	if err := r.start(); err != nil {
@@ -91,7 +97,10 @@ func (r *replica) start() error {
 		return err
 	}
 	r.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Logger: log, Stream: r.layer, MaxPool: 3, Timeout: r.cfg.RPC,
+		Logger:  log,
+		Stream:  r.layer,
+		MaxPool: 3,
+		Timeout: r.cfg.RPC,
 		// Allow only one in-flight request per voter, which disables pipelining. An aborted raft pipeline can block
 		// forever and prevent the leader from stepping down or shutting down. New entries are still sent in batches.
 		MaxRPCsInFlight: 1,
@@ -214,7 +223,8 @@ func (r *replica) setSlowHeartbeats(slow bool) {
 		timeout *= 2
 	}
 	if conf := r.raft.ReloadableConfig(); conf.HeartbeatTimeout != timeout {
-		conf.HeartbeatTimeout, conf.ElectionTimeout = timeout, timeout
+		conf.HeartbeatTimeout = timeout
+		conf.ElectionTimeout = timeout
 		_ = r.raft.ReloadConfig(conf) // conf is always valid
 	}
 }
@@ -222,8 +232,11 @@ func (r *replica) setSlowHeartbeats(slow bool) {
 func (r *replica) config() *raft.Config {
 	conf := raft.DefaultConfig()
 	conf.LocalID = raft.ServerID(r.name)
-	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = r.cfg.Heartbeat, r.cfg.Heartbeat, r.cfg.Lease
-	conf.SnapshotInterval, conf.SnapshotThreshold = r.cfg.SnapshotInterval, r.cfg.SnapshotThreshold
+	conf.HeartbeatTimeout = r.cfg.Heartbeat
+	conf.ElectionTimeout = r.cfg.Heartbeat
+	conf.LeaderLeaseTimeout = r.cfg.Lease
+	conf.SnapshotInterval = r.cfg.SnapshotInterval
+	conf.SnapshotThreshold = r.cfg.SnapshotThreshold
 	conf.TrailingLogs = r.cfg.TrailingLogs
 	// CommitTimeout is how long an idle leader waits before notifying followers of a commit. A long delay is acceptable
 	// because the leader serves reads.

@@ -29,16 +29,21 @@ func (s *server) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.Hel
 func (c *Catalog) hello() *catalogpb.HelloReply {
 	id, r := c.local.state()
 	reply := &catalogpb.HelloReply{
-		Node: c.cfg.Node, Catalog: id.Catalog, Stopping: c.stopping.Load(), Draining: c.members.isDraining(),
-		Lost: c.lost.Load(),
+		Node:     c.cfg.Node,
+		Catalog:  id.Catalog,
+		Stopping: c.stopping.Load(),
+		Draining: c.members.isDraining(),
+		Lost:     c.lost.Load(),
 	}
 	if r == nil || r.isEmpty() {
 		reply.Founder = c.founder()
 	}
 	if failed := c.local.failure(); failed != nil {
 		reply.Raft, reply.Problem = id.Raft, strings.ToValidUTF8(failed.err.Error(), "?")
-		reply.Written, reply.Skipped = failed.written, failed.skipped
-		reply.LastTerm, reply.Last = failed.last.term, failed.last.index
+		reply.Written = failed.written
+		reply.Skipped = failed.skipped
+		reply.LastTerm = failed.last.term
+		reply.Last = failed.last.index
 		return reply
 	}
 	if r == nil {

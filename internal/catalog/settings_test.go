@@ -101,7 +101,9 @@ func TestEveryNodeListsSettings(t *testing.T) {
 			t.Errorf("Settings of a long prefix: %v; want none", err)
 		}
 		if r, err := all[0].catalog.Apply(t.Context(), "", SwapSetting{
-			Key: "other", Value: make([]byte, maxSetting+1), IfIndex: 0,
+			Key:     "other",
+			Value:   make([]byte, maxSetting+1),
+			IfIndex: 0,
 		}); !errors.Is(err, oci.ErrTooLarge) {
 			t.Errorf("Apply of a large setting = %+v, %v; want ErrTooLarge", r, err)
 		}

@@ -155,7 +155,9 @@ func readSnapshots(dir string) (snapshotFiles, error) {
 		case err != nil:
 			return files, err
 		case last.index >= files.last.index:
-			files.found, files.machine, files.last = true, machine, last
+			files.found = true
+			files.machine = machine
+			files.last = last
 		}
 	}
 	return files, nil

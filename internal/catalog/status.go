@@ -90,8 +90,12 @@ func (c *Catalog) Status() Status {
 	replies := c.members.recentReplies()
 	replies[c.cfg.Node] = c.hello()
 	s := Status{
-		State: c.state(r, rt), Catalog: rt.catalog, Leader: rt.leader, Term: rt.term,
-		Applied: replies[c.cfg.Node].GetApplied(), Commit: replies[c.cfg.Node].GetCommit(),
+		State:   c.state(r, rt),
+		Catalog: rt.catalog,
+		Leader:  rt.leader,
+		Term:    rt.term,
+		Applied: replies[c.cfg.Node].GetApplied(),
+		Commit:  replies[c.cfg.Node].GetCommit(),
 	}
 	if leader := replies[rt.leader]; leader.GetCatalog() == rt.catalog {
 		s.Commit = max(s.Commit, leader.GetCommit())
@@ -145,7 +149,11 @@ func (c *Catalog) voterStatus(
 	node := server.GetNode()
 	m, _ := c.parts.Farm.Member(node)
 	v := VoterStatus{
-		Node: node, Name: c.members.nameOf(node), Replica: server.GetRaft(), Zone: m.Zone, Leader: node == s.Leader,
+		Node:       node,
+		Name:       c.members.nameOf(node),
+		Replica:    server.GetRaft(),
+		Zone:       m.Zone,
+		Leader:     node == s.Leader,
 		LagEntries: -1,
 	}
 	if reply := replies[node]; hostsReplica(reply, server) {

@@ -53,8 +53,15 @@ type streamLayer struct {
 
 func newStreamLayer(catalog, name string, cfg Config, parts Parts) *streamLayer {
 	return &streamLayer{
-		catalog: catalog, name: name, node: cfg.Node, farm: parts.Farm, disk: parts.Disk, dial: parts.Dial,
-		arrived: make(chan net.Conn), closed: make(chan struct{}), conns: map[*trackedConn]struct{}{},
+		catalog: catalog,
+		name:    name,
+		node:    cfg.Node,
+		farm:    parts.Farm,
+		disk:    parts.Disk,
+		dial:    parts.Dial,
+		arrived: make(chan net.Conn),
+		closed:  make(chan struct{}),
+		conns:   map[*trackedConn]struct{}{},
 	}
 }
 
@@ -175,7 +182,12 @@ func (l *streamLayer) handshake(c net.Conn, name, node string, timeout time.Dura
 		return err
 	}
 	preface := &catalogpb.Preface{
-		Protocol: streamProtocol, Catalog: l.catalog, FromNode: l.node, FromRaft: l.name, ToNode: node, ToRaft: name,
+		Protocol: streamProtocol,
+		Catalog:  l.catalog,
+		FromNode: l.node,
+		FromRaft: l.name,
+		ToNode:   node,
+		ToRaft:   name,
 	}
 	if err := writeFrame(c, preface); err != nil {
 		return err

@@ -37,7 +37,9 @@ func (c *Catalog) check(v View, action Action) error {
 func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Action, result Result) {
 	if tag, ok := action.(PutTag); ok {
 		action = PutManifest{
-			Repository: tag.Repository, Descriptor: oci.Descriptor{Digest: tag.Digest}, Tags: []string{tag.Tag},
+			Repository: tag.Repository,
+			Descriptor: oci.Descriptor{Digest: tag.Digest},
+			Tags:       []string{tag.Tag},
 		}
 	}
 	put, ok := action.(PutManifest)

@@ -32,7 +32,8 @@ func withFollower(t *testing.T, test func(*testing.T, follower)) {
 		_, f.leader = raft.NewInmemTransport("leader")
 		f.leader.Connect("follower", network)
 		conf := raft.DefaultConfig()
-		conf.LocalID, conf.LogOutput = "follower", io.Discard
+		conf.LocalID = "follower"
+		conf.LogOutput = io.Discard
 		transport := newTrimmingTransport(network, f.store)
 		var err error
 		f.Raft, err = raft.NewRaft(conf, &emptyMachine{}, f.store, f.store, raft.NewInmemSnapshotStore(), transport)
@@ -46,7 +47,9 @@ func withFollower(t *testing.T, test func(*testing.T, follower)) {
 }
 
 var leaderHeader = raft.RPCHeader{
-	ProtocolVersion: raft.ProtocolVersionMax, ID: []byte("leader"), Addr: []byte("leader"),
+	ProtocolVersion: raft.ProtocolVersionMax,
+	ID:              []byte("leader"),
+	Addr:            []byte("leader"),
 }
 
 // install sends the snapshot up to index, as the leader of term.
@@ -55,8 +58,14 @@ func (f follower) install(term, index uint64) (accepted bool) {
 	voters := raft.Configuration{Servers: []raft.Server{{ID: "leader", Address: "leader"}}}
 	data := bytes.NewReader([]byte("state"))
 	q := &raft.InstallSnapshotRequest{
-		RPCHeader: leaderHeader, SnapshotVersion: 1, Term: term, LastLogIndex: index, LastLogTerm: termAt(index, term),
-		Configuration: raft.EncodeConfiguration(voters), ConfigurationIndex: 1, Size: data.Size(),
+		RPCHeader:          leaderHeader,
+		SnapshotVersion:    1,
+		Term:               term,
+		LastLogIndex:       index,
+		LastLogTerm:        termAt(index, term),
+		Configuration:      raft.EncodeConfiguration(voters),
+		ConfigurationIndex: 1,
+		Size:               data.Size(),
 	}
 	var reply raft.InstallSnapshotResponse
 	if err := f.leader.InstallSnapshot("follower", "follower", q, &reply, data); err != nil {
@@ -83,8 +92,11 @@ type batch struct{ term, first, last, commit uint64 }
 func (f follower) send(b batch) (accepted bool) {
 	f.t.Helper()
 	q := &raft.AppendEntriesRequest{
-		RPCHeader: leaderHeader, Term: b.term, LeaderCommitIndex: b.commit,
-		PrevLogEntry: b.first - 1, PrevLogTerm: termAt(b.first-1, b.term),
+		RPCHeader:         leaderHeader,
+		Term:              b.term,
+		LeaderCommitIndex: b.commit,
+		PrevLogEntry:      b.first - 1,
+		PrevLogTerm:       termAt(b.first-1, b.term),
 	}
 	for index := b.first; index <= b.last; index++ {
 		q.Entries = append(q.Entries, &raft.Log{Index: index, Term: termAt(index, b.term), Type: raft.LogNoop})
@@ -181,14 +193,18 @@ func TestASnapshotReplacesTheEntriesThatConflictWithIt(t *testing.T) {
 func TestAFollowerKeepsItsLogWhenAWriteFailsAfterAConflict(t *testing.T) {
 	withFollower(t, func(t *testing.T, f follower) {
 		f.send(batch{term: 2, first: 1, last: 12, commit: 10})
-		f.store.beforeWrite, f.store.rpc = func() error { return syscall.ENOSPC }, 0
+		f.store.beforeWrite = func() error { return syscall.ENOSPC }
+		f.store.rpc = 0
 		f.send(batch{term: 3, first: 11, last: 11})
 		f.store.beforeWrite = nil
 
 		// The first leader is elected again, and continues after the entries that the follower has deleted.
 		q := &raft.AppendEntriesRequest{
-			RPCHeader: leaderHeader, Term: 4, PrevLogEntry: 12, PrevLogTerm: 2,
-			Entries: []*raft.Log{{Index: 13, Term: 4, Type: raft.LogNoop}},
+			RPCHeader:    leaderHeader,
+			Term:         4,
+			PrevLogEntry: 12,
+			PrevLogTerm:  2,
+			Entries:      []*raft.Log{{Index: 13, Term: 4, Type: raft.LogNoop}},
 		}
 		err := f.leader.AppendEntries("follower", "follower", q, &raft.AppendEntriesResponse{})
 		if !errors.Is(err, errLogTruncated) {

@@ -51,7 +51,10 @@ func (c *Catalog) announce(ctx context.Context) error {
 // versionOf returns a hash of a Hello reply. It excludes the time and the log positions, which change constantly.
 func versionOf(reply *catalogpb.HelloReply) uint64 {
 	stable := proto.CloneOf(reply)
-	stable.Applied, stable.Commit, stable.Last, stable.LastTerm = min(reply.GetApplied(), 1), 0, 0, 0
+	stable.Applied = min(reply.GetApplied(), 1)
+	stable.Commit = 0
+	stable.Last = 0
+	stable.LastTerm = 0
 	stable.Time = 0
 	raw, _ := proto.Marshal(stable) // cannot fail: all strings are valid UTF-8
 	return xxhash.Sum64(raw)

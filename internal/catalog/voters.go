@@ -167,7 +167,12 @@ func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 		name, node := server.GetRaft(), server.GetNode()
 		m, known := vm.farm.Member(node)
 		s := replicaStatus{
-			name: name, node: node, zone: m.Zone, since: m.Since, voter: server.GetVoter(), self: name == r.name,
+			name:   name,
+			node:   node,
+			zone:   m.Zone,
+			since:  m.Since,
+			voter:  server.GetVoter(),
+			self:   name == r.name,
 			stable: now.Sub(m.Since) >= vm.cfg.StabilizationTime,
 		}
 		reply := replies[node]
@@ -183,7 +188,9 @@ func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 			s.leaving = reply.GetDraining()
 			s.caughtUp = reply.GetApplied() > 0 && reply.GetLast()+maxPromotionLag >= r.raft.CommitIndex()
 		case reply.GetRaft() != "": // the node now has a different replica
-			s.unresponsive, s.gone, s.obsolete = true, true, true
+			s.unresponsive = true
+			s.gone = true
+			s.obsolete = true
 		default:
 			if t.lastReply[name].IsZero() {
 				t.lastReply[name] = vm.lastContact(name, now)

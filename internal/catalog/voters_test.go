@@ -14,7 +14,13 @@ import (
 func TestThePlanKeepsTheNumberOfVotersAndTheirQuorum(t *testing.T) {
 	in := func(zone, node string) replicaStatus {
 		return replicaStatus{
-			name: node, node: node, zone: zone, voter: true, caughtUp: true, stable: true, self: node == "a",
+			name:     node,
+			node:     node,
+			zone:     zone,
+			voter:    true,
+			caughtUp: true,
+			stable:   true,
+			self:     node == "a",
 		}
 	}
 	gone := func(s replicaStatus) replicaStatus { s.gone, s.unresponsive = true, true; return s }
@@ -23,7 +29,12 @@ func TestThePlanKeepsTheNumberOfVotersAndTheirQuorum(t *testing.T) {
 	leaving := func(s replicaStatus) replicaStatus { s.leaving = true; return s }
 	spare := func(s replicaStatus) replicaStatus { s.voter = false; return s }
 	behind := func(s replicaStatus) replicaStatus { s.caughtUp = false; return spare(s) }
-	a, b, c, d, e, f := in("", "a"), in("", "b"), in("", "c"), in("", "d"), in("", "e"), in("", "f")
+	a := in("", "a")
+	b := in("", "b")
+	c := in("", "c")
+	d := in("", "d")
+	e := in("", "e")
+	f := in("", "f")
 	type servers = []replicaStatus
 	for name, row := range map[string]struct {
 		servers servers

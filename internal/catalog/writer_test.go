@@ -151,7 +151,8 @@ func eachSeed(t *testing.T, count int, f func(t *testing.T, seed uint64)) {
 	t.Parallel()
 	first, last := uint64(1), uint64(testsize.Pick(1, count)**seedFactor)
 	if *oneSeed != 0 {
-		first, last = *oneSeed, *oneSeed
+		first = *oneSeed
+		last = *oneSeed
 	}
 	for seed := first; seed <= last; seed++ {
 		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {

@@ -37,7 +37,8 @@ func secretFiles(t *testing.T) (dir string) {
 	for name, raw := range map[string][]byte{
 		"crt":   pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate}),
 		"key":   pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}),
-		"admin": []byte(strings.Repeat("a", 20) + "\n"), "short": []byte("a\n"),
+		"admin": []byte(strings.Repeat("a", 20) + "\n"),
+		"short": []byte("a\n"),
 	} {
 		if err := os.WriteFile(filepath.Join(dir, name), raw, 0o600); err != nil {
 			t.Fatal(err)

@@ -56,11 +56,13 @@ type settings struct {
 // defaults returns the default settings, which include no upstreams.
 func defaults() *settings {
 	s := &settings{
-		Config:     Config{Node: node.Default(""), Log: Log{Level: slog.LevelInfo, Format: "auto"}},
-		cacheMax:   diskShare{percent: 20},
-		cacheFloor: diskShare{bytes: 2 << 30},
-		cacheFree:  diskShare{percent: 20}, hostedFree: diskShare{percent: 5},
-		upstreams: make(map[string]*upstreamSettings), builtinUpstreams: oci.BuiltinUpstreams(),
+		Config:           Config{Node: node.Default(""), Log: Log{Level: slog.LevelInfo, Format: "auto"}},
+		cacheMax:         diskShare{percent: 20},
+		cacheFloor:       diskShare{bytes: 2 << 30},
+		cacheFree:        diskShare{percent: 20},
+		hostedFree:       diskShare{percent: 5},
+		upstreams:        make(map[string]*upstreamSettings),
+		builtinUpstreams: oci.BuiltinUpstreams(),
 	}
 	s.ClusterDNS.Domain = "cluster.local"
 	return s

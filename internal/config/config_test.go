@@ -57,10 +57,12 @@ func TestWithoutAConfigurationTheNodeMirrorsTheWellKnownRegistries(t *testing.T)
 		u.Builtin = true
 		want.Mirror.Upstreams[name] = u
 	}
-	hub.Client.AuthRealm, hub.Client.AuthService = "https://auth.docker.io/token", "registry.docker.io"
+	hub.Client.AuthRealm = "https://auth.docker.io/token"
+	hub.Client.AuthService = "registry.docker.io"
 	want.Mirror.Upstreams["docker.io"] = hub
 	// These values depend on the host.
-	want.Store, want.DiskBytes = got.Node.Store, got.Node.DiskBytes
+	want.Store = got.Node.Store
+	want.DiskBytes = got.Node.DiskBytes
 	if !reflect.DeepEqual(got.Node, want) ||
 		got.Log != (config.Log{Level: slog.LevelInfo, Format: "auto"}) || len(got.SecretFiles) > 0 {
 		t.Errorf("Load without sources = %+v; want node\n%+v", got, want)
@@ -241,13 +243,22 @@ var serverToken = token.NewSecret().ServerToken().Text()
 
 func TestEveryFlagIsRead(t *testing.T) {
 	values := map[string]string{
-		"data-dir": "/srv/p2pd", "name": "n", "zone": "z", "registry-listen": "127.0.0.2:5000,[::1]:5000",
+		"data-dir":                "/srv/p2pd",
+		"name":                    "n",
+		"zone":                    "z",
+		"registry-listen":         "127.0.0.2:5000,[::1]:5000",
 		"peer-listen":             "127.0.0.2:1",
 		"registry-container-port": "7",
-		"peer-advertise":          "127.0.0.2:2", "gossip-listen": "127.0.0.2:3", "gossip-advertise": "127.0.0.2:4",
-		"admin-listen": "127.0.0.2:5", "metrics-listen": "127.0.0.2:6", "admin-socket": "/tmp/s",
-		"join": "127.0.0.1,127.0.0.3:9", "token": serverToken,
-		"cache-max-size": "10GiB", "log-level": "warn",
+		"peer-advertise":          "127.0.0.2:2",
+		"gossip-listen":           "127.0.0.2:3",
+		"gossip-advertise":        "127.0.0.2:4",
+		"admin-listen":            "127.0.0.2:5",
+		"metrics-listen":          "127.0.0.2:6",
+		"admin-socket":            "/tmp/s",
+		"join":                    "127.0.0.1,127.0.0.3:9",
+		"token":                   serverToken,
+		"cache-max-size":          "10GiB",
+		"log-level":               "warn",
 	}
 	flags := pflag.NewFlagSet("p2pd", pflag.ContinueOnError)
 	config.AddFlags(flags)
@@ -358,8 +369,12 @@ func TestOnlyThePeerAndGossipPortsMayOmitTheAddress(t *testing.T) {
 		t.Errorf("Load(%v) listens on %s and %s; want all addresses", s.Flags, n.PeerListen, n.Gossip.Listen)
 	}
 	for name, value := range map[string]string{
-		"registry-listen": ":6000", "admin-listen": ":6000", "metrics-listen": ":6000", "peer-advertise": ":6000",
-		"peer-listen": ":http", "gossip-listen": "::1:6946",
+		"registry-listen": ":6000",
+		"admin-listen":    ":6000",
+		"metrics-listen":  ":6000",
+		"peer-advertise":  ":6000",
+		"peer-listen":     ":http",
+		"gossip-listen":   "::1:6946",
 	} {
 		s.Flags = map[string]string{name: value}
 		if _, err := config.Load(s); err == nil || !strings.Contains(err.Error(), `"`+value+`" is not`) {
@@ -375,8 +390,15 @@ func TestSizesAreBytesOrPartsOfTheDisk(t *testing.T) {
 	}
 	disk := maxSize("100%")
 	for text, want := range map[string]int64{
-		"25%": disk / 4, "100GiB": 100 << 30, "100 GB": 100e9, "1048576B": 1 << 20, "50G": 50 << 30, "2Mi": 2 << 20,
-		"1.5MiB": 3 << 19, "64mib": 64 << 20, "3kB": 3000,
+		"25%":      disk / 4,
+		"100GiB":   100 << 30,
+		"100 GB":   100e9,
+		"1048576B": 1 << 20,
+		"50G":      50 << 30,
+		"2Mi":      2 << 20,
+		"1.5MiB":   3 << 19,
+		"64mib":    64 << 20,
+		"3kB":      3000,
 	} {
 		if got := maxSize(text); got != want {
 			t.Errorf("cache.max_size %s = %d bytes of a disk of %d; want %d", text, got, disk, want)

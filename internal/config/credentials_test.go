@@ -113,9 +113,12 @@ func TestProblemsInRulesAreReportedWithTheirLine(t *testing.T) {
 
 func TestSharedIsABoolOrAListOfPatterns(t *testing.T) {
 	for text, want := range map[string][]auth.Pattern{
-		"true": patterns(t, "*"), "false": {}, "[team/*, library/app]": patterns(t, "team/*", "library/app"),
-		"team/*": patterns(t, "team/*"),
-		"off":    {}, "on": patterns(t, "*"),
+		"true":                  patterns(t, "*"),
+		"false":                 {},
+		"[team/*, library/app]": patterns(t, "team/*", "library/app"),
+		"team/*":                patterns(t, "team/*"),
+		"off":                   {},
+		"on":                    patterns(t, "*"),
 	} {
 		c := load(t, config.Sources{File: file(t, "upstreams: {ghcr.io: {shared: "+text+"}}")})
 		if got := c.Node.Mirror.Upstreams["ghcr.io"].Shared; !reflect.DeepEqual(got, want) {

@@ -131,7 +131,8 @@ func (l *loader) deriveUpstreams() {
 	}
 	n.Mirror.Upstreams = make(map[string]mirror.Upstream)
 	for name, u := range l.settings.upstreams {
-		u.Client.Credentials, u.Client.EnvironmentProxy = u.rules(), l.proxies
+		u.Client.Credentials = u.rules()
+		u.Client.EnvironmentProxy = l.proxies
 		n.Mirror.Upstreams[name] = u.Upstream
 	}
 }

@@ -42,7 +42,8 @@ func single[T any](target *T, unit string, parse parser[T]) field {
 // list returns a field that parses any number of values into *target.
 func list[T any](target *[]T, unit string, parse parser[T]) field {
 	return field{
-		unit: "list of " + unit, isList: true,
+		unit:   "list of " + unit,
+		isList: true,
 		text: func() string {
 			var texts []string
 			for _, value := range *target {

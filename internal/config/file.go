@@ -84,7 +84,8 @@ func (l *loader) parseFile(name string, raw []byte) {
 func (l *loader) yamlError(at origin, err error) {
 	text := err.Error()
 	if bad, ok := errors.AsType[*yaml.LoadError](err); ok {
-		at.line, text = bad.Mark.Line, bad.Message
+		at.line = bad.Mark.Line
+		text = bad.Message
 	}
 	l.problems.add(at, "", "invalid YAML: "+strings.ReplaceAll(text, "\n", " ")+fileAdvice)
 }

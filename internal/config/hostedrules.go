@@ -25,8 +25,10 @@ var errNoMatch = errors.New(
 func retentionSyntax() ruleSyntax[hosted.Rule] {
 	const example = "{match: team/*, keep_tags: 20, keep_digests: 3}"
 	return ruleSyntax[hosted.Rule]{
-		listExample: example, ruleExample: example, jsonExample: `[{"match":"team/*","keep_digests":3}]`,
-		defaults: hosted.DefaultRule(),
+		listExample: example,
+		ruleExample: example,
+		jsonExample: `[{"match":"team/*","keep_digests":3}]`,
+		defaults:    hosted.DefaultRule(),
 		keys: []ruleKey[hosted.Rule]{
 			parsedKey("match", auth.ParsePattern, func(r *hosted.Rule) *auth.Pattern { return &r.Match }),
 			parsedKey("tags", tagPattern, func(r *hosted.Rule) *string { return &r.Tags }),
@@ -66,7 +68,9 @@ func onPushSyntax() ruleSyntax[rollout.PushRule] {
 	const example = "{match: team/*, warm: all, webhook: https://ci.example/pushed}"
 	hosts := func(text string) (string, error) { return text, rollout.CheckHosts(text) }
 	return ruleSyntax[rollout.PushRule]{
-		listExample: example, ruleExample: example, jsonExample: `[{"match":"team/*","warm":"all"}]`,
+		listExample: example,
+		ruleExample: example,
+		jsonExample: `[{"match":"team/*","warm":"all"}]`,
 		keys: []ruleKey[rollout.PushRule]{
 			parsedKey("match", auth.ParsePattern, func(r *rollout.PushRule) *auth.Pattern { return &r.Match }),
 			parsedKey("warm", hosts, func(r *rollout.PushRule) *string { return &r.Warm }),

@@ -77,8 +77,11 @@ func read(s Sources, retired []retiredKey) *loader {
 		host[name] = value
 	}
 	l := &loader{
-		settings: defaults(), origins: make(map[string]origin), invalid: make(map[string]bool),
-		proxies: environmentProxies(host), retired: retired,
+		settings: defaults(),
+		origins:  make(map[string]origin),
+		invalid:  make(map[string]bool),
+		proxies:  environmentProxies(host),
+		retired:  retired,
 	}
 	l.settings.Node.Mirror.HostCAFile = host["SSL_CERT_FILE"]
 	l.keys = l.settings.keys()

@@ -33,11 +33,23 @@ var (
 // units maps size suffixes to bytes. Suffixes such as G (Docker, systemd) and Gi (Kubernetes) are binary, while
 // suffixes such as GB are decimal.
 var units = map[string]int64{
-	"b": 1,
-	"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40,
-	"ki": 1 << 10, "mi": 1 << 20, "gi": 1 << 30, "ti": 1 << 40,
-	"kb": 1e3, "mb": 1e6, "gb": 1e9, "tb": 1e12,
-	"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
+	"b":   1,
+	"k":   1 << 10,
+	"m":   1 << 20,
+	"g":   1 << 30,
+	"t":   1 << 40,
+	"ki":  1 << 10,
+	"mi":  1 << 20,
+	"gi":  1 << 30,
+	"ti":  1 << 40,
+	"kb":  1e3,
+	"mb":  1e6,
+	"gb":  1e9,
+	"tb":  1e12,
+	"kib": 1 << 10,
+	"mib": 1 << 20,
+	"gib": 1 << 30,
+	"tib": 1 << 40,
 }
 
 // parseBytes parses a size such as "1.5GiB". Units are case-insensitive. A unit is required except for "0", because a
@@ -173,7 +185,10 @@ func oneOf[T ~string](words ...T) parser[T] {
 			return T(text), nil
 		}
 		for _, synonym := range map[string][]T{
-			"true": {"yes"}, "on": {"yes"}, "false": {"no", "off"}, "off": {"no"},
+			"true":  {"yes"},
+			"on":    {"yes"},
+			"false": {"no", "off"},
+			"off":   {"no"},
 		}[text] {
 			if slices.Contains(words, synonym) {
 				return synonym, nil

@@ -45,8 +45,10 @@ func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
 		return errs
 	}
 	return field{
-		unit: unit, rules: assign, ruleKeys: s.names(),
-		text: func() string { return text },
+		unit:     unit,
+		rules:    assign,
+		ruleKeys: s.names(),
+		text:     func() string { return text },
 		set: func(texts []string) error {
 			var doc yaml.Node // YAML is a superset of JSON
 			if err := yaml.Unmarshal([]byte(strings.Join(texts, ",")), &doc); err != nil || len(doc.Content) != 1 {

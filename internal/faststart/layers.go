@@ -77,7 +77,8 @@ func (s *Sender) SendLayer(
 	}
 	repo := image.Repository
 	caller, _ := s.credentials.Get(repo)
-	caller.Local, caller.Arrived = true, time.Now()
+	caller.Local = true
+	caller.Arrived = time.Now()
 	ctx = mirror.WithRequest(ctx, caller)
 	size, err := s.authorizeLayer(ctx, repo, q.Digest)
 	if err != nil {

@@ -78,7 +78,8 @@ func (r *Registry) unusedRepoLinks(ctx context.Context) ([]catalog.UnusedRepoLin
 		if err != nil {
 			return nil, err
 		}
-		all, after = append(all, page...), next
+		all = append(all, page...)
+		after = next
 	}
 	return all, nil
 }

@@ -29,7 +29,11 @@ func windowsImage(t *testing.T, config oci.Descriptor, layers ...oci.Descriptor)
 		t.Fatal(err)
 	}
 	return hosted.PushedManifest{
-		Digest: oci.FromBytes(oci.SHA256, raw), MediaType: m.MediaType, Raw: raw, Manifest: m, Tags: []string{"1"},
+		Digest:    oci.FromBytes(oci.SHA256, raw),
+		MediaType: m.MediaType,
+		Raw:       raw,
+		Manifest:  m,
+		Tags:      []string{"1"},
 	}
 }
 
@@ -39,7 +43,10 @@ func TestCollectKeepsLayersWithURLsThatWerePushed(t *testing.T) {
 	absent := func(text string) oci.Descriptor {
 		return oci.Descriptor{Digest: oci.FromBytes(oci.SHA256, []byte(text)), Size: int64(len(text))}
 	}
-	before, after, never, unlisted := pushBlob(t, r, "before"), absent("after"), absent("never"), pushBlob(t, r,
+	before := pushBlob(t, r, "before")
+	after := absent("after")
+	never := absent("never")
+	unlisted := pushBlob(t, r,
 		"unlisted")
 	m := windowsImage(t, pushBlob(t, r, "config"), before, after, never, before)
 	if err := r.PutManifest(ctx, app, m); err != nil {

@@ -38,7 +38,9 @@ func TestACollectionEndsWhenTheCatalogIsReplaced(t *testing.T) {
 	f.onCall = func(string) {
 		f.onCall = nil
 		if _, err := f.Restore(t.Context(), catalog.RestoreOptions{
-			Backup: &backup, Force: true, Settings: []catalog.Setting{hosted.CollectionPause()},
+			Backup:   &backup,
+			Force:    true,
+			Settings: []catalog.Setting{hosted.CollectionPause()},
 		}); err != nil {
 			t.Error(err)
 		}

@@ -32,10 +32,14 @@ type graph struct {
 // newGraph builds the graph for repo. No manifests are marked as kept yet.
 func newGraph(v catalog.View, repo oci.Repository) *graph {
 	g := &graph{
-		repo: repo, manifests: slices.Collect(v.Manifests(repo.Path)), tags: v.Tags(repo.Path, "", math.MaxInt),
-		byDigest: map[oci.Digest]*catalog.Manifest{}, parts: map[oci.Digest][]oci.Digest{},
-		isPart: map[oci.Digest]bool{},
-		pins:   map[string]oci.Digest{}, kept: map[oci.Digest]string{},
+		repo:      repo,
+		manifests: slices.Collect(v.Manifests(repo.Path)),
+		tags:      v.Tags(repo.Path, "", math.MaxInt),
+		byDigest:  map[oci.Digest]*catalog.Manifest{},
+		parts:     map[oci.Digest][]oci.Digest{},
+		isPart:    map[oci.Digest]bool{},
+		pins:      map[string]oci.Digest{},
+		kept:      map[oci.Digest]string{},
 	}
 	slices.SortStableFunc(g.manifests, func(a, b *catalog.Manifest) int { return cmp.Compare(b.Index, a.Index) })
 	slices.SortStableFunc(g.tags, func(a, b catalog.Tag) int { return cmp.Compare(b.Index, a.Index) })

@@ -136,7 +136,9 @@ func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 		return nil, err
 	}
 	var images []imageapi.Image
-	sizes, counted, recounted := imageapi.NewSizes(), map[*catalog.Manifest]bool{}, 0
+	sizes := imageapi.NewSizes()
+	counted := map[*catalog.Manifest]bool{}
+	recounted := 0
 	follow := func(m *catalog.Manifest) bool {
 		if !counted[m] {
 			counted[m] = true

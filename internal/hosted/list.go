@@ -82,8 +82,11 @@ func (r *Registry) Referrers(
 	out := make([]Referrer, 0, len(manifests))
 	for _, m := range manifests {
 		out = append(out, Referrer{
-			MediaType: m.Descriptor.MediaType, Digest: m.Descriptor.Digest, Size: m.Descriptor.Size,
-			ArtifactType: m.Descriptor.ArtifactType, Annotations: m.Annotations,
+			MediaType:    m.Descriptor.MediaType,
+			Digest:       m.Descriptor.Digest,
+			Size:         m.Descriptor.Size,
+			ArtifactType: m.Descriptor.ArtifactType,
+			Annotations:  m.Annotations,
 		})
 	}
 	return out, nil

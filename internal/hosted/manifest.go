@@ -33,8 +33,11 @@ type Referrer struct {
 // used, as the OCI distribution specification requires.
 func (m PushedManifest) Referrer() Referrer {
 	r := Referrer{
-		MediaType: m.MediaType, Digest: m.Digest, Size: int64(len(m.Raw)),
-		ArtifactType: m.Manifest.ArtifactType, Annotations: m.Annotations,
+		MediaType:    m.MediaType,
+		Digest:       m.Digest,
+		Size:         int64(len(m.Raw)),
+		ArtifactType: m.Manifest.ArtifactType,
+		Annotations:  m.Annotations,
 	}
 	if r.ArtifactType == "" && m.Manifest.Config != nil {
 		r.ArtifactType = m.Manifest.Config.MediaType
@@ -86,9 +89,13 @@ func (r *Registry) tagsUnchanged(ctx context.Context, put catalog.PutManifest, s
 // putAction builds the catalog action that adds m and its tags to repo.
 func putAction(repo oci.Repository, m PushedManifest) catalog.PutManifest {
 	put := catalog.PutManifest{
-		Repository: repo.Path, Tags: m.Tags,
+		Repository: repo.Path,
+		Tags:       m.Tags,
 		Descriptor: oci.Descriptor{
-			MediaType: m.MediaType, Digest: m.Digest, Size: int64(len(m.Raw)), ArtifactType: m.Referrer().ArtifactType,
+			MediaType:    m.MediaType,
+			Digest:       m.Digest,
+			Size:         int64(len(m.Raw)),
+			ArtifactType: m.Referrer().ArtifactType,
 		},
 	}
 	if m.Manifest.Subject != nil {

@@ -48,7 +48,8 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 	if err := json.Unmarshal(raw, &more); err != nil {
 		return PushedManifest{}, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
 	}
-	m.MediaType, m.Annotations = m.Manifest.MediaType, more.Annotations
+	m.MediaType = m.Manifest.MediaType
+	m.Annotations = more.Annotations
 	// Reject a manifest if its media type cannot be determined from its content. Nodes store one media type per digest,
 	// so pushing the same bytes with another Content-Type would change the manifest's type in other repositories.
 	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
@@ -101,7 +102,9 @@ func countForeign(m oci.Manifest) (n int) {
 // boundedJSON reports whether text has at most maxDepth nested levels and at most maxValues objects and arrays. It
 // protects the JSON parser from costly input, and does not check that text is valid JSON.
 func boundedJSON(text []byte) bool {
-	depth, values, quoted := 0, 0, false
+	depth := 0
+	values := 0
+	quoted := false
 	for i := 0; i < len(text); i++ {
 		switch c := text[i]; {
 		case quoted && c == '\\':

@@ -38,8 +38,10 @@ type Config struct {
 // Default returns the default configuration. The caller must set Node.
 func Default() Config {
 	return Config{
-		Prefix: oci.DefaultHostedPrefix, CollectInterval: 24 * time.Hour, Grace: time.Hour,
-		StaleTagTTL: time.Hour,
+		Prefix:          oci.DefaultHostedPrefix,
+		CollectInterval: 24 * time.Hour,
+		Grace:           time.Hour,
+		StaleTagTTL:     time.Hour,
 	}
 }
 
@@ -130,10 +132,16 @@ type Registry struct {
 // New returns a Registry. It starts no goroutines.
 func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
 	return &Registry{
-		cfg: cfg, store: parts.Store, catalog: parts.Catalog, replicas: parts.Replicas, repoLinks: parts.RepoLinks,
-		ready: parts.Ready, log: log,
+		cfg:         cfg,
+		store:       parts.Store,
+		catalog:     parts.Catalog,
+		replicas:    parts.Replicas,
+		repoLinks:   parts.RepoLinks,
+		ready:       parts.Ready,
+		log:         log,
 		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedTTL),
-		newPulls:    make(chan struct{}, 1), pulled: lru.New[string, time.Time](maxRecordedPulls, 0),
+		newPulls:    make(chan struct{}, 1),
+		pulled:      lru.New[string, time.Time](maxRecordedPulls, 0),
 	}
 }
 

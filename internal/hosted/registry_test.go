@@ -106,23 +106,36 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	unreachable := errors.New("there is no other node")
 	conn := func(string) (grpc.ClientConnInterface, error) { return nil, unreachable }
 	cfg := catalog.Default()
-	cfg.Dir, cfg.Node, cfg.NoSync, cfg.Server = t.TempDir(), self, true, true
+	cfg.Dir = t.TempDir()
+	cfg.Node = self
+	cfg.NoSync = true
+	cfg.Server = true
 	f.Catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: f, Streams: bufconn.Listen(1), Conn: conn,
-		Dial: func(context.Context, string) (net.Conn, error) { return nil, unreachable },
+		Farm:    f,
+		Streams: bufconn.Listen(1),
+		Conn:    conn,
+		Dial:    func(context.Context, string) (net.Conn, error) { return nil, unreachable },
 	}, log)
 	if err != nil {
 		t.Fatal(err)
 	}
 	replicator, err := replicas.New(replicas.Default(self), replicas.Parts{
-		Store: store, Catalog: f, Member: f.Member, Conn: conn, Changed: func(oci.Digest) {},
+		Store:     store,
+		Catalog:   f,
+		Member:    f.Member,
+		Conn:      conn,
+		Changed:   func(oci.Digest) {},
 		Reachable: func(context.Context, member.Member) bool { return true },
 	}, log)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r := hosted.New(hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}, hosted.Parts{
-		Store: store, Catalog: f, Replicas: replicator, RepoLinks: noLinks{}, Ready: func(context.Context) error {
+		Store:     store,
+		Catalog:   f,
+		Replicas:  replicator,
+		RepoLinks: noLinks{},
+		Ready: func(context.Context) error {
 			return nil
 		},
 	}, log)
@@ -179,7 +192,11 @@ func manifestOf(t *testing.T, config oci.Descriptor, tags ...string) hosted.Push
 		t.Fatal(err)
 	}
 	return hosted.PushedManifest{
-		Digest: oci.FromBytes(oci.SHA256, raw), MediaType: m.MediaType, Raw: raw, Manifest: m, Tags: tags,
+		Digest:    oci.FromBytes(oci.SHA256, raw),
+		MediaType: m.MediaType,
+		Raw:       raw,
+		Manifest:  m,
+		Tags:      tags,
 	}
 }
 
@@ -259,7 +276,8 @@ func TestTheCatalogKeepsOnlyTheShortAnnotationsOfAReferrer(t *testing.T) {
 	config := pushBlob(t, r, "config")
 	m := manifestOf(t, config)
 	m.Manifest.Subject, m.Annotations = &config, map[string]string{
-		"a": strings.Repeat("x", 900_000), "created": "today",
+		"a":       strings.Repeat("x", 900_000),
+		"created": "today",
 	}
 	if err := r.PutManifest(t.Context(), app, m); err != nil {
 		t.Fatal(err)

@@ -135,9 +135,13 @@ type selection struct {
 // selectKept determines which tags and manifests to retain, without modifying the repository.
 func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) *selection {
 	s := &selection{
-		graph: newGraph(v, r.repository(repository)), cfg: r.cfg, now: now,
-		pushes: readPushes(slices.Collect(v.Settings(pushKeyPrefix(repository), ""))),
-		pushed: map[oci.Digest]time.Time{}, pulled: map[oci.Digest]time.Time{}, keptTags: map[string]string{},
+		graph:    newGraph(v, r.repository(repository)),
+		cfg:      r.cfg,
+		now:      now,
+		pushes:   readPushes(slices.Collect(v.Settings(pushKeyPrefix(repository), ""))),
+		pushed:   map[oci.Digest]time.Time{},
+		pulled:   map[oci.Digest]time.Time{},
+		keptTags: map[string]string{},
 	}
 	// Ignore push and pull records that predate a manifest's last change, because they would make the manifest look
 	// older than it is. Records can be out of date because they are written separately from manifests and tags.
@@ -213,7 +217,8 @@ func (s *selection) keepTags() {
 		case pinned:
 			reason = "pinned"
 		case !subjectOfTag(t).IsZero():
-			reason, rule = "may belong to an image in another repository", nil
+			reason = "may belong to an image in another repository"
+			rule = nil
 		case rule != nil && rule.KeepTags == KeepAll:
 			reason = "the rule has no keep_tags"
 		case rule != nil && newer[rule] < rule.KeepTags:
@@ -317,7 +322,8 @@ func (s *selection) explain() {
 // decide records the decision for a tag or manifest. An empty reason means that it will be removed.
 func (s *selection) decide(tag string, d oci.Digest, reason string) {
 	s.decisions = append(s.decisions, imageapi.Decision{
-		Name: oci.Image{Repository: s.repo, Tag: tag, Digest: d}, Remove: reason == "",
+		Name:   oci.Image{Repository: s.repo, Tag: tag, Digest: d},
+		Remove: reason == "",
 		Reason: cmp.Or(reason, "older than the images kept by the retention rule"),
 	})
 }

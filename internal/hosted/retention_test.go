@@ -79,7 +79,8 @@ func (p *repository) must(err error) {
 // tryPut pushes m under a name. It is an image unless it lists manifests.
 func (p *repository) tryPut(name string, m oci.Manifest, tags ...string) error {
 	if m.MediaType, m.ArtifactType = oci.MediaTypeOCIIndex, "test/"+name; m.Manifests == nil {
-		m.MediaType, m.Config = oci.MediaTypeOCIManifest, &p.config
+		m.MediaType = oci.MediaTypeOCIManifest
+		m.Config = &p.config
 	}
 	raw, err := json.Marshal(m)
 	p.must(err)
@@ -267,8 +268,9 @@ func TestManifestsThatListEachOtherTakeNoImageWithThem(t *testing.T) {
 		a, b := oci.FromBytes(oci.SHA256, []byte("a")), oci.FromBytes(oci.SHA256, []byte("b"))
 		for _, d := range []oci.Digest{a, b} {
 			_, err := p.f.Apply(p.t.Context(), "", catalog.PutManifest{
-				Repository: app.Path, Descriptor: oci.Descriptor{Digest: d},
-				Optional: []oci.Digest{a, b, p.named["image"].Digest},
+				Repository: app.Path,
+				Descriptor: oci.Descriptor{Digest: d},
+				Optional:   []oci.Digest{a, b, p.named["image"].Digest},
 			})
 			p.must(err)
 		}
@@ -282,7 +284,10 @@ func TestManyIndexesOfOneHugeImageDoNotFillTheMemoryOfAList(t *testing.T) {
 	put := func(name string, blobs, optional []oci.Digest) oci.Digest {
 		d := oci.FromBytes(oci.SHA256, []byte(name))
 		result, err := f.Apply(t.Context(), "", catalog.PutManifest{
-			Repository: "stolen", Descriptor: oci.Descriptor{Digest: d, Size: 1}, Blobs: blobs, Optional: optional,
+			Repository: "stolen",
+			Descriptor: oci.Descriptor{Digest: d, Size: 1},
+			Blobs:      blobs,
+			Optional:   optional,
 		})
 		if err = errors.Join(err, result.Err); err != nil {
 			t.Fatal(err)

@@ -84,7 +84,9 @@ type receivingUpload struct {
 // the data does not match d. If it fails with replicas.ErrTooFew or catalog.ErrNoQuorum, the blob stays on this node
 // and the commit can be retried through OpenUpload.
 func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
-	r, id, b := u.registry, u.ID(), receivedBlob{u.Repository(), d, u.Offset()}
+	r := u.registry
+	id := u.ID()
+	b := receivedBlob{u.Repository(), d, u.Offset()}
 	r.replicas.MarkUsed(d) // protect any existing replica from garbage collection
 	if err := u.Upload.Commit(ctx, d, blobstore.Origin{Hosted: true}); err != nil {
 		return err

@@ -272,6 +272,7 @@ func (s Sizes) Add(image, blob oci.Digest, size int64, exists bool) {
 // Fill sets the Bytes and SharedBytes fields of each image to the accumulated totals.
 func (s Sizes) Fill(images []Image) {
 	for i, image := range images {
-		images[i].Bytes, images[i].SharedBytes = s.bytes[image.Name.Digest], s.shared[image.Name.Digest]
+		images[i].Bytes = s.bytes[image.Name.Digest]
+		images[i].SharedBytes = s.shared[image.Name.Digest]
 	}
 }

@@ -39,10 +39,13 @@ type accessControl struct {
 
 func newAccessControl(names *resolver) *accessControl {
 	return &accessControl{
-		names: names, upstreams: names.upstreams, permissions: auth.NewPermissions(maxPermissions),
-		secret: auth.NewSecret(), onlyPublic: lru.New[oci.Repository, bool](maxRepositories, 0),
-		denied:     lru.New[oci.Repository, error](maxRepositories, rejectionTTL),
-		servedOpen: lru.New[oci.Repository, struct{}](maxRepositories, 0),
+		names:       names,
+		upstreams:   names.upstreams,
+		permissions: auth.NewPermissions(maxPermissions),
+		secret:      auth.NewSecret(),
+		onlyPublic:  lru.New[oci.Repository, bool](maxRepositories, 0),
+		denied:      lru.New[oci.Repository, error](maxRepositories, rejectionTTL),
+		servedOpen:  lru.New[oci.Repository, struct{}](maxRepositories, 0),
 	}
 }
 

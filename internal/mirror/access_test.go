@@ -43,8 +43,9 @@ func newTestMirror(t *testing.T) *Mirror {
 // entryOf returns a public answer that names an image manifest.
 func entryOf(content string, age time.Duration) entry {
 	return entry{
-		Digest: oci.FromBytes(oci.SHA256, []byte(content)), MediaType: oci.MediaTypeOCIManifest,
-		At: time.Now().Add(-age),
+		Digest:    oci.FromBytes(oci.SHA256, []byte(content)),
+		MediaType: oci.MediaTypeOCIManifest,
+		At:        time.Now().Add(-age),
 	}
 }
 
@@ -56,7 +57,9 @@ func TestATagThatMovesAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
 	m.cache.set(tag, public)
 	ctx := WithRequest(t.Context(), auth.Caller{})
 	if err := m.Allow(ctx, auth.Request{
-		Repository: testRepo, Action: auth.Read, Target: auth.Target{Manifest: latest},
+		Repository: testRepo,
+		Action:     auth.Read,
+		Target:     auth.Target{Manifest: latest},
 	}); err != nil {
 		t.Fatal(err)
 	}

@@ -47,7 +47,8 @@ func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
 	if request.routed == k {
 		return request.backend
 	}
-	request.routed, request.backend = k, upstreamBackend{target{m, k}}
+	request.routed = k
+	request.backend = upstreamBackend{target{m, k}}
 	if m.policy.HasImports(ctx, k.repo, k.kind == tracker.GetManifest) {
 		k.repo = oci.ImportRepository(m.cfg.HostedPrefix, k.repo)
 		if imported := (importBackend{hostedBackend{target{m, k}}}); imported.exists(ctx) {

@@ -23,7 +23,9 @@ func TestDamageWithoutAPieceListAbortsTheResponse(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	dir, log, data := t.TempDir(), slog.New(slog.DiscardHandler), bytes.Repeat([]byte("a"), 3<<20)
+	dir := t.TempDir()
+	log := slog.New(slog.DiscardHandler)
+	data := bytes.Repeat([]byte("a"), 3<<20)
 	d := oci.FromBytes(oci.SHA256, data)
 	store, err := blobstore.Open(blobstore.Default(dir), log)
 	must(err)

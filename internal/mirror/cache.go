@@ -98,17 +98,32 @@ func (e entry) effectiveTime() time.Time {
 // forPeer converts e into a response for another node. Nodes exchange ages, not times, because their clocks may differ.
 func (e entry) forPeer() tracker.Response {
 	return tracker.Response{
-		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, LinkHeader: e.NextPage,
-		Filtered: e.Filtered, Private: e.Private, Shared: e.Shared, Gone: e.Gone,
-		Age: max(0, time.Since(e.At)),
+		Digest:     e.Digest,
+		MediaType:  e.MediaType,
+		Size:       e.Size,
+		Body:       e.Body,
+		LinkHeader: e.NextPage,
+		Filtered:   e.Filtered,
+		Private:    e.Private,
+		Shared:     e.Shared,
+		Gone:       e.Gone,
+		Age:        max(0, time.Since(e.At)),
 	}
 }
 
 // entryFromPeer converts a server's response into an entry, subtracting its age from now to get the timestamp.
 func entryFromPeer(e tracker.Response, now time.Time) entry {
 	return entry{
-		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, NextPage: e.LinkHeader,
-		Filtered: e.Filtered, Private: e.Private, Shared: e.Shared, Gone: e.Gone, At: now.Add(-e.Age),
+		Digest:    e.Digest,
+		MediaType: e.MediaType,
+		Size:      e.Size,
+		Body:      e.Body,
+		NextPage:  e.LinkHeader,
+		Filtered:  e.Filtered,
+		Private:   e.Private,
+		Shared:    e.Shared,
+		Gone:      e.Gone,
+		At:        now.Add(-e.Age),
 	}
 }
 
@@ -133,8 +148,11 @@ type entryCache struct {
 
 func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 	return &entryCache{
-		store: store, log: log, started: time.Now(),
-		recent: lru.New[cacheKey, entry](maxEntries, 0), tombstones: lru.New[cacheKey, entry](maxTombstones, 0),
+		store:      store,
+		log:        log,
+		started:    time.Now(),
+		recent:     lru.New[cacheKey, entry](maxEntries, 0),
+		tombstones: lru.New[cacheKey, entry](maxTombstones, 0),
 	}
 }
 
@@ -199,7 +217,9 @@ func (c *entryCache) stored(k cacheKey) (e entry, ok bool) {
 		return entry{}, false
 	}
 	if e.At.After(time.Now()) {
-		e.At, e.Expired, e.undated = c.started, true, true
+		e.At = c.started
+		e.Expired = true
+		e.undated = true
 	}
 	return e, true
 }
@@ -249,7 +269,8 @@ func (c *entryCache) setCopy(k cacheKey, e entry) {
 		return
 	}
 	e.provisional = known.undated || known.provisional
-	e.Expired, e.Body = true, nil
+	e.Expired = true
+	e.Body = nil
 	c.copies.set(k, e)
 	c.tombstones.Remove(k)
 }
@@ -390,7 +411,8 @@ func (c *entryCache) put(k cacheKey, e entry) {
 // write replaces the entry for k in memory and in the store. Lists stay out of memory because they can be large. The
 // caller holds mu.
 func (c *entryCache) write(k cacheKey, e entry) {
-	e.undated, e.provisional = false, false
+	e.undated = false
+	e.provisional = false
 	c.tombstones.Remove(k)
 	if !k.isList() {
 		e.Body = nil

@@ -117,7 +117,9 @@ func TestANotFoundForOtherMediaTypesHidesNoLastKnownDigest(t *testing.T) {
 
 // The other answer arrives after the leader has stored the warm-up job, and before this node has read the plan.
 func TestAnAnswerForOtherMediaTypesKeepsNoDigestFromBeforeAWarm(t *testing.T) {
-	m, tag, warmed := newTestMirror(t), manifestKey(testRepo, latest, nil), entryOf("new", time.Second)
+	m := newTestMirror(t)
+	tag := manifestKey(testRepo, latest, nil)
+	warmed := entryOf("new", time.Second)
 	other := entryOf("other", 0)
 	other.MediaType = oci.MediaTypeDockerManifest
 	m.cache.set(tag, entryOf("old", 2*time.Second))

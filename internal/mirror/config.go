@@ -56,7 +56,8 @@ type Upstream struct {
 // Default returns the configuration of a mirror of Docker Hub.
 func Default() Config {
 	return Config{
-		Prefetch: true, SlowPiece: 3 * time.Second,
+		Prefetch:  true,
+		SlowPiece: 3 * time.Second,
 		Upstreams: map[string]Upstream{oci.DockerHub: DefaultUpstream(oci.DockerHub)},
 	}
 }

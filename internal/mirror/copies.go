@@ -29,7 +29,8 @@ func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], 
 	}
 	read := m.cache.stored
 	if cursor == 0 {
-		keys, read = append(keys, m.cache.copies.keys()...), m.cache.copiedOrStored
+		keys = append(keys, m.cache.copies.keys()...)
+		read = m.cache.copiedOrStored
 	}
 	return func(yield func(tracker.Record) bool) {
 		for _, k := range keys {

@@ -34,7 +34,9 @@ func TestACopyCountsOnlyWhileItIsNewer(t *testing.T) {
 			t.Errorf("get after %s = %+v; want %s, expired: %v", when, got, e.Digest, expired)
 		}
 	}
-	own, moved, latest := entryOf("own", time.Hour), entryOf("moved", time.Minute), entryOf("latest", time.Second)
+	own := entryOf("own", time.Hour)
+	moved := entryOf("moved", time.Minute)
+	latest := entryOf("latest", time.Second)
 	c.set(k, own)
 	c.setCopy(k, entry{Digest: moved.Digest, At: own.At})
 	want("a copy of the same age", own, false)
@@ -104,7 +106,8 @@ func TestAFullTableDropsTheOldestCopies(t *testing.T) {
 // P16, P17.
 func TestACopyThatAddsNothingHidesNoEntry(t *testing.T) {
 	tag, private := tagKey("latest"), entryOf("1", time.Minute)
-	private.Private, private.MediaType = true, oci.MediaTypeOCIManifest
+	private.Private = true
+	private.MediaType = oci.MediaTypeOCIManifest
 	if supersedes(tag, goneEntry(rejectedAnonymous, time.Now()), private) {
 		t.Error("the refusal of an anonymous client hides a private tag")
 	}

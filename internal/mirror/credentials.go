@@ -50,8 +50,9 @@ func (c acceptedCredential) isToken() bool {
 
 func newClientCredentials(client func(oci.Repository) (*upstream.Client, error)) *ClientCredentials {
 	return &ClientCredentials{
-		client: client, accepted: make(map[oci.Repository][]acceptedCredential),
-		warmed: lru.New[oci.Repository, struct{}](maxCredentialRepositories, credentialTTL),
+		client:   client,
+		accepted: make(map[oci.Repository][]acceptedCredential),
+		warmed:   lru.New[oci.Repository, struct{}](maxCredentialRepositories, credentialTTL),
 	}
 }
 

@@ -49,7 +49,8 @@ func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifes
 		if err != nil {
 			return Manifest{}, err
 		}
-		mediaType, raw = reply.MediaType, reply.Body
+		mediaType = reply.MediaType
+		raw = reply.Body
 	}
 	out.MediaType, out.Raw, out.Size = cmp.Or(out.MediaType, mediaType), raw, int64(len(raw))
 	m.repoLinks.Add(s.repo, out.Digest, out.Size)
@@ -102,7 +103,10 @@ func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Re
 	// type.
 	pushedAs, _ := m.hosted.ResolveManifest(ctx, k.repo, d)
 	return tracker.Response{
-		Digest: d, MediaType: cmp.Or(pushedAs, oci.DetectManifestType(raw)), Size: int64(len(raw)), Body: raw,
+		Digest:    d,
+		MediaType: cmp.Or(pushedAs, oci.DetectManifestType(raw)),
+		Size:      int64(len(raw)),
+		Body:      raw,
 	}, nil
 }
 

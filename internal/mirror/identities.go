@@ -120,7 +120,8 @@ func (u *Upstreams) tryIdentities(
 func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	before, _ := u.cache.get(k)
 	if e.Private && !k.isList() && before.Digest == e.Digest && u.wasOpen(k) {
-		e.Private, e.Shared = before.Private, before.Shared
+		e.Private = before.Private
+		e.Shared = before.Shared
 	}
 	return e
 }

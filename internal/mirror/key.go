@@ -53,7 +53,8 @@ func keyOf(q tracker.Query) (cacheKey, error) {
 	k := cacheKey{kind: q.Kind, repo: q.Repository}
 	switch q.Kind {
 	case tracker.ListTags:
-		k.n, k.last = q.N, q.Last
+		k.n = q.N
+		k.last = q.Last
 		return k, nil
 	case tracker.ResolveTag:
 		k.ref.Tag, k.class = q.Reference.Tag, acceptClass(q.Accept)
@@ -71,7 +72,12 @@ func keyOf(q tracker.Query) (cacheKey, error) {
 
 func (k cacheKey) query() tracker.Query {
 	return tracker.Query{
-		Kind: k.kind, Repository: k.repo, Reference: k.ref, Accept: acceptTypes(k.class), N: k.n, Last: k.last,
+		Kind:       k.kind,
+		Repository: k.repo,
+		Reference:  k.ref,
+		Accept:     acceptTypes(k.class),
+		N:          k.n,
+		Last:       k.last,
 	}
 }
 

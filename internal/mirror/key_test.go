@@ -11,7 +11,10 @@ import (
 func TestAQuestionWithoutItsReferenceIsNotFound(t *testing.T) {
 	digest := oci.Reference{Digest: oci.FromBytes(oci.SHA256, nil)}
 	for kind, ref := range map[tracker.Kind]oci.Reference{
-		tracker.ResolveTag: digest, tracker.GetManifest: latest, tracker.StatBlob: latest, tracker.ListReferrers: {},
+		tracker.ResolveTag:    digest,
+		tracker.GetManifest:   latest,
+		tracker.StatBlob:      latest,
+		tracker.ListReferrers: {},
 	} {
 		if _, err := keyOf(tracker.Query{Kind: kind, Repository: testRepo, Reference: ref}); !errors.Is(err,
 			oci.ErrNotFound) {

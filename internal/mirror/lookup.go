@@ -290,7 +290,8 @@ func (n *resolver) cacheEntry(k cacheKey, e entry) {
 func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
 	if kept, isNewer := n.keptAfter(ctx, k, r, e.At); isNewer {
-		e, ok = kept, true
+		e = kept
+		ok = true
 	}
 	if ok && k.kind == tracker.GetManifest {
 		e.Body, ok = n.findManifest(ctx, e.Digest, true)
@@ -340,7 +341,8 @@ func (n *resolver) latest(ctx context.Context, k cacheKey, r requestAuth) (entry
 	e, ok := n.cache.latest(k, r, cachedOnServers(ctx, n.owners, k))
 	if ok && isFromWarm(k, e) { // the tag inherits its manifest's flags
 		if repoLink, ok := n.latest(ctx, digestKey(k.repo, e.Digest), r); ok {
-			e.Private, e.Shared = repoLink.Private, repoLink.Shared
+			e.Private = repoLink.Private
+			e.Shared = repoLink.Shared
 		}
 	}
 	return e, ok && n.permits(r, k.repo, e)

@@ -41,7 +41,8 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 	e, err := n.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (entry, error) {
 		if held {
 			e, err := headManifest(ctx, c, k)
-			e.Digest, e.Body = k.ref.Digest, raw
+			e.Digest = k.ref.Digest
+			e.Body = raw
 			return e, err
 		}
 		if isFarm := !who.anonymous && who.client == ""; isFarm && isRateLimited(farmErr) {

@@ -95,8 +95,13 @@ type Mirror struct {
 // It does not start any goroutines.
 func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	m := &Mirror{
-		cfg: cfg, store: parts.Store, upstreams: parts.Upstreams, owners: parts.Owners, swarms: parts.Swarms,
-		ring: parts.Joined, log: log,
+		cfg:       cfg,
+		store:     parts.Store,
+		upstreams: parts.Upstreams,
+		owners:    parts.Owners,
+		swarms:    parts.Swarms,
+		ring:      parts.Joined,
+		log:       log,
 		policy:    emptyPolicy{},
 		metrics:   newMetrics(parts.Metrics),
 		cache:     parts.Upstreams.cache,
@@ -106,8 +111,18 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		requests:  &sharedRequests{timeout: queryTimeout + longestTimeout(cfg)},
 	}
 	m.names = &resolver{
-		cfg: cfg, store: m.store, upstreams: m.upstreams, owners: m.owners, cache: m.cache, served: m.served,
-		policy: m.policy, ring: m.ring, hasEgress: parts.HasEgress, metrics: m.metrics, log: log, requests: m.requests,
+		cfg:           cfg,
+		store:         m.store,
+		upstreams:     m.upstreams,
+		owners:        m.owners,
+		cache:         m.cache,
+		served:        m.served,
+		policy:        m.policy,
+		ring:          m.ring,
+		hasEgress:     parts.HasEgress,
+		metrics:       m.metrics,
+		log:           log,
+		requests:      m.requests,
 		mayFallBack:   parts.HasEgress && parts.MayFallBack,
 		verifications: sharedRequests{timeout: verifyTimeout},
 		failures:      lru.New[cacheKey, error](maxRepositories, failureTTL),

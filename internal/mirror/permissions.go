@@ -58,7 +58,8 @@ func (a *accessControl) checkPermission(
 			})
 		switch {
 		case err == nil:
-			permission, resolved = now.permission, now.digest
+			permission = now.permission
+			resolved = now.digest
 		case permission == auth.Granted && allowsStalePermission(caller.Authorization, err):
 			a.names.metrics.stalePermissions.Inc()
 		default:

@@ -50,7 +50,12 @@ type prefetcher struct {
 
 func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
 	return &prefetcher{
-		cfg: names.cfg, store: names.store, swarms: swarms, names: names, served: names.served, log: names.log,
+		cfg:       names.cfg,
+		store:     names.store,
+		swarms:    swarms,
+		names:     names,
+		served:    names.served,
+		log:       names.log,
 		engineHas: lru.New[oci.Digest, struct{}](maxServed, 0),
 		delivered: recent.NewSet[oci.Digest](servedTTL),
 		slow:      recent.NewSet[string](slowBackoff),
@@ -131,7 +136,9 @@ func (p *prefetcher) isStored(layer listedBlob) bool {
 // fetch downloads a layer and logs any failure. It uses the same repository and permissions as the client's request.
 func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer listedBlob) {
 	want := requested
-	want.Digest, want.Size, want.Ahead = layer.Digest, layer.Size, true
+	want.Digest = layer.Digest
+	want.Size = layer.Size
+	want.Ahead = true
 	if err := p.fetchLayer(ctx, want); err != nil {
 		p.log.Debug("cannot prefetch a layer", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
 	}

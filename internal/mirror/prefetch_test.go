@@ -16,7 +16,9 @@ func manifestWith(t *testing.T, layers int) (raw []byte, last oci.Digest) {
 	entry := func(i int) map[string]any {
 		last = oci.FromBytes(oci.SHA256, fmt.Append(nil, i))
 		return map[string]any{
-			"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": last.String(), "size": 1 << 20,
+			"mediaType": "application/vnd.oci.image.layer.v1.tar",
+			"digest":    last.String(),
+			"size":      1 << 20,
 		}
 	}
 	m := map[string]any{"schemaVersion": 2, "mediaType": oci.MediaTypeOCIManifest, "config": entry(0)}

@@ -61,7 +61,10 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth)
 		return entry{}, false
 	}
 	if !e.Private {
-		e.At, e.Expired, e.retryAt, e.undated = time.Now(), false, time.Time{}, false
+		e.At = time.Now()
+		e.Expired = false
+		e.retryAt = time.Time{}
+		e.undated = false
 	}
 	n.cacheEntry(k, e)
 	return e, true

@@ -43,8 +43,10 @@ type skippedLayers struct {
 
 func newSkippedLayers(names *resolver) *skippedLayers {
 	return &skippedLayers{
-		names: names, work: sharedRequests{timeout: skippedTimeout},
-		touched: recent.NewSet[oci.Digest](touchInterval), linked: recent.NewSet[cacheKey](linkLookupInterval),
+		names:    names,
+		work:     sharedRequests{timeout: skippedTimeout},
+		touched:  recent.NewSet[oci.Digest](touchInterval),
+		linked:   recent.NewSet[cacheKey](linkLookupInterval),
 		unlinked: lru.New[cacheKey, error](maxRepositories, linkLookupInterval),
 	}
 }
@@ -147,7 +149,8 @@ func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, imag
 // queryOwner gets the repository link k from the server that owns it, and caches it.
 func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	q := k.query()
-	q.Anonymous, q.Background = true, true
+	q.Anonymous = true
+	q.Background = true
 	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			if !s.names.cfg.Server { // fail on an agent, whose cache would not help other nodes

@@ -23,7 +23,9 @@ func TestTouchingAnIndexIsBounded(t *testing.T) {
 		}
 		return oci.Descriptor{MediaType: oci.MediaTypeOCIIndex, Digest: d, Size: int64(len(raw))}
 	}
-	grandchild, last, excess := putIndex("grandchild"), putIndex("last"), putIndex("excess")
+	grandchild := putIndex("grandchild")
+	last := putIndex("last")
+	excess := putIndex("excess")
 	children := slices.Repeat([]oci.Descriptor{putIndex("child", grandchild)}, 127)
 	root := putIndex("root", append(children, last, excess)...)
 

@@ -25,7 +25,8 @@ func (s upstreamBackend) allow(ctx context.Context, caller auth.Caller) error {
 		return err
 	}
 	request := requestOf(ctx)
-	request.allowed, request.entry = s.cacheKey, e
+	request.allowed = s.cacheKey
+	request.entry = e
 	return nil
 }
 

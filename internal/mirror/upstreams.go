@@ -36,7 +36,9 @@ type Upstreams struct {
 // reachable. It returns all configuration errors, joined.
 func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{
-		cfg: cfg, clients: make(map[string]*upstream.Client), cache: newEntryCache(store, log),
+		cfg:        cfg,
+		clients:    make(map[string]*upstream.Client),
+		cache:      newEntryCache(store, log),
 		rejections: lru.New[oci.Repository, rejection](maxRepositories, 0),
 		unmirrored: lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
 	}
@@ -44,7 +46,8 @@ func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstr
 	limit := upstream.NewLimit(cfg.UpstreamRate)
 	var errs []error
 	for name, one := range cfg.Upstreams {
-		one.Client.Name, one.Client.Shared = name, limit
+		one.Client.Name = name
+		one.Client.Shared = limit
 		one.Client.HostCAFile = cfg.HostCAFile
 		client, err := upstream.New(one.Client, log.With(slog.String("upstream", name)))
 		if err != nil {

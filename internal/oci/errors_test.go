@@ -16,14 +16,16 @@ func TestErrorTypesAreFoundInWrappedErrors(t *testing.T) {
 	}
 	d := oci.MustDigest(abc256)
 	for piece, want := range map[int]string{
-		-1: "content does not match " + abc256, 3: "piece 3 does not match " + abc256,
+		-1: "content does not match " + abc256,
+		3:  "piece 3 does not match " + abc256,
 	} {
 		if got := (&oci.MismatchError{Digest: d, Piece: piece}).Error(); got != want {
 			t.Errorf("MismatchError of piece %d = %q; want %q", piece, got, want)
 		}
 	}
 	for wait, want := range map[time.Duration]string{
-		0: "too many requests", time.Minute: "too many requests, retry after 1m0s",
+		0:           "too many requests",
+		time.Minute: "too many requests, retry after 1m0s",
 	} {
 		if got := (&oci.TooManyRequestsError{RetryAfter: wait}).Error(); got != want {
 			t.Errorf("TooManyRequestsError after %v = %q; want %q", wait, got, want)

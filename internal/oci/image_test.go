@@ -7,8 +7,10 @@ import (
 )
 
 var imageNames = oci.Names{
-	Default: oci.DockerHub, Upstreams: []string{oci.DockerHub, "reg.test:5000"}, HostedPrefix: "farm.internal",
-	IsSelf: func(address string) bool { return address == "localhost:5000" },
+	Default:      oci.DockerHub,
+	Upstreams:    []string{oci.DockerHub, "reg.test:5000"},
+	HostedPrefix: "farm.internal",
+	IsSelf:       func(address string) bool { return address == "localhost:5000" },
 }
 
 func TestImagesAreNamedAsForDockerPull(t *testing.T) {

@@ -29,10 +29,20 @@ func TestAReferenceIsATagOrADigest(t *testing.T) {
 
 func TestInvalidReferencesAreRefused(t *testing.T) {
 	for text, want := range map[string]error{
-		"": oci.ErrTagInvalid, ".a": oci.ErrTagInvalid, "-a": oci.ErrTagInvalid, "a b": oci.ErrTagInvalid,
-		"a/b": oci.ErrTagInvalid, "é": oci.ErrTagInvalid, "a\x00": oci.ErrTagInvalid, "a@b": oci.ErrTagInvalid,
-		strings.Repeat("a", 129): oci.ErrTagInvalid, "..": oci.ErrTagInvalid, "a%41": oci.ErrTagInvalid,
-		"sha256:12": oci.ErrDigestInvalid, "a:b": oci.ErrDigestInvalid, ":": oci.ErrDigestInvalid,
+		"":                       oci.ErrTagInvalid,
+		".a":                     oci.ErrTagInvalid,
+		"-a":                     oci.ErrTagInvalid,
+		"a b":                    oci.ErrTagInvalid,
+		"a/b":                    oci.ErrTagInvalid,
+		"é":                      oci.ErrTagInvalid,
+		"a\x00":                  oci.ErrTagInvalid,
+		"a@b":                    oci.ErrTagInvalid,
+		strings.Repeat("a", 129): oci.ErrTagInvalid,
+		"..":                     oci.ErrTagInvalid,
+		"a%41":                   oci.ErrTagInvalid,
+		"sha256:12":              oci.ErrDigestInvalid,
+		"a:b":                    oci.ErrDigestInvalid,
+		":":                      oci.ErrDigestInvalid,
 	} {
 		if got, err := oci.ParseReference(text); !errors.Is(err, want) || got != (oci.Reference{}) {
 			t.Errorf("ParseReference(%q) = %v, %v; want %v", text, got, err, want)

@@ -54,7 +54,9 @@ type Pull struct {
 
 // HideImage removes everything that could identify the image.
 func (p *Pull) HideImage() {
-	p.Image, p.Digest, p.Error = "", oci.Digest{}, ""
+	p.Image = ""
+	p.Digest = oci.Digest{}
+	p.Error = ""
 	for i := range p.Layers {
 		p.Layers[i].Digest = oci.Digest{}
 	}

@@ -45,10 +45,12 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	}
 	if i := slices.IndexFunc(p.Blocks, func(old imageapi.Block) bool { return old.Digest == b.Digest }); i >= 0 {
 		old := p.Blocks[i]
-		b.Name, b.Since = cmp.Or(b.Name, old.Name), old.Since
+		b.Name = cmp.Or(b.Name, old.Name)
+		b.Since = old.Since
 		b.Repositories = slices.Compact(slices.Sorted(slices.Values(append(b.Repositories, old.Repositories...))))
 		if b.Incomplete && len(old.Manifests) >= len(b.Manifests) { // keep the old list; the index may not be cached
-			b.Manifests, b.Incomplete = old.Manifests, old.Incomplete
+			b.Manifests = old.Manifests
+			b.Incomplete = old.Incomplete
 		}
 	}
 	if slices.ContainsFunc(allRepositories, func(name string) bool { return !slices.Contains(b.Repositories, name) }) {

@@ -216,7 +216,9 @@ func (c *cache) layerProgress(d oci.Digest) *rolloutpb.WatchReply_Layer {
 func sections(have *piece.Bitmap) string {
 	digits := make([]byte, min(have.Len(), imageapi.MaxSections))
 	for s := range digits {
-		first, end, count := s*have.Len()/len(digits), (s+1)*have.Len()/len(digits), 0
+		first := s * have.Len() / len(digits)
+		end := (s + 1) * have.Len() / len(digits)
+		count := 0
 		for i := first; i < end; i++ {
 			if have.Has(i) {
 				count++

@@ -62,6 +62,7 @@ func openCache(b *testing.B, dir string) *cache {
 	b.Cleanup(m.Stop)
 	return &cache{
 		env:    &env{parts: Parts{Store: store, Images: m.Images()}, log: log},
-		warmer: &Warmer{}, walks: make(chan struct{}, 1),
+		warmer: &Warmer{},
+		walks:  make(chan struct{}, 1),
 	}
 }

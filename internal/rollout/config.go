@@ -64,7 +64,9 @@ type PushRule struct {
 // Default returns the default configuration. The caller must set File, Names, Registry and Copies.
 func Default() Config {
 	return Config{
-		Network: hostnet.OS{}, Platform: "linux/" + runtime.GOARCH, PlanTimeout: 2 * time.Second,
+		Network:      hostnet.OS{},
+		Platform:     "linux/" + runtime.GOARCH,
+		PlanTimeout:  2 * time.Second,
 		PollInterval: time.Minute,
 	}
 }

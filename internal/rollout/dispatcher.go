@@ -57,7 +57,8 @@ func (d *Dispatcher) lastReport() p2pengineapi.Report {
 
 func (d *Dispatcher) setReport(r p2pengineapi.Report) {
 	d.mu.Lock()
-	d.report, d.reported = r, time.Now()
+	d.report = r
+	d.reported = time.Now()
 	d.mu.Unlock()
 	d.changed.broadcast()
 }
@@ -151,7 +152,10 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 	for _, w := range d.engineJobs() {
 		image := w.Image.ByDigest()
 		order := p2pengineapi.Order{
-			Image: image, Grant: d.grantFor(image.Repository), Pull: d.isPulling(image), Tags: tags[image],
+			Image: image,
+			Grant: d.grantFor(image.Repository),
+			Pull:  d.isPulling(image),
+			Tags:  tags[image],
 		}
 		for _, size := range d.warmer.cacheState(image).content.sizes {
 			order.Bytes += size
@@ -231,8 +235,11 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 func (d *Dispatcher) describeEngine(images ...oci.Image) *rolloutpb.Engine {
 	r := d.lastReport()
 	e := &rolloutpb.Engine{
-		Name: r.Engine, Error: r.Error, NoMirror: d.EngineStatus().NoMirror,
-		Tags: map[string]string{}, Running: map[string]int64{},
+		Name:     r.Engine,
+		Error:    r.Error,
+		NoMirror: d.EngineStatus().NoMirror,
+		Tags:     map[string]string{},
+		Running:  map[string]int64{},
 	}
 	isWanted := func(name oci.Image) bool {
 		return slices.ContainsFunc(images, func(i oci.Image) bool { return i.Repository == name.Repository })
@@ -277,7 +284,9 @@ func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 		s.NoMirror = d.parts.LacksMirror()
 		return s
 	}
-	s.Name, s.Error, s.NoMirror = r.Engine, r.Error, r.NoMirror
+	s.Name = r.Engine
+	s.Error = r.Error
+	s.NoMirror = r.NoMirror
 	p := d.follower.latest().plan
 	for _, pin := range p.sortedPins() {
 		if digest, hasTag := r.Tags[pin.Name.ByTag()]; hasTag && digest != pin.Name.Digest && !pin.Held {

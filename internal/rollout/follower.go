@@ -71,9 +71,14 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	}
 	stored.Hash = nil // force the first read to replace the plan, since the file has no checksum
 	return &follower{
-		cfg: cfg, read: read, wanted: make(chan struct{}, 1), updated: make(chan struct{}, 1),
-		saved: stored, hasPlan: !stored.isEmpty(), graceUntil: time.Now().Add(cfg.PlanTimeout),
-		last: readResult{plan: stored, err: errNotRead, next: make(chan struct{})},
+		cfg:        cfg,
+		read:       read,
+		wanted:     make(chan struct{}, 1),
+		updated:    make(chan struct{}, 1),
+		saved:      stored,
+		hasPlan:    !stored.isEmpty(),
+		graceUntil: time.Now().Add(cfg.PlanTimeout),
+		last:       readResult{plan: stored, err: errNotRead, next: make(chan struct{})},
 	}
 }
 
@@ -117,11 +122,13 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if now.succeeded() {
-		f.graceUntil, f.hasPlan = time.Time{}, true
+		f.graceUntil = time.Time{}
+		f.hasPlan = true
 	} else if f.graceUntil.IsZero() {
 		f.graceUntil = now.began
 	}
-	f.last, f.readStarted = now, time.Time{}
+	f.last = now
+	f.readStarted = time.Time{}
 	close(old.next)
 	return err
 }

@@ -35,7 +35,8 @@ type fakeLeader struct {
 func (l *fakeLeader) set(d oci.Digest, failsIn time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.digest, l.failsIn = d, failsIn
+	l.digest = d
+	l.failsIn = failsIn
 }
 
 func (l *fakeLeader) read(ctx context.Context, _ []byte) (catalog.Plan, error) {

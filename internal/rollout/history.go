@@ -152,9 +152,11 @@ func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]
 func mergeHistories(pins, pushes []imageapi.Push) (all []imageapi.Push) {
 	for len(pins) > 0 && len(pushes) > 0 {
 		if pins[0].Time.After(pushes[0].Time) {
-			all, pins = append(all, pins[0]), pins[1:]
+			all = append(all, pins[0])
+			pins = pins[1:]
 		} else {
-			all, pushes = append(all, pushes[0]), pushes[1:]
+			all = append(all, pushes[0])
+			pushes = pushes[1:]
 		}
 	}
 	return slices.Concat(all, pins, pushes)

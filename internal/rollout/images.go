@@ -45,7 +45,8 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 	}
 	kind, selection := "", filter{digests: []oci.Digest{image.Digest}}
 	if image.Repository != (oci.Repository{}) {
-		kind, selection.image = o.kindOf(image), image
+		kind = o.kindOf(image)
+		selection.image = image
 	}
 	blocks := p.Blocks.covering(image)
 	for i, b := range blocks {
@@ -53,7 +54,8 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 			selection.digests = b.Digests()
 		}
 		if q.User != "" { // a deployer must not learn the names of other repositories
-			blocks[i].Name, blocks[i].Repositories = oci.Image{}, nil
+			blocks[i].Name = oci.Image{}
+			blocks[i].Repositories = nil
 		}
 	}
 	if out, err = o.list(ctx, p, kind, selection); err != nil {
@@ -96,7 +98,8 @@ func (f filter) apply(images []imageapi.Image) []imageapi.Image {
 func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter) (imageapi.Result, error) {
 	q := f.encode()
 	all := inventory{
-		names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{},
+		names:    map[oci.Image]bool{},
+		pinned:   map[oci.Image]bool{},
 		byDigest: map[oci.Digest]imageapi.Image{},
 	}
 	all.kinds = map[oci.Image]string{}
@@ -173,7 +176,8 @@ func (v *inventory) add(node string, images []imageapi.Image) {
 		larger := cmp.Or(cmp.Compare(i.Bytes, f.Bytes), cmp.Compare(i.SharedBytes, f.SharedBytes)) > 0
 		fromCatalog := node == "" && i.Bytes > 0
 		if larger || fromCatalog {
-			f.Bytes, f.SharedBytes = i.Bytes, i.SharedBytes
+			f.Bytes = i.Bytes
+			f.SharedBytes = i.SharedBytes
 		}
 		counted := len(f.Hosts) > 0 && f.Hosts[len(f.Hosts)-1] == node
 		if len(i.Hosts) > 0 && !counted { // a node cannot report on behalf of others

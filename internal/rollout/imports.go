@@ -69,7 +69,9 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	listed := names[:min(len(names), imageapi.MaxListed)]
 	replaced := out.Replaced[:min(len(out.Replaced), imageapi.MaxListed)]
 	out = o.describe(o.asImported(listed)...)
-	out.Replaced, out.Failed, out.Truncated = replaced, failed, len(listed) < len(names)
+	out.Replaced = replaced
+	out.Failed = failed
+	out.Truncated = len(listed) < len(names)
 	return out, nil
 }
 

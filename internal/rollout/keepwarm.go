@@ -101,7 +101,9 @@ func jobsByKeepRule(v catalog.View) map[string]warmupJob {
 // does not cause evictions.
 func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests map[string]oci.Digest) []catalog.Action {
 	var actions []catalog.Action
-	blocks, present, wanted := blocksIn(v), jobsByKeepRule(v), map[string]bool{}
+	blocks := blocksIn(v)
+	present := jobsByKeepRule(v)
+	wanted := map[string]bool{}
 	for name, k := range rules {
 		old := present[name]
 		d, isResolved := digests[name]
@@ -112,7 +114,9 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 			continue
 		}
 		w := k.warmupJob
-		w.Image, w.Kept, w.Since = w.Image.At(d), true, old.Since
+		w.Image = w.Image.At(d)
+		w.Kept = true
+		w.Since = old.Since
 		w.Automatic = l.parts.Hosted.Hosts(w.Image.Repository) // limit the job, since any pusher can move the tag
 		wanted[w.key()] = true
 		if !reflect.DeepEqual(w, old) {
@@ -162,7 +166,8 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 func (l *keepRuleSet) setErrors(errs map[string]error) (before map[string]error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	before, l.errs = l.errs, errs
+	before = l.errs
+	l.errs = errs
 	return before
 }
 
@@ -175,8 +180,12 @@ func (l *keepRuleSet) list() (list []*rolloutpb.ListHostedReply_Keep) {
 	for _, name := range slices.Sorted(maps.Keys(rules)) {
 		k := rules[name]
 		list = append(list, &rolloutpb.ListHostedReply_Keep{
-			Name: name, Digest: present[name].Image.Digest.String(), Hosts: k.Hosts.Text, Engine: k.Engine,
-			Configured: k.configured, Error: errorText(l.errs[name]),
+			Name:       name,
+			Digest:     present[name].Image.Digest.String(),
+			Hosts:      k.Hosts.Text,
+			Engine:     k.Engine,
+			Configured: k.configured,
+			Error:      errorText(l.errs[name]),
 		})
 	}
 	return list

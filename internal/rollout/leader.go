@@ -162,8 +162,14 @@ func (q change) expiry() time.Time {
 
 func (q change) warmupJob(image oci.Image) warmupJob {
 	return warmupJob{
-		Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: q.expiry(),
-		Automatic: q.Automatic, Engine: q.Engine, Parallel: q.Parallel,
+		Image:     image,
+		Hosts:     q.Hosts,
+		Platforms: q.Platforms,
+		Since:     time.Now().UTC(),
+		Until:     q.expiry(),
+		Automatic: q.Automatic,
+		Engine:    q.Engine,
+		Parallel:  q.Parallel,
 	}
 }
 
@@ -197,12 +203,14 @@ func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, 
 	var old warmupJob
 	exists := json.Unmarshal(v.Setting(w.key()), &old) == nil && !expired(old.Until)
 	if exists && old.Engine && !w.Engine {
-		w.Engine, w.Parallel = true, old.Parallel
+		w.Engine = true
+		w.Parallel = old.Parallel
 	}
 	if exists && extend {
 		automatic := w.Automatic && old.Automatic
 		if old.Until.After(w.Until) {
-			w.Since, w.Until = old.Since, old.Until
+			w.Since = old.Since
+			w.Until = old.Until
 		}
 		w.Automatic = automatic
 	}

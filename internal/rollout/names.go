@@ -30,7 +30,8 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 	full := text
 	if m := withShortDigest.FindStringSubmatch(text); m != nil {
 		// A placeholder digest keeps the tag from defaulting to "latest".
-		full, short = m[1]+"@"+oci.FromBytes(oci.SHA256, nil).String(), m[2]+m[3]
+		full = m[1] + "@" + oci.FromBytes(oci.SHA256, nil).String()
+		short = m[2] + m[3]
 	}
 	if image, err = names.Image(full); err != nil {
 		if _, digest, found := strings.Cut(full, "@"); found && len(digest) < len("sha256:123456") {

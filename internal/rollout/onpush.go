@@ -59,8 +59,13 @@ func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user
 		}
 		select {
 		case o.pushes <- push{
-			Repository: repo.String(), Tags: tags, Digest: d, User: user, Time: time.Now().UTC(), repo: repo,
-			rule: rule,
+			Repository: repo.String(),
+			Tags:       tags,
+			Digest:     d,
+			User:       user,
+			Time:       time.Now().UTC(),
+			repo:       repo,
+			rule:       rule,
 		}:
 		default:
 			o.log.Warn("skipped the hosted.on_push actions because too many pushes are waiting to be processed",
@@ -104,8 +109,10 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 		return err
 	}
 	q := imageapi.Request{
-		Images: []string{p.Repository + "@" + p.Digest.String()}, Hosts: p.rule.Warm, TTLSeconds: pushWarmTTL.Seconds(),
-		Extend: true,
+		Images:     []string{p.Repository + "@" + p.Digest.String()},
+		Hosts:      p.rule.Warm,
+		TTLSeconds: pushWarmTTL.Seconds(),
+		Extend:     true,
 	}
 	r, err := o.warm(ctx, q, true)
 	began, lastBusy := time.Now(), time.Now()

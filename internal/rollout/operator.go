@@ -37,7 +37,11 @@ type Operator struct {
 // NewOperator returns an Operator that runs commands through s.
 func NewOperator(s *Service) *Operator {
 	return &Operator{
-		env: s.env, follower: s.follower, client: s.client, keepRules: s.keepRules, pushes: make(chan push, maxPushes),
+		env:       s.env,
+		follower:  s.follower,
+		client:    s.client,
+		keepRules: s.keepRules,
+		pushes:    make(chan push, maxPushes),
 	}
 }
 
@@ -188,7 +192,9 @@ func (o *Operator) notFound(failed []imageapi.Host) error {
 // describe returns a result that lists the images along with their pins and warm-up state.
 func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
 	cfg, p := o.cfg, o.follower.latest().plan
-	named, kept, warmUntil := map[oci.Image]bool{}, map[oci.Image]bool{}, map[oci.Image]time.Time{}
+	named := map[oci.Image]bool{}
+	kept := map[oci.Image]bool{}
+	warmUntil := map[oci.Image]time.Time{}
 	for _, w := range p.WarmupJobs {
 		name := w.Image.ByDigest()
 		kept[name] = kept[name] || w.Kept

@@ -145,7 +145,8 @@ func (p *imagePlan) versionsIn(running map[oci.Image]int) map[string]bool {
 // expired, it returns p itself.
 func (p *imagePlan) withoutExpired() *imagePlan {
 	rest := &imagePlan{
-		Pins: maps.Clone(p.Pins), WarmupJobs: slices.DeleteFunc(slices.Clone(p.WarmupJobs), func(w warmupJob) bool {
+		Pins: maps.Clone(p.Pins),
+		WarmupJobs: slices.DeleteFunc(slices.Clone(p.WarmupJobs), func(w warmupJob) bool {
 			return expired(w.Until)
 		}),
 	}
@@ -153,7 +154,9 @@ func (p *imagePlan) withoutExpired() *imagePlan {
 	if len(rest.Pins) == len(p.Pins) && len(rest.WarmupJobs) == len(p.WarmupJobs) {
 		return p
 	}
-	rest.Imports, rest.Blocks, rest.Earlier = p.Imports, p.Blocks, p.Earlier
+	rest.Imports = p.Imports
+	rest.Blocks = p.Blocks
+	rest.Earlier = p.Earlier
 	return rest
 }
 

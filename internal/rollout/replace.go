@@ -37,7 +37,8 @@ func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found [
 		}
 		pin, isPinned := v.Pin(name.ByTag().String())
 		if isPinned && pin.Digest != name.Digest {
-			r.Old, r.Pinned = pin.Digest, true
+			r.Old = pin.Digest
+			r.Pinned = true
 		} else if isPinned && r.Kind != imageapi.Hosted { // already pinned to this digest
 			continue
 		}

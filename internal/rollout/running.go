@@ -55,7 +55,8 @@ func renewRunning(v catalog.View, images []oci.Image, platform string) (actions 
 		do := catalog.SetSetting{Key: r.key(), Value: []byte(until.UTC().Format(time.RFC3339))}
 		isValid := !image.Digest.IsZero() && catalog.Command{Do: do}.Check() == nil
 		if hasSpace && isValid && until.Sub(old) > reportInterval {
-			actions, all[r] = append(actions, do), until
+			actions = append(actions, do)
+			all[r] = until
 		}
 	}
 	return actions

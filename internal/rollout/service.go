@@ -48,12 +48,21 @@ func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
 	e, f := &env{cfg: cfg, parts: parts, log: log}, pins.follower
 	s := &Service{env: e, Pins: pins, Warmer: newWarmer(e, pins), follower: f, keepRules: &keepRuleSet{env: e}}
 	s.Dispatcher = &Dispatcher{
-		env: e, follower: f, warmer: s.Warmer, grantKey: []byte(rand.Text()), changed: s.Warmer.changed,
+		env:      e,
+		follower: f,
+		warmer:   s.Warmer,
+		grantKey: []byte(rand.Text()),
+		changed:  s.Warmer.changed,
 	}
 	s.leader = &leader{env: e, keepRules: s.keepRules}
 	s.server = &server{
-		env: e, follower: f, warmer: s.Warmer, dispatcher: s.Dispatcher, leader: s.leader, slots: newSlots(),
-		cache: &cache{env: e, warmer: s.Warmer, walks: make(chan struct{}, 1)},
+		env:        e,
+		follower:   f,
+		warmer:     s.Warmer,
+		dispatcher: s.Dispatcher,
+		leader:     s.leader,
+		slots:      newSlots(),
+		cache:      &cache{env: e, warmer: s.Warmer, walks: make(chan struct{}, 1)},
 	}
 	s.client = &client{env: e, follower: f, local: s.server}
 	return s

@@ -56,7 +56,9 @@ type taskState struct {
 
 func newTask(g target, stored content) *task {
 	return &task{
-		target: g, removed: make(chan struct{}), retry: make(chan struct{}, 1),
+		target:  g,
+		removed: make(chan struct{}),
+		retry:   make(chan struct{}, 1),
 		current: taskState{content: stored},
 	}
 }
@@ -65,7 +67,8 @@ func newTask(g target, stored content) *task {
 func (t *task) start() (first bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	first, t.started = !t.started, true
+	first = !t.started
+	t.started = true
 	return first
 }
 
@@ -211,7 +214,9 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error 
 // or must have been pulled through the farm. This prevents an agent from obtaining private images with the farm's
 // credentials by claiming to run them (P12).
 func (wr *Warmer) allow(ctx context.Context, g target) error {
-	images, repo, d := wr.parts.Images, g.image.Repository, g.image.Digest
+	images := wr.parts.Images
+	repo := g.image.Repository
+	d := g.image.Digest
 	if !g.running {
 		return images.Allow(ctx, repo, d)
 	}

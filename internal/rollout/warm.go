@@ -75,15 +75,24 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		}
 	}
 	c := change{
-		Kind: changeWarm, Images: jobs, Hosts: hosts, Platforms: q.Platforms, Duration: seconds(q.TTLSeconds),
-		Extend: q.Extend, Automatic: automatic, Engine: q.Engine,
+		Kind:      changeWarm,
+		Images:    jobs,
+		Hosts:     hosts,
+		Platforms: q.Platforms,
+		Duration:  seconds(q.TTLSeconds),
+		Extend:    q.Extend,
+		Automatic: automatic,
+		Engine:    q.Engine,
 	}
 	c.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // validated by checkWarmupOptions
 	if _, err := o.publish(ctx, c); err != nil {
 		return out, err
 	}
 	out = o.describe(withNames(images)...)
-	out.Started, out.Hosts, out.Failed, out.Engines = true, checked.Hosts, checked.Failed, checked.Engines
+	out.Started = true
+	out.Hosts = checked.Hosts
+	out.Failed = checked.Failed
+	out.Engines = checked.Engines
 	return out, nil
 }
 
@@ -140,7 +149,9 @@ func (o *Operator) invokeHosts(
 	for _, r := range outcomes {
 		h, isOptional := decodeHost(r), errors.Is(r.err, errGone)
 		if engine && r.err == nil && r.reply.GetEngine().GetName() == "" {
-			h.Ready, h.Error, h.ErrorPermanent = false, "p2pengine is not connected", false
+			h.Ready = false
+			h.Error = "p2pengine is not connected"
+			h.ErrorPermanent = false
 			isOptional = r.member.Server && r.reply.GetNoEngine()
 			if !isOptional {
 				h.Error += "; run `sudo systemctl enable --now p2pengine` on that host, " +

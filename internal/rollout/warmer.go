@@ -39,9 +39,12 @@ type Warmer struct {
 
 func newWarmer(e *env, pins *Pins) *Warmer {
 	wr := &Warmer{
-		env: e, pins: pins, follower: pins.follower, wake: make(chan struct{}, 1),
-		fetches: make(chan struct{}, maxFetches),
-		changed: newSignal(),
+		env:      e,
+		pins:     pins,
+		follower: pins.follower,
+		wake:     make(chan struct{}, 1),
+		fetches:  make(chan struct{}, maxFetches),
+		changed:  newSignal(),
 	}
 	wr.update()
 	return wr
@@ -75,7 +78,8 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 	v := wr.parts.Catalog.Local()
 	for r, until := range runningImages(v) {
 		if !expired(until) && p.Blocks.checkImage(wr.parts.Store.PeekManifest, r.image) == nil {
-			all, platforms[r.platform] = append(all, target{image: r.image, platforms: r.platform, running: true}), true
+			all = append(all, target{image: r.image, platforms: r.platform, running: true})
+			platforms[r.platform] = true
 		}
 	}
 	for _, pin := range p.Pins {
@@ -114,8 +118,9 @@ func keepers(image oci.Digest, servers []string, n int) []string {
 
 func (wr *Warmer) warmTarget(image oci.Image, platforms []string) target {
 	return target{
-		image: image.ByDigest(), platforms: cmp.Or(strings.Join(platforms, ","), wr.cfg.Platform),
-		layers: true,
+		image:     image.ByDigest(),
+		platforms: cmp.Or(strings.Join(platforms, ","), wr.cfg.Platform),
+		layers:    true,
 	}
 }
 

@@ -58,7 +58,8 @@ func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
 	for _, m := range members {
 		known[m.ID] = true
 	}
-	s.At, s.Hosts = time.Now(), nil
+	s.At = time.Now()
+	s.Hosts = nil
 	for _, r := range invokeAll(ctx, o.client, members, callWatch, q) {
 		s.Hosts = append(s.Hosts, checkedReport(r, s.Layers, known))
 	}
@@ -77,13 +78,18 @@ func checkedReport(
 		return imageapi.SwarmHost{ID: o.member.ID, Error: "sent an invalid report"}
 	}
 	h := imageapi.SwarmHost{
-		ID: o.member.ID, FromPeers: r.GetFromPeers(), FromUpstream: max(0, r.GetFromUpstream()), Limit: r.GetLimit(),
-		Error: fmt.Sprintf("%.300s", r.GetError()), Engine: decodeEngine(r.GetEngine()),
+		ID:           o.member.ID,
+		FromPeers:    r.GetFromPeers(),
+		FromUpstream: max(0, r.GetFromUpstream()),
+		Limit:        r.GetLimit(),
+		Error:        fmt.Sprintf("%.300s", r.GetError()),
+		Engine:       decodeEngine(r.GetEngine()),
 	}
 	for i, l := range r.GetLayers() {
 		h.Layers = append(h.Layers, imageapi.LayerProgress{
-			Bytes: max(0, min(l.GetBytes(), layers[i].Size)), Receiving: l.GetReceiving(),
-			Pieces: fmt.Sprintf("%.*s", imageapi.MaxSections, l.GetPieces()),
+			Bytes:     max(0, min(l.GetBytes(), layers[i].Size)),
+			Receiving: l.GetReceiving(),
+			Pieces:    fmt.Sprintf("%.*s", imageapi.MaxSections, l.GetPieces()),
 		})
 	}
 	maps.DeleteFunc(h.FromPeers, func(id string, bytes int64) bool { return !known[id] || id == h.ID || bytes <= 0 })

@@ -13,12 +13,14 @@ import (
 
 func TestAMemberReportsProgressOnlyForItselfAndWithinLimits(t *testing.T) {
 	r := outcome[*rolloutpb.WatchReply]{member: member.Member{ID: "a"}, reply: &rolloutpb.WatchReply{
-		FromUpstream: -1, FromPeers: map[string]int64{"a": 1, "b": 2, "stranger": 3},
-		Layers: []*rolloutpb.WatchReply_Layer{{Bytes: 99, Pieces: strings.Repeat("9", 1000)}},
+		FromUpstream: -1,
+		FromPeers:    map[string]int64{"a": 1, "b": 2, "stranger": 3},
+		Layers:       []*rolloutpb.WatchReply_Layer{{Bytes: 99, Pieces: strings.Repeat("9", 1000)}},
 	}}
 	want := imageapi.SwarmHost{
-		ID: "a", FromPeers: map[string]int64{"b": 2},
-		Layers: []imageapi.LayerProgress{{Bytes: 10, Pieces: strings.Repeat("9", imageapi.MaxSections)}},
+		ID:        "a",
+		FromPeers: map[string]int64{"b": 2},
+		Layers:    []imageapi.LayerProgress{{Bytes: 10, Pieces: strings.Repeat("9", imageapi.MaxSections)}},
 	}
 	if got := checkedReport(r, []imageapi.Layer{{Size: 10}},
 		map[string]bool{"a": true, "b": true}); !reflect.DeepEqual(got, want) {

@@ -48,15 +48,30 @@ func errorText(err error) string {
 
 func (c change) encode() *rolloutpb.ChangeRequest {
 	q := &rolloutpb.ChangeRequest{
-		Kind: c.Kind, Images: oci.Strings(c.Images), Node: c.Node, User: c.User, DurationNs: int64(c.Duration),
-		IfPinned: oci.Strings(c.IfPinned), Hosts: &rolloutpb.Hosts{Text: c.Hosts.Text, MaxHash: c.Hosts.MaxHash},
-		Platforms: c.Platforms, Engine: c.Engine, Parallel: int64(c.Parallel), Extend: c.Extend,
-		Automatic: c.Automatic, Replace: c.Replace, Ended: oci.Strings(c.Ended),
+		Kind:       c.Kind,
+		Images:     oci.Strings(c.Images),
+		Node:       c.Node,
+		User:       c.User,
+		DurationNs: int64(c.Duration),
+		IfPinned:   oci.Strings(c.IfPinned),
+		Hosts:      &rolloutpb.Hosts{Text: c.Hosts.Text, MaxHash: c.Hosts.MaxHash},
+		Platforms:  c.Platforms,
+		Engine:     c.Engine,
+		Parallel:   int64(c.Parallel),
+		Extend:     c.Extend,
+		Automatic:  c.Automatic,
+		Replace:    c.Replace,
+		Ended:      oci.Strings(c.Ended),
 	}
 	if b := c.Block; !b.Digest.IsZero() {
 		q.Block = &rolloutpb.Block{
-			Digest: b.Digest.String(), Manifests: oci.Strings(b.Manifests), Incomplete: b.Incomplete,
-			Name: optionalText(b.Name), Reason: b.Reason, SinceNs: b.Since.UnixNano(), Repositories: b.Repositories,
+			Digest:       b.Digest.String(),
+			Manifests:    oci.Strings(b.Manifests),
+			Incomplete:   b.Incomplete,
+			Name:         optionalText(b.Name),
+			Reason:       b.Reason,
+			SinceNs:      b.Since.UnixNano(),
+			Repositories: b.Repositories,
 		}
 	}
 	return q
@@ -69,11 +84,21 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	ended, endedErr := parseAll(q.GetEnded(), oci.ParseImage)
 	block, blockErr := decodeBlock(q.GetBlock())
 	return change{
-		Kind: q.GetKind(), Images: images, Node: q.GetNode(), User: q.GetUser(),
-		Duration: time.Duration(q.GetDurationNs()),
-		IfPinned: ifPinned, Hosts: selector{Text: q.GetHosts().GetText(), MaxHash: q.GetHosts().GetMaxHash()},
-		Platforms: q.GetPlatforms(), Engine: q.GetEngine(), Parallel: int(q.GetParallel()), Extend: q.GetExtend(),
-		Automatic: q.GetAutomatic(), Replace: q.GetReplace(), Block: block, Ended: ended,
+		Kind:      q.GetKind(),
+		Images:    images,
+		Node:      q.GetNode(),
+		User:      q.GetUser(),
+		Duration:  time.Duration(q.GetDurationNs()),
+		IfPinned:  ifPinned,
+		Hosts:     selector{Text: q.GetHosts().GetText(), MaxHash: q.GetHosts().GetMaxHash()},
+		Platforms: q.GetPlatforms(),
+		Engine:    q.GetEngine(),
+		Parallel:  int(q.GetParallel()),
+		Extend:    q.GetExtend(),
+		Automatic: q.GetAutomatic(),
+		Replace:   q.GetReplace(),
+		Block:     block,
+		Ended:     ended,
 	}, errors.Join(imagesErr, pinsErr, endedErr, blockErr)
 }
 
@@ -85,8 +110,13 @@ func decodeBlock(b *rolloutpb.Block) (imageapi.Block, error) {
 	manifests, manifestsErr := parseAll(b.GetManifests(), oci.ParseDigest)
 	name, nameErr := parseOptional(b.GetName())
 	return imageapi.Block{
-		Digest: digest, Manifests: manifests, Incomplete: b.GetIncomplete(), Name: name, Reason: b.GetReason(),
-		Since: time.Unix(0, b.GetSinceNs()).UTC(), Repositories: b.GetRepositories(),
+		Digest:       digest,
+		Manifests:    manifests,
+		Incomplete:   b.GetIncomplete(),
+		Name:         name,
+		Reason:       b.GetReason(),
+		Since:        time.Unix(0, b.GetSinceNs()).UTC(),
+		Repositories: b.GetRepositories(),
 	}, errors.Join(digestErr, manifestsErr, nameErr)
 }
 
@@ -109,8 +139,12 @@ func decodeImageRequest(q imageRequest, parse func(string) (oci.Image, error)) (
 func encodeImages(images []imageapi.Image) (listed []*rolloutpb.ListedImage) {
 	for _, i := range images {
 		listed = append(listed, &rolloutpb.ListedImage{
-			Name: i.Name.String(), Kind: i.Kind, Bytes: i.Bytes, SharedBytes: i.SharedBytes,
-			Complete: len(i.Hosts) > 0, Receiving: i.Receiving > 0,
+			Name:        i.Name.String(),
+			Kind:        i.Kind,
+			Bytes:       i.Bytes,
+			SharedBytes: i.SharedBytes,
+			Complete:    len(i.Hosts) > 0,
+			Receiving:   i.Receiving > 0,
 		})
 	}
 	return listed
@@ -138,11 +172,13 @@ func decodeImages(node string, listed []*rolloutpb.ListedImage) (images []imagea
 // decodeEngine converts a member's engine report. It truncates long strings and skips invalid names.
 func decodeEngine(from *rolloutpb.Engine) imageapi.Engine {
 	e := imageapi.Engine{
-		Name: fmt.Sprintf("%.20s", from.GetName()), Error: fmt.Sprintf("%.500s", from.GetError()),
+		Name:     fmt.Sprintf("%.20s", from.GetName()),
+		Error:    fmt.Sprintf("%.500s", from.GetError()),
 		NoMirror: from.GetNoMirror(),
 	}
 	if len(from.GetTags())+len(from.GetRunning()) > 0 {
-		e.Tags, e.Running = map[oci.Image]oci.Digest{}, map[oci.Image]int{}
+		e.Tags = map[oci.Image]oci.Digest{}
+		e.Running = map[oci.Image]int{}
 	}
 	for text, digest := range from.GetTags() {
 		if name, err := oci.ParseImage(text); err == nil {
@@ -163,8 +199,12 @@ func decodeHost(o outcome[*rolloutpb.HostReply]) imageapi.Host {
 	}
 	r := o.reply
 	h := imageapi.Host{
-		ID: o.member.ID, Ready: r.GetReady(), Bytes: r.GetBytes(), Total: r.GetTotal(),
-		Error: fmt.Sprintf("%.500s", r.GetError()), ErrorPermanent: r.GetFinal(),
+		ID:             o.member.ID,
+		Ready:          r.GetReady(),
+		Bytes:          r.GetBytes(),
+		Total:          r.GetTotal(),
+		Error:          fmt.Sprintf("%.500s", r.GetError()),
+		ErrorPermanent: r.GetFinal(),
 	}
 	switch r.GetStep() {
 	case rolloutpb.HostReply_STEP_QUEUED:
@@ -179,8 +219,12 @@ func decodeKeepRules(from []*rolloutpb.ListHostedReply_Keep) (keepRules []imagea
 	for _, k := range from {
 		digest, _ := oci.ParseDigest(k.GetDigest()) // zero if the rule is unresolved
 		keepRules = append(keepRules, imageapi.Keep{
-			Name: k.GetName(), Digest: digest, Hosts: k.GetHosts(), Engine: k.GetEngine(),
-			Configured: k.GetConfigured(), Error: k.GetError(),
+			Name:       k.GetName(),
+			Digest:     digest,
+			Hosts:      k.GetHosts(),
+			Engine:     k.GetEngine(),
+			Configured: k.GetConfigured(),
+			Error:      k.GetError(),
 		})
 	}
 	return keepRules
@@ -188,7 +232,9 @@ func decodeKeepRules(from []*rolloutpb.ListHostedReply_Keep) (keepRules []imagea
 
 func encodeRetention(from imageapi.Retention) *rolloutpb.RetainReply {
 	r := &rolloutpb.RetainReply{
-		RemovedTags: int64(from.Tags), RemovedManifests: int64(from.Manifests), Kept: int64(from.Kept),
+		RemovedTags:      int64(from.Tags),
+		RemovedManifests: int64(from.Manifests),
+		Kept:             int64(from.Kept),
 	}
 	for _, d := range from.Decisions {
 		r.Decisions = append(r.Decisions,
@@ -200,7 +246,9 @@ func encodeRetention(from imageapi.Retention) *rolloutpb.RetainReply {
 // decodeRetention is the inverse of encodeRetention. It skips invalid names.
 func decodeRetention(from *rolloutpb.RetainReply) imageapi.Retention {
 	r := imageapi.Retention{
-		Tags: int(from.GetRemovedTags()), Manifests: int(from.GetRemovedManifests()), Kept: int(from.GetKept()),
+		Tags:      int(from.GetRemovedTags()),
+		Manifests: int(from.GetRemovedManifests()),
+		Kept:      int(from.GetKept()),
 	}
 	for _, d := range from.GetDecisions() {
 		if name, err := oci.ParseImage(d.GetImage()); err == nil {

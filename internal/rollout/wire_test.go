@@ -39,14 +39,28 @@ func receive(raw []byte) (*rolloutpb.ListStoredReply, error) {
 
 func TestAChangeReachesTheLeaderWithAllItsFields(t *testing.T) {
 	want := change{
-		Kind: changeBlock, Images: []oci.Image{stable, stable.At(v1)}, Node: "a", User: "alice", Duration: time.Hour,
-		IfPinned: []oci.Image{stable.At(v2)}, Hosts: selector{"all", math.MaxUint64},
+		Kind:      changeBlock,
+		Images:    []oci.Image{stable, stable.At(v1)},
+		Node:      "a",
+		User:      "alice",
+		Duration:  time.Hour,
+		IfPinned:  []oci.Image{stable.At(v2)},
+		Hosts:     selector{"all", math.MaxUint64},
 		Platforms: []string{"linux/arm64"},
-		Engine:    true, Parallel: 3, Extend: true, Automatic: true, Replace: true,
-		Ended: []oci.Image{stable.At(v2)},
+		Engine:    true,
+		Parallel:  3,
+		Extend:    true,
+		Automatic: true,
+		Replace:   true,
+		Ended:     []oci.Image{stable.At(v2)},
 		Block: imageapi.Block{
-			Digest: v1, Manifests: []oci.Digest{v2}, Incomplete: true, Name: stable, Reason: "why",
-			Since: time.Now().UTC(), Repositories: []string{"a/b"},
+			Digest:       v1,
+			Manifests:    []oci.Digest{v2},
+			Incomplete:   true,
+			Name:         stable,
+			Reason:       "why",
+			Since:        time.Now().UTC(),
+			Repositories: []string{"a/b"},
 		},
 	}
 	for i, fields := 0, reflect.ValueOf(want); i < fields.NumField(); i++ {
@@ -89,7 +103,8 @@ func FuzzRepliesOfAMember(f *testing.F) {
 	f.Add(marshal(f, &rolloutpb.ListStoredReply{
 		Images: []*rolloutpb.ListedImage{{Name: stable.At(v1).String(), Complete: true, Bytes: 1}, {}},
 		Engine: &rolloutpb.Engine{
-			Tags: map[string]string{stable.String(): "x", "": ""}, Running: map[string]int64{"/": 1},
+			Tags:    map[string]string{stable.String(): "x", "": ""},
+			Running: map[string]int64{"/": 1},
 		},
 	}))
 	f.Fuzz(func(t *testing.T, raw []byte) {
@@ -133,7 +148,9 @@ func FuzzRequestsOfAMember(f *testing.F) {
 
 func TestARetentionReachesTheOperatorWithAllItsFields(t *testing.T) {
 	want := imageapi.Retention{
-		Tags: 1, Manifests: 2, Kept: 3,
+		Tags:      1,
+		Manifests: 2,
+		Kept:      3,
 		Decisions: []imageapi.Decision{{Name: stable.At(v1), Remove: true, Reason: "old"}},
 	}
 	if got := decodeRetention(encodeRetention(want)); !reflect.DeepEqual(got, want) {

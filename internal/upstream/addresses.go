@@ -128,7 +128,8 @@ func (g *addressGuard) check(server string, ip netip.Addr) error {
 	defer g.mu.Unlock()
 	if strings.EqualFold(host, g.registry) {
 		if !g.known || s < g.own {
-			g.known, g.own = true, s
+			g.known = true
+			g.own = s
 		}
 		return nil
 	}

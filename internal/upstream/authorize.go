@@ -42,10 +42,11 @@ type authorizer struct {
 // newAuthorizer returns an anonymous authorizer that caches up to the given numbers of tokens and redirects.
 func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
 	return &authorizer{
-		registry: r, lacksCertificate: r.cfg.CertFile != "",
-		tokens:    lru.New[challenge, string](tokens, 0),
-		scopes:    lru.New[string, string](tokens, maxTokenTTL),
-		redirects: lru.New[redirectKey, *url.URL](redirects, 0),
+		registry:         r,
+		lacksCertificate: r.cfg.CertFile != "",
+		tokens:           lru.New[challenge, string](tokens, 0),
+		scopes:           lru.New[string, string](tokens, maxTokenTTL),
+		redirects:        lru.New[redirectKey, *url.URL](redirects, 0),
 	}
 }
 

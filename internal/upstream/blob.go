@@ -19,7 +19,9 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 	get, rejected := c.blobRequest(kindBlobSize, path, d), false
 	if !c.unsupported.Has(featureBlobHead) {
 		head := get // shares the retry budget
-		head.method, head.blob, head.operation = http.MethodHead, oci.Digest{}, "stat blob "+d.String()+" of "+path
+		head.method = http.MethodHead
+		head.blob = oci.Digest{}
+		head.operation = "stat blob " + d.String() + " of " + path
 		a, err := c.open(ctx, head)
 		if err == nil {
 			_ = a.Close()

@@ -95,7 +95,8 @@ func (a *response) checkMinimumRate(n int, took time.Duration) {
 	if a.windowBytes < int64(a.windowWait.Seconds()*minBytesPerSecond) {
 		a.cancel(errStalled)
 	}
-	a.windowWait, a.windowBytes = 0, 0
+	a.windowWait = 0
+	a.windowBytes = 0
 }
 
 // count records n received bytes and charges them to the rate limits.

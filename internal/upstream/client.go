@@ -71,7 +71,12 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
 	}
 	r := &registry{
-		cfg: cfg, log: log, base: base, prefix: prefix, guard: guard, counters: new(counters),
+		cfg:      cfg,
+		log:      log,
+		base:     base,
+		prefix:   prefix,
+		guard:    guard,
+		counters: new(counters),
 
 		lastChallenge:   challengeCache{byRepository: lru.New[string, challenge](maxTokens, maxTokenTTL)},
 		challengeProbes: rate.NewLimiter(rate.Every(time.Minute), 1),

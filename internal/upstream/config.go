@@ -134,16 +134,20 @@ func (c Config) Validate() error {
 		bad("max_concurrent: must be at least 1, got %d", c.MaxConcurrent)
 	}
 	for key, value := range map[string]int64{
-		"bytes_per_second": c.BytesPerSecond, "retries": int64(c.Retries), "resumes": int64(c.Resumes),
-		"redirect_ttl": int64(c.RedirectTTL),
+		"bytes_per_second": c.BytesPerSecond,
+		"retries":          int64(c.Retries),
+		"resumes":          int64(c.Resumes),
+		"redirect_ttl":     int64(c.RedirectTTL),
 	} {
 		if value < 0 {
 			bad("%s: must not be negative, got %d", key, value)
 		}
 	}
 	for key, value := range map[string]time.Duration{
-		"timeout": c.Timeout, "auth_timeout": c.AuthTimeout, "stall_timeout": c.StallTimeout,
-		"retry_wait": c.RetryWait,
+		"timeout":       c.Timeout,
+		"auth_timeout":  c.AuthTimeout,
+		"stall_timeout": c.StallTimeout,
+		"retry_wait":    c.RetryWait,
 	} {
 		if value <= 0 {
 			bad("%s: must be positive, got %v", key, value)
@@ -177,7 +181,8 @@ func parseBase(text string) (base *url.URL, prefix string, err error) {
 		return nil, "", errors.New("url: must not contain a query or fragment")
 	}
 	path, project, _ := strings.Cut(strings.TrimRight(u.Path, "/")+"/", "/v2/")
-	u.Path, u.RawPath = strings.TrimRight(path, "/"), ""
+	u.Path = strings.TrimRight(path, "/")
+	u.RawPath = ""
 	if project == "" {
 		return u, "", nil
 	}

@@ -71,7 +71,8 @@ func (c Credentials) isZero() bool { return c.Username == "" && c.IdentityToken 
 
 // equalSecrets reports whether c and d are equal except for Expires.
 func (c Credentials) equalSecrets(d Credentials) bool {
-	c.Expires, d.Expires = time.Time{}, time.Time{}
+	c.Expires = time.Time{}
+	d.Expires = time.Time{}
 	return c == d
 }
 
@@ -145,7 +146,9 @@ func (m *cachedSource) read(ctx context.Context) *sourceResult {
 	if err == nil {
 		err = creds.validate()
 	}
-	life, now, cause := sourceTTL, time.Now(), err
+	life := sourceTTL
+	now := time.Now()
+	cause := err
 	if err != nil {
 		creds, err, life = Credentials{}, fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, ErrFarmCredentials, err), 0
 	}

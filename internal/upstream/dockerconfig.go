@@ -71,8 +71,10 @@ var errNoCredentials = errors.New("no credentials")
 
 func (a dockerAuth) credentials() (Credentials, error) {
 	creds := Credentials{
-		Username: a.Username, Password: Secret(a.Password),
-		IdentityToken: Secret(a.IdentityToken), Token: Secret(a.RegistryToken),
+		Username:      a.Username,
+		Password:      Secret(a.Password),
+		IdentityToken: Secret(a.IdentityToken),
+		Token:         Secret(a.RegistryToken),
 	}
 	if a.Auth != "" {
 		raw, err := base64.StdEncoding.DecodeString(a.Auth)

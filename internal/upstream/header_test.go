@@ -59,7 +59,10 @@ func TestBearerIsPreferredToBasic(t *testing.T) {
 func TestRetryAfterIsSecondsOrADate(t *testing.T) {
 	now := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 	for text, want := range map[string]time.Duration{
-		"0": 0, "60": time.Minute, " 7 ": 7 * time.Second, "99999999999": maxRetryAfter,
+		"0":           0,
+		"60":          time.Minute,
+		" 7 ":         7 * time.Second,
+		"99999999999": maxRetryAfter,
 		now.Add(90 * time.Second).Format(http.TimeFormat): 90 * time.Second,
 		now.Add(-time.Hour).Format(http.TimeFormat):       0,
 	} {
@@ -76,7 +79,9 @@ func TestRetryAfterIsSecondsOrADate(t *testing.T) {
 
 func TestInvalidContentRangesAreRefused(t *testing.T) {
 	for text, want := range map[string]contentRange{
-		"bytes 0-9/100": {0, 10, 100}, "bytes 5-5/6": {5, 1, 6}, "Bytes 5-6/*": {5, 2, -1},
+		"bytes 0-9/100": {0, 10, 100},
+		"bytes 5-5/6":   {5, 1, 6},
+		"Bytes 5-6/*":   {5, 2, -1},
 	} {
 		if got, ok := parseContentRange(text); !ok || got != want {
 			t.Errorf("parseContentRange(%q) = %v, %v; want %v", text, got, ok, want)
@@ -114,7 +119,13 @@ func TestNextLinkIsFoundAmongOtherLinks(t *testing.T) {
 
 func TestParseRateLimitHeadersOfDockerHub(t *testing.T) {
 	for text, want := range map[string]int64{
-		"100;w=21600": 100, "76": 76, "5; w=x": 5, "": -1, "-2": -1, ";w=1": -1, "many": -1,
+		"100;w=21600": 100,
+		"76":          76,
+		"5; w=x":      5,
+		"":            -1,
+		"-2":          -1,
+		";w=1":        -1,
+		"many":        -1,
 	} {
 		if got := parseRateLimit(text); got != want {
 			t.Errorf("parseRateLimit(%q) = %d; want %d", text, got, want)

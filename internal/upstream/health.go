@@ -126,12 +126,14 @@ func (h *health) endProbe(p *probe, failure error, repeat func()) {
 		return
 	}
 	defer close(p.done)
-	h.probe, h.last[kindPing] = nil, result{}
+	h.probe = nil
+	h.last[kindPing] = result{}
 	h.cancelNextProbe()
 	if failure == nil {
 		return
 	}
-	p.err, h.probeTime = unreachableError(failure), 0
+	p.err = unreachableError(failure)
+	h.probeTime = 0
 	if time.Since(h.lastDemand) < problemLifetime {
 		h.last[kindPing] = result{problem: failure.Error(), cause: connCause(failure), repeated: true, at: time.Now()}
 		h.nextProbe = time.AfterFunc(probeInterval, repeat)
@@ -255,7 +257,8 @@ func (h *health) describe(s *Stats) {
 		}
 		s.Repeated = s.Repeated || last.repeated
 		if s.Problem == "" {
-			s.Problem, s.Cause = last.problem, last.cause
+			s.Problem = last.problem
+			s.Cause = last.cause
 		}
 	}
 }
@@ -274,7 +277,8 @@ func (h *health) recordAnonymousSuccess() (endsOutage bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	endsOutage = !h.lastDenial.IsZero()
-	h.firstDenial, h.lastDenial = time.Time{}, time.Time{}
+	h.firstDenial = time.Time{}
+	h.lastDenial = time.Time{}
 	return endsOutage
 }
 

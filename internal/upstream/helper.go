@@ -133,7 +133,8 @@ func runProgram(ctx context.Context, timeout time.Duration, argv []string, input
 	defer cancel()
 	out := &limitedBuffer{}
 	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
-	cmd.Stdin, cmd.Stdout = strings.NewReader(input), out
+	cmd.Stdin = strings.NewReader(input)
+	cmd.Stdout = out
 	cmd.Env = withoutNodeVariables(cmd.Environ())
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }

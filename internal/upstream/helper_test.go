@@ -32,7 +32,8 @@ const repo = "library/app"
 func client(t *testing.T, url string, change func(*upstream.Config)) *upstream.Client {
 	t.Helper()
 	cfg := upstream.Default()
-	cfg.URL, cfg.RetryWait = url, time.Millisecond
+	cfg.URL = url
+	cfg.RetryWait = time.Millisecond
 	if change != nil {
 		change(&cfg)
 	}

@@ -270,7 +270,10 @@ func TestCredentialsAreInNoErrorAndNoLog(t *testing.T) {
 	})
 	log := &logged{}
 	cfg := upstream.Default()
-	cfg.URL, cfg.Username, cfg.Password, cfg.RetryWait = r.URL, "ann", password, time.Millisecond
+	cfg.URL = r.URL
+	cfg.Username = "ann"
+	cfg.Password = password
+	cfg.RetryWait = time.Millisecond
 	c, err := upstream.New(cfg, slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	if err != nil {
 		t.Fatal(err)
@@ -299,7 +302,9 @@ func TestCredentialsAreInNoErrorAndNoLog(t *testing.T) {
 }
 
 func TestStatusesBecomeTheDocumentedErrors(t *testing.T) {
-	status, headers, body := 0, http.Header{}, ""
+	status := 0
+	headers := http.Header{}
+	body := ""
 	var requests atomic.Int64
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.URL.Path == "/v2/" { // a probe
@@ -330,7 +335,8 @@ func TestStatusesBecomeTheDocumentedErrors(t *testing.T) {
 		{502, "", oci.ErrUnavailable, 4},
 		{504, "", oci.ErrUnavailable, 4},
 	} {
-		status, body = row.status, row.body
+		status = row.status
+		body = row.body
 		before := int(requests.Load())
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, row.want) {
 			t.Errorf("status %d %s: %v; want %v", row.status, row.body, err, row.want)
@@ -339,7 +345,9 @@ func TestStatusesBecomeTheDocumentedErrors(t *testing.T) {
 			t.Errorf("status %d: %d requests; want %d", row.status, n, row.requests)
 		}
 	}
-	status, body, headers = 503, "", http.Header{"Retry-After": {"30"}}
+	status = 503
+	body = ""
+	headers = http.Header{"Retry-After": {"30"}}
 	before, began := int(requests.Load()), time.Now()
 	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnavailable) ||
 		int(requests.Load()) != before+1 {

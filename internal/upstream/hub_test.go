@@ -92,7 +92,8 @@ func TestAnExpiredTokenIsRenewed(t *testing.T) {
 
 func TestPrivateRepositoriesNeedTheRightPassword(t *testing.T) {
 	h := startHub(t, hub.Config{
-		Users: map[string]string{"ann": "open sesame", "bob": "b"}, Private: map[string][]string{repo: {"ann"}},
+		Users:   map[string]string{"ann": "open sesame", "bob": "b"},
+		Private: map[string][]string{repo: {"ann"}},
 	})
 	d, data := put(t, h, repo, 1000)
 	as := func(name, password string) *upstream.Client {
@@ -106,7 +107,9 @@ func TestPrivateRepositoriesNeedTheRightPassword(t *testing.T) {
 	}
 	equal(t, "blob", got, data)
 	for who, c := range map[string]*upstream.Client{
-		"nobody": as("", ""), "ann with a wrong password": as("ann", "x"), "bob": as("bob", "b"),
+		"nobody":                    as("", ""),
+		"ann with a wrong password": as("ann", "x"),
+		"bob":                       as("bob", "b"),
 	} {
 		if _, err := fetch(t.Context(), c, d, 0, -1); !errors.Is(err, oci.ErrUnauthorized) &&
 			!errors.Is(err, oci.ErrDenied) {
@@ -262,7 +265,11 @@ func TestTooManyRequestsIsReturnedAtOnce(t *testing.T) {
 	}
 	// Only one request fails, so a client that waits and retries gets no error.
 	h.MustFault(hub.Fault{
-		Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests, Wait: time.Minute, Count: 1,
+		Kind:   hub.Manifest,
+		Do:     hub.Status,
+		Status: http.StatusTooManyRequests,
+		Wait:   time.Minute,
+		Count:  1,
 	})
 	began := time.Now()
 	_, _, _, err := c.Manifest(t.Context(), repo, "1", nil)

@@ -146,7 +146,8 @@ func newAuthorizers(r *registry) *authorizers {
 	}
 	for _, rule := range r.cfg.rules() {
 		a := newAuthorizer(r, maxTokens, maxRedirectTargets)
-		a.source, a.isFarm = &cachedSource{source: rule.Source}, true
+		a.source = &cachedSource{source: rule.Source}
+		a.isFarm = true
 		a.lacksCertificate = false
 		all.rules = append(all.rules, ruleAuthorizer{rule.Match, a})
 	}

@@ -42,7 +42,8 @@ func basicOf(user, pass string) upstream.Secret {
 func people(t *testing.T, change func(*hub.Config)) (h *hub.Hub, private, public oci.Digest) {
 	t.Helper()
 	cfg := hub.Config{
-		Users: map[string]string{"ann": password, "bob": "b"}, Private: map[string][]string{secretRepo: {"ann"}},
+		Users:   map[string]string{"ann": password, "bob": "b"},
+		Private: map[string][]string{secretRepo: {"ann"}},
 	}
 	if change != nil {
 		change(&cfg)
@@ -122,7 +123,8 @@ func TestAnonymousRequestsCarryNoCredentials(t *testing.T) {
 	})
 	c := client(t, r.URL, func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{rule(t, "*")}
-		cfg.Username, cfg.Password = "ann", password
+		cfg.Username = "ann"
+		cfg.Password = password
 	})
 	for range 2 { // before and after the way is learned
 		if err := read(t.Context(), c.As(upstream.Anonymous()), repo, digestOf([]byte("data"))); err != nil {
@@ -276,7 +278,8 @@ func TestRedirectsAreNotSharedBetweenIdentities(t *testing.T) {
 		t.Fatal(err)
 	}
 	for who, as := range map[string]upstream.Identity{
-		"nobody": upstream.Anonymous(), "bob": upstream.ClientIdentity(basicOf("bob", "b")),
+		"nobody":   upstream.Anonymous(),
+		"bob":      upstream.ClientIdentity(basicOf("bob", "b")),
 		"a forger": upstream.ClientIdentity("Bearer x"),
 	} {
 		if err := read(t.Context(), farm.As(as), secretRepo, private); !refused(err) {

@@ -25,7 +25,8 @@ func TestChallengeReturnsTheUpstreamsChallenge(t *testing.T) {
 		t.Errorf("Challenge = %s; want %s", got, want)
 	}
 	set := client(t, h.URL(), func(cfg *upstream.Config) {
-		cfg.AuthRealm, cfg.AuthService = "https://auth.example/token", "s"
+		cfg.AuthRealm = "https://auth.example/token"
+		cfg.AuthService = "s"
 	})
 	if got, want := set.Challenge(repo),
 		`Bearer realm="https://auth.example/token",service="s",scope="repository:library/app:pull"`; got != want {
@@ -46,7 +47,8 @@ func TestContentHiddenFromAnonymousRequestsIsFoundWithCredentials(t *testing.T) 
 		t.Errorf("the farm reads: %v", err)
 	}
 	for who, as := range map[string]upstream.Identity{
-		"nobody": upstream.Anonymous(), "bob": upstream.ClientIdentity(basicOf("bob", "b")),
+		"nobody": upstream.Anonymous(),
+		"bob":    upstream.ClientIdentity(basicOf("bob", "b")),
 	} {
 		if err := read(t.Context(), c.As(as), secretRepo, private); !errors.Is(err, oci.ErrNameUnknown) {
 			t.Errorf("%s reads: %v; want ErrNameUnknown", who, err)

@@ -75,8 +75,12 @@ type tagList struct {
 
 func (c *Client) tagsPage(ctx context.Context, path string, query url.Values) (raw []byte, next string, err error) {
 	a, err := c.open(ctx, request{
-		method: http.MethodGet, repository: path, path: "tags/list", query: query,
-		accept: "application/json", operation: "list tags of " + path,
+		method:     http.MethodGet,
+		repository: path,
+		path:       "tags/list",
+		query:      query,
+		accept:     "application/json",
+		operation:  "list tags of " + path,
 	})
 	if err != nil {
 		return nil, "", err
@@ -116,8 +120,12 @@ func (c *Client) Referrers(
 	ctx context.Context, path string, d oci.Digest, artifactType string,
 ) (raw []byte, filtered bool, err error) {
 	r := request{
-		method: http.MethodGet, repository: path, path: "referrers/" + d.String(), query: url.Values{},
-		accept: oci.MediaTypeOCIIndex, operation: "list referrers of " + d.String() + " in " + path,
+		method:     http.MethodGet,
+		repository: path,
+		path:       "referrers/" + d.String(),
+		query:      url.Values{},
+		accept:     oci.MediaTypeOCIIndex,
+		operation:  "list referrers of " + d.String() + " in " + path,
 	}
 	if artifactType != "" {
 		r.query.Set("artifactType", artifactType)

@@ -173,7 +173,8 @@ func (c *Client) requestCanary(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.method, r.kind = http.MethodHead, kindOther
+	r.method = http.MethodHead
+	r.kind = kindOther
 	a, err := c.open(ctx, r)
 	if isDenial(err) {
 		cause := CauseOutage

@@ -24,7 +24,9 @@ func (c *Client) Resolve(
 		return oci.Descriptor{}, nil, err
 	}
 	head := get // shares the retry budget
-	head.kind, head.method, head.operation = kindOther, http.MethodHead, "resolve "+ref+" of "+path
+	head.kind = kindOther
+	head.method = http.MethodHead
+	head.operation = "resolve " + ref + " of " + path
 	a, err := c.open(ctx, head)
 	switch {
 	case err == nil:
@@ -73,8 +75,13 @@ func (c *Client) manifestRequest(path, ref string, accept []string) (r request, 
 		accept = oci.ManifestTypes()
 	}
 	return request{
-		kind: kindManifest, method: http.MethodGet, repository: path, path: "manifests/" + ref,
-		accept: strings.Join(accept, ", "), operation: "get manifest " + ref + " of " + path, budget: c.newBudget(),
+		kind:       kindManifest,
+		method:     http.MethodGet,
+		repository: path,
+		path:       "manifests/" + ref,
+		accept:     strings.Join(accept, ", "),
+		operation:  "get manifest " + ref + " of " + path,
+		budget:     c.newBudget(),
 	}, reference.Digest, nil
 }
 

@@ -54,7 +54,9 @@ func TestManifestsAreCheckedAgainstTheirDigest(t *testing.T) {
 		equal(t, "manifest", got, raw)
 	}
 	for ref, want := range map[string]error{
-		"sha256:abc": oci.ErrDigestInvalid, "a/b": oci.ErrTagInvalid, "": oci.ErrTagInvalid,
+		"sha256:abc": oci.ErrDigestInvalid,
+		"a/b":        oci.ErrTagInvalid,
+		"":           oci.ErrTagInvalid,
 	} {
 		if _, _, _, err := c.Manifest(t.Context(), repo, ref, nil); !errors.Is(err, want) {
 			t.Errorf("Manifest(%q) = %v; want %v", ref, err, want)
@@ -81,7 +83,8 @@ func TestAWebPageIsNoManifest(t *testing.T) {
 		{oci.MediaTypeOCIIndex, `[]`},
 		{"", ""},
 	} {
-		kind, body = row[0], row[1]
+		kind = row[0]
+		body = row[1]
 		for _, ref := range []string{"latest", digestOf([]byte("other")).String()} {
 			if _, _, _, err := c.Manifest(t.Context(), repo, ref, nil); !errors.Is(err, oci.ErrUnavailable) {
 				t.Errorf("Manifest(%s) of %q as %q = %v; want ErrUnavailable", ref, body, kind, err)
@@ -98,7 +101,8 @@ func TestAWebPageIsNoManifest(t *testing.T) {
 
 func TestHugeManifestsAreRefused(t *testing.T) {
 	for name, length := range map[string]string{
-		"announced": fmt.Sprint(oci.MaxManifestBytes + 1), "not announced": "",
+		"announced":     fmt.Sprint(oci.MaxManifestBytes + 1),
+		"not announced": "",
 	} {
 		r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 			if length != "" {

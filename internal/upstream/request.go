@@ -98,9 +98,17 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 		releaseSlot()
 	})
 	return &response{
-		header: resp.Header, status: resp.StatusCode, length: resp.ContentLength, src: resp.Body, release: release,
-		client: c, ctx: own, cancel: cancel, operation: r.operation, firstByteBy: began.Add(timeout),
-		meter: progress.From(ctx),
+		header:      resp.Header,
+		status:      resp.StatusCode,
+		length:      resp.ContentLength,
+		src:         resp.Body,
+		release:     release,
+		client:      c,
+		ctx:         own,
+		cancel:      cancel,
+		operation:   r.operation,
+		firstByteBy: began.Add(timeout),
+		meter:       progress.From(ctx),
 	}, nil
 }
 
@@ -251,7 +259,9 @@ func (c *Client) ping(ctx context.Context, a *authorizer) (*http.Response, error
 	}
 	discard(resp)
 	a.learnChallenge("", resp.Header.Values("WWW-Authenticate"))
-	resp.StatusCode, resp.Body, resp.ContentLength = http.StatusOK, http.NoBody, 0
+	resp.StatusCode = http.StatusOK
+	resp.Body = http.NoBody
+	resp.ContentLength = 0
 	return resp, nil
 }
 
@@ -259,7 +269,9 @@ func (c *Client) ping(ctx context.Context, a *authorizer) (*http.Response, error
 func (c *Client) sendTo(ctx context.Context, r request, target *url.URL, authorization string) (*http.Response, error) {
 	req := newRequest(r.method, target)
 	for name, value := range map[string]string{
-		"Accept": r.accept, "Range": r.byteRange, "Authorization": authorization,
+		"Accept":        r.accept,
+		"Range":         r.byteRange,
+		"Authorization": authorization,
 	} {
 		if value != "" {
 			req.Header.Set(name, value)

@@ -45,7 +45,10 @@ type budget struct {
 
 func (g *registry) newBudget() *budget {
 	return &budget{registry: g, delays: &backoff.ExponentialBackOff{
-		InitialInterval: g.cfg.RetryWait, RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: 32 * g.cfg.RetryWait,
+		InitialInterval:     g.cfg.RetryWait,
+		RandomizationFactor: 0.5,
+		Multiplier:          2,
+		MaxInterval:         32 * g.cfg.RetryWait,
 	}}
 }
 
@@ -94,7 +97,8 @@ func (b *budget) chargeRenewal() { b.spent++ }
 func (b *budget) recordProgress(n int) {
 	b.received += n
 	if b.received >= minProgress {
-		b.received, b.spent = 0, 0
+		b.received = 0
+		b.spent = 0
 		b.delays.Reset()
 	}
 }

@@ -10,7 +10,8 @@ import (
 
 func TestAnUpstreamNamesOnlyAddressesAsNearAsItsOwn(t *testing.T) {
 	cfg := Default()
-	cfg.URL, cfg.AuthRealm = "https://registry.example", "https://auth.example/token"
+	cfg.URL = "https://registry.example"
+	cfg.AuthRealm = "https://auth.example/token"
 	private := cfg
 	private.PrivateRedirects = true
 	for name, c := range map[string]struct {
@@ -56,9 +57,14 @@ func TestAnUpstreamNamesOnlyAddressesAsNearAsItsOwn(t *testing.T) {
 		t.Error("a public registry may name loopback addresses once its own name has one")
 	}
 	for address, want := range map[string]scope{
-		"0.0.0.0": scopeHost, "127.9.9.9": scopeHost, "100.64.0.1": scopePrivate, "fd00::1": scopePrivate,
-		"172.31.0.1": scopePrivate,
-		"172.32.0.1": scopePublic, "2001:db8::1": scopePublic, "::ffff:10.0.0.1": scopePrivate,
+		"0.0.0.0":         scopeHost,
+		"127.9.9.9":       scopeHost,
+		"100.64.0.1":      scopePrivate,
+		"fd00::1":         scopePrivate,
+		"172.31.0.1":      scopePrivate,
+		"172.32.0.1":      scopePublic,
+		"2001:db8::1":     scopePublic,
+		"::ffff:10.0.0.1": scopePrivate,
 	} {
 		if got := scopeOf(netip.MustParseAddr(address)); got != want {
 			t.Errorf("scope of %s = %v; want %v", address, got, want)

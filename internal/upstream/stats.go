@@ -51,9 +51,14 @@ type counters struct {
 func (c *Client) Stats() Stats {
 	n := c.counters
 	s := Stats{
-		Bytes: n.bytes.Load(), Requests: n.requests.Load(), Failures: n.failures.Load(), Retries: n.retries.Load(),
-		Reread: n.discarded.Load(), TooManyRequests: n.tooManyRequests.Load(), RateLimit: RateLimit{-1, -1},
-		Responses: n.responses.Load(),
+		Bytes:           n.bytes.Load(),
+		Requests:        n.requests.Load(),
+		Failures:        n.failures.Load(),
+		Retries:         n.retries.Load(),
+		Reread:          n.discarded.Load(),
+		TooManyRequests: n.tooManyRequests.Load(),
+		RateLimit:       RateLimit{-1, -1},
+		Responses:       n.responses.Load(),
 	}
 	if _, sinceLast := c.health.canaryDenialAges(); sinceLast > problemLifetime { // omit login errors during an outage
 		s.LoginProblem = c.loginProblem()

@@ -41,8 +41,13 @@ func (c *Client) Stream(ctx context.Context, path string, d oci.Digest, off, n i
 
 func (c *Client) blobRequest(kind requestKind, path string, d oci.Digest) request {
 	return request{
-		kind: kind, method: http.MethodGet, repository: path, path: "blobs/" + d.String(), blob: d,
-		operation: "get blob " + d.String() + " of " + path, budget: c.newBudget(),
+		kind:       kind,
+		method:     http.MethodGet,
+		repository: path,
+		path:       "blobs/" + d.String(),
+		blob:       d,
+		operation:  "get blob " + d.String() + " of " + path,
+		budget:     c.newBudget(),
 	}
 }
 
@@ -110,7 +115,8 @@ func (s *Stream) accept(body *response) error {
 		if err != nil {
 			return err
 		}
-		size, body.length = r.total, r.length
+		size = r.total
+		body.length = r.length
 	}
 	if size >= 0 && s.size >= 0 && size != s.size {
 		return fmt.Errorf("%w: blob size changed from %d to %d bytes", oci.ErrUnavailable, s.size, size)
@@ -128,7 +134,8 @@ func (s *Stream) accept(body *response) error {
 	s.skip = 0
 	endIsOpen := s.end < 0 || s.end > s.size
 	if !ranged {
-		s.skip, s.end = s.offset, size
+		s.skip = s.offset
+		s.end = size
 	} else if endIsOpen && s.size >= 0 {
 		s.end = s.size
 	}

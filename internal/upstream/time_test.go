@@ -243,7 +243,8 @@ func TestAStreamWaitsForAShortRetryAfterOnly(t *testing.T) {
 			t.Errorf("stream with a limit of 10 s = %v after %v; want all after 10 s", err, took)
 		}
 		equal(t, "stream", got, data)
-		requests, limited = 0, "60"
+		requests = 0
+		limited = "60"
 		took = elapsed(func() { _, err = read() })
 		if limit, ok := errors.AsType[*oci.TooManyRequestsError](err); !ok ||
 			limit.RetryAfter != time.Minute || took > time.Second {
@@ -441,7 +442,8 @@ func TestARequestGoesThroughTheProxy(t *testing.T) {
 		} {
 			asked = nil
 			c := p.in(t, func(cfg *upstream.Config) {
-				cfg.Proxy, cfg.NoProxy = "http://pu:pp@proxy.test:3128", []string{noProxy}
+				cfg.Proxy = "http://pu:pp@proxy.test:3128"
+				cfg.NoProxy = []string{noProxy}
 				cfg.EnvironmentProxy.HTTPProxy = "http://other.test:3128" // Proxy has priority
 			})
 			if err := c.Ping(t.Context()); err != nil || len(asked) != 1 || asked[0] != want {

@@ -191,8 +191,11 @@ func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request,
 // Registry v2 authentication using OAuth2" in the distribution documentation.
 func setRefreshForm(req *http.Request, ch challenge, creds Credentials) {
 	form := url.Values{
-		"grant_type": {"refresh_token"}, "refresh_token": {string(creds.IdentityToken)},
-		"service": {ch.service}, "client_id": {clientID}, "scope": {ch.scope},
+		"grant_type":    {"refresh_token"},
+		"refresh_token": {string(creds.IdentityToken)},
+		"service":       {ch.service},
+		"client_id":     {clientID},
+		"scope":         {ch.scope},
 	}.Encode()
 	req.Method, req.ContentLength = http.MethodPost, int64(len(form))
 	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")

@@ -71,7 +71,9 @@ func TestARenewedCAFailsNoRequestAndCausesNoLogin(t *testing.T) {
 	registry, caFile := startRenewingRegistry(t), filepath.Join(t.TempDir(), "ca.pem")
 	registry.renew(t, caFile)
 	farm := client(t, registry.url, func(cfg *upstream.Config) {
-		cfg.CAFile, cfg.Username, cfg.Password = caFile, "ann", password
+		cfg.CAFile = caFile
+		cfg.Username = "ann"
+		cfg.Password = password
 	})
 	readAll := func(when string) {
 		var reads sync.WaitGroup
@@ -103,7 +105,8 @@ func TestACertificateErrorIsFinalWhileTheCAsAreUnchanged(t *testing.T) {
 	registry.renew(t, caFile+".unknown")
 	for _, file := range []string{caFile, ""} {
 		c := client(t, registry.url, func(cfg *upstream.Config) {
-			cfg.CAFile, cfg.HostCAFile = file, os.DevNull
+			cfg.CAFile = file
+			cfg.HostCAFile = os.DevNull
 		})
 		if err := c.Ping(t.Context()); err == nil || c.Stats().Requests != 1 {
 			t.Errorf("Ping with ca_file %q = %v after %d requests; want an error after 1",

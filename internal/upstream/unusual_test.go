@@ -28,7 +28,9 @@ func TestTheDigestTellsALoginPageFromABlob(t *testing.T) {
 			w.Header().Set("Content-Type", page.kind)
 			http.ServeContent(w, q, "", time.Time{}, strings.NewReader(page.text)) // with ranges, as web servers do
 		})
-		c, other, own := client(t, r.URL, nil), digestOf([]byte("other")), digestOf([]byte(page.text))
+		c := client(t, r.URL, nil)
+		other := digestOf([]byte("other"))
+		own := digestOf([]byte(page.text))
 		if size, err := c.StatBlob(t.Context(), repo, other); !errors.Is(err, oci.ErrUnavailable) {
 			t.Errorf("StatBlob that gets the page %q = %d, %v; want ErrUnavailable", page.text, size, err)
 		}

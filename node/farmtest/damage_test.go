@@ -138,7 +138,9 @@ func startStockedFarm(t *testing.T) *stockedFarm {
 func (f *stockedFarm) wantImages(t *testing.T, n *testfarm.Node) {
 	t.Helper()
 	for repo, want := range map[string]*images.Image{
-		cachedRepo: f.cached, testfarm.Web: f.pinned, "farm.internal/" + pushedRepo: f.pushed,
+		cachedRepo:                    f.cached,
+		testfarm.Web:                  f.pinned,
+		"farm.internal/" + pushedRepo: f.pushed,
 	} {
 		if err := testfarm.PullImage(t.Context(), n, repo, "stable"); err != nil {
 			t.Errorf("pull of %s at %s = %v; want nil", repo, n.Name(), err)

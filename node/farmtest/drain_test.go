@@ -149,7 +149,9 @@ func TestADrainCopiesWhatNobodyElseHas(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(i int, c *node.Config) {
 			// Only the drain can copy it in time.
-			c.Replicas.Copies, c.Replicas.MinCopies, c.Replicas.RepairRate = 1, 1, 1
+			c.Replicas.Copies = 1
+			c.Replicas.MinCopies = 1
+			c.Replicas.RepairRate = 1
 		}})
 		h := testfarm.HostedAt(t, f.Nodes[0], "drained/app")
 		i := h.PushImage("1", 830, 3*mib)

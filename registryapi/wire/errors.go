@@ -82,7 +82,9 @@ func ErrorFor(err error, k Kind) *Error {
 	}
 	if limit, ok := errors.AsType[*oci.TooManyRequestsError](err); ok {
 		return &Error{
-			Status: http.StatusTooManyRequests, Code: CodeTooMany, Message: "upstream rate limit exceeded",
+			Status:     http.StatusTooManyRequests,
+			Code:       CodeTooMany,
+			Message:    "upstream rate limit exceeded",
 			RetryAfter: max(limit.RetryAfter, time.Second),
 		}
 	}
@@ -111,18 +113,24 @@ func ErrorFor(err error, k Kind) *Error {
 func accessResponse(err error) *Error {
 	if unauthorized, ok := errors.AsType[*auth.UnauthorizedError](err); ok {
 		return &Error{
-			Status: http.StatusUnauthorized, Code: CodeUnauthorized, Challenge: unauthorized.Challenge,
-			Message: cmp.Or(unauthorized.Message, "authentication required"),
+			Status:    http.StatusUnauthorized,
+			Code:      CodeUnauthorized,
+			Challenge: unauthorized.Challenge,
+			Message:   cmp.Or(unauthorized.Message, "authentication required"),
 		}
 	}
 	if denied, ok := errors.AsType[*auth.DeniedError](err); ok {
 		return &Error{
-			Status: http.StatusForbidden, Code: CodeDenied, Message: denied.Message, Blocked: denied.Blocked,
+			Status:  http.StatusForbidden,
+			Code:    CodeDenied,
+			Message: denied.Message,
+			Blocked: denied.Blocked,
 		}
 	}
 	if many, ok := errors.AsType[*auth.TooManyLoginsError](err); ok {
 		return &Error{
-			Status: http.StatusTooManyRequests, Code: CodeTooMany,
+			Status:     http.StatusTooManyRequests,
+			Code:       CodeTooMany,
 			Message:    "too many login attempts have failed or are in progress",
 			RetryAfter: max(many.RetryAfter, time.Second),
 		}
@@ -234,8 +242,10 @@ func unknownUpstreamResponse(name string) error {
 		name = "the requested registry"
 	}
 	return &Error{
-		Status: http.StatusNotFound, Code: CodeNameUnknown, UnknownUpstream: name,
-		Message: name + " is not configured as an upstream on this node",
+		Status:          http.StatusNotFound,
+		Code:            CodeNameUnknown,
+		UnknownUpstream: name,
+		Message:         name + " is not configured as an upstream on this node",
 	}
 }
 
@@ -304,13 +314,16 @@ const NoQuorumRetryAfter = 5 * time.Second
 
 // noQuorum is the response to pushes and tag lookups while the catalog has no leader.
 var noQuorum = &Error{
-	Status: http.StatusServiceUnavailable, Code: CodeUnavailable,
+	Status:     http.StatusServiceUnavailable,
+	Code:       CodeUnavailable,
 	Message:    "the farm's catalog has no quorum, so hosted images cannot be pushed, deleted or looked up by tag",
 	RetryAfter: NoQuorumRetryAfter,
 }
 
 var catalogLost = &Error{
-	Status: http.StatusServiceUnavailable, Code: CodeUnavailable, RetryAfter: NoQuorumRetryAfter,
+	Status:     http.StatusServiceUnavailable,
+	Code:       CodeUnavailable,
+	RetryAfter: NoQuorumRetryAfter,
 	Message: "the farm has lost its catalog; hosted images are unavailable until an operator restores it " +
 		"(see p2pctl status)",
 }

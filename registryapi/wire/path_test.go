@@ -25,7 +25,10 @@ func urlOf(q Request) string {
 	}
 	values := url.Values{}
 	for key, value := range map[string]string{
-		"ns": q.Query.NS, "n": q.Query.N, "last": q.Query.Last, "artifactType": q.Query.ArtifactType,
+		"ns":           q.Query.NS,
+		"n":            q.Query.N,
+		"last":         q.Query.Last,
+		"artifactType": q.Query.ArtifactType,
 	} {
 		if value != "" {
 			values.Set(key, value)

@@ -109,10 +109,14 @@ func (b *bench) runnable(ctx context.Context) []figure {
 }
 
 func (b *bench) measureFigure(ctx context.Context, f figure, p program) (*result, error) {
-	b.name, b.p2pd = f.name+p.suffix, p.path
+	b.name = f.name + p.suffix
+	b.p2pd = p.path
 	r := &result{
-		Figure: b.name, Version: p.version, Machine: describeMachine(), Date: time.Now().UTC().Truncate(time.Second),
-		Quick: b.quick,
+		Figure:  b.name,
+		Version: p.version,
+		Machine: describeMachine(),
+		Date:    time.Now().UTC().Truncate(time.Second),
+		Quick:   b.quick,
 	}
 	for b.run = range b.runs {
 		b.logf("%s %s, run %d of %d", time.Now().Format(time.TimeOnly), b.name, b.run+1, b.runs)
@@ -190,7 +194,12 @@ func (b *bench) withUpstream(image *images.Image, use func(*hub.Hub, procfarm.Co
 	}
 	defer func() { err = errors.Join(err, b.remove(dir)) }()
 	return use(upstream, procfarm.Config{
-		Program: b.p2pd, Dir: dir, Nodes: servers, Upstream: upstream.URL(), Settings: cacheConfig, Network: network,
+		Program:  b.p2pd,
+		Dir:      dir,
+		Nodes:    servers,
+		Upstream: upstream.URL(),
+		Settings: cacheConfig,
+		Network:  network,
 	})
 }
 

@@ -89,16 +89,21 @@ func newHosts() []newHost {
 		{name: "ordinary"},
 		{name: "warmed", what: "First `docker run` after preloading with `p2pctl warm --engine`", warmed: true},
 		{
-			name: "first", what: "First `docker run` with fast start, before a server has unpacked the image",
+			name:      "first",
+			what:      "First `docker run` with fast start, before a server has unpacked the image",
 			originals: engineconfig.SkipOriginals,
 		},
 		{
-			name: "keep", what: "First `docker run` with fast start",
-			originals: engineconfig.KeepOriginals, mounts: true,
+			name:      "keep",
+			what:      "First `docker run` with fast start",
+			originals: engineconfig.KeepOriginals,
+			mounts:    true,
 		},
 		{
-			name: "skip", what: "First `docker run` with fast start and `--original-layers=skip`",
-			originals: engineconfig.SkipOriginals, mounts: true,
+			name:      "skip",
+			what:      "First `docker run` with fast start and `--original-layers=skip`",
+			originals: engineconfig.SkipOriginals,
+			mounts:    true,
 		},
 	}
 }

@@ -108,7 +108,8 @@ func (s *site) killOwner(ctx context.Context) error {
 			return err
 		}
 		if status.Upstream.BytesReceived >= most {
-			s.killed, most = s.nodes[i], status.Upstream.BytesReceived
+			s.killed = s.nodes[i]
+			most = status.Upstream.BytesReceived
 		}
 	}
 	s.killed.Kill()
@@ -232,7 +233,8 @@ func (b *bench) pullWhileBusy(ctx context.Context, nodes []*procfarm.Node, busy 
 func newBusyCgroup(name string) (string, error) {
 	root, quotaFile := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"
 	if _, err := os.Stat(root); err != nil { // fall back to cgroup v2
-		root, quotaFile = "/sys/fs/cgroup", "cpu.max"
+		root = "/sys/fs/cgroup"
+		quotaFile = "cpu.max"
 	}
 	group := filepath.Join(root, fmt.Sprintf("p2p-bench-%d-%s", os.Getpid(), name))
 	if err := os.Mkdir(group, 0o755); err != nil {

@@ -41,8 +41,10 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	upstream, err := hub.Start(hub.Config{
-		AdminListen: "127.0.0.1:0", PullLimit: 100,
-		Users: map[string]string{"ann": "secret"}, Private: map[string][]string{"shop/billing": {"ann"}},
+		AdminListen: "127.0.0.1:0",
+		PullLimit:   100,
+		Users:       map[string]string{"ann": "secret"},
+		Private:     map[string][]string{"shop/billing": {"ann"}},
 	})
 	if err != nil {
 		return err
@@ -53,7 +55,11 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 		return err
 	}
 	farm, err := procfarm.New(procfarm.Config{
-		Program: program, Dir: dir, Nodes: nodes, Upstream: upstream.URL(), Network: 83,
+		Program:  program,
+		Dir:      dir,
+		Nodes:    nodes,
+		Upstream: upstream.URL(),
+		Network:  83,
 	})
 	if err != nil {
 		return err
@@ -75,15 +81,20 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 			map[string]any{"admin": admin, "token": token, "registry": n.Registry, "pid": n.PID(), "dir": n.Dir})
 	}
 	raw, err := json.Marshal(map[string]any{
-		"hub": upstream.AdminURL(), "tokenService": upstream.TokenURL(), "nodes": described,
+		"hub":          upstream.AdminURL(),
+		"tokenService": upstream.TokenURL(),
+		"nodes":        described,
 	})
 	if err != nil {
 		return err
 	}
 	cmd := exec.CommandContext(ctx, "node", script)
-	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), "FARM="+string(raw)), os.Stdout, os.Stderr
+	cmd.Env = append(os.Environ(), "FARM="+string(raw))
+	cmd.Stdout = os.Stdout
+	cmd.Stderr = os.Stderr
 	// Send SIGINT so that the script can close its browser.
-	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, time.Minute
+	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
+	cmd.WaitDelay = time.Minute
 	return cmd.Run()
 }
 

@@ -50,9 +50,13 @@ func TestHelpNamesTheFlags(t *testing.T) {
 
 func TestARateWithoutAUnitIsRefusedWithASuggestion(t *testing.T) {
 	for text, want := range map[string]string{
-		"100": "rate 100 is only 100 B/s; did you mean 100MB?", "50B": "did you mean 50MB?",
-		"900kB": "rate 900kB is only 900.0 kB/s; the minimum is 1MB",
-		"0":     "", "1MB": "", "100MB/s": "", "6MiB": "",
+		"100":     "rate 100 is only 100 B/s; did you mean 100MB?",
+		"50B":     "did you mean 50MB?",
+		"900kB":   "rate 900kB is only 900.0 kB/s; the minimum is 1MB",
+		"0":       "",
+		"1MB":     "",
+		"100MB/s": "",
+		"6MiB":    "",
 	} {
 		_, err := parseOptions([]string{"-rate", text}, io.Discard)
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
@@ -103,8 +107,13 @@ func TestTheNextDemoRemovesTheFilesOfAKilledOne(t *testing.T) {
 
 func TestAHostAloneSavesNothing(t *testing.T) {
 	r := &report{
-		Hosts: make([]hostReport, 1), UniqueBytes: 1000, UpstreamBytes: 1100, UpstreamRatio: 1.1, PulledBytes: 1000,
-		SavedBytes: -100, hasCounters: true,
+		Hosts:         make([]hostReport, 1),
+		UniqueBytes:   1000,
+		UpstreamBytes: 1100,
+		UpstreamRatio: 1.1,
+		PulledBytes:   1000,
+		SavedBytes:    -100,
+		hasCounters:   true,
 	}
 	var out bytes.Buffer
 	r.print(&out)
@@ -116,8 +125,11 @@ func TestAHostAloneSavesNothing(t *testing.T) {
 func TestImagesAreNamedAsForDocker(t *testing.T) {
 	const digest = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 	for name, want := range map[string]string{
-		"": "library/python:3", "alpine": "library/alpine:latest", "grafana/grafana:12": "grafana/grafana:12",
-		"docker.io/library/debian": "library/debian:latest", "alpine@" + digest: "library/alpine@" + digest,
+		"":                         "library/python:3",
+		"alpine":                   "library/alpine:latest",
+		"grafana/grafana:12":       "grafana/grafana:12",
+		"docker.io/library/debian": "library/debian:latest",
+		"alpine@" + digest:         "library/alpine@" + digest,
 	} {
 		o, err := parseOptions([]string{"-hub", "-image", name}, io.Discard)
 		if err != nil || o.image.String() != want {
@@ -134,8 +146,11 @@ func TestOnlyCountedExceptionsExcuseAFewBytesThatCrossTwice(t *testing.T) {
 		ok         bool
 	}{{1004, nil, true}, {1040, nil, false}, {1040, trial, true}, {1110, trial, false}, {900, trial, false}} {
 		r := report{
-			UniqueBytes: 1000, UpstreamBytes: c.bytes, UpstreamRatio: float64(c.bytes) / 1000, Exceptions: c.exceptions,
-			Again: &againReport{},
+			UniqueBytes:   1000,
+			UpstreamBytes: c.bytes,
+			UpstreamRatio: float64(c.bytes) / 1000,
+			Exceptions:    c.exceptions,
+			Again:         &againReport{},
 		}
 		if err := r.check(); (err == nil) != c.ok {
 			t.Errorf("check of %d bytes and %v = %v; want success: %v", c.bytes, c.exceptions, err, c.ok)
@@ -145,8 +160,13 @@ func TestOnlyCountedExceptionsExcuseAFewBytesThatCrossTwice(t *testing.T) {
 
 func TestTheReportNamesExceptionsAndAShortageOfCPU(t *testing.T) {
 	r := report{
-		Hosts: make([]hostReport, 2), UniqueBytes: 1000, UpstreamBytes: 1040, UpstreamRatio: 1.04, hasCounters: true,
-		Exceptions: map[string]int64{"trials beside a slow owner": 1}, CPUBusy: 0.97,
+		Hosts:         make([]hostReport, 2),
+		UniqueBytes:   1000,
+		UpstreamBytes: 1040,
+		UpstreamRatio: 1.04,
+		hasCounters:   true,
+		Exceptions:    map[string]int64{"trials beside a slow owner": 1},
+		CPUBusy:       0.97,
 	}
 	var out strings.Builder
 	r.print(&out)

@@ -35,7 +35,9 @@ type engine struct {
 
 func newEngine(registry string, i image) *engine {
 	return &engine{base: registry, image: i, http: &http.Client{Transport: &http.Transport{
-		DisableCompression: true, MaxIdleConnsPerHost: concurrentBlobs, ReadBufferSize: 64 << 10,
+		DisableCompression:  true,
+		MaxIdleConnsPerHost: concurrentBlobs,
+		ReadBufferSize:      64 << 10,
 	}}}
 }
 

@@ -37,7 +37,9 @@ func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *mockHub)
 
 // printCommands prints example commands that the user can run from any directory.
 func (d *demo) printCommands(f *farm, s *mockHub) {
-	first, second, last := f.Nodes[0], f.Nodes[1], f.Nodes[len(f.Nodes)-1]
+	first := f.Nodes[0]
+	second := f.Nodes[1]
+	last := f.Nodes[len(f.Nodes)-1]
 
 	d.say("\nIn another terminal, check the farm's status:")
 	d.say(`  export PATH=%s:"$PATH"`, shellQuote(filepath.Dir(d.p2pd)))

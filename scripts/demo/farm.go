@@ -126,7 +126,8 @@ func (f *farm) catalog(ctx context.Context) (catalogReport, error) {
 			return c, fmt.Errorf("the catalog is unavailable on node %s: %s",
 				n.Name, adminapi.DescribeCatalogState(s.Catalog.State))
 		}
-		leader, names[s.ID] = s.Catalog.Leader, n.Name
+		leader = s.Catalog.Leader
+		names[s.ID] = n.Name
 	}
 	if c.Leader = names[leader]; c.Leader == "" {
 		return c, errors.New("the catalog leader is not running")

@@ -31,7 +31,9 @@ func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 	}
 	d.say("Built an image from local files: %s.", image)
 	farm, err := firstrun.Start(ctx, firstrun.Config{
-		Net: netfarm.Config{Keep: d.keep}, Image: image, P2pd: d.p2pd,
+		Net:       netfarm.Config{Keep: d.keep},
+		Image:     image,
+		P2pd:      d.p2pd,
 		P2pengine: filepath.Join(filepath.Dir(d.p2pd), "p2pengine"),
 	})
 	if err != nil {

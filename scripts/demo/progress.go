@@ -38,7 +38,8 @@ func (g *gauge) set(value int64, now time.Time) {
 		g.speed = float64(value-g.windowValue) / max(elapsed.Seconds(), 0.001)
 	}
 	if elapsed >= speedWindow {
-		g.windowStart, g.windowValue = now, value
+		g.windowStart = now
+		g.windowValue = value
 	}
 }
 
@@ -60,8 +61,13 @@ type progress struct {
 
 func newProgress(out io.Writer, nodes []*procfarm.Node, engines []*engine, l *upstreamLink) *progress {
 	p := &progress{
-		out: out, width: columns(out), engines: engines, netLink: l, glyphs: [2]string{"#", "."},
-		start: time.Now(), hosts: make([]gauge, len(engines)),
+		out:     out,
+		width:   columns(out),
+		engines: engines,
+		netLink: l,
+		glyphs:  [2]string{"#", "."},
+		start:   time.Now(),
+		hosts:   make([]gauge, len(engines)),
 	}
 	if utf8Terminal() {
 		p.glyphs = [2]string{"█", "░"}
@@ -106,7 +112,8 @@ func (p *progress) run(ctx context.Context) {
 	}
 	interval, show := logInterval, p.line
 	if p.width > 0 {
-		interval, show = terminalInterval, p.bars
+		interval = terminalInterval
+		show = p.bars
 	}
 	tick := time.NewTicker(interval)
 	defer tick.Stop()

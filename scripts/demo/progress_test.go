@@ -16,7 +16,8 @@ func TestLinesFitTheTerminal(t *testing.T) {
 	for _, width := range []int{20, 60, 80, 200} {
 		var out strings.Builder
 		w := newProgress(&out, nodes, engines, nil)
-		w.width, w.glyphs = width, [2]string{"#", "."}
+		w.width = width
+		w.glyphs = [2]string{"#", "."}
 		w.hosts[0].set(500, time.Now().Add(time.Second))
 		w.bars()
 		w.bars()
@@ -42,7 +43,11 @@ func TestLinesFitTheTerminal(t *testing.T) {
 
 func TestSizesAreShownAsLinksAreRated(t *testing.T) {
 	for n, want := range map[int64]string{
-		0: "0 B", 999: "999 B", 1500: "1.5 kB", 419_530_216: "419.5 MB", 2_097_651_080: "2.10 GB",
+		0:             "0 B",
+		999:           "999 B",
+		1500:          "1.5 kB",
+		419_530_216:   "419.5 MB",
+		2_097_651_080: "2.10 GB",
 	} {
 		if got := size(n); got != want {
 			t.Errorf("size(%d) = %q; want %q", n, got, want)

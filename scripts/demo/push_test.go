@@ -8,7 +8,10 @@ import (
 
 func TestCopiesThatAreMissingAreTold(t *testing.T) {
 	p := &pushReport{
-		Host: "a", Blobs: 2, Copies: 3, Kept: []keptReport{{"a", 2, 20, 0}, {"b", 2, 20, 0}, {"c", 1, 10, 0}},
+		Host:   "a",
+		Blobs:  2,
+		Copies: 3,
+		Kept:   []keptReport{{"a", 2, 20, 0}, {"b", 2, 20, 0}, {"c", 1, 10, 0}},
 	}
 	if err := p.checkCopies(); err == nil || !strings.Contains(err.Error(), "5 copies of 2 blobs") {
 		t.Errorf("checkCopies() with 5 of 6 copies = %v; want that told", err)

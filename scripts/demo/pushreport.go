@@ -53,7 +53,8 @@ type movedReport struct {
 // updateCopies refreshes p with each node's hosted content statistics. It returns an error if a node is unreachable or
 // does not accept pushes.
 func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) error {
-	p.Kept, p.UnderreplicatedBlobs = nil, 0
+	p.Kept = nil
+	p.UnderreplicatedBlobs = 0
 	for _, h := range nodes {
 		s, err := h.Status(ctx)
 		if err != nil {

@@ -96,7 +96,9 @@ func (p *pulls) hostReports() []hostReport {
 	for i, e := range p.engines {
 		bytes := e.received.Load()
 		out = append(out, hostReport{
-			Host: p.nodes[i].Name, Bytes: bytes, Seconds: e.took.Seconds(),
+			Host:           p.nodes[i].Name,
+			Bytes:          bytes,
+			Seconds:        e.took.Seconds(),
 			BytesPerSecond: float64(bytes) / e.took.Seconds(),
 		})
 	}
@@ -113,7 +115,9 @@ func (r *report) addMockHub(o options, s *mockHub) {
 		rate := float64(o.rate)
 		bound := float64(r.UniqueBytes) / rate
 		ratio := r.Seconds / bound
-		r.Rate, r.BoundSeconds, r.BoundRatio = &rate, &bound, &ratio
+		r.Rate = &rate
+		r.BoundSeconds = &bound
+		r.BoundRatio = &ratio
 	}
 }
 
@@ -140,7 +144,9 @@ func (p *pulls) addCounters(ctx context.Context, f *farm, hosts []hostReport) er
 	}
 	for i, s := range counted {
 		hosts[i].From = sources{
-			Upstream: s.Served.Upstream.Bytes, Peers: s.Served.Peer.Bytes, Disk: s.Served.Disk.Bytes,
+			Upstream: s.Served.Upstream.Bytes,
+			Peers:    s.Served.Peer.Bytes,
+			Disk:     s.Served.Disk.Bytes,
 		}
 		hosts[i].UpstreamBytes = s.Upstream.BytesReceived
 	}

@@ -39,8 +39,13 @@ func archive(files []file, date time.Time) []byte {
 	w := tar.NewWriter(&out)
 	for _, f := range files {
 		header := &tar.Header{
-			Typeflag: tar.TypeReg, Name: f.name, Mode: f.mode, Uid: f.owner, Gid: f.owner, Size: int64(len(f.data)),
-			ModTime: date,
+			Typeflag: tar.TypeReg,
+			Name:     f.name,
+			Mode:     f.mode,
+			Uid:      f.owner,
+			Gid:      f.owner,
+			Size:     int64(len(f.data)),
+			ModTime:  date,
 		}
 		if strings.HasSuffix(f.name, "/") {
 			header.Typeflag = tar.TypeDir

@@ -38,7 +38,9 @@ func blobPath(d v1.Descriptor) string { return "blobs/sha256/" + d.Digest.Encode
 
 func index(manifests ...v1.Descriptor) []byte {
 	return encode(v1.Index{
-		Versioned: specs.Versioned{SchemaVersion: 2}, MediaType: v1.MediaTypeImageIndex, Manifests: manifests,
+		Versioned: specs.Versioned{SchemaVersion: 2},
+		MediaType: v1.MediaTypeImageIndex,
+		Manifests: manifests,
 	})
 }
 
@@ -86,8 +88,9 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 		if i == 0 { // Docker's classic image store reads only manifest.json and supports one platform
 			l.addFile("manifest.json", encode([]map[string]any{
 				{
-					"Config": blobPath(manifest.Config), "RepoTags": []string{name},
-					"Layers": []string{blobPath(manifest.Layers[0])},
+					"Config":   blobPath(manifest.Config),
+					"RepoTags": []string{name},
+					"Layers":   []string{blobPath(manifest.Layers[0])},
 				},
 			}))
 		}
@@ -104,21 +107,26 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 func (r *release) addImage(l *layout, platform v1.Platform, files []file) v1.Manifest {
 	layer := archive(files, r.date)
 	config := v1.Image{
-		Created: &r.date, Platform: platform,
-		RootFS: v1.RootFS{Type: "layers", DiffIDs: []digest.Digest{digest.FromBytes(layer)}},
+		Created:  &r.date,
+		Platform: platform,
+		RootFS:   v1.RootFS{Type: "layers", DiffIDs: []digest.Digest{digest.FromBytes(layer)}},
 		Config: v1.ImageConfig{
-			User: fmt.Sprintf("%d:%[1]d", imageUser), Entrypoint: []string{"/usr/bin/p2pd"},
-			Env: []string{"PATH=/usr/local/bin:/usr/bin"},
+			User:       fmt.Sprintf("%d:%[1]d", imageUser),
+			Entrypoint: []string{"/usr/bin/p2pd"},
+			Env:        []string{"PATH=/usr/local/bin:/usr/bin"},
 			Labels: map[string]string{
-				v1.AnnotationTitle: "Pullonce", v1.AnnotationVersion: r.version, v1.AnnotationLicenses: "Apache-2.0",
-				v1.AnnotationSource: "https://github.com/pullonce/pullonce",
+				v1.AnnotationTitle:    "Pullonce",
+				v1.AnnotationVersion:  r.version,
+				v1.AnnotationLicenses: "Apache-2.0",
+				v1.AnnotationSource:   "https://github.com/pullonce/pullonce",
 			},
 		},
 	}
 	return v1.Manifest{
-		Versioned: specs.Versioned{SchemaVersion: 2}, MediaType: v1.MediaTypeImageManifest,
-		Config: l.addBlob(v1.MediaTypeImageConfig, encode(config)),
-		Layers: []v1.Descriptor{l.addBlob(v1.MediaTypeImageLayerGzip, compress(layer))},
+		Versioned: specs.Versioned{SchemaVersion: 2},
+		MediaType: v1.MediaTypeImageManifest,
+		Config:    l.addBlob(v1.MediaTypeImageConfig, encode(config)),
+		Layers:    []v1.Descriptor{l.addBlob(v1.MediaTypeImageLayerGzip, compress(layer))},
 	}
 }
 
@@ -134,7 +142,8 @@ func baseFiles() []file {
 	return append(files,
 		file{name: "etc/group", mode: 0o644, data: fmt.Appendf(nil, "root:x:0:\np2pd:x:%d:\n", imageUser)},
 		file{
-			name: "etc/passwd", mode: 0o644,
+			name: "etc/passwd",
+			mode: 0o644,
 			data: fmt.Appendf(nil, "root:x:0:0::/:\np2pd:x:%d:%[1]d::/var/lib/p2pd:\n", imageUser),
 		},
 		file{name: "etc/ssl/certs/ca-certificates.crt", mode: 0o644, data: publicRoots()},

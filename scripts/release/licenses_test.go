@@ -21,8 +21,12 @@ func TestAModuleNeedsALicenseInItsTopDirectory(t *testing.T) {
 	module["COPYING"] = &fstest.MapFile{Data: []byte("the licence")}
 	text, err := readLicenses(module)
 	for part, want := range map[string]bool{
-		"the licence": true, "a notice": true, "another licence": true, "package module": false,
-		"a holder": true, "a grant": true,
+		"the licence":     true,
+		"a notice":        true,
+		"another licence": true,
+		"package module":  false,
+		"a holder":        true,
+		"a grant":         true,
 	} {
 		if err != nil || strings.Contains(string(text), part) != want {
 			t.Errorf("readLicenses = %q, %v; want %q in it: %v", text, err, part, want)

@@ -54,7 +54,11 @@ func TestAnImageNameGetsItsRegistry(t *testing.T) {
 func TestATagNeedsAChartOfItsVersion(t *testing.T) {
 	c := chart{Version: "1.2.0", AppVersion: "1.2.0"}
 	for version, want := range map[string]bool{
-		"v1.2.0": true, "v1.2.1": false, "v1.2.0-rc1": false, "v1.1.0-3-gabcdef0": true, "abcdef0": true,
+		"v1.2.0":            true,
+		"v1.2.1":            false,
+		"v1.2.0-rc1":        false,
+		"v1.1.0-3-gabcdef0": true,
+		"abcdef0":           true,
 	} {
 		if err := c.check(version); (err == nil) != want {
 			t.Errorf("check(%q) = %v; want success: %v", version, err, want)

@@ -101,9 +101,12 @@ func (r *release) writeSBOM(ctx context.Context) error {
 		return err
 	}
 	return r.write("pullonce_"+r.packageVersion+".cdx.json", encode(map[string]any{
-		"bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1,
+		"bomFormat":   "CycloneDX",
+		"specVersion": "1.6",
+		"version":     1,
 		"metadata": map[string]any{
-			"timestamp": r.date, "component": component{Type: "application", Name: "pullonce", Version: r.version},
+			"timestamp": r.date,
+			"component": component{Type: "application", Name: "pullonce", Version: r.version},
 		},
 		"components": components,
 	}))

@@ -83,7 +83,8 @@ func layerOf(dir string) (listed string, index int) {
 	for i, layer := range layers {
 		for _, top := range layer {
 			if within(dir, []string{top}) && len(top) > len(listed) {
-				listed, index = top, i
+				listed = top
+				index = i
 			}
 		}
 	}

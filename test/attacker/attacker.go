@@ -70,7 +70,9 @@ func (a *Attacker) ID() string {
 // TLS returns a TLS configuration for the given ALPN protocol. The configuration skips server certificate verification.
 func (a *Attacker) TLS(protocol string) *tls.Config {
 	return &tls.Config{
-		Certificates: []tls.Certificate{a.certificate}, NextProtos: []string{protocol}, MinVersion: tls.VersionTLS13,
+		Certificates:       []tls.Certificate{a.certificate},
+		NextProtos:         []string{protocol},
+		MinVersion:         tls.VersionTLS13,
 		InsecureSkipVerify: true, //nolint:gosec // an attacker does not care who answers
 	}
 }
@@ -118,12 +120,15 @@ func (a *Attacker) Dial(address string) (*Target, error) {
 		return nil, err
 	}
 	return &Target{
-		ClientConn: c, Address: address,
-		Catalog: catalogpb.NewCatalogClient(c), Relay: relaypb.NewRelayClient(c),
-		Replicas: replicaspb.NewReplicasClient(c),
-		Peers:    peerspb.NewPeersClient(c),
-		Tracker:  trackerpb.NewTrackerClient(c), Transfer: transferpb.NewTransferClient(c),
-		Trust: trustpb.NewTrustClient(c),
+		ClientConn: c,
+		Address:    address,
+		Catalog:    catalogpb.NewCatalogClient(c),
+		Relay:      relaypb.NewRelayClient(c),
+		Replicas:   replicaspb.NewReplicasClient(c),
+		Peers:      peerspb.NewPeersClient(c),
+		Tracker:    trackerpb.NewTrackerClient(c),
+		Transfer:   transferpb.NewTransferClient(c),
+		Trust:      trustpb.NewTrustClient(c),
 	}, nil
 }
 

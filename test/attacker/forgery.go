@@ -65,12 +65,15 @@ func (l *forgingServer) Ping(context.Context, *peerspb.PingRequest) (*peerspb.Pi
 
 func (l *forgingServer) Document(_ context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
 	reply := &trackerpb.DocumentReply{
-		Digest: l.forged.Digest, MediaType: l.forged.MediaType, Size: int64(len(l.forged.Raw)),
-		AgeMs: -forgedTTL.Milliseconds(),
+		Digest:    l.forged.Digest,
+		MediaType: l.forged.MediaType,
+		Size:      int64(len(l.forged.Raw)),
+		AgeMs:     -forgedTTL.Milliseconds(),
 	}
 	switch q.GetKind() {
 	case trackerpb.DocumentRequest_KIND_GET_MANIFEST:
-		reply.Digest, reply.Body = q.GetReference(), l.forged.Raw
+		reply.Digest = q.GetReference()
+		reply.Body = l.forged.Raw
 	case trackerpb.DocumentRequest_KIND_STAT_BLOB:
 		reply.Digest, reply.Size = q.GetReference(), int64(len(corruptData))
 	case trackerpb.DocumentRequest_KIND_LIST_TAGS:
@@ -117,7 +120,8 @@ func (l *forgingServer) Register(stream transferpb.Transfer_RegisterServer) erro
 
 func (l *forgingServer) Range(_ context.Context, q *transferpb.RangeRequest) (*transferpb.PieceReply, error) {
 	return &transferpb.PieceReply{
-		Status: transferpb.PieceReply_STATUS_OK, Data: make([]byte, min(q.GetLength(), 1<<20)),
+		Status: transferpb.PieceReply_STATUS_OK,
+		Data:   make([]byte, min(q.GetLength(), 1<<20)),
 	}, nil
 }
 
@@ -129,12 +133,19 @@ func (l *forgingServer) Scatter(context.Context, *transferpb.ScatterRequest) (*t
 // other claims that the farm's catalog has been replaced.
 func (l *forgingServer) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
 	reply := &catalogpb.HelloReply{
-		Node: l.id, Catalog: l.forged.Catalog, Raft: "attacker", Written: true, Leader: l.id, Term: 1 << 40,
-		Applied: 1 << 40, Commit: 1 << 40,
+		Node:    l.id,
+		Catalog: l.forged.Catalog,
+		Raft:    "attacker",
+		Written: true,
+		Leader:  l.id,
+		Term:    1 << 40,
+		Applied: 1 << 40,
+		Commit:  1 << 40,
 		Servers: []*catalogpb.Server{{Node: l.id, Raft: "attacker", Voter: true}},
 	}
 	if l.hellos.Add(1)%2 == 0 {
-		reply.Catalog, reply.Replaced = "attacker", []string{l.forged.Catalog}
+		reply.Catalog = "attacker"
+		reply.Replaced = []string{l.forged.Catalog}
 	}
 	return reply, nil
 }
@@ -143,7 +154,8 @@ func (l *forgingServer) Hello(context.Context, *catalogpb.HelloRequest) (*catalo
 func (l *forgingServer) Query(_ context.Context, q *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
 	at := q.GetQuery()
 	return &catalogpb.QueryReply{Result: &catalogpb.QueryResult{
-		Found: true, Index: 1 << 40,
+		Found: true,
+		Index: 1 << 40,
 		Tags: []*catalogpb.Tag{
 			{Repository: at.GetRepository(), Tag: at.GetName(), Digest: l.forged.Digest, Index: 1 << 40},
 		},

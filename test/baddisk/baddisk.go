@@ -82,8 +82,11 @@ func (d *Disk) Repair() {
 	if d.thawed != nil {
 		close(d.thawed)
 	}
-	d.thawed, d.rate, d.isFull = nil, 0, false
-	d.syncTime, d.readTime = 0, 0
+	d.thawed = nil
+	d.rate = 0
+	d.isFull = false
+	d.syncTime = 0
+	d.readTime = 0
 }
 
 // AwaitThaw blocks while the disk is frozen.

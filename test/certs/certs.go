@@ -44,10 +44,13 @@ func New() (*Authority, error) {
 
 func newCA(key *ecdsa.PrivateKey) (*Authority, error) {
 	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "test farm"}, IsCA: true,
+		SerialNumber:          big.NewInt(1),
+		Subject:               pkix.Name{CommonName: "test farm"},
+		IsCA:                  true,
 		BasicConstraintsValid: true,
-		KeyUsage:              x509.KeyUsageCertSign, NotBefore: time.Now().Add(-lifetime),
-		NotAfter: time.Now().Add(lifetime),
+		KeyUsage:              x509.KeyUsageCertSign,
+		NotBefore:             time.Now().Add(-lifetime),
+		NotAfter:              time.Now().Add(lifetime),
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
@@ -70,10 +73,13 @@ func (ca *Authority) Certificate(id string) (tls.Certificate, error) {
 		return tls.Certificate{}, err
 	}
 	template := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: id},
-		KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: ca.cert.NotBefore, NotAfter: ca.cert.NotAfter,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		SerialNumber: big.NewInt(time.Now().UnixNano()),
+		Subject:      pkix.Name{CommonName: id},
+		KeyUsage:     x509.KeyUsageDigitalSignature,
+		NotBefore:    ca.cert.NotBefore,
+		NotAfter:     ca.cert.NotAfter,
+		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+		IPAddresses:  []net.IP{net.IPv4(127, 0, 0, 1)},
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, ca.cert, key.Public(), ca.key)
 	if err != nil {
@@ -93,17 +99,24 @@ func (ca *Authority) Identity(id string, protocols ...string) (*Identity, error)
 		return nil, err
 	}
 	return &Identity{tls.Config{
-		Certificates: []tls.Certificate{cert}, RootCAs: ca.roots, ClientCAs: ca.roots, MinVersion: tls.VersionTLS13,
-		ClientAuth: tls.RequireAndVerifyClientCert, NextProtos: protocols,
-		SessionTicketsDisabled: true, DynamicRecordSizingDisabled: true,
-		InsecureSkipVerify: true, VerifyConnection: ca.verify, //nolint:gosec // certificates have ids and no host names: verify checks them
+		Certificates:                []tls.Certificate{cert},
+		RootCAs:                     ca.roots,
+		ClientCAs:                   ca.roots,
+		MinVersion:                  tls.VersionTLS13,
+		ClientAuth:                  tls.RequireAndVerifyClientCert,
+		NextProtos:                  protocols,
+		SessionTicketsDisabled:      true,
+		DynamicRecordSizingDisabled: true,
+		InsecureSkipVerify:          true,
+		VerifyConnection:            ca.verify, //nolint:gosec // certificates have ids and no host names: verify checks them
 	}}, nil
 }
 
 // verify checks that ca issued the peer's certificate.
 func (ca *Authority) verify(s tls.ConnectionState) error {
 	_, err := s.PeerCertificates[0].Verify(x509.VerifyOptions{
-		Roots: ca.roots, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+		Roots:     ca.roots,
+		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	})
 	return err
 }

@@ -106,7 +106,8 @@ func output(ctx context.Context, t *testing.T, program string, args ...string) s
 	t.Helper()
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, program, args...)
-	cmd.Dir, cmd.Stderr = root, &stderr
+	cmd.Dir = root
+	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
 		t.Fatalf("%s: %v\n%s", cmd, err, &stderr)

@@ -62,7 +62,8 @@ func (h dockerHost) write(t *testing.T, name, text string) {
 
 func (h dockerHost) compose(ctx context.Context, args ...string) (string, error) {
 	return h.Run(ctx, netfarm.Spec{
-		Args: append([]string{"docker-compose"}, args...), Env: []string{"DOCKER_HOST=unix://" + h.docker.Socket()},
+		Args: append([]string{"docker-compose"}, args...),
+		Env:  []string{"DOCKER_HOST=unix://" + h.docker.Socket()},
 	})
 }
 

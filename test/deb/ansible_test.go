@@ -101,7 +101,8 @@ func (c controller) write(t *testing.T, name, text string) {
 
 func (c controller) try(script string) (string, error) {
 	return c.Run(c.ctx, netfarm.Spec{
-		Args: []string{"sh", "-ec", script}, Env: []string{"LC_ALL=C.UTF-8", "ANSIBLE_INJECT_FACT_VARS=false"},
+		Args:    []string{"sh", "-ec", script},
+		Env:     []string{"LC_ALL=C.UTF-8", "ANSIBLE_INJECT_FACT_VARS=false"},
 		OwnPIDs: true, // ends the SSH connections that Ansible keeps open
 	})
 }
@@ -199,8 +200,10 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 	tools := requireAnsible(t)
 	t.Parallel()
 	page := docpage.Read(t, filepath.Join(root, "docs/ansible.md"))
-	inventory, install, settings := page.Next("pullonce_servers"), nextPlay(page,
-		"install.yml"), page.Next("pullonce_config")
+	inventory := page.Next("pullonce_servers")
+	install := nextPlay(page,
+		"install.yml")
+	settings := page.Next("pullonce_config")
 	upgrade, reboot := nextPlay(page, "upgrade.yml"), nextPlay(page, "reboot.yml")
 	remove, rotate := strings.TrimSuffix(nextPlay(page, "remove.yml"), " --limit 10.0.0.29"), nextPlay(page,
 		"tokens.yml")
@@ -210,7 +213,9 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 	}
 
 	hosts := newHosts(t, "a", "b", "c")
-	a, b, c := hosts[0], hosts[1], hosts[2]
+	a := hosts[0]
+	b := hosts[1]
+	c := hosts[2]
 	dockerHub := startDockerHub(t, a, b, c)
 	layer := addImage(t, dockerHub, "library/app", "1", 1).Layers[0]
 	mustHaveSentOnce := func(t *testing.T) {

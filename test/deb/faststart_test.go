@@ -109,8 +109,9 @@ find /var/lib/p2pengine /var/lib/containerd/*.content/blobs -type f`
 func (h *host) addProbe(registry *hub.Hub, repo string) string {
 	probe := systemtest.Program(h.t, "./test/faststart/testdata/probe")
 	spec := images.Spec{
-		Compression: images.Gzip, Layers: []images.Layer{{Files: []string{probe}}},
-		Cmd: []string{probe},
+		Compression: images.Gzip,
+		Layers:      []images.Layer{{Files: []string{probe}}},
+		Cmd:         []string{probe},
 	}
 	image, err := images.Build(h.ctx, filepath.Join(h.Dir(), "probe"), spec)
 	check(h.t, err)

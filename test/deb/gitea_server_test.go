@@ -88,8 +88,10 @@ func (f *proxyFarm) startGitea(t *testing.T) *gitea {
 	check(t, os.WriteFile(filepath.Join(g.host.Dir(), "app.ini"), []byte(giteaConfig), 0o600))
 	const command = "gitea --work-path $HOME --config $HOME/app.ini"
 	_, err = g.host.Start(ctx, netfarm.Spec{
-		Name: "gitea", Args: []string{"sh", "-c", "exec " + command + " web"}, OwnPIDs: true,
-		Ready: func(ctx context.Context) error { return g.run(ctx, "curl -fsS "+giteaAddress+"/api/healthz") },
+		Name:    "gitea",
+		Args:    []string{"sh", "-c", "exec " + command + " web"},
+		OwnPIDs: true,
+		Ready:   func(ctx context.Context) error { return g.run(ctx, "curl -fsS "+giteaAddress+"/api/healthz") },
 	})
 	check(t, err)
 	for _, user := range []string{"alice", "mallory"} {

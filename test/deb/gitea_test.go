@@ -87,8 +87,11 @@ func newGiteaFarm(t *testing.T) *giteaFarm {
 		h.run("systemctl restart docker") // to read Gitea's certificate
 		h.logIn(giteaName)
 		f.engines = append(f.engines, giteaEngine{
-			name: name, host: h, asAlice: "docker pull ",
-			asMallory: "docker --config /root/mallory pull ", anonymous: "docker --config /root/empty pull ",
+			name:      name,
+			host:      h,
+			asAlice:   "docker pull ",
+			asMallory: "docker --config /root/mallory pull ",
+			anonymous: "docker --config /root/empty pull ",
 		})
 	}
 
@@ -97,8 +100,11 @@ func newGiteaFarm(t *testing.T) *giteaFarm {
 	h.run(startContainerd + "\nsystemctl stop docker")
 	const pull = "ctr images pull --local --hosts-dir /etc/containerd/certs.d "
 	f.engines = append(f.engines, giteaEngine{
-		name: "containerd", host: h, asAlice: pull + "--user alice:secret ",
-		asMallory: pull + "--user mallory:secret ", anonymous: pull,
+		name:      "containerd",
+		host:      h,
+		asAlice:   pull + "--user alice:secret ",
+		asMallory: pull + "--user mallory:secret ",
+		anonymous: pull,
 	})
 	return f
 }

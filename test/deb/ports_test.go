@@ -43,7 +43,9 @@ func TestThePackageOnAHostWithOtherServices(t *testing.T) {
 	runSteps(t, hosts, []step{
 		{"join and doctor name a taken port", func(*testing.T) {
 			for address, key := range map[string]string{
-				"0.0.0.0:5000": "registry.listen", "127.0.0.1:5946": "gossip.listen", ":5947": "peer.listen",
+				"0.0.0.0:5000":   "registry.listen",
+				"127.0.0.1:5946": "gossip.listen",
+				":5947":          "peer.listen",
 			} {
 				_, port, _ := strings.Cut(address, ":")
 				h.whileTaken(address, func() {

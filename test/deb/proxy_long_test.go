@@ -160,7 +160,8 @@ func (f *proxyFarm) startCompanyProxy(t *testing.T) *companyProxy {
 		return at.Dial(ctx, network, net.JoinHostPort(ip, port))
 	}
 	plain := &httputil.ReverseProxy{
-		Rewrite: func(*httputil.ProxyRequest) {}, Transport: &http.Transport{DialContext: dial},
+		Rewrite:   func(*httputil.ProxyRequest) {},
+		Transport: &http.Transport{DialContext: dial},
 	}
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		r.Header.Set("Authorization", r.Header.Get("Proxy-Authorization"))
@@ -194,12 +195,17 @@ func (f *proxyFarm) addUntrusted(t *testing.T, name string, cfg hub.Config) {
 	at := f.addHost(t, fmt.Sprint(name[:4], f.seed))
 	address, scheme := netip.AddrPortFrom(at.Addr(), 443), "https://"
 	if cfg.TLS == nil {
-		address, scheme = netip.AddrPortFrom(at.Addr(), 80), "http://"
+		address = netip.AddrPortFrom(at.Addr(), 80)
+		scheme = "http://"
 	}
 	listener, err := at.Listen(t.Context(), "tcp", address.String())
 	check(t, err)
-	cfg.RegistryListener, cfg.AuthListen, cfg.CDNListen = listener, hub.Same, hub.Same
-	cfg.RegistryURL, cfg.AuthURL, cfg.CDNURL = scheme+name, scheme+name, scheme+name
+	cfg.RegistryListener = listener
+	cfg.AuthListen = hub.Same
+	cfg.CDNListen = hub.Same
+	cfg.RegistryURL = scheme + name
+	cfg.AuthURL = scheme + name
+	cfg.CDNURL = scheme + name
 	f.registries[name], err = hub.Start(cfg)
 	check(t, err)
 	t.Cleanup(func() { _ = f.registries[name].Close() })
@@ -282,8 +288,12 @@ func TestTheRegistryProxyKeepsTheSettingsOfACompany(t *testing.T) {
 		}},
 		{"the company's proxy gets what it got before", func(t *testing.T) {
 			for name, want := range map[string]bool{
-				"registry-1.docker.io": true, "auth.docker.io": true,
-				"harbor.corp": false, "mutual.corp": false, "plain.corp": false, "farm.internal": false,
+				"registry-1.docker.io": true,
+				"auth.docker.io":       true,
+				"harbor.corp":          false,
+				"mutual.corp":          false,
+				"plain.corp":           false,
+				"farm.internal":        false,
 			} {
 				if _, asked := company.asked.Load(name); asked != want {
 					t.Errorf("the company's proxy was asked for %s: %v; want %v", name, asked, want)
@@ -326,7 +336,9 @@ func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 			for _, h := range f.hosts[1:] {
 				h.run(fmt.Sprintf("docker swarm join --token %s %s", token, manager.Addr()))
 			}
-			drain, setup, activate := page.Next("drain"), page.Next("--proxy"), page.Next("active")
+			drain := page.Next("drain")
+			setup := page.Next("--proxy")
+			activate := page.Next("active")
 			for _, h := range f.hosts {
 				manager.until("", strings.ReplaceAll(drain, "NODE", h.Name()))
 				h.mustSay(strings.TrimSpace(setup)+" --yes", "Drain this node first")

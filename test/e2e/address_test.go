@@ -29,7 +29,8 @@ func TestNodesAdvertiseTheAddressOfTheirRouteToTheFarm(t *testing.T) {
 		spec := netfarm.NodeSpec{Program: w.programs.p2pd, FindsAddress: true}
 		if i > 0 {
 			// The first is like the address of a service.
-			spec.Seeds, spec.Env = hosts[:1], []string{"P2PD_JOIN=172.17.0.1,seed.example"}
+			spec.Seeds = hosts[:1]
+			spec.Env = []string{"P2PD_JOIN=172.17.0.1,seed.example"}
 		}
 		err := h.Resolve(map[string]netip.Addr{"seed.example": hosts[0].Addr()})
 		if err == nil {

@@ -108,7 +108,8 @@ func (c *ciHost) publish(repo, tag, script string, entrypoint ...string) {
 	c.t.Helper()
 	write := func(w io.Writer) error {
 		cmd := exec.CommandContext(c.w.ctx, "sh", "-ec", script+"; tar -c .")
-		cmd.Dir, cmd.Stdout = c.t.TempDir(), w
+		cmd.Dir = c.t.TempDir()
+		cmd.Stdout = w
 		return cmd.Run()
 	}
 	spec := images.Spec{Compression: images.GzipStored, Layers: []images.Layer{{Write: write}}, Entrypoint: entrypoint}

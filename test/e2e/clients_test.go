@@ -210,8 +210,9 @@ func TestClientsAskForMoreThanPulls(t *testing.T) {
 	var platforms []*images.Image
 	for i, architecture := range []string{"amd64", "arm64"} {
 		platforms = append(platforms, w.image(t, w.hub, "library/multi", "", images.Spec{
-			Compression: images.Gzip, Layers: images.RandomLayers(uint64(30+i), 4096),
-			Platform: v1.Platform{OS: "linux", Architecture: architecture},
+			Compression: images.Gzip,
+			Layers:      images.RandomLayers(uint64(30+i), 4096),
+			Platform:    v1.Platform{OS: "linux", Architecture: architecture},
 		}))
 	}
 	index, err := images.Index(platforms...)

@@ -20,7 +20,9 @@ func TestOnlyTheHostAndItsContainersReachTheirPort(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	hosts := w.hosts(t, "h", 3)
-	host, client, neighbour := hosts[0], hosts[1], hosts[2]
+	host := hosts[0]
+	client := hosts[1]
+	neighbour := hosts[2]
 	w.nodes(t, hosts[:1], "", "P2PD_REGISTRY_CONTAINER_PORT=5020")
 	ip := func(h *netfarm.Host, commands string) {
 		t.Helper()

@@ -29,7 +29,9 @@ type strictClient struct {
 // strictEngine returns a strictClient for the node of a host.
 func strictEngine(h *netfarm.Host) (e engine) {
 	c := &strictClient{client: h.Client()}
-	e.by, e.pull, e.push = "farm.internal", c.pull, c.push
+	e.by = "farm.internal"
+	e.pull = c.pull
+	e.push = c.push
 	e.importImage = func(_ context.Context, _ string, image *images.Image) error {
 		c.imported = image
 		return nil

@@ -66,7 +66,8 @@ func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engine
 	hosts := w.hosts(t, "h", len(engines))
 	for _, h := range hosts {
 		host := &dayHost{
-			Host: h, spec: netfarm.NodeSpec{Program: w.programs.p2pd, Seeds: hosts, Config: config.String()},
+			Host: h,
+			spec: netfarm.NodeSpec{Program: w.programs.p2pd, Seeds: hosts, Config: config.String()},
 		}
 		f.all, f.hosts = append(f.all, host), append(f.hosts, &engineHost{dayHost: host})
 	}
@@ -96,7 +97,8 @@ func dockerHost(programs string, config map[string]any) engineStarter {
 	return func(ctx context.Context, h *engineHost) error {
 		h.UsePrograms(programs)
 		d, err := h.StartDockerd(ctx, config)
-		h.flags, h.local = []string{"--engine-socket", d.Socket()}, "localhost:5000/"
+		h.flags = []string{"--engine-socket", d.Socket()}
+		h.local = "localhost:5000/"
 		h.useCLI(ctx, d.CLI)
 		return err
 	}
@@ -162,8 +164,9 @@ func containerdHost(programs string, hosts map[string]string) engineStarter {
 func (f *engineFarm) newVersion(seed uint64) *images.Image {
 	program := systemtest.Program(f.t, "./test/kube/testdata/pause")
 	image, err := images.Build(f.ctx, filepath.Join(f.farm.Dir(), "images"), images.Spec{
-		Compression: images.GzipStored, Cmd: []string{program},
-		Layers: append([]images.Layer{{Files: []string{program}}}, images.RandomLayers(seed, 4*mib)...),
+		Compression: images.GzipStored,
+		Cmd:         []string{program},
+		Layers:      append([]images.Layer{{Files: []string{program}}}, images.RandomLayers(seed, 4*mib)...),
 	})
 	f.must(err)
 	return image
@@ -230,9 +233,12 @@ func TestWarmReachesEveryEngine(t *testing.T) {
 		containerdHost(containerd2, anyRegistry),
 		containerdHost(docker26, map[string]string{"docker.io": hubToml, "quay.io": quayToml}))
 
-	onHub, onQuay, hosted := f.newVersion(1), f.newVersion(2), f.newVersion(3)
+	onHub := f.newVersion(1)
+	onQuay := f.newVersion(2)
+	hosted := f.newVersion(3)
 	index, err := images.Index(onHub, w.image(t, w.hub, "team/web", "", images.Spec{
-		Layers: images.RandomLayers(4, 4096), Platform: v1.Platform{OS: "linux", Architecture: "s390x"},
+		Layers:   images.RandomLayers(4, 4096),
+		Platform: v1.Platform{OS: "linux", Architecture: "s390x"},
 	}))
 	f.must(err)
 	w.put(t, w.hub, "team/web", "stable", index)
@@ -243,7 +249,9 @@ func TestWarmReachesEveryEngine(t *testing.T) {
 	byIndex := *onHub
 	byIndex.Digest = index.Digest
 	wanted := map[string]*images.Image{
-		"docker.io/team/web": &byIndex, "quay.io/team/web": onQuay, "farm.internal/team/web": hosted,
+		"docker.io/team/web":     &byIndex,
+		"quay.io/team/web":       onQuay,
+		"farm.internal/team/web": hosted,
 	}
 	for repo := range wanted {
 		f.operate("warm", repo+":stable", "--wait", "100%")

@@ -208,7 +208,9 @@ func (l *load) beginPhase(name string, allowed tolerance) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.phase = name
-	l.upstreamPulls, l.hostedPulls, l.triedPushes = tally{}, tally{}, tally{mayFail: allowed == pushesMayFail}
+	l.upstreamPulls = tally{}
+	l.hostedPulls = tally{}
+	l.triedPushes = tally{mayFail: allowed == pushesMayFail}
 }
 
 // counts returns a line with the counts of the phase.
@@ -315,7 +317,9 @@ func (l *load) importImage(ctx context.Context, h *dayHost) (pushed, error) {
 // newImage makes an image with one layer that no other image has.
 func (l *load) newImage(packing images.Compression, size int64) (*images.Image, error) {
 	return images.Build(l.ctx, filepath.Join(l.farm.Dir(), "images"), images.Spec{
-		Docker: true, Compression: packing, Layers: images.RandomLayers(l.seeds.Add(1), size),
+		Docker:      true,
+		Compression: packing,
+		Layers:      images.RandomLayers(l.seeds.Add(1), size),
 	})
 }
 

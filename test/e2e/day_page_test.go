@@ -93,7 +93,9 @@ func (r *pageReader) wantContainers(image *images.Image) {
 // followRolloutPage runs the examples of docs/rollouts.md. It leaves no container and no pin of Docker Hub's tag.
 func (f *engineFarm) followRolloutPage(web ...*engineHost) {
 	page, r := docpage.Read(f.t, "../../docs/rollouts.md"), f.newPageReader(web)
-	v1, v2, v3 := f.newVersion(11), f.newVersion(12), f.newVersion(13)
+	v1 := f.newVersion(11)
+	v2 := f.newVersion(12)
+	v3 := f.newVersion(13)
 	publish := func(image *images.Image) { f.put(f.t, f.hub, webRepo, "stable", image) }
 
 	publish(v1)

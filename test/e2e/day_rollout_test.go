@@ -29,7 +29,9 @@ func TestADeployment(t *testing.T) {
 	w.hub.SetReaders(webRepo, farmLogin.User)
 	f.followRolloutPage(f.hosts[0])
 
-	v1, v2, v3 := f.newVersion(1), f.newVersion(2), f.newVersion(3)
+	v1 := f.newVersion(1)
+	v2 := f.newVersion(2)
+	v3 := f.newVersion(3)
 	publish := func(image *images.Image) { w.put(t, w.hub, webRepo, "stable", image) }
 
 	publish(v1)

@@ -308,7 +308,8 @@ func (d *day) p2pctl(h *dayHost, args ...string) error {
 		return err
 	}
 	out, err := h.Run(d.ctx, netfarm.Spec{
-		Args: append([]string{d.programs.p2pctl}, args...), Env: []string{"P2PCTL_ADDRESS=" + admin.Address()},
+		Args: append([]string{d.programs.p2pctl}, args...),
+		Env:  []string{"P2PCTL_ADDRESS=" + admin.Address()},
 	})
 	if err != nil {
 		return fmt.Errorf("%w\n%s", err, out)

@@ -31,8 +31,9 @@ func TestFarmOfDockerdsPullsOnce(t *testing.T) {
 
 	t.Run("schema 2", func(t *testing.T) {
 		image := w.image(t, w.hub, "library/app", "1", images.Spec{
-			Docker: true, Compression: images.GzipStored,
-			Layers: images.RandomLayers(1, 64*mib, 32*mib, 8*mib, 100<<10),
+			Docker:      true,
+			Compression: images.GzipStored,
+			Layers:      images.RandomLayers(1, 64*mib, 32*mib, 8*mib, 100<<10),
 		})
 		pullOnAll(t, w, docker, "app:1", image)
 		checkCrossedOnce(t, w.hub, map[string]*images.Image{"library/app:1": image})
@@ -52,7 +53,8 @@ func TestFarmOfDockerdsPullsOnce(t *testing.T) {
 	t.Run("OCI", func(t *testing.T) {
 		w.hub.Reset()
 		image := w.image(t, w.hub, "team/tool", "v1.2", images.Spec{
-			Compression: images.Gzip, Layers: images.RandomLayers(2, 8*mib, 3*mib, 2048),
+			Compression: images.Gzip,
+			Layers:      images.RandomLayers(2, 8*mib, 3*mib, 2048),
 		})
 		pullOnAll(t, w, docker, "team/tool:v1.2", image)
 		checkCrossedOnce(t, w.hub, map[string]*images.Image{"team/tool:v1.2": image})
@@ -118,8 +120,9 @@ func pullOnePlatform(t *testing.T, w *world, docker []*netfarm.Docker) {
 	var platforms []*images.Image
 	for i, architecture := range []string{runtime.GOARCH, "riscv64", "s390x"} {
 		platforms = append(platforms, w.image(t, w.hub, "library/multi", "", images.Spec{
-			Compression: images.Gzip, Layers: images.RandomLayers(uint64(10+i), 4*mib),
-			Platform: v1.Platform{OS: "linux", Architecture: architecture},
+			Compression: images.Gzip,
+			Layers:      images.RandomLayers(uint64(10+i), 4*mib),
+			Platform:    v1.Platform{OS: "linux", Architecture: architecture},
 		}))
 	}
 	index, err := images.Index(platforms...)

@@ -107,8 +107,9 @@ func (k *killedFarm) pushOn(ctx context.Context, pusher int, done *acknowledged)
 	for n := 0; ctx.Err() == nil; n++ {
 		sizes := []int64{2048 + random.Int64N(3*mib), 2048 + random.Int64N(64<<10)}
 		image, err := images.Build(k.ctx, filepath.Join(k.farm.Dir(), "images"), images.Spec{
-			Docker: n%2 == 0, Compression: images.Gzip,
-			Layers: images.RandomLayers(uint64(1000*pusher+n+7000), sizes...),
+			Docker:      n%2 == 0,
+			Compression: images.Gzip,
+			Layers:      images.RandomLayers(uint64(1000*pusher+n+7000), sizes...),
 		})
 		if err != nil {
 			return err

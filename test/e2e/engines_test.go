@@ -120,8 +120,12 @@ func TestNewerEnginesPullOnce(t *testing.T) {
 		image := w.image(t, w.hub, "team/cut", "1",
 			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(83, 3*mib)})
 		w.hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: image.Layers[0].Digest.String(), Do: hub.CutAt, At: mib + 1,
-			Count: 1,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    image.Layers[0].Digest.String(),
+			Do:     hub.CutAt,
+			At:     mib + 1,
+			Count:  1,
 		})
 		pullOnce(t, "team/cut", image)
 	})
@@ -143,8 +147,9 @@ func (w *world) pullIndex(t *testing.T, clients []client) {
 	var platforms []*images.Image
 	for i, architecture := range []string{runtime.GOARCH, "s390x"} {
 		platforms = append(platforms, w.image(t, w.hub, "team/multi", "", images.Spec{
-			Compression: images.Gzip, Layers: images.RandomLayers(uint64(85+i), mib),
-			Platform: v1.Platform{OS: "linux", Architecture: architecture},
+			Compression: images.Gzip,
+			Layers:      images.RandomLayers(uint64(85+i), mib),
+			Platform:    v1.Platform{OS: "linux", Architecture: architecture},
 		}))
 	}
 	index, err := images.Index(platforms...)
@@ -185,7 +190,8 @@ func TestContainerdDoesNotBypassTheFarmUnseen(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "containerd", "ctr", containerd2+"/containerd")
 	cloud := w.upstream(t, "cloud", hub.Config{
-		Basic: true, Users: map[string]string{alice.User: alice.Password},
+		Basic:   true,
+		Users:   map[string]string{alice.User: alice.Password},
 		Private: map[string][]string{"team/app": {alice.User}},
 	}, netfarm.OneName("cloud.example"))
 	public := w.upstream(t, "public", hub.Config{}, netfarm.OneName("public.example.com"))

@@ -42,7 +42,10 @@ func TestAnEngineFallsBackWhenTheNodesUpstreamFails(t *testing.T) {
 		{"resets", hub.Fault{Do: hub.Down}},
 		// podman asks five times, as long after each other as it is told to wait.
 		{"limits", hub.Fault{
-			Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests, Wait: 2 * time.Second,
+			Kind:   hub.Manifest,
+			Do:     hub.Status,
+			Status: http.StatusTooManyRequests,
+			Wait:   2 * time.Second,
 		}},
 		{"fails", hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusInternalServerError}},
 		{"gone", hub.Fault{}}, // not there at all, from before the node's start
@@ -118,7 +121,12 @@ func TestABlobThatIsCutInTheMiddleIsResumed(t *testing.T) {
 			big := image.Layers[0]
 			const at = 3*mib + 1234
 			w.hub.MustFault(hub.Fault{
-				Kind: hub.Blob, Method: http.MethodGet, Ref: big.Digest.String(), Do: do, At: at, Count: 1,
+				Kind:   hub.Blob,
+				Method: http.MethodGet,
+				Ref:    big.Digest.String(),
+				Do:     do,
+				At:     at,
+				Count:  1,
 			})
 			hosts := w.hosts(t, "h", 1)
 			w.nodes(t, hosts, "")
@@ -142,7 +150,11 @@ func TestAnEngineWaitsForAnUpstreamThatIsSilentAtFirst(t *testing.T) {
 		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(46, 2*mib)})
 	layer := image.Layers[0]
 	w.hub.MustFault(hub.Fault{
-		Kind: hub.Blob, Method: http.MethodGet, Ref: layer.Digest.String(), Do: hub.Delay, Wait: 12 * time.Second,
+		Kind:   hub.Blob,
+		Method: http.MethodGet,
+		Ref:    layer.Digest.String(),
+		Do:     hub.Delay,
+		Wait:   12 * time.Second,
 	})
 	hosts := w.hosts(t, "h", 1)
 	w.nodes(t, hosts, "")

@@ -66,13 +66,16 @@ func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 	nodes := w.nodes(t, hosts, "", "P2PD_REGISTRY_LISTEN=127.0.0.1:5000,127.0.0.1:80")
 	hasCatalog(t, nodes...)
 	image := w.image(t, w.hub, "library/app", "1", images.Spec{
-		Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(61, 6*mib, mib, 2048),
+		Docker:      true,
+		Compression: images.Gzip,
+		Layers:      images.RandomLayers(61, 6*mib, mib, 2048),
 	})
 	var all []publisher
 	for i, h := range hosts {
 		by, registries := atNode, farmRegistry
 		if i > 0 {
-			by, registries = "farm.internal", farmByName
+			by = "farm.internal"
+			registries = farmByName
 		}
 		all = append(all, w.dockerPublisher(i, by, docker[i]))
 		all = append(all, w.toolPublishers(t, i, by, registries, h)...)
@@ -106,7 +109,8 @@ func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 
 func (w *world) dockerPublisher(i int, by string, d *netfarm.Docker) publisher {
 	return publisher{
-		name: fmt.Sprintf("docker on host %d", i+1), by: by,
+		name: fmt.Sprintf("docker on host %d", i+1),
+		by:   by,
 		push: func(ctx context.Context, image string) error {
 			if err := d.Pull(ctx, "app:1"); err != nil {
 				return err
@@ -144,7 +148,8 @@ func (w *world) toolPublishers(t *testing.T, i int, by, registries string, h *ne
 	on := fmt.Sprintf(" on host %d", i+1)
 	return []publisher{
 		{
-			name: "podman" + on, by: by,
+			name: "podman" + on,
+			by:   by,
 			push: func(ctx context.Context, image string) error {
 				if err := podman.Pull(ctx, "docker.io/library/app:1"); err != nil {
 					return err
@@ -161,7 +166,8 @@ func (w *world) toolPublishers(t *testing.T, i int, by, registries string, h *ne
 			},
 		},
 		{
-			name: "skopeo" + on, by: by,
+			name: "skopeo" + on,
+			by:   by,
 			push: func(ctx context.Context, image string) error {
 				_, err := skopeo(ctx, "copy", "--dest-tls-verify=false", "docker://docker.io/library/app:1",
 					"docker://"+image)
@@ -178,7 +184,8 @@ func (w *world) toolPublishers(t *testing.T, i int, by, registries string, h *ne
 			},
 		},
 		{
-			name: "crane" + on, by: by,
+			name: "crane" + on,
+			by:   by,
 			push: func(ctx context.Context, image string) error {
 				_, err := crane(ctx, "copy", "--insecure", "127.0.0.1:5000/library/app:1", image)
 				return err
@@ -202,7 +209,8 @@ func containerdPublisher(daemon *netfarm.Containerd) publisher {
 	const namespace = "farm"
 	registries := map[string]string{"docker.io": hubToml, "farm.internal": farmToml}
 	return publisher{
-		name: "containerd", by: "farm.internal",
+		name: "containerd",
+		by:   "farm.internal",
 		push: func(ctx context.Context, image string) error {
 			if err := daemon.Pull(ctx, namespace, registries, "docker.io/library/app:1"); err != nil {
 				return err

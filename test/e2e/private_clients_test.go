@@ -70,7 +70,8 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 			return ctrPull(ctx, daemon, who, image)
 		}},
 		{
-			name: "podman", byFarm: bearer,
+			name:   "podman",
+			byFarm: bearer,
 			pull: func(
 				ctx context.Context, who netfarm.Credentials, image string,
 			) (string, error) {
@@ -83,7 +84,8 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 			return podmanPull(ctx, h, podman, who, image, "docker.io")
 		}},
 		{
-			name: "skopeo", byFarm: bearer,
+			name:   "skopeo",
+			byFarm: bearer,
 			pull: func(
 				ctx context.Context, who netfarm.Credentials, image string,
 			) (string, error) {
@@ -103,7 +105,9 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 			return skopeoCopy(ctx, h, podman, image, "--src-creds", who.User+":"+who.Password)
 		}},
 		{
-			name: "crane", byFarm: true, password: !bearer,
+			name:     "crane",
+			byFarm:   true,
+			password: !bearer,
 			pull: func(
 				ctx context.Context, who netfarm.Credentials, image string,
 			) (string, error) {
@@ -211,7 +215,8 @@ func (f *privateFarm) orasCopy(
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(ca)
 	transport := &http.Transport{
-		TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}, DisableKeepAlives: true,
+		TLSClientConfig:   &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12},
+		DisableKeepAlives: true,
 		DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 			name, port, err := net.SplitHostPort(address)
 			if err != nil {

@@ -52,7 +52,8 @@ func (w *world) recorder(t *testing.T, h *netfarm.Host) *recorder {
 		Rewrite: func(r *httputil.ProxyRequest) {
 			r.Out.URL.Scheme, r.Out.URL.Host, r.Out.Host = "http", behindRecorder, r.In.Host
 		},
-		Transport: transport, FlushInterval: -1,
+		Transport:     transport,
+		FlushInterval: -1,
 	}
 	server := &http.Server{Handler: noted.record(proxy)}
 	served := make(chan error, 1)
@@ -74,7 +75,9 @@ func (w *recorder) record(next http.Handler) http.Handler {
 		defer w.open.RUnlock()
 		counted := &countingWriter{ResponseWriter: to}
 		e := exchange{
-			method: r.Method, uri: r.URL.RequestURI(), secret: strings.Join(r.Header.Values("Authorization"), ", "),
+			method: r.Method,
+			uri:    r.URL.RequestURI(),
+			secret: strings.Join(r.Header.Values("Authorization"), ", "),
 		}
 		defer func() {
 			e.status, e.bytes, e.challenge = counted.status, counted.bytes, counted.Header().Get("WWW-Authenticate")

@@ -21,7 +21,9 @@ func (s *shell) startDocker(programs string) {
 	dir := s.h.Dir()
 	s.run("echo {} >/etc/docker/daemon.json")
 	d, err := s.h.Start(s.w.ctx, netfarm.Spec{
-		Binds: s.binds, OwnPIDs: true, Env: []string{"SSL_CERT_FILE=/dev/null"},
+		Binds:   s.binds,
+		OwnPIDs: true,
+		Env:     []string{"SSL_CERT_FILE=/dev/null"},
 		Args: []string{
 			"dockerd", "--data-root", dir + "/data-root", "--exec-root", dir + "/x", "--pidfile", dir + "/pid",
 			"--host", "unix://" + dir + "/d.sock", "--bridge=none", "--iptables=false", "--ip6tables=false",

@@ -28,7 +28,10 @@ func TestARestartFailsNoPull(t *testing.T) {
 		t.Fatal(err)
 	}
 	spec := netfarm.NodeSpec{
-		Program: w.programs.p2pd, Seeds: hosts[:1], Token: token, Socket: w.registrySocket(t, host),
+		Program: w.programs.p2pd,
+		Seeds:   hosts[:1],
+		Token:   token,
+		Socket:  w.registrySocket(t, host),
 	}
 	agent, err := host.StartNode(w.ctx, spec)
 	if err != nil {

@@ -49,7 +49,8 @@ func (s *shell) program(name, script string) {
 // try runs a script. It fails when a command fails, or the output does not match all patterns.
 func (s *shell) try(ctx context.Context, script string, patterns ...string) error {
 	out, err := s.h.Run(ctx, netfarm.Spec{
-		Binds: s.binds, Args: []string{"sh", "-ec", "export REAL=$PATH PATH=$HOME/bin; exec 2>&1\n" + script},
+		Binds: s.binds,
+		Args:  []string{"sh", "-ec", "export REAL=$PATH PATH=$HOME/bin; exec 2>&1\n" + script},
 	})
 	for _, pattern := range patterns {
 		if err == nil && !regexp.MustCompile("(?m)"+pattern).MatchString(out) {

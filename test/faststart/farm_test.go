@@ -129,8 +129,10 @@ func (f *farm) addHost(t *testing.T, name string) *netfarm.Host {
 func (f *farm) nodeSpec(t *testing.T, token string) netfarm.NodeSpec {
 	t.Helper()
 	return netfarm.NodeSpec{
-		Program: systemtest.Program(t, "./cmd/p2pd"), Seeds: []*netfarm.Host{f.server}, Token: token,
-		Config: fmt.Sprintf("upstreams: {docker.io: {auth_realm: %q}}", f.hub.TokenURL()),
+		Program: systemtest.Program(t, "./cmd/p2pd"),
+		Seeds:   []*netfarm.Host{f.server},
+		Token:   token,
+		Config:  fmt.Sprintf("upstreams: {docker.io: {auth_realm: %q}}", f.hub.TokenURL()),
 	}
 }
 

@@ -39,7 +39,8 @@ func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayer
 	}
 	spec := netfarm.EngineSpec{Programs: f.docker}
 	if originals != "" {
-		spec.P2pengine, spec.OriginalLayers = f.cfg.P2pengine, originals
+		spec.P2pengine = f.cfg.P2pengine
+		spec.OriginalLayers = originals
 	}
 	if h.engine, err = h.host.StartEngine(ctx, spec); err != nil {
 		return nil, err
@@ -98,9 +99,11 @@ func (h *Host) Run(ctx context.Context) (Run, error) {
 	}
 	_, err = h.engine.Docker.CLI(ctx, "rm", "--force", container)
 	return Run{
-		Pull: created.Sub(began).Seconds(), Start: program.Began - float64(created.UnixMicro())/1e6,
-		Program: program.Ready - program.Began,
-		CPU:     after.since(before), MountedLayers: len(mounted),
+		Pull:          created.Sub(began).Seconds(),
+		Start:         program.Began - float64(created.UnixMicro())/1e6,
+		Program:       program.Ready - program.Began,
+		CPU:           after.since(before),
+		MountedLayers: len(mounted),
 	}, err
 }
 

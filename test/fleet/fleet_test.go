@@ -163,7 +163,9 @@ func (f *fleet) newTokens() {
 func (f *fleet) newHost(r role) *host {
 	f.created++
 	h := &host{
-		role: r, name: fmt.Sprintf("%s-%d", strings.TrimSuffix(string(r), ".token"), f.created), ip: loopback.Host(),
+		role: r,
+		name: fmt.Sprintf("%s-%d", strings.TrimSuffix(string(r), ".token"), f.created),
+		ip:   loopback.Host(),
 	}
 	h.dir = filepath.Join(f.dir, h.name)
 	h.p2pctlPath = systemtest.Program(f.t, "./cmd/p2pctl")
@@ -314,7 +316,8 @@ func (h *host) p2pctl(ctx context.Context, input string, args ...string) (string
 	defer cancel()
 	cmd := exec.CommandContext(ctx, h.p2pctlPath, append(args, "--socket", h.dir+"/socket")...)
 	var problems strings.Builder
-	cmd.Stdin, cmd.Stderr = strings.NewReader(input), &problems
+	cmd.Stdin = strings.NewReader(input)
+	cmd.Stderr = &problems
 	out, err := cmd.Output()
 	if err != nil {
 		err = fmt.Errorf("p2pctl %s on %s: %w\n%s%s", strings.Join(args, " "), h.name, err, out, &problems)

@@ -74,8 +74,9 @@ func TestPasswordsCanBeChanged(t *testing.T) {
 
 func TestARegistryWithBasicAuthentication(t *testing.T) {
 	h := start(t, hub.Config{
-		Users: map[string]string{"ann": "secret", "bob": "word"}, Private: map[string][]string{"team/app": {"ann"}},
-		Basic: true,
+		Users:   map[string]string{"ann": "secret", "bob": "word"},
+		Private: map[string][]string{"team/app": {"ann"}},
+		Basic:   true,
 	})
 	random(t, h, "team/app", "1", 5000)
 	random(t, h, "library/app", "1", 5000)
@@ -103,8 +104,10 @@ func TestARegistryWithBasicAuthentication(t *testing.T) {
 func TestPrivateRepositoriesMayBeHidden(t *testing.T) {
 	for _, basic := range []bool{false, true} {
 		h := start(t, hub.Config{
-			Users: map[string]string{"ann": "secret", "bob": "word"}, Private: map[string][]string{"team/app": {"ann"}},
-			Basic: basic, Hide: true,
+			Users:   map[string]string{"ann": "secret", "bob": "word"},
+			Private: map[string][]string{"team/app": {"ann"}},
+			Basic:   basic,
+			Hide:    true,
 		})
 		random(t, h, "team/app", "1", 5000)
 		c := newClient(t, h)
@@ -153,11 +156,16 @@ func TestIdentityTokensAreAccepted(t *testing.T) {
 	random(t, h, "team/app", "1", 5000)
 	c := newClient(t, h)
 	for token, want := range map[string]int{
-		h.IdentityToken("ann"): 200, h.IdentityToken("eve"): 401, h.IdentityToken("ann") + "x": 401, "": 401,
+		h.IdentityToken("ann"):       200,
+		h.IdentityToken("eve"):       401,
+		h.IdentityToken("ann") + "x": 401,
+		"":                           401,
 	} {
 		resp, err := c.http.PostForm(h.TokenURL(), url.Values{
-			"grant_type": {"refresh_token"}, "refresh_token": {token}, "service": {"registry.docker.io"},
-			"scope": {teamScope},
+			"grant_type":    {"refresh_token"},
+			"refresh_token": {token},
+			"service":       {"registry.docker.io"},
+			"scope":         {teamScope},
 		})
 		if err != nil {
 			t.Fatal(err)

@@ -19,8 +19,9 @@ func (h *Hub) openAdmin() error {
 	}
 	h.adminAddr = ln.Addr()
 	h.admin = &http.Server{
-		Handler: h.AdminHandler(), ReadHeaderTimeout: time.Minute,
-		ErrorLog: slog.NewLogLogger(slog.DiscardHandler, slog.LevelError),
+		Handler:           h.AdminHandler(),
+		ReadHeaderTimeout: time.Minute,
+		ErrorLog:          slog.NewLogLogger(slog.DiscardHandler, slog.LevelError),
 	}
 	h.wg.Go(func() { _ = h.admin.Serve(ln) })
 	return nil

@@ -117,7 +117,8 @@ func (h *Hub) cdnRequest(r *http.Request) (q request, problem string) {
 	if len(parts) != 4 || (r.Method != http.MethodGet && r.Method != http.MethodHead) {
 		return q, "AccessDenied"
 	}
-	q.repo, q.ref = v.Get("repo"), parts[0]+":"+parts[2]
+	q.repo = v.Get("repo")
+	q.ref = parts[0] + ":" + parts[2]
 	signature := v.Get("signature")
 	v.Del("signature")
 	if !hmac.Equal([]byte(h.mac(r.URL.Path+"?"+v.Encode())), []byte(signature)) {

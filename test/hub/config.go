@@ -56,15 +56,21 @@ func (c Config) withDefaults() Config {
 func (c Config) Validate() error {
 	var errs []error
 	for key, text := range map[string]string{
-		"RegistryURL": c.RegistryURL, "AuthURL": c.AuthURL, "CDNURL": c.CDNURL, "Backend": c.Backend,
+		"RegistryURL": c.RegistryURL,
+		"AuthURL":     c.AuthURL,
+		"CDNURL":      c.CDNURL,
+		"Backend":     c.Backend,
 	} {
 		if err := validURL(text); err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", key, err))
 		}
 	}
 	for key, n := range map[string]int64{
-		"TokenTTL": int64(c.TokenTTL), "RedirectTTL": int64(c.RedirectTTL), "PullWindow": int64(c.PullWindow),
-		"PullLimit": int64(c.PullLimit), "Rate": c.Rate,
+		"TokenTTL":    int64(c.TokenTTL),
+		"RedirectTTL": int64(c.RedirectTTL),
+		"PullWindow":  int64(c.PullWindow),
+		"PullLimit":   int64(c.PullLimit),
+		"Rate":        c.Rate,
 	} {
 		if n < 0 {
 			errs = append(errs, fmt.Errorf("%s: %d is below 0", key, n))
@@ -83,9 +89,13 @@ func (c Config) Validate() error {
 // Default returns the default configuration, whose timeouts match Docker Hub's.
 func Default() Config {
 	return Config{
-		Listen: "127.0.0.1:0", AuthListen: "127.0.0.1:0", CDNListen: "127.0.0.1:0",
-		Service: "registry.docker.io", TokenTTL: 300 * time.Second, RedirectTTL: 10 * time.Minute,
-		PullWindow: 6 * time.Hour,
+		Listen:      "127.0.0.1:0",
+		AuthListen:  "127.0.0.1:0",
+		CDNListen:   "127.0.0.1:0",
+		Service:     "registry.docker.io",
+		TokenTTL:    300 * time.Second,
+		RedirectTTL: 10 * time.Minute,
+		PullWindow:  6 * time.Hour,
 	}
 }
 

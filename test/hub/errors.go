@@ -12,7 +12,9 @@ func writeError(w http.ResponseWriter, status int, code, message string) {
 
 func writeErrorDetail(w http.ResponseWriter, status int, code, message string, detail any) {
 	writeJSON(w, status, map[string]any{"errors": []map[string]any{{
-		"code": code, "message": message, "detail": detail,
+		"code":    code,
+		"message": message,
+		"detail":  detail,
 	}}})
 }
 

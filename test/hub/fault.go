@@ -12,9 +12,19 @@ import (
 
 func (f Fault) wire(id string) wireFault {
 	w := wireFault{
-		ID: id, Kind: f.Kind, Method: f.Method, Repo: f.Repo, Ref: f.Ref, Count: f.Count,
-		From: f.From, Anonymous: f.Anonymous,
-		Do: f.Do, At: f.At, Rate: f.Rate, Status: f.Status, URL: f.URL,
+		ID:        id,
+		Kind:      f.Kind,
+		Method:    f.Method,
+		Repo:      f.Repo,
+		Ref:       f.Ref,
+		Count:     f.Count,
+		From:      f.From,
+		Anonymous: f.Anonymous,
+		Do:        f.Do,
+		At:        f.At,
+		Rate:      f.Rate,
+		Status:    f.Status,
+		URL:       f.URL,
 	}
 	if f.Wait != 0 {
 		w.Wait = f.Wait.String()
@@ -118,9 +128,18 @@ func (f *Fault) UnmarshalJSON(raw []byte) error {
 		return err
 	}
 	*f = Fault{
-		Kind: w.Kind, Method: w.Method, Repo: w.Repo, Ref: w.Ref, Count: w.Count,
-		From: w.From, Anonymous: w.Anonymous,
-		Do: w.Do, At: w.At, Rate: w.Rate, Status: w.Status, URL: w.URL,
+		Kind:      w.Kind,
+		Method:    w.Method,
+		Repo:      w.Repo,
+		Ref:       w.Ref,
+		Count:     w.Count,
+		From:      w.From,
+		Anonymous: w.Anonymous,
+		Do:        w.Do,
+		At:        w.At,
+		Rate:      w.Rate,
+		Status:    w.Status,
+		URL:       w.URL,
 	}
 	if w.Wait == "" {
 		return nil

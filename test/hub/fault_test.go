@@ -67,7 +67,12 @@ func TestStatusBurstsEndAfterTheirCount(t *testing.T) {
 	h, c, path, _ := faulty(t, hub.Config{})
 	h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: 500, Count: 2})
 	h.MustFault(hub.Fault{
-		Kind: hub.Manifest, Method: "GET", Do: hub.Status, Status: 429, Wait: 7 * time.Second, Count: 1,
+		Kind:   hub.Manifest,
+		Method: "GET",
+		Do:     hub.Status,
+		Status: 429,
+		Wait:   7 * time.Second,
+		Count:  1,
 	})
 	h.MustFault(hub.Fault{Kind: hub.Manifest, Method: "HEAD", Do: hub.Status, Status: 405})
 	c.want(c.do("GET", path), 500)

@@ -50,8 +50,11 @@ type Hub struct {
 // invalid or an address is unavailable. Start takes ownership of any listeners in cfg and closes them if it fails.
 func Start(cfg Config) (*Hub, error) {
 	h := &Hub{
-		cfg: cfg.withDefaults(), referrers: newReferrers(), accounts: newAccounts(cfg), stats: newCounters(),
-		key: make([]byte, 32),
+		cfg:       cfg.withDefaults(),
+		referrers: newReferrers(),
+		accounts:  newAccounts(cfg),
+		stats:     newCounters(),
+		key:       make([]byte, 32),
 	}
 	_, _ = rand.Read(h.key) // never fails
 	if err := h.open(); err != nil {

@@ -127,7 +127,8 @@ func TestTokensAndRedirectsExpire(t *testing.T) {
 		t.Errorf("an expired token is told %q; want invalid_token", r.header.Get("WWW-Authenticate"))
 	}
 	for name, target := range map[string]string{
-		"expired": expired, "changed": strings.Replace(valid, "repo=library", "repo=librarz", 1),
+		"expired": expired,
+		"changed": strings.Replace(valid, "repo=library", "repo=librarz", 1),
 	} {
 		resp, err := c.http.Get(target)
 		if err != nil {
@@ -321,7 +322,8 @@ func TestTLSServesAllThree(t *testing.T) {
 	image := random(t, h, "library/app", "1", 3<<20)
 	c := newClient(t, h)
 	transport := c.http.Transport.(*http.Transport)
-	transport.TLSClientConfig, transport.ForceAttemptHTTP2 = trust(t, ca), true
+	transport.TLSClientConfig = trust(t, ca)
+	transport.ForceAttemptHTTP2 = true
 	c.login("", "", "repository:library/app:pull")
 	r := c.want(c.do("GET", "/v2/library/app/blobs/"+image.Layers[0].Digest.String()), 200)
 	if !bytes.Equal(r.body, fileOf(t, image.Layers[0])) {

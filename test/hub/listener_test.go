@@ -48,8 +48,11 @@ func TestTheTokenServiceAcceptsOAuth2Forms(t *testing.T) {
 	c := newClient(t, h)
 	for password, status := range map[string]int{"secret": 200, "wrong": 401} {
 		resp, err := c.http.PostForm(h.TokenURL(), url.Values{
-			"grant_type": {"password"}, "username": {"ann"}, "password": {password},
-			"service": {"registry.docker.io"}, "scope": {"repository:team/app:pull"},
+			"grant_type": {"password"},
+			"username":   {"ann"},
+			"password":   {password},
+			"service":    {"registry.docker.io"},
+			"scope":      {"repository:team/app:pull"},
 		})
 		if err != nil {
 			t.Fatal(err)

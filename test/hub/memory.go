@@ -38,7 +38,10 @@ func (nopCloser) Close() error { return nil }
 
 func newMemory(dir string) *memory {
 	return &memory{
-		dir: dir, blobs: map[digest.Digest]*blob{}, repos: map[string]*repository{}, uploads: map[string]*upload{},
+		dir:     dir,
+		blobs:   map[digest.Digest]*blob{},
+		repos:   map[string]*repository{},
+		uploads: map[string]*upload{},
 	}
 }
 
@@ -65,7 +68,8 @@ func (m *memory) putManifest(repo, reference, mediaType string, raw []byte) (dig
 		if named.Algorithm().FromBytes(raw) != named {
 			return "", fmt.Errorf("put manifest %s: its bytes are of %s", named, d)
 		}
-		d, tag = named, ""
+		d = named
+		tag = ""
 	}
 	if mediaType == "" {
 		return "", errors.New("put manifest: no media type")
@@ -132,7 +136,9 @@ func (m *memory) repo(name string) *repository {
 	r := m.repos[name]
 	if r == nil {
 		r = &repository{
-			blobs: map[digest.Digest]bool{}, manifests: map[digest.Digest]manifest{}, tags: map[string]digest.Digest{},
+			blobs:     map[digest.Digest]bool{},
+			manifests: map[digest.Digest]manifest{},
+			tags:      map[string]digest.Digest{},
 		}
 		m.repos[name] = r
 	}

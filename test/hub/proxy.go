@@ -21,7 +21,10 @@ func newProxy(backend string) *proxy {
 		panic("backend URL: " + err.Error()) // unreachable: Validate has checked the URL
 	}
 	p := &proxy{transport: &http.Transport{
-		MaxIdleConnsPerHost: 64, DisableCompression: true, ReadBufferSize: 256 << 10, WriteBufferSize: 256 << 10,
+		MaxIdleConnsPerHost: 64,
+		DisableCompression:  true,
+		ReadBufferSize:      256 << 10,
+		WriteBufferSize:     256 << 10,
 	}}
 	p.ReverseProxy = httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) {

@@ -20,7 +20,9 @@ func (s *referrers) serve(w http.ResponseWriter, r *http.Request, q request) {
 	}
 	wanted := r.URL.Query().Get("artifactType")
 	index := v1.Index{
-		Versioned: specs.Versioned{SchemaVersion: 2}, MediaType: v1.MediaTypeImageIndex, Manifests: []v1.Descriptor{},
+		Versioned: specs.Versioned{SchemaVersion: 2},
+		MediaType: v1.MediaTypeImageIndex,
+		Manifests: []v1.Descriptor{},
 	}
 	s.mu.Lock()
 	for _, d := range s.bySubject[q.repo+"@"+q.ref] {
@@ -84,6 +86,10 @@ func (s *referrers) record(repo, mediaType string, d digest.Digest, raw []byte) 
 		}
 	}
 	s.bySubject[key] = append(s.bySubject[key], v1.Descriptor{
-		MediaType: mediaType, ArtifactType: artifactType, Digest: d, Size: int64(len(raw)), Annotations: m.Annotations,
+		MediaType:    mediaType,
+		ArtifactType: artifactType,
+		Digest:       d,
+		Size:         int64(len(raw)),
+		Annotations:  m.Annotations,
 	})
 }

@@ -58,7 +58,8 @@ func FuzzRequest(f *testing.F) {
 	f.Add("PUT", "/v2/a/manifests/"+d.String(), "", "Bearer ..")
 	f.Fuzz(func(t *testing.T, method, path, query, authorization string) {
 		r := httptest.NewRequest(http.MethodGet, "/", strings.NewReader(""))
-		r.Method, r.URL = method, &url.URL{Path: path, RawQuery: query}
+		r.Method = method
+		r.URL = &url.URL{Path: path, RawQuery: query}
 		r.Header.Set("Authorization", authorization)
 		w := httptest.NewRecorder()
 		h.endpoints[registryEndpoint].serveHTTP(w, r)

@@ -119,8 +119,13 @@ func (h *Hub) authenticate(r *http.Request) (string, error) {
 func (h *Hub) issueToken(user string, scopes []string) tokenResponse {
 	issued := time.Now().UTC()
 	c := claims{
-		Issuer: "auth.docker.io", User: user, ID: rand.Text(), Audience: h.cfg.Service,
-		Issued: issued.Unix(), Expires: issued.Add(h.cfg.TokenTTL).Unix(), Epoch: h.accounts.currentEpoch(),
+		Issuer:   "auth.docker.io",
+		User:     user,
+		ID:       rand.Text(),
+		Audience: h.cfg.Service,
+		Issued:   issued.Unix(),
+		Expires:  issued.Add(h.cfg.TokenTTL).Unix(),
+		Epoch:    h.accounts.currentEpoch(),
 	}
 	for _, text := range scopes {
 		for scope := range strings.FieldsSeq(text) {
@@ -131,8 +136,11 @@ func (h *Hub) issueToken(user string, scopes []string) tokenResponse {
 	}
 	token := h.signToken(c)
 	return tokenResponse{
-		Token: token, AccessToken: token, Scope: strings.Join(scopes, " "),
-		ExpiresIn: int(h.cfg.TokenTTL / time.Second), IssuedAt: issued,
+		Token:       token,
+		AccessToken: token,
+		Scope:       strings.Join(scopes, " "),
+		ExpiresIn:   int(h.cfg.TokenTTL / time.Second),
+		IssuedAt:    issued,
 	}
 }
 
@@ -231,7 +239,10 @@ func (h *Hub) challenge(w http.ResponseWriter, r *http.Request, q request, probl
 	if q.repo != "" {
 		text += fmt.Sprintf(",scope=%q", "repository:"+q.repo+":"+strings.Join(q.actions(), ","))
 		detail = []map[string]string{{
-			"Type": "repository", "Class": "", "Name": q.repo, "Action": strings.Join(q.actions(), ","),
+			"Type":   "repository",
+			"Class":  "",
+			"Name":   q.repo,
+			"Action": strings.Join(q.actions(), ","),
 		}}
 	}
 	if problem != "" {

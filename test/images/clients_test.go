@@ -33,8 +33,10 @@ func TestSystemSkopeoTakesEveryForm(t *testing.T) {
 		"ociplain":     {Layers: layers, Platform: amd},
 		"ocizstd":      {Layers: layers, Compression: images.Zstd, Platform: amd},
 		"files": {
-			Layers: []images.Layer{{Files: []string{"/etc/os-release", "/etc/hostname"}}}, Docker: true,
-			Compression: images.Gzip, Platform: amd,
+			Layers:      []images.Layer{{Files: []string{"/etc/os-release", "/etc/hostname"}}},
+			Docker:      true,
+			Compression: images.Gzip,
+			Platform:    amd,
 		},
 	} {
 		image, err := images.Build(t.Context(), dir, spec)

@@ -185,8 +185,11 @@ func Assemble(dir string, spec Spec, layers []Blob) (*Image, error) {
 	}
 	config.MediaType = f.config
 	m := v1.Manifest{
-		Versioned: specs.Versioned{SchemaVersion: 2}, MediaType: f.manifest,
-		Config: config.Descriptor, Layers: descriptors(layers), Annotations: spec.Annotations,
+		Versioned:   specs.Versioned{SchemaVersion: 2},
+		MediaType:   f.manifest,
+		Config:      config.Descriptor,
+		Layers:      descriptors(layers),
+		Annotations: spec.Annotations,
 	}
 	image, err := finish(f.manifest, m)
 	if err != nil {
@@ -234,14 +237,19 @@ func Artifact(dir string, subject *Image, artifactType, mediaType string, data [
 	blob.MediaType = mediaType
 	about := v1.Descriptor{MediaType: subject.MediaType, Digest: subject.Digest, Size: subject.Size}
 	image, err := finish(v1.MediaTypeImageManifest, v1.Manifest{
-		Versioned: specs.Versioned{SchemaVersion: 2}, MediaType: v1.MediaTypeImageManifest,
-		ArtifactType: artifactType, Config: empty.Descriptor, Layers: []v1.Descriptor{blob.Descriptor}, Subject: &about,
+		Versioned:    specs.Versioned{SchemaVersion: 2},
+		MediaType:    v1.MediaTypeImageManifest,
+		ArtifactType: artifactType,
+		Config:       empty.Descriptor,
+		Layers:       []v1.Descriptor{blob.Descriptor},
+		Subject:      &about,
 	})
 	if err != nil {
 		return nil, err
 	}
 	image.ArtifactType = artifactType
-	image.Config, image.Layers = empty, []Blob{blob}
+	image.Config = empty
+	image.Layers = []Blob{blob}
 	return image, nil
 }
 
@@ -252,7 +260,8 @@ func Attestation(dir string, subject *Image) (*Image, error) {
 	if err != nil {
 		return nil, err
 	}
-	statement.MediaType, statement.DiffID = "application/vnd.in-toto+json", statement.Digest
+	statement.MediaType = "application/vnd.in-toto+json"
+	statement.DiffID = statement.Digest
 	image, err := Assemble(dir, Spec{Platform: v1.Platform{OS: "unknown", Architecture: "unknown"}}, []Blob{statement})
 	if err != nil {
 		return nil, err
@@ -300,12 +309,17 @@ type format struct {
 func formatOf(docker bool) format {
 	if docker {
 		return format{DockerManifest, DockerConfig, map[Compression]string{
-			Plain: DockerLayer, Gzip: DockerLayerGzip, GzipStored: DockerLayerGzip, Zstd: DockerLayerZstd,
+			Plain:      DockerLayer,
+			Gzip:       DockerLayerGzip,
+			GzipStored: DockerLayerGzip,
+			Zstd:       DockerLayerZstd,
 		}}
 	}
 	return format{v1.MediaTypeImageManifest, v1.MediaTypeImageConfig, map[Compression]string{
-		Plain: v1.MediaTypeImageLayer, Gzip: v1.MediaTypeImageLayerGzip,
-		GzipStored: v1.MediaTypeImageLayerGzip, Zstd: v1.MediaTypeImageLayerZstd,
+		Plain:      v1.MediaTypeImageLayer,
+		Gzip:       v1.MediaTypeImageLayerGzip,
+		GzipStored: v1.MediaTypeImageLayerGzip,
+		Zstd:       v1.MediaTypeImageLayerZstd,
 	}}
 }
 
@@ -331,10 +345,13 @@ func platformOf(spec Spec) v1.Platform {
 func writeConfig(dir string, spec Spec, layers []Blob) (Blob, error) {
 	created := time.Unix(0, 0).UTC()
 	config := v1.Image{
-		Created: &created, Platform: platformOf(spec),
+		Created:  &created,
+		Platform: platformOf(spec),
 		Config: v1.ImageConfig{
-			Entrypoint: spec.Entrypoint, Cmd: spec.Cmd, Labels: spec.Labels,
-			Env: []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin"},
+			Entrypoint: spec.Entrypoint,
+			Cmd:        spec.Cmd,
+			Labels:     spec.Labels,
+			Env:        []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin"},
 		},
 		RootFS: v1.RootFS{Type: "layers", DiffIDs: []digest.Digest{}},
 	}

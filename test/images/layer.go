@@ -169,8 +169,11 @@ func tarRandom(ctx context.Context, w io.Writer, l Layer) error {
 	}
 	t := tar.NewWriter(w)
 	header := &tar.Header{
-		Name: fmt.Sprintf("data/random-%d", l.Seed), Mode: 0o644, Size: content,
-		ModTime: time.Unix(0, 0), Format: tar.FormatGNU,
+		Name:    fmt.Sprintf("data/random-%d", l.Seed),
+		Mode:    0o644,
+		Size:    content,
+		ModTime: time.Unix(0, 0),
+		Format:  tar.FormatGNU,
 	}
 	if err := t.WriteHeader(header); err != nil {
 		return err
@@ -278,7 +281,8 @@ func tarFile(t *tar.Writer, path string) error {
 	if info.IsDir() {
 		header.Name += "/"
 	}
-	header.Uname, header.Gname = "", ""
+	header.Uname = ""
+	header.Gname = ""
 	if err := t.WriteHeader(header); err != nil {
 		return err
 	}

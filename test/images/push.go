@@ -165,7 +165,8 @@ func (p *pusher) do(
 		if req.Body, err = open(); err != nil {
 			return nil, err
 		}
-		req.GetBody, req.ContentLength = open, size
+		req.GetBody = open
+		req.ContentLength = size
 		req.Header.Set("Content-Type", mediaType)
 	}
 	resp, err := p.client.Do(req)

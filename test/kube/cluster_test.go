@@ -148,9 +148,10 @@ func (c *cluster) startControlPlane(t *testing.T) {
 	key, err := x509.MarshalPKCS8PrivateKey(config.Certificates[0].PrivateKey)
 	must(t, err)
 	writeFiles(t, c.control.Dir(), map[string]string{
-		"tls.crt":    string(authority),
-		"tls.key":    string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})),
-		"tokens.csv": "admin,admin,0,system:masters\n", ".kube/config": c.kubeconfig(),
+		"tls.crt":      string(authority),
+		"tls.key":      string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})),
+		"tokens.csv":   "admin,admin,0,system:masters\n",
+		".kube/config": c.kubeconfig(),
 	})
 	c.api = clientAt(t, c.control, apiAddress, authority)
 
@@ -328,7 +329,9 @@ func (c *cluster) boot(t *testing.T, name string) {
 	n := c.nodes[name]
 	var err error
 	n.init, err = n.Start(t.Context(), netfarm.Spec{
-		Name: "node", Args: []string{"sh", absolute(t, "testdata/node.sh"), "join", name}, OwnPIDs: true,
+		Name:    "node",
+		Args:    []string{"sh", absolute(t, "testdata/node.sh"), "join", name},
+		OwnPIDs: true,
 		Env: []string{
 			"CGROUPS=" + strings.Join(c.cgroups(name), " "), "KUBELET_ARGS=" + strings.Join(n.kubeletArgs, " "),
 		},

@@ -33,7 +33,9 @@ func serveDNS(t *testing.T, host *netfarm.Host, resolve resolver) {
 			if m.Unpack(packet[:n]) != nil || len(m.Questions) != 1 {
 				continue
 			}
-			m.Response, m.RecursionAvailable, m.Additionals = true, true, nil
+			m.Response = true
+			m.RecursionAvailable = true
+			m.Additionals = nil
 			q, from := m.Questions[0], netip.MustParseAddrPort(client.String()).Addr()
 			addresses, ok := resolve(t.Context(), from, strings.TrimSuffix(q.Name.String(), "."))
 			if !ok {

@@ -74,7 +74,9 @@ func repository(t *testing.T, name string, client *http.Client, who auth.Credent
 	repo, err := remote.NewRepository(name)
 	must(t, err)
 	repo.Client = &auth.Client{
-		Client: client, Cache: auth.NewCache(), Credential: auth.StaticCredential(repo.Reference.Host(), who),
+		Client:     client,
+		Cache:      auth.NewCache(),
+		Credential: auth.StaticCredential(repo.Reference.Host(), who),
 	}
 	return repo
 }

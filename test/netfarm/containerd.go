@@ -35,8 +35,10 @@ func (c *Containerd) start(ctx context.Context, settings string, binds map[strin
 		return err
 	}
 	c.Process, err = c.host.Start(ctx, Spec{
-		Args: slices.Concat(c.wrapper, []string{"containerd", "--config", file}), Name: "containerd", OwnPIDs: true,
-		Binds: binds,
+		Args:    slices.Concat(c.wrapper, []string{"containerd", "--config", file}),
+		Name:    "containerd",
+		OwnPIDs: true,
+		Binds:   binds,
 		Ready: func(ctx context.Context) error {
 			_, err := c.CLI(ctx, "version")
 			return err

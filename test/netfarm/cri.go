@@ -88,7 +88,8 @@ func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id strin
 	pod := &cri.PodSandboxConfig{
 		Metadata: &cri.PodSandboxMetadata{Name: "pod", Namespace: "default", Uid: rand.Text()},
 		Linux: &cri.LinuxPodSandboxConfig{
-			CgroupParent: cgroup, SecurityContext: &cri.LinuxSandboxSecurityContext{NamespaceOptions: onHost},
+			CgroupParent:    cgroup,
+			SecurityContext: &cri.LinuxSandboxSecurityContext{NamespaceOptions: onHost},
 		},
 	}
 	err = withCRI(c.address, func(client criClient) error {
@@ -97,9 +98,11 @@ func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id strin
 			return err
 		}
 		created, err := client.CreateContainer(ctx, &cri.CreateContainerRequest{
-			PodSandboxId: sandbox.GetPodSandboxId(), SandboxConfig: pod,
+			PodSandboxId:  sandbox.GetPodSandboxId(),
+			SandboxConfig: pod,
 			Config: &cri.ContainerConfig{
-				Metadata: &cri.ContainerMetadata{Name: "main"}, Image: &cri.ImageSpec{Image: image},
+				Metadata: &cri.ContainerMetadata{Name: "main"},
+				Image:    &cri.ImageSpec{Image: image},
 			},
 		})
 		if err != nil {

@@ -26,8 +26,11 @@ func (h *Host) Delay(ctx context.Context, roundTrip time.Duration, bitsPerSecond
 	err := h.inside(func() (err error) {
 		for key, value := range map[string]string{
 			// Forward packets relayed through the tun device, even though they have a local source address.
-			"ip_forward": "1", "conf/all/accept_local": "1",
-			"conf/all/rp_filter": "0", "conf/default/rp_filter": "0", "conf/eth0/rp_filter": "0",
+			"ip_forward":             "1",
+			"conf/all/accept_local":  "1",
+			"conf/all/rp_filter":     "0",
+			"conf/default/rp_filter": "0",
+			"conf/eth0/rp_filter":    "0",
 			// Do not let new connections reuse TCP metrics cached from earlier connections.
 			"tcp_no_metrics_save": "1",
 		} {

@@ -64,7 +64,9 @@ func (h *Host) startDockerd(
 		args = append(args, "--bridge=none")
 	}
 	d.Process, err = h.Start(ctx, Spec{
-		Name: "dockerd", Args: slices.Concat(wrapper, args, flags), OwnPIDs: true,
+		Name:    "dockerd",
+		Args:    slices.Concat(wrapper, args, flags),
+		OwnPIDs: true,
 		Ready: func(ctx context.Context) error {
 			_, err := d.CLI(ctx, "version", "--format", "{{.Server.Version}}")
 			return err

@@ -117,8 +117,12 @@ func (f *Farm) newHost(name string) (*Host, error) {
 		addr = addr.Next()
 	}
 	h := &Host{
-		farm: f, name: name, addr: addr, namespace: f.name + "-" + name,
-		port: fmt.Sprintf("port%d", len(f.hosts)+1), dir: filepath.Join(f.dir, name),
+		farm:      f,
+		name:      name,
+		addr:      addr,
+		namespace: f.name + "-" + name,
+		port:      fmt.Sprintf("port%d", len(f.hosts)+1),
+		dir:       filepath.Join(f.dir, name),
 	}
 	h.admin = sync.OnceValues(h.newAdmin)
 	f.hosts = append(f.hosts, h)

@@ -138,7 +138,8 @@ func (e *Engine) StartP2pengine(ctx context.Context) (err error) {
 		args = append(args, "--engine-socket", filepath.Join(e.host.dir, "docker", "docker.sock"))
 	}
 	e.P2pengine, err = e.host.Start(ctx, Spec{
-		Name: "p2pengine", Args: slices.Concat(e.enterMounts(), args),
+		Name: "p2pengine",
+		Args: slices.Concat(e.enterMounts(), args),
 		Ready: func(ctx context.Context) error {
 			conn, err := new(net.Dialer).DialContext(ctx, "unix", e.snapshotterSocket())
 			if err != nil {
@@ -255,9 +256,11 @@ func (e *Engine) startDocker(ctx context.Context) error {
 		return err
 	}
 	config := map[string]any{
-		"registry-mirrors": []string{"http://127.0.0.1:5000"}, "containerd": e.Containerd.address,
-		"features": map[string]bool{"containerd-snapshotter": true}, "storage-driver": "overlayfs",
-		"cgroup-parent": e.host.Cgroup(),
+		"registry-mirrors": []string{"http://127.0.0.1:5000"},
+		"containerd":       e.Containerd.address,
+		"features":         map[string]bool{"containerd-snapshotter": true},
+		"storage-driver":   "overlayfs",
+		"cgroup-parent":    e.host.Cgroup(),
 	}
 	if e.spec.P2pengine != "" {
 		config["storage-driver"] = engineconfig.Snapshotter

@@ -61,7 +61,9 @@ func (h *Host) startHub(ctx context.Context, cfg hub.Config, names HubNames) (*h
 	cfg.AuthURL = fmt.Sprintf("https://%s:%d", names.Token, tokenPort)
 	cfg.CDNURL = fmt.Sprintf("https://%s:%d", names.CDN, cdnPort)
 	for port, listener := range map[int]*net.Listener{
-		registryPort: &cfg.RegistryListener, tokenPort: &cfg.AuthListener, cdnPort: &cfg.CDNListener,
+		registryPort: &cfg.RegistryListener,
+		tokenPort:    &cfg.AuthListener,
+		cdnPort:      &cfg.CDNListener,
 	} {
 		if *listener, err = h.Listen(ctx, "tcp", fmt.Sprintf("0.0.0.0:%d", port)); err != nil {
 			break

@@ -71,8 +71,10 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 		files = append(files, spec.Socket)
 	}
 	n.Process, err = h.Start(ctx, Spec{
-		Name: "p2pd", Args: args, Files: files,
-		Env: slices.Concat(env, join, spec.Env),
+		Name:  "p2pd",
+		Args:  args,
+		Files: files,
+		Env:   slices.Concat(env, join, spec.Env),
 		Ready: func(ctx context.Context) error {
 			_, err := n.Status(ctx)
 			return err
@@ -140,7 +142,8 @@ func (h *Host) writeNodeConfig(spec NodeSpec) (string, error) {
 	}
 	peer, gossip := fmt.Sprintf("%s:%d", h.addr, peerPort), fmt.Sprintf("%s:%d", h.addr, gossipPort)
 	if spec.FindsAddress {
-		peer, gossip = "", ""
+		peer = ""
+		gossip = ""
 	}
 	file := filepath.Join(h.dir, "p2pd.yaml")
 	err := writeFile(file, fmt.Sprintf(`name: %q
@@ -207,7 +210,8 @@ func CheckFarm(status adminapi.FarmStatus, members int) error {
 		if m.Node == nil || m.Node.Ring.OwnedPartitions == 0 {
 			return fmt.Errorf("member %s owns nothing in the ring yet", m.ID)
 		}
-		owned, partitions = owned+m.Node.Ring.OwnedPartitions, m.Node.Ring.Partitions
+		owned = owned + m.Node.Ring.OwnedPartitions
+		partitions = m.Node.Ring.Partitions
 	}
 	if status.Totals.Answered != members || !status.Ring.Agree || owned != partitions {
 		return fmt.Errorf("%d of %d members answered; want %d; same ring: %t; they own %d of %d partitions",

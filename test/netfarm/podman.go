@@ -68,7 +68,9 @@ func (p *Podman) command() []string {
 func (p *Podman) StartService(ctx context.Context) (string, error) {
 	p.socket = filepath.Join(p.dir, "p.sock")
 	_, err := p.host.Start(ctx, Spec{
-		Args: append(p.command(), "system", "service", "--time", "0", "unix://"+p.socket), Env: p.env, OwnPIDs: true,
+		Args:    append(p.command(), "system", "service", "--time", "0", "unix://"+p.socket),
+		Env:     p.env,
+		OwnPIDs: true,
 		Ready: func(ctx context.Context) error {
 			_, err := p.CLI(ctx, "images")
 			return err

@@ -99,7 +99,9 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 		stdout = log
 	}
 	cmd := exec.Command("/bin/sh", h.enterArgs(spec)...)
-	cmd.Dir, cmd.Stdout, cmd.Stderr = h.dir, stdout, log
+	cmd.Dir = h.dir
+	cmd.Stdout = stdout
+	cmd.Stderr = log
 	cmd.ExtraFiles = spec.Files
 	path := "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 	if h.programs != "" {

@@ -227,7 +227,9 @@ func (f *Farm) Settle(ctx context.Context) error {
 }
 
 func (f *Farm) settled(ctx context.Context) error {
-	ring, owned, partitions := "", 0, 0
+	ring := ""
+	owned := 0
+	partitions := 0
 	for _, n := range f.Nodes {
 		s, err := n.Joined(ctx)
 		if err != nil {
@@ -239,7 +241,8 @@ func (f *Farm) settled(ctx context.Context) error {
 		if s.Ring.Hash != ring {
 			return errors.New("the nodes have different rings")
 		}
-		owned, partitions = owned+s.Ring.OwnedPartitions, s.Ring.Partitions
+		owned = owned + s.Ring.OwnedPartitions
+		partitions = s.Ring.Partitions
 		known, err := n.admin.Members(ctx, requestTimeout)
 		if err != nil {
 			return err
@@ -266,7 +269,8 @@ func (f *Farm) MostUpstreamBytes(ctx context.Context) (*Node, int64, error) {
 			return nil, 0, err
 		}
 		if s.Upstream.BytesReceived > most {
-			owner, most = n, s.Upstream.BytesReceived
+			owner = n
+			most = s.Upstream.BytesReceived
 		}
 	}
 	return owner, most, nil

@@ -109,7 +109,8 @@ func makeOwner(n *procfarm.Node) error {
 			return err
 		}
 		if hash := xxhash.Sum64String(token.NodeID(&key.PublicKey)); hash <= lowest {
-			best, lowest = key, hash
+			best = key
+			lowest = hash
 		}
 	}
 	raw, _ := best.Bytes() // cannot fail for a generated key

@@ -66,15 +66,25 @@ func (g *gossiper) add(p *puppet) error {
 	const meanPadding = 16
 	cfg := gossip.Default()
 	meta, err := proto.Marshal(&gossippb.Meta{
-		Name: p.Name, BootId: p.BootID, Version: "dev", State: gossippb.State_STATE_ACTIVE,
+		Name:        p.Name,
+		BootId:      p.BootID,
+		Version:     "dev",
+		State:       gossippb.State_STATE_ACTIVE,
 		Egress:      true,
-		ProtocolMin: cfg.ProtoMin, ProtocolMax: cfg.ProtoMax, PeerAddress: p.PeerAddr, Token: p.Token,
-		Padding: make([]byte, rand.IntN(2*meanPadding)),
+		ProtocolMin: cfg.ProtoMin,
+		ProtocolMax: cfg.ProtoMax,
+		PeerAddress: p.PeerAddr,
+		Token:       p.Token,
+		Padding:     make([]byte, rand.IntN(2*meanPadding)),
 	})
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.puppets[p.ID] = entry{
-		Name: p.ID, Addr: p.ip.AsSlice(), Port: portOf(g.tcp.Addr()), Meta: meta, Incarnation: 1,
+		Name:        p.ID,
+		Addr:        p.ip.AsSlice(),
+		Port:        portOf(g.tcp.Addr()),
+		Meta:        meta,
+		Incarnation: 1,
 		Vsn: []uint8{
 			memberlist.ProtocolVersionMin, memberlist.ProtocolVersionMax, memberlist.ProtocolVersion2Compatible, 0, 0,
 			0,
@@ -299,7 +309,8 @@ func (g *gossiper) state(join bool) []byte {
 		values = append(values, e)
 	}
 	for _, e := range g.puppets {
-		values, local.Id = append(values, e), e.Name
+		values = append(values, e)
+		local.Id = e.Name
 	}
 	raw, _ := proto.Marshal(local) // cannot fail: all strings are valid UTF-8
 	values[0] = pushPullHeader{Nodes: len(values) - 1, UserStateLen: len(raw), Join: join}

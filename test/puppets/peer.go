@@ -64,10 +64,13 @@ func (h handshaker) handshake(
 		return nil, peerid.Peer{}, errors.New("no puppet has this address")
 	}
 	conn := side(raw, &tls.Config{
-		Certificates: []tls.Certificate{p.certificate}, NextProtos: []string{peers.ProtocolGRPC},
-		MinVersion: tls.VersionTLS13,
-		ClientAuth: tls.RequireAnyClientCert, SessionTicketsDisabled: true, DynamicRecordSizingDisabled: true,
-		InsecureSkipVerify: true, //nolint:gosec // the real node checks; a second check would only cost the machine time
+		Certificates:                []tls.Certificate{p.certificate},
+		NextProtos:                  []string{peers.ProtocolGRPC},
+		MinVersion:                  tls.VersionTLS13,
+		ClientAuth:                  tls.RequireAnyClientCert,
+		SessionTicketsDisabled:      true,
+		DynamicRecordSizingDisabled: true,
+		InsecureSkipVerify:          true, //nolint:gosec // the real node checks; a second check would only cost the machine time
 	})
 	if err := conn.HandshakeContext(ctx); err != nil {
 		return nil, peerid.Peer{}, err
@@ -150,7 +153,10 @@ func (c *Crowd) statusOf(p *puppet) (*peerspb.StatusReply, error) {
 		return nil, errors.New("the puppets have no status before Imitate")
 	}
 	own := *model
-	own.ID, own.Name, own.BootID, own.Addresses.Peer = p.ID, p.Name, p.BootID, p.PeerAddr
+	own.ID = p.ID
+	own.Name = p.Name
+	own.BootID = p.BootID
+	own.Addresses.Peer = p.PeerAddr
 	raw, err := json.Marshal(own)
 	return &peerspb.StatusReply{Json: raw, TimeNs: time.Now().UnixNano()}, err
 }

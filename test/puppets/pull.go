@@ -67,8 +67,11 @@ func (f *Farm) PreparePull(
 	}
 	view := ring.NewBuilder(status.Ring.Partitions).Update(known.Members)
 	p := &pull{
-		size: size, owner: member.Member{ID: status.ID, PeerAddr: status.Addresses.Peer}, ringHash: view.Hash(),
-		scattered: map[int32]bool{}, complete: make(chan struct{}),
+		size:      size,
+		owner:     member.Member{ID: status.ID, PeerAddr: status.Addresses.Peer},
+		ringHash:  view.Hash(),
+		scattered: map[int32]bool{},
+		complete:  make(chan struct{}),
 	}
 	var blob []byte
 	blob, p.digest = randomBlob(size, func(d oci.Digest) bool { return view.Owner(d) == status.ID })
@@ -142,8 +145,12 @@ func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, child
 	}
 	// If Send fails, Recv returns the cause.
 	_ = stream.Send(&transferpb.RegisterRequest{
-		Digest: p.digest.String(), Upstream: "docker.io", Repository: repository, Size: p.size,
-		Node: &transferpb.Node{Id: me.ID, Address: me.PeerAddr}, RingHash: p.ringHash,
+		Digest:     p.digest.String(),
+		Upstream:   "docker.io",
+		Repository: repository,
+		Size:       p.size,
+		Node:       &transferpb.Node{Id: me.ID, Address: me.PeerAddr},
+		RingHash:   p.ringHash,
 	})
 	for {
 		reply, err := receive(stream)
@@ -198,7 +205,10 @@ func (p *pull) follow(ctx context.Context, stream transferpb.Transfer_RegisterCl
 
 func (p *pull) announce(ctx context.Context, me *puppet, conn *peers.Conn) error {
 	q := &trackerpb.AnnounceRequest{
-		Node: me.ID, Boot: me.BootID, RingHash: p.ringHash, Digests: []string{p.digest.String()},
+		Node:     me.ID,
+		Boot:     me.BootID,
+		RingHash: p.ringHash,
+		Digests:  []string{p.digest.String()},
 	}
 	_, err := trackerpb.NewTrackerClient(conn).Announce(ctx, q, grpc.WaitForReady(true))
 	return err

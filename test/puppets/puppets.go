@@ -156,11 +156,15 @@ func (c *Crowd) newPuppet() (*puppet, error) {
 		certificate: tls.Certificate{Certificate: [][]byte{certificate}, PrivateKey: key},
 	}
 	p.Member = member.Member{
-		ID: id, Name: fmt.Sprintf("puppet-%d.example.com", i), BootID: rand.Text(), Token: c.tokenID,
+		ID:       id,
+		Name:     fmt.Sprintf("puppet-%d.example.com", i),
+		BootID:   rand.Text(),
+		Token:    c.tokenID,
 		PeerAddr: netip.AddrPortFrom(p.ip, c.port).String(),
 	}
 	p.network = c.network
-	c.puppets, c.byID[id] = append(c.puppets, p), p
+	c.puppets = append(c.puppets, p)
+	c.byID[id] = p
 	return p, c.gossip.add(p)
 }
 

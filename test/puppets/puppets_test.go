@@ -24,7 +24,12 @@ func TestSystemWhatAnAgentCostsDoesNotGrowWithTheFarm(t *testing.T) {
 			must(t, err)
 			defer func() { must(t, h.Close()) }()
 			cfg := procfarm.Config{
-				Program: program, Dir: t.TempDir(), Nodes: 1, Upstream: h.URL(), Network: 60 + i, FreePorts: true,
+				Program:   program,
+				Dir:       t.TempDir(),
+				Nodes:     1,
+				Upstream:  h.URL(),
+				Network:   60 + i,
+				FreePorts: true,
 			}
 			f, err := puppets.StartFarm(ctx, cfg, members)
 			must(t, err)

@@ -88,7 +88,8 @@ func split(packet []byte) [][]byte {
 		var messages [][]byte
 		for i := range count {
 			n := binary.BigEndian.Uint16(lengths[2*i:])
-			messages, rest = append(messages, split(rest[:n])...), rest[n:]
+			messages = append(messages, split(rest[:n])...)
+			rest = rest[n:]
 		}
 		return messages
 	}

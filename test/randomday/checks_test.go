@@ -82,7 +82,9 @@ func (d *day) sentBytes() map[string]int64 {
 // blob is fetched once, and each fault may double that: it takes the only copy with it, or divides the farm, or
 // discredits an owner. Busy disks do none of that.
 func (d *day) checkOnce(e *episode) {
-	sentAfter, holdersBefore, holdersAfter := d.sentBytes(), d.lastHolders, d.holders()
+	sentAfter := d.sentBytes()
+	holdersBefore := d.lastHolders
+	holdersAfter := d.holders()
 	d.lastHolders = holdersAfter
 	lostInFlight := e.count(offline, cutOff, outage) * socketBuffers
 	for _, image := range d.upstream {

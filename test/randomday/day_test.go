@@ -83,7 +83,10 @@ func TestARandomDayKeepsThePromises(t *testing.T) {
 
 func startDay(t *testing.T, seed uint64) *day {
 	d := &day{
-		t: t, random: rand.New(rand.NewPCG(seed, 0)), rotten: map[oci.Digest]bool{}, verified: map[string][]byte{},
+		t:        t,
+		random:   rand.New(rand.NewPCG(seed, 0)),
+		rotten:   map[oci.Digest]bool{},
+		verified: map[string][]byte{},
 	}
 	d.Farm = testfarm.New(t, hub.Config{})
 	d.second = d.AddUpstream("registry.example", nil)

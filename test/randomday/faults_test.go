@@ -241,8 +241,12 @@ func (d *day) lyingUpstream(e *episode) fault {
 	layer := pick(d, e.image.Layers)
 	d.corrupted = append(d.corrupted, e.image)
 	id := e.image.registry.MustFault(hub.Fault{
-		Kind: hub.Blob, Method: "GET", Ref: layer.Digest.String(), Count: 1, Do: hub.FlipAt,
-		At: d.random.Int64N(layer.Size),
+		Kind:   hub.Blob,
+		Method: "GET",
+		Ref:    layer.Digest.String(),
+		Count:  1,
+		Do:     hub.FlipAt,
+		At:     d.random.Int64N(layer.Size),
 	})
 	description := fmt.Sprintf("the upstream sends a wrong byte of %.19s once", layer.Digest)
 	return fault{description, nil, wrongUpstream, func() {}, func() { _ = e.image.registry.ClearFault(id) }}
@@ -255,7 +259,8 @@ func (d *day) leaveWrongFiles(image upstreamImage, layer images.Blob) fault {
 	get := hub.Fault{Kind: hub.Blob, Method: "GET", Ref: layer.Digest.String()}
 	flip, hang := get, get
 	flip.Do, flip.At, flip.Count = hub.FlipAt, d.random.Int64N(mib), 1
-	hang.Do, hang.At = hub.HangAt, mib
+	hang.Do = hub.HangAt
+	hang.At = mib
 	flipID, hangID := u.MustFault(flip), u.MustFault(hang)
 
 	ctx, cancel := context.WithTimeout(d.t.Context(), 3*time.Second)

@@ -129,7 +129,9 @@ func (d *day) startLoad(e *episode, span time.Duration) {
 		after(sometime(), func() { d.readPinnedTag(e, n) })
 	}
 	for i := range 3 {
-		from, to, image := pick(d, d.Nodes), pick(d, d.Nodes), d.newImage(400<<10)
+		from := pick(d, d.Nodes)
+		to := pick(d, d.Nodes)
+		image := d.newImage(400 << 10)
 		delay := sometime()
 		if i == 0 {
 			delay = d.upTo(2 * time.Second)

@@ -35,7 +35,9 @@ func (d *day) playSickServer() {
 	_ = d.pin(server, pick(d, d.versions)) // the server's next write shows the fault
 	time.Sleep(noticeTime)
 	for range 4 {
-		from, to, image := pick(d, healthy), pick(d, healthy), d.newImage(400<<10)
+		from := pick(d, healthy)
+		to := pick(d, healthy)
+		image := d.newImage(400 << 10)
 		e.clients.Go(func() {
 			must("a push", from, func() error { return d.push(from, image) })
 			must("a pull of it", to, func() error { return d.pull(to, hostedRepo, image) })

@@ -87,11 +87,16 @@ func (m *Memory) AddImage(upstream, path, tag string) image {
 	}
 	img.manifest = m.AddManifest(repo, "", oci.MediaTypeDockerManifest,
 		map[string]any{
-			"schemaVersion": 2, "mediaType": oci.MediaTypeDockerManifest, "config": img.Config, "layers": img.Layers,
+			"schemaVersion": 2,
+			"mediaType":     oci.MediaTypeDockerManifest,
+			"config":        img.Config,
+			"layers":        img.Layers,
 		})
 	img.Index = m.AddManifest(repo, tag, oci.MediaTypeDockerList,
 		map[string]any{
-			"schemaVersion": 2, "mediaType": oci.MediaTypeDockerList, "manifests": []oci.Descriptor{img.manifest},
+			"schemaVersion": 2,
+			"mediaType":     oci.MediaTypeDockerList,
+			"manifests":     []oci.Descriptor{img.manifest},
 		})
 	return img
 }

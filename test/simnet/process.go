@@ -344,6 +344,7 @@ func (l *listener) abort() {
 	for _, c := range l.backlog {
 		c.abort()
 	}
-	l.closed, l.backlog = true, nil
+	l.closed = true
+	l.backlog = nil
 	l.changed.fire()
 }

@@ -87,8 +87,11 @@ type Host struct {
 // AddHost connects a new host with a LAN link. It panics if the address is taken.
 func (n *Network) AddHost(ip netip.Addr) *Host {
 	h := &Host{
-		network: n, ip: ip, networkLink: LAN(),
-		listeners: map[endpoint]*listener{}, packetConns: map[endpoint]*packetConn{},
+		network:     n,
+		ip:          ip,
+		networkLink: LAN(),
+		listeners:   map[endpoint]*listener{},
+		packetConns: map[endpoint]*packetConn{},
 	}
 	h.Process = h.NewProcess()
 	n.mu.Lock()
@@ -136,7 +139,8 @@ func (n *Network) BlackholeConns(a, b *Host) {
 	for _, p := range a.processes {
 		for s := range p.sockets {
 			if c, ok := s.(*conn); ok && c.peer.process.host == b {
-				c.dropped, c.peer.dropped = true, true
+				c.dropped = true
+				c.peer.dropped = true
 			}
 		}
 	}

@@ -92,7 +92,8 @@ func Untar(t *testing.T, archive []byte) Layout {
 func RandomImage(t *testing.T, seed uint64, architecture string) *images.Image {
 	t.Helper()
 	spec := images.Spec{
-		Layers: images.RandomLayers(seed, 300<<10), Platform: v1.Platform{OS: "linux", Architecture: architecture},
+		Layers:   images.RandomLayers(seed, 300<<10),
+		Platform: v1.Platform{OS: "linux", Architecture: architecture},
 	}
 	i, err := images.Build(t.Context(), t.TempDir(), spec)
 	NoError(t, err)

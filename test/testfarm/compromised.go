@@ -30,7 +30,10 @@ func CompromiseAgent(t *testing.T) *compromisedAgent {
 	agent := &compromisedAgent{Attacker: victim.Steal(), Farm: f, Honest: f.Nodes[:3], victim: victim}
 	forged := PutImage(t, f, 5600, "mallory/forged", "latest", 5000)
 	agent.Forged = attacker.Forgery{
-		Digest: forged.Digest.String(), MediaType: forged.MediaType, Raw: forged.Raw, Catalog: agent.catalog(t),
+		Digest:    forged.Digest.String(),
+		MediaType: forged.MediaType,
+		Raw:       forged.Raw,
+		Catalog:   agent.catalog(t),
 	}
 	l := f.Listen(victim.Host, ":0")
 	var rogue sync.WaitGroup
@@ -61,9 +64,14 @@ func (a *compromisedAgent) ClaimToBeServer(t *testing.T) {
 	f, victim := a.Farm, a.victim
 	secret := f.ServerToken.Secret() // used only for the gossip key, which agents also have
 	cfg := victim.Config.Gossip
-	cfg.ID, cfg.BootID, cfg.Server, cfg.Egress = victim.ID(), "attacker", true, true
-	cfg.Key, cfg.Network = secret.GossipKey(), victim.Host
-	cfg.Advertise, cfg.PeerAddr = victim.GossipAddress(), victim.Config.PeerAdvertise
+	cfg.ID = victim.ID()
+	cfg.BootID = "attacker"
+	cfg.Server = true
+	cfg.Egress = true
+	cfg.Key = secret.GossipKey()
+	cfg.Network = victim.Host
+	cfg.Advertise = victim.GossipAddress()
+	cfg.PeerAddr = victim.Config.PeerAdvertise
 	f.Kill(victim)
 	f.Remove(victim)
 

@@ -33,7 +33,10 @@ func SetPermissions(t *testing.T, f *Farm, document string) {
 // "user:password" or empty.
 func PassOn(ctx context.Context, server *attacker.Target, creds, method, uri string, body []byte) int {
 	head := &relaypb.PassRequest_Head{
-		Method: method, Host: "localhost", Uri: []byte(uri), ContentLength: int64(len(body)),
+		Method:        method,
+		Host:          "localhost",
+		Uri:           []byte(uri),
+		ContentLength: int64(len(body)),
 	}
 	if creds != "" {
 		head.Headers = []*relaypb.Header{{Name: "Authorization", Value: []byte(BasicAuth(creds))}}
@@ -81,7 +84,8 @@ func PrivateFarmAt(
 			u := c.Mirror.Upstreams[oci.DockerHub]
 			u.TagTTL = PermissionTTL
 			if credentials {
-				u.Client.Username, u.Client.Password = FarmUser, "f-pass"
+				u.Client.Username = FarmUser
+				u.Client.Password = "f-pass"
 			}
 			c.Mirror.Upstreams[oci.DockerHub] = u
 			if change != nil {

@@ -153,7 +153,8 @@ func (h HostedRepository) Small(seed uint64, tag string) Document {
 	config := h.Blob(fmt.Appendf(nil, `{"architecture":"amd64","os":"linux","seed":%d,"of":%q}`, seed, h.Name))
 	config.MediaType = "application/vnd.oci.image.config.v1+json"
 	m := ManifestOf(h.T, oci.MediaTypeOCIManifest, map[string]any{
-		"config": config, "layers": []oci.Descriptor{h.Blob(RandomBytes(seed, 700))},
+		"config": config,
+		"layers": []oci.Descriptor{h.Blob(RandomBytes(seed, 700))},
 	})
 	h.Put(m, tag)
 	return m

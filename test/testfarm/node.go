@@ -69,7 +69,8 @@ func (n *Node) Start() {
 	}
 	n.process = n.Host.NewProcess()
 	cfg := n.Config
-	cfg.Network, cfg.Store.Syscalls = n.process, n.Disk
+	cfg.Network = n.process
+	cfg.Store.Syscalls = n.Disk
 	if n.WrapNetwork != nil {
 		cfg.Network = n.WrapNetwork(n.process)
 	}

@@ -23,7 +23,9 @@ type ScriptedP2pengine struct {
 // AttachP2pengine starts a ScriptedP2pengine and waits until it has registered with the node.
 func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 	e := &ScriptedP2pengine{report: p2pengineapi.Report{
-		Engine: "docker", Images: map[oci.Image]p2pengineapi.ImageState{}, Tags: map[oci.Image]oci.Digest{},
+		Engine:  "docker",
+		Images:  map[oci.Image]p2pengineapi.ImageState{},
+		Tags:    map[oci.Image]oci.Digest{},
 		Running: map[oci.Image]int{},
 	}}
 	var loop sync.WaitGroup
@@ -97,6 +99,7 @@ func (e *ScriptedP2pengine) Grant() string {
 // WebAt returns a digest reference to i in the Web repository.
 func WebAt(i *images.Image) oci.Image {
 	return oci.Image{
-		Repository: oci.Repository{Upstream: oci.DockerHub, Path: Web}, Digest: oci.MustDigest(i.Digest.String()),
+		Repository: oci.Repository{Upstream: oci.DockerHub, Path: Web},
+		Digest:     oci.MustDigest(i.Digest.String()),
 	}
 }

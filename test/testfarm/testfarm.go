@@ -120,7 +120,8 @@ func New(t *testing.T, cfg hub.Config) *Farm {
 // ignores o.Hub.
 func (f *Farm) Start(o Options) {
 	f.t.Helper()
-	f.expect, f.seed = o.Servers, o.Seed
+	f.expect = o.Servers
+	f.seed = o.Seed
 	for i := range o.Servers + o.Agents {
 		add := f.Add
 		if i >= o.Servers {
@@ -150,9 +151,12 @@ func (f *Farm) startHub(cfg hub.Config) {
 		f.Network.SetName(name, f.HubHost.IP())
 	}
 	cfg.Network = f.HubHost
-	cfg.Listen, cfg.RegistryURL = ":443", "https://"+registry
-	cfg.AuthListen, cfg.AuthURL = hub.Same, "https://"+auth
-	cfg.CDNListen, cfg.CDNURL = ":8443", "https://"+cdn+":8443"
+	cfg.Listen = ":443"
+	cfg.RegistryURL = "https://" + registry
+	cfg.AuthListen = hub.Same
+	cfg.AuthURL = "https://" + auth
+	cfg.CDNListen = ":8443"
+	cfg.CDNURL = "https://" + cdn + ":8443"
 	var caPEM []byte
 	var err error
 	cfg.TLS, caPEM, err = hub.SelfSigned(registry, auth, cdn)

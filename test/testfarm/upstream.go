@@ -38,8 +38,14 @@ func (f *Farm) AddUpstream(name string, change func(*hub.Config)) *Upstream {
 	f.check(os.WriteFile(u.CAFile, caPEM, 0o600))
 
 	cfg := hub.Config{
-		Network: host, TLS: tlsConfig, Listen: ":443", RegistryURL: "https://" + name,
-		AuthListen: hub.Same, AuthURL: "https://" + name, CDNListen: ":8443", CDNURL: "https://" + cdn + ":8443",
+		Network:     host,
+		TLS:         tlsConfig,
+		Listen:      ":443",
+		RegistryURL: "https://" + name,
+		AuthListen:  hub.Same,
+		AuthURL:     "https://" + name,
+		CDNListen:   ":8443",
+		CDNURL:      "https://" + cdn + ":8443",
 	}
 	if change != nil {
 		change(&cfg)
@@ -69,7 +75,8 @@ func (f *Farm) AddStorage(h *hub.Hub, on *simnet.Host, withTLS bool) string {
 		tlsConfig, caPEM, err := hub.SelfSigned(on.IP().String())
 		f.check(err)
 		f.roots.AppendCertsFromPEM(caPEM)
-		listener, scheme = tls.NewListener(listener, tlsConfig), "https://"
+		listener = tls.NewListener(listener, tlsConfig)
+		scheme = "https://"
 	}
 	server := &http.Server{Handler: proxy, ErrorLog: slog.NewLogLogger(f.log.Handler(), slog.LevelDebug)}
 	go func() { _ = server.Serve(listener) }()

@@ -59,7 +59,8 @@ func (n *Node) Metric(name string) float64 {
 		if err != nil {
 			n.farm.t.Fatalf("metric %s of %s: %v", name, n.ID(), err)
 		}
-		sum, found = sum+v, true
+		sum = sum + v
+		found = true
 	}
 	if !found {
 		n.farm.t.Fatalf("node %s has no metric %s", n.ID(), name)

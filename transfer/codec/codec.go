@@ -21,7 +21,11 @@ func EncodeNode(m member.Member) *transferpb.Node {
 // EncodeHeader converts a piece list header to a protobuf message.
 func EncodeHeader(h piece.Header) *transferpb.ListHeader {
 	return &transferpb.ListHeader{
-		Digest: h.Digest.String(), Size: h.Size, PieceSize: h.PieceSize, Issuer: h.Issuer, Nonce: h.Nonce[:],
+		Digest:    h.Digest.String(),
+		Size:      h.Size,
+		PieceSize: h.PieceSize,
+		Issuer:    h.Issuer,
+		Nonce:     h.Nonce[:],
 	}
 }
 
@@ -36,7 +40,11 @@ func DecodeList(h *transferpb.ListHeader) (*piece.List, error) {
 			d, len(h.GetNonce()))
 	}
 	return piece.FromHeader(piece.Header{
-		Digest: d, Size: h.GetSize(), PieceSize: h.GetPieceSize(), Issuer: h.GetIssuer(), Nonce: [8]byte(h.GetNonce()),
+		Digest:    d,
+		Size:      h.GetSize(),
+		PieceSize: h.GetPieceSize(),
+		Issuer:    h.GetIssuer(),
+		Nonce:     [8]byte(h.GetNonce()),
 	})
 }
 
@@ -44,8 +52,9 @@ func DecodeList(h *transferpb.ListHeader) (*piece.List, error) {
 func EncodeProgress(r progress.Report) *transferpb.Progress {
 	age := func(t time.Time) int64 { return max(0, time.Since(t).Milliseconds()) }
 	return &transferpb.Progress{
-		MovedAgeMs: age(r.LastProgress), OpenAgeMs: age(r.LastInFlight),
-		TimeoutMs: r.Timeout.Milliseconds(),
+		MovedAgeMs: age(r.LastProgress),
+		OpenAgeMs:  age(r.LastInFlight),
+		TimeoutMs:  r.Timeout.Milliseconds(),
 	}
 }
 
@@ -56,7 +65,8 @@ func DecodeProgress(p *transferpb.Progress) progress.Report {
 	}
 	at := func(age int64) time.Time { return time.Now().Add(-time.Duration(age) * time.Millisecond) }
 	return progress.Report{
-		LastProgress: at(p.GetMovedAgeMs()), LastInFlight: at(p.GetOpenAgeMs()),
-		Timeout: time.Duration(p.GetTimeoutMs()) * time.Millisecond,
+		LastProgress: at(p.GetMovedAgeMs()),
+		LastInFlight: at(p.GetOpenAgeMs()),
+		Timeout:      time.Duration(p.GetTimeoutMs()) * time.Millisecond,
 	}
 }

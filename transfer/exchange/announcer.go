@@ -46,7 +46,8 @@ func (a *announcer) choose(offered []string) []string {
 	})
 	shared = shared[max(0, len(shared)-wanted):]
 	fresh := min(len(offered), max(1, wanted-len(shared))) // use at least one offered node to keep the swarm connected
-	a.offered, a.spare = true, offered[fresh:]
+	a.offered = true
+	a.spare = offered[fresh:]
 	return slices.Concat(shared, offered[:fresh])
 }
 
@@ -144,7 +145,9 @@ func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *tra
 func (a *announcer) firstHaves() (*transferpb.Haves, *piece.Bitmap) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	id, have, h := a.List.ID(), a.fetcher.Bitmap(), a.haves(nil)
+	id := a.List.ID()
+	have := a.fetcher.Bitmap()
+	h := a.haves(nil)
 	h.Digest, h.List, h.Header = a.List.Digest().String(), id[:], codec.EncodeHeader(a.List.Header())
 	h.Bitmap, h.Node = have.Bytes(), codec.EncodeNode(a.cfg.Self)
 	return h, have
@@ -205,7 +208,8 @@ func (a *announcer) join(
 	offered := have
 	n.standby = nil
 	if !sameZone && !a.role.Gateway {
-		n.standby, offered = have, nil
+		n.standby = have
+		offered = nil
 	}
 	if !a.fetcher.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !sameZone, Seeding: first.GetSeeding()}, offered) {
 		return nil, status.Error(codes.ResourceExhausted,

@@ -168,8 +168,12 @@ func (d *downloader) fetchPiece(
 	head := &transferpb.PieceReply{}
 	reply := &bulk.Message{Head: head}
 	err := conn.Invoke(ctx, transferpb.Transfer_Piece_FullMethodName, &transferpb.PieceRequest{
-		Digest: d.List.Digest().String(), List: id[:], Piece: int32(r.Piece), Node: d.cfg.Self.ID,
-		OnlySource: r.LastResort, Urgent: r.Urgent(),
+		Digest:     d.List.Digest().String(),
+		List:       id[:],
+		Piece:      int32(r.Piece),
+		Node:       d.cfg.Self.ID,
+		OnlySource: r.LastResort,
+		Urgent:     r.Urgent(),
 	}, reply)
 	if err != nil {
 		return err
@@ -367,7 +371,8 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 func (d *downloader) blameForPiece(n *neighbour, i int) {
 	reason := swarm.Mismatch
 	if i == d.List.Count()-1 && !n.sentCorruptLast {
-		reason, n.sentCorruptLast = swarm.Gone, true
+		reason = swarm.Gone
+		n.sentCorruptLast = true
 	}
 	d.fetcher.Failed(n.handle, i, reason, d.now())
 	d.observer.ReceivedCorruptPiece(d.List, i, n.node.ID)

@@ -85,14 +85,22 @@ type Blob struct {
 // New returns an exchange for blob. The exchange reports progress to the meter in ctx. Call Run to start it and Close
 // to stop it.
 func New(ctx context.Context, shared *Resources, blob Blob, r Role, log *slog.Logger) *Exchange {
-	list, have, o := blob.List, blob.Have, blob.Observer
+	list := blob.List
+	have := blob.Have
+	o := blob.Observer
 	cfg := swarm.Default(list.Count())
 	cfg.Outstanding = shared.cfg.Outstanding
 	r.Root = r.Root || have.Full()
 	ctx, cancel := context.WithCancel(ctx)
 	t := &pieceTable{
-		Resources: shared, List: list, store: blob.Store, log: log, ctx: ctx, changed: make(chan struct{}, 1),
-		fetcher: swarm.NewFetcher(cfg, have, newRand()), role: r,
+		Resources: shared,
+		List:      list,
+		store:     blob.Store,
+		log:       log,
+		ctx:       ctx,
+		changed:   make(chan struct{}, 1),
+		fetcher:   swarm.NewFetcher(cfg, have, newRand()),
+		role:      r,
 	}
 	t.fetcher.Begin(t.now())
 	t.fetcher.SetKnown(list.Known())
@@ -100,15 +108,25 @@ func New(ctx context.Context, shared *Resources, blob Blob, r Role, log *slog.Lo
 	neighbours := newNeighbourTable(shared)
 	slots := &uploadSlots{Resources: shared, freed: t.changed, shares: swarm.NewUploads(shared.cfg.UploadSlots)}
 	uploads := &uploader{
-		pieceTable: t, neighbours: neighbours, slots: slots, scatters: make(map[swarm.Scatter]openScatter),
-		pipeline: newPipeline(minScatters, shared.sending.limit, list.PieceSize()),
+		pieceTable: t,
+		neighbours: neighbours,
+		slots:      slots,
+		scatters:   make(map[swarm.Scatter]openScatter),
+		pipeline:   newPipeline(minScatters, shared.sending.limit, list.PieceSize()),
 	}
 	return &Exchange{
-		pieceTable: t, neighbours: neighbours, slots: slots, uploads: uploads, cancel: cancel,
+		pieceTable: t,
+		neighbours: neighbours,
+		slots:      slots,
+		uploads:    uploads,
+		cancel:     cancel,
 		downloads: &downloader{
-			pieceTable: t, neighbours: neighbours, uploads: uploads, observer: o,
-			requests: make(map[swarm.Request]openRequest),
-			pipeline: newPipeline(cfg.Outstanding, shared.cfg.Budget/2, list.PieceSize()),
+			pieceTable: t,
+			neighbours: neighbours,
+			uploads:    uploads,
+			observer:   o,
+			requests:   make(map[swarm.Request]openRequest),
+			pipeline:   newPipeline(cfg.Outstanding, shared.cfg.Budget/2, list.PieceSize()),
 		},
 		streams: &announcer{pieceTable: t, neighbours: neighbours, slots: slots, uploads: uploads, observer: o},
 	}

@@ -74,7 +74,8 @@ func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 		n = &neighbour{node: m, handle: selfHandle + 1 + swarm.Peer(len(t.byID))}
 		t.byID[m.ID], t.byHandle[n.handle] = n, n
 	}
-	n.node.PeerAddr, n.node.Zone = m.PeerAddr, m.Zone
+	n.node.PeerAddr = m.PeerAddr
+	n.node.Zone = m.Zone
 	n.conn.Store(c)
 	return n, nil
 }

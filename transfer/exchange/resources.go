@@ -66,8 +66,14 @@ type Resources struct {
 // NewResources returns the Resources to be shared by all exchanges on a node.
 func NewResources(cfg Config, parts Parts) *Resources {
 	return &Resources{
-		cfg: cfg, peers: parts.Peers, lookup: parts.Lookup, buffers: parts.Buffers, traffic: parts.Traffic,
-		group: parts.Group, upstreamBytes: parts.UpstreamBytes, start: time.Now(),
+		cfg:              cfg,
+		peers:            parts.Peers,
+		lookup:           parts.Lookup,
+		buffers:          parts.Buffers,
+		traffic:          parts.Traffic,
+		group:            parts.Group,
+		upstreamBytes:    parts.UpstreamBytes,
+		start:            time.Now(),
 		recentNeighbours: recent.NewSet[string](timing.HintTTL),
 		pieceTimes:       latency.Meter{Max: timing.MaxHedgeDelay},
 		sending:          sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // ample for any link speed
@@ -138,7 +144,8 @@ func (r *Resources) sendProgress() progress.Report {
 	}
 	if !r.sending.isIdle() {
 		// Progress is recorded only for finished pieces, so extend the timeout while a piece is in flight.
-		report.LastInFlight, report.Timeout = time.Now(), timing.StallTimeout
+		report.LastInFlight = time.Now()
+		report.Timeout = timing.StallTimeout
 	}
 	return report
 }

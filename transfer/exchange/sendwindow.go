@@ -112,7 +112,8 @@ func (w *sendWindow) end(f flight, isSent bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if isSent {
-		w.recentBytes, w.lastSent = w.decayedBytes()+float64(f.size), time.Now()
+		w.recentBytes = w.decayedBytes() + float64(f.size)
+		w.lastSent = time.Now()
 		w.avgSendTime += (time.Since(f.began) - w.avgSendTime) / 4
 		if f.began.After(w.newest) {
 			w.newest = f.began
@@ -170,7 +171,9 @@ type pipeline struct {
 
 func newPipeline(minDepth int, maxBytes, pieceSize int64) pipeline {
 	return pipeline{
-		depth: minDepth, minDepth: minDepth, maxDepth: max(minDepth, int(maxBytes/pieceSize)),
+		depth:     minDepth,
+		minDepth:  minDepth,
+		maxDepth:  max(minDepth, int(maxBytes/pieceSize)),
 		pieceSize: pieceSize,
 	}
 }

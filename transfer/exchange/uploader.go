@@ -144,7 +144,8 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 	cfg := swarm.DefaultRoster(u.List.Count())
 	// Limit how many pieces the seeder sends concurrently, so that on a slow link each piece arrives and is forwarded
 	// sooner.
-	cfg.Seeder.Slots, cfg.Seeder.PerPeer = u.pipeline.depth, scattersPerNode
+	cfg.Seeder.Slots = u.pipeline.depth
+	cfg.Seeder.PerPeer = scattersPerNode
 	cfg.Connected = func(a, b swarm.Peer) bool { // only this node's own connections are known
 		if a != selfHandle && b != selfHandle {
 			return false
@@ -328,7 +329,10 @@ func (u *uploader) scatter(p swarm.Scatter) {
 func (u *uploader) sendScatter(ctx context.Context, n *neighbour, i int) (*transferpb.ScatterReply, error) {
 	id, reply := u.List.ID(), &transferpb.ScatterReply{}
 	head := &transferpb.ScatterRequest{
-		Digest: u.List.Digest().String(), List: id[:], Piece: int32(i), Node: u.cfg.Self.ID,
+		Digest: u.List.Digest().String(),
+		List:   id[:],
+		Piece:  int32(i),
+		Node:   u.cfg.Self.ID,
 	}
 	_, size := u.List.Bounds(i)
 	err := n.conn.Load().TransferPiece(ctx, n.node.ID, size, func(conn peers.Invoker, isUnencrypted bool) error {

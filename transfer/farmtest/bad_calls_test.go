@@ -27,7 +27,8 @@ const mib = 1 << 20
 func startWithThief(t *testing.T) (f *testfarm.Farm, server, agent *testfarm.Node, target *attacker.Target) {
 	t.Helper()
 	f = testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-	server, agent = f.Nodes[0], f.Nodes[1]
+	server = f.Nodes[0]
+	agent = f.Nodes[1]
 	return f, server, agent, server.DialAs(agent.Steal())
 }
 
@@ -63,8 +64,11 @@ func FuzzCalls(f *testing.F) {
 				"Piece":    &transferpb.PieceRequest{Digest: d.String(), List: id[:], Node: agent.ID()},
 				"Scatter":  &transferpb.ScatterRequest{Digest: d.String(), List: id[:], Node: agent.ID()},
 				"Range": &transferpb.RangeRequest{
-					Digest: d.String(), Upstream: oci.DockerHub, Repository: testfarm.AppRepo, Node: agent.ID(),
-					Mode: transferpb.RangeRequest_MODE_IN_ORDER,
+					Digest:     d.String(),
+					Upstream:   oci.DockerHub,
+					Repository: testfarm.AppRepo,
+					Node:       agent.ID(),
+					Mode:       transferpb.RangeRequest_MODE_IN_ORDER,
 				},
 			}[call]
 			if m == nil || (proto.UnmarshalOptions{Merge: true}).Unmarshal(fields, m) != nil {
@@ -114,13 +118,19 @@ func TestAMemberCannotMakeANodeCallAnUnknownUpstream(t *testing.T) {
 			{},
 		} {
 			q := registration(agent, d)
-			q.Upstream, q.Repository = repo.Upstream, repo.Path
+			q.Upstream = repo.Upstream
+			q.Repository = repo.Path
 			if _, err := register(t.Context(), t, target, q).Recv(); grpcstatus.Code(err) != codes.InvalidArgument {
 				t.Errorf("Register for %v = %v; want InvalidArgument", repo, err)
 			}
 			reply, _ := target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
-				Digest: d.String(), Upstream: repo.Upstream, Repository: repo.Path, Size: 1000, Length: 1000,
-				Node: agent.ID(), Mode: transferpb.RangeRequest_MODE_UPSTREAM,
+				Digest:     d.String(),
+				Upstream:   repo.Upstream,
+				Repository: repo.Path,
+				Size:       1000,
+				Length:     1000,
+				Node:       agent.ID(),
+				Mode:       transferpb.RangeRequest_MODE_UPSTREAM,
 			})
 			if reply.GetStatus() != transferpb.PieceReply_STATUS_ABSENT {
 				t.Errorf("Range for %v = %v; want absent", repo, reply)
@@ -144,8 +154,14 @@ func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T)
 			transferpb.RangeRequest_MODE_IN_ORDER, transferpb.RangeRequest_MODE_UPSTREAM,
 		} {
 			_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
-				Digest: d.String(), Upstream: oci.DockerHub, Repository: testfarm.SecretRepo, Size: size, Offset: mib,
-				Length: mib, Node: agent.ID(), Mode: mode,
+				Digest:     d.String(),
+				Upstream:   oci.DockerHub,
+				Repository: testfarm.SecretRepo,
+				Size:       size,
+				Offset:     mib,
+				Length:     mib,
+				Node:       agent.ID(),
+				Mode:       mode,
 			})
 		}
 		time.Sleep(time.Minute)
@@ -176,7 +192,9 @@ func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T)
 func TestAMemberLinksNoBlobToAHostedRepository(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
-		server, owner, stolen := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		server := f.Nodes[0]
+		owner := f.Nodes[1]
+		stolen := f.Nodes[2]
 		blobs := []oci.Digest{testfarm.PutOwnedBy(t, f, owner, 1, 1000), testfarm.PutOwnedBy(t, f, owner, 2, 2*mib)}
 		owner.Stop()
 		for _, d := range blobs {
@@ -186,7 +204,8 @@ func TestAMemberLinksNoBlobToAHostedRepository(t *testing.T) {
 		f.Settle()
 		for _, d := range blobs {
 			q := registration(stolen, d)
-			q.Upstream, q.Repository = "farm.internal", "team/app"
+			q.Upstream = "farm.internal"
+			q.Repository = "team/app"
 			q.Lost = []string{server.ID()} // so the owner fetches the blob, and does not redirect to its holder
 			register(t.Context(), t, owner.DialAs(stolen.Steal()), q)
 		}

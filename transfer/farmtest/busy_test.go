@@ -119,7 +119,9 @@ func TestASlowHolderServesWhileTheUpstreamFails(t *testing.T) {
 		for seed, fault := range []hub.Fault{{Do: hub.Hang}, {Do: hub.Status, Status: http.StatusBadGateway}} {
 			d := testfarm.PutOwnedBy(t, f, holder, uint64(seed), 6*mib)
 			testfarm.PullAt(t, testfarm.AppRepo, d, holder)
-			fault.Kind, fault.Method, fault.Ref = hub.Blob, http.MethodGet, d.String()
+			fault.Kind = hub.Blob
+			fault.Method = http.MethodGet
+			fault.Ref = d.String()
 			f.Hub.MustFault(fault)
 			testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(holder)...)
 		}

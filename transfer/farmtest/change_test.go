@@ -24,11 +24,17 @@ func TestNodesThatJoinLeaveAndRestartCostNoPullAndNoByteTwice(t *testing.T) {
 		testfarm.SlowDown(f, d, 4*mib)
 		// The upstream holds the last quarter back until all changes are done.
 		halted := f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size * 3 / 4,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    d.String(),
+			Do:     hub.HangAt,
+			At:     size * 3 / 4,
 		})
 		owner := f.Owner(d)
 		others := f.Others(owner)
-		restarted, left, stay := others[0], others[1], append([]*testfarm.Node{owner}, others[2:]...)
+		restarted := others[0]
+		left := others[1]
+		stay := append([]*testfarm.Node{owner}, others[2:]...)
 		pulls := make(chan error, len(stay)+1)
 		for _, n := range stay {
 			go func() { pulls <- n.Pull(t.Context(), "library/change", d) }()
@@ -75,7 +81,11 @@ func TestAnOwnerThatStopsHalfWayIsTakenOverFrom(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
 		d := testfarm.PutBlob(t, f, 601, size, "library/stopped")
 		halted := f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size / 2,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    d.String(),
+			Do:     hub.HangAt,
+			At:     size / 2,
 		})
 		owner := f.Owner(d)
 		others := f.Others(owner)
@@ -111,7 +121,11 @@ func TestARestartedOwnerContinuesItsPartialBlob(t *testing.T) {
 		n := f.Nodes[0]
 		d := testfarm.PutBlob(t, f, 602, size, "library/partial")
 		fault := f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size / 2,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    d.String(),
+			Do:     hub.HangAt,
+			At:     size / 2,
 		})
 		open(t, n, "library/partial", d).read(t, size/2-mib) // is cut off
 		n.Restart()

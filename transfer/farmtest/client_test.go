@@ -188,7 +188,11 @@ func TestTheFirstByteComesWhileTheRestIsStillUpstream(t *testing.T) {
 		const size = 16 * mib
 		d := testfarm.PutBlob(t, f, 205, size, "library/first")
 		halted := f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: 4 * mib,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    d.String(),
+			Do:     hub.HangAt,
+			At:     4 * mib,
 		})
 		var readers []*reader
 		for _, n := range f.Nodes {

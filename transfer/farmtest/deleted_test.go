@@ -77,7 +77,11 @@ func TestAPullOutlivesTheDeletionOfItsPartialBlob(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n, d := f.Nodes[0], testfarm.PutBlob(t, f, 145_010, size, repo)
 		halted := f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: 4 * mib,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    d.String(),
+			Do:     hub.HangAt,
+			At:     4 * mib,
 		})
 		r := open(t, n, repo, d)
 		r.read(t, 1)

@@ -21,7 +21,11 @@ import (
 func pullTogether(t *testing.T, f *testfarm.Farm, d oci.Digest) {
 	t.Helper()
 	halted := f.Hub.MustFault(hub.Fault{
-		Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: 4 * mib,
+		Kind:   hub.Blob,
+		Method: http.MethodGet,
+		Ref:    d.String(),
+		Do:     hub.HangAt,
+		At:     4 * mib,
 	})
 	steps := []func() error{func() error { return f.Hub.ClearFault(halted) }}
 	for _, n := range f.Nodes {
@@ -61,7 +65,8 @@ func TestALayerLargerThanTheCacheCrossesOnceForHostsThatPullTogether(t *testing.
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
-			c.Store.MaxBytes, c.Store.Floor = 8*mib, 16*mib
+			c.Store.MaxBytes = 8 * mib
+			c.Store.Floor = 16 * mib
 		}})
 		const size = 40 * mib
 		small, d := testfarm.PutBlob(t, f, 2, mib, "library/app"), testfarm.PutBlob(t, f, 1, size, "library/app")

@@ -16,9 +16,12 @@ func TestBlobsThatSurviveAnEvictionAreStillFound(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const repo, size, capacity = "library/app", mib / 2, 20
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
-			c.Store.MaxBytes, c.Store.Floor = capacity*size, 0
+			c.Store.MaxBytes = capacity * size
+			c.Store.Floor = 0
 		}})
-		owner, holder, other := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		owner := f.Nodes[0]
+		holder := f.Nodes[1]
+		other := f.Nodes[2]
 		seed := uint64(0)
 		newBlob := func(ownedBy *testfarm.Node, size int) oci.Digest {
 			for {

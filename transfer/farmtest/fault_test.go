@@ -32,7 +32,9 @@ func TestAnUpstreamThatCutsInTheMiddleIsResumedByRange(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, at := range map[string]int64{
-		"in the middle": 5*mib + 123, "84 bytes before the end": 10*mib - 84, "before the first byte": 0,
+		"in the middle":           5*mib + 123,
+		"84 bytes before the end": 10*mib - 84,
+		"before the first byte":   0,
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
@@ -40,7 +42,12 @@ func TestAnUpstreamThatCutsInTheMiddleIsResumedByRange(t *testing.T) {
 				const size = 10 * mib
 				d := testfarm.PutBlob(t, f, 100+uint64(at), size, "library/cut")
 				f.Hub.MustFault(hub.Fault{
-					Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.CutAt, At: at, Count: 1,
+					Kind:   hub.Blob,
+					Method: http.MethodGet,
+					Ref:    d.String(),
+					Do:     hub.CutAt,
+					At:     at,
+					Count:  1,
 				})
 				testfarm.PullAt(t, "library/cut", d, f.Nodes...)
 				stats := f.Hub.Stats().Blobs[d.String()]
@@ -61,7 +68,12 @@ func TestAnUpstreamThatCutsAndKnowsNoRangesIsReadAnew(t *testing.T) {
 		const size, at = 8 * mib, 5*mib + 123
 		d := testfarm.PutBlob(t, f, 110, size, "library/cut")
 		f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.CutAt, At: at, Count: 1,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    d.String(),
+			Do:     hub.CutAt,
+			At:     at,
+			Count:  1,
 		})
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: d.String(), Do: hub.NoRange})
 		testfarm.PullAt(t, "library/cut", d, f.Nodes...)
@@ -82,7 +94,11 @@ func TestWhatCannotBeResumedEndsWithoutAByteTooMuch(t *testing.T) {
 				data := testfarm.RandomBytes(120+uint64(at), size)
 				d := testfarm.PutBlob(t, f, 120+uint64(at), size, "library/broken")
 				fault := f.Hub.MustFault(hub.Fault{
-					Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.CutAt, At: at,
+					Kind:   hub.Blob,
+					Method: http.MethodGet,
+					Ref:    d.String(),
+					Do:     hub.CutAt,
+					At:     at,
 				})
 				var pulls []func() error
 				for _, n := range f.Nodes {
@@ -123,7 +139,11 @@ func TestABurstOfErrorsIsNoFailedPull(t *testing.T) {
 		for i, kind := range []hub.Kind{hub.Redirect, hub.Blob, hub.Token} {
 			d := testfarm.PutBlob(t, f, 130+uint64(i), 2*mib, "library/burst")
 			fault := hub.Fault{
-				Kind: kind, Ref: d.String(), Do: hub.Status, Status: http.StatusInternalServerError, Count: 2,
+				Kind:   kind,
+				Ref:    d.String(),
+				Do:     hub.Status,
+				Status: http.StatusInternalServerError,
+				Count:  2,
 			}
 			if kind == hub.Token {
 				fault.Ref = ""
@@ -171,7 +191,9 @@ func TestWrongBytesFromUpstreamReachNoClientWhole(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3})
 				d := testfarm.PutBlob(t, f, 150+uint64(len(name)*7)+uint64(c.size)+uint64(c.fault.At), c.size,
 					"library/wrong")
-				c.fault.Kind, c.fault.Ref, c.fault.Method = hub.Blob, d.String(), http.MethodGet
+				c.fault.Kind = hub.Blob
+				c.fault.Ref = d.String()
+				c.fault.Method = http.MethodGet
 				fault := f.Hub.MustFault(c.fault)
 				var pulls []func() error
 				for _, n := range f.Nodes {
@@ -241,7 +263,12 @@ func TestAnUpstreamThatHangsInTheBodyDoesNotHangThePull(t *testing.T) {
 		const size = 6 * mib
 		once := testfarm.PutBlob(t, f, 170, size, "library/stall")
 		f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: once.String(), Do: hub.HangAt, At: 2*mib + 9, Count: 1,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    once.String(),
+			Do:     hub.HangAt,
+			At:     2*mib + 9,
+			Count:  1,
 		})
 		testfarm.PullAt(t, "library/stall", once, f.Nodes...)
 		if got := testfarm.UpstreamBytes(f, once); got > size+9 { // the successor reads the incomplete piece again
@@ -284,7 +311,10 @@ func TestAnUpstreamAtItsLimit(t *testing.T) {
 		}
 		const waitOfLimit = time.Minute // a node that waits for the upstream takes at least that long
 		f.Hub.MustFault(hub.Fault{
-			Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests, Wait: waitOfLimit,
+			Kind:   hub.Manifest,
+			Do:     hub.Status,
+			Status: http.StatusTooManyRequests,
+			Wait:   waitOfLimit,
 		})
 		for _, n := range f.Nodes {
 			start := time.Now()

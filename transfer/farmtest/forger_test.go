@@ -52,14 +52,22 @@ func scriptWithHeader(h piece.Header, data []byte) *script {
 		_ = hasher.Piece(data[off : off+n]) // the last one fails when the data is forged
 	}
 	reply := &transferpb.RegisterReply{MidstatesFrom: 1, Midstates: list.Midstates(1), List: &transferpb.ListHeader{
-		Digest: h.Digest.String(), Size: h.Size, PieceSize: h.PieceSize, Issuer: h.Issuer, Nonce: h.Nonce[:],
+		Digest:    h.Digest.String(),
+		Size:      h.Size,
+		PieceSize: h.PieceSize,
+		Issuer:    h.Issuer,
+		Nonce:     h.Nonce[:],
 	}}
 	if list.Count() == 1 {
 		reply = &transferpb.RegisterReply{IsInline: true, Inline: data}
 	}
 	return &script{
-		list: list, data: data, replies: []*transferpb.RegisterReply{reply}, haves: &transferpb.Haves{},
-		pieces: map[int]*transferpb.PieceReply{}, located: &trackerpb.LocateReply{Whole: true},
+		list:    list,
+		data:    data,
+		replies: []*transferpb.RegisterReply{reply},
+		haves:   &transferpb.Haves{},
+		pieces:  map[int]*transferpb.PieceReply{},
+		located: &trackerpb.LocateReply{Whole: true},
 	}
 }
 
@@ -147,8 +155,10 @@ func (a *forger) call(n *testfarm.Node) *attacker.Target { return n.DialAs(a.nod
 // registration returns the request with which a member asks for a blob of appRepo.
 func registration(member *testfarm.Node, d oci.Digest) *transferpb.RegisterRequest {
 	return &transferpb.RegisterRequest{
-		Digest: d.String(), Upstream: oci.DockerHub, Repository: testfarm.AppRepo,
-		Node: &transferpb.Node{Id: member.ID(), Address: member.Config.PeerAdvertise},
+		Digest:     d.String(),
+		Upstream:   oci.DockerHub,
+		Repository: testfarm.AppRepo,
+		Node:       &transferpb.Node{Id: member.ID(), Address: member.Config.PeerAdvertise},
 	}
 }
 
@@ -243,7 +253,10 @@ func (a *forger) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	}
 	s := a.script.Load()
 	haves := &transferpb.Haves{
-		Digest: q.GetDigest(), List: q.GetList(), Header: q.GetHeader(), Node: &transferpb.Node{Id: a.node.ID()},
+		Digest: q.GetDigest(),
+		List:   q.GetList(),
+		Header: q.GetHeader(),
+		Node:   &transferpb.Node{Id: a.node.ID()},
 		Bitmap: piece.FullBitmap(s.list.Count()).Bytes(),
 	}
 	proto.Merge(haves, s.haves)

@@ -27,7 +27,10 @@ func TestASilentHolderIsAskedWhenTheUpstreamFails(t *testing.T) {
 		testfarm.PullAt(t, testfarm.AppRepo, first, holder)
 		testfarm.PullAt(t, testfarm.AppRepo, second, holder)
 		f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Do: hub.Status, Status: http.StatusBadGateway,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Do:     hub.Status,
+			Status: http.StatusBadGateway,
 		})
 		pause(holder, 4*time.Second)
 		defer testfarm.StartPulls(t, testfarm.BlobPull(t, first), f.Others(holder)...)()
@@ -48,7 +51,9 @@ func TestARepositoryThatFailsCostsNoPullOfTheSameBlobFromAnother(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 				d := testfarm.PutBlob(t, f, 1, 2*mib, "library/bad", testfarm.AppRepo)
-				fault.Kind, fault.Method, fault.Repo = hub.Blob, http.MethodGet, "library/bad"
+				fault.Kind = hub.Blob
+				fault.Method = http.MethodGet
+				fault.Repo = "library/bad"
 				f.Hub.MustFault(fault)
 				defer testfarm.StartPulls(t, func(n *testfarm.Node) error {
 					_ = n.Pull(t.Context(), "library/bad", d)
@@ -70,7 +75,9 @@ func TestHostsWithoutEgressWaitForTheOnlyOneWithIt(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				const size, rate, silence = 8 * mib, mib, 4 * time.Second
 				f := testfarm.Start(t, testfarm.Options{
-					Servers: 1, Agents: 2, Hub: hub.Config{Rate: rate},
+					Servers: 1,
+					Agents:  2,
+					Hub:     hub.Config{Rate: rate},
 					Change: func(i int, c *node.Config) {
 						if i > 0 {
 							c.Egress = node.EgressNo

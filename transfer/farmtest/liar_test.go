@@ -228,7 +228,11 @@ func TestAWrongPieceThatIsScatteredIsRefused(t *testing.T) {
 		f.Eventually("the first piece", func() bool { return n.MustStatus().Store.PartialBytes >= mib })
 		id := s.list.ID()
 		reply, err := a.call(n).Transfer.Scatter(t.Context(), &transferpb.ScatterRequest{
-			Digest: d.String(), List: id[:], Piece: 1, Node: a.node.ID(), Data: forgedBytes(mib),
+			Digest: d.String(),
+			List:   id[:],
+			Piece:  1,
+			Node:   a.node.ID(),
+			Data:   forgedBytes(mib),
 		})
 		if got := n.MustStatus().Peers.Mismatches; reply.GetAccepted() || got != 1 {
 			t.Errorf("Scatter of a wrong piece = %v, %v, and %d mismatches; want a refusal and 1", reply, err, got)
@@ -257,7 +261,10 @@ func TestAMemberThatLiesAboutWhatItHasCannotSpoilABlob(t *testing.T) {
 			s.located = &trackerpb.LocateReply{List: list, Have: []byte{1}}
 			a.play(s)
 			announcement := &trackerpb.AnnounceRequest{
-				Node: a.node.ID(), Partial: []string{d.String()}, First: true, Last: true,
+				Node:    a.node.ID(),
+				Partial: []string{d.String()},
+				First:   true,
+				Last:    true,
 			}
 			announcement.Boot = a.node.MustStatus().BootID
 			announcement.RingHash, _ = owner.Ring()

@@ -16,11 +16,14 @@ func TestAnAgentCannotForgeAWholeBlob(t *testing.T) {
 		f, a := startForger(t)
 		seed, turn := uint64(120_000), 0
 		for forgery, c := range map[string]struct{ size, forgedSize int }{
-			"a small blob": {1000, 1000}, "other pieces": {2 * mib, 2 * mib}, "more pieces": {2 * mib, 4 * mib},
+			"a small blob": {1000, 1000},
+			"other pieces": {2 * mib, 2 * mib},
+			"more pieces":  {2 * mib, 4 * mib},
 			"fewer pieces": {3 * mib, 2 * mib},
 		} {
 			for request, get := range wholeRequests(t) {
-				seed, turn = seed+1000, turn+1
+				seed = seed + 1000
+				turn = turn + 1
 				n, before := f.Nodes[turn%2], a.lies.Load()
 				data, d := a.putBlob(t, f, seed, c.size)
 				a.play(newScript(d, forgedBytes(c.forgedSize)))

@@ -42,7 +42,8 @@ func TestASwarmUnderLowLimitsKeepsThemAndReadsTheUpstreamOnce(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4, Change: func(_ int, cfg *node.Config) {
-					cfg.Peers.Upload, cfg.Peers.Download = c.upload, c.download
+					cfg.Peers.Upload = c.upload
+					cfg.Peers.Download = c.download
 				}})
 				var blobs []oci.Digest
 				for seed := range uint64(c.count) {
@@ -75,7 +76,9 @@ func TestReceiversThatLosePowerDelayTheOthersByAFewSeconds(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const count, size, usual = 3, 48 * mib, 1500 * time.Millisecond
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5})
-		holder, lost, others := f.Nodes[0], f.Nodes[1:4], f.Nodes[4:]
+		holder := f.Nodes[0]
+		lost := f.Nodes[1:4]
+		others := f.Nodes[4:]
 		var blobs []oci.Digest
 		for seed := range uint64(count) {
 			blobs = append(blobs, testfarm.PutOwnedBy(t, f, holder, seed, size))

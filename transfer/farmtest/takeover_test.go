@@ -26,7 +26,10 @@ func TestPiecesOfAnEarlierRunAreNotFetchedAgain(t *testing.T) {
 				owner, half := nodes[0], nodes[1]
 				d := testfarm.PutOwnedBy(t, f, owner, 1, size)
 				pause := f.Hub.MustFault(hub.Fault{
-					Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: size / 2,
+					Kind:   hub.Blob,
+					Method: http.MethodGet,
+					Do:     hub.HangAt,
+					At:     size / 2,
 				})
 				client := open(t, half, testfarm.AppRepo, d)
 				client.read(t, size/2)

@@ -93,7 +93,9 @@ func TestReferrersNeedNoListOfTags(t *testing.T) {
 func TestARefusedListEndsNoPermissionToPull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Hub: hub.Config{
-			Basic: true, Users: map[string]string{"a": "b"}, Private: map[string][]string{"team/app": {"a"}},
+			Basic:   true,
+			Users:   map[string]string{"a": "b"},
+			Private: map[string][]string{"team/app": {"a"}},
 		}})
 		testfarm.PutImage(t, f, 7012, "team/app", "latest", 3000)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Do: hub.Status, Status: http.StatusForbidden})
@@ -448,7 +450,8 @@ func TestProxiesOfTheEnvironmentAreUsed(t *testing.T) {
 		testfarm.PutImage(t, f, 7800, "library/app", "latest", mib)
 		n := f.Add(func(c *node.Config) {
 			u := c.Mirror.Upstreams[oci.DockerHub]
-			u.Client.URL, u.Client.EnvironmentProxy = "http://registry.test", httpproxy.Config{HTTPProxy: proxy}
+			u.Client.URL = "http://registry.test"
+			u.Client.EnvironmentProxy = httpproxy.Config{HTTPProxy: proxy}
 			c.Mirror.Upstreams[oci.DockerHub] = u
 		})
 		if err := testfarm.PullImage(t.Context(), n, "library/app", "latest"); err != nil {
@@ -467,7 +470,11 @@ func TestAStorageThatRefusesIsNotAskedAgainAndAgain(t *testing.T) {
 					i := testfarm.PutImage(t, f, 7900, "library/refused", "latest", 2*mib)
 					d := i.Layers[0].Digest.String()
 					f.Hub.MustFault(hub.Fault{
-						Kind: hub.Blob, Method: http.MethodGet, Ref: d, Do: hub.Status, Status: status,
+						Kind:   hub.Blob,
+						Method: http.MethodGet,
+						Ref:    d,
+						Do:     hub.Status,
+						Status: status,
 					})
 					for _, n := range f.Nodes {
 						testfarm.GetManifest(t, n, "library/refused/manifests/latest")

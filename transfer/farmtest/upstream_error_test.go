@@ -17,7 +17,11 @@ func TestAFarmRetriesAFailingBlobOnlyOnTwoNodes(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 				d := testfarm.PutBlob(t, f, 1, 4*mib, "library/app")
 				f.Hub.MustFault(hub.Fault{
-					Kind: hub.Blob, Method: method, Ref: d.String(), Do: hub.Status, Status: http.StatusBadGateway,
+					Kind:   hub.Blob,
+					Method: method,
+					Ref:    d.String(),
+					Do:     hub.Status,
+					Status: http.StatusBadGateway,
 				})
 				r := f.Others(f.Owner(d))[0].Request(t.Context(), http.MethodGet, "library/app/blobs/"+d.String())
 				if r.Status != http.StatusServiceUnavailable {

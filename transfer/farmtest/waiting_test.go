@@ -75,8 +75,12 @@ func TestADownloadThatTheUpstreamAlwaysRefusesEndsWithItsAnswer(t *testing.T) {
 				owner := f.Nodes[0]
 				d := testfarm.PutOwnedBy(t, f, owner, 0, mib)
 				f.Hub.MustFault(hub.Fault{
-					Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.Status,
-					Status: http.StatusTooManyRequests, Wait: retryAfter,
+					Kind:   hub.Blob,
+					Method: http.MethodGet,
+					Ref:    d.String(),
+					Do:     hub.Status,
+					Status: http.StatusTooManyRequests,
+					Wait:   retryAfter,
 				})
 				replies := make(chan testfarm.Reply, 1)
 				go func() {

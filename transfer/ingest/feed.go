@@ -63,7 +63,8 @@ type upstreamRequest struct {
 func bufferDepth(feeds int64) int { return int(min(shortRequest, 4*shortRequest/max(feeds, 1))) }
 
 func (f *feed) start(r *upstreamRequest, body Body) {
-	r.pieces, r.conns = make(chan *[]byte, f.depth), f.conns
+	r.pieces = make(chan *[]byte, f.depth)
+	r.conns = f.conns
 	f.running.Add(1)
 	f.requests = append(f.requests, r)
 	f.readers.Go(func() {
@@ -203,7 +204,8 @@ func (f *feed) requestMore() {
 		}
 		to := min(f.to, f.requested+length)
 		if end := f.x.GapEnd(f.requested, to); end < to {
-			f.to, to = end, end
+			f.to = end
+			to = end
 			if to == f.requested {
 				return
 			}
@@ -290,7 +292,8 @@ func (p *connTuner) recordTotal(total int64, now time.Time) int {
 		return p.conns
 	}
 	if p.since.IsZero() {
-		p.since, p.before = now, total
+		p.since = now
+		p.before = total
 		return p.conns
 	}
 	spent := now.Sub(p.since)
@@ -310,7 +313,8 @@ func (p *connTuner) recordTotal(total int64, now time.Time) int {
 // factor of minGain, it tries more connections. If not, it settles on the best number so far.
 func (p *connTuner) compare(rate float64) {
 	if p.conns == 1 || rate >= minGain*p.rate {
-		p.rate, p.best = rate, p.conns
+		p.rate = rate
+		p.best = p.conns
 		if p.conns < p.maxConns {
 			p.conns = min(2*p.conns, p.maxConns)
 			if p.distant && rate >= fastConnection {
@@ -319,7 +323,8 @@ func (p *connTuner) compare(rate float64) {
 			return
 		}
 	}
-	p.conns, p.settled = p.best, true
+	p.conns = p.best
+	p.settled = true
 }
 
 // A rateMeter measures download speed, starting at the first byte.

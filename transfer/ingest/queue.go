@@ -163,7 +163,10 @@ func (q *readQueue) admit() {
 // hasSlotFor reports whether s can start within the total, per-upstream and prefetch limits. Small and large blobs are
 // counted separately. The caller holds mu.
 func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
-	all, same, prefetches, throttled := 0, 0, 0, 0
+	all := 0
+	same := 0
+	prefetches := 0
+	throttled := 0
 	for _, r := range q.running {
 		if r.small != s.small {
 			continue

@@ -25,7 +25,8 @@ func enqueue(ctx context.Context, p *readQueue, upstream string, wanted bool) *q
 	go func() {
 		a.slot = p.enqueue(upstream, false, &a.wanted)
 		a.err = p.await(ctx, a.slot)
-		a.leave, a.in = func() { p.leave(a.slot) }, a.err == nil
+		a.leave = func() { p.leave(a.slot) }
+		a.in = a.err == nil
 	}()
 	synctest.Wait()
 	return a
@@ -171,8 +172,10 @@ func TestSmallBlobsDoNotWaitForLargeOnes(t *testing.T) {
 func TestBlobsGiveWayToOneWhoseClientWaitsForItsFirstPiece(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(16 * bytesPerBlob)
-		running, ahead, other := enqueue(t.Context(), p, "a", true), enqueue(t.Context(), p, "a",
-			false), enqueue(t.Context(), p, "b", true)
+		running := enqueue(t.Context(), p, "a", true)
+		ahead := enqueue(t.Context(), p, "a",
+			false)
+		other := enqueue(t.Context(), p, "b", true)
 		p.recordPiece(running.slot)
 		p.recordPiece(other.slot)
 		starting := enqueue(t.Context(), p, "a", true)

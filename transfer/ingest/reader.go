@@ -108,7 +108,9 @@ func (r *Reader) blob() upstreamBlob {
 // are expected to send all missing pieces.
 func (r *Reader) fillGaps(ctx context.Context) error {
 	for {
-		from, to, ok := 0, -1, true
+		from := 0
+		to := -1
+		ok := true
 		if x := r.local.Exchange(); x != nil {
 			if err := r.hashBacklog(ctx, x); err != nil {
 				return err
@@ -202,8 +204,15 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 		to = x.List.Count()
 	}
 	f := &feed{
-		Upstreams: r.upstreams, x: x, open: r.request, speed: &r.speed,
-		to: to, ctx: ctx, cancel: cancel, conns: 1, firstStored: make(chan struct{}),
+		Upstreams:   r.upstreams,
+		x:           x,
+		open:        r.request,
+		speed:       &r.speed,
+		to:          to,
+		ctx:         ctx,
+		cancel:      cancel,
+		conns:       1,
+		firstStored: make(chan struct{}),
 	}
 	f.depth = bufferDepth(r.upstreams.feeds.Add(1))
 	if f.depth < shortRequest || body.Skip > 0 {

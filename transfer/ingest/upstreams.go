@@ -63,9 +63,15 @@ type Upstreams struct {
 // New returns an Upstreams that buffers up to about budget bytes of pieces in memory.
 func New(budget int64, parts Parts, log *slog.Logger) *Upstreams {
 	return &Upstreams{
-		budget: budget, upstream: parts.Upstream, connections: parts.Connections, proxy: parts.Proxy,
-		buffers: parts.Buffers, traffic: parts.Traffic, log: log,
-		queue: newReadQueue(budget), measured: lru.New[oci.Digest, int64](maxMeasured, timing.BanDuration),
+		budget:      budget,
+		upstream:    parts.Upstream,
+		connections: parts.Connections,
+		proxy:       parts.Proxy,
+		buffers:     parts.Buffers,
+		traffic:     parts.Traffic,
+		log:         log,
+		queue:       newReadQueue(budget),
+		measured:    lru.New[oci.Digest, int64](maxMeasured, timing.BanDuration),
 	}
 }
 

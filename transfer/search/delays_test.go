@@ -74,7 +74,8 @@ func TestStalls(t *testing.T) {
 			s.order = "a b self"
 			s.begin().starts("a")
 			s.delay(stalled("b")).starts("self").with(Attempt{
-				Without: []string{"a", "b"}, Stalled: []string{"a", "b"},
+				Without: []string{"a", "b"},
+				Stalled: []string{"a", "b"},
 			})
 		},
 		"the search fails without a replacement": func(s *scenario) {
@@ -109,7 +110,9 @@ func TestTrials(t *testing.T) {
 			s.order = "a self"
 			s.begin().starts("a")
 			s.delay(slow("a")).starts("self").with(Attempt{
-				Without: []string{"a"}, Trial: new(slow("a")), Slow: []string{"a"},
+				Without: []string{"a"},
+				Trial:   new(slow("a")),
+				Slow:    []string{"a"},
 			})
 		},
 		"the successor must have egress": func(s *scenario) {

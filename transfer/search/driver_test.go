@@ -81,7 +81,8 @@ func TestRun(t *testing.T) {
 			d.check("local", nil)
 		},
 		"an isolated owner requires fallback": func(d *driverTest) {
-			d.farm.order, d.farm.isolated = "self", true
+			d.farm.order = "self"
+			d.farm.isolated = true
 			d.check("", errNoFallback)
 		},
 		"an unresponsive peer wakes the search": func(d *driverTest) {
@@ -97,7 +98,8 @@ func TestRun(t *testing.T) {
 		},
 		"the hedge timer repeats until the fallback": func(d *driverTest) {
 			d.searcher.AllowFallback, d.latency = true, 9*time.Second
-			d.req.HedgeDelay, d.req.RepeatHedge = 4*time.Second, true
+			d.req.HedgeDelay = 4 * time.Second
+			d.req.RepeatHedge = true
 			d.check("a b c local", nil)
 			if got := d.searcher.Fallbacks(); got != 1 {
 				d.t.Errorf("Fallbacks() = %d; want 1", got)

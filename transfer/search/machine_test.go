@@ -26,7 +26,8 @@ func TestStartingSources(t *testing.T) {
 			s.result("self", nil).returns(nil)
 		},
 		"a peer is told which nodes were skipped": func(s *scenario) {
-			s.gone, s.req.Without = []string{"e"}, []string{"d", "e"}
+			s.gone = []string{"e"}
+			s.req.Without = []string{"d", "e"}
 			s.begin().starts("a")
 			s.result("a", ErrDeclined).starts("b").with(Attempt{Without: []string{"a", "d", "e"}})
 		},

@@ -40,7 +40,8 @@ func TestSourceOrder(t *testing.T) {
 			s.begin().starts("a")
 		},
 		"an impaired node is preferred to a node without egress": func(s *scenario) {
-			s.impaired, s.noEgress = []string{"a"}, []string{"b"}
+			s.impaired = []string{"a"}
+			s.noEgress = []string{"b"}
 			s.begin().starts("a")
 		},
 		"a fixed owner is not called again after it fails": func(s *scenario) {

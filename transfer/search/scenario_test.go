@@ -34,8 +34,10 @@ func (f *testFarm) Impaired() []string {
 
 func (f *testFarm) Lookup(id string) (member.Member, bool) {
 	return member.Member{
-		ID: id, State: member.Active,
-		Egress: !slices.Contains(f.noEgress, id), Impaired: slices.Contains(f.impaired, id),
+		ID:       id,
+		State:    member.Active,
+		Egress:   !slices.Contains(f.noEgress, id),
+		Impaired: slices.Contains(f.impaired, id),
 	}, slices.Contains(strings.Fields(f.order), id)
 }
 

@@ -46,9 +46,14 @@ func NeighboursFor(pieces int) int { return min(max(3, pieces/2), 24) }
 // Default returns the default configuration for a blob with the given number of pieces.
 func Default(pieces int) Config {
 	return Config{
-		Pieces: pieces, Outstanding: 8, WantedOutstanding: 2, HaveInterval: 5 * time.Millisecond,
-		BusyRetry: 2 * time.Millisecond, StallAfter: 2 * time.Second,
-		SeederDelay: time.Second, MinPeers: NeighboursFor(pieces),
+		Pieces:            pieces,
+		Outstanding:       8,
+		WantedOutstanding: 2,
+		HaveInterval:      5 * time.Millisecond,
+		BusyRetry:         2 * time.Millisecond,
+		StallAfter:        2 * time.Second,
+		SeederDelay:       time.Second,
+		MinPeers:          NeighboursFor(pieces),
 	}
 }
 

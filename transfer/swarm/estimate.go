@@ -11,7 +11,8 @@ type estimate struct {
 func (e *estimate) add(d time.Duration) {
 	e.n++
 	if e.n == 1 {
-		e.mean, e.dev = d, d/2
+		e.mean = d
+		e.dev = d / 2
 		return
 	}
 	diff := d - e.mean

@@ -89,10 +89,16 @@ func NewFetcher(cfg Config, has *piece.Bitmap, rng *rand.Rand) *Fetcher {
 		panic(err)
 	}
 	f := &Fetcher{
-		cfg: cfg, rng: rng,
-		holders: make([]uint64, cfg.Pieces), pending: pending{perPiece: make([]uint8, cfg.Pieces)},
-		order: newOrder(cfg.Pieces), slotOf: map[Peer]int8{}, blocked: map[Peer]struct{}{},
-		haves: haveQueue{due: never}, idleSince: never, wantedSince: never,
+		cfg:         cfg,
+		rng:         rng,
+		holders:     make([]uint64, cfg.Pieces),
+		pending:     pending{perPiece: make([]uint8, cfg.Pieces)},
+		order:       newOrder(cfg.Pieces),
+		slotOf:      map[Peer]int8{},
+		blocked:     map[Peer]struct{}{},
+		haves:       haveQueue{due: never},
+		idleSince:   never,
+		wantedSince: never,
 	}
 	if has == nil {
 		f.has = piece.NewBitmap(cfg.Pieces)

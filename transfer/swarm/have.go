@@ -37,7 +37,8 @@ func (f *Fetcher) announce(piece int32, now time.Duration) {
 // omits the pieces that the neighbour already has. Haves returns nil if no announcements are due. The result is valid
 // until the next method call.
 func (f *Fetcher) Haves(now time.Duration) []Batch {
-	f.haves.batches, f.haves.buffer = f.haves.batches[:0], f.haves.buffer[:0]
+	f.haves.batches = f.haves.batches[:0]
+	f.haves.buffer = f.haves.buffer[:0]
 	if now < f.haves.due {
 		return nil
 	}

@@ -275,7 +275,8 @@ func (f *Fetcher) NeedsPeers(now time.Duration) bool {
 		return false
 	}
 	if f.search.at == 0 { // the first neighbours may still be joining
-		f.search.at, f.search.wait = now+minSearchWait, minSearchWait
+		f.search.at = now + minSearchWait
+		f.search.wait = minSearchWait
 		return false
 	}
 	f.search.wait = min(2*f.search.wait, maxSearchWait)

@@ -298,7 +298,10 @@ func (f *Fetcher) isSlow(n *neighbour) bool {
 // request creates a request to the neighbour in slot s and marks it as pending. The caller sets only pd.wanted and
 // pd.duplicate.
 func (f *Fetcher) request(piece int32, s int8, now time.Duration, pd pendingPiece) Request {
-	pd.piece, pd.slot, pd.sent, pd.touched = piece, s, now, now
+	pd.piece = piece
+	pd.slot = s
+	pd.sent = now
+	pd.touched = now
 	f.addPending(pd)
 	return Request{Peer: f.slots[s].id, Piece: int(piece), Duplicate: pd.duplicate}
 }

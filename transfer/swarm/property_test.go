@@ -23,9 +23,13 @@ type world struct {
 
 func newWorld(t *testing.T, n int) *world {
 	return &world{
-		t: t, f: swarm.NewFetcher(swarm.Default(n), nil, seeded(3)), n: n,
-		have: map[swarm.Peer]*piece.Bitmap{}, asked: map[swarm.Request]bool{},
-		lied: map[swarm.Peer]bool{}, mine: piece.NewBitmap(n),
+		t:     t,
+		f:     swarm.NewFetcher(swarm.Default(n), nil, seeded(3)),
+		n:     n,
+		have:  map[swarm.Peer]*piece.Bitmap{},
+		asked: map[swarm.Request]bool{},
+		lied:  map[swarm.Peer]bool{},
+		mine:  piece.NewBitmap(n),
 	}
 }
 

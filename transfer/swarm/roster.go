@@ -27,7 +27,10 @@ type RosterConfig struct {
 // DefaultRoster returns the default configuration for a blob with the given number of pieces.
 func DefaultRoster(pieces int) RosterConfig {
 	return RosterConfig{
-		Pieces: pieces, Neighbours: min(12, NeighboursFor(pieces)), MaxNeighbours: 32, Seeder: DefaultSeeder(pieces),
+		Pieces:        pieces,
+		Neighbours:    min(12, NeighboursFor(pieces)),
+		MaxNeighbours: 32,
+		Seeder:        DefaultSeeder(pieces),
 	}
 }
 
@@ -58,8 +61,11 @@ func NewRoster(cfg RosterConfig, rng *rand.Rand) *Roster {
 		cfg.Seeder = DefaultSeeder(cfg.Pieces)
 	}
 	return &Roster{
-		cfg: cfg, rng: rng, members: map[Peer]*member{},
-		availability: make([]int32, cfg.Pieces), seeder: NewSeeder(cfg.Seeder, rng),
+		cfg:          cfg,
+		rng:          rng,
+		members:      map[Peer]*member{},
+		availability: make([]int32, cfg.Pieces),
+		seeder:       NewSeeder(cfg.Seeder, rng),
 	}
 }
 

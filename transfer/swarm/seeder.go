@@ -69,10 +69,14 @@ type scatter struct {
 // NewSeeder returns an empty Seeder. Use Add and AddTarget to populate it.
 func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
 	s := &Seeder{
-		cfg: cfg, rng: rng, indexOf: map[Peer]int{}, to: make([]Peer, cfg.Pieces),
-		local: piece.NewBitmap(cfg.Pieces), distributed: piece.NewBitmap(cfg.Pieces),
-		announced: piece.NewBitmap(cfg.Pieces),
-		retry:     piece.NewBitmap(cfg.Pieces),
+		cfg:         cfg,
+		rng:         rng,
+		indexOf:     map[Peer]int{},
+		to:          make([]Peer, cfg.Pieces),
+		local:       piece.NewBitmap(cfg.Pieces),
+		distributed: piece.NewBitmap(cfg.Pieces),
+		announced:   piece.NewBitmap(cfg.Pieces),
+		retry:       piece.NewBitmap(cfg.Pieces),
 	}
 	for i := range s.to {
 		s.to[i] = none

@@ -15,7 +15,10 @@ type Uploads struct {
 // NewUploads returns an Uploads with the given number of slots.
 func NewUploads(slots int) *Uploads {
 	return &Uploads{
-		slots: slots, byPeer: map[Peer]int{}, rejected: map[Peer]time.Duration{}, wait: 50 * time.Millisecond,
+		slots:    slots,
+		byPeer:   map[Peer]int{},
+		rejected: map[Peer]time.Duration{},
+		wait:     50 * time.Millisecond,
 	}
 }
 

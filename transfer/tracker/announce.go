@@ -93,8 +93,11 @@ func (p placement) owner(d oci.Digest) string { return p.view.OwnerWithout(d, p.
 
 func newAnnouncer(t *Tracker) *announcer {
 	return &announcer{
-		t: t, wake: make(chan struct{}, 1), slots: make(chan struct{}, maxAnnouncing),
-		changed: make(map[oci.Digest]uint64), members: make(map[string]*recipient),
+		t:       t,
+		wake:    make(chan struct{}, 1),
+		slots:   make(chan struct{}, maxAnnouncing),
+		changed: make(map[oci.Digest]uint64),
+		members: make(map[string]*recipient),
 	}
 }
 
@@ -145,7 +148,8 @@ func (a *announcer) round(ctx context.Context) {
 	a.t.claims.expire()
 	owners := p.view.Owners(p.gone...)
 	all := message{
-		ringHash: p.view.Hash(), farmSize: p.view.Len(),
+		ringHash:  p.view.Hash(),
+		farmSize:  p.view.Len(),
 		placement: strconv.FormatUint(p.view.Hash(), 16) + strings.Join(owners, " "),
 		inventory: sync.OnceValue(func() map[string]*inventoryDigests { return a.takeInventory(p) }),
 	}
@@ -153,7 +157,8 @@ func (a *announcer) round(ctx context.Context) {
 	others := a.recipients(p.view, owners)
 	for _, to := range others {
 		m := new(all)
-		m.to, m.changes = to, changes[to.ID]
+		m.to = to
+		m.changes = changes[to.ID]
 		if !a.begin(m) {
 			continue
 		}
@@ -219,7 +224,9 @@ func (a *announcer) begin(m *message) bool {
 	if r == nil {
 		r = &recipient{
 			backoff: backoff.ExponentialBackOff{
-				InitialInterval: announceInterval, Multiplier: 2, MaxInterval: timing.MaxHedgeDelay,
+				InitialInterval: announceInterval,
+				Multiplier:      2,
+				MaxInterval:     timing.MaxHedgeDelay,
 			},
 		}
 		a.members[m.to.ID] = r
@@ -228,15 +235,19 @@ func (a *announcer) begin(m *message) bool {
 		if r.boot != m.to.BootID || r.known == nil {
 			r.known = digestSet{}
 		}
-		r.boot, r.placement = m.to.BootID, m.placement
+		r.boot = m.to.BootID
+		r.placement = m.placement
 		r.synced = false // resend everything: the member may have missed updates, even if the ring changes back
-		r.failed, r.next = false, time.Time{}
+		r.failed = false
+		r.next = time.Time{}
 		r.backoff.Reset()
 		if m.farmSize > smallFarm {
 			r.next = time.Now().Add(rand.N(time.Duration(m.farmSize) * jitterPerMember))
 		}
 	}
-	m.full, m.retry, m.known = !r.synced, r.failed, r.known
+	m.full = !r.synced
+	m.retry = r.failed
+	m.known = r.known
 	hasUpdates := m.full || len(m.changes) > 0
 	if r.busy || !hasUpdates || time.Now().Before(r.next) {
 		return false
@@ -386,7 +397,9 @@ func (a *announcer) call(ctx context.Context, m *message, q *trackerpb.AnnounceR
 		return err
 	}
 	self := a.t.cfg.Self
-	q.Node, q.Boot, q.RingHash = self.ID, self.BootID, m.ringHash
+	q.Node = self.ID
+	q.Boot = self.BootID
+	q.RingHash = m.ringHash
 	ctx, cancel := context.WithTimeout(ctx, timing.IdleTimeout)
 	defer cancel()
 	r, err := c.Announce(ctx, q)

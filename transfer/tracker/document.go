@@ -49,9 +49,17 @@ func (s *service) Manifest(_ context.Context, q *trackerpb.ManifestRequest) (*tr
 
 func encodeQuery(q Query) *trackerpb.DocumentRequest {
 	return &trackerpb.DocumentRequest{
-		Kind: trackerpb.DocumentRequest_Kind(q.Kind), Upstream: q.Repository.Upstream, Repository: q.Repository.Path,
-		Reference: q.Reference.String(), N: int32(q.N), Last: q.Last, Accept: q.Accept,
-		Anonymous: q.Anonymous, Token: q.Token, CheckToken: q.CheckToken, CachedOnly: q.CachedOnly,
+		Kind:       trackerpb.DocumentRequest_Kind(q.Kind),
+		Upstream:   q.Repository.Upstream,
+		Repository: q.Repository.Path,
+		Reference:  q.Reference.String(),
+		N:          int32(q.N),
+		Last:       q.Last,
+		Accept:     q.Accept,
+		Anonymous:  q.Anonymous,
+		Token:      q.Token,
+		CheckToken: q.CheckToken,
+		CachedOnly: q.CachedOnly,
 		Background: q.Background,
 	}
 }
@@ -75,17 +83,33 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 		}
 	}
 	return Query{
-		Kind: Kind(q.GetKind()), Repository: repo, Reference: ref, N: int(max(0, q.GetN())), Last: q.GetLast(),
-		Accept: q.GetAccept(), Anonymous: q.GetAnonymous(), Token: q.GetToken(), CheckToken: q.GetCheckToken(),
-		CachedOnly: q.GetCachedOnly(), Background: q.GetBackground(),
+		Kind:       Kind(q.GetKind()),
+		Repository: repo,
+		Reference:  ref,
+		N:          int(max(0, q.GetN())),
+		Last:       q.GetLast(),
+		Accept:     q.GetAccept(),
+		Anonymous:  q.GetAnonymous(),
+		Token:      q.GetToken(),
+		CheckToken: q.GetCheckToken(),
+		CachedOnly: q.GetCachedOnly(),
+		Background: q.GetBackground(),
 	}, nil
 }
 
 func encodeResponse(a Response) *trackerpb.DocumentReply {
 	ageMs := (a.Age + time.Millisecond - 1).Milliseconds() // round up to never understate the age
 	return &trackerpb.DocumentReply{
-		Digest: a.Digest.String(), MediaType: a.MediaType, Size: a.Size, Body: a.Body, LinkHeader: a.LinkHeader,
-		Filtered: a.Filtered, Private: a.Private, Shared: a.Shared, Gone: a.Gone, AgeMs: ageMs,
+		Digest:     a.Digest.String(),
+		MediaType:  a.MediaType,
+		Size:       a.Size,
+		Body:       a.Body,
+		LinkHeader: a.LinkHeader,
+		Filtered:   a.Filtered,
+		Private:    a.Private,
+		Shared:     a.Shared,
+		Gone:       a.Gone,
+		AgeMs:      ageMs,
 	}
 }
 
@@ -95,10 +119,16 @@ func decodeResponse(server string, reply *trackerpb.DocumentReply) (a Response, 
 		return Response{}, peers.DecodeError(reply.GetError(), server, oci.Digest{})
 	}
 	a = Response{
-		MediaType: reply.GetMediaType(), Size: reply.GetSize(), Body: reply.GetBody(),
+		MediaType:  reply.GetMediaType(),
+		Size:       reply.GetSize(),
+		Body:       reply.GetBody(),
 		LinkHeader: reply.GetLinkHeader(),
-		Filtered:   reply.GetFiltered(), Private: reply.GetPrivate(), Shared: reply.GetShared(), Gone: reply.GetGone(),
-		Age: time.Duration(max(0, reply.GetAgeMs())) * time.Millisecond, IsRemote: true,
+		Filtered:   reply.GetFiltered(),
+		Private:    reply.GetPrivate(),
+		Shared:     reply.GetShared(),
+		Gone:       reply.GetGone(),
+		Age:        time.Duration(max(0, reply.GetAgeMs())) * time.Millisecond,
+		IsRemote:   true,
 	}
 	if reply.GetDigest() != "" {
 		if a.Digest, err = oci.ParseDigest(reply.GetDigest()); err != nil {

@@ -24,7 +24,9 @@ func TestMalformedNamesOfAPeerAreRefused(t *testing.T) {
 		"tag with a slash":                {Upstream: oci.DockerHub, Repository: "app", Reference: "../latest"},
 		"digest that is too short":        {Upstream: oci.DockerHub, Repository: "app", Reference: "sha256:00"},
 		"parameter that is too long": {
-			Upstream: oci.DockerHub, Repository: "app", Last: string(make([]byte, maxLast+1)),
+			Upstream:   oci.DockerHub,
+			Repository: "app",
+			Last:       string(make([]byte, maxLast+1)),
 		},
 	} {
 		q.Kind = trackerpb.DocumentRequest_KIND_RESOLVE_TAG
@@ -36,9 +38,17 @@ func TestMalformedNamesOfAPeerAreRefused(t *testing.T) {
 
 func TestAnAnswerSurvivesItsEncoding(t *testing.T) {
 	want := Response{
-		Digest: digestOf("answer"), MediaType: "a/b", Size: 1, Body: []byte("x"), LinkHeader: "next", Filtered: true,
-		Private: true, Shared: true, Gone: true, Age: time.Second,
-		IsRemote: true,
+		Digest:     digestOf("answer"),
+		MediaType:  "a/b",
+		Size:       1,
+		Body:       []byte("x"),
+		LinkHeader: "next",
+		Filtered:   true,
+		Private:    true,
+		Shared:     true,
+		Gone:       true,
+		Age:        time.Second,
+		IsRemote:   true,
 	}
 	if got, err := decodeResponse("a", encodeResponse(want)); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("decodeResponse = %+v, %v; want %+v", got, err, want)

@@ -66,8 +66,11 @@ type generation struct {
 
 func newHolders(self member.Member, isGone func(id string) bool) *holders {
 	return &holders{
-		self: self, isGone: isGone, since: time.Now(),
-		byDigest: make(map[oci.Digest][]string), byNode: make(map[string]*inventory),
+		self:     self,
+		isGone:   isGone,
+		since:    time.Now(),
+		byDigest: make(map[oci.Digest][]string),
+		byNode:   make(map[string]*inventory),
 	}
 }
 
@@ -220,7 +223,8 @@ func (h *holders) applyAnnouncement(view *ring.View, a announcement) {
 	defer h.mu.Unlock()
 	h.recordRing(view)
 	i := h.inventory(a.node)
-	i.boot, i.updated = a.generation.boot, time.Now()
+	i.boot = a.generation.boot
+	i.updated = time.Now()
 	if a.generation != i.generation {
 		i.generation = generation{}
 	}

@@ -39,7 +39,10 @@ func wantHolders(t *testing.T, h *holders, d oci.Digest, want ...string) {
 
 func TestAFullAnnouncementReplacesEarlierOnes(t *testing.T) {
 	h, view := newTestHolders(), ringOf("a", "b")
-	gone, kept, late, part := digestOf("gone"), digestOf("kept"), digestOf("late"), digestOf("part")
+	gone := digestOf("gone")
+	kept := digestOf("kept")
+	late := digestOf("late")
+	part := digestOf("part")
 	h.applyAnnouncement(view,
 		announcement{node: "b", first: true, last: true, whole: []oci.Digest{gone, kept}, partial: []oci.Digest{part}})
 	wantHolders(t, h, gone, "b")
@@ -62,7 +65,9 @@ func TestAFullAnnouncementReplacesEarlierOnes(t *testing.T) {
 // P1.
 func TestAnOwnerAsksMembersThatHaveNotAnnouncedByItsRing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h, view, others := newTestHolders(), ringOf("a", "b", "c"), []member.Member{{ID: "b"}, {ID: "c"}}
+		h := newTestHolders()
+		view := ringOf("a", "b", "c")
+		others := []member.Member{{ID: "b"}, {ID: "c"}}
 		check := func(when string, ringsDiffer bool, want ...string) {
 			if got := h.unannounced(others, view, ringsDiffer); !slices.Equal(got, want) {
 				t.Errorf("unannounced %s = %q; want %q", when, got, want)
@@ -70,18 +75,23 @@ func TestAnOwnerAsksMembersThatHaveNotAnnouncedByItsRing(t *testing.T) {
 		}
 		check("at first", false, "b", "c")
 		h.applyAnnouncement(view, announcement{
-			node: "b", generation: generation{ring: view.Hash()}, first: true,
-			last: true,
+			node:       "b",
+			generation: generation{ring: view.Hash()},
+			first:      true,
+			last:       true,
 		})
 		h.applyAnnouncement(view, announcement{
-			node: "c", generation: generation{ring: view.Hash() + 1}, first: true,
-			last: true,
+			node:       "c",
+			generation: generation{ring: view.Hash() + 1},
+			first:      true,
+			last:       true,
 		})
 		check("after c has used another ring", false, "c")
 		time.Sleep(timing.Settle)
 		check("while the rings go on differing", true, "c")
 		check("after the time limit", false)
-		others[0].BootID, others[0].Since = "second", time.Now()
+		others[0].BootID = "second"
+		others[0].Since = time.Now()
 		check("after b has restarted", false, "b")
 	})
 }
@@ -108,7 +118,9 @@ func TestHoldersThatHaveLeftOrRestartedAreForgotten(t *testing.T) {
 func TestBlobsOfAnotherOwnerAreForgottenOnceTheRingIsStable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const blobs = 60
-		h, before, now := newTestHolders(), ringOf("a", "b"), ringOf("a", "b", "c")
+		h := newTestHolders()
+		before := ringOf("a", "b")
+		now := ringOf("a", "b", "c")
 		h.prune(placement{view: before}, neverRestarted)
 		time.Sleep(timing.Settle)
 		for i := range blobs {

@@ -32,7 +32,8 @@ type Holding struct {
 func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Member, claim *nodeClaim) []Holding {
 	q := &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID}
 	if claim != nil {
-		q.Claim, q.HasPieces = true, claim.hasPieces
+		q.Claim = true
+		q.HasPieces = claim.hasPieces
 	}
 	return queryAll(nodes, func(m member.Member) (Holding, error) { return t.locateAt(ctx, m, d, q) })
 }
@@ -51,8 +52,13 @@ func (t *Tracker) locateAt(
 		return Holding{}, err
 	}
 	h := Holding{
-		Node: m, Whole: r.GetWhole(), reading: r.GetReading(), claims: r.GetClaims(), owner: r.GetOwner(),
-		holders: r.GetHolders(), settled: r.GetSettled(),
+		Node:    m,
+		Whole:   r.GetWhole(),
+		reading: r.GetReading(),
+		claims:  r.GetClaims(),
+		owner:   r.GetOwner(),
+		holders: r.GetHolders(),
+		settled: r.GetSettled(),
 	}
 	if r.GetClaim() {
 		h.claim = &nodeClaim{node: m.ID, hasPieces: r.GetHasPieces()}

@@ -71,7 +71,10 @@ func startNodes(t *testing.T, nodes sources) (members succession, self *peers.Ne
 		host := lan.AddHost(netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
 		process := host.NewProcess()
 		m := member.Member{
-			ID: id, PeerAddr: host.IP().String() + ":1", State: member.Active, Egress: true,
+			ID:       id,
+			PeerAddr: host.IP().String() + ":1",
+			State:    member.Active,
+			Egress:   true,
 			Impaired: nodes[id].impaired,
 		}
 		identity := must(ca.Identity(id, peers.ProtocolGRPC))
@@ -86,7 +89,8 @@ func startNodes(t *testing.T, nodes sources) (members succession, self *peers.Ne
 		if nodes[id].silent {
 			host.Disconnect()
 		}
-		members, self = append(members, m), n
+		members = append(members, m)
+		self = n
 	}
 	return members, self
 }
@@ -105,32 +109,46 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 		"the owner is slow":   {nodes: sources{"a": {takes: 20 * time.Second}}, asked: "a"},
 		"the owner is frozen": {nodes: sources{"a": frozen}, asked: "a b"},
 		"a silent owner still delivers": {
-			nodes: sources{"a": {silent: true, takes: 5 * time.Second}, "b": {takes: time.Hour}}, asked: "a b",
+			nodes: sources{"a": {silent: true, takes: 5 * time.Second}, "b": {takes: time.Hour}},
+			asked: "a b",
 		},
 		"the owner is impaired":        {nodes: sources{"a": {impaired: true}}, asked: "b"},
 		"the owner declines":           {nodes: sources{"a": {err: search.ErrDeclined}}, asked: "a b"},
 		"the owner redirects":          {nodes: sources{"a": {err: &search.MovedError{Node: "c"}}}, asked: "a c"},
 		"calls to the owner break off": {nodes: sources{"a": {err: search.ErrInterrupted}}, asked: "a a a b"},
 		"the upstream has no such name": {
-			nodes: sources{"a": {err: oci.ErrNotFound}}, asked: "a", err: oci.ErrNotFound,
+			nodes: sources{"a": {err: oci.ErrNotFound}},
+			asked: "a",
+			err:   oci.ErrNotFound,
 		},
 		"the upstream fails": {
-			nodes: sources{"a": {err: oci.ErrUpstreamFailed}}, asked: "a", err: oci.ErrUpstreamFailed,
+			nodes: sources{"a": {err: oci.ErrUpstreamFailed}},
+			asked: "a",
+			err:   oci.ErrUpstreamFailed,
 		},
 		"two cannot reach the upstream": {nodes: sources{"a": noEgress, "b": noEgress}, asked: "a b self"},
 		"three are frozen":              {nodes: sources{"a": frozen, "b": frozen, "c": frozen}, asked: "a b c self"},
 		"three are frozen, no fallback": {
-			nodes: sources{"a": frozen, "b": frozen, "c": frozen}, noFallback: true, asked: "a b c d",
+			nodes:      sources{"a": frozen, "b": frozen, "c": frozen},
+			noFallback: true,
+			asked:      "a b c d",
 		},
 		"timeouts on other nodes do not replace a slow 404": {
 			nodes: sources{
-				"a": {takes: 5 * time.Second, err: oci.ErrNotFound}, "b": timesOut, "c": timesOut, "self": timesOut,
+				"a":    {takes: 5 * time.Second, err: oci.ErrNotFound},
+				"b":    timesOut,
+				"c":    timesOut,
+				"self": timesOut,
 			},
-			hedgeDelay: 4 * time.Second, asked: "a b", err: oci.ErrNotFound,
+			hedgeDelay: 4 * time.Second,
+			asked:      "a b",
+			err:        oci.ErrNotFound,
 		},
 		"a slow local source is not started twice": {
-			nodes:   sources{"self": {takes: 5 * time.Second}, "a": noEgress, "b": noEgress},
-			isOwner: true, hedgeDelay: 4 * time.Second, asked: "self a b",
+			nodes:      sources{"self": {takes: 5 * time.Second}, "a": noEgress, "b": noEgress},
+			isOwner:    true,
+			hedgeDelay: 4 * time.Second,
+			asked:      "self a b",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

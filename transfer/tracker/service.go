@@ -44,7 +44,8 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	r.Reading, mine, r.Claims = s.t.claims.compare(d, q.GetNode(), theirs)
 	r.Claims = append(r.Claims, s.t.holders.withPartial(d)...) // a partial holder may be downloading for its zone
 	if mine != nil {
-		r.Claim, r.HasPieces = true, mine.hasPieces
+		r.Claim = true
+		r.HasPieces = mine.hasPieces
 	}
 
 	h := s.holding(d)
@@ -52,7 +53,8 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	if h.List == nil {
 		return r, nil
 	}
-	r.Have, r.Restored = h.Have.Bytes(), h.Restored
+	r.Have = h.Have.Bytes()
+	r.Restored = h.Restored
 	r.List, err = h.List.MarshalBinary()
 	return r, err
 }
@@ -99,9 +101,13 @@ func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*
 	s.t.RecordContact(q.GetNode(), q.GetRingHash())
 	view := s.t.parts.Members.View()
 	s.t.holders.applyAnnouncement(view, announcement{
-		node: q.GetNode(), generation: generation{q.GetBoot(), q.GetRingHash()}, first: q.GetFirst(), last: q.GetLast(),
-		whole: parseDigests(q.GetDigests()), partial: parseDigests(q.GetPartial()),
-		dropped: parseDigests(q.GetDropped()),
+		node:       q.GetNode(),
+		generation: generation{q.GetBoot(), q.GetRingHash()},
+		first:      q.GetFirst(),
+		last:       q.GetLast(),
+		whole:      parseDigests(q.GetDigests()),
+		partial:    parseDigests(q.GetPartial()),
+		dropped:    parseDigests(q.GetDropped()),
 	})
 	return &trackerpb.AnnounceReply{RingHash: view.Hash()}, nil
 }

@@ -110,13 +110,20 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 		return nil, err
 	}
 	t := &Tracker{
-		cfg: cfg, parts: parts, log: log, claims: newClaims(cfg.Self.ID),
+		cfg:        cfg,
+		parts:      parts,
+		log:        log,
+		claims:     newClaims(cfg.Self.ID),
 		distrusted: recent.NewSet[distrustKey](timing.BanDuration),
 	}
 	t.holders = newHolders(cfg.Self, t.isGone)
 	t.announcer = newAnnouncer(t)
 	t.searcher = &search.Searcher{
-		Self: cfg.Self.ID, AllowFallback: cfg.UpstreamFallback, Farm: searchFarm{t}, Prober: parts.Peers, Log: log,
+		Self:          cfg.Self.ID,
+		AllowFallback: cfg.UpstreamFallback,
+		Farm:          searchFarm{t},
+		Prober:        parts.Peers,
+		Log:           log,
 	}
 	return t, nil
 }

@@ -179,7 +179,8 @@ func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
 		d.linkErr = err
 		return d.copy(ctx, q)
 	}
-	d.layer, d.path = layer, path
+	d.layer = layer
+	d.path = path
 	return nil
 }
 

@@ -90,7 +90,8 @@ func TestSystemTheNodesFileIsLinkedAndTheNodeCannotChangeIt(t *testing.T) {
 	defer func() { _ = blob.Close() }()
 	const script = `cat /dev/fd/3 >/dev/null && ! chmod 644 /dev/fd/3 && ! (echo >>/dev/fd/3)`
 	asNode := exec.CommandContext(t.Context(), "sh", "-c", script)
-	asNode.Dir, asNode.ExtraFiles = "/", []*os.File{blob}
+	asNode.Dir = "/"
+	asNode.ExtraFiles = []*os.File{blob}
 	asNode.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nodeUser, Gid: nodeUser}}
 	if out, err := asNode.CombinedOutput(); err != nil {
 		t.Errorf("the node must be able to read the file, and not to change it: %v\n%s", err, out)

@@ -112,8 +112,10 @@ func (h *host) prepareLayer(parent string, labels map[string]string) (key, name 
 func (h *host) start() {
 	var err error
 	cfg := Config{
-		Dir: h.dir, Socket: filepath.Join(h.dir, "s"), ContainerdSocket: h.containerdSocket,
-		OriginalLayers: engineconfig.SkipOriginals,
+		Dir:              h.dir,
+		Socket:           filepath.Join(h.dir, "s"),
+		ContainerdSocket: h.containerdSocket,
+		OriginalLayers:   engineconfig.SkipOriginals,
 	}
 	h.Snapshotter, err = Open(h.t.Context(), cfg, h, slog.New(slog.NewTextHandler(h.t.Output(), nil)))
 	h.must(err)
@@ -226,7 +228,9 @@ func (h *host) pull(p pull) (top string, mounted int, err error) {
 			continue
 		}
 		desc := ocispec.Descriptor{
-			MediaType: ocispec.MediaTypeImageLayer, Digest: digest.FromBytes(layer), Size: int64(len(layer)),
+			MediaType: ocispec.MediaTypeImageLayer,
+			Digest:    digest.FromBytes(layer),
+			Size:      int64(len(layer)),
 		}
 		if _, err := apply.NewFileSystemApplier(oneBlob{bytes.NewReader(layer)}).Apply(ctx, desc, mounts); err != nil {
 			return "", mounted, err
@@ -363,7 +367,8 @@ func archiveOf(t *testing.T, entries ...entry) []byte {
 	var b bytes.Buffer
 	w := tar.NewWriter(&b)
 	for _, e := range entries {
-		e.Size, e.Format = int64(len(e.data)), tar.FormatPAX
+		e.Size = int64(len(e.data))
+		e.Format = tar.FormatPAX
 		err := w.WriteHeader(&e.Header)
 		if err == nil {
 			_, err = w.Write(e.data)

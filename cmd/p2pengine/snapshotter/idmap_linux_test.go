@@ -35,7 +35,8 @@ func TestSystemAUserNamespaceOwnsItsFilesWithAndWithoutACopy(t *testing.T) {
 
 	for _, parent := range []string{top, chowned} {
 		mounts, err := h.Prepare(ctx, h.key("container"), parent, snapshots.WithLabels(map[string]string{
-			snapshots.LabelSnapshotUIDMapping: idMap, snapshots.LabelSnapshotGIDMapping: idMap,
+			snapshots.LabelSnapshotUIDMapping: idMap,
+			snapshots.LabelSnapshotGIDMapping: idMap,
 		}))
 		h.must(err)
 		h.must(mount.WithTempMount(ctx, mounts, func(root string) error {

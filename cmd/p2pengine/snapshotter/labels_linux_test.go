@@ -74,8 +74,12 @@ func FuzzLabels(f *testing.F) {
 			}
 		}()
 		labels := snapshots.WithLabels(map[string]string{
-			chainLabel: chain, imageLabel: image, layerLabel: layer, layersLabel: layers,
-			snapshots.LabelSnapshotUIDMapping: mapping, snapshots.LabelSnapshotGIDMapping: mapping,
+			chainLabel:                        chain,
+			imageLabel:                        image,
+			layerLabel:                        layer,
+			layersLabel:                       layers,
+			snapshots.LabelSnapshotUIDMapping: mapping,
+			snapshots.LabelSnapshotGIDMapping: mapping,
 		})
 		const key, name = "default/1/extract", "default/2/layer"
 		mounts, err := s.Prepare(ctx, key, "", labels)

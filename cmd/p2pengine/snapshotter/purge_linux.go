@@ -180,7 +180,8 @@ func snapshottersOf(ctx context.Context, store content.Store, target string) (ma
 				users[name] = true
 			}
 			if strings.HasPrefix(label, "containerd.io/gc.ref.content") && !seen[value] {
-				queue, seen[value] = append(queue, value), true
+				queue = append(queue, value)
+				seen[value] = true
 			}
 		}
 	}

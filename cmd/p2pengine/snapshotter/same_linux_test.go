@@ -184,8 +184,12 @@ func TestSystemALayerThatCannotBeMadeEqualIsLeftToTheEngine(t *testing.T) {
 func withNULInAName(t *testing.T) []byte {
 	e := file("placeholder", "x")
 	e.PAXRecords = map[string]string{
-		"XNU.sparse.major": "0", "XNU.sparse.minor": "1", "XNU.sparse.name": "a\x00b",
-		"XNU.sparse.size": "1", "XNU.sparse.numblocks": "1", "XNU.sparse.map": "0,1",
+		"XNU.sparse.major":     "0",
+		"XNU.sparse.minor":     "1",
+		"XNU.sparse.name":      "a\x00b",
+		"XNU.sparse.size":      "1",
+		"XNU.sparse.numblocks": "1",
+		"XNU.sparse.map":       "0,1",
 	}
 	return bytes.ReplaceAll(archiveOf(t, e), []byte("XNU."), []byte("GNU."))
 }

@@ -31,7 +31,9 @@ import (
 
 func TestSystemAFalseDiffIDGetsNoSnapshotUnderItsName(t *testing.T) {
 	h := newHost(t)
-	base, victim, attack := archiveOf(t, file("base", "x")), archiveOf(t, file("app", "good")), archiveOf(t,
+	base := archiveOf(t, file("base", "x"))
+	victim := archiveOf(t, file("app", "good"))
+	attack := archiveOf(t,
 		file("app", "evil"))
 	_, mounted, err := h.pull(pull{layers: [][]byte{base, attack}, claimed: [][]byte{base, victim}})
 	h.must(err) // containerd checks the diff id after the step that this test has
@@ -51,7 +53,8 @@ func TestSystemAnAnnotationCannotChangeTheOwnerOfALayer(t *testing.T) {
 	h := newHost(t)
 	key, name := h.key("extract"), h.key("layer")
 	_, err := h.Prepare(t.Context(), key, "", snapshots.WithLabels(map[string]string{
-		chainLabel: "layer", snapshots.LabelSnapshotUIDMapping: "0:1000:1",
+		chainLabel:                        "layer",
+		snapshots.LabelSnapshotUIDMapping: "0:1000:1",
 		snapshots.LabelSnapshotGIDMapping: "0:1000:1",
 	}))
 	h.must(err)

@@ -202,8 +202,10 @@ func (c *Client) RunImageCommand(
 
 func layerParams(q p2pengineapi.LayerQuery) string {
 	return "?" + url.Values{
-		"image": {q.Image}, "digest": {q.Digest.String()},
-		"original": {strconv.FormatBool(q.Original)}, "hard_link": {strconv.FormatBool(q.HardLink)},
+		"image":     {q.Image},
+		"digest":    {q.Digest.String()},
+		"original":  {strconv.FormatBool(q.Original)},
+		"hard_link": {strconv.FormatBool(q.HardLink)},
 	}.Encode()
 }
 

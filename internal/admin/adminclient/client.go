@@ -94,7 +94,9 @@ func New(address string) (*Client, error) {
 // newClient returns a Client and its transport. The caller sets the base URL.
 func newClient(address string) (*Client, *http.Transport) {
 	transport := &http.Transport{
-		DisableCompression: true, MaxIdleConns: 1, IdleConnTimeout: 10 * time.Second,
+		DisableCompression:    true,
+		MaxIdleConns:          1,
+		IdleConnTimeout:       10 * time.Second,
 		ExpectContinueTimeout: time.Second,
 	}
 	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
@@ -258,7 +260,8 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 		req.SetBasicAuth(c.creds.User, c.creds.Password)
 	}
 	if data != nil {
-		req.Body, req.ContentLength = io.NopCloser(data), size
+		req.Body = io.NopCloser(data)
+		req.ContentLength = size
 		req.Header.Set("Expect", "100-continue") // the node can reject the request before the data is sent
 	}
 	return c.http.Do(req)

@@ -35,7 +35,8 @@ func NewForDeployer(addresses string, caPEM []byte, creds Credentials) (*Client,
 		}
 		servers.hosts = append(servers.hosts, u.Host)
 	}
-	c.base, c.creds = "https://"+servers.hosts[0], &creds
+	c.base = "https://" + servers.hosts[0]
+	c.creds = &creds
 	transport.DialTLSContext = servers.dial
 	return c, nil
 }

@@ -36,8 +36,10 @@ type tokenCheck struct {
 // newTokenCheck returns a tokenCheck that stores only a hash of token.
 func newTokenCheck(token string, onInvalid func(r *http.Request, failures int)) *tokenCheck {
 	return &tokenCheck{
-		want: sha256.Sum256([]byte(token)), onInvalid: onInvalid,
-		waiting: make(chan struct{}, maxWaiting), lock: make(chan struct{}, 1),
+		want:      sha256.Sum256([]byte(token)),
+		onInvalid: onInvalid,
+		waiting:   make(chan struct{}, maxWaiting),
+		lock:      make(chan struct{}, 1),
 	}
 }
 

@@ -81,7 +81,8 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 		record.Error = adminapi.Truncate(failure.Error())
 	}
 	if result, ok := response.(*imageResponse); ok {
-		record.Request, record.Blocks = result.request, result.Blocks
+		record.Request = result.request
+		record.Blocks = result.Blocks
 		for _, image := range result.Images {
 			record.Images = append(record.Images, image.Name)
 		}
@@ -106,7 +107,9 @@ func (h *Handler) writeAudit(r *http.Request, record auditRecord) {
 	if h.cfg.Audit == nil {
 		return
 	}
-	record.Time, record.Path, record.Client = time.Now().UTC(), r.URL.Path, r.RemoteAddr
+	record.Time = time.Now().UTC()
+	record.Path = r.URL.Path
+	record.Client = r.RemoteAddr
 	record.User = deployerOf(r.Context()).User
 	if h.cfg.UnixSocket {
 		record.Client = "unix socket"

@@ -9,7 +9,8 @@ import (
 
 func TestHostHeaderMustNameThisListener(t *testing.T) {
 	own := newAllowedHosts(Config{
-		Listen: []string{"127.0.0.3:5080", "10.0.0.5:5080", "node.lan:5080"}, Hosts: []string{"p2pd.svc"},
+		Listen: []string{"127.0.0.3:5080", "10.0.0.5:5080", "node.lan:5080"},
+		Hosts:  []string{"p2pd.svc"},
 	})
 	all := newAllowedHosts(Config{Listen: []string{"0.0.0.0:5080"}})
 	for _, row := range []struct {

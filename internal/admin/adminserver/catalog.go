@@ -75,7 +75,8 @@ func (h *Handler) collectGarbage(_ context.Context, r *http.Request) (adminapi.R
 	}
 	report.DryRun = dryRun
 	report.RepoLinks = report.RepoLinks[:min(len(report.RepoLinks), maxRepoLinks)]
-	report.Blobs, report.Bytes = 0, 0
+	report.Blobs = 0
+	report.Bytes = 0
 	for i, n := range report.Nodes {
 		report.Blobs += n.Blobs
 		report.Bytes += n.Bytes

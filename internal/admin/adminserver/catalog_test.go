@@ -35,8 +35,10 @@ func (f *catalogFarm) UsersThrough(_ context.Context, node string) ([]string, er
 
 func newCatalogFarm() *catalogFarm {
 	return &catalogFarm{
-		testFarm: newFarm(testMember{id: "a"}), status: adminapi.CatalogStatus{
-			Self: "a", NodeCatalog: adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "c"},
+		testFarm: newFarm(testMember{id: "a"}),
+		status: adminapi.CatalogStatus{
+			Self:        "a",
+			NodeCatalog: adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "c"},
 		},
 	}
 }
@@ -85,7 +87,8 @@ var posts = []string{"/v1/catalog/restore", "/v1/gc"}
 func TestChangesNeedTheUnixSocket(t *testing.T) {
 	f := newCatalogFarm()
 	cfg := adminserver.Default()
-	cfg.Listen, cfg.Socket = []string{"127.0.0.1:5080"}, "/run/p2pd/p2pd.sock"
+	cfg.Listen = []string{"127.0.0.1:5080"}
+	cfg.Socket = "/run/p2pd/p2pd.sock"
 	h := adminserver.New(cfg, f, nil, discard())
 	for _, path := range posts {
 		w := get(h, path, post)
@@ -196,7 +199,8 @@ func TestBackupIsCompleteOrFails(t *testing.T) {
 	f := newCatalogFarm()
 	c := socketClient(t, f)
 	for _, size := range []int{1, 3 << 20} {
-		f.backup, f.err = bytes.Repeat([]byte("x"), size), nil
+		f.backup = bytes.Repeat([]byte("x"), size)
+		f.err = nil
 		var out bytes.Buffer
 		if n, err := c.BackUpCatalog(t.Context(), &out); err != nil ||
 			n != int64(size) || !bytes.Equal(out.Bytes(), f.backup) {
@@ -207,7 +211,8 @@ func TestBackupIsCompleteOrFails(t *testing.T) {
 			t.Errorf("BackUpCatalog() that ends early = %d, nil; want an error", n)
 		}
 	}
-	f.backup, f.err = nil, adminapi.ErrNoQuorum
+	f.backup = nil
+	f.err = adminapi.ErrNoQuorum
 	_, err := c.BackUpCatalog(t.Context(), io.Discard)
 	if answer, ok := errors.AsType[*adminapi.Error](err); !ok || answer.Code != "no_quorum" {
 		t.Errorf("BackUpCatalog() without a quorum = %v; want no_quorum", err)
@@ -281,7 +286,8 @@ func TestCatalogStatusAdvisesTheOperator(t *testing.T) {
 	} {
 		f := newCatalogFarm()
 		f.status = adminapi.CatalogStatus{
-			NodeCatalog: adminapi.NodeCatalog{State: row.state, Problem: row.trouble}, Voters: row.voters,
+			NodeCatalog: adminapi.NodeCatalog{State: row.state, Problem: row.trouble},
+			Voters:      row.voters,
 		}
 		s, err := socketClient(t, f).CatalogStatus(t.Context(), time.Second)
 		if err != nil || s.Degraded != row.degraded ||

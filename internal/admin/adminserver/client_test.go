@@ -19,7 +19,8 @@ import (
 func socketClient(t *testing.T, f adminserver.Backend) *adminclient.Client {
 	t.Helper()
 	cfg := adminserver.Default()
-	cfg.UnixSocket, cfg.Version = true, "v1.2.3"
+	cfg.UnixSocket = true
+	cfg.Version = "v1.2.3"
 	return serveOnSocket(t, adminserver.New(cfg, f, nil, discard()))
 }
 

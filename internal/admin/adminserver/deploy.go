@@ -40,9 +40,16 @@ func deployerOf(ctx context.Context) access.Deployer {
 // reveal any repository outside Request.Images.
 func (h *Handler) deployRoutes() map[string]endpoint {
 	isChange := map[imageapi.Command]bool{
-		imageapi.Warm: true, imageapi.SetPin: true, imageapi.Unpin: true,
-		imageapi.ReleaseHolds: true, imageapi.SetKeep: true, imageapi.Unkeep: true,
-		imageapi.Progress: false, imageapi.Inspect: false, imageapi.History: false, imageapi.Previous: false,
+		imageapi.Warm:         true,
+		imageapi.SetPin:       true,
+		imageapi.Unpin:        true,
+		imageapi.ReleaseHolds: true,
+		imageapi.SetKeep:      true,
+		imageapi.Unkeep:       true,
+		imageapi.Progress:     false,
+		imageapi.Inspect:      false,
+		imageapi.History:      false,
+		imageapi.Previous:     false,
 	}
 	images := h.imageRoutes()
 	routes := map[string]endpoint{"GET /v1/hosts": h.forDeployers(read(h.hostNames), false)}

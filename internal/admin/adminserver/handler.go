@@ -59,9 +59,13 @@ type Handler struct {
 // New returns a Handler for node. If metrics is non-nil, it is served at /metrics. cfg must be valid.
 func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Handler {
 	h := &Handler{
-		cfg: cfg, node: node, log: log, hosts: newAllowedHosts(cfg),
-		farmQueries: make(chan struct{}, maxFarmQueries), pullQueries: make(chan struct{}, maxFarmQueries),
-		changes: limit(maxChanges, changeRunning),
+		cfg:         cfg,
+		node:        node,
+		log:         log,
+		hosts:       newAllowedHosts(cfg),
+		farmQueries: make(chan struct{}, maxFarmQueries),
+		pullQueries: make(chan struct{}, maxFarmQueries),
+		changes:     limit(maxChanges, changeRunning),
 	}
 	if cfg.Token != "" {
 		h.token = newTokenCheck(cfg.Token, h.auditInvalidToken)

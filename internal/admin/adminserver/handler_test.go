@@ -18,7 +18,8 @@ import (
 // loopback returns the Handler of an HTTP listener on 127.0.0.1:5080.
 func loopback(f adminserver.Backend) http.Handler {
 	cfg := adminserver.Default()
-	cfg.Listen, cfg.Version = []string{"127.0.0.1:5080"}, "v1.2.3"
+	cfg.Listen = []string{"127.0.0.1:5080"}
+	cfg.Version = "v1.2.3"
 	metrics := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, "p2pd_up 1\n")
 	})
@@ -145,9 +146,12 @@ func TestAnswersHaveSecurityHeaders(t *testing.T) {
 	for _, path := range []string{"/v1/status", "/metrics", "/nothing"} {
 		header := get(h, path, nil).Header()
 		for key, want := range map[string]string{
-			"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff", "Referrer-Policy": "no-referrer",
+			"Cache-Control":                "no-store",
+			"X-Content-Type-Options":       "nosniff",
+			"Referrer-Policy":              "no-referrer",
 			"Content-Security-Policy":      "default-src 'none'; frame-ancestors 'none'",
-			"Cross-Origin-Resource-Policy": "same-origin", "Access-Control-Allow-Origin": "",
+			"Cross-Origin-Resource-Policy": "same-origin",
+			"Access-Control-Allow-Origin":  "",
 		} {
 			if got := header.Get(key); got != want {
 				t.Errorf("GET %s: %s is %q; want %q", path, key, got, want)
@@ -210,7 +214,8 @@ func TestFarmQueryFailsAfterWaitingTooLong(t *testing.T) {
 
 func TestProfilesNeedTheUnixSocket(t *testing.T) {
 	cfg := adminserver.Default()
-	cfg.UnixSocket, cfg.Profiles = true, true
+	cfg.UnixSocket = true
+	cfg.Profiles = true
 	h := adminserver.New(cfg, newFarm(testMember{id: "a"}), nil, discard())
 	if w := get(h, "/debug/pprof/goroutine?debug=1", nil); w.Code != http.StatusOK ||
 		!strings.Contains(w.Body.String(), "goroutine profile") {

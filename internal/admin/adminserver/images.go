@@ -38,7 +38,9 @@ func (h *Handler) imageRoutes() map[string]endpoint {
 		imageapi.Progress, imageapi.List, imageapi.Inspect, imageapi.History, imageapi.Previous,
 	} {
 		routes["POST /v1/images/"+string(c)] = endpoint{
-			operatorOnly: true, hasBody: true, serve: reply(h.imageCommand(c)),
+			operatorOnly: true,
+			hasBody:      true,
+			serve:        reply(h.imageCommand(c)),
 		}
 	}
 	return routes

@@ -135,7 +135,8 @@ func (s schemas) content(v any) object {
 	add := func(t reflect.Type) *jsonschema.Schema {
 		schema := r.ReflectFromType(t)
 		maps.Copy(s, schema.Definitions)
-		schema.Version, schema.Definitions = "", nil
+		schema.Version = ""
+		schema.Definitions = nil
 		return schema
 	}
 	r.Mapper = func(t reflect.Type) *jsonschema.Schema {
@@ -231,7 +232,8 @@ security: [{}, {adminToken: []}]
 	types.content(imageapi.Listing{})
 	types.content(imageapi.Swarm{})
 	api := object{"paths": describePaths(t, types), "components": object{
-		"schemas": types, "securitySchemes": object{"adminToken": object{"type": "http", "scheme": "bearer"}},
+		"schemas":         types,
+		"securitySchemes": object{"adminToken": object{"type": "http", "scheme": "bearer"}},
 		"responses": object{
 			"Error": object{"description": "Failure", "content": types.content(adminapi.ErrorResponse{})},
 		},

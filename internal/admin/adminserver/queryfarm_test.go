@@ -22,7 +22,8 @@ func TestThirtyDeadOfAThousandMembersDoNotSlowTheStatus(t *testing.T) {
 		_, healthy := queryFarm(t, newFarm(members...))
 		var want []adminapi.Warning
 		for i := 33; i < 1000; i += 33 {
-			members[i].state, members[i].delay = member.Gone, hangs
+			members[i].state = member.Gone
+			members[i].delay = hangs
 			want = append(want,
 				adminapi.Warning{Kind: adminapi.WarnUnreachable, Member: members[i].id, Text: "is gone"})
 		}
@@ -190,7 +191,8 @@ func TestAHostThatGossipHasForgottenIsAnAlarmUnlessHostsComeAndGo(t *testing.T) 
 	for _, expected := range []bool{false, true} {
 		f := newFarm(testMember{id: "a"}, testMember{id: "c"})
 		f.missing = adminapi.MissingHosts{
-			Hosts: []member.Member{{ID: "b", Name: "web-7", State: member.Gone}}, ChurnExpected: expected,
+			Hosts:         []member.Member{{ID: "b", Name: "web-7", State: member.Gone}},
+			ChurnExpected: expected,
 		}
 		s, _ := queryFarm(t, f)
 		if got := byID(t, s, "b"); got.State != member.Gone || s.Degraded == expected {

@@ -242,7 +242,8 @@ func TestRevocationsRunAtTheSameTime(t *testing.T) {
 // withToken returns the Handler of an HTTP listener with an admin token.
 func withToken(f adminserver.Backend) http.Handler {
 	cfg := adminserver.Default()
-	cfg.Listen, cfg.Token = []string{"127.0.0.1:5080"}, "the-admin-token-of-a-node"
+	cfg.Listen = []string{"127.0.0.1:5080"}
+	cfg.Token = "the-admin-token-of-a-node"
 	return adminserver.New(cfg, f, nil, discard())
 }
 

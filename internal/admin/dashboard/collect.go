@@ -62,7 +62,8 @@ func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.
 		s, err := adminserver.QueryFarm(ctx, d.parts.Farm, adminapi.DefaultQueryTimeout)
 		if err == nil {
 			// Omit the pins. They are sent with the image list, which is filtered for each viewer.
-			s.SchemaVersion, s.Pins = adminapi.SchemaVersion, nil
+			s.SchemaVersion = adminapi.SchemaVersion
+			s.Pins = nil
 		}
 		return s, d.scaled(statusLifetime), err
 	})

@@ -64,7 +64,9 @@ type Dashboard struct {
 // New returns a Dashboard.
 func New(parts Parts) *Dashboard {
 	return &Dashboard{
-		parts: parts, streams: make(chan struct{}, maxStreams), closed: make(chan struct{}),
+		parts:    parts,
+		streams:  make(chan struct{}, maxStreams),
+		closed:   make(chan struct{}),
 		swarms:   lru.New[oci.Image, *cachedSwarm](maxStreams, time.Hour),
 		isPublic: lru.New[oci.Image, bool](imageapi.MaxListed, time.Minute),
 	}

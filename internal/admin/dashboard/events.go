@@ -47,7 +47,8 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 		image, err := oci.ParseImage(name)
 		if err != nil {
 			return nil, &adminapi.Error{
-				Status: http.StatusBadRequest, Code: "bad_request",
+				Status:  http.StatusBadRequest,
+				Code:    "bad_request",
 				Message: "invalid 'image' parameter: use an image name listed in this stream's 'images' event",
 			}
 		}
@@ -68,7 +69,9 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 		defer func() { <-d.streams }()
 	default:
 		return &adminapi.Error{
-			Status: http.StatusServiceUnavailable, Code: "busy", Message: "too many dashboards are open",
+			Status:  http.StatusServiceUnavailable,
+			Code:    "busy",
+			Message: "too many dashboards are open",
 		}
 	}
 	w.Header().Set("Content-Type", "text/event-stream")

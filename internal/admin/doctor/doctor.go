@@ -126,7 +126,8 @@ func pull(ctx context.Context, image string) error {
 	}
 	client := &auth.Client{}
 	client.SetUserAgent("p2pctl")
-	repo.PlainHTTP, repo.Client = true, client
+	repo.PlainHTTP = true
+	repo.Client = client
 	d, err := repo.Resolve(ctx, cmp.Or(repo.Reference.Reference, "latest"))
 	if err != nil {
 		return err

@@ -90,7 +90,8 @@ func checkUnreachable(
 	for _, u := range unreachable {
 		r := Result{farmCheck, Warning, u.Cause, "see p2pctl status, and run p2pctl doctor on a server"}
 		if u.Fix != "" {
-			r.Level, r.Text = Failed, engine+" can reach "+u.Registry+", but the farm cannot"
+			r.Level = Failed
+			r.Text = engine + " can reach " + u.Registry + ", but the farm cannot"
 			r.Hint = "on all hosts, " + u.Fix + "; then restart p2pd, and run p2pctl setup " + engine
 			if e.IsHostsDir {
 				r.Hint = "configure the registry in the chart's values; see " + registriesGuide

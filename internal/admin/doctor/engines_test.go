@@ -23,8 +23,9 @@ func TestOutdatedSettingsOfAnUnreachedRegistryNeedSetupFirst(t *testing.T) {
 
 func TestAnAliasIsAWarningOnlyIfTheEnginePullsByThatName(t *testing.T) {
 	m := engineconfig.Mirror{
-		Address: "127.0.0.1:5000", Upstreams: []string{"own.example"},
-		Aliases: map[string]string{"own.example": "10.0.0.5:5000"},
+		Address:   "127.0.0.1:5000",
+		Upstreams: []string{"own.example"},
+		Aliases:   map[string]string{"own.example": "10.0.0.5:5000"},
 	}
 	for _, reach := range []engineconfig.Coverage{engineconfig.BypassesFarm, engineconfig.PublicOnly} {
 		routes := []engineconfig.Route{{Registry: "own.example", Coverage: reach}}

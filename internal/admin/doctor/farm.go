@@ -165,7 +165,8 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 			r.Text = fmt.Sprintf("reachable; the upstream last reported %d of %d pulls left in its quota",
 				stats.RateRemaining, stats.RateLimit)
 			if stats.RateRemaining*10 < stats.RateLimit {
-				r.Level, r.Hint = Warning, quotaHint
+				r.Level = Warning
+				r.Hint = quotaHint
 			}
 		}
 		results = append(results, r)

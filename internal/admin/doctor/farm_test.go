@@ -33,7 +33,8 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 		},
 		"docker.io failed, internet failed": func() { p.Upstreams["docker.io"] = "no route" },
 		"certificate failed": func() {
-			c.State, n.Trust.Waiting = adminapi.CatalogNoQuorum, "waits for a token"
+			c.State = adminapi.CatalogNoQuorum
+			n.Trust.Waiting = "waits for a token"
 		},
 	} {
 		n = adminapi.NodeStatus{ID: "a", Trust: adminapi.NodeTrust{Server: true}}
@@ -43,7 +44,8 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 			},
 			Upstreams: map[string]string{"docker.io": ""},
 		}
-		c.State, c.Degraded = adminapi.CatalogVoter, false
+		c.State = adminapi.CatalogVoter
+		c.Degraded = false
 		fault()
 		var got []string
 		for _, r := range doctor.Farm(n, p, c) {
@@ -67,7 +69,9 @@ func TestTheHintNamesTheCause(t *testing.T) {
 	p := adminapi.Probes{
 		Members: []adminapi.MemberProbe{{Error: "refused"}},
 		Upstreams: map[string]string{
-			"blobs.test": "", "failing.test": "status 503", "lost.test": "no such host",
+			"blobs.test":   "",
+			"failing.test": "status 503",
+			"lost.test":    "no such host",
 		},
 		Failing: []string{"failing.test"},
 	}
@@ -76,7 +80,10 @@ func TestTheHintNamesTheCause(t *testing.T) {
 		hints[r.Check] = r.Hint
 	}
 	for check, want := range map[string]string{
-		"blobs.test": "CDN", "failing.test": "status page", "lost.test": "DNS", "to members": "IPv6",
+		"blobs.test":   "CDN",
+		"failing.test": "status page",
+		"lost.test":    "DNS",
+		"to members":   "IPv6",
 	} {
 		if !strings.Contains(hints[check], want) {
 			t.Errorf("hint for %s = %q; want %q in it", check, hints[check], want)

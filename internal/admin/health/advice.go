@@ -180,7 +180,9 @@ func (s *assessment) summary() string {
 		}
 		return "All is well."
 	}
-	w, opening, more := s.Warnings[0], "The farm works, but", ""
+	w := s.Warnings[0]
+	opening := "The farm works, but"
+	more := ""
 	if s.Degraded {
 		opening = "The farm needs attention:"
 	}

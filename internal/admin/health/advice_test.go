@@ -17,7 +17,11 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 		type node = adminapi.NodeStatus
 		old := time.Now().Add(-25 * time.Hour)
 		full := adminapi.Store{
-			DiskBytes: 100 << 30, FreeBytes: 14 << 30, MinFreeBytes: 20 << 30, MaxBytes: 20 << 30, BudgetBytes: 2 << 30,
+			DiskBytes:    100 << 30,
+			FreeBytes:    14 << 30,
+			MinFreeBytes: 20 << 30,
+			MaxBytes:     20 << 30,
+			BudgetBytes:  2 << 30,
 		}
 		quota := adminapi.Upstream{
 			Upstreams: map[string]adminapi.UpstreamStats{"docker.io": {RateLimit: 100, RateRemaining: 9}},
@@ -30,7 +34,8 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 			{
 				b: testMember{
 					node: node{Savings: adminapi.Savings{Since: old}, LastEngineRequest: old.Add(2 * time.Hour)},
-				}, want: "All is well.",
+				},
+				want: "All is well.",
 			},
 			{
 				testMember{node: node{Savings: adminapi.Savings{Since: old}}},
@@ -72,7 +77,8 @@ func TestTheSummaryNamesANodeThatIsStillJoining(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		joining := testMember{id: "b", state: member.Joining}
 		searching := testMember{
-			id: "b", node: adminapi.NodeStatus{Catalog: &adminapi.NodeCatalog{State: adminapi.CatalogWaiting}},
+			id:   "b",
+			node: adminapi.NodeStatus{Catalog: &adminapi.NodeCatalog{State: adminapi.CatalogWaiting}},
 		}
 		for _, members := range [][]testMember{{joining}, {{id: "a"}, joining}, {searching}} {
 			s := assess(members...)

@@ -60,8 +60,9 @@ func TestAlarmsAndLastingRingDifferencesDegradeTheFarm(t *testing.T) {
 			{Kind: adminapi.WarnAlarm, Member: "b", Text: "disk full"},
 			{Kind: adminapi.WarnAlarm, Member: "c", Text: "clock is off"},
 			{
-				Kind: adminapi.WarnRing, Member: "d",
-				Text: "the hash ring has been out of sync with a for more than a minute",
+				Kind:   adminapi.WarnRing,
+				Member: "d",
+				Text:   "the hash ring has been out of sync with a for more than a minute",
 			},
 		}
 		if !sameWarnings(s.Warnings, want) {

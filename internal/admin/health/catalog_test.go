@@ -31,7 +31,11 @@ func TestFarmStatusSummarizesHostedContent(t *testing.T) {
 		t.Errorf("AssessFarm() warns of %s; want nothing", texts(s))
 	}
 	if want := (adminapi.Hosted{
-		Prefix: "farm.internal", Blobs: 4, Bytes: 20, Uploads: 2, Copies: 3,
+		Prefix:  "farm.internal",
+		Blobs:   4,
+		Bytes:   20,
+		Uploads: 2,
+		Copies:  3,
 	}); s.Hosted == nil || *s.Hosted != want {
 		t.Errorf("Hosted is %+v; want %+v", s.Hosted, want)
 	}

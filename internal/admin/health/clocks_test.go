@@ -27,7 +27,8 @@ func TestTheMemberWithAWrongClockIsNamed(t *testing.T) {
 			for i, offset := range tc.offsets {
 				id := string(rune('a' + i))
 				s.Members = append(s.Members, adminapi.MemberStatus{
-					Member: member.Member{ID: id}, Node: &adminapi.NodeStatus{ID: id, ClockOffset: offset.Seconds()},
+					Member: member.Member{ID: id},
+					Node:   &adminapi.NodeStatus{ID: id, ClockOffset: offset.Seconds()},
 				})
 			}
 			s.checkClocks()

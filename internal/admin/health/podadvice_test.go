@@ -102,7 +102,8 @@ func TestAPodGetsItsCAsFromTheChart(t *testing.T) {
 func TestAPodIsNotAdvisedToLowerTheFreeSpaceLimit(t *testing.T) {
 	low := adminapi.Store{DiskBytes: 100 << 30, FreeBytes: 14 << 30, MinFreeBytes: 20 << 30, BudgetBytes: 2 << 30}
 	for inPod, want := range map[bool]string{
-		false: "free disk space on that host, or lower cache.min_free.", true: "free disk space on that host.",
+		false: "free disk space on that host, or lower cache.min_free.",
+		true:  "free disk space on that host.",
 	} {
 		s := assess(testMember{id: "a", node: adminapi.NodeStatus{InPod: inPod, Store: low}})
 		if !strings.HasSuffix(s.Summary, want) {

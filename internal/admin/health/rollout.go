@@ -64,7 +64,8 @@ func (s *assessment) checkKept(n *adminapi.NodeStatus) {
 	}
 	kind, add := "running", s.notify
 	if n.ImagesWithoutSpace[0].Pinned {
-		kind, add = "pinned", s.warn
+		kind = "pinned"
+		add = s.warn
 	}
 	add(adminapi.WarnImageSpace, n.ID,
 		fmt.Sprintf("this server cannot keep a copy of the %s image %s: %s",

@@ -14,12 +14,18 @@ func TestTotalsAddEveryCounter(t *testing.T) {
 	one := adminapi.NodeStatus{
 		Store: adminapi.Store{Blobs: 1, Bytes: 2, PartialBytes: 3, MaxBytes: 4},
 		Served: adminapi.Served{
-			Disk: adminapi.Source{Bytes: 50, Requests: 5}, Peer: adminapi.Source{Bytes: 40, Requests: 6},
+			Disk:     adminapi.Source{Bytes: 50, Requests: 5},
+			Peer:     adminapi.Source{Bytes: 40, Requests: 6},
 			Upstream: adminapi.Source{Bytes: 10, Requests: 7},
 		},
 		Upstream: adminapi.Upstream{BytesReceived: 11, Requests: 8},
 		Peers: adminapi.Peers{
-			BytesSent: 12, BytesReceived: 13, PiecesSent: 14, PiecesReceived: 15, Duplicates: 16, Mismatches: 17,
+			BytesSent:      12,
+			BytesReceived:  13,
+			PiecesSent:     14,
+			PiecesReceived: 15,
+			Duplicates:     16,
+			Mismatches:     17,
 		},
 		Swarms: adminapi.Swarms{Active: 18, Fetching: 19},
 	}
@@ -27,14 +33,28 @@ func TestTotalsAddEveryCounter(t *testing.T) {
 		testMember{id: "c", node: one})
 	got := s.Totals
 	want := adminapi.Totals{
-		Members: 3, Answered: 2, Blobs: 2, Bytes: 4, PartialBytes: 6, MaxBytes: 8,
+		Members:      3,
+		Answered:     2,
+		Blobs:        2,
+		Bytes:        4,
+		PartialBytes: 6,
+		MaxBytes:     8,
 		Served: adminapi.Served{
-			Disk: adminapi.Source{Bytes: 100, Requests: 10}, Peer: adminapi.Source{Bytes: 80, Requests: 12},
-			Upstream: adminapi.Source{Bytes: 20, Requests: 14}, HitRatio: 0.9,
+			Disk:     adminapi.Source{Bytes: 100, Requests: 10},
+			Peer:     adminapi.Source{Bytes: 80, Requests: 12},
+			Upstream: adminapi.Source{Bytes: 20, Requests: 14},
+			HitRatio: 0.9,
 		},
-		UpstreamBytes: 22, UpstreamCalls: 16, SavedBytes: 178,
+		UpstreamBytes: 22,
+		UpstreamCalls: 16,
+		SavedBytes:    178,
 		Peers: adminapi.Peers{
-			BytesSent: 24, BytesReceived: 26, PiecesSent: 28, PiecesReceived: 30, Duplicates: 32, Mismatches: 34,
+			BytesSent:      24,
+			BytesReceived:  26,
+			PiecesSent:     28,
+			PiecesReceived: 30,
+			Duplicates:     32,
+			Mismatches:     34,
 		},
 		Swarms: adminapi.Swarms{Active: 36, Fetching: 38},
 	}

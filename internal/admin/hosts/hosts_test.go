@@ -47,7 +47,9 @@ func newFarm(t *testing.T, forgetAfter time.Duration) *farm {
 	keeper := func(self member.Member, settings hosts.Settings) *hosts.Keeper {
 		f.members[self.ID] = self
 		return hosts.New(hosts.Config{ForgetAfter: forgetAfter}, hosts.Parts{
-			Self: self, Gossip: f, Settings: settings,
+			Self:      self,
+			Gossip:    f,
+			Settings:  settings,
 			Conn:      func(string) (grpc.ClientConnInterface, error) { return conn, nil },
 			Reachable: func(_ context.Context, m member.Member) bool { return m.Name != "hangs" },
 		}, slog.New(slog.DiscardHandler))
@@ -228,7 +230,10 @@ func TestRemoveForgetsOnlyHostsThatDoNotRun(t *testing.T) {
 		f.set("1", "web", member.Active)
 		f.set("2", "hangs", member.Active)
 		for id, want := range map[string]error{
-			"1": hosts.ErrAlive, "2": hosts.ErrAlive, "a": hosts.ErrAlive, "typo": hosts.ErrUnknown,
+			"1":    hosts.ErrAlive,
+			"2":    hosts.ErrAlive,
+			"a":    hosts.ErrAlive,
+			"typo": hosts.ErrUnknown,
 		} {
 			if err := f.server.Remove(t.Context(), id); !errors.Is(err, want) {
 				t.Errorf("Remove(%s) = %v; want %v", id, err, want)

@@ -57,7 +57,12 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 // slightly different times, so replacing the timestamps would make a new leader rewrite every entry.
 func entryOf(m member.Member, old *hostspb.Host, now time.Time) *hostspb.Host {
 	h := &hostspb.Host{
-		Id: m.ID, Name: m.Name, Server: m.Server, Token: m.Token, Zone: m.Zone, Version: m.Version,
+		Id:          m.ID,
+		Name:        m.Name,
+		Server:      m.Server,
+		Token:       m.Token,
+		Zone:        m.Zone,
+		Version:     m.Version,
 		PeerAddress: m.PeerAddr,
 		Joined:      cmp.Or(old.GetJoined(), now.Unix()),
 	}
@@ -70,7 +75,12 @@ func entryOf(m member.Member, old *hostspb.Host, now time.Time) *hostspb.Host {
 // missingMember converts a list entry to a Member in the state Gone.
 func missingMember(h *hostspb.Host) member.Member {
 	m := member.Member{
-		ID: h.Id, Name: h.Name, Server: h.Server, Token: h.Token, Zone: h.Zone, Version: h.Version,
+		ID:       h.Id,
+		Name:     h.Name,
+		Server:   h.Server,
+		Token:    h.Token,
+		Zone:     h.Zone,
+		Version:  h.Version,
 		PeerAddr: h.PeerAddress,
 		State:    member.Gone,
 	}

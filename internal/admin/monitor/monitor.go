@@ -109,7 +109,8 @@ func (m *Monitor) measureSkew(ctx context.Context) {
 	}
 	if skew, err := m.parts.ClockSkew(ctx); err == nil {
 		m.skew.Store(int64(skew))
-		m.measured, m.measuredAgainst = time.Now(), leader
+		m.measured = time.Now()
+		m.measuredAgainst = leader
 	}
 }
 
@@ -145,7 +146,9 @@ func (m *Monitor) Status() adminapi.NodeStatus {
 	}
 	m.counted, h.Own.Total, h.Own.Today = add(m.counted, more), add(h.Own.Total, more), add(h.Own.Today, more)
 	h.LastEngineRequest = cmp.Or(s.LastEngineRequest, h.LastEngineRequest)
-	s.Savings, s.LastEngineRequest, s.WarningsSince = h.Own, h.LastEngineRequest, map[string]time.Time{}
+	s.Savings = h.Own
+	s.LastEngineRequest = h.LastEngineRequest
+	s.WarningsSince = map[string]time.Time{}
 	for _, w := range health.OwnWarnings(s) {
 		s.WarningsSince[w.Kind] = cmp.Or(m.since[w.Kind], time.Now().UTC())
 	}

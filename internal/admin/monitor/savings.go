@@ -26,7 +26,8 @@ func (h *history) startDay() {
 	if day == h.Day {
 		return
 	}
-	h.Day, h.Own.Today = day, adminapi.Traffic{}
+	h.Day = day
+	h.Own.Today = adminapi.Traffic{}
 	for id, s := range h.Others {
 		s.Today = adminapi.Traffic{}
 		h.Others[id] = s

@@ -105,10 +105,14 @@ type memberLimit struct {
 // rules.
 func NewAuthority(prefix string, settings Settings, allowsAnonymousWrites func() bool, log *slog.Logger) *Authority {
 	a := &Authority{
-		prefix: prefix, settings: settings, allowsAnonymousWrites: allowsAnonymousWrites,
-		log: log, limitLog: rate.NewLimiter(rate.Every(time.Minute), 1),
-		secret: auth.NewSecret(), logins: lru.New[auth.Key, successfulLogin](maxLogins, loginTTL),
-		members: lru.New[string, *memberLimit](maxMembers, time.Hour),
+		prefix:                prefix,
+		settings:              settings,
+		allowsAnonymousWrites: allowsAnonymousWrites,
+		log:                   log,
+		limitLog:              rate.NewLimiter(rate.Every(time.Minute), 1),
+		secret:                auth.NewSecret(),
+		logins:                lru.New[auth.Key, successfulLogin](maxLogins, loginTTL),
+		members:               lru.New[string, *memberLimit](maxMembers, time.Hour),
 		// Limit concurrent hashing so that a flood of logins leaves most of the CPU for pulls.
 		checks:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
 		recorded: lru.New[string, struct{}](maxLogins, 0),
@@ -155,7 +159,8 @@ func (a *Authority) Grant(ctx context.Context, node string, creds auth.Credentia
 	}
 	g := Grant{}
 	if r.tokens != nil {
-		g.Realm, g.Service = r.tokens.service.Realm, r.tokens.service.Service
+		g.Realm = r.tokens.service.Realm
+		g.Service = r.tokens.service.Service
 	}
 	if _, isToken := creds.Bearer(); isToken {
 		at, _ := ctx.Value(confirmKey{}).(time.Time)

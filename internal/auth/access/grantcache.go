@@ -64,10 +64,13 @@ type loginCheck struct {
 
 func newGrantCache(fetch GrantFunc) *grantCache {
 	return &grantCache{
-		fetch: fetch, secret: auth.NewSecret(), grants: lru.New[auth.Key, cachedGrant](maxGrants, 0),
-		delays:   newLoginDelays(maxFailures),
-		inFlight: make(map[auth.Key]*loginCheck), perAddress: make(map[netip.Addr]int),
-		verified: lru.New[clientCredential, struct{}](maxGrants, 0),
+		fetch:      fetch,
+		secret:     auth.NewSecret(),
+		grants:     lru.New[auth.Key, cachedGrant](maxGrants, 0),
+		delays:     newLoginDelays(maxFailures),
+		inFlight:   make(map[auth.Key]*loginCheck),
+		perAddress: make(map[netip.Addr]int),
+		verified:   lru.New[clientCredential, struct{}](maxGrants, 0),
 	}
 }
 

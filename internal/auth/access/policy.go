@@ -25,7 +25,10 @@ type Policy struct {
 // such as "farm.internal". Failed logins are logged at a limited rate.
 func NewPolicy(prefix string, fetch GrantFunc, log *slog.Logger) *Policy {
 	return &Policy{
-		prefix: prefix, cache: newGrantCache(fetch), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10),
+		prefix:     prefix,
+		cache:      newGrantCache(fetch),
+		log:        log,
+		failureLog: rate.NewLimiter(rate.Every(time.Second), 10),
 	}
 }
 
@@ -54,7 +57,9 @@ func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
 //
 // While no server is reachable, Allow authorizes only reads, using cached Grants.
 func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
-	c, path, action := r.Caller, r.Repository.Path, r.Action
+	c := r.Caller
+	path := r.Repository.Path
+	action := r.Action
 	// Try anonymous access first, because the token may be intended for an upstream. Once Docker has obtained an
 	// upstream's token through a mirror, it sends that token with every request to the mirror.
 	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.UsesFarmName && action == auth.Read {

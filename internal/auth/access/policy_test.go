@@ -192,7 +192,10 @@ func TestWithUsersEverybodyReadsAndUsersWriteOnEveryAddress(t *testing.T) {
 	for _, local := range []bool{true, false} {
 		nobody, alice := auth.Caller{Local: local}, auth.Caller{Local: local, Authorization: basic("alice", "a")}
 		for action, open := range map[auth.Action]bool{
-			auth.Read: true, auth.List: true, auth.Write: false, auth.Delete: false,
+			auth.Read:   true,
+			auth.List:   true,
+			auth.Write:  false,
+			auth.Delete: false,
 		} {
 			if err := p.Allow(t.Context(), request(nobody, "team/app", action)); (err == nil) != open ||
 				!open && !errors.Is(err, oci.ErrUnauthorized) {
@@ -257,7 +260,9 @@ rules:
 - {match: farm.internal/public/app, who: [bob], allow: write}
 - {match: farm.internal/closed/*, who: [], allow: []}
 `, line(t, "alice", "a"), line(t, "bob", "b"), line(t, "anna", "c")).voter()
-	nobody, alice, bob := auth.Caller{Local: true}, from("alice", "a"), from("bob", "b")
+	nobody := auth.Caller{Local: true}
+	alice := from("alice", "a")
+	bob := from("bob", "b")
 	for _, c := range []struct {
 		who  auth.Caller
 		path string

@@ -76,8 +76,10 @@ func newTokens(service TokenService) (*tokens, error) {
 		return nil, fmt.Errorf("keys: %w", err)
 	}
 	return &tokens{
-		service: service, secret: auth.NewSecret(), keys: keys,
-		valid: lru.New[auth.Key, *token](maxTokens, tokenTTL),
+		service: service,
+		secret:  auth.NewSecret(),
+		keys:    keys,
+		valid:   lru.New[auth.Key, *token](maxTokens, tokenTTL),
 	}, nil
 }
 
@@ -129,7 +131,9 @@ func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 		return nil, errInvalidToken
 	}
 	err = claims.ValidateWithLeeway(jwt.Expected{
-		Issuer: t.service.Issuer, AnyAudience: jwt.Audience{t.service.Service}, Time: now,
+		Issuer:      t.service.Issuer,
+		AnyAudience: jwt.Audience{t.service.Service},
+		Time:        now,
 	}, leeway)
 	if err != nil {
 		return nil, err

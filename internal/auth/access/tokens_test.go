@@ -59,7 +59,11 @@ type claims map[string]any
 func grant(name string, actions []string, changes ...claims) claims {
 	now := time.Now()
 	c := claims{
-		"iss": "auth.example", "aud": "farm", "sub": "ci", "iat": now.Unix(), "nbf": now.Unix(),
+		"iss":    "auth.example",
+		"aud":    "farm",
+		"sub":    "ci",
+		"iat":    now.Unix(),
+		"nbf":    now.Unix(),
 		"exp":    now.Add(5 * time.Minute).Unix(),
 		"access": []any{map[string]any{"type": "repository", "name": name, "actions": actions}},
 	}
@@ -160,7 +164,9 @@ func wantChallenge(t *testing.T, err error, text string) {
 func TestTheChallengeTellsWhereToGetATokenForWhat(t *testing.T) {
 	p := withTokens(t, newTokenService(t).keys())
 	for action, scope := range map[auth.Action]string{
-		auth.Read: "pull", auth.Write: "pull,push", auth.Delete: "delete",
+		auth.Read:   "pull",
+		auth.Write:  "pull,push",
+		auth.Delete: "delete",
 	} {
 		err := p.Allow(t.Context(), request(auth.Caller{}, "team/app", action))
 		unauthorized, ok := errors.AsType[*auth.UnauthorizedError](err)

@@ -233,7 +233,9 @@ func (d *Dir) WriteTemp(parent string, data []byte) (name string, err error) {
 
 // TimeWrite measures how long it takes to write n bytes, without syncing, to a temporary file in parent.
 func (d *Dir) TimeWrite(parent string, n int) (time.Duration, error) {
-	name, data, start := d.tempName(parent), make([]byte, n), time.Now()
+	name := d.tempName(parent)
+	data := make([]byte, n)
+	start := time.Now()
 	err := d.write(name, os.O_EXCL, data, false)
 	took := time.Since(start)
 	return took, errors.Join(err, d.Remove(name))

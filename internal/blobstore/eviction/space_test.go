@@ -31,7 +31,8 @@ func (b blobs) DiskUsage() (u eviction.Usage) {
 
 func (b blobs) Candidates() (all []eviction.Candidate) {
 	for name, c := range b {
-		c.Digest, c.Version = digest(name), name
+		c.Digest = digest(name)
+		c.Version = name
 		all = append(all, c)
 	}
 	return all
@@ -54,8 +55,11 @@ func (b blobs) names() []string {
 
 func newSpace(b blobs, change func(*eviction.Config)) *eviction.Space {
 	cfg := eviction.Config{
-		MaxCached: 100, HighMark: 0.9, LowMark: 0.5,
-		Free: func() (int64, error) { return 1 << 40, nil }, Wake: func() {},
+		MaxCached: 100,
+		HighMark:  0.9,
+		LowMark:   0.5,
+		Free:      func() (int64, error) { return 1 << 40, nil },
+		Wake:      func() {},
 	}
 	if change != nil {
 		change(&cfg)
@@ -140,7 +144,9 @@ func TestEvictAsksAboutTheOlderHalfAndThenTakesTheOldest(t *testing.T) {
 
 func TestAManifestGoesOnlyByAge(t *testing.T) {
 	b := blobs{
-		"manifest": {Size: 1, LastUse: 1, Manifest: true}, "a": {Size: 50, LastUse: 2}, "b": {Size: 45, LastUse: 3},
+		"manifest": {Size: 1, LastUse: 1, Manifest: true},
+		"a":        {Size: 50, LastUse: 2},
+		"b":        {Size: 45, LastUse: 3},
 	}
 	newSpace(b, nil).Evict(t.Context())
 	if got, want := b.names(), []string{"b", "manifest"}; !slices.Equal(got, want) {
@@ -207,7 +213,10 @@ func TestASmallCacheStaysOnAFullDisk(t *testing.T) {
 	free := int64(150)
 	b := blobs{"old": {Size: 30, LastUse: 1}, "new": {Size: 30, LastUse: 2}}
 	s := newSpace(b, func(c *eviction.Config) {
-		c.MaxCached, c.MinFreeCached, c.Floor, c.MinFreeFloor = 0, 200, 80, 100
+		c.MaxCached = 0
+		c.MinFreeCached = 200
+		c.Floor = 80
+		c.MinFreeFloor = 100
 		c.Free = func() (int64, error) { return free, nil }
 	})
 	if s.Full() {
@@ -228,7 +237,10 @@ func TestASmallCacheStaysOnAFullDisk(t *testing.T) {
 func TestKeptBlobsInTheCacheDoNotCountAgainstTheFloor(t *testing.T) {
 	free := int64(500)
 	s := newSpace(blobs{"kept": {Size: 90}}, func(c *eviction.Config) {
-		c.MaxCached, c.MinFreeCached, c.Floor, c.MinFreeFloor = 0, 1000, 80, 100
+		c.MaxCached = 0
+		c.MinFreeCached = 1000
+		c.Floor = 80
+		c.MinFreeFloor = 100
 		c.Free = func() (int64, error) { return free, nil }
 	})
 	s.Keep(map[oci.Digest]int64{digest("kept"): 90, digest("absent"): 50})

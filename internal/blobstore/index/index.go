@@ -182,7 +182,9 @@ func (x *Index) Flush() error {
 	defer x.flushing.Unlock()
 	x.mu.Lock()
 	batch := x.queue
-	x.writing, x.queue, x.queued = batch, make(map[entryKey][]byte), 0
+	x.writing = batch
+	x.queue = make(map[entryKey][]byte)
+	x.queued = 0
 	x.mu.Unlock()
 	if len(batch) == 0 {
 		return nil

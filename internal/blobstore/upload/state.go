@@ -105,7 +105,8 @@ func (u *Upload) save() error {
 		}
 	}
 	if err == nil {
-		u.saved, u.durable = u.Offset(), true
+		u.saved = u.Offset()
+		u.durable = true
 		return nil
 	}
 	us.alarm("cannot sync an upload", err)
@@ -127,7 +128,9 @@ func (u *Upload) restore() error {
 	if err := u.store.dir.Truncate(u.file, st.builder.Size()); err != nil {
 		return err
 	}
-	u.repo, u.created, u.builder = st.repo, st.created, st.builder
+	u.repo = st.repo
+	u.created = st.created
+	u.builder = st.builder
 	u.saved = st.builder.Size()
 	u.offset.Store(u.saved)
 	u.store.setSize(u.session, u.saved, u.saved)

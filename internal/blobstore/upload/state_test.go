@@ -15,8 +15,10 @@ func FuzzState(f *testing.F) {
 	tally := piece.NewListBuilder(oci.SHA256)
 	_, _ = tally.Write(make([]byte, 1<<20+100))
 	st := state{
-		repo: oci.Repository{Upstream: "farm.internal", Path: "team/app"}, created: time.Unix(1, 0),
-		lastUse: time.Unix(2, 0), builder: tally,
+		repo:    oci.Repository{Upstream: "farm.internal", Path: "team/app"},
+		created: time.Unix(1, 0),
+		lastUse: time.Unix(2, 0),
+		builder: tally,
 	}
 	f.Add(st.marshal()[len(magic)+4:])
 	f.Fuzz(func(t *testing.T, body []byte) {

@@ -90,8 +90,13 @@ type session struct {
 // disk.
 func New(cfg Config, dir *disk.Dir, space reserver, alarm func(string, error), log *slog.Logger) *Store {
 	return &Store{
-		cfg: cfg, dir: dir, space: space, alarm: alarm, log: log,
-		appending: make(chan struct{}, maxAppends), sessions: make(map[string]*session),
+		cfg:       cfg,
+		dir:       dir,
+		space:     space,
+		alarm:     alarm,
+		log:       log,
+		appending: make(chan struct{}, maxAppends),
+		sessions:  make(map[string]*session),
 	}
 }
 
@@ -143,7 +148,8 @@ func (us *Store) add(se *session) error {
 	} else if len(us.sessions)-us.fromPeer >= us.cfg.MaxUploads {
 		return fmt.Errorf("%w: %d", ErrTooMany, us.cfg.MaxUploads)
 	}
-	se.held, se.lastUse = true, time.Now()
+	se.held = true
+	se.lastUse = time.Now()
 	us.sessions[se.id] = se
 	return nil
 }
@@ -186,7 +192,8 @@ func (us *Store) acquire(id string) (*session, error) {
 	case se.held:
 		return nil, ErrBusy
 	}
-	se.held, se.lastUse = true, time.Now()
+	se.held = true
+	se.lastUse = time.Now()
 	return se, nil
 }
 
@@ -194,7 +201,8 @@ func (us *Store) acquire(id string) (*session, error) {
 func (us *Store) release(se *session) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
-	se.held, se.lastUse = false, time.Now()
+	se.held = false
+	se.lastUse = time.Now()
 }
 
 // beginAppend waits until fewer than maxAppends appends are running. It returns ErrTooMany if that takes longer than
@@ -222,7 +230,8 @@ func (us *Store) setSize(se *session, written, reserved int64) {
 	if written != se.written {
 		se.notify()
 	}
-	se.written, se.reserved = written, reserved
+	se.written = written
+	se.reserved = reserved
 }
 
 // setDigest marks the session as complete with digest d. A zero digest marks it as incomplete again.

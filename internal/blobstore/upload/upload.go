@@ -146,7 +146,9 @@ func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err 
 // For a peer upload, write also waits for older data to reach the disk. If that fails, it returns disk.ErrNotStored
 // with Offset already advanced, and the upload cannot continue.
 func (u *Upload) write(parts ...[]byte) error {
-	us, off, n := u.store, u.Offset(), disk.TotalSize(parts)
+	us := u.store
+	off := u.Offset()
+	n := disk.TotalSize(parts)
 	if n == 0 {
 		return nil
 	}

@@ -15,8 +15,12 @@ func (p PutManifest) apply(s *state) error {
 		return &MissingError{p.Repository, missing}
 	}
 	m := &Manifest{
-		Repository: p.Repository, Descriptor: p.Descriptor, Annotations: p.Annotations,
-		Subject: p.Subject, Blobs: slices.Concat(p.Blobs, p.Optional), Index: s.index,
+		Repository:  p.Repository,
+		Descriptor:  p.Descriptor,
+		Annotations: p.Annotations,
+		Subject:     p.Subject,
+		Blobs:       slices.Concat(p.Blobs, p.Optional),
+		Index:       s.index,
 	}
 	if old, ok := s.manifests.get(manifestKey(p.Repository, p.Descriptor.Digest)); ok {
 		// Merge the new blob references with the stored references. Otherwise, a client without delete permission could
@@ -161,7 +165,8 @@ func (s *state) putTag(t tagItem) {
 	m, _ := s.manifests.get(manifestKey(t.repository, t.digest))
 	m.tagged++
 	s.manifests.put(m)
-	t.repository, t.digest = m.Repository, m.Descriptor.Digest
+	t.repository = m.Repository
+	t.digest = m.Descriptor.Digest
 	s.tags.put(t)
 }
 
@@ -210,7 +215,9 @@ func (u RemoveRepoLink) apply(s *state) error {
 	case u.IfIndex != 0 && u.IfIndex != l.index:
 		return fmt.Errorf("blob %s in %s: %w, at index %d", u.Digest, u.Repository, ErrChanged, l.index)
 	}
-	l.index, l.size, l.time = 0, 0, 0
+	l.index = 0
+	l.size = 0
+	l.time = 0
 	s.setRepoLink(l)
 	s.addRef(u.Digest, -1)
 	return nil
@@ -225,7 +232,9 @@ func (s *state) addRepoLink(l repoLinkItem) {
 	if old.index == 0 {
 		old.digest = s.addRef(l.digest, 1)
 	}
-	l.repository, l.digest, l.uses = old.repository, old.digest, old.uses
+	l.repository = old.repository
+	l.digest = old.digest
+	l.uses = old.uses
 	s.setRepoLink(l)
 }
 

@@ -313,8 +313,11 @@ func checkRepository(name string) error {
 
 func (p PutManifest) fill(c *catalogpb.Command) {
 	m := &Manifest{
-		Repository: p.Repository, Descriptor: p.Descriptor, Annotations: p.Annotations,
-		Subject: p.Subject, Blobs: p.Blobs,
+		Repository:  p.Repository,
+		Descriptor:  p.Descriptor,
+		Annotations: p.Annotations,
+		Subject:     p.Subject,
+		Blobs:       p.Blobs,
 	}
 	put := &catalogpb.PutManifest{Manifest: m.message(), Tags: p.Tags, Optional: oci.Strings(p.Optional)}
 	c.Do = &catalogpb.Command_PutManifest{PutManifest: put}
@@ -344,7 +347,10 @@ func (l AddRepoLink) fill(c *catalogpb.Command) {
 
 func (u RemoveRepoLink) fill(c *catalogpb.Command) {
 	c.Do = &catalogpb.Command_RemoveRepoLink{RemoveRepoLink: &catalogpb.RemoveRepoLink{
-		Repository: u.Repository, Digest: u.Digest.String(), IfUnused: u.IfUnused, IfIndex: u.IfIndex,
+		Repository: u.Repository,
+		Digest:     u.Digest.String(),
+		IfUnused:   u.IfUnused,
+		IfIndex:    u.IfIndex,
 	}}
 }
 
@@ -377,17 +383,28 @@ func readPutManifest(p *catalogpb.PutManifest) (Action, error) {
 	}
 	optional, err := oci.ParseDigests(p.GetOptional())
 	return PutManifest{
-		Repository: m.Repository, Descriptor: m.Descriptor, Annotations: m.Annotations,
-		Subject: m.Subject, Blobs: m.Blobs, Optional: optional, Tags: p.GetTags(),
+		Repository:  m.Repository,
+		Descriptor:  m.Descriptor,
+		Annotations: m.Annotations,
+		Subject:     m.Subject,
+		Blobs:       m.Blobs,
+		Optional:    optional,
+		Tags:        p.GetTags(),
 	}, err
 }
 
 // message converts m to the protobuf form used in commands and snapshots.
 func (m *Manifest) message() *catalogpb.Manifest {
 	return &catalogpb.Manifest{
-		Repository: m.Repository, Digest: m.Descriptor.Digest.String(), MediaType: m.Descriptor.MediaType,
-		Size: m.Descriptor.Size, ArtifactType: m.Descriptor.ArtifactType, Annotations: m.Annotations,
-		Subject: m.Subject.String(), Blobs: oci.Strings(m.Blobs), Index: m.Index,
+		Repository:   m.Repository,
+		Digest:       m.Descriptor.Digest.String(),
+		MediaType:    m.Descriptor.MediaType,
+		Size:         m.Descriptor.Size,
+		ArtifactType: m.Descriptor.ArtifactType,
+		Annotations:  m.Annotations,
+		Subject:      m.Subject.String(),
+		Blobs:        oci.Strings(m.Blobs),
+		Index:        m.Index,
 	}
 }
 

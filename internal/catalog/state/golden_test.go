@@ -22,7 +22,10 @@ func samples() []Command {
 	put := PutManifest{
 		Repository: "team/app",
 		Descriptor: oci.Descriptor{
-			MediaType: oci.MediaTypeOCIManifest, Digest: blob("manifest"), Size: 1234, ArtifactType: "application/spdx",
+			MediaType:    oci.MediaTypeOCIManifest,
+			Digest:       blob("manifest"),
+			Size:         1234,
+			ArtifactType: "application/spdx",
 		},
 		Annotations: map[string]string{"b": "2", "a": "1", "c": ""},
 		Subject:     blob("subject"),

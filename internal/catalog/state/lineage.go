@@ -52,7 +52,8 @@ func (v View) BackupOf(catalog string, attachment []byte) View {
 // as replaced and includes the given settings.
 func (v View) Replacing(catalogs []string, settings ...Setting) View {
 	next := v.replacing(catalogs)
-	next.written, next.attachment = true, nil
+	next.written = true
+	next.attachment = nil
 	for _, one := range settings {
 		next.putSetting(one.Key, one.Value)
 	}

@@ -75,7 +75,8 @@ func queryPlan(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	}
 	plan.Names = v.imports()
 	hash := sha256.Sum256(marshal(plan))
-	res.Found, res.Value = true, hash[:]
+	res.Found = true
+	res.Value = hash[:]
 	if !bytes.Equal(hash[:], q.GetKnownHash()) {
 		res.Pins, res.Settings, res.Names = plan.GetPins(), plan.GetSettings(), plan.GetNames()
 	}

@@ -16,7 +16,9 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 		return nil, err
 	}
 	res := &catalogpb.QueryResult{Index: v.Index()}
-	repository, name, n := q.GetRepository(), q.GetName(), min(int(q.GetCount()), maxPage)
+	repository := q.GetRepository()
+	name := q.GetName()
+	n := min(int(q.GetCount()), maxPage)
 	switch q.GetKind() {
 	case catalogpb.Query_KIND_TAG:
 		t, ok := v.Tag(repository, name)
@@ -34,7 +36,8 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 		}
 	case catalogpb.Query_KIND_REPO_LINK:
 		l, ok := v.RepoLink(repository, d)
-		res.Found, res.Used = ok, l.Used
+		res.Found = ok
+		res.Used = l.Used
 		res.RepoLink = &catalogpb.RepoLink{Size: l.Size, Index: l.Index, Time: toNanos(l.Since)}
 	case catalogpb.Query_KIND_REFERRERS:
 		for _, m := range v.Referrers(repository, d, name) {
@@ -80,8 +83,12 @@ func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryR
 		}
 		if l.index > 0 && l.uses == 0 && l.time < q.GetBefore() {
 			res.RepoLinks = append(res.RepoLinks, &catalogpb.RepoLink{
-				Repository: l.repository, Digest: l.digest.String(), Size: l.size, Index: l.index, Time: l.time,
-				Names: uint32(v.refCount(l.digest)),
+				Repository: l.repository,
+				Digest:     l.digest.String(),
+				Size:       l.size,
+				Index:      l.index,
+				Time:       l.time,
+				Names:      uint32(v.refCount(l.digest)),
 			})
 		}
 		if scanned++; len(res.RepoLinks) >= n || scanned >= maxScan {
@@ -96,7 +103,9 @@ func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryR
 func querySettings(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	if q.GetKind() == catalogpb.Query_KIND_SETTING {
 		s, ok := v.SettingAt(q.GetName())
-		res.Found, res.Value, res.SettingIndex = ok, s.Value, s.Index
+		res.Found = ok
+		res.Value = s.Value
+		res.SettingIndex = s.Index
 		return
 	}
 	size := 0

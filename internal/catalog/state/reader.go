@@ -36,7 +36,10 @@ func (query Reader) Tag(ctx context.Context, repository, tag string, stale bool)
 // exists. n is capped at 1,000.
 func (query Reader) Tags(ctx context.Context, repository, after string, n int, stale bool) ([]Tag, bool, error) {
 	res, err := query(ctx, &catalogpb.Query{
-		Kind: catalogpb.Query_KIND_TAGS, Repository: repository, Name: after, Count: page(n),
+		Kind:       catalogpb.Query_KIND_TAGS,
+		Repository: repository,
+		Name:       after,
+		Count:      page(n),
 	}, stale)
 	if err != nil {
 		return nil, false, err
@@ -73,7 +76,10 @@ func (query Reader) RepoLink(ctx context.Context, repository string, d oci.Diges
 		&catalogpb.Query{Kind: catalogpb.Query_KIND_REPO_LINK, Repository: repository, Digest: d.String()}, stale)
 	l := res.GetRepoLink()
 	return RepoLink{
-		Size: l.GetSize(), Index: l.GetIndex(), Since: fromNanos(l.GetTime()), Used: res.GetUsed(),
+		Size:  l.GetSize(),
+		Index: l.GetIndex(),
+		Since: fromNanos(l.GetTime()),
+		Used:  res.GetUsed(),
 	}, res.GetFound(), err
 }
 
@@ -83,7 +89,10 @@ func (query Reader) Referrers(
 	ctx context.Context, repository string, d oci.Digest, artifactType string, stale bool,
 ) ([]*Manifest, error) {
 	res, err := query(ctx, &catalogpb.Query{
-		Kind: catalogpb.Query_KIND_REFERRERS, Repository: repository, Digest: d.String(), Name: artifactType,
+		Kind:       catalogpb.Query_KIND_REFERRERS,
+		Repository: repository,
+		Digest:     d.String(),
+		Name:       artifactType,
 	}, stale)
 	var found []*Manifest
 	for _, p := range res.GetManifests() {
@@ -158,8 +167,11 @@ func (query Reader) Unused(
 	ctx context.Context, before time.Time, after RepoLinkCursor, n int,
 ) (repoLinks []UnusedRepoLink, next *RepoLinkCursor, err error) {
 	res, err := query(ctx, &catalogpb.Query{
-		Kind: catalogpb.Query_KIND_UNUSED, Before: toNanos(before), Count: page(n),
-		Repository: after.Repository, Digest: after.Digest.String(),
+		Kind:       catalogpb.Query_KIND_UNUSED,
+		Before:     toNanos(before),
+		Count:      page(n),
+		Repository: after.Repository,
+		Digest:     after.Digest.String(),
 	}, false)
 	if err != nil {
 		return nil, nil, err
@@ -204,7 +216,10 @@ func (query Reader) Settings(ctx context.Context, prefix string, stale bool) ([]
 	var all []Setting
 	for after, size := "", 0; ; {
 		res, err := query(ctx, &catalogpb.Query{
-			Kind: catalogpb.Query_KIND_SETTINGS, Prefix: prefix, Name: after, Count: maxPage,
+			Kind:   catalogpb.Query_KIND_SETTINGS,
+			Prefix: prefix,
+			Name:   after,
+			Count:  maxPage,
 		}, stale)
 		if err != nil {
 			return nil, err

@@ -74,7 +74,8 @@ func (o *recordWriter) write(data []byte) {
 	}
 	_, _ = o.sum.Write(data)
 	n, err := o.w.Write(data)
-	o.n, o.err = o.n+int64(n), err
+	o.n = o.n + int64(n)
+	o.err = err
 }
 
 // record writes a length-prefixed record and reports whether it succeeded.
@@ -124,7 +125,11 @@ func (l repoLinkItem) record() *catalogpb.Record {
 		return nil
 	}
 	return &catalogpb.Record{Record: &catalogpb.Record_RepoLink{RepoLink: &catalogpb.RepoLink{
-		Repository: l.repository, Digest: l.digest.String(), Size: l.size, Index: l.index, Time: l.time,
+		Repository: l.repository,
+		Digest:     l.digest.String(),
+		Size:       l.size,
+		Index:      l.index,
+		Time:       l.time,
 	}}}
 }
 
@@ -134,13 +139,18 @@ func (m manifestItem) record() *catalogpb.Record {
 
 func (t tagItem) record() *catalogpb.Record {
 	return &catalogpb.Record{Record: &catalogpb.Record_Tag{Tag: &catalogpb.Tag{
-		Repository: t.repository, Tag: t.tag, Digest: t.digest.String(), Index: t.index,
+		Repository: t.repository,
+		Tag:        t.tag,
+		Digest:     t.digest.String(),
+		Index:      t.index,
 	}}}
 }
 
 func (p pinItem) record() *catalogpb.Record {
 	return &catalogpb.Record{Record: &catalogpb.Record_Pin{Pin: &catalogpb.Pin{
-		Name: p.name, Digest: p.digest.String(), Until: p.until,
+		Name:   p.name,
+		Digest: p.digest.String(),
+		Until:  p.until,
 	}}}
 }
 
@@ -351,7 +361,11 @@ func (s *state) loadRepoLink(p *catalogpb.RepoLink) error {
 		return err
 	}
 	l := repoLinkItem{
-		repository: p.GetRepository(), digest: d, size: p.GetSize(), index: p.GetIndex(), time: p.GetTime(),
+		repository: p.GetRepository(),
+		digest:     d,
+		size:       p.GetSize(),
+		index:      p.GetIndex(),
+		time:       p.GetTime(),
 	}
 	if l.index == 0 {
 		return errors.New("the record that associates a blob with a repository has no Raft log index")

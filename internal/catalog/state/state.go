@@ -325,7 +325,8 @@ func copyTree[T any](t tree[T]) tree[T] {
 // writable returns a B-tree that is safe to modify. A sealed tree is first cloned, in constant time.
 func (t *tree[T]) writable() bTree[T] {
 	if !t.own {
-		t.items, t.own = t.clone(t.items), true
+		t.items = t.clone(t.items)
+		t.own = true
 	}
 	return t.items
 }

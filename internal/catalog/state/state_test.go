@@ -167,7 +167,8 @@ func TestTagsComeInOrderAndInPages(t *testing.T) {
 			if len(page) == 0 {
 				break
 			}
-			got, after = append(got, page...), page[len(page)-1]
+			got = append(got, page...)
+			after = page[len(page)-1]
 		}
 		if !slices.Equal(got, want) {
 			t.Errorf("Tags in pages of %d = %q; want %q", n, got, want)
@@ -195,7 +196,8 @@ func TestRepositoriesComeInOrderAndInPages(t *testing.T) {
 		if len(page) == 0 {
 			break
 		}
-		got, after = append(got, page...), page[len(page)-1]
+		got = append(got, page...)
+		after = page[len(page)-1]
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("Repositories = %q; want %q", got, want)
@@ -208,7 +210,8 @@ func TestRepositoriesComeInOrderAndInPages(t *testing.T) {
 func TestADeletedManifestTakesItsTagsAlong(t *testing.T) {
 	s := newScript(t)
 	m, n := image("app", "m"), image("app", "n")
-	m.Tags, n.Tags = []string{"1", "3"}, []string{"2", "4"}
+	m.Tags = []string{"1", "3"}
+	n.Tags = []string{"2", "4"}
 	s.must(m)
 	s.must(n)
 	s.must(PutTag{"app", "4", blob("m")})
@@ -230,7 +233,8 @@ func TestReferrersAreThoseOfTheSubjectInTheRepository(t *testing.T) {
 	s := newScript(t)
 	refer := func(repository, name, artifactType string) {
 		put := image(repository, name)
-		put.Subject, put.Descriptor.ArtifactType = blob("subject"), artifactType
+		put.Subject = blob("subject")
+		put.Descriptor.ArtifactType = artifactType
 		put.Annotations = map[string]string{"name": name}
 		s.must(put)
 	}

@@ -25,8 +25,12 @@ func TestTrustingTheCertificateTrustsOnlyItsNames(t *testing.T) {
 	roots := x509.NewCertPool()
 	roots.AddCert(pair.Leaf)
 	for name, want := range map[string]bool{
-		"registry-1.docker.io": true, "harbor.corp": true, "10.0.0.5": true, "farm.internal": true,
-		"auth.docker.io": false, "a.harbor.corp": false,
+		"registry-1.docker.io": true,
+		"harbor.corp":          true,
+		"10.0.0.5":             true,
+		"farm.internal":        true,
+		"auth.docker.io":       false,
+		"a.harbor.corp":        false,
 	} {
 		if _, err := pair.Leaf.Verify(x509.VerifyOptions{Roots: roots, DNSName: name}); (err == nil) != want {
 			t.Errorf("Verify(%s) = %v; want valid: %v", name, err, want)

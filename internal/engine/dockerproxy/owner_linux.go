@@ -43,7 +43,9 @@ func socketOwner(local, remote netip.AddrPort) (user uint32, err error) {
 	}
 	request := diagRequest{Family: unix.AF_INET, Protocol: unix.IPPROTO_TCP, States: 1 << unix.BPF_TCP_ESTABLISHED}
 	request.Header = unix.NlMsghdr{
-		Len: uint32(binary.Size(request)), Type: unix.SOCK_DIAG_BY_FAMILY, Flags: unix.NLM_F_REQUEST,
+		Len:   uint32(binary.Size(request)),
+		Type:  unix.SOCK_DIAG_BY_FAMILY,
+		Flags: unix.NLM_F_REQUEST,
 	}
 	const anyCookie = ^uint64(0)
 	request.ID = socketID{Local: local.Addr().As4(), Remote: remote.Addr().As4(), Cookie: anyCookie}

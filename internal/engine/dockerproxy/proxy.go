@@ -44,7 +44,10 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 	cfg, configErr := ReadConfig(dir)
 	certificate, certificateErr := cfg.ReadCertificate(dir)
 	p := &Proxy{
-		MaxReloadWait: 50 * time.Minute, hostedPrefix: cfg.HostedPrefix, dialer: dialer{parent.ProxyFunc()}, log: log,
+		MaxReloadWait: 50 * time.Minute,
+		hostedPrefix:  cfg.HostedPrefix,
+		dialer:        dialer{parent.ProxyFunc()},
+		log:           log,
 	}
 	p.node = &nodeWatch{address: cfg.Node, log: log, checkRequested: make(chan struct{}, 1)}
 	plain := newTransport()

@@ -122,8 +122,10 @@ func newWorld(t *testing.T) *world {
 
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: w.registry.Certificate().Raw})
 	config := dockerproxy.Config{
-		Node: w.node.Listener.Addr().String(), HostedPrefix: "farm.internal", CertsDir: w.dir,
-		Registries: map[string]dockerproxy.Registry{mirrored: {CA: string(ca)}},
+		Node:         w.node.Listener.Addr().String(),
+		HostedPrefix: "farm.internal",
+		CertsDir:     w.dir,
+		Registries:   map[string]dockerproxy.Registry{mirrored: {CA: string(ca)}},
 	}
 	encoded, err := json.Marshal(config)
 	check(t, err)
@@ -174,7 +176,8 @@ func (w *world) start(t *testing.T) *http.Transport {
 	proxy := dockerproxy.New(w.dir, w.parent, slog.New(slog.NewTextHandler(&w.log, nil)))
 	proxy.MaxReloadWait = cmp.Or(w.maxReloadWait, proxy.MaxReloadWait)
 	ctx, cancel := context.WithCancel(t.Context())
-	w.reload, w.stopped = make(chan os.Signal), make(chan struct{})
+	w.reload = make(chan os.Signal)
+	w.stopped = make(chan struct{})
 	go func() {
 		defer close(w.stopped)
 		if err := proxy.Serve(ctx, listener, w.user, w.reload); err != nil {

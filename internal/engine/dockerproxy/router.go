@@ -50,8 +50,13 @@ func (p *Proxy) newRouter(cfg Config, name string) *router {
 		toRegistry.TLSClientConfig = &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}
 	}
 	return &router{
-		name: name, certsDir: filepath.Join(cfg.CertsDir, name), node: p.node, toNode: toNode, toRegistry: toRegistry,
-		log: p.log.With(slog.String("registry", name)), logFallback: rate.Sometimes{Interval: time.Minute},
+		name:        name,
+		certsDir:    filepath.Join(cfg.CertsDir, name),
+		node:        p.node,
+		toNode:      toNode,
+		toRegistry:  toRegistry,
+		log:         p.log.With(slog.String("registry", name)),
+		logFallback: rate.Sometimes{Interval: time.Minute},
 	}
 }
 

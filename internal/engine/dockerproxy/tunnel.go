@@ -83,7 +83,8 @@ func dialThrough(ctx context.Context, parent *url.URL, address string) (net.Conn
 
 	dial, port := newDirectDialer().DialContext, "80"
 	if parent.Scheme == "https" {
-		dial, port = (&tls.Dialer{NetDialer: newDirectDialer()}).DialContext, "443"
+		dial = (&tls.Dialer{NetDialer: newDirectDialer()}).DialContext
+		port = "443"
 	}
 	conn, err := dial(ctx, "tcp", net.JoinHostPort(parent.Hostname(), cmp.Or(parent.Port(), port)))
 	if err != nil {
@@ -101,7 +102,10 @@ func dialThrough(ctx context.Context, parent *url.URL, address string) (net.Conn
 // credentials and may be nil.
 func connect(conn net.Conn, user *url.Userinfo, address string) error {
 	request := &http.Request{
-		Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{},
+		Method: http.MethodConnect,
+		URL:    &url.URL{Opaque: address},
+		Host:   address,
+		Header: http.Header{},
 	}
 	if user != nil {
 		password, _ := user.Password()

@@ -47,7 +47,9 @@ func (u unreadableFile) Open(path string) (fs.File, error) {
 
 func TestOnlyAnUnreadableConfigurationFileMayContainTheMirror(t *testing.T) {
 	for path, want := range map[string]bool{
-		"etc/docker/key.json": true, "etc/docker/daemon.json": false, "etc/containerd/config.toml": false,
+		"etc/docker/key.json":        true,
+		"etc/docker/daemon.json":     false,
+		"etc/containerd/config.toml": false,
 	} {
 		host := unreadableFile{fstest.MapFS{"run/docker.sock": {}, path: {}}, path}
 		if got := engineconfig.LacksMirror(host, "5000"); got != want {

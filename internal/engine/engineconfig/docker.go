@@ -200,7 +200,8 @@ func (e Engine) corporateProxy(ctx context.Context, info dockerInfo) httpproxy.C
 	}
 	settings, _, _ := e.takeProxySettings(ctx)
 	if settings.HTTPS == "" && info.HTTPSProxy != proxyURL { // set by a flag, or dockerd runs without systemd
-		settings.HTTPS, settings.NoProxy = info.HTTPSProxy, info.NoProxy
+		settings.HTTPS = info.HTTPSProxy
+		settings.NoProxy = info.NoProxy
 	}
 	return settings.config()
 }

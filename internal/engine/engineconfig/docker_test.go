@@ -10,7 +10,8 @@ import (
 )
 
 var everyRegistry = Mirror{
-	Address: "127.0.0.1:5000", Upstreams: []string{"docker.io", "ghcr.io", "quay.io"},
+	Address:   "127.0.0.1:5000",
+	Upstreams: []string{"docker.io", "ghcr.io", "quay.io"},
 }
 
 // mirrored returns the names of the directories in certs.d whose hosts.toml has the mirror.
@@ -53,8 +54,9 @@ func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
 
 func TestABuiltinUpstreamIsNoReasonToFail(t *testing.T) {
 	m := Mirror{
-		Address: mirror.Address, Upstreams: []string{"docker.io"},
-		Builtin: []string{"docker.io", "ghcr.io", "quay.io"},
+		Address:   mirror.Address,
+		Upstreams: []string{"docker.io"},
+		Builtin:   []string{"docker.io", "ghcr.io", "quay.io"},
 	}
 	e, _ := engineWith(t, "containerd", "certs.d/ghcr.io/hosts.toml", "invalid")
 	apply(t, e, m)

@@ -64,7 +64,8 @@ func (e Engine) FastStart() (FastStart, bool) {
 	e.Reload = "systemctl daemon-reload && systemctl stop p2pengine && systemctl reset-failed " +
 		e.Name + " && " + e.restart +
 		" && if systemctl --quiet is-enabled p2pengine; then systemctl start p2pengine; fi"
-	e.record, e.beforeUndo = fastStartRecord, nil
+	e.record = fastStartRecord
+	e.beforeUndo = nil
 	return FastStart{Engine: e, Root: "/"}, true
 }
 
@@ -153,7 +154,8 @@ func (f FastStart) Plan() ([]Change, error) {
 		return withDefaultSnapshotter(text, filepath.Dir(configPath), CanMapIDs(f.Root))
 	}
 	if f.isDocker() {
-		editConfig, flags = withProxyPlugin, "--engine-socket=/run/docker.sock"
+		editConfig = withProxyPlugin
+		flags = "--engine-socket=/run/docker.sock"
 		edits[filepath.Join(f.Engine.Dir, daemonFile)] = withStorageDriver
 	}
 	edits[configPath] = func(text string) (string, error) {

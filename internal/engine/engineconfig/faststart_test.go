@@ -34,7 +34,8 @@ func hostWith(t *testing.T, name string, files map[string]string) (Engine, FastS
 	root := t.TempDir()
 	e.Dir = filepath.Join(root, "etc", name)
 	f, _ := e.FastStart()
-	f.Root, f.Engine.Reload = root, ""
+	f.Root = root
+	f.Engine.Reload = ""
 	setPurge(t, f, "true")
 	for path, text := range files {
 		must(t, Change{Path: f.path(path), After: Content{text, true}}.write())
@@ -145,7 +146,8 @@ func TestSetupWritesTheContainerdSettingsOfTheGuide(t *testing.T) {
 	oldKernelGuide := regexp.MustCompile(`.*only with Linux 5.19.*`).ReplaceAllString(guide, "")
 	for kernel, text := range map[string]string{"5.19.0": guide, "5.15.0": oldKernelGuide} {
 		_, f := hostWith(t, "containerd", map[string]string{
-			configFile: "version = 3\n", "/proc/sys/kernel/osrelease": kernel,
+			configFile:                   "version = 3\n",
+			"/proc/sys/kernel/osrelease": kernel,
 		})
 		turnOn(t, f)
 		var got, want table

@@ -81,7 +81,9 @@ func withoutStorageDriver(text, original string) (string, error) {
 // kubelet measures free space in SnapshotterDir.
 func withProxyPlugin(text string) (string, error) {
 	return withValues(text, toml.Key{"proxy_plugins", Snapshotter}, table{
-		"type": "snapshot", "address": SnapshotterSocket, "exports": table{"root": SnapshotterDir},
+		"type":    "snapshot",
+		"address": SnapshotterSocket,
+		"exports": table{"root": SnapshotterDir},
 	})
 }
 

@@ -34,8 +34,9 @@ func TestANewHostsFileRepeatsWhatItHides(t *testing.T) {
 		},
 		"_default, which goes before a later directory": {
 			map[string]string{
-				"first/_default/hosts.toml": "[host.a]\nca = 'a.pem'\n", "first/_default/a.pem": "a",
-				"second/ghcr.io/ca.crt": "a",
+				"first/_default/hosts.toml": "[host.a]\nca = 'a.pem'\n",
+				"first/_default/a.pem":      "a",
+				"second/ghcr.io/ca.crt":     "a",
 			},
 			nodeHost + "[host.a]\n" + `ca = "DIR/first/_default/a.pem"` + "\n",
 		},
@@ -73,7 +74,9 @@ func TestSetupRemovesOnlyItsOwnDefault(t *testing.T) {
 		e, _ := twoHostsDirs(t, nil)
 		path := filepath.Join(e.Dir, defaultDir, hostsFile)
 		earlier := Change{
-			Path: path, Before: Content{original, original != ""}, After: Content{original + nodeHost, true},
+			Path:   path,
+			Before: Content{original, original != ""},
+			After:  Content{original + nodeHost, true},
 		}
 		_, err := e.Apply(t.Context(), Mirror{Address: mirror.Address}, []Change{earlier})
 		must(t, err)

@@ -120,7 +120,8 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 				return err
 			}
 			routes[i] = Route{
-				Registry: registry, Coverage: BypassesFarm,
+				Registry:   registry,
+				Coverage:   BypassesFarm,
 				Reason:     "the engine's pulls are not reaching the node" + p.advice,
 				NeedsSetup: true,
 			}
@@ -235,7 +236,9 @@ func pullWithCLI(
 	out := &watchedOutput{onFirst: begin}
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = append(cmd.Environ(), env...)
-	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = out, out, time.Second
+	cmd.Stdout = out
+	cmd.Stderr = out
+	cmd.WaitDelay = time.Second
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("%w: %s", err, strings.Join(strings.Fields(out.text.String()), " "))
 	}

@@ -106,8 +106,10 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	}
 
 	config := dockerproxy.Config{
-		Node: m.Address, HostedPrefix: m.HostedPrefix, CertsDir: dockerHostsDir(e),
-		Registries: map[string]dockerproxy.Registry{},
+		Node:         m.Address,
+		HostedPrefix: m.HostedPrefix,
+		CertsDir:     dockerHostsDir(e),
+		Registries:   map[string]dockerproxy.Registry{},
 	}
 	addresses := []string{dockerproxy.Address(m.HostedPrefix)}
 	for _, name := range m.all() {
@@ -139,7 +141,8 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		changes = append(changes, c)
 	}
 
-	plan.settings, plan.config = settings, config
+	plan.settings = settings
+	plan.config = config
 	plan.Changes = slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After })
 	concernsDockerd := func(c Change) bool { return c.Path != proxyConfigPath && c.Path != proxyEnvPath }
 	plan.RestartsDocker = info.HTTPSProxy != proxyURL || slices.ContainsFunc(plan.Changes, concernsDockerd)
@@ -326,7 +329,9 @@ func (i dockerInfo) restartEffects() []string {
 
 // forProxy returns a copy of e that manages the proxy's files, with a separate undo record.
 func (e Engine) forProxy(reload string) Engine {
-	e.Dir, e.Reload, e.beforeUndo = dockerproxy.Dir, reload+stopUnusedProxy, nil
+	e.Dir = dockerproxy.Dir
+	e.Reload = reload + stopUnusedProxy
+	e.beforeUndo = nil
 	return e
 }
 

@@ -26,8 +26,12 @@ EnvironmentFiles=`+dir+`/own (ignore_errors=no)
 `, dir+"/own")
 	delete(env, "# HTTP_PROXY")
 	want := environment{
-		"HTTP_PROXY": "http://u:a'b@manager", "HTTPS_PROXY": "http://u:a$b@file",
-		"NO_PROXY": `*.corp, "x"`, "no_proxy": "a, b", "A": "b=c", "LONG": "a,b",
+		"HTTP_PROXY":  "http://u:a'b@manager",
+		"HTTPS_PROXY": "http://u:a$b@file",
+		"NO_PROXY":    `*.corp, "x"`,
+		"no_proxy":    "a, b",
+		"A":           "b=c",
+		"LONG":        "a,b",
 	}
 	if err != nil || !maps.Equal(env, want) {
 		t.Errorf("environment = %q, %v; want %q", env, err, want)

@@ -118,7 +118,8 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 				return false
 			}
 			if len(s.header) == 1 {
-				inEntry, entries = hasNode(entries[0]), entries[1:]
+				inEntry = hasNode(entries[0])
+				entries = entries[1:]
 			}
 			return inEntry
 		})

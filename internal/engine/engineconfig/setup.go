@@ -134,27 +134,50 @@ type Engine struct {
 func Engines() []Engine {
 	return []Engine{
 		{
-			Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker", Socket: "/run/docker.sock",
-			plan: planDocker, planUndo: undoDocker, check: checkDocker, beforeUndo: reloadDockerMirrors,
-			inspect: inspectDocker, images: clientImages, queryDocker: queryDocker,
-			restart: "systemctl restart containerd docker",
+			Name:        "docker",
+			Dir:         "/etc/docker",
+			Reload:      "systemctl reload docker",
+			Socket:      "/run/docker.sock",
+			plan:        planDocker,
+			planUndo:    undoDocker,
+			check:       checkDocker,
+			beforeUndo:  reloadDockerMirrors,
+			inspect:     inspectDocker,
+			images:      clientImages,
+			queryDocker: queryDocker,
+			restart:     "systemctl restart containerd docker",
 		},
 		{
-			Name: "containerd", Dir: "/etc/containerd", Reload: "systemctl restart containerd",
-			Socket: containerdSocket,
-			plan:   planContainerd, planUndo: undoContainerd, check: checkContainerd,
-			inspect: inspectContainerd, images: criImages,
-			restart: "systemctl restart containerd",
+			Name:     "containerd",
+			Dir:      "/etc/containerd",
+			Reload:   "systemctl restart containerd",
+			Socket:   containerdSocket,
+			plan:     planContainerd,
+			planUndo: undoContainerd,
+			check:    checkContainerd,
+			inspect:  inspectContainerd,
+			images:   criImages,
+			restart:  "systemctl restart containerd",
 		},
 		{
-			Name: "podman", Dir: "/etc/containers",
-			plan: planRegistries, planUndo: undoRegistries, check: checkPodman,
-			inspect: inspectRegistries, images: clientImages,
+			Name:     "podman",
+			Dir:      "/etc/containers",
+			plan:     planRegistries,
+			planUndo: undoRegistries,
+			check:    checkPodman,
+			inspect:  inspectRegistries,
+			images:   clientImages,
 		},
 		{
-			Name: "crio", Dir: "/etc/containers", Reload: "systemctl reload crio", Socket: "/run/crio/crio.sock",
-			plan: planRegistries, planUndo: undoRegistries, check: checkCRIO,
-			inspect: inspectRegistries, images: criImages,
+			Name:     "crio",
+			Dir:      "/etc/containers",
+			Reload:   "systemctl reload crio",
+			Socket:   "/run/crio/crio.sock",
+			plan:     planRegistries,
+			planUndo: undoRegistries,
+			check:    checkCRIO,
+			inspect:  inspectRegistries,
+			images:   criImages,
 		},
 	}
 }
@@ -301,7 +324,8 @@ func outputWithEnv(ctx context.Context, env []string, args ...string) ([]byte, e
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = append(cmd.Environ(), env...)
-	cmd.Stderr, cmd.WaitDelay = &stderr, 10*time.Second
+	cmd.Stderr = &stderr
+	cmd.WaitDelay = 10 * time.Second
 	out, err := cmd.Output()
 	if err != nil && stderr.Len() == 0 {
 		return nil, fmt.Errorf("%s: %w", strings.Join(args, " "), err)

@@ -18,7 +18,9 @@ var mirror = Mirror{Address: "127.0.0.1:5000", Upstreams: []string{"docker.io", 
 func engineWith(t *testing.T, name, file, text string) (e Engine, path string) {
 	t.Helper()
 	e = Engines()[slices.IndexFunc(Engines(), func(e Engine) bool { return e.Name == name })]
-	e.Dir, e.Reload, e.beforeUndo = t.TempDir(), "", nil
+	e.Dir = t.TempDir()
+	e.Reload = ""
+	e.beforeUndo = nil
 	e.check = func(context.Context, Engine, Mirror) error { return nil }
 	e.inspect = func(context.Context, Engine, Mirror) (prober, error) {
 		return prober{expect: func(string) Route { return Route{Coverage: BypassesFarm} }}, nil

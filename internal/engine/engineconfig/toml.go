@@ -127,7 +127,8 @@ func sections(text string) (all []section) {
 	start := 0
 	for _, at := range anyHeader.FindAllStringIndex(text+"\n", -1) { // the last line may lack a newline
 		if s, err := parseSection(text[start:at[0]]); err == nil {
-			all, start = append(all, s), at[0]
+			all = append(all, s)
+			start = at[0]
 		}
 	}
 	last, _ := parseSection(text[start:]) // an invalid remainder has no header, so it is preserved

@@ -85,8 +85,13 @@ func TestConfigPathStaysForTheOperatorsNewFiles(t *testing.T) {
 func TestAllNamesOfLoopbackAreTheNode(t *testing.T) {
 	m := Mirror{Address: mirror.Address, Upstreams: []string{"docker.io"}}
 	for address, want := range map[string]error{
-		"localhost:5000": nil, "LocalHost:5000": nil, "[::1]:5000": nil, "127.0.0.1:5000": nil,
-		"localhost:5001": ErrInactive, "127.0.0.2:5000": ErrInactive, "localhost.test:5000": ErrInactive,
+		"localhost:5000":      nil,
+		"LocalHost:5000":      nil,
+		"[::1]:5000":          nil,
+		"127.0.0.1:5000":      nil,
+		"localhost:5001":      ErrInactive,
+		"127.0.0.2:5000":      ErrInactive,
+		"localhost.test:5000": ErrInactive,
 	} {
 		const server, registry = "server = 'a'\n", "[[registry]]\nlocation = 'docker.io'\n"
 		for _, c := range []struct {

@@ -84,7 +84,9 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 		cause = err.Error()
 	}
 	return UnreachableUpstream{
-		Registry: registry, Cause: cause, Fix: fix,
+		Registry:   registry,
+		Cause:      cause,
+		Fix:        fix,
 		IsMirrored: fix != "" && p.probe(ctx, m, registry) == nil,
 		NeedsSetup: fix != "" && p.expect(registry).NeedsSetup,
 	}

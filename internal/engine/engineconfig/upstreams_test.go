@@ -32,7 +32,10 @@ func TestOnlyAMirrorThatWorksIsAdvised(t *testing.T) {
 
 func TestAnotherServerInHostsTomlCountsAsAMirror(t *testing.T) {
 	for server, want := range map[string]int{
-		"https://quay.io": 0, "https://quay.io:443/": 0, "http://quay.io": 1, "https://mirror-quay.io": 1,
+		"https://quay.io":        0,
+		"https://quay.io:443/":   0,
+		"http://quay.io":         1,
+		"https://mirror-quay.io": 1,
 	} {
 		e, _ := engineWith(t, "containerd", "certs.d/quay.io/hosts.toml", `server = "`+server+`"`)
 		tree := hostsTree{configPath: filepath.Join(e.Dir, "certs.d")}
@@ -47,7 +50,8 @@ func TestACAWithANewFileNameIsAdvisedAndNeedsSetup(t *testing.T) {
 	defer server.Close()
 	registry := server.Listener.Addr().String()
 	m := Mirror{
-		Address: mirror.Address, Upstreams: []string{registry},
+		Address:      mirror.Address,
+		Upstreams:    []string{registry},
 		LocalProblem: func(string) string { return "unknown authority" },
 	}
 	for name, retire := range map[string]func(path string) error{

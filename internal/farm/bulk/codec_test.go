@@ -68,7 +68,8 @@ func TestOtherMessagesGoAsTheyAre(t *testing.T) {
 func FuzzUnmarshal(f *testing.F) {
 	codec := bulk.NewCodec()
 	wire, _ := codec.Marshal(&bulk.Message{
-		Head: wrapperspb.String("head"), Data: mem.BufferSlice{mem.SliceBuffer("data")},
+		Head: wrapperspb.String("head"),
+		Data: mem.BufferSlice{mem.SliceBuffer("data")},
 	})
 	f.Add(wire.Materialize(), 3, 0)
 	f.Add([]byte{}, 1, 1000)

@@ -39,7 +39,8 @@ func newServer(t *testing.T) *server {
 				return ctx.Err()
 			}
 		},
-		Idle: func() bool { return !s.busy.Load() }, Grace: 20 * time.Second,
+		Idle:  func() bool { return !s.busy.Load() },
+		Grace: 20 * time.Second,
 	}, slog.New(slog.DiscardHandler))
 	t.Cleanup(s.Close)
 	return s

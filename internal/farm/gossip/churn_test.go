@@ -90,7 +90,8 @@ func TestANodeThatCrashesAndReturnsAtANewAddressIsAccepted(t *testing.T) {
 		nodes := farm(t, net, 4)
 		nodes[3].kill()
 		cfg := net.config(9, net.address(0))
-		cfg.ID, cfg.BootID = "node-003", "boot-2"
+		cfg.ID = "node-003"
+		cfg.BootID = "boot-2"
 		nodes[3] = net.start(t, 9, cfg)
 		// The members must first give up the old address, and then hear the node's next announcement.
 		eventually(t, 2*time.Minute, "all have the new address", func() bool {
@@ -110,7 +111,8 @@ func TestTwoNodesWithOneIDRaiseAnAlarm(t *testing.T) {
 		net := newNetwork(t)
 		nodes := farm(t, net, 3)
 		cfg := net.config(9, net.address(0))
-		cfg.ID, cfg.BootID = "node-002", "boot-2"
+		cfg.ID = "node-002"
+		cfg.BootID = "boot-2"
 		clone := net.start(t, 9, cfg)
 		eventually(t, 5*time.Minute, "a member names both addresses", func() bool {
 			alarm := nodes[0].Conflict()

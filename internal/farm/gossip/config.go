@@ -159,10 +159,18 @@ func checkKey(key []byte) error {
 func (t Timings) validate() error {
 	var errs []error
 	for name, d := range map[string]time.Duration{
-		"probe interval": t.ProbeInterval, "probe timeout": t.ProbeTimeout, "gossip interval": t.GossipInterval,
-		"exchange interval": t.ExchangeInterval, "stream timeout": t.StreamTimeout, "shortest retry": t.RetryMin,
-		"longest retry": t.RetryMax, "rejoin interval": t.RejoinInterval, "debounce": t.Debounce,
-		"longest debounce": t.DebounceMax, "leave timeout": t.LeaveTimeout, "disagreement": t.DisagreeAfter,
+		"probe interval":    t.ProbeInterval,
+		"probe timeout":     t.ProbeTimeout,
+		"gossip interval":   t.GossipInterval,
+		"exchange interval": t.ExchangeInterval,
+		"stream timeout":    t.StreamTimeout,
+		"shortest retry":    t.RetryMin,
+		"longest retry":     t.RetryMax,
+		"rejoin interval":   t.RejoinInterval,
+		"debounce":          t.Debounce,
+		"longest debounce":  t.DebounceMax,
+		"leave timeout":     t.LeaveTimeout,
+		"disagreement":      t.DisagreeAfter,
 	} {
 		if d <= 0 {
 			errs = append(errs, fmt.Errorf("%s must be positive, got %v", name, d))
@@ -178,9 +186,18 @@ func (t Timings) validate() error {
 // self returns this node's initial member entry.
 func (c Config) self() member.Member {
 	return member.Member{
-		ID: c.ID, Name: c.Name, Server: c.Server, BootID: c.BootID, Zone: c.Zone, Version: c.Version,
-		PeerAddr: c.PeerAddr, PeerAddr6: c.PeerAddr6, State: member.Joining,
-		Egress: c.Egress, ProtoMin: c.ProtoMin, ProtoMax: c.ProtoMax,
+		ID:        c.ID,
+		Name:      c.Name,
+		Server:    c.Server,
+		BootID:    c.BootID,
+		Zone:      c.Zone,
+		Version:   c.Version,
+		PeerAddr:  c.PeerAddr,
+		PeerAddr6: c.PeerAddr6,
+		State:     member.Joining,
+		Egress:    c.Egress,
+		ProtoMin:  c.ProtoMin,
+		ProtoMax:  c.ProtoMax,
 	}
 }
 

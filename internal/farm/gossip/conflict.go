@@ -26,7 +26,8 @@ func (c *conflict) observe(id, name, address, otherAddress string, after time.Du
 	defer c.mu.Unlock()
 	now := time.Now()
 	if id != c.id || now.Sub(c.lastSeen) > conflictTTLMult*after {
-		c.id, c.firstSeen = id, now
+		c.id = id
+		c.firstSeen = now
 	}
 	c.lastSeen = now
 	c.text = fmt.Sprintf(

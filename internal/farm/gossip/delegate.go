@@ -163,8 +163,11 @@ func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
 
 func (g *Gossip) encodeAbsent(a absentMember) *gossippb.AbsentMember {
 	return &gossippb.AbsentMember{
-		Id: a.member.ID, GossipAddress: a.member.GossipAddr, Meta: toWire(a.member),
-		AbsentMs: a.absentFor.Milliseconds(), Left: a.left,
+		Id:            a.member.ID,
+		GossipAddress: a.member.GossipAddr,
+		Meta:          toWire(a.member),
+		AbsentMs:      a.absentFor.Milliseconds(),
+		Left:          a.left,
 	}
 }
 

@@ -81,7 +81,9 @@ func TestInvalidPacketsAreRejectedAndCounted(t *testing.T) {
 func (n *network) inject(to string, b []byte) {
 	dest, _ := n.reach(to, to)
 	dest.packets <- &memberlist.Packet{
-		Buf: b, From: &net.UDPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 9}, Timestamp: time.Now(),
+		Buf:       b,
+		From:      &net.UDPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 9},
+		Timestamp: time.Now(),
 	}
 }
 

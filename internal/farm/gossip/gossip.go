@@ -144,23 +144,31 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	d := delegate{g}
 	conf := memberlist.DefaultLANConfig()
 	conf.Name = g.cfg.ID
-	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
+	conf.ProbeInterval = t.ProbeInterval
+	conf.ProbeTimeout = t.ProbeTimeout
+	conf.SuspicionMult = t.SuspicionMult
 	conf.SuspicionMaxTimeoutMult = 2 // speeds up detection after a mass failure
 	// Limit how far memberlist backs off when probes fail. With the default limit of 8 probe intervals, detecting the
 	// loss of most hosts would take five minutes.
 	conf.AwarenessMaxMultiplier = 2
-	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
+	conf.GossipInterval = t.GossipInterval
+	conf.PushPullInterval = t.ExchangeInterval
 	// In farms with fewer than ten members, memberlist sends each broadcast only RetransmitMult times. Send all copies
 	// in one round, so that each goes to a different member. In a five-node farm, every member then gets a copy.
 	conf.GossipNodes = conf.RetransmitMult
-	conf.GossipToTheDeadTime, conf.TCPTimeout = t.ExchangeInterval, t.StreamTimeout
+	conf.GossipToTheDeadTime = t.ExchangeInterval
+	conf.TCPTimeout = t.StreamTimeout
 	// Allow a dead node to rejoin immediately from a different address.
 	conf.DeadNodeReclaimTime = time.Millisecond
 	conf.Keyring = g.keyring
-	conf.Delegate, conf.Events, conf.Conflict, conf.Alive = d, d, d, d
+	conf.Delegate = d
+	conf.Events = d
+	conf.Conflict = d
+	conf.Alive = d
 	conf.EnableCompression = false // compression allocates 80 KiB per packet, and most packets are small
 	conf.Logger = newLibraryLogger(g.log, g.rejections)
-	conf.AdvertiseAddr, conf.AdvertisePort = "", 0
+	conf.AdvertiseAddr = ""
+	conf.AdvertisePort = 0
 	if g.cfg.Transport != nil {
 		conf.Transport = newPort(g, g.cfg.Transport)
 		return conf, nil
@@ -271,7 +279,8 @@ func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	defer g.updateMu.Unlock()
 	m := g.Self()
 	change(&m)
-	m.ID, m.BootID = g.cfg.ID, g.cfg.BootID
+	m.ID = g.cfg.ID
+	m.BootID = g.cfg.BootID
 	changed, err := g.setSelf(m)
 	if err != nil || !changed {
 		return err
@@ -383,7 +392,9 @@ const firstRepeat, secondRepeat = 5, 25
 // and repeats this node's announcement.
 func (g *Gossip) runTimers(ctx context.Context) {
 	t := g.cfg.Timings
-	debounce, expiry, repeat := time.NewTimer(0), time.NewTimer(0), time.NewTimer(jitter(secondRepeat*t.GossipInterval))
+	debounce := time.NewTimer(0)
+	expiry := time.NewTimer(0)
+	repeat := time.NewTimer(jitter(secondRepeat * t.GossipInterval))
 	defer debounce.Stop()
 	defer expiry.Stop()
 	defer repeat.Stop()

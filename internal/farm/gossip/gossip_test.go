@@ -183,7 +183,8 @@ func TestARestartDoesNotChangeTheRing(t *testing.T) {
 					always(t, 5*time.Minute, "all five have their place", check(nodes[0]))
 				}
 				cfg := net.config(4, net.address(0))
-				cfg.BootID, cfg.Egress = "boot-2", false
+				cfg.BootID = "boot-2"
+				cfg.Egress = false
 				back := net.startJoining(t, 4, cfg)
 				always(t, 30*time.Second, "all five have their place", check(nodes[0]))
 				for _, nd := range append(nodes[:4], back) {

@@ -54,7 +54,8 @@ func parseSeed(seed string) (host string, port uint16, err error) {
 func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	t := g.cfg.Timings
 	retry := backoff.NewExponentialBackOff()
-	retry.InitialInterval, retry.MaxInterval = t.RetryMin, t.RetryMax
+	retry.InitialInterval = t.RetryMin
+	retry.MaxInterval = t.RetryMax
 	warn := sync.OnceFunc(func() {
 		g.log.LogAttrs(ctx, slog.LevelWarn, "no seed node is responding; running standalone and still trying to join")
 	})

@@ -35,7 +35,9 @@ type incomingConns struct {
 
 func newIncomingConns(r *rejections) *incomingConns {
 	return &incomingConns{
-		rejections: r, limiter: connlimit.Limiter{Grace: newConnGrace}, received: map[*limitedConn]int64{},
+		rejections: r,
+		limiter:    connlimit.Limiter{Grace: newConnGrace},
+		received:   map[*limitedConn]int64{},
 	}
 }
 

@@ -121,7 +121,8 @@ func open(t *testing.T, conn net.Conn) bool {
 
 func TestUnknownHostsFromManyAddressesDoNotLockOutMembers(t *testing.T) {
 	for name, says := range map[string][]byte{
-		"silence": nil, "a little": {encryptedMessage, 0, 0, 1, 0, encryptionVersion},
+		"silence":  nil,
+		"a little": {encryptedMessage, 0, 0, 1, 0, encryptionVersion},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -52,23 +52,47 @@ func decodeMeta(id, gossipAddr string, raw []byte) (member.Member, error) {
 
 func toWire(m member.Member) *gossippb.Meta {
 	return &gossippb.Meta{
-		Name: m.Name, Server: m.Server, BootId: m.BootID, Zone: m.Zone, Version: m.Version,
-		State: stateToWire[m.State], Egress: m.Egress, ProtocolMin: m.ProtoMin, ProtocolMax: m.ProtoMax,
-		PeerAddress: m.PeerAddr, PeerAddress6: m.PeerAddr6, Token: m.Token, Revocations: m.Revocations,
+		Name:           m.Name,
+		Server:         m.Server,
+		BootId:         m.BootID,
+		Zone:           m.Zone,
+		Version:        m.Version,
+		State:          stateToWire[m.State],
+		Egress:         m.Egress,
+		ProtocolMin:    m.ProtoMin,
+		ProtocolMax:    m.ProtoMax,
+		PeerAddress:    m.PeerAddr,
+		PeerAddress6:   m.PeerAddr6,
+		Token:          m.Token,
+		Revocations:    m.Revocations,
 		Impaired:       m.Impaired,
-		CatalogVersion: m.CatalogVersion, PlanVersion: m.PlanVersion, FastStart: m.FastStart,
+		CatalogVersion: m.CatalogVersion,
+		PlanVersion:    m.PlanVersion,
+		FastStart:      m.FastStart,
 		WrittenCatalog: m.WrittenCatalog,
 	}
 }
 
 func fromWire(id, gossipAddr string, meta *gossippb.Meta) (member.Member, error) {
 	m := member.Member{
-		ID: id, GossipAddr: gossipAddr, Name: meta.GetName(), Server: meta.GetServer(), BootID: meta.GetBootId(),
-		Zone: meta.GetZone(), Version: meta.GetVersion(), Egress: meta.GetEgress(),
-		ProtoMin: meta.GetProtocolMin(), ProtoMax: meta.GetProtocolMax(),
-		PeerAddr: meta.GetPeerAddress(), PeerAddr6: meta.GetPeerAddress6(),
-		Token: meta.GetToken(), Revocations: meta.GetRevocations(), Impaired: meta.GetImpaired(),
-		CatalogVersion: meta.GetCatalogVersion(), PlanVersion: meta.GetPlanVersion(), FastStart: meta.GetFastStart(),
+		ID:             id,
+		GossipAddr:     gossipAddr,
+		Name:           meta.GetName(),
+		Server:         meta.GetServer(),
+		BootID:         meta.GetBootId(),
+		Zone:           meta.GetZone(),
+		Version:        meta.GetVersion(),
+		Egress:         meta.GetEgress(),
+		ProtoMin:       meta.GetProtocolMin(),
+		ProtoMax:       meta.GetProtocolMax(),
+		PeerAddr:       meta.GetPeerAddress(),
+		PeerAddr6:      meta.GetPeerAddress6(),
+		Token:          meta.GetToken(),
+		Revocations:    meta.GetRevocations(),
+		Impaired:       meta.GetImpaired(),
+		CatalogVersion: meta.GetCatalogVersion(),
+		PlanVersion:    meta.GetPlanVersion(),
+		FastStart:      meta.GetFastStart(),
 		WrittenCatalog: meta.GetWrittenCatalog(),
 		State:          member.Joining, // fallback for states added in later releases
 	}

@@ -14,10 +14,20 @@ import (
 func TestMetadataAlwaysFits(t *testing.T) {
 	long := strings.Repeat("x", maxTextBytes)
 	m := member.Member{
-		ID: long, Name: long, Server: true, Token: long[:32], BootID: long, Zone: long, Version: long,
-		State: member.Draining, Egress: true,
-		PeerAddr: "255.255.255.255:65535", PeerAddr6: "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535",
-		ProtoMin: 1<<32 - 1, ProtoMax: 1<<32 - 1, Revocations: 1<<64 - 1,
+		ID:          long,
+		Name:        long,
+		Server:      true,
+		Token:       long[:32],
+		BootID:      long,
+		Zone:        long,
+		Version:     long,
+		State:       member.Draining,
+		Egress:      true,
+		PeerAddr:    "255.255.255.255:65535",
+		PeerAddr6:   "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535",
+		ProtoMin:    1<<32 - 1,
+		ProtoMax:    1<<32 - 1,
+		Revocations: 1<<64 - 1,
 	}
 	raw, err := encodeMeta(m, maxPadding)
 	if err != nil {
@@ -54,7 +64,12 @@ func TestInvalidMetadataIsRefused(t *testing.T) {
 
 func FuzzMeta(f *testing.F) {
 	raw, err := encodeMeta(member.Member{
-		ID: "a", State: member.Active, Zone: "z", PeerAddr: "10.0.0.1:1", PeerAddr6: "[::1]:2", Revocations: 7,
+		ID:          "a",
+		State:       member.Active,
+		Zone:        "z",
+		PeerAddr:    "10.0.0.1:1",
+		PeerAddr6:   "[::1]:2",
+		Revocations: 7,
 	}, 3)
 	if err != nil {
 		f.Fatal(err)

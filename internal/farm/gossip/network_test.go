@@ -50,8 +50,10 @@ func (n *network) reach(from, to string) (*transport, bool) {
 
 func (n *network) attach(address string) *transport {
 	t := &transport{
-		net: n, address: address,
-		packets: make(chan *memberlist.Packet, 1024), streams: make(chan net.Conn, 64),
+		net:     n,
+		address: address,
+		packets: make(chan *memberlist.Packet, 1024),
+		streams: make(chan net.Conn, 64),
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -138,7 +140,9 @@ func (n *network) address(i int) string { return fmt.Sprintf("10.0.%d.%d:5946", 
 func (n *network) config(i int, seeds ...string) gossip.Config {
 	cfg := gossip.Default()
 	cfg.ID = fmt.Sprintf("node-%03d", i)
-	cfg.Name, cfg.Server, cfg.BootID = fmt.Sprint("host-", i), i < 3, "boot-1"
+	cfg.Name = fmt.Sprint("host-", i)
+	cfg.Server = i < 3
+	cfg.BootID = "boot-1"
 	cfg.Zone = fmt.Sprintf("zone-%d", i%3)
 	cfg.PeerAddr = fmt.Sprintf("10.0.%d.%d:5947", i/250, i%250+1)
 	cfg.Seeds, cfg.Key = seeds, key(1)
@@ -163,7 +167,8 @@ func (n *network) startJoining(t *testing.T, i int, cfg gossip.Config) *node {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
-	nd.Gossip, nd.cancel = g, cancel
+	nd.Gossip = g
+	nd.cancel = cancel
 	go func() { nd.done <- g.Run(ctx) }()
 	t.Cleanup(nd.stop)
 	<-g.Started()

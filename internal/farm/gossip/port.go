@@ -37,9 +37,13 @@ type port struct {
 // newPort wraps inner and starts goroutines that run until Shutdown.
 func newPort(g *Gossip, inner memberlist.Transport) *port {
 	p := &port{
-		Transport: inner, gossip: g, incoming: newIncomingConns(g.rejections),
-		packets: make(chan *memberlist.Packet), streams: make(chan net.Conn),
-		closing: make(chan struct{}), closed: make(chan struct{}),
+		Transport: inner,
+		gossip:    g,
+		incoming:  newIncomingConns(g.rejections),
+		packets:   make(chan *memberlist.Packet),
+		streams:   make(chan net.Conn),
+		closing:   make(chan struct{}),
+		closed:    make(chan struct{}),
 	}
 	p.workers.Go(func() {
 		// Hold back incoming traffic until startup is complete. memberlist starts listening before it has registered

@@ -29,7 +29,8 @@ type rejections struct {
 
 func newRejections(log *slog.Logger) *rejections {
 	counts := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "p2pd_gossip_refused_total", Help: "Number of packets, " +
+		Name: "p2pd_gossip_refused_total",
+		Help: "Number of packets, " +
 			"connections and members rejected by the gossip protocol, by reason.",
 	}, []string{"reason"})
 	for _, reason := range []string{foreignPacket, foreignStream, wrongKey, timedOut, limitReached, blockedMember} {

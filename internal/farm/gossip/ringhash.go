@@ -50,7 +50,8 @@ func (a *ringHashes) observe(id string, hash uint64, now time.Time) {
 	if !ok {
 		d.firstSeen = now
 	}
-	d.hash, d.lastSeen = hash, now
+	d.hash = hash
+	d.lastSeen = now
 	a.different[id] = d
 }
 

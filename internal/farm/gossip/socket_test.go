@@ -22,7 +22,8 @@ const patience = time.Minute
 // runReal runs a node on a free port of 127.0.0.1. The timings are Local, unless cfg has others than the default.
 func runReal(t *testing.T, cfg gossip.Config, log *slog.Logger) (g *gossip.Gossip, stop func()) {
 	t.Helper()
-	cfg.Listen, cfg.BootID = "127.0.0.1:0", "boot"
+	cfg.Listen = "127.0.0.1:0"
+	cfg.BootID = "boot"
 	if cfg.Timings == gossip.LAN() {
 		cfg.Timings = gossip.Local()
 	}
@@ -62,7 +63,9 @@ func waitFor(t *testing.T, what string, holds func() bool) {
 
 func realConfig(id string, seeds ...string) gossip.Config {
 	cfg := gossip.Default()
-	cfg.ID, cfg.Seeds, cfg.PeerAddr = id, seeds, "127.0.0.1:5947"
+	cfg.ID = id
+	cfg.Seeds = seeds
+	cfg.PeerAddr = "127.0.0.1:5947"
 	cfg.Key = key(1)
 	return cfg
 }
@@ -116,7 +119,8 @@ func TestStoppingDoesNotWaitForASeedWithoutAnAnswer(t *testing.T) {
 	}
 	defer func() { _ = silent.Close() }()
 	cfg := realConfig("a", silent.Addr().String())
-	cfg.Listen, cfg.BootID = "127.0.0.1:0", "boot"
+	cfg.Listen = "127.0.0.1:0"
+	cfg.BootID = "boot"
 	cfg.Timings.StreamTimeout = time.Hour
 	g, err := gossip.New(cfg, slog.New(slog.DiscardHandler))
 	if err != nil {
@@ -143,7 +147,9 @@ func TestStoppingDoesNotWaitForASeedWithoutAnAnswer(t *testing.T) {
 
 func TestValidateReturnsAllProblems(t *testing.T) {
 	_, err := gossip.New(gossip.Config{
-		Listen: "0.0.0.0:5946", Seeds: []string{"a:b:c"}, Key: []byte("short"),
+		Listen: "0.0.0.0:5946",
+		Seeds:  []string{"a:b:c"},
+		Key:    []byte("short"),
 	}, slog.New(slog.DiscardHandler))
 	if err == nil {
 		t.Fatal("New of a bad config = nil; want an error")

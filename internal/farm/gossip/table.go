@@ -31,13 +31,16 @@ type tableEntry struct {
 }
 
 func (e *tableEntry) enterRing(as member.Member) {
-	e.inRing, e.zone, e.egress = true, as.Zone, as.Egress
+	e.inRing = true
+	e.zone = as.Zone
+	e.egress = as.Egress
 }
 
 // ringMember returns the member with the Zone and Egress that it had when it was last active.
 func (e *tableEntry) ringMember() member.Member {
 	m := e.member
-	m.Zone, m.Egress = e.zone, e.egress
+	m.Zone = e.zone
+	m.Egress = e.egress
 	return m
 }
 
@@ -77,7 +80,8 @@ func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 		t.insert(m.ID, e)
 	}
 	before = e.member
-	m.Since, m.GoneSince = before.Since, time.Time{}
+	m.Since = before.Since
+	m.GoneSince = time.Time{}
 	if !known || m.BootID != before.BootID {
 		m.Since = now
 	}
@@ -173,7 +177,9 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	case report.left:
 		return false
 	case !known:
-		m.State, m.Since, m.GoneSince = member.Gone, since, since
+		m.State = member.Gone
+		m.Since = since
+		m.GoneSince = since
 		e = &tableEntry{member: m, inactiveSince: since}
 		e.enterRing(m)
 		t.insert(m.ID, e)

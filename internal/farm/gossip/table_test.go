@@ -12,7 +12,8 @@ func discard() *slog.Logger { return slog.New(slog.DiscardHandler) }
 
 func testConfig() Config {
 	cfg := Default()
-	cfg.ID, cfg.Advertise = "self", "10.0.0.1:5946"
+	cfg.ID = "self"
+	cfg.Advertise = "10.0.0.1:5946"
 	return cfg
 }
 
@@ -38,7 +39,8 @@ func TestALeaveReachesMembersThatMissedIt(t *testing.T) {
 				tab.markGone("a", now)
 			}
 			tab.mergeAbsent(absentMember{
-				member: member.Member{ID: "a", BootID: "boot-1", State: member.Draining}, left: true,
+				member: member.Member{ID: "a", BootID: "boot-1", State: member.Draining},
+				left:   true,
 			}, now)
 			if got := len(tab.ring()) == 1; got != tc.want {
 				t.Errorf("has a place: %v; want %v", got, tc.want)

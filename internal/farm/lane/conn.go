@@ -62,8 +62,11 @@ type stream struct {
 
 func newConn(socket net.Conn) *conn {
 	c := &conn{
-		socket: socket, in: bufio.NewReader(socket),
-		peerFrame: defaultFrame, peerWindow: defaultWindow, sendWindow: defaultWindow,
+		socket:     socket,
+		in:         bufio.NewReader(socket),
+		peerFrame:  defaultFrame,
+		peerWindow: defaultWindow,
+		sendWindow: defaultWindow,
 	}
 	c.encoder = hpack.NewEncoder(&c.fields)
 	c.framer = http2.NewFramer(&c.out, c.in)
@@ -100,7 +103,10 @@ func (c *conn) writeHeaders(endsStream bool, pairs ...string) error {
 		_ = c.encoder.WriteField(hpack.HeaderField{Name: pairs[i], Value: pairs[i+1]}) // a bytes.Buffer never fails
 	}
 	return c.framer.WriteHeaders(http2.HeadersFrameParam{
-		StreamID: c.call.id, BlockFragment: c.fields.Bytes(), EndStream: endsStream, EndHeaders: true,
+		StreamID:      c.call.id,
+		BlockFragment: c.fields.Bytes(),
+		EndStream:     endsStream,
+		EndHeaders:    true,
 	})
 }
 

@@ -87,7 +87,8 @@ func serveGRPC(t *testing.T) string {
 	t.Helper()
 	l, s := listen(t), grpc.NewServer(grpc.ForceServerCodecV2(bulk.NewCodec()), grpc.MaxRecvMsgSize(bulk.MaxMessage))
 	s.RegisterService(&grpc.ServiceDesc{
-		ServiceName: "test.Lane", Methods: []grpc.MethodDesc{{MethodName: "Echo", Handler: echo}},
+		ServiceName: "test.Lane",
+		Methods:     []grpc.MethodDesc{{MethodName: "Echo", Handler: echo}},
 	}, nil)
 	go func() { _ = s.Serve(l) }()
 	t.Cleanup(s.Stop)

@@ -25,7 +25,8 @@ func (c *conn) writeMessage(message any, endsStream bool) error {
 	w := &frameWriter{conn: c, endsStream: endsStream}
 	var file *bulk.Section
 	if m, ok := message.(*bulk.Message); ok && m.File != nil {
-		file, w.left = m.File, m.File.Size
+		file = m.File
+		w.left = m.File.Size
 		defer file.Close()
 	}
 	parts, err := bulk.NewCodec().Marshal(message)
@@ -75,7 +76,9 @@ func (w *frameWriter) write(size int64, send func(n int64) error) (err error) {
 		if err := send(n); err != nil {
 			return err
 		}
-		size, w.inFrame, w.left = size-n, w.inFrame-n, w.left-n
+		size = size - n
+		w.inFrame = w.inFrame - n
+		w.left = w.left - n
 	}
 	return nil
 }

@@ -35,7 +35,8 @@ type Meter struct {
 func (m *Meter) Observe(delay time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.peak, m.at = max(m.recent(), min(delay, cmp.Or(m.Max, maxDelay))), time.Now()
+	m.peak = max(m.recent(), min(delay, cmp.Or(m.Max, maxDelay)))
+	m.at = time.Now()
 }
 
 // recent is like Recent, but the caller must hold mu.

@@ -46,7 +46,8 @@ func newTree(t *testing.T) *tree {
 	}
 	for _, m := range tr.members {
 		cfg := Default()
-		cfg.Self, cfg.Dial = m, dial
+		cfg.Self = m
+		cfg.Dial = dial
 		n, err := New(cfg, memberOf(t, a, m.ID), Options{
 			Member: func(id string) (member.Member, bool) { return member.Member{ID: id, PeerAddr: id}, true },
 			Status: func(context.Context) ([]byte, error) { return []byte(m.ID), nil },

@@ -40,7 +40,8 @@ func (c *laneConn) negotiateUnencrypted(transfer func([]byte) (int, error), allo
 		return err
 	}
 	if verdict[0] == 1 {
-		c.Conn, c.isUnencrypted = c.secured.records.Conn, true
+		c.Conn = c.secured.records.Conn
+		c.isUnencrypted = true
 	}
 	return nil
 }

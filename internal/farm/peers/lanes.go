@@ -167,13 +167,15 @@ func (p *lanePool) recordMiss(size int64) {
 	if now.Sub(p.lastMiss) > laneIdleTimeout {
 		p.missedBytes = 0
 	}
-	p.missedBytes, p.lastMiss = p.missedBytes+size, now
+	p.missedBytes = p.missedBytes + size
+	p.lastMiss = now
 	mayDial := p.stopDialing == nil && !p.isClosed && len(p.open) < maxLanes && now.After(p.noDialUntil)
 	if !mayDial || p.missedBytes < p.cost {
 		return
 	}
 	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
-	p.stopDialing, p.missedBytes = cancel, 0
+	p.stopDialing = cancel
+	p.missedBytes = 0
 	unencrypted := now.After(p.encryptUntil)
 	p.dialing.Go(func() {
 		defer cancel()

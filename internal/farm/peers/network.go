@@ -70,15 +70,24 @@ func New(cfg Config, secure Secure, opts Options, log *slog.Logger) (*Network, e
 		cfg.Dial = Dialer(hostnet.OS{})
 	}
 	n := &Network{
-		idle: idleConns{limit: maxIdleConns},
-		cfg:  cfg, opts: opts, log: log, Upload: NewLimiter(cfg.Upload), Download: NewLimiter(cfg.Download),
-		forwarderSeed: maphash.MakeSeed(), conns: make(map[string]*Conn), probes: make(map[string]*probe),
-		statuses:  lru.New[string, Status](maxStatuses, timing.HintTTL),
-		responses: latency.Meter{Max: timing.MaxHedgeDelay / 4}, pauses: latency.Meter{Max: timing.MaxHedgeDelay / 4},
+		idle:          idleConns{limit: maxIdleConns},
+		cfg:           cfg,
+		opts:          opts,
+		log:           log,
+		Upload:        NewLimiter(cfg.Upload),
+		Download:      NewLimiter(cfg.Download),
+		forwarderSeed: maphash.MakeSeed(),
+		conns:         make(map[string]*Conn),
+		probes:        make(map[string]*probe),
+		statuses:      lru.New[string, Status](maxStatuses, timing.HintTTL),
+		responses:     latency.Meter{Max: timing.MaxHedgeDelay / 4},
+		pauses:        latency.Meter{Max: timing.MaxHedgeDelay / 4},
 	}
 	n.lanes.open = map[*laneConn]bool{}
 	n.lanes.Server = lane.Server{
-		Methods: map[string]grpc.MethodHandler{}, Buffers: new(bulk.Pool), IdleTimeout: 3 * laneIdleTimeout,
+		Methods:     map[string]grpc.MethodHandler{},
+		Buffers:     new(bulk.Pool),
+		IdleTimeout: 3 * laneIdleTimeout,
 	}
 	n.dialer = &tlsDialer{secure: secure, buffers: newIOBuffers(), onRejected: n.logHandshakeFailure}
 	return n, nil

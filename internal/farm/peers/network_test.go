@@ -36,7 +36,9 @@ func serve(t testing.TB, secure Secure, l net.Listener, log io.Writer, opts Opti
 	n.Register(s)
 	service, method, _ := strings.Cut(endlessCall[1:], "/")
 	s.RegisterService(&grpc.ServiceDesc{ServiceName: service, HandlerType: (*any)(nil), Streams: []grpc.StreamDesc{{
-		StreamName: method, ClientStreams: true, ServerStreams: true,
+		StreamName:    method,
+		ClientStreams: true,
+		ServerStreams: true,
 		Handler: func(_ any, s grpc.ServerStream) error {
 			<-s.Context().Done()
 			return nil
@@ -55,7 +57,8 @@ func serve(t testing.TB, secure Secure, l net.Listener, log io.Writer, opts Opti
 func dialer(t testing.TB, secure Secure, dial func(context.Context, string) (net.Conn, error)) *Network {
 	t.Helper()
 	cfg := Default()
-	cfg.Self, cfg.Dial = member.Member{ID: "client", PeerAddr: "client"}, dial
+	cfg.Self = member.Member{ID: "client", PeerAddr: "client"}
+	cfg.Dial = dial
 	n, err := New(cfg, secure, Options{}, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)

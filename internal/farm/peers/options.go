@@ -58,7 +58,9 @@ func (n *Network) ServerOptions() []grpc.ServerOption {
 		grpc.InitialWindowSize(window), grpc.InitialConnWindowSize(window),
 		grpc.ReadBufferSize(readBuffer), grpc.WriteBufferSize(writeBuffer),
 		grpc.KeepaliveParams(keepalive.ServerParameters{
-			MaxConnectionIdle: serverIdleTimeout, Time: 2 * timing.IdleTimeout, Timeout: timing.IdleTimeout,
+			MaxConnectionIdle: serverIdleTimeout,
+			Time:              2 * timing.IdleTimeout,
+			Timeout:           timing.IdleTimeout,
 		}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime:             keepaliveTime / 2,

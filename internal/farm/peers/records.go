@@ -83,7 +83,9 @@ func (c *recordConn) Read(b []byte) (int, error) {
 	c.r += n
 	if c.r == c.w {
 		c.buffers.reads.put(c.read)
-		c.read, c.r, c.w = nil, 0, 0
+		c.read = nil
+		c.r = 0
+		c.w = 0
 	}
 	return n, nil
 }
@@ -127,7 +129,10 @@ func (c *recordConn) fill() error {
 		}
 		return cmp.Or(err, io.ErrNoProgress)
 	}
-	c.read, c.r, c.w, c.gotBytes = buf, 0, n, true
+	c.read = buf
+	c.r = 0
+	c.w = n
+	c.gotBytes = true
 	c.activity.record(n)
 	return nil
 }
@@ -191,7 +196,9 @@ func (c *recordConn) send() error {
 	}
 	_, err := c.Conn.Write((*c.batch)[:c.filled])
 	c.buffers.writes.put(c.batch)
-	c.batch, c.filled, c.broken = nil, 0, err
+	c.batch = nil
+	c.filled = 0
+	c.broken = err
 	return err
 }
 
@@ -224,7 +231,8 @@ func readReady(raw syscall.RawConn, get func() *[]byte, put func(*[]byte)) (buf 
 	})
 	switch {
 	case waited != nil:
-		n, err = 0, waited
+		n = 0
+		err = waited
 	case err == nil && n == 0:
 		err = io.EOF
 	}

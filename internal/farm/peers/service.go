@@ -83,7 +83,8 @@ func (n *Network) GatherStatus(ctx context.Context, members []member.Member) map
 	for id, reply := range replies {
 		clock := time.Unix(0, reply.GetTimeNs())
 		reports[id] = StatusReport{
-			JSON: reply.GetJson(), ClockOffset: max(clock.Sub(ended), 0) + min(clock.Sub(began), 0),
+			JSON:        reply.GetJson(),
+			ClockOffset: max(clock.Sub(ended), 0) + min(clock.Sub(began), 0),
 		}
 	}
 	return reports

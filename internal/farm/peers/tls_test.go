@@ -151,7 +151,8 @@ func TestRefusedTLSConnectionsAreCountedAndLoggedOnceAMinute(t *testing.T) {
 		}
 		n := int64(len(outsiders))
 		for name, m := range map[string]*certs.Identity{
-			"of another farm": memberOf(t, other, "server"), "without a protocol": memberOf(t, a, "client"),
+			"of another farm":    memberOf(t, other, "server"),
+			"without a protocol": memberOf(t, a, "client"),
 		} {
 			raw, err := l.Dial()
 			if err != nil {
@@ -268,7 +269,8 @@ type gullible struct{ *certs.Identity }
 
 func (g gullible) Client(ctx context.Context, raw net.Conn, _, protocol string) (net.Conn, peerid.Peer, error) {
 	cfg := g.Config()
-	cfg.NextProtos, cfg.VerifyConnection = []string{protocol}, nil
+	cfg.NextProtos = []string{protocol}
+	cfg.VerifyConnection = nil
 	c := tls.Client(raw, cfg)
 	return c, peerid.Peer{ID: "whoever", Server: true}, c.HandshakeContext(ctx)
 }
@@ -348,7 +350,9 @@ func TestIdleTLSConnectionsCostLittle(t *testing.T) {
 
 func TestPingBackGoesToTheCallerOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, l, asked := authority(t), bufconn.Listen(64<<10), make(chan string, 1)
+		a := authority(t)
+		l := bufconn.Listen(64 << 10)
+		asked := make(chan string, 1)
 		serve(t, memberOf(t, a, "server"), l, io.Discard,
 			Options{Member: func(id string) (member.Member, bool) {
 				asked <- id

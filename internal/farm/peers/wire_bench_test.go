@@ -55,13 +55,15 @@ func pieceServer(b *testing.B, n *Network, f *os.File, l net.Listener) {
 			return nil, err
 		}
 		return &bulk.Message{
-			Head: &wrapperspb.Int32Value{}, Data: mem.BufferSlice{mem.NewBuffer(buf, poolOf{&buffers})},
+			Head: &wrapperspb.Int32Value{},
+			Data: mem.BufferSlice{mem.NewBuffer(buf, poolOf{&buffers})},
 		}, ctx.Err()
 	}
 	s := grpc.NewServer(n.ServerOptions()...)
 	s.RegisterService(&grpc.ServiceDesc{
-		ServiceName: "pullonce.transfer.Transfer", HandlerType: (*any)(nil),
-		Methods: []grpc.MethodDesc{{MethodName: "Piece", Handler: handle}},
+		ServiceName: "pullonce.transfer.Transfer",
+		HandlerType: (*any)(nil),
+		Methods:     []grpc.MethodDesc{{MethodName: "Piece", Handler: handle}},
 	}, nil)
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(Listener(l)) }()
@@ -159,7 +161,9 @@ func benchHTTPS(b *testing.B, a *certs.Authority) {
 		b.Fatal(err)
 	}
 	s.TLS = &tls.Config{
-		Certificates: []tls.Certificate{cert}, MinVersion: tls.VersionTLS13, NextProtos: []string{"http/1.1"},
+		Certificates: []tls.Certificate{cert},
+		MinVersion:   tls.VersionTLS13,
+		NextProtos:   []string{"http/1.1"},
 	}
 	s.StartTLS()
 	defer s.Close()

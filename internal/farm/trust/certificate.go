@@ -111,7 +111,9 @@ func newIssuer(secret token.Secret) (*issuer, error) {
 	key := secret.CAKey()
 	template := nonExpiringTemplate(pkix.Name{CommonName: "Pullonce farm " + token.Fingerprint(&key.PublicKey)})
 	template.SerialNumber = big.NewInt(1)
-	template.IsCA, template.MaxPathLenZero, template.KeyUsage = true, true, x509.KeyUsageCertSign
+	template.IsCA = true
+	template.MaxPathLenZero = true
+	template.KeyUsage = x509.KeyUsageCertSign
 	// A nil random source makes the signature deterministic (RFC 6979).
 	der, err := x509.CreateCertificate(nil, template, template, &key.PublicKey, key)
 	if err != nil {
@@ -136,7 +138,9 @@ func nonExpiringTemplate(subject pkix.Name) *x509.Certificate {
 // controls.
 func (i *issuer) issueNode(key any, role, tokenID string) ([]byte, error) {
 	template := nonExpiringTemplate(pkix.Name{
-		CommonName: token.NodeID(key), OrganizationalUnit: []string{role}, SerialNumber: tokenID,
+		CommonName:         token.NodeID(key),
+		OrganizationalUnit: []string{role},
+		SerialNumber:       tokenID,
 	})
 	// Restrict the certificate to client authentication, so that registry clients cannot mistake it for a registry
 	// certificate. Nodes do not check the extended key usage, so they still accept the certificate from either end of a

@@ -68,7 +68,8 @@ func (t *Trust) IsEnrolling() bool { return t.enrolling.Load() > 0 }
 
 func (t *Trust) enrollUntilDone(ctx context.Context) {
 	retry := backoff.NewExponentialBackOff()
-	retry.InitialInterval, retry.MaxInterval = minJoinBackoff, maxJoinBackoff
+	retry.InitialInterval = minJoinBackoff
+	retry.MaxInterval = maxJoinBackoff
 	for {
 		t.Enroll(ctx)
 		if !t.needsCertificate() || sleep.For(ctx, retry.NextBackOff()) != nil {
@@ -101,7 +102,9 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 	results := make(chan joinResult)
 	addNext := time.NewTimer(0)
 	defer addNext.Stop()
-	queue, tried, pending := slices.Clone(hosts), map[string]bool{}, 0
+	queue := slices.Clone(hosts)
+	tried := map[string]bool{}
+	pending := 0
 	var failure error
 	for len(queue) > 0 || pending > 0 {
 		select {
@@ -256,7 +259,9 @@ func (t *Trust) accept(reply *trustpb.JoinReply) error {
 	t.credentials.Store(c)
 
 	stored := t.identity
-	stored.CA, stored.Certificate, stored.GossipKey = reply.Ca, reply.Certificate, reply.GossipKey
+	stored.CA = reply.Ca
+	stored.Certificate = reply.Certificate
+	stored.GossipKey = reply.GossipKey
 	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg), stored.write(t.cfg)))
 	t.closeRevoked()
 	t.parts.Changed()

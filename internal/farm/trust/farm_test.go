@@ -34,7 +34,10 @@ type host struct {
 func newHost(t *testing.T, tok token.Token, join ...string) *host {
 	dir := t.TempDir()
 	h := &host{t: t, join: join, cfg: trust.Config{
-		Dir: dir, Name: "host", TokenFile: filepath.Join(dir, "token"), HasJoin: len(join) > 0,
+		Dir:       dir,
+		Name:      "host",
+		TokenFile: filepath.Join(dir, "token"),
+		HasJoin:   len(join) > 0,
 	}}
 	h.writeToken(tok.Text())
 	return h.open()

@@ -89,7 +89,8 @@ func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)
 	if err != nil {
 		return i, err
 	}
-	i.Name, i.Certificate = name, nil
+	i.Name = name
+	i.Certificate = nil
 	i.Key, err = key.Bytes()
 	return i, err
 }
@@ -99,7 +100,9 @@ func (i identity) withToken(t token.Token) identity {
 	next := identity{Name: i.Name, Key: i.Key, Farm: t.Farm(), Server: t.IsServer()}
 	staysAgent := !i.Server && !next.Server
 	if staysAgent && next.Farm == i.Farm { // keep the old certificate until a new one is issued
-		next.CA, next.Certificate, next.GossipKey = i.CA, i.Certificate, i.GossipKey
+		next.CA = i.CA
+		next.Certificate = i.Certificate
+		next.GossipKey = i.GossipKey
 	}
 	return next
 }

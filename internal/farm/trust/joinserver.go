@@ -81,7 +81,8 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 	}
 	if t.issuer == nil {
 		_, _ = protodelim.MarshalTo(conn, &trustpb.JoinReply{
-			Servers: t.serverAddresses(), PeerAddress: t.parts.PeerAddress(),
+			Servers:     t.serverAddresses(),
+			PeerAddress: t.parts.PeerAddress(),
 		})
 		return
 	}
@@ -131,7 +132,9 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 	}
 	t.log.Info("certificate issued", slog.String("member", id), slog.String("token", tokenID))
 	return &trustpb.JoinReply{
-		Certificate: certificate, Ca: t.issuer.ca.Raw, GossipKey: t.issuer.secret.GossipKey(),
+		Certificate: certificate,
+		Ca:          t.issuer.ca.Raw,
+		GossipKey:   t.issuer.secret.GossipKey(),
 		Revocations: t.revocations.list(),
 	}, nil
 }

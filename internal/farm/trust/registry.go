@@ -45,7 +45,8 @@ func (t *Trust) SetRegistryNames(names []string) error {
 	}
 	t.registry.mu.Lock()
 	defer t.registry.mu.Unlock()
-	t.registry.names, t.registry.pair = names, pair
+	t.registry.names = names
+	t.registry.pair = pair
 	return nil
 }
 

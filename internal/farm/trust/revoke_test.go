@@ -22,7 +22,9 @@ func TestARevocationClosesConnectionsAndLasts(t *testing.T) {
 	} {
 		server, address, secret := newFarm(t)
 		thief, honest := newHost(t, endless(secret), address), newHost(t, endless(secret), address)
-		incoming, outgoing, kept := connect(t, thief, honest), connect(t, honest, thief), connect(t, server, honest)
+		incoming := connect(t, thief, honest)
+		outgoing := connect(t, honest, thief)
+		kept := connect(t, server, honest)
 		_, err := revoke(server, thief)
 		must(t, errors.Join(err, incoming.err, outgoing.err, kept.err, honest.MergeRevocations(server.Revocations())))
 
@@ -34,7 +36,8 @@ func TestARevocationClosesConnectionsAndLasts(t *testing.T) {
 				name, inErr, outErr, keptErr)
 		}
 		for what, h := range map[string]*host{
-			"a restarted agent": honest.open(), "a new agent": newHost(t, endless(secret), address),
+			"a restarted agent": honest.open(),
+			"a new agent":       newHost(t, endless(secret), address),
 		} {
 			if connect(t, thief, h).err == nil || !h.Blocks(member.Member{ID: thief.ID(), Token: thief.TokenID()}) {
 				t.Errorf("%s: %s accepts the thief", name, what)

@@ -42,9 +42,13 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 		tok = tok.Secret().NewAgentToken(time.Now().Add(time.Hour))
 	}
 	t := &Trust{
-		parts: Parts{Network: network}, token: tok, key: key, identity: identity{Farm: tok.Farm()},
+		parts:    Parts{Network: network},
+		token:    tok,
+		key:      key,
+		identity: identity{Farm: tok.Farm()},
 		handshaker: &handshake.Handshaker{
-			Timeout: handshakeTimeout, Rejections: handshake.NewRejections(slog.New(slog.DiscardHandler)),
+			Timeout:    handshakeTimeout,
+			Rejections: handshake.NewRejections(slog.New(slog.DiscardHandler)),
 		},
 	}
 	var check SeedCheck

@@ -63,7 +63,9 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	}
 	limits := handshake.Limits{Running: maxHandshakes, Waiting: maxWaiting, PerIP: maxHandshakesPerIP}
 	t := &Trust{
-		cfg: cfg, parts: parts, log: log,
+		cfg:            cfg,
+		parts:          parts,
+		log:            log,
 		handshaker:     &handshake.Handshaker{Timeout: handshakeTimeout, Rejections: handshake.NewRejections(log)},
 		memberSlots:    handshake.NewLimiter(limits),
 		joinSlots:      handshake.NewLimiter(limits),
@@ -105,7 +107,8 @@ func (t *Trust) applyToken() (err error) {
 	case t.identity.Farm == "" && !t.cfg.HasJoin:
 		own := token.NewSecret().ServerToken()
 		t.identity = t.identity.withToken(own)
-		t.identity.ServerToken, t.identity.SelfMade = own.Text(), true
+		t.identity.ServerToken = own.Text()
+		t.identity.SelfMade = true
 	}
 	t.identity.ID = token.NodeID(&t.key.PublicKey)
 

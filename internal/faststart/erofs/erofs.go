@@ -85,11 +85,14 @@ type Writer struct {
 func NewWriter(image, scratch File, maxBytes int64) *Writer {
 	const bufferSize = 1 << 20
 	w := &Writer{
-		image: image, imageBuf: bufio.NewWriterSize(image, bufferSize),
-		scratch: scratch, scratchBuf: bufio.NewWriterSize(scratch, bufferSize),
-		maxBytes: min(maxBytes, blockSize<<31), // block numbers have 32 bits
-		raw:      make([]byte, extentSize), compressed: make([]byte, lz4.CompressBlockBound(extentSize)),
-		zeros: make([]byte, blockSize),
+		image:      image,
+		imageBuf:   bufio.NewWriterSize(image, bufferSize),
+		scratch:    scratch,
+		scratchBuf: bufio.NewWriterSize(scratch, bufferSize),
+		maxBytes:   min(maxBytes, blockSize<<31), // block numbers have 32 bits
+		raw:        make([]byte, extentSize),
+		compressed: make([]byte, lz4.CompressBlockBound(extentSize)),
+		zeros:      make([]byte, blockSize),
 	}
 	_, _ = w.imageBuf.Write(w.zeros) // reserve the superblock; buffered, so it cannot fail
 	w.imageSize = blockSize

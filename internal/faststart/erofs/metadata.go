@@ -72,7 +72,8 @@ func newTree(root *Inode) tree {
 			child, known := t.placed[dir.Children[name]]
 			if !known {
 				child = &placedInode{Inode: dir.Children[name], parent: dir}
-				t.order, t.placed[child.Inode] = append(t.order, child), child
+				t.order = append(t.order, child)
+				t.placed[child.Inode] = child
 			}
 			child.hardLinks++
 			if child.IsDir() {
@@ -91,7 +92,8 @@ func (i *Inode) IsDir() bool { return i.Mode&TypeMask == TypeDir }
 func (t tree) place() error {
 	offset := int64(slotSize) // skip inode 0, which programs treat as a deleted file
 	for _, i := range t.order {
-		i.size, i.firstBlock = i.Content.size, i.Content.firstBlock
+		i.size = i.Content.size
+		i.firstBlock = i.Content.firstBlock
 		if i.IsDir() {
 			i.size = int64(len(t.directory(i)))
 		}
@@ -284,7 +286,8 @@ func (c Content) index() []byte {
 	block, left := c.firstBlock, c.size
 	for _, stored := range c.extents {
 		size, start := min(left, extentSize), block
-		block, left = block+uint32(stored), left-size
+		block = block + uint32(stored)
+		left = left - size
 		if int64(stored) == blocksFor(size) {
 			for n := range uint32(stored) {
 				add(clusterPlain, 0, start+n)

@@ -14,7 +14,8 @@ func TestStatusNamesAHostThatCannotMount(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		testfarm.AttachP2pengine(t, f, f.Nodes[0]).Change(func(r *p2pengineapi.Report) {
-			r.FastStart, r.MountError = true, "no such device"
+			r.FastStart = true
+			r.MountError = "no such device"
 		})
 		f.Eventually("the node has the report", func() bool { return f.Nodes[0].MustStatus().Engine.FastStart })
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnEngine); !strings.Contains(got,

@@ -177,25 +177,32 @@ func TestOnlyAServerSaysWhatALayerContains(t *testing.T) {
 func TestAPrivateLayerIsUnpackedOnlyForAHostThatMayReadIt(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{
-			Servers: 1, Agents: 2,
+			Servers: 1,
+			Agents:  2,
 			Hub: hub.Config{
 				Users:   map[string]string{"alice": "a-pass", testfarm.FarmUser: "f-pass"},
 				Private: map[string][]string{testfarm.SecretRepo: {"alice", testfarm.FarmUser}},
 			},
 			Change: func(i int, c *node.Config) {
 				if u := c.Mirror.Upstreams[oci.DockerHub]; i == 0 {
-					u.Client.Username, u.Client.Password = testfarm.FarmUser, "f-pass"
+					u.Client.Username = testfarm.FarmUser
+					u.Client.Password = "f-pass"
 					c.Mirror.Upstreams[oci.DockerHub] = u
 				}
 			},
 		})
-		server, allowed, other := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		server := f.Nodes[0]
+		allowed := f.Nodes[1]
+		other := f.Nodes[2]
 		secret, unread := testfarm.ImageAt(t, f, testfarm.SecretRepo, 2830, 5000).Layers[0],
 			testfarm.ImageAt(t, f, testfarm.SecretRepo, 2831, 6000).Layers[0]
 		testfarm.ImageAt(t, f, testfarm.OpenRepo, 2832, 7000)
 
 		request := &unpackpb.FindRequest{
-			Upstream: oci.DockerHub, Path: testfarm.SecretRepo, Digest: unread.Digest.String(), Size: unread.Size,
+			Upstream: oci.DockerHub,
+			Path:     testfarm.SecretRepo,
+			Digest:   unread.Digest.String(),
+			Size:     unread.Size,
 		}
 		if err := server.DialAs(f.Attacker()).Send(t.Context(), unpackpb.Unpack_Find_FullMethodName,
 			request); err != nil {
@@ -267,7 +274,8 @@ func TestANodeStoresALayerForAHardLinkWithoutSendingIt(t *testing.T) {
 func TestARepositoryThatNoServerMayReadIsLoggedOnce(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.New(t, hub.Config{
-			Basic: true, Users: map[string]string{"alice": "a-pass"},
+			Basic:   true,
+			Users:   map[string]string{"alice": "a-pass"},
 			Private: map[string][]string{testfarm.SecretRepo: {"alice"}},
 		})
 		var lines lineCounter

@@ -53,7 +53,9 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 		_, err = io.Copy(io.Discard, archive) // the diff ID also covers trailing padding
 	}
 	layer := p2pengineapi.Layer{
-		DiffID: oci.FromHash(oci.SHA256, diffID), Whiteouts: t.whiteouts, ImplicitDirs: t.implicitDirs,
+		DiffID:       oci.FromHash(oci.SHA256, diffID),
+		Whiteouts:    t.whiteouts,
+		ImplicitDirs: t.implicitDirs,
 	}
 	if err == nil {
 		layer.Size, err = w.Finish(t.root)

@@ -43,7 +43,8 @@ func smallArchive() []byte {
 	w := tar.NewWriter(&b)
 	for i, text := range []string{"short", strings.Repeat("long and repetitive ", 20_000)} {
 		_ = w.WriteHeader(&tar.Header{
-			Name: fmt.Sprint("dir/", i), Size: int64(len(text)),
+			Name:       fmt.Sprint("dir/", i),
+			Size:       int64(len(text)),
 			PAXRecords: map[string]string{"SCHILY.xattr.user.a": "b"},
 		})
 		_, _ = io.WriteString(w, text)
@@ -117,7 +118,8 @@ func TestHostileLayersAreRefusedAfterBoundedWork(t *testing.T) {
 		}},
 		{"names or extended attributes exceed", claimedSize, func(i int) tar.Header {
 			return tar.Header{
-				Name: fmt.Sprint(i), PAXRecords: map[string]string{"SCHILY.xattr.user.a": strings.Repeat("v", 500_000)},
+				Name:       fmt.Sprint(i),
+				PAXRecords: map[string]string{"SCHILY.xattr.user.a": strings.Repeat("v", 500_000)},
 			}
 		}},
 		{"directories without their own tar entry", claimedSize, func(i int) tar.Header {
@@ -165,7 +167,9 @@ func sparseArchive(t *testing.T, size int64) []byte {
 	copy(sparseMap, fmt.Sprintf("1\n%d\n0\n", size))
 	// archive/tar does not write GNU.sparse records, so they get their real names afterwards.
 	records := map[string]string{
-		"GNU_sparse.major": "1", "GNU_sparse.minor": "0", "GNU_sparse.realsize": fmt.Sprint(size),
+		"GNU_sparse.major":    "1",
+		"GNU_sparse.minor":    "0",
+		"GNU_sparse.realsize": fmt.Sprint(size),
 	}
 	var archive bytes.Buffer
 	w := tar.NewWriter(&archive)

@@ -105,8 +105,12 @@ func filesOfLayer(t *testing.T, blob []byte) map[string]*file {
 		t.Skip("TestAllCompressionsGiveTheSameImage covers zstd")
 	}
 	kinds := map[byte]int{
-		tar.TypeReg: erofs.TypeRegular, tar.TypeDir: erofs.TypeDir, tar.TypeSymlink: erofs.TypeSymlink,
-		tar.TypeFifo: erofs.TypeFIFO, tar.TypeChar: erofs.TypeChar, tar.TypeBlock: erofs.TypeBlock,
+		tar.TypeReg:     erofs.TypeRegular,
+		tar.TypeDir:     erofs.TypeDir,
+		tar.TypeSymlink: erofs.TypeSymlink,
+		tar.TypeFifo:    erofs.TypeFIFO,
+		tar.TypeChar:    erofs.TypeChar,
+		tar.TypeBlock:   erofs.TypeBlock,
 	}
 	files := map[string]*file{"/": newFile(erofs.TypeDir | 0o755)}
 	for archive := tar.NewReader(r); ; {
@@ -125,7 +129,8 @@ func filesOfLayer(t *testing.T, blob []byte) map[string]*file {
 			files[dir].xattrs["trusted.overlay.opaque"] = "y"
 		case strings.HasPrefix(base, ".wh."):
 			whiteout := newFile(erofs.TypeChar)
-			whiteout.uid, whiteout.gid = h.Uid, h.Gid
+			whiteout.uid = h.Uid
+			whiteout.gid = h.Gid
 			files[path.Join(dir, base[len(".wh."):])] = whiteout
 		case h.Typeflag == tar.TypeXGlobalHeader:
 			delete(files, name)
@@ -156,7 +161,9 @@ func (f *file) setContent(h *tar.Header, r io.Reader) {
 
 func (f *file) setAttributes(h *tar.Header) {
 	kind := f.mode & erofs.TypeMask
-	f.mode, f.uid, f.gid = kind|int(h.Mode&0o7777), h.Uid, h.Gid
+	f.mode = kind | int(h.Mode&0o7777)
+	f.uid = h.Uid
+	f.gid = h.Gid
 	if kind == erofs.TypeSymlink {
 		f.mode = kind | 0o777
 	}
@@ -233,7 +240,8 @@ func readInode(t *testing.T, image []byte, at int) *file {
 	size, place := u32(inode[8:]), u32(inode[16:])
 	switch kind, layout := f.mode&erofs.TypeMask, u16(inode)>>1; {
 	case kind == erofs.TypeChar, kind == erofs.TypeBlock:
-		f.major, f.minor = place>>8&0xfff, place&0xff|place>>12&^0xff
+		f.major = place >> 8 & 0xfff
+		f.minor = place&0xff | place>>12&^0xff
 	case layout == compressed:
 		f.content = decompress(t, image, inode[(end+7)&^7+16:], size)
 	case layout == inline:

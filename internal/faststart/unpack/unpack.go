@@ -76,8 +76,10 @@ type Unpacker struct {
 // New returns an Unpacker, and registers its metrics. The caller must call Run.
 func New(parts Parts, log *slog.Logger) *Unpacker {
 	return &Unpacker{
-		parts: parts, worker: newWorker(parts, log), expected: make(chan source, maxQueued),
-		pushed: make(chan oci.Image, maxQueued),
+		parts:    parts,
+		worker:   newWorker(parts, log),
+		expected: make(chan source, maxQueued),
+		pushed:   make(chan oci.Image, maxQueued),
 	}
 }
 
@@ -163,7 +165,10 @@ func (u *Unpacker) Find(
 	d, digestErr := oci.ParseDigest(reply.GetDigest())
 	diffID, diffErr := oci.ParseDigest(reply.GetDiffId())
 	found := p2pengineapi.Layer{
-		Digest: d, Size: reply.GetSize(), DiffID: diffID, Whiteouts: reply.GetWhiteouts(),
+		Digest:       d,
+		Size:         reply.GetSize(),
+		DiffID:       diffID,
+		Whiteouts:    reply.GetWhiteouts(),
 		ImplicitDirs: reply.GetImplicitDirs(),
 	}
 	return found, errors.Join(digestErr, diffErr)

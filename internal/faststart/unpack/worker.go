@@ -64,8 +64,12 @@ type worker struct {
 
 func newWorker(parts Parts, log *slog.Logger) *worker {
 	w := &worker{
-		parts: parts, log: log, queue: make(chan source, maxQueued), convertSem: make(chan struct{}, 1),
-		queued: map[oci.Digest]bool{}, unreadable: lru.New[oci.Repository, *source](maxQueued, 0),
+		parts:      parts,
+		log:        log,
+		queue:      make(chan source, maxQueued),
+		convertSem: make(chan struct{}, 1),
+		queued:     map[oci.Digest]bool{},
+		unreadable: lru.New[oci.Repository, *source](maxQueued, 0),
 	}
 	w.results = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "p2pd_unpack_layers_total",
@@ -76,7 +80,8 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 		w.results.WithLabelValues(result)
 	}
 	parts.Metrics.MustRegister(w.results, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "p2pd_unpack_queued_layers", Help: "Layers that are queued or being unpacked on this server.",
+		Name: "p2pd_unpack_queued_layers",
+		Help: "Layers that are queued or being unpacked on this server.",
 	}, func() float64 {
 		w.mu.Lock()
 		defer w.mu.Unlock()
@@ -231,7 +236,10 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	}
 	d, err := w.store(ctx, image, layer.Size)
 	return &unpackpb.FindReply{
-		Digest: d.String(), Size: layer.Size, DiffId: layer.DiffID.String(), Whiteouts: layer.Whiteouts,
+		Digest:       d.String(),
+		Size:         layer.Size,
+		DiffId:       layer.DiffID.String(),
+		Whiteouts:    layer.Whiteouts,
 		ImplicitDirs: layer.ImplicitDirs,
 	}, err
 }

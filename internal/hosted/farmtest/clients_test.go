@@ -44,7 +44,9 @@ func TestHostedArtifactsByOras(t *testing.T) {
 			}
 			d, err := oras.PackManifest(t.Context(), repo, oras.PackManifestVersion1_1, artifactType,
 				oras.PackManifestOptions{
-					Subject: &to, Layers: []v1.Descriptor{layer}, ManifestAnnotations: map[string]string{"text": text},
+					Subject:             &to,
+					Layers:              []v1.Descriptor{layer},
+					ManifestAnnotations: map[string]string{"text": text},
 				})
 			if err != nil {
 				t.Fatalf("push of an artifact: %v", err)

@@ -229,7 +229,8 @@ func conformManifests(c conformance) {
 	layer := c.Blob(testfarm.RandomBytes(2400, 900))
 	image := func(mediaType string, change int) testfarm.Document {
 		return testfarm.ManifestOf(c.T, mediaType, map[string]any{
-			"config": config, "layers": []oci.Descriptor{layer},
+			"config":      config,
+			"layers":      []oci.Descriptor{layer},
 			"annotations": map[string]string{"change": strconv.Itoa(change)},
 		})
 	}
@@ -261,9 +262,11 @@ func conformManifests(c conformance) {
 	c.readBack(m, "two")
 
 	wrong := map[string]any{
-		"config": config, "layers": []oci.Descriptor{{
+		"config": config,
+		"layers": []oci.Descriptor{{
 			MediaType: testfarm.OctetStream,
-			Digest:    testfarm.Sum256([]byte("missing")), Size: 7,
+			Digest:    testfarm.Sum256([]byte("missing")),
+			Size:      7,
 		}},
 	}
 	lacking := testfarm.ManifestOf(c.T, oci.MediaTypeOCIManifest, wrong)
@@ -366,10 +369,13 @@ func conformReferrers(c conformance) {
 		map[string]any{"config": empty, "layers": []oci.Descriptor{empty}})
 	artifact := func(subject testfarm.Document, artifactType string, config oci.Descriptor) testfarm.Document {
 		content := map[string]any{
-			"config": config, "layers": []oci.Descriptor{empty},
+			"config":      config,
+			"layers":      []oci.Descriptor{empty},
 			"annotations": map[string]string{"for": subject.Digest.String()},
 			"subject": oci.Descriptor{
-				MediaType: subject.MediaType, Digest: subject.Digest, Size: int64(len(subject.Raw)),
+				MediaType: subject.MediaType,
+				Digest:    subject.Digest,
+				Size:      int64(len(subject.Raw)),
 			},
 		}
 		if artifactType != "" {
@@ -379,11 +385,14 @@ func conformReferrers(c conformance) {
 	}
 	typed := empty
 	typed.MediaType = "application/vnd.food.stand" // stands in for the artifact type that is not there
-	sbom, signature, plain := artifact(subject, "application/vnd.sbom", empty), artifact(subject,
-		"application/vnd.signature", empty), artifact(subject, "", typed)
+	sbom := artifact(subject, "application/vnd.sbom", empty)
+	signature := artifact(subject,
+		"application/vnd.signature", empty)
+	plain := artifact(subject, "", typed)
 	index := testfarm.ManifestOf(c.T, oci.MediaTypeOCIIndex, map[string]any{
-		"manifests": []oci.Descriptor{}, "artifactType": "application/vnd.sbom",
-		"subject": oci.Descriptor{MediaType: subject.MediaType, Digest: subject.Digest, Size: int64(len(subject.Raw))},
+		"manifests":    []oci.Descriptor{},
+		"artifactType": "application/vnd.sbom",
+		"subject":      oci.Descriptor{MediaType: subject.MediaType, Digest: subject.Digest, Size: int64(len(subject.Raw))},
 	})
 	early := artifact(missing, "application/vnd.early", empty) // its subject comes later, or never
 	c.referrers(subject.Digest, "")
@@ -411,7 +420,8 @@ func (c conformance) referrers(d oci.Digest, artifactType string, want ...testfa
 	c.T.Helper()
 	path, filters := "/referrers/"+d.String(), ""
 	if artifactType != "" {
-		path, filters = path+"?artifactType="+artifactType, "artifactType"
+		path = path + "?artifactType=" + artifactType
+		filters = "artifactType"
 	}
 	r := c.other().Want(http.StatusOK, http.MethodGet, path, nil)
 	var got struct {

@@ -14,7 +14,8 @@ import (
 func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: func(_ int, c *node.Config) {
-			c.Replicas.Copies, c.Replicas.MinCopies = 4, 3
+			c.Replicas.Copies = 4
+			c.Replicas.MinCopies = 3
 		}})
 		voters, others := f.Nodes[0].Voters()
 		up := voters[:2]

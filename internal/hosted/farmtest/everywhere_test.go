@@ -118,9 +118,10 @@ func deletesAreSeenEverywhere(t *testing.T, f *testfarm.Farm) {
 
 // blobsArePrivate checks that a blob can only be read through repositories that contain it.
 func blobsArePrivate(t *testing.T, f *testfarm.Farm) {
-	one, two, three := testfarm.HostedAt(t, f.Nodes[0], "private/one"), testfarm.HostedAt(t, f.Nodes[1], "private/two"),
-		testfarm.HostedAt(t,
-			f.Nodes[2], "private/three")
+	one := testfarm.HostedAt(t, f.Nodes[0], "private/one")
+	two := testfarm.HostedAt(t, f.Nodes[1], "private/two")
+	three := testfarm.HostedAt(t,
+		f.Nodes[2], "private/three")
 	data := testfarm.RandomBytes(1300, 400<<10)
 	d := one.Blob(data).Digest
 	path := "/blobs/" + d.String()

@@ -50,7 +50,8 @@ func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
 			"/blobs/uploads/?mount="+shared.Digest.String()+"&from="+h.Name, nil)
 		config := mounted.Blob([]byte(`{"architecture":"amd64","os":"linux"}`))
 		m := testfarm.ManifestOf(t, oci.MediaTypeOCIManifest, map[string]any{
-			"config": config, "layers": []oci.Descriptor{
+			"config": config,
+			"layers": []oci.Descriptor{
 				{MediaType: testfarm.OctetStream, Digest: oci.MustDigest(shared.Digest.String()), Size: shared.Size},
 			},
 		})

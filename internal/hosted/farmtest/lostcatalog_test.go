@@ -232,7 +232,9 @@ func TestANewServerThatIsCutOffCannotReplaceAHealthyCatalog(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		time.Sleep(10 * time.Second)
-		old, agent, host := f.Servers(), f.Agents()[0], f.AddHost()
+		old := f.Servers()
+		agent := f.Agents()[0]
+		host := f.AddHost()
 		for _, n := range old {
 			f.Network.Partition(host, n.Host)
 		}

@@ -26,8 +26,10 @@ func TestAnAgentCannotFinishAnUploadAfterTheFirstUser(t *testing.T) {
 			t.Fatal(err)
 		}
 		_ = stream.Send(&relaypb.PassRequest{Head: &relaypb.PassRequest_Head{
-			Method: http.MethodPost, Host: "localhost", ContentLength: int64(len(evil)),
-			Uri: []byte("/v2/farm.internal/app/blobs/uploads/?digest=" + testfarm.Sum256(evil).String()),
+			Method:        http.MethodPost,
+			Host:          "localhost",
+			ContentLength: int64(len(evil)),
+			Uri:           []byte("/v2/farm.internal/app/blobs/uploads/?digest=" + testfarm.Sum256(evil).String()),
 		}})
 		_ = stream.Send(&relaypb.PassRequest{Data: evil[:1]})
 		f.Eventually("the upload", func() bool { return server.MustStatus().Hosted.Uploads > 0 })

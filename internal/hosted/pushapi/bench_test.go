@@ -41,7 +41,8 @@ func (v *varied) Read(p []byte) (int, error) {
 		return 0, io.EOF
 	}
 	n := copy(p[:min(len(p), v.left)], v.block[v.at:])
-	v.at, v.left = (v.at+n)%len(v.block), v.left-n
+	v.at = (v.at + n) % len(v.block)
+	v.left = v.left - n
 	return n, nil
 }
 

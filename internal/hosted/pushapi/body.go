@@ -48,8 +48,10 @@ type requestBody struct {
 
 func (h *Handler) body(w http.ResponseWriter, r *http.Request) *requestBody {
 	return &requestBody{
-		source: r.Body, control: http.NewResponseController(w), timeout: h.cfg.ClientTimeout,
-		done: r.ContentLength == 0,
+		source:  r.Body,
+		control: http.NewResponseController(w),
+		timeout: h.cfg.ClientTimeout,
+		done:    r.ContentLength == 0,
 	}
 }
 
@@ -159,6 +161,7 @@ func (b *requestBody) tooSlow(n int64, waited time.Duration) bool {
 	} else {
 		b.slowWindowCount = 0
 	}
-	b.windowBytes, b.windowWait = 0, 0
+	b.windowBytes = 0
+	b.windowWait = 0
 	return b.slowWindowCount >= slowWindows
 }

@@ -31,7 +31,9 @@ func TestOrasPushesArtifactsAndFindsReferrers(t *testing.T) {
 	const sbom = "application/vnd.example.sbom"
 	artifact, err := oras.PackManifest(t.Context(), repo, oras.PackManifestVersion1_1, sbom,
 		oras.PackManifestOptions{
-			Subject: &subject, Layers: []v1.Descriptor{layer}, ManifestAnnotations: map[string]string{"k": "v"},
+			Subject:             &subject,
+			Layers:              []v1.Descriptor{layer},
+			ManifestAnnotations: map[string]string{"k": "v"},
 		})
 	if err != nil {
 		t.Fatalf("PackManifest: %v", err)

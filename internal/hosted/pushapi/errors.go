@@ -34,7 +34,8 @@ var pushFailures = []struct {
 	{errTooSlow, wire.NewError(http.StatusRequestTimeout, wire.CodeUploadInvalid, "the upload was too slow")},
 	{
 		blobstore.ErrHung, &wire.Error{
-			Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
+			Status:     http.StatusServiceUnavailable,
+			Code:       wire.CodeUnavailable,
 			Message:    "the server's disk is unresponsive",
 			RetryAfter: retryBusy,
 		},
@@ -49,7 +50,8 @@ var pushFailures = []struct {
 	{replicas.ErrTooFew, tooFewReplicas},
 	{
 		relay.ErrNoServer, &wire.Error{
-			Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
+			Status:     http.StatusServiceUnavailable,
+			Code:       wire.CodeUnavailable,
 			Message:    "cannot accept the push because no server in the farm is responding",
 			RetryAfter: wire.NoQuorumRetryAfter,
 		},
@@ -64,11 +66,14 @@ var pushFailures = []struct {
 
 var (
 	busy = &wire.Error{
-		Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable, Message: "too many uploads are in progress",
+		Status:     http.StatusServiceUnavailable,
+		Code:       wire.CodeUnavailable,
+		Message:    "too many uploads are in progress",
 		RetryAfter: retryBusy,
 	}
 	tooFewReplicas = &wire.Error{
-		Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
+		Status:     http.StatusServiceUnavailable,
+		Code:       wire.CodeUnavailable,
 		Message:    "the farm cannot currently store enough replicas",
 		RetryAfter: wire.NoQuorumRetryAfter,
 	}
@@ -86,7 +91,8 @@ func pushFailure(err error) error {
 	}
 	if missing, ok := errors.AsType[*catalog.MissingError](err); ok {
 		return &wire.Error{
-			Status: http.StatusNotFound, Code: wire.CodeManifestBlobUnknown,
+			Status:  http.StatusNotFound,
+			Code:    wire.CodeManifestBlobUnknown,
 			Message: "the manifest references content that is not in the repository",
 			Detail:  missingText(missing.Blobs),
 		}

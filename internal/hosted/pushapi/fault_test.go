@@ -55,8 +55,9 @@ func TestWithoutAQuorumPushesSayWhenToComeBack(t *testing.T) {
 func TestAnUploadGoesOnAfterTheDiskWasFull(t *testing.T) {
 	f := registrytest.NewHosted(t, func(c *blobstore.Config) { c.MaxHosted = 5 << 20 })
 	p := registrytest.Pusher{
-		T: t, Server: registrytest.ServeHosted(t, registrytest.HostedConfig(), f),
-		Repo: registrytest.HostedPrefix + "/team/app",
+		T:      t,
+		Server: registrytest.ServeHosted(t, registrytest.HostedConfig(), f),
+		Repo:   registrytest.HostedPrefix + "/team/app",
 	}
 	old := p.Blob(someBytes(4 << 20))
 	data := someBytes(3 << 20)
@@ -76,8 +77,9 @@ func TestAnUploadGoesOnAfterTheDiskWasFull(t *testing.T) {
 
 	big := registrytest.NewHosted(t, func(c *blobstore.Config) { c.MaxBlobSize, c.MaxUploads = 1000, 1 })
 	q := registrytest.Pusher{
-		T: t, Server: registrytest.ServeHosted(t, registrytest.HostedConfig(), big),
-		Repo: registrytest.HostedPrefix + "/x",
+		T:      t,
+		Server: registrytest.ServeHosted(t, registrytest.HostedConfig(), big),
+		Repo:   registrytest.HostedPrefix + "/x",
 	}
 	begun := q.Start()
 	registrytest.WantError(t, "PATCH beyond the limit", q.Do("PATCH", begun, bytes.NewReader(make([]byte, 1001))), 413,
@@ -99,8 +101,9 @@ func TestAnUploadSurvivesARestartOfTheNode(t *testing.T) {
 			t.Fatal(err)
 		}
 		f := &registrytest.Hosted{
-			Memory: registrytest.NewMemory(), Store: store,
-			Repos: map[oci.Repository]*registrytest.HostedRepo{},
+			Memory: registrytest.NewMemory(),
+			Store:  store,
+			Repos:  map[oci.Repository]*registrytest.HostedRepo{},
 		}
 		return f, registrytest.ServeHosted(t, registrytest.HostedConfig(), f)
 	}
@@ -266,7 +269,10 @@ func (c *bubbleClient) do(method, path string, body io.Reader) registrytest.Resp
 	defer func() { _ = resp.Body.Close() }()
 	raw, _ := io.ReadAll(resp.Body)
 	return registrytest.Response{
-		Status: resp.StatusCode, Header: resp.Header, Length: resp.ContentLength, Body: string(raw),
+		Status: resp.StatusCode,
+		Header: resp.Header,
+		Length: resp.ContentLength,
+		Body:   string(raw),
 	}
 }
 
@@ -407,10 +413,16 @@ func FuzzPush(f *testing.F) {
 			t.Skip() // answered 400 by net/http
 		}
 		r := &http.Request{
-			Method: method, URL: u, Host: "localhost", RequestURI: target, Proto: "HTTP/1.1", ProtoMajor: 1,
-			ProtoMinor: 1,
-			Header:     http.Header{"Content-Range": {contentRange}, "Content-Type": {contentType}},
-			Body:       io.NopCloser(bytes.NewReader(sent)), ContentLength: int64(len(sent)),
+			Method:        method,
+			URL:           u,
+			Host:          "localhost",
+			RequestURI:    target,
+			Proto:         "HTTP/1.1",
+			ProtoMajor:    1,
+			ProtoMinor:    1,
+			Header:        http.Header{"Content-Range": {contentRange}, "Content-Type": {contentType}},
+			Body:          io.NopCloser(bytes.NewReader(sent)),
+			ContentLength: int64(len(sent)),
 		}
 		w := httptest.NewRecorder()
 		handler.ServeHTTP(w, r.WithContext(t.Context()))

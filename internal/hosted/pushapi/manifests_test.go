@@ -34,7 +34,9 @@ func TestManifestsOfEveryTypeArePushedListedAndDeleted(t *testing.T) {
 	put("index", oci.MediaTypeOCIIndex,
 		map[string]any{"schemaVersion": 2, "mediaType": oci.MediaTypeOCIIndex, "manifests": []oci.Descriptor{ociImage}})
 	put("list", oci.MediaTypeDockerList, map[string]any{
-		"schemaVersion": 2, "mediaType": oci.MediaTypeDockerList, "manifests": []oci.Descriptor{dockerImage},
+		"schemaVersion": 2,
+		"mediaType":     oci.MediaTypeDockerList,
+		"manifests":     []oci.Descriptor{dockerImage},
 	})
 	put("DIGEST", oci.MediaTypeOCIIndex, map[string]any{"schemaVersion": 2, "manifests": []oci.Descriptor{}})
 
@@ -119,7 +121,9 @@ func TestReferrersAreListedAndFiltered(t *testing.T) {
 		return x, got
 	}
 	subject := oci.Descriptor{
-		MediaType: oci.MediaTypeOCIManifest, Digest: oci.FromBytes(oci.SHA256, []byte("missing content")), Size: 123,
+		MediaType: oci.MediaTypeOCIManifest,
+		Digest:    oci.FromBytes(oci.SHA256, []byte("missing content")),
+		Size:      123,
 	}
 	if x, _ := referrers(subject.Digest, ""); len(x.Manifests) != 0 {
 		t.Errorf("referrers of nothing: %v; want none", x)

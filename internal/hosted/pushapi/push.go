@@ -117,7 +117,8 @@ func allowed(q wire.Request) string {
 
 func (h *Handler) notHosted() error {
 	return &wire.Error{
-		Status: http.StatusForbidden, Code: wire.CodeDenied,
+		Status:  http.StatusForbidden,
+		Code:    wire.CodeDenied,
 		Message: "only names under " + h.registry.Prefix() + "/ can be pushed to this registry",
 	}
 }

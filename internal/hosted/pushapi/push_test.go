@@ -67,7 +67,9 @@ func TestAChunkedPartMustFitItsContentRange(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
 	chunked := func() io.Reader { return io.MultiReader(bytes.NewReader(someBytes(100))) }
 	for text, code := range map[string]string{
-		"0-98": "SIZE_INVALID", "0-100": "SIZE_INVALID", "0-9223372036854775807": "BLOB_UPLOAD_INVALID",
+		"0-98":                  "SIZE_INVALID",
+		"0-100":                 "SIZE_INVALID",
+		"0-9223372036854775807": "BLOB_UPLOAD_INVALID",
 	} {
 		registrytest.WantError(t, "Content-Range "+text, p.Do("PATCH", p.Start(), chunked(), "Content-Range", text),
 			400, code)
@@ -98,7 +100,9 @@ func TestAPartOutOfOrderIsRefusedAndTheUploadGoesOn(t *testing.T) {
 		t.Errorf("GET of the upload: %v; want Range 0-99, Location and Docker-Upload-UUID", status.Header)
 	}
 	for text, code := range map[string]string{
-		"100-": "BLOB_UPLOAD_INVALID", "x": "BLOB_UPLOAD_INVALID", "200-100": "BLOB_UPLOAD_INVALID",
+		"100-":    "BLOB_UPLOAD_INVALID",
+		"x":       "BLOB_UPLOAD_INVALID",
+		"200-100": "BLOB_UPLOAD_INVALID",
 		"100-298": "SIZE_INVALID",
 	} {
 		registrytest.WantError(t, "Content-Range "+text,
@@ -201,7 +205,9 @@ func TestOnlyHostedNamesArePushed(t *testing.T) {
 		}
 	}
 	for request, status := range map[string]int{
-		"PUT /v2/": 404, "POST /v2/x": 404, "POST /v2/farm.internal/a/tags/list": 405,
+		"PUT /v2/":                           404,
+		"POST /v2/x":                         404,
+		"POST /v2/farm.internal/a/tags/list": 405,
 		"PUT /v2/farm.internal/a/blobs/" + registrytest.Unknown:             405,
 		"POST /v2/farm.internal/a/blobs/uploads/aaaaaaaaaaaaaaaaaaaaaaaaaa": 405,
 		"POST /v2/farm.internal/../x/blobs/uploads/":                        400,
@@ -223,7 +229,8 @@ func TestOnlyHostedNamesArePushed(t *testing.T) {
 
 func TestTheRegistryOfTheFarmsOwnName(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
-	p.Repo, p.Query = "team/app", "?ns="+registrytest.HostedPrefix
+	p.Repo = "team/app"
+	p.Query = "?ns=" + registrytest.HostedPrefix
 	data := someBytes(100)
 	d := oci.FromBytes(oci.SHA256, data)
 	location := p.Start()

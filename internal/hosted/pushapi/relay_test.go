@@ -20,7 +20,9 @@ func (d directRelay) Pass(r *http.Request, server string) (*relay.Response, erro
 		return nil, relay.ErrServerGone
 	}
 	passed := httptest.NewRequest(r.Method, r.URL.RequestURI(), r.Body)
-	passed.Host, passed.Header, passed.ContentLength = r.Host, r.Header, r.ContentLength
+	passed.Host = r.Host
+	passed.Header = r.Header
+	passed.ContentLength = r.ContentLength
 	w := httptest.NewRecorder()
 	d.server.ServeRelayed(w, passed)
 	return &relay.Response{Server: "s1", Status: w.Code, Header: w.Header(), Body: w.Body.Bytes()}, nil

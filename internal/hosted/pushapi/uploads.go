@@ -123,8 +123,10 @@ func (h *Handler) withUpload(r *http.Request, p push, f func(u hosted.Upload) er
 	mine, err := h.uploadLocks.lock(ctx, key, p.body)
 	if err != nil {
 		return &wire.Error{
-			Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable, RetryAfter: retryBusy,
-			Message: "another request is using this upload",
+			Status:     http.StatusServiceUnavailable,
+			Code:       wire.CodeUnavailable,
+			RetryAfter: retryBusy,
+			Message:    "another request is using this upload",
 		}
 	}
 	defer h.uploadLocks.unlock(key, mine)
@@ -185,7 +187,8 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 		case r.ContentLength >= 0 && r.ContentLength != n:
 			return wire.BadRequest(wire.CodeSizeInvalid, "Content-Range does not match Content-Length", "")
 		}
-		source, length = io.LimitReader(source, n), n
+		source = io.LimitReader(source, n)
+		length = n
 	}
 	n, err := u.Append(r.Context(), source)
 	if err != nil || length < 0 {

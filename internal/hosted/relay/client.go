@@ -176,7 +176,10 @@ func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 			ErrNoServer, cmp.Or(to.Name, to.ID), reply.GetStatus())
 	}
 	return &Response{
-		Server: to.ID, Status: int(reply.GetStatus()), Header: decodeHeader(reply.GetHeaders()), Body: reply.GetBody(),
+		Server: to.ID,
+		Status: int(reply.GetStatus()),
+		Header: decodeHeader(reply.GetHeaders()),
+		Body:   reply.GetBody(),
 	}, nil
 }
 
@@ -192,7 +195,10 @@ func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member
 		return nil, err
 	}
 	err = stream.Send(&relaypb.PassRequest{Head: &relaypb.PassRequest_Head{
-		Method: r.Method, Host: r.Host, Uri: []byte(r.URL.RequestURI()), Headers: encodeHeader(r.Header),
+		Method:        r.Method,
+		Host:          r.Host,
+		Uri:           []byte(r.URL.RequestURI()),
+		Headers:       encodeHeader(r.Header),
 		ContentLength: r.ContentLength,
 	}})
 	if err == nil && r.ContentLength != 0 {
@@ -212,7 +218,8 @@ func (c *Client) sendBody(stream grpc.ClientStream, body io.Reader) error {
 		n, readErr := body.Read(*buf)
 		*buf = (*buf)[:n]
 		if err := stream.SendMsg(&bulk.Message{
-			Head: &relaypb.PassRequest{}, Data: mem.BufferSlice{mem.NewBuffer(buf, &c.buffers)},
+			Head: &relaypb.PassRequest{},
+			Data: mem.BufferSlice{mem.NewBuffer(buf, &c.buffers)},
 		}); err != nil {
 			return err
 		}

@@ -59,8 +59,10 @@ func newClient(t *testing.T, near, far http.HandlerFunc) *relay.Client {
 		{ID: "far", PeerAddr: "far", Zone: "b", Server: true, State: member.Active},
 	}
 	return relay.NewClient(relay.Parts{
-		Zone: "a", Members: func() []member.Member { return members }, Network: conns,
-		Conn: func(id string) (grpc.ClientConnInterface, error) { return conns[id], nil },
+		Zone:    "a",
+		Members: func() []member.Member { return members },
+		Network: conns,
+		Conn:    func(id string) (grpc.ClientConnInterface, error) { return conns[id], nil },
 	})
 }
 

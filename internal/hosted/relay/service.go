@@ -46,8 +46,12 @@ func (s *service) Pass(stream grpc.ClientStreamingServer[relaypb.PassRequest, re
 	b := newBody(stream)
 	defer func() { _ = b.Close() }()
 	r := &http.Request{
-		Method: head.GetMethod(), Host: head.GetHost(), URL: target, Header: decodeHeader(head.GetHeaders()),
-		ContentLength: head.GetContentLength(), Body: b,
+		Method:        head.GetMethod(),
+		Host:          head.GetHost(),
+		URL:           target,
+		Header:        decodeHeader(head.GetHeaders()),
+		ContentLength: head.GetContentLength(),
+		Body:          b,
 	}
 	if agent, ok := peer.FromContext(stream.Context()); ok {
 		r.RemoteAddr = agent.Addr.String()
@@ -56,7 +60,9 @@ func (s *service) Pass(stream grpc.ClientStreamingServer[relaypb.PassRequest, re
 	s.handler.ServeHTTP(w, r.WithContext(stream.Context()))
 	w.header.Del("Connection") // hop-by-hop header; do not forward it to the client
 	return stream.SendAndClose(&relaypb.PassReply{
-		Status: int32(w.status), Headers: encodeHeader(w.header), Body: w.body.Bytes(),
+		Status:  int32(w.status),
+		Headers: encodeHeader(w.header),
+		Body:    w.body.Bytes(),
 	})
 }
 

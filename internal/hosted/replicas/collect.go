@@ -81,8 +81,11 @@ func (r *Replicator) collectOn(ctx context.Context, s *server, dryRun bool, unli
 // collect runs a collection on this server. It first waits for any collection in progress.
 func (r *Replicator) collect(ctx context.Context, dryRun bool, unlinked []oci.Digest) Collected {
 	c := &collection{
-		r: r, catalog: r.catalog.ID(), dryRun: dryRun, assumed: make(map[oci.Digest]bool),
-		sizes: make(map[oci.Digest]int64),
+		r:       r,
+		catalog: r.catalog.ID(),
+		dryRun:  dryRun,
+		assumed: make(map[oci.Digest]bool),
+		sizes:   make(map[oci.Digest]int64),
 	}
 	select {
 	case r.collecting <- struct{}{}:
@@ -95,7 +98,8 @@ func (r *Replicator) collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 	}
 	var all []oci.Digest
 	r.local.store.EachHosted(func(d oci.Digest, size int64) bool {
-		all, c.sizes[d] = append(all, d), size
+		all = append(all, d)
+		c.sizes[d] = size
 		return true
 	})
 	for digests := range slices.Chunk(all, maxDigests) {

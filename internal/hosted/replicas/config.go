@@ -32,8 +32,13 @@ type Config struct {
 // Default returns the default configuration of a node.
 func Default(node string) Config {
 	return Config{
-		Node: node, Copies: 3, MinCopies: 2,
-		CheckInterval: 2 * time.Second, RepairDelay: 10 * time.Minute, RepairRate: 64 << 20, Grace: time.Hour,
+		Node:          node,
+		Copies:        3,
+		MinCopies:     2,
+		CheckInterval: 2 * time.Second,
+		RepairDelay:   10 * time.Minute,
+		RepairRate:    64 << 20,
+		Grace:         time.Hour,
 	}
 }
 

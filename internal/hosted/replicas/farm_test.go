@@ -182,7 +182,9 @@ func (f *farm) add(id string) *node {
 }
 
 func (f *farm) start(id, dir string) *node {
-	log, storeCfg, cfg := slog.New(slog.DiscardHandler), blobstore.Default(dir), Default(id)
+	log := slog.New(slog.DiscardHandler)
+	storeCfg := blobstore.Default(dir)
+	cfg := Default(id)
 	cfg.RepairDelay = repairDelay
 	if f.tuneStore != nil {
 		f.tuneStore(&storeCfg)
@@ -197,8 +199,12 @@ func (f *farm) start(id, dir string) *node {
 		f.t.Fatal(err)
 	}
 	n.Replicator, err = New(cfg, Parts{
-		Store: n.store, Catalog: f, Member: f.member, Conn: conns.get, Reachable: f.reachable,
-		Changed: func(oci.Digest) {},
+		Store:     n.store,
+		Catalog:   f,
+		Member:    f.member,
+		Conn:      conns.get,
+		Reachable: f.reachable,
+		Changed:   func(oci.Digest) {},
 	}, log)
 	if err != nil {
 		f.t.Fatal(err)
@@ -273,7 +279,9 @@ func (c *connections) get(id string) (_ grpc.ClientConnInterface, err error) {
 			grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec())),
 			grpc.WithConnectParams(grpc.ConnectParams{
 				Backoff: backoff.Config{
-					BaseDelay: 400 * time.Millisecond, MaxDelay: 400 * time.Millisecond, Multiplier: 1,
+					BaseDelay:  400 * time.Millisecond,
+					MaxDelay:   400 * time.Millisecond,
+					Multiplier: 1,
 				},
 			}),
 			grpc.WithContextDialer(func(ctx context.Context, id string) (net.Conn, error) {

@@ -39,7 +39,11 @@ const minPrune = 256
 
 func newLocalBlobs(store *blobstore.Store, grace time.Duration, changed func(oci.Digest)) *localBlobs {
 	l := &localBlobs{
-		store: store, grace: grace, changed: changed, started: time.Now(), firstVersion: rand.Uint64()>>1 + 1,
+		store:        store,
+		grace:        grace,
+		changed:      changed,
+		started:      time.Now(),
+		firstVersion: rand.Uint64()>>1 + 1,
 	}
 	for i := range l.stripes {
 		l.stripes[i].lastUse = make(map[oci.Digest]time.Time)

@@ -56,7 +56,9 @@ func (r *Replicator) RepairError() error {
 // repairs.
 func (r *Replicator) executePlans(ctx context.Context) {
 	retryBackoff := backoff.ExponentialBackOff{
-		InitialInterval: min(r.cfg.CheckInterval, maxRepairBackoff), MaxInterval: maxRepairBackoff, Multiplier: 2,
+		InitialInterval: min(r.cfg.CheckInterval, maxRepairBackoff),
+		MaxInterval:     maxRepairBackoff,
+		Multiplier:      2,
 	}
 	for {
 		select {

@@ -84,15 +84,22 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		return nil, err
 	}
 	r := &Replicator{
-		cfg: cfg, catalog: parts.Catalog, log: log,
+		cfg:        cfg,
+		catalog:    parts.Catalog,
+		log:        log,
 		local:      newLocalBlobs(parts.Store, cfg.Grace, parts.Changed),
 		peers:      &peers{conn: parts.Conn, reachable: parts.Reachable, sending: make(chan struct{}, maxSending)},
 		uploads:    &forwardedUploads{byID: make(map[string]*forwardedUpload)},
 		limiter:    rate.NewLimiter(rate.Inf, 0),
-		collecting: make(chan struct{}, 1), planned: make(chan struct{}, 1),
+		collecting: make(chan struct{}, 1),
+		planned:    make(chan struct{}, 1),
 	}
 	r.roster = &roster{
-		self: cfg.Node, ids: parts.Catalog.Servers, member: parts.Member, local: r.local, peers: r.peers,
+		self:    cfg.Node,
+		ids:     parts.Catalog.Servers,
+		member:  parts.Member,
+		local:   r.local,
+		peers:   r.peers,
 		dropped: make(map[string]*server),
 	}
 	if parts.Store.Usage().Hosted == 0 { // a server with no blobs is new; see expectedBack
@@ -141,10 +148,18 @@ type Stats struct {
 func (r *Replicator) Stats() Stats {
 	p, used := r.plan.Load(), r.local.store.Usage()
 	return Stats{
-		UnderreplicatedBlobs: p.belowCopies, AtRiskBlobs: p.lastCopy, Lost: len(p.lost),
-		Hosted: used.Hosted, HostedBytes: used.HostedBytes, Repairing: len(p.fetch), Misplaced: p.misplaced,
-		Repaired: r.repaired.Load(), RepairedBytes: r.repairedBytes.Load(),
-		Sent: r.sent.Load(), SentBytes: r.sentBytes.Load(), Failed: r.failed.Load(),
+		UnderreplicatedBlobs: p.belowCopies,
+		AtRiskBlobs:          p.lastCopy,
+		Lost:                 len(p.lost),
+		Hosted:               used.Hosted,
+		HostedBytes:          used.HostedBytes,
+		Repairing:            len(p.fetch),
+		Misplaced:            p.misplaced,
+		Repaired:             r.repaired.Load(),
+		RepairedBytes:        r.repairedBytes.Load(),
+		Sent:                 r.sent.Load(),
+		SentBytes:            r.sentBytes.Load(),
+		Failed:               r.failed.Load(),
 	}
 }
 

@@ -65,7 +65,8 @@ func (r *roster) servers() []*server {
 		s.Member, _ = r.member(id)
 		s.ID = id
 		if old := last[id]; old != nil && old.BootID == s.BootID {
-			s.missingSince, s.inventory = old.missingSince, old.inventory
+			s.missingSince = old.missingSince
+			s.inventory = old.inventory
 		}
 		if !s.isSelf && !s.Alive() {
 			s.markMissing()
@@ -109,7 +110,8 @@ func (r *roster) refresh(ctx context.Context, s *server) {
 		s.markMissing()
 		return
 	}
-	s.missingSince, s.inventory = time.Time{}, latest
+	s.missingSince = time.Time{}
+	s.inventory = latest
 }
 
 // record saves the result of a poll and tracks which servers have joined or left since the previous poll.

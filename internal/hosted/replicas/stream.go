@@ -67,7 +67,10 @@ func (l *localBlobs) read(d oci.Digest, f func(*replicaspb.Part_Head, source) er
 	}
 	defer func() { _ = reader.Close() }()
 	head := &replicaspb.Part_Head{
-		Digest: d.String(), Size: info.Size, Algorithm: d.Algorithm(), MediaType: info.MediaType,
+		Digest:    d.String(),
+		Size:      info.Size,
+		Algorithm: d.Algorithm(),
+		MediaType: info.MediaType,
 	}
 	return f(head, &blobSource{Blob: blob, reader: reader})
 }
@@ -93,7 +96,8 @@ func sendParts(
 		*buf = (*buf)[:n]
 		// gRPC returns the buffer to the pool after sending it.
 		if err := send(&bulk.Message{
-			Head: &replicaspb.Part{}, Data: mem.BufferSlice{mem.NewBuffer(buf, pool)},
+			Head: &replicaspb.Part{},
+			Data: mem.BufferSlice{mem.NewBuffer(buf, pool)},
 		}); err != nil {
 			return err
 		}

@@ -103,7 +103,8 @@ func TestPinnedAndKeptImagesKeepTheirAttestations(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.RolloutFarm(t, 1, onAMD64, func(_ int, c *node.Config) {
-					c.Store.MaxBytes, c.Store.Floor = 5*mib, 0
+					c.Store.MaxBytes = 5 * mib
+					c.Store.Floor = 0
 				})
 				a := pushAttested(t, f)
 				testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, "stable"))
@@ -142,7 +143,9 @@ func TestAnUnavailableAttestationFailsNoWarmAndIsFetchedLater(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, onAMD64)
 		a := pushAttested(t, f)
 		fault := f.Hub.MustFault(hub.Fault{
-			Ref: a.attestation.Digest.String(), Do: hub.Status, Status: http.StatusNotFound,
+			Ref:    a.attestation.Digest.String(),
+			Do:     hub.Status,
+			Status: http.StatusNotFound,
 		})
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
 		if r := testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{}); len(r.Failed) > 0 {

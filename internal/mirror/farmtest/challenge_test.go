@@ -24,7 +24,8 @@ func challengeFarm(t *testing.T, changes ...func(*node.Config)) *testfarm.Farm {
 	for _, change := range changes {
 		f.Add(func(c *node.Config) {
 			u := c.Mirror.Upstreams[oci.DockerHub]
-			u.Client.Username, u.Client.Password = testfarm.FarmUser, "f-pass"
+			u.Client.Username = testfarm.FarmUser
+			u.Client.Password = "f-pass"
 			c.Mirror.Upstreams[oci.DockerHub] = u
 			c.Egress = node.EgressYes
 			share(t, c, "shared/*")
@@ -52,7 +53,8 @@ func wantChallenge(t *testing.T, when string, n *testfarm.Node, want bool) {
 	status, challenge := http.StatusOK, ""
 	if want {
 		realm := n.Config.Mirror.Upstreams[oci.DockerHub].Client.AuthRealm
-		status, challenge = http.StatusUnauthorized, `Bearer realm="`+realm+`",service="registry.docker.io"`
+		status = http.StatusUnauthorized
+		challenge = `Bearer realm="` + realm + `",service="registry.docker.io"`
 	}
 	if got := r.Header.Get("WWW-Authenticate"); r.StatusCode != status || got != challenge {
 		t.Errorf("%s: GET /v2/ at %s = %d %s; want %d %s", when, n.Config.Name, r.StatusCode, got, status, challenge)

@@ -72,7 +72,8 @@ func runAll(t *testing.T, scenarios []scenario, hosts int) {
 
 func run(t *testing.T, s scenario, hosts int) {
 	st, unrelated := newStage(t, s, hosts), s
-	unrelated.image, unrelated.tag = "new", "same"
+	unrelated.image = "new"
+	unrelated.tag = "same"
 	if s.whom == "repository" {
 		unrelated.does = "nothing"
 	}
@@ -83,7 +84,8 @@ func run(t *testing.T, s scenario, hosts int) {
 
 	testfarm.NoError(t, st.upstream.ClearFault(""))
 	time.Sleep(2 * time.Second)
-	s.does, unrelated.does = "nothing", "nothing"
+	s.does = "nothing"
+	unrelated.does = "nothing"
 	st.compare("after the fault", s, subjectRepo)
 	st.push(unrelatedRepo, "1")
 	time.Sleep(2 * time.Second)

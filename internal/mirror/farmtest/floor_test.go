@@ -18,12 +18,17 @@ import (
 func farmWithFloor(t *testing.T, floor string) *testfarm.Farm {
 	t.Helper()
 	loaded, err := config.Load(config.Sources{
-		File: os.DevNull, Environ: []string{"P2PD_CACHE_FLOOR=" + floor}, Root: true, DiskBytes: baddisk.Size,
+		File:      os.DevNull,
+		Environ:   []string{"P2PD_CACHE_FLOOR=" + floor},
+		Root:      true,
+		DiskBytes: baddisk.Size,
 	})
 	testfarm.NoError(t, err)
 	s := loaded.Node.Store
 	return testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(_ int, c *node.Config) {
-		c.Store.MinFreeBytes, c.Store.Floor, c.Store.MinFreeFloor = s.MinFreeBytes, s.Floor, s.MinFreeFloor
+		c.Store.MinFreeBytes = s.MinFreeBytes
+		c.Store.Floor = s.Floor
+		c.Store.MinFreeFloor = s.MinFreeFloor
 	}})
 }
 

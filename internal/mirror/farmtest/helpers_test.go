@@ -61,7 +61,11 @@ func (m mirrorFarm) refuse(object string) {
 // limitOnce makes the upstream answer the next request for an object with 429. Nodes send the anonymous request first.
 func (m mirrorFarm) limitOnce(object string) {
 	m.Hub.MustFault(hub.Fault{
-		Ref: path.Base(object), Do: hub.Status, Status: http.StatusTooManyRequests, Wait: time.Minute, Count: 1,
+		Ref:    path.Base(object),
+		Do:     hub.Status,
+		Status: http.StatusTooManyRequests,
+		Wait:   time.Minute,
+		Count:  1,
 	})
 }
 
@@ -108,7 +112,8 @@ func (m mirrorFarm) question(
 	q.Upstream, q.Repository, q.Reference = oci.DockerHub, testfarm.SecretRepo, path.Base(object)
 	switch {
 	case object == mirrorList:
-		q.Kind, q.Reference = trackerpb.DocumentRequest_KIND_LIST_TAGS, ""
+		q.Kind = trackerpb.DocumentRequest_KIND_LIST_TAGS
+		q.Reference = ""
 	case strings.HasPrefix(object, "blobs/"):
 		q.Kind = trackerpb.DocumentRequest_KIND_STAT_BLOB
 	case strings.HasPrefix(object, "manifests/sha256:"):

@@ -53,13 +53,19 @@ var outages = map[string]outage{
 	"DNS failure": {begin: failDNS, status: "no such host"},
 	"429 for GET": {
 		begin: hubFault(hub.Fault{
-			Kind: hub.Manifest, Method: http.MethodGet, Do: hub.Status, Status: 429, Wait: time.Hour,
+			Kind:   hub.Manifest,
+			Method: http.MethodGet,
+			Do:     hub.Status,
+			Status: 429,
+			Wait:   time.Hour,
 		}),
-		status: "rate limit", checksTokens: true,
+		status:       "rate limit",
+		checksTokens: true,
 	},
 	"token service down": {
-		begin:  hubFault(hub.Fault{Kind: hub.Token, Do: hub.Status, Status: 503}),
-		status: "server error", checksTokens: true,
+		begin:        hubFault(hub.Fault{Kind: hub.Token, Do: hub.Status, Status: 503}),
+		status:       "server error",
+		checksTokens: true,
 	},
 }
 

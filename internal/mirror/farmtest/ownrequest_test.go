@@ -141,7 +141,11 @@ func TestASuccessorDownloadsManifestsForAServerWithoutQuota(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
 		m.publish()
 		m.Hub.MustFault(hub.Fault{
-			Kind: hub.Manifest, Method: http.MethodGet, From: m.Server.Host.IP().String(), Do: hub.Status, Status: 429,
+			Kind:   hub.Manifest,
+			Method: http.MethodGet,
+			From:   m.Server.Host.IP().String(),
+			Do:     hub.Status,
+			Status: 429,
 		})
 		for i := 0; m.Hub.Stats().Faulted < 2; i++ {
 			m.Want(200, "", m.Push("", strconv.Itoa(i)), m.Agent)

@@ -85,7 +85,8 @@ func TestAnAgentCannotChooseTheDigestOfAPin(t *testing.T) {
 		testfarm.PutImage(t, a.Farm, 6511, testfarm.Web, "stable", 3000)
 		unknown := testfarm.PutImage(t, a.Farm, 6512, testfarm.Web, "next", 3000)
 		for name, want := range map[string]string{
-			testfarm.WebStable: served.Digest.String(), testfarm.Web + ":next": unknown.Digest.String(),
+			testfarm.WebStable:     served.Digest.String(),
+			testfarm.Web + ":next": unknown.Digest.String(),
 		} {
 			if pins := testfarm.Operate(t, a.Farm, imageapi.SetPin, name, imageapi.Request{}).Pins; len(pins) != 1 ||
 				pins[0].Name.Digest.String() != want {
@@ -106,7 +107,8 @@ func TestAnAgentCannotChooseTheDigestOfAPin(t *testing.T) {
 func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Hub: hub.Config{
-			Users: map[string]string{"alice": "a-pass"}, Private: map[string][]string{testfarm.SecretRepo: {"alice"}},
+			Users:   map[string]string{"alice": "a-pass"},
+			Private: map[string][]string{testfarm.SecretRepo: {"alice"}},
 		}})
 		secret := testfarm.PutImage(t, f, 6520, testfarm.SecretRepo, "latest", mib, mib, mib, mib)
 		if _, err := f.Hub.PutManifest(testfarm.OpenRepo, "hostile", secret.MediaType, secret.Raw); err != nil {
@@ -124,15 +126,24 @@ func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
 				target := n.DialAs(thief)
 				for _, repo := range []string{testfarm.SecretRepo, testfarm.OpenRepo} {
 					_, err := target.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
-						Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo,
-						Reference: d, Token: token,
+						Kind:       trackerpb.DocumentRequest_KIND_STAT_BLOB,
+						Upstream:   oci.DockerHub,
+						Repository: repo,
+						Reference:  d,
+						Token:      token,
 					})
 					if n == f.Nodes[0] && err != nil {
 						t.Fatalf("the question of the attacker has not reached the server: %v", err)
 					}
 					_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
-						Node: thief.ID(), Upstream: oci.DockerHub, Repository: repo, Digest: d, Size: layer.Size,
-						Length: 1000, Token: token, Mode: transferpb.RangeRequest_MODE_UPSTREAM,
+						Node:       thief.ID(),
+						Upstream:   oci.DockerHub,
+						Repository: repo,
+						Digest:     d,
+						Size:       layer.Size,
+						Length:     1000,
+						Token:      token,
+						Mode:       transferpb.RangeRequest_MODE_UPSTREAM,
 					})
 				}
 			}

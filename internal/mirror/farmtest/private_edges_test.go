@@ -332,7 +332,8 @@ func TestNothingOfAnUpstreamIsMountedIntoAHostedRepository(t *testing.T) {
 // remember sets how long permissions are cached, and how much longer they are valid while the upstream is down.
 func remember(c *node.Config, ttl, stale time.Duration) {
 	u := c.Mirror.Upstreams[oci.DockerHub]
-	u.AuthTTL, u.AuthStaleTTL = ttl, stale
+	u.AuthTTL = ttl
+	u.AuthStaleTTL = stale
 	c.Mirror.Upstreams[oci.DockerHub] = u
 }
 

@@ -68,7 +68,9 @@ func askAll(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 	alice, bob := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo),
 		testfarm.BearerOf(t, f, "bob", testfarm.SecretRepo)
 	strangers := map[string][]string{
-		"nobody": nil, "bob": bob, "bob by password": {"Authorization", "Basic Ym9iOmItcGFzcw=="},
+		"nobody":          nil,
+		"bob":             bob,
+		"bob by password": {"Authorization", "Basic Ym9iOmItcGFzcw=="},
 		"a made-up token": {"Authorization", "Bearer abcdef"},
 	}
 	for form, path := range nameForms {
@@ -78,7 +80,8 @@ func askAll(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 					n.Request(t.Context(), c.method, c.path, append(credential, c.header...)...))
 			}
 			for who, credential := range map[string][]string{
-				"alice": alice, "alice by password": {"Authorization", "Basic YWxpY2U6YS1wYXNz"},
+				"alice":             alice,
+				"alice by password": {"Authorization", "Basic YWxpY2U6YS1wYXNz"},
 			} {
 				if r := n.Request(t.Context(), c.method, c.path,
 					append(credential, c.header...)...); r.Status != c.want || r.Err != nil {
@@ -118,7 +121,8 @@ func TestWhatEverybodyMayReadIsReadByEverybody(t *testing.T) {
 		i := testfarm.PutImage(t, f, 4100, testfarm.OpenRepo, "latest", 1<<20)
 		for _, n := range f.Nodes {
 			for who, credential := range map[string][]string{
-				"nobody": nil, "bob": testfarm.BearerOf(t, f, "bob", testfarm.OpenRepo),
+				"nobody":          nil,
+				"bob":             testfarm.BearerOf(t, f, "bob", testfarm.OpenRepo),
 				"a made-up token": {"Authorization", "Bearer abcdef"},
 			} {
 				for form, path := range nameForms {

@@ -73,7 +73,10 @@ func TestQueriesWithDifferentTokensCostOneRequestForAManifest(t *testing.T) {
 		wanted := m.Push("latest", "")
 		m.restrict("alice", "bob", testfarm.FarmUser)
 		m.Hub.MustFault(hub.Fault{
-			Kind: hub.Manifest, Method: http.MethodGet, Do: hub.Delay, Wait: 500 * time.Millisecond,
+			Kind:   hub.Manifest,
+			Method: http.MethodGet,
+			Do:     hub.Delay,
+			Wait:   500 * time.Millisecond,
 		})
 		var asking sync.WaitGroup
 		for _, token := range []string{m.token("alice"), m.token("bob"), m.token(testfarm.FarmUser)} {

@@ -122,7 +122,11 @@ func TestARateLimitLetsTheFarmsLoginOpenNothingPrivate(t *testing.T) {
 		m.restrict(testfarm.FarmUser)
 		secret := m.Push("latest", "secret")
 		m.Hub.MustFault(hub.Fault{
-			Repo: testfarm.SecretRepo, Method: http.MethodHead, Anonymous: true, Do: hub.Status, Status: 429,
+			Repo:      testfarm.SecretRepo,
+			Method:    http.MethodHead,
+			Anonymous: true,
+			Do:        hub.Status,
+			Status:    429,
 		})
 		time.Sleep(2 * time.Second)
 		m.wantLatest(public, "", m.Nodes...)
@@ -152,7 +156,8 @@ func TestListsAreAsFreshAsTags(t *testing.T) {
 		}
 		config := oci.Descriptor{MediaType: "a/signed", Digest: oci.MustDigest(path.Base(m.PushBlob("{}"))), Size: 2}
 		signature := testfarm.ManifestOf(m.T, oci.MediaTypeOCIManifest, map[string]any{
-			"config": config, "layers": []any{},
+			"config":  config,
+			"layers":  []any{},
 			"subject": oci.Descriptor{MediaType: oci.MediaTypeOCIManifest, Digest: oci.MustDigest(subject), Size: 1},
 		})
 		_, err := m.Hub.PutManifest(testfarm.SecretRepo, "signed", signature.MediaType, signature.Raw)

@@ -138,7 +138,9 @@ func newStage(t *testing.T, s scenario, hosts int) *stage {
 	configure := func(*node.Config) {}
 	if s.registry == "other" {
 		other := f.AddUpstream("registry.example", func(c *hub.Config) { c.Users = users.Users })
-		st.upstream, st.name, configure = other.Hub, other.Name, other.Mirror
+		st.upstream = other.Hub
+		st.name = other.Name
+		configure = other.Mirror
 	}
 	f.Start(testfarm.Options{Servers: 2, Agents: 1 + hosts, Change: func(_ int, c *node.Config) {
 		configure(c)
@@ -161,7 +163,8 @@ func newStage(t *testing.T, s scenario, hosts int) *stage {
 func (st *stage) configureLogin(c *node.Config) {
 	u := c.Mirror.Upstreams[st.name]
 	if st.farmLogin != "anonymous-farm" {
-		u.Client.Username, u.Client.Password = testfarm.FarmUser, "f-pass"
+		u.Client.Username = testfarm.FarmUser
+		u.Client.Password = "f-pass"
 	}
 	if st.image == "shared" {
 		pattern, err := auth.ParsePattern(subjectRepo)
@@ -226,9 +229,12 @@ func (s scenario) hasLogin() bool  { return strings.HasSuffix(s.client, "login")
 
 func (st *stage) engineAt(n *testfarm.Node, client string) engine {
 	return engine{
-		isPodman: strings.HasPrefix(client, "podman"), login: strings.HasSuffix(client, "login"),
+		isPodman:   strings.HasPrefix(client, "podman"),
+		login:      strings.HasSuffix(client, "login"),
 		sendsLogin: strings.HasSuffix(client, "eager-login"),
-		client:     st.Client(n.Host), registry: registry{st.name, st.upstream.URL()}, mirror: n.URL(),
+		client:     st.Client(n.Host),
+		registry:   registry{st.name, st.upstream.URL()},
+		mirror:     n.URL(),
 	}
 }
 
@@ -264,7 +270,8 @@ func (st *stage) beginFault() {
 	}
 
 	add := func(kind hub.Kind, method string) {
-		fault.Kind, fault.Method = kind, method
+		fault.Kind = kind
+		fault.Method = method
 		st.upstream.MustFault(fault)
 	}
 	switch st.where {

@@ -40,8 +40,8 @@ func sendSteps(t *testing.T, f *testfarm.Farm, n *testfarm.Node, steps ...step) 
 		header, path := slices.Concat(testfarm.AcceptAll, []string{"User-Agent", dockerAgent}),
 			testfarm.SecretRepo+s.path
 		if s.login {
-			header, path = append(header, testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...),
-				path+"?ns=docker.io"
+			header = append(header, testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
+			path = path + "?ns=docker.io"
 		}
 		if got := n.Request(t.Context(), s.method, path,
 			header...).Status; (got == http.StatusUnauthorized) == s.login {

@@ -31,7 +31,8 @@ func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
 					if user == "" {
 						names["digest"] = m.publish(m.Nodes...)
 					} else {
-						names["digest"], pause = m.Push("latest", "private"), 6*time.Minute
+						names["digest"] = m.Push("latest", "private")
+						pause = 6 * time.Minute
 						m.Want(200, user, testfarm.MirrorTag, m.Agent)
 					}
 					fault := m.Hub.MustFault(forbidden)
@@ -57,8 +58,9 @@ func TestThePlatformOfAnIndexIsCheckedAgainToo(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		platform := m.publish()
 		index := testfarm.ManifestOf(m.T, oci.MediaTypeOCIIndex, map[string]any{"manifests": []oci.Descriptor{{
-			MediaType: oci.MediaTypeOCIManifest, Digest: oci.MustDigest(path.Base(platform)),
-			Size: int64(len(m.Get(m.Agent, "", platform).Body)),
+			MediaType: oci.MediaTypeOCIManifest,
+			Digest:    oci.MustDigest(path.Base(platform)),
+			Size:      int64(len(m.Get(m.Agent, "", platform).Body)),
 		}}})
 		_, err := m.Hub.PutManifest(testfarm.SecretRepo, "multi", index.MediaType, index.Raw)
 		testfarm.NoError(m.T, err)

@@ -18,7 +18,9 @@ func sharingFarm(t *testing.T) *testfarm.Farm {
 	t.Helper()
 	configure := func(c *node.Config) {
 		u := c.Mirror.Upstreams[oci.DockerHub]
-		u.TagTTL, u.Client.Username, u.Client.Password = time.Millisecond, testfarm.FarmUser, "f-pass"
+		u.TagTTL = time.Millisecond
+		u.Client.Username = testfarm.FarmUser
+		u.Client.Password = "f-pass"
 		c.Mirror.Upstreams[oci.DockerHub] = u
 		share(t, c, "team/*")
 	}

@@ -90,7 +90,8 @@ func TestAFailedLookupOfASkippedLayerHasNoConsequences(t *testing.T) {
 func TestASmallSkippedLayerOfTwoSharedRepositoriesIsServedInAnOutage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{
-			Servers: 1, Agents: 1,
+			Servers: 1,
+			Agents:  1,
 			Hub: hub.Config{
 				Users:   map[string]string{testfarm.FarmUser: "f-pass"},
 				Private: map[string][]string{"team/a": {testfarm.FarmUser}, "team/b": {testfarm.FarmUser}},

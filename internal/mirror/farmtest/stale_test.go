@@ -19,14 +19,16 @@ import (
 func TestAnOutageTakesNoHostBackToAnOlderTag(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]testfarm.Options{
-		"an agent knows": {Servers: 1, Agents: 1}, "another server knows": {Servers: 2},
+		"an agent knows":       {Servers: 1, Agents: 1},
+		"another server knows": {Servers: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				m := startMirrorFarm(t, o)
 				away, informed := m.Server, []*testfarm.Node{m.Agent}
 				if o.Agents == 0 { // servers believe each other
-					away, informed = m.ownerOfLatest(), m.Nodes
+					away = m.ownerOfLatest()
+					informed = m.Nodes
 				}
 				other := m.Others(away)[0]
 				m.publish(m.Nodes...)

@@ -255,8 +255,8 @@ func TestALayerAtAnInternalAddressIsLeftToTheClient(t *testing.T) {
 		f := testfarm.New(t, hub.Config{})
 		other := f.AddUpstream("registry.example", func(c *hub.Config) {
 			c.CDNListener = f.Listen(f.Outside, ":8443")
-			c.Users, c.Private = map[string]string{"alice": "a-pass"},
-				map[string][]string{testfarm.SecretRepo: {"alice"}}
+			c.Users = map[string]string{"alice": "a-pass"}
+			c.Private = map[string][]string{testfarm.SecretRepo: {"alice"}}
 		})
 		f.Network.SetName("cdn."+other.Name, f.Outside.IP())
 		f.Start(testfarm.Options{Servers: 1, Agents: 2, Change: func(_ int, c *node.Config) { other.Mirror(c) }})

@@ -90,9 +90,11 @@ func (p *record) addManifest(q Request, response Response) {
 	if p.large || slices.ContainsFunc(p.manifests, func(m Response) bool { return m.Digest == response.Digest }) {
 		return
 	}
-	p.manifests, p.manifestBytes = append(p.manifests, response), p.manifestBytes+len(response.Manifest)
+	p.manifests = append(p.manifests, response)
+	p.manifestBytes = p.manifestBytes + len(response.Manifest)
 	if response.cachedByEngine || len(p.manifests) > maxManifests || p.manifestBytes > maxManifestBytes {
-		p.manifests, p.large = nil, true
+		p.manifests = nil
+		p.large = true
 	}
 }
 
@@ -116,7 +118,9 @@ func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 	p.active--
 	l.active--
 	p.last = time.Now()
-	l.last, l.result, l.err = p.last, response.Result, response.Err
+	l.last = p.last
+	l.result = response.Result
+	l.err = response.Err
 	if !response.NeedsCredentials {
 		l.bytes, l.firstByte = l.bytes+response.Bytes, cmp.Or(l.firstByte, response.FirstByte)
 	}
@@ -128,9 +132,14 @@ func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 // describe returns a snapshot of the pull. Its result is the worst result of its requests.
 func (p *record) describe() pulls.Pull {
 	pull := pulls.Pull{
-		ID: p.id, Image: p.first.Name.String(), Digest: p.digest, Engine: p.first.Engine.Name,
-		Started: p.first.Start.UTC(),
-		Seconds: p.until().Sub(p.first.Start).Seconds(), ManifestSeconds: p.manifestTime.Seconds(), Result: p.result,
+		ID:               p.id,
+		Image:            p.first.Name.String(),
+		Digest:           p.digest,
+		Engine:           p.first.Engine.Name,
+		Started:          p.first.Start.UTC(),
+		Seconds:          p.until().Sub(p.first.Start).Seconds(),
+		ManifestSeconds:  p.manifestTime.Seconds(),
+		Result:           p.result,
 		NeedsCredentials: p.wasRecentlyDenied(),
 	}
 	order, err := []string{pulls.OK, pulls.Cancelled, pulls.Refused, pulls.Failed, pulls.Running}, p.err
@@ -144,7 +153,8 @@ func (p *record) describe() pulls.Pull {
 		pull.Bytes.Peer += from.Peer
 		pull.Bytes.Upstream += from.Upstream
 		if slices.Index(order, one.Result) > slices.Index(order, pull.Result) {
-			pull.Result, err = one.Result, l.err
+			pull.Result = one.Result
+			err = l.err
 		}
 	}
 	if err != nil {
@@ -160,10 +170,15 @@ func (l *layer) describe(pullStart time.Time) (pulls.Layer, pulls.Bytes) {
 	from.Disk = l.bytes - from.Upstream - from.Peer
 	took := l.until().Sub(l.start)
 	one := pulls.Layer{
-		Digest: l.digest, Result: l.result, Source: from.Source(), Peers: l.origin.Peers, Bytes: l.bytes,
-		Mounted:      l.mounted,
-		StartSeconds: l.start.Sub(pullStart).Seconds(), FirstByteSeconds: l.firstByte.Seconds(),
-		Seconds: took.Seconds(),
+		Digest:           l.digest,
+		Result:           l.result,
+		Source:           from.Source(),
+		Peers:            l.origin.Peers,
+		Bytes:            l.bytes,
+		Mounted:          l.mounted,
+		StartSeconds:     l.start.Sub(pullStart).Seconds(),
+		FirstByteSeconds: l.firstByte.Seconds(),
+		Seconds:          took.Seconds(),
 	}
 	switch arriving := l.origin.Last.Sub(l.start) > took/2; {
 	case l.active > 0:

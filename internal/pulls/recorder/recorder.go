@@ -79,7 +79,8 @@ type Recorder struct {
 // New returns an empty Recorder. origin reports where the node fetched a blob from. The caller must call Close.
 func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 	ended := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "p2pd_pulls_total", Help: "Finished pulls on this host, " +
+		Name: "p2pd_pulls_total",
+		Help: "Finished pulls on this host, " +
 			"by result and by the source that supplied the most " +
 			"bytes. The source is `none` if no layer was sent.",
 	}, []string{"result", "source"})
@@ -173,7 +174,8 @@ func (r *Recorder) withTag(q Request) Request {
 	for i := range r.heads { // oldest first
 		head := &r.heads[(r.nextHead+i)%len(r.heads)]
 		if head.Engine == q.Engine && head.Name.ByDigest() == q.Name && q.Start.Sub(head.Start) < idleTimeout {
-			first.Name, first.Start = head.Name.ByTag(), head.Start
+			first.Name = head.Name.ByTag()
+			first.Start = head.Start
 			*head = Request{}
 		}
 	}
@@ -269,7 +271,8 @@ func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 		head := r.heads[(r.nextHead+i)%len(r.heads)]
 		if head.Engine == q.Engine && head.Name.Repository == q.Name.Repository &&
 			!head.Name.Digest.IsZero() && q.Start.Sub(head.Start) < idleTimeout {
-			manifest, ok = Request{Engine: q.Engine, Name: head.Name.ByDigest(), Start: q.Start}, true
+			manifest = Request{Engine: q.Engine, Name: head.Name.ByDigest(), Start: q.Start}
+			ok = true
 		}
 	}
 	return manifest, ok && !q.Head && r.find(q, (*record).references) == nil
@@ -290,7 +293,8 @@ func (r *Recorder) end(p *record, force bool) {
 		return
 	}
 	p.timer.Stop()
-	p.ended, p.manifests = true, nil
+	p.ended = true
+	p.manifests = nil
 	pull := p.describe()
 	r.mu.Unlock()
 

@@ -44,7 +44,8 @@ func digest(name string) oci.Digest { return oci.FromBytes(oci.SHA256, []byte(na
 // request returns a GET for a tag, such as ":v1", or for the digest of a name.
 func request(name string) recorder.Request {
 	q := recorder.Request{
-		Name: oci.Image{Repository: oci.Repository{Upstream: "docker.io", Path: "a/b"}}, Start: time.Now(),
+		Name:  oci.Image{Repository: oci.Repository{Upstream: "docker.io", Path: "a/b"}},
+		Start: time.Now(),
 	}
 	if tag, ok := strings.CutPrefix(name, ":"); ok {
 		q.Name.Tag = tag
@@ -69,7 +70,9 @@ func TestAPullHasItsTagAndTheSourceOfEachLayer(t *testing.T) {
 		h.origins[digest("old")] = pulls.Origin{UpstreamBytes: 5, Last: time.Now().Add(-time.Second)}
 		h.origins[digest("slow")] = pulls.Origin{UpstreamBytes: 5, Last: time.Now().Add(119 * time.Second)}
 		h.origins[digest("prefetched")] = pulls.Origin{
-			PeerBytes: 5, Peers: []string{"b"}, Last: time.Now().Add(time.Second),
+			PeerBytes: 5,
+			Peers:     []string{"b"},
+			Last:      time.Now().Add(time.Second),
 		}
 		head := request(":v1")
 		head.Head = true
@@ -93,12 +96,23 @@ func TestAPullHasItsTagAndTheSourceOfEachLayer(t *testing.T) {
 		want := []pulls.Layer{
 			{Digest: digest("old"), Result: "ok", Source: "disk", Bytes: 5, Seconds: 60, WaitedFor: "engine"},
 			{
-				Digest: digest("slow"), Result: "ok", Source: "upstream", Bytes: 5, StartSeconds: 60, Seconds: 60,
-				WaitedFor: "upstream",
+				Digest:       digest("slow"),
+				Result:       "ok",
+				Source:       "upstream",
+				Bytes:        5,
+				StartSeconds: 60,
+				Seconds:      60,
+				WaitedFor:    "upstream",
 			},
 			{
-				Digest: digest("prefetched"), Result: "ok", Source: "peer", Peers: []string{"b"}, Bytes: 5,
-				StartSeconds: 120, Seconds: 60, WaitedFor: "engine",
+				Digest:       digest("prefetched"),
+				Result:       "ok",
+				Source:       "peer",
+				Peers:        []string{"b"},
+				Bytes:        5,
+				StartSeconds: 120,
+				Seconds:      60,
+				WaitedFor:    "engine",
 			},
 		}
 		if got := h.List(pulls.Query{ID: h.list()[0].ID, Private: true}, nil)[0].Layers; !reflect.DeepEqual(got, want) {
@@ -181,7 +195,9 @@ func TestAPullCountsAsSentAwayOnceNoLoginHasFollowedAndForADay(t *testing.T) {
 }
 
 func BenchmarkRepeatedManifest(b *testing.B) {
-	r, q, answer := recorder.New(nil, slog.New(slog.DiscardHandler)), request(":v1"), manifest("m", "x")
+	r := recorder.New(nil, slog.New(slog.DiscardHandler))
+	q := request(":v1")
+	answer := manifest("m", "x")
 	defer r.Close()
 	for b.Loop() {
 		r.Manifest(q, answer)

@@ -95,7 +95,8 @@ func (x *Export) add(
 	ctx context.Context, image oci.Image, source oci.Repository, choose func([]byte) ([]oci.Digest, error),
 ) ([]oci.Digest, error) {
 	if x.named == nil {
-		x.named, x.hasFile = map[oci.Image]bool{}, map[oci.Digest]bool{}
+		x.named = map[oci.Image]bool{}
+		x.hasFile = map[oci.Digest]bool{}
 	}
 	if x.named[image] {
 		return nil, nil
@@ -288,7 +289,9 @@ func (x *Export) Summary() imageapi.Exported {
 // archive.
 func (x *Export) Write(ctx context.Context, w io.Writer) error {
 	names, err := json.Marshal(index{
-		SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: append([]entry{}, x.entries...),
+		SchemaVersion: 2,
+		MediaType:     oci.MediaTypeOCIIndex,
+		Manifests:     append([]entry{}, x.entries...),
 	})
 	if err != nil {
 		return err

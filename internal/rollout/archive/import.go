@@ -71,8 +71,12 @@ type manifest struct {
 // images; the caller sets their tags. For a damaged or incomplete archive it returns imageapi.ErrInvalid and changes no
 // repository.
 func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
-	im.sizes, im.omitted, im.manifests = map[oci.Digest]int64{}, map[oci.Digest]bool{}, map[oci.Digest]*manifest{}
-	im.nameless, im.placed, im.tags = map[oci.Digest][]entry{}, map[oci.Image]bool{}, map[oci.Image]oci.Digest{}
+	im.sizes = map[oci.Digest]int64{}
+	im.omitted = map[oci.Digest]bool{}
+	im.manifests = map[oci.Digest]*manifest{}
+	im.nameless = map[oci.Digest][]entry{}
+	im.placed = map[oci.Image]bool{}
+	im.tags = map[oci.Image]oci.Digest{}
 	given, err := im.givenName()
 	if err != nil {
 		return nil, err

@@ -25,7 +25,8 @@ func TestEachToolsNamesAreUnderstood(t *testing.T) {
 		{"", "", "", ""},
 	} {
 		var e entry
-		e.Annotations.Ref, e.Annotations.Name = c.ref, c.name
+		e.Annotations.Ref = c.ref
+		e.Annotations.Name = c.name
 		if repository, tag := e.name(); repository != c.repository || tag != c.tag {
 			t.Errorf("name of %+v = %q, %q; want %q, %q", e.Annotations, repository, tag, c.repository, c.tag)
 		}

@@ -248,7 +248,9 @@ func TestAnImportReplacesPinnedAndHostedTagsOnlyOnRequest(t *testing.T) {
 		before := listed(t, f)
 
 		for name, want := range map[string]string{
-			testfarm.WebStable: "pinned", app.Name + ":1": "hosted", app.Name + ":held": "pinned",
+			testfarm.WebStable: "pinned",
+			app.Name + ":1":    "hosted",
+			app.Name + ":held": "pinned",
 		} {
 			archive := archiveOf(name, testfarm.Web+":other", testfarm.Web+":new")
 			_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(archive))
@@ -287,8 +289,9 @@ func TestAnImportReplacesPinnedAndHostedTagsOnlyOnRequest(t *testing.T) {
 func TestABadArchiveChangesNothing(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
-		old, amd, arm := testfarm.RandomImage(t, 9130, "amd64"), testfarm.RandomImage(t, 9131, "amd64"),
-			testfarm.RandomImage(t, 9132, "arm64")
+		old := testfarm.RandomImage(t, 9130, "amd64")
+		amd := testfarm.RandomImage(t, 9131, "amd64")
+		arm := testfarm.RandomImage(t, 9132, "arm64")
 		testfarm.ImportInto(t, f, testfarm.LayoutOf(t, old, "").Tar(t), imageapi.Import{Name: testfarm.WebStable})
 		index, err := images.Index(amd, arm)
 		testfarm.NoError(t, err)
@@ -412,7 +415,9 @@ func TestAPrivateImageIsExportedWithTheFarmsCredential(t *testing.T) {
 func TestOnlyRootOnAServerChangesImports(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		server, agent, ctx := f.Nodes[0], f.Nodes[1], t.Context()
+		server := f.Nodes[0]
+		agent := f.Nodes[1]
+		ctx := t.Context()
 		i := testfarm.RandomImage(t, 9160, "amd64")
 		archive := testfarm.LayoutOf(t, i, testfarm.WebStable).Tar(t)
 		_, importErr := agent.Admin().ImportImages(ctx, imageapi.Import{}, bytes.NewReader(archive))

@@ -49,7 +49,9 @@ func tryCommand(t *testing.T, n *testfarm.Node, c imageapi.Command, image string
 func TestABlockedImageIsRefusedUnderAnyNameAndOnEveryPath(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 1})
-		server, agent, ctx := f.Nodes[0], f.Nodes[2], t.Context()
+		server := f.Nodes[0]
+		agent := f.Nodes[2]
+		ctx := t.Context()
 		amd, arm := testfarm.ImageAt(t, f, "", 3600, 2048, 4096), testfarm.RandomImage(t, 3602, "arm64")
 		sibling := testfarm.ImageAt(t, f, "team/sibling", 3600, 2048)
 		if sibling.Layers[0].Digest != amd.Layers[0].Digest {
@@ -73,8 +75,10 @@ func TestABlockedImageIsRefusedUnderAnyNameAndOnEveryPath(t *testing.T) {
 			t.Errorf("block = %+v; want the index with two platforms, on all hosts", r)
 		}
 		for repo, tag := range map[string]string{
-			testfarm.Web: "stable", "team/copy": "1", app.Name: "1",
-			"site/app": "1",
+			testfarm.Web: "stable",
+			"team/copy":  "1",
+			app.Name:     "1",
+			"site/app":   "1",
 		} {
 			wantBlocked(t, repo+"/manifests/"+tag, f.Nodes...)
 			wantBlocked(t, repo+"/blobs/"+index.Digest.String(), f.Nodes...)
@@ -148,7 +152,9 @@ func TestThePlatformsOfABlockedIndexAreBlockedOnlyInItsRepository(t *testing.T) 
 func TestABlockNeedsNoUpstreamAndHoldsWithoutServers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
-		server, agent, away := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		server := f.Nodes[0]
+		agent := f.Nodes[1]
+		away := f.Nodes[2]
 		bad, good := testfarm.PutImage(t, f, 3610, testfarm.Web, "stable", 2048),
 			testfarm.PutImage(t, f, 3611, testfarm.Web, "good", 2048)
 		for _, n := range f.Nodes {

@@ -248,7 +248,8 @@ func TestTheHistoryHasTheLastTwentyPinsAndTakesShortDigests(t *testing.T) {
 func TestANewHostGetsPinnedAndRunningImagesThatTheUpstreamHasDeleted(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		change := func(i int, c *node.Config) {
-			c.Replicas.Copies, c.Replicas.MinCopies = 2, 1
+			c.Replicas.Copies = 2
+			c.Replicas.MinCopies = 1
 		}
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1, Change: change})
 		running, pinned := testfarm.PutImage(t, f, 2770, testfarm.Web, "old", mib),
@@ -323,7 +324,8 @@ func TestWarmBelievesNoSizeAndNoLayerInAManifest(t *testing.T) {
 		for seed := range uint64(4) {
 			large = append(large, oci.Descriptor{
 				MediaType: "a/b",
-				Digest:    testfarm.PutBlob(t, f, 2790+seed, 2*mib, testfarm.Web), Size: 1,
+				Digest:    testfarm.PutBlob(t, f, 2790+seed, 2*mib, testfarm.Web),
+				Size:      1,
 			})
 		}
 		for i := range 5000 {

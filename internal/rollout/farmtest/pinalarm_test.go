@@ -18,7 +18,10 @@ func TestAFailedPullOfAnotherPlatformOfAPinnedImageRaisesAnAlarm(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Rollout.Platform = "linux/amd64" })
 		platforms := stableIndex(t, f, 9120, "arm64", "amd64") // pullImage takes the first one
 		f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Ref: platforms[0].Layers[0].Digest.String(), Do: hub.Status, Status: http.StatusNotFound,
+			Kind:   hub.Blob,
+			Ref:    platforms[0].Layers[0].Digest.String(),
+			Do:     hub.Status,
+			Status: http.StatusNotFound,
 		})
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		err := testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, "stable")

@@ -186,7 +186,8 @@ func TestEachHostIsWarmedForItsOwnPlatform(t *testing.T) {
 func TestWarmLayersStayAndAHostWithoutSpaceSaysSoFirst(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) {
-			c.Store.MaxBytes, c.Store.Floor = 5*mib, 0
+			c.Store.MaxBytes = 5 * mib
+			c.Store.Floor = 0
 		})
 		kept, other := testfarm.PutImage(t, f, 1450, testfarm.Web, "stable", 3*mib).Layers[0],
 			testfarm.PutImage(t, f, 1451, testfarm.Web, "other", 3*mib).Layers[0]
@@ -377,7 +378,8 @@ func TestAPushWarmsAllHostsAndThenCallsTheWebhook(t *testing.T) {
 		})
 		match, _ := auth.ParsePattern("team/*")
 		f.Start(testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
-			c.Replicas.Copies, c.Replicas.MinCopies = 1, 1
+			c.Replicas.Copies = 1
+			c.Replicas.MinCopies = 1
 			c.Rollout.OnPush = []rollout.PushRule{{Match: match, Warm: "all", Webhook: hook}}
 		}})
 		testfarm.HostedAt(t, f.Nodes[1], "other/app").Small(1480, "1")
@@ -466,7 +468,11 @@ func TestAWarmImageWhoseLayerCannotBeFetchedTakesNoSpaceFromOthers(t *testing.T)
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes, c.Store.Floor = 5*mib, 0 })
 		missing := testfarm.PutImage(t, f, 1462, testfarm.Web, "false", 4*mib).Layers[0].Digest.String()
 		f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: missing, Do: hub.Status, Status: http.StatusNotFound,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    missing,
+			Do:     hub.Status,
+			Status: http.StatusNotFound,
 		})
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.Web+":false",
 			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
@@ -512,7 +518,8 @@ func checkNotWarmed(t *testing.T, layers int, annotation string) {
 	stolen := testfarm.HostedAt(t, f.Nodes[0], "stolen")
 	layer := stolen.Blob([]byte("{}"))
 	stolen.Put(testfarm.ManifestOf(t, v1.MediaTypeImageManifest, map[string]any{
-		"config": layer, "layers": slices.Repeat([]any{layer}, layers),
+		"config":      layer,
+		"layers":      slices.Repeat([]any{layer}, layers),
 		"annotations": map[string]string{"a": annotation},
 	}), "huge")
 	f.Eventually("the webhook", func() bool { return len(called) > 0 })
@@ -545,7 +552,8 @@ func TestAnAgentCannotMakeOnePlatformTheListedDigestOfATag(t *testing.T) {
 				{Kind: trackerpb.DocumentRequest_KIND_RESOLVE_TAG, Reference: "stable", Accept: accept},
 				{Kind: trackerpb.DocumentRequest_KIND_GET_MANIFEST, Reference: answer.Digest.String()},
 			} {
-				q.Upstream, q.Repository = oci.DockerHub, testfarm.Web
+				q.Upstream = oci.DockerHub
+				q.Repository = testfarm.Web
 				f.Eventually("the answer", func() bool {
 					r, err := attacked.Tracker.Document(t.Context(), q)
 					return err == nil && r.GetError() == nil
@@ -570,7 +578,11 @@ func TestAFailedRangeOfAPinnedImageRaisesAnAlarm(t *testing.T) {
 		i := testfarm.PutImage(t, f, 7720, testfarm.Web, "stable", 3*mib)
 		layer := i.Layers[0].Digest.String()
 		f.Hub.MustFault(hub.Fault{
-			Kind: hub.Blob, Method: http.MethodGet, Ref: layer, Do: hub.Status, Status: http.StatusNotFound,
+			Kind:   hub.Blob,
+			Method: http.MethodGet,
+			Ref:    layer,
+			Do:     hub.Status,
+			Status: http.StatusNotFound,
 		})
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/blobs/"+layer, "Range", "bytes=1000-")

@@ -148,7 +148,8 @@ func (s *Slot) SetIdle() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if s.element != nil {
-		s.isBusy, s.since = false, time.Now()
+		s.isBusy = false
+		s.since = time.Now()
 		l.slots.MoveToBack(s.element)
 	}
 }

@@ -49,7 +49,8 @@ func serveLoopback(t *testing.T, name string) string {
 			if err != nil || m.Unpack(packet[:n]) != nil {
 				return
 			}
-			m.Response, m.RecursionAvailable = true, true
+			m.Response = true
+			m.RecursionAvailable = true
 			if q := m.Questions[0]; q.Name.String() == name && q.Type == dnsmessage.TypeA {
 				header := dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class}
 				m.Answers = []dnsmessage.Resource{

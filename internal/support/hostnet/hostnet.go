@@ -83,7 +83,8 @@ func (o OS) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, clusterLookupTimeout)
 		defer cancel()
-		resolver, host = o.Cluster.resolver(), name
+		resolver = o.Cluster.resolver()
+		host = name
 	}
 	ips, err := resolver.LookupNetIP(ctx, "ip", host)
 	for i := range ips {

@@ -21,7 +21,9 @@ func (c connFrom) LocalAddr() net.Addr  { return tcp("[fd00::1]:5947") }
 
 func TestHostsOfTheOwnIPv6NetworkShareNoLimit(t *testing.T) {
 	for remote, want := range map[string]string{
-		"[fd00::2]:1": "fd00::2", "[fd00:0:0:1::2]:1": "fd00:0:0:1::", "[::ffff:10.0.0.2]:1": "10.0.0.2",
+		"[fd00::2]:1":         "fd00::2",
+		"[fd00:0:0:1::2]:1":   "fd00:0:0:1::",
+		"[::ffff:10.0.0.2]:1": "10.0.0.2",
 	} {
 		if got := hostnet.ClientNetwork(connFrom{remote: remote}); got.String() != want {
 			t.Errorf("ClientNetwork of %s = %s; want %s", remote, got, want)

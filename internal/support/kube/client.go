@@ -59,7 +59,8 @@ func Open(address, dir string) (*Client, error) {
 		return nil, fmt.Errorf("ca.crt in %s contains no valid certificate", dir)
 	}
 	transport := &http.Transport{
-		TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}, DisableKeepAlives: true,
+		TLSClientConfig:   &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12},
+		DisableKeepAlives: true,
 	}
 	return &Client{
 		address, dir, strings.TrimSpace(string(namespace)), &http.Client{Transport: transport, Timeout: callTimeout},

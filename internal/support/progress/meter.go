@@ -33,7 +33,8 @@ func (r Report) Deadline(timeout time.Duration) time.Time {
 func (r Report) merge(other Report) Report {
 	return Report{
 		LastProgress: later(r.LastProgress, other.LastProgress),
-		LastInFlight: later(r.LastInFlight, other.LastInFlight), Timeout: max(r.Timeout, other.Timeout),
+		LastInFlight: later(r.LastInFlight, other.LastInFlight),
+		Timeout:      max(r.Timeout, other.Timeout),
 	}
 }
 

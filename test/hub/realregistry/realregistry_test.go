@@ -70,7 +70,9 @@ func TestSystemARealRegistryStandsBehindTheHub(t *testing.T) {
 	}
 	store := run(t, realregistry.Config{Program: program, Dir: dir + "/store"})
 	h, err := hub.Start(hub.Config{
-		Backend: store.URL(), AuthListen: hub.Same, Users: map[string]string{"library": "secret"},
+		Backend:    store.URL(),
+		AuthListen: hub.Same,
+		Users:      map[string]string{"library": "secret"},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -89,8 +91,10 @@ func TestSystemARealRegistryStandsBehindTheHub(t *testing.T) {
 	x86 := v1.Platform{OS: "linux", Architecture: "amd64"}
 	one := build("schema2",
 		images.Spec{
-			Layers: images.RandomLayers(1, 3<<20, 50_000), Docker: true, Compression: images.Gzip,
-			Platform: x86,
+			Layers:      images.RandomLayers(1, 3<<20, 50_000),
+			Docker:      true,
+			Compression: images.Gzip,
+			Platform:    x86,
 		})
 	two := build("schema2-arm",
 		images.Spec{Layers: images.RandomLayers(2, 60_000), Docker: true, Compression: images.Gzip, Platform: arm})

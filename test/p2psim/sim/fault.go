@@ -40,7 +40,8 @@ func (s *sim) applyFault(f Fault, now time.Duration) {
 		h.sendsCorrupt = true
 		return
 	}
-	h.dead, h.resets = true, f.Kind == Kill
+	h.dead = true
+	h.resets = f.Kind == Kill
 	after := s.cfg.RTT
 	if f.Kind == Cut {
 		after = swarm.Default(1).StallAfter
@@ -97,7 +98,8 @@ func (s *sim) takeover(now time.Duration) {
 	s.owner = live[s.rng.IntN(len(live))]
 	h := &s.hosts[s.owner]
 	s.hosts[h.parent].tree.Remove(h.id)
-	h.seeder, h.parent = h.roster.Seeder(), h.id
+	h.seeder = h.roster.Seeder()
+	h.parent = h.id
 	s.awaitedJoins = 0
 	for _, id := range live {
 		orphan := &s.hosts[id]

@@ -82,7 +82,8 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 	case msgScatter:
 		if !h.fetcher.Expect(int(m.piece), now) {
 			r, b := s.newMessage(msgReject, h.id, m.from)
-			b.piece, b.flag = m.piece, true
+			b.piece = m.piece
+			b.flag = true
 			s.send(r, now)
 		}
 	case msgReject:

@@ -54,9 +54,13 @@ func (h *host) process(now, cost time.Duration) time.Duration {
 // newHost returns a host that has not started.
 func (s *sim) newHost(id int32) host {
 	return host{
-		id: id, zone: int(id) % s.cfg.Zones, cores: make([]time.Duration, s.cfg.Cores),
-		up: uplink{packetTime: s.packetTime}, wakeAt: never, start: time.Duration(id) * s.cfg.Rolling,
-		done: never,
+		id:     id,
+		zone:   int(id) % s.cfg.Zones,
+		cores:  make([]time.Duration, s.cfg.Cores),
+		up:     uplink{packetTime: s.packetTime},
+		wakeAt: never,
+		start:  time.Duration(id) * s.cfg.Rolling,
+		done:   never,
 	}
 }
 
@@ -108,7 +112,8 @@ func (s *sim) openRoster(h *host) {
 	h.roster, h.tree = swarm.NewRoster(cfg, s.rand()), swarm.NewTree[int32](s.rand())
 	h.roster.JoinOwner(swarm.Peer(h.id), h.fetcher.Bitmap())
 	if h.id == s.owner {
-		h.seeder, h.parent = h.roster.Seeder(), h.id
+		h.seeder = h.roster.Seeder()
+		h.parent = h.id
 	}
 }
 
@@ -290,7 +295,8 @@ func (s *sim) scheduleWake(h *host, now time.Duration) {
 	at, ok := h.fetcher.NextWake(now)
 	if h.seeder != nil {
 		if a, k := h.seeder.NextWake(now); k {
-			at, ok = min(at, a), true
+			at = min(at, a)
+			ok = true
 		}
 	}
 	if !ok {

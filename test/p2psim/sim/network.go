@@ -31,7 +31,11 @@ type uplink struct {
 func (s *sim) startFlow(src, dst, piece int32, scatter bool, now time.Duration) {
 	id := s.newFlow()
 	s.flows[id] = flow{
-		src: src, dst: dst, piece: piece, scatter: scatter, corrupt: src < s.upstream && s.hosts[src].sendsCorrupt,
+		src:     src,
+		dst:     dst,
+		piece:   piece,
+		scatter: scatter,
+		corrupt: src < s.upstream && s.hosts[src].sendsCorrupt,
 	}
 	u := &s.hosts[src].up
 	u.flows = append(u.flows, id)

@@ -57,9 +57,16 @@ func (s *sim) result() Result {
 	}
 	slices.Sort(ratios)
 	r := Result{
-		Hosts: s.cfg.Hosts, Bound: s.bound(0), First: first, Lost: s.stats.lostMessages,
-		Busy: s.stats.busy, Duplicates: s.stats.duplicates, Scatters: s.stats.scatters,
-		Haves: s.stats.sent[msgHave], Requests: s.stats.sent[msgRequest], Accused: s.reportedCorruptPeers(),
+		Hosts:      s.cfg.Hosts,
+		Bound:      s.bound(0),
+		First:      first,
+		Lost:       s.stats.lostMessages,
+		Busy:       s.stats.busy,
+		Duplicates: s.stats.duplicates,
+		Scatters:   s.stats.scatters,
+		Haves:      s.stats.sent[msgHave],
+		Requests:   s.stats.sent[msgRequest],
+		Accused:    s.reportedCorruptPeers(),
 	}
 	if len(ratios) > 0 {
 		for _, x := range ratios {

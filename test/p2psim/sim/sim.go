@@ -69,9 +69,13 @@ func Run(cfg Config) (Result, error) {
 // newSim returns a simulation with each host's start event scheduled. cfg must be valid.
 func newSim(cfg Config) *sim {
 	s := &sim{
-		cfg: cfg, rng: rand.New(rand.NewPCG(cfg.Seed, 0)), upstream: int32(cfg.Hosts),
-		pieces: int((cfg.Size + cfg.Piece - 1) / cfg.Piece), delayedByConn: map[uint64]int32{},
-		unfinished: cfg.Hosts, pendingFaults: slices.Clone(cfg.Faults),
+		cfg:           cfg,
+		rng:           rand.New(rand.NewPCG(cfg.Seed, 0)),
+		upstream:      int32(cfg.Hosts),
+		pieces:        int((cfg.Size + cfg.Piece - 1) / cfg.Piece),
+		delayedByConn: map[uint64]int32{},
+		unfinished:    cfg.Hosts,
+		pendingFaults: slices.Clone(cfg.Faults),
 	}
 	slices.SortStableFunc(s.pendingFaults, func(a, b Fault) int { return int(1e6 * (a.At - b.At)) })
 	q := float64(cfg.Piece) / packetsPerPiece

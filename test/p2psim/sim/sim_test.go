@@ -80,7 +80,9 @@ func TestHundredsOfHostsAreNearTheBound(t *testing.T) {
 func TestAShapedFarmOfEight(t *testing.T) {
 	shaped := func(upstream float64) func(*sim.Config) {
 		return func(c *sim.Config) {
-			c.HostRate, c.UpstreamRate, c.Size = 200*mbit, upstream, 256<<20
+			c.HostRate = 200 * mbit
+			c.UpstreamRate = upstream
+			c.Size = 256 << 20
 		}
 	}
 	atMost(t, "max ÷ bound behind 100 Mbit/s", runs(t, 10, shaped(100*mbit)).Max, 1.03)
@@ -161,7 +163,8 @@ func TestABlobEntersEachZoneOnce(t *testing.T) {
 
 func TestOneSeedGivesOneRun(t *testing.T) {
 	cfg := sim.Default()
-	cfg.Hosts, cfg.Size = 32, 128<<20
+	cfg.Hosts = 32
+	cfg.Size = 128 << 20
 	a, err := sim.Run(cfg)
 	if err != nil {
 		t.Fatal(err)

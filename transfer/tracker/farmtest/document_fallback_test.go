@@ -18,8 +18,10 @@ func TestAnUpstreamThatIsDownIsNotAskedByTheWholeFarm(t *testing.T) {
 	t.Parallel()
 	d := oci.FromBytes(oci.SHA256, testfarm.RandomBytes(890, 3000))
 	for name, c := range map[string][2]string{
-		"manifest": {http.MethodGet, "manifests/" + d.String()}, "tag": {http.MethodGet, "manifests/latest"},
-		"list": {http.MethodGet, "tags/list"}, "confirmation": {http.MethodHead, "blobs/" + d.String()},
+		"manifest":     {http.MethodGet, "manifests/" + d.String()},
+		"tag":          {http.MethodGet, "manifests/latest"},
+		"list":         {http.MethodGet, "tags/list"},
+		"confirmation": {http.MethodHead, "blobs/" + d.String()},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {

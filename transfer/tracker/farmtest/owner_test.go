@@ -108,7 +108,9 @@ type trackerForger struct {
 func (a *trackerForger) Document(_ context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
 	a.asked.Store(true)
 	return &trackerpb.DocumentReply{
-		Digest: q.GetReference(), MediaType: oci.MediaTypeOCIManifest, Body: []byte(`{"schemaVersion":2}`),
+		Digest:    q.GetReference(),
+		MediaType: oci.MediaTypeOCIManifest,
+		Body:      []byte(`{"schemaVersion":2}`),
 	}, nil
 }
 

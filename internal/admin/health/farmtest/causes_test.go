@@ -36,7 +36,8 @@ func wantFirstLine(t *testing.T, n *testfarm.Node, degraded bool, pattern string
 func TestAWrongTokenIsTheOnlyWarningOfItsAgent(t *testing.T) {
 	foreign := token.NewSecret().NewAgentToken(time.Time{}).Text()
 	for want, text := range map[string]string{
-		"belongs to another farm": foreign, "its token file is unusable": foreign[:len(foreign)-9],
+		"belongs to another farm":    foreign,
+		"its token file is unusable": foreign[:len(foreign)-9],
 	} {
 		t.Run(want, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {

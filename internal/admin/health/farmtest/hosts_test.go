@@ -15,7 +15,9 @@ import (
 func TestAHostThatDoesNotReturnAfterAPowerCutStaysInTheStatusUntilItIsRemoved(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
-		server, agent, lost := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		server := f.Nodes[0]
+		agent := f.Nodes[1]
+		lost := f.Nodes[2]
 		f.Eventually("three hosts in the list", func() bool { return server.Metric("p2pd_hosts_listed") == 3 })
 		f.CutPower(f.Nodes...)
 		server.Start()

@@ -28,7 +28,8 @@ func TestAnAgentCannotBecomeAServer(t *testing.T) {
 			t.Error("an agent hands out the server token")
 		}
 		for name, thief := range map[string]*attacker.Attacker{
-			"a stolen certificate": agent.Steal(), "a new one": f.Attacker(),
+			"a stolen certificate": agent.Steal(),
+			"a new one":            f.Attacker(),
 		} {
 			target := server.DialAs(thief)
 			for _, call := range peers.Calls() {
@@ -86,7 +87,9 @@ func connectAll(t *testing.T, thief *attacker.Attacker, nodes []*testfarm.Node) 
 func TestARevocationNeedsNoQuorumAndReachesNodesThatWereOff(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
-		server, honest, stolen := f.Nodes[0], f.Nodes[3], f.Nodes[4]
+		server := f.Nodes[0]
+		honest := f.Nodes[3]
+		stolen := f.Nodes[4]
 		thief, off := stolen.Steal(), f.Nodes[1:3]
 		targets := connectAll(t, thief, []*testfarm.Node{server, honest})
 		for _, n := range off {
@@ -118,8 +121,12 @@ func TestARevocationNeedsNoQuorumAndReachesNodesThatWereOff(t *testing.T) {
 func TestANewAgentTokenShutsOutTheThiefOfTheOldOne(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
-		server, changed, forgotten := f.Nodes[0], f.Nodes[1:3], f.Nodes[3]
-		thief, old, next := f.Attacker(), f.AgentToken, f.ServerToken.Secret().NewAgentToken(time.Time{})
+		server := f.Nodes[0]
+		changed := f.Nodes[1:3]
+		forgotten := f.Nodes[3]
+		thief := f.Attacker()
+		old := f.AgentToken
+		next := f.ServerToken.Secret().NewAgentToken(time.Time{})
 		for _, n := range changed {
 			n.ChangeToken(next)
 		}

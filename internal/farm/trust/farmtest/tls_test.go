@@ -79,7 +79,8 @@ func TestBeyondLoopbackTheRegistryShowsACertificateOfTheFarm(t *testing.T) {
 			}
 			other := f.Nodes[1-i]
 			for url, client := range map[string]*http.Client{
-				"https://" + testfarm.RegistryOverTLS(other): client, other.URL(): other.Client(),
+				"https://" + testfarm.RegistryOverTLS(other): client,
+				other.URL(): other.Client(),
 			} {
 				res, err := client.Get(url + "/v2/farm.internal/team/app/blobs/" + digest)
 				if err != nil {

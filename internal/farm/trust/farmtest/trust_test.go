@@ -37,7 +37,8 @@ func TestNoCallIsAnsweredWithoutACertificate(t *testing.T) {
 		for name, how := range map[string]credentials.TransportCredentials{
 			"in the clear": insecure.NewCredentials(),
 			"over TLS without a certificate": credentials.NewTLS(&tls.Config{
-				InsecureSkipVerify: true, MinVersion: tls.VersionTLS13,
+				InsecureSkipVerify: true,
+				MinVersion:         tls.VersionTLS13,
 			}), //nolint:gosec // a stranger
 		} {
 			conn, err := dialGRPC(f.Outside, peer, how)

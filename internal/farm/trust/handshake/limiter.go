@@ -47,7 +47,9 @@ type Limiter struct {
 // NewLimiter returns a Limiter that enforces l.
 func NewLimiter(l Limits) *Limiter {
 	return &Limiter{
-		limits: l, conns: connlimit.Limiter{Protection: evictionGrace}, turns: semaphore.NewWeighted(int64(l.Running)),
+		limits: l,
+		conns:  connlimit.Limiter{Protection: evictionGrace},
+		turns:  semaphore.NewWeighted(int64(l.Running)),
 	}
 }
 

@@ -91,7 +91,9 @@ func parseAgent(fields []string) Token {
 	if len(fields) != 4 {
 		return Token{}
 	}
-	id, farm, proof := fields[0], fields[1], fields[2]
+	id := fields[0]
+	farm := fields[1]
+	proof := fields[2]
 	if !IsID(id) || !fieldPattern.MatchString(farm) || !fieldPattern.MatchString(proof) {
 		return Token{}
 	}

@@ -44,7 +44,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return 1
 	}
 	urls, err := json.Marshal(map[string]string{
-		"registry": h.URL(), "token": h.TokenURL(), "cdn": h.CDNURL(), "admin": h.AdminURL(),
+		"registry": h.URL(),
+		"token":    h.TokenURL(),
+		"cdn":      h.CDNURL(),
+		"admin":    h.AdminURL(),
 	})
 	if err == nil {
 		_, err = fmt.Fprintln(stdout, string(urls))

@@ -49,7 +49,9 @@ func TestHubdServesUntilItIsStopped(t *testing.T) {
 	defer transport.CloseIdleConnections()
 	client := &http.Client{Transport: transport}
 	for target, status := range map[string]int{
-		urls["registry"] + "/v2/": 401, urls["token"] + "?service=x": 200, urls["cdn"] + "/": 404,
+		urls["registry"] + "/v2/":    401,
+		urls["token"] + "?service=x": 200,
+		urls["cdn"] + "/":            404,
 		urls["admin"] + "/hub/stats": 200,
 	} {
 		resp, err := client.Get(target)
