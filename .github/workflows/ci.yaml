@@ -34,6 +34,16 @@ jobs:
           path: /tmp/pullonce-farm-*.log
           if-no-files-found: ignore
 
+  # Run the README's Compose demo on the runner's Docker Engine, so that pull requests are tested with a real engine.
+  compose:
+    if: github.event_name != 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - run: docker compose -f docker-compose.test.yml up --exit-code-from checker
+
   vulnerabilities:
     runs-on: ubuntu-24.04
     steps:
@@ -41,7 +51,7 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
         with: {go-version: "1.26", check-latest: true}
-      - run: go run golang.org/x/vuln/cmd/govulncheck@v1.1.4 ./cmd/...
+      - run: go run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./cmd/...
 
   # System tests make network namespaces and run container engines. They need root on Debian 12, with Node.js and
   # micromamba. They therefore run on a machine of the project, and only for commits that are on main or tagged.
