@@ -259,11 +259,13 @@ func (s Sizes) Add(image, blob oci.Digest, size int64, exists bool) {
 	if !exists {
 		return
 	}
+
 	first, isShared := s.firstUse[blob]
 	if !isShared {
 		s.firstUse[blob] = use{image, size}
 		return
 	}
+
 	s.shared[image] += size
 	s.shared[first.image] += first.unshared
 	s.firstUse[blob] = use{image: first.image}

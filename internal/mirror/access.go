@@ -96,6 +96,7 @@ func awaitRateLimit(ctx context.Context, err error, deadline time.Time) bool {
 	if !ok {
 		return false
 	}
+
 	wait := max(checkRetryDelay, limit.RetryAfter)
 	if wait > time.Until(deadline) {
 		return false
@@ -114,11 +115,13 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 	if caller.Granted {
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
+
 	if !a.hasPermission(caller, k.repo) { // a cached permission implies a private repository
 		e, err = a.lookUpOpen(ctx, k)
 		if k.kind == tracker.ResolveTag && credentialMayHelp(e.staleCause) && hasUpstreamCredentials(caller) {
 			return a.refreshWithCredentials(ctx, caller, k, e)
 		}
+
 		if isOutage(err) && a.hasPulledPrivate(k.repo) { // send a 401 to make the client retry with credentials
 			err = oci.ErrUnauthorized
 		}
@@ -127,10 +130,12 @@ func (a *accessControl) decide(ctx context.Context, caller auth.Caller, k cacheK
 			return e, err
 		}
 	}
+
 	resolved, err := a.logIn(ctx, caller, k, err)
 	if err != nil {
 		return entry{}, err
 	}
+
 	e, err = a.lookUpPrivate(ctx, k, resolved)
 	if errors.Is(err, oci.ErrUnauthorized) { // the client's token has expired since the check
 		return entry{}, a.unauthorized(ctx, caller, k.repo)
@@ -154,6 +159,7 @@ func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, erro
 			return entry{}, rejectErr
 		}
 	}
+
 	e, err := a.names.lookUp(ctx, k, withoutCredentials)
 	if isRepositoryDenial(k, err) && !errors.Is(err, oci.ErrInconclusive) {
 		a.denied.Set(k.repo, err)
@@ -173,6 +179,7 @@ func (a *accessControl) refreshWithCredentials(
 		a.names.recordRejection(k, withCredentials, err)
 		return entry{}, err
 	}
+
 	return a.lookUpPrivate(ctx, k, resolved)
 }
 

@@ -43,10 +43,12 @@ func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
 	if m.cfg.IsHosted(k.repo) {
 		return hostedBackend{target{m, k}}
 	}
+
 	request := requestOf(ctx)
 	if request.routed == k {
 		return request.backend
 	}
+
 	request.routed = k
 	request.backend = upstreamBackend{target{m, k}}
 	if m.policy.HasImports(ctx, k.repo, k.kind == tracker.GetManifest) {
@@ -55,6 +57,7 @@ func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
 			request.backend = imported
 		}
 	}
+
 	return request.backend
 }
 
@@ -64,10 +67,12 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 	if ref.Tag == "" {
 		return ref
 	}
+
 	r := requestOf(ctx)
 	if r.followed != (oci.Reference{}) {
 		return r.followed
 	}
+
 	if d, ok := m.policy.Pinned(ctx, repo, ref.Tag); ok {
 		ref = oci.Reference{Digest: d}
 	}

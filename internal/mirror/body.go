@@ -59,6 +59,7 @@ func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent
+
 	mismatch, corrupt := errors.AsType[*oci.MismatchError](err)
 	if !corrupt || b.repair != nil {
 		return err
@@ -66,6 +67,7 @@ func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) 
 	if mismatch.Piece < 0 && b.sent[transfer.FromDisk] > 0 {
 		return err // corrupt data may have been sent, so the response must not complete
 	}
+
 	err = b.writeRepaired(ctx, w, off+sent, n-sent)
 	b.m.reportFailure(ctx, b.repo, b.blob.Digest(), err)
 	return err
@@ -80,9 +82,11 @@ func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int6
 		return err
 	}
 	b.repair = h
+
 	if size, err := h.Size(ctx); err != nil || size != b.blob.Size() {
 		return errors.Join(oci.ErrUnavailable, err)
 	}
+
 	// Repaired data may come from an untrusted node, so the digest must be verified before the response completes. A
 	// range that includes the last piece waits for verification automatically. Other ranges must wait here, because the
 	// rest of the response could be read from the old file without waiting.
@@ -91,6 +95,7 @@ func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int6
 			return err
 		}
 	}
+
 	return b.sent.write(ctx, h, w, off, n)
 }
 

@@ -165,9 +165,11 @@ func (c *entryCache) latest(k cacheKey, r requestAuth, fromServers []entry) (ent
 	if ok && !hasOriginal {
 		entries = append(entries, own)
 	}
+
 	if r.credentials { // anonymous rejections do not apply to authenticated lookups
 		entries = slices.DeleteFunc(entries, entry.isAnonymousRejection)
 	}
+
 	if len(entries) == 0 {
 		return entry{}, false
 	}
@@ -181,11 +183,13 @@ func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 	if ok || k.kind != tracker.ResolveTag {
 		return e, ok
 	}
+
 	for wider, other := range c.classes(k.repo, k.ref.Tag) {
 		if wider.acceptsAll(k.class) && other.At.After(e.At) {
 			e = other
 		}
 	}
+
 	if e.Gone { // a rejection also applies to clients that accept fewer types
 		return e, true
 	}
@@ -200,10 +204,12 @@ func (c *entryCache) get(k cacheKey) (entry, bool) {
 	if e, ok := c.recent.Get(k); ok && (!e.undated || time.Now().Before(e.retryAt)) {
 		return e, true
 	}
+
 	e, ok := c.stored(k)
 	if !ok {
 		return c.tombstones.Get(k)
 	}
+
 	if !k.isList() && !e.undated {
 		c.recent.SetIfAbsent(k, e)
 	}
@@ -216,6 +222,7 @@ func (c *entryCache) stored(k cacheKey) (e entry, ok bool) {
 	if err != nil || json.Unmarshal(raw, &e) != nil {
 		return entry{}, false
 	}
+
 	if e.At.After(time.Now()) {
 		e.At = c.started
 		e.Expired = true
@@ -231,6 +238,7 @@ func (c *entryCache) copied(k cacheKey) (entry, bool) {
 	if !e.provisional {
 		return e, ok
 	}
+
 	// Compare ages rather than timestamps. The copy's age and the node's uptime come from the monotonic clock, so
 	// correcting the wall clock does not affect them.
 	own, _ := c.stored(k)
@@ -264,10 +272,12 @@ func (c *entryCache) storedKeys(kinds ...string) []cacheKey {
 func (c *entryCache) setCopy(k cacheKey, e entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	known, _ := c.get(k)
 	if !supersedes(k, e, known) {
 		return
 	}
+
 	e.provisional = known.undated || known.provisional
 	e.Expired = true
 	e.Body = nil
@@ -280,9 +290,11 @@ func (c *entryCache) setCopy(k cacheKey, e entry) {
 func (c *entryCache) set(k cacheKey, e entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if now := time.Now(); e.At.After(now) { // a future timestamp from another host would block later entries
 		e.At = now
 	}
+
 	before, known := c.get(k)
 	if e.undated { // update only the in-memory backoff, to preserve the stored timestamp
 		if before.undated && !k.isList() {
@@ -290,6 +302,7 @@ func (c *entryCache) set(k cacheKey, e entry) {
 		}
 		return
 	}
+
 	copied, hasCopy := c.copied(k)
 	replacesCopy := hasCopy && isDuplicate(copied, e)
 	if before.At.After(e.At) && !replacesCopy {
@@ -298,11 +311,13 @@ func (c *entryCache) set(k cacheKey, e entry) {
 	if k.isRepoLink() && repeatsRepoLink(e, before) {
 		return
 	}
+
 	if _, isTombstone := c.tombstones.Get(k); e.Gone && (!known || isTombstone) {
 		c.tombstones.Set(k, e)
 	} else {
 		c.put(k, e)
 	}
+
 	switch {
 	case k.kind == tracker.StatBlob && e.Private && !e.Gone:
 		c.put(privateBlobKey(k.ref.Digest), e)
@@ -348,6 +363,7 @@ func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 		if old.Gone || old.Digest == now.Digest || !old.At.Before(now.At) {
 			continue
 		}
+
 		// An upstream may serve one manifest per media type, so a different digest does not imply that the tag moved.
 		sameType := old.MediaType == now.MediaType
 		suitsOther := sameType || other.accepts(now.MediaType)
@@ -360,6 +376,7 @@ func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 		case before.Digest.IsZero(), old.undated:
 			continue
 		}
+
 		old.Expired = true
 		c.put(other, old)
 	}
@@ -388,12 +405,15 @@ func (c *entryCache) persistBlobLink(k cacheKey) {
 	if _, isCopy := c.copies.get(k); !isCopy && c.store.HasRecord(k.record()) {
 		return
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	e, ok := c.get(k)
 	if !ok || e.Gone {
 		return
 	}
+
 	if e.Private { // isWeakClaim needs this record after a restart (P6)
 		c.write(privateBlobKey(k.ref.Digest), e)
 	}
@@ -413,12 +433,14 @@ func (c *entryCache) put(k cacheKey, e entry) {
 func (c *entryCache) write(k cacheKey, e entry) {
 	e.undated = false
 	e.provisional = false
+
 	c.tombstones.Remove(k)
 	if !k.isList() {
 		e.Body = nil
 		c.recent.Set(k, e)
 		c.copies.remove(k)
 	}
+
 	kind, key := k.record()
 	raw, err := json.Marshal(e)
 	if err == nil {
@@ -462,6 +484,7 @@ func (c *entryCache) allTags(yield func(oci.Image, map[cacheKey]entry) bool) {
 			}
 		}
 	}
+
 	entries := map[cacheKey]entry{}
 	for name, classes := range classesByTag {
 		clear(entries)
@@ -474,6 +497,7 @@ func (c *entryCache) allTags(yield func(oci.Image, map[cacheKey]entry) bool) {
 				entries[k] = e
 			}
 		}
+
 		if !yield(name, entries) {
 			return
 		}

@@ -21,7 +21,8 @@ func (m *Mirror) TokenServiceResponds(ctx context.Context, name string, wait tim
 // NeedsCredentials reports whether a client needs upstream credentials to read the image's manifest. Public, shared and
 // imported images need none. It does not contact the upstream.
 func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
-	m, repo := c.m, image.Repository
+	m := c.m
+	repo := image.Repository
 	k := digestKey(repo, image.Digest)
 	if m.cfg.IsHosted(repo) || m.upstreams.wasOpen(k) {
 		return false

@@ -27,17 +27,20 @@ func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], 
 	if !ok {
 		keys = m.cache.storedKeys(tagRecord, manifestRecord, blobRecord)
 	}
+
 	read := m.cache.stored
 	if cursor == 0 {
 		keys = append(keys, m.cache.copies.keys()...)
 		read = m.cache.copiedOrStored
 	}
+
 	return func(yield func(tracker.Record) bool) {
 		for _, k := range keys {
 			e, ok := read(k)
 			if !ok || e.undated || !m.isCopied(k) {
 				continue
 			}
+
 			response := e.forPeer()
 			response.Age = max(0, requestedAt.Sub(e.At))
 			if !yield(tracker.Record{Query: k.query(), Response: response}) {
@@ -123,6 +126,7 @@ func (t *copyTable) dropOldest(n int) {
 		times = append(times, e.At.UnixNano())
 	}
 	slices.Sort(times)
+
 	limit := times[n-1]
 	for k, e := range t.entries {
 		if n > 0 && e.At.UnixNano() <= limit {
@@ -155,9 +159,11 @@ type journal struct {
 func (j *journal) add(k cacheKey) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+
 	if j.first == 0 {
 		return
 	}
+
 	if len(j.keys) == maxJournal {
 		j.keys = j.keys[1:]
 		j.first++
@@ -170,13 +176,16 @@ func (j *journal) add(k cacheKey) {
 func (j *journal) since(cursor uint64) (keys []cacheKey, next uint64, ok bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+
 	if j.first == 0 {
 		j.first = 1 + rand.Uint64N(1<<63)
 	}
+
 	next = j.first + uint64(len(j.keys))
 	if cursor < j.first || cursor > next {
 		return nil, next, false
 	}
+
 	distinct := map[cacheKey]bool{}
 	for _, k := range j.keys[cursor-j.first:] {
 		distinct[k] = true

@@ -31,16 +31,19 @@ func newCoverage() *coverage {
 func (c *coverage) add(d oci.Digest, size int64, parts []Span) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	samples, ok := c.requested.Get(d)
 	if !ok {
 		samples = piece.NewBitmap(coverageSamples)
 	}
+
 	before := samples.Count()
 	for _, p := range parts {
 		for i := p.Off * coverageSamples / size; i < (p.Off+p.N)*coverageSamples/size; i++ {
 			samples.Set(int(i))
 		}
 	}
+
 	if samples.Count() > before {
 		c.requested.Set(d, samples)
 	}

@@ -65,8 +65,10 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 	if err != nil {
 		return "", nil // the caller's query will report the unknown upstream
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, pullTokenTimeout)
 	defer cancel()
+
 	var identities []upstream.Identity
 	for _, authorization := range c.list(repo) {
 		identities = append(identities, upstream.ClientIdentity(authorization))
@@ -74,12 +76,14 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 	if _, ok := c.warmed.Get(repo); ok {
 		identities = append(identities, upstream.Farm())
 	}
+
 	for _, who := range identities {
 		var token upstream.Secret
 		if token, _, err = client.As(who).PullToken(ctx, repo.Path); err == nil {
 			return string(token), nil
 		}
 	}
+
 	return "", err
 }
 
@@ -87,6 +91,7 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 func (c *ClientCredentials) list(repo oci.Repository) []upstream.Secret {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	var out []upstream.Secret
 	now := time.Now()
 	for _, one := range c.accepted[repo] {
@@ -102,7 +107,9 @@ func (c *ClientCredentials) list(repo oci.Repository) []upstream.Secret {
 func (c *ClientCredentials) add(repo oci.Repository, authorization upstream.Secret) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	added, same := acceptedCredential{authorization, time.Now().Add(credentialTTL)}, 0
+
+	added := acceptedCredential{authorization, time.Now().Add(credentialTTL)}
+	same := 0
 	list := slices.DeleteFunc(c.accepted[repo], func(one acceptedCredential) bool {
 		if one.authorization == authorization {
 			return true
@@ -112,6 +119,7 @@ func (c *ClientCredentials) add(repo oci.Repository, authorization upstream.Secr
 		}
 		return one.isToken() == added.isToken() && same >= maxCredentialsPerKind
 	})
+
 	if _, ok := c.accepted[repo]; !ok && len(c.accepted) >= maxCredentialRepositories {
 		c.evict()
 	}
@@ -140,6 +148,7 @@ func (c *ClientCredentials) evict() {
 			delete(c.accepted, repo)
 		}
 	}
+
 	for repo := range c.accepted {
 		if len(c.accepted) < maxCredentialRepositories {
 			return

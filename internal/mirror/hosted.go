@@ -43,6 +43,7 @@ func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifes
 	if err != nil {
 		return Manifest{}, err
 	}
+
 	mediaType, raw, err := m.store.Manifest(out.Digest)
 	if err != nil {
 		reply, err := m.fetchHostedManifest(ctx, digestKey(s.repo, out.Digest))
@@ -52,11 +53,16 @@ func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifes
 		mediaType = reply.MediaType
 		raw = reply.Body
 	}
-	out.MediaType, out.Raw, out.Size = cmp.Or(out.MediaType, mediaType), raw, int64(len(raw))
+
+	out.MediaType = cmp.Or(out.MediaType, mediaType)
+	out.Raw = raw
+	out.Size = int64(len(raw))
+
 	m.repoLinks.Add(s.repo, out.Digest, out.Size)
 	if !headOnly {
 		m.served.record(s.repo, out, false)
 	}
+
 	return out, nil
 }
 
@@ -67,15 +73,18 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 		if err := m.ring.await(ctx); err != nil {
 			return tracker.Response{}, err
 		}
+
 		searched := false
 		queryLocal := func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			searched = true
 			return m.findHostedManifest(ctx, k)
 		}
+
 		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), queryLocal)
 		if isOutage(err) && !searched { // QueryOwner may skip queryLocal if upstream fallback is disabled
 			reply, err = queryLocal(ctx, search.Attempt{})
 		}
+
 		if err == nil {
 			m.names.storeManifest(k.repo, reply.Digest, reply.MediaType, reply.Body)
 		}
@@ -92,13 +101,16 @@ func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Re
 			"%w: hosted repositories accept only manifest queries, but this query has type %d",
 			oci.ErrUnsupported, k.kind)
 	}
+
 	if mediaType, raw, err := m.store.Manifest(d); err == nil {
 		return tracker.Response{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, nil
 	}
+
 	raw, ok := m.owners.FetchManifest(ctx, d, true)
 	if !ok {
 		return tracker.Response{}, oci.FarmError("no reachable node has the manifest " + d.String())
 	}
+
 	// Prefer the media type from the catalog, because a manifest without a mediaType field does not identify its own
 	// type.
 	pushedAs, _ := m.hosted.ResolveManifest(ctx, k.repo, d)
@@ -115,6 +127,7 @@ func (s hostedBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if !ranged {
 		return s.m.openWhole(ctx, want)
 	}

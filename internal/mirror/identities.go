@@ -68,19 +68,23 @@ func (u *Upstreams) tryIdentities(
 	if err != nil {
 		return entry{}, err
 	}
+
 	identities := u.identities(client, k, r)
 	if len(identities) == 0 {
 		last, _ := u.rejections.Get(k.repo)
 		return entry{}, cmp.Or(last.err, oci.ErrUnauthorized)
 	}
+
 	var anonymousErr error
 	isPublic := sync.OnceValue(func() bool { // must be called after the anonymous request
 		return isRateLimited(anonymousErr) && !k.isList() && client.IsPublic(ctx, k.repo.Path)
 	})
+
 	for _, who := range identities {
 		if who.ifPublic && !isPublic() {
 			continue
 		}
+
 		sent := time.Now()
 		var e entry
 		e, err = request(who, client.As(who.Identity))
@@ -90,17 +94,22 @@ func (u *Upstreams) tryIdentities(
 		if who.anonymous && !r.skipRejectionCache {
 			u.recordAnonymousResult(k, err)
 		}
+
 		if err == nil {
 			isHidden := isMissing(anonymousErr) && !k.isList()
 			if isHidden && !r.skipRejectionCache {
 				u.rejections.Set(k.repo, rejection{anonymousErr, sent})
 			}
-			e.At, e.Private, e.Shared = sent, !who.anonymous && !isPublic(), who.shared
+
+			e.At = sent
+			e.Private = !who.anonymous && !isPublic()
+			e.Shared = who.shared
 			if isRateLimited(anonymousErr) {
 				e = u.keepOpen(k, e)
 			}
 			return e, nil
 		}
+
 		if who.ifPublic && isDenial(err) {
 			err = anonymousErr
 		}
@@ -111,6 +120,7 @@ func (u *Upstreams) tryIdentities(
 			break
 		}
 	}
+
 	return entry{}, err
 }
 
@@ -163,6 +173,7 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAut
 	if last, rejected := u.rejections.Get(k.repo); rejected && time.Since(last.at) < ttl && !u.wasPublic(k) {
 		return authenticated
 	}
+
 	open := []identity{{Identity: upstream.Anonymous(), anonymous: true}}
 	if !shared && hasFarm {
 		open = append(open, identity{Identity: upstream.Farm(), ifPublic: true})

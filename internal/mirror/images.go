@@ -64,6 +64,7 @@ func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) 
 	if _, err := c.m.upstreams.client(repo); err != nil { // this node does not mirror the upstream
 		return false
 	}
+
 	if e, ok := c.m.cache.get(k); ok && c.m.names.isFresh(k, e) {
 		return c.m.names.permits(withoutCredentials, repo, e)
 	}
@@ -104,6 +105,7 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 	if last.Digest.IsZero() {
 		return entry{}, false
 	}
+
 	for k, e := range classes {
 		// Treat the tag as deleted only if the rejected request had access and accepted the media type. Otherwise, an
 		// upstream may return "not found" for a tag that exists.
@@ -112,6 +114,7 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 			return entry{}, false
 		}
 	}
+
 	return last, true
 }
 
@@ -143,11 +146,13 @@ func (c Images) Manifest(
 	if err := c.m.CheckBlocked(repo, d); err != nil {
 		return "", nil, err
 	}
+
 	src := c.m.backendFor(ctx, digestKey(repo, d))
 	found, err := src.readManifest(ctx)
 	if err != nil {
 		return "", nil, err
 	}
+
 	_ = c.m.store.FlushManifest(d)
 	_ = c.m.store.AddRepoLink(src.repository(), d) // lets Images.Known list the manifest
 	return found.MediaType, found.Raw, nil
@@ -211,6 +216,7 @@ func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository,
 		return err
 	}
 	defer func() { _ = b.Close() }()
+
 	if b.Size() != blob.Size {
 		return fmt.Errorf("%w: a blob is listed as %d bytes, but its actual size is %d",
 			oci.ErrManifestInvalid, blob.Size, b.Size())
@@ -218,6 +224,7 @@ func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository,
 	if blob.Size == 0 {
 		return nil
 	}
+
 	return b.WriteRange(ctx, w, 0, blob.Size)
 }
 
@@ -225,11 +232,13 @@ func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Desc
 	if err := c.m.CheckBlocked(repo, blob.Digest); err != nil {
 		return nil, err
 	}
+
 	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
 	// Check that the blob belongs to repo, because a manifest could reference another repository's private layer.
 	if err := src.confirmRepoLink(ctx); err != nil {
 		return nil, explainDenial(repo, err)
 	}
+
 	want, err := src.wantBlob(ctx, blob.Size)
 	if err != nil {
 		return nil, err
@@ -249,6 +258,7 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 	if err != nil {
 		return nil, err
 	}
+
 	index, err := oci.ParseManifest(oci.MediaTypeOCIIndex, e.Body)
 	return index.Manifests, err
 }
@@ -266,6 +276,7 @@ func (c Images) Known() []oci.Image {
 			names = append(names, name)
 		}
 	}
+
 	c.m.store.Each(func(d oci.Digest, _ int64) bool {
 		if c.isManifest(d) {
 			repos := c.m.store.RepoLinks(d)
@@ -280,6 +291,7 @@ func (c Images) Known() []oci.Image {
 		}
 		return true
 	})
+
 	return names
 }
 
@@ -288,6 +300,7 @@ func (c Images) knownTags() []oci.Image {
 		name oci.Image
 		at   time.Time
 	}
+
 	var tags []resolvedTag
 	for name, classes := range c.m.cache.allTags {
 		if e, ok := c.newest(name.Repository, classes, true); ok {
@@ -295,6 +308,7 @@ func (c Images) knownTags() []oci.Image {
 		}
 	}
 	slices.SortFunc(tags, func(a, b resolvedTag) int { return b.at.Compare(a.at) })
+
 	names := make([]oci.Image, len(tags))
 	for i, tag := range tags {
 		names[i] = tag.name
@@ -323,6 +337,7 @@ func (c Images) ForgetTags(image oci.Image) {
 	if image.Tag != "" {
 		c.forgetTag(image.Repository, image.Tag)
 	}
+
 	for name, classes := range c.m.cache.allTags {
 		if name.Repository != image.Repository {
 			continue
@@ -347,6 +362,7 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	if c.m.cfg.IsHosted(image.Repository) {
 		return
 	}
+
 	for k, e := range c.m.cache.classes(image.Repository, image.Tag) {
 		switch {
 		case e.At.After(at):
@@ -357,6 +373,7 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 			c.m.cache.remove(k)
 		}
 	}
+
 	// Mark the entry as private, because its visibility is unknown. resolver.latest takes the actual visibility from
 	// the manifest's repository link.
 	k := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
@@ -378,6 +395,7 @@ func (c Images) RevokePublicAccess(ctx context.Context, repo oci.Repository, d o
 	if c.m.cfg.IsHosted(repo) || c.m.policy.IsPinned(repo, d) {
 		return
 	}
+
 	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
 		if c.m.cache.makePrivate(k) && c.m.cfg.Server {
 			_, _ = c.m.requests.join(ctx, "check "+k.String(), func(ctx context.Context) (any, error) {

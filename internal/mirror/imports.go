@@ -47,6 +47,7 @@ func (s importBackend) exists(ctx context.Context) bool {
 			return false
 		}
 	}
+
 	_, err := s.m.hosted.ResolveManifest(ctx, s.repo, d)
 	return err == nil
 }
@@ -59,10 +60,12 @@ const maxImportedTags = 10_000
 func (m *Mirror) tagsWithImports(ctx context.Context, k cacheKey) (Page, error) {
 	waiting, cancel := context.WithTimeout(ctx, timing.StaleWait)
 	defer cancel()
+
 	page, err := m.list(waiting, k)
 	if !isOutage(err) && !isMissing(err) {
 		return page, err
 	}
+
 	n := maxImportedTags
 	if k.n > 0 {
 		n = min(n, k.n)
@@ -71,6 +74,7 @@ func (m *Mirror) tagsWithImports(ctx context.Context, k cacheKey) (Page, error) 
 	if err != nil {
 		return Page{}, err
 	}
+
 	page = Page{Stale: true}
 	if more {
 		page.LinkHeader = "<?" +

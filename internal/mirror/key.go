@@ -57,12 +57,15 @@ func keyOf(q tracker.Query) (cacheKey, error) {
 		k.last = q.Last
 		return k, nil
 	case tracker.ResolveTag:
-		k.ref.Tag, k.class = q.Reference.Tag, acceptClass(q.Accept)
+		k.ref.Tag = q.Reference.Tag
+		k.class = acceptClass(q.Accept)
 	case tracker.ListReferrers:
-		k.ref.Digest, k.last = q.Reference.Digest, q.Last
+		k.ref.Digest = q.Reference.Digest
+		k.last = q.Last
 	case tracker.GetManifest, tracker.StatBlob:
 		k.ref.Digest = q.Reference.Digest
 	}
+
 	if k.ref == (oci.Reference{}) {
 		return cacheKey{}, fmt.Errorf("the tag or digest %q is not valid for this type of query (type %d): %w",
 			q.Reference, q.Kind, oci.ErrNotFound)
@@ -117,12 +120,14 @@ func keyOfRecord(kind, key string) (cacheKey, bool) {
 	if err != nil {
 		return cacheKey{}, false
 	}
+
 	switch kind {
 	case manifestRecord:
 		return digestKey(image.Repository, image.Digest), true
 	case blobRecord:
 		return blobKey(image.Repository, image.Digest), true
 	}
+
 	k := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
 	k.class, err = strconv.Atoi(class)
 	return k, err == nil
@@ -155,6 +160,7 @@ func acceptClass(accept []string) int {
 			class |= 1 << i
 		}
 	}
+
 	if class == 0 || slices.Contains(accept, "*/*") {
 		return 1<<len(types) - 1
 	}

@@ -86,17 +86,20 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry
 	if err != nil {
 		return entry{}, err
 	}
+
 	wait := timing.StaleWait
 	if hasOld && k.isRepoLink() {
 		wait = renewalWait
 	} else {
 		defer request.leave()
 	}
+
 	waiting, cancel := context.WithTimeoutCause(ctx, wait, errSlow)
 	defer cancel()
 	if e, err := await[entry](waiting, request); !errors.Is(err, errSlow) {
 		return e, err
 	}
+
 	if e, ok := n.lastKnown(ctx, k, r); ok {
 		return n.markStale(k, e, errSlow), nil
 	}
@@ -114,6 +117,7 @@ func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 	if !n.served.isListedInOpenManifest(k.repo, d) || n.owners.IsOwnedByServer(d) {
 		return
 	}
+
 	n.requests.start(ctx, "link "+k.String(), func(ctx context.Context) {
 		_, _ = n.lookUp(ctx, k, withoutCredentials) // the client's access check reports any error
 	})
@@ -150,6 +154,7 @@ func (n *resolver) afterFailure(
 			return e, nil
 		}
 	}
+
 	// Return the status to the client. Only 401, 403, 404, 410, 412 and 451 invalidate the cached entry.
 	n.recordRejection(k, r, err)
 	return entry{}, err
@@ -161,6 +166,7 @@ func (n *resolver) afterFailure(
 func (n *resolver) resolveDirectly(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	ctx, cancel := context.WithTimeout(ctx, timing.DirectRequestWait)
 	defer cancel()
+
 	r.skipRejectionCache = true
 	for range maxDirectAttempts {
 		e, err := n.fetch(ctx, k, r)
@@ -172,6 +178,7 @@ func (n *resolver) resolveDirectly(ctx context.Context, k cacheKey, r requestAut
 			break
 		}
 	}
+
 	return entry{}, false
 }
 
@@ -208,6 +215,7 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 	if !k.isRepoLink() {
 		lifetime = min(lifetime, n.upstreams.config(k.repo).TagTTL)
 	}
+
 	switch {
 	case !e.Expired && time.Since(e.At) < lifetime:
 		return true
@@ -220,6 +228,7 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 	case e.Private: // client permissions expire separately, so only shared links need revalidation
 		return !n.upstreams.isOpen(k.repo, e)
 	}
+
 	_, err := n.store.Stat(k.ref.Digest) // see stillReadable
 	return err == nil
 }
@@ -233,6 +242,7 @@ func (n *resolver) queryOwner(
 	if err := n.ring.await(ctx); err != nil {
 		return entry{}, false, err
 	}
+
 	var own entry
 	mayResolveDirectly = n.mayFallBack
 	queryLocal := func(ctx context.Context, a search.Attempt) (_ tracker.Response, err error) {
@@ -244,12 +254,15 @@ func (n *resolver) queryOwner(
 				return tracker.Response{}, err
 			}
 		}
+
 		own, err = n.resolve(ctx, k, r)
 		mayResolveDirectly = isBareLimit(err) || ctx.Err() != nil
 		return own.forPeer(), err
 	}
+
 	q := k.query()
-	q.Anonymous, q.HedgeDelay = !r.credentials, n.upstreams.Flow(k.repo).HedgeDelay
+	q.Anonymous = !r.credentials
+	q.HedgeDelay = n.upstreams.Flow(k.repo).HedgeDelay
 	reply, err := n.owners.QueryOwner(ctx, k.ownerKey(), q, queryLocal)
 	if err != nil {
 		return entry{}, mayResolveDirectly, err
@@ -257,6 +270,7 @@ func (n *resolver) queryOwner(
 	if !reply.IsRemote {
 		return own, false, nil
 	}
+
 	e := entryFromPeer(reply, time.Now())
 	n.cacheEntry(k, e)
 	if !n.permits(r, k.repo, e) { // the repository is shared on the server but not on this node
@@ -271,11 +285,13 @@ func (n *resolver) cacheEntry(k cacheKey, e entry) {
 	if k.isList() {
 		return
 	}
+
 	if e.Body != nil {
 		// Detect the media type from the content instead of trusting the upstream. The manifest is stored only once, so
 		// a wrong type could affect hosted repositories that serve it too.
 		n.storeManifest(k.repo, e.Digest, cmp.Or(oci.DetectManifestType(e.Body), oci.MediaTypeOCIManifest), e.Body)
 	}
+
 	if k.kind != tracker.ResolveTag || e.MediaType == "" {
 		return
 	}
@@ -293,6 +309,7 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (en
 		e = kept
 		ok = true
 	}
+
 	if ok && k.kind == tracker.GetManifest {
 		e.Body, ok = n.findManifest(ctx, e.Digest, true)
 	}
@@ -311,10 +328,12 @@ func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t t
 	if k.kind != tracker.ResolveTag {
 		return entry{}, false
 	}
+
 	d, since := n.policy.KeptDigest(k.repo, k.ref.Tag)
 	if !since.After(t) {
 		return entry{}, false
 	}
+
 	e, mayRead := n.latest(ctx, digestKey(k.repo, d), r)
 	e.At = since
 	return e, mayRead && k.accepts(e.MediaType)
@@ -322,8 +341,11 @@ func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t t
 
 // markStale marks e as stale after a refresh has failed with cause. It caches and returns the updated entry.
 func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
-	e.Expired, e.retryAt, e.staleCause = true, time.Now().Add(retryAfter), cause
+	e.Expired = true
+	e.retryAt = time.Now().Add(retryAfter)
+	e.staleCause = cause
 	n.cacheEntry(k, e)
+
 	n.failing.Add(k.repo.Upstream)
 	if !k.isRepoLink() {
 		n.metrics.staleResponses.Inc()
@@ -332,6 +354,7 @@ func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 		n.log.Warn("serving the last known digest for a tag", slog.String("repository", k.repo.String()),
 			slog.String("tag", k.ref.Tag), slog.Any("error", cause))
 	}
+
 	return e
 }
 

@@ -25,11 +25,13 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 		n.metrics.proofs.Inc()
 		held = false
 	}
+
 	repoLink, known := n.cache.get(k)
 	_, isCopy := n.cache.copies.get(k)
 	if held && (!known || isCopy) { // another server may have cached the link
 		repoLink, known = n.latest(ctx, k, r)
 	}
+
 	isFresh := known && n.permits(r, k.repo, repoLink) && n.isFresh(k, repoLink)
 	if held && isFresh {
 		repoLink.Body = raw
@@ -45,19 +47,23 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 			e.Body = raw
 			return e, err
 		}
+
 		if isFarm := !who.anonymous && who.client == ""; isFarm && isRateLimited(farmErr) {
 			return entry{}, farmErr
 		}
+
 		farm := c.As(upstream.Farm())
 		if !who.anonymous || !farm.HasCredentials(k.repo.Path) {
 			return getManifest(ctx, c, k)
 		}
+
 		// The farm's credentials have a higher rate limit. Use them once the manifest is known to be public.
 		if !knownPublic {
 			if _, err := headManifest(ctx, c, k); err != nil {
 				return entry{}, err
 			}
 		}
+
 		e, err := getManifest(ctx, farm, k)
 		farmErr = err
 		// If the farm's credentials failed, retry anonymously.
@@ -66,6 +72,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth)
 		}
 		return e, err
 	})
+
 	if knownPublic { // keep the old timestamp, because anonymous access may not have been rechecked
 		e.At = repoLink.At
 	}
@@ -111,11 +118,13 @@ func (n *resolver) storeManifest(repo oci.Repository, d oci.Digest, mediaType st
 	if info.MediaType != "" && n.store.HasRepoLink(repo, d) {
 		return
 	}
+
 	// The store records the repository only so that operators can list the image. That record does not grant access.
 	origin := blobstore.Origin{Repository: repo, MediaType: cmp.Or(info.MediaType, mediaType)}
 	if err := n.store.PutManifest(d, raw, origin); err != nil {
 		n.log.Warn("cannot store a manifest", slog.String("digest", d.String()), slog.Any("error", err))
 		return
 	}
+
 	n.owners.BlobChanged(d)
 }

@@ -44,6 +44,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		reg.MustRegister(c)
 		return c
 	}
+
 	m := &metrics{
 		staleResponses: counter("p2pd_mirror_stale_responses_total",
 			"Tag lookups and list requests served from expired cache entries because the upstream did not respond."),
@@ -56,6 +57,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		repaired: counter("p2pd_mirror_repaired_responses_total",
 			"Responses for which part of a blob had to be downloaded again because the copy on disk was corrupt."),
 	}
+
 	served := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "p2pd_served_bytes_total",
 		Help: "Blob bytes sent to this host's clients, by source.",
@@ -64,6 +66,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	for s, name := range sourceNames {
 		m.served[s].total = served.WithLabelValues(name)
 	}
+
 	return m
 }
 

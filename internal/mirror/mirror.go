@@ -110,6 +110,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		coverage:  newCoverage(),
 		requests:  &sharedRequests{timeout: queryTimeout + longestTimeout(cfg)},
 	}
+
 	m.names = &resolver{
 		cfg:           cfg,
 		store:         m.store,
@@ -128,6 +129,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		failures:      lru.New[cacheKey, error](maxRepositories, failureTTL),
 		failing:       recent.NewSet[string](failureBackoff),
 	}
+
 	m.access = newAccessControl(m.names)
 	m.skipped = newSkippedLayers(m.names)
 	m.prefetch = newPrefetcher(m.names, m.swarms)

@@ -46,12 +46,14 @@ func (a *accessControl) checkPermission(
 	permission, fresh, _ := a.permissions.Get(key, k.repo)
 	if !fresh {
 		defer a.names.extendForUpstream(ctx, k.repo)()
+
 		waiting := ctx
 		if permission == auth.Granted {
 			var cancel context.CancelFunc
 			waiting, cancel = context.WithTimeoutCause(ctx, timing.StaleWait, errSlow)
 			defer cancel()
 		}
+
 		now, err := share(waiting, a.names.requests, "permission "+string(key[:])+k.String(),
 			func(ctx context.Context) (credentialCheck, error) {
 				return a.requestPermission(ctx, key, caller.Authorization, k)
@@ -66,6 +68,7 @@ func (a *accessControl) checkPermission(
 			return resolved, err
 		}
 	}
+
 	if permission == auth.Unauthorized {
 		return resolved, a.unauthorized(ctx, caller, k.repo)
 	}
@@ -97,10 +100,12 @@ func (a *accessControl) requestPermission(
 		a.names.recordRejection(k, withCredentials, err)
 		a.permissions.Forget(key, k.repo) // otherwise a server's copy of k could be served during an outage
 	}
+
 	permission, err := permissionFrom(err)
 	if err != nil {
 		return credentialCheck{}, err
 	}
+
 	cfg := a.upstreams.config(k.repo)
 	switch {
 	case permission == auth.Granted && result.Private:
@@ -111,6 +116,7 @@ func (a *accessControl) requestPermission(
 	default:
 		a.permissions.Deny(key, k.repo, permission, min(denialTTL, cfg.AuthTTL, cfg.TagTTL))
 	}
+
 	return credentialCheck{permission, result.Digest}, nil
 }
 
@@ -123,10 +129,12 @@ func (a *accessControl) sendProbe(
 	if err != nil {
 		return tracker.Response{}, err
 	}
+
 	client = client.As(upstream.ClientIdentity(upstream.Secret(credential)))
 	if a.names.hasEgress {
 		return probeCredential(ctx, client, k)
 	}
+
 	token, _, err := client.PullToken(ctx, k.repo.Path)
 	switch {
 	case err == nil:
@@ -137,11 +145,15 @@ func (a *accessControl) sendProbe(
 	default:
 		return tracker.Response{}, errPasswordWithoutEgress
 	}
+
 	if err := a.names.ring.await(ctx); err != nil {
 		return tracker.Response{}, err
 	}
+
 	q := k.query()
-	q.Token, q.CheckToken, q.HedgeDelay = string(token), true, client.HedgeDelay()
+	q.Token = string(token)
+	q.CheckToken = true
+	q.HedgeDelay = client.HedgeDelay()
 	return a.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			return probeCredential(ctx, client, k)
@@ -206,6 +218,7 @@ func (a *accessControl) unauthorized(ctx context.Context, caller auth.Caller, re
 	if err != nil {
 		return err
 	}
+
 	challenge := client.Challenge(repo.Path)
 	if challenge == "" {
 		_, _ = share(ctx, a.names.requests, "ping "+repo.Upstream, func(ctx context.Context) (struct{}, error) {
@@ -213,6 +226,7 @@ func (a *accessControl) unauthorized(ctx context.Context, caller auth.Caller, re
 		})
 		challenge = client.Challenge(repo.Path)
 	}
+
 	if strings.HasPrefix(challenge, "Bearer ") && strings.HasPrefix(string(caller.Authorization), "Bearer ") {
 		challenge += `,error="insufficient_scope"`
 	}

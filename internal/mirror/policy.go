@@ -72,12 +72,14 @@ func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.D
 	if err == nil {
 		return
 	}
+
 	_, connectionFailed := errors.AsType[*net.OpError](err)
 	clientLost := connectionFailed && !isOutage(err)
 	clientLeft := errors.Is(context.Cause(ctx), context.Canceled)
 	if clientLost || clientLeft {
 		return
 	}
+
 	if name, isImport := oci.ImportedAt(repo.Path); isImport && m.cfg.IsHosted(repo) {
 		repo = name // pins use the image's original upstream name
 	}

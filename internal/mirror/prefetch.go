@@ -85,8 +85,10 @@ func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.Want, 
 	if !p.isEnabled() {
 		return
 	}
+
 	next, _ := p.layersAfter(repo, requested.Digest)
 	p.startSmall(ctx, requested, next)
+
 	if p.slow.Has(repo.Upstream) {
 		return
 	}

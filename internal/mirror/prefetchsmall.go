@@ -26,15 +26,18 @@ func (p *prefetcher) startSmall(ctx context.Context, requested transfer.Want, ne
 	if p.names.failing.Has(requested.Repository.Upstream) {
 		return
 	}
+
 	for _, layer := range next[:min(len(next), smallLayerWindow)] {
 		isSmall := layer.Size > 0 && layer.Size <= p.cfg.SmallLayerMax
 		if !isSmall || !p.engineNeeds(layer) || p.isStored(layer) {
 			continue
 		}
+
 		k := blobKey(requested.Repository, layer.Digest)
 		if !p.small.reserve(k, layer.Size) {
 			continue
 		}
+
 		p.fetches.start(ctx, "small "+k.String(), func(ctx context.Context) {
 			defer p.small.release(k)
 			p.fetch(ctx, requested, layer)
@@ -57,9 +60,11 @@ func newSmallBudget() *smallBudget {
 func (b *smallBudget) reserve(k cacheKey, sizeBytes int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if _, isRunning := b.running[k]; isRunning || b.finished.Has(k) {
 		return false
 	}
+
 	total := sizeBytes
 	for other, size := range b.running {
 		if other.repo.Upstream == k.repo.Upstream {
@@ -69,6 +74,7 @@ func (b *smallBudget) reserve(k cacheKey, sizeBytes int64) bool {
 	if total > maxSmallBytes {
 		return false
 	}
+
 	b.running[k] = sizeBytes
 	return true
 }

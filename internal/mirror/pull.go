@@ -34,13 +34,16 @@ func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 	if _, err := m.upstreams.client(repo); err != nil {
 		return err
 	}
+
 	// Check for a blocked digest first, so that the client sees the reason even if the upstream has deleted the image.
 	if err := m.CheckBlocked(repo, cmp.Or(target.Manifest.Digest, target.Blob)); err != nil {
 		return err
 	}
+
 	if !m.ring.isOpen() { // pin and import lookups wait for this node to join
 		defer extendTimeout(ctx, timing.JoinWait)()
 	}
+
 	switch {
 	case target.Manifest != (oci.Reference{}):
 		ref := m.followPin(ctx, repo, target.Manifest)
@@ -68,10 +71,12 @@ func (m *Mirror) Manifest(
 	if ref.Tag == "" { // for tags, followPin waits for the policy
 		m.policy.AwaitPlan(ctx)
 	}
+
 	pinned := m.followPin(ctx, repo, ref)
 	src := m.backendFor(ctx, manifestKey(repo, pinned, accept))
 	out, err := src.manifest(ctx, headOnly)
 	m.reportFailure(ctx, src.repository(), pinned.Digest, err)
+
 	if blocked := m.CheckBlocked(repo, cmp.Or(ref.Digest, out.Digest)); blocked != nil {
 		return Manifest{}, blocked
 	}
@@ -89,12 +94,14 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	if err := m.CheckBlocked(repo, d); err != nil {
 		return nil, err
 	}
+
 	start := time.Now()
 	src := m.backendFor(ctx, blobKey(repo, d))
 	layer := transfer.Want{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
 	if !ranged {
 		m.prefetch.onRequest(ctx, layer)
 	}
+
 	b, err := src.blob(ctx, ranged)
 	if err != nil {
 		if isOutage(err) {
@@ -103,11 +110,13 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 		m.reportFailure(ctx, src.repository(), d, err)
 		return nil, err
 	}
+
 	m.skipped.recordBlob(ctx, src.repository(), d)
 	if !ranged {
 		layer.Anonymous = m.access.isAnonymous(ctx, repo) // opening the blob may have verified the client's credentials
 		m.prefetch.onFirstPiece(ctx, layer, time.Since(start))
 	}
+
 	return b, nil
 }
 
@@ -121,10 +130,12 @@ func (m *Mirror) BlobLocation(
 	if err := cmp.Or(err, m.CheckBlocked(repo, d)); err != nil {
 		return "", err
 	}
+
 	location, err := client.As(upstream.Anonymous()).Location(ctx, method, repo.Path, d)
 	if errors.Is(cause, oci.ErrUntrustedStorage) { // a client that skips TLS checks could leak a private signed URL
 		return location, err
 	}
+
 	if caller := auth.CallerOf(ctx); credentialMayHelp(err) && hasUpstreamCredentials(caller) && !caller.Granted {
 		creds := upstream.ClientIdentity(upstream.Secret(caller.Authorization))
 		return client.As(creds).Location(ctx, method, repo.Path, d)
@@ -150,6 +161,7 @@ func (m *Mirror) openStored(repo oci.Repository, d oci.Digest) (Blob, error) {
 		}
 		return nil, errNotStored
 	}
+
 	reader, err := blob.NewReader()
 	if err != nil {
 		_ = blob.Close()
@@ -172,12 +184,14 @@ func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
 	if m.isStored(want.Digest) {
 		return nil
 	}
+
 	want.Ahead = true
 	h, err := m.joinSwarm(ctx, want)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = h.Close() }()
+
 	return h.Stored(ctx)
 }
 
@@ -189,11 +203,13 @@ func (m *Mirror) openStreaming(ctx context.Context, want transfer.Want) (Blob, e
 	if err != nil {
 		return nil, err
 	}
+
 	b := &streamingBlob{m: m, handle: h, repo: want.Repository, digest: want.Digest}
 	if b.size, err = awaitSize(ctx, h); err != nil {
 		_ = h.Close()
 		return nil, err
 	}
+
 	m.prefetch.recordReceived(want.Digest)
 	return b, nil
 }
@@ -205,6 +221,7 @@ func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
 	if err := h.Ready(waiting, 0); err != nil && waiting.Err() == nil {
 		return 0, err
 	}
+
 	size, err := h.Size(ctx)
 	if err == nil && size == 0 { // an empty response cannot be aborted later, so verify the digest now
 		err = h.Done(ctx)

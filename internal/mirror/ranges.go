@@ -49,12 +49,14 @@ func (b *rangeBlob) Size() int64 { return b.want.Size }
 // Ready implements Blob.
 func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
 	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
+
 	if b.want.Size > piece.MaxCount*piece.MaxSize { // prevent an integer overflow in coverage.add
 		return fmt.Errorf("%s is too large (%d bytes): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
 	}
 	if err := b.m.ring.await(ctx); err != nil {
 		return err
 	}
+
 	if len(parts) > maxColdParts || b.isDownload(ctx, parts) {
 		return b.joinSwarm(ctx, parts[0].Off)
 	}
@@ -68,10 +70,12 @@ func (b *rangeBlob) isDownload(ctx context.Context, parts []Span) bool {
 	for _, p := range parts {
 		requested += p.N
 	}
+
 	// Treat a request for the entire blob as a download, so that the response is always verified.
 	if requested >= min(size, longRange) {
 		return true
 	}
+
 	b.m.coverage.add(d, size, parts)
 	if requested >= size/maxSplit && !b.m.coverage.isCovered(d) {
 		_ = sleep.For(ctx, splitWait) // the caller checks for cancellation
@@ -100,6 +104,7 @@ func (b *rangeBlob) joinSwarm(ctx context.Context, off int64) (err error) {
 	if err := b.swarm.Ready(ctx, off); err != nil {
 		return err
 	}
+
 	size, err := b.swarm.Size(ctx)
 	if err != nil {
 		return err
@@ -114,6 +119,7 @@ func (b *rangeBlob) joinSwarm(ctx context.Context, off int64) (err error) {
 // WriteRange implements Blob. Calls must match the parts passed to Ready, in order.
 func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (err error) {
 	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
+
 	if b.swarm == nil && b.cold == nil {
 		if err := b.open(ctx, off, n); err != nil {
 			return err
@@ -122,6 +128,7 @@ func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (
 	if b.swarm != nil {
 		return b.sent.write(ctx, b.swarm, w, off, n)
 	}
+
 	defer b.closeCold()
 	written, err := io.CopyN(w, b.cold, n)
 	b.sent[transfer.FromUpstream] += written

@@ -52,6 +52,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth)
 	if !ok || (e.Private && !r.credentials) {
 		return entry{}, false
 	}
+
 	if k.kind == tracker.GetManifest {
 		e.Body, ok = n.findManifest(ctx, k.ref.Digest, true)
 	} else {
@@ -60,6 +61,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth)
 	if !ok {
 		return entry{}, false
 	}
+
 	if !e.Private {
 		e.At = time.Now()
 		e.Expired = false
@@ -80,6 +82,7 @@ func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bo
 	case isDenial(err) && n.deniesFarm(ctx, k, err):
 		return true
 	}
+
 	// Docker 29 fails the pull if the referrers request fails, so tolerate errors for withdrawn manifests.
 	return k.kind == tracker.ListReferrers && n.isWithdrawn(ctx, digestKey(k.repo, k.ref.Digest))
 }
@@ -102,6 +105,7 @@ func (n *resolver) deniesFarm(ctx context.Context, k cacheKey, rejectErr error) 
 	if errors.Is(rejectErr, upstream.ErrFarmCredentials) && k.kind != tracker.ResolveTag {
 		return true
 	}
+
 	// DeniesAll relies on an anonymous request, which always fails on a Docker Hub proxy that requires authentication.
 	// Call it only if anonymous access is known to work.
 	client := n.upstreams.clients[k.repo.Upstream]
@@ -139,6 +143,7 @@ func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 	now := time.Now()
 	before, known := n.cache.get(k)
+
 	switch {
 	case isForbidden(k, err): // applies to all credentials and client classes
 		gone := goneEntry(forbidden, now)

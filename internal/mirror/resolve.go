@@ -18,6 +18,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	if err != nil {
 		return tracker.Response{}, err
 	}
+
 	if q.CachedOnly {
 		e, ok := m.cache.getForOutage(k)
 		if !ok {
@@ -26,9 +27,11 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 		}
 		return e.forPeer(), nil
 	}
+
 	if m.cfg.IsHosted(k.repo) {
 		return m.findHostedManifest(ctx, k)
 	}
+
 	client, err := m.upstreams.client(k.repo)
 	if err != nil {
 		return tracker.Response{}, err
@@ -40,19 +43,23 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	if q.Background && k.kind == tracker.StatBlob {
 		return m.skipped.resolve(ctx, k)
 	}
+
 	r := withoutCredentials
 	if !q.Anonymous {
 		r = requestAuth{credentials: true, remote: true, token: q.Token}
 	}
+
 	if _, isCached := m.names.cached(k, r); !isCached {
 		if err := client.CheckResponsive(ctx); err != nil {
 			return tracker.Response{}, err
 		}
 	}
+
 	e, err := m.names.resolve(ctx, k, r)
 	if err != nil {
 		return tracker.Response{}, err
 	}
+
 	if k.kind == tracker.StatBlob {
 		if info, err := m.store.Stat(e.Digest); err == nil {
 			e.Size = info.Size // the upstream's size may be incorrect or missing
@@ -69,6 +76,7 @@ func (n *resolver) resolve(ctx context.Context, k cacheKey, r requestAuth) (entr
 	if err, failed := n.failures.Get(k); failed && !r.credentials {
 		return entry{}, err
 	}
+
 	return share(ctx, n.requests, "upstream "+k.String()+r.key(), func(ctx context.Context) (entry, error) {
 		if r.credentials { // coalesce requests from hosts with different tokens
 			defer n.awaitInFlight(ctx, k)()
@@ -76,6 +84,7 @@ func (n *resolver) resolve(ctx context.Context, k cacheKey, r requestAuth) (entr
 		if e, ok := n.cached(k, r); ok { // another request has finished in the meantime
 			return e, nil
 		}
+
 		e, err := n.fetch(ctx, k, r)
 		if err != nil {
 			return entry{}, n.recordFailure(ctx, k, r, err)
@@ -102,6 +111,7 @@ func (n *resolver) recordFailure(ctx context.Context, k cacheKey, r requestAuth,
 		n.recordRejection(k, r, err)
 		return err
 	}
+
 	if !r.credentials && n.upstreams.wasOpen(k) {
 		n.failures.Set(k, err)
 	}
@@ -123,6 +133,7 @@ func (n *resolver) awaitInFlight(ctx context.Context, k cacheKey) (done func()) 
 			close(own)
 		}
 	}
+
 	select {
 	case <-other.(chan struct{}):
 	case <-time.After(maxInFlightWait):

@@ -53,6 +53,7 @@ func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool
 	d := served.Digest
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	list, _ := s.recent.Get(repo)
 	now := time.Now()
 	kept := make([]recentManifest, 0, len(list)+1)
@@ -64,14 +65,17 @@ func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool
 			kept = append(kept, one)
 		}
 	}
+
 	m, err := oci.ParseManifest(served.MediaType, served.Raw)
 	if err != nil {
 		return
 	}
+
 	listed := m.Blobs()
 	if m.Index() {
 		listed = m.Manifests
 	}
+
 	one := recentManifest{digest: d, at: now, open: open, isIndex: m.Index()}
 	for _, b := range listed[:min(len(listed), maxListedBlobs)] { // some manifests list thousands of blobs
 		one.listed = append(one.listed, listedBlob{Digest: b.Digest, Size: b.Size, External: len(b.URLs) > 0})
@@ -79,6 +83,7 @@ func (s *servedManifests) record(repo oci.Repository, served Manifest, open bool
 	if m.Config != nil {
 		one.config = m.Config.Digest
 	}
+
 	kept = append(kept, one)
 	s.recent.Set(repo, kept[max(0, len(kept)-maxRecentManifests):])
 }

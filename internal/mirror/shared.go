@@ -72,6 +72,7 @@ func (s *sharedRequests) join(
 ) (*sharedRequest, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.stopped {
 		return nil, transfer.ErrStopped
 	}
@@ -79,22 +80,27 @@ func (s *sharedRequests) join(
 		r.callers++
 		return r, nil
 	}
+
 	// The request is shared, so it must outlive the first caller.
 	own, cancel := context.WithTimeout(progress.With(context.WithoutCancel(ctx), nil), s.timeout)
 	r := &sharedRequest{all: s, key: key, cancel: cancel, callers: 1, done: make(chan struct{})}
 	own = httptrace.WithClientTrace(own, &httptrace.ClientTrace{WroteHeaders: func() { r.wasSent.Store(true) }})
+
 	if s.inFlight == nil {
 		s.inFlight = make(map[string]*sharedRequest)
 	}
 	s.inFlight[key] = r
+
 	s.running.Go(func() {
 		growStack(0)
 		r.value, r.err = request(own)
+
 		s.mu.Lock()
 		r.end()
 		s.mu.Unlock()
 		close(r.done)
 	})
+
 	return r, nil
 }
 

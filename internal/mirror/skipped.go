@@ -82,6 +82,7 @@ func (s *skippedLayers) touchImage(ctx context.Context, d oci.Digest) {
 
 func (s *skippedLayers) touchManifest(d oci.Digest) (children []oci.Descriptor) {
 	s.touched.Add(d)
+
 	mediaType, raw, err := s.names.store.Manifest(d)
 	if err != nil {
 		return nil
@@ -90,6 +91,7 @@ func (s *skippedLayers) touchManifest(d oci.Digest) (children []oci.Descriptor) 
 	if err != nil {
 		return nil
 	}
+
 	for _, blob := range manifest.Blobs() {
 		s.names.store.Touch(blob.Digest)
 	}
@@ -105,6 +107,7 @@ func (s *skippedLayers) recordBlob(ctx context.Context, repo oci.Repository, d o
 		if !s.isPullOf(image, d) {
 			continue
 		}
+
 		if k := digestKey(repo, image.digest); image.open && !s.linked.Has(k) {
 			s.linked.Add(k)
 			s.work.start(ctx, "link "+k.String(), func(ctx context.Context) { s.linkImage(ctx, repo, image) })
@@ -131,11 +134,13 @@ func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, imag
 	if sleep.For(ctx, linkDelay) != nil || s.names.ring.await(ctx) != nil {
 		return
 	}
+
 	for _, blob := range image.listed {
 		k := blobKey(repo, blob.Digest)
 		if _, isLinked := s.names.readable(k, withoutCredentials); isLinked || blob.External {
 			continue
 		}
+
 		if err := s.queryOwner(ctx, k); err != nil {
 			s.names.log.Debug(
 				"the client skipped a layer, and this node cannot confirm that the layer is in the repository",
@@ -151,6 +156,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	q := k.query()
 	q.Anonymous = true
 	q.Background = true
+
 	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			if !s.names.cfg.Server { // fail on an agent, whose cache would not help other nodes
@@ -158,6 +164,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 			}
 			return s.resolve(ctx, k)
 		})
+
 	if err == nil && reply.IsRemote && !reply.Digest.IsZero() {
 		s.names.cacheEntry(k, entryFromPeer(reply, time.Now()))
 	}
@@ -174,6 +181,7 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 		if err, wasTried := s.unlinked.Get(k); wasTried {
 			return tracker.Response{}, err
 		}
+
 		e, err := s.names.queryUpstream(ctx, k, requestAuth{skipRejectionCache: true})
 		if err != nil {
 			err = fmt.Errorf("%w: %v", oci.ErrNotFound, err) //nolint:errorlint // the cause must have no effect
@@ -182,6 +190,7 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 			s.unlinked.Set(k, err)
 			return tracker.Response{}, err
 		}
+
 		s.names.cacheEntry(k, e)
 		return e.forPeer(), nil
 	})

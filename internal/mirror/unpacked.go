@@ -23,9 +23,11 @@ func (m *Mirror) StoreUnpackedLayer(ctx context.Context, d oci.Digest, size int6
 		return err
 	}
 	defer func() { _ = b.Close() }()
+
 	if m.store.Unwritable() && !m.isStored(d) { // fail early if the download cannot be stored
 		return blobstore.ErrNotStored
 	}
+
 	// Read the blob like a client, to get client priority and to detect and repair corruption on disk.
 	skip := skippingWriter(func() {
 		m.store.ExpectHardLink(d)
@@ -34,6 +36,7 @@ func (m *Mirror) StoreUnpackedLayer(ctx context.Context, d oci.Digest, size int6
 	if err := b.WriteRange(ctx, skip, 0, b.Size()); err != nil {
 		return err
 	}
+
 	return m.download(ctx, transfer.Want{Repository: oci.UnpackedLayers(), Digest: d, Size: size})
 }
 

@@ -35,6 +35,7 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 	if err != nil {
 		return Manifest{}, err
 	}
+
 	byTag := s.ref.Tag != ""
 	out := Manifest{MediaType: e.MediaType, Digest: e.Digest, Size: e.Size, Stale: byTag && e.isStale()}
 	if headOnly && e.MediaType != "" {
@@ -47,7 +48,10 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 			return Manifest{}, err
 		}
 	}
-	out.MediaType, out.Raw, out.Size = e.MediaType, e.Body, int64(len(e.Body))
+
+	out.MediaType = e.MediaType
+	out.Raw = e.Body
+	out.Size = int64(len(e.Body))
 	if !headOnly {
 		s.m.served.record(s.repo, out, open)
 	}
@@ -64,6 +68,7 @@ func (s upstreamBackend) manifestOfTag(ctx context.Context, tag entry) (entry, e
 	if !s.m.upstreams.isOpen(s.repo, tag) {
 		return s.m.names.lookUp(ctx, k, withCredentials)
 	}
+
 	e, err := s.m.names.lookUp(ctx, k, withoutCredentials)
 	if caller := auth.CallerOf(ctx); isRateLimited(err) && hasUpstreamCredentials(caller) {
 		return s.m.access.authorize(ctx, caller, k)
@@ -89,9 +94,12 @@ func (s upstreamBackend) checkLink(ctx context.Context) (entry, error) {
 }
 
 func (s upstreamBackend) openBlob(ctx context.Context, ranged bool) (Blob, error) {
-	m, repo, d := s.m, s.repo, s.ref.Digest
+	m := s.m
+	repo := s.repo
+	d := s.ref.Digest
 	want := s.want(m.served.sizeOf(repo, d))
 	want.Anonymous = m.access.isAnonymous(ctx, repo)
+
 	if !ranged && m.served.isListedInOpenManifest(repo, d) && !m.isStored(d) {
 		b, err := s.openBeforeCheck(ctx, want)
 		if err == nil {
@@ -107,10 +115,12 @@ func (s upstreamBackend) openBlob(ctx context.Context, ranged bool) (Blob, error
 	if err != nil {
 		return nil, err
 	}
+
 	want.Anonymous = m.upstreams.isOpen(repo, repoLink) && m.access.isAnonymous(ctx, repo)
 	if !ranged {
 		return s.openChecked(ctx, want)
 	}
+
 	if b, err := m.openStored(repo, d); !errors.Is(err, errNotStored) {
 		return b, err
 	}
@@ -176,6 +186,7 @@ func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64,
 	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
 		return info.Size, nil
 	}
+
 	inManifest := s.m.served.sizeOf(s.repo, s.ref.Digest)
 	switch {
 	case inManifest == announced:
@@ -185,6 +196,7 @@ func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64,
 	case inManifest > 0 && announced < 0:
 		return inManifest, nil
 	}
+
 	want := s.want(inManifest)
 	want.Anonymous = s.m.access.isAnonymous(ctx, s.repo)
 	h, err := s.m.joinSwarm(ctx, want)
@@ -192,6 +204,7 @@ func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64,
 		return 0, err
 	}
 	defer func() { _ = h.Close() }()
+
 	if err := h.Done(ctx); err != nil {
 		return 0, err
 	}
@@ -201,10 +214,12 @@ func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64,
 func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
 	waiting, cancel := context.WithTimeoutCause(ctx, timing.ReferrersWait, errSlow)
 	defer cancel()
+
 	page, err := s.m.list(waiting, s.cacheKey)
 	if !isOutage(err) && !errors.Is(err, oci.ErrInconclusive) {
 		return page, err
 	}
+
 	// Before returning an empty list, check that the client may read the subject manifest (P6).
 	if _, err := s.m.access.authorized(ctx, digestKey(s.repo, s.ref.Digest)); err != nil {
 		return Page{}, err
@@ -239,17 +254,20 @@ func (s upstreamBackend) allowFarm(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	_, err = s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
 	mayBePrivate := credentialMayHelp(err) || isOutage(err)
 	if !mayBePrivate || !client.HasCredentials(s.repo.Path) {
 		return explainDenial(s.repo, err)
 	}
+
 	// Check the farm's credentials, but tolerate an outage, because the image may still be cached in the farm.
 	_, err = probe(ctx, client.As(upstream.Farm()), s.cacheKey)
 	isKept := isMissing(err) && s.m.names.isKept(s.cacheKey)
 	if err != nil && !isOutage(err) && !isKept {
 		return explainDenial(s.repo, err)
 	}
+
 	s.m.upstreams.credentials.warmed.Set(s.repo, struct{}{})
 	return nil
 }

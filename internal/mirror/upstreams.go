@@ -43,12 +43,14 @@ func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstr
 		unmirrored: lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
 	}
 	u.credentials = newClientCredentials(u.client)
+
 	limit := upstream.NewLimit(cfg.UpstreamRate)
 	var errs []error
 	for name, one := range cfg.Upstreams {
 		one.Client.Name = name
 		one.Client.Shared = limit
 		one.Client.HostCAFile = cfg.HostCAFile
+
 		client, err := upstream.New(one.Client, log.With(slog.String("upstream", name)))
 		if err != nil {
 			errs = append(errs, fmt.Errorf("upstream %s: %w", name, err))
@@ -56,6 +58,7 @@ func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstr
 		}
 		u.clients[name] = client
 	}
+
 	return u, errors.Join(errs...)
 }
 
@@ -154,6 +157,7 @@ func (u *Upstreams) Blob(
 			}
 			return entry{Digest: d, Size: s.Size()}, nil
 		})
+
 	switch {
 	case errors.Is(err, upstream.ErrStorageDenied):
 		//nolint:errorlint // it must not be ErrUnavailable
@@ -167,6 +171,7 @@ func (u *Upstreams) Blob(
 	case err != nil:
 		return ingest.Body{}, err
 	}
+
 	u.confirmRepoLink(ctx, k, repoLink)
 	return ingest.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
 }
@@ -189,7 +194,8 @@ func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink en
 func (u *Upstreams) Flow(repo oci.Repository) (f ingest.Flow) {
 	if c, err := u.client(repo); err == nil {
 		f.Bytes, f.Limited = c.Received()
-		f.HedgeDelay, f.UnresponsiveFor = c.HedgeDelay(), c.UnresponsiveFor()
+		f.HedgeDelay = c.HedgeDelay()
+		f.UnresponsiveFor = c.UnresponsiveFor()
 	}
 	return f
 }

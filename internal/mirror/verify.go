@@ -31,12 +31,14 @@ func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) b
 	exposesNothing := func(known entry) bool {
 		return n.upstreams.isOpen(k.repo, known) || !n.upstreams.isOpen(k.repo, e)
 	}
+
 	if known, ok := n.cache.get(k); ok && !known.Gone && exposesNothing(known) {
 		return false
 	}
 	if !n.isHostedContent(ctx, k.ref.Digest) && !n.isWeakClaim(ctx, k, e) {
 		return false
 	}
+
 	known, ok := n.latest(ctx, k, withCredentials)
 	return !ok || !exposesNothing(known)
 }
@@ -66,10 +68,12 @@ func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
 	if n.cfg.HostedPrefix == "" || n.hosted == nil {
 		return false
 	}
+
 	info, _ := n.store.Stat(d)
 	if info.Hosted || slices.ContainsFunc(n.store.RepoLinks(d), n.cfg.IsHosted) {
 		return true
 	}
+
 	waiting, cancel := context.WithTimeout(ctx, catalogWait)
 	defer cancel()
 	held, _ := share(waiting, n.requests, "holds "+d.String(), func(ctx context.Context) (bool, error) {
@@ -84,6 +88,7 @@ func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entr
 	if k.isList() {
 		return nil
 	}
+
 	repoLink := k
 	if k.kind == tracker.ResolveTag {
 		repoLink = digestKey(k.repo, e.Digest)
@@ -91,6 +96,7 @@ func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entr
 	if !n.needsVerification(ctx, repoLink, e) {
 		return nil
 	}
+
 	_, err := share(ctx, &n.verifications, repoLink.String(), func(ctx context.Context) (entry, error) {
 		n.metrics.proofs.Inc()
 		verified, err := n.upstreams.tryIdentities(ctx, repoLink, r,

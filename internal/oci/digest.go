@@ -22,6 +22,7 @@ func (d *Digest) UnmarshalText(text []byte) error {
 		*d = Digest{}
 		return nil
 	}
+
 	parsed, err := ParseDigest(string(text))
 	if err != nil {
 		return err
@@ -78,6 +79,7 @@ func ParseDigest(text string) (Digest, error) {
 	if !ok {
 		return Digest{}, fmt.Errorf("%w: %.80q has no algorithm", ErrDigestInvalid, text)
 	}
+
 	size := hexSize(algorithm)
 	if size == 0 {
 		return Digest{}, fmt.Errorf("%w: algorithm %.40q is not supported", ErrDigestInvalid, algorithm)
@@ -85,6 +87,7 @@ func ParseDigest(text string) (Digest, error) {
 	if len(digits) != size || !isLowerHex(digits) {
 		return Digest{}, fmt.Errorf("%w: %s requires %d lower-case hex digits", ErrDigestInvalid, algorithm, size)
 	}
+
 	return Digest{text}, nil
 }
 
@@ -153,7 +156,9 @@ func Strings[T fmt.Stringer](values []T) []string {
 // data and incorrect declared sizes. expected is the size listed in a manifest, or 0 if unknown. Measure returns a
 // *MismatchError if it reaches EOF without a match.
 func (d Digest) Measure(r io.Reader, expected int64) (size int64, err error) {
-	hash, buffer := d.New(), make([]byte, 64<<10)
+	hash := d.New()
+	buffer := make([]byte, 64<<10)
+
 	// Compare after each read instead of waiting for EOF. If the upstream overstated the size, reading past the end of
 	// the data would look like an interrupted download, and r would retry it.
 	for hex.EncodeToString(hash.Sum(nil)) != d.Hex() {
@@ -163,14 +168,17 @@ func (d Digest) Measure(r io.Reader, expected int64) (size int64, err error) {
 		if err != nil {
 			return 0, err
 		}
+
 		p := buffer
 		if size < expected {
 			p = p[:min(int64(len(p)), expected-size)]
 		}
+
 		var n int
 		n, err = r.Read(p)
 		_, _ = hash.Write(p[:n])
 		size += int64(n)
 	}
+
 	return size, nil
 }

@@ -16,6 +16,7 @@ func (n Names) Image(text string) (Image, error) {
 	if err != nil {
 		return Image{}, err
 	}
+
 	if i.Tag == "" && i.Digest.IsZero() {
 		i.Tag = "latest"
 	}
@@ -33,6 +34,7 @@ func splitImage(text string) (name string, i Image, err error) {
 			return "", Image{}, err
 		}
 	}
+
 	if colon := strings.LastIndex(name, ":"); colon > strings.LastIndex(name, "/") {
 		name, i.Tag = name[:colon], name[colon+1:]
 		err = CheckTag(i.Tag)

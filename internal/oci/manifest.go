@@ -75,6 +75,7 @@ func DetectManifestType(raw []byte) string {
 		Manifests     json.RawMessage
 		Layers        json.RawMessage
 	}
+
 	switch err := json.Unmarshal(raw, &fields); {
 	case err != nil, len(fields.MediaType) > MaxMediaTypeBytes:
 		return ""
@@ -134,16 +135,19 @@ func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if IsSchema1(mediaType) {
 		return Manifest{}, fmt.Errorf("%w: Docker schema 1", ErrUnsupported)
 	}
+
 	// Before decoding the descriptors, reject any that are too short to be valid. Otherwise, a manifest full of "{}"
 	// entries would allocate a whole Descriptor for every few bytes of input.
 	var lists struct{ Layers, Manifests []longEntry }
 	if err := json.Unmarshal(raw, &lists); err != nil {
 		return Manifest{}, fmt.Errorf("%w: %w", ErrManifestInvalid, err)
 	}
+
 	var m Manifest
 	if err := json.Unmarshal(raw, &m); err != nil {
 		return Manifest{}, fmt.Errorf("%w: %w", ErrManifestInvalid, err)
 	}
+
 	if m.MediaType != "" && mediaType != "" && m.MediaType != mediaType {
 		return Manifest{}, fmt.Errorf("%w: mediaType is %.100q, Content-Type is %.100q",
 			ErrManifestInvalid, m.MediaType, mediaType)
@@ -151,6 +155,7 @@ func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if mediaType != "" {
 		m.MediaType = mediaType
 	}
+
 	return m, m.check()
 }
 
@@ -171,10 +176,12 @@ func (m Manifest) check() error {
 	if len(m.Manifests) > 0 && (len(m.Layers) > 0 || m.Config != nil) {
 		return fmt.Errorf("%w: the manifest contains both index and image fields", ErrManifestInvalid)
 	}
+
 	all := append(m.Blobs(), m.Manifests...)
 	if m.Subject != nil {
 		all = append(all, *m.Subject)
 	}
+
 	for _, d := range all {
 		if d.Digest.IsZero() || d.Size < 0 {
 			return fmt.Errorf("%w: a descriptor is missing its digest or has a negative size", ErrManifestInvalid)

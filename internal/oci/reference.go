@@ -38,6 +38,7 @@ func CheckTag(tag string) error {
 	if tag == "" || len(tag) > 128 {
 		return fmt.Errorf("%w: empty or too long (%d characters)", ErrTagInvalid, len(tag))
 	}
+
 	for i := range len(tag) {
 		c := tag[i]
 		upper := c >= 'A' && c <= 'Z'
@@ -47,5 +48,6 @@ func CheckTag(tag string) error {
 			return fmt.Errorf("%w: %q", ErrTagInvalid, tag)
 		}
 	}
+
 	return nil
 }

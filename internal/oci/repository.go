@@ -67,6 +67,7 @@ func (n Names) Repository(path, ns string) (Repository, error) {
 	if err != nil {
 		return Repository{}, err
 	}
+
 	// Validate the full name as well, because it may be too long or contain a misplaced port.
 	if err := CheckPath(r.String()); err != nil {
 		return Repository{}, err
@@ -74,6 +75,7 @@ func (n Names) Repository(path, ns string) (Repository, error) {
 	if err := n.checkNotReserved(r); err != nil {
 		return Repository{}, err
 	}
+
 	return r, nil
 }
 
@@ -85,6 +87,7 @@ func (n Names) repository(path, ns string) (Repository, error) {
 	if ns != "" && !n.isSelf(ns) {
 		return n.inNamespace(path, canonicalUpstream(ns))
 	}
+
 	first, rest, hasSlash := strings.Cut(path, "/")
 	switch {
 	case hasSlash && n.Serves(canonicalUpstream(first)):
@@ -157,6 +160,7 @@ func CheckPath(path string) error {
 	if path == "" || len(path) > maxNameBytes {
 		return fmt.Errorf("%w: empty or too long (%d characters)", ErrNameInvalid, len(path))
 	}
+
 	for i, element := range strings.Split(path, "/") {
 		if i == 0 {
 			host, port, ok := strings.Cut(element, ":")
@@ -164,11 +168,13 @@ func CheckPath(path string) error {
 				element = host
 			}
 		}
+
 		if !validElement(element) {
 			return fmt.Errorf("%w: %.80q must consist of lowercase letters and digits, separated by '.', '_' or '-'",
 				ErrNameInvalid, element)
 		}
 	}
+
 	return nil
 }
 
@@ -182,6 +188,7 @@ func validElement(s string) bool {
 			i++
 			continue
 		}
+
 		n := separatorLen(s[i:])
 		if n == 0 || !alnumBefore || i+n >= len(s) || !isLowerAlnum(s[i+n]) {
 			return false

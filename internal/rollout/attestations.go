@@ -28,6 +28,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 	if err := wr.allow(ctx, g); err != nil {
 		return err
 	}
+
 	// For an imported image, do not contact the upstream for content that was missing from the archive.
 	source := wr.parts.Images.Source(ctx, g.image.Repository, g.image.Digest)
 	read := wr.fetchedManifests(ctx, source)
@@ -35,6 +36,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 	if err != nil {
 		return err
 	}
+
 	var errs []error
 	manifests := slices.Clone(attestations)
 	for _, d := range attestations {
@@ -44,6 +46,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 			manifests = append(manifests, referrer.Digest)
 		}
 	}
+
 	c, err := readManifests(read, manifests, nil)
 	errs = append(errs, err)
 	if g.layers {
@@ -51,6 +54,7 @@ func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 			return err
 		}
 	}
+
 	return errors.Join(append(errs, wr.fetchContent(ctx, t, c))...)
 }
 
@@ -90,6 +94,7 @@ func attestationsOf(raw []byte, manifests []oci.Digest) (found []oci.Digest) {
 		}
 	}
 	_ = json.Unmarshal(raw, &index) // an invalid index has no attestations
+
 	for _, e := range index.Manifests {
 		subject, err := oci.ParseDigest(e.Annotations.Subject)
 		if err == nil && slices.Contains(manifests, subject) {

@@ -27,6 +27,7 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	if err := checkReason(q.Reason); err != nil {
 		return out, err
 	}
+
 	image, p, err := o.beginBlock(ctx, q)
 	if err != nil {
 		return out, err
@@ -34,15 +35,18 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	if image, err = o.resolveToBlock(ctx, p, image); err != nil {
 		return out, err
 	}
+
 	b := imageapi.Block{Digest: image.Digest, Name: image.ByTag(), Reason: q.Reason, Since: time.Now().UTC()}
 	b.Manifests, err = o.childManifests(ctx, image)
 	b.Incomplete = err != nil // block the image even if a manifest is unreadable
+
 	var allRepositories []string
 	if len(b.Manifests) > 0 {
 		allRepositories = o.repositoriesOf(ctx, p, image)
 		b.Repositories = slices.Clone(allRepositories[:min(len(allRepositories), maxBlockedRepositories)])
 		b.Incomplete = b.Incomplete || len(b.Repositories) == 0
 	}
+
 	if i := slices.IndexFunc(p.Blocks, func(old imageapi.Block) bool { return old.Digest == b.Digest }); i >= 0 {
 		old := p.Blocks[i]
 		b.Name = cmp.Or(b.Name, old.Name)
@@ -53,9 +57,11 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 			b.Incomplete = old.Incomplete
 		}
 	}
+
 	if slices.ContainsFunc(allRepositories, func(name string) bool { return !slices.Contains(b.Repositories, name) }) {
 		b.Incomplete = true
 	}
+
 	ended := o.affectedByBlock(ctx, p, b)
 	pins := slices.DeleteFunc(p.sortedPins(), func(pin imageapi.Pin) bool {
 		return !slices.Contains(ended, pin.Name.ByDigest())
@@ -63,9 +69,11 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	if q.KeepPins && slices.ContainsFunc(pins, func(pin imageapi.Pin) bool { return !pin.Held }) {
 		return imageapi.Result{Images: withNames([]oci.Image{image}), Pins: pins}, nil
 	}
+
 	if out, err = o.publish(ctx, change{Kind: changeBlock, Block: b, Ended: ended}); err != nil {
 		return out, err
 	}
+
 	out.Blocks = []imageapi.Block{b}
 	for _, pin := range pins {
 		out.Unpinned = append(out.Unpinned, pin.Name)
@@ -118,6 +126,7 @@ func (o *Operator) resolveToBlock(ctx context.Context, p *imagePlan, image oci.I
 			return served, err
 		}
 	}
+
 	image, err := o.resolve(ctx, image)
 	if errors.Is(err, oci.ErrNotFound) {
 		err = fmt.Errorf("%w; find the digest with p2pctl image ls and block the image by digest", err)
@@ -134,6 +143,7 @@ func (o *Operator) childManifests(ctx context.Context, image oci.Image) (found [
 			errs = append(errs, err)
 			continue
 		}
+
 		for _, listed := range m.Manifests {
 			if slices.Contains(found, listed.Digest) {
 				continue
@@ -141,12 +151,14 @@ func (o *Operator) childManifests(ctx context.Context, image oci.Image) (found [
 			if len(found) == maxBlockedManifests {
 				return found, oci.ErrTooLarge
 			}
+
 			found = append(found, listed.Digest)
 			if oci.IsIndexType(listed.MediaType) {
 				queue = append(queue, listed.Digest)
 			}
 		}
 	}
+
 	return found, errors.Join(errs...)
 }
 
@@ -162,6 +174,7 @@ func (o *Operator) readAnywhere(ctx context.Context, image oci.Image) (oci.Manif
 	if err != nil {
 		return oci.Manifest{}, err
 	}
+
 	return oci.ParseManifest(mediaType, raw)
 }
 
@@ -172,6 +185,7 @@ func (o *Operator) affectedByBlock(ctx context.Context, p *imagePlan, b imageapi
 	for _, w := range p.WarmupJobs {
 		planned[w.Image.ByDigest()] = true
 	}
+
 	for image := range planned {
 		if (blocklist{b}).checkImage(o.heldManifests(ctx), image) != nil {
 			found = append(found, image)
@@ -188,6 +202,7 @@ func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageap
 	if err != nil {
 		return out, err
 	}
+
 	named := slices.DeleteFunc(slices.Clone(p.Blocks), func(b imageapi.Block) bool {
 		if image.Digest.IsZero() {
 			return b.Name != image
@@ -198,22 +213,26 @@ func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageap
 		return out, fmt.Errorf("%w: %d digests of %s are blocked: specify which digest to unblock",
 			imageapi.ErrRefused, len(named), image)
 	}
+
 	if len(named) == 1 {
 		out, err = o.publish(ctx, change{Kind: changeUnblock, Block: named[0]})
 		out.Blocks = named
 		return out, err
 	}
+
 	indexes := p.Blocks.covering(image)
 	if len(indexes) == 0 {
 		return out, fmt.Errorf("cannot unblock %s: %w; run p2pctl image ls to list blocked images",
 			q.Images[0], oci.ErrNotFound)
 	}
+
 	for _, b := range indexes {
 		b.Manifests = slices.DeleteFunc(slices.Clone(b.Manifests), func(d oci.Digest) bool { return d == image.Digest })
 		if out, err = o.publish(ctx, change{Kind: changeBlock, Block: b}); err != nil {
 			return out, err
 		}
 	}
+
 	out.Blocks = []imageapi.Block{{Digest: image.Digest, Reason: indexes[0].Reason, Since: indexes[0].Since}}
 	return out, nil
 }

@@ -73,11 +73,13 @@ func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalo
 	if err != nil {
 		return nil, err
 	}
+
 	// Unblocking one manifest of an index stores a smaller block, which must work even if the blocklist is full.
 	old := v.Setting(blockKey(b.Digest))
 	if len(raw) > len(old) && settingBytes(v, state.BlockKeys) > maxBlockBytes {
 		return nil, fmt.Errorf("%w: too many images are blocked", imageapi.ErrRefused)
 	}
+
 	actions := []catalog.Action{catalog.SetSetting{Key: blockKey(b.Digest), Value: raw}}
 	isEnded := func(image oci.Image) bool { return b.Covers(image) || slices.Contains(images, image.ByDigest()) }
 	for pin := range v.Pins() {
@@ -85,10 +87,12 @@ func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalo
 			actions = append(actions, catalog.Unpin{Name: pin.Name})
 		}
 	}
+
 	for _, w := range warmupJobsIn(v, state.WarmKeys) {
 		if isEnded(w.Image) {
 			actions = append(actions, catalog.SetSetting{Key: w.key()})
 		}
 	}
+
 	return actions, nil
 }

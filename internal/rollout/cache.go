@@ -28,6 +28,7 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 	for _, name := range all {
 		known[name] = true
 	}
+
 	for _, name := range slices.Collect(maps.Keys(known)) {
 		_, _ = readContent(func(d oci.Digest) (string, []byte, error) {
 			if d != name.Digest || name.Tag != "" {
@@ -39,6 +40,7 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 			return c.parts.Store.PeekManifest(d)
 		}, name.Digest, nil)
 	}
+
 	names = map[oci.Digest][]oci.Image{}
 	for _, name := range all {
 		if !known[name] {
@@ -50,6 +52,7 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 		}
 		names[name.Digest] = append(names[name.Digest], name)
 	}
+
 	return names, order
 }
 
@@ -65,6 +68,7 @@ func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+
 	all, order := c.storedNames(ctx)
 	if !also.Digest.IsZero() && c.isStored(also.Digest) {
 		if all[also.Digest] == nil {
@@ -72,6 +76,7 @@ func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names
 		}
 		all[also.Digest] = append(all[also.Digest], also)
 	}
+
 	for _, d := range order {
 		stored := c.storedContent(ctx, d)
 		if ctx.Err() != nil {
@@ -79,6 +84,7 @@ func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names
 		}
 		visit(all[d], stored)
 	}
+
 	return context.Cause(ctx)
 }
 
@@ -95,6 +101,7 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 		for d, size := range stored.sizes {
 			sizes.Add(names[0].Digest, d, size, c.isStored(d))
 		}
+
 		var image imageapi.Image
 		if slices.ContainsFunc(stored.images, c.hasAll) {
 			image.Hosts = []string{c.parts.Members.Self().ID}
@@ -104,6 +111,7 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 		}) {
 			image.Receiving = 1
 		}
+
 		for _, name := range names {
 			image.Name = name
 			switch {
@@ -116,6 +124,7 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 			}
 		}
 	})
+
 	images := slices.Concat(complete, partial, tagsOnly)
 	sizes.Fill(images)
 	return images, err
@@ -129,6 +138,7 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 	if err != nil {
 		return err
 	}
+
 	c.parts.Images.ForgetTags(image)
 	c.parts.Images.RemoveRepoLink(image.Repository, image.Digest)
 	for _, d := range parts {
@@ -138,6 +148,7 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 			c.parts.Images.RevokePublicAccess(ctx, image.Repository, d)
 		}
 	}
+
 	var errs []error
 	for d := range unused {
 		errs = append(errs, c.parts.Images.Remove(image.Repository, d))
@@ -155,6 +166,7 @@ func (c *cache) unusedByOthers(
 		anywhere[d] = true
 	}
 	inRepository = maps.Clone(anywhere)
+
 	keep := func(name oci.Image, stored content) {
 		for d := range stored.sizes {
 			delete(anywhere, d)
@@ -163,6 +175,7 @@ func (c *cache) unusedByOthers(
 			}
 		}
 	}
+
 	err = c.eachStored(ctx, oci.Image{}, func(names []oci.Image, stored content) {
 		for _, name := range names {
 			isPart := name.Repository == image.Repository && name.Tag == "" && slices.Contains(parts, name.Digest)
@@ -171,9 +184,11 @@ func (c *cache) unusedByOthers(
 			}
 		}
 	})
+
 	for g, t := range c.warmer.currentTasks() {
 		keep(g.image, t.state().content)
 	}
+
 	return anywhere, inRepository, err
 }
 
@@ -188,11 +203,13 @@ func (c *cache) watch(image oci.Image, blobs []oci.Digest) *rolloutpb.WatchReply
 	}
 	r.FromUpstream = r.FromPeers[""]
 	delete(r.FromPeers, "")
+
 	for g, t := range c.warmer.currentTasks() {
 		if err := t.state().err; err != nil && g.image == image.ByDigest() && !g.attestations {
 			r.Error = errorText(err)
 		}
 	}
+
 	return r
 }
 
@@ -200,6 +217,7 @@ func (c *cache) layerProgress(d oci.Digest) *rolloutpb.WatchReply_Layer {
 	if info, err := c.parts.Store.Stat(d); err == nil {
 		return &rolloutpb.WatchReply_Layer{Bytes: info.Size}
 	}
+
 	layer := &rolloutpb.WatchReply_Layer{Receiving: c.parts.Transfers.IsReceiving(d)}
 	if h, ok := c.parts.Transfers.Holding(d); ok {
 		layer.Pieces = sections(h.Have)
@@ -208,6 +226,7 @@ func (c *cache) layerProgress(d oci.Digest) *rolloutpb.WatchReply_Layer {
 			layer.Bytes += n
 		}
 	}
+
 	return layer
 }
 
@@ -224,6 +243,7 @@ func sections(have *piece.Bitmap) string {
 				count++
 			}
 		}
+
 		digits[s] = "0123456789"[9*count/(end-first)]
 	}
 	return string(digits)

@@ -84,10 +84,12 @@ type client struct {
 func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member, c call[Q, R], q Q) (r R, _ error) {
 	ctx, cancel := cl.parts.Peers.Latency.WithTimeout(ctx, c.timeout)
 	defer cancel()
+
 	if m.ID == cl.parts.Members.Self().ID {
 		// Clear any peer information in ctx, so that the handler treats this node as the caller.
 		return c.handle(cl.local, peer.NewContext(ctx, &peer.Peer{}), q)
 	}
+
 	if !m.Alive() {
 		return r, errGone
 	}
@@ -95,6 +97,7 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 	if err != nil {
 		return r, err
 	}
+
 	encoded := &emptypb.Empty{}
 	err = cl.parts.Peers.Watch(ctx, m, func(ctx context.Context) error {
 		// Wait for the connection to become ready, in case the member has just restarted.
@@ -103,6 +106,7 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 	if err != nil {
 		return r, fromStatus(err)
 	}
+
 	return unmarshalReply[R](encoded)
 }
 
@@ -128,12 +132,14 @@ func countFields(raw []byte, message protoreflect.MessageDescriptor) (count int)
 		if size < 0 {
 			break
 		}
+
 		field := message.Fields().ByNumber(number)
 		if field != nil && field.Message() != nil && kind == protowire.BytesType {
 			_, _, tagSize := protowire.ConsumeTag(raw)
 			nested, _ := protowire.ConsumeBytes(raw[tagSize:])
 			count += countFields(nested, field.Message())
 		}
+
 		raw = raw[size:]
 	}
 	return count
@@ -166,11 +172,13 @@ func invokeAll[Q, R proto.Message](
 					return nil
 				}
 			}
+
 			r, err := invoke(ctx, cl, m, c, q)
 			outcomes[i] = outcome[R]{m, r, err}
 			return nil
 		})
 	}
+
 	_ = g.Wait() // errors are in outcomes
 	return outcomes
 }
@@ -182,13 +190,16 @@ func invokeLeader[Q, R proto.Message](ctx context.Context, cl *client, c call[Q,
 		if err := cl.follower.fresh(ctx).err; err != nil {
 			return r, err
 		}
-		leaderID, members := cl.parts.Catalog.Status().Leader, cl.parts.Members.Members()
+
+		leaderID := cl.parts.Catalog.Status().Leader
+		members := cl.parts.Members.Members()
 		err = errGone
 		if i := slices.IndexFunc(members, func(m member.Member) bool { return m.ID == leaderID }); i >= 0 {
 			call, cancel := cl.parts.Catalog.UntilReplaced(ctx, leaderID)
 			r, err = invoke(call, cl, members[i], c, q)
 			cancel()
 		}
+
 		if errors.Is(err, errGone) || errors.Is(err, errNoResponse) {
 			err = fmt.Errorf("%w: the catalog leader %w", catalog.ErrNoQuorum, err)
 		}
@@ -237,6 +248,7 @@ func toStatus(err error) error {
 			return status.Error(known.code, err.Error())
 		}
 	}
+
 	// Pass through gRPC errors from the role check and the codec. Avoid errors.As here, because a wrapped gRPC error
 	// comes from a nested call and its code does not apply to this call.
 	if _, isStatus := err.(interface{ GRPCStatus() *status.Status }); isStatus || err == nil {
@@ -252,6 +264,7 @@ func fromStatus(err error) error {
 		slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.Canceled}, s.Code()) {
 		return errNoResponse
 	}
+
 	e := &remoteError{text: fmt.Sprintf("%.500s", s.Message())}
 	for _, known := range slices.Backward(errorCodes) {
 		if known.code == s.Code() {

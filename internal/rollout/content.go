@@ -54,15 +54,18 @@ func readManifests(read manifestReader, queue []oci.Digest, platforms []string) 
 		if _, seen := c.sizes[queue[i]]; seen {
 			continue
 		}
+
 		children, err := c.add(read, queue[i], platforms)
 		if c.listed > maxBlobs {
 			return c, fmt.Errorf("%w: the image has more than %d layers", oci.ErrTooLarge, maxBlobs)
 		}
+
 		errs = append(errs, err)
 		if len(queue) <= maxManifests {
 			queue = append(queue, children...)
 		}
 	}
+
 	return c, errors.Join(errs...)
 }
 
@@ -76,6 +79,7 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 	if err != nil {
 		return nil, err
 	}
+
 	c.sizes[d] = int64(len(raw))
 	if m.Index() {
 		chosen, err := choosePlatforms(raw, platforms)
@@ -84,10 +88,12 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 		}
 		return chosen, err
 	}
+
 	isRoot := len(c.sizes) == 1
 	if isRoot && m.Config != nil && oci.IsConfigType(m.Config.MediaType) {
 		c.plainConfig = oci.Descriptor{Digest: m.Config.Digest, Size: m.Config.Size}
 	}
+
 	var blobs []oci.Descriptor
 	for _, b := range m.Blobs() {
 		if len(b.URLs) == 0 {
@@ -98,15 +104,19 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 			blobs = append(blobs, short)
 		}
 	}
+
 	if isRoot || !isAttestation(m) {
 		c.images = append(c.images, blobs)
 	}
+
 	c.listed += len(blobs)
 	for _, b := range blobs {
 		if _, seen := c.sizes[b.Digest]; !seen {
-			c.sizes[b.Digest], c.blobs = min(b.Size, maxBlobSize), append(c.blobs, b)
+			c.sizes[b.Digest] = min(b.Size, maxBlobSize)
+			c.blobs = append(c.blobs, b)
 		}
 	}
+
 	return nil, nil
 }
 
@@ -127,6 +137,7 @@ func (e indexEntry) matchScore(platform string) int {
 	os, rest, _ := strings.Cut(platform, "/")
 	architecture, variant, _ := strings.Cut(rest, "/")
 	isDefault := func(v string) bool { return v == "" || v == defaultVariants[architecture] }
+
 	switch p := e.Platform; {
 	case p == nil:
 		return 1
@@ -147,11 +158,13 @@ func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err e
 	if err := json.Unmarshal(raw, &index); err != nil {
 		return nil, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
 	}
+
 	if len(platforms) == 0 {
 		for _, e := range index.Manifests {
 			chosen = append(chosen, e.Digest)
 		}
 	}
+
 	for _, platform := range platforms {
 		best, score := oci.Digest{}, 0
 		for _, e := range index.Manifests {
@@ -164,6 +177,7 @@ func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err e
 		}
 		chosen = append(chosen, best)
 	}
+
 	return chosen, nil
 }
 
@@ -175,6 +189,7 @@ func checkConfigPlatform(raw []byte, platforms []string) error {
 	if p.OS == "" || p.Architecture == "" {
 		return nil
 	}
+
 	for _, platform := range platforms {
 		if (indexEntry{Platform: &p}).matchScore(platform) == 0 {
 			return fmt.Errorf("%w %s: it was built for %.60s",

@@ -117,7 +117,8 @@ func (d *Dispatcher) Grants(secret string, repo oci.Repository) bool {
 // because a new host needs them most.
 func (d *Dispatcher) engineJobs() []warmupJob {
 	var first, others []warmupJob
-	self, p := d.parts.Members.Self(), d.follower.latest().plan
+	self := d.parts.Members.Self()
+	p := d.follower.latest().plan
 	pinned := p.pinnedImages()
 	for _, w := range p.WarmupJobs {
 		switch {
@@ -128,6 +129,7 @@ func (d *Dispatcher) engineJobs() []warmupJob {
 			others = append(others, w)
 		}
 	}
+
 	jobs := slices.Concat(first, others)
 	// The plan is sorted, so duplicates are adjacent.
 	return slices.CompactFunc(jobs, func(a, b warmupJob) bool { return a.Image.ByDigest() == b.Image.ByDigest() })
@@ -144,11 +146,13 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 			tags[pin.Name.ByDigest()] = append(tags[pin.Name.ByDigest()], pin.Name.Tag)
 		}
 	}
+
 	for _, b := range d.follower.latest().plan.Blocks {
 		if _, isPinned := d.follower.latest().plan.Pins[b.Name]; b.Name.Tag != "" && !isPinned {
 			orders.Pins = append(orders.Pins, b.Name.At(b.Digest))
 		}
 	}
+
 	for _, w := range d.engineJobs() {
 		image := w.Image.ByDigest()
 		order := p2pengineapi.Order{
@@ -162,6 +166,7 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 		}
 		orders.Images = append(orders.Images, order)
 	}
+
 	// Include the plan hash in the version. Repeating a warm-up job then changes the version, which makes p2pengine
 	// check that the image is still present.
 	raw, _ := json.Marshal([]any{orders, d.follower.latest().plan.Hash}) //nolint:errchkjson // only strings and numbers
@@ -187,21 +192,27 @@ func (d *Dispatcher) missingInEngine() []warmupJob {
 func (d *Dispatcher) addEngineProgress(h *rolloutpb.HostReply, images []oci.Image) {
 	r := d.lastReport()
 	isCached := h.Ready
-	h.Ready, h.Error = true, cmp.Or(h.Error, r.Error)
+	h.Ready = true
+	h.Error = cmp.Or(h.Error, r.Error)
+
 	for _, image := range images {
 		reported := r.Images[image.ByDigest()]
 		if reported.Present {
 			continue
 		}
-		h.Ready, h.Error = false, cmp.Or(h.Error, reported.Error)
+
+		h.Ready = false
+		h.Error = cmp.Or(h.Error, reported.Error)
 		if d.isPulling(image.ByDigest()) {
 			h.Step = rolloutpb.HostReply_STEP_UNPACKING
 		} else if isCached && h.Step == rolloutpb.HostReply_STEP_UNSPECIFIED {
 			h.Step = rolloutpb.HostReply_STEP_QUEUED
 		}
 	}
+
 	if h.Ready {
-		h.Ready, h.Error = r.Version == d.orders().Version, "" // ignore reports for outdated orders
+		h.Ready = r.Version == d.orders().Version // ignore reports for outdated orders
+		h.Error = ""
 	}
 }
 
@@ -215,8 +226,11 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 	if len(pinned) == 0 || d.lastReport().Engine == "" {
 		return nil
 	}
+
 	d.changed.await(ctx, tagWait, func() bool { return d.lastReport().Version == d.orders().Version })
-	r, jobs := d.lastReport(), d.engineJobs()
+
+	r := d.lastReport()
+	jobs := d.engineJobs()
 	var errs []error
 	for _, image := range pinned {
 		mustMove := slices.ContainsFunc(jobs, func(w warmupJob) bool { return w.Image.ByDigest() == image.ByDigest() })
@@ -227,6 +241,7 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 				image.ByTag(), reason))
 		}
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -241,6 +256,7 @@ func (d *Dispatcher) describeEngine(images ...oci.Image) *rolloutpb.Engine {
 		Tags:     map[string]string{},
 		Running:  map[string]int64{},
 	}
+
 	isWanted := func(name oci.Image) bool {
 		return slices.ContainsFunc(images, func(i oci.Image) bool { return i.Repository == name.Repository })
 	}
@@ -254,6 +270,7 @@ func (d *Dispatcher) describeEngine(images ...oci.Image) *rolloutpb.Engine {
 			e.Running[name.String()] = int64(containers)
 		}
 	}
+
 	return e
 }
 
@@ -280,13 +297,16 @@ func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 	} else {
 		s.NoSnapshotter = d.cfg.ExpectFastStart
 	}
+
 	if r.Engine == "" {
 		s.NoMirror = d.parts.LacksMirror()
 		return s
 	}
+
 	s.Name = r.Engine
 	s.Error = r.Error
 	s.NoMirror = r.NoMirror
+
 	p := d.follower.latest().plan
 	for _, pin := range p.sortedPins() {
 		if digest, hasTag := r.Tags[pin.Name.ByTag()]; hasTag && digest != pin.Name.Digest && !pin.Held {
@@ -294,6 +314,7 @@ func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 		}
 	}
 	s.OutdatedByPin = p.versionsIn(r.Running)
+
 	for _, b := range p.Blocks {
 		short := imageapi.ShortDigest(oci.Image{Digest: b.Digest})
 		if slices.ContainsFunc(slices.Collect(maps.Keys(r.Running)), b.Covers) {
@@ -303,5 +324,6 @@ func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 			s.BlockedTagged = append(s.BlockedTagged, short)
 		}
 	}
+
 	return s
 }

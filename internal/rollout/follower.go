@@ -70,6 +70,7 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 		stored = &imagePlan{}
 	}
 	stored.Hash = nil // force the first read to replace the plan, since the file has no checksum
+
 	return &follower{
 		cfg:        cfg,
 		read:       read,
@@ -91,6 +92,7 @@ func (f *follower) run(ctx context.Context, changed func(old, now *imagePlan)) {
 			return
 		case <-f.wanted:
 		}
+
 		if f.readOnce(ctx, changed) != nil {
 			_ = sleep.For(ctx, readRetryDelay)
 		}
@@ -114,6 +116,7 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 		now.plan = parsePlan(found)
 		now.plan.rememberEarlier(old.plan)
 	}
+
 	if now.plan != old.plan {
 		changed(old.plan, now.plan)
 		defer chans.Notify(f.updated)
@@ -121,12 +124,14 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if now.succeeded() {
 		f.graceUntil = time.Time{}
 		f.hasPlan = true
 	} else if f.graceUntil.IsZero() {
 		f.graceUntil = now.began
 	}
+
 	f.last = now
 	f.readStarted = time.Time{}
 	close(old.next)
@@ -195,11 +200,13 @@ func justAfter(t time.Time) time.Time {
 func (f *follower) since(ctx context.Context, t time.Time) readResult {
 	for {
 		f.mu.Lock()
-		r, running := f.last, f.readStarted
+		r := f.last
+		running := f.readStarted
 		f.mu.Unlock()
 		if !r.began.Before(t) {
 			return r
 		}
+
 		if running.Before(t) {
 			chans.Notify(f.wanted)
 		}
@@ -216,8 +223,10 @@ func (f *follower) since(ctx context.Context, t time.Time) readResult {
 // leader has not responded within Config.PlanTimeout of the request's arrival, it falls back to the cached plan.
 func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time) (oci.Digest, bool) {
 	f.mu.Lock()
-	r, graceUntil := f.last, f.waitDeadline(arrived)
+	r := f.last
+	graceUntil := f.waitDeadline(arrived)
 	f.mu.Unlock()
+
 	from, deadline := arrived, arrived.Add(f.cfg.PlanTimeout)
 	_, wasPinned := r.plan.Pins[tag]
 	if !wasPinned {
@@ -229,8 +238,10 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 			deadline = graceUntil
 		}
 	}
+
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
+
 	r = f.since(ctx, from)
 	for !r.succeeded() && ctx.Err() == nil {
 		if !wasPinned && !f.shouldRetryRead() {
@@ -238,6 +249,7 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 		}
 		r = f.since(ctx, r.began.Add(1))
 	}
+
 	pin, ok := r.plan.Pins[tag]
 	if !r.succeeded() && expired(pin.Until) { // use the local clock if the leader is unavailable
 		return oci.Digest{}, false
@@ -266,11 +278,13 @@ func (f *follower) shouldRetryRead() bool {
 func (f *follower) save() error {
 	f.saving.Lock()
 	defer f.saving.Unlock()
+
 	p := f.latest().plan
 	staysEmpty := p.isEmpty() && f.saved.isEmpty()
 	if p == f.saved || staysEmpty {
 		return nil
 	}
+
 	raw, err := json.Marshal(p)
 	if err == nil {
 		err = f.cfg.DirGuard.WriteFile(f.cfg.File, raw, 0o600)
@@ -278,6 +292,7 @@ func (f *follower) save() error {
 	if err != nil {
 		return fmt.Errorf("store pins: %w", err)
 	}
+
 	f.saved = p
 	return nil
 }

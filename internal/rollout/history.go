@@ -43,6 +43,7 @@ func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog
 	if !q.Engine {
 		return nil
 	}
+
 	for pin := range v.Pins() {
 		name, err := oci.ParseImage(pin.Name)
 		if err != nil || name.At(pin.Digest).ByDigest() != image.ByDigest() {
@@ -52,6 +53,7 @@ func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog
 			actions = append(actions, recordPin(v, name.At(pin.Digest), q)...)
 		}
 	}
+
 	return actions
 }
 
@@ -66,6 +68,7 @@ func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
 	if len(history) == 0 && len(slices.Collect(v.Settings(pinHistoryKeys, ""))) >= maxPinHistories {
 		return nil
 	}
+
 	if held, isHeld := heldPin(v, pin); isHeld {
 		history = withPin(v, history, pin.At(held.Digest), q)
 	}
@@ -73,6 +76,7 @@ func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
 	if q.Engine {
 		history[0].EngineHosts = joinHosts(history[0].EngineHosts, q.Hosts.Text)
 	}
+
 	raw, _ := json.Marshal(history[:min(len(history), maxPinHistory)]) //nolint:errchkjson // only strings and times
 	return []catalog.Action{catalog.SetSetting{Key: key, Value: raw}}
 }
@@ -84,6 +88,7 @@ func withPin(v catalog.View, history []imageapi.Push, pin oci.Image, q change) [
 		history = slices.Insert(history, 0,
 			imageapi.Push{Digest: pin.Digest, Pin: true, Time: time.Now().UTC(), User: q.User, Node: q.Node})
 	}
+
 	for _, w := range warmupJobsIn(v, state.WarmKeys+pin.ByDigest().String()) {
 		if w.Engine {
 			history[0].EngineHosts = joinHosts(history[0].EngineHosts, w.Hosts.Text)
@@ -124,6 +129,7 @@ func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]
 	if err != nil {
 		return nil, err
 	}
+
 	history := parsePinHistory(raw)
 	if o.kindOf(tag) == imageapi.Hosted {
 		pushes, err := o.parts.Hosted.History(ctx, tag)
@@ -132,6 +138,7 @@ func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]
 		}
 		history = mergeHistories(history, pushes)
 	}
+
 	current, err := o.served(ctx, p, tag, true)
 	if err != nil && !errors.Is(err, oci.ErrNotFound) {
 		return nil, err
@@ -139,6 +146,7 @@ func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]
 	if len(history) == 0 {
 		return nil, fmt.Errorf("pin history for %s: %w", tag, oci.ErrNotFound)
 	}
+
 	latest := slices.IndexFunc(history, func(entry imageapi.Push) bool { return entry.Digest == current.Digest })
 	for i := range history {
 		history[i].Current = i == latest
@@ -170,11 +178,13 @@ func (o *Operator) Previous(ctx context.Context, q imageapi.Request) (out imagea
 	if err != nil {
 		return out, err
 	}
+
 	image := images[0]
 	history, err := o.history(ctx, p, image.ByTag())
 	if err != nil && !errors.Is(err, oci.ErrNotFound) {
 		return out, err
 	}
+
 	if image.Digest.IsZero() {
 		image.Digest = previousDigest(history)
 	}
@@ -182,6 +192,7 @@ func (o *Operator) Previous(ctx context.Context, q imageapi.Request) (out imagea
 		return out, fmt.Errorf("%w: no earlier digest of %s is known; specify one with --to",
 			imageapi.ErrRefused, image)
 	}
+
 	out = o.describe(imageapi.Image{Name: image})
 	out.History = history
 	return out, nil
@@ -196,6 +207,7 @@ func previousDigest(history []imageapi.Push) oci.Digest {
 			skipped[entry.Digest] = true
 		}
 	}
+
 	for _, entry := range history {
 		if !skipped[entry.Digest] {
 			return entry.Digest

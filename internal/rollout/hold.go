@@ -72,6 +72,7 @@ func renewals(v catalog.View, pins []oci.Image) (actions []catalog.Action) {
 		if pin.Digest != image.Digest || !expiresSoon {
 			continue
 		}
+
 		if isHeld {
 			actions = append(actions, holdActions(image, holdMarker(v, image).Shared)...)
 		} else {
@@ -90,6 +91,7 @@ func releases(v catalog.View, images []oci.Image) (actions []catalog.Action) {
 		if isHeld && holdMarker(v, image).Shared {
 			continue
 		}
+
 		if isHeld {
 			actions = append(actions, catalog.Unpin{Name: pin.Name}, catalog.SetSetting{Key: holdKey(image)})
 		}
@@ -110,6 +112,7 @@ func deleteWarmupJobs(v catalog.View, image oci.Image) (actions []catalog.Action
 			return nil
 		}
 	}
+
 	for _, w := range warmupJobsIn(v, state.WarmKeys+image.ByDigest().String()+" ") {
 		if !w.Kept {
 			actions = append(actions, catalog.SetSetting{Key: w.key()})
@@ -126,6 +129,7 @@ func (o *Operator) oldDigests(ctx context.Context, p *imagePlan, images []oci.Im
 		if err == nil && o.checkBlocked(ctx, old) != nil {
 			continue
 		}
+
 		if err == nil {
 			_, err = o.current(ctx, old)
 		}
@@ -135,6 +139,7 @@ func (o *Operator) oldDigests(ctx context.Context, p *imagePlan, images []oci.Im
 			return nil, err
 		}
 	}
+
 	return found, nil
 }
 
@@ -162,6 +167,7 @@ func (o *Operator) startRenewing(ctx context.Context, images, pins []oci.Image) 
 	if len(pins) == 0 {
 		return func() {}
 	}
+
 	done := make(chan struct{})
 	var renewing sync.WaitGroup
 	renewing.Go(func() {
@@ -174,6 +180,7 @@ func (o *Operator) startRenewing(ctx context.Context, images, pins []oci.Image) 
 			}
 		}
 	})
+
 	return func() {
 		close(done)
 		renewing.Wait()

@@ -35,10 +35,12 @@ func parseShare(text string) (float64, error) {
 	if text == "" || text == allHosts {
 		return 1, nil
 	}
+
 	number, isShare := strings.CutSuffix(text, "%")
 	if percent, err := strconv.ParseFloat(number, 64); isShare && err == nil && percent > 0 && percent <= 100 {
 		return percent / 100, nil
 	}
+
 	if strings.ContainsAny(text, "% ") || slices.Contains(strings.Split(text, ","), "") {
 		return 0, fmt.Errorf("%w host selection %.80q: expected `all`, a percentage such as 50%%, `zone=NAME`, "+
 			"or comma-separated host names",
@@ -53,11 +55,13 @@ func parallelLimit(text string, hosts int) (int, error) {
 	if n, err := strconv.Atoi(text); err == nil && n > 0 {
 		return n, nil
 	}
+
 	share, err := parseShare(text)
 	if err != nil || share == 0 {
 		return 0, fmt.Errorf("%w --parallel value %.80q: expected a positive number or a percentage such as 25%%",
 			imageapi.ErrInvalid, text)
 	}
+
 	if share == 1 {
 		return 0, nil
 	}
@@ -75,6 +79,7 @@ func joinHosts(a, b string) string {
 	const maxBytes = 2048 // keeps a full pin history within one setting
 	shareA, _ := parseShare(a)
 	shareB, _ := parseShare(b)
+
 	joined := allHosts
 	switch {
 	case a == "":
@@ -86,6 +91,7 @@ func joinHosts(a, b string) string {
 	case shareB >= shareA && shareA > 0:
 		joined = b
 	}
+
 	if len(joined) > maxBytes {
 		return allHosts
 	}
@@ -111,6 +117,7 @@ func newSelector(text string, members []member.Member) (selector, error) {
 		slices.Sort(hashes)
 		return selector{text, hashes[roundUp(share*float64(len(hashes)-1))]}, nil
 	}
+
 	for name := range strings.SplitSeq(text, ",") {
 		if !slices.ContainsFunc(members, selector{Text: name}.selects) {
 			return selector{}, fmt.Errorf(

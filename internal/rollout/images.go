@@ -34,6 +34,7 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 	if err != nil {
 		return out, err
 	}
+
 	p := o.follower.fresh(ctx).plan
 	image, err := o.served(ctx, p, requested, true)
 	if errors.Is(err, oci.ErrNotFound) { // fall back to a platform-specific digest, without the tag
@@ -43,11 +44,14 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 	if err != nil {
 		return out, err
 	}
-	kind, selection := "", filter{digests: []oci.Digest{image.Digest}}
+
+	kind := ""
+	selection := filter{digests: []oci.Digest{image.Digest}}
 	if image.Repository != (oci.Repository{}) {
 		kind = o.kindOf(image)
 		selection.image = image
 	}
+
 	blocks := p.Blocks.covering(image)
 	for i, b := range blocks {
 		if b.Digest == image.Digest {
@@ -58,12 +62,14 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 			blocks[i].Repositories = nil
 		}
 	}
+
 	if out, err = o.list(ctx, p, kind, selection); err != nil {
 		return out, err
 	}
 	if len(out.Images) == 0 && len(blocks) == 0 {
 		return out, fmt.Errorf("%s: %w", q.Images[0], o.notFound(out.Failed))
 	}
+
 	out.Blocks = blocks
 	return out, nil
 }
@@ -103,6 +109,7 @@ func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter
 		byDigest: map[oci.Digest]imageapi.Image{},
 	}
 	all.kinds = map[oci.Image]string{}
+
 	// Trust only the tags that servers report, because an operator may pin a tag from this list. The role table in
 	// package peers ensures that only servers answer ListTagged.
 	ofServers := invokeAll(ctx, o.client, o.members(isServer), callListTagged, q)
@@ -114,14 +121,17 @@ func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter
 		stored := decodeImages(r.member.ID, r.reply.GetImages())
 		all.add(r.member.ID, withoutTags(f.apply(stored))) // a compromised agent could ignore the filter
 	}
+
 	// Only the catalog is authoritative for hosted names.
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return o.kindOf(name) == imageapi.Hosted })
+
 	var keepRules []imageapi.Keep
 	if kind != imageapi.Cached || len(p.Imports) > 0 {
 		r, err := invokeLeader(ctx, o.client, callListHosted, q)
 		if err != nil && kind != imageapi.Cached { // without a quorum, imports show as cached images
 			return imageapi.Result{}, err
 		}
+
 		keepRules = decodeKeepRules(r.GetKeeps())
 		inCatalog := decodeImages("", r.GetImages())
 		all.add("", inCatalog)
@@ -129,21 +139,27 @@ func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter
 			all.kinds[i.Name.ByDigest()] = i.Kind
 		}
 	}
+
 	for _, pin := range p.Pins {
 		all.pinned[pin.Name] = true
 		all.add("", f.apply([]imageapi.Image{{Name: pin.Name}}))
 	}
+
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return kind != "" && o.kindOf(name) != kind })
 	out := o.describe(all.images()...)
 	out.KeepRules = keepRules
+
 	outcomes := slices.Concat(ofServers, ofAgents)
-	out.Failed, out.Engines, out.Truncated = failures(outcomes), engines(outcomes), all.truncated
+	out.Failed = failures(outcomes)
+	out.Engines = engines(outcomes)
+	out.Truncated = all.truncated
 	for _, r := range outcomes {
 		if r.reply.GetRuns() {
 			out.RunsOn = append(out.RunsOn, r.member.ID)
 		}
 	}
 	slices.Sort(out.RunsOn)
+
 	return out, nil
 }
 
@@ -167,11 +183,13 @@ type inventory struct {
 // precedence; otherwise, the largest reported size is used.
 func (v *inventory) add(node string, images []imageapi.Image) {
 	v.truncated = v.truncated || len(images) >= imageapi.MaxListed
+
 	receives := map[oci.Digest]bool{}
 	for _, i := range images {
 		if i.Name.Digest.IsZero() {
 			continue
 		}
+
 		f := v.byDigest[i.Name.Digest]
 		larger := cmp.Or(cmp.Compare(i.Bytes, f.Bytes), cmp.Compare(i.SharedBytes, f.SharedBytes)) > 0
 		fromCatalog := node == "" && i.Bytes > 0
@@ -179,6 +197,7 @@ func (v *inventory) add(node string, images []imageapi.Image) {
 			f.Bytes = i.Bytes
 			f.SharedBytes = i.SharedBytes
 		}
+
 		counted := len(f.Hosts) > 0 && f.Hosts[len(f.Hosts)-1] == node
 		if len(i.Hosts) > 0 && !counted { // a node cannot report on behalf of others
 			f.Hosts = append(f.Hosts, node)
@@ -187,7 +206,9 @@ func (v *inventory) add(node string, images []imageapi.Image) {
 			receives[i.Name.Digest] = true
 			f.Receiving++
 		}
-		v.names[i.Name], v.byDigest[i.Name.Digest] = true, f
+
+		v.names[i.Name] = true
+		v.byDigest[i.Name.Digest] = f
 	}
 }
 
@@ -198,14 +219,17 @@ func (v *inventory) images() []imageapi.Image {
 			delete(v.names, name.ByDigest())
 		}
 	}
+
 	var images []imageapi.Image
 	for name := range v.names {
 		i := v.byDigest[name.Digest]
-		i.Name, i.Kind = name, v.kinds[name.ByDigest()]
+		i.Name = name
+		i.Kind = v.kinds[name.ByDigest()]
 		if i.Bytes > 0 || v.pinned[name] { // skip tags with no cached content
 			images = append(images, i)
 		}
 	}
+
 	slices.SortFunc(images, func(a, b imageapi.Image) int { return cmp.Compare(a.Name.String(), b.Name.String()) })
 	return images
 }
@@ -217,6 +241,7 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	if err != nil {
 		return imageapi.Result{}, err
 	}
+
 	if o.kindOf(images[0]) != imageapi.Hosted {
 		return imageapi.Result{}, fmt.Errorf(
 			"%w: %s belongs to an upstream registry: use p2pctl rollback %[2]s to pin it to an "+
@@ -225,6 +250,7 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	if err := o.checkBlocked(ctx, images[0]); err != nil {
 		return imageapi.Result{}, err
 	}
+
 	return o.publish(ctx, change{Kind: changeRetag, Images: images[:1]})
 }
 
@@ -236,6 +262,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	if err != nil {
 		return out, err
 	}
+
 	image := images[0]
 	if o.kindOf(image) == imageapi.Hosted {
 		removed, err := o.commit(ctx, change{Kind: changeRemove, Images: images[:1]})
@@ -244,6 +271,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	if out, err := o.removeImport(ctx, p, image); !errors.Is(err, oci.ErrNotFound) {
 		return out, err
 	}
+
 	// Fall back to a platform-specific digest.
 	if image, err = o.served(ctx, p, images[0], true); errors.Is(err, oci.ErrNotFound) {
 		image, err = o.served(ctx, p, images[0], false)
@@ -251,19 +279,23 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	if err != nil {
 		return out, err
 	}
+
 	if pins := o.describe(imageapi.Image{Name: image}).Pins; len(pins) > 0 {
 		return out, fmt.Errorf("%w: %s is pinned: run p2pctl unpin %[2]s first",
 			imageapi.ErrRefused, pins[0].Name.ByTag())
 	}
+
 	// A layer's owner may not have the manifest, so send every member the image's full list of digests.
 	c, _ := readContent(o.heldManifests(ctx), image.Digest, nil)
 	if len(c.sizes) == 0 && image.Tag == "" {
 		return out, fmt.Errorf("cannot remove %s from the cache: %w", image, oci.ErrNotFound)
 	}
+
 	if _, err := o.commit(ctx, change{Kind: changeRemove, Images: []oci.Image{image}}); err != nil {
 		return out, err
 	}
 	failed := o.removeCached(ctx, image, slices.Collect(maps.Keys(c.sizes)))
+
 	out = o.describe(imageapi.Image{Name: image})
 	out.Failed = failed
 	return out, nil

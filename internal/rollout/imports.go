@@ -45,6 +45,7 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	if err := o.follower.fresh(ctx).err; err != nil { // fail before reading a large archive
 		return out, err
 	}
+
 	im := archive.Import{Options: options, Registry: o.parts.Hosted, Store: o.parts.Store, ParseName: o.parseImported}
 	im.Check = func(names, manifests []oci.Image) (err error) {
 		for _, m := range manifests {
@@ -52,20 +53,24 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 				return fmt.Errorf("import %s: %w", m.Repository, err)
 			}
 		}
+
 		if out.Replaced, err = o.replacements(ctx, names); err != nil || options.Replace {
 			return err
 		}
 		return checkReplacements(out.Replaced)
 	}
+
 	names, err := im.Run(ctx, r)
 	if err != nil {
 		return out, err
 	}
+
 	// Finish even if the client disconnects, to avoid leaving only some of the tags set.
 	failed, err := o.tagImported(context.WithoutCancel(ctx), names, options.Replace)
 	if err != nil {
 		return out, err
 	}
+
 	listed := names[:min(len(names), imageapi.MaxListed)]
 	replaced := out.Replaced[:min(len(out.Replaced), imageapi.MaxListed)]
 	out = o.describe(o.asImported(listed)...)
@@ -86,17 +91,20 @@ func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace b
 		if name.Tag == "" {
 			continue
 		}
+
 		tags = append(tags, name)
 		if !isHosted && name.TagSubject().IsZero() { // signatures need no pin
 			pins = append(pins, name)
 		}
 	}
+
 	for some := range slices.Chunk(tags, maxTagsPerRequest) {
 		q := change{Kind: changeSetTags, Images: some, Replace: replace}
 		if _, err := o.commit(ctx, q); err != nil {
 			return nil, err
 		}
 	}
+
 	if !changesPlan {
 		return nil, nil
 	}
@@ -121,14 +129,17 @@ func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Ima
 	if !p.hasImports(image.Repository) {
 		return out, oci.ErrNotFound
 	}
+
 	removed, err := o.commit(ctx, change{Kind: changeRemoveImport, Images: []oci.Image{image}})
 	if err != nil {
 		return out, err
 	}
+
 	var failed []imageapi.Host
 	for _, name := range removed { // make hosts forget the previously pinned digest
 		failed = o.removeCached(ctx, name, nil)
 	}
+
 	out = o.describe(o.asImported(removed)...)
 	out.Failed = failed
 	return out, nil
@@ -141,16 +152,19 @@ func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Expo
 	if q.Hosted || q.Imported {
 		return x, o.exportAll(ctx, x, q)
 	}
+
 	images, p, err := o.begin(ctx, imageapi.Request{Images: q.Images, Platforms: q.Platforms}, false)
 	if err != nil {
 		return nil, err
 	}
+
 	if len(q.Platforms) > 0 {
 		x.Choose = func(index []byte) ([]oci.Digest, error) {
 			chosen, err := choosePlatforms(index, q.Platforms)
 			return append(chosen, attestationsOf(index, chosen)...), err
 		}
 	}
+
 	for _, image := range images {
 		if image.Digest.IsZero() {
 			image.Digest = p.Pins[image].Name.Digest
@@ -162,6 +176,7 @@ func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Expo
 			return nil, err
 		}
 	}
+
 	return x, nil
 }
 
@@ -173,10 +188,12 @@ func (o *Operator) exportAll(ctx context.Context, x *archive.Export, q imageapi.
 	if err := o.checkServer(); err != nil {
 		return err
 	}
+
 	content, err := o.parts.Catalog.Latest(ctx)
 	if err != nil {
 		return err
 	}
+
 	for _, image := range o.parts.Hosted.Contents(content) {
 		isWanted := q.Imported
 		if o.parts.Hosted.Hosts(image.Repository) {
@@ -185,9 +202,11 @@ func (o *Operator) exportAll(ctx context.Context, x *archive.Export, q imageapi.
 		if !isWanted {
 			continue
 		}
+
 		if err := x.AddStored(ctx, image); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }

@@ -104,6 +104,7 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 	blocks := blocksIn(v)
 	present := jobsByKeepRule(v)
 	wanted := map[string]bool{}
+
 	for name, k := range rules {
 		old := present[name]
 		d, isResolved := digests[name]
@@ -113,22 +114,26 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 		if d.IsZero() {
 			continue
 		}
+
 		w := k.warmupJob
 		w.Image = w.Image.At(d)
 		w.Kept = true
 		w.Since = old.Since
 		w.Automatic = l.parts.Hosted.Hosts(w.Image.Repository) // limit the job, since any pusher can move the tag
+
 		wanted[w.key()] = true
 		if !reflect.DeepEqual(w, old) {
 			w.Since = time.Now().UTC()
 			actions = append(actions, w.store(w.key()))
 		}
 	}
+
 	for _, w := range warmupJobsIn(v, state.WarmKeys) { // delete last, so that shared layers stay protected
 		if w.Kept && !wanted[w.key()] {
 			actions = append(actions, catalog.SetSetting{Key: w.key()})
 		}
 	}
+
 	return actions
 }
 
@@ -137,7 +142,10 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 	if q.Kind == changeKeep && settingBytes(v, state.KeepKeys) > maxPlanBytes/4 {
 		return nil, errTooManyWarmupJobs
 	}
-	rules, configured, digests := l.all(v), l.configured(), map[string]oci.Digest{}
+
+	rules := l.all(v)
+	configured := l.configured()
+	digests := map[string]oci.Digest{}
 	for _, image := range q.Images {
 		name := keepRuleOf(image)
 		_, exists := rules[name]
@@ -147,7 +155,8 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 			if image.Tag != "" {
 				w.Image = image.ByTag()
 			}
-			rules[name], digests[name] = keepRule{warmupJob: w}, image.Digest
+			rules[name] = keepRule{warmupJob: w}
+			digests[name] = image.Digest
 			actions = append(actions, w.store(state.KeepKeys+name))
 		case !exists:
 			return nil, fmt.Errorf("cannot remove %s from the list of images to keep warm: %w", name, oci.ErrNotFound)
@@ -159,6 +168,7 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 			actions = append(actions, catalog.SetSetting{Key: state.KeepKeys + name})
 		}
 	}
+
 	maps.Copy(configured, rules)
 	return append(actions, l.sync(v, configured, digests)...), nil
 }
@@ -174,9 +184,12 @@ func (l *keepRuleSet) setErrors(errs map[string]error) (before map[string]error)
 // list returns all keep rules, sorted by name. Refresh errors are included only on the leader.
 func (l *keepRuleSet) list() (list []*rolloutpb.ListHostedReply_Keep) {
 	v := l.parts.Catalog.Local()
-	rules, present := l.all(v), jobsByKeepRule(v)
+	rules := l.all(v)
+	present := jobsByKeepRule(v)
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for _, name := range slices.Sorted(maps.Keys(rules)) {
 		k := rules[name]
 		list = append(list, &rolloutpb.ListHostedReply_Keep{
@@ -188,6 +201,7 @@ func (l *keepRuleSet) list() (list []*rolloutpb.ListHostedReply_Keep) {
 			Error:      errorText(l.errs[name]),
 		})
 	}
+
 	return list
 }
 
@@ -211,15 +225,18 @@ func (o *Operator) Keep(ctx context.Context, q imageapi.Request) (out imageapi.R
 	if err != nil {
 		return out, err
 	}
+
 	hosts, err := newSelector(q.Hosts, o.members(nil))
 	if err = errors.Join(err, checkEngineOptions(q)); err != nil {
 		return out, err
 	}
+
 	for i, image := range images {
 		if images[i], err = o.resolveKeepRule(ctx, p, keepRuleName(image), oci.Digest{}); err != nil {
 			return out, err
 		}
 	}
+
 	c := change{Kind: changeKeep, Images: images, Hosts: hosts, Platforms: q.Platforms, Engine: q.Engine}
 	c.Parallel, _ = parallelLimit(q.Parallel, len(o.members(hosts.selects))) // validated by checkEngineOptions
 	return o.publish(ctx, c)
@@ -246,10 +263,12 @@ func (o *Operator) resolveKeepRule(
 	if pin, isPinned := p.Pins[name]; isPinned && !pin.Held {
 		name = pin.Name
 	}
+
 	image, err := o.resolve(ctx, name)
 	if err != nil || image.Digest == known {
 		return image, err
 	}
+
 	if _, err := o.current(ctx, image); err != nil {
 		return image, err
 	}
@@ -278,6 +297,7 @@ func (o *Operator) followKeepRules(ctx context.Context) {
 		if o.parts.Catalog.Status().Leader == o.parts.Members.Self().ID {
 			failed = o.refreshKeepRules(ctx)
 		}
+
 		before := o.keepRules.setErrors(failed)
 		for name, err := range failed {
 			if before[name] == nil && ctx.Err() == nil {
@@ -291,12 +311,16 @@ func (o *Operator) followKeepRules(ctx context.Context) {
 // refreshKeepRules resolves all keep rules and updates their warm-up jobs. It returns errors by rule name.
 func (o *Operator) refreshKeepRules(ctx context.Context) map[string]error {
 	v := o.parts.Catalog.Local()
-	rules, present := o.keepRules.all(v), jobsByKeepRule(v)
+	rules := o.keepRules.all(v)
+	present := jobsByKeepRule(v)
 	if len(rules)+len(present) == 0 {
 		return nil
 	}
+
 	p := o.follower.fresh(ctx).plan
-	digests, failed := map[string]oci.Digest{}, map[string]error{}
+	digests := map[string]oci.Digest{}
+	failed := map[string]error{}
+
 	var mu sync.Mutex
 	var g errgroup.Group
 	g.SetLimit(maxResolves)
@@ -309,6 +333,7 @@ func (o *Operator) refreshKeepRules(ctx context.Context) map[string]error {
 			if err == nil && image.Digest != present[name].Image.Digest {
 				err = o.checkUsable(ctx, image, k.warmupJob)
 			}
+
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
@@ -320,6 +345,7 @@ func (o *Operator) refreshKeepRules(ctx context.Context) map[string]error {
 		})
 	}
 	_ = g.Wait() // errors are collected in the failed map
+
 	// Ignore errors, because the next refresh retries the update, even after a leader change.
 	_ = o.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action {
 		return o.keepRules.sync(v, o.keepRules.all(v), digests)

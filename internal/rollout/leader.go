@@ -75,6 +75,7 @@ func (l *leader) apply(ctx context.Context, q change) (removed []oci.Image, _ er
 	case q.Kind == changeRenew:
 		return nil, l.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action { return renewals(v, q.Images) })
 	}
+
 	return nil, l.transact(ctx, func(v catalog.View) ([]catalog.Action, error) { return l.decide(v, q) })
 }
 
@@ -90,22 +91,26 @@ func (l *leader) decide(v catalog.View, q change) (actions []catalog.Action, _ e
 	case changeRelease:
 		return releases(v, q.Images), nil
 	}
+
 	blocks := blocksIn(v) // a block may have been added since the command began
 	for _, image := range q.Images {
 		if err := blocks.check(image.Repository, image.Digest); err != nil && q.Kind != changeUnpin {
 			return nil, err
 		}
+
 		do, err := l.decideImage(v, q, image)
 		if err != nil {
 			return nil, err
 		}
 		actions = append(actions, do...)
 	}
+
 	for _, do := range actions {
 		if err := (catalog.Command{Do: do}).Check(); err != nil {
 			return nil, err
 		}
 	}
+
 	return actions, nil
 }
 
@@ -118,6 +123,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	moved := slices.ContainsFunc(q.IfPinned, func(was oci.Image) bool {
 		return was.ByTag() == image.ByTag() && was.Digest != old.Digest
 	})
+
 	switch {
 	case q.Kind == changeUnpin && !pinned:
 		return nil, fmt.Errorf("pin of %s: %w", name, oci.ErrNotFound)
@@ -144,6 +150,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 			return nil, err
 		}
 	}
+
 	put := catalog.PutPin{Name: name, Digest: image.Digest, Until: q.expiry()}
 	actions := slices.Concat([]catalog.Action{put}, unmarkHold(v, image), recordPin(v, image, q))
 	if pinned && old.Digest != image.Digest {
@@ -184,13 +191,16 @@ func settingBytes(v catalog.View, keys string) (size int) {
 // checkPinSpace returns imageapi.ErrRefused if the plan has no space for another pin. A non-empty user indicates a
 // deployer. Deployers may fill only half of the space, so that operators can always add pins.
 func checkPinSpace(v catalog.View, user string) error {
-	size, limit := 0, maxPlanBytes
+	size := 0
+	limit := maxPlanBytes
 	if user != "" {
 		limit /= 2
 	}
+
 	for pin := range v.Pins() {
 		size += len(pin.Name) + len(pin.Digest.String())
 	}
+
 	if size > limit {
 		return fmt.Errorf("%w: too many tags are pinned", imageapi.ErrRefused)
 	}
@@ -206,6 +216,7 @@ func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, 
 		w.Engine = true
 		w.Parallel = old.Parallel
 	}
+
 	if exists && extend {
 		automatic := w.Automatic && old.Automatic
 		if old.Until.After(w.Until) {
@@ -214,6 +225,7 @@ func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, 
 		}
 		w.Automatic = automatic
 	}
+
 	limit := maxPlanBytes
 	if w.Automatic {
 		limit /= 2
@@ -221,6 +233,7 @@ func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, 
 	if settingBytes(v, state.WarmKeys) > limit {
 		return nil, errTooManyWarmupJobs
 	}
+
 	return w.store(w.key()), nil
 }
 
@@ -240,6 +253,7 @@ func (l *leader) remove(ctx context.Context, image oci.Image, isImport bool) (re
 	if err != nil {
 		return nil, err
 	}
+
 	return removed, l.forget(ctx, removed)
 }
 
@@ -278,6 +292,7 @@ func expiredSettings(v catalog.View) []string {
 			keys = append(keys, w.key())
 		}
 	}
+
 	for r, until := range runningImages(v) {
 		if expired(until) {
 			keys = append(keys, r.key())

@@ -27,18 +27,21 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 		host, _, _ := strings.Cut(address, ":")
 		return host == "localhost" || strings.HasPrefix(host, "127.") || address == o.cfg.Registry
 	}
+
 	full := text
 	if m := withShortDigest.FindStringSubmatch(text); m != nil {
 		// A placeholder digest keeps the tag from defaulting to "latest".
 		full = m[1] + "@" + oci.FromBytes(oci.SHA256, nil).String()
 		short = m[2] + m[3]
 	}
+
 	if image, err = names.Image(full); err != nil {
 		if _, digest, found := strings.Cut(full, "@"); found && len(digest) < len("sha256:123456") {
 			err = errors.New("a digest must have at least six hex digits")
 		}
 		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
 	}
+
 	if short != "" {
 		image.Digest = oci.Digest{}
 	}
@@ -51,6 +54,7 @@ func (o *Operator) parseOne(ctx context.Context, q imageapi.Request) (oci.Image,
 	if len(q.Images) != 1 {
 		return oci.Image{}, fmt.Errorf("%w: specify exactly one image", imageapi.ErrInvalid)
 	}
+
 	if text := q.Images[0]; bareDigest.MatchString(text) && q.User == "" {
 		d, err := oci.ParseDigest(text)
 		if err != nil {
@@ -59,6 +63,7 @@ func (o *Operator) parseOne(ctx context.Context, q imageapi.Request) (oci.Image,
 		}
 		return oci.Image{Digest: d}, err
 	}
+
 	images, err := o.parse(ctx, q)
 	if err != nil {
 		return oci.Image{}, err
@@ -72,6 +77,7 @@ func (o *Operator) Repositories(q imageapi.Request) (repos []oci.Repository, _ e
 	if len(q.Images) == 0 {
 		return nil, fmt.Errorf("%w: the request does not specify an image", imageapi.ErrInvalid)
 	}
+
 	for _, text := range q.Images {
 		image, _, err := o.parseName(text)
 		if err != nil {
@@ -89,10 +95,12 @@ func (o *Operator) resolveName(ctx context.Context, text string) (oci.Image, err
 	if err != nil || short == "" {
 		return image, err
 	}
+
 	known, err := o.knownDigests(ctx, image)
 	if err != nil {
 		return image, err
 	}
+
 	maps.DeleteFunc(known, func(d oci.Digest, _ bool) bool { return !strings.HasPrefix(d.Hex(), short) })
 	switch len(known) {
 	case 0:
@@ -112,6 +120,7 @@ func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.D
 	if err != nil {
 		return nil, err
 	}
+
 	known := map[oci.Digest]bool{}
 	for _, i := range listed.Images {
 		known[i.Name.Digest] = true
@@ -121,10 +130,12 @@ func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.D
 			known[b.Digest] = true
 		}
 	}
+
 	for s := range o.parts.Catalog.Local().Settings(pinHistoryKeys+image.Repository.String()+":", "") {
 		for _, pin := range parsePinHistory(s.Value) {
 			known[pin.Digest] = true
 		}
 	}
+
 	return known, nil
 }

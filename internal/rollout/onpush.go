@@ -57,6 +57,7 @@ func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user
 		if len(tags) == 0 || !rule.Match.Match(repo.Path) {
 			continue
 		}
+
 		select {
 		case o.pushes <- push{
 			Repository: repo.String(),
@@ -79,7 +80,9 @@ func (o *Operator) Run(ctx context.Context) error {
 	var limiter pushLimiter
 	var handling sync.WaitGroup
 	defer handling.Wait()
+
 	handling.Go(func() { o.followKeepRules(ctx) })
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -108,6 +111,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	if err := o.checkPushLimits(ctx, p.repo, p.Digest); err != nil {
 		return err
 	}
+
 	q := imageapi.Request{
 		Images:     []string{p.Repository + "@" + p.Digest.String()},
 		Hosts:      p.rule.Warm,
@@ -115,6 +119,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 		Extend:     true,
 	}
 	r, err := o.warm(ctx, q, true)
+
 	began, lastBusy := time.Now(), time.Now()
 	for err == nil && p.rule.Webhook != "" && r.Ready() < len(r.Hosts) {
 		if slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool { return !h.Ready && h.Error == "" }) {
@@ -125,7 +130,9 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 		}
 		r, err = o.Progress(ctx, q)
 	}
-	p.Hosts, p.Ready = len(r.Hosts), r.Ready()
+
+	p.Hosts = len(r.Hosts)
+	p.Ready = r.Ready()
 	return err
 }
 
@@ -141,6 +148,7 @@ func (o *Operator) checkPushLimits(ctx context.Context, repo oci.Repository, d o
 		if size += len(raw); size > maxPushBytes {
 			return fmt.Errorf("%w: the image's manifests exceed %d bytes", oci.ErrTooLarge, maxPushBytes)
 		}
+
 		m, err := oci.ParseManifest(mediaType, raw)
 		if err != nil {
 			return err
@@ -149,10 +157,12 @@ func (o *Operator) checkPushLimits(ctx context.Context, repo oci.Repository, d o
 			return fmt.Errorf("%w: the image has more than %d manifests and layers in total",
 				oci.ErrTooLarge, maxPushParts)
 		}
+
 		for _, child := range m.Manifests {
 			queue = append(queue, child.Digest)
 		}
 	}
+
 	return nil
 }
 
@@ -162,10 +172,12 @@ func (o *Operator) callWebhook(ctx context.Context, p push) error {
 	if p.rule.Webhook == "" {
 		return nil
 	}
+
 	body, err := json.Marshal(p)
 	if err != nil {
 		return err
 	}
+
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, webhookTimeout) // the client's timeout does not cancel a dial
@@ -173,11 +185,13 @@ func (o *Operator) callWebhook(ctx context.Context, p push) error {
 		return o.cfg.Network.Dial(ctx, network, address, nil)
 	}
 	defer transport.CloseIdleConnections()
+
 	client := &http.Client{
 		Transport:     transport,
 		Timeout:       webhookTimeout,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
+
 	_, err = backoff.Retry(ctx, func() (int, error) {
 		q, err := http.NewRequestWithContext(ctx, http.MethodPost, p.rule.Webhook, bytes.NewReader(body))
 		if err != nil {
@@ -185,6 +199,7 @@ func (o *Operator) callWebhook(ctx context.Context, p push) error {
 		}
 		q.Close = true
 		q.Header.Set("Content-Type", "application/json")
+
 		r, err := client.Do(q)
 		if err != nil {
 			return 0, err
@@ -195,6 +210,7 @@ func (o *Operator) callWebhook(ctx context.Context, p push) error {
 		}
 		return r.StatusCode, err
 	}, backoff.WithMaxTries(maxWebhookAttempts))
+
 	if failed, ok := errors.AsType[*url.Error](err); ok {
 		return fmt.Errorf("call the webhook: %w", failed.Err)
 	}

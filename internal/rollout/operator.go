@@ -54,6 +54,7 @@ func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.
 		return nil, fmt.Errorf("%w: the duration is negative or too long, or the percentage is not between 0 and 100",
 			imageapi.ErrInvalid)
 	}
+
 	for _, text := range q.Images {
 		image, err := o.resolveName(ctx, text)
 		if err != nil {
@@ -63,6 +64,7 @@ func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.
 			images = append(images, image)
 		}
 	}
+
 	return images, checkPlatforms(q.Platforms)
 }
 
@@ -73,12 +75,14 @@ func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	if i := slices.IndexFunc(images, func(i oci.Image) bool { return i.Tag == "" }); needTags && i >= 0 {
 		return nil, nil, fmt.Errorf("%w image %s: a tag is required", imageapi.ErrInvalid, images[i])
 	}
 	if err := o.checkServer(); err != nil {
 		return nil, nil, err
 	}
+
 	r := o.follower.fresh(ctx)
 	return images, r.plan, r.err
 }
@@ -112,11 +116,13 @@ func (o *Operator) resolve(ctx context.Context, image oci.Image) (oci.Image, err
 	if !image.Digest.IsZero() {
 		return image, nil
 	}
+
 	at := o.parts.Members.Self()
 	others := o.members(func(m member.Member) bool { return m.Alive() && m.Egress && m.Server })
 	if !at.Egress && len(others) > 0 {
 		at = others[0]
 	}
+
 	r, err := invoke(ctx, o.client, at, callResolve, &rolloutpb.ResolveRequest{Image: image.String()})
 	if err == nil {
 		image.Digest, err = oci.ParseDigest(r.GetDigest())
@@ -134,12 +140,14 @@ func (o *Operator) current(ctx context.Context, image oci.Image) (oci.Image, err
 	if err != nil {
 		return image, err
 	}
+
 	if err := o.parts.Images.Allow(ctx, image.Repository, image.Digest); err != nil {
 		return image, err
 	}
 	if _, _, err := o.parts.Images.Manifest(ctx, image.Repository, image.Digest); err != nil {
 		return image, err
 	}
+
 	return image, o.checkBlocked(ctx, image)
 }
 
@@ -160,6 +168,7 @@ func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, fo
 		image.Digest, err = o.parts.Images.Current(ctx, image.Repository, image.Tag)
 		return image, err
 	}
+
 	q := &rolloutpb.LastKnownRequest{Image: image.String(), ForAll: forAll}
 	var age int64
 	outcomes := invokeAll(ctx, o.client, o.members(isServer), callLastKnown, q)
@@ -170,6 +179,7 @@ func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, fo
 			image.Digest, age = d, r.reply.GetAgeNs()
 		}
 	}
+
 	if image.Digest.IsZero() {
 		return image, fmt.Errorf("look up %s in the cache: %w", image, o.notFound(failures(outcomes)))
 	}
@@ -191,7 +201,9 @@ func (o *Operator) notFound(failed []imageapi.Host) error {
 
 // describe returns a result that lists the images along with their pins and warm-up state.
 func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
-	cfg, p := o.cfg, o.follower.latest().plan
+	cfg := o.cfg
+	p := o.follower.latest().plan
+
 	named := map[oci.Image]bool{}
 	kept := map[oci.Image]bool{}
 	warmUntil := map[oci.Image]time.Time{}
@@ -202,23 +214,29 @@ func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
 			warmUntil[name] = w.Until
 		}
 	}
+
 	var out imageapi.Result
 	for _, i := range images {
-		named[i.Name.ByTag()], named[i.Name.ByDigest()] = true, true
-		i.Kind, i.Pull, i.WarmUntil = cmp.Or(i.Kind,
-			o.kindOf(i.Name)), i.Name.ByDigest().String(), warmUntil[i.Name.ByDigest()]
+		named[i.Name.ByTag()] = true
+		named[i.Name.ByDigest()] = true
+
+		i.Kind = cmp.Or(i.Kind, o.kindOf(i.Name))
+		i.Pull = i.Name.ByDigest().String()
+		i.WarmUntil = warmUntil[i.Name.ByDigest()]
 		i.Kept = kept[i.Name.ByDigest()]
 		if i.Name.Repository.Upstream != oci.DockerHub { // dockerd uses its mirror only for Docker Hub
 			i.Pull = cfg.Registry + "/" + i.Pull
 		}
 		out.Images = append(out.Images, i)
 	}
+
 	for name, pin := range p.Pins {
 		if named[name] || named[pin.Name.ByDigest()] {
 			out.Pins = append(out.Pins, pin)
 		}
 	}
 	slices.SortFunc(out.Pins, func(a, b imageapi.Pin) int { return cmp.Compare(a.Name.String(), b.Name.String()) })
+
 	return out
 }
 
@@ -245,18 +263,22 @@ func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, erro
 	if _, err := o.commit(ctx, q); err != nil {
 		return imageapi.Result{}, err
 	}
+
 	changed := time.Now()
 	synced := invokeAll(ctx, o.client, o.members(nil), callSync, &rolloutpb.SyncRequest{Images: oci.Strings(q.Images)})
 	failed := failures(synced)
 	if len(failed) > 0 {
 		_ = sleep.For(ctx, planTTL-time.Since(changed))
 	}
+
 	out := o.describe(withNames(q.Images)...)
-	out.Failed, out.Engines = failed, engines(synced)
+	out.Failed = failed
+	out.Engines = engines(synced)
 	for i, image := range out.Images {
 		out.Images[i].Private = o.parts.Images.NeedsCredentials(ctx, image.Name)
 		out.Images[i].Bearer = o.cfg.Bearer && image.Name.Repository.Upstream == o.cfg.Names.Default
 	}
+
 	return out, nil
 }
 
@@ -269,6 +291,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 		return imageapi.Result{}, err
 	}
 	defer o.startRenewing(ctx, images, q.IfPinned)()
+
 	for i, image := range images {
 		if image, err = o.served(ctx, p, image, true); err == nil || errors.Is(err, oci.ErrNotFound) {
 			images[i], err = o.current(ctx, image)
@@ -277,6 +300,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 			return imageapi.Result{}, err
 		}
 	}
+
 	return o.publish(ctx,
 		change{Kind: changePin, Images: images, Duration: seconds(q.TTLSeconds), IfPinned: q.IfPinned, User: q.User})
 }

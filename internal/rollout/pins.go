@@ -60,7 +60,8 @@ func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 // Pinned implements mirror.Pins. It returns the digest to which a tag is pinned, if any. It may wait up to
 // Config.PlanTimeout for the leader to respond. A new node that has no plan yet may wait up to timing.FirstPlanWait.
 func (p *Pins) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
-	name, arrived := oci.Image{Repository: repo, Tag: tag}, cmp.Or(auth.CallerOf(ctx).Arrived, time.Now())
+	name := oci.Image{Repository: repo, Tag: tag}
+	arrived := cmp.Or(auth.CallerOf(ctx).Arrived, time.Now())
 	if p.follower.lacksPlan() && p.deps.Joined(ctx) == nil && p.isPlanAnnounced() {
 		p.follower.awaitFirstPlan(ctx, arrived)
 	}
@@ -118,6 +119,7 @@ func (p *Pins) CheckPush(action catalog.Action) error {
 	hosted := func(path string) oci.Repository {
 		return oci.Repository{Upstream: p.follower.cfg.Names.HostedPrefix, Path: path}
 	}
+
 	switch do := action.(type) {
 	case catalog.PutManifest:
 		return blocks.check(hosted(do.Repository), append([]oci.Digest{do.Descriptor.Digest}, do.Blobs...)...)
@@ -178,10 +180,12 @@ func (p *Pins) PullFailed(repo oci.Repository, d oci.Digest, err error) {
 	if isUnauthorized || isDenied {
 		return
 	}
+
 	for _, pin := range p.follower.latest().plan.Pins {
 		if pin.Name.Repository != repo || !p.isPartOf(pin.Name.Digest, d) {
 			continue
 		}
+
 		p.logger.Error("pull of a pinned image failed", slog.String("image", pin.Name.String()), slog.Any("error", err))
 		p.mu.Lock()
 		p.failures[pin.Name] = time.Now()
@@ -196,8 +200,10 @@ func (p *Pins) alarms() (alarms []string) {
 	if r.err != nil && !r.began.IsZero() && len(r.plan.Pins) > 0 {
 		alarms = append(alarms, "pins may be out of date: "+r.err.Error())
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	for name, at := range p.failures {
 		if time.Since(at) > alarmTTL || r.plan.Pins[name.ByTag()].Name != name {
 			delete(p.failures, name)
@@ -207,5 +213,6 @@ func (p *Pins) alarms() (alarms []string) {
 			"so the engine may have pulled a different version directly from the upstream",
 			imageapi.ShortDigest(name), at.UTC().Format("15:04 UTC")))
 	}
+
 	return alarms
 }

@@ -82,12 +82,15 @@ func warmupJobsIn(v catalog.View, keys string) (jobs []warmupJob) {
 // parsePlan decodes the catalog's plan. It skips entries that it cannot read.
 func parsePlan(from catalog.Plan) *imagePlan {
 	p := &imagePlan{Hash: from.Hash, Pins: map[oci.Image]imageapi.Pin{}}
-	p.Imports, p.Blocks = from.Imports, parseBlocks(from.Blocks)
+	p.Imports = from.Imports
+	p.Blocks = parseBlocks(from.Blocks)
+
 	for _, pin := range from.Pins {
 		if name, err := oci.ParseImage(pin.Name); err == nil {
 			p.Pins[name] = imageapi.Pin{Name: name.At(pin.Digest), Until: pin.Until}
 		}
 	}
+
 	for _, s := range from.Warms {
 		var w warmupJob
 		if json.Unmarshal(s.Value, &w) != nil {
@@ -100,6 +103,7 @@ func parsePlan(from catalog.Plan) *imagePlan {
 			p.Pins[w.Image.ByTag()] = pin
 		}
 	}
+
 	return p
 }
 
@@ -127,7 +131,8 @@ func (p *imagePlan) pinnedImages() map[oci.Image]bool {
 // short digest to true if the host runs an earlier version, and to false if it runs only the pinned version. A pin is
 // omitted if the host runs neither.
 func (p *imagePlan) versionsIn(running map[oci.Image]int) map[string]bool {
-	versions, pinned := map[string]bool{}, p.pinnedImages()
+	versions := map[string]bool{}
+	pinned := p.pinnedImages()
 	for tag, pin := range p.Pins {
 		runsEarlier := slices.ContainsFunc(p.Earlier[tag], func(d oci.Digest) bool {
 			earlier := tag.At(d).ByDigest()
@@ -154,6 +159,7 @@ func (p *imagePlan) withoutExpired() *imagePlan {
 	if len(rest.Pins) == len(p.Pins) && len(rest.WarmupJobs) == len(p.WarmupJobs) {
 		return p
 	}
+
 	rest.Imports = p.Imports
 	rest.Blocks = p.Blocks
 	rest.Earlier = p.Earlier

@@ -34,15 +34,18 @@ type pendingPush struct {
 func (l *pushLimiter) do(ctx context.Context, repo oci.Repository, handle func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	p := &pendingPush{repo: repo, slots: make(chan struct{}, parallelPushes), cancel: cancel}
 	l.add(p)
 	defer l.remove(p)
+
 	select {
 	case p.slots <- struct{}{}:
 		defer func() { <-p.slots }()
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+
 	err := handle(ctx)
 	if err != nil && ctx.Err() != nil {
 		return context.Cause(ctx)
@@ -55,6 +58,7 @@ func (l *pushLimiter) do(ctx context.Context, repo oci.Repository, handle func(c
 func (l *pushLimiter) add(p *pendingPush) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	counts := map[oci.Repository]int{p.repo: 1}
 	for _, other := range l.pending {
 		counts[other.repo]++
@@ -62,6 +66,7 @@ func (l *pushLimiter) add(p *pendingPush) {
 			p.slots = other.slots
 		}
 	}
+
 	l.pending = append(l.pending, p)
 	if len(l.pending) > maxPushes {
 		dropped := slices.MaxFunc(l.pending, func(a, b *pendingPush) int { return counts[a.repo] - counts[b.repo] })

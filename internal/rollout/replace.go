@@ -18,16 +18,19 @@ func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found [
 	if err != nil {
 		return nil, err
 	}
+
 	cached := map[oci.Image]oci.Digest{}
 	for _, r := range invokeAll(ctx, o.client, o.members(isServer), callListTagged, &rolloutpb.ListRequest{}) {
 		for _, i := range decodeImages(r.member.ID, r.reply.GetImages()) {
 			cached[i.Name.ByTag()] = i.Name.Digest
 		}
 	}
+
 	for _, name := range names {
 		if name.Tag == "" {
 			continue
 		}
+
 		r := imageapi.Replacement{Name: name, Kind: o.kindOf(name), Old: cached[name.ByTag()]}
 		if stored, ok := v.Tag(parts.Hosted.StorageOf(name.Repository).Path, name.Tag); ok {
 			r.Old = stored.Digest
@@ -35,6 +38,7 @@ func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found [
 				r.Kind = imageapi.Imported
 			}
 		}
+
 		pin, isPinned := v.Pin(name.ByTag().String())
 		if isPinned && pin.Digest != name.Digest {
 			r.Old = pin.Digest
@@ -42,10 +46,12 @@ func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found [
 		} else if isPinned && r.Kind != imageapi.Hosted { // already pinned to this digest
 			continue
 		}
+
 		if !r.Old.IsZero() && r.Old != name.Digest {
 			found = append(found, r)
 		}
 	}
+
 	return found, nil
 }
 
@@ -61,6 +67,7 @@ func checkReplacements(all []imageapi.Replacement) error {
 	if !isProtected {
 		return nil
 	}
+
 	const maxNamed = 100
 	if len(texts) > maxNamed {
 		texts = append(texts[:maxNamed], fmt.Sprintf("and %d more", len(texts)-maxNamed))

@@ -47,7 +47,9 @@ func runningImages(v catalog.View) map[runningImage]time.Time {
 // renewRunning returns the actions that record images as running on a platform. It skips records that were renewed
 // within reportInterval, and adds no new records once there are maxRunning.
 func renewRunning(v catalog.View, images []oci.Image, platform string) (actions []catalog.Action) {
-	all, until := runningImages(v), time.Now().Add(runningTTL)
+	all := runningImages(v)
+	until := time.Now().Add(runningTTL)
+
 	for _, image := range images {
 		r := runningImage{image.ByDigest(), platform}
 		old, exists := all[r]

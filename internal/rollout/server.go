@@ -43,6 +43,7 @@ func (s *Service) Register(registrar grpc.ServiceRegistrar) {
 			return reply, toStatus(err)
 		}
 	}
+
 	registrar.RegisterService(&service, s.server)
 }
 
@@ -75,10 +76,12 @@ func (s *server) Progress(ctx context.Context, q *rolloutpb.HostRequest) (*rollo
 	if err != nil {
 		return nil, err
 	}
+
 	tasks, err := s.warmer.tasksOf(ctx, images, q.GetPlatforms())
 	if err != nil {
 		return nil, err
 	}
+
 	r := s.withEngine(s.warmer.progress(tasks...), images)
 	r.Ready = r.Ready && !slices.ContainsFunc(tasks, s.warmer.awaitsAttestations)
 	if q.GetEngine() {
@@ -125,10 +128,12 @@ func (s *server) ListStored(ctx context.Context, q *rolloutpb.ListRequest) (*rol
 	if err != nil {
 		return nil, err
 	}
+
 	images, err := s.cache.list(ctx, image)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &rolloutpb.ListStoredReply{Images: encodeImages(filter{image, digests}.apply(images))}
 	if q.GetImage() != "" {
 		r.Engine = s.dispatcher.describeEngine(image)
@@ -145,10 +150,12 @@ func (s *server) Watch(_ context.Context, q *rolloutpb.WatchRequest) (*rolloutpb
 	if len(q.GetDigests()) > maxWatched {
 		return nil, imageapi.ErrInvalid
 	}
+
 	image, digests, err := decodeImageRequest(q, oci.ParseImage)
 	if err != nil {
 		return nil, err
 	}
+
 	r := s.cache.watch(image, digests)
 	r.Engine = s.dispatcher.describeEngine(image)
 	return r, nil
@@ -161,6 +168,7 @@ func (s *server) RemoveCached(
 	if err != nil {
 		return nil, err
 	}
+
 	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil { // drop stale jobs that would refetch the image
 		return nil, err
 	}
@@ -182,6 +190,7 @@ func (s *server) ListHosted(ctx context.Context, q *rolloutpb.ListRequest) (*rol
 	if err != nil {
 		return nil, err
 	}
+
 	images, err := s.parts.Hosted.Images(ctx)
 	r := &rolloutpb.ListHostedReply{Images: encodeImages(filter{image, digests}.apply(images))}
 	if q.GetImage() == "" && len(digests) == 0 {
@@ -196,7 +205,8 @@ func (s *server) Retain(ctx context.Context, q *rolloutpb.RetainRequest) (*rollo
 }
 
 func (s *server) Slot(ctx context.Context, q *rolloutpb.SlotRequest) (*rolloutpb.SlotReply, error) {
-	r, node := &rolloutpb.SlotReply{}, callerID(ctx, q.GetNode())
+	r := &rolloutpb.SlotReply{}
+	node := callerID(ctx, q.GetNode())
 	switch q.GetAction() {
 	case rolloutpb.SlotRequest_ACTION_ACQUIRE:
 		r.Acquired = s.slots.acquire(ctx, node, int(q.GetLimit()))
@@ -212,10 +222,12 @@ func (s *server) Running(ctx context.Context, q *rolloutpb.RunningRequest) (*rol
 	if len(q.GetImages()) > maxReported || checkPlatforms([]string{q.GetPlatform()}) != nil {
 		return nil, imageapi.ErrInvalid
 	}
+
 	images, err := parseAll(q.GetImages(), oci.ParseImage)
 	if err != nil {
 		return nil, err
 	}
+
 	// Avoid a Raft write in the common case where another host has already reported the same images.
 	return &rolloutpb.RunningReply{}, s.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action {
 		return renewRunning(v, images, q.GetPlatform())

@@ -45,8 +45,10 @@ type Service struct {
 // New returns a Service. It immediately protects the images in the saved plan from eviction. Call Run to keep the plan
 // up to date.
 func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
-	e, f := &env{cfg: cfg, parts: parts, log: log}, pins.follower
+	e := &env{cfg: cfg, parts: parts, log: log}
+	f := pins.follower
 	s := &Service{env: e, Pins: pins, Warmer: newWarmer(e, pins), follower: f, keepRules: &keepRuleSet{env: e}}
+
 	s.Dispatcher = &Dispatcher{
 		env:      e,
 		follower: f,
@@ -54,6 +56,7 @@ func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
 		grantKey: []byte(rand.Text()),
 		changed:  s.Warmer.changed,
 	}
+
 	s.leader = &leader{env: e, keepRules: s.keepRules}
 	s.server = &server{
 		env:        e,
@@ -64,6 +67,7 @@ func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
 		slots:      newSlots(),
 		cache:      &cache{env: e, warmer: s.Warmer, walks: make(chan struct{}, 1)},
 	}
+
 	s.client = &client{env: e, follower: f, local: s.server}
 	return s
 }
@@ -72,10 +76,12 @@ func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
 func (s *Service) Run(ctx context.Context) error {
 	var work sync.WaitGroup
 	defer work.Wait()
+
 	pulls := &scheduler{env: s.env, dispatcher: s.Dispatcher, client: s.client}
 	work.Go(func() { s.follower.run(ctx, s.planChanged) })
 	work.Go(func() { pulls.run(ctx) })
 	work.Go(func() { s.reportRunning(ctx) })
+
 	for {
 		next := s.cfg.PollInterval
 		if r := s.follower.since(ctx, time.Now().Add(-s.maxPlanAge())); !r.succeeded() {
@@ -84,15 +90,18 @@ func (s *Service) Run(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return nil
 		}
+
 		if err := s.parts.Store.UnlessDiskHangs(s.follower.save); err != nil {
 			s.log.Warn("cannot save pins to disk, keeping them in memory only", slog.Any("error", err))
 		}
+
 		for _, t := range s.Warmer.update() {
 			if t.start() {
 				work.Go(func() { s.Warmer.runTask(ctx, t) })
 			}
 		}
 		s.leader.deleteExpired(ctx)
+
 		select {
 		case <-ctx.Done():
 		case <-s.Warmer.wake:
@@ -118,12 +127,14 @@ func (s *Service) planChanged(old, now *imagePlan) {
 			s.parts.Images.ExpireTag(w.Image, w.Since)
 		}
 	}
+
 	for name, pin := range old.Pins {
 		if _, isPinned := now.Pins[name]; !isPinned && !pin.Held {
 			s.log.Warn("pin expired or was removed, so the tag may now resolve to a different digest",
 				slog.String("image", pin.Name.String()))
 		}
 	}
+
 	for name, pin := range now.Pins {
 		isNew := old.Pins[name].Name != pin.Name || old.Pins[name].Held
 		if isNew && !pin.Held { // skip holds, because the deployment may still fail
@@ -148,6 +159,7 @@ func (s *Service) MembersChanged() {
 			alive++
 		}
 	}
+
 	if before := s.alive.Swap(alive); alive > before {
 		s.follower.restartGrace()
 	} else if alive < before && s.parts.Members.Self().Server {
@@ -175,16 +187,19 @@ func (s *Service) reportRunning(ctx context.Context) {
 		}
 		return images
 	}
+
 	for ctx.Err() == nil {
 		var images []oci.Image
 		if !s.Dispatcher.changed.await(ctx, reportInterval, func() bool { images = due(); return len(images) > 0 }) {
 			continue
 		}
+
 		q := &rolloutpb.RunningRequest{Images: oci.Strings(images), Platform: s.cfg.Platform}
 		if _, err := invokeLeader(ctx, s.client, callRunning, q); err != nil {
 			_ = sleep.For(ctx, s.cfg.PollInterval)
 			continue
 		}
+
 		maps.DeleteFunc(reported, func(_ oci.Image, at time.Time) bool { return time.Since(at) > reportInterval })
 		for _, image := range images {
 			reported[image] = time.Now()

@@ -26,6 +26,7 @@ func (s *signal) broadcast() {
 func (s *signal) await(ctx context.Context, timeout time.Duration, isDone func() bool) bool {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	for {
 		s.mu.Lock()
 		next := s.next
@@ -33,6 +34,7 @@ func (s *signal) await(ctx context.Context, timeout time.Duration, isDone func()
 		if isDone() {
 			return true
 		}
+
 		select {
 		case <-next:
 		case <-ctx.Done():

@@ -42,10 +42,12 @@ func (s *slots) acquire(ctx context.Context, node string, limit int) bool {
 	return s.released.await(ctx, slotWait, func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
+
 		maps.DeleteFunc(s.until, func(holder string, until time.Time) bool { return holder == node || expired(until) })
 		if len(s.until) >= limit {
 			return false
 		}
+
 		s.until[node] = time.Now().Add(slotLease)
 		return true
 	})
@@ -91,17 +93,20 @@ func (s *scheduler) run(ctx context.Context) {
 				return w.Image == image && w.Since.Equal(r.since)
 			})
 		})
+
 		i := slices.IndexFunc(missing, func(w warmupJob) bool { return !time.Now().Before(retries[w.Image].at) })
 		if i >= 0 {
 			next = missing[i]
 		}
 		return i >= 0
 	}
+
 	for ctx.Err() == nil {
 		wait := time.Hour
 		if len(retries) > 0 {
 			wait = time.Second
 		}
+
 		if s.dispatcher.changed.await(ctx, wait, isAnyDue) {
 			s.pull(ctx, next)
 			delay := min(max(time.Second, 2*retries[next.Image].delay), s.cfg.PollInterval)
@@ -119,6 +124,7 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 			return m.Image.ByDigest() == image
 		})
 	}
+
 	if w.Parallel > 0 {
 		release, err := s.acquireSlot(ctx, w.Parallel, isOver)
 		if err != nil {
@@ -128,8 +134,10 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 		}
 		defer release()
 	}
+
 	s.dispatcher.setPulling(image)
 	defer s.dispatcher.setPulling(oci.Image{})
+
 	for ctx.Err() == nil && !s.dispatcher.changed.await(ctx, pullErrorGrace, isOver) {
 		if s.dispatcher.lastReport().Images[image].Error != "" {
 			return
@@ -146,6 +154,7 @@ func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func(
 		r, err := invokeLeader(ctx, s.client, callSlot, q)
 		return r.GetAcquired(), err
 	}
+
 	for acquired := false; !acquired; {
 		if isUnneeded() {
 			return nil, errors.New("this host no longer needs to wait for its turn to unpack the image")
@@ -154,6 +163,7 @@ func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func(
 			return nil, err
 		}
 	}
+
 	// Ignore errors from renewing or releasing the slot. Their effect lasts for at most one lease period.
 	holding, stop := context.WithCancel(ctx)
 	var renewals sync.WaitGroup
@@ -162,6 +172,7 @@ func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func(
 			_, _ = request(holding, rolloutpb.SlotRequest_ACTION_RENEW)
 		}
 	})
+
 	return func() {
 		stop()
 		renewals.Wait()

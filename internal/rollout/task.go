@@ -91,6 +91,7 @@ func (wr *Warmer) runTask(ctx context.Context, t *task) {
 	if t.target.running || t.target.attestations { // retry less often, as the content may never be available
 		retry.MaxInterval *= 60
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	var work sync.WaitGroup
 	work.Go(func() {
@@ -100,6 +101,7 @@ func (wr *Warmer) runTask(ctx context.Context, t *task) {
 				delay = wr.cfg.PollInterval
 				retry.Reset()
 			}
+
 			select {
 			case <-ctx.Done():
 			case <-t.retry:
@@ -107,6 +109,7 @@ func (wr *Warmer) runTask(ctx context.Context, t *task) {
 			}
 		}
 	})
+
 	select {
 	case <-ctx.Done():
 	case <-t.removed:
@@ -122,6 +125,7 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	if t.target.attestations {
 		fetch = wr.fetchAttestations
 	}
+
 	err := fetch(ctx, t)
 	if ctx.Err() != nil {
 		return false
@@ -130,8 +134,13 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 		wr.log.Warn("cannot fetch an image, retrying", slog.String("image", t.target.image.String()),
 			slog.Bool("attestations", t.target.attestations), slog.Any("error", err))
 	}
+
 	// Release the reserved space after a failure, because a layer may never become available.
-	t.update(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err })
+	t.update(func(s *taskState) {
+		s.done = err == nil
+		s.reserved = s.reserved && err == nil
+		s.err = err
+	})
 	wr.changed.broadcast()
 	return err == nil
 }
@@ -152,6 +161,7 @@ func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	if c.attested {
 		chans.Notify(wr.wake) // trigger creation of the attestations task
 	}
+
 	if !t.target.layers {
 		return nil
 	}
@@ -180,10 +190,12 @@ func (wr *Warmer) fetchManifests(ctx context.Context, g target) (content, error)
 	if err := wr.allow(ctx, g); err != nil {
 		return content{}, err
 	}
+
 	c, err := readContent(wr.fetchedManifests(ctx, repo), g.image.Digest, g.platformList())
 	if g.pinned && errors.Is(err, errNoPlatform) {
 		err = nil
 	}
+
 	if err == nil && g.layers {
 		err = wr.correctSizes(ctx, repo, c)
 	}
@@ -200,6 +212,7 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error 
 	if config.Digest.IsZero() || c.sizes[config.Digest] > oci.MaxManifestBytes {
 		return nil
 	}
+
 	if err := wr.fetchBlob(ctx, g.image.Repository, config); err != nil {
 		return err
 	}
@@ -207,6 +220,7 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error 
 	if err != nil {
 		return fmt.Errorf("read the image's configuration: %v", err) //nolint:errorlint // "not found" here is not final
 	}
+
 	return checkConfigPlatform(raw, g.platformList())
 }
 
@@ -217,6 +231,7 @@ func (wr *Warmer) allow(ctx context.Context, g target) error {
 	images := wr.parts.Images
 	repo := g.image.Repository
 	d := g.image.Digest
+
 	if !g.running {
 		return images.Allow(ctx, repo, d)
 	}
@@ -255,11 +270,13 @@ func (wr *Warmer) checkStored(d oci.Digest) error {
 func (wr *Warmer) reserve(t *task, c content) (err error) {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
+
 	automatic := !t.target.pinned && wr.follower.latest().plan.isAutomatic(t.target.image) // includes running images
 	capacity := wr.parts.Store.Capacity()
 	if automatic {
 		capacity /= 2
 	}
+
 	if t.target.layers {
 		err = wr.checkSpace(c.sizes, capacity)
 	}
@@ -269,7 +286,11 @@ func (wr *Warmer) reserve(t *task, c content) (err error) {
 	if err != nil && automatic {
 		c = content{} // don't protect the layers, even if clients pull them later
 	}
-	t.update(func(s *taskState) { s.content, s.reserved = c, t.target.layers && err == nil })
+
+	t.update(func(s *taskState) {
+		s.content = c
+		s.reserved = t.target.layers && err == nil
+	})
 	wr.protect()
 	return err
 }
@@ -280,24 +301,29 @@ func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
 	if wr.cfg.MaxKept == 0 {
 		return nil
 	}
+
 	kept := map[oci.Digest]int64{}
 	for _, t := range wr.currentTasks() {
 		if s := t.state(); t.target.isKept() && s.reserved {
 			maps.Copy(kept, s.content.sizes)
 		}
 	}
-	free, missing := wr.cfg.MaxKept-wr.parts.Store.Usage().HostedBytes, int64(0)
+
+	free := wr.cfg.MaxKept - wr.parts.Store.Usage().HostedBytes
+	missing := int64(0)
 	if g.running {
 		free /= 2
 	}
 	for _, size := range kept {
 		free -= size
 	}
+
 	for d, size := range wanted {
 		if _, isKept := kept[d]; !isKept {
 			missing += size
 		}
 	}
+
 	return checkFits(missing, free, "the hosted.max_size limit leaves only %s for images that are pinned or in use")
 }
 
@@ -313,7 +339,9 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 			}
 		}
 	}
-	missing, free := int64(0), capacity
+
+	missing := int64(0)
+	free := capacity
 	for d, size := range sizes {
 		info, err := wr.parts.Store.Stat(d)
 		if _, isWanted := wanted[d]; isWanted && err != nil {
@@ -324,6 +352,7 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 			free -= info.Size // use the actual size; the manifest is untrusted
 		}
 	}
+
 	return checkFits(missing, free,
 		"the cache has only %s left after counting pinned and warm images (see cache.max_size and cache.min_free)")
 }
@@ -350,11 +379,13 @@ func (wr *Warmer) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []o
 		case <-untilError.Done():
 			return cmp.Or(g.Wait(), context.Cause(ctx))
 		}
+
 		g.Go(func() error {
 			defer func() { <-wr.fetches }()
 			return wr.fetchBlob(ctx, repo, blob)
 		})
 	}
+
 	return g.Wait()
 }
 
@@ -381,13 +412,16 @@ func isFinal(err error) bool { return errors.Is(err, errNoLayer) || errors.Is(er
 
 // progress returns the combined download progress of the given tasks, based on what is currently on disk.
 func (wr *Warmer) progress(tasks ...*task) *rolloutpb.HostReply {
-	h, sizes := &rolloutpb.HostReply{Ready: true}, map[oci.Digest]int64{}
+	h := &rolloutpb.HostReply{Ready: true}
+	sizes := map[oci.Digest]int64{}
 	for _, t := range tasks {
 		s := t.state()
 		h.Ready = h.Ready && s.done
 		if s.err != nil && !h.Final {
-			h.Error, h.Final = errorText(s.err), isFinal(s.err)
+			h.Error = errorText(s.err)
+			h.Final = isFinal(s.err)
 		}
+
 		maps.Copy(sizes, s.content.sizes)
 		for _, blob := range s.content.blobs {
 			if !t.target.layers {
@@ -395,12 +429,15 @@ func (wr *Warmer) progress(tasks ...*task) *rolloutpb.HostReply {
 			}
 		}
 	}
+
 	for d, size := range sizes {
 		h.Total += size
 		if _, err := wr.parts.Store.Stat(d); err != nil {
-			h.Ready, size = false, min(size, wr.parts.Store.ReceivedBytes(d))
+			h.Ready = false
+			size = min(size, wr.parts.Store.ReceivedBytes(d))
 		}
 		h.Bytes += size
 	}
+
 	return h
 }

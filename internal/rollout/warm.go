@@ -27,6 +27,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	if err != nil {
 		return out, err
 	}
+
 	hosts, err := newSelector(q.Hosts, o.members(nil))
 	if err != nil {
 		return out, err
@@ -34,6 +35,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	if err := checkWarmupOptions(q); err != nil {
 		return out, err
 	}
+
 	images := make([]oci.Image, len(requested))
 	for i := range requested {
 		if pin, isPinned := p.Pins[requested[i]]; isPinned && q.FollowPins && !pin.Held {
@@ -43,6 +45,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 			return out, err
 		}
 	}
+
 	checked := o.invokeHosts(ctx, hosts, callCheck, images, q.Platforms, q.Engine)
 	// Assume that unresponsive hosts can store the images. They will either recover soon or be declared dead by gossip.
 	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool {
@@ -51,21 +54,25 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	if !imageapi.Enough(able, len(checked.Hosts), q.MinHostsPercent) {
 		return checked, nil
 	}
+
 	if q.Hold {
 		defer func() {
 			if err != nil || ctx.Err() != nil { // the caller will get no result, so release the holds here
 				_ = o.release(context.WithoutCancel(ctx), images)
 			}
 		}()
+
 		var held []oci.Image
 		if held, err = o.oldDigests(ctx, p, images); err != nil {
 			return out, err
 		}
+
 		defer o.startRenewing(ctx, images, held)()
 		if err := o.hold(ctx, held, q.User); err != nil {
 			return out, err
 		}
 	}
+
 	jobs := slices.Clone(images)
 	for i := range jobs {
 		// Hosts record a job's digest as the latest value of its tag. Drop the tag if the digest did not come from the
@@ -74,6 +81,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 			jobs[i].Tag = ""
 		}
 	}
+
 	c := change{
 		Kind:      changeWarm,
 		Images:    jobs,
@@ -88,6 +96,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	if _, err := o.publish(ctx, c); err != nil {
 		return out, err
 	}
+
 	out = o.describe(withNames(images)...)
 	out.Started = true
 	out.Hosts = checked.Hosts
@@ -121,15 +130,18 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 		return out, err
 	}
 	defer o.startRenewing(ctx, images, q.IfPinned)()
+
 	wanted := warmupJob{Image: images[0], Hosts: selector{Text: q.Hosts}, Platforms: q.Platforms}
 	if share, _ := parseShare(q.Hosts); share == 1 {
 		wanted.Hosts.Text = allHosts
 	}
+
 	for _, w := range o.follower.latest().plan.WarmupJobs {
 		if w.Image.Digest == wanted.Image.Digest && w.key() == wanted.key() {
 			return o.invokeHosts(ctx, w.Hosts, callProgress, images, q.Platforms, q.Engine), nil
 		}
 	}
+
 	return out, fmt.Errorf("look up %s in the list of warm images: %w", images[0], oci.ErrNotFound)
 }
 
@@ -146,8 +158,10 @@ func (o *Operator) invokeHosts(
 	q := &rolloutpb.HostRequest{Images: oci.Strings(images), Platforms: platforms, Engine: engine}
 	outcomes := invokeAll(ctx, o.client, o.members(hosts.selects), c, q)
 	out.Engines = engines(outcomes)
+
 	for _, r := range outcomes {
-		h, isOptional := decodeHost(r), errors.Is(r.err, errGone)
+		h := decodeHost(r)
+		isOptional := errors.Is(r.err, errGone)
 		if engine && r.err == nil && r.reply.GetEngine().GetName() == "" {
 			h.Ready = false
 			h.Error = "p2pengine is not connected"
@@ -158,11 +172,13 @@ func (o *Operator) invokeHosts(
 					"or set p2pengine.enabled in the Helm chart"
 			}
 		}
+
 		if isOptional && !hosts.selectsByName(r.member) {
 			out.Failed = append(out.Failed, h)
 		} else {
 			out.Hosts = append(out.Hosts, h)
 		}
 	}
+
 	return out
 }

@@ -61,11 +61,13 @@ func (wr *Warmer) targets(p *imagePlan, self member.Member) map[target]bool {
 	for _, pin := range p.Pins {
 		targets[wr.pinTarget(pin.Name)] = true
 	}
+
 	if self.Server {
 		for _, g := range wr.serverTargets(p, self) {
 			targets[g] = true
 		}
 	}
+
 	return targets
 }
 
@@ -82,11 +84,13 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 			platforms[r.platform] = true
 		}
 	}
+
 	for _, pin := range p.Pins {
 		for platform := range platforms {
 			all = append(all, target{image: pin.Name.ByDigest(), platforms: platform, pinned: true})
 		}
 	}
+
 	all = slices.DeleteFunc(all, func(g target) bool { // hosted and imported blobs are already replicated
 		_, isImported := v.Manifest(wr.parts.Hosted.StorageOf(g.image.Repository).Path, g.image.Digest)
 		return isImported || wr.parts.Hosted.Hosts(g.image.Repository)
@@ -101,12 +105,14 @@ func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
 			servers = append(servers, m.ID)
 		}
 	}
+
 	for _, g := range all {
 		if slices.Contains(keepers(g.image.Digest, servers, wr.cfg.Copies), self.ID) {
 			g.layers = true
 			all = append(all, g)
 		}
 	}
+
 	return all
 }
 
@@ -134,32 +140,39 @@ func (wr *Warmer) pinTarget(image oci.Image) target {
 func (wr *Warmer) update() map[target]*task {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
-	old, tasks := wr.currentTasks(), map[target]*task{}
+
+	old := wr.currentTasks()
+	tasks := map[target]*task{}
 	add := func(g target) {
 		if tasks[g] = old[g]; tasks[g] == nil {
 			tasks[g] = newTask(g, wr.storedPart(g))
 			chans.Notify(wr.wake)
 		}
 	}
+
 	for g := range wr.targets(wr.follower.latest().plan, wr.parts.Members.Self()) {
 		add(g)
 		if tasks[g].state().content.attested {
 			add(g.forAttestations())
 		}
 	}
+
 	for g, t := range old {
 		if tasks[g] == nil {
 			close(t.removed)
 		}
 	}
+
 	wr.mu.Lock()
 	wr.tasks = tasks
 	wr.mu.Unlock()
+
 	var images []oci.Image
 	for g := range tasks {
 		images = append(images, g.image)
 	}
 	wr.pins.setKept(images)
+
 	wr.protect()
 	wr.changed.broadcast()
 	return tasks
@@ -167,7 +180,8 @@ func (wr *Warmer) update() map[target]*task {
 
 // storedPart lists g's manifests and blobs, using only the manifests that are stored locally.
 func (wr *Warmer) storedPart(g target) content {
-	read, roots := wr.parts.Store.Manifest, []oci.Digest{g.image.Digest}
+	read := wr.parts.Store.Manifest
+	roots := []oci.Digest{g.image.Digest}
 	if g.attestations {
 		roots, _ = findAttestations(read, g)
 	}
@@ -201,10 +215,12 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 		if err != nil {
 			return err
 		}
+
 		maps.Copy(sizes, c.sizes)
 		wr.retryNow(g)
 		wr.retryNow(g.forAttestations())
 	}
+
 	return wr.checkSpace(sizes, wr.parts.Store.Capacity())
 }
 
@@ -231,6 +247,7 @@ func (wr *Warmer) tasksOf(ctx context.Context, images []oci.Image, platforms []s
 		}
 		tasks = append(tasks, t)
 	}
+
 	return tasks, nil
 }
 
@@ -268,6 +285,7 @@ func (wr *Warmer) ImagesWithoutSpace() []imageapi.ImageWithoutSpace {
 			})
 		}
 	}
+
 	slices.SortFunc(images, func(a, b imageapi.ImageWithoutSpace) int {
 		return cmp.Compare(fmt.Sprint(!a.Pinned, a), fmt.Sprint(!b.Pinned, b))
 	})
@@ -283,10 +301,12 @@ func (wr *Warmer) FetchAlarms() (alarms []string) {
 		if err == nil || g.attestations {
 			continue
 		}
+
 		if g.pinned && !errors.Is(err, errNoSpace) { // ImagesWithoutSpace reports errNoSpace
 			alarms = append(alarms,
 				fmt.Sprintf("the pinned image %s cannot be fetched or stored", imageapi.ShortDigest(g.image)))
 		}
+
 		staysWarm := !g.pinned && !g.running && p.staysWarm(g.image)
 		if staysWarm && !errors.Is(err, errNoPlatform) { // the image may be meant for other platforms
 			alarms = append(alarms,
@@ -294,6 +314,7 @@ func (wr *Warmer) FetchAlarms() (alarms []string) {
 					imageapi.ShortDigest(g.image)))
 		}
 	}
+
 	slices.Sort(alarms)
 	return slices.Compact(alarms)
 }

@@ -18,7 +18,9 @@ const maxWatched = 1024
 // Layers returns an image's layers for every platform whose manifest is stored in the farm. It does not query the
 // upstream. It returns oci.ErrTooLarge if the image has more than maxWatched blobs.
 func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error) {
-	parts, s := o.parts, imageapi.Swarm{Image: image}
+	parts := o.parts
+	s := imageapi.Swarm{Image: image}
+
 	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // some platforms may not be cached
 		if mediaType, raw, err := parts.Store.PeekManifest(d); err == nil {
 			return mediaType, raw, nil
@@ -31,10 +33,13 @@ func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm,
 	if len(c.blobs) > maxWatched {
 		return s, fmt.Errorf("list the layers of %s: %w", image, oci.ErrTooLarge)
 	}
+
 	indexes := map[oci.Digest]int{}
 	for i, b := range c.blobs {
-		indexes[b.Digest], s.Layers = i, append(s.Layers, imageapi.Layer{Digest: b.Digest, Size: c.sizes[b.Digest]})
+		indexes[b.Digest] = i
+		s.Layers = append(s.Layers, imageapi.Layer{Digest: b.Digest, Size: c.sizes[b.Digest]})
 	}
+
 	for _, blobs := range c.images {
 		platform := []int{}
 		for _, b := range blobs {
@@ -44,6 +49,7 @@ func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm,
 		}
 		s.Platforms = append(s.Platforms, platform)
 	}
+
 	return s, nil
 }
 
@@ -54,10 +60,13 @@ func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
 	for _, l := range s.Layers {
 		q.Digests = append(q.Digests, l.Digest.String())
 	}
-	members, known := o.members(nil), map[string]bool{}
+
+	members := o.members(nil)
+	known := map[string]bool{}
 	for _, m := range members {
 		known[m.ID] = true
 	}
+
 	s.At = time.Now()
 	s.Hosts = nil
 	for _, r := range invokeAll(ctx, o.client, members, callWatch, q) {
@@ -77,6 +86,7 @@ func checkedReport(
 	if len(r.GetLayers()) != len(layers) {
 		return imageapi.SwarmHost{ID: o.member.ID, Error: "sent an invalid report"}
 	}
+
 	h := imageapi.SwarmHost{
 		ID:           o.member.ID,
 		FromPeers:    r.GetFromPeers(),
@@ -85,6 +95,7 @@ func checkedReport(
 		Error:        fmt.Sprintf("%.300s", r.GetError()),
 		Engine:       decodeEngine(r.GetEngine()),
 	}
+
 	for i, l := range r.GetLayers() {
 		h.Layers = append(h.Layers, imageapi.LayerProgress{
 			Bytes:     max(0, min(l.GetBytes(), layers[i].Size)),
@@ -92,6 +103,7 @@ func checkedReport(
 			Pieces:    fmt.Sprintf("%.*s", imageapi.MaxSections, l.GetPieces()),
 		})
 	}
+
 	maps.DeleteFunc(h.FromPeers, func(id string, bytes int64) bool { return !known[id] || id == h.ID || bytes <= 0 })
 	return h
 }

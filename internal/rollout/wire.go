@@ -63,6 +63,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 		Replace:    c.Replace,
 		Ended:      oci.Strings(c.Ended),
 	}
+
 	if b := c.Block; !b.Digest.IsZero() {
 		q.Block = &rolloutpb.Block{
 			Digest:       b.Digest.String(),
@@ -74,6 +75,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 			Repositories: b.Repositories,
 		}
 	}
+
 	return q
 }
 
@@ -83,6 +85,7 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	ifPinned, pinsErr := parseAll(q.GetIfPinned(), oci.ParseImage)
 	ended, endedErr := parseAll(q.GetEnded(), oci.ParseImage)
 	block, blockErr := decodeBlock(q.GetBlock())
+
 	return change{
 		Kind:      q.GetKind(),
 		Images:    images,
@@ -106,9 +109,11 @@ func decodeBlock(b *rolloutpb.Block) (imageapi.Block, error) {
 	if b == nil {
 		return imageapi.Block{}, nil
 	}
+
 	digest, digestErr := oci.ParseDigest(b.GetDigest())
 	manifests, manifestsErr := parseAll(b.GetManifests(), oci.ParseDigest)
 	name, nameErr := parseOptional(b.GetName())
+
 	return imageapi.Block{
 		Digest:       digest,
 		Manifests:    manifests,
@@ -157,6 +162,7 @@ func decodeImages(node string, listed []*rolloutpb.ListedImage) (images []imagea
 		if err != nil {
 			continue
 		}
+
 		image := imageapi.Image{Name: name, Kind: l.GetKind(), Bytes: l.GetBytes(), SharedBytes: l.GetSharedBytes()}
 		if l.GetComplete() {
 			image.Hosts = []string{node}
@@ -166,6 +172,7 @@ func decodeImages(node string, listed []*rolloutpb.ListedImage) (images []imagea
 		}
 		images = append(images, image)
 	}
+
 	return images
 }
 
@@ -180,6 +187,7 @@ func decodeEngine(from *rolloutpb.Engine) imageapi.Engine {
 		e.Tags = map[oci.Image]oci.Digest{}
 		e.Running = map[oci.Image]int{}
 	}
+
 	for text, digest := range from.GetTags() {
 		if name, err := oci.ParseImage(text); err == nil {
 			e.Tags[name], _ = oci.ParseDigest(digest) // zero for an image that was built on the host
@@ -190,6 +198,7 @@ func decodeEngine(from *rolloutpb.Engine) imageapi.Engine {
 			e.Running[name] = int(containers)
 		}
 	}
+
 	return e
 }
 
@@ -197,6 +206,7 @@ func decodeHost(o outcome[*rolloutpb.HostReply]) imageapi.Host {
 	if o.err != nil {
 		return imageapi.Host{ID: o.member.ID, Error: errorText(o.err)}
 	}
+
 	r := o.reply
 	h := imageapi.Host{
 		ID:             o.member.ID,
@@ -206,6 +216,7 @@ func decodeHost(o outcome[*rolloutpb.HostReply]) imageapi.Host {
 		Error:          fmt.Sprintf("%.500s", r.GetError()),
 		ErrorPermanent: r.GetFinal(),
 	}
+
 	switch r.GetStep() {
 	case rolloutpb.HostReply_STEP_QUEUED:
 		h.Step = imageapi.Queued
@@ -236,6 +247,7 @@ func encodeRetention(from imageapi.Retention) *rolloutpb.RetainReply {
 		RemovedManifests: int64(from.Manifests),
 		Kept:             int64(from.Kept),
 	}
+
 	for _, d := range from.Decisions {
 		r.Decisions = append(r.Decisions,
 			&rolloutpb.RetainReply_Decision{Image: d.Name.String(), Remove: d.Remove, Reason: d.Reason})
@@ -250,6 +262,7 @@ func decodeRetention(from *rolloutpb.RetainReply) imageapi.Retention {
 		Manifests: int(from.GetRemovedManifests()),
 		Kept:      int(from.GetKept()),
 	}
+
 	for _, d := range from.GetDecisions() {
 		if name, err := oci.ParseImage(d.GetImage()); err == nil {
 			r.Decisions = append(r.Decisions,

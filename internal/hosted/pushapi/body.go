@@ -61,12 +61,15 @@ func (b *requestBody) Read(p []byte) (int, error) {
 	if b.done {
 		return 0, io.EOF
 	}
+
 	begin := time.Now()
 	if err := b.extendDeadline(begin); err != nil {
 		return 0, err
 	}
+
 	n, err := b.source.Read(p)
 	b.endWait()
+
 	switch {
 	case err == io.EOF && !b.end():
 		err = errUploadTaken
@@ -76,6 +79,7 @@ func (b *requestBody) Read(p []byte) (int, error) {
 	case b.tooSlow(int64(n), time.Since(begin)):
 		err = fmt.Errorf("%w: received fewer than %d bytes per minute", errTooSlow, minRate)
 	}
+
 	return n, err
 }
 
@@ -84,9 +88,11 @@ func (b *requestBody) Read(p []byte) (int, error) {
 func (b *requestBody) extendDeadline(now time.Time) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if b.interrupted {
 		return errUploadTaken
 	}
+
 	b.waitingSince = now
 	if now.Sub(b.deadlineSet) >= deadlineStep {
 		b.deadlineSet = now
@@ -156,11 +162,13 @@ func (b *requestBody) tooSlow(n int64, waited time.Duration) bool {
 	if b.windowWait < slowWindow {
 		return false
 	}
+
 	if float64(b.windowBytes) < minRate*b.windowWait.Minutes() {
 		b.slowWindowCount++
 	} else {
 		b.slowWindowCount = 0
 	}
+
 	b.windowBytes = 0
 	b.windowWait = 0
 	return b.slowWindowCount >= slowWindows

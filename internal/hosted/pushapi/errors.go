@@ -85,6 +85,7 @@ func pushFailure(err error) error {
 	if _, ok := errors.AsType[*wire.Error](err); ok || errors.Is(err, oci.ErrNoQuorum) {
 		return err
 	}
+
 	if bad, ok := errors.AsType[*oci.MismatchError](err); ok {
 		return wire.BadRequest(wire.CodeDigestInvalid, "the uploaded content does not match the digest",
 			bad.Digest.String())
@@ -100,11 +101,13 @@ func pushFailure(err error) error {
 	if errors.Is(err, oci.ErrManifestInvalid) {
 		return wire.BadRequest(wire.CodeManifestInvalid, "invalid manifest", err.Error())
 	}
+
 	for _, row := range pushFailures {
 		if errors.Is(err, row.is) {
 			return fmt.Errorf("%w: %w", row.response, err) // keep the cause for logging
 		}
 	}
+
 	return err
 }
 

@@ -24,11 +24,13 @@ func (h *Handler) repositoryList(w http.ResponseWriter, r *http.Request, q wire.
 	if err != nil {
 		return err
 	}
+
 	names := []string{}
 	prefix := h.registry.Prefix() + "/"
 	if usesFarmName(r) {
 		prefix = ""
 	}
+
 	if q.Query.N == "" || n > 0 {
 		ctx, cancel := h.withFirstByteTimeout(r)
 		defer cancel()
@@ -36,11 +38,13 @@ func (h *Handler) repositoryList(w http.ResponseWriter, r *http.Request, q wire.
 		if err != nil {
 			return wire.ContextError(ctx, err)
 		}
+
 		for _, path := range paths {
 			names = append(names, prefix+path)
 		}
 		setLinkHeaderAfter(w.Header(), r.URL.Path, q.Query, pageOf(n), names, more)
 	}
+
 	body, err := json.Marshal(map[string][]string{"repositories": names})
 	if err != nil {
 		return err
@@ -56,19 +60,23 @@ func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []s
 			return nil, false, err
 		}
 	}
+
 	if h.everywhere(ctx, auth.List) {
 		return h.registry.Repositories(ctx, n, last)
 	}
+
 	for {
 		paths, more, err := h.registry.Repositories(ctx, maxPage, last)
 		if err != nil {
 			return nil, false, err
 		}
+
 		for _, path := range paths {
 			err := h.allow(ctx, path, auth.List)
 			if err != nil && !errors.Is(err, oci.ErrUnauthorized) && !errors.Is(err, oci.ErrDenied) {
 				return nil, false, err
 			}
+
 			if err == nil && len(page) == n {
 				return page, true, nil
 			}
@@ -76,6 +84,7 @@ func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []s
 				page = append(page, path)
 			}
 		}
+
 		if ctx.Err() != nil || !more || len(paths) == 0 {
 			return page, false, ctx.Err()
 		}
@@ -97,8 +106,10 @@ func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q wire.Request) e
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
+
 	none := q.Query.N != "" && n == 0
 	if none {
 		n = 1
@@ -107,6 +118,7 @@ func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q wire.Request) e
 	if err != nil {
 		return wire.ContextError(ctx, err)
 	}
+
 	if none || tags == nil {
 		tags = []string{} // encode as [] rather than null
 	}
@@ -119,13 +131,16 @@ func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q wire.Request) e
 func (h *Handler) referrers(w http.ResponseWriter, r *http.Request, q wire.Request) error {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
+
 	found, err := h.registry.Referrers(ctx, q.Repo, q.Digest, q.Query.ArtifactType)
 	if err != nil && !errors.Is(err, oci.ErrNotFound) && !errors.Is(err, oci.ErrNameUnknown) {
 		return wire.ContextError(ctx, err)
 	}
+
 	if q.Query.ArtifactType != "" {
 		w.Header().Set("OCI-Filters-Applied", "artifactType")
 	}
+
 	body, err := hosted.IndexOf(found)
 	if err != nil {
 		return err

@@ -21,6 +21,7 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 	if p.Ref.Tag != "" && len(p.tags) > 0 {
 		return wire.BadRequest(wire.CodeTagInvalid, "tag parameters are allowed only when pushing by digest", "tag")
 	}
+
 	raw, err := io.ReadAll(io.LimitReader(p.body, oci.MaxManifestBytes+1))
 	if err != nil {
 		return err
@@ -28,23 +29,29 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 	if len(raw) > oci.MaxManifestBytes {
 		return fmt.Errorf("manifest: %w", oci.ErrTooLarge)
 	}
+
 	m, err := hosted.ParsePushed(r.Header.Get("Content-Type"), raw, p.Ref)
 	if err != nil {
 		return err
 	}
+
 	m.Tags = p.tags
 	if p.Ref.Tag != "" {
 		m.Tags = []string{p.Ref.Tag}
 	}
+
 	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
+
 	// The client's credentials or permissions may have been revoked while it was sending the manifest.
 	if err := h.confirm(ctx, p.Repo.Path, auth.Write, time.Now()); err != nil {
 		return err
 	}
+
 	if err := h.registry.PutManifest(ctx, p.Repo, m); err != nil {
 		return wire.ContextError(ctx, err)
 	}
+
 	header := w.Header()
 	header.Set("Docker-Content-Digest", m.Digest.String())
 	if m.Manifest.Subject != nil {
@@ -53,5 +60,6 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 	for _, tag := range p.tags {
 		header.Add("OCI-Tag", tag)
 	}
+
 	return h.respond(w, http.StatusCreated, p.Location("/manifests/"+m.Digest.String()))
 }

@@ -19,10 +19,12 @@ func (h *Handler) Push(w http.ResponseWriter, r *http.Request, q wire.Push) erro
 	if !b.done { // set a deadline in case the handler never reads the body
 		_ = b.control.SetReadDeadline(time.Now().Add(h.cfg.ReadHeaderTimeout))
 	}
+
 	err := h.dispatchPush(w, r, q, b)
 	if err == nil {
 		return nil
 	}
+
 	if !b.done {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)
 	}
@@ -45,9 +47,11 @@ func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, parsed wi
 	if err != nil {
 		return err
 	}
+
 	if q.Kind == wire.KindOther || q.Kind == wire.KindBase {
 		return wire.NewError(http.StatusNotFound, wire.CodeUnsupported, "no such endpoint")
 	}
+
 	handle := h.pushHandler(r.Method, q)
 	if handle == nil {
 		w.Header().Set("Allow", allowed(q))
@@ -56,12 +60,15 @@ func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, parsed wi
 	if !h.isHosted(q) {
 		return h.notHosted()
 	}
+
 	w.Header().Set("OCI-Namespace", q.Repo.Upstream)
+
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
 	if err := h.allow(ctx, q.Repo.Path, wire.ActionOf(r.Method, q)); err != nil {
 		return err
 	}
+
 	if h.servers != nil {
 		handle = h.relay
 	}
@@ -150,9 +157,11 @@ func (h *Handler) respond(w http.ResponseWriter, status int, location string) er
 func (h *Handler) deleteContent(w http.ResponseWriter, r *http.Request, p push) error {
 	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
+
 	if err := h.confirm(ctx, p.Repo.Path, auth.Delete, time.Now()); err != nil {
 		return err
 	}
+
 	var err error
 	switch {
 	case p.Kind == wire.KindBlob:
@@ -165,6 +174,7 @@ func (h *Handler) deleteContent(w http.ResponseWriter, r *http.Request, p push) 
 	if err != nil {
 		return wire.ContextError(ctx, err)
 	}
+
 	return h.respond(w, http.StatusAccepted, "")
 }
 

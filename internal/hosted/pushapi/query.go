@@ -25,11 +25,13 @@ func parsePushQuery(raw string) (pushQuery, error) {
 	if err != nil {
 		return pushQuery{}, wire.BadRequest(wire.CodeUploadInvalid, "invalid query", "")
 	}
+
 	for _, key := range []string{"digest", "mount", "from", "digest-algorithm"} {
 		if len(values[key]) > 1 {
 			return pushQuery{}, wire.BadRequest(wire.CodeUploadInvalid, "duplicate query parameter", key)
 		}
 	}
+
 	p := pushQuery{from: values.Get("from"), algorithm: values.Get("digest-algorithm"), tags: values["tag"]}
 	if p.digest, err = parseDigestParameter(values.Get("digest")); err != nil {
 		return p, err
@@ -37,9 +39,11 @@ func parsePushQuery(raw string) (pushQuery, error) {
 	if p.mount, err = parseDigestParameter(values.Get("mount")); err != nil {
 		return p, err
 	}
+
 	if p.algorithm != "" && p.algorithm != oci.SHA256 && p.algorithm != oci.SHA512 {
 		return p, wire.BadRequest(wire.CodeDigestInvalid, "unsupported digest algorithm", "digest-algorithm")
 	}
+
 	if len(p.tags) > maxTags {
 		return p, wire.NewError(414, wire.CodeTagInvalid, "too many tags in one request")
 	}
@@ -48,6 +52,7 @@ func parsePushQuery(raw string) (pushQuery, error) {
 			return p, err
 		}
 	}
+
 	return p, nil
 }
 

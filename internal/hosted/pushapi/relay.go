@@ -26,12 +26,14 @@ const serverSeparator = "_"
 func (h *Handler) relayRead(w http.ResponseWriter, r *http.Request, q wire.Request) (handled bool, err error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
+
 	read := r.WithContext(ctx)
 	read.ContentLength = 0
 	err = h.relay(w, read, push{Request: q, body: h.body(w, read)})
 	if err == nil {
 		return true, nil
 	}
+
 	if q.Kind == wire.KindBlob { // this may be a pull, which can succeed without a server
 		return false, nil
 	}
@@ -44,11 +46,15 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 	if p.UploadID != "" && upload == "" {
 		return wire.NotFound(wire.KindUpload)
 	}
+
 	out := r.WithContext(r.Context())
-	out.URL, out.Body, out.Host = h.relayedURL(r, p, upload), io.NopCloser(p.body), "localhost"
+	out.URL = h.relayedURL(r, p, upload)
+	out.Body = io.NopCloser(p.body)
+	out.Host = "localhost"
 	if usesFarmName(r) { // lets the server send an authentication challenge
 		out.Host = h.registry.Prefix()
 	}
+
 	reply, err := h.servers.Pass(out, server)
 	if errors.Is(err, relay.ErrServerGone) {
 		return wire.NotFound(wire.KindUpload)
@@ -67,10 +73,12 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 		header.Set("Docker-Upload-UUID", id)
 		header.Set("Location", p.Location(wire.UploadsSuffix+"/"+id))
 	}
+
 	if !p.body.done {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)
 	}
 	h.extendWriteDeadline(w)
+
 	w.WriteHeader(reply.Status)
 	_, _ = w.Write(reply.Body) // the client may have disconnected
 	wire.DrainBody(w, r)
@@ -88,6 +96,7 @@ func (h *Handler) relayedURL(r *http.Request, p push, upload string) *url.URL {
 			query.Set("from", from.String())
 		}
 	}
+
 	suffix := strings.TrimPrefix(r.URL.Path, "/v2/"+p.Name)
 	suffix = strings.TrimSuffix(suffix, p.UploadID) + upload
 	return &url.URL{Path: "/v2/" + p.Repo.String() + suffix, RawQuery: query.Encode()}

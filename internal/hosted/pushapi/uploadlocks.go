@@ -45,6 +45,7 @@ func (t *uploadLocks) lock(ctx context.Context, key uploadKey, b *requestBody) (
 			return mine, nil
 		}
 		t.mu.Unlock()
+
 		other.body.interrupt()
 		select {
 		case <-other.released:
@@ -80,11 +81,13 @@ func (t *uploadLocks) offset(ctx context.Context, key uploadKey) (int64, bool) {
 	if held == nil {
 		return 0, false
 	}
+
 	select {
 	case <-held.opened:
 	case <-held.released:
 	case <-ctx.Done():
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if held.upload != nil && !held.body.isIdle() {

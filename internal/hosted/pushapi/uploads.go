@@ -28,17 +28,21 @@ func (h *Handler) startUpload(w http.ResponseWriter, r *http.Request, p push) er
 		}
 		p.digest = oci.Digest{} // fall back to a normal upload
 	}
+
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
+
 	algorithm := cmp.Or(p.digest.Algorithm(), p.algorithm, p.mount.Algorithm(), oci.SHA256)
 	u, err := h.registry.StartUpload(ctx, p.Repo, algorithm)
 	if err != nil {
 		return wire.ContextError(ctx, err)
 	}
 	defer func() { _ = u.Close() }()
+
 	if p.digest.IsZero() {
 		return h.respondUploadState(w, p.Request, http.StatusAccepted, u.ID(), 0)
 	}
+
 	_, err = u.Append(r.Context(), p.body)
 	if err == nil {
 		err = h.commit(r, u, p)
@@ -46,6 +50,7 @@ func (h *Handler) startUpload(w http.ResponseWriter, r *http.Request, p push) er
 	if err != nil { // the client has no upload ID, so it cannot resume
 		return errors.Join(err, u.Cancel())
 	}
+
 	return h.blobCreated(w, p.Request, p.digest)
 }
 
@@ -59,14 +64,18 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 			return false, nil
 		}
 	}
+
 	if ok, err := h.mayMount(r, from); err != nil || !ok {
 		return false, err
 	}
+
 	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
+
 	if err := h.confirm(ctx, p.Repo.Path, auth.Write, auth.CallerOf(ctx).Arrived); err != nil {
 		return false, err
 	}
+
 	mounted, err := h.registry.Mount(ctx, p.Repo, from, p.mount)
 	if errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown) || errors.Is(err, oci.ErrDenied) {
 		return false, nil
@@ -74,6 +83,7 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	if err != nil {
 		return false, wire.ContextError(ctx, err)
 	}
+
 	return mounted, nil
 }
 
@@ -82,12 +92,14 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
+
 	if from == (oci.Repository{}) {
 		return h.everywhere(ctx, auth.Read), nil
 	}
 	if from.Upstream != h.registry.Prefix() {
 		return false, nil
 	}
+
 	err := h.allow(ctx, from.Path, auth.Read)
 	if errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied) {
 		return false, nil
@@ -100,17 +112,20 @@ func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 func (h *Handler) commit(r *http.Request, u hosted.Upload, p push) error {
 	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
+
 	// Recheck permissions, which may have changed during the upload. Token expiry is checked against the start of the
 	// request, because a large upload can outlast its token.
 	if err := h.confirm(ctx, p.Repo.Path, auth.Write, auth.CallerOf(ctx).Arrived); err != nil {
 		return err
 	}
+
 	if err := u.Commit(ctx, p.digest); err != nil {
 		if _, isMismatch := errors.AsType[*oci.MismatchError](err); isMismatch {
 			return err
 		}
 		return wire.ContextError(ctx, err)
 	}
+
 	return nil
 }
 
@@ -120,6 +135,7 @@ func (h *Handler) withUpload(r *http.Request, p push, f func(u hosted.Upload) er
 	key := uploadKey{p.Repo, p.UploadID}
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
+
 	mine, err := h.uploadLocks.lock(ctx, key, p.body)
 	if err != nil {
 		return &wire.Error{
@@ -130,11 +146,13 @@ func (h *Handler) withUpload(r *http.Request, p push, f func(u hosted.Upload) er
 		}
 	}
 	defer h.uploadLocks.unlock(key, mine)
+
 	u, err := h.registry.OpenUpload(ctx, p.Repo, p.UploadID)
 	if err != nil {
 		return wire.ContextError(ctx, err)
 	}
 	defer func() { _ = u.Close() }()
+
 	defer h.uploadLocks.setUpload(mine, u)()
 	return f(u)
 }
@@ -156,16 +174,19 @@ func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) e
 	if p.digest.IsZero() {
 		return wire.BadRequest(wire.CodeDigestInvalid, "the digest is missing", "digest")
 	}
+
 	return h.withUpload(r, p, func(u hosted.Upload) error {
 		if err := h.appendBody(w, r, p, u); err != nil {
 			return err
 		}
+
 		if err := h.commit(r, u, p); err != nil {
 			if _, isMismatch := errors.AsType[*oci.MismatchError](err); isMismatch {
 				return errors.Join(err, u.Cancel())
 			}
 			return err
 		}
+
 		return h.blobCreated(w, p.Request, p.digest)
 	})
 }
@@ -187,13 +208,16 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 		case r.ContentLength >= 0 && r.ContentLength != n:
 			return wire.BadRequest(wire.CodeSizeInvalid, "Content-Range does not match Content-Length", "")
 		}
+
 		source = io.LimitReader(source, n)
 		length = n
 	}
+
 	n, err := u.Append(r.Context(), source)
 	if err != nil || length < 0 {
 		return err
 	}
+
 	if n != length {
 		return wire.BadRequest(wire.CodeSizeInvalid, "the chunk is shorter than its Content-Range", "")
 	}
@@ -204,6 +228,7 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -226,6 +251,7 @@ func (h *Handler) uploadStatus(w http.ResponseWriter, r *http.Request, q wire.Re
 	if offset, ok := h.uploadLocks.offset(r.Context(), uploadKey{q.Repo, q.UploadID}); ok {
 		return h.respondUploadState(w, q, http.StatusNoContent, q.UploadID, offset)
 	}
+
 	p := push{Request: q, body: h.body(w, r)}
 	err := h.withUpload(r, p, func(u hosted.Upload) error {
 		return h.respondUploadState(w, q, http.StatusNoContent, q.UploadID, u.Offset())

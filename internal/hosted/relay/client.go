@@ -89,6 +89,7 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	if server != "" && len(servers) == 0 {
 		return nil, ErrServerGone
 	}
+
 	isRetrySafe := r.Method == http.MethodPost || r.Method == http.MethodHead
 	hasBodyCopy := server == "" && r.ContentLength >= 0 && r.ContentLength <= maxRetryBodyBytes
 	var body []byte
@@ -105,25 +106,30 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 		if !c.parts.Network.Reachable(r.Context(), m) {
 			continue
 		}
+
 		if hasBodyCopy {
 			r = r.WithContext(r.Context())
 			r.Body = io.NopCloser(bytes.NewReader(body))
 		}
+
 		response, err = c.passTo(r, m)
 		isFull := err == nil && response.Status == http.StatusInsufficientStorage // nothing stored; safe to retry
 		if err == nil && !isFull && response.Status != http.StatusServiceUnavailable {
 			c.last.Store(m.ID)
 			break
 		}
+
 		c.last.CompareAndSwap(m.ID, "")
 		if isFull {
 			c.full.Store(m.ID)
 		}
+
 		mayRetry := hasBodyCopy && (isRetrySafe || isFull)
 		if !mayRetry {
 			break
 		}
 	}
+
 	return response, err
 }
 
@@ -136,6 +142,7 @@ func (c *Client) candidates(only string) []member.Member {
 			servers = append(servers, m)
 		}
 	}
+
 	last, _ := c.last.Load().(string)
 	full, _ := c.full.Load().(string)
 	rank := func(m member.Member) int {
@@ -151,6 +158,7 @@ func (c *Client) candidates(only string) []member.Member {
 		}
 		return 2
 	}
+
 	rand.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] })
 	slices.SortStableFunc(servers, func(a, b member.Member) int { return cmp.Compare(rank(a), rank(b)) })
 	return servers
@@ -171,10 +179,12 @@ func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", ErrNoServer, cmp.Or(to.Name, to.ID), err)
 	}
+
 	if reply.GetStatus() < 200 || reply.GetStatus() > 599 {
 		return nil, fmt.Errorf("%w: %s returned invalid status %d",
 			ErrNoServer, cmp.Or(to.Name, to.ID), reply.GetStatus())
 	}
+
 	return &Response{
 		Server: to.ID,
 		Status: int(reply.GetStatus()),
@@ -188,12 +198,15 @@ func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // aborts the stream if the body was not sent in full
+
 	stream, err := relaypb.NewRelayClient(peerid.Bind(conn, to.ID)).Pass(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	err = stream.Send(&relaypb.PassRequest{Head: &relaypb.PassRequest_Head{
 		Method:        r.Method,
 		Host:          r.Host,
@@ -207,6 +220,7 @@ func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member
 	if err != nil && !errors.Is(err, io.EOF) { // io.EOF means that the server responded early
 		return nil, err
 	}
+
 	return stream.CloseAndRecv()
 }
 
@@ -217,12 +231,15 @@ func (c *Client) sendBody(stream grpc.ClientStream, body io.Reader) error {
 		buf := c.buffers.Get(partBytes)
 		n, readErr := body.Read(*buf)
 		*buf = (*buf)[:n]
-		if err := stream.SendMsg(&bulk.Message{
+
+		err := stream.SendMsg(&bulk.Message{
 			Head: &relaypb.PassRequest{},
 			Data: mem.BufferSlice{mem.NewBuffer(buf, &c.buffers)},
-		}); err != nil {
+		})
+		if err != nil {
 			return err
 		}
+
 		if readErr == io.EOF {
 			return nil
 		}

@@ -38,13 +38,16 @@ func (s *service) Pass(stream grpc.ClientStreamingServer[relaypb.PassRequest, re
 	if err != nil {
 		return err
 	}
+
 	head := first.GetHead()
 	target, err := url.ParseRequestURI(string(head.GetUri()))
 	if err != nil {
 		return status.Error(codes.InvalidArgument, "the forwarded request has an invalid URL path")
 	}
+
 	b := newBody(stream)
 	defer func() { _ = b.Close() }()
+
 	r := &http.Request{
 		Method:        head.GetMethod(),
 		Host:          head.GetHost(),
@@ -56,8 +59,10 @@ func (s *service) Pass(stream grpc.ClientStreamingServer[relaypb.PassRequest, re
 	if agent, ok := peer.FromContext(stream.Context()); ok {
 		r.RemoteAddr = agent.Addr.String()
 	}
+
 	w := &responseWriter{header: make(http.Header), status: http.StatusOK, request: b}
 	s.handler.ServeHTTP(w, r.WithContext(stream.Context()))
+
 	w.header.Del("Connection") // hop-by-hop header; do not forward it to the client
 	return stream.SendAndClose(&relaypb.PassReply{
 		Status:  int32(w.status),
@@ -93,6 +98,7 @@ func copyParts(w io.Writer, stream grpc.ServerStream) error {
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
+
 		for _, part := range m.Data {
 			if err == nil {
 				_, err = w.Write(part.ReadOnlyData())

@@ -54,6 +54,7 @@ func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 		})
 	}
 	calls.Wait()
+
 	return all
 }
 
@@ -61,6 +62,7 @@ func (r *Replicator) collectOn(ctx context.Context, s *server, dryRun bool, unli
 	if s.isSelf {
 		return r.collect(ctx, dryRun, unlinked)
 	}
+
 	q := &replicaspb.CollectRequest{DryRun: dryRun, Unlinked: oci.Strings(unlinked[:min(len(unlinked), maxAssumed)])}
 	var reply *replicaspb.CollectReply
 	err := r.peers.do(ctx, s.Member, func(ctx context.Context, c call) error {
@@ -69,6 +71,7 @@ func (r *Replicator) collectOn(ctx context.Context, s *server, dryRun bool, unli
 			return err
 		})
 	})
+
 	return Collected{
 		Blobs:         reply.GetBlobs(),
 		Bytes:         reply.GetBytes(),
@@ -87,27 +90,32 @@ func (r *Replicator) collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 		assumed: make(map[oci.Digest]bool),
 		sizes:   make(map[oci.Digest]int64),
 	}
+
 	select {
 	case r.collecting <- struct{}{}:
 		defer func() { <-r.collecting }()
 	case <-ctx.Done():
 		return Collected{Err: context.Cause(ctx)}
 	}
+
 	for _, d := range unlinked {
 		c.assumed[d] = dryRun
 	}
+
 	var all []oci.Digest
 	r.local.store.EachHosted(func(d oci.Digest, size int64) bool {
 		all = append(all, d)
 		c.sizes[d] = size
 		return true
 	})
+
 	for digests := range slices.Chunk(all, maxDigests) {
 		if err := c.removeUnlinked(ctx, digests); err != nil {
 			c.result.Err = fmt.Errorf("collect garbage: %w", err)
 			break
 		}
 	}
+
 	return c.result
 }
 
@@ -129,17 +137,20 @@ func (c *collection) removeUnlinked(ctx context.Context, digests []oci.Digest) e
 	if err != nil {
 		return err
 	}
+
 	if c.r.catalog.ID() != c.catalog {
 		return ErrCatalogReplaced
 	}
 	if err := c.r.catalog.CheckOwner(); err != nil {
 		return err
 	}
+
 	for i, d := range digests {
 		if hasRepoLink[i] && !c.assumed[d] {
 			c.result.Kept++
 			continue
 		}
+
 		removed, err := c.r.local.remove(d, unusedSince, c.dryRun)
 		if err != nil {
 			return err
@@ -148,8 +159,10 @@ func (c *collection) removeUnlinked(ctx context.Context, digests []oci.Digest) e
 			c.result.InGracePeriod++
 			continue
 		}
+
 		c.result.Blobs++
 		c.result.Bytes += c.sizes[d]
 	}
+
 	return nil
 }

@@ -50,6 +50,7 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("replicas: "+format, args...))
 		}
 	}
+
 	check(c.Node != "", "the node ID is not set")
 	check(c.MinCopies >= 1 && c.MinCopies <= c.Copies, "the minimum number of copies must be between 1 and %d, got %d",
 		c.Copies, c.MinCopies)
@@ -57,5 +58,6 @@ func (c Config) Validate() error {
 	check(c.RepairDelay >= 0, "the repair delay must not be negative, got %v", c.RepairDelay)
 	check(c.RepairRate >= 0, "the repair rate must not be negative, got %d", c.RepairRate)
 	check(c.Grace >= 0, "the grace period must not be negative, got %v", c.Grace)
+
 	return errors.Join(errs...)
 }

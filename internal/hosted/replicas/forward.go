@@ -28,6 +28,7 @@ func (r *Replicator) Forward(ctx context.Context, upload string) {
 	if len(usable) > r.cfg.Copies {
 		return
 	}
+
 	others := filter(usable, func(s *server) bool { return !s.isSelf })
 	r.uploads.start(ctx, upload, others, func(ctx context.Context, to *server) {
 		if err := r.forwardTo(ctx, to, upload); err != nil {
@@ -77,12 +78,15 @@ func (u *forwardedUploads) start(
 ) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	if u.closed || len(u.byID) >= maxForwarded {
 		return
 	}
+
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	upload := &forwardedUpload{cancel: cancel, done: make(map[string]chan struct{})}
 	u.byID[id] = upload
+
 	var transfers sync.WaitGroup
 	for _, s := range servers {
 		done := make(chan struct{})
@@ -92,9 +96,11 @@ func (u *forwardedUploads) start(
 			send(ctx, s)
 		})
 	}
+
 	u.running.Go(func() {
 		transfers.Wait()
 		cancel()
+
 		u.mu.Lock()
 		defer u.mu.Unlock()
 		delete(u.byID, id)
@@ -109,6 +115,7 @@ func (u *forwardedUploads) wait(ctx context.Context, id, server string) {
 	if upload == nil || upload.done[server] == nil {
 		return
 	}
+
 	select {
 	case <-upload.done[server]:
 	case <-ctx.Done():

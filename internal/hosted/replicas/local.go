@@ -57,12 +57,14 @@ func (l *localBlobs) inventory() inventory {
 	if cached := l.cached.Load(); cached != nil && cached.version == version {
 		return *cached
 	}
+
 	latest := inventory{version: version}
 	l.store.EachHosted(func(d oci.Digest, _ int64) bool {
 		latest.keys = append(latest.keys, keyOf(d))
 		return true
 	})
 	slices.Sort(latest.keys)
+
 	l.cached.Store(&latest)
 	return latest
 }
@@ -105,6 +107,7 @@ func (l *localBlobs) usedAfter(d oci.Digest, t time.Time) bool {
 func (l *localBlobs) keep(d oci.Digest) error {
 	s := l.lock(d)
 	defer s.mu.Unlock()
+
 	blob, err := l.store.Open(d) // Stat would not detect an externally deleted file
 	if err != nil {
 		return err
@@ -112,6 +115,7 @@ func (l *localBlobs) keep(d oci.Digest) error {
 	if err := errors.Join(l.store.SetHosted(d, true), blob.Close()); err != nil {
 		return err
 	}
+
 	s.use(d, l.grace)
 	return nil
 }
@@ -132,6 +136,7 @@ func (l *localBlobs) release(d oci.Digest, t time.Time) error {
 func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error) {
 	s := l.lock(d)
 	defer s.mu.Unlock()
+
 	if l.started.After(t) || s.lastUse[d].After(t) {
 		return false, nil
 	}
@@ -139,6 +144,7 @@ func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error
 	if err != nil || !info.Hosted {
 		return false, nil //nolint:nilerr // the blob has gone meanwhile
 	}
+
 	wasRead := info.LastUse.After(t)
 	if dryRun {
 		return !wasRead, nil
@@ -146,6 +152,7 @@ func (l *localBlobs) remove(d oci.Digest, t time.Time, dryRun bool) (bool, error
 	if wasRead {
 		return false, l.store.SetHosted(d, false)
 	}
+
 	if err := l.store.Delete(d); err != nil {
 		return false, err
 	}

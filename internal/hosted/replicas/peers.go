@@ -59,12 +59,15 @@ func (p *peers) do(ctx context.Context, to member.Member, rpc func(context.Conte
 	if to.PeerAddr == "" {
 		return fmt.Errorf("server %s has no known address", cmp.Or(to.Name, to.ID))
 	}
+
 	conn, err := p.conn(to.PeerAddr)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	if err := rpc(ctx, call{replicaspb.NewReplicasClient(peerid.Bind(conn, to.ID)), cancel}); err != nil {
 		return fmt.Errorf("server %s: %w", cmp.Or(to.Name, to.ID), cmp.Or(context.Cause(ctx), err))
 	}
@@ -91,6 +94,7 @@ func (p *peers) list(ctx context.Context, from member.Member, known inventory) (
 			stream, err = c.List(ctx, &replicaspb.ListRequest{Version: known.version})
 			return err
 		})
+
 		for err == nil {
 			reply := &replicaspb.ListReply{}
 			err = c.within(listTimeout, func() error { return stream.RecvMsg(reply) })
@@ -102,9 +106,11 @@ func (p *peers) list(ctx context.Context, from member.Member, known inventory) (
 		}
 		return err
 	})
+
 	if latest.version == 0 {
 		return known, err
 	}
+
 	slices.Sort(latest.keys)
 	return latest, err
 }
@@ -119,6 +125,7 @@ func (p *peers) keep(ctx context.Context, on member.Member, digests []oci.Digest
 			return err
 		})
 	})
+
 	if err == nil && len(reply.GetKept()) != len(digests) {
 		err = fmt.Errorf("server %s returned %d results for %d blobs",
 			cmp.Or(on.Name, on.ID), len(reply.GetKept()), len(digests))
@@ -149,6 +156,7 @@ func (p *peers) send(ctx context.Context, to member.Member, d oci.Digest, local 
 					return context.Cause(ctx)
 				}
 			}
+
 			return p.store(ctx, to, head, from)
 		})
 	})
@@ -165,11 +173,13 @@ func (p *peers) store(ctx context.Context, to member.Member, head *replicaspb.Pa
 		if err != nil {
 			return err
 		}
+
 		send := func(m any) error { return c.within(stallTimeout, func() error { return stream.SendMsg(m) }) }
 		err = sendParts(ctx, send, &p.buffers, head, from)
 		if err != nil && err != io.EOF { // an unwrapped io.EOF from gRPC means the server responded early
 			return err
 		}
+
 		return c.within(commitTimeout, func() error {
 			_, err := stream.CloseAndRecv()
 			return err
@@ -191,12 +201,14 @@ func (p *peers) fetch(
 		if err != nil {
 			return err
 		}
+
 		return local.receive(ctx, func(m any) error {
 			err := c.within(stallTimeout, func() error { return stream.RecvMsg(m) })
 			part, hasData := m.(*bulk.Message)
 			if err != nil || !hasData {
 				return err
 			}
+
 			size += int64(part.Data.Len())
 			return limiter.WaitN(ctx, part.Data.Len())
 		})
@@ -204,5 +216,6 @@ func (p *peers) fetch(
 	if err != nil {
 		return 0, err
 	}
+
 	return size, local.keep(d) // verify that the server sent the requested blob
 }

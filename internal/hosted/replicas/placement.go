@@ -20,17 +20,20 @@ func rank(blob key, servers []*server) []*server {
 		*server
 		aheadInZone int
 	}
+
 	all := make([]ranked, len(servers))
 	for i, s := range servers {
 		all[i] = ranked{server: s}
 	}
 	slices.SortFunc(all, func(a, b ranked) int { return ring.Key(blob).Compare(a.ID, b.ID) })
+
 	inZone := make(map[string]int)
 	for i, s := range all {
 		all[i].aheadInZone = inZone[s.Zone]
 		inZone[s.Zone]++
 	}
 	slices.SortStableFunc(all, func(a, b ranked) int { return cmp.Compare(a.aheadInZone, b.aheadInZone) })
+
 	out := make([]*server, len(all))
 	for i, s := range all {
 		out[i] = s.server

@@ -72,15 +72,18 @@ type planner struct {
 // catalog but may return. They keep their blob assignments.
 func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner {
 	p := &planner{cfg: cfg, isReady: isReady, all: servers, usable: filter(servers, (*server).isUsable)}
+
 	staying := filter(servers, func(s *server) bool { return !s.isLeaving() })
 	p.placed = filter(staying, func(s *server) bool {
 		return s.isLive() || time.Since(s.missingSince) < cfg.RepairDelay
 	})
 	p.placed = append(p.placed, expected...)
 	p.wanted = min(cfg.Copies, len(staying))
+
 	if i := slices.IndexFunc(servers, func(s *server) bool { return s.isSelf }); i >= 0 {
 		p.self = servers[i]
 	}
+
 	return p
 }
 
@@ -105,13 +108,16 @@ func (p *planner) plan(content Content) *plan {
 		out.notReady = errors.New("the catalog does not list this server yet")
 		return out
 	}
+
 	for d := range content.Digests() {
 		p.planBlob(out, d)
 	}
 	slices.SortStableFunc(out.fetch, func(a, b task) int { return cmp.Compare(len(a.servers), len(b.servers)) })
+
 	if len(out.lost) > 0 && p.mayReturn() {
 		out.notReady = fmt.Errorf("%d hosted blobs may exist only on a server that is not responding", len(out.lost))
 	}
+
 	return out
 }
 
@@ -120,6 +126,7 @@ func (p *planner) planBlob(out *plan, d oci.Digest) {
 	hasBlob := func(s *server) bool { return s.has(blob) }
 	sources := filter(p.all, hasBlob)
 	replicas := len(filter(sources, (*server).isUsable))
+
 	if replicas < p.wanted {
 		out.belowCopies++
 	}
@@ -145,6 +152,7 @@ func (p *planner) planBlob(out *plan, d oci.Digest) {
 	if belongsHere {
 		return
 	}
+
 	out.misplaced++
 	if p.isReady && len(filter(assigned, hasBlob)) == p.cfg.Copies {
 		out.release = append(out.release, task{d, assigned})
@@ -169,10 +177,12 @@ func (r *Replicator) makePlans(ctx context.Context) error {
 	var start catalogStart
 	for {
 		start.update(ctx, r.catalog)
+
 		// Read the catalog before the inventories. A push stores a blob before it adds the repository link, so this
 		// order prevents a new blob from appearing to be missing.
 		content := r.catalog.Local()
 		servers := r.serversFor(ctx, content)
+
 		began := time.Now()
 		isCurrent := start.catalog != "" && content.Index() >= start.index
 		r.updatePlan(newPlanner(r.cfg, servers, r.roster.expectedBack(r.cfg.RepairDelay), r.ready.Load()), content,
@@ -227,6 +237,7 @@ func (r *Replicator) updatePlan(planner *planner, content Content, isCurrent boo
 		}
 		r.plan.Store(p)
 	}
+
 	if p.hasWork() || !r.ready.Load() {
 		chans.Notify(r.planned)
 	}

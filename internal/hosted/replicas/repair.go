@@ -34,6 +34,7 @@ func (r *Replicator) Ready() error {
 	if r.ready.Load() {
 		return nil
 	}
+
 	p := r.plan.Load()
 	if p.notReady != nil {
 		return p.notReady
@@ -60,26 +61,31 @@ func (r *Replicator) executePlans(ctx context.Context) {
 		MaxInterval:     maxRepairBackoff,
 		Multiplier:      2,
 	}
+
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-r.planned:
 		}
+
 		p := r.plan.Load()
 		fetched, fetchErr := r.fetchAll(ctx, p)
 		if ctx.Err() != nil {
 			return
 		}
+
 		r.repairErr.Store(&fetchErr)
 		isComplete := fetched == len(p.fetch) && p.notReady == nil
 		if isComplete && !r.ready.Swap(true) {
 			r.log.Info("this server has all of its assigned blob replicas")
 		}
+
 		err := errors.Join(fetchErr, r.releaseAll(ctx, p))
 		if err != nil {
 			r.log.Warn("cannot repair replicas", slog.Any("error", err))
 		}
+
 		if err == nil || fetched > 0 {
 			retryBackoff.Reset()
 			continue
@@ -94,11 +100,13 @@ func (r *Replicator) fetchAll(ctx context.Context, p *plan) (int, error) {
 	var fetched atomic.Int64
 	var g errgroup.Group
 	g.SetLimit(maxConcurrentCopies)
+
 	for _, t := range p.fetch {
 		isOutdated := r.plan.Load() != p && time.Since(began) > planTTL
 		if isOutdated || ctx.Err() != nil {
 			break
 		}
+
 		g.Go(func() error {
 			if err := r.fetch(ctx, t); err != nil {
 				return fmt.Errorf("fetch the replica of %s: %w", t.digest, err)
@@ -107,6 +115,7 @@ func (r *Replicator) fetchAll(ctx context.Context, p *plan) (int, error) {
 			return nil
 		})
 	}
+
 	err := g.Wait()
 	return int(fetched.Load()), err
 }
@@ -118,6 +127,7 @@ func (r *Replicator) fetch(ctx context.Context, t task) error {
 	if err == nil {
 		return nil
 	}
+
 	for _, i := range rand.Perm(len(t.servers)) {
 		var size int64
 		size, err = r.peers.fetch(ctx, t.servers[i].Member, t.digest, r.local, r.limiter)
@@ -127,6 +137,7 @@ func (r *Replicator) fetch(ctx context.Context, t task) error {
 			return nil
 		}
 	}
+
 	return err
 }
 
@@ -157,18 +168,21 @@ func (r *Replicator) release(ctx context.Context, tasks []task) error {
 			byServer[s] = append(byServer[s], t.digest)
 		}
 	}
+
 	confirmed := make(map[oci.Digest]int)
 	for s, digests := range byServer {
 		kept, err := r.peers.keep(ctx, s.Member, digests)
 		if err != nil {
 			return err
 		}
+
 		for i, d := range digests {
 			if kept[i] {
 				confirmed[d]++
 			}
 		}
 	}
+
 	for _, t := range tasks {
 		if confirmed[t.digest] < len(t.servers) {
 			continue
@@ -177,6 +191,7 @@ func (r *Replicator) release(ctx context.Context, tasks []task) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -190,12 +205,14 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 	if len(needed) == 0 {
 		return nil
 	}
+
 	others := filter(r.roster.poll(ctx), func(s *server) bool { return s.isUsable() && !s.isSelf })
 	if len(others) < r.cfg.MinCopies {
 		return fmt.Errorf("%w: hosted.min_copies is %d, but only %d other servers can store the %d hosted blobs: "+
 			"start another server first",
 			ErrTooFew, r.cfg.MinCopies, len(others), len(needed))
 	}
+
 	var left atomic.Int64
 	var g errgroup.Group
 	g.SetLimit(maxConcurrentCopies)
@@ -207,6 +224,7 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 		if !isMissing {
 			continue
 		}
+
 		g.Go(func() error {
 			err := r.replicateTo(ctx, d, "", rank(blob, others), r.cfg.MinCopies)
 			if err != nil {
@@ -215,6 +233,7 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 			return err
 		})
 	}
+
 	if err := g.Wait(); err != nil {
 		return fmt.Errorf("cannot transfer %d hosted blobs to other servers: %w", left.Load(), err)
 	}
@@ -223,9 +242,11 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 
 // neededBlobs returns the hosted blobs on this server that are not eligible for garbage collection.
 func (r *Replicator) neededBlobs() []oci.Digest {
-	content, since := r.catalog.Local(), time.Now().Add(-r.cfg.Grace)
+	content := r.catalog.Local()
+	since := time.Now().Add(-r.cfg.Grace)
 	isForeign := r.catalog.CheckOwner() != nil
 	isUnknown := content.Index() <= 1 // the local catalog replica has failed or is still empty
+
 	var needed []oci.Digest
 	r.local.store.EachHosted(func(d oci.Digest, _ int64) bool {
 		if isForeign || isUnknown || content.Holds(d) || r.local.usedAfter(d, since) {
@@ -233,5 +254,6 @@ func (r *Replicator) neededBlobs() []oci.Digest {
 		}
 		return true
 	})
+
 	return needed
 }

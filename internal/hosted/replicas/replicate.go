@@ -38,6 +38,7 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 	if r.local.keep(d) == nil {
 		r.local.changed(d)
 	}
+
 	servers := r.roster.servers()
 	required := min(r.cfg.MinCopies, len(servers))
 	if !slices.ContainsFunc(servers, func(s *server) bool { return s.isSelf }) {
@@ -46,6 +47,7 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 		servers = append(servers, &server{Member: member.Member{ID: r.cfg.Node}, isSelf: true})
 		required = r.cfg.MinCopies
 	}
+
 	// A server that appears unavailable may have recovered, so try it as a last resort.
 	spare := filter(servers, func(s *server) bool { return !s.takesPushes() })
 	candidates := append(rank(keyOf(d), filter(servers, (*server).takesPushes)), spare...)
@@ -68,10 +70,12 @@ func (r *Replicator) replicateTo(
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	began, results := time.Now(), make(chan error, len(candidates))
+	began := time.Now()
+	results := make(chan error, len(candidates))
 	var stored, running int
 	var errs []error
 	var grace <-chan time.Time
+
 	for {
 		for len(candidates) > 0 && r.isNeeded(candidates[0], stored+running, required) {
 			to := candidates[0]
@@ -82,9 +86,11 @@ func (r *Replicator) replicateTo(
 		if running == 0 {
 			break
 		}
+
 		if stored >= required && grace == nil {
 			grace = time.After(max(minStragglerGrace, time.Since(began)))
 		}
+
 		select {
 		case <-grace:
 			return nil
@@ -99,6 +105,7 @@ func (r *Replicator) replicateTo(
 			}
 		}
 	}
+
 	if stored < required {
 		return errors.Join(fmt.Errorf("%w: %d of %d", ErrTooFew, stored, required), errors.Join(errs...))
 	}
@@ -118,10 +125,12 @@ func (r *Replicator) deliver(ctx context.Context, to *server, d oci.Digest, uplo
 	if to.isSelf {
 		return r.local.keep(d)
 	}
+
 	info, err := r.local.store.Stat(d)
 	if err != nil { // nothing to send, but the server may have the blob
 		return r.peers.keepOne(ctx, to.Member, d)
 	}
+
 	r.uploads.wait(ctx, upload, to.ID)
 	err = oci.ErrNotFound
 	if info.Size >= checkFirstBytes && info.MediaType == "" { // always send manifests, to update the media type
@@ -130,6 +139,7 @@ func (r *Replicator) deliver(ctx context.Context, to *server, d oci.Digest, uplo
 	if errors.Is(err, oci.ErrNotFound) {
 		err = r.peers.send(ctx, to.Member, d, r.local)
 	}
+
 	if err == nil {
 		r.sent.Add(1)
 		r.sentBytes.Add(info.Size)
@@ -138,5 +148,6 @@ func (r *Replicator) deliver(ctx context.Context, to *server, d oci.Digest, uplo
 		r.log.Warn("cannot store a replica", slog.String("digest", d.String()), slog.String("peer", to.ID),
 			slog.Any("error", err))
 	}
+
 	return err
 }

@@ -83,6 +83,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+
 	r := &Replicator{
 		cfg:        cfg,
 		catalog:    parts.Catalog,
@@ -102,12 +103,14 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		peers:   r.peers,
 		dropped: make(map[string]*server),
 	}
+
 	if parts.Store.Usage().Hosted == 0 { // a server with no blobs is new; see expectedBack
 		r.roster.lastJoin = time.Now()
 	}
 	if cfg.RepairRate > 0 {
 		r.limiter = rate.NewLimiter(rate.Limit(cfg.RepairRate), partBytes)
 	}
+
 	r.plan.Store(&plan{notReady: errors.New("the blob replicas have not been checked yet")})
 	return r, nil
 }
@@ -146,7 +149,9 @@ type Stats struct {
 
 // Stats returns the current statistics.
 func (r *Replicator) Stats() Stats {
-	p, used := r.plan.Load(), r.local.store.Usage()
+	p := r.plan.Load()
+	used := r.local.store.Usage()
+
 	return Stats{
 		UnderreplicatedBlobs: p.belowCopies,
 		AtRiskBlobs:          p.lastCopy,

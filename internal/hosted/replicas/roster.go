@@ -59,11 +59,13 @@ func (r *roster) servers() []*server {
 	r.mu.Lock()
 	last := r.last
 	r.mu.Unlock()
+
 	var servers []*server
 	for _, id := range slices.Compact(slices.Sorted(slices.Values(r.ids()))) {
 		s := &server{isSelf: id == r.self}
 		s.Member, _ = r.member(id)
 		s.ID = id
+
 		if old := last[id]; old != nil && old.BootID == s.BootID {
 			s.missingSince = old.missingSince
 			s.inventory = old.inventory
@@ -71,8 +73,10 @@ func (r *roster) servers() []*server {
 		if !s.isSelf && !s.Alive() {
 			s.markMissing()
 		}
+
 		servers = append(servers, s)
 	}
+
 	return servers
 }
 
@@ -97,6 +101,7 @@ func (r *roster) poll(ctx context.Context) []*server {
 		}
 	}
 	calls.Wait()
+
 	if ctx.Err() == nil { // a canceled poll would make live servers look missing
 		r.record(byID)
 	}
@@ -118,6 +123,7 @@ func (r *roster) refresh(ctx context.Context, s *server) {
 func (r *roster) record(byID map[string]*server) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for id := range byID {
 		isNew := r.last != nil && r.last[id] == nil && r.dropped[id] == nil
 		if isNew {
@@ -125,11 +131,13 @@ func (r *roster) record(byID map[string]*server) {
 		}
 		delete(r.dropped, id)
 	}
+
 	for id, s := range r.last {
 		if byID[id] == nil && !s.isLive() {
 			r.dropped[id] = s
 		}
 	}
+
 	r.last = byID
 }
 
@@ -142,8 +150,10 @@ func (r *roster) record(byID map[string]*server) {
 func (r *roster) expectedBack(delay time.Duration) []*server {
 	r.mu.Lock()
 	maps.DeleteFunc(r.dropped, func(_ string, s *server) bool { return time.Since(s.missingSince) >= delay })
-	dropped, isReplaced := slices.Collect(maps.Values(r.dropped)), time.Since(r.lastJoin) < delay
+	dropped := slices.Collect(maps.Values(r.dropped))
+	isReplaced := time.Since(r.lastJoin) < delay
 	r.mu.Unlock()
+
 	if isReplaced {
 		return nil
 	}

@@ -28,6 +28,7 @@ func (s *service) List(q *replicaspb.ListRequest, stream grpc.ServerStreamingSer
 	if len(latest.keys) == 0 {
 		return stream.Send(&replicaspb.ListReply{Version: latest.version})
 	}
+
 	for keys := range slices.Chunk(latest.keys, keysPerMessage) {
 		if err := stream.Send(&replicaspb.ListReply{Version: latest.version, Keys: keys}); err != nil {
 			return err

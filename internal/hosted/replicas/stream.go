@@ -38,11 +38,13 @@ func (s *blobSource) Read(ctx context.Context, buf []byte) (int, error) {
 	if n == 0 {
 		return 0, io.EOF
 	}
+
 	for _, off := range []int64{s.offset, s.offset + n - 1} {
 		if err := s.reader.Ready(ctx, off); err != nil {
 			return 0, err
 		}
 	}
+
 	if _, err := s.File().ReadAt(buf[:n], s.offset); err != nil {
 		return 0, fmt.Errorf("read blob %s: %w", s.Digest(), err)
 	}
@@ -56,16 +58,19 @@ func (l *localBlobs) read(d oci.Digest, f func(*replicaspb.Part_Head, source) er
 	if err != nil {
 		return err
 	}
+
 	blob, err := l.store.Open(d)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = blob.Close() }()
+
 	reader, err := blob.NewReader()
 	if err != nil {
 		return err
 	}
 	defer func() { _ = reader.Close() }()
+
 	head := &replicaspb.Part_Head{
 		Digest:    d.String(),
 		Size:      info.Size,
@@ -83,6 +88,7 @@ func sendParts(
 	if err := send(&replicaspb.Part{Head: head}); err != nil {
 		return err
 	}
+
 	for {
 		buf := pool.Get(partBytes)
 		n, err := from.Read(ctx, *buf)
@@ -93,12 +99,14 @@ func sendParts(
 			}
 			return err
 		}
+
 		*buf = (*buf)[:n]
 		// gRPC returns the buffer to the pool after sending it.
-		if err := send(&bulk.Message{
+		err = send(&bulk.Message{
 			Head: &replicaspb.Part{},
 			Data: mem.BufferSlice{mem.NewBuffer(buf, pool)},
-		}); err != nil {
+		})
+		if err != nil {
 			return err
 		}
 	}
@@ -111,10 +119,12 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	if err := recv(first); err != nil {
 		return err
 	}
+
 	head := first.GetHead()
 	if l.keepSame(head) {
 		return nil
 	}
+
 	upload, err := l.store.StartPeerUpload(head.GetAlgorithm(), max(-1, head.GetSize()))
 	if err != nil {
 		return err
@@ -126,14 +136,17 @@ func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
 	if err != nil {
 		return err
 	}
+
 	d, err := oci.ParseDigest(last.GetDigest())
 	if err != nil {
 		return err
 	}
+
 	l.markUsed(d) // protect any existing replica from being collected or released
 	if err := upload.Commit(ctx, d, blobstore.Origin{Hosted: true, MediaType: head.GetMediaType()}); err != nil {
 		return err
 	}
+
 	l.changed(d)
 	return nil
 }
@@ -164,6 +177,7 @@ func nextChunk(recv func(any) error, part *replicaspb.Part) (blobstore.Chunk, er
 		m.Free()
 		return blobstore.Chunk{}, err
 	}
+
 	chunk := blobstore.Chunk{Free: m.Free}
 	for _, buf := range m.Data {
 		chunk.Parts = append(chunk.Parts, buf.ReadOnlyData())

@@ -85,11 +85,16 @@ func (p *record) continuedBy(q Request) bool {
 }
 
 func (p *record) addManifest(q Request, response Response) {
-	p.last, p.result, p.err, p.digest = time.Now(), response.Result, response.Err, cmp.Or(p.digest, response.Digest)
+	p.last = time.Now()
+	p.result = response.Result
+	p.err = response.Err
+	p.digest = cmp.Or(p.digest, response.Digest)
 	p.manifestTime += p.last.Sub(q.Start)
+
 	if p.large || slices.ContainsFunc(p.manifests, func(m Response) bool { return m.Digest == response.Digest }) {
 		return
 	}
+
 	p.manifests = append(p.manifests, response)
 	p.manifestBytes = p.manifestBytes + len(response.Manifest)
 	if response.cachedByEngine || len(p.manifests) > maxManifests || p.manifestBytes > maxManifestBytes {
@@ -121,8 +126,10 @@ func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 	l.last = p.last
 	l.result = response.Result
 	l.err = response.Err
+
 	if !response.NeedsCredentials {
-		l.bytes, l.firstByte = l.bytes+response.Bytes, cmp.Or(l.firstByte, response.FirstByte)
+		l.bytes += response.Bytes
+		l.firstByte = cmp.Or(l.firstByte, response.FirstByte)
 	}
 	if !origin.Last.Before(p.first.Start) {
 		l.origin = origin
@@ -142,21 +149,26 @@ func (p *record) describe() pulls.Pull {
 		Result:           p.result,
 		NeedsCredentials: p.wasRecentlyDenied(),
 	}
-	order, err := []string{pulls.OK, pulls.Cancelled, pulls.Refused, pulls.Failed, pulls.Running}, p.err
+
+	order := []string{pulls.OK, pulls.Cancelled, pulls.Refused, pulls.Failed, pulls.Running}
+	err := p.err
 	for _, l := range p.layers {
 		one, from := l.describe(p.first.Start)
 		pull.Layers = append(pull.Layers, one)
 		if l.mounted {
 			pull.Mounted++
 		}
+
 		pull.Bytes.Disk += from.Disk
 		pull.Bytes.Peer += from.Peer
 		pull.Bytes.Upstream += from.Upstream
+
 		if slices.Index(order, one.Result) > slices.Index(order, pull.Result) {
 			pull.Result = one.Result
 			err = l.err
 		}
 	}
+
 	if err != nil {
 		pull.Error = fmt.Sprintf("%.300s", err)
 	}
@@ -168,6 +180,7 @@ func (l *layer) describe(pullStart time.Time) (pulls.Layer, pulls.Bytes) {
 	from := pulls.Bytes{Upstream: min(l.bytes, l.origin.UpstreamBytes)}
 	from.Peer = min(l.bytes-from.Upstream, l.origin.PeerBytes)
 	from.Disk = l.bytes - from.Upstream - from.Peer
+
 	took := l.until().Sub(l.start)
 	one := pulls.Layer{
 		Digest:           l.digest,
@@ -180,6 +193,7 @@ func (l *layer) describe(pullStart time.Time) (pulls.Layer, pulls.Bytes) {
 		FirstByteSeconds: l.firstByte.Seconds(),
 		Seconds:          took.Seconds(),
 	}
+
 	switch arriving := l.origin.Last.Sub(l.start) > took/2; {
 	case l.active > 0:
 		one.Result = pulls.Running
@@ -194,5 +208,6 @@ func (l *layer) describe(pullStart time.Time) (pulls.Layer, pulls.Bytes) {
 	default:
 		one.WaitedFor = "engine"
 	}
+
 	return one, from
 }

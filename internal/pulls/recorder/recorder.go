@@ -84,11 +84,13 @@ func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 			"by result and by the source that supplied the most " +
 			"bytes. The source is `none` if no layer was sent.",
 	}, []string{"result", "source"})
+
 	for _, result := range []string{pulls.OK, pulls.Failed, pulls.Refused, pulls.Cancelled} {
 		for _, source := range []string{pulls.None, pulls.Disk, pulls.Peer, pulls.Upstream} {
 			ended.WithLabelValues(result, source)
 		}
 	}
+
 	return &Recorder{Collector: ended, ended: ended, origin: origin, log: log}
 }
 
@@ -105,23 +107,29 @@ func (r *Recorder) Manifest(q Request, response Response) {
 func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.recordRequest(q)
 	if response.NeedsCredentials {
 		return r.addDenial(q, response)
 	}
+
 	if response.Result == pulls.OK || errors.Is(response.Err, oci.ErrNotFound) {
 		r.clearDenials(q)
 	}
+
 	if q.Head && response.Result != pulls.Failed {
 		if q.Name.Tag != "" {
 			q.Name.Digest = response.Digest
-			r.heads[r.nextHead], r.nextHead = q, (r.nextHead+1)%len(r.heads)
+			r.heads[r.nextHead] = q
+			r.nextHead = (r.nextHead + 1) % len(r.heads)
 		}
 		return nil
 	}
+
 	if response.cachedByEngine && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
 		return nil // a concurrent call to Blob already started the pull
 	}
+
 	p := r.find(q, (*record).continuedBy)
 	if p == nil {
 		p, dropped = r.begin(r.withTag(q))
@@ -151,6 +159,7 @@ func (r *Recorder) clearDenials(q Request) {
 		if !p.needsCredentials || p.first.Name.Repository != q.Name.Repository {
 			continue
 		}
+
 		if !p.ended {
 			p.timer.Stop()
 			p.ended = true
@@ -211,8 +220,10 @@ func (r *Recorder) Blob(q Request) (done func(Response)) {
 	if head, ok := r.headWithoutPull(q); ok {
 		r.Manifest(head, Response{Result: pulls.OK, Digest: head.Name.Digest, cachedByEngine: true})
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.recordRequest(q)
 	p := r.find(q, (*record).references)
 	if p == nil || q.Head {
@@ -267,6 +278,7 @@ func (r *Recorder) Mounted(repo oci.Repository, d oci.Digest) {
 func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for i := range r.heads {
 		head := r.heads[(r.nextHead+i)%len(r.heads)]
 		if head.Engine == q.Engine && head.Name.Repository == q.Name.Repository &&
@@ -275,6 +287,7 @@ func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 			ok = true
 		}
 	}
+
 	return manifest, ok && !q.Head && r.find(q, (*record).references) == nil
 }
 
@@ -292,6 +305,7 @@ func (r *Recorder) end(p *record, force bool) {
 		r.mu.Unlock()
 		return
 	}
+
 	p.timer.Stop()
 	p.ended = true
 	p.manifests = nil
@@ -299,12 +313,14 @@ func (r *Recorder) end(p *record, force bool) {
 	r.mu.Unlock()
 
 	r.ended.WithLabelValues(pull.Result, pull.Bytes.Source()).Inc()
+
 	layers := make([]string, len(pull.Layers))
 	for i, l := range pull.Layers {
 		layers[i] = fmt.Sprintf("%.19s %s, %d bytes from %s in %.3f s (%.1f MiB/s), waited for %s",
 			l.Digest, l.Result, l.Bytes,
 			strings.Join(append([]string{l.Source}, l.Peers...), " "), l.Seconds, l.Rate(), l.WaitedFor)
 	}
+
 	r.log.Info("pull finished", slog.String("id", pull.ID), slog.String("image", pull.Image),
 		slog.String("engine", pull.Engine),
 		slog.String("result", pull.Result), slog.String("error", pull.Error), slog.Float64("seconds", pull.Seconds),
@@ -354,9 +370,11 @@ func (r *Recorder) List(q pulls.Query, public func(oci.Repository) bool) []pulls
 		if q.ID != "" && q.ID != p.id {
 			continue
 		}
+
 		r.mu.Lock()
 		pull := p.describe()
 		r.mu.Unlock()
+
 		if q.ID == "" {
 			pull.Layers = nil
 		}
@@ -367,5 +385,6 @@ func (r *Recorder) List(q pulls.Query, public func(oci.Repository) bool) []pulls
 			list = append(list, pull)
 		}
 	}
+
 	return list
 }

@@ -101,6 +101,7 @@ func (x *Export) add(
 	if x.named[image] {
 		return nil, nil
 	}
+
 	t := &tree{source: source, seen: map[oci.Digest]bool{}}
 	if err := x.Images.Allow(ctx, source, image.Digest); err != nil {
 		return nil, err
@@ -108,8 +109,10 @@ func (x *Export) add(
 	if err := x.walk(ctx, t, image.Digest, choose, 0); err != nil {
 		return nil, err
 	}
+
 	x.named[image] = true
 	x.entries = append(x.entries, t.entry(image))
+
 	var manifests []oci.Digest
 	for _, f := range t.files {
 		if f.mediaType != "" {
@@ -120,15 +123,18 @@ func (x *Export) add(
 			x.files = append(x.files, f)
 		}
 	}
+
 	return manifests, nil
 }
 
 // entry returns the index.json entry for t, with the given image name.
 func (t *tree) entry(image oci.Image) entry {
 	e := entry{MediaType: t.files[0].mediaType, Digest: image.Digest, Size: t.files[0].size}
-	e.Annotations.Ref, e.Annotations.Omitted = image.String(), strings.Join(t.omitted, ",")
+	e.Annotations.Ref = image.String()
+	e.Annotations.Omitted = strings.Join(t.omitted, ",")
 	if image.Tag != "" {
-		e.Annotations.Ref, e.Annotations.Name = image.ByTag().String(), image.ByTag().String()
+		e.Annotations.Ref = image.ByTag().String()
+		e.Annotations.Name = image.ByTag().String()
 	}
 	return e
 }
@@ -145,6 +151,7 @@ func (x *Export) walk(
 		return fmt.Errorf("%w: an archive is limited to %d files and %d levels of nested indexes",
 			oci.ErrTooLarge, maxFiles, maxDepth)
 	}
+
 	mediaType, raw, err := x.Images.Manifest(ctx, t.source, d)
 	if err != nil {
 		return err
@@ -153,14 +160,17 @@ func (x *Export) walk(
 	if err != nil {
 		return err
 	}
+
 	t.seen[d] = true
 	t.files = append(t.files, file{t.source, d, int64(len(raw)), m.MediaType})
+
 	manifests, blobs := partsOf(m.Manifest)
 	for _, blob := range blobs {
 		if err := x.addBlob(ctx, t, blob); err != nil {
 			return err
 		}
 	}
+
 	wanted, err := x.wantedIn(ctx, t, raw, manifests, choose)
 	if err != nil {
 		return err
@@ -172,6 +182,7 @@ func (x *Export) walk(
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -181,7 +192,9 @@ func (x *Export) addBlob(ctx context.Context, t *tree, blob oci.Descriptor) (err
 	if t.seen[blob.Digest] {
 		return nil
 	}
-	size, hasURL := blob.Size, len(blob.URLs) > 0
+
+	size := blob.Size
+	hasURL := len(blob.URLs) > 0
 	if x.Registry.Hosts(t.source) {
 		size, err = x.Registry.ResolveBlob(ctx, t.source, blob.Digest)
 	} else if hasURL {
@@ -196,6 +209,7 @@ func (x *Export) addBlob(ctx context.Context, t *tree, blob oci.Descriptor) (err
 		return fmt.Errorf("%w: blob %s is listed as %d bytes, but its actual size is %d",
 			oci.ErrManifestInvalid, blob.Digest, blob.Size, size)
 	}
+
 	t.seen[blob.Digest] = true
 	t.files = append(t.files, file{source: t.source, digest: blob.Digest, size: size})
 	return nil
@@ -208,6 +222,7 @@ func (x *Export) wantedIn(
 	if len(manifests) == 0 {
 		return nil, nil
 	}
+
 	wanted := map[oci.Digest]bool{}
 	if choose != nil {
 		chosen, err := choose(raw)
@@ -216,6 +231,7 @@ func (x *Export) wantedIn(
 		}
 		return wanted, err
 	}
+
 	for _, child := range manifests {
 		if x.Registry.Hosts(t.source) { // an imported image might lack some platforms
 			if _, err := x.Registry.ResolveManifest(ctx, t.source, child.Digest); errors.Is(err, oci.ErrNotFound) {
@@ -224,6 +240,7 @@ func (x *Export) wantedIn(
 		}
 		wanted[child.Digest] = true
 	}
+
 	if len(wanted) == 0 {
 		return nil, fmt.Errorf("the image index has no manifests that can be exported: %w", oci.ErrNotFound)
 	}
@@ -239,10 +256,12 @@ func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, 
 		if err != nil {
 			return err
 		}
+
 		for _, referrer := range referrers {
 			if len(x.entries)-before+len(gone) >= maxReferrers {
 				return fmt.Errorf("%w: the image has more than %d referrers", oci.ErrTooLarge, maxReferrers)
 			}
+
 			referrer.Repository = repo
 			manifests, err := x.add(ctx, referrer, source, nil)
 			if errors.Is(err, oci.ErrNotFound) {
@@ -253,6 +272,7 @@ func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, 
 			subjects = append(subjects, manifests...)
 		}
 	}
+
 	return errors.Join(gone...)
 }
 
@@ -265,11 +285,13 @@ func (x *Export) referrersOf(ctx context.Context, source oci.Repository, d oci.D
 	for _, referrer := range listed {
 		found = append(found, oci.Image{Digest: referrer.Digest})
 	}
+
 	for _, suffix := range cosignSuffixes {
 		tag := d.Algorithm() + "-" + d.Hex() + suffix
 		if oci.CheckTag(tag) != nil { // SHA-512 digests exceed the tag length limit
 			continue
 		}
+
 		tagged, err := x.Resolve(ctx, oci.Image{Repository: source, Tag: tag})
 		if err == nil {
 			found = append(found, tagged)
@@ -277,6 +299,7 @@ func (x *Export) referrersOf(ctx context.Context, source oci.Repository, d oci.D
 			return nil, err
 		}
 	}
+
 	return found, nil
 }
 
@@ -296,20 +319,24 @@ func (x *Export) Write(ctx context.Context, w io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	const otherFiles = 2
 	if len(names) > maxIndexBytes || len(x.files)+otherFiles > maxFiles {
 		return fmt.Errorf("%w: an archive of %d images and %d files would be too large to import; export fewer images",
 			oci.ErrTooLarge, len(x.entries), len(x.files))
 	}
+
 	out := tar.NewWriter(w)
 	if err := writeSmallFile(out, layoutFile, []byte(`{"imageLayoutVersion":"1.0.0"}`)); err != nil {
 		return err
 	}
+
 	for _, f := range x.files {
 		if err := x.writeFile(ctx, out, f); err != nil {
 			return fmt.Errorf("export %s: %w", f.digest, err)
 		}
 	}
+
 	if err := writeSmallFile(out, indexFile, names); err != nil {
 		return err
 	}
@@ -324,11 +351,13 @@ func (x *Export) writeFile(ctx context.Context, out *tar.Writer, f file) error {
 		}
 		return x.Images.WriteBlob(ctx, out, f.source, oci.Descriptor{Digest: f.digest, Size: f.size})
 	}
+
 	// Other nodes need a current authorization to fetch private blobs. Authorizations expire after a few minutes, so
 	// renew this one before writing the manifest's blobs.
 	if err := x.Images.Allow(ctx, f.source, f.digest); err != nil {
 		return err
 	}
+
 	_, raw, err := x.Images.Manifest(ctx, f.source, f.digest)
 	if err != nil {
 		return err

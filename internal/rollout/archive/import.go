@@ -77,10 +77,12 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 	im.nameless = map[oci.Digest][]entry{}
 	im.placed = map[oci.Image]bool{}
 	im.tags = map[oci.Image]oci.Digest{}
+
 	given, err := im.givenName()
 	if err != nil {
 		return nil, err
 	}
+
 	entries, err := readLayout(r, func(d oci.Digest, size int64, content io.Reader) error {
 		im.sizes[d] = size
 		err := im.Registry.StoreBlob(ctx, d, content)
@@ -92,29 +94,34 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := im.checkEntries(ctx, entries); err != nil {
 		return nil, err
 	}
 	if err := im.nameEntries(entries, given); err != nil {
 		return nil, err
 	}
+
 	imports := slices.DeleteFunc(slices.Clone(im.names), func(name oci.Image) bool {
 		return im.Registry.Hosts(name.Repository)
 	})
 	if len(imports) > maxImports {
 		return nil, invalid("the archive contains more than %d images from upstream registries", maxImports)
 	}
+
 	if im.Check != nil {
 		if err := im.Check(im.names, im.order); err != nil {
 			return nil, err
 		}
 	}
+
 	added := map[oci.Image]bool{}
 	for _, image := range im.order {
 		if err := im.put(ctx, image, added); err != nil {
 			return nil, fmt.Errorf("import %s: %w", image, err)
 		}
 	}
+
 	return im.names, nil
 }
 
@@ -124,6 +131,7 @@ func (im *Import) givenName() (oci.Image, error) {
 	if text == "" {
 		return oci.Image{}, nil
 	}
+
 	name, err := im.ParseName(text)
 	if err != nil {
 		return name, err
@@ -132,6 +140,7 @@ func (im *Import) givenName() (oci.Image, error) {
 		return name, fmt.Errorf("%w name %.200q: omit the digest, which is read from the archive",
 			imageapi.ErrInvalid, text)
 	}
+
 	if !strings.HasSuffix(text, ":"+name.Tag) {
 		name.Tag = ""
 	}
@@ -147,6 +156,7 @@ func (im *Import) checkEntries(ctx context.Context, entries []entry) error {
 			}
 		}
 	}
+
 	for _, e := range entries {
 		err := im.check(ctx, e.descriptor(), 0)
 		if ctx.Err() != nil {
@@ -155,11 +165,13 @@ func (im *Import) checkEntries(ctx context.Context, entries []entry) error {
 		if err == nil {
 			continue
 		}
+
 		if errors.Is(err, errMissing) && oci.IsIndexType(e.MediaType) && !im.Options.Partial {
 			err = fmt.Errorf("%w; use --partial to import only the platforms that are in the archive", err)
 		}
 		return invalid("%.150s: %w", cmp.Or(e.Annotations.Name, e.Annotations.Ref, e.Digest.String()), err)
 	}
+
 	return nil
 }
 
@@ -184,6 +196,7 @@ func (im *Import) check(ctx context.Context, d oci.Descriptor, depth int) error 
 	if depth > maxDepth {
 		return fmt.Errorf("indexes are nested more than %d levels deep", maxDepth)
 	}
+
 	m := im.manifests[d.Digest]
 	if m == nil {
 		m = &manifest{mediaType: d.MediaType}
@@ -200,10 +213,12 @@ func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, dep
 	if err != nil {
 		return err
 	}
+
 	m.mediaType = pushed.MediaType
 	if subject := pushed.Manifest.Subject; subject != nil {
 		m.subject = subject.Digest
 	}
+
 	manifests, blobs := partsOf(pushed.Manifest)
 	for _, blob := range blobs {
 		err := im.checkFile(blob)
@@ -212,6 +227,7 @@ func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, dep
 			return err
 		}
 	}
+
 	var missing error
 	for _, child := range manifests {
 		err := im.check(ctx, child, depth+1)
@@ -223,9 +239,11 @@ func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, dep
 		if err != nil {
 			return err
 		}
+
 		m.children = append(m.children, child.Digest)
 		im.manifests[child.Digest].isChild = true
 	}
+
 	if len(m.children) == 0 {
 		return missing
 	}
@@ -280,6 +298,7 @@ func (im *Import) nameEntries(entries []entry, given oci.Image) error {
 	if len(named) == 0 {
 		return invalid("it contains no images")
 	}
+
 	for _, e := range named {
 		image, err := im.nameOf(e, given)
 		if err == nil {
@@ -289,6 +308,7 @@ func (im *Import) nameEntries(entries []entry, given oci.Image) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -304,6 +324,7 @@ func (im *Import) nameOf(e entry, given oci.Image) (oci.Image, error) {
 		}
 		return oci.Image{Repository: given.Repository, Tag: tag, Digest: e.Digest}, nil
 	}
+
 	if repository == "" {
 		return oci.Image{}, invalid("the image %.80q has no repository name: specify one with --name",
 			cmp.Or(tag, e.Digest.String()))
@@ -318,6 +339,7 @@ func (im *Import) add(image oci.Image, isImage bool) error {
 	if err := oci.CheckPath(im.Registry.StorageOf(image.Repository).String()); err != nil {
 		return invalid("%s cannot be stored: %w", image.Repository, err)
 	}
+
 	earlier, isRepeated := im.tags[image.ByTag()]
 	switch {
 	case image.Tag == "":
@@ -332,6 +354,7 @@ func (im *Import) add(image oci.Image, isImage bool) error {
 	case earlier != image.Digest:
 		return invalid("cannot import two different images under the same name (%s)", image.ByTag())
 	}
+
 	return im.place(image.ByDigest())
 }
 
@@ -343,36 +366,43 @@ func (im *Import) place(image oci.Image) error {
 	if im.placed[image] {
 		return nil
 	}
+
 	for _, child := range im.manifests[image.Digest].children {
 		if err := im.place(image.At(child)); err != nil {
 			return err
 		}
 	}
+
 	if im.placed[image] { // an index can be a referrer of its own child
 		return nil
 	}
 	im.placed[image] = true
 	im.order = append(im.order, image)
+
 	for _, e := range im.nameless[image.Digest] {
 		_, tag := e.name()
 		if err := im.add(oci.Image{Repository: image.Repository, Tag: tag, Digest: e.Digest}, false); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
 // put adds a manifest and its blobs to their repository and replicates them. The added set tracks blobs across calls,
 // so that each blob is normally added to a repository only once.
 func (im *Import) put(ctx context.Context, image oci.Image, added map[oci.Image]bool) error {
-	m, repo := im.manifests[image.Digest], im.Registry.StorageOf(image.Repository)
+	m := im.manifests[image.Digest]
+	repo := im.Registry.StorageOf(image.Repository)
 	pushed, err := im.read(image.Digest, m.mediaType)
 	if err != nil {
 		return err
 	}
+
 	if len(added) > maxFiles { // bound memory use; adding a blob twice is harmless
 		clear(added)
 	}
+
 	copies, copying := errgroup.WithContext(ctx)
 	copies.SetLimit(parallelCopies)
 	_, blobs := partsOf(pushed.Manifest)
@@ -385,6 +415,7 @@ func (im *Import) put(ctx context.Context, image oci.Image, added map[oci.Image]
 	if err := copies.Wait(); err != nil {
 		return err
 	}
+
 	// The catalog rejects an index that references missing manifests, so drop the missing platforms from the parsed
 	// copy. Clients still receive the original bytes of the index.
 	pushed.Manifest.Manifests = slices.DeleteFunc(pushed.Manifest.Manifests, func(d oci.Descriptor) bool {

@@ -90,6 +90,7 @@ func (e entry) name() (repository, tag string) {
 			return "", text
 		}
 	}
+
 	text, _, hasDigest := strings.Cut(text, "@")
 	if colon := strings.LastIndex(text, ":"); colon > strings.LastIndex(text, "/") {
 		return text[:colon], text[colon+1:]
@@ -156,6 +157,7 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 		return nil, err
 	}
 	defer func() { _ = r.Close() }()
+
 	var found *index
 	files := tar.NewReader(r)
 	for count := 0; ; count++ {
@@ -166,13 +168,16 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 		if err != nil {
 			return nil, unreadable(err)
 		}
+
 		if count == maxFiles {
 			return nil, invalid("the archive contains more than %d files", maxFiles)
 		}
 		if header.Typeflag != tar.TypeReg {
 			continue
 		}
-		name, content := path.Clean(header.Name), &checkedReader{Reader: files}
+
+		name := path.Clean(header.Name)
+		content := &checkedReader{Reader: files}
 		if d, isBlob := blobAt(name); isBlob {
 			err = store(d, header.Size, content)
 		} else if name == indexFile {
@@ -185,6 +190,7 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 			return nil, err
 		}
 	}
+
 	if _, err := io.Copy(io.Discard, io.LimitReader(r, maxPadding)); err != nil { // verifies gzip's trailing checksum
 		return nil, unreadable(err)
 	}
@@ -194,6 +200,7 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 				"so the archive is incomplete or not an OCI layout (docker save needs Docker 25 or later)",
 				indexFile)
 	}
+
 	return found.Manifests, nil
 }
 
@@ -225,10 +232,12 @@ func readIndex(r io.Reader, size int64) (*index, error) {
 	if size > maxIndexBytes {
 		return nil, invalid("%s is larger than %d bytes", indexFile, maxIndexBytes)
 	}
+
 	raw, err := io.ReadAll(r)
 	if err != nil {
 		return nil, err
 	}
+
 	found := &index{}
 	if err := json.Unmarshal(raw, found); err != nil {
 		return nil, invalid("%s: %w", indexFile, err)

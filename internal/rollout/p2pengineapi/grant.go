@@ -40,6 +40,7 @@ func (Grants) Parse(r *http.Request, ns string) (secret string, u *url.URL, err 
 	if !found {
 		return "", nil, &auth.UnauthorizedError{Challenge: `Basic realm="p2pengine"`}
 	}
+
 	if name, ok := strings.CutPrefix(r.URL.Path, "/v2/"); ok && name != "" && usesGrantName(r, ns) {
 		return secret, &url.URL{Path: "/v2/" + GrantPath(name)}, nil
 	}

@@ -41,11 +41,13 @@ func (o Orders) Validate() error {
 			}
 		}
 	}
+
 	for _, pin := range o.Pins {
 		if pin.Digest.IsZero() || pin.Tag == "" {
 			return fmt.Errorf("the node reported an invalid pin %s: a pin must include both a tag and a digest", pin)
 		}
 	}
+
 	return nil
 }
 

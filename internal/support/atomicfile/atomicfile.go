@@ -39,6 +39,7 @@ func SyncDir(path string) error {
 	if err != nil {
 		return err
 	}
+
 	err = dir.Sync()
 	if errors.Is(err, syscall.EINVAL) || errors.Is(err, errors.ErrUnsupported) {
 		err = nil
@@ -55,9 +56,11 @@ func MkdirAll(path string, perm os.FileMode) error {
 		}
 		parents = append(parents, filepath.Dir(dir))
 	}
+
 	if err := os.MkdirAll(path, perm); err != nil {
 		return err
 	}
+
 	for _, parent := range parents {
 		if err := SyncDir(parent); err != nil {
 			return err

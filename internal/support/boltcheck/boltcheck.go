@@ -47,12 +47,14 @@ func View(path string, read func(*bolt.Tx) error) error {
 	if err := CheckSize(path); err != nil {
 		return err
 	}
+
 	return Guard(func() error {
 		db, err := bolt.Open(path, 0, &bolt.Options{ReadOnly: true, Timeout: time.Second})
 		if err != nil {
 			return err
 		}
 		defer func() { _ = db.Close() }()
+
 		return db.View(read)
 	})
 }
@@ -81,15 +83,18 @@ func CheckHeader(path string) error {
 		return err
 	}
 	defer func() { _ = file.Close() }()
+
 	info, err := file.Stat()
 	if err != nil || info.Size() == 0 {
 		return err
 	}
+
 	for page := range 2 {
 		meta, err := readMeta(file, page, os.Getpagesize())
 		if err != nil {
 			return err
 		}
+
 		pageSize := int64(binary.NativeEndian.Uint32(meta[pageSizeOffset:]))
 		pageCount := binary.NativeEndian.Uint64(meta[pageCountOffset:])
 		if pageSize != int64(os.Getpagesize()) || pageCount > uint64(info.Size()/pageSize) {
@@ -97,6 +102,7 @@ func CheckHeader(path string) error {
 				ErrCorrupt, info.Size(), pageCount, pageSize)
 		}
 	}
+
 	return nil
 }
 
@@ -108,17 +114,20 @@ func CheckMetaPages(db *bolt.DB) error {
 		return err
 	}
 	defer func() { _ = file.Close() }()
+
 	for page := range 2 {
 		meta, err := readMeta(file, page, db.Info().PageSize)
 		if err != nil {
 			return err
 		}
+
 		sum := fnv.New64a()
 		_, _ = sum.Write(meta[:metaSize])
 		if sum.Sum64() != binary.NativeEndian.Uint64(meta[metaSize:]) {
 			return fmt.Errorf("%w: meta page %d has an invalid checksum", ErrCorrupt, page)
 		}
 	}
+
 	return nil
 }
 
@@ -138,6 +147,7 @@ func Walk(bucket *bolt.Bucket, visit func(key, value []byte) error) error {
 	if bucket == nil {
 		return fmt.Errorf("%w: a bucket is missing", ErrCorrupt)
 	}
+
 	var previous []byte
 	return Guard(func() error {
 		return bucket.ForEach(func(key, value []byte) error {

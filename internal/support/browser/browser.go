@@ -16,6 +16,7 @@ func IsCrossOrigin(r *http.Request) bool {
 	default:
 		return true
 	}
+
 	origin := r.Header.Get("Origin")
 	if origin == "" {
 		return false

@@ -67,10 +67,12 @@ func (l *Limiter) Admit(groups []Group, evict func()) *Slot {
 func (l *Limiter) insert(s *Slot) (evicted []*Slot, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for _, g := range s.groups {
 		if l.counts[g] < g.Limit {
 			continue
 		}
+
 		victim := l.victimIn(g)
 		if victim == nil {
 			return evicted, false
@@ -78,6 +80,7 @@ func (l *Limiter) insert(s *Slot) (evicted []*Slot, ok bool) {
 		l.remove(victim)
 		evicted = append(evicted, victim)
 	}
+
 	if l.counts == nil {
 		l.counts = map[Group]int{}
 	}
@@ -92,6 +95,7 @@ func (l *Limiter) insert(s *Slot) (evicted []*Slot, ok bool) {
 func (l *Limiter) victimIn(g Group) *Slot {
 	var unprotected *Slot
 	now := time.Now()
+
 	for e := l.slots.Front(); e != nil; e = e.Next() {
 		s := e.Value.(*Slot)
 		age := now.Sub(s.since)
@@ -106,6 +110,7 @@ func (l *Limiter) victimIn(g Group) *Slot {
 			unprotected = s
 		}
 	}
+
 	return unprotected
 }
 

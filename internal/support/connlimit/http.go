@@ -17,6 +17,7 @@ import (
 func ForHTTP(groupsOf func(net.Conn) []Group) func(net.Conn, http.ConnState) {
 	l := &Limiter{Protection: math.MaxInt64}
 	var slots sync.Map // map[net.Conn]*Slot
+
 	return func(conn net.Conn, state http.ConnState) {
 		if state == http.StateNew {
 			if s := l.Admit(groupsOf(conn), func() { closeImmediately(conn) }); s != nil {
@@ -26,10 +27,12 @@ func ForHTTP(groupsOf func(net.Conn) []Group) func(net.Conn, http.ConnState) {
 			}
 			return
 		}
+
 		stored, isAdmitted := slots.Load(conn)
 		if !isAdmitted {
 			return
 		}
+
 		switch s := stored.(*Slot); state {
 		case http.StateActive:
 			s.SetBusy()

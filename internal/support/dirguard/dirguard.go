@@ -35,6 +35,7 @@ func (g Guard) Check() error {
 	if g.original == nil {
 		return nil
 	}
+
 	current, err := os.Stat(g.path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err

@@ -25,6 +25,7 @@ func (OS) CheckOnHost(client, local netip.Addr) error {
 	if client.Zone() != "" {
 		return errors.New("the client address is link-local") // the route is ambiguous for link-local addresses
 	}
+
 	r, err := lookUpRoute(local.Unmap(), client.Unmap())
 	switch {
 	case err != nil:
@@ -53,14 +54,17 @@ func lookUpRoute(from, to netip.Addr) (route, error) {
 		return route{}, err
 	}
 	defer func() { _ = unix.Close(socket) }()
+
 	if _, err := unix.Write(socket, routeRequest(from, to)); err != nil {
 		return route{}, err
 	}
+
 	response := make([]byte, 4096)
 	n, err := unix.Read(socket, response) // never blocks: the response is already queued
 	if err != nil {
 		return route{}, err
 	}
+
 	messages, err := syscall.ParseNetlinkMessage(response[:n])
 	if err != nil {
 		return route{}, err
@@ -68,10 +72,12 @@ func lookUpRoute(from, to netip.Addr) (route, error) {
 	if len(messages) != 1 || messages[0].Header.Type != unix.RTM_NEWROUTE {
 		return route{}, unix.ENETUNREACH
 	}
+
 	attributes, err := syscall.ParseNetlinkRouteAttr(&messages[0])
 	if err != nil {
 		return route{}, err
 	}
+
 	const typeOffset = 7 // offset of Type in unix.RtMsg
 	r := route{isLocal: messages[0].Data[typeOffset] == unix.RTN_LOCAL}
 	for _, a := range attributes {
@@ -82,6 +88,7 @@ func lookUpRoute(from, to netip.Addr) (route, error) {
 			r.device, err = interfaceName(socket, binary.NativeEndian.Uint32(a.Value))
 		}
 	}
+
 	return r, err
 }
 
@@ -90,14 +97,17 @@ func routeRequest(from, to netip.Addr) []byte {
 	if to.Is4() {
 		family = unix.AF_INET
 	}
+
 	var message []byte
 	add := func(part any) { message, _ = binary.Append(message, binary.NativeEndian, part) } // cannot fail
+
 	add(unix.NlMsghdr{Type: unix.RTM_GETROUTE, Flags: unix.NLM_F_REQUEST})
 	add(unix.RtMsg{Family: family, Src_len: uint8(from.BitLen()), Dst_len: uint8(to.BitLen())})
 	for kind, address := range map[uint16][]byte{unix.RTA_SRC: from.AsSlice(), unix.RTA_DST: to.AsSlice()} {
 		add(unix.RtAttr{Type: kind, Len: uint16(unix.SizeofRtAttr + len(address))})
 		add(address)
 	}
+
 	binary.NativeEndian.PutUint32(message, uint32(len(message)))
 	return message
 }

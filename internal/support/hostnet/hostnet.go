@@ -64,10 +64,13 @@ func (o OS) Dial(ctx context.Context, network, address string, control Control) 
 	if network == "tcp" && isLoopback4(o.Source) && isLoopback4(to.Addr()) {
 		dialer.LocalAddr = &net.TCPAddr{IP: o.Source.AsSlice()}
 	}
+
 	host, port, _ := net.SplitHostPort(address) // host is "" for a unix socket
 	if name, ok := o.Cluster.serviceName(host); ok {
-		dialer.Resolver, address = o.Cluster.resolver(), net.JoinHostPort(name, port)
+		dialer.Resolver = o.Cluster.resolver()
+		address = net.JoinHostPort(name, port)
 	}
+
 	return dialer.DialContext(ctx, network, address)
 }
 
@@ -78,6 +81,7 @@ func (o OS) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
 	if ip, err := netip.ParseAddr(host); err == nil {
 		return []netip.Addr{ip.Unmap()}, nil // the resolver would drop an IPv6 zone
 	}
+
 	resolver := net.DefaultResolver
 	if name, ok := o.Cluster.serviceName(host); ok {
 		var cancel context.CancelFunc
@@ -86,6 +90,7 @@ func (o OS) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
 		resolver = o.Cluster.resolver()
 		host = name
 	}
+
 	ips, err := resolver.LookupNetIP(ctx, "ip", host)
 	for i := range ips {
 		ips[i] = ips[i].Unmap()
@@ -118,6 +123,7 @@ func (OS) IsExternal(ip netip.Addr) bool {
 		if i.Flags&net.FlagUp == 0 || i.Flags&net.FlagLoopback != 0 {
 			continue
 		}
+
 		prefixes, _ := i.Addrs() // the interface may have disappeared meanwhile
 		if slices.Contains(addressesOf(prefixes), ip) {
 			return true

@@ -25,6 +25,7 @@ func WithLocalhost(addresses ...string) []string {
 		if err != nil || a.Port() == 0 || !IsLocalhost(a.Addr()) {
 			continue
 		}
+
 		for _, ip := range localhost() {
 			wanted := netip.AddrPortFrom(ip, a.Port())
 			if !slices.ContainsFunc(all, func(listen string) bool { return covers(listen, wanted) }) {
@@ -32,6 +33,7 @@ func WithLocalhost(addresses ...string) []string {
 			}
 		}
 	}
+
 	return all
 }
 

@@ -50,6 +50,7 @@ func Open(address, dir string) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the service account: %w", err)
 	}
+
 	authority, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
 	if err != nil {
 		return nil, fmt.Errorf("read the service account: %w", err)
@@ -58,6 +59,7 @@ func Open(address, dir string) (*Client, error) {
 	if !roots.AppendCertsFromPEM(authority) {
 		return nil, fmt.Errorf("ca.crt in %s contains no valid certificate", dir)
 	}
+
 	transport := &http.Transport{
 		TLSClientConfig:   &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12},
 		DisableKeepAlives: true,
@@ -74,11 +76,13 @@ func (c *Client) call(ctx context.Context, method, path string, body, result any
 	if err != nil {
 		return err
 	}
+
 	response, err := c.http.Do(request)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = response.Body.Close() }()
+
 	decoder := json.NewDecoder(io.LimitReader(response.Body, maxResponseBytes))
 	if response.StatusCode == http.StatusNotFound {
 		return fmt.Errorf("%s %s: %w", method, path, ErrNotFound)
@@ -88,6 +92,7 @@ func (c *Client) call(ctx context.Context, method, path string, body, result any
 		_ = decoder.Decode(&status) // a proxy's error may not be JSON
 		return fmt.Errorf("%s %s: %s: %s", method, path, response.Status, status.Message)
 	}
+
 	if result == nil {
 		return nil
 	}
@@ -99,16 +104,19 @@ func (c *Client) newRequest(ctx context.Context, method, path string, body any) 
 	if err != nil {
 		return nil, err
 	}
+
 	var content bytes.Buffer
 	if body != nil {
 		if err := json.NewEncoder(&content).Encode(body); err != nil {
 			return nil, err
 		}
 	}
+
 	request, err := http.NewRequestWithContext(ctx, method, "https://"+c.address+path, &content)
 	if err != nil {
 		return nil, err
 	}
+
 	request.Header.Set("Authorization", "Bearer "+strings.TrimSpace(string(token)))
 	request.Header.Set("Content-Type", "application/json")
 	if method == http.MethodPatch {

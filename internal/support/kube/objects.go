@@ -44,6 +44,7 @@ func (c *Client) Endpoints(ctx context.Context, service string) ([]string, error
 	if err := c.call(ctx, http.MethodGet, path, nil, &found); err != nil {
 		return nil, err
 	}
+
 	var all []string
 	for _, slice := range found.Items {
 		for _, port := range slice.Ports {
@@ -53,6 +54,7 @@ func (c *Client) Endpoints(ctx context.Context, service string) ([]string, error
 			}
 		}
 	}
+
 	if len(all) == 0 {
 		return nil, fmt.Errorf("the Service %s has no endpoints", service)
 	}
@@ -79,9 +81,11 @@ func (c *Client) MoveLabel(ctx context.Context, node, label, value string) error
 	if err := c.call(ctx, http.MethodGet, strings.TrimSuffix(nodesPath, "/")+"?"+query, nil, &found); err != nil {
 		return err
 	}
+
 	path := "/metadata/labels/" + strings.ReplaceAll(label, "/", "~1") // RFC 6901
 	add := []map[string]string{{"op": "add", "path": path, "value": value}}
 	errs := []error{c.call(ctx, http.MethodPatch, nodesPath+node, add, nil)}
+
 	// The "test" operation avoids removing a value that another pod has set concurrently.
 	remove := []map[string]string{{"op": "test", "path": path, "value": value}, {"op": "remove", "path": path}}
 	for _, other := range found.Items {
@@ -89,6 +93,7 @@ func (c *Client) MoveLabel(ctx context.Context, node, label, value string) error
 			errs = append(errs, c.call(ctx, http.MethodPatch, nodesPath+other.Metadata.Name, remove, nil))
 		}
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -100,17 +105,20 @@ func (c *Client) RemoveTaint(ctx context.Context, node, key string) error {
 	if err := c.call(ctx, http.MethodGet, nodesPath+node, nil, &found); err != nil {
 		return err
 	}
+
 	var patch []map[string]string
 	for i, taint := range slices.Backward(found.Spec.Taints) {
 		if taint.Key != key {
 			continue
 		}
+
 		// Kubernetes may be changing a new Node's taints concurrently. The "test" operation verifies that the index
 		// still refers to the same taint.
 		path := fmt.Sprintf("/spec/taints/%d", i)
 		patch = append(patch, map[string]string{"op": "test", "path": path + "/key", "value": key})
 		patch = append(patch, map[string]string{"op": "remove", "path": path})
 	}
+
 	if len(patch) == 0 {
 		return nil
 	}
@@ -122,10 +130,11 @@ func (c *Client) CheckDaemonSet(ctx context.Context, name string) error {
 	var found struct {
 		Status struct{ ObservedGeneration, DesiredNumberScheduled, NumberReady int }
 	}
-	if err := c.call(ctx, http.MethodGet, "/apis/apps/v1/namespaces/"+c.namespace+"/daemonsets/"+name, nil,
-		&found); err != nil {
+	err := c.call(ctx, http.MethodGet, "/apis/apps/v1/namespaces/"+c.namespace+"/daemonsets/"+name, nil, &found)
+	if err != nil {
 		return err
 	}
+
 	status := found.Status
 	if status.ObservedGeneration == 0 || status.NumberReady < status.DesiredNumberScheduled {
 		return fmt.Errorf("%s is ready on %d of %d nodes", name, status.NumberReady, status.DesiredNumberScheduled)

@@ -69,6 +69,7 @@ func (o *Outbox[M]) SendAll(ctx context.Context, send func(M) error) error {
 				return err
 			}
 		}
+
 		select {
 		case <-ctx.Done():
 			return ctx.Err()

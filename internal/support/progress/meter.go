@@ -101,11 +101,14 @@ func (m *Meter) Follow(other *Meter) (stop func()) {
 	if m == nil || other == nil {
 		return func() {}
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	m.followed = append(m.followed, other)
 	return sync.OnceFunc(func() {
 		m.Add(other.Report())
+
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		i := slices.Index(m.followed, other)
@@ -119,6 +122,7 @@ func (m *Meter) Report() Report {
 	if m == nil {
 		return r
 	}
+
 	all := []*Meter{m}
 	for i := 0; i < len(all); i++ {
 		one := all[i]
@@ -134,5 +138,6 @@ func (m *Meter) Report() Report {
 		}
 		one.mu.Unlock()
 	}
+
 	return r
 }

@@ -17,6 +17,7 @@ type sharedMeter struct {
 func (t *Table) Acquire(name string) (_ *Meter, release func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	m := t.byName[name]
 	if m == nil {
 		m = &sharedMeter{}
@@ -29,6 +30,7 @@ func (t *Table) Acquire(name string) (_ *Meter, release func()) {
 	return &m.Meter, func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
+
 		m.users--
 		if m.users == 0 {
 			delete(t.byName, name)

@@ -38,6 +38,7 @@ func (w *Watchdog) untilCheck() time.Duration {
 func (w *Watchdog) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if w.timeout == 0 {
 		return
 	}
