@@ -51,15 +51,18 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	root := newRoot(stdout, stderr)
 	root.SetArgs(args)
 	root.SetErr(stderr)
+
 	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return exitOK
 	}
+
 	exit, ok := errors.AsType[*exitError](err)
 	if !ok { // any other error is a usage error from cobra
 		_, _ = fmt.Fprintf(stderr, "p2pctl: %v\n%s", err, usageHint(cmd))
 		return exitUsage
 	}
+
 	if exit.err != nil {
 		_, _ = fmt.Fprintf(stderr, "p2pctl: %s\n", printable(exit.err.Error()))
 	}
@@ -124,22 +127,26 @@ func (a *app) command(f func(ctx context.Context, args []string) error) func(*co
 			ctx, cancel = context.WithTimeout(ctx, a.timeout)
 			defer cancel()
 		}
+
 		a.withHostNames = a.hostNameReplacer(ctx)
 		err := f(ctx, args)
 		if _, ok := errors.AsType[*exitError](err); ok || err == nil {
 			return err
 		}
+
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			return &exitError{
 				exitFailed, fmt.Errorf("timed out after %v; the operation may still complete on the node", a.timeout),
 			}
 		}
+
 		if unreachable, ok := errors.AsType[*adminclient.UnreachableError](err); ok {
 			if mayBeStoppedService(unreachable) {
 				err = fmt.Errorf("%w; to start the installed node, run sudo systemctl start p2pd", err)
 			}
 			return &exitError{exitUnreachable, err}
 		}
+
 		apiErr, ok := errors.AsType[*adminapi.Error](err)
 		notAllowed := ok && (apiErr.Status == http.StatusForbidden || apiErr.Status == http.StatusUnauthorized)
 		overHTTP := a.client.RequireSocket() != nil

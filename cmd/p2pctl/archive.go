@@ -35,6 +35,7 @@ read it. The exit code is 3 if the export skipped a referrer or a broken image.`
 			return a.export(ctx, q, file)
 		}),
 	}
+
 	cmd.Flags().StringVarP(&file, "file", "f", "-", "path of the archive to write, or - for stdout")
 	cmd.Flags().StringSliceVar(&q.Platforms, "platform", nil,
 		"export only these platforms, such as linux/amd64 (default: all)")
@@ -58,11 +59,13 @@ func (a *app) export(ctx context.Context, q imageapi.Export, file string) (err e
 	if file == "-" && isTerminal(a.stdout) {
 		return usageError("specify the archive with --file, or redirect stdout")
 	}
+
 	result := exportResult{backupResult: backupResult{Document: header, File: file}}
 	write := func(w io.Writer) (err error) {
 		result.Exported, err = a.client.ExportImages(ctx, q, w)
 		return err
 	}
+
 	if file == "-" {
 		err = write(a.stdout)
 	} else if result.Bytes, err = a.saveToFile(file, write); err == nil {
@@ -72,6 +75,7 @@ func (a *app) export(ctx context.Context, q imageapi.Export, file string) (err e
 	if err != nil {
 		return err
 	}
+
 	for _, warning := range result.Warnings {
 		a.inform("%s", warning)
 	}
@@ -102,6 +106,7 @@ is imported unless you pass --replace.`,
 			return a.importArchive(ctx, args[0], options)
 		}),
 	}
+
 	cmd.Flags().StringVar(&options.Name, "name", "",
 		"name to give the imported images, as REPOSITORY or REPOSITORY:TAG (default: the names in the archive)")
 	cmd.Flags().BoolVar(&options.Partial, "partial", false,
@@ -118,6 +123,7 @@ func (a *app) importArchive(ctx context.Context, file string, options imageapi.I
 		return fmt.Errorf("import: %w", err)
 	}
 	defer closeArchive()
+
 	sent := &countingWriter{w: io.Discard}
 	stop := a.progress("importing", sent.n.Load)
 	r, err := a.client.ImportImages(ctx, options, io.TeeReader(archive, sent))
@@ -125,6 +131,7 @@ func (a *app) importArchive(ctx context.Context, file string, options imageapi.I
 	if err != nil {
 		return err
 	}
+
 	return cmp.Or(a.print(r, importText(r)+a.hostWarnings(r.Failed)), degradedIf(len(r.Failed) > 0))
 }
 
@@ -133,10 +140,12 @@ func openArchive(file string) (_ io.Reader, closeArchive func(), _ error) {
 	if file == "-" {
 		return os.Stdin, func() {}, nil
 	}
+
 	if info, err := os.Stat(file); err != nil || !info.IsDir() {
 		f, err := os.Open(file)
 		return f, func() { _ = f.Close() }, err
 	}
+
 	r, w := io.Pipe()
 	var packing sync.WaitGroup
 	packing.Go(func() {
@@ -147,6 +156,7 @@ func openArchive(file string) (_ io.Reader, closeArchive func(), _ error) {
 		}
 		_ = w.CloseWithError(err)
 	})
+
 	return r, func() {
 		_ = r.Close()
 		packing.Wait()
@@ -164,12 +174,14 @@ func importText(r adminapi.ImageResult) string {
 			fmt.Fprintf(&out, "restored %s\n", i.Name)
 		}
 	}
+
 	for _, tag := range r.Replaced {
 		fmt.Fprintf(&out, "replaced %s, which was %s at %s\n", tag.Name.ByTag(), tag.State(), tag.Old)
 	}
 	if r.Truncated {
 		out.WriteString("(list truncated)\n")
 	}
+
 	if hasImports {
 		out.WriteString(
 			"Any client of the farm can now pull the imported images. To remove them, use p2pctl image rm.\n")

@@ -47,6 +47,7 @@ func (a *app) backUp(ctx context.Context, file string) error {
 		_, err := a.client.BackUpCatalog(ctx, a.stdout)
 		return err
 	}
+
 	n, err := a.saveToFile(file, func(w io.Writer) error {
 		_, err := a.client.BackUpCatalog(ctx, w)
 		return err
@@ -54,6 +55,7 @@ func (a *app) backUp(ctx context.Context, file string) error {
 	if err != nil {
 		return err
 	}
+
 	return a.print(backupResult{header, file, n}, fmt.Sprintf("saved %s to %s\n", formatSize(n), printable(file)))
 }
 
@@ -65,18 +67,21 @@ func (a *app) saveToFile(file string, write func(io.Writer) error) (int64, error
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return 0, fmt.Errorf("save: %w", err)
 	}
+
 	pending, err := renameio.NewPendingFile(file, renameio.WithTempDir(filepath.Dir(file)),
 		renameio.WithStaticPermissions(0o600))
 	if err != nil {
 		return 0, fmt.Errorf("save to %s: %w", file, err)
 	}
 	defer func() { _ = pending.Cleanup() }() // removes the temporary file after a failure
+
 	buffer := bufio.NewWriterSize(pending, 1<<20)
 	out := &countingWriter{w: buffer}
 	defer a.progress("saving", out.n.Load)()
 	if err := write(out); err != nil {
 		return 0, err
 	}
+
 	if err = buffer.Flush(); err == nil {
 		err = pending.CloseAtomicallyReplace() // syncs the file before renaming it
 	}
@@ -86,5 +91,6 @@ func (a *app) saveToFile(file string, write func(io.Writer) error) (int64, error
 	if err != nil {
 		return 0, fmt.Errorf("save to %s: %w", file, err)
 	}
+
 	return out.n.Load(), nil
 }

@@ -43,6 +43,7 @@ p2pctl image inspect.`,
 			return a.block(ctx, q, to)
 		}),
 	}
+
 	cmd.Flags().StringVar(&q.Reason, "reason", "", "why the image is blocked; shown to every client that requests it")
 	cmd.Flags().StringVar(&to, "to", "", "roll pinned tags back to this `digest` before blocking the image")
 	cmd.Flags().BoolVar(&noRollback, "no-rollback", false, "unpin the image's tags instead of rolling them back")
@@ -60,6 +61,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	if err != nil {
 		return err
 	}
+
 	var late error
 	if len(r.Blocks) > 0 && to != "" {
 		a.inform("no tag was pinned to the image, so --to has no effect; to pin a tag, use p2pctl warm IMAGE --pin")
@@ -68,6 +70,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 		if to == "" {
 			return a.rejectBlock(ctx, r.Pins)
 		}
+
 		if late = a.rollBackAll(ctx, r.Pins, to); late != nil && !errors.Is(late, errDegraded) {
 			if errors.Is(late, errSameDigest) {
 				return fmt.Errorf("the image was not blocked: %w", late)
@@ -76,6 +79,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 				"the image was not blocked: %w; to block it immediately, run p2pctl image block %s --no-rollback",
 				late, r.Pins[0].Name.ByDigest())
 		}
+
 		if image := r.Images[0].Name; image.Tag != "" {
 			q.Images = []string{image.String()} // block by digest, because the rollback has moved the tag
 		}
@@ -83,6 +87,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 			return err
 		}
 	}
+
 	if len(r.Blocks) == 0 {
 		return errors.New("the image was not blocked because a tag is still pinned to it")
 	}
@@ -113,11 +118,15 @@ func (a *app) rollBackAll(ctx context.Context, pins []imageapi.Pin, to string) (
 			return errSameDigest
 		}
 	}
+
 	steps := *a
 	steps.stdout = a.stderr
 	steps.output = "table"
-	o, defaults := warmOptions{pin: true}, pflag.NewFlagSet("rollback", pflag.ContinueOnError)
+
+	o := warmOptions{pin: true}
+	defaults := pflag.NewFlagSet("rollback", pflag.ContinueOnError)
 	o.addFlags(defaults)
+
 	for _, pin := range pins {
 		err := steps.rollBack(ctx, withDigest(pin.Name.ByTag().String(), to), o, defaults.Changed)
 		if err != nil && !errors.Is(err, errDegraded) {
@@ -139,6 +148,7 @@ func blockedText(r imageapi.Result) string {
 		out.WriteString("The block may be incomplete. " +
 			"If this is a multi-platform image, also block each platform's digest.\n")
 	}
+
 	for _, pin := range r.Unpinned {
 		fmt.Fprintf(&out, "%s is no longer pinned, so the tag can move. Engines that already have the blocked "+
 			"image can still run it, and other engines can pull it from the upstream.\n", pin.ByTag())
@@ -146,6 +156,7 @@ func blockedText(r imageapi.Result) string {
 	if len(r.Failed) > 0 {
 		fmt.Fprintf(&out, "The block is not yet in effect on %s; see the warnings.\n", plural(len(r.Failed), "member"))
 	}
+
 	out.WriteString(
 		"\nIf the image came from an upstream registry, " +
 			"container engines will now pull it directly from there, unless a setting or firewall stops them.\n")
@@ -179,6 +190,7 @@ func (a *app) blocksText(blocks []imageapi.Block) string {
 	if len(blocks) == 0 {
 		return ""
 	}
+
 	t := newTable("BLOCKED", "AS", "SINCE", "REASON")
 	for _, b := range blocks {
 		name := ""
@@ -196,15 +208,18 @@ func (a *app) inspectedBlockText(r imageapi.Result) string {
 	if len(r.Blocks) == 0 {
 		return ""
 	}
+
 	var out strings.Builder
 	for _, b := range r.Blocks {
 		fmt.Fprintf(&out, "block  %s since %s: %s\n", b.Digest, formatTime(b.Since), printable(b.Reason))
 	}
+
 	var hosts []string
 	for _, id := range r.RunsOn {
 		hosts = append(hosts, printable(a.withHostNames(id)))
 	}
 	slices.Sort(hosts)
+
 	if len(hosts) == 0 {
 		return out.String() + "runs   on none of the checked hosts (only hosts with p2pengine are checked)\n"
 	}

@@ -27,6 +27,7 @@ If the quorum is lost permanently, use p2pctl catalog restore to recover the cat
 			Args:  cobra.NoArgs,
 			RunE:  a.command(a.catalogStatus),
 		}, newBackup(a), newRestore(a))
+
 	cmd.RunE = a.command(a.catalogStatus)
 	return cmd
 }
@@ -48,9 +49,11 @@ func catalogText(s adminapi.CatalogStatus, withHostNames func(id string) string,
 	self := withHostNames(s.Self)
 	state := adminapi.DescribeCatalogState(s.State)
 	out.WriteString(printable(fmt.Sprintf("node %s: %s, applied index %d", self, state, s.Applied)) + "\n")
+
 	if len(s.Voters) > 0 {
 		out.WriteString("\n" + voterTable(s).String())
 	}
+
 	warnings := catalogWarnings(s)
 	if len(warnings) > 0 || s.Advice != "" {
 		out.WriteByte('\n')
@@ -68,6 +71,7 @@ func catalogLine(s adminapi.CatalogStatus) string {
 	if s.ID == "" {
 		return "catalog: none yet"
 	}
+
 	line := fmt.Sprintf("catalog %s: %s, %s, term %d, commit %d",
 		shortID(s.ID), plural(len(s.Voters), "voter"), leaderText(s.Leader), s.Term, s.Commit)
 	switch {
@@ -96,6 +100,7 @@ func voterTable(s adminapi.CatalogStatus) *table {
 		if v.LagEntries >= 0 {
 			behind = strconv.FormatInt(v.LagEntries, 10)
 		}
+
 		t.add(markSelf(v.Label(), v.Node == s.Self), v.Zone, role, state, behind)
 	}
 	return t
@@ -106,6 +111,7 @@ func catalogWarnings(s adminapi.CatalogStatus) []string {
 	if !s.Usable() {
 		out = append(out, adminapi.DescribeCatalogState(s.State))
 	}
+
 	for _, v := range s.Voters {
 		if !v.Alive {
 			out = append(out, fmt.Sprintf("voter %s is not responding", v.Label()))
@@ -113,6 +119,7 @@ func catalogWarnings(s adminapi.CatalogStatus) []string {
 			out = append(out, fmt.Sprintf("voter %s cannot write to the catalog: %s", v.Label(), v.Problem))
 		}
 	}
+
 	if s.Problem != "" && !strings.HasPrefix(s.Problem, adminapi.DescribeCatalogState(s.State)) {
 		out = append(out, s.Problem)
 	}

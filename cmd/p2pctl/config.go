@@ -58,6 +58,7 @@ warning, not an error.`,
 			return a.checkConfig(ctx, args)
 		}),
 	}
+
 	cmd.Flags().BoolVar(&asService, "service", false, "check for problems that prevent p2pd.service from starting")
 	_ = cmd.Flags().MarkHidden("service") // used by the packaging scripts
 	return cmd
@@ -90,10 +91,12 @@ func (a *app) printProblems(problems []configProblem, err error) error {
 	if err != nil {
 		return err
 	}
+
 	result := configCheck{header, problems}
 	if err := a.print(result, configText(result.Problems)); err != nil {
 		return err
 	}
+
 	if slices.ContainsFunc(problems, func(p configProblem) bool { return !p.IsWarning }) {
 		return &exitError{code: exitFailed}
 	}
@@ -115,10 +118,12 @@ func (a *app) configProblems(
 	if err != nil {
 		return nil, err
 	}
+
 	cmd := exec.CommandContext(ctx, p2pd, append([]string{"check"}, args...)...)
 	cmd.Stdin = stdin
 	cmd.Stderr = a.stderr
 	cmd.Env = env
+
 	out, err := cmd.Output()
 	if err == nil {
 		err = json.Unmarshal(out, &found)
@@ -133,6 +138,7 @@ func configText(problems []configProblem) string {
 	if len(problems) == 0 {
 		return "The configuration has no errors.\n"
 	}
+
 	var out strings.Builder
 	for _, p := range problems {
 		line := p.Source + ": "
@@ -155,6 +161,7 @@ func findP2pd() (string, error) {
 			return path, nil
 		}
 	}
+
 	path, err := exec.LookPath("p2pd")
 	if err != nil {
 		return "", errors.New("p2pd not found: it must be in the same directory as p2pctl, or in PATH")

@@ -36,10 +36,12 @@ func (a *app) newClient() (*adminclient.Client, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	client, err := clientFor(address)
 	if err != nil {
 		return nil, err
 	}
+
 	client.TrustedUsers = trustedUsers()
 	client.UserAgent = "p2pctl"
 	if user := os.Getenv("SUDO_USER"); user != "" {
@@ -64,6 +66,7 @@ func (a *app) nodeAddress() (string, error) {
 	if a.address != "" {
 		return a.address, nil
 	}
+
 	if a.socket == "" {
 		if address := os.Getenv(addressEnv); address != "" {
 			if _, err := clientFor(address); err != nil {
@@ -72,10 +75,12 @@ func (a *app) nodeAddress() (string, error) {
 			return address, nil
 		}
 	}
+
 	path := cmp.Or(a.socket, firstSocket(defaultSockets))
 	if path == "" {
 		return defaultHTTP, nil
 	}
+
 	absolute, err := filepath.Abs(path)
 	if err != nil {
 		return "", fmt.Errorf("socket %q: %w", path, err)

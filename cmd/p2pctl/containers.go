@@ -26,6 +26,7 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, 
 		return plan, err
 	}
 	plan.done += " Containers can pull through the node: see " + docsDir + "/ci.md."
+
 	checkPort := func(ctx context.Context) error {
 		n, err := a.client.Node(ctx, a.queryTimeout())
 		if err == nil && n.Addresses.Containers == "" {
@@ -36,6 +37,7 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, 
 	if checkPort(ctx) == nil {
 		return plan, nil
 	}
+
 	change, err := engineconfig.PlanContainers(path)
 	return withNodeChange(plan, change, checkPort), err
 }
@@ -46,6 +48,7 @@ func withNodeChange(first setupPlan, change engineconfig.Change, check func(cont
 	plan := first
 	plan.changes = append(plan.changes, change)
 	plan.effects = append(plan.effects, "p2pd restarts.")
+
 	plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
 		if err := first.apply(ctx, first.changes); err != nil {
 			return err

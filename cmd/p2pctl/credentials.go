@@ -23,6 +23,7 @@ func clientFor(address string) (*adminclient.Client, error) {
 	if !strings.HasPrefix(address, "https://") {
 		return adminclient.New(address)
 	}
+
 	creds := adminclient.Credentials{User: os.Getenv(userEnv), Password: os.Getenv(passwordEnv)}
 	if path := os.Getenv(passwordFileEnv); path != "" {
 		raw, err := os.ReadFile(path)
@@ -31,12 +32,14 @@ func clientFor(address string) (*adminclient.Client, error) {
 		}
 		creds.Password = strings.TrimRight(string(raw), "\r\n")
 	}
+
 	caFile := os.Getenv(caFileEnv)
 	if caFile == "" || creds.User == "" || creds.Password == "" {
 		return nil, fmt.Errorf("to connect to an https address, set the environment variables %s and %s, and "+
 			"provide the password with either %s or %s",
 			caFileEnv, userEnv, passwordEnv, passwordFileEnv)
 	}
+
 	ca, err := os.ReadFile(caFile)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", caFileEnv, err)

@@ -44,6 +44,7 @@ if a check fails, and 3 if there are only warnings.`,
 			return a.runDoctor(ctx, engines, image)
 		}),
 	}
+
 	cmd.Flags().StringSliceVar(&names, "engines", nil,
 		"container engines to check (default: all installed engines; containerd is skipped if Docker is installed)")
 	cmd.Flags().StringVar(&image, "image", image, `public image for the test pull; "" skips the pull`)
@@ -60,9 +61,11 @@ func selectEngines(names []string) ([]engineconfig.Engine, error) {
 			return nil, usageError("unknown engine %q: expected one of %s", name, strings.Join(engineNames(), ", "))
 		}
 	}
+
 	if dir := os.Getenv(engineconfig.HostsDirEnv); dir != "" {
 		return []engineconfig.Engine{engineconfig.HostsDir(dir, "")}, nil
 	}
+
 	if len(names) == 0 {
 		for _, name := range engineNames() {
 			partOfDocker := name == "containerd" && slices.Contains(names, "docker")
@@ -71,6 +74,7 @@ func selectEngines(names []string) ([]engineconfig.Engine, error) {
 			}
 		}
 	}
+
 	return slices.DeleteFunc(engineconfig.Engines(), func(e engineconfig.Engine) bool {
 		return !slices.Contains(names, e.Name)
 	}), nil
@@ -85,6 +89,7 @@ func (a *app) runDoctor(ctx context.Context, engines []engineconfig.Engine, imag
 	if err != nil {
 		return err
 	}
+
 	var all []doctor.Result
 	report := func(results ...doctor.Result) {
 		for _, r := range doctor.For(n, results) {
@@ -94,6 +99,7 @@ func (a *app) runDoctor(ctx context.Context, engines []engineconfig.Engine, imag
 			}
 		}
 	}
+
 	var probes adminapi.Probes
 	var probing errgroup.Group
 	probing.Go(func() (err error) {
@@ -104,6 +110,7 @@ func (a *app) runDoctor(ctx context.Context, engines []engineconfig.Engine, imag
 	if err := probing.Wait(); err != nil {
 		return err
 	}
+
 	if n, err = a.client.Node(ctx, a.queryTimeout()); err != nil { // the test pull may have changed the quota
 		return err
 	}
@@ -111,6 +118,7 @@ func (a *app) runDoctor(ctx context.Context, engines []engineconfig.Engine, imag
 	if err != nil {
 		return err
 	}
+
 	report(doctor.Farm(n, probes, catalog)...)
 	return cmp.Or(a.print(doctorResults{header, all}, ""), doctorExitError(all))
 }
@@ -121,22 +129,26 @@ func (a *app) diagnoseService(ctx context.Context) error {
 	if state == "" {
 		return nil
 	}
+
 	results := []doctor.Result{{
 		Check: "service",
 		Level: doctor.Failed,
 		Text:  "p2pd.service is " + state,
 		Hint:  "see journalctl -u p2pd, and run sudo systemctl restart p2pd",
 	}}
+
 	problems, _ := a.serviceProblems(ctx, "ports") // report the service state even if this fails
 	for _, p := range slices.DeleteFunc(problems, func(p configProblem) bool { return p.IsWarning }) {
 		r := doctor.Result{Check: "config", Level: doctor.Failed}
 		r.Text = strings.TrimSpace(configText([]configProblem{p}))
 		if p.Source == portsSource {
-			r.Check, r.Text = "ports", p.Text+" in "+nodeConfigFile()
+			r.Check = "ports"
+			r.Text = p.Text + " in " + nodeConfigFile()
 		}
 		results = append(results, r)
 		results[0].Hint = "correct the following, and then run sudo systemctl restart p2pd"
 	}
+
 	var text strings.Builder
 	for _, r := range results {
 		text.WriteString(resultText(r, useColour(a.stdout)))
@@ -156,6 +168,7 @@ func resultText(r doctor.Result, colour bool) string {
 		doctor.Warning: "‼",
 		doctor.Failed:  red("×", colour),
 	}
+
 	text := fmt.Sprintf("%s %-12s  %s\n", marks[r.Level], printable(r.Check), printable(r.Text))
 	if r.Hint != "" {
 		text += fmt.Sprintf("%16s→ %s\n", "", printable(r.Hint))

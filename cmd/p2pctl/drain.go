@@ -45,12 +45,14 @@ to finish.`,
 			if err != nil {
 				return err
 			}
+
 			if cancel {
 				return a.cancelDrain(ctx, id)
 			}
 			return a.drainNode(ctx, id, !detach)
 		}),
 	}
+
 	cmd.Flags().BoolVar(&detach, "detach", false, "start the drain without waiting for it to finish")
 	cmd.Flags().BoolVar(&cancel, "cancel", false, "put the node back into service")
 	return cmd
@@ -72,12 +74,14 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 	if err != nil {
 		return err
 	}
+
 	if !wait {
 		name := a.withHostNames(d.Node)
 		text := fmt.Sprintf("node %s is draining: run p2pctl node drain %s to wait until it finishes",
 			name, adminapi.HostArgument(name, d.Node))
 		return a.print(d, printable(text)+"\n")
 	}
+
 	if d, err = a.awaitDrain(ctx, id, d); err != nil {
 		return err
 	}
@@ -88,6 +92,7 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 		return fmt.Errorf("node %s is back in service: the drain was cancelled, or p2pd restarted",
 			a.withHostNames(d.Node))
 	}
+
 	return a.print(d,
 		printable(fmt.Sprintf("node %s is out of service: its host can be shut down", a.withHostNames(d.Node)))+"\n")
 }
@@ -96,15 +101,19 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (adminapi.NodeDrain, error) {
 	stop := a.progress("draining", nil)
 	defer stop()
-	shown, lastResponse := "", time.Now()
+
+	shown := ""
+	lastResponse := time.Now()
 	for d.Waiting != "" {
 		if d.Waiting != shown {
 			shown = d.Waiting
 			a.inform("waiting until %s", shown)
 		}
+
 		if err := sleep.For(ctx, drainPollInterval); err != nil {
 			return d, err
 		}
+
 		next, err := a.client.DrainProgress(ctx, id, a.queryTimeout())
 		if err == nil {
 			d = next
@@ -113,5 +122,6 @@ func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (
 			return d, err
 		}
 	}
+
 	return d, nil
 }

@@ -63,6 +63,7 @@ func (p *setupPlan) skipExistingMirrors(
 		if !x.BlocksSetup {
 			continue
 		}
+
 		reason := "the farm would bypass the existing mirror " + x.URL
 		p.skipped = append(p.skipped,
 			engineconfig.Route{Registry: x.Registry, Coverage: engineconfig.BypassesFarm, Reason: reason})
@@ -72,6 +73,7 @@ func (p *setupPlan) skipExistingMirrors(
 					"repeat this command",
 				x.Registry, reason))
 		}
+
 		m = m.Skip(x.Registry)
 	}
 	return m

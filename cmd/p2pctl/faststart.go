@@ -16,18 +16,22 @@ func (a *app) fastStartSetup(ctx context.Context, e engineconfig.Engine, given e
 	if !ok {
 		return setupPlan{}, usageError("--fast-start requires docker or containerd and cannot be used with --hosts-dir")
 	}
+
 	f.OriginalLayers = originals
 	if reload != "" {
 		f.Engine.Reload = reload
 	}
+
 	if undo {
 		changes, err := f.PlanUndo()
 		done := "Fast start is off for " + e.Name + "."
 		return setupPlan{changes: changes, apply: f.Undo, effects: f.UndoEffects(), done: done}, err
 	}
+
 	if err := f.CheckSupport(ctx); err != nil {
 		return setupPlan{}, err
 	}
+
 	// Check that the engine already uses the mirror. Skip the check for containerd, because a new Kubernetes node
 	// enables fast start before its agent is running or its mirror is configured.
 	if e.Name != "containerd" {
@@ -39,6 +43,7 @@ func (a *app) fastStartSetup(ctx context.Context, e engineconfig.Engine, given e
 			return setupPlan{}, fmt.Errorf("run p2pctl setup %s first: %w", e.Name, err)
 		}
 	}
+
 	changes, err := f.Plan()
 	return setupPlan{changes: changes, apply: f.Apply, effects: f.Effects(), done: "Fast start is on."}, err
 }

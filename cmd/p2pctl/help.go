@@ -49,11 +49,13 @@ func addExamples(cmd *cobra.Command) {
 			lines = append(lines, first)
 		}
 	}
+
 	for _, example := range examples {
 		if line := "p2pctl " + example; !cmd.HasSubCommands() && strings.HasPrefix(line+" ", cmd.CommandPath()+" ") {
 			lines = append(lines, "  "+line)
 		}
 	}
+
 	if cmd.Example == "" {
 		cmd.Example = strings.Join(lines, "\n")
 	}
@@ -90,6 +92,7 @@ func newMan(a *app) *cobra.Command {
 		Hidden: true,
 		Args:   cobra.ExactArgs(1),
 	}
+
 	cmd.RunE = a.command(func(_ context.Context, args []string) error {
 		cmd.Root().DisableAutoGenTag = true
 		cmd.Root().Long += "\n\n" + connectingHelp // help topics have no man page of their own

@@ -75,11 +75,13 @@ func (o *setupOptions) addFlags(flags *pflag.FlagSet) {
 	flags.BoolVar(&o.proxy, "proxy", false,
 		"also enable the Docker proxy, so that private images and all mirrored registries use the farm (experimental)")
 	flags.BoolVarP(&o.yes, "yes", "y", false, "restart the engine without asking for confirmation")
+
 	flags.BoolVar(&o.fastStart, "fast-start", false,
 		"start containers sooner by mounting layers that the servers have already unpacked (experimental)")
 	flags.Var(&o.originals, "original-layers",
 		"with --fast-start: \"keep\" or \"skip\" the original layers; with \"skip\", pulls are faster, but you "+
 			"cannot save or push the images")
+
 	flags.BoolVar(&o.containers, "containers", false, "also allow containers on this host to pull through the node")
 	flags.BoolVar(&o.dryRun, "dry-run", false, "show the changes without applying them")
 	flags.StringVar(&o.reload, "reload", "", "shell `command` to run instead of systemctl to reload the engine")
@@ -100,6 +102,7 @@ func newSetup(a *app) *cobra.Command {
 			if err == nil {
 				err = a.setUp(ctx, name, plan, o.dryRun)
 			}
+
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
 			} else if errors.Is(err, engineconfig.ErrInactive) {
@@ -108,19 +111,23 @@ func newSetup(a *app) *cobra.Command {
 			return err
 		}),
 	}
+
 	cmd.Flags().BoolVar(&o.undo, "undo", false,
 		"remove the node from the engine's configuration; works without a running node")
 	o.addFlags(cmd.Flags())
+
 	cmd.Flags().StringVar(&o.hostsDir, "hosts-dir", os.Getenv(engineconfig.HostsDirEnv),
 		"change only the hosts.toml files in this `directory` (can also be set with "+engineconfig.HostsDirEnv+")")
 	cmd.Flags().StringVar(&o.socket, "containerd-socket", "",
 		"with --hosts-dir: path of containerd's `socket`, used to verify that containerd reads that directory")
+
 	cmd.Flags().StringVar(&o.given.Address, "mirror", "",
 		"`address` of the node's mirror (its registry.listen setting), for use when the node is not running yet")
 	cmd.Flags().StringSliceVar(&o.given.Upstreams, "upstreams", nil,
 		"with --mirror: registries whose images should be pulled through the node")
 	cmd.Flags().StringSliceVar(&o.given.Builtin, "builtin-upstreams", oci.BuiltinUpstreams(),
 		"with --mirror: the node's builtin_upstreams setting")
+
 	cmd.MarkFlagsRequiredTogether("mirror", "upstreams")
 	for _, other := range []string{"fast-start", "hosts-dir", "mirror"} {
 		cmd.MarkFlagsMutuallyExclusive("containers", other)
@@ -139,11 +146,13 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 		}
 		e = engineconfig.HostsDir(o.hostsDir, o.socket)
 	}
+
 	e.Wait = o.wait
 	if o.reload != "" {
 		e.Reload = o.reload
 		e.HasCustomReload = true
 	}
+
 	switch {
 	case o.fastStart:
 		plan, err := a.fastStartSetup(ctx, e, o.given, o.reload, o.originals, o.undo)
@@ -199,22 +208,27 @@ func (a *app) mirrorSetup(
 		if err != nil {
 			return setupPlan{}, err
 		}
+
 		e, restart, err := e.PlanUndoRestart(ctx, changes)
 		plan := setupPlan{changes: changes, apply: e.Undo, done: e.Name + " has no mirror configured by p2pctl."}
 		return a.withRestart(plan, restart, yes), err
 	}
+
 	m, err := a.mirror(ctx, given)
 	if err != nil {
 		return setupPlan{}, err
 	}
+
 	m, plan, err := a.checkUpstreams(ctx, e, m, false)
 	if err != nil {
 		return plan, err
 	}
+
 	if plan.changes, err = e.Plan(ctx, m); err != nil {
 		return plan, err
 	}
 	e, restart, err := e.PlanRestart(ctx, m, plan.changes)
+
 	var routes []engineconfig.Route
 	plan.done = e.Name + " uses the mirror at " + m.Address + "."
 	plan.apply = func(ctx context.Context, changes []engineconfig.Change) (err error) {
@@ -230,6 +244,7 @@ func (a *app) mirrorSetup(
 		return err
 	}
 	plan.routes = func() []engineconfig.Route { return routes }
+
 	return a.withRestart(plan, restart, yes), err
 }
 
@@ -240,12 +255,14 @@ func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 	if !engineconfig.HasNeverReserved() {
 		return nil
 	}
+
 	if m.NotRunning {
 		problems, _ := a.serviceProblems(ctx, "ports") // ignore errors: without systemd, there is no service to check
 		if err := a.checkConflicts(problems); err != nil {
 			return err
 		}
 	}
+
 	return engineconfig.ReservePorts(ctx)
 }
 
@@ -259,6 +276,7 @@ func (a *app) checkUpstreams(
 		if u.Fix == "" || !slices.Contains(m.Upstreams, u.Registry) {
 			continue
 		}
+
 		err := fmt.Errorf("%s can reach %s, but the node cannot (%s). On all hosts, %s. Then restart p2pd, "+
 			"and repeat this command", e.Name, u.Registry, u.Cause, u.Fix)
 		if u.IsMirrored {
@@ -267,6 +285,7 @@ func (a *app) checkUpstreams(
 		}
 		plan.failure = cmp.Or(plan.failure, err)
 	}
+
 	existing := e.ExistingMirrors(ctx, m, plan.unreachable, withProxy)
 	a.warnAboutMirrors(e, existing)
 	m = plan.skipExistingMirrors(m.Without(plan.unreachable), existing)
@@ -279,11 +298,14 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 	if p.routes != nil {
 		routes = slices.Concat(p.routes(), p.skipped)
 	}
+
 	for _, u := range p.unreachable {
 		at := slices.IndexFunc(routes, func(r engineconfig.Route) bool { return r.Registry == u.Registry })
 		if at < 0 {
-			at, routes = len(routes), append(routes, engineconfig.Route{Registry: u.Registry})
+			at = len(routes)
+			routes = append(routes, engineconfig.Route{Registry: u.Registry})
 		}
+
 		if u.Fix == "" {
 			routes[at].ProbeError = u.Cause
 		} else {
@@ -291,6 +313,7 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 			routes[at].Reason = "the node cannot reach it: " + u.Fix
 		}
 	}
+
 	return routes
 }
 
@@ -313,6 +336,7 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 	if len(plan.changes) > 0 || plan.restartsDocker {
 		result.Effects = plan.effects
 	}
+
 	if a.output != "json" {
 		for _, c := range plan.changes {
 			if dryRun {
@@ -325,13 +349,16 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 			_, _ = fmt.Fprintln(a.stdout, "*", effect)
 		}
 	}
+
 	files := plural(len(plan.changes), "file")
 	if dryRun {
 		return cmp.Or(a.print(result, files+" would change.\n"), plan.failure)
 	}
+
 	if err := plan.apply(ctx, plan.changes); err != nil {
 		return err
 	}
+
 	result.Registries = plan.allRoutes()
 	summary := files + " changed."
 	if plan.failure == nil {
@@ -347,6 +374,7 @@ func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconf
 		given.NotRunning = true
 		return given, nil
 	}
+
 	if err := a.client.RequireSocket(); err != nil {
 		return engineconfig.Mirror{}, err
 	}
@@ -354,6 +382,7 @@ func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconf
 	if err != nil {
 		return engineconfig.Mirror{}, err
 	}
+
 	m, err := doctor.MirrorOf(n)
 	problems := sync.OnceValue(func() map[string]string {
 		probes, _ := a.client.Probe(ctx) // best effort; setup also tests each upstream through the farm

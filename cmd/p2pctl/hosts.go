@@ -32,6 +32,7 @@ func newNodeList(a *app) *cobra.Command {
 			if list.Incomplete != "" {
 				a.inform("the list of missing hosts may be incomplete: %s", list.Incomplete)
 			}
+
 			t := newTable("HOST", "ROLE", "STATE", "ADDRESS", "ZONE", "VERSION", "TOKEN", "ID")
 			for _, m := range slices.SortedFunc(slices.Values(list.Hosts), compareHosts) {
 				name := markSelf(m.Label(), m.ID == list.Self)
@@ -65,12 +66,14 @@ p2pctl node revoke.`,
 			if err != nil {
 				return err
 			}
+
 			stop := a.progress("removing", nil)
 			list, err := a.client.RemoveNode(ctx, id)
 			stop()
 			if err != nil {
 				return err
 			}
+
 			return a.print(list, printable("removed host "+args[0])+"\n")
 		}),
 	}
@@ -84,22 +87,26 @@ func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 	if text == "" {
 		return "", nil
 	}
+
 	list, err := a.client.Hosts(ctx, a.queryTimeout())
 	if err != nil {
 		return "", err
 	}
+
 	var id string
 	var matches []string
 	for _, m := range list.Hosts {
 		if m.ID == text {
 			return text, nil // prefer an exact ID match, because another host could use this ID as its name
 		}
+
 		isPrefix := len(text) >= minIDPrefix && strings.HasPrefix(m.ID, text)
 		if isPrefix || m.Name == text {
 			id = m.ID
 			matches = append(matches, fmt.Sprintf("%s (%s, %s)", m.ID, m.PeerAddr, m.State))
 		}
 	}
+
 	if len(matches) > 1 {
 		return "", fmt.Errorf("%s is ambiguous; use one of these IDs: %s", text, strings.Join(matches, ", "))
 	}

@@ -26,6 +26,7 @@ farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2. You can a
 digest to its first six hex digits.`,
 		newImageList(a), newImageInspect(a), newImageHistory(a), newRetag(a), newImageRemove(a), newPrune(a),
 		newBlock(a), newUnblock(a), newExport(a), newImport(a))
+
 	cmd.PersistentFlags().BoolVar(&a.wide, "wide", false, "show full digests in tables")
 	return cmd
 }
@@ -57,6 +58,7 @@ at least one platform. The exit code is 3 if a member does not respond.`,
 			return a.showImageCommand(ctx, imageapi.List, q, a.imagesText)
 		}),
 	}
+
 	cmd.Flags().BoolVar(&hosted, "hosted", false, "list only images that were pushed to the farm")
 	cmd.Flags().BoolVar(&cached, "cached", false, "list only images cached from upstreams")
 	cmd.MarkFlagsMutuallyExclusive("hosted", "cached")
@@ -75,6 +77,7 @@ func (a *app) imagesText(r imageapi.Result) string {
 	for _, pin := range r.Pins {
 		pins[pin.Name] = "pinned " + untilText(pin)
 	}
+
 	t := newTable("IMAGE", "DIGEST", ">SIZE", ">HOSTS", "KEPT")
 	for _, i := range r.Images {
 		kept := pins[i.Name]
@@ -90,9 +93,11 @@ func (a *app) imagesText(r imageapi.Result) string {
 		if isBlocked(r, i.Name) {
 			kept = "blocked"
 		}
+
 		t.add(i.Name.ByTag().String(), a.digestText(i.Name.Digest), formatSize(i.Bytes),
 			strconv.Itoa(len(i.Hosts)), kept)
 	}
+
 	text := t.String()
 	if r.Truncated {
 		text += fmt.Sprintf("list truncated: each node lists at most %d images\n", imageapi.MaxListed)
@@ -110,6 +115,7 @@ func newImageInspect(a *app) *cobra.Command {
 			if len(r.Images) == 0 { // the image is blocked and not cached on any host
 				return a.inspectedBlockText(r)
 			}
+
 			i := r.Images[0]
 			var tags []string
 			for _, other := range r.Images {
@@ -119,10 +125,12 @@ func newImageInspect(a *app) *cobra.Command {
 					tags = append(tags, other.Name.ByTag().String())
 				}
 			}
+
 			hosts := strings.Join(i.Hosts, ", ")
 			if len(i.Hosts) > maxNamedHosts {
 				hosts = fmt.Sprintf("%d hosts have all layers; use -o json to list them", len(i.Hosts))
 			}
+
 			text := fmt.Sprintf(
 				"image  %s\nkind   %s\ntags   %s\nsize   %s: %s shared with other images, %s unique\nhosts  %s\n",
 				i.Name.ByDigest(), i.Kind, strings.Join(tags, ", "), formatSize(i.Bytes), formatSize(i.SharedBytes),
@@ -136,6 +144,7 @@ func newImageInspect(a *app) *cobra.Command {
 			for line := range strings.Lines(pinLines(r.Pins)) {
 				text = fmt.Sprint(text, "pin    ", line)
 			}
+
 			return text + a.inspectedBlockText(r) + a.enginesText(r)
 		}),
 	}
@@ -159,6 +168,7 @@ func (a *app) enginesText(r imageapi.Result) string {
 	if len(hosts) == 0 {
 		return ""
 	}
+
 	t := newTable("CONTAINERS RUN", "ENGINE'S TAG", "HOSTS")
 	for _, s := range slices.SortedFunc(maps.Keys(hosts), func(x, y state) int {
 		return cmp.Compare(fmt.Sprint(x), fmt.Sprint(y))
@@ -193,15 +203,18 @@ func newImageHistory(a *app) *cobra.Command {
 func (a *app) historyText(r imageapi.Result) string {
 	t := newTable("DIGEST", "TIME (UTC)", "USER", "HOST", "STATE")
 	for _, p := range r.History {
-		at, state := "", ""
+		at := ""
+		state := ""
 		if !p.Time.IsZero() {
 			at = p.Time.UTC().Format(time.DateTime)
 		}
+
 		if p.Retag {
 			p.User = "(retag)"
 		} else if p.Pin {
 			p.User = strings.TrimSpace(p.User + " (pin)")
 		}
+
 		if p.Blocked {
 			state = "blocked"
 		} else if p.Current {
@@ -209,8 +222,10 @@ func (a *app) historyText(r imageapi.Result) string {
 		} else if p.Removed {
 			state = "removed"
 		}
+
 		t.add(a.digestText(p.Digest), at, p.User, a.withHostNames(p.Node), state)
 	}
+
 	return t.String() + pinLines(r.Pins)
 }
 
@@ -253,6 +268,7 @@ only the tag is removed. If you specify a digest, all its tags are removed.`,
 			for _, i := range r.Images {
 				fmt.Fprintf(&out, "removed %s\n", i.Name)
 			}
+
 			switch last := r.Images[len(r.Images)-1]; {
 			case last.Kind == imageapi.Cached:
 				return out.String() + "The next pull goes to the upstream, unless the image is blocked.\n"
@@ -271,16 +287,20 @@ func retentionText(r imageapi.Retention, dryRun bool) string {
 	if len(r.Decisions) == 0 {
 		return ""
 	}
-	action, t := "removed", newTable("IMAGE", "DIGEST", "ACTION", "REASON")
+
+	action := "removed"
+	t := newTable("IMAGE", "DIGEST", "ACTION", "REASON")
 	if dryRun {
 		action = "would remove"
 	}
+
 	for _, d := range r.Decisions {
 		if d.Remove || dryRun {
 			t.add(d.Name.ByTag().String(), shortDigest(d.Name.Digest),
 				map[bool]string{true: "remove", false: "keep"}[d.Remove], d.Reason)
 		}
 	}
+
 	text := fmt.Sprintf("%s %s and %s according to the hosted.retention rules; their layers are kept until the "+
 		"grace period (hosted.gc_grace) expires\n\n",
 		action, plural(r.Tags, "tag"), plural(r.Manifests, "manifest"))

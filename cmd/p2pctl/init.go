@@ -52,6 +52,7 @@ Existing files are kept, so it is safe to run the command repeatedly from a scri
 			return a.printTokens(secret.ServerToken(), secret.NewAgentToken(time.Time{}), "")
 		}),
 	}
+
 	cmd.Flags().StringVar(&dir, "dir", "", "write the tokens to files in this directory, keeping any existing files")
 	return cmd
 }
@@ -62,12 +63,15 @@ func (a *app) initDirectory(dir string) error {
 	if err := atomicfile.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	serverPath, agentPath := filepath.Join(dir, serverTokenFile), filepath.Join(dir, agentTokenFile)
+
+	serverPath := filepath.Join(dir, serverTokenFile)
+	agentPath := filepath.Join(dir, agentTokenFile)
 	if exists(agentPath) && !exists(serverPath) {
 		return fmt.Errorf(
 			"%s exists, but the matching %s is missing: restore the missing file, or use another directory",
 			agentPath, serverTokenFile)
 	}
+
 	server, err := loadOrCreateToken(serverPath, token.NewSecret().ServerToken())
 	if err != nil {
 		return err
@@ -75,6 +79,7 @@ func (a *app) initDirectory(dir string) error {
 	if !server.IsServer() {
 		return fmt.Errorf("%s does not contain a server token", serverPath)
 	}
+
 	agent, err := loadOrCreateToken(agentPath, server.Secret().NewAgentToken(time.Time{}))
 	if err != nil {
 		return err
@@ -83,6 +88,7 @@ func (a *app) initDirectory(dir string) error {
 		return fmt.Errorf("%s is not an agent token for the same farm as %s: delete it and run the command again",
 			agentPath, serverPath)
 	}
+
 	return a.printTokens(server, agent, dir)
 }
 
@@ -100,21 +106,26 @@ func loadOrCreateToken(path string, fresh token.Token) (token.Token, error) {
 			return token.Token{}, err
 		}
 		defer func() { _ = os.Remove(temp.Name()) }()
+
 		_, err = temp.WriteString(fresh.Text() + "\n")
 		if err := errors.Join(err, temp.Sync(), temp.Close()); err != nil {
 			return token.Token{}, err
 		}
+
 		if err := os.Link(temp.Name(), path); err != nil && !errors.Is(err, fs.ErrExist) {
 			return token.Token{}, err
 		}
 	}
+
 	if err := atomicfile.SyncDir(filepath.Dir(path)); err != nil {
 		return token.Token{}, err
 	}
+
 	text, err := readTrustedFile(path)
 	if err != nil {
 		return token.Token{}, err
 	}
+
 	kept, err := token.Parse(string(text))
 	if err != nil {
 		return token.Token{}, fmt.Errorf("%s: %w", path, err)
@@ -134,6 +145,7 @@ func readTrustedFile(path string) ([]byte, error) {
 		return nil, err
 	}
 	defer func() { _ = f.Close() }()
+
 	info, err := f.Stat()
 	if err != nil {
 		return nil, err
@@ -143,6 +155,7 @@ func readTrustedFile(path string) ([]byte, error) {
 		return nil, fmt.Errorf(
 			"%s belongs to another user, who could use it to take control of the farm: use your own directory", path)
 	}
+
 	return io.ReadAll(f)
 }
 
@@ -151,8 +164,10 @@ func readTrustedFile(path string) ([]byte, error) {
 func (a *app) printTokens(server, agent token.Token, dir string) error {
 	shownServer, shownAgent := server.Text(), agent.Text()
 	if dir != "" {
-		shownServer, shownAgent = filepath.Join(dir, serverTokenFile), filepath.Join(dir, agentTokenFile)
+		shownServer = filepath.Join(dir, serverTokenFile)
+		shownAgent = filepath.Join(dir, agentTokenFile)
 	}
+
 	text := fmt.Sprintf(`server token: %s
 agent token:  %s
 

@@ -71,6 +71,7 @@ as a seed.`,
 			return err
 		}),
 	}
+
 	flags := cmd.Flags()
 	o.addFlags(flags)
 	flags.StringVar(&o.tokenFile, "token-file", "", "read the token from this `file`, or - for stdin")
@@ -100,6 +101,7 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	if err != nil {
 		return err
 	}
+
 	plan, err := engineconfig.PlanJoin(nodeConfigFile(), seeds, o.expect)
 	if err != nil {
 		return err
@@ -107,16 +109,19 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	if err := a.checkConfigText(ctx, plan.Config.After.Text); err != nil {
 		return err
 	}
+
 	if !o.force {
 		if err := a.checkMayLeave(ctx, tok, cmp.Or(plan.DataDir, adminclient.StateDir)); err != nil {
 			return err
 		}
 	}
+
 	addresses := withGossipPort(seeds)
 	check, err := a.checkSeeds(ctx, tok, addresses, o.expect)
 	if err != nil {
 		return err
 	}
+
 	if o.dryRun {
 		return a.printJoinPlan(plan, engines, o)
 	}
@@ -130,9 +135,11 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	if check.Accepted {
 		_ = retryFor(ctx, joinTimeout, a.checkJoined) // reportJoin repeats this check and reports errors
 	}
+
 	if err := a.setUpEngines(ctx, engines, o); err != nil {
 		return fmt.Errorf("the node is running, but %w", err)
 	}
+
 	isFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted && check.Rejection == nil
 	return a.reportJoin(ctx, isFirstServer, o.expect)
 }
@@ -158,15 +165,18 @@ func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) er
 	if problem == nil {
 		_ = retryFor(ctx, joinTimeout, a.checkVoters) // the summary reports any problem that remains
 	}
+
 	s, err := a.client.BriefStatus(ctx, a.queryTimeout())
 	if err != nil {
 		return err
 	}
+
 	summary := s.Summary
 	if isFirstServer && errors.Is(problem, errNoPeers) {
 		summary = firstServerSummary(expect)
 		problem = nil
 	}
+
 	err = a.print(s, printable(plural(s.Totals.Members, "member")+". "+summary)+"\n")
 	if err != nil || problem == nil {
 		return err
@@ -194,11 +204,13 @@ func (a *app) checkVoters(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	servers := slices.DeleteFunc(s.Members, func(m adminapi.MemberStatus) bool { return !m.Server || !m.Answered })
 	isServer := slices.ContainsFunc(servers, func(m adminapi.MemberStatus) bool { return m.ID == s.Self })
 	if !isServer || len(servers) < minVoters {
 		return nil
 	}
+
 	for _, m := range servers {
 		if c := m.Node.Catalog; c == nil || !c.Usable() || c.Problem != "" {
 			return fmt.Errorf("the catalog is not ready on %s", m.Label())
@@ -214,10 +226,12 @@ func (a *app) checkPorts(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	n, err := a.client.Node(ctx, a.queryTimeout())
 	if err != nil {
 		return err
 	}
+
 	if !slices.ContainsFunc(probes.Members, func(m adminapi.MemberProbe) bool { return m.ReachesBack }) {
 		return errors.New("no member can connect to " + n.Addresses.Peer + ": open that TCP port on all hosts")
 	}
@@ -234,10 +248,12 @@ func (o joinOptions) readToken() (token.Token, error) {
 	if token.Resembles(o.tokenFile) {
 		return token.Token{}, usageError("--token-file takes the name of a file, or - for stdin, not the token itself")
 	}
+
 	text, err := readInput(o.tokenFile)
 	if err != nil {
 		return token.Token{}, err
 	}
+
 	tok, err := token.Parse(string(text))
 	switch {
 	case err != nil:
@@ -257,12 +273,14 @@ func (a *app) checkConfigText(ctx context.Context, text string) error {
 	if err != nil { // systemd may be absent in a dry run; use the current environment
 		env = nil
 	}
+
 	problems, err := a.configProblems(ctx, strings.NewReader(text), env, "--config", "/dev/stdin", "ports")
 	for _, p := range problems {
 		if p.Source != tokenSource && p.Source != portsSource && !p.IsWarning { // join will replace a bad token
 			return fmt.Errorf("%s: %s: %s", nodeConfigFile(), cmp.Or(p.Key, p.Source), p.Text)
 		}
 	}
+
 	return cmp.Or(err, a.checkConflicts(problems))
 }
 
@@ -279,6 +297,7 @@ func (a *app) checkConflicts(problems []configProblem) error {
 			conflicts = append(conflicts, p.Text)
 		}
 	}
+
 	if len(conflicts) > 0 {
 		return fmt.Errorf("nothing has changed: %s in %s", strings.Join(conflicts, "; "), nodeConfigFile())
 	}
@@ -292,12 +311,14 @@ func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string
 	if err != nil || farm == "" {
 		return err
 	}
+
 	if farm == tok.Farm() {
 		if isServer && !tok.IsServer() {
 			return errors.New("this host is currently a server in the farm: add --force to make it an agent")
 		}
 		return nil
 	}
+
 	list, err := a.client.Hosts(ctx, a.queryTimeout())
 	switch {
 	case err != nil:
@@ -333,10 +354,12 @@ func (a *app) checkSeeds(
 	if err != nil {
 		return check, err
 	}
+
 	if expect == 1 && check.Other != "" { // prevent two servers from bootstrapping separate catalogs
 		return check, usageError("--expect 1 is for a single-server farm, but the seed %s is another host: "+
 			"list only this host's interface addresses as seeds, or set --expect to the number of servers", check.Other)
 	}
+
 	problem := check.PeerPortErr
 	if !check.Accepted {
 		problem = check.Rejection
@@ -356,6 +379,7 @@ func (a *app) checkSeeds(
 func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engine, o joinOptions) error {
 	result := setupResult{Document: header, Diff: plan.Config.Diff()}
 	result.Effects = []string{"The token would be saved to " + plan.TokenFile + ", and p2pd would start with it."}
+
 	for _, e := range engines {
 		result.Effects = append(result.Effects, e.Name+" would be configured with p2pctl setup "+e.Name+".")
 		for _, step := range o.stepsFor(e) {
@@ -371,9 +395,11 @@ func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engin
 			}
 		}
 	}
+
 	if o.p2pengine {
 		result.Effects = append(result.Effects, "p2pengine would be started.")
 	}
+
 	return a.print(result, result.Diff+"* "+strings.Join(result.Effects, "\n* ")+"\nNothing has changed.\n")
 }
 
@@ -396,9 +422,11 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	steps := *a
 	steps.stdout = a.stderr
 	steps.output = "table"
+
 	if len(engines) == 0 {
 		a.inform("no container engine is installed: run p2pctl setup after you install one")
 	}
+
 	var failures []error // keep going, so that the remaining engines still get the mirror
 	for _, e := range engines {
 		for _, step := range o.stepsFor(e) {
@@ -414,6 +442,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	if len(failures) > 0 {
 		return errors.Join(failures...)
 	}
+
 	if o.p2pengine && !o.fastStart { // fast start already starts p2pengine along with containerd
 		return engineconfig.EnableP2pengine(ctx)
 	}
@@ -426,6 +455,7 @@ func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	mirror.containers = o.containers
 	fastStart.fastStart = true
 	fastStart.originals = o.originals
+
 	steps := []setupOptions{mirror}
 	if o.proxy && e.Name == "docker" {
 		steps = append(steps, setupOptions{proxy: true, yes: o.yes, wait: o.wait})
@@ -443,6 +473,7 @@ func (a *app) confirmAndSetUp(ctx context.Context, engine string, o setupOptions
 	if err != nil {
 		return err
 	}
+
 	restarts := slices.ContainsFunc(plan.changes, func(c engineconfig.Change) bool {
 		return o.fastStart || filepath.Base(c.Path) == "config.toml"
 	})
@@ -451,5 +482,6 @@ func (a *app) confirmAndSetUp(ctx context.Context, engine string, o setupOptions
 			return err
 		}
 	}
+
 	return a.setUp(ctx, engine, plan, false)
 }

@@ -40,9 +40,11 @@ func (a *app) keep(ctx context.Context, names []string, q imageapi.Request, r *a
 		}
 		q.Images = append(q.Images, name)
 	}
+
 	if _, err := a.imageCommand(ctx, imageapi.SetKeep, q); err != nil {
 		return fmt.Errorf("keep the images warm: %w", err)
 	}
+
 	for i := range r.Images {
 		r.Images[i].Kept = true
 	}
@@ -55,9 +57,11 @@ func keepsText(keeps []imageapi.Keep) string {
 	if len(keeps) == 0 {
 		return ""
 	}
+
 	t := newTable("KEPT WARM", "DIGEST", "HOSTS", "BY", "PROBLEM")
 	for _, k := range keeps {
-		digest, by := "not yet", "warm --keep"
+		digest := "not yet"
+		by := "warm --keep"
 		if !k.Digest.IsZero() {
 			digest = shortDigest(k.Digest)
 		}
@@ -66,6 +70,7 @@ func keepsText(keeps []imageapi.Keep) string {
 		} else if k.Engine {
 			by += " --engine"
 		}
+
 		t.add(k.Name, digest, k.Hosts, by, k.Error)
 	}
 	return "\n" + t.String()

@@ -58,6 +58,7 @@ func newKube(a *app) *cobra.Command {
 			Args:  cobra.ExactArgs(1),
 			RunE:  a.command(func(ctx context.Context, args []string) error { return a.awaitDaemonSet(ctx, args[0]) }),
 		})
+
 	for _, cmd := range append(group.Commands(), group) {
 		cmd.Hidden = true
 	}
@@ -87,6 +88,7 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 	if err != nil {
 		return err
 	}
+
 	_, serverErr := client.Token(ctx, serverSecret)
 	_, agentErr := client.Token(ctx, agentSecret)
 	if errors.Is(serverErr, kube.ErrNotFound) && agentErr == nil {
@@ -94,6 +96,7 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 			"the Secret %s exists, but the matching Secret %s is missing: restore the missing Secret, or delete both",
 			agentSecret, serverSecret)
 	}
+
 	server, err := loadOrCreateTokenSecret(ctx, client, serverSecret, token.NewSecret().ServerToken())
 	if err != nil {
 		return err
@@ -101,6 +104,7 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 	if !server.IsServer() {
 		return fmt.Errorf("the Secret %s does not contain a server token", serverSecret)
 	}
+
 	agent, err := loadOrCreateTokenSecret(ctx, client, agentSecret, server.Secret().NewAgentToken(time.Time{}))
 	if err != nil {
 		return err
@@ -110,6 +114,7 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 			"that a new token can be generated",
 			agentSecret, serverSecret)
 	}
+
 	return nil
 }
 
@@ -125,6 +130,7 @@ func loadOrCreateTokenSecret(
 	if err != nil {
 		return token.Token{}, err
 	}
+
 	kept, err := token.Parse(text)
 	if err != nil {
 		return token.Token{}, fmt.Errorf(`read the "token" key in the Secret %s: %w`, secret, err)
@@ -145,20 +151,25 @@ func newKubeUntaint(a *app) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			if err := retryFor(ctx, wait, a.checkReady); err != nil {
 				a.inform("the agent is not ready, so pods might pull directly from the upstream registries: %v", err)
 			}
+
 			// Exit after a minute of errors to make the failure visible. The kubelet then restarts the container.
-			if err := retryFor(ctx, time.Minute, func(ctx context.Context) error {
+			err = retryFor(ctx, time.Minute, func(ctx context.Context) error {
 				return client.RemoveTaint(ctx, node, key)
-			}); err != nil {
+			})
+			if err != nil {
 				return err
 			}
+
 			a.inform("node %s no longer has the taint %s", node, key)
 			<-ctx.Done()
 			return nil
 		}),
 	}
+
 	cmd.Flags().DurationVar(&wait, "ready-timeout", wait,
 		"time after which the taint is removed even if the agent is not ready")
 	return cmd
@@ -170,11 +181,13 @@ func (a *app) checkReady(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return err
 	}
 	_ = response.Body.Close()
+
 	if response.StatusCode != http.StatusOK {
 		return fmt.Errorf("%s returned %s", url, response.Status)
 	}
@@ -188,9 +201,11 @@ func (a *app) awaitDaemonSet(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	if err := retryFor(ctx, cleanupTimeout, func(ctx context.Context) error {
+
+	err = retryFor(ctx, cleanupTimeout, func(ctx context.Context) error {
 		return client.CheckDaemonSet(ctx, name)
-	}); err != nil {
+	})
+	if err != nil {
 		a.inform("cleanup did not finish on some nodes: %v", err)
 	}
 	return nil

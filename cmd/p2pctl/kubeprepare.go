@@ -31,13 +31,16 @@ func newKubePrepare(a *app) *cobra.Command {
 			if err := errors.Join(chownToImageUser(dataDir, 0o700), chownToImageUser(runDir, 0o770)); err != nil {
 				return err
 			}
+
 			config, err := os.ReadFile(args[0])
 			if err != nil {
 				return err
 			}
+
 			if err := moveLabel(ctx, node, dataLabel); err != nil {
 				a.inform("cannot label the Node, so this server may be rescheduled to a Node without its data: %v", err)
 			}
+
 			var facts clusterInfo
 			if facts.zone, err = zoneOf(ctx, node, label); err != nil {
 				a.inform("starting without a zone: %v", err)
@@ -48,12 +51,14 @@ func newKubePrepare(a *app) *cobra.Command {
 			if facts.resolvConf, err = os.ReadFile("/etc/resolv.conf"); err != nil {
 				a.inform("starting without the cluster's DNS: %v", err)
 			}
+
 			if config, err = facts.addTo(config); err != nil {
 				return err
 			}
 			return os.WriteFile(args[1], config, 0o644)
 		}),
 	}
+
 	cmd.Flags().StringVar(&node, "node", "", "name of the Kubernetes Node")
 	cmd.Flags().StringVar(&label, "zone-label", "", "Node label to read the zone from")
 	cmd.Flags().StringVar(&dataDir, "own", "", "`directory` to make accessible only to the p2pd user")
@@ -77,12 +82,14 @@ func (f clusterInfo) addTo(file []byte) ([]byte, error) {
 	if err := yaml.Unmarshal(file, &config); err != nil {
 		return nil, err
 	}
+
 	if f.zone != "" {
 		config["zone"] = f.zone
 	}
 	if config["cluster_dns"] == nil {
 		config["cluster_dns"] = firstNameserver(f.resolvConf)
 	}
+
 	join, _ := config["join"].([]any)
 	if seed, ok := config["join"].(string); ok {
 		join = append(join, seed)
@@ -91,6 +98,7 @@ func (f clusterInfo) addTo(file []byte) ([]byte, error) {
 		join = append(join, server)
 	}
 	config["join"] = join
+
 	return yaml.Marshal(config)
 }
 
@@ -110,10 +118,12 @@ func endpointsOf(ctx context.Context, service string) (addresses []string, err e
 	if service == "" {
 		return nil, nil
 	}
+
 	client, err := openKube()
 	if err != nil {
 		return nil, err
 	}
+
 	err = retryFor(ctx, endpointsTimeout, func(ctx context.Context) (err error) {
 		addresses, err = client.Endpoints(ctx, service)
 		return err
@@ -127,10 +137,12 @@ func chownToImageUser(dir string, mode fs.FileMode) error {
 	if dir == "" {
 		return nil
 	}
+
 	var info syscall.Stat_t
 	if err := syscall.Stat(dir, &info); err == nil && info.Uid == imageUser {
 		return nil
 	}
+
 	if err := os.Chmod(dir, mode); err != nil {
 		return err
 	}
@@ -144,10 +156,12 @@ func moveLabel(ctx context.Context, node, label string) error {
 	if !ok {
 		return nil
 	}
+
 	client, err := openKube()
 	if err != nil {
 		return err
 	}
+
 	return retryFor(ctx, kubeAPITimeout, func(ctx context.Context) error {
 		return client.MoveLabel(ctx, node, key, value)
 	})
@@ -159,10 +173,12 @@ func zoneOf(ctx context.Context, node, label string) (zone string, err error) {
 	if label == "" {
 		return "", nil
 	}
+
 	client, err := openKube()
 	if err != nil {
 		return "", err
 	}
+
 	err = retryFor(ctx, kubeAPITimeout, func(ctx context.Context) (err error) {
 		zone, err = client.NodeLabel(ctx, node, label)
 		return err

@@ -51,6 +51,7 @@ func (t *table) String() string {
 			width[i] = max(width[i], utf8.RuneCountInString(row[i]))
 		}
 	}
+
 	var out strings.Builder
 	for _, row := range t.rows {
 		var line strings.Builder
@@ -127,6 +128,7 @@ func wrap(text string, width int) string {
 			out.WriteByte(' ')
 			column++
 		}
+
 		out.WriteString(word)
 		column += len(word)
 	}

@@ -40,6 +40,7 @@ Unreachable members receive the pin when they reconnect.`,
 				a.pinnedText)
 		}),
 	}
+
 	cmd.Flags().StringVar(&digest, "digest", "", "digest to pin the tag to (at least the first six hex digits)")
 	cmd.Flags().DurationVar(&ttl, "ttl", 0, "time after which the pin expires (default: never)")
 	return cmd
@@ -132,6 +133,7 @@ func (a *app) showImageCommand(
 	if err != nil {
 		return err
 	}
+
 	if c == imageapi.SetPin {
 		return cmp.Or(a.print(r, text(r.Result)+a.hostWarnings(slices.Concat(r.Failed, engineWarnings(r.Result)))),
 			pinExitError(r.Result))
@@ -153,6 +155,7 @@ func engineWarnings(r imageapi.Result) (hosts []imageapi.Host) {
 				imageapi.Host{ID: e.ID, Error: "its engine does not pull through Pullonce; " +
 					"run p2pctl doctor on that host"})
 		}
+
 		for _, pin := range r.Pins {
 			if d, hasTag := e.Tags[pin.Name.ByTag()]; hasTag && d != pin.Name.Digest {
 				hosts = append(hosts, imageapi.Host{
@@ -184,6 +187,7 @@ func (a *app) hostWarnings(hosts []imageapi.Host) string {
 	if len(groups) == 0 {
 		return ""
 	}
+
 	var more string
 	if len(groups) > maxNamedHosts {
 		slices.SortStableFunc(groups, func(a, b []imageapi.Host) int { return strings.Compare(b[0].Error, a[0].Error) })
@@ -191,6 +195,7 @@ func (a *app) hostWarnings(hosts []imageapi.Host) string {
 		more = warningText(fmt.Sprintf("and %d more hosts; use -o json to list them", unnamed), useColour(a.stdout))
 		groups = groups[:maxNamedHosts]
 	}
+
 	var out strings.Builder
 	for _, group := range groups {
 		out.WriteString(warningText(a.joinHostNames(group)+": "+hostState(group[0]), useColour(a.stdout)))
@@ -205,7 +210,8 @@ func groupHosts(hosts []imageapi.Host) (groups [][]imageapi.Host) {
 		i, exists := indexes[hostState(h)]
 		if !exists {
 			i = len(groups)
-			indexes[hostState(h)], groups = i, append(groups, nil)
+			indexes[hostState(h)] = i
+			groups = append(groups, nil)
 		}
 		groups[i] = append(groups[i], h)
 	}

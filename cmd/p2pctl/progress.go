@@ -14,9 +14,11 @@ func (a *app) progress(action string, bytes func() int64) (stop func()) {
 	if !isTerminal(a.stderr) {
 		return func() {}
 	}
+
 	done := make(chan struct{})
 	var printing sync.WaitGroup
 	printing.Go(func() { printProgress(a.stderr, action, bytes, done) })
+
 	return sync.OnceFunc(func() {
 		close(done)
 		printing.Wait()
@@ -28,6 +30,7 @@ func printProgress(w io.Writer, action string, bytes func() int64, done <-chan s
 	start := time.Now()
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-done:

@@ -20,12 +20,14 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	if e.Name != "docker" {
 		return setupPlan{}, usageError("--proxy is supported only for docker")
 	}
+
 	mayRestart := func(ctx context.Context, proxy engineconfig.ProxyPlan) error {
 		if yes || !proxy.RestartsDocker {
 			return nil
 		}
 		return a.confirm(ctx, "Restart Docker now?")
 	}
+
 	if undo {
 		proxy, err := e.PlanProxyUndo(ctx)
 		apply := func(ctx context.Context, _ []engineconfig.Change) error {
@@ -48,25 +50,30 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	if plan.failure != nil && !engineconfig.UsesProxy() { // fail now, or the retry would restart Docker again
 		return plan, fmt.Errorf("nothing has changed: %w", plan.failure)
 	}
+
 	proxy, err := e.PlanProxy(ctx, m)
 	if err != nil {
 		return plan, err
 	}
+
 	mirror, err := e.After(proxy).Plan(ctx, m)
 	if err != nil {
 		return plan, err
 	}
+
 	e, restart, err := e.PlanRestart(ctx, m, mirror)
 	if proxy.RestartsDocker && len(restart.Effects) > 0 { // One confirmation covers both restarts.
 		restart = engineconfig.Restart{
 			Effects: []string{"This Docker version cannot reload safely, so Docker will be restarted twice."},
 		}
 	}
+
 	var routes []engineconfig.Route
 	plan.changes = slices.Concat(proxy.Changes, mirror)
 	plan.effects = proxy.Effects
 	plan.done = "docker now pulls through the proxy."
 	plan.routes = func() []engineconfig.Route { return routes }
+
 	plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
 		if err := mayRestart(ctx, proxy); err != nil {
 			return err
@@ -74,6 +81,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 		if err := e.ApplyProxy(ctx, m, proxy); err != nil {
 			return err
 		}
+
 		mirror, err := e.Plan(ctx, m) // plan again, because ApplyProxy may have changed daemon.json
 		if err != nil {
 			return err
@@ -81,6 +89,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 		routes, err = e.Apply(ctx, m, mirror)
 		return err
 	}
+
 	return a.withRestart(plan, restart, yes), err
 }
 
@@ -90,12 +99,14 @@ func (a *app) confirm(ctx context.Context, question string) error {
 		return fmt.Errorf(
 			"nothing has changed: the prompt %q cannot be shown without a terminal; add --yes to confirm", question)
 	}
+
 	_, _ = fmt.Fprintf(a.stderr, "%s [y/N] ", question)
 	answers := make(chan string, 1)
 	go func() { // terminal reads cannot be interrupted, so this may run until the process exits
 		answer, _ := bufio.NewReader(os.Stdin).ReadString('\n')
 		answers <- strings.ToLower(strings.TrimSpace(answer))
 	}()
+
 	select {
 	case answer := <-answers:
 		if answer == "y" || answer == "yes" {

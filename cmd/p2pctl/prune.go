@@ -28,6 +28,7 @@ set by hosted.gc_interval.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.collectGarbage(ctx, dryRun) }),
 	}
+
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false,
 		"show what would be removed and why the rest would be kept, without removing anything")
 	return cmd
@@ -42,10 +43,11 @@ func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 	if err != nil {
 		return err
 	}
-	if err := a.print(r,
-		retentionText(r.Retention, r.DryRun)+a.garbageText(r)); err != nil {
+
+	if err := a.print(r, retentionText(r.Retention, r.DryRun)+a.garbageText(r)); err != nil {
 		return err
 	}
+
 	for _, n := range r.Nodes {
 		if n.Error != "" {
 			return errDegraded
@@ -58,8 +60,10 @@ func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 const maxRepoLinks = 100
 
 func (a *app) garbageText(r adminapi.GarbageReport) string {
-	withHostNames, colour := a.withHostNames, useColour(a.stdout)
+	withHostNames := a.withHostNames
+	colour := useColour(a.stdout)
 	var out strings.Builder
+
 	action := "removed"
 	if r.DryRun {
 		action = "would remove"
@@ -67,6 +71,7 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 	fmt.Fprintf(&out, "%s %s (%s) and %s\n\n",
 		action, plural(r.Blobs, "blob replica"), formatSize(r.Bytes), plural(r.UnusedLinks, "unused repository link"))
 	out.WriteString(garbageTable(r, withHostNames).String())
+
 	if len(r.RepoLinks) > 0 {
 		t := newTable("REPOSITORY", "DIGEST", ">BYTES")
 		for _, l := range r.RepoLinks[:min(len(r.RepoLinks), maxRepoLinks)] {
@@ -75,11 +80,13 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 			}
 			t.add(l.Repository, l.Digest, formatSize(l.Bytes))
 		}
+
 		out.WriteString("\n" + t.String())
 		if r.UnusedLinks > maxRepoLinks {
 			fmt.Fprintf(&out, "and %d more\n", r.UnusedLinks-maxRepoLinks)
 		}
 	}
+
 	separator := "\n"
 	for _, n := range r.Nodes {
 		if n.Error != "" {
@@ -101,6 +108,7 @@ func garbageTable(r adminapi.GarbageReport, withHostNames func(string) string) *
 		tooNew += n.InGracePeriod
 		kept += n.Kept
 	}
+
 	if len(r.Nodes) > 1 {
 		t.add("total", strconv.Itoa(r.Blobs), formatSize(r.Bytes), strconv.Itoa(tooNew), strconv.Itoa(kept))
 	}

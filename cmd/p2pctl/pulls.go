@@ -41,10 +41,12 @@ The names of private images are shown only over the unix socket.`,
 			if pullID.MatchString(q.Image) {
 				q = pulls.Query{ID: q.Image}
 			}
+
 			id, err := a.resolveNode(ctx, node)
 			if err != nil {
 				return err
 			}
+
 			list, err := a.client.Pulls(ctx, id, q, a.queryTimeout())
 			switch {
 			case err != nil:
@@ -58,6 +60,7 @@ The names of private images are shown only over the unix socket.`,
 			return a.print(list, a.withHostNames(pullText(list.Pulls[0])))
 		}),
 	}
+
 	cmd.Flags().StringVar(&node, "node", "", "show pulls on the host with this name or ID")
 	return cmd
 }
@@ -66,6 +69,7 @@ func pullsText(list []pulls.Pull) string {
 	if len(list) == 0 {
 		return "no pulls recorded; if you expect some, run `p2pctl doctor` on the host\n"
 	}
+
 	t := newTable("ID", "STARTED (UTC)", "RESULT", ">SECONDS", ">DISK", ">PEERS", ">UPSTREAM", "IMAGE")
 	for _, p := range list {
 		result := p.Result
@@ -89,6 +93,7 @@ func pullText(p pulls.Pull) string {
 	if len(p.Layers) == 0 {
 		return text + "The engine requested no layers.\n"
 	}
+
 	t := newTable("LAYER", "RESULT", ">SIZE", ">START", ">SECONDS", ">MiB/s", "WAITED FOR", "SOURCE")
 	for _, l := range p.Layers {
 		source := l.Source
@@ -99,6 +104,7 @@ func pullText(p pulls.Pull) string {
 		if l.Mounted {
 			result = "mounted"
 		}
+
 		t.add(fmt.Sprintf("%.19s", l.Digest), result, formatSize(l.Bytes), fmt.Sprintf("%.2f", l.StartSeconds),
 			fmt.Sprintf("%.2f", l.Seconds), fmt.Sprintf("%.1f", l.Rate()), l.WaitedFor, source)
 	}

@@ -35,6 +35,7 @@ The command lists the new catalog's users and pins. Review them if a server was 
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, opts) }),
 	}
+
 	cmd.Flags().BoolVar(&opts.Force, "force", false, "replace the catalog even if it is working and contains user data")
 	cmd.Flags().BoolVar(&opts.PreRotation, "pre-rotation", false,
 		"restore the catalog that the servers had before their token changed")
@@ -51,6 +52,7 @@ func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore)
 	if len(sources) > 1 {
 		return usageError("use only one of FILE, --pre-rotation and --empty")
 	}
+
 	if len(args) > 0 {
 		backup, err := openBackup(args[0])
 		if err != nil {
@@ -59,6 +61,7 @@ func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore)
 		defer func() { _ = backup.Close() }()
 		opts.Backup = backup
 	}
+
 	stop := a.progress("restoring", nil)
 	report, err := a.client.RestoreCatalog(ctx, opts)
 	stop()
@@ -68,6 +71,7 @@ func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore)
 	if err != nil {
 		return err
 	}
+
 	return a.print(report, restoreText(report))
 }
 
@@ -78,15 +82,18 @@ func restoreText(r adminapi.RestoreReport) string {
 	if !r.LastChange.IsZero() {
 		fmt.Fprintf(&out, "the restored catalog was last changed at %s\n", r.LastChange.Format(time.RFC3339))
 	}
+
 	if r.Damage != "" {
 		fmt.Fprintf(&out, "warning: %s\n", printable(r.Damage))
 		fmt.Fprintf(&out, "unreadable log entries skipped: %d\n", r.Skipped)
 		out.WriteString("Some changes may be missing from the restored catalog, so check the users, their " +
 			"permissions and the pins.\n")
 	}
+
 	if len(r.Users)+len(r.Pins) == 0 {
 		return out.String() + "the restored catalog has no users and no pins\n"
 	}
+
 	out.WriteString("\nReview the restored users and pins:\n")
 	for _, user := range r.Users {
 		fmt.Fprintf(&out, "  user %s\n", printable(user))
@@ -102,6 +109,7 @@ func openBackup(file string) (io.ReadCloser, error) {
 	if file == "-" {
 		return io.NopCloser(os.Stdin), nil
 	}
+
 	info, err := os.Stat(file)
 	if err != nil {
 		return nil, fmt.Errorf("restore: %w", err)
@@ -109,6 +117,7 @@ func openBackup(file string) (io.ReadCloser, error) {
 	if !info.Mode().IsRegular() {
 		return nil, fmt.Errorf("cannot restore from %s: not a regular file", file)
 	}
+
 	f, err := os.Open(file)
 	if err != nil {
 		return nil, fmt.Errorf("restore: %w", err)

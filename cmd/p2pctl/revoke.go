@@ -27,6 +27,7 @@ To remove a host that is permanently offline but not compromised, use p2pctl nod
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.revokeNode(ctx, args[0], force) }),
 	}
+
 	cmd.Flags().BoolVar(&force, "force", false,
 		"revoke the node even if it is no longer in the member list, or if it is an agent impersonating a server")
 	return cmd
@@ -38,12 +39,14 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 	if err != nil {
 		return err
 	}
+
 	stop := a.progress("revoking", nil)
 	r, err := a.client.RevokeNode(ctx, id, force)
 	stop()
 	if err != nil {
 		return err
 	}
+
 	text := "revoked node " + r.ID
 	if len(r.Nodes) > 0 {
 		text = fmt.Sprintf("revoked node %s (%s)", r.Nodes[0], r.ID)
@@ -51,6 +54,7 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 	if err := a.print(r, printable(text)+"\n"); err != nil {
 		return err
 	}
+
 	if r.UnrevokedTokenID != "" {
 		a.inform("an attacker can still rejoin with this node's token: give the remaining hosts a new token from "+
 			"p2pctl token create, then run p2pctl token revoke %s", r.UnrevokedTokenID)

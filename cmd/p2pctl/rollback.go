@@ -33,6 +33,7 @@ The exit codes are the same as for p2pctl warm.`,
 		}
 		return a.rollBack(ctx, args[0], o, cmd.Flags().Changed)
 	})
+
 	o.addFlags(cmd.Flags())
 	cmd.Flags().StringVar(&to, "to", "", "digest to roll back to (at least the first six hex digits)")
 	return cmd
@@ -47,9 +48,11 @@ func (a *app) rollBack(ctx context.Context, image string, o warmOptions, isSet f
 	if o.timeout <= 0 {
 		return usageError("--timeout must be greater than 0")
 	}
+
 	deadline := time.Now().Add(o.timeout)
 	limited, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
+
 	r, err := a.imageCommand(limited, imageapi.Previous, imageapi.Request{Images: []string{image}})
 	if !time.Now().Before(deadline) {
 		return fmt.Errorf("timed out after %v; no tags were changed", o.timeout)
@@ -57,6 +60,7 @@ func (a *app) rollBack(ctx context.Context, image string, o warmOptions, isSet f
 	if err != nil {
 		return err
 	}
+
 	o.timeout = time.Until(deadline)
 	current := slices.IndexFunc(r.History, func(p imageapi.Push) bool { return p.Current })
 	if current >= 0 && r.History[current].EngineHosts != "" && !isSet("engine") {
@@ -65,5 +69,6 @@ func (a *app) rollBack(ctx context.Context, image string, o warmOptions, isSet f
 			o.hosts = r.History[current].EngineHosts
 		}
 	}
+
 	return a.warm(ctx, []string{r.Images[0].Name.String()}, o)
 }

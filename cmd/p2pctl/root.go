@@ -35,16 +35,19 @@ Exit codes: 0 success, 1 failure, 2 usage error, 3 success but the farm has a
 problem that needs attention, 4 no node is reachable.`,
 		newMan(a), newKube(a))
 	addCommands(a, root)
+
 	root.Version = versionLine(*adminapi.VersionOf(version.String()))
 	root.SetVersionTemplate("p2pctl {{.Version}}")
 	root.SilenceUsage = true
 	root.SilenceErrors = true
+
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		if cmd.Name() == "help" { // help must work even if the address is invalid
 			return nil
 		}
 		return a.prepare()
 	}
+
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.socket, "socket", "", "path of the node's unix socket")
 	flags.StringVar(&a.address, "address", "",
@@ -52,6 +55,7 @@ problem that needs attention, 4 no node is reachable.`,
 	flags.StringVarP(&a.output, "output", "o", "table", "output format: table or json")
 	flags.DurationVar(&a.timeout, "timeout", 0, "time limit for the whole command, such as 30s (default: none)")
 	root.MarkFlagsMutuallyExclusive("socket", "address")
+
 	root.Example = "  p2pctl setup docker\n  p2pctl doctor\n  p2pctl status"
 	root.SetOut(stdout)
 	addCompletion(a, root)
@@ -70,6 +74,7 @@ func addCommands(a *app, root *cobra.Command) {
 			root.AddCommand(cmd)
 		}
 	}
+
 	section("Monitor the farm", newStatus(a), newPulls(a), newDoctor(a))
 	section("Set up hosts", newSetup(a), newInit(a), newJoin(a), newConfig(a))
 	section("Deploy and manage images", newWarm(a), newUnkeep(a), newPin(a), newUnpin(a), newRollback(a), newImage(a))
@@ -91,7 +96,9 @@ func newGroup(name, short, long string, commands ...*cobra.Command) *cobra.Comma
 		Long:                       long,
 		Args:                       rejectUnknownCommand,
 		SuggestionsMinimumDistance: 2,
-		RunE:                       func(*cobra.Command, []string) error { return fmt.Errorf("%s needs a subcommand", name) },
+		RunE: func(*cobra.Command, []string) error {
+			return fmt.Errorf("%s needs a subcommand", name)
+		},
 	}
 	cmd.AddCommand(commands...)
 	return cmd
@@ -103,6 +110,7 @@ func rejectUnknownCommand(group *cobra.Command, args []string) error {
 	if err == nil {
 		return nil
 	}
+
 	if len(args[0]) <= group.SuggestionsMinimumDistance { // very short input would match every short command
 		return err
 	}

@@ -56,12 +56,14 @@ The exit code is 3 if there is a problem that needs attention.`,
 			if err != nil {
 				return err
 			}
+
 			if watch {
 				return a.watchStatus(ctx, s, view)
 			}
 			return cmp.Or(a.print(s, view.text(s)), degradedIf(s.Degraded))
 		}),
 	}
+
 	cmd.Flags().BoolVar(&wide, "wide", false,
 		"also show all traffic counters, the hash ring, the farm's CA and revocations, and the catalog state")
 	cmd.Flags().BoolVar(&all, "all", false, "show all hosts and warnings, even in a large farm")
@@ -84,6 +86,7 @@ func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statu
 	if isTerminal(a.stdout) {
 		clearScreen = "\x1b[H\x1b[2J"
 	}
+
 	view.before = map[string]adminapi.MemberStatus{}
 	var failure error
 	for ctx.Err() == nil {
@@ -92,9 +95,11 @@ func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statu
 		} else if err := a.print(s, clearScreen+view.text(s)); err != nil {
 			return err
 		}
+
 		for _, m := range s.Members {
 			view.before[m.ID] = m
 		}
+
 		select {
 		case <-ctx.Done():
 		case <-time.After(max(watchInterval, watchIntervalPerMember*time.Duration(s.Totals.Members))):
@@ -118,27 +123,34 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	shows := func(kind string) bool {
 		return v.wide || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == kind })
 	}
+
 	if text := headline(s); text != "" {
 		line(text, s.Degraded)
 		line("", false)
 	}
-	members, warnings := s.Members, s.Warnings
+
+	members := s.Members
+	warnings := s.Warnings
 	isBrief := !v.all && s.Totals.Members > adminapi.MaxBriefMembers
 	if isBrief {
-		members, warnings = s.Worst(worstHosts), foldWarnings(warnings)
+		members = s.Worst(worstHosts)
+		warnings = foldWarnings(warnings)
 	} else {
 		members = slices.SortedFunc(slices.Values(members), compareMembers)
 	}
+
 	out.WriteString(v.memberTable(s, members, shows(adminapi.WarnRing)).String())
 	if isBrief {
 		line(fmt.Sprintf("and %d more hosts; use --all to show them", s.Totals.Members-len(members)), false)
 	}
 	line("", false)
+
 	out.WriteString(pinLines(s.Pins))
 	if s.HiddenPins > 0 {
 		line(plural(s.HiddenPins, "pin")+
 			" not shown: connect through the unix socket to see the names of private images", false)
 	}
+
 	line(farmLine(s), false)
 	line(savingsLine(s), false)
 	if s.Trust != nil && shows(adminapi.WarnTrust) {
@@ -150,6 +162,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	if s.Catalog != nil && shows(adminapi.WarnCatalog) {
 		line(farmCatalogLine(*s.Catalog, s.Members), false)
 	}
+
 	if len(s.Warnings) > 0 {
 		line("", false)
 	}
@@ -159,6 +172,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 			line("  to do: "+w.Advice+" ("+docsPage("runbook.md#"+w.Kind)+")", false)
 		}
 	}
+
 	return out.String()
 }
 
@@ -221,9 +235,11 @@ func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 				omitted++
 				continue
 			}
+
 			folded = append(folded, w)
 			kept++
 		}
+
 		if omitted > 0 {
 			text := fmt.Sprintf("and %d more of type %q", omitted, first.Kind)
 			folded = append(folded, adminapi.Warning{Kind: first.Kind, Degrades: first.Degrades, Text: text})
@@ -238,6 +254,7 @@ func farmLine(s adminapi.FarmStatus) string {
 	if t.Answered < t.Members {
 		members += fmt.Sprintf(" (%d responded)", t.Answered)
 	}
+
 	line := fmt.Sprintf("farm: %s, %s cached in %s", members, formatSize(t.Bytes), plural(t.Blobs, "blob"))
 	if t.Peers.UnencryptedNodes > 0 {
 		line += ", layers unencrypted on " + plural(t.Peers.UnencryptedNodes, "host")
@@ -284,11 +301,13 @@ func farmCatalogLine(c adminapi.FarmCatalog, members []adminapi.MemberStatus) st
 			c.Leader = m.Label()
 		}
 	}
+
 	line := "catalog: none yet"
 	if c.ID != "" {
 		line = fmt.Sprintf("catalog %s: %s, %s, commit %d",
 			shortID(c.ID), plural(c.Voters, "voter"), leaderText(c.Leader), c.Commit)
 	}
+
 	for _, state := range slices.Sorted(maps.Keys(c.States)) {
 		if state != adminapi.CatalogVoter {
 			line += fmt.Sprintf(", %d %s", c.States[state], adminapi.DescribeCatalogState(state))
@@ -313,8 +332,10 @@ func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.Member
 		cellsIf(v.wide, ">BUDGET", ">BLOBS", ">FROM DISK", ">FROM PEERS", ">FROM UPSTREAM", ">SENT", ">RECEIVED",
 			">SWARMS", "LAST REQUEST"),
 		cellsIf(ring, "RING"))...)
+
 	for _, m := range members {
-		n, release := m.Node, cellsIf(v.wide, m.Zone, m.Version)
+		n := m.Node
+		release := cellsIf(v.wide, m.Zone, m.Version)
 		if n == nil {
 			row := append([]string{
 				m.Label(), m.Role(), m.PeerAddr, unresponsiveState(m.State), lastSeen(m.LastSeen, s.CollectedAt),
@@ -322,13 +343,16 @@ func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.Member
 			t.add(append(row, make([]string, len(t.rows[0])-len(row))...)...)
 			continue
 		}
-		hash, free := shortID(n.Ring.Hash), ""
+
+		hash := shortID(n.Ring.Hash)
+		free := ""
 		if s.Ring.Differs(n.Ring.Hash) {
 			hash += " differs"
 		}
 		if n.Store.FreeBytes >= 0 {
 			free = formatSize(n.Store.FreeBytes)
 		}
+
 		t.add(slices.Concat(
 			[]string{m.Label(), m.Role(), m.PeerAddr, n.State, "now"}, release,
 			[]string{
@@ -342,6 +366,7 @@ func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.Member
 				timeAgo(n.LastEngineRequest, s.CollectedAt)),
 			cellsIf(ring, hash))...)
 	}
+
 	return t
 }
 
@@ -378,6 +403,7 @@ func memberRates(before, now adminapi.MemberStatus) []string {
 	if a == nil || a.BootID != b.BootID || seconds <= 0 {
 		return make([]string, 3)
 	}
+
 	rate := func(from, to int64) string { return fmt.Sprintf("%.1f MiB/s", float64(to-from)/(1<<20)/seconds) }
 	return []string{
 		rate(a.Upstream.BytesReceived, b.Upstream.BytesReceived),

@@ -20,7 +20,8 @@ each agent joined with, run p2pctl node ls -o json.`,
 }
 
 func newTokenCreate(a *app) *cobra.Command {
-	server, expires := false, time.Duration(0)
+	server := false
+	expires := time.Duration(0)
 	cmd := &cobra.Command{
 		Use:   "create",
 		Short: "Print a new agent token, or the server token",
@@ -32,6 +33,7 @@ controls the farm.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.createToken(ctx, server, expires) }),
 	}
+
 	cmd.Flags().BoolVar(&server, "server", false, "print the server token")
 	cmd.Flags().DurationVar(&expires, "expires", 0,
 		"how long hosts can use the token to join, such as 8h (default: no expiry)")
@@ -46,9 +48,11 @@ func (a *app) createToken(ctx context.Context, server bool, expires time.Duratio
 	if err != nil {
 		return err
 	}
+
 	if err := a.print(t, printable(t.Token)+"\n"); err != nil || a.output == "json" {
 		return err
 	}
+
 	switch {
 	case server:
 		a.inform("anyone with this token controls the farm")
@@ -57,6 +61,7 @@ func (a *app) createToken(ctx context.Context, server bool, expires time.Duratio
 	default:
 		a.inform("agent token %s lets hosts join until you revoke it with p2pctl token revoke %[1]s", t.ID)
 	}
+
 	address := "HOST"
 	if node, err := a.client.Node(ctx, a.queryTimeout()); err == nil && node.Addresses.Gossip != "" {
 		address = node.Addresses.Gossip
@@ -82,6 +87,7 @@ ID is the part of the token between the first two dots. You can also pass the wh
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.revokeToken(ctx, args[0], yes) }),
 	}
+
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false,
 		"do not ask for confirmation, even if agents still use the token and will be locked out")
 	return cmd
@@ -100,18 +106,22 @@ func (a *app) revokeToken(ctx context.Context, id string, yes bool) error {
 	if !token.IsID(id) { // do not echo the argument, which may be part of a secret
 		return usageError("the argument is neither an agent token nor a token ID")
 	}
+
 	if !yes {
 		if err := a.confirmLockout(ctx, id); err != nil {
 			return err
 		}
 	}
+
 	r, err := a.client.RevokeToken(ctx, id)
 	if err != nil {
 		return err
 	}
+
 	if err := a.print(r, "revoked token "+id+"\n"); err != nil {
 		return err
 	}
+
 	if len(r.Nodes) > 0 {
 		a.inform("these agents joined with the revoked token and are locked out until they get a new token: %s",
 			strings.Join(r.Nodes, ", "))
@@ -134,6 +144,7 @@ func (a *app) confirmLockout(ctx context.Context, id string) error {
 	if len(names) == 0 {
 		return err
 	}
+
 	return a.confirm(ctx, "These agents still use the token: "+joinNames(names)+". Lock them out?")
 }
 

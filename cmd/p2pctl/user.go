@@ -67,17 +67,21 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	case !exists && !isNew:
 		return fmt.Errorf("there is no user %s: run p2pctl user ls to list all users", name)
 	}
+
 	password, err := a.readPassword(os.Stdin)
 	if err != nil {
 		return err
 	}
+
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.DefaultCost)
 	if err != nil {
 		return fmt.Errorf("password: %w", err)
 	}
+
 	if list, err = a.client.SetUsers(ctx, []byte(name+":"+string(hash)+"\n")); err != nil {
 		return err
 	}
+
 	if len(list.Users) == 1 && isNew {
 		a.inform(
 			"from now on, only logged-in users can push to the farm; " +
@@ -94,12 +98,14 @@ func (a *app) readPassword(in *os.File) (string, error) {
 		if err != nil && !errors.Is(err, io.EOF) {
 			return "", fmt.Errorf("read the password: %w", err)
 		}
+
 		text = strings.TrimRight(text, "\r\n")
 		if text == "" {
 			return "", errors.New("no password on stdin")
 		}
 		return text, nil
 	}
+
 	var entries [2]string
 	for i, prompt := range []string{"Password: ", "Confirm password: "} {
 		_, _ = io.WriteString(a.stderr, prompt)
@@ -110,6 +116,7 @@ func (a *app) readPassword(in *os.File) (string, error) {
 		}
 		entries[i] = string(entry)
 	}
+
 	if entries[0] == "" || entries[0] != entries[1] {
 		return "", errors.New("the password is empty, or the two entries do not match")
 	}
@@ -142,6 +149,7 @@ that node in the last 30 days. An attacker who has compromised that host may kno
 passwords. Users who log in through an external token service are not listed.`,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.printUsers(a.listUsers(ctx, node)) }),
 	}
+
 	cmd.Flags().StringVar(&node, "node", "", "list only users who have logged in through the node with this name or ID")
 	return cmd
 }
@@ -152,14 +160,17 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 	if node == "" {
 		return a.client.Users(ctx, a.queryTimeout())
 	}
+
 	id, err := a.resolveNode(ctx, node)
 	if err != nil {
 		return adminapi.UserList{}, err
 	}
+
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
 	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // trust a full ID, as revoked nodes are not listed
 		return list, err
 	}
+
 	hosts, err := a.client.Hosts(ctx, a.queryTimeout())
 	listed := slices.ContainsFunc(hosts.Hosts, func(m member.Member) bool { return m.ID == id })
 	if err == nil && !listed {
@@ -211,6 +222,7 @@ grant only the "deploy" permission do not restrict access.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.userPermissions(ctx, args, remove) }),
 	}
+
 	cmd.Flags().BoolVar(&remove, "remove", false,
 		"turn off access control; the hosted.anonymous_writes setting then determines who can push")
 	return cmd
@@ -241,6 +253,7 @@ func (a *app) userPermissions(ctx context.Context, args []string, remove bool) e
 	if err != nil {
 		return err
 	}
+
 	if permissions.Permissions == "" {
 		return a.print(permissions, "# no access control: hosted.anonymous_writes decides who may push\n")
 	}

@@ -34,6 +34,7 @@ func newVersion(a *app) *cobra.Command {
 func (a *app) version(ctx context.Context, clientOnly bool) error {
 	v := versions{Document: header, Client: adminapi.VersionOf(version.String())}
 	text := "p2pctl " + versionLine(*v.Client)
+
 	var failed error
 	if !clientOnly {
 		node, err := a.client.Version(ctx, a.queryTimeout())
@@ -43,6 +44,7 @@ func (a *app) version(ctx context.Context, clientOnly bool) error {
 			text += "p2pd   " + versionLine(node)
 		}
 	}
+
 	if err := a.print(v, text); err != nil {
 		return err
 	}

@@ -78,6 +78,7 @@ towards --wait unless you list them in --hosts.`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.warm(ctx, args, o) }),
 	}
+
 	o.addFlags(cmd.Flags())
 	cmd.Flags().StringSliceVar(&o.platforms, "platform", nil,
 		"platforms to download the images for, such as linux/arm64 (default: each host's own platform)")
@@ -98,6 +99,7 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 		FollowPins: o.keep && !o.pin,
 	}
 	q.TTLSeconds = cmp.Or(o.ttl, defaultWarmTTL).Seconds()
+
 	number, isShare := strings.CutSuffix(o.wait, "%")
 	percent, err := strconv.ParseFloat(number, 64)
 	q.MinHostsPercent = percent
@@ -106,6 +108,7 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	if err != nil || lacksUnit || !inRange {
 		return q, usageError("--wait %s: expected a percentage from 0%% to 100%%", o.wait)
 	}
+
 	if o.ttl < 0 || o.timeout <= 0 {
 		return q, usageError("--ttl and --timeout must be greater than 0")
 	}
@@ -119,20 +122,24 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	if err != nil {
 		return err
 	}
+
 	waiting, cancel := context.WithTimeout(ctx, o.timeout)
 	defer cancel()
 	ctx, cancel = context.WithTimeout(ctx, o.timeout+switchGrace)
 	defer cancel()
+
 	started, err := a.imageCommand(waiting, imageapi.Warm, q)
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("warming did not start within %v; no tags were changed", o.timeout.Round(time.Second/10))
 	} else if err != nil {
 		return err
 	}
+
 	a.withHostNames("") // cache the host names now, because Ctrl-C cancels all requests
 	if !started.Started {
 		return a.reportWarmFailure(started, q.MinHostsPercent)
 	}
+
 	q.Images = nil
 	for _, i := range started.Images {
 		q.Images = append(q.Images, i.Name.String())
@@ -142,6 +149,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 			q.IfPinned = append(q.IfPinned, pin.Name)
 		}
 	}
+
 	r, err := a.awaitHosts(waiting, q, started)
 	if err != nil {
 		r.Pins = a.release(ctx, q, r.Pins)
@@ -154,6 +162,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 		return cmp.Or(a.print(r,
 			readyLine(r.Result)+"\n"+pinLines(r.Pins)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed))), err)
 	}
+
 	text := a.hostWarnings(slices.Concat(r.Hosts, r.Failed, engineWarnings(r.Result)))
 	var exitErr error
 	if o.pin {
@@ -164,6 +173,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 		}
 		exitErr = switchExitError(r.Result, o.engine)
 	}
+
 	if o.keep && !o.pin {
 		exitErr = a.keep(waiting, images, q, &r)
 	}
@@ -172,6 +182,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 			exitErr = &exitError{exitDegraded, err} // not exitFailed, which would imply that no tag was pinned
 		}
 	}
+
 	return cmp.Or(a.print(r, warmedText(r.Result, o.engine)+text), exitErr)
 }
 
@@ -185,12 +196,14 @@ func (a *app) reportWarmFailure(r adminapi.ImageResult, percent float64) error {
 		}
 		return cmp.Or(a.print(r, ""), errors.New(cause))
 	}
+
 	hasNoError := func(h imageapi.Host) bool { return h.Error == "" }
 	unable := slices.DeleteFunc(slices.Clone(r.Hosts), hasNoError)
 	err := fmt.Errorf("fewer than %v%% of the hosts can preload the images", percent)
 	if len(unable) < len(r.Hosts) {
 		err = fmt.Errorf("%w; select other hosts with --hosts, or lower --wait", err)
 	}
+
 	warnings := a.hostWarnings(slices.Concat(unable, slices.DeleteFunc(slices.Clone(r.Failed), hasNoError)))
 	return cmp.Or(a.print(r, strings.TrimPrefix(warnings, "\n")), err)
 }
@@ -205,8 +218,10 @@ func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.P
 	if !q.Hold {
 		return pins
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
+
 	if _, err := a.imageCommand(ctx, imageapi.ReleaseHolds, imageapi.Request{Images: q.Images}); err != nil {
 		a.inform("cannot release the temporary pins, so the tags stay at their old digests for up to a minute: %v", err)
 		return pins
@@ -220,12 +235,14 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.Im
 	if err != nil {
 		return "", err
 	}
+
 	late := slices.DeleteFunc(slices.Concat(r.Hosts, r.Failed), func(h imageapi.Host) bool {
 		return slices.ContainsFunc(pinned.Failed, func(failed imageapi.Host) bool { return failed.ID == h.ID })
 	})
 	r.Pins = pinned.Pins
 	r.Failed = pinned.Failed
 	r.Engines = pinned.Engines
+
 	warnings := a.hostWarnings(slices.Concat(late, r.Failed, engineWarnings(r.Result)))
 	if !q.Engine {
 		warnings = a.privateWarnings(pinned.Result) + warnings
@@ -267,22 +284,27 @@ func (a *app) awaitHosts(
 		shown:         map[string]bool{},
 	}
 	defer display.erase()
+
 	for _, i := range last.Images {
 		a.inform("warming %s on %s", i.Name, plural(len(last.Hosts), "host"))
 	}
+
 	for {
 		display.show(last.Result)
 		now, err := a.imageCommand(ctx, imageapi.Progress, q)
 		if err != nil {
 			return last, err
 		}
-		last, last.Started = now, true
+
+		last = now
+		last.Started = true
 		if imageapi.Enough(last.Ready(), len(last.Hosts), q.MinHostsPercent) {
 			return last, nil
 		}
 		if hasTooFewHosts(last.Result, q.MinHostsPercent) {
 			return last, errTooFewHosts
 		}
+
 		if err := sleep.For(ctx, 200*time.Millisecond+time.Duration(len(last.Hosts))*time.Millisecond); err != nil {
 			return last, err
 		}
@@ -300,11 +322,13 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 		fmt.Fprintf(&out, "%s stays in the caches until %s\n", i.Name, until)
 	}
 	out.WriteString(readyLine(r) + "\n" + pinLines(r.Pins) + "\n")
+
 	if inEngines {
 		return out.String() +
 			"Running containers are not updated. The engines on the ready hosts have unpacked the images:\n" +
 			pullLines(r, "")
 	}
+
 	if len(r.Pins) > 0 {
 		out.WriteString(pinLimits)
 	}
@@ -368,6 +392,7 @@ func (d *warmDisplay) show(r imageapi.Result) {
 			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(d.withHostNames(h.ID)+": "+h.Error))
 		}
 	}
+
 	if !d.terminal {
 		if time.Since(d.printed) >= progressInterval && slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool {
 			return h.Total > 0
@@ -377,6 +402,7 @@ func (d *warmDisplay) show(r imageapi.Result) {
 		}
 		return
 	}
+
 	filled := func(h imageapi.Host) int {
 		return int(barWidth * min(1, max(0, float64(h.Bytes)/float64(max(h.Total, 1)))))
 	}
@@ -385,6 +411,7 @@ func (d *warmDisplay) show(r imageapi.Result) {
 		slices.SortStableFunc(hosts, func(a, b imageapi.Host) int { return filled(a) - filled(b) })
 		hosts = hosts[:maxBars]
 	}
+
 	for _, h := range hosts { // keep lines within 78 columns, because erase cannot handle wrapped lines
 		_, _ = fmt.Fprintf(d.w, "%-28.28s %s%s %.24s\n", printable(d.withHostNames(h.ID)),
 			strings.Repeat("█", filled(h)),

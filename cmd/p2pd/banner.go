@@ -31,6 +31,7 @@ func bannerText(name, address string, cfg node.Config) string {
 	defaultUpstream := cfg.Registry.Names.Default
 	text := fmt.Sprintf("Pullonce node %s is mirroring %s at http://%s (data directory: %s).\n\n",
 		name, defaultUpstream, address, cfg.DataDir)
+
 	if defaultUpstream == oci.DockerHub {
 		text += fmt.Sprintf(`To try it without changing Docker:
 
@@ -56,12 +57,14 @@ If Docker has other mirrors or a custom CA for Docker Hub, use p2pctl setup.
 
 `, address)
 	}
+
 	others := slices.Sorted(maps.Keys(cfg.Mirror.Upstreams))
 	others = slices.DeleteFunc(others, func(name string) bool { return name == defaultUpstream })
 	if len(others) > 0 {
 		text += fmt.Sprintf("Other registries are available as %s/REGISTRY/…:\n\n  %s\n\n",
 			address, strings.Join(others, "\n  "))
 	}
+
 	text += "To mirror another registry, set P2PD_UPSTREAMS=registry.example.com\nor add it to upstreams " +
 		"in the configuration file.\n"
 	return text + "\nPress Ctrl-C to stop.\n\n"

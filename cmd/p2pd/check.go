@@ -36,6 +36,7 @@ func newCheck(stdout io.Writer) *cobra.Command {
 			} else if err := checkTokenFile(loaded.Node.Trust.TokenFile); err != nil {
 				problems = append(problems, config.Problem{Source: "token file", Text: err.Error()})
 			}
+
 			if slices.Contains(args, "ports") && err == nil {
 				problems = append(problems, readForeignSockets(loaded.Node).conflicts(loaded.Node)...)
 			}
@@ -43,6 +44,7 @@ func newCheck(stdout io.Writer) *cobra.Command {
 			return json.NewEncoder(stdout).Encode(problems)
 		},
 	}
+
 	config.AddFlags(cmd.Flags())
 	return cmd
 }

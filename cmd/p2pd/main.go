@@ -63,10 +63,12 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	cmd.SetArgs(args)
 	cmd.SetOut(stdout)
 	cmd.SetErr(stderr)
+
 	err := cmd.ExecuteContext(ctx)
 	if err == nil {
 		return exitOK
 	}
+
 	_, _ = fmt.Fprintln(stderr, "p2pd:", err)
 	if _, bad := errors.AsType[*config.Error](err); bad ||
 		errors.Is(err, errUsage) || errors.Is(err, errFirstStart) || errors.Is(err, node.ErrTrustSetup) {
@@ -109,10 +111,12 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			reread := func() (config.Config, error) { return load(cmd) }
 			return runNode(cmd.Context(), cfg, reread, stdout, stderr)
 		},
 	}
+
 	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return fmt.Errorf("%w: %w", err, errUsage) })
 	config.AddFlags(cmd.Flags())
 	cmd.AddCommand(newCheck(stdout), newReserve(), newProxy(stderr))
@@ -130,8 +134,10 @@ func runNode(
 		log.LogAttrs(ctx, slog.LevelWarn, "ignoring a configuration key that is no longer supported",
 			slog.String("problem", w.String()))
 	}
+
 	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
+
 	if manager.socket != "" { // under systemd, let the node check that the host's engine uses the mirror
 		cfg.Node.HostFiles = os.DirFS("/")
 	}
@@ -141,6 +147,7 @@ func runNode(
 	if listen, err := netip.ParseAddrPort(cfg.Node.PeerListen); err == nil {
 		cfg.Node.Network = hostnet.OS{Source: listen.Addr(), Cluster: cfg.ClusterDNS}
 	}
+
 	probing := cfg // check ports with temporary sockets, which the manager does not keep open
 	probing.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
 		return manager.newListener(ctx, network, address)
@@ -150,15 +157,18 @@ func runNode(
 			return errors.Join(err, errFirstStart)
 		}
 	}
+
 	cfg.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
 		return manager.listen(ctx, network, address)
 	}
+
 	hangups := make(chan os.Signal, 1) // buffers a signal that arrives while no node is open
 	signal.Notify(hangups, syscall.SIGHUP)
 	defer signal.Stop(hangups)
 	r := reloader{files: cfg.SecretFiles, hangups: hangups, afterSignal: func() {
 		reportChanges(log, cfg, reread)
 	}, log: log}
+
 	err := serve(ctx, cfg, manager, r, stdout, stderr)
 	for errors.Is(err, node.ErrRestart) {
 		if ctx.Err() != nil {
@@ -166,6 +176,7 @@ func runNode(
 		}
 		err = serve(ctx, cfg, manager, r, io.Discard, stderr) // print the banner only once
 	}
+
 	if err != nil {
 		manager.release()
 	}
@@ -189,17 +200,21 @@ func serve(
 ) error {
 	defer runtime.KeepAlive(make([]byte, ballastBytes))
 	log := newLogger(cfg.Log, stderr)
+
 	if err := requestShortTimeSlices(); err != nil {
 		log.LogAttrs(ctx, slog.LevelWarn, "cannot tune CPU scheduling; the node may respond slowly under high load",
 			slog.Any("error", err))
 	}
+
 	n, err := node.Open(ctx, cfg.Node, log)
 	if err != nil {
 		return err
 	}
 	printBanner(stdout, n, cfg.Node)
+
 	debug.SetGCPercent(gcPercent)
 	defer runtime.KeepAlive(make([]byte, gcBallast))
+
 	r.reload = func() { manager.reload(n, n.Reload) }
 	watching, stop := context.WithCancel(ctx)
 	var watchers sync.WaitGroup
@@ -207,6 +222,7 @@ func serve(
 	watchers.Go(func() { manager.monitor(watching, n) })
 	defer watchers.Wait()
 	defer stop()
+
 	return n.Run(ctx)
 }
 

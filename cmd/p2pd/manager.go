@@ -54,6 +54,7 @@ func newServiceManager(log *slog.Logger) *serviceManager {
 			m.sockets[l.Addr().String()] = tcp
 		}
 	}
+
 	m.send("FDSTOREREMOVE=1\nFDNAME=" + fdStoreName)
 	m.timer = time.AfterFunc(restartTimeout, m.closeSockets)
 	return m
@@ -65,12 +66,14 @@ func newServiceManager(log *slog.Logger) *serviceManager {
 func (m *serviceManager) listen(ctx context.Context, network, address string) (net.Listener, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	m.timer.Stop()
 	if m.sockets[address] == nil {
 		l, err := m.newListener(ctx, network, address)
 		if err != nil {
 			return nil, err
 		}
+
 		// On a host without IPv6, listening on [::] actually binds 0.0.0.0. If an inherited socket already has that
 		// address, use it instead of the new socket. Keeping both would make the kernel split connections between them.
 		if actual := l.Addr().String(); m.sockets[actual] != nil {
@@ -80,6 +83,7 @@ func (m *serviceManager) listen(ctx context.Context, network, address string) (n
 		}
 		m.sockets[address] = l.(*net.TCPListener)
 	}
+
 	duplicate, err := m.sockets[address].File()
 	if err != nil {
 		return nil, err
@@ -99,6 +103,7 @@ func (m *serviceManager) setReusePort(_, _ string, socket syscall.RawConn) (err 
 	if m.socket == "" {
 		return nil
 	}
+
 	closed := socket.Control(func(fd uintptr) {
 		err = errors.Join(
 			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
@@ -141,12 +146,14 @@ func (m *serviceManager) monitor(ctx context.Context, n *node.Node) {
 	if m.socket == "" {
 		return
 	}
+
 	select {
 	case <-n.Ready():
 	case <-ctx.Done():
 		return
 	}
 	m.ready(append(n.RegistryAddresses(), n.ContainerAddress()))
+
 	limit, err := daemon.SdWatchdogEnabled(false)
 	if err != nil {
 		m.log.Warn("cannot enable the systemd watchdog", slog.Any("error", err))
@@ -154,12 +161,14 @@ func (m *serviceManager) monitor(ctx context.Context, n *node.Node) {
 	if limit == 0 {
 		return
 	}
+
 	tick := time.NewTicker(limit / 4)
 	defer tick.Stop()
 	for {
 		if isResponsive(ctx, clientAddress(n.RegistryAddresses()[0]), limit/4) {
 			m.send(daemon.SdNotifyWatchdog)
 		}
+
 		select {
 		case <-ctx.Done():
 			return
@@ -173,6 +182,7 @@ func (m *serviceManager) monitor(ctx context.Context, n *node.Node) {
 func (m *serviceManager) ready(addresses []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	var kept []int
 	for name, l := range m.sockets {
 		if !slices.Contains(addresses, l.Addr().String()) {
@@ -184,6 +194,7 @@ func (m *serviceManager) ready(addresses []string) {
 			_ = raw.Control(func(fd uintptr) { kept = append(kept, int(fd)) })
 		}
 	}
+
 	m.send(daemon.SdNotifyReady+"\nFDSTORE=1\nFDNAME="+fdStoreName, kept...)
 }
 
@@ -216,10 +227,12 @@ func notify(socket, state string, files ...int) error {
 		return err
 	}
 	defer func() { _ = c.Close() }()
+
 	raw, err := c.SyscallConn() // net.UnixConn cannot send descriptors on a connected datagram socket
 	if err != nil {
 		return err
 	}
+
 	var rights []byte
 	if len(files) > 0 {
 		rights = syscall.UnixRights(files...)
@@ -234,10 +247,12 @@ func notify(socket, state string, files ...int) error {
 func isResponsive(ctx context.Context, address string, within time.Duration) bool {
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
+
 	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/v2/", nil)
 	if err != nil {
 		return false
 	}
+
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 	r, err := client.Do(q)
 	if err != nil {

@@ -36,20 +36,24 @@ func readForeignSockets(cfg node.Config) (found foreignSockets) {
 	if err != nil {
 		return found
 	}
+
 	proc, err := procfs.NewDefaultFS()
 	if err != nil {
 		return found
 	}
+
 	// Treat unreadable tables as empty. For example, a host without IPv6 has no IPv6 tables.
 	tcp4, _ := proc.NetTCP()  //nolint:staticcheck // netlink would be faster, but this runs once
 	tcp6, _ := proc.NetTCP6() //nolint:staticcheck // as above
 	udp4, _ := proc.NetUDP()
 	udp6, _ := proc.NetUDP6()
+
 	add := func(list *[]netip.AddrPort, ip []byte, port, owner uint64) {
 		if a, ok := netip.AddrFromSlice(ip); ok && strconv.FormatUint(owner, 10) != service.Uid {
 			*list = append(*list, netip.AddrPortFrom(a.Unmap(), uint16(port)))
 		}
 	}
+
 	for _, s := range slices.Concat(tcp4, tcp6) {
 		if s.St == tcpListen {
 			add(&found.listening, s.LocalAddr, s.LocalPort, s.UID)
@@ -58,6 +62,7 @@ func readForeignSockets(cfg node.Config) (found foreignSockets) {
 	for _, s := range slices.Concat(udp4, udp6) {
 		add(&found.udp, s.LocalAddr, s.LocalPort, s.UID)
 	}
+
 	if engineconfig.HasNeverReserved() {
 		found.blocked = unreservable(hostnet.WithLocalhost(cfg.Registry.Listen...))
 	}
@@ -100,6 +105,7 @@ func (s foreignSockets) conflicts(cfg node.Config) (problems []config.Problem) {
 			problems = append(problems, config.Problem{Source: "ports", Text: text, IsWarning: c.isOptional})
 		}
 	}
+
 	if port := takenPort(registry, s.blocked); port != 0 && takenPort(registry, s.listening) == 0 {
 		text := fmt.Sprintf("port %d is still held by another program: wait a minute if it has just stopped, "+
 			"or choose another port with registry.listen", port)

@@ -39,6 +39,7 @@ func runProxy(ctx context.Context, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	for _, listener := range listeners {
 		if socket, ok := listener.(*net.TCPListener); ok {
 			const root = 0
@@ -46,5 +47,6 @@ func runProxy(ctx context.Context, stderr io.Writer) error {
 			return dockerproxy.New(dockerproxy.Dir, *httpproxy.FromEnvironment(), log).Serve(ctx, socket, root, hangups)
 		}
 	}
+
 	return errors.New("the proxy did not receive a socket from systemd: run p2pctl setup docker --proxy")
 }

@@ -44,6 +44,7 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 	quiet := time.NewTimer(debounceDelay)
 	quiet.Stop()
 	defer quiet.Stop()
+
 	before := filesum.Of(r.files...)
 	var deadline time.Time // latest time for the next check; zero if no event is pending
 	for {
@@ -59,6 +60,7 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 				changes = nil
 				continue
 			}
+
 			if deadline.IsZero() {
 				deadline = time.Now().Add(maxDebounceDelay)
 			}
@@ -103,16 +105,19 @@ func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, st
 	if len(dirs) == 0 {
 		return nil, func() {}
 	}
+
 	w, err := fsnotify.NewWatcher()
 	if err != nil {
 		r.warn(ctx, "", err)
 		return nil, func() {}
 	}
+
 	for _, dir := range dirs {
 		if err := w.Add(dir); err != nil {
 			r.warn(ctx, dir, err)
 		}
 	}
+
 	drained := make(chan struct{})
 	go func() { // just log errors about lost events, because the next event rechecks all files
 		defer close(drained)
@@ -120,6 +125,7 @@ func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, st
 			r.warn(ctx, "", err)
 		}
 	}()
+
 	return w.Events, func() {
 		_ = w.Close()
 		<-drained

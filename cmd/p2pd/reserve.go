@@ -40,9 +40,11 @@ func reserve(systemd string) error {
 			failure = errors.Join(failure, fmt.Errorf("reserve %s: %w", address, err))
 		}
 	}
+
 	if failure == nil {
 		failure = notify(systemd, "FDSTOREREMOVE=1\nFDNAME=reserved")
 	}
+
 	// Without FDPOLL=0, systemd would treat a non-listening socket as hung up and drop it.
 	return errors.Join(failure, notify(systemd, "FDSTORE=1\nFDNAME=reserved\nFDPOLL=0", sockets...))
 }

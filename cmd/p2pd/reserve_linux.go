@@ -17,12 +17,15 @@ func bindReserved(a netip.AddrPort) (socket int, err error) {
 	family := unix.AF_INET6
 	var address unix.Sockaddr = &unix.SockaddrInet6{Addr: a.Addr().As16(), Port: int(a.Port())}
 	if ip := a.Addr().Unmap(); ip.Is4() {
-		family, address = unix.AF_INET, &unix.SockaddrInet4{Addr: ip.As4(), Port: int(a.Port())}
+		family = unix.AF_INET
+		address = &unix.SockaddrInet4{Addr: ip.As4(), Port: int(a.Port())}
 	}
+
 	socket, err = unix.Socket(family, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return 0, err
 	}
+
 	err = errors.Join(
 		unix.SetsockoptInt(socket, unix.SOL_IP, unix.IP_FREEBIND, 1), // at boot, the host may not have the address yet
 		unix.SetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
@@ -32,5 +35,6 @@ func bindReserved(a netip.AddrPort) (socket int, err error) {
 		_ = unix.Close(socket)
 		return 0, err
 	}
+
 	return socket, nil
 }

@@ -26,6 +26,7 @@ func requestShortTimeSlices() error {
 		if err != nil {
 			return fmt.Errorf("list threads: %w", err)
 		}
+
 		for _, t := range threads {
 			if done[t.Name()] {
 				continue
@@ -46,6 +47,7 @@ func requestShortTimeSlice(thread string) error {
 	if err != nil {
 		return err
 	}
+
 	attributes, err := unix.SchedGetAttr(id, 0)
 	if err == nil && attributes.Policy == unix.SCHED_NORMAL {
 		attributes.Runtime = uint64(timeSlice)

@@ -38,12 +38,14 @@ func connectContainerd(ctx context.Context, socket, hostsDir string) (driver, er
 	if err != nil {
 		return nil, err
 	}
+
 	c := containerd{conn: conn, images: cri.NewImageServiceClient(conn), runtime: cri.NewRuntimeServiceClient(conn)}
 	c.config = knownEngine(c.name())
 	c.config.Socket = socket
 	if hostsDir != "" {
 		c.config = engineconfig.HostsDir(hostsDir, "")
 	}
+
 	version, err := c.runtime.Version(ctx, &cri.VersionRequest{})
 	if err == nil && version.GetRuntimeName() != c.name() {
 		err = fmt.Errorf("the engine %s is not supported", version.GetRuntimeName())
@@ -52,6 +54,7 @@ func connectContainerd(ctx context.Context, socket, hostsDir string) (driver, er
 		_ = conn.Close()
 		return nil, err
 	}
+
 	return c, nil
 }
 
@@ -62,6 +65,7 @@ func (c containerd) describe(ctx context.Context, m engineconfig.Mirror) (setup,
 	if err != nil {
 		return setup{}, err
 	}
+
 	s := setup{noMirror: isInactive(c.config.Check(ctx, m))}
 	if all := info.GetImageFilesystems(); len(all) > 0 {
 		s.storageDir = all[0].GetFsId().GetMountpoint()
@@ -80,6 +84,7 @@ func (c containerd) inspect(ctx context.Context, name string) (image, error) {
 func (c containerd) containers(ctx context.Context) ([]container, error) {
 	filter := &cri.ContainerFilter{State: &cri.ContainerStateValue{State: cri.ContainerState_CONTAINER_RUNNING}}
 	response, err := c.runtime.ListContainers(ctx, &cri.ListContainersRequest{Filter: filter})
+
 	var running []container
 	for _, one := range response.GetContainers() {
 		running = append(running, container{
@@ -100,6 +105,7 @@ func (c containerd) pull(ctx context.Context, s setup, wanted oci.Image, grant s
 	if err != nil {
 		return err
 	}
+
 	if err := c.addName(ctx, image{id: pulled.GetImageRef(), name: name}, wanted.String()); err != nil {
 		return err
 	}
@@ -116,10 +122,12 @@ func (c containerd) tag(ctx context.Context, i image, name, tag string) error {
 func (c containerd) addName(ctx context.Context, i image, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	record, err := c.callImages(ctx, "Get", []byte(i.name))
 	if err != nil {
 		return err
 	}
+
 	// Rename the record by appending a second name field. Protobuf decoders use the last occurrence of a field.
 	record = protowire.AppendString(protowire.AppendTag(record, 1, protowire.BytesType), name)
 	_, err = c.callImages(ctx, "Update", record)
@@ -129,6 +137,7 @@ func (c containerd) addName(ctx context.Context, i image, name string) error {
 	if err != nil {
 		return err
 	}
+
 	for {
 		now, err := c.inspect(ctx, name)
 		if err != nil || now.id == i.id {

@@ -28,6 +28,7 @@ func (d *docker) describe(ctx context.Context, m engineconfig.Mirror) (setup, er
 	if err := d.get(ctx, "/info", &response); err != nil {
 		return setup{}, err
 	}
+
 	var info struct {
 		DockerRootDir string
 		DriverStatus  [][2]string
@@ -35,9 +36,11 @@ func (d *docker) describe(ctx context.Context, m engineconfig.Mirror) (setup, er
 	if err := json.Unmarshal(response, &info); err != nil {
 		return setup{}, err
 	}
+
 	s := setup{storageDir: info.DockerRootDir, noMirror: isInactive(knownEngine(d.name()).CheckDockerInfo(response, m))}
 	d.containerdStore.Store(slices.Contains(info.DriverStatus,
 		[2]string{"driver-type", "io.containerd.snapshotter.v1"}))
+
 	ownContainerd := exists(filepath.Join(info.DockerRootDir, "containerd", "daemon"))
 	if d.containerdStore.Load() && !ownContainerd {
 		s.storageDir = "/var/lib/containerd" // assume the default, because Docker does not report it
@@ -66,6 +69,7 @@ func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 	if isNotFound(err) {
 		return image{}, nil
 	}
+
 	i := image{id: response.ID, name: name, repoDigests: response.RepoDigests}
 	if d.containerdStore.Load() {
 		i.digest, _ = oci.ParseDigest(response.ID)

@@ -24,12 +24,14 @@ func connectDockerAPI(ctx context.Context, socket string) (driver, error) {
 	api := &dockerAPI{transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}}}
+
 	r, err := api.send(ctx, http.MethodGet, "/_ping", nil, nil)
 	if err != nil {
 		api.transport.CloseIdleConnections()
 		return nil, err
 	}
 	_ = r.Body.Close()
+
 	if r.Header.Get("Libpod-Api-Version") != "" {
 		return podman{api}, nil
 	}
@@ -62,10 +64,12 @@ func (a *dockerAPI) send(
 	if header != nil {
 		q.Header = header
 	}
+
 	r, err := a.transport.RoundTrip(q)
 	if err != nil {
 		return nil, fmt.Errorf("the engine is not responding: %w", err)
 	}
+
 	if r.StatusCode >= http.StatusMultipleChoices {
 		apiErr := &apiError{Status: r.StatusCode}
 		_ = json.NewDecoder(r.Body).Decode(apiErr) // on failure, Error falls back to the status text
@@ -92,6 +96,7 @@ func (a *dockerAPI) post(ctx context.Context, path string, query url.Values, hea
 		return err
 	}
 	defer func() { _ = r.Body.Close() }()
+
 	messages := json.NewDecoder(r.Body)
 	for {
 		var message struct{ Error string }
@@ -112,6 +117,7 @@ func (a *dockerAPI) containers(ctx context.Context) ([]container, error) {
 	if err := a.get(ctx, "/containers/json", &list); err != nil {
 		return nil, err
 	}
+
 	var running []container
 	known := map[string]container{}
 	for _, entry := range list {
@@ -132,9 +138,11 @@ func (a *dockerAPI) containers(ctx context.Context) ([]container, error) {
 			}
 			c = container{imageID: details.Image, imageName: details.Config.Image}
 		}
+
 		running = append(running, c)
 		known[entry.ID] = c
 	}
+
 	a.known = known
 	return running, nil
 }

@@ -70,10 +70,12 @@ func connectEngine(ctx context.Context, socket, hostsDir string) (driver, error)
 		}
 		socket = defaultSockets[i]
 	}
+
 	d, httpErr := connectDockerAPI(ctx, socket)
 	if httpErr == nil {
 		return d, nil
 	}
+
 	d, criErr := connectContainerd(ctx, socket, hostsDir)
 	if criErr != nil {
 		return nil, fmt.Errorf("cannot connect to an engine at %s: Docker or Podman API: %w; containerd CRI API: %w",
@@ -119,11 +121,13 @@ func (s setup) farmName(name string) oci.Image {
 	case address == s.localhost(), address == s.registry.String():
 		name = rest
 	}
+
 	parsed, _ := reference.ParseAnyReference(name)
 	named, ok := parsed.(reference.Named)
 	if !ok {
 		return oci.Image{}
 	}
+
 	i, err := oci.ParseImage(named.String())
 	if err != nil {
 		return oci.Image{}

@@ -53,7 +53,8 @@ type options struct {
 // run runs p2pengine until ctx is done, and returns the exit code. If the node or engine is down, it keeps retrying.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	var o options
-	log, code := slog.New(slog.NewTextHandler(stderr, nil)), 0
+	log := slog.New(slog.NewTextHandler(stderr, nil))
+	code := 0
 	cmd := &cobra.Command{
 		Use:     "p2pengine",
 		Short:   "Preload images into the container engine (p2pctl warm --engine) and mount layers for fast start",
@@ -68,6 +69,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		SilenceUsage:  true,
 		SilenceErrors: true,
 	}
+
 	flags := cmd.Flags()
 	flags.StringVar(&o.socket, "socket", adminclient.RunDir+"/p2pd.sock", "path to the node's Unix socket")
 	flags.IntSliceVar(&o.nodeUsers, "node-user", nil,
@@ -75,6 +77,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 			"root, the current user and the owners of /run/p2pd and /var/lib/p2pd are always trusted")
 	flags.StringVar(&o.snapshotter.NodeDir, "node-dir", adminclient.StateDir,
 		"path to the node's data directory (data_dir); the snapshotter creates hard links to the layers in it")
+
 	flags.StringVar(&o.engineSocket, "engine-socket", "",
 		"path to the Docker, containerd or Podman socket (default: the first standard socket that exists)")
 	flags.StringVar(&o.hostsDir, "hosts-dir", "",
@@ -83,6 +86,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		"directory to check for free space before a pull (default: the storage directory that the engine reports)")
 	flags.Float64Var(&o.space.factor, "space-factor", 4,
 		"free space required for a pull, as a multiple of the compressed image size; 0 disables the check")
+
 	flags.BoolVar(&o.fastStart, "fast-start", false, "run a containerd snapshotter that mounts unpacked layers")
 	flags.StringVar(&o.snapshotter.Socket, "snapshotter-socket", engineconfig.SnapshotterSocket,
 		"the socket that the snapshotter listens on")
@@ -98,6 +102,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 			"(default: 'stable' for CRI clients such as Kubernetes, otherwise 'small')")
 	flags.BoolVar(&o.purge, "purge", false,
 		"delete all containers and layers that use fast start, then exit (used by p2pctl setup --undo --fast-start)")
+
 	cmd.SetArgs(args)
 	cmd.SetOut(stdout)
 	cmd.SetErr(stderr)
@@ -114,9 +119,11 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 	if o.purge {
 		return purge(ctx, o)
 	}
+
 	if n := o.snapshotter.InodeNumbers; n != "" && n != snapshotter.StableInodes && n != snapshotter.SmallInodes {
 		return fmt.Errorf("invalid --inode-numbers value %q: must be 'stable' or 'small'", n)
 	}
+
 	socket, err := filepath.Abs(o.socket)
 	if err != nil {
 		return err
@@ -127,6 +134,7 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 	}
 	client.TrustedUsers = append(adminclient.InstalledUsers(), o.nodeUsers...)
 	client.UserAgent = "p2pengine"
+
 	connect := func(ctx context.Context) (driver, error) { return connectEngine(ctx, o.engineSocket, o.hostsDir) }
 	node := localNode{Client: client}
 	tasks, ctx := errgroup.WithContext(ctx)
@@ -137,6 +145,7 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 		o.space.snapshotterDir = o.snapshotter.Dir
 		tasks.Go(func() error { return node.snapshotter.Run(ctx) })
 	}
+
 	_, _ = daemon.SdNotify(false, daemon.SdNotifyReady) // systemd delays starting containerd until this notification
 	newWorker(node, connect, o.space, log).run(ctx)
 	return tasks.Wait()

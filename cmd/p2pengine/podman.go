@@ -43,6 +43,7 @@ func (p podman) inspect(ctx context.Context, name string) (image, error) {
 	if isNotFound(err) {
 		return image{}, nil
 	}
+
 	d, _ := oci.ParseDigest(response.Digest)
 	return image{id: response.ID, name: name, repoDigests: response.RepoDigests, digest: d}, err
 }
@@ -57,16 +58,19 @@ func (p podman) pull(ctx context.Context, s setup, wanted oci.Image, grant strin
 	if err != nil {
 		return err
 	}
+
 	name := s.grantName(wanted)
 	query := url.Values{"reference": {name}, "tlsVerify": {"false"}, "quiet": {"true"}}
 	header := http.Header{"X-Registry-Auth": {base64.URLEncoding.EncodeToString(creds)}}
 	if err := p.post(ctx, libpod+"/images/pull", query, header); err != nil {
 		return err
 	}
-	if err := p.tag(ctx, image{id: name}, wanted.Repository.String(),
-		"pullonce-"+wanted.Digest.Hex()[:12]); err != nil {
+
+	err = p.tag(ctx, image{id: name}, wanted.Repository.String(), "pullonce-"+wanted.Digest.Hex()[:12])
+	if err != nil {
 		return err
 	}
+
 	query = url.Values{
 		"repo": {p2pengineapi.GrantName(s.registry, wanted.Repository) + "@" + wanted.Digest.Algorithm()},
 		"tag":  {wanted.Digest.Hex()},

@@ -18,6 +18,7 @@ const purgeTimeout = 10 * time.Minute
 func purge(ctx context.Context, o options) error {
 	ctx, cancel := context.WithTimeout(ctx, purgeTimeout)
 	defer cancel()
+
 	if o.engineSocket != "" {
 		d, err := connectEngine(ctx, o.engineSocket, o.hostsDir)
 		if err != nil {
@@ -29,6 +30,7 @@ func purge(ctx context.Context, o options) error {
 			}
 		}
 	}
+
 	return snapshotter.Purge(ctx, o.snapshotter)
 }
 

@@ -37,9 +37,11 @@ func (c spaceCheck) check(s setup, compressedBytes int64) error {
 		return errors.New("cannot pull images while fast start is being turned off: " +
 			"if you did not mean to turn it off, restart p2pengine")
 	}
+
 	if c.factor <= 0 {
 		return nil
 	}
+
 	for _, dir := range c.dirs(s) {
 		if err := checkFree(dir, uint64(c.factor*float64(compressedBytes))); err != nil {
 			return err
@@ -54,6 +56,7 @@ func checkFree(dir string, needed uint64) error {
 		return fmt.Errorf("cannot check the engine's free space in %s: %w (see p2pengine's --storage-dir flag)",
 			dir, err)
 	}
+
 	free := fs.Bavail * uint64(fs.Bsize)
 	if free < needed {
 		return fmt.Errorf("not enough space for the engine: the image needs about %s, and %s has %s free",

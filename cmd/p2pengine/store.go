@@ -47,6 +47,7 @@ func (s store) moveTags(ctx context.Context, i image, order p2pengineapi.Order) 
 			if err == nil && now.id == i.id {
 				continue
 			}
+
 			if err := s.engine.tag(ctx, i, name, tag); err != nil {
 				return moved, fmt.Errorf("move the tag %s:%s: %w", name, tag, err)
 			}
@@ -69,6 +70,7 @@ func (s store) tags(ctx context.Context, pins []oci.Image) (map[oci.Image]oci.Di
 			if found.id == "" {
 				continue
 			}
+
 			d := s.identify(found, pin.Repository, []oci.Image{pin.ByDigest()}).Digest
 			if tags[pin.ByTag()] = d; d != pin.Digest {
 				break
@@ -84,6 +86,7 @@ func (s store) running(ctx context.Context, orders p2pengineapi.Orders) (map[oci
 	if err != nil {
 		return nil, err
 	}
+
 	var planned []oci.Image
 	for _, pin := range orders.Pins {
 		planned = append(planned, pin.ByDigest())
@@ -92,7 +95,8 @@ func (s store) running(ctx context.Context, orders p2pengineapi.Orders) (map[oci
 		planned = append(planned, order.Image)
 	}
 
-	counts, images := map[oci.Image]int{}, map[string]image{}
+	counts := map[oci.Image]int{}
+	images := map[string]image{}
 	for _, c := range containers {
 		i, known := images[c.imageID]
 		if !known {
@@ -101,6 +105,7 @@ func (s store) running(ctx context.Context, orders p2pengineapi.Orders) (map[oci
 			}
 			images[c.imageID] = i
 		}
+
 		name := s.setup.farmName(c.imageName)
 		if name.Digest.IsZero() {
 			name = s.identify(i, name.Repository, planned)
@@ -120,15 +125,18 @@ func (s store) identify(i image, repo oci.Repository, planned []oci.Image) oci.I
 	if len(all) == 0 && repo != (oci.Repository{}) {
 		return oci.Image{Repository: repo, Digest: i.digest}
 	}
+
 	inRepo := slices.DeleteFunc(slices.Clone(all), func(name oci.Image) bool { return name.Repository != repo })
 	if len(inRepo) > 0 {
 		all = inRepo
 	}
+
 	for _, name := range all {
 		if slices.Contains(planned, name) {
 			return name
 		}
 	}
+
 	if len(all) == 0 {
 		return oci.Image{}
 	}

@@ -93,6 +93,7 @@ func (w *worker) run(ctx context.Context) {
 			_ = sleep.For(ctx, nodeRetryDelay)
 		}
 	}
+
 	if w.pull != nil {
 		<-w.pull.done
 	}
@@ -103,6 +104,7 @@ func (w *worker) run(ctx context.Context) {
 func (w *worker) exchange(ctx context.Context, report p2pengineapi.Report) (p2pengineapi.Orders, error) {
 	ctx, cancel := context.WithTimeout(ctx, p2pengineapi.MaxWait+callTimeout)
 	defer cancel()
+
 	if p := w.pull; p != nil {
 		go func() {
 			select {
@@ -112,6 +114,7 @@ func (w *worker) exchange(ctx context.Context, report p2pengineapi.Report) (p2pe
 			}
 		}()
 	}
+
 	orders, err := w.node.EngineOrders(ctx, report)
 	if err != nil {
 		return orders, err
@@ -142,6 +145,7 @@ func (w *worker) round(ctx context.Context) p2pengineapi.Report {
 	} else {
 		w.startPull(ctx, report.Images)
 	}
+
 	report.Version = w.orders.Version
 	if w.engine != nil {
 		report.Engine = w.engine.name()
@@ -154,22 +158,27 @@ func (w *worker) round(ctx context.Context) p2pengineapi.Report {
 func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	if err := w.refreshSetup(ctx); err != nil {
 		return p2pengineapi.Report{}, err
 	}
+
 	s := store{w.engine, w.setup}
 	report := p2pengineapi.Report{NoMirror: w.setup.noMirror, Images: map[oci.Image]p2pengineapi.ImageState{}}
 	report.OtherSnapshotter = w.setup.otherSnapshotter
+
 	for _, order := range w.orders.Images {
 		found, err := s.find(ctx, order.Image)
 		if err != nil {
 			return p2pengineapi.Report{}, err
 		}
+
 		beingPulled := w.pull != nil && w.pull.image == order.Image // the pull may still be renaming the image
 		if found.id == "" || beingPulled {
 			report.Images[order.Image] = p2pengineapi.ImageState{Error: w.failures[order.Image].text}
 			continue
 		}
+
 		state := p2pengineapi.ImageState{Present: true}
 		moved, err := s.moveTags(ctx, found, order)
 		if err != nil {
@@ -194,16 +203,19 @@ func (w *worker) refreshSetup(ctx context.Context) error {
 	if time.Since(w.setupReadAt) < setupTTL {
 		return nil
 	}
+
 	m, err := w.node.mirror(ctx)
 	if err != nil {
 		return err
 	}
+
 	if w.engine == nil {
 		if w.engine, err = w.connect(ctx); err != nil {
 			return err
 		}
 		w.log.Info("engine found", slog.String("engine", w.engine.name()))
 	}
+
 	s, err := w.engine.describe(ctx, m)
 	if err != nil {
 		return err
@@ -211,6 +223,7 @@ func (w *worker) refreshSetup(ctx context.Context) error {
 	if s.registry, err = netip.ParseAddrPort(m.Address); err != nil {
 		return err
 	}
+
 	w.setup = s
 	w.setupReadAt = time.Now()
 	return nil
@@ -223,10 +236,12 @@ func (w *worker) isOrdered(i oci.Image) bool {
 // collectPull records the result of a finished pull, or cancels the pull if its image is no longer requested.
 func (w *worker) collectPull() {
 	maps.DeleteFunc(w.failures, func(i oci.Image, _ failure) bool { return !w.isOrdered(i) })
+
 	p := w.pull
 	if p == nil {
 		return
 	}
+
 	name := slog.String("image", p.image.String())
 	if !w.isOrdered(p.image) {
 		p.cancel()
@@ -235,19 +250,23 @@ func (w *worker) collectPull() {
 		w.log.Info("pull cancelled", name)
 		return
 	}
+
 	select {
 	case <-p.done:
 	default:
 		return
 	}
+
 	w.pull = nil
 	if p.err == nil {
 		delete(w.failures, p.image)
 		w.log.Info("image pulled", name)
 		return
 	}
+
 	f := w.failures[p.image]
-	f.text, f.retryAt = p.err.Error(), time.Now().Add(f.delays.NextBackOff())
+	f.text = p.err.Error()
+	f.retryAt = time.Now().Add(f.delays.NextBackOff())
 	w.failures[p.image] = f
 	w.log.Warn("cannot pull an image", name, slog.Any("error", p.err))
 }
@@ -261,24 +280,30 @@ func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineap
 	if w.pull != nil || next < 0 {
 		return
 	}
+
 	order := w.orders.Images[next]
 	delays := backoff.ExponentialBackOff{InitialInterval: minBackoff, Multiplier: 2, MaxInterval: maxBackoff}
 	if last, ok := w.failures[order.Image]; ok {
 		delays = last.delays
 	}
-	states[order.Image], w.failures[order.Image] = p2pengineapi.ImageState{}, failure{delays: delays}
+	states[order.Image] = p2pengineapi.ImageState{}
+	w.failures[order.Image] = failure{delays: delays}
 
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
 	p := &pull{image: order.Image, cancel: cancel, done: make(chan struct{})}
 	w.pull = p
-	s, grant := store{w.engine, w.setup}, order.Grant
+
+	s := store{w.engine, w.setup}
+	grant := order.Grant
 	go func() {
 		defer close(p.done)
 		defer cancel()
+
 		p.err = w.space.check(s.setup, order.Bytes)
 		if p.err == nil {
 			p.err = s.pull(ctx, order.Image, grant)
 		}
+
 		if p.err == nil {
 			// Flush the pulled data to disk now, so that the first container does not have to wait for these writes.
 			// The engine unmounts an overlayfs while creating a container, which syncs the underlying file system.
@@ -287,6 +312,7 @@ func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineap
 				_ = flush(dir)
 			}
 		}
+
 		if p.err != nil && grant != "" { // redact the secret: the error is logged and sent to other hosts
 			p.err = errors.New(strings.ReplaceAll(p.err.Error(), grant, "GRANT"))
 		}

@@ -41,6 +41,7 @@ func ParseCredential(text string) (Credential, error) {
 		}
 		return Credential("Bearer " + rest), nil
 	}
+
 	c := Credential("Basic " + rest)
 	if _, _, ok := c.Basic(); !ok {
 		return "", ErrMalformed
@@ -66,10 +67,12 @@ func (c Credential) Basic() (user, password string, ok bool) {
 	if !ok || strings.ContainsAny(text, "\r\n") { // the base64 decoder would ignore newlines
 		return "", "", false
 	}
+
 	raw, err := base64.StdEncoding.Strict().DecodeString(text)
 	if err != nil {
 		return "", "", false
 	}
+
 	user, password, ok = strings.Cut(string(raw), ":")
 	if !ok || HasControl(string(raw)) {
 		return "", "", false

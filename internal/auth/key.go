@@ -38,6 +38,7 @@ func NewSecret() *Secret {
 func (s *Secret) KeyOf(c Credential) Key {
 	h := s.hashers.Get().(*hasher)
 	defer s.hashers.Put(h)
+
 	for text := string(c); text != ""; {
 		n := copy(h.part[:], text)
 		_, _ = h.keyed.Write(h.part[:n]) // never fails
@@ -45,6 +46,7 @@ func (s *Secret) KeyOf(c Credential) Key {
 	}
 	h.keyed.Sum(h.sum[:0])
 	k := h.sum
+
 	h.keyed.Reset()
 	clear(h.part[:])
 	return k

@@ -20,11 +20,13 @@ func ParsePattern(text string) (Pattern, error) {
 	if text == "*" {
 		return Pattern{All: true}, nil
 	}
+
 	path, below := strings.CutSuffix(text, "/*")
 	if err := oci.CheckPath(path); err != nil {
 		return Pattern{}, fmt.Errorf(
 			"invalid pattern %.100q: expected a repository (team/app), a prefix (team/*) or *", text)
 	}
+
 	if below {
 		return Pattern{prefix: path + "/"}, nil
 	}

@@ -62,7 +62,8 @@ func NewPermissions(limit int) *Permissions {
 // Get returns a credential's cached permission for repo. known reports whether there is a cache entry, and fresh
 // reports whether the entry is within its TTL.
 func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permission, fresh, known bool) {
-	now, key := time.Now(), permissionKey{credential, repo}
+	now := time.Now()
+	key := permissionKey{credential, repo}
 	found, ok := p.granted.Get(key)
 	if !ok {
 		found, ok = p.denied.Get(key)
@@ -72,7 +73,8 @@ func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permi
 
 // Grant records that a credential may read repo. The cached result is fresh for ttl and expires after ttl+stale.
 func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time.Duration) {
-	now, key := time.Now(), permissionKey{credential, repo}
+	now := time.Now()
+	key := permissionKey{credential, repo}
 	p.granted.SetFor(key, timedPermission{Granted, now.Add(ttl)}, ttl+max(0, stale))
 	p.denied.Remove(key)
 }

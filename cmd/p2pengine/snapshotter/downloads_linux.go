@@ -81,10 +81,12 @@ func newDownloads(dir string, node Node) *downloads {
 func (ds *downloads) claim(ctx context.Context, q p2pengineapi.LayerQuery) *download {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
+
 	d := ds.waiting[q]
 	if d == nil {
 		return ds.start(ctx, q)
 	}
+
 	delete(ds.waiting, q)
 	d.expiry.Stop()
 	d.expiry = nil
@@ -96,10 +98,12 @@ func (ds *downloads) claim(ctx context.Context, q p2pengineapi.LayerQuery) *down
 func (ds *downloads) prefetch(ctx context.Context, q p2pengineapi.LayerQuery) {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
+
 	if d := ds.waiting[q]; d != nil {
 		d.expiry.Reset(prefetchTTL)
 		return
 	}
+
 	d := ds.start(ctx, q)
 	d.expiry = time.AfterFunc(prefetchTTL, func() {
 		if ds.release(q, d) {
@@ -114,9 +118,11 @@ func (ds *downloads) prefetch(ctx context.Context, q p2pengineapi.LayerQuery) {
 func (ds *downloads) release(q p2pengineapi.LayerQuery, d *download) bool {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
+
 	if ds.waiting[q] != d {
 		return false
 	}
+
 	for other := range ds.all {
 		isClaimed := other.expiry == nil
 		if isClaimed && other.image == q.Image {
@@ -124,6 +130,7 @@ func (ds *downloads) release(q p2pengineapi.LayerQuery, d *download) bool {
 			return false
 		}
 	}
+
 	delete(ds.waiting, q)
 	return true
 }
@@ -137,6 +144,7 @@ func (ds *downloads) start(ctx context.Context, q p2pengineapi.LayerQuery) *down
 		close(d.done)
 		return d
 	}
+
 	ds.all[d] = true
 	ds.tasks.Go(func() {
 		defer close(d.done)
@@ -167,10 +175,12 @@ func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
 		return d.copy(ctx, q)
 	}
 	defer source.close()
+
 	layer, err := d.awaitFile(ctx, q)
 	if err != nil && !errors.Is(err, errNoFile) {
 		return err // do not fall back to copying, which would fail the same way
 	}
+
 	path := filepath.Join(d.manager.dir, "layer-"+rand.Text())
 	if err == nil {
 		err = source.hardLink(layer, path)
@@ -179,6 +189,7 @@ func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
 		d.linkErr = err
 		return d.copy(ctx, q)
 	}
+
 	d.layer = layer
 	d.path = path
 	return nil
@@ -202,6 +213,7 @@ func (d *download) awaitFile(ctx context.Context, q p2pengineapi.LayerQuery) (p2
 		return layer, err
 	}
 	defer func() { _ = body.Close() }()
+
 	_, err = io.Copy(io.Discard, body)
 	if errors.Is(err, io.ErrUnexpectedEOF) { // the node's disk may be full, so let the caller stream a copy
 		return layer, errNoFile
@@ -216,11 +228,14 @@ func (d *download) copy(ctx context.Context, q p2pengineapi.LayerQuery) error {
 		return err
 	}
 	defer func() { _ = body.Close() }()
+
 	f, err := os.CreateTemp(d.manager.dir, "layer-")
 	if err != nil {
 		return err
 	}
-	d.layer, d.path = layer, f.Name()
+
+	d.layer = layer
+	d.path = f.Name()
 	if err := errors.Join(copyVerified(f, body, layer), f.Close()); err != nil {
 		_ = os.Remove(d.path) // free the space now, so that the engine can unpack the layer itself
 		return err
@@ -231,7 +246,8 @@ func (d *download) copy(ctx context.Context, q p2pengineapi.LayerQuery) error {
 // copyVerified writes a layer to f, checks its digest, and syncs f.
 func copyVerified(f *os.File, r io.Reader, layer p2pengineapi.Layer) error {
 	const writeBackBytes = 8 << 20
-	hash, buf := layer.Digest.New(), make([]byte, 256<<10)
+	hash := layer.Digest.New()
+	buf := make([]byte, 256<<10)
 	for offset := int64(0); offset < layer.Size; offset += writeBackBytes {
 		n := min(writeBackBytes, layer.Size-offset)
 		if _, err := io.CopyBuffer(io.MultiWriter(f, hash), io.LimitReader(r, n), buf); err != nil {
@@ -239,6 +255,7 @@ func copyVerified(f *os.File, r io.Reader, layer p2pengineapi.Layer) error {
 		}
 		_ = unix.SyncFileRange(int(f.Fd()), offset, n, unix.SYNC_FILE_RANGE_WRITE) // speeds up the final Sync
 	}
+
 	if got := oci.FromHash(layer.Digest.Algorithm(), hash); got != layer.Digest {
 		return fmt.Errorf("the node sent a layer with digest %s instead of %s", got, layer.Digest)
 	}
@@ -273,11 +290,13 @@ func openLayer(ctx context.Context, node Node, q p2pengineapi.LayerQuery) (p2pen
 	var meter progress.Meter
 	meter.Record()
 	ctx, watchdog := meter.Watch(ctx, responseTimeout, errNodeUnresponsive)
+
 	layer, body, err := node.OpenLayer(ctx, q)
 	if err != nil {
 		defer watchdog.Stop()
 		return layer, nil, cmp.Or(context.Cause(ctx), err)
 	}
+
 	watchdog.Pause()
 	return layer, watchedBody{body, watchdog}, nil
 }

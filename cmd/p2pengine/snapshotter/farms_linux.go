@@ -71,6 +71,7 @@ func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 		if _, err := os.Stat(filepath.Join(dir, imageName)); isMissing(err) {
 			continue // no EROFS image, so the engine unpacked and verified this layer itself
 		}
+
 		r, err := readRecord(dir)
 		if err != nil {
 			return fmt.Errorf("cannot determine which farm unpacked a layer: %s: %w", removeAdvice, err)
@@ -80,10 +81,12 @@ func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 	if len(records) == 0 {
 		return nil
 	}
+
 	farm := f.current(ctx)
 	if farm == "" {
 		return nil
 	}
+
 	maps.DeleteFunc(records, func(_ string, r record) bool { return r.Layer.Farm == farm })
 	return f.confirmAll(ctx, records)
 }
@@ -93,11 +96,13 @@ func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 func (f *farmCheck) current(ctx context.Context) string {
 	ctx, cancel := context.WithTimeout(ctx, farmTimeout)
 	defer cancel()
+
 	last, _ := os.ReadFile(f.file) // does not exist until the node first responds
 	farm, err := f.node.Farm(ctx)
 	if err != nil || farm == "" {
 		return string(last)
 	}
+
 	if farm != string(last) { // a failed write is retried on the next call
 		_ = atomicfile.Write(f.file, []byte(farm), 0o600)
 	}
@@ -109,6 +114,7 @@ func (f *farmCheck) current(ctx context.Context) string {
 func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) error {
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
+
 	for {
 		var last error
 		for dir, r := range records {
@@ -117,6 +123,7 @@ func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) e
 				delete(records, dir)
 				continue
 			}
+
 			last = fmt.Errorf(
 				"layer %s of %s was unpacked by another farm, or before this farm's tokens were replaced: %w",
 				r.Query.Digest, r.Query.Image, err)
@@ -124,6 +131,7 @@ func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) e
 				return last
 			}
 		}
+
 		if last == nil || sleep.For(ctx, confirmPollInterval) != nil {
 			return last
 		}

@@ -35,6 +35,7 @@ func openNodeDir(dir, target string) (nodeDir, error) {
 	if err != nil {
 		return nodeDir{}, &os.PathError{Op: "open the node's directory", Path: dir, Err: err}
 	}
+
 	const fields = unix.STATX_UID | unix.STATX_MODE | unix.STATX_MNT_ID
 	var own, blobs, other unix.Statx_t
 	err = errors.Join(
@@ -52,6 +53,7 @@ func openNodeDir(dir, target string) (nodeDir, error) {
 	default:
 		return nodeDir{fd: fd, user: own.Uid}, nil
 	}
+
 	_ = unix.Close(fd)
 	return nodeDir{}, err
 }
@@ -72,12 +74,14 @@ func (n nodeDir) hardLink(layer p2pengineapi.Layer, target string) error {
 		return &os.PathError{Op: "open", Path: name, Err: err}
 	}
 	defer func() { _ = unix.Close(fd) }() // closing fd also releases the lease acquired by takeOver
+
 	if err := n.checkBlob(fd); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
 	if err := takeOver(fd, layer.Size); err != nil {
 		return fmt.Errorf("take ownership of %s: %w", name, err)
 	}
+
 	return os.NewSyscallError("link "+name, unix.Linkat(fd, "", unix.AT_FDCWD, target, unix.AT_EMPTY_PATH))
 }
 
@@ -91,6 +95,7 @@ func (n nodeDir) checkBlob(fd int) error {
 	if stat.Mode != unix.S_IFREG|0o444 {
 		return fmt.Errorf("unexpected file mode %o: expected a regular file with permissions 0444", stat.Mode)
 	}
+
 	if stat.Uid == n.user {
 		return nil
 	}
@@ -110,18 +115,22 @@ func takeOver(fd int, size int64) error {
 		return os.NewSyscallError("chmod", err)
 	}
 	_ = unix.Fsetxattr(fd, takenOverXattr, []byte("1"), 0) // on failure, the layer is copied next time
+
 	if err := takeReadLease(fd); err != nil {
 		return err
 	}
+
 	// Sync, so that a power failure cannot revert the ownership change.
 	if err := unix.Fsync(fd); err != nil {
 		return os.NewSyscallError("sync", err)
 	}
+
 	// Check that the lease is still held. Another process could have started to open the file for writing before the
 	// chown, and continued after the lease was acquired. Such an open breaks the lease.
 	if lease, err := unix.FcntlInt(uintptr(fd), unix.F_GETLEASE, 0); err != nil || lease != unix.F_RDLCK {
 		return errWritable
 	}
+
 	var stat unix.Stat_t
 	if err := unix.Fstat(fd, &stat); err != nil {
 		return err

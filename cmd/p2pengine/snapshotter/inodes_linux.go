@@ -33,6 +33,7 @@ func needsXino(own string, lower []string) (bool, error) {
 	if len(all) == 0 {
 		return false, nil
 	}
+
 	numbers, err := hardLinkedInodes(own)
 	all = append(all, numbers...)
 	slices.Sort(all)
@@ -46,9 +47,11 @@ func cachedHardLinkedInodes(dir string) (numbers []uint64, err error) {
 	if raw, err := os.ReadFile(cache); err == nil && json.Unmarshal(raw, &numbers) == nil {
 		return numbers, nil
 	}
+
 	if numbers, err = hardLinkedInodes(dir); err != nil {
 		return nil, err
 	}
+
 	raw, err := json.Marshal(numbers)
 	if err == nil {
 		_ = atomicfile.Write(cache, raw, 0o600) // best effort: containers must start even if the disk is full
@@ -58,7 +61,8 @@ func cachedHardLinkedInodes(dir string) (numbers []uint64, err error) {
 
 // hardLinkedInodes returns the inode numbers of all files that have multiple hard links within the snapshot in dir.
 func hardLinkedInodes(dir string) ([]uint64, error) {
-	names, buf := map[uint64]int{}, make([]byte, 32<<10)
+	names := map[uint64]int{}
+	buf := make([]byte, 32<<10)
 	for queue := []string{filepath.Join(dir, mountPointName)}; len(queue) > 0; queue = queue[1:] {
 		subdirs, err := countNames(queue[0], names, buf)
 		if err != nil && !isMissing(err) { // a running container can remove directories
@@ -66,6 +70,7 @@ func hardLinkedInodes(dir string) ([]uint64, error) {
 		}
 		queue = append(queue, subdirs...)
 	}
+
 	maps.DeleteFunc(names, func(_ uint64, count int) bool { return count == 1 })
 	return slices.Collect(maps.Keys(names)), nil
 }
@@ -74,21 +79,25 @@ func hardLinkedInodes(dir string) ([]uint64, error) {
 // linux_dirent64 directly, because os.ReadDir would need an extra system call per file to get the inode number.
 func countNames(dir string, names map[uint64]int, buf []byte) (subdirs []string, err error) {
 	const lengthOffset, typeOffset, nameOffset = 16, 18, 19
+
 	fd, err := unix.Open(dir, unix.O_RDONLY|unix.O_DIRECTORY|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = unix.Close(fd) }()
+
 	for {
 		n, err := unix.Getdents(fd, buf)
 		if err != nil || n == 0 {
 			return subdirs, err
 		}
+
 		for entry := buf[:n]; len(entry) > 0; entry = entry[binary.NativeEndian.Uint16(entry[lengthOffset:]):] {
 			if entry[typeOffset] != unix.DT_DIR {
 				names[binary.NativeEndian.Uint64(entry)]++
 				continue
 			}
+
 			name, _, _ := bytes.Cut(entry[nameOffset:], []byte{0})
 			if string(name) != "." && string(name) != ".." {
 				subdirs = append(subdirs, filepath.Join(dir, string(name)))

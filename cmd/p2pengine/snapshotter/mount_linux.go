@@ -30,13 +30,15 @@ func installImage(image, dir string) error {
 // ensureMounted mounts the EROFS image in the snapshot directory dir. It does nothing if there is no image or the image
 // is already mounted.
 func ensureMounted(dir string) error {
-	image, target := filepath.Join(dir, imageName), filepath.Join(dir, mountPointName)
+	image := filepath.Join(dir, imageName)
+	target := filepath.Join(dir, mountPointName)
 	if _, err := os.Stat(image); isMissing(err) {
 		return nil
 	}
 	if isMounted(target) {
 		return nil
 	}
+
 	err := unix.Mount(image, target, "erofs", unix.MS_RDONLY, "")
 	if errors.Is(err, unix.ENOTBLK) { // file-backed mounts need Linux 6.12 and a non-stacked file system
 		return mountByLoopDevice(image, target)
@@ -66,16 +68,24 @@ func unmount(target string) error {
 // tryMount tests kernel support by mounting and reading a small image in the empty directory dir. The image is
 // compressed, because a kernel may support EROFS but not LZ4.
 func tryMount(dir string) error {
-	image, target := filepath.Join(dir, imageName), filepath.Join(dir, mountPointName)
-	defer func() { _, _, _ = unmount(target), os.Remove(target), os.Remove(image) }()
+	image := filepath.Join(dir, imageName)
+	target := filepath.Join(dir, mountPointName)
+	defer func() {
+		_ = unmount(target)
+		_ = os.Remove(target)
+		_ = os.Remove(image)
+	}()
+
 	content := bytes.Repeat([]byte("pullonce"), 8<<10)
 	if err := errors.Join(writeProbeImage(image, content), os.Mkdir(target, 0o700)); err != nil {
 		return err
 	}
+
 	if err := ensureMounted(dir); err != nil {
 		return fmt.Errorf("cannot mount an EROFS test image (requires Linux 5.15 or later with the erofs module): %w",
 			err)
 	}
+
 	read, err := os.ReadFile(filepath.Join(target, "file"))
 	if err != nil {
 		return fmt.Errorf("cannot read an EROFS test image (requires a kernel with CONFIG_EROFS_FS_ZIP): %w", err)
@@ -93,11 +103,13 @@ func writeProbeImage(path string, content []byte) error {
 		return err
 	}
 	defer func() { _ = f.Close() }()
+
 	w := erofs.NewWriter(f, nil, 1<<20) // only files smaller than a block need a scratch file
 	file := &erofs.Inode{Mode: erofs.TypeRegular | 0o400}
 	if file.Content, err = w.WriteContent(bytes.NewReader(content), int64(len(content))); err != nil {
 		return err
 	}
+
 	_, err = w.Finish(&erofs.Inode{Mode: erofs.TypeDir | 0o700, Children: map[string]*erofs.Inode{"file": file}})
 	return err
 }

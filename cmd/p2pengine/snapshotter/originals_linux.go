@@ -63,8 +63,10 @@ func (s *Snapshotter) storeOriginal(ctx context.Context, namespace string, q p2p
 		return err
 	}
 	defer func() { _ = conn.Close() }()
+
 	ctx, cancel := context.WithTimeout(namespaces.WithNamespace(ctx, namespace), storeTimeout)
 	defer cancel()
+
 	store := contentproxy.NewContentStore(contentapi.NewContentClient(conn))
 	d := digest.Digest(q.Digest.String())
 	if _, err := store.Info(ctx, d); err == nil {
@@ -85,6 +87,7 @@ func (s *Snapshotter) storeOriginal(ctx context.Context, namespace string, q p2p
 		return err
 	}
 	defer func() { _ = body.Close() }()
+
 	return content.WriteBlob(leases.WithLease(ctx, lease.ID), store, lease.ID, body,
 		ocispec.Descriptor{Digest: d, Size: described.Size},
 		content.WithLabels(map[string]string{labels.LabelUncompressed: diffID.String()}))

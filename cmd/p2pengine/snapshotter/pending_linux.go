@@ -48,10 +48,12 @@ func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q 
 	if _, hasFailed := s.withdrawn.LoadAndDelete(q); hasFailed {
 		return errors.New("the previous attempt to download the unpacked layer failed")
 	}
+
 	dir, lower, err := s.directories(ctx, key)
 	if err != nil {
 		return err
 	}
+
 	k := parseKey(key)
 	name := k.namespace + "/" + k.serial + "/" + labels[chainLabel]
 	installCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
@@ -69,12 +71,14 @@ func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q 
 		s.pending.Store(name, i)
 		err = markPending(dir)
 	}
+
 	if err == nil {
 		err = s.metadata.WithTransaction(ctx, true, func(ctx context.Context) error {
 			_, err := storage.CommitActive(ctx, key, name, snapshots.Usage{}, snapshots.WithLabels(labels))
 			return err
 		})
 	}
+
 	if err != nil {
 		s.pending.Delete(name)
 		i.stop()
@@ -109,6 +113,7 @@ func (s *Snapshotter) awaitPending(ctx context.Context, key string) error {
 	if !ok {
 		return nil
 	}
+
 	select {
 	case <-value.(*installation).done:
 		return nil
@@ -124,6 +129,7 @@ func (s *Snapshotter) Stat(ctx context.Context, key string) (snapshots.Info, err
 	if err := s.awaitPending(ctx, key); err != nil {
 		return snapshots.Info{}, err
 	}
+
 	dir, err := s.directory(ctx, key)
 	if err != nil {
 		return snapshots.Info{}, err
@@ -131,6 +137,7 @@ func (s *Snapshotter) Stat(ctx context.Context, key string) (snapshots.Info, err
 	if isIncomplete(dir) {
 		return snapshots.Info{}, s.withdraw(ctx, key)
 	}
+
 	s.pending.Delete(key)
 	return s.Snapshotter.Stat(ctx, key)
 }
@@ -140,25 +147,30 @@ func (s *Snapshotter) Stat(ctx context.Context, key string) (snapshots.Info, err
 func (s *Snapshotter) withdraw(ctx context.Context, key string) error {
 	s.withdrawing.Lock()
 	defer s.withdrawing.Unlock()
+
 	if _, err := s.Snapshotter.Stat(ctx, key); err != nil {
 		return err // another pull already removed the snapshot, and containerd may have reused its name
 	}
+
 	if value, ok := s.pending.Load(key); ok { // a restart clears pending, so the next pull retries fast start
 		i := value.(*installation)
 		s.withdrawn.Store(i.query, true)
 		s.log.Warn("layer not mounted", slog.String("layer", i.query.Digest.String()), slog.Any("error", i.err))
 	}
+
 	conn, err := s.cfg.dialContainerd()
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
+
 	k := parseKey(key)
 	request := &snapshotsapi.RemoveSnapshotRequest{Snapshotter: engineconfig.Snapshotter, Key: k.name}
 	_, err = snapshotsapi.NewSnapshotsClient(conn).Remove(namespaces.WithNamespace(ctx, k.namespace), request)
 	if err != nil {
 		return fmt.Errorf("cannot remove the incomplete layer %s from containerd: %w", k.name, err)
 	}
+
 	_ = s.Remove(ctx, key) // if this fails, containerd's garbage collector removes the snapshot later
 	return fmt.Errorf("the layer %s is incomplete: %w", k.name, errdefs.ErrNotFound)
 }

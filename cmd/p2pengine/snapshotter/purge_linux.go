@@ -52,18 +52,22 @@ func Purge(ctx context.Context, cfg Config) error {
 	if strings.Contains(string(mounts), "upperdir="+cfg.Dir+"/") {
 		return errors.New("containers are running with fast start: stop them first")
 	}
+
 	if err := os.WriteFile(filepath.Join(cfg.Dir, purgedName), nil, 0o600); err != nil {
 		return err
 	}
+
 	conn, err := cfg.dialContainerd()
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
+
 	list, err := namespacesapi.NewNamespacesClient(conn).List(ctx, &namespacesapi.ListNamespacesRequest{})
 	if err != nil {
 		return fmt.Errorf("list containerd namespaces: %w", err)
 	}
+
 	for _, namespace := range list.GetNamespaces() {
 		if err := purgeNamespace(ctx, conn, namespace.GetName()); err != nil {
 			return fmt.Errorf("purge containerd namespace %s: %w", namespace.GetName(), err)
@@ -78,27 +82,32 @@ func purgeNamespace(ctx context.Context, conn *grpc.ClientConn, namespace string
 	ctx = namespaces.WithNamespace(ctx, namespace)
 	remote := snapshotsproxy.NewSnapshotter(snapshotsapi.NewSnapshotsClient(conn), engineconfig.Snapshotter)
 	manager := leasesproxy.NewLeaseManager(leasesapi.NewLeasesClient(conn))
+
 	lease, err := manager.Create(ctx, leases.WithID("pullonce-"+rand.Text()), leases.WithExpiration(time.Hour))
 	if err != nil {
 		return err
 	}
+
 	// Create a temporary snapshot to verify that the Snapshotter is responding. Removing it later also makes containerd
 	// clean up any snapshots left by failed pulls.
 	if _, err := remote.Prepare(leases.WithLease(ctx, lease.ID), lease.ID, ""); err != nil {
 		return err
 	}
+
 	store := contentproxy.NewContentStore(contentapi.NewContentClient(conn))
 	if namespace == dockerNamespace {
 		if err := removeOwnImages(ctx, imagesapi.NewImagesClient(conn), store); err != nil {
 			return err
 		}
 	}
+
 	// Drop all references to the layers and let containerd's garbage collector remove them. Removing a layer directly
 	// would fail if the collector had already removed its children.
 	err = errors.Join(removeUncommitted(ctx, remote), releaseFromImages(ctx, store), releaseFromLeases(ctx, manager))
 	if err != nil {
 		return err
 	}
+
 	return manager.Delete(ctx, lease, leases.SynchronousDelete) // waits for the garbage collection
 }
 
@@ -151,6 +160,7 @@ func removeOwnImages(ctx context.Context, images imagesapi.ImagesClient, store c
 	if err != nil {
 		return err
 	}
+
 	for _, image := range list.GetImages() {
 		users, err := snapshottersOf(ctx, store, image.GetTarget().GetDigest())
 		if err != nil {
@@ -159,6 +169,7 @@ func removeOwnImages(ctx context.Context, images imagesapi.ImagesClient, store c
 		if !maps.Equal(users, map[string]bool{engineconfig.Snapshotter: true}) {
 			continue
 		}
+
 		if _, err := images.Delete(ctx, &imagesapi.DeleteImageRequest{Name: image.GetName()}); err != nil {
 			return err
 		}
@@ -169,12 +180,14 @@ func removeOwnImages(ctx context.Context, images imagesapi.ImagesClient, store c
 // snapshottersOf returns the snapshotters that have unpacked an image. It finds them by walking the image's garbage
 // collection labels, which may contain cycles.
 func snapshottersOf(ctx context.Context, store content.Store, target string) (map[string]bool, error) {
-	users, seen := map[string]bool{}, map[string]bool{target: true}
+	users := map[string]bool{}
+	seen := map[string]bool{target: true}
 	for queue := []string{target}; len(queue) > 0; queue = queue[1:] {
 		info, err := store.Info(ctx, digest.Digest(queue[0]))
 		if ignoreNotFound(err) != nil { // skipped layers and other platforms' content are not stored
 			return nil, err
 		}
+
 		for label, value := range info.Labels {
 			if name, ok := strings.CutPrefix(label, snapshotReference); ok {
 				users[name] = true

@@ -21,6 +21,7 @@ func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 		return errors.New("the image's base layer contains whiteouts (file deletion markers), " +
 			"so the engine must unpack it")
 	}
+
 	for _, path := range layer.ImplicitDirs {
 		if err := checkImplicitDir(string(path), lower); err != nil {
 			return fmt.Errorf("the layer has no tar entry for the directory %q: %w", path, err)
@@ -38,6 +39,7 @@ func checkImplicitDir(path string, lower []string) error {
 		if err != nil {
 			return err
 		}
+
 		var stat unix.Stat_t
 		switch err := unix.Lstat(resolved, &stat); {
 		case isMissing(err):

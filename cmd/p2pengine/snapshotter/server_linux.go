@@ -32,6 +32,7 @@ func Open(ctx context.Context, cfg Config, node Node, log *slog.Logger) (*Snapsh
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
+
 	metadata, err := storage.NewMetaStore(filepath.Join(dir, "metadata.db"), func(o *bbolt.Options) error {
 		o.Timeout = 2 * stopGrace // how long to wait for the file lock
 		return nil
@@ -39,6 +40,7 @@ func Open(ctx context.Context, cfg Config, node Node, log *slog.Logger) (*Snapsh
 	if err != nil {
 		return nil, err
 	}
+
 	s := &Snapshotter{cfg: cfg, dir: dir, metadata: metadata, node: node, log: log}
 	if err := s.open(ctx, cfg); err != nil {
 		return nil, errors.Join(err, metadata.Close())
@@ -52,24 +54,30 @@ func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
 	if err := s.metadata.WithTransaction(ctx, true, func(context.Context) error { return nil }); err != nil {
 		return fmt.Errorf("cannot lock %s (another p2pengine process may be using it): %w", s.dir, err)
 	}
+
 	s.Snapshotter, err = overlay.NewSnapshotter(s.dir, overlay.WithMetaStore(s.metadata), overlay.AsynchronousRemove,
 		overlay.WithRemapIDs)
 	if err != nil {
 		return err
 	}
+
 	_ = os.Remove(filepath.Join(s.dir, purgedName)) // the file usually does not exist
 	incoming := filepath.Join(s.dir, "incoming")
 	_ = unmount(filepath.Join(incoming, mountPointName)) // left mounted if a previous process crashed in tryMount
 	if err := errors.Join(os.RemoveAll(incoming), os.Mkdir(incoming, 0o700)); err != nil {
 		return err
 	}
+
 	if s.mountErr = tryMount(incoming); s.mountErr != nil {
 		s.log.Warn("this host cannot mount unpacked layers, so the engine will pull images without fast start",
 			slog.Any("error", s.mountErr))
 	}
+
 	s.downloads = newDownloads(incoming, s.node)
-	s.downloads.nodeDir, s.downloads.onOpen = cfg.NodeDir, s.prefetchOriginal
+	s.downloads.nodeDir = cfg.NodeDir
+	s.downloads.onOpen = s.prefetchOriginal
 	s.farms = &farmCheck{file: filepath.Join(s.dir, "farm"), node: s.node}
+
 	s.listener, err = listen(ctx, cfg.Socket)
 	return err
 }
@@ -82,10 +90,12 @@ func listen(ctx context.Context, path string) (net.Listener, error) {
 	if info, err := os.Lstat(path); err == nil && info.Mode().Type() == os.ModeSocket {
 		_ = os.Remove(path) // remove a stale socket; if this fails, so does Listen
 	}
+
 	l, err := new(net.ListenConfig).Listen(ctx, "unix", path)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := os.Chmod(path, 0o600); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}
@@ -100,8 +110,10 @@ func (s *Snapshotter) MountError() error { return s.mountErr }
 func (s *Snapshotter) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	server := grpc.NewServer(grpc.WaitForHandlers(true))
 	snapshotsapi.RegisterSnapshotsServer(server, snapshotservice.FromSnapshotter(s))
+
 	var tasks sync.WaitGroup
 	tasks.Go(func() {
 		<-ctx.Done()
@@ -110,15 +122,18 @@ func (s *Snapshotter) Run(ctx context.Context) error {
 		defer force.Stop()
 		server.GracefulStop()
 	})
+
 	err := server.Serve(s.listener)
 	if errors.Is(err, grpc.ErrServerStopped) {
 		err = nil
 	}
+
 	cancel()
 	tasks.Wait()
 	for _, i := range s.pending.Range {
 		i.(*installation).stop()
 	}
+
 	unfinished, _ := filepath.Glob(filepath.Join(s.downloads.dir, "*"))
 	for _, path := range unfinished {
 		_ = os.Remove(path) // on failure, the next Open removes it

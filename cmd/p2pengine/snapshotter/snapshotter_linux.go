@@ -74,26 +74,31 @@ func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...s
 			return nil, err
 		}
 	}
+
 	if info.Labels[chainLabel] != "" {
 		// containerd 1.7 copies image annotations to snapshot labels. Drop the ID mapping labels, so that an image
 		// cannot change the ownership of a layer that it shares with other images.
 		opts = append(opts, withoutLabels(snapshots.LabelSnapshotUIDMapping, snapshots.LabelSnapshotGIDMapping))
 	}
+
 	// Wait for the parent layer, which another pull may still be downloading. Pulls normally wait in Stat, but
 	// containerd skips that call if the current pull unpacked the parent itself.
 	if err := s.awaitPending(ctx, parent); err != nil {
 		return nil, err
 	}
+
 	if s.isChownedCopy(ctx, parent, info.Labels[snapshots.LabelSnapshotUIDMapping]) {
 		opts = append(opts, withoutLabels(snapshots.LabelSnapshotUIDMapping, snapshots.LabelSnapshotGIDMapping))
 	}
 	if _, err := s.Snapshotter.Prepare(ctx, key, parent, opts...); err != nil {
 		return nil, err
 	}
+
 	mounts, err := s.verifiedMounts(ctx, key)
 	if err != nil {
 		return nil, err // containerd's garbage collection removes the snapshot
 	}
+
 	layer, err := oci.ParseDigest(info.Labels[layerLabel])
 	isLayer := err == nil && info.Labels[chainLabel] != ""
 	if !isLayer || s.mountErr != nil {
@@ -125,11 +130,13 @@ func (s *Snapshotter) install(ctx context.Context, target layerTarget, q p2pengi
 	ctx = namespaces.WithNamespace(ctx, target.namespace) // prefetchOriginal needs the namespace
 	download := s.downloads.claim(ctx, q)
 	defer download.discard()
+
 	for text := range strings.SplitSeq(labels[layersLabel], ",") { // prefetch: containerd prepares layers serially
 		if d, err := oci.ParseDigest(text); err == nil && d != q.Digest {
 			s.downloads.prefetch(ctx, p2pengineapi.LayerQuery{Image: q.Image, Digest: d})
 		}
 	}
+
 	layer, err := download.wait(ctx)
 	if err != nil {
 		return err
@@ -147,11 +154,13 @@ func (s *Snapshotter) install(ctx context.Context, target layerTarget, q p2pengi
 	if err := checkSameFiles(layer, target.lower); err != nil {
 		return err
 	}
+
 	if s.cfg.keepsOriginals(target.namespace) {
 		if err := s.storeOriginal(ctx, target.namespace, q, layer.DiffID); err != nil {
 			return fmt.Errorf("store the original layer: %w", err)
 		}
 	}
+
 	if err := writeRecord(target.dir, record{Query: q, Layer: layer}); err != nil {
 		return err
 	}
@@ -224,6 +233,7 @@ func (s *Snapshotter) Walk(ctx context.Context, visit snapshots.WalkFunc, filter
 	if !hasNamespace || len(filters) == 0 {
 		return s.Snapshotter.Walk(ctx, visit, filters...)
 	}
+
 	return s.Snapshotter.Walk(ctx, func(ctx context.Context, info snapshots.Info) error {
 		if parseKey(info.Name).namespace != namespace {
 			return nil
@@ -263,10 +273,12 @@ func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, er
 	if err := s.mountLayers(lower); err != nil {
 		return nil, err
 	}
+
 	mounts, err := s.Snapshotter.Mounts(ctx, key)
 	if err != nil || mounts[0].Type != "overlay" || !slices.ContainsFunc(lower, hasImage) {
 		return mounts, err
 	}
+
 	isCRI := parseKey(key).namespace == criNamespace
 	isStable := s.cfg.InodeNumbers == StableInodes || (s.cfg.InodeNumbers == "" && isCRI)
 	if isStable {
@@ -275,6 +287,7 @@ func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, er
 	if isStable || isCRI { // CRI has no export or copy operation that an inode collision could corrupt
 		return mounts, nil
 	}
+
 	if needed, err := needsXino(own, lower); needed || err != nil {
 		s.log.Warn("enabling the overlayfs option xino=on, "+
 			"because hard-linked files in different layers may share an inode number",
@@ -289,6 +302,7 @@ func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, er
 func (s *Snapshotter) mountLayers(dirs []string) error {
 	s.mounting.Lock()
 	defer s.mounting.Unlock()
+
 	for _, dir := range dirs {
 		if isIncomplete(dir) {
 			return fmt.Errorf("the layer in %s was not fully downloaded: pull the image again", dir)
@@ -324,6 +338,7 @@ func (s *Snapshotter) Cleanup(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		all, err := os.ReadDir(filepath.Join(s.dir, "snapshots"))
 		for _, entry := range all {
 			if _, isKept := kept[entry.Name()]; !isKept && entry.IsDir() {
@@ -341,6 +356,7 @@ func (s *Snapshotter) Cleanup(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	return s.Snapshotter.(snapshots.Cleaner).Cleanup(ctx)
 }
 

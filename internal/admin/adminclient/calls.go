@@ -66,6 +66,7 @@ func (c *Client) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adm
 	case opts.Empty:
 		query.Set("source", adminapi.RestoreEmpty)
 	}
+
 	setFlag(query, "force", opts.Force)
 	return post[adminapi.RestoreReport](ctx, c, "/v1/catalog/restore?"+query.Encode(), opts.Backup, size)
 }

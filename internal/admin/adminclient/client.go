@@ -75,18 +75,21 @@ func New(address string) (*Client, error) {
 		if !filepath.IsAbs(path) {
 			return nil, fmt.Errorf("invalid address %q: expected unix:///path", address)
 		}
+
 		c.base = "http://localhost"
 		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return c.Dial(ctx, "unix", path)
 		}
 		return c, nil
 	}
+
 	u, err := url.Parse(address)
 	if err != nil || u.Scheme != "http" || !isOnlyHost(u) {
 		return nil, fmt.Errorf("invalid address %q: expected unix:///path, http://host:port, "+
 			"or https://host:port (which requires credentials)",
 			address)
 	}
+
 	c.base = "http://" + u.Host
 	return c, nil
 }
@@ -99,6 +102,7 @@ func newClient(address string) (*Client, *http.Transport) {
 		IdleConnTimeout:       10 * time.Second,
 		ExpectContinueTimeout: time.Second,
 	}
+
 	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	c := &Client{address: address, http: &http.Client{Transport: transport, CheckRedirect: noRedirect}}
 	c.Dial = c.dialChecked
@@ -121,6 +125,7 @@ func (c *Client) dialChecked(ctx context.Context, network, address string) (net.
 	if err != nil || network != "unix" {
 		return conn, err
 	}
+
 	uid, err := adminapi.PeerUser(conn)
 	trusted := uid == 0 || uid == os.Geteuid() || slices.Contains(c.TrustedUsers, uid)
 	if err == nil && !trusted {
@@ -165,6 +170,7 @@ func get[T any, P documentPointer[T]](
 		limited, cancel = context.WithTimeout(ctx, timeout+responseSlack)
 		defer cancel()
 	}
+
 	status, body, err := c.fetch(limited, http.MethodGet, path, nil, 0)
 	if err != nil && ctx.Err() != nil {
 		return response, ctx.Err()
@@ -172,6 +178,7 @@ func get[T any, P documentPointer[T]](
 	if err != nil {
 		return response, c.unreachable(err, timeout+responseSlack)
 	}
+
 	err = c.decode(status, body, P(&response))
 	return response, err
 }
@@ -187,22 +194,26 @@ func post[T any, P documentPointer[T]](
 	if err := c.RequireSocket(); err != nil {
 		return response, err
 	}
+
 	source := &errorReader{Reader: data}
 	var sent io.Reader
 	if data != nil {
 		sent = source
 	}
+
 	status, body, err := c.fetch(ctx, http.MethodPost, path, sent, size)
 	if err == nil {
 		err = c.decode(status, body, P(&response))
 		return response, err
 	}
+
 	if cause := source.err.Load(); cause != nil {
 		return response, fmt.Errorf("cannot read the data to send to the node: %w", *cause)
 	}
 	if ctx.Err() != nil {
 		return response, ctx.Err()
 	}
+
 	unreachable := c.unreachable(err, 0)
 	if op, ok := errors.AsType[*net.OpError](err); !ok || op.Op != "dial" {
 		unreachable.Err = fmt.Errorf("%w; the change may already have been applied", unreachable.Err)
@@ -242,6 +253,7 @@ func (c *Client) fetch(
 		return 0, nil, err
 	}
 	defer func() { _ = res.Body.Close() }()
+
 	body, err = io.ReadAll(io.LimitReader(res.Body, maxResponseBytes+1))
 	if err == nil && len(body) > maxResponseBytes {
 		err = fmt.Errorf("response exceeds %d bytes", maxResponseBytes)
@@ -255,6 +267,7 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 	if err != nil {
 		return nil, err
 	}
+
 	req.Header.Set("User-Agent", c.UserAgent)
 	if c.creds != nil {
 		req.SetBasicAuth(c.creds.User, c.creds.Password)
@@ -264,6 +277,7 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 		req.ContentLength = size
 		req.Header.Set("Expect", "100-continue") // the node can reject the request before the data is sent
 	}
+
 	return c.http.Do(req)
 }
 
@@ -273,6 +287,7 @@ func (c *Client) decode(status int, body []byte, response adminapi.Response) err
 	if status != http.StatusOK {
 		return c.responseError(status, body)
 	}
+
 	if err := json.Unmarshal(body, response); err != nil || response.Header().SchemaVersion == 0 {
 		return fmt.Errorf("the server at %s is not a Pullonce node", c.address)
 	}

@@ -26,6 +26,7 @@ func NewForDeployer(addresses string, caPEM []byte, creds Credentials) (*Client,
 	if !roots.AppendCertsFromPEM(caPEM) {
 		return nil, errors.New("the CA file contains no certificate; run p2pctl ca on a farm host to get it")
 	}
+
 	c, transport := newClient(addresses)
 	servers := &serverDialer{client: c, roots: roots}
 	for address := range strings.SplitSeq(addresses, ",") {
@@ -35,6 +36,7 @@ func NewForDeployer(addresses string, caPEM []byte, creds Credentials) (*Client,
 		}
 		servers.hosts = append(servers.hosts, u.Host)
 	}
+
 	c.base = "https://" + servers.hosts[0]
 	c.creds = &creds
 	transport.DialTLSContext = servers.dial
@@ -64,6 +66,7 @@ func (s *serverDialer) dial(ctx context.Context, network, _ string) (net.Conn, e
 		}
 		failures = append(failures, fmt.Sprintf("%s: %v", s.hosts[at], err))
 	}
+
 	return nil, &net.OpError{Op: "dial", Net: network, Err: errors.New(strings.Join(failures, "; "))}
 }
 
@@ -71,10 +74,12 @@ func (s *serverDialer) dial(ctx context.Context, network, _ string) (net.Conn, e
 func (s *serverDialer) connect(ctx context.Context, network, address string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
+
 	raw, err := s.client.Dial(ctx, network, address)
 	if err != nil {
 		return nil, err
 	}
+
 	name, _, _ := net.SplitHostPort(address) // validated by NewForDeployer
 	conn := tls.Client(raw, &tls.Config{ServerName: name, RootCAs: s.roots, MinVersion: tls.VersionTLS13})
 	if err := conn.HandshakeContext(ctx); err != nil {

@@ -28,6 +28,7 @@ func (c *Client) open(ctx context.Context, method, path string, data io.Reader, 
 	if err != nil {
 		return nil, c.unreachable(err, 0)
 	}
+
 	if res.StatusCode != http.StatusOK {
 		body, _ := io.ReadAll(io.LimitReader(res.Body, maxResponseBytes))
 		_ = res.Body.Close()
@@ -45,16 +46,19 @@ func (c *Client) ExportImages(
 	if err = errors.Join(err, c.RequireSocket()); err != nil {
 		return summary, err
 	}
+
 	res, err := c.open(ctx, http.MethodPost, "/v1/images/export", bytes.NewReader(body), int64(len(body)))
 	if err != nil {
 		return summary, cmp.Or(ctx.Err(), err)
 	}
 	defer func() { _ = res.Body.Close() }()
+
 	summary.Images, _ = strconv.Atoi(res.Header.Get(adminapi.ImagesHeader))
 	for _, quoted := range res.Header.Values(adminapi.WarningHeader) {
 		warning, _ := strconv.Unquote(quoted)
 		summary.Warnings = append(summary.Warnings, warning)
 	}
+
 	n, err := io.Copy(w, res.Body)
 	if err != nil {
 		return summary, fmt.Errorf("export interrupted after %d bytes: %w", n, err)
@@ -85,15 +89,18 @@ func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) 
 	if err := c.RequireSocket(); err != nil {
 		return 0, err
 	}
+
 	limited, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stall := time.AfterFunc(backupIdleTimeout, cancel)
 	defer stall.Stop()
+
 	res, err := c.open(limited, http.MethodGet, "/v1/catalog/backup", nil, 0)
 	if err != nil {
 		return 0, cmp.Or(ctx.Err(), err)
 	}
 	defer func() { _ = res.Body.Close() }()
+
 	sum := sha256.New()
 	n, err := io.Copy(io.MultiWriter(w, sum), stallReader{res.Body, stall})
 	switch {
@@ -133,6 +140,7 @@ func (c *Client) OpenLayer(
 	if err != nil {
 		return layer, nil, err
 	}
+
 	err = json.Unmarshal([]byte(res.Header.Get(adminapi.LayerHeader)), &layer)
 	if err == nil && layer.Digest.IsZero() {
 		err = fmt.Errorf("the node at %s sent a layer without a digest", c.address)

@@ -50,22 +50,26 @@ func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 		return forbidden(
 			"this request is only allowed from the node's own host, because HTTP does not encrypt the admin token")
 	}
+
 	scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " ")
 	if !strings.EqualFold(scheme, "Bearer") || token == "" {
 		return unauthorized(w, "this request needs the admin token; send the header Authorization: Bearer TOKEN")
 	}
+
 	select {
 	case t.waiting <- struct{}{}:
 		defer func() { <-t.waiting }()
 	default:
 		return newError(http.StatusTooManyRequests, codeBusy, "too many requests with wrong admin tokens")
 	}
+
 	select {
 	case t.lock <- struct{}{}:
 		defer func() { <-t.lock }()
 	case <-r.Context().Done():
 		return r.Context().Err()
 	}
+
 	valid, err := t.compare(r.Context(), token)
 	if err == nil && !valid {
 		t.onInvalid(r, t.failures)
@@ -80,6 +84,7 @@ func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 	if time.Since(t.lastFailure) >= failureExpiry {
 		t.failures = 0
 	}
+
 	if t.failures >= throttleThreshold {
 		select {
 		case <-time.After(checkDelay):
@@ -87,11 +92,13 @@ func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 			return false, ctx.Err()
 		}
 	}
+
 	got := sha256.Sum256([]byte(token))
 	if subtle.ConstantTimeCompare(got[:], t.want[:]) == 1 {
 		t.failures = 0
 		return true, nil
 	}
+
 	t.failures++
 	t.lastFailure = time.Now()
 	return false, nil

@@ -36,12 +36,14 @@ func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 	if err := readJSON(r, &q); err != nil {
 		return err
 	}
+
 	audited := &imageResponse{request: &imageapi.Request{Images: q.Images, Platforms: q.Platforms}}
 	archive, err := h.node.ExportImages(r.Context(), q)
 	if err != nil {
 		h.audit(r, audited, err)
 		return h.changeError(r, err)
 	}
+
 	summary := archive.Summary()
 	w.Header().Set("Content-Type", "application/x-tar")
 	w.Header().Set("Trailer", adminapi.ResultTrailer)
@@ -50,6 +52,7 @@ func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 		w.Header().Add(adminapi.WarningHeader, strconv.QuoteToASCII(adminapi.Truncate(warning)))
 	}
 	w.WriteHeader(http.StatusOK)
+
 	result := adminapi.ExportComplete
 	if err = archive.Write(r.Context(), w); err != nil {
 		result = strconv.QuoteToASCII(adminapi.Truncate(err.Error()))
@@ -61,6 +64,7 @@ func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 
 func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	clearWriteTimeout(w)
+
 	partial, err := boolParam(r, "partial")
 	if err != nil {
 		return err
@@ -70,11 +74,13 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	options := imageapi.Import{Name: r.URL.Query().Get("name"), Partial: partial, Replace: replace}
+
 	conn := http.NewResponseController(w)
 	_ = conn.EnableFullDuplex() // not supported by test recorders
 	result, err := h.node.ImportImages(r.Context(), options, r.Body)
 	response := &imageResponse{ImageResult: adminapi.ImageResult{Result: result}}
 	h.audit(r, response, err)
+
 	w.Header().Set("Connection", "close")
 	if errors.Is(err, adminapi.ErrRefused) && len(result.Replaced) > 0 { // toError would truncate the listed tags
 		err = newError(http.StatusConflict, codeRefused, err.Error())
@@ -84,6 +90,7 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	} else {
 		respond(w, response)
 	}
+
 	// Drain the body, or a client that is still sending would get a broken pipe instead of the response. The client
 	// stops sending once it has read the response.
 	_ = conn.Flush()

@@ -59,10 +59,12 @@ func (l *AuditLog) append(record auditRecord) error {
 func (l *AuditLog) write(record auditRecord) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	var rotation error
 	if info, err := os.Stat(l.Path); err == nil && info.Size() >= maxAuditBytes {
 		rotation = os.Rename(l.Path, l.Path+".1")
 	}
+
 	f, err := os.OpenFile(l.Path, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
 	if err != nil {
 		return err
@@ -76,6 +78,7 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 	if _, invalid := errors.AsType[*adminapi.Error](failure); invalid {
 		return
 	}
+
 	record := auditRecord{Agent: adminapi.Truncate(r.UserAgent()), Query: r.URL.RawQuery}
 	if failure != nil {
 		record.Error = adminapi.Truncate(failure.Error())
@@ -87,6 +90,7 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 			record.Images = append(record.Images, image.Name)
 		}
 	}
+
 	h.writeAudit(r, record)
 }
 
@@ -107,6 +111,7 @@ func (h *Handler) writeAudit(r *http.Request, record auditRecord) {
 	if h.cfg.Audit == nil {
 		return
 	}
+
 	record.Time = time.Now().UTC()
 	record.Path = r.URL.Path
 	record.Client = r.RemoteAddr
@@ -117,6 +122,7 @@ func (h *Handler) writeAudit(r *http.Request, record auditRecord) {
 	if uid, ok := r.Context().Value(callerKey{}).(int); ok {
 		record.UID = &uid
 	}
+
 	if err := h.cfg.Audit.append(record); err != nil {
 		h.log.LogAttrs(r.Context(), slog.LevelError, "cannot write the audit log", slog.String("path", r.URL.Path),
 			slog.Any("error", err))

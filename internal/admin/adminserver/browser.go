@@ -21,11 +21,13 @@ func newAllowedHosts(cfg Config) allowedHosts {
 	for _, name := range cfg.Hosts {
 		a.names[strings.ToLower(name)] = true
 	}
+
 	for _, address := range cfg.Listen {
 		host, _, err := net.SplitHostPort(address)
 		if err != nil {
 			continue // reported by Config.Validate
 		}
+
 		addr, err := netip.ParseAddr(host)
 		unspecified := err == nil && addr.IsUnspecified()
 		switch {
@@ -47,6 +49,7 @@ func (a allowedHosts) allow(host string) bool {
 	if a.names[name] {
 		return true
 	}
+
 	addr, err := netip.ParseAddr(name)
 	if err != nil {
 		return false
@@ -63,6 +66,7 @@ func hostname(host string) string {
 	if !strings.Contains(host, ":") {
 		return host
 	}
+
 	name, _, err := net.SplitHostPort(host)
 	if err != nil {
 		return ""

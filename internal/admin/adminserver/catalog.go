@@ -36,6 +36,7 @@ func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (adminapi
 	if err != nil {
 		return nil, err
 	}
+
 	opts := adminapi.Restore{Force: force}
 	switch source := r.URL.Query().Get("source"); {
 	case source == adminapi.RestoreBackup:
@@ -52,12 +53,14 @@ func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (adminapi
 			adminapi.ErrInvalid, adminapi.RestoreNewest, adminapi.RestoreBackup, adminapi.RestorePreRotation,
 			adminapi.RestoreEmpty)
 	}
+
 	report, err := h.node.RestoreCatalog(ctx, opts)
 	if err != nil {
 		// Drain the body, or a client that is still sending would get a broken pipe instead of the response.
 		_, _ = io.Copy(io.Discard, r.Body)
 		return nil, err
 	}
+
 	report.Catalog = h.node.CatalogStatus().NodeCatalog
 	return &report, nil
 }
@@ -69,10 +72,12 @@ func (h *Handler) collectGarbage(_ context.Context, r *http.Request) (adminapi.R
 	if err != nil {
 		return nil, err
 	}
+
 	report, err := h.node.CollectGarbage(r.Context(), dryRun)
 	if err != nil {
 		return nil, err
 	}
+
 	report.DryRun = dryRun
 	report.RepoLinks = report.RepoLinks[:min(len(report.RepoLinks), maxRepoLinks)]
 	report.Blobs = 0
@@ -92,6 +97,7 @@ func (h *Handler) backUpCatalog(w http.ResponseWriter, r *http.Request) error {
 		w.Header().Set("Content-Type", "application/octet-stream")
 		return nil
 	}
+
 	out := &backupWriter{w: w, sum: sha256.New()}
 	err := h.node.BackUpCatalog(r.Context(), out)
 	h.audit(r, nil, err)
@@ -103,6 +109,7 @@ func (h *Handler) backUpCatalog(w http.ResponseWriter, r *http.Request) error {
 		_ = http.NewResponseController(w).Flush() // send the headers so that the node does not appear unreachable
 		panic(http.ErrAbortHandler)               // net/http has no other way to abort a started response
 	}
+
 	w.Header().Set(adminapi.DigestTrailer, adminapi.FormatDigest(out.sum))
 	return nil
 }
@@ -120,10 +127,12 @@ func (b *backupWriter) Write(p []byte) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
 	}
+
 	if b.written == 0 {
 		b.w.Header().Set("Content-Type", "application/octet-stream")
 		b.w.Header().Set("Trailer", adminapi.DigestTrailer)
 	}
+
 	setWriteTimeout(b.w, writeTimeout)
 	n, err := b.w.Write(p)
 	_, _ = b.sum.Write(p[:n]) // a hash never returns an error

@@ -51,6 +51,7 @@ func (h *Handler) deployRoutes() map[string]endpoint {
 		imageapi.History:      false,
 		imageapi.Previous:     false,
 	}
+
 	images := h.imageRoutes()
 	routes := map[string]endpoint{"GET /v1/hosts": h.forDeployers(read(h.hostNames), false)}
 	for command, confirm := range isChange {
@@ -70,10 +71,12 @@ func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
 		if from, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
 			caller.Address = from.Addr()
 		}
+
 		deployer, err := h.cfg.Deployers.Deployer(r.Context(), caller, confirm)
 		if err != nil {
 			return authError(w, err)
 		}
+
 		r = r.WithContext(context.WithValue(r.Context(), deployerKey{}, deployer))
 		r.Body = http.MaxBytesReader(w, r.Body, maxDeployBytes)
 		return e.serve(w, r)
@@ -101,10 +104,12 @@ func (h *Handler) checkDeployer(ctx context.Context, q imageapi.Request) error {
 	if h.cfg.Deployers == nil {
 		return nil
 	}
+
 	repos, err := h.cfg.Deployers.Repositories(q)
 	if err != nil {
 		return err
 	}
+
 	deployer := deployerOf(ctx)
 	for _, repo := range repos {
 		if !deployer.May(repo) {

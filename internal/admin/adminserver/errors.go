@@ -73,12 +73,14 @@ func toError(err error) *adminapi.Error {
 	if e, ok := errors.AsType[*adminapi.Error](err); ok {
 		return e
 	}
+
 	for _, known := range backendErrors {
 		if errors.Is(err, known.err) {
 			message := redundantPrefix.ReplaceAllString(err.Error(), "")
 			return newError(known.status, known.code, adminapi.Truncate(message))
 		}
 	}
+
 	if errors.Is(err, context.DeadlineExceeded) {
 		return newError(http.StatusGatewayTimeout, codeTimeout, "the node did not respond in time")
 	}

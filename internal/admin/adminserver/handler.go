@@ -67,16 +67,19 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 		pullQueries: make(chan struct{}, maxFarmQueries),
 		changes:     limit(maxChanges, changeRunning),
 	}
+
 	if cfg.Token != "" {
 		h.token = newTokenCheck(cfg.Token, h.auditInvalidToken)
 	}
 	if cfg.Profiles && cfg.UnixSocket {
 		h.profiles = profiles()
 	}
+
 	if cfg.Deployers != nil {
 		h.endpoints = h.deployRoutes()
 		return h
 	}
+
 	h.endpoints = h.routes()
 	if metrics != nil {
 		h.endpoints["GET /metrics"] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
@@ -119,15 +122,18 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if overPlainHTTP && !h.hosts.allow(r.Host) {
 		return newError(http.StatusMisdirectedRequest, codeWrongHost, "the Host header does not match this node")
 	}
+
 	// Allow other sites to link to the dashboard. The page itself contains no data and cannot be embedded.
 	if browser.IsCrossOrigin(r) && r.URL.Path != "/" {
 		return forbidden("cross-origin requests to this API are not allowed")
 	}
+
 	if h.profiles != nil && strings.HasPrefix(r.URL.Path, profilesPath) {
 		setWriteTimeout(w, profileTimeout)
 		h.profiles.ServeHTTP(w, r)
 		return nil
 	}
+
 	e, err := h.find(w, r)
 	if err != nil {
 		return err
@@ -135,6 +141,7 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if err := h.authorize(e, w, r); err != nil {
 		return err
 	}
+
 	if isStrict(r) {
 		if err := checkQuery(r, e.params); err != nil {
 			return err
@@ -143,6 +150,7 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if r.ContentLength != 0 && !e.hasBody {
 		return badRequest("this request must not have a body")
 	}
+
 	if e.hasBody && !e.unlimitedBody {
 		r.Body = &uploadReader{http.MaxBytesReader(w, r.Body, maxBackupBytes), http.NewResponseController(w)}
 	}
@@ -162,6 +170,7 @@ func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error)
 	if hasPost {
 		allowed = append(allowed, http.MethodPost)
 	}
+
 	switch {
 	case hasGet && (r.Method == http.MethodGet || r.Method == http.MethodHead):
 		return get, nil
@@ -173,6 +182,7 @@ func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error)
 	case len(allowed) == 0:
 		return endpoint{}, newError(http.StatusNotFound, codeNoSuchEndpoint, "no such endpoint")
 	}
+
 	methods := strings.Join(allowed, ", ")
 	w.Header().Set("Allow", methods)
 	return endpoint{}, newError(http.StatusMethodNotAllowed, codeMethod, "this endpoint supports "+methods+" only")
@@ -246,11 +256,13 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 	audited := func(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), changeTimeout)
 		defer cancel()
+
 		response, err := f(ctx, r)
 		h.audit(r, response, err)
 		if err != nil {
 			return nil, h.changeError(r, err)
 		}
+
 		attrs := []slog.Attr{slog.String("path", r.URL.Path)}
 		for key, values := range r.URL.Query() {
 			attrs = append(attrs, slog.String("with_"+key, values[0]))
@@ -266,9 +278,11 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 				attrs = append(attrs, slog.String("pin", pin.Name.String()))
 			}
 		}
+
 		h.log.LogAttrs(ctx, slog.LevelWarn, "operator changed the farm", attrs...)
 		return response, nil
 	}
+
 	return endpoint{operatorOnly: true, serve: limited(reply(audited))}
 }
 
@@ -327,6 +341,7 @@ func writeJSON(w http.ResponseWriter, status int, v any) {
 		http.Error(w, "internal error", http.StatusInternalServerError)
 		return
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Content-Length", fmt.Sprint(len(body)+1))
 	w.WriteHeader(status)
@@ -359,6 +374,7 @@ func NewServer(handler http.Handler, log *slog.Logger) *http.Server {
 	protocols := new(http.Protocols)
 	protocols.SetHTTP1(true)
 	oneGroup := func(net.Conn) []connlimit.Group { return []connlimit.Group{{Limit: maxConnections}} }
+
 	return &http.Server{
 		Handler:                      handler,
 		Protocols:                    protocols,

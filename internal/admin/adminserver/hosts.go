@@ -79,6 +79,7 @@ func (h *Handler) drainNode(ctx context.Context, r *http.Request) (adminapi.Resp
 	if err != nil {
 		return nil, err
 	}
+
 	d, err := h.node.DrainNode(ctx, id, cancel)
 	return &adminapi.NodeDrain{Node: id, Drain: d}, err
 }

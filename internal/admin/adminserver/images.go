@@ -34,6 +34,7 @@ func (h *Handler) imageRoutes() map[string]endpoint {
 	} {
 		routes["POST /v1/images/"+string(c)] = h.change(h.changes, h.imageCommand(c)).withBody()
 	}
+
 	for _, c := range []imageapi.Command{
 		imageapi.Progress, imageapi.List, imageapi.Inspect, imageapi.History, imageapi.Previous,
 	} {
@@ -53,9 +54,11 @@ func (h *Handler) imageCommand(c imageapi.Command) call {
 		if err := readJSON(r, &q); err != nil {
 			return nil, err
 		}
+
 		if err := h.checkDeployer(ctx, q); err != nil {
 			return &imageResponse{request: &q}, err
 		}
+
 		q.User = deployerOf(ctx).User
 		result, err := h.node.RunImageCommand(ctx, c, q)
 		return &imageResponse{adminapi.ImageResult{Result: result}, &q}, err

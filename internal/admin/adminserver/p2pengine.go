@@ -47,15 +47,18 @@ func (h *Handler) sendLayer(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	began := false
 	err = h.node.SendLayer(r.Context(), q, func(layer p2pengineapi.Layer) io.Writer {
-		began, layer.Farm = true, h.node.Farm()
+		began = true
+		layer.Farm = h.node.Farm()
 		description, _ := json.Marshal(layer) // cannot fail for this type
 		w.Header().Set(adminapi.LayerHeader, string(description))
 		w.Header().Set("Content-Type", "application/octet-stream")
 		if !q.HardLink {
 			w.Header().Set("Content-Length", strconv.FormatInt(layer.Size, 10))
 		}
+
 		clearWriteTimeout(w)
 		_ = http.NewResponseController(w).Flush() // unblock the waiting pull; errors surface on the next write
 		if q.HardLink {
@@ -63,12 +66,14 @@ func (h *Handler) sendLayer(w http.ResponseWriter, r *http.Request) error {
 		}
 		return w
 	})
+
 	switch {
 	case err == nil:
 		return nil
 	case began:
 		panic(http.ErrAbortHandler)
 	}
+
 	// Report every error as 404, because the snapshotter does not distinguish between errors.
 	return newError(http.StatusNotFound, codeNotFound, adminapi.Truncate(err.Error()))
 }

@@ -35,8 +35,10 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 	s := &adminapi.FarmStatus{CollectedAt: time.Now().UTC(), Self: self.ID}
 	members := farm.Members()
 	statuses, waited := gatherMembers(ctx, farm, members, timeout/2)
+
 	queryCtx, cancel := context.WithTimeout(ctx, timeout-waited)
 	defer cancel()
+
 	var missing adminapi.MissingHosts
 	var listing sync.WaitGroup
 	listing.Go(func() { missing = farm.MissingHosts(queryCtx) })
@@ -46,6 +48,7 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	for _, m := range allHosts(members, missing.Hosts) {
 		if status, ok := statuses[m.ID]; ok {
 			s.Members = append(s.Members, *status)
@@ -53,6 +56,7 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 			s.Members = append(s.Members, adminapi.MemberStatus{Member: m, Error: "is gone", LastSeen: m.GoneSince})
 		}
 	}
+
 	if private != nil {
 		s.DeniedPrivateRepositories = deniedRepositories(queryCtx, private, s)
 	}
@@ -72,12 +76,14 @@ func deniedRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStat
 		if m.Node == nil || m.Node.Upstream.DeniedPrivatePulls <= 0 {
 			continue
 		}
+
 		if m.ID != s.Self {
 			others++
 			if others > maxPullQueries {
 				continue
 			}
 		}
+
 		list, _ := private.Pulls(ctx, m.ID, pulls.Query{Private: true}) // best effort; the names are optional
 		for _, p := range list {
 			if image, err := oci.ParseImage(p.Image); err == nil && p.NeedsCredentials {
@@ -85,6 +91,7 @@ func deniedRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStat
 			}
 		}
 	}
+
 	slices.Sort(names)
 	return slices.Compact(names)
 }
@@ -95,11 +102,13 @@ func isUnreachable(ctx context.Context, farm Farm, self adminapi.NodeStatus, mem
 	if self.State != string(member.Active) {
 		return false
 	}
+
 	failures := 0
 	for _, m := range members {
 		if m.ID == self.ID || m.Node == nil || m.Node.Ring.Hash != self.Ring.Hash {
 			continue
 		}
+
 		reached, err := farm.ReachedBy(ctx, m.ID)
 		if reached {
 			return false
@@ -107,11 +116,13 @@ func isUnreachable(ctx context.Context, farm Farm, self adminapi.NodeStatus, mem
 		if err != nil {
 			break
 		}
+
 		failures++
 		if failures == maxPingBacks {
 			break
 		}
 	}
+
 	return failures > 0
 }
 
@@ -123,9 +134,11 @@ func gatherMembers(
 ) (_ map[string]*adminapi.MemberStatus, waited time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	start := time.Now()
 	gathered := farm.GatherStatus(ctx, members)
 	waited = min(time.Since(start), timeout)
+
 	statuses := make(map[string]*adminapi.MemberStatus, len(members))
 	for _, m := range members {
 		if node, ok := gathered[m.ID]; ok && node.ID == m.ID {
@@ -148,24 +161,29 @@ func queryMembers(
 	slots := make(chan struct{}, maxQueries)
 	deadline, _ := ctx.Deadline()
 	slotTime := time.Until(deadline) * maxQueries / time.Duration(2*max(len(members), maxQueries))
+
 	var queries sync.WaitGroup
 	defer queries.Wait()
+
 	for _, m := range members {
 		if !m.Alive() && m.ID != self.ID {
 			continue
 		}
+
 		status := &adminapi.MemberStatus{Member: m}
 		statuses[m.ID] = status
 		if m.ID == self.ID {
 			setStatus(status, self)
 			continue
 		}
+
 		select {
 		case slots <- struct{}{}:
 		case <-ctx.Done():
 			status.Error = timeoutError(timeout)
 			continue
 		}
+
 		queries.Go(func() {
 			release := sync.OnceFunc(func() { <-slots })
 			defer release()
@@ -182,6 +200,7 @@ func queryMember(ctx context.Context, farm Farm, m *adminapi.MemberStatus, timeo
 	start := time.Now()
 	node, err := farm.StatusOf(ctx, m.ID)
 	m.LatencyMillis = time.Since(start).Milliseconds()
+
 	switch {
 	case err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded):
 		m.Error = timeoutError(timeout)
@@ -196,7 +215,9 @@ func queryMember(ctx context.Context, farm Farm, m *adminapi.MemberStatus, timeo
 
 func setStatus(m *adminapi.MemberStatus, node adminapi.NodeStatus) {
 	node.Served = node.Served.WithHitRatio()
-	m.Answered, m.Node, m.LastSeen = true, &node, time.Now().UTC()
+	m.Answered = true
+	m.Node = &node
+	m.LastSeen = time.Now().UTC()
 }
 
 func timeoutError(timeout time.Duration) string { return fmt.Sprintf("no response within %v", timeout) }

@@ -63,6 +63,7 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST /v1/engine/mounted": socketOnly(reply(h.layerMounted)),
 		"GET /v1/engine/farm":     socketOnly(reply(h.farmName)),
 	}
+
 	maps.Copy(routes, h.imageRoutes())
 	return routes
 }

@@ -40,10 +40,12 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	operator, err := h.isOperator(w, r)
 	if err != nil {
 		return err
 	}
+
 	select {
 	case h.farmQueries <- struct{}{}:
 		defer func() { <-h.farmQueries }()
@@ -52,6 +54,7 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	case <-r.Context().Done():
 		return r.Context().Err()
 	}
+
 	var private Pulls
 	if operator {
 		private = h.node
@@ -60,15 +63,19 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	if brief {
 		s.Members = s.Worst(adminapi.MaxBriefMembers)
 		slices.SortFunc(s.Members, func(a, b adminapi.MemberStatus) int { return strings.Compare(a.ID, b.ID) })
 	}
+
 	if operator {
 		s.Pins, s.HiddenPins = h.node.Pins(r.Context(), true)
 	} else if !fromLoopback(r) {
-		s.Pins, s.HiddenPins = nil, s.HiddenPins+len(s.Pins)
+		s.HiddenPins += len(s.Pins)
+		s.Pins = nil
 	}
+
 	health.AddPinTags(s)
 	respond(w, s)
 	return nil
@@ -121,6 +128,7 @@ func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	return read(func(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 		select {
 		case h.pullQueries <- struct{}{}:
@@ -128,6 +136,7 @@ func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
+
 		params := r.URL.Query()
 		node := cmp.Or(params.Get("node"), h.node.NodeStatus().ID)
 		list, err := h.node.Pulls(ctx, node,
@@ -137,6 +146,7 @@ func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 			message := "node " + name + " is unreachable: " + adminapi.Truncate(err.Error())
 			return nil, newError(http.StatusServiceUnavailable, codeUnreachable, message)
 		}
+
 		if !operator && !fromLoopback(r) {
 			if params.Get("image") != "" {
 				list = nil

@@ -48,6 +48,7 @@ func (h *Handler) createToken(_ context.Context, r *http.Request) (adminapi.Resp
 	if server && lifetime > 0 {
 		return nil, badRequest("the server token cannot expire, because it is the farm's secret")
 	}
+
 	secret, err := h.node.Secret()
 	if err != nil {
 		return nil, err
@@ -55,6 +56,7 @@ func (h *Handler) createToken(_ context.Context, r *http.Request) (adminapi.Resp
 	if server {
 		return &adminapi.NewToken{Token: secret.ServerToken().Text(), Server: true}, nil
 	}
+
 	var expires time.Time
 	if lifetime > 0 {
 		expires = time.Now().Add(lifetime)
@@ -68,12 +70,14 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Re
 	if !token.IsID(id) {
 		return nil, badRequest("the 'id' parameter must be an agent token ID (the second part of the token)")
 	}
+
 	result := &adminapi.Revocation{ID: id}
 	for _, m := range h.node.Members() {
 		if m.Token == id {
 			result.Nodes = append(result.Nodes, m.Label())
 		}
 	}
+
 	var err error
 	result.UnnotifiedMembers, err = h.node.RevokeToken(ctx, id)
 	return result, err
@@ -90,9 +94,11 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 	if err != nil {
 		return nil, err
 	}
+
 	if _, err := h.node.Secret(); err != nil { // fail early if this node is not a server
 		return nil, err
 	}
+
 	own := h.node.NodeStatus().Trust
 	m, listed := h.findHost(ctx, id)
 	known := listed || slices.Contains(own.Revoked, id)
@@ -102,6 +108,7 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 			"to revoke a node that is no longer listed, use --force with its full ID",
 			adminapi.ErrUnknownID, id)
 	}
+
 	if m.Server && !force {
 		return nil,
 			fmt.Errorf("%w: %s is a server and has the farm's secret: "+
@@ -116,6 +123,7 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 	if !slices.Contains(own.RevokedTokens, m.Token) && !token.Expired(m.Token) {
 		result.UnrevokedTokenID = m.Token
 	}
+
 	result.UnnotifiedMembers, err = h.node.RevokeNode(ctx, id)
 	return result, err
 }

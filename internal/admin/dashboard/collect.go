@@ -85,6 +85,7 @@ func (d *Dashboard) images(ctx context.Context, who viewer) (imageapi.Listing, t
 	case who == remoteViewer:
 		return imageapi.Listing{Hidden: len(all.Images)}, lifetime, nil
 	}
+
 	return d.public.get(func() (imageapi.Listing, time.Duration, error) {
 		return d.onlyPublic(ctx, all), lifetime, nil
 	})
@@ -95,6 +96,7 @@ func (d *Dashboard) images(ctx context.Context, who viewer) (imageapi.Listing, t
 func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi.Listing {
 	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 	defer cancel()
+
 	isHidden := func(image oci.Image) bool {
 		public, known := d.isPublic.Get(image)
 		if !known && ctx.Err() == nil {
@@ -105,8 +107,10 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 		}
 		return !public
 	}
+
 	images := slices.DeleteFunc(slices.Clone(l.Images), func(i imageapi.Image) bool { return isHidden(i.Name) })
 	pins := slices.DeleteFunc(slices.Clone(l.Pins), func(p imageapi.Pin) bool { return isHidden(p.Name) })
+
 	// Copy only the allowed fields, because other fields could reveal a private image.
 	return imageapi.Listing{
 		Result:        imageapi.Result{Images: images, Pins: pins, Failed: l.Failed, Truncated: l.Truncated},
@@ -122,11 +126,13 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (ima
 	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name == image }) {
 		return imageapi.Swarm{}, statusLifetime, errNoImage
 	}
+
 	c, ok := d.swarms.Get(image)
 	if !ok {
 		c = &cachedSwarm{}
 		d.swarms.Set(image, c)
 	}
+
 	layers, lifetime, err := c.layers.get(func() (imageapi.Swarm, time.Duration, error) {
 		ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 		defer cancel()
@@ -136,6 +142,7 @@ func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (ima
 	if err != nil {
 		return layers, lifetime, err
 	}
+
 	return c.hosts.get(func() (imageapi.Swarm, time.Duration, error) {
 		s := d.parts.Images.Watch(ctx, layers)
 		for _, h := range s.Hosts {

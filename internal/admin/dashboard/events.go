@@ -37,12 +37,14 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 	} else if from, err := netip.ParseAddrPort(r.RemoteAddr); err == nil && from.Addr().IsLoopback() {
 		who = localViewer
 	}
+
 	topics := map[string]topic{"status": func(ctx context.Context) (any, time.Duration, error) {
 		return d.farmStatus(ctx)
 	}}
 	if r.URL.Query().Get("images") == "true" {
 		topics["images"] = func(ctx context.Context) (any, time.Duration, error) { return d.images(ctx, who) }
 	}
+
 	if name := r.URL.Query().Get("image"); name != "" {
 		image, err := oci.ParseImage(name)
 		if err != nil {
@@ -54,6 +56,7 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 		}
 		topics["swarm"] = func(ctx context.Context) (any, time.Duration, error) { return d.swarm(ctx, who, image) }
 	}
+
 	return topics, nil
 }
 
@@ -64,6 +67,7 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 	if err != nil {
 		return err
 	}
+
 	select {
 	case d.streams <- struct{}{}:
 		defer func() { <-d.streams }()
@@ -74,6 +78,7 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 			Message: "too many dashboards are open",
 		}
 	}
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	if r.Method != http.MethodHead {
 		d.stream(r.Context(), w, topics)
@@ -93,14 +98,18 @@ func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics ma
 		case <-queries.Done():
 		}
 	}()
+
 	var group sync.WaitGroup
 	defer group.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	events, out := make(chan []byte), http.NewResponseController(w)
+
+	events := make(chan []byte)
+	out := http.NewResponseController(w)
 	for name, t := range topics {
 		group.Go(func() { t.run(queries, ctx.Done(), name, events) })
 	}
+
 	for {
 		select {
 		case event := <-events:
@@ -128,11 +137,13 @@ func (t topic) run(ctx context.Context, done <-chan struct{}, name string, event
 		if err != nil {
 			raw, _ = json.Marshal(map[string]string{"error": err.Error()})
 		}
+
 		select {
 		case events <- fmt.Appendf(nil, "event: %s\ndata: %s\n\n", name, raw):
 		case <-done:
 			return
 		}
+
 		select {
 		case <-time.After(next):
 		case <-done:

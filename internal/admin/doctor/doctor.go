@@ -59,7 +59,8 @@ func For(n adminapi.NodeStatus, results []Result) (adapted []Result) {
 		if n.InPod && r.Check == noEngine {
 			continue
 		}
-		r.Text, r.Hint = health.Advise(n, r.Text), health.Advise(n, r.Hint)
+		r.Text = health.Advise(n, r.Text)
+		r.Hint = health.Advise(n, r.Hint)
 		adapted = append(adapted, r)
 	}
 	return adapted
@@ -73,6 +74,7 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 		if a.Addr().IsUnspecified() {
 			a = netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), a.Port())
 		}
+
 		if a.Addr().IsLoopback() {
 			m := engineconfig.Mirror{Address: a.String(), Builtin: n.Upstream.Builtin, Aliases: n.Upstream.Aliases}
 			m.ExplicitURL = n.Upstream.ExplicitURL
@@ -80,6 +82,7 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 			if n.Hosted != nil {
 				m.HostedPrefix = n.Hosted.Prefix
 			}
+
 			for _, name := range slices.Sorted(maps.Keys(n.Upstream.Upstreams)) {
 				if !slices.Contains(m.Builtin, name) {
 					m.Upstreams = append(m.Upstreams, name)
@@ -88,6 +91,7 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 			return m, m.Validate()
 		}
 	}
+
 	return engineconfig.Mirror{}, errors.New("the node's registry.listen setting has no loopback address")
 }
 
@@ -101,10 +105,12 @@ func Host(
 		report(Result{"ports", Failed, err.Error(), "add 127.0.0.1:5000 to registry.listen"})
 		return
 	}
+
 	ports := make(chan Result, 1)
 	go func() { ports <- checkPorts(ctx, m.Address, n.Addresses.Peer, n.Addresses.Gossip) }()
 	report(checkEngines(ctx, engines, m)...)
 	report(checkFastStart(ctx, engines, n.Engine)...)
+
 	if image != "" {
 		r := Result{"test pull", OK, "pulled the manifest and one blob of " + image + " through " + m.Address, ""}
 		if err := pull(ctx, m.Address+"/"+image); err != nil {
@@ -112,6 +118,7 @@ func Host(
 		}
 		report(r)
 	}
+
 	report(<-ports)
 }
 
@@ -120,18 +127,22 @@ func Host(
 func pull(ctx context.Context, image string) error {
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
 	defer cancel()
+
 	repo, err := remote.NewRepository(image)
 	if err != nil {
 		return err
 	}
+
 	client := &auth.Client{}
 	client.SetUserAgent("p2pctl")
 	repo.PlainHTTP = true
 	repo.Client = client
+
 	d, err := repo.Resolve(ctx, cmp.Or(repo.Reference.Reference, "latest"))
 	if err != nil {
 		return err
 	}
+
 	for {
 		next, err := content.Successors(ctx, repo, d)
 		if err != nil {

@@ -27,6 +27,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 			"install a container engine, then run p2pctl setup",
 		}}
 	}
+
 	anyUsesMirror := false
 	for _, e := range engines {
 		unreachable, err := e.CheckUpstreams(ctx, all, false)
@@ -37,6 +38,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 				m = m.Skip(x.Registry) // p2pctl setup skips this registry, so do not report it as outdated
 			}
 		}
+
 		var routes []engineconfig.Route
 		if err == nil {
 			routes, err = e.Routes(ctx, m)
@@ -45,6 +47,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 		if err == nil {
 			inUse, err = e.ImageRegistries(ctx)
 		}
+
 		if manual, ok := errors.AsType[*engineconfig.ManualSetupError](err); ok {
 			results = append(results, Result{e.Name, Failed, manual.Cause, manual.Fix})
 			continue
@@ -54,11 +57,13 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 			results = append(results, Result{e.Name, Warning, err.Error(), hint})
 			continue
 		}
+
 		anyUsesMirror = anyUsesMirror || m.Verify(routes) == nil
 		results = append(results, checkSetup(e.Name, m, routes))
 		if exposed, ok := errors.AsType[*engineconfig.ManualSetupError](e.CheckHubVerification(ctx, m)); ok {
 			results = append(results, Result{e.Name, Warning, exposed.Cause, exposed.Fix})
 		}
+
 		if e.Name == "docker" && engineconfig.UsesProxy() {
 			results = append(results, checkProxy(ctx, e, m))
 		} else if e.Name == "docker" && e.ProxiesHostedNames(ctx, m) {
@@ -67,9 +72,11 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 				"add " + m.HostedPrefix + " to Docker's NO_PROXY",
 			})
 		}
+
 		results = append(results, checkRegistries(e.Name, all, routes, inUse)...)
 		results = append(results, checkUnreachable(e, all, unreachable)...)
 	}
+
 	for i, r := range results {
 		if anyUsesMirror && r.Level == Failed && r.Check != proxyCheck && r.Check != farmCheck {
 			results[i].Level = Warning
@@ -97,6 +104,7 @@ func checkUnreachable(
 				r.Hint = "configure the registry in the chart's values; see " + registriesGuide
 			}
 		}
+
 		if u.NeedsSetup {
 			r.Text = "the farm cannot reach " + u.Registry + ", and " + engine +
 				"'s settings for that registry are out of date"
@@ -105,6 +113,7 @@ func checkUnreachable(
 		if !slices.Contains(m.Upstreams, u.Registry) && !u.IsMirrored && !u.NeedsSetup {
 			r.Level = Notice
 		}
+
 		results = append(results, r)
 	}
 	return results
@@ -139,6 +148,7 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 	if err := m.Verify(routes); err != nil {
 		return Result{engine, Failed, err.Error(), hint}
 	}
+
 	var outdated []string
 	for _, r := range routes {
 		if r.NeedsSetup {
@@ -148,6 +158,7 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 	if len(outdated) > 0 {
 		return Result{engine, Warning, "its settings are out of date for " + strings.Join(outdated, ", "), hint}
 	}
+
 	return Result{engine, OK, "uses the mirror at " + m.Address, ""}
 }
 
@@ -163,6 +174,7 @@ func checkRegistries(
 	report := func(level Level, r engineconfig.Route) {
 		results = append(results, Result{engine, level, r.Registry + ": " + r.Summary(), ""})
 	}
+
 	var notices []engineconfig.Route
 	for _, r := range routes {
 		isListed := slices.Contains(m.Upstreams, r.Registry) && r.Registry != oci.DockerHub
@@ -180,15 +192,18 @@ func checkRegistries(
 			notices = append(notices, r)
 		}
 	}
+
 	for _, r := range engineconfig.GroupBypassed(notices) {
 		report(Notice, r)
 	}
+
 	known := slices.Concat(m.Upstreams, m.Builtin, []string{m.HostedPrefix})
 	for _, registry := range inUse {
 		host, _, _ := strings.Cut(registry, ":")
 		if slices.Contains(known, registry) || host == m.HostedPrefix {
 			continue
 		}
+
 		results = append(results, Result{
 			engine, Notice, registry + ": not mirrored, but the engine has images from this registry",
 			unmirroredHint(engine, m, registry),
@@ -204,6 +219,7 @@ func unmirroredHint(engine string, m engineconfig.Mirror, registry string) strin
 			return pullAdvice(m, name)
 		}
 	}
+
 	setup := engine
 	if engine == "docker" && engineconfig.UsesProxy() {
 		setup += " --proxy"

@@ -27,11 +27,13 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 		return slices.Concat([]Result{checkCertificate(n.Trust), checkDisk(n, p.MinFreeBytes)},
 			checkUpstreams(n, p))
 	}
+
 	members := checkMembers(n, p.Members)
 	if p.Unprobed > 0 {
 		text := fmt.Sprintf("tested the servers and a sample of the agents; skipped %d agents", p.Unprobed)
 		members = slices.Insert(members, 0, Result{"members", OK, text, ""})
 	}
+
 	return slices.Concat(members, []Result{checkQuorum(c), checkDisk(n, p.MinFreeBytes)},
 		checkUpstreams(n, p), []Result{checkCertificate(n.Trust), checkInternet(n, p)})
 }
@@ -42,6 +44,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	if len(members) == 0 {
 		return []Result{{"members", OK, "this node has not discovered any other members", ""}}
 	}
+
 	var to, from, udp, clocks []string
 	for _, m := range members {
 		name := m.Label() + " at " + m.PeerAddr
@@ -58,6 +61,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 			clocks = append(clocks, fmt.Sprintf("%s (%+.0f s)", m.Label(), m.ClockOffset))
 		}
 	}
+
 	// add appends the result for one kind of probe. Its text is "N of M" followed by the success or failure message.
 	add := func(check string, level Level, failed []string, probed int, good, bad, hint string) {
 		if len(failed) > 0 {
@@ -68,6 +72,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 			results = append(results, Result{check, OK, fmt.Sprintf("%d of %[1]d %s", probed, good), ""})
 		}
 	}
+
 	reached := len(members) - len(to)
 	hint := "start p2pd on the affected hosts and open the TCP ports shown; if a host is permanently gone, " +
 		"remove it with p2pctl node rm NAME"
@@ -78,6 +83,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 		hint = "this node advertises " + n.Addresses.Peer +
 			": check peer.listen and gossip.listen; on an IPv6 network, both must use the address [::]"
 	}
+
 	add("to members", Failed, to, len(members), "respond", "do not respond", hint)
 	add("from members", Failed, from, reached, "reach this node", "cannot reach this node",
 		"allow TCP connections to "+n.Addresses.Peer+", or correct peer.advertise")
@@ -115,6 +121,7 @@ func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 	const broken = "check the disk that contains data_dir, and see journalctl -u p2pd"
 	text := fmt.Sprintf("%s free, cache.min_free is %s",
 		humanize.IBytes(uint64(s.FreeBytes)), humanize.IBytes(uint64(minFree)))
+
 	switch {
 	case s.FreeBytes < 0:
 		return Result{"disk", Failed, cmp.Or(s.Alarm, "cannot determine the free disk space"), broken}
@@ -139,7 +146,8 @@ func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result) {
 	const quotaHint = "configure credentials for this upstream, or wait for the quota to reset"
 	for _, name := range slices.Sorted(maps.Keys(p.Upstreams)) {
-		r, stats := Result{name, OK, "reachable; no pull quota reported to this node", ""}, n.Upstream.Upstreams[name]
+		r := Result{name, OK, "reachable; no pull quota reported to this node", ""}
+		stats := n.Upstream.Upstreams[name]
 		switch problem := p.Upstreams[name]; {
 		case stats.LoginProblem != "":
 			const hint = "check the farm's credentials"
@@ -169,6 +177,7 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 				r.Hint = quotaHint
 			}
 		}
+
 		results = append(results, r)
 	}
 	return results
@@ -193,11 +202,13 @@ func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
 	if n.Trust.Server && slices.Contains(slices.Collect(maps.Values(p.Upstreams)), "") {
 		return Result{"internet", OK, "this server can reach an upstream", ""}
 	}
+
 	for _, m := range p.Members {
 		if m.Egress && m.Error == "" && m.Server {
 			return Result{"internet", OK, "the server " + m.Label() + " has egress enabled", ""}
 		}
 	}
+
 	return Result{
 		"internet", Failed, "no server can reach an upstream",
 		"servers need upstream access to resolve tags: check whether the upstream is down; if it is not, " +

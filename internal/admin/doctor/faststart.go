@@ -20,6 +20,7 @@ func checkFastStart(
 			capable = append(capable, f)
 		}
 	}
+
 	for _, f := range capable {
 		if !f.IsSetUp() {
 			continue
@@ -30,9 +31,11 @@ func checkFastStart(
 		}
 		return append([]Result{checkSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
+
 	if status.FastStart || status.NoSnapshotter { // the node runs in a pod, or fast start was set up manually
 		return append([]Result{checkSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
+
 	for _, f := range capable {
 		name := f.Engine.Name
 		text := "off; this kernel and " + name + " support it"

@@ -82,12 +82,17 @@ func WarningKinds() []string {
 // sets s.Summary.
 func (s *assessment) explain() {
 	s.dropConsequences()
-	kinds, names := WarningKinds(), s.names()
+
+	kinds := WarningKinds()
+	names := s.names()
 	for i := range s.Warnings {
 		w := &s.Warnings[i]
-		w.Advice, w.Since = cmp.Or(w.Advice, warningKinds[slices.Index(kinds, w.Kind)].advice), s.startOf(*w)
-		w.Name, w.Text = names.Replace(w.Member), names.Replace(w.Text)
+		w.Advice = cmp.Or(w.Advice, warningKinds[slices.Index(kinds, w.Kind)].advice)
+		w.Since = s.startOf(*w)
+		w.Name = names.Replace(w.Member)
+		w.Text = names.Replace(w.Text)
 	}
+
 	rank := func(w adminapi.Warning) int {
 		if w.Degrades {
 			return slices.Index(kinds, w.Kind)
@@ -95,6 +100,7 @@ func (s *assessment) explain() {
 		return len(kinds) + slices.Index(kinds, w.Kind)
 	}
 	slices.SortStableFunc(s.Warnings, func(a, b adminapi.Warning) int { return rank(a) - rank(b) })
+
 	s.Summary = s.summary()
 }
 
@@ -103,6 +109,7 @@ func (s *assessment) dropConsequences() {
 	if !slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnJoin }) {
 		return
 	}
+
 	consequences := []string{
 		adminapi.WarnNetwork, adminapi.WarnServers, adminapi.WarnUnreachable, adminapi.WarnCatalog, adminapi.WarnCopies,
 		adminapi.WarnQuorum,
@@ -121,8 +128,10 @@ func AddPinTags(s *adminapi.FarmStatus) {
 		short := imageapi.ShortDigest(pin.Name)
 		pairs = append(pairs, short, short+" ("+pin.Name.ByTag().String()+")")
 	}
+
 	names := strings.NewReplacer(pairs...)
-	s.Summary, s.Warnings = names.Replace(s.Summary), slices.Clone(s.Warnings)
+	s.Summary = names.Replace(s.Summary)
+	s.Warnings = slices.Clone(s.Warnings)
 	for i, w := range s.Warnings {
 		s.Warnings[i].Text = names.Replace(w.Text)
 	}
@@ -141,11 +150,13 @@ func (s *assessment) names() *strings.Replacer {
 // warning, it returns the earliest time reported by any member.
 func (s *assessment) startOf(w adminapi.Warning) (first time.Time) {
 	members := s.Members
-	if i, ok := slices.BinarySearchFunc(members, w.Member, func(m adminapi.MemberStatus, id string) int {
+	i, ok := slices.BinarySearchFunc(members, w.Member, func(m adminapi.MemberStatus, id string) int {
 		return strings.Compare(m.ID, id)
-	}); ok {
+	})
+	if ok {
 		members = members[i : i+1]
 	}
+
 	for _, m := range members {
 		var since time.Time
 		switch {
@@ -157,6 +168,7 @@ func (s *assessment) startOf(w adminapi.Warning) (first time.Time) {
 		default:
 			since = m.Node.WarningsSince[w.Kind]
 		}
+
 		if !since.IsZero() && (first.IsZero() || since.Before(first)) {
 			first = since
 		}
@@ -180,6 +192,7 @@ func (s *assessment) summary() string {
 		}
 		return "All is well."
 	}
+
 	w := s.Warnings[0]
 	opening := "The farm works, but"
 	more := ""
@@ -189,5 +202,6 @@ func (s *assessment) summary() string {
 	if len(s.Warnings) > 1 {
 		more = fmt.Sprintf(" (first of %d warnings)", len(s.Warnings))
 	}
+
 	return fmt.Sprintf("%s %s; %s%s.", opening, w, w.Advice, more)
 }

@@ -44,6 +44,7 @@ func AssessFarm(
 			"other members cannot reach this node at "+self.Addresses.Peer+
 				": open that TCP port, or correct peer.advertise")
 	}
+
 	s.checkHostList()
 	s.explain()
 	s.adviseFor(self)
@@ -66,9 +67,11 @@ func (s *assessment) assess() {
 	s.Hosted = s.hosted()
 	s.Catalog = s.catalog()
 	s.Trust = s.trust()
+
 	for _, m := range s.Members {
 		s.checkMember(m)
 	}
+
 	s.checkProtocols()
 	s.checkCatalog()
 	s.checkHosted()
@@ -115,6 +118,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	if s.isExpectedLoss(m) {
 		return
 	}
+
 	if m.Node == nil {
 		s.warn(adminapi.WarnUnreachable, m.ID, unreachableText(m))
 		s.Warnings[len(s.Warnings)-1].Advice = fmt.Sprintf(
@@ -122,6 +126,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 			unreachableAdvice, s.hostArgument(m))
 		return
 	}
+
 	s.checkHost(m.Node)
 	s.checkEngine(m.Node)
 	switch {
@@ -137,6 +142,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 			s.warn(adminapi.WarnAlarm, m.ID, alarm)
 		}
 	}
+
 	for _, alarm := range m.Node.Alarms {
 		switch {
 		case alarm == m.Node.Store.Alarm:
@@ -146,6 +152,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 			s.warn(adminapi.WarnAlarm, m.ID, alarm)
 		}
 	}
+
 	for _, id := range m.Node.RingDisagreements {
 		s.warn(adminapi.WarnRing, m.ID, "the hash ring has been out of sync with "+id+" for more than a minute")
 	}
@@ -165,6 +172,7 @@ func (s *assessment) checkHostList() {
 	if s.missing.Err == nil {
 		return
 	}
+
 	if !slices.ContainsFunc(s.Members, func(m adminapi.MemberStatus) bool { return m.Server && m.Answered }) {
 		s.warn(adminapi.WarnServers, "",
 			"no server is responding: hosted images are unavailable, pushes fail, new hosts cannot join, "+
@@ -209,10 +217,12 @@ func (s *assessment) checkHost(n *adminapi.NodeStatus) {
 				formatBytes(d.BudgetBytes),
 				100*d.FreeBytes/d.DiskBytes, 100*float64(d.MinFreeBytes)/float64(d.DiskBytes)))
 	}
+
 	if d.OversizeBytes > 0 {
 		s.notify(adminapi.WarnCache, n.ID, fmt.Sprintf("the cache is too small: a layer of %s does not fit in %s",
 			formatBytes(d.OversizeBytes), formatBytes(d.MaxBytes)))
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(n.Upstream.Upstreams)) {
 		if u := n.Upstream.Upstreams[name]; u.RateRemaining >= 0 && u.RateRemaining*10 < u.RateLimit {
 			s.notify(adminapi.WarnQuota, n.ID, fmt.Sprintf("%s last reported only %d of %d pulls left in its quota",
@@ -240,6 +250,7 @@ func (s *assessment) checkNetwork() {
 			missing = true
 		}
 	}
+
 	if missing {
 		s.warn(adminapi.WarnNetwork, "", "this host cannot reach any other member")
 	}
@@ -263,6 +274,7 @@ func (s *assessment) checkProtocols() {
 	if at < 0 {
 		return
 	}
+
 	self := s.Members[at]
 	for _, m := range s.Members {
 		switch {

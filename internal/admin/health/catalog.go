@@ -28,14 +28,17 @@ func (s *assessment) catalog() *adminapi.FarmCatalog {
 			c.ID = id
 		}
 	}
+
 	for n := range s.statuses() {
 		if n.Catalog == nil {
 			continue
 		}
+
 		c.States[n.Catalog.State]++
 		if n.Catalog.ID != c.ID {
 			continue
 		}
+
 		if n.Catalog.Leader != "" && (c.Leader == "" || n.Catalog.Commit > c.Commit) {
 			c.Leader = n.Catalog.Leader
 		}
@@ -44,6 +47,7 @@ func (s *assessment) catalog() *adminapi.FarmCatalog {
 			c.Voters++
 		}
 	}
+
 	if len(c.States) == 0 {
 		return nil
 	}
@@ -71,6 +75,7 @@ func (s *assessment) checkCatalog() {
 			return // other catalog problems are only symptoms of the lost catalog
 		}
 	}
+
 	if known := s.catalogIDs(); len(known) > 1 {
 		s.warn(adminapi.WarnCatalog, "", fmt.Sprintf("members report %d catalogs, but a farm must have only one: %s",
 			len(known), strings.Join(slices.Sorted(maps.Keys(known)), ", ")))
@@ -80,6 +85,7 @@ func (s *assessment) checkCatalog() {
 			fmt.Sprintf("the farm has more than %d servers: give the server token to 3 or 5 hosts, "+
 				"and an agent token to the others", manyServers))
 	}
+
 	lacksQuorum := hasFailed || s.checkQuorum()
 	members := map[string][]string{} // member ids by problem
 	for n := range s.statuses() {
@@ -89,6 +95,7 @@ func (s *assessment) checkCatalog() {
 			members[problem] = append(members[problem], n.ID)
 		}
 	}
+
 	for _, problem := range slices.Sorted(maps.Keys(members)) {
 		switch ids := members[problem]; {
 		case len(ids) == 1 && len(s.Members) > 1:
@@ -108,6 +115,7 @@ func (s *assessment) drainAdvice() string {
 	if s.Catalog.Leader == "" || s.Catalog.Voters >= 3 {
 		return ""
 	}
+
 	for _, m := range s.Members {
 		if m.Server && m.Answered && m.State == member.Draining {
 			return fmt.Sprintf("if the maintenance of %s is finished, run `p2pctl node drain %[1]s --cancel`",
@@ -123,6 +131,7 @@ func (s *assessment) checkReplicas() (hasFailed bool) {
 		if n.Catalog == nil || n.Catalog.State != adminapi.CatalogFailed {
 			continue
 		}
+
 		kind := adminapi.WarnCatalogReplica
 		if n.Store.IsFull() {
 			kind = adminapi.WarnCatalog // rank below the disk warning, which is the root cause
@@ -152,9 +161,11 @@ func (s *assessment) checkQuorum() bool {
 	if stuck == 0 || len(missing) == 0 {
 		return false
 	}
+
 	s.warn(adminapi.WarnQuorum, "", "no quorum without "+summarizeList(missing)+
 		", so you cannot push images or change pins; "+
 		"pulling a hosted image by tag may fail or return an outdated image (see hosted.stale_tag_ttl)")
+
 	for i, w := range s.Warnings {
 		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // p2pctl node rm needs a quorum
 			s.Warnings[i].Advice = unreachableAdvice
@@ -195,8 +206,10 @@ func AssessCatalog(s *adminapi.CatalogStatus, self adminapi.NodeStatus) {
 			failing = append(failing, v.Label())
 		}
 	}
+
 	s.Degraded = !s.Usable() || s.Problem != "" || len(unreachable)+len(failing) > 0
-	s.Problem, s.Advice = Advise(self, s.Problem), Advise(self, catalogAdvice(s, unreachable, failing))
+	s.Advice = Advise(self, catalogAdvice(s, unreachable, failing))
+	s.Problem = Advise(self, s.Problem)
 }
 
 const (
@@ -213,6 +226,7 @@ func catalogAdvice(s *adminapi.CatalogStatus, unreachable, failing []string) str
 	if s.FailureTolerance > 0 {
 		spare = fmt.Sprintf("it can tolerate the loss of only %d more of its voters", s.FailureTolerance)
 	}
+
 	switch {
 	case s.State == adminapi.CatalogWaiting:
 		return "Servers create the catalog automatically once the number of connected servers " +

@@ -22,16 +22,19 @@ func (s *assessment) checkClocks() {
 	if len(offsets) < 2 {
 		return
 	}
+
 	slices.Sort(offsets)
 	median := offsets[len(offsets)/2]
 	if other := offsets[(len(offsets)-1)/2]; math.Abs(other) < math.Abs(median) {
 		median = other // break ties in favour of the node that collected the status
 	}
+
 	for n := range s.statuses() {
 		offset := time.Duration((n.ClockOffset - median) * float64(time.Second))
 		if offset.Abs() <= maxClockOffset {
 			continue
 		}
+
 		direction := "ahead of"
 		if offset < 0 {
 			direction = "behind"

@@ -13,6 +13,7 @@ func (s *assessment) checkHosted() {
 	if h == nil {
 		return
 	}
+
 	if h.Lost > 0 {
 		s.warn(adminapi.WarnCopies, "", fmt.Sprintf(
 			"no running server has a copy of %d of the hosted blobs; "+
@@ -22,6 +23,7 @@ func (s *assessment) checkHosted() {
 		s.warn(adminapi.WarnCopies, "",
 			fmt.Sprintf("%d of the hosted blobs could be lost if one more server fails", h.AtRiskBlobs))
 	}
+
 	hasFullServer := slices.ContainsFunc(s.Members, func(m adminapi.MemberStatus) bool {
 		if !m.Server || m.Node == nil {
 			return false
@@ -33,6 +35,7 @@ func (s *assessment) checkHosted() {
 			fmt.Sprintf("the farm has fewer than %d copies of %d of its hosted blobs, and is replicating %d of them",
 				h.Copies, h.UnderreplicatedBlobs, h.Repairing))
 	}
+
 	if h.AnonymouslyWritable {
 		s.notify(adminapi.WarnAccess, "",
 			"the farm has no users, so every client on every host can replace or delete hosted images")
@@ -42,13 +45,15 @@ func (s *assessment) checkHosted() {
 
 // checkHostedSettings warns when members have different values for hosted.copies or hosted.prefix.
 func (s *assessment) checkHostedSettings() {
-	copies, prefixes := map[int]bool{}, map[string]bool{}
+	copies := map[int]bool{}
+	prefixes := map[string]bool{}
 	for n := range s.statuses() {
 		if n.Hosted != nil {
 			copies[n.Hosted.Copies] = true
 			prefixes[n.Hosted.Prefix] = true
 		}
 	}
+
 	if len(copies) > 1 {
 		s.warn(adminapi.WarnCopies, "",
 			fmt.Sprintf("hosted.copies differs between members: %v", slices.Sorted(maps.Keys(copies))))

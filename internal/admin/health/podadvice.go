@@ -65,7 +65,8 @@ func Advise(n adminapi.NodeStatus, text string) string {
 func (s *assessment) adviseFor(n adminapi.NodeStatus) {
 	for i := range s.Warnings {
 		w := &s.Warnings[i]
-		w.Text, w.Advice = Advise(n, w.Text), Advise(n, w.Advice)
+		w.Text = Advise(n, w.Text)
+		w.Advice = Advise(n, w.Advice)
 	}
 	s.Summary = Advise(n, s.Summary)
 }

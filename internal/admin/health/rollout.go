@@ -20,8 +20,10 @@ const pinExpiryNotice = 24 * time.Hour
 // Only two problems mark the farm as degraded: a broken proxy, and an engine that bypasses the node while a tag is
 // pinned. A stale digest for a pinned tag is only a notice, because it is normal until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
-	e, since := n.Engine, engineIdleSince(n)
+	e := n.Engine
+	since := engineIdleSince(n)
 	isIdle := !since.IsZero() && s.CollectedAt.Sub(since) > 24*time.Hour
+
 	switch {
 	case n.ProxyProblem != "":
 		s.warn(adminapi.WarnEngine, n.ID, n.ProxyProblem)
@@ -58,15 +60,19 @@ func (s *assessment) checkKept(n *adminapi.NodeStatus) {
 	if len(n.ImagesWithoutSpace) == 0 {
 		return
 	}
+
 	var digests []string
 	for _, image := range n.ImagesWithoutSpace {
 		digests = append(digests, image.Digest)
 	}
-	kind, add := "running", s.notify
+
+	kind := "running"
+	add := s.notify
 	if n.ImagesWithoutSpace[0].Pinned {
 		kind = "pinned"
 		add = s.warn
 	}
+
 	add(adminapi.WarnImageSpace, n.ID,
 		fmt.Sprintf("this server cannot keep a copy of the %s image %s: %s",
 			kind, summarizeList(digests), n.ImagesWithoutSpace[0].Reason))
@@ -89,6 +95,7 @@ func (s *assessment) checkPinExpiry() {
 			next = n.NextPinExpiry
 		}
 	}
+
 	if !next.At.IsZero() && next.At.Sub(s.CollectedAt) < pinExpiryNotice {
 		s.notify(adminapi.WarnPin, "", fmt.Sprintf(
 			"the pin to %s expires at %s, after which the tag may resolve to a different image",
@@ -104,12 +111,15 @@ func (s *assessment) checkBlocked() {
 	var digests []string
 	for n := range s.statuses() {
 		for _, d := range n.Engine.BlockedRunning {
-			running[d], digests = append(running[d], n.ID), append(digests, d)
+			running[d] = append(running[d], n.ID)
+			digests = append(digests, d)
 		}
 		for _, d := range n.Engine.BlockedTagged {
-			tagged[d], digests = append(tagged[d], n.ID), append(digests, d)
+			tagged[d] = append(tagged[d], n.ID)
+			digests = append(digests, d)
 		}
 	}
+
 	slices.Sort(digests)
 	for _, d := range slices.Compact(digests) {
 		var facts []string
@@ -134,6 +144,7 @@ func (s *assessment) checkOutdated() {
 			}
 		}
 	}
+
 	for _, d := range slices.Sorted(maps.Keys(outdated)) {
 		s.notify(adminapi.WarnOutdated, "",
 			fmt.Sprintf("%d of %d hosts are running an older version of the pinned image %s", outdated[d], all[d], d))

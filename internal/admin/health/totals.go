@@ -17,11 +17,13 @@ func (s *assessment) totals() adminapi.Totals {
 		t.Bytes += n.Store.Bytes
 		t.PartialBytes += n.Store.PartialBytes
 		t.MaxBytes += n.Store.MaxBytes
+
 		addSource(&t.Served.Disk, n.Served.Disk)
 		addSource(&t.Served.Peer, n.Served.Peer)
 		addSource(&t.Served.Upstream, n.Served.Upstream)
 		t.UpstreamBytes += n.Upstream.BytesReceived
 		t.UpstreamCalls += n.Upstream.Requests
+
 		t.Peers.BytesSent += n.Peers.BytesSent
 		t.Peers.BytesReceived += n.Peers.BytesReceived
 		t.Peers.PiecesSent += n.Peers.PiecesSent
@@ -31,6 +33,7 @@ func (s *assessment) totals() adminapi.Totals {
 		t.Swarms.Active += n.Swarms.Active
 		t.Swarms.Fetching += n.Swarms.Fetching
 	}
+
 	t.Served = t.Served.WithHitRatio()
 	t.SavedBytes = t.Served.Bytes() - t.UpstreamBytes
 	return t
@@ -51,12 +54,15 @@ func (s *assessment) hosted() *adminapi.Hosted {
 		if sum == nil {
 			sum = &adminapi.Hosted{Prefix: n.Hosted.Prefix}
 		}
+
 		sum.Blobs += n.Hosted.Blobs
 		sum.Bytes += n.Hosted.Bytes
+
 		// Every server reports farm-wide values for these counters, so take the maximum instead of the sum.
 		sum.UnderreplicatedBlobs = max(sum.UnderreplicatedBlobs, n.Hosted.UnderreplicatedBlobs)
 		sum.AtRiskBlobs = max(sum.AtRiskBlobs, n.Hosted.AtRiskBlobs)
 		sum.Lost = max(sum.Lost, n.Hosted.Lost)
+
 		sum.AnonymouslyWritable = sum.AnonymouslyWritable || n.Hosted.AnonymouslyWritable
 		sum.Repairing += n.Hosted.Repairing
 		sum.Uploads += n.Hosted.Uploads
@@ -79,6 +85,7 @@ func (s *assessment) commonRing() adminapi.FarmRing {
 			own = n.Ring.Hash
 		}
 	}
+
 	r := adminapi.FarmRing{Hash: own, Agree: len(count) < 2}
 	for _, hash := range slices.Sorted(maps.Keys(count)) {
 		if count[hash] > count[r.Hash] {

@@ -23,6 +23,7 @@ func (s *assessment) checkTrust() {
 	if s.Trust == nil {
 		return
 	}
+
 	revocations := len(s.Trust.Revoked) + len(s.Trust.RevokedTokens)
 	for n := range s.statuses() {
 		if known := len(n.Trust.Revoked) + len(n.Trust.RevokedTokens); known < revocations {

@@ -27,8 +27,10 @@ func (r *upstreamReport) add(n *adminapi.NodeStatus, stats adminapi.UpstreamStat
 	if n.Trust.Server {
 		server = 1
 	}
+
 	r.members++
 	r.loginProblem = cmp.Or(r.loginProblem, stats.LoginProblem)
+
 	switch {
 	case stats.Problem != "":
 		if r.worst.Problem == "" || (isHostSpecific(r.worst) && !isHostSpecific(stats)) {
@@ -87,6 +89,7 @@ func (s *assessment) checkUpstreams() {
 			reports[name].add(n, stats)
 		}
 	}
+
 	advise := func(advice string) { s.Warnings[len(s.Warnings)-1].Advice = advice }
 	for _, name := range slices.Sorted(maps.Keys(reports)) {
 		r := reports[name]
@@ -97,10 +100,12 @@ func (s *assessment) checkUpstreams() {
 		if len(r.failed) == 0 {
 			continue
 		}
+
 		where := fmt.Sprintf("%d of %d members", len(r.failed), r.members)
 		if isHostSpecific(r.worst) && len(r.failed) < r.members {
 			where += " (" + summarizeHosts(r.failed) + ")"
 		}
+
 		add := s.notify
 		if r.degrades() {
 			add = s.warn
@@ -119,6 +124,7 @@ func (s *assessment) checkHostsWithoutEgress() {
 			reached[name] = reached[name] || (stats.Responses > 0 && stats.Problem == "")
 		}
 	}
+
 	var hosts []string
 	for n := range s.statuses() {
 		reachesAny, othersConnect := false, false
@@ -130,6 +136,7 @@ func (s *assessment) checkHostsWithoutEgress() {
 			hosts = append(hosts, n.ID)
 		}
 	}
+
 	if len(hosts) > 0 {
 		s.notify(adminapi.WarnUpstream, "",
 			"no upstream can be reached from "+summarizeHosts(hosts)+
@@ -157,11 +164,13 @@ func (s *assessment) checkUpstreamNames() {
 	for n := range s.statuses() {
 		isBuiltin := func(name string) bool { return slices.Contains(n.Upstream.Builtin, name) }
 		own := slices.DeleteFunc(slices.Collect(maps.Keys(n.Upstream.Upstreams)), isBuiltin)
-		configured, builtin = append(configured, own...), append(builtin, n.Upstream.Builtin...)
+		configured = append(configured, own...)
+		builtin = append(builtin, n.Upstream.Builtin...)
 		if names := slices.Concat(own, n.Upstream.Builtin); len(names) > 0 {
 			mirrored[n.ID] = names
 		}
 	}
+
 	for _, text := range missingUpstreams(configured, mirrored) {
 		s.warn(adminapi.WarnUpstreamMismatch, "", "the `upstreams` setting differs between members: "+text)
 	}
@@ -181,6 +190,7 @@ func missingUpstreams(names []string, mirrored map[string][]string) (texts []str
 				lacking = append(lacking, id)
 			}
 		}
+
 		if len(lacking) > 0 {
 			texts = append(texts, fmt.Sprintf("%s is missing on %d of %d members, such as %s",
 				name, len(lacking), len(mirrored), slices.Min(lacking)))
@@ -203,6 +213,7 @@ func (s *assessment) checkUnmirrored() {
 	if len(names) == 0 {
 		return
 	}
+
 	slices.Sort(names)
 	s.notify(adminapi.WarnUnmirrored, "",
 		"clients have requested registries that are not mirrored: "+strings.Join(slices.Compact(names), ", "))
@@ -211,7 +222,8 @@ func (s *assessment) checkUnmirrored() {
 // checkDeniedPulls adds one notice about private image pulls that were rejected for lack of credentials. This does not
 // degrade the farm, because any client can trigger the notice.
 func (s *assessment) checkDeniedPulls() {
-	pulls, hosts := 0, []string{}
+	pulls := 0
+	hosts := []string{}
 	for n := range s.statuses() {
 		if n.Upstream.DeniedPrivatePulls > 0 {
 			pulls += n.Upstream.DeniedPrivatePulls
@@ -221,6 +233,7 @@ func (s *assessment) checkDeniedPulls() {
 	if len(hosts) == 0 {
 		return
 	}
+
 	text := fmt.Sprintf("private images bypass the farm: %s on %s had no valid credentials",
 		english.Plural(pulls, "pull", "pulls"), summarizeHosts(hosts))
 	if len(s.DeniedPrivateRepositories) > 0 {
@@ -233,7 +246,8 @@ func (s *assessment) checkDeniedPulls() {
 // cannot pull new images. If no agent has access either, the farm may be intended for hosted images only, so the
 // warning is downgraded to a notice.
 func (s *assessment) checkEgress() {
-	servers, agentHasEgress := 0, false
+	servers := 0
+	agentHasEgress := false
 	for _, m := range s.Members {
 		switch {
 		case m.Node == nil:
@@ -248,6 +262,7 @@ func (s *assessment) checkEgress() {
 	if servers == 0 {
 		return
 	}
+
 	report := s.notify
 	if agentHasEgress {
 		report = s.warn

@@ -114,6 +114,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 	if !k.parts.Self.Server {
 		return nil
 	}
+
 	for {
 		interval := max(checkInterval, checkIntervalPerHost*time.Duration(len(k.parts.Gossip.Members())))
 		select {
@@ -122,6 +123,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 		case <-time.After(interval):
 		case <-k.changed:
 		}
+
 		if !k.parts.Settings.IsLeader() {
 			continue
 		}
@@ -138,6 +140,7 @@ func (k *Keeper) update(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	members := k.parts.Gossip.Members()
 	hosts := k.updated(stored, members, time.Now())
 	for _, m := range members {
@@ -145,6 +148,7 @@ func (k *Keeper) update(ctx context.Context) error {
 			k.parts.Gossip.Remove(m.ID)
 		}
 	}
+
 	writes, ctx := errgroup.WithContext(ctx)
 	writes.SetLimit(maxConcurrentWrites)
 	for id, h := range hosts {
@@ -183,6 +187,7 @@ func (k *Keeper) read() (list, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	hosts := make(list, len(settings))
 	for _, s := range settings {
 		h := &hostspb.Host{}
@@ -208,15 +213,18 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 	if err := k.awaitGone(ctx, id); err != nil {
 		return err
 	}
+
 	missing, err := k.Missing(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", catalog.ErrNoQuorum, err)
 	}
+
 	inGossip := k.member(id).State == member.Gone
 	listed := slices.ContainsFunc(missing, func(m member.Member) bool { return m.ID == id })
 	if !inGossip && !listed {
 		return ErrUnknown
 	}
+
 	if err := k.parts.Settings.Write(ctx, settingPrefix+id, nil); err != nil {
 		return err
 	}

@@ -26,6 +26,7 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 			hosts[id].MissingSince = now.Unix() // overwritten below if the host is a gossip member
 		}
 	}
+
 	for _, m := range members {
 		if m.State == member.Left {
 			delete(hosts, m.ID)
@@ -33,16 +34,19 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 			hosts[m.ID] = entryOf(m, stored[m.ID], now)
 		}
 	}
+
 	newest := make(map[string]time.Time) // latest join time of a live host, by name
 	for _, h := range hosts {
 		if joined := time.Unix(h.Joined, 0); h.MissingSince == 0 && joined.After(newest[h.Name]) {
 			newest[h.Name] = joined
 		}
 	}
+
 	for id, h := range hosts {
 		if h.MissingSince == 0 {
 			continue
 		}
+
 		since := time.Unix(h.MissingSince, 0)
 		expired := now.Sub(since) >= k.cfg.ForgetAfter
 		replaced := h.Name != "" && newest[h.Name].After(since.Add(-handOverTime))
@@ -50,6 +54,7 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 			delete(hosts, id)
 		}
 	}
+
 	return hosts
 }
 

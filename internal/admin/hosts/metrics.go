@@ -15,6 +15,7 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 	if !k.parts.Self.Server {
 		return
 	}
+
 	stored, _ := k.read() // report zero hosts if the catalog is unavailable
 	missing := 0
 	for _, h := range k.updated(stored, k.parts.Gossip.Members(), time.Now()) {
@@ -22,6 +23,7 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 			missing++
 		}
 	}
+
 	gauge := func(name, help string, value int) {
 		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, nil), prometheus.GaugeValue,
 			float64(value))

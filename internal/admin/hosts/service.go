@@ -37,7 +37,9 @@ func (s service) ListMissing(context.Context, *hostspb.ListMissingRequest) (*hos
 	if err != nil {
 		return nil, err
 	}
-	reply, now := &hostspb.ListMissingReply{}, time.Now()
+
+	reply := &hostspb.ListMissingReply{}
+	now := time.Now()
 	for id, h := range s.k.updated(stored, s.k.parts.Gossip.Members(), now) {
 		if h.MissingSince == 0 {
 			continue
@@ -70,17 +72,21 @@ func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, er
 	if k.parts.Self.Server {
 		return service{k: k}.ListMissing(ctx, nil)
 	}
+
 	servers := k.liveServers()
 	servers = servers[:min(len(servers), maxQueried)]
+
 	type result struct {
 		reply *hostspb.ListMissingReply
 		err   error
 	}
 	results := make(chan result, len(servers))
+
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	for _, m := range servers {
 		calls.Go(func() {
 			conn, err := k.parts.Conn(m.PeerAddr)
@@ -88,11 +94,13 @@ func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, er
 				results <- result{err: err}
 				return
 			}
+
 			client := hostspb.NewHostsClient(peerid.Bind(conn, m.ID))
 			reply, err := client.ListMissing(ctx, &hostspb.ListMissingRequest{})
 			results <- result{reply, err}
 		})
 	}
+
 	last := result{err: errNoServer}
 	for range servers {
 		last = <-results

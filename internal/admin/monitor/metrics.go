@@ -22,9 +22,11 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge := func(name, help string, value float64, labels prometheus.Labels) {
 		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, labels), prometheus.GaugeValue, value)
 	}
+
 	s := m.Status()
 	gauge("p2pd_build_info", "Always 1. The labels identify the p2pd release and the Go version that built it.", 1,
 		prometheus.Labels{"version": s.Version, "goversion": runtime.Version()})
+
 	gauge("p2pd_disk_size_bytes", "Size of the file system that holds the data directory.", float64(s.Store.DiskBytes),
 		nil)
 	gauge("p2pd_disk_free_bytes", "Free space on the data directory's disk; NaN when unknown.",
@@ -34,6 +36,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge("p2pd_cache_size_bytes", "Size of the complete blobs in the cache.", float64(s.Store.Bytes), nil)
 	gauge("p2pd_cache_limit_bytes", "Current cache size limit: cache.max_size, or less if disk space is low.",
 		float64(s.Store.BudgetBytes), nil)
+
 	gauge("p2pd_saved_bytes", "Bytes served minus bytes fetched from upstreams. The value persists across restarts. "+
 		"It can be negative on a host that downloads for other hosts, so sum it across the farm.",
 		float64(s.Savings.Total.SavedBytes), nil)
@@ -41,6 +44,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 		"How far this host's clock is ahead of the catalog leader's clock. "+
 			"Measured once an hour, or once a minute while the clocks differ by 10 seconds or more.",
 		time.Duration(m.skew.Load()).Seconds(), nil)
+
 	pinLeft := math.NaN()
 	if !s.NextPinExpiry.At.IsZero() {
 		pinLeft = time.Until(s.NextPinExpiry.At).Seconds()
@@ -48,6 +52,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge("p2pd_pins", "Pinned tags known to this node.", float64(s.PinCount), nil)
 	gauge("p2pd_pin_remaining_seconds", "Time until the next pin expires; NaN if no pin has an expiry time.", pinLeft,
 		nil)
+
 	for name, u := range s.Upstream.Upstreams {
 		labels := prometheus.Labels{"upstream": name}
 		gauge("p2pd_upstream_quota_pulls", "Pulls allowed per quota period; NaN until the upstream reports a quota.",
@@ -56,7 +61,9 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 			"Pulls remaining in the quota, as of the upstream's last response; NaN until it reports a quota.",
 			orNaN(u.RateRemaining), labels)
 	}
-	states, kinds := map[member.State]float64{}, map[string]float64{}
+
+	states := map[member.State]float64{}
+	kinds := map[string]float64{}
 	for _, one := range m.parts.Members() {
 		states[one.State]++
 	}
@@ -64,6 +71,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 		gauge("p2pd_farm_members", "Farm members known to this node, by state.", states[state],
 			prometheus.Labels{"state": string(state)})
 	}
+
 	for _, w := range health.OwnWarnings(s) {
 		kinds[w.Kind]++
 	}

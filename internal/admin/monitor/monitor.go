@@ -66,6 +66,7 @@ type Monitor struct {
 // restart from zero.
 func New(file string, parts Parts, log *slog.Logger) *Monitor {
 	m := &Monitor{file: file, parts: parts, log: log}
+
 	var err error
 	if m.saved, err = os.ReadFile(file); err == nil {
 		err = json.Unmarshal(m.saved, &m.history)
@@ -77,6 +78,7 @@ func New(file string, parts Parts, log *slog.Logger) *Monitor {
 				slog.Any("error", err))
 		}
 	}
+
 	return m
 }
 
@@ -89,6 +91,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 			return nil
 		case <-time.After(interval):
 		}
+
 		m.save()
 		m.measureSkew(ctx)
 	}
@@ -101,12 +104,14 @@ func (m *Monitor) measureSkew(ctx context.Context) {
 	if c := m.parts.Status().Catalog; c != nil {
 		leader = c.Leader
 	}
+
 	elapsed := time.Since(m.measured)
 	stepped := time.Since(m.measured.Round(0)) - elapsed // wall clock adjustment since the last measurement
 	agrees := (time.Duration(m.skew.Load()) + stepped).Abs() < smallSkew
 	if agrees && leader == m.measuredAgainst && elapsed < skewInterval {
 		return
 	}
+
 	if skew, err := m.parts.ClockSkew(ctx); err == nil {
 		m.skew.Store(int64(skew))
 		m.measured = time.Now()
@@ -117,9 +122,11 @@ func (m *Monitor) measureSkew(ctx context.Context) {
 // save updates the history and writes any changes to the history file. Errors are only logged.
 func (m *Monitor) save() {
 	m.Status()
+
 	m.mu.Lock()
 	raw, err := json.Marshal(m.history)
 	m.mu.Unlock()
+
 	if err == nil && !bytes.Equal(raw, m.saved) {
 		err = m.parts.DirGuard.WriteFile(m.file, raw, 0o644)
 	}
@@ -127,6 +134,7 @@ func (m *Monitor) save() {
 		m.log.Warn("cannot store bandwidth savings statistics", slog.Any("error", err))
 		return
 	}
+
 	m.saved = raw
 }
 
@@ -134,20 +142,27 @@ func (m *Monitor) save() {
 // history.
 func (m *Monitor) Status() adminapi.NodeStatus {
 	s := m.parts.Status()
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	h := &m.history
 	h.startDay()
+
 	// Compute the traffic since the last call. A concurrent call can make the result negative, which add treats as
 	// zero.
 	more := adminapi.Traffic{
 		ServedBytes:   s.Served.Bytes() - m.counted.ServedBytes,
 		UpstreamBytes: s.Upstream.BytesReceived - m.counted.UpstreamBytes,
 	}
-	m.counted, h.Own.Total, h.Own.Today = add(m.counted, more), add(h.Own.Total, more), add(h.Own.Today, more)
+	m.counted = add(m.counted, more)
+	h.Own.Total = add(h.Own.Total, more)
+	h.Own.Today = add(h.Own.Today, more)
 	h.LastEngineRequest = cmp.Or(s.LastEngineRequest, h.LastEngineRequest)
+
 	s.Savings = h.Own
 	s.LastEngineRequest = h.LastEngineRequest
+
 	s.WarningsSince = map[string]time.Time{}
 	for _, w := range health.OwnWarnings(s) {
 		s.WarningsSince[w.Kind] = cmp.Or(m.since[w.Kind], time.Now().UTC())

@@ -26,6 +26,7 @@ func (h *history) startDay() {
 	if day == h.Day {
 		return
 	}
+
 	h.Day = day
 	h.Own.Today = adminapi.Traffic{}
 	for id, s := range h.Others {
@@ -48,11 +49,13 @@ func add(a, b adminapi.Traffic) adminapi.Traffic {
 func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	h := &m.history
 	h.startDay()
 	if h.Others == nil {
 		h.Others = map[string]adminapi.Savings{}
 	}
+
 	for _, other := range s.Members {
 		_, known := h.Others[other.ID]
 		fits := known || len(h.Others) < maxOthers
@@ -60,14 +63,17 @@ func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 			h.Others[other.ID] = reported(other.Node)
 		}
 	}
+
 	if s.Trust != nil {
 		for _, id := range s.Trust.Revoked {
 			delete(h.Others, id)
 		}
 	}
+
 	sum := h.Own
 	for _, other := range h.Others {
-		sum.Total, sum.Today = add(sum.Total, other.Total), add(sum.Today, other.Today)
+		sum.Total = add(sum.Total, other.Total)
+		sum.Today = add(sum.Today, other.Today)
 		if !other.Since.IsZero() && other.Since.Before(sum.Since) {
 			sum.Since = other.Since
 		}
