@@ -57,15 +57,18 @@ func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	off, n := l.Bounds(i)
 	if i < 0 || i >= l.Count() || int64(len(buf)) < n {
 		return 0, fmt.Errorf("read piece %d of %s: invalid index or buffer size (%d bytes)", i, b.Digest(), len(buf))
 	}
+
 	if !b.Checked() {
 		if err := b.blobs.checker.verificationOf(b.entry).check(ctx, b.file, i); err != nil {
 			return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
 		}
 	}
+
 	if err := b.blobs.dir.ReadAt(b.file, buf[:n], off); err != nil {
 		b.blobs.checker.markUnverified(b.entry)
 		return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)

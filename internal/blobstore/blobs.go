@@ -127,6 +127,7 @@ func (b *blobs) Stat(d oci.Digest) (Info, error) {
 	if err != nil {
 		return Info{}, err
 	}
+
 	m := e.snapshot()
 	return Info{
 		Digest:    d,
@@ -169,6 +170,7 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f, err := b.dir.Open(blobPath(d), os.O_RDONLY)
 	if errors.Is(err, fs.ErrPermission) {
 		b.hideDenied(e, err)
@@ -180,6 +182,7 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open blob %s: %w", d, err)
 	}
+
 	b.touch(e)
 	return &Blob{blobs: b, entry: e, file: f, size: e.size()}, nil
 }
@@ -188,10 +191,12 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 // the file was deleted manually, openLocked removes the blob from the store and returns oci.ErrNotFound.
 func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 	defer b.locks.lock(d)()
+
 	e, err := b.find(d)
 	if err != nil {
 		return nil, nil, oci.ErrNotFound
 	}
+
 	f, err := b.dir.Open(blobPath(d), os.O_RDONLY)
 	if errors.Is(err, fs.ErrNotExist) {
 		b.forget(d)
@@ -232,6 +237,7 @@ func (b *blobs) savePending() {
 	pending := b.pending
 	b.pending = make(map[*entry]struct{})
 	b.pendingMu.Unlock()
+
 	for e := range pending {
 		unlock := b.locks.lock(e.digest)
 		if current, err := b.find(e.digest); err == nil && current == e {
@@ -252,6 +258,7 @@ func (b *blobs) saveToIndex(e *entry) {
 	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
 	recent := time.Since(e.stampedAt) < maxFileClockTick
 	e.mu.Unlock()
+
 	if recent {
 		b.saveLater(e)
 		k.stamp = stamp{}
@@ -268,12 +275,14 @@ func (b *blobs) install(l *piece.List, file string, m metadata) error {
 	if old := b.hidden(d); old != nil { // keep the hosted flag and repository links of the replaced blob
 		m = m.merged(old.snapshot())
 	}
+
 	if err := b.dir.Chmod(file, 0o444); err != nil {
 		return err
 	}
 	if err := b.move(d, file, m); err != nil {
 		return errors.Join(err, b.dir.Chmod(file, 0o600))
 	}
+
 	e := newEntry(d, m)
 	e.stamp = b.stampOf(metadataPath(d))
 	e.stampedAt = time.Now()
@@ -288,6 +297,7 @@ func (b *blobs) move(d oci.Digest, file string, m metadata) error {
 	if err := b.dir.Replace(metadataPath(d), m.marshal(), true); err != nil {
 		return err
 	}
+
 	err := b.dir.Rename(file, blobPath(d))
 	if err == nil {
 		if err = b.dir.SyncDir(blobDir(d)); err == nil {
@@ -310,6 +320,7 @@ func (b *blobs) add(e *entry) {
 	b.bytes += e.size()
 	b.oversizeBytes += b.cfg.oversize(e.size())
 	b.mu.Unlock()
+
 	b.updateHosted(e)
 	b.saveToIndex(e)
 }
@@ -318,8 +329,10 @@ func (b *blobs) add(e *entry) {
 // ignores a deleted or replaced entry.
 func (b *blobs) updateHosted(e *entry) {
 	hosted := e.snapshot().Hosted
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if b.entries[e.digest] != e {
 		return
 	}
@@ -327,6 +340,7 @@ func (b *blobs) updateHosted(e *entry) {
 		b.removeHosted(e.digest)
 		return
 	}
+
 	if b.hosted[e.digest] == nil {
 		b.hostedChanges++
 		b.hostedBytes += e.size()
@@ -381,6 +395,7 @@ func (b *blobs) forget(d oci.Digest) bool {
 		b.removeHosted(d)
 	}
 	b.mu.Unlock()
+
 	b.manifests.remove(d)
 	if e != nil {
 		b.index.Delete(blobBucket, d.String())
@@ -399,11 +414,13 @@ func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (fo
 	if err != nil {
 		return false, nil
 	}
+
 	before := e.snapshot()
 	after := change(before)
 	if after.Hosted && b.forgetIfDeleted(d) { // a hosted blob must exist on disk
 		return false, nil
 	}
+
 	if err = b.setMetadata(e, after); err != nil && after.Hosted == before.Hosted {
 		b.cacheMetadata(e, after, stamp{})
 		return true, nil
@@ -418,6 +435,7 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 	if e.snapshot().equal(m) {
 		return nil
 	}
+
 	err := b.dir.Replace(metadataPath(e.digest), m.marshal(), true)
 	if err == nil {
 		err = b.dir.SyncDir(blobDir(e.digest))
@@ -427,6 +445,7 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 		b.alarm.raise("cannot write metadata", err)
 		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
 	}
+
 	b.cacheMetadata(e, m, b.stampOf(metadataPath(e.digest)))
 	return nil
 }
@@ -468,6 +487,7 @@ func (b *blobs) DiskUsage() eviction.Usage {
 func (b *blobs) Candidates() []eviction.Candidate {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
+
 	all := make([]eviction.Candidate, 0, len(b.entries))
 	for d, e := range b.entries {
 		_, hardLinked := b.hardLinked[d]
@@ -481,6 +501,7 @@ func (b *blobs) Candidates() []eviction.Candidate {
 			})
 		}
 	}
+
 	return all
 }
 

@@ -21,11 +21,13 @@ func (b *blobs) load() error {
 			indexed[d] = k
 		}
 	})
+
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		dirs, err := b.dir.List(path.Join(blobsDir, algorithm))
 		if err != nil {
 			return err
 		}
+
 		for _, dir := range dirs {
 			if dir.IsDir() {
 				if err := b.loadDir(algorithm, dir.Name(), indexed); err != nil {
@@ -34,12 +36,14 @@ func (b *blobs) load() error {
 			}
 		}
 	}
+
 	for d := range indexed {
 		if _, err := b.find(d); err != nil {
 			b.index.Delete(blobBucket, d.String())
 			b.index.Delete(listBucket, d.String())
 		}
 	}
+
 	return nil
 }
 
@@ -51,10 +55,12 @@ func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBl
 	if err != nil {
 		return err
 	}
+
 	names := make(map[string]bool)
 	for _, f := range files {
 		names[f.Name()] = true
 	}
+
 	for _, f := range files {
 		blob := strings.TrimSuffix(f.Name(), metadataSuffix)
 		d, err := oci.ParseDigest(algorithm + ":" + f.Name())
@@ -65,6 +71,7 @@ func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBl
 			b.dir.RemoveLeftover(path.Join(dir, f.Name()), b.log)
 		}
 	}
+
 	return nil
 }
 
@@ -75,12 +82,14 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 	if err != nil {
 		return
 	}
+
 	k, isIndexed := indexed[d]
 	e := newEntry(d, metadata{Size: info.Size()})
 	e.lastUse.Store(info.ModTime().Unix())
 	if isIndexed {
 		e.lastUse.Store(k.lastUse)
 	}
+
 	if names[file.Name()+metadataSuffix] {
 		if current := b.stampOf(metadataPath(d)); k.stamp != (stamp{}) && k.stamp == current {
 			e.metadata = k.metadata
@@ -93,6 +102,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 			}
 		}
 	}
+
 	if e.metadata.Size != info.Size() { // a crash cannot cause this: blobs are synced before they are committed
 		b.log.Warn("removed a blob with the wrong size", slog.String("digest", d.String()),
 			slog.Int64("size", info.Size()))
@@ -100,6 +110,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 		b.dir.RemoveLeftover(metadataPath(d), b.log)
 		return
 	}
+
 	b.mu.Lock()
 	b.entries[d] = e
 	b.bytes += info.Size()
@@ -108,6 +119,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 		b.hardLinked[d] = time.Time{}
 	}
 	b.mu.Unlock()
+
 	b.updateHosted(e)
 	if !isIndexed || k.stamp != e.stamp {
 		b.saveToIndex(e)

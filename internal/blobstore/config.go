@@ -119,6 +119,7 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("blob store: "+format, args...))
 		}
 	}
+
 	check(c.Dir != "", "directory is required")
 	check(c.MaxBytes >= 0, "size limit %d is negative", c.MaxBytes)
 	check(c.MaxHosted >= 0, "size limit %d for hosted blobs is negative", c.MaxHosted)
@@ -128,10 +129,12 @@ func (c Config) Validate() error {
 	check(c.Floor >= 0 && c.MinFreeFloor >= 0,
 		"the cache floor and its minimum free space must not be negative, got %d and %d",
 		c.Floor, c.MinFreeFloor)
+
 	check(f.HighMark > 0 && f.HighMark <= 1, "high watermark %v must be greater than 0 and at most 1", f.HighMark)
 	check(f.LowMark > 0 && f.LowMark <= f.HighMark,
 		"low watermark %v must be greater than 0 and must not exceed the high watermark %v",
 		f.LowMark, f.HighMark)
+
 	check(c.ScrubRate >= 0, "scrub rate %d is negative", c.ScrubRate)
 	for name, v := range map[string]time.Duration{
 		"scrub interval":              f.ScrubInterval,
@@ -143,7 +146,9 @@ func (c Config) Validate() error {
 	} {
 		check(v > 0, "%s must be positive, got %v", name, v)
 	}
+
 	check(f.ManifestCache > 0 && f.MaxRecords > 0 && f.MaxRecordBytes > 0, "cache limits must be positive")
 	check(c.MaxBlobSize >= 0 && f.MaxUploads > 0, "upload limits must not be negative")
+
 	return errors.Join(errs...)
 }

@@ -14,6 +14,7 @@ func (b *blobs) forgetDeleted() {
 	if d, ok := b.sample(); !ok || !b.isDeleted(d) {
 		return
 	}
+
 	for _, e := range b.all() {
 		unlock := b.locks.lock(e.digest)
 		forgotten := b.forgetIfDeleted(e.digest)

@@ -48,6 +48,7 @@ func (b *blobs) retryDenied() {
 // deleted or fetched again, unhide only removes it from b.denied.
 func (b *blobs) unhide(e *entry) bool {
 	defer b.locks.lock(e.digest)()
+
 	f, err := b.dir.Open(blobPath(e.digest), os.O_RDONLY)
 	deleted := errors.Is(err, fs.ErrNotExist)
 	if err == nil {
@@ -55,6 +56,7 @@ func (b *blobs) unhide(e *entry) bool {
 	} else if !deleted {
 		return false
 	}
+
 	b.mu.Lock()
 	delete(b.denied, e.digest)
 	_, replaced := b.entries[e.digest]
@@ -62,6 +64,7 @@ func (b *blobs) unhide(e *entry) bool {
 	if deleted || replaced {
 		return false
 	}
+
 	b.add(e)
 	return true
 }

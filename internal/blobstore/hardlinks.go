@@ -32,6 +32,7 @@ func (b *blobs) refreshHardLinks() {
 	b.mu.RLock()
 	all := maps.Clone(b.hardLinked)
 	b.mu.RUnlock()
+
 	for d, expected := range all {
 		if time.Since(expected) < hardLinkGrace {
 			continue
@@ -39,6 +40,7 @@ func (b *blobs) refreshHardLinks() {
 		if info, err := b.dir.Stat(blobPath(d)); err == nil && isHardLinked(info) {
 			continue
 		}
+
 		b.mu.Lock()
 		if b.hardLinked[d].Equal(expected) {
 			delete(b.hardLinked, d)

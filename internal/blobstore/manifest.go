@@ -51,25 +51,30 @@ func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error)
 		s.Touch(d)
 		return m.mediaType, m.raw, nil
 	}
+
 	b, err := s.Open(d)
 	if err != nil {
 		return "", nil, fmt.Errorf("manifest: %w", err)
 	}
 	defer func() { _ = b.Close() }()
+
 	if b.Size() > oci.MaxManifestBytes {
 		return "", nil, fmt.Errorf("manifest %s of %d bytes: %w", d, b.Size(), oci.ErrTooLarge)
 	}
+
 	raw = make([]byte, b.Size())
 	// Ignore EOF: a truncated file is caught by the digest check below.
 	if err := s.dir.ReadAt(b.file, raw, 0); err != nil && !errors.Is(err, io.EOF) {
 		return "", nil, fmt.Errorf("read manifest %s: %w", d, err)
 	}
+
 	if oci.FromBytes(d.Algorithm(), raw) != d {
 		s.corrupted.Add(1)
 		s.log.Warn("stored manifest is corrupt", slog.String("digest", d.String()))
 		_, err := s.blobs.removeVersion(b.entry)
 		return "", nil, errors.Join(fmt.Errorf("manifest %s: %w", d, oci.ErrNotFound), err)
 	}
+
 	m := &manifest{digest: d, mediaType: manifestType(b.entry.snapshot().MediaType, raw), raw: raw}
 	s.cacheManifest(m, b.entry)
 	return m.mediaType, raw, nil
@@ -96,6 +101,7 @@ func manifestType(stored string, raw []byte) string {
 	if slices.Contains(oci.ManifestTypes(), stored) {
 		return stored
 	}
+
 	var own struct{ MediaType string }
 	if json.Unmarshal(raw, &own) == nil && slices.Contains(oci.ManifestTypes(), own.MediaType) {
 		return own.MediaType
@@ -155,11 +161,14 @@ func (c *manifestCache) put(m *manifest) {
 	if m.cost() > c.maxBytes/2 {
 		return
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	c.recent.Remove(m.digest)
 	c.recent.Add(m.digest, m)
 	c.bytes += m.cost()
+
 	for c.bytes > c.maxBytes {
 		c.recent.RemoveOldest()
 	}

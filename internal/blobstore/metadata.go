@@ -60,10 +60,12 @@ func unknownFields(raw []byte) string {
 	if json.Unmarshal(raw, &fields) != nil || fields == nil {
 		return ""
 	}
+
 	for field := range reflect.TypeFor[metadata]().Fields() {
 		known, _, _ := strings.Cut(field.Tag.Get("json"), ",")
 		maps.DeleteFunc(fields, func(name string, _ json.RawMessage) bool { return strings.EqualFold(name, known) })
 	}
+
 	object, _ := json.Marshal(fields) // cannot fail: the values are valid JSON
 	return string(object[1 : len(object)-1])
 }
@@ -80,9 +82,11 @@ func parseMetadata(raw []byte) (metadata, error) {
 	if m.Size < 0 {
 		return metadata{}, fmt.Errorf("metadata specifies an invalid blob size of %d", m.Size)
 	}
+
 	if !bytes.Equal(raw, m.marshal()) { // look for unknown fields only if re-encoding changes the data
 		m.unknown = unknownFields(raw)
 	}
+
 	m.RepoLinks = slices.DeleteFunc(m.RepoLinks, func(r oci.Repository) bool {
 		return r.Upstream == "" || r.Path == ""
 	})
@@ -91,6 +95,7 @@ func parseMetadata(raw []byte) (metadata, error) {
 	if len(m.RepoLinks) == 0 {
 		m.RepoLinks = nil
 	}
+
 	return m, nil
 }
 
@@ -174,6 +179,7 @@ func parseIndexedBlob(raw []byte) (indexedBlob, bool) {
 	if len(raw) < 24 {
 		return indexedBlob{}, false
 	}
+
 	m, err := parseMetadata(raw[24:])
 	return indexedBlob{
 		lastUse: int64(binary.BigEndian.Uint64(raw)),

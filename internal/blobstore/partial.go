@@ -119,10 +119,13 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	if got := disk.TotalSize(parts); i < 0 || i >= p.list.Count() || got != n {
 		return fmt.Errorf("write piece %d of %s: invalid index or length (%d bytes)", i, p.list.Digest(), got)
 	}
+
 	p.writing.RLock()
 	defer p.writing.RUnlock()
+
 	p.mu.Lock()
-	done, err := p.committed || p.set.verified.Has(i), p.err
+	done := p.committed || p.set.verified.Has(i)
+	err := p.err
 	p.mu.Unlock()
 	switch {
 	case err != nil:
@@ -130,6 +133,7 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	case done:
 		return nil
 	}
+
 	err = p.writeAt(off, parts)
 	if err != nil && p.store.space.ReclaimIfFull(err, p.list.Digest()) {
 		err = p.writeAt(off, parts)
@@ -137,6 +141,7 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	if err != nil {
 		return p.store.reject(err)
 	}
+
 	p.recordVerified(i)
 	return nil
 }
@@ -166,9 +171,12 @@ func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
 		return 0, fmt.Errorf("read piece %d of %s: invalid index or buffer size (%d bytes)",
 			i, p.list.Digest(), len(buf))
 	}
+
 	p.mu.Lock()
-	verified, canVerify := p.set.verified.Has(i), p.set.canVerify(i)
+	verified := p.set.verified.Has(i)
+	canVerify := p.set.canVerify(i)
 	p.mu.Unlock()
+
 	switch {
 	case canVerify:
 		err := p.readResumed(i, buf[:n])
@@ -177,6 +185,7 @@ func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
 	case !verified:
 		return 0, fmt.Errorf("piece %d of partial blob %s: %w", i, p.list.Digest(), oci.ErrNotFound)
 	}
+
 	if err := p.store.dir.ReadAt(p.file, buf[:n], off); err != nil {
 		if !errors.Is(err, os.ErrClosed) {
 			p.discardPiece(i, err)
@@ -216,6 +225,7 @@ func (p *Partial) recordResumed(i int, err error) {
 		p.recordVerified(i)
 		return
 	}
+
 	p.mu.Lock()
 	resumed := p.set.resumed.Has(i)
 	p.mu.Unlock()
@@ -236,11 +246,13 @@ func (p *Partial) verifyResumed(i int) {
 // at which to continue, or -1 if no more pieces can be verified.
 func (p *Partial) verifyNext(from int) (next int) {
 	p.mu.Lock()
-	i, detached := p.set.nextToVerify(from), p.detached
+	i := p.set.nextToVerify(from)
+	detached := p.detached
 	p.mu.Unlock()
 	if i < 0 || detached {
 		return -1
 	}
+
 	p.verifyResumed(i)
 	return i + 1
 }
@@ -258,6 +270,7 @@ func (p *Partial) discardPiece(i int, cause error) {
 	if !removed {
 		return
 	}
+
 	p.store.corrupted.Add(1)
 	p.store.log.Warn("found a corrupt piece in a partially downloaded blob", "digest",
 		p.list.Digest().String(), "piece", i, "error",
@@ -275,6 +288,7 @@ func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 		return 0, fmt.Errorf("read partial blob %s: offset %d is out of range for size %d",
 			p.list.Digest(), off, p.list.Size())
 	}
+
 	for {
 		grown := p.list.Grown() // subscribe before checking, to avoid missing a new midstate
 		end, verify, changed, err := p.readableNow(off)
@@ -285,6 +299,7 @@ func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 			p.verifyResumed(verify)
 			continue
 		}
+
 		select {
 		case <-changed:
 		case <-grown: // a resumed piece may now be verifiable
@@ -299,9 +314,11 @@ func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 func (p *Partial) readableNow(off int64) (end int64, verify int, changed <-chan struct{}, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.err != nil {
 		return -1, -1, nil, p.err
 	}
+
 	i := int(off / p.list.PieceSize())
 	switch {
 	case p.set.verified.Has(i):
@@ -315,6 +332,7 @@ func (p *Partial) readableNow(off int64) (end int64, verify int, changed <-chan 
 	case p.set.canVerify(i):
 		return -1, i, nil, nil
 	}
+
 	return -1, -1, p.nextChange(), nil
 }
 

@@ -17,8 +17,10 @@ import (
 // interrupted, even if Commit fails.
 func (p *Partial) Commit(o Origin) error {
 	p.Verify()
+
 	p.writing.Lock()
 	defer p.writing.Unlock()
+
 	committed, err := p.checkCommit()
 	if err == nil && !committed {
 		err = p.install(o)
@@ -33,6 +35,7 @@ func (p *Partial) Commit(o Origin) error {
 func (p *Partial) checkCommit() (committed bool, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	switch {
 	case p.committed:
 		return true, nil
@@ -49,7 +52,9 @@ func (p *Partial) checkCommit() (committed bool, err error) {
 // install syncs p's data file and moves it into the store. On a disk error it returns ErrNotStored, and the Partial
 // stays readable. The caller must hold p.writing.
 func (p *Partial) install(o Origin) error {
-	ps, d := p.store, p.list.Digest()
+	ps := p.store
+	d := p.list.Digest()
+
 	if err := ps.dir.Sync(p.file); err != nil {
 		p.syncFailed(err)
 		return fmt.Errorf("%w: %w", ErrNotStored, err)
@@ -57,26 +62,31 @@ func (p *Partial) install(o Origin) error {
 	if !p.Complete() { // a concurrent read may have discarded a piece during the sync
 		return ErrIncomplete
 	}
+
 	defer ps.locks.lock(d)()
 	p.saving.Lock()
 	defer p.saving.Unlock()
+
 	p.mu.Lock()
 	m := p.metadata.withOrigin(o)
 	p.mu.Unlock()
 	if old, ok := ps.blobs.metadata(d); ok { // a blob pushed during the pull must stay hosted
 		m = m.merged(old)
 	}
+
 	if err := ps.blobs.install(p.list, partialPath(d, dataSuffix), m); err != nil {
 		ps.alarm.raise("cannot commit a blob", err)
 		return fmt.Errorf("%w: %w", ErrNotStored, err)
 	}
 	disk.DropWriteAccess(p.file) // p2pengine will not hard-link a file that is still open for writing
+
 	p.mu.Lock()
 	p.committed = true
 	p.detached = true
 	p.dirty = false
 	p.notify()
 	p.mu.Unlock()
+
 	ps.removeOpen(p) // must follow install, so that concurrent lookups always find the blob
 	p.logNotRemoved(ps.dir.Remove(partialPath(d, stateSuffix)))
 	return nil
@@ -101,14 +111,18 @@ func (p *Partial) Fail(err error) {
 func (p *Partial) Drop() {
 	p.writing.Lock()
 	defer p.writing.Unlock()
-	ps, d := p.store, p.list.Digest()
+
+	ps := p.store
+	d := p.list.Digest()
 	defer ps.locks.lock(d)()
 	p.saving.Lock()
 	defer p.saving.Unlock()
+
 	if _, ended := p.abort(ErrDropped); ended {
 		p.logNotRemoved(ps.removeFiles(d))
 		return
 	}
+
 	// An earlier Fail may have allowed another download to start. Delete the files only if they are not in use and
 	// still match p's piece list.
 	ps.mu.RLock()
@@ -124,9 +138,11 @@ func (p *Partial) Drop() {
 func (p *Partial) abort(err error) (last partialState, ended bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.committed || p.err != nil {
 		return partialState{}, false
 	}
+
 	last = p.state()
 	p.err = err
 	p.detached = true
@@ -166,16 +182,21 @@ func (p *Partial) release() {
 	p.closed = true
 	ended := ps.storeClosed
 	ps.mu.Unlock()
+
 	ps.removeOpen(p)
 	if !ended {
 		_ = p.save() // save raises an alarm on failure
 	}
+
 	p.saving.Lock() // wait for any background save to finish
 	defer p.saving.Unlock()
+
 	p.mu.Lock()
-	last, keep := p.state(), !p.detached && !ended
+	last := p.state()
+	keep := !p.detached && !ended
 	p.detached = true
 	p.mu.Unlock()
+
 	_ = p.file.Close()
 	switch {
 	case !keep:

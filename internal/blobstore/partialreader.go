@@ -46,10 +46,12 @@ func (r *PartialReader) WriteRange(ctx context.Context, w io.Writer, off, n int6
 		return fmt.Errorf("read partial blob %s: %d bytes at offset %d are out of range for size %d",
 			p.list.Digest(), n, off, r.Size())
 	}
+
 	r.next = off
 	if n == 0 && r.Size() > 0 {
 		return nil
 	}
+
 	for {
 		if err := r.writeNext(ctx, w, off+n); err != nil {
 			return fmt.Errorf("read partial blob %s: %w", p.list.Digest(), err)
@@ -66,6 +68,7 @@ func (r *PartialReader) writeNext(ctx context.Context, w io.Writer, end int64) e
 	if err != nil {
 		return err
 	}
+
 	end = min(end, readable, r.next+copyStep)
 	if err := copyRange(ctx, w, r.file, r.next, end-r.next); err != nil {
 		if fileFailed(err) {
@@ -73,6 +76,7 @@ func (r *PartialReader) writeNext(ctx context.Context, w io.Writer, end int64) e
 		}
 		return err
 	}
+
 	r.next = end
 	return nil
 }
@@ -93,11 +97,14 @@ func (p *Partial) markUnverified(off, end int64) {
 	if e, err := p.store.blobs.find(p.list.Digest()); err == nil {
 		p.store.blobs.checker.markUnverified(e)
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.committed {
 		return
 	}
+
 	for i := int(off / p.list.PieceSize()); i <= int((end-1)/p.list.PieceSize()); i++ {
 		p.set.markUnverified(i)
 	}

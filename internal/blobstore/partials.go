@@ -60,7 +60,9 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	if noSpace != nil {
 		return nil, ps.reject(noSpace)
 	}
+
 	defer ps.locks.lock(d)()
+
 	p, err := ps.acquireOpen(d)
 	if p != nil {
 		err = p.addList(l)
@@ -71,9 +73,11 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	if p != nil {
 		return p, nil
 	}
+
 	if _, err := ps.blobs.find(d); err == nil {
 		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrAlreadyCommitted)
 	}
+
 	p = newPartial(ps, l)
 	if ps.takeClosed(d) {
 		p.resume()
@@ -83,6 +87,7 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 			return nil, ps.reject(err)
 		}
 	}
+
 	ps.rejecting.Store(false)
 	ps.add(p)
 	return p, nil
@@ -114,12 +119,14 @@ func (ps *partials) Unwritable() bool { return ps.dir.IsHung() || ps.rejecting.L
 func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 	d := l.Digest()
 	need := l.Size()
+
 	ps.mu.RLock()
 	isOpen := ps.open[d] != nil
 	if closed := ps.closed[d]; closed != nil {
 		need -= closed.bytes
 	}
 	ps.mu.RUnlock()
+
 	if _, err := ps.blobs.find(d); isOpen || err == nil {
 		return func() {}, nil
 	}
@@ -131,9 +138,11 @@ func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 // must close the Partial.
 func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	defer ps.locks.lock(d)()
+
 	if p, err := ps.acquireOpen(d); err != nil || p != nil {
 		return p, err
 	}
+
 	if ps.takeClosed(d) {
 		if st, err := ps.readState(d); err == nil {
 			p := newPartial(ps, st.list)
@@ -145,6 +154,7 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 		}
 		_ = ps.removeFiles(d)
 	}
+
 	return nil, fmt.Errorf("partial blob %s: %w", d, oci.ErrNotFound)
 }
 
@@ -152,9 +162,11 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 func (ps *partials) acquireOpen(d oci.Digest) (*Partial, error) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
+
 	if ps.storeClosed {
 		return nil, ErrClosed
 	}
+
 	p := ps.open[d]
 	if p != nil {
 		p.refs++
@@ -179,6 +191,7 @@ func (ps *partials) add(p *Partial) {
 	p.refs = 1
 	ps.open[p.list.Digest()] = p
 	ps.mu.Unlock()
+
 	if p.set.resumed.Count() > 0 {
 		select {
 		case ps.unverified <- p:
@@ -219,6 +232,7 @@ func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error
 	if isOpen {
 		return errors.New("the partial blob is in use")
 	}
+
 	st := partialState{list: l, has: piece.FullBitmap(l.Count()), metadata: m}
 	st.has.Clear(bad)
 	err := ps.dir.Replace(partialPath(d, stateSuffix), st.marshal(), true)
@@ -231,6 +245,7 @@ func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error
 	if err != nil {
 		return errors.Join(err, ps.dir.Remove(partialPath(d, stateSuffix)))
 	}
+
 	ps.addClosed(st, time.Now())
 	return nil
 }
@@ -261,8 +276,10 @@ func (ps *partials) HasPartial(d oci.Digest) bool {
 
 func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
 	ps.mu.RLock()
-	p, c := ps.open[d], ps.closed[d]
+	p := ps.open[d]
+	c := ps.closed[d]
 	ps.mu.RUnlock()
+
 	switch {
 	case p != nil:
 		p.mu.Lock()
@@ -279,11 +296,13 @@ func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
 // the digest's lock.
 func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
 	ps.mu.Lock()
-	p, c := ps.open[d], ps.closed[d]
+	p := ps.open[d]
+	c := ps.closed[d]
 	if c != nil {
 		ps.closed[d] = &closedPartial{metadata: change(c.metadata), bytes: c.bytes, lastUse: c.lastUse}
 	}
 	ps.mu.Unlock()
+
 	switch {
 	case p != nil:
 		p.mu.Lock()
@@ -294,10 +313,12 @@ func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata)
 	case c == nil:
 		return fmt.Errorf("change metadata of blob %s: %w", d, oci.ErrNotFound)
 	}
+
 	st, err := ps.readState(d)
 	if err != nil {
 		return fmt.Errorf("cannot update the metadata of partial blob %s: %w", d, err)
 	}
+
 	st.metadata = change(st.metadata)
 	if err := ps.dir.Replace(partialPath(d, stateSuffix), st.marshal(), true); err != nil {
 		ps.alarm.raise("cannot write the state of a partial blob", err)
@@ -319,6 +340,7 @@ func (ps *partials) total() (n int, bytes int64) {
 		bytes += c.bytes
 	}
 	ps.mu.RUnlock()
+
 	for _, p := range ps.allOpen() {
 		bytes += p.diskBytes()
 	}
@@ -392,11 +414,13 @@ func (ps *partials) load() error {
 	if err != nil {
 		return err
 	}
+
 	for _, f := range files {
 		if d, ok := parsePartialName(f.Name(), stateSuffix); ok {
 			ps.loadState(d)
 		}
 	}
+
 	for _, f := range files {
 		d, isData := parsePartialName(f.Name(), dataSuffix)
 		if !isData {
@@ -406,6 +430,7 @@ func (ps *partials) load() error {
 			ps.dir.RemoveLeftover(path.Join(partialDir, f.Name()), ps.log)
 		}
 	}
+
 	return nil
 }
 
@@ -414,10 +439,12 @@ func (ps *partials) loadState(d oci.Digest) {
 	if _, err := ps.blobs.find(d); err == nil {
 		return
 	}
+
 	st, err := ps.readState(d)
 	if err != nil {
 		return
 	}
+
 	if info, err := ps.dir.Stat(partialPath(d, dataSuffix)); err == nil && info.Size() == st.list.Size() {
 		ps.addClosed(st, info.ModTime())
 	}
@@ -444,6 +471,7 @@ func (ps *partials) DiskUsage() (u eviction.Usage) {
 		u.Oversize += ps.cfg.oversize(c.bytes)
 	}
 	ps.mu.RUnlock()
+
 	for _, p := range ps.allOpen() {
 		u.Cached += p.Size()
 		u.Oversize += ps.cfg.oversize(p.Size())
@@ -456,6 +484,7 @@ func (ps *partials) DiskUsage() (u eviction.Usage) {
 func (ps *partials) Candidates() []eviction.Candidate {
 	ps.mu.RLock()
 	defer ps.mu.RUnlock()
+
 	all := make([]eviction.Candidate, 0, len(ps.closed))
 	for d, c := range ps.closed {
 		if !c.metadata.Hosted {
@@ -463,6 +492,7 @@ func (ps *partials) Candidates() []eviction.Candidate {
 				eviction.Candidate{Digest: d, Size: c.bytes, LastUse: c.lastUse.Unix(), Partial: true, Version: c})
 		}
 	}
+
 	return all
 }
 

@@ -47,23 +47,28 @@ func parsePartialState(raw []byte) (partialState, error) {
 	if !ok {
 		return partialState{}, fmt.Errorf("partial blob state has an invalid checksum")
 	}
+
 	rawList, raw, ok1 := disk.CutPart(raw)
 	rawBits, raw, ok2 := disk.CutPart(raw)
 	if !ok1 || !ok2 {
 		return partialState{}, errStateShort
 	}
+
 	list, err := piece.UnmarshalList(rawList)
 	if err != nil {
 		return partialState{}, err
 	}
+
 	has, err := piece.BitmapFromBytes(list.Count(), rawBits)
 	if err != nil {
 		return partialState{}, err
 	}
+
 	m, err := parseMetadata(raw)
 	if err != nil {
 		return partialState{}, err
 	}
+
 	return partialState{list: list, has: has, metadata: m}, nil
 }
 
@@ -92,6 +97,7 @@ func (p *Partial) state() partialState {
 func (p *Partial) save() error {
 	p.saving.Lock()
 	defer p.saving.Unlock()
+
 	p.mu.Lock()
 	if !p.dirty || p.detached {
 		p.mu.Unlock()
@@ -100,10 +106,12 @@ func (p *Partial) save() error {
 	st := p.state()
 	p.dirty = false
 	p.mu.Unlock()
+
 	if err := p.store.dir.Sync(p.file); err != nil {
 		p.syncFailed(err)
 		return err
 	}
+
 	err := p.store.dir.Replace(partialPath(p.list.Digest(), stateSuffix), st.marshal(), true)
 	if err != nil {
 		p.store.alarm.raise("cannot write the state of a partial blob", err)
@@ -127,16 +135,19 @@ func (p *Partial) syncFailed(cause error) {
 }
 
 func (p *Partial) createFile() error {
-	dir, name := p.store.dir, partialPath(p.list.Digest(), dataSuffix)
+	dir := p.store.dir
+	name := partialPath(p.list.Digest(), dataSuffix)
 	f, err := dir.Open(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC)
 	if err != nil {
 		return err
 	}
+
 	if err := dir.Truncate(f, p.list.Size()); err != nil {
 		_ = f.Close()
 		_ = dir.Remove(name)
 		return err
 	}
+
 	p.file = f
 	return nil
 }
@@ -150,6 +161,7 @@ func (p *Partial) addList(l *piece.List) error {
 	} else if states := l.Midstates(1); len(states) > 0 && l != p.list {
 		err = p.list.Extend(1, states)
 	}
+
 	if err != nil && p.unref() {
 		p.release()
 	}
@@ -159,11 +171,13 @@ func (p *Partial) addList(l *piece.List) error {
 // resume loads previously stored pieces and metadata into p. The pieces are reverified before their first use. If the
 // files are corrupt or inconsistent with p's piece list, it deletes them and leaves p.file nil.
 func (p *Partial) resume() {
-	ps, d := p.store, p.list.Digest()
+	ps := p.store
+	d := p.list.Digest()
 	st, err := ps.readState(d)
 	if err == nil && st.list.ID() == p.list.ID() {
 		_ = p.list.Extend(1, st.list.Midstates(1)) // a conflict is caught by compatibleWith below
 	}
+
 	if err == nil && st.compatibleWith(p.list) {
 		f, err := ps.dir.Open(partialPath(d, dataSuffix), os.O_RDWR)
 		if err == nil {
@@ -177,6 +191,7 @@ func (p *Partial) resume() {
 			_ = f.Close()
 		}
 	}
+
 	_ = ps.removeFiles(d)
 }
 

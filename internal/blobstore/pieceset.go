@@ -50,7 +50,8 @@ func (s *pieceSet) add(i int) {
 
 // remove removes piece i and reports whether it was present.
 func (s *pieceSet) remove(i int) bool {
-	verified, resumed := s.verified.Clear(i), s.resumed.Clear(i)
+	verified := s.verified.Clear(i)
+	resumed := s.resumed.Clear(i)
 	return verified || resumed
 }
 

@@ -57,6 +57,7 @@ func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 		return fmt.Errorf("read blob %s: %d bytes at offset %d are out of range for size %d",
 			r.blob.Digest(), n, off, r.blob.size)
 	}
+
 	var err error
 	if r.blob.Checked() {
 		err = copyRange(ctx, w, r.file, off, n)
@@ -66,6 +67,7 @@ func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 	if err == nil {
 		return nil
 	}
+
 	if fileFailed(err) {
 		r.blob.blobs.checker.markUnverified(r.blob.entry)
 	}
@@ -79,8 +81,10 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 	if n == 0 {
 		return nil
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	size := v.list.PieceSize()
 	end := off + n
 	fromStart := off == 0
@@ -95,6 +99,7 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 		}()
 		return done
 	}
+
 	first, final := int(off/size), int((end-1)/size)
 	last := first
 	done := check(first, last)
@@ -102,10 +107,12 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 		if err := <-done; err != nil {
 			return err
 		}
+
 		sendTo := min(int64(last+1)*size, end)
 		if last == final {
 			return copyRange(ctx, w, r.file, off, sendTo-off)
 		}
+
 		next := min(last+min(2*(last-first+1), checkAhead), final)
 		done = check(last+1, next)
 		if err := copyRange(ctx, w, r.file, off, sendTo-off); err != nil {
@@ -113,6 +120,7 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 			<-done
 			return err
 		}
+
 		first = last + 1
 		last = next
 		off = sendTo
@@ -128,10 +136,12 @@ func copyRange(ctx context.Context, w io.Writer, f *os.File, off, n int64) error
 	if _, err := f.Seek(off, io.SeekStart); err != nil {
 		return err
 	}
+
 	for n > 0 {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+
 		step := min(n, copyStep)
 		copied, err := io.CopyN(w, f, step)
 		if err == io.EOF {
@@ -140,9 +150,11 @@ func copyRange(ctx context.Context, w io.Writer, f *os.File, off, n int64) error
 		if err != nil {
 			return err
 		}
+
 		n -= copied
 		off += copied
 	}
+
 	return nil
 }
 

@@ -51,6 +51,7 @@ func (s *Store) recordGroupOf(kind, key string) recordGroup {
 	if err != nil {
 		return recordGroup{kind: kind}
 	}
+
 	if s.space.IsKept(d) {
 		return recordGroup{kept: true}
 	}
@@ -101,16 +102,20 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 		return fmt.Errorf("cannot store the record: either its kind %q is invalid or its key is too long (%d bytes)",
 			kind, len(key))
 	}
+
 	name := kind + "\x00" + key
 	if int64(len(value)+len(name)) > r.maxBytes/2 {
 		return fmt.Errorf("store record %s %q: %w", kind, key, oci.ErrTooLarge)
 	}
+
 	info := recordInfo{stored: time.Now().UnixNano(), size: len(value)}
 	if !expires.IsZero() {
 		info.expires = expires.UnixNano()
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.uncount(name)
 	r.count(name, info)
 	r.index.Put(recordBucket, name, marshalRecord(info, value))
@@ -125,11 +130,13 @@ func (r *records) Record(kind, key string) (value []byte, stored time.Time, err 
 	r.mu.Lock()
 	known, ok := r.known[name]
 	r.mu.Unlock()
+
 	if ok && !known.expired(time.Now().UnixNano()) {
 		if info, value, ok := parseRecord(r.index.Get(recordBucket, name)); ok {
 			return value, time.Unix(0, info.stored), nil
 		}
 	}
+
 	if ok {
 		r.delete(name, &known)
 	}
@@ -212,6 +219,7 @@ func (r *records) evictionOrder() []string {
 	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int {
 		return cmp.Compare(r.known[b].stored, r.known[a].stored)
 	})
+
 	now := time.Now().UnixNano()
 	byGroup := map[recordGroup]float64{}
 	share := make(map[string]float64, len(names)) // cache share of each record plus newer records in its group
@@ -221,11 +229,13 @@ func (r *records) evictionOrder() []string {
 			share[name] = math.Inf(1)
 			continue
 		}
+
 		kind, key, _ := strings.Cut(name, "\x00")
 		group := r.groupOf(kind, key)
 		byGroup[group] += max(1/float64(r.max), float64(info.size+len(name))/float64(r.maxBytes))
 		share[name] = byGroup[group]
 	}
+
 	slices.SortFunc(names, func(a, b string) int { return cmp.Compare(share[b], share[a]) })
 	return names
 }

@@ -51,9 +51,11 @@ func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
 		m.Hosted = hosted
 		return m
 	}
+
 	if !hosted {
 		return s.changeMetadata(d, change)
 	}
+
 	defer s.locks.lock(d)()
 	if found, err := s.blobs.changeMetadata(d, change); found {
 		return err

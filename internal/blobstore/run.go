@@ -35,6 +35,7 @@ func (s *Store) Run(ctx context.Context) error {
 func every(ctx context.Context, interval time.Duration, wake <-chan struct{}, work func()) error {
 	tick := time.NewTicker(interval)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -54,13 +55,16 @@ func (s *Store) wakeEviction() {
 // save flushes partial blobs and the index, replacing the index if it is corrupt. Disk errors raise an alarm.
 func (s *Store) save() {
 	defer s.dir.Watch()() // monitor index I/O for hangs, since it bypasses s.dir
+
 	s.partials.save()
+
 	if s.index.IsCorrupt() {
 		if err := s.rebuildIndex(); err != nil {
 			s.alarm.raise("cannot recreate the index", err)
 			return
 		}
 	}
+
 	// Ignore ErrUnavailable, because a failure to open or rebuild the index has already raised an alarm.
 	if err := s.index.Flush(); err != nil && !errors.Is(err, index.ErrUnavailable) {
 		s.alarm.raise("cannot write the index", err)
@@ -73,6 +77,7 @@ func (s *Store) rebuildIndex() error {
 	if err := s.index.Recreate(); err != nil {
 		return err
 	}
+
 	for _, e := range s.blobs.all() {
 		s.blobs.saveLater(e)
 		e.mu.Lock()
@@ -82,6 +87,7 @@ func (s *Store) rebuildIndex() error {
 			s.blobs.checker.saveList(l)
 		}
 	}
+
 	s.blobs.savePending()
 	return nil
 }
@@ -95,10 +101,12 @@ func (s *Store) cleanUp(ctx context.Context) {
 	s.blobs.retryDenied()
 	s.blobs.refreshHardLinks()
 	s.space.Evict(ctx)
+
 	if s.alarm.message() != "" && s.isDiskWritable() {
 		s.alarm.clear()
 		s.partials.rejecting.Store(false)
 	}
+
 	s.index.FlushIfFull()
 }
 

@@ -32,6 +32,7 @@ func (s *scrubber) run(ctx context.Context) error {
 			if s.blobs.checker.verified(e) {
 				continue
 			}
+
 			pause = time.Second
 			err := s.scrub(ctx, e)
 			if ctx.Err() != nil {
@@ -42,6 +43,7 @@ func (s *scrubber) run(ctx context.Context) error {
 					slog.String("digest", e.digest.String()), slog.Any("error", err))
 			}
 		}
+
 		if err := sleep.For(ctx, pause); err != nil {
 			return err
 		}
@@ -58,6 +60,7 @@ func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 		return err
 	}
 	defer func() { _ = f.Close() }()
+
 	v := s.blobs.checker.verificationOf(e)
 	for i := range v.list.Count() {
 		if v.has(i) {
@@ -66,11 +69,13 @@ func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 		if err := v.check(ctx, f, i); err != nil {
 			return err
 		}
+
 		_, n := v.list.Bounds(i)
 		s.bytes.Add(n)
 		if err := sleep.For(ctx, time.Duration(float64(n)/float64(s.rate)*float64(time.Second))); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }

@@ -49,10 +49,12 @@ func Open(cfg Config, log *slog.Logger) (*Store, error) {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
+
 	dir, err := disk.Open(cfg.Dir, cfg.Syscalls, cfg.HangTimeout)
 	if err != nil {
 		return nil, fmt.Errorf("open blob store: %w", err)
 	}
+
 	s := newStore(cfg, log, dir)
 	if err := s.load(); err != nil {
 		return nil, errors.Join(fmt.Errorf("open blob store: %w", err), s.Close())
@@ -72,11 +74,13 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		corrupted: new(atomic.Int64),
 		evictSoon: make(chan struct{}, 1),
 	}
+
 	x, err := index.Open(dir.Path(indexName), log, s.wakeEviction)
 	if err != nil {
 		s.alarm.raise("cannot open the index", err)
 	}
 	s.index = x
+
 	s.space = eviction.New(eviction.Config{
 		MaxCached:     cfg.MaxBytes,
 		MaxHosted:     cfg.MaxHosted,
@@ -92,6 +96,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		OnRetain:      cfg.OnRetain,
 		Wake:          s.wakeEviction,
 	}, log)
+
 	buffers := newPieceBuffers()
 	s.blobs = &blobs{
 		cfg:   cfg,
@@ -116,6 +121,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		pending:    make(map[*entry]struct{}),
 	}
 	s.scrubber = &scrubber{blobs: s.blobs, rate: cfg.ScrubRate, log: log}
+
 	s.partials = &partials{
 		cfg:        cfg,
 		dir:        dir,
@@ -130,6 +136,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		closed:     make(map[oci.Digest]*closedPartial),
 		unverified: make(chan *Partial, 64),
 	}
+
 	s.uploads = upload.New(upload.Config{
 		Issuer:       cfg.Issuer,
 		MaxBytes:     cfg.MaxBlobSize,
@@ -137,6 +144,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		Expiry:       cfg.UploadExpiry,
 		SyncInterval: cfg.SyncInterval,
 	}, dir, s.space, s.alarm.raise, log)
+
 	s.space.Add(s.blobs, s.partials, s.uploads)
 	s.records = loadRecords(x, cfg.MaxRecords, cfg.MaxRecordBytes, s.recordGroupOf)
 	return s
@@ -152,6 +160,7 @@ func (s *Store) load() error {
 			s.alarm.raise("cannot create a directory", err)
 		}
 	}
+
 	if err := s.blobs.load(); err != nil {
 		return err
 	}
@@ -244,6 +253,7 @@ func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
 			return fmt.Errorf("put blob %s: %w", d, err)
 		}
 	}
+
 	err := s.dir.RunUnlessHung(func() error {
 		if found, err := s.addOrigin(d, o); found {
 			return err
@@ -254,6 +264,7 @@ func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
 		s.alarm.raise("cannot store a blob", err)
 		return fmt.Errorf("put blob %s: %w: %w", d, ErrNotStored, err)
 	}
+
 	return nil
 }
 
@@ -278,6 +289,7 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	}
 	defer s.space.Trim(l.Digest()) // concurrent writes may overfill the cache
 	defer release()
+
 	temp, err := s.dir.WriteTemp(partialDir, data)
 	if err != nil && s.space.ReclaimIfFull(err, l.Digest()) {
 		temp, err = s.dir.WriteTemp(partialDir, data)
@@ -286,6 +298,7 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 		return err
 	}
 	defer func() { _ = s.dir.Remove(temp) }() // no-op if commitFile moved the file
+
 	return s.commitFile(l, temp, o)
 }
 
@@ -297,10 +310,12 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	d := l.Digest()
 	defer s.locks.lock(d)()
+
 	s.blobs.forgetIfDeleted(d)
 	if e, err := s.blobs.find(d); err == nil {
 		return s.blobs.setMetadata(e, e.snapshot().withOrigin(o))
 	}
+
 	m := metadata{Size: l.Size()}
 	if old, ok := s.partials.metadata(d); ok {
 		m = m.merged(old)
@@ -308,6 +323,7 @@ func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	if err := s.blobs.install(l, file, m.withOrigin(o)); err != nil {
 		return err
 	}
+
 	if err := s.partials.removeClosed(d); err != nil {
 		s.log.Error("cannot remove a partial blob", slog.String("digest", d.String()), slog.Any("error", err))
 	}
@@ -322,9 +338,11 @@ func (s *Store) handleCorruption(v *verification, i int, cause error) {
 	if !s.demote(v, i) {
 		return
 	}
+
 	s.corrupted.Add(1)
 	s.log.Warn("stored blob is corrupt", slog.String("digest", d.String()), slog.Int("piece", i),
 		slog.Any("error", cause))
+
 	if v.hasher != nil {
 		i = -1
 	}
@@ -339,10 +357,12 @@ func (s *Store) handleCorruption(v *verification, i int, cause error) {
 func (s *Store) demote(v *verification, i int) bool {
 	d := v.list.Digest()
 	defer s.locks.lock(d)()
+
 	current, err := s.blobs.find(d)
 	if err != nil || current != v.entry {
 		return false
 	}
+
 	if v.hasher == nil && !s.blobs.isTakenOver(d) {
 		if err = s.partials.adopt(v.list, i, current.snapshot(), blobPath(d)); err == nil {
 			s.blobs.forget(d)
@@ -357,6 +377,7 @@ func (s *Store) demote(v *verification, i int) bool {
 		s.log.Error("cannot discard the corrupt data in a stored blob", slog.String("digest", d.String()),
 			slog.Any("error", err))
 	}
+
 	return true
 }
 
@@ -388,6 +409,7 @@ func (ls *digestLocks) lock(d oci.Digest) (unlock func()) {
 	l.Lock()
 	return func() {
 		l.Unlock()
+
 		ls.mu.Lock()
 		defer ls.mu.Unlock()
 		l.refs--

@@ -68,6 +68,7 @@ func (s *Store) openUpload(open func() (*upload.Upload, error)) (*Upload, error)
 	if err != nil {
 		return nil, err
 	}
+
 	return &Upload{Upload: u, store: s}, nil
 }
 

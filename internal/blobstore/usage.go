@@ -29,19 +29,23 @@ func (s *Store) Usage() Usage {
 	if s.IsHung() {
 		u.Alarm = "the disk that holds " + s.cfg.Dir + " is unresponsive, so this node cannot store blobs"
 	}
+
 	s.blobs.mu.RLock()
 	u.Blobs = len(s.blobs.entries)
 	u.Bytes = s.blobs.bytes
 	u.Hosted = len(s.blobs.hosted)
 	u.HostedBytes = s.blobs.hostedBytes
 	s.blobs.mu.RUnlock()
+
 	u.Partials, u.PartialBytes = s.partials.total()
 	u.Uploads, u.UploadBytes, _ = s.uploads.Total()
+
 	free, err := s.dir.Free()
 	if err != nil {
 		free = -1
 	}
 	u.FreeBytes = free
+
 	return u
 }
 

@@ -74,15 +74,18 @@ func (c *checker) newVerification(e *entry, l *piece.List, size int64) *verifica
 // loadList returns e's complete piece list from memory or the index, or nil if it is missing or does not match e.
 func (c *checker) loadList(e *entry) *piece.List {
 	e.mu.Lock()
-	l, size := e.list, e.metadata.Size
+	l := e.list
+	size := e.metadata.Size
 	e.mu.Unlock()
 	if l != nil {
 		return l
 	}
+
 	l, err := piece.UnmarshalList(c.index.Get(listBucket, e.digest.String()))
 	if err != nil || l.Digest() != e.digest || l.Size() != size || l.Known() != l.Count() {
 		return nil
 	}
+
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.list == nil {
@@ -144,26 +147,31 @@ func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	if v.hasher != nil {
 		return v.checkInOrder(ctx, f, i)
 	}
+
 	for {
 		v.mu.Lock()
 		if v.good.Has(i) {
 			v.mu.Unlock()
 			return nil
 		}
+
 		other := v.busy[i]
 		if other == nil {
 			break
 		}
 		v.mu.Unlock()
+
 		select {
 		case <-other:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
+
 	done := make(chan struct{})
 	v.busy[i] = done
 	v.mu.Unlock()
+
 	err := v.read(f, i, func(data []byte) error { return v.list.Check(i, data) })
 	v.finish(i, err == nil)
 	close(done)
@@ -179,12 +187,14 @@ func (v *verification) checkInOrder(ctx context.Context, f *os.File, i int) erro
 		case <-ctx.Done():
 			return ctx.Err()
 		}
+
 		err := v.hashNext(f)
 		<-v.hashing
 		if err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -197,6 +207,7 @@ func (v *verification) hashNext(f *os.File) error {
 		}
 		return &oci.MismatchError{Digest: v.list.Digest(), Piece: -1}
 	}
+
 	err := v.read(f, next, v.hasher.Piece)
 	if err == nil {
 		v.finish(next, true)
@@ -219,6 +230,7 @@ func (v *verification) read(f *os.File, i int, verify func([]byte) error) error 
 	if err == nil || errors.Is(err, os.ErrClosed) {
 		return err
 	}
+
 	v.checker.onCorrupt(v, i, cause)
 	if v.hasher != nil {
 		i = -1 // the corrupt piece cannot be identified without a list
@@ -236,9 +248,11 @@ func (v *verification) finish(i int, good bool) {
 	}
 	full := v.good.Full()
 	v.mu.Unlock()
+
 	if !full || !v.doneAt.CompareAndSwap(0, time.Now().UnixNano()) || v.hasher == nil {
 		return
 	}
+
 	v.checker.saveList(v.list)
 	v.entry.mu.Lock()
 	v.entry.list = v.list
@@ -280,6 +294,7 @@ func (b *pieceBuffers) get(n int64) (buf []byte, release func()) {
 		fresh := make([]byte, n)
 		pooled = &fresh
 	}
+
 	return (*pooled)[:n], func() {
 		b.pool.Put(pooled)
 		<-b.slots

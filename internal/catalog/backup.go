@@ -44,10 +44,12 @@ func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	var attachment []byte
 	if c.parts.Attachment != nil {
 		attachment = c.parts.Attachment()
 	}
+
 	_, err = r.machine.View().BackupOf(r.catalog, attachment).WriteTo(w)
 	return err
 }
@@ -81,10 +83,12 @@ func (c *Catalog) awaitCatchUp(ctx context.Context) (*replica, error) {
 	if r == nil {
 		return nil, fmt.Errorf("%w: this server has no catalog yet", ErrNoQuorum)
 	}
+
 	index, err := c.Index(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	// Allow time for a heartbeat, because a follower only receives the commit index with the leader's next message.
 	catchingUp, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.QuorumTimeout)
 	defer cancel()
@@ -98,15 +102,18 @@ func SetAside(dir string) error {
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
+
 	id, err := loadIdentity(dir)
 	if err != nil {
 		return err
 	}
+
 	catalog, view, err := readClosedReplica(dir, id)
 	if err != nil {
 		return fmt.Errorf("cannot back up the previous catalog: %w; "+
 			"to continue without a backup, move the directory %s elsewhere", err, dir)
 	}
+
 	if view.Written() {
 		err = writeSetAside(dir, catalog, view)
 	} else if id.Written { // nothing to back up; leave a marker in case the only replica was on a compromised server
@@ -115,6 +122,7 @@ func SetAside(dir string) error {
 	if err != nil {
 		return fmt.Errorf("cannot back up the previous catalog: %w", err)
 	}
+
 	if err := (identity{Raft: newName()}).save(dir, true); err != nil {
 		return err
 	}
@@ -166,6 +174,7 @@ func (c *Catalog) lastState(setAside bool) (state.View, error) {
 		}
 		return state.ReadSnapshot(bytes.NewReader(raw))
 	}
+
 	if c.local.failure().isDamage() {
 		in, err := inspect(c.cfg.Dir)
 		if err != nil {
@@ -173,10 +182,12 @@ func (c *Catalog) lastState(setAside bool) (state.View, error) {
 		}
 		return in.content().BackupOf(c.ID(), nil), nil
 	}
+
 	r := c.local.current()
 	if r == nil || r.isEmpty() {
 		return state.View{}, ErrNothingToRestore
 	}
+
 	machine := r.machine.Fork()
 	if err := applyLog(machine, r.store, math.MaxUint64); err != nil {
 		return state.View{}, err
@@ -189,6 +200,7 @@ func (c *Catalog) lastStateOf(ctx context.Context, node string, setAside bool) (
 	if node == c.cfg.Node {
 		return c.lastState(setAside)
 	}
+
 	client, err := c.members.client(node)
 	if err != nil {
 		return state.View{}, err
@@ -197,6 +209,7 @@ func (c *Catalog) lastStateOf(ctx context.Context, node string, setAside bool) (
 	if err != nil {
 		return state.View{}, err
 	}
+
 	var data bytes.Buffer
 	for {
 		part, err := stream.Recv()
@@ -221,6 +234,7 @@ func (s *server) LastState(p *catalogpb.LastStateRequest, stream catalogpb.Catal
 	if err != nil {
 		return wireError(err)
 	}
+
 	out := bufio.NewWriterSize(sender{stream}, 256<<10)
 	if _, err := view.WriteTo(out); err != nil {
 		return wireError(err)

@@ -30,6 +30,7 @@ func (c *Catalog) joinOrBootstrap(ctx context.Context) error {
 	if c.local.identity().Written && !c.isReplaced() {
 		return nil
 	}
+
 	best := bestCatalog(c.visibleCatalogs())
 	switch {
 	case best == "" && c.cfg.Server && c.mayBootstrap() == nil:
@@ -70,6 +71,7 @@ func (c *Catalog) visibleCatalogs() []catalogSummary {
 		written[reply.GetCatalog()] = written[reply.GetCatalog()] || reply.GetWritten()
 		replaced = append(replaced, reply.GetReplaced()...)
 	}
+
 	var all []catalogSummary
 	for id := range written {
 		all = append(all,
@@ -86,6 +88,7 @@ func bestCatalog(seen []catalogSummary) string {
 	if len(seen) == 0 {
 		return ""
 	}
+
 	return slices.MinFunc(seen, func(a, b catalogSummary) int {
 		return cmp.Or(
 			cmp.Compare(b2i(a.replaced), b2i(b.replaced)),
@@ -107,6 +110,7 @@ func (c *Catalog) hasConflictingCatalog() bool {
 // Raft's configuration. moveTo must be called within localReplica.change.
 func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 	defer c.updateLost(ctx)
+
 	isReplaced := c.isReplaced()
 	if old := c.local.detach(); old != nil {
 		closeErr := old.close(false)
@@ -119,9 +123,11 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 			return err
 		}
 	}
+
 	if err := c.local.reset(); err != nil {
 		return err
 	}
+
 	c.log.LogAttrs(ctx, slog.LevelInfo, "joining a catalog", slog.String("catalog", catalog))
 	return c.local.join(ctx, identity{Raft: newName(), Catalog: catalog})
 }
@@ -135,16 +141,19 @@ func (c *Catalog) mayBootstrap() error {
 	if c.parts.DiscoveryDone != nil && !c.parts.DiscoveryDone() {
 		return errors.New("this server is still looking for its farm")
 	}
+
 	others := c.members.liveServers()
 	if len(others)+1 < c.cfg.Expect {
 		return fmt.Errorf("%d of %d servers are online: start the others, or "+
 			"lower catalog.expect with `p2pctl join --expect` or the P2PD_CATALOG_EXPECT environment variable",
 			len(others)+1, c.cfg.Expect)
 	}
+
 	bootstrapsAlone := c.cfg.Expect <= 1
 	if founder := c.founder(); founder != c.cfg.Node && !bootstrapsAlone {
 		return fmt.Errorf("waiting for server %s to bootstrap the catalog", c.members.nameOf(founder))
 	}
+
 	replies := c.members.recentReplies()
 	for _, id := range others {
 		reply := replies[id]
@@ -159,6 +168,7 @@ func (c *Catalog) mayBootstrap() error {
 				c.members.nameOf(id))
 		}
 	}
+
 	return nil
 }
 
@@ -169,21 +179,25 @@ func (c *Catalog) founder() string { return slices.Min(append(c.members.liveServ
 // localReplica.change.
 func (c *Catalog) bootstrap(ctx context.Context, content state.View) error {
 	defer c.updateLost(ctx)
+
 	if err := c.local.preserve(ctx); err != nil {
 		return err
 	}
 	if err := c.local.reset(); err != nil {
 		return err
 	}
+
 	id := identity{Raft: newName(), Catalog: newCatalogID()}
 	if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
 		return fmt.Errorf("bootstrap catalog: %w", err)
 	}
+
 	// Save the identity last, so that a crash cannot leave the node as a member of a half-created catalog. The next
 	// call to localReplica.reset deletes any leftover snapshot.
 	if err := c.local.join(ctx, id); err != nil {
 		return fmt.Errorf("bootstrap catalog: %w", err)
 	}
+
 	c.log.LogAttrs(ctx, slog.LevelInfo, "catalog bootstrapped", slog.String("catalog", id.Catalog))
 	return nil
 }

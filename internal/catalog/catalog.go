@@ -67,6 +67,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, fmt.Errorf("open catalog: %w", err)
 	}
@@ -74,6 +75,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open catalog: %w", err)
 	}
+
 	if parts.Latency == nil {
 		parts.Latency = &latency.Meter{}
 	}
@@ -84,6 +86,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 		parts.Disk = unwatchedDisk{}
 	}
 	parts.clocks = &clocks{own: cfg.now, readings: map[string]clockReading{}}
+
 	ms := &members{cfg: cfg, parts: parts, replies: map[string]cachedReply{}}
 	l := newLocalReplica(cfg, parts, log, id, ms.confirm)
 	c := &Catalog{
@@ -93,7 +96,14 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 		metrics: newRequestMetrics(),
 		members: ms,
 		local:   l,
-		voters:  &voterManager{cfg: cfg, farm: parts.Farm, log: log, local: l, members: ms, due: make(chan struct{}, 1)},
+		voters: &voterManager{
+			cfg:     cfg,
+			farm:    parts.Farm,
+			log:     log,
+			local:   l,
+			members: ms,
+			due:     make(chan struct{}, 1),
+		},
 		outage:  openOutage(cfg.Dir),
 		pollNow: make(chan struct{}, 1),
 	}
@@ -101,6 +111,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	c.starting.Store(true)
 	c.hasSetAside = hasSetAside(cfg)
 	c.announceWritten(id) // must precede gossip, so that the first message has the catalog ID
+
 	return c, nil
 }
 
@@ -118,8 +129,10 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 	c.observer = observer
 	defer time.AfterFunc(startupGrace, func() { c.starting.Store(false) }).Stop()
+
 	c.local.resume(ctx)
 	<-c.local.changing
+
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return c.serveStreams(ctx) })
 	group.Go(func() error { return c.poll(ctx) })
@@ -131,6 +144,7 @@ func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 		group.Go(func() error { return c.announce(ctx) })
 	}
 	err := errors.Join(group.Wait(), c.Close())
+
 	c.local.changing <- struct{}{} // wait for any change in progress
 	if r := c.local.detach(); r != nil {
 		err = errors.Join(err, r.close(true)) // transfer leadership while the Raft streams are still open

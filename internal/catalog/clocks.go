@@ -39,6 +39,7 @@ func (c *clocks) record(node string, date time.Time) {
 func (c *clocks) isSkewed(servers []string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	var offsets []time.Duration
 	for node, r := range c.readings {
 		if !slices.Contains(servers, node) {
@@ -49,6 +50,7 @@ func (c *clocks) isSkewed(servers []string) bool {
 			offsets = append(offsets, offset)
 		}
 	}
+
 	slices.Sort(offsets)
 	majority := len(servers)/2 + 1
 	for i := 0; i+majority <= len(offsets); i++ {
@@ -56,6 +58,7 @@ func (c *clocks) isSkewed(servers []string) bool {
 			return true
 		}
 	}
+
 	return false
 }
 

@@ -104,6 +104,7 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("catalog %s is not set", name))
 		}
 	}
+
 	for name, d := range map[string]time.Duration{
 		"heartbeat":          c.Heartbeat,
 		"lease":              c.Lease,
@@ -121,10 +122,12 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("the catalog timing setting %q is %v, but must be at least 5ms", name, d))
 		}
 	}
+
 	if c.Lease > c.Heartbeat {
 		errs = append(errs, fmt.Errorf("catalog lease %v must not exceed the heartbeat timeout %v",
 			c.Lease, c.Heartbeat))
 	}
+
 	return errors.Join(errs...)
 }
 

@@ -36,14 +36,17 @@ const startupGrace = 5 * time.Second
 func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Grant, isLocal bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, grantTimeout)
 	defer cancel()
+
 	c.awaitStart(ctx)
 	if err := c.checkLost(); err != nil {
 		return g, false, err
 	}
+
 	if c.cfg.Server {
 		g, err = c.parts.Authorizer.Grant(ctx, c.cfg.Node, creds)
 		return g, true, err
 	}
+
 	err = c.atAnyServer(ctx,
 		func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
 			reply, err := client.Grant(ctx, &catalogpb.GrantRequest{Catalog: catalog, Credential: string(creds)})
@@ -77,6 +80,7 @@ func (s *server) Grant(ctx context.Context, p *catalogpb.GrantRequest) (*catalog
 	if err := s.catalog.checkLost(); err != nil {
 		return &catalogpb.GrantReply{Redirect: s.catalog.redirectOf(err)}, nil
 	}
+
 	var creds auth.Credential
 	if text := p.GetCredential(); text != "" {
 		var err error
@@ -84,11 +88,13 @@ func (s *server) Grant(ctx context.Context, p *catalogpb.GrantRequest) (*catalog
 			return nil, status.Error(codes.InvalidArgument, err.Error())
 		}
 	}
+
 	caller, _ := peerid.From(ctx)
 	g, err := s.catalog.parts.Authorizer.Grant(ctx, caller, creds)
 	if err != nil {
 		return nil, wireError(err)
 	}
+
 	raw, err := json.Marshal(g)
 	return &catalogpb.GrantReply{Grant: raw}, wireError(err)
 }

@@ -37,6 +37,7 @@ func (c *Catalog) supervise(ctx context.Context) error {
 			broken = r.store.broken
 			retryBackoff.Reset()
 		}
+
 		var err error
 		select {
 		case <-ctx.Done():
@@ -50,6 +51,7 @@ func (c *Catalog) supervise(ctx context.Context) error {
 			}
 			err = c.replaceFailed(ctx)
 		}
+
 		if err != nil && ctx.Err() == nil {
 			c.log.LogAttrs(ctx, slog.LevelError, "cannot repair the catalog replica", slog.Any("error", err))
 			_ = sleep.For(ctx, retryBackoff.NextBackOff())
@@ -68,14 +70,17 @@ func (c *Catalog) retryStart(ctx context.Context) {
 // replica is damaged or an operator has replaced the catalog. To avoid losing acknowledged writes, it first checks that
 // a quorum of other voters is up to date.
 func (c *Catalog) replaceFailed(ctx context.Context) error {
-	id, failed := c.local.identity(), c.local.failure()
+	id := c.local.identity()
+	failed := c.local.failure()
 	if failed == nil {
 		return nil
 	}
+
 	isReplaced := c.isReplaced()
 	if !failed.isDamage() && !isReplaced {
 		return nil
 	}
+
 	next := identity{Raft: newName(), Catalog: id.Catalog, Written: id.Written || failed.written}
 	if isReplaced || id.Catalog == "" || !next.Written {
 		next.Catalog = bestCatalog(c.visibleCatalogs())
@@ -83,13 +88,16 @@ func (c *Catalog) replaceFailed(ctx context.Context) error {
 	if !c.quorumCaughtUp(ctx, next) {
 		return nil
 	}
+
 	return c.local.change(ctx, func() error {
 		if c.local.failure() != failed { // superseded by a concurrent restore
 			return nil
 		}
+
 		if err := c.local.quarantineReplica(ctx); err != nil {
 			return err
 		}
+
 		// Save the new Raft name before join creates an empty log. If the replica restarted with its old name and an
 		// empty log, it could vote twice in one term.
 		if err := c.local.setIdentity(next); err != nil {
@@ -107,16 +115,19 @@ func (c *Catalog) quorumCaughtUp(ctx context.Context, id identity) bool {
 	if leader == nil || lacksContent {
 		return false
 	}
+
 	for began := time.Now(); time.Since(began) < c.cfg.Heartbeat; {
 		replies := c.probe(ctx, leader.GetServers())
 		delete(replies, c.cfg.Node)
 		if quorumHasApplied(leader, replies) {
 			return true
 		}
+
 		if sleep.For(ctx, c.cfg.Poll/2) != nil {
 			break
 		}
 	}
+
 	return false
 }
 
@@ -142,11 +153,13 @@ func quorumHasApplied(leader *catalogpb.HelloReply, replies map[string]*catalogp
 		if !s.GetVoter() {
 			continue
 		}
+
 		reply := replies[s.GetNode()]
 		hasApplied := reply.GetTerm() == leader.GetTerm() && reply.GetApplied() >= leader.GetLast()
 		voters++
 		complete += b2i(isReplicaHealthy(reply, s) && hasApplied)
 	}
+
 	return complete >= quorumOf(voters)
 }
 

@@ -81,6 +81,7 @@ func readIdentity(path string) (id identity, err error) {
 	if err := json.Unmarshal(raw, &id); err != nil {
 		return id, err
 	}
+
 	switch {
 	case id.Checksum == id.checksum():
 		return id, nil
@@ -89,6 +90,7 @@ func readIdentity(path string) (id identity, err error) {
 	case id.Raft == "":
 		return id, errors.New("the replica ID is missing")
 	}
+
 	strict := json.NewDecoder(bytes.NewReader(raw))
 	strict.DisallowUnknownFields() // without a checksum, an unknown key indicates corruption
 	return id, strict.Decode(&identity{})
@@ -101,6 +103,7 @@ func (id identity) save(dir string, sync bool) error {
 	if err != nil {
 		return err
 	}
+
 	path := filepath.Join(dir, identityFile)
 	if !sync {
 		return os.WriteFile(path, raw, 0o600)

@@ -28,10 +28,12 @@ func classify(path string, err error) error {
 	if err == nil {
 		return nil
 	}
+
 	errno, isErrno := errors.AsType[syscall.Errno](err)
 	if errno == syscall.ENOENT {
 		return fmt.Errorf("%s %w or missing", path, errDamaged)
 	}
+
 	isLaterFormat := errors.Is(err, oci.ErrUnsupported) || errors.Is(err, bolterrors.ErrVersionMismatch)
 	if isErrno || isLaterFormat || errors.Is(err, bolterrors.ErrTimeout) {
 		return fmt.Errorf("read %s: %w", path, err)
@@ -61,12 +63,14 @@ func inspect(dir string) (*inspection, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	in := &inspection{dir: dir, snapshots: snapshots, end: snapshots.last.index, stable: map[string][]byte{}}
 	path := filepath.Join(dir, logFile)
 	in.damage = classify(path, boltcheck.View(path, in.readLog))
 	if in.damage != nil && !errors.Is(in.damage, errDamaged) {
 		return nil, in.damage
 	}
+
 	if in.damage == nil {
 		in.damage = in.checkComplete()
 	}
@@ -80,6 +84,7 @@ func (in *inspection) readLog(tx *bolt.Tx) error {
 		in.stable[string(key)] = bytes.Clone(value)
 		return nil
 	})
+
 	bucket := tx.Bucket(logBucket)
 	var first, previous uint64
 	in.badEntries = boltcheck.Walk(bucket, func(key, value []byte) error {
@@ -90,6 +95,7 @@ func (in *inspection) readLog(tx *bolt.Tx) error {
 		if previous != 0 && index != previous+1 {
 			return fmt.Errorf("%w %d: missing", errBadEntry, previous+1)
 		}
+
 		first = cmp.Or(first, index)
 		previous = index
 		return nil
@@ -97,6 +103,7 @@ func (in *inspection) readLog(tx *bolt.Tx) error {
 	if bucket == nil {
 		return in.badEntries
 	}
+
 	entriesErr := in.readEntries(bucket, max(first, in.end+1))
 	return cmp.Or(stableErr, entriesErr, boltcheck.CheckMetaPages(tx.DB()))
 }
@@ -113,11 +120,13 @@ func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 		if in.badEntries == nil && index > last {
 			break
 		}
+
 		var entry *raft.Log
 		err := boltcheck.Guard(func() (err error) {
 			entry, err = decodeEntry(index, bucket.Get(indexKey(index)))
 			return err
 		})
+
 		gap++
 		if err == nil {
 			in.entries = append(in.entries, entry)
@@ -127,6 +136,7 @@ func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 			in.end = index
 		}
 	}
+
 	if lastErr == nil && in.end != max(last, in.snapshots.last.index) {
 		return errors.New("the last log entry is missing")
 	}
@@ -140,10 +150,12 @@ func lastIndexOf(bucket *bolt.Bucket) (last uint64, err error) {
 		cursor := bucket.Cursor()
 		key, value := cursor.Last()
 		last = keyIndex(key)
+
 		_, err := decodeEntry(last, value)
 		if key == nil || err == nil {
 			return nil
 		}
+
 		if previous, _ := cursor.Prev(); keyIndex(previous) == last-1 {
 			return nil
 		}
@@ -158,17 +170,20 @@ func (in *inspection) checkComplete() error {
 	if in.badEntries != nil && in.skipped() > 0 {
 		return classify(logPath, in.badEntries)
 	}
+
 	isNew := len(in.entries) == 0 && in.applied() == 0 && in.snapshots.damage == nil
 	lacksSnapshot := !in.snapshots.found && !isNew
 	if lacksSnapshot || in.skipped() > 0 || in.end < in.snapshots.newestIndex {
 		return cmp.Or(in.snapshots.damage, classify(filepath.Join(in.dir, snapshotDir), syscall.ENOENT))
 	}
+
 	if in.applied() > in.end {
 		return classify(logPath, fmt.Errorf("the log ends before entry %d, which was already applied", in.applied()))
 	}
 	if len(in.entries) > 0 && keyIndex(in.stable[termKey]) < in.lastTerm() {
 		return classify(logPath, errors.New("the stored Raft term is older than the term of the last log entry"))
 	}
+
 	return nil
 }
 
@@ -204,10 +219,12 @@ func (in *inspection) dropBadEntries(cfg Config) error {
 	if err := os.RemoveAll(temporary); err != nil {
 		return err
 	}
+
 	store, err := openLogStore(temporary, cfg)
 	if err != nil {
 		return err
 	}
+
 	err = store.StoreLogs(in.entries)
 	for key, value := range in.stable {
 		if err == nil {
@@ -217,6 +234,7 @@ func (in *inspection) dropBadEntries(cfg Config) error {
 	if err := errors.Join(err, store.Close()); err != nil {
 		return err
 	}
+
 	if err := os.Rename(temporary, path); err != nil {
 		return err
 	}

@@ -32,8 +32,10 @@ func (c *Catalog) Apply(ctx context.Context, creds auth.Credential, action Actio
 	if err := command.Check(); err != nil {
 		return Result{}, err
 	}
+
 	user := c.userOf(ctx, creds, action)
 	began := time.Now()
+
 	var result Result
 	var raw []byte
 	err := c.atLeader(ctx, func(ctx context.Context, r *replica) error {
@@ -46,15 +48,18 @@ func (c *Catalog) Apply(ctx context.Context, creds auth.Credential, action Actio
 		if raw == nil {
 			raw = command.Marshal()
 		}
+
 		reply, err := client.Apply(ctx, &catalogpb.ApplyRequest{Catalog: catalog, Command: raw, User: user})
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrUncertain, err)
 		}
+
 		if reply.GetRedirect() == nil {
 			result, err = state.UnmarshalResult(reply.GetResult())
 		}
 		return reply.GetRedirect(), err
 	})
+
 	c.metrics.observe(kindWrite, began, err)
 	return result, err
 }
@@ -76,6 +81,7 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 		c.pollServers()
 		return fmt.Errorf("%w: a majority of the voters is unreachable", ErrNoQuorum)
 	}
+
 	ctx, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
 		if c.hasTimedOut(ran, c.members.majorityRepliedAt(c.route(), c.local.current() != nil)) {
 			c.outage.begin()
@@ -84,6 +90,7 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 		return ran >= c.cfg.QuorumTimeout+c.cfg.Election
 	})
 	defer cancel()
+
 	return c.findLeader(ctx, local, remote)
 }
 
@@ -119,11 +126,13 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 		if err := c.checkLost(); err != nil {
 			return err
 		}
+
 		if r := c.local.current(); r != nil && r.isLeader() {
 			if err := local(ctx, r); !errors.Is(err, errNotLeader) {
 				return err
 			}
 		}
+
 		node := c.nextToCall(hint, failed)
 		hint = ""
 		if node == "" {
@@ -132,12 +141,14 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 			call, cancel := c.UntilReplaced(ctx, node)
 			redirect, err := c.callServer(call, node, remote)
 			cancel()
+
 			if err == nil && c.route().leader != node {
 				c.members.helloOne(ctx, node) // refresh the cached leader, as the old leader may be down
 			}
 			if !errors.Is(err, errNotLeader) {
 				return err
 			}
+
 			failed[node] = true
 			last = err
 			hint = redirect.GetLeader()
@@ -145,6 +156,7 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 				continue
 			}
 		}
+
 		if sleep.For(ctx, retryDelay) != nil {
 			return noQuorum(ctx, last)
 		}
@@ -189,6 +201,7 @@ func (c *Catalog) callServer(ctx context.Context, node string, remote remoteCall
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", errNotLeader, err)
 	}
+
 	redirect, err := remote(ctx, client, c.local.identity().Catalog)
 	name := c.members.nameOf(node)
 	switch {
@@ -203,6 +216,7 @@ func (c *Catalog) callServer(ctx context.Context, node string, remote remoteCall
 	case redirect.GetLeader() == "" && redirect.GetRefusal() != "":
 		return redirect, fmt.Errorf("%w: %s: %s", errNotLeader, name, redirect.GetRefusal())
 	}
+
 	return redirect, fmt.Errorf("%w: %s", errNotLeader, name)
 }
 
@@ -215,6 +229,7 @@ func (c *Catalog) redirectOf(err error) *catalogpb.Redirect {
 		Appended:    errors.Is(err, ErrUncertain),
 		TwoCatalogs: errors.Is(err, ErrTwoCatalogs),
 	}
+
 	if d.GetLeader() == c.cfg.Node {
 		d.Leader = ""
 	}
@@ -244,15 +259,18 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
 	}
+
 	command, err := state.UnmarshalCommand(p.GetCommand())
 	if err != nil {
 		return &catalogpb.ApplyReply{Result: Result{Err: err}.Marshal()}, nil
 	}
+
 	ctx = context.WithoutCancel(ctx) // record the write in the history even if the caller cancels
 	result, err := r.applyChecked(ctx, command, c.check)
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
 	}
+
 	caller, _ := peerid.From(ctx)
 	c.observeWrite(ctx, caller, p.GetUser(), command.Do, result)
 	return &catalogpb.ApplyReply{Result: result.Marshal()}, nil

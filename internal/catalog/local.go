@@ -89,11 +89,13 @@ func (l *localReplica) change(ctx context.Context, f func() error) error {
 		return errStopped
 	}
 	defer func() { <-l.changing }()
+
 	select {
 	case <-l.stopped:
 		return errStopped
 	default:
 	}
+
 	if err := l.cfg.DirGuard.Check(); err != nil {
 		return err
 	}
@@ -114,12 +116,15 @@ func (l *localReplica) resume(ctx context.Context) {
 	if !l.cfg.Server || !id.hasCatalog() || running != nil {
 		return
 	}
+
 	r, failed := l.start(ctx, id)
+
 	l.mu.Lock()
 	previous := l.failed
 	l.replica = r
 	l.failed = failed
 	l.mu.Unlock()
+
 	if failed != nil {
 		l.log.LogAttrs(ctx, slog.LevelError, "cannot start the catalog replica", slog.Any("error", failed.err))
 	} else if previous != nil {
@@ -133,10 +138,12 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 	if err := l.cfg.DirGuard.Check(); err != nil {
 		return nil, &failure{err: err}
 	}
+
 	in, err := inspect(l.cfg.Dir)
 	if err != nil {
 		return nil, &failure{err: err}
 	}
+
 	if id.damage != nil {
 		l.mu.Lock()
 		l.id.Catalog = in.catalog()
@@ -150,9 +157,11 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 			skipped: in.skipped(),
 		}
 	}
+
 	if err := l.dropCoveredDamage(ctx, in); err != nil {
 		return nil, &failure{err: err}
 	}
+
 	if err := l.cfg.DirGuard.Check(); err != nil {
 		return nil, &failure{err: err}
 	}
@@ -185,10 +194,12 @@ func (l *localReplica) restart(ctx context.Context, r *replica, cause error) err
 	if l.current() != r {
 		return nil
 	}
+
 	l.log.LogAttrs(ctx, slog.LevelWarn, "restarting the catalog replica", slog.Any("error", cause))
 	if errors.Is(cause, errDamaged) {
 		r.trySnapshot(ctx)
 	}
+
 	err := l.detach().close(false)
 	l.resume(ctx)
 	return err
@@ -203,9 +214,11 @@ func (l *localReplica) join(ctx context.Context, id identity) error {
 			return err
 		}
 	}
+
 	if err := l.setIdentity(id); err != nil {
 		return err
 	}
+
 	l.resume(ctx)
 	if failed := l.failure(); failed != nil {
 		return failed.err
@@ -230,12 +243,15 @@ func (l *localReplica) reset() error {
 	if r := l.detach(); r != nil {
 		err = r.close(false)
 	}
+
 	if saveErr := l.setIdentity(identity{Raft: newName()}); saveErr != nil {
 		return errors.Join(err, saveErr)
 	}
+
 	l.mu.Lock()
 	l.failed = nil
 	l.mu.Unlock()
+
 	if dirErr := l.cfg.DirGuard.Check(); dirErr != nil {
 		return errors.Join(err, dirErr)
 	}
@@ -250,6 +266,7 @@ func (l *localReplica) setIdentity(id identity) error {
 	if err := id.save(l.cfg.Dir, !l.cfg.NoSync); err != nil {
 		return err
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.id = id
@@ -261,11 +278,13 @@ func (l *localReplica) keepBackup(ctx context.Context, view state.View) error {
 	if !view.Written() {
 		return nil
 	}
+
 	catalog := l.identity().Catalog
 	path := replacedPath(l.cfg.Dir, catalog)
 	if err := writeBackup(path, view.BackupOf(catalog, nil)); err != nil {
 		return fmt.Errorf("cannot back up the catalog that is being replaced: %w", err)
 	}
+
 	l.log.LogAttrs(ctx, slog.LevelWarn, "an operator replaced the catalog; the previous catalog was backed up",
 		slog.String("file", path))
 	return nil
@@ -277,14 +296,17 @@ func (l *localReplica) preserve(ctx context.Context) error {
 	if r := l.current(); r != nil {
 		return l.keepBackup(ctx, r.machine.View())
 	}
+
 	if l.failure() == nil {
 		return nil
 	}
+
 	if in, err := inspect(l.cfg.Dir); err == nil {
 		if err := l.keepBackup(ctx, in.content()); err != nil {
 			return err
 		}
 	}
+
 	return l.quarantineReplica(ctx)
 }
 
@@ -300,16 +322,19 @@ func (l *localReplica) quarantine(ctx context.Context, paths []string) error {
 	if err := l.cfg.DirGuard.Check(); err != nil {
 		return err
 	}
+
 	quarantineDir, err := os.MkdirTemp(l.cfg.Dir, "damaged-"+time.Now().UTC().Format("20060102-150405-"))
 	if err != nil {
 		return err
 	}
+
 	for _, path := range paths {
 		if err := os.Rename(path, filepath.Join(quarantineDir, filepath.Base(path))); err != nil {
 			_ = os.Remove(quarantineDir) // succeeds only if the directory is empty
 			return err
 		}
 	}
+
 	l.log.LogAttrs(ctx, slog.LevelWarn, "moved damaged catalog files to a separate directory",
 		slog.String("directory", quarantineDir))
 	return errors.Join(atomicfile.SyncDir(quarantineDir), atomicfile.SyncDir(l.cfg.Dir))

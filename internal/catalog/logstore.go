@@ -69,6 +69,7 @@ func openLogStore(path string, cfg Config) (*logStore, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open raft log: %w", err)
 	}
+
 	err = db.Update(func(tx *bolt.Tx) error {
 		_, err := tx.CreateBucketIfNotExists(logBucket)
 		_, err2 := tx.CreateBucketIfNotExists(stableBucket)
@@ -77,6 +78,7 @@ func openLogStore(path string, cfg Config) (*logStore, error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open raft log: %w", err), db.Close())
 	}
+
 	return &logStore{
 		db:          db,
 		path:        path,
@@ -109,11 +111,13 @@ func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 	if err := classify(s.path, boltcheck.CheckSize(s.path)); errors.Is(err, errDamaged) {
 		return s.reportDamage(err)
 	}
+
 	tx, err := s.db.Begin(writable)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = tx.Rollback() }() // no-op after Commit
+
 	err = boltcheck.Guard(func() error {
 		if err := use(tx); err != nil || !writable {
 			return err
@@ -123,6 +127,7 @@ func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 	if errors.Is(err, boltcheck.ErrCorrupt) || errors.Is(err, errBadEntry) {
 		return s.reportDamage(classify(s.path, err))
 	}
+
 	return err
 }
 
@@ -192,6 +197,7 @@ func (s *logStore) GetLog(index uint64, l *raft.Log) error {
 		if raw == nil && !spans(bucket, index) {
 			return raft.ErrLogNotFound
 		}
+
 		entry, err := decodeEntry(index, raw)
 		if err == nil {
 			*l = *entry
@@ -224,6 +230,7 @@ func encodeEntry(l *raft.Log) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	checksum, err := proto.Marshal(&catalogpb.LogEntry{Checksum: new(entryChecksum(l.Index, rest))})
 	return append(checksum, rest...), err
 }
@@ -241,6 +248,7 @@ func decodeEntry(index uint64, raw []byte) (*raft.Log, error) {
 	if e.Checksum != nil && e.GetChecksum() != entryChecksum(index, raw[checksumFieldSize:]) {
 		return nil, fmt.Errorf("%w %d: checksum mismatch", errBadEntry, index)
 	}
+
 	return &raft.Log{
 		Index:      index,
 		Term:       e.GetTerm(),
@@ -263,6 +271,7 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 	if len(entries) == 0 {
 		return nil
 	}
+
 	if s.beforeWrite != nil {
 		done := s.disk.WatchDisk()
 		err := s.beforeWrite()
@@ -271,6 +280,7 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 			return s.recordWrite(err)
 		}
 	}
+
 	err := s.update(func(tx *bolt.Tx) error {
 		bucket := tx.Bucket(logBucket)
 		if last, _ := bucket.Cursor().Last(); last != nil && entries[0].Index > keyIndex(last)+1 {
@@ -279,6 +289,7 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 				return err
 			}
 		}
+
 		bucket.FillPercent = 0.9 // pack pages tightly, since writes are mostly appends
 		for _, l := range entries {
 			raw, err := encodeEntry(l)
@@ -289,11 +300,13 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 				return err
 			}
 		}
+
 		return nil
 	})
 	if err != nil {
 		return fmt.Errorf("cannot store Raft log entries starting at index %d: %w", entries[0].Index, err)
 	}
+
 	return nil
 }
 
@@ -330,20 +343,24 @@ func (s *logStore) deleteSome(low, high uint64) (more bool, err error) {
 		first := keyIndex(key)
 		key, _ = c.Last()
 		last := keyIndex(key)
+
 		from, to := max(low, first), min(high, last)
 		if last == 0 || from > to {
 			return nil
 		}
+
 		if more = to-from >= maxDeletes; more && high >= last {
 			from = to - maxDeletes + 1
 		} else if more {
 			to = from + maxDeletes - 1
 		}
+
 		for i := from; i <= to; i++ {
 			if err := tx.Bucket(logBucket).Delete(indexKey(i)); err != nil {
 				return err
 			}
 		}
+
 		return nil
 	})
 	return more, err

@@ -62,6 +62,7 @@ func (c *Catalog) isLost() bool {
 	if leader := c.members.recentReplies()[rt.leader]; leader != nil && leader.GetCatalog() == rt.catalog {
 		return leader.GetLost()
 	}
+
 	if !c.cfg.Server && len(c.visibleCatalogs()) == 0 {
 		return false // no server is reachable, which is an outage rather than data loss
 	}
@@ -71,6 +72,7 @@ func (c *Catalog) isLost() bool {
 	if c.ID() == "" && c.unreachableHolder() != "" {
 		return false // an unreachable server may still have the catalog, and bootstrapping waits for that server
 	}
+
 	return len(c.missingCatalogs()) > 0 || c.awaitsSetAside()
 }
 
@@ -123,12 +125,14 @@ func (c *Catalog) missingCatalogs() map[string]string {
 			missing[m.WrittenCatalog] = m.Label()
 		}
 	}
+
 	for _, replica := range c.replicaReplies() {
 		delete(missing, replica.GetCatalog())
 		for _, id := range replica.GetReplaced() {
 			delete(missing, id)
 		}
 	}
+
 	return missing
 }
 

@@ -42,12 +42,14 @@ type cachedReply struct {
 func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	var others []raft.Server
 	voters, agree := 0, 0
 	for _, s := range r.servers() {
 		if s.Suffrage != raft.Voter {
 			continue
 		}
+
 		voters++
 		if s.ID == raft.ServerID(r.name) {
 			agree++
@@ -55,12 +57,14 @@ func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 			others = append(others, s)
 		}
 	}
+
 	votes := make(chan bool, len(others))
 	for _, s := range others {
 		if agree > voters/2 || !r.spawn(func() { votes <- ms.confirmOne(ctx, r.catalog, s, term) }) {
 			break
 		}
 	}
+
 	for received := 0; agree <= voters/2 && received < len(others); received++ {
 		select {
 		case yes := <-votes:
@@ -69,6 +73,7 @@ func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 			return false
 		}
 	}
+
 	return agree > voters/2
 }
 
@@ -140,12 +145,14 @@ func (ms *members) helloAll(ctx context.Context, nodes []string) map[string]*cat
 		})
 	}
 	_ = group.Wait()
+
 	byNode := make(map[string]*catalogpb.HelloReply, len(nodes))
 	for _, reply := range replies {
 		if reply != nil {
 			byNode[reply.GetNode()] = reply
 		}
 	}
+
 	return byNode
 }
 
@@ -155,6 +162,7 @@ func (ms *members) helloOne(ctx context.Context, node string) *catalogpb.HelloRe
 	began := time.Now()
 	call, cancel := ms.parts.Latency.WithTimeout(ctx, ms.cfg.CallTimeout)
 	defer cancel()
+
 	var reply *catalogpb.HelloReply
 	client, err := ms.client(node)
 	if err == nil {
@@ -163,12 +171,15 @@ func (ms *members) helloOne(ctx context.Context, node string) *catalogpb.HelloRe
 	if ctx.Err() != nil { // cancellation does not indicate a server failure
 		return nil
 	}
+
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
+
 	if err != nil || reply.GetNode() != node {
 		delete(ms.replies, node)
 		return nil
 	}
+
 	ms.parts.Latency.Observe(time.Since(began))
 	if ms.cfg.Server && reply.GetTime() != 0 {
 		ms.parts.clocks.record(node, time.Unix(0, reply.GetTime()))
@@ -189,6 +200,7 @@ func (ms *members) repliedAt(node string) time.Time {
 func (ms *members) majorityRepliedAt(rt route, hasReplica bool) time.Time {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
+
 	var times []time.Time
 	for _, s := range rt.servers {
 		switch cached := ms.replies[s.GetNode()]; {
@@ -204,6 +216,7 @@ func (ms *members) majorityRepliedAt(rt route, hasReplica bool) time.Time {
 	if len(times) == 0 {
 		return time.Time{}
 	}
+
 	slices.SortFunc(times, time.Time.Compare)
 	return times[(len(times)-1)/2]
 }
@@ -226,6 +239,7 @@ func (ms *members) expireReplies() {
 		if ms.isUnchanged(node) {
 			continue
 		}
+
 		ms.mu.Lock()
 		if time.Since(ms.replies[node].at) > staleAfter*ms.cfg.Poll {
 			delete(ms.replies, node)

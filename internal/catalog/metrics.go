@@ -33,10 +33,12 @@ func newRequestMetrics() requestMetrics {
 			Help: "Number of catalog requests from this node that timed out waiting for a leader, by kind.",
 		}, []string{"kind"}),
 	}
+
 	for _, kind := range []string{kindWrite, kindRead} {
 		m.seconds.WithLabelValues(kind)
 		m.timeouts.WithLabelValues(kind)
 	}
+
 	return m
 }
 
@@ -70,10 +72,12 @@ func (m collector) Describe(ch chan<- *prometheus.Desc) {
 func (m collector) Collect(ch chan<- prometheus.Metric) {
 	m.catalog.metrics.seconds.Collect(ch)
 	m.catalog.metrics.timeouts.Collect(ch)
+
 	s := m.catalog.Status()
 	for _, g := range m.gauges(s) {
 		ch <- prometheus.MustNewConstMetric(g.desc(), prometheus.GaugeValue, float64(g.value))
 	}
+
 	for _, name := range stateNames() {
 		is := strings.HasPrefix(string(s.State), name)
 		ch <- prometheus.MustNewConstMetric(stateDesc(), prometheus.GaugeValue, float64(b2i(is)), name)

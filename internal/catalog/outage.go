@@ -56,11 +56,13 @@ func (o *outage) ongoing() bool {
 func (o *outage) update(rt route, majority time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	hasChanged := rt.leader != o.leader || rt.term != o.term
 	hasNewLeader := rt.leader != "" && hasChanged
 	if hasNewLeader || majority.After(o.since) {
 		o.since = time.Time{}
 	}
+
 	o.leader = rt.leader
 	o.term = rt.term
 	if rt.leader != "" {

@@ -72,6 +72,7 @@ func plan(servers []replicaStatus) configChange {
 		voters += b2i(s.voter)
 		responsive += b2i(s.voter && !s.unresponsive)
 	}
+
 	if responsive <= voters/2 {
 		return configChange{}
 	}
@@ -84,6 +85,7 @@ func choose(servers []replicaStatus) configChange {
 	staying := filter(voters, replicaStatus.stays)
 	working := filter(voters, replicaStatus.isHealthy)
 	spares := filter(servers, func(s replicaStatus) bool { return !s.voter && s.isHealthy() && s.caughtUp })
+
 	// Compute the target number of voters twice, first excluding and then including servers that are briefly
 	// unresponsive. Any number in that range is acceptable, so a short outage does not trigger a change.
 	fewest := votersFor(len(filter(servers, replicaStatus.isHealthy)))
@@ -101,9 +103,11 @@ func choose(servers []replicaStatus) configChange {
 			return demote.of(s)
 		}
 	}
+
 	if len(staying) < fewest && len(spares) > 0 {
 		return promote.of(best(staying, spares))
 	}
+
 	leaving := filter(voters, func(s replicaStatus) bool { return s.leaving })
 	if len(leaving) > 0 && len(working) > len(voters)/2 {
 		if leaving[0].self {
@@ -111,16 +115,20 @@ func choose(servers []replicaStatus) configChange {
 		}
 		return demote.of(leaving[0])
 	}
+
 	if len(working) < len(staying) { // postpone optional changes until all voters respond
 		return configChange{}
 	}
+
 	if len(staying) > most {
 		return demote.of(surplus(staying))
 	}
+
 	stable := filter(spares, func(s replicaStatus) bool { return s.stable })
 	if len(stable) > 0 && improvesSpread(staying, best(staying, stable).zone) {
 		return promote.of(best(staying, stable)) // a later change demotes the extra voter
 	}
+
 	return configChange{}
 }
 
@@ -158,7 +166,8 @@ func countZones(voters []replicaStatus) map[string]int {
 // improvesSpread reports whether moving one voter from the most represented zone to the given zone would improve the
 // balance.
 func improvesSpread(voters []replicaStatus, zone string) bool {
-	zones, most := countZones(voters), 0
+	zones := countZones(voters)
+	most := 0
 	for _, n := range zones {
 		most = max(most, n)
 	}

@@ -27,6 +27,7 @@ func (c *Catalog) poll(ctx context.Context) error {
 		}
 		c.members.helloAll(ctx, servers)
 		c.members.expireReplies() // expire after polling, so that replies can be refreshed first
+
 		err := c.chooseCatalog(ctx)
 		if errors.Is(err, dirguard.ErrReplaced) {
 			return err // The node must restart to read the new directory.
@@ -35,6 +36,7 @@ func (c *Catalog) poll(ctx context.Context) error {
 			c.log.LogAttrs(ctx, slog.LevelError, "cannot set up the catalog on this server",
 				slog.Any("error", err))
 		}
+
 		rt := c.route()
 		c.lastRoute.Store(&rt)
 		c.voters.wake()
@@ -69,6 +71,7 @@ func (c *Catalog) pollDelay(rt route, followed bool) time.Duration {
 	if c.cfg.Server || len(rt.servers) == 0 {
 		return pause
 	}
+
 	spread := delayPerMember * time.Duration(len(c.parts.Farm.Members()))
 	return max(pause, spread/2+rand.N(spread+1))
 }
@@ -103,16 +106,19 @@ func (c *Catalog) hasLeader(rt route) bool { return rt.leader == c.cfg.Node || c
 func (c *Catalog) maintain(ctx context.Context) error {
 	tick := time.NewTicker(c.cfg.Poll / 2)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-tick.C:
 		}
+
 		if r := c.local.current(); r != nil {
 			r.setSlowHeartbeats(c.canSlowHeartbeats(r))
 			r.saveApplied()
 		}
+
 		c.updateOutage()
 		c.outage.save(c.cfg.DirGuard)
 		c.voters.recordLeader()

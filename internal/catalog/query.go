@@ -27,32 +27,39 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 	if err := c.checkLost(); err != nil {
 		return nil, err
 	}
+
 	q.NoClient = auth.CallerOf(ctx).Arrived.IsZero()
 	own := c.local.current()
 	mayUseOwn := stale && own != nil && !own.isEmpty()
 	if mayUseOwn && !c.isBehind(own) {
 		return own.machine.View().Query(q)
 	}
+
 	began := time.Now()
 	var result *catalogpb.QueryResult
 	local := func(ctx context.Context, r *replica) (err error) {
 		result, err = c.queryAsLeader(ctx, r, q)
 		return err
 	}
+
 	remote := func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
 		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.CallTimeout)
 		defer cancel()
+
 		call := client.Query
 		if isSettingsQuery(q) {
 			call = client.QuerySettings
 		}
+
 		reply, err := call(ctx, &catalogpb.QueryRequest{Catalog: catalog, Stale: stale, Query: q})
 		if err != nil {
 			return nil, fmt.Errorf("%w: %w", errNotLeader, err) // reads are safe to retry
 		}
+
 		result = reply.GetResult()
 		return reply.GetRedirect(), nil
 	}
+
 	var err error
 	if stale {
 		err = c.atAnyServer(ctx, remote)
@@ -62,6 +69,7 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 	if mayUseOwn && err != nil {
 		return own.machine.View().Query(q)
 	}
+
 	c.metrics.observe(kindRead, began, err)
 	return result, err
 }
@@ -78,11 +86,13 @@ func (c *Catalog) isBehind(r *replica) bool {
 	if leader, _ := r.leader(); leader == "" {
 		has = r.progress()
 	}
+
 	for _, reply := range c.members.recentReplies() {
 		if reply.GetCatalog() == r.catalog && reply.GetApplied() > has {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -94,6 +104,7 @@ func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 	if r == nil || c.lost.Load() || !c.outage.ongoing() || c.route().leader != "" || c.isBehind(r) {
 		return false
 	}
+
 	view := r.machine.View()
 	for i := view.Index() + 1; i <= r.raft.LastIndex(); i++ { // unapplied entries may already be committed
 		var entry raft.Log
@@ -101,6 +112,7 @@ func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 			return false
 		}
 	}
+
 	return view.Index() > 0 && len(view.Setting(key)) == 0
 }
 
@@ -109,12 +121,14 @@ func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 // responds.
 func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	c.awaitVoters(ctx)
+
 	last := errors.New("no server can be reached")
 	for _, node := range c.serversByProgress(c.route()) {
 		isKnownUnresponsive := c.outage.ongoing() && c.members.repliedAt(node).IsZero()
 		if node == c.cfg.Node || isKnownUnresponsive {
 			continue
 		}
+
 		call, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
 			return c.hasTimedOut(ran, c.members.repliedAt(node))
 		})
@@ -124,6 +138,7 @@ func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 			return last
 		}
 	}
+
 	return noQuorum(ctx, last)
 }
 
@@ -148,10 +163,12 @@ func (c *Catalog) queryAsLeader(ctx context.Context, r *replica, q *catalogpb.Qu
 	if q.GetKind() == catalogpb.Query_KIND_HOLDS_ALL && c.hasConflictingCatalog() {
 		return nil, ErrTwoCatalogs
 	}
+
 	view, err := r.read(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	result, err := view.Query(q)
 	c.observeRead(q, result)
 	return result, err
@@ -201,6 +218,7 @@ func (s *server) query(ctx context.Context, p *catalogpb.QueryRequest) *catalogp
 	if err != nil {
 		return &catalogpb.QueryReply{Redirect: s.catalog.redirectOf(err)}
 	}
+
 	return &catalogpb.QueryReply{Result: result}
 }
 

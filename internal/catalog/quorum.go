@@ -26,6 +26,7 @@ func (c *Catalog) Ready() error {
 	if err := c.checkLost(); err != nil {
 		return err
 	}
+
 	if err := c.readiness.Load(); err != nil {
 		return *err
 	}
@@ -50,19 +51,23 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	if failed := c.local.failure(); failed != nil {
 		return fmt.Errorf("%s: %w", Failed.description(), failed.err)
 	}
+
 	r := c.local.current()
 	if r == nil || r.isEmpty() {
 		return fmt.Errorf("%s: %s", WaitingForCatalog.description(), c.waitingFor())
 	}
+
 	leader, _ := r.leader()
 	if leader == "" {
 		return ErrNoQuorum
 	}
+
 	servers := r.wireServers()
 	replies := c.probe(ctx, servers)
 	if replies[leader].GetLeader() != leader {
 		return ErrNoQuorum
 	}
+
 	own := replies[c.cfg.Node]
 	isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return hostsReplica(own, s) })
 	if !isListed || own.GetLast() < replies[leader].GetCommit() {
@@ -78,8 +83,10 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 		if !isReplicaHealthy(reply, s) {
 			continue
 		}
+
 		working++
 		workingVoters += b2i(s.GetVoter())
+
 		// Wait until all voters have the latest configuration. A voter with an older configuration would not vote for a
 		// newly promoted server.
 		isInSync := reply.GetLeader() == leader && configurationOf(reply.GetServers()) == configurationOf(servers)
@@ -87,6 +94,7 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 			return errors.New("a change of catalog voters is in progress")
 		}
 	}
+
 	spare := workingVoters - quorumOf(voters)
 	switch {
 	case spare < 0:
@@ -97,6 +105,7 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	case workingVoters < min(working, 3): // a second server has joined but is not a voter yet
 		return errors.New("this server is not a catalog voter yet")
 	}
+
 	return nil
 }
 
@@ -107,12 +116,14 @@ func (c *Catalog) CanLose(id string) error {
 	if !slices.Contains(nodesOf(servers), id) {
 		return nil
 	}
+
 	voters := slices.DeleteFunc(slices.Clone(servers), func(s *catalogpb.Server) bool { return !s.GetVoter() })
 	replies := c.probe(doneContext{c.local.stopped}, voters)
 	left := 0
 	for _, s := range voters {
 		left += b2i(s.GetNode() != id && isReplicaHealthy(replies[s.GetNode()], s))
 	}
+
 	if need := quorumOf(len(voters)); left < need {
 		return fmt.Errorf(
 			"%d of its %d voters must be healthy, but only %d would remain; start or add a server first",

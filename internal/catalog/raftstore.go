@@ -30,6 +30,7 @@ func (s retryingStable) SetUint64(key []byte, value uint64) error {
 		if err == nil {
 			return nil
 		}
+
 		s.log.LogAttrs(context.Background(), slog.LevelError, "cannot write the catalog's Raft term to disk",
 			slog.Any("error", err))
 		select {

@@ -74,6 +74,7 @@ func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm
 		clocks:  parts.clocks,
 	}
 	r.ctx, r.cancel = context.WithCancel(doneContext{r.layer.closed})
+
 	if err := r.start(); err != nil {
 		return nil, errors.Join(fmt.Errorf("start replica: %w", err), r.close(false))
 	}
@@ -84,6 +85,7 @@ func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm
 // voter starts an election immediately. After an error the caller must call close.
 func (r *replica) start() error {
 	log := newRaftLog(r.log)
+
 	var err error
 	if r.store, err = openLogStore(filepath.Join(r.cfg.Dir, logFile), r.cfg); err != nil {
 		return err
@@ -92,10 +94,12 @@ func (r *replica) start() error {
 	if err := r.store.Set(catalogKey, []byte(r.catalog)); err != nil {
 		return err
 	}
+
 	snapshots, err := openSnapshots(r.cfg.Dir, r.log)
 	if err != nil {
 		return err
 	}
+
 	r.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Logger:  log,
 		Stream:  r.layer,
@@ -105,6 +109,7 @@ func (r *replica) start() error {
 		// forever and prevent the leader from stepping down or shutting down. New entries are still sent in batches.
 		MaxRPCsInFlight: 1,
 	})
+
 	trimming := newTrimmingTransport(r.transport, r.store)
 	stable := retryingStable{r.store, r.layer.closed, r.log}
 	entries := guardedLog{r.store, &r.started}
@@ -112,11 +117,14 @@ func (r *replica) start() error {
 	if err != nil {
 		return err
 	}
+
 	r.started.Store(true)
 	r.spawn(func() { trimming.serve(r.ctx, r.raft) })
+
 	if err := r.applyCommitted(); err != nil {
 		return err
 	}
+
 	r.electIfSoleVoter()
 	return nil
 }
@@ -138,6 +146,7 @@ func applyLog(machine *state.Machine, log *logStore, limit uint64) error {
 	if err := errors.Join(firstErr, lastErr); err != nil {
 		return err
 	}
+
 	var entries []*raft.Log
 	for i := max(first, machine.View().Index()+1); i <= min(last, limit); i++ {
 		entry := &raft.Log{}
@@ -148,6 +157,7 @@ func applyLog(machine *state.Machine, log *logStore, limit uint64) error {
 			entries = append(entries, entry)
 		}
 	}
+
 	if len(entries) > 0 {
 		machine.ApplyBatch(entries)
 	}
@@ -205,10 +215,12 @@ func (r *replica) electIfSoleVoter() {
 	if servers := r.servers(); len(servers) != 1 || servers[0].ID != raft.ServerID(r.name) {
 		return
 	}
+
 	conf := r.raft.ReloadableConfig()
 	longer := conf
 	longer.HeartbeatTimeout++
 	longer.ElectionTimeout++
+
 	// Trigger an election by raising the timeout and then restoring it: raft checks for a leader whenever the timeout
 	// is shortened. Both configurations are valid, so errors can be ignored.
 	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
@@ -238,14 +250,17 @@ func (r *replica) config() *raft.Config {
 	conf.SnapshotInterval = r.cfg.SnapshotInterval
 	conf.SnapshotThreshold = r.cfg.SnapshotThreshold
 	conf.TrailingLogs = r.cfg.TrailingLogs
+
 	// CommitTimeout is how long an idle leader waits before notifying followers of a commit. A long delay is acceptable
 	// because the leader serves reads.
 	conf.CommitTimeout = r.cfg.Heartbeat / 2
+
 	conf.MaxAppendEntries = 256
 	conf.BatchApplyCh = true
 	conf.ShutdownOnRemove = false // shutdown is handled by replica.close
 	conf.NoLegacyTelemetry = true
 	conf.Logger = newRaftLog(r.log)
+
 	return conf
 }
 
@@ -259,8 +274,10 @@ func (r *replica) close(transferFirst bool) error {
 		}
 		stopped = r.raft.Shutdown()
 	}
+
 	r.cancel()
 	_ = r.layer.Close()
+
 	var err error
 	if stopped != nil {
 		err = stopped.Error()
@@ -268,10 +285,12 @@ func (r *replica) close(transferFirst bool) error {
 	if r.transport != nil {
 		err = errors.Join(err, r.transport.Close())
 	}
+
 	r.mu.Lock()
 	r.closed = true
 	r.mu.Unlock()
 	r.waiting.Wait()
+
 	if r.store != nil {
 		err = errors.Join(err, r.store.Close())
 	}
@@ -327,6 +346,7 @@ func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, 
 	if !r.isLeader() || r.hasClockSkew() {
 		return Result{}, errNotLeader
 	}
+
 	r.appending.RLock()
 	if rejection := check(r.machine.View(), c.Do); rejection != nil {
 		r.appending.RUnlock()
@@ -334,6 +354,7 @@ func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, 
 	}
 	future := r.raft.Apply(c.Marshal(), r.cfg.CallTimeout)
 	r.appending.RUnlock()
+
 	err, waited := r.await(ctx, future)
 	switch {
 	case !waited:
@@ -361,6 +382,7 @@ func (r *replica) await(ctx context.Context, f raft.Future) (err error, waited b
 	if !r.spawn(func() { done <- futureError(r.ctx, f) }) {
 		return raft.ErrRaftShutdown, true
 	}
+
 	select {
 	case err := <-done:
 		return err, true
@@ -394,13 +416,16 @@ func (r *replica) readIndex(ctx context.Context) (uint64, error) {
 func (r *replica) confirmLeadership() (uint64, error) {
 	ctx, cancel := r.latency.WithTimeout(r.ctx, r.cfg.CallTimeout)
 	defer cancel()
+
 	if !r.isLeader() {
 		return 0, errNotLeader
 	}
+
 	term := r.raft.CurrentTerm()
 	if err := r.commitOwnTerm(ctx, term); err != nil {
 		return 0, err
 	}
+
 	index := r.raft.CommitIndex()
 	if !r.confirm(ctx, r, term) || !r.isLeader() || r.raft.CurrentTerm() != term {
 		return 0, errNotLeader
@@ -431,6 +456,7 @@ func (r *replica) awaitIndex(ctx context.Context, index uint64) error {
 		if err := r.machine.Health(); err != nil {
 			return err
 		}
+
 		select {
 		case <-time.After(step):
 		case <-ctx.Done():
@@ -439,6 +465,7 @@ func (r *replica) awaitIndex(ctx context.Context, index uint64) error {
 			return fmt.Errorf("%w: the replica is closed", ErrNoQuorum)
 		}
 	}
+
 	return nil
 }
 
@@ -451,6 +478,7 @@ func (r *replica) hasApplied(index uint64) bool {
 	if r.raft.AppliedIndex() < index {
 		return false
 	}
+
 	for i := index; i > r.machine.View().Index(); i-- {
 		var entry raft.Log
 		if err := r.store.GetLog(i, &entry); err != nil {
@@ -461,6 +489,7 @@ func (r *replica) hasApplied(index uint64) bool {
 			return i <= r.machine.View().Index()
 		}
 	}
+
 	for old := r.applied.Load(); old < index && !r.applied.CompareAndSwap(old, index); old = r.applied.Load() {
 	}
 	return true
@@ -491,9 +520,11 @@ func (b *barrier) wait(ctx context.Context, spawn func(func()) bool, fetch func(
 	start := !b.running
 	b.running = true
 	b.mu.Unlock()
+
 	if start && !spawn(func() { b.drain(fetch) }) {
 		b.drain(func() (uint64, error) { return 0, fmt.Errorf("%w: the replica is closed", ErrNoQuorum) })
 	}
+
 	select {
 	case <-mine.done:
 		return mine.index, mine.err
@@ -513,6 +544,7 @@ func (b *barrier) drain(fetch func() (uint64, error)) {
 		if r == nil {
 			return
 		}
+
 		r.index, r.err = fetch()
 		close(r.done)
 	}

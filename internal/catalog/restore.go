@@ -59,11 +59,13 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 	if !c.cfg.Server {
 		return Restored{}, errAgent
 	}
+
 	replies := c.members.helloAll(ctx, c.serversToPoll(true))
 	replies[c.cfg.Node] = c.hello()
 	if name := c.unreachableHolder(); name != "" && !o.Force {
 		return Restored{}, fmt.Errorf("server %s %w", name, ErrHolderUnreachable)
 	}
+
 	replaced := slices.Collect(maps.Keys(c.missingCatalogs()))
 	for node, reply := range replies {
 		if reply.GetLeader() == node && reply.GetWritten() && !o.Force && c.hasQuorum(ctx, reply) {
@@ -77,11 +79,13 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 	if err != nil {
 		return Restored{}, fmt.Errorf("restore catalog: %w", err)
 	}
+
 	if attachment := from.Content.Attachment(); len(attachment) > 0 && c.parts.RestoreAttachment != nil {
 		if err := c.parts.RestoreAttachment(attachment); err != nil {
 			return Restored{}, fmt.Errorf("restore catalog: %w", err)
 		}
 	}
+
 	content := from.Content.Replacing(replaced, o.Settings...)
 	if err := ctx.Err(); err != nil { // the poll above may have been interrupted
 		return Restored{}, err
@@ -89,11 +93,13 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 	if err := c.local.change(ctx, func() error { return c.bootstrap(ctx, content) }); err != nil {
 		return Restored{}, fmt.Errorf("restore catalog: %w", err)
 	}
+
 	for c.route().leader == "" {
 		if err := sleep.For(ctx, retryDelay); err != nil {
 			return Restored{}, err
 		}
 	}
+
 	c.pollServers()
 	return from, nil
 }
@@ -123,26 +129,31 @@ func (c *Catalog) contentFor(
 		content, err := state.ReadSnapshot(o.Backup)
 		return Restored{Source: "the backup", Content: content}, err
 	}
+
 	for node, reply := range replies {
 		if reply.GetProblem() != "" && reply.GetLast() == 0 && !o.Force {
 			return Restored{}, fmt.Errorf("server %s %w", c.members.nameOf(node), ErrUnreadableReplica)
 		}
 	}
+
 	newest := newestReplica(bestCatalog(c.visibleCatalogs()), replies)
 	if o.SetAside || !newest.GetWritten() {
 		from, err := c.newestSetAside(ctx, slices.Sorted(maps.Keys(replies)))
 		if o.SetAside || !errors.Is(err, ErrNothingToRestore) {
 			return from, err
 		}
+
 		// There is no user data to recover, so a restore is useful only to regain a lost quorum.
 		if newest == nil || c.hasQuorum(ctx, newest) {
 			return Restored{}, ErrNothingToRestore
 		}
 	}
+
 	content, err := c.lastStateOf(ctx, newest.GetNode(), false)
 	from := Restored{Source: "the replica of server " + c.members.nameOf(newest.GetNode()), Content: content}
 	if isSalvageable(newest) {
-		from.Damage, from.Skipped = newest.GetProblem(), newest.GetSkipped()
+		from.Damage = newest.GetProblem()
+		from.Skipped = newest.GetSkipped()
 	}
 	return from, err
 }
@@ -161,6 +172,7 @@ func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *ca
 		if reply.GetCatalog() != catalog || reply.GetApplied() == 0 {
 			continue
 		}
+
 		// Compare terms first, as Raft elections do: a former leader may have a long log that was never committed.
 		order := cmp.Or(cmp.Compare(reply.GetLastTerm(), newest.GetLastTerm()),
 			cmp.Compare(reply.GetLast(), newest.GetLast()))
@@ -168,6 +180,7 @@ func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *ca
 			newest = reply
 		}
 	}
+
 	for _, reply := range replies {
 		isWanted := catalog == "" || reply.GetCatalog() == catalog
 		hasMore := reply.GetLast()-reply.GetSkipped() > newest.GetLast()-newest.GetSkipped()
@@ -175,6 +188,7 @@ func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *ca
 			newest = reply
 		}
 	}
+
 	return newest
 }
 
@@ -189,11 +203,13 @@ func (c *Catalog) newestSetAside(ctx context.Context, servers []string) (Restore
 		if err != nil {
 			return Restored{}, fmt.Errorf("call server %s: %w", c.members.nameOf(node), err)
 		}
+
 		if newest.Source == "" || content.Time().After(newest.Content.Time()) {
 			newest.Source = "the catalog that server " + c.members.nameOf(node) + " has set aside"
 			newest.Content = content
 		}
 	}
+
 	if newest.Source == "" {
 		return Restored{}, ErrNothingToRestore
 	}

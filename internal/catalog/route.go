@@ -22,25 +22,32 @@ func (c *Catalog) route() route {
 	if catalog == "" {
 		return route{}
 	}
+
 	best := route{catalog: catalog}
 	if r := c.local.current(); r != nil {
 		best.leader, _ = r.leader()
-		best.servers, best.term = r.wireServers(), r.raft.CurrentTerm()
+		best.servers = r.wireServers()
+		best.term = r.raft.CurrentTerm()
 	}
+
 	trustsOwnReplica := best.leader != "" && len(best.servers) > 0
 	for node, reply := range c.members.recentReplies() {
 		if reply.GetCatalog() != catalog || reply.GetTerm() < best.term || len(reply.GetServers()) == 0 {
 			continue
 		}
+
 		isFromLeader := reply.GetLeader() == node && !trustsOwnReplica
 		if reply.GetTerm() > best.term || best.leader == "" || isFromLeader {
 			best = route{catalog, reply.GetLeader(), reply.GetServers(), reply.GetTerm()}
 		}
 	}
+
 	last := c.lastRoute.Load()
 	if len(best.servers) == 0 && last != nil && last.catalog == catalog {
-		best.servers, best.term = last.servers, max(best.term, last.term)
+		best.servers = last.servers
+		best.term = max(best.term, last.term)
 	}
+
 	return best
 }
 
@@ -66,11 +73,13 @@ func (c *Catalog) serversByProgress(rt route) []string {
 	if rt.leader != "" && !slices.Contains(nodes, rt.leader) {
 		nodes = append(nodes, rt.leader)
 	}
+
 	replies := c.members.recentReplies()
 	leads := func(node string) int { return b2i(node == rt.leader && replies[node] != nil) }
 	slices.SortStableFunc(nodes, func(a, b string) int {
 		return cmp.Or(cmp.Compare(leads(b), leads(a)), cmp.Compare(replies[b].GetApplied(), replies[a].GetApplied()))
 	})
+
 	return nodes
 }
 

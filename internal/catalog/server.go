@@ -38,26 +38,38 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 	if r == nil || r.isEmpty() {
 		reply.Founder = c.founder()
 	}
+
 	if failed := c.local.failure(); failed != nil {
-		reply.Raft, reply.Problem = id.Raft, strings.ToValidUTF8(failed.err.Error(), "?")
+		reply.Raft = id.Raft
+		reply.Problem = strings.ToValidUTF8(failed.err.Error(), "?")
 		reply.Written = failed.written
 		reply.Skipped = failed.skipped
 		reply.LastTerm = failed.last.term
 		reply.Last = failed.last.index
 		return reply
 	}
+
 	if r == nil {
 		return reply
 	}
+
 	view := r.machine.View()
-	reply.Raft, reply.Servers, reply.Problem = r.name, r.wireServers(), r.store.problem()
+	reply.Raft = r.name
+	reply.Servers = r.wireServers()
+	reply.Problem = r.store.problem()
 	reply.Leader, _ = r.leader()
-	reply.Written, reply.Replaced = view.Written(), view.Replaced()
-	reply.Term, reply.Commit, reply.Last = r.raft.CurrentTerm(), r.raft.CommitIndex(), r.raft.LastIndex()
-	reply.Applied, reply.LastTerm = r.progress(), reply.GetTerm() // every leader appends an entry when its term starts
+	reply.Written = view.Written()
+	reply.Replaced = view.Replaced()
+
+	reply.Term = r.raft.CurrentTerm()
+	reply.Commit = r.raft.CommitIndex()
+	reply.Last = r.raft.LastIndex()
+	reply.Applied = r.progress()
+	reply.LastTerm = reply.GetTerm() // every leader appends an entry when its term starts
 	if reply.GetLeader() == "" {
 		reply.LastTerm = r.lastTerm()
 	}
+
 	if r.isLeader() { // only the leader polls all servers
 		replies := c.members.recentReplies()
 		for _, s := range reply.GetServers() {
@@ -65,6 +77,7 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 			s.Problem = replies[s.GetNode()].GetProblem()
 		}
 	}
+
 	return reply
 }
 

@@ -39,6 +39,7 @@ func (s snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error
 	if err != nil {
 		return nil, nil, classify(path, err)
 	}
+
 	info, err := os.Stat(filepath.Join(path, "state.bin"))
 	if err == nil && !isConsistent(meta, id, info.Size()) {
 		err = errors.New("meta.json is inconsistent")
@@ -47,6 +48,7 @@ func (s snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error
 		_ = content.Close()
 		return nil, nil, classify(path, err)
 	}
+
 	return meta, content, nil
 }
 
@@ -59,6 +61,7 @@ func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
 	if meta.Version != raft.SnapshotVersionMax || meta.ConfigurationIndex > meta.Index {
 		return false
 	}
+
 	for _, server := range meta.Configuration.Servers {
 		name, _ := parseReplicaAddress(server.Address)
 		suffrage := raft.Nonvoter
@@ -69,6 +72,7 @@ func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
 			return false
 		}
 	}
+
 	return len(meta.Configuration.Servers) > 0
 }
 
@@ -136,16 +140,19 @@ func readSnapshots(dir string) (snapshotFiles, error) {
 	if err != nil {
 		return files, err
 	}
+
 	entries, err := os.ReadDir(store.dir)
 	if err != nil {
 		return files, err
 	}
+
 	for _, entry := range entries {
 		id := entry.Name()
 		last := positionOf(id)
 		if last.index == 0 || strings.HasSuffix(id, ".tmp") { // incomplete snapshot
 			continue
 		}
+
 		files.newestIndex = max(files.newestIndex, last.index)
 		machine, err := store.load(id)
 		switch {
@@ -160,6 +167,7 @@ func readSnapshots(dir string) (snapshotFiles, error) {
 			files.last = last
 		}
 	}
+
 	return files, nil
 }
 
@@ -178,10 +186,12 @@ func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
 	if err := cfg.DirGuard.Check(); err != nil {
 		return err
 	}
+
 	store, err := openSnapshots(cfg.Dir, slog.New(slog.DiscardHandler))
 	if err != nil {
 		return err
 	}
+
 	address := replicaAddress(id.Raft, cfg.Node)
 	_, transport := raft.NewInmemTransport(address) // used only to encode the address
 	alone := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id.Raft), Address: address}}}
@@ -189,5 +199,6 @@ func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
 	if err != nil {
 		return err
 	}
+
 	return content.Persist(sink)
 }

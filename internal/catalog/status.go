@@ -58,10 +58,12 @@ type Status struct {
 // NoQuorumWarning returns a message that explains the effects of losing quorum and how to recover. staleTags indicates
 // whether hosted tags still resolve.
 func (s Status) NoQuorumWarning(staleTags bool) string {
-	effect, todo := "all pushes fail, and hosted images cannot be pulled by tag", "see"
+	effect := "all pushes fail, and hosted images cannot be pulled by tag"
+	todo := "see"
 	if staleTags {
 		effect = "pushes fail, and hosted tags may be out of date"
 	}
+
 	var missing []string
 	for _, v := range s.Voters {
 		if !v.Alive {
@@ -71,6 +73,7 @@ func (s Status) NoQuorumWarning(staleTags bool) string {
 	if len(missing) > 0 {
 		todo = "start p2pd on " + strings.Join(missing, ", ") + ", or see"
 	}
+
 	return fmt.Sprintf("%s: %s (hosted.stale_tag_ttl); %s p2pctl catalog", NoQuorum.description(), effect, todo)
 }
 
@@ -86,9 +89,11 @@ type VoterStatus struct {
 
 // Status returns the catalog's status from cached state. It makes no RPCs and does not block.
 func (c *Catalog) Status() Status {
-	r, rt := c.local.current(), c.route()
+	r := c.local.current()
+	rt := c.route()
 	replies := c.members.recentReplies()
 	replies[c.cfg.Node] = c.hello()
+
 	s := Status{
 		State:   c.state(r, rt),
 		Catalog: rt.catalog,
@@ -100,6 +105,7 @@ func (c *Catalog) Status() Status {
 	if leader := replies[rt.leader]; leader.GetCatalog() == rt.catalog {
 		s.Commit = max(s.Commit, leader.GetCommit())
 	}
+
 	working := 0
 	for _, server := range rt.servers {
 		if server.GetVoter() {
@@ -109,10 +115,13 @@ func (c *Catalog) Status() Status {
 		}
 	}
 	s.FailureTolerance = max(0, working-quorumOf(len(s.Voters)))
+
 	s.Problem = c.problem(r, s, working)
 	if failed := c.local.failure(); failed != nil {
-		s.State, s.Problem = Failed, c.failureProblem(failed, c.follows(rt))
+		s.State = Failed
+		s.Problem = c.failureProblem(failed, c.follows(rt))
 	}
+
 	return s
 }
 
@@ -130,6 +139,7 @@ func (c *Catalog) state(r *replica, rt route) State {
 	case r == nil || r.isEmpty():
 		return WaitingForCatalog
 	}
+
 	if leader, _ := r.leader(); leader == "" {
 		return NoQuorum
 	}
@@ -156,18 +166,25 @@ func (c *Catalog) voterStatus(
 		Leader:     node == s.Leader,
 		LagEntries: -1,
 	}
+
 	if reply := replies[node]; hostsReplica(reply, server) {
-		v.Alive, v.LagEntries, v.Problem = true, max(0, int64(s.Commit)-int64(reply.GetApplied())), reply.GetProblem()
+		v.Alive = true
+		v.LagEntries = max(0, int64(s.Commit)-int64(reply.GetApplied()))
+		v.Problem = reply.GetProblem()
 	}
+
 	if s.Leader == "" || s.Leader == c.cfg.Node || node == c.cfg.Node {
 		return v
 	}
+
 	v.Alive = m.Alive()
 	for _, seen := range replies[s.Leader].GetServers() {
 		if seen.GetRaft() == v.Replica && !v.Leader {
-			v.Alive, v.Problem = v.Alive && !seen.GetSilent(), seen.GetProblem()
+			v.Alive = v.Alive && !seen.GetSilent()
+			v.Problem = seen.GetProblem()
 		}
 	}
+
 	return v
 }
 

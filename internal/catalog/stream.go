@@ -99,6 +99,7 @@ func (l *streamLayer) track(c net.Conn) (net.Conn, error) {
 		l.conns[t] = struct{}{}
 	}
 	l.mu.Unlock()
+
 	if !alive {
 		_ = c.Close()
 		return nil, net.ErrClosed
@@ -144,20 +145,25 @@ func (l *streamLayer) Dial(address raft.ServerAddress, timeout time.Duration) (n
 	if !ok || m.PeerAddr == "" {
 		return nil, fmt.Errorf("cannot connect to node %s: it is not a farm member with a known address", node)
 	}
+
 	ctx, cancel := context.WithTimeout(doneContext{l.closed}, timeout)
 	defer cancel()
+
 	c, err := l.dial(ctx, m.PeerAddr)
 	if err != nil {
 		return nil, fmt.Errorf("open stream to %s: %w", m.Label(), err)
 	}
+
 	if there, ok := c.(peerid.Identifier); ok && there.PeerID() != node {
 		_ = c.Close()
 		return nil, fmt.Errorf("cannot connect to node %s: its address is now used by a different node", m.Label())
 	}
+
 	if err := l.handshake(c, name, node, timeout); err != nil {
 		_ = c.Close()
 		return nil, fmt.Errorf("open stream to %s: %w", m.Label(), err)
 	}
+
 	return l.track(c)
 }
 
@@ -181,6 +187,7 @@ func (l *streamLayer) handshake(c net.Conn, name, node string, timeout time.Dura
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
 	}
+
 	preface := &catalogpb.Preface{
 		Protocol: streamProtocol,
 		Catalog:  l.catalog,
@@ -192,6 +199,7 @@ func (l *streamLayer) handshake(c net.Conn, name, node string, timeout time.Dura
 	if err := writeFrame(c, preface); err != nil {
 		return err
 	}
+
 	reply := &catalogpb.PrefaceReply{}
 	if err := readFrame(c, reply); err != nil {
 		return err
@@ -199,6 +207,7 @@ func (l *streamLayer) handshake(c net.Conn, name, node string, timeout time.Dura
 	if reply.GetRefusal() != "" {
 		return fmt.Errorf("the peer rejected the stream: %.200s", reply.GetRefusal())
 	}
+
 	return c.SetDeadline(time.Time{})
 }
 
@@ -224,24 +233,29 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func()
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
 	}
+
 	preface := &catalogpb.Preface{}
 	if err := readFrame(c, preface); err != nil {
 		return err
 	}
+
 	l := find()
 	rejection := l.rejectionReason(preface)
 	if caller, ok := c.(peerid.Identifier); ok && caller.PeerID() != preface.GetFromNode() {
 		rejection = fmt.Sprintf("node ID %.64q does not match the caller's identity", preface.GetFromNode())
 	}
+
 	if err := writeFrame(c, &catalogpb.PrefaceReply{Refusal: rejection}); err != nil {
 		return err
 	}
 	if rejection != "" {
 		return fmt.Errorf("stream from %.64s: %s", preface.GetFromNode(), rejection)
 	}
+
 	if err := c.SetDeadline(time.Time{}); err != nil {
 		return err
 	}
+
 	select {
 	case l.arrived <- c:
 		return nil
@@ -259,6 +273,7 @@ func (c *Catalog) serveStreams(ctx context.Context) error {
 	defer handshakes.Wait()
 	stop := context.AfterFunc(ctx, func() { _ = c.parts.Streams.Close() })
 	defer stop()
+
 	for {
 		conn, err := c.parts.Streams.Accept()
 		if ctx.Err() != nil {
@@ -271,6 +286,7 @@ func (c *Catalog) serveStreams(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("accept raft stream: %w", err)
 		}
+
 		handshakes.Go(func() {
 			if err := receive(ctx, conn, c.cfg.RPC, c.local.layer); err != nil {
 				c.log.LogAttrs(ctx, slog.LevelDebug, "raft stream rejected", slog.Any("error", err))
@@ -299,10 +315,12 @@ func readFrame(r io.Reader, m proto.Message) error {
 	if _, err := io.ReadFull(r, size[:]); err != nil {
 		return err
 	}
+
 	n := binary.BigEndian.Uint16(size[:])
 	if n > maxPrefaceBytes {
 		return fmt.Errorf("stream handshake message is too large (%d bytes)", n)
 	}
+
 	raw := make([]byte, n)
 	if _, err := io.ReadFull(r, raw); err != nil {
 		return err

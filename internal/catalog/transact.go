@@ -42,10 +42,12 @@ func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Ac
 			Tags:       []string{tag.Tag},
 		}
 	}
+
 	put, ok := action.(PutManifest)
 	if !ok || result.Err != nil || c.observer == nil {
 		return
 	}
+
 	c.observer.Pushed(ctx, put, result.Index, node, user)
 }
 
@@ -67,6 +69,7 @@ func (c *Catalog) observeRead(q *catalogpb.Query, result *catalogpb.QueryResult)
 	if c.observer == nil || q.GetNoClient() || !result.GetFound() {
 		return
 	}
+
 	var text string
 	switch q.GetKind() {
 	case catalogpb.Query_KIND_TAG:
@@ -76,6 +79,7 @@ func (c *Catalog) observeRead(q *catalogpb.Query, result *catalogpb.QueryResult)
 	default:
 		return
 	}
+
 	if d, err := oci.ParseDigest(text); err == nil {
 		c.observer.Pulled(q.GetRepository(), d)
 	}
@@ -105,12 +109,15 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 	if err != nil {
 		return nil, noQuorum(ctx, err)
 	}
+
 	r.appending.Lock()
 	defer r.appending.Unlock()
+
 	futures, err := r.appendLocked(ctx, decide)
 	if err != nil {
 		return nil, err
 	}
+
 	results := make([]Result, 0, len(futures))
 	for _, f := range futures {
 		if err, waited := r.await(ctx, f); err != nil || !waited {
@@ -118,6 +125,7 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 		}
 		results = append(results, f.Response().(Result))
 	}
+
 	return results, nil
 }
 
@@ -130,14 +138,17 @@ func (r *replica) appendLocked(ctx context.Context, decide func(View) ([]Action,
 	if err, waited := r.await(ctx, r.raft.Barrier(0)); err != nil || !waited {
 		return nil, noQuorum(ctx, err)
 	}
+
 	actions, err := decide(r.machine.View())
 	if err != nil {
 		return nil, err
 	}
+
 	now := r.cfg.now()
 	if len(actions) > 0 && r.hasClockSkew() {
 		return nil, noQuorum(ctx, ErrClockSkew)
 	}
+
 	futures := make([]raft.ApplyFuture, 0, len(actions))
 	for _, do := range actions {
 		if r.raft.CurrentTerm() != term { // another leader may have written meanwhile
@@ -145,5 +156,6 @@ func (r *replica) appendLocked(ctx context.Context, decide func(View) ([]Action,
 		}
 		futures = append(futures, r.raft.Apply(Command{Time: now, Do: do}.Marshal(), 0))
 	}
+
 	return futures, nil
 }

@@ -60,6 +60,7 @@ func (t trimmingTransport) handle(ctx context.Context, r *raft.Raft, rpc raft.RP
 	case *raft.InstallSnapshotRequest:
 		return t.install(ctx, r, rpc, q)
 	}
+
 	return t.forward(ctx, rpc)
 }
 
@@ -78,6 +79,7 @@ func (t trimmingTransport) install(
 	if err != nil || q.LastLogIndex > r.AppliedIndex() { // the snapshot was not installed
 		return response, err
 	}
+
 	return response, t.deleteConflicts(q.LastLogIndex, q.LastLogTerm)
 }
 
@@ -105,6 +107,7 @@ func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response 
 	case <-ctx.Done():
 		return nil, raft.ErrRaftShutdown
 	}
+
 	select {
 	case reply := <-replies:
 		return reply.Response, reply.Error
@@ -119,16 +122,19 @@ var errLogTruncated = errors.New("a write to this server's raft log failed after
 
 // compactedIndex returns the index of the last entry that is stored only in the snapshot, or 0 if there is none.
 func (t trimmingTransport) compactedIndex(r *raft.Raft) (uint64, error) {
-	counted, applied := r.LastIndex(), r.AppliedIndex()
+	counted := r.LastIndex()
+	applied := r.AppliedIndex()
 	first, firstErr := t.store.FirstIndex()
 	last, lastErr := t.store.LastIndex()
 	if err := errors.Join(firstErr, lastErr); err != nil {
 		return 0, err
 	}
+
 	if counted > max(last, applied) {
 		t.store.requestRestart(errLogTruncated)
 		return 0, errLogTruncated
 	}
+
 	if last == 0 || last < applied { // the log is empty or older than the snapshot
 		return applied, nil
 	}
@@ -141,6 +147,7 @@ func trimEntries(q raft.AppendEntriesRequest, compacted uint64) *raft.AppendEntr
 	// Do not commit past the end of this request, because the follower's later entries may differ from the leader's
 	// (Raft paper, figure 2).
 	q.LeaderCommitIndex = min(q.LeaderCommitIndex, q.PrevLogEntry+count)
+
 	if q.PrevLogEntry <= compacted {
 		q.Entries = q.Entries[min(compacted-q.PrevLogEntry, count):]
 		q.PrevLogEntry, q.PrevLogTerm = 0, 0 // makes raft skip the previous-entry check

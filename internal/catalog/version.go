@@ -26,25 +26,30 @@ func (c *Catalog) announce(ctx context.Context) error {
 	if c.parts.Announce == nil {
 		return nil
 	}
+
 	type state struct {
 		catalog, plan uint64
 		index         uint64 // log index at which plan was computed
 	}
+
 	var last state
 	for sleep.For(ctx, c.cfg.Poll/2) == nil {
 		now := state{catalog: versionOf(c.hello())}
 		if r := c.local.current(); r != nil && r.isLeader() {
 			view := r.machine.View()
-			now.plan, now.index = last.plan, view.Index()
+			now.plan = last.plan
+			now.index = view.Index()
 			if now != last {
 				now.plan = planVersion(view.PlanHash())
 			}
 		}
+
 		if now.catalog != last.catalog || now.plan != last.plan {
 			c.parts.Announce(now.catalog, now.plan)
 		}
 		last = now
 	}
+
 	return nil
 }
 

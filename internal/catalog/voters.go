@@ -73,6 +73,7 @@ func (vm *voterManager) run(ctx context.Context) error {
 		case <-again:
 		case <-vm.due:
 		}
+
 		r := vm.local.current()
 		if r == nil || !r.isLeader() {
 			t = nil
@@ -83,9 +84,11 @@ func (vm *voterManager) run(ctx context.Context) error {
 			r.stepDown()
 			continue
 		}
+
 		if t == nil || t.replica != r {
 			t = &leaderState{replica: r, lastReply: map[string]time.Time{}}
 		}
+
 		changed, err := vm.step(ctx, t)
 		if changed {
 			again = time.After(changeDelay)
@@ -101,15 +104,18 @@ func (vm *voterManager) step(ctx context.Context, t *leaderState) (changed bool,
 	if err := vm.expirePins(ctx, t); err != nil {
 		return false, err
 	}
+
 	m := vm.nextChange(ctx, t)
 	if m.kind == noChange {
 		return false, vm.reapplyConfiguration(ctx, t)
 	}
+
 	if err := t.replica.reconfigure(ctx, m); err != nil {
 		return false, fmt.Errorf("%s %s: %w", m.kind, vm.members.nameOf(m.node), err)
 	}
 	vm.log.LogAttrs(ctx, slog.LevelInfo, "voters changed", slog.String("change", m.kind.String()),
 		slog.String("server", m.node))
+
 	switch m.kind {
 	case add:
 		t.lastAdded = time.Now()
@@ -117,6 +123,7 @@ func (vm *voterManager) step(ctx context.Context, t *leaderState) (changed bool,
 	case remove:
 		delete(t.lastReply, m.name)
 	}
+
 	return true, nil
 }
 
@@ -127,10 +134,12 @@ func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configCh
 	if m := vm.nextAddition(t.replica); m.kind == add && vm.members.helloOne(ctx, m.node) != nil {
 		return vm.nextAddition(t.replica)
 	}
+
 	servers := vm.replicaStatuses(t)
 	if plan(servers).kind == noChange {
 		return configChange{}
 	}
+
 	var responsive []string
 	for _, s := range servers {
 		if !s.unresponsive && !s.self {
@@ -138,6 +147,7 @@ func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configCh
 		}
 	}
 	vm.members.helloAll(ctx, responsive)
+
 	return plan(vm.replicaStatuses(t))
 }
 
@@ -145,7 +155,8 @@ func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configCh
 // is none. A server is added only if it has a replica. Removed servers keep their replicas, so they are added again
 // when they come back online.
 func (vm *voterManager) nextAddition(r *replica) configChange {
-	servers, replies := r.wireServers(), vm.members.recentReplies()
+	servers := r.wireServers()
+	replies := vm.members.recentReplies()
 	for _, node := range slices.Sorted(maps.Keys(replies)) {
 		reply := replies[node]
 		isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return hostsReplica(reply, s) })
@@ -160,8 +171,10 @@ func (vm *voterManager) nextAddition(r *replica) configChange {
 // replies, because agents can forge gossip. Gossip can speed up the removal of an unresponsive server, but never causes
 // a demotion or removal by itself.
 func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
-	r, now := t.replica, time.Now()
+	r := t.replica
+	now := time.Now()
 	replies := vm.members.recentReplies()
+
 	var all []replicaStatus
 	for _, server := range r.wireServers() {
 		name, node := server.GetRaft(), server.GetNode()
@@ -175,6 +188,7 @@ func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 			self:   name == r.name,
 			stable: now.Sub(m.Since) >= vm.cfg.StabilizationTime,
 		}
+
 		reply := replies[node]
 		switch {
 		case s.self:
@@ -195,21 +209,27 @@ func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 			if t.lastReply[name].IsZero() {
 				t.lastReply[name] = vm.lastContact(name, now)
 			}
+
 			downtime := now.Sub(t.lastReply[name])
-			s.unresponsive, s.gone = true, downtime >= r.latency.Extend(vm.cfg.VoterTimeout)
+			s.unresponsive = true
+			s.gone = downtime >= r.latency.Extend(vm.cfg.VoterTimeout)
 			hasLeft := m.State == member.Left || !known
 			hasSuccessor := !s.voter && t.lastAdded.After(t.lastReply[name])
 			isPermanent := hasLeft || hasSuccessor || downtime >= vm.cfg.ServerTimeout
 			s.obsolete = s.gone && isPermanent
 		}
+
 		all = append(all, s)
 	}
+
 	return all
 }
 
 // reconfigure applies a configuration change and waits until raft has committed it.
 func (r *replica) reconfigure(ctx context.Context, m configChange) error {
-	id, address := raft.ServerID(m.name), replicaAddress(m.name, m.node)
+	id := raft.ServerID(m.name)
+	address := replicaAddress(m.name, m.node)
+
 	var future raft.Future
 	switch m.kind {
 	case noChange:
@@ -225,6 +245,7 @@ func (r *replica) reconfigure(ctx context.Context, m configChange) error {
 	case transferLeadership:
 		future = r.raft.LeadershipTransferToServer(id, address)
 	}
+
 	err, waited := r.await(ctx, future)
 	if !waited {
 		return ctx.Err()
@@ -236,13 +257,15 @@ func (r *replica) reconfigure(ctx context.Context, m configChange) error {
 // If a replica's configuration has differed from the leader's for reapplyAfter, the leader appends its configuration
 // again.
 func (vm *voterManager) reapplyConfiguration(ctx context.Context, t *leaderState) error {
-	r, replies := t.replica, vm.members.recentReplies()
+	r := t.replica
+	replies := vm.members.recentReplies()
 	servers := r.wireServers()
 	mine := configurationOf(servers)
 	differs := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool {
 		reply := replies[s.GetNode()]
 		return hostsReplica(reply, s) && reply.GetProblem() == "" && configurationOf(reply.GetServers()) != mine
 	})
+
 	switch {
 	case !differs:
 		t.differsSince = time.Time{}
@@ -254,6 +277,7 @@ func (vm *voterManager) reapplyConfiguration(ctx context.Context, t *leaderState
 			return fmt.Errorf("reapply the raft configuration: %w", err)
 		}
 	}
+
 	return nil
 }
 
@@ -270,14 +294,17 @@ func configurationOf(servers []*catalogpb.Server) string {
 // expirePins appends an Expire command if any pins have expired. The state machine has no clock, so it deletes expired
 // pins only when it applies a command.
 func (vm *voterManager) expirePins(ctx context.Context, t *leaderState) error {
-	now, machine := time.Now(), t.replica.machine
+	now := time.Now()
+	machine := t.replica.machine
 	if now.Sub(t.expired) < expireInterval {
 		return nil
 	}
+
 	t.expired = now
 	if !machine.View().HasExpired(vm.cfg.now()) || machine.Health() != nil {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, vm.cfg.QuorumTimeout)
 	defer cancel()
 	if _, err := t.replica.apply(ctx, state.Command{Do: state.Expire{}}); err != nil {

@@ -28,11 +28,13 @@ func (c Config) ChangedKeys(next Config) []string {
 			changed = append(changed, path)
 		}
 	}
+
 	for _, name := range slices.Concat(c.values.upstreams, next.values.upstreams) {
 		if slices.Contains(c.values.upstreams, name) != slices.Contains(next.values.upstreams, name) {
 			changed = append(changed, "upstreams."+name)
 		}
 	}
+
 	slices.Sort(changed)
 	return changed
 }

@@ -58,6 +58,7 @@ func (l *loader) checkPaths() {
 		l.reportf("admin.socket", "%s is %d bytes long: the limit for a socket path is %d",
 			n.AdminSocket, len(n.AdminSocket), maxSocketPath)
 	}
+
 	if n.AdminTokenFile == "" {
 		return
 	}
@@ -97,14 +98,17 @@ func (l *loader) checkTLS() {
 			l.reportf(s.path, "requires registry.tls.mode to be `files`, but the mode is `%s`", t.Mode)
 		}
 	}
+
 	if t.Mode == node.TLSFiles && t.CertFile != "" && t.KeyFile != "" {
 		if _, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile); err != nil {
 			l.reportf("registry.tls.cert_file", "%v", err)
 		}
 	}
+
 	if t.Mode != "" || l.invalid["registry.tls.mode"] {
 		return
 	}
+
 	for _, text := range n.Registry.Listen {
 		if a, err := netip.ParseAddrPort(text); err == nil && !a.Addr().Unmap().IsLoopback() {
 			l.reportf("registry.listen",
@@ -122,6 +126,7 @@ func (l *loader) checkListeners() {
 	if len(n.Registry.Listen) == 0 {
 		l.reportf("registry.listen", "is empty: specify at least one address")
 	}
+
 	listeners := []setting{
 		{"peer.listen", n.PeerListen},
 		{"gossip.listen", n.Gossip.Listen},
@@ -132,6 +137,7 @@ func (l *loader) checkListeners() {
 		listeners = slices.Insert(listeners, 0, setting{"registry.listen", address})
 	}
 	listeners = append(listeners, setting{"registry.container_port", fmt.Sprint("[::]:", n.Registry.ContainerPort)})
+
 	for i, later := range listeners {
 		for _, earlier := range listeners[:i] {
 			a, err := netip.ParseAddrPort(earlier.value)
@@ -139,6 +145,7 @@ func (l *loader) checkListeners() {
 			if err != nil || err2 != nil || a.Port() == 0 || a.Port() != b.Port() || !overlap(a.Addr(), b.Addr()) {
 				continue
 			}
+
 			if l.isSet(earlier.path) && !l.isSet(later.path) { // report the key that the user has set
 				l.reportf(earlier.path, "%s conflicts with %s (%s, by default)", a, later.path, b)
 			} else {
@@ -166,7 +173,9 @@ func overlap(a, b netip.Addr) bool {
 // checkUpstreams validates each upstream's credentials and TLS files. It also verifies that the default upstream exists
 // and, if mirror_auth requires it, has an auth_realm.
 func (l *loader) checkUpstreams() {
-	n, upstreams := l.settings.Node, l.settings.upstreams
+	n := l.settings.Node
+	upstreams := l.settings.upstreams
+
 	defaultUpstream := n.Registry.Names.Default
 	if upstreams[defaultUpstream] == nil {
 		l.reportf("default_upstream", "%s is not a configured upstream: add it to the `upstreams` section",
@@ -176,8 +185,11 @@ func (l *loader) checkUpstreams() {
 			"upstreams.%s.auth_realm is missing: set it to the token service that clients should use",
 			defaultUpstream)
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(upstreams)) {
-		u, prefix := upstreams[name], "upstreams."+name+"."
+		u := upstreams[name]
+		prefix := "upstreams." + name + "."
+
 		if u.username != "" && u.passwordFile == "" {
 			l.reportf(prefix+"username", "password_file is required when username is set")
 		}
@@ -189,6 +201,7 @@ func (l *loader) checkUpstreams() {
 				l.reportf(prefix+"password_file", "%v", err)
 			}
 		}
+
 		if cert, key := u.Client.CertFile, u.Client.KeyFile; cert == "" && key != "" {
 			l.reportf(prefix+"key_file", "cert_file is required when key_file is set")
 		} else if cert != "" && key == "" {
@@ -196,6 +209,7 @@ func (l *loader) checkUpstreams() {
 		} else if _, err := tls.LoadX509KeyPair(cert, key); cert != "" && err != nil {
 			l.reportf(prefix+"cert_file", "%v", err)
 		}
+
 		if u.Client.CAFile == "" {
 			continue
 		}
@@ -221,6 +235,7 @@ func (l *loader) checkHosted() {
 		l.reportf("hosted.prefix", "%s is an upstream: choose another prefix to avoid shadowing its images",
 			prefix)
 	}
+
 	if c := n.Replicas; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
 		l.reportf("hosted.min_copies",
 			"%d is too large: must not exceed hosted.copies, which is %d", c.MinCopies, c.Copies)

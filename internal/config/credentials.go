@@ -54,6 +54,7 @@ func (u *upstreamSettings) rules() []upstream.Rule {
 	if u.username != "" {
 		credentials = append(slices.Clone(credentials), credential{username: u.username, passwordFile: u.passwordFile})
 	}
+
 	var rules []upstream.Rule
 	for _, c := range credentials {
 		if c.match == (auth.Pattern{}) {
@@ -61,6 +62,7 @@ func (u *upstreamSettings) rules() []upstream.Rule {
 		}
 		rules = append(rules, upstream.Rule{Match: c.match, Source: c.source(u.dockerHost())})
 	}
+
 	return rules
 }
 
@@ -143,6 +145,7 @@ func checkCredential(c credential) (key string, err error) {
 			sources++
 		}
 	}
+
 	switch {
 	case sources != 1:
 		return "", fmt.Errorf(
@@ -152,5 +155,6 @@ func checkCredential(c credential) (key string, err error) {
 	case c.username != "" && c.passwordFile == "" && c.exec == nil:
 		return ".username", errors.New("cannot be combined with `docker_config` or `helper`, which supply the username")
 	}
+
 	return "", nil
 }

@@ -32,14 +32,17 @@ func (l *loader) derive(s Sources) {
 	n := &l.settings.Node
 	n.InPod = slices.ContainsFunc(s.Environ, func(v string) bool { return strings.HasPrefix(v, kube.HostEnv+"=") })
 	n.UnrestrictedPlacement = slices.Contains(s.Environ, "PULLONCE_ON_ANY_NODE=true") // set by the Helm chart
+
 	l.derivePaths(s)
 	l.deriveSizes(s.DiskBytes)
+
 	if t := &n.RegistryTLS; t.Mode == "" && (t.CertFile != "" || t.KeyFile != "") {
 		t.Mode = node.TLSFiles
 	}
 	if !l.isSet("hosted.min_copies") {
 		n.Replicas.MinCopies = min(n.Replicas.MinCopies, n.Replicas.Copies)
 	}
+
 	l.deriveUpstreams()
 	l.settings.SecretFiles = l.secretFiles()
 }
@@ -61,6 +64,7 @@ func (l *loader) derivePaths(s Sources) {
 			n.DataDir = rootDataDir
 		}
 	}
+
 	if !l.isSet("admin.socket") {
 		dir := n.DataDir
 		installed := s.Service || n.DataDir == rootDataDir
@@ -82,11 +86,15 @@ func (l *loader) deriveSizes(disk int64) {
 			return
 		}
 	}
+
 	s.Node.DiskBytes = disk
 	store := &s.Node.Store
-	store.MaxBytes, store.MinFreeBytes = s.cacheMax.of(disk), s.cacheFree.of(disk)
-	store.Floor, store.MinFreeFloor = s.cacheFloor.of(disk), min(disk/10, store.MinFreeBytes)
-	store.MaxHosted, store.MinFreeHosted = s.hostedMax.of(disk), s.hostedFree.of(disk)
+	store.MaxBytes = s.cacheMax.of(disk)
+	store.MinFreeBytes = s.cacheFree.of(disk)
+	store.Floor = s.cacheFloor.of(disk)
+	store.MinFreeFloor = min(disk/10, store.MinFreeBytes)
+	store.MaxHosted = s.hostedMax.of(disk)
+	store.MinFreeHosted = s.hostedFree.of(disk)
 }
 
 // diskSize returns the size in bytes of the file system that contains dir. If dir does not exist
@@ -96,12 +104,14 @@ func diskSize(dir string) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	for {
 		var s syscall.Statfs_t
 		err := syscall.Statfs(at, &s)
 		if err == nil {
 			return int64(s.Blocks * uint64(s.Bsize)), nil
 		}
+
 		parent := filepath.Dir(at)
 		if parent == at || !errors.Is(err, syscall.ENOENT) {
 			return 0, fmt.Errorf("determine disk size for %s: %w", dir, err)
@@ -122,13 +132,16 @@ func (l *loader) deriveUpstreams() {
 			l.settings.upstreams[name].Builtin = name != n.Registry.Names.Default
 		}
 	}
-	if hub := l.settings.upstreams[dockerHub]; hub != nil &&
-		(hub.Client.URL == "" || hub.Client.URL == dockerHubURL) && !l.isSet("upstreams.docker.io.auth_realm") {
+
+	hub := l.settings.upstreams[dockerHub]
+	if hub != nil && (hub.Client.URL == "" || hub.Client.URL == dockerHubURL) &&
+		!l.isSet("upstreams.docker.io.auth_realm") {
 		hub.Client.AuthRealm = dockerHubRealm
 		if !l.isSet("upstreams.docker.io.auth_service") {
 			hub.Client.AuthService = dockerHubService
 		}
 	}
+
 	n.Mirror.Upstreams = make(map[string]mirror.Upstream)
 	for name, u := range l.settings.upstreams {
 		u.Client.Credentials = u.rules()
@@ -146,6 +159,7 @@ func (l *loader) secretFiles() []string {
 			files = append(files, c.passwordFile, c.dockerConfig)
 		}
 	}
+
 	files = slices.DeleteFunc(files, func(file string) bool { return file == "" })
 	slices.Sort(files)
 	return slices.Compact(files)

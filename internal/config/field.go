@@ -30,6 +30,7 @@ func single[T any](target *T, unit string, parse parser[T]) field {
 			if len(texts) != 1 {
 				return errors.New("expected a single value, not a list")
 			}
+
 			value, err := parse(texts[0])
 			if err == nil {
 				*target = value
@@ -56,8 +57,10 @@ func list[T any](target *[]T, unit string, parse parser[T]) field {
 			var errs []error
 			for _, text := range texts {
 				value, err := parse(text)
-				values, errs = append(values, value), append(errs, err)
+				values = append(values, value)
+				errs = append(errs, err)
 			}
+
 			err := errors.Join(errs...)
 			if err == nil {
 				*target = values
@@ -76,6 +79,7 @@ func switchField(target *bool, yes, no string) field {
 	words := map[bool]string{true: yes, false: no}
 	word := words[*target]
 	f := enumField(&word, yes, no)
+
 	set := f.set
 	f.text = func() string { return words[*target] }
 	f.set = func(texts []string) error {
@@ -85,6 +89,7 @@ func switchField(target *bool, yes, no string) field {
 		}
 		return err
 	}
+
 	return f
 }
 
@@ -127,5 +132,6 @@ func format(value any) string {
 	case slog.Level:
 		return strings.ToLower(value.String())
 	}
+
 	return fmt.Sprint(value)
 }

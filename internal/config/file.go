@@ -23,6 +23,7 @@ func (l *loader) readFile(path, fromEnvironment string) {
 	if isDefault {
 		path = defaultFile
 	}
+
 	raw, err := readLimited(path)
 	switch {
 	case errors.Is(err, os.ErrNotExist) && isDefault:
@@ -41,6 +42,7 @@ func readLimited(path string) ([]byte, error) {
 		return nil, err
 	}
 	defer func() { _ = f.Close() }()
+
 	raw, err := io.ReadAll(io.LimitReader(f, maxFileBytes+1))
 	if err == nil && len(raw) > maxFileBytes {
 		err = fmt.Errorf("file is larger than %s", formatBytes(maxFileBytes))
@@ -57,6 +59,7 @@ func (l *loader) parseFile(name string, raw []byte) {
 		l.problems.add(at, "", err.Error())
 		return
 	}
+
 	var doc, second yaml.Node
 	err = dec.Load(&doc)
 	if errors.Is(err, io.EOF) {
@@ -73,6 +76,7 @@ func (l *loader) parseFile(name string, raw []byte) {
 		l.yamlError(at, err)
 		return
 	}
+
 	root := &doc
 	if root.Kind == yaml.DocumentNode && len(root.Content) == 1 {
 		root = root.Content[0]
@@ -105,6 +109,7 @@ func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 		l.problems.add(at, name, "expected nested keys, such as "+l.example(prefix))
 		return
 	}
+
 	lines := make(map[string]int) // line number of each key seen so far
 	for i := 0; i+1 < len(n.Content); i += 2 {
 		key, value := n.Content[i], n.Content[i+1]
@@ -120,6 +125,7 @@ func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 		default:
 			l.entry(at, prefix, key.Value, value)
 		}
+
 		if key.Kind == yaml.ScalarNode && lines[key.Value] == 0 {
 			lines[key.Value] = key.Line
 		}
@@ -136,6 +142,7 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 		}
 		return
 	}
+
 	k := l.find(func(k Key) bool { return k.Path == path })
 	hasKeysBelow := !strings.HasPrefix(prefix, "upstreams.") && l.example(path+".") != ""
 	isSection := path == "upstreams" || hasKeysBelow || l.isRetiredSection(path)
@@ -161,6 +168,7 @@ func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 		}
 		return
 	}
+
 	texts, err := scalars(value)
 	if err == nil && value.Kind == yaml.SequenceNode && !k.field.isList {
 		err = errors.New("expected a single value, not a list")
@@ -169,6 +177,7 @@ func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 		l.problems.add(at, k.Path, err.Error())
 		return
 	}
+
 	l.set(at, k, texts)
 }
 
@@ -182,6 +191,7 @@ func scalars(n *yaml.Node) ([]string, error) {
 	case n.Kind != yaml.SequenceNode:
 		return nil, errors.New("expected a value, not nested keys")
 	}
+
 	var texts []string
 	for _, item := range n.Content {
 		if item.Kind != yaml.ScalarNode || isNull(item) {
@@ -189,6 +199,7 @@ func scalars(n *yaml.Node) ([]string, error) {
 		}
 		texts = append(texts, item.Value)
 	}
+
 	return texts, nil
 }
 
@@ -218,6 +229,7 @@ func suggestion(path string) string {
 		name := strings.ToLower(path[strings.LastIndex(path, ".")+1:])
 		return strings.TrimSuffix(strings.NewReplacer("-", "", "_", "").Replace(name), "s")
 	}
+
 	parent := path[:strings.LastIndex(path, ".")+1]
 	var siblings, all []string
 	for _, k := range Keys() {
@@ -227,10 +239,12 @@ func suggestion(path string) string {
 		}
 		all = append(all, k.Path)
 	}
+
 	for _, candidate := range append(siblings, all...) {
 		if candidate != path && plain(candidate) == plain(path) {
 			return "; did you mean " + candidate + "?"
 		}
 	}
+
 	return ""
 }

@@ -9,10 +9,12 @@ import (
 // AddFlags registers --config and the flags for configuration keys.
 func AddFlags(flags *pflag.FlagSet) {
 	flags.String("config", "", "configuration `file` (default "+defaultFile+" if it exists)")
+
 	for _, k := range Keys() {
 		if k.Flag == "" {
 			continue
 		}
+
 		help := flagHelp(k)
 		if k.field.isList {
 			flags.StringSlice(k.Flag, nil, help)
@@ -44,11 +46,13 @@ func (s Sources) FromFlags(flags *pflag.FlagSet) Sources {
 		if values, ok := f.Value.(pflag.SliceValue); ok {
 			text = strings.Join(values.GetSlice(), ",")
 		}
+
 		if f.Name == "config" {
 			s.File = text
 		} else {
 			s.Flags[f.Name] = text
 		}
 	})
+
 	return s
 }

@@ -26,7 +26,9 @@ func Keys() []Key {
 
 // keys returns the configuration keys, bound to the fields of s. Per-upstream keys are not included.
 func (s *settings) keys() []Key { //nolint:funlen // a table
-	n, r := &s.Node, &s.Node.Registry
+	n := &s.Node
+	r := &s.Node.Registry
+
 	return complete([]Key{
 		{
 			Path:    "data_dir",

@@ -76,6 +76,7 @@ func read(s Sources, retired []retiredKey) *loader {
 		name, value, _ := strings.Cut(v, "=")
 		host[name] = value
 	}
+
 	l := &loader{
 		settings: defaults(),
 		origins:  make(map[string]origin),
@@ -85,6 +86,7 @@ func read(s Sources, retired []retiredKey) *loader {
 	}
 	l.settings.Node.Mirror.HostCAFile = host["SSL_CERT_FILE"]
 	l.keys = l.settings.keys()
+
 	environment := ownVariables(s.Environ)
 	l.readFile(s.File, environment["P2PD_CONFIG"])
 	l.readEnvironment(environment)
@@ -178,6 +180,7 @@ func (l *loader) readEnvironment(vars map[string]string) {
 			}
 			continue
 		}
+
 		isNamed := func(k Key) bool { return k.Env == name }
 		k := l.find(isNamed)
 		if upstream := upstreamOf(name); k == nil && upstream != "" {
@@ -186,6 +189,7 @@ func (l *loader) readEnvironment(vars map[string]string) {
 			}
 			k = l.find(isNamed)
 		}
+
 		switch {
 		case k != nil:
 			l.setText(at, k, vars[name])
@@ -202,15 +206,17 @@ func upstreamOf(variable string) string {
 	if !ok {
 		return ""
 	}
+
 	shortest := ""
 	for _, k := range newUpstream("x").keys("x") {
 		suffix := strings.TrimPrefix(k.Env, "P2PD_UPSTREAMS_X")
 		// Prefer the longest suffix, so that NO_PROXY is not mistaken for PROXY.
-		if name, ok := strings.CutSuffix(rest, suffix); ok &&
-			name != "" && (shortest == "" || len(name) < len(shortest)) {
+		name, ok := strings.CutSuffix(rest, suffix)
+		if ok && name != "" && (shortest == "" || len(name) < len(shortest)) {
 			shortest = name
 		}
 	}
+
 	return strings.ReplaceAll(strings.ToLower(shortest), "_", ".")
 }
 
@@ -251,6 +257,7 @@ func (l *loader) addUpstream(at origin, name string) bool {
 		l.problems.add(at, "upstreams", err.Error())
 		return false
 	}
+
 	u := newUpstream(name)
 	l.settings.upstreams[name] = u
 	l.keys = append(l.keys, u.keys(name)...)

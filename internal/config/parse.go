@@ -58,6 +58,7 @@ func parseBytes(text string) (int64, error) {
 	if text == "0" {
 		return 0, nil
 	}
+
 	match := sizePattern.FindStringSubmatch(text)
 	if match != nil {
 		if unit, ok := units[strings.ToLower(match[3])]; ok {
@@ -71,6 +72,7 @@ func parseBytes(text string) (int64, error) {
 			}
 		}
 	}
+
 	return 0, fmt.Errorf("%q is not a valid size: expected a number with a unit, such as 64MiB or 100GB", text)
 }
 
@@ -106,6 +108,7 @@ func parseShare(text string) (diskShare, error) {
 		}
 		return diskShare{percent: percent}, nil
 	}
+
 	n, err := parseBytes(text)
 	if err != nil {
 		return diskShare{}, fmt.Errorf(
@@ -158,6 +161,7 @@ func zeroOrDurationAtLeast(minimum time.Duration) parser[time.Duration] {
 		if d, err := time.ParseDuration(text); err == nil && d == 0 {
 			return 0, nil
 		}
+
 		d, err := durationAtLeast(minimum)(text)
 		if err != nil {
 			err = fmt.Errorf("%w, or 0 to disable", err)
@@ -184,6 +188,7 @@ func oneOf[T ~string](words ...T) parser[T] {
 		if slices.Contains(words, T(text)) {
 			return T(text), nil
 		}
+
 		for _, synonym := range map[string][]T{
 			"true":  {"yes"},
 			"on":    {"yes"},
@@ -194,6 +199,7 @@ func oneOf[T ~string](words ...T) parser[T] {
 				return synonym, nil
 			}
 		}
+
 		return "", fmt.Errorf("invalid value %q: expected %s", text, alternatives(words))
 	}
 }
@@ -260,6 +266,7 @@ func listenAddress(text string) (string, error) {
 	if port, ok := strings.CutPrefix(text, "localhost:"); ok {
 		text = "127.0.0.1:" + port
 	}
+
 	a, err := netip.ParseAddrPort(text)
 	if err != nil {
 		return "", fmt.Errorf(
@@ -314,6 +321,7 @@ func seedAddress(text string) (string, error) {
 	if ip, err := netip.ParseAddr(text); err == nil {
 		return net.JoinHostPort(ip.String(), strconv.Itoa(gossip.DefaultPort)), nil
 	}
+
 	host, port, err := net.SplitHostPort(text)
 	if err != nil {
 		host, port, err = net.SplitHostPort(text + ":" + strconv.Itoa(gossip.DefaultPort))
@@ -323,6 +331,7 @@ func seedAddress(text string) (string, error) {
 		strings.ContainsFunc(host, unicode.IsControl) || strings.ContainsFunc(host, unicode.IsSpace) {
 		return "", fmt.Errorf("%q is not a valid node address: expected host:port, such as 10.0.0.11:5946", text)
 	}
+
 	return net.JoinHostPort(host, port), nil
 }
 
@@ -342,6 +351,7 @@ func upstreamURL(text string) (string, error) {
 			"%q is not a valid upstream URL: use the form https://registry.example.com, without credentials or a query",
 			text)
 	}
+
 	return strings.TrimSuffix(u.String(), "/"), nil
 }
 
@@ -378,6 +388,7 @@ func upstreamName(text string) (string, error) {
 	if text == "registry-1.docker.io" || text == "index.docker.io" {
 		return "", fmt.Errorf("%s is an alias of docker.io: use docker.io", text)
 	}
+
 	return text, nil
 }
 
@@ -402,6 +413,7 @@ func hostedPrefix(text string) (string, error) {
 	case !prefixPattern.MatchString(text) || !strings.Contains(text, "."):
 		return "", fmt.Errorf("%q is not a valid prefix: %s", text, want)
 	}
+
 	if _, err := netip.ParseAddr(text); err == nil {
 		return "", fmt.Errorf("%q is an IP address: %s", text, want)
 	}

@@ -40,10 +40,12 @@ func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
 		if len(errs) == 0 {
 			var plain any
 			_ = n.Decode(&plain) // cannot fail: parse has validated n
-			*target, text = all, fmt.Sprint(plain)
+			*target = all
+			text = fmt.Sprint(plain)
 		}
 		return errs
 	}
+
 	return field{
 		unit:     unit,
 		rules:    assign,
@@ -54,6 +56,7 @@ func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
 			if err := yaml.Unmarshal([]byte(strings.Join(texts, ",")), &doc); err != nil || len(doc.Content) != 1 {
 				return errors.New("invalid JSON: expected a list of rules such as " + s.jsonExample)
 			}
+
 			var errs []error
 			for _, e := range assign(doc.Content[0]) {
 				errs = append(errs, errors.New(strings.TrimPrefix(e.key+": "+e.text, ": ")))
@@ -71,6 +74,7 @@ func (s ruleSyntax[R]) parse(n *yaml.Node) (all []R, errs []ruleError) {
 	case n.Kind != yaml.SequenceNode:
 		return nil, []ruleError{{n.Line, "", "expected a list of rules, such as - " + s.listExample}}
 	}
+
 	for i, item := range n.Content {
 		rule, ruleErrs := s.parseRule(item)
 		for _, e := range ruleErrs {
@@ -79,6 +83,7 @@ func (s ruleSyntax[R]) parse(n *yaml.Node) (all []R, errs []ruleError) {
 		}
 		all = append(all, rule)
 	}
+
 	return all, errs
 }
 
@@ -87,6 +92,7 @@ func (s ruleSyntax[R]) parseRule(n *yaml.Node) (rule R, errs []ruleError) {
 	if n.Kind != yaml.MappingNode {
 		return rule, []ruleError{{n.Line, "", "expected key-value pairs, such as " + s.ruleExample}}
 	}
+
 	rule = s.defaults
 	var seen []string
 	for i := 0; i+1 < len(n.Content); i += 2 {
@@ -103,11 +109,13 @@ func (s ruleSyntax[R]) parseRule(n *yaml.Node) (rule R, errs []ruleError) {
 	if len(errs) > 0 {
 		return rule, errs
 	}
+
 	if s.check != nil {
 		if key, err := s.check(rule); err != nil {
 			return rule, []ruleError{{n.Line, key, err.Error()}}
 		}
 	}
+
 	return rule, nil
 }
 
@@ -116,6 +124,7 @@ func (s ruleSyntax[R]) setKey(rule *R, name string, value *yaml.Node) error {
 		if k.name != name {
 			continue
 		}
+
 		texts, err := scalars(value)
 		if err == nil && !k.isList && value.Kind != yaml.ScalarNode {
 			err = errors.New("expected a single value, not a list")
@@ -125,6 +134,7 @@ func (s ruleSyntax[R]) setKey(rule *R, name string, value *yaml.Node) error {
 		}
 		return k.set(rule, texts)
 	}
+
 	return fmt.Errorf("unknown key: expected %s", alternatives(s.names()))
 }
 

@@ -132,6 +132,7 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 				"connections when one connection does not saturate the network link.",
 		},
 	}
+
 	for i := range keys {
 		keys[i].Path = "upstreams." + name + "." + keys[i].Path
 	}
@@ -143,6 +144,7 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 func shared(target *[]auth.Pattern) field {
 	f := list(target, "patterns", auth.ParsePattern)
 	f.unit = "true, false or list of patterns such as team/*"
+
 	set := f.set
 	f.set = func(texts []string) error {
 		if len(texts) == 1 {
@@ -154,5 +156,6 @@ func shared(target *[]auth.Pattern) field {
 		}
 		return set(texts)
 	}
+
 	return f
 }

@@ -157,17 +157,20 @@ func (a *Authority) Grant(ctx context.Context, node string, creds auth.Credentia
 	if r == nil {
 		return Grant{Open: true, ReadOnly: !a.allowsAnonymousWrites()}, nil
 	}
+
 	g := Grant{}
 	if r.tokens != nil {
 		g.Realm = r.tokens.service.Realm
 		g.Service = r.tokens.service.Service
 	}
+
 	if _, isToken := creds.Bearer(); isToken {
 		at, _ := ctx.Value(confirmKey{}).(time.Time)
 		g.Token, err = r.tokens.check(creds, a.prefix, cmp.Or(at, time.Now()))
 	} else if creds != "" {
 		g.User, err = a.login(ctx, node, creds)
 	}
+
 	if many, ok := errors.AsType[*auth.TooManyLoginsError](err); ok {
 		g.RetryAfter = many.RetryAfter
 		return g, nil
@@ -179,7 +182,9 @@ func (a *Authority) Grant(ctx context.Context, node string, creds auth.Credentia
 	if err != nil {
 		return Grant{}, err
 	}
-	g.Rules, g.Deploy = r.rules.forUser(g.User), r.deploy.patternsFor(g.User)
+
+	g.Rules = r.rules.forUser(g.User)
+	g.Deploy = r.deploy.patternsFor(g.User)
 	return g, nil
 }
 
@@ -196,13 +201,16 @@ func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 	if err != nil || len(raw) == 0 {
 		return nil, err
 	}
+
 	if r := a.rights.Load(); r != nil && bytes.Equal(r.raw, raw) {
 		return r, nil
 	}
+
 	r, err := parseRights(a.prefix, raw)
 	if err != nil {
 		return nil, fmt.Errorf("read the farm's access rules: %w", err)
 	}
+
 	a.rights.Store(r)
 	return r, nil
 }
@@ -217,10 +225,12 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	if !ok || checkUserName(user) != nil {
 		return "", errInvalidCredentials
 	}
+
 	hash, err := a.settings.Setting(ctx, UserKeys+user, mayBeStale(ctx))
 	if err != nil {
 		return "", err
 	}
+
 	// Skip the rate limit only if this member has already submitted this credential successfully. If every cached
 	// credential skipped it, a rate-limited member could keep guessing passwords, because a correct guess would still
 	// succeed.
@@ -229,6 +239,7 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 		a.recordLogin(ctx, node, user)
 		return user, nil
 	}
+
 	limit := a.limitOf(node)
 	if !limit.rate.Allow() {
 		if a.limitLog.Allow() {
@@ -237,6 +248,7 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 		}
 		return "", &auth.TooManyLoginsError{RetryAfter: time.Second}
 	}
+
 	if known, ok := a.logins.Get(own.credential); !ok || !bytes.Equal(known.hash, hash) {
 		matches, err := a.compare(ctx, limit, a.hashFor(hash), password)
 		if err != nil {
@@ -247,6 +259,7 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 		}
 		a.logins.Set(own.credential, successfulLogin{hash})
 	}
+
 	a.verified.Set(own, successfulLogin{hash})
 	a.recordLogin(ctx, node, user)
 	return user, nil

@@ -31,6 +31,7 @@ func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Dep
 	if err == nil && g.User != "" && confirm {
 		g, err = p.grantFor(ctx, auth.Request{Caller: c, ConfirmAt: time.Now()})
 	}
+
 	switch {
 	case err != nil:
 		return Deployer{}, err
@@ -41,6 +42,7 @@ func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Dep
 			Message: "no rule allows this user to deploy; run `p2pctl user permissions` on a server to see the rules",
 		}
 	}
+
 	return Deployer{User: g.User, names: g.Deploy}, nil
 }
 

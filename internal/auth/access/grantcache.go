@@ -86,6 +86,7 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 	if isPassword {
 		source.user = l.secret.KeyOf(auth.Credential(user))
 	}
+
 	for {
 		known, ok := l.grants.Get(credential)
 		isFresh := ok && time.Now().Before(known.freshUntil) && known.grant.isUsableFor(action)
@@ -94,20 +95,24 @@ func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Act
 			// user must be able to write immediately.
 			isFresh = !known.grant.ReadOnly && c.Local
 		}
+
 		mayBeGuess := isPassword && !l.wasVerified(source, credential)
 		if isFresh && !mayBeGuess {
 			return known.grant, nil
 		}
+
 		check, first, err := l.join(credential, source.from, isPassword)
 		if err != nil {
 			return nil, err
 		}
+
 		if first {
 			check.grant, check.err = l.check(ctx, c.Authorization, credential, source, isPassword)
 			check.cancelled = check.err != nil && ctx.Err() != nil
 			l.finish(credential, check, source.from, isPassword)
 			return check.grant, check.err
 		}
+
 		select {
 		case <-check.done:
 		case <-ctx.Done():
@@ -135,15 +140,18 @@ func (l *grantCache) join(
 ) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if check := l.inFlight[credential]; check != nil {
 		return check, false, nil
 	}
+
 	if isPassword {
 		if l.perAddress[from] >= maxPerAddress {
 			return nil, false, &auth.TooManyLoginsError{RetryAfter: time.Second}
 		}
 		l.perAddress[from]++
 	}
+
 	check = &loginCheck{done: make(chan struct{})}
 	l.inFlight[credential] = check
 	return check, true, nil
@@ -176,6 +184,7 @@ func (l *grantCache) check(
 			return nil, err
 		}
 	}
+
 	g, isLocal, err := l.fetch(ctx, creds)
 	now := time.Now()
 	switch {
@@ -196,10 +205,12 @@ func (l *grantCache) check(
 		}
 		return &g, nil
 	}
+
 	if isPassword {
 		l.delays.failed.Remove(source)
 		l.verified.SetFor(clientCredential{source.from, credential}, struct{}{}, grantStale)
 	}
+
 	cached := cachedGrant{&g, now.Add(grantFresh), now.Add(grantStale)}
 	if isLocal {
 		cached.freshUntil = now
@@ -208,6 +219,7 @@ func (l *grantCache) check(
 		cached.until = g.Token.Until
 	}
 	l.remember(credential, cached)
+
 	return &g, nil
 }
 

@@ -28,6 +28,7 @@ func ParseHtpasswd(raw []byte) (map[string]string, error) {
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
 		}
+
 		user, hash, _ := strings.Cut(line, ":")
 		err := checkUser(user, hash)
 		if _, twice := users[user]; err == nil && twice {
@@ -37,8 +38,10 @@ func ParseHtpasswd(raw []byte) (map[string]string, error) {
 			problems = append(problems, fmt.Errorf("line %d: %w", n, err))
 			continue
 		}
+
 		users[user] = hash
 	}
+
 	return users, errors.Join(append(problems, lines.Err())...)
 }
 
@@ -47,6 +50,7 @@ func checkUser(user, hash string) error {
 	if err := checkUserName(user); err != nil {
 		return err
 	}
+
 	isBcrypt := strings.HasPrefix(hash, "$2a$") || strings.HasPrefix(hash, "$2b$") || strings.HasPrefix(hash, "$2y$")
 	cost, err := bcrypt.Cost([]byte(hash))
 	switch {
@@ -59,6 +63,7 @@ func checkUser(user, hash string) error {
 		return fmt.Errorf("user %q: bcrypt cost %d would make logins too slow: the maximum is %d",
 			user, cost, maxCost)
 	}
+
 	return nil
 }
 

@@ -48,6 +48,7 @@ func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	if !ok {
 		return nil
 	}
+
 	wait := time.Duration(0)
 	l.failed.Update(source, func(old failedLogins, ok bool) failedLogins {
 		if !ok {
@@ -62,6 +63,7 @@ func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	if wait > maxLoginWait {
 		return &auth.TooManyLoginsError{RetryAfter: wait}
 	}
+
 	return sleep.For(ctx, wait)
 }
 

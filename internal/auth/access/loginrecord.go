@@ -32,6 +32,7 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 	if err != nil {
 		return nil, err
 	}
+
 	now := time.Now()
 	var users []string
 	for _, key := range slices.Sorted(maps.Keys(records)) {
@@ -39,6 +40,7 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 			users = append(users, strings.TrimPrefix(key, loginKeys+node+"/"))
 		}
 	}
+
 	return users, nil
 }
 
@@ -48,19 +50,23 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 // recordLogin waits for the write, so that the record exists before access is granted. It gives up after recordTimeout,
 // because logins must work without a quorum. A later login retries the write.
 func (a *Authority) recordLogin(ctx context.Context, node, user string) {
-	key, now := loginKeys+node+"/"+user, time.Now()
+	key := loginKeys + node + "/" + user
+	now := time.Now()
 	if _, isRecorded := a.recorded.Get(key); isRecorded {
 		return
 	}
+
 	// Ignore cancellation, so that a member cannot hide a login by cancelling its request.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), recordTimeout)
 	defer cancel()
+
 	next := now.UTC().Truncate(24 * time.Hour).Add(24 * time.Hour)
 	if err := a.writeRecord(ctx, key, now); err != nil {
 		next = now.Add(recordRetry)
 		a.log.LogAttrs(ctx, slog.LevelWarn, "cannot record a login", slog.String("member", node),
 			slog.Any("error", err))
 	}
+
 	a.recorded.SetFor(key, struct{}{}, time.Until(next))
 }
 
@@ -71,9 +77,11 @@ func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) 
 	if err != nil || string(last) == day(now) {
 		return err
 	}
+
 	if err := a.settings.SetSetting(ctx, key, []byte(day(now))); err != nil {
 		return err
 	}
+
 	old, err := a.oldRecords(ctx, now)
 	errs := []error{err}
 	for _, key := range old {
@@ -83,6 +91,7 @@ func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) 
 		}
 		errs = append(errs, err)
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -93,6 +102,7 @@ func (a *Authority) oldRecords(ctx context.Context, now time.Time) ([]string, er
 	isRead := a.oldAt == day(now)
 	a.oldAt = day(now)
 	a.oldMu.Unlock()
+
 	var found []string
 	if !isRead {
 		records, err := a.settings.Settings(ctx, loginKeys, true)
@@ -105,11 +115,13 @@ func (a *Authority) oldRecords(ctx context.Context, now time.Time) ([]string, er
 			}
 		}
 	}
+
 	a.oldMu.Lock()
 	defer a.oldMu.Unlock()
 	if !isRead {
 		a.old = found
 	}
+
 	n := min(len(a.old), maxRemovedRecords)
 	some := a.old[:n]
 	a.old = a.old[n:]

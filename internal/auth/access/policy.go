@@ -60,6 +60,7 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	c := r.Caller
 	path := r.Repository.Path
 	action := r.Action
+
 	// Try anonymous access first, because the token may be intended for an upstream. Once Docker has obtained an
 	// upstream's token through a mirror, it sends that token with every request to the mirror.
 	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.UsesFarmName && action == auth.Read {
@@ -69,6 +70,7 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 			return nil
 		}
 	}
+
 	g, err := p.grantFor(ctx, r)
 	switch {
 	case err != nil:
@@ -82,6 +84,7 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 			Message: "this user does not have " + action.String() + " permission for this repository",
 		}
 	}
+
 	return p.unauthorized(c, g, path, action)
 }
 
@@ -157,6 +160,7 @@ func allowWithoutAuth(c auth.Caller, g *Grant, action auth.Action) error {
 func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.Action) error {
 	e := &auth.UnauthorizedError{Message: "log in as a user who has the required permissions"}
 	_, hasToken := c.Authorization.Bearer()
+
 	switch {
 	case g.Realm != "":
 		e.Challenge = `Bearer realm="` + g.Realm + `",service="` + g.Service + `"`
@@ -174,5 +178,6 @@ func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.
 		e.Message = "log in with the host name " +
 			p.prefix + ", for example: docker login " + p.prefix + ":5000"
 	}
+
 	return e
 }

@@ -69,6 +69,7 @@ func parseRights(prefix string, document []byte) (*rights, error) {
 	if err := yaml.Load(document, &d, yaml.WithKnownFields()); err != nil {
 		return nil, err
 	}
+
 	r := &rights{raw: bytes.Clone(document)}
 	var problems []error
 	for i, text := range d.Rules {
@@ -80,12 +81,14 @@ func parseRights(prefix string, document []byte) (*rights, error) {
 			problems = append(problems, fmt.Errorf("rule %d: %w", i+1, err))
 		}
 	}
+
 	if d.Token != nil {
 		var err error
 		if r.tokens, err = newTokens(*d.Token); err != nil {
 			problems = append(problems, fmt.Errorf("token: %w", err))
 		}
 	}
+
 	return r, errors.Join(problems...)
 }
 
@@ -98,20 +101,24 @@ func (r *rights) add(prefix string, rule Rule) error {
 	if !isHosted && !isUpstream && !rule.Match.All {
 		return fmt.Errorf("the `match` pattern must begin with the registry name, as in %s/%v", prefix, rule.Match)
 	}
+
 	if rule.Allow&auth.Deploy != 0 {
 		r.deploy = append(r.deploy, rule)
 	}
 	if rule.Allow == auth.Deploy {
 		return nil // deploy-only rules do not restrict repository access
 	}
+
 	if isUpstream {
 		return fmt.Errorf("only the deploy permission can be granted outside %s/: "+
 			"upstream registries control access to their own images", prefix)
 	}
+
 	var err error
 	if isHosted {
 		rule.Match, err = auth.ParsePattern(path)
 	}
+
 	rule.Allow &^= auth.Deploy
 	r.rules = append(r.rules, rule)
 	return err
@@ -123,17 +130,20 @@ func (d ruleDocument) parse() (Rule, error) {
 			"a rule requires the keys `match`, `who` and `allow`, " +
 				"for example {match: farm.internal/team/*, who: alice, allow: read}")
 	}
+
 	var r Rule
 	var err error
 	if r.Match, err = auth.ParsePattern(*d.Match); err != nil {
 		return r, err
 	}
+
 	for _, name := range *d.Who {
 		if name == "" {
 			return r, errors.New("the `who` list contains an empty user name")
 		}
 		r.Who = append(r.Who, name)
 	}
+
 	for _, text := range *d.Allow {
 		action, err := auth.ParseAction(text)
 		if err != nil {
@@ -141,6 +151,7 @@ func (d ruleDocument) parse() (Rule, error) {
 		}
 		r.Allow |= action
 	}
+
 	if r.Allow&auth.Deploy != 0 && slices.Contains(r.Who, WhoAnonymous) {
 		return r, errors.New("the deploy permission cannot be granted to anonymous clients")
 	}

@@ -25,13 +25,15 @@ type Rules []Rule
 
 // allowed returns the actions that user may perform on the repository at path. An empty user is an anonymous client.
 func (r Rules) allowed(user, path string) auth.Action {
-	actions, matched := auth.Action(0), false
+	actions := auth.Action(0)
+	matched := false
 	for _, rule := range r {
 		if rule.Match.Match(path) {
 			matched = true
 			actions |= rule.allowed(user)
 		}
 	}
+
 	if !matched {
 		actions = allowedByDefault(user)
 	}
@@ -41,7 +43,8 @@ func (r Rules) allowed(user, path string) auth.Action {
 // allowedEverywhere returns the actions that user may perform on every repository. The result is conservative: it may
 // omit an action that is allowed everywhere only through a combination of rules. An empty user is an anonymous client.
 func (r Rules) allowedEverywhere(user string) auth.Action {
-	anyPath, everyRule := auth.Action(0), auth.RegistryActions
+	anyPath := auth.Action(0)
+	everyRule := auth.RegistryActions
 	for _, rule := range r {
 		actions := rule.allowed(user)
 		if rule.Match.All {
@@ -49,6 +52,7 @@ func (r Rules) allowedEverywhere(user string) auth.Action {
 		}
 		everyRule &= actions
 	}
+
 	if slices.ContainsFunc(r, func(rule Rule) bool { return rule.Match.All }) {
 		return withList(anyPath)
 	}

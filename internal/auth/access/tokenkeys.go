@@ -27,6 +27,7 @@ func parseKeys(raw []byte) ([]jose.JSONWebKey, error) {
 	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("{")) {
 		parse = parseJWKS
 	}
+
 	keys, err := parse(raw)
 	switch {
 	case err != nil:
@@ -36,11 +37,13 @@ func parseKeys(raw []byte) ([]jose.JSONWebKey, error) {
 	case len(keys) > maxKeys:
 		return nil, fmt.Errorf("found %d keys, but at most %d are allowed", len(keys), maxKeys)
 	}
+
 	for i, k := range keys {
 		if err := checkKey(k); err != nil {
 			return nil, fmt.Errorf("key %d: %w", i+1, err)
 		}
 	}
+
 	return keys, nil
 }
 
@@ -61,6 +64,7 @@ func parsePEM(raw []byte) ([]jose.JSONWebKey, error) {
 		if block == nil {
 			return keys, nil
 		}
+
 		var key any
 		var err error
 		switch block.Type {
@@ -79,6 +83,7 @@ func parsePEM(raw []byte) ([]jose.JSONWebKey, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		keys = append(keys, jose.JSONWebKey{Key: key})
 	}
 }
@@ -95,6 +100,7 @@ func checkKey(k jose.JSONWebKey) error {
 	default:
 		return errors.New("unsupported key type: expected an ECDSA, RSA or Ed25519 public key")
 	}
+
 	if k.Use != "" && k.Use != "sig" {
 		return fmt.Errorf("the key's `use` field is %.20q: expected `sig`, which indicates a signing key", k.Use)
 	}

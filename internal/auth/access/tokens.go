@@ -67,14 +67,17 @@ func newTokens(service TokenService) (*tokens, error) {
 				"`realm`, `service` and `issuer` must not contain quotes, backslashes or control characters")
 		}
 	}
-	if u, err := url.Parse(service.Realm); err != nil ||
-		!slices.Contains([]string{"http", "https"}, u.Scheme) || u.Host == "" || u.User != nil {
+
+	u, err := url.Parse(service.Realm)
+	if err != nil || !slices.Contains([]string{"http", "https"}, u.Scheme) || u.Host == "" || u.User != nil {
 		return nil, errors.New("realm: expected a URL without credentials, such as https://auth.example.com/token")
 	}
+
 	keys, err := parseKeys([]byte(service.Keys))
 	if err != nil {
 		return nil, fmt.Errorf("keys: %w", err)
 	}
+
 	return &tokens{
 		service: service,
 		secret:  auth.NewSecret(),
@@ -91,14 +94,17 @@ func (t *tokens) check(c auth.Credential, prefix string, now time.Time) (*token,
 	if !ok || t == nil {
 		return nil, errInvalidToken
 	}
+
 	k := t.secret.KeyOf(c)
 	if valid, ok := t.valid.Get(k); ok && now.Before(valid.Until) {
 		return valid, nil
 	}
+
 	valid, err := t.verify(text, prefix, now)
 	if err != nil {
 		return nil, errInvalidToken
 	}
+
 	t.valid.Set(k, valid)
 	return valid, nil
 }
@@ -122,6 +128,7 @@ func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 	if len(parsed.Headers) != 1 {
 		return nil, errInvalidToken
 	}
+
 	var claims jwt.Claims
 	var more accessClaims
 	if !t.isSigned(parsed, &claims, &more) {
@@ -130,6 +137,7 @@ func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 	if claims.Expiry == nil {
 		return nil, errInvalidToken
 	}
+
 	err = claims.ValidateWithLeeway(jwt.Expected{
 		Issuer:      t.service.Issuer,
 		AnyAudience: jwt.Audience{t.service.Service},
@@ -138,10 +146,12 @@ func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	valid := &token{Until: claims.Expiry.Time().Add(leeway)}
 	for _, a := range more.Access {
 		valid.grant(a.Type, a.Name, a.Actions, prefix)
 	}
+
 	return valid, nil
 }
 
@@ -156,10 +166,12 @@ func (t *tokens) isSigned(parsed *jwt.JSONWebToken, claims ...any) bool {
 		if otherID || otherAlgorithm {
 			continue
 		}
+
 		if parsed.Claims(key.Key, claims...) == nil {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -202,6 +214,7 @@ func (t *token) allowed(path string) auth.Action {
 			actions |= g.Allow
 		}
 	}
+
 	if t.ListAll {
 		actions |= auth.List
 	}

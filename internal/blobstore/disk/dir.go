@@ -38,15 +38,18 @@ func Open(path string, calls Syscalls, hangTimeout time.Duration) (*Dir, error) 
 	if err := os.MkdirAll(path, 0o755); err != nil && !errors.Is(err, syscall.EROFS) {
 		return nil, err
 	}
+
 	root, err := os.OpenRoot(path)
 	if err != nil {
 		return nil, err
 	}
+
 	lock, err := lockFile(root, path)
 	if err != nil {
 		_ = root.Close()
 		return nil, err
 	}
+
 	d := &Dir{calls: calls, path: path, root: root, lock: lock}
 	d.Watchdog = newWatchdog(hangTimeout, d.probe)
 	return d, nil
@@ -166,6 +169,7 @@ func (d *Dir) ReadFile(name string, limit int64) ([]byte, error) {
 		return nil, err
 	}
 	defer func() { _ = f.Close() }()
+
 	raw, err := io.ReadAll(io.LimitReader(f, limit+1))
 	if err == nil && int64(len(raw)) > limit {
 		err = fmt.Errorf("read %s: file exceeds the limit of %d bytes", name, limit)
@@ -177,15 +181,18 @@ func (d *Dir) ReadFile(name string, limit int64) ([]byte, error) {
 // directory survives a power failure. It does nothing if the directory already exists.
 func (d *Dir) MakeDirs(name string) error {
 	defer d.Watch()()
+
 	if _, err := d.root.Stat(name); err == nil {
 		return nil
 	}
+
 	parent := path.Dir(name)
 	if parent != "." {
 		if err := d.MakeDirs(parent); err != nil {
 			return err
 		}
 	}
+
 	// Deny access to other users, because blob files have mode 0444 and the data directory may be world-readable.
 	if err := d.root.Mkdir(name, 0o750); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err

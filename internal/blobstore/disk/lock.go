@@ -34,6 +34,7 @@ func lockFile(root *os.Root, dir string) (*os.File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("lock data directory %s: %w", dir, err)
 	}
+
 	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		defer func() { _ = f.Close() }()
 		if errors.Is(err, unix.EWOULDBLOCK) {
@@ -41,6 +42,7 @@ func lockFile(root *os.Root, dir string) (*os.File, error) {
 		}
 		return nil, fmt.Errorf("lock data directory %s: %w", dir, err)
 	}
+
 	// Ignore errors: the PID is only used in error messages, and a full disk must not prevent startup.
 	_ = f.Truncate(0)
 	_, _ = f.WriteAt(lockContent(), 0)

@@ -45,6 +45,7 @@ func (Kernel) WriteAt(f *os.File, off int64, parts ...[]byte) error {
 		_, err := f.WriteAt(parts[0], off)
 		return err
 	}
+
 	for len(parts) > 0 {
 		n, err := unix.Pwritev(int(f.Fd()), parts[:min(len(parts), maxVector)], off)
 		if err == unix.EINTR {
@@ -56,9 +57,11 @@ func (Kernel) WriteAt(f *os.File, off int64, parts ...[]byte) error {
 		if err != nil {
 			return &os.PathError{Op: "pwritev", Path: f.Name(), Err: err}
 		}
+
 		off += int64(n)
 		parts = skip(parts, n)
 	}
+
 	return nil
 }
 

@@ -42,10 +42,12 @@ func openCurrentPath(f *os.File) (*os.File, error) {
 	if _, err := unix.FcntlInt(f.Fd(), unix.F_GETPATH, int(uintptr(unsafe.Pointer(path)))); err != nil {
 		return nil, &os.PathError{Op: "fcntl", Path: f.Name(), Err: err}
 	}
+
 	again, err := os.Open(unix.ByteSliceToString(path[:]))
 	if err != nil {
 		return nil, err
 	}
+
 	first, _ := f.Stat() // if Stat fails, SameFile returns false
 	if second, _ := again.Stat(); !os.SameFile(first, second) {
 		return nil, errors.Join(os.ErrNotExist, again.Close())

@@ -40,6 +40,7 @@ func (w *Watchdog) Watch() (done func()) {
 			}
 		}
 	})
+
 	return func() {
 		overdue.Stop()
 		close(ended)
@@ -60,6 +61,7 @@ func (w *Watchdog) runProbe() {
 
 	late := time.AfterFunc(w.timeout*2/3, func() { close(hung) })
 	w.probe()
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.probed = time.Time{}
@@ -95,7 +97,9 @@ func (w *Watchdog) RunUnlessHung(work func() error, undo func()) error {
 	if w.IsHung() {
 		return ErrHung
 	}
-	result, abandoned := make(chan error), make(chan struct{})
+
+	result := make(chan error)
+	abandoned := make(chan struct{})
 	go func() {
 		err := work()
 		select {
@@ -106,6 +110,7 @@ func (w *Watchdog) RunUnlessHung(work func() error, undo func()) error {
 			}
 		}
 	}()
+
 	select {
 	case err := <-result:
 		return err

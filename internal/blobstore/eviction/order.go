@@ -27,12 +27,14 @@ func compare(a, b Candidate) int {
 	if c := cmp.Compare(a.LastUse, b.LastUse); c != 0 {
 		return c
 	}
+
 	if a.Partial != b.Partial {
 		if a.Partial {
 			return -1
 		}
 		return 1
 	}
+
 	return cmp.Compare(b.Size, a.Size)
 }
 
@@ -49,6 +51,7 @@ func (s *Space) candidates(keep oci.Digest) []Candidate {
 			}
 		}
 	}
+
 	slices.SortFunc(all, compare)
 	return all
 }

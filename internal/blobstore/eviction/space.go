@@ -134,10 +134,12 @@ func (s *Space) overDisk(share float64) int64 {
 	if s.cfg.Floor == 0 {
 		return over
 	}
+
 	aboveFloor := u.Cached + s.cached.Load() + s.oversize.Load() - int64(share*float64(s.cfg.Floor))
 	if over > 0 && aboveFloor > 0 { // avoid the full scan in keptBytes if possible
 		aboveFloor -= s.keptBytes()
 	}
+
 	return max(min(over, aboveFloor), missing(s.cfg.MinFreeFloor))
 }
 
@@ -190,6 +192,7 @@ func (s *Space) Capacity() int64 {
 			capacity = min(max(capacity, s.cfg.Floor), all-s.cfg.MinFreeFloor)
 		}
 	}
+
 	if s.cfg.MaxCached > 0 {
 		capacity = min(capacity, s.cfg.MaxCached)
 	}
@@ -210,10 +213,12 @@ func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error)
 		counter = &s.oversize
 		s.lastOversize.Store(&sample{need, time.Now()})
 	}
+
 	release, err = s.reserve(counter, need, keep, func() int64 { return s.overDisk(1) })
 	if err != nil {
 		return release, fmt.Errorf("%w: the disk is nearly full (see cache.min_free and cache.floor)", err)
 	}
+
 	s.Trim(keep)
 	return release, nil
 }
@@ -258,15 +263,18 @@ func (s *Space) reserve(
 ) (release func(), err error) {
 	counter.Add(need)
 	release = func() { counter.Add(-need) }
+
 	over := excess()
 	if over == 0 {
 		return release, nil
 	}
+
 	s.cfg.Wake() // ask Evict to free headroom so that the next caller need not wait
 	if all := s.candidates(keep); sizeOf(all) >= over {
 		s.free(all, over)
 		over = excess()
 	}
+
 	if over > 0 {
 		release()
 		return func() {}, fmt.Errorf("no space for a blob of %s (another %s is needed)", size(need), size(over))
@@ -307,11 +315,13 @@ func (s *Space) Evict(ctx context.Context) {
 	if s.excess(s.cfg.HighMark) == 0 || s.isStuck() {
 		return
 	}
+
 	over := s.excess(s.cfg.LowMark)
 	over -= s.freeRedundant(ctx, olderHalf(s.candidates(oci.Digest{})), over)
 	if ctx.Err() != nil {
 		return
 	}
+
 	if over > 0 {
 		// The remaining blobs may be the farm's last copies, so evict recently used blobs only if a hard limit is
 		// exceeded.
@@ -320,6 +330,7 @@ func (s *Space) Evict(ctx context.Context) {
 			s.free(recent, s.excess(1))
 		}
 	}
+
 	s.stuck.Store(nil)
 	if s.excess(s.cfg.HighMark) > 0 {
 		s.stuck.Store(&sample{s.usage().Cached, time.Now()})
@@ -344,6 +355,7 @@ func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64)
 	for freed < bytes && len(all) > 0 && ctx.Err() == nil {
 		batch := nextBatch(all, bytes-freed)
 		all = all[len(batch):]
+
 		allowed := s.mayEvict(ctx, batch)
 		for _, c := range batch {
 			switch {
@@ -355,6 +367,7 @@ func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64)
 			}
 		}
 	}
+
 	return freed
 }
 
@@ -392,9 +405,11 @@ func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]
 			digests = append(digests, c.Digest)
 		}
 	}
+
 	if s.cfg.MayEvict != nil && len(digests) > 0 {
 		digests = s.cfg.MayEvict(ctx, digests)
 	}
+
 	allowed := make(map[oci.Digest]bool, len(digests))
 	for _, d := range digests {
 		allowed[d] = true
@@ -409,6 +424,7 @@ func (s *Space) evict(c Candidate) bool {
 	if s.IsKept(c.Digest) {
 		return false
 	}
+
 	deleted, err := c.pool.Evict(c)
 	if err != nil {
 		s.log.Error("cannot evict a blob", slog.String("digest", c.Digest.String()), slog.Any("error", err))
@@ -416,6 +432,7 @@ func (s *Space) evict(c Candidate) bool {
 	if !deleted {
 		return false
 	}
+
 	if s.cfg.OnEvict != nil && !c.Partial {
 		s.cfg.OnEvict(c.Digest)
 	}

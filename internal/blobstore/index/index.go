@@ -69,6 +69,7 @@ func (x *Index) open() error {
 	if err := boltcheck.CheckHeader(x.path); err != nil {
 		return err
 	}
+
 	options := &bolt.Options{Timeout: time.Second, FreelistType: bolt.FreelistMapType}
 	return boltcheck.Guard(func() error {
 		db, err := bolt.Open(x.path, 0o600, options)
@@ -78,6 +79,7 @@ func (x *Index) open() error {
 		if err := readAll(db); err != nil {
 			return errors.Join(err, db.Close())
 		}
+
 		x.db.Store(db)
 		return nil
 	})
@@ -121,6 +123,7 @@ func (x *Index) Get(bucket, key string) []byte {
 		checksummed, ok = x.writing[entryKey{bucket, key}]
 	}
 	x.mu.Unlock()
+
 	if !ok {
 		_ = x.view(func(tx *bolt.Tx) error { // treat a read error as a cache miss
 			if b := tx.Bucket([]byte(bucket)); b != nil {
@@ -131,6 +134,7 @@ func (x *Index) Get(bucket, key string) []byte {
 			return nil
 		})
 	}
+
 	value, valid := disk.VerifyChecksum(checksummed)
 	if !valid {
 		return nil
@@ -146,6 +150,7 @@ func (x *Index) Each(bucket string, f func(key string, value []byte)) error {
 		if b == nil {
 			return nil
 		}
+
 		return b.ForEach(func(key, checksummed []byte) error {
 			if value, valid := disk.VerifyChecksum(checksummed); valid {
 				f(string(key), value)
@@ -167,6 +172,7 @@ func (x *Index) withDB(f func(*bolt.DB) error) error {
 	if db == nil {
 		return ErrUnavailable
 	}
+
 	err := boltcheck.Guard(func() error { return f(db) })
 	if errors.Is(err, boltcheck.ErrCorrupt) && x.db.CompareAndSwap(db, nil) {
 		x.log.Warn("blob index is corrupt and will be rebuilt", slog.Any("error", err))
@@ -180,6 +186,7 @@ func (x *Index) withDB(f func(*bolt.DB) error) error {
 func (x *Index) Flush() error {
 	x.flushing.Lock()
 	defer x.flushing.Unlock()
+
 	x.mu.Lock()
 	batch := x.queue
 	x.writing = batch
@@ -189,9 +196,11 @@ func (x *Index) Flush() error {
 	if len(batch) == 0 {
 		return nil
 	}
+
 	err := x.withDB(func(db *bolt.DB) error {
 		return db.Update(func(tx *bolt.Tx) error { return write(tx, batch) })
 	})
+
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.writing = nil
@@ -228,6 +237,7 @@ func write(tx *bolt.Tx, batch map[entryKey][]byte) error {
 		if err != nil {
 			return err
 		}
+
 		if value == nil {
 			err = b.Delete([]byte(key.key))
 		} else {
@@ -237,6 +247,7 @@ func write(tx *bolt.Tx, batch map[entryKey][]byte) error {
 			return err
 		}
 	}
+
 	return nil
 }
 

@@ -30,6 +30,7 @@ func BitmapFromBytes(n int, raw []byte) (*Bitmap, error) {
 		return nil, fmt.Errorf("the piece bitmap has the wrong length for a blob with %d pieces (got %d bytes)",
 			n, len(raw))
 	}
+
 	b := NewBitmap(n)
 	for i, v := range raw {
 		b.words[i/8] |= uint64(v) << (i % 8 * 8)
@@ -37,6 +38,7 @@ func BitmapFromBytes(n int, raw []byte) (*Bitmap, error) {
 	if n%64 != 0 && b.words[n/64]>>(n%64) != 0 {
 		return nil, fmt.Errorf("the piece bitmap refers to pieces beyond the end of the blob, which has %d pieces", n)
 	}
+
 	for _, w := range b.words {
 		b.count += bits.OnesCount64(w)
 	}

@@ -43,10 +43,12 @@ func (t *ListBuilder) Write(data []byte) (int, error) {
 		_, _ = t.hash.Write(part)
 		t.size += int64(len(part))
 		data = data[len(part):]
+
 		if t.size%midstateInterval == 0 {
 			t.states = append(t.states, t.alg.state(t.hash)...)
 		}
 	}
+
 	return n, nil
 }
 
@@ -59,13 +61,16 @@ func (t *ListBuilder) List(issuer string) (*List, error) {
 	if err := h.Validate(); err != nil {
 		return nil, err
 	}
+
 	l := Issue(h.Digest, h.Size, h.PieceSize, issuer)
-	stride, size := int(h.PieceSize/midstateInterval), t.alg.stateSize
+	stride := int(h.PieceSize / midstateInterval)
+	size := t.alg.stateSize
 	states := make([]byte, 0, (l.Count()-1)*size)
 	for i := 1; i < l.Count(); i++ {
 		at := (i*stride - 1) * size
 		states = append(states, t.states[at:at+size]...)
 	}
+
 	return l, l.Extend(1, states)
 }
 
@@ -90,12 +95,14 @@ func UnmarshalListBuilder(raw []byte) (*ListBuilder, error) {
 	if !ok || len(raw) < 8 || !supported {
 		return nil, fmt.Errorf("hash state is truncated or uses an unsupported algorithm (%.20q)", name)
 	}
+
 	t := NewListBuilder(name)
 	t.size = int64(binary.BigEndian.Uint64(raw))
 	state, states, ok := cutText(raw[8:])
 	if !ok || t.size < 0 || int64(len(states)) != t.size/midstateInterval*int64(t.alg.stateSize) {
 		return nil, fmt.Errorf("hash state for %d bytes of data is truncated", t.size)
 	}
+
 	if err := t.hash.(encoding.BinaryUnmarshaler).UnmarshalBinary([]byte(state)); err != nil {
 		return nil, fmt.Errorf("decode hash state: %w", err)
 	}

@@ -39,8 +39,10 @@ func (h *Hasher) Piece(data []byte) error {
 		return fmt.Errorf("cannot hash piece %d of blob %s: the piece has an unexpected length (%d bytes)",
 			h.next, h.list.Digest(), len(data))
 	}
+
 	_, _ = h.hash.Write(data)
 	h.next++
+
 	d := h.list.Digest()
 	if h.next < h.list.Count() {
 		return h.list.Extend(h.next, h.list.alg.state(h.hash))

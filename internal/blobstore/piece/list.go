@@ -198,6 +198,7 @@ func (l *List) Midstates(from int) []byte {
 func (l *List) Extend(first int, states []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	size := l.alg.stateSize
 	at := (first - 1) * size
 	if first < 1 || len(states)%size != 0 || at > len(l.states) {
@@ -208,10 +209,12 @@ func (l *List) Extend(first int, states []byte) error {
 	if at+len(states) > (l.Count()-1)*size {
 		return fmt.Errorf("piece list of %s: there are more checksums than pieces", l.header.Digest)
 	}
+
 	both := min(len(l.states)-at, len(states))
 	if !bytes.Equal(l.states[at:at+both], states[:both]) {
 		return fmt.Errorf("piece list of %s: conflicting checksums for the same piece", l.header.Digest)
 	}
+
 	if both < len(states) {
 		l.states = append(l.states, states[both:]...)
 		close(l.grown)
@@ -230,11 +233,13 @@ func (l *List) Check(i int, parts ...[]byte) error {
 	if n != 0 {
 		return &oci.MismatchError{Digest: l.header.Digest, Piece: i}
 	}
+
 	start, end := l.boundaryStates(i)
 	h := l.alg.resume(start, off)
 	for _, part := range parts {
 		_, _ = h.Write(part)
 	}
+
 	if end != nil && bytes.Equal(l.alg.state(h), end) {
 		return nil
 	}
@@ -249,9 +254,11 @@ func (l *List) Check(i int, parts ...[]byte) error {
 func (l *List) boundaryStates(i int) (start, end []byte) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
+
 	if i >= l.known() {
 		panic(fmt.Sprintf("piece: cannot verify piece %d, only %d checksums are known", i, l.known()))
 	}
+
 	size := l.alg.stateSize
 	if i > 0 {
 		start = l.states[(i-1)*size : i*size]
@@ -281,10 +288,12 @@ func UnmarshalList(raw []byte) (*List, error) {
 	if !ok1 || !ok2 || len(raw) < 24 {
 		return nil, fmt.Errorf("piece list is truncated")
 	}
+
 	d, err := oci.ParseDigest(digest)
 	if err != nil {
 		return nil, fmt.Errorf("piece list: %w", err)
 	}
+
 	h := Header{Digest: d, Issuer: issuer, Nonce: [8]byte(raw[16:24])}
 	h.Size = int64(binary.BigEndian.Uint64(raw))
 	h.PieceSize = int64(binary.BigEndian.Uint64(raw[8:]))
@@ -292,6 +301,7 @@ func UnmarshalList(raw []byte) (*List, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return l, l.Extend(1, raw[24:])
 }
 

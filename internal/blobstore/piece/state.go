@@ -39,11 +39,13 @@ func (a algorithm) resume(state []byte, length int64) hash.Hash {
 	if state == nil {
 		return h
 	}
+
 	blob := make([]byte, 0, len(a.magic)+a.stateSize+a.blockSize+8)
 	blob = append(blob, a.magic...)
 	blob = append(blob, state...)
 	blob = append(blob, make([]byte, a.blockSize)...)
 	blob = binary.BigEndian.AppendUint64(blob, uint64(length))
+
 	if err := h.(encoding.BinaryUnmarshaler).UnmarshalBinary(blob); err != nil {
 		panic(fmt.Sprintf("piece: cannot restore hash state: %v", err)) // unreachable: Go keeps the encoding stable
 	}

@@ -35,7 +35,9 @@ func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (C
 	if err := u.usable(); err != nil {
 		return u.wrap("append to", err)
 	}
-	unhashed, done := make(chan Chunk, unhashedChunks), make(chan struct{})
+
+	unhashed := make(chan Chunk, unhashedChunks)
+	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		for c := range unhashed {
@@ -45,6 +47,7 @@ func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (C
 			c.free()
 		}
 	}()
+
 	err := u.writeChunks(ctx, next, unhashed)
 	close(unhashed)
 	<-done
@@ -64,6 +67,7 @@ func (u *Upload) writeChunks(
 		if err != nil {
 			return err
 		}
+
 		if err := u.write(c.Parts...); err != nil {
 			c.free()
 			return err
@@ -80,10 +84,12 @@ func (u *Upload) freePageCache() error {
 	if n <= 0 {
 		return nil
 	}
+
 	if err := disk.Uncache(u.file, u.uncached, n); disk.Failed(err) {
 		u.broken = fmt.Errorf("%w: %w", disk.ErrNotStored, err)
 		return u.broken
 	}
+
 	u.uncached += n
 	return nil
 }

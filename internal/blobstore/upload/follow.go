@@ -28,6 +28,7 @@ func (us *Store) Follow(id string) (*Follower, error) {
 	if se == nil || se.fromPeer {
 		return nil, fmt.Errorf("follow upload %.40q: %w", id, oci.ErrNotFound)
 	}
+
 	f, err := us.dir.Open(dataPath(id), os.O_RDONLY)
 	if os.IsNotExist(err) { // the upload was committed or removed concurrently
 		err = oci.ErrNotFound
@@ -35,6 +36,7 @@ func (us *Store) Follow(id string) (*Follower, error) {
 	if err != nil {
 		return nil, fmt.Errorf("follow upload %s: %w", id, err)
 	}
+
 	return &Follower{store: us, session: se, file: f, algorithm: se.algorithm}, nil
 }
 
@@ -54,6 +56,7 @@ func (f *Follower) Read(ctx context.Context, buf []byte) (int, error) {
 		if err != nil {
 			return 0, f.wrap(err)
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -68,6 +71,7 @@ func (f *Follower) available(limit int64) (n int64, changed <-chan struct{}, err
 	se := f.session
 	f.store.mu.Lock()
 	defer f.store.mu.Unlock()
+
 	complete := !se.digest.IsZero()
 	cancelled := se.gone && !complete
 	n = min(se.written-f.offset, limit)
@@ -79,6 +83,7 @@ func (f *Follower) available(limit int64) (n int64, changed <-chan struct{}, err
 	case complete:
 		return 0, nil, io.EOF
 	}
+
 	if se.changed == nil {
 		se.changed = make(chan struct{})
 	}

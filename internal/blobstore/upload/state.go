@@ -50,18 +50,22 @@ func parseState(raw []byte) (state, error) {
 	if raw, ok = disk.VerifyChecksum(raw); !ok {
 		return state{}, fmt.Errorf("upload state has an invalid checksum")
 	}
+
 	rawHeader, rawBuilder, ok := disk.CutPart(raw)
 	if !ok {
 		return state{}, fmt.Errorf("upload state is truncated")
 	}
+
 	var h header
 	if err := json.Unmarshal(rawHeader, &h); err != nil {
 		return state{}, fmt.Errorf("decode upload state: %w", err)
 	}
+
 	builder, err := piece.UnmarshalListBuilder(rawBuilder)
 	if err != nil {
 		return state{}, fmt.Errorf("decode upload state: %w", err)
 	}
+
 	return state{repo: h.Repository, created: h.Created, lastUse: h.LastUse, builder: builder}, nil
 }
 
@@ -97,6 +101,7 @@ func (u *Upload) save() error {
 	if u.Offset() == u.saved {
 		return nil
 	}
+
 	err := us.dir.Sync(u.file)
 	if err == nil && !u.session.fromPeer {
 		err = u.writeState(true)
@@ -109,6 +114,7 @@ func (u *Upload) save() error {
 		u.durable = true
 		return nil
 	}
+
 	us.alarm("cannot sync an upload", err)
 	err = fmt.Errorf("%w: %w", disk.ErrNotStored, err)
 	if u.session.fromPeer {
@@ -128,6 +134,7 @@ func (u *Upload) restore() error {
 	if err := u.store.dir.Truncate(u.file, st.builder.Size()); err != nil {
 		return err
 	}
+
 	u.repo = st.repo
 	u.created = st.created
 	u.builder = st.builder

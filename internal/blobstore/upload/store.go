@@ -126,6 +126,7 @@ func (us *Store) begin(se *session, repo oci.Repository, size int64) (*Upload, e
 	if err := us.add(se); err != nil {
 		return nil, fmt.Errorf("start upload: %w", err)
 	}
+
 	u := &Upload{store: us, session: se, builder: piece.NewListBuilder(se.algorithm), repo: repo, created: time.Now()}
 	err := u.reserve(size)
 	if err == nil {
@@ -136,6 +137,7 @@ func (us *Store) begin(se *session, repo oci.Repository, size int64) (*Upload, e
 		us.alarm("cannot start an upload", err)
 		return nil, fmt.Errorf("start upload: %w: %w", disk.ErrNotStored, err)
 	}
+
 	return u, nil
 }
 
@@ -143,11 +145,13 @@ func (us *Store) begin(se *session, repo oci.Repository, size int64) (*Upload, e
 func (us *Store) add(se *session) error {
 	us.mu.Lock()
 	defer us.mu.Unlock()
+
 	if se.fromPeer {
 		us.fromPeer++
 	} else if len(us.sessions)-us.fromPeer >= us.cfg.MaxUploads {
 		return fmt.Errorf("%w: %d", ErrTooMany, us.cfg.MaxUploads)
 	}
+
 	se.held = true
 	se.lastUse = time.Now()
 	us.sessions[se.id] = se
@@ -161,6 +165,7 @@ func (us *Store) Resume(id string) (*Upload, error) {
 	if err != nil {
 		return nil, fmt.Errorf("resume upload %.40q: %w", id, err)
 	}
+
 	u := &Upload{store: us, session: se}
 	_ = us.dir.Chmod(dataPath(id), 0o600) // a crash during Commit can leave the file read-only
 	if u.file, err = us.dir.Open(dataPath(id), os.O_RDWR); err == nil {
@@ -176,6 +181,7 @@ func (us *Store) Resume(id string) (*Upload, error) {
 		us.release(se)
 		return nil, fmt.Errorf("resume upload %s: %w", id, err)
 	}
+
 	u.durable = u.saved > 0 // the directory was synced when data was first saved
 	return u, nil
 }
@@ -185,6 +191,7 @@ func (us *Store) Resume(id string) (*Upload, error) {
 func (us *Store) acquire(id string) (*session, error) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
+
 	se := us.sessions[id]
 	switch {
 	case se == nil:
@@ -192,6 +199,7 @@ func (us *Store) acquire(id string) (*session, error) {
 	case se.held:
 		return nil, ErrBusy
 	}
+
 	se.held = true
 	se.lastUse = time.Now()
 	return se, nil
@@ -265,11 +273,14 @@ func (us *Store) remove(se *session) {
 			us.log.Warn("cannot remove an upload", slog.String("upload", se.id), slog.Any("error", err))
 		}
 	}
+
 	us.mu.Lock()
 	defer us.mu.Unlock()
+
 	if se.gone {
 		return
 	}
+
 	se.gone = true
 	us.written -= se.written
 	us.reserved -= se.reserved
@@ -291,6 +302,7 @@ func (us *Store) Expire() {
 		}
 	}
 	us.mu.Unlock()
+
 	for _, se := range old {
 		us.log.Info("abandoned upload removed", slog.String("upload", se.id), slog.Int64("bytes", se.written))
 		us.remove(se)
@@ -305,30 +317,36 @@ func (us *Store) Load() error {
 	} else if err != nil {
 		return err
 	}
+
 	files, err := us.dir.List(uploadsDir)
 	if err != nil {
 		return err
 	}
+
 	for _, f := range files {
 		id, ok := strings.CutSuffix(f.Name(), stateSuffix)
 		if !ok {
 			continue
 		}
+
 		st, err := us.readState(id)
 		info, statErr := us.dir.Stat(dataPath(id))
 		if err != nil || statErr != nil || info.Size() < st.builder.Size() {
 			continue
 		}
+
 		se := &session{id: id, lastUse: st.lastUse, algorithm: st.builder.Algorithm()}
 		us.sessions[id] = se
 		us.setSize(se, st.builder.Size(), info.Size())
 	}
+
 	for _, f := range files {
 		id, _, _ := strings.Cut(f.Name(), ".")
 		if us.sessions[id] == nil || strings.HasSuffix(f.Name(), disk.TempSuffix) {
 			us.dir.RemoveLeftover(path.Join(uploadsDir, f.Name()), us.log)
 		}
 	}
+
 	return nil
 }
 
@@ -344,7 +362,8 @@ func (us *Store) readState(id string) (state, error) {
 func newID() string {
 	var b [16]byte
 	_, _ = rand.Read(b[:]) // never fails
-	b[6], b[8] = b[6]&0x0f|0x40, b[8]&0x3f|0x80
+	b[6] = b[6]&0x0f | 0x40
+	b[8] = b[8]&0x3f | 0x80
 	return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
 }
 

@@ -81,10 +81,12 @@ func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	if err := u.usable(); err != nil {
 		return 0, u.wrap("append to", err)
 	}
+
 	if err := u.store.beginAppend(ctx); err != nil {
 		return 0, u.wrap("append to", err)
 	}
 	defer u.store.endAppend()
+
 	u.store.setDigest(u.session, oci.Digest{}) // clear any digest left by a failed Commit
 	begin := u.Offset()
 	err := errors.Join(u.copyFrom(ctx, r), u.save())
@@ -96,6 +98,7 @@ func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 	h := u.startHashing()
 	defer h.stop()
+
 	for {
 		buf := <-h.free
 		n, readErr := u.fill(ctx, r, buf)
@@ -103,12 +106,14 @@ func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 			return err
 		}
 		h.work <- buf[:n]
+
 		if readErr == io.EOF {
 			return nil
 		}
 		if readErr != nil {
 			return readErr
 		}
+
 		if time.Since(u.savedAt) >= u.store.cfg.SyncInterval {
 			h.wait() // the saved hash state must cover all data written so far
 			if err := u.save(); err != nil {
@@ -121,19 +126,23 @@ func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 // fill coalesces small reads from r until buf is full or a sync interval has passed. The first n bytes are valid even
 // on error. If the upload exceeds Config.MaxBytes, fill discards the excess and returns oci.ErrTooLarge.
 func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err error) {
-	allowed, limit := int64(len(buf)), u.store.cfg.MaxBytes
+	allowed := int64(len(buf))
+	limit := u.store.cfg.MaxBytes
 	if limit > 0 {
 		allowed = min(allowed, limit-u.Offset()+1) // read one extra byte to detect an oversized upload
 	}
+
 	begin := time.Now()
 	for err == nil && int64(n) < allowed && time.Since(begin) < u.store.cfg.SyncInterval {
 		if err = ctx.Err(); err != nil {
 			break
 		}
+
 		var k int
 		k, err = r.Read(buf[n:allowed])
 		n += k
 	}
+
 	if limit > 0 && u.Offset()+int64(n) > limit {
 		return int(limit - u.Offset()), fmt.Errorf("%w: the limit is %d bytes", oci.ErrTooLarge, limit)
 	}
@@ -152,6 +161,7 @@ func (u *Upload) write(parts ...[]byte) error {
 	if n == 0 {
 		return nil
 	}
+
 	err := u.reserve(off + n)
 	if err == nil {
 		err = us.dir.WriteAt(u.file, off, parts...)
@@ -163,12 +173,15 @@ func (u *Upload) write(parts ...[]byte) error {
 		us.alarm("cannot store an upload", err)
 		return fmt.Errorf("%w: %w", disk.ErrNotStored, err)
 	}
+
 	off += n
 	u.offset.Store(off)
 	us.setSize(u.session, off, max(off, u.session.reserved))
+
 	if off-u.flushed < flushStep {
 		return nil
 	}
+
 	disk.StartWriting(u.file, u.flushed, off-u.flushed)
 	u.flushed = off
 	if u.session.fromPeer {
@@ -180,10 +193,12 @@ func (u *Upload) write(parts ...[]byte) error {
 // reserve reserves enough disk space for the file to grow to the given size, plus headroom if available. It may evict
 // cached blobs.
 func (u *Upload) reserve(end int64) error {
-	us, have := u.store, u.session.reserved
+	us := u.store
+	have := u.session.reserved
 	if end <= have {
 		return nil
 	}
+
 	need := max(end-have, min(maxReserve, max(minReserve, end/4)))
 	release, err := us.space.ReserveHosted(need)
 	if err != nil && need > end-have {
@@ -193,6 +208,7 @@ func (u *Upload) reserve(end int64) error {
 	if err != nil {
 		return err
 	}
+
 	us.setSize(u.session, u.Offset(), have+need)
 	release()
 	return nil
@@ -215,17 +231,20 @@ func (u *Upload) startHashing() *hasher {
 		}
 		h.free <- *buf
 	}
+
 	go func() {
 		defer close(h.done)
 		for data := range h.work {
 			_, _ = u.builder.Write(data)
 			h.free <- data[:cap(data)]
 		}
+
 		for range len(h.free) {
 			buf := <-h.free
 			u.store.buffers.Put(&buf)
 		}
 	}()
+
 	return h
 }
 
@@ -262,6 +281,7 @@ func (u *Upload) Close() error {
 	if u.session.fromPeer {
 		return u.Cancel()
 	}
+
 	u.closed = true
 	err := u.file.Close()
 	u.store.release(u.session)
@@ -278,18 +298,22 @@ func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.Li
 	if err := u.usable(); err != nil {
 		return u.wrap("commit", err)
 	}
+
 	l, err := u.verify(ctx, d)
 	if err != nil {
 		return u.wrap("commit", err)
 	}
+
 	u.store.setDigest(u.session, d)
 	if err := u.save(); err != nil {
 		return u.wrap("commit", err)
 	}
+
 	if err := move(l, dataPath(u.ID())); err != nil {
 		u.store.alarm("cannot commit an upload", err)
 		return u.wrap("commit", fmt.Errorf("%w: %w", disk.ErrNotStored, err))
 	}
+
 	u.closed = true
 	_ = u.file.Close() // the data is already synced
 	u.store.remove(u.session)
@@ -306,9 +330,11 @@ func (u *Upload) verify(ctx context.Context, d oci.Digest) (*piece.List, error) 
 			return nil, err
 		}
 	}
+
 	if builder.Digest() != d {
 		return nil, &oci.MismatchError{Digest: d, Piece: -1}
 	}
+
 	l, err := builder.List(u.store.cfg.Issuer)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", oci.ErrTooLarge, err)
@@ -323,11 +349,13 @@ func (u *Upload) rehash(ctx context.Context, algorithm string) (*piece.ListBuild
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
+
 		part := buf[:min(int64(len(buf)), u.Offset()-builder.Size())]
 		if err := u.store.dir.ReadAt(u.file, part, builder.Size()); err != nil && !errors.Is(err, io.EOF) {
 			return nil, fmt.Errorf("reread the uploaded data: %w", err)
 		}
 		_, _ = builder.Write(part)
 	}
+
 	return builder, nil
 }

@@ -14,6 +14,7 @@ func (p PutManifest) apply(s *state) error {
 	if missing := s.missing(p.Repository, p.Blobs); len(missing) > 0 {
 		return &MissingError{p.Repository, missing}
 	}
+
 	m := &Manifest{
 		Repository:  p.Repository,
 		Descriptor:  p.Descriptor,
@@ -22,16 +23,21 @@ func (p PutManifest) apply(s *state) error {
 		Blobs:       slices.Concat(p.Blobs, p.Optional),
 		Index:       s.index,
 	}
+
 	if old, ok := s.manifests.get(manifestKey(p.Repository, p.Descriptor.Digest)); ok {
 		// Merge the new blob references with the stored references. Otherwise, a client without delete permission could
 		// cause blobs to be garbage collected by pushing the manifest again with fewer references.
 		m.Blobs = slices.Compact(slices.SortedFunc(slices.Values(append(m.Blobs, old.Blobs...)), compare))
+
 		both := p
+		both.Blobs = m.Blobs
+		both.Optional = nil
 		// Check the size again after merging, because an oversized manifest would make snapshots unreadable.
-		if both.Blobs, both.Optional = m.Blobs, nil; both.size() > maxCommandBytes {
+		if both.size() > maxCommandBytes {
 			return fmt.Errorf("%w: the manifest references %d blobs", oci.ErrTooLarge, len(m.Blobs))
 		}
 	}
+
 	s.putManifest(m)
 	for _, tag := range p.Tags {
 		s.putTag(tagItem{p.Repository, tag, p.Descriptor.Digest, s.index})
@@ -77,11 +83,13 @@ func (s *state) putManifest(m *Manifest) {
 	} else {
 		s.addRef(m.Descriptor.Digest, 1)
 	}
+
 	m = s.interned(m)
 	s.manifests.put(manifestItem{m, old.tagged})
 	for _, d := range m.Blobs {
 		s.countUse(m.Repository, d, 1)
 	}
+
 	if !m.Subject.IsZero() {
 		s.referrers.put(referrerItem{m.Repository, m.Subject, m.Descriptor.Digest})
 	}
@@ -95,17 +103,20 @@ func (s *state) interned(m *Manifest) *Manifest {
 	own.Descriptor.Digest = s.digest(m.Descriptor.Digest)
 	own.Descriptor.URLs = nil
 	own.Descriptor.MediaType = internMediaType(m.Descriptor.MediaType)
+
 	own.Annotations = nil
 	if !m.Subject.IsZero() {
 		own.Annotations = maps.Clone(m.Annotations)
 	}
 	own.Subject = s.digest(m.Subject)
+
 	own.Blobs = slices.Clone(m.Blobs)
 	slices.SortFunc(own.Blobs, compare)
 	own.Blobs = slices.Clip(slices.Compact(own.Blobs))
 	for i, d := range own.Blobs {
 		own.Blobs[i] = s.digest(d)
 	}
+
 	return &own
 }
 
@@ -122,9 +133,11 @@ func (s *state) removeManifest(repository string, d oci.Digest) bool {
 	if !ok {
 		return false
 	}
+
 	for _, tag := range s.tagsOf(m) {
 		s.removeTag(repository, tag)
 	}
+
 	s.removeReferences(m.Manifest)
 	s.manifests.remove(m)
 	s.addRef(d, -1)
@@ -197,6 +210,7 @@ func (s *state) tagsOf(m manifestItem) []string {
 			tags = append(tags, t.tag)
 		}
 	}
+
 	return tags
 }
 
@@ -215,6 +229,7 @@ func (u RemoveRepoLink) apply(s *state) error {
 	case u.IfIndex != 0 && u.IfIndex != l.index:
 		return fmt.Errorf("blob %s in %s: %w, at index %d", u.Digest, u.Repository, ErrChanged, l.index)
 	}
+
 	l.index = 0
 	l.size = 0
 	l.time = 0
@@ -232,6 +247,7 @@ func (s *state) addRepoLink(l repoLinkItem) {
 	if old.index == 0 {
 		old.digest = s.addRef(l.digest, 1)
 	}
+
 	l.repository = old.repository
 	l.digest = old.digest
 	l.uses = old.uses

@@ -58,6 +58,7 @@ func UnmarshalCommand(raw []byte) (Command, error) {
 		return Command{}, fmt.Errorf("%w: command size of %d bytes exceeds the limit of %d",
 			oci.ErrTooLarge, len(raw), maxCommandBytes)
 	}
+
 	p := &catalogpb.Command{}
 	if err := proto.Unmarshal(raw, p); err != nil {
 		return Command{}, fmt.Errorf("%w: %w", ErrCommandInvalid, err)
@@ -65,10 +66,12 @@ func UnmarshalCommand(raw []byte) (Command, error) {
 	if hasUnknownFields(p.ProtoReflect()) {
 		return Command{}, fmt.Errorf("%w: the command requires a newer version of p2pd", oci.ErrUnsupported)
 	}
+
 	do, err := actionOf(p)
 	if err != nil {
 		return Command{}, err
 	}
+
 	c := Command{Time: fromNanos(p.GetTime()), Do: do}
 	return c, c.Check()
 }
@@ -106,6 +109,7 @@ func actionOf(p *catalogpb.Command) (Action, error) {
 	case *catalogpb.Command_Expire:
 		return Expire{}, nil
 	}
+
 	return nil, fmt.Errorf("%w: no action specified", ErrCommandInvalid)
 }
 
@@ -186,6 +190,7 @@ func (p PutManifest) check() error {
 	if p.Descriptor.Size < 0 {
 		return fmt.Errorf("%w: the manifest size is negative", ErrCommandInvalid)
 	}
+
 	if err := checkText(p.Descriptor.MediaType, p.Descriptor.ArtifactType); err != nil {
 		return err
 	}
@@ -194,20 +199,24 @@ func (p PutManifest) check() error {
 			return err
 		}
 	}
+
 	for _, d := range slices.Concat(p.Blobs, p.Optional) {
 		if d.IsZero() {
 			return fmt.Errorf("%w: a blob has no digest", ErrCommandInvalid)
 		}
 	}
+
 	for _, t := range p.Tags {
 		if err := oci.CheckTag(t); err != nil {
 			return err
 		}
 	}
+
 	if size := p.size(); size > maxCommandBytes {
 		return fmt.Errorf("%w: manifest metadata of %d bytes exceeds the limit of %d",
 			oci.ErrTooLarge, size, maxCommandBytes)
 	}
+
 	return nil
 }
 
@@ -381,6 +390,7 @@ func readPutManifest(p *catalogpb.PutManifest) (Action, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	optional, err := oci.ParseDigests(p.GetOptional())
 	return PutManifest{
 		Repository:  m.Repository,
@@ -411,6 +421,7 @@ func (m *Manifest) message() *catalogpb.Manifest {
 func readManifest(p *catalogpb.Manifest) (*Manifest, error) {
 	m := &Manifest{Repository: p.GetRepository(), Annotations: p.GetAnnotations(), Index: p.GetIndex()}
 	m.Descriptor = oci.Descriptor{MediaType: p.GetMediaType(), Size: p.GetSize(), ArtifactType: p.GetArtifactType()}
+
 	var err error
 	if m.Descriptor.Digest, err = oci.ParseDigest(p.GetDigest()); err != nil {
 		return nil, err
@@ -421,6 +432,7 @@ func readManifest(p *catalogpb.Manifest) (*Manifest, error) {
 	if m.Blobs, err = oci.ParseDigests(p.GetBlobs()); err != nil {
 		return nil, err
 	}
+
 	return m, nil
 }
 
@@ -460,6 +472,7 @@ func hasUnknownFields(m protoreflect.Message) bool {
 	if len(m.GetUnknown()) > 0 {
 		return true
 	}
+
 	found := false
 	m.Range(func(fd protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
@@ -473,5 +486,6 @@ func hasUnknownFields(m protoreflect.Message) bool {
 		}
 		return !found
 	})
+
 	return found
 }

@@ -43,9 +43,15 @@ func NewMachine() *Machine {
 // Fork returns an independent machine with a full copy of the current state.
 func (m *Machine) Fork() *Machine {
 	next := *m.current.Load()
-	next.tags, next.manifests, next.repoLinks = copyTree(next.tags), copyTree(next.manifests), copyTree(next.repoLinks)
-	next.pins, next.expiries, next.settings = copyTree(next.pins), copyTree(next.expiries), copyTree(next.settings)
-	next.refCounts, next.referrers = copyTree(next.refCounts), copyTree(next.referrers)
+	next.tags = copyTree(next.tags)
+	next.manifests = copyTree(next.manifests)
+	next.repoLinks = copyTree(next.repoLinks)
+	next.pins = copyTree(next.pins)
+	next.expiries = copyTree(next.expiries)
+	next.settings = copyTree(next.settings)
+	next.refCounts = copyTree(next.refCounts)
+	next.referrers = copyTree(next.referrers)
+
 	fork := &Machine{}
 	fork.publish(&next)
 	return fork
@@ -106,6 +112,7 @@ func (m *Machine) step(s *state, entry *raft.Log) Result {
 		s.index = entry.Index
 		return Result{Index: entry.Index}
 	}
+
 	c, err := UnmarshalCommand(entry.Data)
 	if errors.Is(err, oci.ErrUnsupported) {
 		e := &stuckError{entry.Index, err}
@@ -116,6 +123,7 @@ func (m *Machine) step(s *state, entry *raft.Log) Result {
 		s.index = entry.Index
 		return Result{Index: entry.Index, Err: err}
 	}
+
 	return s.apply(entry.Index, c)
 }
 

@@ -44,6 +44,7 @@ func (query Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 	if err != nil {
 		return Plan{}, err
 	}
+
 	plan := Plan{Hash: res.GetValue(), Imports: res.GetNames()}
 	for _, p := range res.GetPins() {
 		d, err := oci.ParseDigest(p.GetDigest())
@@ -52,6 +53,7 @@ func (query Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 		}
 		plan.Pins = append(plan.Pins, Pin{p.GetName(), d, fromNanos(p.GetUntil())})
 	}
+
 	for _, s := range res.GetSettings() {
 		list := &plan.Warms
 		if strings.HasPrefix(s.GetKey(), BlockKeys) {
@@ -59,6 +61,7 @@ func (query Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 		}
 		*list = append(*list, Setting{Key: s.GetKey(), Value: s.GetValue()})
 	}
+
 	return plan, nil
 }
 
@@ -74,11 +77,14 @@ func queryPlan(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 		}
 	}
 	plan.Names = v.imports()
+
 	hash := sha256.Sum256(marshal(plan))
 	res.Found = true
 	res.Value = hash[:]
 	if !bytes.Equal(hash[:], q.GetKnownHash()) {
-		res.Pins, res.Settings, res.Names = plan.GetPins(), plan.GetSettings(), plan.GetNames()
+		res.Pins = plan.GetPins()
+		res.Settings = plan.GetSettings()
+		res.Names = plan.GetNames()
 	}
 }
 

@@ -15,10 +15,12 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	res := &catalogpb.QueryResult{Index: v.Index()}
 	repository := q.GetRepository()
 	name := q.GetName()
 	n := min(int(q.GetCount()), maxPage)
+
 	switch q.GetKind() {
 	case catalogpb.Query_KIND_TAG:
 		t, ok := v.Tag(repository, name)
@@ -26,7 +28,8 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 			res.Tags = writeTags(t)
 		}
 	case catalogpb.Query_KIND_TAGS:
-		res.Found, res.Tags = v.HasRepository(repository), writeTags(v.Tags(repository, name, n)...)
+		res.Found = v.HasRepository(repository)
+		res.Tags = writeTags(v.Tags(repository, name, n)...)
 	case catalogpb.Query_KIND_REPOSITORIES:
 		res.Names = v.Repositories(name, n)
 	case catalogpb.Query_KIND_MANIFEST:
@@ -45,7 +48,8 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 		}
 	case catalogpb.Query_KIND_PIN:
 		p, ok := v.Pin(name)
-		res.Found, res.Pin = ok, p.message()
+		res.Found = ok
+		res.Pin = p.message()
 	case catalogpb.Query_KIND_PLAN:
 		queryPlan(v, q, res)
 	case catalogpb.Query_KIND_HOLDS:
@@ -61,6 +65,7 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 	default:
 		return nil, fmt.Errorf("%w: the query requires a newer version of p2pd", oci.ErrUnsupported)
 	}
+
 	return res, nil
 }
 
@@ -76,11 +81,13 @@ func queryHoldsAll(v View, q *catalogpb.Query, res *catalogpb.QueryResult) error
 // queryUnused implements Reader.Unused. It adds one page of unused repository links to res, starting after the cursor
 // (q.Repository, d). It scans at most maxScan links, so a page can be empty even if more pages follow.
 func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryResult) {
-	scanned, n := 0, max(1, min(int(q.GetCount()), maxPage))
+	scanned := 0
+	n := max(1, min(int(q.GetCount()), maxPage))
 	for l := range v.s.repoLinks.from(repoLinkItem{repository: q.GetRepository(), digest: d}) {
 		if l.repository == q.GetRepository() && l.digest == d {
 			continue
 		}
+
 		if l.index > 0 && l.uses == 0 && l.time < q.GetBefore() {
 			res.RepoLinks = append(res.RepoLinks, &catalogpb.RepoLink{
 				Repository: l.repository,
@@ -91,6 +98,7 @@ func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryR
 				Names:      uint32(v.refCount(l.digest)),
 			})
 		}
+
 		if scanned++; len(res.RepoLinks) >= n || scanned >= maxScan {
 			res.Next = &catalogpb.RepoLink{Repository: l.repository, Digest: l.digest.String()}
 			return
@@ -108,6 +116,7 @@ func querySettings(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 		res.SettingIndex = s.Index
 		return
 	}
+
 	size := 0
 	for s := range v.Settings(q.GetPrefix(), q.GetName()) {
 		if len(res.Settings) >= min(int(q.GetCount()), maxPage) || size >= maxSettingsPage {

@@ -44,6 +44,7 @@ func (query Reader) Tags(ctx context.Context, repository, after string, n int, s
 	if err != nil {
 		return nil, false, err
 	}
+
 	tags, err := readTags(res.GetTags())
 	return tags, res.GetFound(), err
 }
@@ -94,6 +95,7 @@ func (query Reader) Referrers(
 		Digest:     d.String(),
 		Name:       artifactType,
 	}, stale)
+
 	var found []*Manifest
 	for _, p := range res.GetManifests() {
 		m, err := readManifest(p)
@@ -102,6 +104,7 @@ func (query Reader) Referrers(
 		}
 		found = append(found, m)
 	}
+
 	return found, err
 }
 
@@ -150,6 +153,7 @@ func (query Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bo
 	if len(digests) == 0 {
 		return nil, nil
 	}
+
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_HOLDS_ALL, Digests: oci.Strings(digests)},
 		stale)
 	if err == nil && len(res.GetHolds()) != len(digests) {
@@ -176,6 +180,7 @@ func (query Reader) Unused(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	for _, p := range res.GetRepoLinks() {
 		d, err := oci.ParseDigest(p.GetDigest())
 		if err != nil {
@@ -184,6 +189,7 @@ func (query Reader) Unused(
 		repoLink := RepoLink{Size: p.GetSize(), Index: p.GetIndex(), Since: fromNanos(p.GetTime())}
 		repoLinks = append(repoLinks, UnusedRepoLink{p.GetRepository(), RepoBlob{d, repoLink}, int(p.GetNames())})
 	}
+
 	if res.GetNext() == nil {
 		return repoLinks, nil, nil
 	}
@@ -224,10 +230,13 @@ func (query Reader) Settings(ctx context.Context, prefix string, stale bool) ([]
 		if err != nil {
 			return nil, err
 		}
+
 		for _, p := range res.GetSettings() {
 			all = append(all, Setting{p.GetKey(), p.GetValue(), p.GetIndex()})
-			after, size = p.GetKey(), size+len(p.GetKey())+len(p.GetValue())
+			after = p.GetKey()
+			size += len(p.GetKey()) + len(p.GetValue())
 		}
+
 		if !res.GetMore() || len(res.GetSettings()) == 0 {
 			return all, nil
 		}

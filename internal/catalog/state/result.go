@@ -45,7 +45,8 @@ func (r Result) Marshal() []byte {
 		p.Text = strings.ToValidUTF8(r.Err.Error(), "?")
 	}
 	if missing, ok := errors.AsType[*MissingError](r.Err); ok {
-		p.Repository, p.Missing = missing.Repository, oci.Strings(missing.Blobs)
+		p.Repository = missing.Repository
+		p.Missing = oci.Strings(missing.Blobs)
 	}
 	return marshal(p)
 }
@@ -83,11 +84,13 @@ func failureOf(err error) catalogpb.Failure {
 	if _, ok := errors.AsType[*MissingError](err); ok {
 		return catalogpb.Failure_FAILURE_MISSING_BLOBS
 	}
+
 	for f, sentinel := range failures() {
 		if errors.Is(err, sentinel) {
 			return f
 		}
 	}
+
 	return catalogpb.Failure_FAILURE_OTHER
 }
 
@@ -106,6 +109,7 @@ func errorOf(p *catalogpb.Result) (rejection, err error) {
 			return &MissingError{p.GetRepository(), blobs}, nil
 		}
 	}
+
 	return &rejectedError{failures()[p.GetFailure()], p.GetText()}, nil
 }
 

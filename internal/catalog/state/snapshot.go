@@ -47,6 +47,7 @@ func (v View) WriteTo(w io.Writer) (int64, error) {
 	v.s.records(out.record)
 	out.write([]byte{0})
 	out.write(out.sum.Sum(nil))
+
 	if out.err == nil {
 		out.err = out.w.Flush()
 	}
@@ -124,6 +125,7 @@ func (l repoLinkItem) record() *catalogpb.Record {
 	if l.index == 0 { // the item is only a use count, which is rebuilt on load
 		return nil
 	}
+
 	return &catalogpb.Record{Record: &catalogpb.Record_RepoLink{RepoLink: &catalogpb.RepoLink{
 		Repository: l.repository,
 		Digest:     l.digest.String(),
@@ -173,6 +175,7 @@ func ReadSnapshot(r io.Reader) (View, error) {
 	if err := in.magic(); err != nil {
 		return View{}, err
 	}
+
 	s, err := in.state()
 	if err == nil {
 		err = in.end()
@@ -180,6 +183,7 @@ func ReadSnapshot(r io.Reader) (View, error) {
 	if err != nil {
 		return View{}, err
 	}
+
 	s.seal()
 	return View{s}, nil
 }
@@ -198,6 +202,7 @@ func (in *recordReader) magic() error {
 	if err := in.read(magic); err != nil {
 		return err
 	}
+
 	last := len(magic) - 1
 	switch {
 	case string(magic[:last]) != snapshotMagic[:last]:
@@ -213,6 +218,7 @@ func (in *recordReader) magic() error {
 func (in *recordReader) state() (*state, error) {
 	s := newState()
 	s.beginLoad()
+
 	for n := 0; ; n++ {
 		r, err := in.record()
 		if err != nil {
@@ -222,6 +228,7 @@ func (in *recordReader) state() (*state, error) {
 			s.endLoad()
 			return s, nil
 		}
+
 		if _, head := r.GetRecord().(*catalogpb.Record_Head); head != (n == 0) {
 			return nil, fmt.Errorf("%w: expected exactly one header record, at the start", ErrSnapshotInvalid)
 		}
@@ -244,6 +251,7 @@ func (in *recordReader) record() (*catalogpb.Record, error) {
 	if size > maxRecordBytes {
 		return nil, fmt.Errorf("%w: a record is too large (%d bytes)", ErrSnapshotInvalid, size)
 	}
+
 	if uint64(cap(in.buf)) < size {
 		in.buf = make([]byte, size)
 	}
@@ -251,6 +259,7 @@ func (in *recordReader) record() (*catalogpb.Record, error) {
 	if err := in.read(raw); err != nil {
 		return nil, err
 	}
+
 	r := &catalogpb.Record{}
 	if err := proto.Unmarshal(raw, r); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrSnapshotInvalid, err)
@@ -258,6 +267,7 @@ func (in *recordReader) record() (*catalogpb.Record, error) {
 	if hasUnknownFields(r.ProtoReflect()) {
 		return nil, fmt.Errorf("%w: a snapshot record requires a newer version of p2pd", oci.ErrUnsupported)
 	}
+
 	return r, nil
 }
 
@@ -271,6 +281,7 @@ func (in *recordReader) end() error {
 	if !bytes.Equal(got, want) {
 		return fmt.Errorf("%w: the checksum does not match", ErrSnapshotInvalid)
 	}
+
 	if _, err := in.r.ReadByte(); !errors.Is(err, io.EOF) {
 		return errors.Join(fmt.Errorf("%w: unexpected data after the checksum", ErrSnapshotInvalid), err)
 	}
@@ -333,7 +344,9 @@ func (s *state) addLoadedRef(d oci.Digest, by int) oci.Digest {
 func (s *state) load(r *catalogpb.Record) error {
 	switch r := r.GetRecord().(type) {
 	case *catalogpb.Record_Head:
-		s.index, s.clock, s.written = r.Head.GetIndex(), r.Head.GetTime(), r.Head.GetWritten()
+		s.index = r.Head.GetIndex()
+		s.clock = r.Head.GetTime()
+		s.written = r.Head.GetWritten()
 		return nil
 	case *catalogpb.Record_Attachment:
 		s.attachment = append(s.attachment, r.Attachment...)
@@ -360,6 +373,7 @@ func (s *state) loadRepoLink(p *catalogpb.RepoLink) error {
 	if err := (AddRepoLink{p.GetRepository(), d, p.GetSize()}).check(); err != nil {
 		return err
 	}
+
 	l := repoLinkItem{
 		repository: p.GetRepository(),
 		digest:     d,
@@ -373,6 +387,7 @@ func (s *state) loadRepoLink(p *catalogpb.RepoLink) error {
 	if old, ok := s.repoLinks.get(l); ok && old.index != 0 {
 		return errDuplicate
 	}
+
 	s.addRepoLink(l)
 	return nil
 }
@@ -382,6 +397,7 @@ func (s *state) loadManifest(p *catalogpb.Manifest) error {
 	if err != nil {
 		return err
 	}
+
 	put := PutManifest{Repository: m.Repository, Descriptor: m.Descriptor, Annotations: m.Annotations, Blobs: m.Blobs}
 	if err := put.check(); err != nil {
 		return err
@@ -389,6 +405,7 @@ func (s *state) loadManifest(p *catalogpb.Manifest) error {
 	if _, ok := s.manifests.get(manifestItem{Manifest: m}); ok {
 		return errDuplicate
 	}
+
 	s.putManifest(m)
 	return nil
 }
@@ -401,6 +418,7 @@ func (s *state) loadTag(p *catalogpb.Tag) error {
 	if err := (PutTag{p.GetRepository(), p.GetTag(), d}).check(); err != nil {
 		return err
 	}
+
 	t := tagItem{p.GetRepository(), p.GetTag(), d, p.GetIndex()}
 	if _, ok := s.tags.get(t); ok {
 		return errDuplicate
@@ -408,6 +426,7 @@ func (s *state) loadTag(p *catalogpb.Tag) error {
 	if _, ok := s.manifests.get(manifestKey(t.repository, d)); !ok {
 		return fmt.Errorf("tag points to manifest %s, which is not in repository %s", d, t.repository)
 	}
+
 	s.putTag(t)
 	return nil
 }
@@ -435,6 +454,7 @@ func (s *state) loadSetting(p *catalogpb.Setting) error {
 	if _, ok := s.settings.get(settingItem{key: c.Key}); ok {
 		return errDuplicate
 	}
+
 	s.settings.put(settingItem{c.Key, c.Value, p.GetIndex()})
 	return nil
 }

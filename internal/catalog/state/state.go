@@ -92,6 +92,7 @@ func (s *state) advance(index uint64, clock int64) {
 	if clock != 0 {
 		s.clock = clock
 	}
+
 	for {
 		e, ok := s.expiries.items.Min()
 		if !ok || e.at > s.clock {
@@ -120,6 +121,7 @@ func (s *state) digest(d oci.Digest) oci.Digest {
 		}
 		return d
 	}
+
 	if h, ok := s.refCounts.get(refCountItem{digest: d}); ok {
 		return h.digest
 	}
@@ -132,16 +134,19 @@ func (s *state) addRef(d oci.Digest, by int) oci.Digest {
 	if s.loading != nil {
 		return s.addLoadedRef(d, by)
 	}
+
 	h, ok := s.refCounts.get(refCountItem{digest: d})
 	if !ok {
 		h.digest = d
 	}
+
 	h.count += by
 	if h.count > 0 {
 		s.refCounts.put(h)
 	} else {
 		s.refCounts.remove(h)
 	}
+
 	return h.digest
 }
 

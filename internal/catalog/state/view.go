@@ -78,9 +78,11 @@ func (v View) Repositories(after string, n int) []string {
 		if !ok {
 			break
 		}
+
 		names = append(names, m.Repository)
 		next = m.Repository + "\x00"
 	}
+
 	return names
 }
 
@@ -89,6 +91,7 @@ func (v View) HasRepository(repository string) bool {
 	if m, ok := v.s.manifests.first(manifestKey(repository, oci.Digest{})); ok && m.Repository == repository {
 		return true
 	}
+
 	for l := range v.s.repoLinks.from(repoLinkItem{repository: repository}) {
 		if l.repository != repository {
 			break
@@ -97,6 +100,7 @@ func (v View) HasRepository(repository string) bool {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -141,11 +145,13 @@ func (v View) Referrers(repository string, subject oci.Digest, artifactType stri
 		if r.repository != repository || r.subject != subject {
 			break
 		}
+
 		m, _ := v.s.manifests.get(manifestKey(repository, r.digest))
 		if artifactType == "" || m.Descriptor.ArtifactType == artifactType {
 			found = append(found, m.Manifest)
 		}
 	}
+
 	return found
 }
 
