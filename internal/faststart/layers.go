@@ -71,15 +71,18 @@ func (s *Sender) SendLayer(
 	if !q.Original && s.excludes(q.Image) {
 		return fmt.Errorf("%w: the repository is excluded by fast_start.exclude", oci.ErrNotFound)
 	}
+
 	image, err := s.parsePulled(q.Image)
 	if err != nil {
 		return err
 	}
+
 	repo := image.Repository
 	caller, _ := s.credentials.Get(repo)
 	caller.Local = true
 	caller.Arrived = time.Now()
 	ctx = mirror.WithRequest(ctx, caller)
+
 	size, err := s.authorizeLayer(ctx, repo, q.Digest)
 	if err != nil {
 		return err
@@ -90,6 +93,7 @@ func (s *Sender) SendLayer(
 			return s.parts.Mirror.Blob(ctx, repo, q.Digest, false)
 		})
 	}
+
 	// Reject a blocked image only when sending an unpacked layer. An original layer must remain available, because
 	// other images that share the mounted snapshot may still need it.
 	if err := s.parts.Mirror.CheckBlocked(repo, image.Digest); err != nil {
@@ -99,6 +103,7 @@ func (s *Sender) SendLayer(
 	if err != nil {
 		return err
 	}
+
 	done := s.parts.Pulls.Unpacked(repo, q.Digest, unpacked.Digest)
 	w := begin(unpacked)
 	if q.HardLink {
@@ -113,6 +118,7 @@ func (s *Sender) SendLayer(
 		done(recorder.Response{Result: pulls.Cancelled, Err: err}) // the pull falls back to the original layer
 		return err
 	}
+
 	done(recorder.Response{Result: pulls.OK, Bytes: unpacked.Size})
 	return nil
 }
@@ -158,11 +164,13 @@ func (s *Sender) parsePulled(image string) (oci.Image, error) {
 	if err != nil {
 		return s.parts.Names.Image(image)
 	}
+
 	ip, _ := netip.ParseAddr(host)
 	isLoopback := host == "localhost" || ip.IsLoopback()
 	isOwnPort := slices.ContainsFunc(s.parts.Listen, func(listen string) bool {
 		return strings.HasSuffix(listen, ":"+strings.TrimPrefix(port, "0"))
 	})
+
 	switch {
 	case !isOwnPort: // another registry: leave the name unchanged
 	case p2pengineapi.IsGrantAddress(address):
@@ -172,6 +180,7 @@ func (s *Sender) parsePulled(image string) (oci.Image, error) {
 	case host == s.parts.Names.HostedPrefix:
 		image = host + "/" + rest
 	}
+
 	return s.parts.Names.Image(image)
 }
 
@@ -181,6 +190,7 @@ func copyBlob(ctx context.Context, w io.Writer, open func() (mirror.Blob, error)
 		return fmt.Errorf("open the layer: %w", err)
 	}
 	defer func() { _ = b.Close() }()
+
 	if b.Size() == 0 {
 		return nil
 	}

@@ -58,6 +58,7 @@ func (g *CatalogGuard) Check(current string) error {
 	if owner == current && current != "" {
 		return nil
 	}
+
 	return fmt.Errorf("the hosted blobs on this server belong to an earlier catalog: "+
 		"if that catalog was used by this farm, run `p2pctl catalog restore`; "+
 		"otherwise push the images again, write the word `%s` to the file %s, and restart p2pd", anyCatalog, g.path)
@@ -95,17 +96,20 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 	if current == "" || current == owner {
 		return nil
 	}
+
 	if owner != anyCatalog && !g.holdsAll(c.Local()) {
 		if isSuccessor, err := c.Replaces(ctx, owner); err != nil || !isSuccessor {
 			return err
 		}
 	}
+
 	if err := g.dirGuard.Check(); err != nil {
 		return err
 	}
 	if err := atomicfile.WriteDurable(g.path, []byte(current+"\n"), 0o644); err != nil {
 		return fmt.Errorf("cannot record which catalog the hosted blobs belong to: %w", err)
 	}
+
 	g.owner.Store(current)
 	return nil
 }

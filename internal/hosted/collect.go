@@ -41,6 +41,7 @@ func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collect
 	if err != nil {
 		return out, err
 	}
+
 	for _, l := range unused {
 		if !dryRun {
 			removed, err := r.removeUnused(ctx, l)
@@ -53,9 +54,11 @@ func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collect
 		}
 		out.RepoLinks = append(out.RepoLinks, l)
 	}
+
 	if r.catalog.Status().Catalog != id {
 		return out, replicas.ErrCatalogReplaced
 	}
+
 	var unlinked []oci.Digest
 	if dryRun {
 		unlinked = withoutOtherRepoLinks(unused)
@@ -71,6 +74,7 @@ func (r *Registry) unusedRepoLinks(ctx context.Context) ([]catalog.UnusedRepoLin
 	if err != nil {
 		return nil, err
 	}
+
 	before := now.Add(-r.cfg.Grace)
 	var all []catalog.UnusedRepoLink
 	for after := (&catalog.RepoLinkCursor{}); after != nil; {
@@ -81,6 +85,7 @@ func (r *Registry) unusedRepoLinks(ctx context.Context) ([]catalog.UnusedRepoLin
 		all = append(all, page...)
 		after = next
 	}
+
 	return all, nil
 }
 
@@ -117,6 +122,7 @@ func (r *Registry) collectLoop(ctx context.Context) {
 	if r.cfg.CollectInterval == 0 {
 		return
 	}
+
 	tick := time.NewTicker(r.cfg.CollectInterval)
 	defer tick.Stop()
 	for {
@@ -125,10 +131,12 @@ func (r *Registry) collectLoop(ctx context.Context) {
 			return
 		case <-tick.C:
 		}
+
 		status := r.catalog.Status()
 		if status.Leader != r.cfg.Node || r.CollectionPaused(ctx) {
 			continue
 		}
+
 		r.retainOnSchedule(ctx)
 		c, err := r.collect(ctx, false, status.Catalog)
 		if err != nil {

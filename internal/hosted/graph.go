@@ -43,6 +43,7 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 	}
 	slices.SortStableFunc(g.manifests, func(a, b *catalog.Manifest) int { return cmp.Compare(b.Index, a.Index) })
 	slices.SortStableFunc(g.tags, func(a, b catalog.Tag) int { return cmp.Compare(b.Index, a.Index) })
+
 	for _, m := range g.manifests {
 		g.byDigest[m.Descriptor.Digest] = m
 	}
@@ -56,11 +57,13 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 		g.addPart(subjectOfTag(t), t.Digest)
 	}
 	g.breakCycles()
+
 	for p := range v.Pins() {
 		if tag, ok := strings.CutPrefix(p.Name, nameOf(repo).String()+":"); ok {
 			g.pins[tag] = p.Digest
 		}
 	}
+
 	for _, keys := range []string{state.WarmKeys, state.RunningKeys} {
 		for s := range v.Settings(keys+nameOf(repo).String()+"@", "") {
 			name, _, _ := strings.Cut(strings.TrimPrefix(s.Key, keys), " ")
@@ -69,6 +72,7 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 			}
 		}
 	}
+
 	return g
 }
 
@@ -76,7 +80,8 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 // repository.
 func (g *graph) addPart(parent, part oci.Digest) {
 	if parent != part && g.byDigest[parent] != nil && g.byDigest[part] != nil {
-		g.parts[parent], g.isPart[part] = append(g.parts[parent], part), true
+		g.parts[parent] = append(g.parts[parent], part)
+		g.isPart[part] = true
 	}
 }
 
@@ -138,6 +143,7 @@ func (g *graph) removals(tags []catalog.Tag) []catalog.Action {
 	for _, t := range tags {
 		actions = append(actions, catalog.DeleteTag{Repository: g.repo.Path, Tag: t.Name})
 	}
+
 	for _, indexes := range []bool{true, false} {
 		for _, m := range g.manifests {
 			if d := m.Descriptor; g.kept[d.Digest] == "" && oci.IsIndexType(d.MediaType) == indexes {
@@ -145,5 +151,6 @@ func (g *graph) removals(tags []catalog.Tag) []catalog.Action {
 			}
 		}
 	}
+
 	return actions
 }

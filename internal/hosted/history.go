@@ -92,6 +92,7 @@ func (r *Registry) storePulls(ctx context.Context) {
 			return
 		case <-r.newPulls:
 		}
+
 		r.pendingPulls.Range(func(key, _ any) bool {
 			if _, err := r.apply(ctx, pulledNow(key.(string))); err != nil {
 				r.pulled.Remove(key.(string)) // retry on the next pull
@@ -129,17 +130,20 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 	if err != nil {
 		return nil, err
 	}
+
 	var history []imageapi.Push
 	for _, p := range readPushes(settings) {
 		if !slices.Contains(p.Tags, image.Tag) || len(history) == imageapi.MaxListed {
 			continue
 		}
+
 		_, err := r.catalog.Manifest(ctx, path, p.Digest, false)
 		if p.Removed = errors.Is(err, oci.ErrNotFound); err != nil && !p.Removed {
 			return nil, err
 		}
 		history = append(history, p.Push)
 	}
+
 	tag, found, err := r.catalog.Tag(ctx, path, image.Tag, false)
 	isRecorded := len(history) > 0 && history[0].Digest == tag.Digest
 	switch {
@@ -150,6 +154,7 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 	case len(history) == 0:
 		return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
 	}
+
 	history[0].Current = found
 	return history, nil
 }
@@ -172,6 +177,7 @@ func oldRecords(v catalog.View) []catalog.Action {
 		}
 		seen[same] = true
 	}
+
 	for s := range v.Settings(pullKeys, "") {
 		repository, text, _ := strings.Cut(strings.TrimPrefix(s.Key, pullKeys), "@")
 		d, _ := oci.ParseDigest(text)
@@ -179,5 +185,6 @@ func oldRecords(v catalog.View) []catalog.Action {
 			actions = append(actions, catalog.SetSetting{Key: s.Key})
 		}
 	}
+
 	return actions
 }

@@ -34,9 +34,11 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 		if _, ok := v.Manifest(path, image.Digest); !ok {
 			return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 		}
+
 		if pin, ok := v.Pin(image.ByTag().String()); ok {
 			actions = append(actions, catalog.PutPin{Name: pin.Name, Digest: image.Digest, Until: pin.Until})
 		}
+
 		record := pushRecord{
 			Push: imageapi.Push{Digest: image.Digest, Time: time.Now().UTC(), Node: node, Retag: true},
 			Tags: []string{image.Tag},
@@ -58,13 +60,16 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 		if t, _ := v.Tag(image.Repository.Path, image.Tag); image.Tag != "" && image.Digest.IsZero() {
 			image.Digest = t.Digest
 		}
+
 		tags := g.keepAllBut(image)
 		g.keepFormerImages(image.Digest,
 			readPushes(slices.Collect(v.Settings(pushKeyPrefix(image.Repository.Path), ""))))
+
 		lacksTag := image.Tag != "" && len(tags) == 0
 		if g.byDigest[image.Digest] == nil || lacksTag {
 			return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
 		}
+
 		for _, t := range tags {
 			tag := oci.Image{Repository: g.repo, Tag: t.Name, Digest: t.Digest}
 			if _, pinned := g.pins[t.Name]; pinned {
@@ -73,11 +78,13 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 			}
 			removed = append(removed, tag)
 		}
+
 		if reason := g.kept[image.Digest]; reason == "" {
 			removed = append(removed, image.ByDigest())
 		} else if image.Tag == "" {
 			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
 		}
+
 		return g.removals(tags), nil
 	})
 	return removed, err
@@ -93,6 +100,7 @@ func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
 		g.kept[removed] = "is being removed"
 		defer delete(g.kept, removed)
 	}
+
 	for _, p := range pushes {
 		for _, tag := range p.Tags {
 			if subjectOfTag(catalog.Tag{Name: tag, Digest: p.Digest}).IsZero() {
@@ -107,6 +115,7 @@ func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
 func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	own := map[oci.Digest]bool{}
 	g.markReachable(image.Digest, own)
+
 	g.keepPinned()
 	for _, t := range g.tags {
 		isNamed := image.Tag == "" || t.Name == image.Tag
@@ -116,11 +125,13 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 			g.keep(t.Digest, "has the tag "+t.Name)
 		}
 	}
+
 	for d := range g.byDigest {
 		if !own[d] {
 			g.keep(d, "is another image")
 		}
 	}
+
 	return tags
 }
 
@@ -135,6 +146,7 @@ func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var images []imageapi.Image
 	sizes := imageapi.NewSizes()
 	counted := map[*catalog.Manifest]bool{}
@@ -147,16 +159,20 @@ func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 		recounted += len(m.Blobs)
 		return recounted <= maxRecounted
 	}
+
 	for _, path := range v.Repositories("", math.MaxInt) {
 		for _, name := range newGraph(v, r.repository(path)).names() {
 			if err := ctx.Err(); err != nil {
 				return nil, err
 			}
+
 			image := imageapi.Image{Name: name, Kind: imageapi.Hosted}
 			if repo, isImport := oci.ImportedAt(path); isImport {
-				image.Name.Repository, image.Kind = repo, imageapi.Imported
+				image.Name.Repository = repo
+				image.Kind = imageapi.Imported
 			}
 			images = append(images, image)
+
 			if sizes.Has(name.Digest) {
 				continue
 			}
@@ -167,6 +183,7 @@ func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 			}
 		}
 	}
+
 	sizes.Fill(images)
 	return images, nil
 }
@@ -176,8 +193,10 @@ func (g *graph) names() []oci.Image {
 	var names []oci.Image
 	tagged := map[oci.Digest]bool{}
 	for _, t := range g.tags {
-		tagged[t.Digest], names = true, append(names, oci.Image{Repository: g.repo, Tag: t.Name, Digest: t.Digest})
+		tagged[t.Digest] = true
+		names = append(names, oci.Image{Repository: g.repo, Tag: t.Name, Digest: t.Digest})
 	}
+
 	for _, m := range g.manifests {
 		if d := m.Descriptor.Digest; !tagged[d] && !g.isPart[d] {
 			names = append(names, oci.Image{Repository: g.repo, Digest: d})
@@ -194,8 +213,10 @@ func addContent(
 	if _, seen := sizes[d]; seen {
 		return
 	}
+
 	repoLink, _ := v.RepoLink(repository, d)
 	sizes[d] = repoLink.Size
+
 	m, ok := v.Manifest(repository, d)
 	if !ok {
 		return

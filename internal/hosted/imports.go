@@ -40,6 +40,7 @@ func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, content io.Reade
 	if err != nil {
 		return err
 	}
+
 	if _, err = u.Append(ctx, content); err == nil {
 		r.replicas.MarkUsed(d)
 		err = u.Commit(ctx, d, blobstore.Origin{Hosted: true})
@@ -67,6 +68,7 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 			if _, ok := v.Manifest(put.Repository, image.Digest); !ok {
 				return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 			}
+
 			rejection := r.CheckPins(v, put)
 			if rejection != nil && movePins {
 				pin, _ := v.Pin(image.ByTag().String())
@@ -77,12 +79,14 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 				return nil, fmt.Errorf("%w: %s", imageapi.ErrRefused, err.Error())
 			}
 			actions = append(actions, put)
+
 			if r.Hosts(image.Repository) {
 				push := imageapi.Push{Digest: image.Digest, Time: time.Now().UTC(), Node: node}
 				record := pushRecord{Push: push, Tags: []string{image.Tag}}
 				actions = append(actions, record.store(put.Repository, v.Index()+uint64(len(actions))))
 			}
 		}
+
 		return actions, nil
 	})
 }
@@ -99,10 +103,12 @@ func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed [
 		if err != nil {
 			return nil, err
 		}
+
 		for _, pin := range pins {
 			actions = append(actions,
 				catalog.Unpin{Name: oci.Image{Repository: image.Repository, Tag: pin.Name}.String()})
 		}
+
 		named := slices.Concat(pins, tags)
 		if image.Tag == "" && g.byDigest[image.Digest] != nil {
 			named = append(named, catalog.Tag{Digest: image.Digest})
@@ -110,10 +116,12 @@ func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed [
 		if len(named) == 0 {
 			return nil, fmt.Errorf("import of %s: %w", image, oci.ErrNotFound)
 		}
+
 		g.keepOtherImports(named)
 		if reason := g.kept[image.Digest]; image.Tag == "" && reason != "" {
 			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
 		}
+
 		removed = g.removedNames(image.Repository, named)
 		return append(actions, g.removals(tags)...), nil
 	})
@@ -128,6 +136,7 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 		digestFits := image.Digest.IsZero() || t.Digest == image.Digest
 		return tagFits && digestFits
 	}
+
 	for _, t := range g.tags {
 		if isNamed(t) {
 			tags = append(tags, t)
@@ -138,21 +147,25 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 				imageapi.ErrRefused, image.Repository, t.Name)
 		}
 	}
+
 	for name, d := range g.pins {
 		if pin := (catalog.Tag{Name: name, Digest: d}); isNamed(pin) && g.byDigest[d] != nil {
 			pins = append(pins, pin)
 		}
 	}
+
 	return pins, tags, nil
 }
 
 // keepOtherImports marks all manifests as kept, except for manifests that are needed only by the given tags and pins.
 func (g *graph) keepOtherImports(named []catalog.Tag) {
-	own, removing := map[oci.Digest]bool{}, map[oci.Image]bool{}
+	own := map[oci.Digest]bool{}
+	removing := map[oci.Image]bool{}
 	for _, t := range named {
 		g.markReachable(t.Digest, own)
 		removing[oci.Image{Tag: t.Name, Digest: t.Digest}] = true
 	}
+
 	for tag, d := range g.pins {
 		if !removing[oci.Image{Tag: tag, Digest: d}] {
 			g.keep(d, "pinned as "+tag)
@@ -163,6 +176,7 @@ func (g *graph) keepOtherImports(named []catalog.Tag) {
 			g.keep(t.Digest, "has the tag "+t.Name)
 		}
 	}
+
 	for d := range g.byDigest {
 		if !own[d] {
 			g.keep(d, "is another image")
@@ -192,7 +206,9 @@ func (r *Registry) Contents(v catalog.View) []oci.Image {
 	var names []oci.Image
 	for _, path := range v.Repositories("", math.MaxInt) {
 		g := newGraph(v, r.repository(path))
-		repo, reached := nameOf(g.repo), map[oci.Digest]bool{}
+		repo := nameOf(g.repo)
+		reached := map[oci.Digest]bool{}
+
 		var tags []oci.Image
 		for _, t := range slices.Backward(g.tags) {
 			if pinned := g.pins[t.Name]; repo != g.repo && g.byDigest[pinned] != nil {
@@ -201,11 +217,13 @@ func (r *Registry) Contents(v catalog.View) []oci.Image {
 			reached[t.Digest] = true
 			tags = append(tags, oci.Image{Repository: repo, Tag: t.Name, Digest: t.Digest})
 		}
+
 		for _, m := range g.manifests {
 			for _, d := range m.Blobs {
 				reached[d] = true
 			}
 		}
+
 		for _, m := range slices.Backward(g.manifests) {
 			if d := m.Descriptor.Digest; !reached[d] {
 				names = append(names, oci.Image{Repository: repo, Digest: d})
@@ -213,5 +231,6 @@ func (r *Registry) Contents(v catalog.View) []oci.Image {
 		}
 		names = append(names, tags...)
 	}
+
 	return names
 }

@@ -23,6 +23,7 @@ func (r *Registry) Repositories(ctx context.Context, n int, last string) (paths 
 		if firstImport < 0 {
 			return page, err
 		}
+
 		// Skip the import repositories. "~" sorts after every character that is valid in a name.
 		rest, err := r.catalog.Repositories(ctx, oci.ImportPaths+"~", n-firstImport, false)
 		return append(page[:firstImport], rest...), err
@@ -42,6 +43,7 @@ func (r *Registry) Tags(
 		if err == nil && !known {
 			err = oci.ErrNameUnknown
 		}
+
 		names := make([]string, 0, len(page))
 		for _, t := range page {
 			names = append(names, t.Name)
@@ -61,12 +63,14 @@ func readPages(
 		if err != nil {
 			return nil, false, err
 		}
+
 		names = append(names, page...)
 		if len(page) < want {
 			return names, false, nil
 		}
 		last = names[len(names)-1]
 	}
+
 	return names[:n], true, nil
 }
 
@@ -79,6 +83,7 @@ func (r *Registry) Referrers(
 	if err != nil {
 		return nil, err
 	}
+
 	out := make([]Referrer, 0, len(manifests))
 	for _, m := range manifests {
 		out = append(out, Referrer{

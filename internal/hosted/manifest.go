@@ -39,6 +39,7 @@ func (m PushedManifest) Referrer() Referrer {
 		ArtifactType: m.Manifest.ArtifactType,
 		Annotations:  m.Annotations,
 	}
+
 	if r.ArtifactType == "" && m.Manifest.Config != nil {
 		r.ArtifactType = m.Manifest.Config.MediaType
 	}
@@ -58,6 +59,7 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	if err != nil {
 		return err
 	}
+
 	r.replicas.MarkUsed(m.Digest)
 	if err := r.store.Put(ctx, m.Digest, m.Raw, blobstore.Origin{MediaType: m.MediaType, Hosted: true}); err != nil {
 		return err
@@ -65,10 +67,12 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	if err := r.replicas.Replicate(ctx, m.Digest, ""); err != nil {
 		return err
 	}
+
 	put := putAction(repo, m)
 	if _, err := r.applyWithRetry(ctx, put, func() bool { return r.tagsUnchanged(ctx, put, before) }); err != nil {
 		return err
 	}
+
 	r.repoLinks.Add(repo, m.Digest, int64(len(m.Raw)))
 	return nil
 }
@@ -98,11 +102,15 @@ func putAction(repo oci.Repository, m PushedManifest) catalog.PutManifest {
 			ArtifactType: m.Referrer().ArtifactType,
 		},
 	}
+
 	if m.Manifest.Subject != nil {
-		put.Subject, put.Annotations = m.Manifest.Subject.Digest, shortestAnnotations(m.Annotations)
+		put.Subject = m.Manifest.Subject.Digest
+		put.Annotations = shortestAnnotations(m.Annotations)
 	}
+
 	required, optional := listedBy(m.Manifest)
-	put.Blobs, put.Optional = digestsOf(required), digestsOf(optional)
+	put.Blobs = digestsOf(required)
+	put.Optional = digestsOf(optional)
 	return put
 }
 
@@ -116,7 +124,9 @@ func shortestAnnotations(all map[string]string) map[string]string {
 	size := func(key string) int { return len(key) + len(all[key]) + annotationOverhead }
 	keys := slices.Sorted(maps.Keys(all))
 	slices.SortStableFunc(keys, func(a, b string) int { return size(a) - size(b) })
-	kept, total := map[string]string{}, 0
+
+	kept := map[string]string{}
+	total := 0
 	for _, key := range keys {
 		total += size(key)
 		if total > maxAnnotationBytes {
@@ -141,6 +151,7 @@ func listedBy(m oci.Manifest) (required, optional []oci.Descriptor) {
 	if !m.Index() {
 		all = m.Blobs()
 	}
+
 	seen := make(map[oci.Digest]bool, len(all))
 	add := func(list []oci.Descriptor, d oci.Descriptor) []oci.Descriptor {
 		if seen[d.Digest] {
@@ -149,6 +160,7 @@ func listedBy(m oci.Manifest) (required, optional []oci.Descriptor) {
 		seen[d.Digest] = true
 		return append(list, d)
 	}
+
 	for _, d := range all {
 		if m.Index() || len(d.URLs) == 0 {
 			required = add(required, d)
@@ -157,5 +169,6 @@ func listedBy(m oci.Manifest) (required, optional []oci.Descriptor) {
 	for _, d := range all {
 		optional = add(optional, d)
 	}
+
 	return required, optional
 }

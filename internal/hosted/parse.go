@@ -31,15 +31,18 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 			return PushedManifest{}, &oci.MismatchError{Digest: ref.Digest, Piece: -1}
 		}
 	}
+
 	if !boundedJSON(raw) {
 		return PushedManifest{}, fmt.Errorf("%w: the JSON is nested too deeply or has too many values",
 			oci.ErrManifestInvalid)
 	}
+
 	mediaType, _, _ := strings.Cut(contentType, ";") // parameters are ignored
 	var err error
 	if m.Manifest, err = oci.ParseManifest(strings.ToLower(strings.TrimSpace(mediaType)), raw); err != nil {
 		return PushedManifest{}, err
 	}
+
 	var more struct {
 		SchemaVersion int               `json:"schemaVersion"`
 		MediaType     string            `json:"mediaType"`
@@ -50,6 +53,7 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 	}
 	m.MediaType = m.Manifest.MediaType
 	m.Annotations = more.Annotations
+
 	// Reject a manifest if its media type cannot be determined from its content. Nodes store one media type per digest,
 	// so pushing the same bytes with another Content-Type would change the manifest's type in other repositories.
 	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
@@ -59,6 +63,7 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 		return PushedManifest{}, fmt.Errorf("%w: an index must have a `mediaType` field or a `manifests` field",
 			oci.ErrManifestInvalid)
 	}
+
 	return m, checkPushed(m, more.SchemaVersion)
 }
 
@@ -84,6 +89,7 @@ func checkPushed(m PushedManifest, schemaVersion int) error {
 	case !m.Manifest.Index() && m.Manifest.Config == nil:
 		bad = "an image manifest must have a config"
 	}
+
 	if bad != "" {
 		return fmt.Errorf("%w: %s", oci.ErrManifestInvalid, bad)
 	}
@@ -118,6 +124,7 @@ func boundedJSON(text []byte) bool {
 		case c == '}' || c == ']':
 			depth--
 		}
+
 		if depth > maxDepth || values > maxValues {
 			return false
 		}

@@ -23,6 +23,7 @@ func (r *Registry) ResolveTag(
 			return tag.Digest, true, nil
 		}
 	}
+
 	if err == nil && !found {
 		err = fmt.Errorf("tag %s of %s: %w", name, repo, oci.ErrNotFound)
 	}
@@ -49,6 +50,7 @@ func (r *Registry) ResolveManifest(
 			err = noQuorum // the replica may be stale, so "not found" is inconclusive
 		}
 	}
+
 	if errors.Is(err, oci.ErrNotFound) {
 		r.repoLinks.Remove(repo, d)
 	}
@@ -85,17 +87,20 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	if err != nil {
 		return 0, err
 	}
+
 	mayBeCollected := !repoLink.Used && time.Since(repoLink.Since) >= r.cfg.Grace/2
 	isAtRisk := mayBeCollected || r.replicas.IsLost(d)
 	if !isAtRisk || !r.cfg.Server { // agents forward this request unless no server can accept a push
 		return repoLink.Size, nil
 	}
+
 	if err := r.replicas.Replicate(ctx, d, ""); err != nil {
 		return 0, fmt.Errorf("blob %s in %s has too few replicas left: %w", d, repo, oci.ErrNotFound)
 	}
 	if !mayBeCollected {
 		return repoLink.Size, nil
 	}
+
 	// Renewing the link adds it to the catalog again, so check that it was not deleted in the meantime. Otherwise a
 	// client with read-only access could undo the deletion with a HEAD request.
 	if repoLink, err = r.findRepoLink(ctx, repo, d); err != nil {
@@ -120,6 +125,7 @@ func (r *Registry) findRepoLink(ctx context.Context, repo oci.Repository, d oci.
 			err = noQuorum // the replica may be stale, so "not found" is inconclusive
 		}
 	}
+
 	if err != nil {
 		return catalog.RepoLink{}, err
 	}

@@ -65,6 +65,7 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 	if err != nil {
 		return out, err
 	}
+
 	var decisions []imageapi.Decision
 	for _, name := range v.Repositories("", math.MaxInt) {
 		if _, isImport := oci.ImportedAt(name); isImport {
@@ -76,20 +77,24 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 		if err := ctx.Err(); err != nil {
 			return out, err
 		}
+
 		s := r.selectKept(v, name, now)
 		if !dryRun && len(s.actions()) > 0 {
-			if err := r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+			err := r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
 				s = r.selectKept(v, name, now)
 				return s.actions(), nil
-			}); err != nil {
+			})
+			if err != nil {
 				return out, err
 			}
 		}
 		decisions = append(decisions, s.decisions...)
 	}
+
 	if !dryRun && len(oldRecords(v)) > 0 {
 		err = r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) { return oldRecords(v), nil })
 	}
+
 	return summarize(decisions), err
 }
 
@@ -108,13 +113,17 @@ func summarize(decisions []imageapi.Decision) (out imageapi.Retention) {
 	for _, d := range decisions {
 		switch {
 		case !d.Remove:
-			out.Kept, kept = out.Kept+1, append(kept, d)
+			out.Kept++
+			kept = append(kept, d)
 		case d.Name.Tag != "":
-			out.Tags, removed = out.Tags+1, append(removed, d)
+			out.Tags++
+			removed = append(removed, d)
 		default:
-			out.Manifests, removed = out.Manifests+1, append(removed, d)
+			out.Manifests++
+			removed = append(removed, d)
 		}
 	}
+
 	out.Decisions = slices.Concat(removed, kept)[:min(len(decisions), imageapi.MaxListed)]
 	return out
 }
@@ -143,6 +152,7 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 		pulled:   map[oci.Digest]time.Time{},
 		keptTags: map[string]string{},
 	}
+
 	// Ignore push and pull records that predate a manifest's last change, because they would make the manifest look
 	// older than it is. Records can be out of date because they are written separately from manifests and tags.
 	changed := map[oci.Digest]uint64{}
@@ -152,6 +162,7 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 	for d, m := range s.byDigest {
 		changed[d] = max(changed[d], m.Index)
 	}
+
 	for _, p := range slices.Backward(s.pushes) {
 		if p.index > changed[p.Digest] {
 			s.pushed[p.Digest] = p.Time
@@ -162,6 +173,7 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 			s.pulled[d] = r.lastPull(v, repository, d)
 		}
 	}
+
 	s.keepPinned()
 	s.keepTags()
 	for _, d := range s.warm {
@@ -169,6 +181,7 @@ func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) 
 	}
 	s.keepDigests()
 	s.keepParts()
+
 	s.explain()
 	return s
 }
@@ -211,6 +224,7 @@ func (s *selection) keepTags() {
 		if s.byDigest[subjectOfTag(t)] != nil {
 			continue
 		}
+
 		rule := s.ruleFor(t.Name)
 		reason := s.inUse(rule, t.Digest)
 		switch _, pinned := s.pins[t.Name]; {
@@ -224,6 +238,7 @@ func (s *selection) keepTags() {
 		case rule != nil && newer[rule] < rule.KeepTags:
 			reason = fmt.Sprintf("one of the %d most recent tags", rule.KeepTags)
 		}
+
 		newer[rule]++
 		if reason != "" {
 			s.keptTags[t.Name] = reason
@@ -236,7 +251,8 @@ func (s *selection) keepTags() {
 func (s *selection) keepDigests() {
 	newer := map[string]int{}
 	for _, image := range s.versions() {
-		rule, of := s.ruleFor(image.Tag), cmp.Or(image.Tag, "images without a tag")
+		rule := s.ruleFor(image.Tag)
+		of := cmp.Or(image.Tag, "images without a tag")
 		reason := s.inUse(rule, image.Digest)
 		switch {
 		case rule == nil:
@@ -246,6 +262,7 @@ func (s *selection) keepDigests() {
 		case newer[image.Tag] < rule.KeepDigests:
 			reason = fmt.Sprintf("one of the %d most recent digests of %s", rule.KeepDigests, of)
 		}
+
 		newer[image.Tag]++
 		if reason != "" {
 			s.keep(image.Digest, reason)
@@ -257,13 +274,17 @@ func (s *selection) keepDigests() {
 // with no recorded tag are included with an empty tag.
 func (s *selection) versions() []oci.Image {
 	var all []oci.Image
-	seen, tagged := map[oci.Image]bool{}, map[oci.Digest]bool{}
+	seen := map[oci.Image]bool{}
+	tagged := map[oci.Digest]bool{}
 	add := func(tag string, d oci.Digest) {
-		if image := (oci.Image{Tag: tag, Digest: d}); !seen[image] &&
-			s.byDigest[d] != nil && subjectOfTag(catalog.Tag{Name: tag, Digest: d}).IsZero() {
-			seen[image], tagged[d], all = true, true, append(all, image)
+		image := oci.Image{Tag: tag, Digest: d}
+		if !seen[image] && s.byDigest[d] != nil && subjectOfTag(catalog.Tag{Name: tag, Digest: d}).IsZero() {
+			seen[image] = true
+			tagged[d] = true
+			all = append(all, image)
 		}
 	}
+
 	for _, t := range s.tags {
 		add(t.Name, t.Digest)
 	}
@@ -272,11 +293,13 @@ func (s *selection) versions() []oci.Image {
 			add(tag, p.Digest)
 		}
 	}
+
 	for _, m := range s.manifests {
 		if d := m.Descriptor.Digest; !tagged[d] && !s.isPart[d] {
 			add("", d)
 		}
 	}
+
 	return all
 }
 
@@ -289,12 +312,14 @@ func (s *selection) keepParts() {
 			longest.KeepPulledWithin = max(longest.KeepPulledWithin, rule.KeepPulledWithin)
 		}
 	}
+
 	for _, m := range s.manifests {
 		d := m.Descriptor.Digest
 		if reason := s.inUse(longest, d); s.isPart[d] && reason != "" {
 			s.keep(d, reason)
 		}
 	}
+
 	for _, p := range s.pushes {
 		if len(p.Tags) == 0 && s.now.Sub(p.Time) < s.cfg.Grace {
 			s.keep(p.Digest, "pushed without a tag and still within the grace period (hosted.gc_grace)")
@@ -314,6 +339,7 @@ func (s *selection) explain() {
 		}
 		s.decide(t.Name, t.Digest, reason)
 	}
+
 	for _, m := range s.manifests {
 		s.decide("", m.Descriptor.Digest, s.kept[m.Descriptor.Digest])
 	}

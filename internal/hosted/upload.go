@@ -50,10 +50,12 @@ func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorit
 	if err := r.store.CheckHostedSpace(); err != nil {
 		return nil, err
 	}
+
 	u, err := r.store.StartUpload(repo, algorithm)
 	if err != nil {
 		return nil, err
 	}
+
 	r.replicas.Forward(ctx, u.ID())
 	return &receivingUpload{u, r}, nil
 }
@@ -64,6 +66,7 @@ func (r *Registry) OpenUpload(_ context.Context, repo oci.Repository, id string)
 	if b, ok := r.unpublished.Get(id); ok && b.repo == repo {
 		return &receivedUpload{r, id, b}, nil
 	}
+
 	u, err := r.store.ResumeUpload(id)
 	if err != nil {
 		return nil, err
@@ -178,6 +181,7 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	if from != (oci.Repository{}) && !r.Hosts(from) {
 		return false, nil
 	}
+
 	size, found, err := r.sizeIn(ctx, from, d)
 	if err != nil || !found {
 		return false, err
@@ -185,6 +189,7 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	if r.replicas.Replicate(ctx, d, "") != nil { // also protects d from garbage collection until it is linked
 		return false, nil
 	}
+
 	err = r.addRepoLink(ctx, repo, d, size)
 	return err == nil, err
 }
@@ -196,6 +201,7 @@ func (r *Registry) sizeIn(ctx context.Context, from oci.Repository, d oci.Digest
 		repoLink, found, err := r.catalog.RepoLink(ctx, from.Path, d, false)
 		return repoLink.Size, found, err
 	}
+
 	info, err := r.store.Stat(d)
 	if err != nil {
 		return 0, false, nil

@@ -102,6 +102,7 @@ func (c Config) NewCertificate() (certificate, key []byte, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
+
 	template := &x509.Certificate{
 		Subject:               pkix.Name{CommonName: "Pullonce registry proxy"},
 		NotBefore:             time.Unix(0, 0),
@@ -117,10 +118,12 @@ func (c Config) NewCertificate() (certificate, key []byte, err error) {
 			template.DNSNames = append(template.DNSNames, host)
 		}
 	}
+
 	signed, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	encoded, err := x509.MarshalPKCS8PrivateKey(private)
 	certificate = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: signed})
 	return certificate, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: encoded}), err
@@ -133,6 +136,7 @@ func (c Config) ReadCertificate(dir string) (*tls.Certificate, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the proxy's certificate: %w", err)
 	}
+
 	names := slices.Clone(pair.Leaf.DNSNames)
 	for _, ip := range pair.Leaf.IPAddresses {
 		names = append(names, ip.String())
@@ -141,5 +145,6 @@ func (c Config) ReadCertificate(dir string) (*tls.Certificate, error) {
 	if !slices.Equal(names, c.Hosts()) {
 		return nil, errors.New("the proxy's certificate does not match the configured registries")
 	}
+
 	return &pair, nil
 }

@@ -31,12 +31,14 @@ func (l *userListener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		client, server := conn.RemoteAddr().(*net.TCPAddr), conn.LocalAddr().(*net.TCPAddr)
 		user, err := socketOwner(client.AddrPort(), server.AddrPort())
 		if err == nil && user == l.user {
 			l.open.Add(1)
 			return &countedConn{conn, sync.OnceFunc(func() { l.open.Add(-1) })}, nil
 		}
+
 		l.logDenial.Do(func() {
 			l.log.Warn("rejected a connection: only root can use the registry proxy",
 				slog.Any("user", user), slog.Any("error", err))

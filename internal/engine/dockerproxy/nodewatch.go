@@ -43,6 +43,7 @@ func (w *nodeWatch) run(ctx context.Context) {
 			return
 		case <-w.checkRequested:
 		}
+
 		for w.pingTimesOut(ctx) {
 			if !w.isUnresponsive.Swap(true) {
 				w.log.Warn("pulls are bypassing the node because it is not responding")
@@ -61,6 +62,7 @@ func (w *nodeWatch) pingTimesOut(ctx context.Context) bool {
 	if err != nil {
 		return false
 	}
+
 	transport := newTransport()
 	transport.DisableKeepAlives = true
 	response, err := (&http.Client{Transport: transport, Timeout: pingTimeout}).Do(request)

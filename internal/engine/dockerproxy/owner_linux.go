@@ -41,6 +41,7 @@ func socketOwner(local, remote netip.AddrPort) (user uint32, err error) {
 	if !local.Addr().Is4() || !remote.Addr().Is4() {
 		return 0, errors.New("not an IPv4 connection")
 	}
+
 	request := diagRequest{Family: unix.AF_INET, Protocol: unix.IPPROTO_TCP, States: 1 << unix.BPF_TCP_ESTABLISHED}
 	request.Header = unix.NlMsghdr{
 		Len:   uint32(binary.Size(request)),
@@ -56,11 +57,13 @@ func socketOwner(local, remote netip.AddrPort) (user uint32, err error) {
 	if err != nil {
 		return 0, fmt.Errorf("cannot look up the client's socket: %w", err)
 	}
+
 	// The reported owner is reliable only while the socket is connected. After the client closes its socket, the kernel
 	// reports root as the owner, or may return a listening socket on the same port.
 	if response.State != unix.BPF_TCP_ESTABLISHED || response.Inode == 0 {
 		return 0, errors.New("the client has closed its socket")
 	}
+
 	return response.User, nil
 }
 
@@ -70,10 +73,12 @@ func queryKernel(request diagRequest) (response diagResponse, err error) {
 		return response, err
 	}
 	defer func() { _ = unix.Close(socket) }()
+
 	message, _ := binary.Append(nil, binary.NativeEndian, request) // cannot fail for a fixed-size value
 	if _, err := unix.Write(socket, message); err != nil {
 		return response, err
 	}
+
 	message = make([]byte, 4096)
 	if _, err := unix.Read(socket, message); err != nil { // does not block: the kernel replies during the write
 		return response, err
@@ -81,6 +86,7 @@ func queryKernel(request diagRequest) (response diagResponse, err error) {
 	if _, err := binary.Decode(message, binary.NativeEndian, &response); err != nil {
 		return response, err
 	}
+
 	if response.Header.Type != unix.SOCK_DIAG_BY_FAMILY {
 		return response, unix.Errno(-int32(binary.NativeEndian.Uint32(message[unix.SizeofNlMsghdr:])))
 	}

@@ -49,10 +49,12 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 		dialer:        dialer{parent.ProxyFunc()},
 		log:           log,
 	}
+
 	p.node = &nodeWatch{address: cfg.Node, log: log, checkRequested: make(chan struct{}, 1)}
 	plain := newTransport()
 	plain.Proxy = func(r *http.Request) (*url.URL, error) { return p.dialer.parentFor(r.URL) }
 	p.plain = p.forward("http", "", plain)
+
 	if err := cmp.Or(configErr, certificateErr); err != nil {
 		log.Error("cannot load the proxy configuration or certificate, so pulls will bypass the farm: run p2pctl "+
 			"setup docker --proxy", slog.Any("error", err))
@@ -75,10 +77,12 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 // Proxy.MaxReloadWait.
 func (p *Proxy) Serve(ctx context.Context, l *net.TCPListener, user uint32, reload <-chan os.Signal) error {
 	listener := &userListener{TCPListener: l, user: user, log: p.log, logDenial: rate.Sometimes{Interval: time.Minute}}
+
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	tasks.Go(func() { p.node.run(ctx) })
 	tasks.Go(func() {
 		select {
@@ -95,6 +99,7 @@ func (p *Proxy) Serve(ctx context.Context, l *net.TCPListener, user uint32, relo
 	if err := server.Serve(listener); !errors.Is(err, net.ErrClosed) {
 		return err
 	}
+
 	listener.waitUntilIdle(ctx) // a connection may have arrived just before the listener was closed
 	return nil
 }
@@ -128,6 +133,7 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 	}
 	defer func() { _ = client.Close() }()
 	defer context.AfterFunc(r.Context(), func() { _ = client.Close() })()
+
 	// Always tunnel git traffic, even to a host that also serves images. During builds, git uses dockerd's proxy
 	// settings but does not trust the proxy's certificate.
 	isGit := strings.HasPrefix(r.UserAgent(), "git/")
@@ -159,14 +165,17 @@ func (p *Proxy) intercept(ctx context.Context, client net.Conn, handler http.Han
 	if _, err := client.Write([]byte(established)); err != nil {
 		return
 	}
+
 	listener := singleConnListener{conns: make(chan net.Conn, 1), addr: client.LocalAddr()}
 	listener.conns <- tls.Server(client, p.tls)
+
 	server := p.newServer(ctx, handler)
 	server.ConnState = func(_ net.Conn, state http.ConnState) {
 		if state == http.StateClosed || state == http.StateHijacked {
 			close(listener.conns)
 		}
 	}
+
 	_ = server.Serve(listener)
 }
 

@@ -33,7 +33,8 @@ func newTransport() *http.Transport {
 func (p *Proxy) forward(scheme, address string, transport http.RoundTripper) http.Handler {
 	reverse := &httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) {
-			r.Out.URL.Scheme, r.Out.URL.Host = scheme, cmp.Or(address, r.In.URL.Host)
+			r.Out.URL.Scheme = scheme
+			r.Out.URL.Host = cmp.Or(address, r.In.URL.Host)
 			r.Out.URL.RawQuery = r.In.URL.RawQuery // keep the exact query; upload URLs may be signed
 		},
 		Transport:     transport,
@@ -42,12 +43,14 @@ func (p *Proxy) forward(scheme, address string, transport http.RoundTripper) htt
 		ErrorLog:      slog.NewLogLogger(p.log.Handler(), slog.LevelWarn),
 		ErrorHandler:  p.writeError,
 	}
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/v2/" {
 			ctx, cancel := context.WithTimeout(r.Context(), timing.ProxyPingWait)
 			defer cancel()
 			r = r.WithContext(ctx)
 		}
+
 		reverse.ServeHTTP(w, r)
 	})
 }
@@ -70,11 +73,13 @@ func (p *Proxy) newHosted(node string) http.Handler {
 	transport := newTransport()
 	transport.DisableKeepAlives = true // an upload that fails on a stale connection cannot be retried
 	forward := p.forward("http", node, transport)
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.HasPrefix(r.URL.Path, "/v2/") {
 			http.NotFound(w, r)
 			return
 		}
+
 		r.Host = p.hostedPrefix
 		forward.ServeHTTP(w, r)
 	})

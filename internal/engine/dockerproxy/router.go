@@ -41,6 +41,7 @@ func (p *Proxy) newRouter(cfg Config, name string) *router {
 	toNode, toRegistry := newTransport(), newTransport()
 	toNode.ResponseHeaderTimeout = timing.ProxyNodeWait
 	toRegistry.DialContext = p.dialer.dial
+
 	if ca := cfg.Registries[name].CA; ca != "" {
 		roots, err := x509.SystemCertPool()
 		if err != nil {
@@ -49,6 +50,7 @@ func (p *Proxy) newRouter(cfg Config, name string) *router {
 		roots.AppendCertsFromPEM([]byte(ca))
 		toRegistry.TLSClientConfig = &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}
 	}
+
 	return &router{
 		name:        name,
 		certsDir:    filepath.Join(cfg.CertsDir, name),
@@ -91,6 +93,7 @@ func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
 			t.recordFallback(response.Status)
 		}
 	}
+
 	return t.sendToRegistry(r)
 }
 
@@ -120,16 +123,19 @@ func (t *router) mustTunnel(ctx context.Context) bool {
 	if _, err := os.Stat(t.certsDir); errors.Is(err, fs.ErrNotExist) {
 		return false // dockerd would also reject the certificate, so try the node's cache
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
 	ping, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+Address(t.name)+"/v2/", http.NoBody)
 	if err != nil {
 		return false
 	}
+
 	response, err := t.sendToRegistry(ping)
 	if err == nil {
 		_ = response.Body.Close()
 	}
+
 	_, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err)
 	if isUnknownCA {
 		t.recordFallback("the proxy does not trust the registry's CA: run p2pctl setup docker --proxy")
@@ -141,7 +147,9 @@ func (t *router) mustTunnel(ctx context.Context) bool {
 // parameter.
 func (t *router) forNode(r *http.Request) *http.Request {
 	r = r.Clone(r.Context())
-	r.URL.Scheme, r.URL.Host, r.Host = "http", t.node.address, t.node.address
+	r.URL.Scheme = "http"
+	r.URL.Host = t.node.address
+	r.Host = t.node.address
 	r.URL.RawQuery = strings.TrimPrefix(r.URL.RawQuery+"&ns="+t.name, "&")
 	return r
 }

@@ -36,7 +36,9 @@ func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
 		rejectConnect(client, http.StatusBadGateway, err.Error())
 		return
 	}
+
 	_, _ = client.Write([]byte(established)) // a write error also fails the copies below
+
 	var upload sync.WaitGroup
 	upload.Go(func() {
 		_, _ = io.Copy(server, client)
@@ -62,12 +64,14 @@ func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, er
 	if parent == nil {
 		return newDirectDialer().DialContext(ctx, network, address)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, 2*timing.DockerDial) // allow time for the parent proxy's own dial
 	defer cancel()
 	conn, err := dialThrough(ctx, parent, address)
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s through %s: %w", address, parent.Host, err)
 	}
+
 	return conn, nil
 }
 
@@ -81,7 +85,8 @@ func dialThrough(ctx context.Context, parent *url.URL, address string) (net.Conn
 		return socks.(proxy.ContextDialer).DialContext(ctx, "tcp", address)
 	}
 
-	dial, port := newDirectDialer().DialContext, "80"
+	dial := newDirectDialer().DialContext
+	port := "80"
 	if parent.Scheme == "https" {
 		dial = (&tls.Dialer{NetDialer: newDirectDialer()}).DialContext
 		port = "443"
@@ -91,10 +96,12 @@ func dialThrough(ctx context.Context, parent *url.URL, address string) (net.Conn
 		return nil, err
 	}
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+
 	if err := connect(conn, parent.User, address); err != nil {
 		_ = conn.Close()
 		return nil, cmp.Or(ctx.Err(), err)
 	}
+
 	return conn, nil
 }
 
@@ -112,9 +119,11 @@ func connect(conn net.Conn, user *url.Userinfo, address string) error {
 		creds := base64.StdEncoding.EncodeToString([]byte(user.Username() + ":" + password))
 		request.Header.Set("Proxy-Authorization", "Basic "+creds)
 	}
+
 	if err := request.Write(conn); err != nil {
 		return err
 	}
+
 	// The buffered reader cannot consume tunnel data, because a TLS server waits for the client to send first.
 	response, err := http.ReadResponse(bufio.NewReader(conn), request) //nolint:bodyclose // the body is the tunnel
 	if err != nil {
@@ -123,5 +132,6 @@ func connect(conn net.Conn, user *url.Userinfo, address string) error {
 	if response.StatusCode != http.StatusOK {
 		return errors.New(response.Status)
 	}
+
 	return nil
 }

@@ -94,6 +94,7 @@ func writeAll(changes []Change) (written []Change, err error) {
 		if c.Before == c.After {
 			continue
 		}
+
 		if err := c.write(); err != nil {
 			if current, readErr := read(c.Path); readErr == nil && current == c.After {
 				written = append(written, c) // the file was written; only the directory sync failed
@@ -102,6 +103,7 @@ func writeAll(changes []Change) (written []Change, err error) {
 		}
 		written = append(written, c)
 	}
+
 	return written, nil
 }
 
@@ -132,11 +134,13 @@ func remove(dir, name string) error {
 	if err != nil {
 		return err
 	}
+
 	if filepath.Base(name) == hostsFile {
 		// Remove the registry's directory if it is empty, because an empty directory prevents containerd from using the
 		// _default configuration.
 		_ = syscall.Rmdir(filepath.Join(dir, filepath.Dir(name)))
 	}
+
 	return syncParents(dir, name)
 }
 
@@ -146,37 +150,44 @@ func replace(dir, name, text string) error {
 	if err := atomicfile.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
+
 	root, err := os.OpenRoot(dir)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = root.Close() }()
+
 	if err := root.MkdirAll(filepath.Dir(name), 0o755); err != nil {
 		return err
 	}
+
 	old, _ := root.Lstat(name) // nil for a new file
 	if old != nil && old.Mode()&fs.ModeSymlink != 0 {
 		if target, err := filepath.EvalSymlinks(filepath.Join(dir, name)); err == nil {
 			return replace(filepath.Dir(target), filepath.Base(target), text)
 		}
 	}
+
 	f, err := renameio.NewPendingFile(name, append(permissionsFor(name, text), renameio.WithRoot(root))...)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = f.Cleanup() }()
+
 	if old != nil {
 		owner := old.Sys().(*syscall.Stat_t)
 		if err := f.Chown(int(owner.Uid), int(owner.Gid)); err != nil {
 			return err
 		}
 	}
+
 	if _, err := f.WriteString(text); err != nil {
 		return err
 	}
 	if err := f.CloseAtomicallyReplace(); err != nil {
 		return err
 	}
+
 	return syncParents(dir, name)
 }
 
@@ -192,6 +203,7 @@ func permissionsFor(name, text string) []renameio.Option {
 	if name == recordFile || name == fastStartRecord || hasHeaders {
 		mode = 0o600
 	}
+
 	options := []renameio.Option{renameio.WithStaticPermissions(mode)}
 	if hasHeaders && strings.HasPrefix(text, copyHeader) {
 		return options

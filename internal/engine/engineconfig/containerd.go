@@ -55,12 +55,14 @@ func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (s
 		if !filepath.IsAbs(pattern) {
 			pattern = filepath.Join(dir, pattern)
 		}
+
 		paths, _ := filepath.Glob(pattern)
 		for _, path := range paths {
 			var imported containerdConfig
 			if _, err := toml.DecodeFile(path, &imported); err != nil {
 				return "", err
 			}
+
 			for plugin := range imported.Plugins {
 				if slices.Contains(plugins, plugin) && path != filepath.Join(dir, "config.toml") {
 					return path, nil
@@ -68,6 +70,7 @@ func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (s
 			}
 		}
 	}
+
 	return "", nil
 }
 
@@ -82,11 +85,13 @@ func planContainerd(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if c.Before != c.After {
 		if err := cmp.Or(checkRegistryTLS(ctx, c.Before.Text), checkDefaultConfigPath(ctx, e)); err != nil {
 			return nil, inFile(c.Path, err)
 		}
 	}
+
 	files, err := hostsTree{configPath: dir}.plan(e, m, m.all())
 	return append([]Change{c}, files...), err
 }
@@ -98,11 +103,13 @@ func checkRegistryTLS(ctx context.Context, text string) error {
 	if _, err := toml.Decode(text, &c); err != nil {
 		return err
 	}
+
 	configs := c.Plugins[c.plugin()].Registry.Configs
 	for _, registry := range slices.Sorted(maps.Keys(configs)) {
 		if configs[registry].TLS == nil {
 			continue
 		}
+
 		version, err := output(ctx, "containerd", "--version")
 		if err == nil && checkVersion("containerd", string(version), 2, 0) == nil {
 			return nil
@@ -110,6 +117,7 @@ func checkRegistryTLS(ctx context.Context, text string) error {
 		return fmt.Errorf("containerd does not allow config_path together with registry.configs.%q.tls: "+
 			"move those settings to a hosts.toml file first", registry)
 	}
+
 	return nil
 }
 
@@ -121,10 +129,12 @@ func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 	if len(certificates) == 0 {
 		return nil
 	}
+
 	version, err := output(ctx, "containerd", "--version")
 	if isOld := checkVersion("containerd", string(version), 2, 0) != nil; err != nil || isOld {
 		return err
 	}
+
 	return fmt.Errorf("setting config_path would make containerd ignore %s: "+
 		"copy the certificate directories that containerd needs to %s, "+
 		"then manually set config_path to the destination directory", certificates[0], filepath.Join(e.Dir, "certs.d"))
@@ -133,17 +143,21 @@ func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 // undoContainerd returns the changes that remove the node from all hosts.toml files. If setup added config_path and no
 // remaining file depends on it, the changes also remove that setting.
 func undoContainerd(e Engine, r record) ([]Change, error) {
-	path, ownDir := filepath.Join(e.Dir, "config.toml"), filepath.Join(e.Dir, "certs.d")
+	path := filepath.Join(e.Dir, "config.toml")
+	ownDir := filepath.Join(e.Dir, "certs.d")
+
 	var c containerdConfig
 	file, err := read(path)
 	if err := cmp.Or(err, inFile(path, toml.Unmarshal([]byte(file.Text), &c))); err != nil {
 		return nil, err
 	}
+
 	changes, err := r.undoHosts(hostsTree{configPath: cmp.Or(c.hostsDir(), ownDir)}.files())
 	original, wasChanged := r.Originals[path]
 	if err != nil || !wasChanged || c.hostsDir() != ownDir {
 		return changes, err
 	}
+
 	files, _ := filepath.Glob(filepath.Join(ownDir, "*", "*"))
 	for _, file := range files {
 		isDeleted := slices.ContainsFunc(changes, func(c Change) bool { return c.Path == file && !c.After.Exists })
@@ -153,6 +167,7 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 			return changes, nil
 		}
 	}
+
 	config, err := r.revert(func(text string) (string, error) {
 		return withOriginalValue(text, original.Text, c.hostsDirKey())
 	}, path)
@@ -166,11 +181,13 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	if _, err := toml.Decode(text, &c); err != nil || c.hostsDir() != "" {
 		return text, c.hostsDir(), err
 	}
+
 	if len(c.Plugins[c.plugin()].Registry.Mirrors) > 0 {
 		return "", "", errors.New(
 			"containerd does not allow config_path together with registry.mirrors: " +
 				"move those mirrors to hosts.toml files first")
 	}
+
 	path, err := c.importThatConfigures(filepath.Dir(dir), c.plugin())
 	if err != nil {
 		return "", "", err
@@ -180,6 +197,7 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 			"the imported file %s configures the CRI plugin: set config_path manually in both that file and "+
 				"config.toml, then try again", path)
 	}
+
 	edited, err = withValue(text, c.hostsDirKey(), dir)
 	return edited, dir, err
 }
@@ -196,15 +214,18 @@ func activeConfigPath(ctx context.Context, e Engine) (path string, hasCRI bool, 
 	if found := criConfigPath.FindStringSubmatch(status.GetInfo()["config"]); found != nil {
 		return found[1], true, nil
 	}
+
 	var c containerdConfig
 	file, err := read(filepath.Join(e.Dir, "config.toml"))
 	if err := cmp.Or(err, toml.Unmarshal([]byte(file.Text), &c)); err != nil {
 		return "", false, err
 	}
+
 	isDisabled := slices.ContainsFunc(c.Disabled, func(name string) bool { return strings.Contains(name, "cri") })
 	if status == nil && !isDisabled {
 		return "", false, errors.New("containerd's CRI plugin is not running: see journalctl -u containerd")
 	}
+
 	return c.hostsDir(), status != nil, nil
 }
 
@@ -225,12 +246,15 @@ func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	if err != nil {
 		return prober{}, err
 	}
+
 	tree := hostsTree{configPath: cmp.Or(path, filepath.Join(e.Dir, "certs.d"))}
-	p, proxy := tree.fileProber(m), unitProxy(ctx, "containerd.service")
+	p := tree.fileProber(m)
+	proxy := unitProxy(ctx, "containerd.service")
 	p.settings = func(registry string) registrySettings { return tree.settings(m, registry, proxy) }
 	if !hasCRI {
 		return p, nil
 	}
+
 	p.probe = e.probeCRI
 	p.expect = func(registry string) Route { return tree.route(Route{Registry: registry, Coverage: ThroughFarm}, m) }
 	if path == "" {
@@ -238,6 +262,7 @@ func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	} else if strings.Contains(path, ":") {
 		p.advice = "; " + severalDirsAdvice
 	}
+
 	return p, nil
 }
 

@@ -25,11 +25,13 @@ func PlanContainers(path string) (Change, error) {
 			text += "\n"
 		}
 		text += containersLine
+
 		if yaml.Load([]byte(text), new(map[string]any)) != nil {
 			return "", errors.New("cannot edit this file automatically: set registry.container_port manually")
 		}
 		return text, nil
 	})
+
 	if err == nil && !c.Before.Exists {
 		return c, fmt.Errorf("%s does not exist: set registry.container_port in the node's configuration", path)
 	}
@@ -47,6 +49,7 @@ func PlanContainersUndo(path string) (Change, error) {
 		}
 		return text, nil
 	})
+
 	c.After.Exists = c.Before.Exists
 	return c, err
 }
@@ -57,6 +60,7 @@ func ApplyToNode(ctx context.Context, c Change, check func(context.Context) erro
 	if err := c.write(); err != nil {
 		return err
 	}
+
 	_, err := output(ctx, "systemctl", "try-restart", "p2pd")
 	if err == nil {
 		err = check(ctx)
@@ -64,6 +68,7 @@ func ApplyToNode(ctx context.Context, c Change, check func(context.Context) erro
 	if err == nil {
 		return nil
 	}
+
 	if _, failed := writeAll(reversed([]Change{c})); failed != nil {
 		return fmt.Errorf("%w; the original file could not be restored: %w", err, failed)
 	}

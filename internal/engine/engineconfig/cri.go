@@ -72,6 +72,7 @@ func criImageDirs(ctx context.Context, socket string) (dirs []string, _ error) {
 func callSocket(ctx context.Context, socket string, call func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	// Dial the socket directly to preserve the error's type. gRPC would convert a dial error to a string.
 	raw, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 	if err != nil {

@@ -36,6 +36,7 @@ func ProxyProblem(host fs.FS) string {
 	if _, err := fs.Stat(host, proxyDropInPath[1:]); err != nil {
 		return ""
 	}
+
 	if count, _ := fs.ReadFile(host, overridesPath); len(count) > 0 && count[0] != '0' {
 		return "the proxies setting in daemon.json overrides the registry proxy, so Docker's pulls bypass the farm"
 	}
@@ -74,6 +75,7 @@ func lacksDockerMirror(host fs.FS, path, port string) bool {
 	if err != nil {
 		return errors.Is(err, fs.ErrNotExist)
 	}
+
 	mirrors, _ := dockerMirrors(string(raw)) // an invalid file has no mirrors
 	return !slices.ContainsFunc(mirrors, func(mirror string) bool {
 		u, err := url.Parse(mirror)
@@ -108,10 +110,12 @@ func mayContain(host fs.FS, dir, text string) (found bool) {
 		if !isConfig || slices.Contains(skipped, entry.Name()) {
 			return err
 		}
+
 		raw, err := fs.ReadFile(host, path)
 		found = found || bytes.Contains(raw, []byte(text))
 		return err
 	})
+
 	isUnreadable := err != nil && !errors.Is(err, fs.ErrNotExist)
 	return found || isUnreadable
 }

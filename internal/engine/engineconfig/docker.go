@@ -30,12 +30,14 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if info.isSnap() {
 		return nil, cmp.Or(info.checkSnap(m), info.checkHubVerification(ctx, e, m))
 	}
 	if err := info.checkMirrorFlag(e); err != nil {
 		return nil, err
 	}
+
 	c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
 		hasPrevious := slices.ContainsFunc(mirrors, e.previousAddresses(m).isMirror)
@@ -84,6 +86,7 @@ func undoDocker(e Engine, r record) ([]Change, error) {
 		if err != nil || !slices.ContainsFunc(mirrors, r.isNode) {
 			return text, err
 		}
+
 		if others := slices.DeleteFunc(mirrors, r.isNode); len(others) > 0 {
 			return withDockerMirrors(text, others)
 		}
@@ -92,6 +95,7 @@ func undoDocker(e Engine, r record) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	files, err := r.undoHosts(hostsTree{configPath: dockerHostsDir(e)}.files())
 	return append(changes, files...), err
 }
@@ -166,6 +170,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	if err != nil {
 		return prober{}, err
 	}
+
 	expect := func(registry string) Route {
 		route := dockerRoute(ctx, e, info, m, registry)
 		if route.Coverage == BypassesFarm && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
@@ -177,6 +182,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	if info.HTTPSProxy == proxyURL {
 		expect = e.proxyRoutes(ctx, info, m)
 	}
+
 	proxy := e.corporateProxy(ctx, info)
 	settings := func(registry string) registrySettings {
 		s := info.hosts(e).settings(m, registry, proxy)
@@ -185,6 +191,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 		}
 		return s
 	}
+
 	p := prober{expect: expect, probe: e.probeDocker, settings: settings}
 	if info.isSnap() { // the snap's client has a private /tmp, so it cannot read the probe's credentials
 		p.probe = func(context.Context, Mirror, string) error { return nil }
@@ -212,10 +219,12 @@ func (e Engine) probeDocker(ctx context.Context, m Mirror, registry string) erro
 	if registry == oci.DockerHub {
 		server = "https://index.docker.io/v1/"
 	}
+
 	// Supply a dummy token so that Docker skips the registry's token service. If that service rejected the image name,
 	// the classic image store would abort the pull.
 	authConfig := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
 		server, dockerproxy.ProbeHeader)
+
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
 		return pullWithCLI(ctx, e.clientEnv(), authConfig, begin, func(file string) []string {
 			return []string{"docker", "--config", filepath.Dir(file), "pull", image}
@@ -281,11 +290,13 @@ func queryDocker(ctx context.Context, e Engine) (info dockerInfo, err error) {
 	if dockerIsPodman() {
 		return info, errPodmanWrapper
 	}
+
 	info.mayBeOtherDaemon = e.MayQueryOtherDaemon()
 	out, err := outputWithEnv(ctx, e.clientEnv(), "docker", "info", "--format", "{{json .}}")
 	if err != nil {
 		return info, err
 	}
+
 	err = json.Unmarshal(out, &info)
 	if len(info.ServerErrors) > 0 {
 		err = errors.New(info.ServerErrors[0])
@@ -335,6 +346,7 @@ func reloadDockerMirrors(ctx context.Context, e Engine, c Change) error {
 	if info, err := e.queryDocker(ctx, e); err == nil && info.hasMirrorFlag() {
 		return nil // the flag prevents dockerd from loading registry-mirrors
 	}
+
 	want, err := dockerMirrors(c.After.Text)
 	if err != nil {
 		return err
@@ -346,6 +358,7 @@ func reloadDockerMirrors(ctx context.Context, e Engine, c Change) error {
 	if err := (Change{Path: c.Path, After: Content{text, true}}).write(); err != nil {
 		return err
 	}
+
 	return e.reloadUntil(ctx, func(ctx context.Context) error {
 		info, err := queryDocker(ctx, e)
 		got := info.RegistryConfig.Mirrors

@@ -17,11 +17,13 @@ func (i dockerInfo) checkMirrorFlag(e Engine) error {
 	if !i.hasMirrorFlag() {
 		return nil
 	}
+
 	var mirrors []string
 	for _, mirror := range i.RegistryConfig.Mirrors {
 		mirrors = append(mirrors, strings.TrimSuffix(mirror, "/"))
 	}
 	list, _ := json.Marshal(mirrors) // encoding strings cannot fail
+
 	return &ManualSetupError{
 		Cause: "dockerd runs with --registry-mirror, and would fail to start if daemon.json also listed a mirror",
 		Fix: fmt.Sprintf(`remove the flag (see systemctl cat docker), add "registry-mirrors": %s to %s, `+
@@ -39,12 +41,14 @@ func (i dockerInfo) hasMirrorFlag() bool {
 		if network, _ := os.Readlink(filepath.Join(dir, "ns/net")); network != ownNetwork {
 			continue
 		}
+
 		commandLine, _ := os.ReadFile(filepath.Join(dir, "cmdline")) // the process may have exited
 		args := strings.Split(strings.ReplaceAll(string(commandLine), mirrorFlag+"\x00", mirrorFlag+"="), "\x00")
 		if filepath.Base(args[0]) == "dockerd" && slices.ContainsFunc(args, i.setsActiveMirror) && startedByRoot(dir) {
 			return true
 		}
 	}
+
 	return false
 }
 

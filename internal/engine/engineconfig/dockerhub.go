@@ -95,6 +95,7 @@ func (f *hubFile) withManagedHosts(text string) (string, error) {
 	if _, err := toml.Decode(text, &root); err != nil {
 		return "", err
 	}
+
 	server, _ := root["server"].(string)
 	capabilities, _ := root["capabilities"].([]any)
 	delete(root, "server")
@@ -145,6 +146,7 @@ func (f *hubFile) mirrorSettings(mirror daemonMirror, root table) table {
 	for key, own := range certificates {
 		settings[key] = slices.Concat(asList(own), asList(root[key]))
 	}
+
 	if mirror.isInsecure {
 		settings["skip_verify"] = true
 	}
@@ -245,6 +247,7 @@ func (i dockerInfo) checkHubVerification(ctx context.Context, e Engine, m Mirror
 	if !isAffected || tree.overridesMirrors() || i.isHubInsecure(ctx, e) {
 		return nil
 	}
+
 	return &ManualSetupError{
 		Cause: fmt.Sprintf("Docker does not verify Docker Hub's certificate, because the mirror is configured in "+
 			"daemon.json but not in %s", tree.path(oci.DockerHub)),

@@ -53,6 +53,7 @@ func (e Engine) ExistingMirrors(
 	if err != nil {
 		return nil // a dry run needs no engine; Routes reports the error later
 	}
+
 	found := make([]ExistingMirror, len(m.all()))
 	var checks sync.WaitGroup
 	for i, registry := range m.all() {
@@ -65,6 +66,7 @@ func (e Engine) ExistingMirrors(
 		if route := p.expect(registry); route.Coverage == BypassesFarm && !route.NeedsSetup && !withProxy {
 			continue // setup does not change how the engine pulls from this registry
 		}
+
 		checks.Go(func() {
 			x, works := p.settings(registry).existingMirror(ctx, registry)
 			if works && !m.NeedsPeers && !m.NotRunning {
@@ -75,6 +77,7 @@ func (e Engine) ExistingMirrors(
 		})
 	}
 	checks.Wait()
+
 	return slices.DeleteFunc(found, func(x ExistingMirror) bool { return x.URL == "" })
 }
 
@@ -87,6 +90,7 @@ func (s registrySettings) existingMirror(ctx context.Context, registry string) (
 		if err != nil || oci.SameRegistry(target.Host, registry) { // mirror lists often include the registry itself
 			continue
 		}
+
 		target.User = nil
 		x := ExistingMirror{Registry: registry, URL: target.String(), CAFile: s.caFile(target.Host)}
 		result := s.ping(ctx, target)
@@ -97,6 +101,7 @@ func (s registrySettings) existingMirror(ctx context.Context, registry string) (
 			forbidden = x
 		}
 	}
+
 	return forbidden, false
 }
 
@@ -120,14 +125,17 @@ func (s registrySettings) ping(ctx context.Context, base *url.URL) pingResult {
 	if strings.Contains(base.Path+"/", "/v2/") {
 		path = strings.TrimPrefix(path, "/v2")
 	}
+
 	response, err := getUnverified(ctx, s.proxy, base.String()+path, probeTimeout)
 	if err != nil {
 		return pingResult{}
 	}
 	_ = response.Body.Close()
+
 	if response.StatusCode == http.StatusForbidden {
 		return pingResult{isForbidden: true}
 	}
+
 	// Treat an HTML response as a web page unless it includes an authentication challenge. A reverse proxy in front of
 	// a registry may send its challenge with an HTML body.
 	isWebPage := strings.HasPrefix(response.Header.Get("Content-Type"), "text/html") &&

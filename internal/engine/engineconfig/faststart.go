@@ -59,6 +59,7 @@ func (e Engine) FastStart() (FastStart, bool) {
 	if e.restart == "" {
 		return FastStart{}, false
 	}
+
 	// This command serves both setup and undo. Restarting containerd also starts p2pengine while the drop-in exists,
 	// but not after undo has removed it.
 	e.Reload = "systemctl daemon-reload && systemctl stop p2pengine && systemctl reset-failed " +
@@ -84,10 +85,12 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 	if err := f.checkKernel(); err != nil {
 		return err
 	}
+
 	if !f.isDocker() {
 		out, err := output(ctx, "containerd", "--version")
 		return cmp.Or(err, checkVersion("containerd", string(out), 1, 7))
 	}
+
 	info, err := queryDocker(ctx, f.Engine)
 	if err := cmp.Or(err, checkVersion("Docker", info.ServerVersion, 26, 0)); err != nil {
 		return err
@@ -95,6 +98,7 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 	if info.isSnap() {
 		return errSnap
 	}
+
 	if ping(ctx, f.path(managedContainerdSocket)) == nil {
 		return errors.New("dockerd runs its own containerd, which cannot use the fast start snapshotter: " +
 			"start containerd.service, then restart Docker")
@@ -102,6 +106,7 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 	if err := ping(ctx, f.path(containerdSocket)); err != nil {
 		return fmt.Errorf("the system's containerd is not responding: %w", err)
 	}
+
 	return nil
 }
 
@@ -113,6 +118,7 @@ func (f FastStart) checkKernel() error {
 	if err := cmp.Or(err, checkVersion("Linux", release, 5, 15)); err != nil {
 		return err
 	}
+
 	loaded, _ := read(f.path("/proc/filesystems"))
 	modules, _ := read(f.path("/lib/modules/" + release + "/modules.dep"))
 	if !strings.Contains(loaded.Text, "\terofs\n") && !strings.Contains(modules.Text, "/erofs.ko") {
@@ -130,6 +136,7 @@ func checkVersion(program, text string, major, minor int) error {
 	if found == nil {
 		return nil
 	}
+
 	gotMajor, _ := strconv.Atoi(found[1])
 	gotMinor, _ := strconv.Atoi(found[2])
 	if slices.Compare([]int{gotMajor, gotMinor}, []int{major, minor}) < 0 {
@@ -148,8 +155,10 @@ func ping(ctx context.Context, socket string) error {
 
 // Plan returns the changes that enable fast start, or none if the files are already up to date. It writes nothing.
 func (f FastStart) Plan() ([]Change, error) {
-	configPath, flags := f.path(containerdConfigPath), criFlags
+	configPath := f.path(containerdConfigPath)
+	flags := criFlags
 	edits := map[string]func(string) (string, error){}
+
 	editConfig := func(text string) (string, error) {
 		return withDefaultSnapshotter(text, filepath.Dir(configPath), CanMapIDs(f.Root))
 	}
@@ -161,6 +170,7 @@ func (f FastStart) Plan() ([]Change, error) {
 	edits[configPath] = func(text string) (string, error) {
 		return editConfig(cmp.Or(text, emptyContainerdConfig+"\n"))
 	}
+
 	edits[f.path(dropInPath)] = func(string) (string, error) { return dropInText, nil }
 	edits[f.path(unitPath)] = func(text string) (string, error) {
 		if text != "" && !f.IsSetUp() {
@@ -200,6 +210,7 @@ func (f FastStart) Check(ctx context.Context) error {
 	if err := ping(ctx, f.path(SnapshotterSocket)); err != nil {
 		return fmt.Errorf("p2pengine's snapshotter is not responding: %w", err)
 	}
+
 	if f.isDocker() {
 		info, err := queryDocker(ctx, f.Engine)
 		if err == nil && info.Driver != Snapshotter {
@@ -208,6 +219,7 @@ func (f FastStart) Check(ctx context.Context) error {
 		}
 		return err
 	}
+
 	return f.checkCRI(ctx)
 }
 
@@ -217,6 +229,7 @@ func (f FastStart) Apply(ctx context.Context, changes []Change) error {
 	if len(changes) == 0 {
 		return f.Check(ctx)
 	}
+
 	if f.isDocker() {
 		info, err := queryDocker(ctx, f.Engine)
 		if err != nil {
@@ -231,6 +244,7 @@ func (f FastStart) Apply(ctx context.Context, changes []Change) error {
 			return err
 		}
 	}
+
 	return f.Engine.apply(ctx, changes, f.Check)
 }
 
@@ -241,6 +255,7 @@ func (f FastStart) PlanUndo() (changes []Change, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, path := range slices.Sorted(maps.Keys(r.Originals)) {
 		original := r.Originals[path].Text
 		more, err := r.revert(func(text string) (string, error) {
@@ -261,6 +276,7 @@ func (f FastStart) PlanUndo() (changes []Change, err error) {
 		}
 		changes = append(changes, more...)
 	}
+
 	return changes, nil
 }
 
@@ -277,14 +293,17 @@ func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 			"containers are running with fast start and cannot be restarted after fast start is turned off: stop the " +
 				"containers first")
 	}
+
 	if len(changes) == 0 {
 		return f.Engine.Undo(ctx, changes)
 	}
+
 	if !f.isDocker() {
 		if err := f.releaseCRI(ctx); err != nil {
 			return err
 		}
 	}
+
 	purgeErr := f.purge(ctx)
 	if err := f.Engine.Undo(ctx, changes); err != nil {
 		return errors.Join(err, purgeErr)
@@ -294,6 +313,7 @@ func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 			"(to retry, turn fast start on and off again): %w",
 			SnapshotterDir, purgeErr)
 	}
+
 	return f.removeEmptyStore()
 }
 
@@ -326,6 +346,7 @@ func (f FastStart) removeEmptyStore() error {
 func (f FastStart) Effects() []string {
 	const trust = "This host will trust the farm's servers to provide the correct image contents, " +
 		"because it cannot verify unpacked layers against the image digest."
+
 	if f.isDocker() {
 		originals := "Pulls will also wait for the original layers to download, because docker save and docker push " +
 			"need those layers."
@@ -333,6 +354,7 @@ func (f FastStart) Effects() []string {
 			originals = "Warning: without the original layers, \"docker save\" writes incomplete archives without " +
 				"reporting an error, \"docker push\" fails, and the output of \"docker images\" may omit pulled images."
 		}
+
 		images := "Docker will switch storage drivers. You must pull your images and create your containers again. " +
 			"Existing images and containers remain on disk and become available again if you turn fast start off " +
 			"with --undo."
@@ -340,6 +362,7 @@ func (f FastStart) Effects() []string {
 			images = "Before you save or push an image that was pulled with --original-layers=skip, " +
 				"remove it and pull it again."
 		}
+
 		return []string{
 			"p2pengine, containerd and Docker will restart, in that order.",
 			images,
@@ -352,6 +375,7 @@ func (f FastStart) Effects() []string {
 				"Dockerfile instruction \"COPY --link\" will fail with that image.",
 		}
 	}
+
 	return []string{
 		"p2pengine and containerd will restart, in that order. Containers keep running, and images are preserved.",
 		"All new containers will use fast start. containerd will need p2pengine to pull images and start containers.",
@@ -371,6 +395,7 @@ func (f FastStart) UndoEffects() []string {
 				"or save any locally built images first.",
 		}
 	}
+
 	return []string{"containerd will restart. Images that were pulled without their original layers will " +
 		"be removed.", data}
 }

@@ -36,6 +36,7 @@ func (f FastStart) checkCRI(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	for _, dir := range []string{SnapshotterDir, snapshotterDirPrefix + Snapshotter} { // early 1.7 ignores exports.root
 		if slices.ContainsFunc(dirs, func(active string) bool { return strings.Contains(active, dir) }) {
 			return nil
@@ -58,10 +59,12 @@ func (f FastStart) releaseCRI(ctx context.Context) error {
 		return errors.New("containerd still has pods, which cannot be removed once fast start is off: " +
 			"drain the node, stop the kubelet, and run crictl rmp --all --force")
 	}
+
 	incomplete, err := f.incompleteImages(ctx)
 	if err != nil || len(incomplete) == 0 {
 		return err
 	}
+
 	_, err = f.ctr(ctx, append([]string{"images", "delete", "--sync"}, incomplete...)...)
 	return err
 }

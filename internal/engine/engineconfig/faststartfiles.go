@@ -37,10 +37,12 @@ func withStorageDriver(text string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	text, err = withJSONValue(text, "storage-driver", Snapshotter)
 	if err != nil || config.Features[imageStoreFeature] {
 		return text, err
 	}
+
 	features := map[string]bool{}
 	maps.Copy(features, config.Features)
 	features[imageStoreFeature] = true
@@ -54,6 +56,7 @@ func withoutStorageDriver(text, original string) (string, error) {
 	if err != nil || now.Driver != Snapshotter {
 		return text, err
 	}
+
 	before, err := parseDockerStorage(original)
 	if err != nil {
 		return "", err
@@ -63,10 +66,12 @@ func withoutStorageDriver(text, original string) (string, error) {
 	} else {
 		text, err = withJSONValue(text, "storage-driver", before.Driver)
 	}
+
 	wasOn, wasSet := before.Features[imageStoreFeature]
 	if err != nil || wasOn || !now.Features[imageStoreFeature] {
 		return text, err
 	}
+
 	now.Features[imageStoreFeature] = false
 	if !wasSet {
 		delete(now.Features, imageStoreFeature)
@@ -97,6 +102,7 @@ func withoutSnapshotter(text, original string) (string, error) {
 	if _, err := toml.Decode(original, &before); err != nil {
 		return "", err
 	}
+
 	text, err := withoutSections(text, func(s section) bool {
 		return slices.Contains(s.header, Snapshotter) && lookup(before, s.header...) == nil
 	})
@@ -125,6 +131,7 @@ func withoutDefaultSnapshotter(text, original string) (string, error) {
 	if err := cmp.Or(err, toml.Unmarshal([]byte(original), &before)); err != nil {
 		return "", err
 	}
+
 	handlers, images := c.criTables()
 	// Remove the runc handler that setup added, unless the operator has modified the handlers.
 	if reflect.DeepEqual(lookup(now, handlers...), builtinHandlers()) && lookup(before, handlers...) == nil {
@@ -133,6 +140,7 @@ func withoutDefaultSnapshotter(text, original string) (string, error) {
 			return "", err
 		}
 	}
+
 	if key := slices.Concat(images, toml.Key{snapshotterKey}); lookup(now, key...) == Snapshotter {
 		if text, err = withOriginalValue(text, original, key); err != nil {
 			return "", err
@@ -141,6 +149,7 @@ func withoutDefaultSnapshotter(text, original string) (string, error) {
 	if text, err = withOriginalValue(text, original, append(images, annotationsKey)); err != nil {
 		return "", err
 	}
+
 	return withoutSnapshotter(text, original)
 }
 
@@ -155,6 +164,7 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 	if err := c.checkFastStart(all, dir); err != nil {
 		return "", err
 	}
+
 	text, err := withProxyPlugin(text)
 	if err != nil {
 		return "", err
@@ -165,11 +175,13 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 			return "", err
 		}
 	}
+
 	handlers, images := c.criTables()
 	text, err = withValues(text, images, table{snapshotterKey: Snapshotter, annotationsKey: false})
 	if err != nil {
 		return "", err
 	}
+
 	// If a version 2 file lists no runtime handler, add the default handler. Otherwise, containerd 2 would ignore the
 	// snapshotter settings.
 	if c.Version == 2 && lookup(all, handlers...) == nil {
@@ -186,6 +198,7 @@ func (c containerdConfig) checkFastStart(all table, dir string) error {
 	if c.Version < 2 {
 		return errors.New("fast start needs version 2 or later of the containerd configuration format")
 	}
+
 	handlersPath, imagePath := c.criTables()
 	images, _ := lookup(all, imagePath...).(table)
 	// The new snapshotter needs the original layers to unpack existing images, because the kubelet will not pull them
@@ -194,6 +207,7 @@ func (c containerdConfig) checkFastStart(all table, dir string) error {
 		return errors.New("switching snapshotters requires the original layers: " +
 			"set discard_unpacked_layers = false, restart containerd, and remove the existing images")
 	}
+
 	handlers, _ := lookup(all, handlersPath...).(table)
 	platforms, _ := images["runtime_platforms"].(table)
 	for _, byHandler := range []table{handlers, platforms} {
@@ -205,6 +219,7 @@ func (c containerdConfig) checkFastStart(all table, dir string) error {
 			}
 		}
 	}
+
 	c.Imports = append(c.Imports, "conf.d/*.toml") // containerd 2 imports these by default
 	path, err := c.importThatConfigures(dir, "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images")
 	if path != "" {

@@ -76,6 +76,7 @@ func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, erro
 	if err != nil {
 		return nil, err
 	}
+
 	obsolete := slices.DeleteFunc(h.files(), func(path string) bool {
 		_, wasChanged := r.Originals[path]
 		return !wasChanged || slices.ContainsFunc(registries, func(name string) bool { return h.path(name) == path })
@@ -95,6 +96,7 @@ func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, erro
 			changes = append(changes, c)
 		}
 	}
+
 	return changes, nil
 }
 
@@ -115,6 +117,7 @@ func (h hostsTree) planHost(registry string, m Mirror) (Change, error) {
 		h.referrers = false // this file must work with every Docker version
 		return h.hub.edit(text, m, func(text string) (string, error) { return h.withNode(registry, text, m) })
 	})
+
 	c.Root = h.roots()[0]
 	return c, err
 }
@@ -126,12 +129,14 @@ func (h hostsTree) withNode(registry, text string, m Mirror) (string, error) {
 		if err != nil {
 			return "", err
 		}
+
 		if shadowed != "" {
 			text = copyHeader + shadowed
 		} else if strings.HasPrefix(text, copyHeader) {
 			text = ""
 		}
 	}
+
 	return h.withHost(text, m)
 }
 
@@ -153,15 +158,18 @@ func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string,
 	if exists(own) && !isCopy {
 		return "", nil // the engine already ignored the other directories
 	}
+
 	for _, dir := range h.dirs(registry) {
 		if dir == own || !exists(dir) {
 			continue
 		}
+
 		path := filepath.Join(dir, hostsFile)
 		file, err := read(path)
 		if err != nil {
 			return "", err
 		}
+
 		if !isFromSetup(file.Text, m) {
 			text, err := withoutHosts(file.Text, m.hasURL)
 			return withAbsolutePaths(text, dir), inFile(path, err)
@@ -170,6 +178,7 @@ func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string,
 			return settings, nil
 		}
 	}
+
 	return "", nil
 }
 
@@ -181,6 +190,7 @@ func certificateSettings(dir string) string {
 		Client [][]string `toml:"client,omitempty"`
 	}
 	settings.CA, _ = filepath.Glob(filepath.Join(dir, "*.crt"))
+
 	certificates, _ := filepath.Glob(filepath.Join(dir, "*.cert"))
 	for _, certificate := range certificates {
 		key := strings.TrimSuffix(certificate, ".cert") + ".key"
@@ -189,6 +199,7 @@ func certificateSettings(dir string) string {
 		}
 		settings.Client = append(settings.Client, []string{certificate, key})
 	}
+
 	text, _ := toml.Marshal(settings) // strings always marshal
 	return string(text)
 }
@@ -216,10 +227,12 @@ func (h hostsTree) withHost(text string, m Mirror) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	if !startsWith(urls, m) {
 		if text != "" && !strings.HasSuffix(text, "\n") {
 			text += "\n"
 		}
+
 		// List the capabilities explicitly, because the default includes "push".
 		at := tableHeader.FindStringIndex(text)[0]
 		text = fmt.Sprintf("%s[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n%s", text[:at], m.url(), text[at:])
@@ -227,6 +240,7 @@ func (h hostsTree) withHost(text string, m Mirror) (string, error) {
 			return "", fmt.Errorf("cannot edit this file automatically: add %s as the first host entry", m.url())
 		}
 	}
+
 	return h.withReferrers(text, urls[0])
 }
 
@@ -237,6 +251,7 @@ func (h hostsTree) withReferrers(text, url string) (string, error) {
 	key := toml.Key{"host", url, "capabilities"}
 	capabilities, _ := lookup(all, key...).([]any)
 	at := slices.Index(capabilities, "referrers")
+
 	switch {
 	case h.referrers && at < 0 && len(capabilities) > 0:
 		return withValue(text, key, append(capabilities, "referrers"))

@@ -67,6 +67,7 @@ func checkReadsDir(ctx context.Context, e Engine) (err error) {
 	if err != nil {
 		return err
 	}
+
 	var requested atomic.Bool
 	server := &http.Server{
 		ReadHeaderTimeout: callTimeout,
@@ -75,6 +76,7 @@ func checkReadsDir(ctx context.Context, e Engine) (err error) {
 			http.NotFound(w, r)
 		}),
 	}
+
 	var serving sync.WaitGroup
 	serving.Go(func() { _ = server.Serve(listener) })
 	defer serving.Wait()
@@ -96,5 +98,6 @@ func checkReadsDir(ctx context.Context, e Engine) (err error) {
 			"%w: containerd does not read %s: set its config_path to this directory alone, then restart containerd",
 			ErrInactive, e.Dir)
 	}
+
 	return nil
 }

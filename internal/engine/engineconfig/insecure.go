@@ -36,6 +36,7 @@ func (i dockerInfo) insecureRegistries(e Engine) (list insecureList) {
 			list = append(list, network.String())
 		}
 	}
+
 	return list
 }
 

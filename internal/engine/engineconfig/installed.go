@@ -34,11 +34,13 @@ func dockerIsPodman() bool {
 	if target, _ := filepath.EvalSymlinks(path); filepath.Base(target) == "podman" {
 		return true
 	}
+
 	file, err := os.Open(path)
 	if err != nil {
 		return false
 	}
 	defer func() { _ = file.Close() }()
+
 	head, _ := io.ReadAll(io.LimitReader(file, 4096))
 	return execsPodman.Match(head)
 }

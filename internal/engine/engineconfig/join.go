@@ -42,10 +42,13 @@ func PlanJoin(path string, seeds []string, expect int) (j Join, err error) {
 		if err := yaml.Unmarshal([]byte(text), &keys); err != nil {
 			return "", err
 		}
+
 		if text != "" && !strings.HasSuffix(text, "\n") {
 			text += "\n"
 		}
-		j.DataDir, j.TokenFile = keys.DataDir, cmp.Or(keys.TokenFile, keys.Trust.TokenFile)
+
+		j.DataDir = keys.DataDir
+		j.TokenFile = cmp.Or(keys.TokenFile, keys.Trust.TokenFile)
 		if j.TokenFile == "" {
 			j.TokenFile = defaultTokenFile
 			text += "trust.token_file: " + defaultTokenFile + "\n"
@@ -53,6 +56,7 @@ func PlanJoin(path string, seeds []string, expect int) (j Join, err error) {
 		if !filepath.IsAbs(j.TokenFile) {
 			return "", errors.New("trust.token_file is not an absolute path")
 		}
+
 		text, err := withSeeds(text, seeds)
 		if err != nil || expect == 0 {
 			return text, err
@@ -69,6 +73,7 @@ func withSeeds(text string, seeds []string) (string, error) {
 		quoted = append(quoted, strconv.Quote(seed))
 	}
 	line := "join: [" + strings.Join(quoted, ", ") + "]"
+
 	var old struct{ Join yaml.Node }
 	_ = yaml.Unmarshal([]byte(text), &old)
 	var oldSeeds []string
@@ -81,6 +86,7 @@ func withSeeds(text string, seeds []string) (string, error) {
 		comments := yamlComment.FindAllString(text[at[0]:at[1]], -1)
 		edited = text[:at[0]] + strings.Join(append([]string{line}, comments...), "\n") + text[at[1]:]
 	}
+
 	var result struct{ Join []string }
 	if yaml.Unmarshal([]byte(edited), &result) != nil || !slices.Equal(result.Join, seeds) {
 		return "", errors.New("cannot edit the \"join\" setting automatically: remove it or set it manually")
@@ -97,6 +103,7 @@ func withExpect(text, value string) (string, error) {
 		lines[old.Line-1] = line[:at] + strings.Replace(line[at:], old.Value, value, 1)
 		edited = strings.Join(lines, "\n")
 	}
+
 	if findExpect(edited).Value != value {
 		return "", errors.New("cannot edit the catalog.expect setting automatically: remove it or set it manually")
 	}
@@ -129,15 +136,18 @@ func (j Join) Apply(ctx context.Context, token string, isOutdated bool) error {
 	if old, _ := read(j.TokenFile); isOutdated || strings.TrimSpace(old.Text) != token {
 		action = "restart"
 	}
+
 	if err := writeToken(j.TokenFile, token); err != nil {
 		return inFile(j.TokenFile, err)
 	}
+
 	if j.Config.Before != j.Config.After {
 		if err := j.Config.write(); err != nil {
 			return err
 		}
 		action = "restart"
 	}
+
 	if _, err := output(ctx, "systemctl", "enable", "p2pd"); err != nil {
 		return err
 	}
@@ -155,16 +165,19 @@ func writeToken(path, token string) error {
 	if err != nil {
 		return err
 	}
+
 	f, err := renameio.NewPendingFile(path, renameio.WithTempDir(filepath.Dir(path)),
 		renameio.WithStaticPermissions(0o600))
 	if err != nil {
 		return err
 	}
 	defer func() { _ = f.Cleanup() }()
+
 	_, err = f.WriteString(token + "\n")
 	if err := errors.Join(err, f.Chown(0, group), f.Chmod(0o640)); err != nil {
 		return err
 	}
+
 	if err := f.CloseAtomicallyReplace(); err != nil {
 		return err
 	}
@@ -176,6 +189,7 @@ func ServiceState(ctx context.Context) string {
 	out, _ := output(ctx, "systemctl", "show", "--property=LoadState,ActiveState,Result", "p2pd.service")
 	unit := environment{}
 	unit.addLines(string(out))
+
 	if unit["LoadState"] != "loaded" {
 		return ""
 	}

@@ -40,16 +40,19 @@ func jsonMembers(text string) (members []jsonMember, err error) {
 	if first, _ := d.Token(); first != json.Delim('{') || !json.Valid([]byte(text)) {
 		return nil, errors.New("not a JSON object")
 	}
+
 	for start := int(d.InputOffset()); d.More(); {
 		var value json.RawMessage
 		key, err := d.Token()
 		if err := cmp.Or(err, d.Decode(&value)); err != nil {
 			return nil, err
 		}
+
 		end := int(d.InputOffset())
 		members = append(members, jsonMember{fmt.Sprint(key), start, end - len(value), end})
 		start = end
 	}
+
 	return members, nil
 }
 
@@ -58,6 +61,7 @@ func withJSONValue(text, key string, value any) (string, error) {
 	if strings.TrimSpace(blankByteOrderMark(text)) == "" {
 		text = "{}\n"
 	}
+
 	encoded, err := json.Marshal(value)
 	if err != nil {
 		return "", err
@@ -66,11 +70,13 @@ func withJSONValue(text, key string, value any) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	for _, m := range slices.Backward(members) { // if a key is repeated, dockerd uses the last
 		if strings.EqualFold(m.key, key) {
 			return text[:m.value] + string(encoded) + text[m.end:], nil
 		}
 	}
+
 	separator := ","
 	if len(members) == 0 {
 		separator = "\n"
@@ -85,11 +91,13 @@ func withoutJSONKey(text, key string) (string, error) {
 	if i < 0 {
 		return text, err
 	}
+
 	before, after := text[:members[i].start], text[members[i].end:]
 	if len(members) == 1 {
 		after = strings.TrimLeft(after, " \t\r\n")
 	} else if i == 0 {
 		_, after, _ = strings.Cut(after, ",")
 	}
+
 	return withoutJSONKey(before+after, key) // the key may be repeated
 }

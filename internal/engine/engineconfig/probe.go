@@ -74,6 +74,7 @@ func GroupBypassed(routes []Route) (grouped []Route) {
 	for _, r := range routes {
 		count[r.Summary()]++
 	}
+
 	for _, r := range routes {
 		same := count[r.Summary()]
 		if r.Coverage == BypassesFarm && same > 1 {
@@ -84,6 +85,7 @@ func GroupBypassed(routes []Route) (grouped []Route) {
 			grouped = append(grouped, r)
 		}
 	}
+
 	return grouped
 }
 
@@ -107,6 +109,7 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	routes := make([]Route, len(m.all()))
 	var probes errgroup.Group
 	for i, registry := range m.all() {
@@ -114,11 +117,13 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 		if routes[i].Coverage == BypassesFarm || m.NotRunning {
 			continue
 		}
+
 		probes.Go(func() error {
 			err := e.retryProbe(func() error { return p.probe(ctx, m, registry) })
 			if !errors.Is(err, ErrInactive) {
 				return err
 			}
+
 			routes[i] = Route{
 				Registry:   registry,
 				Coverage:   BypassesFarm,
@@ -128,6 +133,7 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 			return nil
 		})
 	}
+
 	return routes, probes.Wait()
 }
 
@@ -170,6 +176,7 @@ func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error 
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
+
 	done := make(chan error, 1)
 	running.Go(func() {
 		err := pull(pulling, registry+"/"+path, func() { time.AfterFunc(probeTimeout, stop) })
@@ -187,6 +194,7 @@ func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error 
 			isDone = true
 		case <-time.After(probePollInterval):
 		}
+
 		if arrived, err := m.hasSeen(ctx, registry, path); arrived || err != nil {
 			return err
 		}
@@ -200,6 +208,7 @@ func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error 
 func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+"/"+path+"?ns="+registry, http.NoBody)
 	if err != nil {
 		return false, err
@@ -209,6 +218,7 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 		return false, err
 	}
 	_ = response.Body.Close()
+
 	if response.StatusCode > http.StatusNoContent {
 		return false, fmt.Errorf("the node responded to a probe with %s: upgrade or restart p2pd", response.Status)
 	}
@@ -228,10 +238,12 @@ func pullWithCLI(
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
+
 	file := filepath.Join(dir, "config.json")
 	if err := os.WriteFile(file, []byte(authConfig), 0o600); err != nil {
 		return err
 	}
+
 	args := command(file)
 	out := &watchedOutput{onFirst: begin}
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
@@ -239,6 +251,7 @@ func pullWithCLI(
 	cmd.Stdout = out
 	cmd.Stderr = out
 	cmd.WaitDelay = time.Second
+
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("%w: %s", err, strings.Join(strings.Fields(out.text.String()), " "))
 	}

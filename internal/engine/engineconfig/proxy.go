@@ -95,10 +95,12 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	if err := cmp.Or(checkProxyUnits(ctx), err, m.Validate()); err != nil {
 		return plan, err
 	}
+
 	settings, changes, err := e.takeProxySettings(ctx)
 	if err != nil {
 		return plan, err
 	}
+
 	isUnknown := (settings.HTTPS == "" && info.HTTPSProxy != "") || (settings.NoProxy == "" && info.NoProxy != "")
 	if isUnknown && info.HTTPSProxy != proxyURL {
 		return plan, errors.New("dockerd has proxy settings that are not in its systemd environment or daemon.json: " +
@@ -111,12 +113,15 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		CertsDir:     dockerHostsDir(e),
 		Registries:   map[string]dockerproxy.Registry{},
 	}
+
 	addresses := []string{dockerproxy.Address(m.HostedPrefix)}
 	for _, name := range m.all() {
 		if registry, err := e.proxiedRegistry(ctx, info, m, name); err == nil {
-			config.Registries[name], addresses = registry, append(addresses, dockerproxy.Address(name))
+			config.Registries[name] = registry
+			addresses = append(addresses, dockerproxy.Address(name))
 		}
 	}
+
 	encoded, _ := json.MarshalIndent(config, "", "  ") // encoding strings cannot fail
 	files := map[string]string{
 		proxyConfigPath: string(encoded) + "\n",
@@ -124,13 +129,16 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		dockerdEnvPath:  settings.forDockerd(addresses, filepath.Dir(certificatePath)).file(),
 		proxyDropInPath: proxyDropInText,
 	}
+
 	if _, err := config.ReadCertificate(dockerproxy.Dir); err != nil {
 		certificate, key, err := config.NewCertificate()
 		if err != nil {
 			return plan, err
 		}
-		files[certificatePath], files[keyPath] = string(certificate), string(key)
+		files[certificatePath] = string(certificate)
+		files[keyPath] = string(key)
 	}
+
 	// Sort the paths so that the drop-in is written after the files it depends on. This way, dockerd can still start if
 	// setup is interrupted.
 	for _, path := range slices.Sorted(maps.Keys(files)) {
@@ -144,11 +152,13 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	plan.settings = settings
 	plan.config = config
 	plan.Changes = slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After })
+
 	concernsDockerd := func(c Change) bool { return c.Path != proxyConfigPath && c.Path != proxyEnvPath }
 	plan.RestartsDocker = info.HTTPSProxy != proxyURL || slices.ContainsFunc(plan.Changes, concernsDockerd)
 	if plan.RestartsDocker {
 		plan.Effects = append(info.restartEffects(), "Docker will need p2pd-proxy.service to reach any registry.")
 	}
+
 	return plan, nil
 }
 
@@ -161,9 +171,11 @@ func checkProxyUnits(ctx context.Context) error {
 	if !isActive(ctx, "docker.service") {
 		return errors.New("the proxy requires Docker to run as docker.service: start that service")
 	}
+
 	if isActive(ctx, "p2pd-proxy.socket") {
 		return nil
 	}
+
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", proxyAddress)
 	if err != nil {
 		return fmt.Errorf("the proxy's port is unavailable: %w", err)
@@ -183,6 +195,7 @@ func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change,
 	if err != nil {
 		return proxySettings{}, nil, err
 	}
+
 	var changes []Change
 	daemon, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 		var config struct{ Proxies json.RawMessage }
@@ -198,10 +211,12 @@ func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change,
 	if daemon.After.Text != daemon.Before.Text {
 		changes = []Change{moved, daemon}
 	}
+
 	env, err := unitEnvironment(ctx, "docker.service", dockerdEnvPath)
 	if err != nil {
 		return proxySettings{}, nil, err
 	}
+
 	settings, err := newProxySettings(env, moved.After.Text)
 	return settings, changes, err
 }
@@ -214,12 +229,14 @@ func (e Engine) proxiedRegistry(
 	if info.isInsecure(ctx, m, name) {
 		return registry, errors.New("it is listed in insecure-registries")
 	}
+
 	hostsToml := info.hosts(e).path(name)
 	dir := filepath.Dir(hostsToml)
 	hosts, err := readTLSSettings(hostsToml, name, name, m)
 	if err != nil {
 		return registry, err
 	}
+
 	clientCertificates, _ := filepath.Glob(filepath.Join(dir, "*.cert"))
 	authorities, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
 	for _, host := range hosts {
@@ -235,6 +252,7 @@ func (e Engine) proxiedRegistry(
 		return registry, fmt.Errorf("connections to the registry use a client "+
 			"certificate from %s", clientCertificates[0])
 	}
+
 	slices.Sort(authorities)
 	for _, path := range slices.Compact(authorities) {
 		file, err := read(path)
@@ -243,6 +261,7 @@ func (e Engine) proxiedRegistry(
 		}
 		registry.CA += file.Text + "\n"
 	}
+
 	return registry, nil
 }
 
@@ -323,6 +342,7 @@ func (i dockerInfo) restartEffects() []string {
 	case i.hasReloadBug(): // don't suggest live-restore, because enabling it requires a reload
 		return []string{restarts, "Containers will stop, and will restart only if their restart policy requires it."}
 	}
+
 	return []string{restarts, `Containers will stop. To keep them running, first set "live-restore": true in ` +
 		"daemon.json, and run systemctl reload docker."}
 }
@@ -342,10 +362,12 @@ func (e Engine) ApplyProxy(ctx context.Context, m Mirror, plan ProxyPlan) error 
 		return err
 	}
 	defer removeEmptyProxyDir()
+
 	reload := restartProxy
 	if plan.RestartsDocker {
 		reload = restartDocker
 	}
+
 	return e.forProxy(reload).apply(ctx, plan.Changes, func(ctx context.Context) error {
 		if err := e.probeProxy(ctx, m); err != nil || len(plan.Changes) == 0 {
 			return err
@@ -365,6 +387,7 @@ func makeProxyDir() error {
 	if err != nil {
 		return err
 	}
+
 	trusted := filepath.Dir(certificatePath)
 	if err := os.MkdirAll(trusted, 0o700); err != nil {
 		return err
@@ -384,6 +407,7 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 	if err != nil {
 		return plan, err
 	}
+
 	if moved.Exists {
 		c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 			if strings.Contains(text, `"proxies"`) { // keep the operator's newer settings
@@ -396,6 +420,7 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 		}
 		plan.Changes = append(plan.Changes, c)
 	}
+
 	for _, path := range []string{
 		proxyDropInPath, dockerdEnvPath, proxyEnvPath, proxyConfigPath, certificatePath, keyPath, movedProxiesPath,
 	} {
@@ -406,10 +431,12 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 		plan.Changes = append(plan.Changes, Change{Path: path, Before: file})
 	}
 	plan.Changes = slices.DeleteFunc(plan.Changes, func(c Change) bool { return c.Before == c.After })
+
 	info, _ := queryDocker(ctx, e) // on error, Effects is approximate and hosts.toml files are not restored
 	if plan.RestartsDocker = UsesProxy() || info.HTTPSProxy == proxyURL; plan.RestartsDocker {
 		plan.Effects = info.restartEffects()
 	}
+
 	plan.hostsFiles = e.After(plan).planHostsFiles(info)
 	plan.Changes = slices.Concat(plan.hostsFiles, plan.Changes)
 	return plan, nil
@@ -422,6 +449,7 @@ func (e Engine) planHostsFiles(info dockerInfo) (changes []Change) {
 	if m.Validate() != nil {
 		return nil
 	}
+
 	for _, name := range info.withHostsFile(e, m, m.Builtin) {
 		if c, err := info.hosts(e).planHost(name, m); err == nil && c.Before != c.After {
 			changes = append(changes, c)
@@ -433,6 +461,7 @@ func (e Engine) planHostsFiles(info dockerInfo) (changes []Change) {
 // UndoProxy writes the changes from PlanProxyUndo, restarts dockerd if it is running, and stops the proxy.
 func (e Engine) UndoProxy(ctx context.Context, plan ProxyPlan) error {
 	defer removeEmptyProxyDir()
+
 	if len(plan.hostsFiles) > 0 {
 		mirrorRecord, err := e.planRecord(plan.hostsFiles)
 		if err != nil {
@@ -442,11 +471,13 @@ func (e Engine) UndoProxy(ctx context.Context, plan ProxyPlan) error {
 			return err
 		}
 	}
+
 	e = e.forProxy("systemctl daemon-reload && systemctl try-restart docker")
 	record := Change{Path: e.recordPath(), Before: Content{Exists: true}}
 	if _, err := writeAll(append(plan.Changes, record)); err != nil {
 		return err
 	}
+
 	if !plan.RestartsDocker {
 		return nil
 	}

@@ -26,16 +26,19 @@ func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
 	if err != nil {
 		return err
 	}
+
 	if info.HTTPSProxy != proxyURL {
 		return fmt.Errorf("docker info reports the HTTPS proxy %q instead of %s", info.HTTPSProxy, proxyURL)
 	}
 	if !isActive(ctx, "p2pd-proxy.socket") { // another process could be listening on the proxy's port
 		return errors.New("p2pd-proxy.socket is not active")
 	}
+
 	if err := e.retryProbe(func() error { return e.probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
 		cause := strings.ReplaceAll(err.Error(), ErrInactive.Error()+" for "+m.HostedPrefix+"\n", "")
 		return fmt.Errorf("a test pull through the proxy failed (%s); see journalctl -u p2pd-proxy", cause)
 	}
+
 	return nil
 }
 
@@ -58,9 +61,11 @@ func (e Engine) isProxied(info dockerInfo, registry string) bool {
 		_, isListed := e.plannedProxy.Registries[registry]
 		return isListed
 	}
+
 	if info.HTTPSProxy != proxyURL || isExempt(dockerproxy.Address(registry), info.NoProxy) {
 		return false
 	}
+
 	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // without a configuration, the proxy tunnels everything
 	_, isListed := config.Registries[registry]
 	return isListed
@@ -76,6 +81,7 @@ func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func
 			isOutdated := registry == oci.DockerHub && route.NeedsSetup
 			return Route{Registry: registry, Coverage: ThroughFarm, NeedsSetup: isOutdated}
 		}
+
 		if _, err := e.proxiedRegistry(ctx, info, m, registry); err != nil {
 			route.Reason = "the proxy does not intercept this registry because " + err.Error()
 		} else {
@@ -92,11 +98,13 @@ func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 	if err != nil {
 		return err
 	}
+
 	var checks errgroup.Group
 	for _, registry := range m.Upstreams {
 		if _, isProxied := config.Registries[registry]; !isProxied {
 			continue
 		}
+
 		checks.Go(func() error {
 			base := "https://" + dockerproxy.Address(registry) + "/v2/"
 			if pingRegistry(ctx, earlier.config(), base, probeTimeout) != nil {
@@ -108,6 +116,7 @@ func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 			return nil
 		})
 	}
+
 	return checks.Wait()
 }
 
@@ -121,6 +130,7 @@ func getUnverified(
 		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
 		DisableKeepAlives: true,
 	}}
+
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, target, http.NoBody)
 	if err != nil {
 		return nil, err
@@ -136,9 +146,11 @@ func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, ti
 		return err
 	}
 	defer func() { _ = response.Body.Close() }()
+
 	if response.StatusCode < http.StatusInternalServerError && response.StatusCode != http.StatusForbidden {
 		return nil
 	}
+
 	cause, _ := io.ReadAll(io.LimitReader(response.Body, 512))
 	return errors.New(strings.TrimSpace(string(cause)))
 }

@@ -33,6 +33,7 @@ func newProxySettings(env environment, proxies string) (proxySettings, error) {
 	if err := json.Unmarshal([]byte(cmp.Or(proxies, "{}")), &s); err != nil {
 		return s, fmt.Errorf("invalid proxies setting in %s: %w", daemonFile, err)
 	}
+
 	s.HTTP = cmp.Or(s.HTTP, env["HTTP_PROXY"], env["http_proxy"])
 	s.HTTPS = cmp.Or(s.HTTPS, env["HTTPS_PROXY"], env["https_proxy"])
 	s.NoProxy = cmp.Or(s.NoProxy, env["NO_PROXY"], env["no_proxy"])
@@ -60,6 +61,7 @@ func (s proxySettings) forDockerd(addresses []string, trustedDir string) environ
 	kept := slices.DeleteFunc(strings.Split(s.NoProxy, ","), func(entry string) bool {
 		return slices.ContainsFunc(addresses, func(address string) bool { return isExempt(address, entry) })
 	})
+
 	env := environment{"SSL_CERT_DIR": trustedDir + ":" + s.certDirs}
 	env.setBothCases("HTTPS_PROXY", proxyURL)
 	env.setBothCases("NO_PROXY", strings.Join(kept, ","))
@@ -103,6 +105,7 @@ func unquote(text string) string {
 	if len(text) > 1 && text[0] == '\'' {
 		return strings.TrimSuffix(text[1:], "'")
 	}
+
 	for _, quote := range []string{`"`, `$'`} {
 		if inner, ok := strings.CutPrefix(text, quote); ok {
 			text = strings.TrimSuffix(inner, quote[len(quote)-1:])
@@ -137,6 +140,7 @@ func (env environment) addUnit(properties, skip string) error {
 			}
 		}
 	}
+
 	for _, path := range files { // files have priority, see systemd.exec(5)
 		if path == skip {
 			continue
@@ -147,6 +151,7 @@ func (env environment) addUnit(properties, skip string) error {
 		}
 		env.addLines(file.Text)
 	}
+
 	return nil
 }
 
@@ -162,6 +167,7 @@ func unitEnvironment(ctx context.Context, name, skip string) (environment, error
 	if err != nil {
 		return nil, err
 	}
+
 	env := environment{}
 	env.addLines(string(defaults))
 	return env, env.addUnit(string(unit), skip)

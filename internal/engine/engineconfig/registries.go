@@ -63,6 +63,7 @@ func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var entries []table
 	var mirrored []string
 	for _, name := range registryNames(e, m.all()) {
@@ -71,13 +72,16 @@ func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 			return nil, inFile(e.Dir, err)
 		}
 		if err == nil {
-			entries, mirrored = append(entries, entry), append(mirrored, name)
+			entries = append(entries, entry)
+			mirrored = append(mirrored, name)
 		}
 	}
+
 	signatures, err := planSignatures(e, m, mirrored)
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := edit(dropInOf(e), func(string) (string, error) {
 		raw, err := toml.Marshal(table{"registry": entries})
 		return dropInHeader + string(raw), err
@@ -89,10 +93,12 @@ func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 func withMirror(own table, registry string, m Mirror) (table, error) {
 	entry := table{"location": registry}
 	maps.Copy(entry, own)
+
 	// The mirror must not circumvent a block or redirect configured by the operator.
 	if blocked, _ := entry["blocked"].(bool); blocked || entry["location"] != registry {
 		return nil, fmt.Errorf("the registry configuration blocks or redirects %s: add the mirrors manually", registry)
 	}
+
 	others := slices.DeleteFunc(mirrorsOf(entry), func(t table) bool { return m.serves(registry, locationOf(t)) })
 	entry["prefix"] = registry
 	entry["mirror"] = append([]table{{"location": m.Address + "/" + registry, "insecure": true}}, others...)
@@ -105,6 +111,7 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 	hasNode := func(entry table) bool {
 		return slices.ContainsFunc(mirrorsOf(entry), func(t table) bool { return r.isNode(locationOf(t)) })
 	}
+
 	// Remove entire entries from the drop-in. They are copies of the operator's entries, and would override later edits
 	// to the originals.
 	own, err := r.revert(func(text string) (string, error) {
@@ -112,7 +119,9 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 		if _, err := toml.Decode(text, &all); err != nil {
 			return "", err
 		}
-		entries, inEntry := tables(all["registry"]), false
+
+		entries := tables(all["registry"])
+		inEntry := false
 		return withoutSections(strings.TrimPrefix(text, dropInHeader), func(s section) bool {
 			if s.header[0] != "registry" {
 				return false
@@ -127,14 +136,17 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	signatures, err := r.revert(func(string) (string, error) { return "", nil }, signaturesFileOf(e))
 	if err != nil {
 		return nil, err
 	}
+
 	others, err := r.removeMirrors(func(text string) (string, error) {
 		text, err := withoutSections(text, func(s section) bool {
 			return s.header.String() == "registry.mirror" && r.isNode(locationOf(s.values))
 		})
+
 		var all table
 		_, _ = toml.Decode(text, &all) // withoutSections reports syntax errors
 		if slices.ContainsFunc(tables(all["registry"]), hasNode) {
@@ -142,6 +154,7 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 		}
 		return text, err
 	}, otherRegistriesFiles(e)...)
+
 	return slices.Concat(own, signatures, others), err
 }
 
@@ -172,11 +185,13 @@ func readRegistries(paths []string) (map[string]map[string]any, error) {
 			return nil, inFile(path, errors.New("the version 1 format is not supported: "+
 				"convert the file to version 2 first; see man containers-registries.conf"))
 		}
+
 		for _, entry := range config.Registry {
 			prefix, _ := entry["prefix"].(string)
 			entries[cmp.Or(prefix, locationOf(entry))] = entry
 		}
 	}
+
 	return entries, nil
 }
 
@@ -196,6 +211,7 @@ func (e Engine) CheckPodmanRegistries(response []byte, m Mirror) error {
 	if err := json.Unmarshal(response, &registries); err != nil {
 		return err
 	}
+
 	for _, name := range registryNames(e, m.Upstreams) {
 		var r struct{ Mirrors []struct{ Location string } }
 		if json.Unmarshal(registries[name], &r) != nil ||
@@ -216,27 +232,34 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	if err := e.Check(ctx, Mirror{}); err != nil { // an empty Mirror only checks that the engine responds
 		return prober{}, err
 	}
+
 	existing, err := readRegistries(otherRegistriesFiles(e))
-	p, proxy := prober{probe: probePodman}, *httpproxy.FromEnvironment()
+	p := prober{probe: probePodman}
+	proxy := *httpproxy.FromEnvironment()
 	if e.Socket != "" {
-		p.probe, proxy = e.probeCRI, unitProxy(ctx, "crio.service")
+		p.probe = e.probeCRI
+		proxy = unitProxy(ctx, "crio.service")
 	}
+
 	p.settings = func(registry string) registrySettings {
 		caFile := func(host string) string { return findCA(host, filepath.Join(e.Dir, "certs.d"), dockerCertsDir) }
 		return registrySettings{proxy: proxy, mirrors: mirrorURLs(entryFor(existing, registry), m), caFile: caFile}
 	}
+
 	p.expect = func(registry string) Route {
 		own := entryFor(existing, registry)
 		reason := unmirroredReason(e, registry)
 		if _, err := withMirror(own, registry, m); err != nil {
 			reason = err.Error()
 		}
+
 		isManual := slices.ContainsFunc(mirrorsOf(own), func(t table) bool { return m.serves(registry, locationOf(t)) })
 		if reason != "" && !isManual {
 			return Route{Registry: registry, Coverage: BypassesFarm, Reason: reason}
 		}
 		return Route{Registry: registry, Coverage: PublicOnly, Reason: e.Name + " does not send credentials to mirrors"}
 	}
+
 	return p, err
 }
 
@@ -248,6 +271,7 @@ func mirrorURLs(entry table, m Mirror) (urls []string) {
 		if m.isInURL(location) {
 			continue
 		}
+
 		location = strings.Replace(location, "/", "/v2/", 1)
 		urls = append(urls, "https://"+location)
 		if insecure, _ := mirror["insecure"].(bool); insecure {

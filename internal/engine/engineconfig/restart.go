@@ -31,15 +31,18 @@ func (e Engine) PlanRestart(ctx context.Context, m Mirror, changes []Change) (En
 	if !e.usesDefaultDockerReload() {
 		return e, Restart{}, nil
 	}
+
 	info, err := e.queryDocker(ctx, e)
 	if err != nil || !info.hasReloadBug() {
 		return e, Restart{}, err
 	}
+
 	isLoaded := m.skipsDockerHub || startsWith(info.RegistryConfig.Mirrors, m)
 	if isLoaded && !needReload(changes) {
 		e.Reload = "true" // Use a no-op command, so that Apply retries test pulls without reloading Docker.
 		return e, Restart{}, nil
 	}
+
 	return e.withRestart(ctx, info)
 }
 
@@ -51,6 +54,7 @@ func (e Engine) PlanUndoRestart(ctx context.Context, changes []Change) (Engine, 
 	if !isActive(ctx, "docker.service") { // querying a stopped dockerd would start it through socket activation
 		return e, Restart{}, nil
 	}
+
 	if info, err := e.queryDocker(ctx, e); err == nil && info.hasReloadBug() {
 		return e.withRestart(ctx, info)
 	}
@@ -66,6 +70,7 @@ func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Resta
 			return e, Restart{}, fmt.Errorf("docker needs a restart, but its configuration is invalid: %w", err)
 		}
 	}
+
 	e.Reload = "systemctl reset-failed docker && systemctl restart docker"
 	e.beforeUndo = nil // unlike a reload, a restart clears the mirrors without this hook
 

@@ -66,11 +66,13 @@ func (m Mirror) isAt(address string) bool {
 	if host, port, _ := net.SplitHostPort(address); strings.EqualFold(host, "localhost") {
 		address = net.JoinHostPort("127.0.0.1", port)
 	}
+
 	a, err := netip.ParseAddrPort(address)
 	own, _ := netip.ParseAddrPort(m.Address) // checked by Validate
 	if err != nil || !a.Addr().IsLoopback() || a.Port() != own.Port() {
 		return false
 	}
+
 	bothLocalhost := hostnet.IsLocalhost(a.Addr()) && hostnet.IsLocalhost(own.Addr())
 	return bothLocalhost || a == own
 }
@@ -91,6 +93,7 @@ func (m Mirror) Validate() error {
 		return fmt.Errorf("the node reported an invalid registry address %q: "+
 			"expected a loopback address without an IPv6 zone", m.Address)
 	}
+
 	for _, name := range m.all() {
 		if !upstreamPattern.MatchString(name) {
 			return fmt.Errorf("the node reported an invalid upstream %q: expected a host name", name)
@@ -203,6 +206,7 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes [
 		if routes, err = e.Routes(ctx, m); err != nil {
 			return err
 		}
+
 		if m.NotRunning {
 			return e.Check(ctx, m)
 		}
@@ -214,6 +218,7 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes [
 	if err != nil {
 		return routes, err
 	}
+
 	return routes, e.forgetPreviousAddresses(m)
 }
 
@@ -222,6 +227,7 @@ func (e Engine) ImageRegistries(ctx context.Context) (registries []string, err e
 	if e.images == nil {
 		return nil, nil
 	}
+
 	names, err := e.images(ctx, e)
 	for _, name := range names {
 		registry, _, hasPath := strings.Cut(name, "/")
@@ -229,6 +235,7 @@ func (e Engine) ImageRegistries(ctx context.Context) (registries []string, err e
 			registries = append(registries, registry)
 		}
 	}
+
 	slices.Sort(registries)
 	return slices.Compact(registries), err
 }
@@ -247,6 +254,7 @@ func (e Engine) apply(
 	if err != nil {
 		return err
 	}
+
 	// Write the undo record first, so that Undo works after a crash.
 	written, err := writeAll(append([]Change{record}, changes...))
 	reloaded := false
@@ -254,16 +262,19 @@ func (e Engine) apply(
 		if !needReload(changes) && check(ctx) == nil {
 			return nil
 		}
-		reloaded, err = true, e.reloadUntil(ctx, check)
+		reloaded = true
+		err = e.reloadUntil(ctx, check)
 	}
 	if err == nil || len(written) == 0 {
 		return err
 	}
+
 	for _, c := range reversed(changes) {
 		if reloaded && e.beforeUndo != nil && needReload([]Change{c}) {
 			_ = e.beforeUndo(context.WithoutCancel(ctx), e, c) // the reload below reports failures
 		}
 	}
+
 	if _, failed := writeAll(reversed(written)); failed != nil {
 		return fmt.Errorf("%w; the original files could not be restored: %w", err, failed)
 	}
@@ -273,6 +284,7 @@ func (e Engine) apply(
 				err, failed)
 		}
 	}
+
 	return fmt.Errorf("%w; the original files were restored", err)
 }
 
@@ -296,10 +308,12 @@ func (e Engine) reloadUntil(ctx context.Context, check func(context.Context) err
 	if err := e.reload(ctx); err != nil {
 		return err
 	}
+
 	for deadline := time.Now().Add(e.Wait); ; {
 		if err := check(ctx); err == nil || e.Reload == "" || time.Now().After(deadline) {
 			return err
 		}
+
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -321,11 +335,13 @@ func output(ctx context.Context, args ...string) ([]byte, error) {
 func outputWithEnv(ctx context.Context, env []string, args ...string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = append(cmd.Environ(), env...)
 	cmd.Stderr = &stderr
 	cmd.WaitDelay = 10 * time.Second
+
 	out, err := cmd.Output()
 	if err != nil && stderr.Len() == 0 {
 		return nil, fmt.Errorf("%s: %w", strings.Join(args, " "), err)
@@ -334,5 +350,6 @@ func outputWithEnv(ctx context.Context, env []string, args ...string) ([]byte, e
 		return nil, fmt.Errorf("%s: %w: %s",
 			strings.Join(args, " "), err, strings.Join(strings.Fields(stderr.String()), " "))
 	}
+
 	return out, nil
 }

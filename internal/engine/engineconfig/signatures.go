@@ -84,10 +84,12 @@ func needsLookaside(e Engine, registry string) bool {
 	if requirements == nil {
 		requirements = policy.Default
 	}
+
 	for scope, more := range scopes {
 		if strings.HasPrefix(scope, registry+"/") {
 			requirements = slices.Concat(requirements, more)
 		}
 	}
+
 	return slices.Contains(requirements, requirement{"signedBy"})
 }

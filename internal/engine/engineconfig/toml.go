@@ -44,6 +44,7 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 	if _, err := toml.Decode(text, &want); err != nil || reflect.DeepEqual(lookup(want, path...), value) {
 		return text, err
 	}
+
 	assign(want, path, value)
 	parent, key := path[:len(path)-1], path[len(path)-1]
 	encoded, err := toml.Marshal(table{key: value})
@@ -63,12 +64,14 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 		indent := text[at[2]:at[3]]
 		candidates = append(candidates, text[:at[1]]+indent+"  "+line+"\n"+text[at[1]:])
 	}
+
 	for _, candidate := range append(candidates, fmt.Sprintf("%s\n[%s]\n  %s\n", text, parent, line)) {
 		var got table
 		if _, err := toml.Decode(candidate, &got); err == nil && reflect.DeepEqual(got, want) {
 			return candidate, nil
 		}
 	}
+
 	return "", fmt.Errorf("cannot edit this file automatically: first set %s in the %s table", line, parent)
 }
 
@@ -82,11 +85,13 @@ func withValues(text string, path toml.Key, values table) (_ string, err error) 
 			return "", err
 		}
 	}
+
 	for _, key := range slices.Backward(inner) {
 		if text, err = withValues(text, append(slices.Clone(path), key), values[key].(table)); err != nil {
 			return "", err
 		}
 	}
+
 	return text, nil
 }
 
@@ -100,6 +105,7 @@ func withOriginalValue(text, original string, path toml.Key) (string, error) {
 	if value := lookup(before, path...); value != nil {
 		return withValue(text, path, value)
 	}
+
 	parent, key := path[:len(path)-1], path[len(path)-1]
 	line := regexp.MustCompile(`(?m)^[ \t]*` + regexp.QuoteMeta(key) + `\s*=.*\n?`)
 	all := sections(text)
@@ -108,6 +114,7 @@ func withOriginalValue(text, original string, path toml.Key) (string, error) {
 			all[i].text = line.ReplaceAllString(s.text, "")
 		}
 	}
+
 	return withoutSections(join(all), func(s section) bool {
 		isEmpty := len(s.values) == 0
 		return slices.Equal(s.header, parent) && isEmpty && lookup(before, parent...) == nil
@@ -136,11 +143,13 @@ func sections(text string) (all []section) {
 }
 
 func parseSection(text string) (section, error) {
-	s, all := section{text: text}, table{}
+	s := section{text: text}
+	all := table{}
 	meta, err := toml.Decode(text, &all)
 	if err != nil || !strings.HasPrefix(strings.TrimSpace(text), "[") {
 		return s, err
 	}
+
 	s.header = meta.Keys()[0]
 	s.values = tables(lookup(all, s.header...))[0]
 	return s, nil
@@ -186,12 +195,15 @@ func withoutSections(text string, drop func(section) bool) (string, error) {
 	if _, err := toml.Decode(text, new(table)); err != nil {
 		return "", err
 	}
-	all, kept := sections(text), ""
+
+	all := sections(text)
+	kept := ""
 	for i, s := range all {
 		if s.header == nil || !drop(s) {
 			kept += s.text
 			continue
 		}
+
 		comments := trailingComments.FindString(s.text)
 		endsParagraph := strings.HasPrefix(comments, "\n") || i == len(all)-1
 		if endsParagraph && strings.HasSuffix(kept, "\n\n") {
@@ -199,6 +211,7 @@ func withoutSections(text string, drop func(section) bool) (string, error) {
 		}
 		kept += comments
 	}
+
 	_, err := toml.Decode(kept, new(table))
 	return kept, err
 }

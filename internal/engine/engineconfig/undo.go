@@ -43,9 +43,11 @@ func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) 
 	if err != nil {
 		return Change{}, err
 	}
+
 	r.Mirrors = append(r.Mirrors, mirrors...)
 	slices.Sort(r.Mirrors)
 	r.Mirrors = slices.Compact(r.Mirrors)
+
 	for _, c := range changes {
 		if _, known := r.Originals[c.Path]; !known {
 			r.Originals[c.Path] = c.Before
@@ -54,6 +56,7 @@ func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) 
 			delete(r.Originals, c.Path) // the file is back to its original content
 		}
 	}
+
 	return e.recordChange(file, r)
 }
 
@@ -121,12 +124,14 @@ func (r record) revert(remove func(text string) (string, error), paths ...string
 		if !c.Before.Exists || c.Before == c.After {
 			continue
 		}
+
 		isEmpty := slices.Contains([]string{"", "{}", emptyContainerdConfig}, strings.TrimSpace(c.After.Text))
 		if isEmpty && !r.Originals[path].Exists {
 			c.After = Content{}
 		}
 		changes = append(changes, c)
 	}
+
 	return changes, nil
 }
 
@@ -155,6 +160,7 @@ func (e Engine) PlanUndo() ([]Change, error) {
 	if e.Name == "docker" && UsesProxy() {
 		return nil, errors.New("docker is still using the registry proxy: run p2pctl setup docker --proxy --undo first")
 	}
+
 	r, file, err := e.readRecord()
 	if err != nil || !file.Exists {
 		return nil, err
@@ -176,18 +182,22 @@ func (e Engine) Undo(ctx context.Context, changes []Change) error {
 					"check Docker's log, or specify another command with --reload", reloadErr), err)
 			}
 		}
+
 		if err := c.write(); err != nil {
 			return err
 		}
 	}
+
 	if err := (Change{Path: e.recordPath()}).write(); err != nil {
 		return err
 	}
+
 	if e.beforeUndo == nil && needReload(changes) {
 		reloadErr = e.reload(ctx)
 	}
 	if reloadErr != nil {
 		return fmt.Errorf("the original files were restored, but %s needs a restart: %w", e.Name, reloadErr)
 	}
+
 	return nil
 }

@@ -46,10 +46,12 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 	if m.NotRunning {
 		return nil, nil
 	}
+
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
 		return nil, ctx.Err() // ignore err so that dry runs work without an engine; Routes reports it later
 	}
+
 	found := make([]UnreachableUpstream, len(m.all()))
 	var checks sync.WaitGroup
 	for i, registry := range m.all() {
@@ -58,6 +60,7 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 		}
 	}
 	checks.Wait()
+
 	return slices.DeleteFunc(found, func(u UnreachableUpstream) bool { return u.Cause == "" }), ctx.Err()
 }
 
@@ -72,6 +75,7 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 	if fix == "" && !m.requires(registry) {
 		return UnreachableUpstream{}
 	}
+
 	cause := ""
 	if fix != "" && m.LocalProblem != nil { // a local problem delays every pull, even if peers can reach the registry
 		cause = m.LocalProblem(registry)
@@ -83,6 +87,7 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 		}
 		cause = err.Error()
 	}
+
 	return UnreachableUpstream{
 		Registry:   registry,
 		Cause:      cause,
@@ -100,6 +105,7 @@ func randomManifestPath() string {
 func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	manifestURL := m.url() + randomManifestPath() + "?ns=" + registry
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, manifestURL, http.NoBody)
 	if err != nil {
@@ -110,9 +116,11 @@ func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 		return err
 	}
 	defer func() { _ = response.Body.Close() }()
+
 	if response.StatusCode < http.StatusInternalServerError {
 		return nil
 	}
+
 	var body struct{ Errors []struct{ Message string } }
 	if json.NewDecoder(response.Body).Decode(&body) != nil || len(body.Errors) == 0 {
 		return errors.New(response.Status)
@@ -191,6 +199,7 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 			}
 			steps = append(steps, fmt.Sprintf(format, registry, strings.Join(keys, ", ")))
 		}
+
 		if proxy, _ := s.proxy.ProxyFunc()(target); proxy != nil {
 			steps = append(steps, "add "+proxyEnvironment(target.Scheme, *proxy, s.proxy.NoProxy)+
 				" to the [Service] section with systemctl edit p2pd")
@@ -204,6 +213,7 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 			return strings.Join(steps, ", and ")
 		}
 	}
+
 	return ""
 }
 
@@ -224,6 +234,7 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 	dir := h.activeDir(registry)
 	text := withoutManagedHosts(h.activeText(registry), m.isInURL)
 	mirrors, _ := hosts(text) // Plan reports invalid files
+
 	var top struct{ Server string }
 	_ = toml.Unmarshal([]byte(text), &top)
 	server, isTLS := strings.CutPrefix(strings.TrimSuffix(top.Server, "/"), "https://")
@@ -237,6 +248,7 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 		if path := newestCA(dir); path != "" && strings.HasPrefix(text, copyHeader) {
 			return cmp.Or(findCA(host, h.roots()[0]), path)
 		}
+
 		all, _ := readTLSSettings(filepath.Join(dir, hostsFile), registry, host, m)
 		for _, one := range all {
 			if paths := one.authorities(dir); len(paths) > 0 {
@@ -245,6 +257,7 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 		}
 		return findCA(host, h.roots()...)
 	}
+
 	return registrySettings{proxy: proxy, mirrors: slices.DeleteFunc(mirrors, m.isInURL), caFile: caFile}
 }
 
@@ -265,7 +278,8 @@ func newestCA(dir string) (newest string) {
 	paths, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
 	for _, path := range paths {
 		if info, err := os.Stat(path); err == nil && info.ModTime().After(written) {
-			newest, written = path, info.ModTime()
+			newest = path
+			written = info.ModTime()
 		}
 	}
 	return newest

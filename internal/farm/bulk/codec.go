@@ -71,10 +71,12 @@ func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	if !ok {
 		return c.plain.Marshal(v)
 	}
+
 	head, err := proto.Marshal(b.Head)
 	if err != nil {
 		return nil, fmt.Errorf("marshal message header: %w", err)
 	}
+
 	n := int64(b.Data.Len())
 	if b.File != nil {
 		n = b.File.Size
@@ -83,6 +85,7 @@ func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 		head = protowire.AppendTag(head, dataField, protowire.BytesType)
 		head = protowire.AppendVarint(head, uint64(n))
 	}
+
 	out := make(mem.BufferSlice, 0, len(b.Data)+1)
 	out = append(out, mem.SliceBuffer(head))
 	return append(out, b.Data...), nil
@@ -95,6 +98,7 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	if !ok {
 		return c.plain.Unmarshal(data, v)
 	}
+
 	head, size, skip, err := cutHead(data, b.Max)
 	if err != nil {
 		return err
@@ -102,6 +106,7 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	if err := proto.Unmarshal(head, b.Head); err != nil {
 		return fmt.Errorf("unmarshal message header: %w", err)
 	}
+
 	if data.Len()-skip != size {
 		return fmt.Errorf("message declares %d bytes of data, but contains %d bytes", size, data.Len()-skip)
 	}
@@ -131,11 +136,13 @@ func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, er
 	if _, err := io.ReadFull(r, front); err != nil {
 		return nil, 0, 0, fmt.Errorf("read message header: %w", err)
 	}
+
 	for at := 0; at < len(front); {
 		number, kind, n := protowire.ConsumeTag(front[at:])
 		if n < 0 {
 			return nil, 0, 0, fmt.Errorf("parse message header: %w", protowire.ParseError(n))
 		}
+
 		if number == dataField && kind == protowire.BytesType {
 			length, m := protowire.ConsumeVarint(front[at+n:])
 			if m < 0 || length > uint64(data.Len()) {
@@ -143,12 +150,14 @@ func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, er
 			}
 			return front[:at], int(length), at + n + m, nil
 		}
+
 		m := protowire.ConsumeFieldValue(number, kind, front[at+n:])
 		if m < 0 {
 			return nil, 0, 0, fmt.Errorf("parse message header: %w", protowire.ParseError(m))
 		}
 		at += n + m
 	}
+
 	if len(front) < data.Len() {
 		return nil, 0, 0, fmt.Errorf("message header exceeds the limit of %d bytes", limit)
 	}

@@ -86,11 +86,14 @@ func (d *Drainer) setProgress(p Progress) {
 func (d *Drainer) Start(ctx context.Context) {
 	d.controlMu.Lock()
 	defer d.controlMu.Unlock()
+
 	if d.Progress().Waiting != "" {
 		return
 	}
+
 	d.stop()
 	d.setProgress(Progress{Waiting: "the farm has stopped assigning blobs to this node"})
+
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	var running sync.WaitGroup
 	running.Go(func() { d.run(ctx) })
@@ -104,12 +107,14 @@ func (d *Drainer) Start(ctx context.Context) {
 func (d *Drainer) Cancel() error {
 	d.controlMu.Lock()
 	defer d.controlMu.Unlock()
+
 	d.stop()
 	wasOutOfService := d.Progress().OutOfService()
 	d.setProgress(Progress{})
 	if !wasOutOfService {
 		return nil
 	}
+
 	d.log.Info("node is back in service")
 	return d.parts.Rejoin()
 }
@@ -128,11 +133,13 @@ func (d *Drainer) run(ctx context.Context) {
 	if ctx.Err() != nil {
 		return
 	}
+
 	if err == nil {
 		d.log.Info("node is drained and its host can be shut down", slog.Duration("took", time.Since(began)))
 		d.setProgress(Progress{Drained: true})
 		return
 	}
+
 	d.log.Warn("drain failed", slog.Any("error", err))
 	if err := d.parts.Rejoin(); err != nil {
 		d.log.Error("cannot return the node to service after a failed drain", slog.Any("error", err))
@@ -151,6 +158,7 @@ func (d *Drainer) drain(ctx context.Context) error {
 			return err
 		}
 	}
+
 	d.setProgress(Progress{Waiting: "transfers end"})
 	poll(ctx, d.parts.Grace, d.parts.Idle)
 	return nil
@@ -172,6 +180,7 @@ func (d *Drainer) handOver(ctx context.Context) error {
 // awaitQuorum waits up to voteTimeout for the other servers to form a quorum without this server.
 func (d *Drainer) awaitQuorum(ctx context.Context) error {
 	d.setProgress(Progress{Waiting: "the other servers form a quorum"})
+
 	var err error
 	poll(ctx, voteTimeout, func() bool {
 		err = d.parts.CanLose()

@@ -60,9 +60,11 @@ func (b *addressBook) update(live []member.Member) error {
 	if slices.Equal(addresses, old) {
 		return nil
 	}
+
 	b.mu.Lock()
 	b.addresses = addresses
 	b.mu.Unlock()
+
 	if b.path == "" {
 		return nil
 	}

@@ -48,6 +48,7 @@ func (g *Gossip) catchUp(ctx context.Context, list *memberlist.Memberlist) {
 		if sleep.For(ctx, jitter(round)) != nil {
 			return
 		}
+
 		changes := g.roundChanges.count.Swap(0)
 		inBurst := quiet < quietRounds
 		switch {
@@ -59,6 +60,7 @@ func (g *Gossip) catchUp(ctx context.Context, list *memberlist.Memberlist) {
 		case inBurst:
 			quiet++
 		}
+
 		if quiet < quietRounds {
 			g.contactAny(ctx, list)
 		}

@@ -130,6 +130,7 @@ func Default() Config {
 func (c Config) Validate() error {
 	_, err := encodeMeta(c.self(), maxPadding)
 	errs := []error{err, c.Timings.validate()}
+
 	if c.Transport == nil {
 		_, _, err := c.addresses()
 		errs = append(errs, err)
@@ -138,12 +139,14 @@ func (c Config) Validate() error {
 		_, _, err := parseSeed(seed)
 		errs = append(errs, err)
 	}
+
 	if c.HoldDown <= 0 {
 		errs = append(errs, fmt.Errorf("gossip.hold_down must be positive, got %v", c.HoldDown))
 	}
 	if c.Key != nil {
 		errs = append(errs, checkKey(c.Key))
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -176,10 +179,12 @@ func (t Timings) validate() error {
 			errs = append(errs, fmt.Errorf("%s must be positive, got %v", name, d))
 		}
 	}
+
 	if t.SuspicionMult < 1 {
 		errs = append(errs, fmt.Errorf("the multiplier for the gossip failure detection timeout must be at "+
 			"least 1, got %d", t.SuspicionMult))
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -207,6 +212,7 @@ func (c Config) addresses() (listen, advertise netip.AddrPort, err error) {
 	if err != nil {
 		return listen, advertise, fmt.Errorf("invalid gossip listen address %q: expected ip:port", c.Listen)
 	}
+
 	advertise = listen
 	if c.Advertise != "" {
 		advertise, err = netip.ParseAddrPort(c.Advertise)
@@ -218,5 +224,6 @@ func (c Config) addresses() (listen, advertise netip.AddrPort, err error) {
 		return listen, advertise, fmt.Errorf("gossip advertise address %s must be a specific, reachable address",
 			advertise)
 	}
+
 	return listen, advertise, nil
 }

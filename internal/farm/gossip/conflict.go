@@ -24,12 +24,14 @@ const conflictGraceMult, conflictTTLMult = 3, 3
 func (c *conflict) observe(id, name, address, otherAddress string, after time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	now := time.Now()
 	if id != c.id || now.Sub(c.lastSeen) > conflictTTLMult*after {
 		c.id = id
 		c.firstSeen = now
 	}
 	c.lastSeen = now
+
 	c.text = fmt.Sprintf(
 		"the nodes at %s and %s both identify themselves as %s, possibly because a machine was cloned: "+
 			"rename one of them",
@@ -39,9 +41,11 @@ func (c *conflict) observe(id, name, address, otherAddress string, after time.Du
 // Conflict returns a warning for the operator if two nodes have used the same ID for several minutes. Otherwise, it
 // returns "".
 func (g *Gossip) Conflict() string {
-	c, after := &g.conflict, g.cfg.Timings.DisagreeAfter
+	c := &g.conflict
+	after := g.cfg.Timings.DisagreeAfter
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.lastSeen.Sub(c.firstSeen) < conflictGraceMult*after || time.Since(c.lastSeen) > conflictTTLMult*after {
 		return ""
 	}

@@ -35,12 +35,14 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		d.rejections.count(blockedMember, n.Address())
 		return fmt.Errorf("%s is blocked", m.Label())
 	}
+
 	// If this node restarted quickly, other members still have it in their rings and gossip about its previous run. In
 	// that case, add this node to its own ring too, so that the rings match.
 	isPreviousBoot := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
 	if isPreviousBoot && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
 		d.recordChange()
 	}
+
 	return nil
 }
 
@@ -56,11 +58,13 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) {
 	if err != nil {
 		return // NotifyAlive has already rejected it
 	}
+
 	before := d.table.update(m, time.Now())
 	d.removeIfBlocked(m)
 	if before.BootID != m.BootID { // a restart resets the member's ring mismatch timer
 		d.ringHashes.forget(func(id string) bool { return id != m.ID })
 	}
+
 	if before.State != m.State || before.BootID != m.BootID {
 		level := slog.LevelInfo
 		if d.roundChanges.add() {
@@ -68,6 +72,7 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) {
 		}
 		d.log.LogAttrs(context.Background(), level, "member changed", memberAttrs(m)...)
 	}
+
 	d.recordChange()
 }
 
@@ -76,10 +81,12 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	if n.Name == d.cfg.ID {
 		return
 	}
+
 	m, ok := d.table.markGone(n.Name, time.Now())
 	if !ok {
 		return
 	}
+
 	d.log.LogAttrs(context.Background(), slog.LevelInfo, "member gone", memberAttrs(m)...)
 	if m.State == member.Left {
 		d.announceDeparture(m.ID) // some members may have missed the drain announcement
@@ -119,10 +126,12 @@ func (d delegate) MergeRemoteState(raw []byte, _ bool) {
 	if state.Id == d.cfg.ID || !d.table.has(state.Id) {
 		return
 	}
+
 	for _, a := range state.Absent {
 		d.mergeAbsent(a)
 	}
 	d.ObserveRingHash(state.Id, state.RingHash)
+
 	if list := d.list.Load(); list != nil && d.roundChanges.isBurst() {
 		dropBacklog(list)
 	}
@@ -151,9 +160,11 @@ func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
 	if err != nil || g.IsBlocked(m) {
 		return
 	}
+
 	if !g.table.mergeAbsent(absentMember{m, time.Duration(a.AbsentMs) * time.Millisecond, a.Left}, time.Now()) {
 		return
 	}
+
 	g.removeIfBlocked(m)
 	if a.Left {
 		g.announceDeparture(m.ID)

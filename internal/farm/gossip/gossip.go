@@ -65,6 +65,7 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
+
 	var placeholder []byte
 	key := cfg.Key
 	if key == nil { // without any key, memberlist would accept plaintext gossip
@@ -76,6 +77,7 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 	if err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
+
 	g := &Gossip{
 		cfg:         cfg,
 		log:         log,
@@ -95,7 +97,9 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 		idConflict:  make(chan struct{}, 1),
 		discovered:  make(chan string, maxSeeds),
 	}
-	g.departures.NumNodes, g.departures.RetransmitMult = g.table.size, memberlist.DefaultLANConfig().RetransmitMult
+	g.departures.NumNodes = g.table.size
+	g.departures.RetransmitMult = memberlist.DefaultLANConfig().RetransmitMult
+
 	_, err = g.setSelf(cfg.self())
 	return g, err
 }
@@ -115,6 +119,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 		_ = conf.Transport.Shutdown()
 		return fmt.Errorf("start gossip on %s: %w", g.cfg.Listen, err)
 	}
+
 	g.list.Store(list)
 	if err := g.UpdateSelf(func(m *member.Member) { m.GossipAddr = list.LocalNode().Address() }); err != nil {
 		return err
@@ -127,6 +132,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	work.Go(func() { g.catchUp(ctx, list) })
 	<-ctx.Done()
 	work.Wait()
+
 	g.list.Store(nil)
 	if err := list.Leave(g.cfg.Timings.LeaveTimeout); err != nil {
 		g.log.LogAttrs(ctx, slog.LevelDebug, "cannot announce the shutdown to other members", slog.Any("error", err))
@@ -134,6 +140,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	if err := list.Shutdown(); err != nil {
 		return fmt.Errorf("stop gossip: %w", err)
 	}
+
 	return nil
 }
 
@@ -144,6 +151,7 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	d := delegate{g}
 	conf := memberlist.DefaultLANConfig()
 	conf.Name = g.cfg.ID
+
 	conf.ProbeInterval = t.ProbeInterval
 	conf.ProbeTimeout = t.ProbeTimeout
 	conf.SuspicionMult = t.SuspicionMult
@@ -151,6 +159,7 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	// Limit how far memberlist backs off when probes fail. With the default limit of 8 probe intervals, detecting the
 	// loss of most hosts would take five minutes.
 	conf.AwarenessMaxMultiplier = 2
+
 	conf.GossipInterval = t.GossipInterval
 	conf.PushPullInterval = t.ExchangeInterval
 	// In farms with fewer than ten members, memberlist sends each broadcast only RetransmitMult times. Send all copies
@@ -160,19 +169,23 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	conf.TCPTimeout = t.StreamTimeout
 	// Allow a dead node to rejoin immediately from a different address.
 	conf.DeadNodeReclaimTime = time.Millisecond
+
 	conf.Keyring = g.keyring
 	conf.Delegate = d
 	conf.Events = d
 	conf.Conflict = d
 	conf.Alive = d
+
 	conf.EnableCompression = false // compression allocates 80 KiB per packet, and most packets are small
 	conf.Logger = newLibraryLogger(g.log, g.rejections)
 	conf.AdvertiseAddr = ""
 	conf.AdvertisePort = 0
+
 	if g.cfg.Transport != nil {
 		conf.Transport = newPort(g, g.cfg.Transport)
 		return conf, nil
 	}
+
 	listen, advertise, err := g.cfg.addresses()
 	if err != nil {
 		return nil, err
@@ -181,8 +194,10 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	if err != nil {
 		return nil, err
 	}
+
 	conf.Transport = newPort(g, transport)
-	conf.AdvertiseAddr, conf.AdvertisePort = advertise.Addr().String(), int(advertise.Port())
+	conf.AdvertiseAddr = advertise.Addr().String()
+	conf.AdvertisePort = int(advertise.Port())
 	return conf, nil
 }
 
@@ -256,12 +271,15 @@ func (g *Gossip) SetKey(key []byte) error {
 	if err := checkKey(key); err != nil {
 		return err
 	}
+
 	g.updateMu.Lock()
 	defer g.updateMu.Unlock()
+
 	old := g.keyring.GetPrimaryKey()
 	if bytes.Equal(old, key) {
 		return nil
 	}
+
 	if err := errors.Join(g.keyring.AddKey(key), g.keyring.UseKey(key), g.keyring.RemoveKey(old)); err != nil {
 		return fmt.Errorf("set gossip key: %w", err)
 	}
@@ -277,6 +295,7 @@ func (g *Gossip) lacksKey() bool { return bytes.Equal(g.keyring.GetPrimaryKey(),
 func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	g.updateMu.Lock()
 	defer g.updateMu.Unlock()
+
 	m := g.Self()
 	change(&m)
 	m.ID = g.cfg.ID
@@ -285,6 +304,7 @@ func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	if err != nil || !changed {
 		return err
 	}
+
 	if list := g.list.Load(); list != nil {
 		_ = list.UpdateNode(time.Nanosecond) // the timeout is intentional: do not wait for the broadcast
 		chans.Notify(g.selfChanged)
@@ -308,6 +328,7 @@ func (g *Gossip) Leave(ctx context.Context) error {
 	if err := g.UpdateSelf(func(m *member.Member) { m.State = member.Draining }); err != nil {
 		return err
 	}
+
 	if g.isAlone() {
 		return nil
 	}
@@ -338,6 +359,7 @@ func (g *Gossip) RespondsOverUDP(ctx context.Context, members ...member.Member) 
 	if list == nil || len(members) == 0 {
 		return false
 	}
+
 	responded := make(chan struct{}, 1)
 	for attempt := 0; attempt < udpPings && ctx.Err() == nil; attempt++ {
 		go func() { // exits within Timings.ProbeTimeout
@@ -345,12 +367,14 @@ func (g *Gossip) RespondsOverUDP(ctx context.Context, members ...member.Member) 
 				chans.Notify(responded)
 			}
 		}()
+
 		select {
 		case <-responded:
 			return true
 		case <-time.After(pingInterval):
 		}
 	}
+
 	return false
 }
 
@@ -399,6 +423,7 @@ func (g *Gossip) runTimers(ctx context.Context) {
 	defer expiry.Stop()
 	defer repeat.Stop()
 	debounce.Stop()
+
 	repeatedOnce := true
 	var latest time.Time // deadline for notifying Changed; zero if nothing is pending
 	for {
@@ -428,6 +453,7 @@ func (g *Gossip) runTimers(ctx context.Context) {
 			}
 		case <-expiry.C:
 		}
+
 		g.expireMembers(expiry)
 	}
 }
@@ -442,6 +468,7 @@ func (g *Gossip) expireMembers(timer *time.Timer) {
 		g.ringHashes.forget(g.table.has)
 		g.recordChange()
 	}
+
 	if next.IsZero() {
 		timer.Stop()
 		return

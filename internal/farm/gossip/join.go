@@ -38,10 +38,12 @@ func parseSeed(seed string) (host string, port uint16, err error) {
 	if ip, err := netip.ParseAddr(seed); err == nil {
 		return ip.String(), DefaultPort, nil
 	}
+
 	host, text, err := net.SplitHostPort(seed)
 	if err != nil {
 		host, text, err = net.SplitHostPort(seed + ":" + strconv.Itoa(DefaultPort))
 	}
+
 	number, badPort := strconv.ParseUint(text, 10, 16)
 	if err != nil || badPort != nil || host == "" || number == 0 {
 		return "", 0, fmt.Errorf("invalid seed %q: expected host:port", seed)
@@ -59,12 +61,14 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	warn := sync.OnceFunc(func() {
 		g.log.LogAttrs(ctx, slog.LevelWarn, "no seed node is responding; running standalone and still trying to join")
 	})
+
 	round := time.NewTimer(0)
 	defer round.Stop()
 	seek := time.NewTicker(t.GossipInterval)
 	defer seek.Stop()
 	probe := time.NewTicker(t.ProbeInterval)
 	defer probe.Stop()
+
 	searchEnd := time.Now().Add(2 * t.GossipInterval) // give existing members time to find this node; see isSeeker
 	var reintroduce <-chan time.Time
 	for {
@@ -99,6 +103,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			if len(seeds) > 0 && g.lacksKey() {
 				continue // SetKey starts the next round
 			}
+
 			g.contact(ctx, list, g.joinTargets(seeds))
 			g.searchEnd.Store(&searchEnd)
 			if !g.isAlone() {
@@ -106,6 +111,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 				round.Reset(t.RejoinInterval)
 				continue
 			}
+
 			if len(seeds) == 0 {
 				g.setJoined()
 			} else {
@@ -149,6 +155,7 @@ func (g *Gossip) contact(ctx context.Context, list *memberlist.Memberlist, addre
 		if _, err := netip.ParseAddrPort(address); err != nil {
 			continue // unresolved host name
 		}
+
 		exchanges.Go(func() {
 			if _, err := list.Join([]string{address}); err != nil {
 				g.log.LogAttrs(ctx, slog.LevelDebug, "node is not responding", slog.String("address", address),
@@ -179,20 +186,24 @@ func (g *Gossip) joinTargets(seeds []string) []string {
 	for _, m := range g.Find(func(m *member.Member) bool { return unused[m.GossipAddr] && m.Alive() }) {
 		delete(unused, m.GossipAddr)
 	}
+
 	missing := func(addresses []string, limit int) []string {
 		return sample(slices.DeleteFunc(slices.Clone(addresses), func(a string) bool { return !unused[a] }), limit)
 	}
+
 	known := 1 // try only one, since most stored addresses are obsolete
 	if g.isAlone() {
 		known = maxKnownAddresses
 	}
 	targets := slices.Concat(missing(seeds, maxSeeds), missing(gone, maxRejoins), missing(g.known.list(), known))
+
 	isStale := func(d hashDifference) bool { return time.Since(d.lastSeen) >= g.cfg.Timings.DisagreeAfter }
 	for _, id := range sample(g.ringHashes.matching(isStale), maxRejoins) {
 		if m, ok := g.Member(id); ok && m.Alive() {
 			targets = append(targets, m.GossipAddr)
 		}
 	}
+
 	slices.Sort(targets)
 	return slices.Compact(targets)
 }
@@ -221,6 +232,7 @@ func (g *Gossip) resolve(ctx context.Context, seed string) []string {
 	if ip, err := netip.ParseAddr(host); err == nil {
 		return []string{netip.AddrPortFrom(ip.Unmap(), port).String()}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	ips, err := g.cfg.Network.Resolve(ctx, host)
@@ -228,6 +240,7 @@ func (g *Gossip) resolve(ctx context.Context, seed string) []string {
 		g.log.LogAttrs(ctx, slog.LevelDebug, "cannot resolve a seed", slog.String("seed", seed), slog.Any("error", err))
 		return []string{net.JoinHostPort(host, strconv.Itoa(int(port)))}
 	}
+
 	var out []string
 	for _, ip := range ips {
 		out = append(out, netip.AddrPortFrom(ip, port).String())
@@ -240,14 +253,17 @@ func (g *Gossip) isOwnAddress(address string) bool {
 	if address == g.Self().GossipAddr {
 		return true
 	}
+
 	a, err := netip.ParseAddrPort(address)
 	if err != nil || g.cfg.Transport != nil {
 		return false
 	}
+
 	listen, _, err := g.cfg.addresses()
 	if err != nil || a.Port() != listen.Port() {
 		return false
 	}
+
 	if listen.Addr().IsUnspecified() {
 		return a.Addr().IsLoopback() || hostnet.HasAddress(g.cfg.Network, a.Addr())
 	}
@@ -277,17 +293,20 @@ func (g *Gossip) Merge(snapshot []byte) error {
 	if err := proto.Unmarshal(snapshot, &s); err != nil {
 		return fmt.Errorf("cannot decode a peer's member list: %w", err)
 	}
+
 	var unknown []string
 	for id, address := range s.GossipAddresses {
 		if m, _ := g.Member(id); !m.Alive() {
 			unknown = append(unknown, address)
 		}
 	}
+
 	for _, address := range sample(unknown, maxRejoins) {
 		select {
 		case g.discovered <- address:
 		default: // the queue is full
 		}
 	}
+
 	return nil
 }

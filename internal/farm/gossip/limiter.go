@@ -64,6 +64,7 @@ func (in *incomingConns) admit(conn net.Conn) *limitedConn {
 		in.received[c] = 0
 	}
 	in.mu.Unlock()
+
 	if isClosed {
 		c.slot.Release()
 		abort(conn)
@@ -77,14 +78,17 @@ func (in *incomingConns) admit(conn net.Conn) *limitedConn {
 func (in *incomingConns) account(c *limitedConn, n int) (victim *limitedConn) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
 	if _, isOpen := in.received[c]; !isOpen {
 		return nil
 	}
+
 	in.received[c] += int64(n)
 	in.total += int64(n)
 	if in.total <= maxReceivedBytes {
 		return nil
 	}
+
 	for other, bytes := range in.received {
 		if bytes > in.received[victim] {
 			victim = other

@@ -33,6 +33,7 @@ func (l *libraryLog) Write(line []byte) (int, error) {
 		l.rejections.count(wrongKey, from)
 		return len(line), nil
 	}
+
 	level := slog.LevelDebug
 	if strings.HasPrefix(text, "[ERR]") && l.limit.Allow() {
 		level = slog.LevelWarn
@@ -40,6 +41,7 @@ func (l *libraryLog) Write(line []byte) (int, error) {
 	if _, rest, ok := strings.Cut(text, "memberlist: "); ok {
 		text = rest
 	}
+
 	l.log.LogAttrs(context.Background(), level, "gossip library message", slog.String("detail", text))
 	return len(line), nil
 }

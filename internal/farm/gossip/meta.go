@@ -32,12 +32,14 @@ func encodeMeta(m member.Member, padding int) ([]byte, error) {
 	if err := validateMember(m); err != nil {
 		return nil, err
 	}
+
 	meta := toWire(m)
 	meta.Padding = make([]byte, padding)
 	raw := marshal(meta)
 	if len(raw) > memberlist.MetaMaxSize {
 		return nil, fmt.Errorf("node metadata is %d bytes, but the limit is %d", len(raw), memberlist.MetaMaxSize)
 	}
+
 	return raw, nil
 }
 
@@ -96,11 +98,13 @@ func fromWire(id, gossipAddr string, meta *gossippb.Meta) (member.Member, error)
 		WrittenCatalog: meta.GetWrittenCatalog(),
 		State:          member.Joining, // fallback for states added in later releases
 	}
+
 	for state, wire := range stateToWire {
 		if wire == meta.GetState() {
 			m.State = state
 		}
 	}
+
 	return m, validateMember(m)
 }
 
@@ -113,6 +117,7 @@ func validateMember(m member.Member) error {
 			return fmt.Errorf("%.80q must be valid UTF-8 of at most %d bytes", text, maxTextBytes)
 		}
 	}
+
 	for _, address := range []string{m.PeerAddr, m.PeerAddr6, m.GossipAddr} {
 		if address == "" {
 			continue
@@ -122,6 +127,7 @@ func validateMember(m member.Member) error {
 			return fmt.Errorf("invalid address %.80q: expected ip:port without an IPv6 zone", address)
 		}
 	}
+
 	return nil
 }
 

@@ -45,6 +45,7 @@ func newPort(g *Gossip, inner memberlist.Transport) *port {
 		closing:   make(chan struct{}),
 		closed:    make(chan struct{}),
 	}
+
 	p.workers.Go(func() {
 		// Hold back incoming traffic until startup is complete. memberlist starts listening before it has registered
 		// this node, so it could mistake stale gossip from the previous run for this node's current state.
@@ -52,6 +53,7 @@ func newPort(g *Gossip, inner memberlist.Transport) *port {
 		case <-g.started:
 		case <-p.closing:
 		}
+
 		p.workers.Go(p.receivePackets)
 		p.acceptStreams()
 	})
@@ -102,6 +104,7 @@ func (p *port) receivePackets() {
 				p.gossip.rejections.count(foreignPacket, packet.From.String())
 				continue
 			}
+
 			p.gossip.onlyTCPSince.Store(nil)
 			select {
 			case p.packets <- packet:
@@ -127,7 +130,9 @@ func (p *port) acceptStreams() {
 
 // dispatch passes a connection to Config.TLSHandler or to memberlist, depending on its first byte.
 func (p *port) dispatch(c *limitedConn) {
-	g, from := p.gossip, c.RemoteAddr().String()
+	g := p.gossip
+	from := c.RemoteAddr().String()
+
 	first := make([]byte, 1)
 	_ = c.SetReadDeadline(time.Now().Add(g.cfg.Timings.StreamTimeout)) // if this fails, so does the read
 	if _, err := io.ReadFull(c, first); err != nil {
@@ -138,11 +143,13 @@ func (p *port) dispatch(c *limitedConn) {
 		return
 	}
 	_ = c.SetReadDeadline(time.Time{})
+
 	if first[0] == tlsHandshake && g.cfg.TLSHandler != nil {
 		c.release() // the handler enforces its own limits
 		g.cfg.TLSHandler(&peekedConn{c.Conn, first})
 		return
 	}
+
 	stream := &checkedConn{Conn: &peekedConn{c, first}, rejections: g.rejections}
 	select {
 	case p.streams <- stream:
@@ -186,6 +193,7 @@ type checkedConn struct {
 
 func (c *checkedConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
+
 	differs := func(offset int, want byte) bool {
 		i := offset - c.offset
 		return 0 <= i && i < n && b[i] != want
@@ -195,6 +203,7 @@ func (c *checkedConn) Read(b []byte) (int, error) {
 		_ = c.Close()
 		return 0, errors.New("received data that is not an encrypted gossip message")
 	}
+
 	c.offset += n
 	return n, err
 }

@@ -42,10 +42,12 @@ func (a *ringHashes) set(hash uint64) {
 func (a *ringHashes) observe(id string, hash uint64, now time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if hash == a.own || hash == 0 || a.own == 0 {
 		delete(a.different, id)
 		return
 	}
+
 	d, ok := a.different[id]
 	if !ok {
 		d.firstSeen = now

@@ -38,6 +38,7 @@ func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 		if from, ok := sourceAddress(cfg.Network, r.to); ok && from == r.From {
 			continue // skip findRoute to avoid DNS queries on an idle node
 		}
+
 		found, ok := findRoute(ctx, cfg)
 		if !ok {
 			continue
@@ -47,6 +48,7 @@ func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 		}
 		r = found
 	}
+
 	return netip.Addr{}, false
 }
 
@@ -58,6 +60,7 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 		if !cfg.canAdvertise(to) {
 			return Route{}, false
 		}
+
 		from, ok := sourceAddress(cfg.Network, to)
 		// Ignore a destination that is assigned to this host but not to an external interface, such as a kube-proxy
 		// service address or a load balancer address on loopback. Every host may have that same address, so the node
@@ -67,23 +70,27 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 		}
 		return Route{From: from, to: to}, ok
 	}
+
 	for _, seed := range seedAddresses(ctx, cfg) {
 		if r, ok := route(seed); ok {
 			return r, true
 		}
 	}
+
 	for _, address := range ReadAddresses(cfg.AddressFile) {
 		r, ok := route(netip.MustParseAddrPort(address).Addr())
 		if ok && r.From != r.to { // skip bridge addresses that this host also has
 			return r, true
 		}
 	}
+
 	// These addresses are reserved for documentation, so they match only a default route.
 	for _, outside := range []string{"192.0.2.1", "2001:db8::1"} {
 		if r, ok := route(netip.MustParseAddr(outside)); ok {
 			return Route{From: r.From}, true
 		}
 	}
+
 	return Route{}, false
 }
 
@@ -92,6 +99,7 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 func seedAddresses(ctx context.Context, cfg Config) []netip.Addr {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
+
 	var all []netip.Addr
 	for _, seed := range cfg.Seeds {
 		host, _, _ := parseSeed(seed)            // checked by Validate

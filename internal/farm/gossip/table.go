@@ -74,11 +74,13 @@ func (t *table) position(id string) int {
 func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	e, known := t.entries[m.ID]
 	if !known {
 		e = &tableEntry{}
 		t.insert(m.ID, e)
 	}
+
 	before = e.member
 	m.Since = before.Since
 	m.GoneSince = time.Time{}
@@ -86,11 +88,13 @@ func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 		m.Since = now
 	}
 	e.member = m
+
 	if m.State == member.Active {
 		e.enterRing(m)
 		e.inactiveSince = time.Time{}
 		return before
 	}
+
 	if m.State == member.Draining {
 		e.inRing = false
 	}
@@ -105,16 +109,19 @@ func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 func (t *table) markGone(id string, now time.Time) (member.Member, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	e, ok := t.entries[id]
 	if !ok || !e.member.Alive() {
 		return member.Member{}, false
 	}
+
 	// Don't restart the hold-down for a joining member. Otherwise, a node in a crash loop would stay in the ring
 	// forever.
 	holdDownRuns := e.inRing && e.member.State == member.Joining
 	if !holdDownRuns {
 		e.inactiveSince = now
 	}
+
 	if e.member.State == member.Draining {
 		e.member.State = member.Left
 	} else {
@@ -129,11 +136,14 @@ func (t *table) markGone(id string, now time.Time) (member.Member, bool) {
 func (t *table) markLeft(id string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	e, ok := t.entries[id]
 	if !ok || e.member.State != member.Gone {
 		return false
 	}
-	e.member.State, e.inRing = member.Left, false
+
+	e.member.State = member.Left
+	e.inRing = false
 	return true
 }
 
@@ -147,6 +157,7 @@ type absentMember struct {
 func (t *table) absent(now time.Time) []absentMember {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	var out []absentMember
 	for _, e := range t.entries {
 		switch {
@@ -165,14 +176,19 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	if report.absentFor < 0 || report.absentFor >= t.holdDown {
 		return false
 	}
-	m, since := report.member, now.Add(-report.absentFor)
+
+	m := report.member
+	since := now.Add(-report.absentFor)
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	e, known := t.entries[m.ID]
 	sameAbsence := known && e.member.State == member.Gone && e.member.BootID == m.BootID
 	switch {
 	case report.left && sameAbsence:
-		e.member.State, e.inRing = member.Left, false
+		e.member.State = member.Left
+		e.inRing = false
 		return true
 	case report.left:
 		return false
@@ -201,11 +217,13 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for id, e := range t.entries {
 		restarting := e.inRing && e.member.State == member.Joining
 		if e.member.Alive() && !restarting {
 			continue
 		}
+
 		end := e.inactiveSince.Add(t.holdDown)
 		if end.After(now) {
 			if next.IsZero() || end.Before(next) {
@@ -213,6 +231,7 @@ func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 			}
 			continue
 		}
+
 		if restarting {
 			e.inRing = false
 		} else {
@@ -220,6 +239,7 @@ func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 		}
 		changed = true
 	}
+
 	return changed, next
 }
 
@@ -232,6 +252,7 @@ func (t *table) members() []member.Member {
 func (t *table) find(limit int, keep func(*member.Member) bool) []member.Member {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	var found []*tableEntry // members are large, so collect pointers and allocate the result once
 	for _, e := range t.sorted {
 		if len(found) == limit {
@@ -241,6 +262,7 @@ func (t *table) find(limit int, keep func(*member.Member) bool) []member.Member 
 			found = append(found, e)
 		}
 	}
+
 	out := make([]member.Member, len(found))
 	for i, e := range found {
 		out[i] = e.member

@@ -46,6 +46,7 @@ func newNetTransport(
 	if err != nil {
 		return nil, fmt.Errorf("listen for gossip on %s: %w", listen, err)
 	}
+
 	t := &netTransport{tcp: tcp, udp: udp, packets: make(chan *memberlist.Packet), streams: make(chan net.Conn)}
 	t.dial = func(address string, timeout time.Duration) (net.Conn, error) {
 		connecting, cancel := context.WithTimeout(ctx, timeout)
@@ -54,9 +55,11 @@ func newNetTransport(
 		if err != nil {
 			return nil, err
 		}
+
 		stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
 		return outgoingConn{conn, func() { stop() }}, nil
 	}
+
 	buffer := make([]byte, maxPacketBytes)
 	t.readers.Go(func() { repeatUntilClosed(log, func() error { return t.receive(buffer) }) })
 	t.readers.Go(func() { repeatUntilClosed(log, t.accept) })
@@ -71,10 +74,12 @@ func listenBoth(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	udp, err := host.ListenPacket(ctx, "udp", tcp.Addr().String())
 	if err != nil {
 		return nil, nil, errors.Join(err, tcp.Close())
 	}
+
 	if socket, ok := udp.(*net.UDPConn); ok {
 		_ = socket.SetReadBuffer(packetBufferBytes) // best effort; gossip tolerates packet loss from a smaller buffer
 	}
@@ -142,7 +147,8 @@ func (t *netTransport) StreamCh() <-chan net.Conn { return t.streams }
 
 // Shutdown implements memberlist.Transport.
 func (t *netTransport) Shutdown() error {
-	_, _ = t.tcp.Close(), t.udp.Close()
+	_ = t.tcp.Close()
+	_ = t.udp.Close()
 	t.readers.Wait()
 	return nil
 }

@@ -34,6 +34,7 @@ type Client struct {
 func NewClient(socket net.Conn, buffers *bulk.Pool) (*Client, error) {
 	c := newConn(socket)
 	c.out.WriteString(http2.ClientPreface)
+
 	err := errors.Join(socket.SetDeadline(time.Now().Add(CallTimeout)), c.sendSettings())
 	if err == nil {
 		err = c.readFrame()
@@ -41,6 +42,7 @@ func NewClient(socket net.Conn, buffers *bulk.Pool) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open a data connection: %w", err)
 	}
+
 	return &Client{conn: c, buffers: buffers}, nil
 }
 
@@ -51,15 +53,18 @@ func (c *Client) Err() error { return c.broken }
 func (c *Client) Invoke(ctx context.Context, method string, request, reply any, _ ...grpc.CallOption) error {
 	socket := c.conn.socket
 	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // if this fails, so does the call
+
 	cancelled := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		_ = socket.SetDeadline(time.Now().Add(cancelGrace))
 		close(cancelled)
 	})
+
 	result, err := c.call(method, request, reply)
 	if !stop() {
 		<-cancelled // keep the callback from overwriting the next call's deadline
 	}
+
 	if err != nil {
 		c.broken = err
 		return status.Errorf(codes.Unavailable, "lane: %v", err)
@@ -80,6 +85,7 @@ func (c *Client) call(method string, request, reply any) (*status.Status, error)
 	if err != nil {
 		return nil, err
 	}
+
 	message, err := conn.readMessage(c.buffers)
 	if err != nil {
 		return nil, err

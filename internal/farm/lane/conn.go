@@ -68,6 +68,7 @@ func newConn(socket net.Conn) *conn {
 		peerWindow: defaultWindow,
 		sendWindow: defaultWindow,
 	}
+
 	c.encoder = hpack.NewEncoder(&c.fields)
 	c.framer = http2.NewFramer(&c.out, c.in)
 	c.framer.ReadMetaHeaders = hpack.NewDecoder(defaultTable, nil)
@@ -102,6 +103,7 @@ func (c *conn) writeHeaders(endsStream bool, pairs ...string) error {
 	for i := 0; i < len(pairs); i += 2 {
 		_ = c.encoder.WriteField(hpack.HeaderField{Name: pairs[i], Value: pairs[i+1]}) // a bytes.Buffer never fails
 	}
+
 	return c.framer.WriteHeaders(http2.HeadersFrameParam{
 		StreamID:      c.call.id,
 		BlockFragment: c.fields.Bytes(),
@@ -120,6 +122,7 @@ func (c *conn) Read(p []byte) (int, error) {
 			return 0, noEOF(err)
 		}
 	}
+
 	n, err := c.in.Read(p[:min(len(p), c.call.unread)])
 	c.call.unread -= n
 	return n, noEOF(err)
@@ -138,6 +141,7 @@ func (c *conn) readFrame() error {
 	if err := c.flush(); err != nil {
 		return err
 	}
+
 	header, err := c.in.Peek(frameHeaderBytes)
 	if err != nil {
 		return err
@@ -145,6 +149,7 @@ func (c *conn) readFrame() error {
 	if http2.FrameType(header[3]) == http2.FrameData {
 		return c.beginData()
 	}
+
 	frame, err := c.framer.ReadFrame()
 	if err != nil {
 		return err
@@ -180,14 +185,18 @@ func (c *conn) beginData() error {
 	if err != nil {
 		return err
 	}
+
 	isOpen := c.call.id != 0 && h.StreamID == c.call.id && !c.call.isEnded
 	if !isOpen || h.Flags.Has(http2.FlagDataPadded) {
 		return fmt.Errorf("unexpected frame %v", h)
 	}
-	c.call.unread, c.call.isEnded = int(h.Length), h.Flags.Has(http2.FlagDataEndStream)
+
+	c.call.unread = int(h.Length)
+	c.call.isEnded = h.Flags.Has(http2.FlagDataEndStream)
 	if c.unacked += int64(h.Length); c.unacked < connWindow/2 {
 		return nil
 	}
+
 	defer func() { c.unacked = 0 }()
 	return c.framer.WriteWindowUpdate(0, uint32(c.unacked))
 }
@@ -199,6 +208,7 @@ func (c *conn) applyHeaders(f *http2.MetaHeadersFrame) error {
 	if f.StreamID != c.call.id || c.call.isEnded {
 		return fmt.Errorf("unexpected frame %v", f.FrameHeader)
 	}
+
 	c.call.isEnded = f.StreamEnded()
 	for _, field := range f.Fields {
 		switch field.Name {
@@ -217,6 +227,7 @@ func (c *conn) applySettings(f *http2.SettingsFrame) error {
 	if f.IsAck() {
 		return nil
 	}
+
 	err := f.ForeachSetting(func(s http2.Setting) error {
 		switch value := int64(s.Val); s.ID {
 		case http2.SettingMaxFrameSize:
@@ -229,6 +240,7 @@ func (c *conn) applySettings(f *http2.SettingsFrame) error {
 		}
 		return s.Valid()
 	})
+
 	return errors.Join(err, c.framer.WriteSettingsAck())
 }
 
@@ -244,6 +256,7 @@ func (c *conn) beginFrame(left int64, endsStream bool) (int64, error) {
 			return 0, errors.New("received a response before the request was fully sent")
 		}
 	}
+
 	n := min(left, c.sendWindow, c.call.sendWindow, c.peerFrame)
 	c.sendWindow -= n
 	c.call.sendWindow -= n

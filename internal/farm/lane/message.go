@@ -29,6 +29,7 @@ func (c *conn) writeMessage(message any, endsStream bool) error {
 		w.left = m.File.Size
 		defer file.Close()
 	}
+
 	parts, err := bulk.NewCodec().Marshal(message)
 	if err != nil {
 		return err
@@ -47,6 +48,7 @@ func (c *conn) writeMessage(message any, endsStream bool) error {
 	if err != nil || file == nil {
 		return err
 	}
+
 	return w.write(file.Size, func(n int64) error {
 		if err := c.flush(); err != nil {
 			return err
@@ -72,10 +74,12 @@ func (w *frameWriter) write(size int64, send func(n int64) error) (err error) {
 				return err
 			}
 		}
+
 		n := min(size, w.inFrame)
 		if err := send(n); err != nil {
 			return err
 		}
+
 		size = size - n
 		w.inFrame = w.inFrame - n
 		w.left = w.left - n
@@ -91,6 +95,7 @@ func (w *frameWriter) writeBytes(data []byte) error {
 			w.out.Write(part)
 			return nil
 		}
+
 		if err := w.flush(); err != nil {
 			return err
 		}
@@ -108,6 +113,7 @@ func (c *conn) readMessage(buffers *bulk.Pool) (mem.BufferSlice, error) {
 	} else if err != nil {
 		return nil, err
 	}
+
 	size := int(binary.BigEndian.Uint32(prefix[1:]))
 	if prefix[0] != 0 || size > bulk.MaxMessage {
 		return nil, fmt.Errorf("message is too large or has unsupported flags (%d bytes, flags %d)", size, prefix[0])
@@ -119,6 +125,7 @@ func (c *conn) readMessage(buffers *bulk.Pool) (mem.BufferSlice, error) {
 	} else {
 		message = append(message, mem.NewBuffer(buffers.Get(size), buffers))
 	}
+
 	_, err := io.ReadFull(c, message[0].ReadOnlyData())
 	if err = noEOF(err); err == nil {
 		err = c.expectEnd()
@@ -127,6 +134,7 @@ func (c *conn) readMessage(buffers *bulk.Pool) (mem.BufferSlice, error) {
 		message.Free()
 		return nil, err
 	}
+
 	return message, nil
 }
 

@@ -29,11 +29,13 @@ type Server struct {
 // Serve handles calls on socket until an error or idle timeout occurs, and returns the cause. Handlers receive ctx;
 // client cancellation is not propagated. The caller must close socket.
 func (s *Server) Serve(ctx context.Context, socket net.Conn) error {
-	c, preface := newConn(socket), make([]byte, len(http2.ClientPreface))
+	c := newConn(socket)
+	preface := make([]byte, len(http2.ClientPreface))
 	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // if this fails, so does the next read
 	if _, err := io.ReadFull(c.in, preface); err != nil || string(preface) != http2.ClientPreface {
 		return errors.Join(errors.New("missing HTTP/2 connection preface"), err)
 	}
+
 	err := c.sendSettings()
 	for err == nil {
 		err = s.serveCall(ctx, c)
@@ -48,6 +50,7 @@ func (s *Server) serveCall(ctx context.Context, c *conn) error {
 			return err
 		}
 	}
+
 	_ = c.socket.SetDeadline(time.Now().Add(CallTimeout))
 	request, err := c.readMessage(s.Buffers)
 	if err != nil {
@@ -61,12 +64,14 @@ func (s *Server) serveCall(ctx context.Context, c *conn) error {
 		reply, err = handle(nil, ctx, func(into any) error { return bulk.NewCodec().Unmarshal(request, into) }, nil)
 	}
 	request.Free()
+
 	if err != nil {
 		failure := status.Convert(err)
 		err = c.writeHeaders(true, ":status", "200", "content-type", contentType,
 			"grpc-status", strconv.Itoa(int(failure.Code())), "grpc-message", url.PathEscape(failure.Message()))
 		return errors.Join(err, c.flush())
 	}
+
 	err = c.writeHeaders(false, ":status", "200", "content-type", contentType)
 	if err := errors.Join(err, c.writeMessage(reply, false)); err != nil {
 		return err

@@ -71,21 +71,27 @@ func (m *Meter) CancelWhen(
 	ctx context.Context, expired func(ran time.Duration) bool,
 ) (_ context.Context, cancel context.CancelFunc) {
 	ctx, end := context.WithCancelCause(ctx)
-	last, ran := time.Now(), time.Duration(0)
+
+	last := time.Now()
+	ran := time.Duration(0)
 	var check func()
 	check = func() {
 		if ctx.Err() != nil {
 			return
 		}
+
 		late := time.Since(last) - pollInterval
 		m.Observe(late)
-		last, ran = time.Now(), ran+pollInterval+min(late, pauseThreshold)
+		last = time.Now()
+		ran = ran + pollInterval + min(late, pauseThreshold)
+
 		if expired(ran) {
 			end(context.DeadlineExceeded)
 			return
 		}
 		time.AfterFunc(pollInterval, check)
 	}
+
 	first := time.AfterFunc(pollInterval, check)
 	return ctx, func() { first.Stop(); end(nil) }
 }

@@ -33,6 +33,7 @@ func (s serverCredentials) Clone() credentials.TransportCredentials {
 func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
 	defer cancel()
+
 	c, protocol, sentBytes, err := s.n.dialer.server(ctx, unwrap(raw), &readActivity{total: &s.n.received})
 	switch {
 	case err != nil && !sentBytes && errors.Is(err, io.EOF):
@@ -52,6 +53,7 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	case err == nil:
 		err = fmt.Errorf("protocol %.24q is not supported", protocol)
 	}
+
 	s.n.recordRejection(raw.RemoteAddr(), err)
 	return nil, nil, err
 }

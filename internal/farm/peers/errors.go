@@ -36,12 +36,16 @@ var errorCodes = []errorCode{
 func EncodeError(err error) *peerspb.Error {
 	e := &peerspb.Error{Code: peerspb.Error_CODE_UNAVAILABLE, Text: err.Error()}
 	e.Inconclusive = errors.Is(err, oci.ErrInconclusive)
+
 	if status, ok := errors.AsType[*oci.StatusError](err); ok {
-		e.Code, e.Status, e.Text = peerspb.Error_CODE_STATUS, int32(status.Status), status.Message
+		e.Code = peerspb.Error_CODE_STATUS
+		e.Status = int32(status.Status)
+		e.Text = status.Message
 		return e
 	}
 	if many, ok := errors.AsType[*oci.TooManyRequestsError](err); ok {
-		e.Code, e.RetryAfterMs = peerspb.Error_CODE_TOO_MANY_REQUESTS, many.RetryAfter.Milliseconds()
+		e.Code = peerspb.Error_CODE_TOO_MANY_REQUESTS
+		e.RetryAfterMs = many.RetryAfter.Milliseconds()
 		return e
 	}
 	if _, ok := errors.AsType[*oci.MismatchError](err); ok {
@@ -49,9 +53,11 @@ func EncodeError(err error) *peerspb.Error {
 		return e
 	}
 	if fault, ok := errors.AsType[oci.FarmError](err); ok && !oci.IsRejectedRedirect(err) {
-		e.InFarm, e.Text = true, fault.Error()
+		e.InFarm = true
+		e.Text = fault.Error()
 		return e
 	}
+
 	for _, c := range errorCodes {
 		if errors.Is(err, c.err) {
 			e.Code = c.code
@@ -83,9 +89,11 @@ func decodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 	case peerspb.Error_CODE_MISMATCH:
 		return &oci.MismatchError{Digest: d, Piece: -1}
 	}
+
 	if e.GetInFarm() {
 		return oci.FarmError(fmt.Sprintf("node %s reported %.200q", peer, e.GetText()))
 	}
+
 	for _, c := range errorCodes {
 		if c.code == e.GetCode() {
 			return fmt.Errorf("%s reported: %w", peer, c.err)

@@ -37,6 +37,7 @@ func Gather[R any, P interface {
 	if err != nil || !rules[call].Forwardable {
 		return nil
 	}
+
 	var mu sync.Mutex
 	replies := map[string]P{}
 	var calls sync.WaitGroup
@@ -47,12 +48,14 @@ func Gather[R any, P interface {
 				if proto.Unmarshal(r.GetReply(), reply) != nil {
 					return
 				}
+
 				mu.Lock()
 				defer mu.Unlock()
 				replies[r.GetNode()] = reply
 			})
 		})
 	}
+
 	calls.Wait()
 	return replies
 }
@@ -71,6 +74,7 @@ func (n *Network) branches(members []member.Member) []branch {
 		hash  uint64
 		index int
 	}
+
 	var agents []ranked
 	for i, m := range members {
 		if m.Alive() && !m.Server && m.ID != n.cfg.Self.ID {
@@ -80,6 +84,7 @@ func (n *Network) branches(members []member.Member) []branch {
 	if len(agents) <= n.cfg.MaxDirect {
 		return nil
 	}
+
 	slices.SortFunc(agents, func(a, b ranked) int { return cmp.Compare(a.hash, b.hash) })
 	var branches []branch
 	for group := range slices.Chunk(agents, int(math.Ceil(math.Sqrt(float64(len(agents)))))) {
@@ -89,6 +94,7 @@ func (n *Network) branches(members []member.Member) []branch {
 		}
 		branches = append(branches, b)
 	}
+
 	return branches
 }
 
@@ -101,6 +107,7 @@ func (n *Network) callBranch(
 	if err != nil {
 		return
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	client := peerspb.NewPeersClient(peerid.Bind(conn, b.forwarder.ID))
@@ -108,6 +115,7 @@ func (n *Network) callBranch(
 	if err != nil {
 		return
 	}
+
 	for range b.leaves {
 		reply, err := stream.Recv()
 		if err != nil || !slices.Contains(b.leaves, reply.GetNode()) {
@@ -123,11 +131,13 @@ func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingS
 	if !rules[r.GetCall()].Forwardable {
 		return status.Errorf(codes.PermissionDenied, "%.80q may not be forwarded", r.GetCall())
 	}
+
 	request := &emptypb.Empty{} // preserves the request as unknown fields
 	err := proto.Unmarshal(r.GetRequest(), request)
 	if err != nil || len(r.GetNodes()) > maxForwarded || s.n.opts.Member == nil {
 		return status.Error(codes.InvalidArgument, "this node cannot forward the request to other nodes")
 	}
+
 	var sending sync.Mutex
 	var calls sync.WaitGroup
 	for _, id := range r.GetNodes() {
@@ -136,12 +146,14 @@ func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingS
 			if !ok {
 				return
 			}
+
 			sending.Lock()
 			defer sending.Unlock()
 			// If Send fails, the caller of Gather queries the member directly.
 			_ = stream.Send(&peerspb.ForwardReply{Node: id, Reply: reply})
 		})
 	}
+
 	calls.Wait()
 	return nil
 }
@@ -155,6 +167,7 @@ func (n *Network) callLeaf(ctx context.Context, id, call string, request proto.M
 	if err != nil {
 		return nil, false
 	}
+
 	reply := &emptypb.Empty{}
 	err = peerid.Bind(conn, id).Invoke(ctx, call, request, reply)
 	return reply.ProtoReflect().GetUnknown(), err == nil

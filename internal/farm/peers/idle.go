@@ -56,6 +56,7 @@ func (l *idleConns) add(u *connUse, calls int) {
 func (l *idleConns) update(u *connUse, calls int) io.Closer {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if u.element != nil {
 		l.conns.Remove(u.element)
 		u.element = nil
@@ -64,9 +65,11 @@ func (l *idleConns) update(u *connUse, calls int) io.Closer {
 	if u.calls == 0 {
 		u.element = l.conns.PushBack(u)
 	}
+
 	if l.conns.Len() <= l.limit {
 		return nil
 	}
+
 	oldest := l.conns.Remove(l.conns.Front()).(*connUse)
 	oldest.element = nil
 	return oldest.conn

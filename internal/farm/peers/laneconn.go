@@ -35,10 +35,12 @@ func (c *laneConn) negotiateUnencrypted(transfer func([]byte) (int, error), allo
 	if allows {
 		verdict[0] = 1
 	}
+
 	_ = c.SetDeadline(time.Now().Add(lane.CallTimeout)) // if c is closed, transfer fails too
 	if _, err := transfer(verdict); err != nil {
 		return err
 	}
+
 	if verdict[0] == 1 {
 		c.Conn = c.secured.records.Conn
 		c.isUnencrypted = true
@@ -73,6 +75,7 @@ func (n *Network) dialLane(
 	if unencrypted {
 		protocol = ProtocolUnencryptedLane
 	}
+
 	raw, err := n.cfg.Dial(ctx, address)
 	if err != nil {
 		return nil, err
@@ -93,6 +96,7 @@ func (n *Network) dialLane(
 	if err == nil {
 		return l, nil
 	}
+
 	_ = l.socket.Close()
 	if l.socket.isUnencrypted {
 		return nil, errUnencryptedLane
@@ -127,13 +131,17 @@ func OnUnencryptedLane(ctx context.Context) bool {
 }
 
 func (n *Network) serveLane(secured *tlsConn, protocol string) {
-	s, c := &n.lanes, &laneConn{Conn: secured, secured: secured}
+	s := &n.lanes
+	c := &laneConn{Conn: secured, secured: secured}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.isClosed || len(s.open) >= maxIncomingLanes {
 		_ = c.Close()
 		return
 	}
+
 	s.open[c] = true
 	s.serving.Go(func() {
 		defer s.remove(c)

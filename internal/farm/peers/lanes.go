@@ -42,9 +42,11 @@ func (c *Conn) TransferPiece(
 ) error {
 	l := c.lanes.take(id)
 	if l != nil {
-		call, isUnencrypted := &laneCall{pool: &c.lanes, lane: l}, l.socket.isUnencrypted
+		call := &laneCall{pool: &c.lanes, lane: l}
+		isUnencrypted := l.socket.isUnencrypted
 		err := move(call, isUnencrypted)
 		call.release()
+
 		isCancelled := ctx.Err() != nil
 		isSuspect := isUnencrypted && err != nil && !errors.Is(err, ErrDeclined)
 		hasFailed := !isCancelled && (call.isBroken || isSuspect)
@@ -54,11 +56,13 @@ func (c *Conn) TransferPiece(
 		if hasFailed {
 			c.lanes.recordFailure(isUnencrypted)
 		}
+
 		isAuthentic := !hasFailed && !isUnencrypted
 		if err == nil || isCancelled || isAuthentic {
 			return err
 		}
 	}
+
 	began := time.Now()
 	err := move(peerid.Bind(c, id), false)
 	if isFast := time.Since(began) < timing.MinHedgeDelay; l == nil && err == nil && isFast {
@@ -122,10 +126,12 @@ type lanePool struct {
 func (p *lanePool) take(id string) *outgoingLane {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	last := len(p.free) - 1
 	if last < 0 || p.free[last].socket.secured.peer.ID != id {
 		return nil
 	}
+
 	l := p.free[last]
 	p.free = p.free[:last]
 	l.idle.Stop()
@@ -136,6 +142,7 @@ func (p *lanePool) take(id string) *outgoingLane {
 func (p *lanePool) release(l *outgoingLane) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	switch {
 	case !slices.Contains(p.open, l):
 	case l.client.Err() != nil, l.socket.isUnencrypted && time.Now().Before(p.encryptUntil):
@@ -163,16 +170,19 @@ func (p *lanePool) recordFailure(isUnencrypted bool) {
 func (p *lanePool) recordMiss(size int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	now := time.Now()
 	if now.Sub(p.lastMiss) > laneIdleTimeout {
 		p.missedBytes = 0
 	}
 	p.missedBytes = p.missedBytes + size
 	p.lastMiss = now
+
 	mayDial := p.stopDialing == nil && !p.isClosed && len(p.open) < maxLanes && now.After(p.noDialUntil)
 	if !mayDial || p.missedBytes < p.cost {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
 	p.stopDialing = cancel
 	p.missedBytes = 0
@@ -187,6 +197,7 @@ func (p *lanePool) recordMiss(size int64) {
 func (p *lanePool) add(l *outgoingLane, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	p.stopDialing = nil
 	switch {
 	case errors.Is(err, errUnencryptedLane):
@@ -197,7 +208,8 @@ func (p *lanePool) add(l *outgoingLane, err error) {
 		_ = l.socket.Close()
 	default:
 		l.idle = time.AfterFunc(laneIdleTimeout, func() { p.expire(l) })
-		p.open, p.free = append(p.open, l), append(p.free, l)
+		p.open = append(p.open, l)
+		p.free = append(p.free, l)
 	}
 }
 
@@ -212,7 +224,8 @@ func (p *lanePool) expire(l *outgoingLane) {
 // remove closes a lane. The caller holds mu.
 func (p *lanePool) remove(l *outgoingLane) {
 	isIt := func(other *outgoingLane) bool { return other == l }
-	p.open, p.free = slices.DeleteFunc(p.open, isIt), slices.DeleteFunc(p.free, isIt)
+	p.open = slices.DeleteFunc(p.open, isIt)
+	p.free = slices.DeleteFunc(p.free, isIt)
 	l.idle.Stop()
 	go func() { _ = l.socket.Close() }() // Close waits for sendfile, which can block on the disk
 }
@@ -221,6 +234,7 @@ func (p *lanePool) close() {
 	defer p.dialing.Wait()
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	p.isClosed = true
 	for len(p.open) > 0 {
 		p.remove(p.open[0])

@@ -55,6 +55,7 @@ func handOver(raw, c net.Conn, to func(net.Conn)) error {
 	if err := a.Conn.SetDeadline(time.Time{}); err != nil {
 		return err
 	}
+
 	a.handedOver = true
 	to(c)
 	return nil

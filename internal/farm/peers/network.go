@@ -69,6 +69,7 @@ func New(cfg Config, secure Secure, opts Options, log *slog.Logger) (*Network, e
 	if cfg.Dial == nil {
 		cfg.Dial = Dialer(hostnet.OS{})
 	}
+
 	n := &Network{
 		idle:          idleConns{limit: maxIdleConns},
 		cfg:           cfg,
@@ -83,12 +84,14 @@ func New(cfg Config, secure Secure, opts Options, log *slog.Logger) (*Network, e
 		responses:     latency.Meter{Max: timing.MaxHedgeDelay / 4},
 		pauses:        latency.Meter{Max: timing.MaxHedgeDelay / 4},
 	}
+
 	n.lanes.open = map[*laneConn]bool{}
 	n.lanes.Server = lane.Server{
 		Methods:     map[string]grpc.MethodHandler{},
 		Buffers:     new(bulk.Pool),
 		IdleTimeout: 3 * laneIdleTimeout,
 	}
+
 	n.dialer = &tlsDialer{secure: secure, buffers: newIOBuffers(), onRejected: n.logHandshakeFailure}
 	return n, nil
 }
@@ -119,9 +122,11 @@ type Conn struct {
 func (c *Conn) client() *grpc.ClientConn {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.isClosed || c.main.GetState() != connectivity.TransientFailure {
 		return c.main
 	}
+
 	if fresh, err := c.open(); err == nil {
 		_ = c.main.Close()
 		c.main = fresh
@@ -153,11 +158,13 @@ func (c *Conn) NewStream(
 	if !desc.ClientStreams || !desc.ServerStreams {
 		return c.client().NewStream(ctx, desc, method, opts...)
 	}
+
 	select {
 	case c.swarmStreams <- struct{}{}:
 	case <-ctx.Done():
 		return nil, status.FromContextError(ctx.Err()).Err()
 	}
+
 	leave := sync.OnceFunc(func() { <-c.swarmStreams })
 	stream, err := c.client().NewStream(ctx, desc, method,
 		append(slices.Clip(opts), grpc.OnFinish(func(error) { leave() }))...)
@@ -200,22 +207,26 @@ func (a *readActivity) record(n int) {
 func (n *Network) Conn(address string) (*Conn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if c := n.conns[address]; c != nil {
 		return c, nil
 	}
 	if n.closed {
 		return nil, ErrClosed
 	}
+
 	c := &Conn{activity: readActivity{total: &n.received}, swarmStreams: make(chan struct{}, maxSwarmStreams)}
 	c.open = func() (*grpc.ClientConn, error) { return n.newClient(address, c) }
 	var err error
 	if c.main, err = c.open(); err != nil {
 		return nil, err
 	}
+
 	c.lanes.cost = n.cfg.LaneCost
 	c.lanes.dial = func(ctx context.Context, unencrypted bool) (*outgoingLane, error) {
 		return n.dialLane(ctx, address, unencrypted && !n.cfg.EncryptLayers, &c.activity)
 	}
+
 	n.conns[address] = c
 	return c, nil
 }
@@ -258,6 +269,7 @@ func (n *Network) CloseUnused(keep func(address string) bool) {
 		}
 	}
 	n.mu.Unlock()
+
 	var closing sync.WaitGroup
 	for _, c := range unused {
 		closing.Go(func() { _ = c.Close() }) // can take seconds if the peer is not reading

@@ -78,9 +78,11 @@ func (c *recordConn) Read(b []byte) (int, error) {
 			return 0, err
 		}
 	}
+
 	have := (*c.read)[c.r:c.w]
 	n := copy(b, have[:c.withinRecord(have, len(b))])
 	c.r += n
+
 	if c.r == c.w {
 		c.buffers.reads.put(c.read)
 		c.read = nil
@@ -101,8 +103,10 @@ func (c *recordConn) withinRecord(have []byte, limit int) int {
 		if c.headerLen < recordHeader {
 			return header
 		}
-		c.headerLen, c.bodyLeft = 0, int(binary.BigEndian.Uint16(c.header[recordHeader-2:]))
+		c.headerLen = 0
+		c.bodyLeft = int(binary.BigEndian.Uint16(c.header[recordHeader-2:]))
 	}
+
 	n := min(c.bodyLeft, len(have)-header)
 	c.bodyLeft -= n
 	return header + n
@@ -123,12 +127,14 @@ func (c *recordConn) fill() error {
 	} else {
 		buf, n, err = readReady(c.raw, c.buffers.reads.get, c.buffers.reads.put)
 	}
+
 	if n == 0 {
 		if buf != nil {
 			c.buffers.reads.put(buf)
 		}
 		return cmp.Or(err, io.ErrNoProgress)
 	}
+
 	c.read = buf
 	c.r = 0
 	c.w = n
@@ -150,9 +156,11 @@ func (c *recordConn) expect(n int) {
 func (c *recordConn) Write(record []byte) (int, error) {
 	c.writing.Lock()
 	defer c.writing.Unlock()
+
 	if c.broken != nil {
 		return 0, c.broken
 	}
+
 	// TLS alerts also reduce the expected byte count. This is harmless, because it only flushes the batch early.
 	c.expected = max(0, c.expected-max(0, len(record)-recordHeader-recordOverhead))
 	last := c.expected == 0
@@ -161,6 +169,7 @@ func (c *recordConn) Write(record []byte) (int, error) {
 		c.broken = err
 		return n, err
 	}
+
 	if c.filled+len(record) > batchBytes {
 		if err := c.send(); err != nil {
 			return 0, err
@@ -169,11 +178,13 @@ func (c *recordConn) Write(record []byte) (int, error) {
 	if c.batch == nil {
 		c.batch = c.buffers.writes.get()
 	}
+
 	n := copy((*c.batch)[c.filled:], record)
 	c.filled += n
 	if n < len(record) { // cannot happen: a batch holds 16 records
 		return n, io.ErrShortWrite
 	}
+
 	if last {
 		return n, c.send()
 	}
@@ -222,6 +233,7 @@ func readReady(raw syscall.RawConn, get func() *[]byte, put func(*[]byte)) (buf 
 				break
 			}
 		}
+
 		if err == syscall.EAGAIN { //nolint:errorlint // a plain errno
 			put(buf)
 			buf = nil
@@ -229,6 +241,7 @@ func readReady(raw syscall.RawConn, get func() *[]byte, put func(*[]byte)) (buf 
 		}
 		return true
 	})
+
 	switch {
 	case waited != nil:
 		n = 0

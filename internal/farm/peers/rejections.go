@@ -18,7 +18,8 @@ type rejectionLog struct {
 // add counts a rejection, returns the total, and reports whether the caller should log it.
 func (r *rejectionLog) add() (total int64, shouldLog bool) {
 	total = r.count.Add(1)
-	last, now := r.logged.Load(), time.Now()
+	last := r.logged.Load()
+	now := time.Now()
 	return total, now.Sub(time.Unix(0, last)) >= rejectionLogInterval && r.logged.CompareAndSwap(last, now.UnixNano())
 }
 

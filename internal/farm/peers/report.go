@@ -21,6 +21,7 @@ func DecodeReport(raw []byte, v any) error {
 	if err := json.Unmarshal(raw, v); err != nil {
 		return err
 	}
+
 	encoded, err := json.Marshal(v)
 	if len(encoded) > MaxMessage {
 		return errLargeReport

@@ -118,6 +118,7 @@ func authorize(ctx context.Context, call string) error {
 	if !known {
 		return status.Errorf(codes.PermissionDenied, "neither servers nor agents are allowed to call %s", call)
 	}
+
 	if !rule.FromServer {
 		return nil
 	}
@@ -136,6 +137,7 @@ func (n *Network) checkCallers() []grpc.ServerOption {
 		defer n.idle.beginCall(ctx)()
 		return handle(ctx, request)
 	}
+
 	stream := func(service any, s grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 		if err := authorize(s.Context(), info.FullMethod); err != nil {
 			return err
@@ -143,6 +145,7 @@ func (n *Network) checkCallers() []grpc.ServerOption {
 		defer n.idle.beginCall(s.Context())()
 		return handle(service, s)
 	}
+
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
 }
 

@@ -79,6 +79,7 @@ func (n *Network) GatherStatus(ctx context.Context, members []member.Member) map
 	replies := Gather[peerspb.StatusReply](ctx, n, members, peerspb.Peers_Status_FullMethodName,
 		&peerspb.StatusRequest{})
 	ended := time.Now()
+
 	reports := make(map[string]StatusReport, len(replies))
 	for id, reply := range replies {
 		clock := time.Unix(0, reply.GetTimeNs())
@@ -114,11 +115,13 @@ func (n *Network) Pulls(ctx context.Context, m member.Member, q pulls.Query) ([]
 	if err != nil {
 		return nil, err
 	}
+
 	client := peerspb.NewPeersClient(peerid.Bind(c, m.ID))
 	call := client.Pulls
 	if q.Private {
 		call = client.PrivatePulls
 	}
+
 	reply, err := call(ctx, &peerspb.PullsRequest{Id: q.ID, Image: q.Image})
 	return reply.GetJson(), err
 }

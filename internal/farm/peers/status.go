@@ -98,6 +98,7 @@ func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	if err != nil {
 		return false
 	}
+
 	p := n.startProbe(m)
 	if n.awaitIdle(ctx, conn, p.started, 1, p.done) {
 		n.markLost(m.ID, Unresponsive)
@@ -116,6 +117,7 @@ func (n *Network) awaitIdle(
 		if left <= 0 {
 			return true
 		}
+
 		due := time.Now().Add(left)
 		select {
 		case <-done:
@@ -124,6 +126,7 @@ func (n *Network) awaitIdle(
 			return false
 		case <-time.After(left):
 		}
+
 		late := time.Since(due)
 		n.RecordPause(late)
 		since = since.Add(late) // the response may have arrived while this process was paused
@@ -134,13 +137,16 @@ func (n *Network) awaitIdle(
 func (n *Network) startProbe(m member.Member) *probe {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if p := n.probes[m.ID]; p != nil {
 		return p
 	}
+
 	p := &probe{started: time.Now(), done: make(chan struct{})}
 	n.probes[m.ID] = p
 	go func() { // closing the connection also stops this goroutine
 		p.responded = n.runProbe(m)
+
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		delete(n.probes, m.ID)
@@ -153,11 +159,14 @@ func (n *Network) startProbe(m member.Member) *probe {
 func (n *Network) runProbe(m member.Member) bool {
 	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
 	defer cancel()
-	start, hedgeDelay := time.Now(), n.HedgeDelay()
+
+	start := time.Now()
+	hedgeDelay := n.HedgeDelay()
 	id, _, err := n.ping(ctx, m.PeerAddr)
 	if err != nil && time.Since(start) < hedgeDelay { // retry in case the connection was stale
 		id, _, err = n.ping(ctx, m.PeerAddr)
 	}
+
 	took := time.Since(start)
 	switch {
 	case err == nil && id == m.ID:
@@ -179,6 +188,7 @@ func (n *Network) ping(ctx context.Context, address string) (id string, reply *p
 	if err != nil {
 		return "", nil, err
 	}
+
 	responder := &grpcpeer.Peer{}
 	reply, err = peerspb.NewPeersClient(c).Ping(ctx, &peerspb.PingRequest{}, grpc.Peer(responder))
 	if err != nil {
@@ -207,6 +217,7 @@ func (n *Network) AwaitUnresponsive(ctx context.Context, m member.Member) bool {
 	if err != nil {
 		return true
 	}
+
 	for ctx.Err() == nil {
 		if n.StatusOf(m.ID) == Responsive && !n.awaitIdle(ctx, conn, time.Now(), 2, nil) {
 			return false
@@ -234,9 +245,11 @@ func (n *Network) Watch(ctx context.Context, m member.Member, call func(context.
 			cancel(ErrUnresponsive)
 		}
 	})
+
 	err := call(ctx)
 	cancel(nil)
 	watcher.Wait()
+
 	if err != nil && errors.Is(context.Cause(ctx), ErrUnresponsive) {
 		return errors.Join(ErrUnresponsive, err)
 	}

@@ -17,6 +17,7 @@ func (n *Network) DialStream(ctx context.Context, address string) (net.Conn, err
 	if err != nil {
 		return nil, err
 	}
+
 	if !c.peer.Server {
 		_ = c.Close()
 		return nil, fmt.Errorf("open a stream to %s: %w", address, errStreamWithAgent)

@@ -30,6 +30,7 @@ func (l *StreamListener) Add(c net.Conn) {
 		return
 	default:
 	}
+
 	select {
 	case l.waiting <- c:
 	default:

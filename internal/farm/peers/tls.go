@@ -55,6 +55,7 @@ func (d *tlsDialer) client(
 		d.reportRejection(ctx, address, err)
 		return nil, fmt.Errorf("TLS handshake with %s: %w", address, err)
 	}
+
 	secured := newTLSConn(c, records, peer)
 	// Also report a failure of the first read. In TLS 1.3, a client learns that its certificate was rejected only after
 	// its handshake completes.
@@ -84,6 +85,7 @@ func (d *tlsDialer) reportRejection(ctx context.Context, address string, err err
 			return
 		}
 	}
+
 	if ctx.Err() == nil {
 		d.onRejected(address, err)
 	}

@@ -63,12 +63,14 @@ func (t *Trust) Joined() error {
 	if err := t.alarms.get(revokedAlarm); err != nil {
 		return fmt.Errorf("%s: %w", revokedAlarm, err)
 	}
+
 	// A node that first ran without a join list has created its own farm. If it now has a join list but is still the
 	// only member, it has not joined yet.
 	aloneInOwnFarm := t.identity.SelfMade && t.cfg.HasJoin && t.isAlone()
 	if t.credentials.Load() != nil && !aloneInOwnFarm {
 		return nil
 	}
+
 	reason := cmp.Or(t.alarms.get(enrollmentAlarm), errors.New(
 		"it is requesting a certificate from the hosts in its join list"))
 	if t.token.IsZero() {
@@ -87,6 +89,7 @@ func (t *Trust) tokenAdvice() error {
 		return fmt.Errorf("it was previously a server, but its server token is missing from %s: "+
 			"copy the token from another server", place)
 	}
+
 	const howToMake = "to create a token, run `p2pctl token create` on a server, or `p2pctl init` for a new farm"
 	if t.cfg.TokenFile == "" {
 		return errors.New("it has no token: set --token-file or trust.token_file; " + howToMake)
@@ -106,6 +109,7 @@ func (t *Trust) Alarms() []string {
 	if t.alarms.get(foreignSeedAlarm) != nil && t.isAlone() {
 		kinds = append(kinds, foreignSeedAlarm)
 	}
+
 	for _, kind := range kinds {
 		if err := t.alarms.get(kind); err != nil {
 			texts = append(texts, fmt.Sprintf("%s: %v", kind, err))
@@ -129,12 +133,14 @@ func (t *Trust) watchForOtherFarm(ctx context.Context) {
 	if !t.cfg.HasJoin {
 		return
 	}
+
 	for delay := firstFarmCheck; sleep.For(ctx, delay) == nil; delay = farmCheckInterval {
 		var problem error
 		if t.Joined() == nil && t.isAlone() {
 			problem = t.findOtherFarm(ctx)
 		}
 		t.report(foreignSeedAlarm, problem)
+
 		if delay == farmCheckInterval { // skip at startup, when the request would delay pulls
 			t.report(revokedAlarm, t.findRevocation(ctx))
 		}
@@ -163,6 +169,7 @@ func (t *Trust) findOtherFarm(ctx context.Context) error {
 		if err != nil {
 			continue
 		}
+
 		conn, _, err := t.secureJoin(ctx, raw)
 		if err == nil {
 			_ = conn.Close()
@@ -173,5 +180,6 @@ func (t *Trust) findOtherFarm(ctx context.Context) error {
 				address)
 		}
 	}
+
 	return nil
 }

@@ -49,6 +49,7 @@ func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, goss
 	if err != nil {
 		return nil, err
 	}
+
 	own, err := verifyByFingerprint(farm, chain)
 	if err != nil {
 		return nil, err
@@ -59,6 +60,7 @@ func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, goss
 	if len(gossipKey) != gossipKeyBytes {
 		return nil, fmt.Errorf("the gossip key has an invalid length of %d bytes", len(gossipKey))
 	}
+
 	return &credentials{
 		cert:      tls.Certificate{Certificate: [][]byte{certificate}, PrivateKey: key, Leaf: chain[0]},
 		token:     own.token,
@@ -88,11 +90,14 @@ func verifyNode(ca *x509.Certificate, chain []*x509.Certificate) (principal, err
 	if len(chain) == 0 {
 		return principal{}, errNoCertificate
 	}
+
 	leaf := chain[0]
 	if err := leaf.CheckSignatureFrom(ca); err != nil {
 		return principal{}, handshake.Reject(handshake.WrongCA, errOtherFarm)
 	}
-	id, roles := token.NodeID(leaf.PublicKey), leaf.Subject.OrganizationalUnit
+
+	id := token.NodeID(leaf.PublicKey)
+	roles := leaf.Subject.OrganizationalUnit
 	if len(roles) != 1 || id != leaf.Subject.CommonName { // e.g. a CA or registry certificate
 		return principal{}, handshake.Reject(handshake.BadCertificate, errors.New("peer has no node certificate"))
 	}
@@ -114,6 +119,7 @@ func newIssuer(secret token.Secret) (*issuer, error) {
 	template.IsCA = true
 	template.MaxPathLenZero = true
 	template.KeyUsage = x509.KeyUsageCertSign
+
 	// A nil random source makes the signature deterministic (RFC 6979).
 	der, err := x509.CreateCertificate(nil, template, template, &key.PublicKey, key)
 	if err != nil {
@@ -142,6 +148,7 @@ func (i *issuer) issueNode(key any, role, tokenID string) ([]byte, error) {
 		OrganizationalUnit: []string{role},
 		SerialNumber:       tokenID,
 	})
+
 	// Restrict the certificate to client authentication, so that registry clients cannot mistake it for a registry
 	// certificate. Nodes do not check the extended key usage, so they still accept the certificate from either end of a
 	// connection.

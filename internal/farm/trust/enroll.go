@@ -94,6 +94,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 		return nil, errors.New(
 			"the `join` setting is empty: add one or more of the farm's hosts to it, then restart p2pd")
 	}
+
 	var requests sync.WaitGroup
 	defer requests.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -102,6 +103,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 	results := make(chan joinResult)
 	addNext := time.NewTimer(0)
 	defer addNext.Stop()
+
 	queue := slices.Clone(hosts)
 	tried := map[string]bool{}
 	pending := 0
@@ -114,10 +116,12 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 			if len(queue) == 0 {
 				continue
 			}
+
 			address := queue[0]
 			tried[address] = true
 			pending++
 			addNext.Reset(connectWait)
+
 			requests.Go(func() {
 				r := joinResult{address: address}
 				r.reply, r.fromServer, r.err = t.requestFrom(ctx, address, func() { addNext.Reset(replyWait) })
@@ -131,6 +135,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 			if r.err == nil && r.fromServer {
 				return r.reply, nil
 			}
+
 			if r.err == nil && slices.Contains(hosts, r.address) { // follow only one level of referrals
 				queue = slices.Concat(r.reply.Servers[:min(len(r.reply.Servers), maxReferrals)], queue)
 			}
@@ -139,8 +144,10 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 			}
 			addNext.Reset(0)
 		}
+
 		queue = slices.DeleteFunc(queue, func(address string) bool { return tried[address] })
 	}
+
 	return nil, fmt.Errorf("cannot obtain a certificate from any host in the join list: %w", failure)
 }
 
@@ -162,6 +169,7 @@ func errorRank(err error) int {
 func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
+
 	var addresses []string
 	for _, address := range hosts {
 		host, port, _ := net.SplitHostPort(address)
@@ -173,6 +181,7 @@ func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
 			addresses = append(addresses, net.JoinHostPort(ip.String(), port))
 		}
 	}
+
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
 	return addresses
 }
@@ -188,6 +197,7 @@ func (t *Trust) requestFrom(
 	if err != nil {
 		return nil, false, err
 	}
+
 	connected()
 	t.enrolling.Add(1)
 	defer t.enrolling.Add(-1)
@@ -206,15 +216,18 @@ func (t *Trust) requestFrom(
 		if err != nil {
 			return nil, false, err
 		}
-		if _, err := protodelim.MarshalTo(conn,
-			&trustpb.JoinRequest{TokenId: t.token.ID(), Proof: t.token.Proof(), PublicKey: key}); err != nil {
+		_, err = protodelim.MarshalTo(conn,
+			&trustpb.JoinRequest{TokenId: t.token.ID(), Proof: t.token.Proof(), PublicKey: key})
+		if err != nil {
 			return nil, false, err
 		}
 	}
+
 	reply = &trustpb.JoinReply{}
 	if err := readMessage(conn, reply, peers.MaxMessage); err != nil {
 		return nil, false, err
 	}
+
 	if other.Server && reply.Revoked {
 		return nil, true, fmt.Errorf("%w: %s", errRevoked, reply.Refusal)
 	}
@@ -263,6 +276,7 @@ func (t *Trust) accept(reply *trustpb.JoinReply) error {
 	stored.Certificate = reply.Certificate
 	stored.GossipKey = reply.GossipKey
 	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg), stored.write(t.cfg)))
+
 	t.closeRevoked()
 	t.parts.Changed()
 	t.log.Info("node received its certificate", slog.String("token", t.token.String()))

@@ -60,6 +60,7 @@ func readIdentity(dataDir string) (identity, error) {
 	if err != nil || raw == nil {
 		return identity{}, err
 	}
+
 	var stored storedIdentity
 	if err := json.Unmarshal(raw, &stored); err != nil {
 		return identity{}, corruptFileError(dataDir, identityFile, err)
@@ -85,10 +86,12 @@ func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)
 	if i.Key != nil && i.Name == name {
 		return i, nil
 	}
+
 	key, err := newKey()
 	if err != nil {
 		return i, err
 	}
+
 	i.Name = name
 	i.Certificate = nil
 	i.Key, err = key.Bytes()

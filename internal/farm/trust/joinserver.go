@@ -42,6 +42,7 @@ func (t *Trust) ServeJoin(raw net.Conn) {
 func (t *Trust) serveJoinConns(ctx context.Context) {
 	var handlers sync.WaitGroup
 	defer handlers.Wait()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -79,6 +80,7 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 	if err != nil {
 		return
 	}
+
 	if t.issuer == nil {
 		_, _ = protodelim.MarshalTo(conn, &trustpb.JoinReply{
 			Servers:     t.serverAddresses(),
@@ -86,10 +88,12 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 		})
 		return
 	}
+
 	var request trustpb.JoinRequest
 	if readMessage(conn, &request, maxJoinRequest) != nil {
 		return
 	}
+
 	reply, err := t.certify(&request)
 	if err != nil {
 		t.handshaker.Rejections.Add(raw.RemoteAddr(), err)
@@ -97,6 +101,7 @@ func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake
 		rejected, ok := errors.AsType[*handshake.RejectedError](err)
 		reply.Revoked = ok && rejected.Reason == handshake.Revoked
 	}
+
 	reply.PeerAddress = t.parts.PeerAddress()
 	_, _ = protodelim.MarshalTo(conn, reply)
 }
@@ -107,6 +112,7 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 	if !t.issuer.secret.Accepts(tokenID, request.Proof) {
 		return nil, handshake.Reject(handshake.BadToken, errors.New("the token does not belong to this farm"))
 	}
+
 	const advice = "create a new token with p2pctl token create"
 	if token.Expired(tokenID) {
 		expiry := token.Expiry(tokenID).Format(time.RFC3339)
@@ -116,6 +122,7 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 	if t.revocations.has(entry{token: tokenID}) {
 		return nil, handshake.Reject(handshake.Revoked, fmt.Errorf("token %s was removed: %s", tokenID, advice))
 	}
+
 	key, err := x509.ParsePKIXPublicKey(request.PublicKey)
 	id := token.NodeID(key)
 	if err != nil || id == "" {
@@ -126,11 +133,13 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 		return nil, handshake.Reject(handshake.Revoked,
 			fmt.Errorf("node %s is revoked: to get a new node ID, delete %s and restart p2pd", id, file))
 	}
+
 	certificate, err := t.issuer.issueNode(key, roleAgent, tokenID)
 	if err != nil {
 		return nil, err
 	}
 	t.log.Info("certificate issued", slog.String("member", id), slog.String("token", tokenID))
+
 	return &trustpb.JoinReply{
 		Certificate: certificate,
 		Ca:          t.issuer.ca.Raw,

@@ -41,11 +41,13 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	counter := func(d *prometheus.Desc, value int64, label string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(value), label)
 	}
+
 	for _, reason := range handshake.Reasons() {
 		counter(c.refused, t.handshaker.Rejections.Count(reason), string(reason))
 	}
 	counter(c.started, t.handshaker.Incoming.Load(), "in")
 	counter(c.started, t.handshaker.Outgoing.Load(), "out")
+
 	gauge := func(d *prometheus.Desc, value int64) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, float64(value))
 	}

@@ -39,10 +39,12 @@ func (t *Trust) SetRegistryNames(names []string) error {
 		t.report(registryAlarm, errRegistryOnAgent)
 		return nil
 	}
+
 	pair, err := t.issuer.issueRegistry(names)
 	if err != nil {
 		return err
 	}
+
 	t.registry.mu.Lock()
 	defer t.registry.mu.Unlock()
 	t.registry.names = names
@@ -55,9 +57,11 @@ func (t *Trust) RegistryCertificate(*tls.ClientHelloInfo) (*tls.Certificate, err
 	r := &t.registry
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.pair == nil {
 		return nil, errRegistryOnAgent
 	}
+
 	if time.Until(r.pair.Leaf.NotAfter) < registryRenewal {
 		pair, err := t.issuer.issueRegistry(r.names)
 		if err != nil {
@@ -75,6 +79,7 @@ func (i *issuer) issueRegistry(names []string) (*tls.Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	template := &x509.Certificate{
 		Subject:               pkix.Name{CommonName: "Pullonce registry"},
 		NotBefore:             time.Now().Add(-registryBackdate),
@@ -90,6 +95,7 @@ func (i *issuer) issueRegistry(names []string) (*tls.Certificate, error) {
 			template.DNSNames = append(template.DNSNames, strings.ToLower(name))
 		}
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, i.ca, &key.PublicKey, i.key)
 	if err != nil {
 		return nil, fmt.Errorf("sign the registry's certificate: %w", err)
@@ -98,5 +104,6 @@ func (i *issuer) issueRegistry(names []string) (*tls.Certificate, error) {
 	if err != nil {
 		return nil, fmt.Errorf("sign the registry's certificate: %w", err)
 	}
+
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}, nil
 }

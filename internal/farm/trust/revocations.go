@@ -66,6 +66,7 @@ func (r *revocations) add(ca *x509.Certificate, list *trustpb.Revocations) (grow
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.signatures == nil {
 		r.signatures = map[entry][]byte{}
 	}
@@ -75,6 +76,7 @@ func (r *revocations) add(ca *x509.Certificate, list *trustpb.Revocations) (grow
 			r.hash ^= binary.BigEndian.Uint64(e.digest())
 		}
 	}
+
 	return len(added) > 0, nil
 }
 

@@ -49,6 +49,7 @@ func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
 	if e == (entry{}) {
 		return 0, errors.New("specify the ID of the node or token to revoke")
 	}
+
 	signed, err := t.issuer.sign(e)
 	if err != nil {
 		return 0, err
@@ -56,6 +57,7 @@ func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
 	if err := t.merge(signed); err != nil {
 		return 0, err
 	}
+
 	var missed atomic.Int64
 	var syncs errgroup.Group
 	syncs.SetLimit(parallelSyncs)
@@ -67,6 +69,7 @@ func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
 			return nil
 		})
 	}
+
 	_ = syncs.Wait()
 	return int(missed.Load()), nil
 }
@@ -118,10 +121,12 @@ func (t *Trust) merge(list *trustpb.Revocations) error {
 	if ca == nil {
 		return errForeignRevocations
 	}
+
 	grown, err := t.revocations.add(ca, list)
 	if err != nil || !grown {
 		return err
 	}
+
 	t.closeRevoked()
 	t.report(diskAlarm, t.revocations.write(t.cfg))
 	t.parts.Changed()
@@ -138,10 +143,12 @@ func (t *Trust) loadRevocations() error {
 	if err != nil || ca == nil {
 		return err
 	}
+
 	var list trustpb.Revocations
 	if err := proto.Unmarshal(raw, &list); err != nil {
 		return corruptFileError(t.cfg.Dir, revocationsFile, err)
 	}
+
 	// Ignore a list from another farm. One can be left behind if the operator deletes the identity and changes the
 	// token.
 	if _, err := t.revocations.add(ca, &list); !errors.Is(err, errForeignRevocations) {
@@ -165,15 +172,18 @@ func (t *Trust) syncRevocations(ctx context.Context) {
 			return
 		case <-t.membersChanged:
 		}
+
 		others := t.outOfSyncMembers()
 		if len(others) == 0 {
 			continue
 		}
+
 		m := others[rand.IntN(len(others))]
 		if err := t.syncWith(ctx, m); err != nil {
 			t.log.LogAttrs(ctx, slog.LevelDebug, "cannot exchange revocations", slog.String("member", m.ID),
 				slog.Any("error", err))
 		}
+
 		_ = sleep.For(ctx, syncInterval)
 		t.MembersChanged()
 	}
@@ -188,10 +198,12 @@ func (t *Trust) outOfSyncMembers() []member.Member {
 func (t *Trust) syncWith(ctx context.Context, m member.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
+
 	conn, err := t.parts.Conn(m.PeerAddr)
 	if err != nil {
 		return err
 	}
+
 	// Wait for the connection, because the member may have just restarted.
 	theirs, err := trustpb.NewTrustClient(conn).Sync(ctx, t.revocations.list(), grpc.WaitForReady(true))
 	if err != nil {

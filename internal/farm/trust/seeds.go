@@ -38,9 +38,11 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	if err != nil {
 		return SeedCheck{}, err
 	}
+
 	if tok.IsServer() { // never send the server token; test with an agent token
 		tok = tok.Secret().NewAgentToken(time.Now().Add(time.Hour))
 	}
+
 	t := &Trust{
 		parts:    Parts{Network: network},
 		token:    tok,
@@ -51,6 +53,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 			Rejections: handshake.NewRejections(slog.New(slog.DiscardHandler)),
 		},
 	}
+
 	var check SeedCheck
 	var agentPortErr error // reported only if no peer port is reachable, since an agent could fake it
 	isAnyOpen := false
@@ -62,11 +65,14 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 			check.HasSelf = true
 			continue
 		}
+
 		check.Other = address
 		probes.Go(func() {
 			one, isServer := t.checkSeed(ctx, address)
+
 			mu.Lock()
 			defer mu.Unlock()
+
 			check.Accepted = check.Accepted || one.Accepted
 			isAnyOpen = isAnyOpen || (one.Accepted && one.PeerPortErr == nil)
 			if isServer {
@@ -80,18 +86,21 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 		})
 	}
 	probes.Wait()
+
 	if !isAnyOpen {
 		check.PeerPortErr = cmp.Or(check.PeerPortErr, agentPortErr)
 	}
 	if errors.Is(check.Rejection, errRejected) { // only servers check the token, so a rejection takes precedence
 		check.Accepted = false
 	}
+
 	return check, ctx.Err()
 }
 
 func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isServer bool) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout+replyWait)
 	defer cancel()
+
 	reply, isServer, err := t.requestFrom(ctx, address, func() {})
 	switch {
 	case errors.Is(err, errRejected), errors.Is(err, errOtherFarm):
@@ -102,6 +111,7 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 	case err != nil:
 		return SeedCheck{}, isServer
 	}
+
 	conn, err := t.dial(ctx, reply.PeerAddress)
 	if err != nil {
 		closed := fmt.Errorf("cannot connect to the peer port of %s: %w", address, err)

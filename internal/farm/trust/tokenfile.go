@@ -23,6 +23,7 @@ func (t *Trust) WatchToken(ctx context.Context) bool {
 		<-ctx.Done()
 		return false
 	}
+
 	for sleep.For(ctx, tokenPollInterval) == nil {
 		found := t.readTokenFile()
 		if !found.IsZero() && !t.usesToken(found) {
@@ -53,6 +54,7 @@ func (t *Trust) readTokenFile() token.Token {
 	if t.cfg.TokenFile == "" {
 		return token.Token{}
 	}
+
 	raw, err := os.ReadFile(t.cfg.TokenFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		err = nil
@@ -61,6 +63,7 @@ func (t *Trust) readTokenFile() token.Token {
 		err = fmt.Errorf("%w: make the file readable by the node's user; "+
 			"if you installed the package, run sudo systemctl reload p2pd", err)
 	}
+
 	var found token.Token
 	if len(bytes.TrimSpace(raw)) > 0 {
 		if found, err = token.Parse(string(raw)); err != nil {
@@ -69,6 +72,7 @@ func (t *Trust) readTokenFile() token.Token {
 	} else if err == nil && t.token.IsServer() {
 		err = fmt.Errorf("%s contains no token, but this server needs one the next time it starts", t.cfg.TokenFile)
 	}
+
 	t.report(tokenFileAlarm, err)
 	return found
 }

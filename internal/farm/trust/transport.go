@@ -35,6 +35,7 @@ func (t *Trust) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer
 	if own == nil {
 		return nil, peerid.Peer{}, "", errNotJoined
 	}
+
 	ctx, slot, err := t.memberSlots.Acquire(ctx, raw)
 	if err != nil {
 		t.handshaker.Rejections.Add(raw.RemoteAddr(), err)
@@ -54,6 +55,7 @@ func (t *Trust) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer
 		t.connections.remove(c)
 		return nil, peerid.Peer{}, "", err
 	}
+
 	return c, c.peer, c.ConnectionState().NegotiatedProtocol, nil
 }
 
@@ -63,6 +65,7 @@ func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol stri
 	if own == nil {
 		return nil, peerid.Peer{}, errNotJoined
 	}
+
 	c := &connection{raw: raw, table: &t.connections}
 	verify := func(s tls.ConnectionState) error {
 		if err := t.admit(c, s.PeerCertificates); err != nil {
@@ -70,6 +73,7 @@ func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol stri
 		}
 		return t.checkExpected(address, c.peer.ID)
 	}
+
 	var err error
 	c.Conn, err = t.handshaker.Client(ctx, raw,
 		handshake.Side{Certificate: &own.cert, Protocols: []string{protocol}, Verify: verify})
@@ -77,6 +81,7 @@ func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol stri
 		t.connections.remove(c)
 		return nil, peerid.Peer{}, err
 	}
+
 	return c, c.peer, nil
 }
 

@@ -61,6 +61,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	if cfg.Dir == "" {
 		return nil, errors.New("trust: data directory is required")
 	}
+
 	limits := handshake.Limits{Running: maxHandshakes, Waiting: maxWaiting, PerIP: maxHandshakesPerIP}
 	t := &Trust{
 		cfg:            cfg,
@@ -72,10 +73,12 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 		joinConns:      make(chan net.Conn, maxWaiting),
 		membersChanged: make(chan struct{}, 1),
 	}
+
 	var err error
 	if t.before, err = readIdentity(cfg.Dir); err != nil {
 		return nil, err
 	}
+
 	if cfg.NewKey == nil {
 		cfg.NewKey = newKey
 	}
@@ -85,6 +88,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	if t.key, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), t.identity.Key); err != nil {
 		return nil, corruptFileError(cfg.Dir, identityFile, err)
 	}
+
 	if err := t.applyToken(); err != nil {
 		return nil, err
 	}
@@ -101,6 +105,7 @@ func (t *Trust) applyToken() (err error) {
 	} else {
 		t.token = t.readTokenFile()
 	}
+
 	switch {
 	case !t.token.IsZero():
 		t.identity = t.identity.withToken(t.token)
@@ -115,6 +120,7 @@ func (t *Trust) applyToken() (err error) {
 	if err := t.loadCredentials(); err != nil {
 		return corruptFileError(t.cfg.Dir, identityFile, err)
 	}
+
 	if t.ChangedFarm() {
 		return nil
 	}
@@ -127,6 +133,7 @@ func (t *Trust) loadCredentials() error {
 	if t.lacksServerToken() {
 		return nil
 	}
+
 	i := t.identity // a copy, so that a server's certificate is never stored
 	if i.Server {
 		serverToken, err := token.Parse(cmp.Or(i.ServerToken, t.token.Text()))
@@ -139,11 +146,14 @@ func (t *Trust) loadCredentials() error {
 		if i.Certificate, err = t.issuer.issueNode(&t.key.PublicKey, roleServer, ""); err != nil {
 			return err
 		}
-		i.CA, i.GossipKey = t.issuer.ca.Raw, serverToken.Secret().GossipKey()
+		i.CA = t.issuer.ca.Raw
+		i.GossipKey = serverToken.Secret().GossipKey()
 	}
+
 	if i.Certificate == nil {
 		return nil
 	}
+
 	c, err := newCredentials(i.Farm, t.key, i.CA, i.Certificate, i.GossipKey)
 	t.credentials.Store(c)
 	return err
@@ -180,16 +190,19 @@ func (t *Trust) Save() error {
 	if reflect.DeepEqual(t.before, t.identity) {
 		return nil // skip the write so that the node can start on a full disk
 	}
+
 	if t.ChangedFarm() {
 		t.log.Warn("node left its previous farm because its token belongs to a different farm")
 		if err := writeState(t.cfg, revocationsFile, nil); err != nil {
 			return fmt.Errorf("cannot clear the previous farm's revocation list: %w", err)
 		}
 	}
+
 	if t.before.Key != nil && t.before.ID != t.identity.ID {
 		t.log.Warn("node has a new identity because its data directory belonged to another node",
 			slog.String("old_name", t.before.Name), slog.String("name", t.identity.Name))
 	}
+
 	if err := t.identity.write(t.cfg); err != nil {
 		return fmt.Errorf("store the node's identity: %w", err)
 	}
@@ -205,6 +218,7 @@ func (t *Trust) Run(ctx context.Context) error {
 		t.log.Warn("node needs a token to join the farm; running standalone for now",
 			slog.Any("error", t.tokenAdvice()))
 	}
+
 	var work sync.WaitGroup
 	work.Go(func() { t.enrollUntilDone(ctx) })
 	work.Go(func() { t.serveJoinConns(ctx) })

@@ -94,6 +94,7 @@ func NewWriter(image, scratch File, maxBytes int64) *Writer {
 		compressed: make([]byte, lz4.CompressBlockBound(extentSize)),
 		zeros:      make([]byte, blockSize),
 	}
+
 	_, _ = w.imageBuf.Write(w.zeros) // reserve the superblock; buffered, so it cannot fail
 	w.imageSize = blockSize
 	return w
@@ -104,18 +105,21 @@ func (w *Writer) WriteContent(r io.Reader, size int64) (Content, error) {
 	if size < blockSize {
 		return w.writeSmall(r, size)
 	}
+
 	c := Content{size: size, firstBlock: w.nextBlock()}
 	for left := size; left > 0; left -= extentSize {
 		raw := w.raw[:min(left, extentSize)]
 		if _, err := io.ReadFull(r, raw); err != nil {
 			return Content{}, err
 		}
+
 		blocks, err := w.writeExtent(raw)
 		if err != nil {
 			return Content{}, err
 		}
 		c.extents = append(c.extents, uint8(blocks))
 	}
+
 	if int64(w.nextBlock()-c.firstBlock) == blocksFor(size) {
 		c.extents = nil // nothing was compressed, and reads are faster without an index
 	}
@@ -141,10 +145,12 @@ func (w *Writer) writeExtent(raw []byte) (blocks int64, err error) {
 	if err != nil {
 		return 0, err
 	}
+
 	blocks, rawBlocks := blocksFor(int64(n)), blocksFor(int64(len(raw)))
 	if blocks >= rawBlocks {
 		return rawBlocks, w.writeBlocks(raw)
 	}
+
 	// Put the zero padding before the data. The kernel skips leading zeros, since LZ4 data never starts with a zero
 	// byte.
 	return blocks, w.write(w.zeros[:blocks*blockSize-int64(n)], w.compressed[:n])

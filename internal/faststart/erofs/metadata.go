@@ -42,13 +42,16 @@ func (w *Writer) Finish(root *Inode) (size int64, err error) {
 	if err := w.scratchBuf.Flush(); err != nil {
 		return 0, err
 	}
+
 	t := newTree(root)
 	if err := t.place(); err != nil {
 		return 0, err
 	}
+
 	if err := w.writeRemainingBlocks(t); err != nil {
 		return 0, err
 	}
+
 	metadataBlock := w.nextBlock()
 	if err := w.writeInodes(t); err != nil {
 		return 0, err
@@ -56,6 +59,7 @@ func (w *Writer) Finish(root *Inode) (size int64, err error) {
 	if err := w.imageBuf.Flush(); err != nil {
 		return 0, err
 	}
+
 	const superblockOffset = 1024
 	_, err = w.image.WriteAt(t.superblock(metadataBlock, w.nextBlock()), superblockOffset)
 	return w.imageSize, err
@@ -66,6 +70,7 @@ func newTree(root *Inode) tree {
 	top := &placedInode{Inode: root, hardLinks: 2}
 	top.parent = top
 	t := tree{order: []*placedInode{top}, placed: map[*Inode]*placedInode{root: top}}
+
 	for next := 0; next < len(t.order); next++ {
 		dir := t.order[next]
 		for _, name := range slices.Sorted(maps.Keys(dir.Children)) {
@@ -75,6 +80,7 @@ func newTree(root *Inode) tree {
 				t.order = append(t.order, child)
 				t.placed[child.Inode] = child
 			}
+
 			child.hardLinks++
 			if child.IsDir() {
 				child.hardLinks++ // the child's "." entry
@@ -82,6 +88,7 @@ func newTree(root *Inode) tree {
 			}
 		}
 	}
+
 	return t
 }
 
@@ -97,11 +104,14 @@ func (t tree) place() error {
 		if i.IsDir() {
 			i.size = int64(len(t.directory(i)))
 		}
+
 		xattrs, err := encodeXattrs(i.Xattrs)
 		if err != nil {
 			return err
 		}
-		head, tail := inodeSize+int64(len(xattrs)), int64(0)
+
+		head := inodeSize + int64(len(xattrs))
+		tail := int64(0)
 		switch {
 		case i.Content.extents != nil:
 			i.layout = layoutCompressed
@@ -110,12 +120,14 @@ func (t tree) place() error {
 			i.layout = layoutInline
 			head += i.size
 		}
+
 		if offset%blockSize+head > blockSize {
 			offset = alignUp(offset, blockSize)
 		}
 		i.offset = offset
 		offset = alignUp(offset+head+tail, slotSize)
 	}
+
 	return nil
 }
 
@@ -126,10 +138,12 @@ func (w *Writer) writeRemainingBlocks(t tree) error {
 		if i.layout != layoutBlocks || i.size == 0 || hasBlocks {
 			continue
 		}
+
 		data, err := w.unwrittenData(t, i)
 		if err != nil {
 			return err
 		}
+
 		i.firstBlock = w.nextBlock()
 		if err := w.writeBlocks(data); err != nil {
 			return err
@@ -154,20 +168,24 @@ func (w *Writer) writeInodes(t tree) error {
 		if err != nil {
 			return err
 		}
+
 		var data []byte
 		switch i.layout {
 		case layoutCompressed:
-			record, data = padTo(record, 8), i.Content.index()
+			record = padTo(record, 8)
+			data = i.Content.index()
 		case layoutInline:
 			if data, err = w.unwrittenData(t, i); err != nil {
 				return err
 			}
 		}
+
 		gap := start + i.offset - w.imageSize
 		if err := w.write(w.zeros[:gap], record, data); err != nil {
 			return err
 		}
 	}
+
 	return w.write(w.zeros[:alignUp(w.imageSize, blockSize)-w.imageSize])
 }
 
@@ -178,6 +196,7 @@ func (i *placedInode) encode(serial uint32) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	b := make([]byte, inodeSize)
 	le.PutUint16(b[0:], extended|i.layout<<1)
 	if len(xattrs) > 0 {
@@ -185,6 +204,7 @@ func (i *placedInode) encode(serial uint32) ([]byte, error) {
 	}
 	le.PutUint16(b[4:], i.Mode)
 	le.PutUint64(b[8:], uint64(i.size))
+
 	switch kind := i.Mode & TypeMask; {
 	case kind == TypeChar, kind == TypeBlock:
 		le.PutUint32(b[16:], i.Minor&0xff|i.Major<<8|i.Minor&^0xff<<12) // new_encode_dev in Linux
@@ -193,6 +213,7 @@ func (i *placedInode) encode(serial uint32) ([]byte, error) {
 	default:
 		le.PutUint32(b[16:], i.firstBlock)
 	}
+
 	le.PutUint32(b[20:], serial)
 	le.PutUint32(b[24:], i.UID)
 	le.PutUint32(b[28:], i.GID)
@@ -212,6 +233,7 @@ func encodeXattrs(xattrs map[string]string) ([]byte, error) {
 	if len(xattrs) == 0 {
 		return nil, nil
 	}
+
 	b := make([]byte, xattrHeaderSize)
 	for _, name := range slices.Sorted(maps.Keys(xattrs)) {
 		prefix, rest, _ := strings.Cut(name, ".")
@@ -219,6 +241,7 @@ func encodeXattrs(xattrs map[string]string) ([]byte, error) {
 		b = le.AppendUint16(b, uint16(len(xattrs[name])))
 		b = padTo(append(b, rest+xattrs[name]...), 4)
 	}
+
 	if inodeSize+len(b) > blockSize { // ext4 has about the same limit
 		return nil, fmt.Errorf("%w: a file's extended attributes (%d bytes) do not fit in one block",
 			ErrTooLarge, len(b))
@@ -236,6 +259,7 @@ func (t tree) directory(dir *placedInode) []byte {
 	for name, child := range dir.Children {
 		entries[name] = t.placed[child]
 	}
+
 	var b []byte
 	for names := slices.Sorted(maps.Keys(entries)); len(names) > 0; {
 		count, used := 0, 0
@@ -243,6 +267,7 @@ func (t tree) directory(dir *placedInode) []byte {
 			used += direntSize + len(names[count])
 			count++
 		}
+
 		b = padTo(b, blockSize)
 		nameOffset := count * direntSize
 		for _, name := range names[:count] {
@@ -251,9 +276,11 @@ func (t tree) directory(dir *placedInode) []byte {
 			b = append(b, direntTypes[entries[name].Mode&TypeMask], 0)
 			nameOffset += len(name)
 		}
+
 		b = append(b, strings.Join(names[:count], "")...)
 		names = names[count:]
 	}
+
 	return b
 }
 
@@ -278,22 +305,28 @@ func (c Content) index() []byte {
 		bigClusters   = 2       // Z_EROFS_ADVISE_BIG_PCLUSTER_1
 		hasBlockCount = 1 << 11 // Z_EROFS_LI_D0_CBLKCNT
 	)
+
 	b := make([]byte, 16)
 	le.PutUint16(b[4:], bigClusters)
 	add := func(kind, offset uint16, value uint32) {
 		b = le.AppendUint32(le.AppendUint16(le.AppendUint16(b, kind), offset), value)
 	}
-	block, left := c.firstBlock, c.size
+
+	block := c.firstBlock
+	left := c.size
 	for _, stored := range c.extents {
-		size, start := min(left, extentSize), block
+		size := min(left, extentSize)
+		start := block
 		block = block + uint32(stored)
 		left = left - size
+
 		if int64(stored) == blocksFor(size) {
 			for n := range uint32(stored) {
 				add(clusterPlain, 0, start+n)
 			}
 			continue
 		}
+
 		add(clusterHead, 0, start)
 		whole := uint32(size / blockSize)
 		for n := uint32(1); n < whole; n++ {
@@ -303,10 +336,12 @@ func (c Content) index() []byte {
 			}
 			add(clusterNonHead, 0, toHead|toNextHead<<16)
 		}
+
 		if rest := size % blockSize; rest > 0 { // an empty extent marks the end of the file
 			add(clusterPlain, uint16(rest), 0)
 		}
 	}
+
 	return b
 }
 
@@ -319,6 +354,7 @@ func (t tree) superblock(metadataBlock, blocks uint32) []byte {
 		lz4Size     = 14
 		lz4Distance = 65535
 	)
+
 	b := make([]byte, 128+2+lz4Size)
 	le.PutUint32(b[0:], magic)
 	b[12] = blockBits
@@ -328,6 +364,7 @@ func (t tree) superblock(metadataBlock, blocks uint32) []byte {
 	le.PutUint32(b[40:], metadataBlock)
 	le.PutUint32(b[80:], features)
 	le.PutUint16(b[84:], onlyLZ4)
+
 	le.PutUint16(b[128:], lz4Size)
 	le.PutUint16(b[130:], lz4Distance)
 	le.PutUint16(b[132:], blocksPerExtent)

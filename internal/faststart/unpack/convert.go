@@ -41,6 +41,7 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 		return p2pengineapi.Layer{}, fmt.Errorf("%w: %w", ErrRejected, err)
 	}
 	defer func() { _ = stream.Close() }()
+
 	diffID := sha256.New()
 	archive := &limitedReader{stop: ctx.Err, r: io.TeeReader(stream, diffID), left: limit}
 	entries := tar.NewReader(archive)
@@ -52,6 +53,7 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 	if err == nil {
 		_, err = io.Copy(io.Discard, archive) // the diff ID also covers trailing padding
 	}
+
 	layer := p2pengineapi.Layer{
 		DiffID:       oci.FromHash(oci.SHA256, diffID),
 		Whiteouts:    t.whiteouts,
@@ -60,6 +62,7 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 	if err == nil {
 		layer.Size, err = w.Finish(t.root)
 	}
+
 	switch {
 	case err == nil:
 		return layer, nil
@@ -75,6 +78,7 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 func decompress(r *bufio.Reader) (io.ReadCloser, error) {
 	head, _ := r.Peek(4) // input under 4 bytes is treated as uncompressed
 	isSkippableFrame := len(head) == 4 && head[0]&0xf0 == 0x50 && string(head[1:]) == "\x2a\x4d\x18"
+
 	switch {
 	case bytes.HasPrefix(head, []byte("\x1f\x8b\x08")):
 		return gzip.NewReader(r)

@@ -71,10 +71,12 @@ func (t *tree) addAll(archive *tar.Reader, content io.Reader) error {
 		if err != nil {
 			return err
 		}
+
 		t.entries++
 		if err := t.add(h, content); err != nil {
 			return fmt.Errorf("%.200q: %w", h.Name, err)
 		}
+
 		switch {
 		case t.entries > maxEntries:
 			return fmt.Errorf("the layer has more than %d entries", maxEntries)
@@ -96,6 +98,7 @@ func (t *tree) add(h *tar.Header, content io.Reader) error {
 	if err != nil {
 		return err
 	}
+
 	name := strings.Clone(names[len(names)-1]) // copy, to avoid retaining the whole header
 	t.textBytes += len(name)
 	if strings.HasPrefix(name, whiteoutPrefix) {
@@ -108,10 +111,12 @@ func (t *tree) add(h *tar.Header, content io.Reader) error {
 		}
 		return t.setAttributes(old, h)
 	}
+
 	delete(dir.Children, name)
 	if h.Typeflag == tar.TypeXGlobalHeader {
 		return nil
 	}
+
 	inode, err := t.newInode(h, content)
 	if err != nil {
 		return err
@@ -128,6 +133,7 @@ func splitPath(text string) ([]string, error) {
 	if strings.ContainsRune(text, 0) { // archive/tar allows NUL in sparse file names
 		return nil, errors.New("the path contains a NUL byte")
 	}
+
 	names := strings.Split(text, "/")
 	names = slices.DeleteFunc(names, func(name string) bool { return name == "" || name == "." })
 	for _, name := range names {
@@ -151,17 +157,20 @@ func (t *tree) makeParents(names []string, modified time.Time) (*erofs.Inode, er
 				return nil, errors.New(
 					"a directory has no tar entry, which is unsupported when its parent directory has the setgid bit")
 			}
+
 			implicit := path.Join(names[:i+1]...)
 			t.implicitDirs = append(t.implicitDirs, []byte(implicit))
 			t.implicitBytes += len(implicit)
 			child = newDirectory(modified)
 			dir.Children[strings.Clone(name)] = child
 		}
+
 		if !child.IsDir() {
 			return nil, errors.New("a parent component of the path is a symlink or a file, not a directory")
 		}
 		dir = child
 	}
+
 	return dir, nil
 }
 
@@ -172,6 +181,7 @@ func (t *tree) addWhiteout(dir *erofs.Inode, name string, h *tar.Header) error {
 		t.setXattr(dir, opaqueXattr, "y")
 		return nil
 	}
+
 	name = strings.TrimPrefix(name, whiteoutPrefix)
 	if name == "" || name == "." || name == ".." {
 		return errors.New("the whiteout entry has an invalid file name")
@@ -179,6 +189,7 @@ func (t *tree) addWhiteout(dir *erofs.Inode, name string, h *tar.Header) error {
 	if dir.Children[name] != nil {
 		return errors.New("the whiteout entry refers to a file in the same layer")
 	}
+
 	dir.Children[name] = &erofs.Inode{Mode: erofs.TypeChar, ModTime: modTime(h)}
 	return setOwner(dir.Children[name], h)
 }
@@ -204,9 +215,11 @@ func (t *tree) newInode(h *tar.Header, content io.Reader) (inode *erofs.Inode, e
 	case tar.TypeFifo:
 		inode.Mode = erofs.TypeFIFO
 	case tar.TypeChar:
-		inode.Mode, err = erofs.TypeChar, setDevice(inode, h)
+		inode.Mode = erofs.TypeChar
+		err = setDevice(inode, h)
 	case tar.TypeBlock:
-		inode.Mode, err = erofs.TypeBlock, setDevice(inode, h)
+		inode.Mode = erofs.TypeBlock
+		err = setDevice(inode, h)
 	default:
 		err = fmt.Errorf("unsupported tar entry type %q", h.Typeflag)
 	}
@@ -220,12 +233,14 @@ func (t *tree) hardLinkTarget(text string) (*erofs.Inode, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	inode := t.root
 	for _, name := range names {
 		if inode = inode.Children[name]; inode == nil {
 			return nil, errors.New("the target of the hard link is not in the layer")
 		}
 	}
+
 	if inode.IsDir() {
 		return nil, errors.New("the target of the hard link is a directory")
 	}
@@ -238,15 +253,18 @@ func (t *tree) setAttributes(inode *erofs.Inode, h *tar.Header) error {
 	if err := setOwner(inode, h); err != nil {
 		return err
 	}
+
 	kind := inode.Mode & erofs.TypeMask
 	if kind != erofs.TypeDir {
 		delete(inode.Xattrs, capabilityName) // as chown(2) does
 	}
+
 	for key, value := range h.PAXRecords {
 		name, isXattr := strings.CutPrefix(key, "SCHILY.xattr.")
 		if !isXattr {
 			continue
 		}
+
 		keep, err := keepsXattr(kind, name, value)
 		if err != nil {
 			return err
@@ -255,6 +273,7 @@ func (t *tree) setAttributes(inode *erofs.Inode, h *tar.Header) error {
 			t.setXattr(inode, name, value)
 		}
 	}
+
 	if kind != erofs.TypeSymlink {
 		inode.Mode = kind | uint16(h.Mode&0o7777)
 	}
@@ -295,7 +314,8 @@ func isCapability(value string) bool {
 	if len(value) < 4 || value[0] > 1 {
 		return false
 	}
-	revision, sizes := value[1:4], map[string]int{"\x00\x00\x02": 20, "\x00\x00\x03": 24}
+	revision := value[1:4]
+	sizes := map[string]int{"\x00\x00\x02": 20, "\x00\x00\x03": 24}
 	return len(value) == sizes[revision]
 }
 

@@ -90,6 +90,7 @@ func (u *Unpacker) Run(ctx context.Context) error {
 	if u.parts.Self.Server {
 		tasks.Go(func() { u.worker.run(ctx) })
 	}
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -138,6 +139,7 @@ func (u *Unpacker) Expect(repo oci.Repository, blobs []oci.Descriptor) {
 	if !u.isWanted() {
 		return
 	}
+
 	for _, blob := range blobs {
 		if !oci.IsLayerType(blob.MediaType) {
 			continue
@@ -162,6 +164,7 @@ func (u *Unpacker) Find(
 	if reply.GetDigest() == "" {
 		return p2pengineapi.Layer{}, fmt.Errorf("%w: no server has unpacked the layer", oci.ErrNotFound)
 	}
+
 	d, digestErr := oci.ParseDigest(reply.GetDigest())
 	diffID, diffErr := oci.ParseDigest(reply.GetDiffId())
 	found := p2pengineapi.Layer{
@@ -195,12 +198,13 @@ func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
 	servers := u.parts.Members(func(m *member.Member) bool {
 		return m.Server && m.Alive() && !slices.Contains(lost, m.ID)
 	})
+
 	// Use impaired servers only as a last resort.
-	if healthy := slices.DeleteFunc(slices.Clone(servers), func(m member.Member) bool {
-		return m.Impaired
-	}); len(healthy) > 0 {
+	healthy := slices.DeleteFunc(slices.Clone(servers), func(m member.Member) bool { return m.Impaired })
+	if len(healthy) > 0 {
 		servers = healthy
 	}
+
 	key := ring.KeyOf(layer.String())
 	slices.SortFunc(servers, func(a, b member.Member) int { return key.Compare(a.ID, b.ID) })
 	return servers
@@ -211,9 +215,11 @@ func (u *Unpacker) query(
 ) (*unpackpb.FindReply, error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+
 	if server.ID == u.parts.Self.ID {
 		return service{u: u}.Find(ctx, q)
 	}
+
 	conn, err := u.parts.Conn(server.PeerAddr)
 	if err != nil {
 		return nil, err
@@ -237,6 +243,7 @@ func (s service) Find(ctx context.Context, q *unpackpb.FindRequest) (*unpackpb.F
 	if err := errors.Join(repoErr, digestErr); err != nil {
 		return nil, err
 	}
+
 	reply := s.u.worker.lookUp(layer)
 	if reply.GetKnown() || q.GetOnlyHere() {
 		return reply, nil
@@ -244,6 +251,7 @@ func (s service) Find(ctx context.Context, q *unpackpb.FindRequest) (*unpackpb.F
 	if found := s.queryOthers(ctx, layer, q); found != nil {
 		return found, nil
 	}
+
 	s.u.worker.enqueue(source{repo, layer, q.GetSize()})
 	return reply, nil
 }
@@ -254,6 +262,7 @@ func (s service) queryOthers(
 ) (found *unpackpb.FindReply) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout/2) // leave time to reply before the caller times out
 	defer cancel()
+
 	q = &unpackpb.FindRequest{Upstream: q.GetUpstream(), Path: q.GetPath(), Digest: q.GetDigest(), OnlyHere: true}
 	var calls sync.WaitGroup
 	var first sync.Once
@@ -265,6 +274,7 @@ func (s service) queryOthers(
 			}
 		})
 	}
+
 	calls.Wait()
 	return found
 }

@@ -71,6 +71,7 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 		queued:     map[oci.Digest]bool{},
 		unreadable: lru.New[oci.Repository, *source](maxQueued, 0),
 	}
+
 	w.results = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "p2pd_unpack_layers_total",
 		Help: "Layers that this server has tried to unpack for fast start, by result (refused: " +
@@ -79,6 +80,7 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 	for _, result := range []string{resultUnpacked, resultRefused, resultFailed} {
 		w.results.WithLabelValues(result)
 	}
+
 	parts.Metrics.MustRegister(w.results, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "p2pd_unpack_queued_layers",
 		Help: "Layers that are queued or being unpacked on this server.",
@@ -87,6 +89,7 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 		defer w.mu.Unlock()
 		return float64(len(w.queued))
 	}))
+
 	return w
 }
 
@@ -98,15 +101,18 @@ func (w *worker) lookUp(layer oci.Digest) *unpackpb.FindReply {
 	// be missed.
 	none := &unpackpb.FindReply{Known: w.queued[layer]}
 	w.mu.Unlock()
+
 	raw, _, err := w.parts.Store.Record(recordKind, layer.String())
 	reply := &unpackpb.FindReply{}
 	if err != nil || proto.Unmarshal(raw, reply) != nil {
 		return none
 	}
+
 	reply.Known = true
 	if reply.GetDigest() == "" { // the layer was rejected
 		return reply
 	}
+
 	d, err := oci.ParseDigest(reply.GetDigest())
 	if err == nil {
 		_, err = w.parts.Store.Stat(d)
@@ -121,9 +127,11 @@ func (w *worker) lookUp(layer oci.Digest) *unpackpb.FindReply {
 func (w *worker) enqueue(s source) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if w.queued[s.digest] {
 		return
 	}
+
 	select {
 	case w.queue <- s:
 		w.queued[s.digest] = true
@@ -155,11 +163,14 @@ func (w *worker) process(ctx context.Context, s source) {
 		defer w.mu.Unlock()
 		delete(w.queued, s.digest)
 	}()
-	start, name := time.Now(), slog.String("layer", s.digest.String())
+
+	start := time.Now()
+	name := slog.String("layer", s.digest.String())
 	reply, err := w.unpack(ctx, s)
 	if err == nil {
 		err = w.record(s.digest, reply, time.Time{})
 	}
+
 	switch {
 	case err == nil:
 		w.results.WithLabelValues(resultUnpacked).Inc()
@@ -205,14 +216,17 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
 	}
+
 	ctx, cancel := context.WithTimeoutCause(ctx, convertTimeout,
 		fmt.Errorf("%w: unpacking took longer than %v", ErrRejected, convertTimeout))
 	defer cancel()
+
 	image, err := w.newTempFile()
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = image.Close() }()
+
 	scratch, err := w.newTempFile()
 	if err != nil {
 		return nil, err
@@ -234,6 +248,7 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	if err != nil {
 		return nil, err
 	}
+
 	d, err := w.store(ctx, image, layer.Size)
 	return &unpackpb.FindReply{
 		Digest:       d.String(),
@@ -289,6 +304,7 @@ func (w *worker) store(ctx context.Context, image io.ReaderAt, size int64) (oci.
 		return oci.Digest{}, err
 	}
 	defer func() { _ = upload.Close() }()
+
 	if _, err := upload.Append(ctx, io.NewSectionReader(image, 0, size)); err != nil {
 		return oci.Digest{}, err
 	}
@@ -296,6 +312,7 @@ func (w *worker) store(ctx context.Context, image io.ReaderAt, size int64) (oci.
 	if err := upload.Commit(ctx, d, blobstore.Origin{}); err != nil {
 		return oci.Digest{}, err
 	}
+
 	w.parts.Announce(d)
 	return d, nil
 }

@@ -46,17 +46,20 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 	h.Incoming.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
+
 	var rejection error // why this node rejected the client; HandshakeContext may not return it
 	config := s.config(func(state tls.ConnectionState) error {
 		rejection = s.Verify(state)
 		return rejection
 	})
+
 	gotHello := false
 	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		gotHello = true
 		if err := slot.awaitTurn(ctx); err != nil {
 			return nil, err
 		}
+
 		if !slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
 			rejection = Reject(OldVersion, errors.New("peer does not support TLS 1.3"))
 			return nil, nil //nolint:nilnil // keeps the configuration: TLS refuses by itself, with the right alert
@@ -67,6 +70,7 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 		}
 		return nil, nil //nolint:nilnil // keeps the configuration
 	}
+
 	conn := tls.Server(raw, config)
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
@@ -77,6 +81,7 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 		h.Rejections.Add(raw.RemoteAddr(), err)
 		return nil, err
 	}
+
 	return conn, nil
 }
 
@@ -89,6 +94,7 @@ func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Con
 	h.Outgoing.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
+
 	var rejection error
 	config := s.config(func(state tls.ConnectionState) error {
 		if !slices.Contains(s.Protocols, state.NegotiatedProtocol) {
@@ -98,11 +104,13 @@ func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Con
 		}
 		return rejection
 	})
+
 	conn := tls.Client(raw, config)
 	err := conn.HandshakeContext(ctx)
 	if err == nil {
 		return conn, nil
 	}
+
 	_ = raw.Close()
 	if rejection != nil {
 		h.Rejections.Add(raw.RemoteAddr(), rejection)
@@ -121,6 +129,7 @@ func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
 	if own == nil {
 		own = new(tls.Certificate)
 	}
+
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		NextProtos:             s.Protocols,
@@ -145,6 +154,7 @@ func classifyError(ctx context.Context, err, rejection error) error {
 	if ctx.Err() != nil {
 		return classifyCancel(context.Cause(ctx))
 	}
+
 	switch {
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		return Reject(TimedOut, err)
@@ -152,6 +162,7 @@ func classifyError(ctx context.Context, err, rejection error) error {
 		errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
 		return Reject(Disconnected, errors.New("peer closed the connection during the handshake"))
 	}
+
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
 		return Reject(NotTLS, errors.New("peer is not using TLS"))
 	}

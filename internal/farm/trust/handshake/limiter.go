@@ -87,6 +87,7 @@ func (s *Slot) awaitTurn(ctx context.Context) error {
 	if err := l.turns.Acquire(ctx, 1); err != nil {
 		return err
 	}
+
 	turn, cancel := context.WithTimeout(ctx, maxTurn)
 	context.AfterFunc(turn, func() {
 		cancel()

@@ -86,11 +86,13 @@ func (r *Rejections) Add(from net.Addr, err error) {
 	if !ok {
 		return
 	}
+
 	r.counts[rejected.Reason].Add(1)
 	suppressed, ok := r.mayLog(time.Now())
 	if !ok {
 		return
 	}
+
 	address := ""
 	if from != nil {
 		address = from.String()
@@ -105,10 +107,14 @@ func (r *Rejections) Add(from net.Addr, err error) {
 func (r *Rejections) mayLog(now time.Time) (suppressed int64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if !r.logged.IsZero() && now.Sub(r.logged) < logInterval {
 		r.suppressed++
 		return 0, false
 	}
-	suppressed, r.suppressed, r.logged = r.suppressed, 0, now
+
+	suppressed = r.suppressed
+	r.suppressed = 0
+	r.logged = now
 	return suppressed, true
 }

@@ -90,6 +90,7 @@ func Fingerprint(key any) string {
 	if !ok || public == nil || public.Curve != elliptic.P256() { // x509 returns a nil pointer for a point off the curve
 		return ""
 	}
+
 	raw, err := public.Bytes()
 	if err != nil {
 		return ""

@@ -54,6 +54,7 @@ type Token struct {
 func Parse(text string) (Token, error) {
 	text = strings.TrimSpace(text)
 	fields := strings.Split(text, ".")
+
 	var t Token
 	switch fields[0] {
 	case serverPrefix:
@@ -63,6 +64,7 @@ func Parse(text string) (Token, error) {
 	default:
 		return Token{}, errNoToken
 	}
+
 	if t.Text() != text { // this also compares the checksum
 		return Token{}, errMalformed
 	}
@@ -91,6 +93,7 @@ func parseAgent(fields []string) Token {
 	if len(fields) != 4 {
 		return Token{}
 	}
+
 	id := fields[0]
 	farm := fields[1]
 	proof := fields[2]
