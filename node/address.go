@@ -24,6 +24,7 @@ func (n *Node) findAddress(ctx context.Context) {
 		}
 		return netip.AddrPortFrom(n.route.From, a.Port()).String()
 	}
+
 	n.cfg.PeerAdvertise = advertise(cmp.Or(n.cfg.PeerAdvertise, n.cfg.PeerListen))
 	n.cfg.Gossip.Advertise = advertise(cmp.Or(n.cfg.Gossip.Advertise, n.cfg.Gossip.Listen))
 }
@@ -44,10 +45,12 @@ func (n *Node) awaitNewAddress(ctx context.Context) error {
 	if n.route == nil {
 		return nil
 	}
+
 	address, changed := n.route.AwaitChange(ctx, n.cfg.forRoute())
 	if !changed {
 		return nil
 	}
+
 	n.log.LogAttrs(ctx, slog.LevelInfo, "restarting with a new address", slog.Any("old", n.route.From),
 		slog.Any("new", address))
 	return ErrRestart

@@ -75,6 +75,7 @@ func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, config
 		if isMissingLoopback(address, []string{configured}, err) {
 			continue
 		}
+
 		a := &adminServer{server: server, listener: l, address: address}
 		if errors.Is(err, syscall.EADDRINUSE) {
 			a.alarm = fmt.Sprintf("another program is using %s, so the node cannot serve %s on that address: "+
@@ -88,6 +89,7 @@ func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, config
 		}
 		n.admin = append(n.admin, a)
 	}
+
 	return nil
 }
 
@@ -104,29 +106,34 @@ func (n *Node) portAlarms() (alarms []string) {
 // where file permissions control access.
 func (n *Node) openAdmin(ctx context.Context) error {
 	cfg := adminserver.Default()
-	cfg.Version, cfg.Socket = n.cfg.Version, n.cfg.AdminSocket
+	cfg.Version = n.cfg.Version
+	cfg.Socket = n.cfg.AdminSocket
 	token, err := n.adminToken()
 	if err != nil {
 		return err
 	}
 	cfg.Token = token
 	cfg.Audit = n.audit
+
 	pages := dashboard.New(dashboard.Parts{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
 	newServer := func(cfg adminserver.Config) *http.Server {
 		metrics := promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{})
 		api := adminserver.New(cfg, adminBackend{n}, metrics, n.log)
 		pages.Mount(api)
+
 		server := adminserver.NewServer(api, n.log)
 		server.RegisterOnShutdown(pages.Close)
 		server.RegisterOnShutdown(n.rollout.StopPolls)
 		return server
 	}
+
 	if n.cfg.AdminListen != "" {
 		if a, err := netip.ParseAddrPort(n.cfg.AdminListen); err == nil && !a.Addr().Unmap().IsLoopback() {
 			n.log.Warn("admin API is reachable from other hosts, so anyone on those hosts can list the "+
 				"content stored in the farm",
 				slog.String("address", n.cfg.AdminListen), slog.String("change", "admin.listen"))
 		}
+
 		overTCP := cfg
 		overTCP.Listen = []string{n.cfg.AdminListen}
 		const service = "health checks, metrics and the dashboard"
@@ -134,15 +141,18 @@ func (n *Node) openAdmin(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if n.cfg.AdminSocket != "" {
 		l, err := listenUnix(ctx, n.cfg.Network, n.cfg.AdminSocket)
 		if err != nil {
 			return err
 		}
+
 		cfg.UnixSocket = true
 		cfg.Profiles = true
 		n.admin = append(n.admin, &adminServer{server: newServer(cfg), listener: l})
 	}
+
 	return nil
 }
 

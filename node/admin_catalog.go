@@ -24,6 +24,7 @@ func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 		Term:             s.Term,
 		FailureTolerance: s.FailureTolerance,
 	}
+
 	for _, v := range s.Voters {
 		out.Voters = append(out.Voters, adminapi.Voter{
 			Node:       v.Node,
@@ -36,6 +37,7 @@ func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 			Problem:    v.Problem,
 		})
 	}
+
 	return out
 }
 
@@ -43,6 +45,7 @@ func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 	if s.State == catalog.NoQuorum && s.Problem == "" {
 		s.Problem = s.NoQuorumWarning(o.n.hosted.StaleTagsLeft() > 0)
 	}
+
 	return &adminapi.NodeCatalog{
 		State:   string(s.State),
 		ID:      s.Catalog,
@@ -71,6 +74,7 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 	if err != nil {
 		return adminapi.RestoreReport{}, o.adminError(err)
 	}
+
 	content := restored.Content
 	report := adminapi.RestoreReport{
 		Source:     restored.Source,
@@ -79,12 +83,14 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore)
 		Skipped:    restored.Skipped,
 	}
 	report.Tags, report.Manifests, _ = content.Counts()
+
 	for user := range content.Settings(access.UserKeys, "") {
 		report.Users = append(report.Users, strings.TrimPrefix(user.Key, access.UserKeys))
 	}
 	for pin := range content.Pins() {
 		report.Pins = append(report.Pins, pin.Name+"@"+pin.Digest.String())
 	}
+
 	return report, nil
 }
 
@@ -123,6 +129,7 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 		return adminapi.GarbageReport{}, o.adminError(err)
 	}
 	out := adminapi.GarbageReport{DryRun: dryRun, Retention: retention}
+
 	c, err := o.n.hosted.Collect(ctx, dryRun)
 	out.UnusedLinks = len(c.RepoLinks)
 	for _, l := range c.RepoLinks {
@@ -132,6 +139,7 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 			Bytes:      l.Size,
 		})
 	}
+
 	for _, s := range c.Servers {
 		g := adminapi.NodeGarbage{
 			ID:            s.Node,
@@ -145,5 +153,6 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 		}
 		out.Nodes = append(out.Nodes, g)
 	}
+
 	return out, o.adminError(err)
 }

@@ -24,6 +24,7 @@ func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
 	if !o.n.server {
 		return adminapi.ErrNotServer
 	}
+
 	err := o.n.hosts.Remove(ctx, id)
 	switch {
 	case errors.Is(err, hosts.ErrAlive):
@@ -61,6 +62,7 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 	if !n.server {
 		return drain.Progress{}, adminapi.ErrNotServer
 	}
+
 	m, known := n.gossip.Member(id)
 	if !known {
 		return drain.Progress{}, fmt.Errorf("%w: %w: see p2pctl node ls", adminapi.ErrUnknownID, hosts.ErrUnknown)
@@ -69,10 +71,12 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 		advice := "if its host is permanently gone, use p2pctl node rm " + adminapi.HostArgument(m.Name, id)
 		return drain.Progress{}, fmt.Errorf("%w: node %s is not running: %s", adminapi.ErrRefused, m.Name, advice)
 	}
+
 	conn, err := n.conn(m.PeerAddr)
 	if err != nil {
 		return drain.Progress{}, err
 	}
+
 	p, err := drain.DoRemote(ctx, peerid.Bind(conn, id), action)
 	if err != nil {
 		return p, fmt.Errorf("%w: node %s: %w",
@@ -89,6 +93,7 @@ func (n *Node) openHosts() {
 		Conn:      n.conn,
 		Reachable: n.network.Reachable,
 	}, n.log)
+
 	n.directory.onChange = append(n.directory.onChange, n.hosts.MembersChanged)
 	n.hosts.Register(n.peerServer)
 	n.metrics.MustRegister(n.hosts)

@@ -42,6 +42,7 @@ func (o adminBackend) RunImageCommand(
 		imageapi.SetKeep:      op.Keep,
 		imageapi.Unkeep:       op.Unkeep,
 	}
+
 	result, err := commands[c](ctx, q)
 	return result, o.imageError(err)
 }
@@ -98,10 +99,12 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	if id == o.n.id {
 		return o.localPulls(ctx, q), nil
 	}
+
 	m, ok := o.n.gossip.Member(id)
 	if !ok {
 		return nil, fmt.Errorf("node %q: %w", id, adminapi.ErrUnknownID)
 	}
+
 	q.Private = q.Private && o.n.server // only servers may see other hosts' private image names
 	var list []pulls.Pull
 	raw, err := o.n.network.Pulls(ctx, m, q)
@@ -111,6 +114,7 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	if err != nil {
 		return nil, shortError(ctx, o.n.cfg.Network, m.PeerAddr, err)
 	}
+
 	return list[:min(len(list), pulls.MaxHistory)], nil
 }
 

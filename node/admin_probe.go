@@ -36,6 +36,7 @@ func sampleMembers(members []member.Member) []member.Member {
 			sample = append(sample, m)
 		}
 	}
+
 	slices.SortFunc(sample, func(a, b member.Member) int { return cmp.Compare(a.ID, b.ID) })
 	return sample
 }
@@ -47,6 +48,7 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	if n.cfg.Egress != EgressNo {
 		names = slices.Collect(maps.Keys(n.upstreams.Stats()))
 	}
+
 	var members []member.Member
 	for _, m := range o.Members() {
 		if m.ID != n.id && m.State != member.Left {
@@ -55,12 +57,14 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	}
 	all := len(members)
 	members = sampleMembers(members)
+
 	p := adminapi.Probes{
 		Unprobed:     all - len(members),
 		Members:      make([]adminapi.MemberProbe, len(members)),
 		Upstreams:    map[string]string{},
 		MinFreeBytes: n.cfg.Store.MinFreeBytes,
 	}
+
 	problems := make([]error, len(names))
 	var probes sync.WaitGroup
 	for i, name := range names {
@@ -71,6 +75,7 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 		_ = sleep.For(ctx, probeSpacing)
 	}
 	probes.Wait()
+
 	for i, name := range names {
 		p.Upstreams[name] = ""
 		if problems[i] != nil {
@@ -80,6 +85,7 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 			p.Failing = append(p.Failing, name)
 		}
 	}
+
 	return p
 }
 
@@ -96,6 +102,7 @@ func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi
 	if err == nil {
 		p.ReachesBack, err = o.n.network.PingBack(ctx, m)
 	}
+
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = errors.New("timed out waiting for a response")
 	}
@@ -103,6 +110,7 @@ func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi
 		p.Error = cmp.Or(shortError(ctx, o.n.cfg.Network, m.PeerAddr, err).Error(), "refused")
 		return p
 	}
+
 	p.ClockOffset = offset.Seconds()
 	return p
 }

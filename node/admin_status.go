@@ -38,14 +38,17 @@ func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 // baseStatus returns this node's status without the fields that package monitor adds. It does not contact other nodes.
 func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	n := o.n
-	self, view := n.gossip.Self(), n.directory.View()
+	self := n.gossip.Self()
+	view := n.directory.View()
 	owned := 0
 	for p := range view.Partitions() {
 		if view.PartitionOwner(p) == n.id {
 			owned++
 		}
 	}
-	usage, moved := n.store.Usage(), n.transfers.Stats()
+
+	usage := n.store.Usage()
+	moved := n.transfers.Stats()
 	s := adminapi.NodeStatus{
 		ID:                    n.id,
 		Name:                  self.Name,
@@ -105,18 +108,23 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 		Catalog:           o.nodeCatalog(n.catalog.Status()),
 		Hosted:            o.hostedStatus(),
 	}
+
 	if !n.cfg.Peers.EncryptLayers {
 		s.Peers.UnencryptedNodes = 1
 	}
 	if p := n.drainer.Progress(); p.OutOfService() {
 		s.Drain = new(adminapi.Drain(p))
 	}
-	s.Engine, s.ImagesWithoutSpace = n.rollout.EngineStatus(), n.rollout.ImagesWithoutSpace()
+	s.Engine = n.rollout.EngineStatus()
+	s.ImagesWithoutSpace = n.rollout.ImagesWithoutSpace()
 	if n.cfg.HostFiles != nil {
 		s.ProxyProblem = engineconfig.ProxyProblem(n.cfg.HostFiles)
 	}
+
 	s.NoUDP = n.gossip.ReceivesNoUDP()
-	s.PinCount, s.NextPinExpiry = len(n.pins.KnownPins()), n.pins.NextPinExpiry()
+	s.PinCount = len(n.pins.KnownPins())
+	s.NextPinExpiry = n.pins.NextPinExpiry()
+
 	alarms := slices.Concat([]string{usage.Alarm}, n.trust.Alarms(), n.portAlarms(), n.rollout.Alarms(),
 		[]string{n.gossip.Conflict()}, n.hostedAlarms())
 	if !s.Store.IsFull() { // these alarms are redundant when the store is full
@@ -126,15 +134,18 @@ func (o adminBackend) baseStatus() adminapi.NodeStatus {
 		}
 	}
 	s.Alarms = append(s.Alarms, slices.DeleteFunc(alarms, func(alarm string) bool { return alarm == "" })...)
+
 	return s
 }
 
 func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	n := o.n
-	s, content := n.replicas.Stats(), n.catalog.Local()
+	s := n.replicas.Stats()
+	content := n.catalog.Local()
 	isOpen := n.allowsAnonymousWrites() && len(content.Setting(access.RightsKey)) == 0
 	usage := n.store.Usage()
 	freeWithoutCache := usage.FreeBytes + usage.Bytes - usage.HostedBytes
+
 	return &adminapi.Hosted{
 		NoSpace:              n.server && usage.FreeBytes >= 0 && freeWithoutCache < n.cfg.Store.MinFreeHosted,
 		Prefix:               n.cfg.Hosted.Prefix,
@@ -165,12 +176,14 @@ func (n *Node) hostedAlarms() []string {
 			alarms = append(alarms, err.Error())
 		}
 	}
+
 	if n.server && access.CheckRights(n.cfg.Hosted.Prefix, n.catalog.Local().Setting(access.RightsKey)) != nil {
 		alarms = append(alarms,
 			"requests for hosted images are denied because the stored permissions are invalid: "+
 				"start each match pattern with "+
 				n.cfg.Hosted.Prefix+"/, and run p2pctl user permissions FILE")
 	}
+
 	return alarms
 }
 
@@ -209,12 +222,14 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 		Aliases:            o.upstreamAliases(),
 		DeniedPrivatePulls: o.n.pulls.DeniedPrivatePulls(),
 	}
+
 	for name, configured := range o.n.cfg.Mirror.Upstreams {
 		if configured.Client.URL != "" {
 			u.ExplicitURL = append(u.ExplicitURL, name)
 		}
 	}
 	slices.Sort(u.ExplicitURL)
+
 	for name, s := range o.n.upstreams.Stats() {
 		stats := adminapi.UpstreamStats{
 			BytesReceived: s.Bytes,
@@ -231,6 +246,7 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 		u.BytesReceived += s.Bytes
 		u.Requests += s.Requests
 	}
+
 	return u
 }
 
@@ -245,14 +261,17 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 	if !ok || !m.Alive() {
 		return adminapi.NodeStatus{}, fmt.Errorf("is %s", cmp.Or(m.State, member.Gone))
 	}
+
 	raw, err := n.network.Status(ctx, m)
 	if err != nil {
 		return adminapi.NodeStatus{}, shortError(ctx, o.n.cfg.Network, m.PeerAddr, err)
 	}
+
 	offset, err := n.network.ClockOffset(ctx, m)
 	if err != nil {
 		return adminapi.NodeStatus{}, shortError(ctx, o.n.cfg.Network, m.PeerAddr, err)
 	}
+
 	return decodeStatus(id, peers.StatusReport{JSON: raw, ClockOffset: offset})
 }
 
@@ -290,10 +309,12 @@ func shortError(ctx context.Context, host hostnet.Network, address string, err e
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
+
 	s := status.Convert(err)
 	if s.Code() != codes.Unavailable {
 		return errors.New(s.Message())
 	}
+
 	conn, err := host.Dial(ctx, "tcp", address, nil)
 	if err == nil {
 		_ = conn.Close()

@@ -39,17 +39,20 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	if len(users) == 0 {
 		return fmt.Errorf("%w: the request contains no users", adminapi.ErrInvalid)
 	}
+
 	// Store the permissions first, because authentication is not enforced without them.
 	err = o.apply(ctx, catalog.SwapSetting{Key: access.RightsKey, Value: []byte(access.DefaultRights)})
 	if err != nil && !errors.Is(err, catalog.ErrChanged) { // ErrChanged means that permissions already exist
 		return err
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(users)) {
-		if err := o.apply(ctx,
-			catalog.SetSetting{Key: access.UserKeys + name, Value: []byte(users[name])}); err != nil {
+		err := o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name, Value: []byte(users[name])})
+		if err != nil {
 			return fmt.Errorf("user %s: %w", name, err)
 		}
 	}
+
 	return nil
 }
 

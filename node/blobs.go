@@ -29,6 +29,7 @@ func (n *Node) openDataDir() (err error) {
 func (n *Node) openStore() (err error) {
 	cfg := n.cfg.Store
 	cfg.Issuer = n.id
+
 	// The store may invoke these callbacks before the transfer manager and the tracker exist.
 	cfg.OnCorrupt = func(d oci.Digest, piece int) {
 		if n.transfers != nil {
@@ -47,6 +48,7 @@ func (n *Node) openStore() (err error) {
 		}
 		return n.tracker.MayDrop(ctx, digests)
 	}
+
 	n.store, err = blobstore.Open(cfg, n.log)
 	return err
 }
@@ -57,6 +59,7 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 	if err != nil {
 		return err
 	}
+
 	n.cfg.Tracker.Self = self
 	n.tracker, err = tracker.New(n.cfg.Tracker, tracker.Parts{
 		Peers:       n.network,
@@ -69,6 +72,7 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 	if err != nil {
 		return err
 	}
+
 	n.cfg.Transfer.Self = self
 	n.transfers, err = transfer.New(n.cfg.Transfer, transfer.Parts{
 		Store:       n.store,
@@ -95,6 +99,7 @@ func (n *Node) openMirror() {
 		MayFallBack: n.cfg.Tracker.UpstreamFallback,
 		Metrics:     n.metrics,
 	}, n.log)
+
 	if n.server {
 		n.copier = n.tracker.NewCopier(n.mirror.KeepCopy)
 		n.tasks = append(n.tasks, n.copyRecords)

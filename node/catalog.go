@@ -20,6 +20,7 @@ const defaultExpectedServers = 3
 // authorizes catalog requests.
 func (n *Node) attachCatalog() (err error) {
 	n.authority = access.NewAuthority(n.cfg.Hosted.Prefix, accessSettings{n}, n.allowsAnonymousWrites, n.log)
+
 	cfg := n.cfg.Catalog
 	cfg.Dir = filepath.Join(n.cfg.DataDir, catalogDir)
 	cfg.DirGuard = n.dirGuard
@@ -28,10 +29,12 @@ func (n *Node) attachCatalog() (err error) {
 	if cfg.Expect == 0 && len(n.cfg.Gossip.Seeds) > 0 {
 		cfg.Expect = defaultExpectedServers
 	}
+
 	var hasSearched func() bool
 	if len(n.cfg.Gossip.Seeds) > 0 {
 		hasSearched = n.gossip.HasSearched
 	}
+
 	n.catalog, err = catalog.Open(cfg, catalog.Parts{
 		Farm:              n.gossip,
 		DiscoveryDone:     hasSearched,

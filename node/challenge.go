@@ -30,6 +30,7 @@ func (n *Node) baseChallenge(r *http.Request) string {
 	if n.cfg.MirrorAuth != MirrorAuthBearer || u.AuthRealm == "" || n.cfg.Egress == EgressNo {
 		return ""
 	}
+
 	// Don't cache this check. A stale success would make pulls fail at the start of an outage, and a stale failure
 	// would let them bypass pins after the service recovers.
 	if !n.mirror.TokenServiceResponds(r.Context(), n.cfg.Registry.Names.Default, tokenServiceWait) {
@@ -37,6 +38,7 @@ func (n *Node) baseChallenge(r *http.Request) string {
 			slog.String("auth_realm", u.AuthRealm))
 		return ""
 	}
+
 	challenge := fmt.Sprintf("Bearer realm=%q", u.AuthRealm)
 	if u.AuthService != "" {
 		challenge += fmt.Sprintf(",service=%q", u.AuthService)

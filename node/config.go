@@ -122,6 +122,7 @@ const (
 func Default(dir string) Config {
 	registry := registryapi.Default()
 	registry.Listen = []string{"127.0.0.1:5000"}
+
 	return Config{
 		DataDir:     dir,
 		Version:     "dev",
@@ -152,6 +153,7 @@ func Default(dir string) Config {
 func (c Config) Validate() error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf("node: "+format, args...)) }
+
 	if c.DataDir == "" {
 		bad("no data directory is configured")
 	}
@@ -161,6 +163,7 @@ func (c Config) Validate() error {
 	if c.Partitions < 1 {
 		bad("the number of partitions must be at least 1, got %d", c.Partitions)
 	}
+
 	for name, a := range map[string]string{
 		"peer":           c.PeerListen,
 		"peer advertise": cmp.Or(c.PeerAdvertise, c.PeerListen),
@@ -169,6 +172,7 @@ func (c Config) Validate() error {
 			bad("%s address %q: %w", name, a, err)
 		}
 	}
+
 	if _, ok := c.Mirror.Upstreams[c.Registry.Names.Default]; !ok {
 		bad("default upstream %q is not a configured upstream", c.Registry.Names.Default)
 	}
@@ -179,6 +183,7 @@ func (c Config) Validate() error {
 		bad("garbage collection interval (%v) and grace period (%v) must not be negative",
 			c.Hosted.CollectInterval, c.Hosted.Grace)
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -186,19 +191,26 @@ func (c Config) complete() Config {
 	if c.Name == "" {
 		c.Name = hostName()
 	}
+
 	c.Store.Dir = c.DataDir
 	c.Gossip.AddressFile = filepath.Join(c.DataDir, addressesFile)
-	c.Replicas.Grace, c.Replicas.RepairDelay = c.Hosted.Grace, c.Gossip.HoldDown
-	c.Mirror.HostedPrefix, c.Mirror.SmallLayerMax = c.Hosted.Prefix, c.Transfer.InlineMax
+	c.Replicas.Grace = c.Hosted.Grace
+	c.Replicas.RepairDelay = c.Gossip.HoldDown
+	c.Mirror.HostedPrefix = c.Hosted.Prefix
+	c.Mirror.SmallLayerMax = c.Transfer.InlineMax
 	c.Registry.Names.HostedPrefix = c.Hosted.Prefix
 	c.Registry.Names.Upstreams = slices.Sorted(maps.Keys(c.Mirror.Upstreams))
-	c.Gossip.Network, c.Registry.Network, c.Rollout.Network = c.Network, c.Network, c.Network
+
+	c.Gossip.Network = c.Network
+	c.Registry.Network = c.Network
+	c.Rollout.Network = c.Network
 	c.Peers.Dial = peers.Dialer(c.Network)
 	c.Mirror.Upstreams = maps.Clone(c.Mirror.Upstreams) // don't modify the caller's map
 	for name, u := range c.Mirror.Upstreams {
 		u.Client.Network = c.Network
 		c.Mirror.Upstreams[name] = u
 	}
+
 	return c
 }
 

@@ -22,6 +22,7 @@ func (n *Node) withDeployAPI(registry http.Handler) http.Handler {
 	cfg.Audit = n.audit
 	cfg.Deployers = adminBackend{n}
 	api := adminserver.New(cfg, adminBackend{n}, nil, n.log)
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil && strings.HasPrefix(r.URL.Path, "/v1/") {
 			api.ServeHTTP(w, r)

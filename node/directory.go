@@ -80,14 +80,17 @@ func (d *directory) activate(ctx context.Context) error {
 		return nil
 	case <-d.gossip.Joined():
 	}
+
 	d.update() // build the ring before other nodes start treating this node as an owner
-	if err := d.gossip.UpdateSelf(func(m *member.Member) {
+	err := d.gossip.UpdateSelf(func(m *member.Member) {
 		if m.State == member.Joining { // do not reactivate a node that has started draining
 			m.State = member.Active
 		}
-	}); err != nil {
+	})
+	if err != nil {
 		return err
 	}
+
 	d.update()
 	d.setJoined()
 	return nil
@@ -97,6 +100,7 @@ func (d *directory) activate(ctx context.Context) error {
 // count towards joinTimeout.
 func (d *directory) limitJoinWait(ctx context.Context) error {
 	defer d.setJoined()
+
 	deadline := time.Now().Add(timing.JoinWait)
 	for idle := time.Duration(0); idle < joinTimeout && time.Now().Before(deadline); {
 		select {
@@ -106,10 +110,12 @@ func (d *directory) limitJoinWait(ctx context.Context) error {
 			return nil
 		case <-time.After(joinCheckInterval):
 		}
+
 		if !d.isEnrolling() && !d.gossip.IsExchanging() {
 			idle += joinCheckInterval
 		}
 	}
+
 	return nil
 }
 
@@ -123,11 +129,13 @@ func (d *directory) waitJoined(ctx context.Context) error {
 func (d *directory) update() {
 	d.updating.Lock()
 	defer d.updating.Unlock()
+
 	members := d.gossip.RingMembers()
 	old := d.view.Load()
 	view := d.builder.Update(members)
 	d.view.Store(view)
 	d.gossip.SetRingHash(view.Hash())
+
 	if old != nil && old.Hash() != view.Hash() {
 		d.log.Info("ring changed", slog.Int("members", len(members)), slog.Uint64("epoch", view.Epoch()))
 	}

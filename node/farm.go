@@ -17,6 +17,7 @@ func (n *Node) listenForPeers(ctx context.Context) (member.Member, error) {
 		return member.Member{}, addressError("peer.listen", n.cfg.PeerListen, err)
 	}
 	n.peerListener = l
+
 	address, err := advertised(n.cfg.PeerAdvertise, l)
 	return member.Member{
 		ID:       n.id,
@@ -35,15 +36,19 @@ func (n *Node) openGossip(self member.Member) (err error) {
 	cfg.BootID = self.BootID
 	cfg.Name = self.Name
 	cfg.Server = self.Server
-	cfg.Zone, cfg.PeerAddr, cfg.Version = self.Zone, self.PeerAddr, n.cfg.Version
+	cfg.Zone = self.Zone
+	cfg.PeerAddr = self.PeerAddr
+	cfg.Version = n.cfg.Version
 	cfg.Egress = n.cfg.Egress != EgressNo
 	cfg.Key = n.trust.GossipKey()
 	cfg.TLSHandler = n.trust.ServeJoin
 	cfg.Blocked = n.trust.Blocks
+
 	n.gossip, err = gossip.New(cfg, n.log)
 	if err != nil {
 		return err
 	}
+
 	n.directory = newDirectory(n.gossip, n.trust.IsEnrolling, n.cfg.Partitions, n.log)
 	n.directory.onChange = append(n.directory.onChange, n.trust.MembersChanged)
 	return nil
@@ -52,6 +57,7 @@ func (n *Node) openGossip(self member.Member) (err error) {
 // openNetwork creates the pool of connections to other nodes.
 func (n *Node) openNetwork(self member.Member) (err error) {
 	n.streams = peers.NewStreamListener(n.peerListener.Addr())
+
 	cfg := n.cfg.Peers
 	cfg.Self = self
 	options := peers.Options{

@@ -26,6 +26,7 @@ func (n *Node) attachFastStart() {
 		Announce: n.tracker.BlobChanged,
 		Metrics:  n.metrics,
 	}, n.log)
+
 	n.layers = faststart.NewSender(faststart.Parts{
 		Names:    n.cfg.Registry.Names,
 		Listen:   n.cfg.Registry.Listen,

@@ -19,10 +19,12 @@ import (
 // attachHosted adds the private registry. Only servers run the registry's background tasks, but agents also create its
 // components, because they need to resolve hosted image names.
 func (n *Node) attachHosted() error {
-	n.cfg.Hosted.Node, n.cfg.Hosted.Server = n.id, n.server
+	n.cfg.Hosted.Node = n.id
+	n.cfg.Hosted.Server = n.server
 	n.cfg.Replicas.Node = n.id
 	n.policy = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.log)
 	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.dirGuard, n.store, n.log)
+
 	var err error
 	n.replicas, err = replicas.New(n.cfg.Replicas, replicas.Parts{
 		Store:     n.store,
@@ -35,6 +37,7 @@ func (n *Node) attachHosted() error {
 	if err != nil {
 		return err
 	}
+
 	n.hosted = hosted.New(n.cfg.Hosted, hosted.Parts{
 		Store:     n.store,
 		Catalog:   n.catalog,
@@ -47,6 +50,7 @@ func (n *Node) attachHosted() error {
 	if n.cfg.Hosted.Prefix != "" {
 		n.cfg.Registry.Hosting = n.newPushHandler()
 	}
+
 	n.replicas.Register(n.peerServer)
 	n.metrics.MustRegister(replicasCollector(n.replicas))
 	if n.server {
@@ -69,6 +73,7 @@ func (n *Node) newPushHandler() *pushapi.Handler {
 		})
 		return pushapi.New(n.cfg.Registry, n.hosted, n.policy, servers)
 	}
+
 	relay.Register(n.peerServer, n.registry.count(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		n.registry.handler.ServeRelayed(w, r) // n.registry.handler is set later, so read it on each request
 	})))

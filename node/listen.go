@@ -49,6 +49,7 @@ func (c Config) CheckPorts(ctx context.Context) error {
 		if strings.HasSuffix(address, ":0") || address == "" {
 			return
 		}
+
 		l, err := listen(ctx, address)
 		if err == nil {
 			_ = l.Close()
@@ -57,11 +58,13 @@ func (c Config) CheckPorts(ctx context.Context) error {
 			errs = append(errs, addressError(key, address, err))
 		}
 	}
+
 	for _, address := range hostnet.WithLocalhost(c.Registry.Listen...) {
 		try("registry.listen", address, c.listenRegistry)
 	}
 	try("peer.listen", c.PeerListen, c.listenTCP)
 	try("gossip.listen", c.Gossip.Listen, c.listenTCPIfUDPIsFree)
+
 	return errors.Join(errs...)
 }
 
@@ -133,6 +136,7 @@ func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Lis
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("create directory for admin.socket: %w", err)
 	}
+
 	// Check whether the socket is in use, because a node with a different data directory may have the same socket path.
 	// Ignore ctx's cancellation, because a cancelled dial would make a live socket look stale.
 	probe, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
@@ -141,13 +145,16 @@ func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Lis
 		_ = c.Close()
 		return nil, fmt.Errorf("socket %s is in use by another node; change admin.socket", path)
 	}
+
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("remove old admin socket: %w", err)
 	}
+
 	l, err := host.Listen(ctx, "unix", path, nil)
 	if err != nil {
 		return nil, addressError("admin.socket", path, err)
 	}
+
 	if err := os.Chmod(path, 0o660); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}

@@ -33,7 +33,8 @@ func (h hostNamer) setMembers(members []member.Member) {
 
 // Handle implements slog.Handler. It replaces member IDs in all string attributes except "id".
 func (h hostNamer) Handle(ctx context.Context, r slog.Record) error {
-	names, named := *h.names.Load(), slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
+	names := *h.names.Load()
+	named := slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
 	for a := range r.Attrs {
 		if a.Value.Kind() == slog.KindString && a.Key != "id" {
 			a.Value = slog.StringValue(cmp.Or(names[a.Value.String()], a.Value.String()))

@@ -43,12 +43,15 @@ func (out sampleSink) send(kind prometheus.ValueType, name string, value float64
 
 func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 	return func(ch chan<- prometheus.Metric) {
-		out, s := sampleSink{ch: ch}, m.Stats()
+		out := sampleSink{ch: ch}
+		s := m.Stats()
+
 		counter(out, "p2pd_transfer_upstream_bytes_total", s.UpstreamBytes, "Blob bytes received from upstreams.")
 		counter(out, "p2pd_transfer_sent_bytes_total", s.SentBytes, "Blob bytes sent to peers.")
 		counter(out, "p2pd_transfer_received_bytes_total", s.ReceivedBytes, "Blob bytes received from peers.")
 		counter(out, "p2pd_cross_zone_bytes_total", s.CrossZoneBytes,
 			"Blob bytes received from peers in other zones.")
+
 		counter(out, "p2pd_transfer_sent_pieces_total", s.PiecesSent, "Pieces sent to peers.")
 		counter(out, "p2pd_transfer_received_pieces_total", s.PiecesReceived, "Pieces received from peers.")
 		counter(out, "p2pd_transfer_unsolicited_pieces_total", s.Scatters,
@@ -60,6 +63,7 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 			"Pieces that failed checksum verification after being received from a peer.")
 		counter(out, "p2pd_transfer_invalid_piece_lists_total", s.InvalidPieceLists,
 			"Lists of piece checksums that were rejected because the assembled blob did not match its digest.")
+
 		counter(out, "p2pd_transfer_takeover_fetches_total", s.Takeovers,
 			"Downloads that this node took over "+
 				"because the node responsible for the blob was unreachable or could not store it.")
@@ -72,9 +76,11 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 		counter(out, "p2pd_uncached_range_bytes_total", s.ColdRangeBytes,
 			"Bytes proxied from the upstream to serve range requests for blobs that no node had. "+
 				"These bytes are not cached.")
+
 		counter(out, "p2pd_transfer_lost_peers_total", s.Lost, "Number of times a peer was unreachable.")
 		counter(out, "p2pd_transfer_refused_connections_total", s.RefusedConnections,
 			"Connections to the peer port that were rejected because they did not come from farm members.")
+
 		gauge(out, "p2pd_transfer_swarms", s.Swarms, "Peer-to-peer blob transfers that this node is participating in.")
 		gauge(out, "p2pd_transfer_fetching_blobs", s.Fetching, "Blobs that this node is fetching.")
 	}
@@ -82,7 +88,9 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 
 func replicasCollector(r *replicas.Replicator) prometheus.CollectorFunc {
 	return func(ch chan<- prometheus.Metric) {
-		out, s := sampleSink{ch: ch}, r.Stats()
+		out := sampleSink{ch: ch}
+		s := r.Stats()
+
 		gauge(out, "p2pd_replicas_hosted_blobs", s.Hosted, "Hosted blobs on this server.")
 		gauge(out, "p2pd_replicas_hosted_bytes", s.HostedBytes, "Size of the hosted blobs on this server.")
 		gauge(out, "p2pd_hosted_underreplicated_blobs", s.UnderreplicatedBlobs,
@@ -93,6 +101,7 @@ func replicasCollector(r *replicas.Replicator) prometheus.CollectorFunc {
 		gauge(out, "p2pd_replicas_misplaced_blobs", s.Misplaced,
 			"Hosted blobs that belong on other servers and are kept on this server until they have been copied there.")
 		gauge(out, "p2pd_replicas_repairing_blobs", s.Repairing, "Hosted blobs that this server still has to fetch.")
+
 		counter(out, "p2pd_replicas_repaired_total", s.Repaired, "Missing replicas that this server has fetched.")
 		counter(out, "p2pd_replicas_repaired_bytes_total", s.RepairedBytes,
 			"Bytes that this server has downloaded to restore missing replicas.")

@@ -115,6 +115,7 @@ func open(
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+
 	cfg = cfg.complete()
 	namer := newHostNamer(log.With(slog.String("node", cfg.Name)).Handler())
 	n := &Node{
@@ -125,12 +126,14 @@ func open(
 		metrics: newMetrics(),
 		ready:   make(chan struct{}),
 	}
+
 	if err := n.openCache(ctx); err != nil {
 		return nil, errors.Join(err, n.Close())
 	}
 	if err := complete(n, ctx); err != nil {
 		return nil, errors.Join(err, n.Close())
 	}
+
 	n.directory.onChange = append(n.directory.onChange, func() { namer.setMembers(n.gossip.Members()) })
 	return n, nil
 }
@@ -183,6 +186,7 @@ func (n *Node) attachAll(ctx context.Context) error {
 	}
 	n.attachFastStart()
 	n.attachRollout()
+
 	if err := n.openServers(ctx); err != nil {
 		return err
 	}
@@ -207,11 +211,13 @@ func (n *Node) Close() error {
 			listeners = append(listeners, a.listener)
 		}
 	}
+
 	for _, l := range listeners {
 		if err := l.Close(); err != nil && !errors.Is(err, net.ErrClosed) {
 			errs = append(errs, err)
 		}
 	}
+
 	if n.catalog != nil {
 		errs = append(errs, n.catalog.Close())
 	}
@@ -221,6 +227,7 @@ func (n *Node) Close() error {
 	if n.store != nil {
 		errs = append(errs, n.store.Close())
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -232,6 +239,7 @@ func (n *Node) Reload() {
 		n.log.Error("cannot reload an upstream's certificates, keeping the previous certificates",
 			slog.Any("error", err))
 	}
+
 	if n.registry.certificate != nil {
 		if err := n.registry.certificate.Reload(); err != nil {
 			n.log.Error("cannot reload the registry's certificate, using the old one", slog.Any("error", err))

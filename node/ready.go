@@ -30,6 +30,7 @@ func (o adminBackend) Ready() error {
 	if n.rollout.LacksPins() {
 		return errNoPins
 	}
+
 	if !n.server {
 		return nil
 	}

@@ -40,10 +40,12 @@ func (s *registryServer) listen(ctx context.Context, cfg Config, log *slog.Logge
 		}
 		s.listeners = append(s.listeners, l)
 	}
+
 	if open := nonLoopbackAddresses(s.listeners...); len(open) > 0 && cfg.Registry.TLS == nil {
 		log.Warn("registry is reachable from other hosts without TLS",
 			slog.Any("addresses", open), slog.String("change", "registry.tls"))
 	}
+
 	if cfg.Registry.ContainerPort == 0 {
 		return nil
 	}
@@ -84,10 +86,12 @@ func (s *registryServer) serve(cfg registryapi.Config, run func(task func() erro
 		}
 		limit(c, state)
 	}
+
 	for _, l := range s.all() {
 		if l != s.containers { // containers need no TLS, because their traffic stays on the host
 			l = registryapi.Listener(cfg, l)
 		}
+
 		s.accepted.add(1)
 		run(func() error {
 			defer s.accepted.add(-1)
@@ -140,11 +144,13 @@ func (c *requestCounter) waitIdle(ctx context.Context) {
 		c.mu.Unlock()
 		return
 	}
+
 	if c.idle == nil {
 		c.idle = make(chan struct{})
 	}
 	idle := c.idle
 	c.mu.Unlock()
+
 	select {
 	case <-idle:
 	case <-ctx.Done():
@@ -155,18 +161,22 @@ func (n *Node) openRegistry(ctx context.Context) error {
 	if err := n.openRegistryTLS(); err != nil {
 		return err
 	}
+
 	n.cfg.Registry.OnUnknownUpstream = n.upstreams.RecordUnmirrored
 	if n.cfg.Egress != EgressNo && n.cfg.Tracker.UpstreamFallback {
 		n.cfg.Registry.BlobLocation = n.mirror.BlobLocation
 	}
-	n.cfg.Registry.BaseChallenge, n.cfg.Registry.Pulls = n.baseChallenge, n.pulls
+	n.cfg.Registry.BaseChallenge = n.baseChallenge
+	n.cfg.Registry.Pulls = n.pulls
 	n.cfg.Registry.DefaultUpstreamTokens = n.cfg.MirrorAuth == MirrorAuthBearer
+
 	handler, err := registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)
 	if err != nil {
 		return err
 	}
 	n.registry.handler = handler
 	n.registry.http = registryapi.NewServer(n.cfg.Registry, n.registry.count(handler), n.log)
+
 	if err := n.registry.listen(ctx, n.cfg, n.log); err != nil {
 		return err
 	}

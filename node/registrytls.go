@@ -39,6 +39,7 @@ func (n *Node) updateRegistryNames() error {
 	if n.cfg.RegistryTLS.Mode != TLSFarm {
 		return nil
 	}
+
 	var own []netip.Addr
 	if slices.ContainsFunc(n.registry.listeners, func(l net.Listener) bool {
 		return listenAddress(l).IsUnspecified()
@@ -49,6 +50,7 @@ func (n *Node) updateRegistryNames() error {
 			return fmt.Errorf("list this host's addresses: %w", err)
 		}
 	}
+
 	names, omitted := registryNames(n.cfg, n.registry.listeners, own)
 	if len(omitted) > 0 {
 		n.log.Warn("the registry's certificate does not cover all of this host's addresses",
@@ -57,6 +59,7 @@ func (n *Node) updateRegistryNames() error {
 	if names == nil {
 		return nil
 	}
+
 	if err := n.trust.SetRegistryNames(names); err != nil {
 		return fmt.Errorf("registry.hosts: %w", err)
 	}
@@ -78,6 +81,7 @@ func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (name
 			names = append(names, host)
 		}
 	}
+
 	var addresses []netip.Addr
 	for _, l := range listeners {
 		if registryapi.OnLoopback(l.Addr()) {
@@ -92,6 +96,7 @@ func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (name
 	if len(addresses) == 0 {
 		return nil, nil
 	}
+
 	for _, a := range addresses {
 		switch {
 		case slices.Contains(names, a.String()):
@@ -101,6 +106,7 @@ func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (name
 			names = append(names, a.String())
 		}
 	}
+
 	return names, omitted
 }
 

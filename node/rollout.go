@@ -16,15 +16,20 @@ func (n *Node) attachRollout() {
 	cfg := &n.cfg.Rollout
 	cfg.File = filepath.Join(n.cfg.DataDir, planFile)
 	cfg.DirGuard = n.dirGuard
-	cfg.Names, cfg.Copies, cfg.DownloadLimit = n.cfg.Registry.Names, n.cfg.Replicas.Copies, n.cfg.Peers.Download
-	cfg.Registry, cfg.MaxKept = pullAddress(n.cfg.Registry.Listen), n.cfg.Store.MaxHosted
+	cfg.Names = n.cfg.Registry.Names
+	cfg.Copies = n.cfg.Replicas.Copies
+	cfg.DownloadLimit = n.cfg.Peers.Download
+	cfg.Registry = pullAddress(n.cfg.Registry.Listen)
+	cfg.MaxKept = n.cfg.Store.MaxHosted
 	cfg.Bearer = n.cfg.MirrorAuth == MirrorAuthBearer
+
 	n.pins = rollout.NewPins(*cfg, rollout.PinsParts{
 		Store:   n.store,
 		Catalog: n.catalog,
 		Members: n.gossip,
 		Joined:  n.directory.waitJoined,
 	}, n.log)
+
 	n.rollout = rollout.New(n.cfg.Rollout, n.pins, rollout.Parts{
 		Store:       n.store,
 		Catalog:     n.catalog,
@@ -68,6 +73,7 @@ func (n *Node) lacksMirror() bool {
 	case engineconfig.WasOverwritten(n.cfg.HostFiles, port, upstreams):
 		return true
 	}
+
 	const trustedFor = 24 * time.Hour // a request this recent shows that the engine uses the mirror
 	return time.Since(n.pulls.LastRequest()) > trustedFor && engineconfig.LacksMirror(n.cfg.HostFiles, port)
 }

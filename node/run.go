@@ -27,6 +27,7 @@ const peerGrace = time.Second
 func (n *Node) Run(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
+
 	runStore, stopStore := newStage(ctx, n.log, stop)
 	runTransfer, stopTransfer := newStage(ctx, n.log, stop)
 	runFarm, stopFarm := newStage(ctx, n.log, stop)
@@ -43,6 +44,7 @@ func (n *Node) Run(ctx context.Context) error {
 	for _, task := range n.tasks {
 		runFarm(task)
 	}
+
 	servers.Go(func() error { return addressError("gossip.listen", n.cfg.Gossip.Listen, n.gossip.Run(ctx)) })
 	servers.Go(func() error { return ignoreClosed(n.peerServer.Serve(peers.Listener(n.peerListener))) })
 	servers.Go(func() error { return n.awaitNewToken(ctx) })
@@ -78,6 +80,7 @@ func newStage(
 ) (run func(task func(context.Context) error), stop func() error) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	var tasks errgroup.Group
+
 	run = func(task func(context.Context) error) {
 		tasks.Go(func() error {
 			if err := task(ctx); err != nil && !errors.Is(err, context.Canceled) {
@@ -89,6 +92,7 @@ func newStage(
 			return nil
 		})
 	}
+
 	stop = func() error {
 		cancel()
 		return tasks.Wait()
@@ -106,10 +110,12 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 			return
 		}
 	}
+
 	n.registry.serve(n.cfg.Registry, servers.Go)
 	for _, a := range n.admin {
 		servers.Go(func() error { return a.serve(ctx, n.cfg) })
 	}
+
 	close(n.ready)
 	n.log.Info("node is serving", slog.Any("registry", n.RegistryAddresses()),
 		slog.String("peer", n.peerListener.Addr().String()))
@@ -120,19 +126,23 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 func (n *Node) stopServers(ctx context.Context) {
 	grace, cancel := context.WithTimeout(ctx, n.cfg.StopGrace)
 	defer cancel()
+
 	// Keep accepting connections while active requests finish, so that clients need not wait for the restart. Stop
 	// accepting after three quarters of the grace period, which leaves time for the last requests to finish.
 	lastAccept := time.AfterFunc(n.cfg.StopGrace*3/4, n.registry.closeListeners)
 	defer lastAccept.Stop()
 	n.registry.requests.waitIdle(grace)
+
 	force := time.AfterFunc(peerGrace, n.peerServer.Stop)
 	defer force.Stop()
 	n.peerServer.GracefulStop()
+
 	n.registry.stopAccepting(grace)
 	all := []*http.Server{n.registry.http}
 	for _, a := range n.admin {
 		all = append(all, a.server)
 	}
+
 	var stopping sync.WaitGroup
 	for _, s := range all {
 		stopping.Go(func() {
@@ -142,6 +152,7 @@ func (n *Node) stopServers(ctx context.Context) {
 		})
 	}
 	stopping.Wait()
+
 	n.registry.requests.waitIdle(ctx) // http.Server.Close does not wait for handlers
 }
 

@@ -25,9 +25,11 @@ var (
 // openTrust determines the node's id and role. It writes nothing, because the data directory is not locked yet.
 func (n *Node) openTrust() (err error) {
 	cfg := n.cfg.Trust
-	cfg.Dir, cfg.Name = n.cfg.DataDir, n.cfg.Name
+	cfg.Dir = n.cfg.DataDir
+	cfg.Name = n.cfg.Name
 	cfg.DirGuard = n.dirGuard
 	cfg.HasJoin = len(n.cfg.Gossip.Seeds) > 0
+
 	n.trust, err = trust.Open(cfg, trust.Parts{
 		Network:       n.cfg.Network,
 		Others:        func(keep func(*member.Member) bool) []member.Member { return n.directory.findOthers(keep) },
@@ -39,7 +41,9 @@ func (n *Node) openTrust() (err error) {
 	if err != nil {
 		return err
 	}
-	n.id, n.server = n.trust.ID(), n.trust.IsServer()
+
+	n.id = n.trust.ID()
+	n.server = n.trust.IsServer()
 	return nil
 }
 
@@ -49,6 +53,7 @@ func (n *Node) adoptDataDir() error {
 	if err := n.dirGuard.Check(); err != nil {
 		return err
 	}
+
 	if n.trust.LostCatalog() {
 		if err := catalog.SetAside(filepath.Join(n.cfg.DataDir, catalogDir)); err != nil {
 			return err
@@ -59,6 +64,7 @@ func (n *Node) adoptDataDir() error {
 			return fmt.Errorf("remove the previous farm's state: %w", err)
 		}
 	}
+
 	return n.trust.Save()
 }
 
@@ -76,7 +82,8 @@ func (n *Node) forgetFarm() error {
 // announceTrust updates gossip with the current encryption key and revocation list.
 func (n *Node) announceTrust() {
 	err := n.gossip.UpdateSelf(func(m *member.Member) {
-		m.Token, m.Revocations = n.trust.TokenID(), n.trust.RevocationsHash()
+		m.Token = n.trust.TokenID()
+		m.Revocations = n.trust.RevocationsHash()
 	})
 	if key := n.trust.GossipKey(); key != nil {
 		err = errors.Join(err, n.gossip.SetKey(key))
@@ -85,6 +92,7 @@ func (n *Node) announceTrust() {
 		n.log.Error("cannot apply this node's new credentials or revocation list to the membership protocol",
 			slog.Any("error", err))
 	}
+
 	n.gossip.ApplyBlocklist()
 }
 

@@ -31,6 +31,7 @@ func (h *Handler) authorize(w *response, r *http.Request, q wire.Request) error 
 	if q.Repo == (oci.Repository{}) || upstreamUpload {
 		return nil // /v2/ and _catalog authorize themselves; upstream uploads are rejected later
 	}
+
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
 	return h.Allow(ctx, auth.Request{
@@ -73,15 +74,18 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	if err != nil {
 		return r, h.authorizationError(r, err)
 	}
+
 	c := auth.Caller{Authorization: credential, UsesFarmName: h.usesFarmName(r), Arrived: time.Now()}
 	if remote, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
 		c.Address = remote.Addr()
 	}
+
 	// Check the remote address too, because a host can forward outside traffic to its own loopback.
 	c.Local = overLoopback(r) && c.Address.Unmap().IsLoopback() && !h.isFromContainer(r)
 	if isRelayed(r) {
 		c.Local = true // the relaying agent has already checked this (see ServeRelayed)
 	}
+
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 
@@ -130,6 +134,7 @@ func (h *Handler) authorizationError(r *http.Request, err error) error {
 	if !errors.Is(err, auth.ErrScheme) {
 		return wire.BadRequest(wire.CodeUnauthorized, "malformed Authorization header", "")
 	}
+
 	if h.usesFarmName(r) {
 		if err := h.cfg.Hosting.Login(r.Context(), auth.Caller{UsesFarmName: true}); err != nil {
 			return err
@@ -154,6 +159,7 @@ func (h *Handler) login(r *http.Request) error {
 		}
 		return nil
 	}
+
 	if h.cfg.BaseChallenge == nil || c.Authorization != "" {
 		return nil
 	}
@@ -192,6 +198,7 @@ func (h *Handler) challengeFor(w *response, r *http.Request, challenge string) s
 	if w.anyChallenge || h.usesFarmName(r) {
 		return challenge
 	}
+
 	scheme, _, _ := strings.Cut(challenge, " ")
 	if strings.EqualFold(scheme, "Bearer") && !strings.Contains(strings.ToLower(challenge), "basic ") {
 		return challenge

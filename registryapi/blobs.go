@@ -20,6 +20,7 @@ func (h *Handler) blob(w *response, r *http.Request, q wire.Request) error {
 	if r.Method == http.MethodHead || cached {
 		return h.statBlob(w, r, q, etag, cached)
 	}
+
 	ctx, watchdog := w.meter.Watch(r.Context(), h.cfg.FirstByteTimeout, wire.ErrNoFirstByte)
 	defer watchdog.Stop()
 
@@ -29,6 +30,7 @@ func (h *Handler) blob(w *response, r *http.Request, q wire.Request) error {
 		return wire.ContextError(ctx, err)
 	}
 	defer func() { _ = b.Close() }()
+
 	selected := selection{size: b.Size(), parts: []mirror.Span{{N: b.Size()}}}
 	status := http.StatusOK
 	if spans != nil {
@@ -40,6 +42,7 @@ func (h *Handler) blob(w *response, r *http.Request, q wire.Request) error {
 		}
 		status = http.StatusPartialContent
 	}
+
 	s := &blobWriter{
 		w:             w,
 		control:       http.NewResponseController(w.ResponseWriter),
@@ -49,6 +52,7 @@ func (h *Handler) blob(w *response, r *http.Request, q wire.Request) error {
 		stallTimeout:  h.cfg.StallTimeout,
 		clientTimeout: h.cfg.ClientTimeout,
 	}
+
 	n := s.remaining
 	s.setHeader = func() {
 		blobHeader(w.Header(), q, etag, n)
@@ -59,6 +63,7 @@ func (h *Handler) blob(w *response, r *http.Request, q wire.Request) error {
 			w.Header().Set("Content-Range", selected.contentRange(0))
 		}
 	}
+
 	return h.sendBlob(ctx, s, b, selected)
 }
 
@@ -79,13 +84,16 @@ func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, se
 	if err == nil {
 		return nil
 	}
+
 	err = wire.ContextError(ctx, err)
 	if !s.started {
 		return err
 	}
+
 	s.w.clientGone = s.clientGone || errors.Is(err, context.Canceled)
 	s.w.aborted = !s.w.clientGone
 	s.w.pull.err = err
+
 	level := slog.LevelWarn
 	if s.w.clientGone { // client cancellations are routine
 		level = slog.LevelDebug
@@ -104,6 +112,7 @@ func (h *Handler) awaitFirstByte(ctx context.Context, s *blobWriter, b mirror.Bl
 		defer close(sent)
 		s.clientGone = s.start(-1) != nil
 	})
+
 	err := b.Ready(ctx, selected.parts)
 	if !early.Stop() {
 		<-sent
@@ -116,15 +125,18 @@ func (h *Handler) awaitFirstByte(ctx context.Context, s *blobWriter, b mirror.Bl
 func (h *Handler) statBlob(w *response, r *http.Request, q wire.Request, etag string, cached bool) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
+
 	size, err := h.registry.StatBlob(ctx, q.Repo, q.Digest)
 	if err != nil {
 		return wire.ContextError(ctx, err)
 	}
+
 	if cached {
 		setDigestHeaders(w.Header(), q.Digest, etag)
 		w.WriteHeader(http.StatusNotModified)
 		return nil
 	}
+
 	blobHeader(w.Header(), q, etag, size)
 	w.WriteHeader(http.StatusOK)
 	return nil
@@ -137,10 +149,12 @@ func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request
 	if h.cfg.BlobLocation == nil {
 		return false
 	}
+
 	location, err := h.cfg.BlobLocation(r.Context(), r.Method, q.Repo, q.Digest, cause)
 	if err != nil {
 		return false
 	}
+
 	w.Header().Set("Location", location)
 	w.Header().Set("Cache-Control", "no-store")
 	w.WriteHeader(http.StatusTemporaryRedirect)

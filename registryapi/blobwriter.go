@@ -49,10 +49,12 @@ func (s *blobWriter) start(n int64) error {
 	if s.started {
 		return nil
 	}
+
 	s.started = true
 	s.setHeader()
 	s.extendDeadline()
 	s.w.WriteHeader(s.status)
+
 	if n == s.remaining {
 		return nil
 	}
@@ -78,6 +80,7 @@ func (s *blobWriter) writeSelection(ctx context.Context, b mirror.Blob, selected
 		if err := s.writeText(selected.separator(i)); err != nil {
 			return err
 		}
+
 		s.part = p.N
 		if err := b.WriteRange(ctx, s, p.Off, p.N); err != nil {
 			return err
@@ -86,6 +89,7 @@ func (s *blobWriter) writeSelection(ctx context.Context, b mirror.Blob, selected
 			return io.ErrUnexpectedEOF
 		}
 	}
+
 	return s.writeText(selected.separator(len(selected.parts)))
 }
 
@@ -105,12 +109,15 @@ func (s *blobWriter) Write(p []byte) (int, error) {
 	if int64(len(p)) > s.part {
 		return 0, errOverrun
 	}
+
 	s.watchdog.Pause()
 	defer s.watchdog.Restart(s.stallTimeout)
+
 	if err := s.start(int64(len(p))); err != nil {
 		s.clientGone = true
 		return 0, err
 	}
+
 	written := 0
 	for written < len(p) {
 		s.extendDeadline()
@@ -122,6 +129,7 @@ func (s *blobWriter) Write(p []byte) (int, error) {
 			return written, err
 		}
 	}
+
 	return written, nil
 }
 
@@ -143,14 +151,17 @@ func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 	if limited.N > s.part {
 		return 0, errOverrun
 	}
+
 	s.watchdog.Pause()
 	defer s.watchdog.Restart(s.stallTimeout)
+
 	// Flush the headers first. Otherwise, net/http would buffer the start of the file along with them, and sendFile
 	// could not tell exactly how many bytes were sent.
 	if err := s.start(-1); err != nil {
 		s.clientGone = true
 		return 0, err
 	}
+
 	var sent int64
 	for limited.N > 0 {
 		want := min(limited.N, maxSendfile)
@@ -162,6 +173,7 @@ func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 			return sent, err // a short write without an error means EOF
 		}
 	}
+
 	return sent, nil
 }
 
@@ -178,6 +190,7 @@ func (s *blobWriter) sendFile(file io.Reader, n int64) (sent int64, err error) {
 		if k == 0 || !errors.Is(err, os.ErrDeadlineExceeded) || n-part.N != sent {
 			return sent, err
 		}
+
 		s.clientGone = false
 		if part.N == 0 {
 			return sent, nil

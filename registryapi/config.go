@@ -111,6 +111,7 @@ func (c Config) Validate() error {
 			problems = append(problems, fmt.Errorf("%s is %v, must be positive", d.name, d.value))
 		}
 	}
+
 	if c.MaxHeaderBytes < 4096 {
 		problems = append(problems, fmt.Errorf("header limit is %d bytes, but must be at least 4096", c.MaxHeaderBytes))
 	}
@@ -120,6 +121,7 @@ func (c Config) Validate() error {
 	if c.Names.Default == "" {
 		problems = append(problems, errors.New("no default upstream is configured"))
 	}
+
 	_, err := newHostFilter(c.Listen, c.Hosts)
 	return errors.Join(append(problems, err)...)
 }

@@ -33,12 +33,14 @@ func (l *containerListener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		client := conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap()
 		local := conn.LocalAddr().(*net.TCPAddr).AddrPort().Addr().Unmap()
 		rejection := l.network.CheckOnHost(client, local)
 		if rejection == nil {
 			return conn, nil
 		}
+
 		_ = conn.Close()
 		if l.logLimit.Allow() {
 			l.log.Warn("connection rejected: client is not a container on this host",

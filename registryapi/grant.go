@@ -30,12 +30,14 @@ func (h *Handler) serveGranted(w *response, r *http.Request) error {
 		w.anyChallenge = true
 		return err
 	}
+
 	q, err := wire.ParseRequest(u, h.namesFor(r))
 	w.kind = q.Kind
 	w.bytesCounter = h.metrics.bytesByKind[q.Kind]
 	if err != nil {
 		return err
 	}
+
 	if q.Kind == wire.KindBase {
 		return nil
 	}
@@ -45,8 +47,10 @@ func (h *Handler) serveGranted(w *response, r *http.Request) error {
 	}
 
 	caller := auth.CallerOf(r.Context())
-	caller.Authorization, caller.Granted = "", true // never forward this request's credentials upstream
+	caller.Authorization = "" // never forward this request's credentials upstream
+	caller.Granted = true
 	r = r.WithContext(mirror.WithRequest(r.Context(), caller))
+
 	h.beginRecording(w, r, q)
 	if q.Kind == wire.KindBlob {
 		return h.blob(w, r, q) // h.read might relay a HEAD to a server, which would reject the grant

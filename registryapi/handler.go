@@ -41,6 +41,7 @@ func New(cfg Config, registry Registry, log *slog.Logger, reg prometheus.Registe
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("registry API: %w", err)
 	}
+
 	hosts, err := newHostFilter(cfg.Listen, cfg.Hosts)
 	if err != nil {
 		return nil, err
@@ -48,10 +49,12 @@ func New(cfg Config, registry Registry, log *slog.Logger, reg prometheus.Registe
 	if cfg.Hosting != nil {
 		hosts.names[strings.ToLower(cfg.Names.HostedPrefix)] = true
 	}
+
 	m, err := newMetrics(reg)
 	if err != nil {
 		return nil, fmt.Errorf("register registry API metrics: %w", err)
 	}
+
 	return &Handler{
 		cfg:                cfg,
 		registry:           registry,
@@ -73,6 +76,7 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 	if h.serveProbe(rw, r) {
 		return
 	}
+
 	w := &response{
 		ResponseWriter: rw,
 		start:          time.Now(),
@@ -82,6 +86,7 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 	w.meter.Record()
 	h.metrics.inFlight.Inc()
 	defer h.finish(w, r)
+
 	w.Header()["Docker-Distribution-Api-Version"] = apiVersion
 	if err := h.serve(w, r); err != nil {
 		h.writeError(w, r, err)
@@ -103,10 +108,12 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if pull || !takesPushes {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)
 	}
+
 	if !h.allowsHost(r) {
 		return wire.NewError(http.StatusMisdirectedRequest, wire.CodeDenied,
 			"this registry does not serve the requested host name")
 	}
+
 	// Reject cross-origin browser requests. Even with GET, a web page could fill the cache and exhaust the upstream's
 	// pull limit.
 	if browser.IsCrossOrigin(r) || browser.HidesOrigin(r) {
@@ -114,11 +121,13 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied,
 			"cross-origin browser requests are not allowed; to open this registry in a browser, use localhost")
 	}
+
 	r, err := h.withCaller(r)
 	if err != nil {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)
 		return err
 	}
+
 	if !pull && takesPushes {
 		q := wire.ParsePush(r.URL, h.namesFor(r))
 		w.kind = q.Kind
@@ -130,15 +139,18 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return wire.NewError(http.StatusMethodNotAllowed, wire.CodeUnsupported,
 			"this registry is a read-only mirror")
 	}
+
 	if h.claimsGrant(r) {
 		return h.serveGranted(w, r)
 	}
+
 	q, err := wire.ParseRequest(r.URL, h.namesFor(r))
 	w.kind = q.Kind
 	w.bytesCounter = h.metrics.bytesByKind[q.Kind]
 	if err != nil {
 		return h.parseFailure(q, err)
 	}
+
 	w.anyChallenge = h.sendsUpstreamCredentials(q)
 	// Don't challenge clients that never send credentials. HEAD is an exception, because without a challenge Docker
 	// would report a misspelled image name as a 401 from this node.
@@ -147,10 +159,12 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		r = withoutCredential(r)
 		w.noChallenge = true // don't ask for credentials that would be discarded
 	}
+
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied,
 			"an agent may only forward requests that are part of pushing a hosted image")
 	}
+
 	if q.Repo.Upstream != "" {
 		w.Header().Set("OCI-Namespace", q.Repo.Upstream)
 	}
@@ -158,6 +172,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err = h.authorize(w, r, q); err == nil {
 		err = h.read(w, r, q)
 	}
+
 	if q.Kind == wire.KindBlob && oci.IsRejectedRedirect(err) && h.redirectToStorage(w, r, q, err) {
 		return nil
 	}
@@ -171,6 +186,7 @@ func (h *Handler) read(w *response, r *http.Request, q wire.Request) error {
 			return err
 		}
 	}
+
 	switch q.Kind {
 	case wire.KindBase:
 		return h.base(w, r)
@@ -227,6 +243,7 @@ func (h *Handler) writeError(w *response, r *http.Request, err error) {
 	w.clientGone = r.Context().Err() != nil
 	w.pull.err = err
 	f := wire.ErrorFor(err, w.kind).WithUpstream(w.Header().Get("OCI-Namespace")).ForClient(r.UserAgent())
+
 	level := slog.LevelDebug
 	if f.Status >= http.StatusInternalServerError && !w.clientGone {
 		level = slog.LevelWarn
@@ -238,6 +255,7 @@ func (h *Handler) writeError(w *response, r *http.Request, err error) {
 	}
 	h.log.LogAttrs(r.Context(), level, "request failed", slog.String("method", r.Method),
 		slog.String("path", r.URL.Path), slog.Int("status", f.Status), slog.Any("error", err))
+
 	if challenge := h.challengeFor(w, r, f.Challenge); challenge != "" {
 		w.Header().Set("WWW-Authenticate", challenge)
 	}

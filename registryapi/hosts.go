@@ -30,6 +30,7 @@ func newHostFilter(listen, names []string) (hostFilter, error) {
 		names:        map[string]bool{"localhost": true},
 		addrs:        map[netip.Addr]bool{},
 	}
+
 	var problems []error
 	for _, name := range names {
 		if name == "" || strings.ContainsAny(name, ":/ ") {
@@ -37,11 +38,13 @@ func newHostFilter(listen, names []string) (hostFilter, error) {
 		}
 		h.names[strings.ToLower(name)] = true
 	}
+
 	for _, address := range listen {
 		if err := h.addListen(address); err != nil {
 			problems = append(problems, err)
 		}
 	}
+
 	return h, errors.Join(problems...)
 }
 
@@ -53,6 +56,7 @@ func (h *hostFilter) addListen(address string) error {
 		return fmt.Errorf("listen address %q: %w", address, err)
 	}
 	h.knownHeaders["localhost:"+port] = true
+
 	addr, err := netip.ParseAddr(host)
 	unspecified := err == nil && addr.IsUnspecified()
 	switch {
@@ -65,6 +69,7 @@ func (h *hostFilter) addListen(address string) error {
 		h.names[strings.ToLower(host)] = true
 		h.knownHeaders[strings.ToLower(address)] = true
 	}
+
 	return nil
 }
 
@@ -74,10 +79,12 @@ func (h *hostFilter) allow(host string) bool {
 	if h.knownHeaders[host] {
 		return true
 	}
+
 	name := strings.ToLower(strings.TrimSuffix(withoutPort(host), "."))
 	if h.names[name] {
 		return true
 	}
+
 	addr, err := netip.ParseAddr(name)
 	if err != nil {
 		return false
@@ -110,6 +117,7 @@ func (h *Handler) isSelf(r *http.Request, address string) bool {
 	if strings.EqualFold(name, host) {
 		return true
 	}
+
 	addr, err := netip.ParseAddr(name)
 	switch {
 	case strings.EqualFold(name, "localhost"), err == nil && addr.IsLoopback():
@@ -155,6 +163,7 @@ func withoutPort(host string) string {
 		}
 		return inside
 	}
+
 	if i := strings.IndexByte(host, ':'); i >= 0 && isPort(host[i:]) {
 		return host[:i]
 	}

@@ -18,12 +18,14 @@ func (h *Handler) tags(w *response, r *http.Request, q wire.Request) error {
 	if q.Query.N != "" && n == 0 { // the specification requires an empty list for n=0
 		return wire.WriteJSON(w, "application/json", wire.TagList(q.Name, []string{}))
 	}
+
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
 	page, err := h.registry.Tags(ctx, q.Repo, n, q.Query.Last)
 	if err != nil {
 		return wire.ContextError(ctx, err)
 	}
+
 	if err := setLinkHeaderFromUpstream(w.Header(), r.URL.Path, q.Query, page.LinkHeader); err != nil {
 		return err
 	}
@@ -37,6 +39,7 @@ func (h *Handler) tags(w *response, r *http.Request, q wire.Request) error {
 func (h *Handler) referrers(w *response, r *http.Request, q wire.Request) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
+
 	page, err := h.registry.Referrers(ctx, q.Repo, q.Digest, q.Query.ArtifactType)
 	if err != nil {
 		return wire.ContextError(ctx, err)
@@ -44,6 +47,7 @@ func (h *Handler) referrers(w *response, r *http.Request, q wire.Request) error 
 	if page.LinkHeader != "" {
 		return fmt.Errorf("%w: paginated referrers list", oci.ErrUnsupported)
 	}
+
 	if page.Filtered && q.Query.ArtifactType != "" {
 		w.Header().Set("OCI-Filters-Applied", "artifactType")
 	}
@@ -75,10 +79,12 @@ func nextPage(linkHeader string) (url.Values, error) {
 	if !ok || !found {
 		return nil, fmt.Errorf("%w: Link header %.200q", oci.ErrUnsupported, linkHeader)
 	}
+
 	u, err := url.Parse(target)
 	if err != nil {
 		return nil, fmt.Errorf("%w: Link header: %w", oci.ErrUnsupported, err)
 	}
+
 	given := u.Query()
 	next := url.Values{}
 	for _, key := range []string{"n", "last"} {
@@ -86,6 +92,7 @@ func nextPage(linkHeader string) (url.Values, error) {
 			next.Set(key, value)
 		}
 	}
+
 	if next.Get("last") == "" || !wire.IsShortASCII(next.Get("last")) {
 		return nil, fmt.Errorf("%w: Link header %.200q", oci.ErrUnsupported, linkHeader)
 	}

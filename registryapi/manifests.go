@@ -19,11 +19,13 @@ import (
 func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
+
 	head := r.Method == http.MethodHead
 	m, err := h.registry.Manifest(ctx, q.Repo, q.Ref, acceptedTypes(r.Header), head)
 	if err != nil {
 		return wire.ContextError(ctx, err)
 	}
+
 	if !q.Ref.Digest.IsZero() && m.Digest != q.Ref.Digest {
 		return fmt.Errorf("requested manifest %s but got %s", q.Ref.Digest, m.Digest)
 	}
@@ -33,14 +35,17 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	if !head && int64(len(m.Raw)) != m.Size {
 		return fmt.Errorf("manifest %s has %d bytes, expected %d", m.Digest, len(m.Raw), m.Size)
 	}
+
 	h.reportCredentials(r, q.Repo)
 	h.recordManifest(w, recorder.Response{Result: pulls.OK, Digest: m.Digest, Manifest: m.Raw})
+
 	etag := etagOf(m.Digest)
 	manifestHeader(w.Header(), m, etag, q.Ref.Tag != "")
 	if len(r.Header["If-None-Match"]) > 0 && matchesETag(r.Header, etag) {
 		w.WriteHeader(http.StatusNotModified)
 		return nil
 	}
+
 	header := w.Header()
 	header.Set("Content-Type", m.MediaType)
 	header.Set("Content-Length", strconv.FormatInt(m.Size, 10))
@@ -78,6 +83,7 @@ func acceptedTypes(header http.Header) []string {
 			}
 		}
 	}
+
 	if len(types) == 0 {
 		return nil
 	}

@@ -26,16 +26,19 @@ func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
 	if !isRead || !strings.Contains(r.URL.Path, oci.ProbePrefix) || r.ContentLength != 0 || !h.allowsHost(r) {
 		return false
 	}
+
 	if path := strings.TrimPrefix(r.URL.Path, "/"); strings.HasPrefix(path, oci.ProbePrefix) {
 		if _, arrived := h.probes.Get(oci.Repository{Upstream: r.URL.Query().Get("ns"), Path: path}); !arrived {
 			w.WriteHeader(http.StatusNoContent)
 		}
 		return true
 	}
+
 	q, err := wire.ParseRequest(r.URL, h.namesFor(r))
 	if err != nil || q.Kind != wire.KindManifest || !strings.HasPrefix(q.Repo.Path, oci.ProbePrefix) {
 		return false
 	}
+
 	// Clone the strings to avoid retaining the whole request line.
 	h.probes.Set(oci.Repository{Upstream: strings.Clone(q.Repo.Upstream), Path: strings.Clone(q.Repo.Path)}, struct{}{})
 	_ = sleep.For(r.Context(), probeResponseDelay)

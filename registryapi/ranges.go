@@ -27,6 +27,7 @@ func requestedSpans(header http.Header, etag string) []byteSpan {
 	if condition := header.Get("If-Range"); condition != "" && condition != etag {
 		return nil
 	}
+
 	spans, known, ok := parseRange(strings.Join(values, ","))
 	switch {
 	case !known:
@@ -47,17 +48,20 @@ func parseRange(text string) (spans []byteSpan, known, ok bool) {
 	if !found {
 		return nil, true, false
 	}
+
 	for part := range strings.SplitSeq(set, ",") {
 		part = strings.Trim(part, " \t")
 		if part == "" {
 			continue
 		}
+
 		s, ok := parseByteSpan(part)
 		if !ok {
 			return nil, true, false
 		}
 		spans = append(spans, s)
 	}
+
 	return spans, true, len(spans) > 0
 }
 
@@ -68,10 +72,12 @@ func parseByteSpan(text string) (byteSpan, bool) {
 	if !ok || text == "-" {
 		return byteSpan{}, false
 	}
+
 	if from == "" {
 		n, ok := wire.ParseNumber(to)
 		return byteSpan{first: -1, suffix: n}, ok
 	}
+
 	first, ok := wire.ParseNumber(from)
 	if !ok || to == "" {
 		return byteSpan{first: first, last: math.MaxInt64}, ok
@@ -115,6 +121,7 @@ func selectSpans(spans []byteSpan, size int64) (s selection, ok bool) {
 			s.parts = append(s.parts, mirror.Span{Off: off, N: n})
 		}
 	}
+
 	if len(spans) > 1 {
 		s.boundary = rand.Text()
 	}

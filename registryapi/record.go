@@ -30,6 +30,7 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 	if h.cfg.Pulls == nil || !isContent || strings.HasPrefix(q.Repo.Path, oci.CheckPrefix) {
 		return
 	}
+
 	name, _, _ := strings.Cut(r.UserAgent(), " ")
 	w.pull.request = recorder.Request{
 		Engine: recorder.Engine{
@@ -40,7 +41,9 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 		Head:  r.Method == http.MethodHead,
 		Start: w.start,
 	}
-	w.pull.manifest, w.pull.hosted = q.Kind == wire.KindManifest, h.isHosted(q.Repo)
+	w.pull.manifest = q.Kind == wire.KindManifest
+	w.pull.hosted = h.isHosted(q.Repo)
+
 	if !w.pull.manifest {
 		w.pull.request.Name.Digest = q.Digest
 		w.pull.blobDone = h.cfg.Pulls.Blob(w.pull.request)
@@ -70,6 +73,7 @@ func (h *Handler) endRecording(w *response) {
 	if w.status < http.StatusBadRequest {
 		outcome.Bytes = w.bytes
 	}
+
 	h.recordManifest(w, outcome)
 	if w.pull.blobDone != nil {
 		w.pull.blobDone(outcome)

@@ -122,11 +122,13 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 			Buckets: []float64{.0001, .0005, .001, .005, .01, .05, .1, .5, 1, 2.5, 5, 10},
 		}, []string{"kind"}),
 	}
+
 	for k := range wire.KindCount {
 		m.okRequests[k] = m.requests.WithLabelValues(k.String(), "200")
 		m.bytesByKind[k] = m.bytes.WithLabelValues(k.String())
 		m.firstByteByKind[k] = m.firstByte.WithLabelValues(k.String())
 	}
+
 	if reg == nil {
 		return m, nil
 	}

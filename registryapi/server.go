@@ -21,6 +21,7 @@ import (
 func NewServer(cfg Config, handler http.Handler, log *slog.Logger) *http.Server {
 	protocols := new(http.Protocols)
 	protocols.SetHTTP1(true)
+
 	return &http.Server{
 		Handler:           handler,
 		Protocols:         protocols,

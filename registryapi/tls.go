@@ -26,6 +26,7 @@ func Listener(cfg Config, l net.Listener) net.Listener {
 	if cfg.TLS == nil || isPlain {
 		return l
 	}
+
 	settings := cfg.TLS.Clone()
 	settings.NextProtos = []string{"http/1.1"}
 	settings.MinVersion = max(settings.MinVersion, tls.VersionTLS12)
@@ -69,6 +70,7 @@ func (c *Certificate) Reload() error {
 	if end := pair.Leaf.NotAfter; time.Now().After(end) {
 		c.log.Warn("certificate has expired", slog.String("file", c.certFile), slog.Time("expired", end))
 	}
+
 	c.current.Store(&pair)
 	c.files.Store(&files)
 	return nil
@@ -79,12 +81,13 @@ func (c *Certificate) Reload() error {
 // certificate.
 func (c *Certificate) GetCertificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	at := int64(time.Since(c.opened))
-	if last := c.lastCheck.Load(); at-last >= int64(checkInterval) &&
-		c.lastCheck.CompareAndSwap(last, at) && c.filesChanged() {
+	last := c.lastCheck.Load()
+	if at-last >= int64(checkInterval) && c.lastCheck.CompareAndSwap(last, at) && c.filesChanged() {
 		if err := c.Reload(); err != nil {
 			c.log.Warn("new certificate is invalid, continuing to use the previous certificate", slog.Any("error", err))
 		}
 	}
+
 	pair := c.current.Load()
 	if pair == nil {
 		return nil, errors.New("no TLS certificate is loaded")

@@ -20,6 +20,7 @@ func assignPartitions(partitions int, ids []string) []string {
 	if len(ids) == 0 {
 		return owners
 	}
+
 	members := make([]consistent.Member, len(ids))
 	for i, id := range ids {
 		members[i] = memberID(id)
@@ -30,6 +31,7 @@ func assignPartitions(partitions int, ids []string) []string {
 		ReplicationFactor: virtualNodes,
 		Load:              loadFactor,
 	})
+
 	for p := range owners {
 		owners[p] = ring.GetPartitionOwner(p).String()
 	}

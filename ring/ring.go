@@ -69,12 +69,15 @@ func (b *Builder) View() *View { return b.view.Load() }
 // on every node.
 func (b *Builder) Update(members []member.Member) *View {
 	nodes := normalize(members)
+
 	b.updateMu.Lock()
 	defer b.updateMu.Unlock()
+
 	before := b.View()
 	if slices.Equal(nodes, before.members) {
 		return before
 	}
+
 	v := b.newView(nodes, before.epoch+1)
 	b.view.Store(v)
 	return v
@@ -94,6 +97,7 @@ func rank(members []node) []*node {
 	for i := range members {
 		ranked[i] = &members[i]
 	}
+
 	slices.SortFunc(ranked, func(a, b *node) int {
 		if a.hash != b.hash {
 			return cmp.Compare(a.hash, b.hash)
@@ -120,6 +124,7 @@ func normalize(members []member.Member) []node {
 			kept = append(kept, node{ID: m.ID, Zone: m.Zone, Egress: m.Egress, hash: xxhash.Sum64String(m.ID)})
 		}
 	}
+
 	slices.SortFunc(kept, func(a, b node) int {
 		return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Zone, b.Zone), compareBool(a.Egress, b.Egress))
 	})

@@ -49,6 +49,7 @@ func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []str
 			ids = append(ids, n.ID)
 		}
 	}
+
 	slices.Sort(ids)
 	return ids
 }
@@ -59,7 +60,8 @@ func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []str
 // A lost member keeps its place in its group. If another member moved up to replace it, that member would also take
 // over keys from members that are still reachable.
 func (v *View) choose(key Key, limit int, lost []string, qualifies func(*node) bool) string {
-	best, seen := "", 0
+	best := ""
+	seen := 0
 	for _, n := range v.ranked {
 		if best != "" && seen%limit == 0 {
 			break
@@ -67,6 +69,7 @@ func (v *View) choose(key Key, limit int, lost []string, qualifies func(*node) b
 		if !qualifies(n) {
 			continue
 		}
+
 		seen++
 		if slices.Contains(lost, n.ID) {
 			continue
@@ -75,6 +78,7 @@ func (v *View) choose(key Key, limit int, lost []string, qualifies func(*node) b
 			best = n.ID
 		}
 	}
+
 	return best
 }
 
@@ -177,6 +181,7 @@ func (v *View) computeHash() uint64 {
 			return !owns
 		})
 	}
+
 	h := xxhash.New()
 	var buf []byte
 	buf = binary.AppendUvarint(buf, uint64(len(members)))
@@ -186,6 +191,7 @@ func (v *View) computeHash() uint64 {
 		buf = binary.AppendUvarint(buf, uint64(compareBool(m.Egress, false)))
 	}
 	buf = binary.AppendUvarint(buf, uint64(v.partitions))
+
 	_, _ = h.Write(buf)
 	return h.Sum64()
 }

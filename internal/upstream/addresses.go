@@ -50,6 +50,7 @@ func scopeOf(ip netip.Addr) scope {
 	if nat64.Contains(ip) {
 		ip, _ = netip.AddrFromSlice(ip.AsSlice()[12:])
 	}
+
 	switch {
 	case ip.IsLoopback(), ip.IsUnspecified(): // a connection to 0.0.0.0 reaches this host
 		return scopeHost
@@ -89,12 +90,14 @@ func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 			g.configured = append(g.configured, hostPort(u))
 		}
 	}
+
 	if u, err := url.Parse(cfg.address()); err == nil {
 		g.registry = u.Hostname()
 	}
 	if cfg.PrivateRedirects {
 		g.least = scopePrivate
 	}
+
 	return g
 }
 
@@ -124,8 +127,10 @@ func (g *addressGuard) dial(ctx context.Context, network, address string) (net.C
 func (g *addressGuard) check(server string, ip netip.Addr) error {
 	s := scopeOf(ip)
 	host, _, _ := net.SplitHostPort(server) // on error, host is "" and cannot match the registry
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	if strings.EqualFold(host, g.registry) {
 		if !g.known || s < g.own {
 			g.known = true
@@ -133,6 +138,7 @@ func (g *addressGuard) check(server string, ip netip.Addr) error {
 		}
 		return nil
 	}
+
 	if g.isConfigured(server) {
 		return nil
 	}
@@ -154,10 +160,12 @@ func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(
 		if err != nil {
 			return nil, err
 		}
+
 		dialChecks := proxy == nil && !g.isConfigured(hostPort(r.URL))
 		if dialChecks {
 			return nil, nil
 		}
+
 		if ip, notIP := netip.ParseAddr(r.URL.Hostname()); notIP == nil {
 			return proxy, g.check(hostPort(r.URL), ip)
 		}

@@ -66,9 +66,11 @@ type challengeCache struct {
 func (l *challengeCache) get(repository string) challenge {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if !l.varies {
 		return l.challenge
 	}
+
 	ch, ok := l.byRepository.Get(repository)
 	if !ok {
 		ch, _ = l.byRepository.Get("")
@@ -103,6 +105,7 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	case a.clientToken != "":
 		return "Bearer " + a.clientToken, nil
 	}
+
 	ch := a.registry.lastChallenge.get(repository)
 	needsCreds := ch.scheme == schemeBasic && a.source == nil
 	failed := a.failedChallenge.Load()
@@ -110,10 +113,12 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	if ch.scheme == "" || hasFailed || needsCreds {
 		return "", nil
 	}
+
 	creds, err := a.source.get(ctx)
 	if err != nil {
 		return "", err // a local error, so don't mark the challenge as failed
 	}
+
 	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds)
 	cancelled := ctx.Err() != nil && !errors.Is(context.Cause(ctx), errNoFirstByte)
 	if err != nil && !cancelled {
@@ -122,6 +127,7 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 			return "", nil // the repository may use a different token service
 		}
 	}
+
 	return authorization, err
 }
 
@@ -146,12 +152,14 @@ func (a *authorizer) retryAfterChallenge(
 	if a.clientToken != "" {
 		return "", fmt.Errorf("%w: registry rejected the client's token", oci.ErrUnauthorized)
 	}
+
 	scope := ch.scope
 	if usual := a.defaultScope(repository); scope == "" {
 		scope = usual
 	} else if scope != usual {
 		a.scopes.Set(repository, scope)
 	}
+
 	return a.renew(ctx, ch, scope, rejected)
 }
 
@@ -179,10 +187,12 @@ func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected st
 	if rejected != "" {
 		a.source.expire()
 	}
+
 	creds, err := a.source.get(ctx)
 	if err != nil {
 		return "", err
 	}
+
 	authorization, err := a.authorizationFor(ctx, ch, scope, creds)
 	if err == nil && authorization == rejected {
 		return "", fmt.Errorf("%w: registry rejected the credentials", oci.ErrUnauthorized)
@@ -257,12 +267,14 @@ func (c *Client) Challenge(path string) string {
 	if c.cfg.AuthRealm != "" {
 		ch = challenge{scheme: schemeBearer, realm: c.cfg.AuthRealm, service: c.cfg.AuthService}
 	}
+
 	if ch.scheme == schemeBasic {
 		return "Basic realm=" + quoted(c.cfg.Name)
 	}
 	if ch.scheme != schemeBearer {
 		return ""
 	}
+
 	realm, err := c.tokenServiceURL(ch)
 	if err != nil {
 		return ""
@@ -270,6 +282,7 @@ func (c *Client) Challenge(path string) string {
 	if c.cfg.AuthRealm == "" && !c.maySendCredentialsTo(realm) {
 		return ""
 	}
+
 	ch.scope = c.authorizer(path).scopeFor(path)
 	return ch.header()
 }

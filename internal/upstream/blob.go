@@ -16,12 +16,14 @@ import (
 // StatBlob returns a blob's size in bytes as reported by the upstream, or -1 if it reports none. It tries HEAD first,
 // and falls back to requesting the blob's first byte if HEAD is rejected or yields no size.
 func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64, error) {
-	get, rejected := c.blobRequest(kindBlobSize, path, d), false
+	get := c.blobRequest(kindBlobSize, path, d)
+	rejected := false
 	if !c.unsupported.Has(featureBlobHead) {
 		head := get // shares the retry budget
 		head.method = http.MethodHead
 		head.blob = oci.Digest{}
 		head.operation = "stat blob " + d.String() + " of " + path
+
 		a, err := c.open(ctx, head)
 		if err == nil {
 			_ = a.Close()
@@ -33,6 +35,7 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 		}
 		rejected = err != nil
 	}
+
 	s, err := c.stream(ctx, get, 0, 1)
 	needsWhole := errors.Is(err, ErrNoRange) // the blob is empty, or the upstream rejects every range
 	if err == nil {
@@ -40,12 +43,14 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 		first := s.body.Load()
 		needsWhole = first.status == http.StatusPartialContent && first.mayBeWebPage()
 	}
+
 	if needsWhole {
 		s, err = c.stream(ctx, c.blobRequest(kindBlobSize, path, d), 0, -1)
 	}
 	if err != nil {
 		return 0, err
 	}
+
 	if rejected {
 		c.unsupported.Add(featureBlobHead)
 	}
@@ -61,6 +66,7 @@ func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, man
 		return 0, err
 	}
 	defer func() { _ = s.Close() }()
+
 	size, err := d.Measure(s, manifestSize)
 	if _, isMismatch := errors.AsType[*oci.MismatchError](err); isMismatch {
 		return 0, s.wrapError(err)
@@ -73,16 +79,20 @@ func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, man
 func (c *Client) Location(ctx context.Context, method, path string, d oci.Digest) (string, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
+
 	r := c.blobRequest(kindBlob, path, d)
-	r.method, r.authorizer = method, c.authorizer(path)
+	r.method = method
+	r.authorizer = c.authorizer(path)
 	resp, err := c.sendToRegistry(ctx, r)
 	if err != nil {
 		return "", err
 	}
 	defer discard(resp)
+
 	if !isRedirect(resp) {
 		return "", cmp.Or(statusError(resp), oci.ErrUnavailable)
 	}
+
 	target, err := redirectTarget(c.registryURL(r), resp)
 	if err != nil {
 		return "", err
@@ -107,16 +117,20 @@ func (a *response) isWebPage(d oci.Digest) bool {
 	if !a.mayBeWebPage() || a.status != http.StatusOK {
 		return false
 	}
+
 	stalled := time.AfterFunc(a.client.cfg.Timeout, func() { a.cancel(errStalled) })
 	defer stalled.Stop()
+
 	const enough = 512 // for http.DetectContentType
 	buffered := bufio.NewReaderSize(a.src, maxWebPageBytes)
 	first, _ := buffered.Peek(enough) // any error recurs on the next Read
 	a.src = buffered
+
 	detected := mediaType(http.DetectContentType(first))
 	if !strings.HasPrefix(detected, "text/") {
 		return false
 	}
+
 	if whole, err := buffered.Peek(maxWebPageBytes); errors.Is(err, io.EOF) {
 		return oci.FromBytes(d.Algorithm(), whole) != d
 	}

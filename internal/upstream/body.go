@@ -47,12 +47,14 @@ func (a *response) Read(p []byte) (int, error) {
 	if a.err != nil || len(p) == 0 {
 		return 0, a.err
 	}
+
 	// Wait out the rate limit delay incurred by the previous read. Waiting before a read rather than after it avoids
 	// delaying data that has already arrived.
 	if wait := time.Until(a.notBefore); wait > 0 && sleep.For(a.ctx, wait) != nil {
 		a.err = a.readError(context.Cause(a.ctx))
 		return 0, a.err
 	}
+
 	for _, l := range a.client.limits {
 		p = p[:min(len(p), l.Burst())]
 	}
@@ -60,9 +62,11 @@ func (a *response) Read(p []byte) (int, error) {
 	a.startStallTimer(began)
 	n, err := a.src.Read(p)
 	a.timer.Stop()
+
 	a.checkMinimumRate(n, time.Since(began))
 	a.count(n)
 	a.err = a.readError(err)
+
 	if n > 0 {
 		return n, nil
 	}
@@ -92,6 +96,7 @@ func (a *response) checkMinimumRate(n int, took time.Duration) {
 	if a.windowWait < 2*a.client.cfg.StallTimeout {
 		return
 	}
+
 	if a.windowBytes < int64(a.windowWait.Seconds()*minBytesPerSecond) {
 		a.cancel(errStalled)
 	}
@@ -103,12 +108,14 @@ func (a *response) checkMinimumRate(n int, took time.Duration) {
 func (a *response) count(n int) {
 	a.received += int64(n)
 	a.client.counters.bytes.Add(int64(n))
+
 	now := time.Now()
 	for _, l := range a.client.limits {
 		if until := now.Add(l.ReserveN(now, n).DelayFrom(now)); until.After(a.notBefore) {
 			a.notBefore = until
 		}
 	}
+
 	if n > 0 {
 		a.meter.Record()
 		a.meter.Add(progress.Report{LastProgress: a.notBefore})
@@ -136,6 +143,7 @@ func (a *response) readError(err error) error {
 	case err == io.EOF:
 		err = io.ErrUnexpectedEOF
 	}
+
 	a.client.counters.failures.Add(1)
 	scope := oci.ErrUnavailable
 	if errors.Is(err, errNoFirstByte) { // the full request timeout has elapsed

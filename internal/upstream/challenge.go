@@ -43,6 +43,7 @@ func parseChallengeHeader(text string) []challenge {
 		if word == "" {
 			return all
 		}
+
 		value, after, isParam := cutValue(rest)
 		switch {
 		case !isParam:
@@ -78,6 +79,7 @@ func (c *challenge) header() string {
 			text.WriteString("," + param.name + "=" + quoted(param.value))
 		}
 	}
+
 	if strings.ContainsFunc(text.String(), func(r rune) bool { return r < ' ' || r > '~' }) {
 		return ""
 	}
@@ -99,6 +101,7 @@ func cutValue(text string) (value, rest string, ok bool) {
 	if !ok {
 		return "", text, false
 	}
+
 	text = strings.TrimLeft(text, " \t=")
 	if !strings.HasPrefix(text, `"`) {
 		// Accept non-token characters, because some registries send unquoted URLs.
@@ -107,6 +110,7 @@ func cutValue(text string) (value, rest string, ok bool) {
 		}
 		return text, "", true
 	}
+
 	var b strings.Builder
 	for i := 1; i < len(text); i++ {
 		switch text[i] {

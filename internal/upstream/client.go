@@ -61,15 +61,18 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
 	}
+
 	guard := newAddressGuard(cfg, proxyConfig(cfg))
 	transports, err := newTransports(cfg, guard, nil)
 	if err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
 	}
+
 	base, prefix, err := parseBase(cfg.address())
 	if err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
 	}
+
 	r := &registry{
 		cfg:      cfg,
 		log:      log,
@@ -90,6 +93,7 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 			r.limits = append(r.limits, l.limiter)
 		}
 	}
+
 	r.transports.Store(transports)
 	r.authorizers.Store(newAuthorizers(r))
 	return &Client{registry: r}, nil
@@ -154,6 +158,7 @@ func share[T any](
 		defer cancel()
 		return call(ctx)
 	})
+
 	select {
 	case <-ctx.Done():
 		var none T

@@ -107,6 +107,7 @@ func Default() Config {
 func (c Config) Validate() error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+
 	if c.Name == "" {
 		bad("name: must not be empty")
 	}
@@ -116,6 +117,7 @@ func (c Config) Validate() error {
 	if err := checkProxy(c.Proxy); err != nil {
 		errs = append(errs, err)
 	}
+
 	if c.Username == "" && c.Password != "" {
 		bad("username: must be set when a password is set")
 	}
@@ -130,9 +132,11 @@ func (c Config) Validate() error {
 			bad("credentials: rule %d must have both a repository pattern and a source of credentials", i+1)
 		}
 	}
+
 	if c.MaxConcurrent < 1 {
 		bad("max_concurrent: must be at least 1, got %d", c.MaxConcurrent)
 	}
+
 	for key, value := range map[string]int64{
 		"bytes_per_second": c.BytesPerSecond,
 		"retries":          int64(c.Retries),
@@ -143,6 +147,7 @@ func (c Config) Validate() error {
 			bad("%s: must not be negative, got %d", key, value)
 		}
 	}
+
 	for key, value := range map[string]time.Duration{
 		"timeout":       c.Timeout,
 		"auth_timeout":  c.AuthTimeout,
@@ -153,6 +158,7 @@ func (c Config) Validate() error {
 			bad("%s: must be positive, got %v", key, value)
 		}
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -180,12 +186,14 @@ func parseBase(text string) (base *url.URL, prefix string, err error) {
 	case u.RawQuery != "" || u.Fragment != "":
 		return nil, "", errors.New("url: must not contain a query or fragment")
 	}
+
 	path, project, _ := strings.Cut(strings.TrimRight(u.Path, "/")+"/", "/v2/")
 	u.Path = strings.TrimRight(path, "/")
 	u.RawPath = ""
 	if project == "" {
 		return u, "", nil
 	}
+
 	if err := oci.CheckPath(strings.TrimSuffix(project, "/")); err != nil {
 		return nil, "", errors.New("url: the path after /v2/ must be a valid project or repository name")
 	}
@@ -200,10 +208,12 @@ func checkProxy(text string) error {
 	if text == "" {
 		return nil
 	}
+
 	u, err := url.Parse(text)
 	if err != nil || u.Host == "" {
 		return errors.New("proxy: must be a URL that includes a host")
 	}
+
 	switch u.Scheme {
 	case "http", "https", "socks5", "socks5h":
 		return nil

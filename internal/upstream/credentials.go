@@ -131,6 +131,7 @@ func (m *cachedSource) get(ctx context.Context) (Credentials, error) {
 	if r := m.last.Load(); r.isValid() {
 		return r.creds, r.err
 	}
+
 	return share(ctx, &m.flight, "", sourceTimeout, func(ctx context.Context) (Credentials, error) {
 		r := m.last.Load()
 		if !r.isValid() {
@@ -146,15 +147,19 @@ func (m *cachedSource) read(ctx context.Context) *sourceResult {
 	if err == nil {
 		err = creds.validate()
 	}
+
 	life := sourceTTL
 	now := time.Now()
 	cause := err
 	if err != nil {
-		creds, err, life = Credentials{}, fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, ErrFarmCredentials, err), 0
+		creds = Credentials{}
+		err = fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, ErrFarmCredentials, err)
+		life = 0
 	}
 	if !creds.Expires.IsZero() {
 		life = min(life, creds.Expires.Sub(now)*9/10) // refresh before the credentials expire
 	}
+
 	return &sourceResult{creds: creds, err: err, cause: cause, at: now, expires: now.Add(max(life, minSourceInterval))}
 }
 
@@ -196,6 +201,7 @@ func readCredentialFile(path string) ([]byte, error) {
 		return nil, err
 	}
 	defer func() { _ = f.Close() }()
+
 	raw, err := io.ReadAll(io.LimitReader(f, maxCredentialFile+1))
 	if err == nil && len(raw) > maxCredentialFile {
 		err = fmt.Errorf("%s exceeds the limit of %d bytes", path, maxCredentialFile)

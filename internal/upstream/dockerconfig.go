@@ -42,10 +42,12 @@ func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error
 	if err != nil {
 		return Credentials{}, fmt.Errorf("docker configuration: %w", err)
 	}
+
 	var file dockerFile
 	if json.Unmarshal(raw, &file) != nil { // omit the JSON error, which may quote a secret
 		return Credentials{}, fmt.Errorf("docker configuration %s: invalid JSON", d.path)
 	}
+
 	helper := file.CredsStore
 	if name, ok := lookUpHost(file.CredHelpers, d.host); ok {
 		helper = name
@@ -56,10 +58,12 @@ func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error
 			return creds, err
 		}
 	}
+
 	auth, ok := lookUpHost(file.Auths, d.host)
 	if !ok {
 		return Credentials{}, fmt.Errorf("docker configuration %s: %w for %s", d.path, errNoCredentials, d.host)
 	}
+
 	creds, err := auth.credentials()
 	if err != nil {
 		return Credentials{}, fmt.Errorf("docker configuration %s: entry for %s: %w", d.path, d.host, err)
@@ -76,6 +80,7 @@ func (a dockerAuth) credentials() (Credentials, error) {
 		IdentityToken: Secret(a.IdentityToken),
 		Token:         Secret(a.RegistryToken),
 	}
+
 	if a.Auth != "" {
 		raw, err := base64.StdEncoding.DecodeString(a.Auth)
 		name, password, ok := strings.Cut(string(raw), ":")
@@ -84,6 +89,7 @@ func (a dockerAuth) credentials() (Credentials, error) {
 		}
 		creds.Username, creds.Password = name, Secret(strings.Trim(password, "\x00"))
 	}
+
 	if creds.isZero() {
 		return Credentials{}, errNoCredentials
 	}
@@ -95,6 +101,7 @@ func lookUpHost[V any](entries map[string]V, host string) (value V, ok bool) {
 	if value, ok = entries[host]; ok {
 		return value, true
 	}
+
 	want := registryHost(host)
 	for _, key := range slices.Sorted(maps.Keys(entries)) {
 		if at := registryHost(key); at != "" && at == want {
@@ -110,12 +117,14 @@ func registryHost(key string) string {
 	if _, after, ok := strings.Cut(key, "://"); ok {
 		key = after
 	}
+
 	host, path, _ := strings.Cut(key, "/")
 	switch strings.Trim(path, "/") {
 	case "", "v1", "v2":
 	default:
 		return ""
 	}
+
 	switch host {
 	case "index.docker.io", "registry-1.docker.io": // Docker and podman use different names for Docker Hub
 		return "docker.io"

@@ -37,11 +37,13 @@ func parseContentRange(text string) (contentRange, bool) {
 	if !ok || !dash || !strings.EqualFold(unit, "bytes") {
 		return contentRange{}, false
 	}
+
 	first, ok1 := parseDigits(from)
 	last, ok2 := parseDigits(to)
 	if !ok1 || !ok2 || last < first || last-first+1 < 1 {
 		return contentRange{}, false
 	}
+
 	r := contentRange{first: first, length: last - first + 1, total: -1}
 	if whole == "*" {
 		return r, true
@@ -70,6 +72,7 @@ func nextPageURL(headers []string) string {
 			}
 		}
 	}
+
 	return ""
 }
 
@@ -86,6 +89,7 @@ func isNext(params string) bool {
 			}
 		}
 	}
+
 	return false
 }
 

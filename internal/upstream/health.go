@@ -78,15 +78,18 @@ func (h *health) recordRequest() {
 func (h *health) recordResponse(fromRegistry bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	h.lastUnanswered = time.Time{}
 	if !fromRegistry {
 		return
 	}
+
 	h.lastResponse = time.Now()
 	h.cancelNextProbe()
 	if h.last[kindPing].isConnectOrTLSFailure() {
 		h.last[kindPing] = result{}
 	}
+
 	if h.probe != nil {
 		h.probeTime = time.Since(h.probe.began)
 		close(h.probe.done)
@@ -122,16 +125,19 @@ func (h *health) isUnreachable() bool {
 func (h *health) endProbe(p *probe, failure error, repeat func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.probe != p {
 		return
 	}
 	defer close(p.done)
+
 	h.probe = nil
 	h.last[kindPing] = result{}
 	h.cancelNextProbe()
 	if failure == nil {
 		return
 	}
+
 	p.err = unreachableError(failure)
 	h.probeTime = 0
 	if time.Since(h.lastDemand) < problemLifetime {
@@ -182,14 +188,17 @@ func (h *health) record(kind requestKind, began time.Time, err error) {
 	if kind == kindManifest && oci.IsRejection(err) { // a rejection must not clear a recorded rate limit problem
 		kind = kindOther
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	now, last := resultOf(kind, began, err), h.last[kind]
 	if now.problem == "" {
 		h.last[kind] = now
 		h.clearOthers(kind, began, err == nil)
 		return
 	}
+
 	if succeededSince := last.problem == "" && last.at.After(began); succeededSince {
 		return
 	}
@@ -207,6 +216,7 @@ func (h *health) clearOthers(kind requestKind, began time.Time, succeeded bool) 
 	if succeeded {
 		h.last[kindPing] = result{}
 	}
+
 	for _, other := range []requestKind{kindOther, kindManifest} { // omit blobs: their storage may still be unreachable
 		if r := h.last[other]; r.isConnectOrTLSFailure() && r.at.Before(began) {
 			h.last[other] = result{}
@@ -223,6 +233,7 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 		}
 		return result{problem: what + how, cause: cause, began: began, at: time.Now()}
 	}
+
 	path, isConnErr := errors.AsType[*connError](err)
 	unusable, isUnusable := errors.AsType[responseError](err)
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
@@ -243,6 +254,7 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 	case errors.Is(err, oci.ErrUnavailable):
 		return failed("fail", CauseUnknown)
 	}
+
 	return result{began: began, at: time.Now()}
 }
 
@@ -251,10 +263,12 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 func (h *health) describe(s *Stats) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	for _, last := range h.last {
 		if !last.isProblem() {
 			continue
 		}
+
 		s.Repeated = s.Repeated || last.repeated
 		if s.Problem == "" {
 			s.Problem = last.problem

@@ -32,6 +32,7 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 			sent = a.registry.sendHedged(ctx, current.forIdentity(a), req)
 		}
 	}
+
 	if a.lacksCertificate && sent.wantsCertificate() {
 		sent.abandon()
 		return nil, fmt.Errorf("%w: registry requires a client certificate", oci.ErrUnauthorized)
@@ -43,6 +44,7 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 		discard(sent.resp)
 		return nil, &connError{errors.New("the proxy requires authentication")}
 	}
+
 	a.registry.counters.responses.Add(1)
 	if sent.resp.StatusCode == http.StatusTooManyRequests {
 		a.registry.counters.tooManyRequests.Add(1)
@@ -82,6 +84,7 @@ func (g *registry) sendHedged(ctx context.Context, conns *pool, req *http.Reques
 			return second
 		}
 	}
+
 	second.abandon()
 	return first.wait()
 }
@@ -124,11 +127,14 @@ func (g *registry) startAttempt(ctx context.Context, conns *pool, req *http.Requ
 			a.wasIdle.Store(info.WasIdle)
 		},
 	}))
+
 	if req.GetBody != nil {
 		req.Body, _ = req.GetBody() // cannot fail: the body is in memory
 	}
+
 	g.counters.requests.Add(1)
 	g.health.recordRequest()
+
 	go func() {
 		defer close(a.done)
 		a.resp, a.err = conns.roundTrip(req) //nolint:bodyclose // the caller or abandon closes it
@@ -136,6 +142,7 @@ func (g *registry) startAttempt(ctx context.Context, conns *pool, req *http.Requ
 			g.health.recordResponse(sameOrigin(req.URL, g.base))
 		}
 	}()
+
 	return a
 }
 

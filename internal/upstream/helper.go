@@ -33,6 +33,7 @@ func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 	if !isHelperName(h.name) {
 		return Credentials{}, fmt.Errorf("credential helper %.100q: invalid name", h.name)
 	}
+
 	out, err := runProgram(ctx, helperTimeout, []string{helperPrefix + h.name, "get"}, h.host+"\n")
 	if err != nil {
 		// Docker's credential helper protocol uses this message to report missing credentials.
@@ -41,11 +42,13 @@ func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 		}
 		return Credentials{}, fmt.Errorf("credential helper %s: look up %s: %w", h.name, h.host, err)
 	}
+
 	var output struct{ Username, Secret string }
 	if json.Unmarshal(out, &output) != nil {
 		return Credentials{}, fmt.Errorf("credential helper %s: look up %s: the helper returned invalid JSON",
 			h.name, h.host)
 	}
+
 	creds := Credentials{Username: output.Username, Password: Secret(output.Secret)}
 	if output.Username == tokenUser {
 		creds = Credentials{IdentityToken: Secret(output.Secret)}
@@ -53,6 +56,7 @@ func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 	if creds.isZero() {
 		return Credentials{}, fmt.Errorf("credential helper %s: look up %s: %w", h.name, h.host, errNoCredentials)
 	}
+
 	return creds, nil
 }
 
@@ -80,10 +84,12 @@ func (p execSource) Credentials(ctx context.Context) (Credentials, error) {
 	if len(p.argv) == 0 {
 		return Credentials{}, fmt.Errorf("credential program: no command is configured")
 	}
+
 	out, err := runProgram(ctx, execTimeout, p.argv, "")
 	if err != nil {
 		return Credentials{}, fmt.Errorf("credential program %s: %w", p.argv[0], err)
 	}
+
 	creds, err := p.parse(strings.TrimSpace(string(out)))
 	if err != nil {
 		return Credentials{}, fmt.Errorf("credential program %s: %w", p.argv[0], err)
@@ -96,6 +102,7 @@ func (p execSource) parse(text string) (Credentials, error) {
 	if !strings.HasPrefix(text, "{") {
 		return p.fromToken(text)
 	}
+
 	var output struct {
 		Username, Password, Token string
 		Expiry                    time.Time
@@ -103,6 +110,7 @@ func (p execSource) parse(text string) (Credentials, error) {
 	if json.Unmarshal([]byte(text), &output) != nil {
 		return Credentials{}, fmt.Errorf("invalid JSON")
 	}
+
 	creds := Credentials{Username: output.Username, Password: Secret(output.Password)}
 	if output.Username == "" {
 		var err error
@@ -110,6 +118,7 @@ func (p execSource) parse(text string) (Credentials, error) {
 			return Credentials{}, err
 		}
 	}
+
 	creds.Expires = output.Expiry
 	return creds, nil
 }
@@ -131,6 +140,7 @@ const maxProgramOutput = 128 << 10
 func runProgram(ctx context.Context, timeout time.Duration, argv []string, input string) ([]byte, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no response within %v", timeout))
 	defer cancel()
+
 	out := &limitedBuffer{}
 	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
 	cmd.Stdin = strings.NewReader(input)
@@ -139,6 +149,7 @@ func runProgram(ctx context.Context, timeout time.Duration, argv []string, input
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = time.Second // in case a child process keeps stdout open
+
 	err := cmd.Run()
 	switch {
 	case out.full:

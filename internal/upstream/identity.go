@@ -84,6 +84,7 @@ func (c *Client) authorizer(path string) *authorizer {
 	if c.clientAuthorizer != nil {
 		return c.clientAuthorizer
 	}
+
 	all := c.authorizers.Load()
 	if c.identity == identityFarm {
 		for _, rule := range all.rules {
@@ -107,11 +108,13 @@ func (c *Client) HasCredentials(path string) bool {
 func (c *Client) Reload(hostCAs *x509.CertPool) error {
 	c.readingCAs.Lock()
 	defer c.readingCAs.Unlock()
+
 	old := c.transports.Load()
 	t, err := newTransports(c.cfg, c.guard, hostCAs)
 	if err == nil {
 		c.transports.Store(t)
 	}
+
 	c.authorizers.Store(newAuthorizers(c.registry))
 	old.closeIdle()
 	return err
@@ -144,6 +147,7 @@ func newAuthorizers(r *registry) *authorizers {
 		clients:   lru.New[[sha256.Size]byte, *authorizer](maxClients, clientTTL),
 		hmacKey:   []byte(rand.Text()),
 	}
+
 	for _, rule := range r.cfg.rules() {
 		a := newAuthorizer(r, maxTokens, maxRedirectTargets)
 		a.source = &cachedSource{source: rule.Source}
@@ -151,6 +155,7 @@ func newAuthorizers(r *registry) *authorizers {
 		a.lacksCertificate = false
 		all.rules = append(all.rules, ruleAuthorizer{rule.Match, a})
 	}
+
 	return all
 }
 
@@ -172,6 +177,7 @@ func (all *authorizers) newClient(authorization string) *authorizer {
 	a := newAuthorizer(all.anonymous.registry, maxClientTokens, maxClientRedirects)
 	scheme, value, _ := strings.Cut(strings.TrimSpace(authorization), " ")
 	value = strings.TrimSpace(value)
+
 	switch strings.ToLower(scheme) {
 	case schemeBearer:
 		a.malformed = !validToken(value)
@@ -186,6 +192,7 @@ func (all *authorizers) newClient(authorization string) *authorizer {
 	default:
 		a.malformed = true
 	}
+
 	return a
 }
 
@@ -197,10 +204,12 @@ func parseBasic(value string) (Credentials, error) {
 	if len(value) > oci.MaxTokenBytes {
 		return Credentials{}, errBasic
 	}
+
 	raw, err := base64.StdEncoding.DecodeString(value)
 	if err != nil {
 		return Credentials{}, errBasic
 	}
+
 	name, password, ok := strings.Cut(string(raw), ":")
 	creds := Credentials{Username: name, Password: Secret(password)}
 	if !ok || name == "" || creds.validate() != nil {

@@ -36,17 +36,21 @@ type requestSlots struct {
 // meter. Blobs use separate slots, so that layer downloads cannot delay manifest requests. The caller must call release
 // exactly once.
 func (c *Client) acquireSlot(ctx context.Context, k requestKind, timeout time.Duration) (release func(), err error) {
-	slots, meter := &c.otherSlots, progress.From(ctx)
+	slots := &c.otherSlots
+	meter := progress.From(ctx)
 	if k == kindBlob {
 		slots = &c.blobSlots
 	}
+
 	if !slots.free.TryAcquire(1) {
 		defer meter.Follow(&slots.meter)()
 		if err := slots.free.Acquire(ctx, 1); err != nil {
 			return nil, err
 		}
 	}
-	closeRequest, unfollow := meter.Open(timeout), slots.meter.Follow(meter)
+
+	closeRequest := meter.Open(timeout)
+	unfollow := slots.meter.Follow(meter)
 	return func() {
 		unfollow()
 		closeRequest()

@@ -33,12 +33,14 @@ func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw
 	if last != "" {
 		query.Set("last", last)
 	}
+
 	all := tagList{Tags: []string{}}
 	for size := 0; ; {
 		raw, next, err := c.tagsPage(ctx, path, query)
 		if err != nil {
 			return nil, "", err
 		}
+
 		var page tagList
 		err = json.Unmarshal(raw, &page)
 		noList := page.Name == "" && page.Tags == nil
@@ -52,16 +54,20 @@ func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw
 		case n > 0 && n < minCursorPage:
 			return c.Tags(ctx, path, minCursorPage, last)
 		}
-		all.Name, all.Tags = page.Name, append(all.Tags, page.Tags...)
+
+		all.Name = page.Name
+		all.Tags = append(all.Tags, page.Tags...)
 		if needsNoMerge {
 			raw, err = json.Marshal(all)
 			return raw, linkHeader(next), err
 		}
+
 		size += max(len(raw), minPageBytes)
 		if size > maxTagsBytes {
 			return nil, "", c.wrapError(ctx, "list tags of "+path,
 				fmt.Errorf("%w: the limit is %d bytes", oci.ErrTooLarge, maxTagsBytes))
 		}
+
 		if query, err = nextQuery(next); err != nil {
 			return nil, "", c.wrapError(ctx, "list tags of "+path, err)
 		}
@@ -85,6 +91,7 @@ func (c *Client) tagsPage(ctx context.Context, path string, query url.Values) (r
 	if err != nil {
 		return nil, "", err
 	}
+
 	raw, err = a.readAll(maxTagsBytes)
 	return raw, nextPageURL(a.header.Values("Link")), err
 }
@@ -96,6 +103,7 @@ func isStandardTagPage(next string) bool {
 	if err != nil {
 		return false
 	}
+
 	query := u.Query()
 	last := query.Get("last")
 	query.Del("last")
@@ -130,6 +138,7 @@ func (c *Client) Referrers(
 	if artifactType != "" {
 		r.query.Set("artifactType", artifactType)
 	}
+
 	var all []json.RawMessage
 	size := 0
 	for i := range maxReferrersPages {
@@ -141,6 +150,7 @@ func (c *Client) Referrers(
 			raw, err := c.referrersTag(ctx, path, d)
 			return raw, false, err
 		}
+
 		var page referrersIndex
 		err = json.Unmarshal(raw, &page)
 		noIndex := page.SchemaVersion == 0 && page.Manifests == nil
@@ -148,12 +158,14 @@ func (c *Client) Referrers(
 			return nil, false, c.wrapError(ctx, r.operation,
 				fmt.Errorf("%w: the response from the referrers API is not a valid image index", oci.ErrUnavailable))
 		}
+
 		size += len(raw)
 		if size > oci.MaxManifestBytes {
 			return nil, false, c.wrapError(ctx, r.operation,
 				fmt.Errorf("%w: more than %d bytes", oci.ErrTooLarge, oci.MaxManifestBytes))
 		}
 		all = append(all, page.Manifests...)
+
 		next := nextPageURL(header.Values("Link"))
 		if next == "" {
 			if i > 0 {
@@ -165,6 +177,7 @@ func (c *Client) Referrers(
 			return nil, false, c.wrapError(ctx, r.operation, err)
 		}
 	}
+
 	return nil, false, c.wrapError(ctx, r.operation,
 		fmt.Errorf("%w: more than %d pages", oci.ErrTooLarge, maxReferrersPages))
 }
@@ -181,12 +194,14 @@ func (c *Client) referrersPage(ctx context.Context, r request) ([]byte, http.Hea
 	case err != nil:
 		return nil, nil, err
 	}
+
 	t := mediaType(a.header.Get("Content-Type"))
 	mayBeIndex := t == oci.MediaTypeOCIIndex || isGenericType(t)
 	if !mayBeIndex || t == "text/html" {
 		_ = a.Close()
 		return nil, nil, nil
 	}
+
 	raw, err := a.readAll(oci.MaxManifestBytes)
 	return raw, a.header, err
 }
@@ -207,6 +222,7 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 	case mediaType != oci.MediaTypeOCIIndex:
 		return marshalIndex(nil)
 	}
+
 	return raw, nil
 }
 

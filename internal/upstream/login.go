@@ -56,11 +56,13 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	if err == nil {
 		a.loginDenial.Store(nil)
 	}
+
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	mayConcernCreds := isDenial(err) || isLimited
 	if !mayConcernCreds || errors.Is(err, ErrFarmCredentials) {
 		return err
 	}
+
 	creds, _ := a.source.get(ctx) // zero on error
 	ch := c.lastChallenge.get(r.repository)
 	gotToken := ch.scheme == schemeBearer && creds.Token == "" && !errors.Is(err, errNoToken)
@@ -70,6 +72,7 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	if isLimited {
 		return a.renewLoginBackoff(creds, err)
 	}
+
 	// Many registries return the same error for a missing permission and a wrong password, so test the credentials
 	// separately.
 	_, loginErr := share(ctx, &a.flight, "login", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
@@ -78,9 +81,11 @@ func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	if !isDenial(loginErr) {
 		return err
 	}
+
 	if c.IsDockerHub() {
 		c.DeniesAll(ctx) // detect an outage, so that Stats does not blame the credentials
 	}
+
 	err = fmt.Errorf("%w: %w", ErrFarmCredentials, err)
 	a.loginDenial.Store(&loginDenial{creds: creds, err: err, at: time.Now()})
 	return err
@@ -103,10 +108,12 @@ func (c *Client) logIn(ctx context.Context, a *authorizer, ch challenge, creds C
 		_, _, err := a.requestToken(ctx, ch, creds)
 		return err
 	}
+
 	authorization, err := a.authorizationFor(ctx, ch, "", creds)
 	if err != nil {
 		return err
 	}
+
 	r := request{method: http.MethodGet, authorizer: a}
 	resp, err := c.sendTo(ctx, r, c.registryURL(r), authorization)
 	if err != nil {
@@ -122,6 +129,7 @@ func (c *Client) loginProblem() string {
 		if last := rule.authorizer.source.last.Load(); last != nil && last.err != nil {
 			return fmt.Sprintf("the farm's credentials for %s cannot be read: %v", rule.match, last.cause)
 		}
+
 		rejected := rule.authorizer.loginDenial.Load()
 		switch {
 		case rejected == nil:
@@ -131,6 +139,7 @@ func (c *Client) loginProblem() string {
 			return fmt.Sprintf("the registry is rejecting the farm's credentials for %s", rule.match)
 		}
 	}
+
 	return ""
 }
 
@@ -175,6 +184,7 @@ func (c *Client) requestCanary(ctx context.Context) error {
 	}
 	r.method = http.MethodHead
 	r.kind = kindOther
+
 	a, err := c.open(ctx, r)
 	if isDenial(err) {
 		cause := CauseOutage
@@ -187,5 +197,6 @@ func (c *Client) requestCanary(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	return a.Close()
 }

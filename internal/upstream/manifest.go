@@ -23,10 +23,12 @@ func (c *Client) Resolve(
 	if err != nil {
 		return oci.Descriptor{}, nil, err
 	}
+
 	head := get // shares the retry budget
 	head.kind = kindOther
 	head.method = http.MethodHead
 	head.operation = "resolve " + ref + " of " + path
+
 	a, err := c.open(ctx, head)
 	switch {
 	case err == nil:
@@ -41,6 +43,7 @@ func (c *Client) Resolve(
 	case !mayAllowGet(err):
 		return oci.Descriptor{}, nil, err
 	}
+
 	return c.getManifest(ctx, get, wanted)
 }
 
@@ -74,6 +77,7 @@ func (c *Client) manifestRequest(path, ref string, accept []string) (r request, 
 	if len(accept) == 0 {
 		accept = oci.ManifestTypes()
 	}
+
 	return request{
 		kind:       kindManifest,
 		method:     http.MethodGet,
@@ -94,6 +98,7 @@ func (c *Client) getManifest(ctx context.Context, r request, wanted oci.Digest) 
 	if err != nil {
 		return oci.Descriptor{}, nil, err
 	}
+
 	d := oci.Descriptor{MediaType: a.manifestType(raw), Size: int64(len(raw))}
 	d.Digest, err = a.digestOf(wanted, raw)
 	if verified := err == nil && !wanted.IsZero(); !verified && !a.isManifest(raw) {
@@ -106,6 +111,7 @@ func (c *Client) getManifest(ctx context.Context, r request, wanted oci.Digest) 
 	if err != nil {
 		return oci.Descriptor{}, nil, c.wrapError(ctx, r.operation, err)
 	}
+
 	return d, raw, nil
 }
 
@@ -121,6 +127,7 @@ func (a *response) digestOf(wanted oci.Digest, raw []byte) (oci.Digest, error) {
 	if want.IsZero() {
 		return oci.FromBytes(oci.SHA256, raw), nil
 	}
+
 	if oci.FromBytes(want.Algorithm(), raw) != want {
 		return oci.Digest{}, &oci.MismatchError{Digest: want, Piece: -1}
 	}

@@ -64,6 +64,7 @@ func newPool(transport *http.Transport) *pool {
 		}
 		return &pooledConn{Conn: conn, release: release}, nil
 	}
+
 	return p
 }
 
@@ -81,6 +82,7 @@ func (p *pool) preconnect(ctx context.Context, target *url.URL) {
 	if target == nil || target.Scheme != "https" {
 		return
 	}
+
 	address := hostPort(target)
 	others := p.addConns(address, 1) - 1 // excludes concurrent calls until the dial has been counted
 	defer p.addConns(address, -1)

@@ -48,8 +48,10 @@ func (c *Client) checkReachable(ctx context.Context) error {
 // available.
 func (c *Client) CheckResponsive(ctx context.Context) error {
 	c.health.mu.Lock()
-	p, hasFailed := c.health.probe, c.health.nextProbe != nil
+	p := c.health.probe
+	hasFailed := c.health.nextProbe != nil
 	c.health.mu.Unlock()
+
 	if p == nil || hasFailed || p.wait(ctx) == nil {
 		return nil
 	}
@@ -64,6 +66,7 @@ func (c *Client) watchResponsive(ctx context.Context, abort func(error)) (stop f
 		if c.health.respondedWithin(c.HedgeDelay() * 3 / 8) { // long enough to span a pause between retries
 			return
 		}
+
 		c.health.recordDemand()
 		p := c.startProbe(ctx, c.HedgeDelay()*3/2)
 		select {
@@ -74,6 +77,7 @@ func (c *Client) watchResponsive(ctx context.Context, abort func(error)) (stop f
 			}
 		}
 	})
+
 	return func() {
 		timer.Stop()
 		close(stopped)
@@ -86,17 +90,21 @@ func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	h := &c.health
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.probe != nil {
 		return h.probe
 	}
+
 	// Allow the probe at least AuthTimeout, which by default is as long as dockerd would wait. Allow longer if the
 	// operator has raised Timeout for a slow upstream.
 	timeout := max(c.cfg.AuthTimeout, c.cfg.Timeout/4)
 	ctx = context.WithoutCancel(ctx)
 	limited, cancel := context.WithTimeoutCause(ctx, timeout, errNoFirstByte)
+
 	now := time.Now()
 	p := &probe{began: now, overdue: now.Add(wait + 2*h.probeTime), cancel: cancel, done: make(chan struct{})}
 	h.probe = p
+
 	go func() {
 		defer cancel()
 		h.endProbe(p, c.sendProbe(limited), func() { c.startProbe(ctx, probeWait) })
@@ -137,6 +145,7 @@ func (c *Client) sendProbe(ctx context.Context) error {
 		}
 		return nil
 	}
+
 	if path, ok := errors.AsType[*connError](err); ok {
 		return path.cause
 	}
@@ -150,6 +159,7 @@ func (c *Client) sendProbe(ctx context.Context) error {
 func (p *probe) wait(ctx context.Context) error {
 	overdue := time.NewTimer(time.Until(p.overdue))
 	defer overdue.Stop()
+
 	select {
 	case <-p.done:
 		return p.err

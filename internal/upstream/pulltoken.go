@@ -24,6 +24,7 @@ func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expi
 	what := "get a pull token for " + path
 	limited, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
+
 	a := c.authorizer(path)
 	if a.isFarm && c.cfg.CertFile != "" { // the other node would also need the client certificate
 		return "", time.Time{}, c.wrapError(ctx, what, ErrNoPullToken)
@@ -31,15 +32,18 @@ func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expi
 	if err := a.checkLoginBackoff(limited); err != nil {
 		return "", time.Time{}, c.wrapError(ctx, what, err)
 	}
+
 	if a.clientToken == "" && c.lastChallenge.get(path).scheme == "" {
 		if err := c.Ping(limited); err != nil { // discover the token service
 			return "", time.Time{}, err
 		}
 	}
+
 	authorization, err := a.authorize(limited, path)
 	if err != nil {
 		return "", time.Time{}, c.wrapError(ctx, what, err)
 	}
+
 	text, _ := strings.CutPrefix(authorization, "Bearer ")
 	expires, ok := pullTokenExpiry(text, c.prefix+path, time.Now())
 	if !ok {
@@ -51,12 +55,15 @@ func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expi
 // IsPublic reports whether the token service currently grants anonymous pulls from the repository at path. This works
 // even while the registry rate-limits anonymous requests. It returns false if the token does not list its permissions.
 func (c *Client) IsPublic(ctx context.Context, path string) bool {
-	a, ch := c.authorizers.Load().anonymous, c.lastChallenge.get(path)
+	a := c.authorizers.Load().anonymous
+	ch := c.lastChallenge.get(path)
 	if ch.scheme != schemeBearer {
 		return false
 	}
+
 	ctx, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
+
 	ch.scope = a.scopeFor(path)
 	token, _, err := a.fetchToken(ctx, ch) // bypass the cache: the repository may have become private
 	_, grantsPulls := pullTokenExpiry(token, c.prefix+path, time.Now())
@@ -77,6 +84,7 @@ func pullTokenExpiry(token, path string, now time.Time) (expires time.Time, ok b
 	if err != nil {
 		return time.Time{}, false
 	}
+
 	var claims struct {
 		Expires float64 `json:"exp"`
 		Access  []struct {
@@ -87,11 +95,13 @@ func pullTokenExpiry(token, path string, now time.Time) (expires time.Time, ok b
 	if json.Unmarshal(raw, &claims) != nil || len(claims.Access) == 0 {
 		return time.Time{}, false
 	}
+
 	for _, granted := range claims.Access {
 		if granted.Type != "repository" || granted.Name != path || !slices.Equal(granted.Actions, []string{"pull"}) {
 			return time.Time{}, false
 		}
 	}
+
 	left := defaultTokenTTL
 	if claims.Expires > 0 {
 		left = time.Duration(min(claims.Expires-float64(now.Unix()), maxTokenTTL.Seconds()) * float64(time.Second))

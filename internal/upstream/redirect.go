@@ -30,6 +30,7 @@ func (c *Client) sendToCachedTarget(ctx context.Context, r request, target *url.
 	if err == nil || errors.Is(err, ErrNoRange) {
 		return resp, err
 	}
+
 	r.authorizer.redirects.Remove(redirectKey{r.repository, r.blob})
 	if _, limited := errors.AsType[*oci.TooManyRequestsError](err); limited {
 		return nil, err
@@ -49,6 +50,7 @@ func (c *Client) followRedirects(ctx context.Context, r request, resp *http.Resp
 		if hops == maxRedirects {
 			return nil, fmt.Errorf("%w: more than %d redirects", oci.ErrUnavailable, maxRedirects)
 		}
+
 		next, err := redirectTarget(at, resp)
 		if err != nil {
 			return nil, err
@@ -56,6 +58,7 @@ func (c *Client) followRedirects(ctx context.Context, r request, resp *http.Resp
 		if at.Scheme == "https" && next.Scheme == "http" {
 			return nil, &connError{fmt.Errorf("%w: %s", oci.ErrUnencryptedStorage, next.Host)}
 		}
+
 		at = next
 		resp, err = c.sendToRedirect(ctx, r, at)
 		if isUntrusted(err) {
@@ -65,6 +68,7 @@ func (c *Client) followRedirects(ctx context.Context, r request, resp *http.Resp
 			return nil, err
 		}
 	}
+
 	err := targetError(resp)
 	if err == nil && !r.blob.IsZero() && !sameOrigin(at, c.base) {
 		r.authorizer.redirects.SetFor(redirectKey{r.repository, r.blob}, at, c.cfg.RedirectTTL)
@@ -94,14 +98,17 @@ func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {
 		return resp, err
 	}
+
 	ch, _ := chooseChallenge(parseChallenges(resp.Header.Values("WWW-Authenticate")))
 	if ch.scheme != schemeBearer {
 		return resp, nil
 	}
+
 	anonymous := c.authorizers.Load().anonymous
 	if ch.scope == "" && r.repository != "" {
 		ch.scope = anonymous.defaultScope(r.repository)
 	}
+
 	rejected := ""
 	for range 2 { // the first token may be a stale cache entry
 		authorization, err := anonymous.renew(ctx, ch, ch.scope, rejected)
@@ -111,16 +118,19 @@ func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL
 		if err != nil { // the host may be a storage service without a token service
 			break
 		}
+
 		discard(resp)
 		if rejected != "" {
 			r.budget.chargeRenewal()
 		}
+
 		resp, err = c.sendToStorage(ctx, r, target, authorization)
 		if err != nil || resp.StatusCode != http.StatusUnauthorized {
 			return resp, err
 		}
 		rejected = authorization
 	}
+
 	return resp, nil
 }
 
@@ -164,12 +174,14 @@ func targetError(resp *http.Response) error {
 	if resp.StatusCode < 400 || resp.StatusCode >= 500 {
 		return statusError(resp)
 	}
+
 	rejection := ErrStorage
 	if resp.StatusCode == http.StatusForbidden {
 		rejection = ErrStorageDenied
 	}
 	cause := responseError(fmt.Sprintf("%.200s returned status %d", resp.Request.URL.Host, resp.StatusCode))
 	err := fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, rejection, cause)
+
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
 	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // S3 or CloudFront signed URL has expired
 		return &transient{error: err}

@@ -54,6 +54,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if r.budget == nil {
 		r.budget = c.newBudget()
 	}
+
 	// Attempt blob downloads even if the upstream is marked as unreachable. A client that got the manifest from this
 	// node might not fall back to the upstream, so an error here could fail its pull.
 	failsFast := r.kind != kindBlob && r.kind != kindPing
@@ -62,23 +63,28 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 			return nil, c.wrapError(ctx, r.operation, err)
 		}
 	}
+
 	releaseSlot, err := c.acquireSlot(ctx, r.kind, timeout)
 	if err != nil {
 		return nil, c.wrapError(ctx, r.operation, err)
 	}
+
 	began := time.Now()
 	if !r.kind.isForBlob() { // an upstream cache may legitimately be slow to serve a blob
 		defer time.AfterFunc(overdueAfter, func() { c.health.record(r.kind, began, errNoFirstByte) }).Stop()
 	}
+
 	own, cancel := context.WithCancelCause(ctx)
 	if failsFast {
 		defer c.watchResponsive(ctx, cancel)()
 	}
+
 	deadline := time.AfterFunc(timeout, func() { cancel(errNoFirstByte) })
 	resp, err := c.send(own, r)
 	for err != nil && r.budget.retry(own, err) {
 		resp, err = c.send(own, r)
 	}
+
 	if !deadline.Stop() && err == nil { // the timeout cancelled the request, so the body is unreadable
 		_ = resp.Body.Close()
 		err = fmt.Errorf("%w: %w", oci.ErrUpstreamFailed, errNoFirstByte)
@@ -86,6 +92,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if cause := context.Cause(own); err != nil && errors.Is(cause, oci.ErrUnreachable) {
 		err = cause
 	}
+
 	err = c.recordLogin(ctx, r, err)
 	c.recordHealth(ctx, r.kind, began, err)
 	if err != nil {
@@ -93,6 +100,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 		releaseSlot()
 		return nil, c.wrapError(ctx, r.operation, c.forIdentity(err))
 	}
+
 	release := sync.OnceFunc(func() {
 		_ = resp.Body.Close()
 		releaseSlot()
@@ -117,19 +125,23 @@ func (c *Client) recordHealth(ctx context.Context, kind requestKind, began time.
 	if err == nil && c.identity == identityAnonymous && c.health.recordAnonymousSuccess() {
 		c.clearLoginDenials()
 	}
+
 	if ctx.Err() == nil {
 		c.health.record(kind, began, err)
+
 		_, isConnErr := errors.AsType[*connError](err)
 		unreachable := isConnErr && !c.health.respondedWithin(time.Since(began))
 		if kind != kindPing && unreachable {
 			c.health.recordDemand()
 			c.startProbe(ctx, c.HedgeDelay())
 		}
+
 		if kind != kindPing && errors.Is(err, oci.ErrDenied) {
 			c.checkBan(ctx)
 		}
 		return
 	}
+
 	// The caller cancelled the request. If it was still trying to connect after HedgeDelay, record a failure anyway.
 	// Another node usually takes over before such a request times out, so the problem could otherwise go unnoticed.
 	if oci.ScopeOf(err) == oci.ScopeNode && time.Since(began) >= c.HedgeDelay() {
@@ -148,6 +160,7 @@ func (c *Client) forIdentity(err error) error {
 	if !ok || c.identity == identityAnonymous {
 		return err
 	}
+
 	// A very long token can push some requests over the server's size limit. Report this as an authorization error,
 	// because it affects only this client.
 	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && !rejection.IsPolicy() {
@@ -155,6 +168,7 @@ func (c *Client) forIdentity(err error) error {
 			"%w: the request was rejected with status %d, possibly because the token is too long (%d bytes)",
 			oci.ErrUnauthorized, rejection.Status, len(a.clientToken))
 	}
+
 	return &oci.StatusError{Status: rejection.Status} // the message may contain private information
 }
 
@@ -165,16 +179,19 @@ func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 		if target, ok := r.authorizer.redirects.Get(redirectKey{r.repository, r.blob}); ok {
 			return c.sendToCachedTarget(ctx, r, target)
 		}
+
 		// Retries get no early connection, because net/http would replay each retry that failed on it.
 		if r.budget.spent == 0 {
 			conns := r.authorizer.pool()
 			conns.preconnect(ctx, conns.cdn.Load())
 		}
 	}
+
 	resp, err := c.sendToRegistry(ctx, r)
 	if err != nil {
 		return nil, err
 	}
+
 	if isRedirect(resp) {
 		return c.followRedirects(ctx, r, resp)
 	}
@@ -187,19 +204,24 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	if r.kind == kindPing {
 		return c.ping(ctx, r.authorizer)
 	}
-	a, target := r.authorizer, c.registryURL(r)
+
+	a := r.authorizer
+	target := c.registryURL(r)
 	if err := c.checkLogin(ctx, a); err != nil {
 		return nil, err
 	}
+
 	a.preconnectRealm(ctx)
 	first, err := a.authorize(ctx, r.repository)
 	if err != nil {
 		return nil, err
 	}
+
 	resp, err := c.sendTo(ctx, r, target, first)
 	if err != nil {
 		return nil, err
 	}
+
 	credsMayHelp := slices.Contains(
 		[]int{http.StatusNotFound, http.StatusForbidden, http.StatusTooManyRequests}, resp.StatusCode)
 	second := ""
@@ -215,6 +237,7 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	if second == "" || err != nil {
 		return discardOnError(resp, err)
 	}
+
 	discard(resp)
 	if first != "" {
 		r.budget.chargeRenewal()
@@ -257,8 +280,10 @@ func (c *Client) ping(ctx context.Context, a *authorizer) (*http.Response, error
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {
 		return resp, err
 	}
+
 	discard(resp)
 	a.learnChallenge("", resp.Header.Values("WWW-Authenticate"))
+
 	resp.StatusCode = http.StatusOK
 	resp.Body = http.NoBody
 	resp.ContentLength = 0
@@ -277,6 +302,7 @@ func (c *Client) sendTo(ctx context.Context, r request, target *url.URL, authori
 			req.Header.Set(name, value)
 		}
 	}
+
 	resp, err := r.authorizer.roundTrip(ctx, req)
 	if err == nil && sameOrigin(target, c.base) {
 		c.counters.setRateLimit(resp.Header)

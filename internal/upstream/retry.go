@@ -58,10 +58,12 @@ func (b *budget) retry(ctx context.Context, err error) bool {
 	if b.streaming {
 		limit = b.registry.cfg.Resumes
 	}
+
 	wait, ok := b.isRetryable(err)
 	if !ok || b.spent >= limit {
 		return false
 	}
+
 	delay := b.delays.NextBackOff()
 	if !b.streaming {
 		delay /= 2 // keep it short: the client may have to wait for retries on several nodes
@@ -69,6 +71,7 @@ func (b *budget) retry(ctx context.Context, err error) bool {
 	if sleep.For(ctx, max(wait, delay)) != nil {
 		return false
 	}
+
 	b.spent++
 	b.registry.counters.retries.Add(1)
 	b.registry.log.LogAttrs(ctx, slog.LevelDebug, "retrying an upstream request", slog.Int("try", b.spent),
@@ -81,6 +84,7 @@ func (b *budget) isRetryable(err error) (wait time.Duration, ok bool) {
 	if t, ok := errors.AsType[*transient](err); ok {
 		return t.wait, true
 	}
+
 	if !b.streaming || errors.Is(err, ErrNoRange) || errors.Is(err, errNoFirstByte) {
 		return 0, false
 	}

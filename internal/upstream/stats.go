@@ -60,6 +60,7 @@ func (c *Client) Stats() Stats {
 		RateLimit:       RateLimit{-1, -1},
 		Responses:       n.responses.Load(),
 	}
+
 	if _, sinceLast := c.health.canaryDenialAges(); sinceLast > problemLifetime { // omit login errors during an outage
 		s.LoginProblem = c.loginProblem()
 	}
@@ -67,6 +68,7 @@ func (c *Client) Stats() Stats {
 	if limit := n.rateLimit.Load(); limit != nil {
 		s.RateLimit = *limit
 	}
+
 	return s
 }
 

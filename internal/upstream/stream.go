@@ -55,15 +55,18 @@ func (c *Client) stream(ctx context.Context, r request, off, n int64) (*Stream, 
 	if off < 0 || n == 0 || n > math.MaxInt64-off {
 		return nil, c.wrapError(ctx, r.operation, fmt.Errorf("invalid range: %d bytes at offset %d", n, off))
 	}
+
 	s := &Stream{client: c, request: r, offset: off, end: -1, size: -1}
 	if n > 0 {
 		s.end = off + n
 	}
+
 	s.ctx, s.cancel = context.WithCancelCause(ctx)
 	if err := s.open(); err != nil {
 		_ = s.Close()
 		return nil, err
 	}
+
 	r.budget.streaming = true
 	return s, nil
 }
@@ -86,6 +89,7 @@ func (s *Stream) open() error {
 	} else if s.offset > 0 {
 		s.request.byteRange = fmt.Sprintf("bytes=%d-", s.offset)
 	}
+
 	body, err := s.client.open(s.ctx, s.request)
 	if _, limited := errors.AsType[*oci.TooManyRequestsError](err); limited {
 		s.client.unsupported.Add(featureParallel)
@@ -93,6 +97,7 @@ func (s *Stream) open() error {
 	if err != nil {
 		return err
 	}
+
 	s.body.Store(body)
 	if err := s.accept(body); err != nil {
 		_ = body.Close()
@@ -109,7 +114,9 @@ func (s *Stream) accept(body *response) error {
 	if body.isWebPage(s.request.blob) {
 		return errWebPage
 	}
-	size, ranged := body.length, body.status == http.StatusPartialContent
+
+	size := body.length
+	ranged := body.status == http.StatusPartialContent
 	if ranged {
 		r, err := s.checkRange(body.header.Get("Content-Range"))
 		if err != nil {
@@ -118,12 +125,14 @@ func (s *Stream) accept(body *response) error {
 		size = r.total
 		body.length = r.length
 	}
+
 	if size >= 0 && s.size >= 0 && size != s.size {
 		return fmt.Errorf("%w: blob size changed from %d to %d bytes", oci.ErrUnavailable, s.size, size)
 	}
 	if !s.request.budget.streaming { // Size must not change after the stream is opened
 		s.size = size
 	}
+
 	endsEarly := s.end >= 0 && size > s.end
 	firstByteOnly := s.end == 1 && size < 0
 	if ranged {
@@ -131,6 +140,7 @@ func (s *Stream) accept(body *response) error {
 	} else if s.offset > 0 || endsEarly || firstByteOnly {
 		s.client.unsupported.Add(featureRanges)
 	}
+
 	s.skip = 0
 	endIsOpen := s.end < 0 || s.end > s.size
 	if !ranged {
@@ -139,6 +149,7 @@ func (s *Stream) accept(body *response) error {
 	} else if endIsOpen && s.size >= 0 {
 		s.end = s.size
 	}
+
 	return s.ctx.Err() // fail if Close ran before the new body was stored
 }
 
@@ -181,9 +192,11 @@ func (s *Stream) readBody(p []byte) (int, error) {
 		}
 		p = p[:min(int64(len(p)), s.end-s.offset)]
 	}
+
 	if err := s.discardSkipped(); err != nil {
 		return 0, err
 	}
+
 	n, err := s.body.Load().Read(p)
 	if err == io.EOF && n == 0 && s.end >= 0 {
 		return 0, s.wrapError(fmt.Errorf("%w: %w", oci.ErrUnavailable, io.ErrUnexpectedEOF))
@@ -195,8 +208,10 @@ func (s *Stream) discardSkipped() error {
 	if s.skip == 0 {
 		return nil
 	}
+
 	s.client.log.Warn("upstream does not support range requests, discarding the data before the requested offset",
 		slog.String("digest", s.request.blob.String()), slog.Int64("bytes", s.skip))
+
 	n, err := io.CopyN(io.Discard, s.body.Load(), s.skip)
 	s.client.counters.discarded.Add(n)
 	s.skip -= n
@@ -214,6 +229,7 @@ func (s *Stream) resume(err error) error {
 			return nil
 		}
 	}
+
 	if err != io.EOF && s.ctx.Err() != nil { // callers compare io.EOF with ==, so never wrap it
 		return s.wrapError(err)
 	}

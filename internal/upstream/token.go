@@ -31,15 +31,18 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 	if token, ok := a.tokens.Get(ch); ok {
 		return token, nil
 	}
+
 	key := fmt.Sprintf("%q", ch)
 	return share(ctx, &a.flight, key, a.registry.cfg.AuthTimeout, func(ctx context.Context) (string, error) {
 		if token, ok := a.tokens.Get(ch); ok {
 			return token, nil
 		}
+
 		token, ttl, err := a.fetchToken(ctx, ch)
 		if err == nil {
 			a.tokens.SetFor(ch, token, ttl)
 		}
+
 		// Report a timeout as a connection error, so that another node retries the request. AuthTimeout is short, and
 		// the problem may affect only this node.
 		if errors.Is(err, errNoFirstByte) && oci.ScopeOf(err) != oci.ScopeNode {
@@ -56,10 +59,12 @@ func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string
 	if err != nil {
 		return "", 0, err
 	}
+
 	token, ttl, err = a.requestToken(ctx, ch, creds)
 	if !isDenial(err) {
 		return token, ttl, err
 	}
+
 	a.source.expire()
 	rotated, readErr := a.source.get(ctx)
 	if readErr != nil || rotated.equalSecrets(creds) || rotated.Token != "" {
@@ -79,6 +84,7 @@ func (a *authorizer) requestToken(
 	if err != nil {
 		return "", 0, err
 	}
+
 	if !sameOrigin(req.URL, a.registry.base) {
 		a.pool().preconnect(ctx, a.registry.base)
 	}
@@ -112,18 +118,21 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 	if err != nil {
 		return false
 	}
+
 	for range 2 { // tolerate a single broken connection
 		resp, err := c.authorizer("").roundTrip(ctx, req) //nolint:bodyclose // readTokenResponse closes it
 		if err != nil {
 			continue
 		}
+
 		// A rejection also counts as a response, because some healthy services reject requests that lack credentials or
 		// a scope.
-		if _, _, err := readTokenResponse(resp); err == nil ||
-			isDenial(err) || resp.StatusCode == http.StatusBadRequest {
+		_, _, err = readTokenResponse(resp)
+		if err == nil || isDenial(err) || resp.StatusCode == http.StatusBadRequest {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -139,6 +148,7 @@ func readTokenResponse(resp *http.Response) (token string, ttl time.Duration, er
 	case err != nil:
 		return "", 0, err
 	}
+
 	return readToken(resp.Body)
 }
 
@@ -165,6 +175,7 @@ func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request,
 			"%w: cannot send credentials to the registry's token service %s because it is not trusted",
 			oci.ErrUnauthorized, realm.Host)
 	}
+
 	realm.Fragment = ""
 	req := newRequest(http.MethodGet, realm)
 	req.Header.Set("Accept", "application/json")
@@ -172,6 +183,7 @@ func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request,
 		setRefreshForm(req, ch, creds)
 		return req, nil
 	}
+
 	query := realm.Query()
 	if ch.service != "" {
 		query.Set("service", ch.service)
@@ -184,6 +196,7 @@ func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request,
 		req.Header.Set("Authorization", basicAuthorization(creds))
 	}
 	realm.RawQuery = query.Encode()
+
 	return req, nil
 }
 
@@ -197,7 +210,9 @@ func setRefreshForm(req *http.Request, ch challenge, creds Credentials) {
 		"client_id":     {clientID},
 		"scope":         {ch.scope},
 	}.Encode()
-	req.Method, req.ContentLength = http.MethodPost, int64(len(form))
+
+	req.Method = http.MethodPost
+	req.ContentLength = int64(len(form))
 	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	req.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(strings.NewReader(form)), nil }
 	req.Body, _ = req.GetBody()
@@ -212,6 +227,7 @@ func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
 	if len(raw) > maxTokenResponse {
 		return "", 0, fmt.Errorf("%w: token service returned more than %d bytes", oci.ErrUnavailable, maxTokenResponse)
 	}
+
 	var reply struct {
 		Token       string
 		AccessToken string  `json:"access_token"`
@@ -220,10 +236,12 @@ func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
 	if json.Unmarshal(raw, &reply) != nil {
 		return "", 0, fmt.Errorf("%w: token service returned invalid JSON", oci.ErrUnavailable)
 	}
+
 	token = cmp.Or(reply.Token, reply.AccessToken)
 	if !validToken(token) {
 		return "", 0, fmt.Errorf("%w: token service returned no token", oci.ErrUnavailable)
 	}
+
 	ttl = defaultTokenTTL
 	if reply.ExpiresIn > 0 {
 		ttl = time.Duration(min(reply.ExpiresIn, maxTokenTTL.Seconds()) * float64(time.Second))
@@ -261,10 +279,12 @@ func (g *registry) maySendCredentialsTo(realm *url.URL) bool {
 	if host == own {
 		return true
 	}
-	if configured, err := url.Parse(g.cfg.AuthRealm); err == nil &&
-		strings.EqualFold(configured.Hostname(), host) && host != "" {
+
+	configured, err := url.Parse(g.cfg.AuthRealm)
+	if err == nil && strings.EqualFold(configured.Hostname(), host) && host != "" {
 		return true
 	}
+
 	if net.ParseIP(host) != nil || net.ParseIP(own) != nil {
 		return false
 	}

@@ -32,14 +32,17 @@ func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (*tr
 	if err != nil {
 		return nil, err
 	}
+
 	plain := newPool(newTransport(cfg, guard, roots))
 	if cfg.CertFile == "" {
 		return &transports{plain, plain, roots}, nil
 	}
+
 	certificate, err := tls.LoadX509KeyPair(cfg.CertFile, cfg.KeyFile)
 	if err != nil {
 		return nil, fmt.Errorf("read cert_file and key_file: %w", err)
 	}
+
 	farm := newTransport(cfg, guard, roots)
 	farm.TLSClientConfig.Certificates = []tls.Certificate{certificate}
 	return &transports{plain, newPool(farm), roots}, nil
@@ -70,10 +73,12 @@ func (t *transports) closeIdle() {
 func (g *registry) refreshCAs(used *transports) *transports {
 	g.readingCAs.Lock()
 	defer g.readingCAs.Unlock()
+
 	current := g.transports.Load()
 	if current != used { // already refreshed by a concurrent request
 		return current
 	}
+
 	fresh, err := newTransports(g.cfg, g.guard, ReadHostCAs(g.cfg.HostCAFile))
 	if err != nil {
 		g.log.Warn("cannot reload the certificate files", slog.Any("error", err))
@@ -82,6 +87,7 @@ func (g *registry) refreshCAs(used *transports) *transports {
 	if fresh.hasSameCAs(current) {
 		return current
 	}
+
 	g.transports.Store(fresh)
 	current.closeIdle()
 	g.log.Info("reloaded the CA certificates after a certificate error")
@@ -94,6 +100,7 @@ func (g *registry) refreshCAs(used *transports) *transports {
 func newTransport(cfg Config, guard *addressGuard, roots *x509.CertPool) *http.Transport {
 	protocols := new(http.Protocols)
 	protocols.SetHTTP1(true)
+
 	return &http.Transport{
 		Proxy:                  guard.guardProxy(proxyConfig(cfg).ProxyFunc()),
 		DialContext:            guard.dial,
@@ -124,10 +131,12 @@ func withCAFile(hostCAs *x509.CertPool, file string) (*x509.CertPool, error) {
 	if file == "" {
 		return hostCAs, nil
 	}
+
 	pem, err := os.ReadFile(file)
 	if err != nil {
 		return nil, fmt.Errorf("read ca_file: %w", err)
 	}
+
 	pool := systemCAs()
 	if hostCAs != nil {
 		pool = hostCAs.Clone()
@@ -153,10 +162,12 @@ var caBundles = []string{
 // ReadHostCAs returns the system CAs, including any that were added after startup. It reads the bundle itself because
 // crypto/x509 loads the system CAs only once. bundle is the path of the CA bundle, or "" for the standard locations.
 func ReadHostCAs(bundle string) *x509.CertPool {
-	pool, files := systemCAs(), caBundles
+	pool := systemCAs()
+	files := caBundles
 	if bundle != "" {
 		files = []string{bundle}
 	}
+
 	for _, file := range files {
 		if pem, err := os.ReadFile(file); err == nil {
 			pool.AppendCertsFromPEM(pem)

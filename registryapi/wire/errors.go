@@ -88,6 +88,7 @@ func ErrorFor(err error, k Kind) *Error {
 			RetryAfter: max(limit.RetryAfter, time.Second),
 		}
 	}
+
 	if _, ok := errors.AsType[*oci.MismatchError](err); ok {
 		return NewError(http.StatusBadGateway, CodeUnknown, "data from the upstream does not match the digest")
 	}
@@ -97,6 +98,7 @@ func ErrorFor(err error, k Kind) *Error {
 	if f := accessResponse(err); f != nil {
 		return f
 	}
+
 	for _, row := range errorTable {
 		if errors.Is(err, row.is) {
 			return row.response.withCause(err)
@@ -105,6 +107,7 @@ func ErrorFor(err error, k Kind) *Error {
 	if errors.Is(err, oci.ErrNotFound) {
 		return NotFound(k)
 	}
+
 	return NewError(http.StatusInternalServerError, CodeUnknown, "internal error")
 }
 
@@ -119,6 +122,7 @@ func accessResponse(err error) *Error {
 			Message:   cmp.Or(unauthorized.Message, "authentication required"),
 		}
 	}
+
 	if denied, ok := errors.AsType[*auth.DeniedError](err); ok {
 		return &Error{
 			Status:  http.StatusForbidden,
@@ -127,6 +131,7 @@ func accessResponse(err error) *Error {
 			Blocked: denied.Blocked,
 		}
 	}
+
 	if many, ok := errors.AsType[*auth.TooManyLoginsError](err); ok {
 		return &Error{
 			Status:     http.StatusTooManyRequests,
@@ -135,6 +140,7 @@ func accessResponse(err error) *Error {
 			RetryAfter: max(many.RetryAfter, time.Second),
 		}
 	}
+
 	return nil
 }
 
@@ -185,6 +191,7 @@ func (f *Error) withCause(err error) *Error {
 	if !f.isUpstreamFailure() {
 		return f
 	}
+
 	if fault, ok := errors.AsType[oci.FarmError](err); ok {
 		return NewError(f.Status, f.Code, fault.Error())
 	}
@@ -235,12 +242,14 @@ const maxShownName = 100
 // the message includes it only if it looks like a host name.
 func unknownUpstreamResponse(name string) error {
 	isInvalid := func(r rune) bool {
-		letter, digit := r >= 'a' && r <= 'z', r >= '0' && r <= '9'
+		letter := r >= 'a' && r <= 'z'
+		digit := r >= '0' && r <= '9'
 		return !letter && !digit && !strings.ContainsRune(".-_:[]", r)
 	}
 	if name == "" || len(name) > maxShownName || strings.ContainsFunc(name, isInvalid) {
 		name = "the requested registry"
 	}
+
 	return &Error{
 		Status:          http.StatusNotFound,
 		Code:            CodeNameUnknown,
@@ -273,6 +282,7 @@ func (f *Error) ForClient(userAgent string) *Error {
 	if f.RetryAfter <= time.Second && !isBare {
 		return f
 	}
+
 	name := strings.ToLower(userAgent)
 	for _, client := range clientsThatWait {
 		if strings.HasPrefix(name, client) {
@@ -295,6 +305,7 @@ func (f *Error) Write(w http.ResponseWriter) {
 	if err != nil {
 		panic(err) // marshalling strings cannot fail
 	}
+
 	header := w.Header()
 	header.Set("Content-Type", "application/json; charset=utf-8")
 	header.Set("Content-Length", strconv.Itoa(len(body)))
@@ -305,6 +316,7 @@ func (f *Error) Write(w http.ResponseWriter) {
 	if f.Blocked {
 		header.Set(oci.BlockedHeader, "true")
 	}
+
 	w.WriteHeader(f.Status)
 	_, _ = w.Write(body)
 }

@@ -61,10 +61,12 @@ func parsePath(u *url.URL) (pathParts, error) {
 	if u.Path != "/" && isSuspicious(u) {
 		return pathParts{}, BadRequest(CodeNameInvalid, "invalid path", "")
 	}
+
 	rest, ok := strings.CutPrefix(u.Path, "/v2/")
 	if !ok {
 		return pathParts{}, nil
 	}
+
 	head, last := cutLast(rest)
 	name, verb := cutLast(head)
 	switch verb {
@@ -83,6 +85,7 @@ func parsePath(u *url.URL) (pathParts, error) {
 			return pathParts{KindUpload, name, last}, nil
 		}
 	}
+
 	if rest == "_catalog" {
 		return pathParts{kind: KindRepositoryList}, nil
 	}
@@ -104,6 +107,7 @@ func isSuspicious(u *url.URL) bool {
 	if u.RawPath != "" && (strings.Contains(u.RawPath, "%2F") || strings.Contains(u.RawPath, "%2f")) {
 		return true
 	}
+
 	path := u.Path
 	for i := range len(path) {
 		c := path[i]
@@ -147,12 +151,14 @@ func ParseQuery(raw string) (Query, error) {
 		if field == nil || value == "" {
 			continue
 		}
+
 		text, err := url.PathUnescape(value)
 		if err != nil || *field != "" || !IsShortASCII(text) {
 			return Query{}, BadRequest(parameterCode(key), "invalid query parameter", key)
 		}
 		*field = text
 	}
+
 	q.NS = strings.ToLower(q.NS)
 	if strings.ContainsAny(q.NS, "/?#%@ ") {
 		return Query{}, BadRequest(CodeNameInvalid, "invalid query parameter", "ns")
@@ -212,6 +218,7 @@ func ParseRequest(u *url.URL, names oci.Names) (Request, error) {
 	if err != nil || t.kind == KindBase || t.kind == KindOther {
 		return q, err
 	}
+
 	if u.RawQuery != "" {
 		if q.Query, err = ParseQuery(u.RawQuery); err != nil {
 			return q, err
@@ -220,6 +227,7 @@ func ParseRequest(u *url.URL, names oci.Names) (Request, error) {
 	if t.kind == KindRepositoryList {
 		return q, nil
 	}
+
 	if q.Repo, err = names.Repository(t.name, q.Query.NS); err != nil {
 		if errors.Is(err, oci.ErrNameUnknown) {
 			first, _, _ := strings.Cut(t.name, "/")
@@ -227,6 +235,7 @@ func ParseRequest(u *url.URL, names oci.Names) (Request, error) {
 		}
 		return q, err
 	}
+
 	switch t.kind {
 	case KindManifest:
 		q.Ref, err = oci.ParseReference(t.last)
@@ -259,9 +268,11 @@ func ParsePush(u *url.URL, names oci.Names) Push {
 		q, err := ParseRequest(u, names)
 		return Push{q, err, names}
 	}
+
 	at := *u
 	at.Path = name + UploadsSuffix + "/new" // placeholder upload ID, cleared below
 	at.RawPath = strings.TrimSuffix(u.RawPath, "/")
+
 	q, err := ParseRequest(&at, names)
 	q.UploadID = ""
 	return Push{q, err, names}
@@ -293,11 +304,13 @@ func ParseNumber(text string) (int64, bool) {
 		if c < '0' || c > '9' {
 			return 0, false
 		}
+
 		if n > (math.MaxInt64-9)/10 {
 			n = math.MaxInt64
 			continue
 		}
 		n = n*10 + int64(c-'0')
 	}
+
 	return n, text != ""
 }

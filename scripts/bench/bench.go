@@ -61,6 +61,7 @@ func measure(ctx context.Context, o options, stdout, log io.Writer) (err error) 
 		b.logf("Data and logs stay in %s.", b.workDir)
 	}
 	defer func() { err = errors.Join(err, b.remove(b.workDir)) }()
+
 	chosen := b.runnable(ctx)
 	programs, err := b.buildPrograms(ctx)
 	if err != nil {
@@ -74,6 +75,7 @@ func measure(ctx context.Context, o options, stdout, log io.Writer) (err error) 
 			if ctx.Err() != nil {
 				break
 			}
+
 			r, err := b.measureFigure(ctx, f, p)
 			if err != nil {
 				b.logf("  failed: %v", err)
@@ -83,6 +85,7 @@ func measure(ctx context.Context, o options, stdout, log io.Writer) (err error) 
 			results = append(results, r)
 		}
 	}
+
 	errs = append(errs, ctx.Err(), printResults(stdout, results))
 	if o.json != "" {
 		errs = append(errs, writeResults(o.json, results))
@@ -104,6 +107,7 @@ func (b *bench) runnable(ctx context.Context) []figure {
 		chosen = append(chosen, f)
 		estimate += time.Duration(b.runs) * f.runTime
 	}
+
 	b.logf("Measuring on %s. This takes about %.0f min.", describeMachine(), max(estimate.Minutes(), 1))
 	return chosen
 }
@@ -118,6 +122,7 @@ func (b *bench) measureFigure(ctx context.Context, f figure, p program) (*result
 		Date:    time.Now().UTC().Truncate(time.Second),
 		Quick:   b.quick,
 	}
+
 	for b.run = range b.runs {
 		b.logf("%s %s, run %d of %d", time.Now().Format(time.TimeOnly), b.name, b.run+1, b.runs)
 		if err := f.measure(ctx, b, r); err != nil {
@@ -150,10 +155,12 @@ func (b *bench) buildPrograms(ctx context.Context) ([]program, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	programs := []program{{path: path, version: version(ctx)}}
 	if b.against == "" {
 		return programs, nil
 	}
+
 	dir := filepath.Join(b.workDir, "against")
 	out, err := exec.CommandContext(ctx, "sh", "-c", buildScript, "sh", b.against, dir).CombinedOutput()
 	if err != nil {
@@ -183,16 +190,19 @@ func (b *bench) withUpstream(image *images.Image, use func(*hub.Hub, procfarm.Co
 		return err
 	}
 	defer func() { err = errors.Join(err, upstream.Close()) }()
+
 	if image != nil {
 		if err := image.AddTo(upstream, repo, tag); err != nil {
 			return err
 		}
 	}
+
 	dir, err := os.MkdirTemp(b.workDir, b.name+"-")
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, b.remove(dir)) }()
+
 	return use(upstream, procfarm.Config{
 		Program:  b.p2pd,
 		Dir:      dir,

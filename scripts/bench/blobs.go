@@ -28,12 +28,14 @@ func measureManyBlobs(ctx context.Context, b *bench, r *result) error {
 	return b.withUpstream(nil, func(_ *hub.Hub, cfg procfarm.Config) error {
 		cfg.Nodes = 1
 		var dataDir string
-		if err := withFarm(ctx, cfg, func(nodes []*procfarm.Node) error {
+		err := withFarm(ctx, cfg, func(nodes []*procfarm.Node) error {
 			dataDir = nodes[0].Dir
 			return nil
-		}); err != nil {
+		})
+		if err != nil {
 			return err
 		}
+
 		if err := fillCache(ctx, dataDir, count); err != nil {
 			return err
 		}
@@ -47,6 +49,7 @@ func fillCache(ctx context.Context, dataDir string, count int) error {
 	if err != nil {
 		return err
 	}
+
 	origin := blobstore.Origin{Repository: oci.Repository{Upstream: oci.DockerHub, Path: repo}}
 	writers, ctx := errgroup.WithContext(ctx)
 	writers.SetLimit(blobWriters)
@@ -54,6 +57,7 @@ func fillCache(ctx context.Context, dataDir string, count int) error {
 		data := fmt.Appendf(nil, "blob %d", i)
 		writers.Go(func() error { return store.Put(ctx, oci.FromBytes(oci.SHA256, data), data, origin) })
 	}
+
 	return errors.Join(writers.Wait(), store.Close())
 }
 
@@ -62,6 +66,7 @@ func measureStart(ctx context.Context, n *procfarm.Node, blobs int, r *result) e
 	if err := sleep.For(ctx, idleSettle); err != nil {
 		return err
 	}
+
 	seconds, err := cpuOf(n)
 	if err != nil {
 		return err
@@ -70,6 +75,7 @@ func measureStart(ctx context.Context, n *procfarm.Node, blobs int, r *result) e
 	if err != nil {
 		return err
 	}
+
 	status, err := n.Status(ctx)
 	if err != nil {
 		return err
@@ -77,6 +83,7 @@ func measureStart(ctx context.Context, n *procfarm.Node, blobs int, r *result) e
 	if status.Store.Blobs != blobs {
 		return fmt.Errorf("the node has %d blobs instead of %d", status.Store.Blobs, blobs)
 	}
+
 	r.add(fmt.Sprintf("CPU time used by a node that starts with %d tiny blobs", blobs), "s", seconds)
 	r.add("Memory usage of a node that stores many tiny blobs", "MiB", float64(process.RssAnon)/mib)
 	r.add("Resident memory (including mapped files) of a node with many tiny blobs", "MiB", float64(process.VmRSS)/mib)

@@ -33,10 +33,12 @@ func measureCentral(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
+
 	program, err := realregistry.Build(ctx, b.workDir)
 	if err != nil {
 		return err
 	}
+
 	for _, pulls := range []func(comparison, context.Context) error{
 		comparison.pullConcurrently,
 		comparison.pullStaged,
@@ -55,6 +57,7 @@ func measureCentral(ctx context.Context, b *bench, r *result) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -67,6 +70,7 @@ func (c comparison) pullStaged(ctx context.Context) error {
 	if err := c.pull(ctx, "cold pull on one host", c.hosts[0]); err != nil {
 		return err
 	}
+
 	empty, err := c.emptyHosts(ctx)
 	if err != nil {
 		return err
@@ -74,6 +78,7 @@ func (c comparison) pullStaged(ctx context.Context) error {
 	if err := c.pull(ctx, "warm pull on one host", empty[0]); err != nil {
 		return err
 	}
+
 	rest := slices.DeleteFunc(slices.Clone(c.hosts[1:]), func(h *netfarm.Host) bool { return h == empty[0] })
 	return c.pull(ctx, fmt.Sprintf("warm pull on %d hosts at once", len(rest)), rest...)
 }
@@ -91,6 +96,7 @@ func (c comparison) pull(ctx context.Context, what string, hosts ...*netfarm.Hos
 	if err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
+
 	size := c.image.UniqueBytes()
 	copies := func(r rollout) float64 { return r.upstreamMB * 1e6 / float64(size) }
 	c.result.add("Time for a "+what+" ("+megabytes(size)+" image)", "s", farm.seconds).
@@ -110,6 +116,7 @@ func (s *site) startCentralCache(ctx context.Context, program string) (string, e
 	if err := h.Resolve(netfarm.DockerHub().At(s.hubHost)); err != nil {
 		return "", err
 	}
+
 	address := net.JoinHostPort(h.Addr().String(), "5000")
 	_, err = h.Start(ctx, netfarm.Spec{
 		Args: []string{program, "-listen", address, "-dir", h.Dir(), "-upstream", s.hub.URL()},

@@ -48,6 +48,7 @@ func chart(summary []summaryRow) string {
 			{label: "with Pullonce", colour: "#4c8fd0", values: w.Pullonce},
 			{label: baseline.Name, colour: "#c4c4c4", values: baseline.Samples},
 		}
+
 		for _, b := range bars {
 			y += lineHeight
 			left, right := x(slices.Min(b.values)), x(slices.Max(b.values))
@@ -58,5 +59,6 @@ func chart(summary []summaryRow) string {
 				right+6, y, w.format(b.values), html.EscapeString(b.label))
 		}
 	}
+
 	return fmt.Sprintf(chartStart, chartWidth, y+lineHeight) + body.String() + "</svg>\n"
 }

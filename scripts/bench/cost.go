@@ -35,6 +35,7 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
+
 	var encrypted, unencrypted float64
 	err = b.alternate(
 		func() (err error) { encrypted, err = b.cpuPerGiB(ctx, image, true); return err },
@@ -43,6 +44,7 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
+
 	r.add("Combined sender and receiver CPU time to transfer 1 GiB with encryption", "s", encrypted)
 	r.add("Combined sender and receiver CPU time to transfer 1 GiB without encryption", "s", unencrypted)
 	return nil
@@ -54,20 +56,25 @@ func (b *bench) cpuPerGiB(ctx context.Context, image *images.Image, encrypt bool
 	var seconds float64
 	err := b.withUpstream(image, func(upstream *hub.Hub, cfg procfarm.Config) error {
 		cfg.Settings += fmt.Sprintf("peer: {encrypt_layers: %t}\n", encrypt)
+
 		// Fill the first node's cache before the others join, so that the layer's owner does not also get a copy.
 		cfg.Nodes = 1
-		if err := withFarm(ctx, cfg, func(nodes []*procfarm.Node) error {
+		err := withFarm(ctx, cfg, func(nodes []*procfarm.Node) error {
 			return pullUntilIdle(ctx, nodes, nodes)
-		}); err != nil {
+		})
+		if err != nil {
 			return err
 		}
+
 		cfg.Nodes += cpuReceivers
 		return withFarm(ctx, cfg, func(nodes []*procfarm.Node) (err error) {
 			upstream.Reset()
+
 			// Pull once before measuring, because the restarted node verifies the layer on its first read.
 			if err := errors.Join(pullUntilIdle(ctx, nodes[:1], nodes), sleep.For(ctx, announceTime)); err != nil {
 				return err
 			}
+
 			touchMemory(int64(len(nodes)) * image.UniqueBytes())
 			defer b.startProfiles(ctx, fmt.Sprint("encrypt-", encrypt), adminSockets(nodes...)...)()
 			seconds, err = cpuDuring(nodes, func() error { return pullUntilIdle(ctx, nodes[1:], nodes) })
@@ -77,6 +84,7 @@ func (b *bench) cpuPerGiB(ctx context.Context, image *images.Image, encrypt bool
 			return err
 		})
 	})
+
 	return seconds / (cpuReceivers * float64(image.UniqueBytes()) / gib), err
 }
 
@@ -94,18 +102,21 @@ func measureIdle(ctx context.Context, b *bench, r *result) error {
 			if err := sleep.For(ctx, idleSettle); err != nil {
 				return err
 			}
+
 			agents := nodes[servers:]
 			defer b.startProfiles(ctx, "agent", adminSockets(agents[0])...)()
 			seconds, err := cpuDuring(agents, func() error { return sleep.For(ctx, idleTime) })
 			if err != nil {
 				return err
 			}
+
 			memory := make([]float64, len(agents))
 			for i, n := range agents {
 				if memory[i], err = memoryOf(n); err != nil {
 					return err
 				}
 			}
+
 			share := seconds / float64(len(agents)) / idleTime.Seconds()
 			r.add(fmt.Sprintf("CPU usage of an idle agent in a %d-node farm", idleNodes), "% of a core", 100*share)
 			r.add("Memory usage of an idle agent", "MiB", median(memory))
@@ -121,6 +132,7 @@ func measurePuppets(ctx context.Context, b *bench, r *result) error {
 			return err
 		}
 		defer func() { err = errors.Join(err, farm.Close()) }()
+
 		owner, err := farm.StartAgent(ctx)
 		if err != nil {
 			return err
@@ -128,11 +140,13 @@ func measurePuppets(ctx context.Context, b *bench, r *result) error {
 		if err := sleep.For(ctx, puppetSettle); err != nil {
 			return err
 		}
+
 		size := b.size(puppetBytes)
 		pull, err := farm.PreparePull(ctx, owner, upstream, size)
 		if err != nil {
 			return err
 		}
+
 		defer b.startProfiles(ctx, "owner", adminSockets(owner)...)()
 		stopWatching := watchMemory(ctx, owner)
 		seconds, err := cpuDuring([]*procfarm.Node{owner}, func() error { return pull(ctx) })
@@ -140,6 +154,7 @@ func measurePuppets(ctx context.Context, b *bench, r *result) error {
 		if err != nil {
 			return err
 		}
+
 		r.add(fmt.Sprintf("CPU time of a layer's owner while 1,000 emulated nodes pull %d MiB", size/mib), "s", seconds)
 		r.add("Peak memory usage of a layer's owner while 1,000 emulated nodes pull the layer", "MiB", peak)
 		return nil

@@ -77,6 +77,7 @@ func measureDistant(ctx context.Context, b *bench, r *result) error {
 		// Test only one image. Shrinking the layers would save little time, because latency dominates these pulls.
 		layers = layers[len(layers)-1:]
 	}
+
 	return b.withSite(ctx, nil, func(s *site) error {
 		d := &distantSite{site: s, result: r, groups: map[string]*engineGroup{}}
 		s.agents = siteHosts - servers
@@ -123,6 +124,7 @@ func (d *distantSite) shapeLinks(ctx context.Context) error {
 			return err
 		}
 	}
+
 	// Remove the upstream host's rate limit, because Delay applies a rate limit itself.
 	if err := d.hubHost.Shape(ctx, netfarm.NetworkLink{}); err != nil {
 		return err
@@ -141,6 +143,7 @@ func (d *distantSite) startEngines(ctx context.Context) error {
 		if err := outside.Resolve(netfarm.DockerHub().At(d.hubHost)); err != nil {
 			return err
 		}
+
 		g := &engineGroup{}
 		if g.direct, err = e.start(ctx, outside); err != nil {
 			return err
@@ -153,6 +156,7 @@ func (d *distantSite) startEngines(ctx context.Context) error {
 		}
 		d.groups[e.name] = g
 	}
+
 	return nil
 }
 
@@ -161,6 +165,7 @@ func (d *distantSite) startEngines(ctx context.Context) error {
 func (d *distantSite) warmUp(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, distantPullTimeout)
 	defer cancel()
+
 	var pulls errgroup.Group
 	for _, g := range d.groups {
 		for _, pull := range []pullFunc{g.direct, g.first, g.second} {
@@ -171,6 +176,7 @@ func (d *distantSite) warmUp(ctx context.Context) error {
 			pulls.Go(func() error { return pull(ctx, reference, netfarm.Credentials{}) })
 		}
 	}
+
 	return pulls.Wait()
 }
 
@@ -184,10 +190,12 @@ func (d *distantSite) addImage(ctx context.Context, c distantCase) (string, *ima
 	if err != nil {
 		return "", nil, err
 	}
+
 	index, err := images.Index(image)
 	if err != nil {
 		return "", nil, err
 	}
+
 	name := fmt.Sprint(repo, seed)
 	if c.isPrivate() {
 		d.hub.SetPassword(c.creds.User, c.creds.Password)
@@ -256,22 +264,26 @@ func (d *distantSite) timePull(
 ) (enginePull, error) {
 	ctx, cancel := context.WithTimeout(ctx, distantPullTimeout)
 	defer cancel()
+
 	d.hub.CloseConnections()
 	// Packets arrive in order, so this round trip also ensures that the clients have seen CloseConnections take effect.
 	roundTrip, err := d.checkRoundTrip(ctx)
 	if err != nil {
 		return enginePull{}, err
 	}
+
 	d.hub.Reset()
 	idleBefore, totalBefore := machineTimes()
 	start := time.Now()
 	if err := pull(ctx, reference, creds); err != nil {
 		return enginePull{}, err
 	}
+
 	p := enginePull{label: label, seconds: time.Since(start).Seconds(), upstream: d.hub.Stats()}
 	if p.upstream.BlobBytes > 0 { // skip cached pulls, which are expected to be CPU-bound
 		d.result.warnIfBusy(idleBefore, totalBefore)
 	}
+
 	d.bench.logf("  %s: %.2f s, %.1f MB, %d connections, %d tokens, round trip %d ms", label, p.seconds,
 		float64(p.upstream.BlobBytes)/1e6, p.upstream.Connections, p.upstream.TokenRequests, roundTrip.Milliseconds())
 	return p, nil
@@ -304,6 +316,7 @@ func (p enginePull) checkCold(image *images.Image) error {
 		return fmt.Errorf("%s: the pull was not cold: %d connections, %d tokens, %d redirects",
 			p.label, s.Connections, s.TokenRequests, s.Redirects)
 	}
+
 	for _, blob := range image.Blobs() {
 		if sent := s.Blobs[blob.Digest.String()].Bytes; sent < blob.Size {
 			return fmt.Errorf("%s: the upstream sent %d of %d bytes of %s", p.label, sent, blob.Size, blob.Digest)

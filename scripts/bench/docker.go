@@ -27,15 +27,18 @@ func (b *bench) withDockerFarm(ctx context.Context, use func(*firstrun.Farm, *fi
 	if err != nil {
 		return err
 	}
+
 	p2pengine, err := procfarm.BuildCommand(ctx, b.workDir, "p2pengine")
 	if err != nil {
 		return err
 	}
+
 	farm, err := firstrun.Start(ctx,
 		firstrun.Config{Net: b.netConfig(), Image: image, P2pd: b.p2pd, P2pengine: p2pengine})
 	if err != nil {
 		return err
 	}
+
 	err = use(farm, image)
 	return errors.Join(err, farm.Close())
 }
@@ -49,6 +52,7 @@ func measureDockerPull(ctx context.Context, b *bench, r *result) error {
 			if err != nil {
 				return err
 			}
+
 			touchMemory(b.size(appMemory))
 			defer b.startProfiles(ctx, "peer", h.AdminSocket())()
 			fromPeer, cpu, err = h.Pull(ctx)
@@ -58,6 +62,7 @@ func measureDockerPull(ctx context.Context, b *bench, r *result) error {
 			if err != nil {
 				return err
 			}
+
 			touchMemory(b.size(appMemory))
 			fromFiles, _, err = h.Pull(ctx)
 			return err
@@ -65,6 +70,7 @@ func measureDockerPull(ctx context.Context, b *bench, r *result) error {
 		if err != nil {
 			return err
 		}
+
 		what := fmt.Sprintf("Time for `docker pull` to get a %s image (%d files, %s compressed) from a peer's cache",
 			megabytes(image.Size.Bytes), image.Size.Files, megabytes(image.Image.UniqueBytes()))
 		r.add(what, "s", fromPeer).compare("from a file server on the same host", fromFiles)
@@ -119,12 +125,14 @@ func measureFirstRun(ctx context.Context, b *bench, r *result) error {
 			if layers := len(image.Image.Layers); h.mounts && run.MountedLayers != layers {
 				return fmt.Errorf("host %q has mounted %d of %d layers", h.name, run.MountedLayers, layers)
 			}
+
 			if h.what == "" {
 				ordinary = run.Seconds()
 				continue
 			}
 			r.add(h.what, "s", run.Seconds()).compare("with an ordinary pull", ordinary)
 		}
+
 		return nil
 	})
 }
@@ -135,6 +143,7 @@ func (b *bench) runOnNewHost(ctx context.Context, farm *firstrun.Farm, spec newH
 			return firstrun.Run{}, err
 		}
 	}
+
 	h, err := farm.AddHost(ctx, spec.originals)
 	if err != nil {
 		return firstrun.Run{}, err
@@ -144,6 +153,7 @@ func (b *bench) runOnNewHost(ctx context.Context, farm *firstrun.Farm, spec newH
 			return firstrun.Run{}, err
 		}
 	}
+
 	touchMemory(b.size(appMemory))
 	defer b.startProfiles(ctx, spec.name, h.AdminSocket())()
 	return h.Run(ctx)

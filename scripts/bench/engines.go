@@ -52,10 +52,12 @@ func launchDocker(ctx context.Context, h *netfarm.Host, mirrors []string) (pullF
 	if len(mirrors) > 0 {
 		config["registry-mirrors"] = mirrors
 	}
+
 	docker, err := h.StartDockerd(ctx, config)
 	if err != nil {
 		return nil, err
 	}
+
 	return func(ctx context.Context, reference string, _ netfarm.Credentials) error {
 		return docker.Pull(ctx, reference)
 	}, nil
@@ -66,10 +68,12 @@ func launchContainerd(ctx context.Context, h *netfarm.Host, mirrors []string) (p
 	for _, url := range mirrors {
 		hosts["docker.io"] += fmt.Sprintf("[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n", url)
 	}
+
 	containerd, err := h.StartCRI(ctx, hosts)
 	if err != nil {
 		return nil, err
 	}
+
 	return func(ctx context.Context, reference string, creds netfarm.Credentials) error {
 		_, err := containerd.PullByCRI(ctx, creds, reference)
 		return err

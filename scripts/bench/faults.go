@@ -42,6 +42,7 @@ func (b *bench) compareFault(r *result, what string, pull func(withFault bool) (
 	if err != nil {
 		return err
 	}
+
 	r.add(what, "s", faulty.seconds).compare(withoutFault, healthy.seconds)
 	r.add(fromUpstream, "MB", faulty.upstreamMB).compare(withoutFault, healthy.upstreamMB)
 	return nil
@@ -56,6 +57,7 @@ func (s *site) injectHalfway(ctx context.Context, f fault) (end func() error) {
 	if f == nil {
 		return func() error { return nil }
 	}
+
 	pulling, stop := context.WithCancel(ctx)
 	var group errgroup.Group
 	group.Go(func() error {
@@ -66,6 +68,7 @@ func (s *site) injectHalfway(ctx context.Context, f fault) (end func() error) {
 		}
 		return f(ctx)
 	})
+
 	return func() error {
 		stop()
 		return group.Wait()
@@ -77,6 +80,7 @@ func measureOwnerDies(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
+
 	what := fmt.Sprintf("Time for %d hosts to pull a %s layer when the node downloading it fails halfway through",
 		siteHosts, megabytes(image.UniqueBytes()))
 	return b.compareFault(r, what, func(withFault bool) (pulled rollout, err error) {
@@ -84,6 +88,7 @@ func measureOwnerDies(ctx context.Context, b *bench, r *result) error {
 			if err := s.startNodes(ctx); err != nil {
 				return err
 			}
+
 			var f fault
 			if withFault {
 				f = s.killOwner
@@ -107,11 +112,13 @@ func (s *site) killOwner(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		if status.Upstream.BytesReceived >= most {
 			s.killed = s.nodes[i]
 			most = status.Upstream.BytesReceived
 		}
 	}
+
 	s.killed.Kill()
 	return nil
 }
@@ -137,15 +144,18 @@ func (b *bench) pullOnLoopDisk(
 	if err != nil {
 		return pulled, err
 	}
+
 	const mount = `truncate -s 8G "$1.img" && mkfs.ext4 -q "$1.img" && mount -o loop "$1.img" "$1"`
 	if err := shell(ctx, mount, disk); err != nil {
 		return pulled, err
 	}
 	defer func() { err = errors.Join(err, shell(ctx, `umount "$1" && rm "$1.img"`, disk)) }()
+
 	var f fault
 	if stall {
 		f = func(ctx context.Context) error { return freeze(ctx, disk) }
 	}
+
 	err = b.withSite(ctx, image, func(s *site) error {
 		for _, h := range s.hosts {
 			data := filepath.Join(disk, h.Name())
@@ -153,6 +163,7 @@ func (b *bench) pullOnLoopDisk(
 				return err
 			}
 		}
+
 		if err := s.startNodes(ctx); err != nil {
 			return err
 		}
@@ -186,6 +197,7 @@ func measureBusyHosts(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
+
 	what := fmt.Sprintf("Time for %d hosts to pull a %s image when each node is limited to %d%% of a CPU core",
 		busyHosts, megabytes(image.UniqueBytes()), busyPercent)
 	return b.compareFault(r, what, func(busy bool) (pulled rollout, err error) {
@@ -208,6 +220,7 @@ func (b *bench) pullWhileBusy(ctx context.Context, nodes []*procfarm.Node, busy 
 		return 0, err
 	}
 	touchMemory(b.size(2 * busyHosts * busyBytes))
+
 	label := "healthy"
 	if busy {
 		label = "fault"
@@ -220,26 +233,31 @@ func (b *bench) pullWhileBusy(ctx context.Context, nodes []*procfarm.Node, busy 
 				n.Kill()
 				err = errors.Join(err, netfarm.RemoveCgroups(context.WithoutCancel(ctx), group))
 			}()
+
 			if err := os.WriteFile(filepath.Join(group, "cgroup.procs"), []byte(strconv.Itoa(n.PID())), 0); err != nil {
 				return 0, err
 			}
 		}
 	}
+
 	defer b.startProfiles(ctx, label, adminSockets(nodes...)...)()
 	return pullThrough(ctx, nodes)
 }
 
 // newBusyCgroup creates a cgroup whose processes get busyPercent of a core, and returns its directory.
 func newBusyCgroup(name string) (string, error) {
-	root, quotaFile := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"
+	root := "/sys/fs/cgroup/cpu"
+	quotaFile := "cpu.cfs_quota_us"
 	if _, err := os.Stat(root); err != nil { // fall back to cgroup v2
 		root = "/sys/fs/cgroup"
 		quotaFile = "cpu.max"
 	}
+
 	group := filepath.Join(root, fmt.Sprintf("p2p-bench-%d-%s", os.Getpid(), name))
 	if err := os.Mkdir(group, 0o755); err != nil {
 		return "", err
 	}
+
 	quota := strconv.Itoa(busyPercent * 1000) // microseconds per 100 ms, the default period
 	if err := os.WriteFile(filepath.Join(group, quotaFile), []byte(quota), 0); err != nil {
 		return "", errors.Join(err, os.Remove(group))

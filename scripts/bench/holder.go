@@ -17,6 +17,7 @@ func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
+
 	return b.withSite(ctx, image, func(s *site) error {
 		// The upstream download is not measured, so remove its rate limit.
 		if err := s.hubHost.Shape(ctx, netfarm.NetworkLink{}); err != nil {
@@ -25,6 +26,7 @@ func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 		if err := s.startNodes(ctx); err != nil {
 			return err
 		}
+
 		owner, err := s.ownerOf(ctx, image.Layers[0].Digest.String())
 		if err != nil {
 			return err
@@ -32,6 +34,7 @@ func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 		if _, err := s.pullFrom(ctx, nodeURL, owner); err != nil {
 			return err
 		}
+
 		others, err := s.emptyHosts(ctx)
 		if err != nil {
 			return err
@@ -39,10 +42,12 @@ func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 		if holders := siteHosts - len(others); holders != 1 {
 			return fmt.Errorf("%d hosts have the layer after its owner's pull", holders)
 		}
+
 		pull, err := s.pullFrom(ctx, nodeURL, others...)
 		if err != nil {
 			return err
 		}
+
 		what := fmt.Sprintf("Time for %d hosts to pull a %s layer that is cached on one other host",
 			len(others), megabytes(image.UniqueBytes()))
 		r.add(what, "s", pull.seconds).compare(atLinkRate, float64(8*image.UniqueBytes())/hostRate)
@@ -57,6 +62,7 @@ func (s *site) ownerOf(ctx context.Context, digest string) (*netfarm.Host, error
 		if err != nil {
 			return nil, err
 		}
+
 		status, err := admin.Node(ctx, timeout)
 		if err != nil {
 			return nil, err
@@ -65,9 +71,11 @@ func (s *site) ownerOf(ctx context.Context, digest string) (*netfarm.Host, error
 		if err != nil {
 			return nil, err
 		}
+
 		if ring.NewBuilder(status.Ring.Partitions).Update(known.Members).OwnerOf(digest) == status.ID {
 			return h, nil
 		}
 	}
+
 	return nil, fmt.Errorf("no host owns %s", digest)
 }

@@ -14,7 +14,8 @@ import (
 )
 
 func describeMachine() string {
-	processor, cores := runtime.GOARCH, "cores"
+	processor := runtime.GOARCH
+	cores := "cores"
 	info, _ := os.ReadFile("/proc/cpuinfo")
 	for text := range strings.Lines(string(info)) {
 		if name, value, _ := strings.Cut(text, ":"); strings.TrimSpace(name) == "model name" {
@@ -24,9 +25,11 @@ func describeMachine() string {
 	if strings.Contains(string(info), " hypervisor ") {
 		cores = "virtual cores"
 	}
+
 	var system unix.Sysinfo_t
 	_ = unix.Sysinfo(&system)
 	memory := float64(system.Totalram) * float64(system.Unit) / gib
+
 	text := fmt.Sprintf("%d %s (%s) and %.0f GiB of memory", runtime.NumCPU(), cores, processor, memory)
 	if runtime.GOARCH == "amd64" && !strings.Contains(string(info), " sha_ni") {
 		text += ", without SHA instructions"

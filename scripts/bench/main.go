@@ -40,6 +40,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		_, _ = fmt.Fprintln(stderr, "bench:", err)
 		return exitUsage
 	}
+
 	switch {
 	case o.list:
 		return exit(stderr, list(stdout))

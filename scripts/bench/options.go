@@ -31,6 +31,7 @@ type options struct {
 func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set := flag.NewFlagSet("bench", flag.ContinueOnError)
 	set.SetOutput(stderr)
+
 	var o options
 	var only string
 	set.StringVar(&only, "only", "", "measure only these `figures`, by name, separated by commas; see -list")
@@ -44,6 +45,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.BoolVar(&o.keep, "keep", false, "leave data and logs behind")
 	set.BoolVar(&o.list, "list", false, "list the figures")
 	set.BoolVar(&o.publish, "publish", false, "put the results of the files that are named into docs/performance.md")
+
 	if err := set.Parse(args); err != nil {
 		return o, err
 	}
@@ -51,12 +53,14 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 		o.files = set.Args()
 		return o, nil
 	}
+
 	if set.NArg() > 0 {
 		return o, fmt.Errorf("unknown argument %q", set.Arg(0))
 	}
 	if o.runs < 1 {
 		return o, fmt.Errorf("-runs is %d, must be at least 1", o.runs)
 	}
+
 	if o.quick {
 		o.runs = 1
 	}

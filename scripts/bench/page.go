@@ -46,10 +46,12 @@ func publish(docs string, resultFiles []string) error {
 		}
 		all = append(all, results...)
 	}
+
 	files, err := render(docs, newest(all))
 	if err != nil {
 		return err
 	}
+
 	for name, content := range files {
 		if err := os.WriteFile(filepath.Join(docs, name), []byte(content), 0o644); err != nil {
 			return err
@@ -66,6 +68,7 @@ func newest(results []*result) []*result {
 	for _, r := range results {
 		byFigure[r.Figure] = r
 	}
+
 	var kept []*result
 	for _, f := range figures() {
 		if r, ok := byFigure[f.name]; ok {
@@ -94,11 +97,13 @@ func render(docs string, results []*result) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	before, rest, _ := strings.Cut(string(page), blockStart)
 	_, after, found := strings.Cut(rest, blockEnd)
 	if !found {
 		return nil, fmt.Errorf("%s has no block between %q and %q", pageFile, blockStart, blockEnd)
 	}
+
 	files[pageFile] = before + blockStart + "\n" + block + "\n" + blockEnd + after
 	return files, nil
 }
@@ -112,12 +117,14 @@ func provenance(results []*result) string {
 		if n := len(r.Rows[0].Pullonce); n > 1 {
 			runs = fmt.Sprintf("are medians of %d runs", n)
 		}
+
 		source := fmt.Sprintf("%s at commit %s, measured on a machine with %s", runs, r.Version, r.Machine)
 		if names[source] == nil {
 			sources = append(sources, source)
 		}
 		names[source] = append(names[source], "`"+r.Figure+"`")
 	}
+
 	var text strings.Builder
 	for _, source := range sources {
 		text.WriteString("- The results")
@@ -126,11 +133,13 @@ func provenance(results []*result) string {
 		}
 		text.WriteString(" " + source + ".\n")
 	}
+
 	for _, r := range results {
 		for _, warning := range r.Warnings {
 			fmt.Fprintf(&text, "- During the `%s` benchmark, %s.\n", r.Figure, warning)
 		}
 	}
+
 	return text.String() + "\nFor the results of individual runs, see [results.jsonl](" + dataFile + ").\n"
 }
 

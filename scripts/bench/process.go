@@ -26,6 +26,7 @@ func cpuOf(nodes ...*procfarm.Node) (seconds float64, err error) {
 		if err != nil {
 			return 0, err
 		}
+
 		seconds += stat.CPUTime()
 	}
 	return seconds, nil
@@ -50,6 +51,7 @@ func awaitIdle(ctx context.Context, nodes []*procfarm.Node) error {
 	limit := 0.01 * float64(len(nodes)+1) // CPU times in /proc have a resolution of 10 ms
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
+
 	for {
 		used, err := cpuDuring(nodes, func() error { return sleep.For(ctx, pause) })
 		if err != nil {
@@ -87,6 +89,7 @@ func watchMemory(ctx context.Context, n *procfarm.Node) (stop func() float64) {
 			}
 		}
 	})
+
 	return func() float64 {
 		cancel()
 		sampler.Wait()
@@ -114,10 +117,12 @@ func touchMemory(bytes int64) {
 	var info unix.Sysinfo_t
 	_ = unix.Sysinfo(&info)
 	bytes = min(bytes, int64(info.Freeram)*int64(info.Unit)/2)
+
 	pages, err := unix.Mmap(-1, 0, int(bytes), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
 		return // not fatal; the measurement is just noisier
 	}
+
 	_ = unix.Madvise(pages, unix.MADV_HUGEPAGE) // only an optimization
 	for i := 0; i < len(pages); i += 4096 {
 		pages[i] = 1

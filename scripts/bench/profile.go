@@ -24,6 +24,7 @@ func (b *bench) startProfiles(ctx context.Context, label string, sockets ...stri
 	if b.profile == "" {
 		return func() {}
 	}
+
 	var group sync.WaitGroup
 	for i, socket := range sockets {
 		path := filepath.Join(b.profile, fmt.Sprintf("%s-%s-%d.prof", b.name, label, i))
@@ -58,15 +59,18 @@ func getFromSocket(ctx context.Context, socket, url string) ([]byte, error) {
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}
+
 	q, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, err
 	}
+
 	r, err := (&http.Transport{DialContext: dial, DisableKeepAlives: true}).RoundTrip(q)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = r.Body.Close() }()
+
 	if r.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("GET %s: %s", url, r.Status)
 	}

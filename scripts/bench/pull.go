@@ -44,7 +44,9 @@ func (c *client) blob(ctx context.Context, digest string) error {
 		return err
 	}
 	defer func() { _ = r.Body.Close() }()
-	sum, buffer := sha256.New(), make([]byte, readSize)
+
+	sum := sha256.New()
+	buffer := make([]byte, readSize)
 	for err == nil {
 		var n int
 		n, err = r.Body.Read(buffer)
@@ -52,6 +54,7 @@ func (c *client) blob(ctx context.Context, digest string) error {
 			_, _ = sum.Write(buffer[:n])
 		}
 	}
+
 	if !errors.Is(err, io.EOF) {
 		return fmt.Errorf("read %s: %w", digest, err)
 	}
@@ -67,14 +70,17 @@ func (c *client) get(ctx context.Context, path string) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	q.Header.Set("Accept", strings.Join(oci.ManifestTypes(), ", "))
 	if c.token != "" {
 		q.Header.Set("Authorization", "Bearer "+c.token)
 	}
+
 	r, err := c.http.Do(q)
 	if err != nil {
 		return nil, err
 	}
+
 	if r.StatusCode != http.StatusOK {
 		text, _ := io.ReadAll(io.LimitReader(r.Body, 512))
 		_ = r.Body.Close()
@@ -90,11 +96,13 @@ func (c *client) authorize(ctx context.Context, tokenURL string) error {
 	if err != nil {
 		return err
 	}
+
 	r, err := c.http.Do(q)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = r.Body.Close() }()
+
 	var response struct{ Token string }
 	if err := json.NewDecoder(r.Body).Decode(&response); err != nil || response.Token == "" {
 		return errors.Join(fmt.Errorf("no token from %s: %s", tokenURL, r.Status), err)
@@ -108,15 +116,18 @@ func (c *client) pull(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
 	defer cancel()
 	defer c.http.CloseIdleConnections()
+
 	r, err := c.get(ctx, "manifests/"+tag)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = r.Body.Close() }()
+
 	var m v1.Manifest
 	if err := json.NewDecoder(r.Body).Decode(&m); err != nil {
 		return fmt.Errorf("read the manifest: %w", err)
 	}
+
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(concurrentBlobs)
 	for _, blob := range append([]v1.Descriptor{m.Config}, m.Layers...) {
@@ -127,12 +138,14 @@ func (c *client) pull(ctx context.Context) error {
 
 // pullConcurrently pulls on all clients concurrently. It returns the elapsed time and each client's error.
 func pullConcurrently(ctx context.Context, clients []*client) (seconds float64, errs []error) {
-	began, errs := time.Now(), make([]error, len(clients))
+	began := time.Now()
+	errs = make([]error, len(clients))
 	var pulls sync.WaitGroup
 	for i, c := range clients {
 		pulls.Go(func() { errs[i] = c.pull(ctx) })
 	}
 	pulls.Wait()
+
 	return time.Since(began).Seconds(), errs
 }
 

@@ -123,11 +123,13 @@ func printResults(w io.Writer, results []*result) error {
 				number(slices.Min(row.Pullonce)), number(slices.Max(row.Pullonce)), row.comparisons())
 		}
 	}
+
 	for _, r := range results {
 		for _, warning := range r.Warnings {
 			_, _ = fmt.Fprintf(t, "%s: %s\n", r.Figure, warning)
 		}
 	}
+
 	return t.Flush()
 }
 
@@ -155,6 +157,7 @@ func readResults(path string) ([]*result, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var results []*result
 	for line := range bytes.Lines(raw) {
 		r := &result{}

@@ -31,6 +31,7 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
+
 	return b.withSite(ctx, image, func(s *site) error {
 		for _, h := range s.net.Hosts() {
 			if err := h.Shape(ctx, netfarm.NetworkLink{Rate: rollingRate}); err != nil {
@@ -40,10 +41,12 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 		if err := s.startNodes(ctx); err != nil {
 			return err
 		}
+
 		cold, err := s.pullAlone(ctx, 0)
 		if err != nil {
 			return err
 		}
+
 		var seconds []float64
 		var received, missing, slowest float64
 		for i := 1; i < siteHosts; i++ {
@@ -51,6 +54,7 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 			if err != nil {
 				return err
 			}
+
 			slowest = max(slowest, warm.seconds)
 			received += warm.receivedBytes
 			missing += warm.missingBytes
@@ -61,6 +65,7 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 		if len(seconds) == 0 {
 			return errNoEmptyHost
 		}
+
 		bound := float64(8*image.UniqueBytes()) / rollingRate
 		what := " in a rolling deployment of a " + megabytes(image.UniqueBytes()) + " image"
 		r.add("Cold pull on the first host"+what, "s", cold.seconds).compare(atLinkRate, bound)
@@ -93,14 +98,17 @@ func (s *site) pullAlone(ctx context.Context, i int) (hostPull, error) {
 	if err != nil {
 		return hostPull{}, err
 	}
+
 	pull, err := s.pullFrom(ctx, nodeURL, s.hosts[i])
 	if err != nil {
 		return hostPull{}, err
 	}
+
 	after, err := receivedBytes(s.nodes[i])
 	if err != nil {
 		return hostPull{}, err
 	}
+
 	s.bench.logf("  %s: %.2f s, lacked %.1f MB, received %.1f MB",
 		s.hosts[i].Name(), pull.seconds, missing/1e6, (after-before)/1e6)
 	return hostPull{pull.seconds, missing, after - before}, nil
@@ -125,6 +133,7 @@ func (s *site) missingBytes(ctx context.Context, h *netfarm.Host) (float64, erro
 	if err != nil {
 		return 0, err
 	}
+
 	_, value, _ := strings.Cut(string(metrics), "\np2pd_cache_size_bytes ")
 	var cached float64
 	if _, err := fmt.Sscan(value, &cached); err != nil {
@@ -149,6 +158,7 @@ func (s *site) emptyHosts(ctx context.Context) ([]*netfarm.Host, error) {
 			empty = append(empty, h)
 		}
 	}
+
 	if len(empty) == 0 {
 		return nil, errNoEmptyHost
 	}

@@ -37,15 +37,18 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
+
 	return b.withSite(ctx, image, func(s *site) error {
 		bound, err := s.measureBound(ctx)
 		if err != nil {
 			return err
 		}
+
 		direct, err := s.pullDirectly(ctx)
 		if err != nil {
 			return fmt.Errorf("without a farm: %w", err)
 		}
+
 		if err := s.startNodes(ctx); err != nil {
 			return err
 		}
@@ -53,6 +56,7 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 		if err != nil {
 			return err
 		}
+
 		what := fmt.Sprintf("Time for %d hosts to pull an uncached %s image",
 			siteHosts, megabytes(image.UniqueBytes()))
 		r.add(what, "s", farm.seconds).compare("without a farm", direct.seconds).
@@ -95,6 +99,7 @@ func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*sit
 		return err
 	}
 	defer func() { err = errors.Join(err, s.net.Close()) }()
+
 	if s.hubHost, err = s.net.AddHost(ctx, "hub", netfarm.NetworkLink{Rate: upstreamRate}); err != nil {
 		return err
 	}
@@ -107,6 +112,7 @@ func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*sit
 			return err
 		}
 	}
+
 	for i := range siteHosts {
 		h, err := s.net.AddHost(ctx, fmt.Sprint("h", i+1), netfarm.NetworkLink{Rate: hostRate})
 		if err != nil {
@@ -117,6 +123,7 @@ func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*sit
 		}
 		s.hosts = append(s.hosts, h)
 	}
+
 	return use(s)
 }
 
@@ -139,12 +146,14 @@ func (s *site) startNodes(ctx context.Context) error {
 			}
 			spec.Token = token
 		}
+
 		n, err := h.StartNode(ctx, spec)
 		if err != nil {
 			return err
 		}
 		s.nodes = append(s.nodes, n)
 	}
+
 	if err := netfarm.WaitFarm(ctx, s.nodes...); err != nil {
 		return err
 	}
@@ -175,6 +184,7 @@ func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 	}
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(authorities)
+
 	var clients []*client
 	for _, h := range s.hosts {
 		c := &client{base: s.hub.URL(), verify: true, http: &http.Client{Transport: &http.Transport{
@@ -189,6 +199,7 @@ func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 		}
 		clients = append(clients, c)
 	}
+
 	s.hub.Reset()
 	seconds, errs := pullConcurrently(ctx, clients)
 	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
@@ -203,10 +214,12 @@ func (s *site) pullThroughNodes(ctx context.Context, r *result, f fault) (rollou
 		clients = append(clients, &client{base: nodeURL, http: h.Client(), verify: true})
 		sockets = append(sockets, h.AdminSocket())
 	}
+
 	label := "healthy"
 	if f != nil {
 		label = "fault"
 	}
+
 	touchMemory(2 * siteHosts * s.image.UniqueBytes())
 	defer s.bench.startProfiles(ctx, label, sockets...)()
 	s.hub.Reset()

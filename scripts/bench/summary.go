@@ -102,6 +102,7 @@ func summarize(results []*result) []summaryRow {
 		w.Compared = baseline.Compared[:1]
 		summary = append(summary, summaryRow{row: w, links: h.links})
 	}
+
 	return summary
 }
 

@@ -48,6 +48,7 @@ func sectionTables(results []*result) (string, error) {
 		}
 		fmt.Fprintln(&text, distantIntro+grid)
 	}
+
 	return text.String(), nil
 }
 
@@ -80,7 +81,13 @@ var distantLabel = regexp.MustCompile(
 // distantGrid returns a table with one line for each engine and image, grouped by engine.
 func distantGrid(rows []*row) (string, error) {
 	const notMeasured = "Not measured"
-	const engineColumn, imageColumn, directColumn, coldColumn, warmColumn = 0, 1, 2, 3, 4
+	const (
+		engineColumn = 0
+		imageColumn  = 1
+		directColumn = 2
+		coldColumn   = 3
+		warmColumn   = 4
+	)
 
 	var lines [][]string
 	for _, w := range rows {

@@ -20,10 +20,11 @@ import (
 )
 
 func main() {
-	nodes, megabytes := flag.Int("nodes", 3, "number of nodes"), flag.Int64("mb", 24,
-		"size of the image shop/api:2.4, in MB")
+	nodes := flag.Int("nodes", 3, "number of nodes")
+	megabytes := flag.Int64("mb", 24, "size of the image shop/api:2.4, in MB")
 	limit := flag.String("limit", "", "limits.peer_download of the last node, so that there is a slow host to show")
 	flag.Parse()
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	err := run(ctx, flag.Arg(0), *limit, *nodes, *megabytes*1e6)
 	if stop(); err != nil {
@@ -35,11 +36,13 @@ func main() {
 func run(ctx context.Context, script, limit string, nodes int, imageBytes int64) error {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Minute)
 	defer cancel()
+
 	dir, err := os.MkdirTemp("", "pullonce-browser-")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
+
 	upstream, err := hub.Start(hub.Config{
 		AdminListen: "127.0.0.1:0",
 		PullLimit:   100,
@@ -50,10 +53,12 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 		return err
 	}
 	defer func() { _ = upstream.Close() }()
+
 	program, err := procfarm.Build(ctx, dir)
 	if err := errors.Join(err, addImages(upstream, dir, imageBytes/100)); err != nil {
 		return err
 	}
+
 	farm, err := procfarm.New(procfarm.Config{
 		Program:  program,
 		Dir:      dir,
@@ -65,6 +70,7 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 		return err
 	}
 	defer func() { _ = farm.Close() }()
+
 	if err := startNodes(ctx, farm); err != nil {
 		return err
 	}
@@ -74,6 +80,7 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 			return err
 		}
 	}
+
 	var described []map[string]any
 	for _, n := range farm.Nodes {
 		admin, token := n.AdminAccess()
@@ -88,10 +95,12 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 	if err != nil {
 		return err
 	}
+
 	cmd := exec.CommandContext(ctx, "node", script)
 	cmd.Env = append(os.Environ(), "FARM="+string(raw))
 	cmd.Stdout = os.Stdout
 	cmd.Stderr = os.Stderr
+
 	// Send SIGINT so that the script can close its browser.
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	cmd.WaitDelay = time.Minute
@@ -117,6 +126,7 @@ func addImages(upstream *hub.Hub, dir string, unit int64) error {
 			return err
 		}
 	}
+
 	return nil
 }
 

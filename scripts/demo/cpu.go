@@ -25,10 +25,12 @@ func cpuSeconds() (busy, idle float64) {
 	if err != nil {
 		return 0, 0
 	}
+
 	stat, err := proc.Stat()
 	if err != nil {
 		return 0, 0
 	}
+
 	c := stat.CPUTotal
 	return c.User + c.Nice + c.System + c.IRQ + c.SoftIRQ + c.Steal, c.Idle + c.Iowait
 }

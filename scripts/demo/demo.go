@@ -26,6 +26,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 	if _, err := os.Stat(d.p2pd); err != nil {
 		return fmt.Errorf("cannot find the p2pd binary (run make build): %w", err)
 	}
+
 	removeAbandoned(os.TempDir())
 	dir, err := makeDirectory(d.keep)
 	if err != nil {
@@ -38,9 +39,11 @@ func (d *demo) run(ctx context.Context) (err error) {
 		}
 		err = errors.Join(err, os.RemoveAll(dir))
 	}()
+
 	if d.fast {
 		return d.showFastStart(ctx, dir)
 	}
+
 	cfg := procfarm.Config{Program: d.p2pd, Dir: dir, Nodes: d.nodes, FreePorts: d.anyPorts, OneAddress: d.oneIP}
 	if d.hub {
 		cfg.Settings = "cache: {max_size: 64GiB}"
@@ -50,11 +53,13 @@ func (d *demo) run(ctx context.Context) (err error) {
 		d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) { return d.pullTwice(ctx, f, nil) })
 		return nil
 	}
+
 	image, err := d.makeImage(ctx, dir)
 	if err != nil {
 		return err
 	}
 	cfg.Settings = fmt.Sprintf("cache: {max_size: %dB}\n", 2*image.UniqueBytes()+64<<20)
+
 	if d.push {
 		cfg.Settings += "egress: \"no\"\n"
 		d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) {
@@ -62,21 +67,25 @@ func (d *demo) run(ctx context.Context) (err error) {
 		})
 		return nil
 	}
+
 	h, err := hub.Start(hub.Config{Rate: d.rate})
 	if err != nil {
 		return fmt.Errorf("start the mock registry: %w", err)
 	}
 	defer func() { _ = h.Close() }()
+
 	if err := image.AddTo(h, d.image.repository, d.image.reference); err != nil {
 		return fmt.Errorf("add the image to the mock registry: %w", err)
 	}
 	cfg.Upstream = h.URL()
+
 	if d.explore {
 		if err := addDoctorImage(ctx, dir, h); err != nil {
 			return fmt.Errorf("add hello-world to the mock registry: %w", err)
 		}
 		return d.keepRunning(ctx, cfg, &mockHub{h, image})
 	}
+
 	d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) {
 		return d.pullTwice(ctx, f, &mockHub{h, image})
 	})
@@ -88,11 +97,13 @@ func (d *demo) makeImage(ctx context.Context, dir string) (*images.Image, error)
 	if err := checkSpace(dir, d.options); err != nil {
 		return nil, err
 	}
+
 	start := time.Now()
 	made, err := makeImage(ctx, dir, d.layers)
 	if err != nil {
 		return nil, err
 	}
+
 	d.say("Built %s from local files: %d layers, %s (%.1f s).",
 		d.image, len(made.Layers), size(made.UniqueBytes()), time.Since(start).Seconds())
 	return made, nil
@@ -108,16 +119,19 @@ type mockHub struct {
 func (d *demo) onFarm(ctx context.Context, cfg procfarm.Config, show func(context.Context, *farm) (*report, error)) {
 	limited, cancel := context.WithTimeout(ctx, timeLimit(d.options))
 	defer cancel()
+
 	start := time.Now()
 	processes, err := procfarm.Start(limited, cfg)
 	if err != nil {
 		d.finish(ctx, nil, err)
 		return
 	}
+
 	f := &farm{processes}
 	d.say("%s.", d.introduce(f, time.Since(start)))
 	r, err := show(limited, f)
 	d.finish(ctx, r, err)
+
 	if d.failed {
 		d.say("Stopping %d nodes …", len(f.Nodes))
 	}
@@ -131,6 +145,7 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *mockHub) (*report, err
 	d.say("Pulling %s on all hosts concurrently:\n", d.image)
 	upstream := &upstreamLink{farm: f, mockHub: s}
 	first := pull(ctx, f.Nodes, d.image, upstream, d.out)
+
 	r := newReport(d.options)
 	r.addPulls(first)
 	r.addMockHub(d.options, s)
@@ -141,9 +156,11 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *mockHub) (*report, err
 		}
 		return r, r.fail(err)
 	}
+
 	if err := r.addCounters(ctx, upstream, first); err != nil {
 		return r, r.fail(err)
 	}
+
 	second := pull(ctx, f.Nodes, d.image, upstream, io.Discard)
 	if second.err != nil {
 		return r, r.fail(fmt.Errorf("pull the image a second time: %w", second.err))
@@ -151,11 +168,13 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *mockHub) (*report, err
 	if err := r.addSecondPull(ctx, upstream, second); err != nil {
 		return r, r.fail(err)
 	}
+
 	if s != nil {
 		if err := d.addControl(ctx, r, s.image); err != nil {
 			return r, r.fail(fmt.Errorf("pull the image without Pullonce: %w", err))
 		}
 	}
+
 	return r, r.fail(r.check())
 }
 
@@ -172,6 +191,7 @@ func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) e
 		d.say("Skipping the comparison, because pulling without Pullonce would take at least %.0f s.\n", seconds)
 		return nil
 	}
+
 	h, err := hub.Start(hub.Config{Rate: d.rate, AuthOff: true})
 	if err != nil {
 		return err
@@ -180,10 +200,12 @@ func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) e
 	if err := image.AddTo(h, d.image.repository, d.image.reference); err != nil {
 		return err
 	}
+
 	var hosts []*procfarm.Node
 	for _, host := range r.Hosts {
 		hosts = append(hosts, &procfarm.Node{Name: host.Host, Registry: h.URL()})
 	}
+
 	d.say("Repeating the pulls without Pullonce for comparison:\n")
 	direct := pull(ctx, hosts, d.image, &upstreamLink{mockHub: &mockHub{h, image}}, d.out)
 	if direct.err == nil {
@@ -199,6 +221,7 @@ func (d *demo) introduce(f *farm, took time.Duration) string {
 	if n := len(f.Nodes); n > 1 {
 		text += " … " + registry(f.Nodes[n-1])
 	}
+
 	switch {
 	case d.push:
 		return text + "\nUpstream: none"
@@ -219,6 +242,7 @@ func timeLimit(o options) time.Duration {
 	case o.push:
 		limit = 10 * time.Minute
 	}
+
 	if o.rate > 0 {
 		limit += 4 * time.Duration(float64(o.nodes)*float64(sum(o.layers))/float64(o.rate)*float64(time.Second))
 	}
@@ -240,13 +264,16 @@ func pull(ctx context.Context, nodes []*procfarm.Node, i image, l *upstreamLink,
 	for _, n := range nodes {
 		p.engines = append(p.engines, newEngine(n.Registry, i))
 	}
+
 	shown := make(chan struct{})
 	pulling, stop := context.WithCancel(ctx)
 	go func() {
 		defer close(shown)
 		newProgress(out, p.nodes, p.engines, l).run(pulling)
 	}()
-	start, cpuBusy := time.Now(), watchCPU()
+
+	start := time.Now()
+	cpuBusy := watchCPU()
 	errs := make([]error, len(p.engines))
 	var group errgroup.Group
 	for i, e := range p.engines {
@@ -258,7 +285,9 @@ func pull(ctx context.Context, nodes []*procfarm.Node, i image, l *upstreamLink,
 		})
 	}
 	_ = group.Wait()
-	p.took, p.cpuBusy = time.Since(start), cpuBusy()
+	p.took = time.Since(start)
+	p.cpuBusy = cpuBusy()
+
 	stop()
 	<-shown
 	p.err = errors.Join(errs...)

@@ -45,6 +45,7 @@ func checkSpace(dir string, o options) error {
 	if err := unix.Statfs(dir, &s); err != nil {
 		return fmt.Errorf("check free space in %s: %w", dir, err)
 	}
+
 	free := int64(s.Bavail) * int64(s.Bsize) //nolint:unconvert // the types differ between systems
 	if want := (int64(o.totalNodes())+2)*sum(o.layers) + 64<<20; free < want {
 		return fmt.Errorf("%s has %s free, but the demo needs %s: set TMPDIR to a larger disk, or reduce NODES",

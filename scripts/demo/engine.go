@@ -45,10 +45,12 @@ func (e *engine) pull(ctx context.Context) error {
 	start := time.Now()
 	defer func() { e.took = time.Since(start) }()
 	defer e.http.CloseIdleConnections()
+
 	var err error
 	if e.blobs, err = e.resolve(ctx); err != nil {
 		return err
 	}
+
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(concurrentBlobs)
 	for _, b := range e.blobs {
@@ -73,6 +75,7 @@ func (e *engine) resolve(ctx context.Context) ([]oci.Descriptor, error) {
 		return nil, err
 	}
 	_ = ping.Body.Close()
+
 	named, err := e.head(ctx)
 	if err != nil {
 		return nil, err
@@ -81,6 +84,7 @@ func (e *engine) resolve(ctx context.Context) ([]oci.Descriptor, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if mediaType == oci.MediaTypeOCIIndex || mediaType == oci.MediaTypeDockerList {
 		child, err := platform(raw)
 		if err != nil {
@@ -90,10 +94,12 @@ func (e *engine) resolve(ctx context.Context) ([]oci.Descriptor, error) {
 			return nil, err
 		}
 	}
+
 	m, err := oci.ParseManifest(mediaType, raw)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", e.image, err)
 	}
+
 	var blobs []oci.Descriptor
 	sum := e.received.Load()
 	for _, b := range m.Blobs() {
@@ -111,11 +117,13 @@ func (e *engine) head(ctx context.Context) (oci.Digest, error) {
 	if d, err := oci.ParseDigest(e.image.reference); err == nil {
 		return d, nil
 	}
+
 	r, err := e.request(ctx, http.MethodHead, e.image.repository+"/manifests/"+e.image.reference, oci.ManifestTypes())
 	if err != nil {
 		return oci.Digest{}, err
 	}
 	_ = r.Body.Close()
+
 	d, err := oci.ParseDigest(r.Header.Get("Docker-Content-Digest"))
 	if err != nil {
 		return oci.Digest{}, fmt.Errorf("parse the digest of %s: %w", e.image, err)
@@ -129,6 +137,7 @@ func (e *engine) manifest(ctx context.Context, d oci.Digest) (mediaType string, 
 		return "", nil, err
 	}
 	defer func() { _ = r.Body.Close() }()
+
 	raw, err = io.ReadAll(io.LimitReader(r.Body, oci.MaxManifestBytes))
 	if err != nil {
 		return "", nil, fmt.Errorf("read manifest %s: %w", d, err)
@@ -136,6 +145,7 @@ func (e *engine) manifest(ctx context.Context, d oci.Digest) (mediaType string, 
 	if got := oci.FromBytes(d.Algorithm(), raw); got != d {
 		return "", nil, fmt.Errorf("manifest %s is corrupt: its content has digest %s", d, got)
 	}
+
 	e.received.Add(int64(len(raw)))
 	return r.Header.Get("Content-Type"), raw, nil
 }
@@ -146,6 +156,7 @@ func platform(raw []byte) (oci.Digest, error) {
 	if err := json.Unmarshal(raw, &index); err != nil {
 		return oci.Digest{}, err
 	}
+
 	for _, m := range index.Manifests {
 		if m.Platform != nil && m.Platform.OS == "linux" && m.Platform.Architecture == runtime.GOARCH {
 			return oci.ParseDigest(m.Digest.String())
@@ -160,12 +171,14 @@ func (e *engine) blob(ctx context.Context, want oci.Descriptor) error {
 		return err
 	}
 	defer func() { _ = r.Body.Close() }()
+
 	hash := want.Digest.New()
 	buf := make([]byte, 256<<10)
 	n, err := io.CopyBuffer(io.MultiWriter(hash, counter{&e.received}), onlyReader{r.Body}, buf)
 	if err != nil {
 		return fmt.Errorf("read blob %s at byte %d of %d: %w", want.Digest, n, want.Size, err)
 	}
+
 	if sum := fmt.Sprintf("%x", hash.Sum(nil)); sum != want.Digest.Hex() || n != want.Size {
 		return fmt.Errorf("blob %s is corrupt: received %d bytes with hash %s (expected size: %d)",
 			want.Digest, n, sum, want.Size)
@@ -191,10 +204,12 @@ func (e *engine) request(ctx context.Context, method, path string, accept []stri
 		return nil, err
 	}
 	q.Header["Accept"] = accept
+
 	r, err := e.http.Do(q)
 	if err != nil {
 		return nil, err
 	}
+
 	if r.StatusCode != http.StatusOK {
 		text, _ := io.ReadAll(io.LimitReader(r.Body, 512))
 		_ = r.Body.Close()

@@ -18,11 +18,13 @@ func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *mockHub)
 	if err != nil {
 		return err
 	}
+
 	f := &farm{processes}
 	// Wait for the catalog so that the suggested p2pctl warm command works.
 	if _, err := f.awaitCatalog(ctx, minNodes); err != nil {
 		return errors.Join(err, f.Close())
 	}
+
 	d.say("%s.", d.introduce(f, time.Since(start)))
 	dashboard, _ := f.Nodes[0].AdminAccess()
 	d.say("Dashboard: %s/", dashboard)

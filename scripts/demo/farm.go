@@ -24,6 +24,7 @@ func (l *upstreamLink) bytes(ctx context.Context) int64 {
 	if l.mockHub != nil {
 		return l.mockHub.Stats().SocketBytes
 	}
+
 	var n int64
 	for _, node := range l.farm.Nodes {
 		if s, err := node.Status(ctx); err == nil {
@@ -49,6 +50,7 @@ func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int6
 			return nil, err
 		}
 	}
+
 	return out, nil
 }
 
@@ -64,6 +66,7 @@ func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[stri
 		if err != nil {
 			return nil, err
 		}
+
 		for reason, metric := range map[string]string{
 			"trials beside a slow owner":    "p2pd_transfer_trial_fetches_total",
 			"takeovers from an owner":       "p2pd_transfer_takeover_fetches_total",
@@ -75,6 +78,7 @@ func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[stri
 			}
 		}
 	}
+
 	return counts, nil
 }
 
@@ -96,6 +100,7 @@ func (f *farm) awaitCatalog(ctx context.Context, voters int) (catalogReport, err
 		}
 		return err
 	})
+
 	c.Seconds = time.Since(start).Seconds()
 	if err != nil {
 		err = fmt.Errorf("wait until the catalog has a leader: %w", err)
@@ -106,12 +111,14 @@ func (f *farm) awaitCatalog(ctx context.Context, voters int) (catalogReport, err
 // catalog queries each node's catalog status. It fails unless all nodes agree on a leader.
 func (f *farm) catalog(ctx context.Context) (catalogReport, error) {
 	var c catalogReport
-	leader, names := "", make(map[string]string)
+	leader := ""
+	names := make(map[string]string)
 	for _, n := range f.Nodes {
 		s, err := n.Status(ctx)
 		if err != nil {
 			return c, err
 		}
+
 		switch {
 		case s.Catalog == nil:
 			return c, fmt.Errorf("node %s did not report a catalog status", n.Name)
@@ -126,9 +133,11 @@ func (f *farm) catalog(ctx context.Context) (catalogReport, error) {
 			return c, fmt.Errorf("the catalog is unavailable on node %s: %s",
 				n.Name, adminapi.DescribeCatalogState(s.Catalog.State))
 		}
+
 		leader = s.Catalog.Leader
 		names[s.ID] = n.Name
 	}
+
 	if c.Leader = names[leader]; c.Leader == "" {
 		return c, errors.New("the catalog leader is not running")
 	}

@@ -25,11 +25,13 @@ func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 		return fmt.Errorf("cannot run the fast start demo here:\n  - %s",
 			strings.ReplaceAll(err.Error(), "\n", "\n  - "))
 	}
+
 	image, err := firstrun.OpenImage(ctx, dir, firstrun.Size{Files: fastFiles, Bytes: fastBytes})
 	if err != nil {
 		return err
 	}
 	d.say("Built an image from local files: %s.", image)
+
 	farm, err := firstrun.Start(ctx, firstrun.Config{
 		Net:       netfarm.Config{Keep: d.keep},
 		Image:     image,
@@ -47,11 +49,13 @@ func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 	if err != nil {
 		return err
 	}
+
 	first, err := d.runOnNewHost(ctx, farm, engineconfig.SkipOriginals,
 		"first host with fast start: both Docker and the server unpack the layers")
 	if err != nil {
 		return err
 	}
+
 	if err := farm.WaitUnpacked(ctx); err != nil {
 		return err
 	}
@@ -60,6 +64,7 @@ func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 	if err != nil {
 		return err
 	}
+
 	d.printRuns(ordinary, first, fast)
 	if layers := len(image.Image.Layers); fast.MountedLayers != layers {
 		return fmt.Errorf("the last host mounted only %d of %d layers", fast.MountedLayers, layers)
@@ -82,6 +87,7 @@ func (d *demo) printRuns(ordinary, first, fast firstrun.Run) {
 	row := func(name, format string, value func(firstrun.Run) any) string {
 		return name + fmt.Sprintf(strings.Repeat("\t"+format, 3), value(ordinary), value(first), value(fast))
 	}
+
 	d.say("")
 	printTable(d.out, []string{
 		"\tordinary\tfirst host\tfast start",
@@ -92,6 +98,7 @@ func (d *demo) printRuns(ordinary, first, fast firstrun.Run) {
 		row("ready after", "%.1f s", func(r firstrun.Run) any { return r.Seconds() }),
 		row("host CPU time", "%.1f s", func(r firstrun.Run) any { return r.CPU.Host() }),
 	})
+
 	d.say("  (fast start runs with --original-layers=skip, which suits hosts that never save or push images)")
 	d.say("  (all hosts share this machine's CPU, so unpacking on the server slows down the first host)\n")
 	d.say("Fast start      %.1f × as fast, using %.0f%% of the CPU time",

@@ -40,6 +40,7 @@ func makeImage(ctx context.Context, dir string, sizes []int64) (*images.Image, e
 		}
 		spec.Layers = append(spec.Layers, images.Layer{Files: c.files})
 	}
+
 	image, err := images.Build(ctx, dir, spec)
 	if err != nil {
 		return nil, fmt.Errorf("build an image from local files: %w", err)
@@ -71,6 +72,7 @@ func findFiles(ctx context.Context, sizes []int64) []sourceFile {
 	for _, size := range sizes {
 		want += size + size/2
 	}
+
 	for _, root := range sourceDirectories(ctx) {
 		err := filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
 			if err != nil || !entry.Type().IsRegular() {
@@ -80,6 +82,7 @@ func findFiles(ctx context.Context, sizes []int64) []sourceFile {
 			if err != nil || info.Size() < minFile || info.Size() > maxFile {
 				return nil
 			}
+
 			found = append(found, sourceFile{path, info.Size()})
 			if have += info.Size(); have >= want || ctx.Err() != nil {
 				return errEnough
@@ -90,6 +93,7 @@ func findFiles(ctx context.Context, sizes []int64) []sourceFile {
 			break
 		}
 	}
+
 	return found
 }
 
@@ -114,6 +118,7 @@ func distribute(files []sourceFile, sizes []int64) []content {
 	for i, size := range sizes {
 		layers[i].missing = size
 	}
+
 	slices.SortStableFunc(files, func(a, b sourceFile) int { return cmp.Compare(b.size, a.size) })
 	for _, f := range files {
 		fits := slices.IndexFunc(layers, func(l content) bool { return l.missing >= f.size })
@@ -123,11 +128,13 @@ func distribute(files []sourceFile, sizes []int64) []content {
 		layers[fits].files = append(layers[fits].files, f.path)
 		layers[fits].missing -= f.size
 	}
+
 	for i := range layers {
 		if len(layers[i].files) == 0 {
 			layers[i].missing = max(layers[i].missing, tolerance+1) // force makeImage to fill the empty layer
 		}
 	}
+
 	return layers
 }
 

@@ -49,15 +49,18 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		_, _ = fmt.Fprintln(stderr, "demo:", err)
 		return exitUsage
 	}
+
 	file, err := openReport(o.jsonFile)
 	if err != nil {
 		_, _ = fmt.Fprintln(stderr, "demo:", err)
 		return exitFailed
 	}
+
 	d := &demo{options: o, out: stdout, stderr: stderr, file: file}
 	if file != nil {
 		defer func() { _ = file.Close() }()
 	}
+
 	d.finish(ctx, nil, d.run(ctx))
 	if d.failed {
 		return exitFailed
@@ -84,6 +87,7 @@ func (d *demo) finish(ctx context.Context, r *report, err error) {
 	if err == nil {
 		return
 	}
+
 	d.failed = true
 	if ctx.Err() != nil {
 		err = errors.New("interrupted before completion")

@@ -62,6 +62,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	var nodes, rate, layers, name string
 	set := flag.NewFlagSet("demo", flag.ContinueOnError)
 	set.SetOutput(io.Discard) // suppress the usage text on errors
+
 	set.StringVar(&o.p2pd, "p2pd", "bin/p2pd", "`path` to the p2pd binary")
 	set.StringVar(&nodes, "nodes", "5", "`number` of hosts")
 	set.StringVar(&rate, "rate", "25MB",
@@ -79,6 +80,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.BoolVar(&o.oneIP, "one-address", runtime.GOOS != "linux",
 		"run all nodes on 127.0.0.1 with different ports (required on macOS)")
 	set.BoolVar(&o.keep, "keep", false, "keep the temporary directory with the nodes' data and logs")
+
 	if err := set.Parse(args); err != nil {
 		if errors.Is(err, flag.ErrHelp) {
 			set.SetOutput(stderr)
@@ -89,6 +91,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	if set.NArg() > 0 {
 		return o, fmt.Errorf("unexpected argument %q", set.Arg(0))
 	}
+
 	otherDemo := o.hub || o.push || o.jsonFile != ""
 	if o.fast && otherDemo {
 		return o, errors.New("-fast (FAST=1) cannot be combined with -hub, -push or -json")
@@ -97,6 +100,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	if o.explore && wantsReport {
 		return o, errors.New("-explore (make farm) cannot be combined with -push, -fast or -json")
 	}
+
 	return o, errors.Join(o.setNodes(nodes), o.setRate(rate), o.setLayers(layers), o.setImage(name))
 }
 
@@ -105,11 +109,13 @@ func (o *options) setNodes(text string) error {
 	if err != nil || n < 1 || n > maxNodes {
 		return fmt.Errorf("invalid node count %q: expected a number from 1 to %d", text, maxNodes)
 	}
+
 	losesNode := o.push || o.explore
 	if losesNode && n < minNodes {
 		return fmt.Errorf("invalid node count %d: this demo needs at least %d nodes to survive a node failure",
 			n, minNodes)
 	}
+
 	o.nodes = n
 	return nil
 }
@@ -132,12 +138,13 @@ func (o *options) setRate(text string) error {
 	}
 	if n > 0 && n < minRate {
 		hint := "the minimum is 1MB"
-		if number := strings.TrimRight(strings.TrimSuffix(text, "/s"),
-			" Bb"); strings.Trim(number, "0123456789") == "" {
+		number := strings.TrimRight(strings.TrimSuffix(text, "/s"), " Bb")
+		if strings.Trim(number, "0123456789") == "" {
 			hint = "did you mean " + number + "MB?"
 		}
 		return fmt.Errorf("rate %s is only %s/s; %s", text, size(int64(n)), hint)
 	}
+
 	o.rate = int64(n)
 	if o.hub || o.push {
 		o.rate = 0 // there is no mock registry to throttle
@@ -174,6 +181,7 @@ func (o *options) setImage(name string) error {
 	case name == "":
 		name = hubImage
 	}
+
 	named, err := reference.ParseNormalizedNamed(name)
 	if err != nil {
 		return fmt.Errorf("invalid image name %q: %w", name, err)
@@ -181,6 +189,7 @@ func (o *options) setImage(name string) error {
 	if reference.Domain(named) != oci.DockerHub {
 		return fmt.Errorf("cannot use image %q: the demo supports only images from %s", name, oci.DockerHub)
 	}
+
 	o.image = image{repository: reference.Path(named), reference: "latest"}
 	if tagged, ok := named.(reference.Tagged); ok {
 		o.image.reference = tagged.Tag()

@@ -72,6 +72,7 @@ func newProgress(out io.Writer, nodes []*procfarm.Node, engines []*engine, l *up
 	if utf8Terminal() {
 		p.glyphs = [2]string{"█", "░"}
 	}
+
 	for i, n := range nodes {
 		p.hosts[i].windowStart = p.start
 		p.names = append(p.names, n.Name)
@@ -86,6 +87,7 @@ func columns(out io.Writer) int {
 	if !ok || os.Getenv("TERM") == "dumb" {
 		return 0
 	}
+
 	size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ)
 	if err != nil {
 		return 0
@@ -110,11 +112,14 @@ func (p *progress) run(ctx context.Context) {
 	if p.out == io.Discard {
 		return
 	}
-	interval, show := logInterval, p.line
+
+	interval := logInterval
+	show := p.line
 	if p.width > 0 {
 		interval = terminalInterval
 		show = p.bars
 	}
+
 	tick := time.NewTicker(interval)
 	defer tick.Stop()
 	for {
@@ -165,6 +170,7 @@ func (p *progress) bars() {
 		_, _ = fmt.Fprintf(&b, "\x1b[%dA", len(p.engines)+1)
 	}
 	p.drawn = true
+
 	for i := range p.engines {
 		speed := perSecond(p.hosts[i].speed)
 		if p.part(i) == 1 {
@@ -173,6 +179,7 @@ func (p *progress) bars() {
 		p.draw(&b, p.names[i], p.bar(p.part(i)),
 			fmt.Sprintf("%3.0f%% %9s %11s", 100*p.part(i), size(p.hosts[i].value), speed))
 	}
+
 	p.draw(&b, "upstream", p.arrow(),
 		fmt.Sprintf("%4s %9s %11s", "", size(p.upstream.value), perSecond(p.upstream.speed)))
 	_, _ = io.WriteString(p.out, b.String())

@@ -25,7 +25,9 @@ type pushDemo struct {
 // step fails, the report contains the results collected so far.
 func (d *demo) pushAndPull(ctx context.Context, f *farm, dir string, image *images.Image) (*report, error) {
 	p := &pushDemo{demo: d, farm: f, dir: dir, image: image, r: newReport(d.options)}
-	p.r.Push, p.r.UniqueBytes = &pushReport{Host: f.Nodes[0].Name}, image.UniqueBytes()
+	p.r.Push = &pushReport{Host: f.Nodes[0].Name}
+	p.r.UniqueBytes = image.UniqueBytes()
+
 	for _, step := range []func(context.Context) error{
 		p.awaitLeader, p.push, p.pullAll, p.killFirst, p.moveTag, p.checkUpstream,
 	} {
@@ -54,13 +56,17 @@ func (p *pushDemo) push(ctx context.Context) error {
 	if err := p.pushTo(ctx, p.farm.Nodes[0], p.image); err != nil {
 		return err
 	}
-	r.Seconds, r.Bytes = time.Since(start).Seconds(), p.image.UniqueBytes()
+
+	r.Seconds = time.Since(start).Seconds()
+	r.Bytes = p.image.UniqueBytes()
 	r.BytesPerSecond = float64(r.Bytes) / r.Seconds
 	r.Blobs = len(p.image.Blobs()) + len(p.image.Manifests())
+
 	// A push is acknowledged only after all replicas are stored, so this check must pass immediately.
 	if err := errors.Join(r.updateCopies(ctx, p.farm.Nodes), r.checkCopies()); err != nil {
 		return err
 	}
+
 	// A server's count of missing replicas may date from before the push finished. Wait until the count is updated.
 	err := p.farm.Await(ctx, func(ctx context.Context) error {
 		if err := r.updateCopies(ctx, p.farm.Nodes); err != nil {
@@ -89,6 +95,7 @@ func (p *pushDemo) pullAll(ctx context.Context) error {
 	if first.err != nil {
 		return first.err
 	}
+
 	if err := p.r.addCounters(ctx, upstream, first); err != nil {
 		return err
 	}
@@ -106,11 +113,13 @@ func (p *pushDemo) killFirst(ctx context.Context) (err error) {
 	}
 	p.say("Killed node %s, which received the push. The catalog leader is %s (%.1f s).",
 		r.Host, r.Catalog.Leader, r.Catalog.Seconds)
+
 	start := time.Now()
 	n, err := p.addNode(ctx)
 	if err != nil {
 		return err
 	}
+
 	p.say("%s joined with an empty cache (%.1f s). Pulling the image on it:\n", n.Name, time.Since(start).Seconds())
 	pulled := pull(ctx, []*procfarm.Node{n}, p.demo.image, &upstreamLink{farm: p.farm}, p.out)
 	hosts := pulled.hostReports()
@@ -118,6 +127,7 @@ func (p *pushDemo) killFirst(ctx context.Context) (err error) {
 	if pulled.err != nil {
 		return pulled.err
 	}
+
 	if err := pulled.addCounters(ctx, p.farm, hosts); err != nil {
 		return err
 	}
@@ -133,6 +143,7 @@ func (p *pushDemo) addNode(ctx context.Context) (*procfarm.Node, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	err = p.farm.Await(ctx, func(ctx context.Context) error {
 		_, err := n.Joined(ctx)
 		return err
@@ -149,6 +160,7 @@ func (p *pushDemo) moveTag(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("build a second image: %w", err)
 	}
+
 	r := &movedReport{Host: p.farm.Nodes[0].Name, Digest: other.Digest.String()}
 	p.r.Push.Moved = r
 	start := time.Now()
@@ -156,6 +168,7 @@ func (p *pushDemo) moveTag(ctx context.Context) error {
 		return err
 	}
 	r.Seconds = time.Since(start).Seconds()
+
 	start = time.Now()
 	digests, err := p.resolveTag(ctx)
 	r.QuerySeconds = time.Since(start).Seconds()
@@ -164,6 +177,7 @@ func (p *pushDemo) moveTag(ctx context.Context) error {
 			r.Hosts++
 		}
 	}
+
 	p.say("Moved           %s to a new manifest on %s in %.2f s", p.demo.image, r.Host, r.Seconds)
 	p.say("                %d of %d hosts returned the new digest within %.3f s",
 		r.Hosts, len(p.farm.Nodes), r.QuerySeconds)
@@ -187,6 +201,7 @@ func (p *pushDemo) resolveTag(ctx context.Context) ([]oci.Digest, error) {
 			return err
 		})
 	}
+
 	err := group.Wait()
 	return digests, err
 }

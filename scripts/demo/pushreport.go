@@ -55,6 +55,7 @@ type movedReport struct {
 func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) error {
 	p.Kept = nil
 	p.UnderreplicatedBlobs = 0
+
 	for _, h := range nodes {
 		s, err := h.Status(ctx)
 		if err != nil {
@@ -63,6 +64,7 @@ func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) e
 		if s.Hosted == nil {
 			return fmt.Errorf("node %s does not accept pushes", h.Name)
 		}
+
 		p.Kept = append(p.Kept, keptReport{h.Name, s.Hosted.Blobs, s.Hosted.Bytes, s.Hosted.UnderreplicatedBlobs})
 		p.Copies = s.Hosted.Copies
 		p.UnderreplicatedBlobs = max(p.UnderreplicatedBlobs, s.Hosted.UnderreplicatedBlobs)
@@ -101,6 +103,7 @@ func (p *pushReport) print(out io.Writer) {
 		rows = append(rows, fmt.Sprintf("%s\t%d\t%s\t%d", k.Host, k.Blobs, size(k.Bytes), k.UnderreplicatedBlobs))
 	}
 	printTable(out, rows)
+
 	blobs, bytes := p.sum()
 	_, _ = fmt.Fprintf(out, "\nPushed          %s in %.2f s, %s, acknowledged when %d hosts had each blob on disk\n",
 		size(p.Bytes), p.Seconds, perSecond(p.BytesPerSecond), p.Copies)

@@ -81,8 +81,10 @@ func newReport(o options) *report { return &report{SchemaVersion: 1, Image: o.im
 
 // addPulls records the duration and per-host results of the demo's first pull.
 func (r *report) addPulls(first *pulls) {
-	r.Seconds, r.Hosts = first.took.Seconds(), first.hostReports()
+	r.Seconds = first.took.Seconds()
+	r.Hosts = first.hostReports()
 	r.CPUBusy = first.cpuBusy
+
 	for i, e := range first.engines {
 		r.PulledBytes += r.Hosts[i].Bytes
 		r.Blobs = max(r.Blobs, len(e.blobs))
@@ -111,6 +113,7 @@ func (r *report) addMockHub(o options, s *mockHub) {
 	if r.StandIn = s != nil; r.StandIn {
 		r.UniqueBytes = s.image.UniqueBytes()
 	}
+
 	if o.rate > 0 {
 		rate := float64(o.rate)
 		bound := float64(r.UniqueBytes) / rate
@@ -126,10 +129,12 @@ func (r *report) addCounters(ctx context.Context, l *upstreamLink, first *pulls)
 	if err := first.addCounters(ctx, l.farm, r.Hosts); err != nil {
 		return err
 	}
+
 	r.hasCounters = true
 	r.UpstreamBytes = l.bytes(ctx)
 	r.UpstreamRatio = float64(r.UpstreamBytes) / float64(r.UniqueBytes)
 	r.SavedBytes = r.PulledBytes - r.UpstreamBytes
+
 	var err error
 	r.Exceptions, err = l.farm.exceptions(ctx, first.nodes)
 	return err
@@ -142,6 +147,7 @@ func (p *pulls) addCounters(ctx context.Context, f *farm, hosts []hostReport) er
 	if err != nil {
 		return err
 	}
+
 	for i, s := range counted {
 		hosts[i].From = sources{
 			Upstream: s.Served.Upstream.Bytes,
@@ -158,6 +164,7 @@ func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pul
 	for _, e := range second.engines {
 		a.PulledBytes += e.received.Load()
 	}
+
 	counted, err := l.farm.statuses(ctx, second.nodes, 2*second.engines[0].blobBytes())
 	if err != nil {
 		return err
@@ -165,6 +172,7 @@ func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pul
 	for i, s := range counted {
 		a.DiskBytes += s.Served.Disk.Bytes - r.Hosts[i].From.Disk
 	}
+
 	a.UpstreamBytes = l.bytes(ctx) - r.UpstreamBytes
 	r.Again = a
 	return nil
@@ -183,6 +191,7 @@ func (r *report) check() error {
 	if err := checkSizes(r.Hosts, r.UniqueBytes); err != nil {
 		return err
 	}
+
 	isExplained := len(r.Exceptions) > 0 && r.UpstreamRatio > 1 && r.UpstreamRatio <= maxCopies
 	if !r.downloadedOnce() && !isExplained {
 		return fmt.Errorf("the image was downloaded from the upstream %s times, expected 1.00", ratio(r.UpstreamRatio))
@@ -225,10 +234,12 @@ func (r *report) write(file *os.File) error {
 	if file == nil {
 		return nil
 	}
+
 	raw, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
 		return err
 	}
+
 	_ = file.Truncate(0) // fails harmlessly on a pipe
 	_, err = file.Write(append(raw, '\n'))
 	return err

@@ -15,18 +15,21 @@ func (r *report) print(out io.Writer) {
 		return
 	}
 	r.printed = true
+
 	p := func(format string, args ...any) { _, _ = fmt.Fprintf(out, format+"\n", args...) }
 	printHosts(out, r.Hosts, r.hasCounters)
 	if !r.hasCounters {
 		p("")
 		return
 	}
+
 	if r.Push != nil {
 		p("  (from disk: local replicas of the pushed image, and data that the node prefetched)\n")
 		p("Over the link   %s (this demo has no upstream)", size(r.UpstreamBytes))
 		p("Time            %s\n", r.time())
 		return
 	}
+
 	p("  (from disk: data that the node prefetched before the engine requested it)\n")
 	counted := "measured by the nodes"
 	if r.StandIn {
@@ -37,12 +40,14 @@ func (r *report) print(out io.Writer) {
 	if !r.downloadedOnce() && len(r.Exceptions) > 0 {
 		p("Read twice      %s, because of %s", size(r.UpstreamBytes-r.UniqueBytes), r.exceptions())
 	}
+
 	p("Saved           %s", r.saved())
 	p("Time            %s", r.time())
 	if r.CPUBusy >= cpuLimit {
 		p("                The CPU probably limited this run: all hosts share a machine that was %.0f%% busy.",
 			100*r.CPUBusy)
 	}
+
 	if w := r.Without; w != nil {
 		p("Without a farm  %.2f s, %s over the link", w.Seconds, size(w.UpstreamBytes))
 	}
@@ -59,6 +64,7 @@ func printHosts(out io.Writer, hosts []hostReport, hasCounters bool) {
 	if hasCounters {
 		header += "\tfrom upstream\tfrom peers\tfrom disk"
 	}
+
 	rows := []string{header}
 	for _, h := range hosts {
 		text := fmt.Sprintf("%s\t%s\t%.2f\t%.1f", h.Host, size(h.Bytes), h.Seconds, h.BytesPerSecond/1e6)
@@ -67,6 +73,7 @@ func printHosts(out io.Writer, hosts []hostReport, hasCounters bool) {
 		}
 		rows = append(rows, text)
 	}
+
 	printTable(out, rows)
 }
 

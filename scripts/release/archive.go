@@ -50,10 +50,12 @@ func archive(files []file, date time.Time) []byte {
 		if strings.HasSuffix(f.name, "/") {
 			header.Typeflag = tar.TypeDir
 		}
+
 		must(w.WriteHeader(header))
 		_, err := w.Write(f.data)
 		must(err)
 	}
+
 	must(w.Close())
 	return out.Bytes()
 }

@@ -46,6 +46,7 @@ func (r *release) writeChart() error {
 	if err := c.check(r.version); err != nil {
 		return err
 	}
+
 	files, err := readTree(chartDir, "pullonce/", 0o644)
 	if err != nil {
 		return err

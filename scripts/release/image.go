@@ -61,10 +61,12 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 		}
 		name = "pullonce:" + c.AppVersion
 	}
+
 	fullName, tag, err := parseImageName(name)
 	if err != nil {
 		return err
 	}
+
 	l := &layout{files: []file{{name: "blobs/", mode: 0o755}, {name: "blobs/sha256/", mode: 0o755}}}
 	var manifests []v1.Descriptor
 	for i, arch := range architectures {
@@ -72,6 +74,7 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 		if err != nil {
 			return err
 		}
+
 		files, err := readTree(programs, "usr/bin/", 0o755)
 		if err != nil {
 			return err
@@ -80,11 +83,13 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 		if err != nil {
 			return err
 		}
+
 		platform := v1.Platform{OS: "linux", Architecture: arch}
 		manifest := r.addImage(l, platform, slices.Concat(baseFiles(), files, licenses))
 		d := l.addBlob(v1.MediaTypeImageManifest, encode(manifest))
 		d.Platform = &platform
 		manifests = append(manifests, d)
+
 		if i == 0 { // Docker's classic image store reads only manifest.json and supports one platform
 			l.addFile("manifest.json", encode([]map[string]any{
 				{
@@ -95,6 +100,7 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 			}))
 		}
 	}
+
 	top := l.addBlob(v1.MediaTypeImageIndex, index(manifests...))
 	top.Annotations = map[string]string{"io.containerd.image.name": fullName, v1.AnnotationRefName: tag}
 	l.addFile(v1.ImageIndexFile, index(top))
@@ -122,6 +128,7 @@ func (r *release) addImage(l *layout, platform v1.Platform, files []file) v1.Man
 			},
 		},
 	}
+
 	return v1.Manifest{
 		Versioned: specs.Versioned{SchemaVersion: 2},
 		MediaType: v1.MediaTypeImageManifest,
@@ -139,6 +146,7 @@ func baseFiles() []file {
 	} {
 		files = append(files, file{name: dir, mode: 0o755})
 	}
+
 	return append(files,
 		file{name: "etc/group", mode: 0o644, data: fmt.Appendf(nil, "root:x:0:\np2pd:x:%d:\n", imageUser)},
 		file{
@@ -170,6 +178,7 @@ func parseImageName(name string) (fullName, tag string, err error) {
 	if tag == "" || strings.Contains(name, "@") {
 		return "", "", fmt.Errorf("image name %q: want NAME:TAG", name)
 	}
+
 	first, _, hasPath := strings.Cut(name, "/")
 	switch {
 	case !hasPath:

@@ -36,10 +36,12 @@ func thirdPartyLicenses(ctx context.Context, programs string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	dashboard, err := os.ReadFile(dashboardLicenses)
 	if err != nil {
 		return nil, err
 	}
+
 	text := []byte("Pullonce contains these libraries, unmodified.\n")
 	for _, c := range components {
 		text = fmt.Appendf(text, "\n======== %s %s\nSource: %s\n", c.Name, c.Version, c.source())
@@ -49,12 +51,14 @@ func thirdPartyLicenses(ctx context.Context, programs string) ([]byte, error) {
 			}
 			continue
 		}
+
 		licenses, err := readLicenses(os.DirFS(dirs[c.Name]))
 		if err != nil {
 			return nil, fmt.Errorf("module %s: %w", c.Name, err)
 		}
 		text = append(text, licenses...)
 	}
+
 	return fmt.Appendf(text, "\n======== The licences of the dashboard's packages\n\n%s", dashboard), nil
 }
 
@@ -82,12 +86,14 @@ func moduleDirs(ctx context.Context, components []component) (map[string]string,
 			args = append(args, c.Name)
 		}
 	}
+
 	list := exec.CommandContext(ctx, "go", args...)
 	list.Stderr = os.Stderr
 	out, err := list.Output()
 	if err != nil {
 		return nil, fmt.Errorf("find the modules: %w", err)
 	}
+
 	dirs := map[string]string{}
 	for line := range strings.Lines(string(out)) {
 		path, dir, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -108,11 +114,13 @@ func readLicenses(module fs.FS) (text []byte, err error) {
 		if !licenseName.MatchString(entry.Name()) && !noticeName.MatchString(entry.Name()) {
 			return nil
 		}
+
 		hasLicense = hasLicense || licenseName.MatchString(path)
 		content, err := fs.ReadFile(module, path)
 		text = fmt.Appendf(text, "\n---- %s\n\n%s", path, content)
 		return err
 	})
+
 	if err == nil && !hasLicense {
 		return nil, errNoLicense
 	}

@@ -39,11 +39,13 @@ func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
+
 	seconds, err := strconv.ParseInt(os.Getenv("SOURCE_DATE_EPOCH"), 10, 64)
 	if err != nil {
 		return fmt.Errorf("read SOURCE_DATE_EPOCH: %w", err)
 	}
 	r.date = time.Unix(seconds, 0).UTC()
+
 	if err := os.MkdirAll(r.out, 0o755); err != nil {
 		return err
 	}

@@ -30,9 +30,11 @@ func (r *release) all(ctx context.Context) error {
 	if old, _ := os.ReadDir(r.out); len(old) > 0 {
 		return fmt.Errorf("%s is not empty", r.out)
 	}
+
 	if err := r.writeChart(); err != nil {
 		return err
 	}
+
 	architectures := []string{"amd64", "arm64"}
 	for _, arch := range architectures {
 		if err := r.writePrograms(ctx, "linux", arch); err != nil {
@@ -45,12 +47,14 @@ func (r *release) all(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if err := r.writeImage(ctx, architectures...); err != nil {
 		return err
 	}
 	if err := r.writeSBOM(ctx); err != nil {
 		return err
 	}
+
 	return r.writeChecksums()
 }
 
@@ -61,12 +65,14 @@ func (r *release) build(ctx context.Context, system, arch string) (dir string, e
 	if _, err := os.Stat(dir); err == nil {
 		return dir, nil
 	}
+
 	fmt.Fprintf(r.stdout, "building the programs for %s/%s; the first time takes minutes\n", system, arch)
 	ldflags := "-s -w -X github.com/pullonce/pullonce/internal/support/version.release=" + r.version
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", ldflags, "-o", dir + "/", "./cmd/p2pctl"}
 	if system == "linux" {
 		args = append(args, "./cmd/p2pd", "./cmd/p2pengine")
 	}
+
 	env := []string{"CGO_ENABLED=0", "GOOS=" + system, "GOARCH=" + arch, "GOAMD64=v1", "GOARM64=v8.0"}
 	return dir, command(ctx, env, "go", args...)
 }
@@ -77,6 +83,7 @@ func (r *release) writePrograms(ctx context.Context, system, arch string) error 
 	if err != nil {
 		return err
 	}
+
 	files, err := readTree(dir, "", 0o755)
 	if err != nil {
 		return err
@@ -85,6 +92,7 @@ func (r *release) writePrograms(ctx context.Context, system, arch string) error 
 	if err != nil {
 		return err
 	}
+
 	files = append(files, licenses...)
 	return r.write(fmt.Sprintf("pullonce_%s_%s_%s.tar.gz", r.packageVersion, system, arch),
 		compress(archive(files, r.date)))
@@ -108,10 +116,12 @@ func (r *release) packages(ctx context.Context, arch string, formats ...string) 
 	if err := command(ctx, nil, "sh", "-c", manualsScript, "sh", native, r.work); err != nil {
 		return err
 	}
+
 	programs, err := r.build(ctx, "linux", arch)
 	if err != nil {
 		return err
 	}
+
 	licenses, err := thirdPartyLicenses(ctx, programs)
 	if err != nil {
 		return err
@@ -120,6 +130,7 @@ func (r *release) packages(ctx context.Context, arch string, formats ...string) 
 	if err := os.WriteFile(licensesPath, licenses, 0o644); err != nil {
 		return err
 	}
+
 	env := []string{
 		"LICENSES=" + licensesPath,
 		"BIN=" + programs, "MANUALS=" + r.work, "PACKAGE_VERSION=" + r.packageVersion, "PACKAGE_ARCH=" + arch,
@@ -132,6 +143,7 @@ func (r *release) packages(ctx context.Context, arch string, formats ...string) 
 		}
 		fmt.Fprintf(r.stdout, "%s: the %s package for %s\n", r.out, format, arch)
 	}
+
 	return nil
 }
 

@@ -39,6 +39,7 @@ func (l libraries) addModules(program string) error {
 	if err != nil {
 		return err
 	}
+
 	l.add("golang", standardLibrary, strings.TrimPrefix(info.GoVersion, "go"))
 	for _, module := range info.Deps {
 		if module.Replace != nil {
@@ -54,6 +55,7 @@ func (l libraries) addDashboard() error {
 	if err != nil {
 		return err
 	}
+
 	var lock struct {
 		Packages map[string]struct {
 			Version string
@@ -63,6 +65,7 @@ func (l libraries) addDashboard() error {
 	if err := json.Unmarshal(text, &lock); err != nil {
 		return err
 	}
+
 	const folder = "node_modules/"
 	for path, p := range lock.Packages {
 		if at := strings.LastIndex(path, folder); at >= 0 && !p.Dev {
@@ -78,6 +81,7 @@ func librariesOf(dir string) ([]component, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	found := libraries{}
 	for _, program := range programs {
 		if err := found.addModules(filepath.Join(dir, program.Name())); err != nil {
@@ -87,6 +91,7 @@ func librariesOf(dir string) ([]component, error) {
 	if err := found.addDashboard(); err != nil {
 		return nil, err
 	}
+
 	return slices.SortedFunc(maps.Values(found), func(a, b component) int { return strings.Compare(a.URL, b.URL) }), nil
 }
 
@@ -96,10 +101,12 @@ func (r *release) writeSBOM(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	components, err := librariesOf(dir)
 	if err != nil {
 		return err
 	}
+
 	return r.write("pullonce_"+r.packageVersion+".cdx.json", encode(map[string]any{
 		"bomFormat":   "CycloneDX",
 		"specVersion": "1.6",

@@ -42,12 +42,14 @@ func run(ctx context.Context, args []string, stdout io.Writer) error {
 	listen := set.String("listen", "127.0.0.1:0", "TCP `address` to listen on")
 	dir := set.String("dir", "", "`folder` that keeps the content")
 	upstream := set.String("upstream", "", "be a pull-through cache of the registry at this `URL`")
+
 	if err := set.Parse(args); err != nil {
 		return err
 	}
 	if *dir == "" {
 		return errors.New("-dir is missing: the folder that keeps the content")
 	}
+
 	config := settings(*dir)
 	config.Proxy.RemoteURL = *upstream
 
@@ -55,10 +57,12 @@ func run(ctx context.Context, args []string, stdout io.Writer) error {
 	logrus.SetLevel(logrus.PanicLevel)
 	app := handlers.NewApp(context.WithoutCancel(ctx), config)
 	defer func() { _ = app.Shutdown() }()
+
 	ln, err := net.Listen("tcp", *listen)
 	if err != nil {
 		return err
 	}
+
 	fmt.Fprintln(stdout, ln.Addr())
 	return serve(ctx, ln, app)
 }
@@ -73,6 +77,7 @@ func settings(dir string) *configuration.Configuration {
 		"cache":       configuration.Parameters{"blobdescriptor": "inmemory"},
 		"maintenance": configuration.Parameters{"uploadpurging": map[any]any{"enabled": false}},
 	}
+
 	config.Log.AccessLog.Disabled = true
 	config.Log.Level = "panic"
 	config.Catalog.MaxEntries = 1000
@@ -90,6 +95,7 @@ func serve(ctx context.Context, ln net.Listener, handler http.Handler) error {
 	server := &http.Server{Handler: handler, ReadHeaderTimeout: time.Minute}
 	ended := make(chan error, 1)
 	go func() { ended <- server.Serve(ln) }()
+
 	select {
 	case err := <-ended:
 		return err
