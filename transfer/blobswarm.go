@@ -81,9 +81,11 @@ func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 		stored:     make(chan struct{}),
 		closed:     make(chan struct{}),
 	}
+
 	meter, release := r.meters.Acquire(d.String())
 	s.life.ctx, s.life.cancel = context.WithCancel(progress.With(node, meter))
 	context.AfterFunc(s.life.ctx, release)
+
 	s.local = newLocalBlob(r, d, s.life, s.rootPath, s.log)
 	return s
 }
@@ -104,17 +106,20 @@ func (s *blobSwarm) runStates(previous <-chan struct{}) error {
 	if err := s.runState(opening, func(ctx context.Context) error { return s.open(ctx, previous) }); err != nil {
 		return err
 	}
+
 	if !s.local.isWhole() && !s.demand.isStarted() {
 		if err := s.runState(serving, s.awaitDemand); err != nil {
 			return err
 		}
 	}
+
 	if !s.local.isWhole() {
 		s.fetchBegan = time.Now()
 		if err := s.runState(fetching, s.fetch); err != nil {
 			return err
 		}
 	}
+
 	_ = s.runState(storing, s.commit)
 	return s.runState(seeding, func(ctx context.Context) error { return chans.Wait(ctx, nil) })
 }
@@ -125,6 +130,7 @@ func (s *blobSwarm) runState(next state, step func(context.Context) error) error
 	s.enter(next)
 	done := make(chan error)
 	go func() { done <- step(s.life.ctx) }()
+
 	for {
 		select {
 		case err := <-done:
@@ -160,12 +166,14 @@ func (s *blobSwarm) open(ctx context.Context, previous <-chan struct{}) error {
 			return err
 		}
 	}
+
 	if err := s.local.openStored(); err != nil {
 		return err
 	}
 	if s.local.pieceCount() == 0 && s.demand.closeUnlessStarted() {
 		return fmt.Errorf("%s is no longer stored on this node: %w", s.digest, oci.ErrUnavailable)
 	}
+
 	return context.Cause(ctx)
 }
 
@@ -193,6 +201,7 @@ func (s *blobSwarm) check() {
 	if s.life.isStopped() { // a hung disk can keep a stopped swarm from exiting
 		return
 	}
+
 	x := s.local.current()
 	if x != nil {
 		x.Notify() // neighbours may have become unresponsive
@@ -203,6 +212,7 @@ func (s *blobSwarm) check() {
 	if x != nil && !s.local.isWhole() {
 		s.checkRestoredPieces(x)
 	}
+
 	idleFor := timing.Linger
 	if s.state == serving || s.state == seeding {
 		idleFor = timing.SeedTime
@@ -239,6 +249,7 @@ func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
 	if x.IsUsed() {
 		return true
 	}
+
 	switch s.state {
 	case serving:
 		return x.NeighbourCount() > 0
@@ -274,6 +285,7 @@ func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 		}
 		s.download.measure(flow, remaining, flow.HedgeDelay+s.peers.CPUDelay())
 	}
+
 	s.rootPath.setOwnPace(s.download.pace)
 }
 
@@ -283,10 +295,12 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	if len(chain) == 0 {
 		return
 	}
+
 	delay := search.Delay{Node: chain[len(chain)-1]}
 	hasLimit := p.throttled || s.peers.Download.Rate() > 0
 	report := s.life.meter().Report()
 	report.Timeout += timing.IdleTimeout // give the root time to report an upstream timeout
+
 	switch {
 	case time.Now().After(report.Deadline(timing.IdleTimeout)):
 		root, _ := s.members.Lookup(delay.Node)
@@ -305,9 +319,11 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 			return
 		}
 	}
+
 	if delay.Stalled == nil && !delay.IsUpstreamUnresponsive() && s.peers.IsCPUStarved() {
 		return // this host may be the bottleneck
 	}
+
 	select {
 	case s.delays <- delay:
 	default: // the search is busy; retry at the next check

@@ -70,6 +70,7 @@ func (b *localBlob) ReceivedCorruptPiece(list *piece.List, i int, node string) {
 		b.rejectCorruptList(list)
 		return
 	}
+
 	if b.rootPath.leave(node, fmt.Errorf("%w: the peer sent corrupt pieces", search.ErrDeclined)) {
 		b.blocklist.addParent(b.digest, node)
 	}
@@ -113,11 +114,13 @@ func (b *localBlob) handleCorruptListReport(parent string) {
 	if list == nil || b.isRoot() || b.life.failure() != nil {
 		return
 	}
+
 	b.blocklist.refuted.Add(b.digest)
 	from := b.listSender()
 	if from == parent {
 		b.blocklist.addParent(b.digest, parent)
 	}
+
 	b.log.Warn("the node coordinating the download reported that the piece checksums do not match the blob's digest",
 		slog.String("peer", parent), slog.String("sender", from))
 	b.life.stop(&search.CorruptPeerDataError{Node: from, Err: &oci.MismatchError{Digest: b.digest, Piece: -1}})

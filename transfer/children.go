@@ -26,18 +26,22 @@ func (c *children) admit(
 	if q.GetNode().GetZone() != r.cfg.Self.Zone {
 		return nil, func() {}
 	}
+
 	usable := func(child string) bool {
 		skipped := slices.Contains(q.GetLost(), child) || slices.Contains(q.GetTried(), child)
 		return !skipped && !r.isImpaired(child)
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.tree == nil {
 		c.tree = swarm.NewTree[string](rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64())))
 	}
+
 	if parent, neighbours, delegated := c.tree.Admit(id, usable); delegated {
 		return &transferpb.RegisterReply{Redirect: parent, Delegated: true, Neighbours: neighbours}, nil
 	}
+
 	return nil, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()

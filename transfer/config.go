@@ -38,6 +38,7 @@ func (c Config) Validate() error {
 	if c.Self.ID == "" || c.Self.PeerAddr == "" {
 		errs = append(errs, errors.New("transfer: node id and address are required"))
 	}
+
 	for name, n := range map[string]int64{
 		"Outstanding":         int64(c.Outstanding),
 		"UploadSlots":         int64(c.UploadSlots),
@@ -49,6 +50,7 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("transfer: %s is %d, but must be positive", name, n))
 		}
 	}
+
 	return errors.Join(errs...)
 }
 

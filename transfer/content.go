@@ -102,6 +102,7 @@ func (c *content) ReadPiece(ctx context.Context, list *piece.List, i int) (*[]by
 	if current != list {
 		return nil, fmt.Errorf("read piece %d of %s: %w", i, c.digest, exchange.ErrListReplaced)
 	}
+
 	_, n := list.Bounds(i)
 	buf := c.r.buffers.Get(n)
 	var err error
@@ -117,6 +118,7 @@ func (c *content) ReadPiece(ctx context.Context, list *piece.List, i int) (*[]by
 		c.r.buffers.Put(buf)
 		return nil, fmt.Errorf("read piece %d of %s: %w", i, c.digest, err)
 	}
+
 	return buf, nil
 }
 
@@ -132,10 +134,12 @@ func (c *content) OpenPiece(list *piece.List, i int) (f *os.File) {
 	case data.partial != nil:
 		f = data.partial.Reopen(i)
 	}
+
 	if f != nil {
 		off, _ := list.Bounds(i)
 		_, _ = f.Seek(off, io.SeekStart) // if this fails, the receiver's verification rejects the piece
 	}
+
 	return f
 }
 

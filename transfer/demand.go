@@ -48,13 +48,16 @@ func (d *demand) add(w Want) bool {
 	if d.closed || (allRejected && !w.serveOnly) {
 		return false
 	}
+
 	d.users++
 	if w.serveOnly {
 		return true
 	}
+
 	if !slices.Contains(d.accesses, w.access()) {
 		d.accesses = append(d.accesses, w.access())
 	}
+
 	isLocalClient := w.node == ""
 	if d.size == 0 || (isLocalClient && w.Size > 0) {
 		d.size = w.Size
@@ -62,6 +65,7 @@ func (d *demand) add(w Want) bool {
 	if isLocalClient && d.hosted(w.Repository) {
 		d.addConfirmed(w.Repository) // the caller has checked the catalog
 	}
+
 	chans.CloseOnce(d.started)
 	return true
 }
@@ -135,6 +139,7 @@ func (d *demand) nextAccess(err error) bool {
 	if !hasFailed && !isRepositoryError(err) {
 		return false
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for d.rejected++; d.rejected < len(d.accesses); d.rejected++ {

@@ -27,6 +27,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		s.local.rejectCorruptList(s.local.current().List)
 		return s.life.failure()
 	}
+
 	var localErr error // needs no lock, because RunSearch waits for Local to return
 	request := search.Request{
 		Remote:   s.fetchFrom,
@@ -40,21 +41,26 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		// registered nodes.
 		SecondTry: func(err error, isLocal bool) bool { return isLocal && errors.Is(err, oci.ErrServerStatus) },
 	}
+
 	localOnly := false
 	for !s.local.isWhole() {
-		request.Without, request.Hosted = s.blocklist.nodesFor(s.digest), s.demand.IsHosted()
+		request.Without = s.blocklist.nodesFor(s.digest)
+		request.Hosted = s.demand.IsHosted()
 		request.Owner = s.thisNode
 		if !localOnly {
 			request.Owner = s.ownerOf(ctx, s.digest, s.demand.Access())
 		}
+
 		localErr = nil
 		err := s.tracker.RunSearch(ctx, request)
 		if s.local.isWhole() {
 			break
 		}
+
 		if !s.demand.nextAccess(err) {
 			return err
 		}
+
 		// If this node received a 403 and the next attempt uses a registered peer's token, make that attempt on this
 		// node only. Each peer already fails over by itself, so contacting other nodes for every peer would cause a
 		// request storm.
@@ -74,6 +80,7 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 	if _, err := r.pullToken(ctx, a); err != nil { // no other node can access the repository
 		return r.thisNode
 	}
+
 	return func(view *ring.View, without []string) string {
 		owner := view.OwnerWithout(d, without...)
 		m, ok := view.Member(owner)
@@ -83,6 +90,7 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 		if !ok || m.Zone == me.Zone || upstreamFailedHere {
 			return owner
 		}
+
 		if gateway := view.ZoneOwner(d, me.Zone, without...); gateway != "" && gateway != me.ID {
 			return gateway
 		}
@@ -97,6 +105,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	if s.blocklist.unable.Has(blobNode{s.digest, m.ID}) {
 		return search.ErrDeclined
 	}
+
 	token, tokenErr := s.pullToken(ctx, s.demand.Access())
 	call := &parentCall{
 		resources: s.resources,
@@ -112,11 +121,13 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	if s.local.isWhole() {
 		return nil
 	}
+
 	if errors.Is(err, oci.ErrUnauthorized) && token != "" {
 		if renewed, err := s.pullToken(ctx, s.demand.Access()); err == nil && renewed != token {
 			return fmt.Errorf("%w: the token has expired", search.ErrInterrupted)
 		}
 	}
+
 	if isRepositoryError(err) && tokenErr != nil { // the upstream may accept this node's credentials
 		return fmt.Errorf("%w: %v", search.ErrDeclined, err) //nolint:errorlint // it is not the upstream's response
 	}
@@ -124,6 +135,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 		return fmt.Errorf("%s reported: %w: %w",
 			m.Label(), oci.ErrUnavailable, err) // another node may receive intact data
 	}
+
 	return err
 }
 
@@ -136,6 +148,7 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 	if err := s.store.CheckWritable(); err != nil {
 		return s.local.checkDisk(err)
 	}
+
 	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{
 		Digest:    s.digest,
 		HasPieces: s.local.current() != nil,
@@ -151,13 +164,16 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 		claim.Release(false)
 		return errNoEgress
 	}
+
 	for _, id := range s.replacedNodes(a) {
 		s.announceTakeOver(id, false)
 	}
+
 	if err := s.local.resumeFrom(claim.Partials); err != nil {
 		claim.Release(false)
 		return err
 	}
+
 	return s.readUpstream(ctx, claim, s.newReader())
 }
 
@@ -166,6 +182,7 @@ func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, reader *ingest.Reader) error {
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
+
 	s.readers <- &upstreamRead{reader, stop}
 	s.fromUpstream.Store(true)
 	err := reader.Run(ctx)
@@ -175,6 +192,7 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, read
 	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // log the details, which peers do not receive
 		s.log.Warn("cannot download a blob from the upstream", slog.Any("error", err))
 	}
+
 	s.readers <- nil
 	claim.Release(err == nil)
 	return err

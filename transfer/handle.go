@@ -73,6 +73,7 @@ func (h *Handle) Size(ctx context.Context) (int64, error) {
 			h.size, err = h.through.size(ctx)
 			return err
 		}
+
 		if err := h.swarm.life.await(ctx, h.swarm.local.sized); err != nil {
 			return err
 		}
@@ -153,6 +154,7 @@ func (h *Handle) try(ctx context.Context, operation func(context.Context) error)
 	if s == nil {
 		return operation(ctx)
 	}
+
 	defer progress.From(ctx).Follow(s.life.meter())()
 	own, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -242,19 +244,23 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 		}
 		return h.checkSize(h.through.list.Size())
 	}
+
 	s := h.swarm
 	if err := s.life.await(ctx, s.local.released); err != nil {
 		return err
 	}
+
 	x := s.local.current()
 	if err := h.checkSize(x.List.Size()); err != nil {
 		return err
 	}
+
 	_, data := s.local.content.get()
 	// The blob's size is unverified, so a read at or past the end must wait for the digest check.
 	if s.local.isWhole() || data.partial == nil || off >= x.List.Size() {
 		return s.life.await(ctx, s.local.whole)
 	}
+
 	x.SetWanted(off)
 	_, err := data.partial.Readable(ctx, off)
 	return err
@@ -278,14 +284,17 @@ func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (in
 		h.sent = true
 		return h.through.writeSome(ctx, w, off, end)
 	}
+
 	if err := h.openReader(); err != nil {
 		return off, err
 	}
 	h.sent = true
 	h.list = h.reader.x.List
+
 	if h.reader.whole != nil {
 		return end, h.reader.whole.WriteRange(ctx, w, off, end-off)
 	}
+
 	if x := h.reader.x; !h.swarm.local.isWhole() {
 		step := piecesPerStep * x.List.PieceSize()
 		if h.manager.peers.Download.Rate() > 0 { // when rate-limited, request only what the client needs next
@@ -294,6 +303,7 @@ func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (in
 		x.SetWanted(off)
 		end = min(end, off-off%step+step)
 	}
+
 	err := h.reader.partial.WriteRange(ctx, w, off, end-off)
 	return h.reader.partial.Offset(), err
 }
@@ -302,6 +312,7 @@ func (h *Handle) openReader() (err error) {
 	if h.reader != nil {
 		return nil
 	}
+
 	c := h.swarm.local.content
 	c.files.RLock()
 	defer c.files.RUnlock()
@@ -309,6 +320,7 @@ func (h *Handle) openReader() (err error) {
 	if err := h.checkSize(list.Size()); err != nil {
 		return err
 	}
+
 	r := &blobReader{x: h.swarm.local.current()}
 	switch {
 	case data.blob != nil:
@@ -318,6 +330,7 @@ func (h *Handle) openReader() (err error) {
 	default:
 		err = h.swarm.life.failure()
 	}
+
 	if err == nil {
 		h.reader = r
 	}

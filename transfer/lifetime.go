@@ -61,6 +61,7 @@ func (l *lifetime) await(ctx context.Context, step <-chan struct{}) error {
 	case <-ctx.Done():
 	case <-l.ctx.Done():
 	}
+
 	switch {
 	case chans.IsClosed(step):
 		return nil

@@ -62,6 +62,7 @@ func newLocalBlob(r *resources, d oci.Digest, life *lifetime, rootPath *rootPath
 		released:  make(chan struct{}),
 		whole:     make(chan struct{}),
 	}
+
 	b.content = &content{r: r, digest: d, checkDisk: b.checkDisk}
 	return b
 }
@@ -121,6 +122,7 @@ func (b *localBlob) BlobComplete() {
 		}
 		return
 	}
+
 	b.markReached(b.listed, b.released, b.whole)
 }
 
@@ -173,10 +175,12 @@ func (b *localBlob) openStored() error {
 	if !errors.Is(err, oci.ErrNotFound) {
 		b.log.Warn("cannot read a blob, fetching it again", slog.Any("error", err))
 	}
+
 	partial, err := b.store.FindPartial(b.digest)
 	if err != nil {
 		return nil
 	}
+
 	b.content.files.Lock()
 	defer b.content.files.Unlock()
 	list := partial.List()
@@ -221,9 +225,11 @@ func (b *localBlob) openPartial(list *piece.List, from string) error {
 	case b.isWhole(), data.partial != nil && data.partial.Complete():
 		return nil // all pieces are stored, even if the exchange has not reported it yet
 	}
+
 	if data.partial != nil {
 		data.partial.Drop() // never mix pieces from different lists
 	}
+
 	partial, err := b.store.OpenPartial(list)
 	if err != nil {
 		return fmt.Errorf("open partial blob %s: %w", b.digest, err)
@@ -251,6 +257,7 @@ func (b *localBlob) replace(list *piece.List, from string, data blobData) error 
 	if _, old := b.content.get(); old.partial != nil && old.partial != data.partial {
 		old.partial.Drop() // drop before switching, so that readers cannot mistake old pieces for verified data
 	}
+
 	b.mu.Lock()
 	if b.closed {
 		b.mu.Unlock()
@@ -262,19 +269,24 @@ func (b *localBlob) replace(list *piece.List, from string, data blobData) error 
 		data.close()
 		return nil
 	}
+
 	blob := exchange.Blob{List: list, Have: data.pieces(list), Store: b.content, Observer: b}
 	x := exchange.New(b.life.ctx, b.exchanges, blob, b.role, b.log)
-	previous, old := b.exchange, b.content.set(list, data)
+	previous := b.exchange
+	old := b.content.set(list, data)
 	b.exchange = x
 	b.listFrom = from
 	b.mu.Unlock()
+
 	if previous != nil {
 		previous.Close()
 	}
 	old.close()
+
 	b.group.Go(x.Run)
 	b.size.Store(list.Size())
 	b.markReached(b.sized, b.listed)
+
 	switch {
 	case data.isWhole():
 		b.markReached(b.released, b.whole)
@@ -291,12 +303,14 @@ func (b *localBlob) put(data []byte) error {
 	if err := b.useList(piece.Common(b.digest, int64(len(data))), ""); err != nil || b.isWhole() {
 		return err
 	}
+
 	x := b.current()
 	if x.List.Count() != 1 || x.List.Size() != int64(len(data)) {
 		return fmt.Errorf(
 			"%w: the peer sent the blob as one piece, which does not match the expected size or piece count (%d)",
 			search.ErrDeclined, x.List.Count())
 	}
+
 	return x.StorePiece(0, data)
 }
 
@@ -320,14 +334,17 @@ func (b *localBlob) close() {
 	x := b.exchange
 	b.closed = true
 	b.mu.Unlock()
+
 	if x != nil {
 		x.Close()
 	}
+
 	cause := b.life.failure()
 	if corrupt, ok := errors.AsType[*search.CorruptPeerDataError](cause); ok {
 		b.log.Error("piece checksums from a peer do not match the blob's digest, discarding the downloaded pieces",
 			slog.String("peer", corrupt.Node))
 	}
+
 	if _, data := b.content.get(); data.partial != nil && !b.isWhole() {
 		discard(data.partial, cause)
 	}

@@ -42,6 +42,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+
 	r := newResources(cfg, parts, log)
 	return &Manager{
 		resources:         r,
@@ -62,7 +63,9 @@ func (mgr *Manager) Run(ctx context.Context) error {
 	mgr.ctx = ctx
 	mgr.mu.Unlock()
 	close(mgr.running)
+
 	mgr.supervise(ctx)
+
 	mgr.mu.Lock()
 	mgr.ctx = nil
 	mgr.mu.Unlock()
@@ -85,11 +88,13 @@ func (mgr *Manager) closeUnused() {
 			used[m.PeerAddr] = true
 		}
 	}
+
 	for _, s := range mgr.swarms() {
 		if x := s.local.current(); x != nil {
 			x.AddAddresses(used)
 		}
 	}
+
 	mgr.peers.CloseUnused(func(address string) bool { return used[address] })
 }
 
@@ -143,6 +148,7 @@ func (mgr *Manager) swarm(w Want) (s *blobSwarm, err error) {
 			return nil, err
 		}
 	}
+
 	if !w.Ahead && !w.serveOnly {
 		s.demand.markWanted()
 	}
@@ -157,21 +163,26 @@ func (mgr *Manager) startSwarm(w Want) (*blobSwarm, error) {
 	if err := mgr.checkStorable(w.Digest); err != nil {
 		return nil, err
 	}
+
 	var previous <-chan struct{}
 	if last := mgr.latest[w.Digest]; last != nil {
 		previous = last.closed
 	}
+
 	s := newBlobSwarm(mgr.ctx, mgr.resources, w.Digest)
 	s.demand.add(w)
 	mgr.latest[w.Digest] = s
+
 	mgr.group.Go(func() {
 		s.run(previous)
+
 		mgr.mu.Lock()
 		defer mgr.mu.Unlock()
 		if mgr.latest[w.Digest] == s {
 			delete(mgr.latest, w.Digest)
 		}
 	})
+
 	chans.Notify(mgr.started)
 	return s, nil
 }
@@ -233,10 +244,12 @@ func (mgr *Manager) inBackground(work func()) {
 // blob's owner is always notified.
 func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	mgr.tracker.BlobChanged(d)
+
 	s := mgr.find(d)
 	if s == nil {
 		return
 	}
+
 	// The next swarm will reload the blob's state from the store.
 	if s.local.content.IsWhole() || i < 0 {
 		s.life.stop(errAborted)
@@ -246,6 +259,7 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 		s.life.stop(errPieceLost)
 		return
 	}
+
 	if x := s.local.current(); x != nil {
 		x.Drop(i)
 	}

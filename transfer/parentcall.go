@@ -54,6 +54,7 @@ func (c *parentCall) register(ctx context.Context, without []string, token strin
 
 	c.rootPath.add(c.link)
 	c.opened <- c.isCrossZone()
+
 	ended := make(chan error, 1)
 	c.group.Go(func() {
 		err := c.receive(streamCtx)
@@ -61,6 +62,7 @@ func (c *parentCall) register(ctx context.Context, without []string, token strin
 		leave(nil)
 		ended <- err
 	})
+
 	return c.report(ctx, ended)
 }
 
@@ -77,6 +79,7 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	if c.stream, err = transferpb.NewTransferClient(conn).Register(ctx); err != nil {
 		return err
 	}
+
 	q := &transferpb.RegisterRequest{
 		Ahead:         !c.demand.wanted.Load(),
 		Digest:        c.local.digest.String(),
@@ -92,15 +95,18 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 		DownloadLimit: c.peers.Download.Rate(),
 		Delegated:     c.rootPath.isDelegate(c.parent.ID),
 	}
+
 	if x := c.local.current(); x != nil {
 		q.Neighbours = int32(x.NeighbourCount())
-		q.List, q.Have = codec.EncodeHeader(x.List.Header()), x.Pieces().Bytes()
+		q.List = codec.EncodeHeader(x.List.Header())
+		q.Have = x.Pieces().Bytes()
 	}
 	if q.Delegated {
 		q.Neighbours += int32(len(c.rootPath.offeredNeighbours()))
 	} else {
 		q.OtherHolders = int32(c.countInZone(c.rootPath.offeredNeighbours(), c.parent.ID))
 	}
+
 	return c.stream.Send(q)
 }
 
@@ -128,6 +134,7 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 			}
 		}
 	}
+
 	c.group.Go(c.reportComplete)
 	return nil
 }
@@ -150,6 +157,7 @@ func (c *parentCall) receive(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("%w: %w", search.ErrInterrupted, err)
 		}
+
 		c.peers.MarkAlive(c.parent.ID)
 		if err := c.handle(ctx, reply); err != nil {
 			return err
@@ -180,6 +188,7 @@ func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) er
 			return err
 		}
 	}
+
 	return c.extendSwarm(r)
 }
 
@@ -190,18 +199,21 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	if c.x != c.local.current() {
 		return fmt.Errorf("%w: the blob's piece checksums changed during the download", search.ErrDeclined)
 	}
+
 	if err := c.x.AddMidstates(int(r.GetMidstatesFrom()), r.GetMidstates()); err != nil {
 		if c.local.yieldsToParent(c.x.List) {
 			c.local.rejectCorruptList(c.x.List)
 		}
 		return fmt.Errorf("%w: %w", search.ErrDeclined, err)
 	}
+
 	if from := int(r.GetMidstatesFrom()); from > 0 {
 		c.local.recordMidstates(c.x.List, from-1+len(r.GetMidstates())/c.local.digest.New().Size())
 	}
 	if len(r.GetMidstates()) > 0 {
 		c.life.meter().Record()
 	}
+
 	if offered := append(r.GetNeighbours(), c.rootPath.takeNeighbours()...); len(offered) > 0 {
 		c.x.OfferNeighbours(offered)
 	}
@@ -217,6 +229,7 @@ func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 		slowDownload: r.SlowDownload != nil,
 		downloadRate: r.GetSlowDownload(),
 	})
+
 	if breaksCycle && !c.local.isRoot() {
 		return &search.MovedError{Node: c.cfg.Self.ID}
 	}
@@ -233,11 +246,13 @@ func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	if err != nil {
 		return fmt.Errorf("%w: %w", search.ErrDeclined, err)
 	}
+
 	current, _ := c.local.content.get()
 	isNewest := c.rootPath.parent() == c.parent.ID && !c.local.isRoot()
 	if current != nil && current.ID() != list.ID() && !isNewest {
 		return fmt.Errorf("%w: %w", search.ErrDeclined, exchange.ErrIncompatibleList)
 	}
+
 	if err := c.local.useList(list, c.parent.ID); err != nil {
 		return err
 	}
@@ -252,6 +267,7 @@ func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 		c.members.Merge(r.GetMembers())
 	}
 	c.rootPath.addNeighbours(r.GetNeighbours())
+
 	switch {
 	case r.GetDelegated():
 		c.rootPath.setDelegate(r.GetRedirect())
@@ -259,6 +275,7 @@ func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 		c.tracker.Forget(c.local.digest, c.parent.ID)
 		c.rootPath.addTried(c.parent.ID)
 	}
+
 	if slices.Contains(c.blocklist.nodesFor(c.local.digest), r.GetRedirect()) {
 		return fmt.Errorf("%w: the request was redirected to a node that previously sent corrupt data",
 			search.ErrDeclined)
@@ -269,17 +286,21 @@ func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 // receiveInline verifies and stores a small blob that the parent sent in one message. It applies the download rate
 // limit, and blocklists the parent if the digest does not match.
 func (c *parentCall) receiveInline(ctx context.Context, data []byte) error {
-	d, n := c.local.digest, int64(len(data))
+	d := c.local.digest
+	n := int64(len(data))
 	c.traffic.Origins.Add(d, c.parent.ID, n)
 	c.traffic.AddReceived(n, c.parent.Zone)
+
 	wait := c.peers.Download.Spend(n)
 	c.life.meter().Add(progress.Report{LastProgress: time.Now().Add(wait)})
 	if err := sleep.For(ctx, wait); err != nil {
 		return err
 	}
+
 	if oci.FromBytes(d.Algorithm(), data) != d {
 		c.local.log.Error("peer sent a blob that does not match the requested digest", slog.String("peer", c.parent.ID))
 		return c.blameSender(d, c.parent.ID)
 	}
+
 	return c.local.put(data)
 }

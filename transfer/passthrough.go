@@ -76,11 +76,13 @@ func (p *passThrough) writeSome(ctx context.Context, w io.Writer, off, end int64
 	if err := p.load(ctx, off); err != nil {
 		return off, err
 	}
+
 	start, n := p.list.Bounds(p.index)
 	if off >= start+n {
 		return off, fmt.Errorf("read blob %s: offset %d is out of range for a blob of %d bytes",
 			p.want.Digest, off, p.list.Size())
 	}
+
 	written, err := w.Write(p.data[off-start : min(n, end-start)])
 	return off + int64(written), err
 }
@@ -93,12 +95,14 @@ func (p *passThrough) load(ctx context.Context, off int64) error {
 			return err
 		}
 	}
+
 	wanted := int(min(off/p.list.PieceSize(), int64(p.list.Count()-1)))
 	for p.index != wanted {
 		if err := p.loadPiece(ctx, min(wanted, p.list.Known())); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -108,21 +112,25 @@ func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 	if p.list != nil {
 		off, n = p.list.Bounds(i)
 	}
+
 	p.dropPiece()
 	if err := p.manager.passThroughBudget.Acquire(ctx, n); err != nil {
 		return err
 	}
 	p.held = n
+
 	c, err := p.fetch(ctx, off, n)
 	if err != nil {
 		return err
 	}
 	p.sender = c.sender
+
 	if p.list == nil {
 		if err := p.issueList(ctx, c); err != nil {
 			return err
 		}
 	}
+
 	if i < p.list.Known() {
 		err = p.list.Check(i, c.data)
 	} else {
@@ -132,6 +140,7 @@ func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 		p.deletePartial()
 		return p.blame(err)
 	}
+
 	progress.From(ctx).Record()
 	p.index = i
 	p.data = c.data
@@ -147,6 +156,7 @@ func (p *passThrough) deletePartial() {
 	if closed == nil {
 		return
 	}
+
 	mgr.inBackground(func() {
 		<-closed
 		if err := mgr.store.DeletePartial(d); err != nil {
@@ -169,9 +179,11 @@ func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 			return err
 		}
 	}
+
 	if size < 0 || size > piece.MaxBlobSize {
 		return p.blame(fmt.Errorf("%s has an invalid size of %d bytes: %w", p.want.Digest, size, oci.ErrUnavailable))
 	}
+
 	p.list = piece.Issue(p.want.Digest, size, blockSize, p.manager.cfg.Self.ID)
 	return nil
 }
@@ -198,7 +210,9 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 	e := p.manager
 	d := p.want.Digest
 	hosted := p.manager.isHosted(p.want.Repository)
-	owner, avoided := e.ownerOf(ctx, d, p.want.access()), e.blocklist.nodesFor(d)
+	owner := e.ownerOf(ctx, d, p.want.access())
+	avoided := e.blocklist.nodesFor(d)
+
 	var first firstChunk
 	err := e.tracker.RunSearch(ctx, search.Request{
 		Owner: func(view *ring.View, without []string) string {
@@ -226,6 +240,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 	if err != nil {
 		return chunk{}, err
 	}
+
 	return *first.Load(), nil
 }
 
@@ -240,12 +255,14 @@ func (p *passThrough) openUpstream(ctx context.Context, off, n int64) (chunk, er
 		cancel()
 		return chunk{}, err
 	}
+
 	p.upstream = body
 	p.upstreamAt = off
 	p.closeBody = func() {
 		cancel()
 		_ = body.Close()
 	}
+
 	return p.readUpstream(ctx, body.Size, n)
 }
 
@@ -285,16 +302,19 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 	if c, err := mgr.readStored(ctx, w.Digest, off, n); err == nil {
 		return c, nil
 	}
+
 	h, err := mgr.Get(w)
 	if err != nil {
 		return chunk{}, err
 	}
 	defer func() { _ = h.Close() }()
 	defer h.swarm.demand.keepFor(timing.Linger) // a blob too large to cache lasts only while its swarm is open
+
 	size, err := h.Size(ctx)
 	if err != nil {
 		return chunk{}, err
 	}
+
 	n = max(0, min(n, size-off))
 	data := bytes.NewBuffer(make([]byte, 0, n))
 	err = h.WriteRange(ctx, data, off, n)
@@ -306,16 +326,19 @@ func (mgr *Manager) readStored(ctx context.Context, d oci.Digest, off, n int64) 
 	if mgr.store.IsFrozen() {
 		return chunk{}, errDiskHung
 	}
+
 	blob, err := mgr.store.Open(d)
 	if err != nil {
 		return chunk{}, err
 	}
 	defer func() { _ = blob.Close() }()
+
 	r, err := blob.NewReader()
 	if err != nil {
 		return chunk{}, err
 	}
 	defer func() { _ = r.Close() }()
+
 	n = max(0, min(n, blob.Size()-off))
 	data := bytes.NewBuffer(make([]byte, 0, n))
 	err = r.WriteRange(ctx, data, off, n)

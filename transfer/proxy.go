@@ -33,6 +33,7 @@ func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 	if r.hasEgress() {
 		return proxy, false
 	}
+
 	for id := range r.members.View().IDs() {
 		m, _ := r.members.Lookup(id)
 		if !m.Egress {
@@ -41,9 +42,11 @@ func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 		if m.Alive() && r.peers.StatusOf(id) == peers.Responsive {
 			return m, true
 		}
+
 		proxy = m
 		ok = true
 	}
+
 	return proxy, ok
 }
 
@@ -55,11 +58,13 @@ func (r *resources) openViaProxy(
 	if n < 0 {
 		reader.end = piece.MaxBlobSize
 	}
+
 	reader.request = func(off, n int64) (chunk, error) {
 		defer progress.From(ctx).Open(timing.StallTimeout)()
 		defer progress.From(ctx).Record()
 		return r.requestRange(ctx, proxy, w, transferpb.RangeRequest_MODE_UPSTREAM, off, n)
 	}
+
 	size, err := reader.fill()
 	body := ingest.Body{ReadCloser: io.NopCloser(reader), End: reader.end, Size: size}
 	if n < 0 {
@@ -84,6 +89,7 @@ func (r *proxyReader) Read(p []byte) (int, error) {
 	if len(r.unread) == 0 {
 		return 0, io.EOF
 	}
+
 	n := copy(p, r.unread)
 	r.unread = r.unread[n:]
 	return n, nil
@@ -96,7 +102,9 @@ func (r *proxyReader) fill() (size int64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	r.unread, r.off = c.data, r.off+int64(len(c.data))
+
+	r.unread = c.data
+	r.off += int64(len(c.data))
 	if int64(len(c.data)) < n || r.off == c.size {
 		r.end = r.off
 	}

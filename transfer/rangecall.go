@@ -39,9 +39,11 @@ func (r *resources) requestRange(
 	if err != nil {
 		return chunk{}, err
 	}
+
 	if err := r.peers.Download.Wait(ctx, n); err != nil {
 		return chunk{}, err
 	}
+
 	token, _ := r.pullToken(ctx, w.access()) // even without a token, the peer can serve cached data
 	head := &transferpb.PieceReply{}
 	reply := &bulk.Message{Head: head}
@@ -71,6 +73,7 @@ func (r *resources) requestRange(
 	case got > n:
 		return chunk{}, fmt.Errorf("%w: %s sent %d of %d bytes", search.ErrDeclined, m.Label(), got, n)
 	}
+
 	r.traffic.Origins.Add(w.Digest, m.ID, got)
 	r.traffic.AddReceived(got, m.Zone)
 	return chunk{data: reply.Data.Materialize(), size: head.GetSize(), sender: m.ID}, nil
@@ -82,12 +85,15 @@ func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest)
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
+
 	head := &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}
 	reply := &bulk.Message{Head: head}
+
 	c, err := mgr.readRange(ctx, q)
 	if err == nil {
 		err = mgr.peers.Upload.Wait(ctx, int64(len(c.data)))
 	}
+
 	switch {
 	case errors.Is(err, errInvalidRange), errors.Is(err, blobstore.ErrNotStored):
 	case err != nil:
@@ -98,6 +104,7 @@ func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest)
 		reply.Data = mem.BufferSlice{mem.SliceBuffer(c.data)}
 		mgr.traffic.SentBytes.Add(int64(len(c.data)))
 	}
+
 	return reply, nil
 }
 
@@ -109,6 +116,7 @@ func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (
 	if err != nil || q.GetNode() == "" || off < 0 || off > piece.MaxBlobSize || n < 0 || n > piece.MaxSize {
 		return chunk{}, errInvalidRange
 	}
+
 	w := Want{Repository: repo, Digest: d, Size: max(0, q.GetSize()), node: q.GetNode(), token: q.GetToken()}
 	switch mode := q.GetMode(); {
 	case mode == transferpb.RangeRequest_MODE_IN_ORDER:
@@ -116,6 +124,7 @@ func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (
 	case mode == transferpb.RangeRequest_MODE_UPSTREAM && !mgr.isHosted(repo) && mgr.hasEgress():
 		return mgr.readUnstored(ctx, w, off, n)
 	}
+
 	return chunk{}, errInvalidRange
 }
 

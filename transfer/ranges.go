@@ -21,6 +21,7 @@ func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ 
 	if !mgr.mayReadRanges(w.Repository) || !mgr.isCold(ctx, w.Digest) {
 		return nil, false
 	}
+
 	body, err := mgr.upstreams.Open(ctx, w.access(), w.Digest, off, n)
 	if err != nil { // fall back to Get, since another node may be able to reach the upstream
 		mgr.log.Debug("cannot download part of a blob from the upstream", slog.String("digest", w.Digest.String()),
@@ -31,6 +32,7 @@ func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ 
 		_ = body.Close()
 		return nil, false
 	}
+
 	return coldRange{body, mgr.resources, w.Digest}, true
 }
 

@@ -38,17 +38,21 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	if err := peerid.Check(stream.Context(), q.GetNode().GetId()); err != nil {
 		return err
 	}
+
 	d, repo, err := mgr.parseTarget(q.GetDigest(), q.GetUpstream(), q.GetRepository())
 	if err != nil || q.GetNode().GetId() == "" {
 		return status.Error(codes.InvalidArgument, "request is missing a digest, repository or node")
 	}
+
 	done, err := mgr.enter()
 	if err != nil {
 		return status.Error(codes.Unavailable, "the transfer service is not running")
 	}
 	defer done()
+
 	mgr.registrations.Add(1)
 	defer mgr.registrations.Add(-1)
+
 	mgr.tracker.RecordContact(q.GetNode().GetId(), q.GetRingHash())
 	mgr.tracker.Forget(d, append(q.GetTried(), q.GetNode().GetId())...) // none of these nodes has the blob
 	if q.GetList() != nil && mgr.find(d) == nil {
@@ -57,6 +61,7 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	if q.GetRefuted() {
 		mgr.blocklist.refuted.Add(d)
 	}
+
 	s, moved, err := mgr.swarmFor(d, repo, q)
 	if err != nil {
 		return sendError(stream, err)
@@ -66,11 +71,13 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	}
 	release := sync.OnceFunc(s.demand.release)
 	defer release()
+
 	delegation, leave := s.children.admit(mgr.resources, q)
 	if delegation != nil {
 		return stream.Send(delegation)
 	}
 	defer leave()
+
 	r := &registration{
 		manager:  mgr,
 		swarm:    s,
@@ -96,9 +103,11 @@ func (mgr *Manager) swarmFor(
 	if moved != "" && !isGateway {
 		return nil, moved, nil
 	}
+
 	if cannotFetch(q) {
 		mgr.blocklist.unable.Add(blobNode{d, q.GetNode().GetId()})
 	}
+
 	s, err = mgr.swarm(Want{
 		Repository: repo,
 		Digest:     d,
@@ -114,10 +123,12 @@ func (mgr *Manager) swarmFor(
 func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) string {
 	caller := q.GetNode()
 	without := slices.Concat(q.GetLost(), q.GetTried(), mgr.tracker.Lost(), []string{caller.GetId()})
+
 	if s := mgr.find(d); s != nil {
 		if s.local.isRoot() || q.GetDelegated() {
 			return ""
 		}
+
 		s.stopWaitingFor(q)
 		at := s.rootPath.parent()
 		if at == "" {
@@ -128,12 +139,14 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 		}
 		return at // redirect to the parent to avoid a chain of registrations
 	}
+
 	if _, err := mgr.store.Stat(d); err == nil || mgr.tracker.IsReading(d) {
 		return ""
 	}
 	if holder := mgr.tracker.Holder(d, caller.GetZone(), without); holder != "" {
 		return holder
 	}
+
 	return mgr.upstreamNodeFor(d, repo, q)
 }
 
@@ -176,6 +189,7 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 	view := mgr.members.View()
 	owner := view.OwnerWithout(d, slices.Concat(q.GetLost(), mgr.tracker.Lost())...)
 	alreadyTried := slices.Contains(q.GetTried(), self)
+
 	// Holders announce blobs to the owner, so a successor must query all members to find the blob. If this node does
 	// not know the sender, its member list is stale and the query could miss a holder. Let the sender run the query
 	// instead.
@@ -184,6 +198,7 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 	if isSuccessor && !knowsCaller && !alreadyTried && !cannotFetch(q) {
 		return caller
 	}
+
 	if owner != self {
 		// Nodes that disagree about the ring can redirect the sender in a loop. Break the loop by handling the request
 		// here.
@@ -192,12 +207,14 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 		}
 		return owner
 	}
+
 	// If the sender is in another zone, let it download the blob there, since no node in this zone has requested the
 	// blob. If that fails, the sender registers with this node again.
 	if m, _ := view.Member(caller); m.Egress && mgr.isInOtherZone(caller) && !mgr.isHosted(repo) && !alreadyTried {
 		mgr.tracker.AddPartialHolder(d, caller)
 		return caller
 	}
+
 	return ""
 }
 
@@ -249,20 +266,24 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 	if err := r.sendHeartbeat(); err != nil { // reply now, since the next steps may block on the upstream
 		return err
 	}
+
 	if err := r.await(ctx, r.swarm.local.released); err != nil {
 		if _, isCorrupt := errors.AsType[*search.CorruptPeerDataError](err); isCorrupt {
 			err = errAborted // the peer never saw the corrupt list, so it can just register again
 		}
 		return sendError(r.stream, err)
 	}
+
 	list, _ := r.swarm.local.content.get()
 	if list.Size() <= r.manager.cfg.InlineMax && list.Count() == 1 { // a peer's piece list may split even a small blob
 		return r.sendInline(ctx)
 	}
+
 	if err := r.join(q); err != nil {
 		return err
 	}
 	defer r.child.Remove()
+
 	close(r.joined)
 	return r.sendLoop(ctx)
 }
@@ -285,6 +306,7 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -292,6 +314,7 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 func (r *registration) sendHeartbeat() error {
 	s := r.swarm
 	r.nextHeartbeat = s.rootPath.nextChange()
+
 	reply := &transferpb.RegisterReply{Progress: codec.EncodeProgress(s.life.meter().Report())}
 	p := s.rootPath.ownPace()
 	if !s.local.isRoot() {
@@ -300,10 +323,12 @@ func (r *registration) sendHeartbeat() error {
 	if p.slowDownload {
 		reply.SlowDownload = &p.downloadRate
 	}
+
 	// After a takeover, the new root has midstates for pieces that it has not downloaded yet. Peers infer the root's
 	// progress from midstates and would blame the delay on a slow link. Set Throttled to prevent this.
 	isSuccessor := s.local.isRoot() && !s.local.isWhole() && s.local.listSender() != ""
 	reply.Throttled = p.throttled || isSuccessor || r.manager.peers.Upload.Rate() > 0
+
 	return r.stream.Send(reply)
 }
 
@@ -316,11 +341,13 @@ func sendError(stream transferpb.Transfer_RegisterServer, err error) error {
 	if errors.Is(err, blobstore.ErrNotStored) {
 		return stream.Send(&transferpb.RegisterReply{Declined: true})
 	}
+
 	for _, leaving := range []error{context.Canceled, ErrStopped, errAbandoned, errAborted} {
 		if errors.Is(err, leaving) {
 			return status.Error(codes.Unavailable, "leaving")
 		}
 	}
+
 	return stream.Send(&transferpb.RegisterReply{Error: peers.EncodeError(err)})
 }
 
@@ -329,12 +356,14 @@ func (r *registration) sendInline(ctx context.Context) error {
 	if err := r.await(ctx, r.swarm.local.whole); err != nil {
 		return sendError(r.stream, err)
 	}
+
 	x := r.swarm.local.current()
 	buf, err := x.ReadPiece(ctx, 0)
 	if err != nil {
 		return sendError(r.stream, err)
 	}
 	defer r.manager.buffers.Put(buf)
+
 	n := int64(len(*buf))
 	if wait := r.manager.peers.Upload.Spend(n); wait > 0 {
 		r.swarm.life.meter().Add(progress.Report{LastProgress: time.Now().Add(wait)})
@@ -345,6 +374,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 			return sendError(r.stream, err)
 		}
 	}
+
 	r.manager.traffic.SentBytes.Add(n)
 	return r.stream.Send(&transferpb.RegisterReply{IsInline: true, Inline: slices.Clone(*buf)})
 }
@@ -358,13 +388,16 @@ func (r *registration) join(q *transferpb.RegisterRequest) error {
 	if err != nil {
 		return err
 	}
+
 	r.x = x
 	r.child = child
 	r.midstates = 1
+
 	first := r.newMidstates()
 	first.List = codec.EncodeHeader(x.List.Header())
 	first.Neighbours = slices.Concat(neighbours, sampleHolders(holders))
 	r.child.Replies.Put(first)
+
 	x.Notify()
 	return nil
 }
@@ -384,11 +417,13 @@ func (r *registration) sendLoop(ctx context.Context) error {
 		if reply := r.newMidstates(); len(reply.GetMidstates()) > 0 {
 			r.child.Replies.Put(reply)
 		}
+
 		for _, m := range r.child.Replies.Take() {
 			if err := r.stream.Send(m); err != nil {
 				return err
 			}
 		}
+
 		select {
 		case <-r.child.Replies.Ready():
 		case <-grown:
@@ -422,6 +457,7 @@ func (r *registration) readReports(release func()) {
 		if err != nil {
 			return
 		}
+
 		if q.GetWanted() {
 			r.swarm.demand.markWanted()
 			continue
@@ -429,6 +465,7 @@ func (r *registration) readReports(release func()) {
 		if q.GetComplete() {
 			release()
 		}
+
 		select {
 		case <-r.joined:
 			r.child.HandleReport(q)

@@ -64,6 +64,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 		unstorable:  recent.NewSet[oci.Digest](timing.HintTTL),
 		traffic:     traffic.New(cfg.Self.Zone),
 	}
+
 	r.upstreams = ingest.New(cfg.Budget, ingest.Parts{
 		Upstream:    parts.Upstream,
 		Connections: r.connectionsTo,
@@ -71,6 +72,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 		Buffers:     &r.buffers,
 		Traffic:     r.traffic,
 	}, log)
+
 	r.exchanges = exchange.NewResources(
 		exchange.Config{Self: cfg.Self, Outstanding: cfg.Outstanding, UploadSlots: cfg.UploadSlots, Budget: cfg.Budget},
 		exchange.Parts{
@@ -81,6 +83,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 			Group:         &r.group,
 			UpstreamBytes: r.upstreams.Buffered,
 		})
+
 	return r
 }
 
@@ -125,7 +128,8 @@ type Stats struct {
 
 // Stats returns the current transfer statistics.
 func (mgr *Manager) Stats() Stats {
-	c, network := mgr.traffic, mgr.peers.Stats()
+	c := mgr.traffic
+	network := mgr.peers.Stats()
 	s := Stats{
 		UpstreamBytes:      c.UpstreamBytes.Load(),
 		ColdRangeBytes:     c.ColdRangeBytes.Load(),
@@ -147,12 +151,14 @@ func (mgr *Manager) Stats() Stats {
 		RefusedConnections: network.Rejected,
 		Registrations:      int(mgr.registrations.Load()),
 	}
+
 	for _, b := range mgr.swarms() {
 		s.Swarms++
 		if !b.local.isWhole() {
 			s.Fetching++
 		}
 	}
+
 	return s
 }
 

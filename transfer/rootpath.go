@@ -113,6 +113,7 @@ func (r *rootPath) recordChain(p *parent, waitsFor []string, current pace) (brea
 		waitsFor = waitsFor[:i+1]
 		breaksCycle = min(p.id, slices.Min(waitsFor)) == r.self
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !slices.Equal(p.waitsFor, waitsFor) || p.pace != current {
@@ -120,6 +121,7 @@ func (r *rootPath) recordChain(p *parent, waitsFor []string, current pace) (brea
 		p.pace = current
 		r.broadcast()
 	}
+
 	return breaksCycle
 }
 

@@ -22,6 +22,7 @@ func (mgr *Manager) RegisterService(s *grpc.Server) {
 	newPiece := func() *transferpb.PieceRequest { return &transferpb.PieceRequest{} }
 	newRange := func() *transferpb.RangeRequest { return &transferpb.RangeRequest{} }
 	newScatter := func() *bulk.Message { return &bulk.Message{Head: &transferpb.ScatterRequest{}} }
+
 	desc := transferpb.Transfer_ServiceDesc
 	desc.Methods = slices.Clone(desc.Methods)
 	for i := range desc.Methods {
@@ -36,6 +37,7 @@ func (mgr *Manager) RegisterService(s *grpc.Server) {
 			mgr.peers.HandleOnLanes(transferpb.Transfer_Scatter_FullMethodName, desc.Methods[i].Handler)
 		}
 	}
+
 	s.RegisterService(&desc, mgr)
 }
 
@@ -50,6 +52,7 @@ func handler[Q, R any](
 		if err := decode(q); err != nil {
 			return nil, err
 		}
+
 		if next == nil {
 			return handle(ctx, q)
 		}
@@ -61,12 +64,14 @@ func (mgr *Manager) handlePiece(ctx context.Context, q *transferpb.PieceRequest)
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
+
 	absent := &bulk.Message{Head: &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}}
 	done, err := mgr.enter()
 	if err != nil {
 		return absent, nil
 	}
 	defer done()
+
 	s := mgr.servingSwarm(ctx, q.GetDigest())
 	if s == nil {
 		return absent, nil
@@ -81,11 +86,13 @@ func (mgr *Manager) handleScatter(ctx context.Context, b *bulk.Message) (*transf
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
+
 	done, err := mgr.enter()
 	if err != nil {
 		return &transferpb.ScatterReply{}, nil
 	}
 	defer done()
+
 	s := mgr.servingSwarm(ctx, q.GetDigest())
 	if s == nil {
 		return &transferpb.ScatterReply{}, nil
@@ -102,11 +109,13 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	if err := peerid.Check(stream.Context(), first.GetNode().GetId()); err != nil {
 		return err
 	}
+
 	done, err := mgr.enter()
 	if err != nil {
 		return status.Error(codes.Unavailable, "the transfer service is not running")
 	}
 	defer done()
+
 	s := mgr.servingSwarm(stream.Context(), first.GetDigest())
 	if s == nil || first.GetNode().GetId() == "" {
 		return status.Error(codes.NotFound, "this node is not transferring the blob")
@@ -122,22 +131,26 @@ func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm 
 	if err != nil {
 		return nil
 	}
+
 	s := mgr.find(d)
 	if s == nil {
 		if _, err := mgr.store.Stat(d); err != nil && !mgr.store.HasPartial(d) {
 			return nil
 		}
+
 		s, err = mgr.swarm(Want{Digest: d, serveOnly: true})
 		if err != nil {
 			return nil
 		}
 		s.demand.release()
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, timing.MaxHedgeDelay)
 	defer cancel()
 	if s.life.await(ctx, s.local.listed) != nil {
 		return nil
 	}
+
 	return s
 }
 
@@ -148,13 +161,16 @@ func (mgr *Manager) parseTarget(digest, upstream, path string) (oci.Digest, oci.
 	if err != nil {
 		return oci.Digest{}, oci.Repository{}, err
 	}
+
 	repo, err := oci.ParseRepository(upstream, path)
 	if err != nil {
 		return oci.Digest{}, oci.Repository{}, err
 	}
+
 	if !mgr.isHosted(repo) && mgr.connectionsTo(repo) < 0 {
 		return oci.Digest{}, oci.Repository{}, fmt.Errorf("%w: upstream %.100q is not configured",
 			oci.ErrNameUnknown, upstream)
 	}
+
 	return d, repo, nil
 }

@@ -30,20 +30,24 @@ func (mgr *Manager) supervise(ctx context.Context) {
 		for _, s := range swarms {
 			chans.Notify(s.ticks)
 		}
+
 		if time.Since(lastHeartbeat) >= timing.Heartbeat {
 			lastHeartbeat = time.Now()
 			for _, s := range swarms {
 				s.rootPath.sendHeartbeats()
 			}
 		}
+
 		if impaired := mgr.store.Unwritable(); impaired != announced && mgr.setImpaired != nil {
 			announced = impaired
 			mgr.setImpaired(impaired)
 		}
+
 		if time.Since(lastCleanUp) >= timing.HintTTL {
 			lastCleanUp = time.Now()
 			mgr.closeUnused()
 		}
+
 		mgr.awaitTick(ctx, len(swarms) == 0)
 	}
 }
@@ -51,11 +55,13 @@ func (mgr *Manager) supervise(ctx context.Context) {
 // awaitTick blocks until the next check is due. It records the timer's latency as a measure of CPU contention.
 func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 	// Check less often on a busy host, to leave CPU time for other nodes that may share the host.
-	period, started := max(timing.Tick, mgr.peers.HedgeDelay()/4, mgr.peers.CPUDelay()/4), (<-chan struct{})(nil)
+	period := max(timing.Tick, mgr.peers.HedgeDelay()/4, mgr.peers.CPUDelay()/4)
+	var started <-chan struct{}
 	if isIdle {
 		period = timing.HintTTL
 		started = mgr.started
 	}
+
 	due := time.Now().Add(period)
 	select {
 	case <-ctx.Done():
@@ -81,15 +87,19 @@ func (w *peerRateMonitor) measure(r *resources, x *exchange.Exchange) (rate floa
 		*w = peerRateMonitor{}
 		return 0, false
 	}
+
 	now := peerRateMonitor{since: time.Now(), received: r.peers.Received() + r.traffic.UpstreamBytes.Load()}
 	if w.since.IsZero() {
 		*w = now
 	}
+
 	before := *w
-	waited, timeout := now.since.Sub(before.since), timing.MinHedgeDelay+r.peers.CPUDelay()
+	waited := now.since.Sub(before.since)
+	timeout := timing.MinHedgeDelay + r.peers.CPUDelay()
 	if waited < timeout || now.received-before.received < minRateSampleBytes {
 		return 0, false
 	}
+
 	*w = now
 	rate = float64(now.received-before.received) / waited.Seconds()
 	isNearlyDone := float64(x.MissingBytes()) < rate*timeout.Seconds()
@@ -110,11 +120,13 @@ type downloadMonitor struct {
 // measure updates w.pace, given the number of bytes remaining. It averages the rate over periods of length timeout, and
 // considers the upstream unresponsive if no data arrives for that long.
 func (w *downloadMonitor) measure(flow ingest.Flow, remaining int64, timeout time.Duration) {
-	now, bytes := time.Now(), flow.Bytes
+	now := time.Now()
+	bytes := flow.Bytes
 	restart := downloadMonitor{since: now, lastProgress: now, before: bytes, bytes: bytes}
 	isUnresponsive := w.pace == pace{slowDownload: true}
 	hasProgressed := bytes > w.bytes
 	isFast := float64(bytes-w.before) >= slowRateThreshold*timeout.Seconds()
+
 	if w.since.IsZero() { // the upstream may have stalled before the first measurement
 		restart.lastProgress = now.Add(-flow.UnresponsiveFor)
 	}
@@ -122,10 +134,12 @@ func (w *downloadMonitor) measure(flow ingest.Flow, remaining int64, timeout tim
 		*w = restart
 		return
 	}
+
 	if hasProgressed {
 		w.lastProgress = now
 		w.bytes = bytes
 	}
+
 	switch took := now.Sub(w.since); {
 	case now.Sub(w.lastProgress) >= timeout:
 		w.pace = pace{slowDownload: true}

@@ -28,14 +28,17 @@ func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 		// A corrupt piece list may have spread through the swarm, so start over instead of adopting a peer's list.
 		return nil
 	}
+
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
 		if h.Restored && b.blocklist.refuted.Has(b.digest) {
 			return true
 		}
+
 		mine, _ := b.content.get()
 		if mine == nil || !contradicts(h.List, mine) {
 			return false
 		}
+
 		// Keep the local list. If it is corrupt, the upstream download will detect that.
 		b.log.Warn("ignoring a peer's partial blob because its piece checksums differ", slog.String("peer", h.Node.ID))
 		return true
@@ -43,6 +46,7 @@ func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 	if len(found) == 0 {
 		return nil
 	}
+
 	most := slices.MaxFunc(found, func(a, b tracker.Holding) int { return a.List.Known() - b.List.Known() })
 	best := most.List
 	mine, _ := b.content.get()
@@ -55,6 +59,7 @@ func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 			return fmt.Errorf("resume the download using the piece checksums from %s: %w", most.Node.Label(), err)
 		}
 	}
+
 	x := b.current()
 	elsewhere := piece.NewBitmap(x.List.Count())
 	var nodes []string
@@ -68,6 +73,7 @@ func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 		}
 	}
 	x.SetPeerPieces(elsewhere)
+
 	b.log.Info("taking over a download from another node",
 		slog.Int("midstates", best.Known()), slog.Int("nodes", len(nodes)))
 	x.Connect(nodes)
@@ -80,6 +86,7 @@ func (s *blobSwarm) replacedNodes(a search.Attempt) []string {
 	if !s.hasEgress() && !s.demand.IsHosted() { // a node without egress cannot take over
 		return nil
 	}
+
 	var ids []string
 	if owner := s.members.View().Owner(s.digest); slices.Contains(a.Without, owner) {
 		ids = append(ids, owner)
@@ -87,6 +94,7 @@ func (s *blobSwarm) replacedNodes(a search.Attempt) []string {
 	if chain, _ := s.rootPath.chain(); len(chain) > 0 {
 		ids = append(ids, chain[len(chain)-1])
 	}
+
 	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == s.cfg.Self.ID })
 }
 
@@ -101,6 +109,7 @@ func contradicts(a, b *piece.List) bool {
 func (s *blobSwarm) announceTakeOver(id string, outrun bool) {
 	s.traffic.Takeovers.Add(1)
 	request := &transferpb.TakeOverRequest{Digest: s.digest.String(), Node: s.cfg.Self.ID, Outrun: outrun}
+
 	s.group.Go(func() {
 		for {
 			m, ok := s.members.Lookup(id)
@@ -131,10 +140,12 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
+
 	d, err := oci.ParseDigest(q.GetDigest())
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
+
 	mgr.tracker.AddPartialHolder(d, q.GetNode())
 	if s := mgr.find(d); s != nil {
 		reader := s.reader.Load()
@@ -145,6 +156,7 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 			s.rootPath.handOver(q.GetNode())
 		}
 	}
+
 	if q.GetOutrun() {
 		mgr.log.Warn("a much faster node has taken over a download",
 			slog.String("digest", d.String()), slog.String("peer", q.GetNode()))

@@ -46,12 +46,14 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 	if !ok {
 		return search.ErrNoTrial
 	}
+
 	x := s.local.current()
 	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{Digest: s.digest, HasPieces: x != nil, Final: true})
 	if err != nil {
 		end(false)
 		return err
 	}
+
 	s.traffic.Trials.Add(1)
 	switch {
 	case x == nil:
@@ -60,11 +62,13 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 	default:
 		x.SetBypassed(delay.Node)
 	}
+
 	reader := s.newReader()
 	reader.SetTrial(true)
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	// Give evaluateTrial its own context, so that its result includes the last piece. Storing that piece cancels ctx
 	// before the reader has counted it.
 	reading, readEnded := context.WithCancel(context.WithoutCancel(ctx))
@@ -79,11 +83,13 @@ func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []str
 			}
 			return
 		}
+
 		if x != nil {
 			x.SetBypassed("")
 		}
 		cancel(errTrialLost)
 	})
+
 	err = s.readUpstream(ctx, claim, reader)
 	readEnded()
 	evaluation.Wait()
@@ -98,19 +104,24 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
 	if err != nil {
 		return false
 	}
+
 	if delay.IsUpstreamUnresponsive() {
-		start, timeout := time.Now(), min(timing.MinHedgeDelay+4*writeTime+s.peers.CPUDelay(), timing.MaxHedgeDelay)
+		start := time.Now()
+		timeout := min(timing.MinHedgeDelay+4*writeTime+s.peers.CPUDelay(), timing.MaxHedgeDelay)
 		return s.awaitDelay(ctx, delay, timeout) && !s.life.meter().Report().LastProgress.After(start)
 	}
 
-	before, totalBefore := s.deliveredBytes(delay), s.traffic.ReceivedBytes.Load()
+	before := s.deliveredBytes(delay)
+	totalBefore := s.traffic.ReceivedBytes.Load()
 	if !s.awaitDelay(ctx, delay, confirmTime) || writeTime > maxWriteTime || s.peers.IsCPUStarved() {
 		return false
 	}
+
 	delivered := s.deliveredBytes(delay) - before
 	if x := s.local.current(); x != nil && x.MissingBytes() <= delivered {
 		return false // the blob is almost complete, so a trial is not worthwhile
 	}
+
 	if !delay.InDownload { // count all blobs, since they share this node's network link
 		delivered = s.traffic.ReceivedBytes.Load() - totalBefore
 	}
@@ -165,16 +176,20 @@ func (s *blobSwarm) evaluateTrial(ctx context.Context, delay search.Delay, reade
 		if delay.IsUpstreamUnresponsive() && !isOver && !s.isDelayed(delay) {
 			return false // the root's download has resumed or the root has changed
 		}
+
 		arrived, took := reader.Arrived()
 		if arrived == 0 { // exclude the time to first byte
 			before = s.deliveredBytes(delay)
 		}
-		stored, delivered := reader.Stored(), s.deliveredBytes(delay)-before
+
+		stored := reader.Stored()
+		delivered := s.deliveredBytes(delay) - before
 		isPromising := float64(arrived) > minTrialSpeedup*delay.Rate*took.Seconds()
 		isUndecided := took < timing.MinHedgeDelay || (isPromising && stored == 0)
 		if isUndecided && !isOver {
 			continue
 		}
+
 		won = isPromising && stored > minTrialSpeedup*delivered
 		s.log.Info("tried the upstream as an alternative source because the download from peers was slow",
 			slog.String("peer", delay.Node), slog.Bool("faster", won),
@@ -201,6 +216,7 @@ func (g *trialGate) begin(ctx context.Context, delay search.Delay) (end func(won
 	if delay.IsUpstreamUnresponsive() {
 		return func(bool) {}, true
 	}
+
 	if g.sem.Acquire(ctx, 1) != nil {
 		return nil, false
 	}
@@ -208,6 +224,7 @@ func (g *trialGate) begin(ctx context.Context, delay search.Delay) (end func(won
 		g.sem.Release(1)
 		return nil, false
 	}
+
 	return func(won bool) {
 		if !won {
 			g.lastLost.Store(new(time.Now()))

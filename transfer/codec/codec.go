@@ -39,6 +39,7 @@ func DecodeList(h *transferpb.ListHeader) (*piece.List, error) {
 		return nil, fmt.Errorf("the list of piece checksums for %s has a nonce of %d bytes, but 8 bytes are required",
 			d, len(h.GetNonce()))
 	}
+
 	return piece.FromHeader(piece.Header{
 		Digest:    d,
 		Size:      h.GetSize(),

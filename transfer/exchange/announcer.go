@@ -40,11 +40,13 @@ func (a *announcer) choose(offered []string) []string {
 	if wanted == MaxNeighbours || a.offered {
 		return offered
 	}
+
 	shared := slices.DeleteFunc(a.recentNeighbours.Keys(), func(id string) bool {
 		m, ok := a.lookup(id)
 		return ok && m.Zone != a.cfg.Self.Zone
 	})
 	shared = shared[max(0, len(shared)-wanted):]
+
 	fresh := min(len(offered), max(1, wanted-len(shared))) // use at least one offered node to keep the swarm connected
 	a.offered = true
 	a.spare = offered[fresh:]
@@ -58,9 +60,11 @@ func (a *announcer) findNeighbours(now time.Duration) {
 	if isStarving {
 		a.neighbours.useStandby(a.fetcher)
 	}
+
 	if a.role.Passive || !a.fetcher.NeedsPeers(now) {
 		return
 	}
+
 	hasEnough := a.fetcher.Peers()+a.neighbours.connecting() >= swarm.NeighboursFor(a.List.Count())
 	switch {
 	case hasEnough && (!isStarving || a.isBusy()):
@@ -86,16 +90,20 @@ func (a *announcer) connect(ids []string) {
 		if !ok || id == a.cfg.Self.ID || a.closed {
 			continue
 		}
+
 		n, err := a.neighbours.add(m)
 		if err != nil || len(n.exchanges) > 0 || n.dialing {
 			continue
 		}
+
 		n.dialing = true
 		a.group.Go(func() {
 			err := a.call(n)
+
 			a.mu.Lock()
 			n.dialing = false
 			a.mu.Unlock()
+
 			if a.ctx.Err() == nil {
 				a.log.Debug("peer left the swarm", slog.String("peer", n.node.ID), slog.Any("error", err))
 			}
@@ -111,14 +119,17 @@ func (a *announcer) call(n *neighbour) error {
 	if err != nil {
 		return err
 	}
+
 	own, announced := a.firstHaves()
 	if err := stream.Send(own); err != nil {
 		return err
 	}
+
 	first, err := stream.Recv()
 	if err != nil {
 		return err
 	}
+
 	return a.runStream(n, stream, first, announced)
 }
 
@@ -129,10 +140,12 @@ func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *tra
 	if err != nil {
 		return status.Error(codes.InvalidArgument, "request is missing the node's address")
 	}
+
 	own, announced := a.firstHaves()
 	if err := stream.Send(own); err != nil {
 		return err
 	}
+
 	err = a.runStream(n, stream, first, announced)
 	if errors.Is(err, outbox.ErrClosed) || errors.Is(err, io.EOF) {
 		return nil
@@ -147,9 +160,13 @@ func (a *announcer) firstHaves() (*transferpb.Haves, *piece.Bitmap) {
 	defer a.mu.Unlock()
 	id := a.List.ID()
 	have := a.fetcher.Bitmap()
+
 	h := a.haves(nil)
-	h.Digest, h.List, h.Header = a.List.Digest().String(), id[:], codec.EncodeHeader(a.List.Header())
-	h.Bitmap, h.Node = have.Bytes(), codec.EncodeNode(a.cfg.Self)
+	h.Digest = a.List.Digest().String()
+	h.List = id[:]
+	h.Header = codec.EncodeHeader(a.List.Header())
+	h.Bitmap = have.Bytes()
+	h.Node = codec.EncodeNode(a.cfg.Self)
 	return h, have
 }
 
@@ -173,6 +190,7 @@ func (a *announcer) runStream(n *neighbour, stream haveStream, first *transferpb
 		return err
 	}
 	defer a.leave(n, out)
+
 	ended := make(chan error, 2)
 	a.group.Go(func() { ended <- out.SendAll(stream.Context(), stream.Send) })
 	a.group.Go(func() {
@@ -182,6 +200,7 @@ func (a *announcer) runStream(n *neighbour, stream haveStream, first *transferpb
 		}
 		ended <- err
 	})
+
 	select { // both goroutines exit when the stream closes
 	case err := <-ended:
 		return err
@@ -200,10 +219,12 @@ func (a *announcer) join(
 	if a.closed {
 		return nil, outbox.ErrClosed
 	}
+
 	have, err := a.compatiblePieces(first)
 	if err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
+
 	sameZone := a.neighbours.isSameZone(n)
 	offered := have
 	n.standby = nil
@@ -211,16 +232,19 @@ func (a *announcer) join(
 		n.standby = have
 		offered = nil
 	}
+
 	if !a.fetcher.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !sameZone, Seeding: first.GetSeeding()}, offered) {
 		return nil, status.Error(codes.ResourceExhausted,
 			"too many peers are already connected to this node to transfer this blob")
 	}
+
 	a.fetcher.SetLoad(n.handle, int(first.GetLoad()))
 	a.neighbours.checkHealth(n, a.fetcher)
 	a.recentNeighbours.Add(n.node.ID)
 	if have.Full() && sameZone && !n.impaired {
 		a.uploads.recordHolder(n)
 	}
+
 	out := outbox.New[*transferpb.Haves]()
 	if pieces := addedPieces(announced, a.fetcher.Bitmap()); len(pieces) > 0 {
 		out.Put(a.haves(pieces))
@@ -250,6 +274,7 @@ func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, er
 	if h.GetSize() != a.List.Size() || h.GetPieceSize() != a.List.PieceSize() {
 		return nil, ErrIncompatibleList
 	}
+
 	have, err := piece.BitmapFromBytes(a.List.Count(), first.GetBitmap())
 	if err != nil {
 		return nil, err
@@ -257,6 +282,7 @@ func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, er
 	if !a.isCompatibleList(first.GetList()) && !have.Full() {
 		return nil, ErrIncompatibleList
 	}
+
 	return have, nil
 }
 
@@ -286,6 +312,7 @@ func (a *announcer) recordHaves(n *neighbour, h *transferpb.Haves) {
 			}
 		}
 	}
+
 	a.fetcher.SetLoad(n.handle, int(h.GetLoad()))
 	a.fetcher.SetSeeding(n.handle, h.GetSeeding())
 	if !n.impaired {
@@ -301,9 +328,11 @@ func (a *announcer) announcePieces(now time.Duration) {
 			n.exchanges[0].Put(a.haves(pieces))
 		}
 	}
+
 	for _, b := range a.fetcher.Haves(now) {
 		send(a.neighbours.byHandle[b.Peer], slices.Clone(b.Pieces))
 	}
+
 	if seeding := a.uploads.isSeeding(); seeding != a.wasSeeding {
 		a.wasSeeding = seeding
 		for _, n := range a.neighbours.byHandle {

@@ -31,16 +31,20 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	if x.closed {
 		return nil, nil, status.Error(codes.Unavailable, "leaving")
 	}
+
 	n, err := x.neighbours.add(x.sender(q.GetNode()))
 	if err != nil {
 		return nil, nil, status.Error(codes.InvalidArgument, "request is missing the node's address")
 	}
+
 	roster := x.uploads.ensureRoster()
 	if len(n.registrations) > 0 && q.GetNeighbours() == 0 {
 		roster.Leave(n.handle) // the node started over, so reset its neighbours and pieces
 	}
+
 	c := &Child{Replies: outbox.New[*transferpb.RegisterReply](), x: x, node: n}
 	n.registrations = append(n.registrations, c.Replies)
+
 	// Do not scatter to a node with a download limit. It enforces the limit by pacing its requests, so unrequested
 	// pieces would bypass the limit.
 	takesScatters := x.neighbours.isSameZone(n) && q.GetDownloadLimit() == 0
@@ -48,10 +52,13 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	if isFetchingElsewhere && x.fetcher.Bitmap().Full() {
 		takesScatters = false // the node may already be requesting these pieces from other holders
 	}
+
 	have := piecesOf(q, x.List)
 	if x.isImpaired(n.node.ID) {
-		takesScatters, have = false, nil // an impaired node is an unreliable source of pieces
+		takesScatters = false
+		have = nil // an impaired node is an unreliable source of pieces
 	}
+
 	introduced := roster.Join(n.handle, false, have, neighboursToOffer(q, x.List))
 	if takesScatters {
 		x.uploads.addReceiver(n.handle, otherHolders)
@@ -81,6 +88,7 @@ func piecesOf(q *transferpb.RegisterRequest, want *piece.List) *piece.Bitmap {
 func (c *Child) Remove() {
 	x, n := c.x, c.node
 	c.Replies.Close()
+
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	n.registrations = slices.DeleteFunc(n.registrations, func(o *outbox.Outbox[*transferpb.RegisterReply]) bool {
@@ -90,6 +98,7 @@ func (c *Child) Remove() {
 		x.uploads.roster.Leave(n.handle)
 		delete(x.uploads.receivers, n.handle)
 	}
+
 	x.Notify()
 }
 
@@ -103,6 +112,7 @@ func (c *Child) HandleReport(q *transferpb.RegisterRequest) {
 		more := x.uploads.roster.More(n.handle, neighboursToOffer(q, x.List))
 		c.Replies.Put(&transferpb.RegisterReply{Neighbours: x.neighbours.ids(more)})
 	}
+
 	if q.GetComplete() {
 		delete(x.uploads.receivers, n.handle)
 		x.uploads.roster.Join(n.handle, false, piece.FullBitmap(x.List.Count()), 0)

@@ -63,9 +63,11 @@ func (d *downloader) requestPieces(now time.Duration) time.Duration {
 		d.request(r)
 	}
 	d.cancelUnneeded()
+
 	if d.role.Passive || !d.fetcher.HasCandidates() {
 		return math.MaxInt64
 	}
+
 	// Record progress while blocked on the memory budget, so that the wait is not mistaken for a stall.
 	if len(d.requests) == 0 && d.requestable(d.List.PieceSize()) == 0 {
 		d.meter().Record()
@@ -95,11 +97,13 @@ func (d *downloader) recordProgress(now time.Duration) {
 		if min(now-open.sent, n.conn.Load().IdleTime()) > timing.MinHedgeDelay {
 			open.releaseBudget()
 		}
+
 		d.meter().Add(progress.Report{LastProgress: n.conn.Load().LastData()})
 		isLate := typical > 0 && now-open.sent > 4*typical
 		if n.isActive() && !isLate {
 			d.fetcher.Progress(r.Peer, r.Piece, now)
 		}
+
 		lastData := max(open.sent, now-time.Since(n.conn.Load().LastData()))
 		d.fetcher.Postpone(r.Peer, r.Piece, lastData+maxGap)
 	}
@@ -120,23 +124,28 @@ func (d *downloader) cancelUnneeded() {
 func (d *downloader) request(r swarm.Request) {
 	n := d.neighbours.byHandle[r.Peer]
 	ctx, cancel := context.WithCancel(d.ctx)
+
 	_, size := d.List.Bounds(r.Piece)
 	d.peers.Download.Spend(size)
 	d.receiving.Add(size)
+
 	open := openRequest{cancel: cancel, sent: d.now(), releaseBudget: sync.OnceFunc(func() { d.receiving.Add(-size) })}
 	d.requests[r] = open
+
 	d.group.Go(func() {
 		defer cancel()
 		err := n.conn.Load().TransferPiece(ctx, n.node.ID, size, func(conn peers.Invoker, isUnencrypted bool) error {
 			return d.fetchPiece(ctx, conn, isUnencrypted, n, r)
 		})
 		open.releaseBudget()
+
 		if errors.Is(err, errBusy) || errors.Is(err, errNoPiece) {
 			d.peers.Download.Refund(size)
 		}
 		if err != nil && ctx.Err() == nil {
 			d.logBadPiece(n.node.ID, r.Piece, err)
 		}
+
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		defer d.Notify()
@@ -147,12 +156,14 @@ func (d *downloader) request(r swarm.Request) {
 			d.fetcher.SetOutstanding(d.pipeline.depth)
 			d.recordStored(r.Piece, r.Peer, true)
 		}
+
 		if err != nil && ctx.Err() != nil && d.fetcher.Has(r.Piece) {
 			d.traffic.Duplicates.Add(1) // cancelled too late to avoid most of the transfer
 		}
 		if ctx.Err() != nil {
 			return // keep d.requests[r], which may belong to a newer request
 		}
+
 		delete(d.requests, r)
 		if err != nil {
 			d.requestFailed(n, r, err)
@@ -179,9 +190,11 @@ func (d *downloader) fetchPiece(
 		return err
 	}
 	defer reply.Free()
+
 	d.mu.Lock()
 	d.fetcher.SetLoad(r.Peer, int(head.GetLoad()))
 	d.mu.Unlock()
+
 	switch head.GetStatus() {
 	case transferpb.PieceReply_STATUS_OK:
 		return d.savePiece(ctx, r.Piece, reply.Data, n)
@@ -217,7 +230,8 @@ func (d *downloader) receiveScatter(
 	ctx context.Context, b *bulk.Message, isParent bool,
 ) (*transferpb.ScatterReply, error) {
 	q := b.Head.(*transferpb.ScatterRequest)
-	i, size := int(q.GetPiece()), int64(b.Data.Len())
+	i := int(q.GetPiece())
+	size := int64(b.Data.Len())
 	from, had := d.expectScatter(q, isParent)
 	if had {
 		d.traffic.Duplicates.Add(1)
@@ -225,22 +239,26 @@ func (d *downloader) receiveScatter(
 	if from == nil {
 		return &transferpb.ScatterReply{Had: had}, nil
 	}
+
 	d.receiving.Add(size)
 	defer d.receiving.Add(-size)
 	err := d.awaitMidstate(ctx, i)
 	if err == nil {
 		err = d.savePiece(ctx, i, b.Data, from)
 	}
+
 	mayBeForged := oci.IsMismatch(err) && peers.OnUnencryptedLane(ctx)
 	if !mayBeForged {
 		d.logBadPiece(from.node.ID, i, err)
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if err == nil {
 		d.recordStored(i, from.handle, false)
 		return &transferpb.ScatterReply{Accepted: true}, nil
 	}
+
 	d.fetcher.Unexpect(i)
 	if mayBeForged {
 		return nil, status.Error(codes.DataLoss, err.Error())
@@ -263,6 +281,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	if d.closed || d.fetcher.Has(i) {
 		return nil, d.fetcher.Has(i)
 	}
+
 	from = d.neighbours.byID[q.GetNode()]
 	if from == nil && isParent {
 		if m, ok := d.lookup(q.GetNode()); ok {
@@ -272,6 +291,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	if from == nil || d.fetcher.Blocked(from.handle) {
 		return nil, false
 	}
+
 	d.fetcher.Expect(i, d.now()) // any open request for the piece is cancelled once it is stored
 	return from, false
 }
@@ -281,11 +301,13 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 func (d *downloader) awaitMidstate(ctx context.Context, i int) error {
 	deadline := time.NewTimer(d.peers.HedgeDelay() + d.peers.CPUDelay())
 	defer deadline.Stop()
+
 	for {
 		grown := d.List.Grown()
 		if i < d.List.Known() {
 			return nil
 		}
+
 		select {
 		case <-grown:
 		case <-d.ctx.Done():
@@ -305,15 +327,18 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	if int64(data.Len()) != size {
 		return &oci.MismatchError{Digest: d.List.Digest(), Piece: i}
 	}
+
 	if err := d.writing.Acquire(ctx, size); err != nil {
 		return errors.Join(errNotSaved, err)
 	}
 	defer d.writing.Release(size)
+
 	d.mu.Lock()
 	zone := from.node.Zone
 	d.mu.Unlock()
 	d.traffic.AddReceived(size, zone)
 	d.traffic.PiecesReceived.Add(1)
+
 	parts := make([][]byte, len(data)) // keep the buffers separate to avoid a copy
 	for k, part := range data {
 		parts[k] = part.ReadOnlyData()
@@ -321,6 +346,7 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	if err := d.hashPiece(ctx, d.List, i, parts); err != nil {
 		return err
 	}
+
 	// Exclude duplicate pieces from the per-sender statistics.
 	if d.store.Lacks(d.List, i) {
 		d.traffic.Origins.Add(d.List.Digest(), from.node.ID, size)
@@ -335,6 +361,7 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 // the sender, or selfHandle if the piece came from the upstream or disk. The caller holds mu.
 func (d *downloader) recordStored(i int, from swarm.Peer, requested bool) {
 	d.meter().Record()
+
 	var isNew bool
 	if requested {
 		isNew = d.fetcher.Received(from, i, d.now())
@@ -344,9 +371,11 @@ func (d *downloader) recordStored(i int, from swarm.Peer, requested bool) {
 	if !isNew {
 		d.traffic.Duplicates.Add(1)
 	}
+
 	if from == selfHandle || d.role.Gateway {
 		d.uploads.seed(i)
 	}
+
 	if d.fetcher.Complete() && !d.closed {
 		d.role.Root = true
 		d.observer.BlobComplete()

@@ -88,9 +88,11 @@ func New(ctx context.Context, shared *Resources, blob Blob, r Role, log *slog.Lo
 	list := blob.List
 	have := blob.Have
 	o := blob.Observer
+
 	cfg := swarm.Default(list.Count())
 	cfg.Outstanding = shared.cfg.Outstanding
 	r.Root = r.Root || have.Full()
+
 	ctx, cancel := context.WithCancel(ctx)
 	t := &pieceTable{
 		Resources: shared,
@@ -114,6 +116,7 @@ func New(ctx context.Context, shared *Resources, blob Blob, r Role, log *slog.Lo
 		scatters:   make(map[swarm.Scatter]openScatter),
 		pipeline:   newPipeline(minScatters, shared.sending.limit, list.PieceSize()),
 	}
+
 	return &Exchange{
 		pieceTable: t,
 		neighbours: neighbours,
@@ -136,6 +139,7 @@ func New(ctx context.Context, shared *Resources, blob Blob, r Role, log *slog.Lo
 func (x *Exchange) Run() {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
+
 	for {
 		timer.Reset(x.step())
 		select {
@@ -154,6 +158,7 @@ func (x *Exchange) step() time.Duration {
 	if x.closed {
 		return math.MaxInt64
 	}
+
 	now := x.now()
 	if now-x.checked >= timing.Tick {
 		x.checked = now
@@ -162,9 +167,11 @@ func (x *Exchange) step() time.Duration {
 		x.fetcher.SetSlack(slack)
 		x.uploads.setSlack(slack)
 	}
+
 	x.streams.findNeighbours(now)
 	wait := min(x.downloads.requestPieces(now), x.uploads.scatterPieces(now))
 	x.streams.announcePieces(now)
+
 	if at, ok := x.fetcher.NextWake(now); ok {
 		wait = min(wait, at-now)
 	}
@@ -195,6 +202,7 @@ func (x *Exchange) SetRole(r Role) {
 	if x.role.Passive && !r.Passive {
 		x.fetcher.Begin(x.now())
 	}
+
 	hadOwn := x.role.hasOwnPieces()
 	x.role = r
 	x.role.Root = r.Root || x.fetcher.Complete()

@@ -57,7 +57,8 @@ func (x *Exchange) missing() func(i int) bool {
 func (x *Exchange) Gap() (from, to int, ok bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	missing, n := x.missing(), x.List.Count()
+	missing := x.missing()
+	n := x.List.Count()
 	for from < n && !missing(from) {
 		from++
 	}
@@ -81,6 +82,7 @@ func (x *Exchange) endOfGap(from, to int) int {
 		}
 		return to
 	}
+
 	for from < to && missing(from) {
 		from++
 	}

@@ -66,14 +66,18 @@ func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 	if n != nil && len(n.exchanges) > 0 {
 		return n, nil
 	}
+
 	c, err := t.peers.Conn(m.PeerAddr) // a previous connection may have been closed while idle
 	if err != nil {
 		return nil, err
 	}
+
 	if n == nil {
 		n = &neighbour{node: m, handle: selfHandle + 1 + swarm.Peer(len(t.byID))}
-		t.byID[m.ID], t.byHandle[n.handle] = n, n
+		t.byID[m.ID] = n
+		t.byHandle[n.handle] = n
 	}
+
 	n.node.PeerAddr = m.PeerAddr
 	n.node.Zone = m.Zone
 	n.conn.Store(c)

@@ -108,7 +108,8 @@ func (r *Resources) sender(n *transferpb.Node) member.Member {
 // requestable returns how many more pieces can be requested without exceeding Config.Budget. Buffered upstream data
 // also counts against the budget, but a quarter of the budget is always available for pieces from peers.
 func (r *Resources) requestable(pieceSize int64) int {
-	all, fromPeers := r.cfg.Budget, r.receiving.Load()
+	all := r.cfg.Budget
+	fromPeers := r.receiving.Load()
 	return max(0, int(max(all/4-fromPeers, all-fromPeers-r.upstreamBytes())/max(pieceSize, 1)))
 }
 

@@ -63,7 +63,8 @@ func (w *sendWindow) free(pieceSize int64) int {
 func (w *sendWindow) admits(node string, pieceSize int64) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	size, b := w.size(pieceSize), w.to[node]
+	size := w.size(pieceSize)
+	b := w.to[node]
 	hasItsShare := b.onTime > 0 && b.onTime+pieceSize > size/2
 	isPaused := b.overdue > 0 && time.Now().Before(b.pausedUntil)
 	return !hasItsShare && !isPaused && w.room(size) >= pieceSize
@@ -119,6 +120,7 @@ func (w *sendWindow) end(f flight, isSent bool) {
 			w.newest = f.began
 		}
 	}
+
 	if f.isOverdue {
 		w.add(f.node, 0, -f.size)
 	} else {
@@ -183,6 +185,7 @@ func (p *pipeline) record(size int64, took time.Duration, inFlight int) {
 	if size < p.pieceSize {
 		return
 	}
+
 	p.fastest = min(cmp.Or(p.fastest, took), took)
 	switch isUsed := 2*inFlight >= p.depth; {
 	case took > 2*p.fastest:

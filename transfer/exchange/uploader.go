@@ -50,6 +50,7 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 	if err := sleep.For(ctx, min(u.peers.Upload.Delay(), timing.MinHedgeDelay)); err != nil {
 		return nil, err
 	}
+
 	head := &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}
 	reply := &bulk.Message{Head: head}
 	up := u.admit(ctx, q, head)
@@ -57,6 +58,7 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 		head.Progress = codec.EncodeProgress(u.sendProgress())
 		return reply, nil
 	}
+
 	unencrypted := peers.OnUnencryptedLane(ctx)
 	if err := u.attach(ctx, reply, int(q.GetPiece()), unencrypted, func() { up.end(true) }); err != nil {
 		up.abandon()
@@ -66,6 +68,7 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 		u.log.Warn("cannot read a piece", slog.Any("error", err))
 		return reply, nil
 	}
+
 	head.Status = transferpb.PieceReply_STATUS_OK
 	return reply, nil
 }
@@ -87,6 +90,7 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 			return nil
 		}
 	}
+
 	buf, err := u.ReadPiece(ctx, i)
 	if err != nil {
 		return err
@@ -95,6 +99,7 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 		u.buffers.Put(buf)
 		return ctx.Err()
 	}
+
 	m.Data = mem.BufferSlice{mem.NewBuffer(buf, recycler{u.Resources, sent})}
 	u.traffic.AddSent(size)
 	return nil
@@ -105,18 +110,22 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *transferpb.PieceReply) *upload {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	i, to := int(q.GetPiece()), u.neighbours.byID[q.GetNode()]
+	i := int(q.GetPiece())
+	to := u.neighbours.byID[q.GetNode()]
 	if u.closed || to == nil || !u.isCompatibleList(q.GetList()) || !u.fetcher.Has(i) {
 		return nil
 	}
+
 	_, size := u.List.Bounds(i)
 	scatter, isScattered := u.scatters[swarm.Scatter{Peer: to.handle, Piece: i}]
 	isInFlight := isScattered && !scatter.upload.isOvertaken()
 	isUrgent := q.GetUrgent() || q.GetOnlySource()
+
 	up := u.slots.begin(ctx, to, size, func(shares *swarm.Uploads) bool {
 		if isInFlight || !shares.Admit(to.handle, isUrgent, u.now()) {
 			return false
 		}
+
 		// Check the seeder last, because its Admit marks the piece as sent.
 		if u.isSeeding() && !u.roster.Seeder().Admit(to.handle, i, q.GetOnlySource()) {
 			shares.Done(to.handle)
@@ -124,9 +133,11 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 		}
 		return true
 	})
+
 	head.Load = int32(u.slots.load())
 	if up == nil {
-		head.Status, u.busyUntil = transferpb.PieceReply_STATUS_BUSY, u.now()+timing.SeedTime
+		head.Status = transferpb.PieceReply_STATUS_BUSY
+		u.busyUntil = u.now() + timing.SeedTime
 		u.traffic.Busy.Add(1)
 		limitWait(u.peers.Upload, u.meter())
 	}
@@ -141,6 +152,7 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 	if u.roster != nil {
 		return u.roster
 	}
+
 	cfg := swarm.DefaultRoster(u.List.Count())
 	// Limit how many pieces the seeder sends concurrently, so that on a slow link each piece arrives and is forwarded
 	// sooner.
@@ -153,6 +165,7 @@ func (u *uploader) ensureRoster() *swarm.Roster {
 		n := u.neighbours.byHandle[max(a, b)]
 		return n != nil && u.peers.Connected(n.node.PeerAddr)
 	}
+
 	u.roster = swarm.NewRoster(cfg, newRand())
 	u.receivers = make(map[swarm.Peer]bool)
 	u.roster.JoinOwner(selfHandle, u.fetcher.Bitmap())
@@ -168,6 +181,7 @@ func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	if len(u.receivers) <= otherHolders {
 		return
 	}
+
 	for receiver, isTarget := range u.receivers {
 		if !isTarget {
 			u.roster.Seeder().AddTarget(receiver, nil)
@@ -221,6 +235,7 @@ func (u *uploader) recordPeerPieces(n *neighbour, pieces []uint32) {
 	}
 	u.roster.Have(n.handle, pieces)
 	u.roster.Seeder().RecordPeerPieces(pieces)
+
 	// Stop sending these pieces to other nodes. Let transfers to n continue: a receiver announces a piece before it
 	// replies, so such a transfer may be about to succeed.
 	u.cancelScatters(func(p swarm.Scatter) bool {
@@ -250,7 +265,9 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	if !u.mayScatter() {
 		return math.MaxInt64
 	}
-	s, slots := u.roster.Seeder(), u.slots.free(u.List.PieceSize())
+
+	s := u.roster.Seeder()
+	slots := u.slots.free(u.List.PieceSize())
 	for p, open := range u.scatters {
 		if u.neighbours.byHandle[p.Peer].isActive() {
 			s.Progress(p.Peer, p.Piece, now)
@@ -261,10 +278,12 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 			slots = 0 // send the first piece alone, because a client is waiting for it
 		}
 	}
+
 	for _, p := range s.Next(now, slots) {
 		u.scatter(p)
 	}
 	s.Overdue() // discard the list of overdue transfers; they keep running
+
 	wait = math.MaxInt64
 	if u.isSeeding() {
 		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats report the wait to peers as progress
@@ -277,7 +296,8 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 
 // scatter starts a goroutine that sends a piece to a registered node, and reports the result to the seeder.
 func (u *uploader) scatter(p swarm.Scatter) {
-	n, s := u.neighbours.byHandle[p.Peer], u.roster.Seeder()
+	n := u.neighbours.byHandle[p.Peer]
+	s := u.roster.Seeder()
 	if _, ok := u.scatters[p]; ok { // an overdue transfer of this piece to this node is still running
 		return
 	}
@@ -285,6 +305,7 @@ func (u *uploader) scatter(p swarm.Scatter) {
 		s.Rejected(p.Peer, p.Piece, true, u.now())
 		return
 	}
+
 	_, size := u.List.Bounds(p.Piece)
 	up := u.slots.begin(u.ctx, n, size, func(shares *swarm.Uploads) bool {
 		if shares.Exhausted(p.Peer) {
@@ -297,15 +318,19 @@ func (u *uploader) scatter(p swarm.Scatter) {
 		s.Rejected(p.Peer, p.Piece, false, u.now())
 		return
 	}
+
 	ctx, cancel := context.WithCancel(u.ctx)
 	u.scatters[p] = openScatter{up, cancel}
+
 	u.group.Go(func() {
 		defer cancel()
 		reply, err := u.sendScatter(ctx, n, p.Piece)
 		up.end(err == nil) // a call that fails early never releases its buffer, so end the upload here
+
 		u.mu.Lock()
 		defer u.mu.Unlock()
 		delete(u.scatters, p)
+
 		switch now := u.now(); {
 		case err != nil && ctx.Err() != nil: // cancelled, usually because another node has the piece
 			s.Rejected(p.Peer, p.Piece, true, now)
@@ -322,24 +347,28 @@ func (u *uploader) scatter(p swarm.Scatter) {
 		default:
 			s.Rejected(p.Peer, p.Piece, reply.GetHad(), now)
 		}
+
 		u.Notify()
 	})
 }
 
 func (u *uploader) sendScatter(ctx context.Context, n *neighbour, i int) (*transferpb.ScatterReply, error) {
-	id, reply := u.List.ID(), &transferpb.ScatterReply{}
+	id := u.List.ID()
+	reply := &transferpb.ScatterReply{}
 	head := &transferpb.ScatterRequest{
 		Digest: u.List.Digest().String(),
 		List:   id[:],
 		Piece:  int32(i),
 		Node:   u.cfg.Self.ID,
 	}
+
 	_, size := u.List.Bounds(i)
 	err := n.conn.Load().TransferPiece(ctx, n.node.ID, size, func(conn peers.Invoker, isUnencrypted bool) error {
 		request := &bulk.Message{Head: head}
 		if err := u.attach(ctx, request, i, isUnencrypted, func() {}); err != nil {
 			return err
 		}
+
 		u.traffic.Scatters.Add(1)
 		err := conn.Invoke(ctx, transferpb.Transfer_Scatter_FullMethodName, request, reply)
 		if err == nil && !reply.GetAccepted() && !reply.GetHad() {

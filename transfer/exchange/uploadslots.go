@@ -65,6 +65,7 @@ func (s *uploadSlots) begin(
 	if s.peers.Upload.Allows(size) == 0 || !s.sending.admits(to.node.ID, size) || !takeSlot(s.shares) {
 		return nil
 	}
+
 	s.peers.Upload.Spend(size)
 	s.inFlight++
 	u := &upload{slots: s, to: to.handle}
@@ -96,9 +97,11 @@ func (u *upload) expire() {
 	if u.ended {
 		return
 	}
+
 	u.isOverdue = true
 	// gRPC can leak the reply buffer if the call is cancelled, so abandon the upload after a timeout.
 	u.timer = time.AfterFunc(timing.StallTimeout, u.abandon)
+
 	s.shares.Done(u.to)
 	s.sending.markOverdue(u.flight)
 	chans.Notify(s.freed)
@@ -126,9 +129,11 @@ func (u *upload) end(isSent bool) {
 	if u.ended {
 		return
 	}
+
 	u.ended = true
 	u.timer.Stop()
 	u.unhook()
+
 	s.inFlight--
 	if !u.isOverdue {
 		s.shares.Done(u.to)
@@ -136,6 +141,7 @@ func (u *upload) end(isSent bool) {
 	if isSent {
 		s.sendMeter.Record()
 	}
+
 	s.sending.end(u.flight, isSent)
 	chans.Notify(s.freed)
 }

@@ -83,19 +83,23 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 		if r.to < f.x.List.Count() {
 			end, _ = f.x.List.Bounds(r.to)
 		}
+
 		var err error
 		if body, err = f.open(f.ctx, exactRange(off, end-off)); err != nil {
 			return err
 		}
 	}
+
 	stop := context.AfterFunc(f.ctx, func() { _ = body.Close() })
 	defer stop()
 	defer func() { _ = body.Close() }()
+
 	for i := r.from; i < r.to; i++ {
 		buf, err := f.readOne(countingReader{body, f}, i)
 		if err != nil {
 			return err
 		}
+
 		if int64(r.conns) > f.peakConns.Load() {
 			f.peakConns.Store(int64(r.conns))
 		}
@@ -105,6 +109,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			f.recycle(buf)
 			return f.ctx.Err()
 		}
+
 		// Do not read ahead until the first piece is stored. Clients are waiting for that piece, and reading ahead
 		// would compete for the CPU.
 		if i == 0 && r.to > 1 {
@@ -115,6 +120,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -123,11 +129,13 @@ func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
 	_, n := f.x.List.Bounds(i)
 	buf := f.buffers.Get(n)
 	f.buffered.Add(n)
+
 	m, err := io.ReadFull(body, *buf)
 	f.traffic.AddUpstream(f.x.List.Digest(), m)
 	if err == nil || n == 0 {
 		return buf, nil
 	}
+
 	f.recycle(buf)
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		err = fmt.Errorf("upstream response was truncated in piece %d of %s: %w",
@@ -165,6 +173,7 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 			runtime.Gosched() // let clients waiting for piece 0 run first
 			chans.CloseOnce(f.firstStored)
 		}
+
 		select {
 		case buf, ok := <-r.pieces:
 			if ok {
@@ -178,12 +187,14 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
+
 		if r.err != nil {
 			return nil, r.err
 		}
 		f.requests = f.requests[1:]
 		f.requestMore()
 	}
+
 	return nil, fmt.Errorf("upstream sent fewer pieces of %s than expected: %w", f.x.List.Digest(), oci.ErrUnavailable)
 }
 
@@ -199,9 +210,11 @@ func (f *feed) requestMore() {
 			// the blob from byte 0 for every range request.
 			length = f.to - f.requested
 		}
+
 		if !f.hasFreeConnection() {
 			return
 		}
+
 		to := min(f.to, f.requested+length)
 		if end := f.x.GapEnd(f.requested, to); end < to {
 			f.to = end
@@ -210,6 +223,7 @@ func (f *feed) requestMore() {
 				return
 			}
 		}
+
 		r := &upstreamRequest{from: f.requested, to: to}
 		f.requested = to
 		f.start(r, Body{})
@@ -225,6 +239,7 @@ func (f *feed) hasFreeConnection() bool {
 	if f.conns == 1 {
 		return open == 0
 	}
+
 	// Limit buffered data as well as connections, because a finished request's pieces stay in memory until earlier
 	// pieces are consumed.
 	hasMemory := open < f.conns || f.buffered.Load() < f.budget/4
@@ -296,6 +311,7 @@ func (p *connTuner) recordTotal(total int64, now time.Time) int {
 		p.before = total
 		return p.conns
 	}
+
 	spent := now.Sub(p.since)
 	period := laterSample
 	if p.conns == 1 {
@@ -304,6 +320,7 @@ func (p *connTuner) recordTotal(total int64, now time.Time) int {
 	if spent < period {
 		return p.conns
 	}
+
 	p.compare(float64(total-p.before) / spent.Seconds())
 	p.since = time.Time{}
 	return p.conns
@@ -323,6 +340,7 @@ func (p *connTuner) compare(rate float64) {
 			return
 		}
 	}
+
 	p.conns = p.best
 	p.settled = true
 }

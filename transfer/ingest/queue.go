@@ -107,7 +107,9 @@ func (q *readQueue) setThrottled(s *queueSlot, throttled bool) {
 func (q *readQueue) recordPiece(s *queueSlot) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	s.started, s.slow, s.since = true, time.Since(s.since) > slowPiece, time.Now()
+	s.started = true
+	s.slow = time.Since(s.since) > slowPiece
+	s.since = time.Now()
 }
 
 // yield pauses the download s so that more urgent downloads get its bandwidth. See pauseFor.
@@ -130,6 +132,7 @@ func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 		if r == s || r.upstream != s.upstream || !r.wanted.Load() || r.throttled {
 			continue
 		}
+
 		startsSlowly := !r.started && time.Since(r.since) > slowFirstPiece
 		isSlow := startsSlowly || r.slow || time.Since(r.since) > slowPiece
 		if isSlow && !s.wanted.Load() {
@@ -139,6 +142,7 @@ func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 			pause = maxYield
 		}
 	}
+
 	return pause
 }
 
@@ -152,6 +156,7 @@ func (q *readQueue) admit() {
 			if s.wanted.Load() != wanted || !q.hasSlotFor(s, wanted) {
 				return false
 			}
+
 			q.running = append(q.running, s)
 			s.since = time.Now()
 			close(s.ready)
@@ -167,6 +172,7 @@ func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 	same := 0
 	prefetches := 0
 	throttled := 0
+
 	for _, r := range q.running {
 		if r.small != s.small {
 			continue
@@ -175,6 +181,7 @@ func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 			throttled++
 			continue
 		}
+
 		all++
 		if r.upstream == s.upstream {
 			same++
@@ -183,6 +190,7 @@ func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 			prefetches++
 		}
 	}
+
 	limit := q.maxRunning
 	if same == 0 {
 		limit += q.spare

@@ -117,6 +117,7 @@ func (r *Reader) fillGaps(ctx context.Context) error {
 			}
 			from, to, ok = x.Gap()
 		}
+
 		if ok && r.demand.IsHosted() {
 			return fmt.Errorf("fetch piece %d and the remaining pieces of blob %s: %w", from, r.digest, ErrNoHolder)
 		}
@@ -129,6 +130,7 @@ func (r *Reader) fillGaps(ctx context.Context) error {
 			}
 			continue
 		}
+
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
@@ -147,15 +149,18 @@ func (r *Reader) hashBacklog(ctx context.Context, x *exchange.Exchange) error {
 		if i == x.List.Count() || !x.Pieces().Has(i) {
 			return nil
 		}
+
 		buf, err := x.ReadPiece(ctx, i)
 		if err != nil {
 			return err
 		}
+
 		err = piece.NewHasher(x.List).Piece(*buf)
 		r.upstreams.buffers.Put(buf)
 		if err != nil {
 			return err
 		}
+
 		x.ListGrew()
 	}
 }
@@ -169,13 +174,16 @@ func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 		return err
 	}
 	defer leave()
+
 	r.isRequesting.Store(true)
 	defer r.isRequesting.Store(false)
+
 	f, err := r.openFeed(ctx, from, to)
 	if f == nil {
 		return err
 	}
 	defer f.close()
+
 	w := &pieceWriter{upstreams: r.upstreams, x: f.x, slot: slot, stored: &r.stored, next: from}
 	err = r.useFeed(ctx, f, w)
 	return cmp.Or(w.wait(), err)
@@ -188,10 +196,12 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	if r.isTrial.Load() {
 		limit = 1
 	}
+
 	to, part := r.firstRequest(from, to, limit)
 	if to == from {
 		return nil, nil //nolint:nilnil // there is nothing to read
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	sent := time.Now()
 	body, err := r.request(ctx, part)
@@ -199,10 +209,12 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 		cancel()
 		return nil, err
 	}
+
 	x := r.local.Exchange()
 	if to < 0 {
 		to = x.List.Count()
 	}
+
 	f := &feed{
 		Upstreams:   r.upstreams,
 		x:           x,
@@ -214,6 +226,7 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 		conns:       1,
 		firstStored: make(chan struct{}),
 	}
+
 	f.depth = bufferDepth(r.upstreams.feeds.Add(1))
 	if f.depth < shortRequest || body.Skip > 0 {
 		// Extra connections do not help if concurrent downloads already saturate the link, or if the upstream does not
@@ -221,6 +234,7 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 		limit = 1
 	}
 	f.tuner = newConnTuner(limit, time.Since(sent))
+
 	end := to
 	if body.End >= 0 && body.End < x.List.Size() {
 		end = int(body.End / x.List.PieceSize())
@@ -240,16 +254,19 @@ func (r *Reader) firstRequest(from, to, connections int) (end int, part Range) {
 	if x == nil {
 		return to, Range{Length: r.firstBytes(connections), Total: -1}
 	}
+
 	if to < 0 {
 		to = x.List.Count()
 	}
 	end = x.GapEnd(from, to)
+
 	off, _ := x.List.Bounds(from)
 	part = exactRange(off, -1)
 	if end < x.List.Count() {
 		endOff, _ := x.List.Bounds(end)
 		part = exactRange(off, endOff-off)
 	}
+
 	if end-from >= 2*longRequest && connections > 1 {
 		part.Length = longRequest * x.List.PieceSize()
 	}
@@ -274,10 +291,12 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 		if err := r.upstreams.queue.yield(ctx, w.slot); err != nil {
 			return err
 		}
+
 		buf, err := f.next(ctx)
 		if err != nil {
 			return err
 		}
+
 		if h == nil || h.Next() != f.x.List.Known() {
 			h = piece.NewHasher(f.x.List)
 		}
@@ -285,6 +304,7 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 			r.upstreams.recycle(buf)
 			return err
 		}
+
 		w.start(buf)
 		// Wait for the write unless the next piece is ready to hash. With nothing to hash, a background write saves no
 		// time and needs an extra buffer.
@@ -294,6 +314,7 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -315,6 +336,7 @@ func (w *pieceWriter) start(buf *[]byte) {
 		if err := w.x.StorePiece(w.next, *buf); err != nil {
 			return err
 		}
+
 		w.stored.Add(int64(len(*buf)))
 		w.x.ListGrew()
 		w.upstreams.queue.recordPiece(w.slot)
@@ -328,7 +350,8 @@ func (w *pieceWriter) wait() error { return w.group.Wait() }
 
 // enterQueue blocks until the download may start. The caller must call leave when the download finishes.
 func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(), err error) {
-	size, upstream := r.demand.ManifestSize(), r.demand.Access().Repository.Upstream
+	size := r.demand.ManifestSize()
+	upstream := r.demand.Access().Repository.Upstream
 	slot = r.upstreams.queue.enqueue(upstream, size > 0 && size <= smallBlob, r.demand.Wanted())
 	if slot.isWaiting() {
 		stop := r.upstreams.meters.Follow(progress.From(ctx), upstream)
@@ -338,9 +361,11 @@ func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(),
 	if err != nil {
 		return nil, nil, err
 	}
+
 	r.slot = slot
 	allReads, release := r.upstreams.meters.Acquire(upstream)
 	unfollow := allReads.Follow(progress.From(ctx))
+
 	return slot, func() {
 		unfollow()
 		release()
@@ -352,11 +377,13 @@ func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(),
 // request opens a range of the blob on the upstream, and creates the piece list if necessary. If the blob's size is in
 // doubt, it measures the blob first; see needsSizeCheck. The caller must close the body.
 func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
-	x, blob := r.local.Exchange(), r.blob()
+	x := r.local.Exchange()
+	blob := r.blob()
 	var list *piece.List
 	if x != nil {
 		list = x.List
 	}
+
 	body, err := r.upstreams.open(ctx, blob, part)
 	if oci.IsMismatch(err) && list != nil && !r.sizeVerified.Load() {
 		return Body{}, errors.Join(err, r.verifySize(ctx, list))
@@ -365,6 +392,7 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 		return Body{}, err
 	}
 	r.demand.Confirm(blob.access.Repository)
+
 	if r.needsSizeCheck(list, body.Size) {
 		_ = body.Close() // the upstream may allow only one connection
 		if err := r.verifySize(ctx, list); err != nil {
@@ -372,9 +400,11 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 		}
 		return r.request(ctx, part)
 	}
+
 	if list != nil {
 		return body, nil
 	}
+
 	// issueList blocks if the disk hangs. Close the body on cancellation anyway, because clients keep waiting as long
 	// as a request is open.
 	defer context.AfterFunc(ctx, func() { _ = body.Close() })()
@@ -387,6 +417,7 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 		_ = body.Close()
 		return Body{}, err
 	}
+
 	return body, nil
 }
 
@@ -404,6 +435,7 @@ func (r *Reader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data [
 		err = fmt.Errorf("verify piece %d of %s: checksums are known for only %d pieces: %w",
 			i, r.digest, known, oci.ErrUnavailable)
 	}
+
 	if err != nil && i < known && !r.local.IsOwnList(x.List) {
 		r.local.Refute(x.List)
 		return err

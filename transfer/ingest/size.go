@@ -20,12 +20,14 @@ func (r *Reader) needsSizeCheck(list *piece.List, announced int64) bool {
 	if r.sizeVerified.Load() {
 		return false
 	}
+
 	inManifest := r.demand.ManifestSize()
 	if list != nil {
 		upstreamDiffers := announced >= 0 && announced != list.Size()
 		manifestDiffers := inManifest > 0 && inManifest != list.Size()
 		return upstreamDiffers || manifestDiffers
 	}
+
 	if _, wasMeasured := r.upstreams.measured.Get(r.digest); wasMeasured {
 		return true
 	}
@@ -47,6 +49,7 @@ func (r *Reader) verifySize(ctx context.Context, list *piece.List) error {
 		return fmt.Errorf("blob %s is %d bytes long, but its transfer metadata specifies %d bytes: %w",
 			r.digest, size, list.Size(), &oci.MismatchError{Digest: r.digest, Piece: -1})
 	}
+
 	r.sizeVerified.Store(true)
 	if list != nil {
 		return nil

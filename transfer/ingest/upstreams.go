@@ -113,31 +113,38 @@ func (u *Upstreams) Measure(ctx context.Context, a Access, d oci.Digest, inManif
 // It also retries after status 429. Many upstreams limit concurrent downloads, and a client must not get an error just
 // because prefetches have reached that limit.
 func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Body, error) {
-	r, d := blob.access, blob.digest
+	r := blob.access
+	d := blob.digest
 	if proxy := u.proxy(); proxy != nil {
 		return proxy(ctx, r, d, part.Offset, part.Length)
 	}
-	start, meter := time.Now(), progress.From(ctx)
+
+	start := time.Now()
+	meter := progress.From(ctx)
 	body, err := u.upstream.Blob(ctx, r, d, part)
 	retryAfter, ok := mayRetry(err)
 	if !ok {
 		return body, err
 	}
+
 	defer meter.Open(maxThrottled + maxRetryAfter)()
 	defer u.meters.Follow(meter, r.Repository.Upstream)()
 	u.queue.setThrottled(blob.slot, true) // other downloads need not yield to this one while it waits
 	defer u.queue.setThrottled(blob.slot, false)
+
 	for ok {
 		isStuck := time.Since(start) > maxThrottled && time.Since(meter.Report().LastProgress) > maxThrottled
 		if isStuck || time.Since(start) > timing.Prefetch {
 			break
 		}
+
 		if err := awaitRetry(ctx, blob.slot, retryAfter); err != nil {
 			return Body{}, err
 		}
 		body, err = u.upstream.Blob(ctx, r, d, part)
 		retryAfter, ok = mayRetry(err)
 	}
+
 	return body, err
 }
 
@@ -168,15 +175,18 @@ func (u *Upstreams) measure(ctx context.Context, blob upstreamBlob, inManifest i
 	if size, known := u.measured.Get(d); known {
 		return size, nil
 	}
+
 	body, err := u.open(ctx, blob, exactRange(0, -1))
 	if err != nil {
 		return 0, fmt.Errorf("determine the size of %s: %w", d, err)
 	}
 	defer func() { _ = body.Close() }()
+
 	size, err := d.Measure(body, inManifest)
 	if err != nil {
 		return 0, fmt.Errorf("determine the size of %s: %w", d, err)
 	}
+
 	u.measured.Set(d, size)
 	u.log.Info("downloaded a blob to determine its actual size", slog.String("digest", d.String()),
 		slog.Int64("bytes", size))

@@ -30,6 +30,7 @@ func (m *machine) onHedgeTimeout() time.Duration {
 	if m.upstreamFailed {
 		return 0
 	}
+
 	m.hedges++
 	if m.hedges > maxHedges {
 		if m.hasEgress(m.self.id) && m.mayFallBack() {
@@ -37,10 +38,12 @@ func (m *machine) onHedgeTimeout() time.Duration {
 		}
 		return 0
 	}
+
 	if id := m.nextOwner(m.sources.ids(isRunning)); m.hasEgress(id) {
 		m.markRunningStalled()
 		m.start(id, reason{})
 	}
+
 	if !m.req.RepeatHedge {
 		return 0
 	}
@@ -90,16 +93,19 @@ func (m *machine) addTrial(delay Delay) {
 	if delay.IsUpstreamUnresponsive() {
 		m.sources.get(delay.Node).starved = true
 	}
+
 	id := m.nextOwner(m.slowNodes(delay))
 	if !m.hasEgress(id) || m.sources.count(isStarved) > maxTrials {
 		return
 	}
+
 	if id == m.self.id && delay.IsUpstreamUnresponsive() {
 		if m.trials.triedLocally {
 			return
 		}
 		m.trials.triedLocally = true
 	}
+
 	m.start(id, reason{trial: &delay})
 }
 

@@ -51,6 +51,7 @@ func (s *Searcher) Run(ctx context.Context, req Request) error {
 		if m.done {
 			return m.err
 		}
+
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
@@ -96,10 +97,12 @@ func (d *driver) launch(ctx context.Context, c call) {
 	if c.attempt.Trial == nil {
 		progress.From(ctx).Record() // a failover extends the client's timeout
 	}
+
 	run := d.callRemote
 	if c.node == d.Self {
 		run = d.callLocal
 	}
+
 	d.goroutines.Go(func() {
 		err := run(ctx, c)
 		select {
@@ -125,6 +128,7 @@ func (d *driver) callRemote(ctx context.Context, c call) error {
 	if !ok {
 		return fmt.Errorf("%w: the node is not a farm member", ErrDeclined)
 	}
+
 	watching, stop := context.WithCancel(ctx)
 	defer stop()
 	d.goroutines.Go(func() { d.watch(watching, peer) })
@@ -135,6 +139,7 @@ func (d *driver) callRemote(ctx context.Context, c call) error {
 		if !errors.Is(err, ErrInterrupted) || !d.Prober.Reachable(ctx, peer) {
 			return err
 		}
+
 		if d.req.currentProgress() > before {
 			interruptions = 0
 		}

@@ -75,6 +75,7 @@ func (m *machine) start(id string, why reason) {
 	if isRunning(s) {
 		return
 	}
+
 	c := call{node: id, attempt: m.newAttempt(why.trial)}
 	if s != m.self {
 		others := slices.DeleteFunc(c.attempt.Without, func(other string) bool { return other == id })
@@ -83,6 +84,7 @@ func (m *machine) start(id string, why reason) {
 		c.isFallback = true
 		c.attempt.Cause = m.err
 	}
+
 	s.state = running
 	s.isTrial = c.attempt.Trial != nil
 	if !s.isTrial {
@@ -102,10 +104,12 @@ func (m *machine) newAttempt(trial *Delay) Attempt {
 	if trial != nil {
 		a.Slow = m.slowNodes(*trial)
 	}
+
 	without := slices.Concat(m.farm.Lost(), m.sources.ids(isSkipped), a.Slow)
 	if m.isSelfImpaired() {
 		without = append(without, m.self.id)
 	}
+
 	slices.Sort(without)
 	a.Without = slices.Compact(without)
 	return a

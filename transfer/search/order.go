@@ -34,6 +34,7 @@ func (m *machine) addSource() {
 		m.addUnresponsiveOwner()
 		return
 	}
+
 	if id := m.nextOwner(nil); id != "" && !m.budget.isExhausted() {
 		m.start(id, reason{})
 		return
@@ -42,6 +43,7 @@ func (m *machine) addSource() {
 		m.start(m.self.id, reason{lastResort: true})
 		return
 	}
+
 	// This node cannot fall back to the upstream, so try every remaining peer, even if it appears to be unreachable.
 	tried := slices.Concat(m.sources.ids(isUnusable), m.sources.ids(isRunning), []string{m.self.id})
 	if id := m.owner(tried); id != "" && !m.budget.isExhausted() {
@@ -80,11 +82,13 @@ func (m *machine) firstResponsive(without []string) string {
 		if id == "" || status == Responsive {
 			return id
 		}
+
 		if status == Unresponsive {
 			unresponsive++
 		}
 		without = append(without, id)
 	}
+
 	return ""
 }
 

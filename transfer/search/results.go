@@ -17,6 +17,7 @@ func (m *machine) onResult(id string, err error) {
 		m.onTrialError(err)
 		return
 	}
+
 	if now := m.req.currentProgress(); now > m.budget.progress {
 		m.budget = budget{progress: now} // reset, since a long download may fail over many times
 	}
@@ -46,6 +47,7 @@ func (m *machine) onNodeError(s *source, err error) {
 	if m.inSecondTry {
 		return // keep the first source's error
 	}
+
 	// Don't overwrite an upstream response with a connectivity error, or a 404 could be reported as an outage.
 	// Also keep a local error that identifies an unreachable host, because errors from peers lack that detail.
 	_, hasHost := errors.AsType[*oci.StorageConnError](m.err)
@@ -53,9 +55,11 @@ func (m *machine) onNodeError(s *source, err error) {
 	if oci.ScopeOf(err) != oci.ScopeNode || isReplaceable {
 		m.err = err
 	}
+
 	if m.upstreamFailed {
 		m.finishUnlessWaiting()
 	}
+
 	m.budget.nodeErrors++
 	if oci.IsMismatch(err) && m.budget.nodeErrors >= maxNodeErrors {
 		m.upstreamFailed = true // the upstream itself is probably serving corrupt data
@@ -103,6 +107,7 @@ func (m *machine) onRedirect(from, to *source) {
 		to.state = idle
 		to.revived = true
 	}
+
 	withinLimit := from == m.self || m.budget.attempts < maxAttempts
 	if withinLimit && to != from && !isUnusable(to) {
 		m.start(to.id, reason{})
@@ -110,6 +115,7 @@ func (m *machine) onRedirect(from, to *source) {
 			return
 		}
 	}
+
 	if from == m.self && !m.noLocalRedirect {
 		m.noLocalRedirect = true
 		return

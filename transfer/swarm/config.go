@@ -65,6 +65,7 @@ func (c Config) Validate() error {
 			bad = append(bad, fmt.Errorf("%s is %d, must be positive", name, v))
 		}
 	}
+
 	positive("Pieces", int64(c.Pieces))
 	positive("Outstanding", int64(c.Outstanding))
 	positive("WantedOutstanding", int64(c.WantedOutstanding))
@@ -75,5 +76,6 @@ func (c Config) Validate() error {
 	if c.MinPeers < 0 {
 		bad = append(bad, fmt.Errorf("MinPeers is %d, but must not be negative", c.MinPeers))
 	}
+
 	return errors.Join(bad...)
 }

@@ -88,6 +88,7 @@ func NewFetcher(cfg Config, has *piece.Bitmap, rng *rand.Rand) *Fetcher {
 	if err := cfg.Validate(); err != nil {
 		panic(err)
 	}
+
 	f := &Fetcher{
 		cfg:         cfg,
 		rng:         rng,
@@ -100,11 +101,13 @@ func NewFetcher(cfg Config, has *piece.Bitmap, rng *rand.Rand) *Fetcher {
 		idleSince:   never,
 		wantedSince: never,
 	}
+
 	if has == nil {
 		f.has = piece.NewBitmap(cfg.Pieces)
 	} else {
 		f.has = has.Clone()
 	}
+
 	return f
 }
 
@@ -200,6 +203,7 @@ func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 		if pd.piece != piece {
 			continue
 		}
+
 		if pd.slot != slot && pd.slot != notRequested {
 			f.cancelPending(i)
 		} else {
@@ -207,9 +211,11 @@ func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 		}
 		f.recordTime(pd, slot, now)
 	}
+
 	if !f.has.Set(int(piece)) {
 		return false
 	}
+
 	f.lastArrival = now
 	f.updateOrder(piece)
 	f.announce(piece, now)

@@ -42,6 +42,7 @@ func (f *Fetcher) Haves(now time.Duration) []Batch {
 	if now < f.haves.due {
 		return nil
 	}
+
 	f.haves.due = never
 	for m := f.present; m != 0; m &= m - 1 {
 		s := int8(bits.TrailingZeros64(m))
@@ -50,6 +51,7 @@ func (f *Fetcher) Haves(now time.Duration) []Batch {
 				Batch{f.slots[s].id, f.haves.buffer[from:len(f.haves.buffer):len(f.haves.buffer)]})
 		}
 	}
+
 	return f.haves.batches
 }
 

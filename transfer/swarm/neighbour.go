@@ -28,6 +28,7 @@ func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 	if _, ok := f.blocked[p]; ok {
 		return false
 	}
+
 	s, ok := f.slotOf[p]
 	if !ok {
 		if f.present == ^uint64(0) {
@@ -38,6 +39,7 @@ func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 		f.present |= 1 << s
 		f.slots[s] = neighbour{id: p, announced: len(f.haves.log)}
 	}
+
 	f.slots[s].otherZone = info.OtherZone
 	f.setSeeding(s, info.Seeding)
 	if have != nil {
@@ -45,6 +47,7 @@ func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 			f.addHolder(s, int32(i))
 		}
 	}
+
 	return true
 }
 
@@ -55,11 +58,13 @@ func (f *Fetcher) RemovePeer(p Peer) {
 	if !ok {
 		return
 	}
+
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		if f.pending.all[i].slot == s {
 			f.cancelPending(i)
 		}
 	}
+
 	delete(f.slotOf, p)
 	bit := uint64(1) << s
 	f.present &^= bit
@@ -67,6 +72,7 @@ func (f *Fetcher) RemovePeer(p Peer) {
 	f.degraded &^= bit
 	f.stalled &^= bit
 	f.uninteresting &^= bit
+
 	for i, h := range f.holders {
 		if h&bit != 0 {
 			f.holders[i] = h &^ bit
@@ -161,15 +167,18 @@ func (f *Fetcher) Busy(p Peer, piece int, now, retryAfter time.Duration) {
 	if !ok {
 		return
 	}
+
 	if i := f.pending.find(piece, s); i >= 0 {
 		f.removePending(i)
 	}
+
 	n := &f.slots[s]
 	if retryAfter <= 0 {
 		retryAfter = max(f.cfg.BusyRetry, f.pieceTime.mean/4) << min(n.failures, 3)
 		retryAfter = min(retryAfter, max(maxBusyBackoff, f.pieceTime.mean/2))
 		retryAfter += time.Duration(f.rng.Int64N(int64(retryAfter)/2 + 1))
 	}
+
 	n.failures++
 	n.busyUntil = max(n.busyUntil, now+retryAfter)
 }
@@ -221,9 +230,11 @@ func (f *Fetcher) Failed(p Peer, piece int, reason Reason, now time.Duration) {
 	if !ok {
 		return
 	}
+
 	if i := f.pending.find(piece, s); i >= 0 {
 		f.removePending(i)
 	}
+
 	n := &f.slots[s]
 	switch reason {
 	case Mismatch:
@@ -235,6 +246,7 @@ func (f *Fetcher) Failed(p Peer, piece int, reason Reason, now time.Duration) {
 		f.updateOrder(int32(piece))
 		return
 	}
+
 	n.busyUntil = max(n.busyUntil, now+(100*time.Millisecond)<<min(n.failures, 6))
 	n.failures++
 }
@@ -274,11 +286,13 @@ func (f *Fetcher) NeedsPeers(now time.Duration) bool {
 	if f.Peers() >= f.cfg.MinPeers && !f.Starving(now) {
 		return false
 	}
+
 	if f.search.at == 0 { // the first neighbours may still be joining
 		f.search.at = now + minSearchWait
 		f.search.wait = minSearchWait
 		return false
 	}
+
 	f.search.wait = min(2*f.search.wait, maxSearchWait)
 	f.search.at = now + f.search.wait
 	return true

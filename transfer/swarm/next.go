@@ -20,17 +20,20 @@ func (f *Fetcher) Next(now time.Duration, budget int) []Request {
 	if f.has.Full() || !f.canRequest() {
 		return nil
 	}
+
 	free := f.available(now)
 	for len(f.requests) < budget && f.canRequest() {
 		r, ok := f.pickRequest(free, now)
 		if !ok {
 			break
 		}
+
 		f.requests = append(f.requests, r)
 		if s := f.slotOf[r.Peer]; f.slots[s].inFlight+f.slots[s].late >= f.requestsPerPeer() {
 			free &^= 1 << s
 		}
 	}
+
 	return f.requests
 }
 
@@ -56,6 +59,7 @@ func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
 			at = min(at, f.expiresAt(pd))
 		}
 	}
+
 	if !f.has.Full() {
 		more := max(f.lastArrival+f.cfg.StallAfter+f.slack, f.search.at)
 		if f.Peers() < f.cfg.MinPeers {
@@ -65,12 +69,14 @@ func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
 			at = min(at, more)
 		}
 	}
+
 	if !f.has.Full() && f.canRequest() {
 		for m := f.present; m != 0; m &= m - 1 {
 			if b := f.slots[bits.TrailingZeros64(m)].busyUntil; b > now {
 				at = min(at, b)
 			}
 		}
+
 		seederAt := f.wantedSince + f.seederDelay()
 		if f.wantedSince != never && seederAt > now && f.needsSeeder(seederAt) {
 			at = min(at, seederAt)
@@ -79,6 +85,7 @@ func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
 			at = min(at, f.idleSince+f.seederDelay())
 		}
 	}
+
 	return at, at != never
 }
 
@@ -110,6 +117,7 @@ func (f *Fetcher) available(now time.Duration) uint64 {
 			free &^= 1 << s
 		}
 	}
+
 	return free
 }
 
@@ -127,6 +135,7 @@ func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 	if len(f.pending.all) >= 2*f.cfg.Outstanding { // reserve the remaining capacity for duplicates
 		return Request{}, false
 	}
+
 	if piece, from, ok := f.pickPiece(peers); ok {
 		f.idleSince = never
 		return f.request(piece, f.bestPeer(f.holders[piece]&from), now,
@@ -135,12 +144,14 @@ func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 	if f.needsSeeder(now) && free&f.seeding&f.holders[f.wanted.from] != 0 {
 		return f.requestFromSeeder(int32(f.wanted.from), free, now), true
 	}
+
 	if f.idleSince == never {
 		f.idleSince = now
 	}
 	if f.seeding == 0 || now-f.idleSince < f.seederDelay() || f.Outstanding() > 0 {
 		return Request{}, false
 	}
+
 	if piece, ok := f.rarest(free & f.seeding); ok {
 		return f.requestFromSeeder(piece, free, now), true
 	}
@@ -182,11 +193,13 @@ func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) 
 	if f.pending.overdue == 0 {
 		return Request{}, false
 	}
+
 	for m := free; m != 0; m &= m - 1 {
 		if s := bits.TrailingZeros64(m); f.slots[s].otherZone {
 			free &^= 1 << s
 		}
 	}
+
 	for i := range f.pending.all {
 		if !f.pending.all[i].overdue {
 			continue
@@ -195,6 +208,7 @@ func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) 
 		if int(piece) >= f.known {
 			continue
 		}
+
 		others := f.holders[piece] & free
 		for j := range f.pending.all {
 			if pd := &f.pending.all[j]; pd.piece == piece {
@@ -205,10 +219,12 @@ func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) 
 				}
 			}
 		}
+
 		if others != 0 {
 			return f.request(piece, f.bestPeer(others), now, pendingPiece{duplicate: true}), true
 		}
 	}
+
 	return Request{}, false
 }
 
@@ -223,11 +239,13 @@ func (f *Fetcher) pickPiece(peers uint64) (piece int32, from uint64, ok bool) {
 			}
 		}
 	}
+
 	if light := f.lightlyLoaded(peers); light != peers {
 		if piece, ok = f.rarest(light); ok {
 			return piece, light, true
 		}
 	}
+
 	piece, ok = f.rarest(peers)
 	return piece, peers, ok
 }
@@ -238,11 +256,13 @@ func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 	if peers&^f.uninteresting == 0 || f.order.count == 0 {
 		return 0, false
 	}
+
 	for c := 1; c <= MaxNeighbours; c++ {
 		b := f.order.buckets[c]
 		if len(b) == 0 {
 			continue
 		}
+
 		start := f.rng.IntN(len(b))
 		for _, piece := range b[start:] {
 			if f.holders[piece]&peers != 0 {
@@ -255,6 +275,7 @@ func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 			}
 		}
 	}
+
 	f.uninteresting |= peers
 	return 0, false
 }
@@ -263,7 +284,8 @@ func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 // lowest load, then the local zone. Ties are broken randomly.
 func (f *Fetcher) bestPeer(peers uint64) int8 {
 	var found int8
-	least, same := int(^uint(0)>>1), 0
+	least := int(^uint(0) >> 1)
+	same := 0
 	for m := peers; m != 0; m &= m - 1 {
 		s := bits.TrailingZeros64(m)
 		n := &f.slots[s]
@@ -274,9 +296,12 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 		if f.isSlow(n) || f.isDegraded(s) {
 			cost += 1 << 20
 		}
+
 		switch {
 		case cost < least:
-			least, same, found = cost, 1, int8(s)
+			least = cost
+			same = 1
+			found = int8(s)
 		case cost == least:
 			same++
 			if f.rng.IntN(same) == 0 {
@@ -284,6 +309,7 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 			}
 		}
 	}
+
 	return found
 }
 

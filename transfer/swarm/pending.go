@@ -41,6 +41,7 @@ func (p *pending) remove(i int) pendingPiece {
 	last := len(p.all) - 1
 	p.all[i] = p.all[last]
 	p.all = p.all[:last]
+
 	p.perPiece[pd.piece]--
 	if pd.overdue {
 		p.overdue--
@@ -48,6 +49,7 @@ func (p *pending) remove(i int) pendingPiece {
 	if pd.wanted {
 		p.wanted--
 	}
+
 	return pd
 }
 
@@ -91,10 +93,12 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	if pd.slot == notRequested {
 		return
 	}
+
 	took := now - pd.sent
 	n := &f.slots[pd.slot]
 	n.pieceTime.add(took)
 	f.pieceTime.add(took)
+
 	if pd.slot == slot {
 		n.failures = 0
 		n.busyUntil = 0 // the neighbour now has a free upload slot
@@ -136,6 +140,7 @@ func (f *Fetcher) expirePending(now time.Duration) {
 				f.slots[pd.slot].late++
 			}
 		}
+
 		if pd.slot == notRequested && now >= f.expiresAt(pd) {
 			f.removePending(i)
 		}

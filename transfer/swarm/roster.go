@@ -60,6 +60,7 @@ func NewRoster(cfg RosterConfig, rng *rand.Rand) *Roster {
 	if cfg.Seeder == (SeederConfig{}) {
 		cfg.Seeder = DefaultSeeder(cfg.Pieces)
 	}
+
 	return &Roster{
 		cfg:          cfg,
 		rng:          rng,
@@ -93,6 +94,7 @@ func (r *Roster) Join(p Peer, isTarget bool, have *piece.Bitmap, want int) []Pee
 			r.seeder.AddTarget(p, nil)
 		}
 	}
+
 	r.recordPieces(m, have)
 	r.seeder.RecordPeerBitmap(have)
 	return r.introduce(m, min(want, r.cfg.Neighbours), false)
@@ -133,6 +135,7 @@ func (r *Roster) Leave(p Peer) {
 	if !ok || m == r.owner {
 		return
 	}
+
 	delete(r.members, p)
 	for i := m.have.Next(0); i >= 0; i = m.have.Next(i + 1) {
 		r.availability[i]--
@@ -140,6 +143,7 @@ func (r *Roster) Leave(p Peer) {
 			r.seeder.markLost(i)
 		}
 	}
+
 	if m.have.Full() {
 		r.holders = without(r.holders, p)
 	}
@@ -148,8 +152,10 @@ func (r *Roster) Leave(p Peer) {
 			o.neighbours = without(o.neighbours, p)
 		}
 	}
+
 	last := r.all[len(r.all)-1]
-	r.all[m.index], last.index = last, m.index
+	r.all[m.index] = last
+	last.index = m.index
 	r.all = r.all[:len(r.all)-1]
 	r.seeder.RemoveTarget(p)
 }
@@ -206,11 +212,13 @@ func (r *Roster) introduce(m *member, n int, balance bool) []Peer {
 	if n <= 0 {
 		return nil
 	}
+
 	if len(r.holders) > 0 {
 		for range 2 {
 			r.pair(m, r.members[r.holders[r.rng.IntN(len(r.holders))]])
 		}
 	}
+
 	random := func() *member { return r.all[r.rng.IntN(len(r.all))] }
 	for attempt := 0; len(r.result) < n && attempt < 6*n; attempt++ {
 		o := random()
@@ -222,13 +230,16 @@ func (r *Roster) introduce(m *member, n int, balance bool) []Peer {
 		if q := random(); balance && len(q.neighbours) < len(o.neighbours) {
 			o = q
 		}
+
 		if len(o.neighbours) < r.cfg.MaxNeighbours || attempt >= 4*n {
 			r.pair(m, o)
 		}
 	}
+
 	if len(r.result) >= n || len(r.all) > 8*n {
 		return r.result
 	}
+
 	for _, k := range r.rng.Perm(len(r.all)) { // sampling can miss the last few candidates, so try them all
 		if len(r.result) < n {
 			r.pair(m, r.all[k])
@@ -243,5 +254,6 @@ func (r *Roster) pair(m, o *member) {
 		return
 	}
 	r.result = append(r.result, o.id)
-	m.neighbours, o.neighbours = append(m.neighbours, o.id), append(o.neighbours, m.id)
+	m.neighbours = append(m.neighbours, o.id)
+	o.neighbours = append(o.neighbours, m.id)
 }

@@ -78,9 +78,11 @@ func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
 		announced:   piece.NewBitmap(cfg.Pieces),
 		retry:       piece.NewBitmap(cfg.Pieces),
 	}
+
 	for i := range s.to {
 		s.to[i] = none
 	}
+
 	return s
 }
 
@@ -146,6 +148,7 @@ func (s *Seeder) RecordPeerBitmap(pieces *piece.Bitmap) {
 func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 	s.result = s.result[:0]
 	s.expire(now)
+
 	slots = min(slots, s.cfg.Slots-len(s.scatters))
 	for len(s.result) < slots {
 		p, retry, ok := s.nextWaiting()
@@ -156,6 +159,7 @@ func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 		if t == nil {
 			break
 		}
+
 		if retry {
 			s.retry.Clear(p)
 		}
@@ -165,6 +169,7 @@ func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 		s.scatters = append(s.scatters, scatter{Scatter{t.id, p}, now, now})
 		s.result = append(s.result, Scatter{t.id, p})
 	}
+
 	return s.result
 }
 
@@ -181,6 +186,7 @@ func (s *Seeder) nextWaiting() (i int, retry, ok bool) {
 	if i := s.retry.Next(0); i >= 0 {
 		return i, true, true
 	}
+
 	for s.head < len(s.queue) && s.distributed.Has(int(s.queue[s.head])) {
 		s.head++
 	}
@@ -209,10 +215,12 @@ func (s *Seeder) Rejected(p Peer, piece int, had bool, now time.Duration) {
 	if j < 0 {
 		return
 	}
+
 	s.drop(j)
 	if had {
 		return
 	}
+
 	s.requeue(piece)
 	if i, ok := s.indexOf[p]; ok {
 		s.targets[i].blockedUntil = now + max(5*time.Millisecond, s.scatterTime.mean/2)
@@ -257,6 +265,7 @@ func (s *Seeder) expire(now time.Duration) {
 			s.scatters[j].touched = now
 			continue
 		}
+
 		s.overdue = append(s.overdue, p.Scatter)
 		s.scatterTime.add(now - p.sent)
 		s.Failed(p.Peer, p.Piece, now)
@@ -291,6 +300,7 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 	for _, p := range s.scatters {
 		at = min(at, s.deadline(p, after))
 	}
+
 	if _, _, ok := s.nextWaiting(); ok && len(s.scatters) < s.cfg.Slots {
 		for i := range s.targets {
 			if b := s.targets[i].blockedUntil; b > now {
@@ -298,6 +308,7 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 			}
 		}
 	}
+
 	return at, at != never
 }
 
@@ -316,9 +327,11 @@ func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 		s.to[piece] = p
 		return true
 	}
+
 	if lastResort || s.Done() || len(s.targets) == 0 {
 		return true
 	}
+
 	_, _, waiting := s.nextWaiting()
 	return !waiting && len(s.scatters) == 0
 }

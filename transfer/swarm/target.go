@@ -37,16 +37,19 @@ func (s *Seeder) RemoveTarget(p Peer) {
 	if !s.IsTarget(p) {
 		return
 	}
+
 	for j := len(s.scatters) - 1; j >= 0; j-- {
 		if s.scatters[j].Peer == p {
 			s.drop(j)
 		}
 	}
+
 	for i, q := range s.to {
 		if q == p {
 			s.requeue(i)
 		}
 	}
+
 	i := s.indexOf[p]
 	last := len(s.targets) - 1
 	s.swap(i, last)
@@ -56,7 +59,8 @@ func (s *Seeder) RemoveTarget(p Peer) {
 
 func (s *Seeder) swap(i, j int) {
 	s.targets[i], s.targets[j] = s.targets[j], s.targets[i]
-	s.indexOf[s.targets[i].id], s.indexOf[s.targets[j].id] = i, j
+	s.indexOf[s.targets[i].id] = i
+	s.indexOf[s.targets[j].id] = j
 }
 
 // target returns the peer that should receive the next piece, or nil if all peers are blocked or at their limit. It
@@ -69,6 +73,7 @@ func (s *Seeder) target(now time.Duration) *target {
 		if t.blockedUntil > now || t.unacked >= s.perPeer() {
 			continue
 		}
+
 		if found < 0 || t.unacked < s.targets[found].unacked {
 			found = i
 		}
@@ -76,6 +81,7 @@ func (s *Seeder) target(now time.Duration) *target {
 			break
 		}
 	}
+
 	if found < 0 {
 		return nil
 	}

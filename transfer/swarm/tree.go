@@ -48,6 +48,7 @@ func (t *Tree[N]) Admit(n N, usable func(child N) bool) (parent N, neighbours []
 			}
 		}
 	}
+
 	t.children = append(t.children, n)
 	return parent, nil, false
 }
@@ -83,8 +84,10 @@ func (t *Tree[N]) draw() []N {
 				best = other
 			}
 		}
+
 		best.neighbours++
 		nodes[i] = best.node
 	}
+
 	return nodes
 }

@@ -37,6 +37,7 @@ func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	if !urgent && slots > 1 {
 		slots--
 	}
+
 	if u.used >= slots {
 		if mine == 0 {
 			u.rejected[p] = now
@@ -46,6 +47,7 @@ func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	if mine > 0 && mine >= u.share(p, now) {
 		return false
 	}
+
 	delete(u.rejected, p)
 	u.used++
 	u.byPeer[p] = mine + 1
@@ -62,6 +64,7 @@ func (u *Uploads) share(p Peer, now time.Duration) int {
 			requesters++
 		}
 	}
+
 	if len(u.rejected) == 0 {
 		return u.largestShare()
 	}

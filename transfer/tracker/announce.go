@@ -115,6 +115,7 @@ func (a *announcer) run(ctx context.Context) {
 	defer a.group.Wait()
 	for {
 		a.round(ctx)
+
 		delay := announceInterval * time.Duration(1+a.t.parts.Members.View().Len()/membersPerInterval)
 		select {
 		case <-ctx.Done():
@@ -146,6 +147,7 @@ func (a *announcer) round(ctx context.Context) {
 	p := a.t.placement()
 	a.t.holders.prune(p, a.t.parts.Members.Lookup)
 	a.t.claims.expire()
+
 	owners := p.view.Owners(p.gone...)
 	all := message{
 		ringHash:  p.view.Hash(),
@@ -153,6 +155,7 @@ func (a *announcer) round(ctx context.Context) {
 		placement: strconv.FormatUint(p.view.Hash(), 16) + strings.Join(owners, " "),
 		inventory: sync.OnceValue(func() map[string]*inventoryDigests { return a.takeInventory(p) }),
 	}
+
 	changes := a.pending(p)
 	others := a.recipients(p.view, owners)
 	for _, to := range others {
@@ -162,6 +165,7 @@ func (a *announcer) round(ctx context.Context) {
 		if !a.begin(m) {
 			continue
 		}
+
 		a.group.Go(func() {
 			select {
 			case a.slots <- struct{}{}:
@@ -173,6 +177,7 @@ func (a *announcer) round(ctx context.Context) {
 			a.end(ctx, m)
 		})
 	}
+
 	a.forget(others)
 }
 
@@ -186,6 +191,7 @@ func (a *announcer) recipients(view *ring.View, owners []string) []member.Member
 			return others
 		}
 	}
+
 	members := make([]member.Member, 0, len(owners))
 	for _, id := range owners {
 		if m, ok := a.t.parts.Members.Lookup(id); ok && id != a.t.cfg.Self.ID {
@@ -207,11 +213,13 @@ func (a *announcer) pending(p placement) map[string]map[oci.Digest]uint64 {
 			delete(a.changed, d)
 			continue
 		}
+
 		if out[owner] == nil {
 			out[owner] = make(map[oci.Digest]uint64)
 		}
 		out[owner][d] = at
 	}
+
 	return out
 }
 
@@ -231,6 +239,7 @@ func (a *announcer) begin(m *message) bool {
 		}
 		a.members[m.to.ID] = r
 	}
+
 	if r.boot != m.to.BootID || r.placement != m.placement {
 		if r.boot != m.to.BootID || r.known == nil {
 			r.known = digestSet{}
@@ -245,6 +254,7 @@ func (a *announcer) begin(m *message) bool {
 			r.next = time.Now().Add(rand.N(time.Duration(m.farmSize) * jitterPerMember))
 		}
 	}
+
 	m.full = !r.synced
 	m.retry = r.failed
 	m.known = r.known
@@ -252,6 +262,7 @@ func (a *announcer) begin(m *message) bool {
 	if r.busy || !hasUpdates || time.Now().Before(r.next) {
 		return false
 	}
+
 	r.busy = true
 	return true
 }
@@ -261,6 +272,7 @@ func (a *announcer) end(ctx context.Context, m *message) {
 	if m.err != nil && ctx.Err() == nil {
 		a.t.log.Debug("cannot announce blobs", slog.String("peer", m.to.ID), slog.Any("error", m.err))
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	r := a.members[m.to.ID]
@@ -270,10 +282,12 @@ func (a *announcer) end(ctx context.Context, m *message) {
 		r.next = time.Now().Add(r.backoff.NextBackOff())
 		return
 	}
+
 	r.backoff.Reset()
 	if r.boot == m.to.BootID && r.placement == m.placement {
 		r.synced = true
 	}
+
 	for d, at := range m.changes {
 		if a.changed[d] == at {
 			delete(a.changed, d)
@@ -289,6 +303,7 @@ func (a *announcer) forget(others []member.Member) {
 	for _, m := range others {
 		alive[m.ID] = true
 	}
+
 	for id, r := range a.members {
 		if !alive[id] && !r.busy {
 			delete(a.members, id)
@@ -309,17 +324,20 @@ func (a *announcer) takeInventory(p placement) map[string]*inventoryDigests {
 		}
 		return out[owner]
 	}
+
 	// List partial blobs first, so that a blob that completes concurrently is not missed.
 	for _, d := range a.t.partialBlobs() {
 		if i := of(d); len(i.partial) < maxAnnounced {
 			i.partial = append(i.partial, d)
 		}
 	}
+
 	a.t.parts.Store.Each(func(d oci.Digest, _ int64) bool {
 		i := of(d)
 		i.whole = append(i.whole, d)
 		return true
 	})
+
 	return out
 }
 
@@ -328,10 +346,12 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 	if !m.full {
 		return a.sendChanges(ctx, m)
 	}
+
 	i := m.inventory()[m.to.ID]
 	if i == nil {
 		i = &inventoryDigests{}
 	}
+
 	all := slices.Concat(i.whole, i.partial)
 	isNew := func(d oci.Digest) bool { _, known := m.known[d]; return !known }
 	if m.farmSize <= smallFarm || len(m.changes) > 0 || slices.ContainsFunc(all, isNew) {
@@ -339,6 +359,7 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 			return err
 		}
 	}
+
 	clear(m.known) // the recipient drops blobs that it no longer owns
 	for _, d := range all {
 		m.known[d] = struct{}{}
@@ -353,12 +374,14 @@ func (a *announcer) sendInventory(ctx context.Context, m *message, i *inventoryD
 			return err
 		}
 	}
+
 	digests := oci.Strings(i.whole)
 	for first := true; ; first = false {
 		q := &trackerpb.AnnounceRequest{Digests: digests[:min(len(digests), maxAnnounced)], First: first}
 		digests = digests[len(q.GetDigests()):]
 		if len(digests) == 0 {
-			q.Last, q.Partial = true, oci.Strings(i.partial)
+			q.Last = true
+			q.Partial = oci.Strings(i.partial)
 			return a.call(ctx, m, q)
 		}
 		if err := a.call(ctx, m, q); err != nil {
@@ -381,11 +404,13 @@ func (a *announcer) sendChanges(ctx context.Context, m *message) error {
 				q.Dropped = append(q.Dropped, d.String())
 			}
 		}
+
 		if err := a.call(ctx, m, q); err != nil && !errors.Is(err, errRingMismatch) {
 			clear(m.known)
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -396,10 +421,12 @@ func (a *announcer) call(ctx context.Context, m *message, q *trackerpb.AnnounceR
 	if err != nil {
 		return err
 	}
+
 	self := a.t.cfg.Self
 	q.Node = self.ID
 	q.Boot = self.BootID
 	q.RingHash = m.ringHash
+
 	ctx, cancel := context.WithTimeout(ctx, timing.IdleTimeout)
 	defer cancel()
 	r, err := c.Announce(ctx, q)
@@ -411,5 +438,6 @@ func (a *announcer) call(ctx context.Context, m *message, q *trackerpb.AnnounceR
 	case r.GetRingHash() != m.ringHash:
 		return errRingMismatch
 	}
+
 	return nil
 }

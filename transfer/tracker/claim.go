@@ -50,10 +50,12 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 		t.claims.start(q.Digest, 0, nil, true)
 		return c, nil
 	}
+
 	skipped := slices.Concat(q.Without, q.Avoid)
 	if holder := t.Holder(q.Digest, t.cfg.Self.Zone, skipped); holder != "" {
 		return nil, &search.MovedError{Node: holder}
 	}
+
 	reading, began := t.claims.begin(q.Digest, q.HasPieces)
 	if !reading || q.QueryAll {
 		found, err := t.queryClaimants(ctx, q)
@@ -63,12 +65,14 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 		}
 		c.Partials = found
 	}
+
 	// A peer may have sent a competing claim in the meantime and now expects this node to yield. Honour that claim even
 	// if the peer is in q.Without.
 	if winner := t.claims.start(q.Digest, began, q.Avoid, false); winner != "" {
 		c.Release(false)
 		return nil, &search.MovedError{Node: winner}
 	}
+
 	return c, nil
 }
 
@@ -82,12 +86,14 @@ func (t *Tracker) queryClaimants(ctx context.Context, q ClaimRequest) ([]Holding
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
+
 	found = slices.DeleteFunc(found, func(h Holding) bool { return slices.Contains(q.Avoid, h.Node.ID) })
 	for _, h := range found {
 		if h.Whole {
 			t.AddHolder(q.Digest, h.Node.ID)
 		}
 	}
+
 	i := slices.IndexFunc(found, func(h Holding) bool { return h.Whole })
 	if i < 0 {
 		i = slices.IndexFunc(found, func(h Holding) bool { return h.reading })
@@ -98,6 +104,7 @@ func (t *Tracker) queryClaimants(ctx context.Context, q ClaimRequest) ([]Holding
 	if i >= 0 {
 		return nil, &search.MovedError{Node: found[i].Node.ID}
 	}
+
 	return slices.DeleteFunc(found, func(h Holding) bool { return h.List == nil }), nil
 }
 
@@ -108,12 +115,14 @@ func (t *Tracker) referredNodes(found []Holding, queried []member.Member) []memb
 	for _, m := range queried {
 		seen[m.ID] = true
 	}
+
 	var more []member.Member
 	for _, h := range found {
 		listed := slices.Concat(h.claims, h.holders)
 		if !t.isGone(h.owner) {
 			listed = append(listed, h.owner)
 		}
+
 		for _, id := range listed {
 			m, ok := t.parts.Members.Lookup(id)
 			if ok && !seen[id] {
@@ -122,6 +131,7 @@ func (t *Tracker) referredNodes(found []Holding, queried []member.Member) []memb
 			}
 		}
 	}
+
 	return more
 }
 
@@ -179,6 +189,7 @@ func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64
 		m = &localClaim{}
 		c.local[d] = m
 	}
+
 	m.users++
 	m.hasPieces = m.hasPieces || hasPieces
 	return m.reading, c.clock
@@ -201,6 +212,7 @@ func (c *claims) start(d oci.Digest, began uint64, without []string, final bool)
 			}
 		}
 	}
+
 	m.reading = true
 	return ""
 }
@@ -215,6 +227,7 @@ func (c *claims) release(d oci.Digest, ok bool) {
 	if m.users > 0 {
 		return
 	}
+
 	m.expires = time.Now().Add(timing.HintTTL)
 	if !ok || !m.reading {
 		delete(c.local, d)
@@ -235,17 +248,21 @@ func (c *claims) compare(
 			pending = &nodeClaim{node: c.self, hasPieces: m.hasPieces}
 		}
 	}
+
 	for _, r := range c.peerClaims(d) {
 		if r.node != caller {
 			others = append(others, r.node)
 		}
 	}
+
 	if claim != nil && !reading {
 		c.remote[d] = slices.DeleteFunc(c.remote[d], func(r nodeClaim) bool { return r.node == caller })
 		c.clock++
-		claim.arrived, claim.expires = c.clock, time.Now().Add(timing.HintTTL)
+		claim.arrived = c.clock
+		claim.expires = time.Now().Add(timing.HintTTL)
 		c.remote[d] = append(c.remote[d], *claim)
 	}
+
 	return reading, pending, others
 }
 

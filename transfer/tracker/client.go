@@ -38,6 +38,7 @@ func (t *Tracker) QueryOwner(
 		}
 		return err
 	}
+
 	err := t.RunSearch(ctx, search.Request{
 		Owner: func(view *ring.View, without []string) string { return t.serverFor(view, key, q, without) },
 		Remote: func(ctx context.Context, m member.Member, _ []string) error {
@@ -56,6 +57,7 @@ func (t *Tracker) QueryOwner(
 	if err != nil {
 		return Response{}, err
 	}
+
 	return *first.Load(), nil
 }
 
@@ -81,14 +83,17 @@ func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ 
 			return Response{}, &search.MovedError{Node: t.cfg.Self.ID} // client credentials never leave the node
 		}
 	}
+
 	client, err := t.client(m)
 	if err != nil {
 		return Response{}, err
 	}
+
 	reply, err := client.Document(ctx, encodeQuery(q), grpc.MaxCallRecvMsgSize(maxDocument))
 	if err != nil {
 		return Response{}, fmt.Errorf("%w: server %s: %w", search.ErrInterrupted, m.Label(), err)
 	}
+
 	t.parts.Peers.MarkAlive(m.ID)
 	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // charge the rate limit, but don't block the client
 	return t.checkedResponse(m, q, reply)
@@ -100,11 +105,13 @@ func (t *Tracker) checkedResponse(m member.Member, q Query, reply *trackerpb.Doc
 	if err != nil || q.Kind != GetManifest || q.CheckToken {
 		return a, err
 	}
+
 	a.Digest = q.Reference.Digest
 	if !t.verifyManifest(m.ID, a.Digest, a.Body) {
 		mismatch := &oci.MismatchError{Digest: a.Digest, Piece: -1}
 		return Response{}, &search.CorruptPeerDataError{Node: m.ID, Err: mismatch}
 	}
+
 	return a, nil
 }
 
@@ -153,9 +160,11 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bo
 		}
 		return false
 	}
+
 	if trySome(t.Holders(d, t.Lost(), maxHolders)) {
 		return manifest, true
 	}
+
 	listed, complete := t.queryOwnerForHolders(ctx, d)
 	if trySome(listed) {
 		return manifest, true
@@ -163,12 +172,14 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, allMembers bo
 	if complete && !allMembers {
 		return nil, false
 	}
+
 	var found []string
 	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil) {
 		if h.Whole {
 			found = append(found, h.Node.ID)
 		}
 	}
+
 	trySome(found)
 	return manifest, ok
 }
@@ -191,10 +202,12 @@ func (t *Tracker) queryOwnerForHolders(ctx context.Context, d oci.Digest) (ids [
 	if !ok || owner.ID == t.cfg.Self.ID || t.isGone(owner.ID) {
 		return nil, false
 	}
+
 	found := t.locate(ctx, d, []member.Member{owner}, nil)
 	if len(found) == 0 {
 		return nil, false
 	}
+
 	ids = found[0].holders
 	if found[0].Whole {
 		ids = append([]string{owner.ID}, ids...)
@@ -209,6 +222,7 @@ func (t *Tracker) fetchFromHolder(ctx context.Context, id string, d oci.Digest) 
 	if !ok {
 		return nil, false
 	}
+
 	var reply *trackerpb.ManifestReply
 	err := t.call(ctx, m, func(ctx context.Context, client trackerpb.TrackerClient) (err error) {
 		reply, err = client.Manifest(ctx, &trackerpb.ManifestRequest{Digest: d.String()},
@@ -221,6 +235,7 @@ func (t *Tracker) fetchFromHolder(ctx context.Context, id string, d oci.Digest) 
 	if err != nil || !t.verifyManifest(id, d, reply.GetBody()) {
 		return nil, false
 	}
+
 	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody())))
 	return reply.GetBody(), true
 }

@@ -21,14 +21,17 @@ func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*
 		q.GetKind() > trackerpb.DocumentRequest_KIND_LIST_REFERRERS {
 		return nil, status.Error(codes.Unimplemented, "unknown document kind")
 	}
+
 	query, err := parseQuery(q)
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
+
 	a, err := s.documents.Document(ctx, query)
 	if err != nil {
 		return &trackerpb.DocumentReply{Error: peers.EncodeError(err)}, nil
 	}
+
 	_ = s.t.parts.Peers.Upload.Spend(int64(len(a.Body)))
 	return encodeResponse(a), nil
 }
@@ -39,10 +42,12 @@ func (s *service) Manifest(_ context.Context, q *trackerpb.ManifestRequest) (*tr
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
+
 	_, raw, err := s.t.parts.Store.Manifest(d)
 	if err != nil {
 		return nil, status.Error(codes.NotFound, "no such manifest")
 	}
+
 	_ = s.t.parts.Peers.Upload.Spend(int64(len(raw)))
 	return &trackerpb.ManifestReply{Body: raw}, nil
 }
@@ -76,12 +81,14 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 	if len(q.GetLast()) > maxLast {
 		return Query{}, fmt.Errorf("%w: parameter of %d bytes", oci.ErrTooLarge, len(q.GetLast()))
 	}
+
 	var ref oci.Reference
 	if q.GetReference() != "" {
 		if ref, err = oci.ParseReference(q.GetReference()); err != nil {
 			return Query{}, err
 		}
 	}
+
 	return Query{
 		Kind:       Kind(q.GetKind()),
 		Repository: repo,
@@ -118,6 +125,7 @@ func decodeResponse(server string, reply *trackerpb.DocumentReply) (a Response, 
 	if reply.GetError() != nil {
 		return Response{}, peers.DecodeError(reply.GetError(), server, oci.Digest{})
 	}
+
 	a = Response{
 		MediaType:  reply.GetMediaType(),
 		Size:       reply.GetSize(),
@@ -130,11 +138,13 @@ func decodeResponse(server string, reply *trackerpb.DocumentReply) (a Response, 
 		Age:        time.Duration(max(0, reply.GetAgeMs())) * time.Millisecond,
 		IsRemote:   true,
 	}
+
 	if reply.GetDigest() != "" {
 		if a.Digest, err = oci.ParseDigest(reply.GetDigest()); err != nil {
 			return Response{}, fmt.Errorf("%s sent a malformed digest: %w",
 				server, errors.Join(oci.ErrUnavailable, err))
 		}
 	}
+
 	return a, nil
 }

@@ -19,6 +19,7 @@ func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Diges
 		owner := p.owner(d)
 		byOwner[owner] = append(byOwner[owner], d)
 	}
+
 	var droppable []oci.Digest
 	for owner, owned := range byOwner {
 		droppable = append(droppable, t.mayDropAt(ctx, owner, owned)...)
@@ -31,6 +32,7 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 	if owner == "" || owner == t.cfg.Self.ID {
 		return t.release(t.cfg.Self.ID, digests)
 	}
+
 	m, ok := t.parts.Members.Lookup(owner)
 	if !ok || t.isGone(owner) {
 		return digests
@@ -39,6 +41,7 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 	if err != nil {
 		return digests
 	}
+
 	q := &trackerpb.MayDropRequest{Node: t.cfg.Self.ID, Digests: oci.Strings(digests)}
 	ctx, cancel := context.WithTimeout(ctx, timing.Connect)
 	defer cancel()
@@ -46,6 +49,7 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 	if err != nil {
 		return digests
 	}
+
 	return slices.DeleteFunc(slices.Clone(digests), func(d oci.Digest) bool {
 		return !slices.Contains(reply.GetDigests(), d.String())
 	})

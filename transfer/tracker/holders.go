@@ -78,6 +78,7 @@ func newHolders(self member.Member, isGone func(id string) bool) *holders {
 func (h *holders) find(d oci.Digest, limit int, accept func(id string) bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	var ids []string
 	for _, id := range h.byDigest[d] {
 		if len(ids) == limit {
@@ -87,6 +88,7 @@ func (h *holders) find(d oci.Digest, limit int, accept func(id string) bool) []s
 			ids = append(ids, id)
 		}
 	}
+
 	return ids
 }
 
@@ -137,8 +139,10 @@ func (h *holders) put(d oci.Digest, id string) {
 	if _, known := i.whole[d]; !known {
 		h.byDigest[d] = append(h.byDigest[d], id)
 	}
+
 	h.clock++
-	i.whole[d], i.updated = h.clock, time.Now()
+	i.whole[d] = h.clock
+	i.updated = time.Now()
 	delete(i.partial, d)
 }
 
@@ -174,6 +178,7 @@ func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiff
 	defer h.mu.Unlock()
 	h.recordRing(view)
 	newRing := time.Since(h.since) < timing.Settle
+
 	var ids []string
 	for _, m := range others {
 		if i := h.byNode[m.ID]; i != nil && i.generation == (generation{m.BootID, view.Hash()}) {
@@ -184,6 +189,7 @@ func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiff
 			ids = append(ids, m.ID)
 		}
 	}
+
 	return ids
 }
 
@@ -222,12 +228,14 @@ func (h *holders) applyAnnouncement(view *ring.View, a announcement) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.recordRing(view)
+
 	i := h.inventory(a.node)
 	i.boot = a.generation.boot
 	i.updated = time.Now()
 	if a.generation != i.generation {
 		i.generation = generation{}
 	}
+
 	if a.first {
 		h.clock++
 		i.begun = h.clock
@@ -239,6 +247,7 @@ func (h *holders) applyAnnouncement(view *ring.View, a announcement) {
 		h.drop(d, a.node)
 		delete(i.partial, d)
 	}
+
 	if !a.last {
 		return
 	}
@@ -247,10 +256,12 @@ func (h *holders) applyAnnouncement(view *ring.View, a announcement) {
 			h.drop(d, a.node)
 		}
 	}
+
 	clear(i.partial)
 	for _, d := range a.partial {
 		i.partial[d] = time.Now().Add(partialTTL)
 	}
+
 	if a.generation.ring == view.Hash() {
 		i.generation = a.generation
 	}
@@ -262,12 +273,14 @@ func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool
 	view := p.view
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	now := time.Now()
 	h.recordRing(view)
 	if now.Before(h.pruneAt) {
 		return
 	}
 	h.pruneAt = now.Add(pruneInterval)
+
 	for id, i := range h.byNode {
 		maps.DeleteFunc(i.partial, func(_ oci.Digest, until time.Time) bool { return now.After(until) })
 		_, onRing := view.Member(id)
@@ -275,11 +288,13 @@ func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool
 		if m, _ := lookup(id); !hasLeft && !i.isOutdated(m) {
 			continue
 		}
+
 		for d := range i.whole {
 			h.drop(d, id)
 		}
 		delete(h.byNode, id)
 	}
+
 	// Delay the cleanup after a ring change, because peers may still route requests using the old ring.
 	if h.pruned != view.Hash() && now.Sub(h.since) >= timing.Settle {
 		h.pruned = view.Hash()

@@ -51,6 +51,7 @@ func (t *Tracker) locateAt(
 	if err != nil {
 		return Holding{}, err
 	}
+
 	h := Holding{
 		Node:    m,
 		Whole:   r.GetWhole(),
@@ -63,6 +64,7 @@ func (t *Tracker) locateAt(
 	if r.GetClaim() {
 		h.claim = &nodeClaim{node: m.ID, hasPieces: r.GetHasPieces()}
 	}
+
 	if len(r.GetList()) == 0 {
 		return h, nil
 	}
@@ -71,8 +73,11 @@ func (t *Tracker) locateAt(
 		return h, nil
 	}
 	if have, err := piece.BitmapFromBytes(list.Count(), r.GetHave()); err == nil {
-		h.List, h.Have, h.Restored = list, have, r.GetRestored()
+		h.List = list
+		h.Have = have
+		h.Restored = r.GetRestored()
 	}
+
 	return h, nil
 }
 
@@ -95,14 +100,17 @@ func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
 	if id == "" || id == t.cfg.Self.ID {
 		return t.isSettled() && len(t.nodesToQuery(d, false)) == 0
 	}
+
 	owner, ok := t.parts.Members.Lookup(id)
 	if !ok || slices.Contains(t.Lost(), id) {
 		return false
 	}
+
 	h, err := t.locateAt(ctx, owner, d, &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID})
 	if err != nil || !h.settled {
 		return false
 	}
+
 	atOwner := h.Whole || h.List != nil || h.reading || h.claim != nil
 	elsewhere := len(h.holders) > 0 || len(h.claims) > 0
 	return !atOwner && !elsewhere
@@ -123,7 +131,8 @@ const maxQueried = 32
 // the same members. The blob's current owner, previous owner and successor are then added, because the omitted members
 // may have announced the blob to them.
 func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
-	others, view := t.parts.Members.Others(), t.parts.Members.View()
+	others := t.parts.Members.Others()
+	view := t.parts.Members.View()
 	otherRings := t.parts.Rings.OtherRings()
 	owner := view.Owner(d)
 	owns := owner == "" || owner == t.cfg.Self.ID
@@ -131,12 +140,14 @@ func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 	if allMembers || !owns {
 		unknown = memberIDs(others)
 	}
+
 	ids := slices.Concat(
 		t.holders.withPartial(d),
 		t.claims.claimants(d),
 		t.Holders(d, nil, maxHolders), // the search skipped these, but they may just be busy
 		otherRings,
 	)
+
 	if len(unknown) > maxQueried {
 		slices.Sort(unknown)
 		unknown = unknown[:maxQueried]
@@ -144,6 +155,7 @@ func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 		ids = append(ids, t.placement().owner(d), t.holders.previousOwner(d), successor)
 	}
 	ids = slices.Sorted(slices.Values(append(ids, unknown...)))
+
 	var nodes []member.Member
 	for _, m := range others {
 		_, listed := slices.BinarySearch(ids, m.ID)
@@ -152,6 +164,7 @@ func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 			nodes = append(nodes, m)
 		}
 	}
+
 	return nodes
 }
 

@@ -32,10 +32,12 @@ type unavailableNodes struct {
 // cached until the ring or membership changes.
 func (t *Tracker) unavailable() *unavailableNodes {
 	members := t.parts.Members
-	version, view := members.Version(), members.View()
+	version := members.Version()
+	view := members.View()
 	if a := t.unavailableCache.Load(); a != nil && a.version == version && a.view == view {
 		return a
 	}
+
 	a := &unavailableNodes{view: view, version: version}
 	for id := range view.IDs() {
 		if t.isGonePeer(id) {
@@ -47,6 +49,7 @@ func (t *Tracker) unavailable() *unavailableNodes {
 			a.impaired = append(a.impaired, m.ID)
 		}
 	}
+
 	t.unavailableCache.Store(a)
 	return a
 }
@@ -76,6 +79,7 @@ func (t *Tracker) isIsolated() bool {
 		}
 		hasOthers = true
 	}
+
 	return hasOthers
 }
 
@@ -86,6 +90,7 @@ func (t *Tracker) serverOwner(view *ring.View, key string, without []string) str
 	if t.IsServer(owner) && !slices.Contains(without, owner) {
 		return owner
 	}
+
 	if next := view.OwnerAmong(t.IsServer, key, without...); next != "" {
 		return next
 	}
@@ -105,8 +110,10 @@ func (t *Tracker) call(
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, timing.MaxHedgeDelay)
 	defer cancel()
+
 	err = t.parts.Peers.Watch(ctx, m, func(ctx context.Context) error {
 		err := call(ctx, client)
 		if status.Code(err) == codes.Unavailable {
@@ -114,6 +121,7 @@ func (t *Tracker) call(
 		}
 		return err
 	})
+
 	if err == nil {
 		t.parts.Peers.MarkAlive(m.ID)
 	}
@@ -126,6 +134,7 @@ func queryAll[T any](nodes []member.Member, query func(member.Member) (T, error)
 	var results []T
 	var group errgroup.Group
 	group.SetLimit(peers.MaxParallel)
+
 	for _, m := range nodes {
 		group.Go(func() error {
 			if result, err := query(m); err == nil {
@@ -136,6 +145,7 @@ func queryAll[T any](nodes []member.Member, query func(member.Member) (T, error)
 			return nil
 		})
 	}
+
 	_ = group.Wait() // always nil
 	return results
 }

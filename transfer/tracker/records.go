@@ -52,21 +52,25 @@ func (s *service) Records(q *trackerpb.RecordsRequest, stream trackerpb.Tracker_
 	if next == q.GetCursor() {
 		return nil
 	}
+
 	send := func(page *trackerpb.RecordsReply) error {
 		_ = s.t.parts.Peers.Upload.Spend(int64(proto.Size(page)))
 		return stream.Send(page)
 	}
+
 	var page []*trackerpb.Record
 	for r := range records {
 		page = append(page, &trackerpb.Record{Query: encodeQuery(r.Query), Response: encodeResponse(r.Response)})
 		if len(page) < recordsPerPage {
 			continue
 		}
+
 		if err := send(&trackerpb.RecordsReply{Records: page}); err != nil {
 			return err
 		}
 		page = nil
 	}
+
 	return send(&trackerpb.RecordsReply{Records: page, Cursor: next})
 }
 
@@ -101,6 +105,7 @@ func (c *Copier) Run(ctx context.Context) error {
 			c.ready.Store(true)
 		}
 		c.forgetRemoved()
+
 		delay := copyInterval
 		if !c.Ready() {
 			delay = firstCopyRetry
@@ -158,20 +163,24 @@ func (c *Copier) receive(ctx context.Context, m member.Member) error {
 	if err != nil {
 		return err
 	}
+
 	c.mu.Lock()
 	cursor := c.cursors[m.ID]
 	c.mu.Unlock()
+
 	requestedAt := time.Now() // taken before the request, so that copying never reduces a record's age
 	stream, err := client.Records(ctx, &trackerpb.RecordsRequest{Cursor: cursor})
 	if err != nil {
 		return err
 	}
+
 	for {
 		page, err := stream.Recv()
 		if err != nil {
 			return err
 		}
 		_ = c.t.parts.Peers.Download.Spend(int64(proto.Size(page)))
+
 		for _, r := range page.GetRecords() {
 			query, queryErr := parseQuery(r.GetQuery())
 			response, responseErr := decodeResponse(m.Label(), r.GetResponse())
@@ -179,6 +188,7 @@ func (c *Copier) receive(ctx context.Context, m member.Member) error {
 				c.keep(Record{query, response}, requestedAt)
 			}
 		}
+
 		if page.GetCursor() != 0 {
 			c.mu.Lock()
 			c.cursors[m.ID] = page.GetCursor()

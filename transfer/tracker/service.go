@@ -29,6 +29,7 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
+
 	owner := s.t.parts.Members.View().Owner(d)
 	r := &trackerpb.LocateReply{Owner: owner, Holders: s.t.Holders(d, []string{q.GetNode()}, maxHolders)}
 	r.Settled = owner == s.t.cfg.Self.ID && s.t.isSettled()
@@ -36,10 +37,12 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	if s.t.parts.Store.IsFrozen() { // the disk is hung, so this node cannot serve the blob
 		return r, nil
 	}
+
 	var theirs *nodeClaim
 	if q.GetClaim() {
 		theirs = &nodeClaim{node: q.GetNode(), hasPieces: q.GetHasPieces()}
 	}
+
 	var mine *nodeClaim
 	r.Reading, mine, r.Claims = s.t.claims.compare(d, q.GetNode(), theirs)
 	r.Claims = append(r.Claims, s.t.holders.withPartial(d)...) // a partial holder may be downloading for its zone
@@ -53,6 +56,7 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	if h.List == nil {
 		return r, nil
 	}
+
 	r.Have = h.Have.Bytes()
 	r.Restored = h.Restored
 	r.List, err = h.List.MarshalBinary()
@@ -77,11 +81,13 @@ func (s *service) storedHolding(d oci.Digest) Holding {
 	if !s.t.parts.Store.HasPartial(d) {
 		return Holding{}
 	}
+
 	p, err := s.t.parts.Store.FindPartial(d)
 	if err != nil {
 		return Holding{}
 	}
 	defer p.Close()
+
 	have := p.Bitmap()
 	if have.Count() == 0 {
 		return Holding{}
@@ -98,6 +104,7 @@ func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*
 	if _, ok := s.t.parts.Members.Lookup(q.GetNode()); !ok {
 		return &trackerpb.AnnounceReply{}, nil
 	}
+
 	s.t.RecordContact(q.GetNode(), q.GetRingHash())
 	view := s.t.parts.Members.View()
 	s.t.holders.applyAnnouncement(view, announcement{
@@ -109,6 +116,7 @@ func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*
 		partial:    parseDigests(q.GetPartial()),
 		dropped:    parseDigests(q.GetDropped()),
 	})
+
 	return &trackerpb.AnnounceReply{RingHash: view.Hash()}, nil
 }
 

@@ -109,6 +109,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+
 	t := &Tracker{
 		cfg:        cfg,
 		parts:      parts,
@@ -116,6 +117,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 		claims:     newClaims(cfg.Self.ID),
 		distrusted: recent.NewSet[distrustKey](timing.BanDuration),
 	}
+
 	t.holders = newHolders(cfg.Self, t.isGone)
 	t.announcer = newAnnouncer(t)
 	t.searcher = &search.Searcher{
@@ -125,6 +127,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 		Prober:        parts.Peers,
 		Log:           log,
 	}
+
 	return t, nil
 }
 
@@ -175,6 +178,7 @@ func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
 			return found[0]
 		}
 	}
+
 	return ""
 }
 

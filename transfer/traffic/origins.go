@@ -39,11 +39,13 @@ func (o *Origins) Add(d oci.Digest, peer string, n int64) {
 		b = &blobOrigin{byPeer: map[string]int64{}}
 		o.blobs.Set(d, b)
 	}
+
 	b.Last = time.Now()
 	if peer == "" {
 		b.UpstreamBytes += n
 		return
 	}
+
 	b.PeerBytes += n
 	if b.byPeer[peer] > 0 || len(b.byPeer) < maxOriginPeers {
 		b.byPeer[peer] += n
@@ -68,6 +70,7 @@ func (o *Origins) Of(d oci.Digest) pulls.Origin {
 	if !ok {
 		return pulls.Origin{}
 	}
+
 	origin := b.Origin
 	origin.Peers = slices.SortedFunc(maps.Keys(b.byPeer), func(x, y string) int {
 		return cmp.Compare(b.byPeer[y], b.byPeer[x])
