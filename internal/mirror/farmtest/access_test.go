@@ -17,9 +17,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// With the farm's credential, an anonymous HEAD shows that the manifest is public, and the GET counts against the
-// farm's own limit.
-func TestTheAccessCheckOfAPublicManifestCostsAtMostOneHead(t *testing.T) {
+// If the farm has credentials, one anonymous HEAD verifies that a manifest is public, and the GET counts against the
+// farm's own rate limit. Without credentials, the GET alone is enough.
+func TestAccessCheckNeedsAtMostOneHead(t *testing.T) {
 	t.Parallel()
 	for heads, changes := range [][]func(*node.Config){nil, {testfarm.MirrorCredentials}} {
 		t.Run(fmt.Sprint(heads), func(t *testing.T) {
@@ -27,7 +27,7 @@ func TestTheAccessCheckOfAPublicManifestCostsAtMostOneHead(t *testing.T) {
 				m.Hub.SetPublic(testfarm.SecretRepo)
 				m.Want(http.StatusOK, "", m.Push("latest", ""), m.Nodes...)
 				if s := m.Hub.Stats(); s.ManifestHeads != int64(heads) || s.ManifestGets != 1 {
-					m.T.Errorf("two nodes sent %d HEAD and %d GET; want %d and 1",
+					m.T.Errorf("two nodes sent %d HEAD and %d GET requests; want %d and 1",
 						s.ManifestHeads, s.ManifestGets, heads)
 				}
 			}, changes...)
@@ -35,14 +35,17 @@ func TestTheAccessCheckOfAPublicManifestCostsAtMostOneHead(t *testing.T) {
 	}
 }
 
-// The upstream shows everybody the repository, except for a manifest that the farm has cached for alice. The store's
-// own link from that manifest to the repository outlasts the index (P6, P9).
-func TestOnePublicObjectOpensNoPrivateContentEvenAfterTheIndexIsLost(t *testing.T) {
+// The upstream makes a repository public, except for one manifest that the farm has cached for alice. That manifest
+// must stay private if the index is lost, even though the blob store still links it to the repository (P6, P9).
+func TestAccessStaysDeniedAfterIndexLoss(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
-		secret, open := m.Push("latest", "secret"), m.Push("open", "open")
+		secret := m.Push("latest", "secret")
+		open := m.Push("open", "open")
 		m.Want(http.StatusOK, "alice", secret, m.Agent)
+
 		m.Hub.SetPublic(testfarm.SecretRepo)
-		m.refuse(secret)
+		m.deny(secret)
+
 		check := func() {
 			for _, n := range m.Nodes {
 				time.Sleep(testfarm.MirrorTagTTL)
@@ -53,56 +56,62 @@ func TestOnePublicObjectOpensNoPrivateContentEvenAfterTheIndexIsLost(t *testing.
 		check()
 
 		for _, n := range m.Nodes {
-			m.without(n, func() { testfarm.NoError(m.T, os.Remove(filepath.Join(n.Config.DataDir, "index.db"))) })
+			m.whileStopped(n, func() { testfarm.NoError(m.T, os.Remove(filepath.Join(n.Config.DataDir, "index.db"))) })
 		}
-		end := m.fail(http.StatusServiceUnavailable)
-		m.wantClosed(secret, m.Nodes...)
+
+		end := m.failUpstream(http.StatusServiceUnavailable)
+		m.wantAnonymousError(secret, m.Nodes...)
+
 		end()
 		check()
 	}, testfarm.MirrorCredentials)
 }
 
-// P6.
-func TestARightToABlobOrAListIsNoneToPullAManifest(t *testing.T) {
+// Permission to read a blob or the tag list does not imply permission to pull a manifest (P6).
+func TestAccessToBlobOrListExcludesManifest(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.wantLatest(m.Push("latest", ""), "alice", m.Nodes...)
-		m.refuse(testfarm.MirrorTag)
+
+		m.deny(testfarm.MirrorTag)
 		m.restrict("alice", "bob")
-		m.Want(http.StatusOK, "bob", mirrorList, m.Nodes...)
+		m.Want(http.StatusOK, "bob", tagList, m.Nodes...)
 		m.Want(http.StatusUnauthorized, "bob", testfarm.MirrorTag, m.Nodes...)
 
-		time.Sleep(20 * time.Second) // nodes forget that bob was refused, but not that the repository is private
+		time.Sleep(20 * time.Second) // bob's cached denial expires, but the repository is still marked as private
 		m.Hub.SetPublic(testfarm.SecretRepo)
 		m.Want(http.StatusOK, "bob", m.PushBlob("public"), m.Nodes...)
 		m.Want(http.StatusUnauthorized, "bob", testfarm.MirrorTag, m.Nodes...)
 
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.Want(http.StatusOK, "", mirrorList, m.Nodes...)
+		m.Want(http.StatusOK, "", tagList, m.Nodes...)
 		m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Nodes...)
 	})
 }
 
-// The nodes still know the repository as public (P6).
-func TestAListThatNeedsACredentialIsNotPublic(t *testing.T) {
+// A list that requires credentials must stay private, even if the nodes still consider its repository public (P6).
+func TestAccessToPrivateListNeedsCredentials(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		referrers := "referrers/" + path.Base(m.publish(m.Nodes...))
-		m.restrict("alice", testfarm.FarmUser)
-		m.Want(http.StatusOK, "alice", mirrorList, m.Nodes...)
-		m.Want(http.StatusUnauthorized, "", mirrorList, m.Nodes...)
-		m.Want(http.StatusUnauthorized, "bob", mirrorList, m.Nodes...)
 
-		// The manifest stays readable, and Docker 29 needs a list with it. It gets no current one.
+		m.restrict("alice", testfarm.FarmUser)
+		m.Want(http.StatusOK, "alice", tagList, m.Nodes...)
+		m.Want(http.StatusUnauthorized, "", tagList, m.Nodes...)
+		m.Want(http.StatusUnauthorized, "bob", tagList, m.Nodes...)
+
+		// The manifest stays readable, and Docker 29 needs its referrers, so anonymous clients get a stale list.
 		if r := m.Get(m.Agent, "", referrers); r.Header.Get("Warning") == "" {
 			m.T.Errorf("GET %s = %d %s; want a stale list", referrers, r.Status, r.Body)
 		}
 	}, testfarm.MirrorCredentials)
 }
 
-func TestAMissingTagHidesNoOtherOneFromTheSameUser(t *testing.T) {
+// A slow request for a missing tag must not fail the same user's concurrent request for an existing tag.
+func TestAccessCheckUnaffectedByMissingTag(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		want := m.Push("latest", "")
-		m.wantClosed(testfarm.MirrorTag, m.Server)
+		m.wantAnonymousError(testfarm.MirrorTag, m.Server)
 		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Ref: "missing", Do: hub.Delay, Wait: time.Second})
+
 		var slow sync.WaitGroup
 		slow.Go(func() { m.Want(http.StatusNotFound, "alice", "manifests/missing", m.Server) })
 		time.Sleep(500 * time.Millisecond)
@@ -111,27 +120,31 @@ func TestAMissingTagHidesNoOtherOneFromTheSameUser(t *testing.T) {
 	})
 }
 
-// P6.
-func TestANodeWithoutEgressLetsAServerCheckItsClients(t *testing.T) {
+// An agent without egress asks a server to verify its clients' tokens (P6).
+func TestNoEgressAgentChecksTokensViaServer(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Push("latest", "")
-		m.without(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
+		m.whileStopped(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
 		m.Network.Partition(m.Agent.Host, m.HubHost)
 		revoked := testfarm.BearerOf(m.T, m.Farm, testfarm.FarmUser, testfarm.SecretRepo)
 		m.restrict("alice")
+
 		tag := testfarm.SecretRepo + "/" + testfarm.MirrorTag
-		if got := testfarm.StatusOf(m.T, m.Agent, http.MethodGet, tag,
-			testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)...); got != http.StatusOK {
+		got := testfarm.StatusOf(m.T, m.Agent, http.MethodGet, tag,
+			testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)...)
+		if got != http.StatusOK {
 			m.T.Errorf("GET with alice's token = %d; want 200", got)
 		}
+
 		if got := testfarm.StatusOf(m.T, m.Agent, http.MethodGet, tag, revoked...); got != http.StatusUnauthorized {
 			m.T.Errorf("GET with a revoked token = %d; want 401", got)
 		}
 	})
 }
 
-// What was public stays readable by digest and by a pinned tag, and nothing else does (P6).
-func TestARepositoryThatBecomesPrivateShowsOnlyWhatWasPublic(t *testing.T) {
+// After a repository becomes private, anonymous clients can read only the previously public content, and only by
+// digest or by a pinned tag (P6).
+func TestNewlyPrivateRepoServesOnlyOldContent(t *testing.T) {
 	testsize.Heavy(t)
 	inMirrorFarm(t, func(m mirrorFarm) {
 		old := []string{m.publish(m.Server), m.Push("pinned", "pinned"), m.PushBlob("old")}
@@ -139,6 +152,7 @@ func TestARepositoryThatBecomesPrivateShowsOnlyWhatWasPublic(t *testing.T) {
 			m.Want(http.StatusOK, "", object, m.Server)
 		}
 		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":pinned", imageapi.Request{})
+
 		m.restrict("alice", testfarm.FarmUser)
 		added := []string{m.Push("latest", "new"), m.PushBlob("new")}
 		for _, object := range added {
@@ -153,43 +167,47 @@ func TestARepositoryThatBecomesPrivateShowsOnlyWhatWasPublic(t *testing.T) {
 			m.Want(http.StatusOK, "", object, m.Nodes...)
 		}
 
-		m.fail(http.StatusServiceUnavailable)
+		m.failUpstream(http.StatusServiceUnavailable)
 		time.Sleep(testfarm.MirrorTagTTL)
 		for _, object := range append(added, testfarm.MirrorTag) {
-			m.wantClosed(object, m.Nodes...)
+			m.wantAnonymousError(object, m.Nodes...)
 		}
 	}, testfarm.MirrorCredentials)
 }
 
-// A login has a rate limit of its own. The farm's credential reads nothing for a client without a right (P3, P6).
-func TestALoginWorksWhileAnonymousRequestsAreRateLimited(t *testing.T) {
+// Authenticated clients can pull while anonymous requests are rate limited. The farm must not use its own credentials
+// on behalf of an unauthorized client (P3, P6).
+func TestRateLimitAllowsAuthenticatedPulls(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		for _, n := range m.Nodes {
 			for _, object := range []string{m.Push("latest", n.Name()), m.PushBlob(n.Name())} {
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.limitOnce(object)
+				m.rateLimitOnce(object)
 				m.Want(http.StatusOK, "alice", object, n)
 				m.Want(http.StatusUnauthorized, "", object, m.Nodes...)
 				m.Want(http.StatusUnauthorized, "bob", object, m.Nodes...)
 			}
 		}
+
 		if got := m.Hub.Stats().ByUser[testfarm.FarmUser].Requests; got != 0 {
-			m.T.Errorf("the farm's credential was used %d times; want 0", got)
+			m.T.Errorf("upstream received %d requests with the farm's credentials; want 0", got)
 		}
 	}, testfarm.MirrorCredentials)
 }
 
-// P3.
-func TestALoginDuringARateLimitClosesNoPublicContent(t *testing.T) {
+// Public content must not be marked as private because a rate limit forced a node to use a client's credentials (P3).
+func TestRateLimitKeepsPublicContentPublic(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		public := m.publish(m.Agent)
+
 		for _, object := range []string{m.Push("next", "next"), testfarm.MirrorTag} {
 			time.Sleep(testfarm.MirrorTagTTL)
-			m.limitOnce(object)
+			m.rateLimitOnce(object)
 			m.Want(http.StatusOK, "alice", object, m.Agent)
 		}
+
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.fail(http.StatusServiceUnavailable)
+		m.failUpstream(http.StatusServiceUnavailable)
 		m.wantLatest(public, "", m.Agent)
 	})
 }

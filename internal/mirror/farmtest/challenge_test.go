@@ -14,11 +14,11 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-const dockerAgent = "docker/26.1.5 go/go1.24 os/linux"
+const dockerUserAgent = "docker/26.1.5 go/go1.24 os/linux"
 
-// challengeFarm starts a farm with credentials and one node for each change. The repositories below
-// shared/ are shared.
-func challengeFarm(t *testing.T, changes ...func(*node.Config)) *testfarm.Farm {
+// startChallengeFarm starts one node for each function in changes. All nodes have upstream credentials and share the
+// repositories that match "shared/*".
+func startChallengeFarm(t *testing.T, changes ...func(*node.Config)) *testfarm.Farm {
 	t.Helper()
 	f := testfarm.PrivateFarm(t, 0, true, nil)
 	for _, change := range changes {
@@ -32,11 +32,12 @@ func challengeFarm(t *testing.T, changes ...func(*node.Config)) *testfarm.Farm {
 			change(c)
 		})
 	}
+
 	f.Settle()
 	return f
 }
 
-// wantChallenge fails the test unless /v2/ sends a client to the token service, or with want false answers 200.
+// wantChallenge checks that GET /v2/ returns a Bearer challenge if want is true, and 200 otherwise.
 func wantChallenge(t *testing.T, when string, n *testfarm.Node, want bool) {
 	t.Helper()
 	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, n.URL()+"/v2/", nil)
@@ -44,12 +45,14 @@ func wantChallenge(t *testing.T, when string, n *testfarm.Node, want bool) {
 		t.Fatal(err)
 	}
 	q.Close = true
-	q.Header.Set("User-Agent", dockerAgent)
+	q.Header.Set("User-Agent", dockerUserAgent)
+
 	r, err := n.Client().Do(q)
 	if err != nil {
 		t.Fatal(err)
 	}
 	_ = r.Body.Close()
+
 	status, challenge := http.StatusOK, ""
 	if want {
 		realm := n.Config.Mirror.Upstreams[oci.DockerHub].Client.AuthRealm
@@ -61,80 +64,91 @@ func wantChallenge(t *testing.T, when string, n *testfarm.Node, want bool) {
 	}
 }
 
-func TestAPrivatePinIsReportedAndChallengesNobody(t *testing.T) {
+// Pinning a private image reports that it is private, but only nodes with mirror_auth set to bearer challenge clients.
+func TestChallengeNotEnabledByPrivatePin(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := challengeFarm(t, func(*node.Config) {}, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer })
+		f := startChallengeFarm(t, func(*node.Config) {}, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer })
 		f.SettleCatalog(f.Nodes...)
 		f.Hub.SetReaders("shared/app", testfarm.FarmUser)
+
 		for i, repo := range []string{testfarm.OpenRepo, "shared/app", testfarm.SecretRepo} {
 			testfarm.PutImage(t, f, uint64(2701+i), repo, "1", 2048)
 			got := testfarm.Operate(t, f, imageapi.SetPin, repo+":1", imageapi.Request{}).Images[0]
 			if want := repo == testfarm.SecretRepo; got.Private != want || got.Bearer {
-				t.Errorf("pin of %s = %+v; want Private %t, without Bearer", repo, got, want)
+				t.Errorf("SetPin(%s) = %+v; want Private=%t, Bearer=false", repo, got, want)
 			}
 		}
+
 		wantChallenge(t, "by default", f.Nodes[0], false)
 		wantChallenge(t, "with mirror_auth bearer", f.Nodes[1], true)
 
-		slices.Reverse(f.Nodes) // operate uses the first node
-		if got := testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":1",
-			imageapi.Request{}).Images[0]; !got.Bearer {
-			t.Errorf("pin at a node with mirror_auth bearer = %+v; want Bearer", got)
+		slices.Reverse(f.Nodes) // Operate sends its command to the first node
+		got := testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{}).Images[0]
+		if !got.Bearer {
+			t.Errorf("SetPin with mirror_auth bearer = %+v; want Bearer=true", got)
 		}
 	})
 }
 
-func TestNoClientIsSentToATokenServiceThatIsDown(t *testing.T) {
+func TestChallengeOmittedIfTokenServiceIsDown(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := challengeFarm(t,
+		f := startChallengeFarm(t,
 			func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer },
-			func(c *node.Config) { c.MirrorAuth, c.Egress = node.MirrorAuthBearer, node.EgressNo })
+			func(c *node.Config) {
+				c.MirrorAuth = node.MirrorAuthBearer
+				c.Egress = node.EgressNo
+			})
 		n := f.Nodes[0]
 		wantChallenge(t, "without egress", f.Nodes[1], false)
+
 		for name, c := range map[string]struct {
-			fault   hub.Fault
-			answers bool
+			fault         hub.Fault
+			wantChallenge bool
 		}{
-			"reset":             {hub.Fault{Do: hub.Down}, false},
-			"hangs":             {hub.Fault{Do: hub.Hang}, false},
-			"503":               {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable}, false},
-			"429":               {hub.Fault{Do: hub.Status, Status: http.StatusTooManyRequests}, false},
-			"503 once":          {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable, Count: 1}, true},
-			"refuses anonymous": {hub.Fault{Do: hub.Status, Status: http.StatusUnauthorized}, true},
+			"reset":    {hub.Fault{Do: hub.Down}, false},
+			"timeout":  {hub.Fault{Do: hub.Hang}, false},
+			"503":      {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable}, false},
+			"429":      {hub.Fault{Do: hub.Status, Status: http.StatusTooManyRequests}, false},
+			"503 once": {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable, Count: 1}, true},
+			"401":      {hub.Fault{Do: hub.Status, Status: http.StatusUnauthorized}, true},
 		} {
 			c.fault.Kind = hub.Token
 			id := f.Hub.MustFault(c.fault)
-			wantChallenge(t, name, n, c.answers)
-			_ = f.Hub.ClearFault(id) // a fault with a count has ended already
-			wantChallenge(t, "right after "+name, n, true)
+			wantChallenge(t, name, n, c.wantChallenge)
+			_ = f.Hub.ClearFault(id) // a fault with a Count may already be exhausted
+			wantChallenge(t, "after recovery from "+name, n, true)
 		}
 	})
 }
 
-// After a challenge, Docker sends its token for Docker Hub with every request, also for hosted images.
-func TestATokenForAnUpstreamReadsWhatEverybodyMayRead(t *testing.T) {
+// After a challenge, Docker sends its Docker Hub token with every request. For hosted images, the node must treat such
+// requests as anonymous.
+func TestHostedRepoIgnoresUpstreamToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		n := f.Nodes[0]
 		testfarm.SetUser(t, f, n, "alice", "a")
 		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
+
 		for path, want := range map[string]int{"open/app": http.StatusOK, "closed/app": http.StatusUnauthorized} {
 			if got := testfarm.PushAs(t, n, "alice", "a", path); got != http.StatusCreated {
 				t.Fatalf("push to %s = %d; want 201", path, got)
 			}
 			blob := "farm.internal/" + path + "/blobs/" + oci.FromBytes(oci.SHA256, []byte("a blob of "+path)).String()
-			if got := n.Request(t.Context(), http.MethodGet, blob, "Authorization",
-				"Bearer of.the.hub").Status; got != want {
-				t.Errorf("GET of a blob in %s with a token for an upstream = %d; want %d", path, got, want)
+			got := n.Request(t.Context(), http.MethodGet, blob, "Authorization", "Bearer of.the.hub").Status
+			if got != want {
+				t.Errorf("GET of a blob in %s with an upstream token = %d; want %d", path, got, want)
 			}
 		}
 	})
 }
 
-// After a challenge, Podman sends its token for Docker Hub with the names of all registries.
-func TestATokenForTheDefaultUpstreamReachesNoOtherUpstream(t *testing.T) {
+// After a challenge, Podman sends its Docker Hub token even for images from other registries. The node must not
+// forward the token to those registries.
+func TestChallengeTokenNotSentToOtherUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := challengeFarm(t)
+		f := startChallengeFarm(t)
+
 		var gotToken atomic.Bool
 		quay := mirror.DefaultUpstream("quay.io")
 		quay.Client.URL = f.Serve(func(w http.ResponseWriter, r *http.Request) {
@@ -143,12 +157,18 @@ func TestATokenForTheDefaultUpstreamReachesNoOtherUpstream(t *testing.T) {
 			}
 			w.WriteHeader(http.StatusUnauthorized)
 		})
+
 		add := func(mode node.MirrorAuth) *testfarm.Node {
-			return f.Add(func(c *node.Config) { c.MirrorAuth, c.Mirror.Upstreams["quay.io"] = mode, quay })
+			return f.Add(func(c *node.Config) {
+				c.MirrorAuth = mode
+				c.Mirror.Upstreams["quay.io"] = quay
+			})
 		}
-		bearer, off := add(node.MirrorAuthBearer), add(node.MirrorAuthOff)
+		bearer := add(node.MirrorAuthBearer)
+		off := add(node.MirrorAuthOff)
 		f.Settle()
 		token := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
+
 		for _, c := range []struct {
 			node *testfarm.Node
 			path string
@@ -162,7 +182,7 @@ func TestATokenForTheDefaultUpstreamReachesNoOtherUpstream(t *testing.T) {
 		} {
 			r := c.node.Request(t.Context(), http.MethodGet, c.path, token...)
 			if got := gotToken.Swap(false); got != c.want || r.Status != http.StatusUnauthorized {
-				t.Errorf("GET %s = %d, and quay.io got the token: %t; want 401, %t", c.path, r.Status, got, c.want)
+				t.Errorf("GET %s = %d, token forwarded to quay.io = %t; want 401, %t", c.path, r.Status, got, c.want)
 			}
 		}
 
@@ -170,19 +190,20 @@ func TestATokenForTheDefaultUpstreamReachesNoOtherUpstream(t *testing.T) {
 		for _, repo := range []string{testfarm.SecretRepo, "docker.io/" + testfarm.SecretRepo} {
 			r := bearer.Request(t.Context(), http.MethodGet, repo+"/tags/list", token...)
 			if r.Status != http.StatusOK {
-				t.Errorf("GET of the tags of %s with the token = %d; want 200", repo, r.Status)
+				t.Errorf("GET %s/tags/list with the token = %d; want 200", repo, r.Status)
 			}
 		}
 	})
 }
 
-func TestAHostedNameKeepsItsLoginWithMirrorAuthBearer(t *testing.T) {
+func TestHostedRepoAcceptsPasswordInBearerMode(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := challengeFarm(t, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer })
+		f := startChallengeFarm(t, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer })
 		n := f.Nodes[0]
 		testfarm.SetUser(t, f, n, "alice", "a")
 		testfarm.SetPermissions(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
 		testfarm.PushAs(t, n, "alice", "a", "closed/app")
+
 		blob := "farm.internal/closed/app/blobs/" + testfarm.Sum256([]byte("a blob of closed/app")).String()
 		r := n.Request(t.Context(), http.MethodGet, blob, "Authorization", testfarm.BasicAuth("alice:a"))
 		if r.Status != http.StatusOK {

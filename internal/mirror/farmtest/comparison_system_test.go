@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// P15, P16, P17.
-func TestSystemTheFarmAnswersEightHostsAsTheRegistryWould(t *testing.T) {
+// Concurrent pulls through the farm on eight hosts must behave like direct pulls from the registry (P15, P16, P17).
+func TestSystemFarmMatchesRegistryOnEightHosts(t *testing.T) {
 	t.Parallel()
 	scenarios := allPairs()[:testsize.Pick(8, 40)]
 	for _, text := range []string{
@@ -22,5 +22,6 @@ func TestSystemTheFarmAnswersEightHostsAsTheRegistryWould(t *testing.T) {
 	} {
 		scenarios = append(scenarios, parseScenario(text))
 	}
-	runAll(t, scenarios, 8)
+
+	runScenarios(t, scenarios, 8)
 }

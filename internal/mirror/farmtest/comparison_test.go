@@ -14,12 +14,12 @@ import (
 )
 
 var (
-	randomScenarios = flag.Int("scenarios", 0, "compare so many random scenarios as well")
+	randomScenarios = flag.Int("scenarios", 0, "number of additional random scenarios to compare")
 	onlyScenario    = flag.String("scenario", "", "compare only the scenario with this name")
 )
 
-// reported are scenarios in which the farm has once differed from the registry.
-var reported = []string{
+// regressionScenarios lists scenarios in which the farm used to behave differently from the registry.
+var regressionScenarios = []string{
 	"412,manifest,repository,cached,containerd,other,anonymous-farm,same,lasting",
 	"412,manifest,repository,cached,podman,other,anonymous-farm,same,lasting",
 	"412,everywhere,repository,pinned,containerd,other,anonymous-farm,same,lasting",
@@ -44,15 +44,17 @@ var reported = []string{
 	"bare-429,GET,repository,new,containerd+eager-login,other,farm-login,same,lasting",
 }
 
-// Each scenario makes the same pull with the farm and without it, during a fault and after it (P6, P15, P16, P17).
-func TestTheFarmAnswersAsTheRegistryWould(t *testing.T) {
+// Each scenario compares a pull through the farm with a direct pull, both during and after an upstream fault
+// (P6, P15, P16, P17).
+func TestFarmMatchesRegistry(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	scenarios := allPairs()
 	scenarios = scenarios[:testsize.Pick(40, len(scenarios))]
-	for _, text := range reported {
+	for _, text := range regressionScenarios {
 		scenarios = append(scenarios, parseScenario(text))
 	}
+
 	random := rand.New(rand.NewPCG(rand.Uint64(), 0))
 	for range *randomScenarios {
 		scenarios = append(scenarios, randomScenario(random))
@@ -60,113 +62,123 @@ func TestTheFarmAnswersAsTheRegistryWould(t *testing.T) {
 	if *onlyScenario != "" {
 		scenarios = []scenario{parseScenario(*onlyScenario)}
 	}
-	runAll(t, scenarios, 1)
+
+	runScenarios(t, scenarios, 1)
 }
 
-// runAll runs each scenario with so many hosts that pull at once.
-func runAll(t *testing.T, scenarios []scenario, hosts int) {
+// runScenarios runs each scenario as a subtest in which the given number of hosts pull concurrently.
+func runScenarios(t *testing.T, scenarios []scenario, hosts int) {
 	for _, s := range scenarios {
-		t.Run(s.String(), func(t *testing.T) { testfarm.Test(t, func(t *testing.T) { run(t, s, hosts) }) })
+		t.Run(s.String(), func(t *testing.T) { testfarm.Test(t, func(t *testing.T) { runScenario(t, s, hosts) }) })
 	}
 }
 
-func run(t *testing.T, s scenario, hosts int) {
-	st, unrelated := newStage(t, s, hosts), s
+func runScenario(t *testing.T, s scenario, hosts int) {
+	st := newStage(t, s, hosts)
+	unrelated := s
 	unrelated.image = "new"
 	unrelated.tag = "same"
-	if s.whom == "repository" {
-		unrelated.does = "nothing"
+	if s.scope == "repository" {
+		unrelated.effect = "nothing"
 	}
-	st.beginFault()
+
+	st.injectFault()
 	st.compare("during the fault", s, subjectRepo)
 	st.push(unrelatedRepo, "1")
-	st.compare("an unrelated image during the fault", unrelated, unrelatedRepo)
+	st.compare("unrelated image during the fault", unrelated, unrelatedRepo)
 
 	testfarm.NoError(t, st.upstream.ClearFault(""))
 	time.Sleep(2 * time.Second)
-	s.does = "nothing"
-	unrelated.does = "nothing"
+	s.effect = "nothing"
+	unrelated.effect = "nothing"
 	st.compare("after the fault", s, subjectRepo)
+
 	st.push(unrelatedRepo, "1")
 	time.Sleep(2 * time.Second)
-	st.compare("an unrelated image after the fault", unrelated, unrelatedRepo)
+	st.compare("unrelated image after the fault", unrelated, unrelatedRepo)
 }
 
-// compare pulls through the farm and without it, at the hosts that the fault of one host spares.
+// compare checks pulls through the farm against a direct pull. It pulls on agents, which single-host faults do not
+// affect.
 func (st *stage) compare(when string, s scenario, repo string) {
 	hosts := st.Agents()[1:]
 	results := make([]pullResult, len(hosts))
 	requests := st.Sum(upstreamRequests)
-	st.renewFlicker(s)
+	st.rearmTransientFault(s)
+
 	var pulls sync.WaitGroup
 	for i, n := range hosts {
 		pulls.Go(func() { results[i] = st.engineAt(n, s.client).pull(st.t.Context(), repo) })
 	}
 	pulls.Wait()
-	if isQueue := s.is429() && s.hitsLayers(); !isQueue {
-		wantPolite(st.t, st.Farm, requests, len(hosts))
+
+	if layersRateLimited := s.is429() && s.affectsLayers(); !layersRateLimited {
+		wantBoundedLoad(st.t, st.Farm, requests, len(hosts))
 	}
 
-	st.renewFlicker(s)
+	st.rearmTransientFault(s)
 	direct := st.engineAt(hosts[0], s.client)
 	direct.mirror = ""
 	control := direct.pull(st.t.Context(), repo)
+
 	for _, farm := range results {
-		if broken := st.judge(s, farm, control); broken != "" && s.knownDifference() == "" {
-			st.t.Errorf("%s: %s\nwith the farm: %v\nwithout it:    %v", when, broken, farm, control)
+		if violation := st.violatedRule(s, farm, control); violation != "" && s.knownDifference() == "" {
+			st.t.Errorf("%s: %s\nfarm pull:   %v\ndirect pull: %v", when, violation, farm, control)
 			return
 		}
 	}
 }
 
-// renewFlicker lets a fault that hits only the first requests hit the next pull.
-func (st *stage) renewFlicker(s scenario) {
-	if s.flickers() && s.does != "nothing" {
+// rearmTransientFault resets a fault that affects a limited number of requests, so that it also affects the next pull.
+func (st *stage) rearmTransientFault(s scenario) {
+	if s.isTransient() && s.effect != "nothing" {
 		testfarm.NoError(st.t, st.upstream.ClearFault(""))
-		st.beginFault()
+		st.injectFault()
 	}
 }
 
 const upstreamRequests = "p2pd_upstream_requests_total"
 
-// wantPolite checks that the swarms end after the clients of so many hosts have left, and that their pulls have caused
-// few requests. before is the sum of upstreamRequests before the pulls.
-func wantPolite(t *testing.T, f *testfarm.Farm, before float64, hosts int) {
+// wantBoundedLoad checks that all swarms stop once their clients have disconnected, and that the number of upstream
+// requests is within the limit for the given number of hosts. before is the upstreamRequests total before the pulls.
+func wantBoundedLoad(t *testing.T, f *testfarm.Farm, before float64, hosts int) {
 	t.Helper()
 	hasSwarm := func(n *testfarm.Node) bool { return n.Transfer().Swarms > 0 }
 	for left := time.Now(); slices.ContainsFunc(f.Nodes, hasSwarm); time.Sleep(time.Second) {
 		if time.Since(left) > time.Minute {
-			t.Error("a swarm is alive a minute after the last client has left")
+			t.Error("a swarm is still active 1m after the last client disconnected; want none")
 			break
 		}
 	}
-	if got, most := int(f.Sum(upstreamRequests)-before), 50+25*hosts; got > most {
-		t.Errorf("the nodes sent %d requests for %d hosts; want at most %d", got, hosts, most)
+
+	if got, limit := int(f.Sum(upstreamRequests)-before), 50+25*hosts; got > limit {
+		t.Errorf("nodes sent %d upstream requests for %d hosts; want at most %d", got, hosts, limit)
 	}
 }
 
-// judge is the oracle. It returns the rule that a pull through the farm has broken, or "".
-func (st *stage) judge(s scenario, farm, control pullResult) string {
-	mayRead := s.image != "private" || s.hasLogin()
+// violatedRule returns the rule that a pull through the farm violated, or "" if its result is acceptable.
+func (st *stage) violatedRule(s scenario, farm, control pullResult) string {
+	mayRead := s.image != "private" || s.hasCredentials()
 	switch {
 	case s.image == "pinned":
-		return unless(farm.digest == st.old, "a pin wins")
+		return unless(farm.digest == st.old, "a pinned tag must resolve to the pinned digest")
 	case s.image == "blocked":
-		return unless(!farm.fromMirror, "a block wins")
+		return unless(!farm.fromMirror, "the farm must not serve a blocked image")
 	case control.err == nil && farm.digest != control.digest:
-		return "the farm gives the same digest"
+		return "the farm must return the same digest as the registry"
 	case control.err == nil && s.mustUseFarm() && !farm.fromMirror:
-		return "the farm is not bypassed"
+		return "the client must not bypass the farm"
 	case control.err == nil:
-		return unless(farm.took <= control.took+s.maxDelay(), "the farm is not much slower")
+		return unless(farm.took <= control.took+s.maxDelay(), "the farm must not be much slower than the registry")
 	case farm.err != nil:
-		return unless(!s.mustOutlast(), "what the farm has outlasts an outage")
+		return unless(!s.mustSurviveOutage(), "cached images must stay available during an outage")
 	case s.isForbidden():
-		return "412 and 451 are final"
+		return "the farm must not serve an image that the upstream rejects with 412 or 451"
 	case !mayRead:
-		return "private content needs a login"
+		return "private content must require credentials"
 	}
-	return unless(s.image == "new" || slices.Contains(st.lastNamed(s), farm.digest), "the digest is the last one named")
+	return unless(s.image == "new" || slices.Contains(st.lastKnownDigests(s), farm.digest),
+		"the tag must resolve to its last known digest")
 }
 
 func unless(holds bool, rule string) string {
@@ -176,113 +188,114 @@ func unless(holds bool, rule string) string {
 	return rule
 }
 
-// lastNamed returns the digests that the upstream may have named last to the farm.
-func (st *stage) lastNamed(s scenario) []oci.Digest {
-	if s.hidesMove() && s.whom != "host" {
+// lastKnownDigests returns the possible results of the farm's last successful tag lookup.
+func (st *stage) lastKnownDigests(s scenario) []oci.Digest {
+	if s.hidesMove() && s.scope != "host" {
 		return []oci.Digest{st.old, st.current}
 	}
 	return []oci.Digest{st.current}
 }
 
-// hidesMove reports whether the tag has moved, and the fault keeps the requests that it hits from showing that.
+// hidesMove reports whether the tag has moved and the fault prevents the affected requests from seeing the new digest.
 func (s scenario) hidesMove() bool {
-	return s.hasMoved() && s.hitsTag() && s.isOutage() && !s.flickers()
+	return s.hasMoved() && s.affectsTag() && s.isOutage() && !s.isTransient()
 }
 
 // mustUseFarm reports whether the client must get its manifest from the farm.
 func (s scenario) mustUseFarm() bool {
-	hasOtherSource := s.whom == "host" && s.triesOtherHost()
-	sendsLogin := s.hasLogin() && !s.isPodman()
-	return (s.does == "nothing" || hasOtherSource) && (!s.needsLogin() || sendsLogin)
+	hasOtherSource := s.scope == "host" && s.triesOtherHost()
+	sendsCredentials := s.hasCredentials() && !s.isPodman()
+	return (s.effect == "nothing" || hasOtherSource) && (!s.needsCredentials() || sendsCredentials)
 }
 
-// triesOtherHost reports whether the farm repeats a request for a manifest from another host after the fault.
+// triesOtherHost reports whether the fault makes the farm retry a manifest request from another host.
 func (s scenario) triesOtherHost() bool {
-	return s.isPathFault() || s.is429() || s.isServerError() || s.does == "403"
+	return s.isPathFault() || s.is429() || s.isServerError() || s.effect == "403"
 }
 
-func (s scenario) needsLogin() bool {
+func (s scenario) needsCredentials() bool {
 	return s.image == "private" || (s.image == "shared" && s.farmLogin == "expired-login")
 }
 
-func (s scenario) isServerError() bool { return s.does == "408" || s.does[0] == '5' }
+func (s scenario) isServerError() bool { return s.effect == "408" || s.effect[0] == '5' }
 
-func (s scenario) hitsLayers() bool {
-	return isOneOf(s.where, "everywhere", "token", "blob", "storage") && s.does != "nothing"
+func (s scenario) affectsLayers() bool {
+	return isOneOf(s.where, "everywhere", "token", "blob", "storage") && s.effect != "nothing"
 }
 
 func (s scenario) isPodman() bool { return s.client == "podman" || s.client == "podman+login" }
 
-// hitsTag reports whether the fault hits the request with which a node resolves a tag.
-func (s scenario) hitsTag() bool {
+// affectsTag reports whether the fault affects the request that a node uses to resolve a tag.
+func (s scenario) affectsTag() bool {
 	return isOneOf(s.where, "everywhere", "token", "manifest", "HEAD")
 }
 
-// isForbidden reports whether the upstream's policy forbids the manifest for the identity with which the farm reads it.
+// isForbidden reports whether an upstream policy denies the manifest to the identity that the farm uses.
 func (s scenario) isForbidden() bool {
-	hitsFarm := s.whom != "anonymous" || !s.isPrivate()
-	return isOneOf(s.does, "412", "451") && isOneOf(s.where, "everywhere", "manifest", "GET") && hitsFarm
+	hitsFarm := s.scope != "anonymous" || !s.isPrivate()
+	return isOneOf(s.effect, "412", "451") && isOneOf(s.where, "everywhere", "manifest", "GET") && hitsFarm
 }
 
-// isPathFault reports whether the fault may concern only the way from one host to the upstream.
+// isPathFault reports whether the fault could be limited to the network path between one host and the upstream.
 func (s scenario) isPathFault() bool {
-	return isOneOf(s.does, "silence", "reset", "page", "407")
+	return isOneOf(s.effect, "silence", "reset", "page", "407")
 }
 
-// isOutage reports whether the upstream gives no usable answer.
+// isOutage reports whether the upstream returns no usable response.
 func (s scenario) isOutage() bool {
-	hubRefusesAll := (s.does == "401" || s.does == "403") &&
-		s.registry == "hub" && s.whom == "everybody" && s.hitsTag() && s.where != "HEAD"
-	return hubRefusesAll || s.isPathFault() || s.is429() || s.isServerError()
+	hubDeniesAll := (s.effect == "401" || s.effect == "403") &&
+		s.registry == "hub" && s.scope == "everybody" && s.affectsTag() && s.where != "HEAD"
+	return hubDeniesAll || s.isPathFault() || s.is429() || s.isServerError()
 }
 
-// mustOutlast reports whether the pull must work although it fails without the farm.
-func (s scenario) mustOutlast() bool {
-	return s.isOutage() && isOneOf(s.image, "cached", "shared") && !s.hasMoved() && !s.needsLogin()
+// mustSurviveOutage reports whether a pull through the farm must succeed even though a direct pull fails.
+func (s scenario) mustSurviveOutage() bool {
+	return s.isOutage() && isOneOf(s.image, "cached", "shared") && !s.hasMoved() && !s.needsCredentials()
 }
 
 // maxDelay returns how much longer a pull may take with the farm.
 func (s scenario) maxDelay() time.Duration {
-	if s.isPathFault() { // each request may wait for one host
+	if s.isPathFault() { // each request may time out on one host before it is retried on another
 		return 20 * time.Second
 	}
 	return 5 * time.Second
 }
 
-// knownDifference says why the farm may differ from the registry in a scenario, or returns "". docs/compatibility.md
-// lists the same differences.
+// knownDifference returns the reason why the farm may differ from the registry in this scenario, or "" if it must not.
+// docs/compatibility.md lists the same differences.
 func (s scenario) knownDifference() string {
 	getsStaleTag := s.hidesMove()
 	lacksLayers := isOneOf(s.image, "new", "polled") || s.hasMoved()
-	failsLayer := lacksLayers && s.hitsLayers() && !isOneOf(s.does, redirects...)
+	failsLayer := lacksLayers && s.affectsLayers() && !isOneOf(s.effect, redirects...)
 	failsPodmansLayer := s.isPodman() && failsLayer
 
-	waitsForLayer := failsLayer && s.does == "bare-429" && !s.flickers()
-	ownerSpeaksForAll := s.is429() || !s.triesOtherHost()
-	if s.whom == "host" && ownerSpeaksForAll && (failsPodmansLayer || waitsForLayer) {
-		return "a 4xx that only a layer's owner gets counts for the farm, unless it is 403, 407 or 408"
+	waitsForLayer := failsLayer && s.effect == "bare-429" && !s.isTransient()
+	ownerErrorIsFinal := s.is429() || !s.triesOtherHost()
+	if s.scope == "host" && ownerErrorIsFinal && (failsPodmansLayer || waitsForLayer) {
+		return "a 4xx response to a layer's owner applies to the whole farm, except for 403, 407 and 408"
 	}
 
 	farmShowsPublic := s.farmLogin == "farm-login" && isOneOf(s.where, "manifest", "HEAD")
 	passesLimit := s.is429() && (farmShowsPublic || s.client == "containerd+eager-login")
-	isAnonymousFirst := (getsStaleTag && !passesLimit) || failsPodmansLayer || waitsForLayer || s.does == "silence"
-	if s.whom == "anonymous" && s.hasLogin() && isAnonymousFirst {
-		return "a node asks without a login first, and engines send theirs only after a refusal"
+	isAnonymousFirst := (getsStaleTag && !passesLimit) || failsPodmansLayer || waitsForLayer || s.effect == "silence"
+	if s.scope == "anonymous" && s.hasCredentials() && isAnonymousFirst {
+		return "nodes try anonymous access first, and engines send credentials only after a 401"
 	}
 
-	hitsBothServers := s.is429() && s.hitsTag() && s.lasts == "twice"
-	if hitsBothServers && s.hasMoved() && s.image == "shared" && s.needsLogin() {
-		return "the refusal of a node's own request does not count"
+	hitsBothServers := s.is429() && s.affectsTag() && s.duration == "twice"
+	if hitsBothServers && s.hasMoved() && s.image == "shared" && s.needsCredentials() {
+		return "a node ignores a denial of its own fallback request"
 	}
 
-	getsNoDigest := s.does == "silence" || (getsStaleTag && isOneOf(s.does, "reset", "407", "429", "bare-429"))
+	getsNoDigest := s.effect == "silence" || (getsStaleTag && isOneOf(s.effect, "reset", "407", "429", "bare-429"))
 	if s.where == "HEAD" && s.isPodman() && getsNoDigest {
-		return "a node resolves a tag with HEAD, and Podman with GET"
+		return "nodes resolve tags with HEAD, whereas Podman uses GET"
 	}
-	farmLoginDownloads := s.whom == "anonymous" && s.farmLogin == "farm-login"
+
+	farmLoginDownloads := s.scope == "anonymous" && s.farmLogin == "farm-login"
 	sendsNoGET := farmLoginDownloads || (isOneOf(s.image, "cached", "private", "shared") && !s.hasMoved())
 	if s.where == "GET" && s.isForbidden() && sendsNoGET {
-		return "a node checks access to a manifest with HEAD"
+		return "nodes check manifest access with HEAD instead of GET"
 	}
 	return ""
 }

@@ -13,7 +13,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A proxy denies access to the CDN. The client and the operator learn its host, whichever node owns the blob.
+// A proxy denies access to the CDN. The error response and the status warning must include the CDN's host name,
+// regardless of which node owns the blob.
 func TestBlockedCDNIsReported(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const want = "storage server cdn.docker.test:8443 cannot be reached"

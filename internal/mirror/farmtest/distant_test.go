@@ -19,7 +19,7 @@ import (
 
 const distantRoundTrip = 200 * time.Millisecond
 
-// startDistantFarm starts a farm that has no open connections to its distant upstream.
+// startDistantFarm starts a farm with a high-latency upstream and waits for its upstream connections to close.
 func startDistantFarm(t *testing.T, o testfarm.Options) *testfarm.Farm {
 	f := testfarm.Start(t, o)
 	f.HubHost.SetNetworkLink(simnet.NetworkLink{Delay: distantRoundTrip / 2})
@@ -41,12 +41,13 @@ func pullLayers(t *testing.T, n *testfarm.Node, layers []images.Blob) (longest t
 			return n.Pull(t.Context(), testfarm.AppRepo, layer.Digest)
 		})
 	}
+
 	err = group.Wait()
 	return slices.Max(took), err
 }
 
-// P1, P17.
-func TestTheFirstPullFromADistantUpstreamTakesFewRoundTrips(t *testing.T) {
+// The first pull from a high-latency upstream takes few round trips and downloads each blob once (P1, P17).
+func TestDistantUpstreamNeedsFewRoundTrips(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const large, small, maxRoundTrips = 300 * kB, 5 * kB, 28
 		f := startDistantFarm(t, testfarm.Options{Servers: 3, Agents: 5})
@@ -56,13 +57,15 @@ func TestTheFirstPullFromADistantUpstreamTakesFewRoundTrips(t *testing.T) {
 		testfarm.NoError(t, err)
 		testfarm.NoError(t, index.AddTo(f.Hub, testfarm.AppRepo, "1"))
 
-		n, start := f.Agents()[0], time.Now()
+		n := f.Agents()[0]
+		start := time.Now()
 		testfarm.GetManifest(t, n, testfarm.AppRepo+"/manifests/1")
 		testfarm.ManifestAt(t, n, testfarm.AppRepo, i)
 		if got := f.Hub.Stats(); got.TokenRequests != 1 || got.ManifestGets != 2 {
 			t.Errorf("resolving the image took %d tokens and %d manifest downloads; want 1 and 2",
 				got.TokenRequests, got.ManifestGets)
 		}
+
 		testfarm.NoError(t, n.Pull(t.Context(), testfarm.AppRepo, i.Config.Digest))
 		_, err = pullLayers(t, n, i.Layers)
 		testfarm.NoError(t, err)
@@ -73,11 +76,14 @@ func TestTheFirstPullFromADistantUpstreamTakesFewRoundTrips(t *testing.T) {
 	})
 }
 
-// P17.
-func TestALinkIsCheckedDuringTheDownloadOnlyIfAnAgentOwnsTheBlob(t *testing.T) {
+// If an agent owns a blob, one HEAD request runs in parallel with the download to verify that the repository contains
+// the blob. If a server owns the blob, no such request is needed (P17).
+func TestLinkCheckOnlyForAgentOwnedBlobs(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		server, agent := f.Nodes[0], f.Nodes[1]
+		server := f.Nodes[0]
+		agent := f.Nodes[1]
+
 		for owner, want := range map[*testfarm.Node]int64{server: 0, agent: 1} {
 			layer := testfarm.BytesOwnedBy(f, owner, 1, 100*kB)
 			d := testfarm.Sum256(layer)
@@ -90,18 +96,19 @@ func TestALinkIsCheckedDuringTheDownloadOnlyIfAnAgentOwnsTheBlob(t *testing.T) {
 			during := f.Hub.Stats().Blobs[d.String()].Heads
 			wait()
 			if total := f.Hub.Stats().Blobs[d.String()].Heads; during != want || total != want {
-				t.Errorf("HEAD requests for a blob of %s = %d during the download and %d in total; want %d",
+				t.Errorf("HEAD requests for a blob owned by %s = %d during the download and %d in total; want %d",
 					owner.Name(), during, total, want)
 			}
 		}
 	})
 }
 
-// P6.
-func TestAPublicManifestDoesNotExposeAPrivateLayerThatAnAgentOwns(t *testing.T) {
+// A public manifest that lists a private layer must not expose it, even if an agent owns the layer (P6).
+func TestLinkCheckProtectsAgentOwnedLayer(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		secret := testfarm.PutData(m.T, m.Farm, testfarm.SecretRepo, testfarm.BytesOwnedBy(m.Farm, m.Agent, 1, kB))
 		m.Want(http.StatusOK, "alice", "blobs/"+secret.String(), m.Agent)
+
 		r := putRelease(m.T, m.Farm, testfarm.AppRepo, []byte("public"))
 		layers := []oci.Descriptor{r.blobs[1], {MediaType: "a/b", Digest: secret, Size: kB}}
 		r.manifest = testfarm.ManifestOf(m.T, oci.MediaTypeOCIManifest,
@@ -116,23 +123,24 @@ func TestAPublicManifestDoesNotExposeAPrivateLayerThatAnAgentOwns(t *testing.T) 
 			}
 		}
 		testfarm.GetManifest(m.T, m.Server, r.repo+"/manifests/latest")
-		wantHidden("after the manifest")
+		wantHidden("after pulling the manifest")
+
 		pullAll(m.T, r, m.Server)
-		wantHidden("after the other layers")
+		wantHidden("after pulling the other layers")
 	})
 }
 
-func TestWhenSmallLayersArePrefetched(t *testing.T) {
+func TestPrefetchTriggersForSmallLayers(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		prefetch, hasConfig bool
 		rangeHeader         []string
-		early, late         int // small layers before and after the first piece of the requested layer
+		early, late         int // layers prefetched before and after the requested layer's first piece arrives
 	}{
-		"with the config":    {prefetch: true, hasConfig: true, early: 16, late: 16},
-		"without the config": {prefetch: true, late: 16},
-		"range request":      {prefetch: true, hasConfig: true, rangeHeader: []string{"Range", "bytes=10-19"}},
-		"disabled":           {hasConfig: true},
+		"config pulled":     {prefetch: true, hasConfig: true, early: 16, late: 16},
+		"config not pulled": {prefetch: true, late: 16},
+		"range request":     {prefetch: true, hasConfig: true, rangeHeader: []string{"Range", "bytes=10-19"}},
+		"disabled":          {hasConfig: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
@@ -140,24 +148,27 @@ func TestWhenSmallLayersArePrefetched(t *testing.T) {
 					cfg.Mirror.Prefetch = c.prefetch
 				}})
 				sizes := append([]int64{200 * kB}, slices.Repeat([]int64{3 * kB}, 18)...)
-				i, n := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", sizes...), f.Nodes[0]
-				first, rest := i.Layers[0].Digest.String(), &images.Image{Layers: i.Layers[1:]}
+				i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", sizes...)
+				n := f.Nodes[0]
+				first := i.Layers[0].Digest.String()
+				rest := &images.Image{Layers: i.Layers[1:]}
 				testfarm.SlowDown(f, oci.MustDigest(first), 40*kB) // marks the upstream as slow
+
 				testfarm.ManifestAt(t, n, testfarm.AppRepo, i)
 				if c.hasConfig {
 					testfarm.NoError(t, n.Pull(t.Context(), testfarm.AppRepo, i.Config.Digest))
 				}
-				checkStarted(t, f, rest, 0)
+				wantStartedAtMost(t, f, rest, 0)
 
 				wait := testfarm.StartPulls(t, func(n *testfarm.Node) error {
 					return n.Request(t.Context(), http.MethodGet, testfarm.AppRepo+"/blobs/"+first,
 						c.rangeHeader...).Err
 				}, n)
 				time.Sleep(time.Second)
-				early := started(f, rest)
+				early := startedLayers(f, rest)
 				wait()
 				time.Sleep(time.Second)
-				if late := started(f, rest); early != c.early || late != c.late {
+				if late := startedLayers(f, rest); early != c.early || late != c.late {
 					t.Errorf("prefetched layers = %d, then %d; want %d, then %d", early, late, c.early, c.late)
 				}
 			})
@@ -165,48 +176,53 @@ func TestWhenSmallLayersArePrefetched(t *testing.T) {
 	}
 }
 
-func TestPrefetchingSmallLayersDoesNotSaturateASlowLink(t *testing.T) {
+func TestPrefetchDoesNotSaturateSlowLink(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 		f.HubHost.SetNetworkLink(simnet.NetworkLink{Up: testfarm.Mbit})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{250 << 10}, 19)...)
 		n := f.Agents()[0]
+
 		testfarm.ManifestAt(t, n, testfarm.AppRepo, i)
 		testfarm.NoError(t, n.Pull(t.Context(), testfarm.AppRepo, i.Config.Digest))
 		longest, err := pullLayers(t, n, i.Layers)
 		testfarm.NoError(t, err)
-		// In the worst order of requests, three requested layers share the link with 512 KiB of prefetches.
+
+		// In the worst case, three requested layers share the link with 512 KiB of prefetched data.
 		limit := testfarm.TimeFor(3*250<<10+512<<10, testfarm.Mbit) + 2*time.Second
 		testfarm.WantWithin(t, "the slowest layer", longest, limit)
 	})
 }
 
-// P17.
-func TestPrefetchingSmallLayersDoesNotFloodAFailingCDN(t *testing.T) {
+// Prefetching small layers adds only a bounded number of requests while the CDN is failing (P17).
+func TestPrefetchDoesNotFloodFailingCDN(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		hasConfig   bool
 		maxRequests int64
 	}{
-		"before the config": {false, 9 * 8},      // nine client requests and no prefetches
-		"after the config":  {true, 9*8 + 18*12}, // plus one prefetch of each later layer
+		"config not pulled": {false, 9 * 8},      // nine client requests and no prefetches
+		"config pulled":     {true, 9*8 + 18*12}, // plus one prefetch of each later layer
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 				i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{3 * kB}, 19)...)
 				n := f.Agents()[0]
+
 				testfarm.ManifestAt(t, n, testfarm.AppRepo, i)
 				if c.hasConfig {
 					testfarm.NoError(t, n.Pull(t.Context(), testfarm.AppRepo, i.Config.Digest))
 				}
+
 				f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: http.StatusServiceUnavailable})
-				for range 3 { // engines retry
+				for range 3 { // retry, as an engine would
 					if _, err := pullLayers(t, n, i.Layers[:3]); err == nil {
-						t.Fatal("the pull succeeded; want an error")
+						t.Fatal("pull succeeded while blob requests return 503; want an error")
 					}
 					time.Sleep(5 * time.Second)
 				}
+
 				if got := f.Hub.Stats().Faulted; got > c.maxRequests {
 					t.Errorf("the CDN received %d requests; want at most %d", got, c.maxRequests)
 				}
@@ -215,12 +231,12 @@ func TestPrefetchingSmallLayersDoesNotFloodAFailingCDN(t *testing.T) {
 	}
 }
 
-// P17.
-func TestCachedContentStartsNoSmallPrefetchesDuringAnOutage(t *testing.T) {
+// Serving cached content during an outage must not trigger prefetching of small layers (P17).
+func TestPrefetchSuspendedDuringOutage(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		fault  hub.Kind
-		layers []int // in the order of the client's requests; only layer 0 is cached
+		layers []int // indexes of the layers to request, in order; only layer 0 is cached
 	}{
 		"after a stale tag":    {hub.Any, []int{0, 1}},
 		"after a failed layer": {hub.Blob, []int{1, 0}},
@@ -228,7 +244,8 @@ func TestCachedContentStartsNoSmallPrefetchesDuringAnOutage(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1})
-				i, n := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", 3*kB, 3*kB, 3*kB), f.Nodes[0]
+				i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", 3*kB, 3*kB, 3*kB)
+				n := f.Nodes[0]
 				testfarm.PullAt(t, testfarm.AppRepo, i.Config.Digest, n)
 				testfarm.PullAt(t, testfarm.AppRepo, i.Layers[0].Digest, n)
 				testfarm.GetManifest(t, n, testfarm.AppRepo+"/manifests/1")
@@ -240,29 +257,33 @@ func TestCachedContentStartsNoSmallPrefetchesDuringAnOutage(t *testing.T) {
 					fault.Ref = ref
 					f.Hub.MustFault(fault)
 				}
+
 				testfarm.GetManifest(t, n, testfarm.AppRepo+"/manifests/1")
 				testfarm.PullAt(t, testfarm.AppRepo, i.Config.Digest, n)
 				for _, layer := range c.layers {
 					_ = n.Pull(t.Context(), testfarm.AppRepo, i.Layers[layer].Digest)
 				}
-				checkStarted(t, f, i, 1)
+				wantStartedAtMost(t, f, i, 1)
 			})
 		})
 	}
 }
 
-func TestOneRepositoryCanUseTheManifestQuotaOfEveryServer(t *testing.T) {
+// Each server has its own upstream pull quota, and pulls from a single repository can use all of these quotas.
+func TestQuotaIsPooledAcrossServers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1, Hub: hub.Config{PullLimit: 10}})
 		m.Hub.SetPublic(testfarm.SecretRepo)
+
 		served := 0
 		for i := range 60 {
 			if m.Get(m.Agent, "", m.Push("latest", fmt.Sprint(i))).Status == http.StatusOK {
 				served++
 			}
 		}
+
 		if served != 30 {
-			t.Errorf("the farm served %d manifests; want 10 for each of three servers", served)
+			t.Errorf("farm served %d manifests; want 30 (10 per server)", served)
 		}
 	})
 }

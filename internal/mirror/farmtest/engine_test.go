@@ -17,33 +17,33 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// An engine pulls the tag "1" of an image as containerd or Podman does.
+// An engine simulates containerd or Podman pulling the tag "1".
 type engine struct {
-	// isPodman makes it take the whole image from where it got the manifest, and send no login to a mirror. Otherwise
-	// each request goes to the mirror first, and to the registry after any failure.
-	isPodman   bool
-	login      bool // it is logged in as alice
-	sendsLogin bool // it does not wait for a challenge, as Docker behind the registry proxy
+	// If isPodman is set, the engine pulls all blobs from the host that served the manifest, and sends no credentials
+	// to a mirror. Otherwise, it sends each request to the mirror first and falls back to the registry on any failure.
+	isPodman  bool
+	loggedIn  bool // authenticate as alice
+	eagerAuth bool // send credentials without waiting for a challenge, like Docker behind the registry proxy
 
 	client   *http.Client
 	registry registry
 	mirror   string // the node's URL, or "" for a pull without Pullonce
 }
 
-// A registry is the name of an upstream, and its URL.
+// A registry holds an upstream's name and URL.
 type registry struct{ name, url string }
 
-// A pullResult says how a pull has ended.
+// A pullResult describes the outcome of a pull.
 type pullResult struct {
-	digest     oci.Digest // zero if the pull has failed
+	digest     oci.Digest // zero if the pull failed
 	err        error
 	took       time.Duration
-	fromMirror bool // the mirror has served the manifest
+	fromMirror bool // whether the mirror served the manifest
 }
 
 func (p pullResult) String() string {
 	if p.err != nil {
-		return fmt.Sprintf("an error after %v (%v)", p.took, p.err)
+		return fmt.Sprintf("failed after %v (%v)", p.took, p.err)
 	}
 	return fmt.Sprintf("%.15s after %v", p.digest, p.took)
 }
@@ -54,6 +54,7 @@ func (e engine) pull(ctx context.Context, repo string) pullResult {
 	if e.mirror != "" {
 		p.hosts = []string{e.mirror, e.registry.url}
 	}
+
 	d, err := p.run(ctx)
 	if err != nil {
 		d = oci.Digest{}
@@ -64,12 +65,12 @@ func (e engine) pull(ctx context.Context, repo string) pullResult {
 type pullState struct {
 	engine
 	repo       string
-	hosts      []string          // URLs, in the order in which to try them
-	tokens     map[string]string // by host
+	hosts      []string          // base URLs to try, in order
+	tokens     map[string]string // Authorization header for each host
 	fromMirror bool
 }
 
-// A response has status 200.
+// A response holds an HTTP response and the host that sent it.
 type response struct {
 	host   string
 	header http.Header
@@ -87,6 +88,7 @@ func (p *pullState) run(ctx context.Context) (oci.Digest, error) {
 			reference = d
 		}
 	}
+
 	r, err := p.fetch(ctx, http.MethodGet, "manifests/"+reference)
 	if err != nil {
 		return oci.Digest{}, err
@@ -95,23 +97,26 @@ func (p *pullState) run(ctx context.Context) (oci.Digest, error) {
 	if p.isPodman {
 		p.hosts = []string{r.host}
 	}
+
 	manifest, err := oci.ParseManifest(r.header.Get("Content-Type"), r.body)
 	if err != nil {
 		return oci.Digest{}, err
 	}
+
 	for _, b := range manifest.Blobs() {
 		blob, err := p.fetch(ctx, http.MethodGet, "blobs/"+b.Digest.String())
 		if err != nil {
 			return oci.Digest{}, err
 		}
 		if testfarm.Sum256(blob.body) != b.Digest {
-			return oci.Digest{}, fmt.Errorf("%s has sent wrong bytes for %s", blob.host, b.Digest)
+			return oci.Digest{}, fmt.Errorf("%s sent corrupt data for %s", blob.host, b.Digest)
 		}
 	}
+
 	return testfarm.Sum256(r.body), nil
 }
 
-// fetch returns the response of the first host that has one with status 200.
+// fetch tries each host in order and returns the first 200 response.
 func (p *pullState) fetch(ctx context.Context, method, path string) (r response, err error) {
 	var failures []string
 	for _, host := range p.hosts {
@@ -128,9 +133,10 @@ func (p *pullState) fetchFrom(ctx context.Context, host, method, path string) (r
 	if host == p.mirror {
 		target += "?ns=" + p.registry.name
 	}
-	if p.sendsLogin && host == p.mirror && p.tokens[host] == "" {
+	if p.eagerAuth && host == p.mirror && p.tokens[host] == "" {
 		p.tokens[host] = testfarm.BasicAuth("alice:a-pass")
 	}
+
 	r, status, err := p.send(ctx, method, target, p.tokens[host])
 	answersChallenge := !p.isPodman || host != p.mirror
 	if status == http.StatusUnauthorized && answersChallenge {
@@ -138,34 +144,37 @@ func (p *pullState) fetchFrom(ctx context.Context, host, method, path string) (r
 			r, _, err = p.send(ctx, method, target, p.tokens[host])
 		}
 	}
+
 	r.host = host
 	return r, err
 }
 
-var realmOfChallenge = regexp.MustCompile(`realm="([^"]+)"`)
+var realmPattern = regexp.MustCompile(`realm="([^"]+)"`)
 
-// token returns the Authorization header that meets a challenge.
+// token requests a token for the given challenge and returns it as an Authorization header value.
 func (p *pullState) token(ctx context.Context, challenge string) (string, error) {
-	realm := realmOfChallenge.FindStringSubmatch(challenge)
+	realm := realmPattern.FindStringSubmatch(challenge)
 	if realm == nil {
-		return "", fmt.Errorf("401 with the challenge %q", challenge)
+		return "", fmt.Errorf("no realm in challenge %q", challenge)
 	}
-	login := ""
-	if p.login {
-		login = testfarm.BasicAuth("alice:a-pass")
+
+	authorization := ""
+	if p.loggedIn {
+		authorization = testfarm.BasicAuth("alice:a-pass")
 	}
 	query := url.Values{"scope": {"repository:" + p.repo + ":pull"}}
-	r, _, err := p.send(ctx, http.MethodGet, realm[1]+"?"+query.Encode(), login)
+	r, _, err := p.send(ctx, http.MethodGet, realm[1]+"?"+query.Encode(), authorization)
 	if err != nil {
 		return "", fmt.Errorf("token: %w", err)
 	}
+
 	var reply struct{ Token string }
 	err = json.Unmarshal(r.body, &reply)
 	return "Bearer " + reply.Token, err
 }
 
-// send is sendOnce with the retries of the engine. containerd repeats a request at once after 408 and 429. Podman does
-// so only after 429, and pauses for the Retry-After or a growing time.
+// send calls sendOnce with the engine's retry policy. containerd retries immediately after 408 and 429. Podman retries
+// only after 429, using Retry-After or exponential backoff.
 func (p *pullState) send(ctx context.Context, method, target, authorization string) (response, int, error) {
 	for try := 1; ; try++ {
 		r, status, err := p.sendOnce(ctx, method, target, authorization)
@@ -184,14 +193,15 @@ func (p *pullState) send(ctx context.Context, method, target, authorization stri
 // sendOnce sends one request and follows redirects. Any status but 200 is an error.
 func (p *pullState) sendOnce(ctx context.Context, method, target, authorization string) (response, int, error) {
 	timeout := 30 * time.Second
-	if p.isPodman { // it has no limit
+	if p.isPodman { // the real Podman has no timeout
 		timeout = 3 * time.Minute
 		if !strings.HasPrefix(target, "http://127.") {
-			timeout = 40 * time.Second // a registry that is silent for so long stays silent in these tests
+			timeout = 40 * time.Second // in these tests, a registry that takes this long never responds
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	q, err := http.NewRequestWithContext(ctx, method, target, nil)
 	if err != nil {
 		return response{}, 0, err
@@ -203,14 +213,16 @@ func (p *pullState) sendOnce(ctx context.Context, method, target, authorization 
 	if authorization != "" {
 		q.Header.Set("Authorization", authorization)
 	}
+
 	reply, err := p.client.Do(q)
 	if err != nil {
 		return response{}, 0, err
 	}
 	defer func() { _ = reply.Body.Close() }()
+
 	body, err := io.ReadAll(reply.Body)
 	if reply.StatusCode != http.StatusOK {
-		err = fmt.Errorf("%d from %s", reply.StatusCode, reply.Request.URL.Host)
+		err = fmt.Errorf("status %d from %s", reply.StatusCode, reply.Request.URL.Host)
 	}
 	return response{header: reply.Header, body: body}, reply.StatusCode, err
 }

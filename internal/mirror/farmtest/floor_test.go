@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// farmWithFloor starts three nodes with the default limits of free space, and this value of cache.floor.
-func farmWithFloor(t *testing.T, floor string) *testfarm.Farm {
+// startFarmWithFloor starts three nodes with the default free-space limits and the given cache.floor setting.
+func startFarmWithFloor(t *testing.T, floor string) *testfarm.Farm {
 	t.Helper()
 	loaded, err := config.Load(config.Sources{
 		File:      os.DevNull,
@@ -24,6 +24,7 @@ func farmWithFloor(t *testing.T, floor string) *testfarm.Farm {
 		DiskBytes: baddisk.Size,
 	})
 	testfarm.NoError(t, err)
+
 	s := loaded.Node.Store
 	return testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(_ int, c *node.Config) {
 		c.Store.MinFreeBytes = s.MinFreeBytes
@@ -32,41 +33,47 @@ func farmWithFloor(t *testing.T, floor string) *testfarm.Farm {
 	}})
 }
 
-// wantOneCopyOnFullDisks fills all disks to 85%, and pulls a new image at one host after the other.
+// wantOneCopyOnFullDisks fills all disks to 85%, pulls a new image on each host in turn, and checks that its layer is
+// downloaded only once.
 func wantOneCopyOnFullDisks(t *testing.T, f *testfarm.Farm) {
 	t.Helper()
 	for _, n := range f.Nodes {
 		n.Disk.SetFree(baddisk.Size / 100 * 15)
 	}
+
 	layer := testfarm.RandomBytes(2, 100*kB)
 	r := putRelease(t, f, "team/app", layer)
 	for _, n := range f.Nodes {
 		time.Sleep(time.Minute)
 		pullAll(t, r, n)
 	}
+
 	if got := testfarm.UpstreamBytes(f, testfarm.Sum256(layer)); got != 100*kB {
-		t.Errorf("the upstream sent %d bytes of a layer of 100 kB; want it once", got)
+		t.Errorf("upstream sent %d bytes of the layer; want 100000", got)
 	}
 }
 
-// A kubelet deletes unused images only when the disk is 85% full (P1).
-func TestTheChartsFloorLeavesACacheOnFullDisks(t *testing.T) {
+// The kubelet deletes unused images only when the disk is 85% full, so the Helm chart's cache.floor must leave room
+// for caching at that level (P1).
+func TestCacheFloorInChartWorksOnFullDisks(t *testing.T) {
 	raw, err := os.ReadFile("../../../packaging/helm/pullonce/values.yaml")
 	testfarm.NoError(t, err)
+
 	var values struct {
 		Config struct{ Cache map[string]string } `yaml:"config"`
 	}
 	testfarm.NoError(t, yaml.Unmarshal(raw, &values))
+
 	testfarm.Test(t, func(t *testing.T) {
-		wantOneCopyOnFullDisks(t, farmWithFloor(t, values.Config.Cache["floor"]))
+		wantOneCopyOnFullDisks(t, startFarmWithFloor(t, values.Config.Cache["floor"]))
 	})
 }
 
-// P1.
-func TestWarmImagesAboveTheFloorLeaveACacheOnFullDisks(t *testing.T) {
+// Nodes with nearly full disks still cache new layers when warmed images already exceed cache.floor (P1).
+func TestCacheFloorExcludesWarmedImages(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
-		f := farmWithFloor(t, "2MiB")
+		f := startFarmWithFloor(t, "2MiB")
 		testfarm.PutImage(t, f, 1, "team/warm", "1", 3*mib)
 		testfarm.WarmAll(t, f, "team/warm:1", time.Hour.Seconds())
 		wantOneCopyOnFullDisks(t, f)

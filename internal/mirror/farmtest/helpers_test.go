@@ -16,9 +16,9 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-const mirrorList = "tags/list"
+const tagList = "tags/list"
 
-// A mirrorFarm adds upstream faults and checks of access to a testfarm.MirrorFarm.
+// A mirrorFarm extends testfarm.MirrorFarm with helpers that inject upstream faults and check access.
 type mirrorFarm struct{ testfarm.MirrorFarm }
 
 func inMirrorFarm(t *testing.T, test func(m mirrorFarm), changes ...func(*node.Config)) {
@@ -31,8 +31,8 @@ func startMirrorFarm(t *testing.T, o testfarm.Options, changes ...func(*node.Con
 	return mirrorFarm{testfarm.StartMirrorFarm(t, o, changes...)}
 }
 
-// publish makes the repository public, and pulls a new tag "latest" through nodes. It returns the manifest's path by
-// digest.
+// publish makes the repository public, pushes the tag "latest" and pulls it through the given nodes. It returns
+// "manifests/<digest>".
 func (m mirrorFarm) publish(nodes ...*testfarm.Node) string {
 	m.T.Helper()
 	m.Hub.SetPublic(testfarm.SecretRepo)
@@ -41,25 +41,26 @@ func (m mirrorFarm) publish(nodes ...*testfarm.Node) string {
 	return first
 }
 
-// restrict lets only these users read the repository. No node is told.
+// restrict limits read access at the upstream to the given users, without notifying the nodes.
 func (m mirrorFarm) restrict(readers ...string) {
 	m.Hub.SetReaders(testfarm.SecretRepo, readers...)
 	m.Hub.RevokeTokens()
 }
 
-// fail makes the upstream answer all requests with a status, until end is called.
-func (m mirrorFarm) fail(status int) (end func()) {
+// failUpstream makes the upstream respond to all requests with the given status until restore is called.
+func (m mirrorFarm) failUpstream(status int) (restore func()) {
 	id := m.Hub.MustFault(hub.Fault{Do: hub.Status, Status: status, Wait: time.Minute})
 	return func() { testfarm.NoError(m.T, m.Hub.ClearFault(id)) }
 }
 
-// refuse makes the upstream answer all requests for one object with 401.
-func (m mirrorFarm) refuse(object string) {
+// deny makes the upstream return 401 for all requests for object.
+func (m mirrorFarm) deny(object string) {
 	m.Hub.MustFault(hub.Fault{Ref: path.Base(object), Do: hub.Status, Status: http.StatusUnauthorized})
 }
 
-// limitOnce makes the upstream answer the next request for an object with 429. Nodes send the anonymous request first.
-func (m mirrorFarm) limitOnce(object string) {
+// rateLimitOnce makes the upstream return 429 for the next request for object. This affects a node's anonymous
+// attempt, which is sent first.
+func (m mirrorFarm) rateLimitOnce(object string) {
 	m.Hub.MustFault(hub.Fault{
 		Ref:    path.Base(object),
 		Do:     hub.Status,
@@ -69,8 +70,8 @@ func (m mirrorFarm) limitOnce(object string) {
 	})
 }
 
-// without stops a node while do runs.
-func (m mirrorFarm) without(n *testfarm.Node, do func()) {
+// whileStopped stops n, calls do and starts n again.
+func (m mirrorFarm) whileStopped(n *testfarm.Node, do func()) {
 	m.T.Helper()
 	n.Stop()
 	do()
@@ -78,18 +79,18 @@ func (m mirrorFarm) without(n *testfarm.Node, do func()) {
 	m.Settle()
 }
 
-// wantClosed checks that a client without a login gets an error, whichever it is.
-func (m mirrorFarm) wantClosed(object string, nodes ...*testfarm.Node) {
+// wantAnonymousError checks that an anonymous request for object returns a 4xx or 5xx status on each node.
+func (m mirrorFarm) wantAnonymousError(object string, nodes ...*testfarm.Node) {
 	m.T.Helper()
 	for _, n := range nodes {
 		if r := m.Get(n, "", object); r.Status < http.StatusBadRequest {
-			m.T.Errorf("GET %s without a login at %s = %d %.300s, %v; want an error status",
+			m.T.Errorf("anonymous GET %s at %s = %d %.300s, %v; want an error status",
 				object, n.Name(), r.Status, r.Body, r.Err)
 		}
 	}
 }
 
-// wantLatest checks which manifest a user gets for the tag "latest".
+// wantLatest checks that each node serves the manifest want when user requests the tag "latest".
 func (m mirrorFarm) wantLatest(want, user string, nodes ...*testfarm.Node) {
 	m.T.Helper()
 	for _, n := range nodes {
@@ -104,14 +105,17 @@ func (m mirrorFarm) ownerOfLatest() *testfarm.Node {
 	return m.OwnerOfRepository(oci.Repository{Upstream: oci.DockerHub, Path: testfarm.SecretRepo})
 }
 
-// question asks a server about an object, with the token and the other options in q.
-func (m mirrorFarm) question(
+// query sends a server a tracker request for object, using the token and other options in q.
+func (m mirrorFarm) query(
 	server *attacker.Target, object string, q *trackerpb.DocumentRequest,
 ) *trackerpb.DocumentReply {
 	m.T.Helper()
-	q.Upstream, q.Repository, q.Reference = oci.DockerHub, testfarm.SecretRepo, path.Base(object)
+	q.Upstream = oci.DockerHub
+	q.Repository = testfarm.SecretRepo
+	q.Reference = path.Base(object)
+
 	switch {
-	case object == mirrorList:
+	case object == tagList:
 		q.Kind = trackerpb.DocumentRequest_KIND_LIST_TAGS
 		q.Reference = ""
 	case strings.HasPrefix(object, "blobs/"):
@@ -121,18 +125,19 @@ func (m mirrorFarm) question(
 	default:
 		q.Kind = trackerpb.DocumentRequest_KIND_RESOLVE_TAG
 	}
+
 	reply, err := server.Tracker.Document(m.T.Context(), q)
 	if err != nil {
-		m.T.Errorf("the question about %s has not reached the server: %v", object, err)
+		m.T.Errorf("Tracker.Document(%s) failed: %v", object, err)
 	}
 	return reply
 }
 
-// wantPrivateAnswer checks that a server answers a question with a valid token, and marks the answer as private.
-func (m mirrorFarm) wantPrivateAnswer(server *attacker.Target, object, token string) {
+// wantPrivateReply queries a server with a valid token and checks that the reply is marked as private.
+func (m mirrorFarm) wantPrivateReply(server *attacker.Target, object, token string) {
 	m.T.Helper()
-	if r := m.question(server, object, &trackerpb.DocumentRequest{Token: token}); !r.GetPrivate() {
-		m.T.Errorf("the answer about %s for a valid token = %v; want a private one", object, r)
+	if r := m.query(server, object, &trackerpb.DocumentRequest{Token: token}); !r.GetPrivate() {
+		m.T.Errorf("query for %s with a valid token = %v; want a reply marked as private", object, r)
 	}
 }
 
@@ -140,8 +145,8 @@ func (m mirrorFarm) token(user string) string {
 	return strings.TrimPrefix(testfarm.BearerOf(m.T, m.Farm, user, testfarm.SecretRepo)[1], "Bearer ")
 }
 
-// pushUntyped adds a manifest without the field mediaType to the upstream as a Docker manifest, with the tag "latest".
-// Its fields suggest an OCI manifest, which is the type in the result.
+// pushUntyped pushes a manifest that has no mediaType field and tags it as "latest". The upstream serves it as a Docker
+// manifest, but the returned document has the OCI media type, which is the type that its fields suggest.
 func (m mirrorFarm) pushUntyped(repo, note string) testfarm.Document {
 	m.T.Helper()
 	const format = `{"schemaVersion":2,"config":{"mediaType":"a/b","digest":%q,"size":2},"layers":[],"note":%q}`
@@ -156,7 +161,8 @@ func (m mirrorFarm) wantType(want, repo, reference string, nodes ...*testfarm.No
 	for _, n := range nodes {
 		r := n.Request(m.T.Context(), http.MethodGet, repo+"/manifests/"+reference, testfarm.AcceptAll...)
 		if got := r.Header.Get("Content-Type"); r.Status != http.StatusOK || got != want {
-			m.T.Errorf("GET %s of %s at %s = %d %s; want 200 %s", reference, repo, n.Name(), r.Status, got, want)
+			m.T.Errorf("GET of manifest %s in %s at %s = %d %s; want 200 %s",
+				reference, repo, n.Name(), r.Status, got, want)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// keepLatest keeps the tag "latest" warm, and pulls it at all nodes. It returns the manifest's path.
+// keepLatest adds a keep rule for the tag "latest" and pulls the tag through all nodes. It returns the manifest's path.
 func (m mirrorFarm) keepLatest() string {
 	m.T.Helper()
 	manifest := m.publish(m.Nodes...)
@@ -20,7 +20,7 @@ func (m mirrorFarm) keepLatest() string {
 	return manifest
 }
 
-// moveKeptTag moves the tag "latest", and waits until the hosts keep its new manifest.
+// moveKeptTag moves the tag "latest" and waits for the keep rule to pick up the new manifest.
 func (m mirrorFarm) moveKeptTag() string {
 	m.T.Helper()
 	manifest := m.Push("latest", "kept")
@@ -28,63 +28,71 @@ func (m mirrorFarm) moveKeptTag() string {
 	return manifest
 }
 
-// P15.
-func TestAKeptTagNamesTheKeptDigestInAnOutage(t *testing.T) {
+// During an outage, a tag with a keep rule resolves to the digest that the rule last fetched (P15).
+func TestKeptTagResolvesDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.keepLatest()
 		kept := m.moveKeptTag()
-		m.fail(http.StatusServiceUnavailable)
+
+		m.failUpstream(http.StatusServiceUnavailable)
 		const tag = testfarm.SecretRepo + "/" + testfarm.MirrorTag
 		r := m.Agent.Request(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeOCIIndex)
 		if r.Status != http.StatusServiceUnavailable {
-			m.T.Errorf("GET by a client that does not accept the manifest = %d; want 503", r.Status)
+			m.T.Errorf("GET with a non-matching Accept header = %d; want 503", r.Status)
 		}
+
 		m.wantLatest(kept, "", m.Agent, m.Server)
 	})
 }
 
-// P16.
-func TestANewerRecordOfATagWinsOverItsKeptDigest(t *testing.T) {
+// During an outage, a more recent tag lookup takes precedence over the digest in the tag's keep rule (P16).
+func TestKeptTagPrefersNewerDigest(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.keepLatest()
 		m.moveKeptTag()
 		newer := m.Push("latest", "newer")
 		m.wantLatest(newer, "", m.Server)
-		m.fail(http.StatusServiceUnavailable)
+
+		m.failUpstream(http.StatusServiceUnavailable)
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.wantLatest(newer, "", m.Agent)
 	})
 }
 
-// P16.
-func TestAKeptTagThatWasRefusedStaysClosedInAnOutage(t *testing.T) {
+// Once the upstream has denied access to a tag, a keep rule must not make it readable during an outage (P16).
+func TestKeptTagStaysDeniedDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.keepLatest()
 		m.moveKeptTag()
+
 		m.restrict("alice")
 		m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Server)
-		m.fail(http.StatusServiceUnavailable)
+
+		m.failUpstream(http.StatusServiceUnavailable)
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.wantClosed(testfarm.MirrorTag, m.Nodes...)
+		m.wantAnonymousError(testfarm.MirrorTag, m.Nodes...)
+
 		const tag = testfarm.SecretRepo + "/" + testfarm.MirrorTag
 		r := m.Agent.Request(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeOCIManifest)
 		if r.Status < http.StatusBadRequest {
-			m.T.Errorf("GET by a client that accepts fewer types = %d; want an error status", r.Status)
+			m.T.Errorf("GET with a narrower Accept header = %d; want an error status", r.Status)
 		}
 	})
 }
 
-// P6.
-func TestAnOutageDoesNotOpenAPrivateKeptDigest(t *testing.T) {
+// If a kept tag has moved to a private manifest, anonymous clients get the last public manifest during an outage (P6).
+func TestKeptTagHidesPrivateDigestDuringOutage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		public := m.keepLatest()
 		m.restrict(testfarm.FarmUser)
 		private := m.moveKeptTag()
+
 		keeps := testfarm.Operate(m.T, m.Farm, imageapi.List, "", imageapi.Request{}).KeepRules
 		if len(keeps) != 1 || "manifests/"+keeps[0].Digest.String() != private {
-			m.T.Fatalf("the keep rules are %+v; want one at %s", keeps, private)
+			m.T.Fatalf("keep rules = %+v; want one rule for %s", keeps, private)
 		}
-		m.fail(http.StatusServiceUnavailable)
+
+		m.failUpstream(http.StatusServiceUnavailable)
 		m.wantLatest(public, "", m.Nodes...)
 	}, testfarm.MirrorCredentials)
 }

@@ -16,9 +16,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// These tests show when a large layer is read from the upstream in ranges, and when with one request.
+// These tests cover when a large layer is downloaded in ranges and when it is downloaded with a single request.
 
-// A largeLayer is the only layer of the tag "1" in a repository.
+// A largeLayer identifies the layer of a single-layer image that is tagged "1".
 type largeLayer struct {
 	repo   string
 	digest oci.Digest
@@ -44,24 +44,24 @@ func (l largeLayer) pull(t *testing.T, header ...string) func(*testfarm.Node) er
 	}
 }
 
-// wantSent checks that the upstream has sent at most so many bytes of the layer.
-func (l largeLayer) wantSent(t *testing.T, f *testfarm.Farm, most int64) {
+// wantSent checks that the upstream sent at most limit bytes of the layer.
+func (l largeLayer) wantSent(t *testing.T, f *testfarm.Farm, limit int64) {
 	t.Helper()
-	if got := testfarm.UpstreamBytes(f, l.digest); got > most {
-		t.Errorf("the upstream sent %d bytes of the layer; want at most %d", got, most)
+	if got := testfarm.UpstreamBytes(f, l.digest); got > limit {
+		t.Errorf("the upstream sent %d bytes of the layer; want at most %d", got, limit)
 	}
 }
 
 // startWithPrivateRepo starts three hosts whose upstream has a private repository. change may be nil.
-func startWithPrivateRepo(t *testing.T, at hub.Config, change func(int, *node.Config)) *testfarm.Farm {
+func startWithPrivateRepo(t *testing.T, cfg hub.Config, change func(int, *node.Config)) *testfarm.Farm {
 	t.Helper()
-	at.Users = map[string]string{"alice": "a-pass"}
-	at.Private = map[string][]string{testfarm.SecretRepo: {"alice"}}
-	return testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Hub: at, Change: change})
+	cfg.Users = map[string]string{"alice": "a-pass"}
+	cfg.Private = map[string][]string{testfarm.SecretRepo: {"alice"}}
+	return testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Hub: cfg, Change: change})
 }
 
-// P1, P3.
-func TestAPrivateLayerOutlivesItsToken(t *testing.T) {
+// The download of a private layer completes even if the client's token expires while it is running (P1, P3).
+func TestLargeLayerSurvivesTokenExpiry(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	const size = 40 * mib
@@ -70,43 +70,47 @@ func TestAPrivateLayerOutlivesItsToken(t *testing.T) {
 		seconds   int64
 		onlyPeers bool
 	}{
-		"all hosts pull":                {seconds: 440},
-		"only peers of the owner pull":  {seconds: 440, onlyPeers: true, hub: hub.Config{NoRedirect: true}},
-		"the registry has no tokens":    {seconds: 440, hub: hub.Config{Basic: true}},
-		"even one range takes too long": {seconds: 1200, hub: hub.Config{NoRedirect: true}},
+		"all hosts pull":                   {seconds: 440},
+		"only non-owners pull":             {seconds: 440, onlyPeers: true, hub: hub.Config{NoRedirect: true}},
+		"basic authentication":             {seconds: 440, hub: hub.Config{Basic: true}},
+		"token expires during first range": {seconds: 1200, hub: hub.Config{NoRedirect: true}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := startWithPrivateRepo(t, c.hub, nil)
 				layer := putLargeLayer(t, f, testfarm.SecretRepo, size)
-				login := []string{"Authorization", testfarm.BasicAuth("alice:a-pass")}
+
+				creds := []string{"Authorization", testfarm.BasicAuth("alice:a-pass")}
 				if !c.hub.Basic {
-					login = testfarm.BearerOf(t, f, "alice", layer.repo)
+					creds = testfarm.BearerOf(t, f, "alice", layer.repo)
 				}
 				hosts := f.Nodes
 				if c.onlyPeers {
 					hosts = f.Others(f.Owner(layer.digest))
 				}
+
 				rate := size / c.seconds
 				f.Hub.SetRate(rate)
-				took := testfarm.StartPulls(t, layer.pull(t, login...), hosts...)()
+				took := testfarm.StartPulls(t, layer.pull(t, creds...), hosts...)()
 				testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(size, rate)*103/100)
-				layer.wantSent(t, f, size*101/100) // on so slow a link, the successor runs a trial
+				layer.wantSent(t, f, size*101/100) // allow for the successor's speculative download
 			})
 		})
 	}
 }
 
-// P1.
-func TestASuccessorReadsOnlyTheRestOfAPrivateLayer(t *testing.T) {
+// If a private layer's owner fails during the download, its successor downloads only the remainder (P1).
+func TestLargeLayerResumesAfterOwnerFailure(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 40 * mib
 		f := startWithPrivateRepo(t, hub.Config{NoRedirect: true}, nil)
 		layer := putLargeLayer(t, f, testfarm.SecretRepo, size)
-		owner, login := f.Owner(layer.digest), testfarm.BearerOf(t, f, "alice", layer.repo)
+		owner := f.Owner(layer.digest)
+		creds := testfarm.BearerOf(t, f, "alice", layer.repo)
 		f.Hub.SetRate(size / 440)
-		wait := testfarm.StartPulls(t, layer.pull(t, login...), f.Others(owner)...)
+
+		wait := testfarm.StartPulls(t, layer.pull(t, creds...), f.Others(owner)...)
 		time.Sleep(time.Minute)
 		f.Kill(owner)
 		wait()
@@ -114,7 +118,8 @@ func TestASuccessorReadsOnlyTheRestOfAPrivateLayer(t *testing.T) {
 	})
 }
 
-func TestALayerThatNeedsNoClientsLoginIsReadInParallel(t *testing.T) {
+// A layer is downloaded in parallel ranges if the download does not depend on a client's credentials.
+func TestLargeLayerDownloadsInParallel(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	const size, ratePerConnection = 48 * mib, mib
@@ -122,32 +127,38 @@ func TestALayerThatNeedsNoClientsLoginIsReadInParallel(t *testing.T) {
 		pattern, err := auth.ParsePattern(testfarm.SecretRepo)
 		testfarm.NoError(t, err)
 		testfarm.ChangeUpstream(func(u *mirror.Upstream) {
-			u.Client.Username, u.Client.Password, u.Shared = "alice", "a-pass", []auth.Pattern{pattern}
+			u.Client.Username = "alice"
+			u.Client.Password = "a-pass"
+			u.Shared = []auth.Pattern{pattern}
 		})(c)
 	}
+
 	for name, c := range map[string]struct {
 		repo, user string
 		change     func(int, *node.Config)
 	}{
-		"public":               {repo: testfarm.OpenRepo},
-		"public, with a login": {repo: testfarm.OpenRepo, user: "alice"},
-		"shared":               {repo: testfarm.SecretRepo, user: "alice", change: share},
+		"public":                  {repo: testfarm.OpenRepo},
+		"public with credentials": {repo: testfarm.OpenRepo, user: "alice"},
+		"shared":                  {repo: testfarm.SecretRepo, user: "alice", change: share},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := startWithPrivateRepo(t, hub.Config{}, c.change)
 				layer := putLargeLayer(t, f, c.repo, size)
 				testfarm.SlowDown(f, layer.digest, ratePerConnection)
+
 				peer := f.Others(f.Owner(layer.digest))[0]
 				took := testfarm.StartPulls(t, layer.pull(t, testfarm.BearerOf(t, f, c.user, c.repo)...), peer)()
 				testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(size, ratePerConnection)/2)
-				layer.wantSent(t, f, size+2*mib) // with the successor's trial
+				layer.wantSent(t, f, size+2*mib) // allow for the successor's speculative download
 			})
 		})
 	}
 }
 
-func TestARegistryThatSkipsToARangeGetsFewRanges(t *testing.T) {
+// Some registries serve a range by reading the blob from its start. A pull from such a registry must take at most
+// twice as long as a sequential download.
+func TestLargeLayerToleratesSlowSeeks(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 160 * mib, 8_000_000
@@ -155,6 +166,7 @@ func TestARegistryThatSkipsToARangeGetsFewRanges(t *testing.T) {
 		layer := putLargeLayer(t, f, testfarm.OpenRepo, size)
 		testfarm.SlowDown(f, layer.digest, rate)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.SlowSeek, Rate: rate})
+
 		took := testfarm.StartPulls(t, layer.pull(t), f.Nodes...)()
 		testfarm.WantWithin(t, "the pull", took, 2*testfarm.TimeFor(size, rate))
 		layer.wantSent(t, f, size)

@@ -42,7 +42,7 @@ func TestPreconnectShortensPullOnIdleFarm(t *testing.T) {
 	})
 }
 
-// Early connections cause no additional downloads when responses take three seconds (P1).
+// Preconnecting must not cause duplicate downloads when upstream responses take three seconds (P1).
 func TestPreconnectDownloadsOnceIfSlow(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startIdleFarm(t)

@@ -67,7 +67,7 @@ func TestPrefetchSkipsBlockedLayers(t *testing.T) {
 		testfarm.PullAt(t, testfarm.AppRepo, image.Layers[0].Digest, f.Nodes[0])
 		time.Sleep(time.Second)
 
-		if got := started(f, image); got != 2 {
+		if got := startedLayers(f, image); got != 2 {
 			t.Errorf("the upstream sent %d layers; want only the 2 that are not blocked", got)
 		}
 	})

@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// started returns how many layers the upstream has begun to send.
-func started(f *testfarm.Farm, i *images.Image) int {
+// startedLayers returns how many layers the upstream has begun to send.
+func startedLayers(f *testfarm.Farm, i *images.Image) int {
 	n := 0
 	for _, l := range i.Layers {
 		if testfarm.UpstreamBytes(f, l.Digest) > 0 {
@@ -22,59 +22,65 @@ func started(f *testfarm.Farm, i *images.Image) int {
 	return n
 }
 
-// checkStarted fails the test when the upstream starts to send more than want layers within a second.
-func checkStarted(t *testing.T, f *testfarm.Farm, i *images.Image, want int) {
+// wantStartedAtMost waits one second and fails the test if the upstream has begun to send more than want layers.
+func wantStartedAtMost(t *testing.T, f *testfarm.Farm, i *images.Image, want int) {
 	t.Helper()
 	for end := time.Now().Add(time.Second); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
-		if got := started(f, i); got > want {
-			t.Fatalf("%d layers were started; want %d", got, want)
+		if got := startedLayers(f, i); got > want {
+			t.Fatalf("upstream started sending %d layers; want at most %d", got, want)
 		}
 	}
 }
 
-func TestALayerStartsTheNextOnes(t *testing.T) {
+func TestPrefetchDownloadsSubsequentLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		i := testfarm.PutImage(t, f, 500, "library/ahead", "latest", mib, mib, mib, mib, mib, mib)
 		n := f.Nodes[0]
+
 		testfarm.GetManifest(t, n, "library/ahead/manifests/latest")
-		checkStarted(t, f, i, 0)
+		wantStartedAtMost(t, f, i, 0)
+
 		if err := n.Pull(t.Context(), "library/ahead", i.Layers[2].Digest); err != nil {
 			t.Fatal(err)
 		}
-		f.Eventually("the next layers", func() bool { return started(f, i) >= 4 })
-		checkStarted(t, f, i, 4)
+		f.Eventually("the subsequent layers to be prefetched", func() bool { return startedLayers(f, i) >= 4 })
+		wantStartedAtMost(t, f, i, 4)
+
 		for _, l := range i.Layers {
 			if err := n.Pull(t.Context(), "library/ahead", l.Digest); err != nil {
 				t.Error(err)
 			}
 			if got := testfarm.UpstreamBytes(f, l.Digest); got != l.Size {
-				t.Errorf("upstream sent %d bytes of a layer of %d", got, l.Size)
+				t.Errorf("upstream sent %d bytes of a layer; want %d", got, l.Size)
 			}
 		}
 	})
 }
 
-func TestRangeReadersStartNothingAhead(t *testing.T) {
+func TestPrefetchIgnoresRangeRequests(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		i := testfarm.PutImage(t, f, 510, "library/lazy", "latest", mib, mib, mib)
 		n := f.Nodes[0]
 		testfarm.GetManifest(t, n, "library/lazy/manifests/latest")
-		// Clients that read ranges need it whole.
+
+		// Even clients that read layers in ranges download the whole config.
 		if err := n.Pull(t.Context(), "library/lazy", i.Config.Digest); err != nil {
 			t.Fatal(err)
 		}
+
 		r := n.Request(t.Context(), http.MethodGet, "library/lazy/blobs/"+i.Layers[0].Digest.String(), "Range",
 			"bytes=10-19")
 		if r.Status != http.StatusPartialContent || r.Size != 10 {
-			t.Fatalf("GET of a range = %d, %d bytes, %v", r.Status, r.Size, r.Err)
+			t.Fatalf("range GET = %d, %d bytes, %v; want 206, 10 bytes", r.Status, r.Size, r.Err)
 		}
-		checkStarted(t, f, i, 1)
+		wantStartedAtMost(t, f, i, 1)
 	})
 }
 
-func TestIndexesAndLayersWithoutAManifestStartNothingAhead(t *testing.T) {
+// Pulling an index and a layer does not trigger prefetching unless the client also pulls the image manifest.
+func TestPrefetchRequiresImageManifest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		i := testfarm.PutImage(t, f, 520, "library/plain", "latest", mib, mib, mib)
@@ -85,83 +91,91 @@ func TestIndexesAndLayersWithoutAManifestStartNothingAhead(t *testing.T) {
 		if err := index.AddTo(f.Hub, "library/plain", "index"); err != nil {
 			t.Fatal(err)
 		}
+
 		n := f.Nodes[0]
 		testfarm.GetManifest(t, n, "library/plain/manifests/index")
 		if err := n.Pull(t.Context(), "library/plain", i.Layers[0].Digest); err != nil {
 			t.Fatal(err)
 		}
-		checkStarted(t, f, i, 1)
+		wantStartedAtMost(t, f, i, 1)
 	})
 }
 
-func TestWhatAnEngineWasGivenBeforeIsNotStartedAhead(t *testing.T) {
+func TestPrefetchSkipsPreviouslyServedLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		i := testfarm.PutImage(t, f, 530, "library/given", "latest", mib, mib, mib)
 		n := f.Nodes[0]
-		for _, l := range i.Layers[:2] { // no manifest: nothing is armed
+
+		for _, l := range i.Layers[:2] { // without a manifest request, these pulls trigger no prefetching
 			if err := n.Pull(t.Context(), "library/given", l.Digest); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		before := f.Hub.Stats()
 		testfarm.GetManifest(t, n, "library/given/manifests/latest")
 		if err := n.Pull(t.Context(), "library/given", i.Layers[2].Digest); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(200 * time.Millisecond) // in which the others would have been started
+		time.Sleep(200 * time.Millisecond) // give any prefetches time to start
+
 		for _, l := range i.Layers[:2] {
 			if got, was := f.Hub.Stats().Blobs[l.Digest.String()], before.Blobs[l.Digest.String()]; got != was {
-				t.Errorf("upstream saw %+v for a layer that the engine has; want %+v", got, was)
+				t.Errorf("upstream stats for a previously served layer = %+v; want %+v", got, was)
 			}
 		}
 	})
 }
 
-func TestSmallLayersAreStartedAhead(t *testing.T) {
+func TestPrefetchIncludesSmallLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		i := testfarm.PutImage(t, f, 1820, "library/smalls", "latest", mib, 4000, 256<<10, mib)
 		n := f.Nodes[0]
+
 		testfarm.GetManifest(t, n, "library/smalls/manifests/latest")
 		if err := n.Pull(t.Context(), "library/smalls", i.Layers[0].Digest); err != nil {
 			t.Fatal(err)
 		}
-		f.Eventually("all layers", func() bool { return started(f, i) == 4 })
+		f.Eventually("all layer downloads to start", func() bool { return startedLayers(f, i) == 4 })
 	})
 }
 
-// P3.
-func TestPrefetchCausesNoErrorAtAnUpstreamThatLimitsDownloads(t *testing.T) {
+// Prefetching must not make a pull fail if the upstream limits the number of concurrent downloads (P3).
+func TestPrefetchToleratesDownloadLimit(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const count, size, rate, parallel = 24, 300 << 10, 4 * mib, 3
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Hub: hub.Config{Rate: rate, MaxDownloads: parallel}})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{size}, count)...)
+
 		took := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, parallel), f.Nodes[0])()
-		if most := testfarm.TimeFor(count*size, rate) + 10*time.Second; took > most {
-			t.Errorf("the pull took %v; want at most %v", took, most)
+		if limit := testfarm.TimeFor(count*size, rate) + 10*time.Second; took > limit {
+			t.Errorf("the pull took %v; want at most %v", took, limit)
 		}
 		testfarm.WantCopies(t, f, i, 1)
 	})
 }
 
-func TestAPullThatEndsEarlyCostsTheUpstreamLittle(t *testing.T) {
+func TestPrefetchIsBoundedForAbandonedPull(t *testing.T) {
 	t.Parallel()
 	const read = 3
 	for name, c := range map[string]struct {
-		rate  int64
-		ahead int
+		rate       int64
+		prefetched int
 	}{"fast link": {10 * mib, 7}, "slow link": {100_000, 0}} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Rate: c.rate}})
 				i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{300 << 10}, 16)...)
-				begun := *i
-				begun.Layers = i.Layers[:read]
-				testfarm.StartPulls(t, testfarm.LayerPulls(t, &begun, read), f.Nodes[1])()
+
+				partial := *i
+				partial.Layers = i.Layers[:read]
+				testfarm.StartPulls(t, testfarm.LayerPulls(t, &partial, read), f.Nodes[1])()
 				time.Sleep(time.Minute)
-				if got := started(f, i); got != read+c.ahead {
-					t.Errorf("upstream sent %d layers; want the %d that were read and %d more", got, read, c.ahead)
+
+				if got := startedLayers(f, i); got != read+c.prefetched {
+					t.Errorf("upstream sent %d layers; want %d requested plus %d prefetched", got, read, c.prefetched)
 				}
 			})
 		})

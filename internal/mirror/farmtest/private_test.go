@@ -13,18 +13,19 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// A privateCase is one request for content of a repository.
-type privateCase struct {
+// An imageRequest describes one request for a repository's content.
+type imageRequest struct {
 	name, method, path string
 	header             []string
-	want               int // with the right
+	want               int // expected status for an authorized client
 }
 
-// allWays returns all kinds of requests for an image. form builds the path from the repository's name.
-func allWays(form func(repo, rest string) string, repo string, i *images.Image) []privateCase {
-	manifest, layer := i.Digest.String(), i.Layers[0].Digest.String()
+// imageRequests returns one request of each kind for an image. form builds the request path from the repository name.
+func imageRequests(form func(repo, rest string) string, repo string, i *images.Image) []imageRequest {
+	manifest := i.Digest.String()
+	layer := i.Layers[0].Digest.String()
 	at := func(rest string) string { return form(repo, rest) }
-	return []privateCase{
+	return []imageRequest{
 		{"HEAD by tag", http.MethodHead, at("manifests/latest"), testfarm.AcceptAll, http.StatusOK},
 		{"GET by tag", http.MethodGet, at("manifests/latest"), testfarm.AcceptAll, http.StatusOK},
 		{"HEAD by digest", http.MethodHead, at("manifests/" + manifest), testfarm.AcceptAll, http.StatusOK},
@@ -38,53 +39,54 @@ func allWays(form func(repo, rest string) string, repo string, i *images.Image) 
 	}
 }
 
-// nameForms are the ways in which clients write a repository of Docker Hub.
+// nameForms maps each client to the request path format that it uses for Docker Hub repositories.
 var nameForms = map[string]func(repo, rest string) string{
-	"as dockerd":     func(repo, rest string) string { return repo + "/" + rest },
-	"as podman":      func(repo, rest string) string { return "docker.io/" + repo + "/" + rest },
-	"as containerd":  func(repo, rest string) string { return repo + "/" + rest + "?ns=docker.io" },
-	"as regctl does": func(repo, rest string) string { return repo + "/" + rest + "?ns=registry-1.docker.io" },
+	"as dockerd":    func(repo, rest string) string { return repo + "/" + rest },
+	"as podman":     func(repo, rest string) string { return "docker.io/" + repo + "/" + rest },
+	"as containerd": func(repo, rest string) string { return repo + "/" + rest + "?ns=docker.io" },
+	"as regctl":     func(repo, rest string) string { return repo + "/" + rest + "?ns=registry-1.docker.io" },
 }
 
-// checkRefusal fails the test unless the response is 401 with the upstream's Bearer challenge. Clients must never be
-// asked for a password.
-func checkRefusal(t *testing.T, who string, c privateCase, r testfarm.Reply) {
+// wantUnauthorized checks that the response is a 401 with the upstream's Bearer challenge. Clients must never be asked
+// for a password.
+func wantUnauthorized(t *testing.T, who string, c imageRequest, r testfarm.Reply) {
 	t.Helper()
 	challenge := r.Header.Get("WWW-Authenticate")
 	if r.Status != http.StatusUnauthorized || !strings.HasPrefix(challenge, "Bearer realm=") ||
 		!strings.Contains(challenge, "repository:"+testfarm.SecretRepo+":pull") {
 		t.Errorf("%s %s %s (%s) = %d %.100s, challenge %q; want 401 with the upstream's Bearer challenge",
-			c.method, c.path, who, c.name,
-			r.Status, r.Body, challenge)
+			c.method, c.path, who, c.name, r.Status, r.Body, challenge)
 	}
 	if strings.Contains(strings.ToLower(challenge), "basic") {
-		t.Errorf("%s %s %s: a Basic challenge, %q", c.method, c.path, who, challenge)
+		t.Errorf("%s %s %s: challenge = %q; want no Basic challenge", c.method, c.path, who, challenge)
 	}
 }
 
-// askAll sends all requests under all names, with and without permission.
-func askAll(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
+// checkPrivateAccess sends every kind of request in every path format, and checks that only alice is granted access.
+func checkPrivateAccess(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 	t.Helper()
-	alice, bob := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo),
-		testfarm.BearerOf(t, f, "bob", testfarm.SecretRepo)
-	strangers := map[string][]string{
-		"nobody":          nil,
-		"bob":             bob,
-		"bob by password": {"Authorization", "Basic Ym9iOmItcGFzcw=="},
-		"a made-up token": {"Authorization", "Bearer abcdef"},
+	alice := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
+	bob := testfarm.BearerOf(t, f, "bob", testfarm.SecretRepo)
+	unauthorized := map[string][]string{
+		"anonymous":         nil,
+		"bob":               bob,
+		"bob with password": {"Authorization", "Basic Ym9iOmItcGFzcw=="},
+		"invalid token":     {"Authorization", "Bearer abcdef"},
 	}
+
 	for form, path := range nameForms {
-		for _, c := range allWays(path, testfarm.SecretRepo, i) {
-			for who, credential := range strangers {
-				checkRefusal(t, who+" "+form, c,
+		for _, c := range imageRequests(path, testfarm.SecretRepo, i) {
+			for who, credential := range unauthorized {
+				wantUnauthorized(t, who+" "+form, c,
 					n.Request(t.Context(), c.method, c.path, append(credential, c.header...)...))
 			}
+
 			for who, credential := range map[string][]string{
-				"alice":             alice,
-				"alice by password": {"Authorization", "Basic YWxpY2U6YS1wYXNz"},
+				"alice":               alice,
+				"alice with password": {"Authorization", "Basic YWxpY2U6YS1wYXNz"},
 			} {
-				if r := n.Request(t.Context(), c.method, c.path,
-					append(credential, c.header...)...); r.Status != c.want || r.Err != nil {
+				r := n.Request(t.Context(), c.method, c.path, append(credential, c.header...)...)
+				if r.Status != c.want || r.Err != nil {
 					t.Errorf("%s %s as %s (%s) = %d %.200s %v; want %d",
 						c.method, c.path, who, c.name, r.Status, r.Body, r.Err, c.want)
 				}
@@ -93,21 +95,23 @@ func askAll(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 	}
 }
 
-// P6.
-func TestPrivateContentIsForThoseWhomTheUpstreamGivesIt(t *testing.T) {
+// The farm serves private content only to clients that the upstream authorizes (P6).
+func TestPrivateRepoRequiresAuthorization(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
-	for name, credentials := range map[string]bool{"the farm has credentials": true, "only clients have": false} {
+	for name, credentials := range map[string]bool{"with farm credentials": true, "without farm credentials": false} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.PrivateFarm(t, 3, credentials, nil)
 				i := testfarm.PutImage(t, f, 4000, testfarm.SecretRepo, "latest", 3<<20, 3000)
+
 				for _, n := range f.Nodes {
-					askAll(t, f, n, i)
+					checkPrivateAccess(t, f, n, i)
 				}
+
 				for _, b := range i.Blobs() {
 					if got := testfarm.UpstreamBytes(f, b.Digest); got > b.Size+2<<20 {
-						t.Errorf("%d bytes of a blob of %d crossed; want it once", got, b.Size)
+						t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 2 MiB extra", got, b.Size)
 					}
 				}
 			})
@@ -115,20 +119,21 @@ func TestPrivateContentIsForThoseWhomTheUpstreamGivesIt(t *testing.T) {
 	}
 }
 
-func TestWhatEverybodyMayReadIsReadByEverybody(t *testing.T) {
+func TestPublicRepoAllowsAnyClient(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, true, nil)
 		i := testfarm.PutImage(t, f, 4100, testfarm.OpenRepo, "latest", 1<<20)
+
 		for _, n := range f.Nodes {
 			for who, credential := range map[string][]string{
-				"nobody":          nil,
-				"bob":             testfarm.BearerOf(t, f, "bob", testfarm.OpenRepo),
-				"a made-up token": {"Authorization", "Bearer abcdef"},
+				"anonymous":     nil,
+				"bob":           testfarm.BearerOf(t, f, "bob", testfarm.OpenRepo),
+				"invalid token": {"Authorization", "Bearer abcdef"},
 			} {
 				for form, path := range nameForms {
-					for _, c := range allWays(path, testfarm.OpenRepo, i) {
-						if r := n.Request(t.Context(), c.method, c.path,
-							append(credential, c.header...)...); r.Status != c.want {
+					for _, c := range imageRequests(path, testfarm.OpenRepo, i) {
+						r := n.Request(t.Context(), c.method, c.path, append(credential, c.header...)...)
+						if r.Status != c.want {
 							t.Errorf("%s %s as %s, %s = %d %.200s; want %d",
 								c.method, c.path, who, form, r.Status, r.Body, c.want)
 						}
@@ -139,14 +144,14 @@ func TestWhatEverybodyMayReadIsReadByEverybody(t *testing.T) {
 	})
 }
 
-func TestAnOperatorMayShareWhatTheFarmItselfMayRead(t *testing.T) {
+func TestSharedRepoAllowsAnonymousPulls(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, true, func(_ int, c *node.Config) { share(t, c, "team/*") })
 		i := testfarm.PutImage(t, f, 4200, testfarm.SecretRepo, "latest", 1<<20)
 		for _, n := range f.Nodes {
-			for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, i) {
+			for _, c := range imageRequests(nameForms["as dockerd"], testfarm.SecretRepo, i) {
 				if r := n.Request(t.Context(), c.method, c.path, c.header...); r.Status != c.want {
-					t.Errorf("%s %s of a shared repository as nobody = %d %.200s; want %d",
+					t.Errorf("anonymous %s %s in a shared repository = %d %.200s; want %d",
 						c.method, c.path, r.Status, r.Body, c.want)
 				}
 			}
@@ -166,64 +171,72 @@ func share(t *testing.T, c *node.Config, pattern string) {
 	c.Mirror.Upstreams[oci.DockerHub] = u
 }
 
-// The farm may share the repository, but its own credentials cannot read it. Then the clients' credentials decide.
-func TestWhatTheFarmMayShareAndCannotReadIsReadByThoseWhoMay(t *testing.T) {
+// If a repository is configured as shared but the farm cannot read it, each client's credentials determine access.
+func TestSharedRepoFallsBackToClientCredentials(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, false, func(_ int, c *node.Config) { share(t, c, "*") })
 		i := testfarm.PutImage(t, f, 4250, testfarm.SecretRepo, "latest", 1<<20)
 		alice := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
+
 		for _, n := range f.Nodes {
-			for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, i) {
+			for _, c := range imageRequests(nameForms["as dockerd"], testfarm.SecretRepo, i) {
 				if r := n.Request(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
 					t.Errorf("%s %s as alice = %d %.200s; want %d", c.method, c.path, r.Status, r.Body, c.want)
 				}
 			}
 		}
-		for _, n := range f.Nodes { // now that it is cached
-			for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, i) {
-				checkRefusal(t, "nobody", c, n.Request(t.Context(), c.method, c.path, c.header...))
+
+		for _, n := range f.Nodes { // the image is now cached, but must stay private
+			for _, c := range imageRequests(nameForms["as dockerd"], testfarm.SecretRepo, i) {
+				wantUnauthorized(t, "anonymous", c, n.Request(t.Context(), c.method, c.path, c.header...))
 			}
 		}
 	})
 }
 
-// The owner has the layer from a public repository, and must confirm that the private one has it too.
-func TestAPrivateImageGetsALayerThatItSharesWithAPublicOne(t *testing.T) {
+// A layer's owner has cached it from a public repository. The owner must confirm that the private repository also
+// contains the layer, without downloading it again.
+func TestPrivateImageReusesPublicLayer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, false, nil)
 		i := testfarm.PutImage(t, f, 4900, testfarm.SecretRepo, "latest", 3<<20)
 		if err := i.AddTo(f.Hub, testfarm.OpenRepo, "latest"); err != nil {
 			t.Fatal(err)
 		}
+
 		layer := i.Layers[0]
 		owner := f.Owner(oci.MustDigest(layer.Digest.String()))
 		if err := owner.Pull(t.Context(), testfarm.OpenRepo, layer.Digest); err != nil {
 			t.Fatal(err)
 		}
+
 		r := f.Others(owner)[0].Request(t.Context(), http.MethodGet,
 			testfarm.SecretRepo+"/blobs/"+layer.Digest.String(),
 			testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
 		if r.Status != http.StatusOK || r.Err != nil {
 			t.Errorf("GET of the layer as alice = %d %.200s %v; want 200", r.Status, r.Body, r.Err)
 		}
+
 		if got := testfarm.UpstreamBytes(f, layer.Digest); got != layer.Size {
-			t.Errorf("%d bytes of a layer of %d crossed; want each once", got, layer.Size)
+			t.Errorf("upstream sent %d bytes of the layer; want %d", got, layer.Size)
 		}
 	})
 }
 
-func TestAColdRangeOfAPrivateBlobIsReadWithTheClientsToken(t *testing.T) {
+func TestPrivateBlobRangeUsesClientToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, false, nil)
 		layer := testfarm.PutImage(t, f, 4901, testfarm.SecretRepo, "latest", 8<<20).Layers[0]
 		owner := f.Owner(oci.MustDigest(layer.Digest.String()))
-		path, alice := testfarm.SecretRepo+"/blobs/"+layer.Digest.String(),
-			testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
+		path := testfarm.SecretRepo + "/blobs/" + layer.Digest.String()
+		alice := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
 		other := f.Others(owner)[0]
-		if r := other.Request(t.Context(), http.MethodGet, path,
-			append(alice, "Range", "bytes=2000000-2000100")...); r.Status != http.StatusPartialContent {
-			t.Errorf("a range of the layer as alice = %d %.200s; want 206", r.Status, r.Body)
+
+		r := other.Request(t.Context(), http.MethodGet, path, append(alice, "Range", "bytes=2000000-2000100")...)
+		if r.Status != http.StatusPartialContent {
+			t.Errorf("range GET of the layer as alice = %d %.200s; want 206", r.Status, r.Body)
 		}
+
 		if got := other.Metric(testfarm.ColdRangeBytes); got != 101 {
 			t.Errorf("%s = %.0f; want 101", testfarm.ColdRangeBytes, got)
 		}

@@ -62,7 +62,9 @@ type quotaDeployment struct {
 
 // run pulls the image on every host from the URL that source returns. It returns the number of manifest downloads
 // from the upstream.
-func (d quotaDeployment) run(t *testing.T, f *testfarm.Farm, image attested, source func(*testfarm.Node) string) int64 {
+func (d quotaDeployment) run(
+	t *testing.T, f *testfarm.Farm, image attestedImage, source func(*testfarm.Node) string,
+) int64 {
 	t.Helper()
 	before := f.Hub.Stats().ManifestGets
 
@@ -82,7 +84,7 @@ func (d quotaDeployment) run(t *testing.T, f *testfarm.Farm, image attested, sou
 	return f.Hub.Stats().ManifestGets - before
 }
 
-func (d quotaDeployment) pull(ctx context.Context, client *pullState, image attested) error {
+func (d quotaDeployment) pull(ctx context.Context, client *pullState, image attestedImage) error {
 	if _, err := client.run(ctx); err != nil { // resolves the tag and downloads the index
 		return err
 	}

@@ -17,22 +17,22 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// restartInOutage takes the upstream down, stops all nodes, and starts only the given nodes again. The farm loses all
-// records that were only in memory.
-func (m mirrorFarm) restartInOutage(nodes ...*testfarm.Node) {
-	m.fail(http.StatusServiceUnavailable)
+// restartDuringOutage takes the upstream down, stops all nodes, and starts only the given nodes again. The farm loses
+// all records that were only in memory.
+func (m mirrorFarm) restartDuringOutage(nodes ...*testfarm.Node) {
+	m.failUpstream(http.StatusServiceUnavailable)
 	for _, n := range m.Nodes {
 		n.Stop()
 	}
 	for _, n := range nodes {
 		n.Start()
 	}
-	time.Sleep(copyTime)
+	time.Sleep(replicationDelay)
 }
 
 // editStore stops a node, passes its store to edit, and starts the node again.
 func (m mirrorFarm) editStore(n *testfarm.Node, edit func(*blobstore.Store)) {
-	m.without(n, func() {
+	m.whileStopped(n, func() {
 		store, err := blobstore.Open(blobstore.Default(n.Config.DataDir), slog.New(slog.DiscardHandler))
 		testfarm.NoError(m.T, err)
 		edit(store)
@@ -40,8 +40,9 @@ func (m mirrorFarm) editStore(n *testfarm.Node, edit func(*blobstore.Store)) {
 	})
 }
 
-// P15.
-func TestServersPersistTheCopiedLinksThatTheyUse(t *testing.T) {
+// A server persists a replicated link between a repository and a blob once it has used the link, so the image stays
+// available after a restart during an outage (P15).
+func TestRecordReplicasArePersistedOnUse(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3})
 		first, others := m.Nodes[0], m.Nodes[1:]
@@ -49,22 +50,23 @@ func TestServersPersistTheCopiedLinksThatTheyUse(t *testing.T) {
 		pulled := putRelease(t, m.Farm, "team/pulled", base)
 		skipped := putRelease(t, m.Farm, "team/skipped", base, []byte("top"))
 		pinned := putRelease(t, m.Farm, "team/pinned", testfarm.BytesOwnedBy(m.Farm, first, 100, kB))
+
 		all := []release{pulled, skipped, pinned}
 		for _, r := range all {
 			pullAll(t, r, first)
 		}
-		time.Sleep(copyTime)
+		time.Sleep(replicationDelay)
 
 		m.Hub.Reset()
 		pullAll(t, pulled, others...)
 		pullSkipping(t, m.Farm, skipped, base)
 		testfarm.Operate(t, m.Farm, imageapi.SetPin, pinned.repo+":latest", imageapi.Request{})
-		time.Sleep(copyTime)
+		time.Sleep(replicationDelay)
 		if got := m.Hub.Stats().Blobs; len(got) > 0 {
 			t.Errorf("upstream requests for blobs after the first pull = %+v; want none", got)
 		}
 
-		m.restartInOutage(others...)
+		m.restartDuringOutage(others...)
 		for _, r := range all {
 			if err := (layerStore{}).pull(t.Context(), others[0], r); err != nil {
 				t.Errorf("pull of %s after the restart: %v", r.repo, err)
@@ -73,8 +75,8 @@ func TestServersPersistTheCopiedLinksThatTheyUse(t *testing.T) {
 	})
 }
 
-// P6.
-func TestAPersistedCopyDoesNotRestoreRevokedAccess(t *testing.T) {
+// After a restart during an outage, a persisted replica of a record must not restore access that was revoked (P6).
+func TestRecordsOnDiskRespectRevocation(t *testing.T) {
 	testsize.Heavy(t)
 	for name, revoke := range map[string]func(mirrorFarm){
 		"removed": func(m mirrorFarm) {
@@ -92,29 +94,31 @@ func TestAPersistedCopyDoesNotRestoreRevokedAccess(t *testing.T) {
 					testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
 				layer := testfarm.BytesOwnedBy(m.Farm, m.Server, 1, kB)
 				pullAll(t, putRelease(t, m.Farm, "team/other", layer), m.Nodes...) // keeps the layer on disk
+
 				r := putRelease(t, m.Farm, testfarm.SecretRepo, layer)
 				pullAll(t, r, m.Server)
-				time.Sleep(copyTime)
+				time.Sleep(replicationDelay)
 				pullAll(t, r, m.Nodes...)
-				time.Sleep(2 * time.Second) // lets the background lookups finish
+				time.Sleep(2 * time.Second) // let the background lookups finish
 
 				revoke(m)
-				time.Sleep(copyTime)
-				m.restartInOutage(m.Nodes...)
-				m.wantClosed("blobs/"+testfarm.Sum256(layer).String(), m.Nodes...)
+				time.Sleep(replicationDelay)
+				m.restartDuringOutage(m.Nodes...)
+				m.wantAnonymousError("blobs/"+testfarm.Sum256(layer).String(), m.Nodes...)
 			})
 		})
 	}
 }
 
-// P15.
-func TestPinnedAndKeptImagesSurviveAFloodOfRecords(t *testing.T) {
+// The records of pinned and kept images are not evicted when the store exceeds MaxRecords (P15).
+func TestRecordLimitExemptsPinnedAndKeptImages(t *testing.T) {
 	const maxRecords = 40
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 1}, func(c *node.Config) { c.Store.MaxRecords = maxRecords })
 		m.Hub.SetPublic(testfarm.SecretRepo)
 		pinned := putRelease(t, m.Farm, "team/pinned", []byte("pinned"))
 		kept := putRelease(t, m.Farm, "team/kept", []byte("kept"))
+
 		testfarm.Operate(t, m.Farm, imageapi.SetPin, pinned.repo+":latest", imageapi.Request{})
 		testfarm.Operate(t, m.Farm, imageapi.SetKeep, kept.repo+":latest", imageapi.Request{})
 		time.Sleep(time.Minute)
@@ -132,23 +136,24 @@ func TestPinnedAndKeptImagesSurviveAFloodOfRecords(t *testing.T) {
 			m.Want(http.StatusOK, "", m.PushBlob("pulled "+tag), m.Server)
 		}
 
-		m.restartInOutage(m.Server)
+		m.restartDuringOutage(m.Server)
 		pullAll(t, pinned, m.Server)
 		pullAll(t, kept, m.Server)
 	})
 }
 
-// P16.
-func TestAServerWhoseClockIsBehindDoesNotMoveTagsBack(t *testing.T) {
+// A server whose clock has been set back must not revert a tag to an older digest (P16).
+func TestTagNotRevertedByClockSkew(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
 		owner := m.ServerOfRepository(oci.Repository{Upstream: oci.DockerHub, Path: testfarm.SecretRepo})
 		behind := m.Others(owner)[0]
+
 		m.publish(behind)
 		time.Sleep(testfarm.MirrorTagTTL)
 		second := m.Push("latest", "second")
 		m.wantLatest(second, "", m.Agent)
-		time.Sleep(copyTime)
+		time.Sleep(replicationDelay)
 
 		// All nodes share the virtual clock, so move the records forward instead of moving the clock back.
 		m.editStore(behind, func(store *blobstore.Store) {
@@ -161,8 +166,9 @@ func TestAServerWhoseClockIsBehindDoesNotMoveTagsBack(t *testing.T) {
 				putTagRecord(t, store, key, record)
 			}
 		})
+
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.fail(http.StatusServiceUnavailable)
+		m.failUpstream(http.StatusServiceUnavailable)
 		m.wantLatest(second, "", m.Nodes...)
 	})
 }
@@ -174,7 +180,7 @@ func putTagRecord(t *testing.T, store *blobstore.Store, key string, record map[s
 	testfarm.NoError(t, store.PutRecord("tag", key, raw, time.Time{}))
 }
 
-func TestATruncatedListPrefersCachedAndRecentTags(t *testing.T) {
+func TestTruncatedListPrefersCachedAndRecentTags(t *testing.T) {
 	testsize.Heavy(t)
 	inMirrorFarm(t, func(m mirrorFarm) {
 		pullTen := func(prefix string, n *testfarm.Node) {
@@ -182,8 +188,9 @@ func TestATruncatedListPrefersCachedAndRecentTags(t *testing.T) {
 				repo := fmt.Sprint(prefix, i)
 				pullAll(m.T, putRelease(m.T, m.Farm, repo, []byte(repo)), n)
 			}
-			time.Sleep(copyTime)
+			time.Sleep(replicationDelay)
 		}
+
 		pullTen("team/old", m.Server)
 		m.editStore(m.Server, func(store *blobstore.Store) {
 			for i := range 2 * imageapi.MaxListed {

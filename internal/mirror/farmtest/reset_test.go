@@ -10,7 +10,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// Three nodes pull an image, and the upstream resets all blob requests after it has sent the config (P17).
+// Three nodes pull an image, and the upstream resets all blob requests after it has sent the config. The number of
+// retries must stay bounded (P17).
 func TestPrefetchDoesNotFloodResettingUpstream(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {

@@ -17,31 +17,31 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A scenario has one value of each of the dimensions.
-type scenario struct{ does, where, whom, image, client, registry, farmLogin, tag, lasts string }
+// A scenario describes an upstream fault and a pull. Each field takes one of the values listed in dimensions.
+type scenario struct{ effect, where, scope, image, client, registry, farmLogin, tag, duration string }
 
-// redirects are the ways to send a client to storage that a node may not use. They concern only blobs.
+// redirects lists the faults that redirect blob requests to a storage server that nodes may not use.
 var redirects = []string{"plain-storage", "untrusted-storage", "internal-storage"}
 
-// dimensions has the values of the fields of a scenario, in their order.
+// dimensions lists the possible values of each scenario field, in field order.
 var dimensions = [...][]string{
 	append([]string{
 		"400", "401", "402", "403", "404", "405", "407", "408", "410", "412", "429", "451", "500", "501", "502", "503",
-		"silence", "reset", "page", "bare-429", // that one has no Retry-After
+		"silence", "reset", "page", "bare-429", // bare-429 is a 429 without Retry-After
 	}, redirects...),
-	{"everywhere", "token", "manifest", "HEAD", "GET", "blob", "storage"}, // HEAD and GET are those of manifests
+	{"everywhere", "token", "manifest", "HEAD", "GET", "blob", "storage"}, // HEAD and GET refer to manifest requests
 	{"everybody", "repository", "host", "anonymous"},
-	// A polled tag has moved, and a client with another Accept header has seen that before the fault.
+	// "polled" means that the tag has moved, and a client with a different Accept header resolved it before the fault.
 	{"new", "cached", "polled", "pinned", "blocked", "private", "shared"},
 	{"containerd", "containerd+login", "containerd+eager-login", "podman", "podman+login"},
 	{"hub", "other"},
 	{"anonymous-farm", "farm-login", "expired-login"},
-	{"same", "moved"}, // the tag, since the farm has cached it
+	{"same", "moved"}, // whether the tag has moved since the farm cached it
 	{"lasting", "once", "twice"},
 }
 
 func (s scenario) values() []string {
-	return []string{s.does, s.where, s.whom, s.image, s.client, s.registry, s.farmLogin, s.tag, s.lasts}
+	return []string{s.effect, s.where, s.scope, s.image, s.client, s.registry, s.farmLogin, s.tag, s.duration}
 }
 
 func (s scenario) String() string { return strings.Join(s.values(), ",") }
@@ -51,35 +51,35 @@ func parseScenario(text string) scenario {
 	return scenario{v[0], v[1], v[2], v[3], v[4], v[5], v[6], v[7], v[8]}
 }
 
-func (s scenario) isPossible() bool {
+func (s scenario) isValid() bool {
 	switch {
-	case slices.Contains(redirects, s.does) && s.where != "blob":
+	case slices.Contains(redirects, s.effect) && s.where != "blob":
 		return false
-	case s.where == "storage" && s.whom == "anonymous": // the storage knows no users
+	case s.where == "storage" && s.scope == "anonymous": // storage requests carry no user identity
 		return false
 	case s.hasMoved() && !isOneOf(s.image, "cached", "private", "shared"):
 		return false
-	case s.flickers() && !isOneOf(s.does, "429", "bare-429", "500", "502", "503", "reset"):
+	case s.isTransient() && !isOneOf(s.effect, "429", "bare-429", "500", "502", "503", "reset"):
 		return false
 	}
 	return s.image != "shared" || s.farmLogin != "anonymous-farm"
 }
 
-// randomScenario returns a scenario that is possible.
+// randomScenario returns a random valid scenario.
 func randomScenario(random *rand.Rand) scenario {
 	for {
 		var values []string
 		for _, dimension := range dimensions {
 			values = append(values, dimension[random.IntN(len(dimension))])
 		}
-		if s := parseScenario(strings.Join(values, ",")); s.isPossible() {
+		if s := parseScenario(strings.Join(values, ",")); s.isValid() {
 			return s
 		}
 	}
 }
 
-// allPairs returns scenarios in which each value meets each value of another dimension at least once, if a scenario
-// without a known difference can have both. The first ones cover the most pairs.
+// allPairs returns scenarios that cover every pair of values from different dimensions, excluding scenarios with a
+// known difference. The scenarios that cover the most pairs come first.
 func allPairs() []scenario {
 	random := rand.New(rand.NewPCG(58, 0))
 	var candidates []scenario
@@ -88,6 +88,7 @@ func allPairs() []scenario {
 			candidates = append(candidates, s)
 		}
 	}
+
 	covered := map[[2]string]bool{}
 	newPairs := func(s scenario) (pairs [][2]string) {
 		values := s.values()
@@ -100,6 +101,7 @@ func allPairs() []scenario {
 		}
 		return pairs
 	}
+
 	var chosen []scenario
 	for wanted := len(newPairs(candidates[0])); wanted > 0; wanted-- {
 		for _, s := range candidates {
@@ -116,25 +118,26 @@ func allPairs() []scenario {
 
 const subjectRepo, unrelatedRepo = "team/app", "team/unrelated"
 
-// A stage is a farm in which a scenario is prepared up to its fault.
+// A stage is a farm that has been set up for a scenario and is ready for fault injection.
 type stage struct {
 	scenario
 	*testfarm.Farm
 	t        *testing.T
 	upstream *hub.Hub
-	name     string // of the upstream
-	// victim is the one host of a fault. It owns the tag and the layers of subjectRepo.
+	name     string // the upstream's name
+	// victim is the node that single-host faults affect. It owns the tag and the layers of subjectRepo.
 	victim *testfarm.Node
 	seed   uint64
 
-	old, current oci.Digest // of the tag in subjectRepo: what the farm has, and what the upstream has
+	old, current oci.Digest // the tag's digest in the farm's cache and at the upstream, respectively
 }
 
-// newStage starts two servers, an agent that prepares the image, and one more for each pulling host.
+// newStage starts two servers, one agent that prepares the image, and the given number of agents that pull it.
 func newStage(t *testing.T, s scenario, hosts int) *stage {
 	users := hub.Config{Users: map[string]string{"alice": "a-pass", testfarm.FarmUser: "f-pass"}}
 	f := testfarm.New(t, users)
 	st := &stage{scenario: s, Farm: f, t: t, upstream: f.Hub, name: oci.DockerHub}
+
 	configure := func(*node.Config) {}
 	if s.registry == "other" {
 		other := f.AddUpstream("registry.example", func(c *hub.Config) { c.Users = users.Users })
@@ -142,25 +145,28 @@ func newStage(t *testing.T, s scenario, hosts int) *stage {
 		st.name = other.Name
 		configure = other.Mirror
 	}
+
 	f.Start(testfarm.Options{Servers: 2, Agents: 1 + hosts, Change: func(_ int, c *node.Config) {
 		configure(c)
-		st.configureLogin(c)
+		st.configureCredentials(c)
 	}})
+
 	st.victim = f.ServerOfRepository(oci.Repository{Upstream: st.name, Path: subjectRepo})
 	st.push("library/hello-world", "latest")
 	st.prepareImage()
 	if s.hasMoved() {
 		st.current = st.push(subjectRepo, "1")
 	}
+
 	if s.farmLogin == "expired-login" {
 		st.upstream.SetPassword(testfarm.FarmUser, "another")
 		st.upstream.RevokeTokens()
 	}
-	time.Sleep(2 * time.Second) // outlasts tag_ttl
+	time.Sleep(2 * time.Second) // wait for tag_ttl to expire
 	return st
 }
 
-func (st *stage) configureLogin(c *node.Config) {
+func (st *stage) configureCredentials(c *node.Config) {
 	u := c.Mirror.Upstreams[st.name]
 	if st.farmLogin != "anonymous-farm" {
 		u.Client.Username = testfarm.FarmUser
@@ -174,7 +180,7 @@ func (st *stage) configureLogin(c *node.Config) {
 	c.Mirror.Upstreams[st.name] = u
 }
 
-// push gives a tag a new image with one layer, and returns its digest.
+// push adds a new single-layer image to the upstream under the given tag, and returns its digest.
 func (st *stage) push(repo, tag string) oci.Digest {
 	var blobs []oci.Descriptor
 	for _, owner := range []*testfarm.Node{st.Agents()[0], st.victim} {
@@ -185,25 +191,29 @@ func (st *stage) push(repo, tag string) oci.Digest {
 		blob := oci.Descriptor{MediaType: testfarm.OctetStream, Digest: testfarm.Sum256(data), Size: 3000}
 		blobs = append(blobs, blob)
 	}
+
 	doc := testfarm.ManifestOf(st.t, oci.MediaTypeOCIManifest, map[string]any{"config": blobs[0], "layers": blobs[1:]})
 	_, err := st.upstream.PutManifest(repo, tag, doc.MediaType, doc.Raw)
 	testfarm.NoError(st.t, err)
 	return doc.Digest
 }
 
-// prepareImage brings the image into its state. Another host than that of the comparison pulls it.
+// prepareImage puts the image into the state that the scenario requires, using an agent that compare does not use.
 func (st *stage) prepareImage() {
-	first, name := st.Agents()[0], st.name+"/"+subjectRepo+":1"
+	first := st.Agents()[0]
+	name := st.name + "/" + subjectRepo + ":1"
 	st.current = st.push(subjectRepo, "1")
 	if st.image == "new" {
 		return
 	}
+
 	if st.isPrivate() {
 		st.upstream.SetReaders(subjectRepo, "alice", testfarm.FarmUser)
 	}
 	alice := st.engineAt(first, "containerd+login")
 	if got := alice.pull(st.t.Context(), subjectRepo); !got.fromMirror || got.err != nil {
-		st.t.Fatalf("the pull before the fault = %v, through the farm: %t", got, got.fromMirror)
+		st.t.Fatalf("pull before the fault = %v, fromMirror = %t; want a successful pull from the mirror",
+			got, got.fromMirror)
 	}
 	st.old = st.current
 
@@ -221,27 +231,27 @@ func (st *stage) prepareImage() {
 	}
 }
 
-func (s scenario) isPrivate() bool { return s.image == "private" || s.image == "shared" }
-func (s scenario) hasMoved() bool  { return s.tag == "moved" }
-func (s scenario) flickers() bool  { return s.lasts != "lasting" }
-func (s scenario) is429() bool     { return isOneOf(s.does, "429", "bare-429") }
-func (s scenario) hasLogin() bool  { return strings.HasSuffix(s.client, "login") }
+func (s scenario) isPrivate() bool      { return s.image == "private" || s.image == "shared" }
+func (s scenario) hasMoved() bool       { return s.tag == "moved" }
+func (s scenario) isTransient() bool    { return s.duration != "lasting" }
+func (s scenario) is429() bool          { return isOneOf(s.effect, "429", "bare-429") }
+func (s scenario) hasCredentials() bool { return strings.HasSuffix(s.client, "login") }
 
 func (st *stage) engineAt(n *testfarm.Node, client string) engine {
 	return engine{
-		isPodman:   strings.HasPrefix(client, "podman"),
-		login:      strings.HasSuffix(client, "login"),
-		sendsLogin: strings.HasSuffix(client, "eager-login"),
-		client:     st.Client(n.Host),
-		registry:   registry{st.name, st.upstream.URL()},
-		mirror:     n.URL(),
+		isPodman:  strings.HasPrefix(client, "podman"),
+		loggedIn:  strings.HasSuffix(client, "login"),
+		eagerAuth: strings.HasSuffix(client, "eager-login"),
+		client:    st.Client(n.Host),
+		registry:  registry{st.name, st.upstream.URL()},
+		mirror:    n.URL(),
 	}
 }
 
-// beginFault makes the upstream misbehave until its faults are cleared.
-func (st *stage) beginFault() {
-	fault := hub.Fault{Count: map[string]int{"once": 1, "twice": 2}[st.lasts]}
-	switch st.does {
+// injectFault activates the scenario's fault at the upstream.
+func (st *stage) injectFault() {
+	fault := hub.Fault{Count: map[string]int{"once": 1, "twice": 2}[st.duration]}
+	switch st.effect {
 	case "silence":
 		fault.Do = hub.Hang
 	case "reset":
@@ -249,18 +259,20 @@ func (st *stage) beginFault() {
 	case "page":
 		fault.Do = hub.LoginPage
 	case "plain-storage", "untrusted-storage":
-		fault.Do, fault.URL = hub.Elsewhere, st.AddStorage(st.upstream, nil, st.does == "untrusted-storage")
+		fault.Do = hub.Elsewhere
+		fault.URL = st.AddStorage(st.upstream, nil, st.effect == "untrusted-storage")
 	case "internal-storage":
-		fault.Do, fault.URL = hub.Elsewhere, st.AddStorage(st.upstream, st.Outside, true)
+		fault.Do = hub.Elsewhere
+		fault.URL = st.AddStorage(st.upstream, st.Outside, true)
 	default:
 		fault.Do = hub.Status
-		fault.Status, _ = strconv.Atoi(strings.TrimPrefix(st.does, "bare-"))
+		fault.Status, _ = strconv.Atoi(strings.TrimPrefix(st.effect, "bare-"))
 	}
-	if st.does == "429" {
+	if st.effect == "429" {
 		fault.Wait = time.Hour
 	}
 
-	switch st.whom {
+	switch st.scope {
 	case "repository":
 		fault.Repo = subjectRepo
 	case "host":

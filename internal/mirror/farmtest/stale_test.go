@@ -14,183 +14,211 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The server that answers for the tag is away while the tag moves, and later while it is deleted. Each time it comes
-// back to an outage.
-func TestAnOutageTakesNoHostBackToAnOlderTag(t *testing.T) {
+// The server that owns a tag is down while the tag moves, and again while it is deleted. An outage follows each
+// restart, during which the server's outdated record must not override newer records on other nodes.
+func TestStaleTagNeverRevertsToOlderDigest(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]testfarm.Options{
-		"an agent knows":       {Servers: 1, Agents: 1},
-		"another server knows": {Servers: 2},
+		"newer record on agent":  {Servers: 1, Agents: 1},
+		"newer record on server": {Servers: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				m := startMirrorFarm(t, o)
-				away, informed := m.Server, []*testfarm.Node{m.Agent}
-				if o.Agents == 0 { // servers believe each other
-					away = m.ownerOfLatest()
-					informed = m.Nodes
+				owner := m.Server
+				upToDate := []*testfarm.Node{m.Agent}
+				if o.Agents == 0 { // servers trust each other's records
+					owner = m.ownerOfLatest()
+					upToDate = m.Nodes
 				}
-				other := m.Others(away)[0]
+				other := m.Others(owner)[0]
+
 				m.publish(m.Nodes...)
 				moved := m.Push("latest", "moved")
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.without(away, func() { m.wantLatest(moved, "", other) })
-				end := m.fail(http.StatusTooManyRequests)
+				m.whileStopped(owner, func() { m.wantLatest(moved, "", other) })
+
+				end := m.failUpstream(http.StatusTooManyRequests)
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.wantLatest(moved, "", informed...)
+				m.wantLatest(moved, "", upToDate...)
 
 				end()
 				testfarm.NoError(t, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.without(away, func() { m.Want(http.StatusNotFound, "", testfarm.MirrorTag, other) })
-				m.fail(http.StatusServiceUnavailable)
-				m.wantClosed(testfarm.MirrorTag, informed...)
+				m.whileStopped(owner, func() { m.Want(http.StatusNotFound, "", testfarm.MirrorTag, other) })
+
+				m.failUpstream(http.StatusServiceUnavailable)
+				m.wantAnonymousError(testfarm.MirrorTag, upToDate...)
 			})
 		})
 	}
 }
 
-func TestAServerWithAnOldListAsksForTheLatestOneInAnOutage(t *testing.T) {
+// During an outage, a server with an outdated tag list fetches the newer list from another server.
+func TestStaleListRefreshedFromOtherServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 2})
 		eachPage := func(check func(page string)) {
-			for n := range 8 { // each server owns some
-				check(fmt.Sprint(mirrorList, "?n=", 10+n))
+			for n := range 8 { // use enough pages for each server to own some
+				check(fmt.Sprint(tagList, "?n=", 10+n))
 			}
 		}
+
 		m.publish()
 		eachPage(func(page string) { m.Want(http.StatusOK, "", page, m.Nodes...) })
+
 		m.Push("added", "")
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.without(m.Nodes[0], func() { eachPage(func(page string) { m.Want(http.StatusOK, "", page, m.Nodes[1]) }) })
-		m.fail(http.StatusTooManyRequests)
+		m.whileStopped(m.Nodes[0], func() {
+			eachPage(func(page string) { m.Want(http.StatusOK, "", page, m.Nodes[1]) })
+		})
+
+		m.failUpstream(http.StatusTooManyRequests)
 		time.Sleep(testfarm.MirrorTagTTL)
 		eachPage(func(page string) {
 			if r := m.Get(m.Nodes[0], "", page); !bytes.Contains(r.Body, []byte("added")) {
-				t.Errorf("GET %s at the limit = %d %s; want the added tag", page, r.Status, r.Body)
+				t.Errorf("GET %s while rate limited = %d %s; want a list that includes the added tag",
+					page, r.Status, r.Body)
 			}
 		})
 	})
 }
 
-// The agent learns the later digest only from a stale answer. Then it crashes, and no server is left to remind it (P3).
-func TestAStaleDigestSurvivesACrashAndEndsWithTheRateLimit(t *testing.T) {
+// An agent persists a digest that it learned from a server's stale reply, so it can serve the digest after a crash
+// while the server is down. It refreshes the tag once the rate limit is lifted (P3).
+func TestStaleTagSurvivesAgentCrash(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.publish(m.Agent)
 		second := m.Push("latest", "second")
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.wantLatest(second, "", m.Server)
+
 		third := m.Push("latest", "third")
-		end := m.fail(http.StatusTooManyRequests)
+		end := m.failUpstream(http.StatusTooManyRequests)
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.wantLatest(second, "", m.Agent)
 
-		time.Sleep(2 * time.Second) // a crash may lose the last second
+		time.Sleep(2 * time.Second) // a crash may lose records that were written in the last second
 		m.Kill(m.Agent)
-		m.without(m.Server, func() {
+		m.whileStopped(m.Server, func() {
 			m.Agent.Start()
 			m.wantLatest(second, "", m.Agent)
 		})
+
 		end()
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.wantLatest(third, "", m.Agent)
 	})
 }
 
-// Anybody can use up the rate limit. The owner of the tag has never seen it before its deletion, but the other server
-// has.
-func TestARateLimitBringsNoDeletedTagBack(t *testing.T) {
+// Any client can exhaust the rate limit, so doing so must not restore a deleted tag. Here, only the tag's owner has
+// seen the deletion, and only the other server has cached the tag.
+func TestRateLimitDoesNotRestoreDeletedTag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 2})
 		owner := m.ownerOfLatest()
-		m.without(owner, func() { m.publish(m.Others(owner)...) })
+		m.whileStopped(owner, func() { m.publish(m.Others(owner)...) })
+
 		testfarm.NoError(t, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.Want(http.StatusNotFound, "", testfarm.MirrorTag, owner)
-		m.fail(http.StatusTooManyRequests)
-		m.wantClosed(testfarm.MirrorTag, m.Nodes...)
+
+		m.failUpstream(http.StatusTooManyRequests)
+		m.wantAnonymousError(testfarm.MirrorTag, m.Nodes...)
 	})
 }
 
-// The server has missed alice's pull, and still knows the tag as public. Somebody uses up the limit for anonymous
-// requests (P6).
-func TestAStaleAnswerOfAServerOpensNoLaterDigestOfATag(t *testing.T) {
+// The server was down during alice's pull and still considers the tag public. When anonymous requests are rate limited,
+// its stale reply must not expose the newer, private digest that the agent has cached (P6).
+func TestStaleTagDoesNotExposePrivateDigest(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		public := m.publish(m.Agent)
 		m.restrict("alice")
 		secret := m.Push("latest", "secret")
+
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.limitOnce(testfarm.MirrorTag)
+		m.rateLimitOnce(testfarm.MirrorTag)
 		m.wantLatest(public, "", m.Server)
-		m.without(m.Server, func() { m.wantLatest(secret, "alice", m.Agent) })
+
+		m.whileStopped(m.Server, func() { m.wantLatest(secret, "alice", m.Agent) })
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.limitOnce(testfarm.MirrorTag)
-		m.wantClosed(testfarm.MirrorTag, m.Agent)
+		m.rateLimitOnce(testfarm.MirrorTag)
+		m.wantAnonymousError(testfarm.MirrorTag, m.Agent)
 	})
 }
 
-// After an hour, the upstream must confirm that content is still public. That must not cost a request or a timeout for
-// each layer (P3).
-func TestOldLayersAreServedWithoutWaitingForTheUpstream(t *testing.T) {
+// After an hour, the upstream must confirm that content is still public. This revalidation must not add a request or a
+// timeout for each layer (P3).
+func TestStaleLayersServedWithoutDelay(t *testing.T) {
 	testsize.Heavy(t)
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.publish(m.Agent)
-		named, unnamed := m.PushBlob("{}"), m.PushBlob("in no manifest")
-		m.Want(http.StatusOK, "", named, m.Nodes...)
-		m.Want(http.StatusOK, "", unnamed, m.Nodes...)
+		referenced := m.PushBlob("{}")
+		unreferenced := m.PushBlob("in no manifest")
+		m.Want(http.StatusOK, "", referenced, m.Nodes...)
+		m.Want(http.StatusOK, "", unreferenced, m.Nodes...)
 		time.Sleep(time.Hour)
 
-		before := m.Hub.Stats().Blobs[path.Base(named)]
+		before := m.Hub.Stats().Blobs[path.Base(referenced)]
 		m.Want(http.StatusOK, "", testfarm.MirrorTag, m.Agent)
-		m.Want(http.StatusOK, "", named, m.Agent)
-		if got := m.Hub.Stats().Blobs[path.Base(named)]; got != before {
-			m.T.Errorf("requests for a blob of a public manifest = %+v; want still %+v", got, before)
+		m.Want(http.StatusOK, "", referenced, m.Agent)
+		if got := m.Hub.Stats().Blobs[path.Base(referenced)]; got != before {
+			m.T.Errorf("upstream requests for a blob in a public manifest = %+v; want %+v (unchanged)", got, before)
 		}
+
 		m.Hub.MustFault(hub.Fault{Do: hub.Hang})
 		for _, n := range m.Nodes {
-			if r := m.Get(n, "", unnamed); r.Status != http.StatusOK || r.Took > 3*time.Second {
-				m.T.Errorf("GET at %s while the upstream hangs = %d after %v; want 200 within 3 s",
+			if r := m.Get(n, "", unreferenced); r.Status != http.StatusOK || r.Took > 3*time.Second {
+				m.T.Errorf("GET at %s while the upstream hangs = %d after %v; want 200 within 3s",
 					n.Name(), r.Status, r.Took)
 			}
 		}
 	})
 }
 
-// The agent takes the bytes from another agent, but not its word that they are public (P3, P12).
-func TestWithoutServersAnAgentWithoutEgressServesWhatServersHaveToldIt(t *testing.T) {
+// While the servers are down, an agent without egress can fetch content from another agent, but serves it only if a
+// server has previously confirmed that it is public (P3, P12).
+func TestNoEgressAgentTrustsOnlyServers(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
-		inside := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
+		noEgress := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
 		m.Settle()
-		known, unknown := m.publish(m.Agent), m.Push("other", "other")
+
+		known := m.publish(m.Agent)
+		unknown := m.Push("other", "other")
 		m.Want(http.StatusOK, "", unknown, m.Agent)
-		if got := testfarm.StatusOf(m.T, inside, http.MethodHead, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
-			testfarm.AcceptAll...); got != http.StatusOK {
+		got := testfarm.StatusOf(m.T, noEgress, http.MethodHead, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
+			testfarm.AcceptAll...)
+		if got != http.StatusOK {
 			m.T.Fatalf("HEAD of the tag = %d; want 200", got)
 		}
+
 		m.Server.Stop()
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.wantLatest(known, "", inside)
-		m.Want(http.StatusServiceUnavailable, "", unknown, inside)
-		if got := inside.MustStatus().Upstream.Requests; got != 0 {
-			m.T.Errorf("the agent has sent the upstream %d requests; want none", got)
+		m.wantLatest(known, "", noEgress)
+		m.Want(http.StatusServiceUnavailable, "", unknown, noEgress)
+		if got := noEgress.MustStatus().Upstream.Requests; got != 0 {
+			m.T.Errorf("agent sent %d upstream requests; want 0", got)
 		}
 	})
 }
 
-// The upstream fails before any host has asked for the tags (P3, P6).
-func TestAWarmedTagIsAsOpenAsItsManifest(t *testing.T) {
+// The upstream fails after two tags are warmed but before any client requests them. Anonymous clients must get the
+// public tag but not the private tag (P3, P6).
+func TestWarmPreservesTagVisibility(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Push("latest", "")
 		public := testfarm.PutImage(m.T, m.Farm, 1, testfarm.OpenRepo, "latest", 3000)
 		for _, repo := range []string{testfarm.SecretRepo, testfarm.OpenRepo} {
 			testfarm.WarmAll(m.T, m.Farm, repo+":latest", testfarm.Hour)
 		}
-		time.Sleep(testfarm.MirrorTagTTL) // until then, nodes repeat the upstream's refusal
-		m.fail(http.StatusTooManyRequests)
+
+		time.Sleep(testfarm.MirrorTagTTL) // let the cached denial expire
+		m.failUpstream(http.StatusTooManyRequests)
 		for _, n := range m.Nodes {
-			if got := testfarm.StatusOf(m.T, n, http.MethodHead, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
-				testfarm.AcceptAll...); got == http.StatusOK {
-				m.T.Errorf("HEAD of the private tag without a login at %s = 200; want an error", n.Name())
+			got := testfarm.StatusOf(m.T, n, http.MethodHead, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
+				testfarm.AcceptAll...)
+			if got == http.StatusOK {
+				m.T.Errorf("anonymous HEAD of the private tag at %s = 200; want an error status", n.Name())
 			}
 			testfarm.WantStale(m.T, n, testfarm.OpenRepo+"/manifests/latest", public)
 		}

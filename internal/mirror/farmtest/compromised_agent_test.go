@@ -15,18 +15,21 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// The attacker owns the tag on the ring, and answers every question with its own manifest. In the end it is the only
-// one that answers (P12).
-func TestAnAgentCannotForgeATag(t *testing.T) {
+// A compromised agent owns the tag on the hash ring and replies to every query with a forged manifest. Other nodes must
+// ignore it, even when the servers and the upstream are down (P12).
+func TestAgentCannotForgeTag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		a := testfarm.CompromiseAgent(t)
-		f, stolen := a.Farm, a.Farm.Nodes[3]
+		f := a.Farm
+		compromised := a.Farm.Nodes[3]
 		victim := f.AddAgent(nil)
 		f.Settle()
+
 		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/app"}
-		for k := 0; f.OwnerOfRepository(repo) != stolen; k++ {
+		for k := 0; f.OwnerOfRepository(repo) != compromised; k++ {
 			repo.Path = fmt.Sprint("library/app", k)
 		}
+
 		tags := []string{"v1", "v2", "v3"}
 		want := testfarm.PutImage(t, f, 6500, repo.Path, tags[0], 3000)
 		for _, tag := range tags[1:] {
@@ -34,40 +37,48 @@ func TestAnAgentCannotForgeATag(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		check := func(when string, n *testfarm.Node, tag string, wantStatus int) {
 			t.Helper()
 			r := n.Request(t.Context(), http.MethodGet, repo.Path+"/manifests/"+tag, testfarm.AcceptAll...)
 			wrongManifest := r.Status == http.StatusOK && !bytes.Equal(r.Body, want.Raw)
 			if r.Status != wantStatus || wrongManifest {
-				t.Errorf("GET of the tag %s = %d %.200s; want %d, and no other manifest than the upstream's",
+				t.Errorf("GET of the tag %s = %d %.200s; want %d and no forged manifest",
 					when, r.Status, r.Body, wantStatus)
 			}
-			if r := n.Request(t.Context(), http.MethodGet, repo.Path+"/tags/list"); r.Status != http.StatusOK ||
-				bytes.Contains(r.Body, []byte("forged")) {
-				t.Errorf("GET of the tags %s = %d %.200s; want the upstream's list", when, r.Status, r.Body)
+
+			r = n.Request(t.Context(), http.MethodGet, repo.Path+"/tags/list")
+			if r.Status != http.StatusOK || bytes.Contains(r.Body, []byte("forged")) {
+				t.Errorf("GET of the tag list %s = %d %.200s; want the upstream's list", when, r.Status, r.Body)
 			}
 		}
+
 		check("at a server", a.Honest[0], tags[0], http.StatusOK)
 		check("at an agent", victim, tags[0], http.StatusOK)
+
 		for _, n := range a.Honest {
 			n.Stop()
 		}
-		check("without servers", victim, tags[1], http.StatusOK)
+		check("with the servers down", victim, tags[1], http.StatusOK)
+
 		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
-		check("without servers and upstream", victim, tags[2], http.StatusServiceUnavailable)
+		check("with the servers and the upstream down", victim, tags[2], http.StatusServiceUnavailable)
 	})
 }
 
-// Gossip only suggests whom to ask. The attacker is the only "server" left, but has an agent's certificate (P12).
-func TestAnAgentThatClaimsToBeAServerCannotForgeATag(t *testing.T) {
+// A compromised agent claims via gossip to be a server. Other nodes must not trust it, even when all real servers are
+// down, because it has an agent certificate (P12).
+func TestAgentCannotImpersonateServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		a := testfarm.CompromiseAgent(t)
 		victim := a.Farm.AddAgent(nil)
 		a.Farm.Settle()
+
 		a.ClaimToBeServer(t)
 		for _, n := range a.Honest {
 			n.Stop()
 		}
+
 		want := testfarm.PutImage(t, a.Farm, 6505, testfarm.AppRepo, "latest", 3000)
 		r := victim.Request(t.Context(), http.MethodGet, testfarm.AppRepo+"/manifests/latest", testfarm.AcceptAll...)
 		if r.Status != http.StatusOK || !bytes.Equal(r.Body, want.Raw) {
@@ -76,35 +87,37 @@ func TestAnAgentThatClaimsToBeAServerCannotForgeATag(t *testing.T) {
 	})
 }
 
-// The attacker says that it has cached the tag a moment ago, at its own manifest (P12).
-func TestAnAgentCannotChooseTheDigestOfAPin(t *testing.T) {
+// A compromised agent claims that a tag recently resolved to its forged manifest. Pins must ignore that claim (P12).
+func TestAgentCannotChoosePinnedDigest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		a := testfarm.CompromiseAgent(t)
 		served := testfarm.PutImage(t, a.Farm, 6510, testfarm.Web, "stable", 3000)
 		testfarm.WantStable(t, served, a.Honest[1])
 		testfarm.PutImage(t, a.Farm, 6511, testfarm.Web, "stable", 3000)
 		unknown := testfarm.PutImage(t, a.Farm, 6512, testfarm.Web, "next", 3000)
+
 		for name, want := range map[string]string{
 			testfarm.WebStable:     served.Digest.String(),
 			testfarm.Web + ":next": unknown.Digest.String(),
 		} {
-			if pins := testfarm.Operate(t, a.Farm, imageapi.SetPin, name, imageapi.Request{}).Pins; len(pins) != 1 ||
-				pins[0].Name.Digest.String() != want {
-				t.Errorf("pin %s = %+v; want the digest %s", name, pins, want)
+			pins := testfarm.Operate(t, a.Farm, imageapi.SetPin, name, imageapi.Request{}).Pins
+			if len(pins) != 1 || pins[0].Name.Digest.String() != want {
+				t.Errorf("SetPin(%s) = %+v; want one pin with digest %s", name, pins, want)
 			}
 		}
+
 		for _, i := range testfarm.Operate(t, a.Farm, imageapi.List, testfarm.WebStable,
 			imageapi.Request{Kind: imageapi.Cached}).Images {
 			if i.Name.Digest.String() == a.Forged.Digest && i.Name.Tag != "" {
-				t.Errorf("the list has %s; want no tag from an agent", i.Name)
+				t.Errorf("List includes %s; want no tag for the forged manifest", i.Name)
 			}
 		}
 	})
 }
 
-// The attacker has the token of a user, and a public repository whose manifest names the private layers. It asks each
-// host for these layers, through both repositories. The farm has them in its cache (P6, P12).
-func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
+// An attacker has a user's token and a public manifest that lists cached private layers. Requesting those layers from
+// every node, through both repositories, must not make them readable by anonymous clients (P6, P12).
+func TestAgentCannotExposePrivateLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Hub: hub.Config{
 			Users:   map[string]string{"alice": "a-pass"},
@@ -114,16 +127,19 @@ func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
 		if _, err := f.Hub.PutManifest(testfarm.OpenRepo, "hostile", secret.MediaType, secret.Raw); err != nil {
 			t.Fatal(err)
 		}
+
 		alice := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
-		token, thief := strings.TrimPrefix(alice[1], "Bearer "), f.Attacker()
+		token := strings.TrimPrefix(alice[1], "Bearer ")
+		intruder := f.Attacker()
 		for _, layer := range secret.Layers {
 			d := layer.Digest.String()
-			if got := testfarm.StatusOf(t, f.Nodes[1], http.MethodGet, testfarm.SecretRepo+"/blobs/"+d,
-				alice...); got != http.StatusOK {
+			got := testfarm.StatusOf(t, f.Nodes[1], http.MethodGet, testfarm.SecretRepo+"/blobs/"+d, alice...)
+			if got != http.StatusOK {
 				t.Fatalf("GET of a layer as alice = %d; want 200", got)
 			}
+
 			for _, n := range f.Nodes {
-				target := n.DialAs(thief)
+				target := n.DialAs(intruder)
 				for _, repo := range []string{testfarm.SecretRepo, testfarm.OpenRepo} {
 					_, err := target.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
 						Kind:       trackerpb.DocumentRequest_KIND_STAT_BLOB,
@@ -133,10 +149,10 @@ func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
 						Token:      token,
 					})
 					if n == f.Nodes[0] && err != nil {
-						t.Fatalf("the question of the attacker has not reached the server: %v", err)
+						t.Fatalf("attacker's query did not reach the server: %v", err)
 					}
 					_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
-						Node:       thief.ID(),
+						Node:       intruder.ID(),
 						Upstream:   oci.DockerHub,
 						Repository: repo,
 						Digest:     d,
@@ -149,24 +165,27 @@ func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
 			}
 		}
 
-		for _, when := range []string{"", " in an outage"} {
+		for _, when := range []string{"", " during an outage"} {
 			for at, n := range f.Nodes {
-				if got := testfarm.StatusOf(t, n, http.MethodGet, testfarm.OpenRepo+"/manifests/hostile",
-					testfarm.AcceptAll...); got != http.StatusOK {
+				got := testfarm.StatusOf(t, n, http.MethodGet, testfarm.OpenRepo+"/manifests/hostile",
+					testfarm.AcceptAll...)
+				if got != http.StatusOK {
 					t.Fatalf("GET of the attacker's manifest at node %d%s = %d; want 200", at, when, got)
 				}
 				for _, repo := range []string{testfarm.OpenRepo, testfarm.SecretRepo} {
 					for _, layer := range secret.Layers {
 						for _, header := range [][]string{nil, {"Range", "bytes=5-20"}} {
-							if got := testfarm.StatusOf(t, n, http.MethodGet, repo+"/blobs/"+layer.Digest.String(),
-								header...); got < http.StatusBadRequest {
+							got := testfarm.StatusOf(t, n, http.MethodGet, repo+"/blobs/"+layer.Digest.String(),
+								header...)
+							if got < http.StatusBadRequest {
 								t.Errorf("anonymous GET of a private layer through %s at node %d%s = %d; "+
-									"want a refusal", repo, at, when, got)
+									"want an error status", repo, at, when, got)
 							}
 						}
 					}
 				}
 			}
+
 			f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
 		}
 	})

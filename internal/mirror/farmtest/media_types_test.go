@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestAnotherRepositoryChangesNoMediaTypeOfAManifest(t *testing.T) {
+func TestMediaTypeIsPerRepository(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		const hostile = "library/hostile"
 		for _, pulledBefore := range []bool{true, false} {
@@ -17,6 +17,7 @@ func TestAnotherRepositoryChangesNoMediaTypeOfAManifest(t *testing.T) {
 			doc := m.pushUntyped(repo, repo)
 			_, err := m.Hub.PutManifest(hostile, "latest", oci.MediaTypeOCIIndex, doc.Raw)
 			testfarm.NoError(m.T, err)
+
 			if pulledBefore {
 				m.wantType(oci.MediaTypeDockerManifest, repo, doc.Digest.String(), m.Nodes...)
 			}
@@ -27,14 +28,17 @@ func TestAnotherRepositoryChangesNoMediaTypeOfAManifest(t *testing.T) {
 	})
 }
 
-func TestAPushAndAnUpstreamKeepTheirOwnMediaTypesForTheSameBytes(t *testing.T) {
+// A hosted repository and an upstream repository can serve the same manifest bytes with different media types.
+func TestMediaTypeIndependentOfHostedCopy(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		for _, pulledBefore := range []bool{true, false} {
 			repo := fmt.Sprint("library/", pulledBefore)
-			doc, h := m.pushUntyped(repo, repo), testfarm.HostedAt(m.T, m.Server, repo)
+			doc := m.pushUntyped(repo, repo)
+			h := testfarm.HostedAt(m.T, m.Server, repo)
 			if pulledBefore {
 				m.wantType(oci.MediaTypeDockerManifest, repo, "latest", m.Nodes...)
 			}
+
 			h.Blob([]byte("{}"))
 			h.Put(doc, "latest")
 			for _, reference := range []string{"latest", doc.Digest.String()} {
@@ -45,16 +49,18 @@ func TestAPushAndAnUpstreamKeepTheirOwnMediaTypesForTheSameBytes(t *testing.T) {
 	})
 }
 
-// The farm knows the tag, and has the bytes of its manifest only because a client has pulled them as a blob.
-func TestAManifestThatCameAsABlobHasTheMediaTypeOfTheUpstream(t *testing.T) {
+// A manifest must be served with the upstream's media type, even if its bytes were first cached as a blob.
+func TestMediaTypeOfManifestCachedAsBlob(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		doc := m.pushUntyped(testfarm.OpenRepo, "")
 		_, err := m.Hub.PutBlob("library/hostile", doc.Raw)
 		testfarm.NoError(m.T, err)
 		testfarm.PullAt(m.T, "library/hostile", doc.Digest, m.Nodes...)
 		testfarm.StatusOf(m.T, m.Agent, http.MethodHead, testfarm.OpenRepo+"/manifests/latest", testfarm.AcceptAll...)
-		end := m.fail(http.StatusTooManyRequests)
+
+		end := m.failUpstream(http.StatusTooManyRequests)
 		m.wantType(oci.MediaTypeDockerManifest, testfarm.OpenRepo, doc.Digest.String(), m.Agent, m.Server)
+
 		end()
 		m.wantType(oci.MediaTypeDockerManifest, testfarm.OpenRepo, "latest", m.Agent, m.Server)
 	})

@@ -9,9 +9,9 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// inRefusingFarm runs test after each host of a farm with three servers was refused a private image. There are enough
-// layers for each server to own one.
-func inRefusingFarm(t *testing.T, test func(m mirrorFarm, layers []string)) {
+// withDeniedImage runs test in a three-server farm in which every node has been denied anonymous access to a private
+// image. There are enough layers for each server to own one.
+func withDeniedImage(t *testing.T, test func(m mirrorFarm, layers []string)) {
 	t.Helper()
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
@@ -19,6 +19,7 @@ func inRefusingFarm(t *testing.T, test func(m mirrorFarm, layers []string)) {
 		for i := range 12 {
 			layers = append(layers, m.PushBlob(fmt.Sprint("layer ", i)))
 		}
+
 		m.Push("latest", "private")
 		m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Nodes...)
 		test(m, layers)
@@ -32,53 +33,59 @@ func wantForLayers(m mirrorFarm, status int, user string, layers []string, nodes
 	}
 }
 
-// Docker with the containerd store tries the mirror for each layer, although the manifest was refused (P16).
-func TestTheLayersOfARefusedImageCostNoRequests(t *testing.T) {
-	inRefusingFarm(t, func(m mirrorFarm, layers []string) {
+// Docker with the containerd image store tries the mirror for each layer, even after the manifest was denied. These
+// requests must not reach the upstream (P16).
+func TestLayerDenialNeedsNoUpstreamRequests(t *testing.T) {
+	withDeniedImage(t, func(m mirrorFarm, layers []string) {
 		before := m.Hub.Stats()
 		wantForLayers(m, http.StatusUnauthorized, "", layers, m.Nodes...)
 		if got := m.Hub.Stats().Challenges - before.Challenges; got != 0 {
-			m.T.Errorf("the upstream refused %d requests for layers; want no request", got)
+			m.T.Errorf("upstream received %d unauthorized layer requests; want 0", got)
 		}
+
 		wantForLayers(m, http.StatusOK, "alice", layers, m.Agent)
 		wantForLayers(m, http.StatusUnauthorized, "", layers, m.Nodes...)
 	})
 }
 
-// Podman does not fall back after a mirror has served the manifest (P16).
-func TestLayersArePublicAsSoonAsTheirManifestIs(t *testing.T) {
-	inRefusingFarm(t, func(m mirrorFarm, layers []string) {
+// Layers must become public as soon as their manifest does, because Podman does not fall back to the upstream after a
+// mirror has served the manifest (P16).
+func TestLayerDenialClearedByPublicManifest(t *testing.T) {
+	withDeniedImage(t, func(m mirrorFarm, layers []string) {
 		wantForLayers(m, http.StatusUnauthorized, "", layers, m.Nodes...)
 		m.Hub.SetPublic(testfarm.SecretRepo)
-		time.Sleep(2 * time.Second) // longer than tag_ttl
+		time.Sleep(2 * time.Second) // wait for tag_ttl to expire
 		m.Want(http.StatusOK, "", testfarm.MirrorTag, m.Agent)
 
-		m.refuse("manifests/other")
+		m.deny("manifests/other")
 		m.Want(http.StatusUnauthorized, "", "manifests/other", m.Agent)
 		wantForLayers(m, http.StatusOK, "", layers, m.Agent)
-		// The other hosts have seen no public manifest.
+
+		// The layers must also be readable on nodes that have not served the public manifest.
 		wantForLayers(m, http.StatusOK, "", layers, m.Nodes...)
 	})
 }
 
-func TestTheRefusalOfLayersEndsAfterAMinute(t *testing.T) {
-	inRefusingFarm(t, func(m mirrorFarm, layers []string) {
+func TestLayerDenialExpiresAfterOneMinute(t *testing.T) {
+	withDeniedImage(t, func(m mirrorFarm, layers []string) {
 		m.Hub.SetPublic(testfarm.SecretRepo)
 		time.Sleep(50 * time.Second)
-		m.Get(m.Agent, "", layers[0]) // must not prolong the refusal
+		m.Get(m.Agent, "", layers[0]) // this request must not extend the cached denial
 		time.Sleep(11 * time.Second)
 		wantForLayers(m, http.StatusOK, "", layers, m.Agent)
 	})
 }
 
-func TestALongPullOfARefusedImageAsksForOneLayerAMinute(t *testing.T) {
-	inRefusingFarm(t, func(m mirrorFarm, layers []string) {
+// After a cached denial expires, a single denied layer request renews it for all layers in the repository.
+func TestLayerDenialRenewedByOneRequest(t *testing.T) {
+	withDeniedImage(t, func(m mirrorFarm, layers []string) {
 		time.Sleep(61 * time.Second)
 		wantForLayers(m, http.StatusUnauthorized, "", layers[:1], m.Agent)
+
 		before := m.Hub.Stats()
 		wantForLayers(m, http.StatusUnauthorized, "", layers[1:], m.Agent)
 		if got := m.Hub.Stats().Challenges - before.Challenges; got != 0 {
-			m.T.Errorf("the upstream refused %d more requests for layers; want no request", got)
+			m.T.Errorf("upstream received %d more unauthorized layer requests; want 0", got)
 		}
 	})
 }

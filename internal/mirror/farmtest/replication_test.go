@@ -14,10 +14,11 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// copyTime is enough for the lookups of skipped layers, and for one round of copies.
-const copyTime = 7 * time.Second
+// replicationDelay is long enough for nodes to look up skipped layers and for servers to replicate their records once.
+const replicationDelay = 7 * time.Second
 
-// releaseTen pulls a version of ten services through the first agent. The versions of a service share a base layer.
+// releaseTen publishes a version of ten services and pulls each through the first agent. All versions of a service
+// share a base layer.
 func (m mirrorFarm) releaseTen(version string) (all []release) {
 	for i := range 10 {
 		repo := fmt.Sprint("team/service", i)
@@ -25,71 +26,77 @@ func (m mirrorFarm) releaseTen(version string) (all []release) {
 		pullAll(m.T, r, m.Agents()[0])
 		all = append(all, r)
 	}
-	time.Sleep(copyTime)
+	time.Sleep(replicationDelay)
 	return all
 }
 
-// wantInOutage pulls the releases through the last agent while the upstream is down.
-func (m mirrorFarm) wantInOutage(all []release) {
+// wantPullsDuringOutage takes the upstream down and checks that the last agent can still serve the releases.
+func (m mirrorFarm) wantPullsDuringOutage(all []release) {
 	m.T.Helper()
-	m.fail(http.StatusServiceUnavailable)
+	m.failUpstream(http.StatusServiceUnavailable)
 	for _, r := range all {
 		if err := (layerStore{}).pull(m.T.Context(), m.Agent, r); err != nil {
-			m.T.Errorf("%s in the outage: %v", r.repo, err)
+			m.T.Errorf("pull of %s during the outage: %v", r.repo, err)
 		}
 	}
 }
 
-// P15.
-func TestWhatAgentsHavePulledStartsInAnOutageWithoutOneServer(t *testing.T) {
+// Images that an agent has pulled stay available during an upstream outage, even if one server is down (P15).
+func TestRecordsSurviveServerFailure(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 2})
 		all := m.releaseTen("good")
 		m.Kill(m.Servers()[1])
-		m.wantInOutage(all)
+		m.wantPullsDuringOutage(all)
 	})
 }
 
-// P13, P15.
-func TestWhatAgentsHavePulledStartsInAnOutageAfterAllServersWereReplaced(t *testing.T) {
+// Images that an agent has pulled stay available during an upstream outage after all servers are replaced (P13, P15).
+func TestRecordsSurviveReplacingAllServers(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 2})
 		all := m.releaseTen("good")
+
 		for _, old := range m.Servers() {
 			m.Kill(old)
 			m.AwaitReady(m.Replace(old, m.AddHost(), nil))
 		}
-		m.wantInOutage(all)
+
+		m.wantPullsDuringOutage(all)
 	})
 }
 
-// P15.
-func TestTheGoodVersionStartsInAnOutageAfterTheBadOneWasRemoved(t *testing.T) {
+// After a rollback and the removal of the bad version, the good version stays available during an outage (P15).
+func TestRecordsSurviveRemovalOfOtherVersion(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 2})
-		good, bad := m.releaseTen("good"), m.releaseTen("bad")
+		good := m.releaseTen("good")
+		bad := m.releaseTen("bad")
+
 		for _, r := range good {
 			r.makeLatest(t, m.Farm)
 			pullAll(t, r, m.Agents()[0])
 		}
-		time.Sleep(copyTime)
+		time.Sleep(replicationDelay)
+
 		for _, r := range bad {
 			testfarm.Operate(t, m.Farm, imageapi.Remove, r.repo+"@"+r.manifest.Digest.String(), imageapi.Request{})
 		}
-		time.Sleep(copyTime)
-		m.wantInOutage(good)
+		time.Sleep(replicationDelay)
+
+		m.wantPullsDuringOutage(good)
 	})
 }
 
-// P6, P16.
-func TestCopiesOpenNothingThatWasClosed(t *testing.T) {
+// When a tag's owner fails during an outage, replicated records must not restore access that was revoked (P6, P16).
+func TestRecordReplicasRespectRevocation(t *testing.T) {
 	testsize.Heavy(t)
-	for name, closeTag := range map[string]func(m mirrorFarm, digest string){
-		"refused": func(m mirrorFarm, _ string) {
+	for name, revoke := range map[string]func(m mirrorFarm, digest string){
+		"denied": func(m mirrorFarm, _ string) {
 			m.restrict("alice")
-			m.wantClosed(testfarm.MirrorTag, m.Agents()[0])
+			m.wantAnonymousError(testfarm.MirrorTag, m.Agents()[0])
 		},
 		"removed": func(m mirrorFarm, digest string) {
 			testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+"@"+digest, imageapi.Request{})
@@ -108,13 +115,15 @@ func TestCopiesOpenNothingThatWasClosed(t *testing.T) {
 					testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
 				r := putRelease(t, m.Farm, testfarm.SecretRepo, []byte("layer"))
 				pullAll(t, r, m.Agents()[0])
-				time.Sleep(copyTime)
-				closeTag(m, r.manifest.Digest.String())
-				time.Sleep(copyTime)
+				time.Sleep(replicationDelay)
+
+				revoke(m, r.manifest.Digest.String())
+				time.Sleep(replicationDelay)
 
 				owner := m.ServerOfRepository(oci.Repository{Upstream: oci.DockerHub, Path: r.repo})
 				m.Kill(owner)
-				m.fail(http.StatusServiceUnavailable)
+				m.failUpstream(http.StatusServiceUnavailable)
+
 				for _, n := range m.Others(owner) {
 					got := n.Request(t.Context(), http.MethodHead, r.repo+"/manifests/latest", testfarm.AcceptAll...)
 					if got.Status < http.StatusBadRequest {
@@ -126,17 +135,19 @@ func TestCopiesOpenNothingThatWasClosed(t *testing.T) {
 	}
 }
 
-// P10, P17.
-func TestServersThatHaveCopiedAllRecordsAreQuiet(t *testing.T) {
+// Once all records are replicated, idle traffic returns to its baseline and no node contacts the upstream (P10, P17).
+func TestRecordReplicationAddsNoIdleTraffic(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 2})
 		time.Sleep(time.Minute)
-		whenNew := idleTraffic(m.Farm)
+		baseline := idleTraffic(m.Farm)
+
 		m.releaseTen("good")
-		m.fail(http.StatusServiceUnavailable)
+		m.failUpstream(http.StatusServiceUnavailable)
 		time.Sleep(time.Minute)
-		wantAsQuiet(t, m.Farm, whenNew)
+
+		wantIdleTrafficNear(t, m.Farm, baseline)
 		if got := m.Hub.Stats().Faulted; got != 0 {
 			t.Errorf("the idle farm sent %d requests to the upstream; want none", got)
 		}

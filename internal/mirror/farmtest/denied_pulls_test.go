@@ -16,36 +16,38 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A step is a request below secretRepo. With login, it has alice's token and names the upstream.
+// A step is a request for a path in SecretRepo. An authenticated step includes alice's token and the ns parameter.
 type step struct {
-	method, path string
-	login        bool
+	method, path  string
+	authenticated bool
 }
 
-// pullSteps returns the requests of a pull of the tag 1 by digest, as Docker and containerd send them.
-func pullSteps(i *images.Image, login bool) []step {
+// pullSteps returns the requests that Docker and containerd send to resolve the tag "1" and pull the image by digest.
+func pullSteps(i *images.Image, authenticated bool) []step {
 	steps := []step{
-		{http.MethodHead, "/manifests/1", login}, {http.MethodGet, "/manifests/" + i.Digest.String(), login},
+		{http.MethodHead, "/manifests/1", authenticated},
+		{http.MethodGet, "/manifests/" + i.Digest.String(), authenticated},
 	}
 	for _, b := range i.Blobs() {
-		steps = append(steps, step{http.MethodGet, "/blobs/" + b.Digest.String(), login})
+		steps = append(steps, step{http.MethodGet, "/blobs/" + b.Digest.String(), authenticated})
 	}
 	return steps
 }
 
-// sendSteps sends requests a second apart, and then waits until the node has ended their pull.
+// sendSteps sends the requests one second apart, and then waits until the node considers the pull complete.
 func sendSteps(t *testing.T, f *testfarm.Farm, n *testfarm.Node, steps ...step) {
 	t.Helper()
 	for _, s := range steps {
-		header, path := slices.Concat(testfarm.AcceptAll, []string{"User-Agent", dockerAgent}),
-			testfarm.SecretRepo+s.path
-		if s.login {
+		header := slices.Concat(testfarm.AcceptAll, []string{"User-Agent", dockerUserAgent})
+		path := testfarm.SecretRepo + s.path
+		if s.authenticated {
 			header = append(header, testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
 			path = path + "?ns=docker.io"
 		}
-		if got := n.Request(t.Context(), s.method, path,
-			header...).Status; (got == http.StatusUnauthorized) == s.login {
-			t.Fatalf("%+v = %d; want 401 exactly without a login", s, got)
+
+		got := n.Request(t.Context(), s.method, path, header...).Status
+		if (got == http.StatusUnauthorized) == s.authenticated {
+			t.Fatalf("request %+v = %d; want 401 if and only if it is unauthenticated", s, got)
 		}
 		time.Sleep(time.Second)
 	}
@@ -59,12 +61,14 @@ func pullsAt(t *testing.T, n *testfarm.Node) []pulls.Pull {
 	return list.Pulls
 }
 
-func TestTheStatusCountsPrivatePullsThatWereSentAway(t *testing.T) {
+func TestStatusCountsDeniedPrivatePulls(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 1, false, nil)
-		server, agent := f.Nodes[0], f.AddAgent(nil)
+		server := f.Nodes[0]
+		agent := f.AddAgent(nil)
 		f.Settle()
 		secret := testfarm.PutImage(t, f, 4401, testfarm.SecretRepo, "1", 2048)
+
 		classic := []step{{http.MethodHead, "/manifests/1", false}, {http.MethodGet, "/manifests/1", false}}
 		sendSteps(t, f, agent, classic...)
 		sendSteps(t, f, agent, pullSteps(secret, false)...) // the containerd store tries the mirror for each request
@@ -73,17 +77,17 @@ func TestTheStatusCountsPrivatePullsThatWereSentAway(t *testing.T) {
 			" had no valid credentials (docker.io/team/secret); " +
 			"for Docker, run `p2pctl setup docker --proxy` and log in"
 		if s, _ := testfarm.StatusAt(t, server, ""); s.Degraded || !strings.HasPrefix(s.Summary, want) {
-			t.Errorf("status = %q, degraded %t; want only a notice %q", s.Summary, s.Degraded, want)
+			t.Errorf("status = %q, degraded = %t; want a healthy status starting with %q", s.Summary, s.Degraded, want)
 		}
 
 		sendSteps(t, f, server, classic...)
 		sendSteps(t, f, agent, pullSteps(secret, true)...)
 		want = "1 pull on " + server.Config.Name + " had"
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPrivate); !strings.Contains(got, want) {
-			t.Errorf("after the agent's engine has sent a login, warnings = %s; want %q", got, want)
+			t.Errorf("warnings after an authenticated pull on the agent = %s; want %q", got, want)
 		}
 
-		// Neither an agent nor a local user learns the names of the server's pulls.
+		// The status must not reveal the server's repository names to an agent or to a local user.
 		atAgent, _ := testfarm.StatusAt(t, agent, "")
 		r, err := server.Client().Get("http://" + server.Config.AdminListen + "/v1/status")
 		testfarm.NoError(t, err)
@@ -94,31 +98,38 @@ func TestTheStatusCountsPrivatePullsThatWereSentAway(t *testing.T) {
 			raw, err := json.Marshal(s)
 			testfarm.NoError(t, err)
 			if !strings.Contains(s.Summary, want) || strings.Contains(string(raw), testfarm.SecretRepo) {
-				t.Errorf("status = %s; want %q, without the repository", raw, want)
+				t.Errorf("status = %s; want %q without the repository name", raw, want)
 			}
 		}
 	})
 }
 
-func TestAPullThatComesBackWithALoginIsOneGoodPull(t *testing.T) {
+// A pull that is denied and then retried with credentials is recorded as a single successful pull.
+func TestAuthenticatedRetryCountsAsOnePull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 1, true, nil)
-		n, secret := f.Nodes[0], testfarm.PutImage(t, f, 4402, testfarm.SecretRepo, "1", 2048)
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":1",
-			imageapi.Request{}) // a refused pin would raise an alarm
-		head, get := step{http.MethodHead, "/manifests/1", false}, step{http.MethodGet, "/manifests/1", false}
-		withLogin := pullSteps(secret, true)
+		n := f.Nodes[0]
+		secret := testfarm.PutImage(t, f, 4402, testfarm.SecretRepo, "1", 2048)
+
+		// Pin the tag, so that a pull that is recorded as denied raises an alarm.
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
+
+		head := step{http.MethodHead, "/manifests/1", false}
+		get := step{http.MethodGet, "/manifests/1", false}
+		withToken := pullSteps(secret, true)
 		var eachTwice []step
-		for _, s := range withLogin {
+		for _, s := range withToken {
 			eachTwice = append(eachTwice, step{s.method, s.path, false}, s)
 		}
+
 		for engine, steps := range map[string][]step{
-			"containerd":                          slices.Concat([]step{head}, withLogin),
-			"the proxy with the classic store":    slices.Concat([]step{head, get}, withLogin),
-			"the proxy with the containerd store": eachTwice,
+			"containerd":                         slices.Concat([]step{head}, withToken),
+			"Docker proxy with classic store":    slices.Concat([]step{head, get}, withToken),
+			"Docker proxy with containerd store": eachTwice,
 		} {
 			before := len(pullsAt(t, n))
 			sendSteps(t, f, n, steps...)
+
 			list := pullsAt(t, n)
 			var got []string
 			for _, p := range list[:len(list)-before] {
@@ -128,15 +139,16 @@ func TestAPullThatComesBackWithALoginIsOneGoodPull(t *testing.T) {
 			if !slices.Equal(got, []string{want}) {
 				t.Errorf("%s: pulls = %q; want only %q", engine, got, want)
 			}
+
 			if s, _ := testfarm.StatusAt(t, n, ""); len(s.Warnings) > 0 {
 				t.Errorf("%s: status = %q; want no warning", engine, s.Summary)
 			}
 		}
 
-		sendSteps(t, f, n, head, withLogin[0]) // the engine has the image already
+		sendSteps(t, f, n, head, withToken[0]) // the engine has the image already
 		sendSteps(t, f, n, step{head.method, "/manifests/typo", false}, step{head.method, "/manifests/typo", true})
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPrivate); got != "[]" {
-			t.Errorf("warnings after logins that began no pull = %s; want none", got)
+			t.Errorf("warnings after authenticated HEAD requests = %s; want none", got)
 		}
 	})
 }

@@ -15,19 +15,20 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// In these tests one fault follows another, while each scenario of the comparison has only one.
+// These tests inject several faults in sequence, whereas each scenario in comparison_test.go injects only one.
 
 var forbidden = hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusPreconditionFailed}
 
-// P16.
-func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
+// An image that an upstream policy has rejected must not become available during an outage, by tag or by digest (P16).
+func TestPolicyStillAppliesDuringOutage(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for _, user := range []string{"", "alice"} {
-		for _, refusedName := range []string{"tag", "digest"} {
-			t.Run(user+"/"+refusedName, func(t *testing.T) {
+		for _, rejectedRef := range []string{"tag", "digest"} {
+			t.Run(user+"/"+rejectedRef, func(t *testing.T) {
 				inMirrorFarm(t, func(m mirrorFarm) {
-					names, pause := map[string]string{"tag": testfarm.MirrorTag}, 61*time.Minute
+					names := map[string]string{"tag": testfarm.MirrorTag}
+					pause := 61 * time.Minute
 					if user == "" {
 						names["digest"] = m.publish(m.Nodes...)
 					} else {
@@ -35,15 +36,17 @@ func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
 						pause = 6 * time.Minute
 						m.Want(200, user, testfarm.MirrorTag, m.Agent)
 					}
+
 					fault := m.Hub.MustFault(forbidden)
 					time.Sleep(pause)
-					m.Want(412, user, names[refusedName], m.Agent)
+					m.Want(412, user, names[rejectedRef], m.Agent)
 
 					testfarm.NoError(m.T, m.Hub.ClearFault(fault))
-					m.fail(503)
+					m.failUpstream(503)
 					for kind, name := range names {
 						if m.Get(m.Agent, user, name).Status == http.StatusOK {
-							m.T.Errorf("the image is served by its %s", kind)
+							m.T.Errorf("GET of the forbidden image by %s during the outage = 200; want an error status",
+								kind)
 						}
 					}
 				})
@@ -52,8 +55,8 @@ func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
 	}
 }
 
-// P16.
-func TestThePlatformOfAnIndexIsCheckedAgainToo(t *testing.T) {
+// A cached platform manifest is rechecked against the upstream's policy, even if its index is still allowed (P16).
+func TestPolicyAppliesToPlatformManifest(t *testing.T) {
 	testsize.Heavy(t)
 	inMirrorFarm(t, func(m mirrorFarm) {
 		platform := m.publish()
@@ -64,6 +67,7 @@ func TestThePlatformOfAnIndexIsCheckedAgainToo(t *testing.T) {
 		}}})
 		_, err := m.Hub.PutManifest(testfarm.SecretRepo, "multi", index.MediaType, index.Raw)
 		testfarm.NoError(m.T, err)
+
 		m.Hub.MustFault(hub.Fault{Ref: path.Base(platform), Do: hub.Status, Status: 412})
 		time.Sleep(61 * time.Minute)
 		m.Want(200, "", "manifests/multi", m.Agent)
@@ -71,16 +75,17 @@ func TestThePlatformOfAnIndexIsCheckedAgainToo(t *testing.T) {
 	})
 }
 
-// P15.
-func TestTheRefusalOfOneServerEndsNoTag(t *testing.T) {
+// If the upstream returns 403 to only one server, a cached tag stays available, even during a later outage (P15).
+func TestBannedHostDoesNotInvalidateTag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		s := parseScenario("403,everywhere,host,cached,containerd,other,anonymous-farm,same,lasting")
 		st := newStage(t, s, 1)
-		st.beginFault()
+		st.injectFault()
+
 		for _, when := range []string{"before", "during"} {
 			for _, n := range st.Nodes {
 				if got := st.engineAt(n, "containerd").pull(t.Context(), subjectRepo); got.digest != st.old {
-					t.Errorf("%s %s the outage: %v", n.Name(), when, got)
+					t.Errorf("pull at %s %s the outage = %v; want %s", n.Name(), when, got, st.old)
 				}
 			}
 			st.upstream.MustFault(hub.Fault{Do: hub.Status, Status: 503})
@@ -89,14 +94,15 @@ func TestTheRefusalOfOneServerEndsNoTag(t *testing.T) {
 	})
 }
 
-// P16.
-func TestASlowUpstreamIsNotUnreachable(t *testing.T) {
+// An upstream that takes 12 seconds to respond must not be marked as unreachable (P16).
+func TestUpstreamStaysReachableIfSlow(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		const pulls = 10
 		for i := range pulls {
 			testfarm.PutImage(m.T, m.Farm, uint64(2+i), testfarm.Web, fmt.Sprint(i), 3000)
 		}
 		m.Hub.MustFault(hub.Fault{Do: hub.Delay, Wait: 12 * time.Second})
+
 		var clients sync.WaitGroup
 		for i := range pulls {
 			clients.Go(func() {
@@ -111,8 +117,8 @@ func TestASlowUpstreamIsNotUnreachable(t *testing.T) {
 	})
 }
 
-// P16.
-func TestTheReturnOfAnUpstreamIsNoticedWithoutAPull(t *testing.T) {
+// Background probes detect that an upstream has recovered, so the first pull after an outage is up to date (P16).
+func TestUpstreamRecoveryDetectedWithoutPull(t *testing.T) {
 	t.Parallel()
 	for _, outage := range []time.Duration{5 * time.Second, 8 * time.Minute} {
 		t.Run(outage.String(), func(t *testing.T) {
@@ -133,20 +139,21 @@ func TestTheReturnOfAnUpstreamIsNoticedWithoutAPull(t *testing.T) {
 	}
 }
 
-// P16.
-func TestARefusalNeverMakesAnUpstreamUnreachable(t *testing.T) {
+// A 403 must not mark the upstream as unreachable, even if the /v2/ probe that follows it fails (P16).
+func TestUpstreamStaysReachableAfter403(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{AuthOff: true}})
 		f.Hub.MustFault(hub.Fault{Kind: hub.Ping, Do: hub.Reset})
 		f.Hub.MustFault(hub.Fault{Repo: testfarm.SecretRepo, Do: hub.Status, Status: 403})
+
 		f.Agents()[0].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/1")
 		time.Sleep(time.Minute)
 		wantImage(t, f.Agents()[0], testfarm.Web, testfarm.PutImage(t, f, 1, testfarm.Web, "1", 3000))
 	})
 }
 
-// P16.
-func TestALoginSeesPastTheRateLimitOfAnonymousClients(t *testing.T) {
+// While anonymous requests are rate limited, an authenticated client still sees that a tag was moved or deleted (P16).
+func TestRateLimitAllowsAuthenticatedTagRefresh(t *testing.T) {
 	t.Parallel()
 	for _, change := range []string{"moved", "deleted"} {
 		t.Run(change, func(t *testing.T) {
@@ -154,19 +161,20 @@ func TestALoginSeesPastTheRateLimitOfAnonymousClients(t *testing.T) {
 				m.publish(m.Agent)
 				m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Anonymous: true, Do: hub.Status, Status: 429})
 				time.Sleep(2 * time.Second)
+
 				if change == "moved" {
 					m.wantLatest(m.Push("latest", "moved"), "alice", m.Agent)
 					return
 				}
 				testfarm.NoError(m.T, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
 				m.Want(404, "alice", testfarm.MirrorTag, m.Agent)
-				m.wantClosed(testfarm.MirrorTag, m.Agent)
+				m.wantAnonymousError(testfarm.MirrorTag, m.Agent)
 			})
 		})
 	}
 }
 
-func TestRemovingAnImageLeavesAPinnedOneWhole(t *testing.T) {
+func TestRemoveKeepsBlobSharedWithPinnedImage(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.publish(m.Agent)
 		m.Push("v2", "second")
@@ -174,19 +182,21 @@ func TestRemovingAnImageLeavesAPinnedOneWhole(t *testing.T) {
 		m.Want(200, "", "manifests/v2", m.Nodes...)
 		m.Want(200, "", sharedBlob, m.Nodes...)
 		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":v2", imageapi.Request{})
-		m.fail(404)
+
+		m.failUpstream(404)
 		time.Sleep(2 * time.Second)
+
 		testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
 		time.Sleep(10 * time.Second)
 		m.Want(200, "", sharedBlob, m.Nodes...)
 	})
 }
 
-// P15.
-func TestACachedTagOutlastsAnOutageForEveryClientThatAcceptsIt(t *testing.T) {
+// During an outage, a cached tag is served to every client that accepts its manifest's media type (P15).
+func TestStaleTagRespectsAcceptHeader(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.publish(m.Nodes[0])
-		m.fail(503)
+		m.failUpstream(503)
 		time.Sleep(2 * time.Second)
 		for accept, want := range map[string]int{oci.MediaTypeOCIManifest: 200, oci.MediaTypeDockerManifest: 503} {
 			r := m.Agent.Request(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/latest", "Accept",

@@ -14,11 +14,12 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestHeadOfAnUncachedBlobDownloadsNothing(t *testing.T) {
+func TestUncachedBlobHeadDownloadsNothing(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 4*mib + 3
 		d := testfarm.PutBlob(t, f, 300, size, "library/head")
+
 		for range 2 {
 			for _, n := range f.Nodes {
 				r := n.Request(t.Context(), http.MethodHead, "library/head/blobs/"+d.String())
@@ -29,24 +30,25 @@ func TestHeadOfAnUncachedBlobDownloadsNothing(t *testing.T) {
 				}
 			}
 		}
+
 		stats := f.Hub.Stats()
 		if stats.BlobBytes != 0 || stats.Redirects != 0 || stats.Blobs[d.String()].Heads != 1 {
-			t.Errorf(
-				"upstream sent %d bytes, answered %d GETs and %d HEADs; want one HEAD for the farm and nothing else",
+			t.Errorf("upstream served %d bytes, %d GETs and %d HEADs; want 0, 0 and 1",
 				stats.BlobBytes, stats.Redirects, stats.Blobs[d.String()].Heads)
 		}
 	})
 }
 
-func TestARangeOfAnUncachedBlobIsJustThatRange(t *testing.T) {
+func TestUncachedBlobRangeDownloadsOnlyRange(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 5*mib + 11
 		data := testfarm.RandomBytes(301, size)
+
 		for i, c := range []struct {
-			header, content string
-			status          int
-			want            []byte
+			header, contentRange string
+			status               int
+			want                 []byte
 		}{
 			{"bytes=0-0", "bytes 0-0/%d", http.StatusPartialContent, data[:1]},
 			{"bytes=2000000-2000999", "bytes 2000000-2000999/%d", http.StatusPartialContent, data[2000000:2001000]},
@@ -58,34 +60,36 @@ func TestARangeOfAnUncachedBlobIsJustThatRange(t *testing.T) {
 			{fmt.Sprintf("bytes=%d-", size), "bytes */%d", http.StatusRequestedRangeNotSatisfiable, nil},
 		} {
 			for k, n := range f.Nodes {
-				data[0] = byte(10*i + k) // a blob of its own, uncached
-				named, err := f.Hub.PutBlob("library/range", bytes.Clone(data))
+				data[0] = byte(10*i + k) // give each request a distinct, uncached blob
+				d, err := f.Hub.PutBlob("library/range", bytes.Clone(data))
 				if err != nil {
 					t.Fatal(err)
 				}
 				if c.want != nil && c.header == "bytes=0-0" {
 					c.want = data[:1]
 				}
-				r := n.Request(t.Context(), http.MethodGet, "library/range/blobs/"+named.String(), "Range", c.header)
-				content := fmt.Sprintf(c.content, size)
+
+				r := n.Request(t.Context(), http.MethodGet, "library/range/blobs/"+d.String(), "Range", c.header)
+				content := fmt.Sprintf(c.contentRange, size)
 				if r.Status != c.status ||
 					r.Header.Get("Content-Range") != content || c.want != nil && !bytes.Equal(r.Body, c.want) {
 					t.Errorf("GET %s at %s = %d, %q, %d bytes; want %d, %q, %d bytes", c.header, n.ID(), r.Status,
 						r.Header.Get("Content-Range"), r.Size, c.status, content, len(c.want))
 				}
-				if got := f.Hub.Stats().Blobs[named.String()].Bytes; got != int64(len(c.want)) {
-					t.Errorf("%s cost %d bytes of the upstream; want only the range", c.header, got)
+				if got := f.Hub.Stats().Blobs[d.String()].Bytes; got != int64(len(c.want)) {
+					t.Errorf("Range %s: upstream sent %d bytes; want %d", c.header, got, len(c.want))
 				}
 			}
 		}
 	})
 }
 
-func TestBadRequestsGetTheCodeOfTheSpecification(t *testing.T) {
+func TestInvalidRequestsReturnOCIErrorCodes(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n := f.Nodes[0]
 		const good = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"
+
 		for _, c := range []struct {
 			path, code string
 			status     int
@@ -114,17 +118,20 @@ func TestBadRequestsGetTheCodeOfTheSpecification(t *testing.T) {
 				t.Errorf("GET %s = %d %s; want %d %s", c.path, r.Status, r.Body, c.status, c.code)
 			}
 		}
+
 		r := n.Request(t.Context(), http.MethodGet, "", "Host", "evil.example")
 		if r.Status != http.StatusMisdirectedRequest {
-			t.Errorf("GET /v2/ with a foreign Host = %d; want 421", r.Status)
+			t.Errorf("GET /v2/ with an unknown Host header = %d; want 421", r.Status)
 		}
 	})
 }
 
-func TestWhatTheFarmCannotServeIsAnsweredSoThatTheClientGoesElsewhere(t *testing.T) {
+// Oversized and schema 1 manifests are rejected promptly, with a status that makes clients fall back to the upstream.
+func TestUnsupportedManifestIsRejected(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		large := append([]byte(`{"annotations":{"a":"`), bytes.Repeat([]byte("x"), oci.MaxManifestBytes)...)
+
 		for tag, c := range map[string]struct {
 			mediaType string
 			raw       []byte
@@ -136,43 +143,47 @@ func TestWhatTheFarmCannotServeIsAnsweredSoThatTheClientGoesElsewhere(t *testing
 			if _, err := f.Hub.PutManifest("library/odd", tag, c.mediaType, c.raw); err != nil {
 				t.Fatal(err)
 			}
+
 			for _, n := range f.Nodes {
 				for range 2 {
 					r := n.Request(t.Context(), http.MethodGet, "library/odd/manifests/"+tag, testfarm.AcceptAll...)
 					if !slices.Contains(c.statuses, r.Status) || r.Took > 5*time.Second {
-						t.Errorf("GET of a manifest that is %s at %s = %d %.200s after %v; want %v",
+						t.Errorf("GET of the %s manifest at %s = %d %.200s after %v; want %v within 5s",
 							tag, n.ID(), r.Status, r.Body, r.Took, c.statuses)
 					}
 				}
 			}
 		}
-		if err := f.Nodes[0].Pull(t.Context(), "library/odd",
-			testfarm.PutBlob(t, f, 320, 1000, "library/odd")); err != nil {
-			t.Errorf("afterwards: %v", err)
+
+		err := f.Nodes[0].Pull(t.Context(), "library/odd", testfarm.PutBlob(t, f, 320, 1000, "library/odd"))
+		if err != nil {
+			t.Errorf("blob pull after the rejected manifests: %v", err)
 		}
 	})
 }
 
-func TestAManifestThatDoesNotMatchItsDigestIsNotServed(t *testing.T) {
+func TestCorruptManifestIsNotServed(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		i := testfarm.PutImage(t, f, 321, "library/bent", "latest", mib)
 		fault := f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Method: http.MethodGet, Do: hub.FlipAt, At: 30})
+
 		for _, n := range f.Nodes {
 			for _, reference := range []string{i.Digest.String(), "latest"} {
 				r := n.Request(t.Context(), http.MethodGet, "library/bent/manifests/"+reference, testfarm.AcceptAll...)
 				if r.Status == http.StatusOK ||
 					r.Status == http.StatusNotFound || r.Status == http.StatusInternalServerError {
-					t.Errorf("GET of %s, whose bytes are wrong, at %s = %d %.200s; want 502 or 503",
+					t.Errorf("GET of corrupt manifest %s at %s = %d %.200s; want 502 or 503",
 						reference, n.ID(), r.Status, r.Body)
 				}
 			}
 		}
+
 		if err := f.Hub.ClearFault(fault); err != nil {
 			t.Fatal(err)
 		}
 		for _, n := range f.Nodes {
-			f.Eventually("the right manifest", func() bool {
+			f.Eventually("the node to serve the intact manifest", func() bool {
 				return bytes.Equal(n.Request(t.Context(), http.MethodGet, "library/bent/manifests/latest",
 					testfarm.AcceptAll...).Body, i.Raw)
 			})
