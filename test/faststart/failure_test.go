@@ -27,13 +27,15 @@ func (f *farm) testWithoutDaemons(t *testing.T) {
 	f.unpack(t, running, f.put(t, running, f.textLayer(t, "running")))
 	f.unpack(t, later, f.put(t, later, f.textLayer(t, "later")))
 	f.step(t, "start", func(t *testing.T, h *host) { h.pullAndRun(t, running) })
+
 	f.killNodes()
 	defer f.startNodes(t)
 	f.step(t, "without p2pd and p2pengine", func(t *testing.T, h *host) {
 		h.P2pengine.Kill()
-		h.checkText(t, "running") // the first read of this file
+		h.checkText(t, "running") // The container has not read this file before.
 		h.checkMounted(t, 2)
 	})
+
 	f.step(t, "without p2pd", func(t *testing.T, h *host) {
 		h.restartP2pengine(t)
 		h.pullAndRun(t, later)
@@ -42,7 +44,8 @@ func (f *farm) testWithoutDaemons(t *testing.T) {
 	})
 }
 
-// step runs a part of a test on both hosts, and waits for both. So no node ends while the other host pulls from it.
+// step runs do as a subtest on both fast start hosts and stops the test if it fails. It waits for both hosts, so a
+// later step cannot kill a node while the other host is still pulling from it.
 func (f *farm) step(t *testing.T, name string, do func(*testing.T, *host)) {
 	t.Helper()
 	if !t.Run(name, func(t *testing.T) { f.eachEngine(t, do) }) {
@@ -50,20 +53,20 @@ func (f *farm) step(t *testing.T, name string, do func(*testing.T, *host)) {
 	}
 }
 
-// killNodes kills the nodes of the hosts with fast start.
+// killNodes kills p2pd on both fast start hosts.
 func (f *farm) killNodes() {
 	f.docker.node.Kill()
 	f.cri.node.Kill()
 }
 
-// startNodes undoes killNodes, and waits until the farm is whole.
+// startNodes restarts p2pd on both fast start hosts and waits until they have rejoined the farm.
 func (f *farm) startNodes(t *testing.T) {
 	t.Helper()
 	must(t, errors.Join(f.docker.startNode(t.Context()), f.cri.startNode(t.Context())))
 	f.awaitFarm(t)
 }
 
-// restartP2pengine kills p2pengine, starts it, and waits until containerd has connected to it again.
+// restartP2pengine kills and restarts p2pengine, and then waits for containerd to reconnect.
 func (h *host) restartP2pengine(t *testing.T) {
 	t.Helper()
 	h.P2pengine.Kill()
@@ -75,61 +78,68 @@ func (h *host) restartP2pengine(t *testing.T) {
 	})
 }
 
-func (f *farm) testPowerCut(t *testing.T) {
+func (f *farm) testPowerFailure(t *testing.T) {
 	const before, during = "docker.io/team/before:1", "docker.io/team/during:1"
 	f.unpack(t, before, f.put(t, before, f.textLayer(t, "before")))
-	f.unpack(t, during, f.put(t, during, f.pack(t, images.GzipStored, images.Layer{Seed: 1, Size: 16 << 20})))
-	f.step(t, "power cut", func(t *testing.T, h *host) {
+	f.unpack(t, during, f.put(t, during, f.buildLayer(t, images.GzipStored, images.Layer{Seed: 1, Size: 16 << 20})))
+
+	f.step(t, "power failure", func(t *testing.T, h *host) {
 		h.pullAndRun(t, before)
-		partial := h.cutPowerInPull(t, during)
+
+		partial := h.powerOffDuringPull(t, during)
 		must(t, h.PowerOn(t.Context()))
 		if _, err := os.Stat(partial); err == nil {
-			t.Errorf("the half-written %s is still there", partial)
+			t.Errorf("partial layer file %s still exists after reboot; want it removed", partial)
 		}
 	})
+
 	f.killNodes()
 	f.step(t, "start without p2pd", func(t *testing.T, h *host) {
 		if h.spec.CRI {
-			h.run(t, before) // the kubelet replaces pods after a reboot
+			h.run(t, before) // The kubelet recreates pods after a reboot.
 		} else {
 			h.docker(t, "start", container)
 		}
 		h.checkText(t, "before")
 		h.checkMounted(t, 2)
 	})
+
 	f.startNodes(t)
 	f.step(t, "pull again", func(t *testing.T, h *host) {
 		h.pullAndRun(t, during)
 		h.checkMounted(t, 2)
-		h.ordinary.pullAndRun(t, during)
+		h.baseline.pullAndRun(t, during)
 		h.checkSameFiles(t, "/data/random-1")
 	})
 }
 
-// cutPowerInPull kills the engine and p2pengine while p2pengine has a part of a layer on its disk. It returns that
-// file.
-func (h *host) cutPowerInPull(t *testing.T, name string) (partial string) {
+// powerOffDuringPull kills the engine and p2pengine while p2pengine is writing a layer. It returns the path of the
+// partially written file.
+func (h *host) powerOffDuringPull(t *testing.T, name string) (partial string) {
 	t.Helper()
 	h.slowDownNode(t)
 	old := h.layerFiles()
 	pulled := h.startSlowPull(t, name)
+
 	eventually(t, func() error {
 		added := without(h.layerFiles(), old)
 		if len(added) == 0 {
-			return errors.New("p2pengine writes no layer")
+			return errors.New("p2pengine has not started writing a layer")
 		}
 		partial = added[0]
 		return nil
 	})
+
 	must(t, h.PowerOff())
 	if <-pulled == nil {
-		t.Error("the pull has ended before the power cut")
+		t.Error("pull succeeded; want it to be interrupted by the power failure")
 	}
 	return partial
 }
 
-// A slowProxy leads to a node. After 1 MiB, each connection trickles until the test closes one of the channels.
-type slowProxy struct{ resume, cut chan struct{} }
+// A slowProxy forwards connections to a node and throttles each connection after the first 1 MiB. Closing resume
+// restores full speed, and closing abort drops the throttled connections.
+type slowProxy struct{ resume, abort chan struct{} }
 
 func (p slowProxy) send(client, node net.Conn) {
 	defer func() { _ = client.Close() }()
@@ -138,20 +148,26 @@ func (p slowProxy) send(client, node net.Conn) {
 		case <-p.resume:
 			_, _ = io.Copy(client, node)
 			return
-		case <-p.cut:
+		case <-p.abort:
 			return
 		case <-time.After(time.Second):
 		}
 	}
 }
 
-// slowDownNode restarts p2pengine behind a slowProxy, which works until the test ends. A slow link cannot hold a
-// download: pieces arrive in any order, so p2pengine may get nothing until the node has them all.
+// slowDownNode restarts p2pengine so that it connects to the node through a slowProxy, which runs until the test ends.
+// Throttling the network link would not reliably produce a partial download: pieces arrive in any order, so p2pengine
+// might receive nothing until the node has the whole layer.
 func (h *host) slowDownNode(t *testing.T) slowProxy {
 	t.Helper()
-	proxy := slowProxy{resume: make(chan struct{}), cut: make(chan struct{})}
-	h.NodeSocket, h.Copies = h.startProxy(t, proxy), true // only a copy passes through the proxy
-	defer func() { h.NodeSocket, h.Copies = "", false }()
+	proxy := slowProxy{resume: make(chan struct{}), abort: make(chan struct{})}
+	h.NodeSocket = h.startProxy(t, proxy)
+	h.Copies = true // Hard-linked layers would bypass the proxy.
+	defer func() {
+		h.NodeSocket = ""
+		h.Copies = false
+	}()
+
 	h.restartP2pengine(t)
 	return proxy
 }
@@ -161,11 +177,13 @@ func (h *host) startProxy(t *testing.T, proxy slowProxy) (socket string) {
 	socket = filepath.Join(h.Dir(), "slow.sock")
 	listener, err := new(net.ListenConfig).Listen(t.Context(), "unix", socket)
 	must(t, err)
+
 	var tasks sync.WaitGroup
 	t.Cleanup(func() {
 		_ = listener.Close()
 		tasks.Wait()
 	})
+
 	forward := func(client net.Conn) {
 		context.AfterFunc(t.Context(), func() { _ = client.Close() })
 		node, err := new(net.Dialer).DialContext(t.Context(), "unix", h.AdminSocket())
@@ -177,6 +195,7 @@ func (h *host) startProxy(t *testing.T, proxy slowProxy) (socket string) {
 		tasks.Go(func() { proxy.send(client, node) })
 		_, _ = io.Copy(node, client)
 	}
+
 	tasks.Go(func() {
 		for {
 			client, err := listener.Accept()
@@ -189,12 +208,12 @@ func (h *host) startProxy(t *testing.T, proxy slowProxy) (socket string) {
 	return socket
 }
 
-// layerFiles returns the paths of all files with content in p2pengine's directory, except for its database and its
-// farm.
+// layerFiles returns the paths of all non-empty files in the snapshotter directory, except for the metadata files
+// "metadata.db" and "farm".
 func (h *host) layerFiles() (paths []string) {
 	_ = filepath.WalkDir(h.SnapshotterDir(), func(path string, entry fs.DirEntry, err error) error {
 		if err != nil || !entry.Type().IsRegular() || entry.Name() == "metadata.db" || entry.Name() == "farm" {
-			return nil //nolint:nilerr // p2pengine may remove a directory meanwhile
+			return nil //nolint:nilerr // p2pengine may remove a directory during the walk.
 		}
 		if info, err := entry.Info(); err == nil && info.Size() > 0 {
 			paths = append(paths, path)
@@ -204,11 +223,14 @@ func (h *host) layerFiles() (paths []string) {
 	return paths
 }
 
-func (f *farm) testNewTokens(t *testing.T) {
+// testTokenRotation checks that containers keep running after the farm's tokens are replaced. New containers can
+// start from genuine layers, but not from forged layers.
+func (f *farm) testTokenRotation(t *testing.T) {
 	const honest, forged = "docker.io/team/honest:1", "docker.io/team/forged:1"
 	forgedLayer := f.textLayer(t, "forged")
 	f.unpack(t, honest, f.put(t, honest, f.textLayer(t, "honest")))
 	f.unpack(t, forged, f.put(t, forged, forgedLayer))
+
 	f.step(t, "old tokens", func(t *testing.T, h *host) {
 		h.pullAndRun(t, forged)
 		must(t, h.pull(t.Context(), honest))
@@ -223,26 +245,29 @@ func (f *farm) testNewTokens(t *testing.T) {
 		h.run(t, honest)
 		h.checkText(t, "honest")
 		h.checkMounted(t, 2)
+
 		h.removeContainer(t)
 		if err := h.tryRun(t.Context(), forged); !strings.Contains(fmt.Sprint(err), "may be forged") {
-			t.Errorf("a new container on the forged layer: %v; want a refusal", err)
+			t.Errorf("starting a container from the forged layer returned %v; want a \"may be forged\" error", err)
 		}
 	})
 }
 
-// changeTokens restarts the server with one token, and the nodes of the hosts with fast start with another.
-func (f *farm) changeTokens(t *testing.T, ofServer, ofHosts string) {
+// changeTokens restarts the server with serverToken and the nodes on the fast start hosts with hostToken.
+func (f *farm) changeTokens(t *testing.T, serverToken, hostToken string) {
 	t.Helper()
 	f.killNodes()
 	f.serverNode.Kill()
+
 	var err error
-	f.serverNode, err = f.server.StartNode(t.Context(), f.nodeSpec(t, ofServer))
+	f.serverNode, err = f.server.StartNode(t.Context(), f.nodeSpec(t, serverToken))
 	must(t, err)
-	f.docker.nodeSpec.Token, f.cri.nodeSpec.Token = ofHosts, ofHosts
+
+	f.docker.nodeSpec.Token, f.cri.nodeSpec.Token = hostToken, hostToken
 	f.startNodes(t)
 }
 
-// changeRecordedDigest makes a mounted layer look as if a server had sent other bytes for it.
+// changeRecordedDigest alters the digest recorded for a mounted layer to simulate a server that sent forged content.
 func (h *host) changeRecordedDigest(t *testing.T, layer images.Blob) {
 	t.Helper()
 	records, _ := filepath.Glob(filepath.Join(h.SnapshotterDir(), "snapshots/*/farm.json"))

@@ -25,59 +25,62 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-var seed = flag.Uint64("seed", 2, "of the random layers")
+var seed = flag.Uint64("seed", 2, "seed for generating random layers")
 
-// waitLimit bounds each wait for a condition. Only a broken program reaches it, however busy the machine is.
+// waitLimit is the timeout for each polled condition. It is generous, so that a busy machine does not cause failures.
 const waitLimit = 2 * time.Minute
 
 const pauseImage = "docker.io/library/pause:1"
 
 var alice = netfarm.Credentials{User: "alice", Password: "a-long-password"}
 
-// A farm has one server, which unpacks, and a host for each engine.
+// A farm is a test cluster with one server, which unpacks layers, and one fast start host for each container engine.
 type farm struct {
 	*netfarm.Farm
 	hub         *hub.Hub
-	names       map[string]netip.Addr // of the hub
+	names       map[string]netip.Addr // DNS records for the mock registry
 	server      *netfarm.Host
 	serverNode  *netfarm.Node
-	docker, cri *host       // with fast start
-	base        images.Blob // the lowest layer of all images, with /probe
+	docker, cri *host       // hosts with fast start enabled
+	base        images.Blob // base layer of every image; contains /probe
 }
 
-// Hosts mount the layers that a server has unpacked. Containers see the same files (P12), private layers stay private
-// (P6), and nothing depends on a daemon.
+// With fast start, hosts mount layers that a server has unpacked. Containers must see the same files as without fast
+// start (P12), private layers must require credentials (P6), and running containers must not depend on p2pd or
+// p2pengine.
 func TestFastStart(t *testing.T) {
 	f := newFarm(t)
-	t.Run("random layers give the same files", f.testRandomLayers)
-	t.Run("real trees give the same files", f.testRealTrees)
-	t.Run("a forged image cannot change another", f.testForgedImages)
-	t.Run("hostile layers are left to the engine", f.testHostileLayers)
-	t.Run("a private layer needs a login for its repository", f.testPrivateLayers)
-	t.Run("the first pull does not wait for the server", f.testFirstPull)
-	t.Run("a pushed image is mounted", f.testPush)
-	t.Run("a layer is written once", f.testHardLinks)
-	t.Run("Docker's other commands work", f.testDockerCommands)
-	t.Run("inode numbers are unique, and have 32 bits in Docker", f.testInodeNumbers)
-	t.Run("cp, export, commit and volumes keep hard links apart", f.testCopies)
-	t.Run("a slow download stops no other container", f.testSlowDownloads)
-	t.Run("removed images leave nothing", f.testRemoval)
-	t.Run("a purge leaves nothing, and pulls work afterwards", f.testPurge)
-	t.Run("containers and pulls need no daemon", f.testWithoutDaemons)
-	t.Run("containers start after a power cut", f.testPowerCut)
-	t.Run("warm --engine mounts", f.testWarmEngine) // after the removal, because the engines keep that image
-	t.Run("new tokens stop no container, and only forged layers", f.testNewTokens)
-	t.Run("hosts that are servers mount, also when a third has failed", f.testThreeServers) // it ends the first server
+
+	t.Run("random layers match default snapshotter", f.testRandomLayers)
+	t.Run("system files match default snapshotter", f.testSystemFiles)
+	t.Run("forged image cannot affect other images", f.testForgedImages)
+	t.Run("server rejects malicious layers", f.testMaliciousLayers)
+	t.Run("private layers require credentials", f.testPrivateLayers)
+	t.Run("first pull does not wait for unpacking", f.testFirstPull)
+	t.Run("pushed image is mounted", f.testPush)
+	t.Run("snapshots are hard-linked to cache", f.testHardLinks)
+	t.Run("docker commands", f.testDockerCommands)
+	t.Run("inode numbers", f.testInodeNumbers)
+	t.Run("copying hard links preserves content", f.testCopyHardLinks)
+	t.Run("slow download does not block containers", f.testSlowDownloads)
+	t.Run("image removal deletes layers", f.testRemoval)
+	t.Run("purge and pull again", f.testPurge)
+	t.Run("containers survive daemon crashes", f.testWithoutDaemons)
+	t.Run("containers start after power failure", f.testPowerFailure)
+	t.Run("warm --engine mounts layers", f.testWarmEngine) // This pins an image, so it must run after testRemoval.
+	t.Run("token rotation blocks only forged layers", f.testTokenRotation)
+	t.Run("three servers tolerate one failure", f.testThreeServers) // This kills the server, so it must run last.
 }
 
-// newFarm returns a running farm. It skips the test when a program is not installed.
+// newFarm starts a farm. It skips the test if a required program is not installed.
 func newFarm(t *testing.T) *farm {
 	t.Helper()
-	docker26, containerd2 := systemtest.Tool("docker-26"), systemtest.Tool("containerd-2")
+	docker26 := systemtest.Tool("docker-26")
+	containerd2 := systemtest.Tool("containerd-2")
 	f := &farm{
 		Farm: systemtest.NewFarm(t, "nsenter", "unshare", "runc", docker26+"/dockerd", containerd2+"/containerd"),
 	}
-	// An interrupt must not leave engines and mounts behind. With the farm closed, all tests fail at once.
+	// Close the farm on interrupt so that no engines or mounts leak. The remaining subtests then fail immediately.
 	stop := context.AfterFunc(systemtest.Context(t, time.Hour), func() { _ = f.Close() })
 	t.Cleanup(func() { stop() })
 
@@ -86,23 +89,27 @@ func newFarm(t *testing.T) *farm {
 	program := file("probe", string(probe))
 	program.Mode = 0o755
 	f.base = f.layer(t, images.Gzip, program)
+
 	f.startHub(t)
 	f.server = f.addHost(t, "server")
 	f.serverNode, err = f.server.StartNode(t.Context(), f.nodeSpec(t, ""))
 	must(t, err)
-	// A build then fails if BuildKit cannot read a step's changes from the upper directory. Its fallback compares the
-	// whole image after each step, which takes several times the CPU.
+
+	// Make builds fail if BuildKit cannot read a step's changes from the overlayfs upper directory. Otherwise, it
+	// would fall back to comparing the whole image after each step, which uses several times as much CPU.
 	noFallback := []string{"BUILDKIT_DEBUG_FORCE_OVERLAY_DIFF=true"}
 	f.docker = f.newHost(t, "docker", netfarm.EngineSpec{Programs: docker26, DockerEnv: noFallback})
 	f.cri = f.newHost(t, "cri", netfarm.EngineSpec{Programs: containerd2, CRI: true})
+
 	var group errgroup.Group
-	for _, h := range []*host{f.docker, f.docker.ordinary, f.cri, f.cri.ordinary} {
+	for _, h := range []*host{f.docker, f.docker.baseline, f.cri, f.cri.baseline} {
 		group.Go(func() error { return h.start(t.Context()) })
 	}
 	must(t, group.Wait())
 	f.awaitFarm(t)
+
 	f.unpack(t, pauseImage, f.put(t, pauseImage))
-	for _, h := range []*host{f.cri, f.cri.ordinary} {
+	for _, h := range []*host{f.cri, f.cri.baseline} {
 		must(t, h.pull(t.Context(), pauseImage))
 	}
 	return f
@@ -136,21 +143,23 @@ func (f *farm) nodeSpec(t *testing.T, token string) netfarm.NodeSpec {
 	}
 }
 
-// awaitFarm waits until the farm is whole, and the server knows that both hosts use fast start. Before that, a warm-up
-// job unpacks nothing.
+// awaitFarm waits until all nodes have joined and the server knows that both hosts use fast start. Until then,
+// warm-up jobs do not unpack layers.
 func (f *farm) awaitFarm(t *testing.T) {
 	t.Helper()
 	must(t, netfarm.WaitFarm(t.Context(), f.serverNode, f.docker.node, f.cri.node))
+
 	for _, h := range []*host{f.docker, f.cri} {
 		own := members(t, h.Host)
 		self := own.Members[slices.IndexFunc(own.Members, func(m member.Member) bool { return m.ID == own.Self })]
+
 		eventually(t, func() error {
-			// After a restart, the server may still have the entry of the node's last run.
+			// Compare boot IDs, because the server may still have a stale member entry from before the node restarted.
 			isAnnounced := func(m member.Member) bool {
 				return m.ID == self.ID && m.BootID == self.BootID && m.FastStart
 			}
 			if !slices.ContainsFunc(members(t, f.server).Members, isAnnounced) {
-				return fmt.Errorf("the server does not know that %s uses fast start", h.Name())
+				return fmt.Errorf("server does not yet list %s as a fast start host", h.Name())
 			}
 			return nil
 		})
@@ -166,7 +175,7 @@ func members(t *testing.T, h *netfarm.Host) adminapi.MemberList {
 	return list
 }
 
-// eachEngine runs a test on the two hosts with fast start at the same time.
+// eachEngine runs test as a parallel subtest on each fast start host.
 func (f *farm) eachEngine(t *testing.T, test func(*testing.T, *host)) {
 	t.Helper()
 	for _, h := range []*host{f.docker, f.cri} {
@@ -177,15 +186,16 @@ func (f *farm) eachEngine(t *testing.T, test func(*testing.T, *host)) {
 	}
 }
 
-// layer returns a layer with the entries in this order.
-func (f *farm) layer(t *testing.T, packing images.Compression, entries ...entry) images.Blob {
+// layer builds a layer that contains the given tar entries in order.
+func (f *farm) layer(t *testing.T, compression images.Compression, entries ...entry) images.Blob {
 	t.Helper()
-	return f.pack(t, packing, images.Layer{Write: archiveOf(entries)})
+	return f.buildLayer(t, compression, images.Layer{Write: archiveOf(entries)})
 }
 
-func (f *farm) pack(t *testing.T, packing images.Compression, layer images.Layer) images.Blob {
+func (f *farm) buildLayer(t *testing.T, compression images.Compression, layer images.Layer) images.Blob {
 	t.Helper()
-	image, err := images.Build(t.Context(), f.Dir(), images.Spec{Compression: packing, Layers: []images.Layer{layer}})
+	image, err := images.Build(t.Context(), f.Dir(),
+		images.Spec{Compression: compression, Layers: []images.Layer{layer}})
 	must(t, err)
 	return image.Layers[0]
 }
@@ -196,7 +206,7 @@ func (f *farm) textLayer(t *testing.T, text string) images.Blob {
 	return f.layer(t, images.Gzip, file("text", text))
 }
 
-// image returns an image with the layers on top of the base layer.
+// image builds an image that consists of the base layer followed by the given layers.
 func (f *farm) image(t *testing.T, layers ...images.Blob) *images.Image {
 	t.Helper()
 	image, err := images.Assemble(f.Dir(), images.Spec{Cmd: []string{"/probe"}},
@@ -205,7 +215,7 @@ func (f *farm) image(t *testing.T, layers ...images.Blob) *images.Image {
 	return image
 }
 
-// put adds an image to the hub. Its name has the form docker.io/REPOSITORY:TAG.
+// put builds an image and adds it to the mock registry. The name must have the form docker.io/REPOSITORY:TAG.
 func (f *farm) put(t *testing.T, name string, layers ...images.Blob) *images.Image {
 	t.Helper()
 	image := f.image(t, layers...)
@@ -221,19 +231,19 @@ func (f *farm) p2pctl(t *testing.T, h *netfarm.Host, args ...string) string {
 		Env:  []string{"P2PCTL_ADDRESS=unix://" + h.AdminSocket()},
 	})
 	if err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("p2pctl failed: %v\n%s", err, out)
 	}
 	return out
 }
 
-// unpack warms an image, and waits until the server has unpacked all of its layers.
+// unpack preloads an image on the server and waits until the server has unpacked all of its layers.
 func (f *farm) unpack(t *testing.T, name string, image *images.Image) {
 	t.Helper()
 	f.warm(t, name)
 	f.awaitUnpacked(t, image.Layers...)
 }
 
-// warm warms an image on the server only.
+// warm preloads an image on the server only.
 func (f *farm) warm(t *testing.T, name string) {
 	t.Helper()
 	f.p2pctl(t, f.server, "warm", name, "--hosts", "role=server", "--wait", "100%")
@@ -243,26 +253,26 @@ func (f *farm) awaitUnpacked(t *testing.T, layers ...images.Blob) {
 	t.Helper()
 	for _, layer := range layers {
 		if outcome := f.awaitOutcome(t, layer); !strings.Contains(outcome, "layer unpacked") {
-			t.Fatalf("the server logs %q; want an unpacked layer", outcome)
+			t.Fatalf("server logged %q; want \"layer unpacked\"", outcome)
 		}
 	}
 }
 
-// awaitOutcome waits until the server has unpacked or refused a layer, and returns that line of its log.
+// awaitOutcome waits until the server has unpacked or rejected a layer, and returns the corresponding log line.
 func (f *farm) awaitOutcome(t *testing.T, layer images.Blob) (line string) {
 	t.Helper()
 	eventually(t, func() error {
 		if line = f.outcome(layer); line == "" {
-			return fmt.Errorf("the server has neither unpacked nor refused %s", layer.Digest)
+			return fmt.Errorf("server has not yet unpacked or rejected layer %s", layer.Digest)
 		}
 		return nil
 	})
 	return line
 }
 
-// outcome returns the server's last log line about the unpacking of a layer, or "".
+// outcome returns the last server log line that reports the result of unpacking layer, or "" if there is none.
 func (f *farm) outcome(layer images.Blob) (last string) {
-	for line := range strings.Lines(logOf(f.server, "p2pd")) {
+	for line := range strings.Lines(readLogs(f.server, "p2pd")) {
 		isOutcome := strings.Contains(line, "layer unpacked") || strings.Contains(line, "layer not unpacked")
 		if isOutcome && strings.Contains(line, layer.Digest.String()) {
 			last = line
@@ -271,8 +281,8 @@ func (f *farm) outcome(layer images.Blob) (last string) {
 	return last
 }
 
-// logOf returns the logs of all runs of a program.
-func logOf(h *netfarm.Host, program string) string {
+// readLogs returns the concatenated logs from every run of program on h.
+func readLogs(h *netfarm.Host, program string) string {
 	var all strings.Builder
 	logs, _ := filepath.Glob(filepath.Join(h.Dir(), program+".*.log"))
 	for _, log := range logs {

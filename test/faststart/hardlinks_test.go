@@ -18,11 +18,13 @@ func (f *farm) testHardLinks(t *testing.T) {
 	const name = "docker.io/team/once:1"
 	text := f.textLayer(t, "once")
 	f.unpack(t, name, f.put(t, name, text))
-	f.step(t, "just arrived", func(t *testing.T, h *host) {
+
+	f.step(t, "uncached layer", func(t *testing.T, h *host) {
 		h.pullAndRun(t, name)
 		h.checkHardLinked(t, name, text)
 	})
-	f.step(t, "already in the cache", func(t *testing.T, h *host) {
+
+	f.step(t, "cached layer", func(t *testing.T, h *host) {
 		h.removeContainer(t)
 		h.removeImage(t, name)
 		eventually(t, func() error {
@@ -31,27 +33,32 @@ func (f *farm) testHardLinks(t *testing.T) {
 			}
 			return nil
 		})
+
 		h.pullAndRun(t, name)
 		h.checkHardLinked(t, name, text)
 		h.checkText(t, "once")
 	})
 }
 
-// The hosts with engines are servers too, as in a small farm in which all hosts have the server token.
+// testThreeServers gives the server token to all three hosts, as is common in a small farm. The hosts must be able to
+// mount layers both before and after one server fails.
 func (f *farm) testThreeServers(t *testing.T) {
 	serverToken := token.NewSecret().ServerToken().Text()
 	f.changeTokens(t, serverToken, serverToken)
+
 	pullNew := func(version string) {
 		name := "docker.io/team/servers:" + version
 		var layers []images.Blob
-		for i := range 4 { // so that several servers are responsible
+		for i := range 4 { // Use several layers to spread the unpacking across servers.
 			layers = append(layers, f.textLayer(t, fmt.Sprint(version, i)))
 		}
 		image := f.put(t, name, layers...)
+
 		f.step(t, version, func(t *testing.T, h *host) {
 			for _, layer := range image.Layers {
 				h.unpackedDigest(t, name, layer)
 			}
+
 			h.pullAndRun(t, name)
 			h.checkMounted(t, len(image.Layers))
 			h.checkText(t, fmt.Sprint(version, len(layers)-1))
@@ -60,16 +67,18 @@ func (f *farm) testThreeServers(t *testing.T) {
 			}
 		})
 	}
+
 	pullNew("three")
 	f.serverNode.Kill()
 	pullNew("two")
 }
 
-// unpackedDigest asks the host's node for a layer until a server has unpacked it.
+// unpackedDigest polls the host's node until a server has unpacked layer, and returns the unpacked layer's digest.
 func (h *host) unpackedDigest(t *testing.T, name string, layer images.Blob) (d oci.Digest) {
 	t.Helper()
 	admin, err := h.Admin()
 	must(t, err)
+
 	q := p2pengineapi.LayerQuery{Image: name, Digest: oci.MustDigest(layer.Digest.String())}
 	eventually(t, func() error {
 		unpacked, body, err := admin.OpenLayer(t.Context(), q)
@@ -82,11 +91,13 @@ func (h *host) unpackedDigest(t *testing.T, name string, layer images.Blob) (d o
 	return d
 }
 
-// isHardLinked reports whether a snapshot's image is the same file as the node's blob.
+// isHardLinked reports whether any snapshot's EROFS image is a hard link to the unpacked layer in the node's cache.
 func (h *host) isHardLinked(t *testing.T, name string, layer images.Blob) bool {
 	t.Helper()
 	hex := h.unpackedDigest(t, name, layer).Hex()
-	blob, _ := os.Stat(filepath.Join(h.Dir(), "p2pd/blobs/sha256", hex[:2], hex)) // SameFile is false after an error
+	// If Stat fails, SameFile returns false.
+	blob, _ := os.Stat(filepath.Join(h.Dir(), "p2pd/blobs/sha256", hex[:2], hex))
+
 	snapshots, _ := filepath.Glob(filepath.Join(h.SnapshotterDir(), "snapshots/*/layer.erofs"))
 	for _, path := range snapshots {
 		if image, _ := os.Stat(path); os.SameFile(image, blob) {
@@ -99,6 +110,6 @@ func (h *host) isHardLinked(t *testing.T, name string, layer images.Blob) bool {
 func (h *host) checkHardLinked(t *testing.T, name string, layer images.Blob) {
 	t.Helper()
 	if !h.isHardLinked(t, name, layer) {
-		t.Errorf("no snapshot on %s is a hard link to the node's file of %s", h.Name(), layer.Digest)
+		t.Errorf("no snapshot on %s is hard-linked to the cached copy of layer %s", h.Name(), layer.Digest)
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// container is the name of Docker's only container.
+// container is the name of the test container on Docker hosts.
 const container = "main"
 
 // A host has one engine, which runs one container at a time.
@@ -22,22 +22,22 @@ type host struct {
 	spec     netfarm.EngineSpec
 	nodeSpec netfarm.NodeSpec
 	node     *netfarm.Node
-	// ordinary has the same engine without fast start. It has no node, so it pulls from the hub.
-	ordinary *host
+	// baseline is a host that runs the same engine without fast start or p2pd. It pulls from the mock registry.
+	baseline *host
 }
 
-// newHost returns a host with fast start that does not run yet.
+// newHost creates a fast start host and its baseline host, but does not start them.
 func (f *farm) newHost(t *testing.T, name string, spec netfarm.EngineSpec) *host {
 	t.Helper()
 	token, err := f.server.JoinToken(t.Context(), false)
 	must(t, err)
-	ordinary := &host{Host: f.addHost(t, name+"0"), spec: spec}
+	baseline := &host{Host: f.addHost(t, name+"0"), spec: spec}
 	spec.P2pengine = systemtest.Program(t, "./cmd/p2pengine")
-	return &host{Host: f.addHost(t, name), spec: spec, nodeSpec: f.nodeSpec(t, token), ordinary: ordinary}
+	return &host{Host: f.addHost(t, name), spec: spec, nodeSpec: f.nodeSpec(t, token), baseline: baseline}
 }
 
 func (h *host) start(ctx context.Context) (err error) {
-	if h.ordinary != nil {
+	if h.baseline != nil {
 		if err := h.startNode(ctx); err != nil {
 			return err
 		}
@@ -51,8 +51,8 @@ func (h *host) startNode(ctx context.Context) (err error) {
 	return err
 }
 
-// localName returns the name under which the engine asks its node, and nobody else, for an image. Docker needs it for
-// hosted images, and to send a login to the node.
+// localName returns an image reference that makes the engine contact only its local node. Docker needs such a
+// reference to access hosted images and to send credentials to the node.
 func (h *host) localName(name string) string {
 	if h.spec.CRI {
 		return name
@@ -64,19 +64,20 @@ func (h *host) pull(ctx context.Context, name string) error {
 	return h.pullAs(ctx, netfarm.Credentials{}, name)
 }
 
-func (h *host) pullAs(ctx context.Context, who netfarm.Credentials, name string) error {
+func (h *host) pullAs(ctx context.Context, creds netfarm.Credentials, name string) error {
 	if h.spec.CRI {
-		_, err := h.Containerd.PullByCRI(ctx, who, name)
+		_, err := h.Containerd.PullByCRI(ctx, creds, name)
 		return err
 	}
-	if who == (netfarm.Credentials{}) {
+	if creds == (netfarm.Credentials{}) {
 		return h.Docker.Pull(ctx, name)
 	}
-	logins, err := h.CredentialsFile(who.User, map[string]netfarm.Credentials{"localhost:5000": who})
+
+	credsFile, err := h.CredentialsFile(creds.User, map[string]netfarm.Credentials{"localhost:5000": creds})
 	if err != nil {
 		return err
 	}
-	_, err = h.Docker.CLI(ctx, "--config", filepath.Dir(logins), "pull", name)
+	_, err = h.Docker.CLI(ctx, "--config", filepath.Dir(credsFile), "pull", name)
 	return err
 }
 
@@ -88,7 +89,7 @@ func (h *host) docker(t *testing.T, args ...string) string {
 	return out
 }
 
-// run replaces the container by one of an image that the engine has.
+// run replaces the host's container with a new container. The named image must already have been pulled.
 func (h *host) run(t *testing.T, name string) {
 	t.Helper()
 	h.removeContainer(t)
@@ -128,7 +129,7 @@ func (h *host) removeImage(t *testing.T, name string) {
 	h.docker(t, "rmi", name)
 }
 
-// probe runs the probe in the container, and returns its stdout.
+// probe runs /probe with args in the container and returns its stdout.
 func (h *host) probe(t *testing.T, args ...string) string {
 	t.Helper()
 	command := append([]string{"/probe"}, args...)
@@ -147,22 +148,24 @@ func (h *host) mountedLayers(t *testing.T) []string {
 	return dirs
 }
 
-// checkMounted fails the test unless so many layers of the container's root are unpacked layers.
+// checkMounted checks how many layers of the container's root file system were mounted by fast start.
 func (h *host) checkMounted(t *testing.T, want int) {
 	t.Helper()
 	mounts := h.probe(t, "cat", "/proc/self/mounts")
+
 	got := 0
 	for _, dir := range h.mountedLayers(t) {
 		if strings.Contains(mounts, dir) {
 			got++
 		}
 	}
+
 	if got != want {
 		t.Errorf("the container on %s has %d mounted layers; want %d", h.Name(), got, want)
 	}
 }
 
-// checkText fails the test unless the container's /text has that content.
+// checkText checks that the file /text in the container contains want.
 func (h *host) checkText(t *testing.T, want string) {
 	t.Helper()
 	if got := h.probe(t, "cat", "/text"); got != want {
@@ -170,21 +173,23 @@ func (h *host) checkText(t *testing.T, want string) {
 	}
 }
 
-// checkSameFiles fails the test unless the container has the same files below the paths as the one on the ordinary
-// host.
+// checkSameFiles checks that the files under paths are identical in the containers on h and on its baseline host.
 func (h *host) checkSameFiles(t *testing.T, paths ...string) {
 	t.Helper()
 	list := append([]string{"list"}, paths...)
-	got, want := strings.Split(h.probe(t, list...), "\n"), strings.Split(h.ordinary.probe(t, list...), "\n")
+	got := strings.Split(h.probe(t, list...), "\n")
+	want := strings.Split(h.baseline.probe(t, list...), "\n")
+
 	for i := range min(len(got), len(want)) {
 		if got[i] != want[i] {
-			t.Fatalf("the first file that differs:\nfast start: %s\nordinary:   %s", got[i], want[i])
+			t.Fatalf("file listings differ:\nwith fast start:    %s\nwithout fast start: %s", got[i], want[i])
 		}
 	}
 	if len(got) != len(want) {
-		t.Fatalf("%d files with fast start; want %d", len(got), len(want))
+		t.Fatalf("container has %d files with fast start; want %d", len(got), len(want))
 	}
-	systemtest.Notef(t, "%d files are equal", len(got))
+
+	systemtest.Notef(t, "%d files are identical with and without fast start", len(got))
 }
 
 // namespace returns the engine's namespace in containerd.
@@ -195,7 +200,7 @@ func (h *host) namespace() string {
 	return "moby"
 }
 
-// ctr runs ctr in the engine's namespace, and returns the words of its stdout.
+// ctr runs ctr in the engine's namespace and returns its stdout, split at white space.
 func (h *host) ctr(t *testing.T, args ...string) []string {
 	t.Helper()
 	out, err := h.Containerd.CLI(t.Context(), append([]string{"--namespace", h.namespace()}, args...)...)

@@ -18,34 +18,39 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// A 32-bit program without large file support fails on a larger inode number, and JavaScript rounds those above 2^53.
-// Pods get stable numbers instead.
+// testInodeNumbers checks that inode numbers are unique and, under Docker, fit in 32 bits. Larger numbers break 32-bit
+// programs that lack large file support, and JavaScript rounds numbers above 2^53. CRI pods use stable 64-bit numbers.
 func (f *farm) testInodeNumbers(t *testing.T) {
-	const name, files = "docker.io/team/inodes:1", 100
+	const name = "docker.io/team/inodes:1"
+	const files = 100
 	entries := []entry{directory("many")}
 	for i := range files {
 		entries = append(entries, file(fmt.Sprint("many/", i), ""))
 	}
 	entries = append(entries, linkEntry(tar.TypeLink, "linked", "many/0"))
 	f.unpack(t, name, f.put(t, name, f.layer(t, images.Gzip, entries...)))
+
 	f.eachEngine(t, func(t *testing.T, h *host) {
 		h.pullAndRun(t, name)
 		h.checkMounted(t, 2)
+
 		numbers := strings.Fields(h.probe(t, "inodes", "/many"))
 		for _, number := range numbers {
 			if _, err := strconv.ParseUint(number, 10, 32); err != nil && h == f.docker {
-				t.Fatalf("inode number %s; want 32 bits", number)
+				t.Fatalf("inode number = %s; want a value that fits in 32 bits", number)
 			}
 		}
+
 		slices.Sort(numbers)
 		if got := len(slices.Compact(numbers)); got != files {
-			t.Errorf("%d inode numbers for %d files", got, files)
+			t.Errorf("found %d distinct inode numbers; want %d, one per file", got, files)
 		}
 	})
 }
 
-// Docker recognizes hard links by their inode number alone. Layers of the same shape have the same numbers.
-func (f *farm) testCopies(t *testing.T) {
+// testCopyHardLinks checks that export, cp, commit and volumes do not confuse hard links from different layers. Docker
+// identifies hard links by inode number alone, and layers with the same structure have the same inode numbers.
+func (f *farm) testCopyHardLinks(t *testing.T) {
 	h := f.docker
 	for tag, padding := range map[string][]entry{"same-numbers": nil, "other-numbers": {file("padding", "")}} {
 		t.Run(tag, func(t *testing.T) {
@@ -57,8 +62,10 @@ func (f *farm) testCopies(t *testing.T) {
 			lower := f.layer(t, images.Gzip, hardLinked("a")...)
 			upper := f.layer(t, images.Gzip, append(hardLinked("b"), padding...)...)
 			f.unpack(t, name, f.put(t, name, lower, upper))
+
 			h.pullAndRun(t, name)
 			h.checkMounted(t, 3)
+
 			check := func(command string, read func(name string) string) {
 				t.Helper()
 				for _, name := range []string{"a", "a2", "b", "b2"} {
@@ -69,9 +76,10 @@ func (f *farm) testCopies(t *testing.T) {
 			}
 			fromContainer := func(name string) string { return h.probe(t, "cat", "/"+name) }
 
-			archive, dir := filepath.Join(h.Dir(), "exported.tar"), t.TempDir()
+			archive := filepath.Join(h.Dir(), "exported.tar")
+			dir := t.TempDir()
 			h.docker(t, "export", "--output", archive, container)
-			exported := filesIn(t, archive)
+			exported := readTarFiles(t, archive)
 			check("export", func(name string) string { return exported[name] })
 
 			h.docker(t, "cp", container+":/links", dir)
@@ -79,6 +87,7 @@ func (f *farm) testCopies(t *testing.T) {
 				text, _ := os.ReadFile(filepath.Join(dir, name))
 				return string(text)
 			})
+
 			h.docker(t, "cp", filepath.Join(dir, "links"), container+":/tmp")
 			h.docker(t, "commit", container, "copied")
 			h.run(t, "copied")
@@ -86,17 +95,18 @@ func (f *farm) testCopies(t *testing.T) {
 
 			h.removeContainer(t)
 			h.docker(t, "run", "--detach", "--name", container, "--network", "none", "--volume", tag+":/links", name)
-			check("the first use of a named volume", fromContainer)
+			check("volume initialization", fromContainer)
 		})
 	}
 }
 
-// filesIn returns the content of the files in a tar archive, by name.
-func filesIn(t *testing.T, path string) map[string]string {
+// readTarFiles returns the contents of the files in a tar archive, keyed by name.
+func readTarFiles(t *testing.T, path string) map[string]string {
 	t.Helper()
 	f, err := os.Open(path)
 	must(t, err)
 	defer func() { _ = f.Close() }()
+
 	files := map[string]string{}
 	for archive := tar.NewReader(f); ; {
 		header, err := archive.Next()

@@ -15,7 +15,7 @@ import (
 	"time"
 )
 
-// An entry is a part of a tar archive.
+// An entry holds the header and content of one file in a tar archive.
 type entry struct {
 	tar.Header
 	content string
@@ -41,16 +41,17 @@ func linkEntry(kind byte, name, target string) entry {
 	return e
 }
 
-// archive/tar drops the PAX records of sparse files. So entries have them under another prefix of the same length.
-const sparsePrefix, disguisedPrefix = "GNU.sparse.", "XXX.sparse."
+// Package archive/tar omits sparse file PAX records when writing. To work around this, entries use a placeholder
+// prefix of the same length, which archiveOf replaces in the finished archive.
+const sparsePrefix, placeholderPrefix = "GNU.sparse.", "XXX.sparse."
 
-// sparseFile returns a file of 1 MiB that has data only at one offset.
+// sparseFile returns a 1 MiB sparse file with a single data region at offset.
 func sparseFile(name string, offset int) entry {
 	e := file(name, "between two holes")
 	e.PAXRecords = map[string]string{
-		disguisedPrefix + "size":      fmt.Sprint(1 << 20),
-		disguisedPrefix + "numblocks": "1",
-		disguisedPrefix + "map":       fmt.Sprintf("%d,%d", offset, len(e.content)),
+		placeholderPrefix + "size":      fmt.Sprint(1 << 20),
+		placeholderPrefix + "numblocks": "1",
+		placeholderPrefix + "map":       fmt.Sprintf("%d,%d", offset, len(e.content)),
 	}
 	return e
 }
@@ -69,16 +70,17 @@ func archiveOf(entries []entry) func(io.Writer) error {
 				return err
 			}
 		}
+
 		if err := archive.Close(); err != nil {
 			return err
 		}
-		_, err := w.Write(bytes.ReplaceAll(buf.Bytes(), []byte(" "+disguisedPrefix), []byte(" "+sparsePrefix)))
+		_, err := w.Write(bytes.ReplaceAll(buf.Bytes(), []byte(" "+placeholderPrefix), []byte(" "+sparsePrefix)))
 		return err
 	}
 }
 
-// A generator makes random layers below /tree and /implicit. All layers choose from a few names, so they replace and
-// remove each other's files.
+// A generator creates random layers with files under /tree and /implicit. File names come from a small set, so upper
+// layers often replace or delete files from lower layers.
 type generator struct{ *rand.Rand }
 
 func newGenerator(seed uint64) generator { return generator{rand.New(rand.NewPCG(seed, 0))} }
@@ -89,12 +91,13 @@ func (g generator) layer() []entry {
 
 func (g generator) name() string { return fmt.Sprint("name", g.IntN(1000)) }
 
-// directory returns a directory with each kind of entry in it, and with subdirectories to that depth.
+// directory returns the entries for a directory that contains every file type and up to depth levels of subdirectories.
 func (g generator) directory(dir string, depth int) []entry {
 	entries := []entry{g.withXattrs(g.withAttributes(directory(dir)))}
 	if depth == 0 && g.IntN(4) == 0 {
 		entries = append(entries, file(dir+"/.wh..wh..opq", ""))
 	}
+
 	kinds := []func(name string) []entry{
 		func(name string) []entry { return []entry{g.regular(name)} },
 		func(name string) []entry { return []entry{g.regular(name), g.regular(name)} },
@@ -117,6 +120,7 @@ func (g generator) directory(dir string, depth int) []entry {
 			return []entry{g.regular(name), g.withAttributes(linkEntry(tar.TypeLink, name+"-link", name))}
 		},
 	}
+
 	names := g.Perm(2 * len(kinds))
 	for i, kind := range kinds {
 		entries = append(entries, kind(fmt.Sprint(dir, "/file", names[i]))...)
@@ -124,12 +128,14 @@ func (g generator) directory(dir string, depth int) []entry {
 	if depth == 0 {
 		return entries
 	}
+
 	for i := range 3 {
-		sub, choice := fmt.Sprint(dir, "/dir", i), g.IntN(6)
+		sub := fmt.Sprint(dir, "/dir", i)
+		choice := g.IntN(6)
 		switch {
-		case choice == 0 && depth == 1: // higher up, it would hide most files of the layers below
+		case choice == 0 && depth == 1: // A whiteout closer to the root would hide most files from lower layers.
 			entries = append(entries, whiteout(sub))
-		case choice == 1: // stays as in the layers below
+		case choice == 1: // Inherit the subdirectory unchanged from lower layers.
 		default:
 			entries = append(entries, g.directory(sub, depth-1)...)
 		}
@@ -139,13 +145,14 @@ func (g generator) directory(dir string, depth int) []entry {
 
 func whiteout(name string) entry { return file(path.Dir(name)+"/.wh."+path.Base(name), "") }
 
-// regular returns a file whose size is near that of a block or a multiple. Half of the files can be compressed.
+// regular returns a random regular file. The possible sizes include edge cases around the 4 KiB block size. About half
+// of the files are compressible.
 func (g generator) regular(name string) entry {
 	sizes := []int{0, 1, 100, 4095, 4096, 4097, 70_000}
-	letters := []int{2, 256}[g.IntN(2)]
+	alphabetSize := []int{2, 256}[g.IntN(2)]
 	content := make([]byte, sizes[g.IntN(len(sizes))])
 	for i := range content {
-		content[i] = byte(g.IntN(letters))
+		content[i] = byte(g.IntN(alphabetSize))
 	}
 	return g.withXattrs(g.withAttributes(file(name, string(content))))
 }
@@ -156,7 +163,7 @@ func (g generator) device(kind byte, name string) entry {
 	return e
 }
 
-// withAttributes gives an entry an owner, a time, and a mode that may have the setuid, setgid and sticky bits.
+// withAttributes gives e a random owner, modification time and mode, including the setuid, setgid and sticky bits.
 func (g generator) withAttributes(e entry) entry {
 	ids := []int{0, 1000, 70_000, 3_000_000}
 	e.Uid, e.Gid = ids[g.IntN(len(ids))], ids[g.IntN(len(ids))]
@@ -180,15 +187,17 @@ func (g generator) withCapability(e entry) entry {
 	return e
 }
 
-// writeBomb writes an archive with 300 MiB of zeros.
+// writeBomb writes a tar archive that contains 300 MiB of zeros, for use as a decompression bomb.
 func writeBomb(w io.Writer) error {
 	const mib = 1 << 20
 	archive := tar.NewWriter(w)
-	tree, bomb := directory("tree"), file("bomb", "")
+	tree := directory("tree")
+	bomb := file("bomb", "")
 	bomb.Size = 300 * mib
 	if err := errors.Join(archive.WriteHeader(&tree.Header), archive.WriteHeader(&bomb.Header)); err != nil {
 		return err
 	}
+
 	zeros := make([]byte, mib)
 	for range bomb.Size / mib {
 		if _, err := archive.Write(zeros); err != nil {

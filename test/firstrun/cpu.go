@@ -25,7 +25,9 @@ func (h *Host) readCPU(clientPIDs ...int) (CPU, error) {
 	if err != nil {
 		return CPU{}, err
 	}
-	seconds, children := map[int]float64{}, map[int][]int{}
+
+	seconds := map[int]float64{}
+	children := map[int][]int{}
 	for _, p := range all {
 		if s, err := p.Stat(); err == nil { // the process may have exited
 			seconds[p.PID] = (float64(s.UTime+s.STime) + float64(s.CUTime+s.CSTime)) / ticksPerSecond
@@ -37,12 +39,14 @@ func (h *Host) readCPU(clientPIDs ...int) (CPU, error) {
 	if h.node != nil {
 		used.P2pd = seconds[h.node.PID()]
 	}
+
 	// Sum the CPU time of each process tree. The engine runs in its own PID namespace, so shims and containers remain
 	// in its tree even if they are reparented.
 	queue := append([]int{h.engine.Docker.PID()}, clientPIDs...)
 	if h.engine.P2pengine != nil {
 		queue = append(queue, h.engine.P2pengine.PID())
 	}
+
 	for len(queue) > 0 {
 		pid := queue[0]
 		queue = append(queue[1:], children[pid]...)

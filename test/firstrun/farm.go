@@ -40,14 +40,14 @@ const (
 
 // Missing returns an error that lists any missing prerequisites for running a Farm, or nil if there are none.
 func Missing(ctx context.Context) error {
-	_, noDocker := findDocker(ctx)
-	return errors.Join(netfarm.Missing("nsenter", "unshare", "runc", python), findEROFS(ctx), noDocker)
+	_, dockerErr := findDocker(ctx)
+	return errors.Join(netfarm.Missing("nsenter", "unshare", "runc", python), findEROFS(ctx), dockerErr)
 }
 
 func findEROFS(ctx context.Context) error {
 	_ = exec.CommandContext(ctx, "modprobe", "erofs").Run() // load the module so that /proc/filesystems lists it
 	if known, _ := os.ReadFile("/proc/filesystems"); !strings.Contains(string(known), "\terofs\n") {
-		return errors.New("the kernel has no EROFS: /proc/filesystems does not list it")
+		return errors.New("kernel does not support EROFS: not listed in /proc/filesystems")
 	}
 	return nil
 }
@@ -59,14 +59,16 @@ func findDocker(ctx context.Context) (string, error) {
 		if err != nil {
 			continue
 		}
+
 		out, _ := exec.CommandContext(ctx, path, "--version").Output()
 		var major int
 		if _, err := fmt.Sscanf(string(out), "Docker version %d", &major); err == nil && major >= minDockerVersion {
 			return filepath.Abs(filepath.Dir(path))
 		}
 	}
+
 	return "", fmt.Errorf("no Docker with the containerd image store (%d or newer): "+
-		"on Debian, scripts/setup-test-tools.sh puts one into %s",
+		"on Debian, run scripts/setup-test-tools.sh to install it in %s",
 		minDockerVersion, toolsDockerDir)
 }
 
@@ -97,6 +99,7 @@ func Start(ctx context.Context, cfg Config) (f *Farm, err error) {
 	if f.net, err = netfarm.New(ctx, cfg.Net); err != nil {
 		return nil, err
 	}
+
 	if err := f.startServer(ctx); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
@@ -115,6 +118,7 @@ func (f *Farm) startServer(ctx context.Context) (err error) {
 	if f.server, err = f.net.AddHost(ctx, "server", netfarm.NetworkLink{}); err != nil {
 		return err
 	}
+
 	upstream, err := f.server.StartHub(ctx, hub.Config{TokenTTL: time.Hour}, netfarm.DockerHub())
 	if err != nil {
 		return err
@@ -122,13 +126,15 @@ func (f *Farm) startServer(ctx context.Context) (err error) {
 	if err := f.cfg.Image.Image.AddTo(upstream, repository, tag); err != nil {
 		return err
 	}
+
 	if _, err := f.startNode(ctx, f.server, ""); err != nil {
 		return err
 	}
+
 	// Fetch the blobs directly, because a warm-up job would also preload hosts that join later.
 	for _, blob := range f.cfg.Image.Image.Blobs() {
-		if err := f.getFromServer(ctx, "http://127.0.0.1:5000/v2/"+repository+"/blobs/"+blob.Digest.String(),
-			io.Discard); err != nil {
+		err := f.getFromServer(ctx, "http://127.0.0.1:5000/v2/"+repository+"/blobs/"+blob.Digest.String(), io.Discard)
+		if err != nil {
 			return err
 		}
 	}
@@ -140,11 +146,13 @@ func (f *Farm) startNode(ctx context.Context, h *netfarm.Host, token string) (*n
 	if err := h.Resolve(netfarm.DockerHub().At(f.server)); err != nil {
 		return nil, err
 	}
+
 	node, err := h.StartNode(ctx,
 		netfarm.NodeSpec{Program: f.cfg.P2pd, Seeds: []*netfarm.Host{f.server}, Config: nodeConfig, Token: token})
 	if err != nil {
 		return nil, err
 	}
+
 	f.nodes = append(f.nodes, node)
 	return node, netfarm.WaitFarm(ctx, f.nodes...)
 }
@@ -155,11 +163,13 @@ func (f *Farm) getFromServer(ctx context.Context, url string, w io.Writer) error
 	if err != nil {
 		return err
 	}
+
 	response, err := (&http.Transport{DialContext: f.server.Dial, DisableKeepAlives: true}).RoundTrip(request)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = response.Body.Close() }()
+
 	if response.StatusCode != http.StatusOK {
 		return fmt.Errorf("GET %s on the server: %s", url, response.Status)
 	}
@@ -172,13 +182,14 @@ func (f *Farm) getFromServer(ctx context.Context, url string, w io.Writer) error
 func (f *Farm) WaitUnpacked(ctx context.Context) error {
 	server := f.nodes[0]
 	done := fmt.Sprintf("p2pd_unpack_layers_total{result=\"unpacked\"} %d\n", len(f.cfg.Image.Image.Layers))
+
 	return wait(ctx, server.Process, func(ctx context.Context) error {
 		var metrics strings.Builder
 		if err := f.getFromServer(ctx, "http://127.0.0.1:5080/metrics", &metrics); err != nil {
 			return err
 		}
 		if !strings.Contains(metrics.String(), done) {
-			return errors.New("the server has not unpacked all layers; the end of its log:\n" + server.Log())
+			return errors.New("server has not unpacked all layers; recent log output:\n" + server.Log())
 		}
 		return nil
 	})

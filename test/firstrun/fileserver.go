@@ -18,12 +18,14 @@ func (f *Farm) AddFileServerHost(ctx context.Context) (h *Host, err error) {
 	if h.host, err = f.net.AddHost(ctx, "files", netfarm.NetworkLink{}); err != nil {
 		return nil, err
 	}
+
 	listener, err := h.host.Listen(ctx, "tcp", "127.0.0.1:5000")
 	if err != nil {
 		return nil, err
 	}
 	f.fileServer = &http.Server{Handler: serveFiles(f.cfg.Image.Image), ReadHeaderTimeout: time.Minute}
 	go func() { _ = f.fileServer.Serve(listener) }() // stopped by Farm.Close
+
 	if h.engine, err = h.host.StartEngine(ctx, netfarm.EngineSpec{Programs: f.docker}); err != nil {
 		return nil, err
 	}
@@ -38,6 +40,7 @@ func serveFiles(image *images.Image) http.Handler {
 		w.Header().Set("Docker-Content-Digest", image.Digest.String())
 		http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(image.Raw))
 	})
+
 	for _, blob := range image.Blobs() {
 		mux.HandleFunc("/v2/"+repository+"/blobs/"+blob.Digest.String(), func(w http.ResponseWriter, r *http.Request) {
 			http.ServeFile(w, r, blob.Path)

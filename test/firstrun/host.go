@@ -30,6 +30,7 @@ func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayer
 	if err != nil {
 		return nil, err
 	}
+
 	h := &Host{farm: f}
 	if h.host, err = f.net.AddHost(ctx, fmt.Sprint("h", len(f.nodes)), netfarm.NetworkLink{}); err != nil {
 		return nil, err
@@ -37,6 +38,7 @@ func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayer
 	if h.node, err = f.startNode(ctx, h.host, token); err != nil {
 		return nil, err
 	}
+
 	spec := netfarm.EngineSpec{Programs: f.docker}
 	if originals != "" {
 		spec.P2pengine = f.cfg.P2pengine
@@ -45,6 +47,7 @@ func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayer
 	if h.engine, err = h.host.StartEngine(ctx, spec); err != nil {
 		return nil, err
 	}
+
 	syscall.Sync() // flush pending writes so that they do not skew the measurement
 	return h, nil
 }
@@ -68,6 +71,7 @@ func (h *Host) Run(ctx context.Context) (Run, error) {
 	if err != nil {
 		return Run{}, err
 	}
+
 	began := time.Now()
 	client, err := h.host.Start(ctx, netfarm.Spec{Args: []string{
 		"docker", "--host", "unix://" + h.engine.Docker.Socket(),
@@ -77,13 +81,16 @@ func (h *Host) Run(ctx context.Context) (Run, error) {
 	if err != nil {
 		return Run{}, err
 	}
+
 	var program report
-	if err := wait(ctx, client, func(context.Context) error {
+	err = wait(ctx, client, func(context.Context) error {
 		log := client.Log()
 		return json.Unmarshal([]byte(log[max(strings.LastIndexByte(log, '{'), 0):]), &program)
-	}); err != nil {
+	})
+	if err != nil {
 		return Run{}, fmt.Errorf("wait for the container's program: %w", err)
 	}
+
 	after, err := h.readCPU(client.PID())
 	if err != nil {
 		return Run{}, err
@@ -97,6 +104,7 @@ func (h *Host) Run(ctx context.Context) (Run, error) {
 	if err != nil {
 		return Run{}, err
 	}
+
 	_, err = h.engine.Docker.CLI(ctx, "rm", "--force", container)
 	return Run{
 		Pull:          created.Sub(began).Seconds(),
@@ -121,11 +129,13 @@ func (h *Host) Pull(ctx context.Context) (seconds float64, cpu CPU, err error) {
 	if err != nil {
 		return 0, CPU{}, err
 	}
+
 	began := time.Now()
 	if err := h.engine.Docker.Pull(ctx, imageName); err != nil {
 		return 0, CPU{}, err
 	}
 	seconds = time.Since(began).Seconds()
+
 	after, err := h.readCPU()
 	return seconds, after.since(before), err
 }
@@ -138,6 +148,7 @@ func (h *Host) WarmEngine(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	admin, err := h.farm.server.Admin()
 	if err != nil {
 		return err
@@ -153,6 +164,7 @@ func (h *Host) WarmEngine(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	q.Images[0] = started.Images[0].Name.String()
 	defer syscall.Sync() // flush pending writes so that they do not skew the measurement
 	return wait(ctx, h.engine.P2pengine, func(ctx context.Context) error {

@@ -66,14 +66,17 @@ func OpenImage(ctx context.Context, cacheDir string, minSize Size) (*Image, erro
 	if err != nil {
 		return nil, err
 	}
+
 	index := filepath.Join(dir, "image.json")
 	if image, err := readImage(index); err == nil {
 		return image, nil
 	}
+
 	image, err := buildImage(ctx, dir, minSize)
 	if err != nil {
-		return nil, fmt.Errorf("make an image of files of this machine: %w", err)
+		return nil, fmt.Errorf("build image from local files: %w", err)
 	}
+
 	raw, err := json.Marshal(image)
 	if err != nil {
 		return nil, err
@@ -86,10 +89,12 @@ func readImage(index string) (*Image, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	image := &Image{}
 	if err := json.Unmarshal(raw, image); err != nil {
 		return nil, err
 	}
+
 	for _, blob := range image.Image.Blobs() {
 		if _, err := os.Stat(blob.Path); err != nil {
 			return nil, err
@@ -107,6 +112,7 @@ func buildImage(ctx context.Context, dir string, minSize Size) (*Image, error) {
 	if err := json.Unmarshal(out, &r); err != nil {
 		return nil, err
 	}
+
 	files := &fileSet{seen: map[string]bool{}}
 	files.addPython(r)
 	layers := []images.Layer{{Files: files.paths, Parents: true}}
@@ -116,9 +122,10 @@ func buildImage(ctx context.Context, dir string, minSize Size) (*Image, error) {
 		files.addTree(source, func() bool { return files.has(minSize) })
 	}
 	if !files.has(minSize) {
-		return nil, fmt.Errorf("found %d files with %d MB; want %d with %d MB",
+		return nil, fmt.Errorf("found %d files totalling %d MB; want at least %d files and %d MB",
 			files.size.Files, files.size.Bytes/1e6, minSize.Files, minSize.Bytes/1e6)
 	}
+
 	for paths := range slices.Chunk(files.paths, len(files.paths)/fillLayers+1) {
 		layers = append(layers, images.Layer{Files: paths, Parents: true})
 	}
@@ -158,10 +165,12 @@ func (s *fileSet) addPython(r report) {
 		s.add(path)
 		symlinkDirs = append(symlinkDirs, filepath.Dir(path))
 	}
+
 	slices.Sort(symlinkDirs)
 	for _, dir := range slices.Compact(symlinkDirs) {
 		s.addSymlinks(dir)
 	}
+
 	for _, dir := range r.Path {
 		s.addTree(dir, func() bool { return false })
 	}
@@ -172,6 +181,7 @@ func (s *fileSet) addSymlinks(dir string) {
 	if err != nil {
 		return
 	}
+
 	entries, _ := os.ReadDir(dir)
 	for _, entry := range entries {
 		if entry.Type() == fs.ModeSymlink {
@@ -186,6 +196,7 @@ func (s *fileSet) addTree(root string, enough func() bool) {
 	if err != nil {
 		return
 	}
+
 	_ = filepath.WalkDir(root, func(path string, _ fs.DirEntry, _ error) error {
 		if enough() {
 			return fs.SkipAll
@@ -200,12 +211,14 @@ func (s *fileSet) add(path string) {
 	if err != nil || s.seen[path] {
 		return
 	}
+
 	if info.Mode().IsRegular() {
 		s.size.Files++
 		s.size.Bytes += info.Size()
 	} else if info.Mode().Type() != fs.ModeSymlink {
 		return
 	}
+
 	s.seen[path] = true
 	s.paths = append(s.paths, path)
 }

@@ -14,24 +14,27 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// P1, P13.
-func TestHostsThatStartInAnyOrderFormOneFarm(t *testing.T) {
+// Servers and agents form a single farm regardless of their start order (P13). The farm downloads each blob from the
+// upstream only once (P1).
+func TestFarmFormsInAnyStartOrder(t *testing.T) {
 	t.Parallel()
 	for name, maxPause := range map[string]time.Duration{"at once": 1, "one by one": 2 * time.Second} {
 		t.Run(name, func(t *testing.T) {
 			if name == "at once" {
-				systemtest.OnlyLong(t, "the other tests start their hosts at once")
+				systemtest.OnlyLong(t, "the other fleet tests also start hosts concurrently")
 			}
 			f := newFleet(t, "72h")
 			roles := []role{server, server, server, agent, agent, agent, agent}
 			rand.Shuffle(len(roles), func(i, j int) { roles[i], roles[j] = roles[j], roles[i] })
-			systemtest.Notef(t, "order: %v", roles)
+			systemtest.Notef(t, "host start order: %v", roles)
+
 			for _, r := range roles {
 				f.add(r)
 				time.Sleep(rand.N(maxPause))
 			}
 			f.awaitReady(f.hosts...)
-			f.awaitWell()
+			f.awaitHealthy()
+
 			f.load.publish()
 			for _, h := range f.hosts {
 				f.must(f.load.push(interrupted, h))
@@ -42,34 +45,38 @@ func TestHostsThatStartInAnyOrderFormOneFarm(t *testing.T) {
 	}
 }
 
-// P1, P5, P13.
-func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
+// Every host can be replaced, one at a time, while the farm is under load (P13). No pushed image, user or pin is lost
+// (P5), and no blob is downloaded from the upstream twice (P1).
+func TestRollingReplacementPreservesData(t *testing.T) {
 	t.Parallel()
 	kill := func(f *fleet, h *host) { f.kill(h) }
 	drain := func(f *fleet, h *host) {
-		f.operate(h, "node", "drain")
+		f.mustP2pctl(h, "node", "drain")
 		f.terminate(h)
 	}
+
 	for _, c := range []struct {
 		name     string
 		stop     func(*fleet, *host)
-		newFirst bool // the new host is ready before the old one stops
+		newFirst bool // wait until the replacement is ready before stopping the old host
 	}{
 		{"SIGTERM", (*fleet).terminate, false},
 		{"kill", kill, false},
-		{"kill after the new one is ready", kill, true},
+		{"kill after replacement is ready", kill, true},
 		{"drain", drain, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if c.name != "kill" {
-				systemtest.OnlyLong(t, "the case \"kill\" replaces all hosts too")
+				systemtest.OnlyLong(t, "the \"kill\" subtest also covers replacing every host")
 			}
+
 			f := startFleet(t, 4, "5m")
 			for _, old := range slices.Clone(f.hosts) {
 				began := time.Now()
 				if !c.newFirst {
 					c.stop(f, old)
 				}
+
 				fresh := f.add(old.role)
 				f.load.publish()
 				f.awaitReady(fresh)
@@ -77,10 +84,12 @@ func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 				if c.newFirst {
 					c.stop(f, old)
 				}
+
 				systemtest.Notef(t, "%s replaced %s in %.1f s", fresh.name, old.name, time.Since(began).Seconds())
 			}
+
 			f.load.awaitPushes()
-			f.awaitWell()
+			f.awaitHealthy()
 			f.checkUserAndPin()
 			f.load.checkFetchedOnce()
 			f.load.checkAllPushed()
@@ -88,57 +97,64 @@ func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 	}
 }
 
-// P13.
-func TestABackupBringsUsersAndPinsToAllNewHosts(t *testing.T) {
+// After all hosts are lost, restoring a catalog backup on new hosts recovers the users and pinned tags (P13).
+func TestRestoreBackupOnNewHosts(t *testing.T) {
 	f := startFleet(t, 2, "72h")
 	backup := filepath.Join(f.dir, "backup")
-	f.operate(f.aServer(), "catalog", "backup", backup)
+	f.mustP2pctl(f.anyServer(), "catalog", "backup", backup)
 	f.kill(f.hosts...)
 
 	f.addAll(3, 2)
-	f.awaitWell()
-	if review := f.operate(f.aServer(), "catalog", "restore", backup); !strings.Contains(review, "alice") {
-		t.Errorf("p2pctl catalog restore = %q; want the user alice for review", review)
+	f.awaitHealthy()
+
+	if out := f.mustP2pctl(f.anyServer(), "catalog", "restore", backup); !strings.Contains(out, "alice") {
+		t.Errorf("p2pctl catalog restore = %q; want it to list the user alice", out)
 	}
 	f.checkUserAndPin()
+
 	for _, h := range f.hosts {
-		f.await("a push on "+h.name, func(ctx context.Context) error { return f.load.push(ctx, h) })
+		f.await("push to succeed on "+h.name, func(ctx context.Context) error { return f.load.push(ctx, h) })
 	}
 }
 
-// P5.
-func TestOneCommandRepairsAFarmThatLostTwoOfThreeServers(t *testing.T) {
+// After two of three servers are lost, "p2pctl catalog restore" makes the farm writable again and preserves all users,
+// pins and pushed images (P5).
+func TestRestoreAfterQuorumLoss(t *testing.T) {
 	f := startFleet(t, 2, "72h")
 	f.load.stopHosted()
-	f.awaitWell() // all blobs have their three replicas
+	f.awaitHealthy() // In a healthy farm, every hosted blob has three replicas.
+
 	f.kill(f.withRole(server)[:2]...)
-	if f.load.push(interrupted, f.aServer()) == nil {
-		t.Error("a push without a quorum worked")
+	if f.load.push(interrupted, f.anyServer()) == nil {
+		t.Error("push succeeded without a quorum; want an error")
 	}
 
-	f.operate(f.aServer(), "catalog", "restore")
+	f.mustP2pctl(f.anyServer(), "catalog", "restore")
 	for _, h := range f.hosts {
-		f.await("a push on "+h.name, func(ctx context.Context) error { return f.load.push(ctx, h) })
+		f.await("push to succeed on "+h.name, func(ctx context.Context) error { return f.load.push(ctx, h) })
 	}
 	f.checkUserAndPin()
 	f.load.checkAllPushed()
 }
 
-// P5, P13.
-func TestASecondServerOfASmallFarmIsReadyOnlyWithTheImages(t *testing.T) {
+// A server that joins a single-server farm does not report ready until it has replicated the hosted images. The first
+// server can then fail without data loss (P5, P13).
+func TestSecondServerReplicatesBeforeReady(t *testing.T) {
 	f := newFleet(t, "72h")
 	addServer := func() *host {
 		h := f.newHost(server)
 		h.env = []string{"P2PD_CATALOG_EXPECT=1"}
 		return f.start(h)
 	}
+
 	old := addServer()
 	f.awaitReady(f.add(agent), old)
 	f.must(f.load.push(interrupted, old))
 
 	fresh := addServer()
 	f.awaitReady(fresh)
+
 	f.kill(old)
-	f.operate(fresh, "catalog", "restore")
+	f.mustP2pctl(fresh, "catalog", "restore")
 	f.load.checkAllPushed()
 }

@@ -14,15 +14,16 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-// TestSystemSkopeoTakesEveryForm has a real client copy every form of image out of a Hub; it checks each
-// digest, unpacks layers for the archive that Docker loads, and checks the diff IDs.
-func TestSystemSkopeoTakesEveryForm(t *testing.T) {
+// Skopeo can copy images in each format from the mock registry. It verifies every digest and, when it writes a Docker
+// archive, also decompresses the layers and verifies their diff IDs.
+func TestSystemSkopeoCopiesAllFormats(t *testing.T) {
 	skopeo := needs.Program(t, "skopeo")
 	h, err := hub.Start(hub.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = h.Close() }()
+
 	dir := t.TempDir()
 	layers := images.RandomLayers(1, 300_000, 5000)
 	amd := v1.Platform{OS: "linux", Architecture: "amd64"}
@@ -43,6 +44,7 @@ func TestSystemSkopeoTakesEveryForm(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		index, err := images.Index(image)
 		if err != nil {
 			t.Fatal(err)
@@ -50,15 +52,16 @@ func TestSystemSkopeoTakesEveryForm(t *testing.T) {
 		if err := index.AddTo(h, "library/"+name, "1"); err != nil {
 			t.Fatal(err)
 		}
+
 		to := "docker-archive:" + dir + "/" + name + ".tar:x:1"
 		if spec.Compression == images.Zstd {
-			to = "dir:" + dir + "/" + name // Docker's archive knows no zstd
+			to = "dir:" + dir + "/" + name // The Docker archive format does not support zstd.
 		}
 		out, err := exec.CommandContext(t.Context(), skopeo, "copy", "--insecure-policy", "--src-tls-verify=false",
 			"--override-os=linux", "--override-arch=amd64", "docker://"+h.Host()+"/library/"+name+":1",
 			to).CombinedOutput()
 		if err != nil {
-			t.Errorf("skopeo copy of %s: %v\n%s", name, err, strings.TrimSpace(string(out)))
+			t.Errorf("skopeo copy of image %s failed: %v\n%s", name, err, strings.TrimSpace(string(out)))
 		}
 	}
 }

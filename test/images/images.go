@@ -92,6 +92,7 @@ func UniqueBytes(images ...*Image) int64 {
 			sizes[m.Digest] = m.Size
 		}
 	}
+
 	var sum int64
 	for _, n := range sizes {
 		sum += n
@@ -163,7 +164,7 @@ func Build(ctx context.Context, dir string, spec Spec) (*Image, error) {
 		group.Go(func() error {
 			b, err := writeLayer(ctx, dir, l, spec.Compression)
 			if err != nil {
-				return fmt.Errorf("make layer %d: %w", i, err)
+				return fmt.Errorf("build layer %d: %w", i, err)
 			}
 			b.MediaType, err = f.layer(spec.Compression)
 			layers[i] = b
@@ -173,6 +174,7 @@ func Build(ctx context.Context, dir string, spec Spec) (*Image, error) {
 	if err := group.Wait(); err != nil {
 		return nil, err
 	}
+
 	return Assemble(dir, spec, layers)
 }
 
@@ -184,6 +186,7 @@ func Assemble(dir string, spec Spec, layers []Blob) (*Image, error) {
 		return nil, err
 	}
 	config.MediaType = f.config
+
 	m := v1.Manifest{
 		Versioned:   specs.Versioned{SchemaVersion: 2},
 		MediaType:   f.manifest,
@@ -195,7 +198,9 @@ func Assemble(dir string, spec Spec, layers []Blob) (*Image, error) {
 	if err != nil {
 		return nil, err
 	}
-	image.Config, image.Layers = config, slices.Clone(layers)
+
+	image.Config = config
+	image.Layers = slices.Clone(layers)
 	platform := platformOf(spec)
 	image.Platform = &platform
 	return image, nil
@@ -204,8 +209,9 @@ func Assemble(dir string, spec Spec, layers []Blob) (*Image, error) {
 // Index builds an OCI index, or a manifest list if the first child is a Docker image. At least one child is required.
 func Index(children ...*Image) (*Image, error) {
 	if len(children) == 0 {
-		return nil, errors.New("make index: no images")
+		return nil, errors.New("build index: at least one image is required")
 	}
+
 	mediaType := v1.MediaTypeImageIndex
 	if children[0].MediaType == DockerManifest {
 		mediaType = DockerManifestList
@@ -214,6 +220,7 @@ func Index(children ...*Image) (*Image, error) {
 	for _, child := range children {
 		index.Manifests = append(index.Manifests, child.Descriptor)
 	}
+
 	image, err := finish(mediaType, index)
 	if err != nil {
 		return nil, err
@@ -230,23 +237,26 @@ func Artifact(dir string, subject *Image, artifactType, mediaType string, data [
 		return nil, err
 	}
 	empty.MediaType = v1.MediaTypeEmptyJSON
+
 	blob, err := writeBlob(dir, data)
 	if err != nil {
 		return nil, err
 	}
 	blob.MediaType = mediaType
-	about := v1.Descriptor{MediaType: subject.MediaType, Digest: subject.Digest, Size: subject.Size}
+
+	subjectDesc := v1.Descriptor{MediaType: subject.MediaType, Digest: subject.Digest, Size: subject.Size}
 	image, err := finish(v1.MediaTypeImageManifest, v1.Manifest{
 		Versioned:    specs.Versioned{SchemaVersion: 2},
 		MediaType:    v1.MediaTypeImageManifest,
 		ArtifactType: artifactType,
 		Config:       empty.Descriptor,
 		Layers:       []v1.Descriptor{blob.Descriptor},
-		Subject:      &about,
+		Subject:      &subjectDesc,
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	image.ArtifactType = artifactType
 	image.Config = empty
 	image.Layers = []Blob{blob}
@@ -262,10 +272,12 @@ func Attestation(dir string, subject *Image) (*Image, error) {
 	}
 	statement.MediaType = "application/vnd.in-toto+json"
 	statement.DiffID = statement.Digest
+
 	image, err := Assemble(dir, Spec{Platform: v1.Platform{OS: "unknown", Architecture: "unknown"}}, []Blob{statement})
 	if err != nil {
 		return nil, err
 	}
+
 	image.Annotations = map[string]string{
 		"vnd.docker.reference.type":   "attestation-manifest",
 		"vnd.docker.reference.digest": subject.Digest.String(),
@@ -359,6 +371,7 @@ func writeConfig(dir string, spec Spec, layers []Blob) (Blob, error) {
 		config.RootFS.DiffIDs = append(config.RootFS.DiffIDs, l.DiffID)
 		config.History = append(config.History, v1.History{Created: &created, CreatedBy: fmt.Sprintf("layer %d", i)})
 	}
+
 	raw, err := json.Marshal(config)
 	if err != nil {
 		return Blob{}, fmt.Errorf("marshal configuration: %w", err)

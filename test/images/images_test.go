@@ -20,7 +20,7 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-func read(t *testing.T, path string) []byte {
+func readFile(t *testing.T, path string) []byte {
 	t.Helper()
 	raw, err := os.ReadFile(path)
 	if err != nil {
@@ -29,11 +29,12 @@ func read(t *testing.T, path string) []byte {
 	return raw
 }
 
-// unpack returns the tar archive inside a layer, found by its media type.
-func unpack(t *testing.T, b images.Blob) []byte {
+// decompress returns a layer's uncompressed tar archive. The layer's media type determines the compression format.
+func decompress(t *testing.T, b images.Blob) []byte {
 	t.Helper()
-	raw := read(t, b.Path)
+	raw := readFile(t, b.Path)
 	var r io.Reader = bytes.NewReader(raw)
+
 	switch {
 	case strings.HasSuffix(b.MediaType, "gzip"):
 		z, err := gzip.NewReader(r)
@@ -49,6 +50,7 @@ func unpack(t *testing.T, b images.Blob) []byte {
 		defer z.Close()
 		r = z
 	}
+
 	archive, err := io.ReadAll(r)
 	if err != nil {
 		t.Fatal(err)
@@ -56,7 +58,7 @@ func unpack(t *testing.T, b images.Blob) []byte {
 	return archive
 }
 
-func entries(t *testing.T, archive []byte) map[string]string {
+func tarEntries(t *testing.T, archive []byte) map[string]string {
 	t.Helper()
 	found := map[string]string{}
 	r := tar.NewReader(bytes.NewReader(archive))
@@ -68,6 +70,7 @@ func entries(t *testing.T, archive []byte) map[string]string {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		content, err := io.ReadAll(r)
 		if err != nil {
 			t.Fatal(err)
@@ -76,40 +79,44 @@ func entries(t *testing.T, archive []byte) map[string]string {
 	}
 }
 
-func TestImagesHaveTheBytesThatTheirDescriptorsName(t *testing.T) {
-	for _, packing := range []images.Compression{images.Plain, images.Gzip, images.GzipStored, images.Zstd} {
+func TestBuildDescriptorsMatchContent(t *testing.T) {
+	for _, compression := range []images.Compression{images.Plain, images.Gzip, images.GzipStored, images.Zstd} {
 		for _, docker := range []bool{false, true} {
-			spec := images.Spec{Layers: images.RandomLayers(7, 100_000, 5000), Compression: packing, Docker: docker}
+			spec := images.Spec{Layers: images.RandomLayers(7, 100_000, 5000), Compression: compression, Docker: docker}
 			image, err := images.Build(t.Context(), t.TempDir(), spec)
 			if err != nil {
-				t.Fatalf("Build(%s, docker=%v): %v", packing, docker, err)
+				t.Fatalf("Build(%s, docker=%v): %v", compression, docker, err)
 			}
 			if got := digest.FromBytes(image.Raw); got != image.Digest {
-				t.Errorf("the manifest's digest is %s; want %s", image.Digest, got)
+				t.Errorf("manifest digest = %s; want %s", image.Digest, got)
 			}
+
 			var config v1.Image
-			if err := json.Unmarshal(read(t, image.Config.Path), &config); err != nil {
+			if err := json.Unmarshal(readFile(t, image.Config.Path), &config); err != nil {
 				t.Fatal(err)
 			}
 			for i, l := range image.Layers {
-				raw := read(t, l.Path)
+				raw := readFile(t, l.Path)
 				if got := digest.FromBytes(raw); got != l.Digest || int64(len(raw)) != l.Size {
-					t.Errorf("%s layer %d: file has %d bytes of %s; want %d of %s",
-						packing, i, len(raw), got, l.Size, l.Digest)
+					t.Errorf("%s layer %d: file has size %d and digest %s; want %d and %s",
+						compression, i, len(raw), got, l.Size, l.Digest)
 				}
-				archive := unpack(t, l)
+
+				archive := decompress(t, l)
 				if got := digest.FromBytes(archive); got != config.RootFS.DiffIDs[i] {
-					t.Errorf("%s layer %d: the diff ID is %s; want %s", packing, i, config.RootFS.DiffIDs[i], got)
+					t.Errorf("%s layer %d: diff ID = %s; want %s", compression, i, config.RootFS.DiffIDs[i], got)
 				}
-				if got := len(entries(t, archive)); got != 1 {
-					t.Errorf("%s layer %d holds %d files; want 1", packing, i, got)
+				if got := len(tarEntries(t, archive)); got != 1 {
+					t.Errorf("%s layer %d contains %d files; want 1", compression, i, got)
 				}
 			}
 		}
 	}
 }
 
-func TestRandomLayersHaveTheExactSizeAndDependOnTheSeedAlone(t *testing.T) {
+// Random builds layers of exactly the requested sizes, and the seed determines their content. It rejects sizes that
+// are too small for a tar archive.
+func TestRandomHonorsSizeAndSeed(t *testing.T) {
 	first, err := images.Random(t.TempDir(), 1, 1<<20, 2048, 777_777)
 	if err != nil {
 		t.Fatal(err)
@@ -119,6 +126,7 @@ func TestRandomLayersHaveTheExactSizeAndDependOnTheSeedAlone(t *testing.T) {
 			t.Errorf("layer %d has %d bytes; want %d", i, got, want)
 		}
 	}
+
 	again, err := images.Random(t.TempDir(), 1, 1<<20, 2048, 777_777)
 	if err != nil {
 		t.Fatal(err)
@@ -127,33 +135,37 @@ func TestRandomLayersHaveTheExactSizeAndDependOnTheSeedAlone(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if first.Digest != again.Digest {
-		t.Errorf("one seed gave %s and %s; want the same", first.Digest, again.Digest)
+		t.Errorf("Random() with the same seed returned digests %s and %s; want equal digests",
+			first.Digest, again.Digest)
 	}
 	if first.Digest == other.Digest {
-		t.Error("two seeds gave the same image")
+		t.Error("Random() returned the same digest for seeds 1 and 2; want different digests")
 	}
+
 	if _, err := images.Random(t.TempDir(), 1, 100); err == nil {
-		t.Error("a layer of 100 bytes was made; want an error")
+		t.Error("Random() with a 100-byte layer succeeded; want an error")
 	}
 }
 
-func TestALargeLayerTakesLittleMemory(t *testing.T) {
+func TestRandomLargeLayerUsesBoundedMemory(t *testing.T) {
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	if _, err := images.Random(t.TempDir(), 1, 64<<20); err != nil {
 		t.Fatal(err)
 	}
 	runtime.ReadMemStats(&after)
+
 	if got := after.TotalAlloc - before.TotalAlloc; got > 4<<20 {
-		t.Errorf("a layer of 64 MiB allocated %d bytes in all; want at most 4 MiB", got)
+		t.Errorf("building a 64 MiB layer allocated %d bytes; want at most 4 MiB", got)
 	}
 }
 
-func TestALayerOfFilesKeepsPathsContentAndLinks(t *testing.T) {
-	from := t.TempDir()
+func TestBuildPreservesFilesAndSymlinks(t *testing.T) {
+	srcDir := t.TempDir()
 	for name, text := range map[string]string{"a/one": "1", "a/b/two": "22", "three": "333"} {
-		path := filepath.Join(from, name)
+		path := filepath.Join(srcDir, name)
 		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 			t.Fatal(err)
 		}
@@ -161,32 +173,35 @@ func TestALayerOfFilesKeepsPathsContentAndLinks(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := os.Symlink("one", filepath.Join(from, "a/link")); err != nil {
+	if err := os.Symlink("one", filepath.Join(srcDir, "a/link")); err != nil {
 		t.Fatal(err)
 	}
+
 	image, err := images.Build(t.Context(), t.TempDir(),
 		images.Spec{Docker: true, Compression: images.Gzip, Layers: []images.Layer{
-			{Files: []string{filepath.Join(from, "a")}}, {Files: []string{filepath.Join(from, "three")}},
+			{Files: []string{filepath.Join(srcDir, "a")}}, {Files: []string{filepath.Join(srcDir, "three")}},
 		}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if image.MediaType != images.DockerManifest || len(image.Layers) != 2 {
-		t.Fatalf("got %s with %d layers; want schema 2 with 2", image.MediaType, len(image.Layers))
+		t.Fatalf("Build() returned %s with %d layers; want a Docker schema 2 manifest with 2 layers",
+			image.MediaType, len(image.Layers))
 	}
-	root := strings.TrimPrefix(from, "/") + "/"
-	got := entries(t, unpack(t, image.Layers[0]))
+
+	root := strings.TrimPrefix(srcDir, "/") + "/"
+	got := tarEntries(t, decompress(t, image.Layers[0]))
 	for name, want := range map[string]string{"a/": "", "a/one": "1", "a/b/": "", "a/b/two": "22", "a/link": "one"} {
 		if content, ok := got[root+name]; !ok || content != want {
-			t.Errorf("%s holds %q (%v); want %q", name, content, ok, want)
+			t.Errorf("tar entry %s = %q (found: %v); want %q", name, content, ok, want)
 		}
 	}
-	if content := entries(t, unpack(t, image.Layers[1]))[root+"three"]; content != "333" {
-		t.Errorf("three holds %q; want 333", content)
+	if content := tarEntries(t, decompress(t, image.Layers[1]))[root+"three"]; content != "333" {
+		t.Errorf(`tar entry "three" = %q; want "333"`, content)
 	}
 }
 
-func TestSharedLayersCountOnce(t *testing.T) {
+func TestUniqueBytesCountsSharedLayersOnce(t *testing.T) {
 	dir := t.TempDir()
 	one, err := images.Random(dir, 1, 10_000, 20_000)
 	if err != nil {
@@ -200,19 +215,21 @@ func TestSharedLayersCountOnce(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := one.UniqueBytes() + two.UniqueBytes() - 10_000
 	if got := images.UniqueBytes(one, two); got != want {
-		t.Errorf("UniqueBytes = %d; want %d", got, want)
+		t.Errorf("UniqueBytes(one, two) = %d; want %d", got, want)
 	}
+
 	index, err := images.Index(one, two)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if got := index.UniqueBytes(); got != want+index.Size {
-		t.Errorf("the index's UniqueBytes = %d; want %d", got, want+index.Size)
+		t.Errorf("index.UniqueBytes() = %d; want %d", got, want+index.Size)
 	}
 	if got := len(index.Blobs()); got != 5 {
-		t.Errorf("the index has %d blobs; want 3 layers and 2 configurations", got)
+		t.Errorf("len(index.Blobs()) = %d; want 5 (3 layers and 2 configs)", got)
 	}
 }
 

@@ -93,14 +93,17 @@ func writeLayer(ctx context.Context, dir string, l Layer, p Compression) (Blob, 
 	if err != nil {
 		return Blob{}, err
 	}
+
 	var tarBytes byteCount
 	diffID, err := pack(ctx, s, l, p, &tarBytes)
 	if err != nil {
 		s.abandon()
 		return Blob{}, err
 	}
+
 	b, err := s.commit()
-	b.DiffID, b.TarBytes = diffID, int64(tarBytes)
+	b.DiffID = diffID
+	b.TarBytes = int64(tarBytes)
 	return b, err
 }
 
@@ -119,12 +122,14 @@ func pack(ctx context.Context, s *sink, l Layer, p Compression, tarBytes *byteCo
 	if err != nil {
 		return "", err
 	}
+
 	archive := io.MultiWriter(tarBytes, compressor)
-	var inside hash.Hash
+	var tarHash hash.Hash
 	if p != Plain && p != "" {
-		inside = sha256.New()
-		archive = io.MultiWriter(inside, archive)
+		tarHash = sha256.New()
+		archive = io.MultiWriter(tarHash, archive)
 	}
+
 	switch {
 	case l.Write != nil:
 		err = l.Write(archive)
@@ -136,10 +141,11 @@ func pack(ctx context.Context, s *sink, l Layer, p Compression, tarBytes *byteCo
 	if err := errors.Join(err, compressor.Close(), buffered.Flush()); err != nil {
 		return "", err
 	}
-	if inside == nil {
-		inside = s.hash
+
+	if tarHash == nil {
+		tarHash = s.hash
 	}
-	return digest.NewDigest(digest.SHA256, inside), nil
+	return digest.NewDigest(digest.SHA256, tarHash), nil
 }
 
 type nopCloser struct{ io.Writer }
@@ -165,8 +171,9 @@ func newCompressor(w io.Writer, p Compression) (io.WriteCloser, error) {
 func tarRandom(ctx context.Context, w io.Writer, l Layer) error {
 	content := l.Size/tarBlock*tarBlock - 3*tarBlock
 	if content <= 0 {
-		return fmt.Errorf("size %d is below %d", l.Size, 4*tarBlock)
+		return fmt.Errorf("layer size %d is below the minimum of %d bytes", l.Size, 4*tarBlock)
 	}
+
 	t := tar.NewWriter(w)
 	header := &tar.Header{
 		Name:    fmt.Sprintf("data/random-%d", l.Seed),
@@ -178,12 +185,14 @@ func tarRandom(ctx context.Context, w io.Writer, l Layer) error {
 	if err := t.WriteHeader(header); err != nil {
 		return err
 	}
+
 	if err := writeRandom(ctx, t, l.Seed, content); err != nil {
 		return err
 	}
 	if err := t.Close(); err != nil {
 		return err
 	}
+
 	_, err := w.Write(make([]byte, l.Size%tarBlock))
 	return err
 }
@@ -192,6 +201,7 @@ func writeRandom(ctx context.Context, w io.Writer, seed uint64, n int64) error {
 	var key [32]byte
 	binary.LittleEndian.PutUint64(key[:], seed)
 	random := rand.NewChaCha8(key)
+
 	buf := make([]byte, bufferSize)
 	for n > 0 {
 		if err := ctx.Err(); err != nil {
@@ -214,12 +224,14 @@ func tarFiles(ctx context.Context, w io.Writer, l Layer) error {
 	seen := map[string]bool{}
 	sorted := slices.Clone(l.Files)
 	slices.Sort(sorted)
+
 	for _, root := range sorted {
 		if l.Parents {
 			if err := tarParents(t, root, seen); err != nil {
 				return err
 			}
 		}
+
 		err := filepath.WalkDir(root, func(path string, _ fs.DirEntry, err error) error {
 			if err != nil {
 				return err
@@ -227,6 +239,7 @@ func tarFiles(ctx context.Context, w io.Writer, l Layer) error {
 			if err := ctx.Err(); err != nil {
 				return err
 			}
+
 			if seen[path] {
 				return nil
 			}
@@ -237,6 +250,7 @@ func tarFiles(ctx context.Context, w io.Writer, l Layer) error {
 			return err
 		}
 	}
+
 	return t.Close()
 }
 
@@ -247,6 +261,7 @@ func tarParents(t *tar.Writer, path string, seen map[string]bool) error {
 	if seen[dir] || dir == filepath.Dir(dir) {
 		return nil
 	}
+
 	seen[dir] = true
 	if err := tarParents(t, dir, seen); err != nil {
 		return err
@@ -259,6 +274,7 @@ func tarFile(t *tar.Writer, path string) error {
 	if err != nil {
 		return err
 	}
+
 	target := ""
 	switch {
 	case info.Mode().IsRegular(), info.IsDir():
@@ -269,6 +285,7 @@ func tarFile(t *tar.Writer, path string) error {
 	default:
 		return nil
 	}
+
 	header, err := tar.FileInfoHeader(info, target)
 	if err != nil {
 		return err
@@ -277,6 +294,7 @@ func tarFile(t *tar.Writer, path string) error {
 	if err != nil {
 		return err
 	}
+
 	header.Name = strings.TrimPrefix(filepath.ToSlash(name), "/")
 	if info.IsDir() {
 		header.Name += "/"
@@ -286,6 +304,7 @@ func tarFile(t *tar.Writer, path string) error {
 	if err := t.WriteHeader(header); err != nil {
 		return err
 	}
+
 	if !info.Mode().IsRegular() {
 		return nil
 	}

@@ -29,6 +29,7 @@ func (i *Image) AddTo(k Store, repo, tag string) error {
 			return err
 		}
 	}
+
 	for _, m := range i.Manifests() {
 		reference := m.Digest.String()
 		if m == i && tag != "" {
@@ -59,6 +60,7 @@ func PushWith(ctx context.Context, client *http.Client, i *Image, registryURL, r
 		return fmt.Errorf("push to %s: %w", registryURL, err)
 	}
 	ctx = auth.AppendScopesForHost(ctx, p.base.Host, auth.ScopeRepository(repo, auth.ActionPull, auth.ActionPush))
+
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(4)
 	for _, b := range i.Blobs() {
@@ -67,6 +69,7 @@ func PushWith(ctx context.Context, client *http.Client, i *Image, registryURL, r
 	if err := group.Wait(); err != nil {
 		return err
 	}
+
 	for _, m := range i.Manifests() {
 		reference := m.Digest.String()
 		if m == i && tag != "" {
@@ -90,6 +93,7 @@ func newPusher(plain *http.Client, registryURL, repo string, creds Auth) (*pushe
 	if err != nil {
 		return nil, err
 	}
+
 	client := &auth.Client{Client: plain, Cache: auth.NewCache()}
 	if creds.User != "" {
 		client.Credential = auth.StaticCredential(base.Host,
@@ -108,10 +112,12 @@ func (p *pusher) blob(ctx context.Context, b Blob) error {
 	if err == nil && head.StatusCode == http.StatusOK {
 		return nil
 	}
+
 	session, err := p.want(ctx, http.StatusAccepted, http.MethodPost, p.url("blobs", "uploads")+"/", "", nil, 0)
 	if err != nil {
 		return fmt.Errorf("push blob %s: %w", b.Digest, err)
 	}
+
 	location, err := p.base.Parse(session.Header.Get("Location"))
 	if err != nil {
 		return fmt.Errorf("push blob %s: %w", b.Digest, err)
@@ -119,6 +125,7 @@ func (p *pusher) blob(ctx context.Context, b Blob) error {
 	query := location.Query()
 	query.Set("digest", b.Digest.String())
 	location.RawQuery = query.Encode()
+
 	open := func() (io.ReadCloser, error) { return os.Open(b.Path) }
 	_, err = p.want(ctx, http.StatusCreated, http.MethodPut, location.String(), "application/octet-stream", open,
 		b.Size)
@@ -169,10 +176,12 @@ func (p *pusher) do(
 		req.ContentLength = size
 		req.Header.Set("Content-Type", mediaType)
 	}
+
 	resp, err := p.client.Do(req)
 	if err != nil {
 		return nil, err
 	}
+
 	text, err := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
 	_ = resp.Body.Close()
 	resp.Body = io.NopCloser(bytes.NewReader(text))

@@ -80,6 +80,7 @@ func (c Config) Validate() error {
 			bad = append(bad, fmt.Errorf(format, args...))
 		}
 	}
+
 	need(c.Hosts >= 1, "hosts is %d, must be at least 1", c.Hosts)
 	need(c.Size > 0, "size is %d, must be positive", c.Size)
 	need(c.Piece >= packetsPerPiece, "piece is %d, must be at least %d", c.Piece, packetsPerPiece)
@@ -90,10 +91,12 @@ func (c Config) Validate() error {
 	need(c.Loss >= 0 && c.Loss < 0.5, "loss is %g, must be from 0 to 0.5", c.Loss)
 	need(c.Zones >= 1 && c.Zones <= c.Hosts, "zones is %d, must be from 1 to the number of hosts", c.Zones)
 	need(c.Outstanding > 0 && c.Slots > 0 && c.Neighbours > 0, "outstanding, slots and neighbours must be positive")
+
 	for _, f := range c.Faults {
 		need(f.Kind == Kill || f.Kind == Cut || f.Kind == Lie, "fault %q is not kill, cut or lie", f.Kind)
-		need(f.At >= 0 && f.At <= 1, "a fault at %g, must be from 0 to 1", f.At)
-		need(c.Hosts > 1, "a fault needs more than one host")
+		need(f.At >= 0 && f.At <= 1, "fault position is %g, must be from 0 to 1", f.At)
+		need(c.Hosts > 1, "fault injection requires at least 2 hosts")
 	}
+
 	return errors.Join(bad...)
 }

@@ -25,6 +25,7 @@ func (s *sim) applyFault(f Fault, now time.Duration) {
 	}) {
 		return
 	}
+
 	id := s.owner
 	for !f.Owner && (id == s.owner || s.hosts[id].dead) {
 		id = int32(s.rng.IntN(s.cfg.Hosts))
@@ -33,6 +34,7 @@ func (s *sim) applyFault(f Fault, now time.Duration) {
 	if h.done == never && !h.sendsCorrupt {
 		s.unfinished--
 	}
+
 	if f.Kind == Lie {
 		if !h.sendsCorrupt {
 			s.stats.corruptPeers++
@@ -40,6 +42,7 @@ func (s *sim) applyFault(f Fault, now time.Duration) {
 		h.sendsCorrupt = true
 		return
 	}
+
 	h.dead = true
 	h.resets = f.Kind == Kill
 	after := s.cfg.RTT
@@ -74,6 +77,7 @@ func (s *sim) dropPeer(h *host, dead int32, now time.Duration) {
 	if h.parent == dead && !s.hosts[s.owner].dead {
 		s.join(h, s.leaderOf(h), now)
 	}
+
 	for i := len(h.up.flows) - 1; i >= 0; i-- {
 		if s.flows[h.up.flows[i]].dst == dead {
 			s.removeFlow(&h.up, i)
@@ -94,12 +98,14 @@ func (s *sim) takeover(now time.Duration) {
 	if len(live) == 0 {
 		return
 	}
+
 	s.upstreamQueue = nil
 	s.owner = live[s.rng.IntN(len(live))]
 	h := &s.hosts[s.owner]
 	s.hosts[h.parent].tree.Remove(h.id)
 	h.seeder = h.roster.Seeder()
 	h.parent = h.id
+
 	s.awaitedJoins = 0
 	for _, id := range live {
 		orphan := &s.hosts[id]
@@ -111,6 +117,7 @@ func (s *sim) takeover(now time.Duration) {
 			s.awaitedJoins++
 		}
 	}
+
 	if s.awaitedJoins == 0 {
 		s.readMissing(h, now)
 	}
@@ -124,9 +131,11 @@ func (s *sim) readMissing(h *host, now time.Duration) {
 			missing.Clear(i)
 		}
 	}
+
 	for i := missing.NextClear(0); i >= 0; i = missing.NextClear(i + 1) {
 		h.seeder.RecordPeerPieces([]uint32{uint32(i)})
 	}
+
 	for i := missing.Next(0); i >= 0; i = missing.Next(i + 1) {
 		s.upstreamQueue = append(s.upstreamQueue, int32(i))
 	}

@@ -17,6 +17,7 @@ func (s *sim) deliver(id int32, now time.Duration) {
 		s.freeMessages = append(s.freeMessages, id)
 		return
 	}
+
 	now = h.process(now, s.cfg.MessageCost)
 	from := swarm.Peer(m.from)
 	h.fetcher.SetLoad(from, int(m.load))
@@ -30,6 +31,7 @@ func (s *sim) deliver(id int32, now time.Duration) {
 			h.seeder.RecordPeerPieces(m.haves)
 		}
 	}
+
 	s.handle(h, id, now)
 	s.freeMessages = append(s.freeMessages, id)
 	s.act(h, now)
@@ -109,6 +111,7 @@ func (s *sim) handleJoin(h *host, m message, now time.Duration) {
 		sameZone := s.hosts[m.from].zone == h.zone
 		s.sendPeers(h, m.from, h.roster.Join(swarm.Peer(m.from), sameZone, m.bitmap, int(m.piece)), now)
 	}
+
 	if h.id == s.owner && s.awaitedJoins > 0 {
 		s.learnMidstates(h, int(m.known), now)
 		s.awaitedJoins--
@@ -125,10 +128,12 @@ func (s *sim) admit(h *host, caller int32, now time.Duration) bool {
 		h.gateways = append(h.gateways, caller)
 		return true
 	}
+
 	parent, neighbours, delegated := h.tree.Admit(caller, func(int32) bool { return true })
 	if !delegated {
 		return true
 	}
+
 	id, a := s.newMessage(msgDelegate, h.id, caller)
 	a.piece = parent
 	for _, n := range neighbours {
@@ -167,6 +172,7 @@ func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
 	if !h.fetcher.AddPeer(swarm.Peer(m.from), info, offered) {
 		return
 	}
+
 	if m.kind == msgHello {
 		id, back := s.newMessage(msgHelloReply, h.id, m.from)
 		back.bitmap = h.fetcher.Bitmap()
@@ -190,6 +196,7 @@ func (s *sim) handleRequest(h *host, m message, now time.Duration) {
 		s.send(id, now)
 		return
 	}
+
 	admitted := h.uploads.Free() != 0
 	if admitted && h.isSeeding() {
 		admitted = h.seeder.Admit(from, int(m.piece), m.lastResort)
@@ -216,8 +223,11 @@ func (s *sim) pieceArrived(id int32, now time.Duration) {
 	if h.dead {
 		return
 	}
+
 	now = h.process(now, s.cfg.MessageCost)
-	from, i := swarm.Peer(fl.src), int(fl.piece)
+	from := swarm.Peer(fl.src)
+	i := int(fl.piece)
+
 	var isNew bool
 	switch {
 	case fl.corrupt:
@@ -235,6 +245,7 @@ func (s *sim) pieceArrived(id int32, now time.Duration) {
 	default:
 		isNew = h.fetcher.Received(from, i, now)
 	}
+
 	if isNew {
 		s.pieceStored(h, i, fl.src == s.upstream, now)
 	} else {

@@ -76,6 +76,7 @@ func (s *sim) startHost(id int32, now time.Duration) {
 	if h.dead {
 		return
 	}
+
 	cfg := swarm.Default(s.pieces)
 	cfg.Outstanding = s.cfg.Outstanding
 	var has *piece.Bitmap
@@ -83,15 +84,18 @@ func (s *sim) startHost(id int32, now time.Duration) {
 		has = piece.FullBitmap(s.pieces)
 		h.done = now
 	}
+
 	h.fetcher = swarm.NewFetcher(cfg, has, s.rand())
 	h.uploads = swarm.NewUploads(s.cfg.Slots)
 	h.clock = now
 	s.updateWanted(h)
 	s.openRoster(h)
+
 	if id != s.owner {
 		s.join(h, s.leaderOf(h), now)
 		return
 	}
+
 	if s.cfg.Warm {
 		s.learnMidstates(h, s.pieces, now)
 		for i := range s.pieces {
@@ -99,6 +103,7 @@ func (s *sim) startHost(id int32, now time.Duration) {
 		}
 		return
 	}
+
 	for i := range s.pieces {
 		s.upstreamQueue = append(s.upstreamQueue, int32(i))
 	}
@@ -109,7 +114,8 @@ func (s *sim) startHost(id int32, now time.Duration) {
 func (s *sim) openRoster(h *host) {
 	cfg := swarm.DefaultRoster(s.pieces)
 	cfg.Neighbours = s.cfg.Neighbours
-	h.roster, h.tree = swarm.NewRoster(cfg, s.rand()), swarm.NewTree[int32](s.rand())
+	h.roster = swarm.NewRoster(cfg, s.rand())
+	h.tree = swarm.NewTree[int32](s.rand())
 	h.roster.JoinOwner(swarm.Peer(h.id), h.fetcher.Bitmap())
 	if h.id == s.owner {
 		h.seeder = h.roster.Seeder()
@@ -196,12 +202,14 @@ func (s *sim) pieceStored(h *host, piece int, fromUpstream bool, now time.Durati
 	} else if h.seeder != nil {
 		h.seeder.Add(piece)
 	}
+
 	if piece == h.readOffset {
 		s.updateWanted(h)
 	}
 	if piece == 0 {
 		h.first = now
 	}
+
 	if h.fetcher.Complete() && h.done == never {
 		h.done = now
 		if !h.sendsCorrupt && !h.dead { // applyFault already removed faulty hosts from the count
@@ -216,28 +224,35 @@ func (s *sim) act(h *host, now time.Duration) {
 	if h.dead || h.fetcher == nil {
 		return
 	}
+
 	if h.seeder != nil {
 		s.seed(h, now)
 	}
+
 	for _, r := range h.fetcher.Next(now, 2*s.cfg.Outstanding) {
 		id, m := s.newMessage(msgRequest, h.id, int32(r.Peer))
-		m.piece, m.flag, m.lastResort = int32(r.Piece), r.Urgent(), r.LastResort
+		m.piece = int32(r.Piece)
+		m.flag = r.Urgent()
+		m.lastResort = r.LastResort
 		if r.Duplicate {
 			s.stats.duplicates++
 		}
 		s.addHaves(m)
 		s.send(id, now)
 	}
+
 	for _, r := range h.fetcher.Cancels() {
 		id, m := s.newMessage(msgCancel, h.id, int32(r.Peer))
 		m.piece = int32(r.Piece)
 		s.send(id, now)
 	}
+
 	for _, b := range h.fetcher.Haves(now) {
 		id, m := s.newMessage(msgHave, h.id, int32(b.Peer))
 		m.haves = append(m.haves, b.Pieces...)
 		s.send(id, now)
 	}
+
 	s.requestNeighbours(h, now)
 	s.scheduleWake(h, now)
 }
@@ -254,11 +269,13 @@ func (s *sim) seed(h *host, now time.Duration) {
 		s.startFlow(h.id, int32(p.Peer), int32(p.Piece), true, now)
 		s.stats.scatters++
 	}
+
 	for _, p := range h.seeder.Overdue() {
 		if s.stopFlow(h.id, int32(p.Peer), int32(p.Piece), true) {
 			h.uploads.Done(p.Peer)
 		}
 	}
+
 	if !h.announcedSeedingEnd && h.seeder.Done() {
 		h.announcedSeedingEnd = true
 		for _, p := range s.neighbours(h) {
@@ -302,6 +319,7 @@ func (s *sim) scheduleWake(h *host, now time.Duration) {
 	if !ok {
 		return
 	}
+
 	at = max(at, now+10*time.Microsecond)
 	if at < h.wakeAt {
 		h.wakeAt = at

@@ -65,10 +65,13 @@ func (s *sim) newMessage(kind messageKind, from, to int32) (int32, *message) {
 		s.messages = append(s.messages, message{})
 		id = int32(len(s.messages) - 1)
 	}
+
 	m := &s.messages[id]
 	*m = message{kind: kind, from: from, to: to, haves: m.haves[:0], peers: m.peers[:0]}
 	if h := &s.hosts[from]; h.fetcher != nil {
-		m.load, m.known, m.seeding = int32(h.uploads.Load()), int32(h.knownMidstates), h.isSeeding()
+		m.load = int32(h.uploads.Load())
+		m.known = int32(h.knownMidstates)
+		m.seeding = h.isSeeding()
 	}
 	return id, m
 }
@@ -89,6 +92,7 @@ func (s *sim) send(id int32, now time.Duration) {
 	if m.bitmap != nil {
 		s.stats.messageBytes += int64(m.bitmap.Len() / 8)
 	}
+
 	arrive := now + s.cfg.RTT/2
 	if s.cfg.Loss > 0 {
 		key := uint64(m.from)<<32 | uint64(m.to)
@@ -101,11 +105,13 @@ func (s *sim) send(id int32, now time.Duration) {
 			}
 			return
 		}
+
 		if s.rng.Float64() < s.cfg.Loss {
 			s.delay(key, id, arrive+s.cfg.RTO)
 			return
 		}
 	}
+
 	s.queue.push(event{at: arrive, kind: evMessage, b: id})
 }
 
@@ -124,6 +130,7 @@ func (s *sim) deliverDelayed(h int32, now time.Duration) {
 	if now < hd.until || hd.messages == nil {
 		return
 	}
+
 	delete(s.delayedByConn, hd.connection)
 	list := hd.messages
 	hd.messages = nil

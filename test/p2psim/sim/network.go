@@ -37,6 +37,7 @@ func (s *sim) startFlow(src, dst, piece int32, scatter bool, now time.Duration) 
 		scatter: scatter,
 		corrupt: src < s.upstream && s.hosts[src].sendsCorrupt,
 	}
+
 	u := &s.hosts[src].up
 	u.flows = append(u.flows, id)
 	s.startUplink(src, now)
@@ -69,6 +70,7 @@ func (s *sim) sendNext(h int32, now time.Duration) {
 	if s.hosts[h].dead || len(u.flows) == 0 {
 		return
 	}
+
 	earliest := never
 	for k := range u.flows {
 		i := (u.next + k) % len(u.flows)
@@ -77,12 +79,14 @@ func (s *sim) sendNext(h int32, now time.Duration) {
 			earliest = min(earliest, open)
 			continue
 		}
+
 		u.next = i + 1
 		u.busy = true
 		s.queue.push(event{at: now + u.packetTime, kind: evUplink, a: h})
 		s.sendPacket(u, i, now)
 		return
 	}
+
 	if earliest != never {
 		u.busy = true
 		s.queue.push(event{at: earliest, kind: evUplink, a: h})
@@ -101,6 +105,7 @@ func (s *sim) sendPacket(u *uplink, i int, now time.Duration) {
 		fl.sent++
 		return
 	}
+
 	done := max(arrive, d.downFree+s.packetTime)
 	d.downFree = done
 	fl.acks[int(fl.sent)%s.window] = done + s.cfg.RTT/2
@@ -112,10 +117,12 @@ func (s *sim) sendPacket(u *uplink, i int, now time.Duration) {
 	if int(fl.sent) < packetsPerPiece {
 		return
 	}
+
 	u.flows = append(u.flows[:i], u.flows[i+1:]...)
 	if u.next > i {
 		u.next--
 	}
+
 	if s.cfg.Loss > 0 && s.rng.Float64() < s.cfg.Loss {
 		done += s.cfg.RTT
 	}

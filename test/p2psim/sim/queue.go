@@ -43,6 +43,7 @@ func (q *queue) push(e event) {
 	q.seq++
 	e.seq = q.seq
 	q.events = append(q.events, e)
+
 	i := len(q.events) - 1
 	for i > 0 {
 		up := (i - 1) / 4
@@ -64,6 +65,7 @@ func (q *queue) pop() event {
 	if n == 0 {
 		return top
 	}
+
 	i := 0
 	for {
 		least := 4*i + 1
@@ -75,12 +77,14 @@ func (q *queue) pop() event {
 				least = c
 			}
 		}
+
 		if !before(&q.events[least], &e) {
 			break
 		}
 		q.events[i] = q.events[least]
 		i = least
 	}
+
 	q.events[i] = e
 	return top
 }

@@ -38,6 +38,7 @@ func (s *sim) bound(start time.Duration) time.Duration {
 	if s.cfg.Warm {
 		return time.Duration(host * 1e9)
 	}
+
 	up := f/s.cfg.UpstreamRate - start.Seconds()
 	n := float64(s.cfg.Hosts)
 	all := n*f/(s.cfg.UpstreamRate+n*s.cfg.HostRate) - start.Seconds()
@@ -56,6 +57,7 @@ func (s *sim) result() Result {
 		}
 	}
 	slices.Sort(ratios)
+
 	r := Result{
 		Hosts:      s.cfg.Hosts,
 		Bound:      s.bound(0),
@@ -68,13 +70,17 @@ func (s *sim) result() Result {
 		Requests:   s.stats.sent[msgRequest],
 		Accused:    s.reportedCorruptPeers(),
 	}
+
 	if len(ratios) > 0 {
 		for _, x := range ratios {
 			r.Mean += x / float64(len(ratios))
 		}
 		at := func(q float64) float64 { return ratios[int(q*float64(len(ratios)-1)+0.5)] }
-		r.P50, r.P99, r.Max = at(0.5), at(0.99), ratios[len(ratios)-1]
+		r.P50 = at(0.5)
+		r.P99 = at(0.99)
+		r.Max = ratios[len(ratios)-1]
 	}
+
 	unique := float64(s.pieces) * float64(s.cfg.Piece)
 	for _, n := range s.stats.sent {
 		r.Messages += n
@@ -88,6 +94,7 @@ func (s *sim) result() Result {
 		r.Wasted = float64(s.stats.wasted) / float64(peers)
 		r.Overhead = float64(s.stats.messageBytes) / float64(peers)
 	}
+
 	return r
 }
 

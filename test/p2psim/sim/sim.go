@@ -49,6 +49,7 @@ func Run(cfg Config) (Result, error) {
 	if err := cfg.Validate(); err != nil {
 		return Result{}, err
 	}
+
 	s := newSim(cfg)
 	limit := time.Duration(50*float64(s.bound(0))) + time.Minute + time.Duration(cfg.Hosts)*cfg.Rolling
 	for s.unfinished > 0 {
@@ -56,6 +57,7 @@ func Run(cfg Config) (Result, error) {
 			return Result{}, fmt.Errorf("simulate %d hosts: no events left, %d hosts are unfinished",
 				cfg.Hosts, s.unfinished)
 		}
+
 		e := s.queue.pop()
 		if e.at > limit {
 			return Result{}, fmt.Errorf("simulate %d hosts: %d hosts are unfinished after %s",
@@ -63,6 +65,7 @@ func Run(cfg Config) (Result, error) {
 		}
 		s.step(e)
 	}
+
 	return s.result(), nil
 }
 
@@ -78,11 +81,13 @@ func newSim(cfg Config) *sim {
 		pendingFaults: slices.Clone(cfg.Faults),
 	}
 	slices.SortStableFunc(s.pendingFaults, func(a, b Fault) int { return int(1e6 * (a.At - b.At)) })
+
 	q := float64(cfg.Piece) / packetsPerPiece
 	s.packetTime = time.Duration(q / cfg.HostRate * 1e9)
 	s.reportProgress = s.packetTime > time.Millisecond
 	inFlight := cfg.HostRate * cfg.RTT.Seconds() / q
 	s.window = min(max(2, int(inFlight)+2), maxWindow)
+
 	for i := range cfg.Hosts {
 		s.hosts = append(s.hosts, s.newHost(int32(i)))
 		s.queue.push(event{at: s.hosts[i].start, kind: evStart, a: int32(i)})
@@ -90,6 +95,7 @@ func newSim(cfg Config) *sim {
 	if cfg.Warm {
 		s.unfinished--
 	}
+
 	up := s.newHost(s.upstream)
 	up.up.packetTime = time.Duration(q / cfg.UpstreamRate * 1e9)
 	s.hosts = append(s.hosts, up)

@@ -16,23 +16,25 @@ const (
 	mbit = 1e6 / 8
 )
 
-// runs simulates up to n seeds, and returns the result with the highest mean.
-func runs(t *testing.T, n int, change func(*sim.Config)) sim.Result {
+// worstRun runs the simulation with up to n seeds and returns the result with the highest mean pull time.
+func worstRun(t *testing.T, n int, configure func(*sim.Config)) sim.Result {
 	t.Helper()
-	return slices.MaxFunc(eachSeed(t, n, change), func(a, b sim.Result) int { return cmp.Compare(a.Mean, b.Mean) })
+	return slices.MaxFunc(runSeeds(t, n, configure), func(a, b sim.Result) int { return cmp.Compare(a.Mean, b.Mean) })
 }
 
-// eachSeed returns the results of the seeds 1 to n. Only make test-long goes beyond the first.
-func eachSeed(t *testing.T, n int, change func(*sim.Config)) []sim.Result {
+// runSeeds runs the simulation with seeds 1 to n and returns the results. Except under "make test-long", it uses only
+// seed 1.
+func runSeeds(t *testing.T, n int, configure func(*sim.Config)) []sim.Result {
 	t.Helper()
 	if !testsize.Long() {
 		n = 1
 	}
+
 	var results []sim.Result
 	for seed := range uint64(n) {
 		cfg := sim.Default()
 		cfg.Seed = seed + 1
-		change(&cfg)
+		configure(&cfg)
 		r, err := sim.Run(cfg)
 		if err != nil {
 			t.Fatal(err)
@@ -42,42 +44,49 @@ func eachSeed(t *testing.T, n int, change func(*sim.Config)) []sim.Result {
 	return results
 }
 
-func atMost(t *testing.T, what string, got, want float64) {
+func checkAtMost(t *testing.T, what string, got, want float64) {
 	t.Helper()
 	if got > want {
 		t.Errorf("%s = %.3f; want at most %.3f", what, got, want)
 	}
 }
 
-func fetchedOnce(t *testing.T, r sim.Result) {
+func checkFetchedOnce(t *testing.T, r sim.Result) {
 	t.Helper()
 	if r.UpstreamRatio != 1 {
-		t.Errorf("the upstream sent %.3f times the blob; want once", r.UpstreamRatio)
+		t.Errorf("upstream bytes / blob size = %.3f; want 1", r.UpstreamRatio)
 	}
 }
 
-func TestFewHostsAreNearTheBound(t *testing.T) {
-	for hosts, most := range map[int]float64{1: 1.01, 2: 1.01, 3: 1.02, 4: 1.02, 8: 1.03, 32: 1.06} {
-		r := runs(t, 5, func(c *sim.Config) { c.Hosts = hosts })
-		atMost(t, "mean ÷ bound", r.Mean, most)
-		fetchedOnce(t, r)
+// With up to 32 hosts, the mean pull time is within a few percent of the theoretical minimum.
+func TestPullTimeInSmallFarm(t *testing.T) {
+	for hosts, limit := range map[int]float64{1: 1.01, 2: 1.01, 3: 1.02, 4: 1.02, 8: 1.03, 32: 1.06} {
+		r := worstRun(t, 5, func(c *sim.Config) { c.Hosts = hosts })
+		checkAtMost(t, "mean pull time / theoretical minimum", r.Mean, limit)
+		checkFetchedOnce(t, r)
 	}
 }
 
-func TestHundredsOfHostsAreNearTheBound(t *testing.T) {
-	r := runs(t, 1, func(c *sim.Config) { c.Hosts, c.Size = testsize.Pick(128, 512), 512<<20 })
-	atMost(t, "mean ÷ bound for half the blob that the target is about", r.Mean, 1.15)
-	fetchedOnce(t, r)
+// The pull time stays close to the theoretical minimum with up to 512 hosts. The 10% target applies to a 1 GiB blob,
+// so the run with a 512 MiB blob has a higher limit.
+func TestPullTimeInLargeFarm(t *testing.T) {
+	r := worstRun(t, 1, func(c *sim.Config) {
+		c.Hosts = testsize.Pick(128, 512)
+		c.Size = 512 << 20
+	})
+	checkAtMost(t, "mean pull time / theoretical minimum (512 MiB blob)", r.Mean, 1.15)
+	checkFetchedOnce(t, r)
+
 	if !testsize.Long() {
 		return
 	}
-	r = runs(t, 1, func(c *sim.Config) { c.Hosts = 512 })
-	atMost(t, "mean ÷ bound", r.Mean, 1.10)
-	atMost(t, "p99 ÷ bound", r.P99, 1.13)
-	atMost(t, "bytes of messages ÷ bytes of pieces", r.Overhead, 0.002)
+	r = worstRun(t, 1, func(c *sim.Config) { c.Hosts = 512 })
+	checkAtMost(t, "mean pull time / theoretical minimum", r.Mean, 1.10)
+	checkAtMost(t, "p99 pull time / theoretical minimum", r.P99, 1.13)
+	checkAtMost(t, "control message bytes / piece bytes", r.Overhead, 0.002)
 }
 
-func TestAShapedFarmOfEight(t *testing.T) {
+func TestPullTimeWithLimitedBandwidth(t *testing.T) {
 	shaped := func(upstream float64) func(*sim.Config) {
 		return func(c *sim.Config) {
 			c.HostRate = 200 * mbit
@@ -85,86 +94,110 @@ func TestAShapedFarmOfEight(t *testing.T) {
 			c.Size = 256 << 20
 		}
 	}
-	atMost(t, "max ÷ bound behind 100 Mbit/s", runs(t, 10, shaped(100*mbit)).Max, 1.03)
-	atMost(t, "max ÷ bound behind 200 Mbit/s", runs(t, 10, shaped(200*mbit)).Max, 1.10)
+
+	checkAtMost(t, "max pull time / theoretical minimum (100 Mbit/s upstream)",
+		worstRun(t, 10, shaped(100*mbit)).Max, 1.03)
+	checkAtMost(t, "max pull time / theoretical minimum (200 Mbit/s upstream)",
+		worstRun(t, 10, shaped(200*mbit)).Max, 1.10)
 }
 
-// Some seeds lose the message with the last midstate. Its receiver and that host's children then wait for
-// one retransmission, whatever the scheduler does. So only the median run must meet the bound without that delay.
-func TestTheUpstreamAsBottleneckIsKeptBusy(t *testing.T) {
+// When the upstream is the bottleneck, the p99 pull time is within 3% of the theoretical minimum. With some seeds, the
+// message that carries the last hash midstate is lost, which delays its receiver and that host's children regardless of
+// scheduling. Each run is therefore allowed one retransmission timeout, and only the median must meet the strict limit.
+func TestPullTimeWithSlowUpstream(t *testing.T) {
 	for _, rate := range []float64{gbit, 5 * gbit} {
 		for _, hosts := range []int{8, testsize.Pick(24, 64)} {
+			results := runSeeds(t, 3, func(c *sim.Config) {
+				c.Hosts = hosts
+				c.UpstreamRate = rate
+			})
+
 			var p99s []float64
-			for _, r := range eachSeed(t, 3, func(c *sim.Config) { c.Hosts, c.UpstreamRate = hosts, rate }) {
+			for _, r := range results {
 				retransmission := sim.Default().RTO.Seconds() / r.Bound.Seconds()
-				atMost(t, "p99 ÷ bound", r.P99, 1.03+retransmission)
-				fetchedOnce(t, r)
+				checkAtMost(t, "p99 pull time / theoretical minimum", r.P99, 1.03+retransmission)
+				checkFetchedOnce(t, r)
 				p99s = append(p99s, r.P99)
 			}
+
 			slices.Sort(p99s)
-			atMost(t, "median of p99 ÷ bound", p99s[len(p99s)/2], 1.03)
+			checkAtMost(t, "p99 pull time / theoretical minimum (median run)", p99s[len(p99s)/2], 1.03)
 		}
 	}
 }
 
-func TestARollingStartIsNearEachHostsBound(t *testing.T) {
-	r := runs(t, 2, func(c *sim.Config) { c.Hosts, c.Rolling = 64, 40*time.Millisecond })
-	atMost(t, "mean ÷ bound", r.Mean, 1.03)
-	fetchedOnce(t, r)
+func TestPullTimeWithStaggeredStarts(t *testing.T) {
+	r := worstRun(t, 2, func(c *sim.Config) {
+		c.Hosts = 64
+		c.Rolling = 40 * time.Millisecond
+	})
+	checkAtMost(t, "mean pull time / theoretical minimum", r.Mean, 1.03)
+	checkFetchedOnce(t, r)
 }
 
-func TestAnOwnerThatHasTheBlobServesAllAtOnce(t *testing.T) {
-	r := runs(t, 2, func(c *sim.Config) { c.Hosts, c.Warm = testsize.Pick(32, 64), true })
-	atMost(t, "mean ÷ bound", r.Mean, 1.06)
+// If the blob's owner has already cached it, the other hosts pull it in near-optimal time without using the upstream.
+func TestPullTimeWithCachedBlob(t *testing.T) {
+	r := worstRun(t, 2, func(c *sim.Config) {
+		c.Hosts = testsize.Pick(32, 64)
+		c.Warm = true
+	})
+	checkAtMost(t, "mean pull time / theoretical minimum", r.Mean, 1.06)
 	if r.UpstreamRatio != 0 {
-		t.Errorf("%.3f of the blob came from the upstream; want none", r.UpstreamRatio)
+		t.Errorf("upstream bytes / blob size = %.3f; want 0", r.UpstreamRatio)
 	}
 }
 
-// P3.
-func TestLosingTheOwnerCostsLittle(t *testing.T) {
+// If the blob's owner crashes or is partitioned halfway through the download, pulls take at most twice the theoretical
+// minimum time, and at most 5% of the blob is downloaded again (P3).
+func TestPullTimeAfterOwnerFailure(t *testing.T) {
 	for _, kind := range []sim.Kind{sim.Kill, sim.Cut} {
-		r := runs(t, 3, func(c *sim.Config) {
+		r := worstRun(t, 3, func(c *sim.Config) {
 			c.Hosts = 8
 			c.Faults = []sim.Fault{{Kind: kind, Owner: true, At: 0.5}}
 		})
-		atMost(t, "max ÷ bound", r.Max, 2)
-		atMost(t, "bytes from the upstream ÷ unique", r.UpstreamRatio, 1.05)
+		checkAtMost(t, "max pull time / theoretical minimum", r.Max, 2)
+		checkAtMost(t, "upstream bytes / blob size", r.UpstreamRatio, 1.05)
 	}
 }
 
-// P3.
-func TestLosingAPeerCostsLittle(t *testing.T) {
+// If a peer crashes, is partitioned or sends corrupt data, the other hosts finish within 30% of the theoretical minimum
+// time, and the blob is still downloaded from the upstream only once (P3).
+func TestPullTimeAfterPeerFailure(t *testing.T) {
 	for _, kind := range []sim.Kind{sim.Kill, sim.Cut, sim.Lie} {
 		for _, at := range []float64{0, 0.5} {
-			r := runs(t, 3, func(c *sim.Config) {
+			r := worstRun(t, 3, func(c *sim.Config) {
 				c.Hosts = 8
 				c.Faults = []sim.Fault{{Kind: kind, At: at}}
 			})
-			atMost(t, "max ÷ bound after "+string(kind), r.Max, 1.3)
-			fetchedOnce(t, r)
+
+			checkAtMost(t, "max pull time / theoretical minimum with fault "+string(kind), r.Max, 1.3)
+			checkFetchedOnce(t, r)
 			if kind == sim.Lie && r.Accused != 1 {
-				t.Errorf("%d hosts were found lying; want the one that did", r.Accused)
+				t.Errorf("%d hosts were blocked for sending corrupt pieces; want 1", r.Accused)
 			}
 		}
 	}
 }
 
-// P11.
-func TestABlobEntersEachZoneOnce(t *testing.T) {
+// A blob is transferred into each zone only once, with at most 10% overhead (P11).
+func TestPullCopiesBlobOncePerZone(t *testing.T) {
 	for _, zones := range []int{2, 4} {
 		for _, hosts := range []int{8, testsize.Pick(24, 64)} {
-			r := runs(t, 2, func(c *sim.Config) { c.Hosts, c.Zones = hosts, zones })
-			atMost(t, "bytes across zones ÷ unique × (zones − 1)", r.CrossRatio, 1.1)
-			fetchedOnce(t, r)
+			r := worstRun(t, 2, func(c *sim.Config) {
+				c.Hosts = hosts
+				c.Zones = zones
+			})
+			checkAtMost(t, "blob copies transferred per remote zone", r.CrossRatio, 1.1)
+			checkFetchedOnce(t, r)
 		}
 	}
 }
 
-func TestOneSeedGivesOneRun(t *testing.T) {
+func TestRunIsDeterministic(t *testing.T) {
 	cfg := sim.Default()
 	cfg.Hosts = 32
 	cfg.Size = 128 << 20
+
 	a, err := sim.Run(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -172,32 +205,36 @@ func TestOneSeedGivesOneRun(t *testing.T) {
 	b, _ := sim.Run(cfg)
 	cfg.Seed++
 	c, _ := sim.Run(cfg)
+
 	if a != b {
-		t.Errorf("two runs with one seed differ:\n%+v\n%+v", a, b)
+		t.Errorf("Run() returned different results for the same seed:\n%+v\n%+v", a, b)
 	}
 	if a == c {
-		t.Error("runs with two seeds are equal")
+		t.Error("Run() returned identical results for different seeds; want different results")
 	}
 }
 
-func TestValidateNamesEveryProblem(t *testing.T) {
+func TestValidateReportsAllErrors(t *testing.T) {
 	cfg := sim.Config{Loss: 2, Faults: []sim.Fault{{Kind: "sneeze"}}}
 	err := cfg.Validate()
 	if err == nil {
-		t.Fatal("an empty configuration is valid")
+		t.Fatal("Validate() = nil for an invalid config; want an error")
 	}
+
 	for _, want := range []string{"hosts", "size", "rtt", "loss", "sneeze"} {
 		if !strings.Contains(err.Error(), want) {
-			t.Errorf("Validate = %v; want a word about %s", err, want)
+			t.Errorf("Validate() = %v; want an error that mentions %q", err, want)
 		}
 	}
+
 	if _, err := sim.Run(cfg); err == nil {
-		t.Error("Run takes a configuration that is not valid")
+		t.Error("Run() succeeded with an invalid config; want an error")
 	}
 }
 
-func TestTheOwnerFinishesAfterManyFaultsOfItsOnlyPeer(t *testing.T) {
-	fetchedOnce(t, runs(t, 1, func(c *sim.Config) {
+// The blob's owner completes its download even if several faults are injected into its only peer.
+func TestPullSurvivesRepeatedPeerFaults(t *testing.T) {
+	checkFetchedOnce(t, worstRun(t, 1, func(c *sim.Config) {
 		c.Hosts = 2
 		c.Faults = []sim.Fault{{Kind: sim.Lie}, {Kind: sim.Lie}, {Kind: sim.Kill}, {Kind: sim.Kill}}
 	}))
