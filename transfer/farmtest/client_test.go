@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A reader is a client that reads a response at its own speed.
+// A reader is an HTTP client that lets the test control how fast the response body is read.
 type reader struct {
 	conn net.Conn
 	body io.Reader
@@ -35,14 +35,17 @@ func open(t *testing.T, n *testfarm.Node, repo string, d fmt.Stringer) *reader {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
+
 	_, err = fmt.Fprintf(conn, "GET /v2/%s/blobs/%s HTTP/1.1\r\nHost: localhost\r\n\r\n", repo, d)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r, err := http.ReadResponse(bufio.NewReaderSize(conn, 4096), nil)
 	if err != nil || r.StatusCode != http.StatusOK {
 		t.Fatalf("GET %s = %v, %v; want 200", d, r, err)
 	}
+
 	sum := sha256.New()
 	return &reader{conn, io.TeeReader(r.Body, sum), sum}
 }
@@ -55,39 +58,44 @@ func (r *reader) read(t *testing.T, n int64) {
 	}
 }
 
-func TestAClientThatStallsHoldsNobodyUp(t *testing.T) {
+func TestClientStallDoesNotBlockOthers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 16 * mib
 		d := testfarm.PutBlob(t, f, 200, size, "library/stalled")
 		owner := f.Owner(d)
+
 		var stalled []*reader
 		for _, n := range []*testfarm.Node{owner, f.Others(owner)[0]} {
 			r := open(t, n, "library/stalled", d)
 			r.read(t, 1000)
 			stalled = append(stalled, r)
 		}
-		testfarm.PullAt(t, "library/stalled", d, f.Nodes...) // returns while the others still stall
+
+		testfarm.PullAt(t, "library/stalled", d, f.Nodes...) // must complete while both clients are stalled
 		if got := testfarm.UpstreamBytes(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)
 		}
-		for _, r := range stalled { // they go on where they were
+
+		for _, r := range stalled { // the stalled clients resume reading
 			n, err := io.Copy(io.Discard, r.body)
 			if err != nil || n != size-1000 {
-				t.Errorf("a client that stalled got %d bytes more, %v; want %d", n, err, size-1000)
+				t.Errorf("reading the rest of the stalled response = %d bytes, %v; want %d bytes", n, err, size-1000)
 			}
 		}
 	})
 }
 
-func TestASlowClientGetsTheRightBytesAndThrottlesNobody(t *testing.T) {
+func TestClientSlowReadDoesNotBlockOthers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 12 * mib
 		d := testfarm.PutBlob(t, f, 201, size, "library/slow")
+
 		first := open(t, f.Owner(d), "library/slow", d)
-		fast, done := make(chan struct{}), make(chan error, 1)
-		go func() { // reads half of the blob slowly, and the rest only after the fast clients have all of it
+		fast := make(chan struct{})
+		done := make(chan error, 1)
+		go func() { // read half of the blob slowly, and the rest after the fast clients have finished
 			for range size / 2 / (128 << 10) {
 				if _, err := io.CopyN(io.Discard, first.body, 128<<10); err != nil {
 					done <- err
@@ -99,26 +107,29 @@ func TestASlowClientGetsTheRightBytesAndThrottlesNobody(t *testing.T) {
 			_, err := io.Copy(io.Discard, first.body)
 			done <- err
 		}()
+
 		testfarm.PullAt(t, "library/slow", d, f.Nodes...)
 		close(fast)
 		if err := <-done; err != nil || first.digest() != d.String() {
-			t.Errorf("the slow client got %s, %v; want %s", first.digest(), err, d)
+			t.Errorf("slow client got digest %s, error %v; want %s", first.digest(), err, d)
 		}
 	})
 }
 
-func TestAClientThatVanishesEndsNobodysFetch(t *testing.T) {
+func TestClientDisconnectDoesNotAffectOthers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 8 * mib
 		d := testfarm.PutBlob(t, f, 202, size, "library/vanished")
 		testfarm.SlowDown(f, d, 8*mib)
+
 		first := open(t, f.Owner(d), "library/vanished", d)
 		first.read(t, 1)
 		others := make(chan error, len(f.Nodes))
 		for _, n := range f.Nodes {
 			go func() { others <- n.Pull(t.Context(), "library/vanished", d) }()
 		}
+
 		first.read(t, mib)
 		_ = first.conn.Close()
 		for range f.Nodes {
@@ -126,51 +137,57 @@ func TestAClientThatVanishesEndsNobodysFetch(t *testing.T) {
 				t.Error(err)
 			}
 		}
+
 		if got := testfarm.UpstreamBytes(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)
 		}
 	})
 }
 
-func TestAFetchThatNobodyWaitsForGoesOnOnlyIfItIsNearlyDone(t *testing.T) {
+// After its last client disconnects, a download continues only if it is nearly complete.
+func TestAbandonedDownload(t *testing.T) {
 	t.Parallel()
-	t.Run("let go", func(t *testing.T) {
+	t.Run("cancelled if just started", func(t *testing.T) {
 		testfarm.Test(t, func(t *testing.T) {
 			f := testfarm.Start(t, testfarm.Options{Servers: 1})
 			const size = 8 * mib
 			n := f.Nodes[0]
 			d := testfarm.PutBlob(t, f, 203, size, "library/left")
 			fault := testfarm.SlowDown(f, d, mib/8)
+
 			r := open(t, n, "library/left", d)
 			r.read(t, mib)
 			_ = r.conn.Close()
 			time.Sleep(time.Minute)
 			if last := testfarm.UpstreamBytes(f, d); last > size*3/4 {
-				t.Errorf("upstream went on to send %d bytes of %d for nobody", last, size)
+				t.Errorf("upstream sent %d of %d bytes for an abandoned download; want at most 75%%", last, size)
 			}
+
 			if err := f.Hub.ClearFault(fault); err != nil {
 				t.Fatal(err)
 			}
 			if err := n.Pull(t.Context(), "library/left", d); err != nil {
 				t.Error(err)
 			}
-			// What was not yet a whole piece is lost.
+			// Only the incomplete piece has to be downloaded again.
 			if got := testfarm.UpstreamBytes(f, d); got > size+mib {
-				t.Errorf("upstream sent %d bytes of %d in all; want what had come before to be kept", got, size)
+				t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 1 MiB extra", got, size)
 			}
 		})
 	})
-	t.Run("finished", func(t *testing.T) {
+	t.Run("continues if nearly complete", func(t *testing.T) {
 		testfarm.Test(t, func(t *testing.T) {
 			f := testfarm.Start(t, testfarm.Options{Servers: 1})
 			const size = 8 * mib
 			n := f.Nodes[0]
 			d := testfarm.PutBlob(t, f, 204, size, "library/nearly")
 			testfarm.SlowDown(f, d, mib/8)
+
 			r := open(t, n, "library/nearly", d)
 			r.read(t, size*94/100)
 			_ = r.conn.Close()
-			f.Eventually("the blob", func() bool { return testfarm.UpstreamBytes(f, d) == size })
+			f.Eventually("the download to complete", func() bool { return testfarm.UpstreamBytes(f, d) == size })
+
 			if err := n.Pull(t.Context(), "library/nearly", d); err != nil {
 				t.Error(err)
 			}
@@ -181,8 +198,8 @@ func TestAFetchThatNobodyWaitsForGoesOnOnlyIfItIsNearlyDone(t *testing.T) {
 	})
 }
 
-// The upstream holds the rest back until each client has a byte.
-func TestTheFirstByteComesWhileTheRestIsStillUpstream(t *testing.T) {
+// Nodes stream a blob while they download it. The upstream pauses until every client has received its first byte.
+func TestClientReceivesDataDuringDownload(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 16 * mib
@@ -194,30 +211,33 @@ func TestTheFirstByteComesWhileTheRestIsStillUpstream(t *testing.T) {
 			Do:     hub.HangAt,
 			At:     4 * mib,
 		})
+
 		var readers []*reader
 		for _, n := range f.Nodes {
 			r := open(t, n, "library/first", d)
 			r.read(t, 1)
 			readers = append(readers, r)
 		}
+
 		if err := f.Hub.ClearFault(halted); err != nil {
 			t.Fatal(err)
 		}
 		for _, r := range readers {
 			r.read(t, size-1)
 			if r.digest() != d.String() {
-				t.Errorf("a client got %s; want %s", r.digest(), d)
+				t.Errorf("response digest = %s; want %s", r.digest(), d)
 			}
 		}
 	})
 }
 
-func TestAPullThatIsCutOffGoesOnWithARange(t *testing.T) {
+func TestClientResumesWithRangeRequest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 8*mib + 5
 		data := testfarm.RandomBytes(206, size)
 		d := testfarm.PutBlob(t, f, 206, size, "library/resumed")
+
 		for _, n := range f.Nodes {
 			ctx, cancel := context.WithCancel(t.Context())
 			r := open(t, n, "library/resumed", d)
@@ -226,15 +246,17 @@ func TestAPullThatIsCutOffGoesOnWithARange(t *testing.T) {
 				t.Fatal(err)
 			}
 			_ = r.conn.Close()
+
 			rest := n.Request(ctx, http.MethodGet, "library/resumed/blobs/"+d.String(), "Range",
 				fmt.Sprintf("bytes=%d-", 3*mib+77))
 			cancel()
 			want := sha256.Sum256(data[3*mib+77:])
 			if rest.Status != http.StatusPartialContent || rest.Sum != hex.EncodeToString(want[:]) {
-				t.Errorf("the rest of a pull = %d, %d bytes, %v; want 206 and the rest",
+				t.Errorf("resumed GET = %d, %d bytes, %v; want 206 and the rest of the blob",
 					rest.Status, rest.Size, rest.Err)
 			}
 		}
+
 		if got := testfarm.UpstreamBytes(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)
 		}

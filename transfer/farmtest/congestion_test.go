@@ -10,9 +10,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The senders' windows shrink during the congestion, so they refuse most requests after it. Meanwhile the receiver has
-// registered with a second holder, which must not send it pieces that it is already requesting.
-func TestAWarmPullUsesItsLinkFullyAndOnceAfterCongestion(t *testing.T) {
+// The senders' windows shrink during congestion, so they reject most requests afterwards. Meanwhile, the receiver has
+// registered with a second holder, which must not send pieces that the receiver has already requested.
+func TestWarmPullRecoversFromCongestion(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate, congestion = 30_000_000, 300 * testfarm.Mbit, 2 * time.Second
@@ -21,10 +21,11 @@ func TestAWarmPullUsesItsLinkFullyAndOnceAfterCongestion(t *testing.T) {
 		for _, n := range f.Nodes {
 			n.Host.SetNetworkLink(link)
 		}
+
 		d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Owner(d))
 
-		var delays []time.Duration // beyond the time that the link needs
+		var delays []time.Duration // time in excess of the minimum transfer time
 		for _, n := range f.Others(f.Owner(d)) {
 			time.Sleep(10 * time.Second)
 			before := n.Host.Received()
@@ -33,14 +34,16 @@ func TestAWarmPullUsesItsLinkFullyAndOnceAfterCongestion(t *testing.T) {
 			time.Sleep(congestion)
 			n.Host.SetNetworkLink(link)
 			delays = append(delays, wait()-congestion-testfarm.TimeFor(size, rate))
+
 			time.Sleep(time.Second)
 			if copies := float64(n.Host.Received()-before) / size; copies > 1.2 {
 				t.Errorf("%s received %.2f copies; want at most 1.2", n.Name(), copies)
 			}
 		}
+
 		slices.Sort(delays)
 		if delays[len(delays)/2] > 200*time.Millisecond {
-			t.Errorf("the pulls took %v longer than their links need; want a median of at most 200 ms", delays)
+			t.Errorf("pull delays after congestion = %v; want a median of at most 200ms", delays)
 		}
 	})
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// P1.
-func TestBlobsThatSurviveAnEvictionAreStillFound(t *testing.T) {
+// After a node evicts some of its blobs, peers can still locate and fetch the remaining blobs (P1).
+func TestEvictKeepsOtherBlobsDiscoverable(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const repo, size, capacity = "library/app", mib / 2, 20
@@ -22,6 +22,7 @@ func TestBlobsThatSurviveAnEvictionAreStillFound(t *testing.T) {
 		owner := f.Nodes[0]
 		holder := f.Nodes[1]
 		other := f.Nodes[2]
+
 		seed := uint64(0)
 		newBlob := func(ownedBy *testfarm.Node, size int) oci.Digest {
 			for {
@@ -33,7 +34,7 @@ func TestBlobsThatSurviveAnEvictionAreStillFound(t *testing.T) {
 		}
 		pull := func(n *testfarm.Node, d oci.Digest) {
 			testfarm.PullAt(t, repo, d, n)
-			time.Sleep(2 * time.Second) // eviction orders blobs by the second of their last use
+			time.Sleep(2 * time.Second) // eviction uses access times with a resolution of one second
 		}
 
 		var shared []oci.Digest
@@ -45,15 +46,17 @@ func TestBlobsThatSurviveAnEvictionAreStillFound(t *testing.T) {
 		for range capacity - len(shared) {
 			pull(holder, newBlob(holder, size))
 		}
-		f.Eventually("the holder evicts", func() bool { return holder.MustStatus().Store.Blobs < capacity })
+
+		f.Eventually("the holder to evict blobs", func() bool { return holder.MustStatus().Store.Blobs < capacity })
 		time.Sleep(time.Minute)
 		evicted := capacity - holder.MustStatus().Store.Blobs
 		if evicted > len(shared)/2 {
-			t.Fatalf("the holder has evicted %d blobs; want only a few", evicted)
+			t.Fatalf("holder evicted %d blobs; want at most %d", evicted, len(shared)/2)
 		}
-		pull(owner, newBlob(owner, capacity*size-size/2)) // displaces all other blobs
+
+		pull(owner, newBlob(owner, capacity*size-size/2)) // evicts all other blobs from the owner
 		if got := owner.MustStatus().Store.Blobs; got > 1 {
-			t.Fatalf("the owner has %d blobs; want none but the last", got)
+			t.Fatalf("owner has %d blobs; want at most 1", got)
 		}
 
 		for i, d := range shared[evicted:] {

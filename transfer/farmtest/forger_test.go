@@ -23,19 +23,19 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A script is what a forger says about one blob. It does not change once the forger plays it.
+// A script defines a forger's responses for one blob. It must not be modified after it is passed to play.
 type script struct {
 	list     *piece.List
-	data     []byte                         // the source of its pieces
-	replies  []*transferpb.RegisterReply    // to each registration. Nil ends the call
-	haves    *transferpb.Haves              // merged into its first message to a neighbour, which offers all pieces
-	pieces   map[int]*transferpb.PieceReply // the replies that do not come from data
+	data     []byte                         // content returned by Piece
+	replies  []*transferpb.RegisterReply    // sent for each registration; a nil entry closes the stream
+	haves    *transferpb.Haves              // merged into the first Exchange message, which offers all pieces
+	pieces   map[int]*transferpb.PieceReply // overrides the replies for individual pieces
 	located  *trackerpb.LocateReply
-	ranges   []byte        // the source of its ranges. Without one they are zeros, and have no size
-	replaced chan struct{} // closed when the forger plays the next script
+	ranges   []byte        // content returned by Range; if nil, Range returns zeros and omits the size
+	replaced chan struct{} // closed when the forger switches to another script
 }
 
-// newScript returns the script of an owner that has data under the digest d, which does not have to match.
+// newScript returns a script that serves data as the blob d. The data does not have to match the digest.
 func newScript(d oci.Digest, data []byte) *script {
 	size := int64(len(data))
 	return scriptWithHeader(piece.Issue(d, size, piece.SizeFor(size), "forger").Header(), data)
@@ -46,11 +46,13 @@ func scriptWithHeader(h piece.Header, data []byte) *script {
 	if err != nil {
 		panic(err)
 	}
+
 	hasher := piece.NewHasher(list)
 	for i := range list.Count() {
 		off, n := list.Bounds(i)
-		_ = hasher.Piece(data[off : off+n]) // the last one fails when the data is forged
+		_ = hasher.Piece(data[off : off+n]) // fails on the last piece if the data is forged
 	}
+
 	reply := &transferpb.RegisterReply{MidstatesFrom: 1, Midstates: list.Midstates(1), List: &transferpb.ListHeader{
 		Digest:    h.Digest.String(),
 		Size:      h.Size,
@@ -61,6 +63,7 @@ func scriptWithHeader(h piece.Header, data []byte) *script {
 	if list.Count() == 1 {
 		reply = &transferpb.RegisterReply{IsInline: true, Inline: data}
 	}
+
 	return &script{
 		list:    list,
 		data:    data,
@@ -71,7 +74,7 @@ func scriptWithHeader(h piece.Header, data []byte) *script {
 	}
 }
 
-// withhold makes the forger answer that it is busy whenever it is asked for one of these pieces.
+// withhold makes the forger respond with STATUS_BUSY to requests for the given pieces.
 func (s *script) withhold(pieces ...int) *script {
 	for _, i := range pieces {
 		s.pieces[i] = &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_BUSY}
@@ -79,53 +82,58 @@ func (s *script) withhold(pieces ...int) *script {
 	return s
 }
 
-// answer replaces the replies to registrations.
-func (s *script) answer(replies ...*transferpb.RegisterReply) *script {
+// withReplies sets the replies that the forger sends to Register calls.
+func (s *script) withReplies(replies ...*transferpb.RegisterReply) *script {
 	s.replies = replies
 	return s
 }
 
 func forgedBytes(n int) []byte { return bytes.Repeat([]byte{6}, n) }
 
-// A forger answers the calls to a stolen agent by a script. The agent still runs, so that gossip and the ring have it.
+// A forger impersonates a compromised agent and sends scripted responses to RPCs. The real agent keeps running, so that
+// it remains in the gossip membership and the hash ring.
 type forger struct {
 	peerspb.UnimplementedPeersServer
 	trackerpb.UnimplementedTrackerServer
 	transferpb.UnimplementedTransferServer
 
-	node   *testfarm.Node
-	server *grpc.Server
-	script atomic.Pointer[script]
-	known  sync.Map     // the ids of the nodes that have called
-	lies   atomic.Int64 // answers with a list or with bytes
+	node      *testfarm.Node
+	server    *grpc.Server
+	script    atomic.Pointer[script]
+	known     sync.Map     // IDs of the nodes that have called Announce
+	responses atomic.Int64 // number of responses that contained a piece list or data
 }
 
-// startForger starts a farm of a server and two agents. A forger with the certificate of the last agent answers in its
-// place.
+// startForger starts a farm with one server and two agents. A forger uses the last agent's certificate to handle that
+// agent's RPCs.
 func startForger(t *testing.T) (*testfarm.Farm, *forger) {
 	t.Helper()
 	f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
-	stolen := f.Nodes[2]
-	l := f.Listen(stolen.Host, ":0")
+	compromised := f.Nodes[2]
+
+	l := f.Listen(compromised.Host, ":0")
 	a := &forger{
-		node:   stolen,
-		server: grpc.NewServer(grpc.Creds(credentials.NewTLS(stolen.Steal().TLS(attacker.ProtocolGRPC)))),
+		node:   compromised,
+		server: grpc.NewServer(grpc.Creds(credentials.NewTLS(compromised.Steal().TLS(attacker.ProtocolGRPC)))),
 	}
 	a.play(newScript(oci.FromBytes(oci.SHA256, nil), forgedBytes(1)))
 	peerspb.RegisterPeersServer(a.server, a)
 	trackerpb.RegisterTrackerServer(a.server, a)
 	transferpb.RegisterTransferServer(a.server, a)
-	stolen.Stop()
-	stolen.Config.PeerAdvertise = l.Addr().String()
-	stolen.Start()
+
+	compromised.Stop()
+	compromised.Config.PeerAdvertise = l.Addr().String()
+	compromised.Start()
+
 	var served sync.WaitGroup
 	served.Go(func() { _ = a.server.Serve(l) })
 	t.Cleanup(func() {
 		a.server.Stop()
 		served.Wait()
 	})
-	for _, n := range f.Others(stolen) {
-		f.Eventually("the forger's address", func() bool {
+
+	for _, n := range f.Others(compromised) {
+		f.Eventually("the node to contact the forger", func() bool {
 			_, ok := a.known.Load(n.ID())
 			return ok
 		})
@@ -134,7 +142,7 @@ func startForger(t *testing.T) (*testfarm.Farm, *forger) {
 	return f, a
 }
 
-// play replaces the script. Registrations that are open get the replies of the new one, if it is for the same blob.
+// play switches the forger to script s. Open Register streams for the same blob receive the new script's replies.
 func (a *forger) play(s *script) {
 	s.replaced = make(chan struct{})
 	if old := a.script.Swap(s); old != nil {
@@ -142,17 +150,17 @@ func (a *forger) play(s *script) {
 	}
 }
 
-// putBlob adds a blob that the forger owns to the upstream.
+// putBlob adds a blob to the upstream, choosing the content so that the forger is its owner.
 func (a *forger) putBlob(t *testing.T, f *testfarm.Farm, seed uint64, size int) ([]byte, oci.Digest) {
 	t.Helper()
 	data := testfarm.BytesOwnedBy(f, a.node, seed, size)
 	return data, testfarm.PutData(t, f, testfarm.AppRepo, data)
 }
 
-// call returns clients with which the forger calls a node.
-func (a *forger) call(n *testfarm.Node) *attacker.Target { return n.DialAs(a.node.Steal()) }
+// dial connects to n with the forger's certificate and returns the RPC clients.
+func (a *forger) dial(n *testfarm.Node) *attacker.Target { return n.DialAs(a.node.Steal()) }
 
-// registration returns the request with which a member asks for a blob of appRepo.
+// registration returns a Register request from member for the blob d in testfarm.AppRepo.
 func registration(member *testfarm.Node, d oci.Digest) *transferpb.RegisterRequest {
 	return &transferpb.RegisterRequest{
 		Digest:     d.String(),
@@ -162,7 +170,7 @@ func registration(member *testfarm.Node, d oci.Digest) *transferpb.RegisterReque
 	}
 }
 
-// register sends a registration, which lasts until ctx ends.
+// register opens a Register stream and sends q. The stream stays open until ctx is cancelled.
 func register(
 	ctx context.Context, t *testing.T, at *attacker.Target, q *transferpb.RegisterRequest,
 ) transferpb.Transfer_RegisterClient {
@@ -171,11 +179,11 @@ func register(
 	if err != nil {
 		t.Fatal(err)
 	}
-	_ = stream.Send(q) // Recv returns the reason of a failure
+	_ = stream.Send(q) // Recv reports any error
 	return stream
 }
 
-// awaitList returns the first reply to a registration that has a piece list.
+// awaitList reads from stream and returns the first reply that contains a piece list.
 func awaitList(t *testing.T, stream transferpb.Transfer_RegisterClient) *transferpb.RegisterReply {
 	t.Helper()
 	for {
@@ -198,7 +206,7 @@ func (a *forger) Announce(_ context.Context, q *trackerpb.AnnounceRequest) (*tra
 	return &trackerpb.AnnounceReply{RingHash: q.GetRingHash()}, nil
 }
 
-// Locate says that the forger has everything, unless the script says otherwise.
+// Locate returns the scripted reply for the script's blob, and claims to have a complete copy of any other blob.
 func (a *forger) Locate(_ context.Context, q *trackerpb.LocateRequest) (*trackerpb.LocateReply, error) {
 	if s := a.script.Load(); q.GetDigest() == s.list.Digest().String() {
 		return s.located, nil
@@ -207,7 +215,7 @@ func (a *forger) Locate(_ context.Context, q *trackerpb.LocateRequest) (*tracker
 }
 
 func (a *forger) Manifest(context.Context, *trackerpb.ManifestRequest) (*trackerpb.ManifestReply, error) {
-	a.lies.Add(1)
+	a.responses.Add(1)
 	return &trackerpb.ManifestReply{Body: []byte(`{"schemaVersion":2}`)}, nil
 }
 
@@ -216,13 +224,14 @@ func (a *forger) Register(stream transferpb.Transfer_RegisterServer) error {
 	if err != nil {
 		return err
 	}
+
 	for s := a.script.Load(); q.GetDigest() == s.list.Digest().String(); s = a.script.Load() {
-		a.lies.Add(1)
+		a.responses.Add(1)
 		for _, reply := range s.replies {
 			if reply == nil {
 				return nil
 			}
-			_ = stream.Send(reply) // the next heartbeat fails too
+			_ = stream.Send(reply) // sendHeartbeats detects a broken stream
 		}
 		_ = stream.Send(&transferpb.RegisterReply{Neighbours: []string{a.node.ID()}})
 		if err := sendHeartbeats(stream, s.replaced); err != nil {
@@ -245,12 +254,13 @@ func sendHeartbeats(stream transferpb.Transfer_RegisterServer, until <-chan stru
 	}
 }
 
-// Exchange agrees to whatever piece list the caller has.
+// Exchange accepts any piece list that the caller sends.
 func (a *forger) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	q, err := stream.Recv()
 	if err != nil {
 		return err
 	}
+
 	s := a.script.Load()
 	haves := &transferpb.Haves{
 		Digest: q.GetDigest(),
@@ -260,6 +270,7 @@ func (a *forger) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 		Bitmap: piece.FullBitmap(s.list.Count()).Bytes(),
 	}
 	proto.Merge(haves, s.haves)
+
 	for err = stream.Send(haves); err == nil; {
 		_, err = stream.Recv()
 	}
@@ -267,21 +278,23 @@ func (a *forger) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 }
 
 func (a *forger) Piece(_ context.Context, q *transferpb.PieceRequest) (*transferpb.PieceReply, error) {
-	s, i := a.script.Load(), int(q.GetPiece())
-	if q.GetDigest() != s.list.Digest().String() || i >= s.list.Count() { // a late request for the script before
+	s := a.script.Load()
+	i := int(q.GetPiece())
+	if q.GetDigest() != s.list.Digest().String() || i >= s.list.Count() { // late request for the previous script
 		return &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}, nil
 	}
 	if reply := s.pieces[i]; reply != nil {
-		time.Sleep(50 * time.Millisecond) // the caller asks again at once, and each call costs real time
+		time.Sleep(50 * time.Millisecond) // throttle the caller's immediate retries to save CPU time
 		return reply, nil
 	}
-	a.lies.Add(1)
+
+	a.responses.Add(1)
 	off, n := s.list.Bounds(i)
 	return &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_OK, Data: s.data[off : off+n]}, nil
 }
 
 func (a *forger) Range(_ context.Context, q *transferpb.RangeRequest) (*transferpb.PieceReply, error) {
-	a.lies.Add(1)
+	a.responses.Add(1)
 	reply := &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_OK, Data: make([]byte, q.GetLength())}
 	if from := a.script.Load().ranges; from != nil {
 		reply.Size = int64(len(from))
@@ -296,38 +309,41 @@ func (a *forger) Scatter(ctx context.Context, _ *transferpb.ScatterRequest) (*tr
 	return nil, ctx.Err()
 }
 
-// getWhole requests a blob of appRepo, and returns errWrongBytes when the response is complete and differs from data.
+// getWhole requests a blob from testfarm.AppRepo. It returns testfarm.ErrCorruptData if the response is complete but
+// differs from data.
 func getWhole(n *testfarm.Node, data []byte, header ...string) error {
 	return testfarm.GetBytes(n, oci.FromBytes(oci.SHA256, data), data, header...)
 }
 
-// wholeRequests returns the ways to ask for all bytes of a blob in one response.
+// wholeRequests returns functions that each fetch an entire blob in one request, using different Range headers.
 func wholeRequests(t *testing.T) map[string]func(*testfarm.Node, []byte) error {
 	halves := func(data []byte) (first, second mirror.Span) {
 		half := int64(len(data) / 2)
 		return mirror.Span{N: half}, mirror.Span{Off: half, N: int64(len(data)) - half}
 	}
+
 	return map[string]func(*testfarm.Node, []byte) error{
 		"no range":  func(n *testfarm.Node, data []byte) error { return getWhole(n, data) },
 		"one range": func(n *testfarm.Node, data []byte) error { return getWhole(n, data, "Range", "bytes=0-") },
 		"two ranges": func(n *testfarm.Node, data []byte) error {
 			first, second := halves(data)
-			return askParts(t, n, testfarm.AppRepo, data, first, second)
+			return getRanges(t, n, testfarm.AppRepo, data, first, second)
 		},
-		"two ranges, the last one first": func(n *testfarm.Node, data []byte) error {
+		"two ranges in reverse order": func(n *testfarm.Node, data []byte) error {
 			first, second := halves(data)
-			return askParts(t, n, testfarm.AppRepo, data, second, first)
+			return getRanges(t, n, testfarm.AppRepo, data, second, first)
 		},
 	}
 }
 
-// wantSoon repeats a request until it works. A liar may make it fail at first, but never complete it with wrong bytes.
-func wantSoon(t *testing.T, f *testfarm.Farm, lie string, get func() error) {
+// retryUntilOK calls get until it succeeds. It tolerates errors, but fails the test if a response completes with
+// corrupt data.
+func retryUntilOK(t *testing.T, f *testfarm.Farm, scenario string, get func() error) {
 	t.Helper()
-	f.Eventually("the blob after "+lie, func() bool {
+	f.Eventually("a successful GET in scenario: "+scenario, func() bool {
 		err := get()
 		if errors.Is(err, testfarm.ErrCorruptData) {
-			t.Fatalf("%s: %v", lie, err)
+			t.Fatalf("%s: GET = %v; want the correct blob or an aborted response", scenario, err)
 		}
 		return err == nil
 	})

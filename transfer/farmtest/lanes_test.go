@@ -19,13 +19,13 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// A wiretap is somebody on the path of the connections that nodes open.
+// A wiretap is a man-in-the-middle that observes and optionally modifies connections between nodes.
 type wiretap struct {
-	// tamper may change bytes of a clear lane, in either direction. earlier are the bytes of the previous call with as
-	// many. It may be nil.
+	// tamper, if set, modifies the data sent in either direction on an unencrypted lane. earlier is the previous chunk
+	// of the same length, or nil if there is none.
 	tamper func(data, earlier []byte) []byte
 
-	dials, open, clearBytes, tampered atomic.Int64
+	dials, open, plaintextBytes, tampered atomic.Int64
 }
 
 type tappedNetwork struct {
@@ -38,6 +38,7 @@ func (n tappedNetwork) Dial(ctx context.Context, network, address string, contro
 	if _, port, _ := net.SplitHostPort(address); err != nil || port != "5947" {
 		return c, err
 	}
+
 	n.tap.dials.Add(1)
 	n.tap.open.Add(1)
 	return &tappedConn{Conn: c, tap: n.tap, earlier: map[int][]byte{}}, nil
@@ -45,19 +46,20 @@ func (n tappedNetwork) Dial(ctx context.Context, network, address string, contro
 
 type tappedConn struct {
 	net.Conn
-	tap     *wiretap
-	closing sync.Once
-	isClear atomic.Bool
-	calls   int
-	earlier map[int][]byte // by length
-	unread  []byte
+	tap         *wiretap
+	closing     sync.Once
+	isPlaintext atomic.Bool
+	calls       int
+	earlier     map[int][]byte // most recent chunk of each length
+	unread      []byte
 }
 
 func (c *tappedConn) pass(data []byte) []byte {
-	c.tap.clearBytes.Add(int64(len(data)))
-	if c.calls++; c.tap.tamper == nil || c.calls < 10 { // lets the lane open
+	c.tap.plaintextBytes.Add(int64(len(data)))
+	if c.calls++; c.tap.tamper == nil || c.calls < 10 { // leave the handshake intact
 		return data
 	}
+
 	earlier := c.earlier[len(data)]
 	c.earlier[len(data)] = bytes.Clone(data)
 	changed := c.tap.tamper(bytes.Clone(data), earlier)
@@ -69,9 +71,9 @@ func (c *tappedConn) pass(data []byte) []byte {
 
 func (c *tappedConn) Write(p []byte) (int, error) {
 	if bytes.HasPrefix(p, []byte(http2.ClientPreface)) {
-		c.isClear.Store(true)
+		c.isPlaintext.Store(true)
 	}
-	if !c.isClear.Load() {
+	if !c.isPlaintext.Load() {
 		return c.Conn.Write(p)
 	}
 	_, err := c.Conn.Write(c.pass(p))
@@ -81,11 +83,12 @@ func (c *tappedConn) Write(p []byte) (int, error) {
 func (c *tappedConn) Read(p []byte) (int, error) {
 	for len(c.unread) == 0 {
 		n, err := c.Conn.Read(p)
-		if err != nil || !c.isClear.Load() {
+		if err != nil || !c.isPlaintext.Load() {
 			return n, err
 		}
 		c.unread = bytes.Clone(c.pass(p[:n]))
 	}
+
 	n := copy(p, c.unread)
 	c.unread = c.unread[n:]
 	return n, nil
@@ -104,6 +107,7 @@ func startTapped(t *testing.T, tap *wiretap, encrypts ...bool) *testfarm.Farm {
 			c.Peers.EncryptLayers = false
 		}
 	}})
+
 	for _, n := range f.Nodes {
 		n.WrapNetwork = func(inner hostnet.Network) hostnet.Network { return tappedNetwork{inner, tap} }
 		n.Restart()
@@ -112,12 +116,13 @@ func startTapped(t *testing.T, tap *wiretap, encrypts ...bool) *testfarm.Farm {
 	return f
 }
 
-func TestLayersAreClearOnlyBetweenHostsThatBothAllowIt(t *testing.T) {
+// Layers are sent unencrypted only if both hosts have disabled peer.encrypt_layers.
+func TestLaneEncryptedUnlessBothHostsOptOut(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for _, c := range []struct {
-		encrypts []bool
-		isClear  bool
+		encrypts  []bool
+		plaintext bool
 	}{
 		{[]bool{true, true}, false},
 		{[]bool{false, true}, false},
@@ -129,20 +134,21 @@ func TestLayersAreClearOnlyBetweenHostsThatBothAllowIt(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				tap := &wiretap{}
 				f := startTapped(t, tap, c.encrypts...)
+
 				testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, f.Nodes[0], 4800, 32*mib), f.Nodes...)
-				if got := tap.clearBytes.Load(); (got > 0) != c.isClear || (c.isClear && got < 4*mib) {
-					t.Errorf("%d bytes were not encrypted; want pieces unencrypted: %v", got, c.isClear)
+				if got := tap.plaintextBytes.Load(); (got > 0) != c.plaintext || (c.plaintext && got < 4*mib) {
+					t.Errorf("nodes sent %d unencrypted bytes; want unencrypted pieces: %v", got, c.plaintext)
 				}
-				if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); c.isClear && s.Totals.Peers.UnencryptedNodes != 2 {
-					t.Errorf("status counts %d hosts that do not encrypt; want 2", s.Totals.Peers.UnencryptedNodes)
+				if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); c.plaintext && s.Totals.Peers.UnencryptedNodes != 2 {
+					t.Errorf("UnencryptedNodes = %d; want 2", s.Totals.Peers.UnencryptedNodes)
 				}
 			})
 		})
 	}
 }
 
-// P4, P14.
-func TestOnlyLargeBlobsOpenLanesAndIdleOnesClose(t *testing.T) {
+// Nodes open lanes (dedicated data connections) only for large blobs, and close them when they are idle (P4, P14).
+func TestLaneOpensOnlyForLargeBlobs(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		tap := &wiretap{}
 		f := startTapped(t, tap, true, true)
@@ -153,22 +159,25 @@ func TestOnlyLargeBlobsOpenLanesAndIdleOnesClose(t *testing.T) {
 			time.Sleep(11 * time.Second)
 			return tap.dials.Load() - before
 		}
-		lanesFor(2 * mib) // opens the ordinary connections
+
+		lanesFor(2 * mib) // establish the regular peer connections first
 		open := tap.open.Load()
 		if lanes := lanesFor(3 * mib); lanes != 0 {
-			t.Errorf("a small blob has opened %d lanes; want none", lanes)
+			t.Errorf("pulling a small blob opened %d lanes; want 0", lanes)
 		}
+
 		if lanes := lanesFor(48 * mib); lanes == 0 || lanes > 12 {
-			t.Errorf("a large blob has opened %d lanes; want a few", lanes)
+			t.Errorf("pulling a large blob opened %d lanes; want 1 to 12", lanes)
 		}
 		if got := tap.open.Load(); got != open {
-			t.Errorf("%d connections are open after the pull; want the %d ordinary ones", got, open)
+			t.Errorf("open connections after the pull = %d; want %d", got, open)
 		}
 	})
 }
 
-// P2, P3, P12.
-func TestSomebodyOnThePathOfAClearLaneSpoilsNoPullAndGetsNobodyBlamed(t *testing.T) {
+// An attacker who tampers with an unencrypted lane can neither make a pull fail nor get an honest peer blamed for the
+// corrupt data (P2, P3, P12).
+func TestLaneTamperingDoesNotFailPull(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	flip := func(isTarget func(size int) bool, at func(size int) int) func(data, _ []byte) []byte {
@@ -179,20 +188,23 @@ func TestSomebodyOnThePathOfAClearLaneSpoilsNoPullAndGetsNobodyBlamed(t *testing
 			return data
 		}
 	}
-	isLarge, isSmall := func(size int) bool { return size > 8<<10 }, func(size int) bool { return size < 1<<10 }
+	isLarge := func(size int) bool { return size > 8<<10 }
+	isSmall := func(size int) bool { return size < 1<<10 }
+
 	for name, tamper := range map[string]func(data, earlier []byte) []byte{
-		"flips pieces":   flip(isLarge, func(size int) int { return size / 2 }),
-		"flips requests": flip(isSmall, func(size int) int { return size - 1 }),
-		"flips frames":   flip(isSmall, func(size int) int { return size / 3 }),
-		"injects":        func(data, _ []byte) []byte { return append(data, "injected"...) },
-		"stalls":         func(_, _ []byte) []byte { return nil },
-		"says that it is busy": func(data, _ []byte) []byte {
-			if i := bytes.Index(data[:min(len(data), 64)], []byte{8, 1, 16}); i >= 0 { // the status, and the load's tag
+		"corrupt pieces":   flip(isLarge, func(size int) int { return size / 2 }),
+		"corrupt requests": flip(isSmall, func(size int) int { return size - 1 }),
+		"corrupt frames":   flip(isSmall, func(size int) int { return size / 3 }),
+		"injected data":    func(data, _ []byte) []byte { return append(data, "injected"...) },
+		"stalls":           func(_, _ []byte) []byte { return nil },
+		"forged busy status": func(data, _ []byte) []byte {
+			// Match the encoded status field, followed by the protobuf tag of the load field.
+			if i := bytes.Index(data[:min(len(data), 64)], []byte{8, 1, 16}); i >= 0 {
 				data[i+1] = 2
 			}
 			return data
 		},
-		"replays": func(data, earlier []byte) []byte {
+		"replayed data": func(data, earlier []byte) []byte {
 			if earlier != nil && isLarge(len(data)) {
 				return earlier
 			}
@@ -205,24 +217,26 @@ func TestSomebodyOnThePathOfAClearLaneSpoilsNoPullAndGetsNobodyBlamed(t *testing
 				tap := &wiretap{tamper: tamper}
 				f := startTapped(t, tap, false, false, false)
 				d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 4810, size)
+
 				testfarm.WantWithin(t, "the pull", testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes...)(),
 					time.Minute)
 				mayTryUpstream := name == "stalls" // as beside any slow swarm
 				isReadAgain := testfarm.UpstreamBytes(f, d) > size+mib
 				if tap.tampered.Load() == 0 || (isReadAgain && !mayTryUpstream) {
-					t.Errorf("%d changes, and %d bytes from the upstream; want some, and the blob once",
+					t.Errorf("wiretap modified %d chunks, upstream sent %d bytes; want at least 1 chunk and 1 copy",
 						tap.tampered.Load(), testfarm.UpstreamBytes(f, d))
 				}
+
 				if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); s.Totals.Peers.Mismatches > 0 || s.Degraded {
-					t.Errorf("status = %q with %+v; want nobody blamed", s.Summary, s.Totals.Peers)
+					t.Errorf("status = %q with %+v; want healthy with no mismatches", s.Summary, s.Totals.Peers)
 				}
 			})
 		})
 	}
 }
 
-// P2.
-func TestAWrongPieceOnAClearLaneKeepsThePeerOnTLSForAMinute(t *testing.T) {
+// After a corrupt piece arrives on an unencrypted lane, the node uses TLS with that peer for one minute (P2).
+func TestLaneUsesTLSAfterCorruptPiece(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		var hasFlipped atomic.Bool
@@ -233,27 +247,31 @@ func TestAWrongPieceOnAClearLaneKeepsThePeerOnTLSForAMinute(t *testing.T) {
 			return data
 		}}
 		f := startTapped(t, tap, false, false)
-		clearBytesOfPull := func(seed uint64) int64 {
+
+		plaintextBytesForPull := func(seed uint64) int64 {
 			d := testfarm.PutOwnedBy(t, f, f.Nodes[0], seed, 24*mib)
 			testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[0])
-			before := tap.clearBytes.Load()
+			before := tap.plaintextBytes.Load()
 			testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[1])
-			return tap.clearBytes.Load() - before
+			return tap.plaintextBytes.Load() - before
 		}
-		if clearBytesOfPull(71_000); !hasFlipped.Load() {
-			t.Fatal("no piece has travelled unencrypted")
+
+		if plaintextBytesForPull(71_000); !hasFlipped.Load() {
+			t.Fatal("first pull sent no unencrypted pieces; want at least one")
 		}
-		if got := clearBytesOfPull(72_000); got >= mib {
-			t.Errorf("%d bytes unencrypted after a wrong piece; want no piece", got)
+		if got := plaintextBytesForPull(72_000); got >= mib {
+			t.Errorf("nodes sent %d unencrypted bytes after a corrupt piece; want less than 1 MiB", got)
 		}
+
 		time.Sleep(time.Minute)
-		if got := clearBytesOfPull(73_000); got < mib {
-			t.Errorf("%d bytes unencrypted a minute later; want pieces again", got)
+		if got := plaintextBytesForPull(73_000); got < mib {
+			t.Errorf("nodes sent %d unencrypted bytes one minute after a corrupt piece; want at least 1 MiB", got)
 		}
 	})
 }
 
-func TestMorePiecesAreInFlightOnLinksWithDelay(t *testing.T) {
+// On high-latency links, nodes keep more than four piece requests in flight.
+func TestRequestWindowGrowsWithLatency(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const delay = 50 * time.Millisecond
@@ -264,6 +282,7 @@ func TestMorePiecesAreInFlightOnLinksWithDelay(t *testing.T) {
 		for _, n := range f.Nodes {
 			n.Host.SetNetworkLink(simnet.NetworkLink{Up: 1 << 40, Down: 1 << 40, Delay: delay / 2})
 		}
+
 		took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Agents()...)()
 		t.Log("the pull took", took)
 		withFourInFlight := time.Duration(pieces/4) * 2 * delay

@@ -12,35 +12,40 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// pause makes a host silent for a while.
-func pause(n *testfarm.Node, d time.Duration) {
+// disconnectFor disconnects a node's host from the network for the duration d.
+func disconnectFor(n *testfarm.Node, d time.Duration) {
 	n.Host.Disconnect()
 	time.AfterFunc(d, n.Host.Reconnect)
 }
 
-// The second pull starts when the holder already counts as silent (P3).
-func TestASilentHolderIsAskedWhenTheUpstreamFails(t *testing.T) {
+// If the upstream fails, nodes wait for an unresponsive peer that holds the blob. The second pull starts after the peer
+// has been marked as unresponsive (P3).
+func TestPullWaitsForHolderIfUpstreamFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
-		holder, client := f.Nodes[2], f.Nodes[1]
-		first, second := testfarm.PutOwnedBy(t, f, holder, 1, 2*mib), testfarm.PutOwnedBy(t, f, holder, 2, 2*mib)
+		holder := f.Nodes[2]
+		client := f.Nodes[1]
+		first := testfarm.PutOwnedBy(t, f, holder, 1, 2*mib)
+		second := testfarm.PutOwnedBy(t, f, holder, 2, 2*mib)
 		testfarm.PullAt(t, testfarm.AppRepo, first, holder)
 		testfarm.PullAt(t, testfarm.AppRepo, second, holder)
+
 		f.Hub.MustFault(hub.Fault{
 			Kind:   hub.Blob,
 			Method: http.MethodGet,
 			Do:     hub.Status,
 			Status: http.StatusBadGateway,
 		})
-		pause(holder, 4*time.Second)
+
+		disconnectFor(holder, 4*time.Second)
 		defer testfarm.StartPulls(t, testfarm.BlobPull(t, first), f.Others(holder)...)()
 		time.Sleep(2 * time.Second)
 		testfarm.PullAt(t, testfarm.AppRepo, second, client)
 	})
 }
 
-// P3.
-func TestARepositoryThatFailsCostsNoPullOfTheSameBlobFromAnother(t *testing.T) {
+// A failing download from one repository must not fail a pull of the same blob from another repository (P3).
+func TestPullSurvivesFailureInOtherRepo(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]hub.Fault{
 		"hang": {Do: hub.Hang},
@@ -55,6 +60,7 @@ func TestARepositoryThatFailsCostsNoPullOfTheSameBlobFromAnother(t *testing.T) {
 				fault.Method = http.MethodGet
 				fault.Repo = "library/bad"
 				f.Hub.MustFault(fault)
+
 				defer testfarm.StartPulls(t, func(n *testfarm.Node) error {
 					_ = n.Pull(t.Context(), "library/bad", d)
 					return nil
@@ -66,14 +72,14 @@ func TestARepositoryThatFailsCostsNoPullOfTheSameBlobFromAnother(t *testing.T) {
 	}
 }
 
-// P1, P3.
-func TestHostsWithoutEgressWaitForTheOnlyOneWithIt(t *testing.T) {
+// Hosts without egress wait for the only node with egress if that node is briefly unreachable (P1, P3).
+func TestPullWaitsForOnlyEgressNode(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for _, isFull := range []bool{false, true} {
-		t.Run(fmt.Sprint("its disk is full: ", isFull), func(t *testing.T) {
+		t.Run(fmt.Sprint("diskFull=", isFull), func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
-				const size, rate, silence = 8 * mib, mib, 4 * time.Second
+				const size, rate, outage = 8 * mib, mib, 4 * time.Second
 				f := testfarm.Start(t, testfarm.Options{
 					Servers: 1,
 					Agents:  2,
@@ -90,28 +96,32 @@ func TestHostsWithoutEgressWaitForTheOnlyOneWithIt(t *testing.T) {
 				for _, n := range f.Agents() {
 					f.Network.Partition(n.Host, f.HubHost)
 				}
+
 				d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
 				wait := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Agents()...)
 				time.Sleep(2 * time.Second)
-				pause(f.Nodes[0], silence)
-				if took, usual := wait(), testfarm.TimeFor(size, rate); took > usual+silence+maxDelay {
-					t.Errorf("the pull took %v; want little more than the usual %v and the pause of %v",
-						took, usual, silence)
+				disconnectFor(f.Nodes[0], outage)
+				if took, usual := wait(), testfarm.TimeFor(size, rate); took > usual+outage+maxDelay {
+					t.Errorf("pull took %v; want at most %v (transfer) + %v (outage) + %v",
+						took, usual, outage, maxDelay)
 				}
 			})
 		})
 	}
 }
 
-// P3.
-func TestAHostThatCannotWriteReturnsToTheOwnerWhenTheUpstreamFails(t *testing.T) {
+// A host with a full disk falls back to the upstream while the owner is unreachable. It switches back to the owner when
+// the upstream fails (P3).
+func TestFullDiskHostSwitchesBackToOwner(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Hub: hub.Config{Rate: mib}})
-		owner, n := f.Nodes[0], f.AddAgent(func(c *node.Config) { testfarm.FullDisk(0)(0, c) })
+		owner := f.Nodes[0]
+		n := f.AddAgent(func(c *node.Config) { testfarm.FullDisk(0)(0, c) })
 		f.Settle()
 		d := testfarm.PutOwnedBy(t, f, owner, 1, 12*mib)
 		testfarm.PullAt(t, testfarm.AppRepo, d, owner)
-		pause(owner, 5*time.Second)
+
+		disconnectFor(owner, 5*time.Second)
 		defer testfarm.StartPulls(t, testfarm.BlobPull(t, d), n)()
 		time.Sleep(8 * time.Second)
 		f.Network.Partition(n.Host, f.HubHost)

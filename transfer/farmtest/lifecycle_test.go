@@ -13,7 +13,7 @@ import (
 )
 
 // After a short partition, two nodes can be registered with each other. Neither may keep the other's swarm open (P4).
-func TestANodeWithTheWholeBlobKeepsNoSwarmAlive(t *testing.T) {
+func TestSwarmClosesAfterPartitionHeals(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for seed := range uint64(testsize.Pick(3, 20)) {
@@ -24,6 +24,7 @@ func TestANodeWithTheWholeBlobKeepsNoSwarmAlive(t *testing.T) {
 				app := testfarm.PutImage(t, f, seed, testfarm.AppRepo, "1", size, size, size, size, size, size, size,
 					size, size)
 				f.Hub.SetRate(40 * testfarm.Mbit)
+
 				wait := testfarm.StartPulls(t, testfarm.LayerPulls(t, app, 9), f.Nodes...)
 				time.Sleep(500 * time.Millisecond)
 				f.Nodes[seed%3].Host.Disconnect()
@@ -31,10 +32,10 @@ func TestANodeWithTheWholeBlobKeepsNoSwarmAlive(t *testing.T) {
 				f.Nodes[seed%3].Host.Reconnect()
 				wait()
 
-				time.Sleep(3 * time.Minute) // a cancelled upload can take two to end
+				time.Sleep(3 * time.Minute) // a cancelled upload can take two minutes to stop
 				for _, n := range f.Nodes {
 					if stats := n.Transfer(); stats.Swarms+stats.Registrations > 0 {
-						t.Errorf("%s has %d swarms and %d registrations long after the pull; want none",
+						t.Errorf("%s has %d swarms and %d registrations 3m after the pull; want none",
 							n.Name(), stats.Swarms, stats.Registrations)
 					}
 				}
@@ -43,7 +44,8 @@ func TestANodeWithTheWholeBlobKeepsNoSwarmAlive(t *testing.T) {
 	}
 }
 
-func TestAnUpstreamThatFailsWinsNoTrial(t *testing.T) {
+// A slow peer triggers a trial download from the upstream. If the trial fails, nodes keep using the peer.
+func TestFailedTrialCausesNoTakeover(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		holder := f.Nodes[0]
@@ -55,10 +57,11 @@ func TestAnUpstreamThatFailsWinsNoTrial(t *testing.T) {
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(holder)...)
 		var trials, takeovers int64
 		for _, n := range f.Nodes {
-			trials, takeovers = trials+n.Transfer().Trials, takeovers+n.Transfer().Takeovers
+			trials = trials + n.Transfer().Trials
+			takeovers = takeovers + n.Transfer().Takeovers
 		}
 		if trials != 1 || takeovers != 0 {
-			t.Errorf("%d trials and %d takeovers; want 1 and 0", trials, takeovers)
+			t.Errorf("trials, takeovers = %d, %d; want 1, 0", trials, takeovers)
 		}
 	})
 }

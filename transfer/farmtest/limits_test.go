@@ -13,11 +13,12 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// P1, P3, P10.
-func TestLimitsBetweenNodesAreKeptAndNotWasted(t *testing.T) {
+// Transfers between nodes stay within the configured rate limit, but use most of the allowed bandwidth (P1, P3, P10).
+func TestRateLimitBetweenPeers(t *testing.T) {
 	t.Parallel()
 	const count, size, limit = 4, 4 * mib, mib
-	// A limit lets the largest message pass at once, and counts the last ones after they have arrived.
+	// The limiter allows an initial burst of one maximum-size message, and accounts for the last messages only after
+	// they arrive.
 	const limited = count*size - 5*mib - 3*mib
 	for name, change := range map[string]func(int, *node.Config){
 		"upload":   func(_ int, c *node.Config) { c.Peers.Upload = limit },
@@ -27,6 +28,7 @@ func TestLimitsBetweenNodesAreKeptAndNotWasted(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: change})
 				owner, n := f.Nodes[0], f.Nodes[1]
+
 				var pulls []func() error
 				for seed := range uint64(count) {
 					data := testfarm.BytesOwnedBy(f, owner, seed, size)
@@ -37,11 +39,13 @@ func TestLimitsBetweenNodesAreKeptAndNotWasted(t *testing.T) {
 						pulls = append(pulls, func() error { return testfarm.GetRange(n, data, 1, size-1) })
 					}
 				}
+
 				start := time.Now()
 				testfarm.Concurrently(t, pulls...)
-				least, most := testfarm.TimeFor(limited, limit), testfarm.TimeFor(count*size, limit)*4/3
-				if took := time.Since(start); took < least || took > most {
-					t.Errorf("the pulls took %v; want %v to %v", took, least, most)
+				minTime := testfarm.TimeFor(limited, limit)
+				maxTime := testfarm.TimeFor(count*size, limit) * 4 / 3
+				if took := time.Since(start); took < minTime || took > maxTime {
+					t.Errorf("the pulls took %v; want %v to %v", took, minTime, maxTime)
 				}
 				if got := f.Hub.Stats().BlobBytes; got > count*size {
 					t.Errorf("upstream sent %d bytes; want at most %d", got, count*size)
@@ -51,7 +55,7 @@ func TestLimitsBetweenNodesAreKeptAndNotWasted(t *testing.T) {
 	}
 }
 
-func TestTheLimitOnUpstreamsHoldsForTheWholeNode(t *testing.T) {
+func TestRateLimitIsSharedByAllUpstreams(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 3 * mib, 4 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {
@@ -59,6 +63,7 @@ func TestTheLimitOnUpstreamsHoldsForTheWholeNode(t *testing.T) {
 			c.Mirror.UpstreamRate = rate
 		}})
 		n := f.Nodes[0]
+
 		var pulls []func() error
 		for i := range uint64(4) {
 			repo := fmt.Sprintf("library/limit-%d", i)
@@ -68,44 +73,48 @@ func TestTheLimitOnUpstreamsHoldsForTheWholeNode(t *testing.T) {
 			}
 			pulls = append(pulls, func() error { return n.Pull(t.Context(), repo, d) })
 		}
+
 		start := time.Now()
 		testfarm.Concurrently(t, pulls...)
 		if took := time.Since(start); took < 2500*time.Millisecond {
-			t.Errorf("12 MiB of two upstreams took %v at 4 MiB/s; want about 3 s", took)
+			t.Errorf("downloading 12 MiB from two upstreams at 4 MiB/s took %v; want at least 2.5s", took)
 		}
 	})
 }
 
-func TestMoreLayersThanAreReadAtOnceAllComeInTheEnd(t *testing.T) {
+// Every layer is downloaded exactly once, even if the image has more layers than the node has download slots.
+func TestQueuedLayersAreDownloadedOnce(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {
 			c.Transfer.Budget = 16 * mib
 		}})
+
 		sizes := make([]int64, 24)
 		for i := range sizes {
 			sizes[i] = mib + int64(i)
 		}
 		i := testfarm.PutImage(t, f, 1840, "library/many", "latest", sizes...)
 		f.Hub.SetRate(24 * mib)
+
 		n := f.Nodes[0]
 		testfarm.GetManifest(t, n, "library/many/manifests/latest")
 		for _, l := range i.Layers {
 			r := n.Request(t.Context(), http.MethodGet, "library/many/blobs/"+l.Digest.String())
 			if r.Status != http.StatusOK || "sha256:"+r.Sum != l.Digest.String() {
-				t.Fatalf("GET of a layer = %d, %d bytes, %v", r.Status, r.Size, r.Err)
+				t.Fatalf("GET layer = %d, %d bytes, %v; want 200 with a matching digest", r.Status, r.Size, r.Err)
 			}
 			if got := testfarm.UpstreamBytes(f, l.Digest); got != l.Size {
-				t.Errorf("upstream sent %d bytes of a layer of %d", got, l.Size)
+				t.Errorf("upstream sent %d bytes of the layer; want %d", got, l.Size)
 			}
 		}
 	})
 }
 
-// P3.
-func TestLayersWaitForASlotAtASlowUpstream(t *testing.T) {
+// Layers that wait for a download slot do not time out, even if the upstream is slow (P3).
+func TestQueuedLayersWaitForSlowUpstream(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
-		const count = 60 // more than a node reads at once
+		const count = 60 // exceeds a node's limit on concurrent downloads
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Rate: 200_000}})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{64 << 10}, count)...)
 		testfarm.StartPulls(t, testfarm.LayerPulls(t, i, count), f.Agents()...)()

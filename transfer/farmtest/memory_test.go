@@ -13,15 +13,15 @@ import (
 
 func liveHeap() int64 {
 	runtime.GC()
-	runtime.GC() // the first collection only moves the content of a sync.Pool aside
+	runtime.GC() // freeing the contents of a sync.Pool takes two collections
 	var stats runtime.MemStats
 	runtime.ReadMemStats(&stats)
 	return int64(stats.HeapAlloc)
 }
 
-// The layers are several times larger than the limit, so a node that queued them for its disk or its clients would
-// exceed it (P4).
-func TestMemoryStaysBoundedWithManySwarmsSlowDisksAndStalledClients(t *testing.T) {
+// Memory use stays bounded despite slow disks and stalled clients. The image is much larger than the memory limit, so a
+// node that buffered its layers would exceed the limit (P4).
+func TestMemoryBoundedUnderBackpressure(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.TestAlone(t, func(t *testing.T) {
 		const layers, layerSize, limit = 6, 32 * mib, 96 * mib
@@ -30,24 +30,27 @@ func TestMemoryStaysBoundedWithManySwarmsSlowDisksAndStalledClients(t *testing.T
 		}})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{layerSize}, layers)...)
 		before := liveHeap()
+
 		for _, n := range f.Nodes {
 			n.Disk.Limit(20 * mib)
 		}
 		for layer := range layers {
 			for _, n := range f.Nodes {
-				open(t, n, testfarm.AppRepo, layerDigest(i, layer)) // and never read
+				open(t, n, testfarm.AppRepo, layerDigest(i, layer)) // the client never reads the body
 			}
 		}
+
 		var grown int64
 		for range 6 {
 			grown = max(grown, liveHeap()-before)
 			time.Sleep(2 * time.Second)
 		}
+
 		if sent := f.Hub.Stats().BlobBytes; sent <= limit {
-			t.Fatalf("the upstream sent only %d MiB; the test needs more than %d", sent/mib, limit/mib)
+			t.Fatalf("upstream sent %d MiB; want more than the memory limit of %d MiB", sent/mib, limit/mib)
 		}
 		if grown > limit {
-			t.Errorf("the heap of both nodes grew by %d MiB; want at most %d", grown/mib, limit/mib)
+			t.Errorf("heap grew by %d MiB; want at most %d MiB", grown/mib, limit/mib)
 		}
 	})
 }

@@ -16,44 +16,49 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// askParts requests parts of a blob at once, and reports an error unless each of them comes, in the same order.
-func askParts(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted ...mirror.Span) error {
+// getRanges fetches several ranges of a blob in one request. It returns an error unless the response contains exactly
+// these ranges, in the requested order.
+func getRanges(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted ...mirror.Span) error {
 	t.Helper()
 	d := oci.FromBytes(oci.SHA256, data)
 	var ranges []string
 	for _, p := range wanted {
 		ranges = append(ranges, fmt.Sprintf("%d-%d", p.Off, p.Off+p.N-1))
 	}
+
 	r, body, err := n.Get(repo+"/blobs/"+d.String(), "Range", "bytes="+strings.Join(ranges, ","))
 	if err != nil {
 		return err
 	}
 	_, parameters, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	if err != nil || r.StatusCode != http.StatusPartialContent {
-		return fmt.Errorf("GET of %d ranges at %s = %d, %v, %d bytes",
+		return fmt.Errorf("GET %d ranges on %s = %d, %v, %d bytes; want a multipart 206 response",
 			len(wanted), n.ID(), r.StatusCode, r.Header, len(body))
 	}
+
 	parts := multipart.NewReader(bytes.NewReader(body), parameters["boundary"])
 	for i, p := range wanted {
 		part, err := parts.NextRawPart()
 		if err != nil {
-			return fmt.Errorf("part %d at %s: %w", i, n.ID(), err)
+			return fmt.Errorf("opening part %d from %s: %w", i, n.ID(), err)
 		}
 		got, err := io.ReadAll(part)
 		if err != nil {
-			return fmt.Errorf("part %d at %s: %w", i, n.ID(), err)
+			return fmt.Errorf("reading part %d from %s: %w", i, n.ID(), err)
 		}
 		if !bytes.Equal(got, data[p.Off:p.Off+p.N]) {
-			return fmt.Errorf("part %d at %s, the %d bytes from %d: %w", i, n.ID(), p.N, p.Off, testfarm.ErrCorruptData)
+			return fmt.Errorf("part %d from %s (%d bytes at offset %d): %w",
+				i, n.ID(), p.N, p.Off, testfarm.ErrCorruptData)
 		}
 	}
+
 	if _, err := parts.NextRawPart(); err != io.EOF {
-		return fmt.Errorf("after %d parts at %s: %w", len(wanted), n.ID(), err)
+		return fmt.Errorf("NextRawPart() after %d parts from %s = %w; want EOF", len(wanted), n.ID(), err)
 	}
 	return nil
 }
 
-func TestSeveralRangesOfAnUncachedBlobCostTheUpstreamOnlyThese(t *testing.T) {
+func TestMultiRangeFetchesOnlyRequestedBytes(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
@@ -68,26 +73,28 @@ func TestSeveralRangesOfAnUncachedBlobCostTheUpstreamOnlyThese(t *testing.T) {
 			{Off: size - 10, N: 10},
 			{Off: 30 * mib, N: 2000},
 		}
-		if err := askParts(t, f.Nodes[1], "library/parts", data, wanted...); err != nil {
+
+		if err := getRanges(t, f.Nodes[1], "library/parts", data, wanted...); err != nil {
 			t.Error(err)
 		}
 		if got := testfarm.UpstreamBytes(f, d); got != 4120 {
-			t.Errorf("upstream sent %d bytes; want the 4120 of the ranges", got)
+			t.Errorf("upstream sent %d bytes; want 4120 (the total length of the ranges)", got)
 		}
+
 		testfarm.PullAt(t, "library/parts", d, f.Nodes[0])
 		before := testfarm.UpstreamBytes(f, d)
-		for _, n := range f.Nodes { // from the disk and from peers
-			if err := askParts(t, n, "library/parts", data, wanted...); err != nil {
+		for _, n := range f.Nodes { // each node now reads from its disk or from a peer
+			if err := getRanges(t, n, "library/parts", data, wanted...); err != nil {
 				t.Error(err)
 			}
 		}
 		if got := testfarm.UpstreamBytes(f, d); got != before {
-			t.Errorf("upstream sent %d bytes more after the farm had the blob; want none", got-before)
+			t.Errorf("upstream sent %d more bytes after the blob was cached; want 0", got-before)
 		}
 	})
 }
 
-func TestVeryManyRangesInOneRequestComeFromTheSwarm(t *testing.T) {
+func TestMultiRangeWithManyPartsUsesSwarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 8 * mib
@@ -97,12 +104,14 @@ func TestVeryManyRangesInOneRequestComeFromTheSwarm(t *testing.T) {
 		for off := int64(0); off < size; off += size / 128 {
 			wanted = append(wanted, mirror.Span{Off: off + 7, N: 300})
 		}
-		var asks []func() error
+
+		var requests []func() error
 		for _, n := range f.Nodes {
-			asks = append(asks, func() error { return askParts(t, n, "library/scattered", data, wanted...) })
+			requests = append(requests, func() error { return getRanges(t, n, "library/scattered", data, wanted...) })
 		}
-		testfarm.Concurrently(t, asks...)
+		testfarm.Concurrently(t, requests...)
+
 		testfarm.PullAt(t, "library/scattered", d, f.Nodes...)
-		wantOnlyTheSwarm(t, f, d, size)
+		wantSwarmOnly(t, f, d, size)
 	})
 }

@@ -15,14 +15,14 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// These tests show that the file of an interrupted download proves nothing (P2, P3).
+// These tests check that nodes do not trust the partial file left by an interrupted download (P2, P3).
 
-// wrongByte makes the upstream send one wrong byte in the first piece of a blob, once.
-func wrongByte(f *testfarm.Farm) {
+// corruptNextDownload makes the upstream corrupt one byte in the first piece of the next blob that it sends.
+func corruptNextDownload(f *testfarm.Farm) {
 	f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.FlipAt, At: 100, Count: 1})
 }
 
-// leavePartial makes the nodes pull the first bytes of a blob, and restarts them.
+// leavePartial leaves a partial file on each node by pulling the start of a blob and then restarting the node.
 func leavePartial(t *testing.T, f *testfarm.Farm, d oci.Digest, bytes int64, nodes ...*testfarm.Node) {
 	t.Helper()
 	pause := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: bytes})
@@ -31,10 +31,12 @@ func leavePartial(t *testing.T, f *testfarm.Farm, d oci.Digest, bytes int64, nod
 		client.read(t, bytes)
 		_ = client.conn.Close()
 	}
+
 	for _, n := range slices.Backward(nodes) {
 		n.Stop()
 	}
 	testfarm.NoError(t, f.Hub.ClearFault(pause))
+
 	for _, n := range nodes {
 		n.Start()
 		if got := n.MustStatus().Store.PartialBytes; got != bytes {
@@ -53,72 +55,77 @@ func partialFile(t *testing.T, n *testfarm.Node, d oci.Digest) string {
 	return paths[0]
 }
 
-func TestAPieceThatRottedInAPartialFileIsFetchedAgain(t *testing.T) {
+func TestPartialFileCorruptPieceIsRefetched(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const size, rotten = 8 * mib, 6 * mib
+		const size, corruptAt = 8 * mib, 6 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
-		n, d := f.Nodes[0], testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+		n := f.Nodes[0]
+		d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
 		leavePartial(t, f, d, size-mib, n)
+
 		file, err := os.OpenFile(partialFile(t, n, d), os.O_WRONLY, 0)
 		testfarm.NoError(t, err)
-		_, err = file.WriteAt([]byte("rot"), rotten)
+		_, err = file.WriteAt([]byte("rot"), corruptAt)
 		testfarm.NoError(t, err)
 		testfarm.NoError(t, file.Close())
 
-		n.Disk.DelayReads(100 * time.Millisecond) // the last piece arrives before the old ones are checked
+		n.Disk.DelayReads(100 * time.Millisecond) // make the last piece arrive before the stored pieces are verified
 		before := testfarm.UpstreamBytes(f, d)
 		testfarm.WantWithin(t, "the pull", testfarm.StartPulls(t, testfarm.BlobPull(t, d), n)(), maxDelay)
 		if got := testfarm.UpstreamBytes(f, d) - before; got != 2*mib {
-			t.Errorf("upstream sent %d bytes; want the missing piece and the rotten one", got)
+			t.Errorf("upstream sent %d bytes; want 2 MiB (one missing and one corrupt piece)", got)
 		}
 	})
 }
 
-func TestAWrongPartialFileLosesAgainstAHolder(t *testing.T) {
+func TestCorruptPartialIsReplacedFromPeer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
-		unlucky := f.Nodes[3]
-		d := testfarm.PutOwnedBy(t, f, unlucky, 1, 4*mib)
-		wrongByte(f)
-		leavePartial(t, f, d, 2*mib, unlucky)
-		unlucky.Stop()
-		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(unlucky)...)
-		unlucky.Start()
+		victim := f.Nodes[3]
+		d := testfarm.PutOwnedBy(t, f, victim, 1, 4*mib)
+		corruptNextDownload(f)
+		leavePartial(t, f, d, 2*mib, victim)
+
+		victim.Stop()
+		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(victim)...)
+		victim.Start()
 		f.Settle()
 
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: http.StatusServiceUnavailable})
-		testfarm.WantWithin(t, "the pull", testfarm.StartPulls(t, testfarm.BlobPull(t, d), unlucky)(), maxDelay)
+		testfarm.WantWithin(t, "the pull", testfarm.StartPulls(t, testfarm.BlobPull(t, d), victim)(), maxDelay)
 	})
 }
 
-func TestWrongPartialFilesCostNoPull(t *testing.T) {
+func TestCorruptPartialDoesNotFailPull(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
-		withFile    int // hosts, beginning with the owner
-		ownerLostIt bool
-		theyPull    bool
+		withFile      int // number of hosts with a corrupt partial file, starting with the owner
+		deleteOnOwner bool
+		allPull       bool
 	}{
-		"on the idle owner":     {withFile: 1},
-		"on another idle host":  {withFile: 2, ownerLostIt: true},
-		"on three pulling ones": {withFile: 3, theyPull: true},
+		"file on idle owner":           {withFile: 1},
+		"file on idle peer":            {withFile: 2, deleteOnOwner: true},
+		"files on three pulling hosts": {withFile: 3, allPull: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				const size, part = 4 * mib, 3 * mib
 				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5})
-				owner, withFile := f.Nodes[1], f.Nodes[1:1+c.withFile]
+				owner := f.Nodes[1]
+				withFile := f.Nodes[1 : 1+c.withFile]
 				d := testfarm.PutOwnedBy(t, f, owner, 1, size)
-				wrongByte(f)
+				corruptNextDownload(f)
 				leavePartial(t, f, d, part, withFile...)
-				if c.ownerLostIt {
+
+				if c.deleteOnOwner {
 					owner.Stop()
 					testfarm.NoError(t, os.RemoveAll(filepath.Join(owner.Config.DataDir, "partial")))
 					owner.Start()
 					f.Settle()
 				}
 				pulling := f.Others(withFile...)
-				if c.theyPull {
+				if c.allPull {
 					pulling = f.Nodes
 				}
 
@@ -126,60 +133,67 @@ func TestWrongPartialFilesCostNoPull(t *testing.T) {
 				before := testfarm.UpstreamBytes(f, d)
 				testfarm.PullAt(t, testfarm.AppRepo, d, pulling...)
 				if got := testfarm.UpstreamBytes(f, d) - before; got != size-part+size {
-					t.Errorf("upstream sent %d bytes; want the %d that refute the file, and one copy", got, size-part)
+					t.Errorf("upstream sent %d bytes; want the missing %d bytes plus one full copy", got, size-part)
 				}
 			})
 		})
 	}
 }
 
-// A client cannot wait for the digest for as long as a large download takes, so it gets the old pieces unproven.
-func TestAWrongPartialFileOfALongDownloadCostsOneResponse(t *testing.T) {
+// During a long download, a client cannot wait until the digest is verified, so it receives the stored pieces
+// unverified. If they turn out to be corrupt, the response is aborted and the next pull succeeds.
+func TestCorruptPartialAbortsSlowPullOnce(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		n := f.Nodes[1]
 		d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, 4*mib)
-		wrongByte(f)
+		corruptNextDownload(f)
 		leavePartial(t, f, d, 2*mib, f.Nodes...)
 
 		f.Hub.SetRate(mib / 32)
 		start := time.Now()
 		client := open(t, n, testfarm.AppRepo, d)
 		client.read(t, 1)
-		testfarm.WantWithin(t, "the first byte", time.Since(start), 20*time.Second)
+		testfarm.WantWithin(t, "receiving the first byte", time.Since(start), 20*time.Second)
+
 		if _, err := io.Copy(io.Discard, client.body); err == nil {
-			t.Errorf("the client got a complete response with %s; want it aborted", client.digest())
+			t.Errorf("response completed with digest %s; want it aborted", client.digest())
 		}
 		testfarm.PullAt(t, testfarm.AppRepo, d, n)
 	})
 }
 
-func TestAPassThroughDeletesThePartialFileThatItRefutes(t *testing.T) {
+func TestPassThroughDeletesCorruptPartial(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Hub: hub.Config{Rate: mib}})
-		n, d := f.Nodes[0], testfarm.PutBlob(t, f, 1, 4*mib, testfarm.AppRepo)
-		wrongByte(f)
+		n := f.Nodes[0]
+		d := testfarm.PutBlob(t, f, 1, 4*mib, testfarm.AppRepo)
+		corruptNextDownload(f)
+
 		client := open(t, n, testfarm.AppRepo, d)
 		client.read(t, mib)
-		time.Sleep(1500 * time.Millisecond) // the node saves its list once a second
+		time.Sleep(1500 * time.Millisecond) // the node saves its piece list once per second
+
 		n.Disk.Fill()
 		if _, err := io.Copy(io.Discard, client.body); err == nil {
-			t.Errorf("the client got a complete response with %s; want it aborted", client.digest())
+			t.Errorf("response completed with digest %s; want it aborted", client.digest())
 		}
+
 		n.Disk.Repair()
-		f.Eventually("no partial blob", func() bool { return n.MustStatus().Store.PartialBytes == 0 })
+		f.Eventually("the partial blob to be removed", func() bool { return n.MustStatus().Store.PartialBytes == 0 })
 		testfarm.PullAt(t, testfarm.AppRepo, d, n)
 	})
 }
 
-// The blob was whole, and its commit waits for the disk (P3).
-func TestAPieceThatIsLostBeforeTheCommitIsFetchedAgain(t *testing.T) {
+// A fully downloaded blob loses a piece while its commit is waiting for fsync. The node fetches the piece again (P3).
+func TestPartialFileTruncatedBeforeCommit(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		owner := f.Nodes[1]
 		d := testfarm.PutOwnedBy(t, f, owner, 1, 3*mib)
 		owner.Disk.DelaySyncs(time.Second)
 		testfarm.PullAt(t, testfarm.AppRepo, d, owner)
+
 		testfarm.NoError(t, os.Truncate(partialFile(t, owner, d), 2*mib))
 		took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes[0])()
 		testfarm.WantWithin(t, "the pull", took, maxBadHostDelay)
@@ -187,14 +201,15 @@ func TestAPieceThatIsLostBeforeTheCommitIsFetchedAgain(t *testing.T) {
 	})
 }
 
-// Each root in turn could continue the same wrong file.
-func TestWrongFilesOnManyIdleHostsCostOneResponse(t *testing.T) {
+// Several idle hosts have the same corrupt partial file, and each could resume it after becoming the swarm's root.
+// Even so, only a client's first attempt may fail.
+func TestCorruptPartialOnManyHosts(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5})
 		withFile := f.Nodes[1:5]
 		d := testfarm.PutOwnedBy(t, f, withFile[0], 1, 4*mib)
-		wrongByte(f)
+		corruptNextDownload(f)
 		leavePartial(t, f, d, 2*mib, withFile...)
 
 		f.Hub.SetRate(mib / 12)
@@ -205,22 +220,25 @@ func TestWrongFilesOnManyIdleHostsCostOneResponse(t *testing.T) {
 	})
 }
 
-// A failing disk loses a piece, and then takes no more (P3).
-func TestAResponseOutlivesALostPieceAndThenAFullDisk(t *testing.T) {
+// A response in progress completes even if the disk loses a piece and then rejects further writes (P3).
+func TestPullSurvivesLostPieceOnFullDisk(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
-		n, d := f.Nodes[0], testfarm.PutBlob(t, f, 1, 16*mib, testfarm.AppRepo)
+		n := f.Nodes[0]
+		d := testfarm.PutBlob(t, f, 1, 16*mib, testfarm.AppRepo)
 		n.Disk.DelaySyncs(3 * time.Second)
 		slow := open(t, n, testfarm.AppRepo, d)
 		slow.read(t, 1000)
 		testfarm.PullAt(t, testfarm.AppRepo, d, n)
+
 		testfarm.NoError(t, os.Truncate(partialFile(t, n, d), 15*mib))
 		n.Disk.Fill()
-		for range 2 { // these clients find the damage
+		for range 2 { // these pulls make the node detect the truncated file
 			_ = n.Pull(t.Context(), testfarm.AppRepo, d)
 		}
+
 		if _, err := io.Copy(io.Discard, slow.body); err != nil || slow.digest() != d.String() {
-			t.Errorf("the slow client got %s, %v; want %s", slow.digest(), err, d)
+			t.Errorf("slow client got digest %s, error %v; want %s", slow.digest(), err, d)
 		}
 	})
 }

@@ -10,42 +10,45 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// P2.
-func TestAPassThroughCompletesNoWrongBlobOfTheUpstream(t *testing.T) {
+// A node verifies a blob from the upstream even if it streams the blob without storing it (P2).
+func TestPassThroughRejectsCorruptUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: testfarm.FullDisk(0)})
 		data := testfarm.RandomBytes(1, 3*mib)
 		testfarm.PutData(t, f, testfarm.AppRepo, data)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.FlipAt, At: mib + 1})
+
 		if err := getWhole(f.Nodes[0], data); err == nil || errors.Is(err, testfarm.ErrCorruptData) {
-			t.Errorf("GET of a blob with a flipped bit = %v; want an aborted response", err)
+			t.Errorf("GET corrupt blob = %v; want an aborted response", err)
 		}
 	})
 }
 
-// P2, P12.
-func TestAPassThroughCompletesNoWrongBlobOfItsOwner(t *testing.T) {
+// A node verifies a blob from its owner even if it streams the blob without storing it (P2, P12).
+func TestPassThroughRejectsForgedRanges(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, a := startForger(t)
 		data, d := a.putBlob(t, f, 1, 3*mib)
 		s := newScript(d, data)
-		s.answer(nil).ranges = forgedBytes(len(data))
+		s.withReplies(nil).ranges = forgedBytes(len(data))
 		a.play(s)
+
 		full := f.Nodes[1]
 		full.Stop()
 		testfarm.FullDisk(0)(0, &full.Config)
 		full.Start()
 		f.Settle()
-		wantSoon(t, f, "forged ranges", func() error { return getWhole(full, data) })
-		if a.lies.Load() == 0 {
-			t.Error("the forger was not asked; the test shows nothing")
+
+		retryUntilOK(t, f, "forged ranges", func() error { return getWhole(full, data) })
+		if a.responses.Load() == 0 {
+			t.Error("forger served no requests; want at least one")
 		}
 	})
 }
 
-// The client has the first piece of a forged list when the disk fills up. The rest is then passed through, and is true.
-// Only the forged list shows that the two parts do not fit together (P2, P12).
-func TestAPassThroughDoesNotCompleteWhatAForgedListHasBegun(t *testing.T) {
+// The disk fills up after the client has received a forged first piece. The node then streams the rest of the blob,
+// which is valid. It must use the forged piece list to detect that the two parts do not match (P2, P12).
+func TestPassThroughAbortsAfterForgedPiece(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, a := startForger(t)
 		data, d := a.putBlob(t, f, 1, 3*mib)
@@ -60,10 +63,10 @@ func TestAPassThroughDoesNotCompleteWhatAForgedListHasBegun(t *testing.T) {
 		next.ranges = data
 		a.play(next)
 		if _, err := io.Copy(io.Discard, r.body); err == nil {
-			t.Errorf("the client got a complete response with %s; want it aborted", r.digest())
+			t.Errorf("response completed with digest %s; want it aborted", r.digest())
 		}
 		if n.Metric("p2pd_transfer_passed_through_blobs_total") == 0 {
-			t.Error("nothing was passed through; the test shows nothing")
+			t.Error("p2pd_transfer_passed_through_blobs_total = 0; want at least 1")
 		}
 	})
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// rangePulls returns a function that reads a whole blob of appRepo in so many ranges at once.
+// rangePulls returns a function that fetches an entire blob from testfarm.AppRepo with count concurrent range requests.
 func rangePulls(data []byte, count int) func(*testfarm.Node) error {
 	d := oci.FromBytes(oci.SHA256, data)
 	return func(n *testfarm.Node) error {
@@ -30,8 +30,8 @@ func rangePulls(data []byte, count int) func(*testfarm.Node) error {
 	}
 }
 
-// P1.
-func TestRangesThatCoverALayerFetchItOnceAndCacheIt(t *testing.T) {
+// If range requests cover an entire layer, the farm downloads the layer once and caches it (P1).
+func TestRangesCoveringLayerAreCached(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 10_000_000, mib
@@ -39,39 +39,44 @@ func TestRangesThatCoverALayerFetchItOnceAndCacheIt(t *testing.T) {
 		for seed, owner := range []*testfarm.Node{f.Nodes[0], f.Nodes[2]} {
 			data := testfarm.BytesOwnedBy(f, owner, uint64(seed), size)
 			d := testfarm.PutData(t, f, testfarm.AppRepo, data)
-			if took, direct := testfarm.StartPulls(t, rangePulls(data, 16), f.Nodes[:2]...)(), testfarm.TimeFor(size,
-				rate); took > direct*13/10 {
-				t.Errorf("the ranges took %v; want at most 1.3 times %v", took, direct)
+
+			took := testfarm.StartPulls(t, rangePulls(data, 16), f.Nodes[:2]...)()
+			if direct := testfarm.TimeFor(size, rate); took > direct*13/10 {
+				t.Errorf("range requests took %v; want at most 30%% longer than a direct pull (%v)", took, direct)
 			}
+
 			for _, n := range f.Nodes[:2] {
-				f.Eventually("the cached layer", func() bool {
+				f.Eventually("the layer to be cached", func() bool {
 					return n.MustStatus().Store.Bytes >= int64(seed+1)*size
 				})
 			}
-			wantOnlyTheSwarm(t, f, d, size)
+			wantSwarmOnly(t, f, d, size)
 		}
 	})
 }
 
-// wantOnlyTheSwarm checks that the upstream has sent a blob once, and that no node has passed a range through.
-func wantOnlyTheSwarm(t *testing.T, f *testfarm.Farm, d oci.Digest, size int64) {
+// wantSwarmOnly checks that the upstream sent a blob exactly once, and that no node forwarded a range request to it.
+func wantSwarmOnly(t *testing.T, f *testfarm.Farm, d oci.Digest, size int64) {
 	t.Helper()
 	if got := testfarm.UpstreamBytes(f, d); got != size {
 		t.Errorf("upstream sent %d bytes; want %d", got, size)
 	}
 	for _, n := range f.Nodes {
 		if got := n.Metric(testfarm.ColdRangeBytes); got != 0 {
-			t.Errorf("%s has passed %.0f bytes through; want none", n.ID(), got)
+			t.Errorf("%s fetched %.0f range bytes directly from the upstream; want 0", n.ID(), got)
 		}
 	}
 }
 
-// This is a counted exception to P1.
-func TestARangeOfABlobThatNoNodeHasIsPassedThroughAndCounted(t *testing.T) {
+// Nodes forward short range requests for an uncached blob to the upstream, and count the bytes in a metric. This is an
+// exception to the rule that each byte is downloaded only once (P1).
+func TestRangeOfUncachedBlobIsForwarded(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size, length = 8 * mib, 1000
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		data, d := testfarm.RandomBytes(1, size), testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+		data := testfarm.RandomBytes(1, size)
+		d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+
 		for _, n := range f.Nodes {
 			for range 2 {
 				if err := testfarm.GetRange(n, data, 5*mib, length); err != nil {
@@ -79,50 +84,54 @@ func TestARangeOfABlobThatNoNodeHasIsPassedThroughAndCounted(t *testing.T) {
 				}
 			}
 			if got := n.Metric(testfarm.ColdRangeBytes); got != 2*length {
-				t.Errorf("%s = %.0f at %s; want %d", testfarm.ColdRangeBytes, got, n.ID(), 2*length)
+				t.Errorf("%s = %.0f on %s; want %d", testfarm.ColdRangeBytes, got, n.ID(), 2*length)
 			}
 		}
+
 		time.Sleep(time.Minute)
 		if got := testfarm.UpstreamBytes(f, d); got != 4*length {
-			t.Errorf("upstream sent %d bytes; want %d: each range, and nothing else", got, 4*length)
+			t.Errorf("upstream sent %d bytes; want %d (only the requested ranges)", got, 4*length)
 		}
 	})
 }
 
-// P1.
-func TestARangeOfABlobThatAnotherNodeHasComesFromTheSwarm(t *testing.T) {
+// If any node has cached a blob, range requests for it cause no upstream traffic (P1).
+func TestRangeOfCachedBlobUsesSwarm(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
-	for name, ownerMissesIt := range map[string]bool{"the owner has it": false, "the owner knows who has it": true} {
+	for name, stopOwner := range map[string]bool{"cached on owner": false, "cached on peer only": true} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				const size = 8 * mib
 				f := testfarm.Start(t, testfarm.Options{Servers: 3})
-				data, d := testfarm.RandomBytes(1, size), testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+				data := testfarm.RandomBytes(1, size)
+				d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
 				owner := f.Owner(d)
 				others := f.Others(owner)
-				if ownerMissesIt {
+
+				if stopOwner {
 					owner.Stop()
 				}
 				testfarm.PullAt(t, testfarm.AppRepo, d, others[0])
-				if ownerMissesIt {
+				if stopOwner {
 					owner.Start()
 				}
 				f.Settle()
-				time.Sleep(5 * time.Minute) // the swarm ends, and the holder announces the blob
+				time.Sleep(5 * time.Minute) // wait for the swarm to close and the holder to announce the blob
+
 				for _, n := range []*testfarm.Node{others[1], owner} {
 					if err := testfarm.GetRange(n, data, 5*mib, 1000); err != nil {
 						t.Error(err)
 					}
 				}
-				wantOnlyTheSwarm(t, f, d, size)
+				wantSwarmOnly(t, f, d, size)
 			})
 		})
 	}
 }
 
-// P1.
-func TestARangeAtANodeThatMayNotReadTheUpstreamComesFromTheSwarm(t *testing.T) {
+// A node that is not allowed to contact the upstream fetches ranges from its peers (P1).
+func TestRangeWithoutUpstreamAccessUsesSwarm(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*node.Config){
 		"no egress":   func(c *node.Config) { c.Egress = node.EgressNo },
@@ -136,54 +145,62 @@ func TestARangeAtANodeThatMayNotReadTheUpstreamComesFromTheSwarm(t *testing.T) {
 				f.Settle()
 				data := testfarm.BytesOwnedBy(f, f.Nodes[0], 1, size)
 				d := testfarm.PutData(t, f, testfarm.AppRepo, data)
+
 				if err := testfarm.GetRange(n, data, size-1000, 1000); err != nil {
 					t.Error(err)
 				}
-				wantOnlyTheSwarm(t, f, d, size)
+				wantSwarmOnly(t, f, d, size)
 			})
 		})
 	}
 }
 
-// The ranges are those of a resumed pull, and of a client that downloads a large layer part by part (P1).
-func TestLongRangesComeFromTheSwarm(t *testing.T) {
+// Large ranges are fetched through the swarm. Clients request them when they resume a pull or download a large layer in
+// chunks (P1).
+func TestRangeUsesSwarmWhenLarge(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	const size = 40 * mib
-	for name, off := range map[string]int64{"the rest": 24 * mib, "a part": 8 * mib} {
+	for name, off := range map[string]int64{"end of blob": 24 * mib, "middle of blob": 8 * mib} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 2})
-				data, d := testfarm.RandomBytes(1, size), testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+				data := testfarm.RandomBytes(1, size)
+				d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+
 				testfarm.StartPulls(t, func(n *testfarm.Node) error { return testfarm.GetRange(n, data, off, 16*mib) },
 					f.Nodes...)()
 				testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes...)
-				wantOnlyTheSwarm(t, f, d, size)
+				wantSwarmOnly(t, f, d, size)
 			})
 		})
 	}
 }
 
-// Only a node that is neither the owner nor its successor has the blob (P1).
-func TestARangeComesFromAHolderThatTheOwnerDoesNotKnow(t *testing.T) {
+// A range request finds the only cached copy of a blob, even if it is on neither the owner nor its successor (P1).
+func TestRangeFindsHolderUnknownToOwner(t *testing.T) {
 	t.Parallel()
-	for name, ownerReturns := range map[string]bool{"the owner has just started": true, "the owner is lost": false} {
+	for name, ownerReturns := range map[string]bool{"owner restarted": true, "owner stopped": false} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				const size = 4 * mib
 				f := testfarm.Start(t, testfarm.Options{Servers: 3})
-				data, d := testfarm.RandomBytes(1, size), testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
-				owner, holder := f.Owner(d), f.LastOwner(d)
-				asker := f.Others(owner, holder)[0]
+				data := testfarm.RandomBytes(1, size)
+				d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+				owner := f.Owner(d)
+				holder := f.LastOwner(d)
+				requester := f.Others(owner, holder)[0]
+
 				owner.Stop()
-				asker.Stop()
+				requester.Stop()
 				testfarm.PullAt(t, testfarm.AppRepo, d, holder)
-				asker.Start()
+				requester.Start()
 				if ownerReturns {
 					owner.Start()
 				}
 				f.Settle()
-				if err := testfarm.GetRange(asker, data, 2*mib, 1000); err != nil {
+
+				if err := testfarm.GetRange(requester, data, 2*mib, 1000); err != nil {
 					t.Error(err)
 				}
 				if got := testfarm.UpstreamBytes(f, d); got != size {
@@ -194,14 +211,15 @@ func TestARangeComesFromAHolderThatTheOwnerDoesNotKnow(t *testing.T) {
 	}
 }
 
-// P3.
-func TestTheSuccessorReadsForAnOwnerThatCannotReachTheUpstream(t *testing.T) {
+// If a blob's owner cannot reach the upstream, the next node on the ring downloads the blob instead (P3).
+func TestTakeoverFromOwnerWithoutUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		owner := f.AddAgent(testfarm.WithoutUpstream)
 		f.Settle()
 		data := testfarm.BytesOwnedBy(f, owner, 1, 4*mib)
 		d := testfarm.PutData(t, f, testfarm.AppRepo, data)
+
 		if err := testfarm.GetRange(owner, data, 2*mib, 1000); err != nil {
 			t.Error(err)
 		}
@@ -209,30 +227,33 @@ func TestTheSuccessorReadsForAnOwnerThatCannotReachTheUpstream(t *testing.T) {
 	})
 }
 
-func TestANodeAloneReadsARangeFromTheUpstreamOnlyIfItMay(t *testing.T) {
+// A node whose peers are all down fetches a range from the upstream only if UpstreamFallback is enabled.
+func TestRangeRespectsUpstreamFallback(t *testing.T) {
 	t.Parallel()
-	for name, may := range map[string]bool{"direct": true, "never": false} {
+	for name, fallback := range map[string]bool{"fallback enabled": true, "fallback disabled": false} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1})
-				n := f.AddAgent(func(c *node.Config) { c.Tracker.UpstreamFallback = may })
+				n := f.AddAgent(func(c *node.Config) { c.Tracker.UpstreamFallback = fallback })
 				f.Settle()
 				data := testfarm.BytesOwnedBy(f, f.Nodes[0], 1, 4*mib)
 				d := testfarm.PutData(t, f, testfarm.AppRepo, data)
-				testfarm.StatusOf(t, n, http.MethodHead,
-					testfarm.AppRepo+"/blobs/"+d.String()) // so only the bytes are missing
+				// Cache the blob's metadata, so that the node lacks only the content.
+				testfarm.StatusOf(t, n, http.MethodHead, testfarm.AppRepo+"/blobs/"+d.String())
+
 				f.Kill(f.Nodes[0])
 				err := testfarm.GetRange(n, data, 2*mib, 1000)
-				if (err == nil) != may || (testfarm.UpstreamBytes(f, d) > 0) != may {
-					t.Errorf("GET of a range = %v, and the upstream sent %d bytes; want it read: %v",
-						err, testfarm.UpstreamBytes(f, d), may)
+				if (err == nil) != fallback || (testfarm.UpstreamBytes(f, d) > 0) != fallback {
+					t.Errorf("GetRange() = %v with %d bytes from the upstream; want a successful download: %v",
+						err, testfarm.UpstreamBytes(f, d), fallback)
 				}
 			})
 		})
 	}
 }
 
-func TestARangeOfAnUpstreamWithoutRangesComesInOrder(t *testing.T) {
+// If the upstream ignores Range headers, the farm serves all ranges from one sequential download.
+func TestRangeWhenUpstreamIgnoresRanges(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 48 * mib
@@ -241,43 +262,48 @@ func TestARangeOfAnUpstreamWithoutRangesComesInOrder(t *testing.T) {
 		d := testfarm.PutBlob(t, f, 1801, size, testfarm.AppRepo)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: d.String(), Do: hub.NoRange})
 		testfarm.SlowDown(f, d, 32*mib)
-		var asks []func() error
+
+		var requests []func() error
 		for i, n := range f.Nodes {
 			for k := range 3 {
 				off := int64(30+4*k+i) * mib
-				asks = append(asks, func() error { return testfarm.GetRange(n, data, off, 1000) })
+				requests = append(requests, func() error { return testfarm.GetRange(n, data, off, 1000) })
 			}
 		}
-		testfarm.Concurrently(t, asks[0])
-		testfarm.Concurrently(t, asks[1:]...)
-		// The one answer without a range has cost what the kernels held before it was closed.
+		testfarm.Concurrently(t, requests[0])
+		testfarm.Concurrently(t, requests[1:]...)
+
+		// The node closes the first response, which ignores the range. Allow for the data lost in socket buffers.
 		if got := testfarm.UpstreamBytes(f, d); got > size+12*mib {
-			t.Errorf("upstream sent %d bytes for six ranges of a blob of %d; want about the blob once", got, size)
+			t.Errorf("upstream sent %d bytes for 6 ranges of a %d-byte blob; want at most 12 MiB extra", got, size)
 		}
 	})
 }
 
-// P1.
-func TestARangeOfABlobThatIsBeingFetchedComesFromTheSwarm(t *testing.T) {
+// Range requests share a download that is already in progress (P1).
+func TestRangeJoinsActiveDownload(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 40 * mib
 		data := testfarm.RandomBytes(1810, size)
-		d := testfarm.PutBlob(t, f, 1810, size, testfarm.AppRepo) // no manifest: it is asked for as a whole
+		d := testfarm.PutBlob(t, f, 1810, size, testfarm.AppRepo) // downloaded in one request, as it has no manifest
 		testfarm.SlowDown(f, d, 16*mib)
+
 		owner := f.Owner(d)
 		pulled := make(chan error, 1)
 		go func() { pulled <- owner.Pull(t.Context(), testfarm.AppRepo, d) }()
-		f.Eventually("the first bytes", func() bool { return testfarm.UpstreamBytes(f, d) > mib })
-		var asks []func() error
+		f.Eventually("the download to start", func() bool { return testfarm.UpstreamBytes(f, d) > mib })
+
+		var requests []func() error
 		for i, n := range f.Nodes {
 			off := int64(32+4*i) * mib
-			asks = append(asks, func() error { return testfarm.GetRange(n, data, off, 1000) })
+			requests = append(requests, func() error { return testfarm.GetRange(n, data, off, 1000) })
 		}
-		testfarm.Concurrently(t, asks...)
+		testfarm.Concurrently(t, requests...)
+
 		if err := <-pulled; err != nil {
 			t.Error(err)
 		}
-		wantOnlyTheSwarm(t, f, d, size)
+		wantSwarmOnly(t, f, d, size)
 	})
 }

@@ -12,10 +12,10 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-func TestAHostOfARollingDeploymentReceivesEachPieceOnce(t *testing.T) {
+func TestRollingDeployAvoidsDuplicatePieces(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
-	for name, ownersForget := range map[string]bool{"owners are holders": false, "owners have evicted": true} {
+	for name, clearOwners := range map[string]bool{"cached on owners": false, "evicted from owners": true} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				const layers, size, rate = 4, 10 * mib, 100 * testfarm.Mbit
@@ -23,22 +23,26 @@ func TestAHostOfARollingDeploymentReceivesEachPieceOnce(t *testing.T) {
 				for _, n := range f.Nodes {
 					n.Host.SetNetworkLink(simnet.NetworkLink{Up: rate, Down: rate, Delay: simnet.LAN().Delay})
 				}
+
 				owners, hosts := f.Nodes[:2], f.Nodes[2:]
 				var blobs []oci.Digest
 				for seed := range uint64(layers) {
 					blobs = append(blobs, testfarm.PutOwnedBy(t, f, owners[seed%2], seed, size))
 				}
+
 				for i, n := range hosts {
 					before := n.Host.Received()
-					took := testfarm.StartPulls(t, allAtOnce(t, blobs), n)()
-					time.Sleep(5 * time.Second) // the swarms end
+					took := testfarm.StartPulls(t, parallelPulls(t, blobs), n)()
+					time.Sleep(5 * time.Second) // wait for the swarms to close
+
 					copies := float64(n.Host.Received()-before) / (layers * size)
 					t.Logf("host %d received %.3f copies in %v", i, copies, took)
 					if copies > 1.05 {
-						t.Error("want at most 1.05 copies")
+						t.Errorf("host %d received %.3f copies; want at most 1.05", i, copies)
 					}
 					testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(layers*size, rate)*5/4)
-					if i == 0 && ownersForget {
+
+					if i == 0 && clearOwners {
 						emptyCaches(t, f, owners...)
 					}
 				}
@@ -55,21 +59,23 @@ func emptyCaches(t *testing.T, f *testfarm.Farm, nodes ...*testfarm.Node) {
 		n.Start()
 	}
 	f.Settle()
-	time.Sleep(time.Minute) // the holders announce their blobs again
+	time.Sleep(time.Minute) // wait for the holders to announce their blobs again
 }
 
-// One canary has pulled before the rest of the farm.
-func TestAnOwnerScattersWhenTheReceiversOutnumberTheHolders(t *testing.T) {
+// One canary host pulls a blob before the rest of the farm. The owner still pushes pieces to the remaining hosts,
+// because they outnumber the hosts that have the blob.
+func TestScatterWhenReceiversOutnumberHolders(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4})
 		owner := f.Nodes[0]
 		d := testfarm.PutOwnedBy(t, f, owner, 1, 8*mib)
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[1])
-		time.Sleep(10 * time.Second) // the swarms end
+		time.Sleep(10 * time.Second) // wait for the swarms to close
+
 		before := owner.Transfer().Scatters
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[2:]...)
 		if owner.Transfer().Scatters == before {
-			t.Error("the owner has scattered no piece to three hosts")
+			t.Error("owner made no Scatter calls for 3 receivers; want at least one")
 		}
 	})
 }

@@ -9,7 +9,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestAFarmRetriesAFailingBlobOnlyOnTwoNodes(t *testing.T) {
+// If the upstream keeps returning 502 for a blob, the farm gives up after two nodes have exhausted their retries.
+func TestUpstreamErrorRetriesAreLimited(t *testing.T) {
 	t.Parallel()
 	for name, method := range map[string]string{"GET fails": http.MethodGet, "HEAD and GET fail": ""} {
 		t.Run(name, func(t *testing.T) {
@@ -23,13 +24,15 @@ func TestAFarmRetriesAFailingBlobOnlyOnTwoNodes(t *testing.T) {
 					Do:     hub.Status,
 					Status: http.StatusBadGateway,
 				})
+
 				r := f.Others(f.Owner(d))[0].Request(t.Context(), http.MethodGet, "library/app/blobs/"+d.String())
 				if r.Status != http.StatusServiceUnavailable {
 					t.Errorf("GET = %d, %v; want 503", r.Status, r.Err)
 				}
-				time.Sleep(time.Minute) // requests after the client's answer count too
+
+				time.Sleep(time.Minute) // also count any retries made after the client got its response
 				if got := f.Hub.Stats().Faulted; got < 6 || got > 10 {
-					t.Errorf("the upstream answered 502 to %d requests; want 6 to 10", got)
+					t.Errorf("upstream returned 502 for %d requests; want 6 to 10", got)
 				}
 			})
 		})

@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// P11.
-func TestWhatAZoneHasDoesNotCrossIntoItAgain(t *testing.T) {
+// Nodes prefer peers in their own zone, so a blob is transferred into each zone only about once (P11).
+func TestZoneReceivesBlobOnce(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, zones = 48 * mib, 2
@@ -20,14 +20,15 @@ func TestWhatAZoneHasDoesNotCrossIntoItAgain(t *testing.T) {
 			c.Zone = []string{"a", "b"}[i%zones]
 		}})
 		d := testfarm.PutBlob(t, f, 77, size, "library/app")
-		testfarm.SlowDown(f, d, 8*mib) // the nodes outrun the upstream, as they do in a datacenter
+		testfarm.SlowDown(f, d, 8*mib) // make the upstream slower than the peers, as in a datacenter
+
 		testfarm.PullAt(t, "library/app", d, f.Nodes...)
 		var crossing int64
 		for _, n := range f.Nodes {
 			crossing += n.Transfer().CrossZoneBytes
 		}
 		if got := float64(crossing) / size / (zones - 1); got > 1.1 {
-			t.Errorf("%.3f times the blob crossed between %d zones; want at most 1.1 times for each zone but one",
+			t.Errorf("%.3f copies of the blob were sent between %d zones; want at most 1.1 per receiving zone",
 				got, zones)
 		}
 		if got := testfarm.UpstreamBytes(f, d); got != size {
@@ -50,34 +51,38 @@ func startTwoZones(t *testing.T, changeB func(*node.Config)) (f *testfarm.Farm, 
 
 const crossZoneBytes = "p2pd_cross_zone_bytes_total"
 
-// P1, P11.
-func TestABlobCrossesOnlyIntoAZoneThatPullsIt(t *testing.T) {
+// A blob is transferred into a zone only if a node in that zone pulls it, regardless of the owner's zone (P1, P11).
+func TestZoneReceivesOnlyRequestedBlobs(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 3 * mib
 		f, a, b := startTwoZones(t, nil)
 		for seed, owner := range []*testfarm.Node{a[1], b[1]} {
-			d, before := testfarm.PutOwnedBy(t, f, owner, uint64(seed), size), f.Sum(crossZoneBytes)
+			d := testfarm.PutOwnedBy(t, f, owner, uint64(seed), size)
+			before := f.Sum(crossZoneBytes)
 			testfarm.PullAt(t, testfarm.AppRepo, d, a...)
 			if got := f.Sum(crossZoneBytes) - before; got > 0 {
-				t.Errorf("owner in zone %s: %v bytes crossed while only zone a pulled; want none",
+				t.Errorf("owner in zone %s: cross-zone bytes = %v after pulls in one zone; want 0",
 					owner.Config.Zone, got)
 			}
+
 			testfarm.PullAt(t, testfarm.AppRepo, d, b...)
 			if got := f.Sum(crossZoneBytes) - before; got != size || testfarm.UpstreamBytes(f, d) != size {
-				t.Errorf("owner in zone %s: %v bytes crossed, and the upstream sent %d; want %d",
+				t.Errorf("owner in zone %s: cross-zone bytes = %v, upstream bytes = %d; want %d each",
 					owner.Config.Zone, got, testfarm.UpstreamBytes(f, d), size)
 			}
 		}
 	})
 }
 
-// The upstream is silent for longer than a claim is remembered (P1).
-func TestTheOwnersZoneJoinsAGatewayThatReadsTheUpstream(t *testing.T) {
+// Nodes in the owner's zone join a download that another zone's gateway has started, even if the upstream takes so long
+// to respond that the gateway's claim expires (P1).
+func TestZoneJoinsDownloadInOtherZone(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 2 * mib
 		f, a, b := startTwoZones(t, nil)
 		d := testfarm.PutOwnedBy(t, f, a[1], 1, size)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Delay, Wait: 20 * time.Second})
+
 		wait := testfarm.StartPulls(t, testfarm.BlobPull(t, d), b...)
 		time.Sleep(15 * time.Second)
 		testfarm.PullAt(t, testfarm.AppRepo, d, a...)
@@ -88,14 +93,14 @@ func TestTheOwnersZoneJoinsAGatewayThatReadsTheUpstream(t *testing.T) {
 	})
 }
 
-// P3, P11.
-func TestTheOwnerReadsForAZoneThatCannotReachTheUpstream(t *testing.T) {
+// If a zone cannot reach the upstream, it fetches one copy of the blob from the owner in another zone (P3, P11).
+func TestZoneWithoutUpstreamUsesOwner(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 2 * mib
 		f, a, b := startTwoZones(t, testfarm.WithoutUpstream)
 		testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, a[1], 1, size), b...)
 		if got := f.Sum(crossZoneBytes); got != size {
-			t.Errorf("%v bytes crossed; want %d", got, size)
+			t.Errorf("cross-zone bytes = %v; want %d", got, size)
 		}
 	})
 }

@@ -5,38 +5,39 @@ import (
 	"time"
 )
 
-// paced feeds a pacer from a link on which connections bring perConnection bytes a second each, and together at most
-// link, and gives the number of connections that it settles on.
-func paced(most int, perConnection, link float64) int {
-	p := newConnTuner(most, 0)
+// tunedConns simulates a download and returns the number of connections that the tuner chooses. Each connection is
+// limited to perConnection bytes per second, and their total rate is limited to link.
+func tunedConns(maxConns int, perConnection, link float64) int {
+	tuner := newConnTuner(maxConns, 0)
 	now := time.Unix(0, 0)
+
 	for i := range int64(100_000) {
-		rate := min(float64(p.conns)*perConnection, link)
+		rate := min(float64(tuner.conns)*perConnection, link)
 		const n = 1 << 20
 		now = now.Add(time.Duration(float64(n) / rate * float64(time.Second)))
-		p.recordTotal(i*n, now)
-		if p.settled {
+		tuner.recordTotal(i*n, now)
+		if tuner.settled {
 			break
 		}
 	}
-	return p.conns
+	return tuner.conns
 }
 
-func TestThePacerUsesTheConnectionsThatFillTheLink(t *testing.T) {
+func TestConnTunerSaturatesLink(t *testing.T) {
 	for _, c := range []struct {
 		name                string
-		most                int
+		maxConns            int
 		perConnection, link float64
 		want                int
 	}{
-		{"one connection fills the link", 4, 50e6, 50e6, 1},
-		{"connections are capped far below the link", 4, 10e6, 1e9, 4},
-		{"two connections fill the link", 4, 10e6, 20e6, 2},
-		{"only one may be used", 1, 10e6, 1e9, 1},
-		{"three may be used", 3, 10e6, 1e9, 3},
+		{"one connection saturates link", 4, 50e6, 50e6, 1},
+		{"low per-connection rate", 4, 10e6, 1e9, 4},
+		{"two connections saturate link", 4, 10e6, 20e6, 2},
+		{"limited to one connection", 1, 10e6, 1e9, 1},
+		{"limited to three connections", 3, 10e6, 1e9, 3},
 	} {
-		if got := paced(c.most, c.perConnection, c.link); got != c.want {
-			t.Errorf("%s: settled on %d connections; want %d", c.name, got, c.want)
+		if got := tunedConns(c.maxConns, c.perConnection, c.link); got != c.want {
+			t.Errorf("%s: tuner chose %d connections; want %d", c.name, got, c.want)
 		}
 	}
 }

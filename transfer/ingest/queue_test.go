@@ -9,16 +9,16 @@ import (
 	"time"
 )
 
-// A queuedBlob waits for a slot of the queue, or has one.
+// A queuedBlob is a download that holds or is waiting for a slot in a readQueue.
 type queuedBlob struct {
-	wanted atomic.Bool
-	slot   *queueSlot
-	leave  func()
-	err    error
-	in     bool
+	wanted   atomic.Bool
+	slot     *queueSlot
+	leave    func()
+	err      error
+	admitted bool
 }
 
-// enqueue lets a blob wait for a slot in a goroutine of its own.
+// enqueue queues a download in a new goroutine, and returns once the download is admitted or blocked.
 func enqueue(ctx context.Context, p *readQueue, upstream string, wanted bool) *queuedBlob {
 	a := &queuedBlob{}
 	a.wanted.Store(wanted)
@@ -26,44 +26,47 @@ func enqueue(ctx context.Context, p *readQueue, upstream string, wanted bool) *q
 		a.slot = p.enqueue(upstream, false, &a.wanted)
 		a.err = p.await(ctx, a.slot)
 		a.leave = func() { p.leave(a.slot) }
-		a.in = a.err == nil
+		a.admitted = a.err == nil
 	}()
 	synctest.Wait()
 	return a
 }
 
-func TestBlobsThatClientsWaitForAreReadFirst(t *testing.T) {
+func TestReadQueuePrioritizesClientRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newReadQueue(64 * bytesPerBlob) // 64 slots, 8 of them for blobs that are fetched ahead
-		var ahead []*queuedBlob
+		p := newReadQueue(64 * bytesPerBlob) // 64 slots, of which prefetches may use 8
+		var prefetches []*queuedBlob
 		for range 20 {
-			ahead = append(ahead, enqueue(t.Context(), p, "a", false))
+			prefetches = append(prefetches, enqueue(t.Context(), p, "a", false))
 		}
-		if !ahead[7].in || ahead[8].in {
-			t.Errorf("fetched ahead: the eighth is read %v, the ninth %v; want eight slots in use",
-				ahead[7].in, ahead[8].in)
+		if !prefetches[7].admitted || prefetches[8].admitted {
+			t.Errorf("8th and 9th prefetch admitted = %v, %v; want true, false",
+				prefetches[7].admitted, prefetches[8].admitted)
 		}
-		if client := enqueue(t.Context(), p, "a", true); !client.in {
-			t.Error("a client waits for blobs that are fetched ahead; want a slot kept for it")
+
+		if client := enqueue(t.Context(), p, "a", true); !client.admitted {
+			t.Error("client download is queued behind prefetches; want it admitted")
 		}
-		ahead[15].wanted.Store(true) // a client has come for it
+
+		prefetches[15].wanted.Store(true) // a client now requests this blob
 		p.admit()
 		synctest.Wait()
-		if !ahead[15].in || ahead[8].in {
-			t.Errorf("the one that a client came for is read %v, the one before it %v; want true, false",
-				ahead[15].in, ahead[8].in)
+		if !prefetches[15].admitted || prefetches[8].admitted {
+			t.Errorf("requested blob admitted = %v, earlier prefetch admitted = %v; want true, false",
+				prefetches[15].admitted, prefetches[8].admitted)
 		}
-		for i := range ahead {
-			ahead[i].leave()
+
+		for i := range prefetches {
+			prefetches[i].leave()
 			synctest.Wait()
 		}
 		if len(p.running) != 1 || len(p.waiting) != 0 {
-			t.Errorf("%d are read and %d wait in the end; want the client alone", len(p.running), len(p.waiting))
+			t.Errorf("queue has %d running and %d waiting downloads; want 1 and 0", len(p.running), len(p.waiting))
 		}
 	})
 }
 
-func TestBlobsThatAreReadAtOnceAreBounded(t *testing.T) {
+func TestReadQueueLimitsRunningDownloads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(16 * bytesPerBlob)
 		var one, other []*queuedBlob
@@ -73,50 +76,55 @@ func TestBlobsThatAreReadAtOnceAreBounded(t *testing.T) {
 		for range 40 {
 			other = append(other, enqueue(t.Context(), p, "b", true))
 		}
+
 		if got := len(p.running); got != 16 {
-			t.Errorf("%d blobs are read at once; want 16", got)
+			t.Errorf("running downloads = %d; want 16", got)
 		}
-		if !one[11].in || one[12].in || !other[3].in || other[4].in {
-			t.Error("one upstream has all slots; want some kept for the other")
+		if !one[11].admitted || one[12].admitted || !other[3].admitted || other[4].admitted {
+			t.Error("slots are divided incorrectly; want 12 for the first upstream and 4 for the second")
 		}
+
 		for _, a := range append(one[:12], other...) {
-			if a.in {
+			if a.admitted {
 				a.leave()
 			}
 			synctest.Wait()
 		}
 		for _, a := range append(one, other...) {
 			synctest.Wait()
-			if a.in {
+			if a.admitted {
 				a.leave()
 			}
 		}
 	})
 }
 
-func TestABlobThatLeavesTheQueueTakesNoSlot(t *testing.T) {
+func TestReadQueueSkipsCancelledDownload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newReadQueue(4 * bytesPerBlob) // 4 slots, 3 of one upstream
-		var in []*queuedBlob
+		p := newReadQueue(4 * bytesPerBlob) // 4 slots, at most 3 per upstream
+		var running []*queuedBlob
 		for range 3 {
-			in = append(in, enqueue(t.Context(), p, "a", true))
+			running = append(running, enqueue(t.Context(), p, "a", true))
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
-		gone, next := enqueue(ctx, p, "a", true), enqueue(t.Context(), p, "a", true)
+		cancelled := enqueue(ctx, p, "a", true)
+		next := enqueue(t.Context(), p, "a", true)
 		cancel()
 		synctest.Wait()
-		if !errors.Is(gone.err, context.Canceled) {
-			t.Errorf("enter of one who leaves = %v; want its own error", gone.err)
+		if !errors.Is(cancelled.err, context.Canceled) {
+			t.Errorf("await() after cancellation = %v; want context.Canceled", cancelled.err)
 		}
-		in[0].leave()
+
+		running[0].leave()
 		synctest.Wait()
-		if !next.in {
-			t.Error("the next blob does not get the free slot")
+		if !next.admitted {
+			t.Error("next download is still queued after a slot was released; want it admitted")
 		}
 	})
 }
 
-func TestUpstreamsThatHangLeaveASlotForAnother(t *testing.T) {
+func TestReadQueueReservesSlotPerUpstream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(16 * bytesPerBlob)
 		for range 40 {
@@ -124,61 +132,68 @@ func TestUpstreamsThatHangLeaveASlotForAnother(t *testing.T) {
 				enqueue(t.Context(), p, hanging, true)
 			}
 		}
-		next, more := enqueue(t.Context(), p, "c", true), enqueue(t.Context(), p, "c", true)
-		if !next.in || more.in {
-			t.Errorf("beside two upstreams that hang a third is read %v, and twice %v; want true, false",
-				next.in, more.in)
+
+		next := enqueue(t.Context(), p, "c", true)
+		more := enqueue(t.Context(), p, "c", true)
+		if !next.admitted || more.admitted {
+			t.Errorf("with two hung upstreams, downloads from a third admitted = %v, %v; want true, false",
+				next.admitted, more.admitted)
 		}
 	})
 }
 
-func TestABlobThatWaitsForItsReadersTakesNoSlot(t *testing.T) {
+func TestReadQueueFreesSlotWhileThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(4 * bytesPerBlob)
-		var in []*queuedBlob
+		var running []*queuedBlob
 		for range 3 {
-			in = append(in, enqueue(t.Context(), p, "a", true))
+			running = append(running, enqueue(t.Context(), p, "a", true))
 		}
-		next, other := enqueue(t.Context(), p, "a", true), enqueue(t.Context(), p, "a", true)
-		p.setThrottled(in[0].slot, true)
+
+		next := enqueue(t.Context(), p, "a", true)
+		other := enqueue(t.Context(), p, "a", true)
+		p.setThrottled(running[0].slot, true)
 		synctest.Wait()
-		if !next.in || other.in {
-			t.Errorf("beside a blob that waits for its readers one is read %v, two %v; want true, false",
-				next.in, other.in)
+		if !next.admitted || other.admitted {
+			t.Errorf("with one download throttled, next two admitted = %v, %v; want true, false",
+				next.admitted, other.admitted)
 		}
-		p.setThrottled(in[0].slot, false)
-		in[1].leave()
+
+		p.setThrottled(running[0].slot, false)
+		running[1].leave()
 		synctest.Wait()
-		if other.in {
-			t.Error("a blob that is read again does not count")
+		if other.admitted {
+			t.Error("download was admitted after the throttled download reclaimed its slot; want it queued")
 		}
 	})
 }
 
-func TestSmallBlobsDoNotWaitForLargeOnes(t *testing.T) {
+func TestReadQueueAdmitsSmallBlobsSeparately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(4 * bytesPerBlob)
 		for range 10 {
 			enqueue(t.Context(), p, "a", true)
 		}
+
 		wanted := new(atomic.Bool)
 		wanted.Store(true)
 		if small := p.enqueue("a", true, wanted); small.isWaiting() {
-			t.Error("a small blob waits for large ones")
+			t.Error("small blob is queued behind large blobs; want it admitted")
 		}
 	})
 }
 
-func TestBlobsGiveWayToOneWhoseClientWaitsForItsFirstPiece(t *testing.T) {
+// Downloads pause to free up bandwidth while a client waits for the first piece of another blob from the same upstream.
+func TestReadQueueYieldsToWaitingClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(16 * bytesPerBlob)
 		running := enqueue(t.Context(), p, "a", true)
-		ahead := enqueue(t.Context(), p, "a",
-			false)
+		prefetch := enqueue(t.Context(), p, "a", false)
 		other := enqueue(t.Context(), p, "b", true)
 		p.recordPiece(running.slot)
 		p.recordPiece(other.slot)
 		starting := enqueue(t.Context(), p, "a", true)
+
 		took := func(b *queuedBlob) time.Duration {
 			start := time.Now()
 			if err := p.yield(t.Context(), b.slot); err != nil {
@@ -186,28 +201,36 @@ func TestBlobsGiveWayToOneWhoseClientWaitsForItsFirstPiece(t *testing.T) {
 			}
 			return time.Since(start)
 		}
+
 		if d := took(running); d != 0 {
-			t.Errorf("a blob gives way for %v to one that has just begun; want not at all", d)
+			t.Errorf("yield() paused for %v immediately after another download started; want 0", d)
 		}
+
 		time.Sleep(2 * slowFirstPiece)
-		if a, b, c, d := took(running), took(ahead), took(other), took(starting); a != maxYield ||
-			b != maxPrefetchPause || c != 0 || d != 0 {
-			t.Errorf("a started blob, one ahead, one of another upstream and the waiting one give way for %v, %v, "+
-				"%v, %v; want %v, %v, then 0", a, b, c, d, maxYield, maxPrefetchPause)
+		a := took(running)
+		b := took(prefetch)
+		c := took(other)
+		d := took(starting)
+		if a != maxYield || b != maxPrefetchPause || c != 0 || d != 0 {
+			t.Errorf("yield() pauses: running %v, prefetch %v, other upstream %v, starting %v; want %v, %v, 0, 0",
+				a, b, c, d, maxYield, maxPrefetchPause)
 		}
+
 		p.recordPiece(starting.slot)
 		if d := took(running); d != 0 {
-			t.Errorf("a blob gives way for %v after the other has started; want not at all", d)
+			t.Errorf("yield() paused for %v after the other download received its first piece; want 0", d)
 		}
+
 		p.leave(running.slot)
-		if d := took(ahead); d != maxPrefetchPause {
-			t.Errorf("a blob that is fetched ahead gives way for %v after a slow piece of a client; want %v",
+		if d := took(prefetch); d != maxPrefetchPause {
+			t.Errorf("prefetch paused for %v during a slow client download; want %v",
 				d, maxPrefetchPause)
 		}
+
 		p.recordPiece(starting.slot)
 		p.recordPiece(starting.slot)
-		if d := took(ahead); d != 0 {
-			t.Errorf("a blob that is fetched ahead gives way for %v after a fast piece of a client; want not at all", d)
+		if d := took(prefetch); d != 0 {
+			t.Errorf("prefetch paused for %v during a fast client download; want 0", d)
 		}
 	})
 }

@@ -14,16 +14,16 @@ import (
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 )
 
-func TestMalformedNamesOfAPeerAreRefused(t *testing.T) {
+func TestDocumentRejectsMalformedRequest(t *testing.T) {
 	s := &service{}
 	for name, q := range map[string]*trackerpb.DocumentRequest{
-		"path that leaves the repository": {Upstream: oci.DockerHub, Repository: "library/../../token"},
-		"path with a query":               {Upstream: oci.DockerHub, Repository: "library/app?x=y"},
-		"no path":                         {Upstream: oci.DockerHub},
-		"upstream with a path":            {Upstream: "docker.io/x", Repository: "app"},
-		"tag with a slash":                {Upstream: oci.DockerHub, Repository: "app", Reference: "../latest"},
-		"digest that is too short":        {Upstream: oci.DockerHub, Repository: "app", Reference: "sha256:00"},
-		"parameter that is too long": {
+		"path traversal":       {Upstream: oci.DockerHub, Repository: "library/../../token"},
+		"path with a query":    {Upstream: oci.DockerHub, Repository: "library/app?x=y"},
+		"empty repository":     {Upstream: oci.DockerHub},
+		"upstream with a path": {Upstream: "docker.io/x", Repository: "app"},
+		"tag with a slash":     {Upstream: oci.DockerHub, Repository: "app", Reference: "../latest"},
+		"truncated digest":     {Upstream: oci.DockerHub, Repository: "app", Reference: "sha256:00"},
+		"oversized pagination parameter": {
 			Upstream:   oci.DockerHub,
 			Repository: "app",
 			Last:       string(make([]byte, maxLast+1)),
@@ -31,12 +31,12 @@ func TestMalformedNamesOfAPeerAreRefused(t *testing.T) {
 	} {
 		q.Kind = trackerpb.DocumentRequest_KIND_RESOLVE_TAG
 		if _, err := s.Document(t.Context(), q); status.Code(err) != codes.InvalidArgument {
-			t.Errorf("Document with a %s: %v; want InvalidArgument", name, err)
+			t.Errorf("%s: Document() = %v; want InvalidArgument", name, err)
 		}
 	}
 }
 
-func TestAnAnswerSurvivesItsEncoding(t *testing.T) {
+func TestResponseEncodingRoundTrip(t *testing.T) {
 	want := Response{
 		Digest:     digestOf("answer"),
 		MediaType:  "a/b",
@@ -50,12 +50,13 @@ func TestAnAnswerSurvivesItsEncoding(t *testing.T) {
 		Age:        time.Second,
 		IsRemote:   true,
 	}
+
 	if got, err := decodeResponse("a", encodeResponse(want)); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("decodeResponse = %+v, %v; want %+v", got, err, want)
 	}
 }
 
-// FuzzMessages decodes arbitrary bytes as the messages of a member. No decoder may panic or change a name.
+// FuzzMessages decodes arbitrary bytes as tracker messages. The decoders must not panic or alter a name or digest.
 func FuzzMessages(f *testing.F) {
 	d := digestOf("seed").String()
 	for _, m := range []proto.Message{
@@ -69,24 +70,27 @@ func FuzzMessages(f *testing.F) {
 		}
 		f.Add(raw)
 	}
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		if q := (&trackerpb.DocumentRequest{}); proto.Unmarshal(raw, q) == nil {
 			got, err := parseQuery(q)
 			sameRepository := got.Repository.String() == q.GetUpstream()+"/"+q.GetRepository()
 			sameNames := sameRepository && got.Reference.String() == q.GetReference()
 			if err == nil && !sameNames {
-				t.Errorf("parseQuery changes %v to %v", q, got)
+				t.Errorf("parseQuery(%v) = %v; want the same repository and reference", q, got)
 			}
 		}
+
 		if r := (&trackerpb.DocumentReply{}); proto.Unmarshal(raw, r) == nil {
 			if got, err := decodeResponse("a", r); err == nil && got.Digest.String() != r.GetDigest() {
-				t.Errorf("decodeResponse changes %v to %v", r, got)
+				t.Errorf("decodeResponse(%v) = %v; want the same digest", r, got)
 			}
 		}
+
 		if q := (&trackerpb.AnnounceRequest{}); proto.Unmarshal(raw, q) == nil {
 			for _, text := range oci.Strings(parseDigests(q.GetDigests())) {
 				if !slices.Contains(q.GetDigests(), text) {
-					t.Errorf("parseDigests finds %s in %q", text, q.GetDigests())
+					t.Errorf("parseDigests() returned %s; want only digests from the input %q", text, q.GetDigests())
 				}
 			}
 		}

@@ -23,7 +23,7 @@ func ringOf(ids ...string) *ring.View {
 	return ring.NewBuilder(64).Update(members)
 }
 
-// newTestHolders returns the table of the node a.
+// newTestHolders returns a holders table for node "a" that treats the given nodes as having left the farm.
 func newTestHolders(gone ...string) *holders {
 	return newHolders(member.Member{ID: "a"}, func(id string) bool { return slices.Contains(gone, id) })
 }
@@ -37,18 +37,21 @@ func wantHolders(t *testing.T, h *holders, d oci.Digest, want ...string) {
 	}
 }
 
-func TestAFullAnnouncementReplacesEarlierOnes(t *testing.T) {
-	h, view := newTestHolders(), ringOf("a", "b")
+func TestHoldersFullAnnouncementReplacesState(t *testing.T) {
+	h := newTestHolders()
+	view := ringOf("a", "b")
 	gone := digestOf("gone")
 	kept := digestOf("kept")
 	late := digestOf("late")
 	part := digestOf("part")
+
 	h.applyAnnouncement(view,
 		announcement{node: "b", first: true, last: true, whole: []oci.Digest{gone, kept}, partial: []oci.Digest{part}})
 	wantHolders(t, h, gone, "b")
 	if len(h.withPartial(part)) == 0 {
-		t.Error("the announced part is not known")
+		t.Error("withPartial() is empty after a partial blob was announced; want node b")
 	}
+
 	h.applyAnnouncement(view, announcement{node: "b", first: true, whole: []oci.Digest{kept}})
 	h.applyAnnouncement(view, announcement{node: "b", whole: []oci.Digest{late}})
 	h.applyAnnouncement(view, announcement{node: "b", last: true})
@@ -56,24 +59,27 @@ func TestAFullAnnouncementReplacesEarlierOnes(t *testing.T) {
 	wantHolders(t, h, kept, "b")
 	wantHolders(t, h, late, "b")
 	if len(h.withPartial(part)) > 0 {
-		t.Error("a part that the second announcement left out is still known")
+		t.Error("withPartial() lists a node after its full announcement omitted the blob; want none")
 	}
+
 	h.applyAnnouncement(view, announcement{node: "b", dropped: []oci.Digest{kept}})
 	wantHolders(t, h, kept)
 }
 
-// P1.
-func TestAnOwnerAsksMembersThatHaveNotAnnouncedByItsRing(t *testing.T) {
+// An owner must query members that have not yet announced their blobs for its current version of the ring (P1).
+func TestHoldersTrackUnannouncedMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newTestHolders()
 		view := ringOf("a", "b", "c")
 		others := []member.Member{{ID: "b"}, {ID: "c"}}
 		check := func(when string, ringsDiffer bool, want ...string) {
 			if got := h.unannounced(others, view, ringsDiffer); !slices.Equal(got, want) {
-				t.Errorf("unannounced %s = %q; want %q", when, got, want)
+				t.Errorf("%s: unannounced() = %q; want %q", when, got, want)
 			}
 		}
-		check("at first", false, "b", "c")
+
+		check("before any announcement", false, "b", "c")
+
 		h.applyAnnouncement(view, announcement{
 			node:       "b",
 			generation: generation{ring: view.Hash()},
@@ -86,36 +92,41 @@ func TestAnOwnerAsksMembersThatHaveNotAnnouncedByItsRing(t *testing.T) {
 			first:      true,
 			last:       true,
 		})
-		check("after c has used another ring", false, "c")
+		check("after node c announced with a different ring", false, "c")
+
 		time.Sleep(timing.Settle)
-		check("while the rings go on differing", true, "c")
-		check("after the time limit", false)
+		check("while the rings still differ", true, "c")
+		check("after the settling period", false)
+
 		others[0].BootID = "second"
 		others[0].Since = time.Now()
-		check("after b has restarted", false, "b")
+		check("after node b restarted", false, "b")
 	})
 }
 
-func TestHoldersThatHaveLeftOrRestartedAreForgotten(t *testing.T) {
+func TestHoldersPruneDepartedAndRestarted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h, d := newTestHolders("left"), digestOf("blob")
+		h := newTestHolders("left")
+		d := digestOf("blob")
 		for _, id := range []string{"left", "restarted", "stays"} {
 			h.add(d, id)
 		}
+
 		time.Sleep(time.Second)
 		h.prune(placement{view: ringOf("a", "restarted", "stays")}, func(id string) (member.Member, bool) {
-			if id == "restarted" { // with an empty cache, so it announces nothing
+			if id == "restarted" { // this node restarted with an empty cache, so it announces nothing
 				return member.Member{ID: id, BootID: "second", Since: time.Now()}, true
 			}
 			return neverRestarted(id)
 		})
 		if got := h.byDigest[d]; !slices.Equal(got, []string{"stays"}) || len(h.byNode) != 1 {
-			t.Errorf("holders = %q, with %d inventories; want only the member that stays", got, len(h.byNode))
+			t.Errorf("after prune, holders = %q with %d inventories; want [stays] with 1", got, len(h.byNode))
 		}
 	})
 }
 
-func TestBlobsOfAnotherOwnerAreForgottenOnceTheRingIsStable(t *testing.T) {
+// After a ring change, a node keeps its records for blobs that other nodes own until the ring is stable.
+func TestHoldersPruneUnownedBlobs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const blobs = 60
 		h := newTestHolders()
@@ -126,6 +137,7 @@ func TestBlobsOfAnotherOwnerAreForgottenOnceTheRingIsStable(t *testing.T) {
 		for i := range blobs {
 			h.add(digestOf(i), "b")
 		}
+
 		h.prune(placement{view: now}, neverRestarted)
 		for i := range blobs {
 			d := digestOf(i)
@@ -134,42 +146,46 @@ func TestBlobsOfAnotherOwnerAreForgottenOnceTheRingIsStable(t *testing.T) {
 				t.Errorf("previousOwner(%s) = %q; want %s", d, got, before.Owner(d))
 			}
 		}
+
 		time.Sleep(timing.Settle)
 		h.prune(placement{view: now}, neverRestarted)
 		for i := range blobs {
 			d := digestOf(i)
 			if _, known := h.byDigest[d]; known != (now.Owner(d) == "a") {
-				t.Errorf("a blob of %s is known: %t; want only those of a", now.Owner(d), known)
+				t.Errorf("blob owned by %s is tracked = %t; want true only for node a", now.Owner(d), known)
 			}
 		}
 	})
 }
 
-func TestPartsAreBoundedAndKeptForADay(t *testing.T) {
+func TestHoldersLimitAndExpirePartialBlobs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newTestHolders()
 		for i := range 2 * maxAnnounced {
 			h.addPartial(digestOf(i), "b")
 		}
 		if got := len(h.byNode["b"].partial); got != maxAnnounced {
-			t.Errorf("%d parts are kept; want %d", got, maxAnnounced)
+			t.Errorf("tracked partial blobs = %d; want %d", got, maxAnnounced)
 		}
+
 		time.Sleep(partialTTL + time.Minute)
 		h.prune(placement{view: ringOf("a")}, neverRestarted)
 		if got := len(h.byNode["b"].partial); got != 0 {
-			t.Errorf("%d parts are kept after a day; want none", got)
+			t.Errorf("tracked partial blobs after partialTTL = %d; want 0", got)
 		}
 	})
 }
 
-// P1.
-func TestTwoHoldersNeverDropTheLastCopiesTogether(t *testing.T) {
-	h, d := newTestHolders("gone"), digestOf("last copies")
+// If the last two live holders both ask to evict a blob, only the first is allowed to do so (P1).
+func TestHoldersReleaseKeepsLastCopy(t *testing.T) {
+	h := newTestHolders("gone")
+	d := digestOf("last copies")
 	for _, id := range []string{"b", "c", "gone"} {
 		h.add(d, id)
 	}
 	wantHolders(t, h, d, "b", "c")
+
 	if first, second := h.release(d, "b", false), h.release(d, "c", false); !first || second {
-		t.Errorf("release = %t for one live holder and %t for the other; want only the first to drop", first, second)
+		t.Errorf("release(b), release(c) = %t, %t; want true, false", first, second)
 	}
 }

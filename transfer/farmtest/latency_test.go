@@ -14,39 +14,42 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// Computing takes no virtual time, so whatever passes before the first byte is lost to the network or to a timer.
-func TestAColdPullWaitsForNoTimerAndNoThirdNode(t *testing.T) {
+// A cold pull must not wait for a timer or an uninvolved node. Computation takes no virtual time, so any delay comes
+// from the network or a timer.
+func TestColdPullHasNoExtraLatency(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, 2*mib)
-		time.Sleep(time.Minute) // all nodes have announced their blobs
+		time.Sleep(time.Minute) // wait for all nodes to announce their blobs
 		f.Nodes[2].Host.Disconnect()
+
 		if took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes[1])(); took > 100*time.Millisecond {
-			t.Errorf("a cold pull of 2 MiB took %v; want little more than its bytes need on two links", took)
+			t.Errorf("cold pull of 2 MiB took %v; want at most 100ms", took)
 		}
 	})
 }
 
-// P1, P3.
-func TestAClientWaitsForAnUpstreamThatIsSilentAtFirst(t *testing.T) {
+// If the upstream delays every response by 25 seconds, pulls succeed and each layer is downloaded only once (P1, P3).
+func TestPullWaitsForDelayedUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", 2*mib)
 		for _, kind := range []hub.Kind{hub.Manifest, hub.Blob} {
 			f.Hub.MustFault(hub.Fault{Kind: kind, Do: hub.Delay, Wait: 25 * time.Second})
 		}
+
 		testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 1), f.Nodes...)()
 		testfarm.WantCopies(t, f, i, 1)
 
-		// No manifest names it, so the upstream is asked for its size first, and is silent twice.
+		// No manifest lists this blob, so the node requests its size first and incurs the delay twice.
 		data := testfarm.RandomBytes(2, 2*mib)
 		testfarm.PutData(t, f, testfarm.AppRepo, data)
 		testfarm.StartPulls(t, func(n *testfarm.Node) error { return testfarm.GetRange(n, data, 5, 5) }, f.Nodes...)()
 	})
 }
 
-// P3.
-func TestAClientWaitsForASilentUpstreamAsLongAsItsTimeoutSays(t *testing.T) {
+// A node waits for an unresponsive upstream until the configured timeout expires, and then returns 503 (P3).
+func TestUpstreamTimeoutIsConfigurable(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const timeout = 2 * time.Minute
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
@@ -54,21 +57,24 @@ func TestAClientWaitsForASilentUpstreamAsLongAsItsTimeoutSays(t *testing.T) {
 		}})
 		d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, 2*mib)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Hang})
+
 		r := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.AppRepo+"/blobs/"+d.String())
 		if r.Status != http.StatusServiceUnavailable || !strings.Contains(string(r.Body), oci.DockerHub) {
 			t.Errorf("GET = %d %s; want 503, with the name of the upstream", r.Status, r.Body)
 		}
-		const successorBegins = timeout / 15
-		if r.First < timeout || r.First > successorBegins+timeout+maxDelay {
-			t.Errorf("the answer came after %v; want %v", r.First, timeout)
+
+		const hedgeDelay = timeout / 15
+		if r.First < timeout || r.First > hedgeDelay+timeout+maxDelay {
+			t.Errorf("response arrived after %v; want %v to %v", r.First, timeout, hedgeDelay+timeout+maxDelay)
 		}
 	})
 }
 
-// Other blobs move meanwhile, which must not keep the client waiting.
-func TestADownloadThatTheUpstreamAlwaysRefusesEndsWithItsAnswer(t *testing.T) {
+// If the upstream always returns 429 for a blob, the client eventually gets that status. Progress on other downloads
+// must not extend the wait.
+func TestUpstreamRateLimitOnBlobReturns429(t *testing.T) {
 	t.Parallel()
-	for retryAfter, most := range map[time.Duration]time.Duration{0: 5 * time.Minute, time.Hour: time.Second} {
+	for retryAfter, limit := range map[time.Duration]time.Duration{0: 5 * time.Minute, time.Hour: time.Second} {
 		t.Run(fmt.Sprint("Retry-After ", retryAfter), func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
@@ -82,6 +88,7 @@ func TestADownloadThatTheUpstreamAlwaysRefusesEndsWithItsAnswer(t *testing.T) {
 					Status: http.StatusTooManyRequests,
 					Wait:   retryAfter,
 				})
+
 				replies := make(chan testfarm.Reply, 1)
 				go func() {
 					replies <- f.Nodes[1].Request(t.Context(), http.MethodGet,
@@ -92,24 +99,26 @@ func TestADownloadThatTheUpstreamAlwaysRefusesEndsWithItsAnswer(t *testing.T) {
 					testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, owner, seed, 1000), owner)
 					time.Sleep(30 * time.Second)
 				}
-				if r := <-replies; r.Status != http.StatusTooManyRequests || r.First > most {
-					t.Errorf("GET = %d after %v, %v; want 429 within %v", r.Status, r.First, r.Err, most)
+
+				if r := <-replies; r.Status != http.StatusTooManyRequests || r.First > limit {
+					t.Errorf("GET = %d after %v, %v; want 429 within %v", r.Status, r.First, r.Err, limit)
 				}
 			})
 		})
 	}
 }
 
-// P1.
-func TestSeveralConnectionsReadAnUpstreamThatLimitsEachOfThem(t *testing.T) {
+// If the upstream throttles each connection, a node uses several connections without downloading any data twice (P1).
+func TestDownloadUsesParallelConnections(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 80 * mib, 4 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", size)
 		testfarm.SlowDown(f, oci.MustDigest(i.Layers[0].Digest.String()), rate)
-		if took, alone := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 1), f.Nodes...)(),
-			testfarm.TimeFor(size, rate); took > alone*6/10 {
-			t.Errorf("the pull took %v; want much less than the %v of one connection", took, alone)
+
+		took := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 1), f.Nodes...)()
+		if alone := testfarm.TimeFor(size, rate); took > alone*6/10 {
+			t.Errorf("pull took %v; want at most 60%% of the single-connection time (%v)", took, alone)
 		}
 		testfarm.WantCopies(t, f, i, 1)
 	})

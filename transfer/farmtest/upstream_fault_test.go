@@ -28,13 +28,13 @@ func putFile(t *testing.T, f *testfarm.Farm, repo string, d oci.Digest, path str
 	}
 }
 
-func TestAnUpstreamThatCutsInTheMiddleIsResumedByRange(t *testing.T) {
+func TestTruncatedDownloadResumes(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, at := range map[string]int64{
-		"in the middle":           5*mib + 123,
-		"84 bytes before the end": 10*mib - 84,
-		"before the first byte":   0,
+		"middle":   5*mib + 123,
+		"near end": 10*mib - 84,
+		"start":    0,
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
@@ -49,20 +49,22 @@ func TestAnUpstreamThatCutsInTheMiddleIsResumedByRange(t *testing.T) {
 					At:     at,
 					Count:  1,
 				})
+
 				testfarm.PullAt(t, "library/cut", d, f.Nodes...)
 				stats := f.Hub.Stats().Blobs[d.String()]
 				if stats.Bytes != size {
-					t.Errorf("upstream sent %d bytes; want %d, no byte twice", stats.Bytes, size)
+					t.Errorf("upstream sent %d bytes; want %d", stats.Bytes, size)
 				}
 				if stats.Gets != 2 || at > 0 && stats.Ranges != 1 {
-					t.Errorf("upstream saw %+v; want one GET that was cut and one for the rest", stats)
+					t.Errorf("upstream stats = %+v; want 2 GETs, the second for the remaining bytes", stats)
 				}
 			})
 		})
 	}
 }
 
-func TestAnUpstreamThatCutsAndKnowsNoRangesIsReadAnew(t *testing.T) {
+// If the upstream does not support range requests, a truncated download restarts from the beginning.
+func TestTruncatedDownloadWithoutRanges(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size, at = 8 * mib, 5*mib + 123
@@ -76,17 +78,19 @@ func TestAnUpstreamThatCutsAndKnowsNoRangesIsReadAnew(t *testing.T) {
 			Count:  1,
 		})
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: d.String(), Do: hub.NoRange})
+
 		testfarm.PullAt(t, "library/cut", d, f.Nodes...)
 		if got := testfarm.UpstreamBytes(f, d); got > size+at {
-			t.Errorf("upstream sent %d bytes; want at most %d, the blob and what was cut", got, size+at)
+			t.Errorf("upstream sent %d bytes; want at most %d (the blob plus the truncated response)", got, size+at)
 		}
 	})
 }
 
-func TestWhatCannotBeResumedEndsWithoutAByteTooMuch(t *testing.T) {
+// If every download attempt is truncated, clients get either a 503 or an aborted response with a prefix of the blob.
+func TestTruncatedDownloadAbortsResponse(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
-	for name, at := range map[string]int64{"in the middle": 5*mib + 123, "84 bytes before the end": 6*mib - 84} {
+	for name, at := range map[string]int64{"middle": 5*mib + 123, "near end": 6*mib - 84} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3})
@@ -100,31 +104,33 @@ func TestWhatCannotBeResumedEndsWithoutAByteTooMuch(t *testing.T) {
 					Do:     hub.CutAt,
 					At:     at,
 				})
+
 				var pulls []func() error
 				for _, n := range f.Nodes {
 					pulls = append(pulls, func() error {
 						r, body, err := n.Get("library/broken/blobs/" + d.String())
 						switch {
 						case r == nil:
-							return fmt.Errorf("GET at %s: %w; want an answer", n.ID(), err)
+							return fmt.Errorf("GET on %s: %w; want an HTTP response", n.ID(), err)
 						case err == nil && r.StatusCode == http.StatusOK:
-							return fmt.Errorf("GET at %s = 200 with %d bytes and a clean end; want it cut off",
+							return fmt.Errorf("GET on %s = 200 with a complete %d-byte body; want an aborted response",
 								n.ID(), len(body))
 						case r.StatusCode == http.StatusOK && !bytes.HasPrefix(data, body):
-							return fmt.Errorf("GET at %s gave %d bytes that are not the blob's first",
+							return fmt.Errorf("GET on %s returned %d bytes of corrupt data; want a prefix of the blob",
 								n.ID(), len(body))
 						case r.StatusCode != http.StatusOK && r.StatusCode != http.StatusServiceUnavailable:
-							return fmt.Errorf("GET at %s = %d; want 503 when nothing was sent yet",
+							return fmt.Errorf("GET on %s = %d; want 503 or an aborted 200 response",
 								n.ID(), r.StatusCode)
 						}
 						return nil
 					})
 				}
 				testfarm.Concurrently(t, pulls...)
+
 				if err := f.Hub.ClearFault(fault); err != nil {
 					t.Fatal(err)
 				}
-				f.Eventually("a pull once the upstream is well", func() bool {
+				f.Eventually("a successful pull after the upstream recovers", func() bool {
 					return f.Nodes[0].Pull(t.Context(), "library/broken", d) == nil
 				})
 				testfarm.PullAt(t, "library/broken", d, f.Nodes...)
@@ -133,9 +139,10 @@ func TestWhatCannotBeResumedEndsWithoutAByteTooMuch(t *testing.T) {
 	}
 }
 
-func TestABurstOfErrorsIsNoFailedPull(t *testing.T) {
+func TestPullSurvivesTransientUpstreamErrors(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+
 		for i, kind := range []hub.Kind{hub.Redirect, hub.Blob, hub.Token} {
 			d := testfarm.PutBlob(t, f, 130+uint64(i), 2*mib, "library/burst")
 			fault := hub.Fault{
@@ -149,20 +156,22 @@ func TestABurstOfErrorsIsNoFailedPull(t *testing.T) {
 				fault.Ref = ""
 			}
 			f.Hub.MustFault(fault)
+
 			testfarm.PullAt(t, "library/burst", d, f.Nodes...)
 			if got := testfarm.UpstreamBytes(f, d); got != 2*mib {
-				t.Errorf("upstream sent %d bytes after errors at %s; want the blob once", got, kind)
+				t.Errorf("upstream sent %d bytes after failed %s requests; want %d", got, kind, 2*mib)
 			}
 		}
 	})
 }
 
-func TestAnExpiredRedirectIsAskedForAnew(t *testing.T) {
+func TestPullRetriesExpiredRedirect(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 4 * mib
 		d := testfarm.PutBlob(t, f, 140, size, "library/expired")
 		f.Hub.MustFault(hub.Fault{Kind: hub.Redirect, Ref: d.String(), Do: hub.Expired, Count: 1})
+
 		testfarm.PullAt(t, "library/expired", d, f.Nodes...)
 		if got := testfarm.UpstreamBytes(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)
@@ -170,7 +179,7 @@ func TestAnExpiredRedirectIsAskedForAnew(t *testing.T) {
 	})
 }
 
-func TestWrongBytesFromUpstreamReachNoClientWhole(t *testing.T) {
+func TestCorruptUpstreamDataFailsPull(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -195,27 +204,29 @@ func TestWrongBytesFromUpstreamReachNoClientWhole(t *testing.T) {
 				c.fault.Ref = d.String()
 				c.fault.Method = http.MethodGet
 				fault := f.Hub.MustFault(c.fault)
+
 				var pulls []func() error
 				for _, n := range f.Nodes {
 					pulls = append(pulls, func() error {
 						r := n.Request(t.Context(), http.MethodGet, "library/wrong/blobs/"+d.String())
 						if r.Status == http.StatusOK && r.Err == nil {
-							t.Errorf("GET at %s = 200 with %d bytes and a clean end although the upstream lied",
+							t.Errorf("GET corrupt blob on %s = 200 with a complete %d-byte body; want an error",
 								n.ID(), r.Size)
 						}
 						if r.Status == 0 ||
 							r.Status == http.StatusNotFound || r.Status == http.StatusInternalServerError {
-							t.Errorf("GET at %s = %d %s, %v; want 502, 503 or a cut body",
+							t.Errorf("GET on %s = %d %s, %v; want 502, 503 or a truncated body",
 								n.ID(), r.Status, r.Body, r.Err)
 						}
 						return nil
 					})
 				}
 				testfarm.Concurrently(t, pulls...)
+
 				if err := f.Hub.ClearFault(fault); err != nil {
 					t.Fatal(err)
 				}
-				f.Eventually("a pull once the upstream is well", func() bool {
+				f.Eventually("a successful pull after the upstream recovers", func() bool {
 					return f.Nodes[0].Pull(t.Context(), "library/wrong", d) == nil
 				})
 				testfarm.PullAt(t, "library/wrong", d, f.Nodes...)
@@ -224,7 +235,7 @@ func TestWrongBytesFromUpstreamReachNoClientWhole(t *testing.T) {
 	}
 }
 
-func TestAnUpstreamThatHangsIsAnsweredForInTime(t *testing.T) {
+func TestUpstreamTimeoutReturns503(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		d := testfarm.PutBlob(t, f, 160, 2*mib, "library/hang")
@@ -233,7 +244,8 @@ func TestAnUpstreamThatHangsIsAnsweredForInTime(t *testing.T) {
 		f.Hub.MustFault(hub.Fault{Kind: hub.Redirect, Repo: "library/hang", Do: hub.Hang})
 		f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Repo: "library/hang", Do: hub.Hang})
 		f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Repo: "library/hang", Do: hub.Hang})
-		var asks []func() error
+
+		var requests []func() error
 		for _, n := range f.Nodes {
 			for _, c := range [][2]string{
 				{http.MethodGet, "blobs/" + d.String()},
@@ -243,21 +255,23 @@ func TestAnUpstreamThatHangsIsAnsweredForInTime(t *testing.T) {
 				{http.MethodGet, "manifests/" + d.String()},
 				{http.MethodGet, "tags/list"},
 			} {
-				asks = append(asks, func() error {
+				requests = append(requests, func() error {
 					r := n.Request(t.Context(), c[0], "library/hang/"+c[1])
 					if r.Status != http.StatusServiceUnavailable || r.Took > 61*time.Second {
-						t.Errorf("%s %s at %s = %d after %v, %v; want 503 after the upstream's timeout of a minute",
+						t.Errorf("%s %s on %s = %d after %v, %v; want 503 within 61s",
 							c[0], c[1], n.ID(), r.Status, r.Took, r.Err)
 					}
 					return nil
 				})
 			}
 		}
-		testfarm.Concurrently(t, asks...)
+		testfarm.Concurrently(t, requests...)
 	})
 }
 
-func TestAnUpstreamThatHangsInTheBodyDoesNotHangThePull(t *testing.T) {
+// A pull recovers if the upstream stalls once during the response body. If it stalls on every attempt, the pull fails
+// after one stall timeout and one request timeout.
+func TestUpstreamStallDoesNotHangPull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 6 * mib
@@ -270,76 +284,85 @@ func TestAnUpstreamThatHangsInTheBodyDoesNotHangThePull(t *testing.T) {
 			At:     2*mib + 9,
 			Count:  1,
 		})
+
 		testfarm.PullAt(t, "library/stall", once, f.Nodes...)
-		if got := testfarm.UpstreamBytes(f, once); got > size+9 { // the successor reads the incomplete piece again
-			t.Errorf("upstream sent %d bytes; want %d", got, size)
+		if got := testfarm.UpstreamBytes(f, once); got > size+9 { // the successor downloads the incomplete piece again
+			t.Errorf("upstream sent %d bytes; want at most %d", got, size+9)
 		}
+
 		always := testfarm.PutBlob(t, f, 171, size, "library/stall")
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: always.String(), Do: hub.HangAt, At: 2*mib + 9})
-		asks := []func() error{func() error {
+
+		requests := []func() error{func() error {
 			const takeovers = "p2pd_transfer_takeover_fetches_total"
-			time.Sleep(time.Second) // a successor stands in for the node that has hung above
+			time.Sleep(time.Second) // let a successor replace the node that stalled on the first blob
 			before := f.Sum(takeovers)
-			time.Sleep(time.Minute) // the owner has not given up yet
+			time.Sleep(time.Minute) // not long enough for the owner to time out
 			if got := f.Sum(takeovers) - before; got > 0 {
-				t.Errorf("%v nodes took over, although each got only 9 bytes; want none", got)
+				t.Errorf("takeovers = %v; want 0 because the upstream stalls for every node", got)
 			}
 			return nil
 		}}
+
 		for _, n := range f.Nodes {
-			asks = append(asks, func() error {
+			requests = append(requests, func() error {
 				r := n.Request(t.Context(), http.MethodGet, "library/stall/blobs/"+always.String())
 				if isComplete := r.Err == nil && r.Status == http.StatusOK; isComplete || r.Took > 90*time.Second {
-					t.Errorf("GET at %s = %d, %d bytes, %v after %v; want it cut off after one stall and one timeout "+
-						"of the upstream", n.ID(), r.Status, r.Size, r.Err, r.Took)
+					t.Errorf("GET on %s = %d, %d bytes, %v after %v; want an error within 90s",
+						n.ID(), r.Status, r.Size, r.Err, r.Took)
 				}
 				return nil
 			})
 		}
-		testfarm.Concurrently(t, asks...)
+		testfarm.Concurrently(t, requests...)
 	})
 }
 
-func TestAnUpstreamAtItsLimit(t *testing.T) {
+// While the upstream returns 429, nodes serve cached tags and forward the 429 for other tags, both without waiting.
+func TestUpstreamRateLimitOnManifests(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.TagTTL(1)})
 		i := testfarm.PutImage(t, f, 180, "library/limit", "cached", mib)
 		testfarm.PutImage(t, f, 181, "library/limit", "uncached", mib)
-		if r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/limit/manifests/cached",
-			testfarm.AcceptAll...); r.Status != http.StatusOK {
-			t.Fatalf("GET = %d %s", r.Status, r.Body)
+		r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/limit/manifests/cached", testfarm.AcceptAll...)
+		if r.Status != http.StatusOK {
+			t.Fatalf("GET manifest = %d %s; want 200", r.Status, r.Body)
 		}
-		const waitOfLimit = time.Minute // a node that waits for the upstream takes at least that long
+
+		const retryAfter = time.Minute // a node that waited to retry would take at least this long
 		f.Hub.MustFault(hub.Fault{
 			Kind:   hub.Manifest,
 			Do:     hub.Status,
 			Status: http.StatusTooManyRequests,
-			Wait:   waitOfLimit,
+			Wait:   retryAfter,
 		})
+
 		for _, n := range f.Nodes {
 			start := time.Now()
 			testfarm.WantStale(t, n, "library/limit/manifests/cached", i)
-			if took := time.Since(start); took > waitOfLimit/2 {
-				t.Errorf("GET of a cached tag at %s took %v; want it at once", n.ID(), took)
+			if took := time.Since(start); took > retryAfter/2 {
+				t.Errorf("GET cached tag on %s took %v; want at most 30s", n.ID(), took)
 			}
+
 			r := n.Request(t.Context(), http.MethodGet, "library/limit/manifests/uncached", testfarm.AcceptAll...)
 			if r.Status != http.StatusTooManyRequests ||
-				r.Header.Get("Retry-After") != "60" || r.Took > waitOfLimit/2 ||
+				r.Header.Get("Retry-After") != "60" || r.Took > retryAfter/2 ||
 				!strings.Contains(string(r.Body), "TOOMANYREQUESTS") {
-				t.Errorf("GET of an uncached tag at %s = %d %s after %v, Retry-After %q; "+
-					"want 429 with Retry-After 60 at once", n.ID(), r.Status, r.Body, r.Took,
-					r.Header.Get("Retry-After"))
+				t.Errorf("GET uncached tag on %s = %d %s after %v, Retry-After %q; want 429 within 30s, Retry-After 60",
+					n.ID(), r.Status, r.Body, r.Took, r.Header.Get("Retry-After"))
 			}
 		}
 	})
 }
 
-func TestANodeStartsWithoutItsUpstreamAndServesWhatItHas(t *testing.T) {
+// A node that starts while the upstream is unreachable serves cached content, and returns 503 for everything else.
+func TestUpstreamOutageAtStartup(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: testfarm.TagTTL(1)})
 		i := testfarm.PutImage(t, f, 190, "library/kept", "latest", 2*mib, 3000)
 		testfarm.PutImage(t, f, 191, "library/kept", "other", mib)
-		lacking := testfarm.PutBlob(t, f, 192, mib, "library/kept")
+		uncached := testfarm.PutBlob(t, f, 192, mib, "library/kept")
+
 		for _, n := range f.Nodes {
 			if err := testfarm.PullImage(t.Context(), n, "library/kept", "latest"); err != nil {
 				t.Fatal(err)
@@ -347,33 +370,38 @@ func TestANodeStartsWithoutItsUpstreamAndServesWhatItHas(t *testing.T) {
 			testfarm.AwaitBlobs(f, n, i)
 			n.Stop()
 		}
+
 		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
 		for _, n := range f.Nodes {
 			n.Start()
 		}
+
 		for _, n := range f.Nodes {
 			if err := testfarm.PullImage(t.Context(), n, "library/kept", "latest"); err != nil {
-				t.Errorf("cached image by tag: %v", err)
+				t.Errorf("pulling cached image by tag: %v", err)
 			}
 			if err := testfarm.PullImage(t.Context(), n, "library/kept", i.Digest.String()); err != nil {
-				t.Errorf("cached image by digest: %v", err)
+				t.Errorf("pulling cached image by digest: %v", err)
 			}
 			testfarm.WantStale(t, n, "library/kept/manifests/latest", i)
+
 			for _, path := range []string{
-				"manifests/other", "manifests/" + lacking.String(), "blobs/" + lacking.String(), "tags/list",
-				"referrers/" + lacking.String(),
+				"manifests/other", "manifests/" + uncached.String(), "blobs/" + uncached.String(), "tags/list",
+				"referrers/" + uncached.String(),
 			} {
-				if r := n.Request(t.Context(), http.MethodGet,
-					"library/kept/"+path); r.Status != http.StatusServiceUnavailable || r.Took > 61*time.Second {
-					t.Errorf("GET %s at %s = %d %s after %v; want 503", path, n.ID(), r.Status, r.Body, r.Took)
+				r := n.Request(t.Context(), http.MethodGet, "library/kept/"+path)
+				if r.Status != http.StatusServiceUnavailable || r.Took > 61*time.Second {
+					t.Errorf("GET %s on %s = %d %s after %v; want 503 within 61s",
+						path, n.ID(), r.Status, r.Body, r.Took)
 				}
 			}
 		}
+
 		if err := f.Hub.ClearFault(""); err != nil {
 			t.Fatal(err)
 		}
-		f.Eventually("a pull once the upstream is back", func() bool {
-			return f.Nodes[0].Pull(t.Context(), "library/kept", lacking) == nil
+		f.Eventually("a successful pull after the upstream recovers", func() bool {
+			return f.Nodes[0].Pull(t.Context(), "library/kept", uncached) == nil
 		})
 	})
 }

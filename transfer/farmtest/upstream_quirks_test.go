@@ -22,9 +22,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// Upstreams in these tests do what real ones have done.
+// These tests reproduce unusual behaviour that has been observed in real registries.
 
-func TestAnUpstreamThatRefusesHeadRefusesNoPull(t *testing.T) {
+func TestPullWhenUpstreamRejectsHEAD(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for _, status := range []int{
@@ -41,12 +41,14 @@ func TestAnUpstreamThatRefusesHeadRefusesNoPull(t *testing.T) {
 				if err := testfarm.PullImage(t.Context(), f.Nodes[0], "library/known", "latest"); err != nil {
 					t.Fatal(err)
 				}
+
 				f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodHead, Do: hub.Status, Status: status})
 				f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Method: http.MethodHead, Do: hub.Status, Status: status})
+
 				for _, n := range f.Nodes {
 					for _, l := range i.Layers { // without a manifest, the upstream must confirm each layer
 						if err := n.Pull(t.Context(), "library/second", l.Digest); err != nil {
-							t.Errorf("a layer that the farm has through another repository: %v", err)
+							t.Errorf("pulling a layer cached from another repository: %v", err)
 						}
 					}
 					if err := testfarm.PullImage(t.Context(), n, "library/second", "latest"); err != nil {
@@ -58,39 +60,40 @@ func TestAnUpstreamThatRefusesHeadRefusesNoPull(t *testing.T) {
 	}
 }
 
-func TestARefusedListMakesNoRepositoryPrivate(t *testing.T) {
+func TestDeniedTagListKeepsRepoPublic(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		testfarm.PutImage(t, f, 7010, "library/nolist", "latest", mib)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Do: hub.Status, Status: http.StatusUnauthorized})
+
 		for _, n := range f.Nodes {
-			if r := n.Request(t.Context(), http.MethodGet,
-				"library/nolist/tags/list"); r.Status != http.StatusUnauthorized {
-				t.Errorf("GET of the tags = %d; want the upstream's 401", r.Status)
+			r := n.Request(t.Context(), http.MethodGet, "library/nolist/tags/list")
+			if r.Status != http.StatusUnauthorized {
+				t.Errorf("GET tags/list = %d; want 401", r.Status)
 			}
 			if err := testfarm.PullImage(t.Context(), n, "library/nolist", "latest"); err != nil {
-				t.Errorf("pull after the upstream has refused to list the tags: %v", err)
+				t.Errorf("PullImage() after a denied tag list request = %v; want nil", err)
 			}
 		}
 	})
 }
 
-func TestReferrersNeedNoListOfTags(t *testing.T) {
+func TestReferrersWorkWithoutTagListing(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		for _, status := range []int{http.StatusUnauthorized, http.StatusNotFound, http.StatusMethodNotAllowed} {
 			repo := fmt.Sprint("library/nolist", status)
 			i := testfarm.PutImage(t, f, 7011, repo, "latest", 3000)
 			f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Repo: repo, Do: hub.Status, Status: status})
-			if r := f.Nodes[0].Request(t.Context(), http.MethodGet,
-				repo+"/referrers/"+i.Digest.String()); r.Status != http.StatusOK {
-				t.Errorf("GET of referrers while lists of tags get %d = %d; want 200", status, r.Status)
+			r := f.Nodes[0].Request(t.Context(), http.MethodGet, repo+"/referrers/"+i.Digest.String())
+			if r.Status != http.StatusOK {
+				t.Errorf("with tags/list returning %d, GET referrers = %d; want 200", status, r.Status)
 			}
 		}
 	})
 }
 
-func TestARefusedListEndsNoPermissionToPull(t *testing.T) {
+func TestDeniedTagListKeepsPullAccess(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Hub: hub.Config{
 			Basic:   true,
@@ -99,36 +102,39 @@ func TestARefusedListEndsNoPermissionToPull(t *testing.T) {
 		}})
 		testfarm.PutImage(t, f, 7012, "team/app", "latest", 3000)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Do: hub.Status, Status: http.StatusForbidden})
-		header := append([]string{"Authorization", "Basic YTpi"}, testfarm.AcceptAll...) // a:b
+
+		header := append([]string{"Authorization", "Basic YTpi"}, testfarm.AcceptAll...) // user "a", password "b"
 		list := f.Nodes[0].Request(t.Context(), http.MethodGet, "team/app/tags/list", header...)
 		pull := f.Nodes[0].Request(t.Context(), http.MethodGet, "team/app/manifests/latest", header...)
 		if list.Status != http.StatusForbidden || pull.Status != http.StatusOK {
-			t.Errorf("GET of the tags = %d, and then of a manifest = %d; want 403 and 200", list.Status, pull.Status)
+			t.Errorf("GET tags/list = %d, then GET manifest = %d; want 403, then 200", list.Status, pull.Status)
 		}
 	})
 }
 
-func TestAForbiddenLayerMakesNoRepositoryPrivate(t *testing.T) {
+func TestDeniedLayerKeepsRepoPublic(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Hub: hub.Config{NoRedirect: true}})
 		d := testfarm.PutImage(t, f, 7013, "library/app", "blocked", mib).Layers[0].Digest.String()
 		testfarm.PutImage(t, f, 7014, "library/app", "latest", 3000)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: d, Do: hub.Status, Status: http.StatusForbidden})
+
 		for _, n := range f.Nodes {
 			testfarm.GetManifest(t, n, "library/app/manifests/blocked")
 			for _, method := range []string{http.MethodGet, http.MethodHead} {
 				if r := n.Request(t.Context(), method, "library/app/blobs/"+d); r.Status != http.StatusForbidden {
-					t.Errorf("%s of the layer = %d; want the upstream's 403", method, r.Status)
+					t.Errorf("%s forbidden layer = %d; want 403", method, r.Status)
 				}
 			}
+
 			if err := testfarm.PullImage(t.Context(), n, "library/app", "latest"); err != nil {
-				t.Errorf("pull of another image: %v", err)
+				t.Errorf("pulling another image from the same repository: %v", err)
 			}
 		}
 	})
 }
 
-func TestALoginPageIsNoContent(t *testing.T) {
+func TestUpstreamLoginPageIsRejected(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: testfarm.TagTTL(1)})
 		known := testfarm.PutImage(t, f, 7020, "library/portal", "known", mib)
@@ -138,12 +144,13 @@ func TestALoginPageIsNoContent(t *testing.T) {
 			t.Fatal(err)
 		}
 		testfarm.PullAt(t, "library/other", hidden, f.Nodes...)
+
 		fault := f.Hub.MustFault(hub.Fault{Do: hub.LoginPage})
 		for _, n := range f.Nodes {
 			for _, path := range []string{
 				"manifests/new", "manifests/" + fresh.Digest.String(), "blobs/" + fresh.Layers[0].Digest.String(),
 				"tags/list",
-				"blobs/" + hidden.String(), // the farm has it, but a login page does not say that this repository does
+				"blobs/" + hidden.String(), // cached from another repository; a login page must not grant access
 			} {
 				for _, method := range []string{http.MethodGet, http.MethodHead} {
 					r := n.Request(t.Context(), method, "library/portal/"+path, testfarm.AcceptAll...)
@@ -155,18 +162,20 @@ func TestALoginPageIsNoContent(t *testing.T) {
 			}
 			testfarm.WantStale(t, n, "library/portal/manifests/known", known)
 		}
+
 		if err := f.Hub.ClearFault(fault); err != nil {
 			t.Fatal(err)
 		}
 		for _, n := range f.Nodes {
 			if err := testfarm.PullImage(t.Context(), n, "library/portal", "new"); err != nil {
-				t.Errorf("pull after the login: %v", err)
+				t.Errorf("PullImage() after the upstream recovered = %v; want nil", err)
 			}
 		}
 	})
 }
 
-func TestOnlyTheDigestDecidesTheSize(t *testing.T) {
+// If Content-Length is wrong or missing, the node uses the digest to determine the blob's actual size.
+func TestWrongSizeInHeaderIsCorrected(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -191,13 +200,14 @@ func TestOnlyTheDigestDecidesTheSize(t *testing.T) {
 					fault.Kind = hub.Blob
 					f.Hub.MustFault(fault)
 				}
+
 				for _, n := range f.Nodes {
 					if err := testfarm.PullImage(t.Context(), n, "library/size", "latest"); err != nil {
 						t.Error(err)
 					}
 					r := n.Request(t.Context(), http.MethodHead, "library/size/blobs/"+i.Layers[0].Digest.String())
 					if got := r.Header.Get("Content-Length"); got != fmt.Sprint(c.size) {
-						t.Errorf("HEAD of the layer = %d with length %q; want %d", r.Status, got, c.size)
+						t.Errorf("HEAD layer = %d with Content-Length %q; want length %d", r.Status, got, c.size)
 					}
 				}
 			})
@@ -205,11 +215,11 @@ func TestOnlyTheDigestDecidesTheSize(t *testing.T) {
 	}
 }
 
-func TestAWrongSizeKeepsNoClientFromPartsOfALayer(t *testing.T) {
+func TestWrongSizeDoesNotBreakRanges(t *testing.T) {
 	t.Parallel()
 	const size = 3*mib + 5
 	for name, c := range map[string]struct {
-		claimed int // by the manifest; 0 without a manifest
+		claimed int // size listed in the manifest, or 0 for no manifest
 		fault   hub.Fault
 	}{
 		"header too long":                      {size, hub.Fault{Do: hub.WrongHeader, At: 7}},
@@ -223,19 +233,22 @@ func TestAWrongSizeKeepsNoClientFromPartsOfALayer(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 2})
 				seed := 7150 + uint64(len(name))
-				data, d := testfarm.RandomBytes(seed, size), testfarm.PutBlob(t, f, seed, size, "library/parts")
+				data := testfarm.RandomBytes(seed, size)
+				d := testfarm.PutBlob(t, f, seed, size, "library/parts")
 				if c.claimed > 0 {
 					raw := fmt.Appendf(nil,
 						`{"schemaVersion":2,"mediaType":%q,`+
 							`"config":{"mediaType":"a/b","digest":%q,"size":%d},"layers":[]}`,
 						oci.MediaTypeOCIManifest, d, c.claimed)
-					if _, err := f.Hub.PutManifest("library/parts", "latest", oci.MediaTypeOCIManifest,
-						raw); err != nil {
+					_, err := f.Hub.PutManifest("library/parts", "latest", oci.MediaTypeOCIManifest, raw)
+					if err != nil {
 						t.Fatal(err)
 					}
 				}
+
 				c.fault.Kind = hub.Blob
 				f.Hub.MustFault(c.fault)
+
 				for _, n := range f.Nodes {
 					if c.claimed > 0 {
 						testfarm.GetManifest(t, n, "library/parts/manifests/latest")
@@ -246,21 +259,22 @@ func TestAWrongSizeKeepsNoClientFromPartsOfALayer(t *testing.T) {
 						want := fmt.Sprintf("bytes %d-%d/%d", off, off+9, size)
 						if r.Status != http.StatusPartialContent ||
 							r.Header.Get("Content-Range") != want || !bytes.Equal(r.Body, data[off:off+10]) {
-							t.Errorf("GET of 10 bytes at %d = %d, %q, %q, %v; want %q",
+							t.Errorf("GET 10 bytes at offset %d = %d, %q, %q, %v; want 206 with Content-Range %q",
 								off, r.Status, r.Header.Get("Content-Range"), r.Body, r.Err, want)
 						}
 					}
 				}
-				// One answer shows the doubt, one is measured, and one is kept.
+
+				// Allow three downloads: one to detect the size conflict, one to measure the blob and one to cache it.
 				if got := testfarm.UpstreamBytes(f, d); got > 3*(size+7) {
-					t.Errorf("the upstream sent %d bytes of a blob of %d; want it to be measured once", got, size)
+					t.Errorf("upstream sent %d bytes of a %d-byte blob; want at most 3 copies", got, size)
 				}
 			})
 		})
 	}
 }
 
-func TestAManifestWithAWrongSizeIsNotBelieved(t *testing.T) {
+func TestWrongSizeInManifestIsIgnored(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		claimed int
@@ -281,11 +295,13 @@ func TestAManifestWithAWrongSizeIsNotBelieved(t *testing.T) {
 				if _, err := f.Hub.PutManifest("library/claim", "latest", oci.MediaTypeOCIManifest, raw); err != nil {
 					t.Fatal(err)
 				}
+
 				if c.fault != nil {
 					f.Hub.MustFault(*c.fault)
 				}
+
 				testfarm.GetManifest(t, f.Nodes[0], "library/claim/manifests/latest")
-				f.Eventually("a pull of the layer", func() bool {
+				f.Eventually("a successful pull of the layer", func() bool {
 					return f.Nodes[0].Pull(t.Context(), "library/claim", d) == nil
 				})
 			})
@@ -293,37 +309,41 @@ func TestAManifestWithAWrongSizeIsNotBelieved(t *testing.T) {
 	}
 }
 
-func TestAWrongSizeIsForgottenWhenTheUpstreamIsRepaired(t *testing.T) {
+func TestWrongSizeClearsAfterUpstreamRecovers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
-		d := testfarm.PutBlob(t, f, 7300, 3*mib,
-			"library/repaired") // no manifest names it, so only the header says its size
-		for _, do := range []hub.Fault{{Do: hub.WrongHeader, At: 7}, {Do: hub.NoRange}} {
-			do.Kind = hub.Blob
-			f.Hub.MustFault(do)
+		// No manifest lists the blob, so its size is known only from Content-Length.
+		d := testfarm.PutBlob(t, f, 7300, 3*mib, "library/repaired")
+		for _, fault := range []hub.Fault{{Do: hub.WrongHeader, At: 7}, {Do: hub.NoRange}} {
+			fault.Kind = hub.Blob
+			f.Hub.MustFault(fault)
 		}
+
 		for _, n := range f.Nodes {
-			if r := n.Request(t.Context(), http.MethodGet,
-				"library/repaired/blobs/"+d.String()); r.Status == http.StatusOK && r.Err == nil {
-				t.Errorf("GET of 7 bytes too many = 200 with %d bytes and a clean end", r.Size)
+			r := n.Request(t.Context(), http.MethodGet, "library/repaired/blobs/"+d.String())
+			if r.Status == http.StatusOK && r.Err == nil {
+				t.Errorf("GET with a wrong Content-Length = 200 with a complete %d-byte body; want an error", r.Size)
 			}
 		}
+
 		if err := f.Hub.ClearFault(""); err != nil {
 			t.Fatal(err)
 		}
 		f.Nodes[0].Restart()
 		f.Settle()
+
 		for _, n := range f.Nodes {
-			// The first response may break off: it has the old size until the upstream's new answer shows that this is
-			// wrong.
-			f.Eventually("a pull after the repair", func() bool {
+			// The first response may be aborted, because the node uses the stale size until the upstream reports the
+			// correct size.
+			f.Eventually("a successful pull after the upstream recovers", func() bool {
 				return n.Pull(t.Context(), "library/repaired", d) == nil
 			})
 		}
 	})
 }
 
-func TestReferrersThatLeadNowhereAreNone(t *testing.T) {
+// If the upstream's referrers API is unusable, the node returns the index under the fallback tag, or an empty index.
+func TestReferrersFallBackToTag(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]hub.Fault{
 		"redirect to a missing page": {Do: hub.Nowhere},
@@ -338,46 +358,53 @@ func TestReferrersThatLeadNowhereAreNone(t *testing.T) {
 				fault.Kind = hub.Referrers
 				f.Hub.MustFault(fault)
 				testfarm.GetManifest(t, f.Nodes[0], "library/signed/manifests/latest")
+
 				count := func(d string) int {
 					r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/signed/referrers/"+d)
 					var index struct{ Manifests []json.RawMessage }
 					if err := json.Unmarshal(r.Body, &index); err != nil || r.Status != http.StatusOK {
-						t.Errorf("GET of the referrers = %d %s; want an index", r.Status, r.Body)
+						t.Errorf("GET referrers = %d %s; want 200 with an index", r.Status, r.Body)
 					}
 					return len(index.Manifests)
 				}
+
 				if n := count(i.Digest.String()); n != 0 {
-					t.Errorf("%d referrers; want none", n)
+					t.Errorf("got %d referrers without a fallback tag; want 0", n)
 				}
+
 				other := testfarm.PutImage(t, f, 7401, "library/signed", "other", 3000)
 				index := fmt.Appendf(nil,
 					`{"schemaVersion":2,"mediaType":%q,"manifests":[{"mediaType":%q,"digest":%q,"size":1}]}`,
 					oci.MediaTypeOCIIndex, oci.MediaTypeOCIManifest, i.Digest)
-				if _, err := f.Hub.PutManifest("library/signed", strings.Replace(other.Digest.String(), ":", "-", 1),
-					oci.MediaTypeOCIIndex, index); err != nil {
+				_, err := f.Hub.PutManifest("library/signed", strings.Replace(other.Digest.String(), ":", "-", 1),
+					oci.MediaTypeOCIIndex, index)
+				if err != nil {
 					t.Fatal(err)
 				}
+
 				if n := count(other.Digest.String()); n != 1 {
-					t.Errorf("%d referrers; want the one under the fallback tag", n)
+					t.Errorf("got %d referrers with a fallback tag; want 1", n)
 				}
 			})
 		})
 	}
 }
 
-func TestManifestsThatAreStoredElsewhereCanBePulled(t *testing.T) {
+func TestPullFollowsManifestRedirects(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Hub: hub.Config{RedirectManifests: true}})
 		i := testfarm.PutImage(t, f, 7500, "library/stored", "latest", mib)
+
 		for _, n := range f.Nodes {
 			for _, reference := range []string{"latest", i.Digest.String()} {
 				if err := testfarm.PullImage(t.Context(), n, "library/stored", reference); err != nil {
 					t.Error(err)
 				}
+
 				r := n.Request(t.Context(), http.MethodHead, "library/stored/manifests/"+reference,
 					testfarm.AcceptAll...)
 				if r.Status != http.StatusOK || r.Header.Get("Docker-Content-Digest") != i.Digest.String() {
-					t.Errorf("HEAD of %s = %d %s; want %s",
+					t.Errorf("HEAD manifest %s = %d with digest %s; want 200 with %s",
 						reference, r.Status, r.Header.Get("Docker-Content-Digest"), i.Digest)
 				}
 			}
@@ -385,20 +412,21 @@ func TestManifestsThatAreStoredElsewhereCanBePulled(t *testing.T) {
 	})
 }
 
-func TestAllTagsAreListedWhateverTheLinkHeadersLookLike(t *testing.T) {
+func TestTagListFollowsCursorPagination(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Hub: hub.Config{TagCursors: true}})
 		want := []string{"a", "b", "c", "d", "e"}
 		for at, tag := range want {
 			testfarm.PutImage(t, f, 7600+uint64(at), "library/tags", tag, 3000)
 		}
+
 		for _, n := range f.Nodes {
 			for _, query := range []string{"", "?n=2"} {
 				r := n.Request(t.Context(), http.MethodGet, "library/tags/tags/list"+query)
 				var list struct{ Tags []string }
-				if err := json.Unmarshal(r.Body, &list); err != nil ||
-					!slices.Equal(list.Tags, want) || r.Header.Get("Link") != "" {
-					t.Errorf("GET of the tags with %q = %d %s, Link %q; want %v",
+				err := json.Unmarshal(r.Body, &list)
+				if err != nil || !slices.Equal(list.Tags, want) || r.Header.Get("Link") != "" {
+					t.Errorf("GET tags/list with query %q = %d %s, Link %q; want %v and no Link header",
 						query, r.Status, r.Body, r.Header.Get("Link"), want)
 				}
 			}
@@ -406,7 +434,7 @@ func TestAllTagsAreListedWhateverTheLinkHeadersLookLike(t *testing.T) {
 	})
 }
 
-func TestAnUpstreamCanBeAProjectOfAnotherRegistry(t *testing.T) {
+func TestUpstreamURLWithPathPrefix(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) {
 			u := c.Mirror.Upstreams[oci.DockerHub]
@@ -414,39 +442,44 @@ func TestAnUpstreamCanBeAProjectOfAnotherRegistry(t *testing.T) {
 			c.Mirror.Upstreams[oci.DockerHub] = u
 		}})
 		i := testfarm.PutImage(t, f, 7700, "proxy/library/app", "latest", mib)
+
 		for _, n := range f.Nodes {
 			if err := testfarm.PullImage(t.Context(), n, "library/app", "latest"); err != nil {
 				t.Error(err)
 			}
-			if r := n.Request(t.Context(), http.MethodGet, "library/app/tags/list"); r.Status != http.StatusOK ||
-				!strings.Contains(string(r.Body), "latest") {
-				t.Errorf("GET of the tags = %d %s", r.Status, r.Body)
+			r := n.Request(t.Context(), http.MethodGet, "library/app/tags/list")
+			if r.Status != http.StatusOK || !strings.Contains(string(r.Body), "latest") {
+				t.Errorf("GET tags/list = %d %s; want 200 with the tag latest", r.Status, r.Body)
 			}
 		}
+
 		if got := testfarm.UpstreamBytes(f, i.Layers[0].Digest); got != mib {
-			t.Errorf("the upstream sent %d bytes of the layer; want it once", got)
+			t.Errorf("upstream sent %d bytes of the layer; want %d", got, mib)
 		}
 	})
 }
 
-func TestProxiesOfTheEnvironmentAreUsed(t *testing.T) {
+func TestUpstreamUsesProxyFromEnvironment(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Hub: hub.Config{AuthOff: true, NoRedirect: true}})
 		proxy := f.Serve(func(w http.ResponseWriter, r *http.Request) {
-			if r.URL.Host != "registry.test" { // a proxy gets whole URLs
+			if r.URL.Host != "registry.test" { // proxy requests contain absolute URLs
 				http.Error(w, "no such host", http.StatusBadGateway)
 				return
 			}
-			r.URL.Scheme, r.URL.Host = "https", f.Hub.Host()
+
+			r.URL.Scheme = "https"
+			r.URL.Host = f.Hub.Host()
 			r.RequestURI = ""
-			answer, err := f.Client(f.Outside).Transport.RoundTrip(r)
+			resp, err := f.Client(f.Outside).Transport.RoundTrip(r)
 			if err != nil {
 				http.Error(w, err.Error(), http.StatusBadGateway)
 				return
 			}
-			defer func() { _ = answer.Body.Close() }()
-			copyAnswer(w, answer)
+			defer func() { _ = resp.Body.Close() }()
+			copyResponse(w, resp)
 		})
+
 		testfarm.PutImage(t, f, 7800, "library/app", "latest", mib)
 		n := f.Add(func(c *node.Config) {
 			u := c.Mirror.Upstreams[oci.DockerHub]
@@ -454,17 +487,18 @@ func TestProxiesOfTheEnvironmentAreUsed(t *testing.T) {
 			u.Client.EnvironmentProxy = httpproxy.Config{HTTPProxy: proxy}
 			c.Mirror.Upstreams[oci.DockerHub] = u
 		})
+
 		if err := testfarm.PullImage(t.Context(), n, "library/app", "latest"); err != nil {
-			t.Errorf("pull through the proxy: %v", err)
+			t.Errorf("PullImage() through the proxy = %v; want nil", err)
 		}
 	})
 }
 
-func TestAStorageThatRefusesIsNotAskedAgainAndAgain(t *testing.T) {
+func TestUpstreamCDNErrorRetriesAreLimited(t *testing.T) {
 	t.Parallel()
 	for _, nodes := range []int{1, 3} {
 		for _, status := range []int{http.StatusForbidden, http.StatusNotFound, http.StatusGone} {
-			t.Run(fmt.Sprintf("%d nodes, %d", nodes, status), func(t *testing.T) {
+			t.Run(fmt.Sprintf("nodes=%d,status=%d", nodes, status), func(t *testing.T) {
 				testfarm.Test(t, func(t *testing.T) {
 					f := testfarm.Start(t, testfarm.Options{Servers: nodes})
 					i := testfarm.PutImage(t, f, 7900, "library/refused", "latest", 2*mib)
@@ -479,22 +513,26 @@ func TestAStorageThatRefusesIsNotAskedAgainAndAgain(t *testing.T) {
 					for _, n := range f.Nodes {
 						testfarm.GetManifest(t, n, "library/refused/manifests/latest")
 					}
+
 					f.Hub.Reset()
 					r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/refused/blobs/"+d)
 					if r.Status < 400 {
-						t.Errorf("GET of a layer that the storage refuses = %d", r.Status)
+						t.Errorf("GET layer rejected by the CDN = %d; want an error status", r.Status)
 					}
-					s, most := f.Hub.Stats(), int64(3)
-					if status == http.StatusForbidden && nodes > 1 { // it may concern one address, so each node tries
-						most = int64(4 * nodes)
+
+					s := f.Hub.Stats()
+					maxRequests := int64(3)
+					if status == http.StatusForbidden && nodes > 1 { // a 403 may be IP-specific, so every node tries
+						maxRequests = int64(4 * nodes)
 					}
-					if got := s.Redirects + s.Blobs[d].Gets + s.Blobs[d].Heads; got > most {
-						t.Errorf("one GET of a client made %d requests at the upstream; want at most %d", got, most)
+					if got := s.Redirects + s.Blobs[d].Gets + s.Blobs[d].Heads; got > maxRequests {
+						t.Errorf("one client GET caused %d upstream requests; want at most %d", got, maxRequests)
 					}
-					if r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/refused/manifests/latest",
-						testfarm.AcceptAll...); r.Status != http.StatusOK {
-						t.Errorf("GET of the manifest afterwards = %d; want 200: the repository is still public",
-							r.Status)
+
+					manifest := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/refused/manifests/latest",
+						testfarm.AcceptAll...)
+					if manifest.Status != http.StatusOK {
+						t.Errorf("GET manifest after the CDN error = %d; want 200", manifest.Status)
 					}
 				})
 			})
@@ -502,11 +540,12 @@ func TestAStorageThatRefusesIsNotAskedAgainAndAgain(t *testing.T) {
 	}
 }
 
-func TestManyLargeBlobsOfASlowUpstreamAllStart(t *testing.T) {
+// Every response must start before it times out, even if many large downloads compete for a slow upstream.
+func TestSlowUpstreamStartsAllDownloads(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const (
-			// Bytes a second: each blob would take minutes, and the first piece of all together takes 12 s.
+			// At this rate in bytes per second, the downloads would take minutes. Their first pieces take 12s in total.
 			rate  = 2 * mib
 			blobs = 24
 		)
@@ -516,27 +555,31 @@ func TestManyLargeBlobsOfASlowUpstreamAllStart(t *testing.T) {
 		prefetched := testfarm.PutImage(t, f, 8000, "library/ahead", "latest", sizes...)
 		small := testfarm.PutImage(t, f, 8001, "library/little", "latest", 5000)
 		testfarm.GetManifest(t, n, "library/ahead/manifests/latest")
+
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		// begin requests a blob and returns when the response has begun. The rest arrives until the test ends.
+		// begin requests a blob and returns when the headers arrive. The download continues in the background.
 		begin := func(repo string, d fmt.Stringer) error {
 			q, err := http.NewRequestWithContext(ctx, http.MethodGet, n.URL()+"/v2/"+repo+"/blobs/"+d.String(), nil)
 			if err != nil {
 				return err
 			}
+
 			r, err := n.Client().Do(q)
 			if err != nil {
 				return err
 			}
 			context.AfterFunc(ctx, func() { _ = r.Body.Close() })
 			if r.StatusCode != http.StatusOK {
-				return fmt.Errorf("GET of a blob of %s = %d", repo, r.StatusCode)
+				return fmt.Errorf("GET blob from %s = %d; want 200", repo, r.StatusCode)
 			}
 			return nil
 		}
-		if err := begin("library/ahead", prefetched.Layers[0].Digest); err != nil { // starts the other layers
+
+		if err := begin("library/ahead", prefetched.Layers[0].Digest); err != nil { // prefetches the other layers
 			t.Fatal(err)
 		}
+
 		var all []func() error
 		for i := range blobs {
 			d := testfarm.PutBlob(t, f, 8100+uint64(i), 8*mib, "library/large")
@@ -544,15 +587,16 @@ func TestManyLargeBlobsOfASlowUpstreamAllStart(t *testing.T) {
 		}
 		all = append(all, func() error { return testfarm.PullImage(ctx, n, "library/little", "latest") })
 		testfarm.Concurrently(t, all...)
+
 		if err := n.Pull(t.Context(), "library/little", small.Layers[0].Digest); err != nil {
 			t.Error(err)
 		}
 	})
 }
 
-// copyAnswer sends an answer of an upstream to a client.
-func copyAnswer(w http.ResponseWriter, answer *http.Response) {
-	maps.Copy(w.Header(), answer.Header)
-	w.WriteHeader(answer.StatusCode)
-	_, _ = io.Copy(w, answer.Body) // the client notices
+// copyResponse forwards an upstream response to a client.
+func copyResponse(w http.ResponseWriter, resp *http.Response) {
+	maps.Copy(w.Header(), resp.Header)
+	w.WriteHeader(resp.StatusCode)
+	_, _ = io.Copy(w, resp.Body) // the client detects a truncated body
 }

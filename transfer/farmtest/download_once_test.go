@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// P1.
-func TestAFarmFetchesABlobOnce(t *testing.T) {
+// When all nodes pull a blob concurrently, the farm downloads it from the upstream only once (P1).
+func TestBlobDownloadedOncePerFarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24*mib + 123
 		f := testfarm.Start(t, testfarm.Options{Servers: 5})
@@ -25,11 +25,11 @@ func TestAFarmFetchesABlobOnce(t *testing.T) {
 	})
 }
 
-func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
+func TestBlobDownloadedOnceAcrossRequests(t *testing.T) {
 	testsize.Heavy(t)
 	t.Parallel()
 
-	t.Run("by many clients of every node", func(t *testing.T) {
+	t.Run("multiple clients per node", func(t *testing.T) {
 		testfarm.Test(t, func(t *testing.T) {
 			f := testfarm.Start(t, testfarm.Options{Servers: 4})
 			const size = 8*mib + 1
@@ -38,6 +38,7 @@ func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
 			for range 4 {
 				clients = append(clients, f.Nodes...)
 			}
+
 			testfarm.PullAt(t, "library/clients", d, clients...)
 			if got := testfarm.UpstreamBytes(f, d); got != size {
 				t.Errorf("upstream sent %d bytes for 16 clients; want %d", got, size)
@@ -45,7 +46,7 @@ func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
 		})
 	})
 
-	t.Run("through many repositories", func(t *testing.T) {
+	t.Run("multiple repositories", func(t *testing.T) {
 		testfarm.Test(t, func(t *testing.T) {
 			f := testfarm.Start(t, testfarm.Options{Servers: 4})
 			const size = 8 * mib
@@ -54,6 +55,7 @@ func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
 				repos = append(repos, fmt.Sprintf("library/repo-%d", i))
 			}
 			d := testfarm.PutBlob(t, f, 11, size, repos...)
+
 			var pulls []func() error
 			for i, repo := range repos {
 				pulls = append(pulls, func() error { return f.Nodes[i%4].Pull(t.Context(), repo, d) })
@@ -63,15 +65,16 @@ func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
 				t.Errorf("upstream sent %d bytes for 8 repositories; want %d", got, size)
 			}
 			if got := f.Hub.Stats().Blobs[d.String()].Heads; got < 1 || got > 8 {
-				t.Errorf("upstream got %d HEADs for 8 repositories; want at most one for each", got)
+				t.Errorf("upstream received %d HEAD requests for 8 repositories; want 1 to 8", got)
 			}
 		})
 	})
 
-	t.Run("through many tags", func(t *testing.T) {
+	t.Run("multiple tags", func(t *testing.T) {
 		testfarm.Test(t, func(t *testing.T) {
 			f := testfarm.Start(t, testfarm.Options{Servers: 4})
 			i := testfarm.PutImage(t, f, 12, "library/tags", "tag-0", 4*mib, 4*mib)
+
 			var pulls []func() error
 			for k := range 8 {
 				tag := fmt.Sprintf("tag-%d", k)
@@ -82,73 +85,80 @@ func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
 					return testfarm.PullImage(t.Context(), f.Nodes[k%4], "library/tags", tag)
 				})
 			}
+
 			testfarm.Concurrently(t, pulls...)
 			for _, b := range i.Blobs() {
 				if got := testfarm.UpstreamBytes(f, b.Digest); got != b.Size {
-					t.Errorf("upstream sent %d bytes of a blob of %d for 8 tags", got, b.Size)
+					t.Errorf("upstream sent %d bytes of a blob shared by 8 tags; want %d", got, b.Size)
 				}
 				if got := f.Hub.Stats().Blobs[b.Digest.String()].Heads; got != 0 {
-					t.Errorf("upstream got %d HEADs for a blob that a manifest names; want none", got)
+					t.Errorf("upstream received %d HEAD requests for a blob listed in a manifest; want 0", got)
 				}
 			}
 		})
 	})
 
-	t.Run("later through another repository", func(t *testing.T) {
+	t.Run("later pull from second repository", func(t *testing.T) {
 		testfarm.Test(t, func(t *testing.T) {
 			f := testfarm.Start(t, testfarm.Options{Servers: 4})
 			const size = 4 * mib
 			d := testfarm.PutBlob(t, f, 13, size, "library/first", "library/second")
+
 			testfarm.PullAt(t, "library/first", d, f.Nodes[0])
 			testfarm.PullAt(t, "library/second", d, f.Nodes...)
 			stats := f.Hub.Stats().Blobs[d.String()]
-			// No client has pulled a manifest that names the blob.
+			// Each repository requires a HEAD request, because no client has pulled a manifest that lists the blob.
 			if stats.Bytes != size || stats.Gets != 1 || stats.Heads != 2 {
-				t.Errorf("upstream saw %+v; want one GET, and one HEAD for each repository", stats)
+				t.Errorf("upstream stats = %+v; want 1 full GET and 2 HEADs", stats)
 			}
 		})
 	})
 }
 
-func TestACachedBlobIsNotServedThroughARepositoryThatLacksIt(t *testing.T) {
+func TestWrongRepoReturns404ForCachedBlob(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		for _, size := range []int{2000, 3 * mib} {
 			d := testfarm.PutBlob(t, f, uint64(size), size, "library/has")
 			testfarm.PullAt(t, "library/has", d, f.Nodes...)
+
 			for _, n := range f.Nodes {
 				for _, method := range []string{http.MethodGet, http.MethodHead} {
 					r := n.Request(t.Context(), method, "library/lacks/blobs/"+d.String())
 					if r.Status != http.StatusNotFound ||
 						method == http.MethodGet && !strings.Contains(string(r.Body), "BLOB_UNKNOWN") {
-						t.Errorf("%s of a blob of %d bytes through a repository without it = %d %s; "+
-							"want 404 BLOB_UNKNOWN", method, size, r.Status, r.Body)
+						t.Errorf("%s %d-byte blob from the wrong repository = %d %s; want 404 BLOB_UNKNOWN",
+							method, size, r.Status, r.Body)
 					}
 				}
 			}
+
 			if got := testfarm.UpstreamBytes(f, d); got != int64(size) {
-				t.Errorf("upstream sent %d bytes of a blob of %d", got, size)
+				t.Errorf("upstream sent %d bytes; want %d", got, size)
 			}
 		}
 	})
 }
 
-func TestABlobThatIsBeingFetchedIsNotServedThroughARepositoryThatLacksIt(t *testing.T) {
+func TestWrongRepoReturns404DuringDownload(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 8 * mib
 		d := testfarm.PutBlob(t, f, 20, size, "library/has")
 		testfarm.SlowDown(f, d, 4*mib)
+
 		done := make(chan error, 1)
 		go func() { done <- f.Nodes[0].Pull(t.Context(), "library/has", d) }()
-		f.Eventually("the fetch", func() bool { return testfarm.UpstreamBytes(f, d) > 0 })
+		f.Eventually("the download to start", func() bool { return testfarm.UpstreamBytes(f, d) > 0 })
+
 		for _, n := range f.Nodes {
-			if r := n.Request(t.Context(), http.MethodGet,
-				"library/lacks/blobs/"+d.String()); r.Status != http.StatusNotFound {
-				t.Errorf("GET through a repository without the blob at %s = %d, %d bytes; want 404",
+			r := n.Request(t.Context(), http.MethodGet, "library/lacks/blobs/"+d.String())
+			if r.Status != http.StatusNotFound {
+				t.Errorf("GET blob from the wrong repository on %s = %d, %d bytes; want 404",
 					n.ID(), r.Status, r.Size)
 			}
 		}
+
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
@@ -158,7 +168,7 @@ func TestABlobThatIsBeingFetchedIsNotServedThroughARepositoryThatLacksIt(t *test
 	})
 }
 
-func TestOnePlatformOfAnIndexFetchesOnlyThat(t *testing.T) {
+func TestPullFetchesOnlyRequestedPlatform(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		var platforms []*images.Image
@@ -169,6 +179,7 @@ func TestOnePlatformOfAnIndexFetchesOnlyThat(t *testing.T) {
 			}
 			platforms = append(platforms, i)
 		}
+
 		index, err := images.Index(platforms...)
 		if err != nil {
 			t.Fatal(err)
@@ -176,47 +187,52 @@ func TestOnePlatformOfAnIndexFetchesOnlyThat(t *testing.T) {
 		if err := index.AddTo(f.Hub, "library/multi", "latest"); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, n := range f.Nodes {
 			if err := testfarm.PullImage(t.Context(), n, "library/multi", "latest"); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		stats := f.Hub.Stats()
 		wanted := platforms[0].UniqueBytes() - platforms[0].Size
 		if stats.BlobBytes != wanted {
-			t.Errorf("upstream sent %d bytes of blobs; want %d, those of one platform", stats.BlobBytes, wanted)
+			t.Errorf("upstream sent %d blob bytes; want %d (one platform)", stats.BlobBytes, wanted)
 		}
 		if stats.ManifestGets != 2 {
-			t.Errorf("upstream answered %d manifest GETs: %v; want the index and one platform",
+			t.Errorf("upstream served %d manifest GETs (%v); want 2, for the index and one platform",
 				stats.ManifestGets, stats.Manifests)
 		}
 	})
 }
 
-func TestSmallBlobsTravelInsideTheAnswer(t *testing.T) {
+func TestSmallBlobsAreSentInline(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
 		for i, size := range []int{0, 1, 2000, 200 << 10, 256 << 10} {
 			d := testfarm.PutBlob(t, f, 40+uint64(i), size, "library/small")
 			testfarm.PullAt(t, "library/small", d, f.Nodes...)
 			if got := testfarm.UpstreamBytes(f, d); got != int64(size) {
-				t.Errorf("upstream sent %d bytes of a blob of %d", got, size)
+				t.Errorf("upstream sent %d bytes; want %d", got, size)
 			}
-			if r := f.Nodes[1].Request(t.Context(), http.MethodGet,
-				"library/small/blobs/"+d.String()); r.Header.Get("Docker-Content-Digest") != d.String() {
-				t.Errorf("GET of a blob of %d bytes names digest %q", size, r.Header.Get("Docker-Content-Digest"))
+
+			r := f.Nodes[1].Request(t.Context(), http.MethodGet, "library/small/blobs/"+d.String())
+			if r.Header.Get("Docker-Content-Digest") != d.String() {
+				t.Errorf("GET %d-byte blob: Docker-Content-Digest = %q; want %q",
+					size, r.Header.Get("Docker-Content-Digest"), d)
 			}
 		}
+
 		for _, n := range f.Nodes {
 			if s := n.MustStatus(); s.Peers.PiecesSent != 0 || s.Peers.PiecesReceived != 0 {
-				t.Errorf("%s sent %d pieces and received %d; want small blobs to need none",
+				t.Errorf("%s sent %d pieces and received %d; want 0 for inline blobs",
 					n.ID(), s.Peers.PiecesSent, s.Peers.PiecesReceived)
 			}
 		}
 	})
 }
 
-func TestSHA512BlobsAreServedToo(t *testing.T) {
+func TestPullSHA512Blob(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 3*mib + 17
@@ -224,14 +240,15 @@ func TestSHA512BlobsAreServedToo(t *testing.T) {
 		path := t.TempDir() + "/blob"
 		d := oci.FromBytes(oci.SHA512, data)
 		putFile(t, f, "library/long", d, path, data)
+
 		want := strings.TrimPrefix(oci.FromBytes(oci.SHA256, data).String(), "sha256:")
 		for _, n := range f.Nodes {
-			if r := n.Request(t.Context(), http.MethodGet,
-				"library/long/blobs/"+d.String()); r.Status != http.StatusOK ||
-				r.Sum != want {
-				t.Errorf("GET %s at %s = %d, %d bytes, %v; want the blob", d, n.ID(), r.Status, r.Size, r.Err)
+			r := n.Request(t.Context(), http.MethodGet, "library/long/blobs/"+d.String())
+			if r.Status != http.StatusOK || r.Sum != want {
+				t.Errorf("GET %s on %s = %d, %d bytes, %v; want 200 and the blob", d, n.ID(), r.Status, r.Size, r.Err)
 			}
 		}
+
 		if got := testfarm.UpstreamBytes(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)
 		}

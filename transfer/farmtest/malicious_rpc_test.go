@@ -23,8 +23,8 @@ import (
 
 const mib = 1 << 20
 
-// startWithThief starts a server and an agent, and connects to the server with the agent's certificate.
-func startWithThief(t *testing.T) (f *testfarm.Farm, server, agent *testfarm.Node, target *attacker.Target) {
+// startWithAttacker starts a server and an agent, and connects to the server with the agent's certificate.
+func startWithAttacker(t *testing.T) (f *testfarm.Farm, server, agent *testfarm.Node, target *attacker.Target) {
 	t.Helper()
 	f = testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 	server = f.Nodes[0]
@@ -32,8 +32,8 @@ func startWithThief(t *testing.T) (f *testfarm.Farm, server, agent *testfarm.Nod
 	return f, server, agent, server.DialAs(agent.Steal())
 }
 
-// FuzzCalls merges fields into a valid call about a blob that a node is fetching. The node must go on serving its
-// clients.
+// FuzzCalls merges arbitrary fields into a valid RPC request for a blob that a node is downloading. The node must
+// continue to serve its clients.
 func FuzzCalls(f *testing.F) {
 	f.Add("Register", marshal(f,
 		&transferpb.RegisterRequest{Size: -1, Have: []byte("x"), Neighbours: -1 << 31}))
@@ -44,13 +44,15 @@ func FuzzCalls(f *testing.F) {
 	f.Add("Piece", marshal(f, &transferpb.PieceRequest{Digest: "../../etc/passwd", Piece: 1 << 30}))
 	f.Add("Range", marshal(f, &transferpb.RangeRequest{Size: 1 << 62, Offset: 1 << 61, Length: 1}))
 	f.Add("Scatter", marshal(f, &transferpb.ScatterRequest{Piece: 1 << 30, Data: []byte("x")}))
+
 	f.Fuzz(func(t *testing.T, call string, fields []byte) {
 		testfarm.TestAlone(t, func(t *testing.T) {
-			farm, server, agent, target := startWithThief(t)
+			farm, server, agent, target := startWithAttacker(t)
 			d := testfarm.PutOwnedBy(t, farm, server, 1, 2*mib)
 			testfarm.SlowDown(farm, d, 2*mib)
 			wait := testfarm.StartPulls(t, testfarm.BlobPull(t, d), server)
 			defer wait()
+
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			q := registration(agent, d)
@@ -58,6 +60,7 @@ func FuzzCalls(f *testing.F) {
 			header := piece.Header{Digest: d, Size: h.GetSize(), PieceSize: h.GetPieceSize(), Issuer: h.GetIssuer()}
 			copy(header.Nonce[:], h.GetNonce())
 			id := header.ID()
+
 			m := map[string]proto.Message{
 				"Register": q,
 				"Exchange": &transferpb.Haves{Digest: d.String(), List: id[:], Header: h, Node: q.GetNode()},
@@ -74,19 +77,21 @@ func FuzzCalls(f *testing.F) {
 			if m == nil || (proto.UnmarshalOptions{Merge: true}).Unmarshal(fields, m) != nil {
 				return
 			}
+
 			_ = target.Send(ctx, "/pullonce.transfer.Transfer/"+call, m)
 			if ctx.Err() != nil {
-				t.Error("the call was not answered within a minute")
+				t.Error("RPC timed out; want a response within 1m")
 			}
 		})
 	})
 }
 
-// P12.
-func TestAMemberCannotCallInTheNameOfAnother(t *testing.T) {
+// A member cannot send RPCs with a node ID that differs from the ID in its certificate (P12).
+func TestRPCRejectsSpoofedNodeID(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		_, server, agent, target := startWithThief(t)
+		_, server, agent, target := startWithAttacker(t)
 		d := oci.FromBytes(oci.SHA256, nil).String()
+
 		for _, name := range []string{agent.ID(), server.ID(), agent.ID() + " "} {
 			for call, m := range map[string]proto.Message{
 				"transfer.Transfer/Register": &transferpb.RegisterRequest{Digest: d, Node: &transferpb.Node{Id: name}},
@@ -100,17 +105,19 @@ func TestAMemberCannotCallInTheNameOfAnother(t *testing.T) {
 			} {
 				err := target.Send(t.Context(), "/pullonce."+call, m)
 				if denied, want := grpcstatus.Code(err) == codes.PermissionDenied, name != agent.ID(); denied != want {
-					t.Errorf("%s in the name of %q = %v; want denied: %v", call, name, err, want)
+					t.Errorf("%s with node ID %q = %v; want PermissionDenied: %v", call, name, err, want)
 				}
 			}
 		}
 	})
 }
 
-func TestAMemberCannotMakeANodeCallAnUnknownUpstream(t *testing.T) {
+// A member cannot make a node contact an unconfigured upstream or request a malformed repository path.
+func TestRPCRejectsInvalidRepository(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f, server, agent, target := startWithThief(t)
+		f, server, agent, target := startWithAttacker(t)
 		d := testfarm.PutOwnedBy(t, f, server, 1, 1000)
+
 		for _, repo := range []oci.Repository{
 			{Upstream: "internal.example", Path: testfarm.AppRepo},
 			{Upstream: oci.DockerHub, Path: "../../admin"},
@@ -121,8 +128,9 @@ func TestAMemberCannotMakeANodeCallAnUnknownUpstream(t *testing.T) {
 			q.Upstream = repo.Upstream
 			q.Repository = repo.Path
 			if _, err := register(t.Context(), t, target, q).Recv(); grpcstatus.Code(err) != codes.InvalidArgument {
-				t.Errorf("Register for %v = %v; want InvalidArgument", repo, err)
+				t.Errorf("Register(%v) = %v; want InvalidArgument", repo, err)
 			}
+
 			reply, _ := target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
 				Digest:     d.String(),
 				Upstream:   repo.Upstream,
@@ -133,21 +141,25 @@ func TestAMemberCannotMakeANodeCallAnUnknownUpstream(t *testing.T) {
 				Mode:       transferpb.RangeRequest_MODE_UPSTREAM,
 			})
 			if reply.GetStatus() != transferpb.PieceReply_STATUS_ABSENT {
-				t.Errorf("Range for %v = %v; want absent", repo, reply)
+				t.Errorf("Range(%v) = %v; want STATUS_ABSENT", repo, reply)
 			}
 		}
 	})
 }
 
-// The owner has credentials of its own for the repository, and must not use them for a member (P6, P12).
-func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T) {
+// The owner has its own credentials for a private repository, but must not use them on behalf of a member that has no
+// token. The member's requests must not block authorized clients either (P6, P12).
+func TestRPCForPrivateBlobRequiresToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 2 * mib
 		f := testfarm.PrivateFarm(t, 2, true, nil)
-		owner, agent := f.Nodes[0], f.AddAgent(nil)
+		owner := f.Nodes[0]
+		agent := f.AddAgent(nil)
 		f.Settle()
 		d := testfarm.PutData(t, f, testfarm.SecretRepo, testfarm.BytesOwnedBy(f, owner, 1, size))
-		target, q := owner.DialAs(agent.Steal()), registration(agent, d)
+
+		target := owner.DialAs(agent.Steal())
+		q := registration(agent, d)
 		q.Repository = testfarm.SecretRepo
 		register(t.Context(), t, target, q)
 		for _, mode := range []transferpb.RangeRequest_Mode{
@@ -164,6 +176,7 @@ func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T)
 				Mode:       mode,
 			})
 		}
+
 		time.Sleep(time.Minute)
 		if got := testfarm.UpstreamBytes(f, d); got > 0 {
 			t.Errorf("upstream sent %d bytes for a member without a token; want none", got)
@@ -177,69 +190,78 @@ func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T)
 				time.Sleep(time.Millisecond)
 			}
 		})
+
 		r := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+d.String(),
 			testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
 		if "sha256:"+r.Sum != d.String() {
 			t.Errorf("GET as alice = %d, %d bytes, %v; want the blob", r.Status, r.Size, r.Err)
 		}
+
 		cancel()
 		attack.Wait()
 	})
 }
 
-// A member says that a hosted repository has a blob of an upstream. Without a quorum, nodes serve by their own links
-// (P12).
-func TestAMemberLinksNoBlobToAHostedRepository(t *testing.T) {
+// A compromised member claims that an upstream blob belongs to a hosted repository. The owner must not record this
+// link, because nodes rely on their local links when the catalog has no quorum (P12).
+func TestRPCCannotLinkBlobToHostedRepo(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		server := f.Nodes[0]
 		owner := f.Nodes[1]
-		stolen := f.Nodes[2]
+		compromised := f.Nodes[2]
 		blobs := []oci.Digest{testfarm.PutOwnedBy(t, f, owner, 1, 1000), testfarm.PutOwnedBy(t, f, owner, 2, 2*mib)}
+
 		owner.Stop()
 		for _, d := range blobs {
 			testfarm.PullAt(t, testfarm.AppRepo, d, server)
 		}
 		owner.Start()
 		f.Settle()
+
 		for _, d := range blobs {
-			q := registration(stolen, d)
+			q := registration(compromised, d)
 			q.Upstream = "farm.internal"
 			q.Repository = "team/app"
-			q.Lost = []string{server.ID()} // so the owner fetches the blob, and does not redirect to its holder
-			register(t.Context(), t, owner.DialAs(stolen.Steal()), q)
+			q.Lost = []string{server.ID()} // make the owner fetch the blob instead of redirecting to the server
+			register(t.Context(), t, owner.DialAs(compromised.Steal()), q)
 		}
-		f.Eventually("the blobs on their owner", func() bool { return owner.MustStatus().Store.Bytes >= 2*mib+1000 })
+		f.Eventually("both blobs to be stored", func() bool { return owner.MustStatus().Store.Bytes >= 2*mib+1000 })
+
 		server.Stop()
 		for _, d := range blobs {
-			if got := testfarm.StatusOf(t, owner, http.MethodGet,
-				"farm.internal/team/app/blobs/"+d.String()); got == http.StatusOK {
-				t.Errorf("GET of %s through the hosted repository = 200; want a refusal", d)
+			got := testfarm.StatusOf(t, owner, http.MethodGet, "farm.internal/team/app/blobs/"+d.String())
+			if got == http.StatusOK {
+				t.Errorf("GET %s from the hosted repository = 200; want an error status", d)
 			}
 		}
 	})
 }
 
-func TestGarbageFromAMemberEndsItsConnectionAndNothingElse(t *testing.T) {
+// A node closes a peer connection that sends malformed data, and continues to serve other connections.
+func TestRPCMalformedDataClosesConnection(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-		f, server, agent, target := startWithThief(t)
+		f, server, agent, target := startWithAttacker(t)
+
 		for name, text := range map[string][]byte{
-			"noise":         testfarm.RandomBytes(1, 64<<10),
-			"preface, junk": append([]byte(preface), testfarm.RandomBytes(2, 64<<10)...),
-			"huge frame":    append([]byte(preface), 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1),
+			"random bytes":               testfarm.RandomBytes(1, 64<<10),
+			"random bytes after preface": append([]byte(preface), testfarm.RandomBytes(2, 64<<10)...),
+			"oversized frame":            append([]byte(preface), 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1),
 		} {
 			conn, err := agent.Steal().DialTLS(t.Context(), target.Address, attacker.ProtocolGRPC)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			_ = conn.SetDeadline(time.Now().Add(3 * time.Minute))
-			_, _ = conn.Write(text) // may be refused half-way
+			_, _ = conn.Write(text) // the server may close the connection during the write
 			if _, err := io.Copy(io.Discard, conn); testfarm.IsTimeout(err) {
-				t.Errorf("%s: the connection is still open after 3 minutes", name)
+				t.Errorf("%s: connection is still open after 3m; want it closed", name)
 			}
 			_ = conn.Close()
 		}
+
 		testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, server, 1, mib), agent)
 	})
 }

@@ -12,8 +12,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The host whose disk hangs owns blobs and tags, keeps replicas, and leads the catalog (P3).
-func TestAFarmWorksAroundADiskThatHangs(t *testing.T) {
+// The farm keeps working when the disk hangs on a host that owns blobs and tags, stores replicas and is the catalog
+// leader (P3).
+func TestHungDiskDoesNotBlockFarm(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
@@ -31,36 +32,40 @@ func TestAFarmWorksAroundADiskThatHangs(t *testing.T) {
 			if f.Owner(layer) == bad {
 				owned++
 			}
+
 			for _, n := range f.Others(bad) {
 				if err := testfarm.PullImageOnce(t.Context(), n, "library/app", app.Digest.String()); err != nil {
 					t.Fatal(err)
 				}
 			}
 		}
+
 		testfarm.PullAt(t, "library/app", testfarm.PutBlob(t, f, 7400, 3*mib, "library/app"), bad)
-		if r := testfarm.HostedAt(t, bad, "team/app").Do(http.MethodPost, "/blobs/uploads/",
-			nil); !strings.Contains(string(r.Body), "disk") {
-			t.Errorf("POST of an upload at the bad host = %d %s; want an error about its disk", r.Status, r.Body)
+		r := testfarm.HostedAt(t, bad, "team/app").Do(http.MethodPost, "/blobs/uploads/", nil)
+		if !strings.Contains(string(r.Body), "disk") {
+			t.Errorf("POST upload on the host with the hung disk = %d %s; want a disk error", r.Status, r.Body)
 		}
 		testfarm.HostedAt(t, f.Agents()[0], "team/app").PushImage("1", 7401, mib)
 
 		waitForOwnClient()
-		namesDisk := func() bool {
+
+		hasDiskWarning := func() bool {
 			s, err := f.Agents()[0].Admin().Status(t.Context(), 0)
 			return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
 				return w.Member == bad.ID() && w.Degrades && strings.Contains(w.Text, "is unresponsive")
 			})
 		}
-		if !namesDisk() {
-			t.Error("the status does not name the host and its disk")
+		if !hasDiskWarning() {
+			t.Error("Status() has no warning about the unresponsive disk; want one")
 		}
+
 		bad.Disk.Repair()
-		f.Eventually("a status without the disk", func() bool { return !namesDisk() })
+		f.Eventually("the disk warning to clear", func() bool { return !hasDiskWarning() })
 	})
 }
 
-// P3.
-func TestAnOwnerWithASlowDiskIsReplaced(t *testing.T) {
+// An owner with a slow disk delays pulls on other hosts only briefly (P3).
+func TestTakeoverFromOwnerWithSlowDisk(t *testing.T) {
 	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
