@@ -21,13 +21,14 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// TestSystemFarmScripts runs the scripts in testdata/farm against real p2pd processes. Each script gets a loopback
-// address of its own in HOST.
+// TestSystemFarmScripts runs the scripts in testdata/farm against real p2pd processes. Each script gets its own
+// loopback address in $HOST.
 func TestSystemFarmScripts(t *testing.T) {
 	programs := t.TempDir()
 	if _, err := procfarm.Build(t.Context(), programs); err != nil {
 		t.Fatal(err)
 	}
+
 	testscript.Run(t, testscript.Params{
 		Dir:                 "testdata/farm",
 		RequireExplicitExec: true,
@@ -58,6 +59,7 @@ func until(ts *testscript.TestScript, neg bool, args []string) {
 	}
 	want, err := regexp.Compile("(?m)" + args[0])
 	ts.Check(err)
+
 	for deadline := time.Now().Add(3 * time.Minute); ; time.Sleep(100 * time.Millisecond) {
 		_ = ts.Exec(args[1], args[2:]...) // the exit code does not matter
 		output := ts.ReadFile("stdout") + ts.ReadFile("stderr")
@@ -65,17 +67,18 @@ func until(ts *testscript.TestScript, neg bool, args []string) {
 			return
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("%v: the output never matched %q; it is\n%s", args[1:], args[0], output)
+			ts.Fatalf("%v: timed out waiting for output that matches %q; last output:\n%s", args[1:], args[0], output)
 		}
 	}
 }
 
-// capture implements the script command "capture NAME REGEXP", which sets a variable to the first group that matches in
-// the last stdout.
+// capture implements the script command "capture NAME REGEXP". It matches REGEXP against the previous command's stdout
+// and stores the captured group in the variable NAME.
 func capture(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
 		ts.Fatalf("usage: capture NAME REGEXP")
 	}
+
 	match := regexp.MustCompile("(?m)" + args[1]).FindStringSubmatch(ts.ReadFile("stdout"))
 	if len(match) != 2 {
 		ts.Fatalf("no match for %q in\n%s", args[1], ts.ReadFile("stdout"))
@@ -83,24 +86,26 @@ func capture(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Setenv(args[0], match[1])
 }
 
-// push implements the script command "push URL REPOSITORY [VERSION]", which pushes a small image as latest. VERSION is
-// one character.
+// push implements the script command "push URL REPOSITORY [VERSION]", which pushes a small image with the tag "latest".
+// VERSION is a single character that seeds the image's content.
 func push(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) < 2 {
 		ts.Fatalf("usage: push URL REPOSITORY [VERSION]")
 	}
 	image, err := images.Random(ts.MkAbs("image"), uint64(append(args, "1")[2][0]), 4<<10)
 	ts.Check(err)
+
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	ts.Check(images.Push(ctx, image, args[0], args[1], "latest", images.Auth{}))
 }
 
-// get implements the script command "get STATUS URL", which sends a GET request and checks the status of the answer.
+// get implements the script command "get STATUS URL", which sends a GET request and checks the response status.
 func get(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
 		ts.Fatalf("usage: get STATUS URL")
 	}
+
 	response, err := http.Get(args[1])
 	ts.Check(err)
 	_ = response.Body.Close()
@@ -109,8 +114,8 @@ func get(ts *testscript.TestScript, neg bool, args []string) {
 	}
 }
 
-// pullLatest implements the script command "pull URL", which reads the manifest latest of the repository at URL, and
-// its blobs.
+// pullLatest implements the script command "pull URL", which downloads the manifest and blobs of the "latest" tag from
+// the repository at URL.
 func pullLatest(ts *testscript.TestScript, _ bool, args []string) {
 	read := func(path string) string {
 		response, err := http.Get(args[0] + path)
@@ -120,13 +125,14 @@ func pullLatest(ts *testscript.TestScript, _ bool, args []string) {
 		ts.Check(err)
 		return string(body)
 	}
+
 	for _, d := range regexp.MustCompile(`sha256:\w+`).FindAllString(read("/manifests/latest"), -1) {
 		read("/blobs/" + d)
 	}
 }
 
 // documented implements the script command "documented SECTION...", which runs the commands in a section of
-// docs/commands.md. Exit code 3 is a success too: a busy machine can make a farm look degraded.
+// docs/commands.md. It accepts exit code 3 (degraded), because a farm can appear degraded on a busy machine.
 func documented(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Check(ts.Exec("sh", "-ec", `p2pctl() { command p2pctl "$@" || test $? = 3; }`+
 		"\n"+cmp.Or(documentedCommands(strings.Join(args, " ")), "false")))

@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// documentedCommands returns the shell commands in a section of docs/commands.md, or "".
+// documentedCommands returns the first shell code block in a section of docs/commands.md, or "" if there is none.
 func documentedCommands(section string) string {
 	text, _ := os.ReadFile("../../docs/commands.md")
 	_, rest, _ := strings.Cut(string(text), "\n## "+section+"\n")
@@ -24,68 +24,80 @@ func documentedCommands(section string) string {
 	return commands
 }
 
-func TestEveryCommandHasAnExampleAManPageAndATestedSection(t *testing.T) {
+// Every command needs a valid example, a man page, and a section in docs/commands.md that a test script runs.
+func TestCommandsHaveExamplesAndDocs(t *testing.T) {
 	man := t.TempDir()
 	script, err := os.ReadFile("testdata/farm/commands.txtar")
 	if code := run(t.Context(), []string{"man", man}, io.Discard, t.Output()); code != exitOK || err != nil {
-		t.Fatalf("p2pctl man: exit code %d; script: %v", code, err)
+		t.Fatalf("p2pctl man exited with %d, ReadFile(commands.txtar) = %v; want 0, nil", code, err)
 	}
+
 	for queue := []*cobra.Command{newRoot(io.Discard, io.Discard)}; len(queue) > 0; queue = queue[1:] {
-		cmd, path := queue[0], queue[0].CommandPath()
+		cmd := queue[0]
+		path := queue[0].CommandPath()
 		if queue = append(queue, cmd.Commands()...); cmd.Hidden || cmd.IsAdditionalHelpTopicCommand() {
 			continue
 		}
+
 		for example := range strings.SplitSeq(cmd.Example, "\n") {
 			checkExample(t, path, example)
 		}
-		if page, err := os.ReadFile(filepath.Join(man,
-			strings.ReplaceAll(path, " ", "-")+".1")); !strings.Contains(string(page), ".SH EXAMPLE") {
-			t.Errorf("%s has no man page with an example: %v", path, err)
+
+		page, err := os.ReadFile(filepath.Join(man, strings.ReplaceAll(path, " ", "-")+".1"))
+		if !strings.Contains(string(page), ".SH EXAMPLE") {
+			t.Errorf("man page for %s has no EXAMPLE section (read error: %v)", path, err)
 		}
+
 		section := strings.TrimPrefix(path, "p2pctl ")
 		if cmd.HasSubCommands() || cmd.Parent().Name() == "completion" {
 			continue
 		}
 		if !strings.Contains(documentedCommands(section), path) {
-			t.Errorf("docs/commands.md has no section %q that calls the command", section)
+			t.Errorf("section %q of docs/commands.md is missing or does not run its command", section)
 		}
+
 		needsHost := slices.Contains([]string{"setup", "doctor", "join"}, section) // test/e2e and test/deb run these
 		if !needsHost && !strings.Contains(string(script), "\ndocumented "+section+"\n") {
-			t.Errorf("commands.txtar does not run the section %q", section)
+			t.Errorf("commands.txtar does not run section %q of docs/commands.md", section)
 		}
 	}
 }
 
-// checkExample fails the test unless example is a valid call of the command at path, or of one below it.
+// checkExample checks that example is a valid invocation of the command at path or of one of its subcommands.
 func checkExample(t *testing.T, path, example string) {
 	t.Helper()
 	if !strings.HasPrefix(example, "  "+path) {
-		t.Errorf("%s has the example %q; want a call of the command", path, example)
+		t.Errorf("example for %s = %q; want an indented invocation of that command", path, example)
 		return
 	}
+
 	cmd, args, err := newRoot(io.Discard,
 		io.Discard).Find(strings.Fields(regexp.MustCompile("[<>|#].*").ReplaceAllString(example, ""))[1:])
-	if err := cmp.Or(err, cmd.ParseFlags(args), cmd.ValidateArgs(cmd.Flags().Args()),
-		cmd.ValidateRequiredFlags()); err != nil {
-		t.Errorf("example %q: %v", example, err)
+	err = cmp.Or(err, cmd.ParseFlags(args), cmd.ValidateArgs(cmd.Flags().Args()), cmd.ValidateRequiredFlags())
+	if err != nil {
+		t.Errorf("example %q is not a valid command line: %v", example, err)
 	}
 }
 
-// P8: make lint compares the list with that of the last release.
-func TestTheListOfStableCommandsIsUpToDate(t *testing.T) {
+// The golden file must list every stable command and flag, because make lint compares it with the last release to
+// detect incompatible changes (P8).
+func TestStableCommandsListIsUpToDate(t *testing.T) {
 	const path = "testdata/stable.golden"
 	experimental := []string{"proxy", "fast-start", "original-layers"}
+
 	var list strings.Builder
 	for queue := []*cobra.Command{newRoot(io.Discard, io.Discard)}; len(queue) > 0; queue = queue[1:] {
 		cmd := queue[0]
 		if cmd.Hidden || cmd.IsAdditionalHelpTopicCommand() {
 			continue
 		}
+
 		queue = append(queue, cmd.Commands()...)
 		list.WriteString(cmd.CommandPath() + "\n")
 		for _, alias := range cmd.Aliases {
 			list.WriteString(cmd.Parent().CommandPath() + " " + alias + "\n")
 		}
+
 		cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 			if f.Hidden || slices.Contains(experimental, f.Name) {
 				return
@@ -96,11 +108,13 @@ func TestTheListOfStableCommandsIsUpToDate(t *testing.T) {
 			}
 		})
 	}
+
 	if os.Getenv("UPDATE_SCRIPTS") != "" {
 		if err := os.WriteFile(path, []byte(list.String()), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if stored, _ := os.ReadFile(path); string(stored) != list.String() {
 		t.Errorf("%s is out of date: run UPDATE_SCRIPTS=1 go test ./cmd/p2pctl -run StableCommands", path)
 	}

@@ -21,8 +21,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// The tests put unix sockets into their temporary directories, and the path of a socket has at most 108 bytes.
-	// Both testscript and t.TempDir prefer this variable to TMPDIR, which can be long.
+	// The tests create unix sockets in temporary directories, and socket paths are limited to 108 bytes. TMPDIR can be
+	// too long, so set GOTMPDIR, which takes precedence in both testscript and t.TempDir.
 	_ = os.Setenv("GOTMPDIR", "/tmp")
 	testscript.Main(m, map[string]func(){
 		"p2pctl": func() { os.Exit(run(context.Background(), os.Args[1:], os.Stdout, os.Stderr)) },
@@ -39,7 +39,7 @@ func runScripts(t *testing.T, dir string) {
 	testscript.Run(t, testscript.Params{
 		Dir:                 dir,
 		RequireExplicitExec: true,
-		// Replaces the expected output in testdata by the actual one.
+		// Set UPDATE_SCRIPTS to overwrite the expected output in testdata with the actual output.
 		UpdateScripts: os.Getenv("UPDATE_SCRIPTS") != "",
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("GO_VERSION", runtime.Version())
@@ -59,13 +59,14 @@ func runScripts(t *testing.T, dir string) {
 	})
 }
 
-func TestTimeoutEndsEveryCommandWhenTheNodeHangs(t *testing.T) {
+func TestCommandsTimeOutOnUnresponsiveNode(t *testing.T) {
 	socket := filepath.Join(t.TempDir(), "s")
-	listener, err := net.Listen("unix", socket) // the kernel accepts connections, and nobody answers
+	listener, err := net.Listen("unix", socket) // connections succeed but never receive a response
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = listener.Close() }()
+
 	for _, command := range []string{
 		"status", "rollback a:1", "pin a:1", "unpin a:1", "image ls", "image prune", "node drain", "node ls",
 		"user rm a", "token create",
@@ -74,22 +75,24 @@ func TestTimeoutEndsEveryCommandWhenTheNodeHangs(t *testing.T) {
 		var stderr strings.Builder
 		code := run(t.Context(), strings.Fields(command+" --timeout 50ms --socket "+socket), io.Discard, &stderr)
 		if code != exitFailed || !strings.Contains(stderr.String(), "timed out after 50ms") {
-			t.Errorf("p2pctl %s = %d, %q; want exit code 1 and a timeout", command, code, &stderr)
+			t.Errorf("p2pctl %s exited with %d and printed %q; want 1 and a timeout error", command, code, &stderr)
 		}
 	}
 }
 
-// serveFiles implements the script command "answers DIR SOCKET". Until the script ends, it answers requests for
-// /v1/NAME on a unix socket with the file DIR/NAME.json, or with status 500 and DIR/error.json when there is no such
-// file.
+// serveFiles implements the script command "answers DIR SOCKET", which serves canned responses on a unix socket until
+// the script finishes. A request for /v1/NAME receives DIR/NAME.json or, if that file does not exist, status 500 and
+// DIR/error.json.
 func serveFiles(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
 		ts.Fatalf("usage: answers DIR SOCKET")
 	}
+
 	dir, socket := ts.MkAbs(args[0]), ts.MkAbs(args[1])
 	ts.Check(os.MkdirAll(filepath.Dir(socket), 0o755))
 	listener, err := net.Listen("unix", socket)
 	ts.Check(err)
+
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, err := os.ReadFile(filepath.Join(dir, strings.TrimPrefix(r.URL.Path, "/v1/")+".json"))
 		if err != nil {
@@ -103,6 +106,7 @@ func serveFiles(ts *testscript.TestScript, neg bool, args []string) {
 		defer close(served)
 		_ = server.Serve(listener)
 	}()
+
 	ts.Defer(func() {
 		_ = server.Close()
 		<-served
@@ -116,14 +120,16 @@ func exits(ts *testscript.TestScript, neg bool, args []string) {
 	}
 	want, err := strconv.Atoi(args[0])
 	ts.Check(err)
+
 	got := 0
 	if err := ts.Exec(args[1], args[2:]...); err != nil {
 		exit, ok := errors.AsType[*exec.ExitError](err)
 		if !ok {
-			ts.Fatalf("%v: %v", args[1:], err)
+			ts.Fatalf("cannot run %v: %v", args[1:], err)
 		}
 		got = exit.ExitCode()
 	}
+
 	if got != want {
 		ts.Fatalf("%v: exit code %d; want %d\n%s%s", args[1:], got, want, ts.ReadFile("stdout"), ts.ReadFile("stderr"))
 	}

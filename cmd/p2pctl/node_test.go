@@ -21,12 +21,13 @@ import (
 )
 
 // startNode implements the script command "node DIR SOCKET", which serves the admin API on a unix socket until the
-// script ends. "node DIR http" serves it on loopback and sets P2PCTL_ADDRESS. The files in DIR determine the answers,
-// see fileNode.
+// script finishes. "node DIR http" listens on a loopback address instead and sets P2PCTL_ADDRESS. The files in DIR
+// determine the responses; see fileNode.
 func startNode(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
 		ts.Fatalf("usage: node DIR SOCKET|http")
 	}
+
 	dir := ts.MkAbs(args[0])
 	cfg := adminserver.Default()
 	network := "unix"
@@ -39,11 +40,13 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 		cfg.UnixSocket = true
 	}
 	ts.Check(cfg.Validate())
+
 	listener, err := net.Listen(network, address)
 	ts.Check(err)
 	if network == "tcp" {
 		ts.Setenv(addressEnv, "http://"+listener.Addr().String())
 	}
+
 	log := slog.New(slog.DiscardHandler)
 	server := adminserver.NewServer(adminserver.New(cfg, fileNode{dir: dir}, nil, log), log)
 	served := make(chan struct{})
@@ -51,23 +54,28 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 		defer close(served)
 		_ = server.Serve(listener)
 	}()
+
 	ts.Defer(func() {
 		_ = server.Close()
 		<-served
 	})
 }
 
-// fileNode is an adminserver.Backend that answers with the files of a directory, such as catalog.json, members.json and
-// backup. It writes each change that it receives to the file changes.
+// fileNode is a fake adminserver.Backend that reads its responses from files in a directory, such as catalog.json,
+// members.json and backup. It records the most recent change in the file "changes".
 //
-// Some files make it fail: quorum when a command replaces the catalog without force, no-quorum when it needs a quorum,
-// unknown for every id, files for everything that needs a CA. The file cut interrupts a backup.
+// Marker files inject errors:
+//   - "quorum" rejects attempts to replace the catalog without force.
+//   - "no-quorum" makes all changes and backups fail.
+//   - "no-server" makes MissingHosts fail.
+//   - "unknown" rejects every ID as unknown.
+//   - "cut" interrupts a backup.
 type fileNode struct {
 	dir                  string
 	adminserver.Images   // nil: the scripts in testdata/farm test these commands with real nodes
-	adminserver.Archives // nil, for the same reason
-	adminserver.Layers   // nil: only p2pengine asks for layers
-	adminserver.Prober   // nil: test/e2e tests doctor
+	adminserver.Archives // nil: the scripts in testdata/farm cover import and export
+	adminserver.Layers   // nil: only p2pengine requests layers
+	adminserver.Prober   // nil: test/e2e covers p2pctl doctor
 }
 
 func (n fileNode) has(name string) bool {
@@ -75,7 +83,7 @@ func (n fileNode) has(name string) bool {
 	return err == nil
 }
 
-// read decodes the file name into v, and leaves v unchanged when there is no such file.
+// read decodes the named JSON file into v. It leaves v unchanged if the file does not exist.
 func (n fileNode) read(name string, v any) error {
 	raw, err := os.ReadFile(filepath.Join(n.dir, name))
 	if errors.Is(err, os.ErrNotExist) {
@@ -87,14 +95,14 @@ func (n fileNode) read(name string, v any) error {
 	return err
 }
 
-// mustRead is read for methods that return no error. A broken file is a bug of the test.
+// mustRead is like read but panics on error, because a malformed file is a bug in the test.
 func (n fileNode) mustRead(name string, v any) {
 	if err := n.read(name, v); err != nil {
 		panic(err)
 	}
 }
 
-// change records a change, or returns the error that the files ask for.
+// change records a change, unless a marker file injects an error.
 func (n fileNode) change(format string, args ...any) error {
 	switch {
 	case n.has("no-quorum"):
@@ -154,6 +162,7 @@ func (n fileNode) BackUpCatalog(_ context.Context, w io.Writer) error {
 	if n.has("no-quorum") {
 		return fmt.Errorf("%w: no leader is known", adminapi.ErrNoQuorum)
 	}
+
 	raw, err := os.ReadFile(filepath.Join(n.dir, "backup"))
 	if err != nil {
 		return err
@@ -161,6 +170,7 @@ func (n fileNode) BackUpCatalog(_ context.Context, w io.Writer) error {
 	if _, err := w.Write(raw); err != nil {
 		return err
 	}
+
 	if n.has("cut") {
 		return errors.New("input/output error")
 	}
@@ -172,9 +182,9 @@ func (n fileNode) CollectGarbage(_ context.Context, dryRun bool) (r adminapi.Gar
 	return r, err
 }
 
-func (n fileNode) RestoreCatalog(_ context.Context, how adminapi.Restore) (r adminapi.RestoreReport, err error) {
-	if how.Backup != nil {
-		raw, err := io.ReadAll(how.Backup)
+func (n fileNode) RestoreCatalog(_ context.Context, opts adminapi.Restore) (r adminapi.RestoreReport, err error) {
+	if opts.Backup != nil {
+		raw, err := io.ReadAll(opts.Backup)
 		if err != nil {
 			return r, err
 		}
@@ -185,7 +195,8 @@ func (n fileNode) RestoreCatalog(_ context.Context, how adminapi.Restore) (r adm
 			return r, err
 		}
 	}
-	err = errors.Join(n.replaceCatalog(how.Force, "restore pre-rotation=%v force=%v", how.PreRotation, how.Force),
+
+	err = errors.Join(n.replaceCatalog(opts.Force, "restore pre-rotation=%v force=%v", opts.PreRotation, opts.Force),
 		n.read("restored.json", &r))
 	return r, err
 }
@@ -211,7 +222,7 @@ func (n fileNode) DrainProgress(context.Context, string) (d adminapi.Drain, err 
 	return d, err
 }
 
-// DrainNode reads the first progress from the file drain.json. Without that file the drain ends at once.
+// DrainNode returns the initial progress from drain.json. If that file does not exist, the drain completes immediately.
 func (n fileNode) DrainNode(_ context.Context, id string, cancel bool) (d adminapi.Drain, err error) {
 	d.Drained = !cancel && !n.has("drain.json")
 	return d, errors.Join(n.change("drain %s %v", id, cancel), n.read("drain.json", &d))
@@ -229,7 +240,7 @@ func (n fileNode) UsersThrough(_ context.Context, node string) (names []string, 
 	return names, err
 }
 
-// SetUsers records the names and the beginnings of the hashes.
+// SetUsers records each user's name and the first seven characters of the password hash.
 func (n fileNode) SetUsers(_ context.Context, htpasswd []byte) error {
 	var set strings.Builder
 	for line := range strings.Lines(string(htpasswd)) {
@@ -239,6 +250,7 @@ func (n fileNode) SetUsers(_ context.Context, htpasswd []byte) error {
 		}
 		fmt.Fprintf(&set, " %s %.7s", name, hash)
 	}
+
 	return n.change("set users%s", set.String())
 }
 

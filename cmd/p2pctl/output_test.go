@@ -14,37 +14,41 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-func TestWarningsAreRedOnlyInColour(t *testing.T) {
+func TestStatusWarningColour(t *testing.T) {
 	s := adminapi.FarmStatus{Warnings: []adminapi.Warning{{Kind: adminapi.WarnTrust, Text: "none", Degrades: true}}}
 	if got := (statusView{colour: true}).text(s); !strings.HasSuffix(got, "\n\x1b[31mwarning: none\x1b[0m\n") {
-		t.Errorf("text(colour) = %q; want a red warning at its end", got)
+		t.Errorf("status with colour = %q; want it to end with a red warning", got)
 	}
 	if got := (statusView{}).text(s); strings.Contains(got, "\x1b") || !strings.HasSuffix(got, "\nwarning: none\n") {
-		t.Errorf("text(no colour) = %q; want a plain warning at its end", got)
+		t.Errorf("status without colour = %q; want it to end with a plain warning", got)
 	}
 }
 
-func TestColoursNeedATerminalAndRespectNoColor(t *testing.T) {
+func TestUseColour(t *testing.T) {
 	device, err := os.OpenFile("/dev/null", os.O_WRONLY, 0) // a character device, like a terminal
 	if err != nil {
-		t.Skip("no character device to try:", err)
+		t.Skip("cannot open a character device:", err)
 	}
 	defer func() { _ = device.Close() }()
+
 	file, err := os.Create(filepath.Join(t.TempDir(), "file"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = file.Close() }()
+
 	t.Setenv("NO_COLOR", "")
 	t.Setenv("TERM", "xterm")
 	if !useColour(device) || useColour(file) || useColour(&bytes.Buffer{}) {
 		t.Errorf("useColour(device, file, buffer) = %v, %v, %v; want true, false, false",
 			useColour(device), useColour(file), useColour(&bytes.Buffer{}))
 	}
+
 	t.Setenv("TERM", "dumb")
 	if useColour(device) {
-		t.Error("useColour() of a dumb terminal = true; want false")
+		t.Error("useColour() with TERM=dumb = true; want false")
 	}
+
 	t.Setenv("TERM", "xterm")
 	t.Setenv("NO_COLOR", "1")
 	if useColour(device) {
@@ -52,12 +56,13 @@ func TestColoursNeedATerminalAndRespectNoColor(t *testing.T) {
 	}
 }
 
-func TestFirstSocketReturnsTheFirstThatAnswers(t *testing.T) {
+func TestFirstSocketPicksFirstListener(t *testing.T) {
 	t.Chdir(t.TempDir())
 	if got := firstSocket([]string{"a", "b"}); got != "" {
-		t.Errorf("firstSocket() = %q; want none", got)
+		t.Errorf("firstSocket() with no sockets = %q; want an empty string", got)
 	}
-	if err := os.WriteFile("a", nil, 0o600); err != nil { // no socket
+
+	if err := os.WriteFile("a", nil, 0o600); err != nil { // regular files must be skipped
 		t.Fatal(err)
 	}
 	for _, path := range []string{"c", "b"} {
@@ -76,26 +81,28 @@ type brokenPipe struct{}
 
 func (brokenPipe) Write([]byte) (int, error) { return 0, errors.New("broken pipe") }
 
-func TestFailureToWriteTheResultIsReported(t *testing.T) {
+func TestRunReportsStdoutWriteError(t *testing.T) {
 	var stderr bytes.Buffer
 	for _, output := range []string{"table", "json"} {
-		if code := run(context.Background(), []string{"version", "--client", "-o", output}, brokenPipe{},
-			&stderr); code != exitFailed {
+		code := run(context.Background(), []string{"version", "--client", "-o", output}, brokenPipe{}, &stderr)
+		if code != exitFailed {
 			t.Errorf("version -o %s to a broken pipe: exit code %d; want %d", output, code, exitFailed)
 		}
 	}
+
 	if !strings.Contains(stderr.String(), "broken pipe") {
-		t.Errorf("stderr is %q; want the reason", stderr.String())
+		t.Errorf("stderr = %q; want it to report the broken pipe", stderr.String())
 	}
 }
 
-func TestTableAlignsColumnsAndReplacesControlCharacters(t *testing.T) {
+func TestTableAlignsAndSanitizesCells(t *testing.T) {
 	table := newTable("NAME", ">BYTES", "NOTE")
 	table.add("käse", "1", "")
 	table.add("x\x1b[2J", "12 GiB", "y")
+
 	want := "NAME    BYTES  NOTE\nkäse        1  -\nx?[2J  12 GiB  y\n"
 	if got := table.String(); got != want {
-		t.Errorf("table is\n%s\nwant\n%s", got, want)
+		t.Errorf("table.String() =\n%s\nwant:\n%s", got, want)
 	}
 }
 
@@ -113,12 +120,13 @@ func TestFormatSize(t *testing.T) {
 	}
 }
 
-func TestMembersWithoutAnAnswerAreMarked(t *testing.T) {
+func TestStatusFormatsUnresponsiveMembers(t *testing.T) {
 	for state, want := range map[member.State]string{member.Active: "active, no response", member.Gone: "gone"} {
 		if got := unresponsiveState(state); got != want {
 			t.Errorf("unresponsiveState(%s) = %q; want %q", state, got, want)
 		}
 	}
+
 	w := adminapi.Warning{
 		Kind:   adminapi.WarnUnreachable,
 		Member: "vm-1",
@@ -129,37 +137,39 @@ func TestMembersWithoutAnAnswerAreMarked(t *testing.T) {
 	}
 }
 
-func TestFirstSocketSkipsSocketsOfKilledNodes(t *testing.T) {
+func TestFirstSocketSkipsStaleSockets(t *testing.T) {
 	dir := t.TempDir()
 	stale, live := filepath.Join(dir, "stale.sock"), filepath.Join(dir, "live.sock")
-	for path, left := range map[string]bool{stale: true, live: false} {
+	for path, isStale := range map[string]bool{stale: true, live: false} {
 		l, err := net.ListenUnix("unix", &net.UnixAddr{Name: path, Net: "unix"})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if left { // as after kill -9
+		if isStale { // leave the socket file behind, as a killed process does
 			l.SetUnlinkOnClose(false)
 			_ = l.Close()
 		}
 		t.Cleanup(func() { _ = l.Close() })
 	}
+
 	if got := firstSocket([]string{filepath.Join(dir, "absent.sock"), stale, live}); got != live {
-		t.Errorf("firstSocket() = %q; want the one at which a node listens, %q", got, live)
+		t.Errorf("firstSocket() = %q; want the listening socket %q", got, live)
 	}
 	if got := firstSocket([]string{stale}); got != "" {
-		t.Errorf("firstSocket() = %q; want none", got)
+		t.Errorf("firstSocket() with only a stale socket = %q; want an empty string", got)
 	}
 }
 
-// All rows are padded to the widest cell.
-func TestALongTextOfAMemberDoesNotGrowWithTheRowsOfATable(t *testing.T) {
+// All rows are padded to the widest cell, so one oversized value from a member must not inflate every row.
+func TestTableLimitsColumnWidth(t *testing.T) {
 	mode := strings.Repeat("x", 1<<20)
 	rows := newTable("MODE", "HOST")
 	for range 50 {
 		rows.add("auto", "a")
 	}
 	rows.add(mode, "liar")
+
 	if got := len(rows.String()); got > len(mode) {
-		t.Errorf("the table has %d bytes; want at most %d", got, len(mode))
+		t.Errorf("table size = %d bytes; want at most %d", got, len(mode))
 	}
 }

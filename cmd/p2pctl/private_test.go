@@ -9,25 +9,27 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestAPrivatePinNamesTheCuresThatApply(t *testing.T) {
-	at := func(upstream string) oci.Image {
+func TestPrivateWarningSuggestsRelevantFixes(t *testing.T) {
+	imageAt := func(upstream string) oci.Image {
 		return oci.Image{Repository: oci.Repository{Upstream: upstream, Path: "team/app"}, Tag: "1"}
 	}
 	for _, c := range []struct {
 		image         imageapi.Image
 		proxy, bearer bool
 	}{
-		{imageapi.Image{Name: at("docker.io")}, false, false},
-		{imageapi.Image{Name: at("docker.io"), Private: true, Bearer: true}, false, false},
-		{imageapi.Image{Name: at("docker.io"), Private: true}, true, true},
-		{imageapi.Image{Name: at("ghcr.io"), Private: true}, true, false},
+		{imageapi.Image{Name: imageAt("docker.io")}, false, false},
+		{imageapi.Image{Name: imageAt("docker.io"), Private: true, Bearer: true}, false, false},
+		{imageapi.Image{Name: imageAt("docker.io"), Private: true}, true, true},
+		{imageapi.Image{Name: imageAt("ghcr.io"), Private: true}, true, false},
 	} {
 		a := &app{stdout: io.Discard}
 		got := a.privateWarnings(imageapi.Result{Images: []imageapi.Image{c.image}})
 		got = strings.Join(strings.Fields(got), " ")
+
 		proxy, bearer := strings.Contains(got, "setup docker --proxy"), strings.Contains(got, "mirror_auth: bearer")
 		if proxy != c.proxy || bearer != c.bearer {
-			t.Errorf("warning for %+v = %q; want the proxy in it: %t, bearer: %t", c.image, got, c.proxy, c.bearer)
+			t.Errorf("privateWarnings(%+v) = %q; want proxy advice: %t, bearer advice: %t",
+				c.image, got, c.proxy, c.bearer)
 		}
 	}
 }

@@ -9,7 +9,9 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestJoinOfTheThirdServerWaitsForTheVoters(t *testing.T) {
+// When the last of three expected servers joins, p2pctl waits for the catalog voters before it reports the farm's
+// health.
+func TestJoinWaitsForCatalogVoters(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		for _, n := range f.Nodes {
@@ -17,10 +19,12 @@ func TestJoinOfTheThirdServerWaitsForTheVoters(t *testing.T) {
 			n.Restart()
 		}
 		time.Sleep(time.Minute)
+
 		var out strings.Builder
 		a := &app{client: f.Add(nil).Admin(), stdout: &out, stderr: &out}
 		a.withHostNames = a.hostNameReplacer(t.Context())
 		testfarm.NoError(t, retryFor(t.Context(), joinTimeout, a.checkJoined))
+
 		const want = "3 members. All is well.\n"
 		if err := a.reportJoin(t.Context(), false, 0); err != nil || out.String() != want {
 			t.Errorf("reportJoin() = %v and printed %q; want %q", err, &out, want)
@@ -28,14 +32,15 @@ func TestJoinOfTheThirdServerWaitsForTheVoters(t *testing.T) {
 	})
 }
 
-func TestLastSeenAllowsForTheTimeToDetectAFailure(t *testing.T) {
+// A member fails some time before the failure is detected, so the LAST SEEN column shows only a lower bound.
+func TestStatusLastSeenIsLowerBound(t *testing.T) {
 	s := adminapi.FarmStatus{CollectedAt: time.Now()}
 	for detected, want := range map[time.Duration]string{0: "", 200 * time.Second: "over 3m20s ago"} {
 		members := []adminapi.MemberStatus{{LastSeen: s.CollectedAt.Add(-detected)}}
 		const lastSeenColumn = 4
 		got := statusView{}.memberTable(s, members, false).rows[1][lastSeenColumn]
 		if strings.Trim(got, "-") != want {
-			t.Errorf("LAST SEEN %v after the failure was detected = %q; want %q", detected, got, want)
+			t.Errorf("LAST SEEN column for a failure detected %v ago = %q; want %q", detected, got, want)
 		}
 	}
 }

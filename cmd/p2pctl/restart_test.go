@@ -11,13 +11,14 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-// mockDocker returns a Docker whose programs are scripts. info has additional fields for docker info. The file "calls"
-// in the engine's directory records each reload and restart.
+// mockDocker returns a Docker engine whose executables are shell scripts. The info argument adds JSON fields to the
+// output of docker info. The file "calls" in the engine's directory records each reload and restart.
 func mockDocker(t *testing.T, version, info string) engineconfig.Engine {
 	t.Helper()
 	e := engineconfig.Engines()[0]
 	e.Dir = t.TempDir()
 	e.Socket = filepath.Join(e.Dir, "docker.sock")
+
 	for name, script := range map[string]string{
 		"docker": fmt.Sprintf(`echo '{%s "ServerVersion": %q, "RegistryConfig": {"Mirrors": ['$(cat active)']}}'`,
 			info, version),
@@ -33,11 +34,12 @@ func mockDocker(t *testing.T, version, info string) engineconfig.Engine {
 			t.Fatal(err)
 		}
 	}
+
 	t.Setenv("PATH", e.Dir+":"+os.Getenv("PATH"))
 	return e
 }
 
-func TestSetupRestartsDockerVersionsWithTheReloadBug(t *testing.T) {
+func TestSetupRestartsDockerWithReloadBug(t *testing.T) {
 	const (
 		busy     = `"Containers": 1, "ContainersRunning": 1,`
 		idle     = `"Swarm": {"LocalNodeState": "inactive"},`
@@ -46,27 +48,27 @@ func TestSetupRestartsDockerVersionsWithTheReloadBug(t *testing.T) {
 	)
 	for name, c := range map[string]struct {
 		version, info, config, active string
-		undo, yes, explicit           bool
+		undo, yes, customReload       bool
 		wantCalls, wantErr            string
 	}{
-		"before the bug":    {version: "28.5.2", info: busy, wantCalls: "reload"},
-		"after the fix":     {version: "29.3.0", info: busy, wantCalls: "reload"},
-		"idle":              {version: "29.0.0", info: idle, wantCalls: "restart"},
-		"stopped container": {version: "29.2.1", info: `"Containers": 1,`, wantErr: "--yes"},
-		"swarm":             {info: `"Swarm": {"LocalNodeState": "locked"},`, wantErr: "--yes"},
-		"consent":           {info: busy, yes: true, wantCalls: "restart"},
-		"explicit reload":   {info: busy, explicit: true, wantCalls: "reload"},
-		"up to date":        {info: busy, config: mirrored, active: url},
-		"not loaded yet":    {info: busy, config: mirrored, wantErr: "--yes"},
-		"rollback":          {config: `{"ignored": 1}`, wantCalls: "restart restart", wantErr: "restored"},
-		"invalid file":      {config: `{"unknown-key": 1}`, wantErr: "unknown-key"},
-		"undo":              {info: busy, config: mirrored, active: url, undo: true, wantErr: "--yes"},
-		"undo with consent": {info: busy, config: mirrored, active: url, undo: true, yes: true, wantCalls: "restart"},
-		"nothing to undo":   {info: busy, undo: true},
+		"before reload bug":  {version: "28.5.2", info: busy, wantCalls: "reload"},
+		"after reload fix":   {version: "29.3.0", info: busy, wantCalls: "reload"},
+		"idle daemon":        {version: "29.0.0", info: idle, wantCalls: "restart"},
+		"stopped container":  {version: "29.2.1", info: `"Containers": 1,`, wantErr: "--yes"},
+		"swarm member":       {info: `"Swarm": {"LocalNodeState": "locked"},`, wantErr: "--yes"},
+		"busy with consent":  {info: busy, yes: true, wantCalls: "restart"},
+		"custom reload":      {info: busy, customReload: true, wantCalls: "reload"},
+		"up to date":         {info: busy, config: mirrored, active: url},
+		"config not loaded":  {info: busy, config: mirrored, wantErr: "--yes"},
+		"rollback":           {config: `{"ignored": 1}`, wantCalls: "restart restart", wantErr: "restored"},
+		"invalid config":     {config: `{"unknown-key": 1}`, wantErr: "unknown-key"},
+		"undo needs consent": {info: busy, config: mirrored, active: url, undo: true, wantErr: "--yes"},
+		"undo with consent":  {info: busy, config: mirrored, active: url, undo: true, yes: true, wantCalls: "restart"},
+		"nothing to undo":    {info: busy, undo: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			e := mockDocker(t, cmp.Or(c.version, "29.1.3"), c.info)
-			e.HasCustomReload = c.explicit
+			e.HasCustomReload = c.customReload
 			for file, text := range map[string]string{
 				"daemon.json":        c.config,
 				"active":             c.active,
@@ -76,15 +78,18 @@ func TestSetupRestartsDockerVersionsWithTheReloadBug(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			var out strings.Builder
 			a := &app{stdout: &out, stderr: &out}
 			plan, err := a.mirrorSetup(t.Context(), e, engineconfig.Mirror{Address: "127.0.0.1:5000"}, c.undo, c.yes)
 			if err == nil {
 				err = a.setUp(t.Context(), e.Name, plan, false)
 			}
+
 			if (err == nil) != (c.wantErr == "") || !strings.Contains(fmt.Sprint(err), c.wantErr) {
-				t.Errorf("setup = %v; want the error %q", err, c.wantErr)
+				t.Errorf("setup error = %v; want %q", err, c.wantErr)
 			}
+
 			calls, _ := os.ReadFile(filepath.Join(e.Dir, "calls"))
 			if got := strings.Join(strings.Fields(string(calls)), " "); got != c.wantCalls {
 				t.Errorf("systemctl calls = %q; want %q", got, c.wantCalls)
@@ -93,13 +98,14 @@ func TestSetupRestartsDockerVersionsWithTheReloadBug(t *testing.T) {
 				t.Errorf("daemon.json after a failure = %q; want %q", got, c.config)
 			}
 			if strings.Contains(out.String(), "systemctl reload") {
-				t.Errorf("setup recommends a reload: %s", &out)
+				t.Errorf("setup output = %s; want no advice to run systemctl reload", &out)
 			}
 		})
 	}
 }
 
-// The Docker client's context can select an empty daemon, while docker.service has running containers.
+// The Docker client's context may point to an idle daemon while docker.service is running containers, so setup must
+// ignore the context when it decides whether a restart is safe.
 func TestSetupRestartIgnoresDockerContext(t *testing.T) {
 	const containers = `"Containers": '$(test "$DOCKER_CONTEXT$DOCKER_HOST" = "unix://$PWD/docker.sock" && ` +
 		`echo 1 || echo 0)',`

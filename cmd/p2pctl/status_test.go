@@ -16,27 +16,29 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls"
 )
 
-func TestRatesNeedTwoAnswersOfOneProcess(t *testing.T) {
-	answer := func(boot string, second, sent int64) adminapi.MemberStatus {
+func TestMemberRatesResetAfterRestart(t *testing.T) {
+	sample := func(boot string, second, sent int64) adminapi.MemberStatus {
 		return adminapi.MemberStatus{
 			LastSeen: time.Unix(second, 0),
 			Node:     &adminapi.NodeStatus{BootID: boot, Peers: adminapi.Peers{BytesSent: sent}},
 		}
 	}
+
 	for boot, want := range map[string]string{"same": "0.0 MiB/s,2.4 MiB/s,0.0 MiB/s", "restarted": ",,"} {
-		if got := strings.Join(memberRates(answer("same", 1, 1e6), answer(boot, 3, 6e6)), ","); got != want {
-			t.Errorf("rates of the %s process = %s; want %s", boot, got, want)
+		if got := strings.Join(memberRates(sample("same", 1, 1e6), sample(boot, 3, 6e6)), ","); got != want {
+			t.Errorf("memberRates() with boot ID %q = %s; want %s", boot, got, want)
 		}
 	}
 }
 
-func TestAScriptRunsTheCommandsOfTheMonitoringDocument(t *testing.T) {
+func TestMonitoringScriptCoversDocCommands(t *testing.T) {
 	document, _ := os.ReadFile("../../docs/monitoring.md")
 	script, _ := os.ReadFile("testdata/farm/monitoring.txtar")
 	commands := regexp.MustCompile(`(?m)^p2pctl .*`).FindAllString(string(document), -1)
 	if len(commands) == 0 {
-		t.Fatal("the document has no commands")
+		t.Fatal("found no p2pctl commands in docs/monitoring.md")
 	}
+
 	for _, command := range commands {
 		if !strings.Contains(string(script), command) {
 			t.Errorf("monitoring.txtar does not run %q", command)
@@ -50,7 +52,7 @@ func (fileNode) Pins(context.Context, bool) ([]imageapi.Pin, int) { return nil, 
 
 func (fileNode) Pulls(context.Context, string, pulls.Query) ([]pulls.Pull, error) { return nil, nil }
 
-func TestTheStatusOfALargeFarmFitsOnAScreen(t *testing.T) {
+func TestStatusTruncatesLargeFarm(t *testing.T) {
 	s := adminapi.FarmStatus{Totals: adminapi.Totals{Members: 1000}}
 	for i := range 1000 {
 		id := fmt.Sprintf("host-%03d", i)
@@ -63,18 +65,20 @@ func TestTheStatusOfALargeFarmFitsOnAScreen(t *testing.T) {
 	}
 	s.Warnings = slices.Insert(s.Warnings, 0,
 		adminapi.Warning{Kind: adminapi.WarnAlarm, Member: "host-500", Text: "broken"})
+
 	text := statusView{}.text(s)
 	lines := strings.Split(text, "\n")
 	if len(lines) > 40 || !strings.HasPrefix(lines[3], "host-500") {
-		t.Errorf("status is\n%s\nwant at most 40 lines, and host-500 first", text)
+		t.Errorf("status output:\n%s\nwant at most 40 lines, with host-500 listed first", text)
 	}
 	for _, want := range []string{"and 980 more hosts", "broken", `and 297 more of type "disk"`, "free it"} {
 		if !strings.Contains(text, want) {
-			t.Errorf("status is\n%s\nwant %q in it", text, want)
+			t.Errorf("status output:\n%s\nwant it to contain %q", text, want)
 		}
 	}
+
 	if rows := strings.Count(statusView{all: true}.text(s), "host-"); rows != 1301 {
-		t.Errorf("status --all names hosts %d times; want 1000 rows and 301 warnings", rows)
+		t.Errorf("status --all prints %d host names; want 1301 (1000 rows and 301 warnings)", rows)
 	}
 }
 
@@ -92,7 +96,7 @@ func TestStatusPrintsEachProblemOnce(t *testing.T) {
 
 	for _, problem := range []string{"a is gone", "b is gone"} {
 		if strings.Count(text, problem) != 1 || !strings.Contains(text, problem+"\n  to do: start it") {
-			t.Errorf("status is\n%s\nwant %q once, with its advice on the next line", text, problem)
+			t.Errorf("status output:\n%s\nwant %q once, with its advice on the next line", text, problem)
 		}
 	}
 }

@@ -18,7 +18,7 @@ import (
 
 const web, webStable = "team/web", "team/web:stable"
 
-// A deployment runs p2pctl warm --pin against a farm in virtual time. Its hosts have pulled version 1 of the tag.
+// A deployment runs p2pctl warm --pin against a farm in virtual time. Initially, every host resolves the tag to v1.
 type deployment struct {
 	*testfarm.Farm
 	t  *testing.T
@@ -28,7 +28,7 @@ type deployment struct {
 func newDeployment(t *testing.T) *deployment {
 	d := &deployment{Farm: testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2}), t: t}
 	d.v1 = d.publish(1, v1.Platform{})
-	d.wantTagAt(d.v1)
+	d.checkTagResolvesTo(d.v1)
 	return d
 }
 
@@ -41,16 +41,18 @@ func (d *deployment) publish(seed uint64, platform v1.Platform) *images.Image {
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	return image
 }
 
-// failLayer makes the upstream answer with a status for the layer of an image. method "" means all.
+// failLayer makes the upstream respond to requests for the image's first layer with the given status, and returns the
+// fault's ID. An empty method matches all HTTP methods.
 func (d *deployment) failLayer(image *images.Image, method string, status int) (id string) {
 	layer := image.Layers[0].Digest.String()
 	return d.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: method, Ref: layer, Do: hub.Status, Status: status})
 }
 
-// warm returns what the command has printed besides its error.
+// warm runs p2pctl warm --pin and returns its combined output and its error.
 func (d *deployment) warm(ctx context.Context, timeout time.Duration) (string, error) {
 	var out strings.Builder
 	a := &app{client: d.Nodes[0].Admin(), stdout: &out, stderr: &out}
@@ -65,7 +67,7 @@ func (d *deployment) command(c imageapi.Command, q imageapi.Request) (imageapi.R
 	return r.Result, err
 }
 
-func (d *deployment) wantTagAt(want *images.Image) {
+func (d *deployment) checkTagResolvesTo(want *images.Image) {
 	d.t.Helper()
 	for _, n := range d.Nodes {
 		r := n.Request(d.t.Context(), http.MethodHead, web+"/manifests/stable", "Accept", v1.MediaTypeImageManifest,
@@ -76,171 +78,197 @@ func (d *deployment) wantTagAt(want *images.Image) {
 	}
 }
 
-func (d *deployment) wantNoTrace() {
+func (d *deployment) checkNoPinsOrHistory() {
 	d.t.Helper()
 	if r, err := d.command(imageapi.List, imageapi.Request{}); err != nil || len(r.Pins) > 0 {
-		d.t.Errorf("the pins are %v, %v; want none", r.Pins, err)
+		d.t.Errorf("listing pins = %v, %v; want no pins and no error", r.Pins, err)
 	}
 	if r, err := d.command(imageapi.History, imageapi.Request{}); !strings.Contains(fmt.Sprint(err), "not found") {
-		d.t.Errorf("the history is %v, %v; want none", r.History, err)
+		d.t.Errorf("tag history = %v, %v; want a not-found error", r.History, err)
 	}
 }
 
-func TestADeploymentThatTimesOutOrIsInterruptedLeavesThePinsAsTheyWere(t *testing.T) {
+// A deployment that times out or is interrupted neither creates a pin nor modifies an existing pin.
+func TestWarmAbortLeavesPinsUnchanged(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		v2 := d.publish(2, v1.Platform{})
 		d.failLayer(v2, http.MethodGet, http.StatusInternalServerError)
+
 		out, err := d.warm(t.Context(), 20*time.Second)
 		if err == nil || strings.Contains(out, "pinned") {
-			t.Errorf("warm = %v, and prints %q; want an error and no pin", err, out)
+			t.Errorf("warm() = %v with output %q; want an error and no mention of a pin", err, out)
 		}
 		for _, n := range d.Nodes {
 			if strings.Contains(out, n.ID()) || !strings.Contains(out, n.Name()) {
-				t.Errorf("warm prints %q; want the name of %s, and not its ID", out, n.Name())
+				t.Errorf("warm output = %q; want host name %s instead of its node ID", out, n.Name())
 			}
 		}
-		d.wantNoTrace()
+		d.checkNoPinsOrHistory()
 
 		interrupted, interrupt := context.WithCancel(t.Context())
 		time.AfterFunc(5*time.Second, interrupt)
 		if _, err := d.warm(interrupted, time.Hour); err == nil {
 			t.Error("warm = nil after Ctrl-C; want an error")
 		}
-		d.wantNoTrace()
+		d.checkNoPinsOrHistory()
 
 		before, err := d.command(imageapi.SetPin, imageapi.Request{TTLSeconds: 3600})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		_, _ = d.warm(t.Context(), 5*time.Second)
 		if after, _ := d.command(imageapi.List, imageapi.Request{}); fmt.Sprint(after.Pins) != fmt.Sprint(before.Pins) {
-			t.Errorf("the pins are %v; want %v as before", after.Pins, before.Pins)
+			t.Errorf("pins after warm timed out = %v; want %v (unchanged)", after.Pins, before.Pins)
 		}
+
 		_, _ = d.command(imageapi.Unpin, imageapi.Request{})
-		d.wantTagAt(v2)
+		d.checkTagResolvesTo(v2)
 	})
 }
 
-// P7.
-func TestALongDeploymentHoldsTheTagUntilItsSwitch(t *testing.T) {
+// Even during a long deployment, the tag resolves to the old image until the hosts have the new image (P7).
+func TestWarmKeepsOldDigestUntilHostsReady(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		v2 := d.publish(2, v1.Platform{})
 		fault := d.failLayer(v2, http.MethodGet, http.StatusInternalServerError)
+
 		done := make(chan error)
 		go func() {
 			_, err := d.warm(t.Context(), time.Hour)
 			done <- err
 		}()
-		time.Sleep(80 * time.Second) // longer than a hold lasts by itself
-		d.wantTagAt(d.v1)
+
+		time.Sleep(80 * time.Second) // long enough for the temporary pin to expire unless warm renews it
+		d.checkTagResolvesTo(d.v1)
+
 		_ = d.Hub.ClearFault(fault)
 		if err := <-done; err != nil {
 			t.Fatal(err)
 		}
-		d.wantTagAt(v2)
+		d.checkTagResolvesTo(v2)
+
 		r, err := d.command(imageapi.Previous, imageapi.Request{})
 		if err != nil || r.Images[0].Name.Digest.String() != d.v1.Digest.String() {
-			t.Errorf("a rollback goes to %v, %v; want %s", r.Images, err, d.v1.Digest)
+			t.Errorf("rollback target = %v, %v; want %s", r.Images, err, d.v1.Digest)
 		}
 	})
 }
 
-func TestAFaultOfTheImageEndsTheDeploymentAtOnceWithOneLine(t *testing.T) {
+// If the image has the wrong platform or a missing layer, warm reports the cause once instead of once per host.
+func TestWarmFailsFastOnUnusableImage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
-		wantCause := func(cause string) {
+		checkFailsWith := func(cause string) {
 			t.Helper()
 			began := time.Now()
 			out, err := d.warm(t.Context(), time.Hour)
 			if fmt.Sprint(err) != cause || strings.Contains(out, "node-") || time.Since(began) > time.Minute {
-				t.Errorf("after %v, warm = %v, and prints %q; want only %q", time.Since(began), err, out, cause)
+				t.Errorf("warm() took %v and returned %v with output %q; want %q within 1m and no per-host warnings",
+					time.Since(began), err, out, cause)
 			}
-			d.wantNoTrace()
+			d.checkNoPinsOrHistory()
 		}
+
 		d.publish(2, v1.Platform{OS: "linux", Architecture: "s390x"})
-		wantCause("the image is not available for the platform " + d.Nodes[0].Config.Rollout.Platform +
+		checkFailsWith("the image is not available for the platform " + d.Nodes[0].Config.Rollout.Platform +
 			": it was built for linux/s390x")
 
 		var fault string
-		for seed, method := range []string{"", http.MethodGet} { // with GET alone, the hosts have begun
+		// If only GET requests fail, the missing layer is not detected until the hosts start downloading.
+		for seed, method := range []string{"", http.MethodGet} {
 			broken := d.publish(uint64(3+seed), v1.Platform{})
 			fault = d.failLayer(broken, method, http.StatusNotFound)
-			wantCause(fmt.Sprintf("the image is incomplete: layer %s was not found in docker.io/team/web",
+			checkFailsWith(fmt.Sprintf("the image is incomplete: layer %s was not found in docker.io/team/web",
 				broken.Layers[0].Digest))
 		}
+
 		_ = d.Hub.ClearFault(fault)
-		time.Sleep(20 * time.Second) // nodes remember a missing blob briefly
+		time.Sleep(20 * time.Second) // wait for the nodes' cached not-found results to expire
 		if out, err := d.warm(t.Context(), time.Hour); err != nil {
-			t.Errorf("warm of the repaired image = %v\n%s", err, out)
+			t.Errorf("warm() after restoring the layer = %v; want nil\n%s", err, out)
 		}
 	})
 }
 
-func TestAFailedDeploymentLeavesTheHoldToAnotherOne(t *testing.T) {
+// If two deployments of the same tag overlap and one fails, the tag stays at its old digest for the other deployment.
+func TestWarmFailureKeepsSharedTemporaryPin(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		v2 := d.publish(2, v1.Platform{})
 		fault := d.failLayer(v2, http.MethodGet, http.StatusInternalServerError)
+
 		done := make(chan error)
 		go func() { _, err := d.warm(t.Context(), time.Hour); done <- err }()
 		time.Sleep(2 * time.Second)
+
 		_, _ = d.warm(t.Context(), 5*time.Second)
 		time.Sleep(20 * time.Second)
-		d.wantTagAt(d.v1)
+		d.checkTagResolvesTo(d.v1)
+
 		_ = d.Hub.ClearFault(fault)
 		if err := <-done; err != nil {
-			t.Errorf("the first deployment: %v", err)
+			t.Errorf("first warm() = %v; want nil even though the second timed out", err)
 		}
 	})
 }
 
-func TestAFailedDeploymentDoesNotMoveTheTagBeforeItsTTL(t *testing.T) {
+// After a failed deployment, the tag resolves to its cached digest until the tag TTL expires.
+func TestWarmFailureKeepsCachedTag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		broken := d.publish(2, v1.Platform{})
 		d.failLayer(broken, http.MethodGet, http.StatusNotFound)
-		d.wantTagAt(d.v1)
+		d.checkTagResolvesTo(d.v1)
+
 		if _, err := d.warm(t.Context(), time.Minute); err == nil {
 			t.Error("warm = nil; want an error for the missing layer")
 		}
-		d.wantTagAt(d.v1)
+		d.checkTagResolvesTo(d.v1)
 	})
 }
 
-func TestTheRollbackOfAKeptTagGoesToWhatHostsHavePulled(t *testing.T) {
+// A keep rule preloads the new image before the deployment starts. The rollback target must still be the image that
+// the hosts last pulled.
+func TestKeptTagRollsBackToPulledImage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		if _, err := d.command(imageapi.SetKeep, imageapi.Request{}); err != nil {
 			t.Fatal(err)
 		}
+
 		d.publish(2, v1.Platform{})
 		time.Sleep(70 * time.Second)
 		if _, err := d.warm(t.Context(), time.Hour); err != nil {
 			t.Fatal(err)
 		}
+
 		r, err := d.command(imageapi.Previous, imageapi.Request{})
 		if err != nil || r.Images[0].Name.Digest.String() != d.v1.Digest.String() {
-			t.Errorf("a rollback goes to %v, %v; want %s", r.Images, err, d.v1.Digest)
+			t.Errorf("rollback target = %v, %v; want %s", r.Images, err, d.v1.Digest)
 		}
 	})
 }
 
-func TestAKeptTagDoesNotFollowToAPlatformThatNoHostHas(t *testing.T) {
+// A keep rule stays at the old image if the tag moves to an image that no host can run.
+func TestKeptTagIgnoresUnsupportedPlatform(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		d := newDeployment(t)
 		if _, err := d.command(imageapi.SetKeep, imageapi.Request{}); err != nil {
 			t.Fatal(err)
 		}
+
 		d.publish(2, v1.Platform{OS: "plan9", Architecture: "mips"})
 		time.Sleep(3 * time.Minute)
+
 		r, err := d.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.List, imageapi.Request{})
 		if err != nil || len(r.KeepRules) != 1 {
-			t.Fatalf("the keep rules are %v, %v; want one", r.KeepRules, err)
+			t.Fatalf("listing keep rules = %v, %v; want 1 rule", r.KeepRules, err)
 		}
 		if k := r.KeepRules[0]; k.Digest.String() != d.v1.Digest.String() || !strings.Contains(k.Error, "plan9") {
-			t.Errorf("the keep rule is %+v; want version 1, and the reason", k)
+			t.Errorf("keep rule = %+v; want the original digest and an error that mentions plan9", k)
 		}
 	})
 }

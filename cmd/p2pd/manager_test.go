@@ -7,8 +7,9 @@ import (
 	"time"
 )
 
-// The name localhost stands in for [::] on a host without IPv6: the socket reports another address than was asked for.
-func TestAnInheritedSocketIsFoundUnderItsActualAddress(t *testing.T) {
+// A socket can report a different address from the configured one, as happens with [::] on a host without IPv6. This
+// test simulates the mismatch by configuring localhost for a socket that reports 127.0.0.1.
+func TestListenReusesInheritedSocket(t *testing.T) {
 	m := &serviceManager{socket: "systemd", timer: time.NewTimer(time.Hour)}
 	inherited, err := m.newListener(t.Context(), "tcp4", "127.0.0.1:0")
 	if err != nil {
@@ -24,7 +25,8 @@ func TestAnInheritedSocketIsFoundUnderItsActualAddress(t *testing.T) {
 		t.Fatal(err)
 	}
 	_ = l.Close()
+
 	if len(m.sockets) != 1 || m.sockets[address] != inherited {
-		t.Errorf("after listen(%s) the sockets are %v; want only the inherited one", address, m.sockets)
+		t.Errorf("sockets after listen(%s) = %v; want only the inherited socket", address, m.sockets)
 	}
 }

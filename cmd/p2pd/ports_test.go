@@ -8,9 +8,10 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-func TestOnlyOverlappingSocketsConflict(t *testing.T) {
+func TestPortConflictDetection(t *testing.T) {
 	at := func(address string) []netip.AddrPort { return []netip.AddrPort{netip.MustParseAddrPort(address)} }
 	cfg := node.Default(t.TempDir())
+
 	for want, cases := range map[string][]foreignSockets{
 		"stop it, or choose another port with registry.listen": {
 			{listening: at("0.0.0.0:5000"), blocked: at("127.0.0.1:5000")},
@@ -22,12 +23,13 @@ func TestOnlyOverlappingSocketsConflict(t *testing.T) {
 	} {
 		for _, sockets := range cases {
 			if got := sockets.conflicts(cfg); len(got) != 1 || !strings.Contains(got[0].Text, want) {
-				t.Errorf("conflicts of %v = %v; want one with %q", sockets, got, want)
+				t.Errorf("conflicts() with sockets %v = %v; want one conflict that contains %q", sockets, got, want)
 			}
 		}
 	}
+
 	harmless := foreignSockets{listening: at("10.0.0.5:5000"), udp: at("[::]:5000")}
 	if got := harmless.conflicts(cfg); got != nil {
-		t.Errorf("conflicts of %v = %v; want none", harmless, got)
+		t.Errorf("conflicts() with sockets %v = %v; want none", harmless, got)
 	}
 }

@@ -16,8 +16,9 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// private is a stand-in with images that only ann may read, and shows the password that she has now.
-func private(t *testing.T, tags int) *hub.Hub {
+// startPrivateHub starts a mock registry with a repository, team/app, that only the user "ann" can read. The tags are
+// numbered from 0.
+func startPrivateHub(t *testing.T, tags int) *hub.Hub {
 	t.Helper()
 	h, err := hub.Start(hub.Config{
 		Users:    map[string]string{"ann": "first-pw"},
@@ -28,6 +29,7 @@ func private(t *testing.T, tags int) *hub.Hub {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = h.Close() })
+
 	for i := range tags {
 		image, err := images.Random(t.TempDir(), uint64(i+1), 4096)
 		if err != nil {
@@ -37,11 +39,13 @@ func private(t *testing.T, tags int) *hub.Hub {
 			t.Fatal(err)
 		}
 	}
+
 	return h
 }
 
-// tag asks p2pd for a manifest by its tag, which with a tag_ttl of 0 is a question to the upstream each time.
-func tag(t *testing.T, registry string, n int) int {
+// getManifest requests the manifest for tag n from p2pd and returns the status code. Because tag_ttl is 0, every call
+// reaches the upstream.
+func getManifest(t *testing.T, registry string, n int) int {
 	t.Helper()
 	r, err := http.Get(fmt.Sprintf("http://%s/v2/team/app/manifests/%d", registry, n))
 	if err != nil {
@@ -52,74 +56,81 @@ func tag(t *testing.T, registry string, n int) int {
 	return r.StatusCode
 }
 
-func write(t *testing.T, path, text string) {
+func writeFile(t *testing.T, path, text string) {
 	t.Helper()
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// withCredentials starts p2pd with one rule for team/*.
-func withCredentials(t *testing.T, h *hub.Hub, rule string) (p *process, registry string) {
+// startWithCredentials starts p2pd with the given credentials rule for the repositories that match team/*.
+func startWithCredentials(t *testing.T, h *hub.Hub, rule string) (p *process, registry string) {
 	t.Helper()
 	config, registry := configFile(t, h.URL(), "")
 	text, err := os.ReadFile(config)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	written := strings.Replace(string(text), `url: "`+h.URL()+`"`,
 		`tag_ttl: 0s, shared: true, credentials: [{match: "team/*", `+rule+`}], url: "`+h.URL()+`"`, 1)
-	write(t, config, written)
-	return start(t, config, registry), registry
+	writeFile(t, config, written)
+	return startProcess(t, config, registry), registry
 }
 
-// ends stops p2pd and looks whether it has told a secret.
-func (p *process) ends(t *testing.T, secrets ...string) {
+// stopAndCheckOutput stops p2pd and checks that it exits cleanly without having printed any of the secrets.
+func (p *process) stopAndCheckOutput(t *testing.T, secrets ...string) {
 	t.Helper()
 	if err := p.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
-	if code := p.end(t); code != 0 {
-		t.Errorf("p2pd ended with code %d; want 0\n%s", code, p.output)
+	if code := p.wait(t); code != 0 {
+		t.Errorf("p2pd exited with code %d; want 0\n%s", code, p.output)
 	}
+
 	for _, secret := range secrets {
 		if strings.Contains(p.output.String(), secret) {
-			t.Errorf("p2pd's output shows %q:\n%s", secret, p.output)
+			t.Errorf("p2pd leaked the secret %q in its output:\n%s", secret, p.output)
 		}
 	}
 }
 
-func TestSIGHUPHasTheNextRequestUseTheNewPassword(t *testing.T) {
+func TestReloadCredentialsOnSIGHUP(t *testing.T) {
 	t.Parallel()
-	h := private(t, 3)
+	h := startPrivateHub(t, 3)
 	secret := filepath.Join(t.TempDir(), "secret")
-	write(t, secret, "first-pw")
-	// A program's answer is nothing that could be watched.
-	p, registry := withCredentials(t, h, `username: ann, exec: [cat, "`+secret+`"]`)
-	if got := tag(t, registry, 0); got != http.StatusOK {
+	writeFile(t, secret, "first-pw")
+
+	// The password comes from a command, so p2pd has no file to watch and only SIGHUP triggers a reload.
+	p, registry := startWithCredentials(t, h, `username: ann, exec: [cat, "`+secret+`"]`)
+	if got := getManifest(t, registry, 0); got != http.StatusOK {
 		t.Fatalf("GET with the first password = %d; want 200\n%s", got, p.output)
 	}
+
 	h.SetPassword("ann", "second-pw")
-	write(t, secret, "second-pw")
+	writeFile(t, secret, "second-pw")
 	before := h.Stats().ByUser["ann"].Tokens
-	if got := tag(t, registry, 1); got != http.StatusOK || h.Stats().ByUser["ann"].Tokens != before {
-		t.Fatalf("GET before SIGHUP = %d with %d new tokens; want 200 with the old one",
+	if got := getManifest(t, registry, 1); got != http.StatusOK || h.Stats().ByUser["ann"].Tokens != before {
+		t.Fatalf("GET before SIGHUP = %d after fetching %d new tokens; want 200 using the cached token",
 			got, h.Stats().ByUser["ann"].Tokens-before)
 	}
+
 	if err := p.cmd.Process.Signal(syscall.SIGHUP); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, p, func() bool {
-		return tag(t, registry, 2) == http.StatusOK && h.Stats().ByUser["ann"].Tokens == before+1
+	waitUntil(t, p, func() bool {
+		return getManifest(t, registry, 2) == http.StatusOK && h.Stats().ByUser["ann"].Tokens == before+1
 	})
-	p.ends(t, "first-pw", "second-pw")
+
+	p.stopAndCheckOutput(t, "first-pw", "second-pw")
 }
 
-func TestAChangedFileHasTheNextRequestUseTheNewPassword(t *testing.T) {
+func TestReloadCredentialsOnFileChange(t *testing.T) {
 	t.Parallel()
 	auth := func(password string) string {
 		return base64.StdEncoding.EncodeToString([]byte("ann:" + password))
 	}
+
 	for name, row := range map[string]struct{ rule, first, second string }{
 		"password file": {`username: ann, password_file: "%s"`, "first-pw\n", "second-pw\n"},
 		"docker config": {
@@ -130,16 +141,19 @@ func TestAChangedFileHasTheNextRequestUseTheNewPassword(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			h := private(t, 2)
+			h := startPrivateHub(t, 2)
 			dir := t.TempDir()
-			// As Kubernetes mounts a secret: a link to a file below a link that is replaced.
+
+			// Mimic a Kubernetes secret mount: the file is a symlink that leads through a directory symlink, which is
+			// replaced on each update.
 			for folder, text := range map[string]string{"1": row.first, "2": row.second} {
 				if err := os.Mkdir(filepath.Join(dir, folder), 0o700); err != nil {
 					t.Fatal(err)
 				}
-				write(t, filepath.Join(dir, folder, "secret"), text)
+				writeFile(t, filepath.Join(dir, folder, "secret"), text)
 			}
-			point := func(folder string) {
+
+			switchTo := func(folder string) {
 				t.Helper()
 				if err := os.Symlink(folder, filepath.Join(dir, "new")); err != nil {
 					t.Fatal(err)
@@ -148,33 +162,36 @@ func TestAChangedFileHasTheNextRequestUseTheNewPassword(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			point("1")
+			switchTo("1")
 			if err := os.Symlink("data/secret", filepath.Join(dir, "secret")); err != nil {
 				t.Fatal(err)
 			}
-			p, registry := withCredentials(t, h, fmt.Sprintf(row.rule, filepath.Join(dir, "secret")))
-			if got := tag(t, registry, 0); got != http.StatusOK {
+
+			p, registry := startWithCredentials(t, h, fmt.Sprintf(row.rule, filepath.Join(dir, "secret")))
+			if got := getManifest(t, registry, 0); got != http.StatusOK {
 				t.Fatalf("GET with the first password = %d; want 200\n%s", got, p.output)
 			}
+
 			before := h.Stats().ByUser["ann"].Tokens
-			h.SetPassword("ann", "second-pw") // the first one's token goes on
-			point("2")
-			wait(t, p, func() bool {
-				return tag(t, registry, 1) == http.StatusOK && h.Stats().ByUser["ann"].Tokens == before+1
+			h.SetPassword("ann", "second-pw") // the token issued for the old password remains valid
+			switchTo("2")
+			waitUntil(t, p, func() bool {
+				return getManifest(t, registry, 1) == http.StatusOK && h.Stats().ByUser["ann"].Tokens == before+1
 			})
-			p.ends(t, "first-pw", "second-pw", auth("first-pw"), auth("second-pw"))
+
+			p.stopAndCheckOutput(t, "first-pw", "second-pw", auth("first-pw"), auth("second-pw"))
 		})
 	}
 }
 
-// wait asks until something holds, which a signal or a changed file brings about at its own time.
-func wait(t *testing.T, p *process, holds func() bool) {
+// waitUntil polls until cond returns true. After three minutes, it kills p and fails the test.
+func waitUntil(t *testing.T, p *process, cond func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(3 * time.Minute); !holds(); time.Sleep(20 * time.Millisecond) {
+	for deadline := time.Now().Add(3 * time.Minute); !cond(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			_ = p.cmd.Process.Kill()
-			<-p.ended
-			t.Fatalf("waited 3 minutes in vain: %s", p.output)
+			<-p.exited
+			t.Fatalf("condition not met within 3 minutes; p2pd output: %s", p.output)
 		}
 	}
 }

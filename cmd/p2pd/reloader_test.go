@@ -12,90 +12,104 @@ import (
 	"github.com/fsnotify/fsnotify"
 )
 
-func TestAFileInABusyFolderIsReadAnew(t *testing.T) {
+// Continuous events for other files in the same directory must not postpone a reload indefinitely.
+func TestReloaderHandlesBusyDirectory(t *testing.T) {
 	secret := filepath.Join(t.TempDir(), "secret")
-	write(t, secret, "first")
+	writeFile(t, secret, "first")
+
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		var read []time.Duration
+		var reloads []time.Duration
 		begin := time.Now()
 		changes := make(chan fsnotify.Event)
 		done := make(chan struct{})
 		r := &reloader{
 			files:  []string{secret},
 			log:    slog.New(slog.DiscardHandler),
-			reload: func() { read = append(read, time.Since(begin)) },
+			reload: func() { reloads = append(reloads, time.Since(begin)) },
 		}
+
 		go func() {
 			defer close(done)
 			r.follow(ctx, changes)
 		}()
-		synctest.Wait() // it has seen the file as it is
-		write(t, secret, "the second one")
-		for range 100 { // ten seconds in which the folder is never quiet
+		synctest.Wait() // let the reloader record the file's initial state
+
+		writeFile(t, secret, "the second one")
+		for range 100 { // send unrelated events continuously for ten seconds
 			changes <- fsnotify.Event{Name: "another file"}
 			time.Sleep(debounceDelay / 2)
 		}
 		time.Sleep(time.Minute)
 		cancel()
 		<-done
-		if len(read) != 1 || read[0] > 2*time.Second {
-			t.Errorf("a file that has changed once was read after %v; want once, after 2 s at most", read)
+
+		if len(reloads) != 1 || reloads[0] > 2*time.Second {
+			t.Errorf("reload delays after one file change = %v; want a single reload within 2s", reloads)
 		}
 	})
 }
 
-func TestAFolderThatIsQuietIsNotWaitedForLong(t *testing.T) {
+func TestReloaderWaitsForDebounceDelay(t *testing.T) {
 	secret := filepath.Join(t.TempDir(), "secret")
-	write(t, secret, "first")
+	writeFile(t, secret, "first")
+
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		var read []time.Time
-		changes, done := make(chan fsnotify.Event), make(chan struct{})
+		var reloads []time.Time
+		changes := make(chan fsnotify.Event)
+		done := make(chan struct{})
 		r := &reloader{
 			files: []string{secret},
 			log:   slog.New(slog.DiscardHandler),
 			reload: func() {
-				read = append(read, time.Now())
+				reloads = append(reloads, time.Now())
 			},
 		}
+
 		go func() {
 			defer close(done)
 			r.follow(ctx, changes)
 		}()
 		synctest.Wait()
-		for i := range 3 { // each long after the one before
-			write(t, secret, "another one"[:4+i])
+
+		for i := range 3 { // the changes are a minute apart, so each one triggers a reload
+			writeFile(t, secret, "another one"[:4+i])
 			changes <- fsnotify.Event{}
 			changed := time.Now()
 			time.Sleep(debounceDelay)
 			synctest.Wait()
-			if len(read) != i+1 || read[i].Sub(changed) != debounceDelay {
-				t.Fatalf("change %d: read %v; want it %v later", i, read, debounceDelay)
+			if len(reloads) != i+1 || reloads[i].Sub(changed) != debounceDelay {
+				t.Fatalf("change %d: reload times = %v; want one new reload %v after the change",
+					i, reloads, debounceDelay)
 			}
 			time.Sleep(time.Minute)
 		}
+
 		cancel()
 		<-done
 	})
 }
 
-// With a credential helper, a login changes the password in the helper. It writes Docker's configuration with the same
-// content.
-func TestADockerLoginWithAHelperCausesAReload(t *testing.T) {
+// With a credential helper, docker login stores the new password in the helper and rewrites config.json with identical
+// content. The new modification time alone must therefore trigger a reload.
+func TestReloaderDetectsModTimeChange(t *testing.T) {
 	config := filepath.Join(t.TempDir(), "config.json")
-	write(t, config, `{"auths":{"registry.test":{}},"credsStore":"pass"}`)
+	writeFile(t, config, `{"auths":{"registry.test":{}},"credsStore":"pass"}`)
+
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		reloads := 0
 		changes := make(chan fsnotify.Event)
 		done := make(chan struct{})
 		r := &reloader{files: []string{config}, log: slog.New(slog.DiscardHandler), reload: func() { reloads++ }}
+
 		go func() {
 			defer close(done)
 			r.follow(ctx, changes)
 		}()
 		synctest.Wait()
+
 		if err := os.Chtimes(config, time.Time{}, time.Now()); err != nil {
 			t.Error(err)
 		}
@@ -103,6 +117,7 @@ func TestADockerLoginWithAHelperCausesAReload(t *testing.T) {
 		time.Sleep(time.Minute)
 		cancel()
 		<-done
+
 		if reloads != 1 {
 			t.Errorf("reloads = %d; want 1", reloads)
 		}

@@ -9,13 +9,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestAllThreadsHaveShortTimeSlices(t *testing.T) {
+func TestShortTimeSlicesApplyToAllThreads(t *testing.T) {
 	if err := requestShortTimeSlices(); err != nil {
 		t.Fatal(err)
 	}
+
 	for range 4 { // threads that start later inherit the time slice
 		go runtime.LockOSThread()
 	}
+
 	threads, err := os.ReadDir("/proc/self/task")
 	if err != nil {
 		t.Fatal(err)
@@ -25,14 +27,15 @@ func TestAllThreadsHaveShortTimeSlices(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		attributes, err := unix.SchedGetAttr(id, 0)
 		switch {
 		case err != nil:
-			continue // the thread has ended
+			continue // the thread has exited
 		case attributes.Runtime == 0:
-			t.Skip("Linux before 6.12 has no time slices for single processes")
+			t.Skip("custom time slices require Linux 6.12 or later")
 		case attributes.Runtime != uint64(timeSlice):
-			t.Errorf("thread %d has time slices of %d ns; want %v", id, attributes.Runtime, timeSlice)
+			t.Errorf("time slice of thread %d = %d ns; want %v", id, attributes.Runtime, timeSlice)
 		}
 	}
 }

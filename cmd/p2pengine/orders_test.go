@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// FuzzOrders checks that orders make the engine pull only the digests that they allow, and create only valid names.
-// p2pengine is root and the node is not, and these names become paths in the engine's API.
+// FuzzOrders checks that the engine pulls only the digests that the node's orders allow, and creates only valid image
+// names. The names become paths in the engine's API, and p2pengine runs as root while the node is unprivileged.
 func FuzzOrders(f *testing.F) {
 	old, next := webImage("1"), webImage("2")
 	for _, order := range []string{
@@ -23,33 +23,37 @@ func FuzzOrders(f *testing.F) {
 	} {
 		f.Add(fmt.Appendf(nil, `{"version":"1","grant":"g","images":[%s],"pins":["%s@%s"]}`, order, stable, old.Digest))
 	}
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		var orders p2pengineapi.Orders
 		if json.Unmarshal(raw, &orders) != nil {
 			return
 		}
+
 		synctest.Test(t, func(t *testing.T) {
 			h := startHost(t, old)
 			synctest.Wait()
 			h.locked(func() { h.orders = orders })
-			h.news <- struct{}{}
-			pass(pullTime + p2pengineapi.MaxWait)
+			h.ordersChanged <- struct{}{}
+			advance(pullTime + p2pengineapi.MaxWait)
 
 			h.mu.Lock()
 			defer h.mu.Unlock()
 			for name, image := range h.images {
 				parsed, err := oci.ParseImage(name)
 				if err != nil || parsed.Repository != image.Repository || image.Digest.IsZero() {
-					t.Errorf("the engine has %v under the name %q: %v", image, name, err)
+					t.Errorf("engine stores %v as %q (parse error: %v); want a digest and a name in its repository",
+						image, name, err)
 				}
 				mayPull := func(o p2pengineapi.Order) bool { return o.Pull && o.Image == image }
 				if image != old && !slices.ContainsFunc(orders.Images, mayPull) {
-					t.Errorf("the engine has pulled %v without an order", image)
+					t.Errorf("engine pulled %v, which the node did not request", image)
 				}
 			}
+
 			report, _ := json.Marshal(h.report)
 			if err := json.Unmarshal(report, new(p2pengineapi.Report)); err != nil {
-				t.Errorf("the node cannot read the report %s: %v", report, err)
+				t.Errorf("Unmarshal(%s) = %v; want a valid report", report, err)
 			}
 		})
 	})

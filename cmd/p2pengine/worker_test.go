@@ -32,31 +32,33 @@ func webImage(content string) oci.Image {
 	}
 }
 
-// A host is a node and an engine in memory, for the timing of the worker. Tests with real engines are in test/e2e.
+// A host fakes both the node and the container engine, so that the worker can be tested in virtual time. Tests with
+// real engines are in test/e2e.
 type host struct {
-	news chan struct{} // has a value when the orders have changed
+	ordersChanged chan struct{} // wakes up a blocked EngineOrders call
 
 	mu      sync.Mutex
 	orders  p2pengineapi.Orders
 	report  p2pengineapi.Report
-	images  map[string]oci.Image // by name
+	images  map[string]oci.Image // the engine's images, keyed by name
 	pullErr error
 	nodeErr error
-	pulls   int // that have begun
-	pulling int
-	calls   int
+	pulls   int // number of pulls started
+	pulling int // number of pulls in progress
+	calls   int // number of calls to describe and containers
 }
 
-// startHost runs a worker until the test ends. The engine has these images.
+// startHost runs a worker for the duration of the test. The engine initially contains the given images.
 func startHost(t *testing.T, present ...oci.Image) *host {
 	h := &host{
-		news:   make(chan struct{}, 1),
-		images: map[string]oci.Image{},
-		orders: p2pengineapi.Orders{Version: "none"},
+		ordersChanged: make(chan struct{}, 1),
+		images:        map[string]oci.Image{},
+		orders:        p2pengineapi.Orders{Version: "none"},
 	}
 	for _, i := range present {
 		h.images[i.String()] = i
 	}
+
 	w := newWorker(h, func(context.Context) (driver, error) {
 		return h, nil
 	}, spaceCheck{}, slog.New(slog.DiscardHandler))
@@ -72,30 +74,36 @@ func (h *host) locked(f func()) {
 	f()
 }
 
-// order replaces the orders, and returns when the worker waits again. No time passes.
-func (h *host) order(orders ...p2pengineapi.Order) {
+// setOrders replaces the node's orders and waits until the worker blocks again. It does not advance virtual time.
+func (h *host) setOrders(orders ...p2pengineapi.Order) {
 	synctest.Wait()
 	for i := range orders {
 		orders[i].Grant = testGrant
 	}
 	h.locked(func() { h.orders = p2pengineapi.Orders{Version: fmt.Sprint(orders), Images: orders} })
-	h.news <- struct{}{}
+	h.ordersChanged <- struct{}{}
 	synctest.Wait()
 }
 
-func pass(d time.Duration) {
+// advance moves virtual time forward by d and waits until all other goroutines are blocked.
+func advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }
 
 func (h *host) EngineOrders(ctx context.Context, r p2pengineapi.Report) (orders p2pengineapi.Orders, err error) {
-	h.locked(func() { h.report, orders, err = r, h.orders, h.nodeErr })
+	h.locked(func() {
+		h.report = r
+		orders = h.orders
+		err = h.nodeErr
+	})
 	if err != nil || orders.Version != r.Version {
 		return orders, err
 	}
+
 	select {
 	case <-ctx.Done():
-	case <-h.news:
+	case <-h.ordersChanged:
 	case <-time.After(p2pengineapi.MaxWait):
 	}
 	h.locked(func() { orders = h.orders })
@@ -130,11 +138,16 @@ func (h *host) tag(_ context.Context, i image, name, tag string) error {
 }
 
 func (h *host) pull(ctx context.Context, _ setup, wanted oci.Image, _ string) (err error) {
-	h.locked(func() { h.pulls, h.pulling, err = h.pulls+1, h.pulling+1, h.pullErr })
+	h.locked(func() {
+		h.pulls++
+		h.pulling++
+		err = h.pullErr
+	})
 	defer h.locked(func() { h.pulling-- })
 	if err != nil {
 		return err
 	}
+
 	if err := sleep.For(ctx, pullTime); err != nil {
 		return err
 	}
@@ -142,102 +155,113 @@ func (h *host) pull(ctx context.Context, _ setup, wanted oci.Image, _ string) (e
 	return nil
 }
 
-func TestATagMovesAtOnceWhileAnotherImageIsPulled(t *testing.T) {
+func TestWorkerMovesTagDuringUnrelatedPull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old, next := webImage("1"), webImage("2")
 		h := startHost(t, old)
-		h.order(p2pengineapi.Order{Image: next, Pull: true})
-		h.order(p2pengineapi.Order{Image: next, Pull: true}, p2pengineapi.Order{Image: old, Tags: []string{"stable"}})
+		h.setOrders(p2pengineapi.Order{Image: next, Pull: true})
+		h.setOrders(p2pengineapi.Order{Image: next, Pull: true},
+			p2pengineapi.Order{Image: old, Tags: []string{"stable"}})
+
 		if h.images[stable] != old || h.report.Version != h.orders.Version || h.pulling != 1 {
-			t.Errorf("the tag names %v, the report is %+v, and %d pulls run; want %v, a new report and 1 pull",
+			t.Errorf("tag = %v, report = %+v, active pulls = %d; want %v, an up-to-date report and 1 pull",
 				h.images[stable], h.report, h.pulling, old)
 		}
 	})
 }
 
-func TestOnlyAllowedImagesArePulledOneAtATime(t *testing.T) {
+func TestWorkerPullsAllowedImagesSerially(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		waiting := webImage("0")
 		first := webImage("1")
 		second := webImage("2")
 		h := startHost(t)
-		h.order(p2pengineapi.Order{Image: waiting}, p2pengineapi.Order{Image: first, Pull: true},
+
+		h.setOrders(p2pengineapi.Order{Image: waiting}, p2pengineapi.Order{Image: first, Pull: true},
 			p2pengineapi.Order{Image: second, Pull: true})
-		pass(pullTime)
+		advance(pullTime)
 		want := map[oci.Image]p2pengineapi.ImageState{waiting: {}, first: {Present: true}, second: {}}
 		if !maps.Equal(h.report.Images, want) {
-			t.Errorf("report at the end of the first pull = %v; want %v", h.report.Images, want)
+			t.Errorf("report after the first pull = %v; want %v", h.report.Images, want)
 		}
-		pass(3 * pullTime)
+
+		advance(3 * pullTime)
 		if want[second] = (p2pengineapi.ImageState{Present: true}); !maps.Equal(h.report.Images, want) || h.pulls != 2 {
 			t.Errorf("report after %d pulls = %v; want 2 pulls and %v", h.pulls, h.report.Images, want)
 		}
 	})
 }
 
-func TestAPullEndsWithItsOrder(t *testing.T) {
+func TestWorkerCancelsUnneededPull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := startHost(t)
-		h.order(p2pengineapi.Order{Image: webImage("1"), Pull: true})
-		h.order()
+		h.setOrders(p2pengineapi.Order{Image: webImage("1"), Pull: true})
+		h.setOrders()
 		if h.pulls != 1 || h.pulling != 0 {
-			t.Errorf("%d pulls have begun, and %d run; want 1 and 0", h.pulls, h.pulling)
+			t.Errorf("after clearing the orders: %d pulls started, %d active; want 1 and 0", h.pulls, h.pulling)
 		}
 	})
 }
 
-func TestAFailedPullIsReportedWithoutTheGrantAndRepeatedSlowly(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		h, i := startHost(t), webImage("1")
-		h.locked(func() { h.pullErr = errors.New("password " + testGrant + " refused") })
-		h.order(p2pengineapi.Order{Image: i, Pull: true})
-		if got := h.report.Images[i].Error; !strings.HasSuffix(got, "refused") || strings.Contains(got, testGrant) {
-			t.Errorf("reported error = %q; want that of the engine without the grant", got)
-		}
-		pass(10 * maxBackoff)
-		if h.pulls < 10 || h.pulls > 14 {
-			t.Errorf("%d pulls in %v; want about 10", h.pulls, 10*maxBackoff)
-		}
-		h.locked(func() { h.pullErr = nil })
-		pass(2 * maxBackoff)
-		if got := h.report.Images[i]; h.pulling != 1 || got.Error != "" {
-			t.Errorf("%d pulls run, and the report is %+v; want 1 and no error", h.pulling, got)
-		}
-	})
-}
-
-func TestATagIsLeftAloneWhileTheNodeIsDown(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		pinned, byHand := webImage("1"), webImage("2")
-		h := startHost(t, pinned)
-		h.order(p2pengineapi.Order{Image: pinned, Tags: []string{"stable"}})
-		h.locked(func() { h.nodeErr = errors.New("down") })
-		pass(p2pengineapi.MaxWait)
-		h.locked(func() { h.images[stable] = byHand })
-		pass(time.Minute)
-		if h.images[stable] != byHand {
-			t.Error("the tag has moved without a node")
-		}
-		h.locked(func() { h.nodeErr = nil })
-		pass(nodeRetryDelay)
-		if h.images[stable] != pinned {
-			t.Error("the tag has not moved back with the node")
-		}
-	})
-}
-
-// P10.
-func TestAnIdleWorkerAsksTheEngineRarely(t *testing.T) {
+// The worker redacts the secret access grant from the reported error and retries the pull with backoff.
+func TestWorkerReportsAndRetriesFailedPull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := startHost(t)
-		pass(time.Hour)
-		if h.calls > 8*60 {
-			t.Errorf("%d calls in an hour; want at most 8 a minute", h.calls)
+		i := webImage("1")
+
+		h.locked(func() { h.pullErr = errors.New("password " + testGrant + " refused") })
+		h.setOrders(p2pengineapi.Order{Image: i, Pull: true})
+		if got := h.report.Images[i].Error; !strings.HasSuffix(got, "refused") || strings.Contains(got, testGrant) {
+			t.Errorf("reported error = %q; want the engine's error with the secret redacted", got)
+		}
+
+		advance(10 * maxBackoff)
+		if h.pulls < 10 || h.pulls > 14 {
+			t.Errorf("worker attempted %d pulls in %v; want 10 to 14", h.pulls, 10*maxBackoff)
+		}
+
+		h.locked(func() { h.pullErr = nil })
+		advance(2 * maxBackoff)
+		if got := h.report.Images[i]; h.pulling != 1 || got.Error != "" {
+			t.Errorf("after the engine recovered: active pulls = %d, report = %+v; want 1 and no error", h.pulling, got)
 		}
 	})
 }
 
-func TestNamesInTheEngineBecomeNamesOfTheFarm(t *testing.T) {
+func TestWorkerLeavesTagsWhileNodeIsDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pinned, manual := webImage("1"), webImage("2")
+		h := startHost(t, pinned)
+		h.setOrders(p2pengineapi.Order{Image: pinned, Tags: []string{"stable"}})
+
+		h.locked(func() { h.nodeErr = errors.New("down") })
+		advance(p2pengineapi.MaxWait)
+		h.locked(func() { h.images[stable] = manual })
+		advance(time.Minute)
+		if h.images[stable] != manual {
+			t.Error("worker reverted a manual tag change while the node was down; want the tag unchanged")
+		}
+
+		h.locked(func() { h.nodeErr = nil })
+		advance(nodeRetryDelay)
+		if h.images[stable] != pinned {
+			t.Error("worker did not restore the pinned tag after the node recovered")
+		}
+	})
+}
+
+// An idle worker calls the container engine at most eight times per minute (P10).
+func TestWorkerPollsRarelyWhenIdle(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := startHost(t)
+		advance(time.Hour)
+		if h.calls > 8*60 {
+			t.Errorf("idle worker called the engine %d times in an hour; want at most 480", h.calls)
+		}
+	})
+}
+
+func TestFarmNameNormalizesEngineNames(t *testing.T) {
 	s := setup{registry: netip.MustParseAddrPort("127.0.0.1:5000")}
 	d := webImage("1").Digest
 	for name, want := range map[string]string{
@@ -256,7 +280,8 @@ func TestNamesInTheEngineBecomeNamesOfTheFarm(t *testing.T) {
 	}
 }
 
-func TestDockerPullsFromLocalhostOnlyIfTheNodeListensThere(t *testing.T) {
+// Docker pulls from "localhost" only if the node listens on that address.
+func TestDockerNamesMatchListenAddress(t *testing.T) {
 	repo := oci.Repository{Upstream: "ghcr.io", Path: "web"}
 	for listen, want := range map[string]string{
 		"127.0.0.1:5000": "localhost:5000",
@@ -264,7 +289,7 @@ func TestDockerPullsFromLocalhostOnlyIfTheNodeListensThere(t *testing.T) {
 	} {
 		s := setup{registry: netip.MustParseAddrPort(listen)}
 		if got := new(docker).names(s, repo)[0]; got != want+"/ghcr.io/web" {
-			t.Errorf("with the node on %s, Docker pulls %s; want it from %s", listen, got, want)
+			t.Errorf("image name with the node listening on %s = %s; want registry %s", listen, got, want)
 		}
 	}
 }

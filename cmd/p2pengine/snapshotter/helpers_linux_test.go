@@ -41,7 +41,7 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-// A host has a Snapshotter, and does what containerd does with it. It is also the Snapshotter's node.
+// A host drives a Snapshotter the way containerd does. It also acts as the node that serves the Snapshotter's layers.
 type host struct {
 	*Snapshotter
 	t      *testing.T
@@ -53,9 +53,9 @@ type host struct {
 
 	mu     sync.Mutex
 	layers map[oci.Digest]unpackedLayer
-	farm   string // "": the node is down
+	farm   string // the farm's ID, or empty to simulate a node that is down
 
-	// serve can change an answer of the node. It may be nil. Set it before the first pull.
+	// serve, if not nil, replaces the body of the node's layer responses. Set it before the first pull.
 	serve func(ctx context.Context, q p2pengineapi.LayerQuery, image []byte) (io.Reader, error)
 }
 
@@ -70,12 +70,12 @@ func newHost(t *testing.T) *host {
 	return h
 }
 
-// forgetfulContainerd accepts each withdrawal of a snapshot.
-type forgetfulContainerd struct {
+// fakeContainerd reports success for every request to remove a snapshot.
+type fakeContainerd struct {
 	snapshotsapi.UnimplementedSnapshotsServer
 }
 
-func (forgetfulContainerd) Remove(context.Context, *snapshotsapi.RemoveSnapshotRequest) (*emptypb.Empty, error) {
+func (fakeContainerd) Remove(context.Context, *snapshotsapi.RemoveSnapshotRequest) (*emptypb.Empty, error) {
 	return &emptypb.Empty{}, nil
 }
 
@@ -83,14 +83,15 @@ func (h *host) startContainerd() {
 	h.containerdSocket = filepath.Join(h.dir, "c")
 	listener, err := listen(h.t.Context(), h.containerdSocket)
 	h.must(err)
+
 	server := grpc.NewServer()
-	snapshotsapi.RegisterSnapshotsServer(server, forgetfulContainerd{})
+	snapshotsapi.RegisterSnapshotsServer(server, fakeContainerd{})
 	go func() { _ = server.Serve(listener) }()
 	h.t.Cleanup(server.Stop)
 }
 
-// prepareLayer prepares a layer as containerd does. It returns the key and the mounts for the engine's own unpacking,
-// or no mounts if the layer is mounted under the name.
+// prepareLayer prepares a layer as containerd does. If the Snapshotter mounted the layer, mounts is nil and name
+// identifies the snapshot. Otherwise, the caller must unpack the layer into mounts and commit key as name.
 func (h *host) prepareLayer(parent string, labels map[string]string) (key, name string, mounts []mount.Mount) {
 	h.t.Helper()
 	for range 3 {
@@ -105,7 +106,8 @@ func (h *host) prepareLayer(parent string, labels map[string]string) (key, name 
 			return key, name, mounts
 		}
 	}
-	h.t.Fatal("containerd gives up after three attempts")
+
+	h.t.Fatal("snapshot not found after 3 Prepare attempts, which is containerd's limit")
 	return "", "", nil
 }
 
@@ -121,7 +123,7 @@ func (h *host) start() {
 	h.must(err)
 }
 
-// powerOff stops the Snapshotter, and removes its mounts.
+// powerOff simulates a host shutdown by stopping the Snapshotter and removing its mounts.
 func (h *host) powerOff() {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -152,14 +154,15 @@ func (h *host) Farm(context.Context) (string, error) {
 	return h.farm, nil
 }
 
-// An unpackedLayer is the result of a server's work.
+// An unpackedLayer is the result of converting a layer to an EROFS image.
 type unpackedLayer struct {
 	p2pengineapi.Layer
 	image []byte
 	err   error
 }
 
-// unpack does the work of a server, before the pull. So a busy machine makes no answer late.
+// unpack converts a tar archive to an EROFS image, as a server would. Tests call it before the pull, so that a slow
+// conversion on a busy machine cannot cause a timeout.
 func (h *host) unpack(archive []byte) (u unpackedLayer) {
 	var files [2]*os.File
 	for i := range files {
@@ -168,6 +171,7 @@ func (h *host) unpack(archive []byte) (u unpackedLayer) {
 		defer func() { _, _ = f.Close(), os.Remove(f.Name()) }()
 		files[i] = f
 	}
+
 	u.Layer, u.err = unpack.Convert(h.t.Context(), erofs.NewWriter(files[0], files[1], 1<<30), bytes.NewReader(archive),
 		int64(len(archive)))
 	if u.err == nil {
@@ -182,6 +186,7 @@ func (h *host) OpenLayer(ctx context.Context, q p2pengineapi.LayerQuery) (p2peng
 	u := h.layers[q.Digest]
 	u.Farm = h.farm
 	h.mu.Unlock()
+
 	var body io.Reader = bytes.NewReader(u.image)
 	if u.err == nil && h.serve != nil {
 		body, u.err = h.serve(ctx, q, u.image)
@@ -189,19 +194,20 @@ func (h *host) OpenLayer(ctx context.Context, q p2pengineapi.LayerQuery) (p2peng
 	return u.Layer, io.NopCloser(body), u.err
 }
 
-// A pull says how an image is pulled.
-type pull struct {
+// A pullSpec describes an image and how to pull it.
+type pullSpec struct {
 	layers   [][]byte // tar archives
-	claimed  [][]byte // the archives whose diff ids the config names; nil: layers
-	ordinary bool     // without the labels for fast start
+	claimed  [][]byte // the archives whose diff IDs the image config lists; defaults to layers
+	ordinary bool     // omit the labels that enable fast start
 }
 
-// pull pulls an image. It returns the top snapshot and the number of layers that were mounted, or the error of
-// containerd's unpacking.
-func (h *host) pull(p pull) (top string, mounted int, err error) {
+// pull pulls an image and returns its top snapshot and the number of mounted layers. It returns an error if containerd
+// fails to unpack a layer.
+func (h *host) pull(p pullSpec) (top string, mounted int, err error) {
 	if p.claimed == nil {
 		p.claimed = p.layers
 	}
+
 	var digests []string
 	for _, layer := range p.layers {
 		d := oci.FromBytes(oci.SHA256, layer)
@@ -213,20 +219,24 @@ func (h *host) pull(p pull) (top string, mounted int, err error) {
 			h.mu.Unlock()
 		}
 	}
+
 	ctx := h.t.Context()
 	for i, layer := range p.layers {
 		chainID := chainIDOf(top, oci.FromBytes(oci.SHA256, p.claimed[i]))
 		labels := map[string]string{chainLabel: chainID}
 		if !p.ordinary {
-			labels[imageLabel], labels[layerLabel], labels[layersLabel] = "docker.io/a/b:1", digests[i],
-				strings.Join(digests[i:], ",")
+			labels[imageLabel] = "docker.io/a/b:1"
+			labels[layerLabel] = digests[i]
+			labels[layersLabel] = strings.Join(digests[i:], ",")
 		}
+
 		key, name, mounts := h.prepareLayer(top, labels)
 		top = name
 		if mounts == nil {
 			mounted++
 			continue
 		}
+
 		desc := ocispec.Descriptor{
 			MediaType: ocispec.MediaTypeImageLayer,
 			Digest:    digest.FromBytes(layer),
@@ -237,6 +247,7 @@ func (h *host) pull(p pull) (top string, mounted int, err error) {
 		}
 		h.must(h.Commit(ctx, name, key, snapshots.WithLabels(labels)))
 	}
+
 	return top, mounted, nil
 }
 
@@ -250,25 +261,29 @@ type oneBlob struct{ *bytes.Reader }
 func (b oneBlob) ReaderAt(context.Context, ocispec.Descriptor) (content.ReaderAt, error) {
 	return b, nil
 }
+
 func (oneBlob) Close() error { return nil }
 
-// list returns a description of each file that a container on top of a snapshot sees, by path.
+// list describes each file that is visible in a container created from the snapshot top. The result is keyed by path.
 func (h *host) list(top string) map[string]string {
 	h.t.Helper()
 	key := h.key("container")
 	mounts, err := h.Prepare(h.t.Context(), key, top)
 	h.must(err)
-	files, firstNames := map[string]string{}, map[[2]uint64]string{}
+
+	files := map[string]string{}
+	firstNames := map[[2]uint64]string{}
 	h.must(mount.WithTempMount(h.t.Context(), mounts, func(root string) error {
 		return filepath.WalkDir(root, func(path string, _ fs.DirEntry, _ error) error {
 			name := strings.TrimPrefix(path, root)
 			info, err := os.Lstat(path)
-			if err != nil { // overlayfs lists some whiteouts
+			if err != nil { // overlayfs includes some whiteouts in directory listings
 				files[name] = errors.Unwrap(err).Error()
 				return nil
 			}
+
 			stat := info.Sys().(*syscall.Stat_t)
-			inode := [2]uint64{uint64(stat.Dev), stat.Ino} //nolint:unconvert // its type differs between processors
+			inode := [2]uint64{uint64(stat.Dev), stat.Ino} //nolint:unconvert // the type of Dev depends on the architecture
 			if _, ok := firstNames[inode]; !ok {
 				firstNames[inode] = name
 			}
@@ -276,11 +291,13 @@ func (h *host) list(top string) map[string]string {
 			return nil
 		})
 	}))
+
 	h.must(h.Remove(h.t.Context(), key))
 	return files
 }
 
-// lastEntryYear is after the times of all entries in tests, and before today.
+// lastEntryYear is a past year that is later than every timestamp in the test archives. A directory with a newer
+// timestamp was created implicitly during the pull.
 const lastEntryYear = 2025
 
 func describe(path string, info fs.FileInfo) string {
@@ -291,6 +308,7 @@ func describe(path string, info fs.FileInfo) string {
 	} else {
 		text = fmt.Sprint(info.ModTime().UnixNano(), " ", text)
 	}
+
 	switch info.Mode().Type() {
 	case 0:
 		data, err := os.ReadFile(path)
@@ -299,40 +317,46 @@ func describe(path string, info fs.FileInfo) string {
 		target, err := os.Readlink(path)
 		text += fmt.Sprintf(" size %d %q %v", info.Size(), target, err)
 	}
+
 	names, _ := sysx.LListxattr(path)
 	slices.Sort(names)
 	for _, name := range names {
 		value, err := sysx.LGetxattr(path, name)
 		text += fmt.Sprintf(" %s=%q %v", name, value, err)
 	}
+
 	return text
 }
 
-// compare pulls layers in both ways, and reports each difference. It returns the number of mounted layers.
+// compare pulls the layers with and without fast start and reports any difference in the resulting files. It returns
+// the number of layers that fast start mounted.
 func (h *host) compare(layers ...[]byte) (mounted int) {
 	h.t.Helper()
-	ordinary, _, wantErr := h.pull(pull{layers: layers, ordinary: true})
-	fast, mounted, err := h.pull(pull{layers: layers})
+	ordinary, _, wantErr := h.pull(pullSpec{layers: layers, ordinary: true})
+	fast, mounted, err := h.pull(pullSpec{layers: layers})
 	if (err == nil) != (wantErr == nil) {
-		h.t.Fatalf("pull with fast start = %v; without it = %v", err, wantErr)
+		h.t.Fatalf("pull error = %v with fast start, %v without; want the same outcome", err, wantErr)
 	}
 	if err != nil {
 		return mounted
 	}
+
 	want, got := h.list(ordinary), h.list(fast)
 	if !slices.Equal(slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want))) {
 		h.t.Fatalf("files = %q; want %q", slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want)))
 	}
+
 	for name, text := range want {
-		// An engine gives a directory without an entry the time of the pull.
-		if rest, isImplicit := strings.CutPrefix(text, "implicit "); isImplicit &&
-			strings.HasSuffix(got[name], " "+rest) {
+		// Ignore the timestamp of a directory that has no tar entry, because the engine uses the time of the pull.
+		rest, isImplicit := strings.CutPrefix(text, "implicit ")
+		if isImplicit && strings.HasSuffix(got[name], " "+rest) {
 			continue
 		}
 		if got[name] != text {
-			h.t.Errorf("%q:\n got %s\nwant %s", name, got[name], text)
+			h.t.Errorf("file %q differs with fast start:\n got %s\nwant %s", name, got[name], text)
 		}
 	}
+
 	return mounted
 }
 
@@ -374,9 +398,10 @@ func archiveOf(t *testing.T, entries ...entry) []byte {
 			_, err = w.Write(e.data)
 		}
 		if err != nil {
-			t.Fatalf("%q: %v", e.Name, err)
+			t.Fatalf("cannot write tar entry %q: %v", e.Name, err)
 		}
 	}
+
 	if err := w.Close(); err != nil {
 		t.Fatal(err)
 	}

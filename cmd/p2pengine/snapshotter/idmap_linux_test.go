@@ -14,16 +14,20 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-func TestSystemAUserNamespaceOwnsItsFilesWithAndWithoutACopy(t *testing.T) {
+// A container in a user namespace owns its files, whether it uses an ID-mapped mount or a chowned copy of the image.
+func TestSystemUserNamespaceOwnsFiles(t *testing.T) {
 	if !engineconfig.CanMapIDs("/") {
-		t.Skip("this kernel has no id-mapped mounts")
+		t.Skip("kernel does not support ID-mapped mounts")
 	}
-	const hostID, idMap = 100000, "0:100000:200000" // the range has hostID, so a second shift gives a valid owner
-	h, ctx := newHost(t), t.Context()
-	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("base", "x")), archiveOf(t, file("app", "y"))}})
+
+	// The mapped range includes hostID, so applying the mapping twice would produce a valid but incorrect owner.
+	const hostID, idMap = 100000, "0:100000:200000"
+	h := newHost(t)
+	ctx := t.Context()
+	top, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("base", "x")), archiveOf(t, file("app", "y"))}})
 	h.must(err)
 
-	// containerd makes such a copy unless the snapshotter has the capability remap-ids.
+	// Make a chowned copy, as containerd does for snapshotters that lack the remap-ids capability.
 	key, chowned := h.key("remap"), h.key("chowned")
 	mounts, err := h.Prepare(ctx, key, top)
 	h.must(err)
@@ -39,12 +43,13 @@ func TestSystemAUserNamespaceOwnsItsFilesWithAndWithoutACopy(t *testing.T) {
 			snapshots.LabelSnapshotGIDMapping: idMap,
 		}))
 		h.must(err)
+
 		h.must(mount.WithTempMount(ctx, mounts, func(root string) error {
 			for _, name := range []string{".", "app"} {
 				var stat unix.Stat_t
 				h.must(unix.Stat(filepath.Join(root, name), &stat))
 				if stat.Uid != hostID || stat.Gid != hostID {
-					t.Errorf("on top of %s, %s belongs to %d:%d; want %d", parent, name, stat.Uid, stat.Gid, hostID)
+					t.Errorf("parent %s: owner of %s = %d:%d; want %d", parent, name, stat.Uid, stat.Gid, hostID)
 				}
 			}
 			return nil

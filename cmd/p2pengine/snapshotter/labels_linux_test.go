@@ -20,18 +20,18 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// An emptyNode has no unpacked layer. It shows each query to asked.
+// An emptyNode has no unpacked layers. It calls onQuery for each request.
 type emptyNode struct {
 	Node
-	asked func(p2pengineapi.LayerQuery)
+	onQuery func(p2pengineapi.LayerQuery)
 }
 
 func (n emptyNode) OpenLayer(_ context.Context, q p2pengineapi.LayerQuery) (p2pengineapi.Layer, io.ReadCloser, error) {
-	n.asked(q)
+	n.onQuery(q)
 	return p2pengineapi.Layer{}, nil, oci.ErrNotFound
 }
 
-// openWithoutMounts returns a Snapshotter that needs no root, and that does not sync its database.
+// openWithoutMounts returns a Snapshotter that works without root privileges and does not sync its database to disk.
 func openWithoutMounts(f *testing.F) *Snapshotter {
 	s := &Snapshotter{dir: f.TempDir(), log: slog.New(slog.DiscardHandler)}
 	var err error
@@ -42,6 +42,7 @@ func openWithoutMounts(f *testing.F) *Snapshotter {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	if s.Snapshotter, err = overlay.NewSnapshotter(s.dir, overlay.WithMetaStore(s.metadata)); err != nil {
 		f.Fatal(err)
 	}
@@ -49,23 +50,26 @@ func openWithoutMounts(f *testing.F) *Snapshotter {
 	return s
 }
 
-// FuzzLabels prepares a layer with labels that an image's author may have chosen. The engine must get an ordinary
-// snapshot, which no other image can take for a mounted layer.
+// FuzzLabels prepares a layer with arbitrary labels, which an image's author can control. The engine must receive an
+// ordinary snapshot that cannot be mistaken for another image's mounted layer.
 func FuzzLabels(f *testing.F) {
 	a, b := oci.FromBytes(oci.SHA256, []byte("a")).String(), oci.FromBytes(oci.SHA512, []byte("b")).String()
 	f.Add(a, "docker.io/team/web:1", a, a+","+b, "0:1000:65536")
 	f.Add("../x", "", b, ",,sha256:../../x,"+a+","+a, "x")
 	f.Add(a, "web", "sha256:", "", "")
+
 	s := openWithoutMounts(f)
 	f.Fuzz(func(t *testing.T, chain, image, layer, layers, mapping string) {
 		if chain == "" {
-			return // the snapshot of a container, whose labels are the engine's own
+			return // without a chain ID, this is a container snapshot, whose labels come from the engine
 		}
-		s.node = emptyNode{asked: func(q p2pengineapi.LayerQuery) {
+
+		s.node = emptyNode{onQuery: func(q p2pengineapi.LayerQuery) {
 			if q.Image != image || q.Digest.IsZero() || !strings.Contains(layer+","+layers, q.Digest.String()) {
-				t.Errorf("the node is asked for %+v, which the labels do not name", q)
+				t.Errorf("OpenLayer query = %+v; want an image and digest from the labels", q)
 			}
 		}}
+
 		ctx := t.Context()
 		s.downloads = newDownloads(s.dir, s.node)
 		defer func() {
@@ -73,6 +77,7 @@ func FuzzLabels(f *testing.F) {
 				s.downloads.claim(ctx, q).discard()
 			}
 		}()
+
 		labels := snapshots.WithLabels(map[string]string{
 			chainLabel:                        chain,
 			imageLabel:                        image,
@@ -81,22 +86,25 @@ func FuzzLabels(f *testing.F) {
 			snapshots.LabelSnapshotUIDMapping: mapping,
 			snapshots.LabelSnapshotGIDMapping: mapping,
 		})
+
 		const key, name = "default/1/extract", "default/2/layer"
 		mounts, err := s.Prepare(ctx, key, "", labels)
 		if err != nil {
-			t.Fatalf("Prepare = %v; want a snapshot for the engine", err)
+			t.Fatalf("Prepare() = %v; want nil", err)
 		}
+
 		dir, statErr := os.Stat(mounts[0].Source)
 		commitErr := s.Commit(ctx, name, key, labels)
 		info, err := s.Stat(ctx, name)
 		if err := errors.Join(statErr, commitErr, err, s.Remove(ctx, name)); err != nil {
 			t.Fatal(err)
 		}
+
 		if owner := int(dir.Sys().(*syscall.Stat_t).Uid); owner != os.Geteuid() {
-			t.Errorf("the layer belongs to user %d", owner)
+			t.Errorf("layer owner = %d; want %d", owner, os.Geteuid())
 		}
 		if info.Labels[chainLabel] != "" {
-			t.Errorf("the layer keeps the chain id %q, which nobody has checked", chain)
+			t.Errorf("committed layer still has the unverified chain ID %q; want the label removed", chain)
 		}
 	})
 }

@@ -29,27 +29,30 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-func TestSystemAFalseDiffIDGetsNoSnapshotUnderItsName(t *testing.T) {
+// A layer that claims another layer's diff ID must not be stored under that layer's chain ID.
+func TestSystemForgedDiffIDCannotPoisonCache(t *testing.T) {
 	h := newHost(t)
 	base := archiveOf(t, file("base", "x"))
 	victim := archiveOf(t, file("app", "good"))
-	attack := archiveOf(t,
-		file("app", "evil"))
-	_, mounted, err := h.pull(pull{layers: [][]byte{base, attack}, claimed: [][]byte{base, victim}})
-	h.must(err) // containerd checks the diff id after the step that this test has
+	attack := archiveOf(t, file("app", "evil"))
+
+	_, mounted, err := h.pull(pullSpec{layers: [][]byte{base, attack}, claimed: [][]byte{base, victim}})
+	h.must(err) // containerd verifies the diff ID in a later step, which this test does not simulate
 	if mounted != 1 {
-		t.Errorf("%d layers were mounted; want only the honest one", mounted)
+		t.Errorf("mounted %d layers; want 1 (the base layer)", mounted)
 	}
+
 	chainID := chainIDOf("ns/1/"+oci.FromBytes(oci.SHA256, base).String(), oci.FromBytes(oci.SHA256, victim))
 	h.must(h.Walk(t.Context(), func(_ context.Context, info snapshots.Info) error {
 		if info.Labels[chainLabel] == chainID {
-			t.Errorf("containerd would find %s for the victim's layer", info.Name)
+			t.Errorf("forged snapshot %s is labelled with the victim's chain ID", info.Name)
 		}
 		return nil
 	}))
 }
 
-func TestSystemAnAnnotationCannotChangeTheOwnerOfALayer(t *testing.T) {
+// Image annotations become snapshot labels, and must not be able to change a layer's owner.
+func TestSystemLayerIgnoresIDMappingLabels(t *testing.T) {
 	h := newHost(t)
 	key, name := h.key("extract"), h.key("layer")
 	_, err := h.Prepare(t.Context(), key, "", snapshots.WithLabels(map[string]string{
@@ -59,15 +62,17 @@ func TestSystemAnAnnotationCannotChangeTheOwnerOfALayer(t *testing.T) {
 	}))
 	h.must(err)
 	h.must(h.Commit(t.Context(), name, key))
+
 	if root := h.list(name)[""]; !strings.Contains(root, "owner 0:0") {
-		t.Errorf("/ in a container on that layer: %s; want the owner root", root)
+		t.Errorf("container root directory = %s; want owner 0:0", root)
 	}
 }
 
-func TestSystemANamespaceFindsOnlyItsOwnLayers(t *testing.T) {
+func TestSystemWalkIsolatesNamespaces(t *testing.T) {
 	h := newHost(t)
-	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
+	top, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"))}})
 	h.must(err)
+
 	filter := fmt.Sprintf("labels.%q==%s", chainLabel, parseKey(top).name)
 	for namespace, want := range map[string]int{"k8s.io": 1, "moby": 0} {
 		found := 0
@@ -76,19 +81,19 @@ func TestSystemANamespaceFindsOnlyItsOwnLayers(t *testing.T) {
 			return nil
 		}, filter))
 		if found != want {
-			t.Errorf("the namespace %s finds %d layers; want %d", namespace, found, want)
+			t.Errorf("Walk() in namespace %s found %d layers; want %d", namespace, found, want)
 		}
 	}
 }
 
-// P2, P12.
-func TestSystemWrongBytesFromTheNodeAreNeverMounted(t *testing.T) {
+// The snapshotter never mounts corrupt or incomplete data from the node (P2, P12).
+func TestSystemCorruptLayerIsNotMounted(t *testing.T) {
 	for name, damage := range map[string]func(image []byte) io.Reader{
-		"changed": func(image []byte) io.Reader {
+		"modified": func(image []byte) io.Reader {
 			return bytes.NewReader(bytes.Replace(image, []byte("good"), []byte("evil"), 1))
 		},
-		"short": func(image []byte) io.Reader { return bytes.NewReader(image[:len(image)-1]) },
-		"broken": func(image []byte) io.Reader {
+		"truncated": func(image []byte) io.Reader { return bytes.NewReader(image[:len(image)-1]) },
+		"read error": func(image []byte) io.Reader {
 			return io.MultiReader(bytes.NewReader(image[:5000]), iotest.ErrReader(errors.New("connection reset")))
 		},
 	} {
@@ -97,30 +102,35 @@ func TestSystemWrongBytesFromTheNodeAreNeverMounted(t *testing.T) {
 			h.serve = func(_ context.Context, _ p2pengineapi.LayerQuery, image []byte) (io.Reader, error) {
 				return damage(image), nil
 			}
+
 			if mounted := h.compare(archiveOf(t, file("app", "good"))); mounted != 0 {
-				t.Error("the layer was mounted")
+				t.Error("corrupt layer was mounted; want the engine to unpack the original")
 			}
 			if left := h.glob("incoming/*"); len(left) > 0 {
-				t.Errorf("%v are left", left)
+				t.Errorf("temporary files after the pull = %v; want none", left)
 			}
 		})
 	}
 }
 
-func TestSystemAThiefsLayerDoesNotOutliveNewTokens(t *testing.T) {
+// Rotating the tokens creates a new farm. New containers can then no longer use a layer that an attacker forged in the
+// old farm, even after a reboot with the node down. Existing containers and genuine layers are unaffected.
+func TestSystemTokenRotationBlocksForgedLayer(t *testing.T) {
 	h := newHost(t)
 	base, app := archiveOf(t, file("base", "x")), archiveOf(t, file("app", "good"))
-	honest, _, err := h.pull(pull{layers: [][]byte{base}})
+	genuine, _, err := h.pull(pullSpec{layers: [][]byte{base}})
 	h.must(err)
 
-	appDigest, forgery := oci.FromBytes(oci.SHA256, app), h.unpack(archiveOf(t, file("app", "evil")))
+	appDigest := oci.FromBytes(oci.SHA256, app)
+	forgery := h.unpack(archiveOf(t, file("app", "evil")))
 	forgery.DiffID = appDigest
 	h.layers[appDigest] = forgery
-	chainID := chainIDOf(honest, appDigest)
-	_, forged, mounts := h.prepareLayer(honest, map[string]string{chainLabel: chainID, layerLabel: appDigest.String()})
+	chainID := chainIDOf(genuine, appDigest)
+	_, forged, mounts := h.prepareLayer(genuine, map[string]string{chainLabel: chainID, layerLabel: appDigest.String()})
 	if mounts != nil {
-		t.Fatal("the forged layer is not mounted")
+		t.Fatal("forged layer was not mounted during test setup")
 	}
+
 	running := h.key("running")
 	_, err = h.Prepare(t.Context(), running, forged)
 	h.must(err)
@@ -130,51 +140,58 @@ func TestSystemAThiefsLayerDoesNotOutliveNewTokens(t *testing.T) {
 		_, prepareErr := h.Prepare(t.Context(), h.key("container"), forged)
 		_, viewErr := h.View(t.Context(), h.key("view"), forged)
 		if !errors.Is(prepareErr, errLayerMismatch) || !errors.Is(viewErr, errLayerMismatch) {
-			t.Errorf("farm %q: Prepare, View on the forged layer = %v, %v; want refusals", h.farm, prepareErr, viewErr)
+			t.Errorf("farm %q: Prepare() = %v, View() = %v on the forged layer; want errLayerMismatch from both",
+				h.farm, prepareErr, viewErr)
 		}
 		if _, err := h.Mounts(t.Context(), running); err != nil {
-			t.Errorf("farm %q: Mounts of an existing container = %v", h.farm, err)
+			t.Errorf("farm %q: Mounts() for an existing container = %v; want nil", h.farm, err)
 		}
-		if files := h.list(honest); files["/base"] == "" {
-			t.Errorf("farm %q: a new container on the honest layer has %v", h.farm, files)
+		if files := h.list(genuine); files["/base"] == "" {
+			t.Errorf("farm %q: files in a new container on the genuine layer = %v; want /base", h.farm, files)
 		}
+
 		h.powerOff()
 		h.start()
 	}
 }
 
-func TestSystemAllLayersAreFetchedAtOnceAndOnlyOnce(t *testing.T) {
+func TestSystemLayersDownloadOnceInParallel(t *testing.T) {
 	h := newHost(t)
 	layers := [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2")), archiveOf(t, file("c", "3"))}
+
 	var requests atomic.Int32
-	allAsked := make(chan struct{})
+	allRequested := make(chan struct{})
 	h.serve = func(ctx context.Context, _ p2pengineapi.LayerQuery, image []byte) (io.Reader, error) {
 		if int(requests.Add(1)) == len(layers) {
-			close(allAsked)
+			close(allRequested)
 		}
 		select {
-		case <-allAsked:
+		case <-allRequested:
 		case <-ctx.Done():
 		}
 		return bytes.NewReader(image), ctx.Err()
 	}
+
 	if mounted := h.compare(layers...); mounted != len(layers) || int(requests.Load()) != len(layers) {
-		t.Errorf("%d layers were mounted after %d requests; want %d of both", mounted, requests.Load(), len(layers))
+		t.Errorf("mounted %d layers with %d requests; want %d of each", mounted, requests.Load(), len(layers))
 	}
 }
 
-func TestSystemLayersAreMountedAgainAfterARebootAndFreedWithTheirImage(t *testing.T) {
+// Layers are mounted again after a reboot. Removing their snapshots deletes their files and mounts.
+func TestSystemLayerRemountAndCleanup(t *testing.T) {
 	h := newHost(t)
-	top, mounted, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2"))}})
+	top, mounted, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2"))}})
 	if err != nil || mounted != 2 {
-		t.Fatalf("pull = %d mounted, %v; want 2", mounted, err)
+		t.Fatalf("pull() = %d mounted layers, %v; want 2, nil", mounted, err)
 	}
 	before := h.list(top)
+
 	h.powerOff()
 	h.must(os.WriteFile(filepath.Join(h.dir, "incoming", "layer-1"), []byte("half"), 0o600))
 	h.start()
+
 	after := h.list(top)
-	delete(before, "") // the root is new for each container
+	delete(before, "") // each container gets a new root directory
 	delete(after, "")
 	if !maps.Equal(before, after) || len(after) != 2 {
 		t.Errorf("files after the reboot = %v; want %v", after, before)
@@ -184,93 +201,106 @@ func TestSystemLayersAreMountedAgainAfterARebootAndFreedWithTheirImage(t *testin
 		info, err := h.Stat(t.Context(), top)
 		h.must(err)
 		if usage, err := h.Usage(t.Context(), top); err != nil || usage.Size < 4096 {
-			t.Errorf("Usage = %v, %v; want the size of the image", usage, err)
+			t.Errorf("Usage() = %v, %v; want at least 4096 bytes", usage, err)
 		}
 		h.must(h.Remove(t.Context(), top))
 		top = info.Parent
 	}
 	h.must(h.Cleanup(t.Context()))
+
 	mounts, err := os.ReadFile("/proc/self/mountinfo")
 	h.must(err)
-	if left := slices.Concat(h.glob("snapshots/*"), h.glob("incoming/*")); len(left) > 0 ||
-		strings.Contains(string(mounts), h.dir) {
-		t.Errorf("%v, or mounts, are left", left)
+	left := slices.Concat(h.glob("snapshots/*"), h.glob("incoming/*"))
+	if len(left) > 0 || strings.Contains(string(mounts), h.dir) {
+		t.Errorf("Cleanup() left files or mounts behind (files: %v); want neither", left)
 	}
 }
 
-func TestSystemALayerThatCannotBeMountedAgainIsAnError(t *testing.T) {
+func TestSystemPrepareFailsOnUnmountableLayer(t *testing.T) {
 	h := newHost(t)
-	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
+	top, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"))}})
 	h.must(err)
+
 	h.powerOff()
 	h.must(os.WriteFile(h.glob("snapshots/*/" + imageName)[0], make([]byte, 8192), 0o600))
 	h.start()
+
 	if _, err := h.Prepare(t.Context(), h.key("container"), top); err == nil {
-		t.Error("Prepare succeeds, so the container would lack the files of the layer")
+		t.Error("Prepare() on an unmountable layer succeeded; want an error")
 	}
 }
 
-func TestSystemOldKernelsMountByALoopDevice(t *testing.T) {
+// Older kernels need a loop device to mount an EROFS image.
+func TestSystemMountByLoopDevice(t *testing.T) {
 	h := newHost(t)
-	image, target := filepath.Join(h.dir, "image"), t.TempDir()
+	image := filepath.Join(h.dir, "image")
+	target := t.TempDir()
 	want := bytes.Repeat([]byte("loop"), 50_000)
 	h.must(writeProbeImage(image, want))
+
 	h.must(mountByLoopDevice(image, target))
 	defer func() { h.must(unmount(target)) }()
 	if got, err := os.ReadFile(filepath.Join(target, "file")); err != nil || !bytes.Equal(got, want) {
-		t.Errorf("read %d bytes, %v; want the %d that were written", len(got), err, len(want))
+		t.Errorf("ReadFile() = %d bytes, %v; want the original %d bytes", len(got), err, len(want))
 	}
 }
 
-// A gate delays its reader until open is closed.
-type gate struct {
+// A gatedReader blocks all reads until the open channel is closed.
+type gatedReader struct {
 	io.Reader
 	open <-chan struct{}
 }
 
-func (g gate) Read(p []byte) (int, error) {
+func (g gatedReader) Read(p []byte) (int, error) {
 	<-g.open
 	return g.Reader.Read(p)
 }
 
-// P12: the chain id of a pending layer is only the claim of an image's config.
-func TestSystemNothingUsesAPendingLayerAndAFalseOneIsWithdrawn(t *testing.T) {
+// While a layer is downloading, its chain ID is an unverified claim from the image config. Containers must wait for
+// verification, and the snapshot is removed if the claim is false (P12).
+func TestSystemPendingLayerIsVerifiedBeforeUse(t *testing.T) {
 	h := newHost(t)
 	evil := archiveOf(t, file("app", "evil"))
-	d, victim := oci.FromBytes(oci.SHA256, evil), oci.FromBytes(oci.SHA256, nil).String()
+	d := oci.FromBytes(oci.SHA256, evil)
+	victim := oci.FromBytes(oci.SHA256, nil).String()
 	h.layers[d] = h.unpack(evil)
+
 	open := make(chan struct{})
 	h.serve = func(_ context.Context, _ p2pengineapi.LayerQuery, image []byte) (io.Reader, error) {
-		return gate{bytes.NewReader(image), open}, nil
+		return gatedReader{bytes.NewReader(image), open}, nil
 	}
+
 	labels := map[string]string{chainLabel: victim, layerLabel: d.String()}
 	_, prepareErr := h.Prepare(t.Context(), "ns/1/extract", "", snapshots.WithLabels(labels))
 	name := "ns/1/" + victim
-	impatient, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	shortCtx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
-	_, waitErr := h.Prepare(impatient, "ns/2/container", name)
+	_, waitErr := h.Prepare(shortCtx, "ns/2/container", name)
 	close(open)
 	if !errdefs.IsAlreadyExists(prepareErr) || !errors.Is(waitErr, context.DeadlineExceeded) {
-		t.Fatalf("Prepare of the layer, and on top of it = %v, %v; want that it exists, and a wait",
+		t.Fatalf("Prepare(layer) = %v, Prepare(container) = %v; want AlreadyExists and DeadlineExceeded",
 			prepareErr, waitErr)
 	}
+
 	if _, err := h.Prepare(t.Context(), "ns/3/container", name); err == nil {
-		t.Error("Prepare on top of the false layer succeeds")
+		t.Error("Prepare() on the forged layer succeeded; want an error")
 	}
 	if _, err := h.Stat(t.Context(), name); !errdefs.IsNotFound(err) {
-		t.Errorf("Stat = %v; want that the layer is withdrawn", err)
+		t.Errorf("Stat(forged layer) = %v; want NotFound", err)
 	}
+
 	if _, _, mounts := h.prepareLayer("", labels); mounts == nil {
-		t.Error("the second attempt does not leave the layer to the engine")
+		t.Error("retrying Prepare() returned no mounts; want mounts for the engine to unpack the layer into")
 	}
 }
 
-// Some distributions build their kernels with xino=auto as the default.
-func TestSystemInodeNumbersHave32BitsAlsoWithXinoAuto(t *testing.T) {
+// Inode numbers in Docker containers must fit in 32 bits, even on kernels whose overlayfs defaults to xino=auto.
+func TestSystemInodesFit32BitsWithXinoAuto(t *testing.T) {
 	h := newHost(t)
 	h.namespace = dockerNamespace
-	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"), link(tar.TypeLink, "b", "a"))}})
+	top, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"), link(tar.TypeLink, "b", "a"))}})
 	h.must(err)
+
 	mounts, err := h.Prepare(t.Context(), h.key("container"), top)
 	h.must(err)
 	mounts[0].Options = append([]string{"xino=auto"}, mounts[0].Options...)
@@ -278,16 +308,18 @@ func TestSystemInodeNumbersHave32BitsAlsoWithXinoAuto(t *testing.T) {
 		var stat syscall.Stat_t
 		err := syscall.Stat(filepath.Join(root, "a"), &stat)
 		if stat.Ino >= 1<<32 {
-			t.Errorf("inode number %d; want 32 bits", stat.Ino)
+			t.Errorf("inode number = %d; want it to fit in 32 bits", stat.Ino)
 		}
 		return err
 	}))
 }
 
-func TestSystemCleanupDeletesNothingBehindAMountOrALink(t *testing.T) {
-	h, outside := newHost(t), t.TempDir()
+func TestSystemCleanupDoesNotFollowLinksOrMounts(t *testing.T) {
+	h := newHost(t)
+	outside := t.TempDir()
 	precious := filepath.Join(outside, "precious")
 	h.must(os.WriteFile(precious, nil, 0o600))
+
 	key := h.key("container")
 	mounts, err := h.Prepare(t.Context(), key, "")
 	h.must(err)
@@ -295,60 +327,68 @@ func TestSystemCleanupDeletesNothingBehindAMountOrALink(t *testing.T) {
 	h.must(os.Mkdir(target, 0o700))
 	h.must(syscall.Mount(outside, target, "", syscall.MS_BIND, ""))
 	defer func() { _ = syscall.Unmount(target, syscall.MNT_DETACH) }()
+
 	h.must(os.Symlink(outside, filepath.Join(mounts[0].Source, "link")))
 	h.must(os.Symlink(outside, filepath.Join(h.dir, "snapshots", "link")))
 
 	h.must(h.Remove(t.Context(), key))
 	h.must(h.Cleanup(t.Context()))
 	if _, err := os.Stat(precious); err != nil || len(h.glob("snapshots/*")) > 0 {
-		t.Errorf("the file outside: %v; left inside: %v; want that only the first stays", err, h.glob("snapshots/*"))
+		t.Errorf("after Cleanup(): Stat(external file) = %v, snapshots = %v; want nil and no snapshots",
+			err, h.glob("snapshots/*"))
 	}
 }
 
-// GNU tar fails when the number of a directory changes, which a memory limit can cause.
-func TestSystemADirectoryOfAPodKeepsItsInodeNumber(t *testing.T) {
+// GNU tar fails if a directory's inode number changes, which can happen when a memory limit evicts cached inodes.
+func TestSystemPodDirectoryInodeIsStable(t *testing.T) {
 	h := newHost(t)
 	h.namespace = criNamespace
-	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
+	top, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"))}})
 	h.must(err)
+
 	mounts, err := h.Prepare(t.Context(), h.key("container"), top)
 	h.must(err)
 	h.must(mount.WithTempMount(t.Context(), mounts, func(root string) error {
 		dir := filepath.Join(root, "new")
 		var before, after syscall.Stat_t
 		h.must(errors.Join(os.Mkdir(dir, 0o700), syscall.Stat(dir, &before)))
-		// A remount drops the kernel's cache for this file system alone.
+
+		// Remounting drops the kernel's cached inodes for this file system only.
 		h.must(syscall.Mount("", root, "", syscall.MS_REMOUNT, ""))
 		h.must(syscall.Stat(dir, &after))
 		if before.Ino != after.Ino {
-			t.Errorf("the inode number has changed from %d to %d", before.Ino, after.Ino)
+			t.Errorf("inode number changed from %d to %d after the remount; want it unchanged", before.Ino, after.Ino)
 		}
 		return nil
 	}))
 }
 
-func TestSystemNoContainerStartsOnALayerWhoseFileIsLost(t *testing.T) {
+func TestSystemPrepareFailsOnMissingLayerFile(t *testing.T) {
 	h := newHost(t)
-	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
+	top, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"))}})
 	h.must(err)
+
 	h.powerOff()
 	h.must(os.Remove(h.glob("snapshots/*/" + imageName)[0]))
 	h.start()
+
 	if _, err := h.Prepare(t.Context(), h.key("container"), top); !strings.Contains(fmt.Sprint(err), removeAdvice) {
-		t.Errorf("Prepare = %v; want an error that says what to do", err)
+		t.Errorf("Prepare() = %v; want an error that contains %q", err, removeAdvice)
 	}
 }
 
-func TestSystemOriginalsAreRequestedWhileTheUnpackedLayerArrives(t *testing.T) {
+// The onOpen callback requests the original layer. It must run while the unpacked layer is still downloading.
+func TestSystemDownloadCallsOnOpenEarly(t *testing.T) {
 	h := newHost(t)
 	started := make(chan struct{})
 	h.downloads.onOpen = func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer) { close(started) }
 	h.serve = func(_ context.Context, _ p2pengineapi.LayerQuery, image []byte) (io.Reader, error) {
-		return gate{bytes.NewReader(image), started}, nil
+		return gatedReader{bytes.NewReader(image), started}, nil
 	}
-	_, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
+
+	_, _, err := h.pull(pullSpec{layers: [][]byte{archiveOf(t, file("a", "1"))}})
 	h.must(err)
 	if len(h.glob("snapshots/*/"+imageName)) != 1 {
-		t.Error("the layer is not mounted")
+		t.Error("the layer was not mounted")
 	}
 }

@@ -16,55 +16,60 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
 )
 
-func client(t *testing.T, address string) *adminclient.Client {
+func newClient(t *testing.T, address string) *adminclient.Client {
 	t.Helper()
 	c, err := adminclient.New(address)
 	if err != nil {
-		t.Fatalf("NewClient(%q) = %v; want no error", address, err)
+		t.Fatalf("adminclient.New(%q) = %v; want no error", address, err)
 	}
 	return c
 }
 
-func TestClientReportsAddressesWithoutANode(t *testing.T) {
+func TestClientReportsUnreachableNode(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "file")
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	closed, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	_ = closed.Close()
+
 	for _, address := range []string{"unix://" + dir + "/none", "unix://" + file, "http://" + closed.Addr().String()} {
-		_, err := client(t, address).Status(t.Context(), time.Second)
-		gone, ok := errors.AsType[*adminclient.UnreachableError](err)
-		if !ok || gone.Address != address || strings.Count(err.Error(), dir) > 1 {
-			t.Errorf("Status() at %s = %v; want it unreachable, named once", address, err)
+		_, err := newClient(t, address).Status(t.Context(), time.Second)
+		unreachable, ok := errors.AsType[*adminclient.UnreachableError](err)
+		if !ok || unreachable.Address != address || strings.Count(err.Error(), dir) > 1 {
+			t.Errorf("Status() at %s = %v; want an UnreachableError that mentions the address once", address, err)
 		}
 	}
 }
 
-func TestClientReportsANodeThatHangs(t *testing.T) {
-	t.Parallel()                                      // it waits for seconds
-	listener, err := net.Listen("tcp", "127.0.0.1:0") // its backlog takes the call
+func TestClientTimesOutOnUnresponsiveNode(t *testing.T) {
+	t.Parallel() // the timeout takes several seconds of real time
+
+	listener, err := net.Listen("tcp", "127.0.0.1:0") // connections succeed but never receive a response
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = listener.Close() }()
-	c := client(t, "http://"+listener.Addr().String())
+
+	c := newClient(t, "http://"+listener.Addr().String())
 	_, err = c.Version(t.Context(), time.Millisecond)
 	if _, ok := errors.AsType[*adminclient.UnreachableError](err); !ok || !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("Version() = %v; want it unreachable by its deadline", err)
+		t.Errorf("Version() = %v; want an UnreachableError that wraps DeadlineExceeded", err)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := c.Version(ctx, time.Second); !errors.Is(err, context.Canceled) {
-		t.Errorf("Version() of a caller who gave up = %v; want %v", err, context.Canceled)
+		t.Errorf("Version() with a cancelled context = %v; want %v", err, context.Canceled)
 	}
 }
 
-func TestClientRejectsOtherServersAndVersions(t *testing.T) {
+func TestClientRejectsIncompatibleServers(t *testing.T) {
 	for body, want := range map[string]string{
 		"<html>hello</html>":                 "is not a Pullonce node",
 		"{}":                                 "is not a Pullonce node",
@@ -74,17 +79,18 @@ func TestClientRejectsOtherServersAndVersions(t *testing.T) {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			_, _ = io.WriteString(w, body)
 		}))
-		_, err := client(t, server.URL).Members(t.Context(), time.Second)
+		_, err := newClient(t, server.URL).Members(t.Context(), time.Second)
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Members() of %q = %v; want %q", body, err, want)
+			t.Errorf("Members() with response %q = %v; want an error that contains %q", body, err, want)
 		}
 		server.Close()
 	}
+
 	server := httptest.NewServer(http.RedirectHandler("http://127.0.0.1:1/", http.StatusFound))
 	defer server.Close()
-	if _, err := client(t, server.URL).Members(t.Context(), time.Second); err == nil ||
-		!strings.Contains(err.Error(), "HTTP status 302") {
-		t.Errorf("Members() of a redirect = %v; want it not followed", err)
+	_, err := newClient(t, server.URL).Members(t.Context(), time.Second)
+	if err == nil || !strings.Contains(err.Error(), "HTTP status 302") {
+		t.Errorf("Members() with a redirect response = %v; want an HTTP status 302 error", err)
 	}
 }
 
@@ -96,7 +102,7 @@ func TestNewClientRejectsInvalidAddresses(t *testing.T) {
 		"ftp://a",
 	} {
 		if c, err := adminclient.New(address); err == nil {
-			t.Errorf("NewClient(%q) = %v; want an error", address, c.Address())
+			t.Errorf("New(%q) returned a client for %v; want an error", address, c.Address())
 		}
 	}
 }

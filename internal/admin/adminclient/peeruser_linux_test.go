@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-// listenAs creates a unix socket, and listens on it as another user.
+// listenAs listens on a new unix socket as the user with the given ID.
 func listenAs(t *testing.T, uid int) net.Listener {
 	t.Helper()
 	dir, err := os.MkdirTemp("/tmp", "p2p")
@@ -25,10 +25,11 @@ func listenAs(t *testing.T, uid int) net.Listener {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+
 	var listener net.Listener
 	done := make(chan error)
 	go func() {
-		runtime.LockOSThread() // only this thread changes its user, and it ends with the goroutine
+		runtime.LockOSThread() // setuid affects only this thread, which exits with the goroutine
 		if _, _, errno := syscall.RawSyscall(syscall.SYS_SETUID, uintptr(uid), 0, 0); errno != 0 {
 			done <- errno
 			return
@@ -39,14 +40,15 @@ func listenAs(t *testing.T, uid int) net.Listener {
 	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
+
 	return listener
 }
 
-func TestSystemClientSendsNothingToTheSocketOfAnotherUser(t *testing.T) {
+func TestSystemClientRejectsUntrustedSocketOwner(t *testing.T) {
 	needs.Root(t)
-	const stranger = 54321
+	const otherUID = 54321
 	var requests atomic.Int32
-	listener := listenAs(t, stranger)
+	listener := listenAs(t, otherUID)
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		requests.Add(1)
 		_, _ = w.Write([]byte(`{"schema_version": 1}`))
@@ -54,14 +56,15 @@ func TestSystemClientSendsNothingToTheSocketOfAnotherUser(t *testing.T) {
 	go func() { _ = server.Serve(listener) }()
 	defer func() { _ = server.Close() }()
 
-	c := client(t, "unix://"+listener.Addr().String())
+	c := newClient(t, "unix://"+listener.Addr().String())
 	_, err := c.SetUsers(t.Context(), []byte("ann:hash"))
 	if err == nil || !strings.Contains(err.Error(), "belongs to user 54321") || requests.Load() > 0 {
-		t.Errorf("SetUsers() = %v after %d requests; want no request, and an error that names the user",
+		t.Errorf("SetUsers() = %v after %d requests; want no requests and an error that identifies the socket's owner",
 			err, requests.Load())
 	}
-	c.TrustedUsers = []int{stranger}
+
+	c.TrustedUsers = []int{otherUID}
 	if _, err := c.SetUsers(t.Context(), []byte("ann:hash")); err != nil {
-		t.Errorf("SetUsers() at a trusted user = %v; want no error", err)
+		t.Errorf("SetUsers() with a trusted socket owner = %v; want no error", err)
 	}
 }

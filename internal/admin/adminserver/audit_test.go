@@ -17,90 +17,103 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// refusesImages is a Backend whose commands for images fail.
-type refusesImages struct{ adminserver.Backend }
+// rejectingBackend is a Backend that rejects all image commands.
+type rejectingBackend struct{ adminserver.Backend }
 
-func (refusesImages) RunImageCommand(context.Context, imageapi.Command, imageapi.Request) (imageapi.Result, error) {
+func (rejectingBackend) RunImageCommand(context.Context, imageapi.Command, imageapi.Request) (imageapi.Result, error) {
 	return imageapi.Result{}, imageapi.ErrRefused
 }
 
-func TestAuditLogHasChangesWithTheirImagesAndNoSecrets(t *testing.T) {
+func TestAuditLogRecordsChangesWithoutSecrets(t *testing.T) {
 	cfg := adminserver.Default()
-	cfg.UnixSocket, cfg.Audit = true, &adminserver.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
-	h := adminserver.New(cfg, refusesImages{newTrustFarm()}, nil, slog.New(slog.DiscardHandler))
+	cfg.UnixSocket = true
+	cfg.Audit = &adminserver.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
+	h := adminserver.New(cfg, rejectingBackend{newTrustFarm()}, nil, slog.New(slog.DiscardHandler))
+
 	get(h, "/v1/trust/tokens?expires=1m", post)
 	get(h, "/v1/trust/tokens/revoke?id="+secret, post)
 	for _, command := range []string{"list", "pin"} {
 		get(h, "/v1/images/"+command, func(r *http.Request) {
-			r.Method, r.Body = http.MethodPost, io.NopCloser(strings.NewReader(`{"images":["app:1"]}`))
+			r.Method = http.MethodPost
+			r.Body = io.NopCloser(strings.NewReader(`{"images":["app:1"]}`))
 		})
 	}
+
 	raw, err := os.ReadFile(cfg.Audit.Path)
-	if lines := strings.Split(string(raw), "\n"); len(lines) != 3 ||
+	lines := strings.Split(string(raw), "\n")
+	if len(lines) != 3 ||
 		!strings.HasSuffix(lines[0], `"client":"unix socket","path":"/v1/trust/tokens","query":"expires=1m"}`) ||
 		!strings.HasSuffix(lines[1], `"path":"/v1/images/pin","request":{"images":["app:1"]},"error":"refused"}`) {
-		t.Errorf("audit log = %s, %v; want the new token and the refused pin", raw, err)
+		t.Errorf("audit log = %s, %v; want 2 records: the token creation and the rejected pin", raw, err)
 	}
 }
 
-func TestAuditLogHasBackupsAndTheirCaller(t *testing.T) {
+func TestAuditLogRecordsBackupCaller(t *testing.T) {
 	cfg := adminserver.Default()
-	cfg.UnixSocket, cfg.Audit = true, &adminserver.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
+	cfg.UnixSocket = true
+	cfg.Audit = &adminserver.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
 	f := &catalogFarm{testFarm: newFarm(testMember{id: "a"}), backup: []byte("secret")}
-	c := serveOnSocket(t, adminserver.New(cfg, f, nil, discard()))
+	c := serveOnSocket(t, adminserver.New(cfg, f, nil, discardLogger()))
 	c.UserAgent = "p2pctl (sudo by ann)"
+
 	if _, err := c.BackUpCatalog(t.Context(), io.Discard); err != nil {
 		t.Fatal(err)
 	}
+
 	want := fmt.Sprintf(`"uid":%d,"user_agent":"p2pctl (sudo by ann)","path":"/v1/catalog/backup"}`, os.Geteuid())
 	if raw, err := os.ReadFile(cfg.Audit.Path); !strings.Contains(string(raw), want) {
-		t.Errorf("audit log = %s, %v; want %s", raw, err, want)
+		t.Errorf("audit log = %s, %v; want it to contain %s", raw, err, want)
 	}
 }
 
-func TestAuditLogHasWrongTokensButCannotBeFlooded(t *testing.T) {
+func TestAuditLogThrottlesAuthFailures(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := adminserver.Default()
-		cfg.Token, cfg.Audit = "the-admin-token-of-a-node", &adminserver.AuditLog{
-			Path: filepath.Join(t.TempDir(), "audit.log"),
-		}
-		h := adminserver.New(cfg, newTrustFarm(), nil, discard())
+		cfg.Token = "the-admin-token-of-a-node"
+		cfg.Audit = &adminserver.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
+		h := adminserver.New(cfg, newTrustFarm(), nil, discardLogger())
+
 		for range 100 {
 			get(h, "/v1/trust/tokens?id=guess", bearer("Bearer guess"))
 		}
+
 		raw, err := os.ReadFile(cfg.Audit.Path)
 		log := string(raw)
 		if strings.Count(log, "\n") != 7 ||
 			!strings.Contains(log, "wrong admin token (consecutive failed attempts: 64)") ||
 			strings.Contains(log, "guess") {
-			t.Errorf("audit log = %s, %v; want 7 records of 100 wrong tokens, without the token", log, err)
+			t.Errorf("audit log after 100 failed attempts = %s, %v; want 7 records that omit the token", log, err)
 		}
 	})
 }
 
-// blocksImages is a Backend whose image commands all report a block of one digest.
-type blocksImages struct {
+// blockBackend is a Backend that responds to every image command by reporting that digest is blocked.
+type blockBackend struct {
 	adminserver.Backend
 	digest oci.Digest
 }
 
-func (b blocksImages) RunImageCommand(context.Context, imageapi.Command, imageapi.Request) (imageapi.Result, error) {
+func (b blockBackend) RunImageCommand(context.Context, imageapi.Command, imageapi.Request) (imageapi.Result, error) {
 	return imageapi.Result{Blocks: []imageapi.Block{{Digest: b.digest}}}, nil
 }
 
-func TestTheNodeLogIdentifiesTheChangedImage(t *testing.T) {
+func TestBlockImageLogsDigest(t *testing.T) {
 	digest, err := oci.ParseDigest("sha256:" + strings.Repeat("a", 64))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := adminserver.Default()
 	cfg.UnixSocket = true
 	var log strings.Builder
-	h := adminserver.New(cfg, blocksImages{newTrustFarm(), digest}, nil, slog.New(slog.NewTextHandler(&log, nil)))
+	h := adminserver.New(cfg, blockBackend{newTrustFarm(), digest}, nil,
+		slog.New(slog.NewTextHandler(&log, nil)))
+
 	get(h, "/v1/images/block", func(r *http.Request) {
-		r.Method, r.Body = http.MethodPost, io.NopCloser(strings.NewReader(`{"images":["app:1"]}`))
+		r.Method = http.MethodPost
+		r.Body = io.NopCloser(strings.NewReader(`{"images":["app:1"]}`))
 	})
 	if want := "block=" + digest.String(); !strings.Contains(log.String(), want) {
-		t.Errorf("log = %s; want %s", &log, want)
+		t.Errorf("log = %s; want it to contain %s", &log, want)
 	}
 }

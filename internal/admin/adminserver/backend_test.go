@@ -21,28 +21,28 @@ import (
 type testMember struct {
 	id       string
 	state    member.State
-	delay    time.Duration // time until it answers; hangs means that it never does
-	err      error         // returned instead of its status
-	gathered bool          // a forwarder delivers its status
+	delay    time.Duration // response time; use the hangs constant for a member that never responds
+	err      error         // error that StatusOf returns for this member
+	gathered bool          // whether GatherStatus returns this member's status
 	peer     string        // peer address
 	node     adminapi.NodeStatus
 }
 
 const hangs = time.Duration(-1)
 
-// testFarm is a Backend in memory: the node is the first member. Tests embed it and add the methods that they need.
+// testFarm is an in-memory Backend whose first member is the local node. Tests embed it to add further methods.
 type testFarm struct {
-	adminserver.Backend // nil: a call of a method that a test does not define panics
+	adminserver.Backend // nil, so calling an unimplemented method panics
 
 	members []testMember
 	missing adminapi.MissingHosts
 	ready   error
-	// gatherHangs makes GatherStatus wait for a frozen forwarder.
+	// gatherHangs makes GatherStatus block until its context is done, as if a forwarding member were unresponsive.
 	gatherHangs bool
 
-	asked     sync.Map // ids of the members that StatusOf was called for
-	atOnce    atomic.Int64
-	maxAtOnce atomic.Int64
+	queried     sync.Map // member IDs passed to StatusOf
+	inFlight    atomic.Int64
+	maxInFlight atomic.Int64
 }
 
 func newFarm(members ...testMember) *testFarm {
@@ -51,7 +51,8 @@ func newFarm(members ...testMember) *testFarm {
 		if m.state == "" {
 			m.state = member.Active
 		}
-		m.node.ID, m.node.State = m.id, string(m.state)
+		m.node.ID = m.id
+		m.node.State = string(m.state)
 		if m.node.Upstream.Upstreams == nil {
 			m.node.Upstream.Upstreams = map[string]adminapi.UpstreamStats{}
 		}
@@ -86,6 +87,7 @@ func (f *testFarm) GatherStatus(ctx context.Context, _ []member.Member) map[stri
 			gathered[m.id] = m.node
 		}
 	}
+
 	if f.gatherHangs {
 		<-ctx.Done()
 	}
@@ -93,12 +95,13 @@ func (f *testFarm) GatherStatus(ctx context.Context, _ []member.Member) map[stri
 }
 
 func (f *testFarm) StatusOf(ctx context.Context, id string) (adminapi.NodeStatus, error) {
-	f.asked.Store(id, true)
-	now := f.atOnce.Add(1)
-	defer f.atOnce.Add(-1)
-	for seen := f.maxAtOnce.Load(); now > seen && !f.maxAtOnce.CompareAndSwap(seen, now); {
-		seen = f.maxAtOnce.Load()
+	f.queried.Store(id, true)
+	now := f.inFlight.Add(1)
+	defer f.inFlight.Add(-1)
+	for seen := f.maxInFlight.Load(); now > seen && !f.maxInFlight.CompareAndSwap(seen, now); {
+		seen = f.maxInFlight.Load()
 	}
+
 	for _, m := range f.members {
 		if m.id != id {
 			continue
@@ -114,10 +117,11 @@ func (f *testFarm) StatusOf(ctx context.Context, id string) (adminapi.NodeStatus
 			return adminapi.NodeStatus{}, fmt.Errorf("ask %s: %w", id, ctx.Err())
 		}
 	}
+
 	return adminapi.NodeStatus{}, errors.New("no such member")
 }
 
-// queryFarm calls QueryFarm with a timeout of 2 s. It returns the result and the time that this took.
+// queryFarm calls QueryFarm with a 2s timeout and returns the result and the elapsed time.
 func queryFarm(t *testing.T, f *testFarm) (*adminapi.FarmStatus, time.Duration) {
 	t.Helper()
 	start := time.Now()
@@ -128,24 +132,24 @@ func queryFarm(t *testing.T, f *testFarm) (*adminapi.FarmStatus, time.Duration) 
 	return s, time.Since(start)
 }
 
-func byID(t *testing.T, s *adminapi.FarmStatus, id string) adminapi.MemberStatus {
+func memberByID(t *testing.T, s *adminapi.FarmStatus, id string) adminapi.MemberStatus {
 	t.Helper()
 	for _, m := range s.Members {
 		if m.ID == id {
 			return m
 		}
 	}
-	t.Fatalf("no member %s in %v", id, s.Members)
+	t.Fatalf("member %s not found in %v", id, s.Members)
 	return adminapi.MemberStatus{}
 }
 
-func discard() *slog.Logger { return slog.New(slog.DiscardHandler) }
+func discardLogger() *slog.Logger { return slog.New(slog.DiscardHandler) }
 
 func (*testFarm) FarmSavings(*adminapi.FarmStatus) adminapi.Savings { return adminapi.Savings{} }
 
 func (*testFarm) Pins(context.Context, bool) ([]imageapi.Pin, int) { return nil, 0 }
 
-// sameWarnings reports whether got has the kinds, members and texts of want, each with advice.
+// sameWarnings reports whether got and want match in Kind, Member and Text, and every warning in got includes advice.
 func sameWarnings(got, want []adminapi.Warning) bool {
 	return slices.EqualFunc(got, want, func(g, w adminapi.Warning) bool {
 		return g.Kind == w.Kind && g.Member == w.Member && g.Text == w.Text && g.Advice != ""

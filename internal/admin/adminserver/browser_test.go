@@ -7,15 +7,16 @@ import (
 	"testing"
 )
 
-func TestHostHeaderMustNameThisListener(t *testing.T) {
-	own := newAllowedHosts(Config{
+func TestAllowedHosts(t *testing.T) {
+	specific := newAllowedHosts(Config{
 		Listen: []string{"127.0.0.3:5080", "10.0.0.5:5080", "node.lan:5080"},
 		Hosts:  []string{"p2pd.svc"},
 	})
-	all := newAllowedHosts(Config{Listen: []string{"0.0.0.0:5080"}})
+	wildcard := newAllowedHosts(Config{Listen: []string{"0.0.0.0:5080"}})
+
 	for _, row := range []struct {
-		host     string
-		own, all bool
+		host                       string
+		wantSpecific, wantWildcard bool
 	}{
 		{"localhost", true, true},
 		{"LOCALHOST:1", true, true},
@@ -37,34 +38,36 @@ func TestHostHeaderMustNameThisListener(t *testing.T) {
 		{"[localhost", false, false},
 		{"::1", false, false},
 	} {
-		if got := own.allow(row.host); got != row.own {
-			t.Errorf("own.allow(%q) = %v; want %v", row.host, got, row.own)
+		if got := specific.allow(row.host); got != row.wantSpecific {
+			t.Errorf("allow(%q) with specific listen addresses = %v; want %v", row.host, got, row.wantSpecific)
 		}
-		if got := all.allow(row.host); got != row.all {
-			t.Errorf("all.allow(%q) = %v; want %v", row.host, got, row.all)
+		if got := wildcard.allow(row.host); got != row.wantWildcard {
+			t.Errorf("allow(%q) with a wildcard listen address = %v; want %v", row.host, got, row.wantWildcard)
 		}
 	}
 }
 
-// FuzzHostHeader checks that allow accepts localhost and loopback addresses only.
+// FuzzHostHeader checks that a loopback listener accepts only localhost and loopback addresses in the Host header.
 func FuzzHostHeader(f *testing.F) {
 	for _, seed := range []string{
 		"localhost", "127.0.0.1:5080", "[::1]:1", "[fe80::1%eth0]:2", "evil.example", "a:b:c", "[", "]", "",
 	} {
 		f.Add(seed)
 	}
-	g := newAllowedHosts(Config{Listen: []string{"127.0.0.1:5080"}})
+
+	hosts := newAllowedHosts(Config{Listen: []string{"127.0.0.1:5080"}})
 	f.Fuzz(func(t *testing.T, host string) {
-		if !g.allow(host) {
+		if !hosts.allow(host) {
 			return
 		}
+
 		name, _, err := net.SplitHostPort(host)
 		if err != nil {
 			name = strings.Trim(host, "[]")
 		}
 		addr, err := netip.ParseAddr(name)
 		if !strings.EqualFold(name, "localhost") && (err != nil || !addr.Unmap().WithZone("").IsLoopback()) {
-			t.Errorf("allow(%q) = true; want false for %q", host, name)
+			t.Errorf("allow(%q) = true; want false because %q is not a loopback host", host, name)
 		}
 	})
 }

@@ -21,7 +21,7 @@ type catalogFarm struct {
 	*testFarm
 	status adminapi.CatalogStatus
 	backup []byte
-	err    error         // returned by all methods but CatalogStatus; a backup returns it after its bytes
+	err    error         // injected error; BackUpCatalog returns it after writing the backup
 	delay  time.Duration // how long a change takes
 
 	calls    []string // the changes that were made
@@ -43,7 +43,7 @@ func newCatalogFarm() *catalogFarm {
 	}
 }
 
-func (f *catalogFarm) do(ctx context.Context, what string) error {
+func (f *catalogFarm) recordChange(ctx context.Context, what string) error {
 	time.Sleep(f.delay)
 	f.ctxErr = ctx.Err()
 	f.calls = append(f.calls, what)
@@ -57,114 +57,130 @@ func (f *catalogFarm) BackUpCatalog(_ context.Context, w io.Writer) error {
 	return errors.Join(err, f.err)
 }
 
-func (f *catalogFarm) RestoreCatalog(ctx context.Context, how adminapi.Restore) (r adminapi.RestoreReport, err error) {
-	if how.Backup != nil {
-		if f.restored, err = io.ReadAll(how.Backup); err != nil {
+func (f *catalogFarm) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (r adminapi.RestoreReport, err error) {
+	if opts.Backup != nil {
+		if f.restored, err = io.ReadAll(opts.Backup); err != nil {
 			return r, err
 		}
 	}
-	return adminapi.RestoreReport{Tags: 3}, f.do(ctx,
-		fmt.Sprint("restore ", how.Backup != nil, how.PreRotation, how.Force))
+	return adminapi.RestoreReport{Tags: 3}, f.recordChange(ctx,
+		fmt.Sprint("restore ", opts.Backup != nil, opts.PreRotation, opts.Force))
 }
 
 func (f *catalogFarm) CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error) {
 	nodes := []adminapi.NodeGarbage{{ID: "a", Blobs: 1, Bytes: 10}, {ID: "b", Blobs: 2, Bytes: 5}}
-	return adminapi.GarbageReport{Nodes: nodes, Bytes: 99}, f.do(ctx, fmt.Sprint("collect ", dryRun))
+	return adminapi.GarbageReport{Nodes: nodes, Bytes: 99}, f.recordChange(ctx, fmt.Sprint("collect ", dryRun))
 }
 
-// onSocket returns the Handler of a unix socket.
-func onSocket(f adminserver.Backend) http.Handler {
+// socketHandler returns an admin API handler that is configured for a unix socket.
+func socketHandler(f adminserver.Backend) http.Handler {
 	cfg := adminserver.Default()
 	cfg.UnixSocket = true
-	return adminserver.New(cfg, f, nil, discard())
+	return adminserver.New(cfg, f, nil, discardLogger())
 }
 
 func post(r *http.Request) { r.Method = http.MethodPost }
 
-// posts holds the endpoints that change the catalog.
-var posts = []string{"/v1/catalog/restore", "/v1/gc"}
+// catalogChangePaths lists the endpoints that change the catalog.
+var catalogChangePaths = []string{"/v1/catalog/restore", "/v1/gc"}
 
-func TestChangesNeedTheUnixSocket(t *testing.T) {
+func TestCatalogChangesRequireUnixSocket(t *testing.T) {
 	f := newCatalogFarm()
 	cfg := adminserver.Default()
 	cfg.Listen = []string{"127.0.0.1:5080"}
 	cfg.Socket = "/run/p2pd/p2pd.sock"
-	h := adminserver.New(cfg, f, nil, discard())
-	for _, path := range posts {
+	h := adminserver.New(cfg, f, nil, discardLogger())
+
+	for _, path := range catalogChangePaths {
 		w := get(h, path, post)
 		wantError(t, path, w, http.StatusForbidden, "forbidden")
 		if !strings.Contains(w.Body.String(), "/run/p2pd/p2pd.sock") {
-			t.Errorf("POST %s: %s; want the socket named", path, w.Body)
+			t.Errorf("POST %s over TCP = %s; want an error that contains the socket path", path, w.Body)
 		}
-		w = get(onSocket(f), path, nil)
+
+		w = get(socketHandler(f), path, nil)
 		wantError(t, path, w, http.StatusMethodNotAllowed, "method_not_allowed")
 		if got := w.Header().Get("Allow"); got != "POST" {
 			t.Errorf("GET %s: Allow is %q; want POST", path, got)
 		}
-		wantError(t, path, get(onSocket(f), path, func(r *http.Request) {
+
+		wantError(t, path, get(socketHandler(f), path, func(r *http.Request) {
 			post(r)
 			r.Header.Set("Origin", "https://evil.example")
 		}), http.StatusForbidden, "forbidden")
 	}
-	wantError(t, "a body", get(onSocket(f), "/v1/gc", func(r *http.Request) {
+
+	wantError(t, "unexpected request body", get(socketHandler(f), "/v1/gc", func(r *http.Request) {
 		post(r)
 		r.ContentLength = 5
 	}), 400, "bad_request")
-	wantError(t, "a flag", get(onSocket(f), "/v1/gc?dry_run=perhaps", post), http.StatusBadRequest, "bad_request")
+	wantError(t, "invalid dry_run value", get(socketHandler(f), "/v1/gc?dry_run=perhaps", post),
+		http.StatusBadRequest, "bad_request")
+
 	if len(f.calls) > 0 {
-		t.Errorf("requests that were refused changed %v; want nothing", f.calls)
+		t.Errorf("backend calls after rejected requests = %v; want none", f.calls)
 	}
 }
 
-// A healthyFarm refuses a restore before it reads the backup.
+// A healthyFarm has a quorum, so it rejects a restore without reading the backup.
 type healthyFarm struct{ *catalogFarm }
 
 func (healthyFarm) RestoreCatalog(context.Context, adminapi.Restore) (adminapi.RestoreReport, error) {
 	return adminapi.RestoreReport{}, adminapi.ErrHasQuorum
 }
 
-func TestANodeReadsTheWholeBackupBeforeItRefusesIt(t *testing.T) {
+func TestRestoreDrainsBodyBeforeRejecting(t *testing.T) {
 	backup := bytes.NewReader(make([]byte, 8<<20))
-	w := get(onSocket(healthyFarm{newCatalogFarm()}), "/v1/catalog/restore?source=backup", func(r *http.Request) {
+	w := get(socketHandler(healthyFarm{newCatalogFarm()}), "/v1/catalog/restore?source=backup", func(r *http.Request) {
 		post(r)
-		r.Body, r.ContentLength = io.NopCloser(backup), backup.Size()
+		r.Body = io.NopCloser(backup)
+		r.ContentLength = backup.Size()
 	})
+
 	wantError(t, "restore", w, http.StatusConflict, "has_quorum")
 	if backup.Len() > 0 {
 		t.Errorf("%d bytes of the backup were not read; want 0", backup.Len())
 	}
 }
 
-func TestClientChangesTheCatalog(t *testing.T) {
+func TestClientCatalogOperations(t *testing.T) {
 	f := newCatalogFarm()
 	c := socketClient(t, f)
+
 	backup := bytes.Repeat([]byte("backup"), 1<<20)
 	s, err := c.RestoreCatalog(t.Context(), adminapi.Restore{Backup: bytes.NewReader(backup), Force: true})
 	if err != nil || s.Catalog.State != adminapi.CatalogVoter || !bytes.Equal(f.restored, backup) {
-		t.Errorf("RestoreCatalog() = %+v, %v with %d bytes; want a voter, and %d", s, err, len(f.restored), len(backup))
+		t.Errorf("RestoreCatalog() = %+v, %v after uploading %d bytes; want voter state and %d bytes",
+			s, err, len(f.restored), len(backup))
 	}
+
 	if _, err := c.RestoreCatalog(t.Context(), adminapi.Restore{}); err != nil {
 		t.Errorf("RestoreCatalog(newest) = %v; want no error", err)
 	}
 	if r, err := c.RestoreCatalog(t.Context(), adminapi.Restore{PreRotation: true}); err != nil || r.Tags != 3 {
-		t.Errorf("RestoreCatalog(set aside) = %+v, %v; want 3 tags", r, err)
+		t.Errorf("RestoreCatalog(PreRotation) = %+v, %v; want 3 tags", r, err)
 	}
+
 	d, err := c.CollectGarbage(t.Context(), true)
 	if err != nil || !d.DryRun || d.Blobs != 3 || d.Bytes != 15 {
-		t.Errorf("CollectGarbage(dry run) = %+v, %v; want 3 blobs of 15 bytes", d, err)
+		t.Errorf("CollectGarbage(dry run) = %+v, %v; want 3 blobs totalling 15 bytes", d, err)
 	}
-	if got, want := fmt.Sprint(f.calls),
-		"[restore true false true restore false false false restore false true false collect true]"; got != want {
-		t.Errorf("the client changed %s; want %s", got, want)
+
+	got := fmt.Sprint(f.calls)
+	want := "[restore true false true restore false false false restore false true false collect true]"
+	if got != want {
+		t.Errorf("backend calls = %s; want %s", got, want)
 	}
+
 	if s, err := c.CatalogStatus(t.Context(), time.Second); err != nil || s.ID != "c" || s.Degraded {
-		t.Errorf("CatalogStatus() = %+v, %v; want c, in order", s, err)
+		t.Errorf("CatalogStatus() = %+v, %v; want a healthy catalog with ID c", s, err)
 	}
 }
 
-func TestClientReceivesTheReasonOfAFailedChange(t *testing.T) {
+func TestRestoreErrorsReachClient(t *testing.T) {
 	f := newCatalogFarm()
 	c := socketClient(t, f)
+
 	for _, row := range []struct {
 		err    error
 		status int
@@ -178,14 +194,15 @@ func TestClientReceivesTheReasonOfAFailedChange(t *testing.T) {
 	} {
 		f.err = row.err
 		_, err := c.RestoreCatalog(t.Context(), adminapi.Restore{Backup: strings.NewReader("backup")})
-		answer, ok := errors.AsType[*adminapi.Error](err)
-		if !ok || answer.Status != row.status || answer.Code != row.code {
-			t.Errorf("RestoreCatalog() that fails with %v = %v; want %d %s", row.err, err, row.status, row.code)
+		apiErr, ok := errors.AsType[*adminapi.Error](err)
+		if !ok || apiErr.Status != row.status || apiErr.Code != row.code {
+			t.Errorf("RestoreCatalog() with backend error %q = %v; want %d %s", row.err, err, row.status, row.code)
 		}
 	}
+
 	broken := io.MultiReader(strings.NewReader("back"), brokenFile{})
 	if _, err := c.RestoreCatalog(t.Context(), adminapi.Restore{Backup: broken}); !errors.Is(err, errBrokenFile) {
-		t.Errorf("RestoreCatalog() from a broken file = %v; want %v", err, errBrokenFile)
+		t.Errorf("RestoreCatalog() from an unreadable file = %v; want %v", err, errBrokenFile)
 	}
 }
 
@@ -198,46 +215,52 @@ func (brokenFile) Read([]byte) (int, error) { return 0, errBrokenFile }
 func TestBackupIsCompleteOrFails(t *testing.T) {
 	f := newCatalogFarm()
 	c := socketClient(t, f)
+
 	for _, size := range []int{1, 3 << 20} {
 		f.backup = bytes.Repeat([]byte("x"), size)
 		f.err = nil
 		var out bytes.Buffer
-		if n, err := c.BackUpCatalog(t.Context(), &out); err != nil ||
-			n != int64(size) || !bytes.Equal(out.Bytes(), f.backup) {
-			t.Errorf("BackUpCatalog() = %d, %v; want the %d bytes of the catalog", n, err, size)
+		n, err := c.BackUpCatalog(t.Context(), &out)
+		if err != nil || n != int64(size) || !bytes.Equal(out.Bytes(), f.backup) {
+			t.Errorf("BackUpCatalog() = %d, %v; want the complete backup of %d bytes", n, err, size)
 		}
+
 		f.err = errors.New("disk gone")
 		if n, err := c.BackUpCatalog(t.Context(), io.Discard); err == nil {
-			t.Errorf("BackUpCatalog() that ends early = %d, nil; want an error", n)
+			t.Errorf("interrupted BackUpCatalog() = %d, nil; want an error", n)
 		}
 	}
+
 	f.backup = nil
 	f.err = adminapi.ErrNoQuorum
 	_, err := c.BackUpCatalog(t.Context(), io.Discard)
-	if answer, ok := errors.AsType[*adminapi.Error](err); !ok || answer.Code != "no_quorum" {
+	if apiErr, ok := errors.AsType[*adminapi.Error](err); !ok || apiErr.Code != "no_quorum" {
 		t.Errorf("BackUpCatalog() without a quorum = %v; want no_quorum", err)
 	}
 }
 
-func TestBackupWithoutItsChecksumFails(t *testing.T) {
-	for name, trailer := range map[string]string{"no": "", "another": "sha-256=:AAAA:"} {
+func TestBackupRequiresValidChecksum(t *testing.T) {
+	for name, trailer := range map[string]string{"missing": "", "incorrect": "sha-256=:AAAA:"} {
 		c := serveOnSocket(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Trailer", "Content-Digest")
 			_, _ = io.WriteString(w, "a proxy's cut")
 			w.Header().Set("Content-Digest", trailer)
 		}))
-		if _, err := c.BackUpCatalog(t.Context(), io.Discard); err == nil ||
-			!strings.Contains(err.Error(), "do not match the checksum") {
-			t.Errorf("BackUpCatalog() with %s sum = %v; want an error", name, err)
+
+		_, err := c.BackUpCatalog(t.Context(), io.Discard)
+		if err == nil || !strings.Contains(err.Error(), "do not match the checksum") {
+			t.Errorf("BackUpCatalog() with %s checksum = %v; want a checksum error", name, err)
 		}
 	}
 }
 
-func TestCatalogChangesRunOneAtATimeAndSurviveTheirClient(t *testing.T) {
+// Only one catalog change runs at a time, and it runs to completion even if its client disconnects.
+func TestCatalogChangesAreExclusive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newCatalogFarm()
-		f.delay = 5 * time.Minute // longer than any deadline of an answer
-		h := onSocket(f)
+		f.delay = 5 * time.Minute // longer than any response timeout
+		h := socketHandler(f)
+
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan int)
 		go func() {
@@ -248,27 +271,32 @@ func TestCatalogChangesRunOneAtATimeAndSurviveTheirClient(t *testing.T) {
 			done <- w.Code
 		}()
 		synctest.Wait()
-		wantError(t, "second operation", get(h, "/v1/gc", post), http.StatusServiceUnavailable, "busy")
+		wantError(t, "GC during a restore", get(h, "/v1/gc", post), http.StatusServiceUnavailable, "busy")
+
 		cancel()
 		<-done
 		if len(f.calls) != 1 || f.ctxErr != nil {
-			t.Errorf("after the client left: %v, %v; want the restore done", f.calls, f.ctxErr)
+			t.Errorf("after the client disconnected: calls = %v, context error = %v; want 1 call, nil",
+				f.calls, f.ctxErr)
 		}
+
 		if w := get(h, "/v1/gc", post); w.Code != http.StatusOK {
-			t.Errorf("next operation: %d %s; want 200", w.Code, w.Body)
+			t.Errorf("POST /v1/gc after the restore = %d %s; want 200", w.Code, w.Body)
 		}
 	})
 }
 
-func TestCatalogStatusAdvisesTheOperator(t *testing.T) {
-	alive, gone := adminapi.Voter{Node: "a", Alive: true}, adminapi.Voter{Node: "b"}
+func TestCatalogStatusAdvice(t *testing.T) {
+	alive := adminapi.Voter{Node: "a", Alive: true}
+	gone := adminapi.Voter{Node: "b"}
 	failing := adminapi.Voter{Node: "c", Alive: true, Problem: "read-only file system"}
+
 	for _, row := range []struct {
 		state    string
-		trouble  string
+		problem  string
 		voters   []adminapi.Voter
 		degraded bool
-		advice   string // "": none
+		advice   string // expected substring, or empty if no advice is expected
 	}{
 		{adminapi.CatalogVoter, "", []adminapi.Voter{alive}, false, ""},
 		{adminapi.CatalogNonVoter, "", nil, false, ""},
@@ -286,13 +314,14 @@ func TestCatalogStatusAdvisesTheOperator(t *testing.T) {
 	} {
 		f := newCatalogFarm()
 		f.status = adminapi.CatalogStatus{
-			NodeCatalog: adminapi.NodeCatalog{State: row.state, Problem: row.trouble},
+			NodeCatalog: adminapi.NodeCatalog{State: row.state, Problem: row.problem},
 			Voters:      row.voters,
 		}
+
 		s, err := socketClient(t, f).CatalogStatus(t.Context(), time.Second)
 		if err != nil || s.Degraded != row.degraded ||
 			!strings.Contains(s.Advice, row.advice) || (row.advice == "") != (s.Advice == "") {
-			t.Errorf("CatalogStatus() in state %q = degraded %v, %q, %v; want %v, %q",
+			t.Errorf("CatalogStatus() in state %q: Degraded = %v, Advice = %q, error = %v; want %v, %q, nil",
 				row.state, s.Degraded, s.Advice, err, row.degraded, row.advice)
 		}
 	}

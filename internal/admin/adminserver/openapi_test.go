@@ -22,10 +22,10 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-var updateOpenAPI = flag.Bool("update", false, "write docs/openapi.yaml anew")
+var updateOpenAPI = flag.Bool("update", false, "regenerate docs/openapi.yaml")
 
-// operations describes all endpoints. The query of a route has an example of each parameter, and "!" marks a required
-// one. A body or an response is a value of its Go type, or a media type.
+// operations describes all endpoints. Each route's query string gives an example of every parameter, and "!" marks
+// required parameters. The body and response fields hold either a value of the JSON-encoded Go type or a media type.
 var operations = []struct {
 	route, summary string
 	body, response any
@@ -120,11 +120,12 @@ type object = map[string]any
 // schemas collects the schemas of Go types, by name.
 type schemas jsonschema.Definitions
 
-// content returns the Content object for a body or an response of operations, and adds its types to s.
+// content returns the OpenAPI content map for a request or response body, and adds the body's types to s.
 func (s schemas) content(v any) object {
 	if mediaType, ok := v.(string); ok {
 		return object{mediaType: object{}}
 	}
+
 	r := jsonschema.Reflector{Anonymous: true, AllowAdditionalProperties: true}
 	r.Namer = func(t reflect.Type) string {
 		if t.Name() == "" {
@@ -132,6 +133,7 @@ func (s schemas) content(v any) object {
 		}
 		return strings.TrimPrefix(path.Base(t.PkgPath())+"."+t.Name(), "adminapi.")
 	}
+
 	add := func(t reflect.Type) *jsonschema.Schema {
 		schema := r.ReflectFromType(t)
 		maps.Copy(s, schema.Definitions)
@@ -148,10 +150,11 @@ func (s schemas) content(v any) object {
 		}
 		return nil
 	}
+
 	return object{"application/json": object{"schema": add(reflect.TypeOf(v))}}
 }
 
-// parameters returns the Parameter objects for the query of a route in operations.
+// parameters converts a route's example query string to OpenAPI Parameter objects.
 func parameters(query string) (all []object) {
 	for pair := range strings.SplitSeq(query, "&") {
 		name, example, _ := strings.Cut(pair, "=")
@@ -167,17 +170,21 @@ func parameters(query string) (all []object) {
 	return all
 }
 
-// describePaths returns the Paths object. It reports an error when operations differs from the endpoints of a Handler.
+// describePaths returns the OpenAPI Paths object. It fails the test if the operations table does not match the
+// Handler's endpoints.
 func describePaths(t *testing.T, types schemas) map[string]object {
 	t.Helper()
-	h, paths := New(Default(), nil, http.NotFoundHandler(), nil), map[string]object{}
-	h.Mount("/v1/events", nil) // as package dashboard does
+	h := New(Default(), nil, http.NotFoundHandler(), nil)
+	paths := map[string]object{}
+	h.Mount("/v1/events", nil) // in production, the dashboard package mounts this endpoint
+
 	for _, o := range operations {
 		route, query, _ := strings.Cut(o.route, "?")
 		e, ok := h.endpoints[route]
 		if delete(h.endpoints, route); !ok || e.hasBody != (o.body != nil) {
-			t.Errorf("no endpoint matches %s in operations", route)
+			t.Errorf("operations table lists %s, but the handler has no matching endpoint", route)
 		}
+
 		operation := object{"summary": o.summary, "responses": object{
 			"200":     object{"description": "Success", "content": types.content(o.response)},
 			"default": object{"$ref": "#/components/responses/Error"},
@@ -191,14 +198,16 @@ func describePaths(t *testing.T, types schemas) map[string]object {
 		if e.operatorOnly {
 			operation["security"] = []object{{"adminToken": []string{}}}
 		}
+
 		method, name, _ := strings.Cut(route, " ")
 		if paths[name] == nil {
 			paths[name] = object{}
 		}
 		paths[name][strings.ToLower(method)] = operation
 	}
+
 	for route := range h.endpoints {
-		t.Errorf("operations lacks a row for %s", route)
+		t.Errorf("endpoint %s is missing from the operations table", route)
 	}
 	return paths
 }
@@ -228,6 +237,7 @@ info: {title: Pullonce admin API, version: "1", description: docs/admin-api.md e
 servers: [{url: "http://127.0.0.1:5080"}]
 security: [{}, {adminToken: []}]
 `
+
 	types := schemas{}
 	types.content(imageapi.Listing{})
 	types.content(imageapi.Swarm{})
@@ -238,19 +248,22 @@ security: [{}, {adminToken: []}]
 			"Error": object{"description": "Failure", "content": types.content(adminapi.ErrorResponse{})},
 		},
 	}}
-	for _, field := range [][2]string{{"MemberStatus", "node"}, {"Upstream", "upstreams"}} { // they can be null
+
+	for _, field := range [][2]string{{"MemberStatus", "node"}, {"Upstream", "upstreams"}} { // nullable fields
 		schema := types[field[0]].Properties.Value(field[1])
 		*schema = jsonschema.Schema{OneOf: []*jsonschema.Schema{new(*schema), {Type: "null"}}}
 	}
+
 	raw, err := json.Marshal(api)
 	if err != nil {
 		t.Fatal(err)
 	}
 	var plain any
-	if err := json.Unmarshal(bytes.ReplaceAll(raw, []byte("#/$defs/"), []byte("#/components/schemas/")),
-		&plain); err != nil {
+	err = json.Unmarshal(bytes.ReplaceAll(raw, []byte("#/$defs/"), []byte("#/components/schemas/")), &plain)
+	if err != nil {
 		t.Fatal(err)
 	}
+
 	text, err := yaml.Dump(plain)
 	if text = append([]byte(header), text...); err == nil && *updateOpenAPI {
 		err = os.WriteFile(file, text, 0o644)
@@ -258,7 +271,8 @@ security: [{}, {adminToken: []}]
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if old, _ := os.ReadFile(file); !bytes.Equal(old, text) {
-		t.Error("docs/openapi.yaml is old; run go test ./internal/admin/adminserver -run OpenAPI -update")
+		t.Error("docs/openapi.yaml is out of date; run go test ./internal/admin/adminserver -run OpenAPI -update")
 	}
 }

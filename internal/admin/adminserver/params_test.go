@@ -37,7 +37,7 @@ func TestPostRejectsInvalidOptions(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			// The backend is nil, so any attempt to change the farm panics.
-			w := get(onSocket(nil), test.path, postBody(test.body))
+			w := get(socketHandler(nil), test.path, postBody(test.body))
 
 			wantError(t, "POST "+test.path, w, http.StatusBadRequest, "bad_request")
 			if !strings.Contains(w.Body.String(), test.want) {
@@ -54,7 +54,7 @@ func (engineFarm) EngineOrders(context.Context, p2pengineapi.Report) p2pengineap
 }
 
 func TestEngineIgnoresUnknownOptions(t *testing.T) {
-	w := get(onSocket(engineFarm{}), "/v1/engine?future=true", postBody(`{"future": true}`))
+	w := get(socketHandler(engineFarm{}), "/v1/engine?future=true", postBody(`{"future": true}`))
 
 	if w.Code != http.StatusOK {
 		t.Errorf("POST /v1/engine = %d %s; want 200", w.Code, w.Body)

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls"
 )
 
-// A pullingNode has one pull of an image that clients of its own host may read.
+// A pullingNode reports one pull of an image whose name only local clients are allowed to see.
 type pullingNode struct{ adminserver.Backend }
 
 func (pullingNode) NodeStatus() adminapi.NodeStatus { return adminapi.NodeStatus{ID: "a"} }
@@ -22,14 +22,16 @@ func (pullingNode) Pulls(context.Context, string, pulls.Query) ([]pulls.Pull, er
 	return []pulls.Pull{{ID: "1", Image: "farm.internal/team/app:1"}}, nil
 }
 
-func TestReadersOnOtherHostsGetNoNamesOfPulledImages(t *testing.T) {
+func TestPullsHideImageNamesFromRemoteClients(t *testing.T) {
 	api := adminserver.New(adminserver.Default(), pullingNode{}, nil, slog.New(slog.DiscardHandler))
 	for from, want := range map[string]bool{"127.0.0.1:1": true, "192.0.2.1:1": false} {
-		w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "http://localhost/v1/pulls", nil)
+		w := httptest.NewRecorder()
+		r := httptest.NewRequest(http.MethodGet, "http://localhost/v1/pulls", nil)
 		r.RemoteAddr = from
+
 		api.ServeHTTP(w, r)
 		if w.Code != http.StatusOK || strings.Contains(w.Body.String(), "team/app") != want {
-			t.Errorf("%s got %d %s; want the name: %t", from, w.Code, w.Body, want)
+			t.Errorf("GET /v1/pulls from %s = %d %s; want 200, image name visible: %t", from, w.Code, w.Body, want)
 		}
 	}
 }

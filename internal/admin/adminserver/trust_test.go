@@ -22,7 +22,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// trustFarm is a testFarm with certificates and tokens. The trust state is that of the first member.
+// trustFarm is a testFarm with certificates and tokens. It uses the first member's trust state.
 type trustFarm struct {
 	*testFarm
 	secret token.Secret
@@ -33,10 +33,10 @@ type trustFarm struct {
 	calls []string // the changes that were made
 }
 
-// secret stands for the text of a token.
+// secret is a fake agent token.
 const secret = "pullonce-agent.very-secret"
 
-// agentTokenID is the token that the agents of a trustFarm have joined with.
+// agentTokenID identifies the token that the test agents used to join the farm.
 const agentTokenID = "0123456789ab"
 
 func newTrustFarm() *trustFarm {
@@ -45,7 +45,7 @@ func newTrustFarm() *trustFarm {
 	return f
 }
 
-func (f *trustFarm) do(ctx context.Context, what string) error {
+func (f *trustFarm) recordChange(ctx context.Context, what string) error {
 	time.Sleep(f.delay)
 	if ctx.Err() != nil {
 		what += " after its context ended"
@@ -65,80 +65,88 @@ func (f *trustFarm) FarmCA() (string, error) {
 
 func (f *trustFarm) Secret() (token.Secret, error) { return f.secret, f.err }
 
-// withAgents is a trustFarm whose gossip also has some agents.
+// withAgents is a trustFarm whose member list contains one server and two agents.
 type withAgents struct{ *trustFarm }
 
 func (withAgents) Members() []member.Member {
 	return []member.Member{
 		{ID: "a", Name: "alpha", Server: true},
 		{ID: "b", Name: "beta", Token: agentTokenID},
-		{ID: "c", Name: "gamma", Token: agentTokenID + "-1"}, // has expired
+		{ID: "c", Name: "gamma", Token: agentTokenID + "-1"}, // expired token
 	}
 }
 
 func (f *trustFarm) RevokeToken(ctx context.Context, id string) (int, error) {
-	return 1, f.do(ctx, "revoke token "+id)
+	return 1, f.recordChange(ctx, "revoke token "+id)
 }
 
 func (f *trustFarm) RevokeNode(ctx context.Context, id string) (int, error) {
-	return 1, f.do(ctx, "revoke "+id)
+	return 1, f.recordChange(ctx, "revoke "+id)
 }
 
-func TestTokensAreOfTheNodesFarm(t *testing.T) {
+func TestTokenCreateAndRevoke(t *testing.T) {
 	f := newTrustFarm()
 	c := socketClient(t, f)
 	if server, err := c.CreateToken(t.Context(), true, 0); err != nil || server.Token != f.secret.ServerToken().Text() {
 		t.Errorf("CreateToken(server) = %v, %v; want the server token", server, err)
 	}
+
 	created, err := c.CreateToken(t.Context(), false, time.Hour)
 	agent, _ := token.Parse(created.Token)
 	if err != nil ||
 		!f.secret.Accepts(created.ID, agent.Proof()) || time.Until(created.Expires).Round(time.Hour) != time.Hour {
-		t.Errorf("CreateToken(an hour) = %v until %v, %v; want an agent token for an hour",
+		t.Errorf("CreateToken(1h) = %v (expires %v), %v; want a valid agent token that expires in 1h",
 			created, created.Expires, err)
 	}
-	if r, err := socketClient(t, withAgents{f}).RevokeToken(t.Context(), agentTokenID); err != nil ||
-		!slices.Equal(r.Nodes, []string{"beta"}) {
-		t.Errorf("RevokeToken() = %+v, %v; want that it names beta", r, err)
+
+	r, err := socketClient(t, withAgents{f}).RevokeToken(t.Context(), agentTokenID)
+	if err != nil || !slices.Equal(r.Nodes, []string{"beta"}) {
+		t.Errorf("RevokeToken() = %+v, %v; want Nodes = [beta]", r, err)
 	}
 }
 
-func TestOnlyAgentsAreRevoked(t *testing.T) {
-	forgotten := strings.Repeat("a", 26)
+// Revoking a server or an unlisted node requires force. A malformed node ID is rejected even with force.
+func TestRevokeNodeValidatesTarget(t *testing.T) {
+	unlisted := strings.Repeat("a", 26)
 	for _, row := range []struct {
-		node                   string
-		force                  bool
-		id, openToken, refusal string
+		node                        string
+		force                       bool
+		id, unrevokedToken, wantErr string
 	}{
-		{node: "b", id: "b", openToken: agentTokenID},
+		{node: "b", id: "b", unrevokedToken: agentTokenID},
 		{node: "c", id: "c"},
 		{node: "z", id: "z"},
 		{node: "off", id: "off"},
-		{node: "a", refusal: "create new tokens"},
+		{node: "a", wantErr: "create new tokens"},
 		{node: "a", force: true, id: "a"},
-		{node: forgotten, refusal: "unknown node"},
-		{node: forgotten, force: true, id: forgotten},
-		{node: "mistyped", force: true, refusal: "unknown node"},
+		{node: unlisted, wantErr: "unknown node"},
+		{node: unlisted, force: true, id: unlisted},
+		{node: "mistyped", force: true, wantErr: "unknown node"},
 	} {
 		f := newTrustFarm()
 		f.missing.Hosts = []member.Member{{ID: "off", State: member.Gone}}
+
 		r, err := socketClient(t, withAgents{f}).RevokeNode(t.Context(), row.node, row.force)
-		if row.refusal != "" {
-			if !strings.Contains(fmt.Sprint(err), row.refusal) || len(f.calls) > 0 {
-				t.Errorf("RevokeNode(%s, %v) = %v and changed %v; want %q",
-					row.node, row.force, err, f.calls, row.refusal)
+		if row.wantErr != "" {
+			if !strings.Contains(fmt.Sprint(err), row.wantErr) || len(f.calls) > 0 {
+				t.Errorf("RevokeNode(%s, %v) = %v with backend calls %v; want error %q and no calls",
+					row.node, row.force, err, f.calls, row.wantErr)
 			}
 			continue
 		}
-		if err != nil || r.UnrevokedTokenID != row.openToken || !slices.Equal(f.calls, []string{"revoke " + row.id}) {
-			t.Errorf("RevokeNode(%s, %v) = %+v, %v and changed %v; want %+v", row.node, row.force, r, err, f.calls, row)
+
+		if err != nil || r.UnrevokedTokenID != row.unrevokedToken ||
+			!slices.Equal(f.calls, []string{"revoke " + row.id}) {
+			t.Errorf("RevokeNode(%s, %v) = %+v, %v with backend calls %v; want %+v",
+				row.node, row.force, r, err, f.calls, row)
 		}
 	}
 }
 
 func TestInvalidTrustRequestsChangeNothing(t *testing.T) {
 	f := newTrustFarm()
-	h := onSocket(f)
+	h := socketHandler(f)
+
 	for _, path := range []string{
 		"/v1/trust/tokens?expires=soon", "/v1/trust/tokens?expires=-1s", "/v1/trust/tokens?expires=1h&server=true",
 		"/v1/trust/tokens/revoke", "/v1/trust/tokens/revoke?id=" + secret, "/v1/trust/tokens/revoke?id=a%0Ab",
@@ -147,24 +155,27 @@ func TestInvalidTrustRequestsChangeNothing(t *testing.T) {
 	} {
 		wantError(t, path, get(h, path, post), http.StatusBadRequest, "bad_request")
 	}
+
 	for _, path := range []string{
 		"/v1/trust/tokens/revoke?id=a", "/v1/trust/nodes/revoke?id=a", "/v1/trust/tokens?server=true",
 	} {
 		wantError(t, "GET "+path, get(h, path, nil), http.StatusMethodNotAllowed, "method_not_allowed")
-		wantError(t, "over HTTP "+path, get(loopback(f), path, post), http.StatusForbidden, "forbidden")
+		wantError(t, "POST over TCP to "+path, get(loopbackHandler(f), path, post), http.StatusForbidden, "forbidden")
 		wantError(t, "cross-origin "+path, get(h, path, func(r *http.Request) {
 			post(r)
 			r.Header.Set("Origin", "https://evil.example")
 		}), http.StatusForbidden, "forbidden")
 	}
+
 	if len(f.calls) > 0 {
-		t.Errorf("requests that were refused changed %v; want nothing", f.calls)
+		t.Errorf("backend calls after rejected requests = %v; want none", f.calls)
 	}
 }
 
-func TestBackendErrorsHaveCodes(t *testing.T) {
+func TestBackendErrorsMapToStatusCodes(t *testing.T) {
 	f := newTrustFarm()
-	h := onSocket(f)
+	h := socketHandler(f)
+
 	for _, row := range []struct {
 		err    error
 		status int
@@ -181,46 +192,53 @@ func TestBackendErrorsHaveCodes(t *testing.T) {
 	}
 }
 
-func TestTokenSecretAppearsOnlyInItsAnswer(t *testing.T) {
+// A token's secret appears only in the response that creates the token, never in logs, status or formatted values.
+func TestTokenSecretDoesNotLeak(t *testing.T) {
 	f := newTrustFarm()
 	var log bytes.Buffer
 	cfg := adminserver.Default()
 	cfg.UnixSocket = true
 	h := adminserver.New(cfg, f, nil, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	secret := f.secret.ServerToken().Text()
+
 	w := get(h, "/v1/trust/tokens?server=true", post)
 	if w.Code != http.StatusOK || !strings.Contains(w.Body.String(), secret) {
-		t.Fatalf("create: %d %s; want the token", w.Code, w.Body)
+		t.Fatalf("POST /v1/trust/tokens = %d %s; want 200 and the server token", w.Code, w.Body)
 	}
 	if got := w.Header().Get("Cache-Control"); got != "no-store" {
 		t.Errorf("Cache-Control is %q; want no-store", got)
 	}
+
 	get(h, "/v1/trust/tokens/revoke?id="+secret, post)
 	f.err = errors.New("no")
 	get(h, "/v1/trust/tokens", post)
 	f.err = nil
+
 	for _, path := range []string{"/v1/node", "/v1/status"} {
 		if w := get(h, path, nil); w.Code != http.StatusOK || strings.Contains(w.Body.String(), secret) {
-			t.Errorf("GET %s: %d %s; want no secret", path, w.Code, w.Body)
+			t.Errorf("GET %s = %d %s; want 200 without the token secret", path, w.Code, w.Body)
 		}
 	}
+
 	token := adminapi.NewToken{Token: secret, ID: "id1"}
 	slog.New(slog.NewJSONHandler(&log, nil)).Info("made", "token", token)
 	shown := fmt.Sprintf("%v %+v %#v %s %q", token, token, token, token, token)
 	if !strings.Contains(log.String(), "operator changed the farm") || strings.Contains(log.String()+shown, secret) {
-		t.Errorf("log %s, shown %s; want the change without the secret", log.String(), shown)
+		t.Errorf("log = %s, formatted token = %s; want the change logged and no secret in either", log.String(), shown)
 	}
 }
 
-func TestRevocationsRunAtTheSameTime(t *testing.T) {
+// Up to 16 revocations run concurrently, and they complete even if their clients disconnect.
+func TestRevokeNodeLimitsParallelRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newTrustFarm()
 		f.delay = time.Minute
-		h := onSocket(f)
+		h := socketHandler(f)
+
 		codes := make(chan int, 20)
 		for range 18 {
 			go func() {
-				ctx, cancel := context.WithTimeout(t.Context(), time.Second) // its client disconnects
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second) // simulate a client that disconnects
 				defer cancel()
 				codes <- get(h, "/v1/trust/nodes/revoke?id=z", func(r *http.Request) {
 					post(r)
@@ -228,26 +246,27 @@ func TestRevocationsRunAtTheSameTime(t *testing.T) {
 				}).Code
 			}()
 		}
+
 		for i := range 18 {
 			if got := <-codes; (got == http.StatusServiceUnavailable) != (i < 2) {
-				t.Errorf("answer %d: %d; want the first two to be 503", i, got)
+				t.Errorf("response %d has status %d; want 503 for the first two responses only", i, got)
 			}
 		}
 		if len(f.calls) != 16 || slices.Contains(f.calls, "revoke z after its context ended") {
-			t.Errorf("the farm made the changes %v; want 16 revocations that continue without their client", f.calls)
+			t.Errorf("backend calls = %v; want 16 revocations, none of them cancelled", f.calls)
 		}
 	})
 }
 
-// withToken returns the Handler of an HTTP listener with an admin token.
-func withToken(f adminserver.Backend) http.Handler {
+// tokenHandler returns an admin API handler that is configured for a TCP listener with an admin token.
+func tokenHandler(f adminserver.Backend) http.Handler {
 	cfg := adminserver.Default()
 	cfg.Listen = []string{"127.0.0.1:5080"}
 	cfg.Token = "the-admin-token-of-a-node"
-	return adminserver.New(cfg, f, nil, discard())
+	return adminserver.New(cfg, f, nil, discardLogger())
 }
 
-// bearer returns a change that makes a request a POST from this host with an Authorization header.
+// bearer returns a function that turns a request into a POST from localhost with the given Authorization header.
 func bearer(token string) func(*http.Request) {
 	return func(r *http.Request) {
 		post(r)
@@ -258,8 +277,9 @@ func bearer(token string) func(*http.Request) {
 
 func TestAdminTokenAllowsChangesOverHTTP(t *testing.T) {
 	f := newTrustFarm()
-	h := withToken(f)
+	h := tokenHandler(f)
 	const path = "/v1/trust/nodes/revoke?id=z"
+
 	for _, wrong := range []string{
 		"", "Bearer", "Bearer ", "Basic the-admin-token-of-a-node", "the-admin-token-of-a-node",
 		"Bearer the-admin-token-of-a-nod",
@@ -270,7 +290,8 @@ func TestAdminTokenAllowsChangesOverHTTP(t *testing.T) {
 			t.Errorf("Authorization %q: WWW-Authenticate is %q; want Bearer", wrong, got)
 		}
 	}
-	wantError(t, "from another host", get(h, path, func(r *http.Request) {
+
+	wantError(t, "remote client", get(h, path, func(r *http.Request) {
 		bearer("Bearer the-admin-token-of-a-node")(r)
 		r.RemoteAddr = "10.0.0.9:4000"
 	}), http.StatusForbidden, "forbidden")
@@ -279,44 +300,51 @@ func TestAdminTokenAllowsChangesOverHTTP(t *testing.T) {
 		r.Header.Set("Origin", "http://evil.example")
 	}), http.StatusForbidden, "forbidden")
 	if len(f.calls) > 0 {
-		t.Fatalf("refused requests changed %v; want nothing", f.calls)
+		t.Fatalf("backend calls after rejected requests = %v; want none", f.calls)
 	}
+
 	if w := get(h, path, bearer("bearer the-admin-token-of-a-node")); w.Code != http.StatusOK || len(f.calls) != 1 {
-		t.Errorf("with the token: %d %s; want 200", w.Code, w.Body)
+		t.Errorf("POST with the correct admin token = %d %s; want 200 and 1 backend call", w.Code, w.Body)
 	}
 	if w := get(h, "/v1/node", nil); w.Code != http.StatusOK {
-		t.Errorf("reading without the token: %d; want 200", w.Code)
+		t.Errorf("GET /v1/node without the admin token = %d; want 200", w.Code)
 	}
 }
 
-func TestWrongAdminTokensCauseADelay(t *testing.T) {
+func TestAdminTokenFailuresAreRateLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newTrustFarm()
-		h := withToken(f)
+		h := tokenHandler(f)
+
 		start := time.Now()
 		for range 3 {
 			get(h, "/v1/trust/tokens", bearer("Bearer wrong"))
 		}
 		if took := time.Since(start); took != 0 {
-			t.Errorf("the first three took %v; want no delay", took)
+			t.Errorf("first 3 requests with an incorrect token took %v; want no delay", took)
 		}
+
 		codes := map[int]int{}
-		answers := make(chan *httptest.ResponseRecorder, 100)
+		responses := make(chan *httptest.ResponseRecorder, 100)
 		for range 100 {
-			go func() { answers <- get(h, "/v1/trust/tokens", bearer("Bearer wrong")) }()
+			go func() { responses <- get(h, "/v1/trust/tokens", bearer("Bearer wrong")) }()
 		}
 		for range 100 {
-			codes[(<-answers).Code]++
+			codes[(<-responses).Code]++
 		}
 		if took := time.Since(start); took != 8*time.Second || codes[401] != 8 || codes[429] != 92 {
-			t.Errorf("100 at once: %v after %v; want 8 checked, one each second", codes, took)
+			t.Errorf("status counts for 100 concurrent requests = %v after %v; want map[401:8 429:92] after 8s",
+				codes, took)
 		}
-		if w := get(h, "/v1/trust/tokens", bearer("Bearer the-admin-token-of-a-node")); w.Code != http.StatusOK ||
-			time.Since(start) != 9*time.Second {
-			t.Errorf("the right token: %d after %v; want 200 after one more second", w.Code, time.Since(start))
+
+		w := get(h, "/v1/trust/tokens", bearer("Bearer the-admin-token-of-a-node"))
+		if w.Code != http.StatusOK || time.Since(start) != 9*time.Second {
+			t.Errorf("POST with the correct token = %d after %v in total; want 200 after 9s", w.Code, time.Since(start))
 		}
+
 		if get(h, "/v1/trust/tokens", bearer("Bearer wrong")); time.Since(start) != 9*time.Second {
-			t.Errorf("a wrong token after a right one: answer after %v; want no delay", time.Since(start))
+			t.Errorf("total time after another incorrect token = %v; want 9s, because a success resets the delay",
+				time.Since(start))
 		}
 	})
 }
@@ -328,15 +356,15 @@ func TestValidateRejectsWeakAdminTokens(t *testing.T) {
 		cfg := adminserver.Default()
 		cfg.Token = token
 		if err := cfg.Validate(); err == nil || strings.Contains(err.Error(), token) {
-			t.Errorf("Validate() with token %q = %v; want an error that does not show it", token, err)
+			t.Errorf("Validate() with token %q = %v; want an error that does not reveal the token", token, err)
 		}
 	}
 }
 
-// FuzzStatusOfAMember has an agent report any status. The operator still gets the farm's status, with the true trust
-// state.
+// FuzzStatusOfAMember checks that an agent that reports an arbitrary status can neither break the farm's status nor
+// alter its list of revoked nodes.
 func FuzzStatusOfAMember(f *testing.F) {
-	mine := adminapi.NodeTrust{CA: "ab", Revoked: []string{"stolen"}}
+	localTrust := adminapi.NodeTrust{CA: "ab", Revoked: []string{"stolen"}}
 	seed, err := json.Marshal(adminapi.NodeStatus{
 		Trust: adminapi.NodeTrust{Server: true, Revoked: []string{"a"}},
 	})
@@ -345,32 +373,35 @@ func FuzzStatusOfAMember(f *testing.F) {
 	}
 	f.Add(seed)
 	f.Add([]byte(`{"trust":{"epoch":9},"catalog":{},"hosted":{},"drain":{}}`))
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		liar := testMember{id: "liar"}
 		if json.Unmarshal(raw, &liar.node) != nil {
 			return
 		}
+
 		s, err := adminserver.QueryFarm(t.Context(),
-			newFarm(testMember{id: "a", node: adminapi.NodeStatus{Trust: mine}}, liar), time.Minute)
+			newFarm(testMember{id: "a", node: adminapi.NodeStatus{Trust: localTrust}}, liar), time.Minute)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := json.Marshal(s); err != nil || !slices.Equal(s.Trust.Revoked, mine.Revoked) {
-			t.Errorf("trust state of the farm: %+v, %v; want %+v", s.Trust, err, mine)
+		if _, err := json.Marshal(s); err != nil || !slices.Equal(s.Trust.Revoked, localTrust.Revoked) {
+			t.Errorf("farm trust state = %+v, Marshal error = %v; want %+v, nil", s.Trust, err, localTrust)
 		}
 	})
 }
 
-// TestBackupNeedsOperatorRights: a backup contains all hosted names and the users.
-func TestBackupNeedsOperatorRights(t *testing.T) {
+// Only operators may download a backup or list the users. A backup contains all hosted image names and user accounts.
+func TestSensitiveEndpointsRequireOperator(t *testing.T) {
 	f := &catalogFarm{testFarm: newFarm(testMember{id: "a"}), backup: []byte("secret")}
 	cfg := adminserver.Default()
 	cfg.Listen = []string{"127.0.0.1:5080"}
-	without := adminserver.New(cfg, f, nil, slog.New(slog.DiscardHandler))
+	noToken := adminserver.New(cfg, f, nil, slog.New(slog.DiscardHandler))
 	cfg.Token = "a-token-that-nobody-guesses"
-	with := adminserver.New(cfg, f, nil, slog.New(slog.DiscardHandler))
+	withToken := adminserver.New(cfg, f, nil, slog.New(slog.DiscardHandler))
+
 	head := func(r *http.Request) { r.Method = http.MethodHead }
-	says := func(token, from string) func(*http.Request) {
+	auth := func(token, from string) func(*http.Request) {
 		return func(r *http.Request) {
 			r.RemoteAddr = from
 			if token != "" {
@@ -378,43 +409,47 @@ func TestBackupNeedsOperatorRights(t *testing.T) {
 			}
 		}
 	}
-	const here, there = "127.0.0.1:40000", "10.0.0.9:40000"
+
+	const local, remote = "127.0.0.1:40000", "10.0.0.9:40000"
 	for _, row := range []struct {
 		name   string
 		h      http.Handler
-		how    func(*http.Request)
+		change func(*http.Request)
 		status int
 	}{
-		{"without a token on the node", without, says("", here), http.StatusForbidden},
-		{"with a token for a node without one", without, says(cfg.Token, here), http.StatusForbidden},
-		{"HEAD", without, head, http.StatusForbidden},
-		{"without the token", with, says("", here), http.StatusUnauthorized},
-		{"with a wrong token", with, says("another-token-than-that", here), http.StatusUnauthorized},
-		{"from another host", with, says(cfg.Token, there), http.StatusForbidden},
-		{"with the token", with, says(cfg.Token, here), http.StatusOK},
-		{"over the socket", onSocket(f), says("", ""), http.StatusOK},
+		{"no token configured or sent", noToken, auth("", local), http.StatusForbidden},
+		{"token sent but not configured", noToken, auth(cfg.Token, local), http.StatusForbidden},
+		{"HEAD", noToken, head, http.StatusForbidden},
+		{"missing token", withToken, auth("", local), http.StatusUnauthorized},
+		{"incorrect token", withToken, auth("another-token-than-that", local), http.StatusUnauthorized},
+		{"remote client", withToken, auth(cfg.Token, remote), http.StatusForbidden},
+		{"correct token", withToken, auth(cfg.Token, local), http.StatusOK},
+		{"unix socket", socketHandler(f), auth("", ""), http.StatusOK},
 	} {
-		w := get(row.h, "/v1/catalog/backup", row.how)
+		w := get(row.h, "/v1/catalog/backup", row.change)
 		if w.Code != row.status || (row.status == http.StatusOK) != (w.Body.String() == "secret") {
-			t.Errorf("a backup %s: %d %.100s; want %d", row.name, w.Code, w.Body, row.status)
+			t.Errorf("%s: backup response = %d %.100s; want %d", row.name, w.Code, w.Body, row.status)
 		}
 	}
+
 	for _, path := range []string{"/v1/users", "/v1/users/permissions"} {
-		if w := get(with, path, says("", here)); w.Code != http.StatusUnauthorized {
+		if w := get(withToken, path, auth("", local)); w.Code != http.StatusUnauthorized {
 			t.Errorf("GET %s without the token = %d; want 401", path, w.Code)
 		}
 	}
-	// Everybody may read the rest.
+
+	// The status endpoints do not require a token.
 	for _, path := range []string{"/v1/catalog", "/v1/status", "/v1/node", "/v1/members"} {
-		if w := get(with, path, says("", here)); w.Code != http.StatusOK {
+		if w := get(withToken, path, auth("", local)); w.Code != http.StatusOK {
 			t.Errorf("GET %s without the token = %d; want 200", path, w.Code)
 		}
 	}
+
 	for path, want := range map[string]string{"/v1/catalog/backup": "secret", "/v1/users?node=b": "user of b"} {
-		if w := get(with, path, says("", here)); w.Code != http.StatusUnauthorized {
+		if w := get(withToken, path, auth("", local)); w.Code != http.StatusUnauthorized {
 			t.Errorf("GET %s without the token = %d; want 401", path, w.Code)
 		}
-		if w := get(with, path, says(cfg.Token, here)); !strings.Contains(w.Body.String(), want) {
+		if w := get(withToken, path, auth(cfg.Token, local)); !strings.Contains(w.Body.String(), want) {
 			t.Errorf("GET %s with the token = %d %s; want %q", path, w.Code, w.Body, want)
 		}
 	}
@@ -422,14 +457,16 @@ func TestBackupNeedsOperatorRights(t *testing.T) {
 
 func TestFarmCAIsPublic(t *testing.T) {
 	f := newTrustFarm()
-	w := get(loopback(f), "/v1/trust/ca", nil)
+	w := get(loopbackHandler(f), "/v1/trust/ca", nil)
 	if w.Code != http.StatusOK || !strings.Contains(w.Body.String(), `"pem": "-----BEGIN CERTIFICATE-----\nab"`) {
 		t.Errorf("GET /v1/trust/ca = %d %s; want the certificate", w.Code, w.Body)
 	}
-	if ca, err := socketClient(t, f).FarmCA(t.Context(), time.Second); err != nil ||
-		!strings.HasSuffix(ca.PEM, "\nab") {
+
+	ca, err := socketClient(t, f).FarmCA(t.Context(), time.Second)
+	if err != nil || !strings.HasSuffix(ca.PEM, "\nab") {
 		t.Errorf("FarmCA() = %+v, %v; want the certificate", ca, err)
 	}
+
 	f.members[0].node.Trust.CA = ""
-	wantError(t, "without a CA", get(loopback(f), "/v1/trust/ca", nil), http.StatusNotFound, "no_farm")
+	wantError(t, "without a CA", get(loopbackHandler(f), "/v1/trust/ca", nil), http.StatusNotFound, "no_farm")
 }

@@ -19,10 +19,11 @@ import (
 
 var seeds = flag.Uint64("seeds", 30, "number of random images")
 
-// netRaw is the capability cap_net_raw=ep.
+// netRaw is the extended attribute value that encodes the file capability cap_net_raw=ep.
 const netRaw = "\x01\x00\x00\x02\x00\x20\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"
 
-// A generator makes random layers. It has few names, so that layers and entries often meet.
+// A generator creates random layers. It uses a small set of file names, so that paths often collide within and across
+// layers.
 type generator struct{ *rand.Rand }
 
 func pick[T any](g generator, choices ...T) T { return choices[g.IntN(len(choices))] }
@@ -31,8 +32,9 @@ func (g generator) content() []byte {
 	const block, extent = 4096, 128 << 10
 	size := pick(g, 0, 1, 100, 3900, 4032, block, 2*block, 3*block, extent, extent+block, 2*extent)
 	size = max(0, size+pick(g, 0, 0, -1, 1, g.IntN(block)))
+
 	var data []byte
-	for len(data) < size { // parts that compress, and parts that do not
+	for len(data) < size { // mix compressible and incompressible data
 		part := make([]byte, pick(g, 50, 3000, 20_000, extent))
 		if g.IntN(2) == 0 {
 			_, _ = rand.NewChaCha8([32]byte{byte(g.Uint32()), byte(g.Uint32())}).Read(part)
@@ -44,13 +46,15 @@ func (g generator) content() []byte {
 
 func (g generator) layer(lowest bool) []entry {
 	var entries []entry
-	dirs, files := []string{"."}, []string(nil)
+	dirs := []string{"."}
+	files := []string(nil)
 	for range g.IntN(40) {
 		dir := pick(g, dirs...)
 		if g.IntN(40) == 0 {
 			dir = path.Join(dir, pick(g, "d1", "implicit", "implicit/deep"))
 		}
 		name := path.Join(dir, pick(g, "a", "b", "c", "-", "\xff\xfe", "ü", strings.Repeat("n", 250)))
+
 		e := file(name, "")
 		switch kind := g.IntN(20); {
 		case kind < 5:
@@ -69,6 +73,7 @@ func (g generator) layer(lowest bool) []entry {
 		default:
 			e.data = g.content()
 		}
+
 		if e.Name == name {
 			files = append(files, name)
 		}
@@ -82,6 +87,7 @@ func (g generator) withAttributes(e entry) entry {
 	e.Mode = pick[int64](g, 0o755, 0o755, 0o644, 0, 0o4755, 0o2750, 0o1777)
 	e.Uid, e.Gid = pick(g, 0, 0, 1000, 70_000), pick(g, 0, 0, 5, 1<<31-1)
 	e.ModTime = time.Unix(pick[int64](g, 0, -5, 1_700_000_000), pick[int64](g, 0, 123_456_789))
+
 	for g.IntN(4) == 0 {
 		e = e.withXattr(pick(g, "user.a", "user.long", "security.x", "trusted.overlay.opaque", "com.apple.x"),
 			pick(g, "y", "\x00\xff", strings.Repeat("v", 700)))
@@ -92,7 +98,7 @@ func (g generator) withAttributes(e entry) entry {
 	return e
 }
 
-func TestSystemRandomLayersGiveTheSameFilesAsContainerd(t *testing.T) {
+func TestSystemRandomLayersMatchContainerd(t *testing.T) {
 	const layers = 3
 	mounted := 0
 	for seed := range *seeds {
@@ -105,20 +111,23 @@ func TestSystemRandomLayersGiveTheSameFilesAsContainerd(t *testing.T) {
 			mounted += newHost(t).compare(archives...)
 		})
 	}
-	newHost(t) // skips where the others were skipped
+
+	newHost(t) // skip the final check if the subtests were skipped
 	if all := layers * int(*seeds); mounted < all*2/3 {
-		t.Errorf("%d of %d layers were mounted; want two thirds, or the test shows little", mounted, all)
+		t.Errorf("mounted %d of %d layers; want at least two thirds for a meaningful comparison", mounted, all)
 	}
 }
 
-func TestSystemRealTreesGiveTheSameFilesAsContainerd(t *testing.T) {
-	h, sparse := newHost(t), t.TempDir()
+func TestSystemRealFilesMatchContainerd(t *testing.T) {
+	h := newHost(t)
+	sparse := t.TempDir()
 	f, err := os.Create(filepath.Join(sparse, "sparse"))
 	h.must(err)
 	_, err = f.WriteAt([]byte("between two holes"), 3<<20)
 	h.must(err)
 	h.must(f.Truncate(5<<20 + 7))
 	h.must(f.Close())
+
 	var archives [][]byte
 	for _, tree := range [][]string{{"/usr", "sbin"}, {"/usr/share", "doc"}, {sparse, "sparse"}} {
 		archive, err := exec.CommandContext(t.Context(), "tar", "-c", "--format=pax", "--sparse", "--mtime=@1700000000",
@@ -126,62 +135,68 @@ func TestSystemRealTreesGiveTheSameFilesAsContainerd(t *testing.T) {
 		h.must(err)
 		archives = append(archives, archive)
 	}
+
 	if mounted := h.compare(archives...); mounted != len(archives) {
 		t.Errorf("%d layers were mounted; want all %d", mounted, len(archives))
 	}
 }
 
-func TestSystemALargeDirectoryIsTheSame(t *testing.T) {
+func TestSystemLargeDirectoryMatchesContainerd(t *testing.T) {
 	var entries []entry
 	for i := range 1500 {
 		entries = append(entries,
 			file(fmt.Sprint(strings.Repeat("+", i%200), i), string(bytes.Repeat([]byte{byte(i)}, i*3))))
 	}
+
 	if mounted := newHost(t).compare(archiveOf(t, entries...)); mounted != 1 {
 		t.Error("the layer was not mounted")
 	}
 }
 
-func TestSystemALayerThatCannotBeMadeEqualIsLeftToTheEngine(t *testing.T) {
+// If mounting a layer might not produce the same files as containerd, the snapshotter lets the engine unpack it.
+func TestSystemUnsupportedLayersAreNotMounted(t *testing.T) {
 	base := archiveOf(t, directory("tmp", 0o1777), directory("plain", 0o755),
 		directory("marked", 0o755).withXattr("user.a", "b"),
 		link(tar.TypeSymlink, "temp", "tmp"), file("old", "x"))
+
 	for name, entries := range map[string][]entry{
-		"parent with another mode below":  {file("tmp/a", "x")},
-		"parent with an attribute below":  {file("marked/a", "x")},
-		"parent that is a symlink below":  {file("temp/a", "x")},
-		"parent below a setgid directory": {directory("g", 0o2775), file("g/d/a", "x")},
-		"dot dot":                         {file("../../a", "x")},
-		"through a symlink":               {link(tar.TypeSymlink, "s", "/"), file("s/a", "x")},
-		"file replaces directory":         {directory("d", 0o755), file("d", "x")},
-		"hard link to a lower layer":      {link(tar.TypeLink, "new", "old")},
-		"hard link out of the root":       {link(tar.TypeLink, "new", "../../../etc/passwd")},
-		"whiteout of its own file":        {file("a", "x"), file(".wh.a", "")},
-		"whiteout of the parent":          {directory("d", 0o755), file("d/.wh...", "")},
-		"ACL":                             {file("a", "x").withXattr("system.posix_acl_access", "\x02\x00\x00\x00")},
-		"invalid capability":              {file("a", "x").withXattr("security.capability", "all")},
+		"implicit parent inherits mode":  {file("tmp/a", "x")},
+		"implicit parent inherits xattr": {file("marked/a", "x")},
+		"parent is lower-layer symlink":  {file("temp/a", "x")},
+		"implicit parent in setgid dir":  {directory("g", 0o2775), file("g/d/a", "x")},
+		"path traversal":                 {file("../../a", "x")},
+		"path through symlink":           {link(tar.TypeSymlink, "s", "/"), file("s/a", "x")},
+		"file replaces directory":        {directory("d", 0o755), file("d", "x")},
+		"hard link to lower layer":       {link(tar.TypeLink, "new", "old")},
+		"hard link outside root":         {link(tar.TypeLink, "new", "../../../etc/passwd")},
+		"whiteout of same-layer file":    {file("a", "x"), file(".wh.a", "")},
+		"whiteout of parent directory":   {directory("d", 0o755), file("d/.wh...", "")},
+		"ACL":                            {file("a", "x").withXattr("system.posix_acl_access", "\x02\x00\x00\x00")},
+		"invalid capability":             {file("a", "x").withXattr("security.capability", "all")},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if mounted := newHost(t).compare(base, archiveOf(t, entries...)); mounted != 1 {
-				t.Errorf("%d layers were mounted; want only the lower one", mounted)
+				t.Errorf("mounted %d layers; want 1 (the base layer)", mounted)
 			}
 		})
 	}
+
 	h := newHost(t)
-	if mounted := h.compare(archiveOf(t, directory("d", 0o755), file("d/.wh.a", "")),
-		archiveOf(t, file("b", "x"))); mounted != 1 {
-		t.Errorf("whiteouts in the lowest layer: %d layers were mounted; want only the upper one", mounted)
+	mounted := h.compare(archiveOf(t, directory("d", 0o755), file("d/.wh.a", "")), archiveOf(t, file("b", "x")))
+	if mounted != 1 {
+		t.Errorf("whiteout in the base layer: mounted %d layers; want 1 (the upper layer)", mounted)
 	}
-	if mounted := h.compare(base, withNULInAName(t)); mounted != 1 {
-		t.Errorf("a NUL in a name: %d layers were mounted; want only the lower one", mounted)
+	if mounted := h.compare(base, archiveWithNULName(t)); mounted != 1 {
+		t.Errorf("NUL byte in a file name: mounted %d layers; want 1 (the base layer)", mounted)
 	}
 	if mounted := h.compare(base, archiveOf(t, file("plain/new/a", "x"))); mounted != 2 {
-		t.Errorf("parents that inherit nothing: %d layers were mounted; want 2", mounted)
+		t.Errorf("implicit parent directories with default attributes: mounted %d layers; want 2", mounted)
 	}
 }
 
-// withNULInAName returns an archive that archive/tar reads, and refuses to write.
-func withNULInAName(t *testing.T) []byte {
+// archiveWithNULName returns an archive with a NUL byte in a file name. The archive/tar package can read such an
+// archive but cannot write it, so the header is patched afterwards.
+func archiveWithNULName(t *testing.T) []byte {
 	e := file("placeholder", "x")
 	e.PAXRecords = map[string]string{
 		"XNU.sparse.major":     "0",
