@@ -20,7 +20,7 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-func mebiList(b *testing.B, data []byte) *piece.List {
+func listWithMiBPieces(b *testing.B, data []byte) *piece.List {
 	b.Helper()
 	l := piece.Issue(blobstoretest.Digest(data), int64(len(data)), mebi, "n1")
 	h := piece.NewHasher(l)
@@ -35,13 +35,15 @@ func mebiList(b *testing.B, data []byte) *piece.List {
 // BenchmarkWritePiece compares writing the pieces of a 256 MiB blob with plain WriteAt calls.
 func BenchmarkWritePiece(b *testing.B) {
 	data := blobstoretest.Data(1, 256*mebi)
-	l := mebiList(b, data)
+	l := listWithMiBPieces(b, data)
+
 	b.Run("1MiB/bare", func(b *testing.B) {
 		f, err := os.Create(filepath.Join(b.TempDir(), "bare"))
 		if err != nil {
 			b.Fatal(err)
 		}
 		defer func() { _ = f.Close() }()
+
 		b.SetBytes(mebi)
 		k := 0
 		for b.Loop() {
@@ -58,6 +60,7 @@ func BenchmarkWritePiece(b *testing.B) {
 			k++
 		}
 	})
+
 	for _, writers := range []int{1, 4} {
 		b.Run(fmt.Sprintf("1MiB/writers=%d", writers), func(b *testing.B) {
 			s := openStore(b, nil)
@@ -78,10 +81,11 @@ func writePieces(b *testing.B, s *blobstore.Store, l *piece.List, data []byte, n
 	}
 	defer p.Close()
 	defer p.Drop()
+
 	var next atomic.Int64
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for range writers {
-		all.Go(func() {
+		wg.Go(func() {
 			for i := int(next.Add(1) - 1); i < n; i = int(next.Add(1) - 1) {
 				if err := p.WritePiece(i, blobstoretest.Piece(l, data, i)); err != nil {
 					b.Error(err)
@@ -89,10 +93,10 @@ func writePieces(b *testing.B, s *blobstore.Store, l *piece.List, data []byte, n
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
-// BenchmarkServe compares a blob of the store with the same file by a plain http.ServeContent server.
+// BenchmarkServe compares serving a blob from the store with serving the same file using http.ServeFile.
 func BenchmarkServe(b *testing.B) {
 	const size = 256 * mebi
 	dir := b.TempDir()
@@ -100,6 +104,7 @@ func BenchmarkServe(b *testing.B) {
 	data := blobstoretest.Data(1, size)
 	d := blobstoretest.Digest(data)
 	blobstoretest.Commit(b, s, data)
+
 	header := func(w http.ResponseWriter) {
 		w.Header().Set("Content-Type", "application/octet-stream")
 		w.Header().Set("Content-Length", strconv.Itoa(size))
@@ -122,9 +127,11 @@ func BenchmarkServe(b *testing.B) {
 			b.Error(err)
 		}
 	}
+
 	plain := func(w http.ResponseWriter, req *http.Request) {
 		http.ServeFile(w, req, filepath.Join(dir, "blobs", "sha256", d.Hex()[:2], d.Hex()))
 	}
+
 	for _, pair := range []int{1, 2, 3} {
 		b.Run(fmt.Sprintf("256MiB/store/pair=%d", pair), func(b *testing.B) { serve(b, store, size) })
 		b.Run(fmt.Sprintf("256MiB/ServeContent/pair=%d", pair), func(b *testing.B) { serve(b, plain, size) })
@@ -134,37 +141,43 @@ func BenchmarkServe(b *testing.B) {
 func serve(b *testing.B, handler http.HandlerFunc, size int64) {
 	server := httptest.NewServer(handler)
 	defer server.Close()
+
 	b.SetBytes(size)
 	for b.Loop() {
 		resp, err := http.Get(server.URL)
 		if err != nil {
 			b.Fatal(err)
 		}
+
 		n, err := io.Copy(io.Discard, resp.Body)
 		_ = resp.Body.Close()
 		if err != nil || n != size {
-			b.Fatalf("%d bytes, %v", n, err)
+			b.Fatalf("reading response = %d bytes, %v; want the whole blob", n, err)
 		}
 	}
 }
 
-// BenchmarkFirstRead measures the first read after a start, which verifies every piece while it sends.
+// BenchmarkFirstRead measures reads of an unverified blob, such as the first read after a restart. These reads
+// verify each piece before sending it.
 func BenchmarkFirstRead(b *testing.B) {
 	const size = 256 * mebi
 	dir := b.TempDir()
 	s := openDir(b, dir, func(c *blobstore.Config) { c.ScrubInterval = time.Nanosecond })
 	data := blobstoretest.Data(1, size)
 	blobstoretest.Commit(b, s, data)
+
 	blob, err := s.Open(blobstoretest.Digest(data))
 	if err != nil {
 		b.Fatal(err)
 	}
 	defer func() { _ = blob.Close() }()
+
 	r, err := blob.NewReader()
 	if err != nil {
 		b.Fatal(err)
 	}
 	defer func() { _ = r.Close() }()
+
 	b.SetBytes(size)
 	for b.Loop() {
 		if err := r.WriteRange(b.Context(), io.Discard, 0, size); err != nil {
@@ -180,11 +193,12 @@ func BenchmarkManifest(b *testing.B) {
 	for k := range 100 {
 		raw := blobstoretest.Data(uint64(k), 2000)
 		digests = append(digests, blobstoretest.Digest(raw))
-		if err := s.PutManifest(digests[k], raw,
-			blobstore.Origin{Repository: repo, MediaType: oci.MediaTypeOCIManifest}); err != nil {
+		err := s.PutManifest(digests[k], raw, blobstore.Origin{Repository: repo, MediaType: oci.MediaTypeOCIManifest})
+		if err != nil {
 			b.Fatal(err)
 		}
 	}
+
 	b.ReportAllocs()
 	b.ResetTimer()
 	b.RunParallel(func(pb *testing.PB) {
@@ -202,6 +216,7 @@ func BenchmarkRecord(b *testing.B) {
 	if err := s.PutRecord("tag", "docker.io/library/nginx:1", make([]byte, 200), time.Time{}); err != nil {
 		b.Fatal(err)
 	}
+
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, _, err := s.Record("tag", "docker.io/library/nginx:1"); err != nil {

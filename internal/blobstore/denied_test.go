@@ -13,8 +13,9 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// The blob may be the only copy, so it must come back when the error ends (P5, P18).
-func TestABlobCountsAsMissingOnlyWhileAccessIsDenied(t *testing.T) {
+// A permission error makes a blob appear missing. The file may be the only copy, so the blob must reappear once it is
+// readable again. Other errors do not hide the blob (P5, P18).
+func TestAccessDeniedHidesBlobTemporarily(t *testing.T) {
 	for cause, wantMissing := range map[syscall.Errno]bool{
 		syscall.EACCES: true,
 		syscall.EPERM:  true,
@@ -24,52 +25,56 @@ func TestABlobCountsAsMissingOnlyWhileAccessIsDenied(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			data := blobstoretest.Data(1, 1000)
 			d := blobstoretest.Digest(data)
-			bad := &fault{err: cause, ops: "open", only: d.Hex()}
+			bad := &fault{err: cause, ops: "open", path: d.Hex()}
 			s := openFaulty(t, bad, nil)
-			defer running(t, s)()
+			defer runStore(t, s)()
 			if err := s.Put(t.Context(), d, data, pushed); err != nil {
 				t.Fatal(err)
 			}
+
 			if _, err := s.Open(d); errors.Is(err, oci.ErrNotFound) != wantMissing {
 				t.Errorf("%v: Open = %v; want ErrNotFound: %t", cause, err, wantMissing)
 			}
+
 			time.Sleep(time.Minute)
 			if _, err := s.Stat(d); errors.Is(err, oci.ErrNotFound) != wantMissing {
 				t.Errorf("%v: Stat = %v; want ErrNotFound: %t", cause, err, wantMissing)
 			}
-			if err := s.DeleteCached(d); err != nil { // must skip the blob, which is hosted
+			if err := s.DeleteCached(d); err != nil { // DeleteCached must skip hosted blobs
 				t.Fatal(err)
 			}
 
-			bad.off.Store(true)
+			bad.disabled.Store(true)
 			time.Sleep(time.Minute)
 			if got, err := blobstoretest.Read(t, s, d); err != nil || !bytes.Equal(got, data) {
-				t.Errorf("after %v: read %d bytes, %v; want the blob", cause, len(got), err)
+				t.Errorf("Read after recovering from %v = %d bytes, %v; want the original data", cause, len(got), err)
 			}
 			if u := s.Usage(); u.Bytes != 1000 || u.HostedBytes != 1000 {
-				t.Errorf("after %v: Usage = %+v; want 1000 bytes, all hosted", cause, u)
+				t.Errorf("Usage after recovering from %v = %+v; want 1000 bytes, all hosted", cause, u)
 			}
 		})
 	}
 }
 
-func TestABlobDeletedWhileAccessIsDeniedDoesNotComeBack(t *testing.T) {
+func TestAccessDeniedBlobStaysDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		data := blobstoretest.Data(1, 1000)
 		d := blobstoretest.Digest(data)
-		bad := &fault{err: syscall.EACCES, ops: "open", only: d.Hex()}
+		bad := &fault{err: syscall.EACCES, ops: "open", path: d.Hex()}
 		s := openFaulty(t, bad, nil)
-		defer running(t, s)()
+		defer runStore(t, s)()
 		if err := s.Put(t.Context(), d, data, pushed); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := s.Open(d); !errors.Is(err, oci.ErrNotFound) {
 			t.Fatalf("Open = %v; want ErrNotFound", err)
 		}
 		if err := s.Delete(d); err != nil {
 			t.Fatal(err)
 		}
-		bad.off.Store(true)
+
+		bad.disabled.Store(true)
 		time.Sleep(time.Minute)
 		if _, err := s.Stat(d); !errors.Is(err, oci.ErrNotFound) {
 			t.Errorf("Stat after Delete = %v; want ErrNotFound", err)
@@ -77,31 +82,35 @@ func TestABlobDeletedWhileAccessIsDeniedDoesNotComeBack(t *testing.T) {
 	})
 }
 
-// A hosted blob has no upstream, so its replacement must not become evictable (P5).
-func TestTheReplacementOfAHiddenBlobKeepsItsMetadata(t *testing.T) {
+// If a hosted blob is stored again while a permission error hides it, the new copy stays hosted. It must not become
+// evictable, because there is no upstream to download it from (P5).
+func TestAccessDeniedBlobStaysHostedIfReplaced(t *testing.T) {
 	data := blobstoretest.Data(1, 1000)
 	d := blobstoretest.Digest(data)
 	put := func(t *testing.T, s *blobstore.Store) error { return s.Put(t.Context(), d, data, blobstore.Origin{}) }
+
 	for name, tc := range map[string]struct {
 		replace    func(*testing.T, *blobstore.Store) error
 		wantHosted bool
 	}{
-		"put":    {put, true},
-		"pulled": {func(t *testing.T, s *blobstore.Store) error { return pull(t, s, data) }, true},
-		"deleted first": {
+		"replaced by Put":  {put, true},
+		"replaced by pull": {func(t *testing.T, s *blobstore.Store) error { return pull(t, s, data) }, true},
+		"deleted before Put": {
 			func(t *testing.T, s *blobstore.Store) error { return errors.Join(s.Delete(d), put(t, s)) }, false,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bad := &fault{err: syscall.EACCES, ops: "open", only: d.Hex()}
+			bad := &fault{err: syscall.EACCES, ops: "open", path: d.Hex()}
 			s := openFaulty(t, bad, nil)
 			if err := s.Put(t.Context(), d, data, pushed); err != nil {
 				t.Fatal(err)
 			}
+
 			if _, err := s.Open(d); !errors.Is(err, oci.ErrNotFound) {
 				t.Fatalf("Open = %v; want ErrNotFound", err)
 			}
-			bad.off.Store(true)
+
+			bad.disabled.Store(true)
 			if err := tc.replace(t, s); err != nil {
 				t.Fatal(err)
 			}

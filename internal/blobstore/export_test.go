@@ -8,19 +8,19 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
 )
 
-// A faultyDisk asks fault before each operation whether it fails.
+// A faultyDisk calls fault before each operation, and fails the operation if fault returns an error.
 type faultyDisk struct {
 	disk.Kernel
 	fault func(op, name string) error
 }
 
-// OpenFaulty opens a store whose disk fails where fault returns an error. The operations are open, create, read, write,
-// truncate, sync and rename.
+// OpenFaulty opens a store whose disk operations fail whenever fault returns an error. The op argument is one of
+// "open", "create", "read", "write", "truncate", "sync" and "rename".
 func OpenFaulty(cfg Config, log *slog.Logger, fault func(op, name string) error) (*Store, error) {
 	return OpenOn(cfg, log, faultyDisk{fault: fault})
 }
 
-// OpenOn opens a store that uses calls for its disk.
+// OpenOn opens a store that accesses the disk through the given Syscalls implementation.
 func OpenOn(cfg Config, log *slog.Logger, calls disk.Syscalls) (*Store, error) {
 	cfg.Syscalls = calls
 	return Open(cfg, log)
@@ -47,7 +47,7 @@ func (d faultyDisk) ReadAt(f *os.File, data []byte, off int64) error {
 func (d faultyDisk) WriteAt(f *os.File, off int64, parts ...[]byte) error {
 	data := slices.Concat(parts...)
 	if err := d.fault("write", f.Name()); err != nil {
-		_ = d.Kernel.WriteAt(f, off, data[:len(data)/2]) // a disk that fails may have written a part
+		_ = d.Kernel.WriteAt(f, off, data[:len(data)/2]) // simulate a partial write
 		return &os.PathError{Op: "write", Path: f.Name(), Err: err}
 	}
 	return d.Kernel.WriteAt(f, off, parts...)
@@ -74,7 +74,7 @@ func (d faultyDisk) Rename(root *os.Root, from, to string) error {
 	return d.Kernel.Rename(root, from, to)
 }
 
-// The Reencode functions decode what the store keeps on disk and encode it again.
+// The Reencode functions decode one of the store's on-disk formats and encode the result again.
 
 func ReencodeMetadata(raw []byte) ([]byte, bool) {
 	m, err := parseMetadata(raw)
@@ -108,7 +108,7 @@ func ReencodeIndexedBlob(raw []byte) ([]byte, bool) {
 	return k.marshal(), true
 }
 
-// StateOf returns the state file that p would write now.
+// StateOf returns p's current state, encoded in the state file format.
 func StateOf(p *Partial) []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -117,9 +117,9 @@ func StateOf(p *Partial) []byte {
 
 // Stats counts events since the store was opened.
 type Stats struct {
-	Evicted   int64 // blobs
+	Evicted   int64 // number of evicted blobs
 	Corrupted int64 // corrupt pieces found on disk
-	Scrubbed  int64 // bytes that were checked in the background
+	Scrubbed  int64 // bytes verified in the background
 }
 
 // Stats returns the current counters.

@@ -17,18 +17,18 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// A fault makes chosen disk operations fail and counts them.
+// A fault injects an error into selected disk operations and counts the failures.
 type fault struct {
-	err  error
-	ops  string // the operations that fail
-	only string // in names that contain this
-	skip atomic.Int64
-	off  atomic.Bool
-	hits atomic.Int64
+	err      error
+	ops      string       // space-separated list of operations that fail
+	path     string       // substring that the file path must contain
+	skip     atomic.Int64 // number of matching operations that succeed before the first failure
+	disabled atomic.Bool
+	hits     atomic.Int64
 }
 
 func (f *fault) check(op, name string) error {
-	if f.off.Load() || !strings.Contains(f.ops, op) || !strings.Contains(name, f.only) || f.skip.Add(-1) >= 0 {
+	if f.disabled.Load() || !strings.Contains(f.ops, op) || !strings.Contains(name, f.path) || f.skip.Add(-1) >= 0 {
 		return nil
 	}
 	f.hits.Add(1)
@@ -41,12 +41,13 @@ func openFaulty(t *testing.T, f *fault, change func(*blobstore.Config)) *blobsto
 	if change != nil {
 		change(&cfg)
 	}
-	s, err := blobstore.OpenFaulty(cfg, quiet(t), f.check)
+
+	s, err := blobstore.OpenFaulty(cfg, testLogger(t), f.check)
 	if err != nil {
 		t.Fatalf("OpenFaulty: %v", err)
 	}
 	t.Cleanup(func() {
-		f.off.Store(true)
+		f.disabled.Store(true)
 		if err := s.Close(); err != nil {
 			t.Errorf("Close() = %v; want nil", err)
 		}
@@ -63,85 +64,91 @@ func openPartial(t *testing.T, s *blobstore.Store, l *piece.List) *blobstore.Par
 	return p
 }
 
-func TestAFailingDiskRefusesABlobUntilItIsRepaired(t *testing.T) {
+func TestDiskFailureRejectsBlobsUntilRepaired(t *testing.T) {
 	data := blobstoretest.Data(1, 12*blobstoretest.PieceSize)
-	for name, f := range map[string]struct {
+	for name, tc := range map[string]struct {
 		err  error
 		ops  string
 		skip int64
 	}{
-		"FullFromTheStart":   {syscall.ENOSPC, "write", 0},
-		"FullAfterThreeIOs":  {syscall.ENOSPC, "write", 3},
-		"FullAfterTenIOs":    {syscall.ENOSPC, "write truncate", 10},
-		"ReadOnly":           {syscall.EROFS, "create write truncate rename", 0},
-		"ErrorsAfterTwoIOs":  {syscall.EIO, "create write truncate sync rename", 2},
-		"NoSparseFiles":      {syscall.EFBIG, "truncate", 0},
-		"SyncFails":          {syscall.EIO, "sync", 0},
-		"RenameAndSyncFail":  {syscall.EIO, "sync rename", 0},
-		"TooManyOpenFiles":   {syscall.EMFILE, "create", 0},
-		"QuotaReachedLater":  {syscall.EDQUOT, "write", 7},
-		"EverythingButReads": {syscall.EIO, "open create write truncate sync rename", 0},
+		"disk full":                     {syscall.ENOSPC, "write", 0},
+		"disk full after 3 writes":      {syscall.ENOSPC, "write", 3},
+		"disk full after 10 operations": {syscall.ENOSPC, "write truncate", 10},
+		"read-only disk":                {syscall.EROFS, "create write truncate rename", 0},
+		"EIO after 2 operations":        {syscall.EIO, "create write truncate sync rename", 2},
+		"truncate fails":                {syscall.EFBIG, "truncate", 0},
+		"sync fails":                    {syscall.EIO, "sync", 0},
+		"sync and rename fail":          {syscall.EIO, "sync rename", 0},
+		"too many open files":           {syscall.EMFILE, "create", 0},
+		"quota exceeded after 7 writes": {syscall.EDQUOT, "write", 7},
+		"only reads succeed":            {syscall.EIO, "open create write truncate sync rename", 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			bad := &fault{err: f.err, ops: f.ops, only: "partial"}
-			bad.skip.Store(f.skip)
+			bad := &fault{err: tc.err, ops: tc.ops, path: "partial"}
+			bad.skip.Store(tc.skip)
 			s := openFaulty(t, bad, nil)
-			if err := pull(t, s, data); !errors.Is(err, blobstore.ErrNotStored) || !errors.Is(err, f.err) {
-				t.Errorf("pull = %v; want ErrNotStored because of %v", err, f.err)
+
+			if err := pull(t, s, data); !errors.Is(err, blobstore.ErrNotStored) || !errors.Is(err, tc.err) {
+				t.Errorf("pull = %v; want ErrNotStored wrapping %v", err, tc.err)
 			}
-			if alarm := s.Usage().Alarm; has(s, data) || alarm == "" {
-				t.Errorf("kept %v, alarm %q; want it not kept, and an alarm", has(s, data), alarm)
+			if alarm := s.Usage().Alarm; hasBlob(s, data) || alarm == "" {
+				t.Errorf("blob stored = %v, Alarm = %q; want false and a non-empty alarm", hasBlob(s, data), alarm)
 			}
-			bad.off.Store(true)
+
+			bad.disabled.Store(true)
 			if err := pull(t, s, data); err != nil || s.Unwritable() {
-				t.Errorf("after the repair: pull = %v, Unwritable = %v; want nil, false", err, s.Unwritable())
+				t.Errorf("after the disk recovered: pull = %v, Unwritable = %v; want nil, false", err, s.Unwritable())
 			}
 		})
 	}
 }
 
-func TestAFullDiskShowsAnAlarmAndIsUsedAgainOnceItIsNot(t *testing.T) {
+func TestDiskFullRaisesAlarmAndRecovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		bad := &fault{err: syscall.ENOSPC, ops: "write", only: "partial"}
+		bad := &fault{err: syscall.ENOSPC, ops: "write", path: "partial"}
 		s := openFaulty(t, bad, func(c *blobstore.Config) { c.ScrubRate = 0 })
 		data := blobstoretest.Data(1, 10*blobstoretest.PieceSize)
 		l := blobstoretest.List(t, data)
 		p := openPartial(t, s, l)
-		if err := p.WritePiece(0, blobstoretest.Piece(l, data, 0)); !errors.Is(err, blobstore.ErrNotStored) ||
-			!s.Unwritable() {
+
+		err := p.WritePiece(0, blobstoretest.Piece(l, data, 0))
+		if !errors.Is(err, blobstore.ErrNotStored) || !s.Unwritable() {
 			t.Fatalf("on a full disk: WritePiece = %v, Unwritable = %v; want ErrNotStored, true", err, s.Unwritable())
 		}
 		if u := s.Usage(); !strings.Contains(u.Alarm, "no space left") {
-			t.Errorf("Usage = %+v; want an alarm that says that no space is left", u)
+			t.Errorf(`Usage = %+v; want an alarm containing "no space left"`, u)
 		}
-		if err := s.Put(t.Context(), blobstoretest.Digest([]byte("x")), []byte("x"),
-			blobstore.Origin{}); !errors.Is(err, blobstore.ErrNotStored) {
+
+		err = s.Put(t.Context(), blobstoretest.Digest([]byte("x")), []byte("x"), blobstore.Origin{})
+		if !errors.Is(err, blobstore.ErrNotStored) {
 			t.Errorf("Put on a full disk = %v; want ErrNotStored", err)
 		}
+
 		raw := []byte(`{}`)
-		if err := s.PutManifest(blobstoretest.Digest(raw), raw,
-			blobstore.Origin{Repository: nginx, MediaType: "application/json"}); !errors.Is(err,
-			blobstore.ErrNotStored) {
+		err = s.PutManifest(blobstoretest.Digest(raw), raw,
+			blobstore.Origin{Repository: nginx, MediaType: "application/json"})
+		if !errors.Is(err, blobstore.ErrNotStored) {
 			t.Errorf("PutManifest on a full disk = %v; want ErrNotStored", err)
 		}
 		if _, got, err := s.Manifest(blobstoretest.Digest(raw)); err != nil || !bytes.Equal(got, raw) {
-			t.Errorf("Manifest that is in memory alone = %q, %v; want it", got, err)
+			t.Errorf("Manifest on a full disk = %q, %v; want the in-memory copy", got, err)
 		}
+
 		p.Drop()
 		p.Close()
-		bad.off.Store(true)
-		stop := running(t, s)
-		time.Sleep(11 * time.Second) // the store tries the disk every ten seconds
+		bad.disabled.Store(true)
+		stop := runStore(t, s)
+		time.Sleep(11 * time.Second) // the store probes the disk every ten seconds
 		stop()
 		if alarm := s.Usage().Alarm; alarm != "" || s.Unwritable() {
-			t.Errorf("once the disk works: alarm %q, Unwritable = %v; want none, false", alarm, s.Unwritable())
+			t.Errorf("after recovery: Alarm = %q, Unwritable = %v; want no alarm, false", alarm, s.Unwritable())
 		}
 		blobstoretest.Commit(t, s, data)
 	})
 }
 
-func TestAFailedSyncAtCommitHarmsNoReader(t *testing.T) {
+func TestPartialBlobReadableAfterFailedCommit(t *testing.T) {
 	data := blobstoretest.Data(2, 5*blobstoretest.PieceSize)
 	l := blobstoretest.List(t, data)
 	for _, ops := range []string{"sync", "rename"} {
@@ -153,118 +160,132 @@ func TestAFailedSyncAtCommitHarmsNoReader(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if err := p.Commit(blobstore.Origin{}); !errors.Is(err, blobstore.ErrNotStored) {
 			t.Errorf("Commit with failing %s = %v; want ErrNotStored", ops, err)
 		}
+
 		r, err := p.OpenReader()
 		if err != nil {
 			t.Fatal(err)
 		}
 		var got bytes.Buffer
 		if err := r.WriteRange(t.Context(), &got, 0, r.Size()); err != nil || !bytes.Equal(got.Bytes(), data) {
-			t.Errorf("reader after a failed Commit: %d bytes, %v; want all", got.Len(), err)
+			t.Errorf("WriteRange after a failed Commit = %d bytes, %v; want the original data", got.Len(), err)
 		}
 		_ = r.Close()
 		p.Close()
-		if has(s, data) || s.Usage().Alarm == "" {
-			t.Errorf("failing %s: kept %v, alarm %q; want it not kept, and an alarm",
-				ops, has(s, data), s.Usage().Alarm)
+
+		if hasBlob(s, data) || s.Usage().Alarm == "" {
+			t.Errorf("after %s failed: blob stored = %v, Alarm = %q; want false and a non-empty alarm",
+				ops, hasBlob(s, data), s.Usage().Alarm)
 		}
 	}
 }
 
-func TestAnUnreadablePieceIsRemoved(t *testing.T) {
+func TestPartialBlobDiscardsUnreadablePiece(t *testing.T) {
 	data := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
 	l := blobstoretest.List(t, data)
-	bad := &fault{err: syscall.EIO, ops: "read", only: ".data"}
-	var reported corruptions
-	s := openFaulty(t, bad, func(c *blobstore.Config) { c.OnCorrupt = reported.on })
+	bad := &fault{err: syscall.EIO, ops: "read", path: ".data"}
+	var reported corruptionLog
+	s := openFaulty(t, bad, func(c *blobstore.Config) { c.OnCorrupt = reported.record })
 	p := openPartial(t, s, l)
 	defer p.Close()
 	if err := p.WritePiece(1, blobstoretest.Piece(l, data, 1)); err != nil {
 		t.Fatal(err)
 	}
+
 	buf := make([]byte, blobstoretest.PieceSize)
 	if _, err := p.ReadPiece(1, buf); !errors.Is(err, syscall.EIO) || p.Has(1) || len(reported.pieces) != 1 {
-		t.Errorf("ReadPiece = %v, has %v, reported %v; want the error, the piece gone, and word of it",
+		t.Errorf("ReadPiece(1) = %v, Has(1) = %v, corrupt pieces = %v; want EIO, false, one piece",
 			err, p.Has(1), reported.pieces)
 	}
-	bad.off.Store(true)
+
+	bad.disabled.Store(true)
 	if err := p.WritePiece(1, blobstoretest.Piece(l, data, 1)); err != nil || !p.Has(1) {
-		t.Errorf("WritePiece again = %v, has %v; want it back", err, p.Has(1))
+		t.Errorf("after recovery: WritePiece(1) = %v, Has(1) = %v; want nil, true", err, p.Has(1))
 	}
 }
 
-// The disk fails for good after n operations, for every n, as if the process was killed there. A store on the same
-// files then has every blob that was acknowledged before, and no wrong one (P9).
-func TestAStopAfterAnyDiskOperationLeavesAStoreThatOpens(t *testing.T) {
-	old := blobstoretest.Data(1, 2*blobstoretest.PieceSize)
-	arriving := blobstoretest.Data(2,
-		3*blobstoretest.PieceSize)
-	small := []byte("{}")
+// This test simulates a crash at every possible point by failing all disk operations after the first n. The reopened
+// store must contain every acknowledged blob and must never return corrupt data (P9).
+func TestCrashRecoveryAfterEachDiskOperation(t *testing.T) {
+	corrupt := blobstoretest.Data(1, 2*blobstoretest.PieceSize)
+	layer := blobstoretest.Data(2, 3*blobstoretest.PieceSize)
+	manifest := []byte("{}")
+
 	base := t.TempDir()
 	s := openDir(t, base, nil)
-	blobstoretest.Commit(t, s, old)
+	blobstoretest.Commit(t, s, corrupt)
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	flipBit(t, blobFile(base, blobstoretest.Digest(old)), 10)
+	flipBit(t, blobFile(base, blobstoretest.Digest(corrupt)), 10)
+
 	for n := int64(0); ; n++ {
 		dir := t.TempDir()
 		if err := os.CopyFS(dir, os.DirFS(base)); err != nil {
 			t.Fatal(err)
 		}
+
 		bad := &fault{err: syscall.EIO, ops: "open create write truncate sync rename"}
 		bad.skip.Store(n)
-		acknowledged := useUntilStop(t, dir, bad, old, arriving, small)
+		acknowledged := runUntilCrash(t, dir, bad, corrupt, layer, manifest)
+
 		s := openDir(t, dir, nil)
 		for d, data := range acknowledged {
-			if got, err := blobstoretest.Read(t, s, d); err != nil ||
-				!bytes.Equal(got, data) || !s.HasRepoLink(nginx, d) {
-				t.Errorf("stop after %d operations: acknowledged blob %s: %d bytes, %v; want it whole and linked",
+			got, err := blobstoretest.Read(t, s, d)
+			if err != nil || !bytes.Equal(got, data) || !s.HasRepoLink(nginx, d) {
+				t.Errorf("crash after %d operations: Read(%s) = %d bytes, %v; want intact data and a repository link",
 					n, d, len(got), err)
 			}
 		}
+
 		s.Each(func(d oci.Digest, _ int64) bool {
 			if got, err := blobstoretest.Read(t, s, d); err == nil && blobstoretest.Digest(got) != d {
-				t.Errorf("stop after %d operations: blob %s is wrong", n, d)
+				t.Errorf("crash after %d operations: Read(%s) returned corrupt data without an error", n, d)
 			}
 			return true
 		})
-		if err := pull(t, s, arriving); err != nil && !errors.Is(err, blobstore.ErrAlreadyCommitted) {
-			t.Errorf("stop after %d operations: pull afterwards = %v; want nil", n, err)
+
+		if err := pull(t, s, layer); err != nil && !errors.Is(err, blobstore.ErrAlreadyCommitted) {
+			t.Errorf("crash after %d operations: pull = %v; want nil or ErrAlreadyCommitted", n, err)
 		}
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		if bad.hits.Load() == 0 {
-			t.Logf("stopped after each of %d operations", n)
+			t.Logf("simulated a crash at each of %d disk operations", n)
 			return
 		}
 	}
 }
 
-// useUntilStop reads a corrupt blob, commits, links and puts on a disk that fails somewhere. It returns the blobs that
-// were acknowledged.
-func useUntilStop(t *testing.T, dir string, bad *fault, old, arriving, small []byte) map[oci.Digest][]byte {
+// runUntilCrash opens a store on a faulty disk, reads a corrupt blob, pulls a layer and stores a manifest. It returns
+// the blobs whose writes the store acknowledged.
+func runUntilCrash(t *testing.T, dir string, bad *fault, corrupt, layer, manifest []byte) map[oci.Digest][]byte {
 	t.Helper()
 	acknowledged := make(map[oci.Digest][]byte)
-	s, err := blobstore.OpenFaulty(blobstore.Default(dir), quiet(t), bad.check)
+	s, err := blobstore.OpenFaulty(blobstore.Default(dir), testLogger(t), bad.check)
 	if err != nil {
 		return acknowledged
 	}
 	defer func() { _ = s.Close() }()
-	if got, err := blobstoretest.Read(t, s, blobstoretest.Digest(old)); err == nil {
-		t.Errorf("read of a corrupt blob = %d bytes, nil; want an error", len(got))
+
+	if got, err := blobstoretest.Read(t, s, blobstoretest.Digest(corrupt)); err == nil {
+		t.Errorf("Read of corrupt blob = %d bytes, nil; want an error", len(got))
 	}
-	if pull(t, s, arriving) == nil && has(s, arriving) {
-		if s.AddRepoLink(nginx, blobstoretest.Digest(arriving)) == nil && s.Usage().Alarm == "" {
-			acknowledged[blobstoretest.Digest(arriving)] = arriving
+
+	if pull(t, s, layer) == nil && hasBlob(s, layer) {
+		if s.AddRepoLink(nginx, blobstoretest.Digest(layer)) == nil && s.Usage().Alarm == "" {
+			acknowledged[blobstoretest.Digest(layer)] = layer
 		}
 	}
-	if err := s.PutManifest(blobstoretest.Digest(small), small,
-		blobstore.Origin{Repository: nginx, MediaType: "x"}); err == nil {
-		acknowledged[blobstoretest.Digest(small)] = small
+
+	err = s.PutManifest(blobstoretest.Digest(manifest), manifest, blobstore.Origin{Repository: nginx, MediaType: "x"})
+	if err == nil {
+		acknowledged[blobstoretest.Digest(manifest)] = manifest
 	}
 	return acknowledged
 }

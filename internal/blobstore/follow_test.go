@@ -31,7 +31,7 @@ func readAll(ctx context.Context, f *blobstore.Follower) ([]byte, error) {
 	}
 }
 
-func TestAFollowerReadsAnUploadWhileItGrows(t *testing.T) {
+func TestFollowerReadsUploadInProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := openStore(t, nil)
 		u := startUpload(t, s)
@@ -43,6 +43,7 @@ func TestAFollowerReadsAnUploadWhileItGrows(t *testing.T) {
 		if f.Algorithm() != oci.SHA256 {
 			t.Errorf("Algorithm = %q; want sha256", f.Algorithm())
 		}
+
 		var got []byte
 		var readErr error
 		done := make(chan struct{})
@@ -50,6 +51,7 @@ func TestAFollowerReadsAnUploadWhileItGrows(t *testing.T) {
 			defer close(done)
 			got, readErr = readAll(t.Context(), f)
 		}()
+
 		for part := range slices.Chunk(data, mebi) {
 			appendAll(t, u, part)
 			synctest.Wait()
@@ -57,21 +59,23 @@ func TestAFollowerReadsAnUploadWhileItGrows(t *testing.T) {
 		if err := u.Commit(t.Context(), blobstoretest.Digest(data), pushed); err != nil {
 			t.Fatal(err)
 		}
+
 		<-done
 		if readErr != nil || !bytes.Equal(got, data) || f.Digest() != blobstoretest.Digest(data) {
-			t.Errorf("read %d bytes of %s, %v; want %d of %s",
+			t.Errorf("readAll = %d bytes with digest %s, %v; want %d bytes with digest %s",
 				len(got), f.Digest(), readErr, len(data), blobstoretest.Digest(data))
 		}
 		if err := f.Close(); err != nil {
 			t.Error(err)
 		}
+
 		if _, err := s.FollowUpload(u.ID()); !errors.Is(err, oci.ErrNotFound) {
 			t.Errorf("FollowUpload after the commit = %v; want ErrNotFound", err)
 		}
 	})
 }
 
-func TestAFollowerThatIsLateReadsToTheEnd(t *testing.T) {
+func TestFollowerReadsAllDataAfterCommit(t *testing.T) {
 	s := openStore(t, nil)
 	u := startUpload(t, s)
 	data := blobstoretest.Data(1, mebi)
@@ -80,16 +84,17 @@ func TestAFollowerThatIsLateReadsToTheEnd(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = f.Close() }()
+
 	appendAll(t, u, data)
 	if err := u.Commit(t.Context(), blobstoretest.Digest(data), pushed); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := readAll(t.Context(), f); err != nil || !bytes.Equal(got, data) {
-		t.Errorf("read %d bytes, %v; want all", len(got), err)
+		t.Errorf("readAll after Commit = %d bytes, %v; want the uploaded data", len(got), err)
 	}
 }
 
-func TestFollowingEndsWithTheUpload(t *testing.T) {
+func TestFollowerStopsOnCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := openStore(t, nil)
 		u := startUpload(t, s)
@@ -98,40 +103,45 @@ func TestFollowingEndsWithTheUpload(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer func() { _ = f.Close() }()
+
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		if _, err := f.Read(ctx, make([]byte, 1)); !errors.Is(err, context.Canceled) {
-			t.Errorf("Read of nothing = %v; want Canceled", err)
+			t.Errorf("Read with a cancelled context = %v; want context.Canceled", err)
 		}
-		ended := make(chan error)
+
+		readErr := make(chan error)
 		go func() {
 			_, err := f.Read(t.Context(), make([]byte, 1))
-			ended <- err
+			readErr <- err
 		}()
 		synctest.Wait()
 		if err := u.Cancel(); err != nil {
 			t.Fatal(err)
 		}
-		if err := <-ended; !errors.Is(err, upload.ErrCancelled) {
+		if err := <-readErr; !errors.Is(err, upload.ErrCancelled) {
 			t.Errorf("Read of a cancelled upload = %v; want ErrCancelled", err)
 		}
 	})
 }
 
-func TestAFollowerFailsWhenTheUploadLosesBytes(t *testing.T) {
-	bad := &fault{err: errors.New("bad"), ops: "sync", only: ".data"}
-	bad.off.Store(true)
+// A failed sync rolls an upload back to its last saved offset. A follower that has read past that offset must fail.
+func TestFollowerFailsAfterUploadRollback(t *testing.T) {
+	bad := &fault{err: errors.New("bad"), ops: "sync", path: ".data"}
+	bad.disabled.Store(true)
 	s := openFaulty(t, bad, nil)
 	u := startUpload(t, s)
 	appendAll(t, u, blobstoretest.Data(1, 1000))
+
 	f, err := s.FollowUpload(u.ID())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = f.Close() }()
-	hold := &held{data: blobstoretest.Data(2, 700_000), seen: make(chan struct{})}
+
+	body := &blockingReader{data: blobstoretest.Data(2, 700_000), release: make(chan struct{})}
 	go func() {
-		defer close(hold.seen)
+		defer close(body.release)
 		buf := make([]byte, mebi)
 		for n := 0; n < 1000+512<<10; {
 			k, err := f.Read(t.Context(), buf)
@@ -142,24 +152,25 @@ func TestAFollowerFailsWhenTheUploadLosesBytes(t *testing.T) {
 			n += k
 		}
 	}()
-	bad.off.Store(false)
-	if _, err := u.Append(t.Context(), hold); !errors.Is(err, blobstore.ErrNotStored) || u.Offset() != 1000 {
-		t.Fatalf("Append = %v at %d; want ErrNotStored at 1000", err, u.Offset())
+
+	bad.disabled.Store(false)
+	if _, err := u.Append(t.Context(), body); !errors.Is(err, blobstore.ErrNotStored) || u.Offset() != 1000 {
+		t.Fatalf("Append = %v, Offset = %d; want ErrNotStored, 1000", err, u.Offset())
 	}
 	if _, err := f.Read(t.Context(), make([]byte, 1)); !errors.Is(err, upload.ErrCancelled) {
-		t.Errorf("Read ahead of the upload = %v; want ErrCancelled", err)
+		t.Errorf("Read after the upload was rolled back = %v; want ErrCancelled", err)
 	}
 }
 
-// held is a reader that returns io.EOF only after seen is closed.
-type held struct {
-	data []byte
-	seen chan struct{}
+// A blockingReader returns its data, then waits for release to be closed before it returns io.EOF.
+type blockingReader struct {
+	data    []byte
+	release chan struct{}
 }
 
-func (h *held) Read(buf []byte) (int, error) {
+func (h *blockingReader) Read(buf []byte) (int, error) {
 	if len(h.data) == 0 {
-		<-h.seen
+		<-h.release
 		return 0, io.EOF
 	}
 	n := copy(buf, h.data)

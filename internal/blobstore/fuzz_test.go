@@ -9,16 +9,17 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// checkReencode fails the test when a decoder accepts raw, but not what it encodes again.
+// checkReencode checks that, if raw can be decoded, its re-encoded form survives another round trip unchanged.
 func checkReencode(t *testing.T, raw []byte, reencode func([]byte) ([]byte, bool)) {
 	t.Helper()
 	written, ok := reencode(raw)
 	if !ok {
 		return
 	}
+
 	again, ok := reencode(written)
 	if !ok || !bytes.Equal(written, again) {
-		t.Errorf("%q was accepted and written as %q, which reads as %q, %v", raw, written, again, ok)
+		t.Errorf("input %q: reencode(%q) = %q, %v; want the same bytes, true", raw, written, again, ok)
 	}
 }
 
@@ -43,11 +44,13 @@ func FuzzPartialState(f *testing.F) {
 	if err := p.WritePiece(1, blobstoretest.Piece(p.List(), data, 1)); err != nil {
 		f.Fatal(err)
 	}
+
 	magic := []byte("pullonce partial 4\n")
 	f.Add(blobstore.StateOf(p)[len(magic)+4:])
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, body []byte) {
-		raw := append(bytes.Clone(magic), disk.AddChecksum(body)...) // a wrong checksum would end the test early
+		// Add a valid checksum so that the input reaches the parser.
+		raw := append(bytes.Clone(magic), disk.AddChecksum(body)...)
 		checkReencode(t, raw, blobstore.ReencodePartialState)
 	})
 }

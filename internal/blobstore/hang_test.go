@@ -29,19 +29,21 @@ func openOnBadDisk(t *testing.T) (*blobstore.Store, *baddisk.Disk) {
 	return s, bad
 }
 
-// P3.
-func TestOnlyPartialBlobsWaitForADiskThatHangs(t *testing.T) {
+// While the disk hangs, Put and StartUpload fail with ErrHung, but OpenPartial waits for the disk to recover (P3).
+func TestDiskHangBlocksOnlyOpenPartial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		bad.Freeze()
+
 		small := []byte("small")
-		if err := s.Put(t.Context(), oci.FromBytes(oci.SHA256, small), small, blobstore.Origin{}); !errors.Is(err,
-			blobstore.ErrHung) {
+		err := s.Put(t.Context(), oci.FromBytes(oci.SHA256, small), small, blobstore.Origin{})
+		if !errors.Is(err, blobstore.ErrHung) {
 			t.Errorf("Put = %v; want ErrHung", err)
 		}
 		if _, err := s.StartUpload(oci.Repository{}, oci.SHA256); !errors.Is(err, blobstore.ErrHung) {
 			t.Errorf("StartUpload = %v; want ErrHung", err)
 		}
+
 		opened := make(chan error)
 		go func() {
 			p, err := s.OpenPartial(piece.Common(oci.FromBytes(oci.SHA256, []byte("other")), 5))
@@ -50,6 +52,7 @@ func TestOnlyPartialBlobsWaitForADiskThatHangs(t *testing.T) {
 			}
 			opened <- err
 		}()
+
 		time.Sleep(26 * time.Second)
 		if !s.Unwritable() || s.IsFrozen() {
 			t.Errorf("after 29 s: Unwritable = %v, IsFrozen = %v; want true, false", s.Unwritable(), s.IsFrozen())
@@ -58,38 +61,41 @@ func TestOnlyPartialBlobsWaitForADiskThatHangs(t *testing.T) {
 			t.Error("after 30 s: IsFrozen = false; want true")
 		}
 		if alarm := s.Usage().Alarm; !strings.Contains(alarm, "is unresponsive") {
-			t.Errorf("alarm = %q; want that the disk hangs", alarm)
+			t.Errorf("Alarm = %q; want it to report an unresponsive disk", alarm)
 		}
 
 		bad.Repair()
 		if err := <-opened; err != nil {
-			t.Errorf("OpenPartial = %v; want it to wait for the repair", err)
+			t.Errorf("OpenPartial = %v; want nil once the disk recovers", err)
 		}
 		synctest.Wait()
 		if _, err := s.Stat(oci.FromBytes(oci.SHA256, small)); s.IsHung() || err != nil {
-			t.Errorf("after the repair: IsHung = %v, Stat of the first blob = %v; want false, nil", s.IsHung(), err)
+			t.Errorf("after the disk recovered: IsHung = %v, Stat = %v; want false, nil", s.IsHung(), err)
 		}
 	})
 }
 
-func TestALongOperationOnADiskThatAnswersIsNoHang(t *testing.T) {
+// A long-running operation does not count as a disk hang as long as disk probes succeed.
+func TestDiskHangNotReportedForSlowOperation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		defer s.WatchDisk()()
+
 		time.Sleep(time.Minute)
 		if s.IsHung() {
-			t.Error("the disk hangs, although probes get through")
+			t.Error("IsHung = true while disk probes succeed; want false")
 		}
+
 		bad.Freeze()
 		time.Sleep(3 * time.Second)
 		synctest.Wait()
 		if !s.IsHung() {
-			t.Fatal("the disk froze during the operation, and does not hang")
+			t.Fatal("IsHung = false 3s after the disk froze; want true")
 		}
 	})
 }
 
-func TestTheWriteOfAnotherPackageDoesNotWaitForADiskThatHangs(t *testing.T) {
+func TestDiskHangDoesNotBlockExternalWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		bad.Freeze()

@@ -13,10 +13,12 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// hardLink does to a blob's file what p2pengine does, except for the change of the owner. It returns the second name.
+// hardLink creates a hard link to a blob's file and returns the link's path. It mimics p2pengine, but does not change
+// the file's owner.
 func hardLink(t *testing.T, s *blobstore.Store, dir string, data []byte) string {
 	t.Helper()
-	d, name := blobstoretest.Digest(data), filepath.Join(t.TempDir(), "layer")
+	d := blobstoretest.Digest(data)
+	name := filepath.Join(t.TempDir(), "layer")
 	s.ExpectHardLink(d)
 	if err := os.Link(blobFile(dir, d), name); err != nil {
 		t.Fatal(err)
@@ -24,19 +26,20 @@ func hardLink(t *testing.T, s *blobstore.Store, dir string, data []byte) string 
 	return name
 }
 
-// A diskWithFree has a fixed number of bytes free.
-type diskWithFree struct {
+// A fixedFreeDisk always reports the same amount of free space.
+type fixedFreeDisk struct {
 	disk.Kernel
 	free int64
 }
 
-func (d diskWithFree) Free(string) (int64, error) { return d.free, nil }
+func (d fixedFreeDisk) Free(string) (int64, error) { return d.free, nil }
 
-func TestAHardLinkedBlobIsOutsideTheCacheUntilItsLinkIsGone(t *testing.T) {
+// A hard-linked blob does not count toward the cache limits until its link is removed.
+func TestHardLinkExemptsBlobFromCacheLimits(t *testing.T) {
 	for name, limit := range map[string]func(*blobstore.Config){
 		"max_size": func(c *blobstore.Config) { c.MaxBytes = 4 * mebi },
 		"min_free": func(c *blobstore.Config) {
-			c.Syscalls = diskWithFree{free: 100 * mebi}
+			c.Syscalls = fixedFreeDisk{free: 100 * mebi}
 			c.MinFreeBytes = 200 * mebi
 			c.Floor = 4 * mebi
 			c.MinFreeFloor = 10 * mebi
@@ -47,21 +50,23 @@ func TestAHardLinkedBlobIsOutsideTheCacheUntilItsLinkIsGone(t *testing.T) {
 				dir := t.TempDir()
 				mounted := blobstoretest.Data(1, 3*mebi)
 				old := blobstoretest.Data(2, mebi)
-				later := blobstoretest.Data(3,
-					mebi)
+				later := blobstoretest.Data(3, mebi)
+
 				s := openDir(t, dir, limit)
 				blobstoretest.Commit(t, s, mounted)
 				link := hardLink(t, s, dir, mounted)
-				cleanUp := func() {
-					defer running(t, s)()
+				runEviction := func() {
+					defer runStore(t, s)()
 					time.Sleep(5 * time.Minute)
 				}
-				cleanUp()
+
+				runEviction()
 				blobstoretest.Commit(t, s, old)
 				blobstoretest.Commit(t, s, later)
-				for _, when := range []string{"at first", "after a restart without the index"} {
-					if cleanUp(); s.Usage().Blobs != 3 {
-						t.Fatalf("%s: %d blobs; want all 3", when, s.Usage().Blobs)
+
+				for _, when := range []string{"before restart", "after a restart without the index"} {
+					if runEviction(); s.Usage().Blobs != 3 {
+						t.Fatalf("%s: blob count = %d; want 3", when, s.Usage().Blobs)
 					}
 					if err := s.Close(); err != nil {
 						t.Fatal(err)
@@ -75,48 +80,52 @@ func TestAHardLinkedBlobIsOutsideTheCacheUntilItsLinkIsGone(t *testing.T) {
 				if err := os.Remove(link); err != nil {
 					t.Fatal(err)
 				}
-				if cleanUp(); s.Usage().Bytes > 4*mebi {
-					t.Errorf("the cache has %d bytes after the link is gone; want at most 4 MiB", s.Usage().Bytes)
+				if runEviction(); s.Usage().Bytes > 4*mebi {
+					t.Errorf("Usage().Bytes after removing the hard link = %d; want at most 4 MiB", s.Usage().Bytes)
 				}
 			})
 		})
 	}
 }
 
-func TestAHardLinkedBlobIsNoSpaceThatEvictionCouldFree(t *testing.T) {
-	mounted, other := blobstoretest.Data(1, 3*mebi), blobstoretest.Data(2, mebi)
+func TestHardLinkedBlobIsNotReclaimable(t *testing.T) {
+	mounted := blobstoretest.Data(1, 3*mebi)
+	other := blobstoretest.Data(2, mebi)
 	dir := t.TempDir()
 	s := openDir(t, dir, func(c *blobstore.Config) {
-		c.Syscalls = diskWithFree{free: 104 * mebi}
+		c.Syscalls = fixedFreeDisk{free: 104 * mebi}
 		c.MinFreeBytes = 100 * mebi
 		c.Floor = 0
 	})
 	blobstoretest.Commit(t, s, mounted)
 	blobstoretest.Commit(t, s, other)
 	hardLink(t, s, dir, mounted)
+
 	if got := s.Capacity(); got != 5*mebi {
-		t.Errorf("Capacity = %d; want the 4 MiB that are free and the 1 MiB of the other blob", got)
+		t.Errorf("Capacity = %d; want 5 MiB (4 MiB available plus 1 MiB evictable)", got)
 	}
 	if err := s.MakeRoom(6 * mebi); err == nil || s.Usage().Blobs != 2 {
-		t.Errorf("MakeRoom = %v, and leaves %d blobs; want an error and both", err, s.Usage().Blobs)
+		t.Errorf("MakeRoom(6 MiB) = %v, leaving %d blobs; want an error and 2 blobs", err, s.Usage().Blobs)
 	}
 }
 
-// P2.
-func TestADamagedBlobIsNotRepairedInsideAMountedFile(t *testing.T) {
+// Repairing a corrupt blob must not modify a hard-linked file, because a container may have it mounted (P2).
+func TestHardLinkedFileIsNotRepairedInPlace(t *testing.T) {
 	data := blobstoretest.Data(1, 3*blobstoretest.PieceSize)
 	d := blobstoretest.Digest(data)
-	s, dir := stored(t, data, func(dir string) { flipBit(t, blobFile(dir, d), 100) }, nil)
+	s, dir := reopenWithBlob(t, data, func(dir string) { flipBit(t, blobFile(dir, d), 100) }, nil)
 	link := hardLink(t, s, dir, data)
 	before, _ := os.ReadFile(link)
+
 	if _, err := blobstoretest.Read(t, s, d); err == nil {
-		t.Fatal("the damaged blob was read")
+		t.Fatal("Read of corrupt blob succeeded; want an error")
 	}
+
 	blobstoretest.Commit(t, s, data)
 	if got, err := blobstoretest.Read(t, s, d); err != nil || !bytes.Equal(got, data) {
-		t.Errorf("read after the repair: %d bytes, %v; want the blob", len(got), err)
+		t.Errorf("Read of repaired blob = %d bytes, %v; want the original data", len(got), err)
 	}
 	if after, _ := os.ReadFile(link); !bytes.Equal(after, before) {
-		t.Error("the store has written to the mounted file")
+		t.Error("repair modified the hard-linked file; want it unchanged")
 	}
 }

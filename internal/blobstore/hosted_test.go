@@ -13,14 +13,16 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// P8.
-func TestMetadataKeepsTheFieldsOfALaterRelease(t *testing.T) {
-	const later = `"later":{"a":[1,18446744073709551615]}`
-	dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
+// Rewriting a metadata file preserves fields that were added by a newer release (P8).
+func TestMetadataPreservesUnknownFields(t *testing.T) {
+	const unknown = `"later":{"a":[1,18446744073709551615]}`
+	dir := t.TempDir()
+	data := blobstoretest.Data(1, 1000)
 	d := blobstoretest.Digest(data)
 	file := metadataFile(dir, d)
+
 	change := func(do func(*blobstore.Store) error) []byte {
-		s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
+		s, err := blobstore.Open(blobstore.Default(dir), testLogger(t))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -31,34 +33,39 @@ func TestMetadataKeepsTheFieldsOfALaterRelease(t *testing.T) {
 		}
 		return raw
 	}
+
 	raw := change(func(s *blobstore.Store) error { return s.Put(t.Context(), d, data, pushed) })
-	if err := os.WriteFile(file, append([]byte("{"+later+","), raw[1:]...), 0o600); err != nil {
+	if err := os.WriteFile(file, append([]byte("{"+unknown+","), raw[1:]...), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for _, hosted := range []bool{false, true} { // the store reads the file first, and then its index
+
+	// The first iteration loads the metadata from the file, and the second loads it from the index.
+	for _, hosted := range []bool{false, true} {
 		got := string(change(func(s *blobstore.Store) error { return s.SetHosted(d, hosted) }))
-		if strings.Count(got, later) != 1 || strings.Contains(got, `"hosted"`) != hosted {
-			t.Errorf("metadata after SetHosted(%t) = %s; want that change, and %s once", hosted, got, later)
+		if strings.Count(got, unknown) != 1 || strings.Contains(got, `"hosted"`) != hosted {
+			t.Errorf("metadata after SetHosted(%t) = %s; want the hosted flag updated and exactly one copy of %s",
+				hosted, got, unknown)
 		}
 	}
 }
 
-func TestSetHostedReportsAFullDisk(t *testing.T) {
-	bad := &fault{err: syscall.ENOSPC, ops: "create", only: ".meta"}
-	bad.off.Store(true)
+func TestSetHostedFailsOnFullDisk(t *testing.T) {
+	bad := &fault{err: syscall.ENOSPC, ops: "create", path: ".meta"}
+	bad.disabled.Store(true)
 	s := openFaulty(t, bad, nil)
 	data := blobstoretest.Data(1, 1000)
 	d := blobstoretest.Digest(data)
 	if err := s.Put(t.Context(), d, data, blobstore.Origin{}); err != nil {
 		t.Fatal(err)
 	}
-	bad.off.Store(false)
+
+	bad.disabled.Store(false)
 	if err := s.SetHosted(d, true); !errors.Is(err, blobstore.ErrNotStored) || s.Usage().Hosted != 0 {
-		t.Errorf("SetHosted = %v, with %d hosted blobs; want ErrNotStored and none", err, s.Usage().Hosted)
+		t.Errorf("SetHosted = %v, hosted blob count = %d; want ErrNotStored, 0", err, s.Usage().Hosted)
 	}
 }
 
-func TestEachHostedSeesWhatIsHostedNow(t *testing.T) {
+func TestEachHostedReflectsChanges(t *testing.T) {
 	s := openStore(t, nil)
 	var digests []oci.Digest
 	for k := range uint64(4) {
@@ -72,7 +79,8 @@ func TestEachHostedSeesWhatIsHostedNow(t *testing.T) {
 		}
 		digests = append(digests, blobstoretest.Digest(data))
 	}
-	want := func(digests ...oci.Digest) {
+
+	checkHosted := func(digests ...oci.Digest) {
 		t.Helper()
 		var got []oci.Digest
 		s.EachHosted(func(d oci.Digest, size int64) bool {
@@ -82,25 +90,29 @@ func TestEachHostedSeesWhatIsHostedNow(t *testing.T) {
 			got = append(got, d)
 			return true
 		})
+
 		order := func(a, b oci.Digest) int { return strings.Compare(a.String(), b.String()) }
 		slices.SortFunc(got, order)
 		digests = slices.SortedFunc(slices.Values(digests), order)
 		if !slices.Equal(got, digests) {
-			t.Errorf("hosted: %v; want %v", got, digests)
+			t.Errorf("EachHosted visited %v; want %v", got, digests)
 		}
 	}
-	want(digests[1:]...)
+	checkHosted(digests[1:]...)
+
 	before := s.HostedChanges()
-	if err := errors.Join(s.SetHosted(digests[1], true), s.AddRepoLink(nginx, digests[1])); err != nil ||
-		s.HostedChanges() != before {
-		t.Errorf("what changed nothing counts as a change (%v)", err)
+	err := errors.Join(s.SetHosted(digests[1], true), s.AddRepoLink(nginx, digests[1]))
+	if err != nil || s.HostedChanges() != before {
+		t.Errorf("updating an already hosted blob = %v, HostedChanges = %d; want nil, %d",
+			err, s.HostedChanges(), before)
 	}
-	if err := errors.Join(s.SetHosted(digests[0], true), s.SetHosted(digests[1], false),
-		s.Delete(digests[2])); err != nil {
+
+	err = errors.Join(s.SetHosted(digests[0], true), s.SetHosted(digests[1], false), s.Delete(digests[2]))
+	if err != nil {
 		t.Fatal(err)
 	}
-	want(digests[0], digests[3])
+	checkHosted(digests[0], digests[3])
 	if s.HostedChanges() != before+3 {
-		t.Errorf("%d changes; want 3", s.HostedChanges()-before)
+		t.Errorf("HostedChanges increased by %d; want 3", s.HostedChanges()-before)
 	}
 }

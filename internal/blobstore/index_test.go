@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// The index file is damaged while the store is in use: the store builds it again and loses no blob.
-func TestAnIndexDamagedAtRunTimeIsRebuilt(t *testing.T) {
+// If the index file is damaged while the store is running, the store recovers without losing any blobs.
+func TestIndexRecoversFromDamageAtRunTime(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"CutToNothing", "CutToHalf", "GarbageInside", "Lost"} {
 		t.Run(name, func(t *testing.T) {
@@ -21,7 +21,7 @@ func TestAnIndexDamagedAtRunTimeIsRebuilt(t *testing.T) {
 			var all [][]byte
 			synctest.Test(t, func(t *testing.T) {
 				s := openDir(t, dir, func(c *blobstore.Config) { c.ScrubRate = 0 })
-				stop := running(t, s)
+				stop := runStore(t, s)
 				commit := func() {
 					for range 20 {
 						all = append(all, blobstoretest.Data(uint64(len(all)), 100*len(all)+1))
@@ -32,28 +32,31 @@ func TestAnIndexDamagedAtRunTimeIsRebuilt(t *testing.T) {
 					}
 					time.Sleep(5 * time.Second)
 				}
+
 				commit()
 				damages()[name](t, filepath.Join(dir, "index.db"))
 				for range 3 {
 					for k := range all {
-						_, _, _ = s.Record("tag", lastHex(all[:k+1])) // may be gone, must not end the process
+						_, _, _ = s.Record("tag", lastHex(all[:k+1])) // the lookup may fail, but must not crash
 					}
 					commit()
 				}
+
 				time.Sleep(time.Minute)
 				stop()
 				if alarm := s.Usage().Alarm; alarm != "" {
-					t.Errorf("alarm a minute later = %q; want none", alarm)
+					t.Errorf("Alarm 1m after the index was damaged = %q; want none", alarm)
 				}
 				if err := s.Close(); err != nil {
 					t.Errorf("Close() = %v; want nil", err)
 				}
 			})
+
 			s := openDir(t, dir, nil)
 			for k, data := range all {
-				if got, err := blobstoretest.Read(t, s, blobstoretest.Digest(data)); err != nil ||
-					!bytes.Equal(got, data) {
-					t.Errorf("blob %d: %d bytes, %v; want it whole", k, len(got), err)
+				got, err := blobstoretest.Read(t, s, blobstoretest.Digest(data))
+				if err != nil || !bytes.Equal(got, data) {
+					t.Errorf("Read of blob %d = %d bytes, %v; want the original data", k, len(got), err)
 				}
 			}
 		})
@@ -62,16 +65,18 @@ func TestAnIndexDamagedAtRunTimeIsRebuilt(t *testing.T) {
 
 func lastHex(all [][]byte) string { return blobstoretest.Digest(all[len(all)-1]).Hex() }
 
-func TestAnOpenStoreSurvivesThatItsFilesAreRemoved(t *testing.T) {
+func TestStoreSurvivesDirectoryRemoval(t *testing.T) {
 	dir := t.TempDir()
 	s := openDir(t, dir, nil)
 	data := blobstoretest.Data(1, 3*blobstoretest.PieceSize)
 	blobstoretest.Commit(t, s, data)
+
 	for _, name := range []string{"blobs", "partial"} {
 		if err := os.RemoveAll(filepath.Join(dir, name)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := s.Open(blobstoretest.Digest(data)); err == nil {
 		t.Error("Open of a removed file = nil; want an error")
 	}

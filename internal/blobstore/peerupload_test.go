@@ -17,7 +17,8 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// chunks returns data in chunks of n bytes, each in parts of 16 KiB, and counts those that were freed.
+// chunks returns a function that yields data in n-byte chunks, each split into 16 KiB parts. Freeing a chunk increments
+// the freed counter.
 func chunks(data []byte, n int, freed *atomic.Int64) func(context.Context) (blobstore.Chunk, error) {
 	return func(context.Context) (blobstore.Chunk, error) {
 		if len(data) == 0 {
@@ -29,10 +30,15 @@ func chunks(data []byte, n int, freed *atomic.Int64) func(context.Context) (blob
 	}
 }
 
-func TestAPeerUploadBecomesAWholeBlob(t *testing.T) {
+// Peer uploads are exempt from the MaxUploads and MaxBlobSize limits.
+func TestPeerUploadCommitsBlob(t *testing.T) {
 	t.Parallel()
-	s := openStore(t, func(c *blobstore.Config) { c.MaxUploads, c.MaxBlobSize = 1, 1000 })
-	startUpload(t, s) // takes the only place for clients
+	s := openStore(t, func(c *blobstore.Config) {
+		c.MaxUploads = 1
+		c.MaxBlobSize = 1000
+	})
+	startUpload(t, s) // occupy the only client upload slot
+
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		for _, size := range []int{0, 1, mebi, 5*mebi + 3, 41*mebi + 3} {
 			data := blobstoretest.Data(uint64(size), size)
@@ -41,35 +47,40 @@ func TestAPeerUploadBecomesAWholeBlob(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			var freed atomic.Int64
 			if err := u.AppendChunks(t.Context(), chunks(data, mebi, &freed)); err != nil {
 				t.Fatal(err)
 			}
 			if want := (size + mebi - 1) / mebi; int(freed.Load()) != want {
-				t.Errorf("%d chunks freed; want %d", freed.Load(), want)
+				t.Errorf("AppendChunks freed %d chunks; want %d", freed.Load(), want)
 			}
+
 			if err := u.Commit(t.Context(), d, blobstore.Origin{Hosted: true}); err != nil {
 				t.Fatalf("Commit = %v; want nil", err)
 			}
 			got, err := blobstoretest.Read(t, s, d)
 			if info, statErr := s.Stat(d); err != nil || !bytes.Equal(got, data) || statErr != nil || !info.Hosted {
-				t.Errorf("read %d bytes of %s, %v; %+v, %v", len(got), d, err, info, statErr)
+				t.Errorf("Read(%s) = %d bytes, %v; Stat = %+v, %v; want an intact, hosted blob",
+					d, len(got), err, info, statErr)
 			}
 		}
 	}
+
 	if use := s.Usage(); use.Uploads != 1 {
-		t.Errorf("%d uploads; want the client's alone", use.Uploads)
+		t.Errorf("Usage().Uploads = %d; want 1 (the client upload)", use.Uploads)
 	}
 }
 
-func TestAFailedPeerUploadLeavesNothing(t *testing.T) {
+func TestPeerUploadCleansUpWhenAborted(t *testing.T) {
 	s := openStore(t, nil)
 	data := blobstoretest.Data(1, 2*mebi)
-	for _, end := range []func(*blobstore.Upload) error{
+
+	for _, abort := range []func(*blobstore.Upload) error{
 		func(u *blobstore.Upload) error {
 			err := u.Commit(t.Context(), blobstoretest.Digest(data[1:]), pushed)
 			if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
-				t.Errorf("Commit of other bytes = %v; want a mismatch", err)
+				t.Errorf("Commit with the wrong digest = %v; want a MismatchError", err)
 			}
 			return u.Close()
 		},
@@ -84,35 +95,38 @@ func TestAFailedPeerUploadLeavesNothing(t *testing.T) {
 		if err := u.AppendChunks(t.Context(), chunks(data, mebi, &freed)); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := s.ResumeUpload(u.ID()); err == nil {
-			t.Error("a client can go on with what a peer sends")
+			t.Error("ResumeUpload of a peer upload succeeded; want an error")
 		}
-		if err := end(u); err != nil {
+		if err := abort(u); err != nil {
 			t.Error(err)
 		}
 	}
+
 	if use := s.Usage(); use.Blobs != 0 || use.UploadBytes != 0 {
-		t.Errorf("%d blobs, %d bytes of uploads; want none", use.Blobs, use.UploadBytes)
+		t.Errorf("Usage = %d blobs, %d upload bytes; want 0, 0", use.Blobs, use.UploadBytes)
 	}
 }
 
-func TestAFullDiskRefusesPeerUploads(t *testing.T) {
+func TestPeerUploadFailsOnQuotaOrSyncError(t *testing.T) {
 	s := openStore(t, func(c *blobstore.Config) { c.MaxHosted = 3 * mebi })
 	if _, err := s.StartPeerUpload(oci.SHA256, 4*mebi); !errors.Is(err, blobstore.ErrNotStored) {
-		t.Errorf("StartPeerUpload of more than there is room for = %v; want ErrNotStored", err)
+		t.Errorf("StartPeerUpload exceeding MaxHosted = %v; want ErrNotStored", err)
 	}
+
 	u, err := s.StartPeerUpload(oci.SHA256, -1)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = u.Close() }()
 	var freed atomic.Int64
-	if err := u.AppendChunks(t.Context(),
-		chunks(make([]byte, 4*mebi), mebi, &freed)); !errors.Is(err, blobstore.ErrNotStored) || freed.Load() != 4 {
-		t.Errorf("AppendChunks = %v, %d freed; want ErrNotStored, all of four", err, freed.Load())
+	err = u.AppendChunks(t.Context(), chunks(make([]byte, 4*mebi), mebi, &freed))
+	if !errors.Is(err, blobstore.ErrNotStored) || freed.Load() != 4 {
+		t.Errorf("AppendChunks = %v, freed chunks = %d; want ErrNotStored, 4", err, freed.Load())
 	}
 
-	bad := &fault{err: syscall.EIO, ops: "sync", only: ".data"}
+	bad := &fault{err: syscall.EIO, ops: "sync", path: ".data"}
 	s = openFaulty(t, bad, nil)
 	if u, err = s.StartPeerUpload(oci.SHA256, -1); err != nil {
 		t.Fatal(err)
@@ -121,21 +135,24 @@ func TestAFullDiskRefusesPeerUploads(t *testing.T) {
 	if err := u.AppendChunks(t.Context(), chunks(data, mebi, &freed)); err != nil {
 		t.Fatal(err)
 	}
-	for range 2 { // the kernel says it once
-		if err := u.Commit(t.Context(), blobstoretest.Digest(data), pushed); err == nil || has(s, data) {
-			t.Errorf("Commit that cannot be synced = %v, blob here: %v", err, has(s, data))
+
+	// The kernel reports a sync error only once, but retrying the commit must still fail.
+	for range 2 {
+		if err := u.Commit(t.Context(), blobstoretest.Digest(data), pushed); err == nil || hasBlob(s, data) {
+			t.Errorf("Commit after a sync error = %v, blob stored = %v; want an error, false", err, hasBlob(s, data))
 		}
-		bad.off.Store(true)
+		bad.disabled.Store(true)
 	}
 	_ = u.Close()
 }
 
-func TestARestartDeletesPeerUploads(t *testing.T) {
+func TestPeerUploadIsDeletedOnRestart(t *testing.T) {
 	dir := t.TempDir()
-	s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
+	s, err := blobstore.Open(blobstore.Default(dir), testLogger(t))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	u, err := s.StartPeerUpload(oci.SHA256, -1)
 	if err != nil {
 		t.Fatal(err)
@@ -144,12 +161,14 @@ func TestARestartDeletesPeerUploads(t *testing.T) {
 	if err := u.AppendChunks(t.Context(), chunks(blobstoretest.Data(1, mebi), mebi, &freed)); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	s = openDir(t, dir, nil)
 	left, err := os.ReadDir(filepath.Join(dir, "uploads"))
 	if err != nil || len(left) != 0 || s.Usage().UploadBytes != 0 {
-		t.Errorf("left after a restart: %v, %v, %d bytes; want nothing", left, err, s.Usage().UploadBytes)
+		t.Errorf("after restart: upload files = %v, %v, UploadBytes = %d; want no files and 0 bytes",
+			left, err, s.Usage().UploadBytes)
 	}
 }

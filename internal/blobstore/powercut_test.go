@@ -9,20 +9,23 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// A pushed manifest is stored by Put. Its metadata says that it must not be evicted (P5).
-func TestAPowerCutAfterPutLosesNeitherTheBlobNorItsMetadata(t *testing.T) {
-	dir, bad := t.TempDir(), &baddisk.Disk{}
+// Pushed manifests are stored with Put. Both the data and the metadata that protects it from eviction must survive a
+// power failure (P5).
+func TestPutSyncsBlobAndMetadata(t *testing.T) {
+	dir := t.TempDir()
+	bad := &baddisk.Disk{}
 	s := openDir(t, dir, func(c *blobstore.Config) { c.Syscalls = bad })
 	data := blobstoretest.Data(1, 1000)
 	d := blobstoretest.Digest(data)
 	if err := s.Put(t.Context(), d, data, blobstore.Origin{Hosted: true}); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, name := range []string{blobFile(dir, d), metadataFile(dir, d)} {
 		after := readFile(t, name)
 		bad.ZeroUnsynced(name, after)
 		if !bytes.Equal(after, readFile(t, name)) {
-			t.Errorf("%s was not synced", name)
+			t.Errorf("Put did not sync %s to disk", name)
 		}
 	}
 }

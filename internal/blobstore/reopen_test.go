@@ -16,16 +16,16 @@ import (
 
 var nginx = oci.Repository{Upstream: "docker.io", Path: "library/nginx"}
 
-func TestASecondStoreOnOneDirectoryIsRefused(t *testing.T) {
+func TestOpenRejectsLockedDirectory(t *testing.T) {
 	dir := t.TempDir()
 	openDir(t, dir, nil)
-	_, err := blobstore.Open(blobstore.Default(dir), quiet(t))
+	_, err := blobstore.Open(blobstore.Default(dir), testLogger(t))
 	if locked, ok := errors.AsType[*blobstore.LockedError](err); !ok || locked.PID != os.Getpid() {
-		t.Errorf("second Open = %v; want a LockedError that names process %d", err, os.Getpid())
+		t.Errorf("second Open = %v; want a LockedError with PID %d", err, os.Getpid())
 	}
 }
 
-func TestAClosedStoreCanBeOpenedAgain(t *testing.T) {
+func TestOpenSucceedsAfterClose(t *testing.T) {
 	dir := t.TempDir()
 	for range 2 {
 		s := openDir(t, dir, nil)
@@ -37,7 +37,7 @@ func TestAClosedStoreCanBeOpenedAgain(t *testing.T) {
 	}
 }
 
-// damages returns ways to damage an index file.
+// damages returns functions that damage an index file in different ways, keyed by subtest name.
 func damages() map[string]func(t *testing.T, index string) {
 	cut := func(part int64) func(*testing.T, string) {
 		return func(t *testing.T, index string) {
@@ -50,6 +50,7 @@ func damages() map[string]func(t *testing.T, index string) {
 			}
 		}
 	}
+
 	return map[string]func(*testing.T, string){
 		"Untouched": func(*testing.T, string) {},
 		"Lost": func(t *testing.T, index string) {
@@ -76,6 +77,7 @@ func damages() map[string]func(t *testing.T, index string) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			junk := make([]byte, 512)
 			for at := int64(2 * os.Getpagesize()); at < info.Size(); at += int64(os.Getpagesize()) {
 				_, _ = rand.Read(junk)
@@ -92,8 +94,8 @@ func damages() map[string]func(t *testing.T, index string) {
 	}
 }
 
-// P9.
-func TestAnIndexThatIsDamagedIsRebuiltFromTheFiles(t *testing.T) {
+// Open rebuilds a missing or corrupt index from the blob and metadata files (P9).
+func TestIndexRecoversFromDamageOnOpen(t *testing.T) {
 	for name, damage := range damages() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -104,72 +106,82 @@ func TestAnIndexThatIsDamagedIsRebuiltFromTheFiles(t *testing.T) {
 				all = append(all, blobstoretest.Data(uint64(k), 1000*k+1))
 				blobstoretest.Commit(t, s, all[k])
 			}
+
 			raw := []byte(`{"mediaType":"x"}`)
-			if err := s.PutManifest(blobstoretest.Digest(raw), raw,
-				blobstore.Origin{Repository: nginx, MediaType: oci.MediaTypeOCIManifest}); err != nil {
+			err := s.PutManifest(blobstoretest.Digest(raw), raw,
+				blobstore.Origin{Repository: nginx, MediaType: oci.MediaTypeOCIManifest})
+			if err != nil {
 				t.Fatal(err)
 			}
 			if err := s.Close(); err != nil {
 				t.Fatal(err)
 			}
+
 			damage(t, filepath.Join(dir, "index.db"))
 			s = openDir(t, dir, nil)
 			if u := s.Usage(); u.Blobs != 31 || u.Alarm != "" {
 				t.Errorf("Usage = %+v; want 31 blobs and no alarm", u)
 			}
+
 			for k, data := range all {
 				got, err := blobstoretest.Read(t, s, blobstoretest.Digest(data))
 				if err != nil || !bytes.Equal(got, data) || !s.HasRepoLink(nginx, blobstoretest.Digest(data)) {
-					t.Errorf("blob %d: %d bytes, %v; want it whole and linked", k, len(got), err)
+					t.Errorf("Read of blob %d = %d bytes, %v; want intact data and a repository link", k, len(got), err)
 				}
 			}
-			if mediaType, got, err := s.Manifest(blobstoretest.Digest(raw)); err != nil ||
-				mediaType != oci.MediaTypeOCIManifest || !bytes.Equal(got, raw) {
-				t.Errorf("Manifest = %s, %q, %v; want it with its media type", mediaType, got, err)
+
+			mediaType, got, err := s.Manifest(blobstoretest.Digest(raw))
+			if err != nil || mediaType != oci.MediaTypeOCIManifest || !bytes.Equal(got, raw) {
+				t.Errorf("Manifest = %s, %q, %v; want the original media type and content", mediaType, got, err)
 			}
 		})
 	}
 }
 
-func TestFilesOverrideAnOlderIndex(t *testing.T) {
+func TestOpenPrefersFilesOverStaleIndex(t *testing.T) {
 	dir := t.TempDir()
 	index := filepath.Join(dir, "index.db")
 	s := openDir(t, dir, nil)
 	kept := []byte("kept")
 	gone := []byte("gone")
 	late := []byte("late")
+
 	blobstoretest.Commit(t, s, kept)
 	blobstoretest.Commit(t, s, gone)
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	old, err := os.ReadFile(index)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s = openDir(t, dir, nil)
 	other := oci.Repository{Upstream: "ghcr.io", Path: "org/app"}
 	blobstoretest.Commit(t, s, late)
-	if err := errors.Join(s.AddRepoLink(other, blobstoretest.Digest(kept)), s.Delete(blobstoretest.Digest(gone)),
-		s.Close()); err != nil {
+	err = errors.Join(s.AddRepoLink(other, blobstoretest.Digest(kept)), s.Delete(blobstoretest.Digest(gone)), s.Close())
+	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := os.WriteFile(index, old, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	s = openDir(t, dir, nil)
+
 	if !s.HasRepoLink(other, blobstoretest.Digest(kept)) {
-		t.Error("link made after the index was copied is lost; want it from the sidecar")
+		t.Error("HasRepoLink = false for a link that is only in the metadata file; want true")
 	}
 	if _, err := s.Open(blobstoretest.Digest(gone)); !errors.Is(err, oci.ErrNotFound) {
-		t.Errorf("Open of a blob that only the index has = %v; want oci.ErrNotFound", err)
+		t.Errorf("Open of a deleted blob that is still in the index = %v; want oci.ErrNotFound", err)
 	}
 	if got, err := blobstoretest.Read(t, s, blobstoretest.Digest(late)); err != nil || !bytes.Equal(got, late) {
-		t.Errorf("read of a blob that the index lacks = %q, %v; want it", got, err)
+		t.Errorf("Read of a blob missing from the index = %q, %v; want the original data", got, err)
 	}
 }
 
-func TestLeftoverFilesAreDeleted(t *testing.T) {
+func TestOpenDeletesLeftoverFiles(t *testing.T) {
 	data := blobstoretest.Data(1, 2*blobstoretest.PieceSize)
 	d := blobstoretest.Digest(data)
 	orphan := blobstoretest.Digest([]byte("orphan"))
@@ -183,7 +195,8 @@ func TestLeftoverFilesAreDeleted(t *testing.T) {
 			filepath.Join(filepath.Dir(blobFile(dir, d)), d.Hex()[:2]+orphan.Hex()[2:]+".meta"),
 		}
 	}
-	s, dir := stored(t, data, func(dir string) {
+
+	s, dir := reopenWithBlob(t, data, func(dir string) {
 		for _, name := range junk(dir) {
 			if err := os.WriteFile(name, []byte("{"), 0o600); err != nil {
 				t.Fatal(err)
@@ -193,19 +206,20 @@ func TestLeftoverFilesAreDeleted(t *testing.T) {
 			t.Fatal(err)
 		}
 	}, nil)
+
 	for _, name := range junk(dir) {
 		if _, err := os.Stat(name); !os.IsNotExist(err) {
-			t.Errorf("leftover %s is still there", name)
+			t.Errorf("leftover file %s exists after Open; want it deleted", name)
 		}
 	}
 	if got, err := blobstoretest.Read(t, s, d); err != nil || !bytes.Equal(got, data) || len(s.RepoLinks(d)) != 0 {
-		t.Errorf("blob with a broken sidecar: %d bytes, %v, links %v; want it whole, linked to none",
+		t.Errorf("with corrupt metadata: Read = %d bytes, %v, RepoLinks = %v; want intact data and no links",
 			len(got), err, s.RepoLinks(d))
 	}
 }
 
-// crash opens a copy of the files as they are now, which is what a kill at this moment would leave.
-func crash(t *testing.T, dir string, change func(*blobstore.Config)) *blobstore.Store {
+// openSnapshot simulates a restart after a crash by opening a store on a copy of the files currently in dir.
+func openSnapshot(t *testing.T, dir string, change func(*blobstore.Config)) *blobstore.Store {
 	t.Helper()
 	copied := t.TempDir()
 	if err := os.CopyFS(copied, os.DirFS(dir)); err != nil {
@@ -214,8 +228,8 @@ func crash(t *testing.T, dir string, change func(*blobstore.Config)) *blobstore.
 	return openDir(t, copied, change)
 }
 
-// P9.
-func TestAPartialSurvivesARestartWithItsCheckedPieces(t *testing.T) {
+// A partial blob keeps its pieces across a restart, except for any that were corrupted on disk in the meantime (P9).
+func TestPartialBlobSurvivesRestart(t *testing.T) {
 	data := blobstoretest.Data(2, 10*blobstoretest.PieceSize+5)
 	l := blobstoretest.List(t, data)
 	dir := t.TempDir()
@@ -224,6 +238,7 @@ func TestAPartialSurvivesARestartWithItsCheckedPieces(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, i := range []int{0, 1, 4, 10} {
 		if err := p.WritePiece(i, blobstoretest.Piece(l, data, i)); err != nil {
 			t.Fatal(err)
@@ -232,14 +247,15 @@ func TestAPartialSurvivesARestartWithItsCheckedPieces(t *testing.T) {
 	if err := s.AddRepoLink(nginx, l.Digest()); err != nil {
 		t.Fatal(err)
 	}
+
 	p.Close()
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	flipBit(t, filepath.Join(dir, "partial", "sha256-"+l.Digest().Hex()+".data"), 4*blobstoretest.PieceSize)
 
-	var reported corruptions
-	s = openDir(t, dir, func(c *blobstore.Config) { c.OnCorrupt = reported.on })
+	var reported corruptionLog
+	s = openDir(t, dir, func(c *blobstore.Config) { c.OnCorrupt = reported.record })
 	p, err = s.FindPartial(l.Digest())
 	if err != nil {
 		t.Fatal(err)
@@ -247,17 +263,19 @@ func TestAPartialSurvivesARestartWithItsCheckedPieces(t *testing.T) {
 	defer p.Close()
 	if p.List().ID() != l.ID() ||
 		p.List().Known() != l.Count() || p.Bitmap().Count() != 4 || !s.HasRepoLink(nginx, l.Digest()) {
-		t.Errorf("after a restart: list %v with %d known, %d pieces; want the same list and 4 pieces, linked",
+		t.Errorf("after restart: list ID = %v, Known = %d, pieces = %d; want same list, 4 pieces and a repository link",
 			p.List().ID(), p.List().Known(), p.Bitmap().Count())
 	}
+
 	buf := make([]byte, blobstoretest.PieceSize)
 	if n, err := p.ReadPiece(1, buf); err != nil || !bytes.Equal(buf[:n], blobstoretest.Piece(l, data, 1)) {
-		t.Errorf("ReadPiece(1) = %d, %v; want its bytes", n, err)
+		t.Errorf("ReadPiece(1) = %d, %v; want the original piece", n, err)
 	}
 	if _, err := p.ReadPiece(4, buf); err == nil || p.Has(4) || len(reported.pieces) != 1 {
-		t.Errorf("ReadPiece of a piece that was corrupted meanwhile = %v, has %v, reported %v; "+
-			"want it refused and missing", err, p.Has(4), reported.pieces)
+		t.Errorf("ReadPiece(4) = %v, Has(4) = %v, corrupt pieces = %v; want an error, false, one piece",
+			err, p.Has(4), reported.pieces)
 	}
+
 	for i := range l.Count() {
 		if err := p.WritePiece(i, blobstoretest.Piece(l, data, i)); err != nil {
 			t.Fatal(err)
@@ -266,12 +284,13 @@ func TestAPartialSurvivesARestartWithItsCheckedPieces(t *testing.T) {
 	if err := p.Commit(blobstore.Origin{}); err != nil {
 		t.Fatal(err)
 	}
+
 	if got, err := blobstoretest.Read(t, s, l.Digest()); err != nil || !bytes.Equal(got, data) {
-		t.Errorf("read: %d bytes, %v; want all", len(got), err)
+		t.Errorf("Read after Commit = %d bytes, %v; want the original data", len(got), err)
 	}
 }
 
-func TestReadersOfAResumedPartialNeedNoNewPieces(t *testing.T) {
+func TestPartialBlobReadableAfterRestart(t *testing.T) {
 	data := blobstoretest.Data(3, 6*blobstoretest.PieceSize)
 	l := blobstoretest.List(t, data)
 	dir := t.TempDir()
@@ -280,6 +299,7 @@ func TestReadersOfAResumedPartialNeedNoNewPieces(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range l.Count() {
 		if err := p.WritePiece(i, blobstoretest.Piece(l, data, i)); err != nil {
 			t.Fatal(err)
@@ -287,8 +307,9 @@ func TestReadersOfAResumedPartialNeedNoNewPieces(t *testing.T) {
 	}
 	p.Close()
 	_ = s.Close()
+
 	s = openDir(t, dir, nil)
-	// The midstates are not known yet, as on a node that has just registered again.
+	// Use a list without intermediate hash states, like a node that has just rejoined the download.
 	fresh, err := piece.FromHeader(l.Header())
 	if err != nil {
 		t.Fatal(err)
@@ -298,6 +319,7 @@ func TestReadersOfAResumedPartialNeedNoNewPieces(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer p.Close()
+
 	r, err := p.OpenReader()
 	if err != nil {
 		t.Fatal(err)
@@ -305,15 +327,17 @@ func TestReadersOfAResumedPartialNeedNoNewPieces(t *testing.T) {
 	defer func() { _ = r.Close() }()
 	var got bytes.Buffer
 	if err := r.WriteRange(t.Context(), &got, 0, r.Size()); err != nil || !bytes.Equal(got.Bytes(), data) {
-		t.Errorf("read of a resumed partial: %d bytes, %v; want all", got.Len(), err)
+		t.Errorf("WriteRange on a resumed partial blob = %d bytes, %v; want the original data", got.Len(), err)
 	}
 }
 
-func TestAnotherListKeepsThePiecesOnlyIfItConfirmsAll(t *testing.T) {
+// When a partial blob is reopened with a different piece list, it keeps its pieces only if they all match the new list.
+func TestPartialBlobRevalidatedOnListChange(t *testing.T) {
 	data := blobstoretest.Data(4, 6*blobstoretest.PieceSize)
 	forged := bytes.Clone(data)
 	forged[3*blobstoretest.PieceSize] ^= 1
 	d := blobstoretest.Digest(data)
+
 	old := piece.Issue(d, int64(len(data)), blobstoretest.PieceSize, "liar")
 	h := piece.NewHasher(old)
 	for i := range 5 {
@@ -321,6 +345,7 @@ func TestAnotherListKeepsThePiecesOnlyIfItConfirmsAll(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for stored, want := range map[int]int{3: 3, 4: 0} {
 		s := openStore(t, nil)
 		p, err := s.OpenPartial(old)
@@ -334,12 +359,14 @@ func TestAnotherListKeepsThePiecesOnlyIfItConfirmsAll(t *testing.T) {
 		}
 		p.Fail(&oci.MismatchError{Digest: d, Piece: -1})
 		p.Close()
+
 		if p, err = s.OpenPartial(blobstoretest.List(t, data)); err != nil {
 			t.Fatal(err)
 		}
 		if got := p.Bitmap().Count(); got != want {
-			t.Errorf("another list keeps %d of %d pieces; want %d", got, stored, want)
+			t.Errorf("OpenPartial with a new list kept %d of %d pieces; want %d", got, stored, want)
 		}
+
 		for i := range p.List().Count() {
 			if err := p.WritePiece(i, blobstoretest.Piece(p.List(), data, i)); err != nil {
 				t.Fatal(err)
@@ -349,8 +376,9 @@ func TestAnotherListKeepsThePiecesOnlyIfItConfirmsAll(t *testing.T) {
 			t.Fatal(err)
 		}
 		p.Close()
+
 		if got, err := blobstoretest.Read(t, s, d); err != nil || !bytes.Equal(got, data) {
-			t.Errorf("read: %d bytes, %v; want all", len(got), err)
+			t.Errorf("Read after Commit = %d bytes, %v; want the original data", len(got), err)
 		}
 	}
 }

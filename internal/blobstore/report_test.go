@@ -9,59 +9,66 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-func TestOnEvictReportsEveryEvictedBlob(t *testing.T) {
+func TestEvictCallsOnEvictForEachBlob(t *testing.T) {
 	var mu sync.Mutex
-	dropped := make(map[oci.Digest]bool)
+	evicted := make(map[oci.Digest]bool)
 	s := openStore(t, func(c *blobstore.Config) {
 		c.MaxBytes = 4 * mebi
 		c.ScrubRate = 0
 		c.OnEvict = func(d oci.Digest) {
 			mu.Lock()
 			defer mu.Unlock()
-			dropped[d] = true
+			evicted[d] = true
 		}
 	})
+
 	var all [][]byte
 	for k := range uint64(7) {
 		all = append(all, blobstoretest.Data(k, mebi))
 		blobstoretest.Commit(t, s, all[k])
 	}
+
 	mu.Lock()
 	defer mu.Unlock()
-	if len(dropped) != 3 {
-		t.Errorf("OnEvict was called for %d blobs; want 3", len(dropped))
+	if len(evicted) != 3 {
+		t.Errorf("OnEvict was called for %d blobs; want 3", len(evicted))
 	}
 	for _, data := range all {
-		if d := blobstoretest.Digest(data); dropped[d] == has(s, data) {
-			t.Errorf("%s: here %v, reported as evicted %v", d, has(s, data), dropped[d])
+		if d := blobstoretest.Digest(data); evicted[d] == hasBlob(s, data) {
+			t.Errorf("blob %s: stored = %v, passed to OnEvict = %v; want exactly one to be true",
+				d, hasBlob(s, data), evicted[d])
 		}
 	}
 }
 
 func TestPartialDigestsListsClosedPartialBlobs(t *testing.T) {
 	s := openStore(t, func(*blobstore.Config) {})
-	some, empty := blobstoretest.Data(1, 3*mebi), blobstoretest.Data(2, 3*mebi)
-	l := blobstoretest.List(t, some)
+	started := blobstoretest.Data(1, 3*mebi)
+	empty := blobstoretest.Data(2, 3*mebi)
+	l := blobstoretest.List(t, started)
 	p, err := s.OpenPartial(l)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := p.WritePiece(1, blobstoretest.Piece(l, some, 1)); err != nil {
+	if err := p.WritePiece(1, blobstoretest.Piece(l, started, 1)); err != nil {
 		t.Fatal(err)
 	}
+
 	q, err := s.OpenPartial(blobstoretest.List(t, empty))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.AddRepoLink(nginx, q.List().Digest()); err != nil { // so that it is kept
+	if err := s.AddRepoLink(nginx, q.List().Digest()); err != nil { // the link keeps Close from deleting the empty blob
 		t.Fatal(err)
 	}
+
 	if got := s.PartialDigests(); len(got) != 0 {
-		t.Errorf("PartialDigests = %v while they are open; want none", got)
+		t.Errorf("PartialDigests = %v while both partial blobs are open; want none", got)
 	}
+
 	p.Close()
 	q.Close()
-	if got := s.PartialDigests(); len(got) != 1 || got[0] != blobstoretest.Digest(some) {
-		t.Errorf("PartialDigests = %v; want the one that has a piece", got)
+	if got := s.PartialDigests(); len(got) != 1 || got[0] != blobstoretest.Digest(started) {
+		t.Errorf("PartialDigests after Close = %v; want only the non-empty partial blob", got)
 	}
 }

@@ -25,31 +25,32 @@ import (
 )
 
 const (
-	traced    = 8 << 20                  // bytes of the blob that is served under the trace
-	tracedEnv = "PULLONCE_TRACED_SERVER" // is set in the process that strace watches
+	tracedSize = 8 << 20                  // size in bytes of the blob served under strace
+	tracedEnv  = "PULLONCE_TRACED_SERVER" // set in the child process that runs under strace
 )
 
-func TestTracedServer(t *testing.T) {
+func TestStraceHelperProcess(t *testing.T) {
 	if os.Getenv(tracedEnv) == "" {
-		t.Skip("runs under the trace only")
+		t.Skip("helper process for tests that use strace")
 	}
 	if err := serveOnce(t.TempDir()); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// serveOnce serves one blob over HTTP three times: while it arrives, verified, and not yet verified. It runs as the
-// child process under the syscall trace.
+// serveOnce serves one blob over HTTP in each of three states: still being written, committed, and unverified after a
+// restart. It runs in a child process under strace.
 func serveOnce(dir string) error {
-	data := blobstoretest.Data(1, traced)
+	data := blobstoretest.Data(1, tracedSize)
 	d := blobstoretest.Digest(data)
-	l := piece.Issue(d, traced, 1<<20, "child")
+	l := piece.Issue(d, tracedSize, 1<<20, "child")
 	h := piece.NewHasher(l)
 	for i := range l.Count() {
 		if err := h.Piece(blobstoretest.Piece(l, data, i)); err != nil {
 			return err
 		}
 	}
+
 	log := slog.New(slog.DiscardHandler)
 	s, err := blobstore.Open(blobstore.Default(dir), log)
 	if err != nil {
@@ -63,6 +64,7 @@ func serveOnce(dir string) error {
 	if err != nil {
 		return err
 	}
+
 	written := make(chan error, 1)
 	go func() {
 		for i := range l.Count() {
@@ -73,21 +75,23 @@ func serveOnce(dir string) error {
 		}
 		written <- nil
 	}()
+
 	err = errors.Join(get(r.WriteRange, data), <-written, p.Commit(blobstore.Origin{}), r.Close())
 	if err == nil {
-		err = getWhole(s, data)
+		err = getCommitted(s, data)
 	}
 	p.Close()
 	if err = errors.Join(err, s.Close()); err != nil {
 		return err
 	}
+
 	if s, err = blobstore.Open(blobstore.Default(dir), log); err != nil {
 		return err
 	}
-	return errors.Join(getWhole(s, data), s.Close())
+	return errors.Join(getCommitted(s, data), s.Close())
 }
 
-func getWhole(s *blobstore.Store, data []byte) error {
+func getCommitted(s *blobstore.Store, data []byte) error {
 	b, err := s.Open(blobstoretest.Digest(data))
 	if err != nil {
 		return err
@@ -99,14 +103,15 @@ func getWhole(s *blobstore.Store, data []byte) error {
 	return errors.Join(get(r.WriteRange, data), r.Close(), b.Close())
 }
 
-// get serves a blob over HTTP and compares what a client receives.
+// get serves a blob over HTTP using write, and returns an error unless the client receives the expected bytes.
 func get(write func(context.Context, io.Writer, int64, int64) error, want []byte) error {
-	var served error
+	var serveErr error
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		w.Header().Set("Content-Type", "application/octet-stream")
 		w.Header().Set("Content-Length", strconv.Itoa(len(want)))
-		served = write(req.Context(), w, 0, int64(len(want)))
+		serveErr = write(req.Context(), w, 0, int64(len(want)))
 	}))
+
 	resp, err := http.Get(server.URL)
 	if err != nil {
 		return err
@@ -115,22 +120,23 @@ func get(write func(context.Context, io.Writer, int64, int64) error, want []byte
 	_ = resp.Body.Close()
 	server.Close()
 	if err == nil && !bytes.Equal(got, want) {
-		err = fmt.Errorf("client got %d bytes that differ", len(got))
+		err = fmt.Errorf("response body (%d bytes) does not match the blob", len(got))
 	}
-	return errors.Join(err, served)
+	return errors.Join(err, serveErr)
 }
 
-// traceServer runs serveOnce under strace, and returns a line for each of these system calls, with its paths.
+// traceServer runs serveOnce under strace and returns the trace of the given system calls, including file paths.
 func traceServer(t *testing.T, calls string) []byte {
 	t.Helper()
 	strace := needs.Program(t, "strace")
 	trace := filepath.Join(t.TempDir(), "trace")
 	child := exec.Command(strace, "-f", "-qq", "-y", "-e", "trace="+calls, "-o", trace,
-		os.Args[0], "-test.run=^TestTracedServer$")
+		os.Args[0], "-test.run=^TestStraceHelperProcess$")
 	child.Env = append(os.Environ(), tracedEnv+"=1")
 	if out, err := child.CombinedOutput(); err != nil {
-		t.Fatalf("server under strace: %v\n%s", err, out)
+		t.Fatalf("running the server under strace: %v\n%s", err, out)
 	}
+
 	raw, err := os.ReadFile(trace)
 	if err != nil {
 		t.Fatal(err)
@@ -138,25 +144,26 @@ func traceServer(t *testing.T, calls string) []byte {
 	return raw
 }
 
-// Until its directory is synced, a power cut can undo the rename that has committed a blob (P5).
-func TestSystemACommitSyncsTheDirectoryOfTheBlob(t *testing.T) {
+// Commit must sync the blob's directory after renaming the file, or a power failure could undo the rename (P5).
+func TestSystemCommitSyncsBlobDirectory(t *testing.T) {
 	raw := traceServer(t, "fsync,/^rename")
-	hex := blobstoretest.Digest(blobstoretest.Data(1, traced)).Hex()
+	hex := blobstoretest.Digest(blobstoretest.Data(1, tracedSize)).Hex()
 	renameThenSync := regexp.MustCompile(`rename.*` + hex + `"(?s:.*)fsync\(\d+<.*/` + hex[:2] + `>`)
 	if !renameThenSync.Match(raw) {
-		t.Errorf("no fsync of the blob's directory follows the rename:\n%s", raw)
+		t.Errorf("blob directory was not synced after the rename; trace:\n%s", raw)
 	}
 }
 
-func TestSystemTheKernelSendsBlobsFromTheFile(t *testing.T) {
+func TestSystemWriteRangeUsesSendfile(t *testing.T) {
 	raw := traceServer(t, "sendfile")
 	sent := int64(0)
 	for _, call := range regexp.MustCompile(`sendfile.*= (\d+)`).FindAllSubmatch(raw, -1) {
 		n, _ := strconv.ParseInt(string(call[1]), 10, 64)
 		sent += n
 	}
-	// The first 512 bytes of each response go with its header.
-	if least := int64(3 * (traced - 4096)); sent < least {
-		t.Errorf("sendfile moved %d bytes of three responses of %d; want at least %d", sent, traced, least)
+
+	// net/http writes the first 512 bytes of each body together with the headers, without using sendfile.
+	if want := int64(3 * (tracedSize - 4096)); sent < want {
+		t.Errorf("sendfile sent %d bytes for three %d-byte responses; want at least %d", sent, tracedSize, want)
 	}
 }

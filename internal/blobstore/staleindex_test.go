@@ -15,12 +15,12 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// openWithVirtualFileTimes opens a store in a synctest bubble. Metadata files that are written without a sleep in
-// between get one modification time, as within one tick of a real file system. Its clock is an hour late, as that of a
-// file server can be.
+// openWithVirtualFileTimes opens a store whose metadata files get their modification times from the synctest clock.
+// Files written without a sleep in between share a timestamp, as they would within one file system clock tick. The
+// timestamps lag by an hour to simulate clock skew on a file server.
 func openWithVirtualFileTimes(t *testing.T, dir string) *blobstore.Store {
 	t.Helper()
-	s, err := blobstore.OpenFaulty(blobstore.Default(dir), quiet(t), func(op, name string) error {
+	s, err := blobstore.OpenFaulty(blobstore.Default(dir), testLogger(t), func(op, name string) error {
 		if op != "rename" || filepath.Ext(name) != ".meta" {
 			return nil
 		}
@@ -46,31 +46,35 @@ func readFile(t *testing.T, name string) []byte {
 	return raw
 }
 
-// P5. A crash loses the index's copy of the last change. The new metadata file has the size and time of the old one.
-func TestAnOldIndexUndoesNoChangeInTheSameClockTick(t *testing.T) {
+// A stale index must not undo a metadata change after a crash, even if the new metadata file has the same size and
+// modification time as the old file (P5).
+func TestIndexIgnoredIfFileChangedInSameTick(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
-		d, index := blobstoretest.Digest(data), filepath.Join(dir, "index.db")
+		dir := t.TempDir()
+		data := blobstoretest.Data(1, 1000)
+		d := blobstoretest.Digest(data)
+		index := filepath.Join(dir, "index.db")
 		s := openWithVirtualFileTimes(t, dir)
 		if err := errors.Join(s.Put(t.Context(), d, data, pushed), s.Close()); err != nil {
 			t.Fatal(err)
 		}
-		oldIndex, oldSize := readFile(t, index), len(readFile(t, metadataFile(dir, d)))
+		oldIndex := readFile(t, index)
+		oldSize := len(readFile(t, metadataFile(dir, d)))
 
 		s = openWithVirtualFileTimes(t, dir)
 		if err := errors.Join(s.SetHosted(d, false), s.Close(), os.WriteFile(index, oldIndex, 0o600)); err != nil {
 			t.Fatal(err)
 		}
-		padded := fmt.Appendf(nil, "%-*s", oldSize, readFile(t, metadataFile(dir, d))) // JSON may end with spaces
+		padded := fmt.Appendf(nil, "%-*s", oldSize, readFile(t, metadataFile(dir, d))) // JSON allows trailing spaces
 		replaceFile(t, metadataFile(dir, d), padded)
 
 		if openWithVirtualFileTimes(t, dir).Usage().Hosted != 0 {
-			t.Error("the blob is hosted after a crash; want it cached, because that change was acknowledged")
+			t.Error("blob is hosted after a crash; want SetHosted(false) to persist")
 		}
 	})
 }
 
-// replaceFile changes the content of a file, and keeps its modification time.
+// replaceFile overwrites a file while preserving its modification time.
 func replaceFile(t *testing.T, name string, content []byte) {
 	t.Helper()
 	info, err := os.Stat(name)
@@ -82,15 +86,18 @@ func replaceFile(t *testing.T, name string, content []byte) {
 	}
 }
 
-// indexedBlob returns the directory of a closed store with one cached blob. The index has a copy of its metadata.
+// indexedBlob creates a store with one cached blob whose metadata is in the index. It closes the store, and returns the
+// directory and the blob's digest.
 func indexedBlob(t *testing.T) (string, oci.Digest) {
 	t.Helper()
-	dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
+	dir := t.TempDir()
+	data := blobstoretest.Data(1, 1000)
 	d := blobstoretest.Digest(data)
 	s := openWithVirtualFileTimes(t, dir)
 	if err := s.Put(t.Context(), d, data, blobstore.Origin{Repository: nginx}); err != nil {
 		t.Fatal(err)
 	}
+
 	time.Sleep(time.Minute)
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
@@ -98,18 +105,18 @@ func indexedBlob(t *testing.T) (string, oci.Digest) {
 	return dir, d
 }
 
-func TestAStartReadsNoMetadataFileThatTheIndexKnows(t *testing.T) {
+func TestIndexAvoidsMetadataReadsOnOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, d := indexedBlob(t)
 		replaceFile(t, metadataFile(dir, d), make([]byte, len(readFile(t, metadataFile(dir, d)))))
 		if !openWithVirtualFileTimes(t, dir).HasRepoLink(nginx, d) {
-			t.Error("the store has read the metadata file; want the index's copy")
+			t.Error("HasRepoLink = false; want true, because Open should load the metadata from the index")
 		}
 	})
 }
 
-// P5. The index has a copy of the metadata, and a crash loses its copy of a later change.
-func TestAChangedMetadataFileOverridesTheCopyInTheIndex(t *testing.T) {
+// If the store crashes before a metadata change reaches the index, the metadata file takes precedence (P5).
+func TestIndexIgnoredIfMetadataFileChanged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, d := indexedBlob(t)
 		if err := openWithVirtualFileTimes(t, dir).SetHosted(d, true); err != nil {
@@ -121,18 +128,22 @@ func TestAChangedMetadataFileOverridesTheCopyInTheIndex(t *testing.T) {
 	})
 }
 
-// P5. One start cannot read the metadata file, as after an I/O error or with a wrong owner. The next start can.
-func TestTheIndexKeepsNoCopyOfAnUnreadableMetadataFile(t *testing.T) {
+// If a metadata file is unreadable at startup, for example because of an I/O error, the index must not cache that
+// result. The next startup reads the file again (P5).
+func TestIndexDoesNotCacheUnreadableMetadata(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
+		dir := t.TempDir()
+		data := blobstoretest.Data(1, 1000)
 		d := blobstoretest.Digest(data)
 		s := openWithVirtualFileTimes(t, dir)
 		if err := errors.Join(s.Put(t.Context(), d, data, pushed), s.Close()); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)
+
 		content := readFile(t, metadataFile(dir, d))
-		replaceFile(t, metadataFile(dir, d), make([]byte, len(content))) // permissions do not stop root
+		// Overwrite the file with zeros, because removing its permissions would have no effect when running as root.
+		replaceFile(t, metadataFile(dir, d), make([]byte, len(content)))
 		s = openWithVirtualFileTimes(t, dir)
 		time.Sleep(time.Minute)
 		if err := s.Close(); err != nil {
@@ -141,12 +152,12 @@ func TestTheIndexKeepsNoCopyOfAnUnreadableMetadataFile(t *testing.T) {
 		replaceFile(t, metadataFile(dir, d), content)
 
 		if info, err := openWithVirtualFileTimes(t, dir).Stat(d); err != nil || !info.Hosted {
-			t.Errorf("Stat = %+v, %v; want a hosted blob, as its metadata file says", info, err)
+			t.Errorf("Stat after restoring the metadata file = %+v, %v; want a hosted blob", info, err)
 		}
 	})
 }
 
-// afterCrash opens a store on a copy of the files in dir, without those that lost names.
+// afterCrash opens a store on a copy of dir, omitting the files listed in lost.
 func afterCrash(t *testing.T, dir string, lost ...string) *blobstore.Store {
 	t.Helper()
 	copied := t.TempDir()

@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
 
-// quiet returns a logger that prints only with -v.
-func quiet(t testing.TB) *slog.Logger {
+// testLogger returns a logger that prints only with -v.
+func testLogger(t testing.TB) *slog.Logger {
 	return slog.New(slog.NewTextHandler(testLog{t}, &slog.HandlerOptions{Level: slog.LevelDebug}))
 }
 
@@ -37,7 +37,8 @@ func openDir(t testing.TB, dir string, change func(*blobstore.Config)) *blobstor
 	if change != nil {
 		change(&cfg)
 	}
-	s, err := blobstore.Open(cfg, quiet(t))
+
+	s, err := blobstore.Open(cfg, testLogger(t))
 	if err != nil {
 		t.Fatalf("Open: %v", err)
 	}
@@ -49,7 +50,7 @@ func openDir(t testing.TB, dir string, change func(*blobstore.Config)) *blobstor
 	return s
 }
 
-// pull writes the pieces of a blob, reads it and commits it.
+// pull simulates a download: it writes all pieces of a blob, reads them back and commits the blob.
 func pull(t *testing.T, s *blobstore.Store, data []byte) error {
 	l := blobstoretest.List(t, data)
 	p, err := s.OpenPartial(l)
@@ -62,21 +63,23 @@ func pull(t *testing.T, s *blobstore.Store, data []byte) error {
 		return err
 	}
 	defer func() { _ = r.Close() }()
+
 	for i := range l.Count() {
 		if err := p.WritePiece(i, blobstoretest.Piece(l, data, i)); err != nil {
 			return err
 		}
 	}
+
 	var got bytes.Buffer
 	if err := r.WriteRange(t.Context(), &got, 0, r.Size()); err != nil {
 		return err
 	}
 	if !bytes.Equal(got.Bytes(), data) {
-		return fmt.Errorf("reader got %d bytes that differ", got.Len())
+		return fmt.Errorf("read %d bytes that do not match the written data", got.Len())
 	}
 	return p.Commit(blobstore.Origin{})
 }
 
-func TestContract(t *testing.T) {
+func TestStoreContract(t *testing.T) {
 	blobstoretest.Run(t, func(t *testing.T) *blobstore.Store { return openStore(t, nil) })
 }

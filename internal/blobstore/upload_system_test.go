@@ -11,8 +11,9 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-// Engines start an upload with one request and send its data with later requests, each of which resumes the upload.
-func TestSystemAResumedUploadSyncsItsDirectoryOnce(t *testing.T) {
+// Container engines send an upload in several requests, each of which resumes it. The upload directory must be synced
+// only once, not once per request.
+func TestSystemResumedUploadSyncsDirectoryOnce(t *testing.T) {
 	const tracedEnv = "PULLONCE_TRACED" // set in the traced process
 	if os.Getenv(tracedEnv) != "" {
 		s := openFaulty(t, &fault{}, nil)
@@ -26,12 +27,13 @@ func TestSystemAResumedUploadSyncsItsDirectoryOnce(t *testing.T) {
 		}
 		return
 	}
+
 	strace := needs.Program(t, "strace")
 	child := exec.Command(strace, "-f", "-y", "-e", "trace=fsync", os.Args[0], "-test.run=^"+t.Name()+"$")
 	child.Env = append(os.Environ(), tracedEnv+"=1")
 	trace, err := child.CombinedOutput()
 	if err != nil {
-		t.Fatalf("upload under strace: %v\n%s", err, trace)
+		t.Fatalf("running the upload under strace: %v\n%s", err, trace)
 	}
 	if got := strings.Count(string(trace), "/uploads>"); got != 1 {
 		t.Errorf("the upload directory was synced %d times; want 1:\n%s", got, trace)

@@ -37,7 +37,7 @@ func reopenUpload(t testing.TB, s *blobstore.Store, id string) *blobstore.Upload
 	t.Helper()
 	u, err := s.ResumeUpload(id)
 	if err != nil {
-		t.Fatalf("Upload = %v; want nil", err)
+		t.Fatalf("ResumeUpload = %v; want nil", err)
 	}
 	t.Cleanup(func() { _ = u.Close() })
 	return u
@@ -46,7 +46,7 @@ func reopenUpload(t testing.TB, s *blobstore.Store, id string) *blobstore.Upload
 func appendAll(t testing.TB, u *blobstore.Upload, data []byte) {
 	t.Helper()
 	if n, err := u.Append(t.Context(), bytes.NewReader(data)); err != nil || n != int64(len(data)) {
-		t.Fatalf("Append of %d bytes = %d, %v; want all", len(data), n, err)
+		t.Fatalf("Append of %d bytes = %d, %v; want all bytes written", len(data), n, err)
 	}
 }
 
@@ -54,30 +54,31 @@ func wantBlob(t *testing.T, s *blobstore.Store, d oci.Digest, data []byte) {
 	t.Helper()
 	got, err := blobstoretest.Read(t, s, d)
 	if err != nil || !bytes.Equal(got, data) {
-		t.Errorf("blob after Commit: %d bytes, %v; want all %d", len(got), err, len(data))
+		t.Errorf("Read after Commit = %d bytes, %v; want the %d uploaded bytes", len(got), err, len(data))
 	}
 	info, err := s.Stat(d)
 	if err != nil || !info.Hosted || info.Size != int64(len(data)) || info.Origin != team || !s.HasRepoLink(team, d) {
-		t.Errorf("Stat = %+v, %v; want it hosted and linked", info, err)
+		t.Errorf("Stat = %+v, %v; want a hosted blob of the uploaded size, linked to team/app", info, err)
 	}
 }
 
 func wantNoUploads(t *testing.T, s *blobstore.Store, dir string) {
 	t.Helper()
 	if u := s.Usage(); u.Uploads != 0 || u.UploadBytes != 0 {
-		t.Errorf("Usage = %d uploads of %d bytes; want none", u.Uploads, u.UploadBytes)
+		t.Errorf("Usage = %d uploads, %d upload bytes; want 0, 0", u.Uploads, u.UploadBytes)
 	}
 	files, err := os.ReadDir(filepath.Join(dir, "uploads"))
 	if err != nil || len(files) != 0 {
-		t.Errorf("uploads on disk: %v, %v; want none", files, err)
+		t.Errorf("ReadDir(uploads) = %v, %v; want an empty directory", files, err)
 	}
 }
 
-func TestAnUploadBecomesAWholeBlobWithItsList(t *testing.T) {
+func TestUploadCommitsBlobWithPieceList(t *testing.T) {
 	for _, size := range []int{0, 1, 512<<10 - 1, 512 << 10, 3<<20 + 5} {
 		dir := t.TempDir()
 		s := openDir(t, dir, nil)
 		data := blobstoretest.Data(1, size)
+
 		u := startUpload(t, s)
 		half := size / 2
 		appendAll(t, u, data[:half])
@@ -85,44 +86,50 @@ func TestAnUploadBecomesAWholeBlobWithItsList(t *testing.T) {
 		if u.Offset() != int64(size) || u.Repository() != team {
 			t.Errorf("Offset, Repository = %d, %v; want %d, %v", u.Offset(), u.Repository(), size, team)
 		}
+
 		d := blobstoretest.Digest(data)
 		if err := u.Commit(t.Context(), d, pushed); err != nil {
 			t.Fatalf("Commit = %v; want nil", err)
 		}
 		wantBlob(t, s, d, data)
+
 		b, err := s.Open(d)
 		if err != nil || !b.Checked() || b.List() == nil || b.List().Known() != b.List().Count() {
-			t.Errorf("Open = %v; want it checked, with a complete list", err)
+			t.Errorf("Open = %v; want a verified blob with a complete piece list", err)
 		}
 		_ = b.Close()
 		wantNoUploads(t, s, dir)
 	}
 }
 
-func TestAnUploadOfTheOtherAlgorithmIsHashedAgain(t *testing.T) {
+func TestUploadAllowsDigestAlgorithmChange(t *testing.T) {
 	data := blobstoretest.Data(2, 2<<20+9)
-	for _, begun := range []string{oci.SHA256, oci.SHA512} {
-		for _, asked := range []string{oci.SHA256, oci.SHA512} {
+	for _, startAlg := range []string{oci.SHA256, oci.SHA512} {
+		for _, commitAlg := range []string{oci.SHA256, oci.SHA512} {
 			s := openStore(t, nil)
-			u, err := s.StartUpload(team, begun)
+			u, err := s.StartUpload(team, startAlg)
 			if err != nil {
 				t.Fatal(err)
 			}
 			appendAll(t, u, data)
-			d := oci.FromBytes(asked, data)
+
+			d := oci.FromBytes(commitAlg, data)
 			if err := u.Commit(t.Context(), d, pushed); err != nil {
-				t.Fatalf("begun as %s: Commit as %s = %v; want nil", begun, asked, err)
+				t.Fatalf("upload started with %s: Commit with a %s digest = %v; want nil", startAlg, commitAlg, err)
 			}
 			wantBlob(t, s, d, data)
 		}
 	}
 }
 
-func TestAWrongDigestShowsNothingAndLeavesTheUpload(t *testing.T) {
+// Committing with the wrong digest stores no blob and leaves the upload open for another attempt.
+func TestUploadSurvivesDigestMismatch(t *testing.T) {
 	s := openStore(t, nil)
-	data, other := blobstoretest.Data(3, 100_000), blobstoretest.Data(4, 100_000)
+	data := blobstoretest.Data(3, 100_000)
+	other := blobstoretest.Data(4, 100_000)
 	u := startUpload(t, s)
 	appendAll(t, u, data)
+
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		wrong := oci.FromBytes(algorithm, other)
 		err := u.Commit(t.Context(), wrong, pushed)
@@ -134,28 +141,31 @@ func TestAWrongDigestShowsNothingAndLeavesTheUpload(t *testing.T) {
 		}
 	}
 	if _, err := s.Stat(blobstoretest.Digest(data)); !errors.Is(err, oci.ErrNotFound) {
-		t.Errorf("Stat of what was sent = %v; want ErrNotFound", err)
+		t.Errorf("Stat of the uncommitted blob = %v; want ErrNotFound", err)
 	}
+
 	if err := u.Commit(t.Context(), blobstoretest.Digest(data), pushed); err != nil {
-		t.Errorf("Commit as what it is = %v; want nil", err)
+		t.Errorf("Commit with the correct digest = %v; want nil", err)
 	}
 }
 
-func TestAnUploadSurvivesARestart(t *testing.T) {
+func TestUploadSurvivesRestart(t *testing.T) {
 	dir := t.TempDir()
 	data := blobstoretest.Data(5, 2<<20+77)
-	s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
+	s, err := blobstore.Open(blobstore.Default(dir), testLogger(t))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	u := startUpload(t, s)
 	id := u.ID()
-	cut := errors.New("connection lost")
-	n, err := u.Append(t.Context(), io.MultiReader(bytes.NewReader(data[:1_300_000]), iotest.ErrReader(cut)))
-	if !errors.Is(err, cut) || n != 1_300_000 {
-		t.Errorf("Append of a cut body = %d, %v; want what came, %v", n, err, cut)
+	errLost := errors.New("connection lost")
+	n, err := u.Append(t.Context(), io.MultiReader(bytes.NewReader(data[:1_300_000]), iotest.ErrReader(errLost)))
+	if !errors.Is(err, errLost) || n != 1_300_000 {
+		t.Errorf("Append of a truncated body = %d, %v; want 1300000, %v", n, err, errLost)
 	}
-	// As after a crash: the upload is not closed, and the file has more bytes than the state says.
+
+	// Simulate a crash by leaving the upload open and extending its data file beyond the saved offset.
 	f, err := os.OpenFile(filepath.Join(dir, "uploads", id+".data"), os.O_WRONLY|os.O_APPEND, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -168,12 +178,14 @@ func TestAnUploadSurvivesARestart(t *testing.T) {
 
 	s = openDir(t, dir, nil)
 	if got := s.Usage(); got.Uploads != 1 || got.UploadBytes != n {
-		t.Errorf("Usage = %d uploads of %d bytes; want 1 of %d", got.Uploads, got.UploadBytes, n)
+		t.Errorf("Usage = %d uploads, %d upload bytes; want 1, %d", got.Uploads, got.UploadBytes, n)
 	}
+
 	u = reopenUpload(t, s, id)
 	if u.Offset() != n || u.Repository() != team {
-		t.Errorf("after a restart: offset %d in %v; want %d in %v", u.Offset(), u.Repository(), n, team)
+		t.Errorf("after restart: Offset = %d, Repository = %v; want %d, %v", u.Offset(), u.Repository(), n, team)
 	}
+
 	appendAll(t, u, data[n:])
 	if err := u.Commit(t.Context(), blobstoretest.Digest(data), pushed); err != nil {
 		t.Fatalf("Commit = %v; want nil", err)
@@ -182,47 +194,53 @@ func TestAnUploadSurvivesARestart(t *testing.T) {
 	wantNoUploads(t, s, dir)
 }
 
-func TestAnUploadThatACrashLeftReadOnlyGoesOn(t *testing.T) {
+// A crash during Commit can leave the data file read-only. Resuming the upload makes the file writable again.
+func TestUploadResumesWithReadOnlyFile(t *testing.T) {
 	dir := t.TempDir()
 	s := openDir(t, dir, nil)
 	u := startUpload(t, s)
 	appendAll(t, u, []byte("some"))
 	_ = u.Close()
+
 	name := filepath.Join(dir, "uploads", u.ID()+".data")
 	if err := os.Chmod(name, 0o444); err != nil {
 		t.Fatal(err)
 	}
+
 	u = reopenUpload(t, s, u.ID())
 	appendAll(t, u, []byte(" bytes"))
 	if info, err := os.Stat(name); err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("Stat = %v, %v; want it writable again", info, err)
+		t.Errorf("Stat of the data file = %v, %v; want mode 0600", info, err)
 	}
 }
 
-func TestAnUploadCanBeOpenOnlyOnce(t *testing.T) {
+func TestUploadAllowsOneOpenHandle(t *testing.T) {
 	s := openStore(t, nil)
 	u := startUpload(t, s)
 	if _, err := s.ResumeUpload(u.ID()); !errors.Is(err, blobstore.ErrBusy) {
-		t.Errorf("Upload of one that is held = %v; want ErrBusy", err)
+		t.Errorf("ResumeUpload of an open upload = %v; want ErrBusy", err)
 	}
+
 	if err := u.Close(); err != nil {
 		t.Errorf("Close = %v; want nil", err)
 	}
 	if _, err := u.Append(t.Context(), bytes.NewReader(nil)); !errors.Is(err, upload.ErrClosed) {
 		t.Errorf("Append after Close = %v; want ErrClosed", err)
 	}
+
 	again := reopenUpload(t, s, u.ID())
 	if err := errors.Join(again.Cancel(), again.Cancel(), again.Close()); err != nil {
 		t.Errorf("Cancel = %v; want nil", err)
 	}
+
 	for _, id := range []string{u.ID(), "", "../../../../etc/passwd", "00000000-0000-4000-8000-000000000000"} {
 		if _, err := s.ResumeUpload(id); !errors.Is(err, oci.ErrNotFound) {
-			t.Errorf("Upload(%q) = %v; want ErrNotFound", id, err)
+			t.Errorf("ResumeUpload(%q) = %v; want ErrNotFound", id, err)
 		}
 	}
 }
 
-func TestUploadsThatTakeBytesAtOnceAreBounded(t *testing.T) {
+func TestUploadLimitsParallelAppends(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := openStore(t, nil)
 		wait := make(chan struct{})
@@ -236,28 +254,32 @@ func TestUploadsThatTakeBytesAtOnceAreBounded(t *testing.T) {
 			}()
 		}
 		synctest.Wait()
+
 		u := startUpload(t, s)
 		if _, err := u.Append(t.Context(), bytes.NewReader(nil)); !errors.Is(err, blobstore.ErrTooManyUploads) {
-			t.Errorf("one Append more than may be = %v; want ErrTooManyUploads", err)
+			t.Errorf("Append with 128 appends in progress = %v; want ErrTooManyUploads", err)
 		}
+
 		close(wait)
 		synctest.Wait()
 		appendAll(t, u, []byte("x"))
 	})
 }
 
-func TestAnUploadEndsAtTheLimit(t *testing.T) {
+func TestUploadEnforcesSizeAndCountLimits(t *testing.T) {
 	s := openStore(t, func(c *blobstore.Config) { c.MaxBlobSize = 600_000 })
 	data := blobstoretest.Data(6, 600_001)
 	u := startUpload(t, s)
 	appendAll(t, u, data[:100_000])
-	if n, err := u.Append(t.Context(), bytes.NewReader(data[100_000:])); !errors.Is(err, oci.ErrTooLarge) ||
-		n != 500_000 {
+
+	n, err := u.Append(t.Context(), bytes.NewReader(data[100_000:]))
+	if !errors.Is(err, oci.ErrTooLarge) || n != 500_000 {
 		t.Errorf("Append beyond the limit = %d, %v; want 500000, ErrTooLarge", n, err)
 	}
 	if err := u.Commit(t.Context(), blobstoretest.Digest(data[:600_000]), pushed); err != nil {
-		t.Errorf("Commit of as much as may be = %v; want nil", err)
+		t.Errorf("Commit of exactly MaxBlobSize bytes = %v; want nil", err)
 	}
+
 	for range 2 {
 		s := openStore(t, func(c *blobstore.Config) { c.MaxUploads = 1 })
 		u := startUpload(t, s)
@@ -270,28 +292,31 @@ func TestAnUploadEndsAtTheLimit(t *testing.T) {
 	}
 }
 
-func TestAnUploadGoesOnAfterTheDiskWasFull(t *testing.T) {
+func TestUploadResumesAfterDiskError(t *testing.T) {
 	for name, ops := range map[string]string{"write": "write", "sync": "sync", "rename": "rename", "create": "create"} {
 		t.Run(name, func(t *testing.T) {
-			bad := &fault{err: syscall.ENOSPC, ops: ops, only: "uploads"}
+			bad := &fault{err: syscall.ENOSPC, ops: ops, path: "uploads"}
 			if ops == "sync" {
 				bad.err = syscall.EIO
 			}
-			bad.off.Store(true)
+			bad.disabled.Store(true)
 			s := openFaulty(t, bad, nil)
 			data := blobstoretest.Data(7, 3<<20)
 			d := blobstoretest.Digest(data)
 			u := startUpload(t, s)
 			appendAll(t, u, data[:1<<20])
-			bad.off.Store(false)
+
+			bad.disabled.Store(false)
 			n, err := u.Append(t.Context(), bytes.NewReader(data[1<<20:]))
 			if !errors.Is(err, blobstore.ErrNotStored) || u.Offset() != 1<<20+n {
-				t.Errorf("Append on a full disk = %d, %v with offset %d; want ErrNotStored", n, err, u.Offset())
+				t.Errorf("Append on a failing disk = %d, %v, Offset = %d; want ErrNotStored and offset %d",
+					n, err, u.Offset(), 1<<20+n)
 			}
 			if s.Usage().Alarm == "" {
-				t.Error("no alarm")
+				t.Error("Usage().Alarm is empty after a disk error; want an alarm")
 			}
-			bad.off.Store(true)
+
+			bad.disabled.Store(true)
 			id := u.ID()
 			if err := u.Close(); err != nil {
 				t.Fatal(err)
@@ -306,13 +331,14 @@ func TestAnUploadGoesOnAfterTheDiskWasFull(t *testing.T) {
 	}
 }
 
-func TestACommitThatFailsCanBeTriedAgain(t *testing.T) {
-	bad := &fault{err: syscall.ENOSPC, ops: "create rename", only: "blobs"}
+func TestUploadCommitCanBeRetried(t *testing.T) {
+	bad := &fault{err: syscall.ENOSPC, ops: "create rename", path: "blobs"}
 	s := openFaulty(t, bad, nil)
 	data := blobstoretest.Data(8, 1<<20)
 	d := blobstoretest.Digest(data)
 	u := startUpload(t, s)
 	appendAll(t, u, data)
+
 	for range 2 {
 		if err := u.Commit(t.Context(), d, pushed); !errors.Is(err, blobstore.ErrNotStored) {
 			t.Errorf("Commit on a full disk = %v; want ErrNotStored", err)
@@ -321,44 +347,49 @@ func TestACommitThatFailsCanBeTriedAgain(t *testing.T) {
 	if _, err := s.Stat(d); !errors.Is(err, oci.ErrNotFound) {
 		t.Errorf("Stat = %v; want ErrNotFound", err)
 	}
-	bad.off.Store(true)
+
+	bad.disabled.Store(true)
 	if err := u.Commit(t.Context(), d, pushed); err != nil {
-		t.Fatalf("Commit with space again = %v; want nil", err)
+		t.Fatalf("Commit after the disk recovered = %v; want nil", err)
 	}
 	wantBlob(t, s, d, data)
 }
 
-func TestAbandonedUploadsAreRemoved(t *testing.T) {
+func TestUploadExpiresWhenAbandoned(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		s := openDir(t, dir, func(c *blobstore.Config) { c.ScrubRate = 0 })
-		abandoned, held := startUpload(t, s), startUpload(t, s)
+		abandoned := startUpload(t, s)
+		active := startUpload(t, s)
 		appendAll(t, abandoned, make([]byte, 1000))
 		if err := abandoned.Close(); err != nil {
 			t.Fatal(err)
 		}
-		stop := running(t, s)
+
+		stop := runStore(t, s)
 		time.Sleep(23 * time.Hour)
 		u := reopenUpload(t, s, abandoned.ID())
 		_ = u.Close()
 		time.Sleep(23 * time.Hour)
 		if got := s.Usage().Uploads; got != 2 {
-			t.Errorf("%d uploads within a day of their last use; want 2", got)
+			t.Errorf("upload count after 23h of inactivity = %d; want 2", got)
 		}
+
 		time.Sleep(2 * time.Hour)
 		if got := s.Usage().Uploads; got != 1 {
-			t.Errorf("%d uploads after a day; want the one that is held", got)
+			t.Errorf("upload count after 25h of inactivity = %d; want 1 (the open upload)", got)
 		}
+
 		stop()
-		if err := held.Cancel(); err != nil {
+		if err := active.Cancel(); err != nil {
 			t.Error(err)
 		}
 		wantNoUploads(t, s, dir)
 	})
 }
 
-func TestAnAppendEndsWithItsContext(t *testing.T) {
+func TestUploadAppendStopsOnContextCancel(t *testing.T) {
 	s := openStore(t, nil)
 	u := startUpload(t, s)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -366,6 +397,7 @@ func TestAnAppendEndsWithItsContext(t *testing.T) {
 		cancel()
 		return 0, nil
 	}))
+
 	if n, err := u.Append(ctx, r); !errors.Is(err, context.Canceled) || n != 5000 {
 		t.Errorf("Append = %d, %v; want 5000, %v", n, err, context.Canceled)
 	}

@@ -26,8 +26,8 @@ func uploadData(seed uint64) []byte {
 	return blobstoretest.Data(seed, int(seed*104_729%(6<<20)))
 }
 
-// uploadUntilKilled makes uploads and prints each step that the store has acknowledged: "begun SEED ID", "at SEED
-// OFFSET", "whole SEED". Every third blob comes from a peer.
+// uploadUntilKilled uploads blobs and prints a line for each step that the store acknowledges: "begun SEED ID",
+// "at SEED OFFSET" or "whole SEED". Every third upload is a peer upload.
 func uploadUntilKilled(dir, seedText string) {
 	var seed uint64
 	_, _ = fmt.Sscan(seedText, &seed)
@@ -39,6 +39,7 @@ func uploadUntilKilled(dir, seedText string) {
 		os.Exit(1)
 	}
 	go func() { _ = s.Run(context.Background()) }()
+
 	r := rand.New(rand.NewPCG(seed, 2))
 	for k := range uint64(100) {
 		if err := uploadOnce(s, seed*100+k, r); err != nil {
@@ -52,14 +53,16 @@ func uploadUntilKilled(dir, seedText string) {
 func uploadOnce(s *blobstore.Store, seed uint64, r *rand.Rand) error {
 	data := uploadData(seed)
 	if seed%3 == 2 {
-		return receiveOnce(s, seed, data)
+		return peerUploadOnce(s, seed, data)
 	}
+
 	fmt.Println("starting", seed)
 	u, err := s.StartUpload(team, oci.SHA256)
 	if err != nil {
 		return err
 	}
 	fmt.Println("begun", seed, u.ID())
+
 	for u.Offset() < int64(len(data)) {
 		rest := data[u.Offset():]
 		if _, err := u.Append(context.Background(), bytes.NewReader(rest[:1+r.IntN(len(rest))])); err != nil {
@@ -67,6 +70,7 @@ func uploadOnce(s *blobstore.Store, seed uint64, r *rand.Rand) error {
 		}
 		fmt.Println("at", seed, u.Offset())
 	}
+
 	if err := u.Commit(context.Background(), blobstoretest.Digest(data), pushed); err != nil {
 		return err
 	}
@@ -74,11 +78,12 @@ func uploadOnce(s *blobstore.Store, seed uint64, r *rand.Rand) error {
 	return nil
 }
 
-func receiveOnce(s *blobstore.Store, seed uint64, data []byte) error {
+func peerUploadOnce(s *blobstore.Store, seed uint64, data []byte) error {
 	u, err := s.StartPeerUpload(oci.SHA256, int64(len(data)))
 	if err != nil {
 		return err
 	}
+
 	var freed atomic.Int64
 	if err := u.AppendChunks(context.Background(), chunks(data, mebi, &freed)); err != nil {
 		return err
@@ -90,35 +95,38 @@ func receiveOnce(s *blobstore.Store, seed uint64, data []byte) error {
 	return nil
 }
 
-// promises holds what an uploading child has printed before it was killed.
-type promises struct {
-	ids     map[uint64]string
-	offsets map[uint64]int64
-	whole   map[uint64]bool
+// An uploadProgress records the steps that a child process reported before it was killed.
+type uploadProgress struct {
+	ids       map[uint64]string
+	offsets   map[uint64]int64
+	committed map[uint64]bool
 
 	starting bool // the child may have started an upload whose ID it has not printed
 }
 
-// P5.
-func TestUploadsContinueAfterAKill(t *testing.T) {
+// After the process is killed, committed uploads are intact and unfinished client uploads resume without losing
+// acknowledged data (P5).
+func TestKillPreservesUploadProgress(t *testing.T) {
 	testsize.SkipIfShort(t)
 	t.Parallel()
-	budget, least := testsize.Pick(time.Second, 10*time.Second), 5
+	budget := testsize.Pick(time.Second, 10*time.Second)
+	minRounds := 5
+
 	begin := time.Now()
 	rounds := 0
 	resumed := 0
-	for ; rounds < least || time.Since(begin) < budget; rounds++ {
+	for ; rounds < minRounds || time.Since(begin) < budget; rounds++ {
 		dir := t.TempDir()
-		said := killUploads(t, dir, rounds)
-		resumed += resumeUploads(t, dir, said)
+		acked := killUploads(t, dir, rounds)
+		resumed += resumeUploads(t, dir, acked)
 		if t.Failed() {
-			t.Fatalf("round %d", rounds)
+			t.Fatalf("stopping after a failure in round %d", rounds)
 		}
 	}
-	t.Logf("%d kills, %d uploads gone on with", rounds, resumed)
+	t.Logf("killed %d child processes and resumed %d uploads", rounds, resumed)
 }
 
-func killUploads(t *testing.T, dir string, round int) promises {
+func killUploads(t *testing.T, dir string, round int) uploadProgress {
 	t.Helper()
 	child := exec.Command(os.Args[0])
 	child.Env = append(os.Environ(), fmt.Sprintf("%s=uploader %s %d", childEnv, dir, round))
@@ -129,92 +137,99 @@ func killUploads(t *testing.T, dir string, round int) promises {
 	if err := child.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	killer := time.AfterFunc(time.Duration(rand.Int64N(int64(500*time.Millisecond))), func() {
 		_ = child.Process.Kill()
 	})
 	defer killer.Stop()
-	said := promises{map[uint64]string{}, map[uint64]int64{}, map[uint64]bool{}, false}
+
+	acked := uploadProgress{map[uint64]string{}, map[uint64]int64{}, map[uint64]bool{}, false}
 	for lines := bufio.NewScanner(out); lines.Scan(); {
-		var what, rest string
+		var event, rest string
 		var seed uint64
-		_, _ = fmt.Sscan(lines.Text(), &what, &seed, &rest)
-		switch what {
+		_, _ = fmt.Sscan(lines.Text(), &event, &seed, &rest)
+		switch event {
 		case "starting":
-			said.starting = true
+			acked.starting = true
 		case "begun":
-			said.ids[seed], said.starting = rest, false
+			acked.ids[seed] = rest
+			acked.starting = false
 		case "at":
 			var offset int64
 			_, _ = fmt.Sscan(rest, &offset)
-			said.offsets[seed] = offset
+			acked.offsets[seed] = offset
 		case "whole":
-			said.whole[seed] = true
+			acked.committed[seed] = true
 		default:
-			t.Errorf("child: %s", lines.Text())
+			t.Errorf("unexpected output from child process: %s", lines.Text())
 		}
 	}
+
 	_ = child.Wait()
-	return said
+	return acked
 }
 
-// resumeUploads continues every upload at its offset and commits it, which succeeds only when the bytes before the
-// offset are right.
-func resumeUploads(t *testing.T, dir string, said promises) (resumed int) {
+// resumeUploads resumes and commits each unfinished upload, and returns how many it resumed. A commit succeeds only if
+// the data written before the process was killed is intact.
+func resumeUploads(t *testing.T, dir string, acked uploadProgress) (resumed int) {
 	t.Helper()
-	s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
+	s, err := blobstore.Open(blobstore.Default(dir), testLogger(t))
 	if err != nil {
 		t.Fatalf("Open after a kill = %v; want nil", err)
 	}
 	defer func() { _ = s.Close() }()
-	for seed, id := range said.ids {
+
+	for seed, id := range acked.ids {
 		data := uploadData(seed)
 		d := blobstoretest.Digest(data)
 		u, err := s.ResumeUpload(id)
 		switch {
 		case errors.Is(err, oci.ErrNotFound):
-			if said.offsets[seed] < int64(len(data)) {
-				t.Errorf("upload %d of %d bytes at %d is gone", seed, len(data), said.offsets[seed])
+			if acked.offsets[seed] < int64(len(data)) {
+				t.Errorf("unfinished upload %d (size %d, offset %d) was lost", seed, len(data), acked.offsets[seed])
 			}
 		case err != nil:
-			t.Errorf("Upload = %v; want nil", err)
+			t.Errorf("ResumeUpload = %v; want nil", err)
 		default:
-			if u.Offset() < said.offsets[seed] || said.whole[seed] {
-				t.Errorf("upload %d is at %d, whole: %v; want at least %d",
-					seed, u.Offset(), said.whole[seed], said.offsets[seed])
+			if u.Offset() < acked.offsets[seed] || acked.committed[seed] {
+				t.Errorf("upload %d: Offset = %d, committed = %v; want at least %d, false",
+					seed, u.Offset(), acked.committed[seed], acked.offsets[seed])
 			}
 			appendAll(t, u, data[u.Offset():])
 			if err := u.Commit(t.Context(), d, pushed); err != nil {
-				t.Errorf("Commit after a kill = %v; want nil", err)
+				t.Errorf("Commit of resumed upload = %v; want nil", err)
 			}
 			resumed++
 		}
 		wantBlob(t, s, d, data)
 	}
-	for seed := range said.whole {
+
+	for seed := range acked.committed {
 		data := uploadData(seed)
 		d := blobstoretest.Digest(data)
 		wantBlob(t, s, d, data)
 	}
-	if said.starting {
+
+	if acked.starting {
 		cancelEmptyUpload(t, s, dir)
 	}
 	wantNoUploads(t, s, dir)
 	return resumed
 }
 
-// cancelEmptyUpload cancels the only upload of the store, if there is one. It fails the test unless that upload is
-// empty.
+// cancelEmptyUpload cancels the store's remaining upload if there is exactly one, and checks that it was empty.
 func cancelEmptyUpload(t *testing.T, s *blobstore.Store, dir string) {
 	t.Helper()
 	states, _ := filepath.Glob(filepath.Join(dir, "uploads", "*.state"))
 	if len(states) != 1 {
 		return
 	}
+
 	u, err := s.ResumeUpload(strings.TrimSuffix(filepath.Base(states[0]), ".state"))
 	if err != nil {
 		t.Fatalf("ResumeUpload of an unacknowledged upload = %v; want nil", err)
 	}
 	if offset, err := u.Offset(), u.Cancel(); offset != 0 || err != nil {
-		t.Errorf("an unacknowledged upload has %d bytes, Cancel = %v; want 0, nil", offset, err)
+		t.Errorf("unacknowledged upload: Offset = %d, Cancel = %v; want 0, nil", offset, err)
 	}
 }

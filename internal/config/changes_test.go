@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/config"
 )
 
-func TestChangedKeysAreThoseWithAnotherMeaning(t *testing.T) {
+func TestChangedKeysIgnoresEquivalentValues(t *testing.T) {
 	before := load(t, config.Sources{File: file(t, `
 zone: a
 cache: {max_size: 1GiB}
@@ -24,6 +24,7 @@ upstreams:
   a.io: {credentials: [{match: "*", helper: other}]}
   b.io: {shared: [team/*], credentials: [{helper: pass}], tag_ttl: 7m}
   d.io: {}`)})
+
 	want := []string{"upstreams.a.io.credentials", "upstreams.b.io.tag_ttl", "upstreams.c.io", "upstreams.d.io", "zone"}
 	if got := before.ChangedKeys(after); !slices.Equal(got, want) {
 		t.Errorf("ChangedKeys() = %q; want %q", got, want)

@@ -21,10 +21,10 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-var update = flag.Bool("update", false, "write the golden files and docs/configuration.md anew")
+var update = flag.Bool("update", false, "regenerate the golden files and docs/configuration.md")
 
-// empty returns Sources with an empty file, so that no file in /etc is read.
-func empty(t *testing.T) config.Sources {
+// emptySources returns Sources that point to an empty file, so that Load does not read the configuration in /etc.
+func emptySources(t *testing.T) config.Sources {
 	t.Helper()
 	return config.Sources{File: file(t, "")}
 }
@@ -47,8 +47,10 @@ func load(t *testing.T, s config.Sources) config.Config {
 	return c
 }
 
-func TestWithoutAConfigurationTheNodeMirrorsTheWellKnownRegistries(t *testing.T) {
-	got := load(t, empty(t))
+// Without any configuration, the node uses the default settings and mirrors the built-in upstream registries.
+func TestLoadDefaults(t *testing.T) {
+	got := load(t, emptySources(t))
+
 	want := node.Default("./.p2pd")
 	want.AdminSocket = ".p2pd/p2pd.sock"
 	hub := want.Mirror.Upstreams["docker.io"]
@@ -60,29 +62,31 @@ func TestWithoutAConfigurationTheNodeMirrorsTheWellKnownRegistries(t *testing.T)
 	hub.Client.AuthRealm = "https://auth.docker.io/token"
 	hub.Client.AuthService = "registry.docker.io"
 	want.Mirror.Upstreams["docker.io"] = hub
+
 	// These values depend on the host.
 	want.Store = got.Node.Store
 	want.DiskBytes = got.Node.DiskBytes
 	if !reflect.DeepEqual(got.Node, want) ||
 		got.Log != (config.Log{Level: slog.LevelInfo, Format: "auto"}) || len(got.SecretFiles) > 0 {
-		t.Errorf("Load without sources = %+v; want node\n%+v", got, want)
+		t.Errorf("Load with an empty file = %+v; want Node:\n%+v", got, want)
 	}
-	s := empty(t)
+
+	s := emptySources(t)
 	s.Root = true
 	if got := load(t, s).Node.DataDir; got != "/var/lib/p2pd" {
-		t.Errorf("DataDir of root = %q; want /var/lib/p2pd", got)
+		t.Errorf("DataDir when running as root = %q; want /var/lib/p2pd", got)
 	}
 }
 
-func TestThePackageReservesBothAddressesOfLocalhost(t *testing.T) {
+func TestRegistryAddressesIncludeIPv6Loopback(t *testing.T) {
 	got, err := config.RegistryAddresses(config.Sources{File: "testdata/farm.yaml"})
 	if want := []string{"127.0.0.1:5000", "[::1]:5000"}; err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("RegistryAddresses(farm.yaml) = %v, %v; want %v", got, err, want)
 	}
 }
 
-// p2pctl setup --containers adds the key in this form.
-func TestThePackageReservesThePortForContainers(t *testing.T) {
+// The configuration uses the dotted key syntax that "p2pctl setup --containers" writes.
+func TestRegistryAddressesIncludeContainerPort(t *testing.T) {
 	text := "registry: {listen: '127.0.0.2:5000'}\nregistry.container_port: 5020\n"
 	got, err := config.RegistryAddresses(config.Sources{File: file(t, text)})
 	if want := []string{"127.0.0.2:5000", "[::]:5020", "0.0.0.0:5020"}; err != nil || !reflect.DeepEqual(got, want) {
@@ -90,24 +94,26 @@ func TestThePackageReservesThePortForContainers(t *testing.T) {
 	}
 }
 
-func TestTheExampleFileIsValid(t *testing.T) {
+func TestLoadExampleFile(t *testing.T) {
 	c := load(t, config.Sources{File: "testdata/farm.yaml"}).Node
 	if c.Zone != "rack-12" || len(c.Registry.Listen) != 1 ||
 		!reflect.DeepEqual(c.Trust, trust.Config{TokenFile: "/etc/p2pd/token"}) ||
 		c.PeerListen != "0.0.0.0:5947" || c.PeerAdvertise != "10.0.0.5:5947" || c.Gossip.Advertise != "10.0.0.5:5946" ||
 		c.AdminSocket != "/run/p2pd/p2pd.sock" || len(c.Gossip.Seeds) != 2 || c.Gossip.Seeds[1] != "10.0.0.12:5946" {
-		t.Errorf("Load(farm.yaml) = %+v", c)
+		t.Errorf("Load(farm.yaml) = %+v; want the values in the file", c)
 	}
+
 	if u := c.Mirror.Upstreams["ghcr.io"]; !reflect.DeepEqual(u, mirror.DefaultUpstream("ghcr.io")) {
-		t.Errorf("Upstreams[ghcr.io] = %+v; want the defaults of an upstream", u)
+		t.Errorf("Upstreams[ghcr.io] = %+v; want the default upstream settings", u)
 	}
-	if u := c.Mirror.Upstreams["docker.io"]; u.Client.URL != "https://registry-1.docker.io" ||
-		u.Client.AuthRealm == "" {
-		t.Errorf("Upstreams = %+v; want docker.io with its token service, and ghcr.io", c.Mirror.Upstreams)
+
+	u := c.Mirror.Upstreams["docker.io"]
+	if u.Client.URL != "https://registry-1.docker.io" || u.Client.AuthRealm == "" {
+		t.Errorf("Upstreams = %+v; want docker.io to have the Docker Hub URL and an auth realm", c.Mirror.Upstreams)
 	}
 }
 
-func TestAllProblemsAreReportedAtOnce(t *testing.T) {
+func TestLoadReportsAllErrors(t *testing.T) {
 	_, err := config.Load(config.Sources{
 		File: "testdata/bad.yaml",
 		Environ: []string{
@@ -119,49 +125,53 @@ func TestAllProblemsAreReportedAtOnce(t *testing.T) {
 		},
 		Flags: map[string]string{"peer-advertise": "0.0.0.0:5947", "no-such": "1", "log-level": "loud"},
 	})
-	bad, ok := errors.AsType[*config.Error](err)
+	cfgErr, ok := errors.AsType[*config.Error](err)
 	if !ok {
 		t.Fatalf("Load(bad.yaml) = %v; want an *Error", err)
 	}
-	got := bad.Error() + "\n"
-	compare(t, "testdata/bad.golden", got)
+
+	got := cfgErr.Error() + "\n"
+	checkGolden(t, "testdata/bad.golden", got)
 	if strings.Contains(got, "secret") {
-		t.Error("an error shows a password")
+		t.Error("Load error contains the proxy password; want it omitted")
 	}
 }
 
-// compare reports a difference between got and a golden file. With -update it writes the file.
-func compare(t *testing.T, path, got string) {
+// checkGolden compares got with the golden file at path. With -update, it rewrites the file first.
+func checkGolden(t *testing.T, path, got string) {
 	t.Helper()
 	if *update {
 		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if got != string(want) {
-		t.Errorf("%s is out of date (go test ./internal/config -update writes it anew): got\n%s\nwant\n%s",
+		t.Errorf("%s is out of date (regenerate it with go test ./internal/config -update): got\n%s\nwant\n%s",
 			path, got, want)
 	}
 }
 
-func TestFlagsOverrideTheEnvironmentWhichOverridesTheFile(t *testing.T) {
+// Flags override environment variables, which override the configuration file.
+func TestLoadSourcePrecedence(t *testing.T) {
 	s := config.Sources{
 		File:    file(t, "zone: of-file\negress: no\nlog: {level: warn}\n"),
 		Environ: []string{"P2PD_ZONE=of-environment", "P2PD_LOG_LEVEL=error"},
 		Flags:   map[string]string{"log-level": "debug"},
 	}
+
 	c := load(t, s)
 	if c.Node.Zone != "of-environment" || c.Log.Level != slog.LevelDebug || c.Node.Egress != "no" {
-		t.Errorf("zone %q, level %v, egress %q; want of-environment, debug, no",
+		t.Errorf(`Zone = %q, Log.Level = %v, Egress = %q; want "of-environment", DEBUG, "no"`,
 			c.Node.Zone, c.Log.Level, c.Node.Egress)
 	}
 }
 
-func TestTheEnvironmentCanConfigureUpstreams(t *testing.T) {
+func TestLoadUpstreamsFromEnvironment(t *testing.T) {
 	s := config.Sources{
 		File: file(t, "upstreams: {my-registry.example.com: }\n"),
 		Environ: []string{
@@ -172,23 +182,24 @@ func TestTheEnvironmentCanConfigureUpstreams(t *testing.T) {
 			"P2PD_UPSTREAMS_MY_REGISTRY_EXAMPLE_COM_NO_PROXY=a.example, 10.0.0.0/8",
 		},
 	}
+
 	upstreams := load(t, s).Node.Mirror.Upstreams
 	if len(upstreams) != 5 {
-		t.Errorf("Upstreams = %v; want five", upstreams)
+		t.Errorf("Upstreams = %v; want 5 entries", upstreams)
 	}
 	if u := upstreams["docker.io"]; u.Client.URL != "http://127.0.0.1:9000" || u.TagTTL != time.Second {
-		t.Errorf("docker.io = %+v; want the URL of the environment and the default tag_ttl", u)
+		t.Errorf("Upstreams[docker.io] = %+v; want URL http://127.0.0.1:9000 and the default TagTTL", u)
 	}
 	if u := upstreams["ghcr.io"]; u.TagTTL != 5*time.Minute || u.Client.URL != "" {
-		t.Errorf("ghcr.io = %+v; want its tag_ttl and the default URL", u)
+		t.Errorf("Upstreams[ghcr.io] = %+v; want TagTTL 5m and the default URL", u)
 	}
-	if u := upstreams["my-registry.example.com"]; !reflect.DeepEqual(u.Client.NoProxy,
-		[]string{"a.example", "10.0.0.0/8"}) {
-		t.Errorf("my-registry.example.com = %+v; want its no_proxy", u)
+	u := upstreams["my-registry.example.com"]
+	if !reflect.DeepEqual(u.Client.NoProxy, []string{"a.example", "10.0.0.0/8"}) {
+		t.Errorf("Upstreams[my-registry.example.com] = %+v; want NoProxy [a.example 10.0.0.0/8]", u)
 	}
 }
 
-func TestAPatternIsNoUpstreamName(t *testing.T) {
+func TestLoadRejectsWildcardUpstreams(t *testing.T) {
 	const want = "list each registry"
 	for _, text := range []string{
 		`upstreams: {"*": {}}`, `upstreams: {"*.example.com": {}}`, `builtin_upstreams: ["*.azurecr.io"]`,
@@ -196,40 +207,42 @@ func TestAPatternIsNoUpstreamName(t *testing.T) {
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Load(%q) = %v; want an error with %q", text, err, want)
+			t.Errorf("Load(%q) = %v; want an error containing %q", text, err, want)
 		}
 	}
 }
 
-func TestTheGuideListsTheBuiltinUpstreams(t *testing.T) {
+func TestDocsListBuiltinUpstreams(t *testing.T) {
 	guide, err := os.ReadFile("../../docs/configuration.md")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	_, rest, _ := strings.Cut(string(guide), "\nbuiltin_upstreams: [")
 	list, _, _ := strings.Cut(rest, "]")
 	got := strings.Fields(strings.ReplaceAll(list, ",", ""))
 	if want := oci.BuiltinUpstreams(); !reflect.DeepEqual(got, want) {
-		t.Errorf("the guide lists %v; want %v", got, want)
+		t.Errorf("builtin_upstreams in configuration.md = %v; want %v", got, want)
 	}
 }
 
-func TestAListReplacesTheBuiltinUpstreams(t *testing.T) {
+func TestLoadOverridesBuiltinUpstreams(t *testing.T) {
 	const text = `{builtin_upstreams: [ghcr.io, quay.io], upstreams: {quay.io: {}, us-docker.pkg.dev: {}}}`
 	builtin := map[string]bool{}
 	for name, u := range load(t, config.Sources{File: file(t, text)}).Node.Mirror.Upstreams {
 		builtin[name] = u.Builtin
 	}
+
 	want := map[string]bool{"docker.io": false, "ghcr.io": true, "quay.io": false, "us-docker.pkg.dev": false}
 	if !reflect.DeepEqual(builtin, want) {
-		t.Errorf("the upstreams and whether they are built in = %v; want %v", builtin, want)
+		t.Errorf("Builtin flag by upstream = %v; want %v", builtin, want)
 	}
 }
 
-func TestEveryKeyIsAVariableOfTheEnvironment(t *testing.T) {
+func TestLoadReadsEveryKeyFromEnvironment(t *testing.T) {
 	for _, k := range config.Keys() {
 		name := strings.Replace(k.Env, "<NAME>", "DOCKER_IO", 1)
-		s := empty(t)
+		s := emptySources(t)
 		s.Environ = []string{name + "=\x00"}
 		_, err := config.Load(s)
 		if err == nil ||
@@ -241,7 +254,7 @@ func TestEveryKeyIsAVariableOfTheEnvironment(t *testing.T) {
 
 var serverToken = token.NewSecret().ServerToken().Text()
 
-func TestEveryFlagIsRead(t *testing.T) {
+func TestLoadFlags(t *testing.T) {
 	values := map[string]string{
 		"data-dir":                "/srv/p2pd",
 		"name":                    "n",
@@ -260,21 +273,23 @@ func TestEveryFlagIsRead(t *testing.T) {
 		"cache-max-size":          "10GiB",
 		"log-level":               "warn",
 	}
+
 	flags := pflag.NewFlagSet("p2pd", pflag.ContinueOnError)
 	config.AddFlags(flags)
 	args := []string{"--config", file(t, "zone: of-file")}
 	for _, k := range config.Keys() {
-		if k.Flag == "" || k.Flag == "token-file" { // which does not go together with token
+		if k.Flag == "" || k.Flag == "token-file" { // --token-file and --token are mutually exclusive
 			continue
 		}
 		if values[k.Flag] == "" {
-			t.Errorf("flag --%s is not tried here", k.Flag)
+			t.Errorf("flag --%s has no test value; add one to the values map", k.Flag)
 		}
 		args = append(args, "--"+k.Flag, values[k.Flag])
 	}
 	if err := flags.Parse(args); err != nil {
 		t.Fatal(err)
 	}
+
 	all := load(t, config.Sources{}.FromFlags(flags))
 	c := all.Node
 	if c.DataDir != "/srv/p2pd" || c.Zone != "z" || len(c.Registry.Listen) != 2 || c.PeerAdvertise != "127.0.0.2:2" ||
@@ -282,31 +297,32 @@ func TestEveryFlagIsRead(t *testing.T) {
 		!reflect.DeepEqual(c.Gossip.Seeds, []string{"127.0.0.1:5946", "127.0.0.3:9"}) ||
 		c.Store.MaxBytes != 10<<30 || all.Log.Level != slog.LevelWarn ||
 		!reflect.DeepEqual(c.Trust, trust.Config{Token: serverToken}) {
-		t.Errorf("Load of all flags = %+v", all)
+		t.Errorf("Load with all flags set = %+v; want the flag values", all)
 	}
 }
 
-func TestTheTokenMustBeValidAndGivenOnce(t *testing.T) {
+func TestLoadRejectsInvalidOrDuplicateToken(t *testing.T) {
 	for text, want := range map[string]string{
 		"trust: {token: t, token_file: /nowhere}": "trust.token_file: trust.token is also set",
 		"trust: {token: t}":                       "trust.token: the value is not a token",
 	} {
-		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil ||
-			!strings.Contains(err.Error(), want) {
-			t.Errorf("Load(%s) = %v; want an error with %q", text, err, want)
+		_, err := config.Load(config.Sources{File: file(t, text)})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Load(%s) = %v; want an error containing %q", text, err, want)
 		}
 	}
 }
 
-func TestATokenInPlaceOfItsFileIsNotRepeated(t *testing.T) {
+// If token_file is mistakenly set to the token itself, the error message must not reveal the token.
+func TestLoadErrorDoesNotLeakToken(t *testing.T) {
 	_, err := config.Load(config.Sources{File: file(t, "trust: {token_file: "+serverToken+"}")})
 	if err == nil || strings.Contains(err.Error(), serverToken) {
 		t.Errorf("Load = %v; want an error without the token", err)
 	}
 }
 
-func TestListenersOnTheSameAddressAreReported(t *testing.T) {
-	for text, clash := range map[string]bool{
+func TestLoadRejectsConflictingListeners(t *testing.T) {
+	for text, want := range map[string]bool{
 		"registry: {listen: '127.0.0.1:5080'}":                            true,
 		"registry: {listen: '0.0.0.0:5080'}":                              true,
 		"registry: {listen: '[::]:5080'}":                                 true,
@@ -319,13 +335,13 @@ func TestListenersOnTheSameAddressAreReported(t *testing.T) {
 		"admin: {listen: ''}":                                             false,
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
-		if got := err != nil && strings.Contains(err.Error(), "conflicts with"); got != clash || !clash && err != nil {
-			t.Errorf("Load(%q) = %v; want a clash: %v", text, err, clash)
+		if got := err != nil && strings.Contains(err.Error(), "conflicts with"); got != want || !want && err != nil {
+			t.Errorf("Load(%q) = %v; want address conflict: %v", text, err, want)
 		}
 	}
 }
 
-func TestInvalidFilesAreReportedWithTheirLine(t *testing.T) {
+func TestLoadRejectsInvalidFiles(t *testing.T) {
 	for text, want := range map[string]string{
 		"zone: [":                   "p2pd.yaml:",
 		"- a\n- b\n":                "expected key-value pairs",
@@ -350,24 +366,29 @@ func TestInvalidFilesAreReportedWithTheirLine(t *testing.T) {
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Load(%q) = %v; want an error with %q", text, err, want)
+			t.Errorf("Load(%q) = %v; want an error containing %q", text, err, want)
 		}
 	}
+
 	if _, err := config.Load(config.Sources{File: "testdata/none.yaml"}); err == nil {
-		t.Error("Load of a file that is not there = nil; want an error")
+		t.Error("Load of a missing file = nil; want an error")
 	}
+
 	s := config.Sources{Environ: []string{"P2PD_CONFIG=testdata/none.yaml"}}
 	if _, err := config.Load(s); err == nil || !strings.HasPrefix(err.Error(), "testdata/none.yaml: cannot be read") {
-		t.Errorf("Load with P2PD_CONFIG that is not there = %v; want an error that names it", err)
+		t.Errorf("Load with P2PD_CONFIG set to a missing file = %v; want an error containing the path", err)
 	}
 }
 
-func TestOnlyThePeerAndGossipPortsMayOmitTheAddress(t *testing.T) {
-	s := empty(t)
+// Only the peer and gossip listen addresses may omit the host.
+func TestLoadListenAddressWithoutHost(t *testing.T) {
+	s := emptySources(t)
 	s.Flags = map[string]string{"peer-listen": ":6947", "gossip-listen": ":6946"}
 	if n := load(t, s).Node; n.PeerListen != "[::]:6947" || n.Gossip.Listen != "[::]:6946" {
-		t.Errorf("Load(%v) listens on %s and %s; want all addresses", s.Flags, n.PeerListen, n.Gossip.Listen)
+		t.Errorf("Load(%v): PeerListen = %s, Gossip.Listen = %s; want [::]:6947, [::]:6946",
+			s.Flags, n.PeerListen, n.Gossip.Listen)
 	}
+
 	for name, value := range map[string]string{
 		"registry-listen": ":6000",
 		"admin-listen":    ":6000",
@@ -383,11 +404,12 @@ func TestOnlyThePeerAndGossipPortsMayOmitTheAddress(t *testing.T) {
 	}
 }
 
-func TestSizesAreBytesOrPartsOfTheDisk(t *testing.T) {
+func TestLoadSizeUnitsAndPercentages(t *testing.T) {
 	maxSize := func(text string) int64 {
 		t.Helper()
 		return load(t, config.Sources{File: file(t, "cache: {max_size: '"+text+"'}")}).Node.Store.MaxBytes
 	}
+
 	disk := maxSize("100%")
 	for text, want := range map[string]int64{
 		"25%":      disk / 4,
@@ -401,27 +423,30 @@ func TestSizesAreBytesOrPartsOfTheDisk(t *testing.T) {
 		"3kB":      3000,
 	} {
 		if got := maxSize(text); got != want {
-			t.Errorf("cache.max_size %s = %d bytes of a disk of %d; want %d", text, got, disk, want)
+			t.Errorf("cache.max_size %s: MaxBytes = %d on a %d-byte disk; want %d", text, got, disk, want)
 		}
 	}
-	if c := load(t, empty(t)).Node.Store; c.MaxBytes != disk/5 || c.MinFreeBytes != disk/5 ||
+
+	c := load(t, emptySources(t)).Node.Store
+	if c.MaxBytes != disk/5 || c.MinFreeBytes != disk/5 ||
 		c.Floor != 2<<30 || c.MinFreeFloor != disk/10 || c.MaxHosted != 0 || c.MinFreeHosted != disk/20 {
-		t.Errorf("defaults on a disk of %d bytes = %+v; want 20%%, 20%%, 2 GiB with 10%%, 0 and 5%%", disk, c)
+		t.Errorf("defaults on a %d-byte disk = %+v; want MaxBytes 20%%, MinFreeBytes 20%%, Floor 2 GiB, "+
+			"MinFreeFloor 10%%, MaxHosted 0, MinFreeHosted 5%%", disk, c)
 	}
 }
 
-func TestASizeNeedsAUnit(t *testing.T) {
+func TestLoadRejectsSizeWithoutUnit(t *testing.T) {
 	for _, text := range []string{
 		"cache: {max_size: 50}", "limits: {peer_upload: 1.5}", "hosted: {max_blob_size: 1048576}",
 	} {
-		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil ||
-			!strings.Contains(err.Error(), "with a unit") {
-			t.Errorf("Load(%s) = %v; want an error that asks for a unit", text, err)
+		_, err := config.Load(config.Sources{File: file(t, text)})
+		if err == nil || !strings.Contains(err.Error(), "with a unit") {
+			t.Errorf("Load(%s) = %v; want an error about the missing unit", text, err)
 		}
 	}
 }
 
-func TestTheHostedPrefixIsNoUpstream(t *testing.T) {
+func TestLoadValidatesHostedPrefixAndImages(t *testing.T) {
 	for text, want := range map[string]string{
 		"hosted: {prefix: images.corp.example}":               "",
 		"warm: {keep: [nginx, 'example.com/a/b:1']}":          "",
@@ -445,18 +470,20 @@ func TestTheHostedPrefixIsNoUpstream(t *testing.T) {
 	}
 }
 
-func TestTheMinimumOfCopiesFollowsTheirNumber(t *testing.T) {
+// The default for hosted.min_copies is capped at hosted.copies, and out-of-range settings are rejected.
+func TestLoadHostedStorageSettings(t *testing.T) {
 	for text, want := range map[string][2]int{
 		"hosted: {copies: 5}":                {5, 2},
 		"hosted: {copies: 1}":                {1, 1},
 		"hosted: {copies: 4, min_copies: 4}": {4, 4},
 	} {
-		if c := load(t, config.Sources{File: file(t, text)}).Node.Replicas; c.Copies != want[0] ||
-			c.MinCopies != want[1] {
-			t.Errorf("Load(%q) gives %d copies, at least %d; want %d and %d",
+		c := load(t, config.Sources{File: file(t, text)}).Node.Replicas
+		if c.Copies != want[0] || c.MinCopies != want[1] {
+			t.Errorf("Load(%q): Copies = %d, MinCopies = %d; want %d, %d",
 				text, c.Copies, c.MinCopies, want[0], want[1])
 		}
 	}
+
 	for text, want := range map[string]string{
 		"hosted: {copies: 2, min_copies: 3}": "hosted.min_copies: 3 is too large: " +
 			"must not exceed hosted.copies, which is 2",
@@ -465,14 +492,15 @@ func TestTheMinimumOfCopiesFollowsTheirNumber(t *testing.T) {
 		"hosted: {gc_interval: -1h}": "too short",
 		"hosted: {gc_grace: 0s}":     "too short",
 	} {
-		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil ||
-			!strings.Contains(err.Error(), want) {
-			t.Errorf("Load(%q) = %v; want %q", text, err, want)
+		_, err := config.Load(config.Sources{File: file(t, text)})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Load(%q) = %v; want an error containing %q", text, err, want)
 		}
 	}
+
 	c := load(t, config.Sources{File: file(t, "hosted: {gc_interval: 0, max_blob_size: 10GiB}")}).Node
 	if c.Hosted.CollectInterval != 0 || c.Store.MaxBlobSize != 10<<30 {
-		t.Errorf("Load gives garbage collection every %v and uploads of %d bytes; want never and 10 GiB",
+		t.Errorf("CollectInterval = %v, MaxBlobSize = %d; want 0, 10 GiB",
 			c.Hosted.CollectInterval, c.Store.MaxBlobSize)
 	}
 }
@@ -487,26 +515,29 @@ func FuzzLoad(f *testing.F) {
 	}
 	f.Add("a: &a [*a]", "P2PD_UPSTREAMS=,,a\nP2PD_UPSTREAMS__URL=x")
 	f.Add("<<: {zone: a}", "P2PD_LIMITS_BUFFER_MEMORY=999999999999999999TiB")
+
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, text, environ string) {
 		path := filepath.Join(dir, "p2pd.yaml")
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		c, err := config.Load(config.Sources{File: path, Environ: strings.Split(environ, "\n")})
-		if bad, ok := errors.AsType[*config.Error](err); err != nil && (!ok || len(bad.Problems) == 0) {
-			t.Fatalf("Load = %v; want an *Error with problems", err)
+		if cfgErr, ok := errors.AsType[*config.Error](err); err != nil && (!ok || len(cfgErr.Problems) == 0) {
+			t.Fatalf("Load = %v; want an *Error listing at least one problem", err)
 		}
 		if err != nil {
 			return
 		}
+
 		if err := c.Node.Validate(); err != nil || c.Node.Transfer.Budget <= 0 || c.Node.Peers.Upload < 0 {
-			t.Fatalf("Load(%q, %q) passed %+v", text, environ, c)
+			t.Fatalf("Load(%q, %q) accepted an invalid configuration: %+v", text, environ, c)
 		}
 	})
 }
 
-func TestProxiesComeFromTheEnvironment(t *testing.T) {
+func TestLoadProxiesFromEnvironment(t *testing.T) {
 	for _, environ := range [][]string{
 		{"HTTP_PROXY=http://a:1", "HTTPS_PROXY=http://b:2", "NO_PROXY=c.test"},
 		{"http_proxy=http://a:1", "https_proxy=http://b:2", "no_proxy=c.test"},
@@ -515,9 +546,10 @@ func TestProxiesComeFromTheEnvironment(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		got := c.Node.Mirror.Upstreams["docker.io"].Client.EnvironmentProxy
 		if got.HTTPProxy != "http://a:1" || got.HTTPSProxy != "http://b:2" || got.NoProxy != "c.test" {
-			t.Errorf("with %v the proxies are %+v", environ, got)
+			t.Errorf("Load(%v): EnvironmentProxy = %+v; want the values from the environment", environ, got)
 		}
 	}
 }

@@ -9,11 +9,11 @@ import (
 	"github.com/pullonce/pullonce/internal/config"
 )
 
-// TestTheDocumentedKeysAreUpToDate compares the example and the tables of keys in docs/configuration.md with
-// testdata/farm.yaml and config.Keys. The other text of the document is written by hand.
-func TestTheDocumentedKeysAreUpToDate(t *testing.T) {
+// The example and the key tables in docs/configuration.md are generated from testdata/farm.yaml and config.Keys. The
+// rest of the document is maintained manually.
+func TestDocumentedKeysAreUpToDate(t *testing.T) {
 	const path = "../../docs/configuration.md"
-	present, err := os.ReadFile(path)
+	current, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -21,24 +21,25 @@ func TestTheDocumentedKeysAreUpToDate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	text := replaceBetween(t, string(present), "<!-- example -->\n", "<!-- end of example -->",
+
+	text := replaceBetween(t, string(current), "<!-- example -->\n", "<!-- end of example -->",
 		"\n```yaml\n"+string(example)+"```\n\n")
-	compare(t, path, replaceBetween(t, text, "<!-- keys -->\n", "<!-- end of keys -->", tables()))
+	checkGolden(t, path, replaceBetween(t, text, "<!-- keys -->\n", "<!-- end of keys -->", keyTables()))
 }
 
-// replaceBetween returns text with another content between two markers.
+// replaceBetween replaces the text between the start and end markers with content.
 func replaceBetween(t *testing.T, text, start, end, content string) string {
 	t.Helper()
 	before, rest, hasStart := strings.Cut(text, start)
 	_, after, hasEnd := strings.Cut(rest, end)
 	if !hasStart || !hasEnd {
-		t.Fatalf("the document lacks the marker %q or %q", start, end)
+		t.Fatalf("document is missing marker %q or %q", start, end)
 	}
 	return before + start + content + end + after
 }
 
-// tables returns a heading and a table for each section of keys.
-func tables() string {
+// keyTables returns a Markdown heading and table for each configuration section.
+func keyTables() string {
 	var titles []string
 	rows := map[string]string{}
 	for _, k := range config.Keys() {
@@ -46,6 +47,7 @@ func tables() string {
 		if rows[title] == "" {
 			titles = append(titles, title)
 		}
+
 		flag := ""
 		if k.Flag != "" {
 			flag = "`--" + k.Flag + "`"
@@ -54,6 +56,7 @@ func tables() string {
 		rows[title] += fmt.Sprintf("| `%s` | %s | %s | %s | %s | `%s` |\n",
 			k.Path, escape(k.Help), escape(k.Unit), escape(k.Default), flag, k.Env)
 	}
+
 	out := new(strings.Builder)
 	for _, title := range titles {
 		fmt.Fprintf(out, "\n## %s\n\n| Key | Description | Format | Default | Flag | Environment variable |\n"+
@@ -62,6 +65,7 @@ func tables() string {
 	if len(config.IgnoredKeys()) == 0 {
 		return out.String() + "\n"
 	}
+
 	out.WriteString("\n## Retired keys\n\n`p2pd` ignores these keys and logs a warning if they are set.\n\n" +
 		"| Key | Environment variable |\n| --- | --- |\n")
 	for _, k := range config.IgnoredKeys() {
@@ -77,6 +81,7 @@ func sectionTitle(path string) string {
 	case "join":
 		return "Gossip"
 	}
+
 	section, _, isSection := strings.Cut(path, ".")
 	if !isSection {
 		return "Pulls"

@@ -7,13 +7,14 @@ import (
 	"testing"
 )
 
-// readWithRetired reads a configuration as a release would that has retired two keys.
+// readWithRetired reads a configuration, treating old.size and trust.old as retired keys.
 func readWithRetired(t *testing.T, text string, environ ...string) ([]Problem, error) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "p2pd.yaml")
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	l := read(Sources{File: path, Environ: environ}, []retiredKey{
 		{path: "old.size", advice: "has no effect"},
 		{path: "trust.old", advice: "use a token", isFatal: true},
@@ -21,8 +22,8 @@ func readWithRetired(t *testing.T, text string, environ ...string) ([]Problem, e
 	return l.settings.Warnings, l.problems.err()
 }
 
-// P8.
-func TestARetiredKeyIsOnlyAWarning(t *testing.T) {
+// A key that is no longer supported causes only a warning, so existing configurations still load after an upgrade (P8).
+func TestRetiredKeyCausesWarning(t *testing.T) {
 	for text, environ := range map[string][]string{"old: {size: 1}": nil, "old.size: 1": nil, "": {"P2PD_OLD_SIZE=1"}} {
 		warnings, err := readWithRetired(t, text, environ...)
 		if err != nil || len(warnings) != 1 || warnings[0].Text != "has no effect" {
@@ -31,10 +32,10 @@ func TestARetiredKeyIsOnlyAWarning(t *testing.T) {
 	}
 }
 
-func TestUnknownKeysAndRetiredSecurityKeysAreErrors(t *testing.T) {
+func TestRetiredSecurityKeyOrUnknownKeyFails(t *testing.T) {
 	for text, want := range map[string]string{"old: {colour: red}": "unknown key", "trust: {old: 1}": "use a token"} {
 		if _, err := readWithRetired(t, text); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("read(%q) = %v; want an error with %q", text, err, want)
+			t.Errorf("read(%q) = %v; want an error containing %q", text, err, want)
 		}
 	}
 }

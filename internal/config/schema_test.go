@@ -9,22 +9,25 @@ import (
 	"github.com/pullonce/pullonce/internal/config"
 )
 
-// The last definition in the chart's schema is generated, so that Helm refuses a key which p2pd would refuse.
-func TestTheChartsSchemaIsUpToDate(t *testing.T) {
-	const path, start = "../../packaging/helm/pullonce/values.schema.json", `    "generatedConfig": `
-	present, err := os.ReadFile(path)
+// The last definition in the Helm chart's schema is generated from config.Keys, so that Helm rejects the same unknown
+// keys as p2pd.
+func TestHelmSchemaIsUpToDate(t *testing.T) {
+	const path = "../../packaging/helm/pullonce/values.schema.json"
+	const start = `    "generatedConfig": `
+	current, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	byHand, _, ok := strings.Cut(string(present), start)
+
+	handwritten, _, ok := strings.Cut(string(current), start)
 	if !ok {
-		t.Fatalf("%s lacks %s", path, start)
+		t.Fatalf("%s does not contain %s", path, start)
 	}
-	compare(t, path, byHand+start+sectionSchema("", "    ")+"\n  }\n}\n")
+	checkGolden(t, path, handwritten+start+sectionSchema("", "    ")+"\n  }\n}\n")
 }
 
-// sectionSchema returns the schema of the keys whose paths begin with prefix. Each key has one line, so changes merge
-// well.
+// sectionSchema returns the JSON schema for the keys whose paths begin with prefix. It puts each key on its own line to
+// reduce merge conflicts.
 func sectionSchema(prefix, indent string) string {
 	var lines []string
 	seen := map[string]bool{}
@@ -34,17 +37,20 @@ func sectionSchema(prefix, indent string) string {
 		if !ok || seen[name] {
 			continue
 		}
+
 		seen[name] = true
 		if name == "<name>" {
 			return `{"type": ["object", "null"], "additionalProperties": ` +
 				sectionSchema(prefix+name+".", indent) + "}"
 		}
+
 		schema := valueSchema(k)
 		if isSection {
 			schema = sectionSchema(prefix+name+".", indent+"  ")
 		}
 		lines = append(lines, fmt.Sprintf("%s  %q: %s", indent, name, schema))
 	}
+
 	const object = `{"type": ["object", "null"], "additionalProperties": false, "properties": {`
 	return object + "\n" + strings.Join(lines, ",\n") + "\n" + indent + "}}"
 }

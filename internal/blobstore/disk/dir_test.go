@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestOtherUsersCannotEnterNewDirectories(t *testing.T) {
+func TestMakeDirsDeniesAccessToOtherUsers(t *testing.T) {
 	path := t.TempDir()
 	if err := os.Chmod(path, 0o755); err != nil {
 		t.Fatal(err)
@@ -16,9 +16,11 @@ func TestOtherUsersCannotEnterNewDirectories(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = d.Close() }()
+
 	if err := d.MakeDirs("blobs/sha256"); err != nil {
 		t.Fatal(err)
 	}
+
 	// The data directory keeps its mode, because the admin socket may be in it.
 	for name, want := range map[string]os.FileMode{".": 0o005, "blobs": 0, "blobs/sha256": 0} {
 		info, err := os.Stat(d.Path(name))

@@ -13,7 +13,8 @@ func TestWriteAtWritesPartsInOrder(t *testing.T) {
 	for i := range want {
 		want[i] = byte(i * 31)
 	}
-	// Of a part; the first makes more than the kernel takes at once.
+
+	// Try several part sizes. The smallest sizes produce more parts than a single system call accepts.
 	for _, size := range []int{1, 37, 4096, len(want)} {
 		parts := slices.Collect(slices.Chunk(want[:min(len(want), 3000*size)], size))
 		path := filepath.Join(t.TempDir(), "data")
@@ -21,27 +22,31 @@ func TestWriteAtWritesPartsInOrder(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := (Kernel{}).WriteAt(f, 10, parts...); err != nil {
-			t.Fatalf("WriteAt of %d parts = %v", len(parts), err)
+			t.Fatalf("WriteAt of %d parts = %v; want nil", len(parts), err)
 		}
 		if err := f.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		got, err := os.ReadFile(path)
 		if err != nil || !bytes.Equal(got[10:], slices.Concat(parts...)) {
-			t.Errorf("%d parts of %d bytes were not written in order (%v)", len(parts), size, err)
+			t.Errorf("file does not match the %d parts of %d bytes passed to WriteAt (read error: %v)",
+				len(parts), size, err)
 		}
 	}
 }
 
-func TestSkipLeavesTheCallersPartsUnchanged(t *testing.T) {
+func TestSkipDoesNotModifyInput(t *testing.T) {
 	parts := [][]byte{[]byte("abc"), []byte("de"), []byte("f")}
 	for n, want := range []string{"abcdef", "bcdef", "cdef", "def", "ef", "f", ""} {
 		if got := string(slices.Concat(skip(parts, n)...)); got != want {
 			t.Errorf("skip(parts, %d) = %q; want %q", n, got, want)
 		}
 	}
+
 	if got := string(slices.Concat(parts...)); got != "abcdef" {
-		t.Errorf("the caller's parts are %q after that; want them unchanged", got)
+		t.Errorf(`parts after skip = %q; want "abcdef"`, got)
 	}
 }

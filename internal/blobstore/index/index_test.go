@@ -20,7 +20,7 @@ func open(t *testing.T, path string) *index.Index {
 	return x
 }
 
-func TestValuesAreFoundBeforeAndAfterFlushAndRestart(t *testing.T) {
+func TestIndexKeepsValuesAcrossFlushAndRestart(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "index.db")
 	x := open(t, path)
 	check := func(when string) {
@@ -36,55 +36,64 @@ func TestValuesAreFoundBeforeAndAfterFlushAndRestart(t *testing.T) {
 			}
 		}
 	}
+
 	x.Put("bucket", "a", []byte("old"))
 	x.Put("bucket", "deleted", []byte("x"))
 	if err := x.Flush(); err != nil {
 		t.Fatal(err)
 	}
+
 	x.Put("bucket", "a", []byte("new"))
 	x.Put("bucket", "empty", nil)
 	x.Delete("bucket", "deleted")
 	check("before Flush")
+
 	if err := x.Flush(); err != nil {
 		t.Fatal(err)
 	}
 	check("after Flush")
+
 	if err := x.Close(); err != nil {
 		t.Fatal(err)
 	}
 	x = open(t, path)
 	check("after a restart")
+
 	found := map[string]string{}
-	if err := x.Each("bucket", func(key string, value []byte) {
+	err := x.Each("bucket", func(key string, value []byte) {
 		found[key] = string(value)
-	}); err != nil || len(found) != 2 || found["a"] != "new" {
-		t.Errorf("Each found %q, %v; want a and empty", found, err)
+	})
+	if err != nil || len(found) != 2 || found["a"] != "new" {
+		t.Errorf(`Each visited %q, error = %v; want map["a":"new" "empty":""], nil`, found, err)
 	}
 }
 
-func TestAnIndexWithoutAFileWorksFromMemory(t *testing.T) {
+func TestIndexFallsBackToMemory(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "missing")
 	x, err := index.Open(filepath.Join(dir, "index.db"), slog.New(slog.DiscardHandler), func() {})
 	if err == nil {
 		t.Fatal("Open in a missing directory = nil; want an error")
 	}
+
 	x.Put("bucket", "a", []byte("value"))
 	if err := x.Flush(); !errors.Is(err, index.ErrUnavailable) {
 		t.Errorf("Flush = %v; want ErrUnavailable", err)
 	}
 	if got := x.Get("bucket", "a"); string(got) != "value" {
-		t.Errorf("Get after a failed Flush = %q; want the value", got)
+		t.Errorf(`Get after a failed Flush = %q; want "value"`, got)
 	}
+
 	if err := os.Mkdir(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
 	if !x.Reopen() {
 		t.Fatal("Reopen = false once the directory exists; want true")
 	}
+
 	if err := x.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if got := open(t, filepath.Join(dir, "index.db")).Get("bucket", "a"); string(got) != "value" {
-		t.Errorf("Get after a restart = %q; want the value that waited in memory", got)
+		t.Errorf(`Get after a restart = %q; want "value"`, got)
 	}
 }

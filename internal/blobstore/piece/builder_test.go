@@ -8,30 +8,34 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-func TestTallyAndHasherMakeTheSameList(t *testing.T) {
+func TestListBuilderProducesValidList(t *testing.T) {
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		for _, size := range []int{0, 1, 1 << 20, 1<<20 + 1, 3 << 20, 3<<20 + 77} {
 			data := randomBytes(size)
-			tally := piece.NewListBuilder(algorithm)
+			builder := piece.NewListBuilder(algorithm)
 			for rest := data; len(rest) > 0; {
 				n := min(len(rest), 300_001)
-				_, _ = tally.Write(rest[:n])
+				_, _ = builder.Write(rest[:n])
 				rest = rest[n:]
-				raw, err := tally.MarshalBinary() // go on from what would be on disk
+
+				// Save and restore the builder after each write, as a resumed upload does.
+				raw, err := builder.MarshalBinary()
 				if err != nil {
 					t.Fatal(err)
 				}
-				if tally, err = piece.UnmarshalListBuilder(raw); err != nil {
+				if builder, err = piece.UnmarshalListBuilder(raw); err != nil {
 					t.Fatalf("UnmarshalListBuilder after %d of %d bytes = %v; want nil", size-len(rest), size, err)
 				}
 			}
-			l, err := tally.List("n1")
+
+			l, err := builder.List("n1")
 			if err != nil ||
 				l.Known() != l.Count() || l.Digest() != oci.FromBytes(algorithm, data) || l.Size() != int64(size) {
-				t.Fatalf("List of %d bytes = %v, %v; want a complete one", size, l, err)
+				t.Fatalf("List for a %d-byte blob = %v, %v; want a complete list matching the blob", size, l, err)
 			}
+
 			for i := range l.Count() {
-				if err := l.Check(i, part(l, data, i)); err != nil {
+				if err := l.Check(i, pieceData(l, data, i)); err != nil {
 					t.Errorf("%s, %d bytes: Check(%d) = %v; want nil", algorithm, size, i, err)
 				}
 			}
@@ -39,20 +43,23 @@ func TestTallyAndHasherMakeTheSameList(t *testing.T) {
 	}
 }
 
-func TestTallyMakesListsOfLargerPieces(t *testing.T) {
+func TestListBuilderGrowsPieceSizeAbove4GiB(t *testing.T) {
 	if !testsize.Long() {
-		t.Skip("only in make test-long: it hashes 4 GiB")
+		t.Skip("hashes 4 GiB; run with make test-long")
 	}
+
 	block := randomBytes(8 << 20)
-	tally := piece.NewListBuilder(oci.SHA256)
-	for tally.Size() <= 4<<30 {
-		_, _ = tally.Write(block)
+	builder := piece.NewListBuilder(oci.SHA256)
+	for builder.Size() <= 4<<30 {
+		_, _ = builder.Write(block)
 	}
-	_, _ = tally.Write(block[:5])
-	l, err := tally.List("n1")
+	_, _ = builder.Write(block[:5])
+
+	l, err := builder.List("n1")
 	if err != nil || l.PieceSize() != 2<<20 {
-		t.Fatalf("List of more than 4 GiB = pieces of %d, %v; want 2 MiB", l.PieceSize(), err)
+		t.Fatalf("piece size for a blob over 4 GiB = %d, %v; want 2 MiB", l.PieceSize(), err)
 	}
+
 	for _, i := range []int{0, 1, 2, 3, l.Count() - 2, l.Count() - 1} {
 		off, n := l.Bounds(i)
 		at := off % int64(len(block))
@@ -63,21 +70,23 @@ func TestTallyMakesListsOfLargerPieces(t *testing.T) {
 }
 
 func FuzzTally(f *testing.F) {
-	tally := piece.NewListBuilder(oci.SHA256)
-	_, _ = tally.Write(randomBytes(1<<20 + 5))
-	raw, _ := tally.MarshalBinary()
+	builder := piece.NewListBuilder(oci.SHA256)
+	_, _ = builder.Write(randomBytes(1<<20 + 5))
+	raw, _ := builder.MarshalBinary()
 	f.Add(raw)
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
-		tally, err := piece.UnmarshalListBuilder(raw)
+		builder, err := piece.UnmarshalListBuilder(raw)
 		if err != nil {
 			return
 		}
-		again, err := tally.MarshalBinary()
+
+		again, err := builder.MarshalBinary()
 		if err != nil {
 			t.Fatalf("MarshalBinary = %v; want nil", err)
 		}
 		if _, err := piece.UnmarshalListBuilder(again); err != nil {
-			t.Errorf("what was written is refused: %v", err)
+			t.Errorf("UnmarshalListBuilder of MarshalBinary output = %v; want nil", err)
 		}
 	})
 }

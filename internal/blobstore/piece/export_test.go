@@ -6,7 +6,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// StateAfter is the chaining value of a SHA-256 after whole blocks.
+// StateAfter writes complete blocks to the SHA-256 hash h and returns its intermediate state.
 func StateAfter(h hash.Hash, blocks []byte) []byte {
 	_, _ = h.Write(blocks)
 	return algorithmOf(oci.Digest{}).state(h)

@@ -18,31 +18,31 @@ func randomBytes(n int) []byte {
 	return b
 }
 
-// issued is the complete list of data as its issuer would have it.
-func issued(t *testing.T, algorithm string, data []byte, pieceSize int64) *piece.List {
+// completeList hashes every piece of data and returns the resulting piece list.
+func completeList(t *testing.T, algorithm string, data []byte, pieceSize int64) *piece.List {
 	t.Helper()
 	l := piece.Issue(oci.FromBytes(algorithm, data), int64(len(data)), pieceSize, "n1")
 	h := piece.NewHasher(l)
 	for i := range l.Count() {
-		if err := h.Piece(part(l, data, i)); err != nil {
+		if err := h.Piece(pieceData(l, data, i)); err != nil {
 			t.Fatalf("Piece(%d) = %v; want nil", i, err)
 		}
 	}
 	return l
 }
 
-func part(l *piece.List, data []byte, i int) []byte {
+func pieceData(l *piece.List, data []byte, i int) []byte {
 	off, n := l.Bounds(i)
 	return data[off : off+n]
 }
 
-func TestEveryPieceIsCheckedInAnyOrder(t *testing.T) {
+func TestCheckAcceptsPiecesInAnyOrder(t *testing.T) {
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		for _, size := range []int{0, 1, 1023, 1024, 1025, 4096, 10_000} {
 			data := randomBytes(size)
-			l := issued(t, algorithm, data, 1024)
+			l := completeList(t, algorithm, data, 1024)
 			for _, i := range rand.Perm(l.Count()) {
-				if err := l.Check(i, part(l, data, i)); err != nil {
+				if err := l.Check(i, pieceData(l, data, i)); err != nil {
 					t.Errorf("%s of %d bytes: Check(%d) = %v; want nil", algorithm, size, i, err)
 				}
 			}
@@ -50,74 +50,83 @@ func TestEveryPieceIsCheckedInAnyOrder(t *testing.T) {
 	}
 }
 
-// P2.
-func TestAFlippedBitFailsItsPieceAlone(t *testing.T) {
+// A flipped bit fails verification only for the piece that contains it (P2).
+func TestCheckRejectsOnlyCorruptPiece(t *testing.T) {
 	data := randomBytes(10_000)
-	l := issued(t, oci.SHA256, data, 1024)
+	l := completeList(t, oci.SHA256, data, 1024)
 	data[5000] ^= 1
+
 	for i := range l.Count() {
-		err := l.Check(i, part(l, data, i))
+		err := l.Check(i, pieceData(l, data, i))
 		if bad, ok := errors.AsType[*oci.MismatchError](err); ok != (i == 4) || ok && bad.Piece != 4 {
-			t.Errorf("Check(%d) = %v; want a mismatch of piece 4 alone", i, err)
+			t.Errorf("Check(%d) = %v; want a MismatchError only for piece 4", i, err)
 		}
 	}
 }
 
-// P2.
-func TestAForgedListFailsAtItsLastPiece(t *testing.T) {
+// A piece list built from forged data fails at the last piece, which is verified against the blob's digest (P2).
+func TestCheckRejectsForgedListAtLastPiece(t *testing.T) {
 	data, forged := randomBytes(10_000), randomBytes(10_000)
 	forged[77] ^= 1
 	l := piece.Issue(oci.FromBytes(oci.SHA256, data), int64(len(data)), 1024, "liar")
+
 	h := piece.NewHasher(l)
 	for i := range l.Count() {
-		err := h.Piece(part(l, forged, i))
+		err := h.Piece(pieceData(l, forged, i))
 		if last := i == l.Count()-1; last != (err != nil) {
-			t.Fatalf("Piece(%d) = %v; want an error at the last piece alone", i, err)
+			t.Fatalf("Piece(%d) = %v; want an error only for the last piece", i, err)
 		}
 	}
+
 	for i := range l.Count() {
-		if err := l.Check(i, part(l, forged, i)); (err != nil) != (i == l.Count()-1) {
-			t.Errorf("Check(%d) = %v; want a mismatch at the last piece alone", i, err)
+		if err := l.Check(i, pieceData(l, forged, i)); (err != nil) != (i == l.Count()-1) {
+			t.Errorf("Check(%d) = %v; want an error only for the last piece", i, err)
 		}
 	}
 }
 
-func TestAListGrowsOnAnotherNodeAsItsIssuerHashes(t *testing.T) {
+// Extend adds intermediate hash states (midstates) received from another node. It rejects gaps, conflicting states and
+// states beyond the last piece.
+func TestListExtendValidatesHashStates(t *testing.T) {
 	data := randomBytes(10_000)
-	l := issued(t, oci.SHA256, data, 1024)
+	l := completeList(t, oci.SHA256, data, 1024)
 	other, err := piece.FromHeader(l.Header())
 	if err != nil || other.ID() != l.ID() || other.Known() != 0 {
-		t.Fatalf("FromHeader: id %v known %d err %v; want %v 0 nil", other.ID(), other.Known(), err, l.ID())
+		t.Fatalf("FromHeader: ID = %v, Known = %d, error = %v; want %v, 0, nil", other.ID(), other.Known(), err, l.ID())
 	}
+
 	grown := other.Grown()
 	states := l.Midstates(1)
 	if err := other.Extend(1, states[:3*32]); err != nil || other.Known() != 3 {
-		t.Fatalf("Extend of 3: known %d, %v; want 3, nil", other.Known(), err)
+		t.Fatalf("Extend with 3 hash states: Known = %d, error = %v; want 3, nil", other.Known(), err)
 	}
 	select {
 	case <-grown:
 	default:
-		t.Error("Grown not closed after Extend")
+		t.Error("Grown channel is open after Extend; want it closed")
 	}
+
 	if err := other.Extend(5, states[4*32:]); err == nil {
-		t.Error("Extend over a gap = nil; want an error")
+		t.Error("Extend that skips a piece = nil; want an error")
 	}
+
 	wrong := bytes.Clone(states[:32])
 	wrong[0] ^= 1
 	if err := other.Extend(2, wrong); err == nil {
-		t.Error("Extend with a second midstate for one piece = nil; want an error")
+		t.Error("Extend with a conflicting hash state = nil; want an error")
 	}
+
 	if err := other.Extend(2, states[32:]); err != nil || other.Known() != l.Count() {
-		t.Fatalf("Extend of the rest: known %d, %v; want %d, nil", other.Known(), err, l.Count())
+		t.Fatalf("Extend to the last piece: Known = %d, error = %v; want %d, nil", other.Known(), err, l.Count())
 	}
 	if err := other.Extend(l.Count(), states[:32]); err == nil {
 		t.Error("Extend past the last piece = nil; want an error")
 	}
 }
 
-func TestAHasherResumesAtAnyPiece(t *testing.T) {
+func TestHasherResumesAtAnyPiece(t *testing.T) {
 	data := randomBytes(10_000)
-	l := issued(t, oci.SHA512, data, 1024)
+	l := completeList(t, oci.SHA512, data, 1024)
 	for k := range l.Count() {
 		resumed, _ := piece.FromHeader(l.Header())
 		if k > 0 {
@@ -125,25 +134,27 @@ func TestAHasherResumesAtAnyPiece(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		h := piece.NewHasher(resumed)
 		if h.Next() != k {
 			t.Fatalf("Next() = %d; want %d", h.Next(), k)
 		}
 		for i := k; i < l.Count(); i++ {
-			if err := h.Piece(part(l, data, i)); err != nil {
-				t.Fatalf("resumed at %d: Piece(%d) = %v", k, i, err)
+			if err := h.Piece(pieceData(l, data, i)); err != nil {
+				t.Fatalf("after resuming at piece %d: Piece(%d) = %v; want nil", k, i, err)
 			}
 		}
 	}
 }
 
-// The midstate after the first block of the two-block message of FIPS 180-4's examples, as NIST publishes it
-// (SHA256.pdf, "abcdbcde…nopq", intermediate hash value H(1)).
-func TestMidstateMatchesTheStandardsExample(t *testing.T) {
+// The expected state is the intermediate hash value H(1) from NIST's two-block SHA-256 example for FIPS 180-4
+// (SHA256.pdf, message "abcdbcde…nopq").
+func TestMidstateMatchesNISTVector(t *testing.T) {
 	want := []byte{
 		0x85, 0xe6, 0x55, 0xd6, 0x41, 0x7a, 0x17, 0x95, 0x33, 0x63, 0x37, 0x6a, 0x62, 0x4c, 0xde, 0x5c,
 		0x76, 0xe0, 0x95, 0x89, 0xca, 0xc5, 0xf8, 0x11, 0xcc, 0x4b, 0x32, 0xc1, 0xf2, 0x0e, 0x53, 0x3a,
 	}
+
 	// The example's first block is the message with its padding; hashing that block as data gives H(1).
 	block := make([]byte, 64)
 	copy(block, "abcdbcdecdefdefgefghfghighijhijkijkljklmklmnlmnomnopnopq\x80")
@@ -159,6 +170,7 @@ func FuzzUnmarshalList(f *testing.F) {
 	raw, _ := l.MarshalBinary()
 	f.Add(raw)
 	f.Add([]byte{})
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		l, err := piece.UnmarshalList(raw)
 		if err != nil {
@@ -166,7 +178,7 @@ func FuzzUnmarshalList(f *testing.F) {
 		}
 		again, err := l.MarshalBinary()
 		if err != nil || !bytes.Equal(raw, again) {
-			t.Errorf("round trip of %x gave %x, %v", raw, again, err)
+			t.Errorf("round trip of %x = %x, %v; want the same bytes", raw, again, err)
 		}
 	})
 }
@@ -182,8 +194,9 @@ func FuzzBitmapFromBytes(f *testing.F) {
 			return
 		}
 		if !bytes.Equal(b.Bytes(), raw) {
-			t.Errorf("round trip of %x gave %x", raw, b.Bytes())
+			t.Errorf("round trip of %x = %x; want the same bytes", raw, b.Bytes())
 		}
+
 		count := 0
 		for i := b.Next(0); i >= 0; i = b.Next(i + 1) {
 			count++
@@ -192,7 +205,7 @@ func FuzzBitmapFromBytes(f *testing.F) {
 			count++
 		}
 		if count != n {
-			t.Errorf("Next and NextClear visit %d of %d", count, n)
+			t.Errorf("Next and NextClear visited %d bits; want %d", count, n)
 		}
 	})
 }
@@ -202,11 +215,12 @@ func BenchmarkCheck(b *testing.B) {
 	l := piece.Issue(oci.FromBytes(oci.SHA256, data), int64(len(data)), 1<<20, "n1")
 	h := piece.NewHasher(l)
 	for i := range l.Count() {
-		_ = h.Piece(part(l, data, i))
+		_ = h.Piece(pieceData(l, data, i))
 	}
+
 	b.SetBytes(1 << 20)
 	for b.Loop() {
-		if err := l.Check(2, part(l, data, 2)); err != nil {
+		if err := l.Check(2, pieceData(l, data, 2)); err != nil {
 			b.Fatal(err)
 		}
 	}

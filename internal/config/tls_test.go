@@ -25,6 +25,7 @@ func secretFiles(t *testing.T) (dir string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{SerialNumber: big.NewInt(1)}
 	certificate, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
@@ -34,6 +35,7 @@ func secretFiles(t *testing.T) (dir string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, raw := range map[string][]byte{
 		"crt":   pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate}),
 		"key":   pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}),
@@ -47,18 +49,19 @@ func secretFiles(t *testing.T) (dir string) {
 	return dir
 }
 
-const protected = `registry:
+const tlsAndTokenConfig = `registry:
   listen: ["127.0.0.1:5000", "10.0.0.5:5000"]
   tls: {cert_file: DIR/crt, key_file: DIR/key}
 admin: {token_file: DIR/admin}
 `
 
-func TestCertificatesAndTheAdminTokenAreRead(t *testing.T) {
+func TestLoadTLSAndAdminTokenFiles(t *testing.T) {
 	dir := secretFiles(t)
-	c := load(t, config.Sources{File: file(t, strings.ReplaceAll(protected, "DIR", dir))})
+	c := load(t, config.Sources{File: file(t, strings.ReplaceAll(tlsAndTokenConfig, "DIR", dir))})
+
 	wantTLS := node.RegistryTLS{Mode: node.TLSFiles, CertFile: dir + "/crt", KeyFile: dir + "/key"}
 	if c.Node.RegistryTLS != wantTLS || c.Node.AdminTokenFile != dir+"/admin" {
-		t.Errorf("Load gives TLS %+v and token file %s; want %+v and %s/admin",
+		t.Errorf("RegistryTLS = %+v, AdminTokenFile = %s; want %+v, %s/admin",
 			c.Node.RegistryTLS, c.Node.AdminTokenFile, wantTLS, dir)
 	}
 	if want := []string{dir + "/crt", dir + "/key"}; !slices.Equal(c.SecretFiles, want) {
@@ -66,26 +69,29 @@ func TestCertificatesAndTheAdminTokenAreRead(t *testing.T) {
 	}
 }
 
-func TestARegistryForOtherHostsNeedsATLSMode(t *testing.T) {
+func TestLoadRequiresTLSModeForNonLoopback(t *testing.T) {
 	for _, listen := range []string{"0.0.0.0:5000", "10.0.0.5:5000", "[::]:5000", "127.0.0.1:5000, 10.0.0.5:5000"} {
 		s := config.Sources{File: file(t, "registry: {listen: ["+strings.ReplaceAll(`"`+listen+`"`, ", ", `", "`)+"]}")}
-		if _, err := config.Load(s); err == nil || !strings.Contains(err.Error(), "registry.tls.mode: off") ||
+		_, err := config.Load(s)
+		if err == nil || !strings.Contains(err.Error(), "registry.tls.mode: off") ||
 			!strings.Contains(err.Error(), "p2pd.yaml:1: registry.listen") {
-			t.Errorf("Load of listen %s = %v; want an error that says what to set", listen, err)
+			t.Errorf("Load with registry.listen %s = %v; want an error suggesting registry.tls.mode", listen, err)
 		}
+
 		for _, mode := range []string{"off", "farm"} {
 			s.Environ = []string{"P2PD_REGISTRY_TLS_MODE=" + mode}
 			if c := load(t, s).Node; string(c.RegistryTLS.Mode) != mode {
-				t.Errorf("mode %s became %q", mode, c.RegistryTLS.Mode)
+				t.Errorf("RegistryTLS.Mode = %q; want %q", c.RegistryTLS.Mode, mode)
 			}
 		}
 	}
-	for _, mode := range []string{"off", "false"} { // as YAML 1.1 reads off
+
+	for _, mode := range []string{"off", "false"} { // YAML 1.1 tools convert "off" to false
 		load(t, config.Sources{File: file(t, "registry: {listen: '0.0.0.0:5000', tls: {mode: "+mode+"}}")})
 	}
 }
 
-func TestContradictionsInCertificatesAndTokensAreReported(t *testing.T) {
+func TestLoadRejectsInvalidTLSOrAdminToken(t *testing.T) {
 	dir := secretFiles(t)
 	for text, want := range map[string]string{
 		"registry: {tls: {cert_file: DIR/crt}}": "registry.tls.key_file: is required",
@@ -102,7 +108,7 @@ func TestContradictionsInCertificatesAndTokensAreReported(t *testing.T) {
 	} {
 		_, err := config.Load(config.Sources{File: file(t, strings.ReplaceAll(text, "DIR", dir))})
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Load(%s) = %v; want an error with %q", text, err, want)
+			t.Errorf("Load(%s) = %v; want an error containing %q", text, err, want)
 		}
 	}
 }
