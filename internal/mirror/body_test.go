@@ -15,7 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestDamageWithoutAPieceListAbortsTheResponse(t *testing.T) {
+// Without a list of piece hashes, a corrupt blob cannot be repaired during a response, so the response is aborted.
+func TestWriteRangeAbortsOnUnrepairableBlob(t *testing.T) {
 	t.Parallel()
 	must := func(err error) {
 		t.Helper()
@@ -23,6 +24,7 @@ func TestDamageWithoutAPieceListAbortsTheResponse(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	dir := t.TempDir()
 	log := slog.New(slog.DiscardHandler)
 	data := bytes.Repeat([]byte("a"), 3<<20)
@@ -31,6 +33,7 @@ func TestDamageWithoutAPieceListAbortsTheResponse(t *testing.T) {
 	must(err)
 	must(store.Put(t.Context(), d, data, blobstore.Origin{}))
 	must(store.Close())
+
 	must(os.Remove(filepath.Join(dir, "index.db")))
 	file := filepath.Join(dir, "blobs", d.Algorithm(), d.Hex()[:2], d.Hex())
 	data[0]++
@@ -43,12 +46,15 @@ func TestDamageWithoutAPieceListAbortsTheResponse(t *testing.T) {
 	must(err)
 	reader, err := blob.NewReader()
 	must(err)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // a repair would wait for the ring for ever
+
+	// The timeout prevents a hang if WriteRange attempts a repair, which cannot complete without a farm.
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	b := &storedBlob{m: &Mirror{}, blob: blob, reader: reader}
 	err = b.WriteRange(ctx, io.Discard, 0, b.Size())
 	if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
-		t.Errorf("WriteRange = %v; want a mismatch and no repair", err)
+		t.Errorf("WriteRange(corrupt blob) = %v; want a MismatchError", err)
 	}
+
 	must(errors.Join(reader.Close(), blob.Close(), store.Close()))
 }

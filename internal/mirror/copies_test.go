@@ -26,35 +26,44 @@ func tagKey(tag string) cacheKey {
 	return manifestKey(oci.Repository{Upstream: oci.DockerHub, Path: "library/app"}, oci.Reference{Tag: tag}, nil)
 }
 
-func TestACopyCountsOnlyWhileItIsNewer(t *testing.T) {
-	c, k := newCopyingMirror(t).cache, tagKey("latest")
+// An entry copied from another server is used only while it is newer than the local entry.
+func TestCopyOverridesOnlyOlderEntry(t *testing.T) {
+	c := newCopyingMirror(t).cache
+	k := tagKey("latest")
 	want := func(when string, e entry, expired bool) {
 		t.Helper()
 		if got, _ := c.get(k); got.Digest != e.Digest || got.Expired != expired {
-			t.Errorf("get after %s = %+v; want %s, expired: %v", when, got, e.Digest, expired)
+			t.Errorf("get() after %s = %+v; want digest %s and Expired = %v", when, got, e.Digest, expired)
 		}
 	}
+
 	own := entryOf("own", time.Hour)
 	moved := entryOf("moved", time.Minute)
 	latest := entryOf("latest", time.Second)
 	c.set(k, own)
+
 	c.setCopy(k, entry{Digest: moved.Digest, At: own.At})
-	want("a copy of the same age", own, false)
-	echo := own
-	echo.At = own.At.Add(time.Millisecond)
-	c.setCopy(k, echo)
-	want("an echo", own, false)
+	want("copying an entry of the same age", own, false)
+
+	duplicate := own
+	duplicate.At = own.At.Add(time.Millisecond)
+	c.setCopy(k, duplicate)
+	want("copying a duplicate of the local entry", own, false)
+
 	c.setCopy(k, moved)
-	want("a newer copy", moved, true)
+	want("copying a newer entry", moved, true)
+
 	c.set(k, latest)
-	want("a write", latest, false)
+	want("writing a newer local entry", latest, false)
+
 	c.setCopy(k, entryOf("removed", 0))
 	c.remove(k)
-	want("a removal", entry{}, false)
+	want("removing the entry", entry{}, false)
 }
 
-// P10.
-func TestAServerSendsEachRecordOnceAndCopiesOnlyAtFirst(t *testing.T) {
+// A server sends each of its own records once, unless the cursor is no longer valid. It includes records copied from
+// other servers only in the initial sync (P10).
+func TestRecordsSinceIsIncremental(t *testing.T) {
 	m := newCopyingMirror(t)
 	want := func(cursor uint64, tags ...string) uint64 {
 		t.Helper()
@@ -68,6 +77,7 @@ func TestAServerSendsEachRecordOnceAndCopiesOnlyAtFirst(t *testing.T) {
 		}
 		return next
 	}
+
 	e := entryOf("1", time.Minute)
 	m.cache.set(tagKey("own"), e)
 	m.cache.setCopy(tagKey("copy"), e)
@@ -85,50 +95,58 @@ func TestAServerSendsEachRecordOnceAndCopiesOnlyAtFirst(t *testing.T) {
 		m.cache.journal.add(tagKey("new"))
 	}
 	cursor = want(cursor, "new", "own")
-	m.cache = newEntryCache(m.cache.store, m.cache.log) // a restart
+
+	m.cache = newEntryCache(m.cache.store, m.cache.log) // simulate a restart
 	want(cursor, "new", "own")
 }
 
-// P4.
-func TestAFullTableDropsTheOldestCopies(t *testing.T) {
+// The number of entries copied from other servers is bounded, and the oldest entries are evicted first (P4).
+func TestCopyTableEvictsOldest(t *testing.T) {
 	var table copyTable
 	for age := range maxCopies + 1 {
 		table.set(cacheKey{n: age}, entry{At: time.Unix(int64(-age), 0)})
 	}
+
 	_, hasNewest := table.get(cacheKey{n: 0})
 	_, hasOldest := table.get(cacheKey{n: maxCopies})
 	if size := len(table.keys()); size > 100_000 || !hasNewest || hasOldest {
-		t.Errorf("%d copies, the newest: %v, the oldest: %v; want at most 100,000, true, false",
+		t.Errorf("table size = %d, has newest = %v, has oldest = %v; want at most 100000, true, false",
 			size, hasNewest, hasOldest)
 	}
 }
 
-// P16, P17.
-func TestACopyThatAddsNothingHidesNoEntry(t *testing.T) {
-	tag, private := tagKey("latest"), entryOf("1", time.Minute)
+// An entry copied from another server does not replace a local entry unless it adds information (P16, P17).
+func TestSupersedesIgnoresRedundantCopy(t *testing.T) {
+	tag := tagKey("latest")
+	private := entryOf("1", time.Minute)
 	private.Private = true
 	private.MediaType = oci.MediaTypeOCIManifest
+
 	if supersedes(tag, goneEntry(rejectedAnonymous, time.Now()), private) {
-		t.Error("the refusal of an anonymous client hides a private tag")
+		t.Error("supersedes(anonymous rejection, private tag) = true; want false")
 	}
 	if supersedes(digestKey(tag.repo, private.Digest), entryOf("1", 0), entryOf("1", 30*time.Minute)) {
-		t.Error("an equal repository link hides a fresh one")
+		t.Error("supersedes(equivalent link, fresh link) = true; want false")
 	}
 }
 
-// P6, P15.
-func TestAUsedBlobLinkIsPersistedButNotJournaled(t *testing.T) {
-	m, e := newTestMirror(t), entryOf("layer", time.Minute)
+// A blob link copied from another server is written to disk when it is used, so that it survives a restart. It is not
+// added to the journal, so other servers do not copy it back (P6, P15).
+func TestPersistBlobLinkOnUseSkipsJournal(t *testing.T) {
+	m := newTestMirror(t)
+	e := entryOf("layer", time.Minute)
 	e.Private = true
 	link, tag := blobKey(testRepo, e.Digest), tagKey("latest")
 	_, cursor := m.RecordsSince(0)
+
 	for _, k := range []cacheKey{link, tag} {
 		m.cache.setCopy(k, e)
 		m.names.cached(k, withCredentials)
 	}
+
 	for _, k := range []cacheKey{link, privateBlobKey(e.Digest)} {
 		if got, _ := m.cache.stored(k); !got.Private || !got.At.Equal(e.At) {
-			t.Errorf("stored(%s) = %+v; want a private entry from %v", k, got, e.At)
+			t.Errorf("stored(%s) = %+v; want a private entry with timestamp %v", k, got, e.At)
 		}
 	}
 	if got, ok := m.cache.stored(tag); ok {
@@ -141,44 +159,52 @@ func TestAUsedBlobLinkIsPersistedButNotJournaled(t *testing.T) {
 	m.store.DropRecord(link.record())
 	m.names.cached(link, withCredentials)
 	if !m.store.HasRecord(link.record()) {
-		t.Error("an evicted record is missing after its link was used; want it to be stored again")
+		t.Error("HasRecord() = false after using a link whose record was evicted; want true")
 	}
 }
 
-func TestPersistingACopyNeverUndoesAConcurrentRemoval(t *testing.T) {
-	c, e := newCopyingMirror(t).cache, entryOf("layer", time.Minute)
+// Persisting a copied blob link must not restore a link that is being removed concurrently.
+func TestPersistBlobLinkDoesNotUndoRemove(t *testing.T) {
+	c := newCopyingMirror(t).cache
+	e := entryOf("layer", time.Minute)
 	k := blobKey(testRepo, e.Digest)
+
 	for range 5000 {
 		c.setCopy(k, e)
 		var group sync.WaitGroup
 		group.Go(func() { c.remove(k) })
 		group.Go(func() { c.persistBlobLink(k) })
 		group.Wait()
+
 		if got, ok := c.get(k); ok {
 			t.Fatalf("get after remove = %+v; want no entry", got)
 		}
 	}
 }
 
-// P16.
-func TestAFutureDatedRecordIsNeitherSentNorRedated(t *testing.T) {
+// If the local clock is behind, stored records appear to be from the future. Such records keep their timestamps and
+// are not sent to other servers (P16).
+func TestFutureRecordIsNotSentOrRewritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, future := newCopyingMirror(t), entryOf("1", -time.Hour)
+		m := newCopyingMirror(t)
+		future := entryOf("1", -time.Hour)
 		served, denied := tagKey("served"), tagKey("denied")
 		m.cache.write(served, future)
 		m.cache.write(denied, future)
-		m.cache = newEntryCache(m.cache.store, m.cache.log) // a restart
+		m.cache = newEntryCache(m.cache.store, m.cache.log) // simulate a restart
 
 		m.cache.setCopy(served, entryOf("older", 24*time.Hour))
 		e, _ := m.cache.get(served)
 		if age := e.forPeer().Age; e.Digest != future.Digest || age > 0 {
-			t.Errorf("get after a day-old copy = %+v with age %v; want %s with age 0", e, age, future.Digest)
+			t.Errorf("get() after copying a day-old entry = %+v with age %v; want %s with age 0", e, age, future.Digest)
 		}
-		e.retryAt = time.Now().Add(retryAfter) // as in an outage
+
+		e.retryAt = time.Now().Add(retryAfter) // simulate a failed refresh during an outage
 		m.cache.set(served, e)
 		if got, _ := m.cache.get(served); !got.isStale() {
-			t.Errorf("get after a failed refresh = %+v; want an entry with a backoff", got)
+			t.Errorf("get() after a failed refresh = %+v; want a stale entry", got)
 		}
+
 		records, _ := m.RecordsSince(0)
 		for r := range records {
 			t.Errorf("RecordsSince(0) includes %+v; want no records", r)
@@ -186,7 +212,7 @@ func TestAFutureDatedRecordIsNeitherSentNorRedated(t *testing.T) {
 
 		m.cache.setCopy(denied, goneEntry(rejectedAnonymous, time.Now().Add(-time.Minute)))
 		if got, _ := m.cache.get(denied); !got.Gone {
-			t.Errorf("get after a copied denial = %+v; want the denial", got)
+			t.Errorf("get() after copying a rejection = %+v; want Gone = true", got)
 		}
 
 		time.Sleep(2 * time.Hour)
@@ -196,19 +222,23 @@ func TestAFutureDatedRecordIsNeitherSentNorRedated(t *testing.T) {
 	})
 }
 
-// P16.
-func TestACopyHidesAFutureDatedRecordUnlessTheCorrectedClockShowsItToBeOlder(t *testing.T) {
+// An entry copied from another server overrides a local record with a future timestamp. Once the clock is corrected,
+// the newer of the two is used (P16).
+func TestFutureRecordAfterClockCorrection(t *testing.T) {
 	for trueAge, want := range map[time.Duration]string{time.Minute: "own", 30 * time.Minute: "copy"} {
-		c, k := newCopyingMirror(t).cache, tagKey("latest")
+		c := newCopyingMirror(t).cache
+		k := tagKey("latest")
 		disk := newEntryCache(c.store, c.log)
 		disk.write(k, entryOf("own", trueAge-time.Hour))
+
 		c.setCopy(k, entryOf("copy", 10*time.Minute))
 		if got, _ := c.get(k); got.Digest != entryOf("copy", 0).Digest {
-			t.Errorf("get before the correction = %+v; want the copy", got)
+			t.Errorf("get() before the clock correction = %+v; want the copied entry", got)
 		}
-		disk.write(k, entryOf("own", trueAge)) // has the same effect as correcting the clock
+
+		disk.write(k, entryOf("own", trueAge)) // simulate correcting the clock
 		if got, _ := c.get(k); got.Digest != entryOf(want, 0).Digest {
-			t.Errorf("get with an own record that is %v old = %+v; want %q", trueAge, got, want)
+			t.Errorf("get() with a local record that is %v old = %+v; want the %q entry", trueAge, got, want)
 		}
 	}
 }

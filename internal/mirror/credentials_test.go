@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// newTestCredentials returns ClientCredentials for an upstream without credentials of the farm.
+// newTestCredentials returns a ClientCredentials for an upstream that has no farm-wide credentials configured.
 func newTestCredentials(t *testing.T) *ClientCredentials {
 	t.Helper()
 	cfg := upstream.Default()
@@ -22,21 +22,25 @@ func newTestCredentials(t *testing.T) *ClientCredentials {
 	return newClientCredentials(func(oci.Repository) (*upstream.Client, error) { return client, nil })
 }
 
-func TestTokensOfOneClientReplaceNoLogins(t *testing.T) {
-	c, repo := newTestCredentials(t), oci.Repository{Upstream: "registry.test", Path: "team/app"}
+// Tokens and passwords have separate limits, so one client's tokens cannot evict another client's password.
+func TestCredentialsTokensDoNotEvictPasswords(t *testing.T) {
+	c := newTestCredentials(t)
+	repo := oci.Repository{Upstream: "registry.test", Path: "team/app"}
 	c.add(repo, "Basic alice")
+
 	for i := range 100 {
 		c.add(repo, upstream.Secret(fmt.Sprint("Bearer ", i)))
 	}
 	got := c.list(repo)
 	if !slices.Contains(got, "Basic alice") || len(got) != 1+maxCredentialsPerKind || got[0] != "Bearer 99" {
-		t.Errorf("after 100 tokens of another client, there are %d credentials; want the latest %d, and alice's login",
+		t.Errorf("list() after adding 100 tokens has %d credentials; want the newest %d tokens and alice's password",
 			len(got), maxCredentialsPerKind)
 	}
+
 	for i := range 10 {
 		c.add(repo, upstream.Secret(fmt.Sprint("Basic ", i)))
 	}
 	if got = c.list(repo); len(got) != 2*maxCredentialsPerKind {
-		t.Errorf("after 10 more logins: %d credentials; want %d", len(got), 2*maxCredentialsPerKind)
+		t.Errorf("list() after adding 10 passwords has %d credentials; want %d", len(got), 2*maxCredentialsPerKind)
 	}
 }

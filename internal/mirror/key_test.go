@@ -8,7 +8,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-func TestAQuestionWithoutItsReferenceIsNotFound(t *testing.T) {
+func TestKeyOfRejectsWrongReferenceType(t *testing.T) {
 	digest := oci.Reference{Digest: oci.FromBytes(oci.SHA256, nil)}
 	for kind, ref := range map[tracker.Kind]oci.Reference{
 		tracker.ResolveTag:    digest,
@@ -16,9 +16,9 @@ func TestAQuestionWithoutItsReferenceIsNotFound(t *testing.T) {
 		tracker.StatBlob:      latest,
 		tracker.ListReferrers: {},
 	} {
-		if _, err := keyOf(tracker.Query{Kind: kind, Repository: testRepo, Reference: ref}); !errors.Is(err,
-			oci.ErrNotFound) {
-			t.Errorf("subjectOf(kind %d, %q) = %v; want ErrNotFound", kind, ref, err)
+		_, err := keyOf(tracker.Query{Kind: kind, Repository: testRepo, Reference: ref})
+		if !errors.Is(err, oci.ErrNotFound) {
+			t.Errorf("keyOf(kind %d, %q) = %v; want ErrNotFound", kind, ref, err)
 		}
 	}
 }

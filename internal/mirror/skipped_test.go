@@ -10,19 +10,22 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestTouchingAnIndexIsBounded(t *testing.T) {
+// Marking an index as recently used visits at most 128 child manifests and does not descend into nested indexes.
+func TestTouchImageLimitsIndexTraversal(t *testing.T) {
 	names := newTestMirror(t).access.names
 	putIndex := func(note string, children ...oci.Descriptor) oci.Descriptor {
 		raw, err := json.Marshal(map[string]any{"schemaVersion": 2, "manifests": children, "note": note})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		d := oci.FromBytes(oci.SHA256, raw)
 		if err := names.store.PutManifest(d, raw, blobstore.Origin{MediaType: oci.MediaTypeOCIIndex}); err != nil {
 			t.Fatal(err)
 		}
 		return oci.Descriptor{MediaType: oci.MediaTypeOCIIndex, Digest: d, Size: int64(len(raw))}
 	}
+
 	grandchild := putIndex("grandchild")
 	last := putIndex("last")
 	excess := putIndex("excess")
@@ -34,17 +37,17 @@ func TestTouchingAnIndexIsBounded(t *testing.T) {
 	stop()
 	s.touchImage(stopped, root.Digest)
 	if s.touched.Has(last.Digest) {
-		t.Error("a child was touched after the context had ended")
+		t.Error("touchImage touched a child manifest after its context was cancelled")
 	}
 
 	s.touchImage(t.Context(), root.Digest)
 	if !s.touched.Has(last.Digest) {
-		t.Error("child 128 was not touched")
+		t.Error("touchImage skipped child manifest 128; want the first 128 touched")
 	}
 	if s.touched.Has(excess.Digest) {
-		t.Error("child 129 was touched")
+		t.Error("touchImage touched child manifest 129; want only the first 128 touched")
 	}
 	if s.touched.Has(grandchild.Digest) {
-		t.Error("the child of a nested index was touched")
+		t.Error("touchImage descended into a nested index; want only direct children touched")
 	}
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// The farm wants four copies of each blob and needs at least three. Two of its three voters keep running, so pushes
-// fail only for lack of copies.
-func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
+// The farm aims for four replicas of each blob and requires at least three. Two of its three voters keep running, so
+// the catalog keeps its quorum and a push can fail only because there are too few replicas.
+func TestPushRequiresMinCopies(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: func(_ int, c *node.Config) {
 			c.Replicas.Copies = 4
@@ -20,10 +20,11 @@ func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 		voters, others := f.Nodes[0].Voters()
 		up := voters[:2]
 		h := testfarm.HostedAt(t, up[0], "copies/app")
+
 		all := h.PushImage("all", 6000, mib) // 3 blobs
 		for _, n := range f.Nodes {
 			if got := testfarm.HostedOf(t, n).Blobs; got != 3 {
-				t.Errorf("%s keeps %d blobs of the image; want 3", n.ID(), got)
+				t.Errorf("%s stores %d blobs after the push; want 3", n.ID(), got)
 			}
 		}
 
@@ -33,7 +34,7 @@ func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 			t.Error(err)
 		}
 		running := f.Others(others[0])
-		f.Eventually("a status that counts blobs below their copies", func() bool {
+		f.Eventually("the status to report under-replicated blobs", func() bool {
 			return testfarm.UnderreplicatedBlobs(t, running) > 0
 		})
 
@@ -41,13 +42,14 @@ func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 		data := testfarm.RandomBytes(6002, 400<<10)
 		wantUnavailable(h, http.MethodPost, "/blobs/uploads/?digest="+testfarm.Sum256(data).String(),
 			bytes.NewReader(data))
-		again := manifestAgain(t, fewer.Raw)
-		wantUnavailable(h, http.MethodPut, "/manifests/refused", bytes.NewReader(again.Raw),
-			"Content-Type", again.MediaType)
+		variant := manifestVariant(t, fewer.Raw)
+		wantUnavailable(h, http.MethodPut, "/manifests/refused", bytes.NewReader(variant.Raw),
+			"Content-Type", variant.MediaType)
+
 		for _, n := range up {
 			h.At(n).Want(http.StatusNotFound, http.MethodGet, "/blobs/"+testfarm.Sum256(data).String(), nil)
 			h.At(n).Want(http.StatusNotFound, http.MethodGet, "/manifests/refused", nil, testfarm.AcceptAll...)
-			h.At(n).Want(http.StatusNotFound, http.MethodGet, "/manifests/"+again.Digest.String(), nil,
+			h.At(n).Want(http.StatusNotFound, http.MethodGet, "/manifests/"+variant.Digest.String(), nil,
 				testfarm.AcceptAll...)
 			for _, tag := range []string{"all", "fewer"} {
 				if err := h.At(n).Pull(tag); err != nil {
@@ -60,7 +62,7 @@ func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 		voters[2].Start()
 		f.Settle()
 		f.SettleCatalog(f.Nodes...)
-		f.Eventually("all copies", func() bool {
+		f.Eventually("all blobs to be fully replicated", func() bool {
 			for _, n := range f.Nodes {
 				if testfarm.HostedOf(t, n).Blobs < 6 {
 					return false
@@ -68,7 +70,8 @@ func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 			}
 			return testfarm.UnderreplicatedBlobs(t, f.Nodes) == 0
 		})
-		h.Put(again, "refused")
+
+		h.Put(variant, "refused")
 		for _, n := range f.Nodes {
 			for _, ref := range []string{"all", fewer.Digest.String(), all.Digest.String(), "refused"} {
 				if err := h.At(n).Pull(ref); err != nil {

@@ -17,8 +17,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// collecting starts a farm in which unused content can be removed after grace.
-func collecting(t *testing.T, nodes int, grace time.Duration) *testfarm.Farm {
+// startGCFarm starts a farm with the given number of servers and garbage collection grace period.
+func startGCFarm(t *testing.T, nodes int, grace time.Duration) *testfarm.Farm {
 	return testfarm.Start(t, testfarm.Options{Servers: nodes, Change: func(_ int, c *node.Config) {
 		c.Hosted.Grace = grace
 	}})
@@ -28,22 +28,24 @@ func collect(t *testing.T, n *testfarm.Node, dryRun bool) adminapi.GarbageReport
 	t.Helper()
 	c, err := n.Admin().CollectGarbage(t.Context(), dryRun)
 	if err != nil {
-		t.Fatalf("collection at %s: %v", n.ID(), err)
+		t.Fatalf("CollectGarbage on %s: %v", n.ID(), err)
 	}
+
 	for _, part := range c.Nodes {
 		if part.Error != "" {
-			t.Errorf("collection at %s: %s says %s", n.ID(), part.ID, part.Error)
+			t.Errorf("CollectGarbage on %s: node %s reported an error: %s", n.ID(), part.ID, part.Error)
 		}
 	}
 	return c
 }
 
-func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
+func TestGCRemovesOnlyUnreferencedBlobs(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := collecting(t, 3, 0)
+		f := startGCFarm(t, 3, 0)
 		kept := testfarm.HostedAt(t, f.Nodes[0], "gc/kept").PushImage("1", 7000, mib, 5000)
 		h := testfarm.HostedAt(t, f.Nodes[1], "gc/app")
 		gone := h.PushImage("1", 7001, 2*mib, 6000)
+
 		mounted := testfarm.HostedAt(t, f.Nodes[2], "gc/mounted")
 		shared := gone.Layers[1]
 		mounted.Want(http.StatusCreated, http.MethodPost,
@@ -56,45 +58,51 @@ func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
 			},
 		})
 		mounted.Put(m, "1")
+
 		cached := testfarm.PutBlob(t, f, 7002, 600<<10, "library/cached")
 		testfarm.PullAt(t, "library/cached", cached, f.Nodes...)
 
 		if c := collect(t, f.Nodes[0], false); c.UnusedLinks != 0 || c.Blobs != 0 {
-			t.Errorf("collection while all is needed: %+v; want nothing removed", c)
+			t.Errorf("CollectGarbage() with all blobs referenced = %+v; want nothing removed", c)
 		}
+
 		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+gone.Digest.String(), nil)
-		// Its config and its own layer are needed by nothing any more, nor is the manifest; the shared layer is.
+		// The deleted manifest, its config and its first layer are now unreferenced. Another repository still uses the
+		// second layer.
 		repoLinks := []string{gone.Config.Digest.String(), gone.Layers[0].Digest.String(), shared.Digest.String()}
-		bytesGone := 3 * (gone.Config.Size + gone.Layers[0].Size + int64(len(gone.Raw)))
-		checked := func(c adminapi.GarbageReport, dryRun bool) {
+		wantBytes := 3 * (gone.Config.Size + gone.Layers[0].Size + int64(len(gone.Raw)))
+		checkReport := func(c adminapi.GarbageReport, dryRun bool) {
 			t.Helper()
-			var cut []string
+			var unlinked []string
 			for _, l := range c.RepoLinks {
 				if l.Repository != h.Name || l.Bytes == 0 {
-					t.Errorf("collection cut %+v; want only links of %s, with their size", l, h.Name)
+					t.Errorf("CollectGarbage removed link %+v; want repository %s and a nonzero size", l, h.Name)
 				}
-				cut = append(cut, l.Digest)
+				unlinked = append(unlinked, l.Digest)
 			}
-			slices.Sort(cut)
+
+			slices.Sort(unlinked)
 			slices.Sort(repoLinks)
 			if c.DryRun != dryRun || c.UnusedLinks != 3 ||
-				!slices.Equal(cut, repoLinks) || c.Blobs != 9 || c.Bytes != bytesGone || len(c.Nodes) != 3 {
-				t.Errorf("collection, dry run %v: %+v; want 3 links and, on 3 nodes, 3 blobs of %d bytes in all",
-					dryRun, c, bytesGone)
+				!slices.Equal(unlinked, repoLinks) || c.Blobs != 9 || c.Bytes != wantBytes || len(c.Nodes) != 3 {
+				t.Errorf("CollectGarbage(dryRun=%v) = %+v; want 3 links, 3 nodes and 9 blobs totaling %d bytes",
+					dryRun, c, wantBytes)
 			}
 		}
-		f.Eventually("that the blobs are old enough", func() bool { return collect(t, f.Nodes[0], true).Blobs == 9 })
+
+		f.Eventually("a dry run to report 9 blobs", func() bool { return collect(t, f.Nodes[0], true).Blobs == 9 })
 		before := testfarm.HostedOf(t, f.Nodes[0]).Blobs
 		for _, n := range f.Nodes {
-			checked(collect(t, n, true), true)
+			checkReport(collect(t, n, true), true)
 		}
 		if got := testfarm.HostedOf(t, f.Nodes[0]).Blobs; got != before {
-			t.Errorf("%d blobs after a dry run; want %d as before", got, before)
+			t.Errorf("blob count after dry run = %d; want %d (unchanged)", got, before)
 		}
 		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+gone.Layers[0].Digest.String(), nil)
-		checked(collect(t, f.Nodes[2], false), false)
+
+		checkReport(collect(t, f.Nodes[2], false), false)
 		for _, n := range f.Nodes {
-			f.Eventually("the removal on every node", func() bool { return testfarm.HostedOf(t, n).Blobs == before-3 })
+			f.Eventually("the node to remove 3 blobs", func() bool { return testfarm.HostedOf(t, n).Blobs == before-3 })
 			for _, d := range repoLinks {
 				h.At(n).Want(http.StatusNotFound, http.MethodGet, "/blobs/"+d, nil)
 			}
@@ -104,34 +112,37 @@ func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
 				{"farm.internal/gc/mounted", "1"},
 			} {
 				if err := testfarm.PullImage(t.Context(), n, i.repo, i.ref); err != nil {
-					t.Errorf("pull after a collection: %v", err)
+					t.Errorf("pull after garbage collection: %v", err)
 				}
 			}
 		}
+
 		testfarm.PullAt(t, "library/cached", cached, f.Nodes...)
 		if got := testfarm.UpstreamBytes(f, cached); got != 600<<10 {
-			t.Errorf("upstream sent %d bytes of a cached blob; want it once, whatever is collected", got)
+			t.Errorf("upstream sent %d bytes for the cached blob; want 600 KiB (one download)", got)
 		}
+
 		if c := collect(t, f.Nodes[1], false); c.UnusedLinks != 0 || c.Blobs != 0 {
-			t.Errorf("second collection: %+v; want nothing left to remove", c)
+			t.Errorf("second CollectGarbage() = %+v; want nothing removed", c)
 		}
 	})
 }
 
-// Clients push images whose blobs they sent before. The grace time of these blobs ends during the push, while garbage
-// collections run. Clients send blobs again that are gone. In the end, each image whose push was answered 201 must be
-// complete (P5).
-func TestCollectionsDuringPushesLoseNothing(t *testing.T) {
+// Clients push manifests just as the grace period for their blobs expires, while garbage collection runs continuously.
+// They upload any deleted blobs again. Every image whose push returned 201 must be complete afterwards (P5).
+func TestGCDuringPushKeepsImagesComplete(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const grace, pushers = 4 * time.Second, 12
-		f := collecting(t, 4, grace)
+		const grace = 4 * time.Second
+		const pushers = 12
+		f := startGCFarm(t, 4, grace)
+
 		ctx, stop := context.WithCancel(t.Context())
 		var collections sync.WaitGroup
 		var removed atomic.Int64
 		for i := range 2 {
 			collections.Go(func() {
 				for ctx.Err() == nil {
-					// Else there is no quorum for a moment.
+					// Ignore errors, because the catalog may briefly have no quorum.
 					if c, err := f.Nodes[2*i].Admin().CollectGarbage(t.Context(), false); err == nil {
 						removed.Add(int64(c.UnusedLinks))
 					}
@@ -139,6 +150,7 @@ func TestCollectionsDuringPushesLoseNothing(t *testing.T) {
 				}
 			})
 		}
+
 		images := make([]testfarm.Document, pushers)
 		var pushes []func() error
 		for i := range images {
@@ -149,27 +161,30 @@ func TestCollectionsDuringPushesLoseNothing(t *testing.T) {
 			})
 		}
 		testfarm.Concurrently(t, pushes...)
-		f.Eventually("a collection that removes links", func() bool { return removed.Load() > 0 })
+
+		f.Eventually("garbage collection to remove a link", func() bool { return removed.Load() > 0 })
 		stop()
 		collections.Wait()
-		time.Sleep(grace) // from now on no blob stays because it is young
-		f.Eventually("a collection on all nodes", func() bool {
+
+		time.Sleep(grace) // let the grace period expire for all blobs
+		f.Eventually("garbage collection to run on all nodes", func() bool {
 			c, err := f.Nodes[1].Admin().CollectGarbage(t.Context(), false)
 			return err == nil && len(c.Nodes) == 4
 		})
+
 		for i, m := range images {
 			for _, n := range f.Nodes {
-				if err := testfarm.PullImage(t.Context(), n, fmt.Sprintf("farm.internal/race/app%d", i),
-					m.Digest.String()); m.Raw != nil && err != nil {
-					t.Errorf("pull of an image whose push was answered 201: %v", err)
+				err := testfarm.PullImage(t.Context(), n, fmt.Sprintf("farm.internal/race/app%d", i), m.Digest.String())
+				if m.Raw != nil && err != nil {
+					t.Errorf("pulling a successfully pushed image: %v", err)
 				}
 			}
 		}
 	})
 }
 
-// pushOldBlobs pushes blobs, waits until their grace time is nearly over, and then pushes an image with them. It
-// repeats the push when the manifest is refused because blobs are missing.
+// pushOldBlobs uploads blobs, waits for about one grace period, and then pushes a manifest that references them. It
+// retries if the manifest is rejected because a blob is missing.
 func pushOldBlobs(h testfarm.HostedRepository, i int, grace time.Duration) (testfarm.Document, error) {
 	var listed []oci.Descriptor
 	blobs := [][]byte{
@@ -180,6 +195,7 @@ func pushOldBlobs(h testfarm.HostedRepository, i int, grace time.Duration) (test
 	if i%3 == 0 {
 		source.Name += "/source"
 	}
+
 	for _, data := range blobs {
 		d := oci.FromBytes(oci.SHA256, data)
 		if err := sendBlob(source, d, data); err != nil {
@@ -187,33 +203,35 @@ func pushOldBlobs(h testfarm.HostedRepository, i int, grace time.Duration) (test
 		}
 		listed = append(listed, oci.Descriptor{MediaType: testfarm.OctetStream, Digest: d, Size: int64(len(data))})
 	}
+
 	time.Sleep(grace - 150*time.Millisecond + time.Duration(i)*25*time.Millisecond)
 	m := testfarm.ManifestOf(h.T, oci.MediaTypeOCIManifest, map[string]any{"config": listed[0], "layers": listed[1:]})
 	for {
 		for j, data := range blobs {
-			if err := provideBlob(h, i, source.Name, listed[j].Digest, data); err != nil {
+			if err := ensureBlob(h, i, source.Name, listed[j].Digest, data); err != nil {
 				return testfarm.Document{}, err
 			}
 		}
+
 		r := h.Do(http.MethodPut, "/manifests/1", bytes.NewReader(m.Raw), "Content-Type", m.MediaType)
 		if r.Status == http.StatusCreated {
 			return m, nil
 		}
 		if r.Status != http.StatusNotFound || !bytes.Contains(r.Body, []byte("MANIFEST_BLOB_UNKNOWN")) {
 			return testfarm.Document{},
-				fmt.Errorf("PUT of a manifest at %s = %d %s; want 201, or MANIFEST_BLOB_UNKNOWN",
+				fmt.Errorf("PUT manifest to %s = %d %s; want 201 or MANIFEST_BLOB_UNKNOWN",
 					h.Node.ID(), r.Status, r.Body)
 		}
 	}
 }
 
-// provideBlob makes sure that the repository has a blob. It does so in one of three ways, as clients do: a mount, a
-// HEAD request, or an upload.
-func provideBlob(h testfarm.HostedRepository, way int, source string, d oci.Digest, data []byte) error {
-	switch way % 3 {
+// ensureBlob ensures that the repository contains a blob. Depending on strategy, it first tries a mount, first checks
+// with a HEAD request, or uploads the blob unconditionally.
+func ensureBlob(h testfarm.HostedRepository, strategy int, source string, d oci.Digest, data []byte) error {
+	switch strategy % 3 {
 	case 0:
-		if h.Do(http.MethodPost, "/blobs/uploads/?mount="+d.String()+"&from="+source,
-			nil).Status == http.StatusCreated {
+		r := h.Do(http.MethodPost, "/blobs/uploads/?mount="+d.String()+"&from="+source, nil)
+		if r.Status == http.StatusCreated {
 			return nil
 		}
 	case 1:
@@ -226,9 +244,9 @@ func provideBlob(h testfarm.HostedRepository, way int, source string, d oci.Dige
 
 // sendBlob pushes a blob with one request.
 func sendBlob(h testfarm.HostedRepository, d oci.Digest, data []byte) error {
-	if r := h.Do(http.MethodPost, "/blobs/uploads/?digest="+d.String(),
-		bytes.NewReader(data)); r.Status != http.StatusCreated {
-		return fmt.Errorf("POST of a blob at %s = %d %s; want 201", h.Node.ID(), r.Status, r.Body)
+	r := h.Do(http.MethodPost, "/blobs/uploads/?digest="+d.String(), bytes.NewReader(data))
+	if r.Status != http.StatusCreated {
+		return fmt.Errorf("POST blob to %s = %d %s; want 201", h.Node.ID(), r.Status, r.Body)
 	}
 	return nil
 }

@@ -14,10 +14,12 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// replaceAllServers kills the servers at the same time, and starts as many new ones with empty disks.
+// replaceAllServers kills all servers simultaneously, starts replacements with empty disks, and waits for the farm to
+// settle.
 func replaceAllServers(f *testfarm.Farm) {
 	swapServers(f)
-	time.Sleep(100 * time.Second) // the new servers found a catalog, and gossip gives up the old ones
+	// Wait for the new servers to bootstrap a catalog and for gossip to declare the old servers dead.
+	time.Sleep(100 * time.Second)
 }
 
 func swapServers(f *testfarm.Farm) {
@@ -31,38 +33,45 @@ func swapServers(f *testfarm.Farm) {
 	}
 }
 
-// wantLost checks that no node takes or resolves hosted names, and that the operator is told what to do.
-func wantLost(t *testing.T, f *testfarm.Farm) {
+// wantCatalogLost checks that all nodes reject pushes and hosted tag lookups, and that the status explains how to
+// restore the catalog.
+func wantCatalogLost(t *testing.T, f *testfarm.Farm) {
 	t.Helper()
 	for _, n := range f.Nodes {
 		if got := testfarm.PushAs(t, n, "", "", "team/app"); got != http.StatusServiceUnavailable {
-			t.Errorf("an anonymous push at %s = %d; want 503", n.Name(), got)
+			t.Errorf("anonymous push to %s = %d; want 503", n.Name(), got)
 		}
+
 		r := n.Request(t.Context(), http.MethodGet, "/v2/farm.internal/team/app/manifests/latest",
 			testfarm.AcceptAll...)
 		if r.Status != http.StatusServiceUnavailable || !bytes.Contains(r.Body, []byte("lost its catalog")) {
-			t.Errorf("a hosted tag at %s = %d %s; want 503 with the reason", n.Name(), r.Status, r.Body)
+			t.Errorf(`GET hosted tag on %s = %d %s; want 503 containing "lost its catalog"`, n.Name(), r.Status, r.Body)
 		}
 	}
+
 	server := f.Servers()[0].Admin()
 	s, err := server.Status(t.Context(), 5*time.Second)
 	for _, advice := range []string{"catalog restore [FILE]", "catalog restore --empty"} {
 		if err != nil || !s.Degraded || !strings.Contains(s.Summary, advice) {
-			t.Errorf("status = %q, degraded %v, %v; want it degraded, with %q", s.Summary, s.Degraded, err, advice)
+			t.Errorf("Status() = %q (degraded: %v), %v; want a degraded status containing %q",
+				s.Summary, s.Degraded, err, advice)
 		}
 	}
+
 	if _, err := server.BackUpCatalog(t.Context(), &bytes.Buffer{}); err == nil {
-		t.Error("a backup of the empty catalog worked, and could overwrite a good one")
+		t.Error("BackUpCatalog succeeded after the catalog was lost; want an error")
 	}
 }
 
-// Pins outlive the loss of all servers (P7).
-func TestNewServersOpenNoRegistryWhileAHostRemembersTheCatalog(t *testing.T) {
+// If all servers are replaced but an agent remembers the old catalog, hosted repositories remain unavailable until the
+// catalog is restored. Pins survive the loss of all servers (P7).
+func TestCatalogLossBlocksPushesAndKeepsPins(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 		pinned := testfarm.PutImage(t, f, 8300, testfarm.Web, "stable", 4000)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
+
 		var backup bytes.Buffer
 		if _, err := f.Nodes[0].Admin().BackUpCatalog(t.Context(), &backup); err != nil {
 			t.Fatal(err)
@@ -76,18 +85,20 @@ func TestNewServersOpenNoRegistryWhileAHostRemembersTheCatalog(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 		if got := testfarm.PushAs(t, f.Servers()[0], "", "", "team/app"); got != http.StatusServiceUnavailable {
-			t.Errorf("an anonymous push while the agents reboot = %d; want 503", got)
+			t.Errorf("anonymous push while the agents are stopped = %d; want 503", got)
 		}
+
 		for _, n := range f.Agents() {
 			n.Start()
 		}
-		time.Sleep(2 * time.Minute) // the upstream's old answer has expired
-		wantLost(t, f)
+		time.Sleep(2 * time.Minute) // let the cached upstream tag expire
+		wantCatalogLost(t, f)
 		testfarm.WantStable(t, pinned, f.Agents()...)
+
 		other := testfarm.PutImage(t, f, 8302, "library/other", "1", 4000)
 		for _, n := range f.Nodes {
 			if err := n.Pull(t.Context(), "library/other", other.Layers[0].Digest); err != nil {
-				t.Errorf("a pull from the upstream at %s: %v", n.Name(), err)
+				t.Errorf("pulling an upstream layer through %s: %v", n.Name(), err)
 			}
 		}
 
@@ -100,91 +111,103 @@ func TestNewServersOpenNoRegistryWhileAHostRemembersTheCatalog(t *testing.T) {
 	})
 }
 
-// Agents look for new servers long before gossip has given up the old ones.
-func TestNewServersLearnOfTheLostCatalogWithinSeconds(t *testing.T) {
+// Agents search for replacement servers without waiting for gossip to declare the old servers dead, so the new servers
+// quickly learn that a catalog was lost.
+func TestCatalogLossDetectedWithinSeconds(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		time.Sleep(10 * time.Second)
-		for _, n := range f.Agents() { // their next regular look at the seeds is then 30 s away
+
+		// Restart the agents so that their next periodic seed lookup is 30 seconds away.
+		for _, n := range f.Agents() {
 			n.Restart()
 		}
 		time.Sleep(2 * time.Second)
+
 		swapServers(f)
 		time.Sleep(10 * time.Second)
 		if got := testfarm.PushAs(t, f.Servers()[0], "", "", "team/app"); got != http.StatusServiceUnavailable {
-			t.Errorf("an anonymous push 10 s after the loss of all servers = %d; want 503", got)
+			t.Errorf("anonymous push 10s after losing all servers = %d; want 503", got)
 		}
 	})
 }
 
-func TestHostsThatReturnAfterAnEmptyStartLockNothing(t *testing.T) {
+// After an operator restores an empty catalog, returning hosts that remember the old catalog do not block pushes.
+func TestRestoreEmptyToleratesReturningHosts(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		time.Sleep(10 * time.Second)
-		oldServer, awayAgent := f.Servers()[0], f.Agents()[0]
-		awayAgent.Stop()
-		f.Remove(awayAgent)
+
+		oldServer, offlineAgent := f.Servers()[0], f.Agents()[0]
+		offlineAgent.Stop()
+		f.Remove(offlineAgent)
 		replaceAllServers(f)
-		wantLost(t, f)
+		wantCatalogLost(t, f)
 
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{Empty: true})
 		testfarm.WantAnonymousPushes(t, f, http.StatusCreated)
-		for _, n := range []*testfarm.Node{oldServer, awayAgent} {
+
+		for _, n := range []*testfarm.Node{oldServer, offlineAgent} {
 			f.Nodes = append(f.Nodes, n)
 			n.Start()
 		}
 		for range 30 {
 			if got := testfarm.PushAs(t, f.Nodes[0], "", "", "team/app"); got != http.StatusCreated {
-				t.Fatalf("a push while old hosts return = %d; want 201", got)
+				t.Fatalf("push while old hosts rejoin = %d; want 201", got)
 			}
 			time.Sleep(time.Second)
 		}
+
 		f.SettleCatalog(f.Nodes...)
 		testfarm.WantAnonymousPushes(t, f, http.StatusCreated)
 	})
 }
 
-func TestOneServerWithItsDataIsEnoughForARestore(t *testing.T) {
+func TestRestoreFromSingleSurvivingServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		time.Sleep(10 * time.Second)
+
 		old := f.Servers()[0]
 		replaceAllServers(f)
 		f.Nodes = append(f.Nodes, old)
 		old.Start()
-		// A follower of the empty catalog must first notice that its leader has left.
+
+		// Give the empty catalog's followers time to detect that their leader has left.
 		time.Sleep(time.Minute)
-		testfarm.WantAnonymousPushes(t, f,
-			http.StatusUnauthorized) // without a quorum, by the rights that the old server has
+		// Even without a quorum, the permissions stored on the old server apply.
+		testfarm.WantAnonymousPushes(t, f, http.StatusUnauthorized)
 
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{})
 		testfarm.WantAnonymousPushes(t, f, http.StatusUnauthorized)
 	})
 }
 
-// P13.
-func TestAFarmThatNoUserHasWrittenToNeedsNoCommandForNewServers(t *testing.T) {
+// If the catalog contains no user data, all servers can be replaced without a manual restore (P13).
+func TestCatalogLossIgnoredWithoutUserData(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 8310, testfarm.Web, "stable", 4000), f.Nodes...)
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
 		time.Sleep(time.Minute)
+
 		replaceAllServers(f)
 		testfarm.WantAnonymousPushes(t, f, http.StatusCreated)
 	})
 }
 
-func TestNewTokensOpenNoRegistryBeforeTheRestore(t *testing.T) {
+func TestTokenRotationBlocksPushesUntilRestore(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		time.Sleep(time.Second)
-		stolen := f.Servers()[0]
-		f.Kill(stolen)
-		f.Remove(stolen)
+
+		compromised := f.Servers()[0]
+		f.Kill(compromised)
+		f.Remove(compromised)
 		f.NewTokens()
 		for _, n := range slices.Clone(f.Nodes) {
 			if n.IsServer() {
@@ -193,14 +216,16 @@ func TestNewTokensOpenNoRegistryBeforeTheRestore(t *testing.T) {
 				n.ChangeToken(f.AgentToken)
 			}
 		}
+
 		fresh := f.Add(nil)
 		for range 200 {
 			if got := testfarm.PushAs(t, fresh, "", "", "team/app"); got != http.StatusServiceUnavailable {
-				t.Fatalf("an anonymous push while the new farm forms = %d; want 503", got)
+				t.Fatalf("anonymous push during token rotation = %d; want 503", got)
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
-		wantLost(t, f)
+
+		wantCatalogLost(t, f)
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 8320, testfarm.Web, "stable", 4000), f.Nodes...)
 
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{})
@@ -208,98 +233,112 @@ func TestNewTokensOpenNoRegistryBeforeTheRestore(t *testing.T) {
 	})
 }
 
-func TestAgentsRememberTheCatalogOfTheOnlyServerAfterItsTheft(t *testing.T) {
+// The only server is compromised and replaced. The agent must remember the old catalog even after its token changes.
+func TestCatalogLossDetectedAfterTokenRotation(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		stolen, agent := f.Nodes[0], f.Nodes[1]
-		testfarm.SetUser(t, f, stolen, "alice", "a")
+		compromised, agent := f.Nodes[0], f.Nodes[1]
+		testfarm.SetUser(t, f, compromised, "alice", "a")
 		time.Sleep(10 * time.Second)
-		f.Kill(stolen)
-		f.Remove(stolen)
+
+		f.Kill(compromised)
+		f.Remove(compromised)
 		f.NewTokens()
 		f.Add(func(c *node.Config) { c.Catalog.Expect = 1 })
 		agent.ChangeToken(f.AgentToken)
 		time.Sleep(time.Minute)
-		wantLost(t, f)
+		wantCatalogLost(t, f)
 
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{Empty: true})
 		testfarm.WantAnonymousPushes(t, f, http.StatusCreated)
 	})
 }
 
-func TestANewServerThatIsCutOffCannotReplaceAHealthyCatalog(t *testing.T) {
+// A new server that cannot reach the other servers must not replace their healthy catalog.
+func TestRestoreRejectedOnPartitionedServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		time.Sleep(10 * time.Second)
+
 		old := f.Servers()
 		agent := f.Agents()[0]
 		host := f.AddHost()
 		for _, n := range old {
 			f.Network.Partition(host, n.Host)
 		}
+
 		old[2].Stop()
 		fresh := f.Replace(old[2], host, func(c *node.Config) { c.Gossip.Seeds = []string{agent.GossipAddress()} })
 		time.Sleep(time.Minute)
 		if s, err := fresh.Catalog(); err != nil || s.State != adminapi.CatalogWaiting {
-			t.Errorf("state = %q, %v; want %q", s.State, err, adminapi.CatalogWaiting)
+			t.Errorf("catalog state = %q, %v; want %q", s.State, err, adminapi.CatalogWaiting)
 		}
+
 		_, err := fresh.Admin().RestoreCatalog(t.Context(), adminapi.Restore{Empty: true})
 		if err == nil || !strings.Contains(err.Error(), "is unreachable") {
-			t.Errorf("restore = %v; want a refusal, because a server does not answer", err)
+			t.Errorf(`RestoreCatalog() = %v; want an error containing "is unreachable"`, err)
 		}
+
 		f.Network.Heal()
 		f.AwaitReady(fresh)
 		testfarm.WantAnonymousPushes(t, f, http.StatusUnauthorized)
 	})
 }
 
-func TestStatusNamesAnOldHostThatClosesAFarmInUse(t *testing.T) {
+// An agent that remembers a lost catalog rejoins a farm whose new catalog is already in use. The status must report
+// the conflict, and a forced restore must keep the new catalog's users.
+func TestStatusReportsHostWithOldCatalog(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		time.Sleep(10 * time.Second)
+
 		old := f.Agents()[0]
 		old.Stop()
 		f.Remove(old)
 		replaceAllServers(f)
 		testfarm.SetUser(t, f, f.Nodes[0], "bob", "b")
+
 		f.Nodes = append(f.Nodes, old)
 		old.Start()
 		time.Sleep(time.Minute)
 		s, err := f.Nodes[0].Admin().Status(t.Context(), 5*time.Second)
 		if err != nil || !strings.Contains(s.Summary, "previously used a different catalog") ||
 			!strings.Contains(s.Summary, "restore --force") {
-			t.Errorf("status = %q, %v; want the host, and the advice restore --force", s.Summary, err)
+			t.Errorf(`Status() = %q, %v; want it to mention a different catalog and "restore --force"`, s.Summary, err)
 		}
 
 		testfarm.RestoreCatalog(t, f, adminapi.Restore{Force: true})
 		if got := testfarm.PushAs(t, old, "bob", "b", "team/app"); got != http.StatusCreated {
-			t.Errorf("a push by a user of the catalog in use = %d; want 201", got)
+			t.Errorf("push as a user from the new catalog = %d; want 201", got)
 		}
 	})
 }
 
-func TestAgentsFindNewServersBeforeTheseTakeAPush(t *testing.T) {
+// After all servers shut down, the agents must reach the replacement servers before any push is accepted.
+func TestCatalogLossDetectedBeforeFirstPush(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		time.Sleep(10 * time.Second)
+
 		old := f.Servers()
 		for _, n := range old {
 			n.Stop()
 			f.Remove(n)
 		}
 		time.Sleep(5 * time.Second)
+
 		for range old {
 			f.Add(nil)
 		}
 		for range 200 {
 			if got := testfarm.PushAs(t, f.Servers()[0], "", "", "team/app"); got != http.StatusServiceUnavailable {
-				t.Fatalf("an anonymous push while the new servers start = %d; want 503", got)
+				t.Fatalf("anonymous push while the new servers start = %d; want 503", got)
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
-		wantLost(t, f)
+		wantCatalogLost(t, f)
 	})
 }

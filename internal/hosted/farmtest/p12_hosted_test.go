@@ -19,25 +19,28 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// An attacker with an agent's certificate can change hosted content only with a user's login, and neither pins nor
-// users (P12).
-func TestAnAgentCannotChangePinsUsersOrHostedContent(t *testing.T) {
+// An attacker with an agent's certificate cannot change pins or users, and needs a user's credentials to change hosted
+// content (P12).
+func TestCompromisedAgentCannotBypassAuth(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
-		server, ctx := f.Nodes[0], t.Context()
+		server := f.Nodes[0]
+		ctx := t.Context()
 		app := testfarm.HostedAt(t, server, "team/app")
 		latest, other := app.Small(5600, "latest"), app.Small(5601, "stable")
 		testfarm.Operate(t, f, imageapi.SetPin, app.Name+":stable", imageapi.Request{})
 		upload := app.Start()
+
 		testfarm.SetUser(t, f, server, "alice", "a")
 		testfarm.SetUser(t, f, server, "bob", "b")
-		if _, err := server.Admin().SetPermissions(ctx,
-			[]byte("rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")); err != nil {
+		rules := []byte("rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")
+		if _, err := server.Admin().SetPermissions(ctx, rules); err != nil {
 			t.Fatal(err)
 		}
-		thief := server.DialAs(f.Attacker())
+		target := server.DialAs(f.Attacker())
 
-		v2, layer := "/v2/"+app.Name, testfarm.Sum256(testfarm.RandomBytes(5600, 700)).String()
+		v2 := "/v2/" + app.Name
+		layer := testfarm.Sum256(testfarm.RandomBytes(5600, 700)).String()
 		for _, change := range []struct {
 			method, uri string
 			body        []byte
@@ -54,48 +57,51 @@ func TestAnAgentCannotChangePinsUsersOrHostedContent(t *testing.T) {
 			{http.MethodDelete, v2 + "/blobs/" + layer, nil},
 			{http.MethodHead, v2 + "/blobs/" + layer, nil},
 		} {
-			for login, want := range map[string]int{"": http.StatusUnauthorized, "bob:b": http.StatusForbidden} {
-				if got := testfarm.PassOn(ctx, thief, login, change.method, change.uri, change.body); got != want {
-					t.Errorf("%s %s with the login %q = %d; want %d", change.method, change.uri, login, got, want)
+			for creds, want := range map[string]int{"": http.StatusUnauthorized, "bob:b": http.StatusForbidden} {
+				if got := testfarm.PassOn(ctx, target, creds, change.method, change.uri, change.body); got != want {
+					t.Errorf("%s %s with credentials %q = %d; want %d", change.method, change.uri, creds, got, want)
 				}
 			}
 		}
+
 		for _, c := range []struct {
-			why, login, method, uri string
-			want                    int
+			name, creds, method, uri string
+			want                     int
 		}{
-			{"a wrong password", "alice:guess", http.MethodPut, v2 + "/manifests/latest", http.StatusUnauthorized},
-			{"a pinned tag", "alice:a", http.MethodPut, v2 + "/manifests/stable", http.StatusForbidden},
-			{"no right to delete", "alice:a", http.MethodDelete, v2 + "/manifests/latest", http.StatusForbidden},
-			{"no part of a push", "alice:a", http.MethodGet, v2 + "/manifests/latest", http.StatusForbidden},
-			{"an upstream's name", "", http.MethodHead, "/v2/library/app/blobs/" + layer, http.StatusForbidden},
-			{"a stolen login", "alice:a", http.MethodPut, v2 + "/manifests/new", http.StatusCreated},
+			{"wrong password", "alice:guess", http.MethodPut, v2 + "/manifests/latest", http.StatusUnauthorized},
+			{"pinned tag", "alice:a", http.MethodPut, v2 + "/manifests/stable", http.StatusForbidden},
+			{"no delete permission", "alice:a", http.MethodDelete, v2 + "/manifests/latest", http.StatusForbidden},
+			{"manifest download", "alice:a", http.MethodGet, v2 + "/manifests/latest", http.StatusForbidden},
+			{"upstream repository", "", http.MethodHead, "/v2/library/app/blobs/" + layer, http.StatusForbidden},
+			{"valid credentials", "alice:a", http.MethodPut, v2 + "/manifests/new", http.StatusCreated},
 		} {
-			if got := testfarm.PassOn(ctx, thief, c.login, c.method, c.uri, latest.Raw); got != c.want {
-				t.Errorf("%s: %s %s = %d; want %d", c.why, c.method, c.uri, got, c.want)
+			if got := testfarm.PassOn(ctx, target, c.creds, c.method, c.uri, latest.Raw); got != c.want {
+				t.Errorf("%s: %s %s = %d; want %d", c.name, c.method, c.uri, got, c.want)
 			}
 		}
 
-		seen, err := server.Catalog()
+		catalogStatus, err := server.Catalog()
 		if err != nil {
 			t.Fatal(err)
 		}
-		attackTheCatalog(t, thief, seen.ID)
+		attackCatalog(t, target, catalogStatus.ID)
+
 		for tag, want := range map[string]testfarm.Document{"latest": latest, "stable": other} {
 			r := app.Want(http.StatusOK, http.MethodHead, "/manifests/"+tag, nil, "Authorization",
 				testfarm.BasicAuth("alice:a"))
 			if got := r.Header.Get("Docker-Content-Digest"); got != want.Digest.String() {
-				t.Errorf("after the attack %s is %s; want %s", tag, got, want.Digest)
+				t.Errorf("tag %s after the attack = %s; want %s", tag, got, want.Digest)
 			}
 		}
 		if got := testfarm.PushAs(t, server, "", "", "team/app"); got != http.StatusUnauthorized {
-			t.Errorf("after the attack an anonymous push = %d; want 401", got)
+			t.Errorf("anonymous push after the attack = %d; want 401", got)
 		}
 	})
 }
 
-// attackTheCatalog makes the calls that change names, pins, users and replicas, and tries to read a password's hash.
-func attackTheCatalog(t *testing.T, thief *attacker.Target, catalogID string) {
+// attackCatalog checks that the target denies RPCs that modify tags, pins, users or replicas, or that read a password
+// hash.
+func attackCatalog(t *testing.T, target *attacker.Target, catalogID string) {
 	t.Helper()
 	for _, do := range []state.Action{
 		state.DeleteTag{Repository: "team/app", Tag: "latest"},
@@ -103,44 +109,48 @@ func attackTheCatalog(t *testing.T, thief *attacker.Target, catalogID string) {
 		state.SetSetting{Key: access.RightsKey},
 		state.SetSetting{Key: access.UserKeys + "mallory", Value: []byte("hash")},
 	} {
-		_, err := thief.Catalog.Apply(t.Context(),
+		_, err := target.Catalog.Apply(t.Context(),
 			&catalogpb.ApplyRequest{Catalog: catalogID, Command: state.Command{Do: do}.Marshal()})
 		if grpcstatus.Code(err) != codes.PermissionDenied {
-			t.Errorf("Apply of %+v = %v; want PermissionDenied", do, err)
+			t.Errorf("Apply(%+v) = %v; want PermissionDenied", do, err)
 		}
 	}
+
 	for _, call := range []string{
 		"rollout.Rollout/Change", "rollout.Rollout/Sync", "rollout.Rollout/Retain",
 		"replicas.Replicas/Store", "replicas.Replicas/Keep", "replicas.Replicas/Fetch", "replicas.Replicas/Collect",
 	} {
 		call = "/pullonce." + call
-		if err := thief.Send(t.Context(), call, &emptypb.Empty{}); grpcstatus.Code(err) != codes.PermissionDenied ||
-			!slices.Contains(attacker.Methods(), call) {
-			t.Errorf("%s = %v; want a call that exists, and PermissionDenied", call, err)
+		err := target.Send(t.Context(), call, &emptypb.Empty{})
+		if grpcstatus.Code(err) != codes.PermissionDenied || !slices.Contains(attacker.Methods(), call) {
+			t.Errorf("Send(%s) = %v; want PermissionDenied from a registered method", call, err)
 		}
 	}
-	reply, err := thief.Catalog.Query(t.Context(), &catalogpb.QueryRequest{
+
+	reply, err := target.Catalog.Query(t.Context(), &catalogpb.QueryRequest{
 		Catalog: catalogID,
 		Query:   &catalogpb.Query{Kind: catalogpb.Query_KIND_SETTING, Name: access.UserKeys + "alice"},
 	})
 	if err == nil {
-		t.Errorf("the question for a password's hash = %v; want an error", reply)
+		t.Errorf("Query(password hash) = %v; want an error", reply)
 	}
 }
 
-// A server that has just started must take no change before it has read the farm's rights from its log (P12).
-func TestAnAgentFindsNoServerWithoutRights(t *testing.T) {
+// A starting server must reject changes until it has loaded the farm's permissions from its Raft log (P12).
+func TestAnonymousWritesDeniedDuringStartup(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		server := f.Nodes[0]
 		app := testfarm.HostedAt(t, server, "app")
 		d := app.Small(5602, "latest").Digest
-		for i := range 100 { // a longer log
+		for i := range 100 { // lengthen the Raft log so that replaying it takes longer
 			testfarm.SetUser(t, f, server, fmt.Sprint("user", i%7), "a")
 		}
-		thief, address := f.Attacker(), server.MustStatus().Addresses.Peer
+
+		intruder := f.Attacker()
+		address := server.MustStatus().Addresses.Peer
 		attack := func() int {
-			target, err := thief.Dial(address) // again, because gRPC waits longer after each refused connection
+			target, err := intruder.Dial(address) // redial each time to avoid gRPC's reconnection backoff
 			if err != nil {
 				t.Error(err)
 				return 0
@@ -148,25 +158,28 @@ func TestAnAgentFindsNoServerWithoutRights(t *testing.T) {
 			defer func() { _ = target.Close() }()
 			return testfarm.PassOn(t.Context(), target, "", http.MethodDelete, "/v2/"+app.Name+"/manifests/latest", nil)
 		}
+
 		for range 3 {
 			server.Stop()
 			var attacks sync.WaitGroup
 			attacks.Go(func() {
-				for refused := 0; refused < 10 && !t.Failed(); {
+				for denials := 0; denials < 10 && !t.Failed(); {
 					switch got := attack(); got {
 					case http.StatusUnauthorized:
-						refused++
+						denials++
 					case 0, http.StatusServiceUnavailable:
 					default:
-						t.Errorf("an anonymous DELETE at a server that has just started = %d; want 401 or 503", got)
+						t.Errorf("anonymous DELETE during server startup = %d; want 401 or 503", got)
 					}
 				}
 			})
+
 			server.Start()
 			attacks.Wait()
 		}
+
 		if tag := app.Resolved("latest"); tag != d.String() {
-			t.Errorf("after the attack latest is %q; want %s", tag, d)
+			t.Errorf(`tag "latest" after the attack = %q; want %s`, tag, d)
 		}
 	})
 }

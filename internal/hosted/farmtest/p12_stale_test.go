@@ -15,12 +15,14 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// An upload that has begun before the farm had users must not end after that (P12).
-func TestAnAgentCannotFinishAnUploadAfterTheFirstUser(t *testing.T) {
+// An anonymous upload must fail if the farm's first user is added while the upload is in progress (P12).
+func TestAnonymousUploadFailsAfterUserAdded(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
-		server, evil := f.Nodes[0], []byte("evil")
+		server := f.Nodes[0]
+		evil := []byte("evil")
 		testfarm.HostedAt(t, server, "app").Small(5603, "latest")
+
 		stream, err := server.DialAs(f.Attacker()).Relay.Pass(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -32,18 +34,19 @@ func TestAnAgentCannotFinishAnUploadAfterTheFirstUser(t *testing.T) {
 			Uri:           []byte("/v2/farm.internal/app/blobs/uploads/?digest=" + testfarm.Sum256(evil).String()),
 		}})
 		_ = stream.Send(&relaypb.PassRequest{Data: evil[:1]})
-		f.Eventually("the upload", func() bool { return server.MustStatus().Hosted.Uploads > 0 })
+		f.Eventually("the upload to start", func() bool { return server.MustStatus().Hosted.Uploads > 0 })
+
 		testfarm.SetUser(t, f, server, "alice", "a")
 		_ = stream.Send(&relaypb.PassRequest{Data: evil[1:]})
 		if reply, err := stream.CloseAndRecv(); reply.GetStatus() != http.StatusUnauthorized {
-			t.Errorf("the end of an anonymous upload = %d, %v; want 401", reply.GetStatus(), err)
+			t.Errorf("completing the anonymous upload returned %d, %v; want 401", reply.GetStatus(), err)
 		}
 	})
 }
 
-// A blockade stops the connections that one node opens to the peer ports of others. False addresses in gossip have the
-// same effect.
-type blockade struct {
+// A firewall blocks a node's outgoing connections to other nodes' peer ports. An attacker can achieve the same effect
+// by gossiping forged addresses.
+type firewall struct {
 	hostnet.Network
 
 	mu      sync.Mutex
@@ -51,74 +54,79 @@ type blockade struct {
 	open    map[net.Conn]string
 }
 
-func (b *blockade) Dial(ctx context.Context, network, address string, control hostnet.Control) (net.Conn, error) {
-	c, err := b.Network.Dial(ctx, network, address, control)
+func (fw *firewall) Dial(ctx context.Context, network, address string, control hostnet.Control) (net.Conn, error) {
+	c, err := fw.Network.Dial(ctx, network, address, control)
 	if err != nil || !strings.HasSuffix(address, ":5947") {
 		return c, err
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.blocked != nil && b.blocked(address) {
+
+	fw.mu.Lock()
+	defer fw.mu.Unlock()
+	if fw.blocked != nil && fw.blocked(address) {
 		_ = c.Close()
 		return nil, errors.New("blocked by the test")
 	}
-	b.open[c] = address
+	fw.open[c] = address
 	return c, nil
 }
 
-func (b *blockade) set(blocked func(address string) bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.blocked = blocked
-	for c, address := range b.open {
+func (fw *firewall) set(blocked func(address string) bool) {
+	fw.mu.Lock()
+	defer fw.mu.Unlock()
+	fw.blocked = blocked
+	for c, address := range fw.open {
 		if blocked != nil && blocked(address) {
 			_ = c.Close()
 		}
 	}
 }
 
-// A server that has missed the first user must not pass an anonymous change on to the leader (P12).
-func TestAnAgentCannotUseAServerThatHasMissedTheFirstUser(t *testing.T) {
+// A server with a stale catalog may not know that the farm now has users. An anonymous request to that server must
+// still be unable to change the catalog (P12).
+func TestAnonymousWritesDeniedOnStaleServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		var blockades [3]blockade
+		var firewalls [3]firewall
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		for i, n := range f.Nodes {
 			n.WrapNetwork = func(host hostnet.Network) hostnet.Network {
-				blockades[i] = blockade{Network: host, open: map[net.Conn]string{}}
-				return &blockades[i]
+				firewalls[i] = firewall{Network: host, open: map[net.Conn]string{}}
+				return &firewalls[i]
 			}
 			n.Restart()
 		}
 		f.SettleCatalog(f.Nodes...)
-		leader := f.Nodes[0].Leader()
-		behind := f.Others(leader)[0]
-		app := testfarm.HostedAt(t, behind, "app")
-		d := app.Small(5604, "latest").Digest
-		thief, address := behind.DialAs(f.Attacker()), behind.MustStatus().Addresses.Peer
 
-		var own *blockade
+		leader := f.Nodes[0].Leader()
+		stale := f.Others(leader)[0]
+		app := testfarm.HostedAt(t, stale, "app")
+		d := app.Small(5604, "latest").Digest
+		target := stale.DialAs(f.Attacker())
+		address := stale.MustStatus().Addresses.Peer
+
+		var staleFirewall *firewall
 		for i, n := range f.Nodes {
-			if n == behind {
-				own = &blockades[i]
-				own.set(func(string) bool { return true })
+			if n == stale {
+				staleFirewall = &firewalls[i]
+				staleFirewall.set(func(string) bool { return true })
 			} else {
-				blockades[i].set(func(to string) bool { return to == address })
+				firewalls[i].set(func(to string) bool { return to == address })
 			}
 		}
 		testfarm.SetUser(t, f, leader, "alice", "a")
 
 		status := make(chan int)
 		go func() {
-			status <- testfarm.PassOn(t.Context(), thief, "", http.MethodDelete, "/v2/"+app.Name+"/manifests/latest",
+			status <- testfarm.PassOn(t.Context(), target, "", http.MethodDelete, "/v2/"+app.Name+"/manifests/latest",
 				nil)
 		}()
-		time.Sleep(time.Second) // the server checks the rights, and waits for the leader
-		own.set(nil)
+		time.Sleep(time.Second) // let the server check permissions and start waiting for the leader
+		staleFirewall.set(nil)
+
 		if got := <-status; got != http.StatusUnauthorized && got != http.StatusServiceUnavailable {
-			t.Errorf("an anonymous DELETE = %d; want 401 or 503", got)
+			t.Errorf("anonymous DELETE on the stale server = %d; want 401 or 503", got)
 		}
 		if tag := app.At(leader).Resolved("latest"); tag != d.String() {
-			t.Errorf("after the attack latest is %q; want %s", tag, d)
+			t.Errorf(`tag "latest" after the attack = %q; want %s`, tag, d)
 		}
 	})
 }

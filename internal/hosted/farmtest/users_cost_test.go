@@ -14,18 +14,20 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A password takes long to hash on purpose. Only the first push with a login may cost that time, at the node and at the
-// leader.
-func TestOnlyTheFirstPushWithALoginHashesThePassword(t *testing.T) {
+// Password hashing is deliberately slow. Only a user's first push may incur that cost, on both the receiving node and
+// the leader.
+func TestPushCachesPasswordVerification(t *testing.T) {
 	testfarm.TestAlone(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		app := testfarm.HostedAt(t, f.Nodes[1], "team/app")
 		m := app.Small(5700, "latest")
+
 		var hash []byte
 		hashing := cpuTime(t, func() { hash, _ = bcrypt.GenerateFromPassword([]byte("a"), bcrypt.DefaultCost) })
 		if _, err := f.Nodes[0].Admin().SetUsers(t.Context(), []byte("alice:"+string(hash)+"\n")); err != nil {
 			t.Fatal(err)
 		}
+
 		header := []string{
 			"Content-Type", m.MediaType, "Authorization",
 			"Basic " + base64.StdEncoding.EncodeToString([]byte("alice:a")),
@@ -34,19 +36,20 @@ func TestOnlyTheFirstPushWithALoginHashesThePassword(t *testing.T) {
 			app.Want(http.StatusCreated, http.MethodPut, "/manifests/latest", bytes.NewReader(m.Raw), header...)
 		}
 		push()
+
 		var costs []time.Duration
 		for range 21 {
 			costs = append(costs, cpuTime(t, push))
 		}
 		slices.Sort(costs)
 		if median := costs[len(costs)/2]; median > hashing/2 {
-			t.Errorf("a push with a login that is remembered takes %v of CPU; "+
-				"want much less than hashing its password: %v", median, hashing)
+			t.Errorf("median CPU time of a push with cached credentials = %v; "+
+				"want at most half the password hashing time (%v)", median, hashing)
 		}
 	})
 }
 
-// cpuTime returns the CPU time that this process uses while do runs. The virtual clock does not show it.
+// cpuTime returns the CPU time that this process uses while do runs. The virtual clock cannot measure CPU time.
 func cpuTime(t *testing.T, do func()) time.Duration {
 	t.Helper()
 	used := func() time.Duration {
@@ -56,6 +59,7 @@ func cpuTime(t *testing.T, do func()) time.Duration {
 		}
 		return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 	}
+
 	before := used()
 	do()
 	return used() - before

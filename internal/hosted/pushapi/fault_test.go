@@ -24,76 +24,85 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func TestWithoutAQuorumPushesSayWhenToComeBack(t *testing.T) {
+func TestNoQuorumReturns503WithRetryAfter(t *testing.T) {
 	p, f := registrytest.NewPusher(t)
 	config := p.Blob([]byte("{}"))
 	p.Manifest(201, "x", oci.MediaTypeOCIManifest, imageOf(oci.MediaTypeOCIManifest, config))
 	f.AddImage("docker.io", "library/app", "1")
 	location := p.Want(202, "PATCH", p.Start(), strings.NewReader("data")).Header.Get("Location")
+
 	f.NoQuorum.Store(true)
 	raw := `{"schemaVersion":2,"manifests":[]}`
 	d := oci.FromBytes(oci.SHA256, []byte("data"))
 	for what, got := range map[string]registrytest.Response{
-		"PUT of a manifest": p.Do("PUT", "/manifests/y", strings.NewReader(raw), "Content-Type", oci.MediaTypeOCIIndex),
-		"DELETE of a tag":   p.Do("DELETE", "/manifests/x", nil),
-		"GET by tag":        p.Do("GET", "/manifests/x", nil),
-		"tags":              p.Do("GET", "/tags/list", nil),
-		"PUT of a blob":     p.Do("PUT", registrytest.With(location, d), nil),
+		"PUT manifest": p.Do("PUT", "/manifests/y", strings.NewReader(raw), "Content-Type", oci.MediaTypeOCIIndex),
+		"DELETE tag":   p.Do("DELETE", "/manifests/x", nil),
+		"GET manifest": p.Do("GET", "/manifests/x", nil),
+		"list tags":    p.Do("GET", "/tags/list", nil),
+		"PUT blob":     p.Do("PUT", registrytest.With(location, d), nil),
 	} {
 		registrytest.WantError(t, what, got, 503, "UNAVAILABLE")
 		if got.Header.Get("Retry-After") != "5" || !strings.Contains(got.Body, "quorum") {
-			t.Errorf("%s: %v %s; want Retry-After and the reason", what, got.Header, got.Body)
+			t.Errorf("%s: response = %v %s; want Retry-After: 5 and a body that mentions the quorum",
+				what, got.Header, got.Body)
 		}
 	}
 	p.Want(200, "GET", "/v2/library/app/manifests/1", nil)
+
 	f.NoQuorum.Store(false)
 	p.Manifest(201, "y", oci.MediaTypeOCIIndex, map[string]any{"schemaVersion": 2, "manifests": []string{}})
-	// The bytes of the blob are here already: to send it again must do.
+	// Uploading the blob again must succeed even though the store already has its data.
 	p.Blob([]byte("data"))
 }
 
-func TestAnUploadGoesOnAfterTheDiskWasFull(t *testing.T) {
+func TestUploadResumesAfterDiskFull(t *testing.T) {
 	f := registrytest.NewHosted(t, func(c *blobstore.Config) { c.MaxHosted = 5 << 20 })
 	p := registrytest.Pusher{
 		T:      t,
 		Server: registrytest.ServeHosted(t, registrytest.HostedConfig(), f),
 		Repo:   registrytest.HostedPrefix + "/team/app",
 	}
-	old := p.Blob(someBytes(4 << 20))
-	data := someBytes(3 << 20)
+	old := p.Blob(randomBytes(4 << 20))
+	data := randomBytes(3 << 20)
 	d := oci.FromBytes(oci.SHA256, data)
+
 	location := p.Want(202, "PATCH", p.Start(), bytes.NewReader(data[:512<<10])).Header.Get("Location")
 	registrytest.WantError(t, "PATCH on a full disk", p.Do("PATCH", location, bytes.NewReader(data[512<<10:])), 507,
 		"UNAVAILABLE")
+
 	if err := f.Store.Delete(old.Digest); err != nil {
 		t.Fatal(err)
 	}
 	var last int
 	_, _ = fmt.Sscanf(p.Want(204, "GET", location, nil).Header.Get("Range"), "0-%d", &last)
 	if last < 512<<10-1 {
-		t.Fatalf("%d bytes are left; want at least what was acknowledged", last+1)
+		t.Fatalf("upload has %d bytes after the disk filled up; want at least the acknowledged 512 KiB", last+1)
 	}
 	p.Created(p.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data[last+1:])), d, data)
 
-	big := registrytest.NewHosted(t, func(c *blobstore.Config) { c.MaxBlobSize, c.MaxUploads = 1000, 1 })
+	limited := registrytest.NewHosted(t, func(c *blobstore.Config) {
+		c.MaxBlobSize = 1000
+		c.MaxUploads = 1
+	})
 	q := registrytest.Pusher{
 		T:      t,
-		Server: registrytest.ServeHosted(t, registrytest.HostedConfig(), big),
+		Server: registrytest.ServeHosted(t, registrytest.HostedConfig(), limited),
 		Repo:   registrytest.HostedPrefix + "/x",
 	}
 	begun := q.Start()
-	registrytest.WantError(t, "PATCH beyond the limit", q.Do("PATCH", begun, bytes.NewReader(make([]byte, 1001))), 413,
+	registrytest.WantError(t, "PATCH over MaxBlobSize", q.Do("PATCH", begun, bytes.NewReader(make([]byte, 1001))), 413,
 		"SIZE_INVALID")
+
 	got := q.Do("POST", "/blobs/uploads/", nil)
-	registrytest.WantError(t, "more uploads than may be", got, 503, "UNAVAILABLE")
+	registrytest.WantError(t, "POST exceeding MaxUploads", got, 503, "UNAVAILABLE")
 	if got.Header.Get("Retry-After") == "" {
-		t.Error("no Retry-After")
+		t.Error("POST exceeding MaxUploads returned no Retry-After header")
 	}
 }
 
-func TestAnUploadSurvivesARestartOfTheNode(t *testing.T) {
+func TestUploadSurvivesRestart(t *testing.T) {
 	dir := t.TempDir()
-	data := someBytes(3 << 20)
+	data := randomBytes(3 << 20)
 	d := oci.FromBytes(oci.SHA256, data)
 	open := func() (*registrytest.Hosted, *httptest.Server) {
 		store, err := blobstore.Open(blobstore.Default(dir), registrytest.DiscardLogger())
@@ -107,21 +116,24 @@ func TestAnUploadSurvivesARestartOfTheNode(t *testing.T) {
 		}
 		return f, registrytest.ServeHosted(t, registrytest.HostedConfig(), f)
 	}
+
 	f, server := open()
 	p := registrytest.Pusher{T: t, Server: server, Repo: registrytest.HostedPrefix + "/app"}
 	location := p.Want(202, "PATCH", p.Start(), bytes.NewReader(data[:2<<20])).Header.Get("Location")
+
 	server.Close()
 	_ = f.Store.Close()
 	f, p.Server = open()
 	defer func() { _ = f.Store.Close() }()
+
 	if got := p.Want(204, "GET", location, nil).Header.Get("Range"); got != fmt.Sprintf("0-%d", 2<<20-1) {
-		t.Errorf("Range after a restart: %s; want all that was acknowledged", got)
+		t.Errorf("Range after restart = %s; want 0-%d", got, 2<<20-1)
 	}
 	p.Created(p.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data[2<<20:])), d, data)
 }
 
-// rawRequest sends the header of a request with a body.
-func rawRequest(t *testing.T, conn net.Conn, method, path string, length int) {
+// writeRequestHeader writes an HTTP request header with the given Content-Length to conn. It does not send a body.
+func writeRequestHeader(t *testing.T, conn net.Conn, method, path string, length int) {
 	t.Helper()
 	_, err := fmt.Fprintf(conn, "%s %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n", method, path, length)
 	if err != nil {
@@ -129,10 +141,12 @@ func rawRequest(t *testing.T, conn net.Conn, method, path string, length int) {
 	}
 }
 
-func TestAClientThatComesBackTakesItsUploadOver(t *testing.T) {
+// A client can resume an upload after its first connection closes or stalls.
+func TestUploadResumesOnNewConnection(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
-	data := someBytes(1000)
+	data := randomBytes(1000)
 	d := oci.FromBytes(oci.SHA256, data)
+
 	for _, end := range []string{"cut", "silent"} {
 		location := p.Start()
 		conn, err := net.Dial("tcp", p.Server.Listener.Addr().String())
@@ -140,69 +154,78 @@ func TestAClientThatComesBackTakesItsUploadOver(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer func() { _ = conn.Close() }()
+
 		u, _ := url.Parse(location)
-		rawRequest(t, conn, "PATCH", u.RequestURI(), len(data))
+		writeRequestHeader(t, conn, "PATCH", u.RequestURI(), len(data))
 		if _, err := conn.Write(data[:600]); err != nil {
 			t.Fatal(err)
 		}
 		if end == "cut" {
 			_ = conn.Close()
 		}
-		// A first request that still gets on is left alone by those that only ask.
-		var at string
-		for deadline := time.Now().Add(3 * time.Minute); at != "0-599" &&
+
+		// Poll until the data has arrived. Status requests do not interrupt a PATCH that is still making progress.
+		var received string
+		for deadline := time.Now().Add(3 * time.Minute); received != "0-599" &&
 			time.Now().Before(deadline); time.Sleep(time.Millisecond) {
-			if a := p.Do("GET", location, nil); a.Status == http.StatusNoContent { // else the first one is about to end
-				at = a.Header.Get("Range")
+			// A 503 response means that the first request is about to finish.
+			if a := p.Do("GET", location, nil); a.Status == http.StatusNoContent {
+				received = a.Header.Get("Range")
 			} else if a.Status != http.StatusServiceUnavailable {
-				t.Fatalf("%s: GET = %d; want 204, or 503 for a moment", end, a.Status)
+				t.Fatalf("%s: GET upload = %d; want 204 or a temporary 503", end, a.Status)
 			}
 		}
-		if at != "0-599" {
-			t.Fatalf("%s: Range %s; want all that was sent", end, at)
+		if received != "0-599" {
+			t.Fatalf("%s: upload Range = %s; want 0-599", end, received)
 		}
+
 		p.Want(202, "PATCH", location, bytes.NewReader(data[600:]), "Content-Range", "600-999")
 		p.Created(p.Want(201, "PUT", registrytest.With(location, d), nil), d, data)
 	}
 }
 
-func TestOneRequestAtATimeGoesOnWithAnUpload(t *testing.T) {
+func TestUploadTakeoverByLaterRequest(t *testing.T) {
 	for range 20 {
-		if takesOver(t) {
+		if tryTakeover(t) {
 			return
 		}
 	}
-	t.Error("in 20 uploads the request that came later never went on")
+	t.Error("second PATCH did not take over the upload in any of 20 attempts")
 }
 
-// takesOver has a second request go on with an upload. It is false when the first one arrived after it, and went on.
-func takesOver(t *testing.T) bool {
+// tryTakeover sends two overlapping PATCH requests for one upload and reports whether the second request succeeded.
+// The second request can lose if the server receives the two out of order.
+func tryTakeover(t *testing.T) bool {
 	p, _ := registrytest.NewPusher(t)
 	location := p.Start()
+
 	reader, writer := io.Pipe()
 	first := make(chan registrytest.Response, 1)
 	go func() { first <- p.Do("PATCH", location, reader) }()
 	if _, err := writer.Write(make([]byte, 100)); err != nil {
 		t.Fatal(err)
 	}
+
 	got := registrytest.Response{Status: 416}
-	for got.Status == 416 { // the part is refused as long as the first request has brought none
+	for got.Status == 416 { // retry until the chunk's offset matches the data received so far
 		got = p.Do("PATCH", location, strings.NewReader("x"), "Content-Range", "100-100")
 		if got.Status == 416 && got.Header.Get("Range") == "0-0" {
 			got = p.Do("PATCH", location, bytes.NewReader(make([]byte, 101)), "Content-Range", "0-100")
 		}
 	}
 	if got.Status != 409 && (got.Status != 202 || got.Header.Get("Range") != "0-100") {
-		t.Errorf("second PATCH: %d %v; want 202, Range 0-100", got.Status, got.Header)
+		t.Errorf("second PATCH = %d %v; want 409, or 202 with Range 0-100", got.Status, got.Header)
 	}
+
 	_ = writer.Close()
 	if got := <-first; got.Status != 409 && got.Status != 202 {
-		t.Errorf("first PATCH: %d %s; want 409, or 202 when it came last", got.Status, got.Body)
+		t.Errorf("first PATCH = %d %s; want 409 or 202", got.Status, got.Body)
 	}
 	return got.Status == 202
 }
 
-func TestABodyThatNobodyReadsIsNotWaitedFor(t *testing.T) {
+// If the handler does not need the request body, a client cannot hold the connection open by never sending it.
+func TestUnreadBodyDoesNotHoldConnection(t *testing.T) {
 	for _, request := range []string{
 		"POST /v2/farm.internal/a/blobs/uploads/", "DELETE /v2/farm.internal/a/manifests/x",
 		"PUT /v2/library/app/manifests/x",
@@ -213,22 +236,24 @@ func TestABodyThatNobodyReadsIsNotWaitedFor(t *testing.T) {
 				registrytest.HostedConfig(), registrytest.NewHosted(t, nil)), registrytest.DiscardLogger())
 			done := make(chan error)
 			go func() { done <- server.Serve(p) }()
+
 			conn := p.Dial()
 			begin := time.Now()
 			method, path, _ := strings.Cut(request, " ")
-			rawRequest(t, conn, method, path, 1000)
+			writeRequestHeader(t, conn, method, path, 1000)
 			_, _ = io.ReadAll(conn)
 			if took := time.Since(begin); took > time.Minute {
-				t.Errorf("%s: the connection was held for %v; want less", request, took)
+				t.Errorf("%s: connection stayed open for %v; want at most 1m", request, took)
 			}
+
 			_ = server.Close()
 			<-done
 		})
 	}
 }
 
-// farmInBubble runs a hosting handler on pipes in a synctest bubble.
-func farmInBubble(t *testing.T, test func(t *testing.T, c *bubbleClient, f *registrytest.Hosted)) {
+// withPipeServer runs test in a synctest bubble against a registry that is served over in-memory pipes.
+func withPipeServer(t *testing.T, test func(t *testing.T, c *pipeClient, f *registrytest.Hosted)) {
 	synctest.Test(t, func(t *testing.T) {
 		f := registrytest.NewHosted(t, nil)
 		p := registrytest.NewPipes()
@@ -236,37 +261,41 @@ func farmInBubble(t *testing.T, test func(t *testing.T, c *bubbleClient, f *regi
 			registrytest.NewHostedHandler(t, registrytest.HostedConfig(), f), registrytest.DiscardLogger())
 		done := make(chan error)
 		go func() { done <- server.Serve(p) }()
+
 		transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
 			return p.Dial(), nil
 		}}
-		test(t, &bubbleClient{t, &http.Client{Transport: transport}}, f)
-		time.Sleep(time.Hour) // bodies that nobody reads any more have their end
+		test(t, &pipeClient{t, &http.Client{Transport: transport}}, f)
+
+		time.Sleep(time.Hour) // let goroutines that are still sending request bodies exit
 		transport.CloseIdleConnections()
 		if err := server.Close(); err != nil {
 			t.Errorf("Close: %v", err)
 		}
 		if err := <-done; !errors.Is(err, http.ErrServerClosed) {
-			t.Errorf("Serve: %v", err)
+			t.Errorf("Serve() = %v; want ErrServerClosed", err)
 		}
 	})
 }
 
-type bubbleClient struct {
+type pipeClient struct {
 	t *testing.T
 	*http.Client
 }
 
-func (c *bubbleClient) do(method, path string, body io.Reader) registrytest.Response {
+func (c *pipeClient) do(method, path string, body io.Reader) registrytest.Response {
 	c.t.Helper()
 	req, err := http.NewRequestWithContext(c.t.Context(), method, "http://localhost"+path, body)
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	resp, err := c.Do(req)
 	if err != nil {
 		c.t.Fatalf("%s %s: %v", method, path, err)
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	raw, _ := io.ReadAll(resp.Body)
 	return registrytest.Response{
 		Status: resp.StatusCode,
@@ -276,114 +305,124 @@ func (c *bubbleClient) do(method, path string, body io.Reader) registrytest.Resp
 	}
 }
 
-// trickle gives n bytes every pause, for so many times, and then ends with EOF.
-type trickle struct {
+// A slowReader sleeps for pause before each read and returns up to n bytes. It returns EOF after the given number of
+// reads.
+type slowReader struct {
 	pause time.Duration
 	n     int
-	times int
+	reads int
 }
 
-func (r *trickle) Read(p []byte) (int, error) {
-	if r.times == 0 {
+func (r *slowReader) Read(p []byte) (int, error) {
+	if r.reads == 0 {
 		return 0, io.EOF
 	}
-	r.times--
+	r.reads--
 	time.Sleep(r.pause)
 	return min(r.n, len(p)), nil
 }
 
-func TestAClientThatIsSlowButNotTooSlowIsWaitedFor(t *testing.T) {
-	farmInBubble(t, func(t *testing.T, c *bubbleClient, f *registrytest.Hosted) {
+func TestUploadAboveMinimumRateSucceeds(t *testing.T) {
+	withPipeServer(t, func(t *testing.T, c *pipeClient, f *registrytest.Hosted) {
 		location := c.do("POST", "/v2/farm.internal/a/blobs/uploads/", nil).Header.Get("Location")
 		begin := time.Now()
-		got := c.do("PATCH", location, &trickle{pause: time.Second, n: 20 << 10, times: 1200}) // 1.17 MiB a minute
+		got := c.do("PATCH", location, &slowReader{pause: time.Second, n: 20 << 10, reads: 1200}) // 1.17 MiB a minute
 		if got.Status != 202 ||
 			got.Header.Get("Range") != fmt.Sprintf("0-%d", 1200*20<<10-1) || time.Since(begin) < 20*time.Minute {
-			t.Errorf("slow PATCH after %v: %d %v %s; want 202 with all",
+			t.Errorf("slow PATCH took %v and returned %d %v %s; want 202 with the full range after at least 20m",
 				time.Since(begin), got.Status, got.Header, got.Body)
 		}
 	})
 }
 
-func TestAClientThatIsTooSlowIsCutOffAndMayComeBack(t *testing.T) {
-	for name, slow := range map[string]trickle{
-		"trickles": {pause: 10 * time.Second, n: 1000, times: 1000},
-		"silent":   {pause: 5 * time.Minute, n: 1000, times: 2},
+// A request that sends data too slowly fails with 408, but the upload is kept so that the client can resume it.
+func TestUploadBelowMinimumRateTimesOut(t *testing.T) {
+	for name, slow := range map[string]slowReader{
+		"slow client":    {pause: 10 * time.Second, n: 1000, reads: 1000},
+		"stalled client": {pause: 5 * time.Minute, n: 1000, reads: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
-			farmInBubble(t, func(t *testing.T, c *bubbleClient, f *registrytest.Hosted) {
+			withPipeServer(t, func(t *testing.T, c *pipeClient, f *registrytest.Hosted) {
 				location := c.do("POST", "/v2/farm.internal/a/blobs/uploads/", nil).Header.Get("Location")
 				begin := time.Now()
 				registrytest.WantError(t, name, c.do("PATCH", location, &slow), 408, "BLOB_UPLOAD_INVALID")
 				if took := time.Since(begin); took > 5*time.Minute {
-					t.Errorf("cut off after %v; want minutes", took)
+					t.Errorf("PATCH timed out after %v; want at most 5m", took)
 				}
+
 				time.Sleep(time.Minute)
 				if got := c.do("GET", location, nil); got.Status != 204 {
-					t.Errorf("GET of the upload: %d; want it kept", got.Status)
+					t.Errorf("GET upload after the timeout = %d; want 204", got.Status)
 				}
-				registrytest.WantError(t, "manifest", c.do("PUT", "/v2/farm.internal/a/manifests/x",
-					&trickle{pause: 5 * time.Minute, n: 1, times: 2}), 408, "BLOB_UPLOAD_INVALID")
+
+				registrytest.WantError(t, "stalled manifest PUT", c.do("PUT", "/v2/farm.internal/a/manifests/x",
+					&slowReader{pause: 5 * time.Minute, n: 1, reads: 2}), 408, "BLOB_UPLOAD_INVALID")
 			})
 		})
 	}
 }
 
-// slowCommit takes its time with Commit, as many copies on slow disks may.
+// slowCommit delays each upload's Commit call to simulate replication to slow disks.
 type slowCommit struct {
 	registrytest.HostedLists
-	takes time.Duration
+	delay time.Duration
 }
 
 type slowUpload struct {
 	hosted.Upload
-	takes time.Duration
+	delay time.Duration
 }
 
 func (s slowCommit) OpenUpload(ctx context.Context, repo oci.Repository, id string) (hosted.Upload, error) {
 	u, err := s.HostedLists.OpenUpload(ctx, repo, id)
-	return slowUpload{u, s.takes}, err
+	return slowUpload{u, s.delay}, err
 }
 
 func (u slowUpload) Commit(ctx context.Context, d oci.Digest) error {
 	select {
-	case <-time.After(u.takes):
+	case <-time.After(u.delay):
 		return u.Upload.Commit(ctx, d)
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-func TestACommitMayTakeMinutesButNotForEver(t *testing.T) {
-	for takes, want := range map[time.Duration]int{40 * time.Minute: 201, 2 * time.Hour: 503} {
+// Committing an upload may take many minutes, but it eventually times out.
+func TestUploadCommitTimeout(t *testing.T) {
+	for delay, want := range map[time.Duration]int{40 * time.Minute: 201, 2 * time.Hour: 503} {
 		synctest.Test(t, func(t *testing.T) {
 			f := registrytest.NewHosted(t, nil)
 			cfg := registrytest.HostedConfig()
-			cfg.Hosting = pushapi.New(cfg.Config, slowCommit{registrytest.HostedLists{Hosted: f}, takes}, cfg.Access,
+			cfg.Hosting = pushapi.New(cfg.Config, slowCommit{registrytest.HostedLists{Hosted: f}, delay}, cfg.Access,
 				nil)
 			handler := registrytest.NewHandler(t, cfg.Config, f, nil)
+
 			p := registrytest.NewPipes()
 			server := registryapi.NewServer(registrytest.HostedConfig().Config, handler, registrytest.DiscardLogger())
 			done := make(chan error)
 			go func() { done <- server.Serve(p) }()
+
 			conn := p.Dial()
 			location := func() string {
-				rawRequest(t, conn, "POST", "/v2/farm.internal/a/blobs/uploads/", 0)
+				writeRequestHeader(t, conn, "POST", "/v2/farm.internal/a/blobs/uploads/", 0)
 				resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
 				if err != nil {
 					t.Fatal(err)
 				}
 				return resp.Header.Get("Location")
 			}()
+
 			data := []byte("some bytes")
-			rawRequest(t, conn, "PUT", registrytest.With(location, oci.FromBytes(oci.SHA256, data)), len(data))
+			writeRequestHeader(t, conn, "PUT", registrytest.With(location, oci.FromBytes(oci.SHA256, data)), len(data))
 			if _, err := conn.Write(data); err != nil {
 				t.Fatal(err)
 			}
+
 			resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
 			if err != nil || resp.StatusCode != want {
-				t.Errorf("PUT that takes %v: %v, %v; want %d", takes, resp, err, want)
+				t.Errorf("PUT with a commit delay of %v = %v, %v; want status %d", delay, resp, err, want)
 			}
+
 			_ = conn.Close()
 			_ = server.Close()
 			<-done
@@ -391,7 +430,7 @@ func TestACommitMayTakeMinutesButNotForEver(t *testing.T) {
 	}
 }
 
-// FuzzPush holds the handler to: no panic, no 5xx, and every refusal in the specification's form, whatever is sent.
+// FuzzPush checks that the handler never panics or returns a 5xx status, and that all errors use the OCI error format.
 func FuzzPush(f *testing.F) {
 	store := registrytest.NewHosted(f, nil)
 	handler := registrytest.NewHostedHandler(f, registrytest.HostedConfig(), store)
@@ -407,11 +446,13 @@ func FuzzPush(f *testing.F) {
 			f.Add(method, target, "0-1", oci.MediaTypeOCIManifest, []byte(`{"schemaVersion":2,"config":{}}`))
 		}
 	}
+
 	f.Fuzz(func(t *testing.T, method, target, contentRange, contentType string, sent []byte) {
 		u, err := url.ParseRequestURI(target)
 		if err != nil {
-			t.Skip() // answered 400 by net/http
+			t.Skip() // net/http rejects such requests before they reach the handler
 		}
+
 		r := &http.Request{
 			Method:        method,
 			URL:           u,
@@ -424,13 +465,14 @@ func FuzzPush(f *testing.F) {
 			Body:          io.NopCloser(bytes.NewReader(sent)),
 			ContentLength: int64(len(sent)),
 		}
+
 		w := httptest.NewRecorder()
 		handler.ServeHTTP(w, r.WithContext(t.Context()))
 		if w.Code >= 500 && store.Store.Usage().Uploads < 4096 {
-			t.Errorf("%s %q: %d %s", method, target, w.Code, w.Body)
+			t.Errorf("%s %q = %d %s; want a status below 500", method, target, w.Code, w.Body)
 		}
 		if w.Code >= 400 && !strings.HasPrefix(w.Body.String(), `{"errors":[{"code":"`) {
-			t.Errorf("%s %q: %d with body %q; want an error of the specification's form",
+			t.Errorf("%s %q = %d with body %q; want an OCI error response",
 				method, target, w.Code, w.Body)
 		}
 	})

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func someBytes(n int) []byte {
+func randomBytes(n int) []byte {
 	data := make([]byte, n)
 	r := rand.NewChaCha8([32]byte{byte(rand.Uint32()), byte(rand.Uint32()), byte(rand.Uint32()), byte(rand.Uint32())})
 	_, _ = r.Read(data)
@@ -24,48 +24,52 @@ func imageOf(mediaType string, config oci.Descriptor, layers ...oci.Descriptor) 
 	return map[string]any{"schemaVersion": 2, "mediaType": mediaType, "config": config, "layers": layers}
 }
 
-func TestBlobsArePushedInEveryWay(t *testing.T) {
+func TestUploadMethods(t *testing.T) {
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		for _, size := range []int{0, 2, 512, 1<<20 + 17} {
-			t.Run(fmt.Sprintf("%s/%d", algorithm, size), func(t *testing.T) { pushInEveryWay(t, algorithm, size) })
+			t.Run(fmt.Sprintf("%s/%d", algorithm, size), func(t *testing.T) { testUploadMethods(t, algorithm, size) })
 		}
 	}
 }
 
-func pushInEveryWay(t *testing.T, algorithm string, size int) {
+func testUploadMethods(t *testing.T, algorithm string, size int) {
 	p, _ := registrytest.NewPusher(t)
-	fresh := func() ([]byte, oci.Digest) {
-		data := someBytes(size)
+	newBlob := func() ([]byte, oci.Digest) {
+		data := randomBytes(size)
 		return data, oci.FromBytes(algorithm, data)
 	}
-	data, d := fresh()
+
+	data, d := newBlob()
 	p.Created(p.Want(201, "POST", "/blobs/uploads/?digest="+d.String(), bytes.NewReader(data), "Content-Type",
 		"application/octet-stream"), d, data)
-	data, d = fresh()
+
+	data, d = newBlob()
 	p.Created(p.Want(201, "PUT", registrytest.With(p.Start(), d), bytes.NewReader(data)), d, data)
-	data, d = fresh()
+
+	data, d = newBlob()
 	begun := p.Want(202, "POST", "/blobs/uploads/?digest-algorithm="+algorithm, nil).Header.Get("Location")
 	p.Created(p.Want(201, "PUT", registrytest.With(begun, d), bytes.NewReader(data)), d, data)
 
-	// streamed, of a length that is not told
-	data, d = fresh()
+	// Stream the blob without a Content-Length header.
+	data, d = newBlob()
 	sent := p.Want(202, "PATCH", p.Start(), struct{ io.Reader }{bytes.NewReader(data)})
 	if want := "0-" + strconv.Itoa(max(0, size-1)); sent.Header.Get("Range") != want {
-		t.Errorf("PATCH: Range %q; want %q", sent.Header.Get("Range"), want)
+		t.Errorf("streamed PATCH: Range = %q; want %q", sent.Header.Get("Range"), want)
 	}
 	p.Created(p.Want(201, "PUT", registrytest.With(sent.Header.Get("Location"), d), nil), d, data)
+
 	if size < 3 {
 		return
 	}
 	for _, lastByPut := range []bool{false, true} {
-		data, d = fresh()
+		data, d = newBlob()
 		p.Created(p.Chunked(data, d, lastByPut), d, data)
 	}
 }
 
-func TestAChunkedPartMustFitItsContentRange(t *testing.T) {
+func TestUploadChunkMustMatchContentRange(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
-	chunked := func() io.Reader { return io.MultiReader(bytes.NewReader(someBytes(100))) }
+	chunked := func() io.Reader { return io.MultiReader(bytes.NewReader(randomBytes(100))) }
 	for text, code := range map[string]string{
 		"0-98":                  "SIZE_INVALID",
 		"0-100":                 "SIZE_INVALID",
@@ -74,31 +78,37 @@ func TestAChunkedPartMustFitItsContentRange(t *testing.T) {
 		registrytest.WantError(t, "Content-Range "+text, p.Do("PATCH", p.Start(), chunked(), "Content-Range", text),
 			400, code)
 	}
+
 	p.Want(202, "PATCH", p.Start(), chunked(), "Content-Range", "0-99")
 }
 
-func TestAPartOutOfOrderIsRefusedAndTheUploadGoesOn(t *testing.T) {
+// An out-of-order chunk is rejected, but the client can still complete the upload.
+func TestUploadRejectsOutOfOrderChunk(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
-	data := someBytes(300)
+	data := randomBytes(300)
 	d := oci.FromBytes(oci.SHA256, data)
 	location := p.Want(202, "PATCH", p.Start(), bytes.NewReader(data[:100]), "Content-Range",
 		"0-99").Header.Get("Location")
+
 	for _, out := range []string{"200-299", "0-99", "99-198", "101-200"} {
 		first, _ := strconv.Atoi(strings.Split(out, "-")[0])
 		got := p.Do("PATCH", location, bytes.NewReader(data[first:min(300, first+100)]), "Content-Range", out)
 		registrytest.WantError(t, "PATCH "+out, got, 416, "BLOB_UPLOAD_INVALID")
 		if got.Header.Get("Range") != "0-99" || got.Header.Get("Location") == "" {
-			t.Errorf("416: %v; want Range 0-99 and a Location", got.Header)
+			t.Errorf("out-of-order PATCH: response headers = %v; want Range 0-99 and a Location", got.Header)
 		}
+
 		registrytest.WantError(t, "PUT "+out,
 			p.Do("PUT", registrytest.With(location, d), bytes.NewReader(data[first:min(300, first+100)]),
 				"Content-Range", out), 416, "BLOB_UPLOAD_INVALID")
 	}
+
 	status := p.Want(204, "GET", location, nil)
 	if status.Header.Get("Range") != "0-99" ||
 		status.Header.Get("Location") == "" || status.Header.Get("Docker-Upload-UUID") == "" {
-		t.Errorf("GET of the upload: %v; want Range 0-99, Location and Docker-Upload-UUID", status.Header)
+		t.Errorf("GET upload: headers = %v; want Range 0-99, Location and Docker-Upload-UUID", status.Header)
 	}
+
 	for text, code := range map[string]string{
 		"100-":    "BLOB_UPLOAD_INVALID",
 		"x":       "BLOB_UPLOAD_INVALID",
@@ -109,64 +119,75 @@ func TestAPartOutOfOrderIsRefusedAndTheUploadGoesOn(t *testing.T) {
 			p.Do("PATCH", location, bytes.NewReader(data[100:]), "Content-Range", text),
 			400, code)
 	}
+
 	p.Created(p.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data[100:]), "Content-Range",
 		"bytes 100-299/300"),
 		d, data)
-	registrytest.WantError(t, "GET of an upload that has ended", p.Do("GET", location, nil), 404, "BLOB_UPLOAD_UNKNOWN")
+	registrytest.WantError(t, "GET completed upload", p.Do("GET", location, nil), 404, "BLOB_UPLOAD_UNKNOWN")
 }
 
-func TestAWrongDigestIsRefusedAndTheBlobStaysUnknown(t *testing.T) {
+func TestUploadRejectsWrongDigest(t *testing.T) {
 	p, f := registrytest.NewPusher(t)
-	data := someBytes(1000)
+	data := randomBytes(1000)
+
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
-		d, bad := oci.FromBytes(algorithm, data), append([]byte("oh no"), data...)
+		d := oci.FromBytes(algorithm, data)
+		bad := append([]byte("oh no"), data...)
 		registrytest.WantError(t, "POST", p.Do("POST", "/blobs/uploads/?digest="+d.String(), bytes.NewReader(bad)), 400,
 			"DIGEST_INVALID")
+
 		location := p.Start()
 		registrytest.WantError(t, "PUT", p.Do("PUT", registrytest.With(location, d), bytes.NewReader(bad)), 400,
 			"DIGEST_INVALID")
 		registrytest.WantError(t, "PUT again", p.Do("PUT", registrytest.With(location, d), nil), 404,
 			"BLOB_UPLOAD_UNKNOWN")
+
 		location = p.Want(202, "PATCH", p.Start(), bytes.NewReader(bad)).Header.Get("Location")
 		registrytest.WantError(t, "PATCH and PUT", p.Do("PUT", registrytest.With(location, d), nil), 400,
 			"DIGEST_INVALID")
+
 		p.UnknownBlob(d)
 		p.UnknownBlob(oci.FromBytes(algorithm, bad))
 	}
-	registrytest.WantError(t, "no digest", p.Do("PUT", p.Start(), bytes.NewReader(data)), 400, "DIGEST_INVALID")
-	registrytest.WantError(t, "digest that is none",
+
+	registrytest.WantError(t, "missing digest", p.Do("PUT", p.Start(), bytes.NewReader(data)), 400, "DIGEST_INVALID")
+	registrytest.WantError(t, "malformed digest",
 		p.Do("POST", "/blobs/uploads/?digest=sha256:x", bytes.NewReader(data)), 400,
 		"DIGEST_INVALID")
-	registrytest.WantError(t, "algorithm that is none", p.Do("POST", "/blobs/uploads/?digest-algorithm=md5", nil), 400,
+	registrytest.WantError(t, "unsupported algorithm", p.Do("POST", "/blobs/uploads/?digest-algorithm=md5", nil), 400,
 		"DIGEST_INVALID")
+
 	if got := f.Store.Usage().Uploads; got != 1 {
-		t.Errorf("%d uploads are left; want the one that lacked a digest", got)
+		t.Errorf("store has %d open uploads; want 1 (from the PUT without a digest)", got)
 	}
 }
 
-func TestUploadsAreCancelled(t *testing.T) {
+func TestUploadCancellation(t *testing.T) {
 	p, f := registrytest.NewPusher(t)
-	location := p.Want(202, "PATCH", p.Start(), bytes.NewReader(someBytes(100))).Header.Get("Location")
+	location := p.Want(202, "PATCH", p.Start(), bytes.NewReader(randomBytes(100))).Header.Get("Location")
+
 	p.Want(204, "DELETE", location, nil)
 	for _, method := range []string{"GET", "PATCH", "DELETE"} {
 		registrytest.WantError(t, method+" after DELETE", p.Do(method, location, nil), 404, "BLOB_UPLOAD_UNKNOWN")
 	}
 	if u := f.Store.Usage(); u.Uploads != 0 || u.UploadBytes != 0 {
-		t.Errorf("%d uploads of %d bytes are left; want none", u.Uploads, u.UploadBytes)
+		t.Errorf("store has %d uploads using %d bytes after DELETE; want none", u.Uploads, u.UploadBytes)
 	}
+
 	other := registrytest.Pusher{T: t, Server: p.Server, Repo: registrytest.HostedPrefix + "/other"}
 	location = p.Start()
-	registrytest.WantError(t, "upload of another repository",
+	registrytest.WantError(t, "GET upload through a different repository",
 		other.Do("GET", strings.ReplaceAll(location, p.Repo, other.Repo), nil),
 		404, "BLOB_UPLOAD_UNKNOWN")
 }
 
-func TestBlobsAreMounted(t *testing.T) {
+func TestBlobMount(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
 	other := registrytest.Pusher{T: t, Server: p.Server, Repo: registrytest.HostedPrefix + "/other"}
-	data := someBytes(700)
+	data := randomBytes(700)
 	d := other.Blob(data).Digest
 	p.UnknownBlob(d)
+
 	for _, query := range []string{
 		"&from=" + registrytest.HostedPrefix + "/none", "&from=x..y", "&from=library/nginx",
 		"&from=unknown.example.com/x",
@@ -175,21 +196,25 @@ func TestBlobsAreMounted(t *testing.T) {
 		p.Want(204, "DELETE", got.Header.Get("Location"), nil)
 	}
 	p.UnknownBlob(d)
+
 	p.Created(p.Want(201, "POST", "/blobs/uploads/?mount="+d.String()+"&from="+other.Repo, nil), d, data)
 	p.Want(202, "DELETE", "/blobs/"+d.String(), nil)
 	p.UnknownBlob(d)
-	other.Want(200, "GET", "/blobs/"+d.String(), nil) // is seen where it still is linked
+	other.Want(200, "GET", "/blobs/"+d.String(), nil) // the source repository still contains the blob
+
 	p.Created(p.Want(201, "POST", "/blobs/uploads/?mount="+d.String()+"&from="+other.Repo+"&origin=x", nil), d, data)
 	third := registrytest.Pusher{T: t, Server: p.Server, Repo: registrytest.HostedPrefix + "/third"}
 	third.Created(third.Want(201, "POST", "/blobs/uploads/?mount="+d.String(), nil), d, data)
-	missing := oci.FromBytes(oci.SHA256, someBytes(3))
+
+	missing := oci.FromBytes(oci.SHA256, randomBytes(3))
 	location := third.Want(202, "POST", "/blobs/uploads/?mount="+missing.String(), nil).Header.Get("Location")
 	third.Created(third.Want(201, "PUT", registrytest.With(location, d), bytes.NewReader(data)), d, data)
 }
 
-func TestOnlyHostedNamesArePushed(t *testing.T) {
+func TestPushRequiresHostedRepository(t *testing.T) {
 	p, f := registrytest.NewPusher(t)
 	f.AddImage("docker.io", "library/app", "1")
+
 	for _, request := range []string{
 		"POST /v2/library/app/blobs/uploads/", "POST /v2/app/blobs/uploads/",
 		"POST /v2/quay.io/team/app/blobs/uploads/",
@@ -201,9 +226,10 @@ func TestOnlyHostedNamesArePushed(t *testing.T) {
 		got := p.Do(method, path, strings.NewReader("x"))
 		registrytest.WantError(t, request, got, 403, "DENIED")
 		if !strings.Contains(got.Body, registrytest.HostedPrefix) {
-			t.Errorf("%s: %s; want the prefix named", request, got.Body)
+			t.Errorf("%s: body = %s; want it to mention the hosted prefix", request, got.Body)
 		}
 	}
+
 	for request, status := range map[string]int{
 		"PUT /v2/":                           404,
 		"POST /v2/x":                         404,
@@ -218,25 +244,28 @@ func TestOnlyHostedNamesArePushed(t *testing.T) {
 	} {
 		method, path, _ := strings.Cut(request, " ")
 		if got := p.Do(method, path, nil); got.Status != status {
-			t.Errorf("%s: %d %s; want %d", request, got.Status, got.Body, status)
+			t.Errorf("%s = %d %s; want %d", request, got.Status, got.Body, status)
 		}
 	}
-	registrytest.WantError(t, "push by a web page",
+
+	registrytest.WantError(t, "cross-site browser request",
 		p.Do("POST", "/blobs/uploads/", nil, "Sec-Fetch-Site", "cross-site"), 403,
 		"DENIED")
 	p.Want(200, "GET", "/v2/library/app/manifests/1", nil)
 }
 
-func TestTheRegistryOfTheFarmsOwnName(t *testing.T) {
+func TestPushWithNamespaceParameter(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
 	p.Repo = "team/app"
 	p.Query = "?ns=" + registrytest.HostedPrefix
-	data := someBytes(100)
+	data := randomBytes(100)
 	d := oci.FromBytes(oci.SHA256, data)
+
 	location := p.Start()
 	if !strings.HasPrefix(location, "/v2/team/app/blobs/uploads/") || !strings.HasSuffix(location, p.Query) {
-		t.Errorf("Location %s; want the name and the ns that the client uses", location)
+		t.Errorf("upload Location = %s; want it to preserve the request's repository name and ns parameter", location)
 	}
+
 	location = p.Want(202, "PATCH", location, bytes.NewReader(data)).Header.Get("Location")
 	p.Created(p.Want(201, "PUT", registrytest.With(location, d), nil), d, data)
 	other := registrytest.Pusher{T: t, Server: p.Server, Repo: registrytest.HostedPrefix + "/team/app"}
@@ -246,23 +275,27 @@ func TestTheRegistryOfTheFarmsOwnName(t *testing.T) {
 func TestCatalogListsHostedRepositories(t *testing.T) {
 	p, _ := registrytest.NewPusher(t)
 	if got := p.Want(200, "GET", "/v2/_catalog", nil).Body; got != `{"repositories":[]}` {
-		t.Errorf("catalog of nothing: %s; want an empty list", got)
+		t.Errorf("GET _catalog before any push = %s; want an empty list", got)
 	}
+
 	for _, name := range []string{"c", "a/b", "b"} {
 		registrytest.Pusher{T: t, Server: p.Server, Repo: registrytest.HostedPrefix + "/" + name}.Blob([]byte(name))
 	}
-	if got := p.Want(200, "GET", "/v2/_catalog",
-		nil).Body; got != `{"repositories":["farm.internal/a/b","farm.internal/b","farm.internal/c"]}` {
-		t.Errorf("catalog: %s; want all in order", got)
+	all := p.Want(200, "GET", "/v2/_catalog", nil).Body
+	if all != `{"repositories":["farm.internal/a/b","farm.internal/b","farm.internal/c"]}` {
+		t.Errorf("GET _catalog = %s; want all 3 repositories in sorted order", all)
 	}
+
 	got := p.Want(200, "GET", "/v2/_catalog?n=2", nil)
 	next, _, _ := strings.Cut(strings.TrimPrefix(got.Header.Get("Link"), "<"), ">")
-	if got := p.Want(200, "GET", next, nil); got.Body != `{"repositories":["farm.internal/c"]}` ||
-		got.Header.Get("Link") != "" {
-		t.Errorf("second page: %s, %v; want the last one, no link", got.Body, got.Header)
+	got = p.Want(200, "GET", next, nil)
+	if got.Body != `{"repositories":["farm.internal/c"]}` || got.Header.Get("Link") != "" {
+		t.Errorf("second page = %s, headers %v; want only farm.internal/c and no Link header", got.Body, got.Header)
 	}
+
 	if got := p.Want(200, "GET", "/v2/_catalog?n=0", nil).Body; got != `{"repositories":[]}` {
-		t.Errorf("page of none: %s; want an empty list", got)
+		t.Errorf("GET _catalog?n=0 = %s; want an empty list", got)
 	}
-	registrytest.WantError(t, "n that is none", p.Do("GET", "/v2/_catalog?n=x", nil), 400, "PAGINATION_NUMBER_INVALID")
+	registrytest.WantError(t, "invalid page size", p.Do("GET", "/v2/_catalog?n=x", nil), 400,
+		"PAGINATION_NUMBER_INVALID")
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// A directRelay passes requests to the handler of the server s1.
+// A directRelay relays requests by calling a handler directly. It simulates a single server with the ID s1.
 type directRelay struct{ server *registryapi.Handler }
 
 func (d directRelay) Pass(r *http.Request, server string) (*relay.Response, error) {
@@ -23,21 +23,22 @@ func (d directRelay) Pass(r *http.Request, server string) (*relay.Response, erro
 	passed.Host = r.Host
 	passed.Header = r.Header
 	passed.ContentLength = r.ContentLength
+
 	w := httptest.NewRecorder()
 	d.server.ServeRelayed(w, passed)
 	return &relay.Response{Server: "s1", Status: w.Code, Header: w.Header(), Body: w.Body.Bytes()}, nil
 }
 
-// agentOfOpenFarm returns the configuration of an agent whose server has no users.
-func agentOfOpenFarm(t *testing.T) registrytest.HostedSetup {
+// agentConfig returns the configuration for an agent whose server has no user accounts.
+func agentConfig(t *testing.T) registrytest.HostedSetup {
 	t.Helper()
 	cfg := registrytest.WithPermissions(t, "")
 	cfg.Relay = directRelay{registrytest.NewHostedHandler(t, cfg, registrytest.NewHosted(t, nil))}
 	return cfg
 }
 
-func TestAnAgentKeepsTheNamesThatItsClientUses(t *testing.T) {
-	agent := registrytest.ServeHosted(t, agentOfOpenFarm(t), registrytest.NewHosted(t, nil))
+func TestRelayPreservesRepositoryName(t *testing.T) {
+	agent := registrytest.ServeHosted(t, agentConfig(t), registrytest.NewHosted(t, nil))
 	for _, c := range []struct{ host, prefix, ns string }{
 		{"localhost", registrytest.HostedPrefix + "/", ""},
 		{registrytest.HostedPrefix, "", ""},
@@ -46,19 +47,25 @@ func TestAnAgentKeepsTheNamesThatItsClientUses(t *testing.T) {
 		text := "a blob for " + c.host + c.ns
 		d := oci.FromBytes(oci.SHA256, []byte(text)).String()
 		base := "/v2/" + c.prefix + "team/app"
+
 		upload := registrytest.Send(t, agent, c.host, "POST", base+"/blobs/uploads/?"+c.ns, nil).Header.Get("Location")
 		if !strings.HasPrefix(upload, base+"/blobs/uploads/s1_") || !strings.HasSuffix(upload, c.ns) {
-			t.Fatalf("%+v: Location of an upload = %q; want the client's name and the server's ID", c, upload)
+			t.Fatalf("%+v: upload Location = %q; want it to contain the requested repository name and the server ID",
+				c, upload)
 		}
+
 		upload, _, _ = strings.Cut(upload, "?")
 		gone := registrytest.Send(t, agent, c.host, "PATCH", strings.Replace(upload, "/s1_", "/s2_", 1)+"?"+c.ns,
 			strings.NewReader(text))
-		registrytest.WantError(t, "PATCH of an upload whose server has gone", gone, http.StatusNotFound,
+		registrytest.WantError(t, "PATCH upload on a removed server", gone, http.StatusNotFound,
 			"BLOB_UPLOAD_UNKNOWN")
+
 		a := registrytest.Send(t, agent, c.host, "PUT", upload+"?digest="+d+"&"+c.ns, strings.NewReader(text))
 		if a.Status != http.StatusCreated || !strings.HasPrefix(a.Header.Get("Location"), base+"/blobs/"+d) {
-			t.Errorf("%+v: PUT = %d, %v; want 201 and a Location with the client's name", c, a.Status, a.Header)
+			t.Errorf("%+v: PUT = %d, %v; want 201 and a Location with the requested repository name",
+				c, a.Status, a.Header)
 		}
+
 		a = registrytest.Send(t, agent, c.host, "POST",
 			"/v2/"+c.prefix+"other/blobs/uploads/?mount="+d+"&from="+c.prefix+"team/app&"+c.ns, nil)
 		if a.Status != http.StatusCreated {
@@ -67,12 +74,13 @@ func TestAnAgentKeepsTheNamesThatItsClientUses(t *testing.T) {
 	}
 }
 
-// The server sees only the agent, so the agent must refuse.
-func TestWithoutUsersAnAgentPassesOnNoPushFromAnotherHost(t *testing.T) {
+// A farm without users accepts pushes only from local clients. The agent must enforce this rule, because the server
+// does not see the client's address.
+func TestRelayDeniesAnonymousRemotePush(t *testing.T) {
 	r := httptest.NewRequest(http.MethodPost, "http://localhost/v2/"+registrytest.HostedPrefix+"/app/blobs/uploads/",
 		nil)
 	w := httptest.NewRecorder()
-	registrytest.NewHostedHandler(t, agentOfOpenFarm(t), registrytest.NewHosted(t, nil)).ServeHTTP(w, r)
+	registrytest.NewHostedHandler(t, agentConfig(t), registrytest.NewHosted(t, nil)).ServeHTTP(w, r)
 	if w.Code != http.StatusForbidden {
 		t.Errorf("POST from %s = %d; want 403", r.RemoteAddr, w.Code)
 	}

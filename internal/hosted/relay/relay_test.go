@@ -24,27 +24,30 @@ import (
 	"github.com/pullonce/pullonce/internal/hosted/relay"
 )
 
-// A network reaches the nodes to which it has a connection.
-type network map[string]*grpc.ClientConn
+// A fakeNetwork maps node IDs to connections. A node is reachable if it has a connection.
+type fakeNetwork map[string]*grpc.ClientConn
 
-func (n network) Reachable(_ context.Context, m member.Member) bool { return n[m.ID] != nil }
+func (n fakeNetwork) Reachable(_ context.Context, m member.Member) bool { return n[m.ID] != nil }
 
-func (network) Watch(ctx context.Context, _ member.Member, call func(context.Context) error) error {
+func (fakeNetwork) Watch(ctx context.Context, _ member.Member, call func(context.Context) error) error {
 	return call(ctx)
 }
 
-// newClient returns the client of an agent that prefers the server "near" to the server "far". A nil handler is a
+// newClient returns a relay client that prefers the server "near" to the server "far". A nil handler simulates a
 // server that is down.
 func newClient(t *testing.T, near, far http.HandlerFunc) *relay.Client {
 	t.Helper()
-	conns := network{}
+	conns := fakeNetwork{}
 	for id, handler := range map[string]http.HandlerFunc{"near": near, "far": far} {
 		if handler == nil {
 			continue
 		}
-		l, s := bufconn.Listen(64<<10), grpc.NewServer(grpc.ForceServerCodecV2(bulk.NewCodec()))
+
+		l := bufconn.Listen(64 << 10)
+		s := grpc.NewServer(grpc.ForceServerCodecV2(bulk.NewCodec()))
 		relay.Register(s, handler)
 		go func() { _ = s.Serve(l) }()
+
 		conn, err := grpc.NewClient("passthrough:///"+id, grpc.WithTransportCredentials(insecure.NewCredentials()),
 			grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec())),
 			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
@@ -54,6 +57,7 @@ func newClient(t *testing.T, near, far http.HandlerFunc) *relay.Client {
 		conns[id] = conn
 		t.Cleanup(func() { _ = conn.Close(); s.Stop() })
 	}
+
 	members := []member.Member{
 		{ID: "near", PeerAddr: "near", Zone: "a", Server: true, State: member.Active},
 		{ID: "far", PeerAddr: "far", Zone: "b", Server: true, State: member.Active},
@@ -66,74 +70,73 @@ func newClient(t *testing.T, near, far http.HandlerFunc) *relay.Client {
 	})
 }
 
-func answering(status int) http.HandlerFunc {
+func respondWith(status int) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(status) }
 }
 
-func TestARequestAndItsResponseArriveUnchanged(t *testing.T) {
+func TestPassPreservesRequestAndResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sent := bytes.Repeat([]byte("0123456789"), 100_000)
 		c := newClient(t, func(w http.ResponseWriter, r *http.Request) {
 			if got, err := io.ReadAll(r.Body); err != nil || !bytes.Equal(got, sent) {
-				t.Errorf("the server reads %d bytes, %v; want the %d that were sent", len(got), err, len(sent))
+				t.Errorf("server read %d bytes, %v; want the %d bytes that were sent", len(got), err, len(sent))
 			}
 			w.Header().Set("Location", r.Method+" "+r.Host+r.URL.RequestURI()+" "+r.Header.Get("Authorization"))
 			w.WriteHeader(http.StatusAccepted)
 			_, _ = w.Write([]byte("thanks"))
 		}, nil)
+
 		r := httptest.NewRequest(http.MethodPatch, "http://farm.internal/v2/app?a=b", bytes.NewReader(sent))
 		r.Header.Set("Authorization", "Basic x")
 		got, err := c.Pass(r, "")
 		if err != nil || got.Status != http.StatusAccepted ||
 			string(got.Body) != "thanks" || got.Header.Get("Location") != "PATCH farm.internal/v2/app?a=b Basic x" {
-			t.Errorf("Pass = %+v, %v; want the server's response", got, err)
+			t.Errorf("Pass() = %+v, %v; want 202 with the handler's body and Location header", got, err)
 		}
 	})
 }
 
-func TestAnotherServerIsTriedOnlyWhenThatIsHarmless(t *testing.T) {
+func TestPassFailsOverOnlyWhenSafe(t *testing.T) {
 	for _, c := range []struct {
-		name, method, only string
-		near               http.HandlerFunc
-		want               string
-		wantErr            error
+		name, method, server string
+		near                 http.HandlerFunc
+		want                 string
+		wantErr              error
 	}{
-		{"a server that is down", http.MethodPut, "", nil, "far", nil},
-		{"the start of an upload", http.MethodPost, "", answering(http.StatusServiceUnavailable), "far", nil},
-		{
-			"a manifest that may have been put", http.MethodPut, "", answering(http.StatusServiceUnavailable), "near",
-			nil,
-		},
-		{"an upload at a server that is down", http.MethodPut, "near", nil, "", relay.ErrNoServer},
-		{"an upload at a server that has gone", http.MethodPut, "gone", nil, "", relay.ErrServerGone},
+		{"preferred server down", http.MethodPut, "", nil, "far", nil},
+		{"POST retried after 503", http.MethodPost, "", respondWith(http.StatusServiceUnavailable), "far", nil},
+		{"PUT not retried after 503", http.MethodPut, "", respondWith(http.StatusServiceUnavailable), "near", nil},
+		{"upload's server down", http.MethodPut, "near", nil, "", relay.ErrNoServer},
+		{"upload's server removed", http.MethodPut, "gone", nil, "", relay.ErrServerGone},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			got, err := newClient(t, c.near, answering(http.StatusCreated)).Pass(httptest.NewRequest(c.method, "/v2/",
-				nil), c.only)
+			got, err := newClient(t, c.near, respondWith(http.StatusCreated)).Pass(httptest.NewRequest(c.method, "/v2/",
+				nil), c.server)
 			if !errors.Is(err, c.wantErr) {
-				t.Errorf("%s: Pass = %v; want %v", c.name, err, c.wantErr)
+				t.Errorf("%s: Pass() error = %v; want %v", c.name, err, c.wantErr)
 			}
 			if err == nil && got.Server != c.want {
-				t.Errorf("%s: %s has answered; want %s", c.name, got.Server, c.want)
+				t.Errorf("%s: Pass() used server %s; want %s", c.name, got.Server, c.want)
 			}
 		})
 	}
 }
 
-func TestABodyThatBreaksIsNotComplete(t *testing.T) {
+func TestPassPropagatesBodyReadError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		read := make(chan error, 1)
 		c := newClient(t, func(_ http.ResponseWriter, r *http.Request) {
 			_, err := io.ReadAll(r.Body)
 			read <- err
 		}, nil)
-		broken := errors.New("the client has gone")
+
+		broken := errors.New("client disconnected")
 		body := io.MultiReader(strings.NewReader("half"), slowReader{iotest.ErrReader(broken)})
 		if _, err := c.Pass(httptest.NewRequest(http.MethodPut, "/v2/", body), ""); !errors.Is(err, broken) {
-			t.Errorf("Pass = %v; want the error of the body", err)
+			t.Errorf("Pass() error = %v; want %v", err, broken)
 		}
 		if err := <-read; !errors.Is(err, io.ErrUnexpectedEOF) {
-			t.Errorf("the server reads until %v; want ErrUnexpectedEOF", err)
+			t.Errorf("server's body read error = %v; want ErrUnexpectedEOF", err)
 		}
 	})
 }
@@ -146,7 +149,7 @@ func (s slowReader) Read(p []byte) (int, error) {
 	return s.Reader.Read(p)
 }
 
-func TestAServerCanGiveUpOnASlowBody(t *testing.T) {
+func TestPassHonorsServerReadDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newClient(t, func(w http.ResponseWriter, r *http.Request) {
 			err := http.NewResponseController(w).SetReadDeadline(time.Now().Add(time.Second))
@@ -154,9 +157,10 @@ func TestAServerCanGiveUpOnASlowBody(t *testing.T) {
 				w.WriteHeader(http.StatusRequestTimeout)
 			}
 		}, nil)
+
 		got, err := c.Pass(httptest.NewRequest(http.MethodPut, "/v2/", slowReader{strings.NewReader("late")}), "")
 		if err != nil || got.Status != http.StatusRequestTimeout {
-			t.Errorf("Pass = %+v, %v; want the server's status 408", got, err)
+			t.Errorf("Pass() with a slow body = %+v, %v; want status 408", got, err)
 		}
 	})
 }

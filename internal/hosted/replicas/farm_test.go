@@ -28,31 +28,31 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A farm is servers with real stores and real gRPC in a synctest bubble. It also stands in for their catalog and for
-// gossip, which notices nothing by itself.
+// A farm is a set of servers that use real stores and real gRPC in a synctest bubble. It also acts as a fake catalog
+// and membership list. It does not detect failures, so tests must call announce to change a member's state.
 type farm struct {
 	t         *testing.T
 	tune      func(*Config)
 	tuneStore func(*blobstore.Config)
-	sent      atomic.Int64 // bytes on all connections
+	sent      atomic.Int64 // total bytes transferred on all connections
 
-	mu       sync.Mutex
-	nodes    map[string]*node // the latest process of each server
-	listed   []string
-	members  map[string]member.Member
-	content  content
-	ownerErr error
-	onLinked func() // called during a collection's question
+	mu          sync.Mutex
+	nodes       map[string]*node // most recent instance of each server, by ID
+	listed      []string
+	members     map[string]member.Member
+	content     content
+	ownerErr    error
+	onLinkQuery func() // called by HaveRepoLinks during garbage collection
 }
 
 const (
-	// repairDelay is shorter than the default, because each check of a server costs real time.
+	// repairDelay is shorter than the default, because simulating each periodic check takes real CPU time.
 	repairDelay = 30 * time.Second
-	// settleTime is enough for a few checks, and for the repairs that they start.
+	// settleTime is long enough for several periodic checks and the resulting repairs to complete.
 	settleTime = 10 * time.Second
 )
 
-// content implements Content. It never changes.
+// content is an immutable implementation of Content.
 type content struct {
 	index   uint64
 	digests []oci.Digest
@@ -62,8 +62,8 @@ func (c content) Index() uint64                 { return c.index }
 func (c content) Digests() iter.Seq[oci.Digest] { return slices.Values(c.digests) }
 func (c content) Holds(d oci.Digest) bool       { return slices.Contains(c.digests, d) }
 
-// inFarm runs test with the servers s1 to sn, which are ready.
-func inFarm(t *testing.T, n int, tune func(*Config), test func(*testing.T, *farm)) {
+// withFarm starts n servers named s1, s2 and so on, waits until they are ready, and runs test.
+func withFarm(t *testing.T, n int, tune func(*Config), test func(*testing.T, *farm)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		f := &farm{t: t, tune: tune, nodes: make(map[string]*node), members: make(map[string]member.Member)}
@@ -74,7 +74,7 @@ func inFarm(t *testing.T, n int, tune func(*Config), test func(*testing.T, *farm
 	})
 }
 
-func (f *farm) change(do func()) {
+func (f *farm) withLock(do func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	do()
@@ -83,19 +83,19 @@ func (f *farm) change(do func()) {
 func (f *farm) ID() string { return "catalog" }
 
 func (f *farm) Servers() (ids []string) {
-	f.change(func() { ids = slices.Clone(f.listed) })
+	f.withLock(func() { ids = slices.Clone(f.listed) })
 	return ids
 }
 
 func (f *farm) Local() (c Content) {
-	f.change(func() { c = f.content })
+	f.withLock(func() { c = f.content })
 	return c
 }
 
 func (f *farm) Index(context.Context) (uint64, error) { return f.Local().Index(), nil }
 
 func (f *farm) CheckOwner() (err error) {
-	f.change(func() { err = f.ownerErr })
+	f.withLock(func() { err = f.ownerErr })
 	return err
 }
 
@@ -103,48 +103,48 @@ func (f *farm) HaveRepoLinks(_ context.Context, digests []oci.Digest) (linked []
 	for _, d := range digests {
 		linked = append(linked, f.Local().Holds(d))
 	}
-	if f.onLinked != nil {
-		f.onLinked()
+	if f.onLinkQuery != nil {
+		f.onLinkQuery()
 	}
 	return linked, nil
 }
 
 func (f *farm) member(id string) (m member.Member, known bool) {
-	f.change(func() { m, known = f.members[id] })
+	f.withLock(func() { m, known = f.members[id] })
 	return m, known
 }
 
 func (f *farm) node(id string) (n *node) {
-	f.change(func() { n = f.nodes[id] })
+	f.withLock(func() { n = f.nodes[id] })
 	return n
 }
 
-// live returns the servers that run.
+// live returns the running servers.
 func (f *farm) live() (all []*node) {
-	f.change(func() { all = slices.Collect(maps.Values(f.nodes)) })
+	f.withLock(func() { all = slices.Collect(maps.Values(f.nodes)) })
 	return slices.DeleteFunc(all, func(n *node) bool { return n.stopped.Load() })
 }
 
 func (f *farm) link(d oci.Digest) {
-	f.change(func() { f.content = content{f.content.index + 1, append(slices.Clip(f.content.digests), d)} })
+	f.withLock(func() { f.content = content{f.content.index + 1, append(slices.Clip(f.content.digests), d)} })
 }
 
-// holders returns the number of live servers that keep d as hosted.
+// holders returns the number of running servers that store d as a hosted blob.
 func (f *farm) holders(d oci.Digest) (count int) {
 	for _, n := range f.live() {
-		if n.keeps(d) {
+		if n.hasReplica(d) {
 			count++
 		}
 	}
 	return count
 }
 
-// wantHolders fails the test unless each linked blob has from least to most replicas.
-func (f *farm) wantHolders(when string, least, most int) {
+// wantHolders fails the test unless every linked blob has between lo and hi replicas, inclusive.
+func (f *farm) wantHolders(when string, lo, hi int) {
 	f.t.Helper()
 	for d := range f.Local().Digests() {
-		if got := f.holders(d); got < least || got > most {
-			f.t.Fatalf("%s: %d servers have %s; want %d to %d", when, got, d, least, most)
+		if got := f.holders(d); got < lo || got > hi {
+			f.t.Fatalf("%s: %d servers have %s; want %d to %d", when, got, d, lo, hi)
 		}
 	}
 }
@@ -157,7 +157,7 @@ func (f *farm) repaired() (sum int64) {
 	return sum
 }
 
-// A node is one process of a server.
+// A node is one instance of a server. Restarting the server creates a new node.
 type node struct {
 	*Replicator
 	f        *farm
@@ -166,18 +166,19 @@ type node struct {
 	listener *bufconn.Listener
 	kill     func()
 	stopped  atomic.Bool
-	hangs    atomic.Bool // it answers no call
+	hangs    atomic.Bool // if set, incoming RPCs block until they are cancelled
 }
 
 // add starts a server with an empty disk.
 func (f *farm) add(id string) *node {
-	// The stores sync every blob, and a busy disk would make the tests slow.
+	// Prefer tmpfs, because the stores sync every blob and a busy disk would slow the tests down.
 	dir, err := os.MkdirTemp("/dev/shm", "replicas")
 	if err != nil {
 		dir = f.t.TempDir()
 	}
 	f.t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	f.change(func() { f.listed = append(f.listed, id) })
+
+	f.withLock(func() { f.listed = append(f.listed, id) })
 	return f.start(id, dir)
 }
 
@@ -192,12 +193,14 @@ func (f *farm) start(id, dir string) *node {
 	if f.tune != nil {
 		f.tune(&cfg)
 	}
+
 	n := &node{f: f, id: id, dir: dir, listener: bufconn.Listen(256 << 10)}
 	conns := &connections{f: f, open: make(map[string]*grpc.ClientConn)}
 	var err error
 	if n.store, err = blobstore.Open(storeCfg, log); err != nil {
 		f.t.Fatal(err)
 	}
+
 	n.Replicator, err = New(cfg, Parts{
 		Store:     n.store,
 		Catalog:   f,
@@ -209,11 +212,13 @@ func (f *farm) start(id, dir string) *node {
 	if err != nil {
 		f.t.Fatal(err)
 	}
+
 	server := n.newServer()
-	f.change(func() {
+	f.withLock(func() {
 		f.nodes[id] = n
 		f.members[id] = member.Member{ID: id, BootID: fmt.Sprint(rand.Uint64()), PeerAddr: id, State: member.Active}
 	})
+
 	ctx, cancel := context.WithCancel(context.WithoutCancel(f.t.Context()))
 	var tasks sync.WaitGroup
 	tasks.Go(func() { _ = server.Serve(n.listener) })
@@ -237,25 +242,28 @@ func (n *node) newServer() *grpc.Server {
 		}
 		return ctx.Err()
 	}
+
 	unary := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		if err := mayHang(ctx); err != nil {
 			return nil, err
 		}
 		return handle(ctx, request)
 	}
+
 	stream := func(service any, s grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 		if err := mayHang(s.Context()); err != nil {
 			return err
 		}
 		return handle(service, s)
 	}
+
 	server := grpc.NewServer(grpc.ForceServerCodecV2(bulk.NewCodec()), grpc.WaitForHandlers(true),
 		grpc.UnaryInterceptor(unary), grpc.StreamInterceptor(stream))
 	n.Register(server)
 	return server
 }
 
-// reachable waits for gRPC to dial again, as a real probe does.
+// reachable reports whether m is running. Like a real probe, it gives gRPC time to reconnect.
 func (f *farm) reachable(_ context.Context, m member.Member) bool {
 	if f.node(m.ID).stopped.Load() {
 		return false
@@ -264,7 +272,7 @@ func (f *farm) reachable(_ context.Context, m member.Member) bool {
 	return true
 }
 
-// connections are those of one node.
+// connections holds one node's outgoing gRPC connections.
 type connections struct {
 	f    *farm
 	mu   sync.Mutex
@@ -274,6 +282,7 @@ type connections struct {
 func (c *connections) get(id string) (_ grpc.ClientConnInterface, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.open[id] == nil {
 		c.open[id], err = grpc.NewClient("passthrough:///"+id, grpc.WithTransportCredentials(insecure.NewCredentials()),
 			grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec())),
@@ -292,6 +301,7 @@ func (c *connections) get(id string) (_ grpc.ClientConnInterface, err error) {
 				return countingConn{conn, &c.f.sent}, nil
 			}))
 	}
+
 	return c.open[id], err
 }
 
@@ -319,9 +329,9 @@ func (c countingConn) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
-// announce changes the state of n in gossip.
+// announce sets n's membership state, as if the change had arrived through gossip.
 func (n *node) announce(state member.State) {
-	n.f.change(func() {
+	n.f.withLock(func() {
 		m := n.f.members[n.id]
 		m.State = state
 		n.f.members[n.id] = m
@@ -337,13 +347,13 @@ func (n *node) awaitReady() *node {
 	n.f.t.Helper()
 	for began := time.Now(); n.Ready() != nil; time.Sleep(50 * time.Millisecond) {
 		if time.Since(began) > 2*time.Minute {
-			n.f.t.Fatalf("Ready of %s = %v; want nil", n.id, n.Ready())
+			n.f.t.Fatalf("%s: Ready() = %v after 2m; want nil", n.id, n.Ready())
 		}
 	}
 	return n
 }
 
-func (n *node) keeps(d oci.Digest) bool {
+func (n *node) hasReplica(d oci.Digest) bool {
 	info, err := n.store.Stat(d)
 	return err == nil && info.Hosted
 }
@@ -356,14 +366,14 @@ func randomBlob(size int) ([]byte, oci.Digest) {
 	return data, oci.FromBytes(oci.SHA256, data)
 }
 
-// replicate stores a new blob on n and replicates it, without a link.
+// replicate stores a new blob on n and replicates it, but does not add it to the catalog.
 func (n *node) replicate(size int) (oci.Digest, error) {
 	data, d := randomBlob(size)
 	ctx := n.f.t.Context()
 	return d, errors.Join(n.store.Put(ctx, d, data, blobstore.Origin{Hosted: true}), n.Replicate(ctx, d, ""))
 }
 
-// push replicates and links count new blobs, and returns the last one.
+// push replicates count new blobs and adds them to the catalog. It returns the last blob's digest.
 func (n *node) push(count, size int) (d oci.Digest) {
 	n.f.t.Helper()
 	for range count {

@@ -16,10 +16,11 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// Each server is replaced by one with an empty disk as soon as the last new one is ready. Nothing is lost (P5, P13).
-func TestAllServersCanBeReplaced(t *testing.T) {
+// The servers are replaced one at a time by servers with empty disks. Each replacement begins as soon as the previous
+// new server is ready, and no blob may be lost (P5, P13).
+func TestRepairDuringRollingReplacement(t *testing.T) {
 	stops := map[string]func(*node){
-		"kill":    func(n *node) { n.kill() }, // gossip never notices
+		"kill":    func(n *node) { n.kill() }, // gossip never reports the failure
 		"hang":    func(n *node) { n.hangs.Store(true); n.stopped.Store(true) },
 		"SIGTERM": func(n *node) { n.kill(); n.announce(member.Gone) },
 		"drain": func(n *node) {
@@ -31,17 +32,21 @@ func TestAllServersCanBeReplaced(t *testing.T) {
 			n.announce(member.Left)
 		},
 	}
+
 	for name, stop := range stops {
 		for _, c := range []struct {
 			servers    int
 			startFirst bool
 		}{{3, false}, {3, true}, {5, false}} {
-			// Five servers cost most, so by default they meet only the hardest way to stop.
+			// The five-server cases are the slowest, so by default they run only with the most disruptive failure.
 			if c.servers == 5 && name != "kill" && !testsize.Long() {
 				continue
 			}
+
 			t.Run(fmt.Sprintf("%s/%+v", name, c), func(t *testing.T) {
-				inFarm(t, c.servers, nil, func(_ *testing.T, f *farm) { replaceAll(f, c.servers, c.startFirst, stop) })
+				withFarm(t, c.servers, nil, func(_ *testing.T, f *farm) {
+					replaceAll(f, c.servers, c.startFirst, stop)
+				})
 			})
 		}
 	}
@@ -49,6 +54,7 @@ func TestAllServersCanBeReplaced(t *testing.T) {
 
 func replaceAll(f *farm, servers int, startFirst bool, stop func(*node)) {
 	f.node("s1").push(10, 100)
+
 	for i := 1; i <= servers; i++ {
 		old := f.node(fmt.Sprint("s", i))
 		old.push(2, 100)
@@ -56,215 +62,249 @@ func replaceAll(f *farm, servers int, startFirst bool, stop func(*node)) {
 			stop(old)
 			f.live()[0].push(2, 100)
 		}
+
 		next := f.add(fmt.Sprint("new", i))
 		f.live()[0].push(2, 100)
 		next.awaitReady()
-		f.wantHolders("when "+next.id+" is ready, and one more server may go", 2, servers+1)
+		f.wantHolders("after "+next.id+" became ready", 2, servers+1)
 		if startFirst {
 			stop(old)
 		}
 	}
+
 	time.Sleep(repairDelay + 4*settleTime)
-	f.wantHolders("in the end", 3, 3)
+	f.wantHolders("after replacing all servers", 3, 3)
 }
 
-func TestANewServerTakesThePlaceOfAMissingOneAtOnce(t *testing.T) {
-	inFarm(t, 5, nil, func(_ *testing.T, f *farm) {
+// A new server takes over a missing server's replicas without waiting for the repair delay.
+func TestRepairFillsReplacementImmediately(t *testing.T) {
+	withFarm(t, 5, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(40, 100)
 		time.Sleep(settleTime)
+
 		f.node("s2").kill()
 		f.add("new").awaitReady()
 		f.wantHolders("when the new server is ready", 3, 4)
 	})
 }
 
-func TestARestartMovesNoBlobs(t *testing.T) {
-	inFarm(t, 5, nil, func(t *testing.T, f *farm) {
+func TestRepairNotTriggeredByRestart(t *testing.T) {
+	withFarm(t, 5, nil, func(t *testing.T, f *farm) {
 		f.node("s1").push(40, 100)
+
 		for _, n := range f.live() {
 			n.kill()
 			n.announce(member.Gone)
 			time.Sleep(repairDelay / 2)
 			if s := f.live()[0].Stats(); s.UnderreplicatedBlobs == 0 || s.AtRiskBlobs != 0 || f.repaired() != 0 {
-				t.Fatalf("while %s is down: %+v, %d repairs; want blobs below their copies, none at risk, no repair",
+				t.Fatalf("with %s down: Stats() = %+v, %d repairs; want under-replicated blobs, 0 at risk, 0 repairs",
 					n.id, s, f.repaired())
 			}
 			n.restart().awaitReady()
 		}
+
 		f.node("s2").kill()
 		time.Sleep(repairDelay + settleTime)
-		f.wantHolders("after a server has been missing for long", 3, 3)
+		f.wantHolders("after the repair delay expired", 3, 3)
 	})
 }
 
-// The catalog drops a missing voter within seconds when another server can vote instead.
-func TestAServerThatTheCatalogHasDroppedKeepsItsPlaceUntilItIsReplaced(t *testing.T) {
-	inFarm(t, 4, nil, func(t *testing.T, f *farm) {
+// The catalog drops an unreachable voter within seconds if another server can vote instead. That alone must not trigger
+// a repair, because the voter may return. If a new server has replaced it, the repair starts without delay.
+func TestRepairDelayedForDroppedVoter(t *testing.T) {
+	withFarm(t, 4, nil, func(t *testing.T, f *farm) {
 		drop := func(id string) {
 			f.node(id).kill()
 			time.Sleep(settleTime / 2)
-			f.change(func() { f.listed = slices.DeleteFunc(f.listed, func(other string) bool { return other == id }) })
+			f.withLock(func() {
+				f.listed = slices.DeleteFunc(f.listed, func(other string) bool { return other == id })
+			})
 			time.Sleep(settleTime)
 		}
+
 		f.node("s1").push(20, 100)
-		time.Sleep(Default("").RepairDelay) // no server is new any more
+		time.Sleep(Default("").RepairDelay) // wait until no server counts as recently added
+
 		if drop("s2"); f.repaired() != 0 {
-			t.Errorf("%d replicas were repaired; want none, because the server may come back", f.repaired())
+			t.Errorf("%d replicas were repaired before the repair delay expired; want 0", f.repaired())
 		}
+
 		f.add("new").awaitReady()
 		drop("s3")
-		f.wantHolders("after an old server has made way for a new one", 3, 3)
+		f.wantHolders("after a new server replaced s3", 3, 3)
 	})
 }
 
-func TestAServerThatAnOperatorRemovesLosesItsPlace(t *testing.T) {
-	inFarm(t, 4, nil, func(t *testing.T, f *farm) {
+func TestRepairAfterOperatorRemovesServer(t *testing.T) {
+	withFarm(t, 4, nil, func(t *testing.T, f *farm) {
 		f.node("s1").push(20, 100)
 		time.Sleep(Default("").RepairDelay)
+
 		f.node("s2").kill()
 		time.Sleep(settleTime / 2)
-		f.change(func() { f.listed = slices.DeleteFunc(f.listed, func(id string) bool { return id == "s2" }) })
+		f.withLock(func() { f.listed = slices.DeleteFunc(f.listed, func(id string) bool { return id == "s2" }) })
 		time.Sleep(settleTime)
+
 		f.node("s2").announce(member.Left)
 		time.Sleep(settleTime)
-		f.wantHolders("after the removal", 3, 3)
+		f.wantHolders("after removing s2", 3, 3)
 	})
 }
 
-func TestANewServerTakesThePlaceOfOneThatGoesAfterIt(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+// If a server stops shortly after a new server joins, the new server takes over its replicas without delay.
+func TestRepairWhenReplacementJoinsFirst(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		f.node("s1").push(20, 100)
 		time.Sleep(Default("").RepairDelay)
 		f.add("new").awaitReady()
+
 		f.node("s2").kill()
 		time.Sleep(settleTime / 2)
-		f.change(func() { f.listed = slices.DeleteFunc(f.listed, func(id string) bool { return id == "s2" }) })
+		f.withLock(func() { f.listed = slices.DeleteFunc(f.listed, func(id string) bool { return id == "s2" }) })
 		time.Sleep(settleTime)
-		f.wantHolders("after the old server has gone", 3, 3)
+		f.wantHolders("after the old server stopped", 3, 3)
 	})
 }
 
-// P5.
-func TestABlobWithOneLiveReplicaIsRepairedAtOnce(t *testing.T) {
-	inFarm(t, 5, nil, func(_ *testing.T, f *farm) {
+// A blob with only one remaining replica is repaired without waiting for the repair delay (P5).
+func TestRepairCopiesLastReplicaImmediately(t *testing.T) {
+	withFarm(t, 5, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(40, 100)
 		time.Sleep(settleTime)
+
 		f.node("s2").kill()
 		f.node("s3").kill()
 		time.Sleep(5 * time.Second)
-		f.wantHolders("five seconds after the loss of two servers", 2, 3)
+		f.wantHolders("5s after losing two servers", 2, 3)
 	})
 }
 
-func TestACorruptReplicaIsRepaired(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+func TestRepairReplacesCorruptReplica(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		d := f.node("s1").push(1, 2*partBytes)
+
 		bad := f.node("s2")
 		bad.kill()
 		files, _ := filepath.Glob(filepath.Join(bad.dir, "blobs", "*", "*", strings.TrimPrefix(d.String(), "sha256:")))
 		if len(files) != 1 {
-			t.Fatalf("files of the blob: %q; want one", files)
+			t.Fatalf("blob files = %q; want exactly 1", files)
 		}
-		if err := errors.Join(os.Chmod(files[0], 0o600),
-			os.WriteFile(files[0], make([]byte, 2*partBytes), 0o600)); err != nil {
+		err := errors.Join(os.Chmod(files[0], 0o600), os.WriteFile(files[0], make([]byte, 2*partBytes), 0o600))
+		if err != nil {
 			t.Fatal(err)
 		}
+
 		bad = bad.restart()
 		to, _ := f.member("s3")
-		reader := f.start("reader", t.TempDir()) // the catalog must not list it, or the blob may no longer belong on s2
-		if _, err := reader.peers.fetch(t.Context(), member.Member{ID: "s2", PeerAddr: "s2"}, d, reader.local,
-			bad.limiter); err == nil {
-			t.Fatal("fetch of a corrupt replica = nil; want an error")
+		// Keep the reader out of the catalog, because adding a server could move the blob away from s2.
+		reader := f.start("reader", t.TempDir())
+		_, err = reader.peers.fetch(t.Context(), member.Member{ID: "s2", PeerAddr: "s2"}, d, reader.local, bad.limiter)
+		if err == nil {
+			t.Fatal("fetching a corrupt replica succeeded; want an error")
 		}
+
 		time.Sleep(settleTime)
 		if err := errors.Join(f.node("s3").store.Delete(d), bad.peers.send(t.Context(), to, d, bad.local)); err != nil {
-			t.Errorf("send from the server that had the corrupt replica = %v; want nil", err)
+			t.Errorf("sending the repaired replica: %v", err)
 		}
 	})
 }
 
-func TestALostBlobIsReportedAndBlocksNothing(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+func TestLostBlobDoesNotBlockReadyOrHandOver(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		last := f.node("s1")
 		last.push(1, 100)
 		_, lost := randomBlob(100)
 		f.link(lost)
+
 		f.node("s2").kill()
 		f.node("s3").kill()
 		time.Sleep(5 * time.Second)
-		if s := last.Stats(); s.Lost != 1 ||
-			s.AtRiskBlobs != 1 || s.UnderreplicatedBlobs != 2 || !last.IsLost(lost) || last.Ready() != nil {
-			t.Errorf("Stats = %+v, Ready = %v; want one blob lost, one at risk, and a server that stays ready",
+		s := last.Stats()
+		if s.Lost != 1 || s.AtRiskBlobs != 1 || s.UnderreplicatedBlobs != 2 ||
+			!last.IsLost(lost) || last.Ready() != nil {
+			t.Errorf("Stats() = %+v, Ready() = %v; want 1 blob lost, 1 at risk, 2 under-replicated, and nil",
 				s, last.Ready())
 		}
+
 		f.add("s4").awaitReady()
 		f.add("s5").awaitReady()
 		last.announce(member.Draining)
 		if err := last.HandOver(t.Context()); err != nil {
-			t.Errorf("HandOver = %v; want nil", err)
+			t.Errorf("HandOver() with a lost blob = %v; want nil", err)
 		}
 	})
 }
 
-func TestANewServerWaitsForTheOnlyHolderWhileThatIsSlow(t *testing.T) {
-	inFarm(t, 1, nil, func(t *testing.T, f *farm) {
+// A new server does not become ready while the only server that has a blob is unresponsive.
+func TestReadyWaitsForUnresponsiveSource(t *testing.T) {
+	withFarm(t, 1, nil, func(t *testing.T, f *farm) {
 		d := f.node("s1").push(1, 100)
 		f.node("s1").hangs.Store(true)
+
 		next := f.add("s2")
 		time.Sleep(20 * time.Second)
 		if next.Ready() == nil {
-			t.Error("Ready while the only holder does not answer = nil; want an error")
+			t.Error("Ready() = nil while the only server with the blob is unresponsive; want an error")
 		}
+
 		f.node("s1").hangs.Store(false)
-		if !next.awaitReady().keeps(d) {
-			t.Error("the new server is ready without the blob")
+		if !next.awaitReady().hasReplica(d) {
+			t.Error("new server became ready before it had fetched the blob")
 		}
 	})
 }
 
-func TestAServerWithAFullDiskIsNotReadyAndSaysWhy(t *testing.T) {
-	inFarm(t, 2, nil, func(t *testing.T, f *farm) {
+func TestReadyReportsFullDisk(t *testing.T) {
+	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		f.node("s1").push(1, 100)
 		f.tuneStore = func(c *blobstore.Config) { c.MaxHosted = 1 }
+
 		full := f.add("full")
 		time.Sleep(settleTime)
 		if err := full.Ready(); !errors.Is(err, blobstore.ErrNotStored) {
-			t.Errorf("Ready = %v; want ErrNotStored", err)
+			t.Errorf("Ready() with a full disk = %v; want ErrNotStored", err)
 		}
 	})
 }
 
-func TestRepairsKeepToTheirRateAndDrainsDoNot(t *testing.T) {
-	inFarm(t, 2, func(c *Config) { c.RepairRate = 100 << 10 }, func(t *testing.T, f *farm) {
+// RepairRate limits background repairs, but not the transfers from a draining server.
+func TestRepairRateLimitExemptsHandOver(t *testing.T) {
+	withFarm(t, 2, func(c *Config) { c.RepairRate = 100 << 10 }, func(t *testing.T, f *farm) {
 		f.node("s1").push(4, partBytes)
+
 		began := time.Now()
 		f.add("s3").awaitReady()
 		if took := time.Since(began); took < 30*time.Second || took > 45*time.Second {
-			t.Errorf("the repair of 4 MiB at 100 KiB/s took %v; want 30 to 45 s", took)
+			t.Errorf("repairing 4 MiB at 100 KiB/s took %v; want 30s to 45s", took)
 		}
+
 		f.add("s4")
 		f.node("s1").announce(member.Draining)
 		began = time.Now()
 		if err := f.node("s1").HandOver(t.Context()); err != nil || time.Since(began) > time.Second {
-			t.Errorf("HandOver = %v after %v; want nil at once", err, time.Since(began))
+			t.Errorf("HandOver() = %v after %v; want nil within 1s", err, time.Since(began))
 		}
+
 		f.node("s1").kill()
 		f.wantHolders("after the drain", 3, 3)
 	})
 }
 
-func TestADrainFailsWhenTooFewServersAreLeft(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+func TestHandOverFailsWithTooFewServers(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")
 		f.node("s2").kill()
 		if err := n.HandOver(t.Context()); err != nil {
 			t.Errorf("HandOver without blobs = %v; want nil", err)
 		}
+
 		n.push(1, 100)
 		n.announce(member.Draining)
 		if err := n.HandOver(t.Context()); !errors.Is(err, ErrTooFew) {
 			t.Errorf("HandOver with one other live server = %v; want ErrTooFew", err)
 		}
+
 		f.tuneStore = func(c *blobstore.Config) { c.MaxHosted = 1 }
 		f.add("full")
 		if err := n.HandOver(t.Context()); !errors.Is(err, ErrTooFew) {
@@ -273,8 +313,10 @@ func TestADrainFailsWhenTooFewServersAreLeft(t *testing.T) {
 	})
 }
 
-func TestASurplusReplicaStaysUntilItsServersHaveTheBlob(t *testing.T) {
-	inFarm(t, 3, nil, func(_ *testing.T, f *farm) {
+// A server keeps a surplus replica until all of the blob's assigned servers have stored it. It also keeps replicas
+// that belong to a different catalog.
+func TestReleaseWaitsForAssignedServers(t *testing.T) {
+	withFarm(t, 3, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(30, 100)
 		f.tuneStore = func(c *blobstore.Config) { c.MaxHosted = 1 }
 		full := f.add("s4")
@@ -282,48 +324,53 @@ func TestASurplusReplicaStaysUntilItsServersHaveTheBlob(t *testing.T) {
 		f.wantHolders("while the new server has no space", 3, 3)
 
 		f.tuneStore = nil
-		f.change(func() { f.ownerErr = errors.New("another catalog") })
+		f.withLock(func() { f.ownerErr = errors.New("another catalog") })
 		full.restart().awaitReady()
 		time.Sleep(settleTime)
 		for _, id := range []string{"s1", "s2", "s3"} {
 			if got := f.node(id).Stats().Hosted; got != 30 {
-				f.t.Errorf("%s keeps %d blobs of another catalog; want all 30", id, got)
+				f.t.Errorf("%s stores %d blobs during a catalog mismatch; want all 30", id, got)
 			}
 		}
-		f.change(func() { f.ownerErr = nil })
+
+		f.withLock(func() { f.ownerErr = nil })
 		time.Sleep(settleTime)
-		f.wantHolders("in the end", 3, 3)
+		f.wantHolders("after the catalog mismatch was resolved", 3, 3)
 	})
 }
 
-// Two servers disagree about the placement, and each has planned to rely on the other.
-func TestTwoServersNeverReleaseABlobToEachOther(t *testing.T) {
-	inFarm(t, 2, nil, func(t *testing.T, f *farm) {
+// Two servers disagree about a blob's placement, and each tries to release its replica because the other has one. At
+// least one replica must remain.
+func TestReleaseRaceKeepsOneReplica(t *testing.T) {
+	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		for range 50 {
 			d, _ := f.node("s1").replicate(10)
 			time.Sleep(time.Second)
+
 			errs := make(chan error)
 			for i, id := range []string{"s1", "s2"} {
 				n := f.node(id)
 				go func() { errs <- n.release(t.Context(), []task{{d, n.roster.servers()[1-i : 2-i]}}) }()
 			}
 			if err := errors.Join(<-errs, <-errs); err != nil || f.holders(d) == 0 {
-				t.Fatalf("release = %v, and %d replicas are left; want at least one", err, f.holders(d))
+				t.Fatalf("release() = %v, leaving %d replicas; want nil, leaving at least 1", err, f.holders(d))
 			}
 		}
 	})
 }
 
-// An idle farm makes no plans and sends no lists, however many blobs it has (P10).
-func TestAnIdleFarmSendsLittle(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+// Idle servers neither recompute their repair plans nor exchange blob lists, however many blobs they store (P10).
+func TestIdleTrafficIsBounded(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")
 		n.push(100, 10)
 		time.Sleep(settleTime)
-		before, plan := f.sent.Load(), n.plan.Load()
+
+		before := f.sent.Load()
+		plan := n.plan.Load()
 		time.Sleep(time.Minute)
 		if sent := f.sent.Load() - before; sent > 3*20<<10 || n.plan.Load() != plan {
-			t.Errorf("in a minute the servers sent %d bytes; new plan: %t; want at most 20 KiB each, and none",
+			t.Errorf("idle servers sent %d bytes in 1m (plan changed: %t); want at most 60 KiB and an unchanged plan",
 				sent, n.plan.Load() != plan)
 		}
 	})
@@ -337,27 +384,30 @@ func BenchmarkPlan(b *testing.B) {
 		all.keys = append(all.keys, keyOf(c.digests[i]))
 	}
 	slices.Sort(all.keys)
+
 	var servers []*server
 	for i := range 3 {
 		servers = append(servers, &server{Member: member.Member{ID: fmt.Sprint(i)}, isSelf: i == 0, inventory: all})
 	}
+
 	for b.Loop() {
 		newPlanner(Default("0"), servers, nil, true).plan(c)
 	}
 }
 
-// P18.
-func TestAServerWithoutItsCatalogHandsOverAllBlobs(t *testing.T) {
-	inFarm(t, 1, func(c *Config) { c.Grace = 10 * time.Minute }, func(t *testing.T, f *farm) {
+// A draining server hands over all of its blobs, even if the catalog no longer lists them (P18).
+func TestHandOverIncludesUnlinkedBlobs(t *testing.T) {
+	withFarm(t, 1, func(c *Config) { c.Grace = 10 * time.Minute }, func(t *testing.T, f *farm) {
 		n := f.node("s1")
 		d := n.push(1, 100)
-		f.change(func() { f.content = content{index: 1} })
+		f.withLock(func() { f.content = content{index: 1} })
 		time.Sleep(11 * time.Minute)
+
 		f.add("s2")
 		f.add("s3")
 		n.announce(member.Draining)
 		if err := n.HandOver(t.Context()); err != nil || f.holders(d) != 3 {
-			t.Errorf("HandOver = %v, and %d servers have the blob; want nil and 3", err, f.holders(d))
+			t.Errorf("HandOver() = %v, leaving %d replicas; want nil, leaving 3", err, f.holders(d))
 		}
 	})
 }

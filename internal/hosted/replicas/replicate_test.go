@@ -14,21 +14,23 @@ import (
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 
-// When a push returns, its replicas are on disk: they survive the restart of all servers at once (P5).
-func TestAPushStoresABlobOnItsServers(t *testing.T) {
+// When a push returns, its replicas are on disk and survive a simultaneous restart of all servers (P5).
+func TestReplicateStoresDurableReplicas(t *testing.T) {
 	for _, servers := range []int{1, 2, 3, 5} {
-		inFarm(t, servers, nil, func(t *testing.T, f *farm) {
+		withFarm(t, servers, nil, func(t *testing.T, f *farm) {
 			for _, size := range []int{0, 100, 2*partBytes + 1} {
 				f.node("s1").push(1, size)
 			}
 			want := min(3, servers)
 			f.wantHolders("after the push", want, want+1)
+
 			time.Sleep(settleTime)
-			f.wantHolders("after the first server has released its surplus", want, want)
+			f.wantHolders("after s1 released its surplus replicas", want, want)
 			if f.repaired() != 0 {
 				t.Errorf("%d replicas were repaired; want none", f.repaired())
 			}
-			// A server that starts before the others may fetch a blob, because it finds too few replicas.
+
+			// The first server to restart sees too few replicas and may fetch a blob, so allow extra replicas.
 			all := f.live()
 			for _, n := range all {
 				n.kill()
@@ -41,160 +43,176 @@ func TestAPushStoresABlobOnItsServers(t *testing.T) {
 	}
 }
 
-// P5.
-func TestAPushNeedsMinCopies(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+// A push fails unless the blob is stored on at least MinCopies servers (P5).
+func TestReplicateRequiresMinCopies(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		f.node("s3").kill()
 		f.node("s1").push(1, 100)
+
 		f.node("s2").kill()
 		if _, err := f.node("s1").replicate(100); !errors.Is(err, ErrTooFew) {
-			t.Errorf("Replicate with one of three servers = %v; want ErrTooFew", err)
+			t.Errorf("Replicate() with 1 of 3 servers running = %v; want ErrTooFew", err)
 		}
-		f.change(func() { f.listed = nil })
+
+		f.withLock(func() { f.listed = nil })
 		if _, err := f.node("s1").replicate(100); !errors.Is(err, ErrTooFew) {
-			t.Errorf("Replicate on a server that knows no others yet = %v; want ErrTooFew", err)
+			t.Errorf("Replicate() with an empty server list = %v; want ErrTooFew", err)
 		}
-		f.change(func() { f.listed = []string{"s1"} }) // the catalog is restored on the last server
+
+		f.withLock(func() { f.listed = []string{"s1"} }) // simulate restoring the catalog on the only remaining server
 		f.node("s1").push(1, 100)
 	})
 }
 
 // A push stops waiting for slow servers only when it has enough replicas (P5).
-func TestAPushFailsWhileTooManyServersHang(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+func TestReplicateFailsWhenTooManyServersHang(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		f.node("s2").hangs.Store(true)
 		f.node("s3").hangs.Store(true)
 		if d, err := f.node("s1").replicate(100); !errors.Is(err, ErrTooFew) {
-			t.Errorf("Replicate = %v, with %d replicas; want ErrTooFew", err, f.holders(d))
+			t.Errorf("Replicate() with 2 unresponsive servers = %v (%d replicas); want ErrTooFew", err, f.holders(d))
 		}
 	})
 }
 
-// P5.
-func TestAPushReplacesServersThatFail(t *testing.T) {
-	inFarm(t, 4, nil, func(_ *testing.T, f *farm) {
+// If an assigned server is down or full, a push stores the replica on another server instead (P5).
+func TestReplicateFallsBackToHealthyServers(t *testing.T) {
+	withFarm(t, 4, nil, func(_ *testing.T, f *farm) {
 		f.node("s2").kill()
 		f.tuneStore = func(c *blobstore.Config) { c.MaxHosted = 1 }
 		f.add("full")
 		f.node("s1").push(20, 100)
-		f.wantHolders("with a dead and a full server", 3, 3)
+		f.wantHolders("with one server down and one full", 3, 3)
 	})
 }
 
-func TestAHangingServerDelaysOnlyTheFirstPushes(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+// An unresponsive server delays only the first few pushes, and receives the missing replicas once it recovers.
+func TestReplicateSkipsUnresponsiveServer(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		f.node("s3").hangs.Store(true)
 		began := time.Now()
 		f.node("s1").push(100, 100)
 		if took := time.Since(began); took > 15*time.Second {
-			t.Errorf("100 pushes took %v; want that only the first few wait", took)
+			t.Errorf("100 pushes with an unresponsive server took %v; want at most 15s", took)
 		}
+
 		f.node("s3").hangs.Store(false)
 		time.Sleep(settleTime)
-		f.wantHolders("after the server is back", 3, 3)
+		f.wantHolders("after the server recovered", 3, 3)
 	})
 }
 
-func TestAPushWaitsForAServerThatHasJustRestarted(t *testing.T) {
-	inFarm(t, 2, nil, func(_ *testing.T, f *farm) {
+func TestReplicateWaitsForRestartedServer(t *testing.T) {
+	withFarm(t, 2, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(1, 100)
 		f.node("s2").kill()
 		time.Sleep(10*time.Second + time.Millisecond)
-		f.node("s2").restart().announce(member.Gone) // gossip is late
+
+		f.node("s2").restart().announce(member.Gone) // gossip has not reported the restart yet
 		f.node("s1").push(1, 100)
 	})
 }
 
-func TestAServerWithoutTheBlobConfirmsItsReplicas(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+func TestReplicateWithoutLocalCopy(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		d, _ := f.node("s1").replicate(100)
 		late := f.add("s4").awaitReady()
+
 		if err := late.Replicate(t.Context(), d, ""); err != nil {
-			t.Errorf("Replicate of a blob that three other servers have = %v; want nil", err)
+			t.Errorf("Replicate(blob stored on 3 other servers) = %v; want nil", err)
 		}
 		if _, unknown := randomBlob(100); !errors.Is(late.Replicate(t.Context(), unknown, ""), ErrTooFew) {
-			t.Error("Replicate of a blob that nobody has: want ErrTooFew")
+			t.Error("Replicate(unknown blob) did not return ErrTooFew")
 		}
 	})
 }
 
-func TestAnUploadIsForwardedWhileItArrives(t *testing.T) {
-	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
-		n, ctx := f.node("s1"), t.Context()
+func TestForwardStreamsUploadBeforeCommit(t *testing.T) {
+	withFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		ctx := t.Context()
 		data, d := randomBlob(3 * partBytes)
 		u, err := n.store.StartUpload(oci.Repository{Upstream: "farm.internal", Path: "app"}, oci.SHA256)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		n.Forward(ctx, u.ID())
 		if _, err := u.Append(ctx, bytes.NewReader(data)); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
 		if sent := f.sent.Load(); sent < int64(2*len(data)) || f.holders(d) != 0 {
-			t.Errorf("before the commit: %d bytes sent, %d replicas; want the blob twice, and no replica",
-				sent, f.holders(d))
+			t.Errorf("before Commit: %d bytes sent, %d replicas; want at least %d bytes and 0 replicas",
+				sent, f.holders(d), 2*len(data))
 		}
-		if err := errors.Join(u.Commit(ctx, d, blobstore.Origin{Hosted: true}),
-			n.Replicate(ctx, d, u.ID())); err != nil {
+
+		err = errors.Join(u.Commit(ctx, d, blobstore.Origin{Hosted: true}), n.Replicate(ctx, d, u.ID()))
+		if err != nil {
 			t.Fatal(err)
 		}
 		if sent := f.sent.Load(); sent > int64(2*len(data)+partBytes/4) || f.holders(d) != 3 {
-			t.Errorf("after the commit: %d bytes sent, %d replicas; want nothing sent again, and 3", sent, f.holders(d))
+			t.Errorf("after Commit: %d bytes sent, %d replicas; want at most %d bytes and 3 replicas",
+				sent, f.holders(d), 2*len(data)+partBytes/4)
 		}
 	})
 }
 
-func TestACancelledUploadLeavesNothingOnOtherServers(t *testing.T) {
-	inFarm(t, 2, nil, func(t *testing.T, f *farm) {
+func TestForwardCleansUpCancelledUpload(t *testing.T) {
+	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")
 		u, err := n.store.StartUpload(oci.Repository{Upstream: "farm.internal", Path: "app"}, oci.SHA256)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		n.Forward(t.Context(), u.ID())
 		_, err = u.Append(t.Context(), bytes.NewReader(make([]byte, partBytes)))
 		synctest.Wait()
+
 		if err := errors.Join(err, u.Cancel()); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		if got, empty := f.node("s2").store.Usage(), n.store.Usage(); got.Uploads != 0 ||
-			got.HostedBytes != empty.HostedBytes {
-			t.Errorf("the other server has %+v; want nothing", got)
+		got, empty := f.node("s2").store.Usage(), n.store.Usage()
+		if got.Uploads != 0 || got.HostedBytes != empty.HostedBytes {
+			t.Errorf("Usage() on s2 after Cancel = %+v; want no uploads or hosted data", got)
 		}
 	})
 }
 
-// A wrongSource has the bytes of one blob and the digest of another one.
-type wrongSource struct {
+// A corruptSource reports a digest that does not match its data.
+type corruptSource struct {
 	source
 	digest oci.Digest
 }
 
-func (s wrongSource) Digest() oci.Digest { return s.digest }
+func (s corruptSource) Digest() oci.Digest { return s.digest }
 
-// A server hashes what it receives (P2).
-func TestAReplicaWithWrongBytesIsRefused(t *testing.T) {
-	inFarm(t, 2, nil, func(t *testing.T, f *farm) {
+// A server verifies the digest of every replica that it receives (P2).
+func TestStoreRejectsCorruptReplica(t *testing.T) {
+	withFarm(t, 2, nil, func(t *testing.T, f *farm) {
 		n := f.node("s1")
 		_, other := randomBlob(100)
 		to, _ := f.member("s2")
+
 		err := n.local.read(n.push(1, 100), func(head *replicaspb.Part_Head, from source) error {
 			head.Digest = other.String()
-			return n.peers.store(t.Context(), to, head, wrongSource{from, other})
+			return n.peers.store(t.Context(), to, head, corruptSource{from, other})
 		})
 		if err == nil || f.holders(other) != 0 {
-			t.Errorf("store of wrong bytes = %v, with %d replicas; want an error and none", err, f.holders(other))
+			t.Errorf("store(corrupt data) = %v, creating %d replicas; want an error and 0 replicas",
+				err, f.holders(other))
 		}
 	})
 }
 
-func TestPlacementIsEvenAndSpreadOverZones(t *testing.T) {
+func TestPlaceBalancesServersAndZones(t *testing.T) {
 	var servers []*server
 	for i, zone := range []string{"a", "a", "b", "b", "c", "c"} {
 		servers = append(servers, &server{Member: member.Member{ID: fmt.Sprint("s", i), Zone: zone}})
 	}
+
 	load := make(map[string]int)
 	for i := range 2000 {
 		zones := make(map[string]bool)
@@ -203,12 +221,13 @@ func TestPlacementIsEvenAndSpreadOverZones(t *testing.T) {
 			load[s.ID]++
 		}
 		if len(zones) != 3 {
-			t.Fatalf("blob %d is in the zones %v; want all three", i, zones)
+			t.Fatalf("blob %d was placed in zones %v; want all 3 zones", i, zones)
 		}
 	}
+
 	for _, s := range servers {
 		if load[s.ID] < 900 || load[s.ID] > 1100 {
-			t.Errorf("%s has %d of 2000 blobs; want about half", s.ID, load[s.ID])
+			t.Errorf("%s was assigned %d of 2000 blobs; want 900 to 1100", s.ID, load[s.ID])
 		}
 	}
 }

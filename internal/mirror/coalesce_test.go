@@ -12,7 +12,8 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-func TestARequestGoesOnForTheCallersThatStillWait(t *testing.T) {
+// Concurrent callers share one request, which continues for the remaining callers if one of them times out.
+func TestSharedRequestSurvivesCallerTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &sharedRequests{timeout: time.Minute}
 		calls := 0
@@ -21,6 +22,7 @@ func TestARequestGoesOnForTheCallersThatStillWait(t *testing.T) {
 			time.Sleep(time.Second)
 			return "answer", nil
 		}
+
 		impatient, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
 		var callers sync.WaitGroup
@@ -30,21 +32,24 @@ func TestARequestGoesOnForTheCallersThatStillWait(t *testing.T) {
 		}{{impatient, context.DeadlineExceeded}, {t.Context(), nil}, {t.Context(), nil}} {
 			callers.Go(func() {
 				if _, err := share(c.ctx, s, "key", request); !errors.Is(err, c.want) {
-					t.Errorf("share = %v; want %v", err, c.want)
+					t.Errorf("share() error = %v; want %v", err, c.want)
 				}
 			})
 		}
+
 		callers.Wait()
 		if calls != 1 {
-			t.Errorf("%d requests for three callers; want 1", calls)
+			t.Errorf("3 concurrent callers made %d requests; want 1", calls)
 		}
+
 		if v, err := share(t.Context(), s, "key", request); v != "answer" || err != nil || calls != 2 {
-			t.Errorf("share after the answer = %v, %v, %d requests; want a second request", v, err, calls)
+			t.Errorf(`share() after the first request completed = %v, %v with %d requests; want "answer", nil with 2`,
+				v, err, calls)
 		}
 	})
 }
 
-func TestARequestHasItsOwnTimeout(t *testing.T) {
+func TestSharedRequestTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &sharedRequests{timeout: time.Minute}
 		start := time.Now()
@@ -53,12 +58,13 @@ func TestARequestHasItsOwnTimeout(t *testing.T) {
 			return 0, ctx.Err()
 		})
 		if !errors.Is(err, context.DeadlineExceeded) || time.Since(start) != time.Minute {
-			t.Errorf("share = %v after %v; want a timeout after a minute", err, time.Since(start))
+			t.Errorf("share() = %v after %v; want DeadlineExceeded after 1m", err, time.Since(start))
 		}
 	})
 }
 
-func TestStopWaitsForRequestsWhoseCallersHaveLeft(t *testing.T) {
+// Stopping cancels all shared requests and waits for them to return, even if no caller is waiting for the result.
+func TestSharedRequestsFinishBeforeStopReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &sharedRequests{timeout: time.Hour}
 		var running atomic.Int64
@@ -74,17 +80,20 @@ func TestStopWaitsForRequestsWhoseCallersHaveLeft(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		synctest.Wait()
 		if running.Load() != 2 {
 			t.Fatalf("%d requests are running; want 2", running.Load())
 		}
+
 		s.stop()
 		if running.Load() != 0 {
 			t.Errorf("%d requests are running after stop; want none", running.Load())
 		}
+
 		if _, err := share[int](t.Context(), s, "three", nil); !errors.Is(err, transfer.ErrStopped) {
 			t.Errorf("share after stop = %v; want %v", err, transfer.ErrStopped)
 		}
-		s.stop() // may be called twice
+		s.stop() // calling stop again must be safe
 	})
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// P13.
-func TestAPushAvoidsAServerWithoutSpace(t *testing.T) {
+// An agent relays pushes to another server if its preferred server has no disk space (P13).
+func TestPushAvoidsFullServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		// The agent prefers the full server, which is in its zone.
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1, Change: func(i int, c *node.Config) {
@@ -29,9 +29,10 @@ func TestAPushAvoidsAServerWithoutSpace(t *testing.T) {
 				c.Store.MinFreeHosted = math.MaxInt64 / 2
 			}
 		}})
+
 		h := testfarm.HostedAt(t, f.Agents()[0], "team/app")
 		image := h.PushImage("1", 6000, 5000)
-		h.Node.Restart() // it forgets which server has worked
+		h.Node.Restart() // make the agent forget which server accepted the last push
 		f.Settle()
 		h.Want(http.StatusCreated, http.MethodPut, "/manifests/2", bytes.NewReader(append(image.Raw, ' ')),
 			"Content-Type", image.MediaType)
@@ -39,11 +40,11 @@ func TestAPushAvoidsAServerWithoutSpace(t *testing.T) {
 		s, err := h.Node.Admin().Status(t.Context(), 20*time.Second)
 		testfarm.NoError(t, err)
 		if !strings.Contains(s.Summary, f.Nodes[0].Name()) || !strings.Contains(s.Summary, "lower hosted.min_free") {
-			t.Errorf("summary = %q; want the full server and hosted.min_free", s.Summary)
+			t.Errorf("status summary = %q; want it to mention the full server and hosted.min_free", s.Summary)
 		}
 		for _, w := range s.Warnings {
 			if w.Kind == adminapi.WarnCopies {
-				t.Errorf("status also warns of the effect: %+v", w)
+				t.Errorf("status includes replication warning %+v; want only the disk space problem reported", w)
 			}
 		}
 	})
@@ -51,11 +52,13 @@ func TestAPushAvoidsAServerWithoutSpace(t *testing.T) {
 
 const day = 24 * time.Hour
 
-// startWithClocks starts three servers that keep tags for two weeks. The function moves a server's clock ahead.
+// startWithClocks starts three servers that retain tags for two weeks. It returns the farm and a function that sets a
+// server's clock offset.
 func startWithClocks(t *testing.T) (*testfarm.Farm, func(*testfarm.Node, time.Duration)) {
 	all, err := auth.ParsePattern("*")
 	testfarm.NoError(t, err)
-	var offsets sync.Map // by the server's name
+
+	var offsets sync.Map // keyed by server name
 	f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
 		c.Hosted.Retention = []hosted.Rule{{Match: all, Tags: "*", KeepPushedWithin: 14 * day}}
 		c.Hosted.CollectInterval = 10 * time.Second
@@ -64,11 +67,12 @@ func startWithClocks(t *testing.T) (*testfarm.Farm, func(*testfarm.Node, time.Du
 			return time.Now().Add(offset.(time.Duration))
 		}
 	}})
+
 	return f, func(n *testfarm.Node, offset time.Duration) { offsets.Store(n.Name(), offset) }
 }
 
-// P5, P7.
-func TestAClockThatMostServersContradictDeletesNothing(t *testing.T) {
+// If the leader's clock is far ahead of the other servers' clocks, no tags, blobs or pins may expire (P5, P7).
+func TestGCKeepsContentWithSkewedLeaderClock(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, setClock := startWithClocks(t)
 		leader := f.Nodes[0].Leader()
@@ -88,29 +92,31 @@ func TestAClockThatMostServersContradictDeletesNothing(t *testing.T) {
 		testfarm.NoError(t, h.Pull("kept"))
 		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+unfinished.Digest.String(), nil)
 		if pins := leader.MustStatus().PinCount; pins != 1 {
-			t.Errorf("%d pins are left; want 1", pins)
+			t.Errorf("PinCount after the clock jump = %d; want 1", pins)
 		}
 	})
 }
 
-// A follower polls only the leader, so it may never have seen the third server's clock (P5).
-func TestAFollowerWithAWrongClockCollectsNothing(t *testing.T) {
+// A follower with a skewed clock must not collect garbage. It polls only the leader, so it may never have compared its
+// clock with the third server's (P5).
+func TestGCFailsWithSkewedFollowerClock(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, setClock := startWithClocks(t)
 		leader := f.Nodes[0].Leader()
-		wrong, late := f.Others(leader)[0], f.Others(leader)[1]
+		skewed, late := f.Others(leader)[0], f.Others(leader)[1]
 		h := testfarm.HostedAt(t, leader, "team/app")
 		unfinished := h.Blob([]byte("a layer whose manifest is yet to come"))
+
 		f.Kill(late)
-		setClock(wrong, 365*day)
-		wrong.Restart()
+		setClock(skewed, 365*day)
+		skewed.Restart()
 		time.Sleep(30 * time.Second)
 		late.Start()
 		f.Settle()
 		time.Sleep(5 * time.Minute)
 
-		if _, err := wrong.Admin().CollectGarbage(t.Context(), false); err == nil {
-			t.Error("the server with the wrong clock has collected garbage")
+		if _, err := skewed.Admin().CollectGarbage(t.Context(), false); err == nil {
+			t.Error("CollectGarbage succeeded on a server with a skewed clock; want an error")
 		}
 		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+unfinished.Digest.String(), nil)
 	})

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// TestOrasPushesArtifactsAndFindsReferrers is the library under the oras command.
-func TestOrasPushesArtifactsAndFindsReferrers(t *testing.T) {
+// The oras-go library, which the oras command uses, can push an artifact and find it through the referrers API.
+func TestORASPushAndListReferrers(t *testing.T) {
 	p, host, _, _ := registrytest.PushedImage(t)
 	repo, err := remote.NewRepository(host + "/" + registrytest.HostedPrefix + "/team/app")
 	if err != nil {
@@ -24,10 +24,12 @@ func TestOrasPushesArtifactsAndFindsReferrers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	layer := content.NewDescriptorFromBytes("application/vnd.example.sbom.layer", []byte("a list of parts"))
 	if err := repo.Push(t.Context(), layer, strings.NewReader("a list of parts")); err != nil {
-		t.Fatalf("Push of a blob: %v", err)
+		t.Fatalf("pushing artifact layer: %v", err)
 	}
+
 	const sbom = "application/vnd.example.sbom"
 	artifact, err := oras.PackManifest(t.Context(), repo, oras.PackManifestVersion1_1, sbom,
 		oras.PackManifestOptions{
@@ -38,18 +40,21 @@ func TestOrasPushesArtifactsAndFindsReferrers(t *testing.T) {
 	if err != nil {
 		t.Fatalf("PackManifest: %v", err)
 	}
+
 	var found []v1.Descriptor
 	err = repo.Referrers(t.Context(), subject, sbom, func(page []v1.Descriptor) error {
 		found = append(found, page...)
 		return nil
 	})
 	if err != nil || len(found) != 1 || found[0].Digest != artifact.Digest || found[0].Annotations["k"] != "v" {
-		t.Errorf("Referrers = %v, %v; want the artifact", found, err)
+		t.Errorf("Referrers() = %v, %v; want only the pushed artifact, with its annotations", found, err)
 	}
-	// No tag of the old scheme was needed.
+
+	// The client must not have fallen back to the referrers tag schema.
 	if got := p.Want(200, "GET", "/tags/list", nil).Body; strings.Contains(got, "sha256-") {
-		t.Errorf("tags: %s; want no tag that stands for the referrers API", got)
+		t.Errorf("tags = %s; want no sha256-* referrers fallback tag", got)
 	}
+
 	if err := repo.Delete(t.Context(), artifact); err != nil {
 		t.Errorf("Delete: %v", err)
 	}

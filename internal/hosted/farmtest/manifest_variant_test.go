@@ -8,13 +8,14 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// manifestAgain returns a manifest with the same blobs and another digest.
-func manifestAgain(t *testing.T, raw []byte) testfarm.Document {
+// manifestVariant returns a manifest that has the same blobs as raw but a different digest.
+func manifestVariant(t *testing.T, raw []byte) testfarm.Document {
 	t.Helper()
 	var content map[string]any
 	if err := json.Unmarshal(raw, &content); err != nil {
 		t.Fatal(err)
 	}
+
 	content["annotations"] = map[string]string{"again": "yes"}
 	return testfarm.ManifestOf(t, oci.MediaTypeOCIManifest, content)
 }
