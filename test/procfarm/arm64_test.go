@@ -14,18 +14,21 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// Each architecture has its own SHA-2 code, and must accept the midstates in the other's piece lists.
-func TestSystemAnARM64NodeSharesBlobsWithAMD64Nodes(t *testing.T) {
-	systemtest.OnlyLong(t, "TestAFarmOfProcessesSurvivesKills runs the native program")
+// Each architecture has its own SHA-2 implementation. An arm64 node and an amd64 node must each accept the
+// intermediate hash states (midstates) in the other's piece lists.
+func TestSystemARM64SharesBlobsWithAMD64(t *testing.T) {
+	systemtest.OnlyLong(t, "TestProcessFarmSurvivesKills covers the native binary")
 	if runtime.GOOS != "linux" || runtime.GOARCH != "amd64" {
-		t.Skip("the other nodes must run on linux/amd64")
+		t.Skip("test requires a linux/amd64 host")
 	}
+
 	emulated := []string{needs.Program(t, "qemu-aarch64"), systemtest.ProgramFor(t, "./cmd/p2pd", "arm64")}
 	h, f, _ := start(t, 2, 64, 1, 0)
 	arm, err := f.NewAgent()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	arm.Command = emulated
 	if err := arm.Start(); err != nil {
 		t.Fatal(err)
@@ -34,7 +37,8 @@ func TestSystemAnARM64NodeSharesBlobsWithAMD64Nodes(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The ring chooses the owner, so pull new blobs until the node has had both roles.
+	// The hash ring determines each blob's owner, so pull new blobs until the arm64 node has been both an owner and
+	// a peer.
 	const maxBlobs = 50
 	var asOwner, asPeer int
 	for seed := range byte(maxBlobs) {
@@ -47,22 +51,24 @@ func TestSystemAnARM64NodeSharesBlobsWithAMD64Nodes(t *testing.T) {
 			return
 		}
 	}
-	t.Errorf("the arm64 node pulled %d blobs as owner and %d as peer; want both roles", asOwner, asPeer)
+	t.Errorf("arm64 node pulled %d blobs as owner and %d as peer; want at least 1 in each role", asOwner, asPeer)
 }
 
-// pullNewBlob pulls a new blob through all nodes, and checks that one node has fetched one copy from the upstream. It
-// returns that node.
+// pullNewBlob pulls a new blob through every node and checks that it is downloaded from the upstream exactly once.
+// It returns the node that downloaded the blob.
 func pullNewBlob(t *testing.T, h *hub.Hub, f *procfarm.Farm, seed byte) *procfarm.Node {
 	t.Helper()
-	const size = 3<<20 + 17 // three whole pieces and a short one
+	const size = 3<<20 + 17 // three full pieces and one partial piece
 	data := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{seed}).Read(data)
 	stored, err := h.PutBlob(repo, data)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	d := oci.MustDigest(stored.String())
-	sentBefore, fetchedBefore := h.Stats().BlobBytes, upstreamBytes(t, f)
+	sentBefore := h.Stats().BlobBytes
+	fetchedBefore := upstreamBytes(t, f)
 
 	pullEverywhere(t, f, d)
 	if t.Failed() {
@@ -71,20 +77,21 @@ func pullNewBlob(t *testing.T, h *hub.Hub, f *procfarm.Farm, seed byte) *procfar
 	awaitStored(t, f, d)
 
 	if got := h.Stats().BlobBytes - sentBefore; got != size {
-		t.Fatalf("the upstream has sent %d bytes of %s; want %d", got, d, size)
+		t.Fatalf("upstream sent %d bytes of %s; want %d", got, d, size)
 	}
+
 	fetched := upstreamBytes(t, f)
 	for i, n := range f.Nodes {
 		if fetched[i]-fetchedBefore[i] == size {
-			systemtest.Notef(t, "%s has fetched %s", n.Name, d)
+			systemtest.Notef(t, "node %s downloaded %s from the upstream", n.Name, d)
 			return n
 		}
 	}
-	t.Fatalf("the nodes' upstream bytes went from %v to %v; want %d more on one node", fetchedBefore, fetched, size)
+	t.Fatalf("upstream bytes per node changed from %v to %v; want %d more on one node", fetchedBefore, fetched, size)
 	return nil
 }
 
-// upstreamBytes returns how many bytes of blobs each node has fetched from the upstream.
+// upstreamBytes returns the number of blob bytes that each node has downloaded from the upstream.
 func upstreamBytes(t *testing.T, f *procfarm.Farm) []int64 {
 	t.Helper()
 	var counts []int64

@@ -17,10 +17,12 @@ func Build(ctx context.Context, dir string) (string, error) { return BuildComman
 // It also registers the sources with Go's test cache, so that changing them reruns the calling test. Call it from a
 // test rather than TestMain, because the cache ignores files accessed before m.Run.
 func BuildCommand(ctx context.Context, dir, name string) (string, error) {
-	pkg, path := "github.com/pullonce/pullonce/cmd/"+name, filepath.Join(dir, name)
+	pkg := "github.com/pullonce/pullonce/cmd/" + name
+	path := filepath.Join(dir, name)
 	if err := statSources(ctx, pkg); err != nil {
 		return "", fmt.Errorf("list the sources of %s: %w", name, err)
 	}
+
 	// Omit debug information to speed up linking. Disable VCS stamping, which fails if another user owns the checkout.
 	if _, err := runGo(ctx, "build", "-buildvcs=false", "-ldflags=-w", "-o", path, pkg); err != nil {
 		return "", fmt.Errorf("build %s: %w", name, err)
@@ -45,6 +47,7 @@ func statSources(ctx context.Context, pkg string) error {
 	if err != nil {
 		return err
 	}
+
 	for path := range strings.SplitSeq(paths, "\n") {
 		if path == "" {
 			continue

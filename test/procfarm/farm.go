@@ -66,11 +66,13 @@ func Start(ctx context.Context, cfg Config) (*Farm, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, n := range f.Nodes {
 		if err := n.Start(); err != nil {
 			return nil, errors.Join(err, f.Close())
 		}
 	}
+
 	if err := f.Settle(ctx); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
@@ -81,12 +83,15 @@ func Start(ctx context.Context, cfg Config) (*Farm, error) {
 func New(cfg Config) (*Farm, error) {
 	f := &Farm{cfg: cfg, taken: map[string]bool{}}
 	f.NewTokens()
+
 	// If the directory is being reused, keep the existing farm secret.
 	if text, err := os.ReadFile(filepath.Join(nodeDir(cfg, 0), tokenFile)); err == nil {
 		if old, _ := token.Parse(string(text)); old.IsServer() {
-			f.ServerToken, f.AgentToken = old, old.Secret().NewAgentToken(time.Time{})
+			f.ServerToken = old
+			f.AgentToken = old.Secret().NewAgentToken(time.Time{})
 		}
 	}
+
 	for i := range cfg.Nodes + cfg.Agents {
 		if _, err := f.prepare(i < cfg.Nodes); err != nil {
 			return nil, err
@@ -99,7 +104,8 @@ func New(cfg Config) (*Farm, error) {
 // called.
 func (f *Farm) NewTokens() {
 	secret := token.NewSecret()
-	f.ServerToken, f.AgentToken = secret.ServerToken(), secret.NewAgentToken(time.Time{})
+	f.ServerToken = secret.ServerToken()
+	f.AgentToken = secret.NewAgentToken(time.Time{})
 }
 
 // Add starts a new server with an empty data directory. It does not wait for the server to join the farm.
@@ -143,6 +149,7 @@ func (f *Farm) configure() error {
 	for _, n := range f.Servers() {
 		seeds = append(seeds, strconv.Quote(n.listen.gossip))
 	}
+
 	var text strings.Builder
 	if len(f.Nodes) > 1 {
 		fmt.Fprintf(&text, "join: [%s]\n", strings.Join(seeds[:min(len(seeds), maxSeeds)], ", "))
@@ -154,6 +161,7 @@ func (f *Farm) configure() error {
 		fmt.Fprintf(&text, "upstreams: {docker.io: {url: %q}}\n", f.cfg.Upstream)
 	}
 	text.WriteString(f.cfg.Settings)
+
 	return atomicfile.Write(configFile(f.cfg), []byte(text.String()), 0o644)
 }
 
@@ -220,8 +228,9 @@ func (f *Farm) Settle(ctx context.Context) error {
 		}
 		return f.settled(ctx)
 	}
+
 	if err := f.Await(ctx, check); err != nil {
-		return fmt.Errorf("wait until %d nodes have one ring: %w", len(f.Nodes), err)
+		return fmt.Errorf("wait for %d nodes to agree on the hash ring: %w", len(f.Nodes), err)
 	}
 	return nil
 }
@@ -230,30 +239,34 @@ func (f *Farm) settled(ctx context.Context) error {
 	ring := ""
 	owned := 0
 	partitions := 0
+
 	for _, n := range f.Nodes {
 		s, err := n.Joined(ctx)
 		if err != nil {
 			return err
 		}
+
 		if ring == "" {
 			ring = s.Ring.Hash
 		}
 		if s.Ring.Hash != ring {
-			return errors.New("the nodes have different rings")
+			return errors.New("nodes report different ring hashes")
 		}
 		owned = owned + s.Ring.OwnedPartitions
 		partitions = s.Ring.Partitions
+
 		known, err := n.admin.Members(ctx, requestTimeout)
 		if err != nil {
 			return err
 		}
 		live := slices.DeleteFunc(known.Members, func(m member.Member) bool { return !m.Alive() })
 		if len(live) != len(f.Nodes) {
-			return fmt.Errorf("%s knows %d live members of %d", n.Name, len(live), len(f.Nodes))
+			return fmt.Errorf("node %s reports %d live members; want %d", n.Name, len(live), len(f.Nodes))
 		}
 	}
+
 	if owned != partitions {
-		return fmt.Errorf("the nodes own %d partitions of %d", owned, partitions)
+		return fmt.Errorf("nodes own %d ring partitions in total; want %d", owned, partitions)
 	}
 	return nil
 }
@@ -268,10 +281,12 @@ func (f *Farm) MostUpstreamBytes(ctx context.Context) (*Node, int64, error) {
 		if err != nil {
 			return nil, 0, err
 		}
+
 		if s.Upstream.BytesReceived > most {
 			owner = n
 			most = s.Upstream.BytesReceived
 		}
 	}
+
 	return owner, most, nil
 }

@@ -31,16 +31,18 @@ func TestMain(m *testing.M) {
 		_, _ = fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
+
 	code := m.Run()
 	_ = os.RemoveAll(programDir)
 	os.Exit(code)
 }
 
-// buildOnce returns a function that returns the path of a program, and builds the program at its first call.
+// buildOnce returns a function that builds the named program on first use and returns the binary's path.
 func buildOnce(name string) func(*testing.T) string {
 	build := sync.OnceValues(func() (string, error) {
 		return procfarm.BuildCommand(context.Background(), programDir, name)
 	})
+
 	return func(t *testing.T) string {
 		t.Helper()
 		path, err := build()
@@ -53,8 +55,8 @@ func buildOnce(name string) func(*testing.T) string {
 
 var p2pd = buildOnce("p2pd")
 
-// start starts an upstream with one blob, which it sends at rate bytes a second (0: no limit), and a farm that mirrors
-// it. network must differ between tests that run at the same time.
+// start starts an upstream registry that holds one blob, and a farm that mirrors it. The upstream sends rate bytes per
+// second, or is unlimited if rate is 0. Tests that run in parallel must use different network numbers.
 func start(t *testing.T, nodes, network int, size, rate int64) (*hub.Hub, *procfarm.Farm, oci.Digest) {
 	t.Helper()
 	h, err := hub.Start(hub.Config{Rate: rate})
@@ -62,43 +64,46 @@ func start(t *testing.T, nodes, network int, size, rate int64) (*hub.Hub, *procf
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = h.Close() })
+
 	data := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{byte(network)}).Read(data)
 	d, err := h.PutBlob(repo, data)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f := startFarm(t, procfarm.Config{Nodes: nodes, Upstream: h.URL(), Network: network})
 	return h, f, oci.MustDigest(d.String())
 }
 
-// startFarm starts a farm, which stops when the test ends. It sets the program and the directory in cfg.
+// startFarm starts a farm and stops it during test cleanup. It overrides cfg.Program and cfg.Dir.
 func startFarm(t *testing.T, cfg procfarm.Config) *procfarm.Farm {
 	t.Helper()
-	cfg.Program, cfg.Dir = p2pd(t), t.TempDir()
+	cfg.Program = p2pd(t)
+	cfg.Dir = t.TempDir()
 	f, err := procfarm.Start(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		if err := f.Close(); err != nil {
 			t.Error(err)
 		}
 		for _, n := range f.Nodes {
 			if text, err := os.ReadFile(n.Log); err == nil && t.Failed() {
-				t.Logf("log of %s:\n%s", n.Name, text)
+				t.Logf("log output from node %s:\n%s", n.Name, text)
 			}
 		}
 	})
 	return f
 }
 
-// pullTimeout bounds each pull, so that a pull that hangs after the loss of a node fails the test. Only a broken farm
-// reaches it: a busy machine may need a minute for what takes seconds elsewhere.
+// pullTimeout limits each pull, so that a pull that hangs after a node failure fails the test. It is generous because
+// a pull that normally takes seconds can take a minute on a busy machine.
 const pullTimeout = 3 * time.Minute
 
-// pull reads the blob through a node. It returns an error when the content is wrong or incomplete, and after
-// pullTimeout.
+// pull downloads a blob through n. It returns an error if the blob is corrupt or truncated, or if pullTimeout expires.
 func pull(ctx context.Context, n *procfarm.Node, d oci.Digest) error {
 	return pullTo(ctx, n, d, io.Discard)
 }
@@ -107,19 +112,23 @@ func pull(ctx context.Context, n *procfarm.Node, d oci.Digest) error {
 func pullTo(ctx context.Context, n *procfarm.Node, d oci.Digest, w io.Writer) error {
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
 	defer cancel()
-	q, err := http.NewRequestWithContext(ctx, http.MethodGet, n.Registry+"/v2/"+repo+"/blobs/"+d.String(), nil)
+
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, n.Registry+"/v2/"+repo+"/blobs/"+d.String(), nil)
 	if err != nil {
 		return err
 	}
-	r, err := http.DefaultClient.Do(q)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return err
 	}
-	defer func() { _ = r.Body.Close() }()
+	defer func() { _ = resp.Body.Close() }()
+
 	sum := sha256.New()
-	size, err := io.Copy(io.MultiWriter(sum, w), r.Body)
-	if got := fmt.Sprintf("sha256:%x", sum.Sum(nil)); err != nil || r.StatusCode != http.StatusOK || got != d.String() {
-		return fmt.Errorf("pull through %s: %s, %d bytes, %s, %w", n.Name, r.Status, size, got, err)
+	size, err := io.Copy(io.MultiWriter(sum, w), resp.Body)
+	got := fmt.Sprintf("sha256:%x", sum.Sum(nil))
+	if err != nil || resp.StatusCode != http.StatusOK || got != d.String() {
+		return fmt.Errorf("pull through %s: status %s, %d bytes, digest %s, error %w; want status 200 and digest %s",
+			n.Name, resp.Status, size, got, err, d)
 	}
 	return nil
 }
@@ -133,31 +142,32 @@ func pullEverywhere(t *testing.T, f *procfarm.Farm, d oci.Digest) {
 	}
 }
 
-// This is the only farm of processes that go test ./... starts; the others are system tests. It loses the owner in
-// the middle of a pull, and then all nodes at once. Each byte must still come from the upstream once (P1, P3, P9).
-func TestAFarmOfProcessesSurvivesKills(t *testing.T) {
+// The upstream must send each byte of a blob only once, even if the blob's owner is killed during a pull and all nodes
+// are later killed together (P1, P3, P9). This is the only test in this package that runs without the system build tag.
+func TestProcessFarmSurvivesKills(t *testing.T) {
 	testsize.SkipIfShort(t)
+
 	const size = 16 << 20
 	h, f, d := start(t, 3, 24, size, 0)
 	checkFetchedOnce := func(when string) {
 		t.Helper()
 		if got := h.Stats().BlobBytes; got != size {
-			t.Fatalf("%s, the upstream has sent %d bytes; want %d", when, got, size)
+			t.Fatalf("%s: upstream sent %d bytes; want %d", when, got, size)
 		}
 	}
 
 	h.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: size / 2, Count: 1})
 	owner := killOwnerDuringPulls(t, f, d, size/2)
-	checkFetchedOnce("after the loss of the owner")
+	checkFetchedOnce("after killing the blob's owner")
 
 	restart(t, f, owner)
 	pullEverywhere(t, f, d)
-	checkFetchedOnce("after the owner's restart")
+	checkFetchedOnce("after restarting the blob's owner")
 
 	awaitStored(t, f, d)
 	restart(t, f, f.Nodes...)
 	pullEverywhere(t, f, d)
-	checkFetchedOnce("after a restart of all nodes")
+	checkFetchedOnce("after restarting all nodes")
 }
 
 // A byteCounter counts the bytes that are written to it.
@@ -168,29 +178,32 @@ func (c *byteCounter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// killOwnerDuringPulls pulls the blob through all nodes, and kills its owner when each client has received at bytes.
-// The other pulls must succeed. It returns the owner.
-func killOwnerDuringPulls(t *testing.T, f *procfarm.Farm, d oci.Digest, at int64) (owner *procfarm.Node) {
+// killOwnerDuringPulls pulls a blob through every node and kills the blob's owner once each client has received
+// minBytes bytes. It checks that the pulls through the other nodes succeed, and returns the owner.
+func killOwnerDuringPulls(t *testing.T, f *procfarm.Farm, d oci.Digest, minBytes int64) (owner *procfarm.Node) {
 	t.Helper()
-	received, errs := make([]byteCounter, len(f.Nodes)), make([]error, len(f.Nodes))
+	received := make([]byteCounter, len(f.Nodes))
+	errs := make([]error, len(f.Nodes))
 	var pulls sync.WaitGroup
 	for i, n := range f.Nodes {
 		pulls.Go(func() { errs[i] = pullTo(t.Context(), n, d, &received[i]) })
 	}
+
 	err := f.Await(t.Context(), func(ctx context.Context) (err error) {
 		for i, n := range f.Nodes {
-			if got := received[i].Load(); got < at {
-				return fmt.Errorf("the client of %s has %d bytes; want %d", n.Name, got, at)
+			if got := received[i].Load(); got < minBytes {
+				return fmt.Errorf("client of node %s received %d bytes; want at least %d", n.Name, got, minBytes)
 			}
 		}
 		if owner, _, err = f.MostUpstreamBytes(ctx); err == nil && owner == nil {
-			return errors.New("no node has counted bytes from the upstream")
+			return errors.New("no node has reported an upstream download yet")
 		}
 		return err
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	owner.Kill()
 	pulls.Wait()
 	for i, n := range f.Nodes {
@@ -201,7 +214,7 @@ func killOwnerDuringPulls(t *testing.T, f *procfarm.Farm, d oci.Digest, at int64
 	return owner
 }
 
-// awaitStored waits until the blob is on the disk of every node. A client gets its last byte before that.
+// awaitStored waits until every node has stored the blob on disk, which can happen after the client's pull completes.
 func awaitStored(t *testing.T, f *procfarm.Farm, d oci.Digest) {
 	t.Helper()
 	for _, n := range f.Nodes {
@@ -226,6 +239,7 @@ func restart(t *testing.T, f *procfarm.Farm, nodes ...*procfarm.Node) {
 			t.Fatal(err)
 		}
 	}
+
 	if err := f.Settle(t.Context()); err != nil {
 		t.Fatal(err)
 	}

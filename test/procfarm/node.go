@@ -64,6 +64,7 @@ func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
 	if cfg.OneAddress {
 		n.Name = "127.0.0.1"
 	}
+
 	var err error
 	if n.listen, err = freeAddresses(n.Name, cfg.FreePorts || cfg.OneAddress, taken); err != nil {
 		return nil, fmt.Errorf("find addresses for node %d: %w", i, err)
@@ -72,10 +73,12 @@ func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
 		n.Name = n.listen.registry
 	}
 	n.Registry = "http://" + n.listen.registry
+
 	n.socket = "/tmp/p2pd-" + rand.Text() + ".sock" // a path below n.Dir or TMPDIR can be too long for a socket
 	if n.admin, err = adminclient.New("unix://" + n.socket); err != nil {
 		return nil, err
 	}
+
 	if err := os.MkdirAll(n.Dir, 0o755); err != nil {
 		return nil, err
 	}
@@ -101,6 +104,7 @@ func freeAddresses(host string, anyPorts bool, taken map[string]bool) (a address
 			return a, err
 		}
 		defer func() { _ = l.Close() }() // keep the port reserved so it is not chosen twice
+
 		*want.address = l.Addr().String()
 		if taken[*want.address] { // assigned to a node that has not started yet
 			return freeAddresses(host, true, taken)
@@ -152,10 +156,12 @@ func (n *Node) Start(env ...string) error {
 	// Remove inherited P2PD_ variables, which would override the configuration file.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "P2PD_") })
 	cmd.Env = slices.Concat(cmd.Env, n.environment(), env)
+
 	p, err := process.Start(cmd, "the node at "+n.Name, n.Log)
 	if err != nil {
 		return err
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.process = p
@@ -207,7 +213,7 @@ func (n *Node) Control(ctx context.Context, p2pctl string, args ...string) *exec
 func (n *Node) Status(ctx context.Context) (adminapi.NodeStatus, error) {
 	s, err := n.admin.Node(ctx, requestTimeout)
 	if err != nil {
-		err = fmt.Errorf("status of the node at %s: %w", n.Name, err)
+		err = fmt.Errorf("get status of node %s: %w", n.Name, err)
 	}
 	return s, err
 }
@@ -216,7 +222,7 @@ func (n *Node) Status(ctx context.Context) (adminapi.NodeStatus, error) {
 func (n *Node) Joined(ctx context.Context) (adminapi.NodeStatus, error) {
 	s, err := n.Status(ctx)
 	if err == nil && (s.State != "active" || s.Ring.Epoch == 0) {
-		err = fmt.Errorf("the node at %s is %s and not in the ring yet", n.Name, s.State)
+		err = fmt.Errorf("node %s has not joined the hash ring yet (state %s)", n.Name, s.State)
 	}
 	return s, err
 }
@@ -233,19 +239,21 @@ func (n *Node) Get(ctx context.Context, path string) ([]byte, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", n.socket)
 	}
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true, DialContext: dial}}
-	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost"+path, nil)
+
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost"+path, nil)
 	if err != nil {
 		return nil, err
 	}
-	r, err := client.Do(q)
+	resp, err := client.Do(req)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = r.Body.Close() }()
-	if r.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%s of the node at %s: %s", path, n.Name, r.Status)
+	defer func() { _ = resp.Body.Close() }()
+
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("GET %s on node %s: unexpected status %s", path, n.Name, resp.Status)
 	}
-	return io.ReadAll(r.Body)
+	return io.ReadAll(resp.Body)
 }
 
 // Metrics returns the node's metrics, keyed by name and labels as in the Prometheus text format.

@@ -11,13 +11,13 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// half waits until the farm has read half of the blob from the upstream, and returns the node that reads it.
-func half(t *testing.T, f *procfarm.Farm, size int64) (owner *procfarm.Node) {
+// awaitHalfDownloaded waits until a node has downloaded half of the blob from the upstream, and returns that node.
+func awaitHalfDownloaded(t *testing.T, f *procfarm.Farm, size int64) (owner *procfarm.Node) {
 	t.Helper()
 	err := f.Await(t.Context(), func(ctx context.Context) (err error) {
 		var read int64
 		if owner, read, err = f.MostUpstreamBytes(ctx); err == nil && read < size/2 {
-			err = errors.New("less than half of the blob has come from the upstream")
+			err = errors.New("less than half of the blob has been downloaded from the upstream")
 		}
 		return err
 	})
@@ -27,13 +27,13 @@ func half(t *testing.T, f *procfarm.Farm, size int64) (owner *procfarm.Node) {
 	return owner
 }
 
-// rate is that of the upstream's network link, in bytes a second.
-const rate = 8 << 20
+// upstreamRate is the upstream's bandwidth in bytes per second.
+const upstreamRate = 8 << 20
 
-// checkOthersReadHalf fails the test when all nodes but a paused one have read more than 55% of a blob from the
-// upstream. The upstream's own count cannot show that: the kernel goes on receiving for the paused node, up to 32 MiB
-// with the defaults of recent Linux.
-func checkOthersReadHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, size int64) {
+// checkOthersFetchedHalf checks that the nodes other than paused together downloaded at most 55% of the blob from the
+// upstream. It uses the nodes' counters because the upstream's counter includes data that the kernel buffers for the
+// paused node, up to 32 MiB by default on recent Linux versions.
+func checkOthersFetchedHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, size int64) {
 	t.Helper()
 	var read int64
 	for _, n := range f.Nodes {
@@ -45,20 +45,21 @@ func checkOthersReadHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, 
 			read += s.Upstream.BytesReceived
 		}
 	}
-	if most := size/2 + size/20; read > most {
-		t.Errorf("the other nodes read %d bytes of a blob of %d from the upstream; want at most %d", read, size, most)
+
+	if limit := size/2 + size/20; read > limit {
+		t.Errorf("running nodes downloaded %d of %d bytes from the upstream; want at most %d", read, size, limit)
 	}
 }
 
-// Five nodes pull a blob at once, and one of them is lost when half of the blob has come from the upstream. All other
-// pulls must succeed, and no byte that a live node has may come from the upstream again (P1, P3).
-// TestAFarmOfProcessesSurvivesKills has the case of an owner that is killed.
-func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
+// Five nodes pull a blob concurrently, and one is killed or paused halfway through the upstream download. The other
+// pulls must succeed, and data that a live node holds must not be downloaded from the upstream again (P1, P3).
+// TestProcessFarmSurvivesKills covers the case in which the blob's owner is killed.
+func TestSystemPullSurvivesNodeFailure(t *testing.T) {
 	const size = 48 << 20
 	for name, c := range map[string]struct {
 		network int
 		signal  syscall.Signal
-		owner   bool // the node that reads the upstream is lost
+		owner   bool // whether to signal the node that downloads from the upstream
 	}{
 		"owner paused": {12, syscall.SIGSTOP, true},
 		"peer killed":  {21, syscall.SIGKILL, false},
@@ -66,14 +67,16 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			h, f, d := start(t, 5, c.network, size, rate)
+			h, f, d := start(t, 5, c.network, size, upstreamRate)
+
 			pulls := map[*procfarm.Node]chan error{}
 			for _, n := range f.Nodes {
 				result := make(chan error, 1)
 				pulls[n] = result
 				go func() { result <- pull(t.Context(), n, d) }()
 			}
-			owner := half(t, f, size)
+
+			owner := awaitHalfDownloaded(t, f, size)
 			victim := owner
 			if !c.owner {
 				victim = f.Nodes[0]
@@ -82,6 +85,7 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 				}
 			}
 			victim.Signal(c.signal)
+
 			for n, result := range pulls {
 				if n == victim {
 					continue
@@ -90,31 +94,34 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 					t.Error(err)
 				}
 			}
+
 			victim.Kill()
 			<-pulls[victim]
 			if c.owner {
-				checkOthersReadHalf(t, f, owner, size)
+				checkOthersFetchedHalf(t, f, owner, size)
 			} else if got := h.Stats().BlobBytes; got != size {
-				t.Errorf("the upstream sent %d bytes; want %d", got, size)
+				t.Errorf("upstream sent %d bytes; want %d", got, size)
 			}
 		})
 	}
 }
 
-// The node that reads the upstream is paused, as when a virtual machine is moved. All other nodes finish their pulls
-// meanwhile. When the node continues, it must get the rest from them (P1).
-func TestSystemAnOwnerThatWasPausedReadsOnlyWhatNobodyHas(t *testing.T) {
+// The node that downloads a blob from the upstream is paused, as during a virtual machine migration, while the other
+// nodes finish their pulls. When the node resumes, it must fetch the rest of the blob from its peers (P1).
+func TestSystemPausedOwnerResumesFromPeers(t *testing.T) {
 	t.Parallel()
 	const size = 64 << 20
-	const buffered = 12 << 20 // what the upstream may still send on the old connection
-	h, f, d := start(t, 3, 25, size, rate)
+	const buffered = 12 << 20 // bytes that the upstream may still send on the existing connection
+	h, f, d := start(t, 3, 25, size, upstreamRate)
+
 	pulls := map[*procfarm.Node]chan error{}
 	for _, n := range f.Nodes {
 		result := make(chan error, 1)
 		pulls[n] = result
 		go func() { result <- pull(t.Context(), n, d) }()
 	}
-	owner := half(t, f, size)
+
+	owner := awaitHalfDownloaded(t, f, size)
 	owner.Signal(syscall.SIGSTOP)
 	for n, result := range pulls {
 		if n != owner {
@@ -123,38 +130,43 @@ func TestSystemAnOwnerThatWasPausedReadsOnlyWhatNobodyHas(t *testing.T) {
 			}
 		}
 	}
-	checkOthersReadHalf(t, f, owner, size)
+	checkOthersFetchedHalf(t, f, owner, size)
+
 	before := h.Stats().BlobBytes
 	owner.Signal(syscall.SIGCONT)
 	if err := <-pulls[owner]; err != nil {
 		t.Error(err)
 	}
 	if got := h.Stats().BlobBytes - before; got > size/20+buffered {
-		t.Errorf("the upstream sent %d more bytes after the pause; want the rest from other nodes", got)
+		t.Errorf("upstream sent %d bytes after the blob's owner resumed; want at most %d", got, size/20+buffered)
 	}
 }
 
-func TestSystemAKilledNodeGoesOnFromWhatItHadChecked(t *testing.T) {
+// A node that is killed during a download must reuse the pieces that it had already verified when it restarts.
+func TestSystemKilledNodeResumesDownload(t *testing.T) {
 	t.Parallel()
 	const size = 36 << 20
-	h, f, d := start(t, 1, 23, size, rate)
+	h, f, d := start(t, 1, 23, size, upstreamRate)
 	n := f.Nodes[0]
+
 	first := make(chan error, 1)
 	go func() { first <- pull(t.Context(), n, d) }()
-	half(t, f, size)
+	awaitHalfDownloaded(t, f, size)
 	n.Kill()
 	if err := <-first; err == nil {
-		t.Error("the pull through the killed node succeeded; want it cut off")
+		t.Error("pull through the killed node succeeded; want an error")
 	}
+
 	if err := n.Start(); err != nil {
 		t.Fatal(err)
 	}
 	if err := f.Settle(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	pullEverywhere(t, f, d)
-	// A crash loses the pieces of the last second, and the bytes on their way.
-	if got := h.Stats().BlobBytes; got > size+2*rate {
-		t.Errorf("the upstream sent %d bytes of a blob of %d; want the checked pieces kept over the crash", got, size)
+	// A crash loses in-flight data and the pieces that were received in the last second.
+	if got := h.Stats().BlobBytes; got > size+2*upstreamRate {
+		t.Errorf("upstream sent %d bytes for a %d-byte blob; want at most %d", got, size, size+2*upstreamRate)
 	}
 }

@@ -11,11 +11,14 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// The agent becomes a server of another farm, and then an agent again.
-func TestSystemANewTokenTakesEffectInTheSameProcessAndRefusesNoClient(t *testing.T) {
+// A node must apply a new join token without restarting its process or refusing client connections. In this test, an
+// agent becomes a server in another farm and then returns to its original farm.
+func TestSystemTokenReloadWithoutDowntime(t *testing.T) {
 	t.Parallel()
 	f := startFarm(t, procfarm.Config{Nodes: 1, Agents: 1, Network: 31})
-	agent, agentToken := f.Nodes[1], f.AgentToken
+	agent := f.Nodes[1]
+	agentToken := f.AgentToken
+
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
@@ -39,18 +42,20 @@ func TestSystemANewTokenTakesEffectInTheSameProcessAndRefusesNoClient(t *testing
 	err := f.Await(ctx, func(ctx context.Context) error {
 		s, err := agent.Status(ctx)
 		if err == nil && s.Trust.CA != f.ServerToken.Farm() {
-			return fmt.Errorf("the node is still in farm %s", s.Trust.CA)
+			return fmt.Errorf("node still trusts the CA of its previous farm, %s", s.Trust.CA)
 		}
 		return err
 	})
+
 	if err == nil {
 		err = agent.SetToken(agentToken)
 	}
 	if err == nil {
 		err = f.Settle(ctx)
 	}
+
 	stop()
-	if refused := <-failure; err != nil || refused != nil {
-		t.Errorf("change of tokens = %v; a client meanwhile = %v", err, refused)
+	if clientErr := <-failure; err != nil || clientErr != nil {
+		t.Errorf("token change error = %v, concurrent client error = %v; want both nil", err, clientErr)
 	}
 }

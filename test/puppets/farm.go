@@ -38,10 +38,12 @@ func StartFarm(ctx context.Context, cfg procfarm.Config, members int) (*Farm, er
 	if err != nil {
 		return nil, err
 	}
+
 	f := &Farm{Farm: servers}
 	if f.Crowd, err = Start(ctx, f.ServerToken, members-cfg.Nodes-1); err != nil {
 		return nil, errors.Join(err, servers.Close())
 	}
+
 	if err := f.join(ctx, members-1); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
@@ -50,18 +52,20 @@ func StartFarm(ctx context.Context, cfg procfarm.Config, members int) (*Farm, er
 
 func (f *Farm) join(ctx context.Context, members int) error {
 	for _, n := range f.Nodes {
-		if err := f.Await(ctx, func(ctx context.Context) error {
+		err := f.Await(ctx, func(ctx context.Context) error {
 			return f.Crowd.Join(ctx, n.GossipAddress())
-		}); err != nil {
+		})
+		if err != nil {
 			return err
 		}
 	}
+
 	return f.awaitSlowly(ctx, func(ctx context.Context) error {
 		for _, n := range f.Nodes {
 			s, err := n.Status(ctx)
 			if err == nil && s.Catalog != nil && s.Catalog.Leader == s.ID {
 				f.Leader = n
-				return hasMetric(ctx, n, "p2pd_hosts_listed", members)
+				return checkMetric(ctx, n, "p2pd_hosts_listed", members)
 			}
 		}
 		return errors.New("the catalog has no leader")
@@ -81,6 +85,7 @@ func (f *Farm) StartAgent(ctx context.Context) (*procfarm.Node, error) {
 	if err := agent.Start(); err != nil {
 		return nil, err
 	}
+
 	return agent, f.awaitSlowly(ctx, func(ctx context.Context) error {
 		own, err := agent.Status(ctx)
 		if err != nil {
@@ -88,11 +93,12 @@ func (f *Farm) StartAgent(ctx context.Context) (*procfarm.Node, error) {
 		}
 		f.Crowd.Imitate(own)
 		if !f.Crowd.KnowsActive(own.ID) {
-			return errors.New("the puppets have not heard that the agent is active")
+			return errors.New("puppets do not see the agent as active yet")
 		}
+
 		leader, err := f.Leader.Status(ctx)
 		if err == nil && leader.Ring.Hash != own.Ring.Hash {
-			return errors.New("the agent and the leader have different rings")
+			return errors.New("agent and catalog leader report different ring hashes")
 		}
 		return err
 	})
@@ -113,6 +119,7 @@ func makeOwner(n *procfarm.Node) error {
 			lowest = hash
 		}
 	}
+
 	raw, _ := best.Bytes() // cannot fail for a generated key
 	identity, _ := json.Marshal(map[string]any{"name": n.HostName, "key": raw})
 	dir := filepath.Join(n.Dir, "trust")
@@ -128,9 +135,10 @@ func (f *Farm) AddPuppets(ctx context.Context, n int, watcher *procfarm.Node) er
 		if _, err := f.Crowd.Add(); err != nil {
 			return err
 		}
+
 		members := len(f.Nodes) + len(f.Crowd.all())
 		knowsAll := func(ctx context.Context) error {
-			return hasMetric(ctx, watcher, `p2pd_farm_members{state="active"}`, members)
+			return checkMetric(ctx, watcher, `p2pd_farm_members{state="active"}`, members)
 		}
 		if err := f.awaitSlowly(ctx, knowsAll); err != nil {
 			return err
@@ -146,9 +154,10 @@ func (f *Farm) QueryStatus(ctx context.Context, n *procfarm.Node) error {
 	if err != nil {
 		return err
 	}
+
 	for _, m := range s.Members {
 		if m.Node == nil {
-			return fmt.Errorf("status of %s: %s", m.Label(), m.Error)
+			return fmt.Errorf("get status of member %s: %s", m.Label(), m.Error)
 		}
 	}
 	return nil
@@ -168,10 +177,10 @@ func (f *Farm) awaitSlowly(ctx context.Context, check func(context.Context) erro
 	})
 }
 
-func hasMetric(ctx context.Context, n *procfarm.Node, name string, want int) error {
+func checkMetric(ctx context.Context, n *procfarm.Node, name string, want int) error {
 	metrics, err := n.Metrics(ctx)
 	if err == nil && int(metrics[name]) != want {
-		return fmt.Errorf("%s of %s is %v; want %d", name, n.HostName, metrics[name], want)
+		return fmt.Errorf("metric %s on %s = %v; want %d", name, n.HostName, metrics[name], want)
 	}
 	return err
 }

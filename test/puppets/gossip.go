@@ -46,10 +46,12 @@ func newGossiper(ctx context.Context, key []byte) (*gossiper, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	g := &gossiper{puppets: map[string]entry{}, real: map[string]entry{}}
 	if g.aead, err = cipher.NewGCMWithRandomNonce(block); err != nil {
 		return nil, err
 	}
+
 	for range 10 { // retry if the matching UDP port is taken
 		if g.tcp, err = listen(ctx); err != nil {
 			return nil, err
@@ -77,6 +79,7 @@ func (g *gossiper) add(p *puppet) error {
 		Token:       p.Token,
 		Padding:     make([]byte, rand.IntN(2*meanPadding)),
 	})
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.puppets[p.ID] = entry{
@@ -106,6 +109,7 @@ func (g *gossiper) run(ctx context.Context) {
 			work.Go(func() { g.handleStream(conn) })
 		}
 	})
+
 	g.probe(ctx)
 	_, _ = g.tcp.Close(), g.udp.Close()
 	work.Wait()
@@ -116,12 +120,14 @@ func (g *gossiper) run(ctx context.Context) {
 func (g *gossiper) probe(ctx context.Context) {
 	tick := time.NewTicker(gossip.LAN().ProbeInterval)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick.C:
 		}
+
 		// Scale the push/pull interval with the farm size, as memberlist does above 32 members.
 		intervals := 1 + max(0, math.Ceil(math.Log2(float64(g.size())/32)))
 		chance := gossip.LAN().ProbeInterval.Seconds() / (intervals * gossip.LAN().ExchangeInterval.Seconds())
@@ -144,6 +150,7 @@ func (g *gossiper) size() int {
 func (g *gossiper) realNodes() []entry {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	var nodes []entry
 	for _, e := range g.real {
 		if e.State == memberlist.StateAlive {
@@ -192,6 +199,7 @@ func (g *gossiper) announce(id string) {
 		g.puppets[id] = e
 	}
 	g.mu.Unlock()
+
 	if ok {
 		g.broadcast(encode(aliveType, e.alive()))
 	}
@@ -204,6 +212,7 @@ func (g *gossiper) receivePackets() {
 		if err != nil {
 			return
 		}
+
 		packet, err := g.open(buf[:n], nil)
 		if err != nil {
 			continue
@@ -227,6 +236,7 @@ func (g *gossiper) handle(message []byte, from net.Addr) {
 		if decoder.Decode(&a) != nil {
 			return
 		}
+
 		if a.Incarnation == 1 && a.Addr[len(a.Addr)-3] == firstNetwork {
 			g.redundantUpdates.Add(1)
 		}
@@ -258,6 +268,7 @@ func (g *gossiper) learn(e entry) {
 		g.real[e.Name] = e
 	}
 	g.mu.Unlock()
+
 	if isNewer {
 		g.broadcast(encode(aliveType, e.alive()))
 	}
@@ -272,6 +283,7 @@ func (g *gossiper) handleStream(conn net.Conn) {
 	if err != nil {
 		return
 	}
+
 	var p probe
 	switch {
 	case message[0] == pingType && newDecoder(bytes.NewReader(message[1:])).Decode(&p) == nil:
@@ -289,12 +301,13 @@ func (g *gossiper) exchange(ctx context.Context, address string, join bool) erro
 	}
 	defer func() { _ = conn.Close() }()
 	_ = conn.SetDeadline(time.Now().Add(streamTimeout))
+
 	if err := g.write(conn, g.state(join)); err != nil {
 		return err
 	}
 	reply, err := g.read(conn)
 	if err != nil {
-		return fmt.Errorf("exchange members with %s: %w", address, err)
+		return fmt.Errorf("exchange member lists with %s: %w", address, err)
 	}
 	return g.merge(reply)
 }
@@ -303,6 +316,7 @@ func (g *gossiper) exchange(ctx context.Context, address string, join bool) erro
 func (g *gossiper) state(join bool) []byte {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	local := &gossippb.LocalState{RingHash: g.ringHash}
 	values := []any{nil}
 	for _, e := range g.real {
@@ -312,6 +326,7 @@ func (g *gossiper) state(join bool) []byte {
 		values = append(values, e)
 		local.Id = e.Name
 	}
+
 	raw, _ := proto.Marshal(local) // cannot fail: all strings are valid UTF-8
 	values[0] = pushPullHeader{Nodes: len(values) - 1, UserStateLen: len(raw), Join: join}
 	return append(encode(pushPullType, values...), raw...)
@@ -320,14 +335,16 @@ func (g *gossiper) state(join bool) []byte {
 // merge applies a push/pull message received from a real node.
 func (g *gossiper) merge(message []byte) error {
 	if message[0] != pushPullType {
-		return errors.New("no list of members")
+		return errors.New("unexpected gossip message type; want push/pull")
 	}
+
 	r := bytes.NewReader(message[1:])
 	decoder := newDecoder(r)
 	var header pushPullHeader
 	if err := decoder.Decode(&header); err != nil {
 		return err
 	}
+
 	for range header.Nodes {
 		var e entry
 		if err := decoder.Decode(&e); err != nil {
@@ -335,11 +352,13 @@ func (g *gossiper) merge(message []byte) error {
 		}
 		g.learn(e)
 	}
+
 	raw, _ := io.ReadAll(r) // in-memory reads cannot fail
 	var local gossippb.LocalState
 	if err := proto.Unmarshal(raw, &local); err != nil {
 		return err
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if header.Nodes > len(g.puppets) { // ignore the hash until the sender knows the puppets

@@ -61,8 +61,9 @@ func (h handshaker) handshake(
 ) (net.Conn, peerid.Peer, error) {
 	p := h(raw.LocalAddr())
 	if p == nil {
-		return nil, peerid.Peer{}, errors.New("no puppet has this address")
+		return nil, peerid.Peer{}, errors.New("no puppet matches the connection's local address")
 	}
+
 	conn := side(raw, &tls.Config{
 		Certificates:                []tls.Certificate{p.certificate},
 		NextProtos:                  []string{peers.ProtocolGRPC},
@@ -75,6 +76,7 @@ func (h handshaker) handshake(
 	if err := conn.HandshakeContext(ctx); err != nil {
 		return nil, peerid.Peer{}, err
 	}
+
 	subject := conn.ConnectionState().PeerCertificates[0].Subject
 	return conn, peerid.Peer{ID: subject.CommonName, Server: slices.Contains(subject.OrganizationalUnit, "server")}, nil
 }
@@ -89,6 +91,7 @@ func (c *Crowd) newServer() *grpc.Server {
 		c.calls.Add(1)
 		return handle(service, s)
 	}
+
 	s := grpc.NewServer(append(c.network.ServerOptions(), grpc.ChainUnaryInterceptor(unary),
 		grpc.ChainStreamInterceptor(stream))...)
 	peerspb.RegisterPeersServer(s, peersService{c: c})
@@ -122,16 +125,18 @@ func (s peersService) Status(ctx context.Context, _ *peerspb.StatusRequest) (*pe
 
 // Forward responds on behalf of the listed puppets without calling them.
 func (s peersService) Forward(
-	q *peerspb.ForwardRequest, stream grpc.ServerStreamingServer[peerspb.ForwardReply],
+	req *peerspb.ForwardRequest, stream grpc.ServerStreamingServer[peerspb.ForwardReply],
 ) error {
-	if q.GetCall() != peerspb.Peers_Status_FullMethodName {
-		return fmt.Errorf("puppets do not forward %s", q.GetCall())
+	if req.GetCall() != peerspb.Peers_Status_FullMethodName {
+		return fmt.Errorf("puppets do not support forwarding RPC %s", req.GetCall())
 	}
-	for _, id := range q.GetNodes() {
+
+	for _, id := range req.GetNodes() {
 		p := s.c.withID(id)
 		if p == nil {
 			continue // the caller queries real agents directly
 		}
+
 		reply, err := s.c.statusOf(p)
 		if err != nil {
 			return err
@@ -150,8 +155,9 @@ func (c *Crowd) Imitate(agent adminapi.NodeStatus) { c.status.Store(&agent) }
 func (c *Crowd) statusOf(p *puppet) (*peerspb.StatusReply, error) {
 	model := c.status.Load()
 	if model == nil {
-		return nil, errors.New("the puppets have no status before Imitate")
+		return nil, errors.New("puppet status is not set; call Imitate first")
 	}
+
 	own := *model
 	own.ID = p.ID
 	own.Name = p.Name
@@ -166,8 +172,8 @@ type trackerService struct {
 	trackerpb.UnimplementedTrackerServer
 }
 
-func (trackerService) Announce(_ context.Context, q *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
-	return &trackerpb.AnnounceReply{RingHash: q.GetRingHash()}, nil
+func (trackerService) Announce(_ context.Context, req *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
+	return &trackerpb.AnnounceReply{RingHash: req.GetRingHash()}, nil
 }
 
 func (trackerService) Locate(context.Context, *trackerpb.LocateRequest) (*trackerpb.LocateReply, error) {

@@ -59,8 +59,9 @@ func (f *Farm) PreparePull(
 		return nil, err
 	}
 	if status.Ring.OwnedPartitions == 0 {
-		return nil, fmt.Errorf("%s owns no blob", owner.HostName)
+		return nil, fmt.Errorf("node %s owns no ring partitions", owner.HostName)
 	}
+
 	known, err := owner.Admin().Members(ctx, statusTimeout)
 	if err != nil {
 		return nil, err
@@ -73,11 +74,13 @@ func (f *Farm) PreparePull(
 		scattered: map[int32]bool{},
 		complete:  make(chan struct{}),
 	}
+
 	var blob []byte
 	blob, p.digest = randomBlob(size, func(d oci.Digest) bool { return view.Owner(d) == status.ID })
 	if _, err := upstream.PutBlob(repository, blob); err != nil {
 		return nil, err
 	}
+
 	return func(ctx context.Context) error {
 		f.Crowd.pull.Store(p)
 		return p.run(ctx, f.Crowd.all())
@@ -89,13 +92,14 @@ func (f *Farm) PreparePull(
 func randomBlob(size int64, accept func(oci.Digest) bool) ([]byte, oci.Digest) {
 	blob := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(blob) // never fails
-	front, end := blob[:size-8], blob[size-8:]
-	frontHash := sha256.New()
-	frontHash.Write(front)
+	prefix, suffix := blob[:size-8], blob[size-8:]
+	prefixHash := sha256.New()
+	prefixHash.Write(prefix)
+
 	for {
-		binary.BigEndian.PutUint64(end, rand.Uint64())
-		whole, _ := frontHash.(hash.Cloner).Clone() // SHA-256 can be cloned
-		whole.Write(end)
+		binary.BigEndian.PutUint64(suffix, rand.Uint64())
+		whole, _ := prefixHash.(hash.Cloner).Clone() // SHA-256 can be cloned
+		whole.Write(suffix)
 		if d, _ := oci.ParseDigest(fmt.Sprintf("sha256:%x", whole.Sum(nil))); accept(d) {
 			return blob, d
 		}
@@ -105,6 +109,7 @@ func randomBlob(size int64, accept func(oci.Digest) bool) ([]byte, oci.Digest) {
 func (p *pull) run(ctx context.Context, puppets []*puppet) error {
 	ctx, stop := context.WithCancel(ctx)
 	children, ctx := errgroup.WithContext(ctx)
+
 	err := p.each(ctx, puppets, func(me *puppet, conn *peers.Conn) error { return p.register(ctx, me, conn, children) })
 	if err == nil {
 		select {
@@ -113,6 +118,7 @@ func (p *pull) run(ctx context.Context, puppets []*puppet) error {
 		}
 		err = p.each(ctx, puppets, func(me *puppet, conn *peers.Conn) error { return p.announce(ctx, me, conn) })
 	}
+
 	stop()
 	return errors.Join(children.Wait(), err)
 }
@@ -137,8 +143,9 @@ func (p *pull) each(ctx context.Context, puppets []*puppet, call func(*puppet, *
 // a goroutine in the given errgroup reads the remaining replies.
 func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, children *errgroup.Group) error {
 	if _, err := peerspb.NewPeersClient(conn).Ping(ctx, &peerspb.PingRequest{}, grpc.WaitForReady(true)); err != nil {
-		return fmt.Errorf("probe the owner: %w", err)
+		return fmt.Errorf("ping blob owner: %w", err)
 	}
+
 	stream, err := transferpb.NewTransferClient(conn).Register(ctx)
 	if err != nil {
 		return err
@@ -152,6 +159,7 @@ func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, child
 		Node:       &transferpb.Node{Id: me.ID, Address: me.PeerAddr},
 		RingHash:   p.ringHash,
 	})
+
 	for {
 		reply, err := receive(stream)
 		switch {
@@ -172,11 +180,11 @@ func receive(stream transferpb.Transfer_RegisterClient) (*transferpb.RegisterRep
 	reply, err := stream.Recv()
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("register with the owner: %w", err)
+		return nil, fmt.Errorf("register with blob owner: %w", err)
 	case reply.GetError() != nil:
-		return nil, fmt.Errorf("the owner says: %s", reply.GetError().GetText())
+		return nil, fmt.Errorf("blob owner returned an error: %s", reply.GetError().GetText())
 	case reply.GetRedirect() != "" && !reply.GetDelegated():
-		return nil, fmt.Errorf("the owner redirects to %s", reply.GetRedirect())
+		return nil, fmt.Errorf("unexpected redirect from blob owner to %s", reply.GetRedirect())
 	}
 	return reply, nil
 }
@@ -204,13 +212,13 @@ func (p *pull) follow(ctx context.Context, stream transferpb.Transfer_RegisterCl
 }
 
 func (p *pull) announce(ctx context.Context, me *puppet, conn *peers.Conn) error {
-	q := &trackerpb.AnnounceRequest{
+	req := &trackerpb.AnnounceRequest{
 		Node:     me.ID,
 		Boot:     me.BootID,
 		RingHash: p.ringHash,
 		Digests:  []string{p.digest.String()},
 	}
-	_, err := trackerpb.NewTrackerClient(conn).Announce(ctx, q, grpc.WaitForReady(true))
+	_, err := trackerpb.NewTrackerClient(conn).Announce(ctx, req, grpc.WaitForReady(true))
 	return err
 }
 
@@ -219,13 +227,14 @@ type transferService struct {
 	c *Crowd
 }
 
-func (s transferService) Scatter(_ context.Context, q *transferpb.ScatterRequest) (*transferpb.ScatterReply, error) {
+func (s transferService) Scatter(_ context.Context, req *transferpb.ScatterRequest) (*transferpb.ScatterReply, error) {
 	p := s.c.pull.Load()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if !p.scattered[q.GetPiece()] {
-		p.scattered[q.GetPiece()] = true
-		p.bytes += int64(len(q.GetData()))
+
+	if !p.scattered[req.GetPiece()] {
+		p.scattered[req.GetPiece()] = true
+		p.bytes += int64(len(req.GetData()))
 		if p.bytes == p.size {
 			close(p.complete)
 		}

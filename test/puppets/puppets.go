@@ -71,16 +71,19 @@ func Start(ctx context.Context, server token.Token, n int) (*Crowd, error) {
 		return nil, err
 	}
 	c.port = portOf(listener.Addr())
+
 	if c.network, err = c.newNetwork(); err == nil {
 		c.gossip, err = newGossiper(ctx, secret.GossipKey())
 	}
 	if err != nil {
 		return nil, errors.Join(err, listener.Close())
 	}
+
 	c.server = c.newServer()
 	ctx, c.stop = context.WithCancel(ctx)
 	c.work.Go(func() { _ = c.server.Serve(peers.Listener(listener)) }) // returns on Close
 	c.work.Go(func() { c.gossip.run(ctx) })
+
 	for range n {
 		if _, err := c.newPuppet(); err != nil {
 			c.Close()
@@ -139,6 +142,7 @@ func (c *Crowd) newPuppet() (*puppet, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	id := token.NodeID(&key.PublicKey)
 	template := &x509.Certificate{
 		Subject: pkix.Name{CommonName: id, OrganizationalUnit: []string{"agent"}, SerialNumber: c.tokenID},
@@ -163,6 +167,7 @@ func (c *Crowd) newPuppet() (*puppet, error) {
 		PeerAddr: netip.AddrPortFrom(p.ip, c.port).String(),
 	}
 	p.network = c.network
+
 	c.puppets = append(c.puppets, p)
 	c.byID[id] = p
 	return p, c.gossip.add(p)
@@ -182,6 +187,7 @@ func (c *Crowd) at(local net.Addr) *puppet {
 	}
 	ip := address.Addr().As4()
 	i := int(ip[2])<<8 | int(ip[3])
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if ip[0] != 127 || ip[1] != firstNetwork || i >= len(c.puppets) {

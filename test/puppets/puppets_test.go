@@ -12,10 +12,12 @@ import (
 	"github.com/pullonce/pullonce/test/puppets"
 )
 
-// The same bounds hold for an agent in farms of two sizes (P14).
-func TestSystemWhatAnAgentCostsDoesNotGrowWithTheFarm(t *testing.T) {
+// An agent's handshakes, connections, goroutines and RPCs must stay within the same limits in farms of 200 and 600
+// members (P14). Only the limit for a status query grows, with the square root of the farm size.
+func TestSystemAgentCostBoundedAsFarmGrows(t *testing.T) {
 	program, err := procfarm.Build(t.Context(), t.TempDir())
 	must(t, err)
+
 	for i, members := range []int{200, 600} {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
 			t.Parallel()
@@ -23,6 +25,7 @@ func TestSystemWhatAnAgentCostsDoesNotGrowWithTheFarm(t *testing.T) {
 			h, err := hub.Start(hub.Config{})
 			must(t, err)
 			defer func() { must(t, h.Close()) }()
+
 			cfg := procfarm.Config{
 				Program:   program,
 				Dir:       t.TempDir(),
@@ -37,25 +40,28 @@ func TestSystemWhatAnAgentCostsDoesNotGrowWithTheFarm(t *testing.T) {
 
 			agent, err := f.StartAgent(ctx)
 			must(t, err)
-			started, oldNews := handshakes(t, agent), f.Crowd.RedundantUpdates()
+
+			startup := handshakes(t, agent)
+			updatesBefore := f.Crowd.RedundantUpdates()
 			must(t, f.AddPuppets(ctx, 4, agent))
 			metrics, err := agent.Metrics(ctx)
 			must(t, err)
-			atMost(t, "handshakes for its start", started, 16)
-			atMost(t, "handshakes for four joins", handshakes(t, agent)-started, 4)
-			atMost(t, "connections", metrics["p2pd_trust_connections"], 16)
+
+			atMost(t, "TLS handshakes during agent startup", startup, 16)
+			atMost(t, "TLS handshakes while 4 members join", handshakes(t, agent)-startup, 4)
+			atMost(t, "open peer connections", metrics["p2pd_trust_connections"], 16)
 			atMost(t, "goroutines", metrics["go_goroutines"], 150)
-			atMost(t, "announcements of old members after the start", float64(f.Crowd.RedundantUpdates()-oldNews), 15)
+			atMost(t, "redundant gossip updates after startup", float64(f.Crowd.RedundantUpdates()-updatesBefore), 15)
 
 			before := handshakes(t, agent)
 			must(t, f.QueryStatus(ctx, agent))
-			atMost(t, "handshakes for the farm's status", handshakes(t, agent)-before, 2*math.Sqrt(float64(members)))
+			atMost(t, "TLS handshakes for a status query", handshakes(t, agent)-before, 2*math.Sqrt(float64(members)))
 
 			pull, err := f.PreparePull(ctx, agent, h, 8<<20)
 			must(t, err)
 			calls := f.Crowd.Calls()
 			must(t, pull(ctx))
-			atMost(t, "calls of an owner while all members pull", float64(f.Crowd.Calls()-calls), 100)
+			atMost(t, "outgoing RPCs while all members pull a blob", float64(f.Crowd.Calls()-calls), 100)
 		})
 	}
 }
@@ -71,7 +77,7 @@ func atMost(t *testing.T, what string, got, limit float64) {
 	t.Helper()
 	t.Logf("%s: %v", what, got)
 	if got > limit {
-		t.Errorf("%s: %v; want at most %v", what, got, limit)
+		t.Errorf("%s = %v; want at most %v", what, got, limit)
 	}
 }
 

@@ -122,8 +122,9 @@ func (s sealer) read(r io.Reader) ([]byte, error) {
 		return nil, err
 	}
 	if header[0] != encryptedType {
-		return nil, errors.New("not encrypted gossip")
+		return nil, errors.New("gossip message is not encrypted")
 	}
+
 	sealed, err := io.ReadAll(io.LimitReader(r, int64(binary.BigEndian.Uint32(header[1:]))))
 	if err != nil {
 		return nil, err

@@ -20,15 +20,15 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A holder is a node with an undamaged file of a blob. If the node loses the blob and fetches it again, it is another
-// holder.
+// A holder is a node that stores an intact copy of a blob. A node that loses the blob and downloads it again counts as
+// a different holder.
 type holder struct {
 	*testfarm.Node
-	written time.Time // of the file, by the real clock
+	written time.Time // file modification time, in real rather than virtual time
 }
 
-// holders returns the holders of each blob, by digest. It also checks that no node stores wrong bytes, unless a fault
-// has put them there (P2).
+// holders returns the nodes that hold each blob, keyed by digest. It also checks that no node stores corrupt data,
+// except for files that the test corrupted deliberately (P2).
 func (d *day) holders() map[string][]holder {
 	holders := map[string][]holder{}
 	for _, n := range d.Nodes {
@@ -36,24 +36,25 @@ func (d *day) holders() map[string][]holder {
 			content, err := os.ReadFile(path)
 			info, statErr := os.Stat(path)
 			if err != nil || statErr != nil {
-				continue // evicted meanwhile
+				continue // the blob was evicted after it was listed
 			}
+
 			name := "sha256:" + filepath.Base(path)
 			if d.hasDigest(content, name) {
 				holders[name] = append(holders[name], holder{n, info.ModTime()})
-			} else if !d.rotten[oci.FromBytes(oci.SHA256, content)] {
-				d.violate("P2", "%s stores wrong bytes as %.19s", n.Name(), name)
+			} else if !d.corruptFiles[oci.FromBytes(oci.SHA256, content)] {
+				d.violate("P2", "node %s stores corrupt data for blob %.19s", n.Name(), name)
 			}
 		}
 	}
 	return holders
 }
 
-// hasDigest reports whether content has that digest. It hashes each blob once, and compares further copies with the
-// first, which is much faster.
+// hasDigest reports whether content matches digest. For speed, it hashes only until it finds a valid copy of the blob,
+// and compares later copies with that copy.
 func (d *day) hasDigest(content []byte, digest string) bool {
-	if right, ok := d.verified[digest]; ok {
-		return bytes.Equal(content, right)
+	if want, ok := d.verified[digest]; ok {
+		return bytes.Equal(content, want)
 	}
 	if oci.FromBytes(oci.SHA256, content).String() != digest {
 		return false
@@ -62,10 +63,10 @@ func (d *day) hasDigest(content []byte, digest string) bool {
 	return true
 }
 
-// socketBuffers are the bytes that the upstream can send to a host after that was disconnected.
+// socketBuffers is the number of bytes that the upstream can still write to a host that has been disconnected.
 const socketBuffers = 512 << 10
 
-// sentBytes returns how many bytes the registries have sent of each blob, by digest.
+// sentBytes returns the total number of bytes that the upstream registries have sent for each blob, keyed by digest.
 func (d *day) sentBytes() map[string]int64 {
 	sent := map[string]int64{}
 	for _, u := range d.registries {
@@ -76,23 +77,25 @@ func (d *day) sentBytes() map[string]int64 {
 	return sent
 }
 
-// checkOnce compares the bytes that the upstream has sent during an episode with what P1 and its exceptions allow.
+// checkUpstreamBytes checks that the upstream sent no more copies of each blob during an episode than allowed (P1).
 //
-// A blob that a healthy host holds throughout is fetched again only by hosts that are offline or degraded. Any other
-// blob is fetched once, and each fault may double that: it takes the only copy with it, or divides the farm, or
-// discredits an owner. Busy disks do none of that.
-func (d *day) checkOnce(e *episode) {
+// If a healthy host holds a blob for the whole episode, only offline or degraded hosts may download it again. Any other
+// blob may be downloaded once. Each fault doubles that limit, because it can destroy the only copy, partition the farm
+// or make nodes distrust the blob's owner. Busy disks have none of these effects.
+func (d *day) checkUpstreamBytes(e *episode) {
 	sentAfter := d.sentBytes()
 	holdersBefore := d.lastHolders
 	holdersAfter := d.holders()
 	d.lastHolders = holdersAfter
-	lostInFlight := e.count(offline, cutOff, outage) * socketBuffers
+
+	lostInFlight := e.count(offline, uplinkFailure, outage) * socketBuffers
 	for _, image := range d.upstream {
 		for _, b := range image.Blobs() {
 			digest := b.Digest.String()
 			holdsThroughout := func(h holder) bool {
-				return slices.Contains(holdersAfter[digest], h) && !e.hits(h.Node, down, offline, degraded)
+				return slices.Contains(holdersAfter[digest], h) && !e.affects(h.Node, down, offline, degraded)
 			}
+
 			allowed := int64(1) << len(e.faults)
 			if e.count(busy) > 0 && image == e.image {
 				allowed = 1
@@ -100,16 +103,17 @@ func (d *day) checkOnce(e *episode) {
 			if slices.ContainsFunc(holdersBefore[digest], holdsThroughout) {
 				allowed = e.count(offline, degraded)
 			}
+
 			if sent := sentAfter[digest] - e.sentBefore[digest]; sent > allowed*b.Size+lostInFlight {
-				d.violate("P1", "the upstream sent %.2f copies of %.19s (%d bytes, %d holders before); want at most %d",
+				d.violate("P1", "upstream sent %.2f copies of %.19s (%d bytes, cached on %d nodes); want at most %d",
 					float64(sent)/float64(b.Size), digest, b.Size, len(holdersBefore[digest]), allowed)
 			}
 		}
 	}
 }
 
-// checkDurability pulls every acknowledged push on a new host (P5). The agents are stopped first, so that their caches
-// cannot hide the loss of replicas.
+// checkDurability checks that a new host can pull every image whose push was acknowledged (P5). It stops the agents
+// first, so that their caches cannot hide the loss of replicas.
 func (d *day) checkDurability() {
 	var stopping sync.WaitGroup
 	for _, n := range d.Agents() {
@@ -117,70 +121,74 @@ func (d *day) checkDurability() {
 		d.Remove(n)
 	}
 	stopping.Wait()
-	fresh := d.AddAgent(d.second.Mirror)
-	d.note("%s replaces all agents, and pulls what was pushed", fresh.Name())
+
+	fresh := d.AddAgent(d.secondUpstream.Mirror)
+	d.note("all agents are removed; new agent %s pulls the pushed images", fresh.Name())
 	d.awaitRecovery()
+
 	for _, image := range d.pushes {
 		if err := d.pull(fresh, hostedRepo, image); err != nil {
-			d.violate("P5", "an acknowledged push is lost: %v", err)
+			d.violate("P5", "cannot pull an image whose push was acknowledged: %v", err)
 		}
 	}
 }
 
-// checkHistories reads both tags on every host once more, and checks that each tag has behaved like a single register
-// (P7).
+// checkHistories resolves the hosted tag and the pinned tag on every host, and then checks that the history of each tag
+// is linearizable (P7).
 func (d *day) checkHistories() {
-	calm := &episode{serversAreWell: true}
+	noFaults := &episode{serversHealthy: true}
 	for _, n := range d.Nodes {
 		for _, repo := range []string{hostedRepo, pinnedRepo} {
 			if r, _ := d.resolve(n, repo); r.Status != http.StatusOK {
-				d.violate("P7", "the tag of %s on %s = %d, %v in a healthy farm; want 200",
+				d.violate("P7", "HEAD manifest of %s on %s after recovery = %d, %v; want 200",
 					repo, n.Name(), r.Status, r.Err)
 			}
 		}
-		d.readHostedTag(calm, n)
-		d.readPinnedTag(calm, n)
+		d.readHostedTag(noFaults, n)
+		d.readPinnedTag(noFaults, n)
 	}
+
 	for name, h := range map[string]*history{"hosted tag": &d.hosted, "pinned tag": &d.pinned} {
 		if culprit, found := h.firstImpossibleRead(); found {
-			d.violate("P7", "the %s is not linearizable: %v", name, culprit)
+			d.violate("P7", "history of the %s is not linearizable: %v", name, culprit)
 		}
 	}
 }
 
 // A history records the reads and writes of one tag as its clients saw them.
 type history struct {
-	clock atomic.Int64 // orders calls and returns, of which many have the same virtual time
+	clock atomic.Int64 // logical clock that orders events with the same virtual time
 
 	mu         sync.Mutex
-	operations []porcupine.Operation // in the order in which they ended
+	operations []porcupine.Operation // in order of completion
 }
 
-// An access is the input of an operation.
+// An access describes one read or write of a tag. It is the Input of a porcupine.Operation.
 type access struct {
-	host    string
-	isWrite bool
-	digest  string // "" for a tag that does not exist
-	ended   time.Time
+	host      string
+	isWrite   bool
+	digest    string // "" for a tag that does not exist
+	completed time.Time
 }
 
 func (a access) String() string {
-	return fmt.Sprintf("%s read %.19q at %s", a.host, a.digest, a.ended.Format("15:04:05.000"))
+	return fmt.Sprintf("%s read %.19q at %s", a.host, a.digest, a.completed.Format("15:04:05.000"))
 }
 
-// write records a write. One that was not acknowledged may take effect at any later time.
+// write calls do and records it as a write. An unacknowledged write may take effect at any later time.
 func (h *history) write(host, digest string, do func() (acknowledged bool)) {
-	call, returned := h.clock.Add(1), int64(math.MaxInt64)
+	call := h.clock.Add(1)
+	returned := int64(math.MaxInt64)
 	if do() {
 		returned = h.clock.Add(1)
 	}
 	h.add(porcupine.Operation{Input: access{host, true, digest, time.Now()}, Call: call, Return: returned})
 }
 
-// read records a read if its result has to be up to date.
-func (h *history) read(host string, do func() (digest string, counts bool)) {
+// read calls do and records it as a read, provided that do reports that the result must be up to date.
+func (h *history) read(host string, do func() (digest string, mustBeCurrent bool)) {
 	call := h.clock.Add(1)
-	if digest, counts := do(); counts {
+	if digest, mustBeCurrent := do(); mustBeCurrent {
 		h.add(porcupine.Operation{Input: access{host, false, digest, time.Now()}, Call: call, Return: h.clock.Add(1)})
 	}
 }
@@ -191,8 +199,8 @@ func (h *history) add(o porcupine.Operation) {
 	h.operations = append(h.operations, o)
 }
 
-// dropUnseenWrites removes the unacknowledged writes whose value no read has returned. They can always be ordered last,
-// so the verdict stays the same, but each of them doubles the checker's search.
+// dropUnseenWrites removes unacknowledged writes that no read observed. Each such write doubles the linearizability
+// checker's search space, but cannot affect the result because it can always be ordered last.
 func (h *history) dropUnseenWrites() {
 	seen := map[string]bool{}
 	for _, o := range h.operations {
@@ -200,13 +208,14 @@ func (h *history) dropUnseenWrites() {
 			seen[a.digest] = true
 		}
 	}
+
 	h.operations = slices.DeleteFunc(h.operations, func(o porcupine.Operation) bool {
 		return o.Return == math.MaxInt64 && !seen[o.Input.(access).digest]
 	})
 }
 
-// dropEnclosingReads removes each read during which another one has begun, ended and returned the same. Both can take
-// effect at the same instant, so the verdict stays the same.
+// dropEnclosingReads removes each read whose time span contains another read of the same value. Both reads can take
+// effect at the same instant, so removing the outer read does not affect linearizability.
 func (h *history) dropEnclosingReads() {
 	all := slices.Clone(h.operations)
 	h.operations = slices.DeleteFunc(h.operations, func(outer porcupine.Operation) bool {
@@ -218,7 +227,7 @@ func (h *history) dropEnclosingReads() {
 	})
 }
 
-// firstImpossibleRead returns the first read that no order of the writes explains together with the reads before it.
+// firstImpossibleRead returns the first read that makes the history non-linearizable, and reports whether there is one.
 func (h *history) firstImpossibleRead() (access, bool) {
 	register := porcupine.Model{
 		Init: func() any { return "" },
@@ -227,11 +236,13 @@ func (h *history) firstImpossibleRead() (access, bool) {
 			return a.isWrite || a.digest == state, a.digest
 		},
 	}
+
 	h.dropUnseenWrites()
 	h.dropEnclosingReads()
 	if porcupine.CheckOperations(register, h.operations) {
 		return access{}, false
 	}
+
 	isWrite := func(o porcupine.Operation) bool { return o.Input.(access).isWrite }
 	explained := slices.DeleteFunc(slices.Clone(h.operations), func(o porcupine.Operation) bool { return !isWrite(o) })
 	for _, read := range slices.DeleteFunc(slices.Clone(h.operations), isWrite) {
@@ -240,20 +251,22 @@ func (h *history) firstImpossibleRead() (access, bool) {
 			return read.Input.(access), true
 		}
 	}
-	panic("a history is not linearizable, but all its prefixes are")
+	panic("history is not linearizable, but no offending read was found")
 }
 
-// checkNoAlarms checks that each alarm has ended with its cause, except those about hosts that are gone.
-func (d *day) checkNoAlarms() {
+// checkNoWarnings checks that all warnings that mark the farm as degraded clear after the faults are removed. It
+// ignores warnings about hosts that have left the farm.
+func (d *day) checkNoWarnings() {
 	time.Sleep(10 * time.Minute)
 	s, err := d.Nodes[0].Admin().Status(d.t.Context(), adminapi.MaxQueryTimeout)
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	for _, w := range s.Warnings {
 		isGone := w.Kind == adminapi.WarnUnreachable && strings.HasPrefix(w.Text, "is gone")
 		if w.Degrades && !isGone {
-			d.violate("status", "ten minutes after the last fault: %s", w)
+			d.violate("status", "warning is still active 10 minutes after the last fault: %s", w)
 		}
 	}
 }

@@ -20,62 +20,67 @@ import (
 )
 
 var (
-	seeds    = flag.Uint64("seeds", 3, "the last seed")
-	first    = flag.Uint64("first", 1, "the first seed")
-	onlySeed = flag.Uint64("seed", 0, "play only this seed")
-	episodes = flag.Int("episodes", 3, "the number of episodes in a day")
+	seeds    = flag.Uint64("seeds", 3, "last random seed to run")
+	first    = flag.Uint64("first", 1, "first random seed to run")
+	onlySeed = flag.Uint64("seed", 0, "run only this random seed")
+	episodes = flag.Int("episodes", 3, "number of fault injection rounds per seed")
 )
 
 const (
-	servers, agents = 3, 9
-	mib             = 1 << 20
+	servers = 3
+	agents  = 9
+	mib     = 1 << 20
 
-	// An agent's cache holds about three images, so it evicts during the day.
+	// An agent's cache holds only about three images, so that the test exercises eviction.
 	agentCacheBytes = 8 * mib
-	// The upstream and the disks are slow enough for faults to strike in the middle of transfers and writes.
+	// The upstream and the disks are throttled so that faults occur during transfers and writes.
 	upstreamRate = 2 * mib
 	diskRate     = 200 * mib
 
-	// quietTime separates two episodes. It covers the time for which nodes remember a peer as unreachable.
+	// quietTime is the pause between episodes. It is long enough for nodes to forget that a peer was unreachable.
 	quietTime = 15 * time.Second
 )
 
-// A day is one farm and everything that has happened to it.
+// A day is one simulation run. It holds the farm, the workload and a record of events.
 type day struct {
 	*testfarm.Farm
-	t          *testing.T
-	second     *testfarm.Upstream
-	registries []*testfarm.Upstream // Docker Hub and second
-	// random belongs to the test's goroutine, so that the order of its choices depends only on the seed.
+	t              *testing.T
+	secondUpstream *testfarm.Upstream
+	registries     []*testfarm.Upstream // Docker Hub and secondUpstream
+	// random must be used only by the test's goroutine, so that the sequence of choices depends only on the seed.
 	random *rand.Rand
 
 	workload
-	hasLostServer bool                // with all that it knew about tags
-	lastHolders   map[string][]holder // at the end of the last episode, by digest
-	rotten        map[oci.Digest]bool // of the contents that a fault has put into blob files
-	verified      map[string][]byte   // the content of blobs, by digest
+	hasLostServer bool                // whether a server and its tag records were permanently lost
+	lastHolders   map[string][]holder // blob holders after the previous episode, keyed by digest
+	corruptFiles  map[oci.Digest]bool // actual digests of deliberately corrupted blob files
+	verified      map[string][]byte   // verified blob contents, keyed by digest
 
-	mu       sync.Mutex
-	timeline []string
-	leadUp   []string // the timeline until the first violation
-	broken   []string // violations of the promises
+	mu         sync.Mutex
+	timeline   []string
+	leadUp     []string // events that preceded the first violation
+	violations []string // one message for each violation of a promise
 }
 
-// P1, P2, P3, P5, P7, P13, P15, P16.
-func TestARandomDayKeepsThePromises(t *testing.T) {
+// A farm must keep the guarantees in test/PROMISES.md while clients pull, push and pin images and random faults are
+// injected (P1, P2, P3, P5, P7, P13, P15, P16).
+func TestPromisesHoldUnderRandomFaults(t *testing.T) {
 	testsize.SkipIfShort(t)
+
 	for seed := cmp.Or(*onlySeed, *first); seed <= cmp.Or(*onlySeed, *seeds); seed++ {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				d := startDay(t, seed)
 				defer d.report(seed)
+
 				for range *episodes {
-					d.playEpisode()
+					d.runEpisode()
 				}
-				d.playSickServer()
+				d.runServerFailure()
+
 				d.checkHistories()
 				d.checkDurability()
-				d.checkNoAlarms()
+				d.checkNoWarnings()
 			})
 		})
 	}
@@ -83,24 +88,29 @@ func TestARandomDayKeepsThePromises(t *testing.T) {
 
 func startDay(t *testing.T, seed uint64) *day {
 	d := &day{
-		t:        t,
-		random:   rand.New(rand.NewPCG(seed, 0)),
-		rotten:   map[oci.Digest]bool{},
-		verified: map[string][]byte{},
+		t:            t,
+		random:       rand.New(rand.NewPCG(seed, 0)),
+		corruptFiles: map[oci.Digest]bool{},
+		verified:     map[string][]byte{},
 	}
+
 	d.Farm = testfarm.New(t, hub.Config{})
-	d.second = d.AddUpstream("registry.example", nil)
+	d.secondUpstream = d.AddUpstream("registry.example", nil)
 	d.Start(testfarm.Options{Servers: servers, Agents: agents, Seed: seed, Change: func(i int, c *node.Config) {
-		d.second.Mirror(c)
-		c.Peers.LaneCost, c.Peers.EncryptLayers = 1, i%2 == 0 // the day's small blobs use lanes of both kinds
+		d.secondUpstream.Mirror(c)
+		// Use lanes (dedicated data connections) even for small blobs, and enable encryption on half of the nodes.
+		c.Peers.LaneCost = 1
+		c.Peers.EncryptLayers = i%2 == 0
 		if i >= servers {
 			withSmallCache(c)
 		}
 	}})
-	d.registries = []*testfarm.Upstream{{Hub: d.Hub, Name: oci.DockerHub, Host: d.HubHost}, d.second}
+
+	d.registries = []*testfarm.Upstream{{Hub: d.Hub, Name: oci.DockerHub, Host: d.HubHost}, d.secondUpstream}
 	for _, u := range d.registries {
 		u.Host.SetNetworkLink(simnet.NetworkLink{Up: upstreamRate, Down: upstreamRate, Delay: 10 * time.Millisecond})
 	}
+
 	d.awaitRecovery()
 	d.prepareWorkload()
 	return d
@@ -108,37 +118,42 @@ func startDay(t *testing.T, seed uint64) *day {
 
 func withSmallCache(c *node.Config) { c.Store.MaxBytes = agentCacheBytes }
 
-// playEpisode lets faults strike while the load runs, ends them, and checks what the clients have seen.
-func (d *day) playEpisode() {
+// runEpisode injects faults while clients are active, clears the faults, and checks the results.
+func (d *day) runEpisode() {
 	e := d.newEpisode()
-	e.faults = d.drawFaults(e)
+	e.faults = d.chooseFaults(e)
 	e.sentBefore = d.sentBytes()
-	e.serversAreWell = !slices.ContainsFunc(d.Servers(), func(n *testfarm.Node) bool {
-		return e.hits(n, down, offline, degraded, busy)
+	e.serversHealthy = !slices.ContainsFunc(d.Servers(), func(n *testfarm.Node) bool {
+		return e.affects(n, down, offline, degraded, busy)
 	})
-	d.findOutlasting(e)
-	delay, waitsForPush := d.upTo(2*time.Second), d.random.IntN(2) == 0
-	duration := d.upTo(40 * time.Second)
+	d.markOutageSurvivors(e)
+
+	delay := d.randomDuration(2 * time.Second)
+	waitsForPush := d.random.IntN(2) == 0
+	duration := d.randomDuration(40 * time.Second)
 
 	d.startLoad(e, delay+duration)
 	if waitsForPush {
-		<-e.firstPushEnded // the worst moment for what was just acknowledged
+		<-e.firstPushDone // an image is most vulnerable just after its push is acknowledged
 	} else {
 		time.Sleep(delay)
 	}
+
 	for _, f := range e.faults {
 		d.note("%s", f.description)
 		f.begin()
 	}
 	time.Sleep(duration)
+
 	for _, f := range e.faults {
 		f.end()
 	}
-	d.note("all faults have ended")
+	d.note("all faults cleared")
+
 	d.pullOnRecoveredHosts(e)
 	e.clients.Wait()
 	d.awaitRecovery()
-	d.checkOnce(e)
+	d.checkUpstreamBytes(e)
 }
 
 // awaitRecovery waits until every node is ready and the catalog has all its voters.
@@ -151,7 +166,7 @@ func (d *day) awaitRecovery() {
 	time.Sleep(quietTime)
 }
 
-func (d *day) upTo(limit time.Duration) time.Duration {
+func (d *day) randomDuration(limit time.Duration) time.Duration {
 	return time.Duration(d.random.Int64N(int64(limit))).Round(time.Millisecond)
 }
 
@@ -164,42 +179,43 @@ func (d *day) note(format string, args ...any) {
 	d.timeline = append(d.timeline, d.stamp(format, args...))
 }
 
-// violate records that a promise is broken.
+// violate records a violation of the given promise.
 func (d *day) violate(promise, format string, args ...any) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if len(d.broken) == 0 {
+	if len(d.violations) == 0 {
 		d.leadUp = slices.Clone(d.timeline)
 	}
-	d.broken = append(d.broken, d.stamp(promise+" is broken: "+format, args...))
+	d.violations = append(d.violations, d.stamp(promise+" check failed: "+format, args...))
 }
 
-// stamp formats an event with the time of day that the nodes' logs have.
+// stamp formats an event and prefixes it with a timestamp that matches the node logs.
 func (d *day) stamp(format string, args ...any) string {
 	return time.Now().Format("15:04:05.000 ") + fmt.Sprintf(format, args...)
 }
 
-// report fails the test with the first violations and the events that led to them. It also runs when the rig has failed
-// the test.
+// report fails the test with the first few violations and the events that preceded them. If the test has already
+// failed for another reason, report prints the most recent events.
 func (d *day) report(seed uint64) {
 	const maxViolations, maxEvents = 3, 10
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if len(d.broken) == 0 && !d.t.Failed() {
+	if len(d.violations) == 0 && !d.t.Failed() {
 		return
 	}
+
 	events := d.leadUp
-	if len(d.broken) == 0 {
+	if len(d.violations) == 0 {
 		events = d.timeline
 	}
 	lines := slices.Concat(
-		d.broken[:min(len(d.broken), maxViolations)],
+		d.violations[:min(len(d.violations), maxViolations)],
 		[]string{"timeline:"},
 		events[max(0, len(events)-maxEvents):],
 		[]string{
-			"A seed fixes the faults, but not the scheduler. To repeat the day:",
+			"The seed determines the faults but not goroutine scheduling. To reproduce the failure, run:",
 			fmt.Sprintf("go test ./test/randomday -seed %d -episodes %d -count 10", seed, *episodes),
 		},
 	)
-	d.t.Errorf("seed %d has %d violations:\n%s", seed, len(d.broken), strings.Join(lines, "\n"))
+	d.t.Errorf("seed %d has %d violations:\n%s", seed, len(d.violations), strings.Join(lines, "\n"))
 }

@@ -25,11 +25,13 @@ func Send(t testing.TB, server *httptest.Server, host, method, path string, body
 	for i := 0; i < len(header); i += 2 {
 		r.Header.Add(header[i], header[i+1])
 	}
+
 	resp, err := server.Client().Do(r)
 	if err != nil {
 		t.Fatalf("%s %s: %v", method, path, err)
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	raw, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Fatalf("%s %s: reading the body: %v", method, path, err)
@@ -51,7 +53,7 @@ func NewHandler(
 	t.Helper()
 	handler, err := registryapi.New(cfg, registry, DiscardLogger(), reg)
 	if err != nil {
-		t.Fatalf("New: %v", err)
+		t.Fatalf("registryapi.New() failed: %v", err)
 	}
 	return handler
 }
@@ -68,12 +70,12 @@ type Response struct {
 func WantError(t *testing.T, what string, got Response, status int, code string) {
 	t.Helper()
 	if got.Status != status {
-		t.Errorf("%s: status %d; want %d (%s)", what, got.Status, status, got.Body)
+		t.Errorf("%s: status = %d; want %d (body: %s)", what, got.Status, status, got.Body)
 	}
 	if want := `{"errors":[{"code":"` + code + `","message":"`; !strings.HasPrefix(got.Body, want) {
-		t.Errorf("%s: body %s; want %s…", what, got.Body, want)
+		t.Errorf("%s: body = %s; want prefix %s", what, got.Body, want)
 	}
 	if mediaType := got.Header.Get("Content-Type"); !strings.HasPrefix(mediaType, "application/json") {
-		t.Errorf("%s: Content-Type %q; want application/json", what, mediaType)
+		t.Errorf("%s: Content-Type = %q; want application/json", what, mediaType)
 	}
 }

@@ -47,6 +47,7 @@ func NewHosted(t testing.TB, change func(*blobstore.Config)) *Hosted {
 	if change != nil {
 		change(&cfg)
 	}
+
 	store, err := blobstore.Open(cfg, DiscardLogger())
 	if err != nil {
 		t.Fatal(err)
@@ -95,11 +96,12 @@ func NewHostedHandler(t testing.TB, cfg HostedSetup, f *Hosted) *registryapi.Han
 
 func (f *Hosted) Prefix() string { return HostedPrefix }
 
-// at locks f and passes the repository to the callback. If create is true, a missing repository is created first.
-func (f *Hosted) at(repo oci.Repository, create bool, do func(*HostedRepo) error) error {
+// withRepo locks f and passes the repository to the callback. If create is true, a missing repository is created first.
+func (f *Hosted) withRepo(repo oci.Repository, create bool, do func(*HostedRepo) error) error {
 	if f.NoQuorum.Load() {
 		return catalog.ErrNoQuorum
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	h := f.Repos[repo]
@@ -110,11 +112,12 @@ func (f *Hosted) at(repo oci.Repository, create bool, do func(*HostedRepo) error
 		h = &HostedRepo{map[string]oci.Digest{}, map[oci.Digest]hosted.PushedManifest{}, map[oci.Digest]bool{}}
 		f.Repos[repo] = h
 	}
+
 	return do(h)
 }
 
 func (f *Hosted) linked(repo oci.Repository, d oci.Digest) error {
-	return f.at(repo, false, func(h *HostedRepo) error {
+	return f.withRepo(repo, false, func(h *HostedRepo) error {
 		if !h.blobs[d] {
 			return fmt.Errorf("blob %s: %w", d, oci.ErrNotFound)
 		}
@@ -123,7 +126,7 @@ func (f *Hosted) linked(repo oci.Repository, d oci.Digest) error {
 }
 
 func (f *Hosted) link(repo oci.Repository, d oci.Digest) error {
-	return f.at(repo, true, func(h *HostedRepo) error {
+	return f.withRepo(repo, true, func(h *HostedRepo) error {
 		h.blobs[d] = true
 		return nil
 	})
@@ -169,6 +172,7 @@ func (f *Hosted) Mount(_ context.Context, repo, from oci.Repository, d oci.Diges
 		}
 		return true, f.link(repo, d)
 	}
+
 	f.mu.Lock()
 	known := slices.ContainsFunc(slices.Collect(maps.Values(f.Repos)), func(h *HostedRepo) bool { return h.blobs[d] })
 	f.mu.Unlock()
@@ -179,7 +183,7 @@ func (f *Hosted) Mount(_ context.Context, repo, from oci.Repository, d oci.Diges
 }
 
 func (f *Hosted) PutManifest(ctx context.Context, repo oci.Repository, m hosted.PushedManifest) error {
-	return f.at(repo, true, func(h *HostedRepo) error {
+	return f.withRepo(repo, true, func(h *HostedRepo) error {
 		var missing []oci.Digest
 		for _, d := range m.Manifest.Blobs() {
 			if len(d.URLs) == 0 && !h.blobs[d.Digest] {
@@ -194,10 +198,13 @@ func (f *Hosted) PutManifest(ctx context.Context, repo oci.Repository, m hosted.
 		if len(missing) > 0 {
 			return &catalog.MissingError{Repository: repo.Path, Blobs: missing}
 		}
-		if err := f.Store.Put(ctx, m.Digest, m.Raw,
-			blobstore.Origin{Repository: repo, MediaType: m.MediaType, Hosted: true}); err != nil {
+
+		err := f.Store.Put(ctx, m.Digest, m.Raw,
+			blobstore.Origin{Repository: repo, MediaType: m.MediaType, Hosted: true})
+		if err != nil {
 			return err
 		}
+
 		h.manifests[m.Digest] = m
 		for _, tag := range m.Tags {
 			h.tags[tag] = m.Digest
@@ -207,7 +214,7 @@ func (f *Hosted) PutManifest(ctx context.Context, repo oci.Repository, m hosted.
 }
 
 func (f *Hosted) DeleteTag(_ context.Context, repo oci.Repository, tag string) error {
-	return f.at(repo, false, func(h *HostedRepo) error {
+	return f.withRepo(repo, false, func(h *HostedRepo) error {
 		if _, ok := h.tags[tag]; !ok {
 			return oci.ErrNotFound
 		}
@@ -217,7 +224,7 @@ func (f *Hosted) DeleteTag(_ context.Context, repo oci.Repository, tag string) e
 }
 
 func (f *Hosted) DeleteManifest(_ context.Context, repo oci.Repository, d oci.Digest) error {
-	return f.at(repo, false, func(h *HostedRepo) error {
+	return f.withRepo(repo, false, func(h *HostedRepo) error {
 		if _, ok := h.manifests[d]; !ok {
 			return oci.ErrNotFound
 		}
@@ -228,7 +235,7 @@ func (f *Hosted) DeleteManifest(_ context.Context, repo oci.Repository, d oci.Di
 }
 
 func (f *Hosted) DeleteBlob(_ context.Context, repo oci.Repository, d oci.Digest) error {
-	return f.at(repo, false, func(h *HostedRepo) error {
+	return f.withRepo(repo, false, func(h *HostedRepo) error {
 		if !h.blobs[d] {
 			return oci.ErrNotFound
 		}
@@ -266,7 +273,7 @@ type HostedLists struct{ *Hosted }
 func (f HostedLists) Tags(
 	_ context.Context, repo oci.Repository, n int, last string,
 ) (page []string, more bool, err error) {
-	err = f.at(repo, false, func(h *HostedRepo) error {
+	err = f.withRepo(repo, false, func(h *HostedRepo) error {
 		page, more = pageAfter(slices.Collect(maps.Keys(h.tags)), n, last)
 		return nil
 	})
@@ -276,7 +283,7 @@ func (f HostedLists) Tags(
 func (f HostedLists) Referrers(
 	_ context.Context, repo oci.Repository, d oci.Digest, artifactType string,
 ) (found []hosted.Referrer, err error) {
-	err = f.at(repo, false, func(h *HostedRepo) error {
+	err = f.withRepo(repo, false, func(h *HostedRepo) error {
 		for _, m := range h.manifests {
 			r := m.Referrer()
 			if m.Manifest.Subject != nil &&
@@ -291,11 +298,12 @@ func (f HostedLists) Referrers(
 
 func (f *Hosted) Manifest(
 	ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool,
-) (one mirror.Manifest, err error) {
+) (manifest mirror.Manifest, err error) {
 	if repo.Upstream != HostedPrefix {
 		return f.Memory.Manifest(ctx, repo, ref, accept, headOnly)
 	}
-	err = f.at(repo, false, func(h *HostedRepo) error {
+
+	err = f.withRepo(repo, false, func(h *HostedRepo) error {
 		d := ref.Digest
 		if ref.Tag != "" {
 			d = h.tags[ref.Tag]
@@ -304,10 +312,10 @@ func (f *Hosted) Manifest(
 		if !ok {
 			return oci.ErrNotFound
 		}
-		one = mirror.Manifest{MediaType: m.MediaType, Digest: m.Digest, Size: int64(len(m.Raw)), Raw: m.Raw}
+		manifest = mirror.Manifest{MediaType: m.MediaType, Digest: m.Digest, Size: int64(len(m.Raw)), Raw: m.Raw}
 		return nil
 	})
-	return one, err
+	return manifest, err
 }
 
 type storeBlob struct {
@@ -328,6 +336,7 @@ func (f *Hosted) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	if err := f.linked(repo, d); err != nil {
 		return nil, err
 	}
+
 	b, err := f.Store.Open(d)
 	if err != nil {
 		return nil, err

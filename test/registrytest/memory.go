@@ -58,14 +58,15 @@ func (m *Memory) AddManifest(repo oci.Repository, tag, mediaType string, content
 	if err != nil {
 		panic(err)
 	}
+
 	d := oci.FromBytes("sha256", raw)
 	if m.Manifests[repo] == nil {
 		m.Manifests[repo] = map[string]mirror.Manifest{}
 	}
-	one := mirror.Manifest{MediaType: mediaType, Digest: d, Size: int64(len(raw)), Raw: raw}
-	m.Manifests[repo][d.String()] = one
+	manifest := mirror.Manifest{MediaType: mediaType, Digest: d, Size: int64(len(raw)), Raw: raw}
+	m.Manifests[repo][d.String()] = manifest
 	if tag != "" {
-		m.Manifests[repo][tag] = one
+		m.Manifests[repo][tag] = manifest
 	}
 	return oci.Descriptor{MediaType: mediaType, Digest: d, Size: int64(len(raw))}
 }
@@ -85,6 +86,7 @@ func (m *Memory) AddImage(upstream, path, tag string) image {
 	for i := range 2 {
 		img.Layers = append(img.Layers, m.AddBlob(repo, bytes.Repeat(fmt.Appendf(nil, "%s layer %d,", path, i), 4000)))
 	}
+
 	img.manifest = m.AddManifest(repo, "", oci.MediaTypeDockerManifest,
 		map[string]any{
 			"schemaVersion": 2,
@@ -121,25 +123,27 @@ func (m *Memory) Manifest(
 	if err := m.begin(ctx); err != nil {
 		return mirror.Manifest{}, err
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.Accepted = accept
 	if m.Manifests[repo] == nil {
 		return mirror.Manifest{}, fmt.Errorf("%s: %w", repo, oci.ErrNameUnknown)
 	}
-	one, ok := m.Manifests[repo][ref.String()]
+	manifest, ok := m.Manifests[repo][ref.String()]
 	if !ok {
 		return mirror.Manifest{}, fmt.Errorf("%s in %s: %w", ref, repo, oci.ErrNotFound)
 	}
+
 	if headOnly {
-		one.Raw = nil
+		manifest.Raw = nil
 	}
 	if m.Tweak != nil {
-		if tweaked, ok := m.Tweak(one); ok {
+		if tweaked, ok := m.Tweak(manifest); ok {
 			return tweaked, nil
 		}
 	}
-	return one, nil
+	return manifest, nil
 }
 
 func (m *Memory) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
@@ -158,6 +162,7 @@ func (m *Memory) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, _ 
 	if _, err := m.StatBlob(ctx, repo, d); err != nil {
 		return nil, err
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.Open != nil {
@@ -173,12 +178,14 @@ func (m *Memory) Tags(ctx context.Context, repo oci.Repository, n int, last stri
 	if m.Manifests[repo] == nil {
 		return mirror.Page{}, oci.ErrNotFound
 	}
+
 	tags := []string{}
 	for _, tag := range slices.Sorted(maps.Keys(m.Manifests[repo])) {
 		if oci.CheckTag(tag) == nil && tag > last && (n == 0 || len(tags) < n) {
 			tags = append(tags, tag)
 		}
 	}
+
 	raw, err := json.Marshal(map[string]any{"name": repo.Path, "tags": tags})
 	return mirror.Page{Raw: raw, LinkHeader: m.Next}, err
 }
@@ -207,6 +214,7 @@ func (b *memoryBlob) WriteRange(_ context.Context, w io.Writer, off, n int64) er
 	b.m.mu.Lock()
 	b.m.Fetched[b.d] += n
 	b.m.mu.Unlock()
+
 	part := b.data[off : off+n]
 	for len(part) > 0 {
 		k, err := w.Write(part[:min(len(part), 10_000)])

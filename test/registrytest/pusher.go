@@ -38,6 +38,7 @@ func (p Pusher) Do(method, path string, body io.Reader, header ...string) Respon
 			target += p.Query
 		}
 	}
+
 	req, err := http.NewRequestWithContext(p.T.Context(), method, p.Server.URL+target, body)
 	if err != nil {
 		p.T.Fatal(err)
@@ -45,11 +46,13 @@ func (p Pusher) Do(method, path string, body io.Reader, header ...string) Respon
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Add(header[i], header[i+1])
 	}
+
 	resp, err := p.Server.Client().Do(req)
 	if err != nil {
 		p.T.Fatalf("%s %s: %v", method, path, err)
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	raw, err := io.ReadAll(resp.Body)
 	if err != nil {
 		p.T.Fatalf("%s %s: reading the body: %v", method, path, err)
@@ -62,7 +65,7 @@ func (p Pusher) Want(status int, method, path string, body io.Reader, header ...
 	p.T.Helper()
 	got := p.Do(method, path, body, header...)
 	if got.Status != status {
-		p.T.Fatalf("%s %s: %d %s; want %d", method, path, got.Status, got.Body, status)
+		p.T.Fatalf("%s %s = status %d, body %s; want status %d", method, path, got.Status, got.Body, status)
 	}
 	return got
 }
@@ -73,7 +76,8 @@ func (p Pusher) Start() string {
 	location := got.Header.Get("Location")
 	if location == "" ||
 		got.Header.Get("Docker-Upload-UUID") == "" || got.Header.Get("Range") != "0-0" || got.Length != 0 {
-		p.T.Fatalf("POST: %v; want Location, Docker-Upload-UUID, Range 0-0 and no body", got.Header)
+		p.T.Fatalf("POST /blobs/uploads/ returned headers %v; want Location, Docker-Upload-UUID, Range 0-0 and no body",
+			got.Header)
 	}
 	return location
 }
@@ -84,6 +88,7 @@ func With(location string, d oci.Digest) string {
 	if err != nil {
 		panic(err)
 	}
+
 	values := u.Query()
 	values.Set("digest", d.String())
 	u.RawQuery = values.Encode()
@@ -102,27 +107,30 @@ func (p Pusher) Blob(data []byte) oci.Descriptor {
 func (p Pusher) Created(got Response, d oci.Digest, data []byte) {
 	p.T.Helper()
 	if got.Header.Get("Docker-Content-Digest") != d.String() {
-		p.T.Errorf("Docker-Content-Digest %q; want %s", got.Header.Get("Docker-Content-Digest"), d)
+		p.T.Errorf("Docker-Content-Digest = %q; want %s", got.Header.Get("Docker-Content-Digest"), d)
 	}
-	back := p.Want(200, "GET", got.Header.Get("Location"), nil)
-	if back.Body != string(data) {
-		p.T.Errorf("GET of the Location: %d bytes; want all %d", len(back.Body), len(data))
+
+	stored := p.Want(200, "GET", got.Header.Get("Location"), nil)
+	if stored.Body != string(data) {
+		p.T.Errorf("GET blob returned %d bytes that differ from the %d bytes uploaded", len(stored.Body), len(data))
 	}
+
 	head := p.Want(200, "HEAD", "/blobs/"+d.String(), nil)
 	if head.Length != int64(len(data)) || head.Header.Get("Docker-Content-Digest") != d.String() {
-		p.T.Errorf("HEAD: length %d, %v; want %d", head.Length, head.Header, len(data))
+		p.T.Errorf("HEAD blob = length %d, headers %v; want length %d and digest %s",
+			head.Length, head.Header, len(data), d)
 	}
 }
 
 func (p Pusher) UnknownBlob(d oci.Digest) {
 	p.T.Helper()
-	WantError(p.T, "blob that is not there", p.Do("GET", "/blobs/"+d.String(), nil), 404,
-		codeOfBlob(p.Do("GET", "/blobs/"+d.String(), nil)))
+	WantError(p.T, "GET missing blob", p.Do("GET", "/blobs/"+d.String(), nil), 404,
+		missingBlobCode(p.Do("GET", "/blobs/"+d.String(), nil)))
 }
 
-// codeOfBlob returns the expected error code for a missing blob: BLOB_UNKNOWN, or NAME_UNKNOWN if the repository does
-// not exist.
-func codeOfBlob(got Response) string {
+// missingBlobCode returns the expected error code for a missing blob: BLOB_UNKNOWN, or NAME_UNKNOWN if the repository
+// does not exist.
+func missingBlobCode(got Response) string {
 	if strings.Contains(got.Body, "NAME_UNKNOWN") {
 		return "NAME_UNKNOWN"
 	}
@@ -137,6 +145,7 @@ func (p Pusher) Manifest(
 	if err != nil {
 		p.T.Fatal(err)
 	}
+
 	d := oci.FromBytes(oci.SHA256, raw)
 	ref = strings.ReplaceAll(ref, "DIGEST", d.String())
 	got := p.Want(status, "PUT", "/manifests/"+ref, bytes.NewReader(raw), append(header, "Content-Type", mediaType)...)
@@ -146,22 +155,26 @@ func (p Pusher) Manifest(
 // Chunked uploads data in three chunks. If lastByPut is set, the final PUT carries the last chunk.
 func (p Pusher) Chunked(data []byte, d oci.Digest, lastByPut bool) Response {
 	p.T.Helper()
-	location, third := p.Start(), len(data)/3+1
-	for first := 0; first < len(data); first += third {
-		last := min(first+third, len(data)) - 1
-		ranged := []string{
+	location := p.Start()
+	chunkSize := len(data)/3 + 1
+	for first := 0; first < len(data); first += chunkSize {
+		last := min(first+chunkSize, len(data)) - 1
+		headers := []string{
 			"Content-Range", fmt.Sprintf("%d-%d", first, last), "Content-Type", "application/octet-stream",
 		}
+
 		part := bytes.NewReader(data[first : last+1])
 		if lastByPut && last == len(data)-1 {
-			return p.Want(201, "PUT", With(location, d), part, ranged...)
+			return p.Want(201, "PUT", With(location, d), part, headers...)
 		}
-		got := p.Want(202, "PATCH", location, part, ranged...)
+
+		got := p.Want(202, "PATCH", location, part, headers...)
 		if want := fmt.Sprintf("0-%d", last); got.Header.Get("Range") != want {
-			p.T.Errorf("PATCH of %d-%d: Range %q; want %q", first, last, got.Header.Get("Range"), want)
+			p.T.Errorf("PATCH bytes %d-%d: Range = %q; want %q", first, last, got.Header.Get("Range"), want)
 		}
 		location = got.Header.Get("Location")
 	}
+
 	return p.Want(201, "PUT", With(location, d), nil)
 }
 
@@ -174,9 +187,11 @@ func PushedImage(t *testing.T) (p Pusher, host, name, digest string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := images.Push(t.Context(), image, p.Server.URL, HostedPrefix+"/team/app", "1", images.Auth{}); err != nil {
-		t.Fatalf("push: %v", err)
+		t.Fatalf("push test image: %v", err)
 	}
+
 	host = p.Server.Listener.Addr().String()
 	got := p.Want(200, "HEAD", "/manifests/1", nil)
 	return p, host, host + "/" + HostedPrefix + "/team/app:1", got.Header.Get("Docker-Content-Digest")

@@ -36,6 +36,7 @@ func WithPermissions(t testing.TB, perms string) HostedSetup {
 		}
 		farm[access.UserKeys+name] = string(hash)
 	}
+
 	authority := access.NewAuthority(HostedPrefix, farm, func() bool { return true }, DiscardLogger())
 	cfg := HostedConfig()
 	cfg.Access = access.NewPolicy(HostedPrefix,

@@ -76,6 +76,7 @@ func lookup[S any](sockets map[endpoint]*S, e endpoint) *S {
 	if e.path != "" {
 		return sockets[e]
 	}
+
 	for _, ip := range []netip.Addr{e.Addr(), netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
 		if ip.Is4() && e.Addr() == netip.IPv6Loopback() {
 			continue
@@ -93,6 +94,7 @@ func bind[S any](p *Process, sockets map[endpoint]*S, network, address string) (
 	if err != nil {
 		return endpoint{}, err
 	}
+
 	e := candidates[0]
 	if e.path == "" && p.host.destination(e.Addr()) != p.host {
 		return e, os.NewSyscallError("bind", syscall.EADDRNOTAVAIL)
@@ -100,6 +102,7 @@ func bind[S any](p *Process, sockets map[endpoint]*S, network, address string) (
 	if e.path == "" && e.Port() == 0 {
 		e = p.host.ephemeral(e.Addr())
 	}
+
 	if lookup(sockets, e) != nil {
 		return e, os.NewSyscallError("bind", syscall.EADDRINUSE)
 	}
@@ -114,6 +117,7 @@ func (p *Process) endpoints(network, address string) ([]endpoint, error) {
 	if network == "unix" {
 		return []endpoint{{path: address}}, nil
 	}
+
 	name, portText, err := net.SplitHostPort(address)
 	if err != nil {
 		return nil, err
@@ -122,6 +126,7 @@ func (p *Process) endpoints(network, address string) ([]endpoint, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	ips, err := p.resolve(name)
 	var all []endpoint
 	for _, ip := range ips {
@@ -158,9 +163,11 @@ func (p *Process) resolve(name string) ([]netip.Addr, error) {
 	case "localhost":
 		name = "127.0.0.1"
 	}
+
 	if ip, err := netip.ParseAddr(name); err == nil {
 		return []netip.Addr{ip.Unmap()}, nil
 	}
+
 	ips := p.host.network.names[strings.ToLower(name)]
 	if len(ips) == 0 {
 		return nil, &net.DNSError{Err: "no such host", Name: name, IsNotFound: true}
@@ -191,7 +198,7 @@ func (p *Process) IsExternal(ip netip.Addr) bool { return ip == p.host.ip }
 // addresses.
 func (p *Process) CheckOnHost(client, _ netip.Addr) error {
 	if !hostnet.HasAddress(p, client) {
-		return errors.New("it is another host")
+		return errors.New("client is on a different host")
 	}
 	return nil
 }
@@ -202,12 +209,14 @@ func (p *Process) Dial(ctx context.Context, network, address string, control hos
 	p.awaitLookup(ctx, address)
 	targets, err := p.endpoints(network, address)
 	p.host.network.mu.Unlock()
+
 	for _, to := range targets {
 		var c *conn
 		if c, err = p.connect(ctx, network, to, control); err == nil {
 			return c, nil
 		}
 	}
+
 	failure := &net.OpError{Op: "dial", Net: network, Err: err}
 	if len(targets) > 0 {
 		failure.Addr = targets[0].streamAddr()
@@ -241,9 +250,11 @@ func (p *Process) connect(ctx context.Context, network string, to endpoint, cont
 			return nil, err
 		}
 	}
+
 	n := p.host.network
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	remote := p.host.destination(to.Addr())
 	deadline := time.Now().Add(connectTimeout)
 	for !n.isOpen(p.host, remote) && ctx.Err() == nil {
@@ -255,6 +266,7 @@ func (p *Process) connect(ctx context.Context, network string, to endpoint, cont
 		}
 		n.wait(n.pathsChanged, ctx.Done(), deadline)
 	}
+
 	if ctx.Err() == nil {
 		n.wait(nil, ctx.Done(), time.Now().Add(2*p.host.delay(remote)))
 	}
@@ -264,10 +276,12 @@ func (p *Process) connect(ctx context.Context, network string, to endpoint, cont
 	if p.killed {
 		return nil, errKilled
 	}
+
 	l := lookup(remote.listeners, to)
 	if l == nil || n.paths[[2]*Host{p.host, remote}].Rejects {
 		return nil, os.NewSyscallError("connect", syscall.ECONNREFUSED)
 	}
+
 	from := to
 	if to.path == "" {
 		source, _ := p.Route(to.Addr())
@@ -298,6 +312,7 @@ type listener struct {
 func (p *Process) Listen(_ context.Context, network, address string, _ hostnet.Control) (net.Listener, error) {
 	p.host.network.mu.Lock()
 	defer p.host.network.mu.Unlock()
+
 	at, err := bind(p, p.host.listeners, network, address)
 	if err == nil && at.path != "" {
 		err = os.WriteFile(at.path, nil, 0o600)
@@ -305,8 +320,10 @@ func (p *Process) Listen(_ context.Context, network, address string, _ hostnet.C
 	if err != nil {
 		return nil, &net.OpError{Op: "listen", Net: network, Addr: at.streamAddr(), Err: err}
 	}
+
 	l := &listener{process: p, at: at}
-	p.host.listeners[at], p.sockets[l] = l, true
+	p.host.listeners[at] = l
+	p.sockets[l] = true
 	return l, nil
 }
 
@@ -316,12 +333,14 @@ func (l *listener) Accept() (net.Conn, error) {
 	n := l.process.host.network
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	for len(l.backlog) == 0 {
 		if l.closed {
 			return nil, &net.OpError{Op: "accept", Net: l.Addr().Network(), Addr: l.Addr(), Err: net.ErrClosed}
 		}
 		n.wait(l.changed.next(), nil, time.Time{})
 	}
+
 	c := l.backlog[0]
 	l.backlog = l.backlog[1:]
 	return c, nil

@@ -94,10 +94,11 @@ func (n *Network) AddHost(ip netip.Addr) *Host {
 		packetConns: map[endpoint]*packetConn{},
 	}
 	h.Process = h.NewProcess()
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.hosts[ip] != nil {
-		panic("simnet: two hosts have the address " + ip.String())
+		panic("simnet: duplicate host address " + ip.String())
 	}
 	n.hosts[ip] = h
 	return h
@@ -114,14 +115,16 @@ func (n *Network) SetName(name string, ips ...netip.Addr) {
 func (n *Network) Partition(a, b *Host) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.partitions[[2]*Host{a, b}], n.partitions[[2]*Host{b, a}] = true, true
+	n.partitions[[2]*Host{a, b}] = true
+	n.partitions[[2]*Host{b, a}] = true
 }
 
 // SetPath applies the restrictions in p to traffic between a and b until Heal is called.
 func (n *Network) SetPath(a, b *Host, p Path) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.paths[[2]*Host{a, b}], n.paths[[2]*Host{b, a}] = p, p
+	n.paths[[2]*Host{a, b}] = p
+	n.paths[[2]*Host{b, a}] = p
 }
 
 // SetLookupTime delays DNS lookups in Dial by d, as if the first name server were unresponsive.
@@ -188,6 +191,7 @@ func (n *Network) wait(a, b <-chan struct{}, until time.Time) {
 		defer timer.Stop()
 		expired = timer.C
 	}
+
 	n.mu.Unlock()
 	defer n.mu.Lock()
 	select {
@@ -204,7 +208,8 @@ func (h *Host) IP() netip.Addr { return h.ip }
 func (h *Host) SetNetworkLink(l NetworkLink) {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()
-	l.Up, l.Down = cmp.Or(l.Up, LAN().Up), cmp.Or(l.Down, LAN().Down)
+	l.Up = cmp.Or(l.Up, LAN().Up)
+	l.Down = cmp.Or(l.Down, LAN().Down)
 	h.networkLink = l
 }
 
@@ -241,12 +246,12 @@ func (h *Host) delay(to *Host) time.Duration {
 // segmentBytes returns how many bytes a connection may send at a time, about 2 ms of traffic. Larger segments would
 // share slow links unfairly, and smaller segments would need too many timers.
 func (h *Host) segmentBytes(to *Host) int {
-	const least, most = 4 << 10, 128 << 10
+	const minBytes, maxBytes = 4 << 10, 128 << 10
 	if h == to {
-		return most
+		return maxBytes
 	}
 	rate := min(h.networkLink.Up, to.networkLink.Down, cmp.Or(h.network.paths[[2]*Host{h, to}].Rate, math.MaxInt64))
-	return int(min(max(rate/500, least), most))
+	return int(min(max(rate/500, minBytes), maxBytes))
 }
 
 // transmit queues a transfer of the given size on both hosts' links and returns the time at which it will finish.
@@ -255,13 +260,16 @@ func (h *Host) transmit(to *Host, bytes int) time.Time {
 	if h == to {
 		return now
 	}
+
 	queue := func(busyUntil time.Time, rate int64) time.Time {
 		return later(now, busyUntil).Add(time.Duration(bytes) * time.Second / time.Duration(rate))
 	}
 	to.received += int64(bytes)
 	h.upBusyUntil = queue(h.upBusyUntil, h.networkLink.Up)
 	to.downBusyUntil = queue(to.downBusyUntil, to.networkLink.Down)
-	n, pair := h.network, [2]*Host{h, to}
+
+	n := h.network
+	pair := [2]*Host{h, to}
 	if rate := n.paths[pair].Rate; rate > 0 {
 		n.pathBusyUntil[pair] = queue(n.pathBusyUntil[pair], rate)
 	}

@@ -60,7 +60,9 @@ func newConnection(dialer *Process, from endpoint, acceptor *Process, to endpoin
 	client = &conn{network: n, process: dialer, at: from}
 	server = &conn{network: n, process: acceptor, at: to, peer: client}
 	client.peer = server
-	dialer.sockets[client], acceptor.sockets[server] = true, true
+	dialer.sockets[client] = true
+	acceptor.sockets[server] = true
+
 	go client.send()
 	go server.send()
 	return client, server
@@ -70,11 +72,13 @@ func newConnection(dialer *Process, from endpoint, acceptor *Process, to endpoin
 func (c *conn) send() {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
+
 	for !c.gone {
 		if !c.hasWork() {
 			c.network.wait(c.sendable.next(), nil, time.Now().Add(keepaliveInterval))
 		}
 		c.awaitPath()
+
 		switch {
 		case c.gone:
 		case c.peer.gone:
@@ -100,6 +104,7 @@ func (c *conn) hasWork() bool {
 	if c.stream.Len()-c.unsent < receiveBuffer {
 		return true
 	}
+
 	// Between hosts, do not count in-flight bytes against the receive buffer, so that high latency does not limit
 	// throughput.
 	isLoopback := c.process.host == c.peer.process.host
@@ -141,6 +146,7 @@ func (c *conn) sendSegment() {
 	done := from.transmit(to, size)
 	c.sent = append(c.sent, segment{size, done.Add(from.delay(to))})
 	c.unsent -= size
+
 	c.writable.fire()
 	if len(c.sent) == 1 {
 		c.peer.readable.fire()
@@ -152,7 +158,8 @@ func (c *conn) sendSegment() {
 // has an effect.
 func (c *conn) endReading(err error, delay time.Duration) {
 	if c.readErr == nil {
-		c.readErr, c.readEnd = err, time.Now().Add(delay)
+		c.readErr = err
+		c.readEnd = time.Now().Add(delay)
 		c.readable.fire()
 	}
 }
@@ -185,6 +192,7 @@ func (c *conn) wakeAll() {
 func (c *conn) Read(b []byte) (int, error) {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
+
 	if len(b) == 0 {
 		return 0, c.checkRead()
 	}
@@ -219,6 +227,7 @@ func (c *conn) awaitBytes() error {
 		if err := c.checkRead(); err != nil {
 			return err
 		}
+
 		next := c.readEnd
 		if len(c.peer.sent) > 0 {
 			next = c.peer.sent[0].arrival
@@ -242,6 +251,7 @@ func (c *conn) deliver(b []byte) (n int) {
 			c.sent = c.sent[1:]
 		}
 	}
+
 	if c.stream.Len() == 0 {
 		streams.Put(c.stream)
 		c.stream = nil
@@ -260,6 +270,7 @@ func (c *conn) wakeIfBlocked() {
 func (c *conn) Write(b []byte) (written int, err error) {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
+
 	for c.writing {
 		c.network.wait(c.writable.next(), nil, time.Time{})
 	}
@@ -268,6 +279,7 @@ func (c *conn) Write(b []byte) (written int, err error) {
 		c.writing = false
 		c.writable.fire()
 	}()
+
 	for {
 		switch {
 		case c.closed:
@@ -277,6 +289,7 @@ func (c *conn) Write(b []byte) (written int, err error) {
 		case hasPassed(c.writeDeadline):
 			return written, c.opError("write", os.ErrDeadlineExceeded)
 		}
+
 		part := min(len(b)-written, sendBuffer-c.unsent)
 		if c.stream == nil {
 			c.stream = streams.Get().(*bytes.Buffer)
@@ -285,6 +298,7 @@ func (c *conn) Write(b []byte) (written int, err error) {
 		c.unsent += part
 		written += part
 		c.sendable.fire()
+
 		if written == len(b) {
 			return written, nil
 		}
@@ -298,6 +312,7 @@ func (c *conn) Close() error {
 	if c.closed {
 		return c.opError("close", net.ErrClosed)
 	}
+
 	c.closed = true
 	c.wakeAll()
 	if c.unsent > 0 && c.peer.closed {

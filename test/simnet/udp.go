@@ -42,8 +42,10 @@ func (p *Process) ListenPacket(_ context.Context, network, address string) (net.
 	if err != nil {
 		return nil, &net.OpError{Op: "listen", Net: network, Err: err}
 	}
+
 	c := &packetConn{process: p, at: at}
-	p.host.packetConns[at], p.sockets[c] = c, true
+	p.host.packetConns[at] = c
+	p.sockets[c] = true
 	return c, nil
 }
 
@@ -54,6 +56,7 @@ func (c *packetConn) WriteTo(b []byte, address net.Addr) (int, error) {
 	if c.closed {
 		return 0, net.ErrClosed
 	}
+
 	targets, err := c.process.endpoints("udp", address.String())
 	if err != nil {
 		return 0, err
@@ -63,6 +66,7 @@ func (c *packetConn) WriteTo(b []byte, address net.Addr) (int, error) {
 	if !host.network.isOpen(host, remote) || remote.dropsUDP {
 		return len(b), nil
 	}
+
 	if receiver := lookup(remote.packetConns, to); receiver != nil {
 		source, _ := c.process.Route(to.Addr())
 		from := &net.UDPAddr{IP: source.AsSlice(), Port: int(c.at.Port())}
@@ -84,6 +88,7 @@ func (c *packetConn) ReadFrom(b []byte) (int, net.Addr, error) {
 	n := c.process.host.network
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	for {
 		if c.closed {
 			return 0, nil, net.ErrClosed
@@ -91,6 +96,7 @@ func (c *packetConn) ReadFrom(b []byte) (int, net.Addr, error) {
 		if hasPassed(c.deadline) {
 			return 0, nil, os.ErrDeadlineExceeded
 		}
+
 		var next packet
 		if len(c.queue) > 0 {
 			next = c.queue[0]

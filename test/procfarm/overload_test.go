@@ -20,25 +20,30 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-var busyTime = flag.Duration("busy", 0, "how long 20 processes for each core keep the machine busy")
+var busyTime = flag.Duration("busy", 0, "duration of the CPU overload test (0 skips the test)")
 
-// This test runs only on request, because it takes the processors from all other tests.
-func TestSystemABusyFarmKeepsItsLeaderAndItsMembers(t *testing.T) {
+// A farm must keep its catalog leader and all of its members while the CPUs are overloaded. This test runs only with
+// the -busy flag, because it would starve other tests of CPU time.
+func TestSystemFarmStableUnderCPUOverload(t *testing.T) {
 	if *busyTime == 0 {
-		t.Skip("a measurement: run it with -busy 5m")
+		t.Skip("skipping CPU overload test; enable it with -busy 5m")
 	}
+
 	h, f, _ := start(t, 4, 33, 1, 0)
-	term, dir := awaitVoters(t, f), t.TempDir()
+	term := awaitVoters(t, f)
+	dir := t.TempDir()
+
 	busy, cancel := context.WithTimeout(t.Context(), *busyTime)
 	defer cancel()
 	for range 20 * runtime.NumCPU() {
-		p, err := process.Start(exec.CommandContext(busy, "sh", "-c", "while :; do :; done"), "a busy process",
+		p, err := process.Start(exec.CommandContext(busy, "sh", "-c", "while :; do :; done"), "CPU load generator",
 			filepath.Join(dir, "busy"))
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer p.Kill()
 	}
+
 	var rounds atomic.Uint64
 	var clients sync.WaitGroup
 	for i, n := range f.Nodes {
@@ -46,6 +51,7 @@ func TestSystemABusyFarmKeepsItsLeaderAndItsMembers(t *testing.T) {
 			for ctx, other := t.Context(), f.Nodes[(i+1)%len(f.Nodes)]; busy.Err() == nil; {
 				round := rounds.Add(1)
 				tag := fmt.Sprint("t", round)
+
 				pushed, err := images.Random(dir, 2*round, 600<<10)
 				public, err2 := images.Random(dir, 2*round+1, 600<<10)
 				if err = errors.Join(err, err2); err == nil {
@@ -63,7 +69,9 @@ func TestSystemABusyFarmKeepsItsLeaderAndItsMembers(t *testing.T) {
 		})
 	}
 	clients.Wait()
-	elections, dead := awaitVoters(t, f)-term, 0
+
+	elections := awaitVoters(t, f) - term
+	dead := 0
 	for _, n := range f.Nodes {
 		log, err := os.ReadFile(n.Log)
 		if err != nil {
@@ -71,9 +79,10 @@ func TestSystemABusyFarmKeepsItsLeaderAndItsMembers(t *testing.T) {
 		}
 		dead += bytes.Count(log, []byte("member gone")) + bytes.Count(log, []byte("node lost"))
 	}
-	t.Logf("%d pushes, %d pulls, %d elections, %d members taken for dead",
+
+	t.Logf("%d pushes, %d pulls, %d leader elections, %d members declared dead",
 		rounds.Load(), 3*rounds.Load(), elections, dead)
 	if elections > 0 || dead > 0 {
-		t.Error("want no election, and no member taken for dead")
+		t.Errorf("CPU overload caused %d leader elections and %d dead member reports; want none", elections, dead)
 	}
 }
