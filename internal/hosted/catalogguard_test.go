@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
-// A namedCatalog has the content of a real catalog, and is the successor of the catalog with the ID replaced.
+// A namedCatalog wraps a real catalog, overriding its ID and the ID of the catalog that it replaces.
 type namedCatalog struct {
 	*catalog.Catalog
 	id, replaced string
@@ -26,7 +26,8 @@ func (c namedCatalog) Replaces(_ context.Context, old string) (bool, error) {
 	return old != "" && old == c.replaced, nil
 }
 
-// checkAfterRestart opens the guard of the blobs of f, shows it c once, and returns its verdict.
+// checkAfterRestart simulates a restart: it opens a new CatalogGuard for f's blob store, runs it once with catalog c,
+// and returns the result of Check.
 func checkAfterRestart(t *testing.T, dir string, f *farm, c namedCatalog) error {
 	t.Helper()
 	guard := hosted.OpenCatalogGuard(dir, dirguard.Guard{}, f.store, slog.New(slog.DiscardHandler))
@@ -36,64 +37,71 @@ func checkAfterRestart(t *testing.T, dir string, f *farm, c namedCatalog) error 
 	return guard.Check(c.id)
 }
 
-// guardedBlob returns a farm with one pushed blob, which belongs to the catalog "old", its data directory, and an empty
-// catalog.
-func guardedBlob(t *testing.T) (f *farm, dir string, empty *catalog.Catalog) {
+// newGuardedFarm returns a farm with one pushed blob that belongs to the catalog "old". It also returns the guard's
+// data directory and a separate, empty catalog.
+func newGuardedFarm(t *testing.T) (f *farm, dir string, empty *catalog.Catalog) {
 	t.Helper()
 	r, f := newRegistry(t)
 	dir = t.TempDir()
 	if err := checkAfterRestart(t, dir, f, namedCatalog{Catalog: f.Catalog, id: "old"}); err != nil {
-		t.Fatalf("Check of a new server's first catalog = %v; want nil", err)
+		t.Fatalf("Check(first catalog) on a new server = %v; want nil", err)
 	}
 	pushBlob(t, r, "layer")
 	_, other := newRegistry(t)
 	return f, dir, other.Catalog
 }
 
-// The farm gets new tokens and founds an empty catalog. The server restarts before the operator restores the old one
-// (P5).
-func TestBlobsAreGuardedUntilTheirCatalogIsRestored(t *testing.T) {
-	f, dir, empty := guardedBlob(t)
+// After a token change, the farm bootstraps an empty catalog. Hosted blobs must stay protected across server restarts
+// until the operator restores the old catalog (P5).
+func TestCatalogGuardProtectsBlobsUntilRestore(t *testing.T) {
+	f, dir, empty := newGuardedFarm(t)
 	for range 2 {
 		if checkAfterRestart(t, dir, f, namedCatalog{Catalog: empty, id: "founded"}) == nil {
-			t.Fatal("Check of a catalog that was founded empty = nil; want an error")
+			t.Fatal("Check(newly bootstrapped catalog) = nil; want an error")
 		}
 	}
+
 	if checkAfterRestart(t, dir, f, namedCatalog{Catalog: empty, id: "wrong", replaced: "founded"}) == nil {
-		t.Fatal("Check of a catalog from a backup of the empty one = nil; want an error")
+		t.Fatal("Check(catalog restored from the wrong backup) = nil; want an error")
 	}
+
 	if err := checkAfterRestart(t, dir, f, namedCatalog{Catalog: empty, id: "restored", replaced: "old"}); err != nil {
-		t.Errorf("Check of the restored catalog = %v; want nil", err)
+		t.Errorf("Check(restored catalog) = %v; want nil", err)
 	}
 }
 
-func TestWithoutItsFileTheGuardAcceptsOnlyACatalogThatLinksAllBlobs(t *testing.T) {
-	f, _, empty := guardedBlob(t)
+// If its state file is missing, the guard accepts only a catalog that references all hosted blobs.
+func TestCatalogGuardWithoutStateFile(t *testing.T) {
+	f, _, empty := newGuardedFarm(t)
 	dir := t.TempDir()
 	if checkAfterRestart(t, dir, f, namedCatalog{Catalog: empty, id: "founded"}) == nil {
-		t.Error("Check of an empty catalog = nil; want an error")
+		t.Error("Check(empty catalog) = nil; want an error")
 	}
 	if err := checkAfterRestart(t, dir, f, namedCatalog{Catalog: f.Catalog, id: "old"}); err != nil {
-		t.Errorf("Check of the catalog that links the blob = %v; want nil", err)
+		t.Errorf("Check(catalog that references the blob) = %v; want nil", err)
 	}
 }
 
-func TestAnOperatorCanGiveTheBlobsOfAnEarlierCatalogUp(t *testing.T) {
-	f, dir, empty := guardedBlob(t)
-	founded, file := namedCatalog{Catalog: empty, id: "founded"}, filepath.Join(dir, "hosted-catalog")
-	err := checkAfterRestart(t, dir, f, founded)
+// An operator can abandon the blobs from an earlier catalog by writing "any" to the guard's state file.
+func TestCatalogGuardManualOverride(t *testing.T) {
+	f, dir, empty := newGuardedFarm(t)
+	fresh := namedCatalog{Catalog: empty, id: "founded"}
+	file := filepath.Join(dir, "hosted-catalog")
+
+	err := checkAfterRestart(t, dir, f, fresh)
 	if err == nil || !strings.Contains(err.Error(), "`any` to the file "+file) {
-		t.Fatalf("Check = %v; want an error that says what to write into %s", err, file)
+		t.Fatalf("Check() = %v; want an error that explains what to write to %s", err, file)
 	}
+
 	if err := os.WriteFile(file, []byte("any\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := checkAfterRestart(t, dir, f, founded); err != nil {
-		t.Errorf("Check afterwards = %v; want nil", err)
+	if err := checkAfterRestart(t, dir, f, fresh); err != nil {
+		t.Errorf("Check() after the manual override = %v; want nil", err)
 	}
 }
 
-func TestTheGuardDoesNotWriteToAReplacedDirectory(t *testing.T) {
+func TestCatalogGuardDoesNotWriteToReplacedDir(t *testing.T) {
 	_, f := newRegistry(t)
 	dir := t.TempDir()
 	dirGuard, err := dirguard.New(dir)
@@ -101,6 +109,7 @@ func TestTheGuardDoesNotWriteToAReplacedDirectory(t *testing.T) {
 	if err := errors.Join(err, os.Rename(dir, dir+".hidden"), os.Mkdir(dir, 0o700)); err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, stop := context.WithCancel(t.Context())
 	stop()
 	_ = guard.Run(ctx, namedCatalog{Catalog: f.Catalog, id: "new"})

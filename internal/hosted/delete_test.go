@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// The blob is deleted during the renewal of its replicas, which begins with the list of servers.
-func TestAClientThatAsksForABlobUndoesNoDeletion(t *testing.T) {
+// StatBlob renews a blob's replicas, starting with a call to Servers. The test deletes the blob during that call.
+func TestStatBlobDoesNotRestoreDeletedBlob(t *testing.T) {
 	r, f := newRegistry(t)
 	d := pushBlob(t, r, "secret").Digest
 	f.onCall = func(string) {
@@ -20,32 +20,36 @@ func TestAClientThatAsksForABlobUndoesNoDeletion(t *testing.T) {
 			t.Error(err)
 		}
 	}
+
 	_, _ = r.StatBlob(t.Context(), app, d)
 	if _, err := r.ResolveBlob(t.Context(), app, d); !errors.Is(err, oci.ErrNotFound) {
-		t.Errorf("ResolveBlob of the deleted blob = %v; want ErrNotFound", err)
+		t.Errorf("ResolveBlob(deleted blob) = %v; want ErrNotFound", err)
 	}
 }
 
-// The collection has begun before the restore, so it has not seen the pause. Many unused links can make it take
-// minutes.
-func TestACollectionEndsWhenTheCatalogIsReplaced(t *testing.T) {
+// Garbage collection can take minutes. A run that starts before a catalog restore misses the pause that the restore
+// sets, so it must detect the replaced catalog itself.
+func TestCollectAbortsIfCatalogIsReplaced(t *testing.T) {
 	r, f := newRegistry(t)
 	var backup bytes.Buffer
 	if err := f.Backup(t.Context(), &backup); err != nil {
 		t.Fatal(err)
 	}
 	pushBlob(t, r, "after the backup")
+
 	f.onCall = func(string) {
 		f.onCall = nil
-		if _, err := f.Restore(t.Context(), catalog.RestoreOptions{
+		_, err := f.Restore(t.Context(), catalog.RestoreOptions{
 			Backup:   &backup,
 			Force:    true,
 			Settings: []catalog.Setting{hosted.CollectionPause()},
-		}); err != nil {
+		})
+		if err != nil {
 			t.Error(err)
 		}
 	}
+
 	if c, err := r.Collect(t.Context(), false); err == nil || len(c.Servers) > 0 {
-		t.Errorf("Collect = %+v, %v; want an error, and no node that collects", c, err)
+		t.Errorf("Collect() = %+v, %v; want an error and no collection on any server", c, err)
 	}
 }

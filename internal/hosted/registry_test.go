@@ -30,25 +30,25 @@ const self = "n1"
 
 var app = oci.Repository{Upstream: "farm.internal", Path: "team/app"}
 
-// A farm is this node with a real catalog and a real blob store, and sometimes another node that is down.
+// A farm is a single test node with a real catalog and blob store. It can simulate a second server that is down.
 type farm struct {
 	otherDown atomic.Bool // the catalog lists another server, which is down
 	store     *blobstore.Store
-	registry  *hosted.Registry // nil: pushes and pulls are not recorded
+	registry  *hosted.Registry // if nil, pushes and pulls are not recorded
 	*catalog.Catalog
-	loseAnswer func(write func()) // if set, it decides about the next write, whose answer is lost
-	writeTime  time.Duration      // of each write
+	dropReply  func(write func()) // if set, intercepts the next Apply call, which then returns ErrUncertain
+	writeDelay time.Duration      // latency added to each Apply call
 	onCall     func(name string)  // if set, Servers and Unused call it first
 }
 
-func (f *farm) Apply(ctx context.Context, login auth.Credential, action catalog.Action) (catalog.Result, error) {
-	time.Sleep(f.writeTime)
-	lose := f.loseAnswer
-	if lose == nil {
-		return f.Catalog.Apply(ctx, login, action)
+func (f *farm) Apply(ctx context.Context, credential auth.Credential, action catalog.Action) (catalog.Result, error) {
+	time.Sleep(f.writeDelay)
+	drop := f.dropReply
+	if drop == nil {
+		return f.Catalog.Apply(ctx, credential, action)
 	}
-	f.loseAnswer = nil
-	lose(func() { _, _ = f.Catalog.Apply(ctx, login, action) })
+	f.dropReply = nil
+	drop(func() { _, _ = f.Catalog.Apply(ctx, credential, action) })
 	return catalog.Result{}, catalog.ErrUncertain
 }
 
@@ -85,7 +85,7 @@ func (f *farm) HaveRepoLinks(ctx context.Context, digests []oci.Digest) ([]bool,
 	return f.HoldsAll(ctx, digests, false)
 }
 
-// noLinks remembers nothing.
+// noLinks is a repository link cache that stores nothing.
 type noLinks struct{}
 
 func (noLinks) Add(oci.Repository, oci.Digest, int64) {}
@@ -94,7 +94,7 @@ func (noLinks) Find(context.Context, oci.Repository, oci.Digest) (int64, bool) {
 	return 0, false
 }
 
-// newRegistry returns the Registry of a farm of one, which ends with the test.
+// newRegistry returns the Registry for a single-node farm that is shut down when the test completes.
 func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *farm) {
 	t.Helper()
 	log := slog.New(slog.DiscardHandler)
@@ -102,6 +102,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f := &farm{store: store}
 	unreachable := errors.New("there is no other node")
 	conn := func(string) (grpc.ClientConnInterface, error) { return nil, unreachable }
@@ -119,6 +120,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	replicator, err := replicas.New(replicas.Default(self), replicas.Parts{
 		Store:     store,
 		Catalog:   f,
@@ -130,6 +132,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := hosted.New(hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}, hosted.Parts{
 		Store:     store,
 		Catalog:   f,
@@ -142,24 +145,26 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	if len(retention) > 0 {
 		f.registry = r
 	}
+
 	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
-	ended := make(chan error)
-	go func() { ended <- f.Run(ctx, f) }()
+	done := make(chan error)
+	go func() { done <- f.Run(ctx, f) }()
 	t.Cleanup(func() {
 		cancel()
-		<-ended
+		<-done
 		if err := errors.Join(f.Close(), store.Close()); err != nil {
 			t.Error(err)
 		}
 	})
+
 	if _, err := f.Index(t.Context()); err != nil {
-		t.Fatalf("Index of a new catalog = %v; want nil", err)
+		t.Fatalf("Index() on a new catalog = %v; want nil", err)
 	}
 	return r, f
 }
 
-// receive starts an upload and sends data.
-func receive(t *testing.T, r *hosted.Registry, data []byte) hosted.Upload {
+// startUpload starts an upload and sends data.
+func startUpload(t *testing.T, r *hosted.Registry, data []byte) hosted.Upload {
 	t.Helper()
 	u, err := r.StartUpload(t.Context(), app, oci.SHA256)
 	if err != nil {
@@ -175,7 +180,7 @@ func receive(t *testing.T, r *hosted.Registry, data []byte) hosted.Upload {
 func pushBlob(t *testing.T, r *hosted.Registry, data string) oci.Descriptor {
 	t.Helper()
 	d := oci.FromBytes(oci.SHA256, []byte(data))
-	if err := receive(t, r, []byte(data)).Commit(t.Context(), d); err != nil {
+	if err := startUpload(t, r, []byte(data)).Commit(t.Context(), d); err != nil {
 		t.Fatalf("Commit = %v; want nil", err)
 	}
 	return oci.Descriptor{MediaType: "application/octet-stream", Digest: d, Size: int64(len(data))}
@@ -191,6 +196,7 @@ func manifestOf(t *testing.T, config oci.Descriptor, tags ...string) hosted.Push
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return hosted.PushedManifest{
 		Digest:    oci.FromBytes(oci.SHA256, raw),
 		MediaType: m.MediaType,
@@ -200,28 +206,32 @@ func manifestOf(t *testing.T, config oci.Descriptor, tags ...string) hosted.Push
 	}
 }
 
-func TestAPushedImageIsFoundUntilItIsDeleted(t *testing.T) {
+func TestPushResolveAndDeleteImage(t *testing.T) {
 	r, _ := newRegistry(t)
-	ctx, config := t.Context(), pushBlob(t, r, "config")
+	ctx := t.Context()
+	config := pushBlob(t, r, "config")
 	m := manifestOf(t, config, "a", "b", "c")
 	if err := r.PutManifest(ctx, app, m); err != nil {
 		t.Fatalf("PutManifest = %v; want nil", err)
 	}
+
 	if d, _, err := r.ResolveTag(ctx, app, "b"); err != nil || d != m.Digest {
 		t.Errorf("ResolveTag = %s, %v; want %s", d, err, m.Digest)
 	}
 	if mediaType, err := r.ResolveManifest(ctx, app, m.Digest); err != nil || mediaType != m.MediaType {
-		t.Errorf("ResolveManifest of a digest = %q, %v; want %q", mediaType, err, m.MediaType)
+		t.Errorf("ResolveManifest() = %q, %v; want %q", mediaType, err, m.MediaType)
 	}
 	if size, err := r.ResolveBlob(ctx, app, config.Digest); err != nil || size != config.Size {
 		t.Errorf("ResolveBlob = %d, %v; want %d", size, err, config.Size)
 	}
+
 	if tags, more, err := r.Tags(ctx, app, 2, ""); err != nil || !more || !slices.Equal(tags, []string{"a", "b"}) {
-		t.Errorf("Tags(2) = %v, %v, %v; want a, b and more", tags, more, err)
+		t.Errorf("Tags(first page) = %v, %v, %v; want [a b], true, nil", tags, more, err)
 	}
 	if tags, more, err := r.Tags(ctx, app, 2, "b"); err != nil || more || !slices.Equal(tags, []string{"c"}) {
-		t.Errorf("Tags(2) after b = %v, %v, %v; want c and no more", tags, more, err)
+		t.Errorf("Tags(second page) = %v, %v, %v; want [c], false, nil", tags, more, err)
 	}
+
 	if err := r.DeleteManifest(ctx, app, m.Digest); err != nil {
 		t.Fatalf("DeleteManifest = %v; want nil", err)
 	}
@@ -233,19 +243,20 @@ func TestAPushedImageIsFoundUntilItIsDeleted(t *testing.T) {
 	}
 }
 
-func TestStepsOfAPushAreRepeatedWhenTheLeaderIsLost(t *testing.T) {
-	for _, done := range []bool{false, true} {
+func TestPushRetriesAfterLostCatalogReply(t *testing.T) {
+	for _, applied := range []bool{false, true} {
 		r, f := newRegistry(t)
-		lose := func(write func()) {
-			if done {
+		drop := func(write func()) {
+			if applied {
 				write()
 			}
 		}
-		f.loseAnswer = lose
+
+		f.dropReply = drop
 		m := manifestOf(t, pushBlob(t, r, "config"), "1")
-		f.loseAnswer = lose
+		f.dropReply = drop
 		if err := r.PutManifest(t.Context(), app, m); err != nil {
-			t.Fatalf("PutManifest whose first write was done (%v) but not answered = %v; want nil", done, err)
+			t.Fatalf("PutManifest after a lost reply (write applied: %v) = %v; want nil", applied, err)
 		}
 		if d, _, err := r.ResolveTag(t.Context(), app, "1"); d != m.Digest {
 			t.Errorf("ResolveTag = %s, %v; want %s", d, err, m.Digest)
@@ -253,42 +264,46 @@ func TestStepsOfAPushAreRepeatedWhenTheLeaderIsLost(t *testing.T) {
 	}
 }
 
-// P7: a reader could otherwise see the first digest, the second, and the first again.
-func TestARepeatedPushDoesNotUndoALaterOne(t *testing.T) {
+// A retried push must not overwrite a later push to the same tag. Otherwise a reader could see the tag revert to the
+// first digest (P7).
+func TestPushRetryDoesNotOverwriteLaterPush(t *testing.T) {
 	r, f := newRegistry(t)
 	first, second := manifestOf(t, pushBlob(t, r, "first"), "1"), manifestOf(t, pushBlob(t, r, "second"), "1")
-	f.loseAnswer = func(write func()) {
+	f.dropReply = func(write func()) {
 		write()
 		if err := r.PutManifest(t.Context(), app, second); err != nil {
 			t.Error(err)
 		}
 	}
+
 	if err := r.PutManifest(t.Context(), app, first); !errors.Is(err, catalog.ErrUncertain) {
 		t.Errorf("PutManifest = %v; want %v", err, catalog.ErrUncertain)
 	}
 	if d, _, err := r.ResolveTag(t.Context(), app, "1"); d != second.Digest {
-		t.Errorf("ResolveTag = %s, %v; want %s of the later push", d, err, second.Digest)
+		t.Errorf("ResolveTag() = %s, %v; want %s from the later push", d, err, second.Digest)
 	}
 }
 
-func TestTheCatalogKeepsOnlyTheShortAnnotationsOfAReferrer(t *testing.T) {
+func TestReferrersOmitsOversizedAnnotations(t *testing.T) {
 	r, _ := newRegistry(t)
 	config := pushBlob(t, r, "config")
 	m := manifestOf(t, config)
-	m.Manifest.Subject, m.Annotations = &config, map[string]string{
+	m.Manifest.Subject = &config
+	m.Annotations = map[string]string{
 		"a":       strings.Repeat("x", 900_000),
 		"created": "today",
 	}
 	if err := r.PutManifest(t.Context(), app, m); err != nil {
 		t.Fatal(err)
 	}
+
 	found, err := r.Referrers(t.Context(), app, config.Digest, "")
 	if err != nil || len(found) != 1 || !maps.Equal(found[0].Annotations, map[string]string{"created": "today"}) {
-		t.Errorf("Referrers = %.100v, %v; want one with only the short annotation", found, err)
+		t.Errorf("Referrers() = %.100v, %v; want 1 referrer with only the short annotation", found, err)
 	}
 }
 
-func TestAManifestNeedsItsBlobs(t *testing.T) {
+func TestPutManifestRejectsMissingBlob(t *testing.T) {
 	r, _ := newRegistry(t)
 	m := manifestOf(t, oci.Descriptor{Digest: oci.FromBytes(oci.SHA256, []byte("missing")), Size: 7}, "1")
 	err := r.PutManifest(t.Context(), app, m)
@@ -300,32 +315,35 @@ func TestAManifestNeedsItsBlobs(t *testing.T) {
 	}
 }
 
-// TestAnUploadCanBeCommittedAgain has too few nodes for a push at first. The client may send the bytes again, but need
-// not.
-func TestAnUploadCanBeCommittedAgain(t *testing.T) {
+// The first commit fails because too few servers are available. The client can then reopen the upload and commit it
+// again, even if it resends the data.
+func TestUploadCommitCanBeRetried(t *testing.T) {
 	r, f := newRegistry(t)
 	data := []byte("layer")
 	d := oci.FromBytes(oci.SHA256, data)
+
 	f.otherDown.Store(true)
-	u := receive(t, r, data)
+	u := startUpload(t, r, data)
 	id := u.ID()
 	if err := u.Commit(t.Context(), d); !errors.Is(err, replicas.ErrTooFew) {
-		t.Fatalf("Commit with one of two nodes = %v; want ErrTooFew", err)
+		t.Fatalf("Commit with one of two servers down = %v; want ErrTooFew", err)
 	}
 	if _, err := r.ResolveBlob(t.Context(), app, d); !errors.Is(err, oci.ErrNotFound) {
 		t.Errorf("ResolveBlob after a failed push = %v; want ErrNotFound", err)
 	}
+
 	f.otherDown.Store(false)
 	u, err := r.OpenUpload(t.Context(), app, id)
 	if err != nil || u.Offset() != int64(len(data)) {
-		t.Fatalf("OpenUpload = %v; want the upload with all its bytes", err)
+		t.Fatalf("OpenUpload() = %v; want nil and an offset at the end of the uploaded data", err)
 	}
 	if _, err := u.Append(t.Context(), bytes.NewReader(data)); err != nil || u.Offset() != int64(len(data)) {
-		t.Errorf("Append of the same bytes = %v, then Offset() = %d; want no error and %d", err, u.Offset(), len(data))
+		t.Errorf("Append(same data) = %v, Offset() = %d; want nil, %d", err, u.Offset(), len(data))
 	}
 	if _, err := u.Append(t.Context(), bytes.NewReader(append(data, 0))); !errors.Is(err, oci.ErrTooLarge) {
-		t.Errorf("Append of more bytes than the blob has = %v; want ErrTooLarge", err)
+		t.Errorf("Append beyond the blob size = %v; want ErrTooLarge", err)
 	}
+
 	if err := u.Commit(t.Context(), d); err != nil {
 		t.Fatalf("second Commit = %v; want nil", err)
 	}
@@ -337,22 +355,24 @@ func TestAnUploadCanBeCommittedAgain(t *testing.T) {
 	}
 }
 
-func TestCollectRemovesOnlyWhatNoManifestNeeds(t *testing.T) {
+func TestCollectRemovesOnlyUnreferencedBlobs(t *testing.T) {
 	r, _ := newRegistry(t)
 	used, unused := pushBlob(t, r, "used"), pushBlob(t, r, "unused")
 	if err := r.PutManifest(t.Context(), app, manifestOf(t, used, "1")); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, dryRun := range []bool{true, false} {
 		c, err := r.Collect(t.Context(), dryRun)
 		if err != nil || len(c.RepoLinks) != 1 || c.RepoLinks[0].Digest != unused.Digest {
-			t.Errorf("Collect(%v) = %+v, %v; want one link removed, of %s", dryRun, c, err, unused.Digest)
+			t.Errorf("Collect(dryRun=%v) = %+v, %v; want only the link to %s removed", dryRun, c, err, unused.Digest)
 		}
 	}
+
 	if _, err := r.ResolveBlob(t.Context(), app, used.Digest); err != nil {
-		t.Errorf("ResolveBlob of a used blob = %v; want nil", err)
+		t.Errorf("ResolveBlob(referenced blob) = %v; want nil", err)
 	}
 	if _, err := r.ResolveBlob(t.Context(), app, unused.Digest); !errors.Is(err, oci.ErrNotFound) {
-		t.Errorf("ResolveBlob of an unused blob = %v; want ErrNotFound", err)
+		t.Errorf("ResolveBlob(unreferenced blob) = %v; want ErrNotFound", err)
 	}
 }

@@ -39,7 +39,7 @@ func (f *farm) Pulled(repository string, d oci.Digest) {
 	}
 }
 
-// A repository has manifests that a test knows by names of its own.
+// A repository is a test fixture that lets tests refer to manifests by short names.
 type repository struct {
 	t      *testing.T
 	r      *hosted.Registry
@@ -48,8 +48,8 @@ type repository struct {
 	named  map[string]oci.Descriptor
 }
 
-// keeping returns a rule for app that keeps pulled manifests for a minute.
-func keeping(tags string, keepTags, keepDigests int) hosted.Rule {
+// keepRule returns a retention rule for the test repository. The rule keeps pulled manifests for one minute.
+func keepRule(tags string, keepTags, keepDigests int) hosted.Rule {
 	match, _ := auth.ParsePattern("team/*")
 	return hosted.Rule{
 		Match:            match,
@@ -76,12 +76,15 @@ func (p *repository) must(err error) {
 	}
 }
 
-// tryPut pushes m under a name. It is an image unless it lists manifests.
+// tryPut pushes m and records it under name. It pushes an index if m lists manifests, and an image otherwise.
 func (p *repository) tryPut(name string, m oci.Manifest, tags ...string) error {
-	if m.MediaType, m.ArtifactType = oci.MediaTypeOCIIndex, "test/"+name; m.Manifests == nil {
+	m.MediaType = oci.MediaTypeOCIIndex
+	m.ArtifactType = "test/" + name
+	if m.Manifests == nil {
 		m.MediaType = oci.MediaTypeOCIManifest
 		m.Config = &p.config
 	}
+
 	raw, err := json.Marshal(m)
 	p.must(err)
 	d := oci.FromBytes(oci.SHA256, raw)
@@ -94,8 +97,8 @@ func (p *repository) push(name string, tags ...string) {
 	p.must(p.tryPut(name, oci.Manifest{}, tags...))
 }
 
-// pushSigned pushes an index with a platform of its own and the platform "base", a referrer, and a signature as cosign
-// does.
+// pushSigned pushes an index with two platform manifests: a unique manifest and the shared manifest "base". It also
+// pushes a referrer and a cosign-style signature for the index.
 func (p *repository) pushSigned(name, tag string) {
 	p.push("base")
 	p.push(name + ".arm")
@@ -115,8 +118,8 @@ func (p *repository) pin(tag, name string) {
 	p.must(err)
 }
 
-// has fails the test unless the repository has exactly these manifests, sorted and with spaces between them.
-func (p *repository) has(want string) {
+// checkManifests checks that the repository contains exactly the manifests in want, a sorted, space-separated list.
+func (p *repository) checkManifests(want string) {
 	p.t.Helper()
 	var names []string
 	for name, d := range p.named {
@@ -125,145 +128,160 @@ func (p *repository) has(want string) {
 		}
 	}
 	if slices.Sort(names); strings.Join(names, " ") != want {
-		p.t.Errorf("the repository has %v; want [%s]", names, want)
+		p.t.Errorf("manifests in repository = %v; want [%s]", names, want)
 	}
 }
 
-// retains fails the test unless a dry run changes nothing, the real run decides the same, and these manifests stay.
-func (p *repository) retains(want string) {
+// checkRetain applies the retention rules and checks that only the manifests in want remain. It also checks that a dry
+// run makes the same decisions without changing the catalog.
+func (p *repository) checkRetain(want string) {
 	p.t.Helper()
 	before, _ := p.f.Index(p.t.Context())
 	dry, err := p.r.Retain(p.t.Context(), true)
 	p.must(err)
 	if after, _ := p.f.Index(p.t.Context()); after != before {
-		p.t.Errorf("a dry run moved the catalog from index %d to %d", before, after)
+		p.t.Errorf("dry run changed the catalog index from %d to %d; want no change", before, after)
 	}
+
 	done, err := p.r.Retain(p.t.Context(), false)
 	if p.must(err); !slices.Equal(dry.Decisions, done.Decisions) {
-		p.t.Errorf("the dry run decided %v, and the real one %v", dry.Decisions, done.Decisions)
+		p.t.Errorf("dry run decisions = %v; want %v, as in the real run", dry.Decisions, done.Decisions)
 	}
-	p.has(want)
+	p.checkManifests(want)
 }
 
-func TestRetentionKeepsWhatIsPinnedPulledOrHasAnotherTag(t *testing.T) {
-	withRetention(t, keeping("latest", hosted.KeepAll, 2), func(p *repository) {
+func TestRetentionKeepsPinnedPulledAndTagged(t *testing.T) {
+	withRetention(t, keepRule("latest", hosted.KeepAll, 2), func(p *repository) {
 		p.push("released", "latest", "v1")
 		for _, name := range []string{"old", "pinned", "pulled", "previous", "current", "current"} {
 			p.push(name, "latest")
 		}
 		p.pin("stable", "pinned")
 		p.pull("pulled")
-		p.retains("current pinned previous pulled released")
+		p.checkRetain("current pinned previous pulled released")
+
 		time.Sleep(70 * time.Second)
-		p.retains("current pinned previous released")
+		p.checkRetain("current pinned previous released")
 	})
 }
 
-func TestRetentionKeepsTheLastAndTheYoungTags(t *testing.T) {
-	rule := keeping("pr-*", 1, hosted.KeepAll)
+func TestRetentionKeepsLatestAndRecentTags(t *testing.T) {
+	rule := keepRule("pr-*", 1, hosted.KeepAll)
 	rule.KeepPushedWithin = 10 * time.Second
 	withRetention(t, rule, func(p *repository) {
 		p.push("a", "pr-1", "v1")
 		p.push("b", "pr-2")
 		p.push("c", "pr-2")
 		p.push("untagged")
-		p.push("untagged", "sha256-"+p.named["untagged"].Digest.Hex()) // no signature
+		p.push("untagged", "sha256-"+p.named["untagged"].Digest.Hex()) // this tag only resembles a signature tag
+
 		time.Sleep(rule.KeepPushedWithin)
 		p.push("d", "pr-3")
 		p.push("e", "pr-4")
-		p.retains("a d e untagged")
+		p.checkRetain("a d e untagged")
+
 		time.Sleep(rule.KeepPushedWithin)
-		p.retains("a e untagged")
-		if tags, _, err := p.r.Tags(p.t.Context(), app, 10, ""); !slices.Equal(tags,
-			[]string{"pr-4", "sha256-" + p.named["untagged"].Digest.Hex(), "v1"}) {
-			p.t.Errorf("Tags = %v, %v; want pr-4, and those that no rule matches", tags, err)
+		p.checkRetain("a e untagged")
+		tags, _, err := p.r.Tags(p.t.Context(), app, 10, "")
+		if !slices.Equal(tags, []string{"pr-4", "sha256-" + p.named["untagged"].Digest.Hex(), "v1"}) {
+			p.t.Errorf("Tags() = %v, %v; want pr-4 and the tags that match no rule", tags, err)
 		}
 	})
 }
 
-func TestPlatformsAndSignaturesStayAndGoWithTheirIndex(t *testing.T) {
-	withRetention(t, keeping("*", 2, 1), func(p *repository) {
+// Platform manifests, referrers and signatures are kept or removed together with their index.
+func TestRetentionTreatsSignedIndexAsUnit(t *testing.T) {
+	withRetention(t, keepRule("*", 2, 1), func(p *repository) {
 		for _, name := range []string{"1", "2", "3"} {
 			p.pushSigned(name, "v"+name)
 		}
-		p.retains("2 2.arm 2.sbom 2.sig 3 3.arm 3.sbom 3.sig base")
-		if _, err := p.r.Remove(p.t.Context(),
-			oci.Image{Repository: app, Digest: p.named["base"].Digest}); !errors.Is(err, imageapi.ErrRefused) {
-			p.t.Errorf("Remove of a platform = %v; want ErrRefused", err)
+		p.checkRetain("2 2.arm 2.sbom 2.sig 3 3.arm 3.sbom 3.sig base")
+
+		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["base"].Digest})
+		if !errors.Is(err, imageapi.ErrRefused) {
+			p.t.Errorf("Remove(platform manifest) = %v; want ErrRefused", err)
 		}
-		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Tag: "v2"})
+
+		_, err = p.r.Remove(p.t.Context(), oci.Image{Repository: app, Tag: "v2"})
 		p.must(err)
-		p.has("3 3.arm 3.sbom 3.sig base")
+		p.checkManifests("3 3.arm 3.sbom 3.sig base")
 	})
 }
 
-func TestImagesWithoutARecordOfTheirPushAgeFromTheFirstPrune(t *testing.T) {
-	withRetention(t, keeping("*", 1, 1), func(p *repository) {
+// If an image has no push record, its age is measured from the first retention run that sees it.
+func TestRetentionWithoutPushRecords(t *testing.T) {
+	withRetention(t, keepRule("*", 1, 1), func(p *repository) {
 		p.f.registry = nil
 		p.push("a", "v1")
 		p.push("b", "v2")
-		p.retains("a b")
-		p.retains("a b")
+		p.checkRetain("a b")
+		p.checkRetain("a b")
+
 		time.Sleep(70 * time.Second)
-		p.retains("b")
+		p.checkRetain("b")
 	})
 }
 
-func TestRetentionLosesNoTagThatIsSetMeanwhile(t *testing.T) {
-	r, f := newRegistry(t, keeping("latest", hosted.KeepAll, 1))
+func TestRetentionKeepsTagSetDuringRun(t *testing.T) {
+	r, f := newRegistry(t, keepRule("latest", hosted.KeepAll, 1))
 	p := &repository{t, r, f, pushBlob(t, r, "config"), map[string]oci.Descriptor{}}
 	for i := range 30 {
 		old := fmt.Sprint("old", i)
 		p.push(old, "latest")
 		p.push("new", "latest")
+
 		var pruning sync.WaitGroup
 		pruning.Go(func() { _, _ = r.Retain(t.Context(), false) })
 		result, err := f.Apply(t.Context(), "",
 			catalog.PutTag{Repository: app.Path, Tag: old, Digest: p.named[old].Digest})
 		pruning.Wait()
 		p.must(err)
+
 		if _, _, err := r.ResolveTag(t.Context(), app, old); result.Err == nil && err != nil {
-			t.Fatalf("ResolveTag of a tag that was set during a prune = %v; want nil", err)
+			t.Fatalf("ResolveTag(tag set during a retention run) = %v; want nil", err)
 		}
 	}
 }
 
-func TestAPinnedImageCannotBeChangedOrDeleted(t *testing.T) {
-	withRetention(t, keeping("*", 1, 1), func(p *repository) {
+func TestPinBlocksOverwriteAndDelete(t *testing.T) {
+	withRetention(t, keepRule("*", 1, 1), func(p *repository) {
 		p.pushSigned("1", "stable")
 		p.pin("stable", "1")
+
 		ctx := p.t.Context()
-		_, removal := p.r.Remove(ctx, oci.Image{Repository: app, Tag: "stable"})
+		_, removeErr := p.r.Remove(ctx, oci.Image{Repository: app, Tag: "stable"})
 		for what, err := range map[string]error{
-			"push":                   p.tryPut("2", oci.Manifest{}, "v2", "stable"),
-			"removal":                removal,
-			"deletion of the tag":    p.r.DeleteTag(ctx, app, "stable"),
-			"deletion of a platform": p.r.DeleteManifest(ctx, app, p.named["base"].Digest),
-			"deletion of a blob":     p.r.DeleteBlob(ctx, app, p.config.Digest),
+			"PutManifest":    p.tryPut("2", oci.Manifest{}, "v2", "stable"),
+			"Remove":         removeErr,
+			"DeleteTag":      p.r.DeleteTag(ctx, app, "stable"),
+			"DeleteManifest": p.r.DeleteManifest(ctx, app, p.named["base"].Digest),
+			"DeleteBlob":     p.r.DeleteBlob(ctx, app, p.config.Digest),
 		} {
 			if err == nil || !strings.Contains(err.Error(), "farm.internal/team/app:stable is pinned") {
-				p.t.Errorf("%s = %v; want an error that names the pin", what, err)
+				p.t.Errorf("%s() = %v; want an error that identifies the pinned tag", what, err)
 			}
 		}
-		p.has("1 1.arm 1.sbom 1.sig base")
+
+		p.checkManifests("1 1.arm 1.sbom 1.sig base")
 		p.pushSigned("1", "stable")
 	})
 }
 
-func TestATagWhoseRecordIsLostDoesNotInheritTheAgeOfItsDigest(t *testing.T) {
-	rule := keeping("pr-*", 0, 1)
+// A tag without a push record must not inherit the age of an earlier push of the same digest.
+func TestRetentionTreatsUnrecordedTagAsNew(t *testing.T) {
+	rule := keepRule("pr-*", 0, 1)
 	rule.KeepPushedWithin = 10 * time.Second
 	withRetention(t, rule, func(p *repository) {
 		p.push("a", "pr-1")
 		time.Sleep(rule.KeepPushedWithin)
 		p.f.registry = nil
 		p.push("a", "pr-2")
-		p.retains("a")
+		p.checkRetain("a")
 	})
 }
 
-func TestManifestsThatListEachOtherTakeNoImageWithThem(t *testing.T) {
-	withRetention(t, keeping("pr-*", 1, 1), func(p *repository) {
+func TestRetentionKeepsImageListedByManifestCycle(t *testing.T) {
+	withRetention(t, keepRule("pr-*", 1, 1), func(p *repository) {
 		p.push("image")
 		a, b := oci.FromBytes(oci.SHA256, []byte("a")), oci.FromBytes(oci.SHA256, []byte("b"))
 		for _, d := range []oci.Digest{a, b} {
@@ -274,12 +292,12 @@ func TestManifestsThatListEachOtherTakeNoImageWithThem(t *testing.T) {
 			})
 			p.must(err)
 		}
-		p.retains("image")
+		p.checkRetain("image")
 	})
 }
 
-// A client needs only a small push for each index.
-func TestManyIndexesOfOneHugeImageDoNotFillTheMemoryOfAList(t *testing.T) {
+// A client can cheaply push many indexes that reference one huge image. Listing them must not exhaust memory.
+func TestImagesBoundsMemoryWithManyIndexes(t *testing.T) {
 	r, f := newRegistry(t)
 	put := func(name string, blobs, optional []oci.Digest) oci.Digest {
 		d := oci.FromBytes(oci.SHA256, []byte(name))
@@ -294,6 +312,7 @@ func TestManyIndexesOfOneHugeImageDoNotFillTheMemoryOfAList(t *testing.T) {
 		}
 		return d
 	}
+
 	const indexes = 1000
 	layers := make([]oci.Digest, 10_000)
 	for i := range layers {
@@ -303,40 +322,44 @@ func TestManyIndexesOfOneHugeImageDoNotFillTheMemoryOfAList(t *testing.T) {
 	for i := range indexes {
 		put(fmt.Sprint("index ", i), []oci.Digest{huge}, nil)
 	}
+
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	images, err := r.Images(t.Context())
 	runtime.ReadMemStats(&after)
-	if mebibytes := (after.TotalAlloc - before.TotalAlloc) >> 20; err != nil ||
-		len(images) != indexes || mebibytes > 256 {
-		t.Errorf("Images = %d images, %v, and allocates %d MiB; want %d and at most 256 MiB",
+	mebibytes := (after.TotalAlloc - before.TotalAlloc) >> 20
+	if err != nil || len(images) != indexes || mebibytes > 256 {
+		t.Errorf("Images() = %d images, %v and allocated %d MiB; want %d images and at most 256 MiB",
 			len(images), err, mebibytes, indexes)
 	}
 }
 
-// The right to push is enough to move the tags of images to an index that lists them. An operator then removes that
-// index.
-func TestRemovingAnIndexRemovesNoEarlierImageThatItLists(t *testing.T) {
-	withRetention(t, keeping("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
+// An attacker with push permission can move the tags of existing images to an index that lists those images. When an
+// operator removes the index, the images must remain.
+func TestRemoveIndexKeepsPreexistingImages(t *testing.T) {
+	withRetention(t, keepRule("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
 		p.pushSigned("1", "v1")
 		p.push("2", "latest")
 		p.push("evil.arm")
 		listed := []oci.Descriptor{p.named["1"], p.named["2"], p.named["evil.arm"]}
 		p.must(p.tryPut("evil", oci.Manifest{Manifests: listed}, "v1", "latest"))
 		p.push("evil.sig", "sha256-"+p.named["evil"].Digest.Hex()+".sig")
+
 		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["evil"].Digest})
 		p.must(err)
-		p.has("1 1.arm 1.sbom 1.sig 2 base")
+		p.checkManifests("1 1.arm 1.sbom 1.sig 2 base")
 	})
 }
 
-// Every member may ask the leader for manifests, also without a login.
-func TestAFloodOfPullsHidesNoPullFromRetention(t *testing.T) {
-	rule := keeping("*", 1, 1)
+// Any member can request manifests from the catalog leader, even without credentials. A flood of such requests must not
+// cause retention to miss a real pull.
+func TestRetentionKeepsPulledImageDuringPullFlood(t *testing.T) {
+	rule := keepRule("*", 1, 1)
 	rule.KeepPulledWithin = time.Hour
 	withRetention(t, rule, func(p *repository) {
 		p.push("deployed", "v1")
 		p.push("new", "v2")
+
 		var others []oci.Digest
 		for i := range 1100 {
 			others = append(others, oci.FromBytes(oci.SHA256, fmt.Append(nil, i)))
@@ -344,12 +367,14 @@ func TestAFloodOfPullsHidesNoPullFromRetention(t *testing.T) {
 				catalog.PutManifest{Repository: "other", Descriptor: oci.Descriptor{Digest: others[i]}})
 			p.must(err)
 		}
-		p.f.writeTime = 10 * time.Millisecond
+
+		p.f.writeDelay = 10 * time.Millisecond
 		ctx, cancel := context.WithCancel(auth.WithCaller(p.t.Context(), auth.Caller{Arrived: time.Now()}))
 		var running sync.WaitGroup
 		defer running.Wait()
 		defer cancel()
 		running.Go(func() { _ = p.r.Run(ctx) })
+
 		for _, d := range others {
 			_, err := p.f.Manifest(ctx, "other", d, false)
 			p.must(err)
@@ -357,23 +382,24 @@ func TestAFloodOfPullsHidesNoPullFromRetention(t *testing.T) {
 		p.pull("deployed")
 		_, err := p.r.Retain(p.t.Context(), false)
 		p.must(err)
-		p.has("deployed new")
+		p.checkManifests("deployed new")
 
 		time.Sleep(time.Minute)
 		if stored, err := p.f.Settings(p.t.Context(), "pull/", false); len(stored) != len(others)+1 {
-			p.t.Errorf("the catalog has %d records of pulls, %v; want %d", len(stored), err, len(others)+1)
+			p.t.Errorf("Settings(pull/) = %d pull records, %v; want %d", len(stored), err, len(others)+1)
 		}
 	})
 }
 
-// An index can list an earlier image and be its referrer too. Each of the two is then a part of the other.
-func TestAnEarlierImageDoesNotKeepAnIndexThatListsIt(t *testing.T) {
-	withRetention(t, keeping("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
+// An index can both list an existing image and have it as its subject, which forms a cycle. Removing the index must
+// succeed and keep the image.
+func TestRemoveIndexThatListsItsSubject(t *testing.T) {
+	withRetention(t, keepRule("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
 		p.push("1", "latest")
 		p.must(p.tryPut("evil", oci.Manifest{Manifests: []oci.Descriptor{p.named["1"]}, Subject: new(p.named["1"])},
 			"latest"))
 		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["evil"].Digest})
 		p.must(err)
-		p.has("1")
+		p.checkManifests("1")
 	})
 }

@@ -16,7 +16,7 @@ const (
 		"2192992a274fc1a836ba3c23a3feebbd454d4423643ce80e2a9ac94fa54ca49f"
 )
 
-func TestDigestsMatchTheStandardsTestVectors(t *testing.T) {
+func TestDigestMatchesFIPSTestVectors(t *testing.T) {
 	for algorithm, want := range map[string]string{oci.SHA256: abc256, oci.SHA512: abc512} {
 		d := oci.FromBytes(algorithm, []byte("abc"))
 		if d.String() != want {
@@ -25,18 +25,21 @@ func TestDigestsMatchTheStandardsTestVectors(t *testing.T) {
 		if got := oci.MustDigest(want); got != d {
 			t.Errorf("MustDigest(%s) = %s; want it equal to FromBytes", want, got)
 		}
+
 		h := d.New()
 		_, _ = h.Write([]byte("abc"))
 		if got := oci.FromHash(algorithm, h); got != d {
 			t.Errorf("FromHash after New = %s; want %s", got, d)
 		}
+
 		if d.Algorithm() != algorithm || d.Algorithm()+":"+d.Hex() != want || d.IsZero() {
-			t.Errorf("%s has algorithm %q, hex %q, zero %v", d, d.Algorithm(), d.Hex(), d.IsZero())
+			t.Errorf("digest %s: Algorithm = %q, Hex = %q, IsZero = %v; want its two components and false",
+				d, d.Algorithm(), d.Hex(), d.IsZero())
 		}
 	}
 }
 
-func TestInvalidDigestsAreRefused(t *testing.T) {
+func TestParseDigestRejectsInvalidInput(t *testing.T) {
 	hex := abc256[len("sha256:"):]
 	for _, text := range []string{
 		"", ":", "sha256", "sha256:", hex, "sha256:" + hex[1:], "sha256:" + hex + "0", "sha256:" + strings.ToUpper(hex),
@@ -50,11 +53,11 @@ func TestInvalidDigestsAreRefused(t *testing.T) {
 	}
 }
 
-func TestAnErrorDoesNotRepeatALongText(t *testing.T) {
+func TestParseDigestTruncatesInputInError(t *testing.T) {
 	long := strings.Repeat("x", 1<<20)
 	for _, text := range []string{long, long + ":" + long, "sha256:" + long} {
 		if _, err := oci.ParseDigest(text); err == nil || len(err.Error()) > 300 {
-			t.Errorf("ParseDigest of %d bytes: error of %d bytes", len(text), len(err.Error()))
+			t.Errorf("ParseDigest(%d bytes) returned a %d-byte error; want at most 300", len(text), len(err.Error()))
 		}
 	}
 }
@@ -68,22 +71,24 @@ func TestMustDigestPanicsForInvalidText(t *testing.T) {
 	oci.MustDigest("x")
 }
 
-func TestTheZeroDigestIsEmpty(t *testing.T) {
+func TestDigestZeroValue(t *testing.T) {
 	var d oci.Digest
 	if !d.IsZero() || d.String() != "" || d.Algorithm() != "" || d.Hex() != "" {
-		t.Errorf("zero Digest is %q, algorithm %q, hex %q", d, d.Algorithm(), d.Hex())
+		t.Errorf("zero Digest: String = %q, Algorithm = %q, Hex = %q; want all empty", d, d.Algorithm(), d.Hex())
 	}
+
 	raw, err := json.Marshal(d)
 	if err != nil || string(raw) != `""` {
-		t.Errorf("Marshal(zero) = %s, %v; want an empty text", raw, err)
+		t.Errorf("Marshal(zero Digest) = %s, %v; want an empty JSON string", raw, err)
 	}
+
 	back := oci.MustDigest(abc256)
 	if err := json.Unmarshal(raw, &back); err != nil || !back.IsZero() {
 		t.Errorf("Unmarshal(%s) = %q, %v; want the zero Digest", raw, back, err)
 	}
 }
 
-func TestDigestsAreEncodedAsText(t *testing.T) {
+func TestDigestJSONRoundTrip(t *testing.T) {
 	type holder struct {
 		D oci.Digest `json:"d"`
 	}
@@ -92,15 +97,17 @@ func TestDigestsAreEncodedAsText(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var got holder
 	if err := json.Unmarshal(raw, &got); err != nil || got != want {
 		t.Errorf("Unmarshal(%s) = %v, %v; want %v", raw, got, err, want)
 	}
+
 	if err := json.Unmarshal([]byte(`{"d":"sha256:12"}`), &got); !errors.Is(err, oci.ErrDigestInvalid) {
-		t.Errorf("Unmarshal of a bad digest: %v; want ErrDigestInvalid", err)
+		t.Errorf("Unmarshal(invalid digest) = %v; want ErrDigestInvalid", err)
 	}
 	if got != want {
-		t.Errorf("a text that was refused changed the digest to %v", got)
+		t.Errorf("digest after a failed Unmarshal = %v; want it unchanged", got)
 	}
 }
 
@@ -110,6 +117,7 @@ func FuzzParseDigest(f *testing.F) {
 	} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		d, err := oci.ParseDigest(text)
 		if err != nil {
@@ -118,16 +126,18 @@ func FuzzParseDigest(f *testing.F) {
 			}
 			return
 		}
+
 		if d.String() != text || strings.ContainsAny(text, "/\\. \x00") {
-			t.Fatalf("ParseDigest(%q) = %q; want the same text, fit for a path", text, d)
+			t.Fatalf("ParseDigest(%q) = %q; want the input unchanged and safe to use in a file path", text, d)
 		}
 		if want := d.New().Size() * 2; len(d.Hex()) != want {
 			t.Fatalf("%q has %d hex digits; want %d", d, len(d.Hex()), want)
 		}
+
 		raw, err := d.MarshalText()
 		var back oci.Digest
 		if err != nil || back.UnmarshalText(raw) != nil || back != d {
-			t.Fatalf("%q does not survive MarshalText and UnmarshalText: %q", d, back)
+			t.Fatalf("text round trip of %q = %q; want the same digest", d, back)
 		}
 	})
 }

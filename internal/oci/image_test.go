@@ -13,7 +13,7 @@ var imageNames = oci.Names{
 	IsSelf:       func(address string) bool { return address == "localhost:5000" },
 }
 
-func TestImagesAreNamedAsForDockerPull(t *testing.T) {
+func TestImageParsesDockerStyleNames(t *testing.T) {
 	at := "@" + oci.FromBytes(oci.SHA256, nil).String()
 	for text, want := range map[string]string{
 		"nginx":                              "docker.io/library/nginx:latest",
@@ -35,7 +35,7 @@ func FuzzImage(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		if image, err := imageNames.Image(text); err == nil {
 			if again, err := oci.ParseImage(image.String()); err != nil || again != image {
-				t.Errorf("ParseImage(%s) = %s, %v; want the same", image, again, err)
+				t.Errorf("ParseImage(%s) = %s, %v; want the same image", image, again, err)
 			}
 		}
 	})

@@ -33,10 +33,10 @@ var (
 		descriptor(oci.MediaTypeOCIManifest, 5) + `,` + descriptor(oci.MediaTypeOCIManifest, 6) + `]}`
 	dockerList = `{"schemaVersion":2,"mediaType":"` + oci.MediaTypeDockerList + `","manifests":[` +
 		descriptor(oci.MediaTypeDockerManifest, 5) + `]}`
-	both = `{"schemaVersion":2,"config":` + descriptor("c", 7) + `,"manifests":[` + descriptor("m", 5) + `]}`
+	indexWithConfig = `{"schemaVersion":2,"config":` + descriptor("c", 7) + `,"manifests":[` + descriptor("m", 5) + `]}`
 )
 
-func TestParseManifestOfEveryType(t *testing.T) {
+func TestParseManifestSupportedTypes(t *testing.T) {
 	for _, c := range []struct {
 		name, mediaType, raw            string
 		index                           bool
@@ -45,7 +45,7 @@ func TestParseManifestOfEveryType(t *testing.T) {
 	}{
 		{"schema 2", oci.MediaTypeDockerManifest, schema2, false, 2, 0, 3, "", "", oci.MediaTypeDockerManifest},
 		{
-			"OCI image without a type inside", oci.MediaTypeOCIManifest, ociImage, false, 1, 0, 2, "", "",
+			"OCI image without mediaType field", oci.MediaTypeOCIManifest, ociImage, false, 1, 0, 2, "", "",
 			oci.MediaTypeOCIManifest,
 		},
 		{
@@ -54,7 +54,7 @@ func TestParseManifestOfEveryType(t *testing.T) {
 		},
 		{"OCI index", oci.MediaTypeOCIIndex, ociIndex, true, 0, 2, 0, "", "", oci.MediaTypeOCIIndex},
 		{"Docker list", oci.MediaTypeDockerList, dockerList, true, 0, 1, 0, "", "", oci.MediaTypeDockerList},
-		{"type only inside", "", ociIndex, true, 0, 2, 0, "", "", oci.MediaTypeOCIIndex},
+		{"type from body", "", ociIndex, true, 0, 2, 0, "", "", oci.MediaTypeOCIIndex},
 		{"empty index", oci.MediaTypeOCIIndex, `{"manifests":[]}`, true, 0, 0, 0, "", "", oci.MediaTypeOCIIndex},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -62,72 +62,74 @@ func TestParseManifestOfEveryType(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if m.Index() != c.index ||
 				len(m.Layers) != c.layers || len(m.Manifests) != c.manifests || len(m.Blobs()) != c.blobs {
 				t.Errorf("ParseManifest = %+v; want index %v, %d layers, %d manifests, %d blobs",
 					m, c.index, c.layers, c.manifests, c.blobs)
 			}
 			if m.MediaType != c.wantType || m.ArtifactType != c.artifactType {
-				t.Errorf("ParseManifest has type %q, artifact type %q; want %q, %q",
+				t.Errorf("ParseManifest: MediaType = %q, ArtifactType = %q; want %q, %q",
 					m.MediaType, m.ArtifactType, c.wantType, c.artifactType)
 			}
 			if got := m.Subject != nil; got != (c.subject != "") || got && m.Subject.Digest.String() != c.subject {
-				t.Errorf("ParseManifest has subject %v; want %q", m.Subject, c.subject)
+				t.Errorf("ParseManifest: Subject = %v; want %q", m.Subject, c.subject)
 			}
 		})
 	}
 }
 
-func TestBlobsReturnsTheOrderOfTheManifest(t *testing.T) {
+func TestBlobsPreservesManifestOrder(t *testing.T) {
 	m, err := oci.ParseManifest(oci.MediaTypeDockerManifest, []byte(schema2))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var sizes []int64
 	for _, b := range m.Blobs() {
 		sizes = append(sizes, b.Size)
 	}
 	if fmt.Sprint(sizes) != "[7 8 9]" {
-		t.Errorf("Blobs() have sizes %v; want the config's first, then the layers'", sizes)
+		t.Errorf("Blobs() sizes = %v; want [7 8 9] (config first, then layers)", sizes)
 	}
 	if got := m.Layers[1].URLs; len(got) != 1 || got[0] != "https://example.com/x" {
-		t.Errorf("a foreign layer has URLs %v", got)
+		t.Errorf("foreign layer URLs = %v; want [https://example.com/x]", got)
 	}
 }
 
-func TestInvalidManifestsAreRefused(t *testing.T) {
+func TestParseManifestRejectsInvalidInput(t *testing.T) {
 	for _, c := range []struct {
 		name, mediaType, raw string
 		want                 error
 	}{
 		{"schema 1", oci.MediaTypeDockerSchema1, `{"schemaVersion":1}`, oci.ErrUnsupported},
 		{"signed schema 1", oci.MediaTypeDockerSigned1, `{"schemaVersion":1}`, oci.ErrUnsupported},
-		{"both an index and an image", oci.MediaTypeOCIIndex, both, oci.ErrManifestInvalid},
+		{"index with config", oci.MediaTypeOCIIndex, indexWithConfig, oci.ErrManifestInvalid},
 		{
 			"index with layers", oci.MediaTypeOCIIndex, strings.Replace(ociIndex, `"manifests"`,
 				`"layers":[`+descriptor("l", 1)+`],"manifests"`, 1), oci.ErrManifestInvalid,
 		},
-		{"another type inside", oci.MediaTypeOCIManifest, ociIndex, oci.ErrManifestInvalid},
-		{"no JSON", oci.MediaTypeOCIManifest, `<html>`, oci.ErrManifestInvalid},
+		{"media type mismatch", oci.MediaTypeOCIManifest, ociIndex, oci.ErrManifestInvalid},
+		{"invalid JSON", oci.MediaTypeOCIManifest, `<html>`, oci.ErrManifestInvalid},
 		{"empty", oci.MediaTypeOCIManifest, ``, oci.ErrManifestInvalid},
-		{"an array", oci.MediaTypeOCIManifest, `[]`, oci.ErrManifestInvalid},
+		{"JSON array", oci.MediaTypeOCIManifest, `[]`, oci.ErrManifestInvalid},
 		{"two documents", oci.MediaTypeOCIManifest, ociImage + ociImage, oci.ErrManifestInvalid},
 		{
 			"bad digest", oci.MediaTypeOCIManifest, strings.Replace(ociImage, "sha256:b", "sha256:X", 1),
 			oci.ErrManifestInvalid,
 		},
-		{"no digest", oci.MediaTypeOCIManifest, `{"layers":[{"size":1}]}`, oci.ErrManifestInvalid},
+		{"missing digest", oci.MediaTypeOCIManifest, `{"layers":[{"size":1}]}`, oci.ErrManifestInvalid},
 		{
 			"subject without a digest", oci.MediaTypeOCIManifest, `{"layers":[],"subject":{"size":1}}`,
 			oci.ErrManifestInvalid,
 		},
 		{"negative size", oci.MediaTypeOCIManifest, `{"layers":[` + descriptor("l", -1) + `]}`, oci.ErrManifestInvalid},
 		{
-			"size as text", oci.MediaTypeOCIManifest, `{"layers":[{"digest":"` + abc256 + `","size":"1"}]}`,
+			"size is a string", oci.MediaTypeOCIManifest, `{"layers":[{"digest":"` + abc256 + `","size":"1"}]}`,
 			oci.ErrManifestInvalid,
 		},
 		{
-			"size beyond 64 bits", oci.MediaTypeOCIManifest,
+			"size overflows int64", oci.MediaTypeOCIManifest,
 			`{"layers":[{"digest":"` + abc256 + `","size":99999999999999999999}]}`, oci.ErrManifestInvalid,
 		},
 	} {
@@ -139,78 +141,86 @@ func TestInvalidManifestsAreRefused(t *testing.T) {
 	}
 }
 
-func TestAManifestOfMoreThanFourMebibytesIsTooLarge(t *testing.T) {
+func TestParseManifestSizeLimit(t *testing.T) {
 	pad := func(n int) []byte {
 		head := []byte(`{"annotations":{"a":"`)
 		tail := []byte(`"}}`)
 		return append(append(head, bytes.Repeat([]byte("x"), n-len(head)-len(tail))...), tail...)
 	}
+
 	if _, err := oci.ParseManifest(oci.MediaTypeOCIManifest, pad(oci.MaxManifestBytes)); err != nil {
-		t.Errorf("ParseManifest of exactly 4 MiB: %v; want it read", err)
+		t.Errorf("ParseManifest(exactly 4 MiB) = %v; want nil", err)
 	}
-	if _, err := oci.ParseManifest(oci.MediaTypeOCIManifest, pad(oci.MaxManifestBytes+1)); !errors.Is(err,
-		oci.ErrTooLarge) {
-		t.Errorf("ParseManifest of 4 MiB and a byte: %v; want ErrTooLarge", err)
+
+	_, err := oci.ParseManifest(oci.MediaTypeOCIManifest, pad(oci.MaxManifestBytes+1))
+	if !errors.Is(err, oci.ErrTooLarge) {
+		t.Errorf("ParseManifest(4 MiB + 1 byte) = %v; want ErrTooLarge", err)
 	}
 }
 
-func TestManifestTypesLeaveOutSchema1(t *testing.T) {
+func TestManifestTypesExcludesSchema1(t *testing.T) {
 	types := oci.ManifestTypes()
 	types[0] = "changed"
 	if oci.ManifestTypes()[0] == "changed" {
-		t.Error("ManifestTypes hands out the same slice twice")
+		t.Error("ManifestTypes() returned a shared slice; want a copy")
 	}
+
 	for _, mediaType := range oci.ManifestTypes() {
 		if strings.Contains(mediaType, "manifest.v1+") && !strings.Contains(mediaType, "oci") {
-			t.Errorf("ManifestTypes has %s", mediaType)
+			t.Errorf("ManifestTypes() includes %s; want no schema 1 types", mediaType)
 		}
 	}
 }
 
-// FuzzParseManifest holds manifests to what readers rely on: every descriptor has a digest and a size, an index is no
-// image, and what was read means the same when it is written and read again.
+// FuzzParseManifest checks the invariants of parsed manifests: every descriptor has a digest and a valid size, no
+// manifest is both an index and an image, and a JSON round trip preserves the content.
 func FuzzParseManifest(f *testing.F) {
 	for _, raw := range []string{
-		schema2, ociImage, artifact, ociIndex, dockerList, both, `{}`, `null`, `{"layers":[null]}`, `{"config":null}`,
+		schema2, ociImage, artifact, ociIndex, dockerList, indexWithConfig, `{}`, `null`, `{"layers":[null]}`, `{"config":null}`,
 		`{"subject":{}}`,
 	} {
 		f.Add(oci.MediaTypeOCIManifest, []byte(raw))
 		f.Add("", []byte(raw))
 	}
+
 	f.Fuzz(func(t *testing.T, mediaType string, raw []byte) {
 		if !utf8.ValidString(mediaType) {
-			return // no HTTP header that a client passes on
+			return // clients do not send invalid UTF-8 in HTTP headers
 		}
+
 		m, err := oci.ParseManifest(mediaType, raw)
 		if err != nil {
 			if !errors.Is(err, oci.ErrManifestInvalid) &&
 				!errors.Is(err, oci.ErrTooLarge) && !errors.Is(err, oci.ErrUnsupported) {
-				t.Fatalf("ParseManifest(%q, %q): %v, which is none of its errors", mediaType, raw, err)
+				t.Fatalf("ParseManifest(%q, %q) = %v; want ErrManifestInvalid, ErrTooLarge or ErrUnsupported",
+					mediaType, raw, err)
 			}
 			return
 		}
+
 		for _, d := range append(m.Blobs(), m.Manifests...) {
 			if d.Digest.IsZero() || d.Size < 0 {
-				t.Fatalf("ParseManifest(%q, %q) has descriptor %+v", mediaType, raw, d)
+				t.Fatalf("ParseManifest(%q, %q) has descriptor %+v; want a valid digest and size", mediaType, raw, d)
 			}
 		}
 		if m.Subject != nil && (m.Subject.Digest.IsZero() || m.Subject.Size < 0) {
-			t.Fatalf("ParseManifest(%q, %q) has subject %+v", mediaType, raw, m.Subject)
+			t.Fatalf("ParseManifest(%q, %q) has subject %+v; want a valid digest and size", mediaType, raw, m.Subject)
 		}
 		if len(m.Manifests) > 0 && len(m.Blobs()) > 0 {
-			t.Fatalf("ParseManifest(%q, %q) is both an index and an image", mediaType, raw)
+			t.Fatalf("ParseManifest(%q, %q) returned both manifests and blobs; want only one kind", mediaType, raw)
 		}
+
 		written, err := json.Marshal(m)
 		if err != nil {
 			t.Fatal(err)
 		}
 		again, err := oci.ParseManifest(m.MediaType, written)
 		if errors.Is(err, oci.ErrTooLarge) {
-			return // escapes may make it longer
+			return // JSON escaping can push the manifest over the size limit
 		}
 		rewritten, _ := json.Marshal(again)
 		if err != nil || !bytes.Equal(written, rewritten) {
-			t.Fatalf("ParseManifest(%q, %q) does not survive a round trip: %s, %v, %s",
+			t.Fatalf("ParseManifest(%q, %q): round trip of %s returned error %v and %s; want identical JSON",
 				mediaType, raw, written, err, rewritten)
 		}
 	})

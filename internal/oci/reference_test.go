@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestAReferenceIsATagOrADigest(t *testing.T) {
+func TestParseReferenceAcceptsTagOrDigest(t *testing.T) {
 	for text, want := range map[string]oci.Reference{
 		"latest":                 {Tag: "latest"},
 		"_":                      {Tag: "_"},
@@ -18,7 +18,7 @@ func TestAReferenceIsATagOrADigest(t *testing.T) {
 		"sha256":                 {Tag: "sha256"},
 		abc256:                   {Digest: oci.MustDigest(abc256)},
 		abc512:                   {Digest: oci.MustDigest(abc512)},
-		"sha256-" + abc256[7:]:   {Tag: "sha256-" + abc256[7:]}, // the fallback tag of referrers
+		"sha256-" + abc256[7:]:   {Tag: "sha256-" + abc256[7:]}, // fallback tag for the referrers API
 	} {
 		got, err := oci.ParseReference(text)
 		if err != nil || got != want || got.String() != text {
@@ -27,7 +27,7 @@ func TestAReferenceIsATagOrADigest(t *testing.T) {
 	}
 }
 
-func TestInvalidReferencesAreRefused(t *testing.T) {
+func TestParseReferenceRejectsInvalidInput(t *testing.T) {
 	for text, want := range map[string]error{
 		"":                       oci.ErrTagInvalid,
 		".a":                     oci.ErrTagInvalid,
@@ -50,29 +50,32 @@ func TestInvalidReferencesAreRefused(t *testing.T) {
 	}
 }
 
-// grammar is the tag's of the OCI distribution specification 1.1.
-var grammar = regexp.MustCompile(`^[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}$`)
+// tagPattern matches valid tags as defined by the OCI Distribution Specification 1.1.
+var tagPattern = regexp.MustCompile(`^[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}$`)
 
 func FuzzParseReference(f *testing.F) {
 	for _, seed := range []string{"latest", abc256, "", "-a", "a:b", "a\n", strings.Repeat("z", 129)} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		r, err := oci.ParseReference(text)
 		if err != nil {
 			if !errors.Is(err, oci.ErrTagInvalid) && !errors.Is(err, oci.ErrDigestInvalid) || r != (oci.Reference{}) {
-				t.Fatalf("ParseReference(%q) = %v, %v", text, r, err)
+				t.Fatalf("ParseReference(%q) = %v, %v; want zero value and an invalid tag or digest error",
+					text, r, err)
 			}
-			if grammar.MatchString(text) && !strings.HasSuffix(text, "\n") {
-				t.Fatalf("ParseReference(%q): %v, but it is a tag", text, err)
+			if tagPattern.MatchString(text) && !strings.HasSuffix(text, "\n") {
+				t.Fatalf("ParseReference(%q) = %v; want nil for a valid tag", text, err)
 			}
 			return
 		}
+
 		if r.String() != text || (r.Tag == "") == r.Digest.IsZero() {
-			t.Fatalf("ParseReference(%q) = %+v; want exactly one of the two, and the same text", text, r)
+			t.Fatalf("ParseReference(%q) = %+v; want either a tag or a digest, equal to the input", text, r)
 		}
-		if r.Tag != "" && !grammar.MatchString(r.Tag) {
-			t.Fatalf("ParseReference(%q) took a tag that the specification does not", text)
+		if r.Tag != "" && !tagPattern.MatchString(r.Tag) {
+			t.Fatalf("ParseReference(%q) accepted a tag that violates the OCI specification; want an error", text)
 		}
 	})
 }

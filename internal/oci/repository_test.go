@@ -16,17 +16,17 @@ var names = oci.Names{
 	HostedPrefix: "farm.internal",
 }
 
-func TestRepositoryResolvesEveryFormOfName(t *testing.T) {
+func TestRepositoryResolvesValidNames(t *testing.T) {
 	for _, c := range []struct {
 		path, ns string
 		want     oci.Repository
 	}{
-		// dockerd's mirror requests.
+		// dockerd sends mirror requests without a registry name.
 		{"library/nginx", "", oci.Repository{Upstream: "docker.io", Path: "library/nginx"}},
 		{"nginx", "", oci.Repository{Upstream: "docker.io", Path: "library/nginx"}},
 		{"grafana/grafana", "", oci.Repository{Upstream: "docker.io", Path: "grafana/grafana"}},
 		{"a/b/c/d", "", oci.Repository{Upstream: "docker.io", Path: "a/b/c/d"}},
-		// containerd: ns goes before all else.
+		// containerd sends the ns parameter, which takes precedence.
 		{"library/nginx", "docker.io", oci.Repository{Upstream: "docker.io", Path: "library/nginx"}},
 		{"library/nginx", "registry-1.docker.io", oci.Repository{Upstream: "docker.io", Path: "library/nginx"}},
 		{"library/nginx", "index.docker.io", oci.Repository{Upstream: "docker.io", Path: "library/nginx"}},
@@ -40,7 +40,7 @@ func TestRepositoryResolvesEveryFormOfName(t *testing.T) {
 		},
 		// A repository may begin with the name of its upstream.
 		{"ghcr.io/org/app", "ghcr.io", oci.Repository{Upstream: "ghcr.io", Path: "ghcr.io/org/app"}},
-		// podman, or docker pull localhost:5000/ghcr.io/org/app.
+		// The path includes the upstream with Podman, or with "docker pull localhost:5000/ghcr.io/org/app".
 		{"ghcr.io/org/app", "", oci.Repository{Upstream: "ghcr.io", Path: "org/app"}},
 		{"ghcr.io/app", "", oci.Repository{Upstream: "ghcr.io", Path: "app"}},
 		{"docker.io/library/nginx", "", oci.Repository{Upstream: "docker.io", Path: "library/nginx"}},
@@ -52,11 +52,11 @@ func TestRepositoryResolvesEveryFormOfName(t *testing.T) {
 			oci.Repository{Upstream: "registry.example.com:5000", Path: "team/app"},
 		},
 		{"localhost:5001/app", "", oci.Repository{Upstream: "localhost:5001", Path: "app"}},
-		// Hosted.
+		// These repositories are hosted by the farm.
 		{"farm.internal/team/app", "", oci.Repository{Upstream: "farm.internal", Path: "team/app"}},
 		{"team/app", "farm.internal", oci.Repository{Upstream: "farm.internal", Path: "team/app"}},
 		{"farm.internal/team/app", "farm.internal", oci.Repository{Upstream: "farm.internal", Path: "team/app"}},
-		// Separators.
+		// Names may contain separators and digits.
 		{"a.b/c_d/e__f/g-h/i---j", "ghcr.io", oci.Repository{Upstream: "ghcr.io", Path: "a.b/c_d/e__f/g-h/i---j"}},
 		{"0/1", "", oci.Repository{Upstream: "docker.io", Path: "0/1"}},
 	} {
@@ -67,7 +67,7 @@ func TestRepositoryResolvesEveryFormOfName(t *testing.T) {
 	}
 }
 
-func TestUpstreamsAreAClosedList(t *testing.T) {
+func TestRepositoryRejectsUnknownUpstream(t *testing.T) {
 	for _, c := range [][2]string{
 		{"library/nginx", "quay.io"},
 		{"quay.io/org/app", ""},
@@ -88,7 +88,7 @@ func TestUpstreamsAreAClosedList(t *testing.T) {
 	}
 }
 
-func TestWithoutAHostedPrefixNothingIsHosted(t *testing.T) {
+func TestRepositoryHostedNameRequiresPrefix(t *testing.T) {
 	plain := oci.Names{Default: oci.DockerHub, Upstreams: []string{oci.DockerHub}}
 	for _, c := range [][2]string{{"farm.internal/team/app", ""}, {"team/app", "farm.internal"}} {
 		if got, err := plain.Repository(c[0], c[1]); !errors.Is(err, oci.ErrNameUnknown) {
@@ -97,7 +97,7 @@ func TestWithoutAHostedPrefixNothingIsHosted(t *testing.T) {
 	}
 }
 
-func TestOnlyDockerHubNamesGetTheLibraryPrefix(t *testing.T) {
+func TestRepositoryAddsLibraryOnlyForDockerHub(t *testing.T) {
 	other := oci.Names{Default: "ghcr.io", Upstreams: []string{"ghcr.io", oci.DockerHub}}
 	for path, want := range map[string]oci.Repository{
 		"app":             {Upstream: "ghcr.io", Path: "app"},
@@ -109,7 +109,7 @@ func TestOnlyDockerHubNamesGetTheLibraryPrefix(t *testing.T) {
 	}
 }
 
-func TestInvalidNamesAreRefused(t *testing.T) {
+func TestRepositoryRejectsInvalidNames(t *testing.T) {
 	for _, path := range []string{
 		"", "/", "a/", "/a", "a//b", "A", "a/B", "a b", "a.", ".a", "a..b", "..", "a/..", "a/../b", "-a", "a-", "_a",
 		"a_",
@@ -124,14 +124,14 @@ func TestInvalidNamesAreRefused(t *testing.T) {
 	}
 }
 
-func TestStringOfARepositoryIncludesItsUpstream(t *testing.T) {
+func TestRepositoryStringIncludesUpstream(t *testing.T) {
 	if got := (oci.Repository{Upstream: "ghcr.io", Path: "org/app"}).String(); got != "ghcr.io/org/app" {
 		t.Errorf("String() = %q; want ghcr.io/org/app", got)
 	}
 }
 
-// FuzzRepository holds names to three properties: what is accepted belongs to a known upstream, is a name by the
-// reference implementation's grammar, and means the same when it is written out and read again.
+// FuzzRepository checks that every accepted name belongs to a known upstream, is valid according to the reference
+// implementation, and resolves to the same repository after being formatted and parsed again.
 func FuzzRepository(f *testing.F) {
 	for _, seed := range [][2]string{
 		{"nginx", ""},
@@ -152,10 +152,12 @@ func FuzzRepository(f *testing.F) {
 	} {
 		f.Add(seed[0], seed[1])
 	}
+
 	known := map[string]bool{"farm.internal": true}
 	for _, u := range names.Upstreams {
 		known[u] = true
 	}
+
 	f.Fuzz(func(t *testing.T, path, ns string) {
 		r, err := names.Repository(path, ns)
 		if err != nil {
@@ -164,18 +166,20 @@ func FuzzRepository(f *testing.F) {
 			}
 			return
 		}
+
 		if !known[r.Upstream] || r.Path == "" {
-			t.Fatalf("Repository(%q, %q) = %+v, which is of no known upstream", path, ns, r)
+			t.Fatalf("Repository(%q, %q) = %+v; want a known upstream and a non-empty path", path, ns, r)
 		}
 		if r.Upstream == oci.DockerHub && !strings.Contains(r.Path, "/") {
-			t.Fatalf("Repository(%q, %q) = %+v, which Docker Hub does not have", path, ns, r)
+			t.Fatalf("Repository(%q, %q) = %+v; want a Docker Hub path with a namespace", path, ns, r)
 		}
 		if _, err := reference.WithName("upstream.test/" + r.Path); err != nil {
-			t.Fatalf("Repository(%q, %q) = %+v, whose path is no name: %v", path, ns, r, err)
+			t.Fatalf("Repository(%q, %q) = %+v; want a valid path, but WithName failed: %v", path, ns, r, err)
 		}
+
 		again, err := names.Repository(r.String(), "")
 		if err != nil || again != r {
-			t.Fatalf("Repository(%q) = %v, %v; want %v, as it was written", r.String(), again, err, r)
+			t.Fatalf("round trip: Repository(%q) = %v, %v; want %v", r.String(), again, err, r)
 		}
 		again, err = names.Repository(r.Path, r.Upstream)
 		if r.Upstream != names.HostedPrefix && (err != nil || again != r) {

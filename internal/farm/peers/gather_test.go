@@ -21,12 +21,12 @@ import (
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 )
 
-// A tree is a farm in memory. The status of a member is its ID.
+// A tree is an in-memory farm in which each member reports its own ID as its status.
 type tree struct {
 	root    *Network
-	dials   atomic.Int64 // of the root
+	dials   atomic.Int64 // number of connections that root has opened
 	members []member.Member
-	// forward replaces Forward on the members with these IDs.
+	// forward overrides the Forward handler of individual members. It is keyed by member ID.
 	forward map[string]func(grpc.ServerStream) error
 }
 
@@ -34,13 +34,15 @@ type tree struct {
 func newTree(t *testing.T) *tree {
 	t.Helper()
 	tr := &tree{forward: map[string]func(grpc.ServerStream) error{}}
-	a := authority(t)
+	a := newCA(t)
+
 	listeners := map[string]*bufconn.Listener{}
 	for i := range 26 {
 		id := fmt.Sprint("m", i)
 		tr.members = append(tr.members, member.Member{ID: id, PeerAddr: id, State: member.Active, Server: i == 0})
 		listeners[id] = bufconn.Listen(4 << 10)
 	}
+
 	dial := func(ctx context.Context, address string) (net.Conn, error) {
 		return listeners[address].DialContext(ctx)
 	}
@@ -48,13 +50,14 @@ func newTree(t *testing.T) *tree {
 		cfg := Default()
 		cfg.Self = m
 		cfg.Dial = dial
-		n, err := New(cfg, memberOf(t, a, m.ID), Options{
+		n, err := New(cfg, newIdentity(t, a, m.ID), Options{
 			Member: func(id string) (member.Member, bool) { return member.Member{ID: id, PeerAddr: id}, true },
 			Status: func(context.Context) ([]byte, error) { return []byte(m.ID), nil },
 		}, slog.New(slog.DiscardHandler))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		s := grpc.NewServer(append(n.ServerOptions(), grpc.StreamInterceptor(
 			func(service any, s grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 				if forward := tr.forward[m.ID]; forward != nil {
@@ -66,7 +69,8 @@ func newTree(t *testing.T) *tree {
 		go func() { _ = s.Serve(Listener(listeners[m.ID])) }()
 		t.Cleanup(func() { n.Close(); s.Stop() })
 	}
-	tr.root = dialer(t, memberOf(t, a, "client"), func(ctx context.Context, address string) (net.Conn, error) {
+
+	tr.root = newClient(t, newIdentity(t, a, "client"), func(ctx context.Context, address string) (net.Conn, error) {
 		tr.dials.Add(1)
 		return dial(ctx, address)
 	})
@@ -75,28 +79,29 @@ func newTree(t *testing.T) *tree {
 	return tr
 }
 
-func TestGatherReachesTheAgentsThroughFewConnections(t *testing.T) {
+func TestGatherStatusDialsOnlyForwarders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tr := newTree(t)
 		for range 2 {
 			reports := tr.root.GatherStatus(t.Context(), tr.members)
 			if len(reports) != 20 || tr.dials.Load() != 5 {
-				t.Errorf("%d reports over %d connections; want 20 over 5", len(reports), tr.dials.Load())
+				t.Errorf("GatherStatus returned %d reports using %d connections; want 20 using 5",
+					len(reports), tr.dials.Load())
 			}
 			for id, r := range reports {
 				if string(r.JSON) != id || id == "m0" || r.ClockOffset != 0 {
-					t.Errorf("the report of %s is %+v; want an agent's own, with the right time", id, r)
+					t.Errorf("report for %s = %+v; want an agent's report with its own ID and no clock offset", id, r)
 				}
 			}
 		}
 	})
 }
 
-func TestGatherKeepsTheOtherBranchesWhenAForwarderFails(t *testing.T) {
+func TestGatherStatusToleratesForwarderFailure(t *testing.T) {
 	for name, forward := range map[string]func(grpc.ServerStream) error{
 		"older release": func(grpc.ServerStream) error { return status.Error(codes.Unimplemented, "unknown method") },
-		"frozen":        func(s grpc.ServerStream) error { <-s.Context().Done(); return errors.New("too late") },
-		"speaks for the server": func(s grpc.ServerStream) error {
+		"unresponsive":  func(s grpc.ServerStream) error { <-s.Context().Done(); return errors.New("too late") },
+		"forged server report": func(s grpc.ServerStream) error {
 			return s.SendMsg(&peerspb.ForwardReply{Node: "m0", Reply: []byte{2 << 3, 1}})
 		},
 	} {
@@ -104,32 +109,36 @@ func TestGatherKeepsTheOtherBranchesWhenAForwarderFails(t *testing.T) {
 			tr := newTree(t)
 			b := tr.root.branches(tr.members)[0]
 			tr.forward[b.forwarder.ID] = forward
+
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			reports := tr.root.GatherStatus(ctx, tr.members)
 			isReported := func(id string) bool { _, ok := reports[id]; return ok }
 			if len(reports) != 16 || slices.ContainsFunc(b.leaves, isReported) {
-				t.Errorf("%s: reports %v; want 16, and none of %v", name, reports, b.leaves)
+				t.Errorf("%s: GatherStatus() = %v; want 16 reports, excluding %v", name, reports, b.leaves)
 			}
 		})
 	}
 }
 
-// Otherwise an agent could make a server call in its own name (P12).
-func TestOnlyQuestionsOfAnyMemberAreForwarded(t *testing.T) {
+// A node forwards only calls that are marked as forwardable. Otherwise an agent could use a server's identity to make
+// privileged calls (P12).
+func TestForwardRejectsNonForwardableCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn, err := newTree(t).root.Conn("m0")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for call, rule := range rules {
 			stream, err := peerspb.NewPeersClient(conn).Forward(t.Context(),
 				&peerspb.ForwardRequest{Call: call, Nodes: []string{"m1"}})
 			if err == nil {
 				_, err = stream.Recv()
 			}
-			if refused := status.Code(err) == codes.PermissionDenied; refused != (rule != forwardable) {
-				t.Errorf("Forward(%s) = %v, and its rule is %+v", call, err, rule)
+			if denied := status.Code(err) == codes.PermissionDenied; denied != (rule != forwardable) {
+				t.Errorf("Forward(%s) = %v with rule %+v; want PermissionDenied exactly if not forwardable",
+					call, err, rule)
 			}
 		}
 	})

@@ -11,20 +11,23 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// An address comes from gossip, where a member can claim that of another. Neither a lane nor the ordinary connection
-// may then take a call that is meant for the other one (P12).
-func TestAPieceGoesOnlyToTheNodeThatItIsMeantFor(t *testing.T) {
+// A member can advertise another member's address through gossip. Neither a lane (a dedicated data connection) nor the
+// main connection may deliver a call to a node other than the intended peer (P12).
+func TestTransferPieceVerifiesPeerID(t *testing.T) {
 	const call = "/pullonce.peers.Peers/Ping"
-	a, l := authority(t), listenTCP(t)
+	a := newCA(t)
+	l := listenTCP(t)
 	identity, err := a.Identity("server", ProtocolGRPC, ProtocolLane)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	server := serve(t, identity, l, io.Discard, Options{})
 	t.Cleanup(server.Close)
 	server.HandleOnLanes(call, func(any, context.Context, func(any) error, grpc.UnaryServerInterceptor) (any, error) {
 		return &emptypb.Empty{}, nil
 	})
+
 	conn, err := tlsNetwork(t, a, "client", nil).Conn(l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -32,17 +35,18 @@ func TestAPieceGoesOnlyToTheNodeThatItIsMeantFor(t *testing.T) {
 	conn.lanes.recordMiss(Default().LaneCost)
 	conn.lanes.dialing.Wait()
 
-	move := func(id string) (usedLane bool, err error) {
+	transfer := func(id string) (usedLane bool, err error) {
 		err = conn.TransferPiece(t.Context(), id, 1, func(to Invoker, _ bool) error {
 			_, usedLane = to.(*laneCall)
 			return to.Invoke(t.Context(), call, &emptypb.Empty{}, &emptypb.Empty{})
 		})
 		return usedLane, err
 	}
-	if usedLane, err := move("server"); err != nil || !usedLane {
-		t.Fatalf("TransferPiece to the node at the address = %v, on a lane: %t; want nil, on a lane", err, usedLane)
+
+	if usedLane, err := transfer("server"); err != nil || !usedLane {
+		t.Fatalf("TransferPiece with the correct peer ID = %v, usedLane = %t; want nil, true", err, usedLane)
 	}
-	if usedLane, err := move("other"); status.Code(err) != codes.Unavailable {
-		t.Errorf("TransferPiece to another node = %v, on a lane: %t; want Unavailable", err, usedLane)
+	if usedLane, err := transfer("other"); status.Code(err) != codes.Unavailable {
+		t.Errorf("TransferPiece with the wrong peer ID = %v, usedLane = %t; want Unavailable", err, usedLane)
 	}
 }

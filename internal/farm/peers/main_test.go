@@ -6,5 +6,5 @@ import (
 	"go.uber.org/goleak"
 )
 
-// TestMain fails when a goroutine is left after all tests have ended.
+// TestMain fails the run if the tests leak a goroutine.
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

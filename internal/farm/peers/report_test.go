@@ -6,14 +6,14 @@ import (
 	"time"
 )
 
-func TestAReportThatCannotBePassedOnIsRefused(t *testing.T) {
+func TestDecodeReportValidatesInput(t *testing.T) {
 	for name, c := range map[string]struct {
 		raw string
 		ok  bool
 	}{
-		"ordinary":     {`[{"At":"2026-01-01T00:00:00Z"}]`, true},
-		"invalid zone": {`[{"At":"2026-01-01T00:00:00+24:00"}]`, false},
-		"grows":        {"[" + strings.Repeat("{},", maxReportValues) + "{}]", false},
+		"valid":             {`[{"At":"2026-01-01T00:00:00Z"}]`, true},
+		"invalid time zone": {`[{"At":"2026-01-01T00:00:00+24:00"}]`, false},
+		"too many values":   {"[" + strings.Repeat("{},", maxReportValues) + "{}]", false},
 	} {
 		var list []struct{ At time.Time }
 		if err := DecodeReport([]byte(c.raw), &list); (err == nil) != c.ok {

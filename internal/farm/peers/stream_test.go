@@ -11,45 +11,48 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
-// echoed opens a stream, and wants the taker to read what is written to it.
-func echoed(t *testing.T, dial func() (net.Conn, error), taken <-chan net.Conn) (here, there net.Conn) {
+// openTestStream dials a stream, checks that data reaches the accepting side, and returns both endpoints.
+func openTestStream(t *testing.T, dial func() (net.Conn, error), accepted <-chan net.Conn) (local, remote net.Conn) {
 	t.Helper()
-	here, err := dial()
+	local, err := dial()
 	if err != nil {
 		t.Fatal(err)
 	}
-	go func() { _, _ = io.WriteString(here, "hello") }()
-	there = <-taken
-	front := make([]byte, len("hello"))
-	if _, err := io.ReadFull(there, front); err != nil || string(front) != "hello" {
-		t.Fatalf("ReadFull = %q, %v; want what was written", front, err)
+
+	go func() { _, _ = io.WriteString(local, "hello") }()
+	remote = <-accepted
+	got := make([]byte, len("hello"))
+	if _, err := io.ReadFull(remote, got); err != nil || string(got) != "hello" {
+		t.Fatalf("ReadFull() = %q, %v; want \"hello\"", got, err)
 	}
-	return here, there
+	return local, remote
 }
 
-// checkStream wants both directions, deadlines and the end to be the connection's own.
-func checkStream(t *testing.T, here, there net.Conn) {
+// checkStream checks that the accepting side of a stream can send data, set a deadline and close the stream.
+func checkStream(t *testing.T, local, remote net.Conn) {
 	t.Helper()
-	go func() { _, _ = io.WriteString(there, "back") }()
+	go func() { _, _ = io.WriteString(remote, "back") }()
 	back := make([]byte, 4)
-	if _, err := io.ReadFull(here, back); err != nil || string(back) != "back" {
-		t.Errorf("ReadFull = %q, %v; want what the taker wrote", back, err)
+	if _, err := io.ReadFull(local, back); err != nil || string(back) != "back" {
+		t.Errorf("ReadFull() = %q, %v; want \"back\"", back, err)
 	}
-	if err := there.SetDeadline(time.Now().Add(30 * time.Millisecond)); err != nil {
+
+	if err := remote.SetDeadline(time.Now().Add(30 * time.Millisecond)); err != nil {
 		t.Fatal(err)
 	}
 	began := time.Now()
-	if _, err := there.Read(back); !errors.Is(err, os.ErrDeadlineExceeded) || time.Since(began) > timing.IdleTimeout {
-		t.Errorf("Read past its deadline = %v after %v; want it exceeded in time", err, time.Since(began))
+	if _, err := remote.Read(back); !errors.Is(err, os.ErrDeadlineExceeded) || time.Since(began) > timing.IdleTimeout {
+		t.Errorf("Read() = %v after %v; want ErrDeadlineExceeded within %v", err, time.Since(began), timing.IdleTimeout)
 	}
-	if err := there.SetDeadline(time.Time{}); err != nil {
+
+	if err := remote.SetDeadline(time.Time{}); err != nil {
 		t.Fatal(err)
 	}
-	if err := there.Close(); err != nil {
+	if err := remote.Close(); err != nil {
 		t.Error(err)
 	}
-	if _, err := here.Read(back); !errors.Is(err, io.EOF) {
-		t.Errorf("Read after the taker's Close = %v; want the end", err)
+	if _, err := local.Read(back); !errors.Is(err, io.EOF) {
+		t.Errorf("Read after the peer closed the stream = %v; want io.EOF", err)
 	}
-	_ = here.Close()
+	_ = local.Close()
 }

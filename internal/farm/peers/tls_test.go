@@ -25,7 +25,7 @@ import (
 	"github.com/pullonce/pullonce/test/certs"
 )
 
-func authority(t testing.TB) *certs.Authority {
+func newCA(t testing.TB) *certs.Authority {
 	t.Helper()
 	a, err := certs.New()
 	if err != nil {
@@ -34,7 +34,7 @@ func authority(t testing.TB) *certs.Authority {
 	return a
 }
 
-func memberOf(t testing.TB, a *certs.Authority, id string) *certs.Identity {
+func newIdentity(t testing.TB, a *certs.Authority, id string) *certs.Identity {
 	t.Helper()
 	m, err := a.Identity(id, ProtocolGRPC, ProtocolStream)
 	if err != nil {
@@ -43,87 +43,91 @@ func memberOf(t testing.TB, a *certs.Authority, id string) *certs.Identity {
 	return m
 }
 
-// openTLS serves a peer listener that accepts members of a's farm only.
-func openTLS(t testing.TB, a *certs.Authority, l net.Listener, log io.Writer, streams func(net.Conn)) *Network {
+// serveTLS starts a node on l that accepts only peers with a certificate from the given CA.
+func serveTLS(t testing.TB, a *certs.Authority, l net.Listener, log io.Writer, streams func(net.Conn)) *Network {
 	t.Helper()
-	return serve(t, memberOf(t, a, "server"), l, log, Options{Streams: streams})
+	return serve(t, newIdentity(t, a, "server"), l, log, Options{Streams: streams})
 }
 
-// tlsNetwork returns the connections of a member. Nil means TCP.
+// tlsNetwork returns a client Network for the member id. It dials l, or uses TCP if l is nil.
 func tlsNetwork(t testing.TB, a *certs.Authority, id string, l *bufconn.Listener) *Network {
 	t.Helper()
 	var dial func(context.Context, string) (net.Conn, error)
 	if l != nil {
 		dial = func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }
 	}
-	p := dialer(t, memberOf(t, a, id), dial)
+	p := newClient(t, newIdentity(t, a, id), dial)
 	t.Cleanup(p.Close)
 	return p
 }
 
-func TestAStreamIsRecognizedByItsProtocol(t *testing.T) {
-	a := authority(t)
-	taken := make(chan net.Conn, 1)
+func TestStreamSharesPortWithGRPC(t *testing.T) {
+	a := newCA(t)
+	accepted := make(chan net.Conn, 1)
 	l := listenTCP(t)
-	e := openTLS(t, a, l, io.Discard, func(c net.Conn) { taken <- c })
+	server := serveTLS(t, a, l, io.Discard, func(c net.Conn) { accepted <- c })
 	client := tlsNetwork(t, a, "client", nil)
+
 	dial := func() (net.Conn, error) { return client.DialStream(t.Context(), l.Addr().String()) }
-	here, there := echoed(t, dial, taken)
-	for want, c := range map[string]net.Conn{"server": here, "client": there} {
+	local, remote := openTestStream(t, dial, accepted)
+	for want, c := range map[string]net.Conn{"server": local, "client": remote} {
 		if h, ok := c.(peerid.Identifier); !ok || h.PeerID() != want {
-			t.Errorf("the stream to %s does not say so", want)
+			t.Errorf("stream has a missing or wrong peer ID; want %q", want)
 		}
 	}
-	checkStream(t, here, there)
+	checkStream(t, local, remote)
+
 	ping(t, client, l.Addr().String())
-	if n := e.rejections.count.Load(); n != 0 {
-		t.Errorf("%d refused connections counted; want none", n)
+	if n := server.rejections.count.Load(); n != 0 {
+		t.Errorf("rejected connections = %d; want 0", n)
 	}
 }
 
-func TestATLSStreamOutlivesTheHandshakeDeadline(t *testing.T) {
+func TestStreamOutlivesHandshakeDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := authority(t)
-		taken := make(chan net.Conn, 1)
+		a := newCA(t)
+		accepted := make(chan net.Conn, 1)
 		l := bufconn.Listen(64 << 10)
-		openTLS(t, a, l, io.Discard, func(c net.Conn) { taken <- c })
+		serveTLS(t, a, l, io.Discard, func(c net.Conn) { accepted <- c })
 		client := tlsNetwork(t, a, "client", l)
-		here, there := echoed(t, func() (net.Conn, error) {
+		local, remote := openTestStream(t, func() (net.Conn, error) {
 			return client.DialStream(t.Context(), "server")
-		}, taken)
+		}, accepted)
+
 		go func() {
 			time.Sleep(10 * timing.IdleTimeout)
-			_, _ = io.WriteString(here, "late")
+			_, _ = io.WriteString(local, "late")
 		}()
 		late := make([]byte, 4)
-		if _, err := io.ReadFull(there, late); err != nil {
-			t.Errorf("ReadFull of what came late = %v; want it", err)
+		if _, err := io.ReadFull(remote, late); err != nil {
+			t.Errorf("ReadFull after the handshake deadline = %v; want nil", err)
 		}
-		_, _ = here.Close(), there.Close()
+		_, _ = local.Close(), remote.Close()
 	})
 }
 
-func TestADeadlineSetAtOnceOnATLSStreamStays(t *testing.T) {
+func TestStreamKeepsDeadlineSetOnAccept(t *testing.T) {
 	t.Parallel()
-	a := authority(t)
-	over := make(chan error, 1)
+	a := newCA(t)
+	readErr := make(chan error, 1)
 	l := listenTCP(t)
-	openTLS(t, a, l, io.Discard, func(c net.Conn) {
+	serveTLS(t, a, l, io.Discard, func(c net.Conn) {
 		_ = c.SetDeadline(time.Now().Add(30 * time.Millisecond))
 		go func() {
 			defer func() { _ = c.Close() }()
 			_, err := c.Read(make([]byte, 1))
-			over <- err
+			readErr <- err
 		}()
 	})
+
 	client := tlsNetwork(t, a, "client", nil)
 	for range 20 {
 		c, err := client.DialStream(t.Context(), l.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := <-over; !isTimeout(err) {
-			t.Fatalf("Read = %v; want the taker's deadline exceeded", err)
+		if err := <-readErr; !isTimeout(err) {
+			t.Fatalf("Read on the accepted stream = %v; want a timeout", err)
 		}
 		_ = c.Close()
 	}
@@ -134,25 +138,28 @@ func isTimeout(err error) bool {
 	return ok && timeout.Timeout()
 }
 
-func TestRefusedTLSConnectionsAreCountedAndLoggedOnceAMinute(t *testing.T) {
+// Every rejected connection is counted, but at most one is logged per minute.
+func TestTLSRejectionsAreCountedAndLoggedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, other := authority(t), authority(t)
+		a, other := newCA(t), newCA(t)
 		l := bufconn.Listen(64 << 10)
 		var log bytes.Buffer
-		e := openTLS(t, a, l, &log, nil)
-		greeting := "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-		outsiders := []string{
-			"GET / HTTP/1.1\r\nHost: x\r\n\r\n", strings.Repeat("\x00", 64), greeting + strings.Repeat("\x00", 64),
+		server := serveTLS(t, a, l, &log, nil)
+
+		preface := "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+		invalidInputs := []string{
+			"GET / HTTP/1.1\r\nHost: x\r\n\r\n", strings.Repeat("\x00", 64), preface + strings.Repeat("\x00", 64),
 			"\x16\x03\x01\x00\x05hello", "\x16\x03\x01\xff\xff" + strings.Repeat("x", 70_000),
 			"\x17\x03\x03\x00\x10" + strings.Repeat("x", 16),
 		}
-		for _, sent := range outsiders {
-			checkRefused(t, l, sent, 0)
+		for _, sent := range invalidInputs {
+			checkRejected(t, l, sent, 0)
 		}
-		n := int64(len(outsiders))
+
+		n := int64(len(invalidInputs))
 		for name, m := range map[string]*certs.Identity{
-			"of another farm":    memberOf(t, other, "server"),
-			"without a protocol": memberOf(t, a, "client"),
+			"of another farm":    newIdentity(t, other, "server"),
+			"without a protocol": newIdentity(t, a, "client"),
 		} {
 			raw, err := l.Dial()
 			if err != nil {
@@ -160,64 +167,69 @@ func TestRefusedTLSConnectionsAreCountedAndLoggedOnceAMinute(t *testing.T) {
 			}
 			protocol := ProtocolGRPC
 			if name == "without a protocol" {
-				protocol = ProtocolStream // that nobody takes here
+				protocol = ProtocolStream // the server has no stream handler
 			}
 			if c, _, err := m.Client(t.Context(), raw, "", protocol); err == nil {
 				_, err = c.Read(make([]byte, 1))
 				if err == nil {
-					t.Errorf("a peer %s was accepted", name)
+					t.Errorf("%s: connection was accepted; want it rejected", name)
 				}
 			}
 			_ = raw.Close()
 			n++
 		}
+
 		synctest.Wait()
-		if got := e.rejections.count.Load(); got != n {
-			t.Errorf("%d refused connections counted; want %d", got, n)
+		if got := server.rejections.count.Load(); got != n {
+			t.Errorf("rejected connections = %d; want %d", got, n)
 		}
 		if got := strings.Count(log.String(), "\n"); got != 1 {
-			t.Errorf("%d lines logged within a minute; want 1:\n%s", got, &log)
+			t.Errorf("logged %d lines within a minute; want 1:\n%s", got, &log)
 		}
+
 		for _, sent := range []string{"", "\x16\x03\x01\x01\x00half"} {
-			checkRefused(t, l, sent, timing.IdleTimeout)
+			checkRejected(t, l, sent, timing.IdleTimeout)
 			n++
 		}
-		c, err := l.Dial() // a port check
+
+		c, err := l.Dial() // a TCP health check does not count as a rejection
 		if err != nil {
 			t.Fatal(err)
 		}
 		_ = c.Close()
+
 		p := tlsNetwork(t, a, "client", l)
 		ping(t, p, "server")
-		if got := e.rejections.count.Load(); got != n {
-			t.Errorf("%d refused connections counted after a member came; want %d", got, n)
+		if got := server.rejections.count.Load(); got != n {
+			t.Errorf("rejected connections after a health check and a valid ping = %d; want %d", got, n)
 		}
 		p.Close()
 	})
 }
 
-// checkRefused sends bytes that the server must refuse, and fails the test unless it closes the connection within a
-// time. 0 means at once.
-func checkRefused(t *testing.T, l *bufconn.Listener, sent string, within time.Duration) {
+// checkRejected sends invalid data and checks that the server closes the connection within the given time.
+func checkRejected(t *testing.T, l *bufconn.Listener, sent string, within time.Duration) {
 	t.Helper()
 	c, err := l.Dial()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = c.Close() }()
+
 	began := time.Now()
 	_, _ = io.WriteString(c, sent) // the server may close before it has read everything
 	_, _ = io.Copy(io.Discard, c)
 	if took := time.Since(began); took > within {
-		t.Errorf("after %.20q the connection stayed open for %v; want at most %v", sent, took, within)
+		t.Errorf("after sending %.20q, the connection stayed open for %v; want at most %v", sent, took, within)
 	}
 }
 
-func TestAThousandHalfOpenConnectionsDoNotKeepAMemberOut(t *testing.T) {
+func TestTLSStalledHandshakesDoNotBlockMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := authority(t)
+		a := newCA(t)
 		l := bufconn.Listen(16 << 10)
-		openTLS(t, a, l, io.Discard, nil)
+		serveTLS(t, a, l, io.Discard, nil)
+
 		for range 1000 {
 			c, err := l.Dial()
 			if err != nil {
@@ -226,146 +238,158 @@ func TestAThousandHalfOpenConnectionsDoNotKeepAMemberOut(t *testing.T) {
 			defer func() { _ = c.Close() }()
 			_, _ = io.WriteString(c, "\x16\x03\x01\x01\x00half")
 		}
+
 		began := time.Now()
 		ping(t, tlsNetwork(t, a, "client", l), "server")
 		if took := time.Since(began); took >= timing.IdleTimeout {
-			t.Errorf("a member was accepted after %v beside half-open connections; want it at once", took)
+			t.Errorf("Ping with 1000 stalled handshakes took %v; want less than %v", took, timing.IdleTimeout)
 		}
 	})
 }
 
-func TestAPeerWhoseCertificateIsRefusedIsUnreachable(t *testing.T) {
-	for name, reverse := range map[string]bool{"refused here": false, "refused there": true} {
+func TestTLSCertificateRejectionMarksPeerDown(t *testing.T) {
+	for name, skipVerify := range map[string]bool{"rejected by client": false, "rejected by server": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				a, other := authority(t), authority(t)
+				a, other := newCA(t), newCA(t)
 				l := bufconn.Listen(64 << 10)
-				openTLS(t, a, l, io.Discard, nil)
+				serveTLS(t, a, l, io.Discard, nil)
+
 				var log bytes.Buffer
-				e := tlsNetwork(t, other, "client", l)
-				e.log = slog.New(slog.NewTextHandler(&log, nil))
-				if reverse {
-					e.dialer.secure = gullible{memberOf(t, other, "client")}
+				client := tlsNetwork(t, other, "client", l)
+				client.log = slog.New(slog.NewTextHandler(&log, nil))
+				if skipVerify {
+					client.dialer.secure = insecureIdentity{newIdentity(t, other, "client")}
 				}
+
 				began := time.Now()
-				if e.Reachable(t.Context(), member.Member{ID: "server", PeerAddr: "server"}) {
-					t.Error("a node of another farm is reachable")
+				if client.Reachable(t.Context(), member.Member{ID: "server", PeerAddr: "server"}) {
+					t.Error("Reachable(node in another farm) = true; want false")
 				}
-				if took := time.Since(began); took > 0 || e.StatusOf("server") != Down {
-					t.Errorf("StatusOf = %v after %v; want Down at once", e.StatusOf("server"), took)
+				if took := time.Since(began); took > 0 || client.StatusOf("server") != Down {
+					t.Errorf("StatusOf() = %v after %v; want Down immediately", client.StatusOf("server"), took)
 				}
-				if got := strings.Count(log.String(), "WARN"); got != 1 || e.tlsFailures.count.Load() < 1 {
-					t.Errorf("%d warnings logged, %d counted; want 1 warning:\n%s",
-						got, e.tlsFailures.count.Load(), &log)
+				if got := strings.Count(log.String(), "WARN"); got != 1 || client.tlsFailures.count.Load() < 1 {
+					t.Errorf("logged %d warnings and counted %d TLS failures; want 1 and at least 1:\n%s",
+						got, client.tlsFailures.count.Load(), &log)
 				}
-				e.Close()
+				client.Close()
 			})
 		})
 	}
 }
 
-// gullible takes everybody at the other end for a member.
-type gullible struct{ *certs.Identity }
+// An insecureIdentity dials peers without verifying their certificates.
+type insecureIdentity struct{ *certs.Identity }
 
-func (g gullible) Client(ctx context.Context, raw net.Conn, _, protocol string) (net.Conn, peerid.Peer, error) {
-	cfg := g.Config()
+func (i insecureIdentity) Client(ctx context.Context, raw net.Conn, _, protocol string) (net.Conn, peerid.Peer, error) {
+	cfg := i.Config()
 	cfg.NextProtos = []string{protocol}
 	cfg.VerifyConnection = nil
 	c := tls.Client(raw, cfg)
 	return c, peerid.Peer{ID: "whoever", Server: true}, c.HandshakeContext(ctx)
 }
 
-func TestALiveMemberIsReachable(t *testing.T) {
+func TestProbeReachesHealthyMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := authority(t)
+		a := newCA(t)
 		l := bufconn.Listen(64 << 10)
-		openTLS(t, a, l, io.Discard, nil)
-		e := tlsNetwork(t, a, "client", l)
-		if !e.Reachable(t.Context(), member.Member{ID: "server", PeerAddr: "server"}) {
-			t.Error("a member is not reachable")
+		serveTLS(t, a, l, io.Discard, nil)
+		client := tlsNetwork(t, a, "client", l)
+
+		if !client.Reachable(t.Context(), member.Member{ID: "server", PeerAddr: "server"}) {
+			t.Error("Reachable(healthy member) = false; want true")
 		}
-		if c := e.conns["server"]; c.activity.lastByte.Load() == 0 {
-			t.Error("the connection does not know when it brought a byte")
+		if c := client.conns["server"]; c.activity.lastByte.Load() == 0 {
+			t.Error("lastByte after a successful probe = 0; want the time of the last read")
 		}
-		e.Close()
+		client.Close()
 	})
 }
 
-func TestOversizedMessagesAndFramesOfAMemberAreRefused(t *testing.T) {
+func TestServerRejectsOversizedOrInvalidInput(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := authority(t)
+		a := newCA(t)
 		l := bufconn.Listen(64 << 10)
-		openTLS(t, a, l, io.Discard, nil)
+		serveTLS(t, a, l, io.Discard, nil)
 		p := tlsNetwork(t, a, "client", l)
 		c, err := p.Conn("server")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		err = c.Invoke(t.Context(), peerspb.Peers_Ping_FullMethodName,
 			&peerspb.PingReply{Node: strings.Repeat("x", MaxMessage+1)}, &peerspb.PingReply{})
 		if status.Code(err) != codes.ResourceExhausted {
-			t.Errorf("a call with a message that is too large = %v; want ResourceExhausted", err)
+			t.Errorf("Invoke with an oversized message = %v; want ResourceExhausted", err)
 		}
+
 		for name, frame := range map[string][]byte{
-			"a large frame":        {0xff, 0xff, 0xff, byte(http2.FrameData), 0, 0, 0, 0, 1},
-			"data without a call":  append([]byte{0, 0, 4, byte(http2.FrameData), 0, 0, 0, 0, 0}, 1, 2, 3, 4),
-			"a frame of nonsense ": []byte("\x00\x00\x05\x06\x00\x00\x00\x00\x00hello"),
+			"oversized frame":        {0xff, 0xff, 0xff, byte(http2.FrameData), 0, 0, 0, 0, 1},
+			"DATA frame on stream 0": append([]byte{0, 0, 4, byte(http2.FrameData), 0, 0, 0, 0, 0}, 1, 2, 3, 4),
+			"malformed PING frame":   []byte("\x00\x00\x05\x06\x00\x00\x00\x00\x00hello"),
 		} {
 			raw, err := l.Dial()
 			if err != nil {
 				t.Fatal(err)
 			}
-			secured, _, err := memberOf(t, a, "client").Client(t.Context(), raw, "", ProtocolGRPC)
+			secured, _, err := newIdentity(t, a, "client").Client(t.Context(), raw, "", ProtocolGRPC)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			_ = secured.SetDeadline(time.Now().Add(time.Second))
 			_, _ = secured.Write(append([]byte(http2.ClientPreface+"\x00\x00\x00\x04\x00\x00\x00\x00\x00"), frame...))
 			if _, err := io.Copy(io.Discard, secured); isTimeout(err) {
-				t.Errorf("%s left the connection open: %v", name, err)
+				t.Errorf("%s: read = %v; want the server to close the connection", name, err)
 			}
 			_ = raw.Close()
 		}
+
 		ping(t, p, "server")
 	})
 }
 
-func TestIdleTLSConnectionsCostLittle(t *testing.T) {
+func TestIdleConnMemoryUsage(t *testing.T) {
 	const connections = 200
-	a, l := authority(t), listenTCP(t)
-	openTLS(t, a, l, io.Discard, nil)
-	shared := memberOf(t, a, "client")
-	before := inUse()
+	a := newCA(t)
+	l := listenTCP(t)
+	serveTLS(t, a, l, io.Discard, nil)
+	shared := newIdentity(t, a, "client")
+
+	before := memoryInUse()
 	for range connections {
-		p := dialer(t, shared, nil)
+		p := newClient(t, shared, nil)
 		t.Cleanup(p.Close)
 		ping(t, p, l.Addr().String())
 	}
-	each := (inUse() - before) / connections
-	t.Logf("%d KiB for both ends of an idle connection", each>>10)
-	if most := uint64(160 << 10); each > most {
-		t.Errorf("an idle connection takes %d bytes at both ends; want at most %d", each, most)
+
+	perConn := (memoryInUse() - before) / connections
+	t.Logf("memory per idle connection (both endpoints): %d KiB", perConn>>10)
+	if limit := uint64(160 << 10); perConn > limit {
+		t.Errorf("memory per idle connection (both endpoints) = %d bytes; want at most %d", perConn, limit)
 	}
 }
 
-func TestPingBackGoesToTheCallerOnly(t *testing.T) {
+func TestPingBackUsesIDFromCertificate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := authority(t)
+		a := newCA(t)
 		l := bufconn.Listen(64 << 10)
-		asked := make(chan string, 1)
-		serve(t, memberOf(t, a, "server"), l, io.Discard,
+		lookups := make(chan string, 1)
+		serve(t, newIdentity(t, a, "server"), l, io.Discard,
 			Options{Member: func(id string) (member.Member, bool) {
-				asked <- id
+				lookups <- id
 				return member.Member{}, false
 			}})
-		// The Network calls itself "client", but its certificate says "liar".
+
+		// The caller is configured with the ID "client", but its certificate identifies it as "liar".
 		reached, err := tlsNetwork(t, a, "liar", l).PingBack(t.Context(),
 			member.Member{ID: "server", PeerAddr: "server"})
 		if err != nil || reached {
-			t.Fatalf("PingBack of an unknown member = %t, %v; want false", reached, err)
+			t.Fatalf("PingBack from an unknown member = %t, %v; want false, nil", reached, err)
 		}
-		if id := <-asked; id != "liar" {
-			t.Errorf("the node looked for %q; want liar", id)
+		if id := <-lookups; id != "liar" {
+			t.Errorf("server looked up member %q; want \"liar\", the ID in the certificate", id)
 		}
 	})
 }

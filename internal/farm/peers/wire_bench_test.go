@@ -24,8 +24,8 @@ import (
 	"github.com/pullonce/pullonce/test/certs"
 )
 
-// spent is the processor time of this process.
-func spent(b *testing.B) time.Duration {
+// cpuTime returns the CPU time that this process has used.
+func cpuTime(b *testing.B) time.Duration {
 	var r syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &r); err != nil {
 		b.Fatal(err)
@@ -38,14 +38,15 @@ const (
 	benchPiece = 1 << 20
 )
 
-// pieceServer answers every call with a piece of a file, read into buffers that are used again.
-func pieceServer(b *testing.B, n *Network, f *os.File, l net.Listener) {
+// servePieces starts a gRPC server that serves pieces of f using pooled buffers.
+func servePieces(b *testing.B, n *Network, f *os.File, l net.Listener) {
 	var buffers sync.Pool
 	handle := func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 		q := &wrapperspb.Int32Value{}
 		if err := decode(q); err != nil {
 			return nil, err
 		}
+
 		buf, ok := buffers.Get().(*[]byte)
 		if !ok {
 			piece := make([]byte, benchPiece)
@@ -54,17 +55,20 @@ func pieceServer(b *testing.B, n *Network, f *os.File, l net.Listener) {
 		if _, err := f.ReadAt(*buf, int64(q.GetValue())*benchPiece); err != nil {
 			return nil, err
 		}
+
 		return &bulk.Message{
 			Head: &wrapperspb.Int32Value{},
-			Data: mem.BufferSlice{mem.NewBuffer(buf, poolOf{&buffers})},
+			Data: mem.BufferSlice{mem.NewBuffer(buf, syncBufferPool{&buffers})},
 		}, ctx.Err()
 	}
+
 	s := grpc.NewServer(n.ServerOptions()...)
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: "pullonce.transfer.Transfer",
 		HandlerType: (*any)(nil),
 		Methods:     []grpc.MethodDesc{{MethodName: "Piece", Handler: handle}},
 	}, nil)
+
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(Listener(l)) }()
 	b.Cleanup(func() {
@@ -73,11 +77,11 @@ func pieceServer(b *testing.B, n *Network, f *os.File, l net.Listener) {
 	})
 }
 
-// poolOf is a sync.Pool as gRPC needs it.
-type poolOf struct{ *sync.Pool }
+// syncBufferPool adapts a sync.Pool to gRPC's mem.BufferPool interface.
+type syncBufferPool struct{ *sync.Pool }
 
-func (p poolOf) Get(n int) *[]byte { b := make([]byte, n); return &b }
-func (p poolOf) Put(b *[]byte)     { p.Pool.Put(b) }
+func (p syncBufferPool) Get(n int) *[]byte { b := make([]byte, n); return &b }
+func (p syncBufferPool) Put(b *[]byte)     { p.Pool.Put(b) }
 
 func benchFile(b *testing.B) *os.File {
 	path := filepath.Join(b.TempDir(), "blob")
@@ -92,22 +96,24 @@ func benchFile(b *testing.B) *os.File {
 	return f
 }
 
-// BenchmarkWire moves pieces of a file in the disk cache from one node to another without checking or keeping them, and
-// the same file by HTTPS. Both ends are in this process.
+// BenchmarkWire compares transferring a file as gRPC pieces with downloading it over HTTPS. The file is in the page
+// cache, the data is neither verified nor stored, and both endpoints run in this process.
 func BenchmarkWire(b *testing.B) {
-	a := authority(b)
-	b.Run("grpc", func(b *testing.B) { benchCalls(b, a) })
+	a := newCA(b)
+	b.Run("grpc", func(b *testing.B) { benchGRPC(b, a) })
 	b.Run("https", func(b *testing.B) { benchHTTPS(b, a) })
 }
 
-func benchCalls(b *testing.B, a *certs.Authority) {
-	f, l := benchFile(b), listenTCP(b)
-	e, p := tlsNetwork(b, a, "server", nil), tlsNetwork(b, a, "client", nil)
-	pieceServer(b, e, f, l)
-	c, err := p.Conn(l.Addr().String())
+func benchGRPC(b *testing.B, a *certs.Authority) {
+	f := benchFile(b)
+	l := listenTCP(b)
+	server, client := tlsNetwork(b, a, "server", nil), tlsNetwork(b, a, "client", nil)
+	servePieces(b, server, f, l)
+	c, err := client.Conn(l.Addr().String())
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	get := func(from, to int) error {
 		g, ctx := errgroup.WithContext(b.Context())
 		g.SetLimit(8)
@@ -120,29 +126,31 @@ func benchCalls(b *testing.B, a *certs.Authority) {
 				}
 				defer m.Free()
 				if m.Data.Len() != benchPiece {
-					return fmt.Errorf("piece of %d bytes", m.Data.Len())
+					return fmt.Errorf("piece size = %d; want %d", m.Data.Len(), benchPiece)
 				}
 				return nil
 			})
 		}
 		return g.Wait()
 	}
-	timed(b, get)
+
+	measureTransfer(b, get)
 }
 
-func timed(b *testing.B, get func(from, to int) error) {
+func measureTransfer(b *testing.B, get func(from, to int) error) {
 	b.Helper()
 	if err := get(0, 8); err != nil {
 		b.Fatal(err)
 	}
+
 	b.SetBytes(benchBytes)
-	before := spent(b)
+	before := cpuTime(b)
 	for b.Loop() {
 		if err := get(0, benchBytes/benchPiece); err != nil {
 			b.Fatal(err)
 		}
 	}
-	b.ReportMetric((spent(b)-before).Seconds()*(1<<30)/benchBytes/float64(b.N), "CPU-s/GiB")
+	b.ReportMetric((cpuTime(b)-before).Seconds()*(1<<30)/benchBytes/float64(b.N), "CPU-s/GiB")
 }
 
 func benchHTTPS(b *testing.B, a *certs.Authority) {
@@ -156,6 +164,7 @@ func benchHTTPS(b *testing.B, a *certs.Authority) {
 		defer func() { _ = own.Close() }()
 		http.ServeContent(w, r, "", time.Time{}, own)
 	}))
+
 	cert, err := a.Certificate("server")
 	if err != nil {
 		b.Fatal(err)
@@ -167,12 +176,14 @@ func benchHTTPS(b *testing.B, a *certs.Authority) {
 	}
 	s.StartTLS()
 	defer s.Close()
+
 	c := &http.Client{
 		Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: a.Roots(), MinVersion: tls.VersionTLS13}},
 	}
 	defer c.CloseIdleConnections()
+
 	buf := make([]byte, 256<<10)
-	timed(b, func(from, to int) error {
+	measureTransfer(b, func(from, to int) error {
 		q, err := http.NewRequestWithContext(b.Context(), http.MethodGet, s.URL, nil)
 		if err != nil {
 			return err
@@ -183,6 +194,7 @@ func benchHTTPS(b *testing.B, a *certs.Authority) {
 			return err
 		}
 		defer func() { _ = r.Body.Close() }()
+
 		n, err := io.CopyBuffer(struct{ io.Writer }{io.Discard}, r.Body, buf)
 		if err == nil && n != int64(to-from)*benchPiece {
 			err = io.ErrUnexpectedEOF

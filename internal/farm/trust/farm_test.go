@@ -22,7 +22,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// A host has a data directory and a token file, and opens a Trust on them.
+// A host is a test node: a Trust with its own data directory and token file.
 type host struct {
 	*trust.Trust
 	t      *testing.T
@@ -45,7 +45,7 @@ func newHost(t *testing.T, tok token.Token, join ...string) *host {
 
 func (h *host) writeToken(text string) { must(h.t, os.WriteFile(h.cfg.TokenFile, []byte(text), 0o600)) }
 
-// open starts the host's node again, as far as a node gets before it gossips.
+// open simulates a node start or restart, up to the point where the node would begin to gossip.
 func (h *host) open() *host {
 	h.t.Helper()
 	var err error
@@ -69,7 +69,7 @@ func (h *host) parts() trust.Parts {
 	}
 }
 
-// serve answers newcomers until the test ends, and returns the address.
+// serve handles join requests until the test ends. It returns the listening address.
 func (h *host) serve() string {
 	node := h.Trust
 	var running sync.WaitGroup
@@ -82,6 +82,7 @@ func (h *host) serve() string {
 func listen(t *testing.T, handle func(net.Conn)) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
+
 	var accepting sync.WaitGroup
 	accepting.Go(func() {
 		for {
@@ -92,54 +93,58 @@ func listen(t *testing.T, handle func(net.Conn)) string {
 			handle(c)
 		}
 	})
+
 	t.Cleanup(func() { _ = l.Close(); accepting.Wait() })
 	return l.Addr().String()
 }
 
-// A link is the result of a handshake between two peer ports.
-type link struct {
-	client, server       net.Conn
-	seenCaller, seenHost peerid.Peer
-	err                  error
+// A handshakeResult holds the connections and verified identities from a handshake between two nodes.
+type handshakeResult struct {
+	client, server net.Conn
+	caller, callee peerid.Peer
+	err            error
 }
 
-// peerAddress is where connect says that the called node is.
+// peerAddress is the fake address that connect uses for the node being dialed.
 const peerAddress = "10.0.0.1:5947"
 
-func connect(t *testing.T, caller, called *host) link {
+func connect(t *testing.T, caller, callee *host) handshakeResult {
 	t.Helper()
 	accepted := make(chan net.Conn, 1)
 	raw, err := net.Dial("tcp", listen(t, func(c net.Conn) { accepted <- c }))
 	must(t, err)
 	other := <-accepted
 	t.Cleanup(func() { _, _ = raw.Close(), other.Close() })
-	var l link
+
+	var l handshakeResult
 	var serverErr error
 	var serving sync.WaitGroup
 	serving.Go(func() {
-		if l.server, l.seenCaller, _, serverErr = called.Server(t.Context(), other); serverErr != nil {
+		if l.server, l.caller, _, serverErr = callee.Server(t.Context(), other); serverErr != nil {
 			_ = other.Close()
 		}
 	})
-	if l.client, l.seenHost, err = caller.Client(t.Context(), raw, peerAddress, peers.ProtocolGRPC); err != nil {
+	if l.client, l.callee, err = caller.Client(t.Context(), raw, peerAddress, peers.ProtocolGRPC); err != nil {
 		_ = raw.Close()
 	}
+
 	serving.Wait()
 	l.err = errors.Join(err, serverErr)
 	return l
 }
 
-// newFarm returns a server that answers newcomers, its address, and the farm's secret.
+// newFarm starts a server that handles join requests. It returns the server, its address and the farm's secret.
 func newFarm(t *testing.T) (server *host, address string, secret token.Secret) {
 	secret = token.NewSecret()
 	server = newHost(t, secret.ServerToken())
 	return server, server.serve(), secret
 }
 
-func endless(secret token.Secret) token.Token { return secret.NewAgentToken(time.Time{}) }
+// newAgentToken returns an agent token that never expires.
+func newAgentToken(secret token.Secret) token.Token { return secret.NewAgentToken(time.Time{}) }
 
-// noticesNewToken watches the token file for a minute. It needs a synctest bubble.
-func (h *host) noticesNewToken() bool {
+// detectsNewToken reports whether WatchToken detects a new token within a minute. It must run in a synctest bubble.
+func (h *host) detectsNewToken() bool {
 	ctx, cancel := context.WithTimeout(h.t.Context(), time.Minute)
 	defer cancel()
 	return h.WatchToken(ctx)

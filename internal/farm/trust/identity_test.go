@@ -17,54 +17,61 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-func TestServersAgreeWithoutTalking(t *testing.T) {
+func TestServersDeriveSameKeysFromToken(t *testing.T) {
 	serverToken := token.NewSecret().ServerToken()
 	a, b := newHost(t, serverToken), newHost(t, serverToken)
 	if !bytes.Equal(a.CAPEM(), b.CAPEM()) || !bytes.Equal(a.GossipKey(), b.GossipKey()) {
-		t.Error("two servers with one token differ in their CA or gossip key")
+		t.Error("servers with the same token have different CAs or gossip keys; want them equal")
 	}
-	if l := connect(t, a, b); l.err != nil ||
-		l.seenCaller.ID != a.ID() || !l.seenCaller.Server || l.seenHost.ID != b.ID() {
-		t.Errorf("handshake = %+v; want that both see the other server", l)
+
+	l := connect(t, a, b)
+	if l.err != nil || l.caller.ID != a.ID() || !l.caller.Server || l.callee.ID != b.ID() {
+		t.Errorf("handshake = %+v; want each server to identify the other", l)
 	}
+
 	if l := connect(t, a, newHost(t, token.NewSecret().ServerToken())); l.err == nil {
-		t.Error("a server of another farm was accepted")
+		t.Error("handshake with a server from another farm succeeded; want an error")
 	}
 }
 
-func TestANodeWithoutTokenAndJoinKeepsItsOwnFarm(t *testing.T) {
+func TestStandaloneNodeKeepsFarmAfterRestart(t *testing.T) {
 	h := newHost(t, token.Token{})
 	id, farm := h.ID(), h.Farm()
-	h.cfg.HasJoin = true // others have joined it, and now all hosts get the same configuration
+
+	h.cfg.HasJoin = true // the farm has grown, and all hosts now share a configuration with join addresses
 	if h.open(); !h.IsServer() || h.ID() != id || h.Farm() != farm || h.LostCatalog() {
-		t.Errorf("after a restart: server %v, id %s, farm %s; want the same server of %s",
+		t.Errorf("after restart: IsServer = %v, ID = %s, Farm = %s; want the same server in farm %s",
 			h.IsServer(), h.ID(), h.Farm(), farm)
 	}
 	if err := h.Joined(); !strings.Contains(fmt.Sprint(err), "waiting for a token") {
-		t.Errorf("Joined() while it is alone = %v; want that it waits for a token", err)
+		t.Errorf("Joined() with no other members = %v; want a \"waiting for a token\" error", err)
 	}
+
 	h.others = []member.Member{{ID: "other"}}
 	must(t, h.Joined())
 }
 
-func TestANodeWithJoinWaitsForItsToken(t *testing.T) {
+func TestJoinWaitsForTokenFile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHost(t, token.Token{}, "10.0.0.1:5946")
 		if err := h.Joined(); h.IsServer() || !strings.Contains(fmt.Sprint(err), h.cfg.TokenFile) {
-			t.Errorf("Joined() = %v, server %v; want that it waits for %s", err, h.IsServer(), h.cfg.TokenFile)
+			t.Errorf("Joined() = %v, IsServer() = %v; want an error mentioning %s, false",
+				err, h.IsServer(), h.cfg.TokenFile)
 		}
+
 		h.writeToken(token.NewSecret().ServerToken().Text())
-		if !h.noticesNewToken() || h.open().Joined() != nil {
-			t.Errorf("the token has no effect: %v", h.Joined())
+		if !h.detectsNewToken() || h.open().Joined() != nil {
+			t.Errorf("Joined() after writing the token file = %v; want the token detected and no error", h.Joined())
 		}
 	})
 }
 
-func TestADamagedTokenFileCostsNoMemberItsFarm(t *testing.T) {
+func TestInvalidTokenFileDoesNotChangeFarm(t *testing.T) {
 	_, address, secret := newFarm(t)
-	for _, tok := range []token.Token{secret.ServerToken(), endless(secret)} {
+	for _, tok := range []token.Token{secret.ServerToken(), newAgentToken(secret)} {
 		h := newHost(t, tok, address)
 		h.join = nil // all servers are down
+
 		foreign := token.NewSecret().ServerToken().Text()
 		for _, text := range []string{"", foreign[:len(foreign)-1], "garbled", "missing"} {
 			if h.writeToken(text); text == "missing" {
@@ -73,41 +80,48 @@ func TestADamagedTokenFileCostsNoMemberItsFarm(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				inBubble := *h
 				inBubble.t = t
-				if inBubble.noticesNewToken() {
-					t.Errorf("%v: the file %q makes it restart", tok, text)
+				if inBubble.detectsNewToken() {
+					t.Errorf("%v: WatchToken() with token file %q = true; want false", tok, text)
 				}
 				if tok.IsServer() && len(inBubble.Alarms()) == 0 {
-					t.Errorf("a running server has no alarm about the file %q", text)
+					t.Errorf("running server has no alarms with token file %q; want an alarm", text)
 				}
 			})
-			isDamaged := text != "" && text != "missing"
-			h.cfg.HasJoin = false // which lets a new node make a farm of its own
+
+			isCorrupt := text != "" && text != "missing"
+			h.cfg.HasJoin = false // with this setting, a new node would bootstrap its own farm
 			if h.open(); h.Farm() != tok.Farm() || h.IsServer() || h.LostCatalog() {
-				t.Errorf("%v, file %q: farm %s, server %v; want the same, false", tok, text, h.Farm(), h.IsServer())
+				t.Errorf("%v, token file %q: Farm = %s, IsServer = %v; want the original farm, false",
+					tok, text, h.Farm(), h.IsServer())
 			}
-			if waits := strings.Contains(fmt.Sprint(h.Joined()),
-				"its server token is missing"); waits != tok.IsServer() {
-				t.Errorf("%v: Joined() with the file %q = %v; want that only a server waits", tok, text, h.Joined())
+			waits := strings.Contains(fmt.Sprint(h.Joined()), "its server token is missing")
+			if waits != tok.IsServer() {
+				t.Errorf("%v: Joined() with token file %q = %v; want a missing-token error on servers only",
+					tok, text, h.Joined())
 			}
-			if wantAlarm := isDamaged || tok.IsServer(); (len(h.Alarms()) > 0) != wantAlarm {
-				t.Errorf("%v: alarms with the file %q = %q; want one: %v", tok, text, h.Alarms(), wantAlarm)
+			if wantAlarm := isCorrupt || tok.IsServer(); (len(h.Alarms()) > 0) != wantAlarm {
+				t.Errorf("%v: Alarms() with token file %q = %q; want alarm: %v", tok, text, h.Alarms(), wantAlarm)
 			}
 		}
+
 		h.writeToken(tok.Text())
 		synctest.Test(t, func(t *testing.T) {
 			inBubble := *h
 			inBubble.t = t
-			if restarts := inBubble.noticesNewToken(); restarts != tok.IsServer() {
-				t.Errorf("%v: restarts when its token returns = %v; want that only a server does", tok, restarts)
+			if restarts := inBubble.detectsNewToken(); restarts != tok.IsServer() {
+				t.Errorf("%v: WatchToken() after restoring the token = %v; want true on servers only", tok, restarts)
 			}
 		})
+
 		if h.open(); h.Joined() != nil || h.IsServer() != tok.IsServer() || h.LostCatalog() {
-			t.Errorf("%v: with its token again: %v, server %v; want what it was", tok, h.Joined(), h.IsServer())
+			t.Errorf("%v: after restoring the token: Joined = %v, IsServer = %v; want nil and the original role",
+				tok, h.Joined(), h.IsServer())
 		}
 	}
 }
 
-func TestAStoredServerTokenIsDeletedOnceTheNodeHasAnotherCopy(t *testing.T) {
+// A server removes its token from identity.json only if the token file also contains it.
+func TestIdentityDropsRedundantServerToken(t *testing.T) {
 	tok := token.NewSecret().ServerToken()
 	h := newHost(t, tok)
 	file := filepath.Join(h.cfg.Dir, "trust", "identity.json")
@@ -118,11 +132,12 @@ func TestAStoredServerTokenIsDeletedOnceTheNodeHasAnotherCopy(t *testing.T) {
 
 	h.writeToken("")
 	if h.open(); !h.IsServer() || !strings.Contains(h.storedIdentity(), tok.Text()) {
-		t.Error("a server has deleted the only copy of its token")
+		t.Error("server lost its role or stored token while the token file was empty; want both kept")
 	}
+
 	h.writeToken(tok.Text())
 	if h.open(); !h.IsServer() || h.LostCatalog() || h.storedIdentity() != clean {
-		t.Errorf("server %v, stored %s; want the same server with %s", h.IsServer(), h.storedIdentity(), clean)
+		t.Errorf("IsServer() = %v, identity.json = %s; want true, %s", h.IsServer(), h.storedIdentity(), clean)
 	}
 }
 
@@ -132,84 +147,95 @@ func (h *host) storedIdentity() string {
 	return string(stored)
 }
 
-func TestAnotherTokenKeepsTheID(t *testing.T) {
+func TestIdentityKeepsIDAfterTokenChange(t *testing.T) {
 	_, address, secret := newFarm(t)
-	h := newHost(t, endless(secret), address)
+	h := newHost(t, newAgentToken(secret), address)
 	id := h.ID()
+
 	for _, step := range []struct {
 		tok                      token.Token
 		changedFarm, lostCatalog bool
 	}{
-		{endless(secret), false, false},
+		{newAgentToken(secret), false, false},
 		{secret.ServerToken(), false, false},
-		{endless(secret), false, true},
+		{newAgentToken(secret), false, true},
 		{token.NewSecret().ServerToken(), true, true},
-		{endless(secret), true, true},
+		{newAgentToken(secret), true, true},
 	} {
 		h.writeToken(step.tok.Text())
 		h.open()
 		if h.ID() != id || h.Joined() != nil || h.IsServer() != step.tok.IsServer() || h.TokenID() != step.tok.ID() {
-			t.Errorf("with %v: id %s, %v, token %q; want a member with id %s",
+			t.Errorf("%v: ID = %s, Joined = %v, TokenID = %q; want node %s joined with this token",
 				step.tok, h.ID(), h.Joined(), h.TokenID(), id)
 		}
 		if h.ChangedFarm() != step.changedFarm || h.LostCatalog() != step.lostCatalog {
 			t.Errorf("ChangedFarm, LostCatalog = %v, %v; want %+v", h.ChangedFarm(), h.LostCatalog(), step)
 		}
-		stored, secret := h.storedIdentity(), step.tok.Proof()
+
+		stored := h.storedIdentity()
+		secret := step.tok.Proof()
 		if step.tok.IsServer() {
 			secret = `"certificate"`
 		}
 		if strings.Contains(stored, "pullonce-") || strings.Contains(stored, secret) {
-			t.Errorf("with %v, the data directory has a token or a server's certificate: %s", step.tok, stored)
+			t.Errorf("%v: identity.json = %s; want no token or server certificate in it", step.tok, stored)
 		}
 	}
 }
 
-func TestAnotherNameMakesANewIdentity(t *testing.T) {
+func TestIdentityChangesWithNodeName(t *testing.T) {
 	_, address, secret := newFarm(t)
-	for _, h := range []*host{newHost(t, endless(secret), address), newHost(t, token.Token{})} {
+	for _, h := range []*host{newHost(t, newAgentToken(secret), address), newHost(t, token.Token{})} {
 		id, farm := h.ID(), h.Farm()
 		h.cfg.Name = "clone"
 		if h.open(); h.ID() == id || h.Farm() != farm || h.Joined() != nil || !h.LostCatalog() {
-			t.Errorf("clone of %s: id %s, farm %s, %v; want a new member of %s", id, h.ID(), h.Farm(), h.Joined(), farm)
+			t.Errorf("clone of %s: ID = %s, Farm = %s, Joined = %v; want a new member of farm %s",
+				id, h.ID(), h.Farm(), h.Joined(), farm)
 		}
 	}
 }
 
-// A second p2pd on the same directory learns only after Open that it must not run.
-func TestOpenWritesNothing(t *testing.T) {
+// Open must not modify the identity, because a second p2pd process finds out only afterwards that the data directory is
+// already in use.
+func TestOpenDoesNotModifyStoredIdentity(t *testing.T) {
 	h := newHost(t, token.Token{})
-	id, second := h.ID(), h.cfg
-	second.Name, second.Token = "other", token.NewSecret().ServerToken().Text()
+	id := h.ID()
+	second := h.cfg
+	second.Name = "other"
+	second.Token = token.NewSecret().ServerToken().Text()
+
 	_, err := trust.Open(second, h.parts(), slog.New(slog.DiscardHandler))
 	must(t, err)
 	if h.open(); h.ID() != id || h.ChangedFarm() {
-		t.Errorf("id = %s, ChangedFarm = %v; want %s in the same farm", h.ID(), h.ChangedFarm(), id)
+		t.Errorf("ID() = %s, ChangedFarm() = %v; want %s, false", h.ID(), h.ChangedFarm(), id)
 	}
 }
 
-func TestADamagedIdentityIsNotReplacedSilently(t *testing.T) {
+func TestOpenRejectsCorruptIdentity(t *testing.T) {
 	h := newHost(t, token.Token{})
 	file := filepath.Join(h.cfg.Dir, "trust", "identity.json")
 	must(t, os.WriteFile(file, []byte("{"), 0o600))
+
 	_, err := trust.Open(h.cfg, h.parts(), slog.New(slog.DiscardHandler))
 	if !errors.Is(err, trust.ErrSetup) || !strings.Contains(err.Error(), file) {
-		t.Errorf("Open() = %v; want an error that names %s", err, file)
+		t.Errorf("Open() = %v; want ErrSetup mentioning %s", err, file)
 	}
 }
 
-// With a wrong key the agent would start, but never find its farm (P18).
-func TestAnAgentNoticesADamagedGossipKey(t *testing.T) {
+// Open must detect a corrupt gossip key. Otherwise the agent would start but never find its farm (P18).
+func TestOpenRejectsCorruptGossipKey(t *testing.T) {
 	_, address, secret := newFarm(t)
-	h := newHost(t, endless(secret), address)
+	h := newHost(t, newAgentToken(secret), address)
+
 	wrong := bytes.Clone(h.GossipKey())
 	wrong[0] ^= 1
 	encode := base64.StdEncoding.EncodeToString
 	damaged := strings.Replace(h.storedIdentity(), encode(h.GossipKey()), encode(wrong), 1)
 	file := filepath.Join(h.cfg.Dir, "trust", "identity.json")
 	must(t, os.WriteFile(file, []byte(damaged), 0o600))
+
 	_, err := trust.Open(h.cfg, h.parts(), slog.New(slog.DiscardHandler))
 	if !errors.Is(err, trust.ErrSetup) || !strings.Contains(err.Error(), file) {
-		t.Errorf("Open() = %v; want an error that names %s", err, file)
+		t.Errorf("Open() = %v; want ErrSetup mentioning %s", err, file)
 	}
 }

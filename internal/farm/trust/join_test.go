@@ -20,15 +20,15 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// A replay is a connection that has received some bytes.
-type replay struct {
+// A replayConn is a connection whose Read method returns predefined data.
+type replayConn struct {
 	net.Conn
 	received *bytes.Reader
 }
 
-func (r replay) Read(p []byte) (int, error) { return r.received.Read(p) }
+func (r replayConn) Read(p []byte) (int, error) { return r.received.Read(p) }
 
-// openInMemory opens a node that has always the same key, and that cannot store anything.
+// openInMemory opens a node that has a fixed private key and cannot write to disk.
 func openInMemory(t testing.TB, emptyDir string, tok token.Token) *Trust {
 	t.Helper()
 	cfg := Config{Dir: emptyDir, Token: tok.Text(), NewKey: func() (*ecdsa.PrivateKey, error) {
@@ -42,20 +42,23 @@ func openInMemory(t testing.TB, emptyDir string, tok token.Token) *Trust {
 	return node
 }
 
-// FuzzJoinMessages reads its input as a newcomer's request, and as a server's reply.
+// FuzzJoinMessages parses its input both as a join request and as a join reply.
 func FuzzJoinMessages(f *testing.F) {
-	const removedToken = "000000000000"
-	var secret token.Secret // the same in all processes of the fuzzer, so that the seeds are valid there
-	dir, agentToken := f.TempDir(), secret.NewAgentToken(time.Time{})
+	const revokedToken = "000000000000"
+	var secret token.Secret // the zero secret keeps the seeds valid in every fuzzing process
+	dir := f.TempDir()
+	agentToken := secret.NewAgentToken(time.Time{})
 	server, newcomer := openInMemory(f, dir, secret.ServerToken()), openInMemory(f, dir, agentToken)
-	removal, signErr := server.issuer.sign(entry{token: removedToken})
-	_, addErr := server.revocations.add(server.issuer.ca, removal)
+
+	revocation, signErr := server.issuer.sign(entry{token: revokedToken})
+	_, addErr := server.revocations.add(server.issuer.ca, revocation)
 	key, keyErr := x509.MarshalPKIXPublicKey(&newcomer.key.PublicKey)
 	request := &trustpb.JoinRequest{TokenId: agentToken.ID(), Proof: agentToken.Proof(), PublicKey: key}
 	reply, err := server.certify(request)
 	if err := errors.Join(signErr, addErr, keyErr, err); err != nil {
 		f.Fatal(err)
 	}
+
 	expired := secret.NewAgentToken(time.Unix(1, 0))
 	for _, m := range []proto.Message{
 		request,
@@ -73,42 +76,48 @@ func FuzzJoinMessages(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		var request trustpb.JoinRequest
-		if readMessage(replay{received: bytes.NewReader(raw)}, &request, maxJoinRequest) == nil {
+		if readMessage(replayConn{received: bytes.NewReader(raw)}, &request, maxJoinRequest) == nil {
 			checkIssuedCertificate(t, server, &request)
 		}
+
 		var reply trustpb.JoinReply
-		if readMessage(replay{received: bytes.NewReader(raw)}, &reply, peers.MaxMessage) != nil {
+		if readMessage(replayConn{received: bytes.NewReader(raw)}, &reply, peers.MaxMessage) != nil {
 			return
 		}
+
 		agent := openInMemory(t, dir, agentToken)
 		if agent.accept(&reply) != nil {
 			if agent.credentials.Load() != nil || agent.RevocationsHash() != 0 {
-				t.Error("a refused reply has changed the node")
+				t.Error("rejected join reply changed the node's credentials or revocations; want no change")
 			}
 			return
 		}
+
 		own, err := x509.ParseCertificate(agent.credentials.Load().cert.Certificate[0])
 		if err != nil || own.CheckSignatureFrom(server.issuer.ca) != nil || !agent.key.PublicKey.Equal(own.PublicKey) {
-			t.Errorf("the node uses a certificate that its farm has not issued for its key: %v", err)
+			t.Errorf("node accepted an invalid certificate (parse error: %v); want one issued by the farm for its key",
+				err)
 		}
 		if hash := agent.RevocationsHash(); hash != 0 && hash != server.RevocationsHash() {
-			t.Errorf("the node has revocations that no server has signed: %v", reply.Revocations)
+			t.Errorf("node accepted revocations %v; want only revocations signed by a server", reply.Revocations)
 		}
 	})
 }
 
-// checkIssuedCertificate checks that only a valid token gets a certificate, and only that of an agent with this token.
+// checkIssuedCertificate checks that the server issues a certificate only for a valid token, and that the certificate
+// identifies an agent with that token.
 func checkIssuedCertificate(t *testing.T, server *Trust, request *trustpb.JoinRequest) {
 	t.Helper()
 	reply, err := server.certify(request)
 	if err != nil {
 		return
 	}
+
 	if !server.issuer.secret.Accepts(request.TokenId, request.Proof) || token.Expired(request.TokenId) {
-		t.Errorf("the invalid token %q gets a certificate", request.TokenId)
+		t.Errorf("certify succeeded with invalid token %q; want an error", request.TokenId)
 	}
-	chain, _ := x509.ParseCertificates(reply.Certificate) // verifyNode refuses an empty chain
+	chain, _ := x509.ParseCertificates(reply.Certificate) // verifyNode rejects an empty chain
 	if h, err := verifyNode(server.issuer.ca, chain); err != nil || h.Server || h.token != request.TokenId {
-		t.Errorf("the certificate is for %+v, %v; want an agent with the token %q", h, err, request.TokenId)
+		t.Errorf("verifyNode(issued certificate) = %+v, %v; want an agent with token %q", h, err, request.TokenId)
 	}
 }

@@ -15,51 +15,55 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-func TestARevocationClosesConnectionsAndLasts(t *testing.T) {
-	for name, revoke := range map[string]func(server, thief *host) (int, error){
-		"node":  func(server, thief *host) (int, error) { return server.RevokeNode(t.Context(), thief.ID()) },
-		"token": func(server, thief *host) (int, error) { return server.RevokeToken(t.Context(), thief.TokenID()) },
+func TestRevokeClosesConnectionsAndPersists(t *testing.T) {
+	for name, revoke := range map[string]func(server, rogue *host) (int, error){
+		"node":  func(server, rogue *host) (int, error) { return server.RevokeNode(t.Context(), rogue.ID()) },
+		"token": func(server, rogue *host) (int, error) { return server.RevokeToken(t.Context(), rogue.TokenID()) },
 	} {
 		server, address, secret := newFarm(t)
-		thief, honest := newHost(t, endless(secret), address), newHost(t, endless(secret), address)
-		incoming := connect(t, thief, honest)
-		outgoing := connect(t, honest, thief)
+		rogue, honest := newHost(t, newAgentToken(secret), address), newHost(t, newAgentToken(secret), address)
+		incoming := connect(t, rogue, honest)
+		outgoing := connect(t, honest, rogue)
 		kept := connect(t, server, honest)
-		_, err := revoke(server, thief)
+
+		_, err := revoke(server, rogue)
 		must(t, errors.Join(err, incoming.err, outgoing.err, kept.err, honest.MergeRevocations(server.Revocations())))
 
 		_, inErr := incoming.server.Write([]byte("x"))
 		_, outErr := outgoing.client.Write([]byte("x"))
 		_, keptErr := kept.server.Write([]byte("x"))
 		if inErr == nil || outErr == nil || keptErr != nil {
-			t.Errorf("%s: writes = %v, %v, %v; want that only the thief's connections are closed",
+			t.Errorf("%s: Write errors: incoming %v, outgoing %v, unrelated %v; want only the first two to fail",
 				name, inErr, outErr, keptErr)
 		}
+
 		for what, h := range map[string]*host{
-			"a restarted agent": honest.open(),
-			"a new agent":       newHost(t, endless(secret), address),
+			"restarted agent": honest.open(),
+			"new agent":       newHost(t, newAgentToken(secret), address),
 		} {
-			if connect(t, thief, h).err == nil || !h.Blocks(member.Member{ID: thief.ID(), Token: thief.TokenID()}) {
-				t.Errorf("%s: %s accepts the thief", name, what)
+			if connect(t, rogue, h).err == nil || !h.Blocks(member.Member{ID: rogue.ID(), Token: rogue.TokenID()}) {
+				t.Errorf("%s: %s accepted the revoked node; want it blocked", name, what)
 			}
 		}
 	}
 }
 
-func TestARevokedIDGetsNoNewCertificate(t *testing.T) {
+func TestRevokedNodeCannotRejoinWithNewToken(t *testing.T) {
 	server, address, secret := newFarm(t)
-	agent := newHost(t, endless(secret), address)
+	agent := newHost(t, newAgentToken(secret), address)
 	_, err := server.RevokeNode(t.Context(), agent.ID())
 	must(t, err)
-	agent.writeToken(endless(secret).Text())
+
+	agent.writeToken(newAgentToken(secret).Text())
 	if alarms := agent.open().Alarms(); !strings.Contains(fmt.Sprint(alarms), "is revoked") {
-		t.Errorf("alarms = %q; want one about the revocation", alarms)
+		t.Errorf("Alarms() = %q; want a revocation alarm", alarms)
 	}
 }
 
-func TestRevocationsMergeByUnion(t *testing.T) {
+func TestMergeRevocationsComputesUnion(t *testing.T) {
 	serverToken := token.NewSecret().ServerToken()
 	a, b := newHost(t, serverToken), newHost(t, serverToken)
+
 	for h, ids := range map[*host][]string{a: {"x", "both"}, b: {"both", "y"}} {
 		for _, id := range ids {
 			_, err := h.RevokeNode(t.Context(), id)
@@ -67,27 +71,30 @@ func TestRevocationsMergeByUnion(t *testing.T) {
 		}
 	}
 	if a.RevocationsHash() == b.RevocationsHash() {
-		t.Error("different sets have the same hash")
+		t.Error("RevocationsHash() is equal for different revocation sets; want different hashes")
 	}
+
 	must(t, errors.Join(a.MergeRevocations(b.Revocations()), b.MergeRevocations(a.Revocations())))
-	if nodes, _ := b.Revoked(); !slices.Equal(nodes, []string{"both", "x", "y"}) ||
-		a.RevocationsHash() != b.RevocationsHash() {
-		t.Errorf("revoked: %v, hashes %x and %x; want the union on both",
+	nodes, _ := b.Revoked()
+	if !slices.Equal(nodes, []string{"both", "x", "y"}) || a.RevocationsHash() != b.RevocationsHash() {
+		t.Errorf("after merging: Revoked() = %v, hashes = %x and %x; want [both x y] and equal hashes",
 			nodes, a.RevocationsHash(), b.RevocationsHash())
 	}
+
 	a.writeToken(token.NewSecret().ServerToken().Text())
 	must(t, a.open().MergeRevocations(b.Revocations()))
 	if nodes, _ := a.open().Revoked(); len(nodes) > 0 {
-		t.Errorf("revoked in a new farm: %v; want none", nodes)
+		t.Errorf("Revoked() after moving to a new farm = %v; want none", nodes)
 	}
 }
 
-func TestOnlyServersRevoke(t *testing.T) {
+func TestRevokeRequiresServer(t *testing.T) {
 	server, address, secret := newFarm(t)
-	agent := newHost(t, endless(secret), address)
+	agent := newHost(t, newAgentToken(secret), address)
 	if _, err := agent.RevokeNode(t.Context(), server.ID()); !errors.Is(err, trust.ErrNotServer) {
 		t.Errorf("RevokeNode() on an agent = %v; want %v", err, trust.ErrNotServer)
 	}
+
 	_, err := server.RevokeNode(t.Context(), "gone")
 	var altered trustpb.Revocations
 	must(t, errors.Join(err, proto.Unmarshal(server.Revocations(), &altered)))
@@ -103,7 +110,7 @@ func FuzzMergeRevocations(f *testing.F) {
 		h := newHost(t, token.Token{})
 		_ = h.MergeRevocations(raw)
 		if h.RevocationsHash() != 0 {
-			t.Errorf("MergeRevocations(%q) has added what the CA did not sign", raw)
+			t.Errorf("MergeRevocations(%q) added revocations that the CA did not sign; want none", raw)
 		}
 	})
 }

@@ -10,48 +10,54 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestStatusNamesAHostThatCannotMount(t *testing.T) {
+func TestStatusReportsMountError(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		testfarm.AttachP2pengine(t, f, f.Nodes[0]).Change(func(r *p2pengineapi.Report) {
 			r.FastStart = true
 			r.MountError = "no such device"
 		})
-		f.Eventually("the node has the report", func() bool { return f.Nodes[0].MustStatus().Engine.FastStart })
-		if got := testfarm.WarningsOf(t, f, adminapi.WarnEngine); !strings.Contains(got,
-			"fast start has no effect: no such device") {
-			t.Errorf("warnings = %s; want one with the error of the mount", got)
+		f.Eventually("the node to receive the engine report", func() bool {
+			return f.Nodes[0].MustStatus().Engine.FastStart
+		})
+
+		got := testfarm.WarningsOf(t, f, adminapi.WarnEngine)
+		if !strings.Contains(got, "fast start has no effect: no such device") {
+			t.Errorf("warnings = %s; want a warning with the mount error", got)
 		}
 	})
 }
 
-func TestStatusNamesAHostThatShouldHaveFastStart(t *testing.T) {
+func TestStatusWarnsIfFastStartIsMissing(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {
 			c.Rollout.ExpectFastStart = true
 		}})
-		isNamed := func() bool {
+		hasWarning := func() bool {
 			return strings.Contains(testfarm.WarningsOf(t, f, adminapi.WarnEngine), "as its snapshotter")
 		}
-		f.Eventually("status names the host without p2pengine", isNamed)
+		f.Eventually("a warning about the host without p2pengine", hasWarning)
+
 		e := testfarm.AttachP2pengine(t, f, f.Nodes[0])
 		e.Change(func(r *p2pengineapi.Report) { r.FastStart = true })
-		f.Eventually("status no longer names the host", func() bool { return !isNamed() })
+		f.Eventually("the snapshotter warning to clear", func() bool { return !hasWarning() })
+
 		e.Change(func(r *p2pengineapi.Report) { r.OtherSnapshotter = true })
-		f.Eventually("status names the host whose containerd has lost the settings", isNamed)
+		f.Eventually("a warning that containerd uses a different snapshotter", hasWarning)
 	})
 }
 
-func TestAnExcludedRepositoryGetsNoUnpackedLayers(t *testing.T) {
+func TestOpenLayerRejectsExcludedRepository(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {
 			c.FastStartExclude = []string{"team/agent"}
 		}})
 		layer := testfarm.ImageAt(t, f, testfarm.Web, 3801, 5000).Layers[0]
 		testfarm.ImageAt(t, f, "team/agent", 3801, 5000)
+
 		testfarm.AwaitUnpacked(t, f, f.Nodes[0], testfarm.LayerOf(testfarm.Web, layer))
 		if _, err := testfarm.OpenLayer(t, f.Nodes[0], testfarm.LayerOf("docker.io/team/agent:1", layer)); err == nil {
-			t.Error("the node has sent an unpacked layer of the excluded repository")
+			t.Error("OpenLayer succeeded for an excluded repository; want an error")
 		}
 	})
 }

@@ -21,9 +21,9 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The tests of cmd/p2pengine/snapshotter mount the images, and compare their files with those that containerd makes.
+// The tests in cmd/p2pengine/snapshotter also mount converted images and compare them with containerd's output.
 
-// A memoryFile is an erofs.File.
+// A memoryFile is an in-memory implementation of erofs.File.
 type memoryFile struct{ bytes.Buffer }
 
 func (f *memoryFile) ReadAt(p []byte, off int64) (int, error) { return copy(p, f.Bytes()[off:]), nil }
@@ -49,6 +49,7 @@ func smallArchive() []byte {
 		})
 		_, _ = io.WriteString(w, text)
 	}
+
 	_ = w.WriteHeader(&tar.Header{Typeflag: tar.TypeLink, Name: "link", Linkname: "dir/0"})
 	_ = w.Close()
 	return append(b.Bytes(), make([]byte, 10_240)...) // GNU tar pads its archives
@@ -62,35 +63,38 @@ func gzipped(data []byte) []byte {
 	return b.Bytes()
 }
 
-func TestAllCompressionsGiveTheSameImage(t *testing.T) {
+func TestConvertSameImageForAllCompressions(t *testing.T) {
 	archive := smallArchive()
 	encoder, _ := zstd.NewWriter(nil)
 	_, want, _ := convert(t.Context(), bytes.NewReader(archive), len(archive))
+
 	for name, blob := range map[string][]byte{
-		"plain":                  archive,
-		"gzip":                   gzipped(archive),
-		"gzip in two members":    append(gzipped(archive[:700]), gzipped(archive[700:])...),
-		"zstd":                   encoder.EncodeAll(archive, nil),
-		"zstd after other frame": encoder.EncodeAll(archive, []byte("\x50\x2a\x4d\x18\x01\x00\x00\x00x")),
+		"uncompressed":              archive,
+		"gzip":                      gzipped(archive),
+		"multi-member gzip":         append(gzipped(archive[:700]), gzipped(archive[700:])...),
+		"zstd":                      encoder.EncodeAll(archive, nil),
+		"zstd with skippable frame": encoder.EncodeAll(archive, []byte("\x50\x2a\x4d\x18\x01\x00\x00\x00x")),
 	} {
 		layer, image, err := convert(t.Context(), bytes.NewReader(blob), len(blob))
 		if err != nil || layer.DiffID != oci.FromBytes(oci.SHA256, archive) || !bytes.Equal(image, want) {
-			t.Errorf("%s: Convert = %+v, %v; want the diff id of the whole archive, and the same image",
+			t.Errorf("%s: Convert() = %+v, %v; want the same diff ID and image as for the uncompressed archive",
 				name, layer, err)
 		}
 		if layer.Size != int64(len(image)) || len(image) > len(archive)/8 {
-			t.Errorf("%s: Size = %d for an image of %d bytes; want it equal, and compressed",
+			t.Errorf("%s: Size = %d, image length = %d; want them equal and at most 1/8 of the archive size",
 				name, layer.Size, len(image))
 		}
 	}
 }
 
-// endless returns an archive that never ends. header returns its entries, whose content is zeros.
-func endless(t *testing.T, header func(i int) tar.Header) io.Reader {
+// infiniteArchive returns an infinite tar stream. Entry i has the header returned by header(i) and contains zeros.
+func infiniteArchive(t *testing.T, header func(i int) tar.Header) io.Reader {
 	r, pipe := io.Pipe()
 	t.Cleanup(func() { _ = r.Close() })
+
 	go func() {
-		w, zeros := tar.NewWriter(pipe), make([]byte, 1<<20)
+		w := tar.NewWriter(pipe)
+		zeros := make([]byte, 1<<20)
 		var err error
 		for i := 0; err == nil; i++ {
 			h := header(i)
@@ -101,11 +105,12 @@ func endless(t *testing.T, header func(i int) tar.Header) io.Reader {
 		}
 		_ = pipe.CloseWithError(err)
 	}()
+
 	return r
 }
 
-func TestHostileLayersAreRefusedAfterBoundedWork(t *testing.T) {
-	const claimedSize = 100 << 20 // lets the other limits come first
+func TestConvertEnforcesResourceLimits(t *testing.T) {
+	const claimedSize = 100 << 20 // large enough that the compression ratio limit is not reached first
 	longName := strings.Repeat("n", 240)
 	for _, c := range []struct {
 		reason string
@@ -126,37 +131,39 @@ func TestHostileLayersAreRefusedAfterBoundedWork(t *testing.T) {
 			return tar.Header{Name: fmt.Sprint(i, longName, "/a")}
 		}},
 	} {
-		_, image, err := convert(t.Context(), endless(t, c.header), c.size)
+		_, image, err := convert(t.Context(), infiniteArchive(t, c.header), c.size)
 		if !errors.Is(err, unpack.ErrRejected) ||
 			!strings.Contains(err.Error(), c.reason) || len(image) > maxImageBytes {
-			t.Errorf("Convert = %v after %d bytes; want a refusal with %q", err, len(image), c.reason)
+			t.Errorf("Convert() = %v after writing %d bytes; want ErrRejected containing %q", err, len(image), c.reason)
 		}
 	}
 }
 
-// repeated reads the same bytes again and again.
-type repeated struct {
-	data []byte
-	at   int
+// A repeatReader returns the same data in an infinite loop.
+type repeatReader struct {
+	data   []byte
+	offset int
 }
 
-func (r *repeated) Read(p []byte) (int, error) {
-	n := copy(p, r.data[r.at:])
-	r.at = (r.at + n) % len(r.data)
+func (r *repeatReader) Read(p []byte) (int, error) {
+	n := copy(p, r.data[r.offset:])
+	r.offset = (r.offset + n) % len(r.data)
 	return n, nil
 }
 
-func TestMillionsOfEntriesAreRefused(t *testing.T) {
+func TestConvertRejectsTooManyEntries(t *testing.T) {
 	if !testsize.Long() {
-		t.Skip("only in make test-long: it parses half a million headers")
+		t.Skip("skipping slow test that parses half a million headers; run make test-long")
 	}
+
 	var header bytes.Buffer
 	if err := tar.NewWriter(&header).WriteHeader(&tar.Header{Name: "empty"}); err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := convert(t.Context(), &repeated{data: header.Bytes()}, 100<<20); err == nil ||
-		!strings.Contains(err.Error(), "entries") {
-		t.Errorf("Convert = %v; want a refusal", err)
+
+	_, _, err := convert(t.Context(), &repeatReader{data: header.Bytes()}, 100<<20)
+	if err == nil || !strings.Contains(err.Error(), "entries") {
+		t.Errorf("Convert() = %v; want an error about too many entries", err)
 	}
 }
 
@@ -165,12 +172,13 @@ func sparseArchive(t *testing.T, size int64) []byte {
 	t.Helper()
 	sparseMap := make([]byte, 512)
 	copy(sparseMap, fmt.Sprintf("1\n%d\n0\n", size))
-	// archive/tar does not write GNU.sparse records, so they get their real names afterwards.
+	// archive/tar does not write GNU.sparse records, so use placeholder names and replace them afterwards.
 	records := map[string]string{
 		"GNU_sparse.major":    "1",
 		"GNU_sparse.minor":    "0",
 		"GNU_sparse.realsize": fmt.Sprint(size),
 	}
+
 	var archive bytes.Buffer
 	w := tar.NewWriter(&archive)
 	if err := w.WriteHeader(&tar.Header{Name: "holes", Size: int64(len(sparseMap)), PAXRecords: records}); err != nil {
@@ -180,25 +188,27 @@ func sparseArchive(t *testing.T, size int64) []byte {
 	if err := errors.Join(err, w.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	return bytes.ReplaceAll(archive.Bytes(), []byte("GNU_sparse"), []byte("GNU.sparse"))
 }
 
-func TestTheHolesOfSparseFilesCountForTheLimit(t *testing.T) {
+func TestConvertCountsSparseHolesTowardLimit(t *testing.T) {
 	archive := sparseArchive(t, 1<<30)
-	if _, _, err := convert(t.Context(), bytes.NewReader(archive), len(archive)); err == nil ||
-		!strings.Contains(err.Error(), "compressed size") {
-		t.Errorf("Convert = %v; want a refusal", err)
+	_, _, err := convert(t.Context(), bytes.NewReader(archive), len(archive))
+	if err == nil || !strings.Contains(err.Error(), "compressed size") {
+		t.Errorf("Convert() = %v; want an error about the compression ratio limit", err)
 	}
 }
 
-func TestAnInterruptionOrADiskErrorIsNoRefusal(t *testing.T) {
+func TestConvertTransientErrorIsNotErrRejected(t *testing.T) {
 	archive := smallArchive()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, _, err := convert(ctx, bytes.NewReader(archive), len(archive)); !errors.Is(err, context.Canceled) ||
-		errors.Is(err, unpack.ErrRejected) {
-		t.Errorf("Convert after the end of its context = %v; want that cause alone", err)
+	_, _, err := convert(ctx, bytes.NewReader(archive), len(archive))
+	if !errors.Is(err, context.Canceled) || errors.Is(err, unpack.ErrRejected) {
+		t.Errorf("Convert with a cancelled context = %v; want context.Canceled and not ErrRejected", err)
 	}
+
 	readOnly, err := os.Open(os.DevNull)
 	if err != nil {
 		t.Fatal(err)
@@ -207,6 +217,6 @@ func TestAnInterruptionOrADiskErrorIsNoRefusal(t *testing.T) {
 	_, err = unpack.Convert(t.Context(), erofs.NewWriter(readOnly, readOnly, maxImageBytes), bytes.NewReader(archive),
 		int64(len(archive)))
 	if err == nil || errors.Is(err, unpack.ErrRejected) {
-		t.Errorf("Convert into a file that takes no bytes = %v; want an error that is no refusal", err)
+		t.Errorf("Convert to a read-only file = %v; want an error other than ErrRejected", err)
 	}
 }

@@ -22,7 +22,7 @@ import (
 	"github.com/pullonce/pullonce/internal/faststart/unpack"
 )
 
-// FuzzConvert checks that a layer is refused, or gives always the same image, which has the files of the layer.
+// FuzzConvert checks that Convert either rejects a layer or deterministically produces an image with the same files.
 func FuzzConvert(f *testing.F) {
 	f.Add(gzipped(smallArchive()))
 	text := strings.Repeat("abc", 3000)
@@ -45,38 +45,43 @@ func FuzzConvert(f *testing.F) {
 		_ = w.Flush()
 		f.Add(seed.Bytes())
 	}
+
 	f.Fuzz(func(t *testing.T, blob []byte) {
 		blob = withChecksums(blob)
 		layer, image, err := convert(t.Context(), bytes.NewReader(blob), len(blob))
 		if err != nil {
 			if !errors.Is(err, unpack.ErrRejected) {
-				t.Errorf("Convert = %v; want a refusal", err)
+				t.Errorf("Convert() = %v; want nil or ErrRejected", err)
 			}
 			return
 		}
+
 		_, again, _ := convert(t.Context(), bytes.NewReader(blob), len(blob))
 		if !bytes.Equal(image, again) || layer.Size != int64(len(image)) {
-			t.Errorf("two images of one layer differ, or do not have %d bytes", layer.Size)
+			t.Errorf("converting the layer twice gave different or wrongly sized images; want identical %d-byte images",
+				layer.Size)
 		}
-		got, want := filesOfImage(t, image), filesOfLayer(t, blob)
+
+		got, want := imageFiles(t, image), layerFiles(t, blob)
 		if !slices.Equal(slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want))) {
-			t.Fatalf("the image has %q; want %q", slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want)))
+			t.Fatalf("files in image = %q; want %q", slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want)))
 		}
 		for name := range want {
 			if !reflect.DeepEqual(got[name], want[name]) {
-				t.Errorf("%q is %+.100v; want %+.100v", name, *got[name], *want[name])
+				t.Errorf("file %q = %+.100v; want %+.100v", name, *got[name], *want[name])
 			}
 		}
 	})
 }
 
-// withChecksums corrects the checksums of a plain archive's headers. Otherwise no changed header would be accepted.
+// withChecksums recomputes the header checksums in an uncompressed archive, so that mutated headers remain valid.
 func withChecksums(blob []byte) []byte {
 	blob = bytes.Clone(blob)
 	for block := range slices.Chunk(blob, 512) {
 		if len(block) < 512 || string(block[257:262]) != "ustar" {
 			continue
 		}
+
 		copy(block[148:], "        ")
 		sum := 0
 		for _, b := range block {
@@ -90,20 +95,21 @@ func withChecksums(blob []byte) []byte {
 // A file has the properties that FuzzConvert compares.
 type file struct {
 	mode, uid, gid, major, minor int
-	content                      string            // or the target of a symlink
-	xattrs                       map[string]string // without those of the namespace security
+	content                      string            // file content or symlink target
+	xattrs                       map[string]string // extended attributes, excluding the security namespace
 }
 
 func newFile(mode int) *file { return &file{mode: mode, xattrs: map[string]string{}} }
 
-// filesOfLayer returns the files of a layer that Convert has accepted, by their absolute paths.
-func filesOfLayer(t *testing.T, blob []byte) map[string]*file {
+// layerFiles returns the files in a layer, keyed by absolute path. Convert must have accepted the layer.
+func layerFiles(t *testing.T, blob []byte) map[string]*file {
 	var r io.Reader = bytes.NewReader(blob)
 	if unzipped, err := gzip.NewReader(bytes.NewReader(blob)); err == nil {
 		r = unzipped
 	} else if new(zstd.Header).Decode(blob) == nil {
-		t.Skip("TestAllCompressionsGiveTheSameImage covers zstd")
+		t.Skip("zstd is covered by TestConvertSameImageForAllCompressions")
 	}
+
 	kinds := map[byte]int{
 		tar.TypeReg:     erofs.TypeRegular,
 		tar.TypeDir:     erofs.TypeDir,
@@ -112,17 +118,20 @@ func filesOfLayer(t *testing.T, blob []byte) map[string]*file {
 		tar.TypeChar:    erofs.TypeChar,
 		tar.TypeBlock:   erofs.TypeBlock,
 	}
+
 	files := map[string]*file{"/": newFile(erofs.TypeDir | 0o755)}
 	for archive := tar.NewReader(r); ; {
 		h, err := archive.Next()
 		if err != nil {
 			return files
 		}
+
 		name := path.Join("/", h.Name)
 		dir, base := path.Dir(name), path.Base(name)
 		for parent := dir; files[parent] == nil; parent = path.Dir(parent) {
 			files[parent] = newFile(erofs.TypeDir | 0o755)
 		}
+
 		switch {
 		case name == "/":
 		case base == ".wh..wh..opq":
@@ -150,7 +159,7 @@ func filesOfLayer(t *testing.T, blob []byte) map[string]*file {
 func (f *file) setContent(h *tar.Header, r io.Reader) {
 	switch f.mode {
 	case erofs.TypeRegular:
-		content, _ := io.ReadAll(r) // Convert has read it
+		content, _ := io.ReadAll(r) // Convert has already read the same data without error
 		f.content = string(content)
 	case erofs.TypeSymlink:
 		f.content = h.Linkname
@@ -167,6 +176,7 @@ func (f *file) setAttributes(h *tar.Header) {
 	if kind == erofs.TypeSymlink {
 		f.mode = kind | 0o777
 	}
+
 	if kind != erofs.TypeRegular && kind != erofs.TypeDir {
 		return
 	}
@@ -177,16 +187,18 @@ func (f *file) setAttributes(h *tar.Header) {
 	}
 }
 
-// The functions below read an image as fs/erofs/erofs_fs.h in Linux describes it. A malformed image makes them panic.
+// The functions below parse the EROFS format defined in Linux's fs/erofs/erofs_fs.h. They panic on a malformed image.
 
 const blockSize = 4096
 
 func u16(b []byte) int { return int(binary.LittleEndian.Uint16(b)) }
 func u32(b []byte) int { return int(binary.LittleEndian.Uint32(b)) }
 
-// filesOfImage returns the files of an image by their absolute paths.
-func filesOfImage(t *testing.T, image []byte) map[string]*file {
-	superblock, files := image[1024:], map[string]*file{}
+// imageFiles returns the files in an EROFS image, keyed by absolute path.
+func imageFiles(t *testing.T, image []byte) map[string]*file {
+	superblock := image[1024:]
+	files := map[string]*file{}
+
 	var walk func(name string, inode int)
 	walk = func(name string, inode int) {
 		f := readInode(t, image, u32(superblock[40:])*blockSize+inode*32)
@@ -194,6 +206,7 @@ func filesOfImage(t *testing.T, image []byte) map[string]*file {
 		if f.mode&erofs.TypeMask != erofs.TypeDir {
 			return
 		}
+
 		previous := ""
 		for block := range slices.Chunk([]byte(f.content), blockSize) {
 			const entrySize = 12
@@ -204,7 +217,8 @@ func filesOfImage(t *testing.T, image []byte) map[string]*file {
 				}
 				child := strings.TrimRight(string(block[u16(block[at+8:]):end]), "\x00")
 				if child <= previous {
-					t.Errorf("%q has %q after %q; the kernel needs sorted names", name, child, previous)
+					t.Errorf("directory %q lists %q after %q; want sorted names, as the kernel requires",
+						name, child, previous)
 				}
 				previous = child
 				if child != "." && child != ".." {
@@ -214,6 +228,7 @@ func filesOfImage(t *testing.T, image []byte) map[string]*file {
 		}
 		f.content = ""
 	}
+
 	walk("/", u16(superblock[14:]))
 	return files
 }
@@ -222,6 +237,7 @@ func readInode(t *testing.T, image []byte, at int) *file {
 	inode := image[at:]
 	f := newFile(u16(inode[4:]))
 	f.uid, f.gid = u32(inode[24:]), u32(inode[28:])
+
 	end := 64
 	if count := u16(inode[2:]); count > 0 {
 		end += 12 + (count-1)*4
@@ -246,7 +262,7 @@ func readInode(t *testing.T, image []byte, at int) *file {
 		f.content = decompress(t, image, inode[(end+7)&^7+16:], size)
 	case layout == inline:
 		if at%blockSize+end+size > blockSize {
-			t.Error("inline data crosses the end of a block")
+			t.Error("inline data crosses a block boundary; want it within one block")
 		}
 		f.content = string(inode[end:][:size])
 	default:
@@ -255,9 +271,14 @@ func readInode(t *testing.T, image []byte, at int) *file {
 	return f
 }
 
-// decompress returns the content of a file. index has an entry of 8 bytes for each block of the content.
+// decompress returns the content of a compressed file. The index has one 8-byte entry per uncompressed block.
 func decompress(t *testing.T, image, index []byte, size int) string {
-	const plain, nonHead, hasBlockCount = 0, 2, 1 << 11
+	const (
+		plain         = 0
+		nonHead       = 2
+		hasBlockCount = 1 << 11
+	)
+
 	var content []byte
 	for len(content) < size {
 		entry := index[len(content)/blockSize*8:]
@@ -266,6 +287,7 @@ func decompress(t *testing.T, image, index []byte, size int) string {
 			content = append(content, data[:min(blockSize, size-len(content))]...)
 			continue
 		}
+
 		stored, length := 1, blockSize
 		for ; len(content)+length < size && u16(entry[length/blockSize*8:]) == nonHead; length += blockSize {
 			stored = u16(entry[8+4:]) &^ hasBlockCount
@@ -273,10 +295,11 @@ func decompress(t *testing.T, image, index []byte, size int) string {
 		if len(content)+length < size {
 			length += u16(entry[length/blockSize*8+2:]) // the next extent begins within this block
 		}
+
 		extent := make([]byte, length)
 		n, err := lz4.UncompressBlock(bytes.TrimLeft(data[:stored*blockSize], "\x00"), extent)
 		if err != nil || n != length {
-			t.Fatalf("an extent has %d bytes, %v; want %d", n, err, length)
+			t.Fatalf("UncompressBlock() = %d, %v; want %d, nil", n, err, length)
 		}
 		content = append(content, extent...)
 	}

@@ -8,11 +8,12 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestASlowServerIsAskedOnlyIfNoOtherRuns(t *testing.T) {
+func TestServersForUsesImpairedAsLastResort(t *testing.T) {
 	members := []member.Member{
 		{ID: "slow", Server: true, State: member.Active, Impaired: true},
 		{ID: "healthy", Server: true, State: member.Active},
 	}
+
 	for want, lost := range map[string][]string{"healthy": nil, "slow": {"healthy"}} {
 		u := &Unpacker{parts: Parts{
 			Members: func(keep func(*member.Member) bool) []member.Member {
@@ -21,7 +22,7 @@ func TestASlowServerIsAskedOnlyIfNoOtherRuns(t *testing.T) {
 			Lost: func() []string { return lost },
 		}}
 		if got := u.serversFor(oci.Digest{}); len(got) != 1 || got[0].ID != want {
-			t.Errorf("serversFor with %v lost = %v; want only %s", lost, got, want)
+			t.Errorf("serversFor() with unreachable servers %v = %v; want only %s", lost, got, want)
 		}
 	}
 }

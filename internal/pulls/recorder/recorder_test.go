@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls/recorder"
 )
 
-// A host is a Recorder with its inputs and its log. Digests are those of short names.
+// A host wraps a Recorder, supplies it with fake blob origins and captures its log output.
 type host struct {
 	*recorder.Recorder
 	origins map[oci.Digest]pulls.Origin
@@ -41,7 +41,7 @@ func withHost(t *testing.T, test func(*testing.T, *host)) {
 
 func digest(name string) oci.Digest { return oci.FromBytes(oci.SHA256, []byte(name)) }
 
-// request returns a GET for a tag, such as ":v1", or for the digest of a name.
+// request returns a GET request for a tag if name starts with a colon (":v1"), and for digest(name) otherwise.
 func request(name string) recorder.Request {
 	q := recorder.Request{
 		Name:  oci.Image{Repository: oci.Repository{Upstream: "docker.io", Path: "a/b"}},
@@ -65,7 +65,7 @@ func manifest(name string, content ...string) recorder.Response {
 
 func (h *host) list() []pulls.Pull { return h.List(pulls.Query{Private: true}, nil) }
 
-func TestAPullHasItsTagAndTheSourceOfEachLayer(t *testing.T) {
+func TestRecorderTracksTagAndLayerSources(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
 		h.origins[digest("old")] = pulls.Origin{UpstreamBytes: 5, Last: time.Now().Add(-time.Second)}
 		h.origins[digest("slow")] = pulls.Origin{UpstreamBytes: 5, Last: time.Now().Add(119 * time.Second)}
@@ -74,25 +74,30 @@ func TestAPullHasItsTagAndTheSourceOfEachLayer(t *testing.T) {
 			Peers:     []string{"b"},
 			Last:      time.Now().Add(time.Second),
 		}
+
 		head := request(":v1")
 		head.Head = true
 		h.Manifest(head, manifest("index"))
 		h.Manifest(request("index"), manifest("index", "amd64"))
 		h.Manifest(request("amd64"), manifest("amd64", "old", "slow", "prefetched"))
+
 		for _, name := range []string{"old", "slow", "prefetched"} {
 			done := h.Blob(request(name))
 			time.Sleep(time.Minute)
 			if got := h.list(); len(got) != 1 || got[0].Result != pulls.Running {
-				t.Fatalf("pulls during a request = %+v; want one that runs", got)
+				t.Fatalf("List() during a blob request = %+v; want 1 running pull", got)
 			}
 			done(recorder.Response{Result: pulls.OK, Bytes: 5})
 		}
+
 		last := time.Now()
-		if line := <-h.log; time.Since(last) != 10*time.Second || !strings.Contains(line, "image=docker.io/a/b:v1 ") ||
+		line := <-h.log
+		if time.Since(last) != 10*time.Second || !strings.Contains(line, "image=docker.io/a/b:v1 ") ||
 			!strings.Contains(line, "seconds=180 disk=5 peer=5 upstream=5") ||
 			!strings.Contains(line, "5 bytes from peer b in 60.000 s") {
-			t.Errorf("log after %v: %s; want the tag and the sources after 10s", time.Since(last), line)
+			t.Errorf("log line after %v = %s; want the tag and layer sources after 10s", time.Since(last), line)
 		}
+
 		want := []pulls.Layer{
 			{Digest: digest("old"), Result: "ok", Source: "disk", Bytes: 5, Seconds: 60, WaitedFor: "engine"},
 			{
@@ -118,24 +123,27 @@ func TestAPullHasItsTagAndTheSourceOfEachLayer(t *testing.T) {
 		if got := h.List(pulls.Query{ID: h.list()[0].ID, Private: true}, nil)[0].Layers; !reflect.DeepEqual(got, want) {
 			t.Errorf("layers = %+v; want %+v", got, want)
 		}
+
 		if h.Blob(request("old")) != nil {
-			t.Error("a pull that has ended took a request")
+			t.Error("Blob() after the pull completed returned a callback; want nil")
 		}
 	})
 }
 
-func TestRequestsGoToThePullOfTheirEngineAndImage(t *testing.T) {
+func TestRecorderGroupsRequestsByEngineAndImage(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
-		h.Manifest(request(":v1"), recorder.Response{Result: pulls.Refused}) // before the login
+		h.Manifest(request(":v1"), recorder.Response{Result: pulls.Refused}) // the engine has not authenticated yet
 		h.Manifest(request(":v1"), manifest("1", "x"))
 		h.Manifest(request(":v2"), manifest("2", "y"))
 		other := request(":v1")
 		other.Engine.Name = "podman"
 		h.Manifest(other, manifest("1", "x"))
+
 		h.Blob(request("x"))(recorder.Response{Result: pulls.Failed, Bytes: 1})
 		h.Blob(request("x"))(recorder.Response{Result: pulls.OK, Bytes: 2})
 		h.Blob(request("y"))(recorder.Response{Result: pulls.Failed, Bytes: 7})
-		h.Manifest(request(":v1"), manifest("1", "x")) // the next pull
+		h.Manifest(request(":v1"), manifest("1", "x")) // this request starts a new pull
+
 		var got []any
 		for _, p := range h.list() {
 			got = append(got, p.Engine+"/"+p.Result, p.Bytes.Total())
@@ -146,43 +154,49 @@ func TestRequestsGoToThePullOfTheirEngineAndImage(t *testing.T) {
 	})
 }
 
-func TestAHundredPullsAreKeptAndAllAreLogged(t *testing.T) {
+func TestRecorderKeeps100PullsAndLogsAll(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
 		h.Manifest(request(":long"), manifest("long", "x"))
 		h.Blob(request("x"))
 		for i := range 149 {
 			h.Manifest(request(fmt.Sprint(":", i)), manifest("short"))
 		}
+
 		h.Close()
 		if got := h.list(); len(got) != 100 || got[99].Result != pulls.Running || len(h.log) != 150 {
-			t.Errorf("%d pulls, %d lines; want 100 with the running one, and 150", len(got), len(h.log))
+			t.Errorf("kept %d pulls and logged %d; want 100 (including the running pull) and 150", len(got), len(h.log))
 		}
 	})
 }
 
-func TestNothingIdentifiesAPrivateImage(t *testing.T) {
+func TestListRedactsPrivateImages(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
 		h.Manifest(request(":secret"), manifest("m", "x"))
 		h.Blob(request("x"))(recorder.Response{Result: pulls.Failed, Err: errors.New("secret")})
-		nobody := func(oci.Repository) bool { return false }
-		got := fmt.Sprint(h.List(pulls.Query{ID: h.list()[0].ID}, nobody))
+
+		denyAll := func(oci.Repository) bool { return false }
+		got := fmt.Sprint(h.List(pulls.Query{ID: h.list()[0].ID}, denyAll))
 		if strings.Contains(got, "secret") || strings.Contains(got, "sha256") || !strings.Contains(got, "failed") {
-			t.Errorf("pull = %s; want it without names and digests", got)
+			t.Errorf("List() = %s; want a failed pull with names and digests redacted", got)
 		}
-		if got := h.List(pulls.Query{Image: "secret"}, nobody); len(got) != 0 {
-			t.Errorf("a guessed name selects %v; want nothing", got)
+
+		if got := h.List(pulls.Query{Image: "secret"}, denyAll); len(got) != 0 {
+			t.Errorf("List filtered by a private image name = %v; want no pulls", got)
 		}
 	})
 }
 
-func TestAPullCountsAsSentAwayOnceNoLoginHasFollowedAndForADay(t *testing.T) {
+// A pull counts as denied once it is clear that the engine will not retry with credentials, and stops counting after a
+// day. Requests from p2pctl are ignored.
+func TestDeniedPrivatePullsExpireAfterOneDay(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
-		refused := recorder.Response{Result: pulls.Refused, NeedsCredentials: true}
+		denied := recorder.Response{Result: pulls.Refused, NeedsCredentials: true}
 		doctor := request(":v1")
 		doctor.Engine.Name = "p2pctl/1"
-		h.Manifest(doctor, refused)
-		h.Manifest(request(":v1"), refused)
-		h.Manifest(request("index"), refused)
+		h.Manifest(doctor, denied)
+		h.Manifest(request(":v1"), denied)
+		h.Manifest(request("index"), denied)
+
 		var got []int
 		for _, wait := range []time.Duration{9 * time.Second, 23 * time.Hour, time.Hour} {
 			time.Sleep(wait)
@@ -197,14 +211,15 @@ func TestAPullCountsAsSentAwayOnceNoLoginHasFollowedAndForADay(t *testing.T) {
 func BenchmarkRepeatedManifest(b *testing.B) {
 	r := recorder.New(nil, slog.New(slog.DiscardHandler))
 	q := request(":v1")
-	answer := manifest("m", "x")
+	response := manifest("m", "x")
 	defer r.Close()
 	for b.Loop() {
-		r.Manifest(q, answer)
+		r.Manifest(q, response)
 	}
 }
 
-func TestAPullOfAnEngineThatHasTheManifestIsListed(t *testing.T) {
+// An engine that already has the manifest sends only a HEAD request before it downloads the layers.
+func TestRecorderTracksPullWithCachedManifest(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
 		head := request(":v1")
 		head.Head = true
@@ -212,7 +227,7 @@ func TestAPullOfAnEngineThatHasTheManifestIsListed(t *testing.T) {
 		h.Blob(request("x"))(recorder.Response{Result: pulls.OK, Bytes: 1})
 		h.Blob(request("y"))(recorder.Response{Result: pulls.OK, Bytes: 2})
 		if got := h.list(); len(got) != 1 || got[0].Image != "docker.io/a/b:v1" || got[0].Bytes.Total() != 3 {
-			t.Errorf("pulls = %+v; want one of a/b:v1 with 3 bytes", got)
+			t.Errorf("List() = %+v; want 1 pull of a/b:v1 with 3 bytes", got)
 		}
 	})
 }

@@ -8,9 +8,10 @@ import (
 	"github.com/pullonce/pullonce/test/attacker"
 )
 
-// This program contains a whole node, so it has the generated code of every service (P12).
-func TestEveryCallBetweenNodesIsInTheTableOfRoles(t *testing.T) {
+// Every gRPC method needs an entry in the role table (P12). This test binary links a complete node, so it includes the
+// generated code for every service.
+func TestRoleTableListsEveryMethod(t *testing.T) {
 	if generated, listed := attacker.Methods(), peers.Calls(); !slices.Equal(generated, listed) {
-		t.Errorf("the calls in proto/ are\n%q\nand those in the table of roles are\n%q", generated, listed)
+		t.Errorf("methods in proto/:\n%q\nmethods in the role table:\n%q\nwant identical lists", generated, listed)
 	}
 }

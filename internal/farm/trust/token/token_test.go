@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-func TestTokensSurviveTheirText(t *testing.T) {
+func TestParseRoundTrip(t *testing.T) {
 	secret := token.NewSecret()
 	for _, want := range []token.Token{
 		secret.ServerToken(), secret.NewAgentToken(time.Time{}), secret.NewAgentToken(time.Now()),
@@ -20,13 +20,13 @@ func TestTokensSurviveTheirText(t *testing.T) {
 			t.Errorf("Parse(text of %v) = %v, %v; want the same token", want, got, err)
 		}
 		if want.Farm() != secret.ServerToken().Farm() {
-			t.Errorf("%v is of farm %s; want that of its secret", want, want.Farm())
+			t.Errorf("%v: Farm() = %s; want the same farm as the server token", want, want.Farm())
 		}
 	}
 }
 
-// A damaged token that parsed would make a member leave its farm.
-func TestNoCutOrMistypedTokenParses(t *testing.T) {
+// If Parse accepted a corrupt token, a member could mistake it for a new token and leave its farm.
+func TestParseRejectsTruncatedOrMistypedToken(t *testing.T) {
 	secret := token.NewSecret()
 	for _, text := range []string{secret.ServerToken().Text(), secret.NewAgentToken(time.Now()).Text()} {
 		for i := range len(text) {
@@ -43,31 +43,32 @@ func TestNoCutOrMistypedTokenParses(t *testing.T) {
 	}
 }
 
-func TestOnlyTheFarmAcceptsItsAgentTokens(t *testing.T) {
+func TestSecretAcceptsOnlyOwnAgentTokens(t *testing.T) {
 	secret := token.NewSecret()
 	agent := secret.NewAgentToken(time.Now())
 	if !secret.Accepts(agent.ID(), agent.Proof()) {
-		t.Error("the farm refuses its own token")
+		t.Error("Accepts(own agent token) = false; want true")
 	}
 	if token.NewSecret().Accepts(agent.ID(), agent.Proof()) {
-		t.Error("another farm accepts the token")
+		t.Error("Accepts(token from another farm) = true; want false")
 	}
 	if withoutExpiry, _, _ := strings.Cut(agent.ID(), "-"); secret.Accepts(withoutExpiry, agent.Proof()) {
-		t.Error("the farm accepts a token whose expiry was cut off")
+		t.Error("Accepts(token with its expiry removed) = true; want false")
 	}
 }
 
-func TestOnlyATokenWithAnExpiryExpires(t *testing.T) {
+func TestAgentTokenExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		secret := token.NewSecret()
-		short, endless := secret.NewAgentToken(time.Now().Add(time.Hour)), secret.NewAgentToken(time.Time{})
-		if token.Expired(short.ID()) {
-			t.Error("a new token has expired")
+		expiring, permanent := secret.NewAgentToken(time.Now().Add(time.Hour)), secret.NewAgentToken(time.Time{})
+		if token.Expired(expiring.ID()) {
+			t.Error("Expired(new token) = true; want false")
 		}
+
 		time.Sleep(time.Hour + time.Second)
-		if !token.Expired(short.ID()) || token.Expired(endless.ID()) {
-			t.Errorf("after an hour, expired: %v and %v; want only the first",
-				token.Expired(short.ID()), token.Expired(endless.ID()))
+		if !token.Expired(expiring.ID()) || token.Expired(permanent.ID()) {
+			t.Errorf("after an hour: Expired(one-hour token) = %v, Expired(permanent token) = %v; want true, false",
+				token.Expired(expiring.ID()), token.Expired(permanent.ID()))
 		}
 	})
 }
@@ -77,11 +78,11 @@ func TestFormattingHidesSecrets(t *testing.T) {
 	agent := secret.NewAgentToken(time.Time{})
 	got := fmt.Sprintf("%v, %+v, %s", secret, secret.ServerToken(), agent)
 	if want := "the farm's secret, server token, agent token " + agent.ID(); got != want {
-		t.Errorf("formatted: %q; want %q", got, want)
+		t.Errorf("formatted secret and tokens = %q; want %q", got, want)
 	}
 }
 
-// Other results would split a farm in two at an upgrade.
+// Key derivation must stay the same across releases. Otherwise an upgrade would split a farm in two.
 func TestDerivedKeysNeverChange(t *testing.T) {
 	server, err := token.Parse("pullonce-server.7ydcdb6ii6cn3vlnnlu6c5axu6ee5cli6wzo56ahudhubldh2fca.7jrdon7r")
 	agent, agentErr := token.Parse(
@@ -89,11 +90,14 @@ func TestDerivedKeysNeverChange(t *testing.T) {
 	if err != nil || agentErr != nil {
 		t.Fatal(err, agentErr)
 	}
+
 	if server.Farm() != agent.Farm() || !server.Secret().Accepts(agent.ID(), agent.Proof()) {
-		t.Errorf("the farm %s does not accept its agent token", server.Farm())
+		t.Errorf("farm %s rejected its own agent token; want it accepted", server.Farm())
 	}
-	if got, want := hex.EncodeToString(server.Secret().GossipKey()),
-		"95b98192e6f08dfcf1ce0543707bb4cd717daba324ec67a433c341b909114c0f"; got != want {
+
+	got := hex.EncodeToString(server.Secret().GossipKey())
+	want := "95b98192e6f08dfcf1ce0543707bb4cd717daba324ec67a433c341b909114c0f"
+	if got != want {
 		t.Errorf("gossip key = %s; want %s", got, want)
 	}
 }

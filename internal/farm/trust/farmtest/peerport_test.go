@@ -10,10 +10,11 @@ import (
 
 const mib = 1 << 20
 
-func TestWhoIsNoPeerIsTurnedAwayAndCounted(t *testing.T) {
+func TestPeerPortRejectsAndCountsPlainHTTP(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		n := f.Nodes[0]
+
 		for range 3 {
 			c, err := f.Outside.DialContext(t.Context(), "tcp", n.MustStatus().Addresses.Peer)
 			if err != nil {
@@ -22,16 +23,18 @@ func TestWhoIsNoPeerIsTurnedAwayAndCounted(t *testing.T) {
 			_ = c.SetDeadline(time.Now().Add(3 * time.Minute))
 			_, _ = io.WriteString(c, "GET / HTTP/1.1\r\n\r\n")
 			if _, err := io.Copy(io.Discard, c); testfarm.IsTimeout(err) {
-				t.Error("the connection is still open after 3 minutes")
+				t.Error("connection is still open after 3 minutes; want it closed by the node")
 			}
 			_ = c.Close()
 		}
-		f.Eventually("the count of strangers", func() bool {
+
+		f.Eventually("the node to count 3 rejected connections", func() bool {
 			return n.Metric("p2pd_transfer_refused_connections_total") >= 3
 		})
 		if got := n.Metric("p2pd_transfer_refused_connections_total"); got != 3 {
-			t.Errorf("%v strangers counted; want 3", got)
+			t.Errorf("rejected connections = %v; want 3", got)
 		}
+
 		const size = 3 * mib
 		d := testfarm.PutBlob(t, f, 810, size, "library/strangers")
 		testfarm.PullAt(t, "library/strangers", d, f.Nodes...)
