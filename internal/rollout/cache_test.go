@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// BenchmarkCache measures one server's work for "image ls" and "image rm" when its record table is full of tags.
+// BenchmarkCache measures "image ls" and "image rm" on a server that stores close to the maximum number of tags.
 func BenchmarkCache(b *testing.B) {
 	const tags = 49_500
 	dir := b.TempDir()
@@ -24,6 +24,7 @@ func BenchmarkCache(b *testing.B) {
 		image.Digest = oci.FromBytes(oci.SHA256, []byte(image.Tag))
 		c.parts.Images.ExpireTag(image, time.Now())
 	}
+
 	if err := c.parts.Store.Close(); err != nil {
 		b.Fatal(err)
 	}
@@ -36,6 +37,7 @@ func BenchmarkCache(b *testing.B) {
 			}
 		}
 	})
+
 	b.Run("remove/tags=49500", func(b *testing.B) {
 		for b.Loop() {
 			if err := c.remove(b.Context(), image, nil); err != nil {
@@ -52,14 +54,17 @@ func openCache(b *testing.B, dir string) *cache {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = store.Close() })
+
 	upstreams, err := mirror.OpenUpstreams(mirror.Default(), store, log)
 	if err != nil {
 		b.Fatal(err)
 	}
 	b.Cleanup(upstreams.Close)
+
 	parts := mirror.Parts{Store: store, Upstreams: upstreams, Metrics: prometheus.NewRegistry()}
 	m := mirror.New(mirror.Default(), parts, log)
 	b.Cleanup(m.Stop)
+
 	return &cache{
 		env:    &env{parts: Parts{Store: store, Images: m.Images()}, log: log},
 		warmer: &Warmer{},

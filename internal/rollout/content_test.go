@@ -9,9 +9,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Each host keeps the content of each warm image in memory, and a member with a login can push thousands of indexes of
-// one manifest.
-func TestTheContentOfAnImageKeepsNoTextsOfItsManifest(t *testing.T) {
+// Every host keeps the result of readContent in memory for each warm image. It must not retain long strings from the
+// manifest, because a member with credentials can push thousands of indexes that refer to the same manifest.
+func TestReadContentDropsLongStrings(t *testing.T) {
 	const images, size = 64, 200 << 10
 	heap := func() int64 {
 		runtime.GC()
@@ -22,15 +22,18 @@ func TestTheContentOfAnImageKeepsNoTextsOfItsManifest(t *testing.T) {
 	raw := fmt.Appendf(nil, `{"layers":[{"digest":%q,"mediaType":%q}]}`,
 		oci.FromBytes(oci.SHA256, nil), strings.Repeat("x", size))
 	read := func(oci.Digest) (string, []byte, error) { return oci.MediaTypeOCIManifest, raw, nil }
-	before, all := heap(), make([]content, images)
+
+	before := heap()
+	all := make([]content, images)
 	for i := range all {
 		var err error
 		if all[i], err = readContent(read, oci.FromBytes(oci.SHA256, raw), nil); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if kept := heap() - before; kept > images*size/4 {
-		t.Errorf("%d images with one layer take %d KiB; want little", images, kept>>10)
+		t.Errorf("%d single-layer images retain %d KiB; want at most %d KiB", images, kept>>10, images*size/4>>10)
 	}
 	runtime.KeepAlive(all)
 }

@@ -12,7 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestPushesLeaveRoomInThePlanForTheOperator(t *testing.T) {
+// Warm-up jobs that are triggered by pushes cannot fill the plan, so an operator can still add a job.
+func TestWarmupLimitReservesOperatorCapacity(t *testing.T) {
 	catalog := state.NewMachine()
 	add := func(i uint64, automatic bool) error {
 		image := oci.Image{
@@ -25,22 +26,25 @@ func TestPushesLeaveRoomInThePlanForTheOperator(t *testing.T) {
 		}
 		return err
 	}
+
 	const tags = 5000
 	var err error
 	for i := uint64(1); i < tags && err == nil; i++ {
 		err = add(i, true)
 	}
 	if !errors.Is(err, imageapi.ErrRefused) {
-		t.Errorf("the last warm-up job of %d pushes = %v; want a refusal", tags, err)
+		t.Errorf("decideWarmupJob after up to %d automatic jobs = %v; want ErrRefused", tags, err)
 	}
+
 	if err := add(tags, false); err != nil {
-		t.Errorf("the operator's warm = %v; want nil", err)
+		t.Errorf("decideWarmupJob for a manual job = %v; want nil", err)
 	}
 }
 
-func TestAManifestCanBeUnblockedWhenTheBlocklistIsFull(t *testing.T) {
+func TestFullBlocklistAllowsUnblockingManifest(t *testing.T) {
 	catalog := state.NewMachine()
 	digest := func(i uint64) oci.Digest { return oci.FromBytes(oci.SHA256, fmt.Append(nil, i)) }
+
 	var err error
 	for i := uint64(1); i < 10000 && err == nil; i++ {
 		var do []state.Action
@@ -52,16 +56,19 @@ func TestAManifestCanBeUnblockedWhenTheBlocklistIsFull(t *testing.T) {
 	if !errors.Is(err, imageapi.ErrRefused) {
 		t.Fatalf("decideBlock with a full blocklist = %v; want ErrRefused", err)
 	}
+
 	if _, err := decideBlock(catalog.View(), imageapi.Block{Digest: digest(1)}, nil); err != nil {
-		t.Errorf("decideBlock for an existing block without its manifest = %v; want nil", err)
+		t.Errorf("removing a manifest from an existing block: decideBlock = %v; want nil", err)
 	}
+
 	larger := imageapi.Block{Digest: digest(1), Manifests: []oci.Digest{digest(0), digest(2)}}
 	if _, err := decideBlock(catalog.View(), larger, nil); !errors.Is(err, imageapi.ErrRefused) {
-		t.Errorf("decideBlock for an existing block with another manifest = %v; want ErrRefused", err)
+		t.Errorf("adding a manifest to an existing block: decideBlock = %v; want ErrRefused", err)
 	}
 }
 
-func TestARollbackReachesAllEnginesThatWereWarmed(t *testing.T) {
+// The joined selector must cover both inputs, so that a rollback reaches every engine that preloaded the image.
+func TestJoinHosts(t *testing.T) {
 	for _, c := range [][3]string{
 		{"", "a", "a"},
 		{"b,a", "zone=x,a", "a,b,zone=x"},

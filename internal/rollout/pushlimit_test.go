@@ -10,12 +10,12 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// P4.
-func TestAFloodOfPushesIsBoundedAndCostsNoOtherRepository(t *testing.T) {
+// A flood of pushes to one repository is limited and does not delay pushes to other repositories (P4).
+func TestPushLimiterIsolatesRepositories(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		type counters struct{ running, dropped atomic.Int64 }
 		var limiter pushLimiter
-		var honest, flood counters
+		var others, flood counters
 		push := func(path string, c *counters) {
 			go func() {
 				err := limiter.do(t.Context(), oci.Repository{Path: path}, func(ctx context.Context) error {
@@ -30,16 +30,18 @@ func TestAFloodOfPushesIsBoundedAndCostsNoOtherRepository(t *testing.T) {
 			}()
 			synctest.Wait()
 		}
-		push("early", &honest)
+
+		push("early", &others)
 		for range maxPushes {
 			push("flood", &flood)
 		}
-		push("late", &honest)
-		if got := honest.running.Load(); got != 2 {
-			t.Errorf("%d pushes of other repositories are handled; want both", got)
+		push("late", &others)
+
+		if got := others.running.Load(); got != 2 {
+			t.Errorf("running pushes to other repositories = %d; want 2", got)
 		}
 		if running, dropped := flood.running.Load(), flood.dropped.Load(); running != parallelPushes || dropped != 2 {
-			t.Errorf("%d pushes of the flood are handled and %d dropped; want %d and 2",
+			t.Errorf("flooded repository has %d running and %d dropped pushes; want %d and 2",
 				running, dropped, parallelPushes)
 		}
 	})

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestHostsAreSelectedByShareZoneOrName(t *testing.T) {
+func TestSelectHostsByPercentZoneOrName(t *testing.T) {
 	var members []member.Member
 	for i := range 100 {
 		members = append(members, member.Member{
@@ -21,6 +21,7 @@ func TestHostsAreSelectedByShareZoneOrName(t *testing.T) {
 			State: member.Active,
 		})
 	}
+
 	for text, want := range map[string]int{
 		"":                 100,
 		"all":              100,
@@ -37,15 +38,16 @@ func TestHostsAreSelectedByShareZoneOrName(t *testing.T) {
 		s, err := newSelector(text, members)
 		got := len(members) - len(slices.DeleteFunc(slices.Clone(members), s.selects))
 		if got != want || errors.Is(err, imageapi.ErrInvalid) != (want == 0) {
-			t.Errorf("hosts %q are %d, %v; want %d", text, got, err, want)
+			t.Errorf("newSelector(%q) selected %d hosts with error %v; want %d hosts", text, got, err, want)
 		}
 	}
 }
 
-func TestAPlatformGetsTheVariantThatEnginesPull(t *testing.T) {
+func TestChoosePlatformsMatchesVariant(t *testing.T) {
 	const entry = `{"digest":%q,"platform":{"os":"linux","architecture":%q,"variant":%q}}`
 	index := fmt.Appendf(nil, `{"manifests":[`+entry+","+entry+","+entry+"]}", v1, "amd64", "v3", v2, "amd64", "", v1,
 		"arm64", "v8")
+
 	for platform, want := range map[string][]oci.Digest{
 		"linux/amd64":    {v2},
 		"linux/amd64/v3": {v1},
@@ -53,8 +55,8 @@ func TestAPlatformGetsTheVariantThatEnginesPull(t *testing.T) {
 		"linux/amd64/v2": nil,
 		"windows/amd64":  nil,
 	} {
-		if got, err := choosePlatforms(index, []string{platform}); !slices.Equal(got, want) ||
-			errors.Is(err, errNoPlatform) != (want == nil) {
+		got, err := choosePlatforms(index, []string{platform})
+		if !slices.Equal(got, want) || errors.Is(err, errNoPlatform) != (want == nil) {
 			t.Errorf("choosePlatforms(%s) = %v, %v; want %v", platform, got, err, want)
 		}
 	}

@@ -11,7 +11,8 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-func TestAMemberReportsProgressOnlyForItselfAndWithinLimits(t *testing.T) {
+// checkedReport clamps the values in a member's progress report and drops invalid peers.
+func TestCheckedReportSanitizesProgress(t *testing.T) {
 	r := outcome[*rolloutpb.WatchReply]{member: member.Member{ID: "a"}, reply: &rolloutpb.WatchReply{
 		FromUpstream: -1,
 		FromPeers:    map[string]int64{"a": 1, "b": 2, "stranger": 3},
@@ -22,16 +23,18 @@ func TestAMemberReportsProgressOnlyForItselfAndWithinLimits(t *testing.T) {
 		FromPeers: map[string]int64{"b": 2},
 		Layers:    []imageapi.LayerProgress{{Bytes: 10, Pieces: strings.Repeat("9", imageapi.MaxSections)}},
 	}
-	if got := checkedReport(r, []imageapi.Layer{{Size: 10}},
-		map[string]bool{"a": true, "b": true}); !reflect.DeepEqual(got, want) {
-		t.Errorf("report = %+v; want %+v", got, want)
+
+	got := checkedReport(r, []imageapi.Layer{{Size: 10}}, map[string]bool{"a": true, "b": true})
+	if !reflect.DeepEqual(got, want) {
+		t.Errorf("checkedReport() = %+v; want %+v", got, want)
 	}
+
 	if got := checkedReport(r, nil, nil); got.Error == "" || got.Layers != nil {
-		t.Errorf("report with too many layers = %+v; want only an error", got)
+		t.Errorf("checkedReport with too many layers = %+v; want an error and no layers", got)
 	}
 }
 
-func TestSectionsShowWhereThePiecesAre(t *testing.T) {
+func TestSectionsSummarizePieceBitmap(t *testing.T) {
 	have := piece.NewBitmap(2 * imageapi.MaxSections)
 	for _, i := range []int{0, 1, 5} {
 		have.Set(i)

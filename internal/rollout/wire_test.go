@@ -28,7 +28,7 @@ func marshal(t testing.TB, m proto.Message) []byte {
 	return raw
 }
 
-// receive decodes raw as invoke decodes a reply.
+// receive decodes a raw reply in the same way as invoke.
 func receive(raw []byte) (*rolloutpb.ListStoredReply, error) {
 	encoded := &emptypb.Empty{}
 	if err := proto.Unmarshal(raw, encoded); err != nil {
@@ -37,7 +37,7 @@ func receive(raw []byte) (*rolloutpb.ListStoredReply, error) {
 	return unmarshalReply[*rolloutpb.ListStoredReply](encoded)
 }
 
-func TestAChangeReachesTheLeaderWithAllItsFields(t *testing.T) {
+func TestChangeEncodingRoundTrip(t *testing.T) {
 	want := change{
 		Kind:      changeBlock,
 		Images:    []oci.Image{stable, stable.At(v1)},
@@ -65,15 +65,17 @@ func TestAChangeReachesTheLeaderWithAllItsFields(t *testing.T) {
 	}
 	for i, fields := 0, reflect.ValueOf(want); i < fields.NumField(); i++ {
 		if fields.Field(i).IsZero() {
-			t.Errorf("this test does not set the field %s", fields.Type().Field(i).Name)
+			t.Errorf("field %s is zero in the test input; set it so that the round trip covers it",
+				fields.Type().Field(i).Name)
 		}
 	}
+
 	if got, err := decodeChange(want.encode()); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("decodeChange = %+v, %v; want %+v", got, err, want)
 	}
 }
 
-func TestAChangeWithAnInvalidNameIsRejected(t *testing.T) {
+func TestDecodeChangeRejectsInvalidNames(t *testing.T) {
 	for _, q := range []*rolloutpb.ChangeRequest{
 		{Images: []string{"docker.io/../x"}},
 		{IfPinned: []string{""}},
@@ -86,19 +88,20 @@ func TestAChangeWithAnInvalidNameIsRejected(t *testing.T) {
 	}
 }
 
-// P12.
-func TestAReplyWithAFloodOfEmptyElementsIsRejected(t *testing.T) {
+// A member cannot exhaust another node's memory by replying with a huge number of empty elements (P12).
+func TestReplyFieldLimit(t *testing.T) {
 	one := marshal(t, &rolloutpb.ListStoredReply{Images: []*rolloutpb.ListedImage{{}}})
-	if r, err := receive(bytes.Repeat(one, imageapi.MaxListed)); err != nil ||
-		len(r.GetImages()) != imageapi.MaxListed {
-		t.Errorf("a full list gives %d images, %v; want all", len(r.GetImages()), err)
+	r, err := receive(bytes.Repeat(one, imageapi.MaxListed))
+	if err != nil || len(r.GetImages()) != imageapi.MaxListed {
+		t.Errorf("receive(maximum-length list) = %d images, %v; want %d", len(r.GetImages()), err, imageapi.MaxListed)
 	}
+
 	if _, err := receive(bytes.Repeat(one, maxReplyFields+1)); err == nil {
-		t.Error("a flood gives no error; want one")
+		t.Error("receive accepted a reply that exceeds maxReplyFields; want an error")
 	}
 }
 
-// Whatever a member replies, it speaks only for itself, and p2pctl can read the result.
+// No reply from a member can attribute images to other hosts or produce a result that p2pctl cannot parse.
 func FuzzRepliesOfAMember(f *testing.F) {
 	f.Add(marshal(f, &rolloutpb.ListStoredReply{
 		Images: []*rolloutpb.ListedImage{{Name: stable.At(v1).String(), Complete: true, Bytes: 1}, {}},
@@ -107,29 +110,33 @@ func FuzzRepliesOfAMember(f *testing.F) {
 			Running: map[string]int64{"/": 1},
 		},
 	}))
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		r, err := receive(raw)
 		if err != nil {
 			return
 		}
+
 		all := inventory{names: map[oci.Image]bool{}, byDigest: map[oci.Digest]imageapi.Image{}}
 		all.add("member", withoutTags(decodeImages("member", r.GetImages())))
 		for _, i := range all.images() {
-			namesOthers := len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"})
-			if _, err := oci.ParseImage(i.Name.String()); err != nil || i.Name.Tag != "" || namesOthers {
-				t.Errorf("the list has %+v: %v", i, err)
+			listsOtherHosts := len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"})
+			if _, err := oci.ParseImage(i.Name.String()); err != nil || i.Name.Tag != "" || listsOtherHosts {
+				t.Errorf("listed image = %+v (parse error: %v); want a valid, untagged name and no other hosts", i, err)
 			}
 		}
+
 		engine, err := json.Marshal(decodeEngine(r.GetEngine()))
 		if err := errors.Join(err, json.Unmarshal(engine, &imageapi.Engine{})); err != nil {
-			t.Errorf("the engine %s cannot be read: %v", engine, err)
+			t.Errorf("JSON round trip of engine %s failed: %v", engine, err)
 		}
 	})
 }
 
-// A member's request for a list gives no image of another repository.
+// A list request for one repository never returns images from another repository.
 func FuzzRequestsOfAMember(f *testing.F) {
 	f.Add(marshal(f, &rolloutpb.ListRequest{Image: stable.At(v1).String(), Digests: []string{v2.String()}}))
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		q := &rolloutpb.ListRequest{}
 		if proto.Unmarshal(raw, q) != nil {
@@ -139,14 +146,15 @@ func FuzzRequestsOfAMember(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		listed := filter{image, digests}.apply([]imageapi.Image{{Name: stable.At(v1)}})
 		if len(listed) > 0 && image.Repository != stable.Repository {
-			t.Errorf("the list for %v has %v", image, listed)
+			t.Errorf("filter for %v returned %v; want no images from other repositories", image, listed)
 		}
 	})
 }
 
-func TestARetentionReachesTheOperatorWithAllItsFields(t *testing.T) {
+func TestRetentionEncodingRoundTrip(t *testing.T) {
 	want := imageapi.Retention{
 		Tags:      1,
 		Manifests: 2,
@@ -158,13 +166,14 @@ func TestARetentionReachesTheOperatorWithAllItsFields(t *testing.T) {
 	}
 }
 
-// P12.
-func TestAReplyWithAFloodInANestedMessageIsRejected(t *testing.T) {
+// Fields in nested messages also count towards maxReplyFields (P12).
+func TestReplyFieldLimitCountsNestedFields(t *testing.T) {
 	engine := &rolloutpb.Engine{Running: map[string]int64{}}
 	for i := range maxReplyFields {
 		engine.Running["a/"+strconv.Itoa(i)] = 1
 	}
+
 	if r, err := receive(marshal(t, &rolloutpb.ListStoredReply{Engine: engine})); err == nil {
-		t.Errorf("a flood gives %d running images; want an error", len(r.GetEngine().GetRunning()))
+		t.Errorf("receive(oversized reply) returned %d running images; want an error", len(r.GetEngine().GetRunning()))
 	}
 }

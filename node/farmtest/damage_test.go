@@ -23,17 +23,18 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// The test lists the data directories, so that it also covers a new kind of file. Each case gets a new farm, and
-// damages all files of one kind on one node (P18).
-func TestADamagedFileOnOneNodeLosesNothing(t *testing.T) {
+// Damaging all files of one kind on one node does not lose any image, pin or user (P18). The test discovers the file
+// kinds by listing the data directories, so new kinds are covered automatically. Each case uses a new farm.
+func TestDamagedFileCausesNoDataLoss(t *testing.T) {
 	testsize.Heavy(t)
 	kinds := map[string][]string{} // by role
 	testfarm.Test(t, func(t *testing.T) {
-		for role, n := range startStockedFarm(t).byRole {
+		for role, n := range startPopulatedFarm(t).byRole {
 			n.Stop()
 			kinds[role] = slices.Sorted(maps.Keys(filesByKind(t, n)))
 		}
 	})
+
 	for role := range kinds {
 		for _, kind := range kinds[role] {
 			if !strings.HasPrefix(kind, "catalog/") && !testsize.Long() {
@@ -49,7 +50,7 @@ func TestADamagedFileOnOneNodeLosesNothing(t *testing.T) {
 }
 
 func testDamage(t *testing.T, role, kind string, how damage) {
-	f := startStockedFarm(t)
+	f := startPopulatedFarm(t)
 	n := f.byRole[role]
 	status, err := n.Catalog()
 	testfarm.NoError(t, err)
@@ -58,13 +59,13 @@ func testDamage(t *testing.T, role, kind string, how damage) {
 	n.Stop()
 	files := filesByKind(t, n)[kind]
 	if len(files) == 0 {
-		t.Fatalf("%s has no file of the kind %s", n.Name(), kind)
+		t.Fatalf("%s has no files of kind %s; want at least one to damage", n.Name(), kind)
 	}
 	for _, file := range files {
 		how.apply(t, file, values)
 	}
 	if strings.HasPrefix(kind, "trust/") {
-		f.allowRefusal(t, files[0])
+		f.retryStartWithout(t, files[0])
 	}
 	n.Start()
 
@@ -78,64 +79,71 @@ func testDamage(t *testing.T, role, kind string, how damage) {
 	}
 }
 
-// P18.
-func TestABlobThatANodeMayNotOpenIsFetchedAgain(t *testing.T) {
+// A node downloads a blob again if it does not have permission to open its local copy (P18).
+func TestUnreadableBlobIsFetchedAgain(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := startStockedFarm(t)
+		f := startPopulatedFarm(t)
 		denyAll := func(n *testfarm.Node) {
 			for _, file := range filesByKind(t, n)["blobs/sha256/N/N"] {
 				testfarm.NoError(t, os.Chmod(file, 0))
 			}
 		}
+
 		for _, n := range f.byRole {
 			denyAll(n)
 			f.wantImages(t, n)
 		}
 
-		// A server also replaces replicas that nobody pulls.
-		founder := f.byRole["founder"]
-		founder.Stop()
-		denyAll(founder)
-		founder.Start()
+		// A server also repairs unreadable replicas without waiting for a client to pull them.
+		server := f.byRole["founder"]
+		server.Stop()
+		denyAll(server)
+		server.Start()
 		f.awaitReplicas(t)
 	})
 }
 
-const cachedRepo, pushedRepo = "library/cached", "team/pushed"
+const (
+	cachedRepo = "library/cached"
+	pushedRepo = "team/pushed"
+)
 
-// A stockedFarm has three servers and an agent, with a cached, a pinned and a pushed image, and a user.
-type stockedFarm struct {
+// A populatedFarm has three servers and one agent. It contains a cached image, a pinned image, a pushed image and a
+// user account.
+type populatedFarm struct {
 	*testfarm.Farm
-	byRole                 map[string]*testfarm.Node // the nodes that tests damage
+	byRole                 map[string]*testfarm.Node // nodes whose files the tests damage
 	cached, pinned, pushed *images.Image
 }
 
-func startStockedFarm(t *testing.T) *stockedFarm {
+func startPopulatedFarm(t *testing.T) *populatedFarm {
 	t.Helper()
 	const layerBytes = 20_000
-	f := &stockedFarm{Farm: testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})}
-	founder := f.Nodes[0].Leader()
-	f.byRole = map[string]*testfarm.Node{"founder": founder, "agent": f.Agents()[0]}
+	f := &populatedFarm{Farm: testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})}
+	leader := f.Nodes[0].Leader()
+	f.byRole = map[string]*testfarm.Node{"founder": leader, "agent": f.Agents()[0]}
 
 	f.cached = testfarm.PutImage(t, f.Farm, 1, cachedRepo, "stable", layerBytes)
 	f.pinned = testfarm.PutImage(t, f.Farm, 2, testfarm.Web, "stable", layerBytes)
 	testfarm.Operate(t, f.Farm, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
-	testfarm.PutImage(t, f.Farm, 3, testfarm.Web, "stable", layerBytes) // a node that loses the pin serves this one
-	f.pushed = testfarm.HostedAt(t, founder, pushedRepo).PushImage("stable", 4, layerBytes)
-	testfarm.SetUser(t, f.Farm, founder, "alice", "secret")
+	testfarm.PutImage(t, f.Farm, 3, testfarm.Web, "stable", layerBytes) // served only if a node loses the pin
+	f.pushed = testfarm.HostedAt(t, leader, pushedRepo).PushImage("stable", 4, layerBytes)
+
+	testfarm.SetUser(t, f.Farm, leader, "alice", "secret")
 	testfarm.SetPermissions(t, f.Farm, `rules:
   - {match: farm.internal/team/*, who: anonymous, allow: [read]}
   - {match: farm.internal/team/*, who: alice, allow: [read, write]}`)
+
 	for _, n := range f.byRole {
 		f.wantImages(t, n)
 	}
 	f.awaitReplicas(t)
-	time.Sleep(10 * time.Second) // until cached tags have expired, and the nodes have written their files
+	time.Sleep(10 * time.Second) // wait for cached tags to expire and for the nodes to write their files
 	return f
 }
 
 // wantImages pulls all images through n, and checks their digests.
-func (f *stockedFarm) wantImages(t *testing.T, n *testfarm.Node) {
+func (f *populatedFarm) wantImages(t *testing.T, n *testfarm.Node) {
 	t.Helper()
 	for repo, want := range map[string]*images.Image{
 		cachedRepo:                    f.cached,
@@ -143,11 +151,12 @@ func (f *stockedFarm) wantImages(t *testing.T, n *testfarm.Node) {
 		"farm.internal/" + pushedRepo: f.pushed,
 	} {
 		if err := testfarm.PullImage(t.Context(), n, repo, "stable"); err != nil {
-			t.Errorf("pull of %s at %s = %v; want nil", repo, n.Name(), err)
+			t.Errorf("PullImage(%s) on %s = %v; want nil", repo, n.Name(), err)
 		}
+
 		r := n.Request(t.Context(), http.MethodGet, repo+"/manifests/stable", testfarm.AcceptAll...)
 		if got := testfarm.Sum256(r.Body); got.String() != want.Digest.String() {
-			t.Errorf("manifest of %s at %s = %d, %s; want %s", repo, n.Name(), r.Status, got, want.Digest)
+			t.Errorf("GET %s manifest on %s = %d with digest %s; want %s", repo, n.Name(), r.Status, got, want.Digest)
 		}
 	}
 }
@@ -156,18 +165,18 @@ func wantUser(t *testing.T, n *testfarm.Node) {
 	t.Helper()
 	for user, want := range map[string]int{"alice": http.StatusCreated, "": http.StatusUnauthorized} {
 		if got := testfarm.PushAs(t, n, user, "secret", pushedRepo); got != want {
-			t.Errorf("push as %q at %s = %d; want %d", user, n.Name(), got, want)
+			t.Errorf("push as %q on %s = %d; want %d", user, n.Name(), got, want)
 		}
 	}
 }
 
 // awaitReplicas waits until each server has an intact replica of the pushed image.
-func (f *stockedFarm) awaitReplicas(t *testing.T) {
+func (f *populatedFarm) awaitReplicas(t *testing.T) {
 	t.Helper()
 	for _, n := range f.Servers() {
 		for _, b := range f.pushed.Blobs() {
 			d := oci.MustDigest(b.Digest.String())
-			f.Eventually("an intact replica at "+n.Name(), func() bool {
+			f.Eventually("an intact replica on "+n.Name(), func() bool {
 				info, err := os.Stat(testfarm.BlobFile(n, d))
 				if err != nil || info.Mode() == 0 {
 					return false
@@ -176,14 +185,16 @@ func (f *stockedFarm) awaitReplicas(t *testing.T) {
 				return testfarm.Sum256(content) == d
 			})
 		}
-		f.Eventually("a hosted manifest, configuration and layer at "+n.Name(), func() bool {
+
+		f.Eventually("the manifest, config and layer to be replicated to "+n.Name(), func() bool {
 			return testfarm.HostedOf(t, n).Blobs == 3
 		})
 	}
 }
 
-// allowRefusal lets a node refuse to start, if its error advises deleting file. The test then follows that advice.
-func (f *stockedFarm) allowRefusal(t *testing.T, file string) {
+// retryStartWithout makes the farm delete file and try again if a node fails to start with an error that recommends
+// deleting it.
+func (f *populatedFarm) retryStartWithout(t *testing.T, file string) {
 	open := f.Open
 	f.Open = func(ctx context.Context, cfg node.Config, log *slog.Logger) (testfarm.Daemon, error) {
 		opened, err := open(ctx, cfg, log)
@@ -195,7 +206,8 @@ func (f *stockedFarm) allowRefusal(t *testing.T, file string) {
 	}
 }
 
-// filesByKind lists the data directory of n. A file's kind is its relative path, with N for each digest or number.
+// filesByKind groups the files in n's data directory by kind. A file's kind is its relative path, with each digest or
+// number replaced by "N".
 func filesByKind(t *testing.T, n *testfarm.Node) map[string][]string {
 	t.Helper()
 	number := regexp.MustCompile(`(^|[/-])[0-9a-f]+\b`)
@@ -220,13 +232,15 @@ const (
 	bitFlipped  damage = "flipped"
 )
 
-// apply damages a file. It aims at one of the values, because much of a bbolt file is unused.
+// apply damages file. Zeroed blocks and bit flips target one of the given values, because much of a bbolt file is
+// unused space.
 func (d damage) apply(t *testing.T, file string, values []string) {
 	t.Helper()
 	const blockBytes = 4096
 	content, err := os.ReadFile(file)
 	testfarm.NoError(t, err)
 	testfarm.NoError(t, os.Remove(file)) // blobs are read-only
+
 	switch d {
 	case deleted:
 		return
@@ -247,12 +261,13 @@ func (d damage) apply(t *testing.T, file string, values []string) {
 	testfarm.NoError(t, os.WriteFile(file, content, 0o600))
 }
 
-// offsetsOfValue locates the first of the values that content has, and falls back to the middle of content. It returns
-// all occurrences, because bbolt keeps old versions of its pages.
+// offsetsOfValue returns the offsets of the first value that occurs in content, or the midpoint of content if none
+// occurs. It returns every occurrence, because bbolt keeps old versions of its pages.
 func offsetsOfValue(content []byte, values []string) (offsets []int) {
 	if len(content) == 0 {
 		return nil
 	}
+
 	for _, value := range values {
 		for _, match := range regexp.MustCompile(regexp.QuoteMeta(value)).FindAllIndex(content, -1) {
 			offsets = append(offsets, match[0])

@@ -18,36 +18,36 @@ import (
 
 const mib = 1 << 20
 
-// An engine pulls and pushes through its node once a second, as the container engine of a busy host does. Any failure
-// fails the test.
+// An engine simulates a busy container engine that pushes and pulls through its node once per second. Any error fails
+// the test.
 type engine struct {
-	h    testfarm.HostedRepository
-	up   *images.Image // in library/rolling of the upstream
-	next atomic.Uint64 // seed of the next image to push
+	repo     testfarm.HostedRepository
+	upstream *images.Image // image in the upstream repository library/rolling
+	next     atomic.Uint64 // seed of the next image to push
 
-	stop chan struct{}
+	quit chan struct{}
 	done sync.WaitGroup
 }
 
-// work starts an engine at a node.
-func work(h testfarm.HostedRepository, up *images.Image, seed uint64) *engine {
-	e := &engine{h: h, up: up}
+// startEngine starts a simulated engine that pushes to repo.
+func startEngine(repo testfarm.HostedRepository, upstream *images.Image, seed uint64) *engine {
+	e := &engine{repo: repo, upstream: upstream}
 	e.next.Store(seed)
 	e.start()
 	return e
 }
 
-// start lets the engine work until end is called.
+// start runs the engine in the background until stop is called.
 func (e *engine) start() {
-	e.stop = make(chan struct{})
+	e.quit = make(chan struct{})
 	e.done.Go(func() {
 		for {
 			select {
-			case <-e.stop:
+			case <-e.quit:
 				return
 			case <-time.After(time.Second):
-				if err := e.once(); err != nil {
-					e.h.T.Error(err)
+				if err := e.pushAndPull(); err != nil {
+					e.repo.T.Error(err)
 					return
 				}
 			}
@@ -55,58 +55,66 @@ func (e *engine) start() {
 	})
 }
 
-// end lets the engine finish what it does now.
-func (e *engine) end() {
-	close(e.stop)
+// stop stops the engine and waits for its current push and pulls to finish.
+func (e *engine) stop() {
+	close(e.quit)
 	e.done.Wait()
 }
 
-// once pushes an image, and pulls it, an older hosted one, and one of the upstream.
-func (e *engine) once() error {
-	ctx, n := e.h.T.Context(), e.h.Node
+// pushAndPull pushes a new image. It then pulls that image, an older hosted image and an upstream image.
+func (e *engine) pushAndPull() error {
+	ctx := e.repo.T.Context()
+	n := e.repo.Node
 	seed := e.next.Add(1)
-	i, err := images.Random(e.h.T.TempDir(), seed, 100<<10)
+	i, err := images.Random(e.repo.T.TempDir(), seed, 100<<10)
 	if err != nil {
 		return err
 	}
+
 	tag := fmt.Sprintf("t%d", seed)
-	if err := n.Push(ctx, i, e.h.Name, tag, images.Auth{}); err != nil {
-		return fmt.Errorf("push at %s: %w", n.ID(), err)
+	if err := n.Push(ctx, i, e.repo.Name, tag, images.Auth{}); err != nil {
+		return fmt.Errorf("push to %s: %w", n.ID(), err)
 	}
+
 	return errors.Join(
-		testfarm.PullImageOnce(ctx, n, e.h.Name, tag),
+		testfarm.PullImageOnce(ctx, n, e.repo.Name, tag),
 		testfarm.PullImageOnce(ctx, n, "farm.internal/rolling/base", "latest"),
 		testfarm.PullImageOnce(ctx, n, "library/rolling", "latest"),
 	)
 }
 
-// rolling starts a farm with an image in its own registry and one in the upstream, and an engine on each host. The
-// caller calls end.
-func rolling(t *testing.T, nodes int, seed uint64) (f *testfarm.Farm, engines map[*testfarm.Node]*engine, end func()) {
+// startBusyFarm starts a farm with one hosted image and one upstream image, and runs a simulated engine on each host.
+// The caller must call stop to shut down the engines.
+func startBusyFarm(
+	t *testing.T, nodes int, seed uint64,
+) (f *testfarm.Farm, engines map[*testfarm.Node]*engine, stop func()) {
 	t.Helper()
 	f = testfarm.Start(t, testfarm.Options{Servers: nodes})
-	up := testfarm.PutImage(t, f, seed, "library/rolling", "latest", 2*mib)
+	upstream := testfarm.PutImage(t, f, seed, "library/rolling", "latest", 2*mib)
 	testfarm.HostedAt(t, f.Nodes[0], "rolling/base").PushImage("latest", seed+1, mib, 300<<10)
+
 	engines = make(map[*testfarm.Node]*engine)
 	for i, n := range f.Nodes {
-		engines[n] = work(testfarm.HostedAt(t, n, "rolling/app"), up, seed+uint64(i+1)*10_000)
+		engines[n] = startEngine(testfarm.HostedAt(t, n, "rolling/app"), upstream, seed+uint64(i+1)*10_000)
 	}
+
 	return f, engines, func() {
 		for _, e := range engines {
-			e.end()
+			e.stop()
 		}
 	}
 }
 
-// tryDrain drains a node and returns the result. by is the node whose admin API is asked.
-func tryDrain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) adminapi.Drain {
+// tryDrain drains n through the admin API of the node via, and returns the final drain status.
+func tryDrain(t *testing.T, f *testfarm.Farm, via, n *testfarm.Node) adminapi.Drain {
 	t.Helper()
-	d, err := by.Admin().DrainNode(t.Context(), n.ID(), false)
+	d, err := via.Admin().DrainNode(t.Context(), n.ID(), false)
 	if err != nil {
-		t.Fatalf("drain of %s = %v", n.ID(), err)
+		t.Fatalf("DrainNode(%s) = %v; want nil", n.ID(), err)
 	}
-	f.Eventually("the end of the drain of "+n.ID(), func() bool {
-		if next, err := by.Admin().DrainProgress(t.Context(), n.ID(), time.Minute); err == nil {
+
+	f.Eventually("the drain to finish on "+n.ID(), func() bool {
+		if next, err := via.Admin().DrainProgress(t.Context(), n.ID(), time.Minute); err == nil {
 			d = next
 		}
 		return d.Waiting == ""
@@ -114,66 +122,78 @@ func tryDrain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) adminapi.Dra
 	return d.Drain
 }
 
-// drain drains a node and waits until its host can be switched off.
-func drain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) {
+// drain drains n and waits until its host can be shut down safely.
+func drain(t *testing.T, f *testfarm.Farm, via, n *testfarm.Node) {
 	t.Helper()
-	if d := tryDrain(t, f, by, n); !d.Drained {
-		t.Fatalf("drain of %s = %+v; want it drained", n.ID(), d)
+	if d := tryDrain(t, f, via, n); !d.Drained {
+		t.Fatalf("drain status of %s = %+v; want Drained", n.ID(), d)
 	}
 }
 
-func TestAFarmIsRestartedHostByHostWithoutAFailedPullOrPush(t *testing.T) {
+// No pull or push fails while each host in turn is drained and restarted.
+func TestDrainAllowsRollingRestart(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f, engines, end := rolling(t, 4, 810_000)
-		defer end()
+		f, engines, stop := startBusyFarm(t, 4, 810_000)
+		defer stop()
+
 		order := append(f.Others(f.Nodes[0].Leader()), f.Nodes[0].Leader())
 		for _, n := range order {
 			drain(t, f, n, n)
 			if err := testfarm.PullImageOnce(t.Context(), n, "farm.internal/rolling/base", "latest"); err != nil {
-				t.Errorf("a drained node does not serve its own engine: %v", err)
+				t.Errorf("local pull on a drained node = %v; want nil", err)
 			}
-			engines[n].end()
+
+			engines[n].stop()
 			n.Stop()
 			n.Start()
 			f.Settle()
 			engines[n].start()
 		}
+
 		if below := testfarm.UnderreplicatedBlobs(t, f.Nodes); below > 0 {
-			f.Eventually("all copies", func() bool { return testfarm.UnderreplicatedBlobs(t, f.Nodes) == 0 })
+			f.Eventually("full replication of all blobs", func() bool {
+				return testfarm.UnderreplicatedBlobs(t, f.Nodes) == 0
+			})
 		}
 	})
 }
 
-// All copies of the image are on one host, as after an accident. Its drain must make others.
-func TestADrainCopiesWhatNobodyElseHas(t *testing.T) {
+// Draining a host that holds the only replica of a layer copies the layer to another host.
+func TestDrainCopiesLastReplica(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(i int, c *node.Config) {
-			// Only the drain can copy it in time.
+			// Throttle background repair so that only the drain can copy the layer in time.
 			c.Replicas.Copies = 1
 			c.Replicas.MinCopies = 1
 			c.Replicas.RepairRate = 1
 		}})
 		h := testfarm.HostedAt(t, f.Nodes[0], "drained/app")
 		i := h.PushImage("1", 830, 3*mib)
-		keeper := f.Owner(oci.MustDigest(i.Layers[0].Digest.String()))
-		drain(t, f, keeper, keeper)
-		keeper.Stop()
-		for _, n := range f.Others(keeper) {
+		owner := f.Owner(oci.MustDigest(i.Layers[0].Digest.String()))
+
+		drain(t, f, owner, owner)
+		owner.Stop()
+		for _, n := range f.Others(owner) {
 			if err := h.At(n).Pull("1"); err != nil {
-				t.Errorf("pull after the only host with the layer was drained and switched off: %v", err)
+				t.Errorf("pull after draining and stopping the only host with the layer = %v; want nil", err)
 			}
 		}
 	})
 }
 
-func TestACancelledDrainPutsTheNodeBackIntoService(t *testing.T) {
+func TestDrainCancelRestoresNode(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		n, other := f.Nodes[1], f.Nodes[2]
+
 		drain(t, f, other, n)
-		f.Eventually("a ring without the node", func() bool { _, members := other.Ring(); return members == 2 })
+		f.Eventually("the drained node to leave the ring", func() bool {
+			_, members := other.Ring()
+			return members == 2
+		})
+
 		if d, err := other.Admin().DrainNode(t.Context(), n.ID(), true); err != nil || d.Drained {
-			t.Fatalf("cancel = %+v, %v; want the node in service", d, err)
+			t.Fatalf("cancelling the drain = %+v, %v; want the node back in service", d, err)
 		}
 		f.Settle()
 		f.SettleCatalog(f.Nodes...)
@@ -181,18 +201,19 @@ func TestACancelledDrainPutsTheNodeBackIntoService(t *testing.T) {
 	})
 }
 
-func TestTheLastLiveServerIsNotDrained(t *testing.T) {
+func TestDrainFailsOnLastLiveServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
-		stays := f.Nodes[0]
-		for _, n := range f.Others(stays) {
+		last := f.Nodes[0]
+		for _, n := range f.Others(last) {
 			n.Stop()
 		}
-		if d := tryDrain(t, f, stays, stays); !strings.Contains(d.Failed, "the catalog needs this server") {
-			t.Errorf("drain without a quorum = %+v; want a failure that names the catalog", d)
+
+		if d := tryDrain(t, f, last, last); !strings.Contains(d.Failed, "the catalog needs this server") {
+			t.Errorf("drain without a quorum = %+v; want a failure that mentions the catalog", d)
 		}
-		if s := stays.MustStatus(); s.State != "active" || s.Drain != nil {
-			t.Errorf("after a failed drain the node is %s, %+v; want it active", s.State, s.Drain)
+		if s := last.MustStatus(); s.State != "active" || s.Drain != nil {
+			t.Errorf("after a failed drain, State = %s and Drain = %+v; want active and nil", s.State, s.Drain)
 		}
 	})
 }

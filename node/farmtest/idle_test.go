@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A countingNetwork counts the UDP packets that a node sends, and its writes to the connections that it has opened.
+// A countingNetwork counts a node's outgoing UDP packets and its writes to outbound connections.
 type countingNetwork struct {
 	hostnet.Network
 	writes *atomic.Int64
@@ -53,10 +53,14 @@ func (c countingPacketConn) WriteTo(p []byte, to net.Addr) (int, error) {
 	return c.PacketConn.WriteTo(p, to)
 }
 
-// Virtual time cannot show CPU time, but an idle node spends most of it on messages (P10).
-func TestAnIdleAgentSendsFewMessages(t *testing.T) {
+// An idle agent uses very little CPU (P10). CPU usage cannot be measured in virtual time, so the test counts messages,
+// which account for most of it.
+func TestIdleAgentSendsFewMessages(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const seconds, mostPerSecond = 120, 2
+		const (
+			seconds      = 120
+			maxPerSecond = 2
+		)
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
 		agent := f.Agents()[0]
 		var writes atomic.Int64
@@ -68,9 +72,9 @@ func TestAnIdleAgentSendsFewMessages(t *testing.T) {
 
 		writes.Store(0)
 		time.Sleep(seconds * time.Second)
-		if got := writes.Load(); got == 0 || got > seconds*mostPerSecond {
-			t.Errorf("an idle agent sent %d messages in %d s; want some, and at most %d a second",
-				got, seconds, mostPerSecond)
+		if got := writes.Load(); got == 0 || got > seconds*maxPerSecond {
+			t.Errorf("idle agent sent %d messages in %ds; want at least one message and at most %d per second",
+				got, seconds, maxPerSecond)
 		}
 	})
 }

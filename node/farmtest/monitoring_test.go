@@ -21,62 +21,67 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-var updateMetrics = flag.Bool("update-metrics", false, "write docs/metrics.md anew")
+var updateMetrics = flag.Bool("update-metrics", false, "regenerate docs/metrics.md")
 
-// lastPull waits until one node says that the last pull of another has that result and number of layers, and returns
-// the pull.
-func lastPull(t *testing.T, f *testfarm.Farm, asked, of *testfarm.Node, result string, layers int) pulls.Pull {
+// lastPull waits until the most recent pull on target has the given result and layer count, and returns that pull.
+// It queries the admin API of the node via.
+func lastPull(t *testing.T, f *testfarm.Farm, via, target *testfarm.Node, result string, layers int) pulls.Pull {
 	t.Helper()
 	var list adminapi.PullList
-	f.Eventually("a pull that is "+result, func() bool {
-		if list, _ = asked.Admin().Pulls(t.Context(), of.ID(), pulls.Query{}, time.Minute); len(list.Pulls) > 0 {
-			list, _ = asked.Admin().Pulls(t.Context(), of.ID(), pulls.Query{ID: list.Pulls[0].ID}, time.Minute)
+	f.Eventually("a pull with result "+result, func() bool {
+		if list, _ = via.Admin().Pulls(t.Context(), target.ID(), pulls.Query{}, time.Minute); len(list.Pulls) > 0 {
+			list, _ = via.Admin().Pulls(t.Context(), target.ID(), pulls.Query{ID: list.Pulls[0].ID}, time.Minute)
 		}
 		return len(list.Pulls) == 1 && list.Pulls[0].Result == result && len(list.Pulls[0].Layers) == layers
 	})
 	return list.Pulls[0]
 }
 
-func TestPullsNameTheirSourcesAndSavingsSurviveARestart(t *testing.T) {
+// The pull history records the source of each layer, and the bandwidth savings counters survive a restart.
+func TestPullStatsReportSourcesAndSavings(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		d := testfarm.PutImage(t, f, 1500, "library/seen", "v1", mib).Layers[0]
 		first := f.Owner(oci.MustDigest(d.Digest.String()))
 		second := f.Others(first)[0]
+
 		for i, n := range []*testfarm.Node{first, second, second} {
 			testfarm.GetManifest(t, n, "library/seen/manifests/v1")
 			if err := n.Pull(t.Context(), "library/seen", d.Digest); err != nil {
 				t.Fatal(err)
 			}
-			p, want := lastPull(t, f, first, n, pulls.OK,
-				1), []string{"upstream[]", "peer[" + first.ID() + "]", "disk[]"}[i]
-			if l := p.Layers[0]; p.Image != "docker.io/library/seen:v1" ||
-				fmt.Sprint(l.Source, l.Peers) != want || l.Bytes != d.Size {
+
+			p := lastPull(t, f, first, n, pulls.OK, 1)
+			want := []string{"upstream[]", "peer[" + first.ID() + "]", "disk[]"}[i]
+			l := p.Layers[0]
+			if p.Image != "docker.io/library/seen:v1" || fmt.Sprint(l.Source, l.Peers) != want || l.Bytes != d.Size {
 				t.Errorf("pull %d = %+v; want %d bytes of seen:v1 from %s", i, p, d.Size, want)
 			}
 		}
+
 		second.Restart()
-		f.Eventually("three served layers and one fetched", func() bool {
+		f.Eventually("the status to report three layers served and one downloaded", func() bool {
 			s, err := second.Admin().Status(t.Context(), 20*time.Second)
 			return err == nil && s.Savings.Total.ServedBytes == 3*d.Size && s.Savings.Total.UpstreamBytes/d.Size == 1
 		})
 	})
 }
 
-func TestOnlyServersLearnThePrivatePullsOfOthers(t *testing.T) {
+func TestPullStatsHidePrivateNamesFromAgents(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server, agent := f.Nodes[0], f.Nodes[1]
 		for _, n := range f.Nodes {
-			f.Eventually("a refusal", func() bool {
+			f.Eventually("the manifest request to return 4xx", func() bool {
 				return n.Request(t.Context(), http.MethodGet, "team/secret/manifests/v1").Status/100 == 4
 			})
 		}
+
 		if p := lastPull(t, f, agent, server, pulls.Refused, 0); p.Image != "" || p.Error != "" {
-			t.Errorf("an agent got %+v; want no name", p)
+			t.Errorf("pull record shown to an agent = %+v; want no image name or error text", p)
 		}
 		if p := lastPull(t, f, server, agent, pulls.Refused, 0); p.Image != "docker.io/team/secret:v1" {
-			t.Errorf("a server got %+v; want the name", p)
+			t.Errorf("pull record shown to a server = %+v; want it to include the image name", p)
 		}
 	})
 }
@@ -88,6 +93,7 @@ func stableMetrics(t *testing.T) map[string]bool {
 	testfarm.NoError(t, err)
 	files = slices.DeleteFunc(files, func(file string) bool { return filepath.Base(file) == "metrics.md" })
 	files = append(files, "../../packaging/prometheus/alerts.yaml", "../../packaging/grafana/pullonce.json")
+
 	used := map[string]bool{}
 	for _, file := range files {
 		text, err := os.ReadFile(file)
@@ -99,9 +105,12 @@ func stableMetrics(t *testing.T) map[string]bool {
 	return used
 }
 
-func TestTheDocumentListsAllMetrics(t *testing.T) {
+func TestReferencePageListsAllMetrics(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const file, command = "../../docs/metrics.md", "go test ./node/farmtest -run ListsAllMetrics -update-metrics"
+		const (
+			file    = "../../docs/metrics.md"
+			command = "go test ./node/farmtest -run ListsAllMetrics -update-metrics"
+		)
 		_, scrape := testfarm.ScrapedFarm(t)
 		want := []byte("# Metrics\n\n" +
 			"Each node exports the following Prometheus metrics, in addition to the standard `go_*` and `process_*`\n" +
@@ -112,6 +121,7 @@ func TestTheDocumentListsAllMetrics(t *testing.T) {
 			"<!-- Do not edit. To regenerate this file, run: " + command + " -->\n\n" +
 			"| Name | Type | Labels | Stable | Description |\n" +
 			"| --- | --- | --- | --- | --- |\n")
+
 		isStable := stableMetrics(t)
 		label := regexp.MustCompile(`(\w+)="`)
 		for _, m := range regexp.MustCompile(`# HELP (p2pd_\w+) (.*)\n# TYPE \w+ (\w+)\n(.*)`).FindAllStringSubmatch(
@@ -127,6 +137,7 @@ func TestTheDocumentListsAllMetrics(t *testing.T) {
 			want = fmt.Appendf(want, "| `%s` | %s | %s | %s | %s |\n",
 				m[1], m[3], strings.Join(labels, ", "), stable, m[2])
 		}
+
 		if *updateMetrics {
 			if err := os.WriteFile(file, want, 0o644); err != nil {
 				t.Fatal(err)
@@ -138,14 +149,15 @@ func TestTheDocumentListsAllMetrics(t *testing.T) {
 	})
 }
 
-func TestMetricsStaySmallWithAThousandBlobs(t *testing.T) {
+func TestMetricsStaySmallWithManyBlobs(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, scrape := testfarm.ScrapedFarm(t)
 		n := f.Nodes[0]
 		for i := range uint64(1000) {
 			testfarm.PullAt(t, "library/many", testfarm.PutBlob(t, f, 150_000+i, 64, "library/many"), n)
 		}
-		f.Eventually("1,000 cached blobs", func() bool { return n.MustStatus().Store.Blobs >= 1000 })
+		f.Eventually("1,000 blobs to be cached", func() bool { return n.MustStatus().Store.Blobs >= 1000 })
+
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: 1})
 		ctx, cancel := context.WithCancel(t.Context())
 		var clients sync.WaitGroup
@@ -155,16 +167,17 @@ func TestMetricsStaySmallWithAThousandBlobs(t *testing.T) {
 			d := testfarm.PutBlob(t, f, 160_000+i, 64, "library/many")
 			clients.Go(func() {
 				for ctx.Err() == nil {
-					_ = n.Pull(ctx, "library/many", d) // it only keeps the swarm open
+					_ = n.Pull(ctx, "library/many", d) // keep the download active; the result is irrelevant
 				}
 			})
 		}
+
 		var text string
-		f.Eventually("100 swarms", func() bool {
+		f.Eventually("100 downloads to be active", func() bool {
 			text = scrape()
 			return strings.Contains(text, "\np2pd_transfer_fetching_blobs 100\n")
 		})
-		t.Logf("/metrics with 1,000 cached blobs and 100 swarms: %.1f KiB", float64(len(text))/1024)
+		t.Logf("/metrics size with 1,000 cached blobs and 100 active downloads: %.1f KiB", float64(len(text))/1024)
 		if len(text) >= 100<<10 {
 			t.Errorf("/metrics has %d bytes; want less than 100 KiB", len(text))
 		}
@@ -177,7 +190,7 @@ func TestNodeStatusReportsRole(t *testing.T) {
 
 		for i, want := range []bool{true, false} {
 			if got := f.Nodes[i].MustStatus().Server; got != want {
-				t.Errorf("Server of node %d = %v; want %v", i, got, want)
+				t.Errorf("node %d: Status.Server = %v; want %v", i, got, want)
 			}
 		}
 	})

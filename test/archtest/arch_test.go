@@ -9,26 +9,26 @@ import (
 	"testing/fstest"
 )
 
-// rules are what every file of the tree is held to.
+// rules lists the checks that the module's source files must pass. Each check returns the violations that it finds.
 var rules = []struct {
 	name  string
 	check func([]*file) []string
 }{
-	{"imports point down", layering},
-	{"directories form no cycle", directoryCycles},
-	{"packages are named for what they hold", naming},
-	{"every package has a doc comment", documented},
-	{"nothing runs by itself", inits},
-	{"loggers, contexts and the environment are handed down", banned},
-	{"pure packages do no I/O", impure},
-	{"testing stays in tests", testingOutside},
-	{"package variables do not change", changing},
-	{"no log line has a key twice", repeatedKeys},
-	{"no condition mixes && and ||", mixedConditions},
-	{"farm tests have a folder of their own", misplacedFarms},
+	{"import layering", checkLayering},
+	{"no directory import cycles", directoryCycles},
+	{"descriptive package names", checkPackageNames},
+	{"package doc comments", checkPackageDocs},
+	{"no init functions", checkInitFuncs},
+	{"no banned APIs", checkBannedAPIs},
+	{"no I/O in pure packages", checkPurity},
+	{"no testing import in production code", checkTestingImports},
+	{"no assignments to package variables", checkPackageVars},
+	{"no duplicate log keys", checkLogKeys},
+	{"no mixed && and || without parentheses", checkMixedConditions},
+	{"farm tests in farmtest directories", checkFarmTestDirs},
 }
 
-func TestTheCodeBaseStandsAsItIsDrawn(t *testing.T) {
+func TestCodeFollowsArchitectureRules(t *testing.T) {
 	root := os.DirFS("../..")
 	if _, err := fs.Stat(root, "go.mod"); err != nil {
 		t.Fatal(err)
@@ -37,11 +37,13 @@ func TestTheCodeBaseStandsAsItIsDrawn(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, dir := range slices.Concat(layers...) {
 		if !slices.ContainsFunc(files, func(f *file) bool { return within(f.dir, []string{dir}) }) {
-			t.Errorf("no file of %s was found", dir)
+			t.Errorf("%s is listed in layers but contains no Go files", dir)
 		}
 	}
+
 	for _, r := range rules {
 		t.Run(r.name, func(t *testing.T) {
 			for _, violation := range r.check(files) {
@@ -51,114 +53,150 @@ func TestTheCodeBaseStandsAsItIsDrawn(t *testing.T) {
 	}
 }
 
-func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
+func TestRulesDetectViolations(t *testing.T) {
 	for _, c := range []struct {
 		name, file, text string
 		check            func([]*file) []string
-		want             string // "" when the file is right
+		want             string // substring of the expected violation, or "" if the file is valid
 	}{
-		{"down", "transfer/a.go", `import "github.com/pullonce/pullonce/transfer/swarm"`, layering, ""},
-		{"up", "transfer/swarm/a.go", `import "github.com/pullonce/pullonce/transfer"`, layering, "never point up"},
 		{
-			"out of the cache", "internal/upstream/a.go", `import "github.com/pullonce/pullonce/node"`, layering,
-			"the cache stands alone",
+			"import from lower layer", "transfer/a.go", `import "github.com/pullonce/pullonce/transfer/swarm"`,
+			checkLayering, "",
 		},
 		{
-			"catalog in the cache", "transfer/a.go", `import "github.com/pullonce/pullonce/internal/catalog"`, layering,
-			"the cache stands alone",
+			"import from higher layer", "transfer/swarm/a.go", `import "github.com/pullonce/pullonce/transfer"`,
+			checkLayering, "a higher layer",
 		},
 		{
-			"registry permissions in the cache", "internal/mirror/a.go",
-			`import "github.com/pullonce/pullonce/internal/auth/access"`, layering, "the cache stands alone",
+			"cache imports node", "internal/upstream/a.go", `import "github.com/pullonce/pullonce/node"`,
+			checkLayering, "only other cache packages",
 		},
 		{
-			"up from a test", "ring/a_test.go", `import "github.com/pullonce/pullonce/transfer"`,
-			layering, "never point up",
+			"cache imports catalog", "transfer/a.go", `import "github.com/pullonce/pullonce/internal/catalog"`,
+			checkLayering, "only other cache packages",
 		},
 		{
-			"proto in node", "node/a.go", `import p "github.com/pullonce/pullonce/proto/transfer"`, layering,
-			"generated types stop",
-		},
-		{"proto in transfer", "transfer/a.go", `import p "github.com/pullonce/pullonce/proto/transfer"`, layering, ""},
-		{
-			"stand-in in the product", "internal/upstream/a.go", `import "github.com/pullonce/pullonce/test/hub"`,
-			layering, "test support",
+			"cache imports registry permissions", "internal/mirror/a.go",
+			`import "github.com/pullonce/pullonce/internal/auth/access"`, checkLayering, "only other cache packages",
 		},
 		{
-			"stand-in in a test", "internal/upstream/a_test.go", `import "github.com/pullonce/pullonce/test/hub"`,
-			layering, "",
+			"internal test imports higher layer", "ring/a_test.go", `import "github.com/pullonce/pullonce/transfer"`,
+			checkLayering, "a higher layer",
 		},
 		{
-			"version anywhere", "internal/admin/adminapi/a.go",
-			`import "github.com/pullonce/pullonce/internal/support/version"`, layering, "",
+			"node imports proto", "node/a.go", `import p "github.com/pullonce/pullonce/proto/transfer"`,
+			checkLayering, "generated protobuf packages",
 		},
 		{
-			"helper that imports node", "test/hub/a.go", `import "github.com/pullonce/pullonce/node"`, layering,
-			"does without",
-		},
-		{"farm that imports node", "test/testfarm/a.go", `import "github.com/pullonce/pullonce/node"`, layering, ""},
-		{
-			"command in a command", "cmd/p2pctl/a.go", `import "github.com/pullonce/pullonce/cmd/p2pd"`, layering,
-			"never point sideways",
+			"transfer imports proto", "transfer/a.go", `import p "github.com/pullonce/pullonce/proto/transfer"`,
+			checkLayering, "",
 		},
 		{
-			"client with a node", "cmd/p2pctl/a.go", `import "github.com/pullonce/pullonce/node"`, layering,
-			"does without",
+			"production code imports mock registry", "internal/upstream/a.go",
+			`import "github.com/pullonce/pullonce/test/hub"`, checkLayering, "test support",
 		},
 		{
-			"unknown package", "cache/a.go", `import "github.com/pullonce/pullonce/internal/oci"`, layering,
-			"not in the package diagram",
-		},
-		{"util", "oci/util/a.go", ``, naming, "no name for a package"},
-		{"no doc", "oci/a.go", ``, documented, "no doc comment"},
-		{"init", "oci/a.go", `func init() {}`, inits, "func init"},
-		{"method init", "oci/a.go", `type a int; func (a) init() {}`, inits, ""},
-		{"background", "node/a.go", `import "context"; var c = context.Background()`, banned, "Background appears"},
-		{
-			"background of a log line", "gossip/a.go",
-			`import "context"; func (g *G) f() { g.log.LogAttrs(context.Background(), 0, "x") }`, banned, "",
-		},
-		{"global logger", "node/a.go", `import "log/slog"; func f() { slog.Info("x") }`, banned, "handed in"},
-		{
-			"environment", "internal/upstream/a.go", `import o "os"; var c = o.Getenv("X")`, banned,
-			"reads the environment",
-		},
-		{"socket", "node/a.go", `import "net"; var d net.Dialer`, banned, "hostnet.Network"},
-		{"clock in swarm", "transfer/swarm/a.go", `import "time"; var c = time.Now()`, impure, "swarm is pure"},
-		{"goroutine in swarm", "transfer/swarm/a.go", `func f() { go f() }`, impure, "no goroutine"},
-		{"network in oci", "internal/oci/a.go", `import "net/http"; var c http.Client`, impure, "is pure"},
-		{"testing", "node/a.go", `import "testing"; var t testing.T`, testingOutside, "imports testing"},
-		{"variable", "node/a.go", `var n int; func f() { n = 1 }`, changing, "n changes"},
-		{
-			"key of the node's logger", "catalog/a.go",
-			`import "log/slog"; func f(l *slog.Logger) { l.Info("x", slog.String("node", "a")) }`, repeatedKeys,
-			"has the key \"node\" twice",
+			"test imports mock registry", "internal/upstream/a_test.go",
+			`import "github.com/pullonce/pullonce/test/hub"`, checkLayering, "",
 		},
 		{
-			"key twice", "node/a.go",
+			"admin API imports support package", "internal/admin/adminapi/a.go",
+			`import "github.com/pullonce/pullonce/internal/support/version"`, checkLayering, "",
+		},
+		{
+			"mock registry imports node", "test/hub/a.go", `import "github.com/pullonce/pullonce/node"`,
+			checkLayering, "must not import any of",
+		},
+		{
+			"testfarm imports node", "test/testfarm/a.go", `import "github.com/pullonce/pullonce/node"`,
+			checkLayering, "",
+		},
+		{
+			"command imports another command", "cmd/p2pctl/a.go", `import "github.com/pullonce/pullonce/cmd/p2pd"`,
+			checkLayering, "the same layer",
+		},
+		{
+			"p2pctl imports node", "cmd/p2pctl/a.go", `import "github.com/pullonce/pullonce/node"`,
+			checkLayering, "must not import any of",
+		},
+		{
+			"unknown package", "cache/a.go", `import "github.com/pullonce/pullonce/internal/oci"`,
+			checkLayering, "not assigned to a layer",
+		},
+		{"generic package name", "oci/util/a.go", ``, checkPackageNames, "too generic"},
+		{"missing package comment", "oci/a.go", ``, checkPackageDocs, "no doc comment"},
+		{"init function", "oci/a.go", `func init() {}`, checkInitFuncs, "init functions are not allowed"},
+		{"method named init", "oci/a.go", `type a int; func (a) init() {}`, checkInitFuncs, ""},
+		{
+			"background context", "node/a.go", `import "context"; var c = context.Background()`,
+			checkBannedAPIs, "accept a context",
+		},
+		{
+			"background context in log call", "gossip/a.go",
+			`import "context"; func (g *G) f() { g.log.LogAttrs(context.Background(), 0, "x") }`, checkBannedAPIs, "",
+		},
+		{
+			"global logger", "node/a.go", `import "log/slog"; func f() { slog.Info("x") }`,
+			checkBannedAPIs, "accept a logger",
+		},
+		{
+			"environment variable", "internal/upstream/a.go", `import o "os"; var c = o.Getenv("X")`,
+			checkBannedAPIs, "may read environment variables",
+		},
+		{"direct network access", "node/a.go", `import "net"; var d net.Dialer`, checkBannedAPIs, "hostnet.Network"},
+		{
+			"clock in pure package", "transfer/swarm/a.go", `import "time"; var c = time.Now()`,
+			checkPurity, "swarm is a pure package",
+		},
+		{
+			"goroutine in pure package", "transfer/swarm/a.go", `func f() { go f() }`,
+			checkPurity, "must not use goroutines",
+		},
+		{
+			"network in pure package", "internal/oci/a.go", `import "net/http"; var c http.Client`,
+			checkPurity, "is a pure package",
+		},
+		{
+			"production code imports testing", "node/a.go", `import "testing"; var t testing.T`,
+			checkTestingImports, "must not import the testing package",
+		},
+		{
+			"package variable assignment", "node/a.go", `var n int; func f() { n = 1 }`,
+			checkPackageVars, "n must not be reassigned",
+		},
+		{
+			"log key already set by node logger", "catalog/a.go",
+			`import "log/slog"; func f(l *slog.Logger) { l.Info("x", slog.String("node", "a")) }`,
+			checkLogKeys, "duplicate log key \"node\"",
+		},
+		{
+			"duplicate log key", "node/a.go",
 			`import "log/slog"; func f(l *slog.Logger) { l.Info("x", slog.Int("a", 1), slog.Any("a", 2)) }`,
-			repeatedKeys, "has the key \"a\" twice",
+			checkLogKeys, "duplicate log key \"a\"",
 		},
 		{
-			"keys once", "node/a.go",
+			"distinct log keys", "node/a.go",
 			`import "log/slog"; func f(l *slog.Logger) { l.Info("x", slog.Int("a", 1), slog.Any("b", 2)) }`,
-			repeatedKeys, "",
+			checkLogKeys, "",
 		},
-		{"mixed condition", "node/a.go", `var a = b || c && d`, mixedConditions, "each idea"},
-		{"condition with brackets", "node/a.go", `var a = b || (c && d)`, mixedConditions, ""},
+		{"mixed condition", "node/a.go", `var a = b || c && d`, checkMixedConditions, "mixes && and ||"},
+		{"parenthesized condition", "node/a.go", `var a = b || (c && d)`, checkMixedConditions, ""},
 		{
-			"farm beside the code", "transfer/a_test.go", `import "github.com/pullonce/pullonce/test/testfarm"`,
-			misplacedFarms, "belongs in transfer/farmtest",
-		},
-		{
-			"farm in its folder", "transfer/farmtest/a_test.go", `import "github.com/pullonce/pullonce/test/testfarm"`,
-			misplacedFarms, "",
+			"farm test outside farmtest directory", "transfer/a_test.go",
+			`import "github.com/pullonce/pullonce/test/testfarm"`, checkFarmTestDirs, "belongs in transfer/farmtest",
 		},
 		{
-			"farm test of the cache", "transfer/farmtest/a_test.go", `import "github.com/pullonce/pullonce/node"`,
-			layering, "",
+			"farm test in farmtest directory", "transfer/farmtest/a_test.go",
+			`import "github.com/pullonce/pullonce/test/testfarm"`, checkFarmTestDirs, "",
 		},
-		{"hidden variable", "node/a.go", `var n int; func f() { n := 0; n = 1; _ = n }`, changing, ""},
+		{
+			"farm test imports node", "transfer/farmtest/a_test.go", `import "github.com/pullonce/pullonce/node"`,
+			checkLayering, "",
+		},
+		{
+			"shadowed package variable", "node/a.go", `var n int; func f() { n := 0; n = 1; _ = n }`,
+			checkPackageVars, "",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			text := "package x\n" + c.text + "\n"
@@ -166,15 +204,16 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 			if err != nil || len(files) != 1 {
 				t.Fatalf("parseTree = %d files, %v; want 1", len(files), err)
 			}
+
 			found := strings.Join(c.check(files), "\n")
 			if (c.want == "") != (found == "") || !strings.Contains(found, c.want) {
-				t.Errorf("%s with %q: found %q; want %q", c.file, c.text, found, c.want)
+				t.Errorf("violations in %s with source %q = %q; want %q", c.file, c.text, found, c.want)
 			}
 		})
 	}
 }
 
-func TestOtherModulesAndTestDataAreLeftOut(t *testing.T) {
+func TestParseTreeSkipsOtherModulesAndTestdata(t *testing.T) {
 	files, err := parseTree(fstest.MapFS{
 		"oci/a.go":                  {Data: []byte("package oci")},
 		"oci/testdata/b.go":         {Data: []byte("not Go")},
@@ -187,6 +226,7 @@ func TestOtherModulesAndTestDataAreLeftOut(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var names []string
 	for _, f := range files {
 		names = append(names, f.name)

@@ -22,7 +22,7 @@ func directoryCycles(files []*file) []string {
 	imports := map[string][]string{}
 	for _, f := range files {
 		from := componentOf(f.dir)
-		for _, imported := range f.inside {
+		for _, imported := range f.moduleImports {
 			if to := componentOf(imported); !f.test && to != from && !slices.Contains(imports[from], to) {
 				imports[from] = append(imports[from], to)
 			}
@@ -39,23 +39,25 @@ func directoryCycles(files []*file) []string {
 		if visited[component] {
 			return
 		}
+
 		visited[component] = true
 		for _, next := range imports[component] {
 			visit(append(path, component), next)
 		}
 	}
+
 	for _, component := range slices.Sorted(maps.Keys(imports)) {
 		visit(nil, component)
 	}
 	return cycles
 }
 
-func TestDirectoryCyclesAreFound(t *testing.T) {
+func TestDirectoryCyclesAreDetected(t *testing.T) {
 	files := []*file{
-		{dir: "internal/a/x", inside: []string{"internal/a/y", "internal/b"}},
-		{dir: "internal/b", inside: []string{"ring/z"}},
-		{dir: "ring", inside: []string{"internal/a/y"}},
-		{dir: "ring", inside: []string{"internal/b"}, test: true},
+		{dir: "internal/a/x", moduleImports: []string{"internal/a/y", "internal/b"}},
+		{dir: "internal/b", moduleImports: []string{"ring/z"}},
+		{dir: "ring", moduleImports: []string{"internal/a/y"}},
+		{dir: "ring", moduleImports: []string{"internal/b"}, test: true},
 	}
 	want := []string{"internal/a -> internal/b -> ring -> internal/a"}
 	if got := directoryCycles(files); !slices.Equal(got, want) {

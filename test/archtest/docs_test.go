@@ -8,36 +8,37 @@ import (
 	"testing"
 )
 
-// namedTest matches the name of a test.
-var namedTest = regexp.MustCompile(`\b(Test|Fuzz)[A-Z][A-Za-z0-9]+`)
+// testNamePattern matches the name of a test or fuzz function.
+var testNamePattern = regexp.MustCompile(`\b(Test|Fuzz)[A-Z][A-Za-z0-9]+`)
 
-// Documents are for users and operators. Contributors find tests in test/PROMISES.md.
-func TestNoDocumentNamesATest(t *testing.T) {
+// The documentation is written for users and operators, so it must not mention test functions. Contributors can find
+// tests in test/PROMISES.md.
+func TestDocsDoNotMentionTests(t *testing.T) {
 	root := os.DirFS("../..")
 	for _, document := range documents(t, root) {
 		text, err := fs.ReadFile(root, document)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if name := namedTest.Find(text); name != nil && document != "CONTRIBUTING.md" {
-			t.Errorf("%s names %s", document, name)
+		if name := testNamePattern.Find(text); name != nil && document != "CONTRIBUTING.md" {
+			t.Errorf("%s mentions %s; user documentation must not refer to tests", document, name)
 		}
 	}
 }
 
-// namedFile matches a Go file that a document names by its path.
-var namedFile = regexp.MustCompile("`([a-z0-9]+/[a-z0-9_/]+\\.go)`")
+// goFilePattern matches the path of a Go file in a Markdown code span.
+var goFilePattern = regexp.MustCompile("`([a-z0-9]+/[a-z0-9_/]+\\.go)`")
 
-func TestEveryFileThatADocumentNamesExists(t *testing.T) {
+func TestDocsReferToExistingFiles(t *testing.T) {
 	root := os.DirFS("../..")
 	for _, document := range documents(t, root) {
 		text, err := fs.ReadFile(root, document)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, found := range namedFile.FindAllStringSubmatch(string(text), -1) {
+		for _, found := range goFilePattern.FindAllStringSubmatch(string(text), -1) {
 			if _, err := fs.Stat(root, found[1]); err != nil {
-				t.Errorf("%s names %s: %v", document, found[1], err)
+				t.Errorf("%s refers to missing file %s: %v", document, found[1], err)
 			}
 		}
 	}
@@ -54,8 +55,9 @@ func documents(t *testing.T, root fs.FS) []string {
 		}
 		all = append(all, found...)
 	}
+
 	if !slices.Contains(all, "docs/security.md") || !slices.Contains(all, "README.md") {
-		t.Fatalf("documents are %q; want docs/security.md and README.md among them", all)
+		t.Fatalf("documents = %q; want them to include docs/security.md and README.md", all)
 	}
 	return all
 }

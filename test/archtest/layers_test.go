@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// layers lists the packages of the product from the bottom up. A package may import only packages of lower layers. A
-// package that is not listed belongs to the nearest listed directory above it.
+// layers lists the production packages from the lowest layer to the highest. A package may import only packages in
+// lower layers. An unlisted package belongs to its nearest listed parent directory.
 var layers = [][]string{
 	{"internal/support", "internal/farm/portcheck", "internal/farm/timing"},
 	{
@@ -43,9 +43,9 @@ var layers = [][]string{
 	{"cmd/p2pd", "cmd/p2pctl", "cmd/p2pengine"},
 }
 
-// cache lists the packages of the cache and their helpers. They import nothing else of the product, so no feature and
-// not the catalog.
-var cache = []string{
+// cachePackages lists the core cache packages and their helpers. They must not import any other production package,
+// such as a feature package or the catalog.
+var cachePackages = []string{
 	"internal/support", "registryapi", "ring", "transfer", "internal/mirror", "internal/upstream", "internal/blobstore",
 	"internal/farm", "internal/auth", "internal/oci", "internal/pulls", "internal/engine/dockerproxy",
 	"proto/drain", "proto/gossip", "proto/peers", "proto/tracker", "proto/transfer", "proto/trust",
@@ -54,30 +54,31 @@ var cache = []string{
 // isCache reports whether the package in dir is part of the cache. The permissions in auth/access belong to the private
 // registry, although they are in one of the cache's directories.
 func isCache(dir string) bool {
-	return within(dir, cache) && !within(dir, []string{"internal/auth/access"})
+	return within(dir, cachePackages) && !within(dir, []string{"internal/auth/access"})
 }
 
-// notImported lists, for some packages, packages of lower layers that they must do without.
-var notImported = map[string][]string{
-	// It is a client of the admin API.
+// forbiddenImports maps a package to the packages that it must not import, even though the layering would allow it.
+var forbiddenImports = map[string][]string{
+	// p2pctl accesses nodes through the admin API.
 	"cmd/p2pctl": {"node", "internal/config", "internal/blobstore", "internal/catalog"},
-	// It simulates the network.
+	// The simulator uses a simulated network instead of real nodes and connections.
 	"test/p2psim": {"node", "internal/farm/peers"},
-	// It must not share the product's faults.
+	// The mock registry must not share bugs with the code under test.
 	"test/hub": {"node", "registryapi", "internal/upstream"},
 }
 
-// protoUsers lists the only packages of the product that may use generated types: those that talk to other machines.
+// protoUsers lists the production packages that may use generated protobuf types, because they communicate with other
+// hosts.
 var protoUsers = []string{
 	"proto", "transfer", "internal/farm", "internal/catalog", "internal/hosted", "internal/rollout",
 	"internal/faststart/unpack", "internal/admin/hosts",
 }
 
-// rigs are the directories of programs and packages that only tests, benchmarks and the demo use.
-var rigs = []string{"test", "scripts"}
+// testSupportDirs lists the directories whose code is used only by tests, benchmarks and the demo.
+var testSupportDirs = []string{"test", "scripts"}
 
-// layerOf returns the listed directory that dir belongs to, and the index of its layer. The index is -1 when there is
-// none.
+// layerOf returns the entry in layers that contains dir, and the index of its layer. The index is -1 if no entry
+// contains dir.
 func layerOf(dir string) (listed string, index int) {
 	index = -1
 	for i, layer := range layers {
@@ -91,66 +92,70 @@ func layerOf(dir string) (listed string, index int) {
 	return listed, index
 }
 
-// within reports whether dir is one of the directories in list, or below one.
+// within reports whether dir equals or is a subdirectory of any directory in list.
 func within(dir string, list []string) bool {
 	return slices.ContainsFunc(list, func(top string) bool { return dir == top || strings.HasPrefix(dir, top+"/") })
 }
 
-// layering returns the imports that the package diagram forbids.
-func layering(files []*file) []string {
+// checkLayering returns the imports that the package diagram forbids.
+func checkLayering(files []*file) []string {
 	var found []string
 	for _, f := range files {
-		for _, imported := range f.inside {
-			if why := refused(f, imported); why != "" {
-				found = append(found, fmt.Sprintf("%s imports %s: %s", f.name, imported, why))
+		for _, imported := range f.moduleImports {
+			if reason := importViolation(f, imported); reason != "" {
+				found = append(found, fmt.Sprintf("%s imports %s: %s", f.name, imported, reason))
 			}
 		}
 	}
 	return found
 }
 
-// refused returns why a file must not import a package of this module, or "" when it may.
-func refused(f *file, imported string) string {
-	for top, forbidden := range notImported {
+// importViolation returns the reason why f must not import the given package, or "" if the import is allowed.
+func importViolation(f *file, imported string) string {
+	for top, forbidden := range forbiddenImports {
 		if within(f.dir, []string{top}) && within(imported, forbidden) {
-			return top + " does without " + strings.Join(forbidden, ", ")
+			return top + " must not import any of: " + strings.Join(forbidden, ", ")
 		}
 	}
-	if within(f.dir, rigs) {
+
+	if within(f.dir, testSupportDirs) {
 		return ""
 	}
 	isExternal := strings.HasSuffix(f.ast.Name.Name, "_test") || path.Base(f.dir) == "farmtest"
 	if f.test && isExternal {
-		return "" // an external test may use the whole product
+		return "" // external tests may import any package
 	}
-	if within(imported, rigs) {
+
+	if within(imported, testSupportDirs) {
 		if f.test {
 			return ""
 		}
-		return "test support is for tests"
+		return "production code must not import test support packages"
 	}
+
 	if isCache(f.dir) && !isCache(imported) {
-		return "the cache stands alone"
+		return "cache packages may import only other cache packages"
 	}
 	if within(imported, []string{"proto"}) {
 		if within(f.dir, protoUsers) {
 			return ""
 		}
-		return "generated types stop at " + strings.Join(protoUsers, ", ")
+		return "generated protobuf packages may be imported only by " + strings.Join(protoUsers, ", ")
 	}
-	from, mine := layerOf(f.dir)
-	to, theirs := layerOf(imported)
+
+	from, fromLayer := layerOf(f.dir)
+	to, toLayer := layerOf(imported)
 	switch {
-	case mine < 0:
-		return f.dir + " is not in the package diagram"
-	case theirs < 0:
-		return imported + " is not in the package diagram"
+	case fromLayer < 0:
+		return f.dir + " is not assigned to a layer in layers_test.go"
+	case toLayer < 0:
+		return imported + " is not assigned to a layer in layers_test.go"
 	case from == to:
 		return ""
-	case mine == theirs:
-		return "imports never point sideways"
-	case mine < theirs:
-		return "imports never point up"
+	case fromLayer == toLayer:
+		return "a package must not import another package in the same layer"
+	case fromLayer < toLayer:
+		return "a package must not import a package in a higher layer"
 	}
 	return ""
 }

@@ -40,8 +40,8 @@ func anchors(text string) []string {
 	return all
 }
 
-// linkProblems returns the broken links of the documents, and the pages in docs that no other document links to.
-// It does not follow links to other hosts.
+// linkProblems reports broken links in the documents, and pages in docs/ that no document links to. It does not check
+// external links.
 func linkProblems(t *testing.T, root fs.FS, documents []string) []string {
 	t.Helper()
 	var problems []string
@@ -52,35 +52,38 @@ func linkProblems(t *testing.T, root fs.FS, documents []string) []string {
 			if strings.Contains(found[1], "://") {
 				continue
 			}
+
 			file, anchor, _ := strings.Cut(found[1], "#")
 			target := document
 			if file != "" {
 				target = path.Join(path.Dir(document), file)
 				linked[target] = true
 			}
+
 			if _, err := fs.Stat(root, target); err != nil {
-				problems = append(problems, fmt.Sprintf("%s: no file for %s", document, found[1]))
+				problems = append(problems, fmt.Sprintf("%s: link to missing file %s", document, found[1]))
 			} else if anchor != "" && !slices.Contains(anchors(prose(t, root, target)), anchor) {
-				problems = append(problems, fmt.Sprintf("%s: no heading for %s", document, found[1]))
+				problems = append(problems, fmt.Sprintf("%s: link to missing heading %s", document, found[1]))
 			}
 		}
 	}
+
 	for _, document := range documents {
 		if strings.HasPrefix(document, "docs/") && !linked[document] {
-			problems = append(problems, document+": no document links to it")
+			problems = append(problems, document+": page is not linked from any document")
 		}
 	}
 	return problems
 }
 
-func TestAllLinksWorkAndReachEveryPage(t *testing.T) {
+func TestDocsHaveNoBrokenLinksOrOrphanPages(t *testing.T) {
 	root := os.DirFS("../..")
 	for _, problem := range linkProblems(t, root, documents(t, root)) {
 		t.Error(problem)
 	}
 }
 
-func TestBrokenLinksAreFound(t *testing.T) {
+func TestBrokenLinksAreDetected(t *testing.T) {
 	root := fstest.MapFS{
 		"README.md": {
 			Data: []byte("[a](docs/a.md#what-p2pd-does-and-why) [b](docs/b.md) [c](docs/a.md#comment) `[d](code)`"),
@@ -90,12 +93,13 @@ func TestBrokenLinksAreFound(t *testing.T) {
 		},
 		"docs/c.md": {},
 	}
+
 	got := linkProblems(t, root, []string{"README.md", "docs/a.md", "docs/c.md"})
 	want := []string{
-		"README.md: no file for docs/b.md",
-		"README.md: no heading for docs/a.md#comment",
-		"docs/a.md: no heading for #gone",
-		"docs/c.md: no document links to it",
+		"README.md: link to missing file docs/b.md",
+		"README.md: link to missing heading docs/a.md#comment",
+		"docs/a.md: link to missing heading #gone",
+		"docs/c.md: page is not linked from any document",
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("linkProblems = %q; want %q", got, want)

@@ -11,50 +11,61 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "write test/PROMISES.md")
+var update = flag.Bool("update", false, "regenerate test/PROMISES.md")
 
-// promises are P1, P2 and so on.
+// promises summarizes the project's guarantees. Test comments refer to them by position, starting at P1.
 var promises = []string{
-	"Once: a byte that a live node holds or fetches is not fetched from the upstream again",
-	"Verified: nothing unverified is passed on, completed or kept",
-	"Available: a pull works while this node reaches a holder or the upstream",
-	"Bounded: memory, disk, files, connections and goroutines have bounds",
-	"Durable: what was pushed survives",
-	"Private: the cache refuses what the upstream would refuse, unless it was public",
-	"Same answer: all hosts resolve a pinned or hosted tag alike",
-	"Mixed versions: a release works together with the one before it",
-	"Disposable: the cache and the index can be deleted, and a crash needs no repair",
-	"Quiet: an idle node costs next to nothing, and rates can be capped",
-	"Near: what a zone has does not cross into it again",
-	"Contained: an agent cannot forge content or tags, open private content, change the catalog, or become a server",
-	"Replaceable: hosts start in any order, and each can be replaced without a command",
-	"Flat: what a pull, a join or a restart costs an agent does not grow with the number of hosts",
-	"Outlasts: while an upstream fails, every whole image that needs no check there can be pulled by its name",
-	"No harm: a pull that works without Pullonce works with it, gets the same digest, and is not much slower",
-	"Polite: a fault of an upstream causes a bounded number of requests, which end when the clients have left",
-	"Isolated: with three servers, one damaged file on one node spreads no wrong data, and loses no image, pin or user",
+	"Once: data that a live node already stores or is downloading is not downloaded from the upstream again",
+	"Verified: data is verified before a piece is forwarded, a response is completed or a blob is committed",
+	"Available: a pull succeeds as long as the node can reach either the upstream or a node that has the content",
+	"Bounded: memory, disk space, open files, connections and goroutines stay within their limits under any load",
+	"Durable: pushed blobs and manifests survive a farm-wide power failure and the loss of all but one replica, " +
+		"and their tags survive as long as a quorum does",
+	"Private: the cache denies access whenever the upstream would, unless the content was fetched without " +
+		"credentials or the operator allows sharing it",
+	"Same answer: all hosts resolve a pinned tag to the same digest, and do so for a hosted tag while a quorum " +
+		"is reachable",
+	"Mixed versions: nodes that run consecutive releases work together in one farm",
+	"Disposable: cached content and the index can be deleted safely, and a crash never requires manual repair",
+	"Quiet: an idle node uses almost no resources, and transfer rates can be limited",
+	"Near: data that is already in a zone is not transferred into that zone again",
+	"Contained: a compromised agent cannot forge content or tags, expose private content to other hosts' clients, " +
+		"change pins, users or (once users exist) hosted content without credentials, or become a server",
+	"Replaceable: hosts can start in any order and, with three servers, can be replaced one at a time without " +
+		"operator commands",
+	"Flat: the cost to an agent of a pull, join or restart does not grow with the number of hosts",
+	"Outlasts: during an upstream outage, every fully cached image that needs no upstream authorization can be " +
+		"pulled by digest, or by a tag that is not known to have moved",
+	"No harm: a pull that succeeds without Pullonce also succeeds with it, returns the same digest, and is not " +
+		"much slower",
+	"Polite: an upstream failure causes a bounded number of requests per pulling host, and they stop once the " +
+		"clients disconnect",
+	"Isolated: in a farm with three servers, one damaged or missing file on one node does not spread corrupt data " +
+		"or cause the loss of an image, pin or user",
 }
 
 const promisesHeader = `# Promises and their tests
 
-A test is listed here when its comment names the promise, such as "(P5)". To write this file again, run
+A test is listed here if its doc comment mentions the promise, for example "(P5)". To regenerate this file, run
 ` + "`go test ./test/archtest -run Promise -update`.\n"
 
-func TestEveryPromiseListsItsTests(t *testing.T) {
+func TestPromiseListIsCompleteAndUpToDate(t *testing.T) {
 	files, err := parseTree(os.DirFS("../.."))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var text strings.Builder
 	text.WriteString(promisesHeader)
 	for i, promise := range promises {
 		name := fmt.Sprint("P", i+1)
-		tests := testsThatName(files, name)
+		tests := testsMentioning(files, name)
 		if len(tests) == 0 {
-			t.Errorf("no test names %s in its comment", name)
+			t.Errorf("promise %s has no tests; want at least one test whose doc comment mentions it", name)
 		}
 		fmt.Fprintf(&text, "\n## %s %s\n\n%s", name, promise, strings.Join(tests, ""))
 	}
+
 	const path = "../PROMISES.md"
 	if *update {
 		if err := os.WriteFile(path, []byte(text.String()), 0o644); err != nil {
@@ -66,14 +77,14 @@ func TestEveryPromiseListsItsTests(t *testing.T) {
 	}
 }
 
-// testsThatName returns a line of a Markdown list for each test whose comment has the word.
-func testsThatName(files []*file, word string) []string {
-	named := regexp.MustCompile(`\b` + word + `\b`)
+// testsMentioning returns a Markdown list item for each test whose doc comment contains word.
+func testsMentioning(files []*file, word string) []string {
+	pattern := regexp.MustCompile(`\b` + word + `\b`)
 	var lines []string
 	for _, f := range files {
 		for _, decl := range f.ast.Decls {
 			fn, ok := decl.(*ast.FuncDecl)
-			if ok && strings.HasPrefix(fn.Name.Name, "Test") && named.MatchString(fn.Doc.Text()) {
+			if ok && strings.HasPrefix(fn.Name.Name, "Test") && pattern.MatchString(fn.Doc.Text()) {
 				lines = append(lines, fmt.Sprintf("- %s: `%s`\n", f.dir, fn.Name.Name))
 			}
 		}

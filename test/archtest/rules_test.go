@@ -10,29 +10,29 @@ import (
 	"strings"
 )
 
-// meaningless are package names that say nothing of what is inside.
-var meaningless = []string{
+// genericNames lists package names that are too vague to describe a package's contents.
+var genericNames = []string{
 	"util", "utils", "common", "types", "pkg", "helper", "helpers", "misc", "shared", "base", "lib",
 }
 
-// naming finds folders whose name holds nothing.
-func naming(files []*file) []string {
+// checkPackageNames reports directories and packages that have a generic name.
+func checkPackageNames(files []*file) []string {
 	found := map[string]bool{}
 	for _, f := range files {
 		for element := range strings.SplitSeq(f.dir, "/") {
-			if slices.Contains(meaningless, element) {
-				found[fmt.Sprintf("%s: %q is no name for a package", f.dir, element)] = true
+			if slices.Contains(genericNames, element) {
+				found[fmt.Sprintf("%s: package name %q is too generic", f.dir, element)] = true
 			}
 		}
-		if name := f.ast.Name.Name; slices.Contains(meaningless, name) {
-			found[fmt.Sprintf("%s: %q is no name for a package", f.dir, name)] = true
+		if name := f.ast.Name.Name; slices.Contains(genericNames, name) {
+			found[fmt.Sprintf("%s: package name %q is too generic", f.dir, name)] = true
 		}
 	}
 	return sorted(found)
 }
 
-// documented finds packages without a doc comment, and doc comments that do not start with the package's name.
-func documented(files []*file) []string {
+// checkPackageDocs reports packages whose doc comment is missing or does not start with the package name.
+func checkPackageDocs(files []*file) []string {
 	found := map[string]bool{}
 	docs := map[string]string{}
 	for _, f := range files {
@@ -40,14 +40,17 @@ func documented(files []*file) []string {
 			docs[f.dir] += f.ast.Doc.Text()
 		}
 	}
+
 	for _, f := range files {
 		if f.generated() {
 			continue
 		}
+
 		want := "Package " + strings.TrimSuffix(f.ast.Name.Name, "_test")
 		if f.ast.Name.Name == "main" {
 			want = "Command " + path.Base(f.dir)
 		}
+
 		switch doc := docs[f.dir]; {
 		case doc == "":
 			found[fmt.Sprintf("%s: the package has no doc comment", f.dir)] = true
@@ -58,8 +61,8 @@ func documented(files []*file) []string {
 	return sorted(found)
 }
 
-// inits finds functions that run by themselves.
-func inits(files []*file) []string {
+// checkInitFuncs reports init functions in handwritten code.
+func checkInitFuncs(files []*file) []string {
 	var found []string
 	for _, f := range files {
 		if f.generated() {
@@ -67,19 +70,19 @@ func inits(files []*file) []string {
 		}
 		for _, decl := range f.ast.Decls {
 			if fn, ok := decl.(*ast.FuncDecl); ok && fn.Recv == nil && fn.Name.Name == "init" {
-				found = append(found, f.at(fn)+": func init")
+				found = append(found, f.at(fn)+": init functions are not allowed; initialize explicitly instead")
 			}
 		}
 	}
 	return found
 }
 
-// A ban forbids names of a package in some folders.
+// A ban forbids the use of certain identifiers from a package.
 type ban struct {
 	pkg    string
 	names  []string
-	except []string // folders that may
-	why    string
+	except []string // directories that are exempt from the ban
+	reason string
 }
 
 var bans = []ban{
@@ -87,7 +90,7 @@ var bans = []ban{
 		"context",
 		[]string{"Background", "TODO"},
 		[]string{"cmd", "scripts", "test"},
-		"Background appears in main and nowhere below",
+		"accept a context from the caller; only commands may create a root context",
 	},
 	{
 		"log/slog",
@@ -95,38 +98,39 @@ var bans = []ban{
 			"Debug", "Info", "Warn", "Error", "Log", "LogAttrs", "Default", "SetDefault", "DebugContext", "InfoContext",
 			"WarnContext", "ErrorContext",
 		},
-		nil, "the logger is handed in",
+		nil, "accept a logger from the caller instead of using the global logger",
 	},
 	{
 		"os",
 		[]string{"Getenv", "LookupEnv", "Environ"},
 		[]string{"internal/config", "cmd", "scripts", "test"},
-		"nothing below config reads the environment",
+		"only commands and internal/config may read environment variables",
 	},
 	{
 		"net/http",
 		[]string{"ProxyFromEnvironment"},
 		[]string{"cmd", "scripts", "test"},
-		"nothing below config reads the environment",
+		"only commands may read proxy settings from the environment",
 	},
-	{"os", []string{"Exit"}, []string{"cmd", "scripts", "test"}, "only main ends the program"},
+	{"os", []string{"Exit"}, []string{"cmd", "scripts", "test"}, "only commands may exit the process"},
 	{
 		"net",
 		[]string{
 			"Listen", "ListenPacket", "ListenConfig", "Dial", "DialTimeout", "DialUDP", "Dialer", "DefaultResolver",
 			"Interfaces", "InterfaceAddrs",
 		},
-		// The last four are no part of a node: clients that p2pctl runs, and Docker's proxy.
+		// The last four packages are exempt because they are not part of a node. They implement p2pctl's clients and
+		// the Docker proxy.
 		[]string{
 			"internal/support/hostnet", "cmd", "scripts", "test", "internal/admin/adminclient", "internal/admin/doctor",
 			"internal/engine/engineconfig", "internal/engine/dockerproxy",
 		},
-		"a node uses its hostnet.Network",
+		"use the node's hostnet.Network instead of accessing the network directly",
 	},
 }
 
-// banned finds uses of what the rules of the house forbid. Tests may.
-func banned(files []*file) []string {
+// checkBannedAPIs reports uses of the identifiers listed in bans. Tests and generated files are exempt.
+func checkBannedAPIs(files []*file) []string {
 	var found []string
 	for _, f := range files {
 		if f.test || f.generated() {
@@ -136,42 +140,44 @@ func banned(files []*file) []string {
 			if within(f.dir, b.except) {
 				continue
 			}
-			found = append(found, f.uses(b)...)
+			found = append(found, f.bannedUses(b)...)
 		}
 	}
 	return found
 }
 
-// uses are the places where the file uses names of a ban.
-func (f *file) uses(b ban) []string {
+// bannedUses reports each use in f of an identifier that b forbids.
+func (f *file) bannedUses(b ban) []string {
 	local := f.localName(b.pkg)
 	if local == "" {
 		return nil
 	}
+
 	var found []string
 	ast.Inspect(f.ast, func(n ast.Node) bool {
-		if call, ok := n.(*ast.CallExpr); ok && b.pkg == "context" && logs(call) {
-			return false // a line in the log is part of no request when a library calls back without a context
+		if call, ok := n.(*ast.CallExpr); ok && b.pkg == "context" && isLogCall(call) {
+			return false // log calls may use context.Background, because some library callbacks have no context
 		}
+
 		s, ok := n.(*ast.SelectorExpr)
 		if !ok {
 			return true
 		}
 		if x, ok := s.X.(*ast.Ident); ok && x.Name == local && slices.Contains(b.names, s.Sel.Name) {
-			found = append(found, fmt.Sprintf("%s: %s.%s: %s", f.at(s), local, s.Sel.Name, b.why))
+			found = append(found, fmt.Sprintf("%s: %s.%s: %s", f.at(s), local, s.Sel.Name, b.reason))
 		}
 		return true
 	})
 	return found
 }
 
-// logs tells whether a call hands a context to a logger.
-func logs(call *ast.CallExpr) bool {
+// isLogCall reports whether call invokes a logging method that takes a context.
+func isLogCall(call *ast.CallExpr) bool {
 	s, ok := call.Fun.(*ast.SelectorExpr)
 	return ok && slices.Contains([]string{"LogAttrs", "Enabled", "Handle"}, s.Sel.Name)
 }
 
-// localName is the name by which the file calls a package, or "" when it does not import it.
+// localName returns the name under which f imports pkg, or "" if f does not import it.
 func (f *file) localName(pkg string) string {
 	for _, spec := range f.ast.Imports {
 		if spec.Path.Value != `"`+pkg+`"` {
@@ -185,67 +191,71 @@ func (f *file) localName(pkg string) string {
 	return ""
 }
 
-// purePackages do no I/O, read no clock and start nothing.
+// purePackages lists the packages that must not perform I/O or read the clock.
 var purePackages = []string{
 	"transfer/swarm", "internal/oci", "internal/blobstore/piece", "ring", "internal/catalog/state",
 }
 
-// impure returns uses of the network, files, clocks and goroutines in packages of pure logic, and of locks in swarm.
-func impure(files []*file) []string {
+// checkPurity reports network, file and clock access in pure packages. It also reports goroutines and channels in the
+// swarm and state packages, and imports of sync or context in swarm.
+func checkPurity(files []*file) []string {
 	var found []string
 	for _, f := range files {
 		if f.test || !within(f.dir, purePackages) {
 			continue
 		}
-		for _, imported := range f.all {
+
+		for _, imported := range f.imports {
 			top, _, _ := strings.Cut(imported, "/")
 			if slices.Contains([]string{"net", "os", "syscall"}, top) ||
 				f.dir == "transfer/swarm" && (imported == "sync" || imported == "context") {
-				found = append(found, fmt.Sprintf("%s: imports %s, but %s is pure", f.name, imported, f.dir))
+				found = append(found,
+					fmt.Sprintf("%s: must not import %s, because %s is a pure package", f.name, imported, f.dir))
 			}
 		}
-		found = append(found, f.uses(ban{
+
+		found = append(found, f.bannedUses(ban{
 			"time",
 			[]string{"Now", "Since", "Sleep", "After", "NewTimer", "NewTicker", "Tick"},
 			nil,
-			f.dir + " is pure",
+			f.dir + " is a pure package and must not use the clock",
 		})...)
 		if f.dir == "transfer/swarm" || f.dir == "internal/catalog/state" {
-			found = append(found, f.starts()...)
+			found = append(found, f.concurrencyUses()...)
 		}
 	}
 	return found
 }
 
-// starts are the file's go statements and channels.
-func (f *file) starts() []string {
+// concurrencyUses reports each go statement and channel type in f.
+func (f *file) concurrencyUses() []string {
 	var found []string
 	ast.Inspect(f.ast, func(n ast.Node) bool {
 		switch n.(type) {
 		case *ast.GoStmt, *ast.ChanType:
-			found = append(found, f.at(n)+": no goroutine and no channel belongs here")
+			found = append(found, f.at(n)+": this package must not use goroutines or channels")
 		}
 		return true
 	})
 	return found
 }
 
-// testing finds the package testing in what is built into the product.
-func testingOutside(files []*file) []string {
+// checkTestingImports reports production files that import the testing package.
+func checkTestingImports(files []*file) []string {
 	var found []string
 	for _, f := range files {
 		if f.test || within(f.dir, []string{"test"}) || strings.HasSuffix(f.dir, "test") {
 			continue
 		}
-		if slices.Contains(f.all, "testing") {
-			found = append(found, f.name+": imports testing")
+		if slices.Contains(f.imports, "testing") {
+			found = append(found, f.name+": production code must not import the testing package")
 		}
 	}
 	return found
 }
 
-// changing finds package variables that code of the package assigns to.
-func changing(files []*file) []string {
+// checkPackageVars reports assignments to package-level variables in non-test code.
+func checkPackageVars(files []*file) []string {
 	vars := map[string]map[string]bool{}
 	for _, f := range files {
 		if f.test || f.generated() {
@@ -267,24 +277,26 @@ func changing(files []*file) []string {
 			}
 		}
 	}
+
 	var found []string
 	for _, f := range files {
 		if !f.test && !f.generated() {
-			found = append(found, f.assigned(vars[f.dir])...)
+			found = append(found, f.assignmentsTo(vars[f.dir])...)
 		}
 	}
 	return found
 }
 
-// assigned are the places where the file sets package variables that no name nearer by hides.
-func (f *file) assigned(vars map[string]bool) []string {
+// assignmentsTo reports assignments in f to the given package-level variables, unless a local name shadows them.
+func (f *file) assignmentsTo(vars map[string]bool) []string {
 	var found []string
 	for _, decl := range f.ast.Decls {
 		fn, ok := decl.(*ast.FuncDecl)
 		if !ok || fn.Body == nil {
 			continue
 		}
-		local := names(fn)
+
+		local := declaredNames(fn)
 		ast.Inspect(fn.Body, func(n ast.Node) bool {
 			a, ok := n.(*ast.AssignStmt)
 			if !ok || a.Tok == token.DEFINE {
@@ -292,7 +304,8 @@ func (f *file) assigned(vars map[string]bool) []string {
 			}
 			for _, left := range a.Lhs {
 				if x, ok := left.(*ast.Ident); ok && vars[x.Name] && !local[x.Name] {
-					found = append(found, fmt.Sprintf("%s: package variable %s changes", f.at(a), x.Name))
+					found = append(found,
+						fmt.Sprintf("%s: package variable %s must not be reassigned", f.at(a), x.Name))
 				}
 			}
 			return true
@@ -301,8 +314,8 @@ func (f *file) assigned(vars map[string]bool) []string {
 	return found
 }
 
-// names are all that a function declares anywhere in itself.
-func names(fn *ast.FuncDecl) map[string]bool {
+// declaredNames returns the names of the parameters, fields, variables and constants declared anywhere in fn.
+func declaredNames(fn *ast.FuncDecl) map[string]bool {
 	local := map[string]bool{}
 	ast.Inspect(fn, func(n ast.Node) bool {
 		switch n := n.(type) {
@@ -343,24 +356,26 @@ func sorted(set map[string]bool) []string {
 	return list
 }
 
-// repeatedKeys returns log attributes whose key the line already has: readers of JSON see only one of the two. Every
-// line of a node has the key "node".
-func repeatedKeys(files []*file) []string {
+// checkLogKeys reports duplicate attribute keys in log calls, because JSON parsers keep only one of the values. A
+// node's logger already adds the key "node" to every record.
+func checkLogKeys(files []*file) []string {
 	var found []string
 	for _, f := range files {
 		slog := f.localName("log/slog")
-		if f.test || slog == "" || within(f.dir, rigs) {
+		if f.test || slog == "" || within(f.dir, testSupportDirs) {
 			continue
 		}
+
 		ast.Inspect(f.ast, func(n ast.Node) bool {
 			call, ok := n.(*ast.CallExpr)
 			if !ok {
 				return true
 			}
+
 			seen := map[string]bool{`"node"`: f.dir != "node"}
 			for _, arg := range call.Args {
 				if key := attributeKey(arg, slog); key != "" && seen[key] {
-					found = append(found, fmt.Sprintf("%s: the log line has the key %s twice", f.at(arg), key))
+					found = append(found, fmt.Sprintf("%s: duplicate log key %s", f.at(arg), key))
 				} else {
 					seen[key] = true
 				}
@@ -371,8 +386,8 @@ func repeatedKeys(files []*file) []string {
 	return found
 }
 
-// attributeKey returns the key of an attribute such as slog.String("digest", d), in quotes. slog is the package's name
-// in the file. It returns "" for any other expression.
+// attributeKey returns the quoted key of an attribute such as slog.String("digest", d), or "" for any other expression.
+// The slog parameter is the name under which the file imports log/slog.
 func attributeKey(x ast.Expr, slog string) string {
 	call, ok := x.(*ast.CallExpr)
 	if !ok || len(call.Args) < 2 {
@@ -382,27 +397,30 @@ func attributeKey(x ast.Expr, slog string) string {
 	if !ok {
 		return ""
 	}
-	key, isText := call.Args[0].(*ast.BasicLit)
-	if from, ok := s.X.(*ast.Ident); !ok || from.Name != slog || !isText {
+
+	key, isLiteral := call.Args[0].(*ast.BasicLit)
+	if from, ok := s.X.(*ast.Ident); !ok || from.Name != slog || !isLiteral {
 		return ""
 	}
 	return key.Value
 }
 
-// mixedConditions finds conditions of the product that mix && and || without brackets.
-func mixedConditions(files []*file) []string {
+// checkMixedConditions reports conditions in production code that mix && and || without parentheses.
+func checkMixedConditions(files []*file) []string {
 	isAnd := func(e ast.Expr) bool {
 		b, ok := e.(*ast.BinaryExpr)
 		return ok && b.Op == token.LAND
 	}
+
 	found := map[string]bool{}
 	for _, f := range files {
-		if f.test || f.generated() || within(f.dir, rigs) {
+		if f.test || f.generated() || within(f.dir, testSupportDirs) {
 			continue
 		}
+
 		ast.Inspect(f.ast, func(n ast.Node) bool {
 			if or, ok := n.(*ast.BinaryExpr); ok && or.Op == token.LOR && (isAnd(or.X) || isAnd(or.Y)) {
-				found[f.at(or)+": give each idea a name or a line of its own"] = true
+				found[f.at(or)+": condition mixes && and ||; split it or extract a named variable"] = true
 			}
 			return true
 		})
@@ -410,15 +428,16 @@ func mixedConditions(files []*file) []string {
 	return sorted(found)
 }
 
-// misplacedFarms finds tests that run whole nodes beside the code that those nodes import. Go compiles such a package
-// again with its own tests, and then every package between it and node.
-func misplacedFarms(files []*file) []string {
+// checkFarmTestDirs reports tests that import test/testfarm from outside a farmtest directory. Such tests slow down the
+// build, because Go must recompile the package under test and every package through which node depends on it.
+func checkFarmTestDirs(files []*file) []string {
 	var found []string
 	for _, f := range files {
-		isExempt := path.Base(f.dir) == "farmtest" || within(f.dir, rigs) || within(f.dir, []string{"cmd"})
-		needsExports := f.name == "node/farm_cache_test.go" // of export_test.go
-		if slices.Contains(f.inside, "test/testfarm") && !isExempt && !needsExports {
-			found = append(found, fmt.Sprintf("%s: a test with test/testfarm belongs in %s/farmtest", f.name, f.dir))
+		isExempt := path.Base(f.dir) == "farmtest" || within(f.dir, testSupportDirs) || within(f.dir, []string{"cmd"})
+		needsExports := f.name == "node/farm_cache_test.go" // this file depends on export_test.go
+		if slices.Contains(f.moduleImports, "test/testfarm") && !isExempt && !needsExports {
+			found = append(found,
+				fmt.Sprintf("%s: a test that imports test/testfarm belongs in %s/farmtest", f.name, f.dir))
 		}
 	}
 	return found

@@ -10,30 +10,30 @@ import (
 	"strings"
 )
 
-// module is the import path that all packages of the tree begin with.
+// module is the import path prefix of all packages in this repository.
 const module = "github.com/pullonce/pullonce"
 
-// A file is one parsed Go file of the tree.
+// A file is a parsed Go source file.
 type file struct {
-	name   string // path below the root
-	test   bool   // ends in _test.go
-	dir    string
-	ast    *ast.File
-	fset   *token.FileSet
-	inside []string // packages of this module that it imports, by their folder
-	all    []string // everything that it imports
+	name          string // path relative to the module root
+	test          bool   // whether the name ends in _test.go
+	dir           string
+	ast           *ast.File
+	fset          *token.FileSet
+	moduleImports []string // imports from this module, relative to the module root
+	imports       []string // all import paths
 }
 
-// generated tells whether a tool wrote the file.
+// generated reports whether f contains generated code.
 func (f *file) generated() bool { return ast.IsGenerated(f.ast) }
 
-// at is a node's place as file:line.
+// at returns the position of n in the form file:line.
 func (f *file) at(n ast.Node) string {
 	return f.name + ":" + strconv.Itoa(f.fset.Position(n.Pos()).Line)
 }
 
-// parseTree parses every Go file of the module that tree is the root of. Folders with a go.mod of their own are other
-// modules; testdata and hidden folders are not built.
+// parseTree parses every Go file in the module rooted at tree. It skips nested modules, testdata and hidden
+// directories.
 func parseTree(tree fs.FS) ([]*file, error) {
 	var files []*file
 	fset := token.NewFileSet()
@@ -42,11 +42,12 @@ func parseTree(tree fs.FS) ([]*file, error) {
 			return err
 		}
 		if entry.IsDir() {
-			return skip(tree, name)
+			return skipIgnoredDir(tree, name)
 		}
 		if path.Ext(name) != ".go" {
 			return nil
 		}
+
 		text, err := fs.ReadFile(tree, name)
 		if err != nil {
 			return err
@@ -61,7 +62,7 @@ func parseTree(tree fs.FS) ([]*file, error) {
 	return files, err
 }
 
-func skip(tree fs.FS, dir string) error {
+func skipIgnoredDir(tree fs.FS, dir string) error {
 	base := path.Base(dir)
 	if dir == "." {
 		return nil
@@ -80,11 +81,11 @@ func newFile(name string, parsed *ast.File, fset *token.FileSet) *file {
 	for _, spec := range parsed.Imports {
 		imported, err := strconv.Unquote(spec.Path.Value)
 		if err != nil {
-			continue // the parser has checked it
+			continue // unreachable: the parser has already validated the import path
 		}
-		f.all = append(f.all, imported)
-		if inside, ok := strings.CutPrefix(imported, module+"/"); ok {
-			f.inside = append(f.inside, inside)
+		f.imports = append(f.imports, imported)
+		if dir, ok := strings.CutPrefix(imported, module+"/"); ok {
+			f.moduleImports = append(f.moduleImports, dir)
 		}
 	}
 	return f

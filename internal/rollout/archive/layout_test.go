@@ -15,7 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestEachToolsNamesAreUnderstood(t *testing.T) {
+// Docker, ctr and skopeo record image names in different annotations.
+func TestEntryNameParsesAnnotations(t *testing.T) {
 	for _, c := range []struct{ ref, name, repository, tag string }{
 		{"1", "docker.io/library/nginx:1", "docker.io/library/nginx", "1"}, // Docker, ctr
 		{"1", "", "", "1"}, // skopeo
@@ -28,7 +29,8 @@ func TestEachToolsNamesAreUnderstood(t *testing.T) {
 		e.Annotations.Ref = c.ref
 		e.Annotations.Name = c.name
 		if repository, tag := e.name(); repository != c.repository || tag != c.tag {
-			t.Errorf("name of %+v = %q, %q; want %q, %q", e.Annotations, repository, tag, c.repository, c.tag)
+			t.Errorf("name() with annotations %+v = %q, %q; want %q, %q",
+				e.Annotations, repository, tag, c.repository, c.tag)
 		}
 	}
 }
@@ -38,13 +40,15 @@ func discard(_ oci.Digest, _ int64, content io.Reader) error {
 	return err
 }
 
-func TestAHugeIndexIsRefusedUnread(t *testing.T) {
+// An oversized index is rejected based on its tar header, before its content is read.
+func TestReadLayoutRejectsOversizedIndex(t *testing.T) {
 	var head bytes.Buffer
 	if err := tar.NewWriter(&head).WriteHeader(fileHeader(indexFile, 1<<40)); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := readLayout(&head, discard); err == nil || !strings.Contains(err.Error(), "is larger than") {
-		t.Errorf("readLayout = %v; want an error about the size", err)
+		t.Errorf("readLayout = %v; want a size limit error", err)
 	}
 }
 
@@ -55,12 +59,14 @@ func FuzzReadLayout(f *testing.F) {
 	} {
 		var seed bytes.Buffer
 		out := tar.NewWriter(&seed)
-		if err := errors.Join(writeSmallFile(out, blobPath(d), nil), writeSmallFile(out, indexFile, []byte(index)),
-			out.Close()); err != nil {
+		err := errors.Join(writeSmallFile(out, blobPath(d), nil), writeSmallFile(out, indexFile, []byte(index)),
+			out.Close())
+		if err != nil {
 			f.Fatal(err)
 		}
 		f.Add(seed.Bytes())
 	}
+
 	f.Fuzz(func(t *testing.T, archive []byte) {
 		entries, err := readLayout(bytes.NewReader(archive), discard)
 		if err != nil && !errors.Is(err, imageapi.ErrInvalid) {
@@ -68,23 +74,25 @@ func FuzzReadLayout(f *testing.F) {
 		}
 		for _, e := range entries {
 			if e.name(); e.Digest.IsZero() {
-				t.Errorf("readLayout accepts %+v, which has no digest", e)
+				t.Errorf("readLayout returned entry %+v; want a nonzero digest", e)
 			}
 		}
 	})
 }
 
-func TestZstdIsReadAndXzIsNamed(t *testing.T) {
+func TestReadLayoutAcceptsZstdAndRejectsXz(t *testing.T) {
 	var plain bytes.Buffer
 	out := tar.NewWriter(&plain)
 	encoder, err := zstd.NewWriter(nil)
 	if err := errors.Join(err, writeSmallFile(out, indexFile, []byte("{}")), out.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := readLayout(bytes.NewReader(encoder.EncodeAll(plain.Bytes(), nil)), discard); err != nil {
-		t.Errorf("readLayout of zstd = %v; want nil", err)
+		t.Errorf("readLayout(zstd archive) = %v; want nil", err)
 	}
+
 	if _, err := readLayout(strings.NewReader("\xfd7zXZ\x00"), discard); !strings.Contains(fmt.Sprint(err), "xz") {
-		t.Errorf("readLayout of xz = %v; want an error that names the format", err)
+		t.Errorf("readLayout(xz archive) = %v; want an error that mentions xz", err)
 	}
 }

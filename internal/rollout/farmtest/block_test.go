@@ -19,7 +19,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// wantBlocked fails the test unless the nodes refuse HEAD and GET of a path, and give the reason.
+// wantBlocked checks that each node returns 403 for HEAD and GET requests to path, and reports the block reason.
 func wantBlocked(t *testing.T, path string, nodes ...*testfarm.Node) {
 	t.Helper()
 	for _, n := range nodes {
@@ -27,16 +27,16 @@ func wantBlocked(t *testing.T, path string, nodes ...*testfarm.Node) {
 		get := n.Request(t.Context(), http.MethodGet, path, testfarm.AcceptAll...)
 		hasReason := bytes.Contains(get.Body, []byte(testfarm.BlockReason))
 		if head.Status != http.StatusForbidden || get.Status != http.StatusForbidden || !hasReason {
-			t.Errorf("%s at %s: HEAD = %d, GET = %d %.200q; want 403 with the reason",
+			t.Errorf("%s on %s: HEAD = %d, GET = %d %.200q; want 403 with the block reason",
 				path, n.Name(), head.Status, get.Status, get.Body)
 		}
 	}
 }
 
-func wantReason(t *testing.T, what string, err error) {
+func wantBlockedError(t *testing.T, what string, err error) {
 	t.Helper()
 	if !strings.Contains(fmt.Sprint(err), testfarm.BlockReason) {
-		t.Errorf("%s = %v; want a refusal with the reason", what, err)
+		t.Errorf("%s = %v; want an error containing the block reason", what, err)
 	}
 }
 
@@ -46,17 +46,19 @@ func tryCommand(t *testing.T, n *testfarm.Node, c imageapi.Command, image string
 	return err
 }
 
-func TestABlockedImageIsRefusedUnderAnyNameAndOnEveryPath(t *testing.T) {
+func TestBlockAppliesToAllNamesAndOperations(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 1})
 		server := f.Nodes[0]
 		agent := f.Nodes[2]
 		ctx := t.Context()
-		amd, arm := testfarm.ImageAt(t, f, "", 3600, 2048, 4096), testfarm.RandomImage(t, 3602, "arm64")
+		amd := testfarm.ImageAt(t, f, "", 3600, 2048, 4096)
+		arm := testfarm.RandomImage(t, 3602, "arm64")
 		sibling := testfarm.ImageAt(t, f, "team/sibling", 3600, 2048)
 		if sibling.Layers[0].Digest != amd.Layers[0].Digest {
-			t.Fatal("the images share no base layer")
+			t.Fatal("test images have different base layers; want a shared layer")
 		}
+
 		index, err := images.Index(amd, arm)
 		testfarm.NoError(t, err)
 		app := testfarm.HostedAt(t, agent, "team/app")
@@ -70,10 +72,11 @@ func TestABlockedImageIsRefusedUnderAnyNameAndOnEveryPath(t *testing.T) {
 		layer := testfarm.LayerOf("docker.io/"+byDigest, amd.Layers[1])
 		testfarm.AwaitUnpacked(t, f, agent, layer)
 
-		if r := testfarm.BlockImage(t, f, testfarm.WebStable); len(r.Blocks[0].Manifests) != 2 ||
-			r.Blocks[0].Incomplete || len(r.Failed) > 0 {
-			t.Errorf("block = %+v; want the index with two platforms, on all hosts", r)
+		r := testfarm.BlockImage(t, f, testfarm.WebStable)
+		if len(r.Blocks[0].Manifests) != 2 || r.Blocks[0].Incomplete || len(r.Failed) > 0 {
+			t.Errorf("block = %+v; want a complete block with 2 platform manifests and no failed hosts", r)
 		}
+
 		for repo, tag := range map[string]string{
 			testfarm.Web: "stable",
 			"team/copy":  "1",
@@ -93,30 +96,34 @@ func TestABlockedImageIsRefusedUnderAnyNameAndOnEveryPath(t *testing.T) {
 			for _, name := range []string{
 				testfarm.WebStable, "team/copy:1", app.Name + ":1", testfarm.Web + ":arm@" + arm.Digest.String(),
 			} {
-				wantReason(t, fmt.Sprint(c, " ", name), tryCommand(t, server, c, name))
+				wantBlockedError(t, fmt.Sprint(c, " ", name), tryCommand(t, server, c, name))
 			}
 		}
-		wantReason(t, "retag", tryCommand(t, server, imageapi.Retag, app.Name+":good@"+index.Digest.String()))
+		wantBlockedError(t, "retag", tryCommand(t, server, imageapi.Retag, app.Name+":good@"+index.Digest.String()))
+
 		for _, n := range f.Nodes {
 			r := n.Send(ctx, http.MethodPut, app.Name+"/manifests/good", bytes.NewReader(index.Raw), "Content-Type",
 				index.MediaType)
 			if r.Status != http.StatusForbidden || !bytes.Contains(r.Body, []byte(testfarm.BlockReason)) {
-				t.Errorf("push at %s = %d %s; want 403 with the reason", n.Name(), r.Status, r.Body)
+				t.Errorf("push to %s = %d %s; want 403 with the block reason", n.Name(), r.Status, r.Body)
 			}
 		}
+
 		_, err = server.Admin().ImportImages(ctx, imageapi.Import{Name: "site/other"}, bytes.NewReader(archive))
-		wantReason(t, "import", err)
+		wantBlockedError(t, "import", err)
 		_, err = server.Admin().ExportImages(ctx, imageapi.Export{Images: []string{byDigest}}, io.Discard)
-		wantReason(t, "export", err)
+		wantBlockedError(t, "export", err)
+
 		backup, warnings := testfarm.ExportFrom(t, f, imageapi.Export{Hosted: true})
 		if testfarm.Untar(t, backup)[testfarm.PathInLayout(amd.Digest)] != nil ||
 			!strings.Contains(fmt.Sprint(warnings), testfarm.BlockReason) {
-			t.Errorf("the backup warns %q; want it to leave out the blocked image, and to say why", warnings)
+			t.Errorf("export warnings = %q; want the blocked image to be skipped with the block reason", warnings)
 		}
-		_, err = testfarm.OpenLayer(t, agent, layer)
-		wantReason(t, "fast start", err)
 
-		testfarm.PutImage(t, f, 3604, testfarm.Web, "stable", 2048) // the tag has moved on
+		_, err = testfarm.OpenLayer(t, agent, layer)
+		wantBlockedError(t, "fast start", err)
+
+		testfarm.PutImage(t, f, 3604, testfarm.Web, "stable", 2048) // move the tag to a new image
 		testfarm.Operate(t, f, imageapi.Unblock, testfarm.WebStable, imageapi.Request{})
 		for _, n := range f.Nodes {
 			testfarm.NoError(t,
@@ -125,19 +132,22 @@ func TestABlockedImageIsRefusedUnderAnyNameAndOnEveryPath(t *testing.T) {
 	})
 }
 
-// Anybody can publish an index that lists an innocent image.
-func TestThePlatformsOfABlockedIndexAreBlockedOnlyInItsRepository(t *testing.T) {
+// Blocking an index blocks its platform manifests only in the same repository, because an attacker can publish an
+// index that lists a legitimate image.
+func TestBlockScopesPlatformsToRepository(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
-		n, ctx := f.Nodes[0], t.Context()
-		pause, evil := testfarm.PutImage(t, f, 4810, "library/pause", "1", 2048), testfarm.RandomImage(t, 4811, "arm64")
+		n := f.Nodes[0]
+		ctx := t.Context()
+		pause := testfarm.PutImage(t, f, 4810, "library/pause", "1", 2048)
+		evil := testfarm.RandomImage(t, 4811, "arm64")
 		index, err := images.Index(pause, evil)
 		testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "stable"),
 			testfarm.PullImage(ctx, n, testfarm.Web, "stable")))
 		testfarm.Operate(t, f, imageapi.SetPin, "pause:1", imageapi.Request{})
 
 		if r := testfarm.BlockImage(t, f, index.Digest.String()); len(r.Unpinned) > 0 {
-			t.Errorf("the block has ended the pins %v; want none", r.Unpinned)
+			t.Errorf("block removed pins %v; want none", r.Unpinned)
 		}
 		testfarm.NoError(t, testfarm.PullImage(ctx, n, "library/pause", "1"))
 		wantBlocked(t, testfarm.Web+"/manifests/"+pause.Digest.String(), n)
@@ -149,45 +159,48 @@ func TestThePlatformsOfABlockedIndexAreBlockedOnlyInItsRepository(t *testing.T) 
 	})
 }
 
-func TestABlockNeedsNoUpstreamAndHoldsWithoutServers(t *testing.T) {
+func TestBlockSurvivesUpstreamAndServerOutages(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		server := f.Nodes[0]
 		agent := f.Nodes[1]
-		away := f.Nodes[2]
-		bad, good := testfarm.PutImage(t, f, 3610, testfarm.Web, "stable", 2048),
-			testfarm.PutImage(t, f, 3611, testfarm.Web, "good", 2048)
+		offline := f.Nodes[2]
+		bad := testfarm.PutImage(t, f, 3610, testfarm.Web, "stable", 2048)
+		good := testfarm.PutImage(t, f, 3611, testfarm.Web, "good", 2048)
 		for _, n := range f.Nodes {
 			testfarm.NoError(t, errors.Join(testfarm.PullImage(t.Context(), n, testfarm.Web, "stable"),
 				testfarm.PullImage(t.Context(), n, testfarm.Web, "good")))
 		}
-		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":good",
-			imageapi.Request{TTLSeconds: 600}) // its end must not end the block
-		deleted := f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusNotFound})
-		away.Stop()
 
-		if r := testfarm.BlockImage(t, f, testfarm.WebStable); r.Blocks[0].Digest.String() != bad.Digest.String() ||
-			r.Blocks[0].Incomplete {
+		// The block must remain in effect after this unrelated pin expires.
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":good", imageapi.Request{TTLSeconds: 600})
+		deleted := f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusNotFound})
+		offline.Stop()
+
+		r := testfarm.BlockImage(t, f, testfarm.WebStable)
+		if r.Blocks[0].Digest.String() != bad.Digest.String() || r.Blocks[0].Incomplete {
 			t.Errorf("block = %+v; want the cached digest %s", r.Blocks, bad.Digest)
 		}
-		away.Start()
-		wantBlocked(t, testfarm.Web+"/manifests/"+bad.Digest.String(), away, agent, server)
+		offline.Start()
+		wantBlocked(t, testfarm.Web+"/manifests/"+bad.Digest.String(), offline, agent, server)
 
 		testfarm.NoError(t, f.Hub.ClearFault(deleted))
 		server.Stop()
 		time.Sleep(20 * time.Minute)
 		f.Kill(agent)
 		agent.Start()
-		wantBlocked(t, testfarm.Web+"/manifests/"+bad.Digest.String(), agent, away)
-		wantBlocked(t, testfarm.Web+"/manifests/stable", agent, away)
+		wantBlocked(t, testfarm.Web+"/manifests/"+bad.Digest.String(), agent, offline)
+		wantBlocked(t, testfarm.Web+"/manifests/stable", agent, offline)
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), agent, testfarm.Web, good.Digest.String()))
 	})
 }
 
-func TestABlockEndsPinsAndWarmsAndNamesTheHostsThatRunTheImage(t *testing.T) {
+// Blocking an image removes its pins and warm-up jobs. Inspecting the image reports the hosts that still run it.
+func TestBlockRemovesPinsAndWarmupJobs(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
-		runs, idle := testfarm.AttachP2pengine(t, f, f.Nodes[1]), testfarm.AttachP2pengine(t, f, f.Nodes[2])
+		affected := testfarm.AttachP2pengine(t, f, f.Nodes[1])
+		unaffected := testfarm.AttachP2pengine(t, f, f.Nodes[2])
 		good := testfarm.PutImage(t, f, 3620, testfarm.Web, "stable", 2048)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		bad := testfarm.PutImage(t, f, 3621, testfarm.Web, "stable", 2048)
@@ -195,84 +208,96 @@ func TestABlockEndsPinsAndWarmsAndNamesTheHostsThatRunTheImage(t *testing.T) {
 			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+bad.Digest.String(),
 			imageapi.Request{TTLSeconds: testfarm.Hour})
-		f.Eventually("the order to pull", func() bool { return idle.MayPull(testfarm.WebAt(bad)) })
+		f.Eventually("the engine's pull to be scheduled", func() bool {
+			return unaffected.MayPull(testfarm.WebAt(bad))
+		})
+
 		index, err := images.Index(bad, testfarm.RandomImage(t, 3622, "arm64"))
 		testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "multi")))
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":multi", imageapi.Request{})
 		copied := testfarm.WebAt(bad)
 		copied.Repository.Path = "team/copy"
-		runs.Change(func(r *p2pengineapi.Report) { r.Running[copied] = 1 })
-		idle.Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(good)] = 1 })
+		affected.Change(func(r *p2pengineapi.Report) { r.Running[copied] = 1 })
+		unaffected.Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(good)] = 1 })
 
 		if r := testfarm.BlockImage(t, f, bad.Digest.String()); len(r.Unpinned) != 2 {
-			t.Errorf("the block has ended the pins %v; want those of the image and of its index", r.Unpinned)
+			t.Errorf("block removed pins %v; want the image's pin and the index's pin", r.Unpinned)
 		}
-		f.Eventually("the end of the order", func() bool { return !idle.MayPull(testfarm.WebAt(bad)) })
+		f.Eventually("the engine's pull to be cancelled", func() bool {
+			return !unaffected.MayPull(testfarm.WebAt(bad))
+		})
 		if r := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}); len(r.Pins) > 0 || len(r.Blocks) != 1 {
-			t.Errorf("the list has the pins %v and the blocks %v; want only one block", r.Pins, r.Blocks)
+			t.Errorf("list returned pins %v and blocks %v; want no pins and one block", r.Pins, r.Blocks)
 		}
-		wantReason(t, "pin of the index", tryCommand(t, f.Nodes[0], imageapi.SetPin, testfarm.Web+":multi"))
-		for _, name := range []string{bad.Digest.String(), testfarm.WebAt(bad).String(), "team/unknown@" +
-			bad.Digest.String()} {
+		wantBlockedError(t, "pinning the index", tryCommand(t, f.Nodes[0], imageapi.SetPin, testfarm.Web+":multi"))
+
+		for _, name := range []string{
+			bad.Digest.String(), testfarm.WebAt(bad).String(), "team/unknown@" + bad.Digest.String(),
+		} {
 			r := testfarm.Operate(t, f, imageapi.Inspect, name, imageapi.Request{})
 			if !slices.Equal(r.RunsOn, []string{f.Nodes[1].ID()}) || len(r.Blocks) != 1 {
-				t.Errorf("inspect %s = %+v; want the block, and only %s to run it", name, r, f.Nodes[1].ID())
+				t.Errorf("inspect %s = %+v; want one block and RunsOn = [%s]", name, r, f.Nodes[1].ID())
 			}
 		}
 
-		// A rollback and the next deployment pass over the blocked digest.
+		// Later deployments and rollbacks skip the blocked digest.
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable+"@"+good.Digest.String(),
 			imageapi.Request{TTLSeconds: testfarm.Hour, Hold: true})
 		fixed := testfarm.PutImage(t, f, 3623, testfarm.Web, "stable", 2048)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+fixed.Digest.String(), imageapi.Request{})
 		got := testfarm.Operate(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{}).Images[0].Name.Digest
 		if got != testfarm.WebAt(good).Digest {
-			t.Errorf("a rollback goes to %s; want %s", got, good.Digest)
+			t.Errorf("rollback target = %s; want %s", got, good.Digest)
 		}
 	})
 }
 
-func TestServersKeepNoBlockedImageThatStillRuns(t *testing.T) {
+// Servers normally keep a copy of every running image, but stop trying to do so once the image is blocked.
+func TestBlockStopsRetainingRunningImage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxHosted = mib })
 		bad := testfarm.PutImage(t, f, 3630, testfarm.Web, "stable", 2*mib)
 		testfarm.AttachP2pengine(t, f,
 			f.Nodes[0]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(bad)] = 1 })
-		f.Eventually("the server tries to keep the image", func() bool {
+		f.Eventually("the server to report insufficient space for the image", func() bool {
 			return len(f.Nodes[0].MustStatus().ImagesWithoutSpace) == 1
 		})
+
 		testfarm.BlockImage(t, f, testfarm.WebStable)
 		if got := f.Nodes[0].MustStatus().ImagesWithoutSpace; len(got) > 0 {
-			t.Errorf("the server still tries to keep %v", got)
+			t.Errorf("ImagesWithoutSpace after blocking the image = %v; want none", got)
 		}
 	})
 }
 
-// An agent can neither block nor unblock (P12).
-func TestOnlyAnOperatorOfAServerChangesBlocks(t *testing.T) {
+// Agents cannot block or unblock images (P12). Servers reject a block that has no valid reason.
+func TestBlockRequiresServerAndValidReason(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		unknown := testfarm.Sum256([]byte("in no cache")).String()
 		if r := testfarm.BlockImage(t, f, unknown); !r.Blocks[0].Incomplete {
-			t.Errorf("block of an unknown digest = %+v; want it marked as incomplete", r.Blocks)
+			t.Errorf("blocking an unknown digest = %+v; want an incomplete block", r.Blocks)
 		}
+
 		for _, c := range []imageapi.Command{imageapi.SetBlock, imageapi.Unblock} {
 			wantAdminStatus(t, string(c)+" on an agent", tryCommand(t, f.Nodes[1], c, unknown), http.StatusForbidden)
 		}
 		wantBlocked(t, testfarm.Web+"/manifests/"+unknown, f.Nodes...)
+
 		for _, reason := range []string{"", "\x1b[2J", strings.Repeat("a", imageapi.MaxReasonBytes+1)} {
 			q := imageapi.Request{Images: []string{unknown}, Reason: reason}
 			_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.SetBlock, q)
-			wantAdminStatus(t, fmt.Sprintf("block with the reason %.10q", reason), err, http.StatusBadRequest)
+			wantAdminStatus(t, fmt.Sprintf("block with reason %.10q", reason), err, http.StatusBadRequest)
 		}
 	})
 }
 
-func TestABlockIsIncompleteIfTheIndexIsInTooManyRepositories(t *testing.T) {
+func TestBlockIncompleteAboveRepositoryLimit(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		index, err := images.Index(testfarm.RandomImage(t, 4820, "amd64"), testfarm.RandomImage(t, 4821, "arm64"))
 		testfarm.NoError(t, err)
+
 		const limit = 20
 		for count := 1; count <= limit+1; count++ {
 			repo := fmt.Sprintf("team/app%02d", count)
@@ -281,6 +306,7 @@ func TestABlockIsIncompleteIfTheIndexIsInTooManyRepositories(t *testing.T) {
 			if count < limit {
 				continue
 			}
+
 			b := testfarm.BlockImage(t, f, index.Digest.String()).Blocks[0]
 			if want := count > limit; b.Incomplete != want || len(b.Repositories) != limit {
 				t.Errorf("with %d repositories, the block covers %d and Incomplete = %t; want %d and %t",

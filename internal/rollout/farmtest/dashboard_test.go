@@ -12,12 +12,13 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// lockedImagesPage returns the images that the dashboard shows to a local reader without the admin token.
+// lockedImagesPage returns the images that the dashboard shows to a local user who has no admin token.
 func lockedImagesPage(t *testing.T, n *testfarm.Node) (page imageapi.Listing) {
 	t.Helper()
 	r, err := n.Client().Get("http://127.0.0.1:5080/v1/events?images=true")
 	testfarm.NoError(t, err)
 	defer func() { _ = r.Body.Close() }()
+
 	lines := bufio.NewScanner(r.Body)
 	for lines.Scan() {
 		if lines.Text() == "event: images" && lines.Scan() {
@@ -25,12 +26,13 @@ func lockedImagesPage(t *testing.T, n *testfarm.Node) (page imageapi.Listing) {
 			return page
 		}
 	}
-	t.Fatalf("the events (%s) ended without images: %v", r.Status, lines.Err())
+	t.Fatalf("event stream (status %s) closed before an images event arrived: %v", r.Status, lines.Err())
 	return page
 }
 
-// A locked dashboard hides private names (P6), also on a host that has pulled nothing.
-func TestTheDashboardNamesPublicImagesWithoutAskingTheUpstream(t *testing.T) {
+// Without the admin token, the dashboard lists public images and hides private images (P6). It does not contact the
+// upstream to tell them apart, even on a host that has not pulled them.
+func TestDashboardHidesOnlyPrivateImages(t *testing.T) {
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		t := m.T
 		testfarm.PutImage(t, m.Farm, 3911, testfarm.Web, "stable", 2048)
@@ -43,7 +45,7 @@ func TestTheDashboardNamesPublicImagesWithoutAskingTheUpstream(t *testing.T) {
 		for _, n := range m.Nodes {
 			page := lockedImagesPage(t, n)
 			if len(page.Images) != 1 || page.Images[0].Name.Repository.Path != testfarm.Web || page.Hidden != 1 {
-				t.Errorf("images at %s = %+v; want the public one, and one hidden", n.Name(), page)
+				t.Errorf("images on %s = %+v; want the public image and one hidden image", n.Name(), page)
 			}
 		}
 		if got := m.Hub.Stats().SocketBytesRead; got != 0 {

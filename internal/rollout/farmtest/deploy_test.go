@@ -17,8 +17,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// deployFarm starts one server whose second registry address has TLS, and lets the user ci deploy docker.io/team/*. It
-// returns that address and the farm's CA.
+// deployFarm starts a single-server farm in which the user "ci" may deploy docker.io/team/*. It returns the farm, the
+// server's HTTPS registry address and the farm's CA certificate.
 func deployFarm(t *testing.T) (f *testfarm.Farm, address string, ca []byte) {
 	t.Helper()
 	f = testfarm.Start(t,
@@ -26,6 +26,7 @@ func deployFarm(t *testing.T) (f *testfarm.Farm, address string, ca []byte) {
 	n := f.Nodes[0]
 	testfarm.SetUser(t, f, n, "ci", "secret")
 	testfarm.SetPermissions(t, f, "rules: [{match: docker.io/team/*, who: ci, allow: deploy}]")
+
 	authority, err := n.Admin().FarmCA(t.Context(), 0)
 	if err != nil {
 		t.Fatal(err)
@@ -45,18 +46,18 @@ func deployClient(t *testing.T, f *testfarm.Farm, addresses string, ca []byte, p
 
 func wantAdminStatus(t *testing.T, what string, err error, want int) {
 	t.Helper()
-	if refusal, ok := errors.AsType[*adminapi.Error](err); !ok || refusal.Status != want {
+	if apiErr, ok := errors.AsType[*adminapi.Error](err); !ok || apiErr.Status != want {
 		t.Errorf("%s = %v; want status %d", what, err, want)
 	}
 }
 
-func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
+func TestDeployerLimitedToAllowedRepositories(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, address, ca := deployFarm(t)
 		ci := deployClient(t, f, address, ca, "secret")
 		const other = "rival/web:stable"
 		testfarm.PutImage(t, f, 2710, "rival/web", "stable", 2048)
-		want := testfarm.PutImage(t, f, 2710, testfarm.Web, "stable", 2048) // the same digest
+		want := testfarm.PutImage(t, f, 2710, testfarm.Web, "stable", 2048) // same digest as rival/web
 		testfarm.Operate(t, f, imageapi.SetPin, other, imageapi.Request{})
 
 		commands := []imageapi.Command{
@@ -72,8 +73,9 @@ func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
 					})
 			})
 			if raw, _ := json.Marshal(r); strings.Contains(string(raw), "rival") {
-				t.Errorf("the result of %s names another repository: %s", c, raw)
+				t.Errorf("%s result leaks the name of another repository: %s", c, raw)
 			}
+
 			for _, images := range [][]string{
 				{other},
 				{testfarm.WebStable, other},
@@ -85,25 +87,29 @@ func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
 				wantAdminStatus(t, string(c)+" of "+strings.Join(images, " "), err, http.StatusForbidden)
 			}
 		}
+
 		for _, c := range []imageapi.Command{
 			imageapi.List, imageapi.Retag, imageapi.Remove, imageapi.SetBlock, imageapi.Unblock,
 		} {
 			_, err := ci.RunImageCommand(t.Context(), c, imageapi.Request{Images: []string{testfarm.WebStable}})
 			wantAdminStatus(t, string(c), err, http.StatusNotFound)
 		}
+
 		testfarm.Operate(t, f, imageapi.SetBlock, other, imageapi.Request{Reason: "malware"})
 		byDigest := imageapi.Request{Images: []string{testfarm.Web + "@" + want.Digest.String()}}
 		blocked, err := ci.RunImageCommand(t.Context(), imageapi.Inspect, byDigest)
 		if raw, _ := json.Marshal(blocked); len(blocked.Blocks) != 1 || strings.Contains(string(raw), "rival") {
-			t.Errorf("inspect of a blocked digest = %s, %v; want the block without the other repository", raw, err)
+			t.Errorf("inspecting a blocked digest = %s, %v; want one block that does not mention rival/web", raw, err)
 		}
+
 		_, err = ci.Status(t.Context(), 0)
 		wantAdminStatus(t, "status", err, http.StatusNotFound)
 		_, err = ci.CreateToken(t.Context(), true, 0)
 		wantAdminStatus(t, "token create", err, http.StatusNotFound)
+
 		list, err := ci.Hosts(t.Context(), 0)
 		if err != nil || len(list.Hosts) != 1 || list.Hosts[0].Name != "node-0" || list.Hosts[0].PeerAddr != "" {
-			t.Errorf("Hosts = %+v, %v; want only the name of one host", list.Hosts, err)
+			t.Errorf("Hosts() = %+v, %v; want node-0 without its peer address", list.Hosts, err)
 		}
 
 		audit, err := os.ReadFile(filepath.Join(f.Nodes[0].Config.DataDir, "audit.log"))
@@ -111,7 +117,7 @@ func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
 			`"user":"ci","path":"/v1/images/pin"`, "user ci has no permission to deploy docker.io/rival/web",
 		} {
 			if !strings.Contains(string(audit), want) {
-				t.Errorf("the audit log is %s, %v; want %s in it", audit, err, want)
+				t.Errorf("audit log = %s, %v; want it to contain %s", audit, err, want)
 			}
 		}
 
@@ -119,30 +125,35 @@ func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
 		_, err = ci.RunImageCommand(t.Context(), imageapi.SetPin,
 			imageapi.Request{Images: []string{testfarm.WebStable}})
 		if err == nil || !strings.Contains(err.Error(), "no rule allows this user to deploy") {
-			t.Errorf("pin after the right has ended = %v; want a refusal that says why", err)
+			t.Errorf("pin after revoking the deploy permission = %v; want a permission error", err)
 		}
 	})
 }
 
-func TestADeployerTalksOnlyToAServerOfTheFarm(t *testing.T) {
+func TestDeployerRequiresMutualAuthentication(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, address, ca := deployFarm(t)
 		f.NewTokens()
-		stranger := "https://" + testfarm.RegistryOverTLS(f.Add(testfarm.WithRegistryTLS))
+		otherFarm := "https://" + testfarm.RegistryOverTLS(f.Add(testfarm.WithRegistryTLS))
 
-		_, err := deployClient(t, f, stranger, ca, "secret").Hosts(t.Context(), 0)
+		_, err := deployClient(t, f, otherFarm, ca, "secret").Hosts(t.Context(), 0)
 		if err == nil || !strings.Contains(err.Error(), "x509") {
-			t.Errorf("a request to a server of another farm = %v; want its certificate refused", err)
+			t.Errorf("Hosts() on another farm's server = %v; want a certificate error", err)
 		}
-		list, err := deployClient(t, f, "https://127.0.0.1:1,"+stranger+","+address, ca, "secret").Hosts(t.Context(), 0)
+
+		addresses := "https://127.0.0.1:1," + otherFarm + "," + address
+		list, err := deployClient(t, f, addresses, ca, "secret").Hosts(t.Context(), 0)
 		if err != nil || list.Self != f.Nodes[0].ID() {
-			t.Errorf("with two bad addresses first, %q answers: %v; want %s", list.Self, err, f.Nodes[0].ID())
+			t.Errorf("Hosts() after two unusable addresses: Self = %q, error = %v; want %s",
+				list.Self, err, f.Nodes[0].ID())
 		}
+
 		_, err = deployClient(t, f, address, ca, "wrong").Hosts(t.Context(), 0)
-		wantAdminStatus(t, "a wrong password", err, http.StatusUnauthorized)
-		if r := f.Nodes[0].Send(t.Context(), http.MethodGet, "/v1/hosts", nil, "Authorization",
-			"Basic Y2k6c2VjcmV0"); r.Status != http.StatusBadRequest {
-			t.Errorf("a request with the right password and without TLS = %d; want the registry's 400", r.Status)
+		wantAdminStatus(t, "Hosts() with a wrong password", err, http.StatusUnauthorized)
+
+		r := f.Nodes[0].Send(t.Context(), http.MethodGet, "/v1/hosts", nil, "Authorization", "Basic Y2k6c2VjcmV0")
+		if r.Status != http.StatusBadRequest {
+			t.Errorf("GET /v1/hosts with valid credentials but without TLS = %d; want 400", r.Status)
 		}
 	})
 }

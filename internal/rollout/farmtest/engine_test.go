@@ -21,27 +21,31 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestOnlySoManyEnginesUnpackAtOnce(t *testing.T) {
+func TestWarmLimitsParallelEnginePulls(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3}) // an election could exceed the limit
+		// Use a single server, because the limit can be exceeded just after a leader election.
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
 		var engines []*testfarm.ScriptedP2pengine
 		for _, n := range f.Nodes {
 			engines = append(engines, testfarm.AttachP2pengine(t, f, n))
 		}
+
 		name := testfarm.WebAt(testfarm.PutImage(t, f, 2700, testfarm.Web, "stable", 2048))
 		q := imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true, Parallel: "50%"}
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q)
+
 		for done := range len(engines) {
 			var pulling []*testfarm.ScriptedP2pengine
-			f.Eventually(fmt.Sprint("the next turns after ", done, " hosts"), func() bool {
+			f.Eventually(fmt.Sprint("the next pulls to start after ", done, " hosts finished"), func() bool {
 				r := testfarm.Operate(t, f, imageapi.Progress, name.String(), q)
 				pulling = slices.DeleteFunc(slices.Clone(engines), func(e *testfarm.ScriptedP2pengine) bool {
 					return !e.MayPull(name)
 				})
 				if len(pulling) > 2 || r.Ready() > done {
-					t.Fatalf("%d engines may pull, and the hosts are %+v; want at most 2, and %d ready",
+					t.Fatalf("%d engines are pulling, hosts = %+v; want at most 2 pulling and %d ready",
 						len(pulling), r.Hosts, done)
 				}
+
 				queued := len(slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool {
 					return h.Step != imageapi.Queued
 				}))
@@ -53,54 +57,62 @@ func TestOnlySoManyEnginesUnpackAtOnce(t *testing.T) {
 	})
 }
 
-// P7.
-func TestTheEnginesTagFollowsTheSwitchAndAHostThatStaysBehindIsNamed(t *testing.T) {
+// Moving a pin updates the tag in each container engine, and reports the hosts that could not be updated (P7).
+func TestPinUpdatesEngineTags(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 2)
-		good, full := testfarm.AttachP2pengine(t, f, f.Nodes[0]), testfarm.AttachP2pengine(t, f, f.Nodes[1])
+		good := testfarm.AttachP2pengine(t, f, f.Nodes[0])
+		full := testfarm.AttachP2pengine(t, f, f.Nodes[1])
 		old := testfarm.WebAt(testfarm.PutImage(t, f, 2710, testfarm.Web, "stable", 2048))
 		next := testfarm.WebAt(testfarm.PutImage(t, f, 2711, testfarm.Web, "stable", 2048))
 		tag := oci.Image{Repository: old.Repository, Tag: "stable"}
 		for _, e := range []*testfarm.ScriptedP2pengine{good, full} {
-			e.Change(func(r *p2pengineapi.Report) { r.Tags[tag], r.Running[old] = old.Digest, 1 })
+			e.Change(func(r *p2pengineapi.Report) {
+				r.Tags[tag] = old.Digest
+				r.Running[old] = 1
+			})
 		}
 		testfarm.Operate(t, f, imageapi.SetPin, tag.At(old.Digest).String(), imageapi.Request{})
 
 		full.Set(next, p2pengineapi.ImageState{Error: "not enough space"})
 		q := imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Parallel: "1", Hold: true}
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q)
-		f.Eventually("a host that fails does not keep its turn", func() bool { return good.MayPull(next) })
+		f.Eventually("the healthy host to acquire the pull slot", func() bool { return good.MayPull(next) })
 		good.Set(next, p2pengineapi.ImageState{Present: true})
-		f.Eventually("one host is ready, and the other says why not", func() bool {
+		f.Eventually("one host to be ready and the other to report insufficient space", func() bool {
 			r := testfarm.Operate(t, f, imageapi.Progress, next.String(), q)
 			return r.Ready() == 1 && strings.Contains(fmt.Sprint(r.Hosts), "not enough space")
 		})
+
 		for _, e := range testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Engines {
 			if e.Tags[tag] != old.Digest || e.Running[old] != 1 {
-				t.Errorf("before the switch an engine is %+v; want the old digest as tag and running", e)
+				t.Errorf("engine before moving the pin = %+v; want the old digest to be tagged and running", e)
 			}
 		}
 
 		r := testfarm.Operate(t, f, imageapi.SetPin, tag.At(next.Digest).String(), imageapi.Request{})
 		if len(r.Engines) != 1 ||
 			r.Engines[0].Tags[tag] != next.Digest || len(r.Failed) != 1 || r.Failed[0].ID != f.Nodes[1].ID() {
-			t.Errorf("pin = %+v; want the new tag on the first host, and the second one as failed", r)
+			t.Errorf("pin = %+v; want the tag to be updated on the first host and a failure on the second", r)
 		}
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnTag); strings.Count(got, "a different digest") != 1 {
 			t.Errorf("warnings = %s; want one about the engine's tag", got)
 		}
+
 		other := testfarm.WebAt(testfarm.PutImage(t, f, 2712, testfarm.Web, "other", 2048))
 		testfarm.Operate(t, f, imageapi.Warm, other.String(), imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
-		f.Eventually("the host with a failing image pulls another one", func() bool { return full.MayPull(other) })
+		f.Eventually("the failing host to start pulling another image", func() bool { return full.MayPull(other) })
+
 		back := testfarm.Operate(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{})
 		if back.Images[0].Name.Digest != old.Digest || back.History[0].EngineHosts != "all" {
-			t.Errorf("previous = %+v; want the old digest, and that the switch has used all engines", back)
+			t.Errorf("previous = %+v; want the old digest and EngineHosts = all", back)
 		}
 	})
 }
 
-// Nobody ends this hold: p2pctl and its server are killed.
-func TestAHoldMovesNoTagInAnEngineAndEndsByItself(t *testing.T) {
+// A hold (the temporary pin used during a deployment) does not change tags in container engines. It expires
+// automatically if p2pctl and its server are killed before they release it.
+func TestHoldExpiresWithoutChangingEngineTags(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		engine := testfarm.AttachP2pengine(t, f, f.Nodes[3])
@@ -108,55 +120,62 @@ func TestAHoldMovesNoTagInAnEngineAndEndsByItself(t *testing.T) {
 		engine.Set(testfarm.WebAt(old), p2pengineapi.ImageState{Present: true})
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true})
+
 		next := testfarm.PutImage(t, f, 2716, testfarm.Web, "stable", 2048)
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true, Hold: true})
 		testfarm.WantStable(t, old, f.Nodes...)
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); got != "[]" {
-			t.Errorf("warnings = %s; want no notice of the hold's end", got)
+			t.Errorf("pin warnings = %s; want no expiry warning for a temporary hold", got)
 		}
 
 		killed := f.Nodes[0]
 		f.Kill(killed)
 		f.Remove(killed)
 		time.Sleep(time.Minute)
-		f.Eventually("the end of the hold", func() bool {
+		f.Eventually("the temporary pin to expire", func() bool {
 			return len(testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Pins) == 0
 		})
 		testfarm.WantStable(t, next, f.Nodes...)
-		if err := tryCommand(t, f.Nodes[0], imageapi.History, testfarm.WebStable); !strings.Contains(fmt.Sprint(err),
-			"not found") {
-			t.Errorf("history = %v; want none", err)
+
+		err := tryCommand(t, f.Nodes[0], imageapi.History, testfarm.WebStable)
+		if !strings.Contains(fmt.Sprint(err), "not found") {
+			t.Errorf("history = %v; want a not-found error", err)
 		}
 		engine.Change(func(r *p2pengineapi.Report) {
 			if len(r.Tags) > 0 {
-				t.Errorf("the engine has the tags %v; want none, as before", r.Tags)
+				t.Errorf("engine tags = %v; want none", r.Tags)
 			}
 		})
 	})
 }
 
-func TestHostsWithoutP2pengineOrWithoutTheMirrorAreNamed(t *testing.T) {
+// Warming reports hosts that do not run p2pengine, and pinning reports engines that do not use the mirror.
+func TestEngineMisconfigurationIsReported(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(i int, c *node.Config) {
 			if i == 2 {
 				c.HostFiles = fstest.MapFS{"run/docker.sock": {}, "etc/docker/daemon.json": {Data: []byte("{}")}}
 			}
 		}})
-		server, bare := f.Nodes[0], f.Nodes[2]
+		server, unconfigured := f.Nodes[0], f.Nodes[2]
 		testfarm.AttachP2pengine(t, f, f.Nodes[1])
 		testfarm.PutImage(t, f, 2720, testfarm.Web, "stable", 2048)
+
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
-		if r.Started || !advisesP2pengine(r.Hosts, bare) {
-			t.Errorf("warm = %+v; want a refusal that names the agent without p2pengine", r)
+		if r.Started || !advisesP2pengine(r.Hosts, unconfigured) {
+			t.Errorf("warm = %+v; want a failure that identifies the agent without p2pengine", r)
 		}
 		if len(r.Failed) != 1 || r.Failed[0].ID != server.ID() {
-			t.Errorf("the hosts that do not count are %+v; want the server without an engine", r.Failed)
+			t.Errorf("exempt hosts = %+v; want only the server without an engine", r.Failed)
 		}
+
 		r = testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
-		if !slices.ContainsFunc(r.Engines, func(e imageapi.Engine) bool { return e.ID == bare.ID() && e.NoMirror }) {
-			t.Errorf("pin has the engines %+v; want the one without the mirror", r.Engines)
+		if !slices.ContainsFunc(r.Engines, func(e imageapi.Engine) bool {
+			return e.ID == unconfigured.ID() && e.NoMirror
+		}) {
+			t.Errorf("pin returned engines %+v; want NoMirror to be set for the unconfigured agent", r.Engines)
 		}
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnEngine); strings.Count(got, "so it ignores pins") != 1 {
 			t.Errorf("warnings = %s; want one about the engine without the mirror", got)
@@ -170,7 +189,8 @@ func advisesP2pengine(hosts []imageapi.Host, n *testfarm.Node) bool {
 	})
 }
 
-func TestAServerWithAnEngineCountsBeforeItsFirstPull(t *testing.T) {
+// A server that has Docker installed must take part in an engine warm-up, even if it has never served a pull.
+func TestWarmIncludesServersWithEngine(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		mirror := &fstest.MapFile{Data: []byte(`{"registry-mirrors": ["http://127.0.0.1:5000"]}`)}
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(i int, c *node.Config) {
@@ -182,6 +202,7 @@ func TestAServerWithAnEngineCountsBeforeItsFirstPull(t *testing.T) {
 		withDocker, withoutEngine := f.Nodes[1], f.Nodes[2]
 		testfarm.AttachP2pengine(t, f, f.Nodes[0])
 		testfarm.PutImage(t, f, 2721, testfarm.Web, "stable", 2048)
+
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100, Engine: true})
 		if r.Started || !advisesP2pengine(r.Hosts, withDocker) {
@@ -193,24 +214,28 @@ func TestAServerWithAnEngineCountsBeforeItsFirstPull(t *testing.T) {
 	})
 }
 
-func TestAPinHasNoEndUnlessOneIsGivenAndThatIsAnnounced(t *testing.T) {
+// A pin with a TTL reports its expiry in a warning and a metric. A pin without a TTL causes no warning.
+func TestPinExpiryWarning(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f, scrape := testfarm.ScrapedFarm(t)
 		f.SettleCatalog(f.Nodes...)
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 2730, testfarm.Web, "stable", 2048), f.Nodes...)
+
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{TTLSeconds: testfarm.Hour})
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "expires at") ||
 			!strings.Contains(scrape(), "\np2pd_pin_remaining_seconds 3") {
-			t.Errorf("warnings = %s; want the end of the pin, and about an hour in the metric", got)
+			t.Errorf("warnings = %s; want an expiry warning, and p2pd_pin_remaining_seconds near 3600", got)
 		}
+
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); got != "[]" {
-			t.Errorf("warnings = %s; want none", got)
+			t.Errorf("warnings for a permanent pin = %s; want none", got)
 		}
 	})
 }
 
-func TestTheHistoryHasTheLastTwentyPinsAndTakesShortDigests(t *testing.T) {
+// A tag's history keeps the last 20 pinned digests, and commands accept abbreviations of these digests.
+func TestPinHistoryAndShortDigests(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		var pinned []oci.Digest
@@ -222,43 +247,49 @@ func TestTheHistoryHasTheLastTwentyPinsAndTakesShortDigests(t *testing.T) {
 					imageapi.Request{})
 			}
 		}
+
 		history := testfarm.Operate(t, f, imageapi.History, testfarm.WebStable, imageapi.Request{}).History
 		if len(history) != 20 ||
 			history[0].Digest != pinned[21] || !history[0].Current || history[19].Digest != pinned[2] {
-			t.Errorf("history = %+v; want the last 20 digests, the present one first", history)
+			t.Errorf("history = %+v; want the last 20 digests, starting with the current digest", history)
 		}
+
 		for _, short := range []string{pinned[5].Hex()[:8], pinned[5].String()[:19], pinned[5].Hex()} {
-			if got := testfarm.Operate(t, f, imageapi.Inspect, testfarm.Web+"@"+short,
-				imageapi.Request{}).Images[0].Name.Digest; got != pinned[5] {
-				t.Errorf("inspect of @%s = %s; want %s", short, got, pinned[5])
+			got := testfarm.Operate(t, f, imageapi.Inspect, testfarm.Web+"@"+short,
+				imageapi.Request{}).Images[0].Name.Digest
+			if got != pinned[5] {
+				t.Errorf("inspect @%s = %s; want %s", short, got, pinned[5])
 			}
 		}
+
 		for _, name := range []string{
 			testfarm.WebStable + "@00000000", "team/other:stable@" + pinned[5].Hex()[:8], testfarm.WebStable + "@abc",
 		} {
-			if _, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.SetPin,
-				imageapi.Request{Images: []string{name}}); err == nil {
+			_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.SetPin,
+				imageapi.Request{Images: []string{name}})
+			if err == nil {
 				t.Errorf("pin %s = nil; want an error", name)
 			}
 		}
 	})
 }
 
-// P3.
-func TestANewHostGetsPinnedAndRunningImagesThatTheUpstreamHasDeleted(t *testing.T) {
+// A new host can pull pinned and running images after they have been deleted from the upstream (P3).
+func TestImagesInUseSurviveUpstreamDeletion(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		change := func(i int, c *node.Config) {
 			c.Replicas.Copies = 2
 			c.Replicas.MinCopies = 1
 		}
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1, Change: change})
-		running, pinned := testfarm.PutImage(t, f, 2770, testfarm.Web, "old", mib),
-			testfarm.PutImage(t, f, 2771, testfarm.Web, "stable", mib)
+		running := testfarm.PutImage(t, f, 2770, testfarm.Web, "old", mib)
+		pinned := testfarm.PutImage(t, f, 2771, testfarm.Web, "stable", mib)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		testfarm.AttachP2pengine(t, f,
 			f.Nodes[3]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(running)] = 2 })
+
 		for _, i := range []*images.Image{running, pinned} {
-			f.Eventually("two servers have the image", func() bool {
+			f.Eventually("two servers to store the image", func() bool {
 				r, _ := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Inspect,
 					imageapi.Request{Images: []string{testfarm.WebAt(i).String()}})
 				return len(r.Images) > 0 && len(slices.DeleteFunc(r.Images[0].Hosts, func(id string) bool {
@@ -266,45 +297,48 @@ func TestANewHostGetsPinnedAndRunningImagesThatTheUpstreamHasDeleted(t *testing.
 				})) >= 2
 			})
 		}
+
 		for _, kind := range []hub.Kind{hub.Manifest, hub.Blob} {
 			f.Hub.MustFault(hub.Fault{Kind: kind, Do: hub.Status, Status: http.StatusNotFound})
 		}
 		late := f.AddAgent(func(c *node.Config) { change(4, c) })
 		for _, reference := range []string{"stable", running.Digest.String()} {
-			f.Eventually("the pull of "+reference, func() bool {
+			f.Eventually("a successful pull of "+reference, func() bool {
 				return testfarm.PullImage(t.Context(), late, testfarm.Web, reference) == nil
 			})
 		}
 	})
 }
 
-// P12.
-func TestAnAgentsClaimToRunAPrivateImageBringsNothingIntoTheFarm(t *testing.T) {
+// A host cannot make the farm download a private image by reporting that it runs the image (P12).
+func TestRunningPrivateImageIsNotFetched(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 1, true, nil)
 		secret := testfarm.PutImage(t, f, 2775, testfarm.SecretRepo, "stable", 2048)
 		name := testfarm.WebAt(secret)
 		name.Repository.Path = testfarm.SecretRepo
 		testfarm.AttachP2pengine(t, f, f.Nodes[0]).Change(func(r *p2pengineapi.Report) { r.Running[name] = 1 })
+
 		time.Sleep(5 * time.Minute)
-		f.Eventually("the server has tried several times", func() bool {
+		f.Eventually("the upstream to send 4 authentication challenges", func() bool {
 			if testfarm.UpstreamBytes(f, secret.Layers[0].Digest) > 0 {
-				t.Fatal("the upstream has sent the private layer")
+				t.Fatal("private layer was downloaded from the upstream; want no download")
 			}
 			return f.Hub.Stats().Challenges >= 4
 		})
 	})
 }
 
-func TestStatusNamesAPinnedImageThatDoesNotFitIntoTheHostedSize(t *testing.T) {
+func TestPinWarnsWhenImageExceedsHostedLimit(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxHosted = 3 * mib })
 		testfarm.PutImage(t, f, 2780, testfarm.Web, "stable", 2*mib)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 		awaitHolders(t, f, testfarm.WebStable, 1)
+
 		second := testfarm.PutImage(t, f, 2781, testfarm.Web, "other", 2*mib)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":other", imageapi.Request{})
-		f.Eventually("the warning", func() bool {
+		f.Eventually("a warning that the pinned image exceeds hosted.max_size", func() bool {
 			got := testfarm.WarningsOf(t, f, adminapi.WarnImageSpace)
 			return strings.Contains(got,
 				second.Digest.String()[:19]+" (docker.io/"+testfarm.Web+":other): ") &&
@@ -317,9 +351,13 @@ func TestStatusNamesAPinnedImageThatDoesNotFitIntoTheHostedSize(t *testing.T) {
 	})
 }
 
-func TestWarmBelievesNoSizeAndNoLayerInAManifest(t *testing.T) {
+// Before a warm-up job starts, the node checks that each layer exists and looks up its actual size.
+func TestWarmValidatesManifestLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes, c.Store.Floor = 5*mib, 0 })
+		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) {
+			c.Store.MaxBytes = 5 * mib
+			c.Store.Floor = 0
+		})
 		var large, missing []oci.Descriptor
 		for seed := range uint64(4) {
 			large = append(large, oci.Descriptor{
@@ -332,6 +370,7 @@ func TestWarmBelievesNoSizeAndNoLayerInAManifest(t *testing.T) {
 			missing = append(missing,
 				oci.Descriptor{MediaType: "a/b", Digest: testfarm.Sum256(fmt.Append(nil, i)), Size: 1})
 		}
+
 		for want, layers := range map[string][]oci.Descriptor{"not enough space": large, "not found": missing} {
 			m := testfarm.ManifestOf(t, v1.MediaTypeImageManifest,
 				map[string]any{"config": layers[0], "layers": layers[1:]})
@@ -341,25 +380,28 @@ func TestWarmBelievesNoSizeAndNoLayerInAManifest(t *testing.T) {
 			r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
 			if r.Started || !strings.Contains(r.Hosts[0].Error, want) {
-				t.Errorf("warm = %+v; want the refusal %q", r.Hosts, want)
+				t.Errorf("warm = %+v; want an error containing %q", r.Hosts, want)
 			}
 		}
+
 		if s := f.Hub.Stats(); s.BlobBytes > 0 || len(s.Blobs) > len(large)+1 {
-			t.Errorf("the upstream sent %d bytes, and was asked for %d blobs; "+
-				"want no byte, and one missing blob at most", s.BlobBytes, len(s.Blobs))
+			t.Errorf("upstream sent %d bytes and received requests for %d blobs; want 0 bytes and at most %d blobs",
+				s.BlobBytes, len(s.Blobs), len(large)+1)
 		}
 	})
 }
 
-// P6: Docker also sends the grant to the URLs that a manifest names.
-func TestAGrantOpensOneRepository(t *testing.T) {
+// An engine's pull grant is valid for only one repository, because Docker also sends the grant to any URLs that a
+// manifest lists (P6).
+func TestEngineGrantIsScopedToRepository(t *testing.T) {
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		engine, warm := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent),
-			imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true}
-		public, secret := testfarm.PutImage(m.T, m.Farm, 4800, testfarm.Web, "1", 2048),
-			testfarm.PutImage(m.T, m.Farm, 4801, testfarm.SecretRepo, "1", 2048)
+		engine := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent)
+		warm := imageapi.Request{TTLSeconds: testfarm.Hour, Engine: true}
+		public := testfarm.PutImage(m.T, m.Farm, 4800, testfarm.Web, "1", 2048)
+		secret := testfarm.PutImage(m.T, m.Farm, 4801, testfarm.SecretRepo, "1", 2048)
+
 		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.Web+":1", warm)
-		m.Eventually("the order to pull", func() bool { return engine.MayPull(testfarm.WebAt(public)) })
+		m.Eventually("the engine's pull to be scheduled", func() bool { return engine.MayPull(testfarm.WebAt(public)) })
 		header := append([]string{"User-Agent", p2pengineapi.UserAgent(engine.Grant())}, testfarm.AcceptAll...)
 		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.SecretRepo+":1", warm)
 
@@ -368,7 +410,7 @@ func TestAGrantOpensOneRepository(t *testing.T) {
 		other := testfarm.StatusOf(m.T, m.Agent, http.MethodGet,
 			testfarm.SecretRepo+"/manifests/"+secret.Digest.String(), header...)
 		if own != http.StatusOK || other != http.StatusForbidden {
-			m.T.Errorf("with a grant, its repository gives %d and another %d; want 200 and 403", own, other)
+			m.T.Errorf("GET manifest = %d in the granted repository and %d in another; want 200 and 403", own, other)
 		}
 	}, testfarm.MirrorCredentials)
 }

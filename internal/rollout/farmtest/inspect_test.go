@@ -9,7 +9,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestInspectSaysThatTheOnlyHolderDidNotAnswer(t *testing.T) {
+// If the only node that stores an image is unreachable, inspect reports a timeout instead of "not found".
+func TestInspectReportsUnreachableNode(t *testing.T) {
 	for _, by := range []string{"tag", "digest"} {
 		t.Run(by, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
@@ -20,11 +21,12 @@ func TestInspectSaysThatTheOnlyHolderDidNotAnswer(t *testing.T) {
 				if by == "digest" {
 					q.Images[0] = testfarm.Web + "@" + image.Digest.String()
 				}
+
 				others := f.Others(holder)
 				_, err := others[0].Admin().RunImageCommand(t.Context(), imageapi.Inspect, q)
 				wantAdminStatus(t, "inspect before the pull", err, http.StatusNotFound)
 
-				f.Kill(others...) // or they could get a copy of the manifest
+				f.Kill(others...) // prevent the other servers from receiving a copy of the manifest
 				testfarm.NoError(t, testfarm.PullImage(t.Context(), holder, testfarm.Web, "stable"))
 				for _, n := range others {
 					n.Start()

@@ -16,20 +16,21 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A heapMeter samples the live heap of this process in real time, because computing takes no virtual time.
+// A heapMeter samples the process's live heap size. It runs in real time, because virtual time does not advance during
+// computation.
 type heapMeter struct {
-	isOn atomic.Bool
-	peak atomic.Int64
+	enabled atomic.Bool
+	peak    atomic.Int64
 }
 
-// startHeapMeter must be called outside of a bubble.
+// startHeapMeter starts the sampling goroutine. It must be called outside a synctest bubble.
 func startHeapMeter(t *testing.T) *heapMeter {
 	m := &heapMeter{}
 	var sampler sync.WaitGroup
 	t.Cleanup(sampler.Wait)
 	sampler.Go(func() {
 		for ; t.Context().Err() == nil; time.Sleep(20 * time.Millisecond) {
-			if m.isOn.Load() {
+			if m.enabled.Load() {
 				m.peak.Store(max(liveHeap(), m.peak.Load()))
 			}
 		}
@@ -37,15 +38,17 @@ func startHeapMeter(t *testing.T) *heapMeter {
 	return m
 }
 
-// growth returns by how many bytes the live heap grows at most while do runs.
+// growth returns the peak increase in live heap size, in bytes, while do runs.
 func (m *heapMeter) growth(do func()) int64 {
-	// Garbage that arises during a collection counts as live. A low GC target bounds it, however slow the collector is.
+	// Garbage allocated during a collection counts as live. A low GC target limits this error, even if the collector
+	// is slow.
 	defer debug.SetGCPercent(debug.SetGCPercent(20))
-	liveHeap() // empties the pools of earlier tests
+	liveHeap() // clear sync.Pool entries left by earlier tests
 	before := liveHeap()
+
 	m.peak.Store(before)
-	m.isOn.Store(true)
-	defer m.isOn.Store(false)
+	m.enabled.Store(true)
+	defer m.enabled.Store(false)
 	do()
 	return m.peak.Load() - before
 }
@@ -57,37 +60,45 @@ func liveHeap() int64 {
 	return int64(stats.HeapAlloc)
 }
 
-// Any client can pull such manifests (P4).
-func TestCommandsForImagesDoNotHoldAllManifestsInMemory(t *testing.T) {
+// Image commands must not hold all manifests in memory at the same time, because any client can fill the cache with
+// large manifests (P4).
+func TestImageCommandsUseBoundedMemory(t *testing.T) {
 	heap := startHeapMeter(t)
 	testfarm.TestAlone(t, func(t *testing.T) {
-		const manifests, layers, limit = 60, 3000, 24 * mib
+		const (
+			manifests = 60
+			layers    = 3000
+			limit     = 24 * mib
+		)
 		f := testfarm.RolloutFarm(t, 1)
+
 		for i := range manifests {
 			list := make([]map[string]any, layers)
 			for k := range list {
 				list[k] = map[string]any{"digest": fmt.Sprintf("sha256:%032x%032x", i, k), "size": 1}
 			}
-			m, tag := testfarm.ManifestOf(t, v1.MediaTypeImageManifest,
-				map[string]any{"config": list[0], "layers": list}), fmt.Sprint(i)
+			m := testfarm.ManifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": list[0], "layers": list})
+			tag := fmt.Sprint(i)
 			if _, err := f.Hub.PutManifest(testfarm.Web, tag, m.MediaType, m.Raw); err != nil {
 				t.Fatal(err)
 			}
-			if r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/"+tag,
-				testfarm.AcceptAll...); r.Status != http.StatusOK {
-				t.Fatalf("GET of a manifest = %d %s", r.Status, r.Body)
+
+			r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/"+tag, testfarm.AcceptAll...)
+			if r.Status != http.StatusOK {
+				t.Fatalf("GET manifest = %d %s; want 200", r.Status, r.Body)
 			}
 		}
+
 		for _, c := range []imageapi.Command{imageapi.List, imageapi.Inspect, imageapi.Remove} {
 			grown := heap.growth(func() {
-				if r := testfarm.Operate(t, f, c, testfarm.Web+":0", imageapi.Request{}); len(r.Images) == 0 ||
-					len(r.Failed) > 0 {
-					t.Errorf("%s = %+v; want images", c, r)
+				r := testfarm.Operate(t, f, c, testfarm.Web+":0", imageapi.Request{})
+				if len(r.Images) == 0 || len(r.Failed) > 0 {
+					t.Errorf("%s = %+v; want at least one image and no failed hosts", c, r)
 				}
 			})
-			t.Logf("%s took %d MiB", c, grown/mib)
+			t.Logf("%s grew the heap by %d MiB", c, grown/mib)
 			if grown > limit {
-				t.Errorf("%s took %d MiB; want at most %d", c, grown/mib, limit/mib)
+				t.Errorf("%s grew the heap by %d MiB; want at most %d MiB", c, grown/mib, limit/mib)
 			}
 		}
 	})

@@ -31,20 +31,21 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// awaitHolders waits until so many hosts have all layers of an image.
+// awaitHolders waits until exactly the given number of hosts have all layers of image.
 func awaitHolders(t *testing.T, f *testfarm.Farm, image string, hosts int) {
 	t.Helper()
-	f.Eventually(fmt.Sprint(image, " on ", hosts, " hosts"), func() bool {
+	f.Eventually(fmt.Sprint(image, " to be stored on ", hosts, " hosts"), func() bool {
 		return len(testfarm.Operate(t, f, imageapi.Inspect, image, imageapi.Request{}).Images[0].Hosts) == hosts
 	})
 }
 
-// P7.
-func TestAllHostsSwitchAtTheSameMoment(t *testing.T) {
+// Once any host has resolved a pinned tag to its new digest, no host returns the old digest (P7).
+func TestPinSwitchesAllHostsAtomically(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 4, testfarm.TagTTL(time.Millisecond))
 		old := testfarm.PutImage(t, f, 1400, testfarm.Web, "stable", mib)
 		testfarm.WantStable(t, old, f.Nodes[3])
+
 		next := testfarm.PutImage(t, f, 1401, testfarm.Web, "stable", 2*mib)
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{TTLSeconds: testfarm.Hour, Hold: true})
@@ -62,12 +63,14 @@ func TestAllHostsSwitchAtTheSameMoment(t *testing.T) {
 					if seen, got := switched.Load(), testfarm.StableAt(t, n); got == next.Digest.String() {
 						switched.Store(true)
 					} else if seen || got != old.Digest.String() {
-						t.Errorf("%s resolves the tag to %q; another host had switched before: %v", n.ID(), got, seen)
+						t.Errorf("%s resolved the tag to unexpected digest %q (new digest already seen: %v)",
+							n.ID(), got, seen)
 						return
 					}
 				}
 			})
 		}
+
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+next.Digest.String(), imageapi.Request{})
 		pinned.Store(true)
 		clients.Wait()
@@ -79,237 +82,272 @@ func TestAllHostsSwitchAtTheSameMoment(t *testing.T) {
 		if got := testfarm.UpstreamBytes(f, next.Layers[0].Digest); got != next.Layers[0].Size {
 			t.Errorf("the upstream sent %d bytes of the layer; want %d", got, next.Layers[0].Size)
 		}
+
 		testfarm.Operate(t, f, imageapi.Unpin, testfarm.WebStable, imageapi.Request{})
 		testfarm.WantStable(t, later, f.Nodes...)
 	})
 }
 
-// P7.
-func TestAMemberGetsThePinsThatItMissedAndKeepsThemAlone(t *testing.T) {
+// A node learns of pins that were set while it was offline, and still applies them when it later restarts without any
+// other node (P7).
+func TestPinReachesOfflineNodeAndPersists(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 3, testfarm.TagTTL(time.Hour))
-		away := f.Nodes[2]
+		offline := f.Nodes[2]
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 1410, testfarm.Web, "stable", mib), f.Nodes...)
 		next := testfarm.PutImage(t, f, 1411, testfarm.Web, "stable", mib)
-		away.Stop()
+
+		offline.Stop()
 		pin := func() []imageapi.Host {
 			return testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+next.Digest.String(),
 				imageapi.Request{TTLSeconds: testfarm.Hour}).Failed
 		}
-		if failed := pin(); len(failed) != 1 || failed[0].ID != away.ID() {
-			t.Errorf("pin has not reached %v; want %s", failed, away.ID())
+		if failed := pin(); len(failed) != 1 || failed[0].ID != offline.ID() {
+			t.Errorf("pin failed on hosts %v; want only %s", failed, offline.ID())
 		}
-		away.Start()
-		testfarm.WantStable(t, next, away)
-		awaitHolders(t, f, testfarm.WebStable, 3) // hosted.copies
+
+		offline.Start()
+		testfarm.WantStable(t, next, offline)
+		awaitHolders(t, f, testfarm.WebStable, 3) // hosted.copies defaults to 3
+
 		for _, n := range f.Nodes {
 			n.Stop()
 		}
 		testfarm.PutImage(t, f, 1412, testfarm.Web, "stable", mib)
-		away.Start()
-		testfarm.WantStable(t, next, away)
-		testfarm.PullAt(t, testfarm.Web, next.Layers[0].Digest, away)
+		offline.Start()
+		testfarm.WantStable(t, next, offline)
+		testfarm.PullAt(t, testfarm.Web, next.Layers[0].Digest, offline)
 		if got := testfarm.UpstreamBytes(f, next.Layers[0].Digest); got != next.Layers[0].Size {
 			t.Errorf("the upstream sent %d bytes of the layer; want %d", got, next.Layers[0].Size)
 		}
 	})
 }
 
-func TestAPinEndsByItselfAndNoOlderDigestComesBack(t *testing.T) {
+// After a pin expires, the tag resolves to the upstream's current digest instead of a digest cached before the pin.
+func TestPinExpiryRestoresUpstreamDigest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, testfarm.TagTTL(time.Hour))
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 1420, testfarm.Web, "stable", 2048), f.Nodes...)
 		pinned := testfarm.WebStable + "@" + testfarm.PutImage(t, f, 1421, testfarm.Web, "stable", 2048).Digest.String()
 		later := testfarm.PutImage(t, f, 1422, testfarm.Web, "stable", 2048)
+
 		testfarm.Operate(t, f, imageapi.SetPin, pinned, imageapi.Request{})
 		testfarm.Operate(t, f, imageapi.SetPin, pinned, imageapi.Request{TTLSeconds: 0.1})
-		f.Eventually("the upstream's digest", func() bool {
+		f.Eventually("the tag to resolve to the upstream's current digest", func() bool {
 			return testfarm.StableAt(t, f.Nodes[0]) == later.Digest.String()
 		})
 	})
 }
 
-func TestAFailedPullOfAPinnedImageRaisesAnAlarm(t *testing.T) {
+func TestPinAlarmOnFailedPull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		i := testfarm.PutImage(t, f, 1430, testfarm.Web, "stable", mib)
 		layer := i.Layers[0].Digest
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: layer.String(), Do: hub.Status, Status: http.StatusNotFound})
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+
 		err := testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, "stable")
-		if alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms); !strings.Contains(alarms,
-			"a pull of the pinned image "+i.Digest.String()[:19]) {
-			t.Errorf("after a pull that ended with %v the alarms are %s; want one that names the pin", err, alarms)
+		alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms)
+		if !strings.Contains(alarms, "a pull of the pinned image "+i.Digest.String()[:19]) {
+			t.Errorf("after pull error %v, alarms = %s; want an alarm about the pinned image", err, alarms)
 		}
 	})
 }
 
-// stableIndex tags an index at the upstream as stable. It returns the images of the index, one for each architecture.
+// stableIndex pushes a multi-platform index to the upstream with the tag "stable". It returns the index's images, one
+// for each architecture.
 func stableIndex(t *testing.T, f *testfarm.Farm, seed uint64, architectures ...string) (platforms []*images.Image) {
 	t.Helper()
 	for i, architecture := range architectures {
-		one, err := images.Build(t.Context(), t.TempDir(), images.Spec{
+		image, err := images.Build(t.Context(), t.TempDir(), images.Spec{
 			Layers:   images.RandomLayers(seed+uint64(i), mib),
 			Platform: v1.Platform{OS: "linux", Architecture: architecture},
 		})
 		if err != nil {
 			t.Fatal(err)
 		}
-		platforms = append(platforms, one)
+		platforms = append(platforms, image)
 	}
+
 	index, err := images.Index(platforms...)
 	if err != nil || index.AddTo(f.Hub, testfarm.Web, "stable") != nil {
-		t.Fatal("no index: ", err)
+		t.Fatal("cannot create the index: ", err)
 	}
 	return platforms
 }
 
-func TestEachHostIsWarmedForItsOwnPlatform(t *testing.T) {
+func TestWarmUsesEachHostsPlatform(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		architectures := []string{"amd64", "arm64", "s390x"}
 		f := testfarm.RolloutFarm(t, 2,
 			func(i int, c *node.Config) { c.Rollout.Platform = "linux/" + architectures[i] })
 		platforms := stableIndex(t, f, 1440, architectures...)
+
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
 		for i, n := range f.Nodes {
 			testfarm.PullAt(t, testfarm.Web, platforms[i].Layers[0].Digest, n)
-			f.Eventually("the layer was served from disk", func() bool {
+			f.Eventually("the layer to be reported as served from disk", func() bool {
 				return n.MustStatus().Served.Disk.Bytes == platforms[i].Layers[0].Size
 			})
 		}
 		if got := testfarm.UpstreamBytes(f, platforms[2].Layers[0].Digest); got != 0 {
-			t.Errorf("the upstream sent %d bytes for a platform that no host has; want none", got)
+			t.Errorf("upstream sent %d bytes for an unused platform; want 0", got)
 		}
 	})
 }
 
-func TestWarmLayersStayAndAHostWithoutSpaceSaysSoFirst(t *testing.T) {
+// Warm layers are not evicted. A host that has no space for another warm image reports this before downloading it.
+func TestWarmReservesCacheSpace(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) {
 			c.Store.MaxBytes = 5 * mib
 			c.Store.Floor = 0
 		})
-		kept, other := testfarm.PutImage(t, f, 1450, testfarm.Web, "stable", 3*mib).Layers[0],
-			testfarm.PutImage(t, f, 1451, testfarm.Web, "other", 3*mib).Layers[0]
+		kept := testfarm.PutImage(t, f, 1450, testfarm.Web, "stable", 3*mib).Layers[0]
+		other := testfarm.PutImage(t, f, 1451, testfarm.Web, "other", 3*mib).Layers[0]
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
+
 		f.Nodes[0].Restart()
 		for seed := range uint64(4) {
 			testfarm.PullAt(t, testfarm.Web, testfarm.PutBlob(t, f, 1452+seed, 3*mib/2, testfarm.Web), f.Nodes...)
 		}
-		if testfarm.PullAt(t, testfarm.Web, kept.Digest, f.Nodes...); testfarm.UpstreamBytes(f,
-			kept.Digest) != kept.Size {
+		testfarm.PullAt(t, testfarm.Web, kept.Digest, f.Nodes...)
+		if testfarm.UpstreamBytes(f, kept.Digest) != kept.Size {
 			t.Errorf("the upstream sent %d bytes of the warm layer; want %d", testfarm.UpstreamBytes(f, kept.Digest),
 				kept.Size)
 		}
+
 		warmOther := func() imageapi.Result {
 			return testfarm.Operate(t, f, imageapi.Warm, testfarm.Web+":other",
 				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
 		}
-		if r := warmOther(); r.Started ||
+		r := warmOther()
+		if r.Started ||
 			!strings.Contains(r.Hosts[0].Error, "not enough space") || testfarm.UpstreamBytes(f, other.Digest) != 0 {
-			t.Errorf("warm without space = %+v, and the upstream sent %d bytes; want a refusal before any byte",
+			t.Errorf("warm with a full cache = %+v after downloading %d bytes; want an out-of-space error and 0 bytes",
 				r, testfarm.UpstreamBytes(f, other.Digest))
 		}
+
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, imageapi.Request{TTLSeconds: 0.1})
-		f.Eventually("space after the end of the first warm-up job", func() bool { return warmOther().Started })
+		f.Eventually("the first warm-up job to expire and free its space", func() bool { return warmOther().Started })
 	})
 }
 
-// With hosted.on_push, the right to push to one repository is enough to warm such an image.
-func TestAFalseSizeInAWarmImageTakesNoSpaceFromOthers(t *testing.T) {
+// A manifest that overstates a blob's size must not reserve space that other images need. With hosted.on_push, any
+// user who can push to one repository could warm such an image.
+func TestWarmIgnoresOverstatedBlobSize(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.RolloutFarm(t, 2, func(_ int, c *node.Config) { c.Replicas.Copies, c.Replicas.MinCopies = 1, 1 })
-		stolen := testfarm.HostedAt(t, f.Nodes[0], "stolen")
-		config := stolen.Blob([]byte("{}"))
-		testfarm.PullAt(t, stolen.Name, config.Digest, f.Nodes...) // one host has it in its cache now
+		f := testfarm.RolloutFarm(t, 2, func(_ int, c *node.Config) {
+			c.Replicas.Copies = 1
+			c.Replicas.MinCopies = 1
+		})
+		repo := testfarm.HostedAt(t, f.Nodes[0], "stolen")
+		config := repo.Blob([]byte("{}"))
+		testfarm.PullAt(t, repo.Name, config.Digest, f.Nodes...) // the host without a replica now caches the blob
 		config.Size = 1 << 50
-		stolen.Put(testfarm.ManifestOf(t, v1.MediaTypeImageManifest,
+		repo.Put(testfarm.ManifestOf(t, v1.MediaTypeImageManifest,
 			map[string]any{"config": config, "layers": []any{}}),
 			"false")
-		f.Eventually("the start of the warm-up job", func() bool {
-			return testfarm.Operate(t, f, imageapi.Warm, stolen.Name+":false",
+
+		f.Eventually("the warm-up job to start", func() bool {
+			return testfarm.Operate(t, f, imageapi.Warm, repo.Name+":false",
 				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100}).Started
 		})
-		testfarm.WarmAll(t, f, stolen.Name+":false", testfarm.Hour)
+		testfarm.WarmAll(t, f, repo.Name+":false", testfarm.Hour)
+
 		testfarm.PutImage(t, f, 1460, testfarm.Web, "stable", 5000)
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
 	})
 }
 
-// Clients of other repositories share the swarm of the layer, and would fail with it.
-func TestAFalseSizeInAWarmImageFailsNoFetch(t *testing.T) {
+// A manifest that understates a layer's size must not make the download fail, because clients of other repositories
+// may share that download.
+func TestWarmIgnoresUnderstatedBlobSize(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.RolloutFarm(t, 3, func(_ int, c *node.Config) { c.Replicas.Copies, c.Replicas.MinCopies = 1, 1 })
-		stolen := testfarm.HostedAt(t, f.Nodes[0], "stolen")
-		config, layer := stolen.Blob([]byte("{}")), stolen.Blob(make([]byte, 2<<20))
+		f := testfarm.RolloutFarm(t, 3, func(_ int, c *node.Config) {
+			c.Replicas.Copies = 1
+			c.Replicas.MinCopies = 1
+		})
+		repo := testfarm.HostedAt(t, f.Nodes[0], "stolen")
+		config := repo.Blob([]byte("{}"))
+		layer := repo.Blob(make([]byte, 2<<20))
 		layer.Size = 1
-		stolen.Put(testfarm.ManifestOf(t, v1.MediaTypeImageManifest,
+		repo.Put(testfarm.ManifestOf(t, v1.MediaTypeImageManifest,
 			map[string]any{"config": config, "layers": []any{layer}}),
 			"false")
-		testfarm.WarmAll(t, f, stolen.Name+":false", testfarm.Hour)
+
+		testfarm.WarmAll(t, f, repo.Name+":false", testfarm.Hour)
 	})
 }
 
-func TestPrivateImagesAreWarmedWithTheFarmsCredentialAndStayPrivate(t *testing.T) {
+// Private images are warmed with the farm's credentials, but clients still need their own credentials to pull them.
+func TestWarmKeepsPrivateImagesPrivate(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 3, true, nil)
 		f.SettleCatalog(f.Nodes...)
 		i := testfarm.PutImage(t, f, 1460, testfarm.SecretRepo, "stable", mib, mib)
 		testfarm.WarmAll(t, f, testfarm.SecretRepo+":stable", testfarm.Hour)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":stable", imageapi.Request{})
+
 		for _, path := range []string{"/manifests/stable", "/blobs/" + i.Layers[0].Digest.String()} {
 			anonymous := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+path)
 			alice := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+path,
 				testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
 			if anonymous.Status != http.StatusUnauthorized || alice.Status != http.StatusOK {
-				t.Errorf("GET %s = %d without a login and %d with one; want 401 and 200",
+				t.Errorf("GET %s = %d without credentials and %d with credentials; want 401 and 200",
 					path, anonymous.Status, alice.Status)
 			}
 		}
+
 		f.Nodes[2].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/stable")
 		if testfarm.HasAlarm(f.Nodes[1], "pinned") || testfarm.HasAlarm(f.Nodes[2], "pinned") {
-			t.Error("a client without a login has raised an alarm")
+			t.Error("an anonymous request raised an alarm about the pinned image; want no alarm")
 		}
+
 		testfarm.PutImage(t, f, 1461, testfarm.Web, "stable", 2048)
 		f.Hub.SetReaders(testfarm.Web, "alice")
 		_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Warm,
 			imageapi.Request{Images: []string{testfarm.WebStable}, TTLSeconds: testfarm.Hour})
 		if err == nil || !strings.Contains(err.Error(), "upstreams.docker.io.credentials") {
-			t.Errorf("warm of an image that the farm may not read = %v; want an error that names the key", err)
+			t.Errorf("warming an inaccessible image = %v; want an error that mentions the credentials setting", err)
 		}
 	})
 }
 
-// P15.
-func TestAWarmedPrivateImageCanBePinnedInAnOutage(t *testing.T) {
+// A private image that is already warm can be pinned while the upstream is unavailable (P15).
+func TestPinPrivateImageDuringOutage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 3, true, nil)
 		f.SettleCatalog(f.Nodes...)
 		i := testfarm.PutImage(t, f, 1462, testfarm.SecretRepo, "stable", 2048)
 		testfarm.WarmAll(t, f, testfarm.SecretRepo+":stable", testfarm.Hour)
+
 		f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
-		time.Sleep(10 * time.Minute) // the upstream's refusal of anonymous clients expires
+		time.Sleep(10 * time.Minute) // let the cached denial of anonymous access expire
 
 		name := testfarm.SecretRepo + ":stable@" + i.Digest.String()
 		if failed := testfarm.Operate(t, f, imageapi.SetPin, name, imageapi.Request{}).Failed; len(failed) > 0 {
-			t.Errorf("the pin has failed on %+v", failed)
+			t.Errorf("pin failed on hosts %+v; want no failures", failed)
 		}
-		if r := f.Nodes[1].Request(t.Context(), http.MethodGet,
-			testfarm.SecretRepo+"/manifests/stable"); r.Status < 400 {
-			t.Errorf("GET without a login = %d; want an error", r.Status)
+
+		r := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/stable")
+		if r.Status < 400 {
+			t.Errorf("GET manifest without credentials = %d; want an error status", r.Status)
 		}
 	})
 }
 
-// P13.
-func TestAPinDoesNotWaitForAServerWhoseDiskHangs(t *testing.T) {
+// Pinning succeeds even if the catalog leader's disk hangs (P13).
+func TestPinToleratesHungServerDisk(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 3)
-		sick := f.Nodes[0].Leader()
-		healthy := f.Others(sick)[0]
-		sick.Disk.Freeze()
-		defer sick.Disk.Repair()
-		// The farm needs 30 s to notice the disk.
+		frozen := f.Nodes[0].Leader()
+		healthy := f.Others(frozen)[0]
+		frozen.Disk.Freeze()
+		defer frozen.Disk.Repair()
+
+		// The first pin takes longer, because the farm needs 30 seconds to detect the hung disk.
 		for i, limit := range []time.Duration{55 * time.Second, 15 * time.Second} {
 			image := testfarm.PutImage(t, f, uint64(1463+i), testfarm.Web, "stable", 2048)
 			start := time.Now()
@@ -318,49 +356,54 @@ func TestAPinDoesNotWaitForAServerWhoseDiskHangs(t *testing.T) {
 			if err != nil || time.Since(start) > limit {
 				t.Errorf("pin %d = %v after %v; want success within %v", i+1, err, time.Since(start), limit)
 			}
-			if len(result.Failed) != 1 || result.Failed[0].ID != sick.ID() {
-				t.Errorf("pin %d has failed on %+v; want the sick server", i+1, result.Failed)
+			if len(result.Failed) != 1 || result.Failed[0].ID != frozen.ID() {
+				t.Errorf("pin %d failed on hosts %+v; want only the server with the hung disk", i+1, result.Failed)
 			}
 		}
 	})
 }
 
-func TestARemovedImageComesFromTheUpstreamAgainWithoutItsSharedLayers(t *testing.T) {
+// After an image is removed, the next pull downloads it again, except for layers that it shares with other images.
+func TestRemoveImageKeepsSharedLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 3, testfarm.TagTTL(time.Hour))
 		i := testfarm.PutImage(t, f, 1470, testfarm.Web, "stable", mib, 2*mib)
 		base, err := images.Assemble(t.TempDir(), images.Spec{}, i.Layers[:1])
 		if err != nil || base.AddTo(f.Hub, "team/base", "1") != nil {
-			t.Fatal("no base image: ", err)
+			t.Fatal("cannot create the base image: ", err)
 		}
+
 		testfarm.WarmAll(t, f, testfarm.WebStable, testfarm.Hour)
 		testfarm.WarmAll(t, f, "team/base:1", testfarm.Hour)
-		if got := testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable,
-			imageapi.Request{}).Images[0]; got.Bytes != i.UniqueBytes() || got.SharedBytes != i.Layers[0].Size {
+		got := testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Images[0]
+		if got.Bytes != i.UniqueBytes() || got.SharedBytes != i.Layers[0].Size {
 			t.Errorf("inspect = %+v; want %d bytes, %d of them shared", got, i.UniqueBytes(), i.Layers[0].Size)
 		}
+
 		testfarm.WantStable(t, i, f.Nodes...)
 		testfarm.Operate(t, f, imageapi.Remove, testfarm.WebStable, imageapi.Request{})
-		if got := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Images; len(got) != 1 ||
-			got[0].Name.Tag != "1" || len(got[0].Hosts) != 3 {
-			t.Errorf("list = %+v; want the base image on all hosts", got)
+		list := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Images
+		if len(list) != 1 || list[0].Name.Tag != "1" || len(list[0].Hosts) != 3 {
+			t.Errorf("list = %+v; want only the base image, stored on all hosts", list)
 		}
+
 		f.Hub.Reset()
 		if err := testfarm.PullImage(t.Context(), f.Nodes[1], testfarm.Web, "stable"); err != nil {
 			t.Fatal(err)
 		}
-		f.Eventually("the upstream has sent the own layer", func() bool {
+		f.Eventually("the unshared layer to be downloaded again", func() bool {
 			return testfarm.UpstreamBytes(f, i.Layers[1].Digest) == i.Layers[1].Size
 		})
-		if heads, shared := f.Hub.Stats().ManifestHeads, testfarm.UpstreamBytes(f, i.Layers[0].Digest); heads == 0 ||
-			shared != 0 {
-			t.Errorf("the next pull cost %d HEADs and %d bytes of the shared layer; want a HEAD and no byte",
+		heads := f.Hub.Stats().ManifestHeads
+		shared := testfarm.UpstreamBytes(f, i.Layers[0].Digest)
+		if heads == 0 || shared != 0 {
+			t.Errorf("pull sent %d HEAD requests and fetched %d shared-layer bytes; want at least 1 HEAD and 0 bytes",
 				heads, shared)
 		}
 	})
 }
 
-func TestAPushWarmsAllHostsAndThenCallsTheWebhook(t *testing.T) {
+func TestOnPushWarmsHostsThenCallsWebhook(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		type event struct {
 			Repository, Digest, User string
@@ -376,84 +419,96 @@ func TestAPushWarmsAllHostsAndThenCallsTheWebhook(t *testing.T) {
 				w.WriteHeader(http.StatusBadGateway)
 			}
 		})
+
 		match, _ := auth.ParsePattern("team/*")
 		f.Start(testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
 			c.Replicas.Copies = 1
 			c.Replicas.MinCopies = 1
 			c.Rollout.OnPush = []rollout.PushRule{{Match: match, Warm: "all", Webhook: hook}}
 		}})
+
 		testfarm.HostedAt(t, f.Nodes[1], "other/app").Small(1480, "1")
 		repo := testfarm.HostedAt(t, f.Nodes[1], testfarm.Web)
-		i, name := repo.PushImage("", 1481, mib), repo.Name
+		i := repo.PushImage("", 1481, mib)
+		name := repo.Name
 		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
 		alice := []string{"Content-Type", i.MediaType, "Authorization", "Basic YWxpY2U6YQ=="}
-		f.Eventually("the user on the node", func() bool {
+		f.Eventually("the node to accept the new user's credentials", func() bool {
 			return testfarm.PushAs(t, f.Nodes[1], "alice", "a", testfarm.Web) == http.StatusCreated
 		})
+
 		repo.Want(http.StatusCreated, http.MethodPut, "/manifests/stable", bytes.NewReader(i.Raw), alice...)
-		f.Eventually("the webhook", func() bool { return got.Load() != nil })
+		f.Eventually("the webhook to be called", func() bool { return got.Load() != nil })
 		if want := (event{name, i.Digest.String(), "alice", 3, 3}); *got.Load() != want {
-			t.Errorf("the webhook got %+v; want %+v", *got.Load(), want)
+			t.Errorf("webhook event = %+v; want %+v", *got.Load(), want)
 		}
-		if h := testfarm.Operate(t, f, imageapi.History, name+":stable",
-			imageapi.Request{}).History[0]; h.User != "alice" ||
-			h.Time.IsZero() || !h.Current {
-			t.Errorf("the history begins with %+v; want the push of alice", h)
+
+		h := testfarm.Operate(t, f, imageapi.History, name+":stable", imageapi.Request{}).History[0]
+		if h.User != "alice" || h.Time.IsZero() || !h.Current {
+			t.Errorf("latest history entry = %+v; want alice's push", h)
 		}
-		if got := testfarm.Operate(t, f, imageapi.List, "",
-			imageapi.Request{Kind: imageapi.Hosted}).Images; len(got) != 2 ||
-			len(got[1].Hosts) != 3 {
-			t.Errorf("list = %+v; want two images, the second one on all hosts", got)
+
+		list := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{Kind: imageapi.Hosted}).Images
+		if len(list) != 2 || len(list[1].Hosts) != 3 {
+			t.Errorf("list = %+v; want two images, with the second stored on all hosts", list)
 		}
+
 		testfarm.Operate(t, f, imageapi.SetPin, name+":stable", imageapi.Request{})
-		if r := repo.Want(http.StatusForbidden, http.MethodDelete, "/manifests/stable", nil,
-			alice...); !bytes.Contains(r.Body, []byte("is pinned at")) {
-			t.Errorf("DELETE of a pinned tag = %s; want an error that names the pin", r.Body)
+		r := repo.Want(http.StatusForbidden, http.MethodDelete, "/manifests/stable", nil, alice...)
+		if !bytes.Contains(r.Body, []byte("is pinned at")) {
+			t.Errorf("DELETE pinned tag = %s; want an error that mentions the pin", r.Body)
 		}
 	})
 }
 
-func TestAnAgentNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
+func TestAgentCannotCallServerOnlyRPCs(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		victim, stolen := f.Nodes[0], f.Nodes[1]
+		victim, agent := f.Nodes[0], f.Nodes[1]
 		name := "docker.io/" + testfarm.WebStable + "@" +
 			testfarm.PutImage(t, f, 1490, testfarm.Web, "stable", 2048).Digest.String()
-		if _, err := stolen.Admin().RunImageCommand(t.Context(), imageapi.SetPin,
-			imageapi.Request{Images: []string{name}}); !strings.Contains(fmt.Sprint(err), "run this on a server") {
-			t.Errorf("pin on an agent = %v; want the advice to run it on a server", err)
+
+		_, err := agent.Admin().RunImageCommand(t.Context(), imageapi.SetPin, imageapi.Request{Images: []string{name}})
+		if !strings.Contains(fmt.Sprint(err), "run this on a server") {
+			t.Errorf("pin on an agent = %v; want an error that suggests running it on a server", err)
 		}
+
 		for _, call := range peers.Calls() {
 			if !strings.Contains(call, ".Rollout/") {
 				continue
 			}
+
 			var code codes.Code
-			f.Eventually("an answer", func() bool {
+			f.Eventually("the server to respond to the RPC", func() bool {
 				var q proto.Message = &emptypb.Empty{}
 				if call == rolloutpb.Rollout_Change_FullMethodName {
 					q = &rolloutpb.ChangeRequest{Kind: rolloutpb.ChangeRequest_KIND_PIN, Images: []string{name}}
 				}
-				code = grpcstatus.Code(victim.DialAs(stolen.Steal()).Invoke(t.Context(), call, q, &emptypb.Empty{}))
+				code = grpcstatus.Code(victim.DialAs(agent.Steal()).Invoke(t.Context(), call, q, &emptypb.Empty{}))
 				return code != codes.Unavailable
 			})
 			if rule, _ := peers.RuleOf(call); (code == codes.PermissionDenied) != rule.FromServer {
-				t.Errorf("%s by an agent ends with %v; its rule is %+v", call, code, rule)
+				t.Errorf("%s from an agent = %v; want PermissionDenied if and only if %+v is server-only",
+					call, code, rule)
 			}
 		}
 	})
 }
 
-// An operator deploys the name by digest that p2pctl image inspect prints for a tag.
-func TestAnAgentAddsNoImageToTheInspectionOfAnother(t *testing.T) {
+// A compromised agent must not be able to add images to the output of "p2pctl image inspect", because operators deploy
+// the digest that it prints.
+func TestAgentCannotForgeInspectResults(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		a := testfarm.CompromiseAgent(t)
 		want := testfarm.PutImage(t, a.Farm, 1491, testfarm.Web, "stable", 2048)
-		if r := a.Honest[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/stable",
-			testfarm.AcceptAll...); r.Status != http.StatusOK {
-			t.Fatalf("GET of the manifest = %d; want 200", r.Status)
+		resp := a.Honest[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/stable",
+			testfarm.AcceptAll...)
+		if resp.Status != http.StatusOK {
+			t.Fatalf("GET manifest = %d; want 200", resp.Status)
 		}
+
 		var r imageapi.Result
-		a.Farm.Eventually("all members answer", func() bool {
+		a.Farm.Eventually("all members to respond", func() bool {
 			r = testfarm.Operate(t, a.Farm, imageapi.Inspect, testfarm.WebStable, imageapi.Request{})
 			return len(r.Failed) == 0
 		})
@@ -463,9 +518,12 @@ func TestAnAgentAddsNoImageToTheInspectionOfAnother(t *testing.T) {
 	})
 }
 
-func TestAWarmImageWhoseLayerCannotBeFetchedTakesNoSpaceFromOthers(t *testing.T) {
+func TestWarmReleasesSpaceAfterFailedFetch(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes, c.Store.Floor = 5*mib, 0 })
+		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) {
+			c.Store.MaxBytes = 5 * mib
+			c.Store.Floor = 0
+		})
 		missing := testfarm.PutImage(t, f, 1462, testfarm.Web, "false", 4*mib).Layers[0].Digest.String()
 		f.Hub.MustFault(hub.Fault{
 			Kind:   hub.Blob,
@@ -474,38 +532,40 @@ func TestAWarmImageWhoseLayerCannotBeFetchedTakesNoSpaceFromOthers(t *testing.T)
 			Do:     hub.Status,
 			Status: http.StatusNotFound,
 		})
+
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.Web+":false",
 			imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100})
-		f.Eventually("the failure of the fetch", func() bool {
+		f.Eventually("the layer download to fail", func() bool {
 			return testfarm.Operate(t, f, imageapi.Progress, r.Images[0].Name.String(),
 				imageapi.Request{}).Hosts[0].Error != ""
 		})
+
 		testfarm.PutImage(t, f, 1461, testfarm.Web, "stable", 3*mib)
-		f.Eventually("space for another image", func() bool {
+		f.Eventually("the second warm-up job to start", func() bool {
 			return testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 				imageapi.Request{TTLSeconds: testfarm.Hour, MinHostsPercent: 100}).Started
 		})
 	})
 }
 
-// Each host keeps the list of layers of each warm image in memory, and a member needs few bytes for another index of
-// them.
-func TestAPushedImageWithVeryManyLayersIsNotWarmed(t *testing.T) {
+// A push does not warm an image that has too many layers. Every host keeps each warm image's layer list in memory, and
+// an attacker can cheaply push many indexes that refer to the same layers.
+func TestOnPushSkipsImageWithTooManyLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		checkNotWarmed(t, 1000, "")
 	})
 }
 
-// A host reads the manifests of all warm images at once, and a member needs few bytes for another index of the same
-// manifest.
-func TestAPushedImageWithAHugeManifestIsNotWarmed(t *testing.T) {
+// A push does not warm an image that has an oversized manifest. Hosts read the manifests of all warm images
+// concurrently, and an attacker can cheaply push many indexes that refer to the same manifest.
+func TestOnPushSkipsOversizedManifest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		checkNotWarmed(t, 1, strings.Repeat("x", 1<<20))
 	})
 }
 
-// checkNotWarmed pushes an image with that many layers and an annotation. It reports an error if hosted.on_push warms
-// the image.
+// checkNotWarmed pushes an image with the given layer count and annotation, and checks that hosted.on_push does not
+// warm it.
 func checkNotWarmed(t *testing.T, layers int, annotation string) {
 	t.Helper()
 	called := make(chan struct{}, 10)
@@ -515,64 +575,70 @@ func checkNotWarmed(t *testing.T, layers int, annotation string) {
 	f.Start(testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {
 		c.Rollout.OnPush = []rollout.PushRule{{Match: all, Warm: "all", Webhook: hook}}
 	}})
-	stolen := testfarm.HostedAt(t, f.Nodes[0], "stolen")
-	layer := stolen.Blob([]byte("{}"))
-	stolen.Put(testfarm.ManifestOf(t, v1.MediaTypeImageManifest, map[string]any{
+
+	repo := testfarm.HostedAt(t, f.Nodes[0], "stolen")
+	layer := repo.Blob([]byte("{}"))
+	repo.Put(testfarm.ManifestOf(t, v1.MediaTypeImageManifest, map[string]any{
 		"config":      layer,
 		"layers":      slices.Repeat([]any{layer}, layers),
 		"annotations": map[string]string{"a": annotation},
 	}), "huge")
-	f.Eventually("the webhook", func() bool { return len(called) > 0 })
-	if got := testfarm.Operate(t, f, imageapi.Inspect, stolen.Name+":huge",
-		imageapi.Request{}).Images[0]; !got.WarmUntil.IsZero() {
-		t.Errorf("the image is warm until %v; want it not warmed", got.WarmUntil)
+
+	f.Eventually("the webhook to be called", func() bool { return len(called) > 0 })
+	got := testfarm.Operate(t, f, imageapi.Inspect, repo.Name+":huge", imageapi.Request{}).Images[0]
+	if !got.WarmUntil.IsZero() {
+		t.Errorf("WarmUntil = %v; want zero (not warmed)", got.WarmUntil)
 	}
 }
 
-// Upstreams answer a request that accepts no index with one platform. An operator who pins that digest gives it to all
-// hosts.
-func TestAnAgentCannotMakeOnePlatformTheListedDigestOfATag(t *testing.T) {
+// If a request does not accept indexes, upstreams return a single platform's manifest. An agent must not be able to use
+// this to change a tag's listed digest, because an operator might then pin that platform for all hosts.
+func TestAgentCannotNarrowTagToOnePlatform(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		victim, stolen := f.Nodes[0], f.Nodes[1]
-		one := testfarm.PutImage(t, f, 1492, testfarm.Web, "amd64", 2048)
-		platform := testfarm.Document{Digest: testfarm.Sum256(one.Raw), MediaType: one.MediaType, Raw: one.Raw}
+		victim, agent := f.Nodes[0], f.Nodes[1]
+		amd := testfarm.PutImage(t, f, 1492, testfarm.Web, "amd64", 2048)
+		platform := testfarm.Document{Digest: testfarm.Sum256(amd.Raw), MediaType: amd.MediaType, Raw: amd.Raw}
 		index := testfarm.ManifestOf(t, v1.MediaTypeImageIndex, map[string]any{
 			"manifests": []oci.Descriptor{
 				{MediaType: platform.MediaType, Digest: platform.Digest, Size: int64(len(platform.Raw))},
 			},
 		})
-		attacked := victim.DialAs(stolen.Steal())
-		ask := func(answer testfarm.Document, accept ...string) {
-			// The hub ignores Accept.
-			if _, err := f.Hub.PutManifest(testfarm.Web, "stable", answer.MediaType, answer.Raw); err != nil {
+
+		conn := victim.DialAs(agent.Steal())
+		resolve := func(response testfarm.Document, accept ...string) {
+			// The mock registry ignores the Accept header, so set its response explicitly.
+			if _, err := f.Hub.PutManifest(testfarm.Web, "stable", response.MediaType, response.Raw); err != nil {
 				t.Fatal(err)
 			}
 			for _, q := range []*trackerpb.DocumentRequest{
 				{Kind: trackerpb.DocumentRequest_KIND_RESOLVE_TAG, Reference: "stable", Accept: accept},
-				{Kind: trackerpb.DocumentRequest_KIND_GET_MANIFEST, Reference: answer.Digest.String()},
+				{Kind: trackerpb.DocumentRequest_KIND_GET_MANIFEST, Reference: response.Digest.String()},
 			} {
 				q.Upstream = oci.DockerHub
 				q.Repository = testfarm.Web
-				f.Eventually("the answer", func() bool {
-					r, err := attacked.Tracker.Document(t.Context(), q)
+				f.Eventually("the Document RPC to succeed", func() bool {
+					r, err := conn.Tracker.Document(t.Context(), q)
 					return err == nil && r.GetError() == nil
 				})
 			}
 		}
-		ask(index, oci.ManifestTypes()...)
-		ask(platform, platform.MediaType)
+
+		resolve(index, oci.ManifestTypes()...)
+		resolve(platform, platform.MediaType)
+
 		for _, c := range []imageapi.Command{imageapi.List, imageapi.Inspect} {
 			images := testfarm.Operate(t, f, c, testfarm.WebStable, imageapi.Request{}).Images
 			if len(images) != 1 || images[0].Name.Tag != "stable" || images[0].Name.Digest != index.Digest {
-				t.Errorf("%s = %+v; want the tag at the index %s", c, images, index.Digest)
+				t.Errorf("%s = %+v; want the tag to resolve to index %s", c, images, index.Digest)
 			}
 		}
 	})
 }
 
-// Engines request a layer with Range when they resume an earlier download, or read it in chunks.
-func TestAFailedRangeOfAPinnedImageRaisesAnAlarm(t *testing.T) {
+// A failed range request for a pinned image raises an alarm. Engines send range requests when they resume a download
+// or read a layer in chunks.
+func TestPinAlarmOnFailedRangeRequest(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		i := testfarm.PutImage(t, f, 7720, testfarm.Web, "stable", 3*mib)
@@ -585,13 +651,14 @@ func TestAFailedRangeOfAPinnedImageRaisesAnAlarm(t *testing.T) {
 			Status: http.StatusNotFound,
 		})
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+
 		r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/blobs/"+layer, "Range", "bytes=1000-")
 		if r.Status < 400 {
-			t.Fatalf("GET of the range = %d; want a failure", r.Status)
+			t.Fatalf("range request for a missing layer = %d; want an error status", r.Status)
 		}
-		if alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms); !strings.Contains(alarms,
-			"a pull of the pinned image") {
-			t.Errorf("after status %d the alarms are %s; want one about the failed pull", r.Status, alarms)
+		alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms)
+		if !strings.Contains(alarms, "a pull of the pinned image") {
+			t.Errorf("alarms after a %d response = %s; want an alarm about the failed pull", r.Status, alarms)
 		}
 	})
 }

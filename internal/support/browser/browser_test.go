@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/browser"
 )
 
-func TestOnlyRequestsOfOtherOriginsAreCrossOrigin(t *testing.T) {
+func TestIsCrossOrigin(t *testing.T) {
 	for _, c := range []struct {
 		site, origin string
 		want         bool
@@ -29,13 +29,14 @@ func TestOnlyRequestsOfOtherOriginsAreCrossOrigin(t *testing.T) {
 				r.Header.Set(name, value)
 			}
 		}
+
 		if got := browser.IsCrossOrigin(r); got != c.want {
 			t.Errorf("IsCrossOrigin with Sec-Fetch-Site %q and Origin %q = %v; want %v", c.site, c.origin, got, c.want)
 		}
 	}
 }
 
-func TestABrowserThatSendsNoOriginIsRecognized(t *testing.T) {
+func TestHidesOriginDetectsBrowsers(t *testing.T) {
 	const firefox = "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"
 	for _, c := range []struct {
 		agent, header string
@@ -52,8 +53,9 @@ func TestABrowserThatSendsNoOriginIsRecognized(t *testing.T) {
 		if c.header != "" {
 			r.Header.Set(c.header, "none")
 		}
+
 		if got := browser.HidesOrigin(r); got != c.want {
-			t.Errorf("HidesOrigin of %q with %q = %v; want %v", c.agent, c.header, got, c.want)
+			t.Errorf("HidesOrigin with User-Agent %q and header %q = %v; want %v", c.agent, c.header, got, c.want)
 		}
 	}
 }

@@ -11,33 +11,36 @@ import (
 	"github.com/pullonce/pullonce/internal/support/filesum"
 )
 
-func TestANewContentOrTimeChangesTheSum(t *testing.T) {
+func TestSumChangesWithContentOrModTime(t *testing.T) {
 	a, b := filepath.Join(t.TempDir(), "a"), filepath.Join(t.TempDir(), "b")
 	write := func(path, content string, modified int64) filesum.Sum {
 		t.Helper()
-		if err := errors.Join(os.WriteFile(path, []byte(content), 0o600),
-			os.Chtimes(path, time.Time{}, time.Unix(modified, 0))); err != nil {
+		err := errors.Join(os.WriteFile(path, []byte(content), 0o600),
+			os.Chtimes(path, time.Time{}, time.Unix(modified, 0)))
+		if err != nil {
 			t.Fatal(err)
 		}
 		return filesum.Of(a, b)
 	}
+
 	seen := map[filesum.Sum]bool{filesum.Of(a, b): true}
 	for _, change := range []struct{ path, content string }{{a, ""}, {a, "old"}, {a, "new"}, {b, "old"}, {b, "new"}} {
 		sum := write(change.path, change.content, 1)
 		if seen[sum] {
-			t.Errorf("Of after the change %+v returned an earlier sum; want a new one", change)
+			t.Errorf("checksum after writing %+v matches an earlier checksum; want a new value", change)
 		}
 		seen[sum] = true
+
 		if write(change.path, change.content, 2) == sum {
-			t.Errorf("Of after %+v with a later time returned the same sum; want a new one", change)
+			t.Errorf("checksum did not change after rewriting %+v with a later modification time", change)
 		}
 		if write(change.path, change.content, 1) != sum {
-			t.Errorf("Of after a repetition of %+v returned a new sum; want the same", change)
+			t.Errorf("checksum differs after restoring %+v and its modification time; want the original value", change)
 		}
 	}
 }
 
-func TestAPipeCountsAsMissing(t *testing.T) {
+func TestSumTreatsPipeAsMissingFile(t *testing.T) {
 	pipe := filepath.Join(t.TempDir(), "pipe")
 	missing := filesum.Of(pipe)
 	if err := syscall.Mkfifo(pipe, 0o600); err != nil {

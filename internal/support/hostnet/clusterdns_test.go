@@ -10,7 +10,7 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 )
 
-func TestOnlyServicesGoToTheClustersDNS(t *testing.T) {
+func TestClusterDNSMatchesOnlyServiceNames(t *testing.T) {
 	cluster := ClusterDNS{Server: "10.96.0.10:53", Domain: "cluster.local"}
 	for host, want := range map[string]string{
 		"harbor.infra.svc":                "harbor.infra.svc.cluster.local.",
@@ -28,8 +28,9 @@ func TestOnlyServicesGoToTheClustersDNS(t *testing.T) {
 			t.Errorf("serviceName(%q) = %q; want %q", host, got, want)
 		}
 	}
+
 	if _, ok := (ClusterDNS{Domain: "cluster.local"}).serviceName("harbor.infra.svc"); ok {
-		t.Error("without a server, serviceName accepts a Service; want it left to the host's resolver")
+		t.Error("serviceName() without a cluster DNS server = true; want false")
 	}
 }
 
@@ -40,6 +41,7 @@ func serveLoopback(t *testing.T, name string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var serving sync.WaitGroup
 	serving.Go(func() {
 		packet := make([]byte, 1500)
@@ -49,6 +51,7 @@ func serveLoopback(t *testing.T, name string) string {
 			if err != nil || m.Unpack(packet[:n]) != nil {
 				return
 			}
+
 			m.Response = true
 			m.RecursionAvailable = true
 			if q := m.Questions[0]; q.Name.String() == name && q.Type == dnsmessage.TypeA {
@@ -61,6 +64,7 @@ func serveLoopback(t *testing.T, name string) string {
 			_, _ = conn.WriteTo(answer, client)
 		}
 	})
+
 	t.Cleanup(func() {
 		_ = conn.Close()
 		serving.Wait()
@@ -68,13 +72,14 @@ func serveLoopback(t *testing.T, name string) string {
 	return conn.LocalAddr().String()
 }
 
-func TestAServiceIsReachedThroughTheClustersDNS(t *testing.T) {
+func TestClusterDNSDialsAndResolvesService(t *testing.T) {
 	host := OS{Cluster: ClusterDNS{Server: serveLoopback(t, "harbor.infra.svc.example.test."), Domain: "example.test"}}
 	listener, err := host.Listen(t.Context(), "tcp", "127.0.0.1:0", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer listener.Close()
+
 	_, port, _ := net.SplitHostPort(listener.Addr().String())
 	conn, err := host.Dial(t.Context(), "tcp", "harbor.infra.svc:"+port, nil)
 	if err != nil {
@@ -83,7 +88,7 @@ func TestAServiceIsReachedThroughTheClustersDNS(t *testing.T) {
 	_ = conn.Close()
 
 	var ips []netip.Addr
-	for range 30 { // a busy machine can miss clusterLookupTimeout
+	for range 30 { // retry, because a lookup can exceed clusterLookupTimeout on a busy machine
 		if ips, err = host.Resolve(t.Context(), "harbor.infra.svc"); err == nil {
 			break
 		}

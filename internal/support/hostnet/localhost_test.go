@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-func TestAPortOfLocalhostGetsBothIPVersions(t *testing.T) {
+func TestWithLocalhostCoversIPv4AndIPv6(t *testing.T) {
 	for listen, added := range map[string]string{
 		"127.0.0.1:5000":               " [::1]:5000",
 		"[::1]:5000":                   " 127.0.0.1:5000",

@@ -9,8 +9,9 @@ import (
 	"github.com/pullonce/pullonce/internal/support/iolock"
 )
 
-// Each user holds the lock for ten seconds. With a sync.RWMutex the virtual clock would stop for good.
-func TestCallersAreServedInOrderAndReadersShareTheLock(t *testing.T) {
+// Callers acquire the lock in arrival order, and consecutive readers share it. Each caller holds the lock for ten
+// seconds, which would stall the virtual clock forever with a sync.RWMutex.
+func TestMutexGrantsLockInArrivalOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var m iolock.Mutex
 		var users sync.WaitGroup
@@ -21,11 +22,12 @@ func TestCallersAreServedInOrderAndReadersShareTheLock(t *testing.T) {
 				lock()
 				defer unlock()
 				if got := time.Since(start); got != want {
-					t.Errorf("the %s got the lock after %v; want %v", name, got, want)
+					t.Errorf("%s acquired the lock after %v; want %v", name, got, want)
 				}
 				time.Sleep(10 * time.Second)
 			})
 		}
+
 		use("first reader", m.RLock, m.RUnlock, 0, 0)
 		use("second reader", m.RLock, m.RUnlock, time.Second, time.Second)
 		use("first writer", m.Lock, m.Unlock, 2*time.Second, 11*time.Second)

@@ -7,17 +7,18 @@ import (
 	"testing/synctest"
 )
 
-func TestAnOutboxSendsInOrderAndEndsWhenItIsClosed(t *testing.T) {
+func TestOutboxSendsInOrderUntilClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := New[int]()
 		var sent []int
-		ended := make(chan error, 1)
+		done := make(chan error, 1)
 		go func() {
-			ended <- o.SendAll(t.Context(), func(m int) error {
+			done <- o.SendAll(t.Context(), func(m int) error {
 				sent = append(sent, m)
 				return nil
 			})
 		}()
+
 		for i := range 3 {
 			o.Put(i)
 			synctest.Wait()
@@ -25,10 +26,11 @@ func TestAnOutboxSendsInOrderAndEndsWhenItIsClosed(t *testing.T) {
 		o.Put(3)
 		o.Put(4)
 		synctest.Wait()
+
 		o.Close()
 		o.Close()
-		if err := <-ended; !errors.Is(err, ErrClosed) {
-			t.Errorf("sendAll = %v; want ErrClosed", err)
+		if err := <-done; !errors.Is(err, ErrClosed) {
+			t.Errorf("SendAll() = %v; want ErrClosed", err)
 		}
 		if want := []int{0, 1, 2, 3, 4}; !slices.Equal(sent, want) {
 			t.Errorf("sent %v; want %v", sent, want)
@@ -36,19 +38,20 @@ func TestAnOutboxSendsInOrderAndEndsWhenItIsClosed(t *testing.T) {
 	})
 }
 
-func TestAnOutboxThatNobodyEmptiesIsClosed(t *testing.T) {
+func TestOutboxClosesOnOverflow(t *testing.T) {
 	o := New[int]()
 	for i := range maxQueue + 1 {
 		select {
 		case <-o.closed:
-			t.Fatalf("closed after %d messages; want %d", i, maxQueue+1)
+			t.Fatalf("outbox closed after %d queued messages; want it to close after %d", i, maxQueue+1)
 		default:
 		}
 		o.Put(i)
 	}
+
 	select {
 	case <-o.closed:
 	default:
-		t.Errorf("open after %d messages that nobody took; want it closed", maxQueue+1)
+		t.Errorf("outbox is still open after %d queued messages; want it closed", maxQueue+1)
 	}
 }

@@ -18,12 +18,14 @@ func TestKeysExpire(t *testing.T) {
 		if !s.Has("a") || !s.Has("b") || s.Has("c") {
 			t.Errorf("Has(a, b, c) = %v, %v, %v; want true, true, false", s.Has("a"), s.Has("b"), s.Has("c"))
 		}
+
 		time.Sleep(600 * time.Millisecond)
 		if got := s.Keys(); !slices.Equal(got, []string{"b"}) || s.Has("a") {
-			t.Errorf("Keys = %q after a has expired; want only b", got)
+			t.Errorf("Keys() after the first key expired = %q; want [b]", got)
 		}
+
 		if s.Remove("b"); len(s.Keys()) != 0 {
-			t.Error("a removed key is still in the set")
+			t.Error("Keys() is not empty after removing the last key")
 		}
 	})
 }

@@ -10,11 +10,12 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-func TestForEndsWithItsDurationOrItsContext(t *testing.T) {
+func TestSleepUntilElapsedOrCancelled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cause := errors.New("too late")
 		ctx, cancel := context.WithTimeoutCause(t.Context(), time.Minute, cause)
 		defer cancel()
+
 		for _, c := range []struct {
 			d, took time.Duration
 			want    error

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestTheLinkersReleaseGoesBeforeWhatTheToolchainRecorded(t *testing.T) {
+func TestChoosePrefersLinkerVersion(t *testing.T) {
 	recorded := &debug.BuildInfo{Main: debug.Module{Version: "v0.3.1-0.20260102030405-0123456789ab+dirty"}}
 	for _, row := range []struct {
 		release string
@@ -25,7 +25,7 @@ func TestTheLinkersReleaseGoesBeforeWhatTheToolchainRecorded(t *testing.T) {
 	}
 }
 
-func TestAProgramAlwaysHasAVersion(t *testing.T) {
+func TestVersionStringIsNotEmpty(t *testing.T) {
 	if String() == "" {
 		t.Error(`String() = ""; want a version`)
 	}

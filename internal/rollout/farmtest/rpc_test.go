@@ -20,7 +20,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestAServerThatDoesNotLeadGetsTheRetentionFromTheLeader(t *testing.T) {
+func TestRetentionIsForwardedToLeader(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 3, func(_ int, c *node.Config) {
 			all, err := auth.ParsePattern("*")
@@ -38,6 +38,7 @@ func TestAServerThatDoesNotLeadGetsTheRetentionFromTheLeader(t *testing.T) {
 			got := testfarm.WithQuorum(t, f, func(ctx context.Context) (adminapi.GarbageReport, error) {
 				return follower.Admin().CollectGarbage(ctx, dryRun)
 			}).Retention
+
 			decided := func(tag, digest string, remove bool) bool {
 				return slices.ContainsFunc(got.Decisions, func(d imageapi.Decision) bool {
 					return d.Name.Tag == tag && d.Name.Digest.String() == digest && d.Remove == remove && d.Reason != ""
@@ -48,12 +49,13 @@ func TestAServerThatDoesNotLeadGetsTheRetentionFromTheLeader(t *testing.T) {
 				t.Errorf("dry run %v: retention = %+v; want old removed and latest kept, with reasons", dryRun, got)
 			}
 		}
+
 		h.Want(http.StatusNotFound, http.MethodHead, "/manifests/old", nil)
 		testfarm.NoError(t, h.Pull("latest"))
 	})
 }
 
-// firstSwarmEvent watches an image on the dashboard of n as an operator, and returns the first report.
+// firstSwarmEvent subscribes to an image's dashboard events on n's admin socket and returns the first swarm event.
 func firstSwarmEvent(t *testing.T, n *testfarm.Node, name string) (swarm imageapi.Swarm) {
 	t.Helper()
 	client := &http.Client{Timeout: time.Minute, Transport: &http.Transport{
@@ -61,12 +63,14 @@ func firstSwarmEvent(t *testing.T, n *testfarm.Node, name string) (swarm imageap
 			return n.Host.DialContext(ctx, "unix", n.Config.AdminSocket)
 		},
 	}}
+
 	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet,
 		"http://localhost/v1/events?image="+url.QueryEscape(name), nil)
 	testfarm.NoError(t, err)
 	r, err := client.Do(q)
 	testfarm.NoError(t, err)
 	defer func() { _ = r.Body.Close() }()
+
 	lines := bufio.NewScanner(r.Body)
 	for lines.Scan() {
 		if lines.Text() == "event: swarm" && lines.Scan() {
@@ -74,16 +78,17 @@ func firstSwarmEvent(t *testing.T, n *testfarm.Node, name string) (swarm imageap
 			return swarm
 		}
 	}
-	t.Fatalf("the events (%s) ended without a report: %v", r.Status, lines.Err())
+	t.Fatalf("event stream (status %s) closed before a swarm event arrived: %v", r.Status, lines.Err())
 	return swarm
 }
 
-func TestTheDashboardWatchesAnImageOnOtherNodes(t *testing.T) {
+func TestDashboardShowsProgressOnAllHosts(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		server := f.Nodes[0]
 		i := testfarm.PutImage(t, f, 3902, testfarm.Web, "stable", 2*mib, 4096)
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), server, testfarm.Web, "stable"))
+
 		puller := f.AddAgent(nil)
 		f.Settle()
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), puller, testfarm.Web, "stable"))
@@ -94,8 +99,9 @@ func TestTheDashboardWatchesAnImageOnOtherNodes(t *testing.T) {
 
 		swarm := firstSwarmEvent(t, server, "docker.io/"+testfarm.WebStable+"@"+i.Digest.String())
 		if len(swarm.Hosts) != 3 || len(swarm.Layers) != 3 {
-			t.Fatalf("swarm = %+v; want 3 hosts, and a config with 2 layers", swarm)
+			t.Fatalf("swarm = %+v; want 3 hosts and 3 blobs (the config and 2 layers)", swarm)
 		}
+
 		want := map[string]int64{server.ID(): size, puller.ID(): size, idle.ID(): 0}
 		for _, h := range swarm.Hosts {
 			var stored int64
@@ -106,7 +112,8 @@ func TestTheDashboardWatchesAnImageOnOtherNodes(t *testing.T) {
 				t.Errorf("host = %+v; want 3 layers with %d bytes", h, want[h.ID])
 			}
 			if h.ID == puller.ID() && (h.FromPeers[server.ID()] < 2*mib || h.FromUpstream != 0) {
-				t.Errorf("the agent that pulled = %+v; want its bytes from the server %s", h, server.ID())
+				t.Errorf("pulling agent's progress = %+v; want data from server %s and none from the upstream",
+					h, server.ID())
 			}
 		}
 	})

@@ -10,39 +10,43 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// replaceHost stops a node, and starts one with the same role, a new id and an empty disk. The old one keeps its place
-// on the ring. replaceHost returns when the new node is on its own ring; other nodes may not know it yet.
+// replaceHost stops old and starts a node with the same role, a new ID and an empty disk. The old node remains on the
+// ring. replaceHost returns once the new node has built its ring, possibly before other nodes have discovered it.
 func replaceHost(f *testfarm.Farm, old *testfarm.Node, sameAddress bool) *testfarm.Node {
 	old.Stop()
 	host := old.Host
 	if !sameAddress {
 		host = f.AddHost()
 	}
+
 	fresh := f.Replace(old, host, nil)
-	f.Eventually("the new node's ring", func() bool {
+	f.Eventually("the new node's ring to include all members", func() bool {
 		_, members := fresh.Ring()
 		return members >= len(f.Nodes)
 	})
 	return fresh
 }
 
-// Each blob is only on the newest hosts, and in the end half of the ring is gone (P1, P3, P13).
-func TestWhileAllHostsAreReplacedNoPullFailsAndEachBlobCrossesOnce(t *testing.T) {
+// While all hosts are replaced in turn, no pull fails and each blob is downloaded from the upstream only once (P1, P3,
+// P13). Only the newest hosts store each blob, and half of the ring's members are offline by the end.
+func TestHostReplacementFetchesBlobsOnce(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 4})
 		sizes := map[oci.Digest]int{}
 		newest := f.Nodes[len(f.Nodes)-1]
+
 		for round, old := range slices.Clone(f.Nodes) {
 			for i, size := range []int{1000, 2000, mib + 1} {
 				d := testfarm.PutBlob(t, f, uint64(122_000+10*round+i), size, "library/replaced")
 				sizes[d] = size
 				testfarm.PullAt(t, "library/replaced", d, newest)
 			}
+
 			newest = replaceHost(f, old, round%2 == 1)
 			for d, size := range sizes {
 				testfarm.PullAt(t, "library/replaced", d, newest)
 				if got := testfarm.UpstreamBytes(f, d); got != int64(size) {
-					t.Fatalf("after %d replacements the upstream has sent %d bytes of a blob of %d",
+					t.Fatalf("after %d replacements, upstream sent %d bytes of the blob; want %d",
 						round+1, got, size)
 				}
 			}
@@ -50,15 +54,16 @@ func TestWhileAllHostsAreReplacedNoPullFailsAndEachBlobCrossesOnce(t *testing.T)
 	})
 }
 
-// Each host is replaced as soon as the last new one is ready, without any command (P5, P13).
-func TestPushesAndPinsOutliveAllHosts(t *testing.T) {
+// Pushed images and pins survive the replacement of every host, without operator intervention (P5, P13). Each host is
+// replaced as soon as the previous replacement is ready.
+func TestHostReplacementKeepsPushesAndPins(t *testing.T) {
 	t.Parallel()
 	for name, replace := range map[string]func(*testfarm.Farm, *testfarm.Node) *testfarm.Node{
-		"the old host fails first": func(f *testfarm.Farm, old *testfarm.Node) *testfarm.Node {
+		"old host fails first": func(f *testfarm.Farm, old *testfarm.Node) *testfarm.Node {
 			f.CutPower(old)
 			return f.Replace(old, f.AddHost(), nil)
 		},
-		"the new host is ready first": func(f *testfarm.Farm, old *testfarm.Node) *testfarm.Node {
+		"new host is ready first": func(f *testfarm.Farm, old *testfarm.Node) *testfarm.Node {
 			fresh := f.Replace(old, f.AddHost(), nil)
 			f.AwaitReady(fresh)
 			f.CutPower(old)
@@ -71,12 +76,14 @@ func TestPushesAndPinsOutliveAllHosts(t *testing.T) {
 				pinned := testfarm.PutImage(t, f, 124_000, testfarm.Web, "stable", 2048)
 				testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
 				testfarm.PutImage(t, f, 124_001, testfarm.Web, "stable", 2048)
+
 				var tags []string
 				for i, old := range slices.Clone(f.Nodes) {
 					tags = append(tags, fmt.Sprint("v", i))
 					testfarm.HostedAt(t, old, "app").PushImage(tags[i], 124_100+uint64(i), 300<<10)
 					f.AwaitReady(replace(f, old))
 				}
+
 				testfarm.WantStable(t, pinned, f.Nodes...)
 				for _, tag := range tags {
 					if err := testfarm.HostedAt(t, f.Agents()[0], "app").Pull(tag); err != nil {
@@ -88,8 +95,8 @@ func TestPushesAndPinsOutliveAllHosts(t *testing.T) {
 	}
 }
 
-// Blobs need no server (P1, P3).
-func TestWithoutServersAgentsFetchEachBlobOnce(t *testing.T) {
+// Agents continue to serve pulls and share blobs while all servers are down (P1, P3).
+func TestAgentsFetchBlobsOnceWithoutServers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 3})
 		agents := f.Agents()
@@ -98,14 +105,16 @@ func TestWithoutServersAgentsFetchEachBlobOnce(t *testing.T) {
 		}
 		i := testfarm.PutImage(t, f, 123_000, "library/alone", "latest", 3000, 4000, 300<<10, 400<<10, mib, mib+1,
 			2*mib, 3*mib)
+
 		var pulls []func() error
 		for _, n := range agents {
 			pulls = append(pulls, func() error { return testfarm.PullImage(t.Context(), n, "library/alone", "latest") })
 		}
 		testfarm.Concurrently(t, pulls...)
+
 		for _, b := range i.Blobs() {
 			if got := testfarm.UpstreamBytes(f, b.Digest); got != b.Size {
-				t.Errorf("upstream sent %d bytes of a blob of %d", got, b.Size)
+				t.Errorf("upstream sent %d bytes of the blob; want %d", got, b.Size)
 			}
 		}
 	})
