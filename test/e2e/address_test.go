@@ -16,22 +16,24 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// Each host has docker0 before its real interface, no default route, and no configured address. The first has no join
-// either.
-func TestNodesAdvertiseTheAddressOfTheirRouteToTheFarm(t *testing.T) {
+// A node without a configured address advertises the source address of its route to the farm, and updates it when it
+// changes. Each host lists docker0's address first and has no default route. The first host has no join address.
+func TestAdvertisedAddressFollowsRouteToFarm(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	hosts := w.hosts(t, "h", 2)
+
 	nodes := make([]*netfarm.Node, len(hosts))
 	for i, h := range hosts {
-		// Addresses are listed in the order of their interfaces, and only lo comes before eth0.
+		// Addresses are listed in interface order. Put docker0's address on lo, the only interface before eth0.
 		w.ip(t, h, "addr add 172.17.0.1/16 dev lo")
 		spec := netfarm.NodeSpec{Program: w.programs.p2pd, FindsAddress: true}
 		if i > 0 {
-			// The first is like the address of a service.
+			// The first join address simulates a service address.
 			spec.Seeds = hosts[:1]
 			spec.Env = []string{"P2PD_JOIN=172.17.0.1,seed.example"}
 		}
+
 		err := h.Resolve(map[string]netip.Addr{"seed.example": hosts[0].Addr()})
 		if err == nil {
 			nodes[i], err = h.StartNode(w.ctx, spec)
@@ -47,7 +49,7 @@ func TestNodesAdvertiseTheAddressOfTheirRouteToTheFarm(t *testing.T) {
 	w.awaitAddresses(t, nodes, map[string]string{"h1": hosts[0].Addr().String(), "h2": "10.77.0.222"})
 }
 
-// ip runs a command of iproute2's ip on a host.
+// ip runs the iproute2 ip command on h.
 func (w *world) ip(t *testing.T, h *netfarm.Host, command string) {
 	t.Helper()
 	if _, err := h.Run(w.ctx, netfarm.Spec{Args: strings.Fields("ip " + command)}); err != nil {
@@ -55,7 +57,7 @@ func (w *world) ip(t *testing.T, h *netfarm.Host, command string) {
 	}
 }
 
-// awaitAddresses waits until the nodes are one farm, in which each name has its IP address.
+// awaitAddresses waits until the nodes form one farm and advertise the IP addresses in want, which is keyed by name.
 func (w *world) awaitAddresses(t *testing.T, nodes []*netfarm.Node, want map[string]string) {
 	t.Helper()
 	for _, n := range nodes {
@@ -64,6 +66,7 @@ func (w *world) awaitAddresses(t *testing.T, nodes []*netfarm.Node, want map[str
 			if err != nil {
 				return err
 			}
+
 			for _, m := range s.Members {
 				if m.PeerAddr != want[m.Name]+":5947" || m.GossipAddr != want[m.Name]+":5946" {
 					return fmt.Errorf("%s advertises %s and %s; want %s",
@@ -78,17 +81,20 @@ func (w *world) awaitAddresses(t *testing.T, nodes []*netfarm.Node, want map[str
 	}
 }
 
-// The hosts have no IPv4 address beside loopback, no default route, and no configured address.
-func TestAFarmWithIPv6OnlyWorksWithTheDefaults(t *testing.T) {
+// A farm must work with the default network settings on hosts that have only IPv6 (except on the loopback interface)
+// and no default route.
+func TestIPv6OnlyFarmWorksWithDefaults(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "curl")
 	hosts := w.hosts(t, "h", 4)
+
 	want := map[string]string{}
 	for i, h := range hosts {
 		w.ip(t, h, "-4 addr flush dev eth0")
 		w.ip(t, h, fmt.Sprintf("addr add fd00::1%d/64 dev eth0 nodad", i))
 		want[h.Name()] = fmt.Sprintf("[fd00::1%d]", i)
 	}
+
 	secret := token.NewSecret()
 	nodes := make([]*netfarm.Node, len(hosts))
 	onAll(t, hosts, func(i int, h *netfarm.Host) (err error) {
@@ -103,11 +109,14 @@ func TestAFarmWithIPv6OnlyWorksWithTheDefaults(t *testing.T) {
 	})
 	w.awaitAddresses(t, nodes, want)
 
-	agent, server := newShell(t, w, hosts[3], "docker"), newShell(t, w, hosts[2], "docker")
+	agent := newShell(t, w, hosts[3], "docker")
+	server := newShell(t, w, hosts[2], "docker")
 	agent.until(`p2pctl doctor --image "" || true`,
 		`^√ ports .*\[fd00::13\]:5947`, "^√ to members +3 of 3", "^√ from members", "^√ gossip",
 		"^√ quorum .* its 3 voters")
-	const blobs, text = "http://[::1]:5000/v2/farm.internal/app/blobs/", "over IPv6"
+
+	const blobs = "http://[::1]:5000/v2/farm.internal/app/blobs/"
+	const text = "over IPv6"
 	d := oci.FromBytes(oci.SHA256, []byte(text))
 	agent.until(
 		fmt.Sprintf(`PATH=$REAL; curl -gfsS -H 'Content-Type: application/octet-stream' -d '%s' '%suploads/?digest=%s'`,

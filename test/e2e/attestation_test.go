@@ -18,7 +18,7 @@ const referrersToml = `[host."http://127.0.0.1:5000"]
   capabilities = ["pull", "resolve", "referrers"]
 `
 
-// attestedImage adds an image with a signed attestation to a registry, with the tag "1".
+// attestedImage adds an image with a signed attestation to the registry and tags it "1".
 func (w *world) attestedImage(
 	t *testing.T, registry *hub.Hub, repo string, seed uint64,
 ) (index, signature *images.Image) {
@@ -26,6 +26,7 @@ func (w *world) attestedImage(
 	dir := filepath.Join(w.farm.Dir(), "images")
 	platform := w.image(t, registry, repo, "",
 		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, 4096)})
+
 	attestation, err := images.Attestation(dir, platform)
 	if err != nil {
 		t.Fatal(err)
@@ -36,12 +37,14 @@ func (w *world) attestedImage(
 	if index, err = images.Index(platform, attestation); err != nil {
 		t.Fatal(err)
 	}
+
 	w.put(t, registry, repo, "1", index)
 	w.put(t, registry, repo, "", signature)
 	return index, signature
 }
 
-func TestDocker29PullsAttestedImagesWhileTheUpstreamIsDown(t *testing.T) {
+// Docker 29 must be able to pull warmed, cached and imported images with attestations while the upstream is down.
+func TestOutageDocker29PullsAttestedImages(t *testing.T) {
 	t.Parallel()
 	docker29 := systemtest.Tool("docker-29")
 	w := newWorld(t, docker29+"/dockerd")
@@ -51,6 +54,7 @@ func TestDocker29PullsAttestedImagesWhileTheUpstreamIsDown(t *testing.T) {
 	}
 	hosts := w.hosts(t, "h", 2)
 	w.nodes(t, hosts, "")
+
 	docker := make([]*netfarm.Docker, len(hosts))
 	onAll(t, hosts, func(i int, h *netfarm.Host) (err error) {
 		for name := range registries {
@@ -62,10 +66,12 @@ func TestDocker29PullsAttestedImagesWhileTheUpstreamIsDown(t *testing.T) {
 				return err
 			}
 		}
+
 		h.UsePrograms(docker29)
 		docker[i], err = h.StartDockerdWithBridge(w.ctx)
 		return err
 	})
+
 	run := func(args ...string) {
 		t.Helper()
 		if _, err := hosts[0].Run(w.ctx, netfarm.Spec{Args: args}); err != nil {
@@ -84,6 +90,7 @@ func TestDocker29PullsAttestedImagesWhileTheUpstreamIsDown(t *testing.T) {
 			want[image], signature = w.attestedImage(t, registry, repo, 4400+uint64(len(want)))
 			return image, signature
 		}
+
 		warmed, _ := add("team/warmed")
 		p2pctl("warm", warmed, "--pin")
 
@@ -92,14 +99,15 @@ func TestDocker29PullsAttestedImagesWhileTheUpstreamIsDown(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, pulled := registry.Stats().Blobs[signature.Layers[0].Digest.String()]; !pulled && registry == w.hub {
-			t.Errorf("Docker has not pulled the signature of %s", cached)
+			t.Errorf("Docker pulled %s without requesting its signature; want the signature to be downloaded", cached)
 		}
 
-		unlisted, _ := add("team/unlisted") // crane requests no referrers
+		unlisted, _ := add("team/unlisted") // crane does not request referrers
 		run(w.programs.crane, "pull", "--format=oci", "127.0.0.1:5000/"+unlisted, filepath.Join(hosts[0].Dir(), name))
 
 		exported, _ := add("team/exported")
-		archive, imported := filepath.Join(hosts[0].Dir(), name+".tar"), name+"/team/imported"
+		archive := filepath.Join(hosts[0].Dir(), name+".tar")
+		imported := name + "/team/imported"
 		p2pctl("image", "export", exported, "--file", archive)
 		p2pctl("image", "import", archive, "--name", imported)
 		want[imported+":1"] = want[exported]
@@ -107,9 +115,10 @@ func TestDocker29PullsAttestedImagesWhileTheUpstreamIsDown(t *testing.T) {
 
 		registry.MustFault(hub.Fault{Do: hub.Down})
 	}
+
 	for name, index := range want {
-		w.within(t, pullTime, "Docker 29 pulls "+name, func(ctx context.Context) error {
-			return wants(index.Digest.Hex())(dockerPull(ctx, docker[1], name))
+		w.within(t, pullTime, "Docker 29 pull of "+name, func(ctx context.Context) error {
+			return wantImageID(index.Digest.Hex())(dockerPull(ctx, docker[1], name))
 		})
 	}
 }

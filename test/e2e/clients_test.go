@@ -17,11 +17,11 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// pullTime limits a pull, also when the mirror answers with errors. dockerd then asks the mirror twice, for up to 10 s
-// each, before it uses the upstream.
+// pullTime is the timeout for one pull. It allows for a failing mirror, which dockerd tries twice, for up to 10 seconds
+// each time, before it falls back to the upstream.
 const pullTime = 3 * time.Minute
 
-// The ways to configure a node as a mirror in containerd's hosts.toml.
+// These hosts.toml files configure containerd to use the local node as a mirror.
 const (
 	hubToml = `server = "https://registry-1.docker.io"
 [host."http://127.0.0.1:5000"]
@@ -52,18 +52,18 @@ location = "127.0.0.1:5000/quay.io"
 insecure = true
 `
 
-// A client pulls images of Docker Hub and of quay.io through the node on its host.
+// A client pulls Docker Hub and quay.io images through the node on its host.
 type client struct {
 	name string
-	// pull pulls by the image's usual name and returns the digest that the client knows it by.
+	// pull pulls an image by its upstream name and returns the image ID or manifest digest that the client reports.
 	pull func(ctx context.Context, image string) (string, error)
-	// zstd says that it takes layers packed with zstd.
+	// zstd indicates that the client supports zstd-compressed layers.
 	zstd bool
 }
 
-// All clients pull the same images from two registries, each with its own form of names. The upstreams send each byte
-// once.
-func TestEveryClientPullsByItsOwnConvention(t *testing.T) {
+// All clients pull the same images from two registries, although they use different conventions to identify the
+// registry to a mirror. Each blob must be downloaded from its upstream only once.
+func TestClientsShareOneUpstreamDownload(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "containerd", "ctr", "podman", "skopeo", "buildah", "dockerd", "docker")
 	quay := w.upstream(t, "quay", hub.Config{AuthOff: true, NoRedirect: true}, netfarm.OneName("quay.io"))
@@ -72,8 +72,8 @@ func TestEveryClientPullsByItsOwnConvention(t *testing.T) {
 	clients := append(w.containerd(t, hosts[0]), w.containersTools(t, hosts[1])...)
 	clients = append(clients, w.crane(hosts[1]))
 
-	own := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(21, 5*mib, 2*mib, 2048)}
-	app := w.image(t, w.hub, "library/app", "1", own)
+	appSpec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(21, 5*mib, 2*mib, 2048)}
+	app := w.image(t, w.hub, "library/app", "1", appSpec)
 	tool := w.image(t, quay, "team/tool", "v2",
 		images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(22, 3*mib, mib)})
 	packed := w.image(t, w.hub, "team/packed", "1",
@@ -81,25 +81,26 @@ func TestEveryClientPullsByItsOwnConvention(t *testing.T) {
 
 	for _, c := range clients {
 		t.Run(c.name, func(t *testing.T) {
-			w.pulls(t, c, "docker.io/library/app:1", app)
-			w.pulls(t, c, "quay.io/team/tool:v2", tool)
+			w.checkPull(t, c, "docker.io/library/app:1", app)
+			w.checkPull(t, c, "quay.io/team/tool:v2", tool)
 			if c.zstd {
-				w.pulls(t, c, "docker.io/team/packed:1", packed)
+				w.checkPull(t, c, "docker.io/team/packed:1", packed)
 			}
 		})
 	}
-	checkCrossedOnce(t, w.hub, map[string]*images.Image{"library/app:1": app, "team/packed:1": packed})
-	checkCrossedOnce(t, quay, map[string]*images.Image{"team/tool:v2": tool})
+	checkDownloadedOnce(t, w.hub, map[string]*images.Image{"library/app:1": app, "team/packed:1": packed})
+	checkDownloadedOnce(t, quay, map[string]*images.Image{"team/tool:v2": tool})
+
 	w.checkBlock(t, hosts, clients[0])
 }
 
-// pulls fails the test unless the client gets the image.
-func (w *world) pulls(t *testing.T, c client, name string, image *images.Image) {
+// checkPull pulls name with c and checks that the result is the given image.
+func (w *world) checkPull(t *testing.T, c client, name string, image *images.Image) {
 	t.Helper()
 	w.within(t, pullTime, c.name+": pull "+name, func(ctx context.Context) error {
 		got, err := c.pull(ctx, name)
 		if err == nil && got != image.Config.Digest.Hex() && got != image.Digest.String() {
-			t.Errorf("%s: %s is %s; want configuration %s or manifest %s",
+			t.Errorf("%s: pull of %s = %s; want config digest %s or manifest digest %s",
 				c.name, name, got, image.Config.Digest, image.Digest)
 		}
 		return err
@@ -113,6 +114,7 @@ func (w *world) containerd(t *testing.T, h *netfarm.Host) []client {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var clients []client
 	for _, way := range []struct {
 		name  string
@@ -140,6 +142,7 @@ func (w *world) containersTools(t *testing.T, h *netfarm.Host) []client {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return []client{
 		{name: "podman", zstd: true, pull: func(ctx context.Context, image string) (string, error) {
 			if err := podman.Pull(ctx, image); err != nil {
@@ -155,13 +158,14 @@ func (w *world) containersTools(t *testing.T, h *netfarm.Host) []client {
 	}
 }
 
-// skopeo returns a client with this registries.conf.
+// skopeo returns a skopeo client that uses registries as its registries.conf.
 func (w *world) skopeo(t *testing.T, h *netfarm.Host, registries string) client {
 	t.Helper()
 	file := filepath.Join(h.Dir(), "skopeo.conf")
 	if err := os.WriteFile(file, []byte(registries), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	return client{name: "skopeo", zstd: true, pull: func(ctx context.Context, image string) (string, error) {
 		to, err := os.MkdirTemp(h.Dir(), "skopeo")
 		if err != nil {
@@ -173,28 +177,31 @@ func (w *world) skopeo(t *testing.T, h *netfarm.Host, registries string) client 
 		if err != nil {
 			return "", err
 		}
+
 		out, err := h.Run(ctx,
 			netfarm.Spec{Args: []string{"skopeo", "manifest-digest", filepath.Join(to, "manifest.json")}})
 		return strings.TrimSpace(out), err
 	}}
 }
 
-// crane returns a client that has no mirrors. It uses the node's address in image names.
+// crane returns a crane client. crane does not support mirrors, so it prefixes image names with the node's address.
 func (w *world) crane(h *netfarm.Host) client {
 	return client{name: "crane", zstd: true, pull: func(ctx context.Context, image string) (string, error) {
 		image = "127.0.0.1:5000/" + strings.TrimPrefix(image, "docker.io/")
-		if _, err := h.Run(ctx, netfarm.Spec{
+		_, err := h.Run(ctx, netfarm.Spec{
 			Args: []string{w.programs.crane, "pull", image, filepath.Join(h.Dir(), "crane.tar")},
-		}); err != nil {
+		})
+		if err != nil {
 			return "", err
 		}
+
 		out, err := h.Run(ctx, netfarm.Spec{Args: []string{w.programs.crane, "digest", image}})
 		return strings.TrimSpace(out), err
 	}}
 }
 
-// Clients also request lists of tags, other platforms of an index, and referrers.
-func TestClientsAskForMoreThanPulls(t *testing.T) {
+// Clients can list tags and fetch a specific platform of an index. The node must not download other platforms' layers.
+func TestCraneListsTagsAndFetchesOnePlatform(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	h := w.hosts(t, "h", 1)[0]
@@ -207,6 +214,7 @@ func TestClientsAskForMoreThanPulls(t *testing.T) {
 		}
 		return strings.TrimSpace(out)
 	}
+
 	var platforms []*images.Image
 	for i, architecture := range []string{"amd64", "arm64"} {
 		platforms = append(platforms, w.image(t, w.hub, "library/multi", "", images.Spec{
@@ -222,27 +230,32 @@ func TestClientsAskForMoreThanPulls(t *testing.T) {
 	for _, tag := range []string{"1", "2", "latest"} {
 		w.put(t, w.hub, "library/multi", tag, index)
 	}
+
 	if got := strings.Fields(crane("ls", "127.0.0.1:5000/library/multi")); strings.Join(got, " ") != "1 2 latest" {
 		t.Errorf("crane ls = %v; want 1 2 latest", got)
 	}
-	if got := crane("digest", "--platform", "linux/arm64",
-		"127.0.0.1:5000/multi"); got != platforms[1].Digest.String() {
+
+	got := crane("digest", "--platform", "linux/arm64", "127.0.0.1:5000/multi")
+	if got != platforms[1].Digest.String() {
 		t.Errorf("crane digest of linux/arm64 = %s; want %s", got, platforms[1].Digest)
 	}
+
 	layer := platforms[1].Layers[0]
 	out := filepath.Join(h.Dir(), "layer")
-	if _, err := h.Run(w.ctx, netfarm.Spec{Args: []string{
+	_, err = h.Run(w.ctx, netfarm.Spec{Args: []string{
 		"sh", "-c", `"$1" blob "$2" > "$3"`, "sh", w.programs.crane,
 		"127.0.0.1:5000/library/multi@" + layer.Digest.String(), out,
-	}}); err != nil {
+	}})
+	if err != nil {
 		t.Fatal(err)
 	}
 	if info, err := os.Stat(out); err != nil || info.Size() != layer.Size {
-		t.Errorf("crane blob: %v, %v; want %d bytes", info, err, layer.Size)
+		t.Errorf("Stat(crane blob output) = %v, %v; want a file of %d bytes", info, err, layer.Size)
 	}
+
 	for _, image := range platforms[:1] {
 		if got := w.hub.Stats().Blobs[image.Layers[0].Digest.String()].Bytes; got != 0 {
-			t.Errorf("%d bytes of a platform that nobody asked for crossed the upstream link", got)
+			t.Errorf("upstream sent %d layer bytes for a platform that was not requested; want 0", got)
 		}
 	}
 }

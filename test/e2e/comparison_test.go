@@ -13,61 +13,68 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// Skopeo copies an image with the farm and without it, after the farm has cached its first version (P16).
-func TestSkopeoGetsFromTheFarmWhatTheRegistryGives(t *testing.T) {
-	systemtest.OnlyLong(t, "a test in virtual time compares many more pulls")
+// skopeo must get the same result through the farm as it gets directly from a faulty registry, even if the farm has
+// already cached a version of the image (P16).
+func TestSkopeoResultMatchesDirectPull(t *testing.T) {
+	systemtest.OnlyLong(t, "a virtual-time test compares farm pulls with direct pulls")
 	t.Parallel()
 	w := newWorld(t, "podman", "skopeo")
 	hosts := w.hosts(t, "h", 3)
 	w.nodes(t, hosts[:2], "")
-	withFarm, withoutFarm := w.skopeo(t, hosts[1], mirrors), w.skopeo(t, hosts[2], "")
+	withFarm := w.skopeo(t, hosts[1], mirrors)
+	withoutFarm := w.skopeo(t, hosts[2], "")
 
 	const limit, policy = http.StatusTooManyRequests, http.StatusPreconditionFailed
 	for i, c := range []struct {
-		name          string
-		fault         hub.Fault
-		moves, passes bool
+		name            string
+		fault           hub.Fault
+		moveTag, wantOK bool
 	}{
 		{"policy", hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: policy}, false, false},
 		{"quota", hub.Fault{Kind: hub.Manifest, Method: http.MethodGet, Do: hub.Status, Status: limit}, true, false},
 		{"banned-host", hub.Fault{From: hosts[0].Addr().String(), Do: hub.Status, Status: 403}, true, true},
 		{"plain-storage", hub.Fault{Kind: hub.Redirect, Do: hub.Elsewhere}, true, true},
 	} {
-		repo, seed := "team/"+c.name, uint64(5800+2*i)
+		repo := "team/" + c.name
+		seed := uint64(5800 + 2*i)
 		push := func(seed uint64) *images.Image {
 			return w.image(t, w.hub, repo, "1", images.Spec{Layers: images.RandomLayers(seed, mib, mib, mib, mib)})
 		}
 		current := push(seed)
-		w.pulls(t, withFarm, "docker.io/"+repo+":1", current)
-		if c.moves {
+		w.checkPull(t, withFarm, "docker.io/"+repo+":1", current)
+
+		if c.moveTag {
 			current = push(seed + 1)
 		}
 		if c.fault.Do == hub.Elsewhere {
 			layer := current.Layers[0]
-			c.fault.Ref, c.fault.URL = layer.Digest.String(), w.serveFile(t, hosts[2], layer.Path)
+			c.fault.Ref = layer.Digest.String()
+			c.fault.URL = w.serveFile(t, hosts[2], layer.Path)
 		}
 		fault := w.hub.MustFault(c.fault)
-		time.Sleep(2 * time.Second) // outlasts tag_ttl
+		time.Sleep(2 * time.Second) // wait for tag_ttl to expire
 
 		got, err := withFarm.pull(w.ctx, "docker.io/"+repo+":1")
 		want, wantErr := withoutFarm.pull(w.ctx, "docker.io/"+repo+":1")
-		if got != want || (wantErr == nil) != c.passes {
-			t.Errorf("%s: with the farm %q, %v; without it %q, %v; want the same, and success: %t",
-				c.name, got, err, want, wantErr, c.passes)
+		if got != want || (wantErr == nil) != c.wantOK {
+			t.Errorf("%s: farm pull = %q, %v; direct pull = %q, %v; want identical results with success = %t",
+				c.name, got, err, want, wantErr, c.wantOK)
 		}
+
 		if err := w.hub.ClearFault(fault); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-// serveFile answers every request to a port of h with a file, without TLS, and returns the URL.
+// serveFile starts an HTTP server on h that responds to every request with the file at path. It returns the server URL.
 func (w *world) serveFile(t *testing.T, h *netfarm.Host, path string) string {
 	t.Helper()
 	listener, err := h.Listen(w.ctx, "tcp", h.Addr().String()+":0")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		http.ServeFile(w, r, path)
 	})}

@@ -17,11 +17,11 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// maxUpstreamRatio limits the bytes on the stand-in's sockets, with headers and TLS, divided by the size of the image.
+// maxUpstreamRatio is the maximum ratio of upstream traffic, including HTTP and TLS overhead, to image size.
 const maxUpstreamRatio = 1.002
 
-// Four hosts pull an uncached image at the same time. It crosses the upstream link once, in every format (P1).
-func TestFarmOfDockerdsPullsOnce(t *testing.T) {
+// When four hosts pull an uncached image concurrently, the farm downloads it only once, regardless of its format (P1).
+func TestDockerHostsShareOneUpstreamDownload(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker")
 	quay := w.upstream(t, "quay", hub.Config{AuthOff: true, NoRedirect: true}, netfarm.OneName("quay.io"))
@@ -29,57 +29,63 @@ func TestFarmOfDockerdsPullsOnce(t *testing.T) {
 	docker := w.dockerds(t, hosts)
 	w.nodes(t, hosts, "upstreams: {quay.io: {}}\n")
 
-	t.Run("schema 2", func(t *testing.T) {
+	t.Run("Docker schema 2 image", func(t *testing.T) {
 		image := w.image(t, w.hub, "library/app", "1", images.Spec{
 			Docker:      true,
 			Compression: images.GzipStored,
 			Layers:      images.RandomLayers(1, 64*mib, 32*mib, 8*mib, 100<<10),
 		})
 		pullOnAll(t, w, docker, "app:1", image)
-		checkCrossedOnce(t, w.hub, map[string]*images.Image{"library/app:1": image})
+		checkDownloadedOnce(t, w.hub, map[string]*images.Image{"library/app:1": image})
+
 		stats := w.hub.Stats()
 		ratio := float64(stats.SocketBytes) / float64(image.UniqueBytes())
 		systemtest.Notef(t,
-			"%d bytes crossed the upstream link, %.5f of the image's; %d connections, %d requests for tokens",
+			"upstream traffic: %d bytes (%.5f times the image size), %d connections, %d token requests",
 			stats.SocketBytes, ratio, stats.Connections, stats.TokenRequests)
 		if ratio > maxUpstreamRatio {
-			t.Errorf("%.5f bytes crossed the upstream link for each of the image's; want at most %v: %v",
+			t.Errorf("upstream traffic = %.5f times the image size; want at most %v; sockets: %v",
 				ratio, maxUpstreamRatio, stats.Sockets)
 		}
 		if stats.ManifestHeads > 1 {
-			t.Errorf("the tag was asked for %d times; want once for the farm", stats.ManifestHeads)
+			t.Errorf("upstream received %d manifest HEAD requests; want at most 1", stats.ManifestHeads)
 		}
 	})
-	t.Run("OCI", func(t *testing.T) {
+
+	t.Run("OCI image", func(t *testing.T) {
 		w.hub.Reset()
 		image := w.image(t, w.hub, "team/tool", "v1.2", images.Spec{
 			Compression: images.Gzip,
 			Layers:      images.RandomLayers(2, 8*mib, 3*mib, 2048),
 		})
 		pullOnAll(t, w, docker, "team/tool:v1.2", image)
-		checkCrossedOnce(t, w.hub, map[string]*images.Image{"team/tool:v1.2": image})
+		checkDownloadedOnce(t, w.hub, map[string]*images.Image{"team/tool:v1.2": image})
 	})
-	t.Run("one platform of several", func(t *testing.T) {
+
+	t.Run("multi-platform image", func(t *testing.T) {
 		w.hub.Reset()
 		pullOnePlatform(t, w, docker)
 	})
-	t.Run("second registry by path", func(t *testing.T) {
+
+	t.Run("registry name in path", func(t *testing.T) {
 		image := w.image(t, quay, "team/tool", "1",
 			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(5, 4*mib)})
 		pullOnAll(t, w, docker, "127.0.0.1:5000/quay.io/team/tool:1", image)
-		checkCrossedOnce(t, quay, map[string]*images.Image{"team/tool:1": image})
+		checkDownloadedOnce(t, quay, map[string]*images.Image{"team/tool:1": image})
 	})
-	t.Run("status", func(t *testing.T) {
+
+	t.Run("status totals", func(t *testing.T) {
 		status := w.status(t, hosts[0])
 		if status.Totals.Answered != len(hosts) || !status.Ring.Agree {
-			t.Errorf("p2pctl status: %d members answered, one ring: %t; want %d of one ring",
+			t.Errorf("p2pctl status: Totals.Answered = %d, Ring.Agree = %t; want %d, true",
 				status.Totals.Answered, status.Ring.Agree, len(hosts))
 		}
-		// All pulled about 115 MiB, a quarter of which crossed the upstream link.
-		if got := status.Totals; got.SavedBytes < 2*got.UpstreamBytes ||
-			got.Served.Bytes() < got.SavedBytes || got.Peers.BytesReceived == 0 {
-			t.Errorf(
-				"p2pctl status: %d bytes served, %d from upstream, %d saved, %d from peers; want three quarters saved",
+
+		// Each host pulled about 115 MiB, and only a quarter of the total came from the upstream.
+		got := status.Totals
+		if got.SavedBytes < 2*got.UpstreamBytes || got.Served.Bytes() < got.SavedBytes || got.Peers.BytesReceived == 0 {
+			t.Errorf("p2pctl status: bytes served = %d, upstream = %d, saved = %d, from peers = %d; "+
+				"want served >= saved >= 2*upstream and some bytes from peers",
 				got.Served.Bytes(), got.UpstreamBytes, got.SavedBytes, got.Peers.BytesReceived)
 		}
 	})
@@ -101,16 +107,17 @@ func (w *world) status(t *testing.T, h *netfarm.Host) adminapi.FarmStatus {
 	return status
 }
 
-// pullOnAll pulls the image with all engines at the same time, and fails the test unless all have it.
+// pullOnAll pulls the image with all engines concurrently and checks the resulting image IDs.
 func pullOnAll(t *testing.T, w *world, docker []*netfarm.Docker, name string, image *images.Image) {
 	t.Helper()
 	w.within(t, pullTime, "pull on all hosts", func(ctx context.Context) error {
 		onAll(t, docker, func(_ int, d *netfarm.Docker) error { return d.Pull(ctx, name) })
 		return nil
 	})
+
 	for i, d := range docker {
 		if id, err := d.ImageID(w.ctx, name); err != nil || id != image.Config.Digest.String() {
-			t.Errorf("host %d has image id %q, %v; want %s", i+1, id, err, image.Config.Digest)
+			t.Errorf("host %d: ImageID() = %q, %v; want %s", i+1, id, err, image.Config.Digest)
 		}
 	}
 }
@@ -130,11 +137,12 @@ func pullOnePlatform(t *testing.T, w *world, docker []*netfarm.Docker) {
 		t.Fatal(err)
 	}
 	w.put(t, w.hub, "library/multi", "latest", index)
-	own := platforms[0]
-	pullOnAll(t, w, docker, "multi", own)
+
+	native := platforms[0]
+	pullOnAll(t, w, docker, "multi", native)
 
 	onlyIndex := *index
 	onlyIndex.Children = nil
-	checkCrossedOnce(t, w.hub,
-		map[string]*images.Image{"library/multi:latest": &onlyIndex, "library/multi@" + own.Digest.String(): own})
+	checkDownloadedOnce(t, w.hub,
+		map[string]*images.Image{"library/multi:latest": &onlyIndex, "library/multi@" + native.Digest.String(): native})
 }

@@ -20,38 +20,39 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// The directories of the newer engines that scripts/setup-test-tools.sh installs.
+// These directories contain the newer engine versions that scripts/setup-test-tools.sh installs.
 var (
 	containerd2 = systemtest.Tool("containerd-2")
 	docker26    = systemtest.Tool("docker-26")
 )
 
-// anyRegistry makes containerd ask its node for every registry.
+// anyRegistry configures containerd to use the local node as the mirror for every registry.
 var anyRegistry = map[string]string{"_default": anyToml}
 
-// containerd2Clients starts containerd 2 on a host, and returns its two clients. They log in as who.
-func (w *world) containerd2Clients(t *testing.T, h *netfarm.Host, who netfarm.Credentials) (ctr, cri client) {
+// containerd2Clients starts containerd 2 on h and returns ctr and CRI clients that authenticate with creds.
+func (w *world) containerd2Clients(t *testing.T, h *netfarm.Host, creds netfarm.Credentials) (ctr, cri client) {
 	t.Helper()
 	h.UsePrograms(containerd2)
 	daemon, err := h.StartCRI(w.ctx, anyRegistry)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return ctrClient("ctr 2", daemon, who), client{
-		name: "containerd 2 by CRI",
+
+	return ctrClient("ctr 2", daemon, creds), client{
+		name: "containerd 2 via CRI",
 		pull: func(ctx context.Context, image string) (string, error) {
-			id, err := daemon.PullByCRI(ctx, who, image)
+			id, err := daemon.PullByCRI(ctx, creds, image)
 			return strings.TrimPrefix(id, "sha256:"), err
 		},
 	}
 }
 
-func ctrClient(name string, daemon *netfarm.Containerd, who netfarm.Credentials) client {
+func ctrClient(name string, daemon *netfarm.Containerd, creds netfarm.Credentials) client {
 	return client{name: name, pull: func(ctx context.Context, image string) (_ string, err error) {
-		if who == nobody {
+		if creds == noAuth {
 			err = daemon.Pull(ctx, "default", anyRegistry, image)
 		} else {
-			err = daemon.PullAs(ctx, "default", anyRegistry, who, image)
+			err = daemon.PullAs(ctx, "default", anyRegistry, creds, image)
 		}
 		if err != nil {
 			return "", err
@@ -60,7 +61,7 @@ func ctrClient(name string, daemon *netfarm.Containerd, who netfarm.Credentials)
 	}}
 }
 
-// docker26Client starts Docker 26 on a host, with one of its two image stores.
+// docker26Client starts Docker 26 on h, using either the containerd image store or the classic image store.
 func (w *world) docker26Client(t *testing.T, h *netfarm.Host, containerdStore bool) client {
 	t.Helper()
 	h.UsePrograms(docker26)
@@ -71,12 +72,13 @@ func (w *world) docker26Client(t *testing.T, h *netfarm.Host, containerdStore bo
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if containerdStore {
 		return client{
 			name: "Docker 26 with the containerd image store",
 			pull: func(ctx context.Context, image string) (string, error) {
 				id, err := dockerPull(ctx, d, image)
-				return "sha256:" + id, err // of the manifest
+				return "sha256:" + id, err // this store uses the manifest digest as the image ID
 			},
 		}
 	}
@@ -85,29 +87,30 @@ func (w *world) docker26Client(t *testing.T, h *netfarm.Host, containerdStore bo
 	}}
 }
 
-// pullAtOnce fails the test unless all clients get the image. They pull at the same time.
-func (w *world) pullAtOnce(t *testing.T, clients []client, name string, image *images.Image) {
+// pullConcurrently pulls name with all clients concurrently and checks that each client gets the given image.
+func (w *world) pullConcurrently(t *testing.T, clients []client, name string, image *images.Image) {
 	t.Helper()
 	onAll(t, clients, func(_ int, c client) error {
-		w.pulls(t, c, name, image)
+		w.checkPull(t, c, name, image)
 		return nil
 	})
 }
 
-// containerd 2 and Docker 26 pull each kind of image at the same time. It crosses the upstream link once (P1).
-func TestNewerEnginesPullOnce(t *testing.T) {
+// When containerd 2 and Docker 26 pull an image concurrently, the farm downloads it from the upstream only once (P1).
+func TestNewerEnginesShareOneUpstreamDownload(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, containerd2+"/containerd", docker26+"/dockerd")
 	hosts := w.hosts(t, "h", 4)
-	ctr, _ := w.containerd2Clients(t, hosts[0], nobody)
-	_, cri := w.containerd2Clients(t, hosts[1], nobody)
+	ctr, _ := w.containerd2Clients(t, hosts[0], noAuth)
+	_, cri := w.containerd2Clients(t, hosts[1], noAuth)
 	clients := []client{ctr, cri, w.docker26Client(t, hosts[2], false), w.docker26Client(t, hosts[3], true)}
 	nodes := w.nodes(t, hosts, "")
+
 	pullOnce := func(t *testing.T, repo string, image *images.Image) {
 		t.Helper()
 		w.hub.Reset()
-		w.pullAtOnce(t, clients, "docker.io/"+repo+":1", image)
-		checkCrossedOnce(t, w.hub, map[string]*images.Image{repo + ":1": image})
+		w.pullConcurrently(t, clients, "docker.io/"+repo+":1", image)
+		checkDownloadedOnce(t, w.hub, map[string]*images.Image{repo + ":1": image})
 	}
 
 	for repo, spec := range map[string]images.Spec{
@@ -116,7 +119,8 @@ func TestNewerEnginesPullOnce(t *testing.T) {
 	} {
 		t.Run(repo, func(t *testing.T) { pullOnce(t, "team/"+repo, w.image(t, w.hub, "team/"+repo, "1", spec)) })
 	}
-	t.Run("a layer that is cut in the middle", func(t *testing.T) {
+
+	t.Run("truncated layer download", func(t *testing.T) {
 		image := w.image(t, w.hub, "team/cut", "1",
 			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(83, 3*mib)})
 		w.hub.MustFault(hub.Fault{
@@ -129,19 +133,21 @@ func TestNewerEnginesPullOnce(t *testing.T) {
 		})
 		pullOnce(t, "team/cut", image)
 	})
-	t.Run("one platform of several", func(t *testing.T) { w.pullIndex(t, clients) })
-	t.Run("without a node", func(t *testing.T) {
+
+	t.Run("multi-platform image", func(t *testing.T) { w.pullIndex(t, clients) })
+
+	t.Run("fallback when nodes are down", func(t *testing.T) {
 		for _, n := range nodes {
 			n.Kill()
 		}
 		image := w.image(t, w.hub, "team/direct", "1",
 			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(84, 4096)})
-		w.pullAtOnce(t, clients, "docker.io/team/direct:1", image)
+		w.pullConcurrently(t, clients, "docker.io/team/direct:1", image)
 	})
 }
 
-// pullIndex fails the test unless the layer of this machine's platform crosses the upstream link once, and no other
-// does.
+// pullIndex pulls a multi-platform image. It checks that the native platform's layer is downloaded from the upstream
+// once and that the other platform's layer is not downloaded.
 func (w *world) pullIndex(t *testing.T, clients []client) {
 	t.Helper()
 	var platforms []*images.Image
@@ -157,17 +163,18 @@ func (w *world) pullIndex(t *testing.T, clients []client) {
 		t.Fatal(err)
 	}
 	w.put(t, w.hub, "team/multi", "1", index)
-	known := *platforms[0]
-	known.Digest = index.Digest // engines know the image by its index, or by the platform's configuration
-	w.pullAtOnce(t, clients, "docker.io/team/multi:1", &known)
-	checkCrossed(t, w.hub, platforms[0], 1)
+
+	want := *platforms[0]
+	want.Digest = index.Digest // engines report either the index digest or the platform's config digest
+	w.pullConcurrently(t, clients, "docker.io/team/multi:1", &want)
+	checkDownloadCount(t, w.hub, platforms[0], 1)
 	if got := w.hub.Stats().Blobs[platforms[1].Layers[0].Digest.String()].Bytes; got != 0 {
-		t.Errorf("%d bytes of another platform's layer crossed the upstream link", got)
+		t.Errorf("upstream sent %d layer bytes for a platform that was not requested; want 0", got)
 	}
 }
 
-// bypassed returns the text of the warning about registries that are not mirrored, or "".
-func (w *world) bypassed(t *testing.T, h *netfarm.Host) string {
+// unmirroredWarning returns the status warning about registries that are not mirrored, or "" if there is none.
+func (w *world) unmirroredWarning(t *testing.T, h *netfarm.Host) string {
 	t.Helper()
 	admin, err := h.Admin()
 	if err != nil {
@@ -177,6 +184,7 @@ func (w *world) bypassed(t *testing.T, h *netfarm.Host) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	warnings := status.Warnings
 	isUnmirrored := func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnUnmirrored }
 	if i := slices.IndexFunc(warnings, isUnmirrored); i >= 0 {
@@ -185,8 +193,9 @@ func (w *world) bypassed(t *testing.T, h *netfarm.Host) string {
 	return ""
 }
 
-// containerd asks its node for every registry. It pulls through the farm, or the status says that it does not.
-func TestContainerdDoesNotBypassTheFarmUnseen(t *testing.T) {
+// When containerd uses the node as the mirror for every registry, each pull must either go through the farm or cause a
+// status warning that the registry is not mirrored.
+func TestContainerdPullsAreMirroredOrReported(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "containerd", "ctr", containerd2+"/containerd")
 	cloud := w.upstream(t, "cloud", hub.Config{
@@ -195,6 +204,7 @@ func TestContainerdDoesNotBypassTheFarmUnseen(t *testing.T) {
 		Private: map[string][]string{"team/app": {alice.User}},
 	}, netfarm.OneName("cloud.example"))
 	public := w.upstream(t, "public", hub.Config{}, netfarm.OneName("public.example.com"))
+
 	hosts := w.hosts(t, "h", 3)
 	old, err := hosts[0].StartContainerd(w.ctx)
 	if err != nil {
@@ -204,21 +214,22 @@ func TestContainerdDoesNotBypassTheFarmUnseen(t *testing.T) {
 	_, cri := w.containerd2Clients(t, hosts[2], alice)
 	clients := []client{ctrClient("ctr 1.6", old, alice), ctr, cri}
 	public.SetPassword(alice.User, alice.Password)
+
 	pull := func(t *testing.T, registry *hub.Hub, name string, seed uint64, wantCopies int64) {
 		t.Helper()
 		_, tag, _ := strings.Cut(name, ":")
 		image := w.image(t, registry, "team/app", tag,
 			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, 2*mib)})
-		w.pullAtOnce(t, clients, name, image)
-		checkCrossed(t, registry, image, wantCopies)
+		w.pullConcurrently(t, clients, name, image)
+		checkDownloadCount(t, registry, image, wantCopies)
 	}
 
 	w.nodes(t, hosts, "upstreams: {cloud.example: {}}\n")
 	t.Run("Basic authentication", func(t *testing.T) { pull(t, cloud, "cloud.example/team/app:1", 91, 1) })
-	t.Run("no upstream", func(t *testing.T) {
+	t.Run("unconfigured upstream", func(t *testing.T) {
 		pull(t, public, "public.example.com/team/app:1", 92, 3)
-		if got := w.bypassed(t, hosts[0]); !strings.HasSuffix(got, ": public.example.com") {
-			t.Errorf("the status warns %q; want the name public.example.com", got)
+		if got := w.unmirroredWarning(t, hosts[0]); !strings.HasSuffix(got, ": public.example.com") {
+			t.Errorf("unmirrored registry warning = %q; want it to list public.example.com", got)
 		}
 	})
 }

@@ -29,7 +29,7 @@ func (s *shell) startDockerd(config map[string]any, flags ...string) {
 	s.program("systemctl", fmt.Sprintf(`test "$*" = "reload docker" && kill -HUP %d`, d.PID()))
 }
 
-func TestSetupDoesNotBypassAnExistingMirror(t *testing.T) {
+func TestSetupDoesNotBypassExistingMirror(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker")
 	company := w.upstream(t, "company", hub.Config{}, netfarm.OneName("mirror.corp"))
@@ -44,7 +44,7 @@ func TestSetupDoesNotBypassAnExistingMirror(t *testing.T) {
 		keep, `"docker.io": {url: "https://registry-1.docker.io"}`, "credentials", "^exit 1$")
 	s.run("cmp original /etc/docker/daemon.json")
 
-	// With --mirror, and once Docker uses the node, there is only a warning.
+	// If --mirror is given or Docker already uses the node, setup only warns about the existing mirror.
 	s.run("p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io", keep, "^2 files changed")
 	s.run("p2pctl setup docker", keep, "^0 files changed")
 	s.run(`p2pctl doctor --image "" || true`, "^‼ docker .*mirror.corp")
@@ -56,17 +56,18 @@ func TestSetupDoesNotBypassAnExistingMirror(t *testing.T) {
 	s.awaitServed()
 }
 
-func TestSetupRejectsTheMirrorFlagOfDockerd(t *testing.T) {
+func TestSetupRejectsDockerdMirrorFlag(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker")
 	s := newShell(t, w, w.hosts(t, "h", 1)[0], "docker")
 	s.startDockerd(nil, "--registry-mirror=http://localhost:5000")
+
 	const file = " /etc/docker/daemon.json"
 	s.run("cp"+file+" original; p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io || echo exit $?",
 		`--registry-mirror.*"registry-mirrors": \["http://localhost:5000"\]`, "^exit 1$")
 	s.run("cmp original" + file)
 
-	// Undo repairs a host that has both the flag and the key.
+	// setup --undo repairs a host that has both the --registry-mirror flag and the registry-mirrors key.
 	s.run(`echo '{"registry-mirrors": ["http://127.0.0.1:5000"], "debug": true}' >` + file)
 	s.run(`echo '{"mirrors": ["127.0.0.1:5000"]}' >/etc/docker/pullonce-undo.json`)
 	s.run("p2pctl setup docker --undo --reload-timeout 1s; cat"+file, `^{ "debug": true}$`)
@@ -114,7 +115,7 @@ echo '[host."http://127.0.0.1:8080"]' >containerd/certs.d/_default/hosts.toml`)
 
 	socket := filepath.Join(s.binds["/run"], "containerd/containerd.sock")
 	for name, image := range want {
-		got, err := netfarm.PullByCRI(w.ctx, socket, nobody, name+"/acme/app:1")
+		got, err := netfarm.PullByCRI(w.ctx, socket, noAuth, name+"/acme/app:1")
 		if err != nil || got != image.Config.Digest.String() {
 			t.Errorf("pull of %s/acme/app:1 = %s, %v; want %s", name, got, err, image.Config.Digest)
 		}

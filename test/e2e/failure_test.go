@@ -19,41 +19,43 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// brokenName is the host of an upstream that the node uses in place of Docker Hub.
+// brokenName is the hostname of a faulty upstream that the node uses instead of Docker Hub.
 const brokenName = "broken.example"
 
 const appImage = "docker.io/library/app:1"
 
-// errNotYet says that a condition does not hold yet.
-var errNotYet = errors.New("not yet")
+// errNotYet indicates that a polled condition is not yet true.
+var errNotYet = errors.New("condition not yet met")
 
-// The node cannot use its upstream, but the host can. The engines must still get the image, directly from the upstream
-// (P3).
-func TestAnEngineFallsBackWhenTheNodesUpstreamFails(t *testing.T) {
+// If the node's upstream fails but the host can still reach Docker Hub, the engines must fall back to pulling the image
+// directly (P3).
+func TestEnginesFallBackOnUpstreamFailure(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
-	registry, host := w.behind(t, "broken")
+	registry, host := w.addBrokenUpstream(t, "broken")
 	engines := w.startEngines(t, host)
+
 	for i, c := range []struct {
 		name  string
 		fault hub.Fault
 	}{
-		{"hangs", hub.Fault{Do: hub.Hang}},
-		{"resets", hub.Fault{Do: hub.Down}},
-		// podman asks five times, as long after each other as it is told to wait.
-		{"limits", hub.Fault{
+		{"timeout", hub.Fault{Do: hub.Hang}},
+		{"connection reset", hub.Fault{Do: hub.Down}},
+		// podman makes five attempts and waits for the Retry-After interval between them.
+		{"rate limit", hub.Fault{
 			Kind:   hub.Manifest,
 			Do:     hub.Status,
 			Status: http.StatusTooManyRequests,
 			Wait:   2 * time.Second,
 		}},
-		{"fails", hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusInternalServerError}},
-		{"gone", hub.Fault{}}, // not there at all, from before the node's start
+		{"server error", hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusInternalServerError}},
+		{"connection refused", hub.Fault{}}, // the registry is shut down before the node starts
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(uint64(410+10*i), 2*mib, 4096)}
 			image := w.image(t, w.hub, "library/app", "1", spec)
 			w.put(t, registry, "library/app", "1", image)
+
 			if err := errors.Join(registry.ClearFault(""), host.RemoveNodeData()); err != nil {
 				t.Fatal(err)
 			}
@@ -62,25 +64,26 @@ func TestAnEngineFallsBackWhenTheNodesUpstreamFails(t *testing.T) {
 			} else if err := registry.Close(); err != nil {
 				t.Fatal(err)
 			}
+
 			// Each fault gets a new node, because a node remembers that its upstream has failed.
 			node := w.nodes(t, []*netfarm.Host{host}, brokenUpstream)[0]
 			defer node.Kill()
-			w.pullAtOnce(t, engines, appImage, image)
+			w.pullConcurrently(t, engines, appImage, image)
 		})
 	}
 }
 
-// brokenUpstream is the configuration of a node with brokenName as its upstream.
+// brokenUpstream configures a node to use brokenName as its upstream for docker.io.
 const brokenUpstream = "upstreams: {docker.io: {url: \"https://" + brokenName + "\", timeout: 3s}}\n"
 
-// behind adds a host whose node uses a separate registry under brokenName.
-func (w *world) behind(t *testing.T, name string) (*hub.Hub, *netfarm.Host) {
+// addBrokenUpstream starts a separate registry at brokenName and adds a host that can resolve that name.
+func (w *world) addBrokenUpstream(t *testing.T, name string) (*hub.Hub, *netfarm.Host) {
 	t.Helper()
 	registry := w.upstream(t, name+"-hub", hub.Config{}, netfarm.OneName(brokenName))
 	return registry, w.hosts(t, name, 1)[0]
 }
 
-// startEngines returns dockerd, containerd and podman on a host, in this order. Each has the host's node as its mirror.
+// startEngines returns dockerd, containerd and podman clients, in that order, that use the host's node as their mirror.
 func (w *world) startEngines(t *testing.T, host *netfarm.Host) []client {
 	t.Helper()
 	docker := w.dockerds(t, []*netfarm.Host{host})[0]
@@ -98,26 +101,27 @@ func dockerPull(ctx context.Context, docker *netfarm.Docker, image string) (stri
 	return strings.TrimPrefix(id, "sha256:"), err
 }
 
-func atOnce(do ...func()) {
+func runConcurrently(funcs ...func()) {
 	var group errgroup.Group
-	for _, one := range do {
-		group.Go(func() error { one(); return nil })
+	for _, fn := range funcs {
+		group.Go(func() error { fn(); return nil })
 	}
 	_ = group.Wait()
 }
 
-// The upstream stops once in the middle of a blob. The node resumes the download, and the engines notice nothing.
-func TestABlobThatIsCutInTheMiddleIsResumed(t *testing.T) {
+// If an upstream blob download is truncated or stalls, the node resumes it and the engines' pulls succeed.
+func TestInterruptedBlobDownloadResumes(t *testing.T) {
 	t.Parallel()
-	for name, do := range map[string]hub.Effect{"cut": hub.CutAt, "hanging": hub.HangAt} {
+	for name, do := range map[string]hub.Effect{"truncated": hub.CutAt, "stalled": hub.HangAt} {
 		t.Run(name, func(t *testing.T) {
 			if do == hub.CutAt {
-				systemtest.OnlyLong(t, "TestNewerEnginesPullOnce cuts a layer")
+				systemtest.OnlyLong(t, "TestNewerEnginesShareOneUpstreamDownload covers truncated downloads")
 			}
 			t.Parallel()
 			w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
 			image := w.image(t, w.hub, "library/app", "1",
 				images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(42, 8*mib, 4096)})
+
 			big := image.Layers[0]
 			const at = 3*mib + 1234
 			w.hub.MustFault(hub.Fault{
@@ -128,26 +132,29 @@ func TestABlobThatIsCutInTheMiddleIsResumed(t *testing.T) {
 				At:     at,
 				Count:  1,
 			})
+
 			hosts := w.hosts(t, "h", 1)
 			w.nodes(t, hosts, "")
-			w.pullAtOnce(t, w.startEngines(t, hosts[0]), appImage, image)
+			w.pullConcurrently(t, w.startEngines(t, hosts[0]), appImage, image)
+
 			stats := w.hub.Stats().Blobs[big.Digest.String()]
 			if stats.Gets < 2 || stats.Bytes != big.Size {
-				t.Errorf("%d bytes of the layer crossed the upstream link in %d requests, %d of them for a range; "+
-					"want %d bytes, and a resumed read",
+				t.Errorf("upstream sent %d layer bytes in %d requests (%d range requests); "+
+					"want %d bytes in at least 2 requests",
 					stats.Bytes, stats.Gets, stats.Ranges, big.Size)
 			}
 		})
 	}
 }
 
-// The upstream is a cache that is silent for longer than the node's FirstByteTimeout. podman would not try again, nor
-// fall back.
-func TestAnEngineWaitsForAnUpstreamThatIsSilentAtFirst(t *testing.T) {
+// A pull must succeed even if the upstream, such as a cold cache, takes longer than FirstByteTimeout to respond. podman
+// would neither retry nor fall back if the node returned an error.
+func TestPodmanPullWaitsForSlowFirstByte(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "podman")
 	image := w.image(t, w.hub, "library/app", "1",
 		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(46, 2*mib)})
+
 	layer := image.Layers[0]
 	w.hub.MustFault(hub.Fault{
 		Kind:   hub.Blob,
@@ -156,60 +163,65 @@ func TestAnEngineWaitsForAnUpstreamThatIsSilentAtFirst(t *testing.T) {
 		Do:     hub.Delay,
 		Wait:   12 * time.Second,
 	})
+
 	hosts := w.hosts(t, "h", 1)
 	w.nodes(t, hosts, "")
 	podman, err := hosts[0].NewPodman(mirrors)
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.within(t, pullTime, "podman", func(ctx context.Context) error { return podman.Pull(ctx, appImage) })
+
+	w.within(t, pullTime, "podman pull", func(ctx context.Context) error { return podman.Pull(ctx, appImage) })
 	if got := w.hub.Stats().Blobs[layer.Digest.String()]; got.Gets > 2 || got.Bytes != layer.Size {
-		// A silent request is repeated on a new connection, in case a NAT gateway has forgotten the old one.
-		t.Errorf("the upstream saw %+v for a layer of %d bytes; want one copy", got, layer.Size)
+		// The node retries an unanswered request on a new connection, in case a NAT gateway dropped the old connection.
+		t.Errorf("upstream stats for the layer = %+v; want %d bytes in at most 2 requests", got, layer.Size)
 	}
 }
 
-// The upstream sends manifests but no blobs. Each pull must end, with or without success. When the upstream works
-// again, a later pull must succeed (P3).
-func TestBlobsThatHangDoNotHoldAnEngineForGood(t *testing.T) {
+// If the upstream serves manifests but blob requests hang, every pull must succeed or fail within a time limit. After
+// the upstream recovers, pulls must succeed again (P3).
+func TestEnginesDoNotHangOnStalledBlobs(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
 	image := w.image(t, w.hub, "library/app", "1",
 		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(43, 2*mib, 300<<10)})
-	registry, host := w.behind(t, "hang")
+	registry, host := w.addBrokenUpstream(t, "hang")
 	w.put(t, registry, "library/app", "1", image)
 	registry.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Hang})
+
 	w.nodes(t, []*netfarm.Host{host}, brokenUpstream)
 	docker := w.dockerds(t, []*netfarm.Host{host})[0]
 	podman, err := host.NewPodman(mirrors)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const limit = 2 * time.Minute
-	atOnce(
+	runConcurrently(
 		func() {
-			w.within(t, limit, "dockerd, blobs hanging", func(ctx context.Context) error {
+			w.within(t, limit, "docker pull while blob requests hang", func(ctx context.Context) error {
 				return docker.Pull(ctx, "app:1")
 			})
 		},
 		func() {
-			w.within(t, limit, "podman, blobs hanging", func(ctx context.Context) error {
-				// podman does not fall back for a blob: it is its right to fail, in time.
+			w.within(t, limit, "podman pull while blob requests hang", func(ctx context.Context) error {
+				// podman does not fall back to the upstream for blobs, so the pull may fail, but it must not time out.
 				_ = podman.Pull(ctx, appImage)
 				return ctx.Err()
 			})
 		},
 	)
+
 	if err := registry.ClearFault(""); err != nil {
 		t.Fatal(err)
 	}
-	w.within(t, limit, "podman, the upstream being well again", func(ctx context.Context) error {
+	w.within(t, limit, "podman pull after upstream recovery", func(ctx context.Context) error {
 		return process.Poll(ctx, func(ctx context.Context) error { return podman.Pull(ctx, appImage) })
 	})
 }
 
-// The node is killed during a pull, and is missing in the next one. The engines then use the upstream.
-func TestAnEngineFallsBackWhenItsNodeIsKilled(t *testing.T) {
+// Engines fall back to the upstream if the node is killed during a pull or is already down when the pull starts.
+func TestEnginesFallBackWhenNodeIsKilled(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
 	first := w.image(t, w.hub, "team/first", "1",
@@ -220,7 +232,7 @@ func TestAnEngineFallsBackWhenItsNodeIsKilled(t *testing.T) {
 	node := w.nodes(t, hosts, "")[0]
 	engines := w.startEngines(t, hosts[0])
 
-	// The layer stops in the middle at the stand-in, so that the node is killed while its client reads.
+	// Stall the upstream halfway through the layer, so that the node is killed while dockerd is downloading from it.
 	layer := first.Layers[0].Digest.String()
 	id := w.hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: layer, Do: hub.HangAt, At: 2 * mib})
 	pulled := make(chan error, 1)
@@ -234,11 +246,12 @@ func TestAnEngineFallsBackWhenItsNodeIsKilled(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	node.Kill()
 	if err := w.hub.ClearFault(id); err != nil {
 		t.Fatal(err)
 	}
-	w.within(t, 2*time.Minute, "dockerd, the node being killed meanwhile", func(ctx context.Context) error {
+	w.within(t, 2*time.Minute, "docker pull interrupted by node crash", func(ctx context.Context) error {
 		select {
 		case err := <-pulled:
 			return err
@@ -246,5 +259,6 @@ func TestAnEngineFallsBackWhenItsNodeIsKilled(t *testing.T) {
 			return ctx.Err()
 		}
 	})
-	w.pullAtOnce(t, engines, appImage, image)
+
+	w.pullConcurrently(t, engines, appImage, image)
 }

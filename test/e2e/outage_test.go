@@ -16,14 +16,15 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// Only a third host has pulled the images before. Only a tag that is known to have moved fails (P15).
-func TestDocker29AndContainerdPullCachedImagesInOutages(t *testing.T) {
+// During an upstream outage, Docker 29 and containerd can pull images that another host has cached. A pull fails only
+// if the farm knows that the tag now resolves to a different digest (P15).
+func TestOutageEnginesPullCachedImages(t *testing.T) {
 	t.Parallel()
 	docker29 := systemtest.Tool("docker-29")
 	w := newWorld(t, docker29+"/dockerd", containerd2+"/containerd")
 	hosts := w.hosts(t, "h", 3)
 	w.nodes(t, hosts, "")
-	ctr, _ := w.containerd2Clients(t, hosts[1], nobody)
+	ctr, _ := w.containerd2Clients(t, hosts[1], noAuth)
 	hosts[2].UsePrograms(docker29)
 	docker := w.dockerds(t, hosts[2:])[0]
 
@@ -38,6 +39,7 @@ func TestDocker29AndContainerdPullCachedImagesInOutages(t *testing.T) {
 			spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(uint64(seed), 4096)}
 			return w.image(t, w.hub, repo, "1", spec)
 		}
+
 		cached := push(4600 + i)
 		crane := []string{w.programs.crane, "pull", "--format=oci", "127.0.0.1:5000/" + name, t.TempDir()}
 		if _, err := hosts[0].Run(w.ctx, netfarm.Spec{Args: crane}); err != nil {
@@ -45,21 +47,23 @@ func TestDocker29AndContainerdPullCachedImagesInOutages(t *testing.T) {
 		}
 
 		fault := w.hub.MustFault(outage)
-		time.Sleep(2 * time.Second) // tag_ttl ends
-		what := fmt.Sprintf(" pulls during %+v", outage)
+		time.Sleep(2 * time.Second) // wait for tag_ttl to expire
+		what := fmt.Sprintf(" pull during upstream fault %+v", outage)
 		w.within(t, pullTime, "Docker 29"+what, func(ctx context.Context) error {
-			return wants(cached.Digest.Hex())(dockerPull(ctx, docker, name))
+			return wantImageID(cached.Digest.Hex())(dockerPull(ctx, docker, name))
 		})
 		w.within(t, pullTime, "containerd"+what, func(ctx context.Context) error {
-			return wants(cached.Digest.Hex())(ctr.pull(ctx, name))
+			return wantImageID(cached.Digest.Hex())(ctr.pull(ctx, name))
 		})
+
 		if outage.Method == http.MethodGet { // HEAD still works, so the farm learns that the tag has moved
 			push(4610 + i)
 			time.Sleep(2 * time.Second)
 			if _, err := dockerPull(w.ctx, docker, name); err == nil || !strings.Contains(err.Error(), "rate limit") {
-				t.Errorf("pull of a moved tag = %v; want the rate limit, and not the old image", err)
+				t.Errorf("pull of updated tag = %v; want a rate limit error instead of the stale image", err)
 			}
 		}
+
 		if err := w.hub.ClearFault(fault); err != nil {
 			t.Fatal(err)
 		}

@@ -14,14 +14,16 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// The second version of an image costs podman, and the upstream, only the files that changed.
-func TestPodmanReadsOnlyWhatChangedInAnImage(t *testing.T) {
+// When podman pulls a new version of a zstd:chunked image, only the changed files are downloaded from the upstream.
+func TestPodmanPullsOnlyChangedFiles(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "podman")
 	quay := w.upstream(t, "quay", hub.Config{AuthOff: true}, netfarm.OneName("quay.io"))
 	hosts := w.hosts(t, "h", 2)
 	w.nodes(t, hosts, "upstreams: {quay.io: {}}\n")
-	const files, size = 100, 100_000
+
+	const files = 100
+	const size = 100_000
 	dir := filepath.Join(w.farm.Dir(), "files")
 	write := func(from, to int) {
 		t.Helper()
@@ -36,6 +38,7 @@ func TestPodmanReadsOnlyWhatChangedInAnImage(t *testing.T) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
+
 	builder, err := w.hosts(t, "builder", 1)[0].NewPodman("")
 	if err != nil {
 		t.Fatal(err)
@@ -46,7 +49,7 @@ func TestPodmanReadsOnlyWhatChangedInAnImage(t *testing.T) {
 		if err := os.WriteFile(filepath.Join(w.farm.Dir(), "Dockerfile"), []byte(file), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		w.within(t, pullTime, "podman pushes version "+version, func(ctx context.Context) error {
+		w.within(t, pullTime, "podman build and push of version "+version, func(ctx context.Context) error {
 			_, err := builder.CLI(ctx, "build", "--network", "none", "-f", filepath.Join(w.farm.Dir(), "Dockerfile"),
 				"-t", "app:"+version, dir)
 			if err == nil {
@@ -56,6 +59,7 @@ func TestPodmanReadsOnlyWhatChangedInAnImage(t *testing.T) {
 			return err
 		})
 	}
+
 	readers := make([]*netfarm.Podman, len(hosts))
 	for i, h := range hosts {
 		if readers[i], err = h.NewPodman(mirrors); err == nil {
@@ -65,25 +69,29 @@ func TestPodmanReadsOnlyWhatChangedInAnImage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	pull := func(version string) int64 {
 		t.Helper()
 		before := quay.Stats().BlobBytes
 		for i, p := range readers {
-			w.within(t, pullTime, fmt.Sprintf("podman on host %d pulls version %s", i+1, version),
+			w.within(t, pullTime, fmt.Sprintf("host %d: podman pull of version %s", i+1, version),
 				func(ctx context.Context) error {
 					return p.Pull(ctx, "quay.io/team/app:"+version)
 				})
 		}
 		return quay.Stats().BlobBytes - before
 	}
+
 	write(0, files)
 	publish("1")
 	if got := pull("1"); got > files*size*11/10 {
-		t.Errorf("the upstream sent %d bytes for two hosts; want the image once, %d", got, files*size)
+		t.Errorf("upstream sent %d bytes for pulls on two hosts; want at most 110%% of the image size (%d bytes)",
+			got, files*size)
 	}
+
 	write(0, 3)
 	publish("2")
 	if got := pull("2"); got > 10*size {
-		t.Errorf("the upstream sent %d bytes for three changed files of %d; want little more than these", got, size)
+		t.Errorf("upstream sent %d bytes after three %d-byte files changed; want at most %d", got, size, 10*size)
 	}
 }

@@ -17,23 +17,23 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// How dockerd 20.10 logs in at a mirror, as observed here and in its source:
+// This comment describes how dockerd 20.10 authenticates to a mirror, based on these tests and its source code.
 //
-// For each pull, dockerd requests /v2/ without credentials from each endpoint: first the mirrors, then Docker Hub. Only
-// the challenge in this response counts. After 200 it never sends an Authorization header to this endpoint. After a
-// Bearer challenge it fetches a token from the realm, with the user's login for Docker Hub if there is one, and sends
-// the token with all requests of this pull. When the mirror or the token service fails, dockerd starts the pull anew at
-// the next endpoint, so users see the error of Docker Hub.
+// For each pull, dockerd requests /v2/ without credentials from each endpoint: first the mirrors, then Docker Hub. It
+// ignores challenges in any other response. After a 200 response, it never sends an Authorization header to that
+// endpoint. After a Bearer challenge, it fetches a token from the realm, using the user's Docker Hub credentials if
+// available, and sends the token with every request in the pull. If the mirror or the token service fails, dockerd
+// restarts the pull at the next endpoint, so users see Docker Hub's error.
 //
-//   - Without a challenge, the node answers 401 for private images, and dockerd gets them from Docker Hub with the
+//   - Without a challenge, the node returns 401 for private images, and dockerd pulls them from Docker Hub with the
 //     user's token.
-//   - After a challenge, dockerd gets all images from the node with a token, which is anonymous without a login. The
-//     same is true for names that begin with 127.0.0.1:5000. If the token service is down, it gets nothing.
+//   - After a challenge, dockerd pulls all images from the node with a token, which is anonymous if the user is not
+//     logged in. This includes image names that start with 127.0.0.1:5000. If it cannot get a token, the pull fails.
 //
-// containerd does not request /v2/, so it gets public images in both cases.
+// containerd does not request /v2/, so it can pull public images in both cases.
 
-// dockerPulls returns a function that pulls an image with docker and then deletes it there.
-func dockerPulls(docker *netfarm.Docker, image string) func(context.Context) error {
+// pullAndRemove returns a function that pulls an image with Docker and then removes it from the engine.
+func pullAndRemove(docker *netfarm.Docker, image string) func(context.Context) error {
 	return func(ctx context.Context) error {
 		if err := docker.Pull(ctx, image); err != nil {
 			return err
@@ -43,18 +43,18 @@ func dockerPulls(docker *netfarm.Docker, image string) func(context.Context) err
 	}
 }
 
-// dockersOf logs a user in at Docker Hub on all hosts, and returns clients with this login.
-func (f *privateFarm) dockersOf(t *testing.T, daemons []*netfarm.Docker, who netfarm.Credentials) []*netfarm.Docker {
+// loginAll logs the user in to Docker Hub on every daemon and returns the authenticated clients.
+func (f *privateFarm) loginAll(t *testing.T, daemons []*netfarm.Docker, who netfarm.Credentials) []*netfarm.Docker {
 	t.Helper()
-	as := make([]*netfarm.Docker, len(daemons))
+	clients := make([]*netfarm.Docker, len(daemons))
 	onAll(t, daemons, func(i int, d *netfarm.Docker) (err error) {
-		as[i], err = d.Login(f.ctx, who)
+		clients[i], err = d.Login(f.ctx, who)
 		return err
 	})
-	return as
+	return clients
 }
 
-// withoutMirror returns a dockerd on a host without a node.
+// withoutMirror starts dockerd on a new host that has no node and no mirror configuration.
 func (f *privateFarm) withoutMirror(t *testing.T) *netfarm.Docker {
 	t.Helper()
 	daemon, err := f.world.hosts(t, "plain", 1)[0].StartDockerd(f.ctx, nil)
@@ -69,95 +69,107 @@ func daemonError(err error) string {
 	if err == nil {
 		return "no error"
 	}
-	_, said, _ := strings.Cut(err.Error(), "Error response from daemon: ")
-	return said
+	_, message, _ := strings.Cut(err.Error(), "Error response from daemon: ")
+	return message
 }
 
-// checkRefusals fails the test unless docker refuses to pull for bob and without a login, with the same errors as
-// without a mirror.
-func (f *privateFarm) checkRefusals(t *testing.T, docker, ofBob []*netfarm.Docker, plain, plainOfBob *netfarm.Docker) {
+// checkDockerDenied checks that bob and anonymous users cannot pull the private image, and that Docker reports the same
+// errors as it does without a mirror.
+func (f *privateFarm) checkDockerDenied(
+	t *testing.T, docker, asBob []*netfarm.Docker, plain, plainAsBob *netfarm.Docker,
+) {
 	t.Helper()
 	const repo, name = "team/secret", "team/secret:1"
 	for who, all := range map[string]struct {
 		plain  *netfarm.Docker
 		docker []*netfarm.Docker
-	}{"nobody": {plain, docker}, "bob": {plainOfBob, ofBob}} {
+	}{"anonymous": {plain, docker}, "bob": {plainAsBob, asBob}} {
 		want := daemonError(all.plain.Pull(f.ctx, name))
 		for _, d := range all.docker {
 			var got error
-			f.refuses(t, "docker of "+who, repo, func(ctx context.Context) error {
+			f.checkDenied(t, "docker pull as "+who, repo, func(ctx context.Context) error {
 				got = d.Pull(ctx, name)
 				return got
 			})
-			if said := daemonError(got); said != want {
-				t.Errorf("docker of %s says %q; without a mirror it says %q", who, said, want)
+			if message := daemonError(got); message != want {
+				t.Errorf("docker pull as %s: error = %q; want %q (the error without a mirror)", who, message, want)
 			}
 		}
 	}
 }
 
-// The node does not ask for a login. Then dockerd sends none, and gets private images from Docker Hub. The node serves
-// it only public images, although the farm may read more.
-func TestDockerGetsPrivateImagesFromTheHubUnlessAskedToLogIn(t *testing.T) {
+// By default, the node sends no authentication challenge, so dockerd sends it no credentials and pulls private images
+// from Docker Hub. The node must serve only public images, even though the farm's credentials allow more.
+func TestPrivateDockerPullBypassesFarmByDefault(t *testing.T) {
 	t.Parallel()
-	f := newPrivateFarm(t, 2, privacy{credentials: true}, "dockerd", "docker")
-	docker, plain := f.dockerds(t, f.hosts), f.withoutMirror(t)
-	ofAlice, ofBob := f.dockersOf(t, docker, alice), f.dockersOf(t, append(docker[:2:2], plain), bob)
-	secret, public := f.private(t, "team/secret", 80), f.open(t, "library/app", 81)
+	f := newPrivateFarm(t, 2, authConfig{credentials: true}, "dockerd", "docker")
+	docker := f.dockerds(t, f.hosts)
+	plain := f.withoutMirror(t)
+	asAlice := f.loginAll(t, docker, alice)
+	asBob := f.loginAll(t, append(docker[:2:2], plain), bob)
+	secret := f.addPrivateImage(t, "team/secret", 80)
+	public := f.addImage(t, "library/app", 81)
 
-	f.checkRefusals(t, docker, ofBob[:2], plain, ofBob[2])
-	checkCrossed(t, f.hub, secret, 0)
-	f.forgetTraffic()
-	asAlice := f.hub.Stats().ByUser[alice.User].Requests
-	for _, d := range ofAlice {
-		f.within(t, pullTime, "docker of alice, private", dockerPulls(d, "team/secret:1"))
+	f.checkDockerDenied(t, docker, asBob[:2], plain, asBob[2])
+	checkDownloadCount(t, f.hub, secret, 0)
+
+	f.resetTraffic()
+	before := f.hub.Stats().ByUser[alice.User].Requests
+	for _, d := range asAlice {
+		f.within(t, pullTime, "docker pull of private image as alice", pullAndRemove(d, "team/secret:1"))
 	}
-	checkCrossed(t, f.hub, secret, int64(len(docker)))
-	if got := f.hub.Stats().ByUser[alice.User].Requests - asAlice; got < int64(len(secret.Blobs())) {
-		t.Errorf("Docker Hub answered %d requests in alice's name; want one for each blob at least", got)
+	checkDownloadCount(t, f.hub, secret, int64(len(docker)))
+	if got := f.hub.Stats().ByUser[alice.User].Requests - before; got < int64(len(secret.Blobs())) {
+		t.Errorf("Docker Hub received %d requests from alice; want at least %d (1 per blob)", got, len(secret.Blobs()))
 	}
-	for _, d := range []*netfarm.Docker{docker[0], ofAlice[0], ofBob[1]} {
-		f.within(t, pullTime, "docker, public", dockerPulls(d, "app:1"))
+
+	for _, d := range []*netfarm.Docker{docker[0], asAlice[0], asBob[1]} {
+		f.within(t, pullTime, "docker pull of public image", pullAndRemove(d, "app:1"))
 	}
-	checkCrossed(t, f.hub, public, 1)
+	checkDownloadCount(t, f.hub, public, 1)
+
 	for i, w := range f.recorders {
-		said := w.take()
-		if said.with("") > 0 {
-			t.Errorf("dockerd sent node %d credentials:\n%s", i+1, said)
+		requests := w.take()
+		if requests.countScheme("") > 0 {
+			t.Errorf("node %d received credentials from dockerd; want only anonymous requests:\n%s", i+1, requests)
 		}
-		if given := said.about("team/secret").given(); given > 0 {
-			t.Errorf("node %d gave away %d bytes:\n%s", i+1, given, said)
+		if served := requests.forRepo("team/secret").bytesServed(); served > 0 {
+			t.Errorf("node %d served %d bytes of the private image; want 0:\n%s", i+1, served, requests)
 		}
-		if given := said.about("library/app").given(); given < public.UniqueBytes() {
-			t.Errorf("node %d gave %d bytes of a public image; want %d:\n%s", i+1, given, public.UniqueBytes(), said)
+		if served := requests.forRepo("library/app").bytesServed(); served < public.UniqueBytes() {
+			t.Errorf("node %d served %d bytes of the public image; want at least %d:\n%s",
+				i+1, served, public.UniqueBytes(), requests)
 		}
 	}
-	f.checkRefusals(t, docker, ofBob[:2], plain, ofBob[2])
 
-	if err := process.Poll(f.ctx, func(ctx context.Context) error {
+	f.checkDockerDenied(t, docker, asBob[:2], plain, asBob[2])
+
+	err := process.Poll(f.ctx, func(ctx context.Context) error {
 		s, err := f.running[0].Status(ctx)
 		if err == nil && !slices.Equal(s.DeniedPrivateRepositories, []string{"docker.io/team/secret"}) {
-			return fmt.Errorf("the status says %q; want it to name the private repository", s.Summary)
+			return fmt.Errorf("DeniedPrivateRepositories = %q; want only docker.io/team/secret; status summary: %q",
+				s.DeniedPrivateRepositories, s.Summary)
 		}
 		return err
-	}); err != nil {
+	})
+	if err != nil {
 		t.Fatal(err)
 	}
 
-	hasCatalog(t, f.running...)
+	awaitCatalog(t, f.running...)
 	for _, args := range [][]string{{"warm", "--pin", "team/secret:1"}, {"pin", "team/secret:1"}} {
 		if out := f.p2pctl(t, args...); !strings.Contains(out, "--proxy") {
-			t.Errorf("p2pctl %v printed\n%s\nwant a warning that names the proxy", args, out)
+			t.Errorf("p2pctl %v printed:\n%s\nwant a warning that mentions --proxy", args, out)
 		}
 	}
 }
 
-// With the containerd image store, Docker can report the mirror's error instead of Docker Hub's. A user's mistake must
-// not look like a fault of the node.
-func TestDocker29ReportsMistakesAsWithoutAMirror(t *testing.T) {
+// With the containerd image store, Docker can report the mirror's error instead of Docker Hub's. A user error, such as
+// a misspelled image name, must not look like a node failure.
+func TestDocker29ErrorsMatchDirectPull(t *testing.T) {
 	t.Parallel()
 	docker29 := systemtest.Tool("docker-29")
-	f := newPrivateFarm(t, 1, privacy{}, docker29+"/dockerd")
+	f := newPrivateFarm(t, 1, authConfig{}, docker29+"/dockerd")
 	plainHost := f.world.hosts(t, "plain", 1)[0]
 	plainHost.UsePrograms(docker29)
 	f.hosts[0].UsePrograms(docker29)
@@ -165,83 +177,93 @@ func TestDocker29ReportsMistakesAsWithoutAMirror(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	anonymous := append(f.dockerds(t, f.hosts), plain)
-	ofAlice, ofBob := f.dockersOf(t, anonymous, alice), f.dockersOf(t, anonymous, bob)
-	f.private(t, "team/secret", 87)
-	f.hub.SetReaders("library/ngnix", farmLogin.User) // Docker Hub treats an unknown repository like a private one
+	asAlice := f.loginAll(t, anonymous, alice)
+	asBob := f.loginAll(t, anonymous, bob)
+	f.addPrivateImage(t, "team/secret", 87)
+	f.hub.SetReaders("library/ngnix", farmUser.User) // Docker Hub treats an unknown repository like a private one
 	f.hub.SetPassword(bob.User, "changed")
 
 	for _, c := range []struct {
 		name, image string
-		dockers     []*netfarm.Docker // with the mirror, and without it
+		dockers     []*netfarm.Docker // the first uses the mirror, and the second pulls directly
 		mayBeDenied bool
 	}{
-		{"a typo", "ngnix", anonymous, false},
-		{"a missing private tag", "team/secret:2", ofAlice, false},
-		{"an old password", "team/secret:1", ofBob, true},
+		{"misspelled repository", "ngnix", anonymous, false},
+		{"missing private tag", "team/secret:2", asAlice, false},
+		{"outdated password", "team/secret:1", asBob, true},
 	} {
-		f.forgetTraffic()
+		f.resetTraffic()
 		got, want := daemonError(c.dockers[0].Pull(f.ctx, c.image)), daemonError(c.dockers[1].Pull(f.ctx, c.image))
-		t.Logf("%s: %s", c.name, got)
+		t.Logf("%s: Docker reported: %s", c.name, got)
 		if len(f.recorders[0].take()) == 0 {
-			t.Errorf("%s: Docker sent the node no request", c.name)
+			t.Errorf("%s: node received no requests from Docker; want at least 1", c.name)
 		}
+
 		if c.mayBeDenied && strings.Contains(got, "pull access denied") {
 			continue
 		}
 		if got != want {
-			t.Errorf("%s: Docker says %q; without a mirror it says %q", c.name, got, want)
+			t.Errorf("%s: docker pull error = %q; want %q (the error without a mirror)", c.name, got, want)
 		}
 	}
 }
 
-// The node asks for a login. Then users with permission get private images through the farm. The node sees tokens and
-// never a password.
-func TestDockerGetsPrivateImagesThroughAFarmThatAsksItToLogIn(t *testing.T) {
+// With mirror_auth set to bearer, authorized users pull private images through the farm. The node receives only tokens,
+// never passwords.
+func TestPrivateDockerPullUsesFarmWithBearerAuth(t *testing.T) {
 	t.Parallel()
-	settings := []privacy{{bearer: true, credentials: true}}
+	settings := []authConfig{{bearer: true, credentials: true}}
 	if testsize.Long() {
-		settings = append(settings, privacy{bearer: true})
+		settings = append(settings, authConfig{bearer: true})
 	}
 	for _, p := range settings {
 		t.Run(p.String(), func(t *testing.T) {
 			t.Parallel()
 			f := newPrivateFarm(t, 2, p, "dockerd", "docker")
-			docker, plain := f.dockerds(t, f.hosts), f.withoutMirror(t)
-			ofAlice, ofBob := f.dockersOf(t, docker, alice), f.dockersOf(t, append(docker[:2:2], plain), bob)
-			secret, public := f.private(t, "team/secret", 82), f.open(t, "library/app", 83)
+			docker := f.dockerds(t, f.hosts)
+			plain := f.withoutMirror(t)
+			asAlice := f.loginAll(t, docker, alice)
+			asBob := f.loginAll(t, append(docker[:2:2], plain), bob)
+			secret := f.addPrivateImage(t, "team/secret", 82)
+			public := f.addImage(t, "library/app", 83)
 			f.checkChallenge(t)
 
-			f.checkRefusals(t, docker, ofBob[:2], plain, ofBob[2])
-			checkCrossed(t, f.hub, secret, 0)
-			var said traffic
-			for at, d := range ofAlice {
-				f.forgetTraffic()
-				f.within(t, pullTime, "docker of alice, private", dockerPulls(d, "team/secret:1"))
-				here := f.recorders[at].take()
-				if given := here.about("team/secret").given(); given < secret.UniqueBytes() {
-					t.Errorf("node %d gave alice %d bytes; want %d:\n%s", at+1, given, secret.UniqueBytes(), here)
+			f.checkDockerDenied(t, docker, asBob[:2], plain, asBob[2])
+			checkDownloadCount(t, f.hub, secret, 0)
+
+			var all traffic
+			for i, d := range asAlice {
+				f.resetTraffic()
+				f.within(t, pullTime, "docker pull of private image as alice", pullAndRemove(d, "team/secret:1"))
+				requests := f.recorders[i].take()
+				if served := requests.forRepo("team/secret").bytesServed(); served < secret.UniqueBytes() {
+					t.Errorf("node %d served %d bytes to alice; want at least %d:\n%s",
+						i+1, served, secret.UniqueBytes(), requests)
 				}
-				said = append(said, here...)
+				all = append(all, requests...)
 			}
-			checkCrossed(t, f.hub, secret, 1)
-			f.checkRefusals(t, docker, ofBob[:2], plain, ofBob[2])
-			f.forgetTraffic()
-			for _, d := range []*netfarm.Docker{docker[0], ofAlice[0], ofBob[1]} {
-				f.within(t, pullTime, "docker, public", dockerPulls(d, "app:1"))
+			checkDownloadCount(t, f.hub, secret, 1)
+			f.checkDockerDenied(t, docker, asBob[:2], plain, asBob[2])
+
+			f.resetTraffic()
+			for _, d := range []*netfarm.Docker{docker[0], asAlice[0], asBob[1]} {
+				f.within(t, pullTime, "docker pull of public image", pullAndRemove(d, "app:1"))
 			}
-			checkCrossed(t, f.hub, public, 1)
+			checkDownloadCount(t, f.hub, public, 1)
+
 			for _, w := range f.recorders {
-				said = append(said, w.take()...)
+				all = append(all, w.take()...)
 			}
-			if said.with("Basic") > 0 || said.of(alice.User) == 0 {
-				t.Errorf("the nodes were sent passwords or no tokens of alice's:\n%s", said)
+			if all.countScheme("Basic") > 0 || all.countUser(alice.User) == 0 {
+				t.Errorf("nodes received these requests:\n%s\nwant at least one token for alice and no passwords", all)
 			}
 		})
 	}
 }
 
-// checkChallenge fails the test unless each node names the configured token service in its challenge.
+// checkChallenge checks that each node's authentication challenge specifies the configured token service.
 func (f *privateFarm) checkChallenge(t *testing.T) {
 	t.Helper()
 	const want = `Bearer realm="` + tokenRealm + `",service="registry.docker.io"`
@@ -252,25 +274,27 @@ func (f *privateFarm) checkChallenge(t *testing.T) {
 		}
 		_ = resp.Body.Close()
 		if got := resp.Header.Get("WWW-Authenticate"); resp.StatusCode != http.StatusUnauthorized || got != want {
-			t.Errorf("GET /v2/ of %s = %d, %s; want 401, %s", h.Name(), resp.StatusCode, got, want)
+			t.Errorf("GET /v2/ on %s = %d with challenge %s; want 401 with challenge %s",
+				h.Name(), resp.StatusCode, got, want)
 		}
 	}
 }
 
-// A private tag is pinned, and then moves at Docker Hub. With mirror_auth bearer, Docker gets the pinned digest. While
-// the token service is down, it still gets cached public images and hosted images.
-func TestDockerGetsAPrivatePinAndSurvivesTheTokenService(t *testing.T) {
+// With mirror_auth set to bearer, Docker gets the pinned digest of a private tag even after the tag changes on Docker
+// Hub. While the token service is down, Docker can still pull cached public images and hosted images.
+func TestBearerAuthHandlesPinsAndTokenOutage(t *testing.T) {
 	t.Parallel()
-	f := newPrivateFarm(t, 2, privacy{credentials: true, bearer: true}, "dockerd", "docker", "containerd", "ctr")
-	hasCatalog(t, f.running...)
+	f := newPrivateFarm(t, 2, authConfig{credentials: true, bearer: true}, "dockerd", "docker", "containerd", "ctr")
+	awaitCatalog(t, f.running...)
 	docker := f.dockerds(t, f.hosts[:1])[0]
-	ofAlice := f.dockersOf(t, []*netfarm.Docker{docker}, alice)[0]
+	asAlice := f.loginAll(t, []*netfarm.Docker{docker}, alice)[0]
 	daemon, err := f.hosts[0].StartContainerd(f.ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
-	pinned := f.private(t, "team/secret", 84)
-	f.open(t, "library/app", 85)
+
+	pinned := f.addPrivateImage(t, "team/secret", 84)
+	f.addImage(t, "library/app", 85)
 	const pushed = "127.0.0.1:5000/farm.internal/team/app:1"
 	push := func(ctx context.Context) error {
 		if _, err := docker.CLI(ctx, "pull", "app:1"); err != nil {
@@ -285,44 +309,48 @@ func TestDockerGetsAPrivatePinAndSurvivesTheTokenService(t *testing.T) {
 		_, err := docker.CLI(ctx, "rmi", "app:1", pushed)
 		return err
 	}
+
 	pullPinned := func(ctx context.Context) error {
-		if err := ofAlice.Pull(ctx, "team/secret:1"); err != nil {
+		if err := asAlice.Pull(ctx, "team/secret:1"); err != nil {
 			return err
 		}
-		id, err := ofAlice.ImageID(ctx, "team/secret:1")
-		return isImage(pinned, id, err)
+		id, err := asAlice.ImageID(ctx, "team/secret:1")
+		return verifyImage(pinned, id, err)
 	}
+
 	if out := f.p2pctl(t, "warm", "--pin", "team/secret:1"); strings.Contains(out, "is private") {
-		t.Errorf("warm --pin printed\n%s\nwant no warning", out)
+		t.Errorf("warm --pin printed:\n%s\nwant no warning that the image is private", out)
 	}
-	f.open(t, "team/secret", 86)
-	f.within(t, pullTime, "docker of alice, pinned", pullPinned)
-	f.within(t, pullTime, "docker, push", push)
-	f.within(t, pullTime, "docker, what was pushed", dockerPulls(docker, pushed))
+	f.addImage(t, "team/secret", 86)
+	f.within(t, pullTime, "docker pull of pinned tag as alice", pullPinned)
+
+	f.within(t, pullTime, "docker push to the farm", push)
+	f.within(t, pullTime, "docker pull of hosted image", pullAndRemove(docker, pushed))
 
 	for name, fault := range map[string]hub.Fault{
-		"reset": {Kind: hub.Token, Do: hub.Down},
-		"503":   {Kind: hub.Token, Do: hub.Status, Status: http.StatusServiceUnavailable},
-		"hangs": {Kind: hub.Token, Do: hub.Hang},
+		"token connection reset":    {Kind: hub.Token, Do: hub.Down},
+		"token service returns 503": {Kind: hub.Token, Do: hub.Status, Status: http.StatusServiceUnavailable},
+		"token service hangs":       {Kind: hub.Token, Do: hub.Hang},
 	} {
 		id := f.hub.MustFault(fault)
-		f.within(t, pullTime, name+": docker, cached public", dockerPulls(docker, "app:1"))
-		f.within(t, pullTime, name+": docker, what was pushed", dockerPulls(docker, pushed))
-		f.within(t, pullTime, name+": ctr, cached public", func(ctx context.Context) error {
-			_, err := ctrPull(ctx, daemon, nobody, "docker.io/library/app:1")
+		f.within(t, pullTime, name+": docker pull of cached public image", pullAndRemove(docker, "app:1"))
+		f.within(t, pullTime, name+": docker pull of hosted image", pullAndRemove(docker, pushed))
+		f.within(t, pullTime, name+": ctr pull of cached public image", func(ctx context.Context) error {
+			_, err := ctrPull(ctx, daemon, noAuth, "docker.io/library/app:1")
 			return err
 		})
 		if err := f.hub.ClearFault(id); err != nil {
 			t.Fatal(err)
 		}
 	}
-	f.within(t, pullTime, "docker of alice, pinned, right after the outage", pullPinned)
-	if said := f.recorders[0].take(); said.with("Basic") > 0 {
-		t.Errorf("the node was sent a password:\n%s", said)
+
+	f.within(t, pullTime, "docker pull of pinned tag as alice after the outage", pullPinned)
+	if requests := f.recorders[0].take(); requests.countScheme("Basic") > 0 {
+		t.Errorf("node received a password; want only tokens:\n%s", requests)
 	}
 }
 
-// p2pctl runs that program on the last host, and returns its output.
+// p2pctl runs p2pctl on the last host and returns its output.
 func (f *privateFarm) p2pctl(t *testing.T, args ...string) string {
 	t.Helper()
 	h := f.hosts[len(f.hosts)-1]

@@ -17,26 +17,26 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// The address of a node whose recorder has port 5000.
+// These constants move the node to port 5001, so that a recording proxy can listen on port 5000.
 const (
 	behindRecorder       = "127.0.0.1:5001"
 	listenBehindRecorder = "P2PD_REGISTRY_LISTEN=" + behindRecorder
 )
 
-// A recorder is a proxy on the node's usual port. It records requests and responses, and changes nothing.
+// A recorder is a proxy on the node's default port that records requests and responses without modifying them.
 type recorder struct {
-	open sync.RWMutex // each request holds a read lock until it has ended
-	mu   sync.Mutex
-	said []exchange
+	inFlight  sync.RWMutex // each request holds a read lock until it completes
+	mu        sync.Mutex
+	exchanges []exchange
 }
 
 // An exchange is a request and its response.
 type exchange struct {
 	method, uri string
-	secret      string // the Authorization as it came
+	auth        string // raw Authorization header
 	status      int
 	challenge   string
-	bytes       int64 // of the answer's body
+	bytes       int64 // size of the response body
 }
 
 // recorder starts a recorder in front of the host's node, which must listen at behindRecorder.
@@ -46,45 +46,54 @@ func (w *world) recorder(t *testing.T, h *netfarm.Host) *recorder {
 	if err != nil {
 		t.Fatal(err)
 	}
-	noted := &recorder{}
+
+	rec := &recorder{}
 	transport := &http.Transport{DialContext: h.Dial, DisableCompression: true}
 	proxy := &httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) {
-			r.Out.URL.Scheme, r.Out.URL.Host, r.Out.Host = "http", behindRecorder, r.In.Host
+			r.Out.URL.Scheme = "http"
+			r.Out.URL.Host = behindRecorder
+			r.Out.Host = r.In.Host
 		},
 		Transport:     transport,
 		FlushInterval: -1,
 	}
-	server := &http.Server{Handler: noted.record(proxy)}
+
+	server := &http.Server{Handler: rec.record(proxy)}
 	served := make(chan error, 1)
 	go func() { served <- server.Serve(listener) }()
 	t.Cleanup(func() {
 		_ = server.Close()
 		if err := <-served; !errors.Is(err, http.ErrServerClosed) {
-			t.Errorf("the recorder of %s: %v", h.Name(), err)
+			t.Errorf("recording proxy on %s: Serve() = %v; want http.ErrServerClosed", h.Name(), err)
 		}
 		transport.CloseIdleConnections()
 	})
-	return noted
+	return rec
 }
 
-// record records each exchange when it has ended, also when it was aborted.
-func (w *recorder) record(next http.Handler) http.Handler {
-	return http.HandlerFunc(func(to http.ResponseWriter, r *http.Request) {
-		w.open.RLock()
-		defer w.open.RUnlock()
-		counted := &countingWriter{ResponseWriter: to}
+// record wraps next in a handler that records each exchange when it completes or is aborted.
+func (rec *recorder) record(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		rec.inFlight.RLock()
+		defer rec.inFlight.RUnlock()
+
+		counted := &countingWriter{ResponseWriter: w}
 		e := exchange{
 			method: r.Method,
 			uri:    r.URL.RequestURI(),
-			secret: strings.Join(r.Header.Values("Authorization"), ", "),
+			auth:   strings.Join(r.Header.Values("Authorization"), ", "),
 		}
 		defer func() {
-			e.status, e.bytes, e.challenge = counted.status, counted.bytes, counted.Header().Get("WWW-Authenticate")
-			w.mu.Lock()
-			defer w.mu.Unlock()
-			w.said = append(w.said, e)
+			e.status = counted.status
+			e.bytes = counted.bytes
+			e.challenge = counted.Header().Get("WWW-Authenticate")
+
+			rec.mu.Lock()
+			defer rec.mu.Unlock()
+			rec.exchanges = append(rec.exchanges, e)
 		}()
+
 		next.ServeHTTP(counted, r)
 	})
 }
@@ -107,26 +116,27 @@ func (c *countingWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// Unwrap makes http.ResponseController work, which the proxy uses to flush.
+// Unwrap lets the proxy flush the response through http.ResponseController.
 func (c *countingWriter) Unwrap() http.ResponseWriter { return c.ResponseWriter }
 
-// take returns the exchanges since the last call. It waits for open requests, because a client has the whole response
-// before its exchange is recorded.
-func (w *recorder) take() traffic {
-	w.open.Lock()
-	defer w.open.Unlock()
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	said := w.said
-	w.said = nil
-	return said
+// take returns the exchanges recorded since the last call. It waits for in-flight requests, because a client can
+// receive the whole response before the exchange is recorded.
+func (rec *recorder) take() traffic {
+	rec.inFlight.Lock()
+	defer rec.inFlight.Unlock()
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+
+	exchanges := rec.exchanges
+	rec.exchanges = nil
+	return exchanges
 }
 
-// traffic is a list of exchanges.
+// traffic is a list of recorded requests and their responses.
 type traffic []exchange
 
-// about returns the exchanges for a repository.
-func (t traffic) about(repo string) traffic {
+// forRepo returns the exchanges for a repository.
+func (t traffic) forRepo(repo string) traffic {
 	var out traffic
 	for _, e := range t {
 		if strings.Contains(e.uri, "/"+repo+"/") {
@@ -136,8 +146,8 @@ func (t traffic) about(repo string) traffic {
 	return out
 }
 
-// given returns the bytes of all successful responses.
-func (t traffic) given() (bytes int64) {
+// bytesServed returns the total body size of all successful responses.
+func (t traffic) bytesServed() (bytes int64) {
 	for _, e := range t {
 		if e.status < http.StatusBadRequest {
 			bytes += e.bytes
@@ -146,35 +156,36 @@ func (t traffic) given() (bytes int64) {
 	return bytes
 }
 
-// with returns the number of requests whose Authorization header has the scheme. "" stands for any scheme.
-func (t traffic) with(scheme string) (n int) {
+// countScheme returns the number of requests that use the authorization scheme. An empty scheme matches any scheme.
+func (t traffic) countScheme(scheme string) (n int) {
 	for _, e := range t {
-		if e.secret != "" && strings.HasPrefix(e.secret, scheme) {
+		if e.auth != "" && strings.HasPrefix(e.auth, scheme) {
 			n++
 		}
 	}
 	return n
 }
 
-// of returns the number of requests with a credential of the user.
-func (t traffic) of(user string) (n int) {
+// countUser returns the number of requests that carry the user's password or token.
+func (t traffic) countUser(user string) (n int) {
 	for _, e := range t {
-		if strings.HasPrefix(credentialOf(e.secret), tokenOf+user+" ") || credentialOf(e.secret) == passwordOf+user {
+		if strings.HasPrefix(describeAuth(e.auth), tokenPrefix+user+" ") ||
+			describeAuth(e.auth) == passwordPrefix+user {
 			n++
 		}
 	}
 	return n
 }
 
-// digests matches digests, which String shortens.
-var digests = regexp.MustCompile(`(sha256:[0-9a-f]{8})[0-9a-f]{56}`)
+// digestPattern matches SHA-256 digests so that String can abbreviate them.
+var digestPattern = regexp.MustCompile(`(sha256:[0-9a-f]{8})[0-9a-f]{56}`)
 
 // String returns a line for each exchange, without secrets.
 func (t traffic) String() string {
 	var text strings.Builder
 	for _, e := range t {
 		_, _ = fmt.Fprintf(&text, "%s %s [%s] = %d, %d bytes",
-			e.method, digests.ReplaceAllString(e.uri, "$1"), credentialOf(e.secret), e.status, e.bytes)
+			e.method, digestPattern.ReplaceAllString(e.uri, "$1"), describeAuth(e.auth), e.status, e.bytes)
 		if e.challenge != "" {
 			_, _ = fmt.Fprintf(&text, ", %s", e.challenge)
 		}
@@ -183,12 +194,15 @@ func (t traffic) String() string {
 	return text.String()
 }
 
-// The beginnings of the results of credentialOf.
-const passwordOf, tokenOf = "the password of ", "a token of "
+// describeAuth uses these prefixes to distinguish passwords from tokens.
+const (
+	passwordPrefix = "the password of "
+	tokenPrefix    = "a token of "
+)
 
-// credentialOf describes an Authorization header with the user whom it belongs to. The tokens of the stand-in contain
-// the user's name.
-func credentialOf(authorization string) string {
+// describeAuth describes the type and owner of the credentials in an Authorization header. The mock registry's tokens
+// contain the username.
+func describeAuth(authorization string) string {
 	scheme, secret, _ := strings.Cut(authorization, " ")
 	switch scheme {
 	case "":
@@ -196,8 +210,9 @@ func credentialOf(authorization string) string {
 	case "Basic":
 		raw, _ := base64.StdEncoding.DecodeString(secret)
 		user, _, _ := strings.Cut(string(raw), ":")
-		return passwordOf + user
+		return passwordPrefix + user
 	}
+
 	parts := strings.Split(secret, ".")
 	if len(parts) != 3 {
 		return scheme
@@ -214,8 +229,9 @@ func credentialOf(authorization string) string {
 	if token.Sub == "" {
 		token.Sub = "nobody"
 	}
+
 	var text strings.Builder
-	text.WriteString(tokenOf + token.Sub + " for")
+	text.WriteString(tokenPrefix + token.Sub + " for")
 	for _, a := range token.Access {
 		text.WriteString(" " + strings.Join(a.Actions, ",") + ":" + a.Name)
 	}

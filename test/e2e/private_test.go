@@ -12,14 +12,15 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// alice pulls a private image with each client on two hosts, and the image crosses the upstream link once. bob and
-// anonymous clients get nothing, neither before nor after that (P6).
-func TestPrivateImagesAreForThoseWhomTheUpstreamGivesThem(t *testing.T) {
+// alice pulls a private image with each client on two hosts. If the client uses the farm, the image is downloaded only
+// once. bob and anonymous users must be denied both before and after the image is cached (P6).
+func TestPrivatePullRequiresUpstreamPermission(t *testing.T) {
 	t.Parallel()
-	settings := []privacy{{credentials: true}, {bearer: true}}
+	settings := []authConfig{{credentials: true}, {bearer: true}}
 	if testsize.Long() {
-		settings = append(settings, privacy{}, privacy{bearer: true, credentials: true})
+		settings = append(settings, authConfig{}, authConfig{bearer: true, credentials: true})
 	}
+
 	for _, p := range settings {
 		t.Run(p.String(), func(t *testing.T) {
 			t.Parallel()
@@ -27,6 +28,7 @@ func TestPrivateImagesAreForThoseWhomTheUpstreamGivesThem(t *testing.T) {
 			clients := [][]privateClient{
 				f.privateClients(t, f.hosts[0], p.bearer), f.privateClients(t, f.hosts[1], p.bearer),
 			}
+
 			for i, c := range clients[0] {
 				t.Run(c.name, func(t *testing.T) { f.pullAsAll(t, uint64(70+i), c, clients[1][i]) })
 			}
@@ -34,55 +36,60 @@ func TestPrivateImagesAreForThoseWhomTheUpstreamGivesThem(t *testing.T) {
 	}
 }
 
-// pullAsAll pulls an image with each client, on the first and then on the second host, as alice, as bob and without a
-// login.
+// pullAsAll pulls a private image with each host's client in turn: as alice, as bob, and anonymously. Only alice's
+// pulls may succeed.
 func (f *privateFarm) pullAsAll(t *testing.T, seed uint64, clients ...privateClient) {
 	t.Helper()
 	repo := "team/" + clients[0].name
-	image, name := f.private(t, repo, seed), "docker.io/"+repo+":1"
-	strangers := func(c privateClient) {
+	image := f.addPrivateImage(t, repo, seed)
+	name := "docker.io/" + repo + ":1"
+	checkOthersDenied := func(c privateClient) {
 		t.Helper()
-		for _, who := range []netfarm.Credentials{nobody, bob} {
-			f.refuses(t, c.name+" of "+who.User, repo, func(ctx context.Context) error {
+		for _, who := range []netfarm.Credentials{noAuth, bob} {
+			f.checkDenied(t, c.name+" pull as unauthorized user "+who.User, repo, func(ctx context.Context) error {
 				_, err := c.pull(ctx, who, name)
 				return err
 			})
 		}
 	}
-	strangers(clients[0])
-	checkCrossed(t, f.hub, image, 0)
-	for at, c := range clients {
-		f.forgetTraffic()
-		f.within(t, pullTime, c.name+" of alice", func(ctx context.Context) error {
+
+	checkOthersDenied(clients[0])
+	checkDownloadCount(t, f.hub, image, 0)
+
+	for i, c := range clients {
+		f.resetTraffic()
+		f.within(t, pullTime, c.name+" pull as alice", func(ctx context.Context) error {
 			got, err := c.pull(ctx, alice, name)
-			return isImage(image, got, err)
+			return verifyImage(image, got, err)
 		})
-		said := f.recorders[at].take()
-		systemtest.Notef(t, "alice's %s and node %d:\n%s", c.name, at+1, said)
-		f.checkTraffic(t, c, image, repo, said)
-		strangers(c)
+		requests := f.recorders[i].take()
+		systemtest.Notef(t, "requests from alice's %s client to node %d:\n%s", c.name, i+1, requests)
+		f.checkTraffic(t, c, image, repo, requests)
+		checkOthersDenied(c)
 	}
+
 	times := int64(1)
-	if !clients[0].byFarm {
+	if !clients[0].usesFarm {
 		times = int64(len(clients))
 	}
-	checkCrossed(t, f.hub, image, times)
+	checkDownloadCount(t, f.hub, image, times)
 }
 
-// checkTraffic checks the requests of alice's client and the responses of the node.
-func (f *privateFarm) checkTraffic(t *testing.T, c privateClient, image *images.Image, repo string, said traffic) {
+// checkTraffic checks which credentials alice's client sent to the node and how many bytes the node served.
+func (f *privateFarm) checkTraffic(t *testing.T, c privateClient, image *images.Image, repo string, requests traffic) {
 	t.Helper()
-	given := said.about(repo).given()
+	served := requests.forRepo(repo).bytesServed()
 	switch {
-	case c.byFarm && given < image.UniqueBytes():
-		t.Errorf("the node gave alice's %s %d bytes; want the image's %d", c.name, given, image.UniqueBytes())
-	case !c.byFarm && given > 0:
-		t.Errorf("the node gave %d bytes to a %s that sent it nobody's credentials", given, c.name)
+	case c.usesFarm && served < image.UniqueBytes():
+		t.Errorf("%s: node served %d bytes to alice; want at least %d", c.name, served, image.UniqueBytes())
+	case !c.usesFarm && served > 0:
+		t.Errorf("node served %d bytes to unauthenticated client %s; want 0", served, c.name)
 	}
-	if got := said.with("Basic") > 0; got != c.password {
-		t.Errorf("%s sent the node alice's password: %t; want %t", c.name, got, c.password)
+
+	if got := requests.countScheme("Basic") > 0; got != c.sendsPassword {
+		t.Errorf("%s: password sent to node = %t; want %t", c.name, got, c.sendsPassword)
 	}
-	if got := said.of(alice.User) > 0; got != c.byFarm {
-		t.Errorf("%s sent the node credentials of alice's: %t; want %t", c.name, got, c.byFarm)
+	if got := requests.countUser(alice.User) > 0; got != c.usesFarm {
+		t.Errorf("%s: alice's credentials sent to node = %t; want %t", c.name, got, c.usesFarm)
 	}
 }

@@ -18,12 +18,13 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// A host without a node pulls from a node's registry over TLS, and pushes to it as a user. It trusts the CA that p2pctl
-// prints. Without this CA it gets nothing. With the right to deploy, the user also runs p2pctl there.
-func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
+// A host without a node can pull from a node over TLS only if it trusts the CA that p2pctl ca prints. An authenticated
+// user on that host can also push images and, with the deploy permission, run p2pctl remotely.
+func TestRegistryServesRemoteClientsOverTLS(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "podman")
-	hosts, client := w.hosts(t, "n", 2), w.hosts(t, "c", 1)[0]
+	hosts := w.hosts(t, "n", 2)
+	client := w.hosts(t, "c", 1)[0]
 	nodes := make([]*netfarm.Node, len(hosts))
 	onAll(t, hosts, func(i int, h *netfarm.Host) (err error) {
 		nodes[i], err = w.startNode(h, hosts, "", "P2PD_REGISTRY_TLS_MODE=farm",
@@ -33,7 +34,8 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 	if err := netfarm.WaitFarm(w.ctx, nodes...); err != nil {
 		t.Fatal(err)
 	}
-	hasCatalog(t, nodes...)
+	awaitCatalog(t, nodes...)
+
 	admin, err := hosts[0].Admin()
 	if err != nil {
 		t.Fatal(err)
@@ -53,6 +55,7 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 	if err := client.Resolve(names); err != nil {
 		t.Fatal(err)
 	}
+
 	certs := filepath.Join(client.Dir(), "certs.d")
 	ca, err := hosts[1].Run(w.ctx,
 		netfarm.Spec{Args: []string{w.programs.p2pctl, "ca", "--socket", hosts[1].AdminSocket()}})
@@ -65,74 +68,83 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	podman, err := client.NewPodman("")
 	if err != nil {
 		t.Fatal(err)
 	}
 	byAddress := func(i int) string { return hosts[i].Addr().String() + ":5000" }
 	const byName = "farm.internal:5000/farm.internal/team/app:1"
-	trusting := func(ctx context.Context, args ...string) error {
+	podmanWithCA := func(ctx context.Context, args ...string) error {
 		_, err := podman.CLI(ctx, append([]string{args[0], "--cert-dir", certs}, args[1:]...)...)
 		return err
 	}
-	refused := func(what, why string, err error) {
+	wantError := func(what, want string, err error) {
 		t.Helper()
-		if err == nil || !strings.Contains(err.Error(), why) {
-			t.Errorf("%s: %v; want %q", what, err, why)
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: error = %v; want an error containing %q", what, err, want)
 		}
 	}
+
 	for i := range nodes {
 		ctx, cancel := context.WithTimeout(w.ctx, pullTime)
 		err := process.Poll(ctx, func(ctx context.Context) error {
-			return trusting(ctx, "pull", byAddress(i)+"/docker.io/library/app:1")
+			return podmanWithCA(ctx, "pull", byAddress(i)+"/docker.io/library/app:1")
 		})
 		cancel()
 		if err != nil {
-			t.Errorf("pull at %s with the CA: %v", hosts[i].Name(), err)
+			t.Errorf("pull from %s with the farm CA: %v", hosts[i].Name(), err)
 		}
+
 		_, err = podman.CLI(w.ctx, "pull", byAddress(i)+"/docker.io/library/app:1")
-		refused("pull at "+hosts[i].Name()+" without the CA", "x509", err)
+		wantError("pull from "+hosts[i].Name()+" without the CA", "x509", err)
 	}
+
 	upstream := byAddress(0) + "/docker.io/library/app:1"
-	refused("push by nobody", "authentication", trusting(w.ctx, "push", upstream, byName))
-	refused("push with a wrong password", "authentication",
-		trusting(w.ctx, "push", "--creds", "alice:wrong", upstream, byName))
-	if err := trusting(w.ctx, "push", "--creds", "alice:secret", upstream, byName); err != nil {
-		t.Fatalf("push by a user: %v", err)
+	wantError("anonymous push", "authentication", podmanWithCA(w.ctx, "push", upstream, byName))
+	wantError("push with a wrong password", "authentication",
+		podmanWithCA(w.ctx, "push", "--creds", "alice:wrong", upstream, byName))
+	if err := podmanWithCA(w.ctx, "push", "--creds", "alice:secret", upstream, byName); err != nil {
+		t.Fatalf("push as alice: %v", err)
 	}
+
 	pulled := byAddress(1) + "/farm.internal/team/app:1"
-	if err := trusting(w.ctx, "pull", pulled); err != nil {
-		t.Errorf("pull by nobody at the other node: %v", err)
+	if err := podmanWithCA(w.ctx, "pull", pulled); err != nil {
+		t.Errorf("anonymous pull from the second node: %v", err)
 	}
-	if err := wants(image.Config.Digest.Hex())(podman.ImageID(w.ctx, pulled)); err != nil {
+	if err := wantImageID(image.Config.Digest.Hex())(podman.ImageID(w.ctx, pulled)); err != nil {
 		t.Error(err)
 	}
 
-	if _, err := admin.SetPermissions(w.ctx,
-		[]byte("rules: [{match: farm.internal/team/*, who: alice, allow: deploy}]")); err != nil {
+	_, err = admin.SetPermissions(w.ctx, []byte("rules: [{match: farm.internal/team/*, who: alice, allow: deploy}]"))
+	if err != nil {
 		t.Fatal(err)
 	}
 	password := filepath.Join(client.Dir(), "password")
 	if err := os.WriteFile(password, []byte("secret\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	p2pctl := func(login string, args ...string) (string, error) {
+	p2pctl := func(passwordEnv string, args ...string) (string, error) {
 		return client.Run(w.ctx, netfarm.Spec{Args: append([]string{w.programs.p2pctl}, args...), Env: []string{
 			"P2PCTL_ADDRESS=https://" + byAddress(0) + ",https://" + byAddress(1),
-			"P2PCTL_CA_FILE=" + filepath.Join(certs, "ca.crt"), "P2PCTL_USER=alice", login,
+			"P2PCTL_CA_FILE=" + filepath.Join(certs, "ca.crt"), "P2PCTL_USER=alice", passwordEnv,
 		}})
 	}
-	const app, byVariable = "farm.internal/team/app:1", "P2PCTL_PASSWORD=secret"
-	if out, err := p2pctl(byVariable, "warm", "--pin", "--wait=100%",
-		app); err != nil || !strings.Contains(out, app+" is pinned") {
-		t.Errorf("warm --pin from outside the farm: %v\n%s", err, out)
+
+	const app = "farm.internal/team/app:1"
+	const passwordEnv = "P2PCTL_PASSWORD=secret"
+	out, err := p2pctl(passwordEnv, "warm", "--pin", "--wait=100%", app)
+	if err != nil || !strings.Contains(out, app+" is pinned") {
+		t.Errorf("remote warm --pin: error %v, output:\n%s\nwant confirmation that the image is pinned", err, out)
 	}
-	if out, err := p2pctl("P2PCTL_PASSWORD_FILE="+password, "image", "inspect", app); err != nil ||
-		!strings.Contains(out, hosts[1].Name()) {
-		t.Errorf("image inspect from outside the farm: %v\n%s\nwant the name of %s", err, out, hosts[1].Name())
+
+	out, err = p2pctl("P2PCTL_PASSWORD_FILE="+password, "image", "inspect", app)
+	if err != nil || !strings.Contains(out, hosts[1].Name()) {
+		t.Errorf("remote image inspect: error %v, output:\n%s\nwant it to list host %s", err, out, hosts[1].Name())
 	}
-	_, err = p2pctl(byVariable, "pin", "app:1")
-	refused("pin of another repository", "no permission to deploy docker.io/library/app", err)
-	_, err = p2pctl(byVariable, "status")
-	refused("status from outside the farm", "must be run as root on a server", err)
+
+	_, err = p2pctl(passwordEnv, "pin", "app:1")
+	wantError("pin without deploy permission", "no permission to deploy docker.io/library/app", err)
+	_, err = p2pctl(passwordEnv, "status")
+	wantError("remote p2pctl status", "must be run as root on a server", err)
 }

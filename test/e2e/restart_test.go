@@ -15,14 +15,16 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// Docker pulls a hosted image in a loop while its agent restarts. The test keeps the registry's socket open, as systemd
-// does.
-func TestARestartFailsNoPull(t *testing.T) {
+// Docker pulls a hosted image in a loop while the local agent restarts, and every pull must succeed. The test keeps the
+// registry socket open to simulate systemd socket activation.
+func TestPullsSucceedDuringNodeRestart(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker")
 	hosts := w.hosts(t, "h", 2)
-	host, docker := hosts[1], w.dockerds(t, hosts[1:])[0]
+	host := hosts[1]
+	docker := w.dockerds(t, hosts[1:])[0]
 	server := w.nodes(t, hosts[:1], "")[0]
+
 	token, err := hosts[0].JoinToken(w.ctx, false)
 	if err != nil {
 		t.Fatal(err)
@@ -37,11 +39,12 @@ func TestARestartFailsNoPull(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	const name = atNode + "/team/app:1"
+
+	const name = nodePrefix + "/team/app:1"
 	w.image(t, w.hub, "library/app", "1",
 		images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(62, 2048)})
-	hasCatalog(t, server, agent)
-	if err := w.dockerPublisher(1, atNode, docker).push(w.ctx, name); err != nil {
+	awaitCatalog(t, server, agent)
+	if err := w.dockerPublisher(1, nodePrefix, docker).push(w.ctx, name); err != nil {
 		t.Fatal(err)
 	}
 
@@ -56,11 +59,14 @@ func TestARestartFailsNoPull(t *testing.T) {
 			}
 		}
 	})
+
 	for range 2 {
 		if err := agent.Stop(time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		server.Signal(syscall.SIGSTOP) // so that the waiting request always comes before the server's first answer
+
+		// Pause the server, so that the restarted agent receives the queued request before the server's first response.
+		server.Signal(syscall.SIGSTOP)
 		time.AfterFunc(time.Second, func() { server.Signal(syscall.SIGCONT) })
 		if agent, err = host.StartNode(w.ctx, spec); err != nil {
 			t.Fatal(err)
@@ -71,7 +77,7 @@ func TestARestartFailsNoPull(t *testing.T) {
 	}
 }
 
-// registrySocket listens at the address of the host's registry until the test ends.
+// registrySocket returns a socket that listens on the host's registry address until the test finishes.
 func (w *world) registrySocket(t *testing.T, h *netfarm.Host) *os.File {
 	t.Helper()
 	l, err := h.Listen(w.ctx, "tcp", "127.0.0.1:5000")
@@ -79,6 +85,7 @@ func (w *world) registrySocket(t *testing.T, h *netfarm.Host) *os.File {
 		t.Fatal(err)
 	}
 	defer l.Close()
+
 	socket, err := l.(*net.TCPListener).File()
 	if err != nil {
 		t.Fatal(err)

@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// A shell runs an operator's commands on a host. The engine's directory in /etc is a directory of the test, and
-// systemctl is a script, so no command reaches the files or the daemons of this machine.
+// A shell runs an operator's commands on a host. It replaces the engine's directory in /etc with a test directory and
+// systemctl with a script, so that commands cannot affect the real machine's files or daemons.
 type shell struct {
 	t     *testing.T
 	w     *world
@@ -27,8 +27,8 @@ type shell struct {
 	binds map[string]string
 }
 
-// newShell returns a shell that sees the host's directory engine as /etc/engine. Its PATH has only the programs that
-// the test has defined, and some basic ones.
+// newShell returns a shell in which /etc/<engine> is bind-mounted from the host's test directory. Its PATH contains
+// only basic utilities and the programs that the test defines.
 func newShell(t *testing.T, w *world, h *netfarm.Host, engine string) *shell {
 	t.Helper()
 	s := &shell{t, w, h, nil}
@@ -46,15 +46,16 @@ func (s *shell) program(name, script string) {
 	s.run(fmt.Sprintf("cat >bin/%s <<'END'\n#!/bin/sh\n%s\nEND\nchmod +x bin/%[1]s", name, script))
 }
 
-// try runs a script. It fails when a command fails, or the output does not match all patterns.
+// try runs a script. It returns an error if a command fails or the output does not match all patterns.
 func (s *shell) try(ctx context.Context, script string, patterns ...string) error {
 	out, err := s.h.Run(ctx, netfarm.Spec{
 		Binds: s.binds,
 		Args:  []string{"sh", "-ec", "export REAL=$PATH PATH=$HOME/bin; exec 2>&1\n" + script},
 	})
+
 	for _, pattern := range patterns {
 		if err == nil && !regexp.MustCompile("(?m)"+pattern).MatchString(out) {
-			err = fmt.Errorf("%s: no match for %q", script, pattern)
+			err = fmt.Errorf("output of %s does not match %q", script, pattern)
 		}
 	}
 	if err != nil {
@@ -63,7 +64,7 @@ func (s *shell) try(ctx context.Context, script string, patterns ...string) erro
 	return nil
 }
 
-// run is like try, but ends the test on a failure.
+// run is like try, but stops the test on failure.
 func (s *shell) run(script string, patterns ...string) {
 	s.t.Helper()
 	if err := s.try(s.w.ctx, script, patterns...); err != nil {
@@ -71,28 +72,28 @@ func (s *shell) run(script string, patterns ...string) {
 	}
 }
 
-// until repeats try until it succeeds.
+// until reruns a script until it succeeds and its output matches all patterns.
 func (s *shell) until(script string, patterns ...string) {
 	s.t.Helper()
-	if err := process.Poll(s.w.ctx, func(ctx context.Context) error {
-		return s.try(ctx, script, patterns...)
-	}); err != nil {
+	err := process.Poll(s.w.ctx, func(ctx context.Context) error { return s.try(ctx, script, patterns...) })
+	if err != nil {
 		s.t.Fatal(err)
 	}
 }
 
-// documented returns the lines of a file in docs that begin with a pattern.
-func documented(t *testing.T, file, pattern string) string {
+// docLines returns the lines in a documentation file that start with a match for pattern.
+func docLines(t *testing.T, file, pattern string) string {
 	t.Helper()
 	text, err := os.ReadFile("../../docs/" + file)
 	lines := regexp.MustCompile("(?m)^"+pattern+".*").FindAllString(string(text), -1)
 	if len(lines) == 0 {
-		t.Fatalf("%s has no line with %q: %v", file, pattern, err)
+		t.Fatalf("docs/%s has no line matching %q (read error: %v)", file, pattern, err)
 	}
 	return strings.Join(lines, "\n")
 }
 
-// newSetupShell returns a shell on a host with a node. Docker Hub has a quota, and the images alpine:3 and hello-world.
+// newSetupShell returns a shell on a host that runs a node. The mock Docker Hub has a pull quota and serves alpine:3
+// and hello-world.
 func newSetupShell(t *testing.T, engine string, needs ...string) *shell {
 	t.Helper()
 	w := newWorld(t, needs...)
@@ -103,12 +104,13 @@ func newSetupShell(t *testing.T, engine string, needs ...string) *shell {
 	})
 	w.image(t, w.hub, "library/hello-world", "latest",
 		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(2, 4096)})
+
 	hosts := w.hosts(t, "h", 1)
 	w.nodes(t, hosts, "")
 	return newShell(t, w, hosts[0], engine)
 }
 
-// awaitServed waits until the node has counted a blob as served.
+// awaitServed waits until the node reports that it has served blob data.
 func (s *shell) awaitServed() {
 	s.t.Helper()
 	admin, err := s.h.Admin()
@@ -116,7 +118,7 @@ func (s *shell) awaitServed() {
 		err = process.Poll(s.w.ctx, func(ctx context.Context) error {
 			n, err := admin.Node(ctx, 0)
 			if err == nil && n.Served.Bytes() == 0 {
-				err = errors.New("the node has served no blob")
+				err = errors.New("node has served 0 bytes; want more than 0")
 			}
 			return err
 		})
@@ -126,33 +128,36 @@ func (s *shell) awaitServed() {
 	}
 }
 
-func TestSetupOfDocker(t *testing.T) {
+func TestSetupDocker(t *testing.T) {
 	t.Parallel()
 	s := newSetupShell(t, "docker", "dockerd", "docker")
 	s.startDockerd(map[string]any{"max-concurrent-downloads": 4})
 	const file = " /etc/docker/daemon.json"
 	s.run("chmod 640" + file + "; chown 12:34" + file + "; cp" + file + " original")
+
 	s.run(`p2pctl doctor --image "" || echo exit $?`, `^× docker .*\n +→ run sudo p2pctl setup docker$`, "^exit 1$")
 	s.run("p2pctl setup docker --dry-run; cmp original"+file, `^\+.*"registry-mirrors"`)
 
-	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull alpine)"),
+	s.run(docLines(t, "docker.md", "sudo (p2pctl setup docker$|docker pull alpine)"),
 		"^docker.io +only public images use the farm: .*--proxy$",
 		`^\S+ and 10 more +all pulls bypass the farm: .*only for Docker Hub.*--proxy$`, "^2 files changed")
 	s.awaitServed()
+
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")
-	s.until(documented(t, "commands.md", "p2pctl doctor"), "^√ docker ", "^√ test pull",
+	s.until(docLines(t, "commands.md", "p2pctl doctor"), "^√ docker ", "^√ test pull",
 		`^√ docker.io .* of 1000 pulls`, `"level": "ok"`)
 	s.run("p2pctl doctor --image missing || echo exit $?", "^× test pull", "^exit 1$")
-	s.run(documented(t, "commands.md", "p2pctl setup")+
+
+	s.run(docLines(t, "commands.md", "p2pctl setup")+
 		"\ncmp original"+file+"; docker info -f '{{.RegistryConfig.Mirrors}}'", `^\[\]$`)
 
-	// dockerd survives the reload of a file with an unknown key, but ignores the file.
+	// If daemon.json contains an unknown key, dockerd keeps running after a reload but ignores the file.
 	s.run(`echo '{"colour": "red"}' >` + file + "; cp" + file + " original")
 	s.run("p2pctl setup docker --reload-timeout 1ms || echo exit $?; cmp original"+file,
 		"not in the engine's active configuration.*the original files were restored", "^exit 1$")
 }
 
-// newPodmanShell returns a shell that has Podman.
+// newPodmanShell returns a shell with podman in its PATH.
 func newPodmanShell(t *testing.T) *shell {
 	t.Helper()
 	s := newSetupShell(t, "containers", "podman")
@@ -163,16 +168,18 @@ func newPodmanShell(t *testing.T) *shell {
 	return s
 }
 
-func TestSetupOfPodman(t *testing.T) {
+func TestSetupPodman(t *testing.T) {
 	t.Parallel()
 	s := newPodmanShell(t)
 	s.run(`echo '{"default": [{"type": "insecureAcceptAnything"}]}' >/etc/containers/policy.json
 printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "old.test"\n' ` +
 		`>/etc/containers/registries.conf`)
+
 	s.run("p2pctl setup podman --dry-run", `(?s)127.0.0.1:5000/docker.io.*old.test`)
 	s.run("p2pctl setup podman; podman pull docker.io/library/alpine:3", "^1 file changed",
 		"^quay.io +only public images use the farm")
 	s.awaitServed()
+
 	s.run("podman tag docker.io/library/alpine:3 corp.example/app")
 	s.run("p2pctl setup podman; p2pctl setup crio --dry-run", "^0 files changed", "^0 files would change")
 	s.run(`p2pctl setup podman --undo; p2pctl doctor --image "" || true`,
@@ -180,9 +187,9 @@ printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "o
 		`^• podman +corp.example: not mirrored.*\n.*add "corp.example": {} to upstreams`)
 }
 
-func TestSetupOfContainerd(t *testing.T) {
+func TestSetupContainerd(t *testing.T) {
 	t.Parallel()
-	for name, programs := range map[string]string{"1.6": "", "2": containerd2} {
+	for name, programs := range map[string]string{"version 1.6": "", "version 2": containerd2} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newSetupShell(t, "containerd", filepath.Join(programs, "containerd"))
@@ -192,8 +199,8 @@ func TestSetupOfContainerd(t *testing.T) {
 	}
 }
 
-// startContainerd starts a containerd that systemctl can restart. settings are added to its config.toml, of which the
-// file "original" is a copy.
+// startContainerd starts a containerd that the shell's systemctl can restart. It appends settings to config.toml and
+// saves a copy of that file as "original".
 func (s *shell) startContainerd(settings string) {
 	s.run(`PATH=$REAL; mkdir run; mkfifo restart stopped; cat >original <<END; cp original /etc/containerd/config.toml
 version = 2
@@ -203,39 +210,45 @@ root = "$HOME/root"
 [plugins."io.containerd.internal.v1.opt"]
   path = "$HOME/opt"
 ` + settings + "END")
+
 	s.binds["/run"] = filepath.Join(s.h.Dir(), "run")
-	if _, err := s.h.Start(s.w.ctx, netfarm.Spec{Name: "containerd", Binds: s.binds, OwnPIDs: true, Args: []string{
+	_, err := s.h.Start(s.w.ctx, netfarm.Spec{Name: "containerd", Binds: s.binds, OwnPIDs: true, Args: []string{
 		"sh", "-c", "while :; do containerd & cat restart; kill -KILL $!; wait; echo >stopped; done",
-	}}); err != nil {
+	}})
+	if err != nil {
 		s.t.Fatal(err)
 	}
 	s.program("systemctl", `test "$*" = "restart containerd" && echo >restart && cat stopped`)
 }
 
-// setUpContainerd runs the setup and its undo. Only containerd 2 has a default for config_path.
+// setUpContainerd runs p2pctl setup containerd and then undoes it. needsPath indicates that config_path has no default,
+// which is the case before containerd 2.
 func (s *shell) setUpContainerd(needsPath bool) {
 	s.startContainerd("")
-	const doctor, unchanged = `p2pctl doctor --engines containerd --image "" || true`, "; cmp original " +
-		"/etc/containerd/config.toml; test ! -e /etc/containerd/certs.d/docker.io"
+	const doctor = `p2pctl doctor --engines containerd --image "" || true`
+	const unchanged = "; cmp original /etc/containerd/config.toml; test ! -e /etc/containerd/certs.d/docker.io"
+
 	s.until(doctor, "^× containerd .*config_path is empty")
 	if needsPath {
 		s.run("p2pctl setup containerd --reload true --reload-timeout 1ms || true"+unchanged,
 			"config_path is empty; the original files were restored")
 	}
+
 	s.run("p2pctl setup containerd --reload-timeout 3m; p2pctl setup containerd --reload false",
 		"^ghcr.io +all pulls use the farm$", `^[1-9]\d* files changed`, "^0 files changed")
 	s.run("test ! -e /etc/containerd/certs.d/_default")
 	s.pullByCRI("alpine:3")
 	s.awaitServed()
+
 	s.run("p2pctl setup containerd --undo" + unchanged)
 	s.until(doctor, "^× containerd .*config_path is empty")
 }
 
-// pullByCRI has containerd pull an image as it does for the kubelet. ctr would ignore config_path.
+// pullByCRI pulls an image through the CRI API, as the kubelet does. It avoids ctr, which ignores config_path.
 func (s *shell) pullByCRI(image string) {
 	s.t.Helper()
-	if _, err := netfarm.PullByCRI(s.w.ctx, filepath.Join(s.binds["/run"], "containerd/containerd.sock"), nobody,
-		image); err != nil {
+	_, err := netfarm.PullByCRI(s.w.ctx, filepath.Join(s.binds["/run"], "containerd/containerd.sock"), noAuth, image)
+	if err != nil {
 		s.t.Fatal(err)
 	}
 }
@@ -245,10 +258,13 @@ func TestDoctorFindsClosedPorts(t *testing.T) {
 	w := newWorld(t, "iptables", "podman")
 	hosts := w.hosts(t, "h", 2)
 	w.nodes(t, hosts, "")
-	s, other := newShell(t, w, hosts[0], "containers"), newShell(t, w, hosts[1], "containers")
+	s := newShell(t, w, hosts[0], "containers")
+	other := newShell(t, w, hosts[1], "containers")
+
 	const doctor = `p2pctl doctor --image "" || echo exit $?`
 	s.until(doctor, "^‼ engine", "^√ to members", "^√ from members", "^√ gossip", "^√ clocks", "^√ internet",
 		"^exit 3$")
+
 	s.run("PATH=$REAL; iptables -A INPUT -p udp --dport 5946 -j DROP; " +
 		"iptables -A INPUT ! -i lo -p tcp --dport 5947 -j DROP")
 	s.until(doctor, "^√ to members", "^× from members", "^× gossip", "^exit 1$")

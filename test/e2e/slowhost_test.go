@@ -16,19 +16,22 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// The owner of a layer has a link of 5 Mbit/s. The engines on the other hosts do not get all of the layer from it (P3).
-func TestEnginesDoNotWaitForASlowOwner(t *testing.T) {
-	systemtest.OnlyLong(t, "transfer/farmtest has slow owners")
+// If a layer's owner is limited to 5 Mbit/s, the other hosts download part of the layer from the upstream instead of
+// waiting for the owner (P3).
+func TestPullBypassesSlowLayerOwner(t *testing.T) {
+	systemtest.OnlyLong(t, "transfer/farmtest covers slow layer owners")
 	t.Parallel()
 	const size = 32 * mib
 	w := newWorld(t, "dockerd", "docker", "tc")
 	hosts := w.hosts(t, "h", 3)
 	w.nodes(t, hosts, "")
 	image := w.image(t, w.hub, "library/app", "1", images.Spec{Layers: images.RandomLayers(77, size)})
+
 	slow := w.ownerOf(t, hosts, image.Layers[0].Digest)
 	if err := hosts[slow].Shape(w.ctx, netfarm.NetworkLink{Rate: 5e6}); err != nil {
 		t.Fatal(err)
 	}
+
 	others := slices.Delete(slices.Clone(hosts), slow, slow+1)
 	onAll(t, w.dockerds(t, others), func(_ int, d *netfarm.Docker) error { return d.Pull(w.ctx, "app:1") })
 
@@ -37,10 +40,10 @@ func TestEnginesDoNotWaitForASlowOwner(t *testing.T) {
 		read += w.nodeStatus(t, h).Upstream.BytesReceived
 	}
 	if read < mib {
-		t.Errorf("the other hosts have read %d bytes from the upstream; want that they take over", read)
+		t.Errorf("non-owner hosts downloaded %d bytes from the upstream; want at least 1 MiB", read)
 	}
 	if got := w.hub.Stats().BlobBytes; got >= 2*size {
-		t.Errorf("the upstream sent %d bytes; want less than two copies of %d", got, size)
+		t.Errorf("upstream sent %d bytes; want less than twice the layer size (%d bytes)", got, size)
 	}
 }
 
@@ -64,6 +67,7 @@ func (w *world) ownerOf(t *testing.T, hosts []*netfarm.Host, blob fmt.Stringer) 
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var members []member.Member
 	for _, h := range hosts {
 		members = append(members, member.Member{ID: w.nodeStatus(t, h).ID, Egress: true})

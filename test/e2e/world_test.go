@@ -23,26 +23,26 @@ import (
 
 const mib = 1 << 20
 
-// dockerMirror is the daemon.json of docs/engines.md.
+// dockerMirror is the daemon.json configuration described in docs/engines.md.
 var dockerMirror = map[string]any{"registry-mirrors": []string{"http://127.0.0.1:5000"}}
 
-// A world is a farm of hosts and a stand-in for Docker Hub.
+// A world is a test environment that consists of a farm of hosts and a mock Docker Hub.
 type world struct {
-	ctx      context.Context // the test's own
+	ctx      context.Context // cancelled when the test finishes or times out
 	programs programs
 	farm     *netfarm.Farm
 	hub      *hub.Hub
-	names    map[string]netip.Addr // that the hosts can resolve
+	names    map[string]netip.Addr // hostnames that new hosts can resolve
 }
 
-// newWorld returns a world without hosts. It skips the test when one of the programs is not installed.
+// newWorld returns a test environment with no hosts. It skips the test if a required program is not installed.
 func newWorld(t *testing.T, needs ...string) *world {
 	t.Helper()
-	return newWorldFor(t, testLimit, needs...)
+	return newWorldWithTimeout(t, testLimit, needs...)
 }
 
-// newWorldFor is like newWorld, for a test with another time limit.
-func newWorldFor(t *testing.T, limit time.Duration, needs ...string) *world {
+// newWorldWithTimeout is like newWorld, but uses a custom test timeout.
+func newWorldWithTimeout(t *testing.T, limit time.Duration, needs ...string) *world {
 	t.Helper()
 	w := &world{farm: systemtest.NewFarm(t, needs...), programs: build(t), names: map[string]netip.Addr{}}
 	w.ctx = systemtest.Context(t, limit)
@@ -51,17 +51,19 @@ func newWorldFor(t *testing.T, limit time.Duration, needs ...string) *world {
 			w.saveMetrics()
 		}
 	})
+
 	w.hub = w.upstream(t, "hub", hub.Config{}, netfarm.DockerHub())
 	return w
 }
 
-// upstream starts a registry on a host of its own. Hosts that are added later can resolve its names.
+// upstream starts a mock registry on a dedicated host. Hosts that are added later can resolve its hostnames.
 func (w *world) upstream(t *testing.T, name string, cfg hub.Config, names netfarm.HubNames) *hub.Hub {
 	t.Helper()
 	h, err := w.farm.AddHost(w.ctx, name, netfarm.NetworkLink{})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	started, err := h.StartHub(w.ctx, cfg, names)
 	if err != nil {
 		t.Fatal(err)
@@ -70,7 +72,7 @@ func (w *world) upstream(t *testing.T, name string, cfg hub.Config, names netfar
 	return started
 }
 
-// hosts adds n hosts with names such as prefix1.
+// hosts adds n hosts named <prefix>1, <prefix>2 and so on.
 func (w *world) hosts(t *testing.T, prefix string, n int) []*netfarm.Host {
 	t.Helper()
 	hosts := make([]*netfarm.Host, n)
@@ -87,8 +89,8 @@ func (w *world) hosts(t *testing.T, prefix string, n int) []*netfarm.Host {
 	return hosts
 }
 
-// nodes starts a node on each host and waits until they are one farm. config and env are added to the configuration
-// file and the environment.
+// nodes starts a node on each host and waits until the nodes form one farm. It appends config to each node's
+// configuration file and env to its environment.
 func (w *world) nodes(t *testing.T, hosts []*netfarm.Host, config string, env ...string) []*netfarm.Node {
 	t.Helper()
 	nodes := make([]*netfarm.Node, len(hosts))
@@ -96,19 +98,20 @@ func (w *world) nodes(t *testing.T, hosts []*netfarm.Host, config string, env ..
 		nodes[i], err = w.startNode(h, hosts, config, env...)
 		return err
 	})
+
 	if err := netfarm.WaitFarm(w.ctx, nodes...); err != nil {
 		t.Fatal(err)
 	}
 	return nodes
 }
 
-// startNode starts a node on the host, which joins the others or founds the farm when it is the first.
+// startNode starts a node on h. The first host's node bootstraps the farm, and the other nodes join it.
 func (w *world) startNode(h *netfarm.Host, farm []*netfarm.Host, config string, env ...string) (*netfarm.Node, error) {
 	return h.StartNode(w.ctx,
 		netfarm.NodeSpec{Program: w.programs.p2pd, Seeds: farm, Config: "log: {level: debug}\n" + config, Env: env})
 }
 
-// dockerds starts a dockerd on each host that uses the host's node as its mirror.
+// dockerds starts dockerd on each host, with the local node as its mirror.
 func (w *world) dockerds(t *testing.T, hosts []*netfarm.Host) []*netfarm.Docker {
 	t.Helper()
 	docker := make([]*netfarm.Docker, len(hosts))
@@ -119,19 +122,19 @@ func (w *world) dockerds(t *testing.T, hosts []*netfarm.Host) []*netfarm.Docker 
 	return docker
 }
 
-// onAll calls do for all elements at the same time. It ends the test when a call fails.
+// onAll calls do concurrently for each element of list, and stops the test if any call fails.
 func onAll[T any](t *testing.T, list []T, do func(int, T) error) {
 	t.Helper()
 	var group errgroup.Group
-	for i, one := range list {
-		group.Go(func() error { return do(i, one) })
+	for i, elem := range list {
+		group.Go(func() error { return do(i, elem) })
 	}
 	if err := group.Wait(); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// image makes an image and adds it to a registry.
+// image builds an image and adds it to a registry.
 func (w *world) image(t *testing.T, registry *hub.Hub, repo, tag string, spec images.Spec) *images.Image {
 	t.Helper()
 	image, err := images.Build(w.ctx, filepath.Join(w.farm.Dir(), "images"), spec)
@@ -150,20 +153,21 @@ func (w *world) put(t *testing.T, registry *hub.Hub, repo, tag string, image *im
 	}
 }
 
-// within calls do, and fails the test when do fails or takes longer than limit.
+// within calls do with a context that expires after limit, and fails the test if do returns an error.
 func (w *world) within(t *testing.T, limit time.Duration, what string, do func(context.Context) error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(w.ctx, limit)
 	defer cancel()
+
 	start := time.Now()
 	if err := do(ctx); err != nil {
-		t.Errorf("%s: after %v: %v", what, time.Since(start).Round(time.Millisecond), err)
+		t.Errorf("%s failed after %v: %v", what, time.Since(start).Round(time.Millisecond), err)
 		return
 	}
 	systemtest.Notef(t, "%s took %v", what, time.Since(start).Round(time.Millisecond))
 }
 
-// saveMetrics writes the metrics of each running node beside its log.
+// saveMetrics writes each running node's metrics to its log directory.
 func (w *world) saveMetrics() {
 	for _, h := range w.farm.Hosts() {
 		if text := metricsOf(h); text != nil {
@@ -181,6 +185,7 @@ func metricsOf(h *netfarm.Host) []byte {
 		return nil
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	text, _ := io.ReadAll(resp.Body)
 	return text
 }

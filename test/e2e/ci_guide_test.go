@@ -22,33 +22,35 @@ import (
 
 const ciPassword = "a-long-password"
 
-// A ciHost is a server with Docker, on which an operator follows docs/ci.md.
+// A ciHost is a server with Docker that runs the examples in docs/ci.md.
 type ciHost struct {
 	*shell
 	page   *docpage.Page
 	docker *netfarm.Docker
-	runner *netfarm.Host // has no node
+	runner *netfarm.Host // CI runner, which does not run a node
 }
 
-// The test runs every code block of docs/ci.md, except those for which the page says that they have not run.
-func TestThePageAboutCI(t *testing.T) {
-	systemtest.OnlyLong(t, "TestOnlyTheHostAndItsContainersReachTheirPort has the port for containers")
+// This test runs every code block in docs/ci.md, except the blocks that the page marks as untested.
+func TestCIGuideExamples(t *testing.T) {
+	systemtest.OnlyLong(t, "TestContainerPortAllowsOnlyLocalClients covers the container port")
 	t.Parallel()
 	c := newCIHost(t)
-	c.page.Take("registry-mirrors")    // rootless Docker
-	c.page.Take("kind create cluster") // kind
-	c.page.Take("mirrorService")       // test/kube runs it
+	c.page.Take("registry-mirrors")    // the rootless Docker example is untested
+	c.page.Take("kind create cluster") // the kind example is untested
+	c.page.Take("mirrorService")       // test/kube runs this example
 
 	c.run("p2pctl setup docker --containers --dry-run", `^\+registry.container_port`, `^\+.*"registry-mirrors"`)
 	c.run(c.page.Take("setup docker --containers"), "^3 files changed")
 	c.pullInsideDocker()
 	c.deploy()
+
 	config := c.page.Take("buildkitd.toml;") + c.page.Take("ca = ")
-	create, build := c.page.Take("buildx create"), c.page.Take("buildx build")
+	create := c.page.Take("buildx create")
+	build := c.page.Take("buildx build")
 	c.page.Done()
 
 	t.Run("BuildKit", func(t *testing.T) {
-		systemtest.OnlyLong(t, "Docker in Docker uses the same port")
+		systemtest.OnlyLong(t, "the Docker-in-Docker example covers the container port")
 		c.t = t
 		c.buildTwice(config, create, build)
 	})
@@ -60,6 +62,7 @@ func newCIHost(t *testing.T) *ciHost {
 	hosts := w.hosts(t, "h", 2)
 	h := hosts[0]
 	h.UsePrograms(docker26)
+
 	for _, name := range []string{"server-1.lan", "server-2.lan", "server-3.lan", "farm.internal"} {
 		w.names[name] = h.Addr()
 	}
@@ -79,6 +82,7 @@ hosted: {min_free: 1MiB, anonymous_writes: true}
 	must(t, err)
 	c.docker, err = h.StartDockerdWithBridge(w.ctx)
 	must(t, err)
+
 	c.program("p2pctl", `P2PD_CONFIG=$HOME/p2pd.yaml exec `+w.programs.p2pctl+` --socket `+h.AdminSocket()+` "$@"`)
 	c.program("systemctl", fmt.Sprintf(`case $* in
 "reload docker") kill -HUP %d ;;
@@ -86,14 +90,16 @@ hosted: {min_free: 1MiB, anonymous_writes: true}
 *) exit 1 ;;
 esac`, c.docker.PID()))
 	c.program("install", `PATH=$REAL exec install "$@"`)
-	// The image docker:dind has no programs, so its container gets those of this machine. Its network is the harder
-	// case: there, the inner Docker sees no reason to avoid the addresses of docker0. buildx would put its container
-	// outside of the host's cgroup.
+
+	// The mock docker:dind image contains no binaries, so mount them from this machine. Use a custom network, which is
+	// the harder case because the inner Docker may then reuse docker0's subnet. Set the cgroup parent for buildx, which
+	// would otherwise start its container outside the host's cgroup.
 	c.program("docker", fmt.Sprintf(`case $* in
 run*) shift; set -- run --network jobs -v /usr:/usr:ro -v %s:/opt:ro "$@" ;;
 "buildx create"*) set -- "$@" --driver-opt cgroup-parent=%s ;;
 esac
 PATH=$REAL DOCKER_HOST=unix://%s exec docker "$@"`, docker26, h.Cgroup(), c.docker.Socket()))
+
 	c.until("p2pctl node ls")
 	return c
 }
@@ -103,7 +109,7 @@ func (c *ciHost) write(name, text string) {
 	must(c.t, os.WriteFile(filepath.Join(c.h.Dir(), name), []byte(text), 0o644))
 }
 
-// publish adds an image to Docker Hub, with the files that a script creates.
+// publish runs script and adds an image containing the resulting files to the mock Docker Hub.
 func (c *ciHost) publish(repo, tag, script string, entrypoint ...string) {
 	c.t.Helper()
 	write := func(w io.Writer) error {
@@ -116,7 +122,8 @@ func (c *ciHost) publish(repo, tag, script string, entrypoint ...string) {
 	c.w.image(c.t, c.w.hub, repo, tag, spec)
 }
 
-// pullInsideDocker proves that the node was used, because containers have no route to Docker Hub.
+// pullInsideDocker pulls an image using Docker-in-Docker. Containers have no route to Docker Hub, so the pull can only
+// succeed through the node.
 func (c *ciHost) pullInsideDocker() {
 	c.publish("library/docker", "dind", "mkdir tmp; ln -s usr/bin usr/sbin usr/lib usr/lib64 .",
 		"env", "PATH=/opt:/usr/sbin:/usr/bin", "dockerd", "--iptables=false", "--storage-driver=vfs")
@@ -135,13 +142,14 @@ func (c *ciHost) pullInsideDocker() {
 	}
 }
 
-// deploy lets the jobs of the page deploy two versions from the runner, and roll back.
+// deploy runs the example CI jobs on the runner to deploy two versions and then roll back.
 func (c *ciHost) deploy() {
-	c.until("p2pctl user ls") // the catalog is founded
+	c.until("p2pctl user ls") // wait for the catalog to bootstrap
 	c.write("rules.yaml", c.page.Take("allow: deploy"))
 	commands := strings.Replace(c.page.Take("user add ci"), `# put the rules below in place of "rules: []"`,
 		"; cp rules.yaml permissions.yaml", 1)
 	c.run("echo " + ciPassword + " | {\n" + commands + "}")
+
 	_, err := c.h.StartP2pengine(c.w.ctx, systemtest.Program(c.t, "./cmd/p2pengine"), "--engine-socket",
 		c.docker.Socket())
 	must(c.t, err)
@@ -153,10 +161,12 @@ func (c *ciHost) deploy() {
 		RollBack  job `yaml:"roll-back"`
 	}
 	must(c.t, yaml.Unmarshal([]byte(c.page.Take(".gitlab-ci.yml")), &pipeline))
+
 	runner := newShell(c.t, c.w, c.runner, "docker")
 	runner.program("p2pctl", `exec `+c.w.programs.p2pctl+` "$@"`)
 	runner.program("ansible-playbook", "")
 	runner.run("PATH=$REAL; mkdir deploy; cp " + c.h.Dir() + "/farm-ca.crt deploy")
+
 	variables := []string{"export", "P2PCTL_PASSWORD=" + ciPassword}
 	for name, value := range pipeline.Variables {
 		variables = append(variables, name+"="+value)
@@ -170,18 +180,20 @@ func (c *ciHost) deploy() {
 		spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, 4096)}
 		return c.w.image(c.t, c.w.hub, "team/web", "stable", spec)
 	}
+
 	first := version(2)
 	runJob(pipeline.Deploy, first)
 	runJob(pipeline.Deploy, version(3))
 	runJob(pipeline.RollBack, first)
 }
 
-// buildTwice builds an image, empties the builder, and builds the image again from the cache in the farm.
+// buildTwice builds an image, prunes the builder's local cache, and rebuilds the image from the cache in the farm.
 func (c *ciHost) buildTwice(config, create, build string) {
 	programs, buildx := systemtest.Tool("buildkit"), systemtest.Tool("buildx/docker-buildx")
 	needs.Program(c.t, filepath.Join(programs, "buildkitd"))
 	needs.Program(c.t, buildx)
-	// The build has no RUN, so BuildKit only looks whether runc exists.
+
+	// The Dockerfile has no RUN instruction, so BuildKit only checks that runc exists.
 	c.publish("moby/buildkit", "buildx-stable-1", "mkdir tmp bin; cp "+programs+"/* bin; ln -s buildctl bin/runc",
 		"buildkitd")
 	c.write("buildkitd.toml", config)
@@ -193,8 +205,9 @@ func (c *ciHost) buildTwice(config, create, build string) {
 
 	build = "cd app; FARM_PASSWORD=" + ciPassword + "\n" + build
 	c.run(build, `COPY Dockerfile /\n#\d+ DONE`)
+
 	c.run("docker buildx prune --all --force; docker rmi app")
-	// BuildKit leaves out the word CACHED when it has already begun to download the step's layers.
+	// BuildKit does not print CACHED if it has already started downloading the step's layers.
 	c.run(build, `importing cache manifest from 172.17.0.1:5020`, `COPY Dockerfile /\n#\d+ (CACHED|sha256:)`)
 	c.run("docker buildx rm")
 }

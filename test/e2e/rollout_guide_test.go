@@ -20,18 +20,19 @@ services:
   web: {image: "team/web:stable", network_mode: none, cgroup_parent: %q, stop_grace_period: 1s}
 `
 
-// A pageReader runs the examples of docs/rollouts.md on a server. Its web hosts run Docker.
-type pageReader struct {
+// A guideRunner runs the examples in docs/rollouts.md on a server, deploying to web hosts that run Docker.
+type guideRunner struct {
 	*engineFarm
 	web []*engineHost
-	dir string // of the shell; it has a directory with a Compose file for each web host
+	dir string // working directory; contains a subdirectory with a Compose file for each web host
 	env []string
 }
 
-func (f *engineFarm) newPageReader(web []*engineHost) *pageReader {
+func (f *engineFarm) newGuideRunner(web []*engineHost) *guideRunner {
 	ansible := systemtest.Tool("ansible/bin")
 	needs.Program(f.t, filepath.Join(ansible, "ansible-playbook"))
-	r := &pageReader{engineFarm: f, web: web, dir: f.t.TempDir()}
+	r := &guideRunner{engineFarm: f, web: web, dir: f.t.TempDir()}
+
 	var inventory strings.Builder
 	for _, h := range web {
 		r.write(h.Name()+"/docker-compose.yml", fmt.Sprintf(webService, h.Cgroup()))
@@ -40,49 +41,54 @@ func (f *engineFarm) newPageReader(web []*engineHost) *pageReader {
 			h.Name(), ansible)
 	}
 	r.write("inventory", "[web]\n"+inventory.String())
+
 	path := []string{filepath.Dir(f.programs.p2pctl), filepath.Dir(f.programs.p2pd), os.Getenv("PATH"), ansible}
 	r.env = []string{"PATH=" + strings.Join(path, ":"), "ANSIBLE_INVENTORY=inventory", "LC_ALL=C.UTF-8"}
 	return r
 }
 
-// write writes a file below the shell's directory. Debian has Compose only as a program of its own.
-func (r *pageReader) write(name, text string) {
+// write creates a file in the working directory. It replaces "docker compose" with "docker-compose", because Debian
+// ships Compose only as a standalone program.
+func (r *guideRunner) write(name, text string) {
 	path := filepath.Join(r.dir, name)
 	r.must(os.MkdirAll(filepath.Dir(path), 0o755))
 	r.must(os.WriteFile(path, []byte(strings.ReplaceAll(text, "docker compose", "docker-compose")), 0o644))
 }
 
-// run runs commands, and checks that their output has these texts. Of a transcript, it runs the first line.
-func (r *pageReader) run(commands string, want ...string) {
+// run runs commands and checks that the output contains every string in want. If commands is a terminal transcript,
+// only its first line is run.
+func (r *guideRunner) run(commands string, want ...string) {
 	r.t.Helper()
 	if transcript, hasPrompt := strings.CutPrefix(commands, "$ "); hasPrompt {
 		commands, _, _ = strings.Cut(transcript, "\n")
 	}
 	r.write("script", "cd "+r.dir+"\n"+commands)
+
 	server := r.leader()
 	out, err := server.Run(r.ctx, netfarm.Spec{
 		Args: []string{"sh", "-e", filepath.Join(r.dir, "script")},
 		Env:  append([]string{"P2PCTL_ADDRESS=unix://" + server.AdminSocket()}, r.env...),
 	})
 	if err != nil {
-		r.t.Fatalf("%s: %v\n%s", commands, err, out)
+		r.t.Fatalf("script %q failed: %v\n%s", commands, err, out)
 	}
+
 	for _, text := range want {
 		if !strings.Contains(out, text) {
-			r.t.Errorf("%s prints\n%s\nwant %q", commands, out, text)
+			r.t.Errorf("output of %s:\n%s\nwant it to contain %q", commands, out, text)
 		}
 	}
 }
 
 // onWebHosts runs commands in the directory of each web host.
-func (r *pageReader) onWebHosts(commands string, want ...string) {
+func (r *guideRunner) onWebHosts(commands string, want ...string) {
 	r.t.Helper()
 	for _, h := range r.web {
 		r.run("cd "+h.Name()+"\n"+commands, want...)
 	}
 }
 
-func (r *pageReader) wantContainers(image *images.Image) {
+func (r *guideRunner) wantContainers(image *images.Image) {
 	r.t.Helper()
 	for _, h := range r.web {
 		docker := "docker --host unix://" + h.flags[1]
@@ -90,9 +96,10 @@ func (r *pageReader) wantContainers(image *images.Image) {
 	}
 }
 
-// followRolloutPage runs the examples of docs/rollouts.md. It leaves no container and no pin of Docker Hub's tag.
-func (f *engineFarm) followRolloutPage(web ...*engineHost) {
-	page, r := docpage.Read(f.t, "../../docs/rollouts.md"), f.newPageReader(web)
+// runRolloutGuide runs the examples in docs/rollouts.md. It removes its containers and unpins the Docker Hub tag.
+func (f *engineFarm) runRolloutGuide(web ...*engineHost) {
+	page := docpage.Read(f.t, "../../docs/rollouts.md")
+	r := f.newGuideRunner(web)
 	v1 := f.newVersion(11)
 	v2 := f.newVersion(12)
 	v3 := f.newVersion(13)
@@ -110,7 +117,7 @@ func (f *engineFarm) followRolloutPage(web ...*engineHost) {
 	r.write("web.yaml", strings.Replace(page.Next("hosts: web"), "/srv/web", r.dir+"/{{ inventory_hostname }}", 1))
 	r.run(page.Next("ansible-playbook"))
 	r.wantContainers(v3)
-	page.Next("kubectl") // test/kube runs it
+	page.Next("kubectl") // test/kube runs this example
 	r.run(page.Next("image inspect"), "CONTAINERS RUN", v3.Digest.Hex()[:12])
 
 	r.run(page.Next("p2pctl rollback"))

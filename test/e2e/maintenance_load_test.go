@@ -24,22 +24,22 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// roundPause returns the random pause of a host between two rounds. It limits the number of images on a fast machine.
+// roundPause returns a random delay between a host's rounds. The delay limits how many images a fast machine creates.
 func roundPause() time.Duration {
-	if *strictDay {
+	if *strictClients {
 		return rand.N(200 * time.Millisecond)
 	}
 	return rand.N(2 * time.Second)
 }
 
-// An engine is a publisher that can import images.
+// An engine is a registry client that can import images in addition to pushing and pulling them.
 type engine struct {
 	publisher
-	// importImage gives the engine an image with one layer.
+	// importImage loads a single-layer image into the engine.
 	importImage func(ctx context.Context, name string, image *images.Image) error
 }
 
-// importWith returns an importImage that runs an engine's command with the path of an archive as its last argument.
+// importWith returns an importImage function that writes an image archive and calls cli with args and the archive path.
 func importWith(
 	h *netfarm.Host, cli func(context.Context, ...string) (string, error), args ...string,
 ) func(context.Context, string, *images.Image) error {
@@ -55,14 +55,14 @@ func importWith(
 // dockerEngine starts dockerd on a host.
 func dockerEngine(ctx context.Context, h *netfarm.Host) (e engine, err error) {
 	d, err := h.StartDockerd(ctx, dockerMirror)
-	e.by = atNode
+	e.prefix = nodePrefix
 	e.importImage = importWith(h, d.CLI, "load", "--input")
 	e.push = func(ctx context.Context, image string) error { return errorOf(d.CLI(ctx, "push", image)) }
-	e.pull = func(ctx context.Context, image, configuration string) error {
+	e.pull = func(ctx context.Context, image, configHex string) error {
 		if err := d.Pull(ctx, image); err != nil {
 			return err
 		}
-		return wants(configuration)(d.ImageID(ctx, image))
+		return wantImageID(configHex)(d.ImageID(ctx, image))
 	}
 	return e, err
 }
@@ -71,21 +71,21 @@ func dockerEngine(ctx context.Context, h *netfarm.Host) (e engine, err error) {
 func containerdEngine(ctx context.Context, h *netfarm.Host) (e engine, err error) {
 	c, err := h.StartContainerd(ctx)
 	registries := map[string]string{"docker.io": hubToml, "farm.internal": farmToml}
-	e.by = "farm.internal"
+	e.prefix = "farm.internal"
 	e.importImage = importWith(h, c.CLI, "images", "import")
 	e.push = func(ctx context.Context, image string) error { return c.Push(ctx, "default", registries, image) }
-	e.pull = func(ctx context.Context, image, configuration string) error {
+	e.pull = func(ctx context.Context, image, configHex string) error {
 		if err := c.Pull(ctx, "default", registries, image); err != nil {
 			return err
 		}
-		return errorOf(c.CLI(ctx, "content", "get", "sha256:"+configuration))
+		return errorOf(c.CLI(ctx, "content", "get", "sha256:"+configHex))
 	}
 	return e, err
 }
 
 func errorOf(_ string, err error) error { return err }
 
-// A tolerance says which failures a phase of the day allows.
+// A tolerance specifies which operations may fail during a test phase.
 type tolerance bool
 
 const (
@@ -93,7 +93,7 @@ const (
 	pushesMayFail tolerance = true
 )
 
-// A tally counts the operations of one kind in a phase.
+// A tally holds the statistics for one type of operation during a test phase.
 type tally struct {
 	all, failed int
 	slowest     time.Duration
@@ -101,11 +101,11 @@ type tally struct {
 }
 
 func (c tally) String() string {
-	return fmt.Sprintf("%3d, %d failed, slowest %4.1f s", c.all, c.failed, c.slowest.Seconds())
+	return fmt.Sprintf("%3d total, %d failed, slowest %4.1f s", c.all, c.failed, c.slowest.Seconds())
 }
 
-// A load makes engines work in rounds. In a round, an engine pulls an upstream image, pushes a new image, and pulls two
-// hosted ones. The load repeats no operation. It fails the test for each failure that the phase does not allow.
+// A load generates engine traffic in rounds. In each round, an engine pulls an upstream image, pushes a new image, and
+// pulls two hosted images. Operations are not retried, and any error fails the test unless the current phase allows it.
 type load struct {
 	*world
 	t     *testing.T
@@ -113,47 +113,50 @@ type load struct {
 
 	mu                                      sync.Mutex
 	phase                                   string
-	workers                                 map[*dayHost]*worker
-	upstreamImage                           *images.Image // the newest
-	pushes                                  []pushed      // acknowledged
+	workers                                 map[*managedHost]*worker
+	upstreamImage                           *images.Image // newest image in the upstream registry
+	pushes                                  []pushedImage // images that were pushed successfully
 	upstreamPulls, hostedPulls, triedPushes tally
 }
 
-// A worker runs the rounds of one host.
+// A worker generates the load on one host.
 type worker struct {
-	*dayHost
-	stop         context.CancelFunc // ends the worker after its round
-	done         chan struct{}
-	abandoned    atomic.Bool   // its failures do not count
-	begun, ended atomic.Int64  // rounds
-	pulled       *images.Image // the last one from the upstream
+	*managedHost
+	stop              context.CancelFunc // stops the worker after its current round
+	done              chan struct{}
+	abandoned         atomic.Bool   // if set, the worker's failures are ignored
+	started, finished atomic.Int64  // number of rounds started and finished
+	pulled            *images.Image // most recently pulled upstream image
 }
 
 func newLoad(t *testing.T, w *world) *load {
-	return &load{world: w, t: t, workers: map[*dayHost]*worker{}}
+	return &load{world: w, t: t, workers: map[*managedHost]*worker{}}
 }
 
-// start makes the engine of a host work until stop, abandon, or the end of the test.
-func (l *load) start(h *dayHost) {
+// start generates load on h until stop or abandon is called, or the test finishes.
+func (l *load) start(h *managedHost) {
 	ctx, abort := context.WithCancel(l.ctx)
 	working, stop := context.WithCancel(ctx)
-	w := &worker{dayHost: h, stop: stop, done: make(chan struct{})}
+	w := &worker{managedHost: h, stop: stop, done: make(chan struct{})}
 	l.t.Cleanup(func() {
 		w.abandoned.Store(true)
 		abort()
 		<-w.done
 	})
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.workers[h] = w
+
 	go func() {
 		defer close(w.done)
 		for working.Err() == nil {
-			w.begun.Add(1)
+			w.started.Add(1)
 			if err := l.round(ctx, w); err != nil && ctx.Err() == nil {
 				l.t.Error(err)
 			}
-			w.ended.Add(1)
+			w.finished.Add(1)
+
 			select {
 			case <-working.Done():
 			case <-time.After(roundPause()):
@@ -162,8 +165,8 @@ func (l *load) start(h *dayHost) {
 	}()
 }
 
-// stop blocks until the hosts have ended their last round.
-func (l *load) stop(hosts ...*dayHost) {
+// stop stops the load on the hosts and waits for their current rounds to finish.
+func (l *load) stop(hosts ...*managedHost) {
 	var group sync.WaitGroup
 	for _, h := range hosts {
 		group.Go(func() { <-l.remove(h).done })
@@ -171,11 +174,11 @@ func (l *load) stop(hosts ...*dayHost) {
 	group.Wait()
 }
 
-// abandon ignores the failures of a host from now on. The host continues its round, and starts no other.
-func (l *load) abandon(h *dayHost) { l.remove(h).abandoned.Store(true) }
+// abandon stops the load on h without waiting for the current round to finish, and ignores any further failures on h.
+func (l *load) abandon(h *managedHost) { l.remove(h).abandoned.Store(true) }
 
-// remove tells the worker of a host to end after its round, and returns it.
-func (l *load) remove(h *dayHost) *worker {
+// remove unregisters and returns h's worker, which exits after its current round.
+func (l *load) remove(h *managedHost) *worker {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	w := l.workers[h]
@@ -184,26 +187,27 @@ func (l *load) remove(h *dayHost) *worker {
 	return w
 }
 
-// awaitRound blocks until each working host has done a whole round that began after the call. It fails at the test's
-// time limit.
+// awaitRound waits until every active worker has completed a round that started after the call. It returns an error if
+// the test times out first.
 func (l *load) awaitRound() error {
 	want := map[*worker]int64{}
 	l.mu.Lock()
 	for _, w := range l.workers {
-		want[w] = w.begun.Load() + 1
+		want[w] = w.started.Load() + 1
 	}
 	l.mu.Unlock()
+
 	return process.Poll(l.ctx, func(context.Context) error {
 		for w, rounds := range want {
-			if w.ended.Load() < rounds {
-				return fmt.Errorf("%s has not ended its round", w.Name())
+			if w.finished.Load() < rounds {
+				return fmt.Errorf("%s has not finished its round of pulls and pushes", w.Name())
 			}
 		}
 		return nil
 	})
 }
 
-// beginPhase resets the counts.
+// beginPhase starts a new test phase and resets the operation counts.
 func (l *load) beginPhase(name string, allowed tolerance) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -213,30 +217,32 @@ func (l *load) beginPhase(name string, allowed tolerance) {
 	l.triedPushes = tally{mayFail: allowed == pushesMayFail}
 }
 
-// counts returns a line with the counts of the phase.
+// counts returns a one-line summary of the operations in the current phase.
 func (l *load) counts() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return fmt.Sprintf("upstream pulls %v | hosted pulls %v | pushes %v", l.upstreamPulls, l.hostedPulls, l.triedPushes)
 }
 
-// round runs one round. It returns an error only when it cannot prepare an image.
+// round runs one round of pulls and pushes. It returns an error only if it cannot prepare an image.
 func (l *load) round(ctx context.Context, w *worker) (err error) {
 	pull := func(c *tally, name string, image *images.Image) {
 		l.try(ctx, w, c, func(ctx context.Context) error { return w.engine.pull(ctx, name, image.Config.Digest.Hex()) })
 	}
+
 	if w.pulled, err = l.upstreamImageAfter(w.pulled); err != nil {
 		return err
 	}
 	pull(&l.upstreamPulls, "docker.io/library/app:"+tagOf(w.pulled), w.pulled)
 
-	p, err := l.importImage(ctx, w.dayHost)
+	p, err := l.importImage(ctx, w.managedHost)
 	if err != nil {
 		return err
 	}
 	acknowledged := l.try(ctx, w, &l.triedPushes, func(ctx context.Context) error {
-		return w.engine.push(ctx, w.engine.by+"/"+p.name)
+		return w.engine.push(ctx, w.engine.prefix+"/"+p.name)
 	})
+
 	l.mu.Lock()
 	earlier := l.pushes
 	if acknowledged {
@@ -245,8 +251,8 @@ func (l *load) round(ctx context.Context, w *worker) (err error) {
 	l.mu.Unlock()
 
 	if n := len(earlier); n > 0 {
-		for _, p := range []pushed{earlier[n-1], earlier[rand.IntN(n)]} {
-			pull(&l.hostedPulls, w.engine.by+"/"+p.name, p.image)
+		for _, p := range []pushedImage{earlier[n-1], earlier[rand.IntN(n)]} {
+			pull(&l.hostedPulls, w.engine.prefix+"/"+p.name, p.image)
 		}
 	}
 	return nil
@@ -261,16 +267,18 @@ func (l *load) try(ctx context.Context, w *worker, c *tally, do func(context.Con
 	if w.abandoned.Load() {
 		return err == nil
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	c.all++
 	c.slowest = max(c.slowest, time.Since(began))
+
 	if err != nil {
 		c.failed++
-		err = fmt.Errorf("%s, in phase %q from %s to %s: %w",
+		err = fmt.Errorf("operation on %s failed in phase %q (started %s, finished %s): %w",
 			w.Name(), l.phase, began.Format(time.StampMilli), time.Now().Format(time.StampMilli), err)
 		if c.mayFail {
-			systemtest.Notef(l.t, "allowed: %v", err)
+			systemtest.Notef(l.t, "tolerated failure: %v", err)
 		} else {
 			l.t.Error(fmt.Errorf("%w\n%s", err, lastWarnings(w.node.Log())))
 		}
@@ -278,7 +286,7 @@ func (l *load) try(ctx context.Context, w *worker, c *tally, do func(context.Con
 	return err == nil
 }
 
-// lastWarnings returns the last three warnings and errors of a node's log.
+// lastWarnings returns the last three warning or error lines in a node's log.
 func lastWarnings(log string) string {
 	lines := slices.DeleteFunc(slices.Collect(strings.Lines(log)), func(line string) bool {
 		return !strings.Contains(line, "WARN") && !strings.Contains(line, "ERROR")
@@ -286,15 +294,16 @@ func lastWarnings(log string) string {
 	return strings.Join(lines[max(0, len(lines)-3):], "")
 }
 
-// upstreamImageAfter returns the upstream's newest image. If that is last, it first adds a new one. So hosts pull the
-// same images at about the same time.
+// upstreamImageAfter returns the newest upstream image, first publishing a new image if the newest equals last. As a
+// result, all hosts pull the same images at about the same time.
 func (l *load) upstreamImageAfter(last *images.Image) (*images.Image, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.upstreamImage != last {
 		return l.upstreamImage, nil
 	}
-	image, err := l.newImage(images.GzipStored, 3*mib/2) // two pieces
+
+	image, err := l.newImage(images.GzipStored, 3*mib/2) // the layer spans two pieces
 	if err != nil {
 		return nil, err
 	}
@@ -302,30 +311,30 @@ func (l *load) upstreamImageAfter(last *images.Image) (*images.Image, error) {
 	return image, image.AddTo(l.hub, "library/app", tagOf(image))
 }
 
-// importImage gives the engine of a host a new image with a hosted name. Neither the farm nor the upstream has its
-// layer.
-func (l *load) importImage(ctx context.Context, h *dayHost) (pushed, error) {
-	// About half of the layers are large enough for a swarm.
+// importImage loads a new image into h's engine and names it for a push to the farm. Its layer does not yet exist in
+// the farm or the upstream.
+func (l *load) importImage(ctx context.Context, h *managedHost) (pushedImage, error) {
+	// About half of the layers are large enough to be transferred by a swarm.
 	image, err := l.newImage(images.Plain, 2048+rand.Int64N(mib/2))
 	if err != nil {
-		return pushed{}, err
+		return pushedImage{}, err
 	}
-	p := pushed{h.Name() + "/app:" + tagOf(image), image}
-	return p, h.engine.importImage(ctx, h.engine.by+"/"+p.name, image)
+	p := pushedImage{h.Name() + "/app:" + tagOf(image), image}
+	return p, h.engine.importImage(ctx, h.engine.prefix+"/"+p.name, image)
 }
 
-// newImage makes an image with one layer that no other image has.
-func (l *load) newImage(packing images.Compression, size int64) (*images.Image, error) {
+// newImage builds an image with a single, unique layer.
+func (l *load) newImage(compression images.Compression, size int64) (*images.Image, error) {
 	return images.Build(l.ctx, filepath.Join(l.farm.Dir(), "images"), images.Spec{
 		Docker:      true,
-		Compression: packing,
+		Compression: compression,
 		Layers:      images.RandomLayers(l.seeds.Add(1), size),
 	})
 }
 
 func tagOf(image *images.Image) string { return image.Digest.Hex()[:12] }
 
-// writeArchive writes an image with one layer to a file, in the format of docker save.
+// writeArchive writes a single-layer image to path in the docker save format.
 func writeArchive(path, name string, image *images.Image) error {
 	config, configErr := os.ReadFile(image.Config.Path)
 	layer, layerErr := os.ReadFile(image.Layers[0].Path)
@@ -333,6 +342,7 @@ func writeArchive(path, name string, image *images.Image) error {
 	if err != nil {
 		return err
 	}
+
 	archive := tar.NewWriter(file)
 	err = archive.AddFS(fstest.MapFS{
 		"manifest.json": {

@@ -25,58 +25,62 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// An engineFarm is a farm whose hosts run p2pengine and containers. Only the nodes have a login for the upstreams.
+// An engineFarm is a farm whose hosts run p2pengine and containers. Only the nodes have upstream credentials.
 type engineFarm struct {
-	*day
-	p2pengine string // path of the program
+	*managedFarm
+	p2pengine string // path to the p2pengine binary
 	hosts     []*engineHost
 }
 
 // An engineHost is a host that runs one container at a time.
 type engineHost struct {
-	*dayHost
-	flags     []string // of p2pengine
-	p2pengine *process.Process
-	local     string // begins the names of images that are not on Docker Hub
-	// replace removes the container, and creates one without a pull. It returns the ID of that container's image.
+	*managedHost
+	flags      []string // command-line flags for p2pengine
+	p2pengine  *process.Process
+	namePrefix string // prefix for the names of images that are not on Docker Hub
+	// replace recreates the container from image without pulling it, and returns the new container's image ID.
 	replace     func(image string) (string, error)
 	removeImage func(image string) error
 	listImages  func() (string, error)
 }
 
-// An engineStarter starts the engine of a host, and fills in the host's fields for it.
+// An engineStarter starts a host's container engine and sets the host's engine-specific fields.
 type engineStarter func(context.Context, *engineHost) error
 
-// newEngineFarm starts a host for each engine. The first three are servers. upstreams are the keys of p2pd.yaml's
-// upstreams.
+// newEngineFarm starts one host per engine. The first three hosts are servers. Each element of upstreams is an entry
+// for the upstreams section of p2pd.yaml.
 func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engineStarter) *engineFarm {
 	t.Helper()
-	f := &engineFarm{day: &day{world: w, t: t}, p2pengine: systemtest.Program(t, "./cmd/p2pengine")}
+	f := &engineFarm{managedFarm: &managedFarm{world: w, t: t}, p2pengine: systemtest.Program(t, "./cmd/p2pengine")}
 	w.put(t, w.hub, "library/pause", "1", f.newVersion(0))
-	w.hub.SetPassword(farmLogin.User, farmLogin.Password)
+
+	w.hub.SetPassword(farmUser.User, farmUser.Password)
 	password := filepath.Join(t.TempDir(), "password")
-	f.must(os.WriteFile(password, []byte(farmLogin.Password), 0o600))
+	f.must(os.WriteFile(password, []byte(farmUser.Password), 0o600))
 	var config strings.Builder
 	config.WriteString("log: {level: debug}\nupstreams:\n")
 	for _, keys := range upstreams {
 		config.WriteString(fmt.Sprintf("  %s, tag_ttl: 1s, username: %s, password_file: %s}\n",
-			strings.TrimSuffix(keys, "}"), farmLogin.User, password))
+			strings.TrimSuffix(keys, "}"), farmUser.User, password))
 	}
 
 	hosts := w.hosts(t, "h", len(engines))
 	for _, h := range hosts {
-		host := &dayHost{
+		host := &managedHost{
 			Host: h,
 			spec: netfarm.NodeSpec{Program: w.programs.p2pd, Seeds: hosts, Config: config.String()},
 		}
-		f.all, f.hosts = append(f.all, host), append(f.hosts, &engineHost{dayHost: host})
+		f.all = append(f.all, host)
+		f.hosts = append(f.hosts, &engineHost{managedHost: host})
 	}
-	f.switchOn(f.all[0])
+
+	f.startHosts(f.all[0])
 	for i, h := range f.all[1:] {
 		h.spec.Token = f.token(i < 2)
 	}
-	f.switchOn(f.all[1:]...)
+	f.startHosts(f.all[1:]...)
 	f.awaitHealthy()
+
 	onAll(t, f.hosts, func(i int, h *engineHost) error {
 		if err := engines[i](w.ctx, h); err != nil {
 			return err
@@ -86,19 +90,19 @@ func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engine
 	return f
 }
 
-// startP2pengine starts p2pengine on a host, as the last arguments of wrapper.
+// startP2pengine starts p2pengine on h. The optional wrapper is prepended to the command line.
 func (f *engineFarm) startP2pengine(h *engineHost, wrapper ...string) (err error) {
 	h.p2pengine, err = h.StartP2pengine(f.ctx, slices.Concat(wrapper, []string{f.p2pengine}, h.flags)...)
 	return err
 }
 
-// dockerHost returns the starter of the Docker in a directory, or of the installed one.
+// dockerHost returns a starter that runs Docker from the programs directory, or from PATH if programs is empty.
 func dockerHost(programs string, config map[string]any) engineStarter {
 	return func(ctx context.Context, h *engineHost) error {
 		h.UsePrograms(programs)
 		d, err := h.StartDockerd(ctx, config)
 		h.flags = []string{"--engine-socket", d.Socket()}
-		h.local = "localhost:5000/"
+		h.namePrefix = "localhost:5000/"
 		h.useCLI(ctx, d.CLI)
 		return err
 	}
@@ -115,7 +119,7 @@ func podmanHost(ctx context.Context, h *engineHost) error {
 	return err
 }
 
-// useCLI fills in the functions of h for docker or podman. runFlags are added to the command run.
+// useCLI implements h's function fields with the docker or podman CLI. It passes runFlags to the run command.
 func (h *engineHost) useCLI(
 	ctx context.Context, cli func(context.Context, ...string) (string, error), runFlags ...string,
 ) {
@@ -126,6 +130,7 @@ func (h *engineHost) useCLI(
 				return "", err
 			}
 		}
+
 		run := append([]string{
 			"run", "--detach", "--pull", "never", "--network", "none", "--cgroup-parent", h.Cgroup(),
 		}, runFlags...)
@@ -134,12 +139,13 @@ func (h *engineHost) useCLI(
 		}
 		return cli(ctx, "container", "inspect", "--format", "{{.Image}}", running)
 	}
+
 	h.removeImage = func(image string) error { return errorOf(cli(ctx, "rmi", image)) }
 	h.listImages = func() (string, error) { return cli(ctx, "images", "--digests") }
 }
 
-// containerdHost returns the starter of the containerd in a directory, or of the installed one. hosts is as for
-// netfarm.Host.StartCRI.
+// containerdHost returns a starter that runs containerd from the programs directory, or from PATH if programs is empty.
+// It passes hosts to netfarm.Host.StartCRI.
 func containerdHost(programs string, hosts map[string]string) engineStarter {
 	return func(ctx context.Context, h *engineHost) error {
 		h.UsePrograms(programs)
@@ -147,6 +153,7 @@ func containerdHost(programs string, hosts map[string]string) engineStarter {
 		if err != nil {
 			return err
 		}
+
 		h.flags = []string{"--engine-socket", c.Socket(), "--hosts-dir", c.HostsDir()}
 		h.replace = func(image string) (string, error) {
 			if err := c.RemovePods(ctx); err != nil {
@@ -156,11 +163,12 @@ func containerdHost(programs string, hosts map[string]string) engineStarter {
 		}
 		h.removeImage = func(image string) error { return c.RemoveImage(ctx, image) }
 		h.listImages = func() (string, error) { return c.CLI(ctx, "--namespace", "k8s.io", "images", "list") }
-		return errorOf(c.PullByCRI(ctx, nobody, "docker.io/library/pause:1"))
+
+		return errorOf(c.PullByCRI(ctx, noAuth, "docker.io/library/pause:1"))
 	}
 }
 
-// newVersion returns an image that waits for a signal. Each seed gives it another last layer.
+// newVersion returns an image whose command waits for a signal. The seed determines the content of the last layer.
 func (f *engineFarm) newVersion(seed uint64) *images.Image {
 	program := systemtest.Program(f.t, "./test/kube/testdata/pause")
 	image, err := images.Build(f.ctx, filepath.Join(f.farm.Dir(), "images"), images.Spec{
@@ -172,7 +180,7 @@ func (f *engineFarm) newVersion(seed uint64) *images.Image {
 	return image
 }
 
-// deploy replaces the containers of hosts, one host after the other. The new ones must have the wanted image.
+// deploy recreates the container on each host in turn and checks that the new container runs the image want.
 func (f *engineFarm) deploy(name string, want *images.Image, hosts ...*engineHost) {
 	f.t.Helper()
 	for _, h := range hosts {
@@ -182,23 +190,24 @@ func (f *engineFarm) deploy(name string, want *images.Image, hosts ...*engineHos
 
 func (h *engineHost) deploy(name string, want *images.Image) error {
 	if !strings.HasPrefix(name, "docker.io/") {
-		name = h.local + name
+		name = h.namePrefix + name
 	}
 	id, err := h.replace(name)
-	if err := isImage(want, id, err); err != nil {
-		return fmt.Errorf("a container of %s on %s: %w", name, h.Name(), err)
+	if err := verifyImage(want, id, err); err != nil {
+		return fmt.Errorf("deploy %s on %s: %w", name, h.Name(), err)
 	}
 	return nil
 }
 
-// awaitRunning waits until p2pctl image inspect shows one container on each host, with the digest of that host's image
-// in want.
+// awaitRunning waits until p2pctl image inspect reports exactly one container on each host, with host i running
+// want[i].
 func (f *engineFarm) awaitRunning(name string, want ...*images.Image) {
 	f.t.Helper()
 	image, err := oci.ParseImage(name)
 	f.must(err)
 	admin, err := f.leader().Admin()
 	f.must(err)
+
 	ctx, cancel := context.WithTimeout(f.ctx, 6*p2pengineapi.MaxWait)
 	defer cancel()
 	f.must(process.Poll(ctx, func(context.Context) error {
@@ -210,22 +219,24 @@ func (f *engineFarm) awaitRunning(name string, want ...*images.Image) {
 		for _, e := range r.Engines {
 			running[e.ID] = e.Running
 		}
+
 		for i, h := range f.hosts {
 			d, _ := oci.ParseDigest(want[i].Digest.String())
 			if one := (map[oci.Image]int{image.At(d).ByDigest(): 1}); !maps.Equal(running[h.id], one) {
-				return fmt.Errorf("image inspect says that %s runs %v; want %v", h.Name(), running[h.id], one)
+				return fmt.Errorf("image inspect: running images on %s = %v; want %v", h.Name(), running[h.id], one)
 			}
 		}
 		return nil
 	}))
 }
 
-// Private images reach every kind of engine while their upstreams are down, and no other client of the hosts (P6).
-func TestWarmReachesEveryEngine(t *testing.T) {
+// p2pctl warm --engine loads cached private images into every type of engine, even while the upstreams are down. Other
+// clients on the same hosts must not gain access to these images (P6).
+func TestWarmLoadsPrivateImagesIntoAllEngines(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "podman", "containerd", "ctr", containerd2+"/containerd", docker26+"/dockerd")
 	quay := w.upstream(t, "quay", hub.Config{}, netfarm.OneName("quay.io"))
-	quay.SetPassword(farmLogin.User, farmLogin.Password)
+	quay.SetPassword(farmUser.User, farmUser.Password)
 	containerdStore := maps.Clone(dockerMirror)
 	containerdStore["features"] = map[string]bool{"containerd-snapshotter": true}
 	f := newEngineFarm(t, w, []string{hubUpstream, "quay.io: {auth_realm: '" + quay.TokenURL() + "'}"},
@@ -241,11 +252,13 @@ func TestWarmReachesEveryEngine(t *testing.T) {
 		Platform: v1.Platform{OS: "linux", Architecture: "s390x"},
 	}))
 	f.must(err)
+
 	w.put(t, w.hub, "team/web", "stable", index)
 	w.put(t, quay, "team/web", "stable", onQuay)
-	w.hub.SetReaders("team/web", farmLogin.User)
-	quay.SetReaders("team/web", farmLogin.User)
+	w.hub.SetReaders("team/web", farmUser.User)
+	quay.SetReaders("team/web", farmUser.User)
 	f.hostPrivately("farm.internal/team/web:stable", hosted)
+
 	byIndex := *onHub
 	byIndex.Digest = index.Digest
 	wanted := map[string]*images.Image{
@@ -254,17 +267,19 @@ func TestWarmReachesEveryEngine(t *testing.T) {
 		"farm.internal/team/web": hosted,
 	}
 	for repo := range wanted {
-		f.operate("warm", repo+":stable", "--wait", "100%")
+		f.runOnLeader("warm", repo+":stable", "--wait", "100%")
 	}
+
 	large := f.newVersion(5)
 	w.put(t, w.hub, "team/large", "1", large)
-	f.operate("warm", "team/large:1", "--wait", "100%")
+	f.runOnLeader("warm", "team/large:1", "--wait", "100%")
+
 	f.must(w.hub.Close())
 	f.must(quay.Close())
 
 	for repo, image := range wanted {
 		byDigest := repo + "@" + image.Digest.String()
-		f.operate("warm", repo+":stable@"+image.Digest.String(), "--engine", "--pin", "--wait", "100%")
+		f.runOnLeader("warm", repo+":stable@"+image.Digest.String(), "--engine", "--pin", "--wait", "100%")
 		onAll(t, f.hosts, func(_ int, h *engineHost) error {
 			if err := h.deploy(byDigest, image); err != nil {
 				return err
@@ -272,15 +287,16 @@ func TestWarmReachesEveryEngine(t *testing.T) {
 			return h.deploy(repo+":stable", image)
 		})
 		f.awaitRunning(repo+":stable", slices.Repeat([]*images.Image{image}, len(f.hosts))...)
-		f.checkRefused(repo, image)
+		f.checkDenied(repo, image)
 	}
-	f.checkSpace("team/large@" + large.Digest.String())
+
+	f.checkLowDiskSpace("team/large@" + large.Digest.String())
 	for _, h := range f.hosts {
-		f.checkNoTrace(h)
+		f.checkNoLeaks(h)
 	}
 }
 
-// hostPrivately pushes an image, and then lets only alice read hosted images.
+// hostPrivately pushes an image to the farm and then restricts read access for all hosted images to alice.
 func (f *engineFarm) hostPrivately(name string, image *images.Image) {
 	f.put(f.t, f.hub, "team/source", "1", image)
 	const script = `set -e
@@ -295,8 +311,8 @@ echo 'rules: [{match: "*", who: alice, allow: read}]' >permissions.yaml
 	})))
 }
 
-// checkRefused fails the test if a client without the grant can read an image that the engine has just pulled.
-func (f *engineFarm) checkRefused(repo string, image *images.Image) {
+// checkDenied checks that a client without p2pengine's access grant cannot read an image that the engine just pulled.
+func (f *engineFarm) checkDenied(repo string, image *images.Image) {
 	for _, address := range []string{"127.0.0.1:5000", "p2pengine:guess@127.0.0.1:05000"} {
 		for _, path := range []string{
 			"/manifests/" + image.Digest.String(), "/blobs/" + image.Layers[1].Digest.String(),
@@ -306,48 +322,52 @@ func (f *engineFarm) checkRefused(repo string, image *images.Image) {
 			f.must(err)
 			_ = r.Body.Close()
 			if r.StatusCode == http.StatusOK {
-				f.t.Errorf("GET %s = 200; want a refusal", url)
+				f.t.Errorf("GET %s without a valid grant = 200; want an error status", url)
 			}
 		}
 	}
 }
 
-// checkSpace shows p2pengine a small file system in place of Docker's directory. The host must say so, and must not get
-// ready.
-func (f *engineFarm) checkSpace(name string) {
+// checkLowDiskSpace restarts p2pengine with a small tmpfs mounted over Docker's data directory. Warming must then fail
+// with a disk space error, and the engine must not pull the image.
+func (f *engineFarm) checkLowDiskSpace(name string) {
 	h := f.hosts[0]
 	h.p2pengine.Kill()
 	f.must(f.startP2pengine(h, "sh", "-c", `mount -t tmpfs -o size=8m tmpfs docker/data && exec "$@"`, "sh"))
+
 	const want = "not enough space for the engine"
 	ctx, cancel := context.WithTimeout(f.ctx, pullTime)
 	defer cancel()
 	f.must(process.Poll(ctx, func(context.Context) error {
 		err := f.p2pctl(f.leader(), "warm", name, "--engine", "--hosts", h.id, "--timeout", "3s")
 		if !strings.Contains(fmt.Sprint(err), want) {
-			return fmt.Errorf("warm --engine = %w; want %q", err, want)
+			return fmt.Errorf("warm --engine = %w; want an error containing %q", err, want)
 		}
 		return nil
 	}))
+
 	if list, err := h.listImages(); err != nil || strings.Contains(list, "team/large") {
-		f.t.Errorf("images of the engine without space: %v\n%s", err, list)
+		f.t.Errorf("listImages() with low disk space: error %v, output:\n%s\nwant no team/large image", err, list)
 	}
 }
 
-// checkNoTrace fails the test if the engine has kept a name that only p2pengine uses, or if a log has the grant.
-func (f *engineFarm) checkNoTrace(h *engineHost) {
+// checkNoLeaks checks that the engine has none of p2pengine's temporary image names and that no log contains a grant.
+func (f *engineFarm) checkNoLeaks(h *engineHost) {
 	if list, err := h.listImages(); err != nil || strings.Contains(list, ":05000") {
-		f.t.Errorf("images on %s: %v\n%s", h.Name(), err, list)
+		f.t.Errorf("listImages() on %s: error %v, output:\n%s\nwant no names containing :05000", h.Name(), err, list)
 	}
+
 	admin, err := h.Admin()
 	f.must(err)
 	orders, err := admin.EngineOrders(f.ctx, p2pengineapi.Report{})
 	f.must(err)
+
 	logs, _ := filepath.Glob(filepath.Join(h.Dir(), "*.log"))
 	for _, log := range logs {
 		text, _ := os.ReadFile(log)
 		for _, order := range orders.Images {
 			if strings.Contains(string(text), order.Grant) {
-				f.t.Errorf("%s has the grant", log)
+				f.t.Errorf("log file %s contains an access grant; want no secrets in logs", log)
 			}
 		}
 	}

@@ -19,17 +19,17 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// A strictClient sends the requests of containerd, but repeats none and stores nothing. It needs little CPU, so it
-// meets faults that last only for milliseconds.
+// A strictClient sends the same requests as containerd, but never retries and does not store images. It uses little
+// CPU, so it sends requests often enough to detect failures that last only milliseconds.
 type strictClient struct {
 	client   *http.Client
 	imported *images.Image
 }
 
-// strictEngine returns a strictClient for the node of a host.
+// strictEngine returns an engine backed by a strictClient that connects to the node on h.
 func strictEngine(h *netfarm.Host) (e engine) {
 	c := &strictClient{client: h.Client()}
-	e.by = "farm.internal"
+	e.prefix = "farm.internal"
 	e.pull = c.pull
 	e.push = c.push
 	e.importImage = func(_ context.Context, _ string, image *images.Image) error {
@@ -39,13 +39,14 @@ func strictEngine(h *netfarm.Host) (e engine) {
 	return e
 }
 
-// pull resolves a tag, and reads and verifies the image.
-func (c *strictClient) pull(ctx context.Context, name, configuration string) error {
+// pull resolves a tag, then downloads and verifies the image.
+func (c *strictClient) pull(ctx context.Context, name, configHex string) error {
 	repo, tag, _ := strings.Cut("/v2/"+name, ":")
 	header, _, err := c.do(ctx, http.MethodHead, repo+"/manifests/"+tag, nil, http.StatusOK)
 	if err != nil {
 		return err
 	}
+
 	_, raw, err := c.do(ctx, http.MethodGet, repo+"/manifests/"+header.Get("Docker-Content-Digest"), nil, http.StatusOK)
 	if err != nil {
 		return err
@@ -54,19 +55,21 @@ func (c *strictClient) pull(ctx context.Context, name, configuration string) err
 	if err := json.Unmarshal(raw, &manifest); err != nil {
 		return err
 	}
+
 	for _, blob := range append(manifest.Layers, manifest.Config) {
 		_, raw, err := c.do(ctx, http.MethodGet, repo+"/blobs/"+blob.Digest.String(), nil, http.StatusOK)
 		if err != nil {
 			return err
 		}
 		if digest.FromBytes(raw) != blob.Digest {
-			return fmt.Errorf("%s has wrong bytes", blob.Digest)
+			return fmt.Errorf("content of blob %s does not match its digest", blob.Digest)
 		}
 	}
-	return wants(configuration)(manifest.Config.Digest.String(), nil)
+
+	return wantImageID(configHex)(manifest.Config.Digest.String(), nil)
 }
 
-// push uploads the image that was imported last.
+// push uploads the most recently imported image.
 func (c *strictClient) push(ctx context.Context, name string) error {
 	repo, tag, _ := strings.Cut("/v2/"+name, ":")
 	for _, blob := range c.imported.Blobs() {
@@ -74,25 +77,28 @@ func (c *strictClient) push(ctx context.Context, name string) error {
 		if err != nil {
 			return err
 		}
-		if _, _, err := c.do(ctx, http.MethodHead, repo+"/blobs/"+blob.Digest.String(), nil,
-			http.StatusNotFound); err != nil {
+		_, _, err = c.do(ctx, http.MethodHead, repo+"/blobs/"+blob.Digest.String(), nil, http.StatusNotFound)
+		if err != nil {
 			return err
 		}
+
 		header, _, err := c.do(ctx, http.MethodPost, repo+"/blobs/uploads/", nil, http.StatusAccepted)
 		if err != nil {
 			return err
 		}
-		if _, _, err := c.do(ctx, http.MethodPut, header.Get("Location")+"?digest="+blob.Digest.String(), raw,
-			http.StatusCreated); err != nil {
+		_, _, err = c.do(ctx, http.MethodPut, header.Get("Location")+"?digest="+blob.Digest.String(), raw,
+			http.StatusCreated)
+		if err != nil {
 			return err
 		}
 	}
+
 	_, _, err := c.do(ctx, http.MethodPut, repo+"/manifests/"+tag, c.imported.Raw, http.StatusCreated)
 	return err
 }
 
-// do sends one request to the node, and returns the header and the body of the answer. It fails for another status than
-// want.
+// do sends one request to the node and returns the response header and body. It returns an error if the status code is
+// not want.
 func (c *strictClient) do(
 	ctx context.Context, method, path string, body []byte, want int,
 ) (http.Header, []byte, error) {
@@ -101,18 +107,21 @@ func (c *strictClient) do(
 		return nil, nil, err
 	}
 	req.Header.Set("Accept", images.DockerManifest)
-	req.Header.Set("Content-Type", images.DockerManifest) // the node ignores it for blobs
+	req.Header.Set("Content-Type", images.DockerManifest) // the node ignores this header for blobs
+
 	resp, err := c.client.Do(req)
 	if err != nil {
 		return nil, nil, err
 	}
 	defer resp.Body.Close()
+
 	raw, err := io.ReadAll(resp.Body)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%s %s: %w", method, path, err)
+		return nil, nil, fmt.Errorf("%s %s: read response body: %w", method, path, err)
 	}
 	if resp.StatusCode != want {
-		return nil, nil, fmt.Errorf("%s %s: %s: %s", method, path, resp.Status, bytes.TrimSpace(raw))
+		return nil, nil, fmt.Errorf("%s %s = %s: %s; want status %d",
+			method, path, resp.Status, bytes.TrimSpace(raw), want)
 	}
 	return resp.Header, raw, nil
 }

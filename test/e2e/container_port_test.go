@@ -15,8 +15,9 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// The node starts before any of the links exists. Each case replaces the links of the one before.
-func TestOnlyTheHostAndItsContainersReachTheirPort(t *testing.T) {
+// The container port accepts connections only from the host and its containers. The node must detect interface changes,
+// because it starts before the container interfaces exist and each case replaces the previous case's interfaces.
+func TestContainerPortAllowsOnlyLocalClients(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	hosts := w.hosts(t, "h", 3)
@@ -24,30 +25,33 @@ func TestOnlyTheHostAndItsContainersReachTheirPort(t *testing.T) {
 	client := hosts[1]
 	neighbour := hosts[2]
 	w.nodes(t, hosts[:1], "", "P2PD_REGISTRY_CONTAINER_PORT=5020")
+
 	ip := func(h *netfarm.Host, commands string) {
 		t.Helper()
 		must(t, h.IP(w.ctx, strings.Split(commands, "; ")...))
 	}
-	expect := func(what string, from *netfarm.Host, address string, wantAnswer bool) {
+	expect := func(what string, from *netfarm.Host, address string, wantResponse bool) {
 		t.Helper()
 		var conn net.Conn
-		must(t, process.Poll(w.ctx, func(ctx context.Context) (err error) { // a new link needs a moment
+		must(t, process.Poll(w.ctx, func(ctx context.Context) (err error) { // retry until the new interface is up
 			conn, err = from.Dial(ctx, "tcp", address+":5020")
 			return err
 		}))
 		defer conn.Close()
+
 		// The node may have closed the connection.
 		_, _ = fmt.Fprintf(conn, "GET /v2/ HTTP/1.0\r\nHost: %s\r\n\r\n", address)
-		answer, _ := io.ReadAll(conn)
-		if wantAnswer && !bytes.HasPrefix(answer, []byte("HTTP/1.0 200")) {
-			t.Errorf("%s gets %q; want status 200", what, answer)
+		response, _ := io.ReadAll(conn)
+		if wantResponse && !bytes.HasPrefix(response, []byte("HTTP/1.0 200")) {
+			t.Errorf("%s: GET /v2/ = %q; want status 200", what, response)
 		}
-		if !wantAnswer && len(answer) > 0 {
-			t.Errorf("%s gets %q; want nothing", what, answer)
+		if !wantResponse && len(response) > 0 {
+			t.Errorf("%s: GET /v2/ = %q; want no response", what, response)
 		}
 	}
-	expect("a process of the host, such as rootless Docker", host, host.Addr().String(), true)
-	expect("a neighbour, on an uplink that is a veth", neighbour, host.Addr().String(), false)
+
+	expect("host process (such as rootless Docker)", host, host.Addr().String(), true)
+	expect("LAN neighbour connected through a veth uplink", neighbour, host.Addr().String(), false)
 
 	for _, c := range []struct {
 		bridge      string
@@ -65,24 +69,24 @@ func TestOnlyTheHostAndItsContainersReachTheirPort(t *testing.T) {
 			strings.ReplaceAll("link add B up type bridge; link set port master B; address add 172.17.0.1/16 dev B; "+
 				"address add fd17::1/64 dev B nodad", "B", c.bridge))
 		ip(client, "address add 172.17.0.2/16 dev eth1; address add fd17::2/64 dev eth1 nodad")
-		expect("a client on "+c.bridge, client, "172.17.0.1", c.isContainer)
-		expect("an IPv6 client on "+c.bridge, client, "[fd17::1]", c.isContainer)
+		expect("IPv4 client on "+c.bridge, client, "172.17.0.1", c.isContainer)
+		expect("IPv6 client on "+c.bridge, client, "[fd17::1]", c.isContainer)
 
 		ip(neighbour, "route replace 172.17.0.0/16 via "+host.Addr().String())
-		expect("a neighbour with a route to "+c.bridge, neighbour, "172.17.0.1", false)
+		expect("LAN neighbour with a route to "+c.bridge, neighbour, "172.17.0.1", false)
 
 		ip(host, "route add 10.8.0.0/24 via 172.17.0.2")
 		ip(client, "address add 10.8.0.2/32 dev eth1; route add 172.17.0.1 dev eth1 src 10.8.0.2")
-		expect("a machine behind a router on "+c.bridge, client, "172.17.0.1", false)
+		expect("client behind a router on "+c.bridge, client, "172.17.0.1", false)
 		ip(host, "link delete port; link delete "+c.bridge)
 	}
 
-	// On Amazon's VPC, a pod has an address of the LAN.
+	// In an Amazon VPC, pods get their addresses from the host's subnet.
 	for _, link := range []string{"veth0123abcd", "cali0123456789a", "eni0123456789a"} {
 		must(t, host.Attach(w.ctx, link, client))
 		ip(host, "route add 10.77.0.250 dev "+link)
 		ip(client, "address add 10.77.0.250/32 dev eth1; route add "+host.Addr().String()+" dev eth1 src 10.77.0.250")
-		expect("a pod on "+link, client, host.Addr().String(), true)
+		expect("pod on interface "+link, client, host.Addr().String(), true)
 		ip(host, "link delete "+link)
 	}
 }

@@ -16,18 +16,18 @@ const (
 	hubUpstream = "docker.io: {auth_realm: '" + tokenRealm + "'}"
 )
 
-// TestADeployment follows docs/rollouts.md with a private image, for which no engine has a login. Every container that
-// is created after a switch runs the pinned digest (P7), also while Docker Hub is down (P3). Docker Hub sends each
-// layer once (P1).
-func TestADeployment(t *testing.T) {
-	systemtest.OnlyLong(t, "TestWarmReachesEveryEngine warms engines, and farm tests cover pins")
+// This test follows docs/rollouts.md with a private image for which no engine has credentials. Every container created
+// after the pin changes must run the pinned digest (P7), even while Docker Hub is down (P3). Each layer must be
+// downloaded from Docker Hub only once (P1).
+func TestRolloutAndRollbackUsePinnedDigest(t *testing.T) {
+	systemtest.OnlyLong(t, "TestWarmLoadsPrivateImagesIntoAllEngines covers warming, and the farm tests cover pins")
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "docker-compose", containerd2+"/containerd", docker26+"/dockerd")
 	f := newEngineFarm(t, w, []string{hubUpstream},
 		dockerHost("", dockerMirror), dockerHost("", dockerMirror), dockerHost(docker26, dockerMirror),
 		containerdHost(containerd2, anyRegistry))
-	w.hub.SetReaders(webRepo, farmLogin.User)
-	f.followRolloutPage(f.hosts[0])
+	w.hub.SetReaders(webRepo, farmUser.User)
+	f.runRolloutGuide(f.hosts[0])
 
 	v1 := f.newVersion(1)
 	v2 := f.newVersion(2)
@@ -35,14 +35,15 @@ func TestADeployment(t *testing.T) {
 	publish := func(image *images.Image) { w.put(t, w.hub, webRepo, "stable", image) }
 
 	publish(v1)
-	f.operate("warm", webImage, "--engine", "--pin", "--wait", "100%")
+	f.runOnLeader("warm", webImage, "--engine", "--pin", "--wait", "100%")
 	f.deploy(webImage, v1, f.hosts...)
 
-	// The engines get version 2 ahead of time. A container that restarts before the switch keeps version 1.
+	// Preload version 2 into the engines. A container that is recreated before the pin changes still runs version 1.
 	publish(v2)
-	f.operate("warm", webImage, "--engine", "--parallel", "2", "--wait", "100%")
+	f.runOnLeader("warm", webImage, "--engine", "--parallel", "2", "--wait", "100%")
 	f.deploy(webImage, v1, f.hosts[2:]...)
-	f.operate("warm", webImage, "--engine", "--pin", "--wait", "100%")
+
+	f.runOnLeader("warm", webImage, "--engine", "--pin", "--wait", "100%")
 	publish(v3)
 	f.deploy(webImage, v2, f.hosts[:2]...)
 	f.awaitRunning(webImage, v2, v2, v1, v1)
@@ -51,18 +52,18 @@ func TestADeployment(t *testing.T) {
 	f.deploy(webImage, v2, f.hosts[2:]...)
 	f.awaitRunning(webImage, v2, v2, v2, v2)
 
-	// Two engines have removed version 1, so they must pull it again.
+	// Remove version 1 from two engines, so that the rollback has to pull it again.
 	for _, h := range f.hosts[2:] {
 		f.must(h.removeImage("docker.io/" + webRepo + "@" + v1.Digest.String()))
 	}
-	f.operate("rollback", webImage)
+	f.runOnLeader("rollback", webImage)
 	f.deploy(webImage, v1, f.hosts...)
 	f.awaitRunning(webImage, v1, v1, v1, v1)
 
 	for image, copies := range map[*images.Image]int64{v1: 1, v2: 1, v3: 0} {
 		layer := image.Layers[1]
 		if got := w.hub.Stats().Blobs[layer.Digest.String()].Bytes; got != copies*layer.Size {
-			t.Errorf("Docker Hub sent %d bytes of a layer of %d; want %d copies", got, layer.Size, copies)
+			t.Errorf("Docker Hub sent %d bytes for a %d-byte layer; want %d copies", got, layer.Size, copies)
 		}
 	}
 }

@@ -10,12 +10,13 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// checkCrossedOnce fails the test unless the registry has sent each blob and each manifest of the images once, and no
-// other blob.
-func checkCrossedOnce(t *testing.T, registry *hub.Hub, repo map[string]*images.Image) {
+// checkDownloadedOnce checks that the registry sent each of the images' blobs and manifests exactly once, and sent no
+// other blobs.
+func checkDownloadedOnce(t *testing.T, registry *hub.Hub, repo map[string]*images.Image) {
 	t.Helper()
 	stats := registry.Stats()
-	want, manifests := map[string]int64{}, map[string]bool{}
+	want := map[string]int64{}
+	manifests := map[string]bool{}
 	for _, image := range repo {
 		for _, b := range image.Blobs() {
 			want[b.Digest.String()] = b.Size
@@ -24,25 +25,28 @@ func checkCrossedOnce(t *testing.T, registry *hub.Hub, repo map[string]*images.I
 			manifests[m.Digest.String()] = true
 		}
 	}
+
 	for digest, size := range want {
 		if got := stats.Blobs[digest].Bytes; got != size {
-			t.Errorf("blob %s: %d bytes crossed the upstream link in %d requests; want %d",
+			t.Errorf("blob %s: upstream sent %d bytes in %d requests; want %d bytes",
 				digest, got, stats.Blobs[digest].Gets, size)
 		}
 	}
 	for digest, counted := range stats.Blobs {
 		if want[digest] == 0 && counted.Bytes > 0 {
-			t.Errorf("blob %s: %d bytes crossed the upstream link; nobody asked for it", digest, counted.Bytes)
+			t.Errorf("blob %s: upstream sent %d bytes; want 0 because no client requested it", digest, counted.Bytes)
 		}
 	}
+
 	for digest, n := range manifestGets(stats, repo) {
 		if n != 1 {
-			t.Errorf("manifest %s was asked for %d times; want once: %v", digest, n, stats.Manifests)
+			t.Errorf("manifest %s: upstream received %d GET requests; want 1; all manifest requests: %v",
+				digest, n, stats.Manifests)
 		}
 		delete(manifests, digest)
 	}
 	if len(manifests) > 0 {
-		t.Errorf("manifests %v were never asked for", manifests)
+		t.Errorf("upstream received no GET requests for manifests %v; want 1 each", manifests)
 	}
 }
 
@@ -52,6 +56,7 @@ func manifestGets(stats hub.Stats, repo map[string]*images.Image) map[string]int
 	for reference, image := range repo {
 		tags[reference] = image.Digest.String()
 	}
+
 	gets := map[string]int64{}
 	for reference, counted := range stats.Manifests {
 		digest, tagged := tags[reference]

@@ -13,13 +13,14 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// startDocker starts the dockerd in a directory of programs. It reads the shell's /etc/docker, and trusts no CA by
+// startDocker starts dockerd from the programs directory. The daemon reads the shell's /etc/docker and trusts no CAs by
 // default.
 func (s *shell) startDocker(programs string) {
 	s.t.Helper()
 	s.h.UsePrograms(programs)
 	dir := s.h.Dir()
 	s.run("echo {} >/etc/docker/daemon.json")
+
 	d, err := s.h.Start(s.w.ctx, netfarm.Spec{
 		Binds:   s.binds,
 		OwnPIDs: true,
@@ -33,12 +34,13 @@ func (s *shell) startDocker(programs string) {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	s.program("docker", `PATH=$REAL exec docker --host unix://$HOME/d.sock "$@"`)
 	s.program("systemctl", fmt.Sprintf("kill -HUP %d", d.PID()))
 	s.until("docker version")
 }
 
-func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
+func TestSetupDocker29KeepsRegistryCA(t *testing.T) {
 	t.Parallel()
 	programs := systemtest.Tool("docker-29")
 	w := newWorld(t, programs+"/dockerd")
@@ -47,6 +49,7 @@ func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
 		w.image(t, harbor, "team/app", tag,
 			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(uint64(i), 4096)})
 	}
+
 	hosts := w.hosts(t, "h", 1)
 	node := w.nodes(t, hosts, "upstreams: {harbor.test: {}}")[0]
 	s := newShell(t, w, hosts[0], "docker")
@@ -68,13 +71,14 @@ func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
 	s.run("docker pull harbor.test/team/app:2")
 }
 
-func TestDoctorAcceptsAnAliasForARegistry(t *testing.T) {
-	systemtest.OnlyLong(t, "TestAnAliasIsAWarningOnlyIfTheEnginePullsByThatName checks the rule")
+func TestDoctorAcceptsRegistryAlias(t *testing.T) {
+	systemtest.OnlyLong(t, "the tests in internal/admin/doctor cover registry aliases")
 	t.Parallel()
 	programs := systemtest.Tool("docker-29")
 	w := newWorld(t, programs+"/dockerd")
 	harbor := w.upstream(t, "harbor", hub.Config{}, netfarm.OneName("harbor.test"))
 	w.image(t, harbor, "team/app", "1", images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(1, 4096)})
+
 	hosts := w.hosts(t, "h", 1)
 	w.nodes(t, hosts, `upstreams: {own.example: {url: "https://harbor.test"}}`)
 	s := newShell(t, w, hosts[0], "docker")
@@ -85,8 +89,9 @@ func TestDoctorAcceptsAnAliasForARegistry(t *testing.T) {
 	s.until(`p2pctl doctor --image ""`, "pull its images as 127.0.0.1:5000/own.example/")
 }
 
-func TestSetupOfClassicStoreWritesOnlyHubFile(t *testing.T) {
-	systemtest.OnlyLong(t, "TestSetupOfDocker has the classic store of an older Docker")
+// If Docker uses the classic image store, setup creates a certs.d entry only for Docker Hub.
+func TestSetupClassicStoreMirrorsOnlyDockerHub(t *testing.T) {
+	systemtest.OnlyLong(t, "TestSetupDocker covers the classic image store with an older Docker version")
 	t.Parallel()
 	s := newSetupShell(t, "docker", docker26+"/dockerd")
 	s.startDocker(docker26)
@@ -95,42 +100,46 @@ func TestSetupOfClassicStoreWritesOnlyHubFile(t *testing.T) {
 		"and 10 more +all pulls bypass the farm")
 }
 
-func TestSetupFailsWhenContainerdIgnoresItsConfigPath(t *testing.T) {
+func TestSetupFailsIfContainerdIgnoresConfigPath(t *testing.T) {
 	t.Parallel()
 	s := newSetupShell(t, "containerd", containerd2+"/containerd")
 	s.h.UsePrograms(containerd2)
 	s.startContainerd(`[plugins."io.containerd.grpc.v1.cri".registry]
   config_path = "/etc/containerd/certs.d:/etc/docker/certs.d"
 `)
+
 	const advice = "specify only one directory or set use_local_image_pull"
 	s.until(`p2pctl doctor --engines containerd --image "" || true`, "^× containerd .*"+advice)
 	s.run("p2pctl setup containerd --reload true --reload-timeout 1ms || echo exit $?",
 		advice+".*the original files were restored", "^exit 1$")
+
 	s.run("PATH=$REAL; sed -i 's|:/etc/docker/certs.d||' /etc/containerd/config.toml")
 	s.run("p2pctl setup containerd --reload-timeout 3m", "^docker.io +all pulls use the farm$")
 }
 
-// The node and setup get the arguments and the environment that the chart gives them.
-func TestStatusNamesAHostWhoseHostsFileIsOverwritten(t *testing.T) {
+// p2pctl status warns about a host whose hosts.toml was overwritten by another program. The node and the setup command
+// run with the same arguments and environment as in the Helm chart.
+func TestStatusWarnsAboutOverwrittenHostsFile(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	hosts := w.hosts(t, "h", 1)
 	s := newShell(t, w, hosts[0], "containerd")
 	const setup = "p2pctl setup containerd --hosts-dir $HOME/certs.d --mirror 127.0.0.1:5000 --upstreams docker.io"
 	const status = "p2pctl status || true"
-	const isQuiet = `case "$(` + status + `)" in *"not pull through"*) exit 1; esac`
+	const checkNoWarning = `case "$(` + status + `)" in *"not pull through"*) exit 1; esac`
+
 	s.run(setup)
 	w.nodes(t, hosts, "", engineconfig.HostsDirEnv+"="+s.h.Dir()+"/certs.d")
-	s.run(isQuiet)
+	s.run(checkNoWarning)
 
 	s.run(`echo 'server = "https://ghcr.io"' >k3s; cp k3s certs.d/ghcr.io/hosts.toml`)
 	s.until(status, "h1.*the engine does not pull through Pullonce")
 	s.run("cmp k3s certs.d/ghcr.io/hosts.toml; " + setup)
-	s.until(isQuiet)
+	s.until(checkNoWarning)
 }
 
-// Debian builds Podman without the verification of sigstore signatures, so the test ends where Podman has found one.
-func TestPodmanFindsSignaturesThroughTheNode(t *testing.T) {
+// Debian builds Podman without sigstore verification, so this test checks only that Podman downloads the signature.
+func TestPodmanFetchesSignatureAfterSetup(t *testing.T) {
 	t.Parallel()
 	s := newPodmanShell(t)
 	image := s.w.image(t, s.w.hub, "team/app", "1",
@@ -141,6 +150,7 @@ func TestPodmanFindsSignaturesThroughTheNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.w.put(t, s.w.hub, "team/app", "sha256-"+image.Digest.Encoded()+".sig", signature)
+
 	s.run(`PATH=$REAL; cd /etc/containers; mkdir registries.d
 echo 'docker: {docker.io/team: {use-sigstore-attachments: true}}' >registries.d/team.yaml
 echo '{"default": [{"type": "insecureAcceptAnything"}]}' >policy.json`)
@@ -148,6 +158,6 @@ echo '{"default": [{"type": "insecureAcceptAnything"}]}' >policy.json`)
 	s.run("p2pctl setup podman --reload-timeout 3m; podman pull docker.io/team/app:1")
 	s.awaitServed()
 	if s.w.hub.Stats().Blobs[signature.Layers[0].Digest.String()].Bytes == 0 {
-		t.Error("Podman has not fetched the signature")
+		t.Error("upstream sent 0 bytes of the signature; want Podman to download it")
 	}
 }
