@@ -11,43 +11,46 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// farmSeeds is the number of seeds for tests in which nodes are lost, cut off or restarted at random times.
+// farmSeeds is the number of seeds for tests that crash, partition or restart nodes at random times.
 const farmSeeds = 12
 
-func TestALoneNodeIsACatalogOfOneFromItsFirstSecond(t *testing.T) {
-	seeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
+func TestBootstrapSingleNode(t *testing.T) {
+	withSeeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
 		a := n.add("a", "")
-		w := n.watch()
+		w := n.startWriters()
+
 		a.start()
-		n.until(4*time.Second, "a write", func() bool { return a.set("k", "v") == nil })
+		n.waitFor(4*time.Second, "a write to succeed", func() bool { return a.set("k", "v") == nil })
+
 		a.crash()
 		a.start()
-		n.until(4*time.Second, "a write after a restart", func() bool { return a.set("k", "w") == nil })
+		n.waitFor(4*time.Second, "a write to succeed after the restart", func() bool { return a.set("k", "w") == nil })
 		if s := a.catalog.Status(); s.State != Voter || s.Leader != "a" || s.FailureTolerance != 0 {
-			t.Errorf("Status() = %+v; want a voter that leads", s)
+			t.Errorf("Status() = %+v; want a voter with leader a and failure tolerance 0", s)
 		}
-		w.one()
+
+		w.checkSingleCatalog()
 	})
 }
 
-// farmOf adds so many nodes, "a", "b" and so on. The first one founds the farm's catalog.
-func (n *fakeNetwork) farmOf(nodes int) []*fakeNode {
+// addServers adds servers named "a", "b" and so on, without starting them. The first server bootstraps the catalog.
+func (n *fakeNetwork) addServers(count int) []*fakeNode {
 	var all []*fakeNode
-	for i := range nodes {
+	for i := range count {
 		all = append(all, n.add(string(rune('a'+i)), ""))
 	}
 	return all
 }
 
-// votersAre waits until every node of the farm sees so many voters that are there.
-func (n *fakeNetwork) votersAre(limit time.Duration, want int) {
+// waitForVoters waits until every running node reports a leader and exactly want voters, all of which are running.
+func (n *fakeNetwork) waitForVoters(limit time.Duration, want int) {
 	n.t.Helper()
-	n.until(limit, fmt.Sprintf("%d voters", want), func() bool {
+	n.waitFor(limit, fmt.Sprintf("%d voters", want), func() bool {
 		for _, f := range n.nodes {
 			if r := n.running(f.id); r != nil {
 				s := r.catalog.Status()
-				if len(s.Voters) != want ||
-					s.Leader == "" || slices.ContainsFunc(s.Voters, func(v VoterStatus) bool { return !n.keeps(v) }) {
+				if len(s.Voters) != want || s.Leader == "" ||
+					slices.ContainsFunc(s.Voters, func(v VoterStatus) bool { return !n.isLiveVoter(v) }) {
 					return false
 				}
 			}
@@ -56,16 +59,17 @@ func (n *fakeNetwork) votersAre(limit time.Duration, want int) {
 	})
 }
 
-// keeps tells whether a voter's node runs and still is that voter.
-func (n *fakeNetwork) keeps(v VoterStatus) bool {
+// isLiveVoter reports whether the voter's node is running and still has the same replica.
+func (n *fakeNetwork) isLiveVoter(v VoterStatus) bool {
 	f := n.running(v.Node)
 	return f != nil && f.catalog.local.current() != nil && f.catalog.local.identity().Raft == v.Replica
 }
 
-// equals adds servers that all have join, in random order.
-func (n *fakeNetwork) equals(servers int) []*fakeNode {
-	all := n.farmOf(servers)
-	all[0].founds = false
+// addJoiningServers adds servers that are all configured to join a farm, so none of them bootstraps the catalog
+// alone. It returns them in random order.
+func (n *fakeNetwork) addJoiningServers(servers int) []*fakeNode {
+	all := n.addServers(servers)
+	all[0].bootstraps = false
 	for i := range all {
 		j := i + n.intn(len(all)-i)
 		all[i], all[j] = all[j], all[i]
@@ -73,44 +77,50 @@ func (n *fakeNetwork) equals(servers int) []*fakeNode {
 	return all
 }
 
-// P13.
-func TestServersThatStartInAnyOrderFoundOneCatalog(t *testing.T) {
-	seeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
-		all := n.equals(3 + n.intn(4))
-		w := n.watch()
-		longest := []int{1, 300, 4000}[n.intn(3)]
+// Servers bootstrap exactly one catalog, regardless of the order in which they start (P13).
+func TestBootstrapInAnyOrder(t *testing.T) {
+	withSeeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
+		all := n.addJoiningServers(3 + n.intn(4))
+		w := n.startWriters()
+
+		maxDelayMillis := []int{1, 300, 4000}[n.intn(3)]
 		for _, f := range all {
 			f.start()
-			time.Sleep(time.Duration(n.intn(longest)) * time.Millisecond)
+			time.Sleep(time.Duration(n.intn(maxDelayMillis)) * time.Millisecond)
 		}
-		n.ready(all...)
-		n.votersAre(10*time.Second, votersFor(len(all)))
-		w.one()
+
+		n.waitReady(all...)
+		n.waitForVoters(10*time.Second, votersFor(len(all)))
+		w.checkSingleCatalog()
 	})
 }
 
-// Each of a and b sees three servers, and has the lowest ID among them.
-func TestServersWhoseViewsDifferFoundOneCatalog(t *testing.T) {
-	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
-		all := n.equals(4)
-		w := n.watch()
+// Servers a and b cannot reach each other, so each sees three servers and has the lowest ID among them. The farm must
+// still bootstrap only one catalog.
+func TestBootstrapWithPartialConnectivity(t *testing.T) {
+	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
+		all := n.addJoiningServers(4)
+		w := n.startWriters()
+
 		n.split([]string{"a"}, []string{"b"})
 		for _, f := range all {
 			f.start()
 		}
 		time.Sleep(time.Duration(n.intn(10)) * time.Second)
+
 		n.heal()
-		n.votersAre(40*time.Second, 3)
-		w.one()
+		n.waitForVoters(40*time.Second, 3)
+		w.checkSingleCatalog()
 	})
 }
 
-func TestAServerSaysWhatItWaitsFor(t *testing.T) {
-	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
-		all := append(n.equals(2), n.addAgent("agent"))
+func TestBootstrapWaitsForExpectedServers(t *testing.T) {
+	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := append(n.addJoiningServers(2), n.addAgent("agent"))
 		for _, f := range all {
 			f.start()
 		}
+
 		time.Sleep(time.Minute)
 		for _, f := range all[:2] {
 			s := f.catalog.Status()
@@ -120,57 +130,67 @@ func TestAServerSaysWhatItWaitsFor(t *testing.T) {
 					f.id, s, f.catalog.Ready())
 			}
 		}
+
 		for _, f := range all[:2] {
-			f.end()
+			f.stop()
 			f.expect = 2
 			f.start()
 		}
-		n.ready(all...)
-		n.votersAre(10*time.Second, 2)
+		n.waitReady(all...)
+		n.waitForVoters(10*time.Second, 2)
+
 		for _, f := range all {
 			if s := f.catalog.Status(); s.Problem != "" {
-				t.Errorf("in a farm that expects two servers, %s says %q; want no warning", f.id, s.Problem)
+				t.Errorf("Status().Problem on %s = %q with both expected servers running; want no warning",
+					f.id, s.Problem)
 			}
 		}
 	})
 }
 
-func TestAFarmOfOneGrows(t *testing.T) {
-	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(3)
+func TestJoinGrowsSingleNodeFarm(t *testing.T) {
+	withSeeds(t, 3, func(t *testing.T, n *fakeNetwork) {
+		all := n.addServers(3)
 		all[0].start()
 		if err := all[0].push("r", "t", "x"); err != nil {
 			t.Fatal(err)
 		}
+
 		for i, f := range all[1:] {
 			f.start()
-			n.ready(f)
+			n.waitReady(f)
 			if s := f.catalog.Status(); s.State != Voter || len(s.Voters) != i+2 {
-				t.Errorf("Status() of %s when it is ready = %+v; want one of %d voters", f.id, s, i+2)
+				t.Errorf("Status() on ready server %s = %+v; want it to be one of %d voters", f.id, s, i+2)
 			}
 		}
-		n.reads("r", "t", "x")
+
+		n.checkTag("r", "t", "x")
 	})
 }
 
-// twoCatalogs starts the servers a, b, c and d, e, f apart, until each group has a catalog with three voters.
-func (n *fakeNetwork) twoCatalogs() (a, d *fakeNode) {
-	all := n.equals(6)
+// startTwoCatalogs starts servers a, b, c and d, e, f on opposite sides of a partition, and waits until each side has
+// its own catalog with three voters.
+func (n *fakeNetwork) startTwoCatalogs() (a, d *fakeNode) {
+	all := n.addJoiningServers(6)
 	n.split([]string{"a", "b", "c"}, []string{"d", "e", "f"})
 	for _, f := range all {
 		f.start()
 	}
-	n.votersAre(40*time.Second, 3)
+	n.waitForVoters(40*time.Second, 3)
 	return n.nodes["a"], n.nodes["d"]
 }
 
-func TestACatalogThatNoUserHasWrittenToGivesWay(t *testing.T) {
-	seeds(t, 6, func(t *testing.T, n *fakeNetwork) {
-		a, d := n.twoCatalogs()
+// When two catalogs discover each other, the catalog that a user has modified survives. If neither was modified, the
+// catalog with the lower ID survives.
+func TestSplitBrainDiscardsUnusedCatalog(t *testing.T) {
+	withSeeds(t, 6, func(t *testing.T, n *fakeNetwork) {
+		a, d := n.startTwoCatalogs()
 		if err := errors.Join(a.set("hosts/a", "x"), d.set("hosts/d", "x")); err != nil {
 			t.Fatal(err)
 		}
-		want, text := min(a.catalog.ID(), d.catalog.ID()), ""
+
+		want := min(a.catalog.ID(), d.catalog.ID())
+		text := ""
 		if written := []*fakeNode{a, d, nil}[n.intn(3)]; written != nil {
 			want = written.catalog.ID()
 			text = "x"
@@ -178,57 +198,66 @@ func TestACatalogThatNoUserHasWrittenToGivesWay(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		n.heal()
-		n.votersAre(40*time.Second, 5)
+		n.waitForVoters(40*time.Second, 5)
 		if a.catalog.ID() != want || d.catalog.ID() != want {
-			t.Errorf("the catalogs are %s and %s; want %s", a.catalog.ID(), d.catalog.ID(), want)
+			t.Errorf("catalog IDs after the partition healed = %s, %s; want both to be %s",
+				a.catalog.ID(), d.catalog.ID(), want)
 		}
-		n.reads("r", "t", text)
+		n.checkTag("r", "t", text)
 	})
 }
 
-func TestTwoWrittenCatalogsStayApartUntilARestore(t *testing.T) {
-	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {
-		a, d := n.twoCatalogs()
+// If users have modified both catalogs, the catalogs remain separate until the operator forces a restore.
+func TestSplitBrainWithDataRequiresRestore(t *testing.T) {
+	withSeeds(t, 3, func(t *testing.T, n *fakeNetwork) {
+		a, d := n.startTwoCatalogs()
 		if err := errors.Join(a.push("r", "t", "a"), d.push("r", "t", "d")); err != nil {
 			t.Fatal(err)
 		}
+
 		n.heal()
 		time.Sleep(time.Minute)
 		for _, f := range []*fakeNode{a, d} {
 			if tag, _, err := f.catalog.Tag(t.Context(), "r", "t", false); err != nil || tag.Digest != digestOf(f.id) {
-				t.Errorf("Tag() on %s = %v, %v; want that of its own catalog", f.id, tag, err)
+				t.Errorf("Tag() on %s = %v, %v; want the digest that was pushed to that node", f.id, tag, err)
 			}
 			if got := n.nodes[f.catalog.Status().Leader].catalog.Status().Problem; got != ErrTwoCatalogs.Error() {
-				t.Errorf("the leader of %s says %q; want an alarm", f.id, got)
+				t.Errorf("Status().Problem on the leader of %s = %q; want %q", f.id, got, ErrTwoCatalogs)
 			}
-			if _, err := f.catalog.HoldsAll(t.Context(), []oci.Digest{digestOf("x")}, false); !errors.Is(err,
-				ErrTwoCatalogs) {
-				t.Errorf("HoldsAll() on %s = %v; want %v, or a garbage collection deletes what the other one hosts",
-					f.id, err, ErrTwoCatalogs)
+
+			// HoldsAll must fail, or garbage collection would delete the other catalog's blobs.
+			_, err := f.catalog.HoldsAll(t.Context(), []oci.Digest{digestOf("x")}, false)
+			if !errors.Is(err, ErrTwoCatalogs) {
+				t.Errorf("HoldsAll() on %s = %v; want %v", f.id, err, ErrTwoCatalogs)
 			}
 		}
+
 		if _, err := d.catalog.Restore(t.Context(), RestoreOptions{}); !errors.Is(err, ErrQuorum) {
 			t.Errorf("Restore without force = %v; want %v", err, ErrQuorum)
 		}
-		d.restore(RestoreOptions{Force: true})
-		n.votersAre(40*time.Second, 5)
-		n.reads("r", "t", "d")
+
+		d.mustRestore(RestoreOptions{Force: true})
+		n.waitForVoters(40*time.Second, 5)
+		n.checkTag("r", "t", "d")
 		if got := n.leaderStatus().Problem; got != "" {
-			t.Errorf("after the restore the leader says %q; want no alarm", got)
+			t.Errorf("leader's Status().Problem after the restore = %q; want no problem", got)
 		}
 	})
 }
 
-// P7.
-func TestAPartitionWhileNodesJoinMakesNoSecondCatalog(t *testing.T) {
-	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
-		all := n.equals(5)
-		w := n.watch()
+// Network partitions that occur while servers are joining never result in a second catalog (P7).
+func TestBootstrapDuringPartitions(t *testing.T) {
+	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
+		all := n.addJoiningServers(5)
+		w := n.startWriters()
 		for _, f := range all {
-			f.expect = len(all) // otherwise three servers that are cut off from the founder found another catalog
+			// Expect all servers. Otherwise, any three that are partitioned from the rest could bootstrap a catalog.
+			f.expect = len(all)
 			f.start()
 		}
+
 		for range 6 {
 			time.Sleep(time.Duration(n.intn(5000)) * time.Millisecond)
 			n.splitAtRandom()
@@ -237,13 +266,14 @@ func TestAPartitionWhileNodesJoinMakesNoSecondCatalog(t *testing.T) {
 				n.heal()
 			}
 		}
+
 		n.heal()
-		n.votersAre(60*time.Second, 5)
-		w.one()
+		n.waitForVoters(60*time.Second, 5)
+		w.checkSingleCatalog()
 	})
 }
 
-// splitAtRandom puts every node on one of two sides.
+// splitAtRandom partitions the network into two random groups of nodes.
 func (n *fakeNetwork) splitAtRandom() {
 	var sides [2][]string
 	for _, id := range n.ids() {
@@ -253,27 +283,30 @@ func (n *fakeNetwork) splitAtRandom() {
 	n.split(sides[:]...)
 }
 
-func TestANodeThatComesBackEmptyJoinsAgain(t *testing.T) {
-	seeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(3 + 2*n.intn(2))
-		w := n.watch()
+func TestJoinAfterDiskWipe(t *testing.T) {
+	withSeeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
+		all := n.addServers(3 + 2*n.intn(2))
+		w := n.startWriters()
 		for _, f := range all {
 			f.start()
 		}
-		if n.intn(2) == 0 { // with the catalog's first steps, or when it stands
-			n.votersAre(60*time.Second, len(all))
+
+		if n.intn(2) == 0 { // in half of the runs, also write while the voters are still joining
+			n.waitForVoters(60*time.Second, len(all))
 		} else {
-			n.until(60*time.Second, "a write", func() bool { return all[0].set("k", "v") == nil })
-			n.votersAre(60*time.Second, len(all))
+			n.waitFor(60*time.Second, "a write to succeed", func() bool { return all[0].set("k", "v") == nil })
+			n.waitForVoters(60*time.Second, len(all))
 		}
+
 		for range 3 {
 			f := all[n.intn(len(all))]
 			f.crash()
 			f.wipe()
 			time.Sleep(time.Duration(n.intn(20)) * time.Second)
 			f.start()
-			n.votersAre(90*time.Second, len(all))
+			n.waitForVoters(90*time.Second, len(all))
 		}
-		w.one()
+
+		w.checkSingleCatalog()
 	})
 }

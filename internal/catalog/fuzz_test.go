@@ -15,29 +15,35 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// noUsers refuses everybody.
-type noUsers struct{}
+// denyAll is an Authorizer that rejects all credentials.
+type denyAll struct{}
 
-func (noUsers) Grant(context.Context, string, auth.Credential) (access.Grant, error) {
+func (denyAll) Grant(context.Context, string, auth.Credential) (access.Grant, error) {
 	return access.Grant{Wrong: true}, nil
 }
 
-// FuzzCallsOfAgents sends every call that an agent may make, with any content, to the leader. None may change the
-// catalog, reveal a setting, or end the process.
+// FuzzCallsOfAgents sends arbitrary requests to the leader, using each RPC that agents may call. No request may modify
+// the catalog, reveal a setting or crash the process.
 func FuzzCallsOfAgents(f *testing.F) {
 	n := newNetwork(f, 1)
 	n.delay = 0
-	n.users = noUsers{}
+	n.authorizer = denyAll{}
 	node := n.add("a", "")
 	node.start()
 	f.Cleanup(n.close)
-	if err := errors.Join(node.push("app", "latest", "good"),
-		node.set("access/user/alice", "secret hash")); err != nil {
+
+	err := errors.Join(node.push("app", "latest", "good"), node.set("access/user/alice", "secret hash"))
+	if err != nil {
 		f.Fatal(err)
 	}
-	n.until(time.Minute, "the node remembers the write", func() bool { return node.catalog.local.identity().Written })
-	id, contents := node.catalog.local.identity(), node.catalog.local.current().machine
-	before := contents.View()
+	n.waitFor(time.Minute, "the identity file to record the first write", func() bool {
+		return node.catalog.local.identity().Written
+	})
+
+	id := node.catalog.local.identity()
+	machine := node.catalog.local.current().machine
+	before := machine.View()
+
 	for i, m := range []proto.Message{
 		&catalogpb.HelloRequest{},
 		&catalogpb.QueryRequest{
@@ -57,26 +63,28 @@ func FuzzCallsOfAgents(f *testing.F) {
 		}
 		f.Add(uint8(i), raw)
 	}
+
 	f.Fuzz(func(t *testing.T, method uint8, raw []byte) {
 		m := node.desc.Methods[method%3] // Hello, Query and Grant
-		ctx, cancel := context.WithTimeout(calledBy(t.Context(), "mallory"), time.Second)
+		ctx, cancel := context.WithTimeout(withCaller(t.Context(), "mallory"), time.Second)
 		defer cancel()
 		reply, _ := m.Handler(node.impl, ctx, func(request any) error {
 			return proto.Unmarshal(raw, request.(proto.Message))
 		}, nil)
 		if strings.Contains(fmt.Sprint(reply), "secret hash") {
-			t.Errorf("%s with %x has revealed a setting", m.MethodName, raw)
+			t.Errorf("%s(%x) revealed a secret setting to an agent", m.MethodName, raw)
 		}
-		after := contents.View()
+
+		after := machine.View()
 		tag, _ := after.Tag("app", "latest")
 		tags, manifests, digests := after.Counts()
-		if wantTags, wantManifests, wantDigests := before.Counts(); tags != wantTags ||
-			manifests != wantManifests || digests != wantDigests ||
+		wantTags, wantManifests, wantDigests := before.Counts()
+		if tags != wantTags || manifests != wantManifests || digests != wantDigests ||
 			tag.Digest != digestOf("good") || string(after.Setting("access/user/alice")) != "secret hash" {
-			t.Errorf("%s with %x changed the catalog", m.MethodName, raw)
+			t.Errorf("%s(%x) modified the catalog; want no change", m.MethodName, raw)
 		}
 		if now := node.catalog.local.identity(); now != id {
-			t.Errorf("%s with %x changed the node's replica from %+v to %+v", m.MethodName, raw, id, now)
+			t.Errorf("%s(%x) changed the replica identity from %+v to %+v; want no change", m.MethodName, raw, id, now)
 		}
 	})
 }

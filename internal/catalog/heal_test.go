@@ -26,31 +26,34 @@ const (
 	snapshotMeta    = "snapshots/snapshots/*/meta.json"
 )
 
-// A fault damages the files that match a pattern below a node's directory.
+// A fault damages the files in a node's directory that match a glob pattern.
 type fault struct {
 	pattern string
 	change  func(content []byte) []byte // nil deletes the file
 }
 
-// strike changes the files in place, so that a running replica sees it.
-func (d fault) strike(f *fakeNode) {
+// inject modifies the files in place, so that the damage is also visible to a running replica.
+func (d fault) inject(f *fakeNode) {
 	t := f.net.t
 	t.Helper()
 	paths, _ := filepath.Glob(filepath.Join(f.dir(), d.pattern))
 	if len(paths) == 0 {
-		t.Fatalf("%s has no file %s", f.id, d.pattern)
+		t.Fatalf("node %s has no files matching %s", f.id, d.pattern)
 	}
+
 	for _, path := range paths {
 		if d.change == nil {
 			must(t, os.RemoveAll(path))
 			continue
 		}
+
 		old, err := os.ReadFile(path)
 		must(t, err)
 		content := d.change(bytes.Clone(old))
 		if bytes.Equal(content, old) {
-			t.Fatalf("the fault does not change %s", path)
+			t.Fatalf("fault injection left %s unchanged", path)
 		}
+
 		file, err := os.OpenFile(path, os.O_WRONLY, 0)
 		must(t, err)
 		_, err = file.Write(content)
@@ -60,14 +63,14 @@ func (d fault) strike(f *fakeNode) {
 
 func emptied([]byte) []byte { return nil }
 
-// flipped flips a bit in the last byte of each occurrence of text.
+// flipped returns a function that flips a bit in the last byte of each occurrence of text.
 func flipped(text string) func([]byte) []byte {
-	wrong := []byte(text)
-	wrong[len(wrong)-1] ^= 1
-	return func(content []byte) []byte { return bytes.ReplaceAll(content, []byte(text), wrong) }
+	corrupt := []byte(text)
+	corrupt[len(corrupt)-1] ^= 1
+	return func(content []byte) []byte { return bytes.ReplaceAll(content, []byte(text), corrupt) }
 }
 
-// zeroed zeroes each page that contains text.
+// zeroed returns a function that zeroes each page that contains text.
 func zeroed(text string) func([]byte) []byte {
 	return func(content []byte) []byte {
 		for page := range slices.Chunk(content, os.Getpagesize()) {
@@ -92,290 +95,326 @@ func (f *fakeNode) fill() {
 	time.Sleep(5 * time.Second)
 }
 
-// isFilled fails the test unless the replica of each server has what fill has written.
-func (n *fakeNetwork) isFilled(servers ...*fakeNode) {
+// checkFilled checks that each server's replica contains the data written by fill.
+func (n *fakeNetwork) checkFilled(servers ...*fakeNode) {
 	n.t.Helper()
-	n.reads("r", "t", "x")
+	n.checkTag("r", "t", "x")
 	for _, f := range servers {
 		if view, ok := f.view(); !ok || string(view.Setting("rights")) != secret {
-			n.t.Errorf("the replica of %s lacks the setting %q\n%s", f.id, secret, n.dump())
+			n.t.Errorf("replica on %s is missing the setting with value %q\n%s", f.id, secret, n.dump())
 		}
 	}
 }
 
 func (f *fakeNode) replicaName() string { return f.catalog.local.identity().Raft }
 
-func (f *fakeNode) movedAside() []string {
+func (f *fakeNode) quarantinedFiles() []string {
 	paths, _ := filepath.Glob(filepath.Join(f.dir(), "damaged-*", "*"))
 	return paths
 }
 
-// reports fails the test unless the node's trouble contains all texts.
-func (f *fakeNode) reports(texts ...string) {
+// checkProblem checks that the node's Status().Problem contains each of the given strings.
+func (f *fakeNode) checkProblem(texts ...string) {
 	f.net.t.Helper()
 	for _, want := range texts {
 		if got := f.catalog.Status().Problem; !strings.Contains(got, want) {
-			f.net.t.Errorf("trouble of %s = %q; want %q in it", f.id, got, want)
+			f.net.t.Errorf("Status().Problem on %s = %q; want it to contain %q", f.id, got, want)
 		}
 	}
 }
 
 func eachFault(t *testing.T, faults map[string]fault, test func(*testing.T, *fakeNetwork, fault)) {
 	for name, d := range faults {
-		t.Run(name, func(t *testing.T) { bubble(t, 1, func(t *testing.T, n *fakeNetwork) { test(t, n, d) }) })
+		t.Run(name, func(t *testing.T) { withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) { test(t, n, d) }) })
 	}
 }
 
-// P18.
-func TestADamagedFounderGetsANewReplicaAfterAllServersRestart(t *testing.T) {
+// If the server that bootstrapped the catalog has damaged files when all servers restart, it quarantines the files and
+// rejoins the same catalog with a new replica (P18).
+func TestHealAfterAllServersRestart(t *testing.T) {
 	eachFault(t, map[string]fault{
-		"no log":            {logFile, nil},
-		"empty log":         {logFile, emptied},
-		"short log":         {logFile, func(b []byte) []byte { return b[:3*os.Getpagesize()] }},
-		"zeroed page":       {logFile, zeroed(secret)},
-		"zeroed meta page":  {logFile, func(b []byte) []byte { clear(b[:512]); return b }},
-		"flipped entry":     {logFile, flipped(secret)},
-		"flipped bucket":    {logFile, flipped("log.2")},
-		"lost term":         {logFile, flipped("CurrentTerm")},
-		"no snapshot":       {snapshotDir, nil},
-		"flipped version":   {snapshotContent, flipped("p2pcatl\x01")},
-		"empty metadata":    {snapshotMeta, emptied},
-		"flipped suffrage":  {snapshotMeta, flipped(`"Suffrage":0`)},
-		"flipped term":      {snapshotMeta, flipped(`"Term":1`)},
-		"no identity":       {identityFile, nil},
-		"flipped catalogID": {identityFile, flipped(`"catalog": "3`)},
+		"missing log":              {logFile, nil},
+		"empty log":                {logFile, emptied},
+		"truncated log":            {logFile, func(b []byte) []byte { return b[:3*os.Getpagesize()] }},
+		"zeroed log page":          {logFile, zeroed(secret)},
+		"zeroed meta page":         {logFile, func(b []byte) []byte { clear(b[:512]); return b }},
+		"corrupt log entry":        {logFile, flipped(secret)},
+		"corrupt bucket name":      {logFile, flipped("log.2")},
+		"corrupt term key":         {logFile, flipped("CurrentTerm")},
+		"missing snapshot":         {snapshotDir, nil},
+		"corrupt snapshot version": {snapshotContent, flipped("p2pcatl\x01")},
+		"empty snapshot metadata":  {snapshotMeta, emptied},
+		"corrupt voter list":       {snapshotMeta, flipped(`"Suffrage":0`)},
+		"corrupt snapshot term":    {snapshotMeta, flipped(`"Term":1`)},
+		"missing identity file":    {identityFile, nil},
+		"corrupt catalog ID":       {identityFile, flipped(`"catalog": "3`)},
 	}, func(t *testing.T, n *fakeNetwork, d fault) {
 		all := n.startServers(3)
-		founder := all[0]
-		founder.fill()
-		name, catalog := founder.replicaName(), founder.catalog.ID()
+		damaged := all[0]
+		damaged.fill()
+		name := damaged.replicaName()
+		catalog := damaged.catalog.ID()
+
 		for _, f := range all {
 			f.crash()
 		}
-		d.strike(founder)
+		d.inject(damaged)
 
-		founder.start()
+		damaged.start()
 		time.Sleep(10 * time.Second)
-		if _, _, err := founder.catalog.Tag(t.Context(), "r", "t", true); !errors.Is(err, ErrNoQuorum) {
-			t.Errorf("Tag on the founder alone = %v; want ErrNoQuorum", err)
+		if _, _, err := damaged.catalog.Tag(t.Context(), "r", "t", true); !errors.Is(err, ErrNoQuorum) {
+			t.Errorf("Tag() with only the damaged server running = %v; want ErrNoQuorum", err)
 		}
+
 		all[1].start()
 		all[2].start()
-		n.votersAre(time.Minute, 3)
-		n.isFilled(all...)
-		if founder.replicaName() == name || founder.catalog.ID() != catalog || len(founder.movedAside()) == 0 {
-			t.Errorf("identity %+v, files moved aside %v; want a new name in catalog %s, and the old files",
-				founder.catalog.local.identity(), founder.movedAside(), catalog)
+		n.waitForVoters(time.Minute, 3)
+		n.checkFilled(all...)
+		if damaged.replicaName() == name || damaged.catalog.ID() != catalog || len(damaged.quarantinedFiles()) == 0 {
+			t.Errorf("identity = %+v, quarantined = %v; want a new replica in catalog %s and quarantined files",
+				damaged.catalog.local.identity(), damaged.quarantinedFiles(), catalog)
 		}
 	})
 }
 
-// P18. Only the damaged server and the stopped one have the last write.
-func TestADamagedReplicaIsKeptUntilAQuorumHasEverything(t *testing.T) {
-	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+// A server keeps its damaged replica until a quorum of healthy voters has the entire log (P18). In this test, only the
+// damaged server and a stopped server have the latest write.
+func TestHealWaitsForUpToDateQuorum(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		a := all[0]
 		b := all[1]
 		c := all[2]
+
 		c.crash()
 		a.fill()
 		name := b.replicaName()
+
 		a.crash()
 		b.crash()
-		fault{logFile, flipped(secret)}.strike(b)
+		fault{logFile, flipped(secret)}.inject(b)
+
 		b.start()
 		c.start()
 		time.Sleep(time.Minute)
-		b.reports("server b", "raft.db is damaged", "Start any missing servers", "catalog restore")
-		if b.replicaName() != name || len(b.movedAside()) > 0 || b.catalog.Ready() == nil {
-			t.Errorf("b has given up its replica, or is ready\n%s", n.dump())
+		b.checkProblem("server b", "raft.db is damaged", "Start any missing servers", "catalog restore")
+		if b.replicaName() != name || len(b.quarantinedFiles()) > 0 || b.catalog.Ready() == nil {
+			t.Errorf("server b discarded its damaged replica or became ready; want it to wait for a quorum\n%s",
+				n.dump())
 		}
+
 		a.start()
-		n.votersAre(time.Minute, 3)
-		n.isFilled(all...)
+		n.waitForVoters(time.Minute, 3)
+		n.checkFilled(all...)
 	})
 }
 
-// P18.
-func TestAServerWhoseLogIsLockedReadsFromTheOthersAndKeepsItsReplica(t *testing.T) {
-	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+// A server whose log file is locked forwards reads to the other servers. It keeps its replica, and uses it again when
+// the lock is released (P18).
+func TestHealKeepsReplicaWithLockedLog(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		b := all[1]
 		name := b.replicaName()
-		b.end()
+
+		b.stop()
 		lock, err := bolt.Open(filepath.Join(b.dir(), logFile), 0, nil)
 		must(t, err)
+
 		b.start()
 		all[0].fill()
 		time.Sleep(time.Minute)
-		n.reads("r", "t", "x")
-		b.reports("raft.db", "Fix this error")
+		n.checkTag("r", "t", "x")
+		b.checkProblem("raft.db", "Fix this error")
 
 		must(t, lock.Close())
-		n.votersAre(2*time.Minute, 3)
-		time.Sleep(30 * time.Second) // raft has backed off
-		n.isFilled(all...)
-		if b.replicaName() != name || len(b.movedAside()) > 0 {
-			t.Error("b has given up its replica")
+		n.waitForVoters(2*time.Minute, 3)
+		time.Sleep(30 * time.Second) // wait for raft's replication backoff to expire
+		n.checkFilled(all...)
+		if b.replicaName() != name || len(b.quarantinedFiles()) > 0 {
+			t.Error("server b discarded its replica after the log was locked; want the replica kept")
 		}
 	})
 }
 
-// P18.
-func TestANewServerGetsAFreshSnapshotFromALeaderWhoseOldFilesAreDamaged(t *testing.T) {
+// A leader whose log or snapshot files are damaged sends a fresh snapshot to a new server, and keeps its replica (P18).
+func TestHealLeaderSendsFreshSnapshot(t *testing.T) {
 	eachFault(t, map[string]fault{
-		"flipped entry":    {logFile, flipped(secret)},
-		"zeroed page":      {logFile, zeroed(secret)},
-		"no snapshot":      {snapshotDir, nil},
-		"empty snapshot":   {snapshotContent, emptied},
-		"empty metadata":   {snapshotMeta, emptied},
-		"flipped suffrage": {snapshotMeta, flipped(`"Suffrage":0`)},
+		"corrupt log entry":       {logFile, flipped(secret)},
+		"zeroed log page":         {logFile, zeroed(secret)},
+		"missing snapshot":        {snapshotDir, nil},
+		"empty snapshot":          {snapshotContent, emptied},
+		"empty snapshot metadata": {snapshotMeta, emptied},
+		"corrupt voter list":      {snapshotMeta, flipped(`"Suffrage":0`)},
 	}, func(t *testing.T, n *fakeNetwork, d fault) {
 		all := n.startServers(3)
 		leader := all[0]
 		leader.fill()
 		name := leader.replicaName()
+
 		all[2].crash()
-		d.strike(leader)
+		d.inject(leader)
+
 		all[2] = n.add("new", "")
 		all[2].start()
-		n.votersAre(time.Minute, 3)
-		n.isFilled(all...)
+		n.waitForVoters(time.Minute, 3)
+		n.checkFilled(all...)
 		if leader.replicaName() != name {
-			t.Error("the leader has given up its replica")
+			t.Error("the leader discarded its replica; want the replica kept")
 		}
 	})
 }
 
-// P18. A follower reads an entry back when it learns of the commit, and raft panics if that fails.
-func TestAFollowerSurvivesDamageBeforeItAppliesAnEntry(t *testing.T) {
+// A follower reads an entry back from disk when the entry is committed, and raft panics if that read fails. The
+// follower must replace its replica instead of crashing (P18).
+func TestHealFollowerWithCorruptPendingEntry(t *testing.T) {
 	eachFault(t, map[string]fault{
-		"flipped entry": {logFile, flipped("the last value")},
-		"zeroed page":   {logFile, zeroed("the last value")},
-		"empty log":     {logFile, emptied},
+		"corrupt log entry": {logFile, flipped("the last value")},
+		"zeroed log page":   {logFile, zeroed("the last value")},
+		"empty log":         {logFile, emptied},
 	}, func(t *testing.T, n *fakeNetwork, d fault) {
 		all := n.startServers(3)
 		all[0].fill()
 		name := all[1].replicaName()
+
 		must(t, all[0].set("last", "the last value"))
 		time.Sleep(20 * time.Millisecond)
-		d.strike(all[1])
-		n.until(time.Minute, "a new replica", func() bool { return all[1].replicaName() != name })
-		n.votersAre(time.Minute, 3)
+		d.inject(all[1])
+
+		n.waitFor(time.Minute, "the follower to replace its replica", func() bool {
+			return all[1].replicaName() != name
+		})
+		n.waitForVoters(time.Minute, 3)
 		if view, ok := all[1].view(); !ok || string(view.Setting("last")) != "the last value" {
-			t.Error("the follower lacks the last value")
+			t.Error("the follower's new replica is missing the latest write")
 		}
 	})
 }
 
-func TestASingleServerStartsWhenItsOtherFilesCoverTheDamage(t *testing.T) {
+// A single server starts normally if the damaged data is also available from another snapshot or from the log.
+func TestHealSingleServerFromRedundantFiles(t *testing.T) {
 	eachFault(t, map[string]fault{
-		"flipped entry":  {logFile, flipped(secret)},
-		"zeroed page":    {logFile, zeroed(secret)},
-		"older snapshot": {"snapshots/snapshots/1-1-*/state.bin", emptied},
-		"newer snapshot": {"snapshots/snapshots/*-1?-*/state.bin", emptied},
+		"corrupt log entry":    {logFile, flipped(secret)},
+		"zeroed log page":      {logFile, zeroed(secret)},
+		"older snapshot empty": {"snapshots/snapshots/1-1-*/state.bin", emptied},
+		"newer snapshot empty": {"snapshots/snapshots/*-1?-*/state.bin", emptied},
 	}, func(t *testing.T, n *fakeNetwork, d fault) {
 		a := n.startServers(1)[0]
 		a.fill()
 		must(t, a.catalog.local.current().raft.Snapshot().Error())
 		must(t, a.push("r", "later", "y"))
+
 		a.crash()
-		d.strike(a)
+		d.inject(a)
+
 		a.start()
-		n.votersAre(time.Minute, 1)
-		n.isFilled(a)
-		n.reads("r", "later", "y")
+		n.waitForVoters(time.Minute, 1)
+		n.checkFilled(a)
+		n.checkTag("r", "later", "y")
 	})
 }
 
-// P18.
-func TestARestoreBringsBackEverythingOfASingleServerWithAnIntactLog(t *testing.T) {
+// Restore recovers all of a single server's data as long as its log is intact (P18).
+func TestRestoreSingleServerFromIntactLog(t *testing.T) {
 	eachFault(t, map[string]fault{
-		"no identity":    {identityFile, nil},
-		"empty identity": {identityFile, emptied},
-		"first snapshot": {snapshotContent, emptied},
+		"missing identity file":  {identityFile, nil},
+		"empty identity file":    {identityFile, emptied},
+		"empty initial snapshot": {snapshotContent, emptied},
 	}, func(t *testing.T, n *fakeNetwork, d fault) {
 		a := n.startServers(1)[0]
 		a.expect = 1
 		a.fill()
 		old := a.catalog.ID()
+
 		a.crash()
-		d.strike(a)
+		d.inject(a)
 		for range 2 {
-			a.end()
+			a.stop()
 			a.start()
 			time.Sleep(time.Minute)
 		}
-		a.reports("is damaged", "catalog restore")
-		a.restore(RestoreOptions{})
-		n.isFilled(a)
-		if covers, err := a.catalog.Replaces(t.Context(), old); !covers || len(a.movedAside()) != 2 {
-			t.Errorf("Covers = %v, %v, with %v moved aside; want true, and the old files", covers, err, a.movedAside())
+		a.checkProblem("is damaged", "catalog restore")
+
+		a.mustRestore(RestoreOptions{})
+		n.checkFilled(a)
+		if replaces, err := a.catalog.Replaces(t.Context(), old); !replaces || len(a.quarantinedFiles()) != 2 {
+			t.Errorf("Replaces(old catalog) = %v, %v with quarantined files %v; want true and 2 files",
+				replaces, err, a.quarantinedFiles())
 		}
 	})
 }
 
-func TestARestorePrefersAnIntactReplica(t *testing.T) {
-	bubble(t, 1, func(_ *testing.T, n *fakeNetwork) {
+func TestRestorePrefersIntactReplica(t *testing.T) {
+	withNetwork(t, 1, func(_ *testing.T, n *fakeNetwork) {
 		all := n.startServers(2)
 		all[0].fill()
+
 		all[0].crash()
-		fault{logFile, flipped(secret)}.strike(all[0])
+		fault{logFile, flipped(secret)}.inject(all[0])
 		all[0].start()
 		time.Sleep(10 * time.Second)
-		all[0].restore(RestoreOptions{})
+
+		all[0].mustRestore(RestoreOptions{})
 		time.Sleep(10 * time.Second)
-		n.votersAre(time.Minute, 2)
-		n.isFilled(all...)
+		n.waitForVoters(time.Minute, 2)
+		n.checkFilled(all...)
 	})
 }
 
-func TestARestoreDoesNotStartEmptyWhenTheOnlyLogIsLost(t *testing.T) {
-	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+func TestRestoreFailsWhenOnlyLogIsLost(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		a := n.startServers(1)[0]
 		a.fill()
+
 		a.crash()
-		fault{logFile, nil}.strike(a)
+		fault{logFile, nil}.inject(a)
 		a.start()
 		time.Sleep(time.Second)
+
 		if _, err := a.catalog.Restore(t.Context(), RestoreOptions{}); !errors.Is(err, ErrNothingToRestore) {
 			t.Errorf("Restore = %v; want ErrNothingToRestore", err)
 		}
 	})
 }
 
-// P18.
-func TestAnAgentWithAnEmptyIdentityStarts(t *testing.T) {
-	bubble(t, 1, func(_ *testing.T, n *fakeNetwork) {
-		a, agent := n.startServers(1)[0], n.addAgent("agent")
+// An agent starts and serves reads even if its identity file is empty (P18).
+func TestHealAgentWithEmptyIdentityFile(t *testing.T) {
+	withNetwork(t, 1, func(_ *testing.T, n *fakeNetwork) {
+		a := n.startServers(1)[0]
+		agent := n.addAgent("agent")
 		agent.start()
 		a.fill()
+
 		agent.crash()
-		fault{identityFile, emptied}.strike(agent)
+		fault{identityFile, emptied}.inject(agent)
+
 		agent.start()
-		n.votersAre(time.Minute, 1)
-		n.reads("r", "t", "x")
+		n.waitForVoters(time.Minute, 1)
+		n.checkTag("r", "t", "x")
 	})
 }
 
-func TestAFollowerRestartsItsReplicaWhenAWriteFailsAfterATruncation(t *testing.T) {
-	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+// If a write fails just after a follower has truncated its log, the follower restarts its replica and catches up.
+func TestHealWriteFailureAfterLogTruncation(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)
 		a := all[0]
 		name := a.replicaName()
+
 		n.split([]string{"a"}, []string{"b", "c"})
 		_ = a.set("never", "committed")
-		n.until(time.Minute, "another leader", func() bool { return all[1].set("k", "v") == nil })
+		n.waitFor(time.Minute, "the new leader to accept a write", func() bool { return all[1].set("k", "v") == nil })
+
 		a.readOnly.Store(true)
 		n.heal()
 		time.Sleep(30 * time.Second)
 		a.readOnly.Store(false)
 
 		all[1].fill()
-		time.Sleep(30 * time.Second) // raft has backed off
-		n.isFilled(all...)
+		time.Sleep(30 * time.Second) // wait for raft's replication backoff to expire
+		n.checkFilled(all...)
 		if s := a.catalog.Status(); a.replicaName() != name || s.FailureTolerance != 1 {
-			t.Errorf("Status = %+v; want three healthy voters with their old names", s)
+			t.Errorf("Status() = %+v; want failure tolerance 1 and an unchanged replica name", s)
 		}
 	})
 }

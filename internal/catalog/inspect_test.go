@@ -19,63 +19,71 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// P18.
-func TestEveryFlippedBitOfALogEntryIsNoticed(t *testing.T) {
+// decodeEntry detects every single-bit error in a log entry, and rejects an entry stored at the wrong index (P18).
+func TestDecodeEntryDetectsBitFlips(t *testing.T) {
 	raw, err := encodeEntry(&raft.Log{Index: 7, Term: 3, Type: raft.LogConfiguration, Data: []byte(secret)})
 	must(t, err)
+
 	for bit := range 8 * len(raw) {
-		wrong := bytes.Clone(raw)
-		wrong[bit/8] ^= 1 << (bit % 8)
-		if entry, err := decodeEntry(7, wrong); err == nil {
+		corrupt := bytes.Clone(raw)
+		corrupt[bit/8] ^= 1 << (bit % 8)
+		if entry, err := decodeEntry(7, corrupt); err == nil {
 			t.Errorf("decodeEntry with bit %d flipped = %+v; want an error", bit, entry)
 		}
 	}
+
 	if _, err := decodeEntry(6, raw); err == nil {
-		t.Error("decodeEntry under another index = nil; want an error")
+		t.Error("decodeEntry() with the wrong index succeeded; want an error")
 	}
 }
 
-// P8.
-func TestLogEntriesOfOtherReleasesAreReadable(t *testing.T) {
+// Log entries written by older releases (without a checksum) and newer releases (with unknown fields) are
+// readable (P8).
+func TestDecodeEntryFromOtherReleases(t *testing.T) {
 	if string(logBucket) != "log.2" || string(stableBucket) != "stable.1" {
-		t.Error("a bucket was renamed, so an older program would see an empty log")
+		t.Error("a bbolt bucket was renamed; want log.2 and stable.1, or older releases will see an empty log")
 	}
+
 	older, err := proto.Marshal(&catalogpb.LogEntry{Term: 3, Data: []byte(secret)})
 	must(t, err)
 	withNewField := append(bytes.Clone(older), 15<<3, 1)
 	checksum, err := proto.Marshal(&catalogpb.LogEntry{Checksum: new(entryChecksum(7, withNewField))})
 	must(t, err)
+
 	for _, raw := range [][]byte{older, append(checksum, withNewField...)} {
 		if entry, err := decodeEntry(7, raw); err != nil || string(entry.Data) != secret {
-			t.Errorf("decodeEntry(%x) = %+v, %v; want the entry", raw, entry, err)
+			t.Errorf("decodeEntry(%x) = %+v, %v; want an entry with data %q", raw, entry, err, secret)
 		}
 	}
 }
 
-func TestErrorsOfTheEnvironmentAreNoDamage(t *testing.T) {
+func TestClassifySystemErrorsAreNotDamage(t *testing.T) {
 	for _, errno := range []error{syscall.EACCES, syscall.EMFILE, syscall.ENOMEM, syscall.EROFS, syscall.EIO} {
 		if err := classify(logFile, &fs.PathError{Err: errno}); err == nil || errors.Is(err, errDamaged) {
-			t.Errorf("classify(%v) = %v; want an error that is no damage", errno, err)
+			t.Errorf("classify(%v) = %v; want an error other than errDamaged", errno, err)
 		}
 	}
 }
 
-func TestASnapshotOfALaterReleaseIsNoDamage(t *testing.T) {
+func TestInspectNewerSnapshotIsNotDamage(t *testing.T) {
 	dir := t.TempDir()
 	store, err := openSnapshots(dir, slog.New(slog.DiscardHandler))
 	must(t, err)
+
 	address, transport := raft.NewInmemTransport("a@node")
 	sink, err := store.Create(1, 5, 1, raft.Configuration{Servers: []raft.Server{{ID: "a", Address: address}}}, 1,
 		transport)
 	must(t, err)
 	_, err = sink.Write([]byte("p2pcatl\x02"))
 	must(t, errors.Join(err, sink.Close()))
+
 	if _, err := inspect(dir); err == nil || errors.Is(err, errDamaged) {
-		t.Errorf("inspect = %v; want an error that is no damage", err)
+		t.Errorf("inspect() = %v; want an error other than errDamaged", err)
 	}
 }
 
-func TestOnlyAQuorumThatCanWriteAndHasAppliedTheLogCounts(t *testing.T) {
+// A voter counts toward the quorum only if it is healthy and has applied the leader's entire log in the same term.
+func TestQuorumHasApplied(t *testing.T) {
 	leader := &catalogpb.HelloReply{Raft: "a", Term: 2, Last: 9, Applied: 9, Servers: []*catalogpb.Server{
 		{Node: "a", Raft: "a", Voter: true},
 		{Node: "b", Raft: "b", Voter: true},
@@ -83,6 +91,7 @@ func TestOnlyAQuorumThatCanWriteAndHasAppliedTheLogCounts(t *testing.T) {
 		{Node: "spare", Raft: "spare"},
 	}}
 	spare := &catalogpb.HelloReply{Raft: "spare", Term: 2, Applied: 9}
+
 	for b, want := range map[*catalogpb.HelloReply]bool{
 		{Raft: "b", Term: 2, Applied: 9}:                  true,
 		{Raft: "b", Term: 2, Applied: 8}:                  false,
@@ -93,52 +102,58 @@ func TestOnlyAQuorumThatCanWriteAndHasAppliedTheLogCounts(t *testing.T) {
 	} {
 		replies := map[string]*catalogpb.HelloReply{"a": leader, "b": b, "spare": spare}
 		if got := quorumHasApplied(leader, replies); got != want {
-			t.Errorf("quorumHasApplied with b = {%v} is %v; want %v", b, got, want)
+			t.Errorf("quorumHasApplied() with reply {%v} from server b = %v; want %v", b, got, want)
 		}
 	}
 }
 
-func TestARestoreTakesTheReadableEntriesOfTheNewestReplica(t *testing.T) {
+// Restore uses the most up-to-date replica even if it is damaged, and skips the entries that it cannot read.
+func TestRestoreSkipsUnreadableEntries(t *testing.T) {
 	eachFault(t, map[string]fault{
-		"flipped entry": {logFile, flipped(secret)},
-		"zeroed page":   {logFile, zeroed(secret)},
+		"corrupt log entry": {logFile, flipped(secret)},
+		"zeroed log page":   {logFile, zeroed(secret)},
 	}, func(t *testing.T, n *fakeNetwork, d fault) {
 		all := n.startServers(3)
 		damaged, stale := all[1], all[2]
 		all[0].fill()
+
 		stale.crash()
 		for range 10 {
 			all[0].mustPush("y")
 		}
+
 		all[0].crash()
 		damaged.crash()
-		d.strike(damaged)
+		d.inject(damaged)
 		damaged.start()
 		stale.start()
 		time.Sleep(10 * time.Second)
 
-		got := stale.restore(RestoreOptions{})
+		got := stale.mustRestore(RestoreOptions{})
 		if got.Skipped < 1 || got.Skipped > 12 || !strings.Contains(got.Damage, logFile) {
-			t.Errorf("Restore = %+v; want the damaged log, and at most one page of entries skipped", got)
+			t.Errorf("Restore() = %+v; want log damage reported and 1 to 12 entries (one page) skipped", got)
 		}
 		if value := got.Content.Setting("rights"); value != nil {
-			t.Errorf("the damaged setting = %q; want none", value)
+			t.Errorf("setting from the damaged entry = %q after the restore; want nil", value)
 		}
-		n.votersAre(time.Minute, 2)
-		n.reads("r", "t", "y")
+
+		n.waitForVoters(time.Minute, 2)
+		n.checkTag("r", "t", "y")
 	})
 }
 
-func TestTheLogExistsBeforeTheIdentityNamesACatalog(t *testing.T) {
+func TestJoinCreatesLogBeforeSavingIdentity(t *testing.T) {
 	l := &localReplica{cfg: Config{Dir: t.TempDir(), Server: true, NoSync: true}}
-	must(t, os.Mkdir(filepath.Join(l.cfg.Dir, logFile), 0o700)) // so that the log cannot be created
+	must(t, os.Mkdir(filepath.Join(l.cfg.Dir, logFile), 0o700)) // prevents the log file from being created
+
 	err := l.join(t.Context(), identity{Raft: "a", Catalog: "c"})
 	if id, _ := loadIdentity(l.cfg.Dir); err == nil || id.Catalog != "" {
-		t.Errorf("join = %v, and has saved %+v; want an error and no catalog", err, id)
+		t.Errorf("join() = %v with saved identity %+v; want an error and no saved catalog ID", err, id)
 	}
 }
 
-func TestAnIdentityWithoutAChecksumNeedsKnownKeys(t *testing.T) {
+// If an identity file has no checksum, an unknown key is treated as corruption.
+func TestReadIdentityWithoutChecksum(t *testing.T) {
 	path := filepath.Join(t.TempDir(), identityFile)
 	for text, want := range map[string]bool{`{"raft":"a","catalog":"c"}`: true, `{"raft":"a","catalof":"c"}`: false} {
 		must(t, os.WriteFile(path, []byte(text), 0o600))
@@ -148,25 +163,29 @@ func TestAnIdentityWithoutAChecksumNeedsKnownKeys(t *testing.T) {
 	}
 }
 
-func TestAnIdentityThatCannotBeOpenedStopsTheNode(t *testing.T) {
+func TestOpenFailsIfIdentityIsUnreadable(t *testing.T) {
 	cfg := Default()
 	cfg.Dir = t.TempDir()
 	cfg.Node = "a"
-	must(t, os.Symlink(identityFile, filepath.Join(cfg.Dir, identityFile))) // a loop stops root too
+	// Unlike file permissions, a symlink loop also makes the file unreadable for root.
+	must(t, os.Symlink(identityFile, filepath.Join(cfg.Dir, identityFile)))
+
 	if _, err := Open(cfg, Parts{}, slog.New(slog.DiscardHandler)); !errors.Is(err, syscall.ELOOP) {
 		t.Errorf("Open = %v; want %v", err, syscall.ELOOP)
 	}
 }
 
-func TestARestoreChangesNothingWhileTheEnvironmentFails(t *testing.T) {
-	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+func TestRestoreKeepsFilesOnIOError(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		a := n.startServers(1)[0]
 		a.fill()
 		backup := replacedPath(a.dir(), a.catalog.ID())
+
 		a.crash()
-		fault{identityFile, nil}.strike(a)
+		fault{identityFile, nil}.inject(a)
 		lock, err := bolt.Open(filepath.Join(a.dir(), logFile), 0, nil)
 		must(t, err)
+
 		a.start()
 		time.Sleep(10 * time.Second)
 		if _, err := a.catalog.Restore(t.Context(), RestoreOptions{}); !errors.Is(err, ErrUnreadableReplica) {
@@ -175,35 +194,40 @@ func TestARestoreChangesNothingWhileTheEnvironmentFails(t *testing.T) {
 
 		must(t, errors.Join(lock.Close(), os.Mkdir(backup, 0o700)))
 		time.Sleep(time.Minute)
-		if _, err := a.catalog.Restore(t.Context(), RestoreOptions{}); err == nil || len(a.movedAside()) > 0 {
-			t.Errorf("Restore that cannot write = %v, and has moved %v; want only an error", err, a.movedAside())
+		if _, err := a.catalog.Restore(t.Context(), RestoreOptions{}); err == nil || len(a.quarantinedFiles()) > 0 {
+			t.Errorf("Restore() with an unwritable backup path = %v, quarantined %v; want an error and no files moved",
+				err, a.quarantinedFiles())
 		}
+
 		must(t, os.Remove(backup))
-		a.restore(RestoreOptions{})
-		n.isFilled(a)
+		a.mustRestore(RestoreOptions{})
+		n.checkFilled(a)
 	})
 }
 
-func TestAGapBelowTheSnapshotIsDroppedButAWrongLastKeyIsDamage(t *testing.T) {
-	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+// A gap in the log is harmless if a snapshot covers it, but a corrupt key on the last entry counts as damage.
+func TestInspectLogGapAndCorruptLastKey(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		a := n.startServers(1)[0]
 		a.fill()
 		r := a.catalog.local.current()
 		must(t, errors.Join(r.raft.Snapshot().Error(), a.set("last", "value")))
 		last := r.raft.LastIndex()
 		a.crash()
-		store := smallLog(t, filepath.Join(a.dir(), logFile))
+
+		store := openTestLog(t, filepath.Join(a.dir(), logFile))
 		must(t, errors.Join(store.DeleteRange(5, 5), store.SetUint64(appliedKey, 0), store.Close()))
 		if in, err := inspect(a.dir()); err != nil || in.badEntries == nil || in.damage != nil {
-			t.Errorf("inspect with a gap = %+v, %v; want only bad entries", in, err)
+			t.Errorf("inspect() with a gap in the log = %+v, %v; want badEntries set and no damage", in, err)
 		}
+
 		const checksumTag = 0x2d // the first byte after a key
 		lowerKey := func(content []byte) []byte {
 			return bytes.ReplaceAll(content, append(indexKey(last), checksumTag), append(indexKey(3), checksumTag))
 		}
-		fault{logFile, lowerKey}.strike(a)
+		fault{logFile, lowerKey}.inject(a)
 		if in, err := inspect(a.dir()); err != nil || in.damage == nil {
-			t.Errorf("inspect with a wrong last key = %+v, %v; want damage", in, err)
+			t.Errorf("inspect() with a corrupt last key = %+v, %v; want damage to be reported", in, err)
 		}
 	})
 }

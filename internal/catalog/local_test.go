@@ -13,33 +13,39 @@ import (
 	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
-func TestAReplicaKeepsItsLogWhileItKeepsItsName(t *testing.T) {
+// A replica must keep its log for as long as it keeps its name. Otherwise, it could vote twice in one term.
+func TestResetKeepsLogIfIdentitySaveFails(t *testing.T) {
 	dir := t.TempDir()
 	log := filepath.Join(dir, logFile)
-	if err := errors.Join(os.WriteFile(log, nil, 0o600),
-		os.Mkdir(filepath.Join(dir, identityFile), 0o700)); err != nil {
+	err := errors.Join(os.WriteFile(log, nil, 0o600), os.Mkdir(filepath.Join(dir, identityFile), 0o700))
+	if err != nil {
 		t.Fatal(err)
 	}
+
 	l := &localReplica{cfg: Config{Dir: dir, NoSync: true}}
 	if err := l.reset(); err == nil {
-		t.Error("reset = nil; want an error, because a directory is in the place of the identity")
+		t.Error("reset() succeeded although the identity path is a directory; want an error")
 	}
 	if _, err := os.Stat(log); err != nil {
-		t.Errorf("Stat of the log = %v; want the log kept", err)
+		t.Errorf("Stat(log) after a failed reset = %v; want nil", err)
 	}
 }
 
-// The directory can be replaced in the middle of a change, and Raft takes snapshots at any time.
-func TestNoStepWritesToAReplacedDirectory(t *testing.T) {
-	dir, log := t.TempDir(), slog.New(slog.DiscardHandler)
+// Every step that writes files must check the data directory, because the directory can be replaced between steps and
+// Raft can take a snapshot at any time.
+func TestReplicaRejectsReplacedDirectory(t *testing.T) {
+	dir := t.TempDir()
+	log := slog.New(slog.DiscardHandler)
 	guard, err := dirguard.New(dir)
 	must(t, err)
 	snapshots, err := openSnapshots(dir, log)
 	must(t, err)
+
 	must(t, os.Rename(dir, dir+".hidden"))
 	must(t, os.Mkdir(dir, 0o700))
 
-	cfg, id := Config{Dir: dir, DirGuard: guard, Server: true, NoSync: true}, identity{Raft: "a"}
+	cfg := Config{Dir: dir, DirGuard: guard, Server: true, NoSync: true}
+	id := identity{Raft: "a"}
 	l := &localReplica{cfg: cfg, log: log}
 	_, snapshotErr := watchedSnapshots{snapshots, &replica{cfg: cfg}}.Create(1, 1, 1, raft.Configuration{}, 1, nil)
 	_, failed := l.start(t.Context(), id)
@@ -55,6 +61,7 @@ func TestNoStepWritesToAReplacedDirectory(t *testing.T) {
 			t.Errorf("%s = %v; want ErrReplaced", step, err)
 		}
 	}
+
 	if files, err := os.ReadDir(dir); err != nil || len(files) > 0 {
 		t.Errorf("ReadDir = %v, %v; want no files", files, err)
 	}

@@ -13,63 +13,70 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// killEnv names the store that a process of the test writes to until it is killed.
+// killEnv is the environment variable that passes the log store's path to the helper process.
 const killEnv = "CATALOG_TEST_LOG"
 
-// TestWriteUntilKilled is the process that TestAKilledProcessHasLostNoAcknowledgedEntry starts.
-func TestWriteUntilKilled(t *testing.T) {
+// TestLogStoreHelperProcess runs as a child process of TestLogStoreSurvivesKill. It writes entries until it is killed.
+func TestLogStoreHelperProcess(t *testing.T) {
 	path := os.Getenv(killEnv)
 	if path == "" {
-		t.Skip("only for the process that is killed")
+		t.Skip("helper process for TestLogStoreSurvivesKill")
 	}
-	s := smallLog(t, path)
+
+	s := openTestLog(t, path)
 	next := uint64(1)
 	if last, _ := s.LastIndex(); last > 0 {
 		next = last + 1
 	}
+
 	for size := uint64(1); ; size = size%7 + 1 {
-		put(t, s, next, next+size-1)
+		storeEntries(t, s, next, next+size-1)
 		next += size
 		fmt.Println("acknowledged", next-1)
 		if next%50 < 7 && next > 100 {
 			first, _ := s.FirstIndex()
-			drop(t, s, first, next-60)
+			deleteEntries(t, s, first, next-60)
 		}
 	}
 }
 
-func TestAKilledProcessHasLostNoAcknowledgedEntry(t *testing.T) {
+func TestLogStoreSurvivesKill(t *testing.T) {
 	testsize.SkipIfShort(t)
 	path := filepath.Join(t.TempDir(), "raft.db")
+
 	for round := range 8 {
 		acknowledged := writeAndKill(t, path, 15+10*round)
-		s := smallLog(t, path)
+
+		s := openTestLog(t, path)
 		first, _ := s.FirstIndex()
 		last, _ := s.LastIndex()
 		if last < acknowledged {
-			t.Fatalf("round %d: the log ends at %d; %d was acknowledged", round, last, acknowledged)
+			t.Fatalf("round %d: LastIndex() = %d; want at least the acknowledged index %d", round, last, acknowledged)
 		}
-		has(t, s, first, last)
+		checkEntries(t, s, first, last)
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-// writeAndKill runs a process that writes, kills it after some batches, and returns what it has acknowledged.
+// writeAndKill starts the helper process, kills it after the given number of batches, and returns the last index that
+// it acknowledged.
 func writeAndKill(t *testing.T, path string, batches int) uint64 {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestWriteUntilKilled$", "-test.v")
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestLogStoreHelperProcess$", "-test.v")
 	cmd.Env = append(os.Environ(), killEnv+"="+path)
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	timer := time.AfterFunc(time.Minute, func() { _ = cmd.Process.Kill() })
 	defer timer.Stop()
+
 	var acknowledged uint64
 	killed := false
 	for lines := bufio.NewScanner(out); lines.Scan(); {
@@ -80,14 +87,15 @@ func writeAndKill(t *testing.T, path string, batches int) uint64 {
 			}
 			batches--
 		}
-		if batches <= 0 && !killed { // what it wrote until it died is read to the end
+		if batches <= 0 && !killed { // keep reading afterwards to collect the remaining output
 			killed = true
 			_ = cmd.Process.Kill()
 		}
 	}
+
 	_ = cmd.Wait()
 	if !killed {
-		t.Fatalf("the process ended by itself: %v", cmd.ProcessState)
+		t.Fatalf("helper process exited before writing all batches: %v", cmd.ProcessState)
 	}
 	return acknowledged
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// gathered are the values of all metrics, by name and label.
-func gathered(t *testing.T, c prometheus.Collector) map[string]float64 {
+// gatherMetrics returns the collector's metric values, keyed by metric name and label values.
+func gatherMetrics(t *testing.T, c prometheus.Collector) map[string]float64 {
 	t.Helper()
 	reg := prometheus.NewPedanticRegistry()
 	reg.MustRegister(c)
@@ -17,6 +17,7 @@ func gathered(t *testing.T, c prometheus.Collector) map[string]float64 {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	values := map[string]float64{}
 	for _, family := range families {
 		for _, m := range family.GetMetric() {
@@ -32,16 +33,17 @@ func gathered(t *testing.T, c prometheus.Collector) map[string]float64 {
 	return values
 }
 
-func TestMetricsShowTheCatalogAsItIs(t *testing.T) {
-	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+func TestMetricsReflectCatalogState(t *testing.T) {
+	withNetwork(t, 1, func(t *testing.T, n *fakeNetwork) {
 		f := n.add("a", "")
 		f.start()
-		n.until(5*time.Second, "a catalog", func() bool { return f.set("k", "v") == nil })
+		n.waitFor(5*time.Second, "a write to succeed", func() bool { return f.set("k", "v") == nil })
 		if err := f.push("r", "t", "x"); err != nil {
 			t.Fatal(err)
 		}
-		n.reads("r", "t", "x")
-		got := gathered(t, f.catalog.Collector())
+		n.checkTag("r", "t", "x")
+
+		got := gatherMetrics(t, f.catalog.Collector())
 		for name, want := range map[string]float64{
 			"p2pd_catalog_leader":                1,
 			"p2pd_catalog_voters":                1,
@@ -56,12 +58,14 @@ func TestMetricsShowTheCatalogAsItIs(t *testing.T) {
 			"p2pd_catalog_request_seconds read":  1,
 		} {
 			if got, ok := got[name]; !ok || got != want {
-				t.Errorf("%s = %v, %v; want %v", name, got, ok, want)
+				t.Errorf("metric %s = %v (present: %v); want %v", name, got, ok, want)
 			}
 		}
+
 		if got["p2pd_catalog_applied_index"] == 0 ||
 			got["p2pd_catalog_applied_index"] > got["p2pd_catalog_commit_index"] {
-			t.Errorf("applied %v, commit %v", got["p2pd_catalog_applied_index"], got["p2pd_catalog_commit_index"])
+			t.Errorf("applied index = %v, commit index = %v; want 0 < applied <= commit",
+				got["p2pd_catalog_applied_index"], got["p2pd_catalog_commit_index"])
 		}
 	})
 }

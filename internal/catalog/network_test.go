@@ -32,83 +32,83 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// fakeNetwork is a farm's network in memory: it delays, and cuts pairs of nodes apart. A cut link swallows what is
-// sent.
+// fakeNetwork is an in-memory network that can delay messages and partition nodes. Messages sent across a partition
+// are silently dropped.
 type fakeNetwork struct {
 	t       testing.TB
 	dir     string
-	witness *witness   // or nil
-	real    bool       // calls go through gRPC itself
-	rand    *rand.Rand // under mu
+	writers *writerGroup // nil unless startWriters was called
+	useGRPC bool         // send RPCs through real gRPC connections
+	rand    *rand.Rand   // guarded by mu
 
-	mu       sync.Mutex
-	nodes    map[string]*fakeNode
-	cut      map[[2]string]bool
-	dead     map[string]bool // the power is off
-	lie      member.State    // what gossip says of all other nodes instead of the truth, or ""
-	users    Authorizer      // of the farm, or nil
-	observer Observer        // of all nodes, or nil
-	seen     map[[2]string]*gossipView
-	delay    time.Duration // at most, one way
-	slow     map[string]time.Duration
-	stop     chan struct{}
-	done     sync.WaitGroup
+	mu          sync.Mutex
+	nodes       map[string]*fakeNode
+	cut         map[[2]string]bool
+	dead        map[string]bool // nodes that have crashed
+	forgedState member.State    // if set, gossip falsely reports this state for all other nodes
+	authorizer  Authorizer      // shared by all nodes; may be nil
+	observer    Observer        // shared by all nodes; may be nil
+	seen        map[[2]string]*gossipView
+	delay       time.Duration // maximum one-way latency
+	diskDelay   map[string]time.Duration
+	stop        chan struct{}
+	done        sync.WaitGroup
 }
 
-// gossipView is what one node's gossip knows of another.
+// gossipView records one node's view of another node's liveness.
 type gossipView struct {
 	since, lost, gone time.Time
 }
 
-// fakeNode is a host: its disk stays when its node ends.
+// fakeNode is a simulated host. Its files persist across restarts.
 type fakeNode struct {
-	net     *fakeNetwork
-	id      string
-	zone    string
-	agent   bool
-	expect  int
-	founds  bool         // its first start founds the catalog, as that of a node without join does
-	state   member.State // as it announces it
-	started time.Time
-	boots   int
-	pace    time.Duration // of a clock that goes as it likes: how long the node is a second to itself
+	net         *fakeNetwork
+	id          string
+	zone        string
+	agent       bool
+	expect      int
+	bootstraps  bool         // bootstrap the catalog on first start, like a node with no join address
+	state       member.State // the state announced through gossip
+	started     time.Time
+	boots       int
+	raftTimeout time.Duration // overrides the heartbeat and lease timeouts to simulate clock drift
 
-	calledOthers                atomic.Int64
-	catalogVersion, planVersion atomic.Uint64 // as it announces them
-	writtenCatalog              atomic.Value  // a string
+	outgoingCalls               atomic.Int64
+	catalogVersion, planVersion atomic.Uint64 // the versions announced through gossip
+	writtenCatalog              atomic.Value  // the catalog ID (a string) passed to AnnounceWritten
 
-	restored string      // the last attachment
-	readOnly atomic.Bool // the disk takes no writes
+	restored string      // the most recently restored backup attachment
+	readOnly atomic.Bool // makes disk writes fail
 
 	catalog  *Catalog
 	desc     *grpc.ServiceDesc
 	impl     any
 	listener *fakeListener
-	server   *grpc.Server // with real calls
+	server   *grpc.Server // nil unless the network uses real gRPC
 	calls    *bufconn.Listener
 	conns    map[string]*grpc.ClientConn
 	cancel   context.CancelFunc
-	ended    chan error
+	runErr   chan error
 }
 
 func newNetwork(t testing.TB, seed uint64) *fakeNetwork {
 	n := &fakeNetwork{
-		t:     t,
-		dir:   testDir(t),
-		rand:  rand.New(rand.NewPCG(seed, 1)),
-		nodes: map[string]*fakeNode{},
-		cut:   map[[2]string]bool{},
-		dead:  map[string]bool{},
-		seen:  map[[2]string]*gossipView{},
-		delay: 2 * time.Millisecond,
-		slow:  map[string]time.Duration{},
-		stop:  make(chan struct{}),
+		t:         t,
+		dir:       testDir(t),
+		rand:      rand.New(rand.NewPCG(seed, 1)),
+		nodes:     map[string]*fakeNode{},
+		cut:       map[[2]string]bool{},
+		dead:      map[string]bool{},
+		seen:      map[[2]string]*gossipView{},
+		delay:     2 * time.Millisecond,
+		diskDelay: map[string]time.Duration{},
+		stop:      make(chan struct{}),
 	}
 	n.done.Go(n.gossip)
 	return n
 }
 
-// testDir is a directory in memory where there is one: thousands of small files would wait for the disk.
+// testDir returns a temporary directory, in memory if possible, because writing thousands of files to disk is slow.
 func testDir(t testing.TB) string {
 	dir, err := os.MkdirTemp("/dev/shm", "catalog")
 	if err != nil {
@@ -118,34 +118,37 @@ func testDir(t testing.TB) string {
 	return dir
 }
 
-// gossip keeps what nodes know of each other.
+// gossip periodically updates each node's view of the other nodes until the network is closed.
 func (n *fakeNetwork) gossip() {
 	tick := time.NewTicker(200 * time.Millisecond)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-n.stop:
 			return
 		case <-tick.C:
-			n.look()
+			n.updateViews()
 		}
 	}
 }
 
-func (n *fakeNetwork) look() {
+func (n *fakeNetwork) updateViews() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	for a, viewer := range n.nodes {
 		for b, node := range n.nodes {
 			if a == b || viewer.catalog == nil {
 				continue
 			}
-			there := node.catalog != nil && !n.cut[pair(a, b)]
+
+			reachable := node.catalog != nil && !n.cut[pair(a, b)]
 			s := n.seen[[2]string{a, b}]
 			switch {
-			case there && s == nil:
+			case reachable && s == nil:
 				n.seen[[2]string{a, b}] = &gossipView{since: time.Now()}
-			case there:
+			case reachable:
 				s.lost = time.Time{}
 				if !s.gone.IsZero() {
 					s.gone = time.Time{}
@@ -167,10 +170,11 @@ func pair(a, b string) [2]string {
 	return [2]string{a, b}
 }
 
-// split cuts every link between nodes of different sides; nodes of no side keep their links.
+// split partitions the network into the given groups. Nodes that are not in any group can still reach all nodes.
 func (n *fakeNetwork) split(sides ...[]string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	n.cut = map[[2]string]bool{}
 	for i, side := range sides {
 		for _, other := range sides[i+1:] {
@@ -185,15 +189,17 @@ func (n *fakeNetwork) split(sides ...[]string) {
 
 func (n *fakeNetwork) heal() { n.split() }
 
-// hop waits as long as a message takes, and tells whether it arrives.
-func (n *fakeNetwork) hop(from, to string) bool {
+// transmit sleeps for a random network latency and reports whether the message is delivered.
+func (n *fakeNetwork) transmit(from, to string) bool {
 	n.mu.Lock()
 	d := time.Duration(0)
 	if n.delay > 0 {
 		d = time.Duration(n.rand.Int64N(int64(n.delay))) + 1
 	}
 	n.mu.Unlock()
+
 	time.Sleep(d)
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return !n.cut[pair(from, to)] && !n.dead[from] && !n.dead[to]
@@ -211,18 +217,18 @@ func (n *fakeNetwork) ids() []string {
 	return slices.Sorted(maps.Keys(n.nodes))
 }
 
-// add adds a host that is not started yet. The first one founds the farm's catalog at its first start.
+// add adds a server without starting it. The first server added bootstraps the catalog when it first starts.
 func (n *fakeNetwork) add(id, zone string) *fakeNode {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	f := &fakeNode{net: n, id: id, zone: zone, founds: len(n.nodes) == 0, expect: 3, state: member.Active}
+	f := &fakeNode{net: n, id: id, zone: zone, bootstraps: len(n.nodes) == 0, expect: 3, state: member.Active}
 	n.nodes[id] = f
 	return f
 }
 
 func (f *fakeNode) dir() string { return filepath.Join(f.net.dir, f.id) }
 
-// start runs the node on what its disk has.
+// start starts the node, using any files left by its previous run.
 func (f *fakeNode) start() {
 	f.net.t.Helper()
 	cfg := Default()
@@ -233,18 +239,20 @@ func (f *fakeNode) start() {
 	cfg.SnapshotInterval = 5 * time.Second
 	cfg.TrailingLogs = 20
 	cfg.BeforeSync = f.sync
-	if f.pace > 0 {
-		cfg.Heartbeat = f.pace
-		cfg.Lease = f.pace
+	if f.raftTimeout > 0 {
+		cfg.Heartbeat = f.raftTimeout
+		cfg.Lease = f.raftTimeout
 	}
+
 	f.net.mu.Lock()
 	f.boots++
 	cfg.Server = !f.agent
 	cfg.Expect = f.expect
-	if f.founds && f.boots == 1 {
+	if f.bootstraps && f.boots == 1 {
 		cfg.Expect = 1
 	}
 	f.net.mu.Unlock()
+
 	log := slog.New(slog.DiscardHandler)
 	if *nodeLog != "" {
 		var level slog.Level
@@ -253,10 +261,11 @@ func (f *fakeNode) start() {
 		}
 		log = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level})).With("node", f.id)
 	}
+
 	listener := &fakeListener{id: f.id, arrived: make(chan net.Conn), closed: make(chan struct{})}
 	c, err := Open(cfg, Parts{
 		Farm:              f,
-		Authorizer:        f.net.users,
+		Authorizer:        f.net.authorizer,
 		Streams:           listener,
 		Dial:              f.dialStream,
 		Conn:              f.conn,
@@ -266,38 +275,41 @@ func (f *fakeNode) start() {
 		RestoreAttachment: func(b []byte) error { f.restored = string(b); return nil },
 	}, log)
 	if err != nil {
-		f.net.t.Fatalf("Open(%s) = %v", f.id, err)
+		f.net.t.Fatalf("Open() on %s = %v; want nil", f.id, err)
 	}
+
 	c.Register(f)
-	if f.net.real {
+	if f.net.useGRPC {
 		f.serve(c)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
+	runErr := make(chan error, 1)
 	f.net.mu.Lock()
 	f.catalog = c
 	f.listener = listener
 	f.cancel = cancel
-	f.ended = ended
+	f.runErr = runErr
 	f.started = time.Now()
 	delete(f.net.dead, f.id)
 	f.net.mu.Unlock()
-	go func() { ended <- c.Run(ctx, f.net.observer) }()
+
+	go func() { runErr <- c.Run(ctx, f.net.observer) }()
 	if cfg.Expect == 1 {
-		f.net.until(time.Minute, "a catalog", func() bool { return c.ID() != "" })
+		f.net.waitFor(time.Minute, "the catalog to be bootstrapped", func() bool { return c.ID() != "" })
 	}
 }
 
-// crash ends the node as a power cut does: nobody hears from it again. Its disk keeps what was stored.
+// crash simulates a power failure by disconnecting the node before stopping it. The node's files are preserved.
 func (f *fakeNode) crash() {
 	f.net.mu.Lock()
 	f.net.dead[f.id] = true
 	f.net.mu.Unlock()
-	f.end()
+	f.stop()
 }
 
-// end ends the node in peace.
-func (f *fakeNode) end() {
+// stop shuts the node down gracefully.
+func (f *fakeNode) stop() {
 	f.net.t.Helper()
 	f.net.mu.Lock()
 	c := f.catalog
@@ -306,38 +318,43 @@ func (f *fakeNode) end() {
 	if c == nil {
 		return
 	}
+
 	f.cancel()
-	if err := <-f.ended; err != nil {
-		f.net.t.Errorf("Run(%s) = %v", f.id, err)
+	if err := <-f.runErr; err != nil {
+		f.net.t.Errorf("Run() on %s = %v; want nil", f.id, err)
 	}
 	if f.server != nil {
 		f.server.Stop()
 	}
 }
 
-// serve answers calls through gRPC.
+// serve starts a gRPC server for the catalog on an in-memory listener.
 func (f *fakeNode) serve(c *Catalog) {
-	server, listener := grpc.NewServer(), bufconn.Listen(64<<10)
+	server := grpc.NewServer()
+	listener := bufconn.Listen(64 << 10)
 	c.Register(server)
+
 	f.net.mu.Lock()
 	f.server = server
 	f.calls = listener
 	f.net.mu.Unlock()
+
 	go func() { _ = server.Serve(listener) }()
 }
 
-// wipe empties the disk of a node that does not run.
+// wipe deletes all files of a stopped node.
 func (f *fakeNode) wipe() {
 	if err := os.RemoveAll(f.dir()); err != nil {
 		f.net.t.Fatal(err)
 	}
 }
 
-// sync is how slow the disk is.
+// sync simulates a slow or read-only disk. It is the node's BeforeSync hook.
 func (f *fakeNode) sync() error {
 	f.net.mu.Lock()
-	d := f.net.slow[f.id]
+	d := f.net.diskDelay[f.id]
 	f.net.mu.Unlock()
+
 	time.Sleep(d)
 	if f.readOnly.Load() {
 		return syscall.EROFS
@@ -345,23 +362,26 @@ func (f *fakeNode) sync() error {
 	return nil
 }
 
-// close ends all nodes and the network.
+// close stops all nodes and shuts down the network.
 func (n *fakeNetwork) close() {
 	n.heal()
-	if n.witness != nil {
-		n.witness.end()
+	if n.writers != nil {
+		n.writers.finish()
 	}
+
 	var all sync.WaitGroup
 	for _, f := range n.nodes {
 		all.Go(f.crash)
 	}
 	all.Wait()
+
 	for _, f := range n.nodes {
 		for _, c := range f.conns {
 			_ = c.Close()
 		}
 	}
-	time.Sleep(time.Second) // raft lets its last streams end by themselves
+
+	time.Sleep(time.Second) // raft closes its remaining streams asynchronously
 	close(n.stop)
 	n.done.Wait()
 }
@@ -370,6 +390,7 @@ func (n *fakeNetwork) close() {
 func (f *fakeNode) Members() []member.Member {
 	f.net.mu.Lock()
 	defer f.net.mu.Unlock()
+
 	var all []member.Member
 	for _, id := range slices.Sorted(maps.Keys(f.net.nodes)) {
 		if m, ok := f.lookup(id); ok {
@@ -391,6 +412,7 @@ func (f *fakeNode) lookup(id string) (member.Member, bool) {
 	if !ok {
 		return member.Member{}, false
 	}
+
 	m := member.Member{
 		ID:       id,
 		BootID:   fmt.Sprintf("%s-%d", id, node.boots),
@@ -400,20 +422,23 @@ func (f *fakeNode) lookup(id string) (member.Member, bool) {
 		Since:    f.started,
 		Server:   !node.agent,
 	}
-	m.CatalogVersion, m.PlanVersion = node.catalogVersion.Load(), node.planVersion.Load()
+	m.CatalogVersion = node.catalogVersion.Load()
+	m.PlanVersion = node.planVersion.Load()
 	m.WrittenCatalog, _ = node.writtenCatalog.Load().(string)
 	if id == f.id {
 		return m, true
 	}
+
 	s := f.net.seen[[2]string{f.id, id}]
 	if s == nil {
 		return member.Member{}, false
 	}
+
 	m.Since = s.since
 	m.GoneSince = s.gone
 	switch {
-	case f.net.lie != "":
-		m.State = f.net.lie
+	case f.net.forgedState != "":
+		m.State = f.net.forgedState
 	case !s.gone.IsZero() && node.state == member.Draining:
 		m.State = member.Left
 	case !s.gone.IsZero():
@@ -422,7 +447,7 @@ func (f *fakeNode) lookup(id string) (member.Member, bool) {
 	return m, true
 }
 
-// fakeListener gives the streams that arrive.
+// fakeListener is a net.Listener that accepts in-memory streams.
 type fakeListener struct {
 	id      string
 	arrived chan net.Conn
@@ -446,7 +471,7 @@ func (l *fakeListener) Close() error {
 
 func (l *fakeListener) Addr() net.Addr { return netAddress(l.id) }
 
-// running is the node at an address, if it runs.
+// running returns the node with the given ID, or nil if it is not running.
 func (n *fakeNetwork) running(id string) *fakeNode {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -459,7 +484,7 @@ func (n *fakeNetwork) running(id string) *fakeNode {
 var errConnRefused = errors.New("connection refused")
 
 func (f *fakeNode) dialStream(ctx context.Context, address string) (net.Conn, error) {
-	if !f.net.hop(f.id, address) {
+	if !f.net.transmit(f.id, address) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
@@ -467,6 +492,7 @@ func (f *fakeNode) dialStream(ctx context.Context, address string) (net.Conn, er
 	if to == nil {
 		return nil, errConnRefused
 	}
+
 	here, there := net.Pipe()
 	select {
 	case to.listener.arrived <- &fakeStream{Conn: there, net: f.net, from: address, to: f.id}:
@@ -478,7 +504,7 @@ func (f *fakeNode) dialStream(ctx context.Context, address string) (net.Conn, er
 	}
 }
 
-// fakeStream is one end of a stream. Once something was lost on it, nothing arrives any more.
+// fakeStream is one end of an in-memory stream. After one write is dropped, all later writes are dropped too.
 type fakeStream struct {
 	net.Conn
 	net      *fakeNetwork
@@ -490,7 +516,7 @@ type fakeStream struct {
 func (s *fakeStream) PeerID() string { return s.to }
 
 func (s *fakeStream) Write(b []byte) (int, error) {
-	if !s.broken && !s.net.hop(s.from, s.to) {
+	if !s.broken && !s.net.transmit(s.from, s.to) {
 		s.broken = true
 	}
 	if s.broken {
@@ -503,8 +529,8 @@ func (s *fakeStream) Write(b []byte) (int, error) {
 func (f *fakeNode) RegisterService(desc *grpc.ServiceDesc, impl any) { f.desc, f.impl = desc, impl }
 
 func (f *fakeNode) conn(address string) (grpc.ClientConnInterface, error) {
-	f.calledOthers.Add(1)
-	if f.net.real {
+	f.outgoingCalls.Add(1)
+	if f.net.useGRPC {
 		return f.realConn(address)
 	}
 	return fakeConn{f.net, f.id, address}, nil
@@ -516,6 +542,7 @@ func (f *fakeNode) realConn(address string) (grpc.ClientConnInterface, error) {
 	if c := f.conns[address]; c != nil {
 		return c, nil
 	}
+
 	c, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			if to := f.net.running(address); to != nil {
@@ -532,30 +559,32 @@ func (f *fakeNode) realConn(address string) (grpc.ClientConnInterface, error) {
 	return c, err
 }
 
-// fakeConn calls a service in memory.
+// fakeConn is a gRPC client connection that calls the target node's handlers directly.
 type fakeConn struct {
 	net      *fakeNetwork
 	from, to string
 }
 
 func (c fakeConn) Invoke(ctx context.Context, method string, args, reply any, _ ...grpc.CallOption) error {
-	if !c.net.hop(c.from, c.to) {
+	if !c.net.transmit(c.from, c.to) {
 		<-ctx.Done()
 		return status.FromContextError(ctx.Err()).Err()
 	}
 	to := c.net.running(c.to)
-	if to == nil || to.agent { // package peers sends no call of the catalog to an agent
+	if to == nil || to.agent { // package peers never sends catalog RPCs to an agent
 		return status.Error(codes.Unavailable, "connection refused")
 	}
+
 	request := proto.Clone(args.(proto.Message))
 	i := slices.IndexFunc(to.desc.Methods, func(m grpc.MethodDesc) bool {
 		return "/"+to.desc.ServiceName+"/"+m.MethodName == method
 	})
-	got, err := to.desc.Methods[i].Handler(to.impl, calledBy(ctx, c.from), func(into any) error {
+	got, err := to.desc.Methods[i].Handler(to.impl, withCaller(ctx, c.from), func(into any) error {
 		proto.Merge(into.(proto.Message), request)
 		return nil
 	}, nil)
-	if !c.net.hop(c.to, c.from) || c.net.running(c.to) != to {
+
+	if !c.net.transmit(c.to, c.from) || c.net.running(c.to) != to {
 		<-ctx.Done()
 		return status.FromContextError(ctx.Err()).Err()
 	}
@@ -565,22 +594,23 @@ func (c fakeConn) Invoke(ctx context.Context, method string, args, reply any, _ 
 	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
 	}
+
 	proto.Merge(reply.(proto.Message), got.(proto.Message))
 	return nil
 }
 
-// NewStream calls LastState, the only stream.
+// NewStream starts a call to LastState, which is the only streaming RPC.
 func (c fakeConn) NewStream(
 	ctx context.Context, _ *grpc.StreamDesc, _ string, _ ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
 	to := c.net.running(c.to)
-	if to == nil || !c.net.hop(c.from, c.to) {
+	if to == nil || !c.net.transmit(c.from, c.to) {
 		return nil, errConnRefused
 	}
 	return &lastStateCall{to: to.impl.(*server)}, ctx.Err()
 }
 
-// A lastStateCall is the client's end of a stream. It runs the whole call when it gets the request.
+// A lastStateCall is the client side of a LastState stream. SendMsg runs the handler and buffers all of its replies.
 type lastStateCall struct {
 	grpc.ClientStream
 	to      *server
@@ -612,25 +642,25 @@ func (r *lastStateReplies) Send(m *catalogpb.LastStateReply) error {
 	return nil
 }
 
-// addAgent adds a host with an agent token that is not started yet.
+// addAgent adds an agent without starting it.
 func (n *fakeNetwork) addAgent(id string) *fakeNode {
 	f := n.add(id, "")
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	f.agent = true
-	f.founds = false
+	f.bootstraps = false
 	return f
 }
 
-// drain makes the node announce that it drains.
+// drain makes the node announce that it is draining.
 func (f *fakeNode) drain() {
 	f.net.mu.Lock()
 	defer f.net.mu.Unlock()
 	f.state = member.Draining
 }
 
-// bubble runs f in virtual time with a network of its own.
-func bubble(t *testing.T, seed uint64, f func(t *testing.T, n *fakeNetwork)) {
+// withNetwork runs f in virtual time with a new fakeNetwork.
+func withNetwork(t *testing.T, seed uint64, f func(t *testing.T, n *fakeNetwork)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t, seed)
 		defer n.close()
@@ -638,13 +668,14 @@ func bubble(t *testing.T, seed uint64, f func(t *testing.T, n *fakeNetwork)) {
 	})
 }
 
-// view returns the state of the node's replica with everything that was committed before the call; false when the node
-// has no replica, or one that does not catch up.
+// view returns the state of the node's replica, including every entry committed before the call. It returns false if
+// the node has no replica or the replica does not catch up within five seconds.
 func (f *fakeNode) view() (state.View, bool) {
 	r := f.catalog.local.current()
 	if r == nil {
 		return state.View{}, false
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	index, err := f.catalog.Index(ctx)
@@ -654,13 +685,13 @@ func (f *fakeNode) view() (state.View, bool) {
 	return r.machine.View(), true
 }
 
-// until waits until ok, and fails the test when that takes longer than limit.
-func (n *fakeNetwork) until(limit time.Duration, what string, ok func() bool) time.Duration {
+// waitFor polls until ok returns true and returns the elapsed time. It fails the test if that takes longer than limit.
+func (n *fakeNetwork) waitFor(limit time.Duration, what string, ok func() bool) time.Duration {
 	n.t.Helper()
 	start := time.Now()
 	for !ok() {
 		if time.Since(start) > limit {
-			n.t.Fatalf("%s: not within %v\n%s", what, limit, n.dump())
+			n.t.Fatalf("waiting for %s: timed out after %v\n%s", what, limit, n.dump())
 		}
 		time.Sleep(50 * time.Millisecond)
 	}
@@ -672,10 +703,10 @@ func (n *fakeNetwork) dump() string {
 	for _, id := range slices.Sorted(maps.Keys(n.nodes)) {
 		if f := n.running(id); f != nil {
 			s, servers := f.catalog.Status(), f.catalog.route().servers
-			fmt.Fprintf(&b, "%s: %s of %s, leader %q, term %d, applied %d, %q:",
+			fmt.Fprintf(&b, "%s: state %s, catalog %s, leader %q, term %d, applied %d, problem %q, servers:",
 				id, s.State, s.Catalog, s.Leader, s.Term, s.Applied, s.Problem)
 			for _, server := range servers {
-				fmt.Fprintf(&b, " %s(votes: %v)", server.GetNode(), server.GetVoter())
+				fmt.Fprintf(&b, " %s(voter: %v)", server.GetNode(), server.GetVoter())
 			}
 			b.WriteByte('\n')
 		} else {

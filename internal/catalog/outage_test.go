@@ -12,16 +12,19 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-func TestWithoutAQuorumABurstOfRequestsIsAnsweredAtOnce(t *testing.T) {
-	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(7)
+// Without a quorum, reads fail within two seconds. Once a node has detected the outage, only one request at a time
+// waits for a leader, and the other requests fail immediately.
+func TestOutageFailsRequestBurstQuickly(t *testing.T) {
+	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
+		all := n.addServers(7)
 		for _, f := range all {
 			f.start()
 		}
-		n.votersAre(40*time.Second, 5)
+		n.waitForVoters(40*time.Second, 5)
 		if err := all[6].push("r", "t", "x"); err != nil {
 			t.Fatal(err)
 		}
+
 		var voters []*fakeNode
 		for _, v := range all[0].catalog.Status().Voters {
 			voters = append(voters, n.running(v.Node))
@@ -30,6 +33,7 @@ func TestWithoutAQuorumABurstOfRequestsIsAnsweredAtOnce(t *testing.T) {
 			f.crash()
 		}
 		lost := time.Now()
+
 		const limit = 2 * time.Second
 		var waited atomic.Int64
 		var wg sync.WaitGroup
@@ -38,6 +42,7 @@ func TestWithoutAQuorumABurstOfRequestsIsAnsweredAtOnce(t *testing.T) {
 				if n.running(f.id) == nil {
 					continue
 				}
+
 				wg.Go(func() {
 					began := time.Now()
 					_, _, err := f.catalog.Tag(t.Context(), "r", "t", false)
@@ -47,21 +52,23 @@ func TestWithoutAQuorumABurstOfRequestsIsAnsweredAtOnce(t *testing.T) {
 					}
 					if took > limit ||
 						err != nil && !errors.Is(err, ErrNoQuorum) || err == nil && began.Sub(lost) > 3*time.Second {
-						t.Errorf("%v after the loss Tag on %s = %v after %v; want %v within %v",
+						t.Errorf("%v after quorum loss: Tag() on %s = %v after %v; want %v within %v",
 							began.Sub(lost), f.id, err, took, ErrNoQuorum, limit)
 					}
 				})
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
+
 		wg.Wait()
-		if n := waited.Load(); n > 4*5 { // on each of 4 nodes one at a time
-			t.Errorf("%d requests looked for a leader within 8 s; want at most 20", n)
+		if n := waited.Load(); n > 4*5 { // each of the 4 remaining nodes lets one request wait at a time
+			t.Errorf("%d requests waited for a leader in 8s; want at most 20", n)
 		}
+
 		for _, f := range voters[:3] {
 			f.start()
 		}
-		took := n.until(8*time.Second, "an answer on all nodes", func() bool {
+		took := n.waitFor(8*time.Second, "reads to succeed on all nodes", func() bool {
 			for _, f := range all {
 				if _, ok, err := f.catalog.Tag(t.Context(), "r", "t", false); err != nil || !ok {
 					return false
@@ -69,36 +76,40 @@ func TestWithoutAQuorumABurstOfRequestsIsAnsweredAtOnce(t *testing.T) {
 			}
 			return true
 		})
-		t.Logf("an answer everywhere %v after the quorum came back", took)
+		t.Logf("all nodes served reads %v after the voters restarted", took)
 	})
 }
 
-// runningFarm starts a farm of seven nodes, waits until it has five voters, and pushes the tag r:t.
-func (n *fakeNetwork) runningFarm() []*fakeNode {
-	all := n.farmOf(7)
+// startFarm starts a farm of seven nodes, waits until it has five voters, and pushes the tag r:t.
+func (n *fakeNetwork) startFarm() []*fakeNode {
+	all := n.addServers(7)
 	for _, f := range all {
 		f.start()
 	}
-	n.votersAre(40*time.Second, 5)
+	n.waitForVoters(40*time.Second, 5)
+
 	if err := all[6].push("r", "t", "x"); err != nil {
 		n.t.Fatal(err)
 	}
-	time.Sleep(5 * time.Second) // all nodes learn who votes
+	time.Sleep(5 * time.Second) // let all nodes learn the list of voters
 	return all
 }
 
-// P7: a failed read would be answered from a replica that may lag, although a quorum can be reached.
-func TestRequestsWaitForTheElectionWhenTheLeaderIsLost(t *testing.T) {
-	seeds(t, 8, func(t *testing.T, n *fakeNetwork) {
-		all := n.runningFarm()
+// Reads wait for an election instead of failing. Otherwise, callers would fall back to a possibly stale replica even
+// though a quorum is reachable (P7).
+func TestReadsWaitForElection(t *testing.T) {
+	withSeeds(t, 8, func(t *testing.T, n *fakeNetwork) {
+		all := n.startFarm()
 		leader := n.nodes[n.leaderStatus().Leader]
 		leader.crash()
+
 		var wg sync.WaitGroup
 		for range 10 {
 			for _, f := range all {
 				if f == leader {
 					continue
 				}
+
 				wg.Go(func() {
 					began := time.Now()
 					_, ok, err := f.catalog.Tag(t.Context(), "r", "t", false)
@@ -114,45 +125,53 @@ func TestRequestsWaitForTheElectionWhenTheLeaderIsLost(t *testing.T) {
 	})
 }
 
-func TestWithoutAQuorumTheVoterThatKnowsMostAnswers(t *testing.T) {
-	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
-		all := n.runningFarm()
+func TestOutageReadsFromMostUpToDateVoter(t *testing.T) {
+	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
+		all := n.startFarm()
 		leader := n.nodes[n.leaderStatus().Leader]
 		followers := slices.DeleteFunc(leader.voterNodes(), func(id string) bool { return id == leader.id })
+
 		behind := n.nodes[followers[0]]
 		behind.crash()
 		if err := leader.push("r", "t", "new"); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, id := range followers[1:] {
 			n.nodes[id].crash()
 		}
 		lost := time.Now()
 		time.Sleep(2 * time.Minute)
 		behind.start()
+
 		for _, f := range all {
 			if n.running(f.id) == nil {
 				continue
 			}
+
 			if _, _, err := f.catalog.Tag(t.Context(), "r", "t", false); !errors.Is(err, ErrNoQuorum) {
 				t.Errorf("Tag on %s = %v; want %v", f.id, err, ErrNoQuorum)
 			}
-			if tag, _, err := f.catalog.Tag(t.Context(), "r", "t",
-				true); tag.Digest != oci.FromBytes(oci.SHA256, []byte("new")) {
-				t.Errorf("stale Tag on %s = %v, %v; want the last push", f.id, tag, err)
+
+			tag, _, err := f.catalog.Tag(t.Context(), "r", "t", true)
+			if tag.Digest != oci.FromBytes(oci.SHA256, []byte("new")) {
+				t.Errorf("stale Tag() on %s = %v, %v; want the most recently pushed digest", f.id, tag, err)
 			}
-			if state, seen := f.catalog.Status().State, f.catalog.LeaderSeen(); state != NoQuorum ||
-				seen.Sub(lost).Abs() > time.Minute {
-				t.Errorf("%s is in state %q, and saw a leader at %v; want %q and about %v",
+
+			state := f.catalog.Status().State
+			seen := f.catalog.LeaderSeen()
+			if state != NoQuorum || seen.Sub(lost).Abs() > time.Minute {
+				t.Errorf("%s: state = %q, LeaderSeen() = %v; want %q and a time within 1m of %v",
 					f.id, state, seen, NoQuorum, lost)
 			}
 		}
 	})
 }
 
-func TestASlowFarmAnswersAllRequests(t *testing.T) {
-	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {
-		all := n.runningFarm()
+func TestReadsSucceedOnSlowNetwork(t *testing.T) {
+	withSeeds(t, 3, func(t *testing.T, n *fakeNetwork) {
+		all := n.startFarm()
+
 		for delay := 100 * time.Millisecond; delay <= 600*time.Millisecond; delay += 100 * time.Millisecond {
 			n.mu.Lock()
 			n.delay = delay
@@ -163,70 +182,83 @@ func TestASlowFarmAnswersAllRequests(t *testing.T) {
 				}
 			}
 		}
+
 		n.mu.Lock()
 		n.delay = time.Millisecond
 		n.mu.Unlock()
-		time.Sleep(5 * time.Second) // slow messages arrive before the test ends
+		time.Sleep(5 * time.Second) // let delayed messages arrive before the test finishes
 	})
 }
 
-func TestTheLeaderIsAskedAlthoughAnOldListOfVotersLacksIt(t *testing.T) {
+// Requests are sent to the leader even if it is missing from an outdated list of voters.
+func TestServersByProgressIncludesLeader(t *testing.T) {
 	c := &Catalog{members: &members{}}
 	old := route{leader: "b", servers: []*catalogpb.Server{{Node: "a", Voter: true}}}
 	if got := c.serversByProgress(old); !slices.Contains(got, "b") {
-		t.Errorf("serversByProgress = %v; want the leader b, too", got)
+		t.Errorf("serversByProgress() = %v; want it to include leader b", got)
 	}
 }
 
-func TestARestartedVoterKnowsASettingThatIsOnlyInItsLog(t *testing.T) {
-	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
-		all := n.runningFarm()
+func TestIsUnsetDuringOutageChecksUnappliedLog(t *testing.T) {
+	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.startFarm()
 		leader := n.nodes[n.leaderStatus().Leader]
 		if _, err := leader.catalog.Apply(t.Context(), "", SetSetting{Key: "rights", Value: []byte("x")}); err != nil {
 			t.Fatal(err)
 		}
-		leader.crash() // before it stores how far it has applied the log
+
+		leader.crash() // crash before the applied index is saved
 		for _, f := range all {
 			if f != leader {
 				f.crash()
 			}
 		}
+
 		leader.start()
-		_, _ = leader.catalog.Setting(t.Context(), "rights", false) // finds no quorum
-		set, other := leader.catalog.IsUnsetDuringOutage("rights"), leader.catalog.IsUnsetDuringOutage("other")
+		_, _ = leader.catalog.Setting(t.Context(), "rights", false) // makes the node detect the outage
+		set := leader.catalog.IsUnsetDuringOutage("rights")
+		other := leader.catalog.IsUnsetDuringOutage("other")
 		if set || !other {
-			t.Errorf("IsUnsetDuringOutage = %v for a setting, %v for a missing one; want false and true", set, other)
+			t.Errorf("IsUnsetDuringOutage() = %v for an existing key, %v for a missing key; want false, true",
+				set, other)
 		}
 	})
 }
 
-func TestANodeThatHasJustStartedWaitsUntilItKnowsTheVoters(t *testing.T) {
-	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(4)
+func TestReadsWaitForVoterDiscovery(t *testing.T) {
+	withSeeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.addServers(4)
 		for _, f := range all[:3] {
 			f.start()
 		}
-		n.votersAre(90*time.Second, 3)
+		n.waitForVoters(90*time.Second, 3)
+
 		late := all[3]
 		late.start()
-		n.until(time.Minute, "other members", func() bool { return len(late.catalog.members.liveServers()) > 0 })
+		n.waitFor(time.Minute, "the new node to discover a server", func() bool {
+			return len(late.catalog.members.liveServers()) > 0
+		})
+
 		if _, err := late.catalog.Setting(t.Context(), "k", true); err != nil {
-			t.Errorf("Setting from any voter = %v; want an answer", err)
+			t.Errorf("stale Setting() on a newly started node = %v; want nil", err)
 		}
 	})
 }
 
-// A node hears of a new leader only every few seconds. A push repeats a write after a call of Index.
-func TestAfterOneReadWritesGoToTheNewLeader(t *testing.T) {
-	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
-		all := n.runningFarm()
-		n.running(all[0].catalog.Status().Leader).end()
+// A node polls for a new leader only every few seconds. A push therefore calls Index before it retries a write, and
+// that call must update the node's route to the leader.
+func TestWritesReachNewLeaderAfterRead(t *testing.T) {
+	withSeeds(t, 5, func(t *testing.T, n *fakeNetwork) {
+		all := n.startFarm()
+		n.running(all[0].catalog.Status().Leader).stop()
+
 		for _, f := range all {
 			if n.running(f.id) == nil {
 				continue
 			}
+
 			if _, err := f.catalog.Index(t.Context()); err != nil {
-				t.Fatalf("Index on %s = %v", f.id, err)
+				t.Fatalf("Index() on %s = %v; want nil", f.id, err)
 			}
 			if err := f.push("r", f.id, "x"); err != nil {
 				t.Errorf("push on %s = %v; want nil", f.id, err)

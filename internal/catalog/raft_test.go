@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A voter is one raft of a farm of one, on disk.
+// A voter is a single-node Raft cluster that stores its state on disk.
 type voter struct {
 	*raft.Raft
 	machine *state.Machine
@@ -23,18 +23,21 @@ type voter struct {
 
 func startVoter(t *testing.T, dir string) voter {
 	t.Helper()
-	store := smallLog(t, filepath.Join(dir, "raft.db"))
+	store := openTestLog(t, filepath.Join(dir, "raft.db"))
 	snapshots, err := raft.NewFileSnapshotStore(dir, 2, io.Discard)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := raft.DefaultConfig()
-	cfg.LocalID, cfg.Logger = "a", hclog.NewNullLogger()
+	cfg.LocalID = "a"
+	cfg.Logger = hclog.NewNullLogger()
 	cfg.HeartbeatTimeout = 50 * time.Millisecond
 	cfg.ElectionTimeout = 50 * time.Millisecond
 	cfg.LeaderLeaseTimeout = 50 * time.Millisecond
 	cfg.CommitTimeout = time.Millisecond
 	cfg.TrailingLogs = 5
+
 	address, transport := raft.NewInmemTransport("a")
 	voters := raft.Configuration{Servers: []raft.Server{{ID: "a", Address: address}}}
 	if known, err := raft.HasExistingState(store, store, snapshots); err != nil {
@@ -44,6 +47,7 @@ func startVoter(t *testing.T, dir string) voter {
 			t.Fatal(err)
 		}
 	}
+
 	m := state.NewMachine()
 	r, err := raft.NewRaft(cfg, m, store, store, snapshots, transport)
 	if err != nil {
@@ -52,8 +56,8 @@ func startVoter(t *testing.T, dir string) voter {
 	return voter{r, m, store}
 }
 
-// P5.
-func TestRaftComesBackFromSnapshotAndLog(t *testing.T) {
+// After a restart, Raft recovers every committed write from the snapshot and the log (P5).
+func TestRaftRecoversFromSnapshotAndLog(t *testing.T) {
 	dir := t.TempDir()
 	for round := range 4 {
 		v := startVoter(t, dir)
@@ -62,12 +66,14 @@ func TestRaftComesBackFromSnapshotAndLog(t *testing.T) {
 				break
 			}
 		}
+
 		if err := v.Barrier(10 * time.Second).Error(); err != nil {
 			t.Fatal(err)
 		}
 		if got := len(v.machine.View().Tags("app", "", 1000)); got != 40*round {
-			t.Fatalf("round %d begins with %d tags; want %d", round, got, 40*round)
+			t.Fatalf("round %d: found %d tags after startup; want %d", round, got, 40*round)
 		}
+
 		for i := range 40 {
 			put := PutManifest{Repository: "app", Descriptor: oci.Descriptor{Digest: digestOf("m")}}
 			put.Tags = []string{fmt.Sprint("t", round, "-", i)}
@@ -76,14 +82,16 @@ func TestRaftComesBackFromSnapshotAndLog(t *testing.T) {
 				t.Fatal(err)
 			}
 			if r := f.Response().(Result); r.Err != nil || r.Index != f.Index() {
-				t.Fatalf("PutManifest = %+v at %d", r, f.Index())
+				t.Fatalf("Apply(PutManifest) = %+v; want success at index %d", r, f.Index())
 			}
+
 			if i == 20 && round != 1 {
 				if err := v.Snapshot().Error(); err != nil {
 					t.Fatal(err)
 				}
 			}
 		}
+
 		if err := v.Shutdown().Error(); err != nil {
 			t.Fatal(err)
 		}

@@ -13,18 +13,18 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-func TestStreamsOfOtherReplicasAreRefused(t *testing.T) {
-	right := &catalogpb.Preface{Protocol: 1, Catalog: "c", FromNode: "a", FromRaft: "ra", ToNode: "b", ToRaft: "rb"}
+func TestStreamRejectsMismatchedPreface(t *testing.T) {
+	valid := &catalogpb.Preface{Protocol: 1, Catalog: "c", FromNode: "a", FromRaft: "ra", ToNode: "b", ToRaft: "rb"}
 	for name, row := range map[string]struct {
 		change func(p *catalogpb.Preface)
 		want   string
 	}{
-		"right":               {func(*catalogpb.Preface) {}, ""},
-		"later protocol":      {func(p *catalogpb.Preface) { p.Protocol = 2 }, "protocol 2"},
-		"another catalog":     {func(p *catalogpb.Preface) { p.Catalog = "d" }, "another catalog"},
-		"another node":        {func(p *catalogpb.Preface) { p.ToNode = "c" }, "has been replaced"},
-		"an emptied replica":  {func(p *catalogpb.Preface) { p.ToRaft = "older" }, "has been replaced"},
-		"without any address": {func(p *catalogpb.Preface) { p.Reset() }, "protocol 0"},
+		"valid":            {func(*catalogpb.Preface) {}, ""},
+		"newer protocol":   {func(p *catalogpb.Preface) { p.Protocol = 2 }, "protocol 2"},
+		"wrong catalog":    {func(p *catalogpb.Preface) { p.Catalog = "d" }, "another catalog"},
+		"wrong node":       {func(p *catalogpb.Preface) { p.ToNode = "c" }, "has been replaced"},
+		"replaced replica": {func(p *catalogpb.Preface) { p.ToRaft = "older" }, "has been replaced"},
+		"empty preface":    {func(p *catalogpb.Preface) { p.Reset() }, "protocol 0"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -32,6 +32,7 @@ func TestStreamsOfOtherReplicasAreRefused(t *testing.T) {
 				defer l.Close()
 				here, there := net.Pipe()
 				defer here.Close()
+
 				go func() {
 					if c, err := l.Accept(); err == nil {
 						_ = c.Close()
@@ -41,7 +42,8 @@ func TestStreamsOfOtherReplicasAreRefused(t *testing.T) {
 				go func() {
 					done <- receive(t.Context(), there, time.Second, func() *streamLayer { return l })
 				}()
-				preface := proto.Clone(right).(*catalogpb.Preface)
+
+				preface := proto.Clone(valid).(*catalogpb.Preface)
 				row.change(preface)
 				if err := writeFrame(here, preface); err != nil {
 					t.Fatal(err)
@@ -50,20 +52,22 @@ func TestStreamsOfOtherReplicasAreRefused(t *testing.T) {
 				if err := readFrame(here, reply); err != nil {
 					t.Fatal(err)
 				}
+
 				err := <-done
 				if got := reply.GetRefusal(); (row.want == "") != (got == "") ||
 					!strings.Contains(got, row.want) || (err != nil) != (row.want != "") {
-					t.Errorf("refusal = %q, %v; want %q", got, err, row.want)
+					t.Errorf("rejection reason = %q, receive() = %v; want reason %q", got, err, row.want)
 				}
 			})
 		})
 	}
 }
 
-func TestAStreamThatSaysNothingIsLetGo(t *testing.T) {
+func TestStreamTimesOutWithoutPreface(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		here, there := net.Pipe()
 		defer here.Close()
+
 		start := time.Now()
 		err := receive(t.Context(), there, time.Second, func() *streamLayer { return nil })
 		if took := time.Since(start); err == nil || took != time.Second {
@@ -73,24 +77,27 @@ func TestAStreamThatSaysNothingIsLetGo(t *testing.T) {
 }
 
 func FuzzPreface(f *testing.F) {
-	var right bytes.Buffer
-	if err := writeFrame(&right, &catalogpb.Preface{Protocol: 1, Catalog: "c", ToNode: "n"}); err != nil {
+	var valid bytes.Buffer
+	if err := writeFrame(&valid, &catalogpb.Preface{Protocol: 1, Catalog: "c", ToNode: "n"}); err != nil {
 		f.Fatal(err)
 	}
-	f.Add(right.Bytes())
+	f.Add(valid.Bytes())
 	f.Add([]byte{0xff, 0xff, 1})
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		p := &catalogpb.Preface{}
 		if readFrame(bytes.NewReader(raw), p) != nil {
 			return
 		}
+
 		var again bytes.Buffer
 		if err := writeFrame(&again, p); err != nil {
-			t.Skip("unknown fields made it longer")
+			t.Skip("unknown fields made the re-encoded preface too long")
 		}
+
 		q := &catalogpb.Preface{}
 		if err := readFrame(&again, q); err != nil || !proto.Equal(p, q) {
-			t.Errorf("round trip of %v = %v, %v", p, q, err)
+			t.Errorf("round trip of %v = %v, %v; want the same preface", p, q, err)
 		}
 	})
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A follower is a real raft whose leader is the test.
+// A follower is a real Raft node for which the test acts as the leader.
 type follower struct {
 	*raft.Raft
 	t      *testing.T
@@ -27,10 +27,11 @@ func (*emptyMachine) Restore(io.ReadCloser) error { return nil }
 
 func withFollower(t *testing.T, test func(*testing.T, follower)) {
 	synctest.Test(t, func(t *testing.T) {
-		f := follower{t: t, store: smallLog(t, filepath.Join(t.TempDir(), logFile))}
+		f := follower{t: t, store: openTestLog(t, filepath.Join(t.TempDir(), logFile))}
 		_, network := raft.NewInmemTransport("follower")
 		_, f.leader = raft.NewInmemTransport("leader")
 		f.leader.Connect("follower", network)
+
 		conf := raft.DefaultConfig()
 		conf.LocalID = "follower"
 		conf.LogOutput = io.Discard
@@ -41,6 +42,7 @@ func withFollower(t *testing.T, test func(*testing.T, follower)) {
 			t.Fatal(err)
 		}
 		defer func() { _ = f.Shutdown().Error() }()
+
 		go transport.serve(t.Context(), f.Raft)
 		test(t, f)
 	})
@@ -52,7 +54,7 @@ var leaderHeader = raft.RPCHeader{
 	Addr:            []byte("leader"),
 }
 
-// install sends the snapshot up to index, as the leader of term.
+// install sends a snapshot that covers the entries up to index, acting as the leader of the given term.
 func (f follower) install(term, index uint64) (accepted bool) {
 	f.t.Helper()
 	voters := raft.Configuration{Servers: []raft.Server{{ID: "leader", Address: "leader"}}}
@@ -67,18 +69,19 @@ func (f follower) install(term, index uint64) (accepted bool) {
 		ConfigurationIndex: 1,
 		Size:               data.Size(),
 	}
+
 	var reply raft.InstallSnapshotResponse
 	if err := f.leader.InstallSnapshot("follower", "follower", q, &reply, data); err != nil {
 		f.t.Fatal(err)
 	}
 	if data.Len() > 0 {
-		f.t.Errorf("the follower has left %d bytes of the snapshot in the stream", data.Len())
+		f.t.Errorf("InstallSnapshot() left %d bytes unread; want 0", data.Len())
 	}
 	return reply.Success
 }
 
-// termAt returns the term of an entry in a leader's log. All leaders agree on the entries up to 10, and each has
-// written the later ones itself.
+// termAt returns the term of an entry in a leader's log. All leaders share entries 1 to 10, and later entries belong
+// to the leader's own term.
 func termAt(index, leaderTerm uint64) uint64 {
 	if index <= 10 {
 		return 1
@@ -86,7 +89,7 @@ func termAt(index, leaderTerm uint64) uint64 {
 	return leaderTerm
 }
 
-// A batch is the entries from first to last, as the leader of term sends them.
+// A batch describes an AppendEntries request for the entries from first to last, sent by the leader of term.
 type batch struct{ term, first, last, commit uint64 }
 
 func (f follower) send(b batch) (accepted bool) {
@@ -101,6 +104,7 @@ func (f follower) send(b batch) (accepted bool) {
 	for index := b.first; index <= b.last; index++ {
 		q.Entries = append(q.Entries, &raft.Log{Index: index, Term: termAt(index, b.term), Type: raft.LogNoop})
 	}
+
 	var reply raft.AppendEntriesResponse
 	if err := f.leader.AppendEntries("follower", "follower", q, &reply); err != nil {
 		f.t.Fatal(err)
@@ -108,29 +112,31 @@ func (f follower) send(b batch) (accepted bool) {
 	return reply.Success
 }
 
-func TestAFollowerChecksOnlyTheEntriesAfterItsSnapshot(t *testing.T) {
+func TestFollowerChecksOnlyEntriesAfterSnapshot(t *testing.T) {
 	type result struct {
 		accepted                bool
 		last, lastTerm, applied uint64
 	}
-	// The follower has a snapshot up to 10, and the entries 11 and 12 of term 2, which are not committed.
+
+	// The follower has a snapshot at index 10, followed by uncommitted entries 11 and 12 from term 2.
 	unchanged := func(accepted bool) result { return result{accepted, 12, 2, 10} }
 	for name, c := range map[string]struct {
 		batch batch
 		want  result
 	}{
-		"a repeated request":        {batch{term: 2, first: 11, last: 14, commit: 12}, result{true, 14, 2, 12}},
-		"a new leader's entries":    {batch{term: 3, first: 11, last: 11, commit: 11}, result{true, 11, 3, 11}},
-		"partly in the snapshot":    {batch{term: 3, first: 6, last: 14, commit: 13}, result{true, 14, 3, 13}},
-		"all in the snapshot":       {batch{term: 3, first: 6, last: 8, commit: 14}, unchanged(true)},
-		"after a conflict":          {batch{term: 3, first: 12, last: 14, commit: 14}, unchanged(false)},
-		"after a gap":               {batch{term: 2, first: 14, last: 14, commit: 14}, unchanged(false)},
-		"a former leader's entries": {batch{term: 1, first: 11, last: 14, commit: 14}, unchanged(false)},
+		"repeated request":         {batch{term: 2, first: 11, last: 14, commit: 12}, result{true, 14, 2, 12}},
+		"entries from new leader":  {batch{term: 3, first: 11, last: 11, commit: 11}, result{true, 11, 3, 11}},
+		"overlaps snapshot":        {batch{term: 3, first: 6, last: 14, commit: 13}, result{true, 14, 3, 13}},
+		"covered by snapshot":      {batch{term: 3, first: 6, last: 8, commit: 14}, unchanged(true)},
+		"previous entry conflicts": {batch{term: 3, first: 12, last: 14, commit: 14}, unchanged(false)},
+		"previous entry missing":   {batch{term: 2, first: 14, last: 14, commit: 14}, unchanged(false)},
+		"entries from old leader":  {batch{term: 1, first: 11, last: 14, commit: 14}, unchanged(false)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFollower(t, func(t *testing.T, f follower) {
 				f.install(2, 10)
 				f.send(batch{term: 2, first: 11, last: 12})
+
 				accepted := f.send(c.batch)
 				var last raft.Log
 				if err := f.store.GetLog(f.LastIndex(), &last); err != nil {
@@ -144,16 +150,18 @@ func TestAFollowerChecksOnlyTheEntriesAfterItsSnapshot(t *testing.T) {
 	}
 }
 
-func TestAFollowerDoesNotGoBackToAnOlderSnapshot(t *testing.T) {
+func TestFollowerIgnoresOlderSnapshot(t *testing.T) {
 	withFollower(t, func(t *testing.T, f follower) {
 		f.install(2, 10)
 		f.send(batch{term: 2, first: 11, last: 12, commit: 11})
+
 		if !f.install(2, 5) {
-			t.Error("the follower rejects an older snapshot, so the leader would send it forever")
+			t.Error("follower rejected an older snapshot; want it acknowledged so that the leader stops resending it")
 		}
 		if f.install(1, 5) {
-			t.Error("the follower accepts the snapshot of a former leader")
+			t.Error("follower accepted a snapshot from a former leader; want it rejected")
 		}
+
 		f.send(batch{term: 2, first: 13, last: 13, commit: 13})
 		if got := f.AppliedIndex(); got != 13 {
 			t.Errorf("AppliedIndex = %d; want 13", got)
@@ -161,12 +169,13 @@ func TestAFollowerDoesNotGoBackToAnOlderSnapshot(t *testing.T) {
 	})
 }
 
-func TestAFollowerWhoseLogEndsBeforeItsSnapshotCatchesUp(t *testing.T) {
+func TestFollowerCatchesUpWithLogBehindSnapshot(t *testing.T) {
 	withFollower(t, func(t *testing.T, f follower) {
 		f.send(batch{term: 2, first: 1, last: 3})
 		f.install(2, 10)
+
 		if !f.send(batch{term: 3, first: 6, last: 12, commit: 12}) {
-			t.Fatal("the follower rejects entries that begin in its snapshot")
+			t.Fatal("follower rejected entries that overlap its snapshot; want them accepted")
 		}
 		if got := f.AppliedIndex(); got != 12 {
 			t.Errorf("AppliedIndex = %d; want 12", got)
@@ -174,23 +183,24 @@ func TestAFollowerWhoseLogEndsBeforeItsSnapshotCatchesUp(t *testing.T) {
 	})
 }
 
-func TestASnapshotReplacesTheEntriesThatConflictWithIt(t *testing.T) {
+func TestFollowerSnapshotReplacesConflictingLog(t *testing.T) {
 	for _, last := range []uint64{15, 18} {
 		withFollower(t, func(t *testing.T, f follower) {
 			f.send(batch{term: 2, first: 1, last: last})
 			f.install(3, 15)
 			if !f.send(batch{term: 3, first: 16, last: 16, commit: 16}) {
-				t.Fatalf("with a log up to %d, the follower rejects the entry after the snapshot", last)
+				t.Fatalf("follower with %d entries rejected the first entry after the snapshot; want it accepted", last)
 			}
-			// As a leader, it would pass on any entry of term 2 that is left.
+
+			// No entry from term 2 may remain, because the follower would replicate it if it became the leader.
 			if first, err := f.store.FirstIndex(); first != 16 || f.LastIndex() != 16 {
-				t.Errorf("the log has the entries %d to %d, %v; want only 16", first, f.LastIndex(), err)
+				t.Errorf("log range = %d to %d, error %v; want only entry 16", first, f.LastIndex(), err)
 			}
 		})
 	}
 }
 
-func TestAFollowerKeepsItsLogWhenAWriteFailsAfterAConflict(t *testing.T) {
+func TestFollowerKeepsLogAfterFailedOverwrite(t *testing.T) {
 	withFollower(t, func(t *testing.T, f follower) {
 		f.send(batch{term: 2, first: 1, last: 12, commit: 10})
 		f.store.beforeWrite = func() error { return syscall.ENOSPC }

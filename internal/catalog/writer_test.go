@@ -19,6 +19,7 @@ func (f *fakeNode) set(key, value string) error {
 	if c == nil {
 		return errConnRefused
 	}
+
 	r, err := c.catalog.Apply(context.Background(), "", SetSetting{Key: key, Value: []byte(value)})
 	if err == nil {
 		err = r.Err
@@ -26,8 +27,8 @@ func (f *fakeNode) set(key, value string) error {
 	return err
 }
 
-// witness writes through every node all the time, and remembers which catalog took what.
-type witness struct {
+// A writerGroup continuously writes through every node and records which catalog acknowledged each write.
+type writerGroup struct {
 	net  *fakeNetwork
 	stop chan struct{}
 	once sync.Once
@@ -35,38 +36,43 @@ type witness struct {
 
 	mu    sync.Mutex
 	acked map[string]map[string]string // catalog -> key -> node
-	slow  error                        // an answer that took over two seconds
+	slow  error                        // non-nil if any write exceeded its time limit
 }
 
-func (n *fakeNetwork) watch() *witness {
-	w := &witness{net: n, stop: make(chan struct{}), acked: map[string]map[string]string{}}
+func (n *fakeNetwork) startWriters() *writerGroup {
+	w := &writerGroup{net: n, stop: make(chan struct{}), acked: map[string]map[string]string{}}
 	for _, f := range n.nodes {
 		w.done.Go(func() { w.write(f) })
 	}
-	n.witness = w
+	n.writers = w
 	return w
 }
 
-func (w *witness) write(f *fakeNode) {
+func (w *writerGroup) write(f *fakeNode) {
 	for i := 0; ; i++ {
 		select {
 		case <-w.stop:
 			return
 		case <-time.After(300 * time.Millisecond):
 		}
+
 		running := w.net.running(f.id)
 		if running == nil {
 			continue
 		}
+
 		c := running.catalog
-		key, start := fmt.Sprintf("%s-%d", f.id, i), time.Now()
+		key := fmt.Sprintf("%s-%d", f.id, i)
+		start := time.Now()
 		before := c.local.identity()
 		err := f.set(key, "x")
 		after := c.local.identity()
+
 		w.mu.Lock()
-		// It may wait for an election.
+		// The time limit allows a write to wait for one election.
 		if took := time.Since(start); took > c.cfg.QuorumTimeout+c.cfg.Election+retryDelay {
-			w.slow = fmt.Errorf("a write through %s took %v: %w", f.id, took, errors.Join(err, w.slow))
+			w.slow = fmt.Errorf("write on %s took %v, exceeding the time limit: %w",
+				f.id, took, errors.Join(err, w.slow))
 		}
 		if err == nil && before.Catalog == after.Catalog {
 			if w.acked[after.Catalog] == nil {
@@ -78,8 +84,8 @@ func (w *witness) write(f *fakeNode) {
 	}
 }
 
-// end stops the writers and tells which catalogs took writes.
-func (w *witness) end() map[string]map[string]string {
+// finish stops the writers and returns the acknowledged writes, grouped by catalog ID.
+func (w *writerGroup) finish() map[string]map[string]string {
 	w.once.Do(func() { close(w.stop) })
 	w.done.Wait()
 	if w.slow != nil {
@@ -88,12 +94,13 @@ func (w *witness) end() map[string]map[string]string {
 	return w.acked
 }
 
-// one fails the test unless exactly one catalog took writes and has all of them, and all nodes that run use it.
-func (w *witness) one() {
+// checkSingleCatalog checks that exactly one catalog acknowledged writes, that it still contains all of them, and that
+// every running node uses it.
+func (w *writerGroup) checkSingleCatalog() {
 	w.net.t.Helper()
 	n := w.net
 	time.Sleep(time.Second)
-	n.until(30*time.Second, "every node writes", func() bool {
+	n.waitFor(30*time.Second, "writes to succeed on every node", func() bool {
 		for _, f := range n.nodes {
 			if n.running(f.id) != nil && f.set("end", f.id) != nil {
 				return false
@@ -101,16 +108,17 @@ func (w *witness) one() {
 		}
 		return true
 	})
-	acked := w.end()
+
+	acked := w.finish()
 	if len(acked) != 1 {
-		n.t.Fatalf("%d catalogs took writes; want 1\n%v\n%s", len(acked), acked, n.dump())
+		n.t.Fatalf("%d catalogs acknowledged writes; want 1\n%v\n%s", len(acked), acked, n.dump())
 	}
 	for id, keys := range acked {
-		w.complete(id, keys)
+		w.checkNoLostWrites(id, keys)
 	}
 }
 
-func (w *witness) complete(catalog string, keys map[string]string) {
+func (w *writerGroup) checkNoLostWrites(catalog string, keys map[string]string) {
 	w.net.t.Helper()
 	checked := 0
 	for _, f := range w.net.nodes {
@@ -118,9 +126,11 @@ func (w *witness) complete(catalog string, keys map[string]string) {
 		if r == nil {
 			continue
 		}
+
 		if got := r.catalog.local.identity().Catalog; got != catalog {
 			w.net.t.Errorf("%s uses catalog %s; want %s", f.id, got, catalog)
 		}
+
 		view, ok := r.view()
 		if !ok {
 			continue
@@ -128,25 +138,26 @@ func (w *witness) complete(catalog string, keys map[string]string) {
 		checked++
 		for key, through := range keys {
 			if view.Setting(key) == nil {
-				w.net.t.Errorf("%s has lost %s, which was acknowledged through %s", f.id, key, through)
+				w.net.t.Errorf("replica on %s is missing key %s, which node %s acknowledged", f.id, key, through)
 			}
 		}
 	}
+
 	if checked == 0 {
-		w.net.t.Errorf("no node can be read\n%s", w.net.dump())
+		w.net.t.Errorf("no node has a readable replica; want at least one\n%s", w.net.dump())
 	}
 }
 
-// Flags of the tests with random choices. After a change of how voters are chosen or how leaders are found, run them
-// with more seeds: go test ./internal/catalog -seeds 5.
+// These flags control the randomized tests. After changing voter selection or leader discovery, run the tests with
+// more seeds: go test ./internal/catalog -seeds 5.
 var (
 	oneSeed    = flag.Uint64("seed", 0, "use only this seed")
-	seedFactor = flag.Int("seeds", 1, "use this many times as many seeds")
-	nodeLog    = flag.String("nodelog", "", "write the log of all nodes from this `level` on, such as debug")
+	seedFactor = flag.Int("seeds", 1, "multiply the number of seeds by this factor")
+	nodeLog    = flag.String("nodelog", "", "print node logs at or above this `level`, such as debug")
 )
 
-// eachSeed runs f as a subtest for each of count seeds, or for those that the flags choose. A failed subtest logs how
-// to repeat it.
+// eachSeed runs f as a subtest for each of count seeds, or for the seeds selected by the flags. A failed subtest logs
+// the command to rerun it.
 func eachSeed(t *testing.T, count int, f func(t *testing.T, seed uint64)) {
 	t.Parallel()
 	first, last := uint64(1), uint64(testsize.Pick(1, count)**seedFactor)
@@ -154,13 +165,14 @@ func eachSeed(t *testing.T, count int, f func(t *testing.T, seed uint64)) {
 		first = *oneSeed
 		last = *oneSeed
 	}
+
 	for seed := first; seed <= last; seed++ {
 		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
 			t.Parallel()
 			defer func() {
 				if t.Failed() {
 					test, _, _ := strings.Cut(t.Name(), "/")
-					t.Logf("repeat with: go test ./internal/catalog -run '%s$' -seed %d", test, seed)
+					t.Logf("rerun with: go test ./internal/catalog -run '%s$' -seed %d", test, seed)
 				}
 			}()
 			f(t, seed)
@@ -168,7 +180,7 @@ func eachSeed(t *testing.T, count int, f func(t *testing.T, seed uint64)) {
 	}
 }
 
-// seeds runs f in virtual time with count seeds, as eachSeed does.
-func seeds(t *testing.T, count int, f func(t *testing.T, n *fakeNetwork)) {
-	eachSeed(t, count, func(t *testing.T, seed uint64) { bubble(t, seed, f) })
+// withSeeds runs f in virtual time with a new fakeNetwork for each seed that eachSeed selects.
+func withSeeds(t *testing.T, count int, f func(t *testing.T, n *fakeNetwork)) {
+	eachSeed(t, count, func(t *testing.T, seed uint64) { withNetwork(t, seed, f) })
 }

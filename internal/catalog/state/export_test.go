@@ -15,7 +15,7 @@ func (v View) TagsOf(repository string, d oci.Digest) []string {
 	return v.s.tagsOf(m)
 }
 
-// AllManifests yields the manifests of all repositories, with the number of tags that name each.
+// AllManifests yields every manifest in every repository, along with the number of tags that point to it.
 func (v View) AllManifests() iter.Seq2[*Manifest, int] {
 	return func(yield func(*Manifest, int) bool) {
 		for m := range v.s.manifests.all() {
@@ -26,13 +26,13 @@ func (v View) AllManifests() iter.Seq2[*Manifest, int] {
 	}
 }
 
-// Linked reports whether a repository links a blob.
+// Linked reports whether a blob is linked to a repository.
 func (v View) Linked(repository string, d oci.Digest) bool {
 	_, ok := v.RepoLink(repository, d)
 	return ok
 }
 
-// Links yields the blobs that repositories link, with the repository.
+// Links yields the repository name and blob of every repository link.
 func (v View) Links() iter.Seq2[string, RepoBlob] {
 	return func(yield func(string, RepoBlob) bool) {
 		for l := range v.s.repoLinks.all() {

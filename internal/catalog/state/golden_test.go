@@ -15,10 +15,10 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-var update = flag.Bool("update", false, "write the golden files anew (nodes then cannot read what is on their disks)")
+var update = flag.Bool("update", false, "rewrite the golden files (a format change can make existing data unreadable)")
 
-// samples are commands of all kinds with all fields set.
-func samples() []Command {
+// sampleCommands returns at least one command of every type.
+func sampleCommands() []Command {
 	put := PutManifest{
 		Repository: "team/app",
 		Descriptor: oci.Descriptor{
@@ -32,6 +32,7 @@ func samples() []Command {
 		Blobs:       []oci.Digest{blob("config"), oci.FromBytes(oci.SHA512, []byte("layer"))},
 		Tags:        []string{"1.0", "latest"},
 	}
+
 	actions := []Action{
 		AddRepoLink{"team/app", blob("config"), 1 << 40},
 		AddRepoLink{"team/app", oci.FromBytes(oci.SHA512, []byte("layer")), 5},
@@ -50,6 +51,7 @@ func samples() []Command {
 		SwapSetting{"trust/token", []byte{1}, 0},
 		SwapSetting{"trust/token", []byte{2}, 15},
 	}
+
 	var commands []Command
 	for i, a := range actions {
 		commands = append(commands, Command{start.Add(time.Duration(i) * time.Second), a})
@@ -57,8 +59,8 @@ func samples() []Command {
 	return commands
 }
 
-// golden compares with a file of testdata.
-func golden(t *testing.T, name string, got []byte) {
+// checkGolden compares got with the named file in testdata.
+func checkGolden(t *testing.T, name string, got []byte) {
 	t.Helper()
 	path := filepath.Join("testdata", name)
 	if *update {
@@ -66,33 +68,35 @@ func golden(t *testing.T, name string, got []byte) {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if !bytes.Equal(got, want) {
-		t.Errorf("%s: what is written differs from what was written before:\n%s\nwant\n%s", name, got, want)
+		t.Errorf("output differs from golden file %s; got:\n%s\nwant:\n%s", name, got, want)
 	}
 }
 
-func TestCommandsAreWrittenAsBefore(t *testing.T) {
+func TestCommandEncodingMatchesGolden(t *testing.T) {
 	var b bytes.Buffer
-	for _, c := range samples() {
+	for _, c := range sampleCommands() {
 		fmt.Fprintf(&b, "%T %x\n", c.Do, c.Marshal())
 	}
-	golden(t, "commands.golden", b.Bytes())
+	checkGolden(t, "commands.golden", b.Bytes())
 }
 
-func TestASnapshotIsWrittenAsBeforeAndReadAgain(t *testing.T) {
+func TestSnapshotEncodingMatchesGolden(t *testing.T) {
 	m := NewMachine()
-	for i, c := range samples() {
+	for i, c := range sampleCommands() {
 		if r := m.Apply(&raft.Log{Index: uint64(i + 1), Data: c.Marshal()}).(Result); r.Err != nil {
-			t.Fatalf("%+v: %v", c.Do, r.Err)
+			t.Fatalf("Apply(%+v) = %v; want nil", c.Do, r.Err)
 		}
 	}
+
 	raw := snapshotOf(t, m)
-	golden(t, "snapshot.golden", []byte(hex.Dump(raw)))
-	if got, want := dump(restored(t, raw).View().s), dump(m.View().s); got != want {
-		t.Errorf("restored:\n%s\nwant\n%s", got, want)
+	checkGolden(t, "snapshot.golden", []byte(hex.Dump(raw)))
+	if got, want := dump(restoreMachine(t, raw).View().s), dump(m.View().s); got != want {
+		t.Errorf("restored state:\n%s\nwant:\n%s", got, want)
 	}
 }

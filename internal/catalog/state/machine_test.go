@@ -16,39 +16,40 @@ import (
 
 var _ raft.BatchingFSM = (*Machine)(nil)
 
-func TestCommandsSurviveTheWire(t *testing.T) {
-	for _, c := range samples() {
+func TestCommandRoundTrip(t *testing.T) {
+	for _, c := range sampleCommands() {
 		got, err := UnmarshalCommand(c.Marshal())
 		if err != nil || !reflect.DeepEqual(got, c) {
-			t.Errorf("UnmarshalCommand(marshal(%+v)) = %+v, %v", c, got, err)
+			t.Errorf("UnmarshalCommand(Marshal(%+v)) = %+v, %v; want the same command", c, got, err)
 		}
 	}
 }
 
-func TestCommandsThatNoStateMayHoldAreRefused(t *testing.T) {
+func TestCheckRejectsInvalidCommands(t *testing.T) {
 	long := strings.Repeat("x", maxNameBytes+1)
 	many := image("app", "m")
 	for range 20_000 {
 		many.Blobs = append(many.Blobs, blob("b"))
 	}
+
 	for _, c := range []struct {
 		name string
 		do   Action
 		want error
 	}{
-		{"nothing", nil, ErrCommandInvalid},
-		{"no repository", PutTag{"", "1", blob("m")}, ErrCommandInvalid},
-		{"long repository", AddRepoLink{long, blob("m"), 1}, ErrCommandInvalid},
-		{"repository that is no text", DeleteManifest{"\xff", blob("m")}, ErrCommandInvalid},
-		{"no digest", AddRepoLink{"app", oci.Digest{}, 1}, ErrCommandInvalid},
+		{"nil action", nil, ErrCommandInvalid},
+		{"empty repository name", PutTag{"", "1", blob("m")}, ErrCommandInvalid},
+		{"repository name too long", AddRepoLink{long, blob("m"), 1}, ErrCommandInvalid},
+		{"invalid UTF-8 in repository name", DeleteManifest{"\xff", blob("m")}, ErrCommandInvalid},
+		{"missing digest", AddRepoLink{"app", oci.Digest{}, 1}, ErrCommandInvalid},
 		{"negative size", AddRepoLink{"app", blob("m"), -1}, ErrCommandInvalid},
-		{"bad tag", PutTag{"app", "a/b", blob("m")}, oci.ErrTagInvalid},
-		{"bad tag to delete", DeleteTag{"app", ""}, oci.ErrTagInvalid},
-		{"no manifest", PutManifest{Repository: "app"}, ErrCommandInvalid},
-		{"a million descriptors", many, oci.ErrTooLarge},
-		{"large setting", SetSetting{"k", make([]byte, maxSettingBytes+1)}, oci.ErrTooLarge},
-		{"large setting to swap", SwapSetting{"k", make([]byte, maxSettingBytes+1), 1}, oci.ErrTooLarge},
-		{"setting without a key", SwapSetting{"", []byte{1}, 0}, ErrCommandInvalid},
+		{"invalid tag", PutTag{"app", "a/b", blob("m")}, oci.ErrTagInvalid},
+		{"empty tag in DeleteTag", DeleteTag{"app", ""}, oci.ErrTagInvalid},
+		{"missing manifest descriptor", PutManifest{Repository: "app"}, ErrCommandInvalid},
+		{"too many blobs", many, oci.ErrTooLarge},
+		{"oversized value in SetSetting", SetSetting{"k", make([]byte, maxSettingBytes+1)}, oci.ErrTooLarge},
+		{"oversized value in SwapSetting", SwapSetting{"k", make([]byte, maxSettingBytes+1), 1}, oci.ErrTooLarge},
+		{"empty setting key", SwapSetting{"", []byte{1}, 0}, ErrCommandInvalid},
 	} {
 		if err := (Command{Do: c.do}).Check(); !errors.Is(err, c.want) {
 			t.Errorf("%s: Check = %v; want %v", c.name, err, c.want)
@@ -56,25 +57,28 @@ func TestCommandsThatNoStateMayHoldAreRefused(t *testing.T) {
 	}
 }
 
-func TestAnEntryThatIsNoCommandIsPassedOver(t *testing.T) {
+func TestApplySkipsMalformedEntry(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"app", blob("x"), 1})
 	before := s.View()
+
 	s.index++
 	r := s.Apply(&raft.Log{Index: s.index, Data: []byte("\xffno command")}).(Result)
 	if !errors.Is(r.Err, ErrCommandInvalid) || r.Index != s.index {
 		t.Errorf("Apply = %+v; want ErrCommandInvalid", r)
 	}
 	if v := s.View(); v.Index() != s.index || before.Index() != s.index-1 || s.Health() != nil {
-		t.Errorf("the machine stands at %d, health %v; want %d, nil", v.Index(), s.Health(), s.index)
+		t.Errorf("Index() = %d, Health() = %v; want %d, nil", v.Index(), s.Health(), s.index)
 	}
+
 	s.must(AddRepoLink{"app", blob("y"), 1})
 }
 
-// later is a command as a later release may write it.
-func later(inside bool) []byte {
+// futureCommand returns an encoded command with an unknown field, as a newer release might write. If nested is true,
+// the field is inside the action instead of at the top level.
+func futureCommand(nested bool) []byte {
 	raw := Command{start, Unpin{"nginx"}}.Marshal()
-	if inside {
+	if nested {
 		unpin := protowire.AppendTag(nil, 1, protowire.BytesType)
 		unpin = protowire.AppendString(unpin, "nginx")
 		unpin = protowire.AppendTag(unpin, 99, protowire.VarintType)
@@ -84,63 +88,71 @@ func later(inside bool) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(raw, 99, protowire.BytesType), nil)
 }
 
-// P8.
-func TestAMachineStopsAtACommandOfALaterRelease(t *testing.T) {
-	for _, inside := range []bool{false, true} {
+// The state machine stops applying entries when it encounters a command from a newer release (P8).
+func TestApplyHaltsOnUnsupportedCommand(t *testing.T) {
+	for _, nested := range []bool{false, true} {
 		s := newScript(t)
 		s.must(AddRepoLink{"app", blob("x"), 1})
+
 		s.index++
-		r := s.Apply(&raft.Log{Index: s.index, Data: later(inside)}).(Result)
+		r := s.Apply(&raft.Log{Index: s.index, Data: futureCommand(nested)}).(Result)
 		if !errors.Is(r.Err, oci.ErrUnsupported) || !errors.Is(s.Health(), oci.ErrUnsupported) {
-			t.Errorf("Apply = %v, health %v; want ErrUnsupported", r.Err, s.Health())
+			t.Errorf("Apply() = %v, Health() = %v; want ErrUnsupported from both", r.Err, s.Health())
 		}
+
 		if r := s.do(AddRepoLink{"app", blob("y"), 1}); !errors.Is(r.Err, oci.ErrUnsupported) {
-			t.Errorf("the command after it: %v; want ErrUnsupported", r.Err)
+			t.Errorf("Apply() after an unsupported command = %v; want ErrUnsupported", r.Err)
 		}
 		if v := s.View(); v.Index() != 1 || v.Linked("app", blob("y")) {
-			t.Errorf("the machine stands at %d; want 1", v.Index())
+			t.Errorf("Index() = %d; want 1 and no later commands applied", v.Index())
 		}
+
+		// A snapshot would allow raft to discard the entries that were never applied.
 		if _, err := s.Snapshot(); !errors.Is(err, oci.ErrUnsupported) {
-			t.Errorf("Snapshot: %v; want ErrUnsupported, or the entries would be lost", err)
+			t.Errorf("Snapshot() = %v; want ErrUnsupported", err)
 		}
 	}
 }
 
-func TestASnapshotIsReadWholeOrNotAtAll(t *testing.T) {
+func TestRestoreRejectsCorruptSnapshot(t *testing.T) {
 	m := NewMachine()
-	for i, c := range samples() {
+	for i, c := range sampleCommands() {
 		m.Apply(&raft.Log{Index: uint64(i + 1), Data: c.Marshal()})
 	}
 	raw := snapshotOf(t, m)
+
 	s := newScript(t)
 	s.must(AddRepoLink{"own", blob("x"), 1})
 	want := dump(s.View().s)
-	refuse := func(what string, raw []byte, condition error) {
+	checkRejected := func(what string, raw []byte, wantErr error) {
 		t.Helper()
-		if err := s.Restore(io.NopCloser(bytes.NewReader(raw))); !errors.Is(err, condition) {
-			t.Fatalf("Restore of a snapshot %s: %v; want %v", what, err, condition)
+		if err := s.Restore(io.NopCloser(bytes.NewReader(raw))); !errors.Is(err, wantErr) {
+			t.Fatalf("Restore(%s) = %v; want %v", what, err, wantErr)
 		}
 		if got := dump(s.View().s); got != want {
-			t.Fatalf("a snapshot %s changed the state", what)
+			t.Fatalf("Restore(%s) modified the state; want no change", what)
 		}
 	}
+
 	for n := range raw {
-		refuse("cut short", raw[:n], ErrSnapshotInvalid)
+		checkRejected("truncated snapshot", raw[:n], ErrSnapshotInvalid)
+
 		flipped := bytes.Clone(raw)
 		flipped[n] ^= 0x20
-		condition := ErrSnapshotInvalid
+		wantErr := ErrSnapshotInvalid
 		if n == len(snapshotMagic)-1 {
-			condition = oci.ErrUnsupported
+			wantErr = oci.ErrUnsupported
 		} else if err := NewMachine().Restore(io.NopCloser(bytes.NewReader(flipped))); errors.Is(err,
 			oci.ErrUnsupported) {
-			condition = oci.ErrUnsupported // the flip made a field of a later release
+			wantErr = oci.ErrUnsupported // the flipped bit produced an unknown field, which implies a newer release
 		}
-		refuse("with a flipped bit", flipped, condition)
+		checkRejected("snapshot with a flipped bit", flipped, wantErr)
 	}
-	refuse("with more behind", append(bytes.Clone(raw), 0), ErrSnapshotInvalid)
+
+	checkRejected("snapshot with trailing data", append(bytes.Clone(raw), 0), ErrSnapshotInvalid)
 }
 
-func TestResultsSurviveTheWire(t *testing.T) {
+func TestResultRoundTrip(t *testing.T) {
 	missing := &MissingError{"app", []oci.Digest{blob("a"), blob("b")}}
 	for _, err := range []error{
 		nil, missing, oci.ErrNotFound, ErrInUse, ErrChanged, oci.ErrUnsupported, oci.ErrTooLarge, ErrCommandInvalid,
@@ -148,15 +160,17 @@ func TestResultsSurviveTheWire(t *testing.T) {
 		r := Result{Index: 7, Err: err}
 		got, readErr := UnmarshalResult(r.Marshal())
 		if readErr != nil || got.Index != 7 || (got.Err == nil) != (err == nil) {
-			t.Errorf("UnmarshalResult(marshal(%+v)) = %+v, %v", r, got, readErr)
+			t.Errorf("UnmarshalResult(Marshal(%+v)) = %+v, %v; want the same result", r, got, readErr)
 			continue
 		}
+
 		if err != nil && (got.Err.Error() != err.Error() || failureOf(got.Err) != failureOf(err)) {
-			t.Errorf("the error %v came as %v", err, got.Err)
+			t.Errorf("round trip of error %v = %v; want the same message and failure code", err, got.Err)
 		}
-		if m, ok := errors.AsType[*MissingError](got.Err); errors.Is(err, missing) != ok ||
-			ok && !reflect.DeepEqual(m, missing) {
-			t.Errorf("the error %v came as %v", err, got.Err)
+
+		m, ok := errors.AsType[*MissingError](got.Err)
+		if errors.Is(err, missing) != ok || ok && !reflect.DeepEqual(m, missing) {
+			t.Errorf("round trip of error %v = %v; want the same type and missing blobs", err, got.Err)
 		}
 	}
 }

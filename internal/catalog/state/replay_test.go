@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// A generator makes commands over few names, so that they meet.
+// A generator creates random commands. It uses a small set of names, so that commands often affect the same objects.
 type generator struct {
 	*rand.Rand
 	now time.Time
@@ -39,8 +39,10 @@ func (g *generator) manifest() PutManifest {
 	for range g.IntN(3) {
 		p.Tags = append(p.Tags, g.tag())
 	}
+
 	if g.IntN(3) == 0 {
-		p.Subject, p.Descriptor.ArtifactType = g.digest(), fmt.Sprint("type/", g.IntN(2))
+		p.Subject = g.digest()
+		p.Descriptor.ArtifactType = fmt.Sprint("type/", g.IntN(2))
 	}
 	if g.IntN(2) == 0 {
 		p.Annotations = map[string]string{"a": fmt.Sprint(g.IntN(9)), "b": "c", "d": ""}
@@ -81,8 +83,8 @@ func (g *generator) until() time.Time {
 	return g.now.Add(time.Duration(g.IntN(60)) * time.Second)
 }
 
-// log makes a log as raft has it: commands, some changes of voters among them, indexes missing where raft keeps entries
-// of its own, and a clock that at times steps back.
+// log returns a realistic Raft log with n entries. In addition to commands, it contains configuration changes, index
+// gaps for raft's internal entries, and timestamps that occasionally go backwards.
 func (g *generator) log(n int) []*raft.Log {
 	var entries []*raft.Log
 	index := uint64(0)
@@ -91,7 +93,8 @@ func (g *generator) log(n int) []*raft.Log {
 		g.now = g.now.Add(time.Duration(g.IntN(4000)-500) * time.Millisecond)
 		entry := &raft.Log{Index: index, Term: 1, Type: raft.LogCommand, Data: Command{g.now, g.action()}.Marshal()}
 		if g.IntN(40) == 0 {
-			entry.Type, entry.Data = raft.LogConfiguration, []byte("voters")
+			entry.Type = raft.LogConfiguration
+			entry.Data = []byte("voters")
 		}
 		entries = append(entries, entry)
 	}
@@ -102,48 +105,56 @@ func newGenerator(seed uint64) *generator {
 	return &generator{rand.New(rand.NewPCG(seed, 1)), start}
 }
 
-func TestALogComesToTheSameWithASnapshotBetween(t *testing.T) {
+// A log produces the same state whether it is applied entry by entry, in batches, or starting from a snapshot.
+func TestReplayIsDeterministic(t *testing.T) {
 	for seed := range testsize.Pick[uint64](8, 30) {
 		g := newGenerator(seed)
 		entries := g.log(300)
 		whole, batched := NewMachine(), NewMachine()
+
 		cuts := map[int]*Machine{0: NewMachine()}
 		var results []any
 		for i, entry := range entries {
 			results = append(results, whole.Apply(entry))
 			if g.IntN(60) == 0 {
-				cuts[i+1] = restored(t, snapshotOf(t, whole))
+				cuts[i+1] = restoreMachine(t, snapshotOf(t, whole))
 				if got, want := dump(cuts[i+1].View().s), dump(whole.View().s); got != want {
-					t.Fatalf("seed %d: restored at %d:\n%s\nwant\n%s", seed, i+1, got, want)
+					t.Fatalf("seed %d: state restored from the snapshot at entry %d:\n%s\nwant:\n%s",
+						seed, i+1, got, want)
 				}
 			}
 		}
-		want, raw := dump(whole.View().s), snapshotOf(t, whole)
+
+		want := dump(whole.View().s)
+		raw := snapshotOf(t, whole)
 		for cut, m := range cuts {
 			for i, entry := range entries[cut:] {
 				if got, want := fmt.Sprint(m.Apply(entry)), fmt.Sprint(results[cut+i]); got != want {
-					t.Fatalf("seed %d: snapshot at %d: result of %d is %s; want %s", seed, cut, cut+i, got, want)
+					t.Fatalf("seed %d: replay from entry %d: Apply(entry %d) = %s; want %s",
+						seed, cut, cut+i, got, want)
 				}
 			}
+
 			if got := dump(m.View().s); got != want {
-				t.Fatalf("seed %d: snapshot at %d and the rest come to\n%s\nwant\n%s", seed, cut, got, want)
+				t.Fatalf("seed %d: state after replay from entry %d:\n%s\nwant:\n%s", seed, cut, got, want)
 			}
 			if !bytes.Equal(snapshotOf(t, m), raw) {
-				t.Fatalf("seed %d: snapshot at %d and the rest make another snapshot", seed, cut)
+				t.Fatalf("seed %d: snapshot after replay from entry %d differs from the original snapshot", seed, cut)
 			}
 		}
+
 		for left := entries; len(left) > 0; {
 			n := min(len(left), 1+g.IntN(20))
 			batched.ApplyBatch(left[:n])
 			left = left[n:]
 		}
 		if got := dump(batched.View().s); got != want {
-			t.Fatalf("seed %d: in batches the log comes to\n%s\nwant\n%s", seed, got, want)
+			t.Fatalf("seed %d: state after ApplyBatch:\n%s\nwant:\n%s", seed, got, want)
 		}
 	}
 }
 
-func TestWhatFollowsFromTheStateIsRight(t *testing.T) {
+func TestDerivedStateStaysConsistent(t *testing.T) {
 	for seed := range testsize.Pick[uint64](15, 50) {
 		m := NewMachine()
 		for _, entry := range newGenerator(seed).log(200) {
@@ -153,7 +164,7 @@ func TestWhatFollowsFromTheStateIsRight(t *testing.T) {
 	}
 }
 
-// checkState compares what a view answers with what can be counted in it the long way.
+// checkState compares the view's derived data, such as reference counts, with values computed by brute force.
 func checkState(t *testing.T, v View) {
 	t.Helper()
 	held := map[oci.Digest]int{}
@@ -166,9 +177,10 @@ func checkState(t *testing.T, v View) {
 			}
 		}
 		if used != l.Used {
-			t.Fatalf("%s in %s is used: %v; want %v", l.Digest, repository, l.Used, used)
+			t.Fatalf("link to %s in %s: Used = %v; want %v", l.Digest, repository, l.Used, used)
 		}
 	}
+
 	for m, tagged := range v.AllManifests() {
 		held[m.Descriptor.Digest]++
 		tags := 0
@@ -178,22 +190,24 @@ func checkState(t *testing.T, v View) {
 			}
 		}
 		if tags != tagged || len(v.TagsOf(m.Repository, m.Descriptor.Digest)) != tags {
-			t.Fatalf("%s in %s has %d tags; want %d", m.Descriptor.Digest, m.Repository, tagged, tags)
+			t.Fatalf("manifest %s in %s has %d tags; want %d", m.Descriptor.Digest, m.Repository, tagged, tags)
 		}
 	}
+
 	n := 0
 	for d := range v.Digests() {
 		if n++; held[d] == 0 || !v.Holds(d) {
-			t.Fatalf("%s is held by no repository", d)
+			t.Fatalf("Digests() includes %s, which no repository references", d)
 		}
 	}
 	if n != len(held) || v.Empty() != (n == 0) {
-		t.Fatalf("%d digests are held; want %d", n, len(held))
+		t.Fatalf("Digests() yielded %d digests; want %d", n, len(held))
 	}
+
 	for _, repository := range v.Repositories("", 100) {
 		for _, tag := range v.Tags(repository, "", 100) {
 			if _, ok := v.Manifest(repository, tag.Digest); !ok {
-				t.Fatalf("tag %s of %s names nothing", tag.Name, repository)
+				t.Fatalf("tag %s in %s points to a missing manifest", tag.Name, repository)
 			}
 		}
 	}

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// largeLog yields the commands of a large farm: repositories with tags, each tag with a manifest of its own, a config
-// and a layer of its own, and two layers that all of its repository share.
+// largeLog yields the commands that populate a large catalog. Each tag has its own manifest, config and layer, plus
+// two layers that are shared by all tags in the repository.
 func largeLog(repositories, tags int) func(yield func(*raft.Log) bool) {
 	return func(yield func(*raft.Log) bool) {
 		index := uint64(0)
@@ -25,6 +25,7 @@ func largeLog(repositories, tags int) func(yield func(*raft.Log) bool) {
 			c := Command{start.Add(time.Duration(index) * time.Millisecond), a}
 			return yield(&raft.Log{Index: index, Term: 1, Type: raft.LogCommand, Data: c.Marshal()})
 		}
+
 		for r := range repositories {
 			repository := fmt.Sprintf("team-%d/service-%d", r%100, r)
 			shared := []oci.Digest{blob(fmt.Sprint("base", r%50)), blob(fmt.Sprint("runtime", r))}
@@ -33,6 +34,7 @@ func largeLog(repositories, tags int) func(yield func(*raft.Log) bool) {
 					return
 				}
 			}
+
 			for i := range tags {
 				name := fmt.Sprint(r, "/", i)
 				put := image(repository, name, append(shared, blob("config"+name), blob("layer"+name))...)
@@ -49,8 +51,8 @@ func largeLog(repositories, tags int) func(yield func(*raft.Log) bool) {
 	}
 }
 
-// feed applies a log in batches as raft does.
-func feed(m *Machine, log func(yield func(*raft.Log) bool)) {
+// applyInBatches applies a log in batches as raft does.
+func applyInBatches(m *Machine, log func(yield func(*raft.Log) bool)) {
 	var batch []*raft.Log
 	for entry := range log {
 		if batch = append(batch, entry); len(batch) == 64 {
@@ -68,36 +70,41 @@ func heapBytes() int64 {
 	return int64(stats.HeapAlloc)
 }
 
-func TestATagNeedsLittleMemoryAndASnapshotIsReadQuickly(t *testing.T) {
+func TestLargeCatalogMemoryAndRestoreTime(t *testing.T) {
 	const tags = 10
 	repositories := testsize.Pick(400, 2000)
+
 	before := heapBytes()
 	m := NewMachine()
 	began := cpuTime(t)
-	feed(m, largeLog(repositories, tags))
+	applyInBatches(m, largeLog(repositories, tags))
 	applied := cpuTime(t) - began
-	weight := heapBytes() - before
+	heapUsed := heapBytes() - before
+
 	for _, r := range []int{0, repositories - 1} {
 		if got := m.View().Tags(fmt.Sprintf("team-%d/service-%d", r%100, r), "", 100); len(got) != tags {
 			t.Fatalf("repository %d has %d tags; want %d", r, len(got), tags)
 		}
 	}
+
 	began = cpuTime(t)
 	raw := snapshotOf(t, m)
 	written := cpuTime(t) - began
+
 	began = cpuTime(t)
 	other := NewMachine()
 	if err := other.Restore(io.NopCloser(bytes.NewReader(raw))); err != nil {
 		t.Fatal(err)
 	}
 	read := cpuTime(t) - began
+
 	t.Logf("%d commands applied in %v; %d MiB of heap; snapshot of %d MiB written in %v, restored in %v",
-		m.View().Index(), applied, weight>>20, len(raw)>>20, written, read)
-	if perTag := int(weight) / (repositories * tags); perTag > 1500 {
-		t.Errorf("a tag with its manifest and blobs needs %d bytes; want at most 1,500", perTag)
+		m.View().Index(), applied, heapUsed>>20, len(raw)>>20, written, read)
+	if perTag := int(heapUsed) / (repositories * tags); perTag > 1500 {
+		t.Errorf("heap usage per tag, including its manifest and blobs = %d bytes; want at most 1500", perTag)
 	}
-	if read > 5*applied { // about half; more than that only if reading is not linear
-		t.Errorf("the snapshot was read in %v, the commands applied in %v; want no more than five times that",
+	if read > 5*applied { // restoring normally takes half as long, so this catches superlinear behavior
+		t.Errorf("Restore() took %v; want at most 5 times the %v that applying the commands took",
 			read, applied)
 	}
 	runtime.KeepAlive(m)
@@ -105,7 +112,8 @@ func TestATagNeedsLittleMemoryAndASnapshotIsReadQuickly(t *testing.T) {
 
 func BenchmarkApply(b *testing.B) {
 	m := NewMachine()
-	feed(m, largeLog(1000, 10))
+	applyInBatches(m, largeLog(1000, 10))
+
 	for _, batch := range []int{1, 64} {
 		b.Run(fmt.Sprintf("PutTag/batch=%d", batch), func(b *testing.B) {
 			index := m.View().Index()
@@ -129,10 +137,10 @@ func BenchmarkApply(b *testing.B) {
 
 func BenchmarkTag(b *testing.B) {
 	m := NewMachine()
-	feed(m, largeLog(1000, 10))
+	applyInBatches(m, largeLog(1000, 10))
 	for i := 0; b.Loop(); i++ {
 		if _, ok := m.View().Tag("team-7/service-507", "v1.3.0"); !ok {
-			b.Fatal("no tag")
+			b.Fatal("Tag() did not find team-7/service-507:v1.3.0")
 		}
 	}
 }

@@ -7,42 +7,46 @@ import (
 	"testing"
 )
 
-func TestASettingIsSwappedOnlyWhenNobodyChangedIt(t *testing.T) {
+func TestSwapSettingRequiresCurrentIndex(t *testing.T) {
 	s := newScript(t)
-	refuse := func(why string, ifIndex uint64) {
+	checkRejected := func(what string, ifIndex uint64) {
 		t.Helper()
 		before := dump(s.View().s)
 		r := s.do(SwapSetting{"k", []byte("refused"), ifIndex})
 		if !errors.Is(r.Err, ErrChanged) {
-			t.Errorf("SwapSetting %s = %v; want ErrChanged", why, r.Err)
+			t.Errorf("SwapSetting(%s) = %v; want ErrChanged", what, r.Err)
 		}
 		if _, after, _ := strings.Cut(dump(s.View().s), "\n"); !strings.HasSuffix(before, after) {
-			t.Errorf("a refused SwapSetting changed the state to\n%s", after)
+			t.Errorf("rejected SwapSetting modified the state; want no change, got:\n%s", after)
 		}
 	}
-	refuse("of what is not there", 1)
+
+	checkRejected("missing key with nonzero index", 1)
 	first := s.must(SwapSetting{"k", []byte("1"), 0}).Index
-	refuse("although it is there", 0)
+	checkRejected("existing key with index 0", 0)
 	second := s.must(SwapSetting{"k", []byte("2"), first}).Index
-	refuse("at an old index", first)
+	checkRejected("outdated index", first)
+
 	third := s.must(SetSetting{"k", []byte("2")}).Index
-	refuse("that was set meanwhile", second)
+	checkRejected("key overwritten by SetSetting", second)
 	if got, ok := s.View().SettingAt("k"); !ok || string(got.Value) != "2" || got.Index != third {
-		t.Errorf("SettingAt = %+v, %v; want 2 at %d", got, ok, third)
+		t.Errorf("SettingAt() = %+v, %v; want value 2 at index %d", got, ok, third)
 	}
+
 	s.must(SwapSetting{"k", nil, third})
-	refuse("that was taken away", third)
+	checkRejected("deleted key", third)
 	if got, ok := s.View().SettingAt("k"); ok || got.Index != 0 {
-		t.Errorf("SettingAt after it was taken away = %+v; want none at 0", got)
+		t.Errorf("SettingAt(deleted key) = %+v; want no setting and index 0", got)
 	}
-	s.must(SwapSetting{"k", nil, 0}) // there is none, as it says
+	s.must(SwapSetting{"k", nil, 0}) // index 0 matches a key that does not exist
 }
 
-func TestSettingsComeInOrderByTheirPrefix(t *testing.T) {
+func TestSettingsSortedAndFilteredByPrefix(t *testing.T) {
 	s := newScript(t)
 	for _, key := range []string{"trust/b", "trust/a/2", "trust", "trust0", "trust/a/1", "trust/", "a", "u"} {
 		s.must(SetSetting{key, []byte(key)})
 	}
+
 	for _, c := range []struct {
 		prefix, after string
 		want          []string

@@ -11,10 +11,10 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// start is the time of a script's first command.
+// start is the initial time of a script's clock.
 var start = time.Date(2030, 1, 2, 3, 4, 5, 0, time.UTC)
 
-// A script applies commands one after the other, a second apart unless it is told to wait.
+// A script applies commands to a Machine in sequence. Its clock advances by one second for each command.
 type script struct {
 	*Machine
 	t     testing.TB
@@ -24,34 +24,34 @@ type script struct {
 
 func newScript(t testing.TB) *script { return &script{NewMachine(), t, 0, start} }
 
-// do applies a command as raft does.
+// do validates an action and applies it as the next log entry.
 func (s *script) do(a Action) Result {
 	s.t.Helper()
 	s.index++
 	s.now = s.now.Add(time.Second)
 	c := Command{s.now, a}
 	if err := c.Check(); err != nil {
-		s.t.Fatalf("check of %+v: %v", a, err)
+		s.t.Fatalf("Check(%+v) = %v; want nil", a, err)
 	}
 	return s.Apply(&raft.Log{Index: s.index, Type: raft.LogCommand, Data: c.Marshal()}).(Result)
 }
 
-// must applies a command that is not refused.
+// must applies an action and fails the test if it is rejected.
 func (s *script) must(a Action) Result {
 	s.t.Helper()
 	r := s.do(a)
 	if r.Err != nil {
-		s.t.Fatalf("%+v: %v", a, r.Err)
+		s.t.Fatalf("Apply(%+v) = %v; want nil", a, r.Err)
 	}
 	return r
 }
 
 func (s *script) wait(d time.Duration) { s.now = s.now.Add(d) }
 
-// blob is the digest of some text.
+// blob returns the SHA-256 digest of text.
 func blob(text string) oci.Digest { return oci.FromBytes(oci.SHA256, []byte(text)) }
 
-// image is a manifest that lists blobs.
+// image returns a PutManifest action for a manifest that references the given blobs.
 func image(repository, name string, blobs ...oci.Digest) PutManifest {
 	return PutManifest{
 		Repository: repository,
@@ -60,7 +60,7 @@ func image(repository, name string, blobs ...oci.Digest) PutManifest {
 	}
 }
 
-func names(tags []Tag) []string {
+func tagNames(tags []Tag) []string {
 	var list []string
 	for _, t := range tags {
 		list = append(list, t.Name)
@@ -68,42 +68,46 @@ func names(tags []Tag) []string {
 	return list
 }
 
-func TestAManifestWantsAllThatItLists(t *testing.T) {
+func TestPutManifestRequiresLinkedBlobs(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"app", blob("config"), 6})
 	s.must(AddRepoLink{"other", blob("layer"), 5})
 	put := image("app", "m", blob("config"), blob("layer"), blob("layer"), blob("more"))
 	put.Tags = []string{"1"}
+
 	r := s.do(put)
 	missing, ok := errors.AsType[*MissingError](r.Err)
 	if !ok || missing.Repository != "app" || !slices.Equal(missing.Blobs, []oci.Digest{blob("layer"), blob("more")}) {
-		t.Errorf("PutManifest = %v; want layer and more missing in app, each once", r.Err)
+		t.Errorf(`PutManifest = %v; want a MissingError for blobs "layer" and "more" in repository app`, r.Err)
 	}
 	if v := s.View(); v.Holds(blob("m")) || len(v.Tags("app", "", 9)) > 0 || len(v.Repositories("", 9)) > 0 {
-		t.Error("a refused manifest left something behind")
+		t.Error("rejected PutManifest added a manifest, tag or repository; want no change")
 	}
+
 	s.must(AddRepoLink{"app", blob("layer"), 5})
 	s.must(AddRepoLink{"app", blob("more"), 4})
 	s.must(put)
 	if tag, ok := s.View().Tag("app", "1"); !ok || tag.Digest != blob("m") || tag.Index != s.index {
-		t.Errorf("Tag(app, 1) = %+v, %v; want m at %d", tag, ok, s.index)
+		t.Errorf("Tag(app, 1) = %+v, %v; want manifest m at index %d", tag, ok, s.index)
 	}
 }
 
-func TestAManifestKeepsItsBlobsWhenAnotherListComesForIt(t *testing.T) {
+func TestPutManifestKeepsExistingBlobReferences(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"app", blob("layer"), 5})
 	s.must(image("app", "m", blob("layer")))
-	s.must(image("app", "m")) // by a user who may write and not delete
-	if r := s.do(RemoveRepoLink{Repository: "app", Digest: blob("layer"), IfUnused: true}); !errors.Is(r.Err,
-		ErrInUse) {
-		t.Errorf("RemoveRepoLink of a layer = %v; want %v", r.Err, ErrInUse)
+	s.must(image("app", "m")) // a user without delete permission could push this to try to drop the layer
+
+	r := s.do(RemoveRepoLink{Repository: "app", Digest: blob("layer"), IfUnused: true})
+	if !errors.Is(r.Err, ErrInUse) {
+		t.Errorf("RemoveRepoLink(referenced layer) = %v; want %v", r.Err, ErrInUse)
 	}
+
 	s.must(DeleteManifest{"app", blob("m")})
 	s.must(RemoveRepoLink{Repository: "app", Digest: blob("layer"), IfUnused: true})
 }
 
-func TestRepositoriesHaveNamesThatClientsCanUse(t *testing.T) {
+func TestCheckRejectsInvalidRepositoryNames(t *testing.T) {
 	for _, name := range []string{"", "Team/app", "team//app", "../app", "team/app/", "a b", "app\n"} {
 		for _, do := range []Action{
 			AddRepoLink{name, blob("layer"), 5},
@@ -112,42 +116,44 @@ func TestRepositoriesHaveNamesThatClientsCanUse(t *testing.T) {
 			DeleteTag{name, "latest"},
 		} {
 			if err := (Command{Do: do}).Check(); !errors.Is(err, ErrCommandInvalid) {
-				t.Errorf("check of %T in %q = %v; want %v", do, name, err, ErrCommandInvalid)
+				t.Errorf("Check(%T) with repository %q = %v; want %v", do, name, err, ErrCommandInvalid)
 			}
 		}
 	}
 }
 
-func TestAnIndexWantsItsManifestsInTheRepository(t *testing.T) {
+func TestPutManifestRequiresChildManifests(t *testing.T) {
 	s := newScript(t)
 	index := image("app", "index", blob("child"))
 	s.must(image("elsewhere", "child"))
 	if r := s.do(index); r.Err == nil {
-		t.Error("an index was taken whose manifest only another repository has")
+		t.Error("PutManifest accepted an index whose child is in another repository; want an error")
 	}
+
 	s.must(image("app", "child"))
 	s.must(index)
 }
 
-func TestATagWantsItsManifest(t *testing.T) {
+func TestApplyMissingTargetReturnsNotFound(t *testing.T) {
 	s := newScript(t)
 	s.must(image("other", "m"))
 	if r := s.do(PutTag{"app", "1", blob("m")}); !errors.Is(r.Err, oci.ErrNotFound) {
-		t.Errorf("PutTag of a manifest of another repository: %v; want ErrNotFound", r.Err)
+		t.Errorf("PutTag(manifest in another repository) = %v; want ErrNotFound", r.Err)
 	}
-	for _, gone := range []Action{
+
+	for _, action := range []Action{
 		DeleteTag{"app", "1"},
 		DeleteManifest{"app", blob("m")},
 		RemoveRepoLink{Repository: "app", Digest: blob("m")},
 		Unpin{"app"},
 	} {
-		if r := s.do(gone); !errors.Is(r.Err, oci.ErrNotFound) || r.Index != s.index {
-			t.Errorf("%T of nothing = %+v; want ErrNotFound at %d", gone, r, s.index)
+		if r := s.do(action); !errors.Is(r.Err, oci.ErrNotFound) || r.Index != s.index {
+			t.Errorf("%T with a missing target = %+v; want ErrNotFound at index %d", action, r, s.index)
 		}
 	}
 }
 
-func TestTagsComeInOrderAndInPages(t *testing.T) {
+func TestTagsSortedAndPaginated(t *testing.T) {
 	s := newScript(t)
 	put := image("team/app", "m")
 	put.Tags = []string{"v2", "v10", "V1", "_x", "latest", "v1", "v1.1", "v1-a", "0"}
@@ -156,14 +162,16 @@ func TestTagsComeInOrderAndInPages(t *testing.T) {
 	other.Tags = []string{"a", "z"}
 	s.must(other)
 	s.must(image("team", "m"))
+
 	want := []string{"0", "_x", "latest", "V1", "v1", "v1-a", "v1.1", "v10", "v2"}
-	if got := names(s.View().Tags("team/app", "", 100)); !slices.Equal(got, want) {
+	if got := tagNames(s.View().Tags("team/app", "", 100)); !slices.Equal(got, want) {
 		t.Errorf("Tags = %q; want %q", got, want)
 	}
+
 	for n := 1; n <= len(want); n++ {
 		var got []string
 		for after := ""; ; {
-			page := names(s.View().Tags("team/app", after, n))
+			page := tagNames(s.View().Tags("team/app", after, n))
 			if len(page) == 0 {
 				break
 			}
@@ -171,18 +179,19 @@ func TestTagsComeInOrderAndInPages(t *testing.T) {
 			after = page[len(page)-1]
 		}
 		if !slices.Equal(got, want) {
-			t.Errorf("Tags in pages of %d = %q; want %q", n, got, want)
+			t.Errorf("Tags() with page size %d = %q; want %q", n, got, want)
 		}
 	}
-	if got := names(s.View().Tags("team/app", "v1-zzz", 2)); !slices.Equal(got, []string{"v1.1", "v10"}) {
-		t.Errorf("Tags after a name that is none = %q; want v1.1 and v10", got)
+
+	if got := tagNames(s.View().Tags("team/app", "v1-zzz", 2)); !slices.Equal(got, []string{"v1.1", "v10"}) {
+		t.Errorf("Tags() starting after a nonexistent tag = %q; want [v1.1 v10]", got)
 	}
 	if got := s.View().Tags("team/app", "", 0); len(got) != 0 {
-		t.Errorf("Tags, 0 of them = %v; want none", got)
+		t.Errorf("Tags() with limit 0 = %v; want no tags", got)
 	}
 }
 
-func TestRepositoriesComeInOrderAndInPages(t *testing.T) {
+func TestRepositoriesSortedAndPaginated(t *testing.T) {
 	s := newScript(t)
 	want := []string{"a", "a-b", "a/b", "a/b/c", "ab", "b"}
 	for _, i := range []int{3, 0, 5, 2, 4, 1} {
@@ -190,6 +199,7 @@ func TestRepositoriesComeInOrderAndInPages(t *testing.T) {
 		s.must(image(want[i], "n"))
 	}
 	s.must(AddRepoLink{"aa", blob("only a blob"), 1})
+
 	var got []string
 	for after := ""; ; {
 		page := s.View().Repositories(after, 2)
@@ -202,46 +212,52 @@ func TestRepositoriesComeInOrderAndInPages(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Errorf("Repositories = %q; want %q", got, want)
 	}
+
 	if v := s.View(); !v.HasRepository("aa") || !v.HasRepository("a/b") || v.HasRepository("a/") {
-		t.Error("Known does not follow from manifests and blobs")
+		t.Errorf("HasRepository() for aa, a/b and a/ = %v, %v, %v; want true, true, false",
+			v.HasRepository("aa"), v.HasRepository("a/b"), v.HasRepository("a/"))
 	}
 }
 
-func TestADeletedManifestTakesItsTagsAlong(t *testing.T) {
+func TestDeleteManifestRemovesTags(t *testing.T) {
 	s := newScript(t)
 	m, n := image("app", "m"), image("app", "n")
 	m.Tags = []string{"1", "3"}
 	n.Tags = []string{"2", "4"}
 	s.must(m)
 	s.must(n)
+
 	s.must(PutTag{"app", "4", blob("m")})
 	s.must(PutTag{"app", "1", blob("n")})
 	if got := s.View().TagsOf("app", blob("m")); !slices.Equal(got, []string{"3", "4"}) {
 		t.Errorf("TagsOf(m) = %q; want 3 and 4", got)
 	}
+
 	s.must(DeleteManifest{"app", blob("m")})
 	v := s.View()
-	if got := names(v.Tags("app", "", 9)); !slices.Equal(got, []string{"1", "2"}) {
-		t.Errorf("Tags = %q; want those of n: 1 and 2", got)
+	if got := tagNames(v.Tags("app", "", 9)); !slices.Equal(got, []string{"1", "2"}) {
+		t.Errorf("Tags() after DeleteManifest = %q; want [1 2]", got)
 	}
 	if _, ok := v.Manifest("app", blob("m")); ok || v.Holds(blob("m")) {
-		t.Error("the manifest is still there")
+		t.Error("manifest still exists after DeleteManifest; want it removed")
 	}
 }
 
-func TestReferrersAreThoseOfTheSubjectInTheRepository(t *testing.T) {
+func TestReferrersFilteredByRepositoryAndType(t *testing.T) {
 	s := newScript(t)
-	refer := func(repository, name, artifactType string) {
+	addReferrer := func(repository, name, artifactType string) {
 		put := image(repository, name)
 		put.Subject = blob("subject")
 		put.Descriptor.ArtifactType = artifactType
 		put.Annotations = map[string]string{"name": name}
 		s.must(put)
 	}
-	refer("app", "sbom", "application/spdx")
-	refer("app", "signature", "application/sig")
-	refer("app", "other sbom", "application/spdx")
-	refer("else", "far", "application/spdx")
+
+	addReferrer("app", "sbom", "application/spdx")
+	addReferrer("app", "signature", "application/sig")
+	addReferrer("app", "other sbom", "application/spdx")
+	addReferrer("else", "far", "application/spdx")
+
 	for _, c := range []struct {
 		artifactType string
 		want         int
@@ -250,26 +266,30 @@ func TestReferrersAreThoseOfTheSubjectInTheRepository(t *testing.T) {
 		if len(got) != c.want || !slices.IsSortedFunc(got, func(a, b *Manifest) int {
 			return compare(a.Descriptor.Digest, b.Descriptor.Digest)
 		}) {
-			t.Errorf("Referrers of type %q = %d; want %d in order", c.artifactType, len(got), c.want)
+			t.Errorf("Referrers(type %q) returned %d manifests; want %d, sorted by digest",
+				c.artifactType, len(got), c.want)
 		}
 		for _, m := range got {
 			if blob(m.Annotations["name"]) != m.Descriptor.Digest {
-				t.Errorf("referrer %s has the annotations of %q", m.Descriptor.Digest, m.Annotations["name"])
+				t.Errorf("referrer %s has name annotation %q; want the name that it was pushed with",
+					m.Descriptor.Digest, m.Annotations["name"])
 			}
 		}
 	}
+
 	s.must(DeleteManifest{"app", blob("sbom")})
 	if got := s.View().Referrers("app", blob("subject"), ""); len(got) != 2 {
-		t.Errorf("after one was deleted: %d referrers; want 2", len(got))
+		t.Errorf("Referrers() after DeleteManifest returned %d manifests; want 2", len(got))
 	}
 }
 
-func TestABlobIsHeldAsLongAsAnyRepositoryHasIt(t *testing.T) {
+func TestBlobHeldUntilLastReferenceRemoved(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"a", blob("x"), 1})
 	s.must(AddRepoLink{"a", blob("x"), 1})
 	s.must(AddRepoLink{"b", blob("x"), 1})
 	s.must(image("c", "x"))
+
 	steps := []Action{
 		RemoveRepoLink{Repository: "a", Digest: blob("x")},
 		RemoveRepoLink{Repository: "b", Digest: blob("x")},
@@ -277,63 +297,72 @@ func TestABlobIsHeldAsLongAsAnyRepositoryHasIt(t *testing.T) {
 	}
 	for _, step := range steps {
 		if v := s.View(); !v.Holds(blob("x")) || v.Empty() {
-			t.Errorf("before %+v the blob is not held", step)
+			t.Errorf("blob is missing from the catalog before %+v; want it present", step)
 		}
 		s.must(step)
 	}
+
 	if v := s.View(); v.Holds(blob("x")) || !v.Empty() || v.Linked("a", blob("x")) {
-		t.Error("the blob is held although no repository has it")
+		t.Error("blob is still in the catalog after its last reference was removed")
 	}
 }
 
-func TestABlobInUseIsUnlinkedOnlyWithoutTheCondition(t *testing.T) {
+func TestRemoveRepoLinkHonorsIfUnused(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"app", blob("layer"), 5})
 	s.must(image("app", "m", blob("layer")))
-	careful := RemoveRepoLink{Repository: "app", Digest: blob("layer"), IfUnused: true}
-	if r := s.do(careful); !errors.Is(r.Err, ErrInUse) {
+
+	removeIfUnused := RemoveRepoLink{Repository: "app", Digest: blob("layer"), IfUnused: true}
+	if r := s.do(removeIfUnused); !errors.Is(r.Err, ErrInUse) {
 		t.Errorf("RemoveRepoLink = %v; want ErrInUse", r.Err)
 	}
+
 	s.must(RemoveRepoLink{Repository: "app", Digest: blob("layer")})
 	if s.View().Linked("app", blob("layer")) {
-		t.Error("the blob is linked still")
+		t.Error("Linked() after an unconditional RemoveRepoLink = true; want false")
 	}
+
 	s.must(AddRepoLink{"app", blob("layer"), 5})
-	if r := s.do(careful); !errors.Is(r.Err, ErrInUse) {
-		t.Errorf("RemoveRepoLink of a blob that was linked anew = %v; want ErrInUse", r.Err)
+	if r := s.do(removeIfUnused); !errors.Is(r.Err, ErrInUse) {
+		t.Errorf("RemoveRepoLink(relinked blob) = %v; want ErrInUse", r.Err)
 	}
+
 	s.must(DeleteManifest{"app", blob("m")})
-	s.must(careful)
+	s.must(removeIfUnused)
 }
 
-func TestALinkMadeAnewIsNotTakenForTheOldOne(t *testing.T) {
+func TestRemoveRepoLinkRejectsStaleIndex(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"app", blob("layer"), 5})
 	old, _ := s.View().RepoLink("app", blob("layer"))
 	s.must(AddRepoLink{"app", blob("layer"), 5})
+
 	u := RemoveRepoLink{Repository: "app", Digest: blob("layer"), IfUnused: true, IfIndex: old.Index}
 	if r := s.do(u); !errors.Is(r.Err, ErrChanged) {
 		t.Errorf("RemoveRepoLink = %v; want ErrChanged", r.Err)
 	}
+
 	link, _ := s.View().RepoLink("app", blob("layer"))
 	u.IfIndex = link.Index
 	s.must(u)
 }
 
-func TestAManifestUsesOptionalLayersThatTheRepositoryHas(t *testing.T) {
+func TestPutManifestRetainsOptionalLayers(t *testing.T) {
 	s := newScript(t)
 	s.must(AddRepoLink{"app", blob("early"), 5})
 	put := image("app", "m")
 	put.Optional = []oci.Digest{blob("early"), blob("late"), blob("never")}
 	s.must(put)
 	s.must(AddRepoLink{"app", blob("late"), 4})
+
 	for _, name := range []string{"early", "late"} {
-		if r := s.do(RemoveRepoLink{Repository: "app", Digest: blob(name), IfUnused: true}); !errors.Is(r.Err,
-			ErrInUse) {
-			t.Errorf("RemoveRepoLink of the %s layer = %v; want ErrInUse", name, r.Err)
+		r := s.do(RemoveRepoLink{Repository: "app", Digest: blob(name), IfUnused: true})
+		if !errors.Is(r.Err, ErrInUse) {
+			t.Errorf("RemoveRepoLink(optional layer %q) = %v; want ErrInUse", name, r.Err)
 		}
 	}
+
 	if s.View().Holds(blob("never")) {
-		t.Error("a layer that nobody pushed is linked")
+		t.Error("Holds(optional layer that was never pushed) = true; want false")
 	}
 }

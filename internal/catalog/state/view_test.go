@@ -8,13 +8,14 @@ import (
 	"testing"
 )
 
-func TestAViewDoesNotChange(t *testing.T) {
+func TestViewIsImmutable(t *testing.T) {
 	s := newScript(t)
 	m := image("app", "m")
 	m.Tags = []string{"1"}
 	s.must(m)
 	v := s.View()
 	before := dump(v.s)
+
 	for i := range 2000 {
 		put := image("app", fmt.Sprint("m", i))
 		put.Tags = []string{"1", fmt.Sprint("t", i)}
@@ -22,16 +23,18 @@ func TestAViewDoesNotChange(t *testing.T) {
 		s.must(AddRepoLink{"app", blob(fmt.Sprint("b", i)), 1})
 	}
 	s.must(DeleteManifest{"app", blob("m")})
+
 	if after := dump(v.s); after != before {
-		t.Errorf("a view changed from\n%s to\n%.2000s", before, after)
+		t.Errorf("later commands modified an existing view; before:\n%s\nafter:\n%.2000s", before, after)
 	}
 }
 
-// dump is all that is in a state, with what follows from other parts of it.
+// dump formats the state as text for comparison, including derived data such as reference counts.
 func dump(s *state) string {
 	var b strings.Builder
 	line := func(kind string, item any) { fmt.Fprintf(&b, "%s %+v\n", kind, item) }
 	fmt.Fprintf(&b, "index %d clock %d\n", s.index, s.clock)
+
 	for x := range s.repoLinks.all() {
 		line("link", x)
 	}
@@ -47,6 +50,7 @@ func dump(s *state) string {
 	for x := range s.settings.all() {
 		line("setting", x)
 	}
+
 	for x := range s.refCounts.all() {
 		line("hold", x)
 	}
@@ -56,21 +60,22 @@ func dump(s *state) string {
 	for x := range s.expiries.all() {
 		line("expiry", x)
 	}
+
 	return b.String()
 }
 
-// snapshotOf is a state as it goes to disk.
+// snapshotOf returns the serialized snapshot of the machine's state.
 func snapshotOf(t testing.TB, m *Machine) []byte {
 	t.Helper()
 	var b bytes.Buffer
 	n, err := m.View().WriteTo(&b)
 	if err != nil || n != int64(b.Len()) {
-		t.Fatalf("WriteTo = %d, %v; wrote %d bytes", n, err, b.Len())
+		t.Fatalf("WriteTo() = %d, %v; want %d, nil", n, err, b.Len())
 	}
 	return b.Bytes()
 }
 
-func restored(t testing.TB, raw []byte) *Machine {
+func restoreMachine(t testing.TB, raw []byte) *Machine {
 	t.Helper()
 	m := NewMachine()
 	if err := m.Restore(io.NopCloser(bytes.NewReader(raw))); err != nil {

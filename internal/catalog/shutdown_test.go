@@ -10,9 +10,11 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-func TestAWriteThatRaftHasNotAnsweredDoesNotBlockTheShutdown(t *testing.T) {
+// Raft never completes a write that is queued after it has shut down. Waiting for such a write must not block.
+func TestShutdownUnblocksPendingWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conf, store := raft.DefaultConfig(), raft.NewInmemStore()
+		conf := raft.DefaultConfig()
+		store := raft.NewInmemStore()
 		conf.LocalID = "a"
 		conf.BatchApplyCh = true
 		conf.LogOutput = io.Discard
@@ -21,12 +23,14 @@ func TestAWriteThatRaftHasNotAnsweredDoesNotBlockTheShutdown(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := r.Shutdown().Error(); err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
-		for range 50 { // about half of them still get into raft's queue
+		for range 50 { // about half of the writes are queued despite the shutdown
 			if err := futureError(ctx, r.Apply(nil, 0)); !errors.Is(err, raft.ErrRaftShutdown) {
 				t.Fatalf("futureError() = %v; want %v", err, raft.ErrRaftShutdown)
 			}
@@ -34,12 +38,12 @@ func TestAWriteThatRaftHasNotAnsweredDoesNotBlockTheShutdown(t *testing.T) {
 	})
 }
 
-func TestAllReadsOfAClosedReplicaFailAtOnce(t *testing.T) {
+func TestShutdownFailsReadsImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var b barrier
-		refuse := func(func()) bool { return false }
-		for range 2 { // a call that blocks fails the bubble
-			if _, err := b.wait(t.Context(), refuse, nil); !errors.Is(err, ErrNoQuorum) {
+		reject := func(func()) bool { return false }
+		for range 2 { // synctest reports a deadlock if either call blocks
+			if _, err := b.wait(t.Context(), reject, nil); !errors.Is(err, ErrNoQuorum) {
 				t.Errorf("wait = %v; want ErrNoQuorum", err)
 			}
 		}

@@ -16,18 +16,18 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// register is what the checker knows of one tag, pin or setting: a value that is written, swapped, taken away and read.
+// registerInput is an operation on a tag, pin or setting. The linearizability checker models each key as a register.
 type registerInput struct {
 	kind  string // "put", "delete", "swap" or "read"
 	key   string
 	value string
-	was   string // of a swap: the value at the index that it names; no two swaps set the same
+	was   string // for swaps, the expected previous value; swaps never write the same value twice
 }
 
 type registerOutput struct {
-	value   string // of a read; "" when there is none
-	absent  bool   // a delete found nothing, a swap another index
-	unknown bool   // it may have been done, or may yet be
+	value   string // the value that was read, or "" if the key is unset
+	absent  bool   // a delete found no value, or a swap found a different index
+	unknown bool   // the write may have been applied, or may be applied later
 }
 
 var register = porcupine.Model{
@@ -37,6 +37,7 @@ var register = porcupine.Model{
 			key := o.Input.(registerInput).key
 			byKey[key] = append(byKey[key], o)
 		}
+
 		var parts [][]porcupine.Operation
 		for _, part := range byKey {
 			parts = append(parts, part)
@@ -62,15 +63,16 @@ var register = porcupine.Model{
 	DescribeOperation: func(input, output any) string { return fmt.Sprintf("%v -> %v", input, output) },
 }
 
-// A history is what clients saw. Its clock counts the calls and the answers of the whole run: no two are at once.
+// A history records the operations that clients observed. Its logical clock advances on every call and every return,
+// so all timestamps are distinct.
 type history struct {
 	clock atomic.Int64
 	mu    sync.Mutex
 	done  []porcupine.Operation
 }
 
-// run carries out one operation and notes it. What was certainly not done is not noted; what may have been done at any
-// time afterwards never returns.
+// run performs an operation and records it, unless it definitely failed. A write with an unknown outcome may take
+// effect at any later time, so it is recorded as never returning.
 func (h *history) run(client int, in registerInput, do func() (registerOutput, error)) {
 	call := h.clock.Add(1)
 	out, err := do()
@@ -82,19 +84,20 @@ func (h *history) run(client int, in registerInput, do func() (registerOutput, e
 	case err != nil:
 		return
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.done = append(h.done, porcupine.Operation{ClientId: client, Input: in, Call: call, Output: out, Return: at})
 }
 
-// A tag's possible digests.
-func manifestOf(i int) oci.Digest {
+// manifestDigest returns the digest of the i-th test manifest.
+func manifestDigest(i int) oci.Digest {
 	return oci.FromBytes(oci.SHA256, fmt.Appendf(nil, "manifest %d", i))
 }
 
-const manifests = 40
+const manifestCount = 40
 
-// client works on tags, pins and settings through one node, whatever becomes of it.
+// client sends random operations on tags, pins and settings to one node until ctx is done, even across node restarts.
 func (h *history) client(ctx context.Context, number int, f *fakeNode, random *rand.Rand, stale bool) {
 	for ctx.Err() == nil {
 		time.Sleep(time.Duration(random.IntN(250)) * time.Millisecond)
@@ -102,6 +105,7 @@ func (h *history) client(ctx context.Context, number int, f *fakeNode, random *r
 		if running == nil {
 			continue
 		}
+
 		c := running.catalog
 		key := fmt.Sprintf("%s%d", []string{"tag", "tag", "pin", "set"}[random.IntN(4)], random.IntN(2))
 		in := registerInput{
@@ -112,8 +116,9 @@ func (h *history) client(ctx context.Context, number int, f *fakeNode, random *r
 			h.swap(number, c, in, random)
 			continue
 		}
+
 		if in.kind == "put" {
-			in.value = manifestOf(random.IntN(manifests)).String()
+			in.value = manifestDigest(random.IntN(manifestCount)).String()
 		}
 		h.run(number, in, func() (registerOutput, error) {
 			if in.kind == "read" {
@@ -124,16 +129,18 @@ func (h *history) client(ctx context.Context, number int, f *fakeNode, random *r
 	}
 }
 
-// swap looks at a setting and sets it to what nobody ever set, or takes it away, unless it changed meanwhile.
+// swap reads a setting, and then uses compare-and-swap to delete it or set it to a unique value.
 func (h *history) swap(number int, c *Catalog, in registerInput, random *rand.Rand) {
 	value, index, err := c.SettingAt(context.Background(), in.key, random.IntN(2) == 0)
 	if err != nil {
 		return
 	}
+
 	if in.was = string(value); in.kind == "put" {
 		in.value = fmt.Sprint(number, " ", random.Uint64())
 	}
 	in.kind = "swap"
+
 	time.Sleep(time.Duration(random.IntN(50)) * time.Millisecond)
 	h.run(number, in, func() (registerOutput, error) {
 		result, err := c.Apply(context.Background(), "",
@@ -171,6 +178,7 @@ func writeRegister(c *Catalog, in registerInput) (registerOutput, error) {
 	default:
 		do = DeleteTag{Repository: "r", Tag: in.key}
 	}
+
 	result, err := c.Apply(context.Background(), "", do)
 	if errors.Is(result.Err, oci.ErrNotFound) && in.kind == "delete" {
 		return registerOutput{absent: true}, err
@@ -178,18 +186,20 @@ func writeRegister(c *Catalog, in registerInput) (registerOutput, error) {
 	return registerOutput{}, errors.Join(err, result.Err)
 }
 
-// trouble makes something go wrong, and some of it right again, until ctx ends.
-func (n *fakeNetwork) trouble(ctx context.Context, all []*fakeNode) {
+// injectFaults causes random partitions, crashes and disk delays until ctx is done. A partition may remain when it
+// returns.
+func (n *fakeNetwork) injectFaults(ctx context.Context, all []*fakeNode) {
 	for ctx.Err() == nil {
 		f := all[n.intn(len(all))]
 		if leader := n.nodes[n.leaderStatus().Leader]; leader != nil && n.intn(2) == 0 {
 			f = leader
 		}
-		length := time.Duration(200+n.intn(3500)) * time.Millisecond
+
+		duration := time.Duration(200+n.intn(3500)) * time.Millisecond
 		switch n.intn(5) {
 		case 0:
 			n.splitAtRandom()
-		case 1: // alone with its clients
+		case 1: // isolate one node, which its clients can still reach
 			var others []string
 			for _, o := range all {
 				if o != f {
@@ -200,16 +210,17 @@ func (n *fakeNetwork) trouble(ctx context.Context, all []*fakeNode) {
 		case 2:
 			f.crash()
 			if n.intn(4) == 0 {
-				length = 9 * time.Second // another voter takes its place
+				duration = 9 * time.Second // long enough for the voter to be replaced
 			}
-			time.Sleep(length)
+			time.Sleep(duration)
 			f.start()
 		case 3:
 			n.slowDisk(f.id, time.Duration(20+n.intn(1500))*time.Millisecond)
 		case 4:
 			n.heal()
 		}
-		time.Sleep(length)
+
+		time.Sleep(duration)
 		n.slowDisk(f.id, 0)
 		if n.intn(3) > 0 {
 			n.heal()
@@ -220,64 +231,71 @@ func (n *fakeNetwork) trouble(ctx context.Context, all []*fakeNode) {
 func (n *fakeNetwork) slowDisk(id string, d time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.slow[id] = d
+	n.diskDelay[id] = d
 }
 
-// record lets clients work on five voters and a client of theirs in trouble, and returns what they saw.
-func record(t *testing.T, seed uint64, stale bool) *history {
+// recordHistory runs clients against five voters and one non-voter while injecting faults, and returns the history.
+func recordHistory(t *testing.T, seed uint64, stale bool) *history {
 	h := &history{}
-	bubble(t, seed, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(6)
+	withNetwork(t, seed, func(t *testing.T, n *fakeNetwork) {
+		all := n.addServers(6)
 		for _, f := range all {
-			// No answer may lean on clocks that go alike: what one node takes for its lease, others take for long over.
-			f.pace = time.Duration(400+n.intn(2200)) * time.Millisecond
+			// Give each node different timeouts, because correctness must not depend on equal clock rates.
+			f.raftTimeout = time.Duration(400+n.intn(2200)) * time.Millisecond
 			f.start()
 		}
-		n.votersAre(60*time.Second, 5)
-		for i := range manifests {
-			if r, err := all[0].catalog.Apply(t.Context(), "", PutManifest{
+		n.waitForVoters(60*time.Second, 5)
+
+		for i := range manifestCount {
+			r, err := all[0].catalog.Apply(t.Context(), "", PutManifest{
 				Repository: "r",
-				Descriptor: oci.Descriptor{MediaType: "m", Digest: manifestOf(i), Size: 1},
-			}); err != nil || r.Err != nil {
-				t.Fatalf("PutManifest = %v, %v", r.Err, err)
+				Descriptor: oci.Descriptor{MediaType: "m", Digest: manifestDigest(i), Size: 1},
+			})
+			if err != nil || r.Err != nil {
+				t.Fatalf("Apply(PutManifest) = %v, %v; want no errors", r.Err, err)
 			}
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
-		var working sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range 2 * len(all) {
 			random := rand.New(rand.NewPCG(seed, uint64(i)+2))
-			working.Go(func() { h.client(ctx, i, all[i%len(all)], random, stale) })
+			wg.Go(func() { h.client(ctx, i, all[i%len(all)], random, stale) })
 		}
-		n.trouble(ctx, all)
-		working.Wait()
+
+		n.injectFaults(ctx, all)
+		wg.Wait()
+
 		n.heal()
-		n.votersAre(90*time.Second, 5)
+		n.waitForVoters(90*time.Second, 5)
 	})
 	return h
 }
 
-// P7.
-func TestTagsPinsAndSettingsAreLinearizable(t *testing.T) {
+// Operations on tags, pins and settings are linearizable despite partitions, crashes and slow disks (P7).
+func TestLinearizabilityUnderFaults(t *testing.T) {
 	var operations atomic.Int64
-	t.Cleanup(func() { t.Logf("%d operations", operations.Load()) })
+	t.Cleanup(func() { t.Logf("checked %d operations", operations.Load()) })
+
 	eachSeed(t, 40, func(t *testing.T, seed uint64) {
-		h := record(t, seed, false)
+		h := recordHistory(t, seed, false)
 		operations.Add(int64(len(h.done)))
-		// The checker needs no virtual time; a history that it cannot judge in a minute is no proof.
+
+		// The checker runs in real time. If it times out, the history is unverified and the test fails.
 		if got := porcupine.CheckOperationsTimeout(register, h.done, time.Minute); got != porcupine.Ok {
-			t.Errorf("history of %d operations is %v; want %v", len(h.done), got, porcupine.Ok)
+			t.Errorf("linearizability check of %d operations = %v; want %v", len(h.done), got, porcupine.Ok)
 		}
 	})
 }
 
-func TestTheCheckerFindsStaleReads(t *testing.T) {
+func TestLinearizabilityCheckFindsStaleReads(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(10) {
-		if h := record(t, seed,
-			true); porcupine.CheckOperationsTimeout(register, h.done, time.Minute) == porcupine.Illegal {
+		h := recordHistory(t, seed, true)
+		if porcupine.CheckOperationsTimeout(register, h.done, time.Minute) == porcupine.Illegal {
 			return
 		}
 	}
-	t.Error("no history with stale reads was found to be illegal")
+	t.Error("the checker rejected none of 10 histories with stale reads; want at least one rejected")
 }
