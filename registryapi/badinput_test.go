@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// raw sends bytes as they are and reads one response.
-func raw(t *testing.T, server *httptest.Server, request string) (int, string) {
+// sendRaw writes request verbatim to a new connection and returns the response's status code and body.
+func sendRaw(t *testing.T, server *httptest.Server, request string) (int, string) {
 	t.Helper()
 	conn, err := net.Dial("tcp", server.Listener.Addr().String())
 	if err != nil {
@@ -24,25 +24,28 @@ func raw(t *testing.T, server *httptest.Server, request string) (int, string) {
 	if err := conn.SetDeadline(time.Now().Add(3 * time.Minute)); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := io.WriteString(conn, request); err != nil {
 		t.Fatal(err)
 	}
+
 	resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
 	if err != nil {
-		t.Fatalf("%q: %v", request, err)
+		t.Fatalf("reading the response to %q: %v", request, err)
 	}
 	defer func() { _ = resp.Body.Close() }()
 	body, err := io.ReadAll(resp.Body)
 	if err != nil {
-		t.Fatalf("%q: %v", request, err)
+		t.Fatalf("reading the response body for %q: %v", request, err)
 	}
 	return resp.StatusCode, string(body)
 }
 
-func TestBadInput(t *testing.T) {
+func TestRequestWithInvalidURLIsRejected(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
+
 	for _, test := range []struct {
 		path   string
 		status int
@@ -102,51 +105,54 @@ func TestBadInput(t *testing.T) {
 		{"/", 404, "UNSUPPORTED"},
 		{"/v3/library/app/manifests/1", 404, "UNSUPPORTED"},
 	} {
-		status, body := raw(t, server, "GET "+test.path+" HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+		status, body := sendRaw(t, server, "GET "+test.path+" HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
 		if status != test.status || !strings.Contains(body, `"code":"`+test.code+`"`) {
 			t.Errorf("GET %s = %d %s; want %d %s", test.path, status, body, test.status, test.code)
 		}
 	}
 }
 
-func TestHarmlessEscapesAreAccepted(t *testing.T) {
+func TestRequestWithHarmlessEscapesIsAccepted(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
+
 	for _, path := range []string{
 		"/v2/library/app/manifests/%31",
 		"/v2/library/app/manifests/" + strings.Replace(img.Index.Digest.String(), ":", "%3A", 1),
 		"/v2/library/app/manifests/1?ns=", "/v2/library/app/manifests/1?ns=Docker.IO&x=%zz&x=1",
 	} {
-		if status, body := raw(t, server,
-			"GET "+path+" HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"); status != 200 {
+		status, body := sendRaw(t, server, "GET "+path+" HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+		if status != 200 {
 			t.Errorf("GET %s = %d %s; want 200", path, status, body)
 		}
 	}
 }
 
-func TestInvalidHTTPRequests(t *testing.T) {
+func TestRequestWithMalformedHTTPIsRejected(t *testing.T) {
 	server := serve(t, registrytest.Config(), registrytest.NewMemory())
 	for name, request := range map[string]string{
-		"NUL in the request line": "GET /v2/\x00 HTTP/1.1\r\nHost: localhost\r\n\r\n",
-		"bad escape":              "GET /v2/%zz/manifests/1 HTTP/1.1\r\nHost: localhost\r\n\r\n",
-		"no host":                 "GET /v2/ HTTP/1.1\r\n\r\n",
-		"garbage":                 "\x16\x03\x01 hello\r\n\r\n",
+		"NUL in the request line":  "GET /v2/\x00 HTTP/1.1\r\nHost: localhost\r\n\r\n",
+		"invalid percent-encoding": "GET /v2/%zz/manifests/1 HTTP/1.1\r\nHost: localhost\r\n\r\n",
+		"missing Host header":      "GET /v2/ HTTP/1.1\r\n\r\n",
+		"non-HTTP data":            "\x16\x03\x01 hello\r\n\r\n",
 	} {
-		if status, body := raw(t, server, request); status != 400 {
-			t.Errorf("%s: %d %s; want 400", name, status, body)
+		if status, body := sendRaw(t, server, request); status != 400 {
+			t.Errorf("%s: response = %d %s; want 400", name, status, body)
 		}
 	}
+
 	huge := "GET /v2/ HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 80<<10) + "\r\n\r\n"
-	if status, _ := raw(t, server, huge); status != 431 {
-		t.Errorf("80 KiB of header: %d; want 431", status)
+	if status, _ := sendRaw(t, server, huge); status != 431 {
+		t.Errorf("GET with an 80 KiB header = %d; want 431", status)
 	}
 }
 
-func TestARequestBodyThatNeverArrivesDelaysNoResponse(t *testing.T) {
+func TestRequestWithMissingBodyDoesNotHang(t *testing.T) {
 	cfg := registrytest.Config()
 	cfg.ReadHeaderTimeout = 200 * time.Millisecond
 	server := serve(t, cfg, registrytest.NewMemory())
+
 	conn, err := net.Dial("tcp", server.Listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -155,26 +161,28 @@ func TestARequestBodyThatNeverArrivesDelaysNoResponse(t *testing.T) {
 	if err := conn.SetDeadline(time.Now().Add(3 * time.Minute)); err != nil {
 		t.Fatal(err)
 	}
+
 	request := "POST /v2/library/app/blobs/uploads/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000\r\n\r\n"
 	if _, err := io.WriteString(conn, request); err != nil {
 		t.Fatal(err)
 	}
 	all, err := io.ReadAll(conn)
 	if err != nil || !strings.HasPrefix(string(all), "HTTP/1.1 405 ") {
-		t.Errorf("push without its body: %q, %v; want 405 and the connection closed", all, err)
+		t.Errorf("response to a POST whose body is never sent = %q, %v; want 405 followed by EOF", all, err)
 	}
 }
 
-func TestOtherHostNamesAreRefused(t *testing.T) {
+func TestRequestWithUnknownHostIsRejected(t *testing.T) {
 	cfg := registrytest.Config()
 	cfg.Hosts = []string{"Mirror.Example"}
 	cfg.Listen = []string{"10.0.0.5:5000", "[fd00::5]:5000", "node.example:5000"}
 	handler := registrytest.NewHandler(t, cfg, registrytest.NewMemory(), nil)
 	cfg.Listen = []string{"0.0.0.0:5000"}
-	open := registrytest.NewHandler(t, cfg, registrytest.NewMemory(), nil)
+	wildcardHandler := registrytest.NewHandler(t, cfg, registrytest.NewMemory(), nil)
+
 	for _, test := range []struct {
-		host      string
-		here, any bool // listening on given addresses, on all
+		host                       string
+		wantSpecific, wantWildcard bool // whether host is allowed when listening on specific addresses or on 0.0.0.0
 	}{
 		{"localhost", true, true},
 		{"localhost:5000", true, true},
@@ -208,11 +216,11 @@ func TestOtherHostNamesAreRefused(t *testing.T) {
 			w := httptest.NewRecorder()
 			handler.ServeHTTP(w, r)
 			if want && w.Code != 200 || !want && (w.Code != 421 || !strings.Contains(w.Body.String(), `"DENIED"`)) {
-				t.Errorf("Host %q, listening on %s: %d %s; allowed should be %t",
+				t.Errorf("GET with Host %q while listening on %s = %d %s; want allowed = %t",
 					test.host, listening, w.Code, w.Body, want)
 			}
 		}
-		check("given addresses", handler, test.here)
-		check("all addresses", open, test.any)
+		check("specific addresses", handler, test.wantSpecific)
+		check("all addresses", wildcardHandler, test.wantWildcard)
 	}
 }

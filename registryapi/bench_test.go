@@ -20,13 +20,14 @@ import (
 
 const benchConnections = 64
 
-// BenchmarkManifest measures cached manifests over loopback from 64 connections, client beside it on the same cores,
-// against a handler that answers the same bytes and headers without looking at the request.
+// BenchmarkManifest measures requests for a cached manifest over 64 loopback connections. The client and the server
+// share the same CPUs. The baseline is a static handler that returns the same manifest without parsing the request.
 func BenchmarkManifest(b *testing.B) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	handler := serve(b, registrytest.Config(), registry)
 	raw := registry.Manifests[img.Repo]["1"].Raw
+
 	static := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		header := w.Header()
 		header["Content-Type"] = []string{oci.MediaTypeDockerList}
@@ -34,22 +35,24 @@ func BenchmarkManifest(b *testing.B) {
 		_, _ = w.Write(raw)
 	}))
 	b.Cleanup(static.Close)
+
 	accept := "Accept: " + strings.Join(dockerAccept, "\r\nAccept: ") + "\r\n"
 	byDigest := "/v2/library/app/manifests/" + img.Index.Digest.String()
-	b.Run("static", func(b *testing.B) { pound(b, static, byDigest, accept) })
-	b.Run("by-digest", func(b *testing.B) { pound(b, handler, byDigest, accept) })
-	b.Run("by-tag", func(b *testing.B) { pound(b, handler, "/v2/library/app/manifests/1", accept) })
-	b.Run("by-digest-ns", func(b *testing.B) { pound(b, handler, byDigest+"?ns=docker.io", accept) })
+	b.Run("static", func(b *testing.B) { runLoad(b, static, byDigest, accept) })
+	b.Run("by-digest", func(b *testing.B) { runLoad(b, handler, byDigest, accept) })
+	b.Run("by-tag", func(b *testing.B) { runLoad(b, handler, "/v2/library/app/manifests/1", accept) })
+	b.Run("by-digest-ns", func(b *testing.B) { runLoad(b, handler, byDigest+"?ns=docker.io", accept) })
 }
 
-// pound sends b.N requests over benchConnections connections, each waiting for its answer before the next.
-func pound(b *testing.B, server *httptest.Server, path, header string) {
+// runLoad sends b.N requests over benchConnections connections, with one request in flight per connection.
+func runLoad(b *testing.B, server *httptest.Server, path, header string) {
 	request := []byte("GET " +
 		path + " HTTP/1.1\r\nHost: " + server.Listener.Addr().String() + "\r\n" + header + "\r\n")
-	var left atomic.Int64
-	left.Store(int64(b.N))
+	var remaining atomic.Int64
+	remaining.Store(int64(b.N))
 	times := make([][]time.Duration, benchConnections)
 	var wg sync.WaitGroup
+
 	b.ReportAllocs()
 	b.ResetTimer()
 	for i := range benchConnections {
@@ -60,10 +63,11 @@ func pound(b *testing.B, server *httptest.Server, path, header string) {
 				return
 			}
 			defer func() { _ = conn.Close() }()
+
 			reader := bufio.NewReader(conn)
-			for left.Add(-1) >= 0 {
+			for remaining.Add(-1) >= 0 {
 				start := time.Now()
-				if err := exchange(conn, reader, request); err != nil {
+				if err := roundTrip(conn, reader, request); err != nil {
 					b.Error(err)
 					return
 				}
@@ -72,16 +76,18 @@ func pound(b *testing.B, server *httptest.Server, path, header string) {
 		})
 	}
 	wg.Wait()
+
 	all := slices.Sorted(slices.Values(slices.Concat(times...)))
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "requests/s")
 	b.ReportMetric(float64(all[len(all)*99/100].Microseconds())/1000, "p99-ms")
 }
 
-// exchange is the least that a client can do, so that the benchmark measures the server.
-func exchange(conn net.Conn, reader *bufio.Reader, request []byte) error {
+// roundTrip sends request and discards the response. It does minimal parsing so that the benchmark measures the server.
+func roundTrip(conn net.Conn, reader *bufio.Reader, request []byte) error {
 	if _, err := conn.Write(request); err != nil {
 		return err
 	}
+
 	length := 0
 	for first := true; ; first = false {
 		line, err := reader.ReadSlice('\n')
@@ -100,6 +106,7 @@ func exchange(conn net.Conn, reader *bufio.Reader, request []byte) error {
 			}
 		}
 	}
+
 	_, err := io.CopyN(io.Discard, reader, int64(length))
 	return err
 }

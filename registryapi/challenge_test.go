@@ -9,14 +9,18 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func TestALoginGoesOnlyToTheRegistryThatItIsMeantFor(t *testing.T) {
+// Clients must not send a password to the wrong registry. The node therefore forwards a Basic challenge only if the ns
+// parameter specifies an upstream other than Docker Hub. Bearer challenges have no such restriction.
+func TestChallengeForwardingDependsOnNamespace(t *testing.T) {
 	const basic, bearer = `Basic realm="x"`, `Bearer realm="https://x/"`
 	cfg := withUsers(t)
 	cfg.Names.Upstreams = []string{oci.DockerHub, "quay.io"}
+
 	for _, challenge := range []string{basic, bearer} {
 		f := registrytest.NewHosted(t, nil)
 		f.Fault = func(context.Context) error { return &auth.UnauthorizedError{Challenge: challenge} }
 		server := registrytest.ServeHosted(t, cfg, f)
+
 		for path, want := range map[string]struct{ basic, bearer bool }{
 			"a/b/manifests/1?ns=quay.io":              {true, true},
 			"a/b/manifests/1":                         {false, true},
@@ -28,7 +32,7 @@ func TestALoginGoesOnlyToTheRegistryThatItIsMeantFor(t *testing.T) {
 			sent := registrytest.Send(t, server, "localhost", "GET", "/v2/"+path,
 				nil).Header.Get("WWW-Authenticate") == challenge
 			if wantSent := map[string]bool{basic: want.basic, bearer: want.bearer}[challenge]; sent != wantSent {
-				t.Errorf("GET %s has the challenge %s: %t; want %t", path, challenge, sent, wantSent)
+				t.Errorf("GET %s: challenge %s forwarded = %t; want %t", path, challenge, sent, wantSent)
 			}
 		}
 	}

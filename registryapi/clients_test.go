@@ -11,28 +11,28 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// dockerAccept is what dockerd 20.10 sends, one line each.
+// dockerAccept lists the media types that dockerd 20.10 sends, each in a separate Accept header.
 var dockerAccept = []string{
 	"application/vnd.docker.distribution.manifest.v1+prettyjws", "application/json",
 	oci.MediaTypeDockerManifest, oci.MediaTypeDockerList, oci.MediaTypeOCIIndex, oci.MediaTypeOCIManifest,
 }
 
-// client replays the requests of a real client. What it learns comes from the answers alone.
+// A client replays the requests of a real registry client, using only information from the server's responses.
 type client struct {
-	t      *testing.T
-	server *httptest.Server
-	prefix string   // of the repository's path
-	query  string   // of every request
-	header []string // of every request
-	accept []string // lines of manifest requests
-	random bool     // in random order
+	t       *testing.T
+	server  *httptest.Server
+	prefix  string   // repository path
+	query   string   // query string appended to every request
+	header  []string // header names and values sent with every request
+	accept  []string // Accept headers for manifest requests
+	shuffle bool     // whether to send the Accept headers in random order
 }
 
-func (c client) ask(method, path string, header ...string) registrytest.Response {
+func (c client) send(method, path string, header ...string) registrytest.Response {
 	c.t.Helper()
-	got := ask(c.t, c.server, method, "/v2/"+c.prefix+path+c.query, append(header, c.header...)...)
+	got := send(c.t, c.server, method, "/v2/"+c.prefix+path+c.query, append(header, c.header...)...)
 	if got.Status != 200 {
-		c.t.Fatalf("%s %s%s%s: %d %s", method, c.prefix, path, c.query, got.Status, got.Body)
+		c.t.Fatalf("%s %s%s%s = %d %s; want 200", method, c.prefix, path, c.query, got.Status, got.Body)
 	}
 	return got
 }
@@ -40,86 +40,93 @@ func (c client) ask(method, path string, header ...string) registrytest.Response
 func (c client) manifest(method, ref string) registrytest.Response {
 	c.t.Helper()
 	lines := append([]string(nil), c.accept...)
-	if c.random {
+	if c.shuffle {
 		rand.Shuffle(len(lines), func(i, j int) { lines[i], lines[j] = lines[j], lines[i] })
 	}
 	var header []string
 	for _, line := range lines {
 		header = append(header, "Accept", line)
 	}
-	return c.ask(method, "/manifests/"+ref, header...)
+	return c.send(method, "/manifests/"+ref, header...)
 }
 
-// pull reads the first platform's image that index is or lists, and checks every digest, as clients do.
+// pull downloads an image and verifies every digest. If index lists several platforms, pull selects the first.
 func (c client) pull(index registrytest.Response) {
 	c.t.Helper()
-	c.check(index, index.Header.Get("Docker-Content-Digest"))
+	c.checkDigest(index, index.Header.Get("Docker-Content-Digest"))
 	m, err := oci.ParseManifest(index.Header.Get("Content-Type"), []byte(index.Body))
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	if m.Index() {
 		d := m.Manifests[0].Digest.String()
 		platform := c.manifest("GET", d)
-		c.check(platform, d)
+		c.checkDigest(platform, d)
 		if m, err = oci.ParseManifest(platform.Header.Get("Content-Type"), []byte(platform.Body)); err != nil {
 			c.t.Fatal(err)
 		}
 	}
+
 	for _, blob := range m.Blobs() {
-		got := c.ask("GET", "/blobs/"+blob.Digest.String())
-		c.check(got, blob.Digest.String())
+		got := c.send("GET", "/blobs/"+blob.Digest.String())
+		c.checkDigest(got, blob.Digest.String())
 		if got.Length != blob.Size {
-			c.t.Errorf("blob %s: Content-Length %d; want %d", blob.Digest, got.Length, blob.Size)
+			c.t.Errorf("blob %s: Content-Length = %d; want %d", blob.Digest, got.Length, blob.Size)
 		}
 	}
 }
 
-func (c client) check(got registrytest.Response, digest string) {
+func (c client) checkDigest(got registrytest.Response, digest string) {
 	c.t.Helper()
 	if d := oci.FromBytes("sha256", []byte(got.Body)); d.String() != digest {
-		c.t.Errorf("body hashes to %s; want %s", d, digest)
+		c.t.Errorf("body digest = %s; want %s", d, digest)
 	}
 	if got.Header.Get("Content-Encoding") != "" {
-		c.t.Errorf("%s came with Content-Encoding %s; want none", digest, got.Header.Get("Content-Encoding"))
+		c.t.Errorf("%s: Content-Encoding = %s; want none", digest, got.Header.Get("Content-Encoding"))
 	}
 }
 
-func TestDockerdPulls(t *testing.T) {
+func TestDockerdPullsImage(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	c := client{
-		t:      t,
-		server: serve(t, registrytest.Config(), registry),
-		prefix: "library/app",
-		accept: dockerAccept,
-		random: true,
-		header: []string{"Connection", "close", "Accept-Encoding", "gzip"},
+		t:       t,
+		server:  serve(t, registrytest.Config(), registry),
+		prefix:  "library/app",
+		accept:  dockerAccept,
+		shuffle: true,
+		header:  []string{"Connection", "close", "Accept-Encoding", "gzip"},
 	}
+
 	for range 5 {
-		if got := ask(t, c.server, "GET", "/v2/"); got.Status != 200 {
-			t.Fatalf("GET /v2/: %d", got.Status)
+		if got := send(t, c.server, "GET", "/v2/"); got.Status != 200 {
+			t.Fatalf("GET /v2/ = %d; want 200", got.Status)
 		}
+
 		head := c.manifest("HEAD", "1")
 		if head.Header.Get("Docker-Content-Digest") == "" || head.Length <= 0 || head.Header.Get("Content-Type") == "" {
-			t.Fatalf("HEAD gave %v, length %d; dockerd needs digest, length and type", head.Header, head.Length)
+			t.Fatalf("HEAD manifest returned headers %v and length %d; want a digest, content type and length",
+				head.Header, head.Length)
 		}
 		c.pull(c.manifest("GET", head.Header.Get("Docker-Content-Digest")))
 	}
 }
 
-func TestDockerdResumes(t *testing.T) {
+func TestDockerdResumesBlobDownload(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
 	data := string(registry.Blobs[img.Layers[0].Digest])
-	got := ask(t, server, "GET", "/v2/library/app/blobs/"+img.Layers[0].Digest.String(), "Range", "bytes=12345-")
+
+	got := send(t, server, "GET", "/v2/library/app/blobs/"+img.Layers[0].Digest.String(), "Range", "bytes=12345-")
 	if got.Status != 206 || got.Body != data[12345:] {
-		t.Errorf("resumed at 12345: %d with %d bytes; want 206 with %d", got.Status, len(got.Body), len(data)-12345)
+		t.Errorf("GET from offset 12345 = %d with %d bytes; want 206 with the remaining %d bytes",
+			got.Status, len(got.Body), len(data)-12345)
 	}
 }
 
-func TestContainerdPulls(t *testing.T) {
+func TestContainerdPullsImage(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	registry.AddImage("quay.io", "team/tool", "1")
@@ -128,6 +135,7 @@ func TestContainerdPulls(t *testing.T) {
 		oci.MediaTypeDockerManifest, oci.MediaTypeDockerList, oci.MediaTypeOCIManifest,
 		oci.MediaTypeOCIIndex, "*/*",
 	}, ", ")}
+
 	for _, c := range []client{
 		{prefix: "library/app", query: "?ns=docker.io"},
 		{prefix: "team/tool", query: "?ns=quay.io"},
@@ -141,38 +149,41 @@ func TestContainerdPulls(t *testing.T) {
 	}
 }
 
-func TestPodmanPulls(t *testing.T) {
+func TestPodmanPullsImage(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	registry.AddImage("quay.io", "team/tool", "1")
 	server := serve(t, registrytest.Config(), registry)
+
 	for _, prefix := range []string{"library/app", "quay.io/team/tool"} {
 		c := client{t: t, server: server, prefix: prefix, accept: dockerAccept, header: []string{"Connection", "close"}}
-		if got := ask(t, server, "GET", "/v2/"); got.Status != 200 {
-			t.Fatalf("GET /v2/: %d", got.Status)
+		if got := send(t, server, "GET", "/v2/"); got.Status != 200 {
+			t.Fatalf("GET /v2/ = %d; want 200", got.Status)
 		}
 		c.pull(c.manifest("GET", "1"))
 	}
 }
 
-func TestRegctlPulls(t *testing.T) {
+func TestRegctlPullsImage(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
 	c := client{t: t, server: server, prefix: "library/app", query: "?ns=registry-1.docker.io", accept: dockerAccept}
+
 	index := c.manifest("GET", "1")
 	if got := index.Header.Get("OCI-Namespace"); got != "docker.io" {
-		t.Errorf("OCI-Namespace %q; want docker.io", got)
+		t.Errorf("OCI-Namespace = %q; want docker.io", got)
 	}
 	c.pull(index)
-	resumed := ask(t, server, "GET", "/v2/library/app/blobs/"+img.Layers[0].Digest.String()+c.query, "Range",
+
+	resumed := send(t, server, "GET", "/v2/library/app/blobs/"+img.Layers[0].Digest.String()+c.query, "Range",
 		"bytes=10-48000")
 	if resumed.Status != 206 {
-		t.Errorf("regctl's resume: %d; want 206", resumed.Status)
+		t.Errorf("GET with Range bytes=10-48000 = %d; want 206", resumed.Status)
 	}
 }
 
-func TestCranePullsAndLists(t *testing.T) {
+func TestCranePullsImageAndListsTags(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	server := serve(t, registrytest.Config(), registry)
@@ -182,11 +193,13 @@ func TestCranePullsAndLists(t *testing.T) {
 		prefix: "library/app",
 		accept: []string{strings.Join([]string{oci.MediaTypeDockerManifest, oci.MediaTypeDockerList}, ",")},
 	}
+
 	c.pull(c.manifest("GET", "1"))
+
 	var list struct{ Tags []string }
-	if err := json.Unmarshal([]byte(ask(t, server, "GET", "/v2/library/app/tags/list?n=1000").Body),
-		&list); err != nil || len(list.Tags) != 1 {
-		t.Errorf("crane ls: %v, %v; want one tag", list.Tags, err)
+	err := json.Unmarshal([]byte(send(t, server, "GET", "/v2/library/app/tags/list?n=1000").Body), &list)
+	if err != nil || len(list.Tags) != 1 {
+		t.Errorf("tag list = %v, %v; want one tag", list.Tags, err)
 	}
-	registrytest.WantError(t, "crane catalog", ask(t, server, "GET", "/v2/_catalog?n=1000"), 404, "UNSUPPORTED")
+	registrytest.WantError(t, "GET /v2/_catalog", send(t, server, "GET", "/v2/_catalog?n=1000"), 404, "UNSUPPORTED")
 }

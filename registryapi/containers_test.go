@@ -18,7 +18,7 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// serveContainers serves f on a port for containers until the test ends.
+// serveContainers serves f on the port reserved for local containers until the test ends.
 func serveContainers(t *testing.T, cfg registrytest.HostedSetup, f *registrytest.Hosted) *httptest.Server {
 	t.Helper()
 	server := httptest.NewUnstartedServer(nil)
@@ -31,32 +31,35 @@ func serveContainers(t *testing.T, cfg registrytest.HostedSetup, f *registrytest
 	return server
 }
 
-// The clients come over loopback, which has more rights on any other port (P6).
-func TestContainersOnlyReadWhatTheirLoginAllows(t *testing.T) {
+// The container port is read-only and ignores p2pengine grants. This applies even to loopback clients, which have more
+// permissions on the other ports (P6).
+func TestContainerPortAllowsOnlyAuthorizedReads(t *testing.T) {
 	cfg := withUsers(t)
 	cfg.Grants = p2pengineapi.Grants(func(string, oci.Repository) bool {
 		return true
 	})
 	f := registrytest.NewHosted(t, nil)
-	blob, manifest := pushAs(t, registrytest.ServeHosted(t, cfg, f), basicOf("alice"), "team/app", "1")
+	blob, manifest := pushAs(t, registrytest.ServeHosted(t, cfg, f), basicAuth("alice"), "team/app", "1")
 	server := serveContainers(t, cfg, f)
 	const bridge = "172.17.0.1:5020"
 
-	for request, action := range everyRequest("team/app", blob, manifest, "upload") {
+	for request, action := range hostedRequests("team/app", blob, manifest, "upload") {
 		method, path, _ := strings.Cut(request, " ")
-		withLogin := registrytest.Send(t, server, bridge, method, path, nil, "Authorization", basicOf("alice")).Status
-		if method != http.MethodGet && method != http.MethodHead && withLogin != http.StatusMethodNotAllowed {
-			t.Errorf("%s with a login: status %d; want 405", request, withLogin)
+		status := registrytest.Send(t, server, bridge, method, path, nil, "Authorization", basicAuth("alice")).Status
+		if method != http.MethodGet && method != http.MethodHead && status != http.StatusMethodNotAllowed {
+			t.Errorf("%s with credentials = %d; want 405", request, status)
 		}
-		if action == auth.Read && withLogin != http.StatusOK {
-			t.Errorf("%s with a login: status %d; want 200", request, withLogin)
+		if action == auth.Read && status != http.StatusOK {
+			t.Errorf("%s with credentials = %d; want 200", request, status)
 		}
+
 		grant := "docker/26.1.5 UpstreamClient(" + p2pengineapi.UserAgent("SECRET") + ")"
-		if got := registrytest.Send(t, server, "127.0.0.1:5000", method, path, nil, "User-Agent",
-			grant).Status; got < http.StatusBadRequest {
-			t.Errorf("%s with the grant of p2pengine: status %d; want a refusal", request, got)
+		got := registrytest.Send(t, server, "127.0.0.1:5000", method, path, nil, "User-Agent", grant).Status
+		if got < http.StatusBadRequest {
+			t.Errorf("%s with a p2pengine grant = %d; want an error status", request, got)
 		}
 	}
+
 	for host, want := range map[string]int{
 		bridge:                      200,
 		"[fd00::1]:5020":            200,
@@ -64,12 +67,12 @@ func TestContainersOnlyReadWhatTheirLoginAllows(t *testing.T) {
 		"rebound.example.com:5020":  421,
 	} {
 		if got := registrytest.Send(t, server, host, http.MethodGet, "/v2/", nil).Status; got != want {
-			t.Errorf("GET /v2/ for the host %s: status %d; want %d", host, got, want)
+			t.Errorf("GET /v2/ with Host %s = %d; want %d", host, got, want)
 		}
 	}
 }
 
-// firstIsRemote is a network on which the first client is another machine.
+// firstIsRemote is a network that reports its first client as remote and all later clients as local.
 type firstIsRemote struct {
 	hostnet.OS
 	clients atomic.Int32
@@ -82,15 +85,17 @@ func (n *firstIsRemote) CheckOnHost(_, _ netip.Addr) error {
 	return nil
 }
 
-func TestThePortForContainersClosesTheConnectionsOfOtherMachines(t *testing.T) {
+func TestContainerPortRejectsRemoteClients(t *testing.T) {
 	cfg := withUsers(t)
 	cfg.Network = new(firstIsRemote)
 	server := serveContainers(t, cfg, registrytest.NewHosted(t, nil))
+
 	if r, err := server.Client().Get(server.URL + "/livez"); err == nil {
 		_ = r.Body.Close()
-		t.Errorf("another machine gets the answer %s; want none", r.Status)
+		t.Errorf("GET from a remote client = %s; want a connection error", r.Status)
 	}
+
 	if got := registrytest.Send(t, server, "localhost", http.MethodGet, "/v2/", nil).Status; got != http.StatusOK {
-		t.Errorf("the next client gets status %d; want 200", got)
+		t.Errorf("GET from a local client = %d; want 200", got)
 	}
 }

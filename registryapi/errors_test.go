@@ -19,7 +19,7 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func TestErrorsHaveTheSpecificationsCodes(t *testing.T) {
+func TestErrorsMapToOCICodes(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.Refer = func(oci.Digest, string) (mirror.Page, error) { return mirror.Page{}, nil }
 	server := serve(t, registrytest.Config(), registry)
@@ -29,10 +29,11 @@ func TestErrorsHaveTheSpecificationsCodes(t *testing.T) {
 		"tags":      "/v2/library/app/tags/list",
 		"referrers": "/v2/library/app/referrers/" + registrytest.Unknown,
 	}
+
 	for _, test := range []struct {
 		err    error
 		status int
-		codes  map[string]string // by kind; "" for all others
+		codes  map[string]string // error code for each request kind; the key "" holds the default
 	}{
 		{
 			oci.ErrNotFound, 404,
@@ -56,20 +57,23 @@ func TestErrorsHaveTheSpecificationsCodes(t *testing.T) {
 			if code == "" {
 				code = test.codes[""]
 			}
-			got := ask(t, server, "GET", path)
+
+			got := send(t, server, "GET", path)
 			registrytest.WantError(t, kind+", "+test.err.Error(), got, test.status, code)
 			if strings.Contains(got.Body, "inside") || strings.Contains(got.Body, "secret") {
-				t.Errorf("%s: detail of the inside leaked: %s", kind, got.Body)
+				t.Errorf("GET %s: response body leaks internal error details: %s", kind, got.Body)
 			}
 			if got.Header.Get("Www-Authenticate") != "" {
-				t.Errorf("%s: %d with challenge %q; want none, ever",
+				t.Errorf("GET %s = %d with challenge %q; want no challenge",
 					kind, got.Status, got.Header.Get("Www-Authenticate"))
 			}
-			if wait := got.Header.Get("Retry-After"); (wait == "61") != (test.status == 429) ||
-				test.status != 429 && wait != "" {
-				t.Errorf("%s: %d with Retry-After %q", kind, got.Status, wait)
+			wait := got.Header.Get("Retry-After")
+			if (wait == "61") != (test.status == 429) || test.status != 429 && wait != "" {
+				t.Errorf("GET %s = %d with Retry-After %q; want 61 for status 429 and no header otherwise",
+					kind, got.Status, wait)
 			}
-			head := ask(t, server, "HEAD", path)
+
+			head := send(t, server, "HEAD", path)
 			if head.Status != test.status || head.Body != "" {
 				t.Errorf("HEAD %s = %d %q; want %d and no body", path, head.Status, head.Body, test.status)
 			}
@@ -77,13 +81,14 @@ func TestErrorsHaveTheSpecificationsCodes(t *testing.T) {
 	}
 }
 
-func TestTheErrorNamesAnUpstreamThatIsNotConfigured(t *testing.T) {
+func TestErrorIdentifiesUnconfiguredUpstream(t *testing.T) {
 	var out bytes.Buffer
 	handler, err := registryapi.New(registrytest.Config(), registrytest.NewMemory(),
 		slog.New(slog.NewTextHandler(&out, nil)), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for path, name := range map[string]string{
 		"/v2/nowhere.example/org/app/manifests/1":                        "nowhere.example",
 		"/v2/org/app/manifests/1?ns=nowhere.example:5000":                "nowhere.example:5000",
@@ -94,24 +99,27 @@ func TestTheErrorNamesAnUpstreamThatIsNotConfigured(t *testing.T) {
 		r := httptest.NewRequest("GET", "http://localhost"+path, nil)
 		w := httptest.NewRecorder()
 		handler.ServeHTTP(w, r)
+
 		var got struct {
 			Errors []struct{ Code, Message string }
 		}
 		if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil || len(got.Errors) != 1 {
-			t.Fatalf("GET %s = %d %q: %v", path, w.Code, w.Body, err)
+			t.Fatalf("GET %s = %d %q (decoding error: %v); want a JSON body with one error", path, w.Code, w.Body, err)
 		}
-		if e, want := got.Errors[0], name+" is not configured as an upstream on this node"; w.Code != 404 ||
-			e.Code != "NAME_UNKNOWN" || e.Message != want {
+		e := got.Errors[0]
+		want := name + " is not configured as an upstream on this node"
+		if w.Code != 404 || e.Code != "NAME_UNKNOWN" || e.Message != want {
 			t.Errorf("GET %s = %d %+v; want 404, NAME_UNKNOWN and %q", path, w.Code, e, want)
 		}
 	}
-	if log := out.String(); strings.Count(log, "level=WARN") != 1 ||
-		!strings.Contains(log, "upstream is not configured") {
-		t.Errorf("log is %q; want one warning for all of them", log)
+
+	log := out.String()
+	if strings.Count(log, "level=WARN") != 1 || !strings.Contains(log, "upstream is not configured") {
+		t.Errorf("log = %q; want exactly one warning about an unconfigured upstream", log)
 	}
 }
 
-func TestAMirrorRefusesPushes(t *testing.T) {
+func TestMirrorRejectsPushes(t *testing.T) {
 	server := serve(t, registrytest.Config(), registrytest.NewMemory())
 	for _, push := range []string{
 		"POST /v2/library/app/blobs/uploads/",
@@ -122,10 +130,10 @@ func TestAMirrorRefusesPushes(t *testing.T) {
 		"OPTIONS /v2/", "BREW /v2/coffee",
 	} {
 		method, path, _ := strings.Cut(push, " ")
-		got := ask(t, server, method, path)
+		got := send(t, server, method, path)
 		registrytest.WantError(t, push, got, http.StatusMethodNotAllowed, "UNSUPPORTED")
 		if got.Header.Get("Allow") != "GET, HEAD" {
-			t.Errorf("%s: Allow %q; want GET, HEAD", push, got.Header.Get("Allow"))
+			t.Errorf("%s: Allow header = %q; want GET, HEAD", push, got.Header.Get("Allow"))
 		}
 	}
 }
@@ -133,8 +141,9 @@ func TestAMirrorRefusesPushes(t *testing.T) {
 func TestValidateReturnsAllErrors(t *testing.T) {
 	cfg := registryapi.Default()
 	if err := cfg.Validate(); err != nil {
-		t.Fatalf("Default().Validate() = %v; want none", err)
+		t.Fatalf("Default().Validate() = %v; want nil", err)
 	}
+
 	cfg.StallTimeout = 0
 	cfg.MaxConnections = 0
 	cfg.Names.Default = ""
@@ -142,11 +151,11 @@ func TestValidateReturnsAllErrors(t *testing.T) {
 	cfg.Hosts = []string{"with:port"}
 	_, err := registryapi.New(cfg, registrytest.NewMemory(), registrytest.DiscardLogger(), nil)
 	if err == nil {
-		t.Fatal("New took a configuration with five problems")
+		t.Fatal("New() accepted an invalid configuration; want an error")
 	}
 	for _, want := range []string{"stall timeout", "connection limit", "default upstream", `"nowhere"`, `"with:port"`} {
 		if !strings.Contains(err.Error(), want) {
-			t.Errorf("problems %q do not name %s", err, want)
+			t.Errorf("New() error = %q; want it to mention %s", err, want)
 		}
 	}
 }

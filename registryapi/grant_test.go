@@ -14,20 +14,25 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// The grant opens only the ordered repository, only for reading, and only over loopback (P6).
-func TestWhatTheGrantOfP2pengineOpens(t *testing.T) {
-	const secret, grantHost, plainHost = "SECRET", "127.0.0.1:05000", "127.0.0.1:5000"
+// A p2pengine grant gives read-only access to a single repository, and is valid only over loopback (P6).
+func TestEngineGrantAllowsOnlyLocalReads(t *testing.T) {
+	const (
+		secret    = "SECRET"
+		grantHost = "127.0.0.1:05000"
+		plainHost = "127.0.0.1:5000"
+	)
 	cfg := withUsers(t)
-	cfg.Grants = p2pengineapi.Grants(func(shown string, repo oci.Repository) bool {
-		return shown == secret && repo.Path == "team/app"
+	cfg.Grants = p2pengineapi.Grants(func(presented string, repo oci.Repository) bool {
+		return presented == secret && repo.Path == "team/app"
 	})
 	cfg.BaseChallenge = func(*http.Request) string { return `Bearer realm="https://auth.example/token"` }
 	f := registrytest.NewHosted(t, nil)
 	server := registrytest.ServeHosted(t, cfg, f)
-	blob, manifest := pushAs(t, server, basicOf("alice"), "team/app", "1")
-	_, other := pushAs(t, server, basicOf("alice"), "team/other", "1")
+
+	blob, manifest := pushAs(t, server, basicAuth("alice"), "team/app", "1")
+	_, other := pushAs(t, server, basicAuth("alice"), "team/other", "1")
 	base := "/v2/" + registrytest.HostedPrefix + "/team/"
-	ordered := base + "app/manifests/" + manifest.String()
+	granted := base + "app/manifests/" + manifest.String()
 	password := func(text string) []string {
 		return []string{"Authorization", "Basic " + base64.StdEncoding.EncodeToString([]byte("p2pengine:"+text))}
 	}
@@ -36,42 +41,43 @@ func TestWhatTheGrantOfP2pengineOpens(t *testing.T) {
 	}
 
 	for _, c := range []struct {
-		what, host, method, path string
+		name, host, method, path string
 		header                   []string
-		allowed, asksForPassword bool
+		allowed, wantBasic       bool
 	}{
-		{"Docker's ping", plainHost, "GET", "/v2/", docker(secret), true, false},
-		{"Docker's manifest", plainHost, "GET", ordered, docker(secret), true, false},
-		{"Docker's blob", plainHost, "HEAD", base + "app/blobs/" + blob.String(), docker(secret), true, false},
-		{"Podman's ping", grantHost, "GET", "/v2/", nil, false, true},
-		{"Podman's manifest", grantHost, "GET", ordered, password(secret), true, false},
-		{"containerd's first request", plainHost, "HEAD", ordered + "?ns=" + grantHost, nil, false, true},
-		{"containerd's second request", plainHost, "HEAD", ordered + "?ns=" + grantHost, password(secret), true, false},
-		{"no grant", plainHost, "GET", ordered, nil, false, false},
-		{"a wrong User-Agent", plainHost, "GET", ordered, docker("guess"), false, false},
-		{"a wrong password", grantHost, "GET", ordered, password(""), false, false},
+		{"Docker ping", plainHost, "GET", "/v2/", docker(secret), true, false},
+		{"Docker manifest request", plainHost, "GET", granted, docker(secret), true, false},
+		{"Docker blob request", plainHost, "HEAD", base + "app/blobs/" + blob.String(), docker(secret), true, false},
+		{"Podman ping", grantHost, "GET", "/v2/", nil, false, true},
+		{"Podman manifest request", grantHost, "GET", granted, password(secret), true, false},
+		{"containerd without password", plainHost, "HEAD", granted + "?ns=" + grantHost, nil, false, true},
+		{"containerd with password", plainHost, "HEAD", granted + "?ns=" + grantHost, password(secret), true, false},
+		{"no grant", plainHost, "GET", granted, nil, false, false},
+		{"wrong secret in User-Agent", plainHost, "GET", granted, docker("guess"), false, false},
+		{"empty password", grantHost, "GET", granted, password(""), false, false},
 		{
 			"another repository", grantHost, "GET", base + "other/manifests/" + other.String(), password(secret), false,
 			false,
 		},
-		{"the list of repositories", plainHost, "GET", "/v2/_catalog", docker(secret), false, false},
-		{"a push", plainHost, "POST", base + "app/blobs/uploads/", docker(secret), false, false},
-		{"a deletion", grantHost, "DELETE", ordered, password(secret), false, false},
+		{"repository listing", plainHost, "GET", "/v2/_catalog", docker(secret), false, false},
+		{"push", plainHost, "POST", base + "app/blobs/uploads/", docker(secret), false, false},
+		{"delete", grantHost, "DELETE", granted, password(secret), false, false},
 	} {
 		got := registrytest.Send(t, server, c.host, c.method, c.path, nil, c.header...)
-		asks := strings.HasPrefix(got.Header.Get("WWW-Authenticate"), "Basic")
-		if allowed := got.Status < http.StatusBadRequest; allowed != c.allowed || asks != c.asksForPassword {
-			t.Errorf("%s: status %d, asks for a password: %v; want allowed: %v, asks: %v",
-				c.what, got.Status, asks, c.allowed, c.asksForPassword)
+		gotBasic := strings.HasPrefix(got.Header.Get("WWW-Authenticate"), "Basic")
+		if allowed := got.Status < http.StatusBadRequest; allowed != c.allowed || gotBasic != c.wantBasic {
+			t.Errorf("%s: status = %d, Basic challenge = %v; want allowed = %v, Basic challenge = %v",
+				c.name, got.Status, gotBasic, c.allowed, c.wantBasic)
 		}
 	}
 
+	// Requests created by httptest have the remote address 192.0.2.1.
 	local := context.WithValue(t.Context(), http.LocalAddrContextKey, &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	forwarded := httptest.NewRequestWithContext(local, "GET", "http://"+plainHost+ordered, nil) // from 192.0.2.1
+	forwarded := httptest.NewRequestWithContext(local, "GET", "http://"+plainHost+granted, nil)
 	forwarded.Header.Set("User-Agent", docker(secret)[1])
-	answer := httptest.NewRecorder()
-	registrytest.NewHostedHandler(t, cfg, f).ServeHTTP(answer, forwarded)
-	if answer.Code != http.StatusUnauthorized {
-		t.Errorf("a request from another host: status %d; want 401", answer.Code)
+	w := httptest.NewRecorder()
+	registrytest.NewHostedHandler(t, cfg, f).ServeHTTP(w, forwarded)
+	if w.Code != http.StatusUnauthorized {
+		t.Errorf("GET with a grant from a remote host = %d; want 401", w.Code)
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func TestRequestsAndBytesAreCounted(t *testing.T) {
+func TestMetricsCountRequestsAndBytes(t *testing.T) {
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	reg := prometheus.NewPedanticRegistry()
@@ -27,6 +27,7 @@ func TestRequestsAndBytesAreCounted(t *testing.T) {
 		}
 		handler.ServeHTTP(httptest.NewRecorder(), r)
 	}
+
 	blob := "/v2/library/app/blobs/" + img.Layers[0].Digest.String()
 	do("GET", "/v2/library/app/manifests/1")
 	do("GET", "/v2/library/app/manifests/missing")
@@ -34,13 +35,14 @@ func TestRequestsAndBytesAreCounted(t *testing.T) {
 	do("GET", blob, "Range", "bytes=0-99")
 	do("HEAD", blob)
 	do("PUT", blob)
-	left, leave := context.WithCancel(t.Context())
-	leave()
-	r := httptest.NewRequestWithContext(left, "GET", "/v2/library/app/manifests/1", nil)
+
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	r := httptest.NewRequestWithContext(ctx, "GET", "/v2/library/app/manifests/1", nil)
 	r.Host = "localhost"
 	handler.ServeHTTP(httptest.NewRecorder(), r)
 
-	wantCounted(t, reg, map[string]float64{
+	checkMetrics(t, reg, map[string]float64{
 		"p2pd_registry_requests_total,200,blob":               2,
 		"p2pd_registry_requests_total,206,blob":               1,
 		"p2pd_registry_requests_total,200,manifest":           1,
@@ -54,8 +56,8 @@ func TestRequestsAndBytesAreCounted(t *testing.T) {
 	})
 }
 
-func TestAnAbortedBodyIsCounted(t *testing.T) {
-	b := &scripted{size: 6, closed: make(chan struct{}), write: func(_ context.Context, w io.Writer) error {
+func TestMetricsCountAbortedResponses(t *testing.T) {
+	b := &stubBlob{size: 6, closed: make(chan struct{}), write: func(_ context.Context, w io.Writer) error {
 		if _, err := io.WriteString(w, "scr"); err != nil {
 			return err
 		}
@@ -64,30 +66,34 @@ func TestAnAbortedBodyIsCounted(t *testing.T) {
 	registry, path := withBlob(b)
 	reg := prometheus.NewPedanticRegistry()
 	handler := registrytest.NewHandler(t, registrytest.Config(), registry, reg)
+
 	r := httptest.NewRequest("GET", path, nil)
 	r.Host = "localhost"
 	func() {
 		defer func() {
 			if got := recover(); got != any(http.ErrAbortHandler) {
-				t.Errorf("a body that failed ended with %v; want the connection aborted", got)
+				t.Errorf("recover() after a failed blob write = %v; want http.ErrAbortHandler", got)
 			}
 		}()
 		handler.ServeHTTP(httptest.NewRecorder(), r)
 	}()
-	wantCounted(t, reg, map[string]float64{
+
+	checkMetrics(t, reg, map[string]float64{
 		"p2pd_registry_requests_total,aborted,blob": 1,
 		"p2pd_registry_requests_total,200,blob":     0,
 		"p2pd_registry_bytes_total,blob":            3,
 	})
 }
 
-// wantCounted compares metrics, written as their name and their labels' values; of a histogram the count.
-func wantCounted(t *testing.T, reg prometheus.Gatherer, want map[string]float64) {
+// checkMetrics compares the metrics in reg with want, whose keys are a metric name and its label values joined by
+// commas. For histograms, it compares the sample count.
+func checkMetrics(t *testing.T, reg prometheus.Gatherer, want map[string]float64) {
 	t.Helper()
 	families, err := reg.Gather()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	got := map[string]float64{}
 	for _, family := range families {
 		for _, m := range family.GetMetric() {
@@ -100,9 +106,10 @@ func wantCounted(t *testing.T, reg prometheus.Gatherer, want map[string]float64)
 				m.GetGauge().GetValue() + float64(m.GetHistogram().GetSampleCount())
 		}
 	}
+
 	for name, value := range want {
 		if counted, ok := got[name]; !ok || counted != value {
-			t.Errorf("%s is %v (there: %t); want %v", name, counted, ok, value)
+			t.Errorf("metric %s = %v (present: %t); want %v", name, counted, ok, value)
 		}
 	}
 }

@@ -10,36 +10,39 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func TestAPlusSignInAParameterIsNoSpace(t *testing.T) {
+func TestReferrersFilterPreservesPlusSign(t *testing.T) {
 	registry := registrytest.NewMemory()
-	var asked string
+	var got string
 	registry.Refer = func(_ oci.Digest, artifactType string) (mirror.Page, error) {
-		asked = artifactType
+		got = artifactType
 		return mirror.Page{Raw: []byte("{}")}, nil
 	}
 	server := serve(t, registrytest.Config(), registry)
-	for _, written := range []string{"application/spdx+json", "application%2Fspdx%2Bjson"} {
-		asked = ""
-		ask(t, server, "GET", "/v2/library/app/referrers/"+registrytest.Unknown+"?artifactType="+written)
-		if asked != "application/spdx+json" {
-			t.Errorf("artifactType=%s asks the registry for %q; want application/spdx+json", written, asked)
+
+	for _, encoded := range []string{"application/spdx+json", "application%2Fspdx%2Bjson"} {
+		got = ""
+		send(t, server, "GET", "/v2/library/app/referrers/"+registrytest.Unknown+"?artifactType="+encoded)
+		if got != "application/spdx+json" {
+			t.Errorf("artifactType=%s was decoded as %q; want application/spdx+json", encoded, got)
 		}
 	}
 }
 
-func TestTheNextPageMayStartAfterANameWithSpaces(t *testing.T) {
+func TestTagListLinkEscapesSpaces(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	registry.Next = `</v2/library/app/tags/list?last=a+b%2Bc>; rel="next"`
 	server := serve(t, registrytest.Config(), registry)
+
 	want := `</v2/library/app/tags/list?last=a%20b%2Bc>; rel="next"`
-	if got := ask(t, server, "GET", "/v2/library/app/tags/list").Header.Get("Link"); got != want {
-		t.Errorf("Link: %s; want %s", got, want)
+	if got := send(t, server, "GET", "/v2/library/app/tags/list").Header.Get("Link"); got != want {
+		t.Errorf("Link header = %s; want %s", got, want)
 	}
 }
 
-// containerd sends the host of an image as ns to every mirror, also when that host is the mirror itself.
-func TestAnAddressOfThisNodeNamesNoUpstream(t *testing.T) {
+// containerd always sends an image's registry host in the ns parameter, even if that host is the mirror itself. The
+// node must not mistake its own address for an upstream.
+func TestNamespaceIgnoresOwnAddress(t *testing.T) {
 	registry := registrytest.NewMemory()
 	registry.AddImage("docker.io", "library/app", "1")
 	registry.AddImage("quay.io", "team/tool", "1")
@@ -48,6 +51,7 @@ func TestAnAddressOfThisNodeNamesNoUpstream(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	own := []string{u.Host, "localhost:" + u.Port(), "[::1]:" + u.Port()}
 	if networks, err := net.InterfaceAddrs(); err == nil {
 		for _, n := range networks {
@@ -56,18 +60,20 @@ func TestAnAddressOfThisNodeNamesNoUpstream(t *testing.T) {
 			}
 		}
 	}
+
 	for _, ns := range own {
 		for _, path := range []string{"library/app", "quay.io/team/tool", ns + "/quay.io/team/tool"} {
 			if ns[0] == '[' && path[0] == '[' {
-				continue // no repository name has brackets
+				continue // repository names cannot contain brackets
 			}
-			if got := ask(t, server, "GET", "/v2/"+path+"/manifests/1?ns="+ns); got.Status != 200 {
+			if got := send(t, server, "GET", "/v2/"+path+"/manifests/1?ns="+ns); got.Status != 200 {
 				t.Errorf("GET %s?ns=%s = %d %s; want 200", path, ns, got.Status, got.Body)
 			}
 		}
 	}
+
 	for _, ns := range []string{"localhost:1", "localhost", "registry.example:" + u.Port(), "192.0.2.1:" + u.Port()} {
-		registrytest.WantError(t, "ns="+ns, ask(t, server, "GET", "/v2/library/app/manifests/1?ns="+ns), 404,
+		registrytest.WantError(t, "ns="+ns, send(t, server, "GET", "/v2/library/app/manifests/1?ns="+ns), 404,
 			"NAME_UNKNOWN")
 	}
 }

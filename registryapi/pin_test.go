@@ -19,51 +19,51 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// An endingPin pins every tag at d, and ends after the first question.
-type endingPin struct {
-	d     oci.Digest
-	ended atomic.Bool
+// A oneShotPin pins every tag to d, and expires after the first call to Pinned.
+type oneShotPin struct {
+	d       oci.Digest
+	expired atomic.Bool
 }
 
-func (p *endingPin) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
-	return p.d, !p.ended.Swap(true)
+func (p *oneShotPin) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
+	return p.d, !p.expired.Swap(true)
 }
 
-func (*endingPin) PullFailed(oci.Repository, oci.Digest, error)          {}
-func (*endingPin) Keeps(oci.Repository, oci.Digest) bool                 { return false }
-func (*endingPin) CheckBlocked(oci.Repository, oci.Digest) error         { return nil }
-func (*endingPin) AwaitPlan(context.Context)                             {}
-func (*endingPin) HasImports(context.Context, oci.Repository, bool) bool { return false }
+func (*oneShotPin) PullFailed(oci.Repository, oci.Digest, error)          {}
+func (*oneShotPin) Keeps(oci.Repository, oci.Digest) bool                 { return false }
+func (*oneShotPin) CheckBlocked(oci.Repository, oci.Digest) error         { return nil }
+func (*oneShotPin) AwaitPlan(context.Context)                             {}
+func (*oneShotPin) HasImports(context.Context, oci.Repository, bool) bool { return false }
 
-// onlyNode is the mirror.Owners of a farm with one node.
-type onlyNode struct{}
+// singleNode implements mirror.Owners for a farm with one node.
+type singleNode struct{}
 
-func (onlyNode) QueryOwner(
+func (singleNode) QueryOwner(
 	ctx context.Context, _ string, _ tracker.Query,
 	own func(context.Context, search.Attempt) (tracker.Response, error),
 ) (tracker.Response, error) {
 	return own(ctx, search.Attempt{})
 }
 
-func (onlyNode) QueryServers(context.Context, tracker.Query) []tracker.Response { return nil }
+func (singleNode) QueryServers(context.Context, tracker.Query) []tracker.Response { return nil }
 
-func (onlyNode) FetchManifest(context.Context, oci.Digest, bool) ([]byte, bool) {
+func (singleNode) FetchManifest(context.Context, oci.Digest, bool) ([]byte, bool) {
 	return nil, false
 }
 
-func (*endingPin) KeptDigest(oci.Repository, string) (oci.Digest, time.Time) {
+func (*oneShotPin) KeptDigest(oci.Repository, string) (oci.Digest, time.Time) {
 	return oci.Digest{}, time.Time{}
 }
 
-func (*endingPin) IsPinned(oci.Repository, oci.Digest) bool { return false }
+func (*oneShotPin) IsPinned(oci.Repository, oci.Digest) bool { return false }
 
-func (onlyNode) IsOwnedByServer(oci.Digest) bool { return true }
+func (singleNode) IsOwnedByServer(oci.Digest) bool { return true }
 
-func (onlyNode) BlobChanged(oci.Digest) {}
+func (singleNode) BlobChanged(oci.Digest) {}
 
-func (onlyNode) IsHeld(context.Context, oci.Digest) bool { return false }
+func (singleNode) IsHeld(context.Context, oci.Digest) bool { return false }
 
-// newMirror returns a Mirror that reads Docker Hub at url until the test ends.
+// newMirror returns a Mirror that uses url as its Docker Hub upstream. The Mirror stops when the test ends.
 func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 	t.Helper()
 	store, err := blobstore.Open(blobstore.Default(t.TempDir()), registrytest.DiscardLogger())
@@ -71,6 +71,7 @@ func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = store.Close() })
+
 	up := mirror.Upstream{Client: upstream.Default()}
 	up.Client.URL = url
 	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{oci.DockerHub: up}}
@@ -79,12 +80,13 @@ func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 		t.Fatal(err)
 	}
 	t.Cleanup(upstreams.Close)
+
 	joined := make(chan struct{})
 	close(joined)
 	m := mirror.New(cfg, mirror.Parts{
 		Store:     store,
 		Upstreams: upstreams,
-		Owners:    onlyNode{},
+		Owners:    singleNode{},
 		Joined:    joined,
 		HasEgress: true,
 		Metrics:   prometheus.NewRegistry(),
@@ -94,12 +96,14 @@ func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 	return m
 }
 
-func TestTheAccessCheckAndTheReadOfOneRequestFollowTheSamePin(t *testing.T) {
+// If a pin expires between a request's access check and its manifest lookup, both must use the pinned digest.
+func TestPinAppliesToEntireRequest(t *testing.T) {
 	registry, err := hub.Start(hub.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = registry.Close() })
+
 	const manifest = `{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}`
 	versions := []string{manifest, manifest + "\n"}
 	for _, raw := range versions {
@@ -107,12 +111,14 @@ func TestTheAccessCheckAndTheReadOfOneRequestFollowTheSamePin(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	pin := &endingPin{d: oci.FromBytes(oci.SHA256, []byte(versions[0]))}
+
+	pin := &oneShotPin{d: oci.FromBytes(oci.SHA256, []byte(versions[0]))}
 	server := serve(t, registrytest.Config(), newMirror(t, registry.URL(), pin))
-	for i, want := range versions { // the second request begins after the end of the pin
-		if got := ask(t, server, "GET", "/v2/library/app/manifests/latest"); got.Status != http.StatusOK ||
-			got.Body != want {
-			t.Errorf("request %d = %d %q; want 200 %q", i, got.Status, got.Body, want)
+
+	for i, want := range versions { // the pin has expired by the second request
+		got := send(t, server, "GET", "/v2/library/app/manifests/latest")
+		if got.Status != http.StatusOK || got.Body != want {
+			t.Errorf("manifest request %d = %d %q; want 200 %q", i, got.Status, got.Body, want)
 		}
 	}
 }

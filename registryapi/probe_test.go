@@ -13,9 +13,11 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// The handler's registry, access rules and recorder panic when they are called.
-func TestAProbeIsNotedAndReachesNothingElse(t *testing.T) {
-	const node, path = "http://127.0.0.1:5000", oci.ProbePrefix + "abc"
+// The handler records a probe request without updating metrics or calling its dependencies. The test's Registry,
+// Hosting and Recorder panic if they are called.
+func TestProbeIsRecordedWithoutSideEffects(t *testing.T) {
+	const node = "http://127.0.0.1:5000"
+	const path = oci.ProbePrefix + "abc"
 	for url, registry := range map[string]string{
 		node + "/v2/" + path + "/manifests/latest":                  oci.DockerHub,
 		node + "/v2/" + path + "/manifests/latest?ns=ghcr.io":       "ghcr.io",
@@ -23,10 +25,12 @@ func TestAProbeIsNotedAndReachesNothingElse(t *testing.T) {
 		node + "/v2/" + path + "/manifests/latest?ns=farm.internal": registrytest.HostedPrefix,
 		"http://farm.internal/v2/" + path + "/manifests/latest":     registrytest.HostedPrefix,
 	} {
-		cfg, metrics := registrytest.HostedConfig(), prometheus.NewRegistry()
+		cfg := registrytest.HostedConfig()
+		metrics := prometheus.NewRegistry()
 		cfg.Hosting = struct{ registryapi.Hosting }{}
 		cfg.Pulls = struct{ registryapi.Recorder }{}
 		handler := registrytest.NewHandler(t, cfg.Config, struct{ registryapi.Registry }{}, metrics)
+
 		synctest.Test(t, func(t *testing.T) {
 			expect := func(url string, want int) {
 				t.Helper()
@@ -36,17 +40,19 @@ func TestAProbeIsNotedAndReachesNothingElse(t *testing.T) {
 					t.Errorf("GET %s = %d; want %d", url, w.Code, want)
 				}
 			}
-			question := node + "/" + path + "?ns="
-			expect(question+registry, http.StatusNoContent)
+
+			statusURL := node + "/" + path + "?ns="
+			expect(statusURL+registry, http.StatusNoContent)
 			expect(url, http.StatusNotFound)
-			expect(question+registry, http.StatusOK)
-			expect(question+"other.test", http.StatusNoContent)
+			expect(statusURL+registry, http.StatusOK)
+			expect(statusURL+"other.test", http.StatusNoContent)
 		})
+
 		families, _ := metrics.Gather()
 		for _, family := range families {
 			for _, m := range family.GetMetric() {
 				if m.GetCounter().GetValue() != 0 {
-					t.Errorf("after GET %s, %s has %v; want 0", url, family.GetName(), m)
+					t.Errorf("after GET %s, metric %s = %v; want 0", url, family.GetName(), m)
 				}
 			}
 		}

@@ -14,22 +14,24 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// traced is set in the process that the system call trace watches.
-const traced = "PULLONCE_TRACED_BLOB"
+// tracedEnv is the environment variable that marks the child process running under strace.
+const tracedEnv = "PULLONCE_TRACED_BLOB"
 
-func TestSystemFilesGoOutBySendfile(t *testing.T) {
+func TestSystemBlobFilesUseSendfile(t *testing.T) {
 	strace := needs.Program(t, "strace")
 	out := filepath.Join(t.TempDir(), "trace")
 	cmd := exec.CommandContext(t.Context(), strace, "-f", "-e", "trace=sendfile", "-o", out,
-		os.Args[0], "-test.run", "^TestTracedPull$", "-test.v")
-	cmd.Env = append(os.Environ(), traced+"=1")
+		os.Args[0], "-test.run", "^TestSendfileHelperProcess$", "-test.v")
+	cmd.Env = append(os.Environ(), tracedEnv+"=1")
 	if output, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %v\n%s", cmd.Args, err, output)
 	}
+
 	trace, err := os.ReadFile(out)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sent := 0
 	for _, match := range regexp.MustCompile(`sendfile.* = (\d+)\n`).FindAllSubmatch(trace, -1) {
 		n, err := strconv.Atoi(string(match[1]))
@@ -39,28 +41,34 @@ func TestSystemFilesGoOutBySendfile(t *testing.T) {
 		sent += n
 	}
 	if want := tracedSize + tracedSize - 1000 + 2<<20; sent != want {
-		t.Errorf("sendfile sent %d bytes; want every one of %d", sent, want)
+		t.Errorf("sendfile sent %d bytes; want %d", sent, want)
 	}
 }
 
 const tracedSize = 20 << 20
 
-// TestTracedPull is what TestSystemFilesGoOutBySendfile traces: a whole blob and two ranges of it.
-func TestTracedPull(t *testing.T) {
-	if os.Getenv(traced) == "" {
-		t.Skip("runs under the trace only")
+// TestSendfileHelperProcess downloads a complete blob and two ranges. TestSystemBlobFilesUseSendfile runs it under
+// strace.
+func TestSendfileHelperProcess(t *testing.T) {
+	if os.Getenv(tracedEnv) == "" {
+		t.Skip("runs only as a child process of TestSystemBlobFilesUseSendfile")
 	}
 	data := randomBytes(tracedSize)
 	server, path := serveFile(t, registrytest.Config(), data)
-	if got := ask(t, server, "GET", path); got.Status != 200 || got.Body != string(data) {
-		t.Errorf("blob: %d, %d bytes; want 200 and %d right ones", got.Status, len(got.Body), len(data))
+
+	if got := send(t, server, "GET", path); got.Status != 200 || got.Body != string(data) {
+		t.Errorf("GET blob = %d with %d bytes; want 200 with the original %d bytes",
+			got.Status, len(got.Body), len(data))
 	}
-	if got := ask(t, server, "GET", path, "Range", "bytes=1048576-3145727"); got.Status != 206 ||
-		got.Body != string(data[1<<20:3<<20]) {
-		t.Errorf("middle: %d, %d bytes; want 206 and 2 MiB of right ones", got.Status, len(got.Body))
+
+	got := send(t, server, "GET", path, "Range", "bytes=1048576-3145727")
+	if got.Status != 206 || got.Body != string(data[1<<20:3<<20]) {
+		t.Errorf("GET from offset 1 MiB = %d with %d bytes; want 206 with the next 2 MiB", got.Status, len(got.Body))
 	}
-	if got := ask(t, server, "GET", path, "Range", "bytes=1000-"); got.Status != 206 ||
-		got.Body != string(data[1000:]) {
-		t.Errorf("range: %d, %d bytes; want 206 and %d right ones", got.Status, len(got.Body), len(data)-1000)
+
+	got = send(t, server, "GET", path, "Range", "bytes=1000-")
+	if got.Status != 206 || got.Body != string(data[1000:]) {
+		t.Errorf("GET from offset 1000 = %d with %d bytes; want 206 with the remaining %d bytes",
+			got.Status, len(got.Body), len(data)-1000)
 	}
 }

@@ -17,14 +17,14 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-// serveFile starts a server for one blob in a file and returns the blob's URL path.
+// serveFile starts a server with one file-backed blob. It returns the server and the blob's URL path.
 func serveFile(t testing.TB, cfg registryapi.Config, data []byte) (*httptest.Server, string) {
 	t.Helper()
 	registry, path := fileRegistry(t, data)
 	return serve(t, cfg, registry), path
 }
 
-// fileRegistry returns a registry with one blob in a file, and the blob's URL path.
+// fileRegistry returns a registry with one file-backed blob, and the blob's URL path.
 func fileRegistry(t testing.TB, data []byte) (*registrytest.Memory, string) {
 	t.Helper()
 	registry := registrytest.NewMemory()
@@ -46,10 +46,11 @@ func randomBytes(n int) []byte {
 	return data
 }
 
-// BenchmarkBlob64MiB compares a whole blob from a file, one after the other, with a plain server of the same file.
+// BenchmarkBlob64MiB compares the handler's throughput for a file-backed blob with that of http.ServeContent.
 func BenchmarkBlob64MiB(b *testing.B) {
 	data := randomBytes(64 << 20)
 	server, path := serveFile(b, registrytest.Config(), data)
+
 	file := filepath.Join(b.TempDir(), "plain")
 	if err := os.WriteFile(file, data, 0o600); err != nil {
 		b.Fatal(err)
@@ -60,30 +61,33 @@ func BenchmarkBlob64MiB(b *testing.B) {
 		http.ServeContent(w, r, "", time.Time{}, f)
 	}))
 	b.Cleanup(plain.Close)
+
 	times := map[string][]time.Duration{}
 	b.SetBytes(2 * int64(len(data)))
 	for b.Loop() {
 		for _, url := range []string{server.URL + path, plain.URL} {
-			times[url] = append(times[url], drain(b, url, len(data)))
+			times[url] = append(times[url], timeDownload(b, url, len(data)))
 		}
 	}
+
 	median := func(url string) float64 { return slices.Sorted(slices.Values(times[url]))[len(times[url])/2].Seconds() }
 	b.ReportMetric(float64(len(data))/median(server.URL+path)/1e6, "registryapi-MB/s")
 	b.ReportMetric(float64(len(data))/median(plain.URL)/1e6, "plain-MB/s")
 	b.ReportMetric(median(plain.URL)/median(server.URL+path), "registryapi/plain")
 }
 
-// drain pulls n bytes from url and says how long it took.
-func drain(b *testing.B, url string, n int) time.Duration {
+// timeDownload downloads n bytes from url and returns the elapsed time.
+func timeDownload(b *testing.B, url string, n int) time.Duration {
 	start := time.Now()
 	resp, err := http.Get(url)
 	if err != nil {
 		b.Fatal(err)
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	got, err := io.CopyBuffer(struct{ io.Writer }{io.Discard}, resp.Body, make([]byte, 1<<20))
 	if err != nil || got != int64(n) {
-		b.Fatalf("received %d bytes of %d, %v", got, n, err)
+		b.Fatalf("downloaded %d bytes; want %d (error: %v)", got, n, err)
 	}
 	return time.Since(start)
 }

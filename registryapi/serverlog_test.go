@@ -13,27 +13,31 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func TestFailedConnectionsDoNotFillTheLog(t *testing.T) {
+func TestServerErrorLogIsRateLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		server := registryapi.NewServer(registrytest.Config(), http.NotFoundHandler(),
 			slog.New(slog.NewTextHandler(&out, nil)))
+
 		for range 1000 {
 			server.ErrorLog.Print("http: TLS handshake error from 10.0.0.9:1: EOF\n")
 		}
-		if n := strings.Count(out.String(), "connection to the registry API failed"); n != 20 ||
+		n := strings.Count(out.String(), "connection to the registry API failed")
+		if n != 20 ||
 			!strings.Contains(out.String(), `error="http: TLS handshake error from 10.0.0.9:1: EOF" skipped=0`) {
-			t.Errorf("1000 handshakes made %d lines; want the first 20:\n%.300s", n, out.String())
+			t.Errorf("1000 handshake errors produced %d log lines; want 20:\n%.300s", n, out.String())
 		}
+
 		server.ErrorLog.Print("http: panic serving 10.0.0.9:1: oh\nstack\n")
 		if !strings.Contains(out.String(), "level=ERROR") || !strings.Contains(out.String(), "stack") {
-			t.Error("a panic is not logged")
+			t.Error("panic is missing from the log; want an ERROR entry with the stack trace")
 		}
+
 		time.Sleep(time.Minute)
 		out.Reset()
 		server.ErrorLog.Print("one more")
 		if want := `error="one more" skipped=980`; !strings.Contains(out.String(), want) {
-			t.Errorf("a minute later the line is %q; want %s in it", out.String(), want)
+			t.Errorf("log entry after one minute = %q; want it to contain %s", out.String(), want)
 		}
 	})
 }

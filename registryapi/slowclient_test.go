@@ -16,17 +16,18 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-const smallBuffer = 64 << 10 // of a socket, so that the kernel does not take the whole blob at once
+// smallBuffer is a socket buffer size that prevents the kernel from buffering an entire blob.
+const smallBuffer = 64 << 10
 
-// deadlineExpirer lets the write deadline expire on request and at no other time, so that a test does not depend on the
-// machine's speed.
+// deadlineExpirer is a ResponseWriter whose write deadline expires only when the test triggers it, so that the test
+// does not depend on the machine's speed.
 type deadlineExpirer struct {
 	http.ResponseWriter
 
 	mu      sync.Mutex
-	sent    int64 // bytes of the writes that have ended
+	sent    int64 // total bytes sent by completed writes
 	writing bool
-	expired int // deadlines so far
+	expired int // number of deadlines that have expired
 }
 
 // SetWriteDeadline removes the deadline instead of setting it.
@@ -34,12 +35,14 @@ func (w *deadlineExpirer) SetWriteDeadline(time.Time) error {
 	return http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Time{})
 }
 
-// ReadFrom sends src by the server's own means, which is sendfile for a file.
+// ReadFrom copies src to the underlying ResponseWriter, which uses sendfile if src is a file.
 func (w *deadlineExpirer) ReadFrom(src io.Reader) (int64, error) {
 	w.mu.Lock()
 	w.writing = true
 	w.mu.Unlock()
+
 	n, err := io.Copy(w.ResponseWriter, src)
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.writing = false
@@ -47,8 +50,9 @@ func (w *deadlineExpirer) ReadFrom(src io.Reader) (int64, error) {
 	return n, err
 }
 
-// received expires the deadline of the current write if some of its bytes are among the n that the client has received.
-func (w *deadlineExpirer) received(t *testing.T, n int64) {
+// expireAfterProgress expires the current write's deadline if the client has received part of that write. n is the
+// total number of bytes that the client has received.
+func (w *deadlineExpirer) expireAfterProgress(t *testing.T, n int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !w.writing || n <= w.sent {
@@ -76,8 +80,8 @@ func serveSlowClient(t *testing.T, cfg registryapi.Config, handler http.Handler)
 	return server
 }
 
-// openSlowly requests a blob over a connection with a small receive buffer.
-func openSlowly(t *testing.T, url string) io.Reader {
+// getWithSmallBuffer requests a blob over a connection with a small receive buffer.
+func getWithSmallBuffer(t *testing.T, url string) io.Reader {
 	t.Helper()
 	transport := &http.Transport{DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 		conn, err := new(net.Dialer).DialContext(ctx, network, address)
@@ -87,6 +91,7 @@ func openSlowly(t *testing.T, url string) io.Reader {
 		return conn, err
 	}}
 	t.Cleanup(transport.CloseIdleConnections)
+
 	resp, err := (&http.Client{Transport: transport}).Get(url)
 	if err != nil {
 		t.Fatal(err)
@@ -95,7 +100,7 @@ func openSlowly(t *testing.T, url string) io.Reader {
 	return resp.Body
 }
 
-func TestASlowClientThatMakesProgressReceivesTheWholeBlob(t *testing.T) {
+func TestClientTimeoutResetsOnProgress(t *testing.T) {
 	data := randomBytes(12 << 20)
 	registry, path := fileRegistry(t, data)
 	handler := registrytest.NewHandler(t, registrytest.Config(), registry, nil)
@@ -105,18 +110,20 @@ func TestASlowClientThatMakesProgressReceivesTheWholeBlob(t *testing.T) {
 		writers <- expirer
 		handler.ServeHTTP(expirer, r)
 	}))
-	body := openSlowly(t, server.URL+path)
+
+	body := getWithSmallBuffer(t, server.URL+path)
 	writer := <-writers
 	var got bytes.Buffer
 	var err error
 	for err == nil {
 		_, err = io.CopyN(&got, body, 256<<10)
-		writer.received(t, int64(got.Len()))
+		writer.expireAfterProgress(t, int64(got.Len()))
 	}
 	if !errors.Is(err, io.EOF) || !bytes.Equal(got.Bytes(), data) {
-		t.Errorf("client received %d bytes of %d, equal %t, %v; want all",
+		t.Errorf("client received %d of %d bytes (content matches: %t, error: %v); want the complete blob",
 			got.Len(), len(data), bytes.Equal(got.Bytes(), data), err)
 	}
+
 	writer.mu.Lock()
 	defer writer.mu.Unlock()
 	if writer.expired == 0 {
@@ -124,21 +131,23 @@ func TestASlowClientThatMakesProgressReceivesTheWholeBlob(t *testing.T) {
 	}
 }
 
-func TestAClientThatStopsReadingAFileIsDisconnected(t *testing.T) {
+func TestClientTimeoutDuringSendfile(t *testing.T) {
 	cfg := registrytest.Config()
 	cfg.ClientTimeout = 100 * time.Millisecond
 	data := randomBytes(16 << 20)
 	registry, path := fileRegistry(t, data)
 	handler := registrytest.NewHandler(t, cfg, registry, nil)
-	ended := make(chan struct{})
+	done := make(chan struct{})
 	server := serveSlowClient(t, cfg, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		defer close(ended)
+		defer close(done)
 		handler.ServeHTTP(w, r)
 	}))
-	body := openSlowly(t, server.URL+path)
-	<-ended // the client reads nothing before
+
+	body := getWithSmallBuffer(t, server.URL+path)
+	<-done // do not read the body until the handler has returned
 	got, err := io.ReadAll(body)
 	if err == nil || len(got) == len(data) || !bytes.HasPrefix(data, got) {
-		t.Errorf("client received %d bytes of %d, %v; want a correct part and an error", len(got), len(data), err)
+		t.Errorf("client received %d of %d bytes with error %v; want a prefix of the blob and an error",
+			len(got), len(data), err)
 	}
 }

@@ -24,7 +24,7 @@ import (
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 
-func tcp(t testing.TB, text string) *net.TCPAddr {
+func tcpAddr(t testing.TB, text string) *net.TCPAddr {
 	t.Helper()
 	address, err := net.ResolveTCPAddr("tcp", text)
 	if err != nil {
@@ -33,13 +33,14 @@ func tcp(t testing.TB, text string) *net.TCPAddr {
 	return address
 }
 
-// writePair writes a certificate of that name and its key into dir.
-func writePair(t testing.TB, dir, name string) (certFile, keyFile string) {
+// writeKeyPair writes a self-signed certificate for the given hostname and its private key to dir.
+func writeKeyPair(t testing.TB, dir, name string) (certFile, keyFile string) {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{
 		SerialNumber:          big.NewInt(1),
 		Subject:               pkix.Name{CommonName: name},
@@ -57,6 +58,7 @@ func writePair(t testing.TB, dir, name string) (certFile, keyFile string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	certFile, keyFile = filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key")
 	writePEM(t, certFile, "CERTIFICATE", der)
 	writePEM(t, keyFile, "PRIVATE KEY", raw)
@@ -70,17 +72,18 @@ func writePEM(t testing.TB, path, kind string, der []byte) {
 	}
 }
 
-// elsewhere is a listener that says it listens beyond loopback.
-type elsewhere struct{ net.Listener }
+// remoteListener is a listener that reports a non-loopback address.
+type remoteListener struct{ net.Listener }
 
-func (elsewhere) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 5000} }
+func (remoteListener) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 5000} }
 
-func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
-	certFile, keyFile := writePair(t, t.TempDir(), "registry.example")
+func TestTLSAppliesOnlyToRemoteConnections(t *testing.T) {
+	certFile, keyFile := writeKeyPair(t, t.TempDir(), "registry.example")
 	certificate, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.DiscardLogger())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	registry := registrytest.NewMemory()
 	img := registry.AddImage("docker.io", "library/app", "1")
 	cfg := registrytest.Config()
@@ -88,6 +91,7 @@ func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
 	cfg.TLS = &tls.Config{GetCertificate: certificate.GetCertificate}
 	server := registryapi.NewServer(cfg, registrytest.NewHandler(t, cfg, registry, nil), registrytest.DiscardLogger())
 	t.Cleanup(func() { _ = server.Close() })
+
 	addresses := map[bool]string{}
 	for _, remote := range []bool{false, true} {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -96,10 +100,11 @@ func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
 		}
 		addresses[remote] = l.Addr().String()
 		if remote {
-			l = elsewhere{l}
+			l = remoteListener{l}
 		}
 		go func() { _ = server.Serve(registryapi.Listener(cfg, l)) }()
 	}
+
 	pool := x509.NewCertPool()
 	raw, err := os.ReadFile(certFile)
 	if err != nil || !pool.AppendCertsFromPEM(raw) {
@@ -110,6 +115,7 @@ func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
 		ForceAttemptHTTP2: true,
 	}}
 	defer client.CloseIdleConnections()
+
 	path := "/v2/library/app/blobs/" + img.Layers[0].Digest.String()
 	for url, host := range map[string]string{
 		"http://" + addresses[false] + path: "localhost",
@@ -124,62 +130,70 @@ func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
 		if err != nil {
 			t.Fatalf("GET %s: %v", url, err)
 		}
+
 		body, err := io.ReadAll(resp.Body)
 		_ = resp.Body.Close()
 		if err != nil || int64(len(body)) != img.Layers[0].Size || resp.ProtoMajor != 1 {
-			t.Errorf("GET %s: %d bytes by %s, %v; want %d by HTTP/1.1",
+			t.Errorf("GET %s = %d bytes over %s, %v; want %d bytes over HTTP/1.1",
 				url, len(body), resp.Proto, err, img.Layers[0].Size)
 		}
 	}
+
 	if resp, err := http.Get("http://" + addresses[true] + path); err == nil {
 		if _ = resp.Body.Close(); resp.StatusCode == http.StatusOK {
-			t.Error("without TLS the handler beyond loopback gives a blob")
+			t.Error("plain HTTP request to the TLS listener succeeded; want it to be rejected")
 		}
 	}
+
 	_, err = tls.Dial("tcp", addresses[true],
 		&tls.Config{RootCAs: pool, ServerName: "registry.example", MaxVersion: tls.VersionTLS11})
 	if err == nil {
-		t.Error("TLS 1.1 is taken")
+		t.Error("TLS 1.1 handshake succeeded; want an error")
 	}
 }
 
-// Who opens a connection and does no handshake is let go in the time that a request has.
-func TestAMissingTLSHandshakeTimesOut(t *testing.T) {
-	certFile, keyFile := writePair(t, t.TempDir(), "registry.example")
+// A client that does not complete the TLS handshake is disconnected after ReadHeaderTimeout.
+func TestTLSHandshakeTimesOut(t *testing.T) {
+	certFile, keyFile := writeKeyPair(t, t.TempDir(), "registry.example")
 	synctest.Test(t, func(t *testing.T) {
 		certificate, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.DiscardLogger())
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		cfg := registrytest.Config()
 		cfg.TLS = &tls.Config{GetCertificate: certificate.GetCertificate}
 		server := registryapi.NewServer(cfg, registrytest.NewHandler(t, cfg, registrytest.NewMemory(), nil),
 			registrytest.DiscardLogger())
 		p := registrytest.NewPipes()
 		done := make(chan error)
-		go func() { done <- server.Serve(registryapi.Listener(cfg, elsewhere{p})) }()
+		go func() { done <- server.Serve(registryapi.Listener(cfg, remoteListener{p})) }()
+
 		for _, sent := range []string{"", "\x16\x03\x01"} {
 			conn := p.Dial()
 			if _, err := io.WriteString(conn, sent); err != nil {
 				t.Fatal(err)
 			}
-			begun := time.Now()
+
+			start := time.Now()
 			_, err := io.Copy(io.Discard, conn)
-			if took := time.Since(begun); err != nil || took > cfg.ReadHeaderTimeout+time.Second {
-				t.Errorf("after %q: cut off in %v, %v; want %v", sent, took, err, cfg.ReadHeaderTimeout)
+			if took := time.Since(start); err != nil || took > cfg.ReadHeaderTimeout+time.Second {
+				t.Errorf("client that sent %q was disconnected after %v with error %v; want EOF after %v",
+					sent, took, err, cfg.ReadHeaderTimeout)
 			}
 			_ = conn.Close()
 		}
+
 		_ = server.Close()
 		if err := <-done; !errors.Is(err, http.ErrServerClosed) {
-			t.Errorf("Serve: %v", err)
+			t.Errorf("Serve() = %v; want http.ErrServerClosed", err)
 		}
 	})
 }
 
-func TestAChangedCertificateIsReloaded(t *testing.T) {
+func TestTLSCertificateReloadsOnChange(t *testing.T) {
 	dir := t.TempDir()
-	certFile, keyFile := writePair(t, dir, "one.example")
+	certFile, keyFile := writeKeyPair(t, dir, "one.example")
 	synctest.Test(t, func(t *testing.T) {
 		c, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.DiscardLogger())
 		if err != nil {
@@ -193,35 +207,40 @@ func TestAChangedCertificateIsReloaded(t *testing.T) {
 			}
 			return got.Leaf.Subject.CommonName
 		}
-		writePair(t, dir, "another.example")
+
+		writeKeyPair(t, dir, "another.example")
 		time.Sleep(11 * time.Second)
 		if got := name(); got != "another.example" {
-			t.Errorf("11s after the files changed: %s; want the new one", got)
+			t.Errorf("certificate name 11s after replacing the files = %s; want another.example", got)
 		}
+
 		if err := os.WriteFile(keyFile, []byte("half writ"), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(11 * time.Second)
 		if got := name(); got != "another.example" {
-			t.Errorf("while the files are bad: %s; want the old one", got)
+			t.Errorf("certificate name with a corrupt key file = %s; want another.example", got)
 		}
 		if err := c.Reload(); err == nil || !strings.Contains(err.Error(), "registry API certificate") {
-			t.Errorf("Reload of bad files: %v; want an error", err)
+			t.Errorf("Reload() with a corrupt key file = %v; want a certificate error", err)
 		}
+
 		if err := os.Remove(certFile); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(11 * time.Second)
 		if got := name(); got != "another.example" {
-			t.Errorf("while a file is gone: %s; want the old one", got)
+			t.Errorf("certificate name after deleting the certificate file = %s; want another.example", got)
 		}
-		writePair(t, dir, "third.example")
+
+		writeKeyPair(t, dir, "third.example")
 		if err := c.Reload(); err != nil || name() != "third.example" {
-			t.Errorf("Reload = %v; want the new one at once", err)
+			t.Errorf("Reload() = %v; want it to load the certificate for third.example immediately", err)
 		}
 	})
-	if _, err := registryapi.OpenCertificate(filepath.Join(dir, "none"), keyFile,
-		registrytest.DiscardLogger()); err == nil {
-		t.Error("a certificate that is not there is opened")
+
+	_, err := registryapi.OpenCertificate(filepath.Join(dir, "none"), keyFile, registrytest.DiscardLogger())
+	if err == nil {
+		t.Error("OpenCertificate() with a missing file succeeded; want an error")
 	}
 }

@@ -10,23 +10,25 @@ import (
 func BenchmarkFirstUse(b *testing.B) {
 	for _, n := range []int{8, 128, 1000} {
 		b.Run(fmt.Sprintf("members=%d", n), func(b *testing.B) {
-			members, d := farm(n), digest(0)
+			members := newMembers(n)
+			d := digest(0)
 			for b.Loop() {
-				_ = fresh(ring.DefaultPartitions, members).Owner(d)
+				_ = newView(ring.DefaultPartitions, members).Owner(d)
 			}
 		})
 	}
 }
 
 func BenchmarkOwner(b *testing.B) {
-	v := ring.NewBuilder(ring.DefaultPartitions).Update(farm(100))
+	v := ring.NewBuilder(ring.DefaultPartitions).Update(newMembers(100))
 	d := digest(0)
-	b.Run("whole", func(b *testing.B) {
+
+	b.Run("Owner", func(b *testing.B) {
 		for b.Loop() {
 			_ = v.Owner(d)
 		}
 	})
-	b.Run("without", func(b *testing.B) {
+	b.Run("OwnerWithout", func(b *testing.B) {
 		owner := v.Owner(d)
 		for b.Loop() {
 			_ = v.OwnerWithout(d, owner)

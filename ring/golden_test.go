@@ -12,17 +12,18 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-var update = flag.Bool("update", false, "write testdata/golden.txt anew (this moves every blob of every farm)")
+var update = flag.Bool("update", false, "regenerate testdata/golden.txt (changes move blobs in all existing farms)")
 
-// TestOwnersMatchTheGoldenTable pins where blobs lie. A node of this release and one
-// of the next must agree on it, so a failure here is no reason to run -update (P8).
-func TestOwnersMatchTheGoldenTable(t *testing.T) {
+// Nodes running different releases must agree on which node owns each blob (P8). If this test fails, fix the code
+// instead of running it with -update.
+func TestPlacementMatchesGoldenFile(t *testing.T) {
 	got := placement()
 	if *update {
 		if err := os.WriteFile("testdata/golden.txt", []byte(got), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile("testdata/golden.txt")
 	if err != nil {
 		t.Fatal(err)
@@ -35,19 +36,21 @@ func TestOwnersMatchTheGoldenTable(t *testing.T) {
 func placement() string {
 	var out strings.Builder
 	for _, n := range []int{1, 2, 5, 50, 1000} {
-		members := farm(n)
+		members := newMembers(n)
 		if n == 5 {
 			members[4].Egress = false
 		}
-		v := fresh(ring.DefaultPartitions, members)
+		v := newView(ring.DefaultPartitions, members)
 		fmt.Fprintf(&out, "members %d hash %016x table %016x\n", n, v.Hash(),
 			xxhash.Sum64String(strings.Join(owners(v), "\n")))
+
 		for i := range 8 {
 			d := digest(i)
 			fmt.Fprintf(&out, "%s partition %d owner %s without it %q zone-1 %q\n",
 				d, v.PartitionOf(d.String()), v.Owner(d),
 				v.OwnerWithout(d, v.Owner(d)), v.ZoneOwner(d, "zone-1"))
 		}
+
 		const tag = "docker.io/library/nginx:latest"
 		odd := func(id string) bool { return id[len(id)-1]%2 == 1 }
 		fmt.Fprintf(&out, "%s owner %s among the odd ones %q\n", tag, v.OwnerOf(tag), v.OwnerAmong(odd, tag))

@@ -8,7 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestClientsThatWaitForRetryAfterGetAShortOne(t *testing.T) {
+// Clients such as Podman wait for Retry-After before falling back to the upstream, so their delay is capped at 1s.
+func TestForClientCapsRetryAfter(t *testing.T) {
 	for userAgent, want := range map[string]string{
 		"docker/20.10.24 go/go1.19":                       "60",
 		"containerd/1.6.20":                               "60",
@@ -18,9 +19,9 @@ func TestClientsThatWaitForRetryAfterGetAShortOne(t *testing.T) {
 	} {
 		w := httptest.NewRecorder()
 		ErrorFor(&oci.TooManyRequestsError{RetryAfter: time.Minute}, KindManifest).ForClient(userAgent).Write(w)
-		f := w.Header().Get("Retry-After")
-		if f != want {
-			t.Errorf("Retry-After for %q = %s; want %s", userAgent, f, want)
+		got := w.Header().Get("Retry-After")
+		if got != want {
+			t.Errorf("Retry-After for %q = %s; want %s", userAgent, got, want)
 		}
 	}
 }

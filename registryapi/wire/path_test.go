@@ -10,8 +10,8 @@ import (
 
 var testNames = oci.Names{Default: oci.DockerHub, Upstreams: []string{oci.DockerHub, "quay.io"}}
 
-// urlOf writes a request as a client would.
-func urlOf(q Request) string {
+// formatURL returns the URL that a client would use to send q.
+func formatURL(q Request) string {
 	var tail string
 	switch q.Kind {
 	case KindManifest:
@@ -23,6 +23,7 @@ func urlOf(q Request) string {
 	case KindReferrers:
 		tail = "referrers/" + q.Digest.String()
 	}
+
 	values := url.Values{}
 	for key, value := range map[string]string{
 		"ns":           q.Query.NS,
@@ -34,10 +35,11 @@ func urlOf(q Request) string {
 			values.Set(key, value)
 		}
 	}
+
 	return "/v2/" + q.Name + "/" + tail + "?" + strings.ReplaceAll(values.Encode(), "+", "%20")
 }
 
-// FuzzParseRequest holds what is accepted to a round trip: written again it parses to the same.
+// FuzzParseRequest checks that every accepted request is unchanged after formatting and reparsing.
 func FuzzParseRequest(f *testing.F) {
 	digest := "sha256:" + strings.Repeat("0a", 32)
 	for _, seed := range []string{
@@ -48,6 +50,7 @@ func FuzzParseRequest(f *testing.F) {
 	} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		u, err := url.ParseRequestURI(text)
 		if err != nil {
@@ -57,17 +60,19 @@ func FuzzParseRequest(f *testing.F) {
 		if err != nil || q.Kind == KindOther || q.Kind == KindBase {
 			return
 		}
+
 		for _, element := range strings.Split(u.Path, "/")[1:] {
 			if element == "" || element == "." || element == ".." || strings.ContainsAny(element, "\x00\\") {
-				t.Errorf("ParseRequest(%q) accepted the element %q", text, element)
+				t.Errorf("ParseRequest(%q) accepted the unsafe path element %q; want an error", text, element)
 			}
 		}
-		again, err := url.ParseRequestURI(urlOf(q))
+
+		again, err := url.ParseRequestURI(formatURL(q))
 		if err != nil {
-			t.Fatalf("%q became %q: %v", text, urlOf(q), err)
+			t.Fatalf("request %q was formatted as the invalid URL %q: %v", text, formatURL(q), err)
 		}
 		if got, err := ParseRequest(again, testNames); err != nil || got != q {
-			t.Errorf("%q written again as %q parses to %+v, %v; want %+v", text, again, got, err, q)
+			t.Errorf("request %q formatted as %q: ParseRequest() = %+v, %v; want %+v", text, again, got, err, q)
 		}
 	})
 }

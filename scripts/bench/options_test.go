@@ -9,30 +9,31 @@ import (
 	"testing"
 )
 
-func TestFiguresAreChosenByName(t *testing.T) {
+func TestOnlyFlagSelectsBenchmarks(t *testing.T) {
 	o, err := parseOptions([]string{"-only", "idle, rollout"}, io.Discard)
 	if got := o.chosen(); err != nil || len(got) != 2 || got[0].name != "rollout" || got[1].name != "idle" {
-		t.Errorf("-only chooses %v, %v; want rollout and idle", got, err)
+		t.Errorf("benchmarks selected by -only = %v, %v; want rollout and idle", got, err)
 	}
 	if got, want := len(options{}.chosen()), len(figures()); got != want {
-		t.Errorf("without -only, %d figures are chosen; want all %d", got, want)
+		t.Errorf("%d benchmarks were selected without -only; want all %d", got, want)
 	}
 }
 
-func TestWrongUsageIsSaid(t *testing.T) {
+func TestRunRejectsInvalidArguments(t *testing.T) {
 	for _, args := range [][]string{{"-only", "nosuch"}, {"-runs", "0"}, {"stray"}, {"-nosuch"}} {
 		var stderr bytes.Buffer
 		if code := run(t.Context(), args, io.Discard, &stderr); code != exitUsage || stderr.Len() == 0 {
-			t.Errorf("bench %v: exit code %d, stderr %q; want %d and a reason", args, code, stderr.String(), exitUsage)
+			t.Errorf("run(%q) = %d, stderr %q; want %d and an error message", args, code, stderr.String(), exitUsage)
 		}
 	}
 }
 
-func TestAllFiguresAreListedOnce(t *testing.T) {
+func TestListFlagPrintsEachBenchmarkOnce(t *testing.T) {
 	var out bytes.Buffer
 	if code := run(t.Context(), []string{"-list"}, &out, io.Discard); code != exitOK {
-		t.Fatalf("exit code %d", code)
+		t.Fatalf("run(-list) = %d; want %d", code, exitOK)
 	}
+
 	for _, f := range figures() {
 		if n := strings.Count("\n"+out.String(), "\n"+f.name+" "); n != 1 {
 			t.Errorf("%s is listed %d times; want once", f.name, n)

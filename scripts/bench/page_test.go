@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-func TestThePageMatchesItsData(t *testing.T) {
+func TestPerformancePageIsUpToDate(t *testing.T) {
 	const docs = "../../docs"
 	results, err := readResults(filepath.Join(docs, dataFile))
 	if err != nil {
@@ -20,6 +20,7 @@ func TestThePageMatchesItsData(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, want := range files {
 		if got, _ := os.ReadFile(filepath.Join(docs, name)); string(got) != want {
 			t.Errorf("docs/%s is out of date: run make performance", name)
@@ -27,13 +28,14 @@ func TestThePageMatchesItsData(t *testing.T) {
 	}
 }
 
-// newDocs returns a folder with a page that has no results.
+// newDocs returns a temporary docs directory whose performance page has no results.
 func newDocs(t *testing.T) string {
 	t.Helper()
 	docs := t.TempDir()
 	if err := os.Mkdir(filepath.Join(docs, filepath.Dir(dataFile)), 0o755); err != nil {
 		t.Fatal(err)
 	}
+
 	files := map[string]string{pageFile: "before\n" + blockStart + blockEnd + "after\n", dataFile: ""}
 	for name, content := range files {
 		if err := os.WriteFile(filepath.Join(docs, name), []byte(content), 0o644); err != nil {
@@ -46,8 +48,9 @@ func newDocs(t *testing.T) string {
 // pullLabel is the label of a row that appears in the summary.
 const pullLabel = "Time for 8 hosts to pull an uncached 60 MB image"
 
-// resultOf returns a result from a day of May, in which a pull without a farm takes eight times as long.
-func resultOf(figure, version string, day int, seconds ...float64) *result {
+// newResult returns a result dated on the given day in May 2026. Each baseline pull takes eight times as long as the
+// measured pull.
+func newResult(figure, version string, day int, seconds ...float64) *result {
 	date := time.Date(2026, 5, day, 0, 0, 0, 0, time.UTC)
 	r := &result{Figure: figure, Version: version, Machine: "a Xeon", Date: date}
 	for _, s := range seconds {
@@ -65,17 +68,18 @@ func publishResults(t *testing.T, docs string, results ...*result) error {
 	return publish(docs, []string{path})
 }
 
-func TestTheNewestResultOfAFigureReplacesOnlyItsRows(t *testing.T) {
+func TestPublishKeepsNewestResultPerBenchmark(t *testing.T) {
 	docs := newDocs(t)
 	for _, results := range [][]*result{
-		{resultOf("rollout", "v2", 2, 3), resultOf("cpu", "v2", 2, 90, 20, 10)},
-		{resultOf("rollout", "v3", 3, 0.4, 0.6), resultOf("rollout@v1", "v1", 4, 7)},
-		{resultOf("rollout", "v1", 1, 4)},
+		{newResult("rollout", "v2", 2, 3), newResult("cpu", "v2", 2, 90, 20, 10)},
+		{newResult("rollout", "v3", 3, 0.4, 0.6), newResult("rollout@v1", "v1", 4, 7)},
+		{newResult("rollout", "v1", 1, 4)},
 	} {
 		if err := publishResults(t, docs, results...); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for name, parts := range map[string][]string{
 		pageFile: {
 			"before\n", "after\n", chartFile,
@@ -88,16 +92,16 @@ func TestTheNewestResultOfAFigureReplacesOnlyItsRows(t *testing.T) {
 		text, _ := os.ReadFile(filepath.Join(docs, name))
 		for _, want := range parts {
 			if !strings.Contains(string(text), want) {
-				t.Errorf("%s has no %q:\n%s", name, want, text)
+				t.Errorf("%s does not contain %q:\n%s", name, want, text)
 			}
 		}
 	}
 }
 
-func TestQuickResultsAreNotPublished(t *testing.T) {
-	r := resultOf("rollout", "v1", 1, 3)
+func TestPublishRejectsQuickResults(t *testing.T) {
+	r := newResult("rollout", "v1", 1, 3)
 	r.Quick = true
 	if err := publishResults(t, newDocs(t), r); err == nil {
-		t.Error("a result of -quick was published; want an error")
+		t.Error("publish() accepted a result measured with -quick; want an error")
 	}
 }

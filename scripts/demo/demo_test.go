@@ -13,7 +13,7 @@ import (
 	"testing"
 )
 
-func TestWrongUsageIsRefused(t *testing.T) {
+func TestRunRejectsInvalidArguments(t *testing.T) {
 	for _, args := range [][]string{
 		{"-nodes", "0"},
 		{"-nodes", "65"},
@@ -33,22 +33,22 @@ func TestWrongUsageIsRefused(t *testing.T) {
 		{"-push", "-image", "farm.internal/team/app:1"},
 	} {
 		var stderr bytes.Buffer
-		if code := run(t.Context(), args, io.Discard, &stderr); code != exitUsage ||
-			strings.Count(stderr.String(), "\n") != 1 {
-			t.Errorf("run(%q) = %d, %q; want %d and a line that says why", args, code, &stderr, exitUsage)
+		code := run(t.Context(), args, io.Discard, &stderr)
+		if code != exitUsage || strings.Count(stderr.String(), "\n") != 1 {
+			t.Errorf("run(%q) = %d, %q; want %d and a one-line error message", args, code, &stderr, exitUsage)
 		}
 	}
 }
 
-func TestHelpNamesTheFlags(t *testing.T) {
+func TestHelpListsFlags(t *testing.T) {
 	var stderr bytes.Buffer
-	if code := run(t.Context(), []string{"-h"}, io.Discard, &stderr); code != exitOK ||
-		!strings.Contains(stderr.String(), "-rate") {
-		t.Errorf("run(-h) = %d, %q; want %d and the flags", code, &stderr, exitOK)
+	code := run(t.Context(), []string{"-h"}, io.Discard, &stderr)
+	if code != exitOK || !strings.Contains(stderr.String(), "-rate") {
+		t.Errorf("run(-h) = %d, %q; want %d and a list of flags", code, &stderr, exitOK)
 	}
 }
 
-func TestARateWithoutAUnitIsRefusedWithASuggestion(t *testing.T) {
+func TestParseOptionsRejectsLowRates(t *testing.T) {
 	for text, want := range map[string]string{
 		"100":     "rate 100 is only 100 B/s; did you mean 100MB?",
 		"50B":     "did you mean 50MB?",
@@ -65,27 +65,29 @@ func TestARateWithoutAUnitIsRefusedWithASuggestion(t *testing.T) {
 	}
 }
 
-func TestAReportFileThatCannotBeWrittenIsRefusedAtTheStart(t *testing.T) {
+func TestRunFailsEarlyOnUnwritableReport(t *testing.T) {
 	var stdout, stderr bytes.Buffer
 	args := []string{"-json", filepath.Join(t.TempDir(), "absent", "report.json")}
-	if code := run(t.Context(), args, &stdout, &stderr); code != exitFailed ||
-		stdout.Len() > 0 || !strings.Contains(stderr.String(), "report.json") {
-		t.Errorf("run(%q) = %d, stdout %q, stderr %q; want %d before anything else",
+	code := run(t.Context(), args, &stdout, &stderr)
+	if code != exitFailed || stdout.Len() > 0 || !strings.Contains(stderr.String(), "report.json") {
+		t.Errorf("run(%q) = %d, stdout %q, stderr %q; want %d, empty stdout and an error about report.json",
 			args, code, &stdout, &stderr, exitFailed)
 	}
 }
 
-func TestTheNextDemoRemovesTheFilesOfAKilledOne(t *testing.T) {
+// The demo removes directories left by a killed run, but not directories that are in use or were kept on request.
+func TestRemoveAbandonedDirectories(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("TMPDIR", dir)
-	ended := exec.Command("true")
-	if err := ended.Run(); err != nil {
+	exited := exec.Command("true")
+	if err := exited.Run(); err != nil {
 		t.Fatal(err)
 	}
-	abandoned := filepath.Join(dir, fmt.Sprintf("p2p-demo-%d-1234", ended.Process.Pid))
+	abandoned := filepath.Join(dir, fmt.Sprintf("p2p-demo-%d-1234", exited.Process.Pid))
 	if err := os.MkdirAll(filepath.Join(abandoned, "host-1"), 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	running, err := makeDirectory(false)
 	if err != nil {
 		t.Fatal(err)
@@ -94,18 +96,19 @@ func TestTheNextDemoRemovesTheFilesOfAKilledOne(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	removeAbandoned(dir)
 	if _, err := os.Stat(abandoned); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("%s is still there", abandoned)
+		t.Errorf("abandoned directory %s still exists; want it removed", abandoned)
 	}
 	for _, path := range []string{running, kept} {
 		if _, err := os.Stat(path); err != nil {
-			t.Errorf("what is in use, or was to be kept, is gone: %v", err)
+			t.Errorf("removeAbandoned() removed an active or kept directory: %v", err)
 		}
 	}
 }
 
-func TestAHostAloneSavesNothing(t *testing.T) {
+func TestReportShowsNoSavingsForSingleHost(t *testing.T) {
 	r := &report{
 		Hosts:         make([]hostReport, 1),
 		UniqueBytes:   1000,
@@ -115,14 +118,15 @@ func TestAHostAloneSavesNothing(t *testing.T) {
 		SavedBytes:    -100,
 		hasCounters:   true,
 	}
+
 	var out bytes.Buffer
 	r.print(&out)
 	if text := out.String(); !strings.Contains(text, "Saved           nothing") || strings.Contains(text, "-1") {
-		t.Errorf("report of a host alone:\n%s", text)
+		t.Errorf("single-host report =\n%s\nwant no savings and no negative numbers", text)
 	}
 }
 
-func TestImagesAreNamedAsForDocker(t *testing.T) {
+func TestParseOptionsNormalizesImageNames(t *testing.T) {
 	const digest = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 	for name, want := range map[string]string{
 		"":                         "library/python:3",
@@ -138,7 +142,8 @@ func TestImagesAreNamedAsForDocker(t *testing.T) {
 	}
 }
 
-func TestOnlyCountedExceptionsExcuseAFewBytesThatCrossTwice(t *testing.T) {
+// The report tolerates a small amount of duplicate upstream traffic only if the nodes recorded a reason for it.
+func TestReportLimitsDuplicateDownloads(t *testing.T) {
 	trial := map[string]int64{"trials beside a slow owner": 1}
 	for _, c := range []struct {
 		bytes      int64
@@ -153,12 +158,13 @@ func TestOnlyCountedExceptionsExcuseAFewBytesThatCrossTwice(t *testing.T) {
 			Again:         &againReport{},
 		}
 		if err := r.check(); (err == nil) != c.ok {
-			t.Errorf("check of %d bytes and %v = %v; want success: %v", c.bytes, c.exceptions, err, c.ok)
+			t.Errorf("check() with %d upstream bytes and exceptions %v = %v; want success = %v",
+				c.bytes, c.exceptions, err, c.ok)
 		}
 	}
 }
 
-func TestTheReportNamesExceptionsAndAShortageOfCPU(t *testing.T) {
+func TestReportExplainsDuplicatesAndCPULimit(t *testing.T) {
 	r := report{
 		Hosts:         make([]hostReport, 2),
 		UniqueBytes:   1000,
@@ -168,11 +174,12 @@ func TestTheReportNamesExceptionsAndAShortageOfCPU(t *testing.T) {
 		Exceptions:    map[string]int64{"trials beside a slow owner": 1},
 		CPUBusy:       0.97,
 	}
+
 	var out strings.Builder
 	r.print(&out)
 	for _, want := range []string{"40 B, because of trials beside a slow owner (1)", "CPU probably limited"} {
 		if !strings.Contains(out.String(), want) {
-			t.Errorf("the report lacks %q:\n%s", want, &out)
+			t.Errorf("report does not contain %q:\n%s", want, &out)
 		}
 	}
 }

@@ -19,14 +19,15 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-func TestSystemTheCommandsThatMakeFarmPrintsWork(t *testing.T) {
+// The example commands that `make farm` prints must work when pasted into a shell.
+func TestSystemExplorePrintsWorkingCommands(t *testing.T) {
 	needs.Program(t, "curl")
 	systemtest.Program(t, "./cmd/p2pctl")
-	args := small(t, "-explore")
+	args := smallFarmArgs(t, "-explore")
 	ctx := systemtest.Context(t, 5*time.Minute)
 	printed := startFarm(t, ctx, args)
 
-	// find returns all matches of the expression's group, one in each line.
+	// find returns the first capture group from each matching output line, joined by newlines.
 	find := func(expression string) string {
 		t.Helper()
 		var lines []string
@@ -34,7 +35,7 @@ func TestSystemTheCommandsThatMakeFarmPrintsWork(t *testing.T) {
 			lines = append(lines, match[1])
 		}
 		if len(lines) == 0 {
-			t.Fatalf("stdout has no match of %q:\n%s", expression, printed)
+			t.Fatalf("stdout does not match %q:\n%s", expression, printed)
 		}
 		return strings.Join(lines, "\n")
 	}
@@ -43,7 +44,9 @@ func TestSystemTheCommandsThatMakeFarmPrintsWork(t *testing.T) {
 		systemtest.Notef(t, "%s\n%s", commands, out)
 		return string(out), err
 	}
-	status, pull := find(`  (p2pctl status)`), find(`  (curl .*)`)
+
+	status := find(`  (p2pctl status)`)
+	pull := find(`  (curl .*)`)
 	for _, step := range []struct{ commands, want string }{
 		{"curl -fsS " + find(`Dashboard: (.*)`), "<title>"},
 		{status, "3 members"},
@@ -54,7 +57,7 @@ func TestSystemTheCommandsThatMakeFarmPrintsWork(t *testing.T) {
 		{find(`  (kill .*)`), ""},
 	} {
 		if out, err := shell(step.commands); err != nil || !strings.Contains(out, step.want) {
-			t.Fatalf("%s = %v; want success and %q:\n%s", step.commands, err, step.want, out)
+			t.Fatalf("%s = %v; want success and output containing %q:\n%s", step.commands, err, step.want, out)
 		}
 	}
 
@@ -66,17 +69,18 @@ func TestSystemTheCommandsThatMakeFarmPrintsWork(t *testing.T) {
 		return errors.New(out)
 	})
 	if err != nil {
-		t.Fatalf("%s does not exit with 3 after the kill:\n%v", status, err)
+		t.Fatalf("%s did not exit with code 3 after a node was killed:\n%v", status, err)
 	}
+
 	if out, err := shell(pull); err != nil {
-		t.Errorf("%s after the kill = %v; want success:\n%s", pull, err, out)
+		t.Errorf("%s after killing a node = %v; want success:\n%s", pull, err, out)
 	}
 }
 
-// In `make farm | tee log`, Ctrl-C ends tee first.
-func TestSystemAFarmWhoseOutputIsClosedLeavesNothingBehind(t *testing.T) {
+// In `make farm | tee log`, Ctrl-C stops tee first, so the demo must clean up even though its stdout is closed.
+func TestSystemExploreCleansUpWithClosedStdout(t *testing.T) {
 	program := systemtest.Program(t, "./scripts/demo")
-	cmd := exec.CommandContext(systemtest.Context(t, 5*time.Minute), program, small(t, "-explore")...)
+	cmd := exec.CommandContext(systemtest.Context(t, 5*time.Minute), program, smallFarmArgs(t, "-explore")...)
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -84,15 +88,16 @@ func TestSystemAFarmWhoseOutputIsClosedLeavesNothingBehind(t *testing.T) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	readCommands(stdout)
 	if err := errors.Join(stdout.Close(), cmd.Process.Signal(os.Interrupt), cmd.Wait()); err != nil {
-		t.Errorf("interrupt the demo: %v; want success", err)
+		t.Errorf("interrupting the demo: %v; want a clean exit", err)
 	}
-	nothingLeft(t)
+	checkTempDirEmpty(t)
 }
 
-// startFarm runs the demo, and returns what it has printed when it begins to wait for Ctrl-C. At the end of the test,
-// it interrupts the demo, which must then succeed and leave no files.
+// startFarm starts the demo and returns its output up to the Ctrl-C prompt. When the test ends, startFarm interrupts
+// the demo and checks that it exits successfully and leaves no files.
 func startFarm(t *testing.T, ctx context.Context, args []string) string {
 	t.Helper()
 	ctx, interrupt := context.WithCancel(ctx)
@@ -103,14 +108,16 @@ func startFarm(t *testing.T, ctx context.Context, args []string) string {
 		exit <- run(ctx, args, write, &stderr)
 		_ = write.Close()
 	}()
+
 	t.Cleanup(func() {
 		interrupt()
 		_ = read.Close()
 		if code := <-exit; code != exitOK {
 			t.Errorf("run(%q) = %d, %q; want %d", args, code, &stderr, exitOK)
 		}
-		nothingLeft(t)
+		checkTempDirEmpty(t)
 	})
+
 	return readCommands(read)
 }
 

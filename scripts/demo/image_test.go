@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestLayersAreFilledToTheirSize(t *testing.T) {
+func TestDistributeFillsLayersToSize(t *testing.T) {
 	dir := t.TempDir()
 	var files []sourceFile
 	for name, size := range map[string]int64{"a": 70, "b": 60, "c": 30, "d": 500} {
@@ -17,6 +17,7 @@ func TestLayersAreFilledToTheirSize(t *testing.T) {
 		files = append(files, sourceFile{path, size})
 	}
 	files = append(files, sourceFile{filepath.Join(dir, "gone"), 40})
+
 	got := distribute(files, []int64{100, 60, 10})
 	for i, want := range []content{
 		{files: []string{"a", "c"}, missing: 0}, {files: []string{"b"}, missing: 0}, {missing: tolerance + 1},
@@ -32,13 +33,13 @@ func TestLayersAreFilledToTheirSize(t *testing.T) {
 	}
 }
 
-func TestAMachineWithoutFilesGetsRandomBytes(t *testing.T) {
+func TestMakeImageWorksWithoutGoToolchain(t *testing.T) {
 	t.Setenv("PATH", "")
 	image, err := makeImage(t.Context(), t.TempDir(), []int64{300 << 10, 40 << 10})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if n := image.UniqueBytes(); len(image.Layers) != 2 || n < 300<<10 {
-		t.Errorf("image has %d layers and %d bytes; want 2 layers and at least %d", len(image.Layers), n, 300<<10)
+		t.Errorf("image has %d layers and %d bytes; want 2 layers and at least %d bytes", len(image.Layers), n, 300<<10)
 	}
 }

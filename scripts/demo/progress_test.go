@@ -8,25 +8,27 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-func TestLinesFitTheTerminal(t *testing.T) {
+func TestProgressBarsFitTerminalWidth(t *testing.T) {
 	nodes := []*procfarm.Node{{Name: "127.0.0.1"}, {Name: "127.0.0.1:43210"}}
 	engines := []*engine{newEngine("", image{}), newEngine("", image{})}
 	engines[0].total.Store(1000)
 	engines[0].received.Store(500)
+
 	for _, width := range []int{20, 60, 80, 200} {
 		var out strings.Builder
 		w := newProgress(&out, nodes, engines, nil)
 		w.width = width
 		w.glyphs = [2]string{"#", "."}
 		w.hosts[0].set(500, time.Now().Add(time.Second))
+
 		w.bars()
 		w.bars()
 		lines := strings.Split(strings.TrimSuffix(out.String(), "\n"), "\n")
 		if len(lines) != 6 {
-			t.Fatalf("two drawings at width %d have %d lines; want 6", width, len(lines))
+			t.Fatalf("two bars() calls at width %d printed %d lines; want 6", width, len(lines))
 		}
 		if !strings.HasPrefix(lines[3], "\x1b[3A") {
-			t.Errorf("second drawing begins with %q; want the cursor to go up 3 lines", lines[3])
+			t.Errorf("second frame starts with %q; want an escape sequence that moves the cursor up 3 lines", lines[3])
 		}
 		for _, line := range lines {
 			_, text, _ := strings.Cut(line, "\x1b[2K")
@@ -34,14 +36,15 @@ func TestLinesFitTheTerminal(t *testing.T) {
 				t.Errorf("line %q has %d columns; want fewer than %d", text, n, width)
 			}
 		}
+
 		bar := strings.Fields(lines[0] + " .")[1]
 		if width >= 80 && (strings.Count(bar, "#") != w.barColumns()/2 || !strings.Contains(lines[0], " 50%")) {
-			t.Errorf("line %q at half; want half a bar", lines[0])
+			t.Errorf("progress line at 50%% = %q; want a half-filled bar", lines[0])
 		}
 	}
 }
 
-func TestSizesAreShownAsLinksAreRated(t *testing.T) {
+func TestSizeUsesDecimalUnits(t *testing.T) {
 	for n, want := range map[int64]string{
 		0:             "0 B",
 		999:           "999 B",

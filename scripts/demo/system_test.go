@@ -17,8 +17,8 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// small returns the flags for a farm of three nodes that pulls an image of 12 MiB.
-func small(t *testing.T, more ...string) []string {
+// smallFarmArgs returns the flags for a farm of three nodes that pulls an image of 12 MiB.
+func smallFarmArgs(t *testing.T, more ...string) []string {
 	t.Helper()
 	path := systemtest.Program(t, "./cmd/p2pd")
 	t.Setenv("TMPDIR", t.TempDir())
@@ -26,18 +26,18 @@ func small(t *testing.T, more ...string) []string {
 		more...)
 }
 
-// P1.
-func TestSystemAnImageCrossesTheLinkOnceForThreeHosts(t *testing.T) {
-	r, stdout := reported(t, small(t))
+// When three hosts pull the same image, the farm downloads it from the upstream only once (P1).
+func TestSystemDemoDownloadsImageOnce(t *testing.T) {
+	r, stdout := runDemo(t, smallFarmArgs(t))
 	checkReport(t, r)
-	checkShown(t, stdout, `127\.0\.0\.3 +1\d\.\d MB +\d+\.\d\d +\d+\.\d `,
+	checkOutput(t, stdout, `127\.0\.0\.3 +1\d\.\d MB +\d+\.\d\d +\d+\.\d `,
 		`Over the link +1\d\.\d MB, 1\.00 × the image's 1\d\.\d MB`, `Saved .*, 6[67]%`,
 		`Without a farm .* s, 3\d\.\d MB over the link`, `Second pull .* \d+ B over the link`)
-	nothingLeft(t)
+	checkTempDirEmpty(t)
 }
 
-// reported runs the demo, which must succeed. It returns the report and the output.
-func reported(t *testing.T, args []string) (report, string) {
+// runDemo runs the demo, which must succeed. It returns the report and the output.
+func runDemo(t *testing.T, args []string) (report, string) {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "report.json")
 	args = append(args, "-json", file)
@@ -45,6 +45,7 @@ func reported(t *testing.T, args []string) (report, string) {
 	if code := run(t.Context(), args, &stdout, &stderr); code != exitOK {
 		t.Fatalf("run(%q) = %d; want %d; stdout:\n%s\nstderr:\n%s", args, code, exitOK, &stdout, &stderr)
 	}
+
 	raw, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
@@ -56,14 +57,14 @@ func reported(t *testing.T, args []string) (report, string) {
 	return r, stdout.String()
 }
 
-// checkShown fails the test unless the output matches the expressions in this order.
-func checkShown(t *testing.T, stdout string, wants ...string) {
+// checkOutput fails the test unless stdout matches the regular expressions in the given order.
+func checkOutput(t *testing.T, stdout string, wants ...string) {
 	t.Helper()
 	rest := stdout
 	for _, want := range wants {
 		at := regexp.MustCompile(want).FindStringIndex(rest)
 		if at == nil {
-			t.Fatalf("stdout has no match of %q in its place:\n%s", want, stdout)
+			t.Fatalf("stdout does not match %q in the expected order:\n%s", want, stdout)
 		}
 		rest = rest[at[1]:]
 	}
@@ -73,72 +74,76 @@ func checkReport(t *testing.T, r report) {
 	t.Helper()
 	const image = 12 << 20
 	if !r.OK || !r.StandIn || len(r.Hosts) != 3 || r.Blobs != 4 {
-		t.Errorf("report = %+v; want it to be ok, of the stand-in, with 3 hosts and 4 blobs", r)
+		t.Errorf("report = %+v; want a successful run against the mock registry with 3 hosts and 4 blobs", r)
 	}
 	if r.UniqueBytes < image-1<<20 || r.UniqueBytes > image+1<<20 {
 		t.Errorf("unique_bytes = %d; want about %d", r.UniqueBytes, image)
 	}
 	if r.UpstreamBytes < r.UniqueBytes || r.UpstreamRatio >= 1.005 {
-		t.Errorf("upstream_bytes = %d of %d unique, ratio %v; want all, once",
+		t.Errorf("upstream_bytes = %d, unique_bytes = %d, ratio = %v; want a ratio in [1, 1.005)",
 			r.UpstreamBytes, r.UniqueBytes, r.UpstreamRatio)
 	}
+	// A pull cannot be faster than the upstream link allows.
 	if r.BoundRatio == nil || *r.BoundRatio < 0.9 {
-		t.Errorf("bound_ratio = %v; want one, and no pull can be faster than the link", r.BoundRatio)
+		t.Errorf("bound_ratio = %v; want at least 0.9", r.BoundRatio)
 	}
+
 	var fromUpstream int64
 	for _, h := range r.Hosts {
 		if h.Bytes != r.UniqueBytes || h.Seconds <= 0 || h.Seconds > r.Seconds {
 			t.Errorf("host = %+v; want %d bytes in at most %v s", h, r.UniqueBytes, r.Seconds)
 		}
-		if given := h.From.Upstream + h.From.Peers + h.From.Disk; given < r.UniqueBytes-1<<20 {
-			t.Errorf("host = %+v; want its sources to come to about %d", h, r.UniqueBytes)
+		if total := h.From.Upstream + h.From.Peers + h.From.Disk; total < r.UniqueBytes-1<<20 {
+			t.Errorf("host = %+v; want about %d bytes from all sources combined", h, r.UniqueBytes)
 		}
 		fromUpstream += h.UpstreamBytes
 	}
 	if fromUpstream < r.UniqueBytes || fromUpstream > r.UniqueBytes+r.UniqueBytes/100 {
-		t.Errorf("nodes have counted %d bytes from the upstream; want about %d", fromUpstream, r.UniqueBytes)
+		t.Errorf("nodes reported %d bytes from the upstream; want about %d", fromUpstream, r.UniqueBytes)
 	}
+
 	if r.Again == nil || r.Again.UpstreamBytes > r.UniqueBytes/100 || r.Again.DiskBytes < 3*(r.UniqueBytes-1<<20) {
-		t.Errorf("again = %+v; want all from disk", r.Again)
+		t.Errorf("second pull = %+v; want it to be served from disk", r.Again)
 	}
 }
 
-// nothingLeft fails the test when the demo has left files in the temporary directory.
-func nothingLeft(t *testing.T) {
+// checkTempDirEmpty fails the test when the demo has left files in the temporary directory.
+func checkTempDirEmpty(t *testing.T) {
 	t.Helper()
 	left, err := os.ReadDir(os.Getenv("TMPDIR"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, entry := range left {
-		t.Errorf("%s is left behind", entry.Name())
+		t.Errorf("demo left %s in the temporary directory; want it removed", entry.Name())
 	}
 }
 
-func TestSystemADemoThatIsStoppedLeavesNothingBehind(t *testing.T) {
-	// Ten seconds and more at that rate; it is stopped once the pull is on.
-	stoppedAt(t, "over the link", small(t, "-rate", "1MB", "-one-address"))
+func TestSystemInterruptCleansUpDuringPull(t *testing.T) {
+	// At 1 MB/s, the pull takes more than ten seconds, which leaves enough time to interrupt it.
+	interruptAt(t, "over the link", smallFarmArgs(t, "-rate", "1MB", "-one-address"))
 }
 
-func TestSystemADemoThatIsStoppedAfterTheLossOfANodeLeavesNothingBehind(t *testing.T) {
-	stoppedAt(t, "Killed node 127.0.0.1", small(t, "-push"))
+func TestSystemInterruptCleansUpAfterNodeLoss(t *testing.T) {
+	interruptAt(t, "Killed node 127.0.0.1", smallFarmArgs(t, "-push"))
 }
 
-// stoppedAt cancels the demo when its output contains words.
-func stoppedAt(t *testing.T, words string, args []string) {
+// interruptAt runs the demo, interrupts it when it prints marker, and checks that it shuts down cleanly.
+func interruptAt(t *testing.T, marker string, args []string) {
 	t.Helper()
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
+
 	read, write := io.Pipe()
-	var shown bytes.Buffer
+	var stdout bytes.Buffer
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		text := make([]byte, 4096)
 		for {
 			n, err := read.Read(text)
-			shown.Write(text[:n])
-			if strings.Contains(string(text[:n]), words) {
+			stdout.Write(text[:n])
+			if strings.Contains(string(text[:n]), marker) {
 				stop()
 			}
 			if err != nil {
@@ -146,39 +151,42 @@ func stoppedAt(t *testing.T, words string, args []string) {
 			}
 		}
 	}()
+
 	var stderr bytes.Buffer
-	code := run(ctx, args, write, &stderr) // fails differently when a node has to be killed
+	code := run(ctx, args, write, &stderr) // reports a different error if a node does not stop gracefully
 	_ = write.Close()
 	<-done
-	if !regexp.MustCompile("Stopping [23] nodes …").MatchString(shown.String()) {
-		t.Errorf("stdout does not say that the nodes are being stopped:\n%s", &shown)
+
+	if !regexp.MustCompile("Stopping [23] nodes …").MatchString(stdout.String()) {
+		t.Errorf("stdout does not report that the nodes are stopping:\n%s", &stdout)
 	}
 	if code != exitFailed || !strings.Contains(stderr.String(), "interrupted before completion") {
-		t.Errorf("run when stopped = %d, %q; want %d and that it was stopped", code, &stderr, exitFailed)
+		t.Errorf("interrupted run() = %d, %q; want %d and a message about the interruption", code, &stderr, exitFailed)
 	}
-	nothingLeft(t)
+	checkTempDirEmpty(t)
 }
 
-func TestSystemTheErrorOfANodeThatDoesNotStartHasItsLog(t *testing.T) {
+func TestSystemNodeStartupErrorIncludesLog(t *testing.T) {
 	script := filepath.Join(t.TempDir(), "p2pd")
 	if err := os.WriteFile(script, []byte("#!/bin/sh\necho out of luck >&2\nexit 7\n"), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	args := append(small(t), "-p2pd", script)
+
+	args := append(smallFarmArgs(t), "-p2pd", script)
 	var stdout, stderr bytes.Buffer
 	code := run(t.Context(), args, &stdout, &stderr)
-	if text := stderr.String(); code != exitFailed ||
-		!strings.Contains(text, "exit status 7") || !strings.Contains(text, "out of luck") {
-		t.Errorf("run = %d, %q; want %d, the exit status and the log", code, text, exitFailed)
+	text := stderr.String()
+	if code != exitFailed || !strings.Contains(text, "exit status 7") || !strings.Contains(text, "out of luck") {
+		t.Errorf("run() = %d, %q; want %d and an error with the node's exit status and log", code, text, exitFailed)
 	}
-	nothingLeft(t)
+	checkTempDirEmpty(t)
 }
 
-// P5.
-func TestSystemAPushedImageIsThereForAllWhenItsHostIsLost(t *testing.T) {
-	r, stdout := reported(t, small(t, "-push", "-nodes", "4"))
+// A pushed image remains available after the host that received the push fails (P5).
+func TestSystemPushedImageSurvivesHostLoss(t *testing.T) {
+	r, stdout := runDemo(t, smallFarmArgs(t, "-push", "-nodes", "4"))
 	checkPush(t, r)
-	checkShown(t, stdout, `Upstream: none\.`, `catalog is ready, with leader 127\.0\.0\.\d and \d voters`,
+	checkOutput(t, stdout, `Upstream: none\.`, `catalog is ready, with leader 127\.0\.0\.\d and \d voters`,
 		`Pushing farm\.internal/team/app:1 to 127\.0\.0\.1`, `host  hosted blobs  hosted bytes  below copies`,
 		`acknowledged when 3 hosts had each blob on disk`,
 		`Copies +\d+ copies of 5 blobs, .* 0 blobs have fewer than 3`,
@@ -187,64 +195,69 @@ func TestSystemAPushedImageIsThereForAllWhenItsHostIsLost(t *testing.T) {
 		`127\.0\.0\.5 joined with an empty cache`, `127\.0\.0\.5 +1\d\.\d MB .* 0 B `,
 		`Moved +farm\.internal/team/app:1 .* on 127\.0\.0\.2`, `4 of 4 hosts returned the new digest`,
 		`Upstream +0 B`)
-	nothingLeft(t)
+	checkTempDirEmpty(t)
 }
 
 func checkPush(t *testing.T, r report) {
 	t.Helper()
 	if !r.OK || r.StandIn || r.UpstreamBytes != 0 || len(r.Hosts) != 4 || r.Again != nil || r.BoundRatio != nil {
-		t.Errorf("report = %+v; want it to be ok, of 4 hosts, and nothing of an upstream", r)
+		t.Errorf("report = %+v; want a successful run with 4 hosts and no upstream traffic", r)
 	}
 	for _, h := range r.Hosts {
 		if h.Bytes != r.UniqueBytes || h.From.Upstream != 0 || h.UpstreamBytes != 0 {
 			t.Errorf("host = %+v; want %d bytes and none from an upstream", h, r.UniqueBytes)
 		}
 	}
+
 	p := r.Push
 	if p == nil || p.Lost == nil || p.Lost.By == nil || p.Moved == nil {
-		t.Fatalf("push = %+v; want all of it", p)
+		t.Fatalf("push report = %+v; want Lost, Lost.By and Moved to be set", p)
 	}
 	have, _ := p.sum()
 	if p.Host != r.Hosts[0].Host ||
 		p.Bytes != r.UniqueBytes || p.Copies != 3 || p.UnderreplicatedBlobs != 0 || p.Blobs != 5 || have < 3*5 {
-		t.Errorf("push = %+v; want 5 blobs of %d bytes, 3 copies of each", p, r.UniqueBytes)
+		t.Errorf("push report = %+v; want 5 blobs totalling %d bytes, with 3 copies of each", p, r.UniqueBytes)
 	}
+
 	if p.Catalog.Voters < 3 || p.Lost.Host != p.Host || p.Lost.Catalog.Leader == p.Host {
-		t.Errorf("lost = %+v, catalog %+v; want %s, and another leader than it", p.Lost, p.Catalog, p.Host)
+		t.Errorf("Push.Lost = %+v, Push.Catalog = %+v; want lost host %s, a different leader and at least 3 voters",
+			p.Lost, p.Catalog, p.Host)
 	}
 	// The farm may have sent replicas to the new host's disk before the pull.
 	if by := p.Lost.By; by.Bytes != r.UniqueBytes || by.From.Upstream != 0 || by.From.Peers+by.From.Disk == 0 {
-		t.Errorf("new host = %+v; want %d bytes, from peers or their replicas", by, r.UniqueBytes)
+		t.Errorf("new host = %+v; want %d bytes from peers or local replicas", by, r.UniqueBytes)
 	}
 	if p.Moved.Hosts != 4 || p.Moved.Digest == "" {
-		t.Errorf("moved = %+v; want 4 hosts that say so", p.Moved)
+		t.Errorf("Push.Moved = %+v; want 4 hosts to report the new digest", p.Moved)
 	}
 }
 
-func TestSystemAPushThatIsRefusedEndsTheDemoInFailure(t *testing.T) {
+func TestSystemDemoFailsOnRejectedPush(t *testing.T) {
 	path := systemtest.Program(t, "./cmd/p2pd")
-	args := small(t, "-push")
+	args := smallFarmArgs(t, "-push")
 	script := filepath.Join(t.TempDir(), "p2pd")
 	text := fmt.Sprintf("#!/bin/sh\nP2PD_HOSTED_PREFIX=other.internal exec %q \"$@\"\n", path)
 	if err := os.WriteFile(script, []byte(text), 0o755); err != nil {
 		t.Fatal(err)
 	}
+
 	var stdout, stderr bytes.Buffer
 	code := run(t.Context(), append(args, "-p2pd", script), &stdout, &stderr)
 	if text := stderr.String(); code != exitFailed || !strings.Contains(text, "push to host 127.0.0.1") {
-		t.Errorf("run = %d, %q; want %d and what was refused", code, text, exitFailed)
+		t.Errorf("run() = %d, %q; want %d and an error about the rejected push", code, text, exitFailed)
 	}
-	nothingLeft(t)
+	checkTempDirEmpty(t)
 }
 
-func TestSystemTheDemoOfFastStartNamesWhatTheMachineLacks(t *testing.T) {
-	args := small(t, "-fast")
+func TestSystemFastStartListsMissingPrerequisites(t *testing.T) {
+	args := smallFarmArgs(t, "-fast")
 	t.Setenv("PATH", t.TempDir())
+
 	var stderr bytes.Buffer
 	code := run(t.Context(), args, io.Discard, &stderr)
-	if want := "\n  - no Docker with the containerd image store"; code != exitFailed ||
-		!strings.Contains(stderr.String(), want) {
-		t.Errorf("run(-fast) without programs = %d, %q; want %d and %q", code, &stderr, exitFailed, want)
+	want := "\n  - no Docker with the containerd image store"
+	if code != exitFailed || !strings.Contains(stderr.String(), want) {
+		t.Errorf("run(-fast) with no programs in PATH = %d, %q; want %d and %q", code, &stderr, exitFailed, want)
 	}
-	nothingLeft(t)
+	checkTempDirEmpty(t)
 }

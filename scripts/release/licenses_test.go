@@ -7,7 +7,7 @@ import (
 	"testing/fstest"
 )
 
-func TestAModuleNeedsALicenseInItsTopDirectory(t *testing.T) {
+func TestReadLicensesRequiresTopLevelLicense(t *testing.T) {
 	module := fstest.MapFS{
 		"NOTICE.txt":     {Data: []byte("a notice")},
 		"COPYRIGHT":      {Data: []byte("a holder")},
@@ -15,9 +15,11 @@ func TestAModuleNeedsALicenseInItsTopDirectory(t *testing.T) {
 		"copied/LICENSE": {Data: []byte("another licence")},
 		"license.go":     {Data: []byte("package module")},
 	}
+
 	if _, err := readLicenses(module); !errors.Is(err, errNoLicense) {
-		t.Errorf("readLicenses = %v; want errNoLicense", err)
+		t.Errorf("readLicenses() without a top-level license = %v; want errNoLicense", err)
 	}
+
 	module["COPYING"] = &fstest.MapFile{Data: []byte("the licence")}
 	text, err := readLicenses(module)
 	for part, want := range map[string]bool{
@@ -29,7 +31,7 @@ func TestAModuleNeedsALicenseInItsTopDirectory(t *testing.T) {
 		"a grant":         true,
 	} {
 		if err != nil || strings.Contains(string(text), part) != want {
-			t.Errorf("readLicenses = %q, %v; want %q in it: %v", text, err, part, want)
+			t.Errorf("readLicenses() = %q, %v; want Contains(%q) = %v", text, err, part, want)
 		}
 	}
 }

@@ -12,9 +12,9 @@ import (
 	"time"
 )
 
-var buildAll = flag.Bool("release", false, "build a whole release twice; make release-test sets it")
+var buildAll = flag.Bool("release", false, "build and compare two complete releases (set by make release-test)")
 
-func TestAnArchiveIgnoresTheTimesAndModesOfItsSources(t *testing.T) {
+func TestArchiveIgnoresSourceTimesAndModes(t *testing.T) {
 	var archives [2][]byte
 	for i, mode := range []os.FileMode{0o600, 0o664} {
 		dir := t.TempDir()
@@ -25,18 +25,20 @@ func TestAnArchiveIgnoresTheTimesAndModesOfItsSources(t *testing.T) {
 		if err := os.Chtimes(path, time.Time{}, time.Unix(int64(i), 0)); err != nil {
 			t.Fatal(err)
 		}
+
 		files, err := readTree(dir, "prefix/", 0o644)
 		if err != nil || len(files) != 1 || files[0].name != "prefix/file" {
 			t.Fatalf("readTree = %v, %v; want prefix/file", files, err)
 		}
 		archives[i] = compress(archive(files, time.Unix(1e9, 0)))
 	}
+
 	if !bytes.Equal(archives[0], archives[1]) {
-		t.Error("the archives differ")
+		t.Error("archive changed with the source file's time and mode; want identical archives")
 	}
 }
 
-func TestAnImageNameGetsItsRegistry(t *testing.T) {
+func TestParseImageNameAddsDefaultRegistry(t *testing.T) {
 	for name, want := range map[string]string{
 		"pullonce:1":             "docker.io/library/pullonce:1",
 		"team/pullonce:1":        "docker.io/team/pullonce:1",
@@ -51,7 +53,7 @@ func TestAnImageNameGetsItsRegistry(t *testing.T) {
 	}
 }
 
-func TestATagNeedsAChartOfItsVersion(t *testing.T) {
+func TestChartVersionMustMatchReleaseTag(t *testing.T) {
 	c := chart{Version: "1.2.0", AppVersion: "1.2.0"}
 	for version, want := range map[string]bool{
 		"v1.2.0":            true,
@@ -66,8 +68,7 @@ func TestATagNeedsAChartOfItsVersion(t *testing.T) {
 	}
 }
 
-// inspections are shell scripts that run in the directory of a release of version 7, with the text that each must
-// print.
+// inspections lists shell scripts and the text that each must print. They run in the output directory of buildRelease.
 var inspections = []struct{ script, want string }{
 	{"sha256sum --check --quiet SHA256SUMS && wc -l <SHA256SUMS", "11"},
 	{"tar -xOf pullonce_7_linux_amd64.tar.gz p2pd | file -", "x86-64, version 1 (SYSV), statically linked"},
@@ -93,10 +94,11 @@ var inspections = []struct{ script, want string }{
 	{"cat pullonce_7.cdx.json", `"pkg:npm/preact@`},
 }
 
-func TestAReleaseIsCompleteAndReproducible(t *testing.T) {
+func TestReleaseIsCompleteAndReproducible(t *testing.T) {
 	if !*buildAll {
-		t.Skip("make release-test runs this test")
+		t.Skip("requires the -release flag; run make release-test")
 	}
+
 	root, err := filepath.Abs("../..")
 	if err != nil {
 		t.Fatal(err)
@@ -111,16 +113,17 @@ func TestAReleaseIsCompleteAndReproducible(t *testing.T) {
 	}
 	shell(t, root, "actionlint")
 
-	// The second build has sources in another place, with other times.
+	// The second build uses a copy of the sources with a different path and different modification times.
 	other := t.TempDir()
 	shell(t, root, "git ls-files -z | tar --null -T - -c | tar -xm -C "+other)
 	first, second := buildRelease(t, root), buildRelease(t, other)
 	if a, b := shell(t, first, "cat "+checksumFile), shell(t, second, "cat "+checksumFile); a != b {
-		t.Errorf("two builds differ:\n%s\n%s", a, b)
+		t.Errorf("checksums differ between two builds of the same sources:\n%s\n%s", a, b)
 	}
+
 	for _, i := range inspections {
 		if out := shell(t, first, i.script); !strings.Contains(out, i.want) {
-			t.Errorf("%s = %q; want %q in it", i.script, out, i.want)
+			t.Errorf("%s printed %q; want it to contain %q", i.script, out, i.want)
 		}
 	}
 }

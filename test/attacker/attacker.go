@@ -73,7 +73,7 @@ func (a *Attacker) TLS(protocol string) *tls.Config {
 		Certificates:       []tls.Certificate{a.certificate},
 		NextProtos:         []string{protocol},
 		MinVersion:         tls.VersionTLS13,
-		InsecureSkipVerify: true, //nolint:gosec // an attacker does not care who answers
+		InsecureSkipVerify: true, //nolint:gosec // the attacker does not need to authenticate the server
 	}
 }
 
@@ -84,6 +84,7 @@ func (a *Attacker) DialTLS(ctx context.Context, address, protocol string) (net.C
 	if err != nil {
 		return nil, err
 	}
+
 	conn := tls.Client(raw, a.TLS(protocol))
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
@@ -119,6 +120,7 @@ func (a *Attacker) Dial(address string) (*Target, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return &Target{
 		ClientConn: c,
 		Address:    address,
@@ -141,6 +143,7 @@ func (t *Target) Send(ctx context.Context, path string, message proto.Message) e
 	if err != nil {
 		return err
 	}
+
 	// Ignore a SendMsg error, because RecvMsg returns the call's actual status.
 	if err := stream.SendMsg(message); err == nil {
 		_ = stream.CloseSend()
@@ -182,6 +185,7 @@ func Methods() []string {
 		}
 		return true
 	})
+
 	slices.Sort(paths)
 	return paths
 }

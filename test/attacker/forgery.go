@@ -36,6 +36,7 @@ func (a *Attacker) ServeForged(l net.Listener, forged Forgery) {
 	rolloutpb.RegisterRolloutServer(s, forger)
 	trackerpb.RegisterTrackerServer(s, forger)
 	transferpb.RegisterTransferServer(s, forger)
+
 	_ = s.Serve(l) // blocks until l is closed
 	s.Stop()
 }
@@ -70,12 +71,14 @@ func (l *forgingServer) Document(_ context.Context, q *trackerpb.DocumentRequest
 		Size:      int64(len(l.forged.Raw)),
 		AgeMs:     -forgedTTL.Milliseconds(),
 	}
+
 	switch q.GetKind() {
 	case trackerpb.DocumentRequest_KIND_GET_MANIFEST:
 		reply.Digest = q.GetReference()
 		reply.Body = l.forged.Raw
 	case trackerpb.DocumentRequest_KIND_STAT_BLOB:
-		reply.Digest, reply.Size = q.GetReference(), int64(len(corruptData))
+		reply.Digest = q.GetReference()
+		reply.Size = int64(len(corruptData))
 	case trackerpb.DocumentRequest_KIND_LIST_TAGS:
 		reply.Body = []byte(`{"name":"` + q.GetRepository() + `","tags":["forged"]}`)
 	case trackerpb.DocumentRequest_KIND_LIST_REFERRERS:
@@ -143,6 +146,7 @@ func (l *forgingServer) Hello(context.Context, *catalogpb.HelloRequest) (*catalo
 		Commit:  1 << 40,
 		Servers: []*catalogpb.Server{{Node: l.id, Raft: "attacker", Voter: true}},
 	}
+
 	if l.hellos.Add(1)%2 == 0 {
 		reply.Catalog = "attacker"
 		reply.Replaced = []string{l.forged.Catalog}

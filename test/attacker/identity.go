@@ -30,6 +30,7 @@ func Steal(dataDir, tokenFile string) (*Attacker, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var stolen struct{ Key, Certificate []byte }
 	if err := json.Unmarshal(raw, &stolen); err != nil {
 		return nil, err
@@ -38,10 +39,12 @@ func Steal(dataDir, tokenFile string) (*Attacker, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	text, _ := os.ReadFile(tokenFile) // agents may not have a token file
 	if server, err := token.Parse(string(text)); err == nil && server.IsServer() {
 		return signServer(key, server.Secret().CAKey())
 	}
+
 	if stolen.Certificate == nil {
 		return nil, fmt.Errorf("the node in %s has no certificate", dataDir)
 	}
@@ -55,6 +58,7 @@ func (a *Attacker) ImpersonateServer() (*Attacker, error) {
 	if !ok {
 		return nil, errors.New("the attacker has no ECDSA key")
 	}
+
 	impostor, err := signServer(key, key)
 	if err != nil {
 		return nil, err
@@ -84,23 +88,27 @@ func Join(ctx context.Context, from hostnet.Network, address string, agent token
 	if err != nil {
 		return nil, err
 	}
+
 	a := &Attacker{Network: from}
 	conn, err := a.DialTLS(ctx, address, ProtocolJoin)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = conn.Close() }()
-	if _, err := protodelim.MarshalTo(conn,
-		&trustpb.JoinRequest{TokenId: agent.ID(), Proof: agent.Proof(), PublicKey: public}); err != nil {
+
+	request := &trustpb.JoinRequest{TokenId: agent.ID(), Proof: agent.Proof(), PublicKey: public}
+	if _, err := protodelim.MarshalTo(conn, request); err != nil {
 		return nil, err
 	}
+
 	var reply trustpb.JoinReply
 	if err := protodelim.UnmarshalFrom(bufio.NewReader(conn), &reply); err != nil {
 		return nil, err
 	}
 	if reply.Certificate == nil {
-		return nil, fmt.Errorf("%s has issued no certificate: %s", address, reply.Refusal)
+		return nil, fmt.Errorf("%s rejected the join request: %s", address, reply.Refusal)
 	}
+
 	a.certificate = tls.Certificate{Certificate: [][]byte{reply.Certificate}, PrivateKey: key}
 	return a, nil
 }

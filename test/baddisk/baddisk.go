@@ -107,6 +107,7 @@ func (d *Disk) Open(root *os.Root, name string, flag int) (*os.File, error) {
 		}
 		return d.Kernel.Open(root, name, flag)
 	}
+
 	d.AwaitThaw()
 	if _, err := root.Stat(name); err != nil || flag&os.O_TRUNC != 0 {
 		d.markSynced(filepath.Join(root.Name(), name)) // discard the unsynced extents of the old file
@@ -148,12 +149,14 @@ func (d *Disk) WriteAt(f *os.File, off int64, parts ...[]byte) error {
 		return &os.PathError{Op: "write", Path: f.Name(), Err: syscall.ENOSPC}
 	}
 	time.Sleep(time.Until(done))
+
 	d.mu.Lock()
 	if d.unsynced == nil {
 		d.unsynced = map[string][]extent{}
 	}
 	d.unsynced[f.Name()] = append(d.unsynced[f.Name()], extent{off, off + disk.TotalSize(parts)})
 	d.mu.Unlock()
+
 	return d.Kernel.WriteAt(f, off, parts...)
 }
 
@@ -182,6 +185,7 @@ func (d *Disk) Rename(root *os.Root, from, to string) error {
 	if err := d.Kernel.Rename(root, from, to); err != nil {
 		return err
 	}
+
 	from, to = filepath.Join(root.Name(), from), filepath.Join(root.Name(), to)
 	d.mu.Lock()
 	defer d.mu.Unlock()

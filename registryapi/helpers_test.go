@@ -22,8 +22,8 @@ func serve(t testing.TB, cfg registryapi.Config, registry registryapi.Registry) 
 	return server
 }
 
-// ask sends a request; header is pairs of names and values.
-func ask(t testing.TB, server *httptest.Server, method, path string, header ...string) registrytest.Response {
+// send sends a request and returns the response. The header arguments are alternating names and values.
+func send(t testing.TB, server *httptest.Server, method, path string, header ...string) registrytest.Response {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, server.URL+path, nil)
 	if err != nil {
@@ -32,11 +32,13 @@ func ask(t testing.TB, server *httptest.Server, method, path string, header ...s
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Add(header[i], header[i+1])
 	}
+
 	resp, err := server.Client().Do(req)
 	if err != nil {
 		t.Fatalf("%s %s: %v", method, path, err)
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Fatalf("%s %s: reading the body: %v", method, path, err)

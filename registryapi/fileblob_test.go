@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/mirror"
 )
 
-// fileBlob writes from a file, as the store does with whole blobs.
+// fileBlob is a blob backed by a file, like a complete blob in the blob store.
 type fileBlob struct {
 	file *os.File
 	size int64
@@ -32,7 +32,7 @@ func (b *fileBlob) WriteRange(_ context.Context, w io.Writer, off, n int64) erro
 	if _, err := b.file.Seek(off, io.SeekStart); err != nil {
 		return err
 	}
-	if off+n == b.size { // the other way to say it, which must be as good
+	if off+n == b.size { // exercise io.Copy as well as io.CopyN, because both must use sendfile
 		_, err := io.Copy(w, b.file)
 		return err
 	}
