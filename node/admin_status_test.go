@@ -7,7 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/mirror"
 )
 
-func TestOnlyAnOwnNameForAnotherHostIsAnAlias(t *testing.T) {
+// An upstream name is an alias only if it is not a well-known registry and its URL points to a different host.
+func TestUpstreamAliasesListsOnlyCustomNames(t *testing.T) {
 	n := &Node{cfg: Default(t.TempDir())}
 	for name, url := range map[string]string{
 		"own.example":   "http://10.0.0.5:5000",
@@ -23,6 +24,7 @@ func TestOnlyAnOwnNameForAnotherHostIsAnAlias(t *testing.T) {
 		u.Client.URL = url
 		n.cfg.Mirror.Upstreams[name] = u
 	}
+
 	got, want := adminBackend{n}.upstreamAliases(), map[string]string{"own.example": "10.0.0.5:5000"}
 	if !maps.Equal(got, want) {
 		t.Errorf("upstreamAliases() = %v; want %v", got, want)

@@ -13,48 +13,53 @@ import (
 	"github.com/pullonce/pullonce/internal/catalog"
 )
 
-func TestUsersAndRightsSurviveARestoreOfTheCatalog(t *testing.T) {
-	o := adminBackend{runNode(t)}
+func TestRestoreKeepsUsersAndPermissions(t *testing.T) {
+	backend := adminBackend{runNode(t)}
 	const hash = "$2a$04$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6"
-	const rights = "rules: [{match: farm.internal/team/*, who: alice, allow: read}]\n"
-	if err := o.SetUsers(t.Context(), []byte("alice:"+hash+"\nbob:"+hash+"\n")); err != nil {
+	const permissions = "rules: [{match: farm.internal/team/*, who: alice, allow: read}]\n"
+	if err := backend.SetUsers(t.Context(), []byte("alice:"+hash+"\nbob:"+hash+"\n")); err != nil {
 		t.Fatal(err)
 	}
-	if err := o.SetPermissions(t.Context(), []byte(rights)); err != nil {
+	if err := backend.SetPermissions(t.Context(), []byte(permissions)); err != nil {
 		t.Fatal(err)
 	}
-	for i := range 200 { // records of logins
-		if err := o.apply(t.Context(), catalog.SetSetting{
+
+	for i := range 200 { // Add login records, which share a key prefix with the users and permissions.
+		err := backend.apply(t.Context(), catalog.SetSetting{
 			Key:   fmt.Sprintf("%slogin/node/user%d", access.Keys, i),
 			Value: []byte("2026-01-31"),
-		}); err != nil {
+		})
+		if err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	ctx, stop := context.WithCancel(t.Context())
 	var attacker sync.WaitGroup
-	attacker.Go(func() { // waits for a moment without rights
+	attacker.Go(func() { // Watch for a moment in which no permission rules are in effect.
 		for ctx.Err() == nil {
-			if got, err := o.n.catalog.Setting(ctx, access.RightsKey, true); err == nil && len(got) == 0 {
-				t.Error("during the restore, the farm had no rights")
+			if got, err := backend.n.catalog.Setting(ctx, access.RightsKey, true); err == nil && len(got) == 0 {
+				t.Error("permission rules were empty during the restore; want them to stay in effect")
 				return
 			}
 			time.Sleep(time.Millisecond)
 		}
 	})
-	report, err := o.RestoreCatalog(t.Context(), adminapi.Restore{Force: true})
+
+	report, err := backend.RestoreCatalog(t.Context(), adminapi.Restore{Force: true})
 	stop()
 	attacker.Wait()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if !slices.Equal(report.Users, []string{"alice", "bob"}) {
-		t.Errorf("the report lists the users %v; want alice and bob", report.Users)
+		t.Errorf("RestoreCatalog() reported users %v; want [alice bob]", report.Users)
 	}
-	if users, err := o.Users(t.Context()); err != nil || !slices.Equal(users, []string{"alice", "bob"}) {
+	if users, err := backend.Users(t.Context()); err != nil || !slices.Equal(users, []string{"alice", "bob"}) {
 		t.Errorf("Users after the restore = %v, %v; want alice and bob", users, err)
 	}
-	if got, err := o.Permissions(t.Context()); err != nil || string(got) != rights {
-		t.Errorf("Rights after the restore = %q, %v; want %q", got, err, rights)
+	if got, err := backend.Permissions(t.Context()); err != nil || string(got) != permissions {
+		t.Errorf("Permissions() after the restore = %q, %v; want %q", got, err, permissions)
 	}
 }

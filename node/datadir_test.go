@@ -23,14 +23,16 @@ import (
 func lateVolume(t *testing.T) (cfg Config, mount func()) {
 	t.Helper()
 	cfg = Default(t.TempDir())
-	cfg.Registry.Listen, cfg.Egress = []string{"127.0.0.1:0"}, EgressNo
+	cfg.Registry.Listen = []string{"127.0.0.1:0"}
+	cfg.Egress = EgressNo
 	cfg.PeerListen = "127.0.0.1:0"
 	cfg.PeerAdvertise = "127.0.0.1:0"
 	cfg.Gossip.Listen = "127.0.0.1:0"
 	cfg.AdminListen = ""
 	cfg.AdminSocket = ""
 
-	volume, want := t.TempDir(), map[string]string{}
+	volume := t.TempDir()
+	want := map[string]string{}
 	for _, name := range []string{"catalog/catalog.json", "catalog/raft.db", "trust/identity.json"} {
 		want[name] = "original"
 		path := filepath.Join(volume, name)
@@ -39,12 +41,13 @@ func lateVolume(t *testing.T) (cfg Config, mount func()) {
 			t.Fatal(err)
 		}
 	}
+
 	t.Cleanup(func() {
 		got := map[string]string{}
 		for _, pattern := range []string{"catalog/*", "trust/*", savingsFile, addressesFile, planFile} {
 			names, _ := fs.Glob(os.DirFS(cfg.DataDir), pattern)
 			for _, name := range names {
-				content, _ := os.ReadFile(filepath.Join(cfg.DataDir, name)) // empty for a directory
+				content, _ := os.ReadFile(filepath.Join(cfg.DataDir, name)) // A directory yields empty content.
 				got[name] = string(content)
 			}
 		}
@@ -52,6 +55,7 @@ func lateVolume(t *testing.T) (cfg Config, mount func()) {
 			t.Errorf("files on the volume = %.24q; want %q", got, want)
 		}
 	})
+
 	return cfg, func() {
 		err := errors.Join(os.Rename(cfg.DataDir, cfg.DataDir+".hidden"), os.Rename(volume, cfg.DataDir))
 		if err != nil {
@@ -68,12 +72,13 @@ func checkReplaced(t *testing.T, call string, err error) {
 	}
 }
 
-func TestAVolumeMountedDuringOpenIsNotModified(t *testing.T) {
+func TestVolumeMountedDuringOpenIsUnchanged(t *testing.T) {
 	cfg, mount := lateVolume(t)
 	cfg.Trust.NewKey = func() (*ecdsa.PrivateKey, error) {
 		mount() // The node has just found that it has no identity.
 		return ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	}
+
 	n, err := Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
 	if err == nil {
 		defer n.Close()
@@ -81,35 +86,39 @@ func TestAVolumeMountedDuringOpenIsNotModified(t *testing.T) {
 	checkReplaced(t, "Open", err)
 }
 
-func TestAVolumeMountedBeforeBootstrapIsNotModified(t *testing.T) {
+func TestVolumeMountedBeforeBootstrapIsUnchanged(t *testing.T) {
 	cfg, mount := lateVolume(t)
 	n, err := Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mount()
-	_, err = n.trust.Secret() // writes to the trust directory
+	_, err = n.trust.Secret() // Secret writes to the trust directory.
 	checkReplaced(t, "Secret", err)
+
 	ctx, stop := context.WithTimeout(t.Context(), 15*time.Second)
 	defer stop()
 	checkReplaced(t, "Run", n.Run(ctx))
 }
 
-func TestAVolumeMountedBeforeARestoreIsNotModified(t *testing.T) {
+func TestVolumeMountedBeforeRestoreIsUnchanged(t *testing.T) {
 	cfg, mount := lateVolume(t)
 	cfg.Catalog.Expect = 3 // The node waits for other servers instead of bootstrapping a catalog.
 	n, err := Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, stop := context.WithTimeout(t.Context(), 15*time.Second)
 	defer stop()
-	ran := make(chan error, 1)
-	go func() { ran <- n.Run(ctx) }()
+	runErr := make(chan error, 1)
+	go func() { runErr <- n.Run(ctx) }()
 	<-n.Ready()
+
 	mount()
 	if _, err := n.catalog.Restore(ctx, catalog.RestoreOptions{Empty: true}); err == nil {
 		t.Error("Restore = nil; want an error")
 	}
-	checkReplaced(t, "Run", <-ran)
+	checkReplaced(t, "Run", <-runErr)
 }

@@ -5,7 +5,7 @@ import (
 	"log/slog"
 )
 
-// OpenCache is Open without the catalog, the features and the admin API.
+// OpenCache is like Open, but omits the catalog, the features that depend on it, and the admin API.
 func OpenCache(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	return open(ctx, cfg, log, (*Node).openServers)
 }

@@ -19,8 +19,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/archive"
 )
 
-// The fuzz tests in this file need a catalog and a store. All inputs of a test share one node, because it starts
-// slowly.
+// The fuzz tests in this file need a catalog and a store. Starting a node is slow, so each test uses one node for all
+// of its inputs.
 
 const (
 	imageTemplate = `{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json",` +
@@ -28,22 +28,26 @@ const (
 	imageEntry = `{"mediaType":"application/vnd.oci.image.manifest.v1+json",$1}`
 )
 
-// layoutOf returns an archive with some blobs and an index.json. A fuzzer cannot guess digests, so $0 in a file stands
-// for the digest and the size of the first blob, $1 for those of the second, and so on.
+// layoutOf returns a tar archive that contains the blobs and index.json. A fuzzer cannot guess digests, so the
+// placeholders $0, $1 and so on expand to the digest and size of the corresponding blob.
 func layoutOf(index string, blobs ...string) *bytes.Buffer {
 	var layout bytes.Buffer
 	var descriptors []string
 	w := tar.NewWriter(&layout)
+
 	for i, text := range append(blobs, index) {
 		content := []byte(strings.NewReplacer(descriptors...).Replace(text))
-		d, name := oci.FromBytes(oci.SHA256, content), "index.json"
+		d := oci.FromBytes(oci.SHA256, content)
+		name := "index.json"
 		if i < len(blobs) {
 			name = "blobs/sha256/" + d.Hex()
 		}
+
 		_ = w.WriteHeader(&tar.Header{Name: name, Size: int64(len(content))})
 		_, _ = w.Write(content)
 		descriptors = append(descriptors, fmt.Sprint("$", i), fmt.Sprintf(`"digest":%q,"size":%d`, d, len(content)))
 	}
+
 	_ = w.Close()
 	return &layout
 }
@@ -63,11 +67,13 @@ func FuzzImport(f *testing.F) {
 	missing := strings.Replace(imageEntry, "$1",
 		fmt.Sprintf(`"digest":%q,"size":1`, oci.FromBytes(oci.SHA256, []byte("x"))), 1)
 	referrer := strings.Replace(imageTemplate, "[]", `[],"subject":`+imageEntry, 1)
+
 	f.Add(imageTemplate, index+"]}", entryNamed(indexEntry, "team/web:1"), "", false)
 	f.Add(imageTemplate, index+","+missing+"]}", entryNamed(indexEntry, "1"), "farm.internal/web", true)
 	f.Add(imageTemplate, referrer, entryNamed(imageEntry, "web:1")+","+strings.Replace(imageEntry, "$1", "$2", 1), "",
 		false)
 	f.Add(imageTemplate, "", entryNamed(imageEntry, "web:1")+","+missing, "", false)
+
 	n := runNode(f)
 	f.Fuzz(func(t *testing.T, first, second, entries, name string, partial bool) {
 		im := archive.Import{Options: imageapi.Import{Name: name, Partial: partial}, Registry: n.hosted, Store: n.store}
@@ -78,6 +84,7 @@ func FuzzImport(f *testing.F) {
 			}
 			return image, err
 		}
+
 		before := fmt.Sprint(n.catalog.Local().Counts())
 		names, err := im.Run(t.Context(), layoutOf(`{"manifests":[`+entries+`]}`, "{}", first, second))
 		after := fmt.Sprint(n.catalog.Local().Counts())
@@ -85,39 +92,44 @@ func FuzzImport(f *testing.F) {
 			t.Errorf("Run = %v; want ErrInvalid", err)
 		}
 		if err != nil && after != before {
-			t.Errorf("Run = %v, and has changed the catalog", err)
+			t.Errorf("Run() failed with %v but modified the catalog; want no changes", err)
 		}
+
 		for _, image := range names {
 			if parsed, err := oci.ParseImage(image.String()); err != nil || parsed != image {
-				t.Errorf("Run returns the invalid name %v: %v", image, err)
+				t.Errorf("Run() returned image name %v (parse error: %v); want a valid name", image, err)
 			}
-			if _, err := n.hosted.ResolveManifest(t.Context(), n.hosted.StorageOf(image.Repository),
-				image.Digest); err != nil {
-				t.Errorf("Run returns %v, which its repository lacks: %v", image, err)
+			_, err := n.hosted.ResolveManifest(t.Context(), n.hosted.StorageOf(image.Repository), image.Digest)
+			if err != nil {
+				t.Errorf("ResolveManifest(%v) after the import = %v; want nil", image, err)
 			}
 		}
 	})
 }
 
-// FuzzDeployRequests checks that no request of a deployer reveals or changes a pin of another team.
+// FuzzDeployRequests checks that a user with deploy permission cannot read or change another team's pins.
 func FuzzDeployRequests(f *testing.F) {
 	const own, rival = "farm.internal/team/web:1", "farm.internal/rival/web:1"
-	ctx, n := f.Context(), runNode(f)
-	o := adminBackend{n}
+	ctx := f.Context()
+	n := runNode(f)
+	admin := adminBackend{n}
+
 	for _, name := range []string{own, rival} {
 		layout := layoutOf(`{"manifests":[`+entryNamed(imageEntry, name)+`]}`, fmt.Sprintf(`{"author":%q}`, name),
 			imageTemplate)
-		if _, err := o.ImportImages(ctx, imageapi.Import{}, layout); err != nil {
+		if _, err := admin.ImportImages(ctx, imageapi.Import{}, layout); err != nil {
 			f.Fatal(err)
 		}
 	}
-	pinned, pinErr := o.RunImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: []string{rival}})
+
+	pinned, pinErr := admin.RunImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: []string{rival}})
 	hash, hashErr := bcrypt.GenerateFromPassword([]byte("secret"), bcrypt.MinCost)
-	usersErr := o.SetUsers(ctx, fmt.Appendf(nil, "ci:%s\n", hash))
-	rightsErr := o.SetPermissions(ctx, []byte("rules: [{match: farm.internal/team/*, who: ci, allow: deploy}]"))
-	if err := errors.Join(pinErr, hashErr, usersErr, rightsErr); err != nil {
+	usersErr := admin.SetUsers(ctx, fmt.Appendf(nil, "ci:%s\n", hash))
+	permErr := admin.SetPermissions(ctx, []byte("rules: [{match: farm.internal/team/*, who: ci, allow: deploy}]"))
+	if err := errors.Join(pinErr, hashErr, usersErr, permErr); err != nil {
 		f.Fatal(err)
 	}
+
 	secret := pinned.Pins[0].Name
 	othersPins := func() []imageapi.Pin {
 		return slices.DeleteFunc(n.rollout.KnownPins(), func(p imageapi.Pin) bool {
@@ -133,20 +145,23 @@ func FuzzDeployRequests(f *testing.F) {
 	}
 	f.Add("pin", fmt.Sprintf(`{"images":["%s@%.6s"],"if_pinned":[%q]}`, own, secret.Digest.Hex(), rival))
 	f.Add("warm", fmt.Sprintf(`{"images":[%q],"hold":true,"engine":true,"parallel":"1%%","ttl_seconds":1}`, own))
+
 	f.Fuzz(func(t *testing.T, command, body string) {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/", strings.NewReader(body))
-		r.URL.Path, r.TLS = "/v1/images/"+command, &tls.ConnectionState{}
+		r.URL.Path = "/v1/images/" + command
+		r.TLS = &tls.ConnectionState{}
 		r.SetBasicAuth("ci", "secret")
 		w := httptest.NewRecorder()
 		api.ServeHTTP(w, r)
+
 		if w.Code == http.StatusUnauthorized || w.Code == http.StatusInternalServerError {
-			t.Errorf("the response is %d %s; want a result, or what is wrong with the request", w.Code, w.Body)
+			t.Errorf("response = %d %s; want a status other than 401 or 500", w.Code, w.Body)
 		}
 		if hex := secret.Digest.Hex()[:12]; strings.Contains(w.Body.String(), hex) && !strings.Contains(body, hex) {
-			t.Errorf("the response has the digest of another team's image: %s", w.Body)
+			t.Errorf("response = %s; want it to omit the digest of another team's image", w.Body)
 		}
 		if got := fmt.Sprint(othersPins()); got != want {
-			t.Fatalf("the pins of other teams are %s; want %s", got, want)
+			t.Fatalf("other teams' pins = %s; want %s", got, want)
 		}
 	})
 }

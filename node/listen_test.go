@@ -16,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-func TestListenersUseTheIPVersionOfTheirAddress(t *testing.T) {
+func TestListenNetworkMatchesIPVersion(t *testing.T) {
 	for address, want := range map[string]string{
 		"127.0.0.1:5000": "tcp4",
 		"0.0.0.0:5000":   "tcp4",
@@ -31,7 +31,7 @@ func TestListenersUseTheIPVersionOfTheirAddress(t *testing.T) {
 	}
 }
 
-func TestBusyNamesAllAddressesInUse(t *testing.T) {
+func TestCheckPortsReportsAddressesInUse(t *testing.T) {
 	cfg := Default(t.TempDir())
 	var taken []string
 	for range 3 {
@@ -42,31 +42,39 @@ func TestBusyNamesAllAddressesInUse(t *testing.T) {
 		defer func() { _ = l.Close() }()
 		taken = append(taken, l.Addr().String())
 	}
-	cfg.Registry.Listen, cfg.PeerListen = []string{taken[0]}, "127.0.0.1:0"
-	cfg.Gossip.Listen, cfg.AdminListen = taken[1], taken[2] // the node starts without the admin port
+
+	cfg.Registry.Listen = []string{taken[0]}
+	cfg.PeerListen = "127.0.0.1:0"
+	cfg.Gossip.Listen = taken[1]
+	cfg.AdminListen = taken[2] // This conflict is not reported, because the node can start without the admin port.
+
 	err := cfg.CheckPorts(t.Context())
 	if err == nil {
-		t.Fatal("Busy() = nil; want two addresses")
+		t.Fatal("CheckPorts() = nil; want an error that lists two addresses")
 	}
 	want := "address " + taken[0] + " is in use by another program; change registry.listen (--registry-listen)\n" +
 		"address " + taken[1] + " is in use by another program; change gossip.listen (--gossip-listen)"
 	if err.Error() != want {
-		t.Errorf("Busy() = %v; want\n%s", err, want)
+		t.Errorf("CheckPorts() = %v; want\n%s", err, want)
 	}
 	if _, ok := errors.AsType[*AddressError](err); !ok || !errors.Is(err, syscall.EADDRINUSE) {
-		t.Errorf("Busy() = %#v; want AddressErrors of EADDRINUSE", err)
+		t.Errorf("CheckPorts() = %#v; want an AddressError wrapping EADDRINUSE", err)
 	}
-	cfg.Registry.Listen, cfg.Gossip.Listen, cfg.AdminListen = []string{"127.0.0.1:0"}, "127.0.0.1:0", ""
+
+	cfg.Registry.Listen = []string{"127.0.0.1:0"}
+	cfg.Gossip.Listen = "127.0.0.1:0"
+	cfg.AdminListen = ""
 	if err := cfg.CheckPorts(t.Context()); err != nil {
-		t.Errorf("Busy() with free addresses = %v; want nil", err)
+		t.Errorf("CheckPorts() with free addresses = %v; want nil", err)
 	}
 }
 
-func TestTheRegistryWarnsWhenOtherHostsReachItWithoutTLS(t *testing.T) {
+func TestListenWarnsIfExposedWithoutTLS(t *testing.T) {
 	for address, want := range map[string]int{"0.0.0.0:0": 1, "127.0.0.1:0": 0} {
 		var out bytes.Buffer
 		cfg := Default(t.TempDir())
 		cfg.Registry.Listen = []string{address}
+
 		var s registryServer
 		if err := s.listen(t.Context(), cfg, slog.New(slog.NewTextHandler(&out, nil))); err != nil {
 			t.Fatal(err)
@@ -76,13 +84,14 @@ func TestTheRegistryWarnsWhenOtherHostsReachItWithoutTLS(t *testing.T) {
 				t.Error(err)
 			}
 		}
+
 		if got := strings.Count(out.String(), "level=WARN"); got != want {
-			t.Errorf("registry on %s: %d warnings; want %d\n%s", address, got, want, &out)
+			t.Errorf("listen(%s) logged %d warnings; want %d\n%s", address, got, want, &out)
 		}
 	}
 }
 
-func TestTheRegistryNeedsIPv6OnlyIfTheHostHasIt(t *testing.T) {
+func TestListenToleratesMissingIPv6(t *testing.T) {
 	for failure, want := range map[syscall.Errno]error{
 		syscall.EADDRNOTAVAIL: nil,
 		syscall.EAFNOSUPPORT:  nil,
@@ -97,39 +106,42 @@ func TestTheRegistryNeedsIPv6OnlyIfTheHostHasIt(t *testing.T) {
 			t.Cleanup(func() { _ = l.Close() })
 			return l, err
 		}
+
 		if err := new(registryServer).listen(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, want) {
-			t.Errorf("listen = %v when ::1 gives %q; want %v", err, failure, want)
+			t.Errorf("listen() = %v when binding to ::1 fails with %q; want %v", err, failure, want)
 		}
 	}
 }
 
-func TestErrorsOfUnreachablePeersAreShort(t *testing.T) {
+func TestShortErrorSummarizesPeerFailures(t *testing.T) {
 	l, err := net.Listen("tcp4", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	open := l.Addr().String()
-	gone, cancel := context.WithCancelCause(t.Context())
+	address := l.Addr().String()
+	expired, cancel := context.WithCancelCause(t.Context())
 	cancel(context.DeadlineExceeded)
-	dial := status.Error(codes.Unavailable, `connection error: desc = "transport: Error while dialing"`)
+	dialErr := status.Error(codes.Unavailable, `connection error: desc = "transport: Error while dialing"`)
+
 	for _, test := range []struct {
 		name string
 		ctx  context.Context
 		err  error
 		want string
 	}{
-		{"deadline exceeded", gone, dial, "context deadline exceeded"},
-		{"request refused", t.Context(), status.Error(codes.PermissionDenied, "another farm"), "another farm"},
-		{"not a node", t.Context(), dial, "the port accepts connections, but no Pullonce node is responding on it"},
+		{"deadline exceeded", expired, dialErr, "context deadline exceeded"},
+		{"permission denied", t.Context(), status.Error(codes.PermissionDenied, "another farm"), "another farm"},
+		{"not a node", t.Context(), dialErr, "the port accepts connections, but no Pullonce node is responding on it"},
 	} {
-		if got := shortError(test.ctx, hostnet.OS{}, open, test.err); got.Error() != test.want {
-			t.Errorf("%s: %q; want %q", test.name, got, test.want)
+		if got := shortError(test.ctx, hostnet.OS{}, address, test.err); got.Error() != test.want {
+			t.Errorf("%s: shortError() = %q; want %q", test.name, got, test.want)
 		}
 	}
+
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if got := shortError(t.Context(), hostnet.OS{}, open, dial); got.Error() != "connection refused" {
-		t.Errorf("nobody listens: %q; want connection refused", got)
+	if got := shortError(t.Context(), hostnet.OS{}, address, dialErr); got.Error() != "connection refused" {
+		t.Errorf(`shortError() for a closed port = %q; want "connection refused"`, got)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// addressListener is a listener of which only the address matters.
+// An addressListener is a stub listener that implements only Addr.
 type addressListener struct {
 	net.Listener
 
@@ -27,6 +27,7 @@ func TestRegistryNamesCoverAllListeners(t *testing.T) {
 	cfg := Default(t.TempDir())
 	cfg.Registry.Hosts = []string{"registry.lan"}
 	cfg.Registry.Listen = []string{"node.lan:5000", "10.0.0.5:5000", "[fe80::1%eth0]:5000", ":5000"}
+
 	for _, row := range []struct {
 		listeners []string
 		want      string
@@ -44,20 +45,23 @@ func TestRegistryNamesCoverAllListeners(t *testing.T) {
 		for _, address := range row.listeners {
 			listeners = append(listeners, addressListener{address: address})
 		}
-		got, left := registryNames(cfg, listeners, own)
-		if strings.Join(got, " ") != row.want || len(left) != 0 {
-			t.Errorf("registryNames() of listeners %v = %v, omitted %v; want %v, none",
-				row.listeners, got, left, row.want)
+
+		got, omitted := registryNames(cfg, listeners, own)
+		if strings.Join(got, " ") != row.want || len(omitted) != 0 {
+			t.Errorf("registryNames(%v) = %v with %v omitted; want %v with nothing omitted",
+				row.listeners, got, omitted, row.want)
 		}
 	}
+
 	many := make([]netip.Addr, 40)
 	for i := range many {
 		many[i] = netip.AddrFrom4([4]byte{10, 1, 0, byte(i)})
 	}
-	got, left := registryNames(cfg,
+
+	got, omitted := registryNames(cfg,
 		[]net.Listener{addressListener{address: "0.0.0.0:5000"}, addressListener{address: "10.0.0.9:5000"}}, many)
-	if len(got) != maxRegistryNames || len(got)+len(left) != 40+5 || !slices.Contains(got, "10.0.0.9") {
-		t.Errorf("registryNames() of 45 names = %d names, %d omitted: %v; want %d, with the explicit address",
-			len(got), len(left), got, maxRegistryNames)
+	if len(got) != maxRegistryNames || len(got)+len(omitted) != 40+5 || !slices.Contains(got, "10.0.0.9") {
+		t.Errorf("registryNames() kept %d of 45 names and omitted %d: %v; want %d kept, including 10.0.0.9",
+			len(got), len(omitted), got, maxRegistryNames)
 	}
 }

@@ -24,18 +24,20 @@ import (
 	"github.com/pullonce/pullonce/registryapi"
 )
 
-// TestAStoppedNodeSendsNoRequests stops a node while it asks an upstream for a client that has left.
-func TestAStoppedNodeSendsNoRequests(t *testing.T) {
-	asked := make(chan struct{}, 1)
+// An upstream request can outlive the client that triggered it, but it must finish before Run returns.
+func TestStopCancelsUpstreamRequests(t *testing.T) {
+	requested := make(chan struct{}, 1)
 	hanging := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodHead {
-			asked <- struct{}{}
+			requested <- struct{}{}
 		}
 		<-r.Context().Done()
 	}))
 	defer hanging.Close()
+
 	cfg := Default(t.TempDir())
-	cfg.Registry.Listen, cfg.Egress = []string{"127.0.0.1:0"}, EgressYes
+	cfg.Registry.Listen = []string{"127.0.0.1:0"}
+	cfg.Egress = EgressYes
 	cfg.PeerListen = "127.0.0.1:0"
 	cfg.PeerAdvertise = "127.0.0.1:0"
 	cfg.Gossip.Listen = "127.0.0.1:0"
@@ -44,48 +46,55 @@ func TestAStoppedNodeSendsNoRequests(t *testing.T) {
 	client := upstream.Default()
 	client.URL = hanging.URL
 	cfg.Mirror.Upstreams = map[string]mirror.Upstream{oci.DockerHub: {Client: client}}
+
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	n, err := Open(ctx, cfg, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
-	ran := make(chan error, 1)
-	go func() { ran <- n.Run(ctx) }()
+	runErr := make(chan error, 1)
+	go func() { runErr <- n.Run(ctx) }()
 	<-n.Ready()
-	caller, leave := context.WithCancel(t.Context())
-	left := make(chan error, 1)
+
+	callerCtx, cancelCaller := context.WithCancel(t.Context())
+	manifestErr := make(chan error, 1)
 	go func() {
-		_, err := n.mirror.Manifest(caller, oci.Repository{Upstream: oci.DockerHub, Path: "library/app"},
+		_, err := n.mirror.Manifest(callerCtx, oci.Repository{Upstream: oci.DockerHub, Path: "library/app"},
 			oci.Reference{Tag: "latest"}, nil, true)
-		left <- err
+		manifestErr <- err
 	}()
-	<-asked
-	leave()
-	if err := <-left; !errors.Is(err, context.Canceled) {
-		t.Errorf("Manifest for a caller that left = %v; want %v", err, context.Canceled)
+
+	<-requested
+	cancelCaller()
+	if err := <-manifestErr; !errors.Is(err, context.Canceled) {
+		t.Errorf("Manifest() after cancellation = %v; want %v", err, context.Canceled)
 	}
+
 	stop()
-	if err := <-ran; err != nil {
+	if err := <-runErr; err != nil {
 		t.Errorf("Run = %v; want nil", err)
 	}
+
 	stacks := make([]byte, 1<<20)
 	stacks = stacks[:runtime.Stack(stacks, true)]
 	if bytes.Contains(stacks, []byte("mirror.(*Mirror)")) ||
 		bytes.Contains(stacks, []byte("mirror.(*sharedRequests)")) {
-		t.Errorf("Run has returned and a request is still in flight:\n%s", stacks)
+		t.Errorf("upstream request is still in flight after Run returned; want it cancelled:\n%s", stacks)
 	}
 }
 
-func TestAClientThatHasConnectedIsAnsweredWhileTheNodeStops(t *testing.T) {
+func TestStopServesAlreadyConnectedClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cfg, l := registryapi.Default(), bufconn.Listen(4096)
+		cfg := registryapi.Default()
+		l := bufconn.Listen(4096)
 		s := &registryServer{
 			listeners: []net.Listener{l},
 			http:      registryapi.NewServer(cfg, http.NotFoundHandler(), slog.New(slog.DiscardHandler)),
 		}
 		var tasks errgroup.Group
 		s.serve(cfg, tasks.Go)
+
 		c, err := l.Dial()
 		if err != nil {
 			t.Fatal(err)
@@ -95,16 +104,17 @@ func TestAClientThatHasConnectedIsAnsweredWhileTheNodeStops(t *testing.T) {
 			return s.http.Shutdown(t.Context())
 		})
 		synctest.Wait()
+
 		_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
 		if got, _ := io.ReadAll(c); !bytes.HasPrefix(got, []byte("HTTP/1.1 404")) {
-			t.Errorf("response = %q; want that of the handler", got)
+			t.Errorf("response during shutdown = %q; want status 404 from the handler", got)
 		}
-		_ = tasks.Wait() // a closed bufconn.Listener has an error of its own
+		_ = tasks.Wait() // Ignore the non-standard error that a closed bufconn.Listener returns.
 	})
 }
 
-// Clients overlap, so the registry is never idle.
-func TestABusyNodeThatStopsAnswersAllClientsThatItAccepts(t *testing.T) {
+// A stopping node responds on every connection that it accepts, even if overlapping requests keep the registry busy.
+func TestStopUnderLoadServesAcceptedClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &Node{cfg: Default(""), peerServer: grpc.NewServer()}
 		slow := http.HandlerFunc(func(http.ResponseWriter, *http.Request) { time.Sleep(3 * time.Second) })
@@ -113,22 +123,24 @@ func TestABusyNodeThatStopsAnswersAllClientsThatItAccepts(t *testing.T) {
 		n.registry.http = registryapi.NewServer(n.cfg.Registry, n.registry.count(slow), slog.New(slog.DiscardHandler))
 		var tasks errgroup.Group
 		n.registry.serve(n.cfg.Registry, tasks.Go)
+
 		time.AfterFunc(1500*time.Millisecond, func() { n.stopServers(t.Context()) })
 		for {
 			c, err := l.Dial()
 			if err != nil {
-				break // this client waits for the next process
+				break // The listener is closed. A real client would wait for the node to restart.
 			}
 			tasks.Go(func() error {
 				_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
 				if got, _ := io.ReadAll(c); !bytes.HasPrefix(got, []byte("HTTP/1.1 200")) {
-					t.Errorf("response = %q; want that of the handler", got)
+					t.Errorf("response during shutdown = %q; want status 200", got)
 				}
 				return nil
 			})
 			time.Sleep(time.Second)
 		}
+
 		_ = tasks.Wait()
-		time.Sleep(n.cfg.StopGrace) // until stopServers has returned
+		time.Sleep(n.cfg.StopGrace) // Wait for stopServers to return.
 	})
 }

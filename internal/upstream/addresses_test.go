@@ -11,12 +11,13 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// throughProxy returns the client of a registry that has a public address: it is reached through a proxy. answer is the
-// registry's only answer.
-func throughProxy(t *testing.T, answer http.HandlerFunc, change func(*upstream.Config)) *upstream.Client {
+// proxiedClient returns a client that reaches its registry through a proxy, so the registry counts as public. The
+// handler serves all requests.
+func proxiedClient(t *testing.T, handler http.HandlerFunc, change func(*upstream.Config)) *upstream.Client {
 	t.Helper()
-	proxy := httptest.NewServer(answer)
+	proxy := httptest.NewServer(handler)
 	t.Cleanup(proxy.Close)
+
 	return client(t, "http://registry.example", func(cfg *upstream.Config) {
 		cfg.Proxy = proxy.URL
 		if change != nil {
@@ -25,12 +26,14 @@ func throughProxy(t *testing.T, answer http.HandlerFunc, change func(*upstream.C
 	})
 }
 
-func TestAPublicUpstreamCannotSendANodeIntoItsOwnNetwork(t *testing.T) {
+// A public upstream cannot use a redirect or a challenge to make the node connect to an internal address.
+func TestAddressGuardBlocksInternalHosts(t *testing.T) {
 	internal := serve(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(`{"token":"t"}`)) })
-	named := strings.Replace(internal.URL, "127.0.0.1", "localhost", 1)
-	for name, answer := range map[string]http.HandlerFunc{
-		"redirect to loopback":           http.RedirectHandler(internal.URL, http.StatusTemporaryRedirect).ServeHTTP,
-		"redirect to a name of loopback": http.RedirectHandler(named, http.StatusTemporaryRedirect).ServeHTTP,
+	localhostURL := strings.Replace(internal.URL, "127.0.0.1", "localhost", 1)
+
+	for name, handler := range map[string]http.HandlerFunc{
+		"redirect to loopback":  http.RedirectHandler(internal.URL, http.StatusTemporaryRedirect).ServeHTTP,
+		"redirect to localhost": http.RedirectHandler(localhostURL, http.StatusTemporaryRedirect).ServeHTTP,
 		"redirect to a private address": http.RedirectHandler("http://10.0.0.1/",
 			http.StatusTemporaryRedirect).ServeHTTP,
 		"redirect to a metadata service": http.RedirectHandler("http://169.254.169.254/latest",
@@ -42,17 +45,18 @@ func TestAPublicUpstreamCannotSendANodeIntoItsOwnNetwork(t *testing.T) {
 		"token service on loopback": func(w http.ResponseWriter, _ *http.Request) { challengeTo(w, internal.URL) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := throughProxy(t, answer, nil)
-			if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnavailable) ||
-				!strings.Contains(err.Error(), "internal address") {
-				t.Errorf("fetch = %v; want ErrUnavailable, because of an internal address", err)
+			c := proxiedClient(t, handler, nil)
+			_, err := fetch(t.Context(), c, digestOf(nil), 0, -1)
+			if !errors.Is(err, oci.ErrUnavailable) || !strings.Contains(err.Error(), "internal address") {
+				t.Errorf("fetch() = %v; want ErrUnavailable that mentions an internal address", err)
 			}
 			if n := c.Stats().Retries; n != 0 {
-				t.Errorf("the refused address was tried %d times more; want 0", n)
+				t.Errorf("Stats().Retries = %d for a blocked address; want 0", n)
 			}
 		})
 	}
+
 	if got := internal.requests(); len(got) != 0 {
-		t.Errorf("the internal host received %v; want nothing", got)
+		t.Errorf("internal host received requests %v; want none", got)
 	}
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestCredentialsAreSentOnlyToHostsOfTheSameDomain(t *testing.T) {
+func TestCredentialsSentOnlyWithinDomain(t *testing.T) {
 	for _, row := range []struct {
 		base, realm string
 		want        bool
@@ -15,7 +15,7 @@ func TestCredentialsAreSentOnlyToHostsOfTheSameDomain(t *testing.T) {
 		{"https://registry.gitlab.com", "https://gitlab.com/jwt/auth", true},
 		{"https://registry.example.co.uk", "https://auth.example.co.uk/", true},
 		{"https://registry.example.co.uk", "https://evil.co.uk/", false},
-		{"https://me.github.io", "https://you.github.io/", false}, // a public suffix
+		{"https://me.github.io", "https://you.github.io/", false}, // github.io is a public suffix.
 		{"https://registry-1.docker.io", "https://docker.io.evil.com/", false},
 		{"https://registry-1.docker.io", "https://evildocker.io/", false},
 		{"https://10.0.0.1", "https://10.0.0.1:8443/", true},
@@ -23,18 +23,19 @@ func TestCredentialsAreSentOnlyToHostsOfTheSameDomain(t *testing.T) {
 		{"https://localhost:5000", "https://localhost/", true},
 		{"https://localhost", "https://127.0.0.1/", false},
 		{"https://registry", "https://auth/", false},
-		{"https://registry-1.docker.io", "https://Tokens.Example/", true}, // the host of AuthRealm
+		{"https://registry-1.docker.io", "https://Tokens.Example/", true}, // The AuthRealm host is always trusted.
 	} {
 		base, _ := url.Parse(row.base)
 		realm, _ := url.Parse(row.realm)
 		a := &registry{cfg: Config{AuthRealm: "https://tokens.example/token"}, base: base}
+
 		if got := a.maySendCredentialsTo(realm); got != row.want {
-			t.Errorf("credentials of %s go to %s: %v; want %v", row.base, row.realm, got, row.want)
+			t.Errorf("registry %s: maySendCredentialsTo(%s) = %v; want %v", row.base, row.realm, got, row.want)
 		}
 	}
 }
 
-func TestDefaultURLsFollowFromNames(t *testing.T) {
+func TestConfigDerivesBaseURL(t *testing.T) {
 	for _, row := range []struct{ name, url, want string }{
 		{"docker.io", "", "https://registry-1.docker.io"},
 		{"ghcr.io", "", "https://ghcr.io"},
@@ -43,7 +44,7 @@ func TestDefaultURLsFollowFromNames(t *testing.T) {
 	} {
 		base, _, err := parseBase(Config{Name: row.name, URL: row.url}.address())
 		if err != nil || base.String() != row.want {
-			t.Errorf("%s at %q is %v, %v; want %s", row.name, row.url, base, err, row.want)
+			t.Errorf("parseBase() for name %q and URL %q = %v, %v; want %s", row.name, row.url, base, err, row.want)
 		}
 	}
 }

@@ -17,51 +17,57 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// BenchmarkBlob reads one blob from a server that costs next to nothing itself: it writes one buffer of zeros again and
-// again. cpu-s/GiB is of both, the server's share being about the same in every row.
+// BenchmarkBlob downloads a blob from a minimal server that repeatedly writes a buffer of zeros. The cpu-s/GiB metric
+// includes the server's CPU time, which is about the same for every read size.
 func BenchmarkBlob(b *testing.B) {
 	const size = 1 << 30
-	for _, read := range []int{32 << 10, 256 << 10, 1 << 20} {
-		b.Run(fmt.Sprintf("read=%dKiB", read>>10), func(b *testing.B) {
+	for _, readSize := range []int{32 << 10, 256 << 10, 1 << 20} {
+		b.Run(fmt.Sprintf("read=%dKiB", readSize>>10), func(b *testing.B) {
 			cfg := upstream.Default()
-			cfg.URL = "http://" + zeros(b, nil, size)
-			benchmarkBlob(b, cfg, size, read)
+			cfg.URL = "http://" + startZeroServer(b, nil, size)
+			benchmarkBlob(b, cfg, size, readSize)
 		})
 	}
 }
 
-// BenchmarkBlobTLS is the same with TLS, which hands out its records of 16 KiB one by one.
+// BenchmarkBlobTLS is like BenchmarkBlob, but uses TLS, where each read returns at most one 16 KiB record.
 func BenchmarkBlobTLS(b *testing.B) {
 	const size = 1 << 30
 	config, ca, err := hub.SelfSigned("127.0.0.1")
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	cfg := upstream.Default()
-	cfg.URL, cfg.CAFile = "https://"+zeros(b, config, size), filepath.Join(b.TempDir(), "ca.pem")
+	cfg.URL = "https://" + startZeroServer(b, config, size)
+	cfg.CAFile = filepath.Join(b.TempDir(), "ca.pem")
 	if err := os.WriteFile(cfg.CAFile, ca, 0o600); err != nil {
 		b.Fatal(err)
 	}
+
 	benchmarkBlob(b, cfg, size, 1<<20)
 }
 
-func benchmarkBlob(b *testing.B, cfg upstream.Config, size int64, read int) {
+func benchmarkBlob(b *testing.B, cfg upstream.Config, size int64, readSize int) {
 	c, err := upstream.New(cfg, slog.New(slog.DiscardHandler))
 	if err != nil {
 		b.Fatal(err)
 	}
 	defer c.Close()
+
 	d := oci.FromBytes(oci.SHA256, nil)
-	buf := make([]byte, read)
+	buf := make([]byte, readSize)
 	b.SetBytes(size)
 	b.ReportAllocs()
-	before := cpu(b)
+
+	before := cpuTime(b)
 	reads := 0
 	for b.Loop() {
 		body, err := c.Stream(b.Context(), "library/zeros", d, 0, -1)
 		if err != nil {
 			b.Fatal(err)
 		}
+
 		var n int64
 		for err == nil {
 			var k int
@@ -70,17 +76,18 @@ func benchmarkBlob(b *testing.B, cfg upstream.Config, size int64, read int) {
 			reads++
 		}
 		if err != io.EOF || n != size {
-			b.Fatalf("read %d bytes, %v; want %d", n, err, size)
+			b.Fatalf("read %d bytes with error %v; want %d bytes and EOF", n, err, size)
 		}
 		_ = body.Close()
 	}
+
 	gib := float64(b.N) * float64(size) / (1 << 30)
-	b.ReportMetric((cpu(b)-before).Seconds()/gib, "cpu-s/GiB")
+	b.ReportMetric((cpuTime(b)-before).Seconds()/gib, "cpu-s/GiB")
 	b.ReportMetric(float64(reads)/gib, "reads/GiB")
 }
 
-// zeros answers every request with size zero bytes, over TLS if there is a config for it.
-func zeros(tb testing.TB, config *tls.Config, size int64) (address string) {
+// startZeroServer starts a server that responds to every request with size zero bytes. It uses TLS if config is set.
+func startZeroServer(tb testing.TB, config *tls.Config, size int64) (address string) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		tb.Fatal(err)
@@ -88,6 +95,7 @@ func zeros(tb testing.TB, config *tls.Config, size int64) (address string) {
 	if config != nil {
 		l = tls.NewListener(l, config)
 	}
+
 	done := make(chan struct{})
 	tb.Cleanup(func() { _ = l.Close(); <-done })
 	go func() {
@@ -100,16 +108,20 @@ func zeros(tb testing.TB, config *tls.Config, size int64) (address string) {
 			serveZeros(conn, size)
 		}
 	}()
+
 	return l.Addr().String()
 }
 
 func serveZeros(conn net.Conn, size int64) {
 	defer conn.Close()
-	request, block := make([]byte, 4096), make([]byte, 1<<20)
+
+	request := make([]byte, 4096)
+	block := make([]byte, 1<<20)
 	for {
 		if _, err := conn.Read(request); err != nil {
 			return
 		}
+
 		if _, err := fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n", size); err != nil {
 			return
 		}
@@ -123,7 +135,7 @@ func serveZeros(conn net.Conn, size int64) {
 	}
 }
 
-func cpu(tb testing.TB) time.Duration {
+func cpuTime(tb testing.TB) time.Duration {
 	var use syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &use); err != nil {
 		tb.Fatal(err)

@@ -12,7 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-func TestStatBlobWorksWithSignedURLsForGetOnly(t *testing.T) {
+// StatBlob falls back to GET if the CDN rejects HEAD because the URL is signed only for GET.
+func TestStatBlobWithGetOnlySignedURL(t *testing.T) {
 	cdn := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.Method != http.MethodGet {
 			w.WriteHeader(http.StatusForbidden)
@@ -26,58 +27,66 @@ func TestStatBlobWorksWithSignedURLsForGetOnly(t *testing.T) {
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		http.Redirect(w, q, cdn.URL, http.StatusTemporaryRedirect)
 	})
+
 	if size, err := client(t, r.URL, nil).StatBlob(t.Context(), repo, digestOf(nil)); err != nil || size != 12345 {
-		t.Errorf("StatBlob = %d, %v; want 12345 by GET", size, err)
+		t.Errorf("StatBlob() = %d, %v; want 12345, nil", size, err)
 	}
 }
 
-func TestACDNThatIsDownIsReplacedByTheRegistrysNextAnswer(t *testing.T) {
-	good := serve(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("data")) })
-	gone := serve(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("data")) })
-	target := gone.URL
+// The client caches redirects per repository. If a cached target is down, the client requests a new redirect.
+func TestRedirectCacheDropsUnreachableCDN(t *testing.T) {
+	newCDN := serve(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("data")) })
+	oldCDN := serve(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("data")) })
+	target := oldCDN.URL
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		http.Redirect(w, q, target, http.StatusTemporaryRedirect)
 	})
 	c := client(t, r.URL, nil)
 	get := func() error { _, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1); return err }
+
 	if err := get(); err != nil {
 		t.Fatal(err)
 	}
-	if err := get(); err != nil || len(r.requests()) != 1 || len(gone.requests()) != 2 {
-		t.Fatalf("second fetch = %v; registry asked %d times, CDN %d; want 1, 2",
-			err, len(r.requests()), len(gone.requests()))
+	if err := get(); err != nil || len(r.requests()) != 1 || len(oldCDN.requests()) != 2 {
+		t.Fatalf("second fetch() = %v after %d registry and %d CDN requests; want nil after 1 and 2",
+			err, len(r.requests()), len(oldCDN.requests()))
 	}
+
 	if body, err := c.Stream(t.Context(), "library/other", digestOf([]byte("data")), 0, -1); err != nil ||
 		len(r.requests()) != 2 {
-		t.Fatalf("fetch through another repository = %v; registry asked %d times; want 2: its right is its own",
+		t.Fatalf("Stream() from another repository = %v after %d registry requests; want nil after 2",
 			err, len(r.requests()))
 	} else {
 		_ = body.Close()
 	}
-	gone.Close()
-	target = good.URL
+
+	oldCDN.Close()
+	target = newCDN.URL
 	if err := get(); err != nil {
-		t.Errorf("fetch with a remembered CDN that is gone = %v", err)
+		t.Errorf("fetch() with the cached CDN down = %v; want nil", err)
 	}
-	if len(r.requests()) != 3 || len(good.requests()) != 1 {
-		t.Errorf("registry asked %d times, the other CDN %d; want 3, 1", len(r.requests()), len(good.requests()))
+	if len(r.requests()) != 3 || len(newCDN.requests()) != 1 {
+		t.Errorf("registry received %d requests and the new CDN received %d; want 3 and 1",
+			len(r.requests()), len(newCDN.requests()))
 	}
 }
 
-func TestRedirectsAreNotRememberedWhenToldSo(t *testing.T) {
+func TestRedirectCacheDisabledByZeroTTL(t *testing.T) {
 	cdn := serve(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("data")) })
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		http.Redirect(w, q, cdn.URL, http.StatusTemporaryRedirect)
 	})
 	c := client(t, r.URL, func(cfg *upstream.Config) { cfg.RedirectTTL = 0 })
+
 	for range 2 {
 		if _, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if n := len(r.requests()); n != 2 {
-		t.Errorf("registry asked %d times; want 2", n)
+		t.Errorf("registry received %d requests for 2 downloads; want 2", n)
 	}
+
 	body, err := c.Stream(t.Context(), "library/other", digestOf([]byte("data")), 0, -1)
 	if err != nil {
 		t.Fatal(err)
@@ -85,29 +94,29 @@ func TestRedirectsAreNotRememberedWhenToldSo(t *testing.T) {
 	_ = body.Close()
 }
 
-func TestStreamEndsForUnusualResponses(t *testing.T) {
+func TestStreamHandlesUnusualResponses(t *testing.T) {
 	data := random(100)
 	for name, row := range map[string]struct {
-		n     int64
-		serve func(w http.ResponseWriter, off int)
-		good  bool
+		n      int64
+		serve  func(w http.ResponseWriter, off int)
+		wantOK bool
 	}{
-		"no length": {-1, func(w http.ResponseWriter, off int) {
-			w.(http.Flusher).Flush() // chunked
+		"missing Content-Length": {-1, func(w http.ResponseWriter, off int) {
+			w.(http.Flusher).Flush() // Flushing forces chunked encoding.
 			_, _ = w.Write(data)
 		}, true},
-		"a part at a time": {100, func(w http.ResponseWriter, off int) {
+		"30 bytes per response": {100, func(w http.ResponseWriter, off int) {
 			end := min(off+30, 100)
 			w.Header().Set("Content-Range", fmt.Sprintf("bytes %d-%d/100", off, end-1))
 			w.WriteHeader(http.StatusPartialContent)
 			_, _ = w.Write(data[off:end])
 		}, true},
-		"more asked than there is": {1000, func(w http.ResponseWriter, off int) {
+		"range exceeds blob size": {1000, func(w http.ResponseWriter, off int) {
 			w.Header().Set("Content-Range", fmt.Sprintf("bytes %d-99/100", off))
 			w.WriteHeader(http.StatusPartialContent)
 			_, _ = w.Write(data[off:])
 		}, true},
-		"size changes": {100, func(w http.ResponseWriter, off int) {
+		"blob size changes between responses": {100, func(w http.ResponseWriter, off int) {
 			w.Header().Set("Content-Range", fmt.Sprintf("bytes %d-%d/%d", off, off+29, 200+off))
 			w.WriteHeader(http.StatusPartialContent)
 			_, _ = w.Write(data[off : off+30])
@@ -118,47 +127,51 @@ func TestStreamEndsForUnusualResponses(t *testing.T) {
 			_, _ = fmt.Sscanf(q.Header.Get("Range"), "bytes=%d-", &off)
 			row.serve(w, off)
 		})
+
 		s, err := client(t, r.URL, nil).Stream(t.Context(), repo, digestOf(data), 0, row.n)
 		if err != nil {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: Stream() = %v; want nil", name, err)
 			continue
 		}
+
 		got, err := io.ReadAll(s)
 		_ = s.Close()
-		if row.good {
+		if row.wantOK {
 			if err != nil {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: ReadAll() = %v; want nil", name, err)
 			}
-			equal(t, name, got, data)
+			checkBytes(t, name, got, data)
 		} else if !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("%s: %v; want ErrUnavailable", name, err)
+			t.Errorf("%s: ReadAll() = %v; want ErrUnavailable", name, err)
 		}
 	}
 }
 
-func TestARangeThatEndsEarlyIsAnError(t *testing.T) {
+func TestStreamRejectsTruncatedRange(t *testing.T) {
 	for _, sent := range []int{5, 9} {
 		r := serve(t, func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Range", "bytes 100-109/200")
 			w.WriteHeader(http.StatusPartialContent)
-			w.(http.Flusher).Flush() // chunked: only the Content-Range says how many
+			w.(http.Flusher).Flush() // With chunked encoding, only Content-Range specifies the length.
 			_, _ = w.Write(make([]byte, sent))
 		})
-		if got, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 100, 10); !errors.Is(err,
-			oci.ErrUnavailable) {
-			t.Errorf("10 bytes announced, %d sent: %d came, %v; want ErrUnavailable", sent, len(got), err)
+
+		got, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 100, 10)
+		if !errors.Is(err, oci.ErrUnavailable) {
+			t.Errorf("fetch() with %d of 10 bytes sent = %d bytes, %v; want ErrUnavailable", sent, len(got), err)
 		}
 	}
 }
 
-func TestManifestRequestsFollowRedirects(t *testing.T) {
+func TestManifestFollowsRedirect(t *testing.T) {
 	region := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.Header.Get("Authorization") != "" {
-			t.Error("the token followed the redirect")
+			t.Error("redirect target received an Authorization header; want none")
 		}
 		w.Header().Set("Content-Type", oci.MediaTypeOCIManifest)
 		_, _ = w.Write([]byte(`{}`))
 	})
+
 	var r *registry
 	r = serve(t, func(w http.ResponseWriter, q *http.Request) {
 		switch {
@@ -170,13 +183,14 @@ func TestManifestRequestsFollowRedirects(t *testing.T) {
 			http.Redirect(w, q, region.URL+q.URL.Path, http.StatusTemporaryRedirect)
 		}
 	})
-	if _, raw, _, err := client(t, r.URL, nil).Manifest(t.Context(), repo, "1", nil); err != nil ||
-		string(raw) != "{}" {
-		t.Errorf("Manifest = %q, %v", raw, err)
+
+	_, raw, _, err := client(t, r.URL, nil).Manifest(t.Context(), repo, "1", nil)
+	if err != nil || string(raw) != "{}" {
+		t.Errorf("Manifest() = %q, %v; want {}, nil", raw, err)
 	}
 }
 
-func TestTheScopeOfAChallengeIsUsed(t *testing.T) {
+func TestTokenRequestUsesChallengeScope(t *testing.T) {
 	var scopes []string
 	var r *registry
 	r = serve(t, func(w http.ResponseWriter, q *http.Request) {
@@ -194,12 +208,13 @@ func TestTheScopeOfAChallengeIsUsed(t *testing.T) {
 		}
 	})
 	c := client(t, r.URL, nil)
+
 	for range 3 {
 		if _, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if len(scopes) != 1 {
-		t.Errorf("tokens were fetched for %q; want one, for the scope that the registry named", scopes)
+		t.Errorf("client requested tokens for scopes %q; want 1 request with the challenge's scope", scopes)
 	}
 }

@@ -13,44 +13,47 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestACredentialProgramThatHangsIsKilledWithItsChildren(t *testing.T) {
+func TestRunProgramTimeoutKillsProcessGroup(t *testing.T) {
 	pids := filepath.Join(t.TempDir(), "pids")
 	program := []string{"sh", "-c", `sleep 300 & echo $! $$ >"$0"; wait`, pids}
+
 	var raw []byte
-	// On a busy machine, the timeout can end the program before it has started its child.
+	// On a busy machine, the program may time out before it starts its child, so retry with longer timeouts.
 	for timeout := 300 * time.Millisecond; len(raw) == 0; timeout *= 2 {
 		began := time.Now()
 		_, err := runProgram(t.Context(), timeout, program, "")
 		took := time.Since(began)
 		want := fmt.Sprint("no response within ", timeout)
 		if err == nil || !strings.Contains(err.Error(), want) || took >= 300*time.Second {
-			t.Fatalf("run = %v after %v; want it ended after %v", err, took, timeout)
+			t.Fatalf("runProgram() = %v after %v; want a timeout error after %v", err, took, timeout)
 		}
 		raw, _ = os.ReadFile(pids)
 	}
+
 	for text := range strings.FieldsSeq(string(raw)) {
 		pid, err := strconv.Atoi(text)
 		if err != nil {
 			t.Fatal(err)
 		}
-		gone(t, pid)
+		waitForExit(t, pid)
 	}
 }
 
-func TestRemainingChildrenOfACredentialProgramAreKilled(t *testing.T) {
+func TestRunProgramKillsLeftoverChildren(t *testing.T) {
 	out, err := runProgram(t.Context(), 10*time.Second, []string{"sh", "-c", `sleep 60 & echo $!`}, "")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pid, err := strconv.Atoi(strings.TrimSpace(string(out)))
 	if err != nil {
 		t.Fatal(err)
 	}
-	gone(t, pid)
+	waitForExit(t, pid)
 }
 
-// gone waits until a process that was killed has ended; what is not reaped yet counts as ended.
-func gone(t *testing.T, pid int) {
+// waitForExit waits until the process has exited. A zombie process counts as exited.
+func waitForExit(t *testing.T, pid int) {
 	t.Helper()
 	for deadline := time.Now().Add(3 * time.Minute); ; time.Sleep(5 * time.Millisecond) {
 		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
@@ -58,57 +61,63 @@ func gone(t *testing.T, pid int) {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("process %d goes on", pid)
+			t.Fatalf("process %d is still running after 3 minutes; want it killed", pid)
 		}
 	}
 }
 
-func TestTheNumberOfCachedClientsIsBounded(t *testing.T) {
+func TestIdentityCachesAreBounded(t *testing.T) {
 	cfg := Default()
 	c, err := New(cfg, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	for i := range 2000 {
 		view := c.As(ClientIdentity(Secret(fmt.Sprintf("Bearer client-%d", i))))
 		if view.clientAuthorizer != c.As(ClientIdentity(Secret(fmt.Sprintf("Bearer client-%d", i)))).clientAuthorizer {
-			t.Fatal("a client that has just been here is not known")
+			t.Fatal("As() returned different authorizers for the same identity; want the cached authorizer")
 		}
+
 		for j := range 100 {
 			view.clientAuthorizer.tokens.SetFor(challenge{scope: strconv.Itoa(j)}, "t", time.Hour)
 			view.clientAuthorizer.redirects.SetFor(redirectKey{strconv.Itoa(j), oci.Digest{}}, nil, time.Hour)
 		}
-		if n := len(view.clientAuthorizer.tokens.Keys()); n > maxClientTokens ||
-			len(view.clientAuthorizer.redirects.Keys()) > maxClientRedirects {
-			t.Fatalf("%d tokens and %d redirects are kept of one client",
-				n, len(view.clientAuthorizer.redirects.Keys()))
+		n := len(view.clientAuthorizer.tokens.Keys())
+		if n > maxClientTokens || len(view.clientAuthorizer.redirects.Keys()) > maxClientRedirects {
+			t.Fatalf("client has %d cached tokens and %d cached redirects; want at most %d and %d",
+				n, len(view.clientAuthorizer.redirects.Keys()), maxClientTokens, maxClientRedirects)
 		}
 	}
+
 	if n := len(c.authorizers.Load().clients.Keys()); n > maxClients {
-		t.Errorf("%d clients are kept; want at most %d", n, maxClients)
+		t.Errorf("cache holds %d clients; want at most %d", n, maxClients)
 	}
+
 	if err := c.Reload(nil); err != nil {
 		t.Fatal(err)
 	}
 	if n := len(c.authorizers.Load().clients.Keys()); n != 0 {
-		t.Errorf("%d clients are kept after Forget; want none", n)
+		t.Errorf("cache holds %d clients after Reload; want 0", n)
 	}
 }
 
-func TestACredentialProgramDoesNotGetTheNodesVariables(t *testing.T) {
+func TestRunProgramStripsDaemonEnvVars(t *testing.T) {
 	t.Setenv("P2PD_TRUST_JOIN_TOKEN", "secret")
 	t.Setenv("P2PD_", "secret")
 	t.Setenv("OTHER_P2PD_SETTING", "kept")
+
 	out, err := runProgram(t.Context(), 10*time.Second, []string{"env"}, "")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	text := "\n" + string(out)
 	if strings.Contains(text, "\nP2PD_") {
-		t.Error("a program has variables that begin with P2PD_; want none")
+		t.Error("program inherited P2PD_* environment variables; want none")
 	}
 	if !strings.Contains(text, "\nOTHER_P2PD_SETTING=kept\n") || !strings.Contains(text, "\nPATH=") {
-		t.Error("a program lacks variables that do not begin with P2PD_; want all of them")
+		t.Error("program did not inherit OTHER_P2PD_SETTING or PATH; want both")
 	}
 }

@@ -18,16 +18,16 @@ func TestResolveSkipsGetAfterScopeDenial(t *testing.T) {
 	for name, tc := range map[string]struct {
 		host     string
 		user     string
-		problems []string // the errors in the registry's first responses
+		problems []string // error codes that the registry returns in its first challenges
 		wantErr  error
 		wantGets int
 	}{
-		"private":        {registryHost, "", []string{scope, scope}, oci.ErrUnauthorized, 0},
-		"one bad token":  {registryHost, "", []string{scope}, nil, 0},
-		"expired token":  {registryHost, "", []string{invalid, scope}, nil, 1},
-		"other error":    {registryHost, "", []string{scope, invalid}, nil, 1},
-		"credentials":    {registryHost, "ann", []string{scope, scope}, nil, 1},
-		"other registry": {cdnHost, "", []string{scope, scope}, nil, 1},
+		"private repository":              {registryHost, "", []string{scope, scope}, oci.ErrUnauthorized, 0},
+		"single scope denial":             {registryHost, "", []string{scope}, nil, 0},
+		"expired token":                   {registryHost, "", []string{invalid, scope}, nil, 1},
+		"scope denial then invalid token": {registryHost, "", []string{scope, invalid}, nil, 1},
+		"with credentials":                {registryHost, "ann", []string{scope, scope}, nil, 1},
+		"not Docker Hub":                  {cdnHost, "", []string{scope, scope}, nil, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {

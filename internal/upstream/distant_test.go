@@ -179,7 +179,7 @@ func TestResetConnectionsLimitReplays(t *testing.T) {
 			}
 			all.Wait()
 		}
-		download(24) // fills the pool with idle connections
+		download(24) // Fill the pool with idle connections.
 
 		r.reset()
 		r.handle(cdnHost, func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })

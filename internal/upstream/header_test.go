@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-func TestParseChallengesOfRealRegistries(t *testing.T) {
+func TestParseChallenges(t *testing.T) {
 	hub := challenge{"bearer", "https://auth.docker.io/token", "registry.docker.io", "repository:library/nginx:pull"}
 	for header, want := range map[string][]challenge{
 		`Bearer realm="https://auth.docker.io/token",service="registry.docker.io",` +
@@ -22,7 +22,7 @@ func TestParseChallengesOfRealRegistries(t *testing.T) {
 			{scheme: "basic", realm: "a, b"}, {scheme: "bearer", realm: "c", service: "d"},
 		},
 		`Negotiate, Basic realm="x"`:        {{scheme: "negotiate"}, {scheme: "basic", realm: "x"}},
-		`Negotiate YWJj==, Basic realm="x"`: nil, // token68 is passed over, see below
+		`Negotiate YWJj==, Basic realm="x"`: nil, // For token68 syntax, only the chosen challenge is checked.
 		`Bearer realm=https://auth.example/token,service=reg`: {
 			{scheme: "bearer", realm: "https://auth.example/token", service: "reg"},
 		},
@@ -36,27 +36,29 @@ func TestParseChallengesOfRealRegistries(t *testing.T) {
 		if strings.HasPrefix(header, "Negotiate Y") {
 			ch, ok := chooseChallenge(got)
 			if !ok || ch.scheme != "basic" || ch.realm != "x" {
-				t.Errorf("choose(%q) = %v, %v; want basic", header, ch, ok)
+				t.Errorf("chooseChallenge(%q) = %v, %v; want the Basic challenge", header, ch, ok)
 			}
 			continue
 		}
+
 		if !reflect.DeepEqual(got, want) {
 			t.Errorf("parseChallenges(%q) = %+v; want %+v", header, got, want)
 		}
 	}
 }
 
-func TestBearerIsPreferredToBasic(t *testing.T) {
+func TestChooseChallengePrefersBearer(t *testing.T) {
 	got, ok := chooseChallenge(parseChallenges([]string{`Basic realm="x"`, `Bearer realm="y"`}))
 	if !ok || got.scheme != "bearer" {
-		t.Errorf("choose = %v, %v; want bearer", got, ok)
+		t.Errorf("chooseChallenge(Basic, Bearer) = %v, %v; want the Bearer challenge", got, ok)
 	}
+
 	if _, ok := chooseChallenge(parseChallenges([]string{`Digest realm="x"`})); ok {
-		t.Error("choose took Digest; want none")
+		t.Error("chooseChallenge(Digest) succeeded; want the unsupported scheme rejected")
 	}
 }
 
-func TestRetryAfterIsSecondsOrADate(t *testing.T) {
+func TestParseRetryAfter(t *testing.T) {
 	now := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 	for text, want := range map[string]time.Duration{
 		"0":           0,
@@ -70,14 +72,15 @@ func TestRetryAfterIsSecondsOrADate(t *testing.T) {
 			t.Errorf("parseRetryAfter(%q) = %v, %v; want %v", text, got, ok, want)
 		}
 	}
+
 	for _, text := range []string{"", "-1", "soon", "1.5", "99999999999999999999"} {
 		if got, ok := parseRetryAfter(text, now); ok || got != 0 {
-			t.Errorf("parseRetryAfter(%q) = %v, %v; want none", text, got, ok)
+			t.Errorf("parseRetryAfter(%q) = %v, %v; want 0, false", text, got, ok)
 		}
 	}
 }
 
-func TestInvalidContentRangesAreRefused(t *testing.T) {
+func TestParseContentRange(t *testing.T) {
 	for text, want := range map[string]contentRange{
 		"bytes 0-9/100": {0, 10, 100},
 		"bytes 5-5/6":   {5, 1, 6},
@@ -87,6 +90,7 @@ func TestInvalidContentRangesAreRefused(t *testing.T) {
 			t.Errorf("parseContentRange(%q) = %v, %v; want %v", text, got, ok, want)
 		}
 	}
+
 	for _, text := range []string{
 		"", "bytes", "bytes 0-9", "bytes */100", "bytes 9-0/100", "bytes 0-9/9", "bytes -1-9/10", "bytes 0-+9/10",
 		"items 0-9/10",
@@ -94,12 +98,12 @@ func TestInvalidContentRangesAreRefused(t *testing.T) {
 		"bytes=0-9/10",
 	} {
 		if got, ok := parseContentRange(text); ok {
-			t.Errorf("parseContentRange(%q) = %v; want refused", text, got)
+			t.Errorf("parseContentRange(%q) = %v, true; want false", text, got)
 		}
 	}
 }
 
-func TestNextLinkIsFoundAmongOtherLinks(t *testing.T) {
+func TestNextPageURLParsesLinkHeader(t *testing.T) {
 	for text, want := range map[string]string{
 		`</v2/a/tags/list?n=2&last=b>; rel="next"`:       "/v2/a/tags/list?n=2&last=b",
 		`<x>; rel="prev", <y,z>; title="a, b"; rel=next`: "y,z",
@@ -112,12 +116,12 @@ func TestNextLinkIsFoundAmongOtherLinks(t *testing.T) {
 		`<x>; title=">, <evil>; rel=next", <y>; rel="next"; a="b"`: "y",
 	} {
 		if got := nextPageURL([]string{text}); got != want {
-			t.Errorf("nextLink(%q) = %q; want %q", text, got, want)
+			t.Errorf("nextPageURL(%q) = %q; want %q", text, got, want)
 		}
 	}
 }
 
-func TestParseRateLimitHeadersOfDockerHub(t *testing.T) {
+func TestParseRateLimit(t *testing.T) {
 	for text, want := range map[string]int64{
 		"100;w=21600": 100,
 		"76":          76,
@@ -136,6 +140,7 @@ func TestParseRateLimitHeadersOfDockerHub(t *testing.T) {
 func FuzzContentRange(f *testing.F) {
 	f.Add("bytes 0-9/100")
 	f.Add("bytes 1-1/*")
+
 	f.Fuzz(func(t *testing.T, text string) {
 		r, ok := parseContentRange(text)
 		if !ok {
@@ -143,8 +148,9 @@ func FuzzContentRange(f *testing.F) {
 		}
 		if r.first < 0 ||
 			r.length < 1 || r.first > math.MaxInt64-r.length+1 || r.total >= 0 && r.total < r.first+r.length {
-			t.Fatalf("parseContentRange(%q) = %+v", text, r)
+			t.Fatalf("parseContentRange(%q) = %+v; want a non-empty range within the blob", text, r)
 		}
+
 		total := "*"
 		if r.total >= 0 {
 			total = strconv.FormatInt(r.total, 10)
@@ -152,7 +158,7 @@ func FuzzContentRange(f *testing.F) {
 		again, ok := parseContentRange("bytes " +
 			strconv.FormatInt(r.first, 10) + "-" + strconv.FormatInt(r.first+r.length-1, 10) + "/" + total)
 		if !ok || again != r {
-			t.Fatalf("%+v reads back as %+v, %v", r, again, ok)
+			t.Fatalf("round trip of range %+v = %+v, %v; want it unchanged", r, again, ok)
 		}
 	})
 }
@@ -161,14 +167,16 @@ func FuzzRetryAfter(f *testing.F) {
 	f.Add("60")
 	f.Add("Fri, 02 Jan 2026 03:04:05 GMT")
 	now := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
+
 	f.Fuzz(func(t *testing.T, text string) {
 		wait, ok := parseRetryAfter(text, now)
 		if wait < 0 || wait > maxRetryAfter || !ok && wait != 0 {
-			t.Fatalf("parseRetryAfter(%q) = %v, %v", text, wait, ok)
+			t.Fatalf("parseRetryAfter(%q) = %v, %v; want 0 to %v, or 0 on failure", text, wait, ok, maxRetryAfter)
 		}
-		if again, _ := parseRetryAfter(strconv.FormatInt(int64(wait/time.Second), 10),
-			now); again != wait.Truncate(time.Second) {
-			t.Fatalf("%v reads back as %v", wait, again)
+
+		again, _ := parseRetryAfter(strconv.FormatInt(int64(wait/time.Second), 10), now)
+		if again != wait.Truncate(time.Second) {
+			t.Fatalf("round trip of delay %v = %v; want the same number of seconds", wait, again)
 		}
 	})
 }
@@ -176,16 +184,18 @@ func FuzzRetryAfter(f *testing.F) {
 func FuzzLink(f *testing.F) {
 	f.Add(`</v2/a/tags/list?n=2&last=b>; rel="next"`)
 	f.Add(`<x>; title="a, b"; rel=prev, <y>; rel="next"`)
+
 	f.Fuzz(func(t *testing.T, text string) {
 		target := nextPageURL([]string{text})
 		if !strings.Contains(text, target) || strings.Contains(target, ">") {
-			t.Fatalf("nextLink(%q) = %q", text, target)
+			t.Fatalf("nextPageURL(%q) = %q; want a substring of the input without '>'", text, target)
 		}
 		if target == "" {
 			return
 		}
+
 		if again := nextPageURL([]string{"<" + target + `>; rel="next"`}); again != target {
-			t.Fatalf("%q reads back as %q", target, again)
+			t.Fatalf("round trip of URL %q = %q; want it unchanged", target, again)
 		}
 	})
 }

@@ -28,7 +28,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const repo = "library/app"
 
-// client makes the client of an upstream at url and closes it with the test.
+// client returns a client for the upstream at url. The client is closed when the test finishes.
 func client(t *testing.T, url string, change func(*upstream.Config)) *upstream.Client {
 	t.Helper()
 	cfg := upstream.Default()
@@ -37,6 +37,7 @@ func client(t *testing.T, url string, change func(*upstream.Config)) *upstream.C
 	if change != nil {
 		change(&cfg)
 	}
+
 	c, err := upstream.New(cfg, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
@@ -55,8 +56,8 @@ func startHub(t *testing.T, cfg hub.Config) *hub.Hub {
 	return h
 }
 
-// put stores a blob of n random bytes at h.
-func put(t *testing.T, h *hub.Hub, repository string, n int) (oci.Digest, []byte) {
+// putBlob stores a blob of n random bytes in h.
+func putBlob(t *testing.T, h *hub.Hub, repository string, n int) (oci.Digest, []byte) {
 	t.Helper()
 	data := random(n)
 	d, err := h.PutBlob(repository, data)
@@ -66,13 +67,14 @@ func put(t *testing.T, h *hub.Hub, repository string, n int) (oci.Digest, []byte
 	return oci.MustDigest(d.String()), data
 }
 
-// putManifest stores a small OCI manifest at h under tag.
+// putManifest stores a small OCI manifest in h under the given tag.
 func putManifest(t *testing.T, h *hub.Hub, repository, tag string) (oci.Digest, []byte) {
 	t.Helper()
-	config, data := put(t, h, repository, 100)
+	config, data := putBlob(t, h, repository, 100)
 	raw := fmt.Appendf(nil,
 		`{"schemaVersion":2,"mediaType":%q,"config":{"mediaType":"application/vnd.oci.image.config.v1+json","digest":%q,"size":%d},"layers":[]}`,
 		oci.MediaTypeOCIManifest, config, len(data))
+
 	d, err := h.PutManifest(repository, tag, oci.MediaTypeOCIManifest, raw)
 	if err != nil {
 		t.Fatal(err)
@@ -90,7 +92,7 @@ func random(n int) []byte {
 
 func digestOf(data []byte) oci.Digest { return oci.FromBytes(oci.SHA256, data) }
 
-// fetch reads n bytes of a blob from off.
+// fetch downloads n bytes of a blob, starting at offset off. If n is -1, it reads to the end of the blob.
 func fetch(ctx context.Context, c *upstream.Client, d oci.Digest, off, n int64) ([]byte, error) {
 	body, err := c.Stream(ctx, repo, d, off, n)
 	if err != nil {
@@ -100,7 +102,7 @@ func fetch(ctx context.Context, c *upstream.Client, d oci.Digest, off, n int64) 
 	return io.ReadAll(body)
 }
 
-// A registry is one that a test writes itself. It counts requests by "METHOD path".
+// A registry is a test server with a custom handler. It records each request as "METHOD path".
 type registry struct {
 	*httptest.Server
 	mu   sync.Mutex
@@ -126,31 +128,31 @@ func (r *registry) requests() []string {
 	return append([]string(nil), r.seen...)
 }
 
-// pipes is a network of net.Pipes for tests in a synctest bubble: every connection is answered by serve, request by
-// request, until it returns false.
-type pipes struct {
+// A pipeNetwork is an in-memory network for synctest tests. It calls serve for each request on a connection, and
+// closes the connection when serve returns false.
+type pipeNetwork struct {
 	hostnet.OS
 	wg    sync.WaitGroup
-	serve func(q *http.Request, conn net.Conn) (again bool)
+	serve func(q *http.Request, conn net.Conn) (keepAlive bool)
 }
 
-func (p *pipes) Dial(context.Context, string, string, hostnet.Control) (net.Conn, error) {
-	ours, theirs := net.Pipe()
+func (p *pipeNetwork) Dial(context.Context, string, string, hostnet.Control) (net.Conn, error) {
+	clientConn, serverConn := net.Pipe()
 	p.wg.Go(func() {
-		defer theirs.Close()
-		r := bufio.NewReader(theirs)
+		defer serverConn.Close()
+		r := bufio.NewReader(serverConn)
 		for {
 			q, err := http.ReadRequest(r)
-			if err != nil || !p.serve(q, theirs) {
+			if err != nil || !p.serve(q, serverConn) {
 				return
 			}
 		}
 	})
-	return ours, nil
+	return clientConn, nil
 }
 
-// in makes a client whose network p is, for a test in a bubble.
-func (p *pipes) in(t *testing.T, change func(*upstream.Config)) *upstream.Client {
+// client returns an upstream client that connects through p.
+func (p *pipeNetwork) client(t *testing.T, change func(*upstream.Config)) *upstream.Client {
 	t.Helper()
 	c := client(t, "http://registry.test", func(cfg *upstream.Config) {
 		cfg.Network = p
@@ -162,7 +164,7 @@ func (p *pipes) in(t *testing.T, change func(*upstream.Config)) *upstream.Client
 	return c
 }
 
-// reply writes a response with a body to a pipe.
+// reply writes an HTTP response to conn and reports whether the write succeeded.
 func reply(conn net.Conn, status int, headers, body string) bool {
 	if !strings.Contains(headers, "Content-Type") {
 		headers += binaryType
@@ -171,7 +173,7 @@ func reply(conn net.Conn, status int, headers, body string) bool {
 	return err == nil
 }
 
-// binaryType is the header without which a short text counts as a web page.
+// binaryType is a header that prevents the client from mistaking a short text body for a web page.
 const binaryType = "Content-Type: application/octet-stream\r\n"
 
 // hang holds a connection until the client closes it.
@@ -180,26 +182,26 @@ func hang(conn net.Conn) bool {
 	return false
 }
 
-func equal(t *testing.T, what string, got, want []byte) {
+func checkBytes(t *testing.T, what string, got, want []byte) {
 	t.Helper()
 	if !bytes.Equal(got, want) {
-		t.Errorf("%s: %d bytes that differ from the %d wanted", what, len(got), len(want))
+		t.Errorf("%s: content mismatch: got %d bytes; want the original %d bytes", what, len(got), len(want))
 	}
 }
 
-// logged is a log that a test can look into.
-type logged struct {
+// A logBuffer collects log output. It is safe for concurrent use.
+type logBuffer struct {
 	mu sync.Mutex
 	b  strings.Builder
 }
 
-func (l *logged) Write(p []byte) (int, error) {
+func (l *logBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.Write(p)
 }
 
-func (l *logged) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.String()

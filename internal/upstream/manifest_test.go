@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// P2.
-func TestManifestsAreCheckedAgainstTheirDigest(t *testing.T) {
+// A manifest must match the requested digest or, if it was requested by tag, the Docker-Content-Digest header (P2).
+func TestManifestVerifiesDigest(t *testing.T) {
 	raw := []byte(`{"schemaVersion":2}`)
 	announced := ""
 	r := serve(t, func(w http.ResponseWriter, _ *http.Request) {
@@ -25,34 +25,38 @@ func TestManifestsAreCheckedAgainstTheirDigest(t *testing.T) {
 	})
 	c := client(t, r.URL, nil)
 	other := digestOf([]byte("other"))
+
 	for _, row := range []struct {
 		ref, announced string
-		good           bool
+		wantOK         bool
 	}{
 		{"latest", "", true},
 		{"latest", digestOf(raw).String(), true},
 		{"latest", oci.FromBytes(oci.SHA512, raw).String(), true},
-		{"latest", "md5:abc", true}, // says nothing
+		{"latest", "md5:abc", true}, // An unsupported digest is ignored.
 		{"latest", other.String(), false},
 		{digestOf(raw).String(), "", true},
-		{digestOf(raw).String(), other.String(), true}, // what was asked for goes before what is announced
+		{digestOf(raw).String(), other.String(), true}, // The requested digest takes precedence over the header.
 		{other.String(), other.String(), false},
 		{oci.FromBytes(oci.SHA512, raw).String(), "", true},
 	} {
 		announced = row.announced
 		mediaType, got, d, err := c.Manifest(t.Context(), repo, row.ref, nil)
-		if !row.good {
+		if !row.wantOK {
 			if bad, ok := errors.AsType[*oci.MismatchError](err); !ok || bad.Digest != other {
-				t.Errorf("Manifest(%s) announced as %q: %v; want a MismatchError of %s",
+				t.Errorf("Manifest(%s) with digest header %q = %v; want a MismatchError for %s",
 					row.ref, row.announced, err, other)
 			}
 			continue
 		}
+
 		if err != nil || mediaType != oci.MediaTypeOCIManifest || oci.FromBytes(d.Algorithm(), raw) != d {
-			t.Errorf("Manifest(%s) announced as %q = %s, %s, %v", row.ref, row.announced, mediaType, d, err)
+			t.Errorf("Manifest(%s) with digest header %q = %s, %s, %v; want an OCI manifest with a matching digest",
+				row.ref, row.announced, mediaType, d, err)
 		}
-		equal(t, "manifest", got, raw)
+		checkBytes(t, "manifest", got, raw)
 	}
+
 	for ref, want := range map[string]error{
 		"sha256:abc": oci.ErrDigestInvalid,
 		"a/b":        oci.ErrTagInvalid,
@@ -64,16 +68,17 @@ func TestManifestsAreCheckedAgainstTheirDigest(t *testing.T) {
 	}
 }
 
-// minimalManifest is the shortest text that is a manifest.
+// minimalManifest is the shortest document that the client accepts as a manifest.
 const minimalManifest = `{"layers":[]}`
 
-func TestAWebPageIsNoManifest(t *testing.T) {
+func TestManifestAndTagsRejectWebPages(t *testing.T) {
 	kind, body := "", ""
 	r := serve(t, func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", kind)
 		_, _ = w.Write([]byte(body))
 	})
 	c := client(t, r.URL, nil)
+
 	for _, row := range [][2]string{
 		{"text/html", "<html>Log in</html>"},
 		{oci.MediaTypeOCIManifest, "<html>Log in</html>"},
@@ -85,24 +90,26 @@ func TestAWebPageIsNoManifest(t *testing.T) {
 	} {
 		kind = row[0]
 		body = row[1]
+
 		for _, ref := range []string{"latest", digestOf([]byte("other")).String()} {
 			if _, _, _, err := c.Manifest(t.Context(), repo, ref, nil); !errors.Is(err, oci.ErrUnavailable) {
-				t.Errorf("Manifest(%s) of %q as %q = %v; want ErrUnavailable", ref, body, kind, err)
+				t.Errorf("Manifest(%s) with body %q and Content-Type %q = %v; want ErrUnavailable", ref, body, kind, err)
 			}
 			if _, _, err := c.Resolve(t.Context(), repo, ref, nil); !errors.Is(err, oci.ErrUnavailable) {
-				t.Errorf("Resolve(%s) of %q as %q = %v; want ErrUnavailable", ref, body, kind, err)
+				t.Errorf("Resolve(%s) with body %q and Content-Type %q = %v; want ErrUnavailable", ref, body, kind, err)
 			}
 		}
+
 		if raw, _, err := c.Tags(t.Context(), repo, 0, ""); !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("Tags of %q = %q, %v; want ErrUnavailable", body, raw, err)
+			t.Errorf("Tags() with body %q = %q, %v; want ErrUnavailable", body, raw, err)
 		}
 	}
 }
 
-func TestHugeManifestsAreRefused(t *testing.T) {
+func TestManifestRejectsOversizedResponse(t *testing.T) {
 	for name, length := range map[string]string{
-		"announced":     fmt.Sprint(oci.MaxManifestBytes + 1),
-		"not announced": "",
+		"with Content-Length":    fmt.Sprint(oci.MaxManifestBytes + 1),
+		"without Content-Length": "",
 	} {
 		r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 			if length != "" {
@@ -116,13 +123,14 @@ func TestHugeManifestsAreRefused(t *testing.T) {
 			}
 		})
 		c := client(t, r.URL, nil)
+
 		if _, _, _, err := c.Manifest(t.Context(), repo, "latest", nil); !errors.Is(err, oci.ErrTooLarge) {
 			t.Errorf("%s: Manifest = %v; want ErrTooLarge", name, err)
 		}
 	}
 }
 
-func TestSchema1ManifestsAreUnsupported(t *testing.T) {
+func TestManifestRejectsSchema1(t *testing.T) {
 	kind := oci.MediaTypeDockerSigned1
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		raw := []byte(`{"schemaVersion":1}`)
@@ -131,23 +139,25 @@ func TestSchema1ManifestsAreUnsupported(t *testing.T) {
 		_, _ = w.Write(raw)
 	})
 	c := client(t, r.URL, nil)
+
 	for _, kind = range []string{oci.MediaTypeDockerSigned1, oci.MediaTypeDockerSchema1, "application/json", ""} {
 		if _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); !errors.Is(err, oci.ErrUnsupported) {
-			t.Errorf("Manifest as %q = %v; want ErrUnsupported", kind, err)
+			t.Errorf("Manifest() with Content-Type %q = %v; want ErrUnsupported", kind, err)
 		}
 		if _, _, err := c.Resolve(t.Context(), repo, "1", nil); !errors.Is(err, oci.ErrUnsupported) {
-			t.Errorf("ResolveTag as %q = %v; want ErrUnsupported", kind, err)
+			t.Errorf("Resolve() with Content-Type %q = %v; want ErrUnsupported", kind, err)
 		}
 	}
 }
 
-func TestTheMediaTypeOfAGenericResponseIsReadFromTheManifest(t *testing.T) {
+func TestResolveInfersMediaTypeFromBody(t *testing.T) {
 	raw := ""
 	r := serve(t, func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 		_, _ = w.Write([]byte(raw))
 	})
 	c := client(t, r.URL, nil)
+
 	for text, want := range map[string]string{
 		`{"mediaType":"application/vnd.oci.image.index.v1+json"}`: oci.MediaTypeOCIIndex,
 		`{"schemaVersion":2,"manifests":[]}`:                      oci.MediaTypeOCIIndex,
@@ -156,47 +166,52 @@ func TestTheMediaTypeOfAGenericResponseIsReadFromTheManifest(t *testing.T) {
 		raw = text
 		desc, got, err := c.Resolve(t.Context(), repo, "1", nil)
 		if err != nil || desc.MediaType != want || desc.Digest != digestOf([]byte(text)) || string(got) != text {
-			t.Errorf("ResolveTag of %s = %+v, %v; want %s by GET", text, desc, err, want)
+			t.Errorf("Resolve() with body %s = %+v, %v; want that manifest with media type %s", text, desc, err, want)
 		}
 	}
 }
 
-func TestAcceptIsTheCallersListOrAllManifestTypes(t *testing.T) {
+// The Accept header lists the caller's media types, or all manifest types by default.
+func TestManifestSetsAcceptHeader(t *testing.T) {
 	var accept []string
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		accept = append(accept, strings.Join(q.Header["Accept"], "|"))
 		if q.Header.Get("Accept-Encoding") != "identity" || q.Header.Get("User-Agent") != oci.UserAgent {
-			t.Errorf("headers are %v; want Accept-Encoding identity, User-Agent %s", q.Header, oci.UserAgent)
+			t.Errorf("request headers = %v; want Accept-Encoding: identity and User-Agent: %s", q.Header, oci.UserAgent)
 		}
 		_, _ = w.Write([]byte(minimalManifest))
 	})
 	c := client(t, r.URL, nil)
+
 	for _, types := range [][]string{nil, {"a/b", "c/d"}} {
 		if _, _, _, err := c.Manifest(t.Context(), repo, "1", types); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if want := strings.Join(oci.ManifestTypes(), ", "); len(accept) != 2 ||
-		accept[0] != want || accept[1] != "a/b, c/d" {
-		t.Errorf("Accept was %q; want %q, then a/b, c/d", accept, want)
+
+	want := strings.Join(oci.ManifestTypes(), ", ")
+	if len(accept) != 2 || accept[0] != want || accept[1] != "a/b, c/d" {
+		t.Errorf(`Accept headers = %q; want [%q "a/b, c/d"]`, accept, want)
 	}
 }
 
-func TestReferrersUseTheAPIOrTheFallbackTag(t *testing.T) {
+func TestReferrersUsesAPIOrFallbackTag(t *testing.T) {
 	for _, api := range []bool{true, false} {
 		h := startHub(t, hub.Config{NoReferrersAPI: !api})
 		subject, raw := putManifest(t, h, repo, "1")
 		c := client(t, h.URL(), nil)
+
 		got, filtered, err := c.Referrers(t.Context(), repo, subject, "")
 		if err != nil || len(entries(t, got)) != 0 || filtered {
-			t.Errorf("API %v: Referrers of what has none = %s, %v, %v; want an empty index", api, got, filtered, err)
+			t.Errorf("api=%v: initial Referrers() = %s, %v, %v; want an empty index", api, got, filtered, err)
 		}
+
 		if api {
 			referrer := fmt.Appendf(nil,
 				`{"schemaVersion":2,"mediaType":%q,"artifactType":"application/x.sbom","config":{"mediaType":"application/vnd.oci.empty.v1+json","digest":"sha256:44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a","size":2},"layers":[],"subject":{"mediaType":%q,"digest":%q,"size":%d}}`,
 				oci.MediaTypeOCIManifest, oci.MediaTypeOCIManifest, subject, len(raw))
-			if _, err := h.PutManifest(repo, digestOf(referrer).String(), oci.MediaTypeOCIManifest,
-				referrer); err != nil {
+			_, err := h.PutManifest(repo, digestOf(referrer).String(), oci.MediaTypeOCIManifest, referrer)
+			if err != nil {
 				t.Fatal(err)
 			}
 		} else {
@@ -207,14 +222,15 @@ func TestReferrersUseTheAPIOrTheFallbackTag(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		got, _, err = c.Referrers(t.Context(), repo, subject, "")
 		if err != nil || len(entries(t, got)) != 1 {
-			t.Errorf("API %v: Referrers = %s, %v; want one", api, got, err)
+			t.Errorf("api=%v: Referrers() = %s, %v; want 1 entry", api, got, err)
 		}
 	}
 }
 
-func TestPagesOfReferrersAreMerged(t *testing.T) {
+func TestReferrersMergesPages(t *testing.T) {
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		page := q.URL.Query().Get("page")
 		w.Header().Set("Content-Type", oci.MediaTypeOCIIndex)
@@ -227,20 +243,23 @@ func TestPagesOfReferrersAreMerged(t *testing.T) {
 		fmt.Fprintf(w, `{"schemaVersion":2,"manifests":[{"digest":"page%s","extra":{"kept":true}}]}`, page)
 	})
 	c := client(t, r.URL, nil)
+
 	got, filtered, err := c.Referrers(t.Context(), repo, digestOf(nil), "a")
 	all := entries(t, got)
 	if err != nil || !filtered || len(all) != 2 || string(all[1]) != `{"digest":"page2","extra":{"kept":true}}` {
 		t.Errorf("Referrers = %s, %v, %v; want both pages, filtered", got, filtered, err)
 	}
+
 	endless := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		w.Header().Set("Content-Type", oci.MediaTypeOCIIndex)
 		w.Header().Set("Link", `</x?again=1>; rel="next"`)
 		_, _ = w.Write([]byte(`{"manifests":[]}`))
 	})
-	if _, _, err := client(t, endless.URL, nil).Referrers(t.Context(), repo, digestOf(nil), ""); !errors.Is(err,
-		oci.ErrTooLarge) {
-		t.Errorf("Referrers without end = %v; want ErrTooLarge", err)
+	_, _, err = client(t, endless.URL, nil).Referrers(t.Context(), repo, digestOf(nil), "")
+	if !errors.Is(err, oci.ErrTooLarge) {
+		t.Errorf("Referrers() with endless pagination = %v; want ErrTooLarge", err)
 	}
+
 	html := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if strings.Contains(q.URL.Path, "/manifests/") {
 			w.WriteHeader(http.StatusNotFound)
@@ -248,9 +267,9 @@ func TestPagesOfReferrersAreMerged(t *testing.T) {
 		w.Header().Set("Content-Type", "text/html")
 		_, _ = w.Write([]byte(`<html>welcome`))
 	})
-	if got, _, err := client(t, html.URL, nil).Referrers(t.Context(), repo, digestOf(nil), ""); err != nil ||
-		len(entries(t, got)) != 0 {
-		t.Errorf("Referrers of a registry that answers HTML = %s, %v; want an empty index", got, err)
+	got, _, err = client(t, html.URL, nil).Referrers(t.Context(), repo, digestOf(nil), "")
+	if err != nil || len(entries(t, got)) != 0 {
+		t.Errorf("Referrers() with an HTML response = %s, %v; want an empty index", got, err)
 	}
 }
 
@@ -258,7 +277,7 @@ func entries(t *testing.T, raw []byte) []json.RawMessage {
 	t.Helper()
 	var index struct{ Manifests []json.RawMessage }
 	if err := json.Unmarshal(raw, &index); err != nil {
-		t.Errorf("index %q: %v", raw, err)
+		t.Errorf("parsing index %q: %v", raw, err)
 	}
 	return index.Manifests
 }

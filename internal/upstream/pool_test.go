@@ -52,7 +52,8 @@ func TestPreconnectSavesRoundTrips(t *testing.T) {
 	})
 }
 
-// net/http reports an early connection as reused, but a slow response on it does not indicate a stale connection.
+// net/http reports a connection that was opened in advance as reused. A slow response on such a connection does not
+// mean that the connection is stale.
 func TestPreconnectDoesNotRepeatSlowRequests(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
@@ -64,7 +65,7 @@ func TestPreconnectDoesNotRepeatSlowRequests(t *testing.T) {
 
 		_, _, _, err := c.Manifest(t.Context(), repo, "1", nil)
 		r.check(err)
-		time.Sleep(5 * time.Second) // lets all handlers return
+		time.Sleep(5 * time.Second) // Wait for all handlers to return.
 
 		if got := r.count("request " + registryHost + " GET /v2/" + repo); got != 1 {
 			t.Errorf("Manifest sent %d requests for the manifest; want 1", got)
@@ -72,13 +73,13 @@ func TestPreconnectDoesNotRepeatSlowRequests(t *testing.T) {
 	})
 }
 
-// A NAT gateway may drop an early connection that has not been used yet.
+// A NAT gateway may drop a connection that was opened in advance and has not been used yet.
 func TestPreconnectReplacesStaleConnection(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
 		r.downloadAndIdle(c)
 
-		c.IsPublic(t.Context(), repo) // requests a token, but sends nothing to the registry
+		c.IsPublic(t.Context(), repo) // IsPublic requests a token, but sends nothing to the registry.
 		time.Sleep(10 * time.Second)
 		r.network.BlackholeConns(r.clientHost, r.serverHost)
 
@@ -118,7 +119,7 @@ func TestPreconnectKeepsCDNPerPool(t *testing.T) {
 	})
 }
 
-func TestPreconnectChecksAddress(t *testing.T) {
+func TestPreconnectBlocksInternalAddress(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
 		r.downloadAndIdle(c)
@@ -149,18 +150,18 @@ func TestPreconnectIsRateLimited(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 
-		// The limit allows a burst of eight and two more connections, of which the registry uses one.
+		// The rate limit allows 10 connections: a burst of 8, then 2 more. One of them goes to the registry.
 		if got := r.count("dial " + cdnHost); got != 9 {
 			t.Errorf("25 downloads in 2.5s dialled the CDN %d times; want 9", got)
 		}
 	})
 }
 
-func TestPreconnectIdleSendsSlowRequestOnce(t *testing.T) {
+func TestPreconnectNoDuplicateRequestAfterIdle(t *testing.T) {
 	withDistantRegistry(t, func(t *testing.T, r *distantRegistry) {
 		c := r.client()
 		r.downloadAndIdle(c)
-		c.IsPublic(t.Context(), repo) // leaves an unused connection to the registry
+		c.IsPublic(t.Context(), repo) // IsPublic leaves an unused connection to the registry.
 		time.Sleep(20 * time.Second)
 
 		r.handle(registryHost, func(w http.ResponseWriter, req *http.Request) {
@@ -170,7 +171,7 @@ func TestPreconnectIdleSendsSlowRequestOnce(t *testing.T) {
 		_, _, _, err := c.Manifest(t.Context(), repo, "1", nil)
 		r.check(err)
 
-		time.Sleep(10 * time.Second) // lets a duplicate request finish
+		time.Sleep(10 * time.Second) // Wait for any duplicate request to finish.
 		if got := r.count("request " + registryHost + " GET /v2/" + repo); got != 1 {
 			t.Errorf("Manifest sent %d requests; want 1", got)
 		}

@@ -13,23 +13,26 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-func TestASilentUpstreamGetsOneProbeAtATimeAndStillRequestsForBlobs(t *testing.T) {
+// While the upstream is unresponsive, manifest requests fail fast and share a single probe. Blob requests are still
+// sent.
+func TestProbeSharedWhileUpstreamUnresponsive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var requests atomic.Int64
-		var isBack atomic.Bool
+		var recovered atomic.Bool
 		data := random(1000)
-		p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+		p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
 			requests.Add(1)
 			switch {
-			case !isBack.Load():
+			case !recovered.Load():
 				return hang(conn)
 			case q.URL.Path == "/v2/"+repo+"/manifests/1":
 				return reply(conn, 200, "", minimalManifest)
 			}
 			return reply(conn, 200, "", string(data))
 		}}
-		c := p.in(t, nil)
+		c := p.client(t, nil)
 		get := func() error { _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); return err }
+
 		if err := get(); !errors.Is(err, oci.ErrUnreachable) {
 			t.Fatalf("Manifest = %v; want ErrUnreachable", err)
 		}
@@ -41,41 +44,44 @@ func TestASilentUpstreamGetsOneProbeAtATimeAndStillRequestsForBlobs(t *testing.T
 			}
 		})
 		if sent := requests.Load() - before; sent != 1 || took > time.Second {
-			t.Errorf("100 calls made %d requests in %v; want 1 within a second", sent, took)
+			t.Errorf("100 Manifest calls sent %d requests in %v; want 1 request in at most 1s", sent, took)
 		}
 		if s := c.Stats(); s.Cause != upstream.CauseConnection || !s.Repeated {
-			t.Errorf("Stats = %+v; want a repeated problem of the connection", s)
+			t.Errorf("Stats() = %+v; want CauseConnection with Repeated set", s)
 		}
 
-		isBack.Store(true) // the probe still hangs
+		recovered.Store(true) // The probe that is already in flight continues to hang.
 		if _, err := fetch(t.Context(), c, digestOf(data), 0, -1); err != nil {
-			t.Errorf("fetch of a blob = %v; want it tried", err)
+			t.Errorf("fetch() while the probe hangs = %v; want nil", err)
 		}
 		if err := get(); err != nil || c.Stats().Problem != "" {
-			t.Errorf("Manifest after a response = %v, problem %q; want neither", err, c.Stats().Problem)
+			t.Errorf("Manifest() after recovery = %v with Stats().Problem = %q; want nil and no problem",
+				err, c.Stats().Problem)
 		}
-		time.Sleep(time.Minute) // the probe ends
+		time.Sleep(time.Minute) // Wait for the probe to time out.
 	})
 }
 
-func TestNoStatusStopsRequests(t *testing.T) {
+func TestServerErrorsDoNotBlockLaterRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var isBack atomic.Bool
-		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
-			if isBack.Load() {
+		var recovered atomic.Bool
+		p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
+			if recovered.Load() {
 				return reply(conn, 200, "", minimalManifest)
 			}
 			return reply(conn, 500, "", "")
 		}}
-		c := p.in(t, nil)
+		c := p.client(t, nil)
+
 		for range 20 {
 			if _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); !errors.Is(err, oci.ErrUpstreamFailed) {
 				t.Fatalf("Manifest = %v; want ErrUpstreamFailed", err)
 			}
 		}
-		isBack.Store(true)
+
+		recovered.Store(true)
 		if _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); err != nil {
-			t.Errorf("Manifest right after the outage = %v", err)
+			t.Errorf("Manifest() immediately after the outage = %v; want nil", err)
 		}
 	})
 }

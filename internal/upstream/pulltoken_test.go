@@ -11,55 +11,59 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-func TestAPullTokenReadsOneRepositoryWithoutTheLogin(t *testing.T) {
-	h, private, _ := people(t, func(cfg *hub.Config) { cfg.Private["team/other"] = []string{"ann"} })
-	other, _ := put(t, h, "team/other", 1000)
+func TestPullTokenLimitedToOneRepository(t *testing.T) {
+	h, private, _ := startAuthHub(t, func(cfg *hub.Config) { cfg.Private["team/other"] = []string{"ann"} })
+	other, _ := putBlob(t, h, "team/other", 1000)
 	c := client(t, h.URL(), nil)
+
 	token, expires, err := c.As(upstream.ClientIdentity(basicOf("ann", password))).PullToken(t.Context(), secretRepo)
 	if err != nil || !expires.After(time.Now()) {
-		t.Fatalf("PullToken = %v until %v; want a valid token", err, expires)
+		t.Fatalf("PullToken() returned error %v and expiry %v; want an unexpired token", err, expires)
 	}
+
 	for who, c := range map[string]*upstream.Client{"the same node": c, "another node": client(t, h.URL(), nil)} {
 		holder := c.As(upstream.ClientIdentity("Bearer " + token))
 		if err := read(t.Context(), holder, secretRepo, private); err != nil {
-			t.Errorf("read with the token by %s: %v", who, err)
+			t.Errorf("read() with the pull token on %s = %v; want nil", who, err)
 		}
-		if err := read(t.Context(), holder, "team/other", other); !refused(err) {
-			t.Errorf("read of another repository with the token by %s = %v; want a refusal", who, err)
+		if err := read(t.Context(), holder, "team/other", other); !isAuthError(err) {
+			t.Errorf("read(team/other) with the pull token on %s = %v; want an authorization error", who, err)
 		}
 		if again, _, err := holder.PullToken(t.Context(), secretRepo); err != nil || again != token {
-			t.Errorf("PullToken with a token that %s has got: %v; want the same token", who, err)
+			t.Errorf("second PullToken() on %s = %v, %v; want the existing token", who, again, err)
 		}
 	}
 }
 
-func TestOnlyATokenForPullsFromOneRepositoryIsAPullToken(t *testing.T) {
+// PullToken accepts only an unexpired JWT that grants nothing but pull access to the requested repository.
+func TestPullTokenValidatesClaims(t *testing.T) {
 	jwt := func(claims string) string {
 		return "e30." + base64.RawURLEncoding.EncodeToString([]byte(claims)) + ".c2ln"
 	}
 	pull := `{"type":"repository","name":"` + secretRepo + `","actions":["pull"]}`
+
 	for name, c := range map[string]struct {
 		token string
 		want  bool
 	}{
-		"for pulls": {jwt(`{"access":[` + pull + `]}`), true},
-		"for pulls and pushes": {
+		"pull only": {jwt(`{"access":[` + pull + `]}`), true},
+		"pull and push": {
 			jwt(`{"access":[{"type":"repository","name":"` + secretRepo + `","actions":["pull","push"]}]}`), false,
 		},
-		"for another repository": {jwt(`{"access":[{"type":"repository","name":"team","actions":["pull"]}]}`), false},
-		"for two repositories": {
+		"different repository": {jwt(`{"access":[{"type":"repository","name":"team","actions":["pull"]}]}`), false},
+		"two repositories": {
 			jwt(`{"access":[` + pull + `,{"type":"repository","name":"team/other","actions":["pull"]}]}`), false,
 		},
-		"for the registry": {
+		"registry scope": {
 			jwt(`{"access":[{"type":"registry","name":"` + secretRepo + `","actions":["pull"]}]}`), false,
 		},
-		"for nothing":             {jwt(`{"access":[]}`), false},
-		"without a list":          {jwt(`{}`), false},
-		"expired":                 {jwt(`{"exp":1000,"access":[` + pull + `]}`), false},
-		"a password as a token":   {base64.StdEncoding.EncodeToString([]byte("v1:ann:" + password)), false},
-		"a token in three parts":  {"a.b.c", false},
-		"a token of another form": {"x." + base64.RawURLEncoding.EncodeToString([]byte(`["access"]`)) + ".y", false},
-		"with a text as the list": {jwt(`{"access":"` + secretRepo + `"}`), false},
+		"empty access claim":       {jwt(`{"access":[]}`), false},
+		"missing access claim":     {jwt(`{}`), false},
+		"expired":                  {jwt(`{"exp":1000,"access":[` + pull + `]}`), false},
+		"encoded password":         {base64.StdEncoding.EncodeToString([]byte("v1:ann:" + password)), false},
+		"malformed JWT":            {"a.b.c", false},
+		"claims are a JSON array":  {"x." + base64.RawURLEncoding.EncodeToString([]byte(`["access"]`)) + ".y", false},
+		"access claim is a string": {jwt(`{"access":"` + secretRepo + `"}`), false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := serve(t, func(w http.ResponseWriter, q *http.Request) {
@@ -69,23 +73,24 @@ func TestOnlyATokenForPullsFromOneRepositoryIsAPullToken(t *testing.T) {
 				}
 				challengeTo(w, "http://"+q.Host+"/token")
 			})
-			for way, identity := range map[string]upstream.Identity{
+
+			for origin, identity := range map[string]upstream.Identity{
 				"from the token service": upstream.ClientIdentity(basicOf("ann", password)),
-				"of a client":            upstream.ClientIdentity(upstream.Secret("Bearer " + c.token)),
+				"from the client":        upstream.ClientIdentity(upstream.Secret("Bearer " + c.token)),
 			} {
 				token, _, err := client(t, r.URL, nil).As(identity).PullToken(t.Context(), secretRepo)
 				if c.want != (err == nil) ||
 					c.want != (string(token) == c.token) || !c.want && !errors.Is(err, upstream.ErrNoPullToken) {
-					t.Errorf("PullToken with a token %s = %q, %v; want it accepted: %v",
-						way, string(token), err, c.want)
+					t.Errorf("PullToken() with a token %s = %q, %v; want accepted = %v",
+						origin, string(token), err, c.want)
 				}
 			}
 		})
 	}
 }
 
-func TestARegistryWithoutATokenServiceGivesNoPullToken(t *testing.T) {
-	h, _, _ := people(t, func(cfg *hub.Config) { cfg.Basic = true })
+func TestPullTokenRequiresTokenService(t *testing.T) {
+	h, _, _ := startAuthHub(t, func(cfg *hub.Config) { cfg.Basic = true })
 	c := client(t, h.URL(), nil).As(upstream.ClientIdentity(basicOf("ann", password)))
 	if token, _, err := c.PullToken(t.Context(), secretRepo); token != "" || !errors.Is(err, upstream.ErrNoPullToken) {
 		t.Errorf("PullToken = %v, %v; want ErrNoPullToken", token, err)

@@ -13,8 +13,9 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// The registry has a token service for each project. A client can ask for a project that has none.
-func TestTheChallengeOfOneRepositoryFailsNoRequestForAnother(t *testing.T) {
+// The registry has a separate token service for each project. A request for a project that has no token service must
+// not cause requests for other projects to fail.
+func TestRealmFailureIsolatedToRepository(t *testing.T) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("/token/team", func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = fmt.Fprint(w, `{"token":"team"}`)
@@ -29,6 +30,7 @@ func TestTheChallengeOfOneRepositoryFailsNoRequestForAnother(t *testing.T) {
 	})
 	server := httptest.NewServer(mux)
 	defer server.Close()
+
 	cfg := upstream.Default()
 	cfg.URL = server.URL
 	c, err := upstream.New(cfg, slog.New(slog.DiscardHandler))
@@ -36,20 +38,21 @@ func TestTheChallengeOfOneRepositoryFailsNoRequestForAnother(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	for _, path := range []string{"team/app", "invented/app", "team/app"} {
-		if _, _, err := c.As(upstream.Anonymous()).Tags(t.Context(), path, 0,
-			""); (err == nil) != (path == "team/app") {
-			t.Errorf("Tags(%s) = %v; want an error only for the invented project", path, err)
+		_, _, err := c.As(upstream.Anonymous()).Tags(t.Context(), path, 0, "")
+		if (err == nil) != (path == "team/app") {
+			t.Errorf("Tags(%s) = %v; want an error only for the nonexistent project", path, err)
 		}
 	}
 }
 
-// inProjects runs test in a bubble, with a registry that has a token service for each project. That of the project
-// "slow" hangs.
-func inProjects(t *testing.T, test func(t *testing.T, c *upstream.Client)) {
+// withProjectRealms runs test in a synctest bubble against a registry that has a token service for each project. The
+// token service for the project "slow" never responds.
+func withProjectRealms(t *testing.T, test func(t *testing.T, c *upstream.Client)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+		p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
 			kind, rest, _ := strings.Cut(q.URL.Path[1:], "/")
 			switch project, _, _ := strings.Cut(rest, "/"); {
 			case kind == "token" && project == "slow":
@@ -62,12 +65,13 @@ func inProjects(t *testing.T, test func(t *testing.T, c *upstream.Client)) {
 			}
 			return reply(conn, 200, "", `{"tags":[]}`)
 		}}
-		test(t, p.in(t, nil).As(upstream.Anonymous()))
+
+		test(t, p.client(t, nil).As(upstream.Anonymous()))
 	})
 }
 
-func TestATokenServiceThatHangsDelaysNoRequestForAnotherRepository(t *testing.T) {
-	inProjects(t, func(t *testing.T, c *upstream.Client) {
+func TestRealmTimeoutIsolatedToRepository(t *testing.T) {
+	withProjectRealms(t, func(t *testing.T, c *upstream.Client) {
 		for _, path := range []string{"team/app", "slow/app", "team/app", "slow/app", "other/app"} {
 			if _, _, err := c.Tags(t.Context(), path, 0, ""); (err == nil) == (path == "slow/app") {
 				t.Errorf("Tags(%s) = %v; want an error only for the slow project", path, err)
@@ -76,29 +80,31 @@ func TestATokenServiceThatHangsDelaysNoRequestForAnotherRepository(t *testing.T)
 	})
 }
 
-// The node cannot know yet that the challenges vary.
-func TestAFirstChallengeWhoseTokenServiceHangsFailsOneOtherRequest(t *testing.T) {
-	inProjects(t, func(t *testing.T, c *upstream.Client) {
+// After a single challenge, the client cannot know that token services differ between repositories. If the first token
+// service hangs, one request for another repository may fail, but the next request must succeed.
+func TestRealmRediscoveredAfterTimeout(t *testing.T) {
+	withProjectRealms(t, func(t *testing.T, c *upstream.Client) {
 		_, _, _ = c.Tags(t.Context(), "slow/app", 0, "")
 		_, _, _ = c.Tags(t.Context(), "team/app", 0, "")
 		if _, _, err := c.Tags(t.Context(), "team/app", 0, ""); err != nil {
-			t.Errorf("the second Tags(team/app) = %v; want no error", err)
+			t.Errorf("second Tags(team/app) = %v; want nil", err)
 		}
 	})
 }
 
-func TestClientsGetNoTokenServiceOfAnotherRepository(t *testing.T) {
-	inProjects(t, func(t *testing.T, c *upstream.Client) {
+func TestChallengeUsesPerRepositoryRealm(t *testing.T) {
+	withProjectRealms(t, func(t *testing.T, c *upstream.Client) {
 		for _, path := range []string{"team/app", "mallory/app"} {
 			if _, _, err := c.Tags(t.Context(), path, 0, ""); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		if got := c.Challenge("team/app"); !strings.Contains(got, "/token/team") {
-			t.Errorf("Challenge(team/app) = %s; want the token service of team", got)
+			t.Errorf("Challenge(team/app) = %s; want the realm /token/team", got)
 		}
 		if got := c.Challenge("other/app"); strings.Contains(got, "mallory") {
-			t.Errorf("Challenge(other/app) = %s; want no token service of another project", got)
+			t.Errorf("Challenge(other/app) = %s; want it to omit the realm of mallory/app", got)
 		}
 	})
 }

@@ -20,11 +20,11 @@ const (
 	bearerChallenge = "WWW-Authenticate: Bearer realm=\"http://registry.test/token\"\r\n"
 )
 
-// An expiringRegistry accepts one password, and the tokens for it.
+// An expiringRegistry accepts only its current password and the tokens issued for that password.
 type expiringRegistry struct {
 	challenge   string
-	status      int // for an old password or token
-	tokenStatus int // of the token service for an old password; 200: it issues a useless token
+	status      int // registry's response status for an outdated password or token
+	tokenStatus int // token service's response status for an outdated password; 200 issues an invalid token
 	password    string
 }
 
@@ -46,16 +46,16 @@ func (r *expiringRegistry) serve(q *http.Request, conn net.Conn) bool {
 	return reply(conn, r.status, "", "")
 }
 
-func TestAnExpiredPasswordIsReadAgainAtOnce(t *testing.T) {
+func TestSourceReloadedAfterPasswordExpires(t *testing.T) {
 	for name, c := range map[string]struct {
 		registry expiringRegistry
 		after    time.Duration
 	}{
-		"403 for the password": {expiringRegistry{challenge: basicChallenge, status: 403}, 2 * time.Second},
-		"403 for its token": {
+		"password rejected with 403": {expiringRegistry{challenge: basicChallenge, status: 403}, 2 * time.Second},
+		"token rejected with 403": {
 			expiringRegistry{challenge: bearerChallenge, status: 403, tokenStatus: 200}, 2 * time.Second,
 		},
-		"401 for its token": {
+		"token rejected with 401": {
 			expiringRegistry{challenge: bearerChallenge, status: 401, tokenStatus: 200}, 2 * time.Second,
 		},
 		"403 from the token service": {
@@ -63,38 +63,40 @@ func TestAnExpiredPasswordIsReadAgainAtOnce(t *testing.T) {
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			source := &changing{}
-			client := (&pipes{serve: c.registry.serve}).in(t, func(cfg *upstream.Config) {
+			source := &mutableSource{}
+			client := (&pipeNetwork{serve: c.registry.serve}).client(t, func(cfg *upstream.Config) {
 				cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*"), Source: source}}
 			})
+
 			for _, password := range []string{"first", "second"} {
 				source.set(password)
 				c.registry.password = password
 				if err := read(t.Context(), client, repo, digestOf(nil)); err != nil {
-					t.Errorf("%s: read with the %s password: %v", name, password, err)
+					t.Errorf("%s: read() with the %s password = %v; want nil", name, password, err)
 				}
 				time.Sleep(c.after)
 			}
+
 			c.registry.password = "unknown"
 			for range 3 {
-				if err := read(t.Context(), client, repo, digestOf(nil)); !refused(err) {
-					t.Errorf("%s: read with a wrong password = %v; want a refusal", name, err)
+				if err := read(t.Context(), client, repo, digestOf(nil)); !isAuthError(err) {
+					t.Errorf("%s: read() with a wrong password = %v; want an authorization error", name, err)
 				}
 			}
-			if got := source.times(); got != 3 {
-				t.Errorf("%s: the source was asked %d times; want 3", name, got)
+			if got := source.callCount(); got != 3 {
+				t.Errorf("%s: credential source was called %d times; want 3", name, got)
 			}
 		})
 	}
 }
 
-func TestARedirectToAnotherRegistryGetsAnAnonymousTokenThere(t *testing.T) {
-	var tokens atomic.Int64 // only the latest one is valid
+func TestRedirectTargetGetsAnonymousToken(t *testing.T) {
+	var tokens atomic.Int64 // Only the most recently issued token is valid.
 	other := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		authorization := q.Header.Get("Authorization")
 		switch {
 		case strings.HasPrefix(authorization, "Basic"), q.URL.Query().Has("account"):
-			t.Errorf("the other registry got credentials in %s", q.URL)
+			t.Errorf("redirect target received credentials in request %s; want none", q.URL)
 		case q.URL.Path == "/token":
 			_, _ = fmt.Fprintf(w, `{"token":"%d"}`, tokens.Add(1))
 		case authorization != fmt.Sprint("Bearer ", tokens.Load()), strings.Contains(q.URL.Path, "private"):
@@ -104,6 +106,7 @@ func TestARedirectToAnotherRegistryGetsAnAnonymousTokenThere(t *testing.T) {
 			_, _ = w.Write([]byte("data"))
 		}
 	})
+
 	front := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if _, _, ok := q.BasicAuth(); !ok && q.URL.Path != "/v2/" {
 			w.Header().Set("WWW-Authenticate", `Basic realm="x"`)
@@ -112,27 +115,33 @@ func TestARedirectToAnotherRegistryGetsAnAnonymousTokenThere(t *testing.T) {
 		}
 		http.Redirect(w, q, other.URL+q.URL.Path, http.StatusTemporaryRedirect)
 	})
+
 	c := client(t, front.URL, func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", password })
 	get := func(what string, wantTokens int64) {
 		t.Helper()
 		if err := read(t.Context(), c, repo, digestOf(nil)); err != nil || tokens.Load() != wantTokens {
-			t.Errorf("read %s = %v, with token %d; want token %d", what, err, tokens.Load(), wantTokens)
+			t.Errorf("read() %s = %v with token number %d; want nil with token number %d",
+				what, err, tokens.Load(), wantTokens)
 		}
 	}
-	get("the first time", 1)
-	get("again", 1)
+
+	get("without a cached token", 1)
+	get("with a cached token", 1)
+
 	tokens.Add(1)
 	get("after the token was revoked", 3)
+
 	if err := c.Ping(t.Context()); err != nil {
-		t.Errorf("Ping: %v", err)
+		t.Errorf("Ping() = %v; want nil", err)
 	}
 	if err := read(t.Context(), c, "team/private", digestOf(nil)); !errors.Is(err, oci.ErrUnavailable) {
-		t.Errorf("read of what the other registry refuses = %v; want ErrUnavailable", err)
+		t.Errorf("read() denied by the redirect target = %v; want ErrUnavailable", err)
 	}
 }
 
-// A token service that has locked an account responds with 429, and each further login prolongs the lock.
-func TestA429RenewsThePauseOfARefusedLogin(t *testing.T) {
+// A token service responds with 429 for a locked account. Each login attempt extends the lockout, so the client must
+// continue to back off.
+func TestLoginBackoffContinuesAfter429(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		registry := expiringRegistry{challenge: bearerChallenge, status: 401, tokenStatus: 401, password: "new"}
 		var logins atomic.Int64
@@ -142,11 +151,13 @@ func TestA429RenewsThePauseOfARefusedLogin(t *testing.T) {
 			}
 			return registry.serve(q, conn)
 		}
-		source := &changing{}
+
+		source := &mutableSource{}
 		source.set("old")
-		c := (&pipes{serve: countLogins}).in(t, func(cfg *upstream.Config) {
+		c := (&pipeNetwork{serve: countLogins}).client(t, func(cfg *upstream.Config) {
 			cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*"), Source: source}}
 		})
+
 		if err := read(t.Context(), c, repo, digestOf(nil)); !errors.Is(err, upstream.ErrFarmCredentials) {
 			t.Fatalf("read with the old password = %v; want ErrFarmCredentials", err)
 		}
@@ -158,13 +169,13 @@ func TestA429RenewsThePauseOfARefusedLogin(t *testing.T) {
 			_ = read(t.Context(), c, repo, digestOf(nil))
 		}
 		if got := logins.Load(); got != 3 {
-			t.Errorf("%d logins in 17.5 minutes; want 3", got)
+			t.Errorf("client made %d login attempts in 17.5 minutes; want 3", got)
 		}
 
 		source.set("new")
 		time.Sleep(5 * time.Second)
 		if err := read(t.Context(), c, repo, digestOf(nil)); err != nil {
-			t.Errorf("read with the new password: %v", err)
+			t.Errorf("read() with the new password = %v; want nil", err)
 		}
 	})
 }

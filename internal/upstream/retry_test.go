@@ -17,16 +17,17 @@ import (
 
 func defaultRetryWait(cfg *upstream.Config) { cfg.RetryWait = upstream.Default().RetryWait }
 
-func TestABlobThatAlwaysFailsIsRequestedFourTimes(t *testing.T) {
+func TestRetryStopsAfterFourAttempts(t *testing.T) {
 	for _, redirectIsCached := range []bool{false, true} {
 		h := startHub(t, hub.Config{})
-		d, _ := put(t, h, repo, 1000)
+		d, _ := putBlob(t, h, repo, 1000)
 		c := client(t, h.URL(), nil)
 		if redirectIsCached {
 			if err := read(t.Context(), c, repo, d); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		h.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: http.StatusBadGateway})
 		err := read(t.Context(), c, repo, d)
 		if got := h.Stats().Faulted; !errors.Is(err, oci.ErrUpstreamFailed) || got != 4 {
@@ -36,7 +37,7 @@ func TestABlobThatAlwaysFailsIsRequestedFourTimes(t *testing.T) {
 	}
 }
 
-func TestAGetAfterAFailedHeadHasNoRetriesOfItsOwn(t *testing.T) {
+func TestRetryBudgetSharedByHeadAndGet(t *testing.T) {
 	for name, call := range map[string]func(*upstream.Client) error{
 		"StatBlob": func(c *upstream.Client) error {
 			_, err := c.StatBlob(t.Context(), repo, digestOf(nil))
@@ -47,15 +48,19 @@ func TestAGetAfterAFailedHeadHasNoRetriesOfItsOwn(t *testing.T) {
 		r := serve(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
 		err := call(client(t, r.URL, nil))
 		if got := r.requests(); !errors.Is(err, oci.ErrUpstreamFailed) || len(got) != 5 {
-			t.Errorf("%s = %v after %v; want ErrUpstreamFailed after four HEADs and a GET", name, err, got)
+			t.Errorf("%s() = %v after requests %v; want ErrUpstreamFailed after 4 HEAD requests and 1 GET",
+				name, err, got)
 		}
 	}
 }
 
-// cutThenFail sends the first half of data. It then answers 502 until the outage is over, and counts these responses.
-func cutThenFail(data []byte, outage time.Duration, failures *int) *pipes {
-	half, end := len(data)/2, time.Now().Add(outage)
-	return &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+// truncateThenFail simulates a registry that disconnects after sending half of data. The registry then responds with
+// 502 until the outage is over, and counts these responses in failures.
+func truncateThenFail(data []byte, outage time.Duration, failures *int) *pipeNetwork {
+	half := len(data) / 2
+	end := time.Now().Add(outage)
+
+	return &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
 		switch {
 		case q.Header.Get("Range") == "":
 			fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(data), data[:half])
@@ -69,57 +74,64 @@ func cutThenFail(data []byte, outage time.Duration, failures *int) *pipes {
 	}}
 }
 
-func TestAStreamOutlastsAShortOutage(t *testing.T) {
+func TestStreamSurvivesShortOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		data, failures := random(200<<10), 0
-		c := cutThenFail(data, 3*time.Second, &failures).in(t, defaultRetryWait)
+		data := random(200 << 10)
+		failures := 0
+		c := truncateThenFail(data, 3*time.Second, &failures).client(t, defaultRetryWait)
+
 		if got, err := fetch(t.Context(), c, digestOf(data), 0, -1); err != nil || !bytes.Equal(got, data) {
-			t.Errorf("fetch = %d bytes, %v, after %d failures; want the blob", len(got), err, failures)
+			t.Errorf("fetch() = %d bytes, %v after %d failed requests; want the complete blob", len(got), err, failures)
 		}
 	})
 }
 
-func TestResumesAndRetriesDoNotMultiply(t *testing.T) {
+func TestRetryBudgetSharedAcrossResumes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		data, failures := random(200<<10), 0
-		c := cutThenFail(data, time.Hour, &failures).in(t, defaultRetryWait)
-		if _, err := fetch(t.Context(), c, digestOf(data), 0, -1); !errors.Is(err, oci.ErrUpstreamFailed) ||
-			failures != 6 {
+		data := random(200 << 10)
+		failures := 0
+		c := truncateThenFail(data, time.Hour, &failures).client(t, defaultRetryWait)
+
+		_, err := fetch(t.Context(), c, digestOf(data), 0, -1)
+		if !errors.Is(err, oci.ErrUpstreamFailed) || failures != 6 {
 			t.Errorf("fetch = %v after %d failures; want ErrUpstreamFailed after 6", err, failures)
 		}
 	})
 }
 
-func TestOnlyAnUpstreamThatWasReachedHasFailed(t *testing.T) {
+func TestErrUpstreamFailedExcludesDialErrors(t *testing.T) {
 	for effect, wantFailed := range map[hub.Effect]bool{hub.Refuse: false, hub.Status: true} {
 		h := startHub(t, hub.Config{})
 		h.MustFault(hub.Fault{Do: effect, Status: http.StatusBadGateway})
 		c := client(t, h.URL(), nil)
+
 		for range 3 {
 			err := read(t.Context(), c, repo, digestOf(nil))
 			if !errors.Is(err, oci.ErrUnavailable) || errors.Is(err, oci.ErrUpstreamFailed) != wantFailed {
-				t.Errorf("%s: read = %v; want ErrUnavailable, and ErrUpstreamFailed: %v", effect, err, wantFailed)
+				t.Errorf("%s: read() = %v; want ErrUnavailable with Is(ErrUpstreamFailed) = %v",
+					effect, err, wantFailed)
 			}
 		}
 	}
 }
 
-func TestMeasureBlobFindsTheSizeThatMatchesTheDigest(t *testing.T) {
+func TestMeasureBlobReturnsVerifiedSize(t *testing.T) {
 	const size = 300_000
 	for name, row := range map[string]struct {
 		fault      hub.Fault
 		inManifest int64
 		gets       int64
 	}{
-		"no length":        {hub.Fault{Do: hub.NoLength}, 0, 1},
-		"cut":              {hub.Fault{Do: hub.CutAt, At: 1000, Count: 1}, 0, 2},
-		"length too large": {hub.Fault{Do: hub.WrongHeader, At: 84}, 0, 1},
-		"extra bytes":      {hub.Fault{Do: hub.WrongLength, At: 84}, size, 1},
+		"missing Content-Length":   {hub.Fault{Do: hub.NoLength}, 0, 1},
+		"truncated response":       {hub.Fault{Do: hub.CutAt, At: 1000, Count: 1}, 0, 2},
+		"Content-Length too large": {hub.Fault{Do: hub.WrongHeader, At: 84}, 0, 1},
+		"trailing bytes":           {hub.Fault{Do: hub.WrongLength, At: 84}, size, 1},
 	} {
 		h := startHub(t, hub.Config{})
-		d, _ := put(t, h, repo, size)
+		d, _ := putBlob(t, h, repo, size)
 		row.fault.Kind = hub.Blob
 		h.MustFault(row.fault)
+
 		got, err := client(t, h.URL(), nil).MeasureBlob(t.Context(), repo, d, row.inManifest)
 		if gets := h.Stats().Blobs[d.String()].Gets; got != size || err != nil || gets != row.gets {
 			t.Errorf("%s: MeasureBlob = %d, %v after %d requests; want %d after %d",

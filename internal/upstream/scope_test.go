@@ -8,16 +8,18 @@ import (
 	"golang.org/x/net/http/httpproxy"
 )
 
-func TestAnUpstreamNamesOnlyAddressesAsNearAsItsOwn(t *testing.T) {
+// By default, a registry may direct the client only to addresses that are at least as public as its own address.
+func TestAddressGuardLimitsTargetScope(t *testing.T) {
 	cfg := Default()
 	cfg.URL = "https://registry.example"
 	cfg.AuthRealm = "https://auth.example/token"
 	private := cfg
 	private.PrivateRedirects = true
+
 	for name, c := range map[string]struct {
 		cfg      Config
-		registry string // its address
-		want     string // the addresses that it may name
+		registry string // registry's IP address
+		want     string // address scopes that the registry may redirect to
 	}{
 		"public":                            {cfg, "203.0.113.7", "public"},
 		"public, private redirects allowed": {private, "203.0.113.7", "public private"},
@@ -27,8 +29,9 @@ func TestAnUpstreamNamesOnlyAddressesAsNearAsItsOwn(t *testing.T) {
 	} {
 		g := newAddressGuard(c.cfg, &httpproxy.Config{HTTPProxy: c.cfg.Proxy})
 		if err := g.check("registry.example:443", netip.MustParseAddr(c.registry)); err != nil {
-			t.Errorf("%s: the registry itself: %v", name, err)
+			t.Errorf("%s: check(registry) = %v; want nil", name, err)
 		}
+
 		var got strings.Builder
 		for _, address := range []string{"198.51.100.1", "10.0.0.1", "169.254.169.254", "::ffff:127.0.0.1"} {
 			ip := netip.MustParseAddr(address)
@@ -36,26 +39,29 @@ func TestAnUpstreamNamesOnlyAddressesAsNearAsItsOwn(t *testing.T) {
 				got.WriteString(" " + scopeOf(ip).String())
 			}
 			if err := g.check("auth.example:443", ip); err != nil {
-				t.Errorf("%s: the token service of the configuration: %v", name, err)
+				t.Errorf("%s: check(configured token service) = %v; want nil", name, err)
 			}
 		}
-		if err := g.check("auth.example:22", netip.MustParseAddr("127.0.0.1")); err == nil &&
-			c.want != "public private link-local loopback" {
-			t.Errorf("%s: another port on the host of the token service is allowed", name)
+
+		err := g.check("auth.example:22", netip.MustParseAddr("127.0.0.1"))
+		if err == nil && c.want != "public private link-local loopback" {
+			t.Errorf("%s: check(port 22 on the token service's host) = nil; want an error", name)
 		}
 		if got.String() != " "+c.want {
-			t.Errorf("a registry with a %s address may name%s; want %s", name, got.String(), c.want)
+			t.Errorf("%s: allowed address scopes =%s; want %s", name, got.String(), c.want)
 		}
 	}
+
 	moved := newAddressGuard(cfg, &httpproxy.Config{})
 	for _, address := range []string{"203.0.113.7", "127.0.0.1"} {
 		if err := moved.check("registry.example:443", netip.MustParseAddr(address)); err != nil {
-			t.Errorf("the registry itself at %s: %v", address, err)
+			t.Errorf("check(registry at %s) = %v; want nil", address, err)
 		}
 	}
 	if err := moved.check("cdn.example:443", netip.MustParseAddr("127.0.0.1")); err == nil {
-		t.Error("a public registry may name loopback addresses once its own name has one")
+		t.Error("check(loopback CDN) = nil after DNS rebinding of a public registry; want an error")
 	}
+
 	for address, want := range map[string]scope{
 		"0.0.0.0":         scopeHost,
 		"127.9.9.9":       scopeHost,
@@ -67,7 +73,7 @@ func TestAnUpstreamNamesOnlyAddressesAsNearAsItsOwn(t *testing.T) {
 		"::ffff:10.0.0.1": scopePrivate,
 	} {
 		if got := scopeOf(netip.MustParseAddr(address)); got != want {
-			t.Errorf("scope of %s = %v; want %v", address, got, want)
+			t.Errorf("scopeOf(%s) = %v; want %v", address, got, want)
 		}
 	}
 }

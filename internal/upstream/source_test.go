@@ -20,10 +20,10 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// script writes a program into a folder.
-func script(t *testing.T, folder, name, text string) string {
+// script writes an executable shell script to dir and returns its path.
+func script(t *testing.T, dir, name, text string) string {
 	t.Helper()
-	path := filepath.Join(folder, name)
+	path := filepath.Join(dir, name)
 	if err := os.WriteFile(path, []byte("#!/bin/sh\n"+text+"\n"), 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -39,10 +39,10 @@ func write(t *testing.T, name, text string) string {
 	return path
 }
 
-// ann has the tests' password.
+// ann holds valid credentials for the test user.
 var ann = upstream.Credentials{Username: "ann", Password: password}
 
-func TestEachSourceReturnsItsCredentials(t *testing.T) {
+func TestSourceReturnsCredentials(t *testing.T) {
 	auth := base64.StdEncoding.EncodeToString([]byte("ann:" + password))
 	bin := t.TempDir()
 	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
@@ -50,6 +50,7 @@ func TestEachSourceReturnsItsCredentials(t *testing.T) {
 		echo '{"ServerURL":"registry.test","Username":"ann","Secret":"`+password+`"}'`)
 	script(t, bin, "docker-credential-identity", `echo '{"Username":"<token>","Secret":"refresh"}'`)
 	script(t, bin, "docker-credential-empty", `echo 'credentials not found in native keychain'; exit 1`)
+
 	config := func(text string) upstream.CredentialSource {
 		return upstream.DockerConfig(write(t, "config.json", text), "registry.test")
 	}
@@ -57,17 +58,18 @@ func TestEachSourceReturnsItsCredentials(t *testing.T) {
 		return upstream.DockerConfig(write(t, "config.json", `{"auths":{"`+key+`":{"auth":"`+auth+`"}}}`),
 			"https://index.docker.io/v1/")
 	}
+
 	for name, row := range map[string]struct {
 		source upstream.CredentialSource
 		want   upstream.Credentials
 	}{
-		"password file":    {upstream.PasswordFile("ann", write(t, "p", password+"\n")), ann},
-		"auths":            {config(`{"auths":{"registry.test":{"auth":"` + auth + `"}}}`), ann},
-		"auths with a URL": {config(`{"auths":{"https://registry.test/v2/":{"auth":"` + auth + `"}}}`), ann},
-		"auths in plain": {
+		"password file":       {upstream.PasswordFile("ann", write(t, "p", password+"\n")), ann},
+		"Docker config entry": {config(`{"auths":{"registry.test":{"auth":"` + auth + `"}}}`), ann},
+		"entry keyed by URL":  {config(`{"auths":{"https://registry.test/v2/":{"auth":"` + auth + `"}}}`), ann},
+		"entry with plaintext password": {
 			config(`{"auths":{"registry.test":{"username":"ann","password":"` + password + `"}}}`), ann,
 		},
-		"auths beside others": {
+		"multiple Docker config entries": {
 			config(`{"auths":{"registry.test/team":{"auth":"eDp5"},"a.test":{"auth":"eDp5"},"registry.test":{"auth":"` +
 				auth + `"}},"HttpHeaders":{}}`), ann,
 		},
@@ -78,105 +80,110 @@ func TestEachSourceReturnsItsCredentials(t *testing.T) {
 		"registry token": {
 			config(`{"auths":{"registry.test":{"registrytoken":"abc"}}}`), upstream.Credentials{Token: "abc"},
 		},
-		"helper of the host": {config(`{"credHelpers":{"registry.test":"good"},"credsStore":"empty"}`), ann},
-		"helper of all":      {config(`{"auths":{"registry.test":{}},"credsStore":"good"}`), ann},
-		"helper without it": {
+		"per-host helper": {config(`{"credHelpers":{"registry.test":"good"},"credsStore":"empty"}`), ann},
+		"default helper":  {config(`{"auths":{"registry.test":{}},"credsStore":"good"}`), ann},
+		"fallback from empty helper to config entry": {
 			config(`{"auths":{"registry.test":{"auth":"` + auth + `"}},"credsStore":"empty"}`), ann,
 		},
-		"docker's Hub": {hubConfig("https://index.docker.io/v1/"), ann},
-		"podman's Hub": {hubConfig("docker.io"), ann},
-		"helper":       {upstream.Helper("good", "registry.test"), ann},
-		"helper with identity": {
+		"Docker Hub entry from Docker": {hubConfig("https://index.docker.io/v1/"), ann},
+		"Docker Hub entry from Podman": {hubConfig("docker.io"), ann},
+		"credential helper":            {upstream.Helper("good", "registry.test"), ann},
+		"helper returns identity token": {
 			upstream.Helper("identity", "registry.test"), upstream.Credentials{IdentityToken: "refresh"},
 		},
-		"program": {upstream.Exec("", "echo", `{"username":"ann","password":"`+password+`"}`), ann},
-		"program with an end": {
+		"program prints JSON": {upstream.Exec("", "echo", `{"username":"ann","password":"`+password+`"}`), ann},
+		"program prints token with expiry": {
 			upstream.Exec("", "echo", `{"token":"abc","expiry":"2033-01-02T03:04:05Z"}`),
 			upstream.Credentials{Token: "abc", Expires: time.Date(2033, 1, 2, 3, 4, 5, 0, time.UTC)},
 		},
-		"program with a token": {upstream.Exec("", "echo", "abc"), upstream.Credentials{Token: "abc"}},
-		"program for a user":   {upstream.Exec("ann", "echo", password), ann},
+		"program prints token":    {upstream.Exec("", "echo", "abc"), upstream.Credentials{Token: "abc"}},
+		"program prints password": {upstream.Exec("ann", "echo", password), ann},
 	} {
 		if got, err := row.source.Credentials(t.Context()); err != nil || got != row.want {
-			t.Errorf("%s: %#v, %v; want %#v", name, got, err, row.want)
+			t.Errorf("%s: Credentials() = %#v, %v; want %#v", name, got, err, row.want)
 		}
 	}
 }
 
-func TestErrorsOfSourcesContainTheSourceAndNoSecret(t *testing.T) {
+// An error from a credential source describes the problem without revealing the password.
+func TestSourceErrorsOmitSecrets(t *testing.T) {
 	bin := t.TempDir()
 	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
 	script(t, bin, "docker-credential-loud", `echo "error: `+password+`"; echo "`+password+`" >&2; exit 3`)
 	script(t, bin, "docker-credential-odd", `echo '{"Username": "`+password+`'`)
 	script(t, bin, "docker-credential-empty", `echo '{}'`)
 	script(t, bin, "docker-credential-endless", `while :; do echo `+password+password+password+password+`; done`)
+
 	for name, row := range map[string]struct {
 		source upstream.CredentialSource
 		want   string
 	}{
-		"no file":              {upstream.PasswordFile("ann", "/nowhere/secret"), "/nowhere/secret"},
-		"empty file":           {upstream.PasswordFile("ann", write(t, "p", " \n")), "is empty"},
-		"no docker config":     {upstream.DockerConfig("/nowhere/config.json", "h"), "/nowhere/config.json"},
-		"broken docker config": {upstream.DockerConfig(write(t, "c.json", `{"auths":{"h":`+password), "h"), "c.json"},
-		"docker config without the host": {
+		"missing file":        {upstream.PasswordFile("ann", "/nowhere/secret"), "/nowhere/secret"},
+		"empty file":          {upstream.PasswordFile("ann", write(t, "p", " \n")), "is empty"},
+		"missing config file": {upstream.DockerConfig("/nowhere/config.json", "h"), "/nowhere/config.json"},
+		"invalid config file": {upstream.DockerConfig(write(t, "c.json", `{"auths":{"h":`+password), "h"), "c.json"},
+		"host missing from Docker config": {
 			upstream.DockerConfig(write(t, "c.json", `{"auths":{"h.test":{"auth":"eDp5"}}}`), "h"),
 			"no credentials for h",
 		},
-		"docker config with an odd entry": {
+		"malformed Docker config entry": {
 			upstream.DockerConfig(write(t, "c.json", `{"auths":{"h":{"auth":"`+password+`"}}}`), "h"), "entry for h",
 		},
-		"no helper":        {upstream.Helper("missing", "h"), "credential helper missing"},
-		"helper elsewhere": {upstream.Helper("../../evil", "h"), "invalid name"},
-		"helper that fails": {
+		"missing helper":      {upstream.Helper("missing", "h"), "credential helper missing"},
+		"path in helper name": {upstream.Helper("../../evil", "h"), "invalid name"},
+		"helper exits with error": {
 			upstream.Helper("loud", "h"), "credential helper loud: look up h: exit status 3",
 		},
-		"helper with odd JSON":       {upstream.Helper("odd", "h"), "credential helper odd"},
-		"helper without any":         {upstream.Helper("empty", "h"), "no credentials"},
-		"helper without end":         {upstream.Helper("endless", "h"), "output exceeds the limit"},
-		"no program":                 {upstream.Exec("", "/nowhere/program", password), "/nowhere/program"},
-		"program that says nothing":  {upstream.Exec("", "true", password), "neither"},
-		"program with odd JSON":      {upstream.Exec("", "echo", `{"username":"`+password), "invalid JSON"},
-		"program with several words": {upstream.Exec("", "echo", "it is "+password), "neither"},
+		"helper prints invalid JSON":   {upstream.Helper("odd", "h"), "credential helper odd"},
+		"helper has no credentials":    {upstream.Helper("empty", "h"), "no credentials"},
+		"helper output too large":      {upstream.Helper("endless", "h"), "output exceeds the limit"},
+		"missing program":              {upstream.Exec("", "/nowhere/program", password), "/nowhere/program"},
+		"program prints nothing":       {upstream.Exec("", "true", password), "neither"},
+		"program prints invalid JSON":  {upstream.Exec("", "echo", `{"username":"`+password), "invalid JSON"},
+		"program prints several words": {upstream.Exec("", "echo", "it is "+password), "neither"},
 	} {
 		got, err := row.source.Credentials(t.Context())
 		if err == nil || !strings.Contains(err.Error(), row.want) || got != (upstream.Credentials{}) {
-			t.Errorf("%s: %v, %v; want an error with %q", name, got, err, row.want)
+			t.Errorf("%s: Credentials() = %v, %v; want an error containing %q", name, got, err, row.want)
 			continue
 		}
 		if strings.Contains(err.Error(), password) {
-			t.Errorf("%s: the error shows a secret: %v", name, err)
+			t.Errorf("%s: Credentials() = %v; want an error that omits the password", name, err)
 		}
 	}
 }
 
-func TestAnIdentityTokenIsSentOnlyToTheTokenService(t *testing.T) {
-	h, private, _ := people(t, nil)
+func TestIdentityTokenSentOnlyToTokenService(t *testing.T) {
+	h, private, _ := startAuthHub(t, nil)
 	c := client(t, h.URL(), func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{{
 			Match:  pattern(t, "*"),
 			Source: upstream.Credentials{IdentityToken: upstream.Secret(h.IdentityToken("ann"))},
 		}}
 	})
+
 	for range 2 {
 		if err := read(t.Context(), c, secretRepo, private); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if by := h.Stats().ByUser["ann"]; by.Tokens != 1 {
-		t.Errorf("%d tokens for two reads; want 1", by.Tokens)
+		t.Errorf("2 downloads requested %d tokens; want 1", by.Tokens)
 	}
-	basic, private, _ := people(t, func(cfg *hub.Config) { cfg.Basic = true })
+
+	basic, private, _ := startAuthHub(t, func(cfg *hub.Config) { cfg.Basic = true })
 	c = client(t, basic.URL(), func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{
 			{Match: pattern(t, "*"), Source: upstream.Credentials{Username: "ann", IdentityToken: password}},
 		}
 	})
+
 	if err := read(t.Context(), c, secretRepo, private); !errors.Is(err, oci.ErrUnauthorized) {
-		t.Errorf("read at a registry that wants Basic = %v; want ErrUnauthorized", err)
+		t.Errorf("read() from a registry with Basic authentication = %v; want ErrUnauthorized", err)
 	}
 }
 
-func TestARegistryTokenIsSentUnchanged(t *testing.T) {
+func TestRegistryTokenSentUnchanged(t *testing.T) {
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.Header.Get("Authorization") != "Bearer abc" {
 			challengeTo(w, "http://"+q.Host+"/token")
@@ -187,159 +194,176 @@ func TestARegistryTokenIsSentUnchanged(t *testing.T) {
 	c := client(t, r.URL, func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*"), Source: upstream.Exec("", "echo", "abc")}}
 	})
+
 	for range 2 {
 		if err := read(t.Context(), c, repo, digestOf([]byte("data"))); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if n := len(r.requests()); n != 3 {
-		t.Errorf("requests = %v; want 3, none of them for a token", r.requests())
+		t.Errorf("requests = %v; want 3 blob requests and no token request", r.requests())
 	}
 }
 
-func TestAFailingSourceIsUnavailableAndNotUnauthorized(t *testing.T) {
-	h, private, public := people(t, nil)
+func TestSourceFailureReturnsErrUnavailable(t *testing.T) {
+	h, private, public := startAuthHub(t, nil)
 	c := client(t, h.URL(), func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{
 			{Match: pattern(t, "team/*"), Source: upstream.PasswordFile("ann", "/nowhere/secret")},
 		}
 	})
-	if err := read(t.Context(), c, secretRepo, private); !errors.Is(err, oci.ErrUnavailable) ||
-		!errors.Is(err, os.ErrNotExist) {
-		t.Errorf("read with a broken source = %v; want ErrUnavailable and its own error", err)
+
+	err := read(t.Context(), c, secretRepo, private)
+	if !errors.Is(err, oci.ErrUnavailable) || !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("read() with a missing password file = %v; want ErrUnavailable and os.ErrNotExist", err)
 	}
+
 	if err := read(t.Context(), c, repo, public); err != nil {
-		t.Errorf("read of what needs no credentials = %v", err)
+		t.Errorf("read(public blob) = %v; want nil", err)
 	}
 }
 
-// guarded is a registry in a bubble that wants Basic credentials, whose password changes.
-func guarded(t *testing.T, source upstream.CredentialSource, now *string) (c *upstream.Client, refusals *atomic.Int64) {
+// basicAuthClient returns a client for an in-memory registry that requires Basic authentication with *validPassword.
+// It also returns a counter of rejected requests.
+func basicAuthClient(
+	t *testing.T, source upstream.CredentialSource, validPassword *string,
+) (c *upstream.Client, rejections *atomic.Int64) {
 	t.Helper()
-	refusals = new(atomic.Int64)
-	p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
-		if _, pass, _ := q.BasicAuth(); pass != *now {
-			refusals.Add(1)
+	rejections = new(atomic.Int64)
+	p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
+		if _, pass, _ := q.BasicAuth(); pass != *validPassword {
+			rejections.Add(1)
 			return reply(conn, 401, "WWW-Authenticate: Basic realm=\"x\"\r\n", "")
 		}
 		return reply(conn, 200, "", "data")
 	}}
-	c = p.in(t, func(cfg *upstream.Config) {
+
+	c = p.client(t, func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*"), Source: source}}
 	})
-	return c, refusals
+	return c, rejections
 }
 
-func TestASourceIsCalledAgainAfterMinutesOrARefusal(t *testing.T) {
+func TestSourceReloadedAfterTTLOrRejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		source := &changing{}
+		source := &mutableSource{}
 		source.set("first")
-		now := "first"
-		c, refusals := guarded(t, source, &now)
-		get := func(what string, wantAsked int) {
+		validPassword := "first"
+		c, rejections := basicAuthClient(t, source, &validPassword)
+		get := func(what string, wantCalls int) {
 			t.Helper()
 			if err := read(t.Context(), c, repo, digestOf(nil)); err != nil {
-				t.Fatalf("%s: %v", what, err)
+				t.Fatalf("%s: read() = %v; want nil", what, err)
 			}
-			if source.times() != wantAsked {
-				t.Fatalf("%s: the source was asked %d times; want %d", what, source.times(), wantAsked)
+			if source.callCount() != wantCalls {
+				t.Fatalf("%s: credential source was called %d times; want %d", what, source.callCount(), wantCalls)
 			}
 		}
-		get("the first time", 1)
+
+		get("first download", 1)
 		time.Sleep(4 * time.Minute)
 		get("after 4 minutes", 1)
 		time.Sleep(2 * time.Minute)
 		get("after 6 minutes", 2)
+
 		time.Sleep(2 * time.Second)
 		source.set("second")
-		now = "second"
-		refusals.Store(0)
-		get("after a change at both ends", 3)
-		if refusals.Load() != 1 {
-			t.Errorf("the registry refused %d requests; want 1, with the old password", refusals.Load())
+		validPassword = "second"
+		rejections.Store(0)
+		get("after password rotation", 3)
+		if rejections.Load() != 1 {
+			t.Errorf("registry rejected %d requests after password rotation; want 1", rejections.Load())
 		}
-		now = "third" // which the source does not know
+
+		validPassword = "third" // The credential source still returns the previous password.
 		time.Sleep(2 * time.Second)
 		for range 3 {
 			if err := read(t.Context(), c, repo, digestOf(nil)); !errors.Is(err, oci.ErrUnauthorized) {
 				t.Fatalf("read with a wrong password = %v; want ErrUnauthorized", err)
 			}
 		}
-		if source.times() != 4 {
-			t.Errorf("the source was asked %d times; want 4: once a second at most for what is refused", source.times())
+		if source.callCount() != 4 {
+			t.Errorf("credential source was called %d times; want 4 (at most once per second)", source.callCount())
 		}
 	})
 }
 
-func TestExpiringCredentialsAreRenewedInTime(t *testing.T) {
+func TestSourceReloadedBeforeCredentialsExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		asked := 0
+		calls := 0
 		source := sourceFunc(func(context.Context) (upstream.Credentials, error) {
-			asked++
+			calls++
 			return upstream.Credentials{Username: "ann", Password: "x", Expires: time.Now().Add(time.Minute)}, nil
 		})
-		now := "x"
-		c, _ := guarded(t, source, &now)
+		validPassword := "x"
+		c, _ := basicAuthClient(t, source, &validPassword)
+
 		for range 7 {
 			if err := read(t.Context(), c, repo, digestOf(nil)); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(20 * time.Second)
 		}
-		if asked != 3 {
-			t.Errorf("credentials of a minute were asked for %d times in two; want 3", asked)
+
+		if calls != 3 {
+			t.Errorf("credential source was called %d times in 2m with a 1m expiry; want 3", calls)
 		}
 	})
 }
 
-func TestAFailingSourceIsCalledAtMostOnceASecond(t *testing.T) {
+func TestSourceFailureCachedForOneSecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		asked := 0
-		broken := errors.New("helper is not installed")
+		calls := 0
+		errSource := errors.New("helper is not installed")
 		source := sourceFunc(func(context.Context) (upstream.Credentials, error) {
-			asked++
-			return upstream.Credentials{}, broken
+			calls++
+			return upstream.Credentials{}, errSource
 		})
-		now := "x"
-		c, _ := guarded(t, source, &now)
+		validPassword := "x"
+		c, _ := basicAuthClient(t, source, &validPassword)
+
 		for range 10 {
-			if err := read(t.Context(), c, repo, digestOf(nil)); !errors.Is(err, broken) ||
-				!errors.Is(err, oci.ErrUnavailable) {
-				t.Fatalf("read = %v; want the source's error, as unavailable", err)
+			err := read(t.Context(), c, repo, digestOf(nil))
+			if !errors.Is(err, errSource) || !errors.Is(err, oci.ErrUnavailable) {
+				t.Fatalf("read() = %v; want ErrUnavailable wrapping the credential source's error", err)
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
-		if asked != 1 {
-			t.Errorf("a broken source was asked %d times in a second; want once", asked)
+
+		if calls != 1 {
+			t.Errorf("failing credential source was called %d times in 1s; want 1", calls)
 		}
 	})
 }
 
-func TestASourceThatHangsBlocksNoCallerForLong(t *testing.T) {
+func TestSourceTimeoutUnblocksAllCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var asked atomic.Int64
+		var calls atomic.Int64
 		source := sourceFunc(func(ctx context.Context) (upstream.Credentials, error) {
-			asked.Add(1)
+			calls.Add(1)
 			<-ctx.Done()
 			return upstream.Credentials{}, ctx.Err()
 		})
-		now := "x"
-		c, _ := guarded(t, source, &now)
+		validPassword := "x"
+		c, _ := basicAuthClient(t, source, &validPassword)
+
 		began := time.Now()
 		done := make(chan error, 5)
 		for range 5 {
 			go func() { done <- read(t.Context(), c, repo, digestOf(nil)) }()
 		}
+
 		for range 5 {
 			if err := <-done; !errors.Is(err, oci.ErrUnavailable) {
 				t.Errorf("read = %v; want ErrUnavailable", err)
 			}
 		}
-		if took := time.Since(began); took > 15*time.Second || asked.Load() != 1 {
-			t.Errorf("five callers waited %v and asked %d times; want at most the timeout of the source, and once",
-				took, asked.Load())
+		if took := time.Since(began); took > 15*time.Second || calls.Load() != 1 {
+			t.Errorf("5 downloads took %v and called the credential source %d times; want at most 15s and 1 call",
+				took, calls.Load())
 		}
-		time.Sleep(15 * time.Second) // the question itself ends
+
+		time.Sleep(15 * time.Second) // Wait for the call to the credential source to time out.
 	})
 }
 
@@ -347,13 +371,13 @@ type sourceFunc func(ctx context.Context) (upstream.Credentials, error)
 
 func (f sourceFunc) Credentials(ctx context.Context) (upstream.Credentials, error) { return f(ctx) }
 
-func TestRulesWithoutASourceOrAPatternAreReported(t *testing.T) {
+func TestValidateRejectsIncompleteRules(t *testing.T) {
 	cfg := upstream.Default()
 	cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*")}, {Source: ann}}
 	err := cfg.Validate()
 	for i := range 2 {
 		if want := fmt.Sprintf("rule %d must have both", i+1); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Validate = %v; want %q", err, want)
+			t.Errorf("Validate() = %v; want an error containing %q", err, want)
 		}
 	}
 }

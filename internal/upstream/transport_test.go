@@ -15,7 +15,8 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// A renewingRegistry can change its CA. It refuses all logins, and closes each connection after one response.
+// A renewingRegistry is a registry whose CA can be replaced. It rejects all credentials and closes each connection
+// after one response.
 type renewingRegistry struct {
 	url           string
 	tls           atomic.Pointer[tls.Config]
@@ -30,6 +31,7 @@ func startRenewingRegistry(t *testing.T) *renewingRegistry {
 	server.TLS = &tls.Config{
 		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return r.tls.Load(), nil },
 	}
+
 	server.StartTLS()
 	t.Cleanup(server.Close)
 	r.url = server.URL
@@ -67,42 +69,48 @@ func (r *renewingRegistry) renew(t *testing.T, caFile string) {
 	r.tls.Store(config)
 }
 
-func TestARenewedCAFailsNoRequestAndCausesNoLogin(t *testing.T) {
-	registry, caFile := startRenewingRegistry(t), filepath.Join(t.TempDir(), "ca.pem")
+// The client picks up a renewed CA without failing any request or discarding its cached authentication state.
+func TestTLSReloadsRenewedCA(t *testing.T) {
+	registry := startRenewingRegistry(t)
+	caFile := filepath.Join(t.TempDir(), "ca.pem")
 	registry.renew(t, caFile)
 	farm := client(t, registry.url, func(cfg *upstream.Config) {
 		cfg.CAFile = caFile
 		cfg.Username = "ann"
 		cfg.Password = password
 	})
+
 	readAll := func(when string) {
 		var reads sync.WaitGroup
 		for range 6 {
 			reads.Go(func() {
 				if err := read(t.Context(), farm.As(upstream.Anonymous()), repo, digestOf(nil)); err != nil {
-					t.Errorf("anonymous read %s: %v", when, err)
+					t.Errorf("anonymous read() %s = %v; want nil", when, err)
 				}
 			})
 		}
 		reads.Wait()
+
 		if err := read(t.Context(), farm, repo, digestOf(nil)); !errors.Is(err, upstream.ErrFarmCredentials) {
-			t.Errorf("the farm's read %s = %v; want ErrFarmCredentials", when, err)
+			t.Errorf("read() as the farm %s = %v; want ErrFarmCredentials", when, err)
 		}
 	}
-	readAll("before the renewal")
+	readAll("before CA renewal")
 
 	registry.tokenRequests.Store(0)
 	registry.renew(t, caFile)
-	readAll("after the renewal")
+	readAll("after CA renewal")
 	if got := registry.tokenRequests.Load(); got != 0 {
-		t.Errorf("%d token requests after the renewal; want none", got)
+		t.Errorf("client sent %d token requests after CA renewal; want 0", got)
 	}
 }
 
-func TestACertificateErrorIsFinalWhileTheCAsAreUnchanged(t *testing.T) {
-	registry, caFile := startRenewingRegistry(t), filepath.Join(t.TempDir(), "ca.pem")
+func TestTLSErrorNotRetriedIfCAsUnchanged(t *testing.T) {
+	registry := startRenewingRegistry(t)
+	caFile := filepath.Join(t.TempDir(), "ca.pem")
 	registry.renew(t, caFile)
 	registry.renew(t, caFile+".unknown")
+
 	for _, file := range []string{caFile, ""} {
 		c := client(t, registry.url, func(cfg *upstream.Config) {
 			cfg.CAFile = file

@@ -23,20 +23,21 @@ import (
 
 const password = "correct-horse-battery"
 
-// challengeTo answers 401 and names a token service.
+// challengeTo responds with status 401 and a Bearer challenge that points to the token service at realm.
 func challengeTo(w http.ResponseWriter, realm string) {
 	w.Header().Set("WWW-Authenticate", fmt.Sprintf(`Bearer realm=%q,service="s"`, realm))
 	w.WriteHeader(http.StatusUnauthorized)
 }
 
-// P6.
-func TestCredentialsAreNotSentToAForeignTokenService(t *testing.T) {
-	stolen := ""
+// The client sends credentials to a token service in another domain only if AuthRealm specifies that host (P6).
+func TestCredentialsNotSentToUntrustedRealm(t *testing.T) {
+	received := ""
 	foreign := serve(t, func(w http.ResponseWriter, q *http.Request) {
-		stolen += q.Header.Get("Authorization") + q.URL.RawQuery
+		received += q.Header.Get("Authorization") + q.URL.RawQuery
 		_, _ = w.Write([]byte(`{"token":"t"}`))
 	})
-	// Another name for this machine, so that it is another host.
+
+	// The client treats localhost and 127.0.0.1 as different hosts.
 	realm := strings.Replace(foreign.URL, "127.0.0.1", "localhost", 1)
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.Header.Get("Authorization") == "" {
@@ -45,74 +46,89 @@ func TestCredentialsAreNotSentToAForeignTokenService(t *testing.T) {
 		}
 		_, _ = w.Write([]byte("data"))
 	})
-	as := func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", password }
-	if _, err := fetch(t.Context(), client(t, r.URL, as), digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
+
+	withUser := func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", password }
+	_, err := fetch(t.Context(), client(t, r.URL, withUser), digestOf(nil), 0, -1)
+	if !errors.Is(err, oci.ErrUnauthorized) {
 		t.Errorf("fetch with credentials = %v; want ErrUnauthorized", err)
 	}
 	if len(foreign.requests()) != 0 {
-		t.Errorf("the foreign token service was asked: %v", stolen)
+		t.Errorf("untrusted token service received a request with %q; want no requests", received)
 	}
+
 	if _, err := fetch(t.Context(), client(t, r.URL, nil), digestOf([]byte("data")), 0, -1); err != nil {
-		t.Errorf("anonymous fetch = %v; want none: there is nothing to steal", err)
+		t.Errorf("anonymous fetch() = %v; want nil", err)
 	}
-	if strings.Contains(stolen, password) || strings.Contains(stolen, "Basic") {
-		t.Errorf("an anonymous token request carried %q", stolen)
+	if strings.Contains(received, password) || strings.Contains(received, "Basic") {
+		t.Errorf("anonymous token request contained %q; want no credentials", received)
 	}
-	allowed := client(t, r.URL, func(cfg *upstream.Config) { as(cfg); cfg.AuthRealm = "http://localhost/token" })
+
+	allowed := client(t, r.URL, func(cfg *upstream.Config) {
+		withUser(cfg)
+		cfg.AuthRealm = "http://localhost/token"
+	})
 	if _, err := fetch(t.Context(), allowed, digestOf([]byte("data")), 0, -1); err != nil {
-		t.Errorf("fetch with the token service of AuthRealm = %v", err)
+		t.Errorf("fetch() with AuthRealm set = %v; want nil", err)
 	}
-	if want := base64.StdEncoding.EncodeToString([]byte("ann:" + password)); !strings.Contains(stolen, "Basic "+want) {
-		t.Errorf("the token service of AuthRealm got %q; want Basic credentials", stolen)
+	want := base64.StdEncoding.EncodeToString([]byte("ann:" + password))
+	if !strings.Contains(received, "Basic "+want) {
+		t.Errorf("token service at AuthRealm received %q; want Basic credentials", received)
 	}
 }
 
-func TestATokenServiceOrRedirectWithoutTLSIsRefused(t *testing.T) {
+// An HTTPS registry cannot send the client to a token service or a redirect target that uses plain HTTP.
+func TestTLSRequiredForTokensAndRedirects(t *testing.T) {
 	tokens := serve(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(`{"token":"t"}`)) })
 	config, ca, err := hub.SelfSigned("127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		challengeTo(w, tokens.URL)
 	}))
 	r.TLS = config
 	r.StartTLS()
 	defer r.Close()
+
 	file := filepath.Join(t.TempDir(), "ca.pem")
 	if err := os.WriteFile(file, ca, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	c := client(t, r.URL, func(cfg *upstream.Config) { cfg.CAFile = file })
+
 	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
 		t.Errorf("fetch = %v; want ErrUnauthorized", err)
 	}
+
 	r.Config.Handler = http.RedirectHandler(tokens.URL, http.StatusTemporaryRedirect)
-	_, _ = fetch(t.Context(), c, digestOf(nil), 0, -1) // still with what was learned, which is forgotten by that
+	_, _ = fetch(t.Context(), c, digestOf(nil), 0, -1) // This request uses the cached challenge and then discards it.
 	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnavailable) {
-		t.Errorf("fetch with a redirect = %v; want ErrUnavailable", err)
+		t.Errorf("fetch() with a redirect to plain HTTP = %v; want ErrUnavailable", err)
 	}
 	if got := tokens.requests(); len(got) != 0 {
-		t.Errorf("the host without TLS was asked: %v", got)
+		t.Errorf("plain HTTP server received requests %v; want none", got)
 	}
-	r2 := client(t, r.URL, nil)
-	if err := r2.Ping(t.Context()); !errors.Is(err, oci.ErrUnavailable) {
+
+	withoutCA := client(t, r.URL, nil)
+	if err := withoutCA.Ping(t.Context()); !errors.Is(err, oci.ErrUnavailable) {
 		t.Errorf("Ping without the CA = %v; want ErrUnavailable", err)
 	}
-	if n := r2.Stats().Retries; n != 0 {
-		t.Errorf("a certificate that is not trusted was tried %d times more; want 0", n)
+	if n := withoutCA.Stats().Retries; n != 0 {
+		t.Errorf("Stats().Retries = %d for an untrusted certificate; want 0", n)
 	}
 }
 
-func TestABearerTokenDoesNotFollowARedirect(t *testing.T) {
+func TestRedirectToOtherOriginOmitsToken(t *testing.T) {
 	var mu sync.Mutex
 	seen := map[string]string{}
-	note := func(who string, q *http.Request) {
+	record := func(server string, q *http.Request) {
 		mu.Lock()
 		defer mu.Unlock()
-		seen[who] += q.Header.Get("Authorization") + q.Header.Get("Cookie") + q.Header.Get("Referer")
+		seen[server] += q.Header.Get("Authorization") + q.Header.Get("Cookie") + q.Header.Get("Referer")
 	}
-	cdn := serve(t, func(w http.ResponseWriter, q *http.Request) { note("cdn", q); _, _ = w.Write([]byte("data")) })
+
+	cdn := serve(t, func(w http.ResponseWriter, q *http.Request) { record("cdn", q); _, _ = w.Write([]byte("data")) })
 	var r *registry
 	r = serve(t, func(w http.ResponseWriter, q *http.Request) {
 		switch {
@@ -122,24 +138,25 @@ func TestABearerTokenDoesNotFollowARedirect(t *testing.T) {
 			challengeTo(w, r.URL+"/token")
 		case strings.HasPrefix(q.URL.Path, "/v2/"):
 			http.Redirect(w, q, "/here", http.StatusFound)
-		default: // the same origin: the token may be seen
-			note("registry", q)
+		default: // A redirect within the registry's origin keeps the token.
+			record("registry", q)
 			http.Redirect(w, q, cdn.URL+"/x?signature=secret", http.StatusTemporaryRedirect)
 		}
 	})
 	c := client(t, r.URL, func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", password })
+
 	got, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1)
 	if err != nil || string(got) != "data" {
-		t.Errorf("fetch = %q, %v; want data", got, err)
+		t.Errorf(`fetch() = %q, %v; want "data", nil`, got, err)
 	}
 	if seen["cdn"] != "" || seen["registry"] != "Bearer sesame" {
-		t.Errorf("seen = %q; want the token at the registry's own origin only", seen)
+		t.Errorf("headers received by each server = %q; want only the registry to receive the token", seen)
 	}
 }
 
-func TestRedirectsAreLimitedAndKeepTLS(t *testing.T) {
-	for location, wanted := range map[string]int{
-		"/v2/loop":                      6, // the registry's own answer and 5 hops
+func TestRedirectLoopOrInvalidTargetFails(t *testing.T) {
+	for location, wantRequests := range map[string]int{
+		"/v2/loop":                      6, // The client sends the initial request and follows 5 redirects.
 		"ftp://127.0.0.1/x":             1,
 		"":                              1,
 		"http://user:secret@127.0.0.1/": 1,
@@ -150,49 +167,52 @@ func TestRedirectsAreLimitedAndKeepTLS(t *testing.T) {
 			w.WriteHeader(http.StatusTemporaryRedirect)
 		})
 		c := client(t, r.URL, nil)
+
 		_, err := fetch(t.Context(), c, digestOf(nil), 0, -1)
 		if !errors.Is(err, oci.ErrUnavailable) || strings.Contains(err.Error(), "secret") {
-			t.Errorf("redirect to %q: %v; want ErrUnavailable that repeats no secret", location, err)
+			t.Errorf("fetch() with a redirect to %q = %v; want ErrUnavailable without the password", location, err)
 		}
-		if n := len(r.requests()); n != wanted {
-			t.Errorf("redirect to %q: %d requests; want %d", location, n, wanted)
+		if n := len(r.requests()); n != wantRequests {
+			t.Errorf("fetch() with a redirect to %q sent %d requests; want %d", location, n, wantRequests)
 		}
 	}
 }
 
-func TestInvalidTokenResponsesAreUnavailable(t *testing.T) {
-	for name, answer := range map[string]string{
-		"garbage":       `<html>`,
-		"cut":           `{"token":"abc`,
-		"no token":      `{"expires_in":300}`,
-		"line break":    `{"token":"a\r\nX-Evil: 1"}`,
-		"huge":          `{"token":"` + strings.Repeat("x", 1<<20) + `"}`,
-		"large token":   `{"token":"` + strings.Repeat("x", 100<<10) + `"}`,
-		"another shape": `["token"]`,
+func TestTokenInvalidResponseOrRealmFails(t *testing.T) {
+	for name, response := range map[string]string{
+		"not JSON":            `<html>`,
+		"truncated JSON":      `{"token":"abc`,
+		"missing token":       `{"expires_in":300}`,
+		"line break in token": `{"token":"a\r\nX-Evil: 1"}`,
+		"oversized response":  `{"token":"` + strings.Repeat("x", 1<<20) + `"}`,
+		"oversized token":     `{"token":"` + strings.Repeat("x", 100<<10) + `"}`,
+		"JSON array":          `["token"]`,
 	} {
 		var r *registry
 		r = serve(t, func(w http.ResponseWriter, q *http.Request) {
 			if q.URL.Path == "/token" {
-				_, _ = w.Write([]byte(answer))
+				_, _ = w.Write([]byte(response))
 				return
 			}
 			challengeTo(w, r.URL+"/token")
 		})
-		if _, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1); !errors.Is(err,
-			oci.ErrUnavailable) {
+
+		_, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1)
+		if !errors.Is(err, oci.ErrUnavailable) {
 			t.Errorf("%s: fetch = %v; want ErrUnavailable", name, err)
 		}
 	}
+
 	for _, realm := range []string{"", "/token", "ftp://127.0.0.1/", "http://%zz", "http://u:p@127.0.0.1/token"} {
 		r := serve(t, func(w http.ResponseWriter, _ *http.Request) { challengeTo(w, realm) })
-		if _, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1); !errors.Is(err,
-			oci.ErrUnavailable) {
+		_, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1)
+		if !errors.Is(err, oci.ErrUnavailable) {
 			t.Errorf("realm %q: fetch = %v; want ErrUnavailable", realm, err)
 		}
 	}
 }
 
-func TestA401WithANewTokenIsFinal(t *testing.T) {
+func TestTokenRenewalStopsAfterRepeated401(t *testing.T) {
 	var r *registry
 	r = serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.URL.Path == "/token" {
@@ -202,22 +222,24 @@ func TestA401WithANewTokenIsFinal(t *testing.T) {
 		challengeTo(w, r.URL+"/token")
 	})
 	c := client(t, r.URL, nil)
+
 	for range 2 {
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
 			t.Errorf("fetch = %v; want ErrUnauthorized", err)
 		}
 	}
 	if n := len(r.requests()); n > 8 {
-		t.Errorf("%d requests for two fetches; want at most 8", n)
+		t.Errorf("2 downloads sent %d requests; want at most 8", n)
 	}
-	none := serve(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusUnauthorized) })
-	if _, err := fetch(t.Context(), client(t, none.URL, nil), digestOf(nil), 0, -1); !errors.Is(err,
-		oci.ErrUnauthorized) {
-		t.Errorf("fetch of a 401 without a challenge = %v; want ErrUnauthorized", err)
+
+	noChallenge := serve(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusUnauthorized) })
+	_, err := fetch(t.Context(), client(t, noChallenge.URL, nil), digestOf(nil), 0, -1)
+	if !errors.Is(err, oci.ErrUnauthorized) {
+		t.Errorf("fetch() after a 401 without a challenge = %v; want ErrUnauthorized", err)
 	}
 }
 
-func TestBasicCredentialsAreSentAfterAChallenge(t *testing.T) {
+func TestCredentialsSentAfterBasicChallenge(t *testing.T) {
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if user, pass, ok := q.BasicAuth(); !ok || user != "ann" || pass != password {
 			w.Header().Set("WWW-Authenticate", `Basic realm="x"`)
@@ -226,15 +248,17 @@ func TestBasicCredentialsAreSentAfterAChallenge(t *testing.T) {
 		}
 		_, _ = w.Write([]byte("data"))
 	})
+
 	c := client(t, r.URL, func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", password })
 	for range 2 {
 		if got, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1); err != nil || string(got) != "data" {
-			t.Errorf("fetch = %q, %v; want data", got, err)
+			t.Errorf(`fetch() = %q, %v; want "data", nil`, got, err)
 		}
 	}
 	if n := len(r.requests()); n != 3 {
-		t.Errorf("%d requests; want 3: one to learn, then one each", n)
+		t.Errorf("2 downloads sent %d requests; want 3, including the initial challenge", n)
 	}
+
 	wrong := client(t, r.URL, func(cfg *upstream.Config) { cfg.Username, cfg.Password = "ann", "x" })
 	for range 2 {
 		if _, err := fetch(t.Context(), wrong, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
@@ -242,22 +266,24 @@ func TestBasicCredentialsAreSentAfterAChallenge(t *testing.T) {
 		}
 	}
 	if n := len(r.requests()); n != 6 {
-		t.Errorf("%d requests after two with a wrong password; want 6: what was refused is not sent again", n)
+		t.Errorf("registry received %d requests in total; want 6, with no retries for the wrong password", n)
 	}
+
 	if _, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnauthorized) {
 		t.Errorf("fetch without a password = %v; want ErrUnauthorized", err)
 	}
 }
 
-// P6.
-func TestCredentialsAreInNoErrorAndNoLog(t *testing.T) {
-	// The upstream repeats everything that it is sent, wherever it can.
+// The password never appears in errors, logs or a formatted configuration (P6).
+func TestCredentialsAbsentFromErrorsAndLogs(t *testing.T) {
+	// The upstream echoes the credentials in its headers, tokens and error responses.
 	var r *registry
 	step := 0
 	r = serve(t, func(w http.ResponseWriter, q *http.Request) {
 		step++
 		echo := q.Header.Get("Authorization") + " " + password
 		w.Header().Set("X-Echo", echo)
+
 		switch {
 		case q.Header.Get("Authorization") == "" && q.URL.Path != "/token":
 			challengeTo(w, r.URL+"/token")
@@ -268,7 +294,8 @@ func TestCredentialsAreInNoErrorAndNoLog(t *testing.T) {
 			fmt.Fprintf(w, `{"errors":[{"code":%q,"message":%q}]}`, echo, echo)
 		}
 	})
-	log := &logged{}
+
+	log := &logBuffer{}
 	cfg := upstream.Default()
 	cfg.URL = r.URL
 	cfg.Username = "ann"
@@ -279,35 +306,38 @@ func TestCredentialsAreInNoErrorAndNoLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	var text strings.Builder
 	for range 12 {
 		_, err := fetch(t.Context(), c, digestOf(nil), 0, -1)
 		_, _, _, err2 := c.Manifest(t.Context(), repo, "1", nil)
 		fmt.Fprintln(&text, err, err2)
 	}
+
 	fmt.Fprintf(&text, "%v %+v %#v", cfg, cfg, cfg.Password)
 	slog.New(slog.NewTextHandler(log, nil)).Info("config", "password", cfg.Password, "all", cfg)
 	bad := cfg
 	bad.URL = "http://ann:" + password + "@host:x/"
 	bad.Proxy = "gopher://ann:" + password + "@proxy"
 	fmt.Fprintln(&text, bad.Validate())
+
 	all := text.String() + log.String()
-	coded := base64.StdEncoding.EncodeToString([]byte("ann:" + password))
-	if strings.Contains(all, password) || strings.Contains(all, coded) {
-		t.Errorf("the password shows in:\n%s", all)
+	encoded := base64.StdEncoding.EncodeToString([]byte("ann:" + password))
+	if strings.Contains(all, password) || strings.Contains(all, encoded) {
+		t.Errorf("output contains the password; want it redacted:\n%s", all)
 	}
 	if !strings.Contains(log.String(), "retrying") {
-		t.Errorf("the log says nothing of retries, so this test proves nothing:\n%s", log)
+		t.Errorf("log contains no retry message; want at least one:\n%s", log)
 	}
 }
 
-func TestStatusesBecomeTheDocumentedErrors(t *testing.T) {
+func TestStatusCodesMapToDocumentedErrors(t *testing.T) {
 	status := 0
 	headers := http.Header{}
 	body := ""
 	var requests atomic.Int64
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
-		if q.URL.Path == "/v2/" { // a probe
+		if q.URL.Path == "/v2/" { // Health probes are not counted.
 			return
 		}
 		requests.Add(1)
@@ -316,6 +346,7 @@ func TestStatusesBecomeTheDocumentedErrors(t *testing.T) {
 		_, _ = w.Write([]byte(body))
 	})
 	c := client(t, r.URL, nil)
+
 	for _, row := range []struct {
 		status   int
 		body     string
@@ -338,28 +369,31 @@ func TestStatusesBecomeTheDocumentedErrors(t *testing.T) {
 		status = row.status
 		body = row.body
 		before := int(requests.Load())
+
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, row.want) {
-			t.Errorf("status %d %s: %v; want %v", row.status, row.body, err, row.want)
+			t.Errorf("fetch() with status %d and body %q = %v; want %v", row.status, row.body, err, row.want)
 		}
 		if n := int(requests.Load()) - before; n != row.requests {
-			t.Errorf("status %d: %d requests; want %d", row.status, n, row.requests)
+			t.Errorf("fetch() with status %d sent %d requests; want %d", row.status, n, row.requests)
 		}
 	}
+
 	status = 503
 	body = ""
 	headers = http.Header{"Retry-After": {"30"}}
-	before, began := int(requests.Load()), time.Now()
-	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnavailable) ||
-		int(requests.Load()) != before+1 {
-		t.Errorf("503 with Retry-After 30: %v after %d requests; want ErrUnavailable after 1",
+	before := int(requests.Load())
+	began := time.Now()
+	_, err := fetch(t.Context(), c, digestOf(nil), 0, -1)
+	if !errors.Is(err, oci.ErrUnavailable) || int(requests.Load()) != before+1 {
+		t.Errorf("fetch() with status 503 and Retry-After 30 = %v after %d requests; want ErrUnavailable after 1",
 			err, int(requests.Load())-before)
 	}
 	if took := time.Since(began); took >= 30*time.Second {
-		t.Errorf("503 with Retry-After 30 took %v; want no waiting", took)
+		t.Errorf("fetch() with status 503 and Retry-After 30 took %v; want less than 30s", took)
 	}
 }
 
-func TestUnrequestedRangesAreRefused(t *testing.T) {
+func TestStreamValidatesRangeAndEncoding(t *testing.T) {
 	headers := http.Header{}
 	r := serve(t, func(w http.ResponseWriter, _ *http.Request) {
 		maps.Copy(w.Header(), headers)
@@ -367,15 +401,16 @@ func TestUnrequestedRangesAreRefused(t *testing.T) {
 		_, _ = w.Write(make([]byte, 10))
 	})
 	c := client(t, r.URL, nil)
+
 	for _, row := range []struct {
-		off, n int64
-		given  string
-		good   bool
+		off, n       int64
+		contentRange string
+		wantOK       bool
 	}{
 		{100, 10, "bytes 100-109/200", true},
 		{100, 10, "bytes 100-109/*", true},
 		{100, -1, "bytes 100-109/110", true},
-		{100, 20, "bytes 100-109/200", true}, // a part of the range is allowed
+		{100, 20, "bytes 100-109/200", true}, // The server may return only a prefix of the requested range.
 		{100, 10, "bytes 99-108/200", false},
 		{100, 10, "bytes 100-110/200", false},
 		{100, 5, "bytes 100-109/200", false},
@@ -383,24 +418,27 @@ func TestUnrequestedRangesAreRefused(t *testing.T) {
 		{100, 10, "bytes */200", false},
 		{100, 10, "", false},
 	} {
-		headers = http.Header{"Content-Range": {row.given}}
+		headers = http.Header{"Content-Range": {row.contentRange}}
 		got, err := fetch(t.Context(), c, digestOf(nil), row.off, row.n)
-		if accepted := len(got) == 10; accepted != row.good {
-			t.Errorf("%d bytes at %d answered by %q: %d bytes, %v; good is %v",
-				row.n, row.off, row.given, len(got), err, row.good)
+		if accepted := len(got) == 10; accepted != row.wantOK {
+			t.Errorf("fetch(%d bytes at offset %d) with Content-Range %q = %d bytes, %v; want accepted = %v",
+				row.n, row.off, row.contentRange, len(got), err, row.wantOK)
 		}
-		if !row.good && !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("%d bytes at %d answered by %q: %v; want ErrUnavailable", row.n, row.off, row.given, err)
+		if !row.wantOK && !errors.Is(err, oci.ErrUnavailable) {
+			t.Errorf("fetch(%d bytes at offset %d) with Content-Range %q = %v; want ErrUnavailable",
+				row.n, row.off, row.contentRange, err)
 		}
 	}
+
 	for _, bad := range [][2]int64{{-1, 1}, {0, 0}, {1 << 62, 1 << 62}} {
 		if _, err := c.Stream(t.Context(), repo, digestOf(nil), bad[0], bad[1]); err == nil {
-			t.Errorf("Stream(%d, %d) is no error", bad[0], bad[1])
+			t.Errorf("Stream(offset %d, length %d) succeeded; want an error", bad[0], bad[1])
 		}
 	}
+
 	headers = http.Header{"Content-Encoding": {"gzip"}}
 	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnavailable) {
-		t.Errorf("an encoded answer: %v; want ErrUnavailable", err)
+		t.Errorf("fetch() with a gzip-encoded response = %v; want ErrUnavailable", err)
 	}
 }
 
@@ -411,29 +449,33 @@ func TestValidateReportsAllErrors(t *testing.T) {
 		"name", "username", "proxy", "max_concurrent", "bytes_per_second", "stall_timeout",
 	} {
 		if err == nil || !strings.Contains(err.Error(), key+":") {
-			t.Errorf("Validate says nothing of %s: %v", key, err)
+			t.Errorf("Validate() = %v; want an error for the %s setting", err, key)
 		}
 	}
+
 	for _, url := range []string{"ftp://x", "registry", "https://u:p@x", "https://x?y", "https://x#y", "http://%"} {
 		cfg := upstream.Default()
 		cfg.URL = url
 		if err := cfg.Validate(); err == nil || !strings.Contains(err.Error(), "url:") {
-			t.Errorf("Validate with URL %q = %v; want an error about url", url, err)
+			t.Errorf("Validate() with URL %q = %v; want an error for the url setting", url, err)
 		}
 	}
+
 	if err := upstream.Default().Validate(); err != nil {
-		t.Errorf("Default is not valid: %v", err)
+		t.Errorf("Default().Validate() = %v; want nil", err)
 	}
+
 	cfg = upstream.Default()
 	cfg.CAFile = filepath.Join(t.TempDir(), "none")
 	if _, err := upstream.New(cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("New with a CA file that is not there = %v; want os.ErrNotExist", err)
+		t.Errorf("New() with a missing CA file = %v; want os.ErrNotExist", err)
 	}
+
 	cfg.CAFile = filepath.Join(t.TempDir(), "empty")
 	if err := os.WriteFile(cfg.CAFile, []byte("no certificate"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := upstream.New(cfg, slog.New(slog.DiscardHandler)); err == nil {
-		t.Error("New with a CA file without a certificate is no error")
+		t.Error("New() succeeded with a CA file that contains no certificate; want an error")
 	}
 }

@@ -15,17 +15,17 @@ func TestErrorsIncludeHostWithoutURL(t *testing.T) {
 		handler http.HandlerFunc
 		want    string
 	}{
-		"CDN resets": {
+		"CDN resets connection": {
 			host:    cdnHost,
 			handler: func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) },
 			want:    "storage server cdn.docker.test cannot be reached",
 		},
-		"CDN denies": {
+		"CDN returns 403": {
 			host:    cdnHost,
 			handler: func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) },
 			want:    "cdn.docker.test returned status 403",
 		},
-		"token redirect": {
+		"token service redirects": {
 			host:    tokenHost,
 			handler: http.RedirectHandler("https://sso.test/secret?state=secret", http.StatusFound).ServeHTTP,
 			want:    "the token service redirected the request to sso.test",

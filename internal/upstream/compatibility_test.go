@@ -16,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-func TestTheDigestTellsALoginPageFromABlob(t *testing.T) {
+func TestWebPageRejectedUnlessDigestMatches(t *testing.T) {
 	for _, page := range []struct{ kind, text string }{
 		{"text/html", "<html>Log in</html>"},
 		{"text/html", `<meta http-equiv="refresh" content="0; url=/login">`},
@@ -26,27 +26,28 @@ func TestTheDigestTellsALoginPageFromABlob(t *testing.T) {
 	} {
 		r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 			w.Header().Set("Content-Type", page.kind)
-			http.ServeContent(w, q, "", time.Time{}, strings.NewReader(page.text)) // with ranges, as web servers do
+			http.ServeContent(w, q, "", time.Time{}, strings.NewReader(page.text)) // ServeContent supports ranges.
 		})
 		c := client(t, r.URL, nil)
 		other := digestOf([]byte("other"))
 		own := digestOf([]byte(page.text))
+
 		if size, err := c.StatBlob(t.Context(), repo, other); !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("StatBlob that gets the page %q = %d, %v; want ErrUnavailable", page.text, size, err)
+			t.Errorf("StatBlob() with web page %q = %d, %v; want ErrUnavailable", page.text, size, err)
 		}
 		if _, err := fetch(t.Context(), c, other, 0, -1); !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("Blob that gets the page %q = %v; want ErrUnavailable", page.text, err)
+			t.Errorf("fetch() with web page %q = %v; want ErrUnavailable", page.text, err)
 		}
 		if got, err := fetch(t.Context(), c, own, 0, -1); err != nil || string(got) != page.text {
-			t.Errorf("Blob whose content is %q = %q, %v", page.text, got, err)
+			t.Errorf("fetch(digest of %q) = %q, %v; want the same content", page.text, got, err)
 		}
 		if raw, _, err := c.Referrers(t.Context(), repo, other, ""); !errors.Is(err, oci.ErrUnavailable) {
-			t.Errorf("Referrers that gets the page %q = %q, %v; want ErrUnavailable", page.text, raw, err)
+			t.Errorf("Referrers() with web page %q = %q, %v; want ErrUnavailable", page.text, raw, err)
 		}
 	}
 }
 
-func TestALengthOfZeroForHeadIsNotBelieved(t *testing.T) {
+func TestStatBlobIgnoresZeroLengthFromHead(t *testing.T) {
 	for _, data := range [][]byte{random(100), nil} {
 		r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 			if q.Method == http.MethodHead {
@@ -55,14 +56,15 @@ func TestALengthOfZeroForHeadIsNotBelieved(t *testing.T) {
 			}
 			_, _ = w.Write(data)
 		})
-		if size, err := client(t, r.URL, nil).StatBlob(t.Context(), repo, digestOf(data)); err != nil ||
-			size != int64(len(data)) {
+
+		size, err := client(t, r.URL, nil).StatBlob(t.Context(), repo, digestOf(data))
+		if err != nil || size != int64(len(data)) {
 			t.Errorf("StatBlob = %d, %v; want %d", size, err, len(data))
 		}
 	}
 }
 
-func TestContentThatIsMissingBehindARedirectIsNotFound(t *testing.T) {
+func TestRedirectTo404ReturnsErrNotFound(t *testing.T) {
 	backend := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.URL.Path != "/v2/"+repo+"/tags/list" {
 			w.WriteHeader(http.StatusNotFound)
@@ -71,7 +73,9 @@ func TestContentThatIsMissingBehindARedirectIsNotFound(t *testing.T) {
 	front := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		http.Redirect(w, q, backend.URL+q.URL.Path, http.StatusTemporaryRedirect)
 	})
-	c, d := client(t, front.URL, nil), digestOf([]byte("missing"))
+	c := client(t, front.URL, nil)
+	d := digestOf([]byte("missing"))
+
 	if _, _, err := c.Resolve(t.Context(), repo, "nosuch", nil); !errors.Is(err, oci.ErrNotFound) {
 		t.Errorf("Resolve = %v; want ErrNotFound", err)
 	}
@@ -79,31 +83,33 @@ func TestContentThatIsMissingBehindARedirectIsNotFound(t *testing.T) {
 		t.Errorf("StatBlob = %v; want ErrNotFound", err)
 	}
 	if raw, _, err := c.Referrers(t.Context(), repo, d, ""); err != nil || len(entries(t, raw)) != 0 {
-		t.Errorf("Referrers = %s, %v; want none", raw, err)
+		t.Errorf("Referrers() = %s, %v; want an empty index", raw, err)
 	}
 }
 
-func TestAHiddenRepositoryHasNoEmptyListOfReferrers(t *testing.T) {
+func TestReferrersFailsForHiddenRepository(t *testing.T) {
 	c := client(t, serve(t, http.NotFound).URL, nil)
 	if raw, _, err := c.Referrers(t.Context(), repo, digestOf(nil), ""); !errors.Is(err, oci.ErrNotFound) {
 		t.Errorf("Referrers = %s, %v; want ErrNotFound", raw, err)
 	}
 }
 
-func TestAMissingSubjectInAReadableRepositoryHasNoReferrers(t *testing.T) {
+func TestReferrersEmptyForMissingSubject(t *testing.T) {
 	h := startHub(t, hub.Config{NoReferrersAPI: true})
 	putManifest(t, h, repo, "1")
-	if raw, _, err := client(t, h.URL(), nil).Referrers(t.Context(), repo, digestOf(nil), ""); err != nil ||
-		len(entries(t, raw)) != 0 {
-		t.Errorf("Referrers = %s, %v; want none", raw, err)
+
+	raw, _, err := client(t, h.URL(), nil).Referrers(t.Context(), repo, digestOf(nil), "")
+	if err != nil || len(entries(t, raw)) != 0 {
+		t.Errorf("Referrers() = %s, %v; want an empty index", raw, err)
 	}
 }
 
-func TestTagsBehindCursorsAreReadInLargePages(t *testing.T) {
+func TestTagsCursorPaginationUsesLargePages(t *testing.T) {
 	var all []string
 	for i := range 2000 {
 		all = append(all, strconv.Itoa(i))
 	}
+
 	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		from, _ := strconv.Atoi(q.FormValue("cursor"))
 		n, _ := strconv.Atoi(cmp.Or(q.FormValue("n"), "100"))
@@ -113,6 +119,7 @@ func TestTagsBehindCursorsAreReadInLargePages(t *testing.T) {
 		}
 		_ = json.NewEncoder(w).Encode(map[string]any{"name": repo, "tags": all[from:to]})
 	})
+
 	raw, _, err := client(t, r.URL, nil).Tags(t.Context(), repo, 1, "")
 	var got struct{ Tags []string }
 	if err != nil || json.Unmarshal(raw, &got) != nil || !slices.Equal(got.Tags, all) || len(r.requests()) > 21 {

@@ -13,67 +13,75 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-func TestChallengeReturnsTheUpstreamsChallenge(t *testing.T) {
-	h, private, _ := people(t, nil)
+func TestChallengeMatchesUpstreamAuth(t *testing.T) {
+	h, private, _ := startAuthHub(t, nil)
 	c := client(t, h.URL(), nil)
 	if got := c.Challenge(secretRepo); got != "" {
-		t.Errorf("Challenge before anything is known = %q; want none", got)
+		t.Errorf("Challenge() before the first request = %q; want an empty string", got)
 	}
+
 	_ = read(t.Context(), c, secretRepo, private)
 	want := fmt.Sprintf(`Bearer realm=%q,service="registry.docker.io",scope="repository:other/app:pull"`, h.TokenURL())
 	if got := c.Challenge("other/app"); got != want {
 		t.Errorf("Challenge = %s; want %s", got, want)
 	}
-	set := client(t, h.URL(), func(cfg *upstream.Config) {
+
+	configured := client(t, h.URL(), func(cfg *upstream.Config) {
 		cfg.AuthRealm = "https://auth.example/token"
 		cfg.AuthService = "s"
 	})
-	if got, want := set.Challenge(repo),
-		`Bearer realm="https://auth.example/token",service="s",scope="repository:library/app:pull"`; got != want {
+	want = `Bearer realm="https://auth.example/token",service="s",scope="repository:library/app:pull"`
+	if got := configured.Challenge(repo); got != want {
 		t.Errorf("Challenge with a realm configured = %s; want %s", got, want)
 	}
-	basic, private, _ := people(t, func(cfg *hub.Config) { cfg.Basic = true })
+
+	basic, private, _ := startAuthHub(t, func(cfg *hub.Config) { cfg.Basic = true })
 	c = client(t, basic.URL(), nil)
 	_ = read(t.Context(), c, secretRepo, private)
 	if got := c.Challenge(secretRepo); got != `Basic realm="docker.io"` {
-		t.Errorf("Challenge of a registry that wants Basic = %q; want Basic", got)
+		t.Errorf("Challenge() for a registry with Basic authentication = %q; want a Basic challenge", got)
 	}
 }
 
-func TestContentHiddenFromAnonymousRequestsIsFoundWithCredentials(t *testing.T) {
-	h, private, _ := people(t, func(cfg *hub.Config) { cfg.Basic, cfg.Hide = true, true })
+// Some registries hide private repositories by responding with 404 instead of a challenge. The client must discover
+// that it needs to send credentials.
+func TestCredentialsSentForHiddenRepository(t *testing.T) {
+	h, private, _ := startAuthHub(t, func(cfg *hub.Config) { cfg.Basic, cfg.Hide = true, true })
 	c := client(t, h.URL(), func(cfg *upstream.Config) { cfg.Credentials = []upstream.Rule{rule(t, "*")} })
+
 	if err := read(t.Context(), c, secretRepo, private); err != nil {
-		t.Errorf("the farm reads: %v", err)
+		t.Errorf("read() as the farm = %v; want nil", err)
 	}
-	for who, as := range map[string]upstream.Identity{
-		"nobody": upstream.Anonymous(),
-		"bob":    upstream.ClientIdentity(basicOf("bob", "b")),
+
+	for who, identity := range map[string]upstream.Identity{
+		"anonymous user":      upstream.Anonymous(),
+		"user without access": upstream.ClientIdentity(basicOf("bob", "b")),
 	} {
-		if err := read(t.Context(), c.As(as), secretRepo, private); !errors.Is(err, oci.ErrNameUnknown) {
-			t.Errorf("%s reads: %v; want ErrNameUnknown", who, err)
+		if err := read(t.Context(), c.As(identity), secretRepo, private); !errors.Is(err, oci.ErrNameUnknown) {
+			t.Errorf("read() as %s = %v; want ErrNameUnknown", who, err)
 		}
 	}
+
 	plain := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		if q.URL.Path != "/v2/" {
 			w.WriteHeader(http.StatusNotFound)
 		}
 	})
 	c = client(t, plain.URL, func(cfg *upstream.Config) { cfg.Credentials = []upstream.Rule{rule(t, "*")} })
+
 	for range 5 {
 		if err := read(t.Context(), c, repo, private); !errors.Is(err, oci.ErrNotFound) {
-			t.Errorf("read of what is not there = %v; want ErrNotFound", err)
+			t.Errorf("read(missing blob) = %v; want ErrNotFound", err)
 		}
 	}
 	if n := len(plain.requests()); n != 6 {
-		t.Errorf("%d requests for five blobs that are not there; want 6: "+
-			"one to find out that nobody is asked for credentials", n)
+		t.Errorf("5 reads of a missing blob sent %d requests; want 6, including 1 authentication probe", n)
 	}
 }
 
-func TestForgetDropsTokensAndRedirects(t *testing.T) {
-	h, private, _ := people(t, nil)
-	source := &changing{}
+func TestReloadDropsTokensAndRedirects(t *testing.T) {
+	h, private, _ := startAuthHub(t, nil)
+	source := &mutableSource{}
 	source.set(password)
 	c := client(t, h.URL(), func(cfg *upstream.Config) {
 		cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*"), Source: source}}
@@ -81,46 +89,48 @@ func TestForgetDropsTokensAndRedirects(t *testing.T) {
 	if err := read(t.Context(), c, secretRepo, private); err != nil {
 		t.Fatal(err)
 	}
+
 	h.SetPassword("ann", "new")
 	source.set("new")
 	h.Reset()
 	if err := read(t.Context(), c, secretRepo, private); err != nil || h.Stats().TokenRequests != 0 {
-		t.Errorf("read before Forget = %v with %d token requests; want it read with what is remembered",
+		t.Errorf("read() before Reload = %v with %d token requests; want nil with 0",
 			err, h.Stats().TokenRequests)
 	}
+
 	if err := c.Reload(nil); err != nil {
 		t.Fatal(err)
 	}
 	if err := read(t.Context(), c, secretRepo, private); err != nil {
-		t.Errorf("read after Forget = %v", err)
+		t.Errorf("read() after Reload = %v; want nil", err)
 	}
 	if s := h.Stats(); s.ByUser["ann"].Tokens != 1 || s.Redirects != 1 || s.Challenges != 0 {
-		t.Errorf("after Forget: %+v; want a token and a redirect asked for anew, and no challenge", s)
+		t.Errorf("registry stats after Reload = %+v; want 1 token, 1 redirect and no challenges", s)
 	}
 }
 
-// changing is a source whose password changes.
-type changing struct {
+// A mutableSource is a credential source whose password can be changed. It counts the calls to Credentials.
+type mutableSource struct {
 	mu       sync.Mutex
 	password string
-	asked    int
+	calls    int
 }
 
-func (c *changing) set(password string) {
+func (c *mutableSource) set(password string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.password = password
 }
 
-func (c *changing) Credentials(context.Context) (upstream.Credentials, error) {
+func (c *mutableSource) Credentials(context.Context) (upstream.Credentials, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.asked++
+	c.calls++
 	return upstream.Credentials{Username: "ann", Password: upstream.Secret(c.password)}, nil
 }
 
-func (c *changing) times() int {
+func (c *mutableSource) callCount() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.asked
+	return c.calls
 }

@@ -17,17 +17,17 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// elapsed is how long f takes on the bubble's clock.
+// elapsed calls f and returns how long it took. Inside a synctest bubble, it measures virtual time.
 func elapsed(f func()) time.Duration {
 	began := time.Now()
 	f()
 	return time.Since(began)
 }
 
-func TestARequestWithoutResponseHeadersTimesOut(t *testing.T) {
+func TestTimeoutWaitingForResponseHeaders(t *testing.T) {
 	for name, serve := range map[string]func(*http.Request, net.Conn) bool{
-		"says nothing": func(_ *http.Request, conn net.Conn) bool { return hang(conn) },
-		"sends headers byte by byte": func(_ *http.Request, conn net.Conn) bool {
+		"no response": func(_ *http.Request, conn net.Conn) bool { return hang(conn) },
+		"slow headers": func(_ *http.Request, conn net.Conn) bool {
 			for _, b := range []byte("HTTP/1.1 200 OK\r\nContent-Length: 1\r\nX-A: " + strings.Repeat("a", 1000)) {
 				if _, err := conn.Write([]byte{b}); err != nil {
 					return false
@@ -47,22 +47,25 @@ func TestARequestWithoutResponseHeadersTimesOut(t *testing.T) {
 		if name == "hangs in the token" {
 			want = 15 * time.Second
 		}
+
 		synctest.Test(t, func(t *testing.T) {
-			p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+			p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
 				if q.URL.Path == "/v2/" {
 					return reply(conn, 200, "", "")
 				}
 				return serve(q, conn)
 			}}
-			c := p.in(t, nil)
+			c := p.client(t, nil)
+
 			var err error
 			took := elapsed(func() { _, _, err = c.Resolve(t.Context(), repo, "1", nil) })
 			if !errors.Is(err, oci.ErrUnavailable) || took != want {
-				t.Errorf("%s: ResolveTag = %v after %v; want ErrUnavailable after %v", name, err, took, want)
+				t.Errorf("%s: Resolve() = %v after %v; want ErrUnavailable after %v", name, err, took, want)
 			}
+
 			took = elapsed(func() { _, err = fetch(t.Context(), c, digestOf(nil), 0, -1) })
 			if !errors.Is(err, oci.ErrUnavailable) || took != want {
-				t.Errorf("%s: Blob = %v after %v; want ErrUnavailable after %v", name, err, took, want)
+				t.Errorf("%s: fetch() = %v after %v; want ErrUnavailable after %v", name, err, took, want)
 			}
 		})
 	}
@@ -76,9 +79,10 @@ func (blackHole) Dial(ctx context.Context, _, _ string, _ hostnet.Control) (net.
 	return nil, ctx.Err()
 }
 
-func TestAConnectionThatHangsTimesOut(t *testing.T) {
+func TestTimeoutWhileConnecting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := client(t, "http://registry.test", func(cfg *upstream.Config) { cfg.Network = blackHole{} })
+
 		var err error
 		took := elapsed(func() { err = c.Ping(t.Context()) })
 		if !errors.Is(err, oci.ErrUnavailable) || took != 15*time.Second {
@@ -89,57 +93,61 @@ func TestAConnectionThatHangsTimesOut(t *testing.T) {
 
 func withoutResumes(cfg *upstream.Config) { cfg.Resumes = 0 }
 
-func TestABodyThatStallsTimesOut(t *testing.T) {
+func TestTimeoutOnStalledBody(t *testing.T) {
 	for name, row := range map[string]struct {
 		sent  string
 		want  time.Duration
 		scope oci.Scope
 	}{
-		"before its first byte": {"", time.Minute, oci.ScopeAll},
-		"in the middle":         {"12345", 15 * time.Second, oci.ScopeNode},
+		"stall before body": {"", time.Minute, oci.ScopeAll},
+		"stall during body": {"12345", 15 * time.Second, oci.ScopeNode},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
+			p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
 				fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n%s\r\n%s", binaryType, row.sent)
 				return hang(conn)
 			}}
-			c := p.in(t, withoutResumes)
+			c := p.client(t, withoutResumes)
+
 			var got []byte
 			var err error
 			took := elapsed(func() { got, err = fetch(t.Context(), c, digestOf(nil), 0, -1) })
 			if oci.ScopeOf(err) != row.scope || took != row.want || string(got) != row.sent {
-				t.Errorf("stall %s: %q, %v after %v; want %q and an error of scope %d after %v",
+				t.Errorf("%s: fetch() = %q, %v after %v; want %q and an error with scope %d after %v",
 					name, got, err, took, row.sent, row.scope, row.want)
 			}
 		})
 	}
 }
 
-func TestASlowCallerDoesNotCountAsAStall(t *testing.T) {
+func TestTimeoutNotTriggeredBySlowReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const part = 20 << 10 // more than the connection's read buffer, so that each part is a read of its own
-		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
+		const part = 20 << 10 // Each part exceeds the read buffer, so it requires a read from the connection.
+		p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
 			return reply(conn, 200, "", strings.Repeat("x", 10*part))
 		}}
-		c := p.in(t, nil)
+		c := p.client(t, nil)
+
 		body, err := c.Stream(t.Context(), repo, digestOf(nil), 0, -1)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer body.Close()
+
 		for i := range 10 {
 			time.Sleep(time.Minute)
 			if _, err := io.ReadFull(body, make([]byte, part)); err != nil {
-				t.Fatalf("part %d: %v", i, err)
+				t.Fatalf("reading part %d: %v", i, err)
 			}
 		}
 	})
 }
 
-func TestCancelledRequestsAreNoFailures(t *testing.T) {
+func TestStatsIgnoreCancelledRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool { return hang(conn) }}
-		c := p.in(t, nil)
+		p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool { return hang(conn) }}
+		c := p.client(t, nil)
+
 		for range 20 {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			if err := c.Ping(ctx); !errors.Is(err, context.DeadlineExceeded) {
@@ -147,15 +155,17 @@ func TestCancelledRequestsAreNoFailures(t *testing.T) {
 			}
 			cancel()
 		}
+
 		if s := c.Stats(); s.Problem != "" || s.Failures != 0 {
-			t.Errorf("the problem is %q after %d failures; want none, 0", s.Problem, s.Failures)
+			t.Errorf("Stats() reports problem %q and %d failures; want no problem and 0 failures",
+				s.Problem, s.Failures)
 		}
 	})
 }
 
-func TestABodyBelowTheMinimumRateTimesOut(t *testing.T) {
+func TestTimeoutBelowMinimumTransferRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
+		p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
 			fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n%s\r\n", binaryType)
 			for {
 				if _, err := conn.Write([]byte("x")); err != nil {
@@ -164,7 +174,8 @@ func TestABodyBelowTheMinimumRateTimesOut(t *testing.T) {
 				time.Sleep(5 * time.Second)
 			}
 		}}
-		c := p.in(t, withoutResumes)
+		c := p.client(t, withoutResumes)
+
 		for name, get := range map[string]func() error{
 			"blob":     func() error { _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); return err },
 			"manifest": func() error { _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); return err },
@@ -172,13 +183,14 @@ func TestABodyBelowTheMinimumRateTimesOut(t *testing.T) {
 			var err error
 			took := elapsed(func() { err = get() })
 			if !errors.Is(err, oci.ErrUnavailable) || took > 45*time.Second {
-				t.Errorf("%s: %v after %v; want ErrUnavailable within 45s", name, err, took)
+				t.Errorf("%s download = %v after %v; want ErrUnavailable within 45s", name, err, took)
 			}
 		}
 	})
 }
 
-func TestALongRetryAfterIsReturnedAtOnce(t *testing.T) {
+// The client retries after a 429 response only if Retry-After specifies a short delay.
+func TestRetryOn429OnlyForShortDelay(t *testing.T) {
 	for _, row := range []struct {
 		after string
 		tries int
@@ -186,7 +198,7 @@ func TestALongRetryAfterIsReturnedAtOnce(t *testing.T) {
 	}{{"60", 1, time.Minute}, {"1", 4, time.Second}, {"", 1, 0}} {
 		synctest.Test(t, func(t *testing.T) {
 			tries := 0
-			p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
+			p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
 				tries++
 				header := ""
 				if row.after != "" {
@@ -194,40 +206,45 @@ func TestALongRetryAfterIsReturnedAtOnce(t *testing.T) {
 				}
 				return reply(conn, 429, header, "")
 			}}
-			c := p.in(t, nil)
+			c := p.client(t, nil)
+
 			var err error
 			took := elapsed(func() { _, _, _, err = c.Manifest(t.Context(), repo, "1", nil) })
 			limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
 			if !ok || limit.RetryAfter != row.want || tries != row.tries || took > 4*time.Second {
-				t.Errorf("Retry-After %q: %v, %d tries in %v; want %v, %d tries",
+				t.Errorf("Retry-After %q: Manifest() = %v after %d attempts in %v; "+
+					"want RetryAfter %v after %d attempts in at most 4s",
 					row.after, err, tries, took, row.want, row.tries)
 			}
 			if n := c.Stats().TooManyRequests; n != int64(tries) {
-				t.Errorf("%d were counted; want %d", n, tries)
+				t.Errorf("Stats().TooManyRequests = %d; want %d", n, tries)
 			}
 		})
 	}
 }
 
-func TestAStreamWaitsForAShortRetryAfterOnly(t *testing.T) {
+func TestStreamWaitsOnlyForShortRetryAfter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		data := random(200 << 10)
-		requests, limited := 0, "10"
-		p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+		requests := 0
+		retryAfter := "10"
+		p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
 			requests++
 			switch requests {
 			case 1:
 				fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(data), data[:100<<10])
 				return false
 			case 2:
-				return reply(conn, 429, "Retry-After: "+limited+"\r\n", "")
+				return reply(conn, 429, "Retry-After: "+retryAfter+"\r\n", "")
 			}
+
 			var off int
 			_, _ = fmt.Sscanf(q.Header.Get("Range"), "bytes=%d-", &off)
 			return reply(conn, 206, fmt.Sprintf("Content-Range: bytes %d-%d/%d\r\n", off, len(data)-1, len(data)),
 				string(data[off:]))
 		}}
-		c := p.in(t, nil)
+
+		c := p.client(t, nil)
 		read := func() (got []byte, err error) {
 			s, err := c.Stream(t.Context(), repo, digestOf(data), 0, -1)
 			if err != nil {
@@ -236,28 +253,30 @@ func TestAStreamWaitsForAShortRetryAfterOnly(t *testing.T) {
 			defer s.Close()
 			return io.ReadAll(s)
 		}
+
 		var got []byte
 		var err error
 		took := elapsed(func() { got, err = read() })
 		if err != nil || took < 10*time.Second || took > 11*time.Second {
-			t.Errorf("stream with a limit of 10 s = %v after %v; want all after 10 s", err, took)
+			t.Errorf("download with Retry-After 10 = %v after %v; want nil after 10s to 11s", err, took)
 		}
-		equal(t, "stream", got, data)
+		checkBytes(t, "stream", got, data)
+
 		requests = 0
-		limited = "60"
+		retryAfter = "60"
 		took = elapsed(func() { _, err = read() })
-		if limit, ok := errors.AsType[*oci.TooManyRequestsError](err); !ok ||
-			limit.RetryAfter != time.Minute || took > time.Second {
-			t.Errorf("stream with a limit of 60 s = %v after %v; want TooManyRequestsError at once", err, took)
+		limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
+		if !ok || limit.RetryAfter != time.Minute || took > time.Second {
+			t.Errorf("download with Retry-After 60 = %v after %v; want TooManyRequestsError within 1s", err, took)
 		}
 	})
 }
 
-func TestAStreamWithoutProgressEnds(t *testing.T) {
-	for name, give := range map[string]int{"nothing": 0, "a byte each time": 1} {
+func TestStreamFailsWithoutProgress(t *testing.T) {
+	for name, bodySize := range map[string]int{"empty responses": 0, "one byte per response": 1} {
 		synctest.Test(t, func(t *testing.T) {
 			requests := 0
-			p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+			p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
 				requests++
 				off := 0
 				if n, _ := fmt.Sscanf(q.Header.Get("Range"), "bytes=%d-", &off); n == 0 {
@@ -265,29 +284,32 @@ func TestAStreamWithoutProgressEnds(t *testing.T) {
 				} else {
 					fmt.Fprintf(conn, "HTTP/1.1 206 OK\r\nContent-Range: bytes %d-999999/1000000\r\n\r\n", off)
 				}
-				_, _ = conn.Write(make([]byte, give))
+				_, _ = conn.Write(make([]byte, bodySize))
 				return false
 			}}
-			c := p.in(t, nil)
+			c := p.client(t, nil)
+
 			s, err := c.Stream(t.Context(), repo, digestOf(nil), 0, -1)
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer s.Close()
+
 			if _, err := io.Copy(io.Discard, s); !errors.Is(err, oci.ErrUnavailable) {
-				t.Errorf("%s: %v; want ErrUnavailable", name, err)
+				t.Errorf("%s: io.Copy() = %v; want ErrUnavailable", name, err)
 			}
 			if requests != 7 || c.Stats().Retries != 6 {
-				t.Errorf("%s: %d requests, %d resumes; want 7, 6", name, requests, c.Stats().Retries)
+				t.Errorf("%s: stream sent %d requests, including %d retries; want 7 and 6",
+					name, requests, c.Stats().Retries)
 			}
 		})
 	}
 }
 
-func TestAStreamWithProgressResumesWithoutLimit(t *testing.T) {
+func TestStreamResumesWhileMakingProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		data := random(2 << 20)
-		p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+		p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
 			off := 0
 			if n, _ := fmt.Sscanf(q.Header.Get("Range"), "bytes=%d-", &off); n == 0 {
 				fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n", len(data))
@@ -298,27 +320,29 @@ func TestAStreamWithProgressResumesWithoutLimit(t *testing.T) {
 			_, _ = conn.Write(data[off:min(off+(100<<10), len(data))])
 			return false
 		}}
-		c := p.in(t, nil)
+		c := p.client(t, nil)
+
 		s, err := c.Stream(t.Context(), repo, digestOf(data), 0, -1)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer s.Close()
+
 		got, err := io.ReadAll(s)
 		if err != nil || c.Stats().Retries < 20 {
-			t.Errorf("stream = %v after %d resumes; want all of it after 20", err, c.Stats().Retries)
+			t.Errorf("ReadAll() = %v after %d retries; want nil after at least 20", err, c.Stats().Retries)
 		}
-		equal(t, "stream", got, data)
+		checkBytes(t, "stream", got, data)
 	})
 }
 
-func TestAStreamMayBeClosedWhileItIsRead(t *testing.T) {
+func TestStreamCloseInterruptsRead(t *testing.T) {
 	for name, serve := range map[string]func(*http.Request, net.Conn) bool{
-		"in a body": func(_ *http.Request, conn net.Conn) bool {
+		"while reading the body": func(_ *http.Request, conn net.Conn) bool {
 			fmt.Fprint(conn, "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n12345")
 			return hang(conn)
 		},
-		"between two": func(q *http.Request, conn net.Conn) bool {
+		"while resuming": func(q *http.Request, conn net.Conn) bool {
 			if q.Header.Get("Range") != "" {
 				return hang(conn)
 			}
@@ -327,31 +351,33 @@ func TestAStreamMayBeClosedWhileItIsRead(t *testing.T) {
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			p := &pipes{serve: serve}
-			c := p.in(t, nil)
+			p := &pipeNetwork{serve: serve}
+			c := p.client(t, nil)
 			s, err := c.Stream(t.Context(), repo, digestOf(nil), 0, -1)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			time.AfterFunc(3*time.Second, func() { _ = s.Close() })
 			var got []byte
 			took := elapsed(func() { got, err = io.ReadAll(s) })
 			if string(got) != "12345" || err == nil || took != 3*time.Second {
-				t.Errorf("%s: %q, %v after %v; want 12345 and an error after 3s", name, got, err, took)
+				t.Errorf("%s: ReadAll() = %q, %v after %v; want 12345 and an error after 3s", name, got, err, took)
 			}
 			_ = s.Close()
 		})
 	}
 }
 
-// P10.
-func TestTheRateIsShared(t *testing.T) {
+// The bandwidth limit applies to the combined rate of all downloads from an upstream (P10).
+func TestRateLimitSharedBetweenStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
-		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
+		p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
 			return reply(conn, 200, "", strings.Repeat("x", size))
 		}}
-		c := p.in(t, func(cfg *upstream.Config) { cfg.BytesPerSecond = 256 << 10 })
+		c := p.client(t, func(cfg *upstream.Config) { cfg.BytesPerSecond = 256 << 10 })
+
 		took := elapsed(func() {
 			done := make(chan error)
 			for range 4 {
@@ -363,52 +389,61 @@ func TestTheRateIsShared(t *testing.T) {
 				}
 			}
 		})
-		// The burst is free, and a stream does not wait after its last read. Each of these five has up to 64 KiB.
+
+		// The limiter delays neither the initial burst nor the last read of each of the four streams.
+		// In total, up to 5 * 64 KiB are exempt.
 		if took < 14750*time.Millisecond || took > 17*time.Second {
-			t.Errorf("4 MiB by 4 streams at 256 KiB/s took %v; want about 16s", took)
+			t.Errorf("downloading 4 MiB over 4 streams at 256 KiB/s took %v; want 14.75s to 17s", took)
 		}
 	})
 }
 
-func TestACallerWaitingForASlotCanCancel(t *testing.T) {
+func TestStreamCancelWhileWaitingForSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool { return reply(conn, 200, "", minimalManifest) }}
-		c := p.in(t, func(cfg *upstream.Config) { cfg.MaxConcurrent = 1 })
+		p := &pipeNetwork{serve: func(_ *http.Request, conn net.Conn) bool {
+			return reply(conn, 200, "", minimalManifest)
+		}}
+		c := p.client(t, func(cfg *upstream.Config) { cfg.MaxConcurrent = 1 })
 		body, err := c.Stream(t.Context(), repo, digestOf(nil), 0, -1)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		if _, err := c.Stream(ctx, repo, digestOf(nil), 0, -1); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("a second blob with one slot = %v; want context.DeadlineExceeded", err)
+			t.Errorf("Stream() with no free download slot = %v; want context.DeadlineExceeded", err)
 		}
 		if _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); err != nil {
-			t.Errorf("a manifest while a blob has the only slot = %v; want it served", err)
+			t.Errorf("Manifest() with no free download slot = %v; want nil", err)
 		}
-		_, _ = body.Close(), body.Close()
+
+		_ = body.Close()
+		_ = body.Close() // Closing a stream twice must be safe.
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); err != nil {
-			t.Errorf("a blob when the slot is free = %v", err)
+			t.Errorf("fetch() after the download slot was released = %v; want nil", err)
 		}
 	})
 }
 
-func TestATokenRequestContinuesWhenItsFirstCallerCancels(t *testing.T) {
+func TestTokenRequestOutlivesCancelledCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tokens := 0
-		p := &pipes{}
+		p := &pipeNetwork{}
 		p.serve = func(q *http.Request, conn net.Conn) bool {
 			switch {
 			case q.URL.Path == "/token":
 				tokens++
-				time.Sleep(1500 * time.Millisecond) // longer than the first caller waits, but too short for a hedge
+				// This delay exceeds the first caller's timeout, but is too short to trigger a hedged request.
+				time.Sleep(1500 * time.Millisecond)
 				return reply(conn, 200, "", `{"token":"t"}`)
 			case q.Header.Get("Authorization") == "":
 				return reply(conn, 401, "WWW-Authenticate: Bearer realm=\"http://registry.test/token\"\r\n", "")
 			}
 			return reply(conn, 200, "", minimalManifest)
 		}
-		c := p.in(t, nil)
+		c := p.client(t, nil)
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		first := make(chan error)
@@ -416,38 +451,43 @@ func TestATokenRequestContinuesWhenItsFirstCallerCancels(t *testing.T) {
 		synctest.Wait()
 		second := make(chan error)
 		go func() { _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); second <- err }()
+
 		if err := <-first; !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("the first, who left = %v; want context.DeadlineExceeded", err)
+			t.Errorf("first Manifest() = %v; want context.DeadlineExceeded", err)
 		}
 		if err := <-second; err != nil || tokens != 1 {
-			t.Errorf("the second = %v with %d tokens; want none with 1", err, tokens)
+			t.Errorf("second Manifest() = %v after %d token requests; want nil after 1", err, tokens)
 		}
-		time.Sleep(55 * time.Second) // 9/10 of the 60 s that a token without expires_in is good
+
+		time.Sleep(55 * time.Second) // The client renews a token after 90% of its default 60s lifetime.
 		if _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); err != nil || tokens != 2 {
-			t.Errorf("after its time = %v with %d tokens; want none with 2", err, tokens)
+			t.Errorf("Manifest() with an expiring token = %v after %d token requests; want nil after 2", err, tokens)
 		}
 	})
 }
 
-func TestARequestGoesThroughTheProxy(t *testing.T) {
+func TestProxyUsedUnlessNoProxyMatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var asked []string
-		p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
-			asked = append(asked, q.RequestURI+" "+q.Header.Get("Proxy-Authorization"))
+		var requests []string
+		p := &pipeNetwork{serve: func(q *http.Request, conn net.Conn) bool {
+			requests = append(requests, q.RequestURI+" "+q.Header.Get("Proxy-Authorization"))
 			return reply(conn, 200, "", minimalManifest)
 		}}
+
 		for noProxy, want := range map[string]string{
 			"":      "http://registry.test/v2/ Basic cHU6cHA=",
 			".test": "/v2/ ",
 		} {
-			asked = nil
-			c := p.in(t, func(cfg *upstream.Config) {
+			requests = nil
+			c := p.client(t, func(cfg *upstream.Config) {
 				cfg.Proxy = "http://pu:pp@proxy.test:3128"
 				cfg.NoProxy = []string{noProxy}
-				cfg.EnvironmentProxy.HTTPProxy = "http://other.test:3128" // Proxy has priority
+				cfg.EnvironmentProxy.HTTPProxy = "http://other.test:3128" // cfg.Proxy takes precedence.
 			})
-			if err := c.Ping(t.Context()); err != nil || len(asked) != 1 || asked[0] != want {
-				t.Errorf("no_proxy %q: asked %q, %v; want %q", noProxy, asked, err, want)
+
+			if err := c.Ping(t.Context()); err != nil || len(requests) != 1 || requests[0] != want {
+				t.Errorf("no_proxy %q: Ping() sent requests %q and returned %v; want [%q] and nil",
+					noProxy, requests, err, want)
 			}
 		}
 	})
