@@ -17,15 +17,17 @@ func helm(t *testing.T, args ...string) (string, error) {
 	return string(out), err
 }
 
-func TestAllValuesRenderTheSameEachTime(t *testing.T) {
+func TestChartRendersAllValuesReproducibly(t *testing.T) {
 	if out, err := helm(t, "lint", "--strict", chart, "-f", allValues); err != nil {
 		t.Fatalf("helm lint: %v\n%s", err, out)
 	}
+
 	first, err := helm(t, "template", "pullonce", chart, "-f", allValues)
 	must(t, err)
 	if second, _ := helm(t, "template", "pullonce", chart, "-f", allValues); first != second {
-		t.Error("two runs of helm template differ")
+		t.Error("helm template output differs between two runs; want identical output")
 	}
+
 	for _, want := range []string{
 		"--upstreams=docker.io,ghcr.io,pullonce-registry.pullonce.svc\n", "--builtin-upstreams=quay.io,gcr.io\n",
 		"--mirror=127.0.0.1:6000", "expect: 1", "listen: '[::]:5091'",
@@ -33,45 +35,51 @@ func TestAllValuesRenderTheSameEachTime(t *testing.T) {
 		"- nginx:1\n", "floor: 3%",
 	} {
 		if !strings.Contains(first, want) {
-			t.Errorf("the manifests lack %q", want)
+			t.Errorf("rendered manifests do not contain %q", want)
 		}
 	}
 }
 
-func TestServersPreferTheirDataBesideTheOperatorsAffinity(t *testing.T) {
-	const own = "servers.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=7"
+// Servers prefer nodes that already hold server data. The chart adds this preference to any user-supplied affinity.
+func TestChartMergesServerAffinity(t *testing.T) {
+	const userAffinity = "servers.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=7"
 	out, err := helm(t, "template", "pullonce", chart, "-n", namespace, "-s", "templates/servers.yaml",
-		"--set", "image.repository=a/b,servers.allowAnyNode=true,"+own)
+		"--set", "image.repository=a/b,servers.allowAnyNode=true,"+userAffinity)
+
 	want := `affinity: {"nodeAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"weight":7},` +
 		`{"preference":{"matchExpressions":[{"key":"` + dataLabel + `","operator":"Exists"}]},"weight":100}]}}`
 	if err != nil || !strings.Contains(out, want) {
-		t.Errorf("helm template: %v\n%s\nwant %s", err, out, want)
+		t.Errorf("helm template: error %v, output:\n%s\nwant output containing %s", err, out, want)
 	}
 }
 
-func TestTheChartNeedsOnlyASafeLabelForTheServers(t *testing.T) {
+// The only required value is a server node selector that uses a node-restriction label, which kubelets cannot set.
+func TestChartRequiresOnlyServerNodeSelector(t *testing.T) {
 	for _, label := range []string{"node-restriction.kubernetes.io/pullonce", "a.node-restriction.kubernetes.io/b"} {
 		out, err := helm(t, "template", chart, "--set-json", `servers.nodeSelector={"`+label+`": "yes"}`)
 		if err != nil || !strings.Contains(out, "ghcr.io/pullonce/pullonce:") || strings.Contains(out, "ON_ANY_NODE") {
-			t.Errorf("helm template with the label %s: %v, %.200q; want the published image", label, err, out)
+			t.Errorf("helm template with label %s: error %v, output %.200q; want the default image and no ON_ANY_NODE",
+				label, err, out)
 		}
 	}
 }
 
-// P12: any node may have seen the tokens of the trial.
-func TestTheGuideReplacesTheTokensForProduction(t *testing.T) {
+// The production instructions must rotate the tokens, because any node could have read them while
+// servers.allowAnyNode was enabled (P12).
+func TestGuideRotatesTokensForProduction(t *testing.T) {
 	page, err := os.ReadFile("../../docs/kubernetes.md")
 	must(t, err)
 	_, production, _ := strings.Cut(string(page), "servers.allowAnyNode=false")
 	production, _, _ = strings.Cut(production, "\n## ")
+
 	for _, step := range []string{"delete secret", "--reuse-values", "catalog restore"} {
 		if !strings.Contains(production, step) {
-			t.Errorf("the steps for production lack %q", step)
+			t.Errorf("production instructions in docs/kubernetes.md do not contain %q", step)
 		}
 	}
 }
 
-func TestTheChartRefusesValuesThatCannotWork(t *testing.T) {
+func TestChartRejectsInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
 		"image.repository=": "repository",
 		"servers.allowAnyNode=false,servers.nodeSelector.role=infra": "node-restriction",
@@ -92,7 +100,7 @@ func TestTheChartRefusesValuesThatCannotWork(t *testing.T) {
 	} {
 		out, err := helm(t, "template", chart, "--set", "servers.allowAnyNode=true,"+values)
 		if err == nil || !strings.Contains(out, want) {
-			t.Errorf("helm template --set %s: %v, %.200q; want an error about %q", values, err, out, want)
+			t.Errorf("helm template --set %s: error %v, output %.200q; want an error about %q", values, err, out, want)
 		}
 	}
 }

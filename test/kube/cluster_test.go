@@ -34,7 +34,7 @@ import (
 const (
 	// apiAddress is the first address of the Service network, at which pods expect the API server.
 	apiAddress = "10.96.0.1"
-	// waitLimit is reached only by a broken cluster, however busy the machine is.
+	// waitLimit is the timeout for cluster operations. It is long enough for a healthy cluster on a busy machine.
 	waitLimit = 5 * time.Minute
 )
 
@@ -45,7 +45,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-func absolute(t *testing.T, path string) string {
+func absPath(t *testing.T, path string) string {
 	t.Helper()
 	path, err := filepath.Abs(path)
 	must(t, err)
@@ -74,6 +74,7 @@ func eventually(t *testing.T, what string, check func(context.Context) error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), waitLimit)
 	defer cancel()
+
 	for {
 		err := check(ctx)
 		if err == nil {
@@ -81,8 +82,8 @@ func eventually(t *testing.T, what string, check func(context.Context) error) {
 		}
 		select {
 		case <-ctx.Done():
-			t.Fatalf("waiting until %s: %v", what, err)
-		case <-time.After(500 * time.Millisecond): // faster polls take CPU time from the cluster
+			t.Fatalf("timed out waiting until %s: %v", what, err)
+		case <-time.After(500 * time.Millisecond): // Polling more often would take CPU time from the cluster.
 		}
 	}
 }
@@ -92,12 +93,12 @@ type cluster struct {
 	control *netfarm.Host
 	hub     *hub.Hub
 	hubHost *netfarm.Host
-	tools   string // directory of the Kubernetes programs
+	tools   string // directory that contains the Kubernetes binaries
 	path    string
 	api     *http.Client
 	nodes   map[string]*node
 
-	withoutDNS sync.Map // the addresses of the nodes whose queries the cluster's DNS ignores
+	withoutDNS sync.Map // set of node addresses whose queries the cluster DNS server drops
 }
 
 type node struct {
@@ -106,32 +107,35 @@ type node struct {
 	kubeletArgs []string
 }
 
-// newCluster starts a stand-in for Docker Hub and a control plane without nodes.
+// newCluster starts a mock Docker Hub registry and a Kubernetes control plane with no nodes.
 func newCluster(t *testing.T, registry hub.Config) *cluster {
 	t.Helper()
 	c := &cluster{tools: filepath.Dir(tool(t, "kube/bin/kubelet")), nodes: map[string]*node{}}
 	c.path = filepath.Dir(tool(t, "containerd-2/containerd")) + ":" + c.tools
-	// This runs after the farm is closed, because only a cgroup without processes can be removed.
+	// Register this cleanup first so that it runs after the farm is closed. Only empty cgroups can be removed.
 	t.Cleanup(func() { must(t, c.removeCgroups()) })
+
 	c.farm = systemtest.NewFarm(t, "unshare")
 	var err error
 	c.control, err = c.farm.AddHost(t.Context(), "control", netfarm.NetworkLink{})
 	must(t, err)
 	c.control.UsePrograms(c.path)
 	c.run(t, "ip", "address", "add", apiAddress+"/32", "dev", "lo")
-	// The stand-in has a host of its own, because it needs port 443, too.
+
+	// The mock registry needs a separate host, because both it and the API server listen on port 443.
 	c.hubHost, err = c.farm.AddHost(t.Context(), "hub", netfarm.NetworkLink{})
 	must(t, err)
 	c.hub, err = c.hubHost.StartHub(t.Context(), registry, netfarm.DockerHub())
 	must(t, err)
+
 	c.startControlPlane(t)
 	serveDNS(t, c.control, c.resolveService)
 	serveDNS(t, c.hubHost, c.resolveHub)
 	return c
 }
 
-// kubeconfig is the administrator's. Kubelets use it too: on a busy machine, the Node authorizer learns too late of a
-// pod's Secrets.
+// kubeconfig returns the administrator's kubeconfig. Kubelets also use it, because on a busy machine the Node
+// authorizer is too slow to grant them access to a pod's Secrets.
 func (c *cluster) kubeconfig() string {
 	return fmt.Sprintf(`current-context: c
 contexts: [{name: c, context: {cluster: c, user: u, namespace: %s}}]
@@ -142,18 +146,19 @@ users: [{name: u, user: {token: admin}}]
 
 func (c *cluster) startControlPlane(t *testing.T) {
 	t.Helper()
-	// One certificate serves as the CA, for TLS, and for signing the tokens of service accounts.
-	config, authority, err := hub.SelfSigned(apiAddress)
+	// A single self-signed certificate is both the CA and the TLS certificate. Its key signs service account tokens.
+	config, caPEM, err := hub.SelfSigned(apiAddress)
 	must(t, err)
 	key, err := x509.MarshalPKCS8PrivateKey(config.Certificates[0].PrivateKey)
 	must(t, err)
+
 	writeFiles(t, c.control.Dir(), map[string]string{
-		"tls.crt":      string(authority),
+		"tls.crt":      string(caPEM),
 		"tls.key":      string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})),
 		"tokens.csv":   "admin,admin,0,system:masters\n",
 		".kube/config": c.kubeconfig(),
 	})
-	c.api = clientAt(t, c.control, apiAddress, authority)
+	c.api = clientAt(t, c.control, apiAddress, caPEM)
 
 	start := func(command string, ready func(context.Context) error) {
 		_, err := c.control.Start(t.Context(), netfarm.Spec{Args: strings.Fields(command), Ready: ready})
@@ -169,12 +174,13 @@ func (c *cluster) startControlPlane(t *testing.T) {
 		--service-account-issuer https://kubernetes.default.svc
 		--service-account-key-file tls.crt --service-account-signing-key-file tls.key`,
 		func(ctx context.Context) error { return c.get(ctx, "/readyz", nil) })
-	const client = " --kubeconfig .kube/config --leader-elect=false --secure-port 0"
-	start("kube-controller-manager --root-ca-file tls.crt --flex-volume-plugin-dir flex"+client, nil)
-	start("kube-scheduler"+client, nil)
+
+	const clientFlags = " --kubeconfig .kube/config --leader-elect=false --secure-port 0"
+	start("kube-controller-manager --root-ca-file tls.crt --flex-volume-plugin-dir flex"+clientFlags, nil)
+	start("kube-scheduler"+clientFlags, nil)
 }
 
-// get decodes an object of the API into result, which may be nil.
+// get fetches a Kubernetes API object and decodes it into result, unless result is nil.
 func (c *cluster) get(ctx context.Context, path string, result any) error {
 	raw, err := c.call(ctx, http.MethodGet, path, "", nil)
 	if err != nil || result == nil {
@@ -190,11 +196,13 @@ func (c *cluster) call(ctx context.Context, method, path, body string, header ht
 	}
 	maps.Copy(request.Header, header)
 	request.Header.Set("Authorization", "Bearer admin")
+
 	response, err := c.api.Do(request)
 	if err != nil {
 		return nil, err
 	}
 	defer response.Body.Close()
+
 	raw, err := io.ReadAll(response.Body)
 	if response.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("%s %s: %s: %s", method, path, response.Status, bytes.TrimSpace(raw))
@@ -211,7 +219,7 @@ func (c *cluster) run(t *testing.T, args ...string) string {
 	t.Helper()
 	out, err := c.try(t.Context(), args...)
 	if err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("command failed: %v\n%s", err, out)
 	}
 	return out
 }
@@ -278,8 +286,8 @@ authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
 authorization: {mode: AlwaysAllow}
 `
 
-// ownHostsFile is a hosts.toml that every node has before the chart is installed.
-const ownHostsFile = "# by the operator\nserver = \"https://registry-1.docker.io\"\n"
+// originalHostsTOML is a hosts.toml that every node has before the chart is installed.
+const originalHostsTOML = "# by the operator\nserver = \"https://registry-1.docker.io\"\n"
 
 func zoneOf(name string) string { return fmt.Sprint("zone", name[1]%2) }
 
@@ -290,25 +298,28 @@ func (c *cluster) addNode(t *testing.T, name string, kubeletArgs ...string) {
 	c.boot(t, name)
 }
 
-// prepareNode makes a node that is switched off.
+// prepareNode creates and configures a node but does not boot it.
 func (c *cluster) prepareNode(t *testing.T, name string, kubeletArgs ...string) *node {
 	t.Helper()
 	host, err := c.farm.AddHost(t.Context(), name, netfarm.NetworkLink{})
 	must(t, err)
 	path, config := c.containerdFor(t, name)
 	host.UsePrograms(path)
-	// These become files of the node's /usr/bin.
+
+	// The programs in this directory appear in the node's /usr/bin.
 	bin := filepath.Join(host.Dir(), "usr-bin")
 	must(t, os.Mkdir(bin, 0o755))
 	for _, program := range []string{
 		systemtest.Program(t, "./cmd/p2pctl"), systemtest.Program(t, "./cmd/p2pengine"),
-		systemtest.Program(t, "./test/kube/testdata/crictl"), absolute(t, "testdata/systemctl"),
+		systemtest.Program(t, "./test/kube/testdata/crictl"), absPath(t, "testdata/systemctl"),
 	} {
 		must(t, os.Symlink(program, filepath.Join(bin, filepath.Base(program))))
 	}
+
 	_, err = host.Run(t.Context(),
 		netfarm.Spec{Args: []string{"ip", "route", "replace", "default", "via", c.control.Addr().String()}})
 	must(t, err)
+
 	writeFiles(t, host.Dir(), map[string]string{
 		"kubeconfig":                 c.kubeconfig(),
 		"kubelet.yaml":               fmt.Sprintf(kubeletConfig, c.control.Addr()),
@@ -317,8 +328,9 @@ func (c *cluster) prepareNode(t *testing.T, name string, kubeletArgs ...string) 
 		"etc/cni/net.d/1.conflist":   `{"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]}`,
 		"etc/containerd/config.toml": config,
 
-		"etc/containerd/certs.d/docker.io/hosts.toml": ownHostsFile,
+		"etc/containerd/certs.d/docker.io/hosts.toml": originalHostsTOML,
 	})
+
 	kubeletArgs = append(kubeletArgs, "--node-labels=topology.kubernetes.io/zone="+zoneOf(name))
 	c.nodes[name] = &node{Host: host, kubeletArgs: kubeletArgs}
 	return c.nodes[name]
@@ -330,22 +342,23 @@ func (c *cluster) boot(t *testing.T, name string) {
 	var err error
 	n.init, err = n.Start(t.Context(), netfarm.Spec{
 		Name:    "node",
-		Args:    []string{"sh", absolute(t, "testdata/node.sh"), "join", name},
+		Args:    []string{"sh", absPath(t, "testdata/node.sh"), "join", name},
 		OwnPIDs: true,
 		Env: []string{
 			"CGROUPS=" + strings.Join(c.cgroups(name), " "), "KUBELET_ARGS=" + strings.Join(n.kubeletArgs, " "),
 		},
 	})
 	must(t, err)
-	eventually(t, name+" may run a server", func(ctx context.Context) error {
+
+	eventually(t, name+" is labeled as a server node", func(ctx context.Context) error {
 		const label = "node-restriction.kubernetes.io/pullonce=server"
 		_, err := c.try(ctx, "kubectl", "label", "--overwrite", "node", name, label)
 		return err
 	})
 }
 
-// live returns the names of the nodes that run, sorted.
-func (c *cluster) live() []string {
+// liveNodes returns the sorted names of the running nodes.
+func (c *cluster) liveNodes() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(c.nodes)), func(name string) bool {
 		select {
 		case <-c.nodes[name].init.Done():
@@ -356,15 +369,16 @@ func (c *cluster) live() []string {
 	})
 }
 
-// cgroups returns the cgroups of a node. With cgroup v1 they are children of this process's own, so that its limits
-// still hold.
+// cgroups returns a node's cgroup directories. With cgroup v1, they are nested under the test process's cgroups, so
+// that its resource limits also apply to the node.
 func (c *cluster) cgroups(node string) (dirs []string) {
 	name := filepath.Base(c.farm.Dir()) + "-" + node
 	if _, err := os.Stat("/sys/fs/cgroup/cgroup.controllers"); err == nil {
 		return []string{"/sys/fs/cgroup/" + name}
 	}
-	own, _ := os.ReadFile("/proc/self/cgroup")
-	for line := range strings.Lines(string(own)) {
+
+	membership, _ := os.ReadFile("/proc/self/cgroup")
+	for line := range strings.Lines(string(membership)) {
 		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
 		if controller := strings.TrimPrefix(fields[1], "name="); controller != "" {
 			dirs = append(dirs, filepath.Join("/sys/fs/cgroup", controller, fields[2], name))
@@ -376,6 +390,7 @@ func (c *cluster) cgroups(node string) (dirs []string) {
 func (c *cluster) removeCgroups() error {
 	ctx, cancel := context.WithTimeout(context.Background(), waitLimit)
 	defer cancel()
+
 	var errs []error
 	for name := range c.nodes {
 		errs = append(errs, netfarm.RemoveCgroups(ctx, c.cgroups(name)...))
@@ -395,6 +410,7 @@ func (c *cluster) endpoints(ctx context.Context, service string) (addresses []ne
 	}
 	err = c.get(ctx, "/apis/discovery.k8s.io/v1/namespaces/"+
 		namespace+"/endpointslices?labelSelector=kubernetes.io/service-name="+service, &list)
+
 	for _, slice := range list.Items {
 		for _, endpoint := range slice.Endpoints {
 			if endpoint.Conditions.Ready {

@@ -27,7 +27,7 @@ type container struct {
 	Security    map[string]any `yaml:"securityContext"`
 }
 
-// An object has the fields of a manifest that the tests look at.
+// An object holds the Kubernetes manifest fields that the tests inspect.
 type object struct {
 	Kind     string
 	Metadata metadata
@@ -59,6 +59,7 @@ func render(t *testing.T, args ...string) (objects []object) {
 	if err != nil {
 		t.Fatalf("helm template %q: %v\n%s", args, err, out)
 	}
+
 	manifests := yaml.NewDecoder(strings.NewReader(out))
 	for {
 		var o object
@@ -80,7 +81,7 @@ func find(t *testing.T, objects []object, name string) object {
 			return o
 		}
 	}
-	t.Fatalf("the manifests have %v; want %s", objects, name)
+	t.Fatalf("rendered objects = %v; want them to include %s", objects, name)
 	return object{}
 }
 
@@ -91,34 +92,37 @@ func renderAllValues(t *testing.T, values string) []object {
 	return render(t, "release", chart, "-f", allValues, "--set", withP2pengine+values)
 }
 
-func TestNamesAndLabelsFollowHelmsConventions(t *testing.T) {
+func TestChartAppliesNameOverridesAndLabels(t *testing.T) {
 	for _, o := range renderAllValues(t, "fullnameOverride=full,nameOverride=short") {
 		if !strings.Contains(o.Metadata.Name, "full") {
-			t.Errorf("%s ignores fullnameOverride", o)
+			t.Errorf("name of %s does not contain the fullnameOverride value", o)
 		}
+
 		labelSets := []map[string]string{o.Metadata.Labels}
 		if pod := o.Spec.Template.Metadata.Labels; len(o.containers()) > 0 {
 			labelSets = append(labelSets, pod)
 			if pod["pod"] != "yes" {
-				t.Errorf("the pods of %s have the labels %v; want podLabels too", o, pod)
+				t.Errorf("%s: pod labels = %v; want pod=yes from podLabels", o, pod)
 			}
 		}
+
 		for _, labels := range labelSets {
 			got := fmt.Sprint([]string{
 				labels["team"], labels["app.kubernetes.io/name"], labels["app.kubernetes.io/version"],
 			})
 			if got != "[infra short 1]" || labels["helm.sh/chart"] == "" {
-				t.Errorf("%s has the labels %v; want commonLabels, nameOverride and the versions", o, labels)
+				t.Errorf("%s: labels = %v; want commonLabels, nameOverride and the app and chart versions", o, labels)
 			}
 		}
-		if selector := fmt.Sprint(o.Spec.Selector); regexp.MustCompile("version|chart|team|yes|pullonce").MatchString(
-			selector) {
-			t.Errorf("%s selects %s; want only the name, the instance and the component", o, selector)
+
+		selector := fmt.Sprint(o.Spec.Selector)
+		if regexp.MustCompile("version|chart|team|yes|pullonce").MatchString(selector) {
+			t.Errorf("%s: selector = %s; want only the name, instance and component labels", o, selector)
 		}
 	}
 }
 
-func TestEveryContainerGetsTheDigestAndItsResources(t *testing.T) {
+func TestChartSetsImageDigestAndResources(t *testing.T) {
 	digest := "sha256:" + strings.Repeat("a", 64)
 	values := []string{"image.digest=" + digest}
 	for i, key := range []string{
@@ -126,6 +130,7 @@ func TestEveryContainerGetsTheDigestAndItsResources(t *testing.T) {
 	} {
 		values = append(values, fmt.Sprintf("%s.limits.memory=%dGi", key, i+1))
 	}
+
 	for _, o := range renderAllValues(t, strings.Join(values, ",")) {
 		for _, c := range o.containers() {
 			want := "4Gi"
@@ -137,33 +142,34 @@ func TestEveryContainerGetsTheDigestAndItsResources(t *testing.T) {
 			case c.Name == "p2pd":
 				want = map[string]string{"DaemonSet": "1Gi", "StatefulSet": "2Gi"}[o.Kind]
 			}
+
 			if c.Resources.Limits["memory"] != want || !strings.HasSuffix(c.Image, "@"+digest) {
-				t.Errorf("%s has the container %+v; want the limit %s and the digest", o, c, want)
+				t.Errorf("%s: container = %+v; want memory limit %s and an image pinned by digest", o, c, want)
 			}
 		}
 	}
 }
 
-// Kubernetes refuses to apply a variable twice.
-// Helm deletes a key whose value is null, as after "podLabels:" without entries.
-func TestOptionalValuesMayBeNull(t *testing.T) {
+// Helm deletes keys whose value is null, such as "podLabels:" with no entries. The chart must still render.
+func TestChartAllowsNullOptionalValues(t *testing.T) {
 	keys := "commonLabels podLabels podAnnotations agents.podAnnotations warm mirrorService monitoring.labels"
 	objects := renderAllValues(t, strings.ReplaceAll(keys, " ", "=null,")+"=null")
 	if !slices.ContainsFunc(objects, func(o object) bool { return o.Kind == "DaemonSet" }) {
-		t.Errorf("the chart has %v; want a DaemonSet", objects)
+		t.Errorf("rendered objects = %v; want them to include a DaemonSet", objects)
 	}
 }
 
-func TestP2pdHasOneGOMEMLIMIT(t *testing.T) {
+// Kubernetes rejects duplicate environment variables, so GOMEMLIMIT in extraEnv must replace the chart's default.
+func TestChartSetsGOMEMLIMITOnce(t *testing.T) {
 	for _, variable := range []string{"OTHER", "GOMEMLIMIT"} {
 		agent := find(t, renderAllValues(t, "extraEnv[0].name="+variable), "DaemonSet/release-pullonce-agent")
 		if env := fmt.Sprint(agent.Spec.Template.Spec.Containers[0].Env); strings.Count(env, "GOMEMLIMIT") != 1 {
-			t.Errorf("with %s in extraEnv, p2pd has %s; want GOMEMLIMIT once", variable, env)
+			t.Errorf("with %s in extraEnv, p2pd environment = %s; want GOMEMLIMIT exactly once", variable, env)
 		}
 	}
 }
 
-func TestTheChartWorksAsASubchart(t *testing.T) {
+func TestChartWorksAsSubchart(t *testing.T) {
 	parent := t.TempDir()
 	must(t, os.CopyFS(parent+"/charts/pullonce", os.DirFS(chart)))
 	writeFiles(t, parent, map[string]string{
@@ -172,6 +178,7 @@ func TestTheChartWorksAsASubchart(t *testing.T) {
 		"values.yaml": "{global: {region: eu}, pullonce: {enabled: true, image: {repository: a/b}, monitoring: " +
 			"{dashboard: true}, servers: {allowAnyNode: true}}}",
 	})
+
 	objects := render(t, "platform", parent)
 	find(t, objects, "StatefulSet/platform-pullonce-server")
 
@@ -179,16 +186,18 @@ func TestTheChartWorksAsASubchart(t *testing.T) {
 	must(t, err)
 	dashboard := find(t, objects, "ConfigMap/platform-pullonce-monitoring")
 	if dashboard.Data["pullonce.json"] != string(want) || dashboard.Metadata.Labels["grafana_dashboard"] != "1" {
-		t.Errorf("%s has the labels %v and %.100q; want the dashboard for Grafana's sidecar",
+		t.Errorf("%s: labels = %v, data = %.100q; want grafana_dashboard=1 and the contents of pullonce.json",
 			dashboard, dashboard.Metadata.Labels, dashboard.Data)
 	}
+
 	if objects := render(t, "platform", parent, "--set", "pullonce.enabled=false"); len(objects) > 0 {
-		t.Errorf("the disabled subchart renders %v", objects)
+		t.Errorf("disabled subchart rendered %v; want no objects", objects)
 	}
 }
 
-// The Cluster Autoscaler removes a node only if the annotation lists every local volume of the server there.
-func TestTheGuidesRemedyForTheAutoscalerListsAllLocalVolumes(t *testing.T) {
+// The Cluster Autoscaler can remove a server's node only if the safe-to-evict-local-volumes annotation lists all of the
+// pod's local volumes, so the example in docs/kubernetes.md must be complete.
+func TestGuideAutoscalerExampleListsVolumes(t *testing.T) {
 	const annotation = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 	page, err := os.ReadFile("../../docs/kubernetes.md")
 	must(t, err)
@@ -196,6 +205,7 @@ func TestTheGuidesRemedyForTheAutoscalerListsAllLocalVolumes(t *testing.T) {
 	writeFiles(t, dir, map[string]string{
 		"values.yaml": string(regexp.MustCompile("servers:\n[^`]*" + annotation + "[^`]*").Find(page)),
 	})
+
 	objects := render(t, "pullonce", chart, "--set", "image.repository=a/b,servers.allowAnyNode=true",
 		"-f", dir+"/values.yaml")
 	pod := find(t, objects, "StatefulSet/pullonce-server").Spec.Template
@@ -205,31 +215,34 @@ func TestTheGuidesRemedyForTheAutoscalerListsAllLocalVolumes(t *testing.T) {
 			local = append(local, fmt.Sprint(volume["name"]))
 		}
 	}
+
 	if got, want := pod.Metadata.Annotations[annotation], strings.Join(local, ","); got != want {
-		t.Errorf("with the guide's values, a server's annotation is %q; want %q", got, want)
+		t.Errorf("safe-to-evict-local-volumes annotation from the guide = %q; want %q", got, want)
 	}
 }
 
-// P12: a compromised worker must not attract a pod that can read the server token.
-func TestPodsWithTheServerTokenRunOnlyOnChosenNodes(t *testing.T) {
+// Pods that can read the server token must use servers.nodeSelector, so that they cannot be scheduled on a compromised
+// worker node (P12).
+func TestChartKeepsServerTokenOnServerNodes(t *testing.T) {
 	objects := renderAllValues(t, "")
 	for _, name := range []string{"StatefulSet/release-pullonce-server", "Job/release-pullonce-tokens"} {
 		if got := find(t, objects, name).Spec.Template.Spec.NodeSelector; got["pool"] != "servers" {
-			t.Errorf("%s selects the nodes %v; want servers.nodeSelector", name, got)
+			t.Errorf("%s: nodeSelector = %v; want pool=servers from servers.nodeSelector", name, got)
 		}
 	}
 }
 
-func TestSecurityContextsAndRBACFollowHelmsConventions(t *testing.T) {
+func TestChartAppliesSecurityAndRBACValues(t *testing.T) {
 	for _, o := range renderAllValues(t, "rbac.create=false") {
 		if strings.Contains(o.Kind, "Role") {
-			t.Errorf("with rbac.create=false, the chart has %s", o)
+			t.Errorf("chart rendered %s with rbac.create=false; want no roles or role bindings", o)
 		}
+
 		pod := o.Spec.Template.Spec.Security
 		for _, c := range o.containers() {
-			podIsRight := pod["seLinuxOptions"] != nil && pod["runAsUser"] == 65532
-			if !podIsRight || c.Security["readOnlyRootFilesystem"] != false || c.Security["capabilities"] == nil {
-				t.Errorf("%s of %s has the contexts %v and %v; want the values over the defaults",
+			podMerged := pod["seLinuxOptions"] != nil && pod["runAsUser"] == 65532
+			if !podMerged || c.Security["readOnlyRootFilesystem"] != false || c.Security["capabilities"] == nil {
+				t.Errorf("%s in %s: pod and container security contexts = %v, %v; want values merged with defaults",
 					c.Name, o, pod, c.Security)
 			}
 		}

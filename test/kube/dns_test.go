@@ -21,6 +21,7 @@ func serveDNS(t *testing.T, host *netfarm.Host, resolve resolver) {
 	t.Helper()
 	conn, err := host.ListenPacket(t.Context(), host.Addr().String()+":53")
 	must(t, err)
+
 	var serving sync.WaitGroup
 	serving.Go(func() {
 		packet := make([]byte, 1500)
@@ -29,18 +30,22 @@ func serveDNS(t *testing.T, host *netfarm.Host, resolve resolver) {
 			if err != nil {
 				return
 			}
+
 			var m dnsmessage.Message
 			if m.Unpack(packet[:n]) != nil || len(m.Questions) != 1 {
 				continue
 			}
+
 			m.Response = true
 			m.RecursionAvailable = true
 			m.Additionals = nil
-			q, from := m.Questions[0], netip.MustParseAddrPort(client.String()).Addr()
+			q := m.Questions[0]
+			from := netip.MustParseAddrPort(client.String()).Addr()
 			addresses, ok := resolve(t.Context(), from, strings.TrimSuffix(q.Name.String(), "."))
 			if !ok {
 				continue
 			}
+
 			for _, address := range addresses {
 				if q.Type == dnsmessage.TypeA {
 					header := dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class}
@@ -48,31 +53,35 @@ func serveDNS(t *testing.T, host *netfarm.Host, resolve resolver) {
 						dnsmessage.Resource{Header: header, Body: &dnsmessage.AResource{A: address.As4()}})
 				}
 			}
+
 			if answer, err := m.Pack(); err == nil {
 				_, _ = conn.WriteTo(answer, client)
 			}
 		}
 	})
+
 	t.Cleanup(func() {
 		_ = conn.Close()
 		serving.Wait()
 	})
 }
 
-// resolveService stands in for the cluster's DNS server. It knows only the Services in the chart's namespace.
+// resolveService emulates the cluster DNS server. It resolves only Services in the chart's namespace.
 func (c *cluster) resolveService(ctx context.Context, client netip.Addr, name string) ([]netip.Addr, bool) {
 	if _, ignored := c.withoutDNS.Load(client); ignored {
 		return nil, false
 	}
+
 	service, ok := strings.CutSuffix(name, "."+namespace+".svc.cluster.local")
 	if !ok {
 		return nil, true
 	}
-	addresses, _ := c.endpoints(ctx, service) // clients ask again
+
+	addresses, _ := c.endpoints(ctx, service) // The error can be ignored because DNS clients retry.
 	return addresses, true
 }
 
-// resolveHub stands in for the DNS server of the nodes. It knows only Docker Hub.
+// resolveHub emulates the nodes' DNS server. It resolves only Docker Hub host names.
 func (c *cluster) resolveHub(_ context.Context, _ netip.Addr, name string) ([]netip.Addr, bool) {
 	if address, ok := netfarm.DockerHub().At(c.hubHost)[name]; ok {
 		return []netip.Addr{address}, true

@@ -19,23 +19,25 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// fastNode is the node that begins with fast start. No other has a pod network.
+// fastNode is the node that boots with fast start enabled. It is the only node with a pod network.
 const fastNode = "n3"
 
 const podNetwork = `{"cniVersion": "1.0.0", "name": "pods", "plugins": [
   {"type": "ptp", "ipam": {"type": "host-local", "subnet": "10.244.3.0/24"}}]}`
 
-// fastDeployment says nothing about fast start. It takes a name, a node, and further fields of the pod.
+// fastDeployment is a template for an ordinary Deployment with no fast start settings. Its arguments are the Deployment
+// name, the node name and any additional pod spec fields.
 const fastDeployment = `{apiVersion: apps/v1, kind: Deployment, metadata: {name: %[1]s, labels: {start: %[1]s}}, spec: {
   selector: {matchLabels: {start: %[1]s}},
   template: {metadata: {labels: {start: %[1]s}}, spec: {
     nodeSelector: {kubernetes.io/hostname: %[2]s}, terminationGracePeriodSeconds: 0,
     containers: [{name: app, image: "team/fast:1"}], %[3]s}}}}`
 
-// startFast follows docs/fast-start.md for a new node, and turns fast start off again.
-func (l life) startFast(t *testing.T) {
-	const allAtOnce = "agents.maxUnavailable=3"
-	l.follow(t, "p2pengine.fastStart=true", "--set", allAtOnce)
+// checkFastStart enables fast start on a new node as described in docs/fast-start.md, checks that pods survive an
+// upgrade and a reboot, and then disables it.
+func (l lifecycle) checkFastStart(t *testing.T) {
+	const parallelUpdate = "agents.maxUnavailable=3"
+	l.runFromGuide(t, "p2pengine.fastStart=true", "--set", parallelUpdate)
 	l.addFastNode(t)
 	l.awaitHostsWithoutFastStart(t, "n1", "n2")
 	l.unpackFastImage(t)
@@ -43,49 +45,55 @@ func (l life) startFast(t *testing.T) {
 	l.apply(t, fmt.Sprintf(fastDeployment, "ordinary", "n1", "hostNetwork: true"))
 	l.apply(t, fmt.Sprintf(fastDeployment, "fast", fastNode, ""))
 	l.awaitPods(t, "start", 2)
-	if got, want := l.mountedLayers(t), len(l.fast.Layers)-1; got != want { // the first layer is also the sandbox's
-		t.Errorf("the node has mounted %d layers; want %d", got, want)
+	// The first layer is not mounted, because it was already pulled as part of the sandbox image.
+	if got, want := l.mountedLayers(t), len(l.fast.Layers)-1; got != want {
+		t.Errorf("mounted layers = %d; want %d", got, want)
 	}
 	l.runInUserNamespace(t)
 
 	before := l.awaitPods(t, "start=fast", 1)[0].Status.ContainerStatuses[0]
-	l.follow(t, "p2pengine.fastStart=true", "--set", "agents.podAnnotations.upgraded=once")
+	l.runFromGuide(t, "p2pengine.fastStart=true", "--set", "agents.podAnnotations.upgraded=once")
 	l.run(t, "kubectl", "rollout", "status", "daemonset/pullonce-agent", "--timeout", waitLimit.String())
 	l.awaitHostsWithoutFastStart(t, "n1", "n2")
 	if after := l.awaitPods(t, "start=fast", 1)[0].Status.ContainerStatuses[0]; after != before {
-		t.Errorf("the upgrade has changed the container from %+v to %+v", before, after)
+		t.Errorf("container status after the upgrade = %+v; want it unchanged at %+v", after, before)
 	}
 	l.rebootFastNode(t)
 
-	// A node that runs pods gets fast start too, and keeps it for the rest of the test.
+	// Enable fast start on a node that is already running pods. It stays enabled for the rest of the test.
 	if out, ok := l.nodes["n2"].shell(t, userData(t)); !ok {
-		t.Fatalf("the user data has failed on a running node:\n%s", out)
+		t.Fatalf("user data script failed on a running node:\n%s", out)
 	}
-	// Like an uninstall, this takes the agent away from p2pengine.
-	l.follow(t, "p2pengine.fastStart=true", "--set", "p2pengine.fastStart=false")
+
+	// Disabling fast start in the chart disconnects p2pengine from the agent, as uninstalling would. Pods must still
+	// be able to start.
+	l.runFromGuide(t, "p2pengine.fastStart=true", "--set", "p2pengine.fastStart=false")
 	l.run(t, "kubectl", "rollout", "status", "daemonset/pullonce-agent", "--timeout", waitLimit.String())
 	l.run(t, "kubectl", "delete", "pods", "-l", "start=fast")
 	l.awaitPods(t, "start=fast", 1)
 
-	l.turnFastNodeOff(t)
+	l.disableFastStart(t)
 	l.run(t, "kubectl", "delete", "deployments", "-l", "start")
 }
 
-// guideScript returns the block of commands in docs/fast-start.md that contains a text.
+// guideScript returns the first shell code block in docs/fast-start.md that contains text.
 func guideScript(t *testing.T, text string) string {
 	t.Helper()
 	page, err := os.ReadFile("../../docs/fast-start.md")
 	must(t, err)
+
 	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(page), -1) {
 		if strings.Contains(block[1], text) {
 			return block[1]
 		}
 	}
-	t.Fatalf("the page has no commands with %q", text)
+
+	t.Fatalf("docs/fast-start.md has no shell code block containing %q", text)
 	return ""
 }
 
-// userData returns the guide's user data without the installation, because the nodes have the package's programs.
+// userData returns the user data script from docs/fast-start.md. It omits the package installation, because the test
+// nodes already have the binaries.
 func userData(t *testing.T) string {
 	t.Helper()
 	const install = "apt-get install -y /tmp/pullonce.deb\n"
@@ -93,40 +101,43 @@ func userData(t *testing.T) string {
 	return rest
 }
 
-func (l life) addFastNode(t *testing.T) {
+func (l lifecycle) addFastNode(t *testing.T) {
 	n := l.prepareNode(t, fastNode)
 	writeFiles(t, n.Dir(), map[string]string{"user-data": userData(t), "etc/cni/net.d/1.conflist": podNetwork})
 	l.boot(t, fastNode)
 	l.awaitPods(t, agents, 3)
 }
 
-func (l life) awaitHostsWithoutFastStart(t *testing.T, want ...string) {
+func (l lifecycle) awaitHostsWithoutFastStart(t *testing.T, want ...string) {
 	t.Helper()
-	eventually(t, "status names the nodes without fast start", func(ctx context.Context) error {
-		// status exits with 3 for a degraded farm, for example because of this machine's disk.
+	eventually(t, "p2pctl status lists the nodes without fast start", func(ctx context.Context) error {
+		// Ignore the exit code, which is 3 if the farm is degraded, for example by low disk space on the test machine.
 		out, err := l.try(ctx, "sh", "-c",
 			"kubectl exec pullonce-server-0 -- p2pctl status -o json 2>/dev/null || true")
 		var status adminapi.FarmStatus
 		if err := errors.Join(err, json.Unmarshal([]byte(out), &status)); err != nil {
 			return err
 		}
-		var named []string
+
+		var got []string
 		hasFastNode := false
 		for _, m := range status.Members {
 			if m.Node != nil && m.Node.Engine.NoSnapshotter {
-				named = append(named, m.Name)
+				got = append(got, m.Name)
 			}
 			hasFastNode = hasFastNode || m.FastStart
 		}
-		slices.Sort(named)
-		if !hasFastNode || !slices.Equal(named, want) {
-			return fmt.Errorf("it names %v, and a node has fast start: %v; want %v and true", named, hasFastNode, want)
+		slices.Sort(got)
+
+		if !hasFastNode || !slices.Equal(got, want) {
+			return fmt.Errorf("nodes without fast start = %v, any node with fast start = %v; want %v, true",
+				got, hasFastNode, want)
 		}
 		return nil
 	})
 }
 
-func (l life) unpackFastImage(t *testing.T) {
+func (l lifecycle) unpackFastImage(t *testing.T) {
 	must(t, l.fast.AddTo(l.hub, "team/fast", "1"))
 	eventually(t, "the servers have unpacked the layers", func(ctx context.Context) error {
 		_, warmErr := l.try(ctx, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "warm", "team/fast:1",
@@ -141,19 +152,20 @@ func (l life) unpackFastImage(t *testing.T) {
 	})
 }
 
-func (l life) mountedLayers(t *testing.T) int {
+func (l lifecycle) mountedLayers(t *testing.T) int {
 	t.Helper()
 	mounts, err := os.ReadFile(fmt.Sprintf("/proc/%d/mounts", l.nodes[fastNode].init.PID()))
 	must(t, err)
 	return strings.Count(string(mounts), "/fs erofs ")
 }
 
-// runInUserNamespace fails if a pod with hostUsers: false copies its image.
-func (l life) runInUserNamespace(t *testing.T) {
+// runInUserNamespace checks that a pod with "hostUsers: false" starts without an extra copy of its image.
+func (l lifecycle) runInUserNamespace(t *testing.T) {
 	l.apply(t, fmt.Sprintf(fastDeployment, "mapped", fastNode, "hostUsers: false"))
 	l.awaitPods(t, "start=mapped", 1)
+
 	copies := 0
-	// Other snapshots come and go meanwhile, so errors do not count.
+	// Ignore errors, because other snapshots may be created or removed during the walk.
 	_ = filepath.WalkDir(l.nodes[fastNode].Dir()+"/lib/p2pengine", func(path string, _ fs.DirEntry, _ error) error {
 		if filepath.Base(path) == "pause" {
 			copies++
@@ -161,68 +173,77 @@ func (l life) runInUserNamespace(t *testing.T) {
 		return nil
 	})
 	if copies != 1 {
-		t.Errorf("the node has %d copies of the image's program; want 1", copies)
+		t.Errorf("found %d copies of the pause binary on the node; want 1", copies)
 	}
+
 	l.run(t, "kubectl", "delete", "deployment", "mapped")
 }
 
-// rebootFastNode cuts the power. The pods must come back with the images that the node has.
-func (l life) rebootFastNode(t *testing.T) {
+// rebootFastNode simulates a power failure and checks that the pod restarts without pulling its image again.
+func (l lifecycle) rebootFastNode(t *testing.T) {
 	n := l.nodes[fastNode]
 	pulls := func() int {
 		log, err := os.ReadFile(n.Dir() + "/containerd.log")
 		must(t, err)
 		return strings.Count(string(log), `msg="Pulled image`)
 	}
-	pullsBefore, mountsBefore := pulls(), l.mountedLayers(t)
+	pullsBefore := pulls()
+	mountsBefore := l.mountedLayers(t)
+
 	n.init.Kill()
 	must(t, netfarm.RemoveCgroups(t.Context(), l.cgroups(fastNode)...))
 	l.boot(t, fastNode)
-	eventually(t, "the pod has started again", func(context.Context) error {
+
+	eventually(t, "the pod has restarted", func(context.Context) error {
 		if l.awaitPods(t, "start=fast", 1)[0].Status.ContainerStatuses[0].RestartCount == 0 {
-			return errors.New("no restart")
+			return errors.New("container restart count is still 0")
 		}
 		return nil
 	})
 	l.awaitHostsWithoutFastStart(t, "n1", "n2")
+
 	if pulls() != pullsBefore || l.mountedLayers(t) != mountsBefore {
 		t.Errorf("after the reboot: %d pulls and %d mounts; want %d and %d",
 			pulls(), l.mountedLayers(t), pullsBefore, mountsBefore)
 	}
 }
 
-func (l life) turnFastNodeOff(t *testing.T) {
+func (l lifecycle) disableFastStart(t *testing.T) {
 	n := l.nodes[fastNode]
 	out, ok := n.shell(t, "p2pctl setup containerd --fast-start --undo")
 	if ok || !strings.Contains(out, "containers are running") {
-		t.Fatalf("--undo on a node with pods says %q; want a refusal", out)
+		t.Fatalf("p2pctl setup --undo printed %q; want it to fail because containers are running", out)
 	}
+
 	l.run(t, "kubectl", "drain", fastNode, "--ignore-daemonsets", "--delete-emptydir-data",
 		"--timeout", waitLimit.String())
 	if out, ok := n.shell(t, guideScript(t, "crictl")); !ok {
-		t.Fatalf("the commands that turn fast start off have failed:\n%s", out)
+		t.Fatalf("script to disable fast start failed:\n%s", out)
 	}
 	l.run(t, "kubectl", "uncordon", fastNode)
 	l.awaitPods(t, "start=fast", 1)
+
 	config, err := os.ReadFile(n.Dir() + "/etc/containerd/config.toml")
 	must(t, err)
 	if string(config) != fmt.Sprintf(containerdConfig, l.tools) {
-		t.Errorf("after --undo, config.toml is\n%s\nwant the original", config)
+		t.Errorf("config.toml after --undo:\n%s\nwant the original contents", config)
 	}
 }
 
-// shell runs a script as root on the node, and returns its output and whether it has succeeded.
+// shell runs a script as root on the node. It returns the output and reports whether the script succeeded.
 func (n *node) shell(t *testing.T, script string) (output string, ok bool) {
 	t.Helper()
 	pipe := filepath.Join(n.Dir(), "commands")
 	must(t, os.WriteFile(pipe, []byte(script), 0o600))
+
 	var result []byte
-	eventually(t, "the script has ended", func(context.Context) error {
+	eventually(t, "the script has finished", func(context.Context) error {
 		if result, _ = os.ReadFile(pipe + ".result"); len(result) == 0 {
-			return errors.New("it has no result")
+			return errors.New("result file is missing or empty")
 		}
 		return os.Remove(pipe + ".result")
 	})
+
 	log, err := os.ReadFile(pipe + ".log")
 	must(t, err)
 	return string(log), string(result) == "ok\n"

@@ -29,12 +29,12 @@ func build(t *testing.T, args ...string) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %v\n%s", args, err, out)
+		t.Fatalf("command %v failed: %v\n%s", args, err, out)
 	}
 }
 
-// newWorkloads returns a function that makes images which wait for a signal. The first layer of each is the same
-// program.
+// newWorkloads returns a function that builds images whose containers sleep until they are killed. All images share
+// their first layer, which contains the pause binary.
 func newWorkloads(t *testing.T) func(seed uint64, sizes ...int64) *images.Image {
 	t.Helper()
 	dir := t.TempDir()
@@ -47,11 +47,12 @@ func newWorkloads(t *testing.T) func(seed uint64, sizes ...int64) *images.Image 
 	}
 }
 
-// publishPullonce builds the chart's image, and pushes it to the stand-in under its default tag and under "next".
+// publishPullonce builds the Pullonce image and pushes it to the mock registry with its default tag and the tag "next".
 func (c *cluster) publishPullonce(t *testing.T) {
 	t.Helper()
 	dir := t.TempDir()
 	build(t, "make", "-C", "../..", "image", "BIN="+dir)
+
 	layout, err := oci.NewFromTar(t.Context(), filepath.Join(dir, "pullonce-image.tar"))
 	must(t, err)
 	var tag string
@@ -59,24 +60,25 @@ func (c *cluster) publishPullonce(t *testing.T) {
 		tag = tags[0]
 		return nil
 	}))
-	authority, err := os.ReadFile(c.farm.CAFile())
+
+	caPEM, err := os.ReadFile(c.farm.CAFile())
 	must(t, err)
 	repo := repository(t, "registry-1.docker.io/pullonce/pullonce",
-		clientAt(t, c.hubHost, c.hubHost.Addr().String(), authority), hubUser)
+		clientAt(t, c.hubHost, c.hubHost.Addr().String(), caPEM), hubUser)
 	for _, to := range []string{tag, "next"} {
 		_, err = oras.Copy(t.Context(), layout, tag, repo, to, oras.DefaultCopyOptions)
 		must(t, err)
 	}
 }
 
-func repository(t *testing.T, name string, client *http.Client, who auth.Credential) *remote.Repository {
+func repository(t *testing.T, name string, client *http.Client, creds auth.Credential) *remote.Repository {
 	t.Helper()
 	repo, err := remote.NewRepository(name)
 	must(t, err)
 	repo.Client = &auth.Client{
 		Client:     client,
 		Cache:      auth.NewCache(),
-		Credential: auth.StaticCredential(repo.Reference.Host(), who),
+		Credential: auth.StaticCredential(repo.Reference.Host(), creds),
 	}
 	return repo
 }
@@ -91,14 +93,15 @@ func push(ctx context.Context, repo *remote.Repository, image *images.Image, tag
 			return err
 		}
 	}
+
 	manifest := v1.Descriptor{MediaType: image.MediaType, Digest: image.Digest, Size: image.Size}
 	return repo.PushReference(ctx, manifest, bytes.NewReader(image.Raw), tag)
 }
 
-// clientAt returns a client on a host that connects to one IP address for all names, and trusts only authority.
-func clientAt(t *testing.T, host *netfarm.Host, ip string, authority []byte) *http.Client {
+// clientAt returns an HTTP client that dials ip from host, regardless of the URL's host name. It trusts only caPEM.
+func clientAt(t *testing.T, host *netfarm.Host, ip string, caPEM []byte) *http.Client {
 	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(authority)
+	roots.AppendCertsFromPEM(caPEM)
 	client := &http.Client{Transport: &http.Transport{
 		TLSClientConfig: &tls.Config{RootCAs: roots},
 		DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {

@@ -18,21 +18,22 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// ignoreFullDisk makes nodes cache and accept pushes without a login, even if this machine's disk is nearly full.
+// ignoreFullDisk holds Helm values that let nodes cache layers and accept anonymous pushes, even if the test machine's
+// disk is nearly full.
 const ignoreFullDisk = "config.cache.min_free=1MiB,config.hosted.min_free=1MiB," +
 	"config.hosted.anonymous_writes=true"
 
-// firstCommand returns the guide's first command, with the values for the test's upstreams.
-func (l life) firstCommand(t *testing.T, more string) []string {
+// installCommand returns the install command from docs/kubernetes.md, configured for the test's upstream registries.
+func (l lifecycle) installCommand(t *testing.T, extraFlags string) []string {
 	t.Helper()
 	values := fmt.Sprintf(`caBundleConfigMap=hub-ca,config.upstreams.docker\.io.auth_realm=%s,`+
 		`config.upstreams.inside\.example.url=http://inside.pullonce.svc:8080`, l.hub.TokenURL())
-	install := documented(t, "helm upgrade --install")
-	return []string{"sh", "-c", fmt.Sprintf("%s --set '%s,%s' %s", install, values, ignoreFullDisk, more)}
+	install := guideCommand(t, "helm upgrade --install")
+	return []string{"sh", "-c", fmt.Sprintf("%s --set '%s,%s' %s", install, values, ignoreFullDisk, extraFlags)}
 }
 
-// install needs a cluster of one node.
-func (l life) install(t *testing.T) {
+// install installs the chart and verifies it with p2pctl doctor. The cluster must have exactly one node.
+func (l lifecycle) install(t *testing.T) {
 	l.apply(t,
 		`{apiVersion: v1, kind: Namespace, `+
 			`metadata: {name: pullonce, labels: {pod-security.kubernetes.io/enforce: privileged}}}`)
@@ -41,42 +42,45 @@ func (l life) install(t *testing.T) {
 			`metadata: {name: inside, labels: {kubernetes.io/service-name: inside}},
   addressType: IPv4, endpoints: [{addresses: [`+l.hubHost.Addr().String()+`], conditions: {ready: true}}]}`)
 	l.run(t, "kubectl", "create", "configmap", "hub-ca", "--from-file="+l.farm.CAFile())
-	if testsize.Long() { // the command also repairs an installation that has failed
-		if _, err := l.try(t.Context(), l.firstCommand(t, "--set servers.replicas=3 --timeout 1m")...); err == nil {
-			t.Fatal("three servers are ready on one node")
+
+	if testsize.Long() {
+		// Make the first attempt fail, to check that rerunning the install command repairs a failed release.
+		if _, err := l.try(t.Context(), l.installCommand(t, "--set servers.replicas=3 --timeout 1m")...); err == nil {
+			t.Fatal("installing three servers on one node succeeded; want an error")
 		}
 	}
-	l.run(t, l.firstCommand(t, "")...)
+	l.run(t, l.installCommand(t, "")...)
 	l.awaitPods(t, servers, 1)
 	l.awaitPods(t, agents, 1)
 
 	runtime := l.run(t, "kubectl", "get", "node", containerd17Node, "-o", "jsonpath={..containerRuntimeVersion}")
 	if !strings.HasPrefix(runtime, "containerd://1.7.") {
-		t.Errorf("%s runs %s; want containerd 1.7", containerd17Node, runtime)
+		t.Errorf("container runtime on %s = %s; want containerd 1.7", containerd17Node, runtime)
 	}
 
-	// doctor may warn, for example about this machine's disk.
-	out, _ := l.try(t.Context(), "sh", "-c", documented(t, "p2pctl doctor")+" --image docker.io/library/pause:1")
+	// Ignore the exit code, because p2pctl doctor may warn about low disk space on the test machine.
+	out, _ := l.try(t.Context(), "sh", "-c", guideCommand(t, "p2pctl doctor")+" --image docker.io/library/pause:1")
 	for _, want := range []string{"√ containerd", "√ test pull", "√ inside.example"} {
 		if strings.Contains(out, "×") || !strings.Contains(out, want) {
-			t.Errorf("p2pctl doctor in an agent's pod: want %q and no failure; got\n%s", want, out)
+			t.Errorf("p2pctl doctor in an agent pod printed:\n%s\nwant %q and no failed checks", out, want)
 		}
 	}
 }
 
-// serveInside stands in for a registry behind the Service "inside".
-func (c *cluster) serveInside(t *testing.T) {
+// serveInClusterRegistry starts an empty mock registry as the backend of the Service named "inside".
+func (c *cluster) serveInClusterRegistry(t *testing.T) {
 	t.Helper()
 	listener, err := c.hubHost.Listen(t.Context(), "tcp", ":8080")
 	must(t, err)
-	empty := http.NewServeMux()
-	empty.HandleFunc("/v2/{$}", func(http.ResponseWriter, *http.Request) {})
-	server := &http.Server{Handler: empty}
+
+	mux := http.NewServeMux()
+	mux.HandleFunc("/v2/{$}", func(http.ResponseWriter, *http.Request) {})
+	server := &http.Server{Handler: mux}
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(func() { _ = server.Close() })
 }
 
-func (l life) agentStatus(t *testing.T, node string) (status adminapi.NodeStatus) {
+func (l lifecycle) agentStatus(t *testing.T, node string) (status adminapi.NodeStatus) {
 	t.Helper()
 	response, err := l.nodes[node].Client().Get("http://127.0.0.1:5080/v1/node")
 	must(t, err)
@@ -84,12 +88,14 @@ func (l life) agentStatus(t *testing.T, node string) (status adminapi.NodeStatus
 	return status
 }
 
-func (l life) addNodeWithoutDNS(t *testing.T) {
+func (l lifecycle) addNodeWithoutDNS(t *testing.T) {
 	l.addNode(t, "n2")
-	l.withoutDNS.Store(l.nodes["n2"].Addr(), true) // the node needs seconds to start its first pod
+	// It is not too late to block DNS, because the node takes several seconds to start its first pod.
+	l.withoutDNS.Store(l.nodes["n2"].Addr(), true)
 	defer l.withoutDNS.Clear()
-	l.run(t, l.firstCommand(t, "")...)
-	pods := l.awaitPods(t, agents, 2) // an agent is ready when it has joined
+
+	l.run(t, l.installCommand(t, "")...)
+	pods := l.awaitPods(t, agents, 2) // An agent becomes ready only after it has joined the farm.
 
 	must(t, l.early.AddTo(l.hub, "team/early", "1"))
 	l.apply(t,
@@ -99,28 +105,30 @@ func (l life) addNodeWithoutDNS(t *testing.T) {
 			`containers: [{name: app, image: "team/early:1"}]}}`)
 	l.awaitPods(t, "early", 1)
 	l.run(t, "kubectl", "delete", "pod", "early")
+
 	if got, want := l.agentStatus(t, "n2").Served.Bytes(), l.early.Layers[1].Size; got < want {
-		t.Errorf("the agent has served %d bytes; want at least the layer's %d", got, want)
+		t.Errorf("agent on n2 served %d bytes; want at least %d (the layer size)", got, want)
 	}
-	// Other nodes may have read the upstream for that pull.
+
+	// The pull does not show that n2 can reach the upstream, because another node may have downloaded the layer.
 	for _, p := range pods {
 		out, _ := l.try(t.Context(), "kubectl", "exec", p.Metadata.Name, "--", "p2pctl", "doctor", "--image=")
 		if !strings.Contains(out, "√ docker.io") {
-			t.Errorf("p2pctl doctor on %s: want an upstream that answers; got\n%s", p.Spec.NodeName, out)
+			t.Errorf("p2pctl doctor on %s printed:\n%s\nwant the docker.io check to pass", p.Spec.NodeName, out)
 		}
 	}
 }
 
-func (l life) pushedRepository(t *testing.T, node string) *remote.Repository {
+func (l lifecycle) pushedRepository(t *testing.T, node string) *remote.Repository {
 	t.Helper()
 	repo := repository(t, "127.0.0.1:5000/farm.internal/team/pushed", l.nodes[node].Client(), auth.EmptyCredential)
 	repo.PlainHTTP = true
 	return repo
 }
 
-func (l life) awaitPushedImage(t *testing.T) {
+func (l lifecycle) awaitPushedImage(t *testing.T) {
 	t.Helper()
-	for _, name := range l.live() {
+	for _, name := range l.liveNodes() {
 		repo := l.pushedRepository(t, name)
 		eventually(t, name+" resolves the pushed image", func(ctx context.Context) error {
 			_, err := repo.Resolve(ctx, "1")
@@ -129,32 +137,35 @@ func (l life) awaitPushedImage(t *testing.T) {
 	}
 }
 
-// grow pushes an image to the only server, and then goes to three.
-func (l life) grow(t *testing.T) {
+// scaleUp pushes an image to a single-server farm, scales to three servers, and checks that the image still resolves.
+func (l lifecycle) scaleUp(t *testing.T) {
 	repo := l.pushedRepository(t, "n1")
 	eventually(t, "the image is pushed", func(ctx context.Context) error { return push(ctx, repo, l.pushed, "1") })
+
 	for i := 4; i <= nodeCount; i++ {
 		l.addNode(t, fmt.Sprint("n", i))
 	}
-	out, _ := l.try(t.Context(), "sh", "-c", documented(t, "p2pctl status"))
+
+	out, _ := l.try(t.Context(), "sh", "-c", guideCommand(t, "p2pctl status"))
 	if !strings.Contains(out, "servers may run on any node") {
-		t.Errorf("status says\n%s\nwant a notice about servers.allowAnyNode", out)
+		t.Errorf("p2pctl status printed:\n%s\nwant a notice about servers.allowAnyNode", out)
 	}
-	l.follow(t, "servers.replicas=3")
+
+	l.runFromGuide(t, "servers.replicas=3")
 	l.run(t, "kubectl", "rollout", "status", "statefulset/pullonce-server", "--timeout", waitLimit.String())
 	l.awaitFarm(t)
 	l.awaitPushedImage(t)
-	if out, err := l.try(t.Context(), l.firstCommand(t, "")...); err == nil ||
-		!strings.Contains(out+err.Error(), "lose its quorum") {
-		t.Errorf("the first command with three servers: %v\n%s\nwant a refusal", err, out)
+
+	out, err := l.try(t.Context(), l.installCommand(t, "")...)
+	if err == nil || !strings.Contains(out+err.Error(), "lose its quorum") {
+		t.Errorf("scaling down to one server: error %v, output:\n%s\nwant an error about losing quorum", err, out)
 	}
 
-	for _, node := range l.live() {
+	for _, node := range l.liveNodes() {
 		s := l.agentStatus(t, node)
 		if s.Name != node || s.Zone != zoneOf(node) || s.Server || !s.InPod {
-			t.Errorf("the agent on %s has the name %q, zone %q, server = %v and in_pod = %v; "+
-				"want an agent in a pod, with its node's name and zone",
-				node, s.Name, s.Zone, s.Server, s.InPod)
+			t.Errorf("agent on %s: Name = %q, Zone = %q, Server = %v, InPod = %v; want %q, %q, false, true",
+				node, s.Name, s.Zone, s.Server, s.InPod, node, zoneOf(node))
 		}
 	}
 }

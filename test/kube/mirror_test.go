@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// mirrorValues returns the path of a file with the values in docs/ci.md.
+// mirrorValues writes the mirrorService Helm values from docs/ci.md to a file and returns its path.
 func mirrorValues(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -22,15 +22,17 @@ func mirrorValues(t *testing.T) string {
 	return filepath.Join(dir, "values.yaml")
 }
 
-// pullInsideAPod pulls through the Service of the agents. The cluster has no pod network, so a host stands in for the
-// pod. It is attached to n1 as Calico would do it.
-func (l life) pullInsideAPod(t *testing.T) {
-	ctx, n1 := t.Context(), l.nodes["n1"]
+// pullFromPod checks that pods can use the agents' mirror Service, but other nodes cannot. The cluster has no pod
+// network, so a netfarm host simulates the pod. It is attached to n1 with a Calico-style interface.
+func (l lifecycle) pullFromPod(t *testing.T) {
+	ctx := t.Context()
+	n1 := l.nodes["n1"]
 	service := strings.Fields(l.run(t, "kubectl", "get", "service", "pullonce-mirror", "-o",
 		"jsonpath={.spec.clusterIP} {.spec.internalTrafficPolicy}"))
 	if len(service) != 2 || service[1] != "Local" {
-		t.Fatalf("the Service has the address and policy %q; want Local", service)
+		t.Fatalf("mirror Service clusterIP and internalTrafficPolicy = %q; want an address and Local", service)
 	}
+
 	pod, err := l.farm.AddHost(ctx, "pod", netfarm.NetworkLink{})
 	must(t, err)
 	must(t, n1.Attach(ctx, "cali0123456789a", pod))
@@ -42,7 +44,7 @@ func (l life) pullInsideAPod(t *testing.T) {
 		"kube-proxy --kubeconfig kubeconfig --hostname-override n1 --oom-score-adj 0 --conntrack-max-per-core 0" +
 			" --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0")})
 	must(t, err)
-	defer func() { // later steps expect a node without the rules of kube-proxy
+	defer func() { // Remove kube-proxy's iptables rules, which would interfere with later steps.
 		proxy.Kill()
 		_, err := n1.Run(ctx, netfarm.Spec{Args: []string{"iptables", "--table", "nat", "--flush"}})
 		must(t, err)
@@ -55,9 +57,10 @@ func (l life) pullInsideAPod(t *testing.T) {
 		_, err := repo.Resolve(ctx, "1")
 		return err
 	})
+
 	repo = repository(t, name, clientAt(t, l.nodes["n2"].Host, n1.Addr().String(), nil), auth.EmptyCredential)
 	repo.PlainHTTP = true
 	if _, err := repo.Resolve(ctx, "1"); err == nil {
-		t.Error("n2 resolves a tag at the port for the pods of n1; want a refusal")
+		t.Error("Resolve() from n2 succeeded on n1's pod-only mirror port; want an error")
 	}
 }

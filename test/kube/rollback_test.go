@@ -11,13 +11,13 @@ import (
 	"testing"
 )
 
-func (l life) awaitRollout(t *testing.T, workload string) {
+func (l lifecycle) awaitRollout(t *testing.T, workload string) {
 	t.Helper()
 	l.run(t, "kubectl", "rollout", "status", workload, "--timeout", waitLimit.String())
 }
 
 // awaitOutput waits until a shell command prints want. It ignores the exit code, which is 3 while the farm is degraded.
-func (l life) awaitOutput(t *testing.T, command, want string) {
+func (l lifecycle) awaitOutput(t *testing.T, command, want string) {
 	t.Helper()
 	eventually(t, "the output contains "+want, func(ctx context.Context) error {
 		out, err := l.try(ctx, "sh", "-c", command)
@@ -28,17 +28,17 @@ func (l life) awaitOutput(t *testing.T, command, want string) {
 	})
 }
 
-func (l life) rollBackPortChange(t *testing.T) {
-	l.run(t, l.firstCommand(t, "--set agents.ports.registry=5001")...)
+func (l lifecycle) rollBackPortChange(t *testing.T) {
+	l.run(t, l.installCommand(t, "--set agents.ports.registry=5001")...)
 	l.awaitRollout(t, "daemonset/pullonce-agent")
 	l.checkOnlyMirror(t, "127.0.0.1:5001")
 
-	l.follow(t, "helm rollback")
+	l.runFromGuide(t, "helm rollback")
 	l.awaitRollout(t, "daemonset/pullonce-agent")
 	l.checkOnlyMirror(t, "127.0.0.1:5000")
 }
 
-func (l life) checkOnlyMirror(t *testing.T, address string) {
+func (l lifecycle) checkOnlyMirror(t *testing.T, address string) {
 	t.Helper()
 	for _, registry := range []string{"docker.io", "ghcr.io"} {
 		raw, err := os.ReadFile(l.nodes["n1"].Dir() + "/etc/containerd/certs.d/" + registry + "/hosts.toml")
@@ -50,17 +50,17 @@ func (l life) checkOnlyMirror(t *testing.T, address string) {
 	}
 }
 
-// moveOnlyServer moves the only server from n1 to n2, as a drain would, and then follows the advice to move it back.
-func (l life) moveOnlyServer(t *testing.T) {
+// moveOnlyServer moves the only server from n1 to n2, as a drain would, then moves it back as p2pctl status suggests.
+func (l lifecycle) moveOnlyServer(t *testing.T) {
 	repo := l.pushedRepository(t, "n1")
 	eventually(t, "the image is pushed", func(ctx context.Context) error { return push(ctx, repo, l.pushed, "1") })
 
 	// A catalog is reported as lost only if a surviving node knows that it had data.
-	status := documented(t, "p2pctl status")
+	status := guideCommand(t, "p2pctl status")
 	eventually(t, "the server and both agents know that the catalog has data", func(ctx context.Context) error {
 		out, err := l.try(ctx, "sh", "-c", status+" -o json")
 		if strings.Count(out, `"written_catalog"`) < 3 {
-			return errors.Join(err, fmt.Errorf("status printed %s", out))
+			return errors.Join(err, fmt.Errorf("p2pctl status printed %s", out))
 		}
 		return nil
 	})
@@ -77,12 +77,12 @@ func (l life) moveOnlyServer(t *testing.T) {
 	l.awaitPushedImage(t)
 }
 
-// rollBackToOneServer reverts grow, and then follows the advice to restore servers.replicas.
-func (l life) rollBackToOneServer(t *testing.T) {
-	l.follow(t, "helm rollback")
-	l.awaitOutput(t, documented(t, "p2pctl catalog status"), "servers.replicas")
+// rollBackToOneServer reverts scaleUp, then recovers by restoring servers.replicas as p2pctl catalog status suggests.
+func (l lifecycle) rollBackToOneServer(t *testing.T) {
+	l.runFromGuide(t, "helm rollback")
+	l.awaitOutput(t, guideCommand(t, "p2pctl catalog status"), "servers.replicas")
 
-	l.follow(t, "servers.replicas=3")
+	l.runFromGuide(t, "servers.replicas=3")
 	l.awaitRollout(t, "statefulset/pullonce-server")
 	l.awaitFarm(t)
 	l.awaitPushedImage(t)

@@ -14,7 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-// One node runs both versions, so that the tag alone would give the old one.
+// webManifest runs both image versions on the same node. That node caches the tag, so only a rollout by digest can
+// start the new version.
 const webManifest = `{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {
   selector: {matchLabels: {app: web}},
   template: {metadata: {labels: {app: web}}, spec: {
@@ -22,8 +23,8 @@ const webManifest = `{apiVersion: apps/v1, kind: Deployment, metadata: {name: we
     containers: [{name: web, image: "team/web:stable"}]}}}}
 `
 
-// rollOut follows docs/rollouts.md.
-func (l life) rollOut(t *testing.T) {
+// rollOut updates a Deployment by digest, as described in docs/rollouts.md.
+func (l lifecycle) rollOut(t *testing.T) {
 	needs.Program(t, "jq")
 	workload := newWorkloads(t)
 	v1, v2 := workload(11, 4096), workload(12, 4096)
@@ -34,17 +35,18 @@ func (l life) rollOut(t *testing.T) {
 	must(t, v2.AddTo(l.hub, "team/web", "stable"))
 	l.run(t, "sh", "-c", docpage.Read(t, "../../docs/rollouts.md").Take("kubectl set image"))
 	l.awaitWeb(t, v2)
+
 	l.run(t, "kubectl", "delete", "deployment", "web")
 	l.run(t, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "unpin", "team/web:stable")
 }
 
-func (l life) awaitWeb(t *testing.T, image *images.Image) {
+func (l lifecycle) awaitWeb(t *testing.T, image *images.Image) {
 	t.Helper()
-	eventually(t, "a pod of the Deployment runs "+image.Digest.String(), func(ctx context.Context) error {
+	eventually(t, "a web pod is running image "+image.Digest.String(), func(ctx context.Context) error {
 		out, err := l.try(ctx, "kubectl", "get", "pods", "-l", "app=web",
 			"-o", "jsonpath={..containerStatuses[?(@.ready==true)].imageID}")
 		if !strings.Contains(out, image.Digest.String()) {
-			return errors.Join(err, fmt.Errorf("they run %q", out))
+			return errors.Join(err, fmt.Errorf("ready pods are running images %q", out))
 		}
 		return nil
 	})

@@ -14,25 +14,26 @@ import (
 
 const dataLabel = "pullonce.pullonce.node-restriction.kubernetes.io/pullonce-server"
 
-func (l life) checkServerRights(t *testing.T) {
+func (l lifecycle) checkServerPermissions(t *testing.T) {
 	server := http.Header{
 		"Impersonate-User": {"system:serviceaccount:pullonce:pullonce-server"},
 		"Content-Type":     {"application/merge-patch+json"},
 	}
-	for patch, refusal := range map[string]string{
+
+	for patch, wantErr := range map[string]string{
 		`{"metadata": {"labels": {"a": "b"}}}`: "only its own label",
 		`{"metadata": {"labels": null}}`:       "only its own label",
 		`{"spec": {"unschedulable": true}}`:    "may change only labels",
 	} {
 		_, err := l.call(t.Context(), http.MethodPatch, "/api/v1/nodes/n1?dryRun=All", patch, server)
-		if err == nil || !strings.Contains(err.Error(), refusal) {
-			t.Errorf("a server patches n1 with %s: %v; want the refusal %q", patch, err, refusal)
+		if err == nil || !strings.Contains(err.Error(), wantErr) {
+			t.Errorf("patching n1 with %s as a server: error = %v; want %q", patch, err, wantErr)
 		}
 	}
 }
 
-// serverNodes waits until all servers are ready, and returns the name of each one's pod by its node.
-func (l life) serverNodes(t *testing.T) map[string]string {
+// serverNodes waits until all servers are ready and returns a map from node name to server pod name.
+func (l lifecycle) serverNodes(t *testing.T) map[string]string {
 	t.Helper()
 	pods := map[string]string{}
 	for _, p := range l.awaitPods(t, servers, 3) {
@@ -41,11 +42,11 @@ func (l life) serverNodes(t *testing.T) map[string]string {
 	return pods
 }
 
-// awaitLabels waits until only the nodes of the servers have their label.
-func (l life) awaitLabels(t *testing.T) {
+// awaitLabels waits until dataLabel is set on exactly the nodes that run a server.
+func (l lifecycle) awaitLabels(t *testing.T) {
 	t.Helper()
 	want := l.serverNodes(t)
-	eventually(t, "the labels have followed the servers", func(ctx context.Context) error {
+	eventually(t, "the node labels match the server placement", func(ctx context.Context) error {
 		var nodes struct {
 			Items []struct {
 				Metadata struct {
@@ -55,40 +56,43 @@ func (l life) awaitLabels(t *testing.T) {
 			}
 		}
 		err := l.get(ctx, "/api/v1/nodes?labelSelector="+dataLabel, &nodes)
+
 		got := map[string]string{}
 		for _, n := range nodes.Items {
 			got[n.Metadata.Name] = n.Metadata.Labels[dataLabel]
 		}
 		if !maps.Equal(got, want) {
-			return errors.Join(err, fmt.Errorf("the labels are %v; want %v", got, want))
+			return errors.Join(err, fmt.Errorf("server labels by node = %v; want %v", got, want))
 		}
 		return nil
 	})
 }
 
-// restartServerBesideAFreeNode needs the new node n5.
-func (l life) restartServerBesideAFreeNode(t *testing.T) {
-	l.awaitPods(t, "workload=public", nodeCount+1) // so n5 has lost its startup taint
-	// This taint of an earlier step would count for more than the preference.
+// checkServerAffinity checks that a restarted server returns to the node with its data, even if another node is free.
+// The caller must have added node n5.
+func (l lifecycle) checkServerAffinity(t *testing.T) {
+	l.awaitPods(t, "workload=public", nodeCount+1) // A pod on n5 shows that its startup taint has been removed.
+	// Remove the taint that an earlier step added, because it would outweigh the server's node affinity.
 	l.run(t, "kubectl", "taint", "node", "n1", "other-")
 	before := l.serverNodes(t)
+
 	l.run(t, "kubectl", "delete", "pod", "pullonce-server-0")
 	if after := l.serverNodes(t); !maps.Equal(after, before) {
-		t.Errorf("the servers after a restart are %v; want %v", after, before)
+		t.Errorf("server pods by node after a restart = %v; want %v", after, before)
 	}
 }
 
-func (l life) backUp(t *testing.T) {
-	l.follow(t, ">catalog.backup")
-	l.follow(t, ">images.tar")
+func (l lifecycle) backUp(t *testing.T) {
+	l.runFromGuide(t, ">catalog.backup")
+	l.runFromGuide(t, ">images.tar")
 }
 
-// restore needs a new server without data.
-func (l life) restore(t *testing.T) {
-	if out := l.follow(t, "<catalog.backup"); !strings.Contains(out, "user builder") {
-		t.Errorf("catalog restore says %q; want the user builder", out)
+// restore restores the catalog and the pushed images from the backup. It requires a new server with no data.
+func (l lifecycle) restore(t *testing.T) {
+	if out := l.runFromGuide(t, "<catalog.backup"); !strings.Contains(out, "user builder") {
+		t.Errorf("p2pctl catalog restore printed %q; want it to list user builder", out)
 	}
-	if out := l.follow(t, "<images.tar"); !strings.Contains(out, "farm.internal/team/pushed") {
-		t.Errorf("image import says %q; want the pushed image", out)
+	if out := l.runFromGuide(t, "<images.tar"); !strings.Contains(out, "farm.internal/team/pushed") {
+		t.Errorf("p2pctl image import printed %q; want it to list farm.internal/team/pushed", out)
 	}
 }

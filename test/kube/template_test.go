@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-func TestCleanupValueControlsBothHooks(t *testing.T) {
+func TestChartCleanupValueControlsHooks(t *testing.T) {
 	for values, want := range map[string]bool{
 		"":                      true,
 		"cleanup=null":          true,
@@ -22,13 +22,13 @@ func TestCleanupValueControlsBothHooks(t *testing.T) {
 
 		for _, name := range []string{"release-pullonce-clean", "release-pullonce-clean-wait"} {
 			if rendered[name] != want {
-				t.Errorf("with %q, %s is rendered = %v; want %v", values, name, rendered[name], want)
+				t.Errorf("with values %q, rendered[%s] = %v; want %v", values, name, rendered[name], want)
 			}
 		}
 	}
 }
 
-func TestStartupTaintAllowsNullTolerations(t *testing.T) {
+func TestChartStartupTaintWithNullTolerations(t *testing.T) {
 	out, err := helm(t, "template", chart, "--set",
 		"servers.allowAnyNode=true,startupTaint.enabled=true,agents.tolerations=null,servers.tolerations=null")
 
@@ -39,16 +39,17 @@ func TestStartupTaintAllowsNullTolerations(t *testing.T) {
 }
 
 // deployWithKubectl applies the rendered chart, restarts the agents with a second deployment, and removes the chart.
-func (l life) deployWithKubectl(t *testing.T) {
+func (l lifecycle) deployWithKubectl(t *testing.T) {
 	// Use another directory, because earlier steps have left server data in the default one.
 	deploy := func(tag string) {
-		l.follow(t, ">pullonce.yaml", "--set", "hostPath=/var/lib/rendered,agents.maxUnavailable=100%,image.tag="+tag,
+		l.runFromGuide(t, ">pullonce.yaml",
+			"--set", "hostPath=/var/lib/rendered,agents.maxUnavailable=100%,image.tag="+tag,
 			"--set", ignoreFullDisk)
-		l.follow(t, "delete job")
-		l.follow(t, "apply -f pullonce.yaml")
+		l.runFromGuide(t, "delete job")
+		l.runFromGuide(t, "apply -f pullonce.yaml")
 		l.awaitRollout(t, "daemonset/pullonce-agent")
 	}
-	node := l.nodes[l.live()[0]].Dir()
+	node := l.nodes[l.liveNodes()[0]].Dir()
 
 	deploy("")
 	cache := filepath.Join(node, "lib/rendered/agent")
@@ -59,17 +60,17 @@ func (l life) deployWithKubectl(t *testing.T) {
 		t.Errorf("stat after an agent restart = %v; want the cache to be preserved", err)
 	}
 
-	l.follow(t, "delete -f pullonce.yaml", "--cascade=foreground")
+	l.runFromGuide(t, "delete -f pullonce.yaml", "--cascade=foreground")
 	l.runManualCleanup(t)
 	text, err := os.ReadFile(node + "/etc/containerd/certs.d/docker.io/hosts.toml")
-	if string(text) != ownHostsFile {
-		t.Errorf("hosts.toml after the cleanup = %q, %v; want %q", text, err, ownHostsFile)
+	if string(text) != originalHostsTOML {
+		t.Errorf("hosts.toml after the cleanup = %q, %v; want %q", text, err, originalHostsTOML)
 	}
 }
 
-func (l life) runManualCleanup(t *testing.T) {
+func (l lifecycle) runManualCleanup(t *testing.T) {
 	t.Helper()
-	l.follow(t, "templates/clean.yaml")
-	l.follow(t, "rollout status", "--timeout", waitLimit.String())
-	l.follow(t, "delete daemonset", "--cascade=foreground")
+	l.runFromGuide(t, "templates/clean.yaml")
+	l.runFromGuide(t, "rollout status", "--timeout", waitLimit.String())
+	l.runFromGuide(t, "delete daemonset", "--cascade=foreground")
 }

@@ -22,7 +22,7 @@ func Program(t testing.TB, name string) string {
 func Root(t testing.TB) {
 	t.Helper()
 	if os.Geteuid() != 0 {
-		NoError(t, errors.New("the test needs root"))
+		NoError(t, errors.New("test requires root"))
 	}
 }
 

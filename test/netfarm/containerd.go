@@ -34,6 +34,7 @@ func (c *Containerd) start(ctx context.Context, settings string, binds map[strin
 	if err != nil {
 		return err
 	}
+
 	c.Process, err = c.host.Start(ctx, Spec{
 		Args:    slices.Concat(c.wrapper, []string{"containerd", "--config", file}),
 		Name:    "containerd",
@@ -58,6 +59,7 @@ state = %q
 [grpc]
   address = %q
 `, filepath.Join(dir, "root"), filepath.Join(dir, "state"), settings, c.address)
+
 	file := filepath.Join(dir, "config.toml")
 	if err := writeFile(file, config); err != nil {
 		return "", fmt.Errorf("configure containerd on %s: %w", c.host.name, err)
@@ -122,6 +124,7 @@ func (c *Containerd) Digest(ctx context.Context, namespace, image string) (strin
 	if err != nil {
 		return "", err
 	}
+
 	for line := range strings.Lines(list) {
 		if fields := strings.Fields(line); len(fields) > 2 && fields[0] == image {
 			return fields[2], nil

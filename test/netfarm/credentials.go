@@ -12,7 +12,7 @@ import (
 // Credentials holds a user name and password for a registry.
 type Credentials struct{ User, Password string }
 
-func (l Credentials) pair() string { return l.User + ":" + l.Password }
+func (c Credentials) pair() string { return c.User + ":" + c.Password }
 
 // CredentialsFile writes credentials, keyed by registry, to a file in `docker login` format and returns its path. Pass
 // this path to podman with --authfile. Pass its parent directory to docker (--config) or crane (DOCKER_CONFIG).
@@ -24,6 +24,7 @@ func (h *Host) CredentialsFile(name string, credentials map[string]Credentials) 
 	for registry, creds := range credentials {
 		auths[registry] = auth{base64.StdEncoding.EncodeToString([]byte(creds.pair()))}
 	}
+
 	file := filepath.Join(h.dir, "logins", name, "config.json")
 	raw, err := json.Marshal(map[string]any{"auths": auths})
 	if err == nil {
@@ -33,15 +34,15 @@ func (h *Host) CredentialsFile(name string, credentials map[string]Credentials) 
 		err = os.WriteFile(file, raw, 0o600)
 	}
 	if err != nil {
-		return "", fmt.Errorf("write logins on %s: %w", h.name, err)
+		return "", fmt.Errorf("write credentials on %s: %w", h.name, err)
 	}
 	return file, nil
 }
 
 // Login runs `docker login` for Docker Hub. It returns a copy of d that uses the credentials; d is unchanged.
 func (d *Docker) Login(ctx context.Context, creds Credentials) (*Docker, error) {
-	as := *d
-	as.config = filepath.Join(d.host.dir, "logins", "docker-"+creds.User)
-	_, err := as.CLI(ctx, "login", "--username", creds.User, "--password", creds.Password)
-	return &as, err
+	loggedIn := *d
+	loggedIn.config = filepath.Join(d.host.dir, "logins", "docker-"+creds.User)
+	_, err := loggedIn.CLI(ctx, "login", "--username", creds.User, "--password", creds.Password)
+	return &loggedIn, err
 }

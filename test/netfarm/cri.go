@@ -32,10 +32,12 @@ func (h *Host) startCRI(
 	if err != nil {
 		return nil, err
 	}
+
 	run := filepath.Join(h.dir, "run") // mounted at /run, where the CRI plugin creates sockets
 	if err := os.MkdirAll(run, 0o755); err != nil {
 		return nil, err
 	}
+
 	config := fmt.Sprintf(`imports = []
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "docker.io/library/pause:1"
@@ -48,6 +50,7 @@ func (h *Host) startCRI(
 	if err := c.start(ctx, config+settings, map[string]string{"/run": run}); err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	return c, process.Poll(ctx, func(ctx context.Context) error {
@@ -73,6 +76,7 @@ func PullByCRI(ctx context.Context, socket string, creds Credentials, image stri
 	if creds != (Credentials{}) {
 		request.Auth = &cri.AuthConfig{Username: creds.User, Password: creds.Password}
 	}
+
 	err = withCRI(socket, func(client criClient) error {
 		pulled, err := client.PullImage(ctx, request)
 		id = pulled.GetImageRef()
@@ -92,11 +96,13 @@ func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id strin
 			SecurityContext: &cri.LinuxSandboxSecurityContext{NamespaceOptions: onHost},
 		},
 	}
+
 	err = withCRI(c.address, func(client criClient) error {
 		sandbox, err := client.RunPodSandbox(ctx, &cri.RunPodSandboxRequest{Config: pod})
 		if err != nil {
 			return err
 		}
+
 		created, err := client.CreateContainer(ctx, &cri.CreateContainerRequest{
 			PodSandboxId:  sandbox.GetPodSandboxId(),
 			SandboxConfig: pod,
@@ -108,10 +114,12 @@ func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id strin
 		if err != nil {
 			return err
 		}
-		if _, err := client.StartContainer(ctx,
-			&cri.StartContainerRequest{ContainerId: created.GetContainerId()}); err != nil {
+
+		_, err = client.StartContainer(ctx, &cri.StartContainerRequest{ContainerId: created.GetContainerId()})
+		if err != nil {
 			return err
 		}
+
 		status, err := client.ContainerStatus(ctx, &cri.ContainerStatusRequest{ContainerId: created.GetContainerId()})
 		_, digest, _ := strings.Cut(status.GetStatus().GetImageRef(), "@")
 		id = cmp.Or(status.GetStatus().GetImageId(), digest) // containerd 1.7 leaves ImageId empty
@@ -129,8 +137,9 @@ func (c *Containerd) Exec(ctx context.Context, command ...string) (stdout string
 			return err
 		}
 		if n := len(list.GetContainers()); n != 1 {
-			return fmt.Errorf("%d containers run on %s; want 1", n, c.host.name)
+			return fmt.Errorf("%d containers are running on %s; want 1", n, c.host.name)
 		}
+
 		result, err := client.ExecSync(ctx,
 			&cri.ExecSyncRequest{ContainerId: list.GetContainers()[0].GetId(), Cmd: command})
 		if result.GetExitCode() != 0 {
@@ -148,8 +157,8 @@ func (c *Containerd) RemovePods(ctx context.Context) error {
 	return withCRI(c.address, func(client criClient) error {
 		pods, err := client.ListPodSandbox(ctx, &cri.ListPodSandboxRequest{})
 		for _, pod := range pods.GetItems() {
-			_, failed := client.RemovePodSandbox(ctx, &cri.RemovePodSandboxRequest{PodSandboxId: pod.GetId()})
-			err = errors.Join(err, failed)
+			_, removeErr := client.RemovePodSandbox(ctx, &cri.RemovePodSandboxRequest{PodSandboxId: pod.GetId()})
+			err = errors.Join(err, removeErr)
 		}
 		return err
 	})
@@ -169,7 +178,8 @@ func (c *Containerd) ImageFS(ctx context.Context) (dir string, usedBytes uint64,
 	err = withCRI(c.address, func(client criClient) error {
 		info, err := client.ImageFsInfo(ctx, &cri.ImageFsInfoRequest{})
 		if all := info.GetImageFilesystems(); len(all) > 0 {
-			dir, usedBytes = all[0].GetFsId().GetMountpoint(), all[0].GetUsedBytes().GetValue()
+			dir = all[0].GetFsId().GetMountpoint()
+			usedBytes = all[0].GetUsedBytes().GetValue()
 		}
 		return err
 	})

@@ -42,7 +42,7 @@ func (h *Host) Delay(ctx context.Context, roundTrip time.Duration, bitsPerSecond
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("delay the link of %s: %w", h.name, err)
+		return fmt.Errorf("add network latency on %s: %w", h.name, err)
 	}
 
 	var relay sync.WaitGroup
@@ -53,6 +53,7 @@ func (h *Host) Delay(ctx context.Context, roundTrip time.Duration, bitsPerSecond
 		return tun.Close()
 	})
 	h.mu.Unlock()
+
 	return h.IP(ctx,
 		fmt.Sprintf("link set %s mtu %d txqueuelen %d up", delayDevice, maxPacketBytes, delayQueue),
 		fmt.Sprintf("route add default dev %s table 9", delayDevice),
@@ -67,6 +68,7 @@ func delayPackets(device io.ReadWriter, delay time.Duration, bitsPerSecond int64
 		due  time.Time
 	}
 	queue := make(chan packet, delayQueue)
+
 	go func() {
 		defer close(queue)
 		buffer := make([]byte, maxPacketBytes)
@@ -76,6 +78,7 @@ func delayPackets(device io.ReadWriter, delay time.Duration, bitsPerSecond int64
 			if err != nil {
 				return
 			}
+
 			if now := time.Now(); now.After(busyUntil) {
 				busyUntil = now
 			}
@@ -83,6 +86,7 @@ func delayPackets(device io.ReadWriter, delay time.Duration, bitsPerSecond int64
 			queue <- packet{bytes.Clone(buffer[:n]), busyUntil.Add(delay)}
 		}
 	}()
+
 	for p := range queue {
 		time.Sleep(time.Until(p.due))
 		_, _ = device.Write(p.data) // A failed write is equivalent to packet loss.
@@ -96,6 +100,7 @@ func RoundTrip(ctx context.Context, from, to *Host) (time.Duration, error) {
 		return 0, fmt.Errorf("measure the round-trip time to %s: %w", to.name, err)
 	}
 	defer func() { _ = listener.Close() }()
+
 	start := time.Now()
 	conn, err := from.Dial(ctx, "tcp", listener.Addr().String())
 	if err != nil {

@@ -41,6 +41,7 @@ func (h *Host) startDockerd(
 	dir := filepath.Join(h.dir, "docker")
 	d := &Docker{host: h, socket: filepath.Join(dir, "docker.sock")}
 	file := filepath.Join(dir, "daemon.json")
+
 	if config == nil {
 		config = map[string]any{}
 	}
@@ -54,6 +55,7 @@ func (h *Host) startDockerd(
 	if err != nil {
 		return nil, fmt.Errorf("configure dockerd on %s: %w", h.name, err)
 	}
+
 	args := []string{
 		"dockerd", "--config-file", file, "--data-root", filepath.Join(dir, "data"), "--exec-root",
 		filepath.Join(dir, "exec"),
@@ -63,6 +65,7 @@ func (h *Host) startDockerd(
 	if config["bip"] == nil {
 		args = append(args, "--bridge=none")
 	}
+
 	d.Process, err = h.Start(ctx, Spec{
 		Name:    "dockerd",
 		Args:    slices.Concat(wrapper, args, flags),
@@ -77,11 +80,11 @@ func (h *Host) startDockerd(
 
 // CLI runs docker against this daemon and returns its stdout.
 func (d *Docker) CLI(ctx context.Context, args ...string) (string, error) {
-	own := []string{d.host.dockerCLI(), "--host", "unix://" + d.socket}
+	base := []string{d.host.dockerCLI(), "--host", "unix://" + d.socket}
 	if d.config != "" {
-		own = append(own, "--config", d.config)
+		base = append(base, "--config", d.config)
 	}
-	out, err := d.host.Run(ctx, Spec{Args: append(own, args...)})
+	out, err := d.host.Run(ctx, Spec{Args: append(base, args...)})
 	return strings.TrimSpace(out), err
 }
 

@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// This farm has two hosts with links of 200 Mbit/s. Each runs a node and a dockerd. The stand-in for Docker Hub is on a
-// third host.
+// This example creates two hosts with 200 Mbit/s links, each running a node and dockerd. A third host runs a mock
+// Docker Hub registry.
 func Example() {
 	err := func(ctx context.Context) error {
 		farm, err := netfarm.New(ctx, netfarm.Config{})
@@ -17,25 +17,28 @@ func Example() {
 			return err
 		}
 		defer func() { _ = farm.Close() }()
-		outside, err := farm.AddHost(ctx, "hub", netfarm.NetworkLink{Rate: 100e6})
+
+		hubHost, err := farm.AddHost(ctx, "hub", netfarm.NetworkLink{Rate: 100e6})
 		if err != nil {
 			return err
 		}
-		registry, err := outside.StartHub(ctx, hub.Default(), netfarm.DockerHub())
+		registry, err := hubHost.StartHub(ctx, hub.Default(), netfarm.DockerHub())
 		if err != nil {
 			return err
 		}
+
 		var hosts []*netfarm.Host
 		for _, name := range []string{"a", "b"} {
 			h, err := farm.AddHost(ctx, name, netfarm.NetworkLink{Rate: 200e6})
 			if err != nil {
 				return err
 			}
-			if err := h.Resolve(netfarm.DockerHub().At(outside)); err != nil {
+			if err := h.Resolve(netfarm.DockerHub().At(hubHost)); err != nil {
 				return err
 			}
 			hosts = append(hosts, h)
 		}
+
 		for _, h := range hosts {
 			if _, err := h.StartNode(ctx, netfarm.NodeSpec{Program: "/usr/bin/p2pd", Seeds: hosts}); err != nil {
 				return err
@@ -48,7 +51,8 @@ func Example() {
 				return err
 			}
 		}
-		fmt.Println(registry.Stats().BlobBytes, "bytes crossed the upstream link")
+
+		fmt.Println(registry.Stats().BlobBytes, "bytes downloaded from the upstream")
 		return nil
 	}(context.Background())
 	fmt.Println(err)

@@ -56,16 +56,19 @@ func New(ctx context.Context, cfg Config) (*Farm, error) {
 	if cfg.Dir == "" {
 		cfg.Dir = os.TempDir()
 	}
+
 	owner, err := processName(os.Getpid())
 	if err != nil {
-		return nil, fmt.Errorf("name the farm: %w", err)
+		return nil, fmt.Errorf("generate farm name: %w", err)
 	}
 	removeAbandoned(ctx, cfg.Dir)
+
 	f := &Farm{name: fmt.Sprintf("%s%s-%d", namePrefix, owner, farmCount.Add(1)), keep: cfg.Keep}
 	f.dir = filepath.Join(cfg.Dir, f.name)
 	if err := os.Mkdir(f.dir, 0o755); err != nil {
 		return nil, fmt.Errorf("create the farm's directory: %w", err)
 	}
+
 	if err := f.addBridge(ctx); err != nil {
 		return nil, errors.Join(fmt.Errorf("create the farm's bridge: %w", err), f.Close())
 	}
@@ -104,14 +107,16 @@ func (f *Farm) AddHost(ctx context.Context, name string, link NetworkLink) (*Hos
 func (f *Farm) newHost(name string) (*Host, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	switch {
 	case f.closed:
 		return nil, errors.New("the farm is closed")
 	case len(f.hosts) == maxHosts:
-		return nil, fmt.Errorf("a farm has at most %d hosts", maxHosts)
+		return nil, fmt.Errorf("farm has reached the limit of %d hosts", maxHosts)
 	case slices.ContainsFunc(f.hosts, func(h *Host) bool { return h.name == name }):
-		return nil, errors.New("the farm has a host with this name")
+		return nil, errors.New("host name is already in use")
 	}
+
 	addr := firstAddress
 	for range f.hosts {
 		addr = addr.Next()
@@ -136,6 +141,7 @@ func (f *Farm) Close() error {
 	hosts := f.hosts
 	f.hosts = nil
 	f.mu.Unlock()
+
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
 	errs := make([]error, len(hosts))
@@ -144,6 +150,7 @@ func (f *Farm) Close() error {
 		group.Go(func() { errs[i] = h.close(ctx) })
 	}
 	group.Wait()
+
 	errs = append(errs, removeNamespace(ctx, f.bridgeNamespace()))
 	if !f.keep {
 		errs = append(errs, os.RemoveAll(f.dir))

@@ -94,6 +94,7 @@ func (e *Engine) PowerOn(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if e.spec.CRI {
 		return e.startCRI(ctx)
 	}
@@ -108,6 +109,7 @@ func (e *Engine) PowerOff() error {
 		e.P2pengine.Kill()
 	}
 	e.mounts.Kill()
+
 	var errs []error
 	for _, path := range []string{"run", "ctd/state", "ctd/c.sock", "docker/exec", "docker/pid"} {
 		errs = append(errs, os.RemoveAll(filepath.Join(e.host.dir, path)))
@@ -127,16 +129,19 @@ func (e *Engine) StartP2pengine(ctx context.Context) (err error) {
 	if e.spec.OriginalLayers != "" {
 		args = append(args, "--original-layers", string(e.spec.OriginalLayers))
 	}
+
 	nodeDir := e.host.dataDir()
 	if e.Copies {
 		nodeDir = ""
 	}
 	args = append(args, "--node-dir", nodeDir)
+
 	if e.spec.CRI {
 		args = append(args, "--engine-socket", containerd, "--hosts-dir", filepath.Join(e.host.dir, "ctd", "hosts-cri"))
 	} else {
 		args = append(args, "--engine-socket", filepath.Join(e.host.dir, "docker", "docker.sock"))
 	}
+
 	e.P2pengine, err = e.host.Start(ctx, Spec{
 		Name: "p2pengine",
 		Args: slices.Concat(e.enterMounts(), args),
@@ -157,6 +162,7 @@ func (e *Engine) Purge(ctx context.Context) error {
 	if !e.spec.CRI {
 		socket = e.Docker.Socket()
 	}
+
 	_, err := e.host.Run(ctx, Spec{Args: []string{
 		e.spec.P2pengine, "--purge", "--engine-socket", socket, "--containerd-socket", e.Containerd.address,
 		"--snapshotter-dir", e.SnapshotterDir(),
@@ -174,6 +180,7 @@ func (e *Engine) MountedLayers() ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var dirs []string
 	for line := range strings.Lines(string(table)) {
 		fields := strings.Fields(line)
@@ -191,11 +198,13 @@ func (e *Engine) startMounts(ctx context.Context) (err error) {
 	if err := os.MkdirAll(run, 0o755); err != nil {
 		return err
 	}
+
 	e.mounts, err = e.host.Start(ctx,
 		Spec{Name: "mounts", Args: []string{"sh", "-c", mountsScript}, Binds: map[string]string{"/run": run}})
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	return e.mounts.Poll(ctx, func(context.Context) error {
@@ -244,6 +253,7 @@ func (e *Engine) startCRI(ctx context.Context) (err error) {
   runtime_type = "io.containerd.runc.v2"
 `, engineconfig.Snapshotter)
 	}
+
 	e.Containerd, err = e.host.startCRI(ctx, map[string]string{"_default": defaultHostsTOML}, settings,
 		e.followMounts())
 	return err
@@ -255,6 +265,7 @@ func (e *Engine) startDocker(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	config := map[string]any{
 		"registry-mirrors": []string{"http://127.0.0.1:5000"},
 		"containerd":       e.Containerd.address,
@@ -265,6 +276,7 @@ func (e *Engine) startDocker(ctx context.Context) error {
 	if e.spec.P2pengine != "" {
 		config["storage-driver"] = engineconfig.Snapshotter
 	}
+
 	wrapper := append(e.followMounts(), "sh", "-c", dockerScript, "sh", file, e.Containerd.address, "env")
 	wrapper = append(wrapper, e.spec.DockerEnv...)
 	if e.Docker, err = e.host.startDockerd(ctx, config, wrapper); err != nil {

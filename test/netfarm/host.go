@@ -41,6 +41,7 @@ func (h *Host) open(ctx context.Context, link NetworkLink) error {
 	if err := addNamespace(ctx, h.namespace); err != nil {
 		return err
 	}
+
 	file, err := os.Open(filepath.Join(namespaceDir, h.namespace))
 	if err != nil {
 		return err
@@ -86,9 +87,10 @@ func (h *Host) Resolve(names map[string]netip.Addr) error {
 	}
 	slices.Sort(lines)
 	text := fmt.Sprintf("127.0.0.1 localhost\n::1 localhost\n%s %s\n%s", h.addr, h.name, strings.Join(lines, ""))
+
 	// Write in place, because running programs have this file bind-mounted over /etc/hosts.
 	if err := os.WriteFile(h.hostsFile(), []byte(text), 0o644); err != nil {
-		return fmt.Errorf("set the names that host %s resolves: %w", h.name, err)
+		return fmt.Errorf("write /etc/hosts for %s: %w", h.name, err)
 	}
 	return nil
 }
@@ -98,15 +100,18 @@ func (h *Host) hostsFile() string { return filepath.Join(h.dir, "hosts") }
 func (h *Host) close(ctx context.Context) error {
 	h.mu.Lock()
 	h.closed = true
-	processes, onClose := h.processes, h.onClose
+	processes := h.processes
+	onClose := h.onClose
 	h.mu.Unlock()
+
 	var errs []error
 	for _, p := range processes {
 		p.Kill()
 	}
-	for _, do := range onClose {
-		errs = append(errs, do())
+	for _, cleanup := range onClose {
+		errs = append(errs, cleanup())
 	}
+
 	errs = append(errs, removeNamespace(ctx, h.namespace))
 	errs = append(errs, removeCgroups(ctx, h.namespace)) // left behind by a Machine or by containers
 	if h.file != nil {

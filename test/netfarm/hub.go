@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// The ports of a mock registry. Clients expect the registry at 443.
+// A mock registry listens on these ports. Clients expect the registry API on port 443.
 const (
 	registryPort = 443
 	tokenPort    = 444
@@ -42,6 +42,7 @@ func (h *Host) StartHub(ctx context.Context, cfg hub.Config, names HubNames) (*h
 	if err != nil {
 		return nil, fmt.Errorf("start the mock registry %s on %s: %w", names.Registry, h.name, err)
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.onClose = append(h.onClose, started.Close)
@@ -49,17 +50,19 @@ func (h *Host) StartHub(ctx context.Context, cfg hub.Config, names HubNames) (*h
 }
 
 func (h *Host) startHub(ctx context.Context, cfg hub.Config, names HubNames) (*hub.Hub, error) {
-	config, authority, err := hub.SelfSigned(names.Registry, names.Token, names.CDN, h.addr.String())
+	config, caPEM, err := hub.SelfSigned(names.Registry, names.Token, names.CDN, h.addr.String())
 	if err != nil {
 		return nil, err
 	}
-	if err := h.farm.trust(authority); err != nil {
+	if err := h.farm.trust(caPEM); err != nil {
 		return nil, err
 	}
+
 	cfg.TLS = config
 	cfg.RegistryURL = "https://" + names.Registry
 	cfg.AuthURL = fmt.Sprintf("https://%s:%d", names.Token, tokenPort)
 	cfg.CDNURL = fmt.Sprintf("https://%s:%d", names.CDN, cdnPort)
+
 	for port, listener := range map[int]*net.Listener{
 		registryPort: &cfg.RegistryListener,
 		tokenPort:    &cfg.AuthListener,
@@ -72,6 +75,7 @@ func (h *Host) startHub(ctx context.Context, cfg hub.Config, names HubNames) (*h
 	if err != nil {
 		return nil, errors.Join(err, closeAll(cfg.RegistryListener, cfg.AuthListener, cfg.CDNListener))
 	}
+
 	return hub.Start(cfg)
 }
 

@@ -44,10 +44,12 @@ type Machine struct {
 // The Machine shares the host's network and can reboot. Writes outside /disk go to a tmpfs, so the original file system
 // is never modified. StartMachine requires systemd-nspawn, nsenter and setpriv.
 func (h *Host) StartMachine(ctx context.Context, system string, binds map[string]string) (*Machine, error) {
-	dir, disk := filepath.Join(h.dir, "machine"), filepath.Join(h.dir, "disk")
+	dir := filepath.Join(h.dir, "machine")
+	disk := filepath.Join(h.dir, "disk")
 	if err := errors.Join(os.Mkdir(dir, 0o755), os.Mkdir(disk, 0o755)); err != nil {
 		return nil, err
 	}
+
 	args := []string{"sh", "-c", machineScript, "machine", dir, system}
 	for _, parent := range cgroupDirs {
 		if _, err := os.Stat(filepath.Join(parent, "cgroup.procs")); err == nil {
@@ -60,21 +62,24 @@ func (h *Host) StartMachine(ctx context.Context, system string, binds map[string
 	for to, from := range binds {
 		args = append(args, "--bind-ro="+from+":"+to)
 	}
+
 	m := &Machine{host: h}
 	var err error
 	m.Process, err = h.start(Spec{Name: "machine", Args: args}, nil)
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
-	if err := m.Poll(ctx, func(ctx context.Context) error {
+	err = m.Poll(ctx, func(ctx context.Context) error {
 		state, err := m.Run(ctx, "systemctl is-system-running --wait || true")
 		if err == nil && !slices.Contains([]string{"running", "degraded"}, strings.TrimSpace(state)) {
-			err = fmt.Errorf("systemd is %s", state)
+			err = fmt.Errorf("systemd state is %s", state)
 		}
 		return err
-	}); err != nil {
+	})
+	if err != nil {
 		m.Kill()
 		return nil, fmt.Errorf("boot a machine on %s: %w\n%s", h.name, err, m.Log())
 	}
@@ -87,6 +92,7 @@ func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	// Make a shell, not nsenter, the script's parent. During a reboot, systemd sends SIGSTOP to all processes. nsenter
 	// would then suspend itself and never reap the script, so the reboot would hang.
 	return m.host.Run(ctx, Spec{Name: "run", Args: []string{
@@ -111,6 +117,7 @@ func onlyChild(pid int) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	children := strings.Fields(string(raw))
 	if len(children) != 1 {
 		return 0, errors.New("systemd has not started yet")
@@ -143,6 +150,7 @@ func RemoveCgroups(ctx context.Context, cgroups ...string) error {
 				}
 				return nil
 			})
+
 			for _, dir := range slices.Backward(dirs) { // children first
 				errs = append(errs, os.Remove(dir))
 			}

@@ -28,8 +28,9 @@ const (
 // given programs in addition to those that New needs.
 func Missing(programs ...string) error {
 	if os.Geteuid() != 0 {
-		return errors.New("network namespaces need root")
+		return errors.New("network namespaces require root")
 	}
+
 	var missing []string
 	for _, program := range append([]string{"ip", "tc", "bridge", "mount"}, programs...) {
 		if _, err := exec.LookPath(program); err != nil {
@@ -37,7 +38,7 @@ func Missing(programs ...string) error {
 		}
 	}
 	if len(missing) > 0 {
-		return fmt.Errorf("not installed: %s", strings.Join(missing, ", "))
+		return fmt.Errorf("required programs are not installed: %s", strings.Join(missing, ", "))
 	}
 	return nil
 }
@@ -72,6 +73,7 @@ func removeNamespace(ctx context.Context, name string) error {
 	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
 		return nil
 	}
+
 	// A process may fork before it is killed, so repeat until the namespace is empty.
 	err := process.Poll(ctx, func(context.Context) error {
 		pids, err := processesIn(path)
@@ -89,6 +91,7 @@ func removeNamespace(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
+
 	return command(ctx, "", "ip", "netns", "del", name)
 }
 
@@ -102,16 +105,18 @@ func processesIn(path string) ([]int, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var pids []int
 	for _, entry := range entries {
 		pid, err := strconv.Atoi(entry.Name())
 		if err != nil || pid == os.Getpid() {
 			continue
 		}
-		var own syscall.Stat_t
+
+		var stat syscall.Stat_t
 		// Stat fails for processes that have exited in the meantime.
-		if syscall.Stat(filepath.Join("/proc", entry.Name(), "ns/net"), &own) == nil &&
-			own.Ino == namespace.Ino && own.Dev == namespace.Dev {
+		if syscall.Stat(filepath.Join("/proc", entry.Name(), "ns/net"), &stat) == nil &&
+			stat.Ino == namespace.Ino && stat.Dev == namespace.Dev {
 			pids = append(pids, pid)
 		}
 	}
@@ -124,6 +129,7 @@ func processName(pid int) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	// Skip the parenthesized program name, which may contain spaces. The start time is the 20th field after it.
 	fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
 	if len(fields) < 20 {
@@ -143,6 +149,7 @@ func isAbandoned(name string) bool {
 	if err != nil || pid <= 0 {
 		return false
 	}
+
 	if errors.Is(syscall.Kill(pid, 0), syscall.ESRCH) {
 		return true
 	}

@@ -20,24 +20,26 @@ func inNamespace(namespace *os.File, do func() error) error {
 		// If restoring the original namespace fails, leave the thread locked so that the runtime terminates it with
 		// this goroutine.
 		runtime.LockOSThread()
-		own, err := os.Open("/proc/thread-self/ns/net")
+		original, err := os.Open("/proc/thread-self/ns/net")
 		if err != nil {
 			runtime.UnlockOSThread()
 			done <- err
 			return
 		}
-		defer func() { _ = own.Close() }()
+		defer func() { _ = original.Close() }()
+
 		if err := enterNetwork(namespace); err != nil {
 			runtime.UnlockOSThread()
-			done <- fmt.Errorf("enter the network %s: %w", namespace.Name(), err)
+			done <- fmt.Errorf("enter network namespace %s: %w", namespace.Name(), err)
 			return
 		}
 		result := do()
-		back := enterNetwork(own)
-		if back == nil {
+
+		restoreErr := enterNetwork(original)
+		if restoreErr == nil {
 			runtime.UnlockOSThread()
 		}
-		done <- errors.Join(result, back)
+		done <- errors.Join(result, restoreErr)
 	}()
 	return <-done
 }

@@ -34,6 +34,7 @@ func (h *Host) connect(ctx context.Context, link NetworkLink) error {
 	if err != nil {
 		return err
 	}
+
 	err = ip(ctx, h.namespace,
 		fmt.Sprintf("addr add %s/%d dev eth0", h.addr, addressBits),
 		"link set eth0 up")
@@ -53,7 +54,7 @@ func (h *Host) Shape(ctx context.Context, link NetworkLink) error {
 			args = limitCommand(end.namespace, end.device, link.Rate)
 		}
 		if err := command(ctx, "", args...); err != nil {
-			return fmt.Errorf("shape the link of %s: %w", h.name, err)
+			return fmt.Errorf("set link rate on %s: %w", h.name, err)
 		}
 	}
 	return nil
@@ -76,7 +77,7 @@ func (h *Host) Reconnect(ctx context.Context) error { return h.setPort(ctx, "for
 func (h *Host) setPort(ctx context.Context, state string) error {
 	err := command(ctx, "", "bridge", "-n", h.farm.bridgeNamespace(), "link", "set", "dev", h.port, "state", state)
 	if err != nil {
-		return fmt.Errorf("set the link of %s to %s: %w", h.name, state, err)
+		return fmt.Errorf("set link state on %s to %s: %w", h.name, state, err)
 	}
 	return nil
 }

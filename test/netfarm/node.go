@@ -55,6 +55,7 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	join, err := h.joinEnv(ctx, spec)
 	if err != nil {
 		return nil, fmt.Errorf("get a token for %s: %w", h.name, err)
@@ -63,6 +64,7 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 		"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB", // the disk may be nearly full
 		"P2PD_HOSTED_ANONYMOUS_WRITES=true", h.expectEnv(spec),
 	}
+
 	n := &Node{admin: admin}
 	args := []string{spec.Program, "--config", file}
 	var files []*os.File
@@ -70,6 +72,7 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 		args = append([]string{"sh", "-c", `LISTEN_PID=$$ LISTEN_FDS=1 exec "$@"`, "sh"}, args...)
 		files = append(files, spec.Socket)
 	}
+
 	n.Process, err = h.Start(ctx, Spec{
 		Name:  "p2pd",
 		Args:  args,
@@ -102,7 +105,9 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if spec.Token != "" {
 		return []string{"P2PD_TRUST_TOKEN=" + spec.Token}, nil
 	}
-	file, bootstrapHost := filepath.Join(h.dir, "founder.token"), spec.Seeds[0]
+
+	file := filepath.Join(h.dir, "founder.token")
+	bootstrapHost := spec.Seeds[0]
 	withFile := []string{"P2PD_TRUST_TOKEN_FILE=" + file}
 	if _, err := os.Stat(filepath.Join(h.dataDir(), "trust", "identity.json")); err == nil {
 		return withFile, nil // the node has already joined
@@ -110,6 +115,7 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if bootstrapHost == h {
 		return []string{"P2PD_JOIN="}, os.RemoveAll(file)
 	}
+
 	token, err := bootstrapHost.JoinToken(ctx, true)
 	if err != nil {
 		return nil, err
@@ -124,6 +130,7 @@ func (h *Host) JoinToken(ctx context.Context, server bool) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	token := ""
@@ -140,11 +147,14 @@ func (h *Host) writeNodeConfig(spec NodeSpec) (string, error) {
 	for i, seed := range spec.Seeds {
 		seeds[i] = fmt.Sprintf(`"%s:%d"`, seed.addr, gossipPort)
 	}
-	peer, gossip := fmt.Sprintf("%s:%d", h.addr, peerPort), fmt.Sprintf("%s:%d", h.addr, gossipPort)
+
+	peer := fmt.Sprintf("%s:%d", h.addr, peerPort)
+	gossip := fmt.Sprintf("%s:%d", h.addr, gossipPort)
 	if spec.FindsAddress {
 		peer = ""
 		gossip = ""
 	}
+
 	file := filepath.Join(h.dir, "p2pd.yaml")
 	err := writeFile(file, fmt.Sprintf(`name: %q
 data_dir: %s
@@ -186,6 +196,7 @@ func (n *Node) Status(ctx context.Context) (adminapi.FarmStatus, error) {
 func WaitFarm(ctx context.Context, nodes ...*Node) error {
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
+
 	var errs []error
 	for _, n := range nodes {
 		errs = append(errs, n.Poll(ctx, func(ctx context.Context) error {
@@ -196,8 +207,9 @@ func WaitFarm(ctx context.Context, nodes ...*Node) error {
 			return CheckFarm(status, len(nodes))
 		}))
 	}
+
 	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("wait for a farm of %d: %w", len(nodes), err)
+		return fmt.Errorf("wait for %d nodes to form a farm: %w", len(nodes), err)
 	}
 	return nil
 }
@@ -208,13 +220,14 @@ func CheckFarm(status adminapi.FarmStatus, members int) error {
 	owned, partitions := 0, 0
 	for _, m := range status.Members {
 		if m.Node == nil || m.Node.Ring.OwnedPartitions == 0 {
-			return fmt.Errorf("member %s owns nothing in the ring yet", m.ID)
+			return fmt.Errorf("member %s does not own any ring partitions yet", m.ID)
 		}
 		owned = owned + m.Node.Ring.OwnedPartitions
 		partitions = m.Node.Ring.Partitions
 	}
+
 	if status.Totals.Answered != members || !status.Ring.Agree || owned != partitions {
-		return fmt.Errorf("%d of %d members answered; want %d; same ring: %t; they own %d of %d partitions",
+		return fmt.Errorf("%d of %d members responded (want %d); rings agree: %t; %d of %d partitions are owned",
 			status.Totals.Answered, status.Totals.Members, members, status.Ring.Agree, owned, partitions)
 	}
 	return nil

@@ -15,11 +15,12 @@ func (h *Host) StartP2pengine(ctx context.Context, command ...string) (*process.
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	return p, p.Poll(ctx, func(context.Context) error {
 		if log := p.Log(); !strings.Contains(log, "engine found") {
-			return errors.New("p2pengine has found no engine: " + log)
+			return errors.New("p2pengine has not detected a container engine; log: " + log)
 		}
 		return nil
 	})

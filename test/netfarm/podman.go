@@ -39,8 +39,9 @@ runroot = %q
 pull_options = {enable_partial_images = "true", use_hard_links = "false", ostree_repos = ""}
 `, filepath.Join(p.dir, "root"), filepath.Join(p.dir, "run")))
 	if err != nil {
-		return fmt.Errorf("configure the storage of podman on %s: %w", p.host.name, err)
+		return fmt.Errorf("configure podman storage on %s: %w", p.host.name, err)
 	}
+
 	p.env = append(p.env, "CONTAINERS_STORAGE_CONF="+file)
 	return nil
 }
@@ -57,10 +58,10 @@ func (p *Podman) CLI(ctx context.Context, args ...string) (string, error) {
 }
 
 func (p *Podman) command() []string {
-	own := []string{
+	args := []string{
 		"podman", "--tmpdir", filepath.Join(p.dir, "tmp"), "--cgroup-manager", "cgroupfs", "--events-backend", "none",
 	}
-	return append(own, p.storage()...)
+	return append(args, p.storage()...)
 }
 
 // StartService starts the Podman API service and returns its socket path. Later calls to CLI go through the service, so

@@ -59,6 +59,7 @@ func (h *Host) Start(ctx context.Context, spec Spec) (*process.Process, error) {
 	if spec.Ready == nil {
 		return p, nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	if err := p.Poll(ctx, spec.Ready); err != nil {
@@ -88,8 +89,9 @@ func (h *Host) Run(ctx context.Context, spec Spec) (string, error) {
 // start starts a program and logs its stderr. If stdout is nil, standard output is logged too.
 func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	if len(spec.Args) == 0 {
-		return nil, errors.New("no program")
+		return nil, errors.New("no program specified in Spec.Args")
 	}
+
 	log, err := os.CreateTemp(h.dir, spec.name()+".*.log")
 	if err != nil {
 		return nil, err
@@ -98,17 +100,20 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	if stdout == nil {
 		stdout = log
 	}
+
 	cmd := exec.Command("/bin/sh", h.enterArgs(spec)...)
 	cmd.Dir = h.dir
 	cmd.Stdout = stdout
 	cmd.Stderr = log
 	cmd.ExtraFiles = spec.Files
+
 	path := "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 	if h.programs != "" {
 		path = h.programs + ":" + path
 	}
 	cmd.Env = append([]string{"PATH=" + path, "HOME=" + h.dir, "TMPDIR=" + h.dir, "SSL_CERT_FILE=" + h.farm.CAFile()},
 		spec.Env...)
+
 	// Use a separate process group so that a terminal interrupt reaches only this process, which then closes the farm.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	isolate(cmd.SysProcAttr, spec.OwnPIDs)
@@ -123,6 +128,7 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	if err := h.inside(cmd.Start); err != nil {
 		return nil, err
 	}
+
 	p := process.Watch(cmd, spec.name()+" on "+h.name, log.Name())
 	h.processes = append(h.processes, p)
 	return p, nil

@@ -27,11 +27,13 @@ func openTun(name string) (*os.File, error) {
 		return nil, err
 	}
 	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
+
 	// Avoid os.OpenFile, which would register the descriptor with the runtime poller before it is attached to a device.
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return nil, os.NewSyscallError("open /dev/net/tun", err)
 	}
+
 	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err != nil {
 		_ = unix.Close(fd)
 		return nil, os.NewSyscallError("ioctl TUNSETIFF", err)

@@ -27,55 +27,58 @@ func parse(args []string, stderr io.Writer) (options, error) {
 	o := options{cfg: sim.Default()}
 	fs := flag.NewFlagSet("p2psim", flag.ContinueOnError)
 	fs.SetOutput(stderr)
+
 	c := &o.cfg
 	fs.IntVar(&c.Hosts, "hosts", c.Hosts, "number of hosts that pull, including the owner")
 	bytesVar(fs, &c.Size, "size", "size of the blob, such as 1GiB or 256MiB")
-	bytesVar(fs, &c.Piece, "piece", "size of a piece")
+	bytesVar(fs, &c.Piece, "piece", "size of each blob piece")
 	rateVar(fs, &c.HostRate, "host-rate", "upload and download rate of each host, such as 10gbit or 200mbit")
-	rateVar(fs, &c.UpstreamRate, "upstream-rate", "rate at which the upstream sends")
-	fs.DurationVar(&c.RTT, "rtt", c.RTT, "round trip between any two hosts, and to the upstream")
-	fs.DurationVar(&c.MessageCost, "message-cost", c.MessageCost, "time that a message takes on a core of its receiver")
-	fs.IntVar(&c.Cores, "cores", c.Cores, "cores of a host that handle messages")
-	fs.Float64Var(&c.Loss, "loss", c.Loss, "share of messages that are lost and retransmitted")
+	rateVar(fs, &c.UpstreamRate, "upstream-rate", "bandwidth of the upstream registry")
+	fs.DurationVar(&c.RTT, "rtt", c.RTT, "round-trip time between hosts and to the upstream")
+	fs.DurationVar(&c.MessageCost, "message-cost", c.MessageCost, "CPU time needed to process a received message")
+	fs.IntVar(&c.Cores, "cores", c.Cores, "number of CPU cores per host that process messages")
+	fs.Float64Var(&c.Loss, "loss", c.Loss, "fraction of messages that are lost and retransmitted")
 	fs.DurationVar(&c.RTO, "rto", c.RTO, "retransmission timeout for a lost message")
-	fs.IntVar(&c.Zones, "zones", c.Zones, "zones that the hosts are spread over")
-	fs.DurationVar(&c.Rolling, "rolling", c.Rolling, "time between the starts of two hosts")
-	fs.BoolVar(&c.Warm, "warm", c.Warm, "the owner has the blob from the start")
-	fs.BoolVar(&c.InOrder, "in-order", c.InOrder, "every host has a client that reads the blob from its start")
-	fs.DurationVar(&c.Takeover, "takeover", c.Takeover, "time from an owner's loss to its successor's first step")
-	fs.IntVar(&c.Outstanding, "outstanding", c.Outstanding, "pieces in flight to a host at once")
+	fs.IntVar(&c.Zones, "zones", c.Zones, "number of zones to distribute the hosts across")
+	fs.DurationVar(&c.Rolling, "rolling", c.Rolling, "delay between consecutive host starts")
+	fs.BoolVar(&c.Warm, "warm", c.Warm, "start with the blob already cached on the owner")
+	fs.BoolVar(&c.InOrder, "in-order", c.InOrder, "simulate a client on each host that reads the blob sequentially")
+	fs.DurationVar(&c.Takeover, "takeover", c.Takeover, "delay before a successor replaces a failed owner")
+	fs.IntVar(&c.Outstanding, "outstanding", c.Outstanding, "maximum concurrent piece requests per host")
 	fs.IntVar(&c.Slots, "slots", c.Slots, "concurrent uploads per host")
-	fs.IntVar(&c.Neighbours, "neighbours", c.Neighbours, "neighbours that a host is given")
-	fs.Uint64Var(&c.Seed, "seed", c.Seed, "seed of all random choices; the same seed gives the same run")
+	fs.IntVar(&c.Neighbours, "neighbours", c.Neighbours, "number of neighbours assigned to each host")
+	fs.Uint64Var(&c.Seed, "seed", c.Seed, "random seed; the same seed produces the same results")
+
 	fs.IntVar(&o.runs, "runs", 1, "number of runs, with consecutive seeds")
-	fs.StringVar(&o.output, "o", "table", "output: table or json")
+	fs.StringVar(&o.output, "o", "table", "output format: table or json")
 	fs.StringVar(&o.cpuProfile, "cpuprofile", "", "write a CPU profile to this file")
 	for _, kind := range []sim.Kind{sim.Kill, sim.Cut, sim.Lie} {
 		fs.Func(string(kind), faultHelp[kind], func(text string) error { return addFault(c, kind, text) })
 	}
+
 	if err := fs.Parse(args); errors.Is(err, flag.ErrHelp) {
 		o.help = true
 		return o, nil
 	} else if err != nil {
 		return o, err
 	}
+
 	if fs.NArg() > 0 {
 		return o, fmt.Errorf("unknown argument %q", fs.Arg(0))
 	}
 	if o.output != "table" && o.output != "json" {
-		return o, fmt.Errorf("output %q is not table or json", o.output)
+		return o, fmt.Errorf("invalid output format %q: must be table or json", o.output)
 	}
 	if o.runs < 1 {
-		return o, fmt.Errorf("runs is %d, must be at least 1", o.runs)
+		return o, fmt.Errorf("invalid number of runs %d: must be at least 1", o.runs)
 	}
 	return o, c.Validate()
 }
 
 var faultHelp = map[sim.Kind]string{
-	sim.Kill: "owner@50% or peer@50%: the process of the owner or of a random peer dies when the owner has read half " +
-		"of the blob",
-	sim.Cut: "owner@50% or peer@50%: the host disappears without closing its connections",
-	sim.Lie: "peer@50%: all pieces that the host sends from then on are wrong",
+	sim.Kill: "kill the owner (owner@50%) or a random peer (peer@50%) when the owner has that percentage of the blob",
+	sim.Cut:  "make a host unreachable without closing its connections, such as owner@50% or peer@50%",
+	sim.Lie:  "make a host start sending corrupt pieces, such as peer@50%",
 }
 
 // addFault parses a flag value such as "owner@50%" or "peer@50%" and appends the fault to c.Faults. The percentage is
@@ -85,12 +88,14 @@ func addFault(c *sim.Config, kind sim.Kind, text string) error {
 	if when == "" {
 		when = "0%"
 	}
-	share, err := strconv.ParseFloat(strings.TrimSuffix(when, "%"), 64)
+
+	percent, err := strconv.ParseFloat(strings.TrimSuffix(when, "%"), 64)
 	knownTarget := target == "owner" || target == "peer"
 	if err != nil || !knownTarget {
-		return errors.New("want owner@50% or peer@50%")
+		return errors.New("expected a target and a percentage, such as owner@50% or peer@50%")
 	}
-	c.Faults = append(c.Faults, sim.Fault{Kind: kind, Owner: target == "owner", At: share / 100})
+
+	c.Faults = append(c.Faults, sim.Fault{Kind: kind, Owner: target == "owner", At: percent / 100})
 	return nil
 }
 
@@ -118,6 +123,6 @@ func rateVar(fs *flag.FlagSet, v *float64, name, usage string) {
 				return err
 			}
 		}
-		return errors.New("want a number with gbit, mbit or kbit")
+		return errors.New("expected a number followed by gbit, mbit or kbit")
 	})
 }

@@ -39,11 +39,11 @@ type ExitedError struct {
 }
 
 func (e *ExitedError) Error() string {
-	how := "exit status 0"
+	status := "exit status 0"
 	if e.Err != nil {
-		how = e.Err.Error()
+		status = e.Err.Error()
 	}
-	return fmt.Sprintf("%s has ended (%s); the end of its log:\n%s", e.Name, how, e.Log)
+	return fmt.Sprintf("%s exited (%s); log tail:\n%s", e.Name, status, e.Log)
 }
 
 // Unwrap returns the exit error, such as *exec.ExitError.
@@ -59,8 +59,13 @@ func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 		return nil, fmt.Errorf("start %s: %w", name, err)
 	}
 	defer func() { _ = file.Close() }()
-	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = file, file, Attributes()
-	started, exited := make(chan error, 1), make(chan error, 1)
+
+	cmd.Stdout = file
+	cmd.Stderr = file
+	cmd.SysProcAttr = Attributes()
+
+	started := make(chan error, 1)
+	exited := make(chan error, 1)
 	go func() {
 		// The kernel kills the program when the thread that started it exits, so keep the thread locked until Wait
 		// returns.
@@ -72,6 +77,7 @@ func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 			exited <- cmd.Wait()
 		}
 	}()
+
 	if err := <-started; err != nil {
 		return nil, fmt.Errorf("start %s: %w", name, err)
 	}
@@ -132,6 +138,7 @@ func (p *Process) Kill() {
 func (p *Process) Stop(grace time.Duration) error {
 	p.Signal(syscall.SIGCONT) // a paused program does not react to SIGTERM
 	p.Signal(syscall.SIGTERM)
+
 	timer := time.NewTimer(grace)
 	defer timer.Stop()
 	select {
@@ -150,6 +157,7 @@ func (p *Process) Log() string {
 		return err.Error()
 	}
 	defer func() { _ = file.Close() }()
+
 	if info, err := file.Stat(); err == nil && info.Size() > logTailBytes {
 		_, _ = file.Seek(-logTailBytes, io.SeekEnd)
 	}
@@ -186,6 +194,7 @@ func Poll(ctx context.Context, check func(context.Context) error) error {
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
+
 		// Pause longer after a slow check, so that polling does not saturate a core.
 		delay := min(max(3*time.Since(start), pollInterval), maxPollInterval)
 		select {

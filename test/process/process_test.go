@@ -22,39 +22,40 @@ func start(t *testing.T, script string) *process.Process {
 	return p
 }
 
-func TestPollReturnsTheLogOfAProgramThatEnded(t *testing.T) {
+func TestPollReportsExitStatusAndLog(t *testing.T) {
 	p := start(t, "echo out of luck >&2; exit 7")
 	err := p.Poll(t.Context(), func(context.Context) error { return errors.New("not ready") })
-	ended, ok := errors.AsType[*process.ExitedError](err)
-	if !ok || !strings.Contains(err.Error(), "exit status 7") || !strings.Contains(ended.Log, "out of luck") {
-		t.Errorf("Poll = %v; want an ExitedError with the exit status and the log", err)
+	exitErr, ok := errors.AsType[*process.ExitedError](err)
+	if !ok || !strings.Contains(err.Error(), "exit status 7") || !strings.Contains(exitErr.Log, "out of luck") {
+		t.Errorf("Poll() = %v; want an ExitedError with the exit status and the log", err)
 	}
 }
 
-func TestStopKillsAProgramThatIgnoresSIGTERM(t *testing.T) {
+func TestStopKillsProcessIgnoringSIGTERM(t *testing.T) {
 	p := start(t, "trap '' TERM; echo ready; while :; do sleep 0.01; done")
 	err := p.Poll(t.Context(), func(context.Context) error {
 		if !strings.Contains(p.Log(), "ready") {
-			return errors.New("SIGTERM is not ignored yet")
+			return errors.New("script has not installed its SIGTERM trap yet")
 		}
 		return nil
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := p.Stop(10 * time.Millisecond); err == nil || p.Exited() == nil {
-		t.Errorf("Stop = %v, and Exited = %v; want an error from both", err, p.Exited())
+		t.Errorf("Stop() = %v, Exited() = %v; want an error from both", err, p.Exited())
 	}
 }
 
-func TestPollReturnsTheLastErrorWhenTheContextEnds(t *testing.T) {
+func TestPollWrapsCheckErrorOnCancel(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
-	reason := errors.New("not ready")
+	errNotReady := errors.New("not ready")
 	err := process.Poll(ctx, func(context.Context) error {
 		cancel()
-		return reason
+		return errNotReady
 	})
-	if !errors.Is(err, reason) || !errors.Is(err, context.Canceled) {
-		t.Errorf("Poll = %v; want both %v and %v", err, reason, context.Canceled)
+	if !errors.Is(err, errNotReady) || !errors.Is(err, context.Canceled) {
+		t.Errorf("Poll() = %v; want an error wrapping both %v and %v", err, errNotReady, context.Canceled)
 	}
 }

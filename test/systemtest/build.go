@@ -38,6 +38,7 @@ func build(pkg, arch, program string) error {
 	if err := os.MkdirAll(filepath.Dir(program), 0o755); err != nil {
 		return err
 	}
+
 	// Take a file lock, because another package's tests may be building the same program.
 	lock, err := os.Create(program + ".lock")
 	if err != nil {

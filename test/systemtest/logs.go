@@ -26,6 +26,7 @@ func SaveLogs(t *testing.T, dir string) {
 	if !t.Failed() {
 		return
 	}
+
 	target := Cache(filepath.Join("test-logs", unsafeInPath.ReplaceAllString(t.Name(), "_")))
 	err := errors.Join(
 		os.RemoveAll(target),
@@ -33,9 +34,9 @@ func SaveLogs(t *testing.T, dir string) {
 		writeFile(filepath.Join(target, "notes.log"), []byte(notesOf(t))),
 	)
 	if err != nil {
-		t.Logf("save the logs: %v", err)
+		t.Logf("failed to save logs: %v", err)
 	}
-	t.Logf("the logs are in %s", target)
+	t.Logf("logs saved to %s", target)
 }
 
 func copyLogs(dir, target string) error {
@@ -73,6 +74,7 @@ func Notef(t *testing.T, format string, args ...any) {
 	if testing.Verbose() {
 		t.Log(text)
 	}
+
 	notes.mu.Lock()
 	defer notes.mu.Unlock()
 	notes.all = append(notes.all, fmt.Sprintf("%s %s %s\n", t.Name(), time.Now().Format("15:04:05.000"), text))
@@ -82,6 +84,7 @@ func Notef(t *testing.T, format string, args ...any) {
 func notesOf(t *testing.T) string {
 	notes.mu.Lock()
 	defer notes.mu.Unlock()
+
 	var text strings.Builder
 	for _, note := range notes.all {
 		if strings.HasPrefix(note, t.Name()+" ") || strings.HasPrefix(note, t.Name()+"/") {

@@ -26,7 +26,7 @@ import (
 func OnlyLong(t *testing.T, reason string) {
 	t.Helper()
 	if !testsize.Long() {
-		t.Skip("only in make test-long: " + reason)
+		t.Skip("skipping outside make test-long: " + reason)
 	}
 }
 
@@ -53,6 +53,7 @@ func NewFarm(t *testing.T, programs ...string) *netfarm.Farm {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		SaveLogs(t, farm.Dir())
 		if err := farm.Close(); err != nil {
@@ -75,7 +76,7 @@ func Tool(path string) string { return Cache(filepath.Join("tools", path)) }
 var root = sync.OnceValue(func() string {
 	out, err := exec.Command("go", "env", "GOMOD").Output()
 	if err != nil {
-		panic("find the repository: " + err.Error())
+		panic("find repository root: " + err.Error())
 	}
 	return filepath.Dir(strings.TrimSpace(string(out)))
 })
