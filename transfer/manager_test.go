@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// fixedMembers is a farm that never changes. The first member is this node.
+// fixedMembers implements Members with a static member list. The first member is the local node.
 type fixedMembers struct {
 	Members
 	all     []member.Member
@@ -40,7 +40,8 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// newManager returns a Manager that does not run, in a farm of size members with the ids n0, n1 and so on.
+// newManager creates a Manager without starting it. Its farm has the given number of members, with the IDs n0, n1 and
+// so on.
 func newManager(tb testing.TB, size int, disk *baddisk.Disk) (_ *Manager, farm *fixedMembers) {
 	farm = &fixedMembers{byID: map[string]member.Member{}}
 	for i := range size {
@@ -50,15 +51,18 @@ func newManager(tb testing.TB, size int, disk *baddisk.Disk) (_ *Manager, farm *
 	}
 	farm.view = ring.NewBuilder(64).Update(farm.all)
 
-	cfg, log := Default(), slog.New(slog.DiscardHandler)
+	cfg := Default()
+	log := slog.New(slog.DiscardHandler)
 	cfg.Self = farm.all[0]
 	identity := must(must(certs.New()).Identity(cfg.Self.ID, peers.ProtocolGRPC))
 	network := must(peers.New(peers.Config{Self: cfg.Self}, identity, peers.Options{}, log))
 	tb.Cleanup(network.Close)
+
 	storeConfig := blobstore.Default(tb.TempDir())
 	storeConfig.Syscalls = disk
 	store := must(blobstore.Open(storeConfig, log))
 	tb.Cleanup(func() { _ = store.Close() })
+
 	owners := must(tracker.New(tracker.Config{Self: cfg.Self}, tracker.Parts{Peers: network, Members: farm}, log))
 	return must(New(cfg, Parts{Store: store, Peers: network, Tracker: owners, Members: farm}, log)), farm
 }

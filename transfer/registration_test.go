@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/test/baddisk"
 )
 
-// routeRegistration returns a function that decides who serves a node, in a farm of size members.
+// routeRegistration creates a farm of the given size and returns a function that routes one registration request.
 func routeRegistration(tb testing.TB, size int) (route func(), farm *fixedMembers) {
 	mgr, farm := newManager(tb, size, &baddisk.Disk{})
 	d := oci.FromBytes(oci.SHA256, []byte("blob"))
@@ -17,13 +17,14 @@ func routeRegistration(tb testing.TB, size int) (route func(), farm *fixedMember
 	return func() { mgr.redirectTarget(d, oci.Repository{}, q) }, farm
 }
 
-// P14.
-func TestARegistrationLooksAtNoListOfMembers(t *testing.T) {
+// Routing a registration request takes only a few member lookups, even in a large farm (P14).
+func TestRegistrationDoesNotScanMembers(t *testing.T) {
 	route, farm := routeRegistration(t, 200)
 	route()
+
 	farm.lookups = 0
 	if route(); farm.lookups > 5 {
-		t.Errorf("a registration looked up %d of 200 members; want only a few", farm.lookups)
+		t.Errorf("redirectTarget() looked up %d of 200 members; want at most 5", farm.lookups)
 	}
 }
 

@@ -10,18 +10,19 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// A farm in virtual time cannot show this, because its timers are never late (P1).
-func TestABusyHostStartsNoTrialBecauseOfARate(t *testing.T) {
+// An overloaded host may itself be the bottleneck, so it must not start a trial (a speculative upstream download) just
+// because the download rate is low (P1). Farm tests cannot cover this, because virtual timers never fire late.
+func TestTrialSkippedOnOverloadedHost(t *testing.T) {
 	for name, c := range map[string]struct {
-		pause    time.Duration // of this process
+		pause    time.Duration // simulated scheduling delay of the local process
 		diskRate int64
 		rootRate int64
 		want     bool
 	}{
-		"a quiet host":                       {rootRate: 1000, want: true},
-		"short of CPU":                       {rootRate: 1000, pause: 200 * time.Millisecond},
-		"a slow disk":                        {rootRate: 1000, diskRate: slowRateThreshold / 2},
-		"short of CPU, beside a silent root": {pause: 200 * time.Millisecond, want: true},
+		"idle host":                         {rootRate: 1000, want: true},
+		"CPU overload":                      {rootRate: 1000, pause: 200 * time.Millisecond},
+		"slow disk":                         {rootRate: 1000, diskRate: slowRateThreshold / 2},
+		"CPU overload and stalled download": {pause: 200 * time.Millisecond, want: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -34,7 +35,7 @@ func TestABusyHostStartsNoTrialBecauseOfARate(t *testing.T) {
 
 				delay := search.Delay{Node: "n1", Rate: float64(c.rootRate), InDownload: true}
 				if got := s.confirmDelay(t.Context(), delay); got != c.want {
-					t.Errorf("confirmDelay = %v; want %v", got, c.want)
+					t.Errorf("confirmDelay() = %v; want %v", got, c.want)
 				}
 			})
 		})

@@ -37,6 +37,7 @@ func LayoutOf(t *testing.T, i *images.Image, ref string) Layout {
 	for _, m := range i.Manifests() {
 		l[PathInLayout(m.Digest)] = m.Raw
 	}
+
 	return l.WithIndex(t, NamedAs(i, ref))
 }
 
@@ -71,13 +72,15 @@ func (l Layout) Tar(t *testing.T) []byte {
 		_, err := out.Write(l[name])
 		NoError(t, err)
 	}
+
 	NoError(t, out.Close())
 	return archive.Bytes()
 }
 
 func Untar(t *testing.T, archive []byte) Layout {
 	t.Helper()
-	l, files := Layout{}, tar.NewReader(bytes.NewReader(archive))
+	l := Layout{}
+	files := tar.NewReader(bytes.NewReader(archive))
 	for {
 		header, err := files.Next()
 		if errors.Is(err, io.EOF) {

@@ -58,17 +58,19 @@ func TestAlone(t *testing.T, test func(t *testing.T)) {
 		if !strings.HasPrefix(fmt.Sprint(failure), "deadlock: ") {
 			panic(failure)
 		}
-		t.Errorf("these goroutines have not ended:\n\n%s", clock.stacks(func(string) bool { return true }))
+		t.Errorf("test leaked the following goroutines:\n\n%s", clock.stacks(func(string) bool { return true }))
 	}()
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(clockEpoch))
 		clock.bubble.Store(bubbleOf(string(debug.Stack())))
+
 		finished := make(chan struct{})
 		go clock.countTicks(t.Name(), finished)
 		t.Cleanup(func() {
 			time.Sleep(cleanupGrace)
 			close(finished)
 		})
+
 		test(t)
 	})
 }
@@ -99,10 +101,11 @@ func (c *clockState) countTicks(test string, finished <-chan struct{}) {
 			c.ticks.Add(1)
 		}
 	}
+
 	isTest := func(stack string) bool {
 		return strings.Contains(stack, "testing.tRunner") && !strings.Contains(stack, "synctest.Run")
 	}
-	panic(fmt.Sprintf("%s has not ended after %v (logs: %s). It waits here:\n\n%s",
+	panic(fmt.Sprintf("%s timed out after %v of virtual time (logs: %s); test goroutine:\n\n%s",
 		test, maxVirtualTime, logPattern(test), c.stacks(isTest)))
 }
 
@@ -117,8 +120,9 @@ func watchClock(test string, clock *clockState, done <-chan struct{}) {
 		case <-time.After(stuckAfter):
 		}
 	}
+
 	holdsClock := func(stack string) bool { return !strings.Contains(stack, "(durable)") }
-	panic(fmt.Sprintf("the virtual clock of %s is stuck (see package iolock; logs: %s), because of:\n\n%s",
+	panic(fmt.Sprintf("%s: virtual clock is stuck (see package iolock; logs: %s); blocking goroutines:\n\n%s",
 		test, logPattern(test), clock.stacks(holdsClock)))
 }
 
@@ -126,6 +130,7 @@ func watchClock(test string, clock *clockState, done <-chan struct{}) {
 func (c *clockState) stacks(keep func(stack string) bool) string {
 	dump := make([]byte, 64<<20)
 	dump = dump[:runtime.Stack(dump, true)]
+
 	var kept []string
 	for stack := range strings.SplitSeq(string(dump), "\n\n") {
 		if bubbleOf(stack) == c.bubble.Load() && keep(stack) {

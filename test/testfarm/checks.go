@@ -35,7 +35,7 @@ func BlobFile(n *Node, d oci.Digest) string {
 // AwaitBlobs waits until the node has stored all of an image's blobs. A pull can complete before they are stored.
 func AwaitBlobs(f *Farm, n *Node, i *images.Image) {
 	for _, b := range i.Blobs() {
-		f.Eventually("a blob on disk", func() bool {
+		f.Eventually("the blob to be stored on disk", func() bool {
 			_, err := os.Stat(BlobFile(n, oci.MustDigest(b.Digest.String())))
 			return err == nil
 		})
@@ -50,6 +50,7 @@ func StatusAt(t *testing.T, n *Node, id string) (adminapi.FarmStatus, member.Sta
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	i := slices.IndexFunc(s.Members, func(m adminapi.MemberStatus) bool { return m.ID == id })
 	if i < 0 {
 		return s, ""
@@ -63,15 +64,17 @@ func ScrapedFarm(t *testing.T) (f *Farm, scrape func() string) {
 	f = Start(t, Options{Servers: 1, Change: func(_ int, c *node.Config) {
 		c.MetricsListen = "0.0.0.0:5081"
 	}})
+
 	return f, func() string {
 		r, err := f.Client(f.Outside).Get("http://" + f.Nodes[0].Host.IP().String() + ":5081/metrics")
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer func() { _ = r.Body.Close() }()
+
 		body, err := io.ReadAll(r.Body)
 		if err != nil || r.StatusCode != http.StatusOK {
-			t.Fatalf("GET /metrics = %s, %v: %s", r.Status, err, body)
+			t.Fatalf("GET /metrics = %s, %v: %s; want 200", r.Status, err, body)
 		}
 		return string(body)
 	}

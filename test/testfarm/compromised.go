@@ -28,6 +28,7 @@ func CompromiseAgent(t *testing.T) *compromisedAgent {
 	f := Start(t, Options{Servers: 3, Agents: 1})
 	victim := f.Nodes[3]
 	agent := &compromisedAgent{Attacker: victim.Steal(), Farm: f, Honest: f.Nodes[:3], victim: victim}
+
 	forged := PutImage(t, f, 5600, "mallory/forged", "latest", 5000)
 	agent.Forged = attacker.Forgery{
 		Digest:    forged.Digest.String(),
@@ -35,16 +36,19 @@ func CompromiseAgent(t *testing.T) *compromisedAgent {
 		Raw:       forged.Raw,
 		Catalog:   agent.catalog(t),
 	}
+
 	l := f.Listen(victim.Host, ":0")
 	var rogue sync.WaitGroup
 	rogue.Go(func() { agent.ServeForged(l, agent.Forged) })
 	t.Cleanup(func() { _ = l.Close(); rogue.Wait() })
+
 	victim.Config.PeerAdvertise = l.Addr().String()
 	victim.Restart()
 	f.Settle()
 	for _, n := range agent.Honest {
 		agent.targets = append(agent.targets, n.DialAs(agent.Attacker))
 	}
+
 	return agent
 }
 
@@ -80,12 +84,13 @@ func (a *compromisedAgent) ClaimToBeServer(t *testing.T) {
 	var running sync.WaitGroup
 	running.Go(func() { _ = rogue.Run(t.Context()) })
 	t.Cleanup(running.Wait)
+
 	<-rogue.Joined()
 	f.check(rogue.UpdateSelf(func(m *member.Member) { m.State = member.Active }))
 
 	isListedAsServer := func(m member.Member) bool { return m.ID == cfg.ID && m.Server && m.State == member.Active }
 	for _, n := range f.Nodes {
-		f.Eventually("the false server at "+n.Name(), func() bool {
+		f.Eventually(n.Name()+" to list the attacker as a server", func() bool {
 			list, err := n.Admin().Members(t.Context(), time.Second)
 			return err == nil && slices.ContainsFunc(list.Members, isListedAsServer)
 		})

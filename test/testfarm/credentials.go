@@ -41,10 +41,12 @@ func PassOn(ctx context.Context, server *attacker.Target, creds, method, uri str
 	if creds != "" {
 		head.Headers = []*relaypb.Header{{Name: "Authorization", Value: []byte(BasicAuth(creds))}}
 	}
+
 	stream, err := server.Relay.Pass(ctx)
 	if err != nil {
 		return 0
 	}
+
 	_ = stream.Send(&relaypb.PassRequest{Head: head}) // CloseAndRecv reports Send errors
 	_ = stream.Send(&relaypb.PassRequest{Data: body})
 	reply, _ := stream.CloseAndRecv()
@@ -72,14 +74,14 @@ func PrivateFarm(t *testing.T, nodes int, credentials bool, change func(i int, c
 
 // PrivateFarmAt is like PrivateFarm but takes an upstream configuration.
 func PrivateFarmAt(
-	t *testing.T, at hub.Config, nodes int, credentials bool, change func(i int, c *node.Config),
+	t *testing.T, hubConfig hub.Config, nodes int, credentials bool, change func(i int, c *node.Config),
 ) *Farm {
 	t.Helper()
-	at.Users = map[string]string{"alice": "a-pass", "bob": "b-pass", FarmUser: "f-pass"}
-	at.Private = map[string][]string{SecretRepo: {"alice", FarmUser}}
+	hubConfig.Users = map[string]string{"alice": "a-pass", "bob": "b-pass", FarmUser: "f-pass"}
+	hubConfig.Private = map[string][]string{SecretRepo: {"alice", FarmUser}}
 	return Start(t, Options{
 		Servers: nodes,
-		Hub:     at,
+		Hub:     hubConfig,
 		Change: func(i int, c *node.Config) {
 			u := c.Mirror.Upstreams[oci.DockerHub]
 			u.TagTTL = PermissionTTL
@@ -102,21 +104,23 @@ func BearerOf(t *testing.T, f *Farm, user, repo string) []string {
 	if user == "" {
 		return nil
 	}
-	ask := f.Hub.TokenURL() +
+	tokenURL := f.Hub.TokenURL() +
 		"?" + url.Values{"service": {"registry.docker.io"}, "scope": {"repository:" + repo + ":pull"}}.Encode()
-	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, ask, nil)
+	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, tokenURL, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	q.SetBasicAuth(user, user[:1]+"-pass")
+
 	r, err := f.Client(f.Outside).Do(q)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = r.Body.Close() }()
+
 	var response struct{ Token string }
 	if err := json.NewDecoder(io.LimitReader(r.Body, 1<<20)).Decode(&response); err != nil || response.Token == "" {
-		t.Fatalf("token for %s: %v", user, err)
+		t.Fatalf("token response for %s contains no token (decode error: %v)", user, err)
 	}
 	return []string{"Authorization", "Bearer " + response.Token}
 }
@@ -128,6 +132,7 @@ func SetUser(t *testing.T, f *Farm, n *Node, name, password string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	WithQuorum(t, f, func(ctx context.Context) (adminapi.UserList, error) {
 		return n.Admin().SetUsers(ctx, []byte(name+":"+string(hash)+"\n"))
 	})
@@ -140,6 +145,7 @@ func PushAs(t *testing.T, n *Node, user, password, path string) int {
 	if user != "" {
 		header = []string{"Authorization", "Basic " + base64.StdEncoding.EncodeToString([]byte(user+":"+password))}
 	}
+
 	text := "a blob of " + path
 	r := n.Send(t.Context(), http.MethodPost,
 		"/v2/farm.internal/"+path+"/blobs/uploads/?digest="+oci.FromBytes(oci.SHA256, []byte(text)).String(),

@@ -51,18 +51,21 @@ func WarmAll(t *testing.T, f *Farm, image string, seconds float64) {
 	t.Helper()
 	r := Operate(t, f, imageapi.Warm, image, imageapi.Request{TTLSeconds: seconds, MinHostsPercent: 100})
 	if !r.Started {
-		t.Fatalf("warm %s has not started: %+v", image, r.Hosts)
+		t.Fatalf("preloading of %s did not start; host status: %+v", image, r.Hosts)
 	}
-	f.Eventually("all hosts are ready", func() bool {
+
+	f.Eventually("all hosts to finish preloading", func() bool {
 		return Operate(t, f, imageapi.Progress, r.Images[0].Name.String(), imageapi.Request{}).Ready() == len(f.Nodes)
 	})
 }
 
+// StableAt returns the digest that WebStable resolves to on the given node.
 func StableAt(t *testing.T, n *Node) string {
 	return n.Request(t.Context(), http.MethodHead, Web+"/manifests/stable",
 		AcceptAll...).Header.Get("Docker-Content-Digest")
 }
 
+// WantStable fails the test unless WebStable resolves to the expected image on all the given nodes.
 func WantStable(t *testing.T, want *images.Image, nodes ...*Node) {
 	t.Helper()
 	for _, n := range nodes {
@@ -99,9 +102,10 @@ func OpenLayer(t *testing.T, n *Node, q p2pengineapi.LayerQuery) (p2pengineapi.L
 		return layer, err
 	}
 	defer func() { _ = body.Close() }()
+
 	data, err := io.ReadAll(body)
 	if err == nil && oci.FromBytes(oci.SHA256, data) != layer.Digest {
-		t.Errorf("the node has sent other bytes than %s", layer.Digest)
+		t.Errorf("OpenLayer() returned data that does not match digest %s", layer.Digest)
 	}
 	return layer, err
 }
@@ -110,7 +114,7 @@ func AwaitUnpacked(
 	t *testing.T, f *Farm, n *Node, q p2pengineapi.LayerQuery,
 ) (layer p2pengineapi.Layer) {
 	t.Helper()
-	f.Eventually("the unpacked layer", func() bool {
+	f.Eventually("the unpacked layer to become available", func() bool {
 		var err error
 		layer, err = OpenLayer(t, n, q)
 		return err == nil

@@ -25,7 +25,7 @@ func voters(nodes int) int {
 // running node.
 func (f *Farm) SettleCatalog(nodes ...*Node) {
 	f.t.Helper()
-	f.await("a settled catalog", func() error { return catalogIsSettled(nodes) })
+	f.await("the catalog to converge", func() error { return catalogIsSettled(nodes) })
 }
 
 func catalogIsSettled(nodes []*Node) error {
@@ -39,6 +39,7 @@ func catalogIsSettled(nodes []*Node) error {
 		if i == 0 {
 			first = s
 		}
+
 		settled := s.Leader != "" && s.Leader == first.Leader && s.ID == first.ID
 		if n.IsServer() {
 			isBehind := func(v adminapi.Voter) bool { return !v.Alive || v.LagEntries > 0 }
@@ -46,7 +47,7 @@ func catalogIsSettled(nodes []*Node) error {
 			settled = settled && hasVoters && !s.Degraded
 		}
 		if !settled {
-			return fmt.Errorf("%s has %+v", n.Name(), s)
+			return fmt.Errorf("catalog status on %s is %+v", n.Name(), s)
 		}
 	}
 	return nil

@@ -40,7 +40,7 @@ func (h HostedRepository) Do(method, path string, body io.Reader, header ...stri
 	}
 	r := h.Node.Send(h.T.Context(), method, path, body, header...)
 	if r.Err != nil {
-		h.T.Fatalf("%s %s at %s: %d, %v", method, path, h.Node.ID(), r.Status, r.Err)
+		h.T.Fatalf("%s %s on %s failed (status %d): %v", method, path, h.Node.ID(), r.Status, r.Err)
 	}
 	return r
 }
@@ -57,8 +57,9 @@ func (h HostedRepository) Want(status int, method, path string, body io.Reader, 
 		time.Sleep(50 * time.Millisecond)
 		r = h.Do(method, path, body, header...)
 	}
+
 	if r.Status != status {
-		h.T.Fatalf("%s %s at %s = %d %s; want %d", method, path, h.Node.ID(), r.Status, r.Body, status)
+		h.T.Fatalf("%s %s on %s = %d %s; want %d", method, path, h.Node.ID(), r.Status, r.Body, status)
 	}
 	return r
 }
@@ -70,6 +71,7 @@ func (h HostedRepository) lacksQuorum(r Reply, body io.Reader) bool {
 	if r.Status != http.StatusServiceUnavailable || r.Size > 0 && !bytes.Contains(r.Body, []byte("no quorum")) {
 		return false
 	}
+
 	if body == nil {
 		return true
 	}
@@ -87,7 +89,7 @@ func (h HostedRepository) Start() string {
 	r := h.Want(http.StatusAccepted, http.MethodPost, "/blobs/uploads/", nil, "Content-Length", "0")
 	location := r.Header.Get("Location")
 	if location == "" || r.Header.Get("Range") != "0-0" || r.Header.Get("Docker-Upload-UUID") == "" {
-		h.T.Fatalf("POST of an upload: %v; want Location, Range 0-0 and Docker-Upload-UUID", r.Header)
+		h.T.Fatalf("POST upload returned headers %v; want Location, Range 0-0 and Docker-Upload-UUID", r.Header)
 	}
 	return location
 }
@@ -124,7 +126,8 @@ type Document struct {
 
 func ManifestOf(t *testing.T, mediaType string, content map[string]any) Document {
 	t.Helper()
-	content["schemaVersion"], content["mediaType"] = 2, mediaType
+	content["schemaVersion"] = 2
+	content["mediaType"] = mediaType
 	raw, err := json.Marshal(content)
 	if err != nil {
 		t.Fatal(err)
@@ -139,10 +142,11 @@ func (h HostedRepository) Put(m Document, tag string) Reply {
 	if ref == "" {
 		ref = m.Digest.String()
 	}
+
 	r := h.Want(http.StatusCreated, http.MethodPut, "/manifests/"+ref, bytes.NewReader(m.Raw), "Content-Type",
 		m.MediaType)
 	if r.Header.Get("Docker-Content-Digest") != m.Digest.String() || r.Header.Get("Location") == "" {
-		h.T.Errorf("PUT of a manifest: %v; want Docker-Content-Digest %s and a Location", r.Header, m.Digest)
+		h.T.Errorf("PUT manifest returned headers %v; want Docker-Content-Digest %s and Location", r.Header, m.Digest)
 	}
 	return r
 }
@@ -152,6 +156,7 @@ func (h HostedRepository) Small(seed uint64, tag string) Document {
 	h.T.Helper()
 	config := h.Blob(fmt.Appendf(nil, `{"architecture":"amd64","os":"linux","seed":%d,"of":%q}`, seed, h.Name))
 	config.MediaType = "application/vnd.oci.image.config.v1+json"
+
 	m := ManifestOf(h.T, oci.MediaTypeOCIManifest, map[string]any{
 		"config": config,
 		"layers": []oci.Descriptor{h.Blob(RandomBytes(seed, 700))},
@@ -170,11 +175,12 @@ func (h HostedRepository) Resolved(tag string) string {
 		time.Sleep(50 * time.Millisecond)
 		r = h.Do(http.MethodHead, path, nil, AcceptAll...)
 	}
+
 	if r.Status == http.StatusNotFound {
 		return ""
 	}
 	if r.Status != http.StatusOK {
-		h.T.Errorf("HEAD of tag %s at %s = %d; want 200 or 404", tag, h.Node.ID(), r.Status)
+		h.T.Errorf("HEAD tag %s on %s = %d; want 200 or 404", tag, h.Node.ID(), r.Status)
 	}
 	return r.Header.Get("Docker-Content-Digest")
 }
@@ -186,13 +192,14 @@ func (h HostedRepository) PushImage(tag string, seed uint64, sizes ...int64) *im
 	if err != nil {
 		h.T.Fatal(err)
 	}
+
 	err = h.Node.Push(h.T.Context(), i, h.Name, tag, images.Auth{})
 	for end := time.Now().Add(quorumTimeout); err != nil &&
 		strings.Contains(err.Error(), "no quorum") && time.Now().Before(end); {
 		err = h.Node.Push(h.T.Context(), i, h.Name, tag, images.Auth{})
 	}
 	if err != nil {
-		h.T.Fatalf("push at %s: %v", h.Node.ID(), err)
+		h.T.Fatalf("pushing image through %s: %v", h.Node.ID(), err)
 	}
 	return i
 }
@@ -207,7 +214,7 @@ func HostedOf(t *testing.T, n *Node) adminapi.Hosted {
 	t.Helper()
 	s := n.MustStatus()
 	if s.Hosted == nil {
-		t.Fatalf("status of %s says nothing of what is hosted", n.ID())
+		t.Fatalf("status of node %s has no Hosted section", n.ID())
 	}
 	return *s.Hosted
 }
@@ -220,10 +227,10 @@ func UnderreplicatedBlobs(t *testing.T, nodes []*Node) (sum int) {
 	return sum
 }
 
-func RestoreCatalog(t *testing.T, f *Farm, how adminapi.Restore) {
+func RestoreCatalog(t *testing.T, f *Farm, request adminapi.Restore) {
 	t.Helper()
-	if _, err := f.Servers()[0].Admin().RestoreCatalog(t.Context(), how); err != nil {
-		t.Fatalf("restore: %v", err)
+	if _, err := f.Servers()[0].Admin().RestoreCatalog(t.Context(), request); err != nil {
+		t.Fatalf("RestoreCatalog() failed: %v", err)
 	}
 	time.Sleep(10 * time.Second) // the documented time for a restore to take effect
 }
@@ -232,7 +239,7 @@ func WantAnonymousPushes(t *testing.T, f *Farm, want int) {
 	t.Helper()
 	for _, n := range f.Nodes {
 		if got := PushAs(t, n, "", "", "team/app"); got != want {
-			t.Errorf("an anonymous push at %s = %d; want %d", n.Name(), got, want)
+			t.Errorf("anonymous push to %s returned status %d; want %d", n.Name(), got, want)
 		}
 	}
 }

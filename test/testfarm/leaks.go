@@ -18,12 +18,12 @@ func (f *Farm) checkLeaks() {
 	deadline := time.Now().Add(leakTimeout)
 	for _, n := range f.everAdded {
 		for !f.t.Failed() && n.isRunning() && n.Host.IsConnected() {
-			left := n.leaks()
-			if left == "" {
+			leaked := n.leaks()
+			if leaked == "" {
 				break
 			}
 			if time.Now().After(deadline) {
-				f.t.Errorf("%v after the test, %s has %s; want none", leakTimeout, n.Name(), left)
+				f.t.Errorf("resource leak: %s still holds %s after waiting %v", n.Name(), leaked, leakTimeout)
 			}
 			time.Sleep(500 * time.Millisecond)
 		}
@@ -36,12 +36,13 @@ func (n *Node) leaks() string {
 	if stats := n.Transfer(); stats.Swarms > 0 || stats.Registrations > 0 {
 		return fmt.Sprintf("%d swarms and %d registrations", stats.Swarms, stats.Registrations)
 	}
+
 	descriptors, _ := filepath.Glob("/proc/self/fd/*")
 	for _, descriptor := range descriptors {
 		path, _ := os.Readlink(descriptor)
 		name, isDeleted := strings.CutSuffix(strings.TrimPrefix(path, n.Config.DataDir), " (deleted)")
 		if isDeleted && (strings.HasPrefix(name, "/blobs/") || strings.HasPrefix(name, "/partial/")) {
-			return "the open file " + path
+			return "a descriptor for " + path
 		}
 	}
 	return ""

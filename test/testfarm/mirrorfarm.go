@@ -44,6 +44,7 @@ func StartMirrorFarm(t *testing.T, o Options, changes ...func(*node.Config)) Mir
 			change(c)
 		}
 	}
+
 	f := Start(t, o)
 	return MirrorFarm{f, t, f.Nodes[0], f.Nodes[len(f.Nodes)-1]}
 }
@@ -87,7 +88,7 @@ func (m MirrorFarm) Want(status int, user, object string, nodes ...*Node) {
 	m.T.Helper()
 	for _, n := range nodes {
 		if r := m.Get(n, user, object); r.Status != status || r.Err != nil {
-			m.T.Errorf("GET %s as %q at %s = %d %.200s, %v; want %d",
+			m.T.Errorf("GET %s as %q on %s = %d %.200s, %v; want %d",
 				object, user, n.Name(), r.Status, r.Body, r.Err, status)
 		}
 	}

@@ -40,7 +40,7 @@ type Daemon interface {
 
 // A Node is a simulated host that runs p2pd. It keeps its address and data directory across restarts.
 type Node struct {
-	Daemon // replaced at each start
+	Daemon // replaced each time the node starts
 	Config node.Config
 	Host   *simnet.Host
 	// WrapNetwork, if set, wraps the node's network. It takes effect at the next start.
@@ -51,7 +51,7 @@ type Node struct {
 	process    *simnet.Process // owns the running node's sockets
 	cancel     context.CancelFunc
 	done       chan error // nil while the node is stopped
-	hasNoPower bool
+	poweredOff bool
 }
 
 // Name returns the node's name as shown in logs and status output.
@@ -63,10 +63,11 @@ func (n *Node) isRunning() bool { return n.done != nil }
 func (n *Node) Start() {
 	f := n.farm
 	f.t.Helper()
-	if n.hasNoPower {
-		n.hasNoPower = false
+	if n.poweredOff {
+		n.poweredOff = false
 		n.Host.Reconnect()
 	}
+
 	n.process = n.Host.NewProcess()
 	cfg := n.Config
 	cfg.Network = n.process
@@ -82,17 +83,21 @@ func (n *Node) Start() {
 		n.Disk.AwaitThaw()
 		return nil
 	}
+
 	opened, err := f.Open(f.t.Context(), cfg, f.log.With(slog.String("host", n.Name())))
 	f.check(err)
+
 	ctx, cancel := context.WithCancel(context.WithoutCancel(f.t.Context()))
 	done := make(chan error, 1)
 	go func() { done <- opened.Run(ctx) }()
 	select {
 	case <-opened.Ready():
-		n.Daemon, n.cancel, n.done = opened, cancel, done
+		n.Daemon = opened
+		n.cancel = cancel
+		n.done = done
 	case err := <-done:
 		cancel()
-		f.t.Fatalf("%s ended at its start: %v", n.Name(), err)
+		f.t.Fatalf("%s exited during startup: %v", n.Name(), err)
 	}
 }
 
@@ -104,7 +109,7 @@ func (n *Node) Stop() {
 	}
 	n.cancel()
 	if err := n.wait(); err != nil {
-		n.farm.t.Errorf("%s stopped with %v; want nil", n.Name(), err)
+		n.farm.t.Errorf("%s: Run() = %v after graceful shutdown; want nil", n.Name(), err)
 	}
 }
 
@@ -123,7 +128,7 @@ func (n *Node) wait() error {
 	case err := <-n.done:
 		return err
 	case <-time.After(stopTimeout):
-		panic(n.Name() + " does not stop")
+		panic("timed out waiting for " + n.Name() + " to exit")
 	}
 }
 
@@ -156,18 +161,21 @@ func (f *Farm) crash(nodes []*Node, cutPower bool) {
 	for _, n := range nodes {
 		f.check(n.copyDataDir(n.Config.DataDir+suffix, cutPower))
 	}
+
 	for _, n := range nodes {
 		if cutPower {
-			n.hasNoPower = true
+			n.poweredOff = true
 			n.Host.Disconnect()
 		}
 		n.process.Kill()
 	}
+
 	for _, n := range nodes {
 		f.log.Info("host crashed", slog.String("host", n.Name()))
 		n.cancel()
 		n.Disk.Repair()
 	}
+
 	for _, n := range nodes {
 		_ = n.wait() // errors after the crash are irrelevant
 		n.Disk = &baddisk.Disk{}
@@ -181,10 +189,12 @@ func (n *Node) copyDataDir(to string, cutPower bool) error {
 		if err != nil {
 			return err
 		}
+
 		target := to + strings.TrimPrefix(path, n.Config.DataDir)
 		if info.IsDir() {
 			return os.Mkdir(target, info.Mode().Perm())
 		}
+
 		content, err := os.ReadFile(path)
 		if err != nil {
 			return err
@@ -201,7 +211,8 @@ func (n *Node) copyDataDir(to string, cutPower bool) error {
 // is called.
 func (f *Farm) NewTokens() {
 	secret := token.NewSecret()
-	f.ServerToken, f.AgentToken = secret.ServerToken(), secret.NewAgentToken(time.Time{})
+	f.ServerToken = secret.ServerToken()
+	f.AgentToken = secret.NewAgentToken(time.Time{})
 }
 
 func (f *Farm) writeToken(path string, t token.Token) {
@@ -215,7 +226,7 @@ func (n *Node) ChangeToken(t token.Token) {
 	n.farm.t.Helper()
 	n.farm.writeToken(n.Config.Trust.TokenFile, t)
 	if err := n.wait(); !errors.Is(err, node.ErrRestart) {
-		n.farm.t.Errorf("%s got another token and stopped with %v; want %v", n.Name(), err, node.ErrRestart)
+		n.farm.t.Errorf("%s: Run() = %v after the token changed; want %v", n.Name(), err, node.ErrRestart)
 	}
 	n.Start()
 }

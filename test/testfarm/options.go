@@ -40,7 +40,10 @@ func RegistryOverTLS(n *Node) string { return n.Host.IP().String() + ":5443" }
 // FullDisk returns an option that simulates a disk below its minimum free space. floor is the number of bytes that the
 // cache can still hold.
 func FullDisk(floor int64) func(int, *node.Config) {
-	return func(_ int, c *node.Config) { c.Store.MinFreeBytes, c.Store.Floor = 1<<60, floor }
+	return func(_ int, c *node.Config) {
+		c.Store.MinFreeBytes = 1 << 60
+		c.Store.Floor = floor
+	}
 }
 
 // WithoutUpstream makes the upstream unreachable from a node. The node still advertises upstream access to its peers.
@@ -60,7 +63,7 @@ func SlowDown(f *Farm, d oci.Digest, rate int64) string {
 // error fails the test.
 func WithQuorum[T any](t *testing.T, f *Farm, change func(context.Context) (T, error)) (result T) {
 	t.Helper()
-	f.Eventually("a quorum", func() bool {
+	f.Eventually("the catalog to have a quorum", func() bool {
 		var err error
 		result, err = change(t.Context())
 		if apiErr, ok := errors.AsType[*adminapi.Error](err); ok && apiErr.Code == "no_quorum" {

@@ -28,6 +28,7 @@ func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 		Tags:    map[oci.Image]oci.Digest{},
 		Running: map[oci.Image]int{},
 	}}
+
 	var loop sync.WaitGroup
 	t.Cleanup(loop.Wait)
 	client := n.Admin()
@@ -40,7 +41,8 @@ func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 			cancel()
 		}
 	})
-	f.Eventually("the node knows its engine", func() bool { return n.MustStatus().Engine.Name != "" })
+
+	f.Eventually("the engine to register with the node", func() bool { return n.MustStatus().Engine.Name != "" })
 	return e
 }
 
@@ -57,9 +59,12 @@ func (e *ScriptedP2pengine) nextReport(resend context.CancelFunc) p2pengineapi.R
 			}
 		}
 	}
+
 	r := e.report
-	r.Version, r.Images, r.Tags, r.Running = e.Orders.Version, maps.Clone(r.Images), maps.Clone(r.Tags),
-		maps.Clone(r.Running)
+	r.Version = e.Orders.Version
+	r.Images = maps.Clone(r.Images)
+	r.Tags = maps.Clone(r.Tags)
+	r.Running = maps.Clone(r.Running)
 	e.resend = resend
 	return r
 }

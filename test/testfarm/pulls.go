@@ -84,6 +84,7 @@ func PutImage(t *testing.T, f *Farm, seed uint64, repo, tag string, sizes ...int
 	if err := i.AddTo(f.Hub, repo, tag); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, layer := range i.Layers {
 		data, err := os.ReadFile(layer.Path)
 		f.check(err)
@@ -103,6 +104,7 @@ func WantCopies(t *testing.T, f *Farm, i *images.Image, maxCopies float64) {
 		sent += UpstreamBytes(f, layer.Digest)
 		size += layer.Size
 	}
+
 	if copies := float64(sent) / float64(size); copies > maxCopies {
 		t.Errorf("upstream sent %.3f copies of the layers; want at most %v", copies, maxCopies)
 	}
@@ -136,7 +138,8 @@ func PullAt(t *testing.T, repo string, d fmt.Stringer, nodes ...*Node) {
 // and returns the duration of the slowest pull.
 func StartPulls(t *testing.T, pull func(*Node) error, nodes ...*Node) (wait func() time.Duration) {
 	start := time.Now()
-	errs, times := make([]error, len(nodes)), make([]time.Duration, len(nodes))
+	errs := make([]error, len(nodes))
+	times := make([]time.Duration, len(nodes))
 	var group sync.WaitGroup
 	for i, n := range nodes {
 		group.Go(func() {
@@ -144,6 +147,7 @@ func StartPulls(t *testing.T, pull func(*Node) error, nodes ...*Node) (wait func
 			times[i] = time.Since(start)
 		})
 	}
+
 	return func() time.Duration {
 		t.Helper()
 		group.Wait()
@@ -165,8 +169,9 @@ func LayerPulls(t *testing.T, i *images.Image, parallel int) func(*Node) error {
 	return func(n *Node) error {
 		r := n.Request(t.Context(), http.MethodGet, AppRepo+"/manifests/"+i.Digest.String(), AcceptAll...)
 		if r.Status != http.StatusOK {
-			return errors.Join(fmt.Errorf("manifest at %s: status %d: %s", n.Name(), r.Status, r.Body), r.Err)
+			return errors.Join(fmt.Errorf("GET manifest on %s: status %d: %s", n.Name(), r.Status, r.Body), r.Err)
 		}
+
 		var group errgroup.Group
 		group.SetLimit(parallel)
 		for _, layer := range i.Layers {
@@ -200,8 +205,9 @@ func PullImage(ctx context.Context, n *Node, repo, reference string) error {
 func PullImageOnce(ctx context.Context, n *Node, repo, reference string) error {
 	r := n.Request(ctx, http.MethodGet, repo+"/manifests/"+reference, AcceptAll...)
 	if r.Err != nil || r.Status != http.StatusOK {
-		return fmt.Errorf("manifest %s at %s: status %d, %w: %s", reference, n.ID(), r.Status, r.Err, r.Body)
+		return fmt.Errorf("GET manifest %s on %s: status %d, %w: %s", reference, n.ID(), r.Status, r.Err, r.Body)
 	}
+
 	m, err := oci.ParseManifest(r.Header.Get("Content-Type"), r.Body)
 	if err != nil {
 		return err
@@ -209,6 +215,7 @@ func PullImageOnce(ctx context.Context, n *Node, repo, reference string) error {
 	if m.Index() {
 		return PullImageOnce(ctx, n, repo, m.Manifests[0].Digest.String())
 	}
+
 	var group sync.WaitGroup
 	errs := make(chan error, len(m.Blobs()))
 	for _, b := range m.Blobs() {
@@ -218,6 +225,7 @@ func PullImageOnce(ctx context.Context, n *Node, repo, reference string) error {
 			}
 		})
 	}
+
 	group.Wait()
 	close(errs)
 	return <-errs

@@ -18,8 +18,8 @@ func ManifestAt(t *testing.T, n *Node, repo string, i *images.Image) {
 	t.Helper()
 	r := n.Request(t.Context(), http.MethodGet, repo+"/manifests/"+i.Digest.String(), AcceptAll...)
 	if r.Status != http.StatusOK || !bytes.Equal(r.Body, i.Raw) || r.Header.Get("Content-Type") != i.MediaType {
-		t.Errorf("GET of manifest %s at %s = %d %s %.200s, %v; want the manifest", i.Digest, n.ID(), r.Status,
-			r.Header.Get("Content-Type"), r.Body, r.Err)
+		t.Errorf("GET manifest %s on %s = %d %s %.200s, %v; want 200 with the original media type and body",
+			i.Digest, n.ID(), r.Status, r.Header.Get("Content-Type"), r.Body, r.Err)
 	}
 }
 
@@ -36,12 +36,12 @@ func GetBytes(n *Node, d oci.Digest, want []byte, header ...string) error {
 	return nil
 }
 
-var ErrCorruptData = errors.New("a complete response has wrong bytes")
+var ErrCorruptData = errors.New("response completed with corrupt data")
 
 func GetManifest(t *testing.T, n *Node, path string) {
 	t.Helper()
 	if r := n.Request(t.Context(), http.MethodGet, path, AcceptAll...); r.Status != http.StatusOK {
-		t.Fatalf("GET %s = %d, %v: %s", path, r.Status, r.Err, r.Body)
+		t.Fatalf("GET %s = %d, %v: %s; want 200", path, r.Status, r.Err, r.Body)
 	}
 }
 
@@ -49,7 +49,7 @@ func StatusOf(t *testing.T, n *Node, method, path string, header ...string) int 
 	t.Helper()
 	r := n.Request(t.Context(), method, path, header...)
 	if r.Err != nil {
-		t.Errorf("%s %s: %v", method, path, r.Err)
+		t.Errorf("%s %s failed: %v", method, path, r.Err)
 	}
 	return r.Status
 }
@@ -78,8 +78,7 @@ func WantStale(t *testing.T, n *Node, path string, want *images.Image) {
 	t.Helper()
 	r := n.Request(t.Context(), http.MethodGet, path, AcceptAll...)
 	if r.Status != http.StatusOK || !bytes.Equal(r.Body, want.Raw) || r.Header.Get("Warning") == "" {
-		t.Errorf("GET %s at %s = %d %.200s, Warning %q, %v; want the last known manifest and a warning",
-			path, n.ID(), r.Status, r.Body,
-			r.Header.Get("Warning"), r.Err)
+		t.Errorf("GET %s on %s = %d %.200s, Warning %q, %v; want the cached manifest with a Warning header",
+			path, n.ID(), r.Status, r.Body, r.Header.Get("Warning"), r.Err)
 	}
 }

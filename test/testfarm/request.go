@@ -48,12 +48,13 @@ func (n *Node) roundTrip(
 		q.Header.Add(header[i], header[i+1])
 	}
 	q.Host = cmp.Or(q.Header.Get("Host"), q.Host)
+
 	return n.Host.Transport().RoundTrip(q)
 }
 
 // Push pushes an image through the node, as an engine does.
-func (n *Node) Push(ctx context.Context, image *images.Image, repo, tag string, who images.Auth) error {
-	return images.PushWith(ctx, n.Client(), image, n.URL(), repo, tag, who)
+func (n *Node) Push(ctx context.Context, image *images.Image, repo, tag string, auth images.Auth) error {
+	return images.PushWith(ctx, n.Client(), image, n.URL(), repo, tag, auth)
 }
 
 // A Reply is a fully read registry response.
@@ -89,10 +90,13 @@ func (n *Node) send(ctx context.Context, method, path string, body io.Reader, he
 		return Reply{Err: err, Took: time.Since(start)}
 	}
 	defer func() { _ = r.Body.Close() }()
+
 	reply := Reply{Status: r.StatusCode, Header: r.Header, First: time.Since(start)}
 	kept := &prefix{}
 	reply.Size, reply.Err = io.Copy(io.MultiWriter(sum, kept), r.Body)
-	reply.Sum, reply.Body, reply.Took = hex.EncodeToString(sum.Sum(nil)), kept.data, time.Since(start)
+	reply.Sum = hex.EncodeToString(sum.Sum(nil))
+	reply.Body = kept.data
+	reply.Took = time.Since(start)
 	return reply
 }
 
@@ -110,11 +114,11 @@ func (n *Node) Pull(ctx context.Context, repo string, d fmt.Stringer) error {
 	r := n.send(ctx, http.MethodGet, repo+"/blobs/"+d.String(), nil, nil, sum)
 	switch {
 	case r.Err != nil:
-		return fmt.Errorf("GET %s at %s: status %d, %d bytes, then %w", d, n.Name(), r.Status, r.Size, r.Err)
+		return fmt.Errorf("GET %s on %s (status %d) failed after %d bytes: %w", d, n.Name(), r.Status, r.Size, r.Err)
 	case r.Status != http.StatusOK:
-		return fmt.Errorf("GET %s at %s: status %d: %s", d, n.Name(), r.Status, r.Body)
+		return fmt.Errorf("GET %s on %s: status %d: %s", d, n.Name(), r.Status, r.Body)
 	case r.Sum != want:
-		return fmt.Errorf("GET %s at %s: a complete response with %d wrong bytes", d, n.Name(), r.Size)
+		return fmt.Errorf("GET %s on %s: response completed with corrupt data (%d bytes)", d, n.Name(), r.Size)
 	}
 	return nil
 }

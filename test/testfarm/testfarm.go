@@ -11,7 +11,7 @@
 //			time.Sleep(time.Minute) // takes a fraction of a second
 //			testfarm.PullAt(t, "library/app", d, f.AddAgent(nil))
 //			if got := testfarm.UpstreamBytes(f, d); got != 8*mib {
-//				t.Errorf("the upstream sent %d bytes; want the blob once", got)
+//				t.Errorf("upstream sent %d bytes; want %d", got, 8*mib)
 //			}
 //		})
 //	}
@@ -102,13 +102,15 @@ func Start(t *testing.T, o Options) *Farm {
 func New(t *testing.T, cfg hub.Config) *Farm {
 	t.Helper()
 	if bubbleOf(string(debug.Stack())) == "" {
-		t.Fatal("a farm runs only inside testfarm.Test")
+		t.Fatal("testfarm.New and testfarm.Start must be called inside testfarm.Test")
 	}
+
 	f := &Farm{t: t, Network: simnet.New(), dir: tempDir(t), log: newLog(t)}
 	f.Open = func(ctx context.Context, cfg node.Config, log *slog.Logger) (Daemon, error) {
 		return node.Open(ctx, cfg, log)
 	}
 	t.Cleanup(f.Network.Close)
+
 	f.Outside = f.AddHost()
 	f.startHub(cfg)
 	f.NewTokens()
@@ -133,6 +135,7 @@ func (f *Farm) Start(o Options) {
 			}
 		})
 	}
+
 	f.Settle()
 	f.SettleCatalog(f.Nodes...)
 }
@@ -150,6 +153,7 @@ func (f *Farm) startHub(cfg hub.Config) {
 	for _, name := range []string{registry, auth, cdn} {
 		f.Network.SetName(name, f.HubHost.IP())
 	}
+
 	cfg.Network = f.HubHost
 	cfg.Listen = ":443"
 	cfg.RegistryURL = "https://" + registry
@@ -157,6 +161,7 @@ func (f *Farm) startHub(cfg hub.Config) {
 	cfg.AuthURL = "https://" + auth
 	cfg.CDNListen = ":8443"
 	cfg.CDNURL = "https://" + cdn + ":8443"
+
 	var caPEM []byte
 	var err error
 	cfg.TLS, caPEM, err = hub.SelfSigned(registry, auth, cdn)
@@ -164,6 +169,7 @@ func (f *Farm) startHub(cfg hub.Config) {
 	f.check(os.WriteFile(f.HubCAFile(), caPEM, 0o600))
 	f.roots = x509.NewCertPool()
 	f.roots.AppendCertsFromPEM(caPEM)
+
 	f.Hub, err = hub.Start(cfg)
 	f.check(err)
 	f.t.Cleanup(func() { _ = f.Hub.Close() })
@@ -194,7 +200,8 @@ func (f *Farm) Listen(on *simnet.Host, address string) net.Listener {
 // Serve starts an HTTP server on f.Outside and returns its URL. The server stops when the test ends.
 func (f *Farm) Serve(handler http.HandlerFunc) string {
 	f.t.Helper()
-	l, server := f.Listen(f.Outside, ":0"), &http.Server{Handler: handler}
+	l := f.Listen(f.Outside, ":0")
+	server := &http.Server{Handler: handler}
 	go func() { _ = server.Serve(l) }()
 	f.t.Cleanup(func() { _ = server.Close() })
 	return "http://" + l.Addr().String()
@@ -218,6 +225,7 @@ func (f *Farm) add(role token.Token, on *simnet.Host, change func(*node.Config))
 	if change != nil {
 		change(&n.Config)
 	}
+
 	n.Start()
 	f.Nodes = append(f.Nodes, n)
 	f.everAdded = append(f.everAdded, n)
@@ -231,6 +239,7 @@ func (f *Farm) stopAll() {
 		n.Disk.Repair()
 	}
 	f.checkLeaks()
+
 	var stopping sync.WaitGroup
 	for _, n := range f.everAdded {
 		stopping.Go(n.Stop)
@@ -271,6 +280,7 @@ func (f *Farm) config(role token.Token) node.Config {
 	name := fmt.Sprint("node-", len(f.everAdded))
 	dir := filepath.Join(f.dir, name)
 	f.check(os.Mkdir(dir, 0o700))
+
 	lines := []string{
 		"name: " + name,
 		fmt.Sprintf("data_dir: %q", filepath.Join(dir, "data")),
@@ -283,6 +293,7 @@ func (f *Farm) config(role token.Token) node.Config {
 	}
 	f.writeToken(filepath.Join(dir, "token"), role)
 	lines = append(lines, fmt.Sprintf("trust: {token_file: %q}", filepath.Join(dir, "token")))
+
 	file := filepath.Join(dir, "p2pd.yaml")
 	f.check(os.WriteFile(file, []byte(strings.Join(lines, "\n")), 0o600))
 	loaded, err := config.Load(config.Sources{File: file, DiskBytes: baddisk.Size})
@@ -314,11 +325,13 @@ func (f *Farm) check(err error) {
 // because the fsync calls of Raft and bbolt would take most of a test's time.
 func tempDir(t *testing.T) string {
 	t.Helper()
-	const inMemory, enough = "/dev/shm", 4 << 30
+	const inMemory = "/dev/shm"
+	const minFree = 4 << 30
 	parent := os.TempDir()
-	if free, err := (disk.Kernel{}).Free(inMemory); err == nil && free > enough {
+	if free, err := (disk.Kernel{}).Free(inMemory); err == nil && free > minFree {
 		parent = inMemory
 	}
+
 	dir, err := os.MkdirTemp(parent, "pullonce-farm")
 	if err != nil {
 		t.Fatal(err)
@@ -342,11 +355,12 @@ func newLog(t *testing.T) *slog.Logger {
 	t.Cleanup(func() {
 		_ = file.Close()
 		if t.Failed() {
-			t.Log("logs of the nodes:", file.Name())
+			t.Log("node logs saved to", file.Name())
 			return
 		}
 		_ = os.Remove(file.Name())
 	})
+
 	level := slog.LevelInfo
 	if testing.Verbose() {
 		level = slog.LevelDebug

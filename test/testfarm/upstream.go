@@ -28,9 +28,11 @@ type Upstream struct {
 func (f *Farm) AddUpstream(name string, change func(*hub.Config)) *Upstream {
 	f.t.Helper()
 	f.upstreams++
-	host, cdn := f.Network.AddHost(netip.AddrFrom4([4]byte{203, 0, 113, byte(1 + f.upstreams)})), "cdn."+name
+	host := f.Network.AddHost(netip.AddrFrom4([4]byte{203, 0, 113, byte(1 + f.upstreams)}))
+	cdn := "cdn." + name
 	f.Network.SetName(name, host.IP())
 	f.Network.SetName(cdn, host.IP())
+
 	tlsConfig, caPEM, err := hub.SelfSigned(name, cdn)
 	f.check(err)
 	f.roots.AppendCertsFromPEM(caPEM)
@@ -50,6 +52,7 @@ func (f *Farm) AddUpstream(name string, change func(*hub.Config)) *Upstream {
 	if change != nil {
 		change(&cfg)
 	}
+
 	u.Hub, err = hub.Start(cfg)
 	f.check(err)
 	f.t.Cleanup(func() { _ = u.Close() })
@@ -65,12 +68,14 @@ func (f *Farm) AddStorage(h *hub.Hub, on *simnet.Host, withTLS bool) string {
 		f.upstreams++
 		on = f.Network.AddHost(netip.AddrFrom4([4]byte{203, 0, 113, byte(1 + f.upstreams)}))
 	}
+
 	cdn, err := url.Parse(h.CDNURL())
 	f.check(err)
 	proxy := httputil.NewSingleHostReverseProxy(cdn)
 	proxy.Transport = f.Client(on).Transport
 
-	listener, scheme := f.Listen(on, ":9000"), "http://"
+	listener := f.Listen(on, ":9000")
+	scheme := "http://"
 	if withTLS {
 		tlsConfig, caPEM, err := hub.SelfSigned(on.IP().String())
 		f.check(err)
@@ -78,6 +83,7 @@ func (f *Farm) AddStorage(h *hub.Hub, on *simnet.Host, withTLS bool) string {
 		listener = tls.NewListener(listener, tlsConfig)
 		scheme = "https://"
 	}
+
 	server := &http.Server{Handler: proxy, ErrorLog: slog.NewLogLogger(f.log.Handler(), slog.LevelDebug)}
 	go func() { _ = server.Serve(listener) }()
 	f.t.Cleanup(func() { _ = server.Close() })

@@ -30,7 +30,7 @@ func (n *Node) MustStatus() adminapi.NodeStatus {
 	n.farm.t.Helper()
 	s, err := n.status()
 	if err != nil {
-		n.farm.t.Fatalf("status of %s: %v", n.ID(), err)
+		n.farm.t.Fatalf("fetching status from %s: %v", n.ID(), err)
 	}
 	return s
 }
@@ -46,10 +46,12 @@ func (n *Node) Metric(name string) float64 {
 	}
 	r, err := client.Do(q)
 	if err != nil {
-		n.farm.t.Fatalf("metrics of %s: %v", n.ID(), err)
+		n.farm.t.Fatalf("fetching metrics from %s: %v", n.ID(), err)
 	}
 	defer func() { _ = r.Body.Close() }()
-	sum, found := 0.0, false
+
+	sum := 0.0
+	found := false
 	for lines := bufio.NewScanner(r.Body); lines.Scan(); {
 		rest, ok := strings.CutPrefix(lines.Text(), name)
 		if !ok || !strings.HasPrefix(rest, " ") && !strings.HasPrefix(rest, "{") {
@@ -57,11 +59,12 @@ func (n *Node) Metric(name string) float64 {
 		}
 		v, err := strconv.ParseFloat(rest[strings.LastIndexByte(rest, ' ')+1:], 64)
 		if err != nil {
-			n.farm.t.Fatalf("metric %s of %s: %v", name, n.ID(), err)
+			n.farm.t.Fatalf("parsing metric %s from %s: %v", name, n.ID(), err)
 		}
 		sum = sum + v
 		found = true
 	}
+
 	if !found {
 		n.farm.t.Fatalf("node %s has no metric %s", n.ID(), name)
 	}
@@ -106,7 +109,8 @@ func (f *Farm) ServerOfRepository(repo oci.Repository) *Node {
 
 // LastOwner returns the last node in a blob's failover order.
 func (f *Farm) LastOwner(d oci.Digest) *Node {
-	view, lost := f.view(), []string{}
+	view := f.view()
+	lost := []string{}
 	for len(lost) < len(f.Nodes)-1 {
 		lost = append(lost, view.OwnerWithout(d, lost...))
 	}
@@ -120,7 +124,7 @@ func (f *Farm) byID(id string) *Node {
 			return n
 		}
 	}
-	f.t.Fatalf("no node of the farm is %q", id)
+	f.t.Fatalf("farm has no node with ID %q", id)
 	return nil
 }
 
@@ -134,7 +138,7 @@ func (f *Farm) Eventually(what string, ok func() bool) {
 	f.t.Helper()
 	f.await(what, func() error {
 		if !ok() {
-			return errors.New("it did not happen")
+			return errors.New("condition not met")
 		}
 		return nil
 	})
@@ -146,7 +150,7 @@ func (f *Farm) await(what string, check func() error) {
 	start := time.Now()
 	for err := check(); err != nil; err = check() {
 		if time.Since(start) > awaitTimeout {
-			f.t.Fatalf("waited %v for %s: %v", awaitTimeout, what, err)
+			f.t.Fatalf("timed out after %v waiting for %s: %v", awaitTimeout, what, err)
 		}
 		time.Sleep(min(5*time.Millisecond+time.Since(start)/4, time.Second))
 	}
@@ -171,14 +175,15 @@ func (f *Farm) AwaitReady(n *Node) {
 // Settle waits until all of f.Nodes agree on the ring and the running nodes see each other as alive.
 func (f *Farm) Settle() {
 	f.t.Helper()
-	f.await("one ring", func() error {
+	f.await("all nodes to agree on the ring", func() error {
 		for _, n := range f.Nodes {
 			want, _ := f.Nodes[0].Ring()
 			if hash, members := n.Ring(); hash != want || members != len(f.Nodes) {
-				return fmt.Errorf("%s has ring %x of %d members; want %x of %d",
+				return fmt.Errorf("%s has ring hash %x with %d members; want %x with %d",
 					n.Name(), hash, members, want, len(f.Nodes))
 			}
 		}
+
 		running := slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return !n.isRunning() })
 		for _, n := range running {
 			if err := n.seesAlive(running); err != nil {
@@ -194,10 +199,11 @@ func (n *Node) seesAlive(nodes []*Node) error {
 	if err != nil {
 		return err
 	}
+
 	for _, other := range nodes {
 		isAlive := func(m member.Member) bool { return m.ID == other.ID() && m.Alive() }
 		if !slices.ContainsFunc(list.Members, isAlive) {
-			return fmt.Errorf("%s does not know that %s is alive", n.Name(), other.Name())
+			return fmt.Errorf("%s does not list %s as alive", n.Name(), other.Name())
 		}
 	}
 	return nil

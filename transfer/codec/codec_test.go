@@ -22,23 +22,25 @@ func FuzzDecodeList(f *testing.F) {
 		if err != nil || l.Extend(1, midstates) != nil {
 			return
 		}
+
 		if got := EncodeHeader(l.Header()); !proto.Equal(got, h) {
-			t.Errorf("DecodeList(%v) has the header %v", h, got)
+			t.Errorf("header after round trip = %v; want %v", got, h)
 		}
 		if got := l.Midstates(1); !bytes.Equal(got, midstates) {
-			t.Errorf("DecodeList with %d bytes of midstates has %d", len(midstates), len(got))
+			t.Errorf("Midstates(1) = %x; want %x", got, midstates)
 		}
 	})
 }
 
-func TestAMembersTinyPiecesMakeNoListTooLongToSend(t *testing.T) {
+// A peer must not be able to choose a piece size so small that the piece list exceeds the message size limit.
+func TestDecodeListRejectsTooManyTinyPieces(t *testing.T) {
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		d := oci.FromBytes(algorithm, []byte("blob"))
 		pieces := int64(peers.MaxMessage / d.New().Size())
 		for pieceSize, want := range map[int64]bool{piece.MinSize: false, piece.MaxSize: true} {
 			h := piece.Header{Digest: d, Size: pieces * pieceSize, PieceSize: pieceSize}
 			if _, err := DecodeList(EncodeHeader(h)); (err == nil) != want {
-				t.Errorf("DecodeList of %d pieces of %d bytes = %v; want accepted: %v", pieces, pieceSize, err, want)
+				t.Errorf("DecodeList(%d pieces of %d bytes) = %v; want success = %v", pieces, pieceSize, err, want)
 			}
 		}
 	}

@@ -21,7 +21,7 @@ func (s *scenario) checkNextHedge(want time.Duration) {
 	}
 }
 
-func TestHedging(t *testing.T) {
+func TestSearchHedging(t *testing.T) {
 	scenarios{
 		"one successor is added by default": func(s *scenario) {
 			s.begin().starts("a")
@@ -68,7 +68,7 @@ func TestHedging(t *testing.T) {
 	}.run(t)
 }
 
-func TestStalls(t *testing.T) {
+func TestSearchStalledSources(t *testing.T) {
 	scenarios{
 		"the source and its root are replaced": func(s *scenario) {
 			s.order = "a b self"
@@ -99,7 +99,7 @@ func TestStalls(t *testing.T) {
 	}.run(t)
 }
 
-func TestTrials(t *testing.T) {
+func TestSearchTrialDownloads(t *testing.T) {
 	scenarios{
 		"only the successor of a slow root is added": func(s *scenario) {
 			s.begin().starts("a")

@@ -23,7 +23,7 @@ type driverTest struct {
 	req         Request
 	meter       progress.Meter
 	unreachable bool
-	errs        map[string]error // the result of each node
+	errs        map[string]error // error that each node returns, by node ID
 	latency     time.Duration    // the duration of each call
 
 	mu     sync.Mutex
@@ -43,12 +43,13 @@ func (d *driverTest) call(ctx context.Context, id string) error {
 	return errors.Join(sleep.For(ctx, d.latency), d.errs[id])
 }
 
-// check runs a search with a timeout of one minute.
+// check runs a search with a one-minute timeout, and verifies the nodes it calls and the error it returns.
 func (d *driverTest) check(wantCalls string, wantErr error) {
 	d.t.Helper()
 	d.req.Owner = d.farm.owner
 	d.req.Local = func(ctx context.Context, _ Attempt) error { return d.call(ctx, "local") }
 	d.req.Remote = func(ctx context.Context, m member.Member, _ []string) error { return d.call(ctx, m.ID) }
+
 	ctx, cancel := context.WithTimeout(progress.With(d.t.Context(), &d.meter), time.Minute)
 	defer cancel()
 	err := d.searcher.Run(ctx, d.req)
@@ -57,7 +58,7 @@ func (d *driverTest) check(wantCalls string, wantErr error) {
 	}
 }
 
-func TestRun(t *testing.T) {
+func TestSearcherRun(t *testing.T) {
 	for name, play := range map[string]func(*driverTest){
 		"an interrupted call is made three times": func(d *driverTest) {
 			d.errs["a"] = ErrInterrupted
@@ -69,7 +70,8 @@ func TestRun(t *testing.T) {
 			d.check("a a a a a b", nil)
 		},
 		"an unreachable peer is not called again": func(d *driverTest) {
-			d.errs["a"], d.unreachable = ErrInterrupted, true
+			d.errs["a"] = ErrInterrupted
+			d.unreachable = true
 			d.check("a b", nil)
 		},
 		"an unknown node is not called": func(d *driverTest) {
@@ -86,20 +88,24 @@ func TestRun(t *testing.T) {
 			d.check("", errNoFallback)
 		},
 		"an unresponsive peer wakes the search": func(d *driverTest) {
-			d.farm.order, d.latency = "a b", 10*time.Second
+			d.farm.order = "a b"
+			d.latency = 10 * time.Second
 			d.farm.status = map[string]Status{"a": Unresponsive, "b": Unresponsive}
 			d.check("a b", nil)
 		},
 		"a delay wakes the search": func(d *driverTest) {
 			delays := make(chan Delay, 1)
 			time.AfterFunc(time.Second, func() { delays <- slow("a") })
-			d.req.Delays, d.latency = delays, 10*time.Second
+			d.req.Delays = delays
+			d.latency = 10 * time.Second
 			d.check("a b", nil)
 		},
 		"the hedge timer repeats until the fallback": func(d *driverTest) {
-			d.searcher.AllowFallback, d.latency = true, 9*time.Second
+			d.searcher.AllowFallback = true
+			d.latency = 9 * time.Second
 			d.req.HedgeDelay = 4 * time.Second
 			d.req.RepeatHedge = true
+
 			d.check("a b c local", nil)
 			if got := d.searcher.Fallbacks(); got != 1 {
 				d.t.Errorf("Fallbacks() = %d; want 1", got)
@@ -108,11 +114,14 @@ func TestRun(t *testing.T) {
 		"starting a source counts as progress, unless it is a local trial": func(d *driverTest) {
 			delays := make(chan Delay, 1)
 			time.AfterFunc(time.Second, func() { delays <- slow("a") })
-			d.farm.order, d.req.Delays, d.latency = "a self", delays, 10*time.Second
+			d.farm.order = "a self"
+			d.req.Delays = delays
+			d.latency = 10 * time.Second
+
 			start := time.Now()
 			d.check("a local", nil)
 			if got := d.meter.Report().LastProgress; !got.Equal(start) {
-				d.t.Errorf("last progress at %v; want %v", got, start)
+				d.t.Errorf("LastProgress = %v; want %v", got, start)
 			}
 		},
 		"cancellation stops the search": func(d *driverTest) {

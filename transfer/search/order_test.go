@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-func TestSourceOrder(t *testing.T) {
+func TestSearchSourceOrder(t *testing.T) {
 	scenarios{
 		"excluded nodes are skipped": func(s *scenario) {
 			s.req.Without = []string{"a"}
@@ -52,7 +52,7 @@ func TestSourceOrder(t *testing.T) {
 	}.run(t)
 }
 
-func TestFallback(t *testing.T) {
+func TestSearchFallback(t *testing.T) {
 	scenarios{
 		"three unresponsive nodes cause a fallback": func(s *scenario) {
 			s.setStatus(Unresponsive, "a", "b", "c")
@@ -104,7 +104,7 @@ func TestFallback(t *testing.T) {
 	}.run(t)
 }
 
-func TestUpstreamOutage(t *testing.T) {
+func TestSearchUpstreamOutage(t *testing.T) {
 	scenarios{
 		"a skipped unresponsive owner is tried": func(s *scenario) {
 			s.setStatus(Unresponsive, "a")

@@ -11,7 +11,7 @@ var errMismatch = fmt.Errorf("%w: %w", oci.ErrUnavailable, &oci.MismatchError{})
 
 func always(error, bool) bool { return true }
 
-func TestSourceErrors(t *testing.T) {
+func TestSearchSourceErrors(t *testing.T) {
 	scenarios{
 		"declined calls do not count as node errors": func(s *scenario) {
 			s.begin().starts("a")
@@ -98,7 +98,7 @@ func TestSourceErrors(t *testing.T) {
 	}.run(t)
 }
 
-func TestSecondTry(t *testing.T) {
+func TestSearchRetriesOnSuccessor(t *testing.T) {
 	scenarios{
 		"only one successor is tried": func(s *scenario) {
 			s.req.SecondTry = always
@@ -155,7 +155,7 @@ func TestSecondTry(t *testing.T) {
 	}.run(t)
 }
 
-func TestRedirects(t *testing.T) {
+func TestSearchRedirects(t *testing.T) {
 	scenarios{
 		"the sender remains available": func(s *scenario) {
 			s.begin().starts("a")

@@ -62,7 +62,7 @@ func (f *testFarm) owner(_ *ring.View, without []string) string {
 	return ""
 }
 
-// A scenario sends events to a machine. Each event returns an outcome for the test to check.
+// A scenario sends events to the search state machine. Each event returns an outcome for the test to check.
 type scenario struct {
 	*testFarm
 	req           Request
@@ -107,7 +107,7 @@ func (s *scenario) freeze(id string) outcome {
 func (s *scenario) result(id string, err error) outcome {
 	s.t.Helper()
 	if !isRunning(s.m.sources.get(id)) {
-		s.t.Fatalf("%s is not running", id)
+		s.t.Fatalf("cannot deliver a result for source %s, which is not running", id)
 	}
 	s.m.onResult(id, err)
 	return s.step()
@@ -128,13 +128,13 @@ func (s *scenario) delay(d Delay) outcome {
 	return s.step()
 }
 
-// An outcome is the machine's reaction to one event.
+// An outcome is the state machine's response to one event.
 type outcome struct {
 	s     *scenario
 	calls []call
 }
 
-// starts checks that the search continues and calls exactly these nodes.
+// starts checks that the search is still running and that it has called exactly the given nodes.
 func (o outcome) starts(want ...string) outcome {
 	o.s.t.Helper()
 	var got []string
@@ -142,7 +142,7 @@ func (o outcome) starts(want ...string) outcome {
 		got = append(got, c.node)
 	}
 	if o.s.m.done || !slices.Equal(got, want) {
-		o.s.t.Fatalf("started %v (done: %t, error: %v); want to start %v and continue",
+		o.s.t.Fatalf("search started sources %v (done: %t, error: %v); want it to start %v and keep running",
 			got, o.s.m.done, o.s.m.err, want)
 	}
 	return o
@@ -164,6 +164,7 @@ func (o outcome) with(want Attempt) {
 func (o outcome) returns(want error) {
 	o.s.t.Helper()
 	if !o.s.m.done || !errors.Is(o.s.m.err, want) || len(o.calls) > 0 {
-		o.s.t.Fatalf("done: %t, error: %v, calls: %v; want to return %v", o.s.m.done, o.s.m.err, o.calls, want)
+		o.s.t.Fatalf("search state: done = %t, error = %v, calls = %v; want done with error %v and no calls",
+			o.s.m.done, o.s.m.err, o.calls, want)
 	}
 }

@@ -8,105 +8,108 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// world drives a Fetcher with random events and compares its answers with a simple model.
-type world struct {
-	t     *testing.T
-	f     *swarm.Fetcher
-	n     int
-	known int
-	now   time.Duration
-	have  map[swarm.Peer]*piece.Bitmap
-	asked map[swarm.Request]bool
-	lied  map[swarm.Peer]bool
-	mine  *piece.Bitmap
+// A model drives a Fetcher with random events and compares its behaviour with the expected state.
+type model struct {
+	t       *testing.T
+	f       *swarm.Fetcher
+	n       int
+	known   int
+	now     time.Duration
+	have    map[swarm.Peer]*piece.Bitmap
+	pending map[swarm.Request]bool
+	blocked map[swarm.Peer]bool
+	stored  *piece.Bitmap
 }
 
-func newWorld(t *testing.T, n int) *world {
-	return &world{
-		t:     t,
-		f:     swarm.NewFetcher(swarm.Default(n), nil, seeded(3)),
-		n:     n,
-		have:  map[swarm.Peer]*piece.Bitmap{},
-		asked: map[swarm.Request]bool{},
-		lied:  map[swarm.Peer]bool{},
-		mine:  piece.NewBitmap(n),
+func newModel(t *testing.T, n int) *model {
+	return &model{
+		t:       t,
+		f:       swarm.NewFetcher(swarm.Default(n), nil, seeded(3)),
+		n:       n,
+		have:    map[swarm.Peer]*piece.Bitmap{},
+		pending: map[swarm.Request]bool{},
+		blocked: map[swarm.Peer]bool{},
+		stored:  piece.NewBitmap(n),
 	}
 }
 
 func key(p swarm.Peer, i int) swarm.Request { return swarm.Request{Peer: p, Piece: i} }
 
-// step does the event that two bytes encode and checks the invariants.
-func (w *world) step(op, arg byte) {
-	p, i := swarm.Peer(arg%7), int(arg)%w.n
-	w.now += time.Duration(op/16) * ms
+// step applies the event encoded by op and arg, and then checks the Fetcher's invariants.
+func (m *model) step(op, arg byte) {
+	p := swarm.Peer(arg % 7)
+	i := int(arg) % m.n
+	m.now += time.Duration(op/16) * ms
+
 	switch op % 16 {
 	case 0, 1:
-		if !w.lied[p] && w.have[p] == nil {
-			b := piece.NewBitmap(w.n)
-			for j := i; j < w.n; j += int(op/16) + 1 {
+		if !m.blocked[p] && m.have[p] == nil {
+			b := piece.NewBitmap(m.n)
+			for j := i; j < m.n; j += int(op/16) + 1 {
 				b.Set(j)
 			}
-			w.have[p] = b
-			w.f.AddPeer(p, swarm.PeerInfo{OtherZone: arg&1 == 0}, b)
+			m.have[p] = b
+			m.f.AddPeer(p, swarm.PeerInfo{OtherZone: arg&1 == 0}, b)
 		}
 	case 2:
-		w.f.RemovePeer(p)
-		w.forget(p)
+		m.f.RemovePeer(p)
+		m.forget(p)
 	case 3:
-		if b := w.have[p]; b != nil {
+		if b := m.have[p]; b != nil {
 			b.Set(i)
-			w.f.Have(p, []uint32{uint32(i), 1 << 31})
+			m.f.Have(p, []uint32{uint32(i), 1 << 31})
 		}
 	case 4:
-		w.known = max(w.known, i+1)
-		w.f.SetKnown(i + 1)
+		m.known = max(m.known, i+1)
+		m.f.SetKnown(i + 1)
 	case 5:
-		w.f.SetWanted(i, i+3)
+		m.f.SetWanted(i, i+3)
 	case 6:
-		if w.f.Expect(i, w.now) == w.mine.Has(i) && w.mine.Has(i) {
-			w.t.Errorf("Expect(%d) = true; the node has it", i)
+		if m.f.Expect(i, m.now) == m.stored.Has(i) && m.stored.Has(i) {
+			m.t.Errorf("Expect(%d) = true for a stored piece; want false", i)
 		}
 	case 7:
-		w.f.Unexpect(i)
+		m.f.Unexpect(i)
 	case 8:
-		w.f.Stored(i, w.now)
-		w.mine.Set(i)
+		m.f.Stored(i, m.now)
+		m.stored.Set(i)
 	case 9:
-		w.end(arg, func(r swarm.Request) { w.f.Busy(r.Peer, r.Piece, w.now, 0) })
+		m.completeRequest(arg, func(r swarm.Request) { m.f.Busy(r.Peer, r.Piece, m.now, 0) })
 	case 10:
-		w.end(arg, func(r swarm.Request) { w.f.Failed(r.Peer, r.Piece, swarm.Broken, w.now) })
+		m.completeRequest(arg, func(r swarm.Request) { m.f.Failed(r.Peer, r.Piece, swarm.Broken, m.now) })
 	case 11:
-		w.end(arg, func(r swarm.Request) {
-			w.f.Failed(r.Peer, r.Piece, swarm.Mismatch, w.now)
-			w.lied[r.Peer] = true
-			w.forget(r.Peer)
+		m.completeRequest(arg, func(r swarm.Request) {
+			m.f.Failed(r.Peer, r.Piece, swarm.Mismatch, m.now)
+			m.blocked[r.Peer] = true
+			m.forget(r.Peer)
 		})
 	case 12:
-		w.f.Haves(w.now)
+		m.f.Haves(m.now)
 	default:
-		w.end(arg, func(r swarm.Request) {
-			w.f.Received(r.Peer, r.Piece, w.now)
-			w.mine.Set(r.Piece)
+		m.completeRequest(arg, func(r swarm.Request) {
+			m.f.Received(r.Peer, r.Piece, m.now)
+			m.stored.Set(r.Piece)
 		})
 	}
-	w.ask(int(arg % 12))
+
+	m.checkNext(int(arg % 12))
 }
 
-func (w *world) forget(p swarm.Peer) {
-	delete(w.have, p)
-	for r := range w.asked {
+func (m *model) forget(p swarm.Peer) {
+	delete(m.have, p)
+	for r := range m.pending {
 		if r.Peer == p {
-			delete(w.asked, r)
+			delete(m.pending, r)
 		}
 	}
 }
 
-// end removes one of the open requests.
-func (w *world) end(arg byte, do func(swarm.Request)) {
-	for i := range w.n {
+// completeRequest removes the pending request selected by arg, if there is one, and passes it to the callback.
+func (m *model) completeRequest(arg byte, do func(swarm.Request)) {
+	for i := range m.n {
 		for p := range swarm.Peer(7) {
-			if r := key((p+swarm.Peer(arg))%7, (i+int(arg))%w.n); w.asked[r] {
-				delete(w.asked, r)
+			if r := key((p+swarm.Peer(arg))%7, (i+int(arg))%m.n); m.pending[r] {
+				delete(m.pending, r)
 				do(r)
 				return
 			}
@@ -114,69 +117,74 @@ func (w *world) end(arg byte, do func(swarm.Request)) {
 	}
 }
 
-func (w *world) ask(budget int) {
-	requests := w.f.Next(w.now, budget)
+func (m *model) checkNext(budget int) {
+	requests := m.f.Next(m.now, budget)
 	if len(requests) > budget {
-		w.t.Errorf("Next gave %d requests; the budget is %d", len(requests), budget)
+		m.t.Errorf("Next() returned %d requests; want at most %d", len(requests), budget)
 	}
+
 	for _, r := range requests {
 		k := key(r.Peer, r.Piece)
 		switch {
-		case w.lied[r.Peer]:
-			w.t.Errorf("%v asks a liar", r)
-		case w.have[r.Peer] == nil || !w.have[r.Peer].Has(r.Piece):
-			w.t.Errorf("%v asks a peer for what it does not have", r)
-		case w.mine.Has(r.Piece):
-			w.t.Errorf("%v asks for what the node has", r)
-		case r.Piece >= w.known:
-			w.t.Errorf("%v asks for what cannot be checked", r)
-		case w.asked[k]:
-			w.t.Errorf("%v asks again for what is on its way", r)
+		case m.blocked[r.Peer]:
+			m.t.Errorf("request %v was sent to a blocked peer", r)
+		case m.have[r.Peer] == nil || !m.have[r.Peer].Has(r.Piece):
+			m.t.Errorf("request %v is for a piece that the peer does not have", r)
+		case m.stored.Has(r.Piece):
+			m.t.Errorf("request %v is for a piece that is already stored", r)
+		case r.Piece >= m.known:
+			m.t.Errorf("request %v is for a piece whose checksum is unknown", r)
+		case m.pending[k]:
+			m.t.Errorf("request %v duplicates a pending request", r)
 		}
-		w.asked[k] = true
+		m.pending[k] = true
 	}
-	for _, c := range w.f.Cancels() {
-		delete(w.asked, key(c.Peer, c.Piece))
+	for _, c := range m.f.Cancels() {
+		delete(m.pending, key(c.Peer, c.Piece))
 	}
-	if got := w.f.Outstanding(); got > 8+w.n { // unrequested pieces may arrive in addition to requested pieces
-		w.t.Errorf("Outstanding = %d", got)
+
+	if got := m.f.Outstanding(); got > 8+m.n { // unrequested pieces may arrive in addition to requested pieces
+		m.t.Errorf("Outstanding() = %d; want at most %d", got, 8+m.n)
 	}
-	if len(w.asked) > 24 {
-		w.t.Errorf("%d requests are open; want at most three times Outstanding", len(w.asked))
+	if len(m.pending) > 24 {
+		m.t.Errorf("%d requests are pending; want at most 24 (3 * Config.Outstanding)", len(m.pending))
 	}
-	if at, ok := w.f.NextWake(w.now); ok && at <= w.now && len(w.f.Haves(w.now)) == 0 {
-		if at, ok = w.f.NextWake(w.now); ok && at <= w.now {
-			w.t.Errorf("NextWake = %v at %v; want later", at, w.now)
+	if at, ok := m.f.NextWake(m.now); ok && at <= m.now && len(m.f.Haves(m.now)) == 0 {
+		if at, ok = m.f.NextWake(m.now); ok && at <= m.now {
+			m.t.Errorf("NextWake() = %v; want later than the current time %v", at, m.now)
 		}
 	}
-	if w.f.Count() != w.mine.Count() {
-		w.t.Errorf("Count = %d; want %d", w.f.Count(), w.mine.Count())
+	if m.f.Count() != m.stored.Count() {
+		m.t.Errorf("Count() = %d; want %d", m.f.Count(), m.stored.Count())
 	}
 }
 
-// finish adds a peer with all pieces and checks that the node then gets the whole blob.
-func (w *world) finish() {
-	w.f.SetKnown(w.n)
-	w.known = w.n
-	w.have[99] = piece.FullBitmap(w.n)
-	w.f.AddPeer(99, swarm.PeerInfo{}, w.have[99])
+// finish adds a peer that has every piece and checks that the download then completes.
+func (m *model) finish() {
+	m.f.SetKnown(m.n)
+	m.known = m.n
+	m.have[99] = piece.FullBitmap(m.n)
+	m.f.AddPeer(99, swarm.PeerInfo{}, m.have[99])
+
 	for range 100_000 {
-		if w.f.Complete() {
+		if m.f.Complete() {
 			return
 		}
-		w.now += 5 * ms
-		for r := range w.asked {
-			delete(w.asked, r)
+
+		m.now += 5 * ms
+		for r := range m.pending {
+			delete(m.pending, r)
 			if r.Peer == 99 {
-				w.f.Received(r.Peer, r.Piece, w.now)
-				w.mine.Set(r.Piece)
+				m.f.Received(r.Peer, r.Piece, m.now)
+				m.stored.Set(r.Piece)
 			} else {
-				w.f.Failed(r.Peer, r.Piece, swarm.Broken, w.now)
+				m.f.Failed(r.Peer, r.Piece, swarm.Broken, m.now)
 			}
 		}
-		w.ask(16)
+		m.checkNext(16)
 	}
-	w.t.Errorf("not complete: %d of %d", w.f.Count(), w.n)
+
+	m.t.Errorf("download did not complete: stored %d of %d pieces", m.f.Count(), m.n)
 }
 
 func FuzzFetcher(f *testing.F) {
@@ -189,13 +197,14 @@ func FuzzFetcher(f *testing.F) {
 		}
 		f.Add(b)
 	}
+
 	f.Fuzz(func(t *testing.T, events []byte) {
-		w := newWorld(t, 40)
+		m := newModel(t, 40)
 		for i := 0; i+1 < len(events) && !t.Failed(); i += 2 {
-			w.step(events[i], events[i+1])
+			m.step(events[i], events[i+1])
 		}
 		if !t.Failed() {
-			w.finish()
+			m.finish()
 		}
 	})
 }

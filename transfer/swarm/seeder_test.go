@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-func seeder(pieces int, targets ...swarm.Peer) *swarm.Seeder {
+func newSeeder(pieces int, targets ...swarm.Peer) *swarm.Seeder {
 	s := swarm.NewSeeder(swarm.DefaultSeeder(pieces), seeded(2))
 	for _, p := range targets {
 		s.AddTarget(p, nil)
@@ -17,42 +17,46 @@ func seeder(pieces int, targets ...swarm.Peer) *swarm.Seeder {
 	return s
 }
 
-func TestNoPieceLeavesTwiceBeforeAllHaveLeftOnce(t *testing.T) {
+func TestSeederSendsEachPieceOnce(t *testing.T) {
 	for _, hosts := range []int{1, 2, 3, 7, 100} {
-		s := seeder(200)
+		s := newSeeder(200)
 		for p := range hosts {
 			s.AddTarget(swarm.Peer(p), nil)
 		}
-		left, rng := map[int]int{}, seeded(uint64(hosts))
-		var open []swarm.Scatter
+
+		sent := map[int]int{}
+		rng := seeded(uint64(hosts))
+		var pending []swarm.Scatter
 		for now := time.Duration(0); !s.Done(); now += ms {
 			if i := int(now / ms); i < 200 {
-				s.Add(i) // known one after the other, as the upstream sends them
+				s.Add(i) // pieces arrive from the upstream one at a time
 			}
 			for _, p := range s.Next(now, 8) {
-				left[p.Piece]++
-				open = append(open, p)
-				if left[p.Piece] > 1 {
-					t.Fatalf("%d hosts: piece %d left twice", hosts, p.Piece)
+				sent[p.Piece]++
+				pending = append(pending, p)
+				if sent[p.Piece] > 1 {
+					t.Fatalf("%d hosts: piece %d was sent twice; want once", hosts, p.Piece)
 				}
 			}
-			for len(open) > 0 && rng.IntN(3) > 0 {
-				k := rng.IntN(len(open))
-				s.Acked(open[k].Peer, open[k].Piece, now)
-				open = slices.Delete(open, k, k+1)
+
+			for len(pending) > 0 && rng.IntN(3) > 0 {
+				k := rng.IntN(len(pending))
+				s.Acked(pending[k].Peer, pending[k].Piece, now)
+				pending = slices.Delete(pending, k, k+1)
 			}
 			if now > time.Minute {
-				t.Fatalf("%d hosts: not done after a minute", hosts)
+				t.Fatalf("%d hosts: Done() = false after one minute; want true", hosts)
 			}
 		}
-		if len(left) != 200 {
-			t.Errorf("%d hosts: %d pieces left; want all 200", hosts, len(left))
+
+		if len(sent) != 200 {
+			t.Errorf("%d hosts: sent %d pieces; want 200", hosts, len(sent))
 		}
 	}
 }
 
-func TestScattersAreSpreadOverThePeers(t *testing.T) {
-	s := seeder(64, 1, 2, 3, 4)
+func TestSeederDistributesPiecesEvenly(t *testing.T) {
+	s := newSeeder(64, 1, 2, 3, 4)
 	got := map[swarm.Peer]int{}
 	for i := range 64 {
 		s.Add(i)
@@ -61,18 +65,20 @@ func TestScattersAreSpreadOverThePeers(t *testing.T) {
 			s.Acked(p.Peer, p.Piece, time.Duration(i)*ms)
 		}
 	}
+
 	for p := swarm.Peer(1); p <= 4; p++ {
 		if got[p] != 16 {
-			t.Errorf("scatters = %v; want 16 each", got)
+			t.Errorf("pieces sent per peer = %v; want 16 each", got)
 		}
 	}
 }
 
-func TestAPeerThatDoesNotAcknowledgeGetsNoMore(t *testing.T) {
-	s := seeder(100, 1, 2)
+func TestSeederLimitsUnackedPiecesPerPeer(t *testing.T) {
+	s := newSeeder(100, 1, 2)
 	for i := range 100 {
 		s.Add(i)
 	}
+
 	count := map[swarm.Peer]int{}
 	for range 50 {
 		for _, p := range s.Next(0, 8) {
@@ -82,13 +88,14 @@ func TestAPeerThatDoesNotAcknowledgeGetsNoMore(t *testing.T) {
 			}
 		}
 	}
+
 	if count[1] != 4 {
-		t.Errorf("the silent peer got %d scatters; want 4", count[1])
+		t.Errorf("sent %d pieces to the unresponsive peer; want 4", count[1])
 	}
 }
 
-func TestAPieceThatOnlyALostPeerHadLeavesAgain(t *testing.T) {
-	s := seeder(3, 1)
+func TestSeederResendsPiecesOfRemovedPeer(t *testing.T) {
+	s := newSeeder(3, 1)
 	for i := range 3 {
 		s.Add(i)
 	}
@@ -97,95 +104,107 @@ func TestAPieceThatOnlyALostPeerHadLeavesAgain(t *testing.T) {
 			s.Acked(1, p.Piece, ms)
 		}
 	}
-	s.RecordPeerPieces([]uint32{0}) // somebody else has it
+
+	s.RecordPeerPieces([]uint32{0}) // another node also has piece 0
 	s.RemoveTarget(1)
 	s.AddTarget(2, nil)
-	var again []int
+
+	var resent []int
 	for _, p := range s.Next(2*ms, 8) {
-		again = append(again, p.Piece)
+		resent = append(resent, p.Piece)
 	}
-	slices.Sort(again)
-	if want := []int{1, 2}; !slices.Equal(again, want) {
-		t.Errorf("scattered again: %v; want %v", again, want)
+	slices.Sort(resent)
+	if want := []int{1, 2}; !slices.Equal(resent, want) {
+		t.Errorf("resent pieces = %v; want %v", resent, want)
 	}
 }
 
-func TestAStalledScatterGoesToAnotherPeer(t *testing.T) {
-	s := seeder(1, 1, 2)
+func TestSeederResendsStalledPieceToOtherPeer(t *testing.T) {
+	s := newSeeder(1, 1, 2)
 	s.Add(0)
 	first := s.Next(0, 8)[0]
+
 	at, ok := s.NextWake(0)
 	if !ok {
-		t.Fatal("NextWake = never")
+		t.Fatal("NextWake() returned false; want a wakeup at the stall timeout")
 	}
+
 	next := s.Next(at, 8)
 	if len(next) != 1 || next[0].Peer == first.Peer {
-		t.Errorf("Next when overdue = %v; want the other peer than %v", next, first)
+		t.Errorf("Next() = %v after transfer %v stalled; want one transfer to the other peer", next, first)
 	}
 	if got := s.Overdue(); len(got) != 1 || got[0] != first {
-		t.Errorf("Overdue = %v; want %v", got, first)
+		t.Errorf("Overdue() = %v; want [%v]", got, first)
 	}
 }
 
-func TestSlackExtendsTheWaitForAScatter(t *testing.T) {
-	s := seeder(1, 1, 2)
+func TestSeederSetSlackExtendsTimeout(t *testing.T) {
+	s := newSeeder(1, 1, 2)
 	s.Add(0)
 	s.Next(0, 8)
-	usual, _ := s.NextWake(0)
+	deadline, _ := s.NextWake(0)
+
 	s.SetSlack(time.Second)
-	if at, _ := s.NextWake(0); at != usual+time.Second {
-		t.Errorf("NextWake = %v; want %v", at, usual+time.Second)
+	if at, _ := s.NextWake(0); at != deadline+time.Second {
+		t.Errorf("NextWake() = %v; want %v", at, deadline+time.Second)
 	}
-	if got := s.Next(usual, 8); len(got) != 0 {
-		t.Errorf("Next within the slack = %v; want nothing", got)
+	if got := s.Next(deadline, 8); len(got) != 0 {
+		t.Errorf("Next() before the extended timeout = %v; want no transfers", got)
 	}
 }
 
-// If this node's own link is slow, a piece would never arrive if its transfer kept being restarted.
-func TestNoScatterIsGivenUpWhileAllPeersWaitForOne(t *testing.T) {
-	s := seeder(2, 1, 2)
+// Transfers do not time out while every peer is receiving a piece. The sender's own link may be the bottleneck, in
+// which case restarting the transfers would prevent them from ever completing.
+func TestSeederNoTimeoutWhenAllPeersBusy(t *testing.T) {
+	s := newSeeder(2, 1, 2)
 	s.Add(0)
 	s.Add(1)
 	s.Next(0, 8)
+
 	at, _ := s.NextWake(0)
 	if next, overdue := s.Next(at, 8), s.Overdue(); len(next) > 0 || len(overdue) > 0 {
-		t.Errorf("when both scatters are late: Next = %v, Overdue = %v; want none", next, overdue)
+		t.Errorf("with both transfers stalled: Next() = %v, Overdue() = %v; want both empty", next, overdue)
 	}
 }
 
-func TestRequestsWaitWhilePiecesHaveNotLeft(t *testing.T) {
-	s := seeder(3, 1, 2)
+// While unsent pieces remain, the Seeder serves a piece a second time only if the requester has no other source.
+func TestSeederAdmitPrefersUnsentPieces(t *testing.T) {
+	s := newSeeder(3, 1, 2)
 	for i := range 3 {
 		s.Add(i)
 	}
 	s.Next(0, 1)
+
 	if s.Admit(2, 0, false) {
-		t.Error("a piece that has left was given while others had not")
+		t.Error("Admit() = true for a piece that was already sent; want false while unsent pieces remain")
 	}
 	if !s.Admit(2, 0, true) {
-		t.Error("an asker without another source was refused")
+		t.Error("Admit() = false for a requester with no other source; want true")
 	}
 	if !s.Admit(2, 2, false) {
-		t.Error("a piece that had not left was refused")
+		t.Error("Admit() = false for an unsent piece; want true")
 	}
+
 	if got := s.Next(0, 8); len(got) != 1 || got[0].Piece != 1 {
-		t.Errorf("Next = %v; want piece 1 alone, 2 has left by the request", got)
+		t.Errorf("Next() = %v; want only piece 1 because piece 2 was sent on request", got)
 	}
 }
 
-func TestPiecesOfOtherNodesAreNotScattered(t *testing.T) {
-	s := seeder(4)
+func TestSeederSkipsPiecesHeldByPeers(t *testing.T) {
+	s := newSeeder(4)
 	s.AddTarget(1, bitmap(4, 0, 1))
 	s.RecordPeerBitmap(bitmap(4, 2))
 	for i := range 4 {
 		s.Add(i)
 	}
+
 	if got := s.Next(0, 8); len(got) != 1 || got[0].Piece != 3 {
-		t.Errorf("Next = %v; want piece 3 alone", got)
+		t.Errorf("Next() = %v; want only piece 3", got)
 	}
+
 	s.RecordPeerBitmap(piece.FullBitmap(4))
 	s.Acked(1, 3, 0)
 	if !s.Done() {
-		t.Error("Done = false; all are out")
+		t.Error("Done() = false after all pieces were distributed; want true")
 	}
 }

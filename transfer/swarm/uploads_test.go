@@ -7,31 +7,34 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// P4.
-func TestRequestsBeyondTheSlotsAreRefusedAtOnce(t *testing.T) {
+// When all upload slots are in use, requests are rejected instead of queued (P4). The last slot is reserved for urgent
+// requests.
+func TestUploadsRejectsRequestsWhenFull(t *testing.T) {
 	u := swarm.NewUploads(8)
 	for p := range swarm.Peer(7) {
 		if !u.Admit(p, false, 0) {
-			t.Fatalf("request %d was refused; want 7 of 8 slots for anyone", p)
+			t.Fatalf("Admit(%d) = false; want true for the first 7 non-urgent requests", p)
 		}
 	}
+
 	if u.Admit(8, false, 0) {
-		t.Error("the last slot went to a request that is not urgent")
+		t.Error("Admit() = true for a non-urgent request with only the reserved slot free; want false")
 	}
 	if !u.Admit(8, true, 0) || u.Admit(9, true, 0) {
-		t.Error("the last slot is for one urgent request")
+		t.Error("Admit() with one free slot did not accept only the first of two urgent requests")
 	}
 	if got := u.Load(); got != 8 {
-		t.Errorf("Load = %d; want 8", got)
+		t.Errorf("Load() = %d; want 8", got)
 	}
+
 	u.Done(3)
 	u.Done(3)
 	if got := u.Load(); got != 7 {
-		t.Errorf("Load = %d after one slot was given back twice; want 7", got)
+		t.Errorf("Load() = %d after releasing the same slot twice; want 7", got)
 	}
 }
 
-func TestOnePeerCannotTakeAllSlots(t *testing.T) {
+func TestUploadsLimitsSlotsPerPeer(t *testing.T) {
 	u := swarm.NewUploads(9)
 	admitted := func(p swarm.Peer, requests int, now time.Duration) int {
 		n := 0
@@ -42,32 +45,35 @@ func TestOnePeerCannotTakeAllSlots(t *testing.T) {
 		}
 		return n
 	}
+
 	if got := admitted(1, 8, 0); got != 6 {
 		t.Errorf("peer 1 got %d of 9 slots; want 6", got)
 	}
 	if got := admitted(2, 8, 0); got != 2 {
-		t.Errorf("peer 2 got %d slots; want the other 2 that are not reserved", got)
+		t.Errorf("peer 2 got %d slots; want the 2 remaining unreserved slots", got)
 	}
 	if admitted(3, 1, 0) != 0 {
-		t.Fatal("there should be no slot left")
+		t.Fatal("Admit(3) = true with all unreserved slots in use; want false")
 	}
+
 	for range 5 {
 		u.Done(1)
 	}
 	if got := admitted(1, 8, ms); got != 2 {
-		t.Errorf("peer 1 got %d more slots while peer 3 waits; want 2, so that it has a third", got)
+		t.Errorf("peer 1 got %d more slots while peer 3 was waiting; want 2, for a fair share of 3", got)
 	}
 	if admitted(3, 1, ms) != 1 {
-		t.Error("peer 3 was refused although slots are free")
+		t.Error("Admit(3) = false with free slots available; want true")
 	}
 	if admitted(1, 1, ms) != 1 {
-		t.Error("peer 1 was refused although nobody waits")
+		t.Error("Admit(1) = false with no other peer waiting; want true")
 	}
 }
 
-func TestASingleSlotServesAllRequests(t *testing.T) {
+// If there is only one upload slot, it is not reserved for urgent requests.
+func TestUploadsSingleSlotIsNotReserved(t *testing.T) {
 	u := swarm.NewUploads(1)
 	if !u.Admit(1, false, 0) || u.Admit(2, true, 0) {
-		t.Error("one slot must serve one, urgent or not")
+		t.Error("Admit() with a single slot did not accept only the first of two requests")
 	}
 }

@@ -26,9 +26,10 @@ func upstreamManifests(f *testfarm.Farm) int64 {
 	return s.ManifestGets + s.ManifestHeads
 }
 
-func TestANewOwnerTakesAManifestFromAHolderAndNotFromTheUpstream(t *testing.T) {
+// A node that becomes an owner by joining the farm fetches cached manifests from its peers, not from the upstream.
+func TestManifestFetchedFromPeerAfterJoin(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const count = 40 // of which a fourth node owns a quarter
+		const count = 40 // the new node will own about a quarter of the manifests
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		var all []*images.Image
 		for seed := range uint64(count) {
@@ -36,8 +37,10 @@ func TestANewOwnerTakesAManifestFromAHolderAndNotFromTheUpstream(t *testing.T) {
 			all = append(all, testfarm.PutImage(t, f, 800+seed, repo, "latest", 3000))
 			testfarm.ManifestAt(t, f.Nodes[0], repo, all[seed])
 		}
+
 		joined := f.Add(func(*node.Config) {})
 		f.Settle()
+
 		owned := 0
 		for k, i := range all {
 			repo := fmt.Sprint("library/joined", k)
@@ -46,23 +49,25 @@ func TestANewOwnerTakesAManifestFromAHolderAndNotFromTheUpstream(t *testing.T) {
 			}
 			testfarm.ManifestAt(t, joined, repo, i)
 		}
+
 		if owned == 0 {
-			t.Fatalf("the node that joined owns none of %d manifests, so the test proves nothing", count)
+			t.Fatalf("test setup: the new node owns none of the %d manifests; want at least one", count)
 		}
 		if got := upstreamManifests(f); got != count {
-			t.Errorf("upstream was asked %d times for %d manifests of which a node that joined owns %d; want each once",
+			t.Errorf("upstream received %d manifest requests; want %d (the new node owns %d manifests)",
 				got, count, owned)
 		}
 	})
 }
 
-func TestAnOwnerThatHasLostItsDataTakesAManifestFromAHolder(t *testing.T) {
+func TestManifestFetchedFromPeerAfterDataLoss(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		i := testfarm.PutImage(t, f, 850, "library/emptied", "latest", 3000)
 		owner := f.OwnerOfRepository(hubRepository("library/emptied"))
 		others := f.Others(owner)
 		testfarm.ManifestAt(t, others[0], "library/emptied", i)
+
 		owner.Stop()
 		for _, name := range []string{"blobs", "partial", "index.db"} {
 			if err := os.RemoveAll(filepath.Join(owner.Config.DataDir, name)); err != nil {
@@ -71,15 +76,18 @@ func TestAnOwnerThatHasLostItsDataTakesAManifestFromAHolder(t *testing.T) {
 		}
 		owner.Start()
 		f.Settle()
+
 		testfarm.ManifestAt(t, others[1], "library/emptied", i)
 		testfarm.ManifestAt(t, owner, "library/emptied", i)
 		if got := upstreamManifests(f); got != 1 {
-			t.Errorf("upstream was asked %d times for a manifest whose owner lost its data; want once", got)
+			t.Errorf("upstream received %d manifest requests in total; want 1 despite the owner's data loss", got)
 		}
 	})
 }
 
-func TestAManifestOfAHolderIsConfirmedToAnotherRepository(t *testing.T) {
+// Before serving a cached manifest from a different repository, a node checks with the upstream that the manifest also
+// exists in that repository.
+func TestManifestIsCheckedPerRepository(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		i := testfarm.PutImage(t, f, 855, "library/with", "latest", 3000)
@@ -88,6 +96,7 @@ func TestAManifestOfAHolderIsConfirmedToAnotherRepository(t *testing.T) {
 		}
 		owner := f.OwnerOfRepository(hubRepository("library/also"))
 		testfarm.ManifestAt(t, f.Others(owner)[0], "library/with", i)
+
 		owner.Stop()
 		for _, name := range []string{"blobs", "index.db"} {
 			if err := os.RemoveAll(filepath.Join(owner.Config.DataDir, name)); err != nil {
@@ -96,65 +105,74 @@ func TestAManifestOfAHolderIsConfirmedToAnotherRepository(t *testing.T) {
 		}
 		owner.Start()
 		f.Settle()
+
 		before := f.Hub.Stats()
-		if r := owner.Request(t.Context(), http.MethodGet, "library/without/manifests/"+i.Digest.String(),
-			testfarm.AcceptAll...); r.Status != http.StatusNotFound {
-			t.Errorf("GET of a manifest that another node holds through a repository without it = %d %.200s; want 404",
-				r.Status, r.Body)
+		r := owner.Request(t.Context(), http.MethodGet, "library/without/manifests/"+i.Digest.String(),
+			testfarm.AcceptAll...)
+		if r.Status != http.StatusNotFound {
+			t.Errorf("GET cached manifest from an unrelated repository = %d %.200s; want 404", r.Status, r.Body)
 		}
 		testfarm.ManifestAt(t, owner, "library/also", i)
+
+		// Each repository requires one HEAD request. The HEAD request that returns 404 is followed by a GET.
 		s := f.Hub.Stats()
-		if gets, heads := s.ManifestGets-before.ManifestGets, s.ManifestHeads-before.ManifestHeads; gets != 1 ||
-			heads != 2 {
-			t.Errorf("two further repositories of a manifest that is held cost %d GETs and %d HEADs; "+
-				"want a HEAD for each, and a GET where HEAD gives 404", gets, heads)
+		gets := s.ManifestGets - before.ManifestGets
+		heads := s.ManifestHeads - before.ManifestHeads
+		if gets != 1 || heads != 2 {
+			t.Errorf("upstream received %d GET and %d HEAD requests for the manifest; want 1 and 2", gets, heads)
 		}
 	})
 }
 
-func TestWithTheUpstreamAndTheOwnersLostANodeServesWhatAnotherHolds(t *testing.T) {
+func TestPullFromPeerWithOwnersAndUpstreamDown(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 6, Change: testfarm.TagTTL(1)})
 		i := testfarm.PutImage(t, f, 860, "library/left", "latest", 2*mib, 3000)
 		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/left"}
-		tagOwner, owner := f.OwnerOfRepository(repo), f.Owner(oci.MustDigest(i.Digest.String()))
+		tagOwner := f.OwnerOfRepository(repo)
+		owner := f.Owner(oci.MustDigest(i.Digest.String()))
 		rest := f.Others(tagOwner, owner)
-		holder, without := rest[0], rest[1]
+		holder, uncached := rest[0], rest[1]
+
 		if err := testfarm.PullImage(t.Context(), holder, "library/left", "latest"); err != nil {
 			t.Fatal(err)
 		}
 		testfarm.AwaitBlobs(f, holder, i)
+
 		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
 		tagOwner.Stop()
 		owner.Stop()
-		if err := testfarm.PullImage(t.Context(), without, "library/left", "latest"); err != nil {
+		if err := testfarm.PullImage(t.Context(), uncached, "library/left", "latest"); err != nil {
 			t.Error(err)
 		}
-		testfarm.WantStale(t, without, "library/left/manifests/latest", i)
+		testfarm.WantStale(t, uncached, "library/left/manifests/latest", i)
+
 		stale := 0.0
 		for _, n := range rest {
 			stale += n.Metric("p2pd_mirror_stale_responses_total")
 		}
 		if stale == 0 {
-			t.Error("no node has counted a stale answer")
+			t.Error("p2pd_mirror_stale_responses_total = 0 on all nodes; want at least 1")
 		}
 	})
 }
 
-func TestAManifestThatTheDiskDoesNotTakeIsAskedForOnce(t *testing.T) {
+func TestManifestCachedInMemoryWhenDiskFull(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: testfarm.FullDisk(0)})
 		i := testfarm.PutImage(t, f, 899, "library/nodisk", "latest", 3000)
 		d := i.Digest.String()
+
 		before := f.Hub.Stats().ManifestGets
 		for range 3 {
-			if r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/nodisk/manifests/"+d,
-				testfarm.AcceptAll...); r.Status != http.StatusOK {
-				t.Fatalf("GET of a manifest without room on the disk = %d %s", r.Status, r.Body)
+			r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/nodisk/manifests/"+d, testfarm.AcceptAll...)
+			if r.Status != http.StatusOK {
+				t.Fatalf("GET manifest with a full disk = %d %s; want 200", r.Status, r.Body)
 			}
 		}
+
 		if got := f.Hub.Stats().ManifestGets - before; got != 1 {
-			t.Errorf("the upstream was asked for a manifest %d times; want once, and then from memory", got)
+			t.Errorf("upstream received %d manifest GET requests; want 1", got)
 		}
 	})
 }

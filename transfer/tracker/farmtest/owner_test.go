@@ -19,16 +19,17 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// trackerLocate asks a node what it knows of a blob.
-func trackerLocate(t *testing.T, by *attacker.Attacker, at *attacker.Target, d oci.Digest) *trackerpb.LocateReply {
+// trackerLocate sends a Locate RPC for a blob to the target node and returns the reply.
+func trackerLocate(t *testing.T, from *attacker.Attacker, to *attacker.Target, d oci.Digest) *trackerpb.LocateReply {
 	t.Helper()
-	reply, err := at.Tracker.Locate(t.Context(), &trackerpb.LocateRequest{Digest: d.String(), Node: by.ID()})
+	reply, err := to.Tracker.Locate(t.Context(), &trackerpb.LocateRequest{Digest: d.String(), Node: from.ID()})
 	testfarm.NoError(t, err)
 	return reply
 }
 
-// A question to the silent host would cost a timeout (P14).
-func TestASettledOwnerAsksNobodyAboutANewBlob(t *testing.T) {
+// Once the ring is stable, an owner knows which nodes hold its blobs and need not query its peers about a new blob
+// (P14). The only peer is disconnected, so a query would delay the response until it timed out.
+func TestOwnerSkipsPeerQueriesOnStableRing(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		server := f.Nodes[0]
@@ -37,76 +38,87 @@ func TestASettledOwnerAsksNobodyAboutANewBlob(t *testing.T) {
 			d = testfarm.PutBlob(t, f, seed, 3000, testfarm.OpenRepo)
 		}
 		time.Sleep(time.Minute)
+
 		f.Nodes[1].Host.Disconnect()
 		r := server.Request(t.Context(), http.MethodGet, testfarm.OpenRepo+"/blobs/"+d.String())
 		if r.Status != http.StatusOK || r.Took > 200*time.Millisecond {
-			t.Errorf("GET at the owner = %d after %v; want 200 at once", r.Status, r.Took)
+			t.Errorf("GET blob on the owner = %d after %v; want 200 within 200ms", r.Status, r.Took)
 		}
 	})
 }
 
-// A large farm depends on this, because its owners cannot ask all members (P1).
-func TestARestartedOwnerAndTheSuccessorOfALostOneLearnTheHolders(t *testing.T) {
+// A node announces its blobs again when their owner restarts or fails over. Large farms rely on these announcements,
+// because an owner cannot query every member (P1).
+func TestOwnerLearnsHoldersOnRestartOrFailover(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
-		d, thief := testfarm.PutBlob(t, f, 1, mib, testfarm.OpenRepo), f.Attacker()
+		d := testfarm.PutBlob(t, f, 1, mib, testfarm.OpenRepo)
+		caller := f.Attacker()
 		owner, holder := f.Owner(d), f.LastOwner(d)
 		awaitHolderAt := func(n *testfarm.Node) {
-			at := n.DialAs(thief)
-			f.Eventually("the announcement to "+n.Name(), func() bool {
-				return slices.Contains(trackerLocate(t, thief, at, d).GetHolders(), holder.ID())
+			target := n.DialAs(caller)
+			f.Eventually(n.Name()+" to learn which node holds the blob", func() bool {
+				return slices.Contains(trackerLocate(t, caller, target, d).GetHolders(), holder.ID())
 			})
 		}
+
 		testfarm.PullAt(t, testfarm.OpenRepo, d, holder)
 		awaitHolderAt(owner)
+
 		owner.Restart()
 		awaitHolderAt(owner)
+
 		f.Kill(owner)
 		awaitHolderAt(f.Others(owner, holder)[0])
 	})
 }
 
-// A node reads a blob that it does not own when only its client's password opens the repository (P1).
-func TestAnOwnerJoinsANodeThatHasBegunToRead(t *testing.T) {
+// If a repository requires the client's password, the client's node downloads the blob even if it is not the owner. The
+// owner must join that download instead of starting another (P1).
+func TestOwnerJoinsPeerDownloadInProgress(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 3 * mib
 		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Basic: true}})
 		d := testfarm.PutBlob(t, m.Farm, 1, size, testfarm.SecretRepo)
 		testfarm.SlowDown(m.Farm, d, mib)
-		time.Sleep(time.Minute) // the owner is settled
-		owner, blob := m.Owner(d), "blobs/"+d.String()
+		time.Sleep(time.Minute) // wait until the owner considers the ring stable
+
+		owner := m.Owner(d)
+		blob := "blobs/" + d.String()
 		var first sync.WaitGroup
 		first.Go(func() { m.Want(http.StatusOK, "alice", blob, m.Others(owner)...) })
-		m.Eventually("the first bytes", func() bool { return testfarm.UpstreamBytes(m.Farm, d) > 0 })
+		m.Eventually("the upstream download to start", func() bool { return testfarm.UpstreamBytes(m.Farm, d) > 0 })
 		m.Want(http.StatusOK, "alice", blob, owner)
 		first.Wait()
+
 		if got := testfarm.UpstreamBytes(m.Farm, d); got != size {
-			t.Errorf("the upstream sent %d bytes; want %d", got, size)
+			t.Errorf("upstream sent %d bytes; want %d", got, size)
 		}
 	})
 }
 
-// No member answers or refuses, and gossip has not noticed that yet (P3).
-func TestANodeThatIsCutOffFromAllMembersPullsFromTheUpstream(t *testing.T) {
+// A node that is partitioned from all its peers pulls from the upstream, even before gossip detects the partition (P3).
+func TestPartitionedNodePullsFromUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
-		alone := f.Nodes[3]
+		isolated := f.Nodes[3]
 		testfarm.PutImage(t, f, 1, testfarm.OpenRepo, "latest", mib, 3000, 3000, 3000)
-		for _, n := range f.Others(alone) {
-			f.Network.Partition(alone.Host, n.Host)
+
+		for _, n := range f.Others(isolated) {
+			f.Network.Partition(isolated.Host, n.Host)
 		}
-		testfarm.NoError(t, testfarm.PullImage(t.Context(), alone, testfarm.OpenRepo, "latest"))
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), isolated, testfarm.OpenRepo, "latest"))
 	})
 }
 
-// A trackerForger answers every question with a false manifest.
+// A trackerForger is a tracker server that responds to every Document RPC with a forged manifest.
 type trackerForger struct {
 	trackerpb.UnimplementedTrackerServer
-	asked atomic.Bool
+	called atomic.Bool
 }
 
 func (a *trackerForger) Document(_ context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
-	a.asked.Store(true)
+	a.called.Store(true)
 	return &trackerpb.DocumentReply{
 		Digest:    q.GetReference(),
 		MediaType: oci.MediaTypeOCIManifest,
@@ -114,24 +126,28 @@ func (a *trackerForger) Document(_ context.Context, q *trackerpb.DocumentRequest
 	}, nil
 }
 
-// P2.
-func TestAFalseManifestOfAServerIsRefused(t *testing.T) {
+// If a compromised server returns a manifest that does not match the requested digest, the agent rejects it and serves
+// the genuine manifest (P2).
+func TestForgedManifestFromServerIsRejected(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		stolen, forger := f.Nodes[0], &trackerForger{}
-		l := f.Listen(stolen.Host, ":0")
-		s := grpc.NewServer(grpc.Creds(credentials.NewTLS(stolen.Steal().TLS(attacker.ProtocolGRPC))))
+		compromised := f.Nodes[0]
+		forger := &trackerForger{}
+		l := f.Listen(compromised.Host, ":0")
+		s := grpc.NewServer(grpc.Creds(credentials.NewTLS(compromised.Steal().TLS(attacker.ProtocolGRPC))))
 		trackerpb.RegisterTrackerServer(s, forger)
 		go func() { _ = s.Serve(l) }()
 		defer s.Stop()
-		stolen.Config.PeerAdvertise = l.Addr().String()
-		stolen.Restart()
+
+		compromised.Config.PeerAdvertise = l.Addr().String()
+		compromised.Restart()
+
 		seed := uint64(0)
-		f.Eventually("a question to the forger", func() bool {
+		f.Eventually("the compromised server to receive a manifest request", func() bool {
 			seed++
 			testfarm.ManifestAt(t, f.Nodes[1], testfarm.OpenRepo,
 				testfarm.PutImage(t, f, seed, testfarm.OpenRepo, "latest", 3000))
-			return forger.asked.Load()
+			return forger.called.Load()
 		})
 	})
 }

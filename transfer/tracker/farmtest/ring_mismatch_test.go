@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// startWithTwoRings starts four nodes. Two have another number of partitions, so that two nodes can take themselves for
-// the owner of a blob.
+// startWithTwoRings starts four nodes, two of which use a different partition count. As a result, two nodes may both
+// consider themselves the owner of a blob.
 func startWithTwoRings(t *testing.T) *testfarm.Farm {
 	t.Helper()
 	f := testfarm.Start(t, testfarm.Options{Servers: 2})
@@ -20,26 +20,29 @@ func startWithTwoRings(t *testing.T) *testfarm.Farm {
 		f.Add(func(c *node.Config) { c.Partitions = 1021 })
 	}
 	for _, n := range f.Nodes {
-		f.Eventually("a ring with all nodes", func() bool { _, members := n.Ring(); return members == 4 })
+		f.Eventually("the ring to contain all 4 nodes", func() bool { _, members := n.Ring(); return members == 4 })
 	}
+
 	one, _ := f.Nodes[0].Ring()
 	if other, _ := f.Nodes[3].Ring(); one == other {
-		t.Fatal("the rings agree; want two")
+		t.Fatal("nodes 0 and 3 have the same ring hash; want different hashes")
 	}
 	return f
 }
 
-// P1.
-func TestPullsStayOnceWhileRingsDisagree(t *testing.T) {
+// The farm downloads each blob from the upstream only once, even if nodes disagree about its owner (P1).
+func TestRingMismatchDownloadsBlobOnce(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := startWithTwoRings(t)
-		const size, count = 3*mib + 5, 12
+		const size = 3*mib + 5
+		const count = 12
 		var blobs []oci.Digest
 		for i := range uint64(count) {
 			d := testfarm.PutBlob(t, f, 9000+i, size, "library/twice")
-			testfarm.SlowDown(f, d, 2*mib) // long enough for all to come while it is read
+			testfarm.SlowDown(f, d, 2*mib) // ensure that all pulls start before the download completes
 			blobs = append(blobs, d)
 		}
+
 		var pulls []func() error
 		for _, d := range blobs {
 			for _, n := range f.Nodes {
@@ -47,25 +50,29 @@ func TestPullsStayOnceWhileRingsDisagree(t *testing.T) {
 			}
 		}
 		testfarm.Concurrently(t, pulls...)
+
 		total := int64(0)
 		for _, d := range blobs {
 			total += testfarm.UpstreamBytes(f, d)
 		}
 		if total != size*count {
-			t.Errorf("upstream sent %d bytes, %.2f times what there is; want each byte once",
+			t.Errorf("upstream sent %d bytes (%.2f copies of the blobs); want exactly 1 copy",
 				total, float64(total)/size/count)
 		}
 	})
 }
 
-// Some nodes read a range, and the others come for the whole blob while it is being read, or after that (P1).
-func TestRangesAndLatePullsStayOnceWhileRingsDisagree(t *testing.T) {
+// Two nodes request a byte range, and every node pulls the whole blob after a random delay. The upstream must send each
+// byte only once, even though the nodes disagree about the blob's owner (P1).
+func TestRingMismatchWithRangesAndLatePulls(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 3 * mib
 		f := startWithTwoRings(t)
 		f.Hub.SetRate(size)
+
 		for seed := range testsize.Pick[uint64](4, 40) {
-			data, d := testfarm.RandomBytes(seed, size), testfarm.PutBlob(t, f, seed, size, testfarm.AppRepo)
+			data := testfarm.RandomBytes(seed, size)
+			d := testfarm.PutBlob(t, f, seed, size, testfarm.AppRepo)
 			random := rand.New(rand.NewPCG(seed, 1))
 			var pulls []func() error
 			for i, n := range f.Nodes {
@@ -80,6 +87,7 @@ func TestRangesAndLatePullsStayOnceWhileRingsDisagree(t *testing.T) {
 					return n.Pull(t.Context(), testfarm.AppRepo, d)
 				})
 			}
+
 			testfarm.Concurrently(t, pulls...)
 			if got := testfarm.UpstreamBytes(f, d); got != size {
 				t.Errorf("seed %d: upstream sent %d bytes; want %d", seed, got, size)
