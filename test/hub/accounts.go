@@ -26,9 +26,11 @@ func (r *accounts) allows(user, repo, action string) bool {
 	r.mu.Lock()
 	readers, private := r.readers[repo]
 	r.mu.Unlock()
+
 	if private && !slices.Contains(readers, user) {
 		return false
 	}
+
 	switch action {
 	case "pull":
 		return true
@@ -86,18 +88,19 @@ func (h *Hub) userOfIdentityToken(token string) (string, error) {
 // authorizeBasic authorizes q using Basic authentication and returns the user's claims. If access is denied, it writes
 // an error response and returns false.
 func (h *Hub) authorizeBasic(w http.ResponseWriter, r *http.Request, q request) (claims, bool) {
-	user, password, given := r.BasicAuth()
-	if given && h.accounts.check(user, password) != nil || !given && (q.repo == "" || q.writes()) {
+	user, password, hasCredentials := r.BasicAuth()
+	if hasCredentials && h.accounts.check(user, password) != nil || !hasCredentials && (q.repo == "" || q.writes()) {
 		h.challengeBasic(w)
 		return claims{}, false
 	}
+
 	for _, action := range q.actions() {
 		switch {
 		case q.repo == "" || h.accounts.allows(user, q.repo, action):
 		case h.cfg.Hide && !q.writes():
 			h.writeHidden(w, q)
 			return claims{}, false
-		case !given:
+		case !hasCredentials:
 			h.challengeBasic(w)
 			return claims{}, false
 		default:
@@ -105,6 +108,7 @@ func (h *Hub) authorizeBasic(w http.ResponseWriter, r *http.Request, q request) 
 			return claims{}, false
 		}
 	}
+
 	return claims{User: user}, true
 }
 
@@ -127,6 +131,7 @@ func (r *accounts) check(user, password string) error {
 	r.mu.Lock()
 	want, known := r.passwords[user]
 	r.mu.Unlock()
+
 	if !known || !hmac.Equal([]byte(want), []byte(password)) {
 		return errBadCredentials
 	}

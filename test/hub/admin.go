@@ -13,11 +13,13 @@ func (h *Hub) openAdmin() error {
 	if h.cfg.AdminListen == "" {
 		return nil
 	}
+
 	ln, err := net.Listen("tcp", h.cfg.AdminListen)
 	if err != nil {
-		return fmt.Errorf("listen for the admin API: %w", err)
+		return fmt.Errorf("start admin API listener: %w", err)
 	}
 	h.adminAddr = ln.Addr()
+
 	h.admin = &http.Server{
 		Handler:           h.AdminHandler(),
 		ReadHeaderTimeout: time.Minute,
@@ -27,18 +29,18 @@ func (h *Hub) openAdmin() error {
 	return nil
 }
 
-// AdminHandler returns the admin API for other processes:
+// AdminHandler returns the handler for the admin API, which lets other processes control the Hub:
 //
-//	GET    /hub/stats            Stats
-//	POST   /hub/reset            set the counters to zero
-//	GET    /hub/fault            active faults
-//	POST   /hub/fault            add a Fault: {"kind":"blob","do":"cut-at","at":1000,"count":1}; answers {"id":"1"}
-//	DELETE /hub/fault[?id=1]     remove one fault or all
-//	POST   /hub/rate             set the link's rate: {"rate":50000000}
-//	POST   /hub/readers          {"repo":"team/app","users":["ann"]} makes a repository private,
-//	                             {"repo":…,"public":true} public
-//	POST   /hub/password         {"user":"ann","password":"…"} changes a password or creates the user
-//	POST   /hub/revoke           make all tokens invalid
+//	GET    /hub/stats            return Stats as JSON
+//	POST   /hub/reset            reset the counters
+//	GET    /hub/fault            list the active faults
+//	POST   /hub/fault            add a Fault: {"kind":"blob","do":"cut-at","at":1000,"count":1} returns {"id":"1"}
+//	DELETE /hub/fault[?id=1]     remove the given fault, or all faults
+//	POST   /hub/rate             set the bandwidth limit in bytes per second: {"rate":50000000}
+//	POST   /hub/readers          make a repository private: {"repo":"team/app","users":["ann"]}
+//	                             or public: {"repo":"team/app","public":true}
+//	POST   /hub/password         change a password or create a user: {"user":"ann","password":"…"}
+//	POST   /hub/revoke           revoke all bearer tokens
 func (h *Hub) AdminHandler() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /hub/stats", func(w http.ResponseWriter, _ *http.Request) {
@@ -48,6 +50,7 @@ func (h *Hub) AdminHandler() http.Handler {
 		h.Reset()
 		w.WriteHeader(http.StatusNoContent)
 	})
+
 	mux.HandleFunc("GET /hub/fault", func(w http.ResponseWriter, _ *http.Request) {
 		list := []wireFault{}
 		for _, f := range h.faults.all() {
@@ -63,6 +66,7 @@ func (h *Hub) AdminHandler() http.Handler {
 		}
 		w.WriteHeader(http.StatusNoContent)
 	})
+
 	mux.HandleFunc("POST /hub/rate", func(w http.ResponseWriter, r *http.Request) {
 		var in struct {
 			Rate int64 `json:"rate"`
@@ -73,7 +77,8 @@ func (h *Hub) AdminHandler() http.Handler {
 		h.SetRate(in.Rate)
 		w.WriteHeader(http.StatusNoContent)
 	})
-	h.permissionsAPI(mux)
+
+	h.registerAccountRoutes(mux)
 	return mux
 }
 
@@ -82,6 +87,7 @@ func (h *Hub) postFault(w http.ResponseWriter, r *http.Request) {
 	if !readJSON(w, r, &f) {
 		return
 	}
+
 	id, err := h.AddFault(f)
 	if err != nil {
 		writeError(w, http.StatusBadRequest, "BAD_REQUEST", err.Error())
@@ -106,7 +112,7 @@ func (h *Hub) AdminURL() string {
 	return "http://" + h.adminAddr.String()
 }
 
-func (h *Hub) permissionsAPI(mux *http.ServeMux) {
+func (h *Hub) registerAccountRoutes(mux *http.ServeMux) {
 	mux.HandleFunc("POST /hub/readers", func(w http.ResponseWriter, r *http.Request) {
 		var in struct {
 			Repo   string   `json:"repo"`
@@ -116,6 +122,7 @@ func (h *Hub) permissionsAPI(mux *http.ServeMux) {
 		if !readJSON(w, r, &in) {
 			return
 		}
+
 		if in.Public {
 			h.SetPublic(in.Repo)
 		} else {
@@ -123,6 +130,7 @@ func (h *Hub) permissionsAPI(mux *http.ServeMux) {
 		}
 		w.WriteHeader(http.StatusNoContent)
 	})
+
 	mux.HandleFunc("POST /hub/password", func(w http.ResponseWriter, r *http.Request) {
 		var in struct {
 			User     string `json:"user"`
@@ -134,6 +142,7 @@ func (h *Hub) permissionsAPI(mux *http.ServeMux) {
 		h.SetPassword(in.User, in.Password)
 		w.WriteHeader(http.StatusNoContent)
 	})
+
 	mux.HandleFunc("POST /hub/revoke", func(w http.ResponseWriter, _ *http.Request) {
 		h.RevokeTokens()
 		w.WriteHeader(http.StatusNoContent)

@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// BenchmarkBlob sends a blob from a file to one client, at full speed and through a rate that is
-// too high to matter.
+// BenchmarkBlob measures how fast one client can download a file-backed blob. It runs once without a rate limit and
+// once with a limit that is too high to reach, which shows the overhead of the rate limiter.
 func BenchmarkBlob(b *testing.B) {
 	const size = 256 << 20
 	for _, rate := range []int64{0, 100 << 30} {
@@ -21,6 +21,7 @@ func BenchmarkBlob(b *testing.B) {
 				b.Fatal(err)
 			}
 			defer func() { _ = h.Close() }()
+
 			image, err := images.Random(b.TempDir(), 1, size)
 			if err != nil {
 				b.Fatal(err)
@@ -28,8 +29,10 @@ func BenchmarkBlob(b *testing.B) {
 			if err := image.AddTo(h, "library/app", "1"); err != nil {
 				b.Fatal(err)
 			}
+
 			client := &http.Client{Transport: &http.Transport{ReadBufferSize: 256 << 10}}
 			defer client.CloseIdleConnections()
+
 			b.SetBytes(size)
 			for b.Loop() {
 				resp, err := client.Get(h.URL() + "/v2/library/app/blobs/" + image.Layers[0].Digest.String())
@@ -40,7 +43,7 @@ func BenchmarkBlob(b *testing.B) {
 					make([]byte, 256<<10))
 				_ = resp.Body.Close()
 				if n != size || err != nil {
-					b.Fatalf("read %d bytes, %v; want %d", n, err, size)
+					b.Fatalf("GET blob = %d bytes, %v; want %d bytes, nil", n, err, size)
 				}
 			}
 		})

@@ -12,11 +12,11 @@ import (
 	"github.com/opencontainers/go-digest"
 )
 
-func (w *headOnly) Header() http.Header { return w.header }
+func (w *statusRecorder) Header() http.Header { return w.header }
 
-func (w *headOnly) WriteHeader(status int) { w.status = status }
+func (w *statusRecorder) WriteHeader(status int) { w.status = status }
 
-func (w *headOnly) Write(p []byte) (int, error) { return len(p), nil }
+func (w *statusRecorder) Write(p []byte) (int, error) { return len(p), nil }
 
 // cdnPrefix is the path prefix that Docker Hub's CDN uses for blobs.
 const cdnPrefix = "/registry-v2/docker/registry/v2/blobs/"
@@ -27,6 +27,7 @@ func (h *Hub) cdnLocation(r *http.Request, q request, expires time.Time) (string
 	if err != nil {
 		return "", err
 	}
+
 	path := fmt.Sprintf("%s%s/%s/%s/data", cdnPrefix, d.Algorithm(), d.Encoded()[:2], d.Encoded())
 	v := url.Values{"repo": {q.repo}, "expires": {strconv.FormatInt(expires.UnixNano(), 10)}}
 	v.Set("signature", h.mac(path+"?"+v.Encode()))
@@ -43,6 +44,7 @@ func (h *Hub) serveRedirect(a *response, r *http.Request, matched []*activeFault
 		writeError(a, status, errorCode(status), "the blob cannot be found")
 		return
 	}
+
 	expires := time.Now().Add(h.cfg.RedirectTTL)
 	if findFault(matched, Expired) != nil {
 		expires = time.Now().Add(-time.Second)
@@ -52,6 +54,7 @@ func (h *Hub) serveRedirect(a *response, r *http.Request, matched []*activeFault
 		writeError(a, http.StatusBadRequest, "DIGEST_INVALID", err.Error())
 		return
 	}
+
 	if f := findFault(matched, Elsewhere); f != nil {
 		location = f.URL + strings.TrimPrefix(location, h.publicURL(cdnEndpoint, r))
 	}
@@ -64,13 +67,14 @@ func (h *Hub) statBlob(r *http.Request) int {
 	head.Method = http.MethodHead
 	head.Header.Del("Range")
 	head.Body = http.NoBody
-	w := &headOnly{header: http.Header{}, status: http.StatusOK}
+
+	w := &statusRecorder{header: http.Header{}, status: http.StatusOK}
 	h.backend.ServeHTTP(w, head)
 	return w.status
 }
 
-// headOnly is a ResponseWriter that keeps only the status.
-type headOnly struct {
+// statusRecorder is a ResponseWriter that keeps only the status.
+type statusRecorder struct {
 	header http.Header
 	status int
 }
@@ -80,6 +84,7 @@ func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 	q, problem := h.cdnRequest(r)
 	a := h.newResponse(w, r, q)
 	a.fromCDN = true
+
 	if !a.applyHeaderFaults(r, h.connectionFaults(q)) {
 		return
 	}
@@ -87,6 +92,7 @@ func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 		http.Error(a, problem, http.StatusForbidden)
 		return
 	}
+
 	if h.cfg.MaxDownloads > 0 && q.method == http.MethodGet {
 		defer h.downloads.Add(-1)
 		if h.downloads.Add(1) > int64(h.cfg.MaxDownloads) {
@@ -96,11 +102,13 @@ func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+
 	h.stats.countRequest(q, r)
 	if !a.applyHeaderFaults(r, h.requestFaults(q)) {
 		return
 	}
 	defer a.finish()
+
 	inner := r.Clone(r.Context())
 	inner.URL = &url.URL{Path: "/v2/" + q.repo + "/blobs/" + q.ref}
 	inner.RequestURI = inner.URL.Path
@@ -117,13 +125,16 @@ func (h *Hub) cdnRequest(r *http.Request) (q request, problem string) {
 	if len(parts) != 4 || (r.Method != http.MethodGet && r.Method != http.MethodHead) {
 		return q, "AccessDenied"
 	}
+
 	q.repo = v.Get("repo")
 	q.ref = parts[0] + ":" + parts[2]
+
 	signature := v.Get("signature")
 	v.Del("signature")
 	if !hmac.Equal([]byte(h.mac(r.URL.Path+"?"+v.Encode())), []byte(signature)) {
 		return q, "AccessDenied: the signature does not match"
 	}
+
 	expires, err := strconv.ParseInt(v.Get("expires"), 10, 64)
 	if err != nil || time.Now().UnixNano() > expires {
 		return q, "AccessDenied: the request has expired"

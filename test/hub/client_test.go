@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// start runs a Hub for the time of a test.
-func start(t *testing.T, cfg hub.Config) *hub.Hub {
+// startHub starts a Hub and closes it when the test finishes.
+func startHub(t *testing.T, cfg hub.Config) *hub.Hub {
 	t.Helper()
 	h, err := hub.Start(cfg)
 	if err != nil {
@@ -29,8 +29,8 @@ func start(t *testing.T, cfg hub.Config) *hub.Hub {
 	return h
 }
 
-// random puts an image of two layers into a Hub.
-func random(t *testing.T, h *hub.Hub, repo, tag string, sizes ...int64) *images.Image {
+// addRandomImage generates an image with random layers of the given sizes and adds it to h.
+func addRandomImage(t *testing.T, h *hub.Hub, repo, tag string, sizes ...int64) *images.Image {
 	t.Helper()
 	image, err := images.Random(t.TempDir(), 1, sizes...)
 	if err != nil {
@@ -42,7 +42,7 @@ func random(t *testing.T, h *hub.Hub, repo, tag string, sizes ...int64) *images.
 	return image
 }
 
-// client is a registry client that does only what it is told.
+// client is a minimal registry client. It does not respond to authentication challenges, so tests must call login.
 type client struct {
 	t     *testing.T
 	h     *hub.Hub
@@ -57,7 +57,7 @@ func newClient(t *testing.T, h *hub.Hub) *client {
 	return c
 }
 
-// login gets a token for a scope.
+// login requests a token for scope and uses it for subsequent requests. If user is empty, the token is anonymous.
 func (c *client) login(user, password, scope string) {
 	c.t.Helper()
 	req, err := http.NewRequestWithContext(c.t.Context(), http.MethodGet,
@@ -68,21 +68,23 @@ func (c *client) login(user, password, scope string) {
 	if user != "" {
 		req.SetBasicAuth(user, password)
 	}
+
 	resp, err := c.http.Do(req)
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	defer func() { _ = resp.Body.Close() }()
-	var answer struct {
+
+	var body struct {
 		Token string `json:"token"`
 	}
-	if err := json.NewDecoder(resp.Body).Decode(&answer); err != nil || answer.Token == "" {
-		c.t.Fatalf("token request: %s, %v", resp.Status, err)
+	if err := json.NewDecoder(resp.Body).Decode(&body); err != nil || body.Token == "" {
+		c.t.Fatalf("GET /token = %s, %v; want a response that contains a token", resp.Status, err)
 	}
-	c.token = answer.Token
+	c.token = body.Token
 }
 
-// reply is a response that was read to its end, or to the error that came instead.
+// reply holds an HTTP response, its body, and any error from sending the request or reading the body.
 type reply struct {
 	status int
 	header http.Header
@@ -101,37 +103,41 @@ func (c *client) doCtx(ctx context.Context, method, path string, header ...strin
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Set(header[i], header[i+1])
 	}
 	if c.token != "" {
 		req.Header.Set("Authorization", "Bearer "+c.token)
 	}
+
 	resp, err := c.http.Do(req)
 	if err != nil {
 		return reply{err: err}
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	body, err := io.ReadAll(resp.Body)
 	return reply{status: resp.StatusCode, header: resp.Header, body: body, err: err}
 }
 
-func (c *client) want(r reply, status int) reply {
+func (c *client) wantStatus(r reply, status int) reply {
 	c.t.Helper()
 	if r.err != nil || r.status != status {
-		c.t.Fatalf("got status %d, error %v, body %.200q; want %d", r.status, r.err, r.body, status)
+		c.t.Fatalf("request returned status %d, error %v, body %.200q; want status %d", r.status, r.err, r.body, status)
 	}
 	return r
 }
 
-func puller(t *testing.T, h *hub.Hub, repo string) *client {
+// newPullClient returns a client that holds an anonymous pull token for repo.
+func newPullClient(t *testing.T, h *hub.Hub, repo string) *client {
 	t.Helper()
 	c := newClient(t, h)
 	c.login("", "", "repository:"+repo+":pull")
 	return c
 }
 
-func fileOf(t *testing.T, b images.Blob) []byte {
+func readBlob(t *testing.T, b images.Blob) []byte {
 	t.Helper()
 	raw, err := os.ReadFile(b.Path)
 	if err != nil {

@@ -11,10 +11,11 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-func validURL(text string) error {
+func validateURL(text string) error {
 	if text == "" {
 		return nil
 	}
+
 	u, err := url.Parse(text)
 	if err != nil {
 		return err
@@ -33,22 +34,25 @@ func (c Config) withDefaults() Config {
 	if c.Network == nil {
 		c.Network = hostnet.OS{}
 	}
+
 	for _, p := range []struct {
-		to   *string
-		from string
+		field    *string
+		fallback string
 	}{{&c.Listen, d.Listen}, {&c.AuthListen, d.AuthListen}, {&c.CDNListen, d.CDNListen}, {&c.Service, d.Service}} {
-		if *p.to == "" {
-			*p.to = p.from
+		if *p.field == "" {
+			*p.field = p.fallback
 		}
 	}
+
 	for _, p := range []struct {
-		to   *time.Duration
-		from time.Duration
+		field    *time.Duration
+		fallback time.Duration
 	}{{&c.TokenTTL, d.TokenTTL}, {&c.RedirectTTL, d.RedirectTTL}, {&c.PullWindow, d.PullWindow}} {
-		if *p.to == 0 {
-			*p.to = p.from
+		if *p.field == 0 {
+			*p.field = p.fallback
 		}
 	}
+
 	return c
 }
 
@@ -61,10 +65,11 @@ func (c Config) Validate() error {
 		"CDNURL":      c.CDNURL,
 		"Backend":     c.Backend,
 	} {
-		if err := validURL(text); err != nil {
+		if err := validateURL(text); err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", key, err))
 		}
 	}
+
 	for key, n := range map[string]int64{
 		"TokenTTL":    int64(c.TokenTTL),
 		"RedirectTTL": int64(c.RedirectTTL),
@@ -76,13 +81,15 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("%s: %d is below 0", key, n))
 		}
 	}
+
 	for repo, users := range c.Private {
 		for _, user := range users {
 			if _, ok := c.Users[user]; !ok {
-				errs = append(errs, fmt.Errorf("Private: %s names the unknown user %q", repo, user)) //nolint:staticcheck // the key is written so
+				errs = append(errs, fmt.Errorf("Private: repository %s lists unknown user %q", repo, user)) //nolint:staticcheck // the message starts with a field name
 			}
 		}
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -136,7 +143,7 @@ type Config struct {
 	Private map[string][]string
 	// Basic makes the registry use Basic authentication instead of tokens. Public content needs no credentials.
 	Basic bool
-	// Hide makes the registry answer 404 instead of 401 for private repositories that the user may not read.
+	// Hide makes the registry return 404 instead of 401 for private repositories that the user may not read.
 	Hide bool
 
 	// NoRedirect makes the registry serve blobs directly instead of redirecting to the CDN.

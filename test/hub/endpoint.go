@@ -27,15 +27,16 @@ func (l *listener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		if l.end.hub.isDown(l.end) {
+		if l.endpoint.hub.isDown(l.endpoint) {
 			resetConn(c)
 			continue
 		}
-		l.end.hub.stats.connections.Add(1)
-		counted := &conn{Conn: c, end: l.end}
-		l.end.mu.Lock()
-		l.end.conns[counted] = struct{}{}
-		l.end.mu.Unlock()
+
+		l.endpoint.hub.stats.connections.Add(1)
+		counted := &conn{Conn: c, endpoint: l.endpoint}
+		l.endpoint.mu.Lock()
+		l.endpoint.conns[counted] = struct{}{}
+		l.endpoint.mu.Unlock()
 		return counted, nil
 	}
 }
@@ -44,12 +45,12 @@ var _ io.ReaderFrom = (*conn)(nil)
 
 func (c *conn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	c.end.hub.stats.read.Add(int64(n))
+	c.endpoint.hub.stats.read.Add(int64(n))
 	return n, err
 }
 
 func (c *conn) Write(p []byte) (int, error) {
-	written := &c.end.hub.stats.written[c.end.name]
+	written := &c.endpoint.hub.stats.written[c.endpoint.name]
 	written.Add(int64(len(p)))
 	n, err := c.Conn.Write(p)
 	written.Add(int64(n - len(p)))
@@ -61,7 +62,8 @@ func (c *conn) ReadFrom(src io.Reader) (int64, error) {
 	if limited, ok := src.(*io.LimitedReader); ok && limited.N <= maxUnlimitedWrite {
 		expected = limited.N
 	}
-	written := &c.end.hub.stats.written[c.end.name]
+
+	written := &c.endpoint.hub.stats.written[c.endpoint.name]
 	written.Add(expected)
 	n, err := io.Copy(c.Conn, src)
 	written.Add(n - expected)
@@ -69,9 +71,9 @@ func (c *conn) ReadFrom(src io.Reader) (int64, error) {
 }
 
 func (c *conn) Close() error {
-	c.end.mu.Lock()
-	delete(c.end.conns, c)
-	c.end.mu.Unlock()
+	c.endpoint.mu.Lock()
+	delete(c.endpoint.conns, c)
+	c.endpoint.mu.Unlock()
 	return c.Conn.Close()
 }
 
@@ -98,14 +100,16 @@ type endpoint struct {
 func (h *Hub) newEndpoint(name endpointName, given net.Listener, address string) (*endpoint, error) {
 	e := &endpoint{hub: h, name: name, external: given != nil, ln: given, conns: map[*conn]struct{}{}}
 	e.roles[name] = true
+
 	if given == nil {
 		ln, err := h.cfg.Network.Listen(context.Background(), "tcp", address, nil)
 		if err != nil {
-			return nil, fmt.Errorf("listen for the %s: %w", name, err)
+			return nil, fmt.Errorf("start %s listener: %w", name, err)
 		}
 		e.ln = ln
 	}
 	e.addr = e.ln.Addr()
+
 	e.server = &http.Server{
 		Handler:           http.HandlerFunc(e.serveHTTP),
 		ReadHeaderTimeout: time.Minute,
@@ -121,7 +125,7 @@ func (h *Hub) newEndpoint(name endpointName, given net.Listener, address string)
 // start accepts connections on ln in a goroutine until ln is closed.
 func (e *endpoint) start(ln net.Listener) {
 	e.wg.Add(1)
-	counted := &listener{Listener: ln, end: e}
+	counted := &listener{Listener: ln, endpoint: e}
 	go func() {
 		defer e.wg.Done()
 		if e.hub.cfg.TLS != nil {
@@ -149,6 +153,7 @@ func (e *endpoint) resetAll() {
 		open = append(open, c)
 	}
 	e.mu.Unlock()
+
 	for _, c := range open {
 		resetConn(c.Conn)
 	}
@@ -168,21 +173,23 @@ func (e *endpoint) closePort() {
 	ln := e.ln
 	e.ln = nil
 	e.mu.Unlock()
+
 	if ln != nil {
 		_ = ln.Close()
 	}
 	e.resetAll()
+
 	if _, isSocket := ln.(*net.TCPListener); !isSocket {
 		return
 	}
-	held := reservePort(e.addr)
+	reserved := reservePort(e.addr)
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.closed || e.ln != nil {
-		held.release()
+		reserved.release()
 		return
 	}
-	e.placeholder = held
+	e.placeholder = reserved
 }
 
 // openPort reopens a port that closePort closed. It fails if the address is no longer available.
@@ -192,12 +199,15 @@ func (e *endpoint) openPort() error {
 	if e.ln != nil || e.closed {
 		return nil
 	}
+
 	e.placeholder.release()
 	e.placeholder = nil
+
 	ln, err := e.hub.cfg.Network.Listen(context.Background(), "tcp", e.addr.String(), nil)
 	if err != nil {
 		return fmt.Errorf("open the %s again: %w", e.name, err)
 	}
+
 	e.ln = ln
 	e.start(ln)
 	return nil
@@ -211,6 +221,7 @@ func (e *endpoint) close() {
 	ln := e.ln
 	e.ln = nil
 	e.mu.Unlock()
+
 	_ = e.server.Close()
 	if ln != nil {
 		_ = ln.Close()
@@ -228,14 +239,14 @@ func (e *endpoint) scheme() string {
 // listener counts connections, and resets them while a Down fault is active.
 type listener struct {
 	net.Listener
-	end *endpoint
+	endpoint *endpoint
 }
 
 // conn is a net.Conn that counts the bytes read and written. It counts bytes before writing them, so the statistics
 // always include everything that a client has received.
 type conn struct {
 	net.Conn
-	end *endpoint
+	endpoint *endpoint
 }
 
 // CloseWrite shuts down the writing side of the connection. net/http calls it to close connections gracefully.

@@ -10,16 +10,18 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// What a test needs: a Hub, an image in it, a fault, the counters. URL, TokenURL and CDNURL say
-// where the Hub listens.
+// This example starts a Hub and adds an image. It then injects a fault that truncates one download, and reads the
+// request counters.
 func Example() {
 	dir, _ := os.MkdirTemp("", "hub")
 	defer func() { _ = os.RemoveAll(dir) }()
+
 	h, err := hub.Start(hub.Config{AuthOff: true})
 	if err != nil {
 		panic(err)
 	}
 	defer func() { _ = h.Close() }()
+
 	image, _ := images.Random(dir, 1, 1<<20, 5<<20)
 	_ = image.AddTo(h, "library/app", "1")
 	layer := image.Layers[1].Digest.String()
@@ -34,8 +36,10 @@ func Example() {
 		_ = resp.Body.Close()
 		fmt.Println(n, err)
 	}
+
 	fmt.Println(h.Stats().Blobs[layer].Gets, "requests")
 	http.DefaultClient.CloseIdleConnections()
+
 	// Output:
 	// 1000 unexpected EOF
 	// 5242880 <nil>

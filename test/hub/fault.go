@@ -127,6 +127,7 @@ func (f *Fault) UnmarshalJSON(raw []byte) error {
 	if err := json.Unmarshal(raw, &w); err != nil {
 		return err
 	}
+
 	*f = Fault{
 		Kind:      w.Kind,
 		Method:    w.Method,
@@ -141,6 +142,7 @@ func (f *Fault) UnmarshalJSON(raw []byte) error {
 		Status:    w.Status,
 		URL:       w.URL,
 	}
+
 	if w.Wait == "" {
 		return nil
 	}
@@ -160,12 +162,14 @@ func (f Fault) Validate() error {
 			errs = append(errs, fmt.Errorf("%s: %s", f.Do, text))
 		}
 	}
+
 	check(f.Count >= 0, "count is below 0")
 	switch f.Kind {
 	case Any, Ping, Token, Manifest, Blob, Redirect, Upload, Tags, Referrers, Catalog:
 	default:
 		check(false, fmt.Sprintf("%q is no kind of request", string(f.Kind)))
 	}
+
 	switch f.Do {
 	case Slow, SlowSeek:
 		check(f.Rate > 0, "rate must be above 0")
@@ -187,6 +191,7 @@ func (f Fault) Validate() error {
 	default:
 		errs = append(errs, fmt.Errorf("%q is no effect", string(f.Do)))
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -215,6 +220,7 @@ type faultSet struct {
 func (s *faultSet) clear(id string) []*activeFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	var kept, cleared []*activeFault
 	for _, f := range s.list {
 		if id != "" && f.id != id {
@@ -224,6 +230,7 @@ func (s *faultSet) clear(id string) []*activeFault {
 		close(f.cleared)
 		cleared = append(cleared, f)
 	}
+
 	s.list = kept
 	return cleared
 }
@@ -233,6 +240,7 @@ func (s *faultSet) clear(id string) []*activeFault {
 func (s *faultSet) take(pick func(f Fault) bool) []*activeFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	var matched []*activeFault
 	for _, f := range s.list {
 		if f.Count > 0 && f.remaining == 0 || !pick(f.Fault) {
@@ -267,6 +275,7 @@ func (h *Hub) AddFault(f Fault) (string, error) {
 			}
 		}
 	}
+
 	added := h.faults.add(f)
 	for _, e := range h.endpointsOf(f.Kind) {
 		switch f.Do {
@@ -277,6 +286,7 @@ func (h *Hub) AddFault(f Fault) (string, error) {
 			e.closePort()
 		}
 	}
+
 	return added.id, nil
 }
 
@@ -329,6 +339,7 @@ func (h *Hub) isDown(e *endpoint) bool {
 	if len(matched) == 0 {
 		return false
 	}
+
 	h.stats.change(func(s *Stats) { s.Faulted++ })
 	return true
 }

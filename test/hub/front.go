@@ -35,30 +35,36 @@ func (e *endpoint) serveHTTP(w http.ResponseWriter, r *http.Request) {
 // serveRegistry applies faults, checks permissions and the pull limit, and then serves the content.
 func (h *Hub) serveRegistry(w http.ResponseWriter, r *http.Request) {
 	q := parseV2(r.Method, r.URL.Path)
-	q.from, q.anonymous = hostname(r.RemoteAddr), h.isAnonymous(r)
+	q.from = hostname(r.RemoteAddr)
+	q.anonymous = h.isAnonymous(r)
 	if q.kind == Blob && q.method == http.MethodGet && !h.cfg.NoRedirect {
 		q.kind = Redirect
 	}
+
 	a := h.newResponse(w, r, q)
 	defer a.finish()
 	if !a.applyHeaderFaults(r, h.connectionFaults(q)) {
 		return
 	}
+
 	a.Header().Set("Docker-Distribution-Api-Version", "registry/2.0")
 	if q.kind == unknown {
 		http.NotFound(a, r)
 		return
 	}
+
 	c, ok := h.authorize(a, r, q)
 	if !ok {
 		return
 	}
+
 	h.stats.countRequest(q, r)
 	h.stats.byUser(c.User, func(u *UserStats) { u.Requests++ })
 	if q.kind == Manifest && !q.writes() && !h.pulls.admit(a, r, c.User, q.method) {
 		h.stats.change(func(s *Stats) { s.RateLimited++ })
 		return
 	}
+
 	matched := h.requestFaults(q)
 	if !a.applyHeaderFaults(r, matched) {
 		return
@@ -99,11 +105,14 @@ func (h *Hub) putManifest(a *response, r *http.Request) {
 		writeError(a, http.StatusRequestEntityTooLarge, "MANIFEST_INVALID", "the manifest is too large")
 		return
 	}
-	d, mediaType := digest.FromBytes(raw), r.Header.Get("Content-Type")
+
+	d := digest.FromBytes(raw)
+	mediaType := r.Header.Get("Content-Type")
 	subject := subjectOf(raw)
 	if subject != "" && !h.cfg.NoReferrersAPI {
 		a.Header().Set("OCI-Subject", subject.String())
 	}
+
 	r.Body = io.NopCloser(bytes.NewReader(raw))
 	r.ContentLength = int64(len(raw))
 	stored := &statusWriter{ResponseWriter: a}

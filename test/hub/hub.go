@@ -57,6 +57,7 @@ func Start(cfg Config) (*Hub, error) {
 		key:       make([]byte, 32),
 	}
 	_, _ = rand.Read(h.key) // never fails
+
 	if err := h.open(); err != nil {
 		return nil, errors.Join(err, h.Close())
 	}
@@ -69,6 +70,7 @@ func (h *Hub) open() error {
 		closeListeners(h.cfg)
 		return err
 	}
+
 	h.pulls = newPullLimit(h.cfg.PullLimit, h.cfg.PullWindow)
 	h.SetRate(h.cfg.Rate)
 	if h.cfg.Backend == "" {
@@ -78,6 +80,7 @@ func (h *Hub) open() error {
 		h.proxy = newProxy(h.cfg.Backend)
 		h.backend = h.proxy
 	}
+
 	return h.openEndpoints()
 }
 
@@ -90,27 +93,29 @@ func closeListeners(cfg Config) {
 }
 
 func (h *Hub) openEndpoints() error {
-	for i, want := range []struct {
-		given   net.Listener
-		address string
+	for i, spec := range []struct {
+		listener net.Listener
+		address  string
 	}{
 		{h.cfg.RegistryListener, h.cfg.Listen},
 		{h.cfg.AuthListener, h.cfg.AuthListen},
 		{h.cfg.CDNListener, h.cfg.CDNListen},
 	} {
 		name := endpointName(i)
-		if want.given == nil && want.address == Same && name != registryEndpoint {
+		if spec.listener == nil && spec.address == Same && name != registryEndpoint {
 			h.endpoints[registryEndpoint].roles[name] = true
 			h.endpoints[name] = h.endpoints[registryEndpoint]
 			continue
 		}
-		e, err := h.newEndpoint(name, want.given, want.address)
+
+		e, err := h.newEndpoint(name, spec.listener, spec.address)
 		if err != nil {
 			closeListeners(h.cfg)
 			return err
 		}
 		h.endpoints[name] = e
 	}
+
 	return h.openAdmin()
 }
 
@@ -133,6 +138,7 @@ func (h *Hub) Close() error {
 		if h.cancel != nil {
 			h.cancel()
 		}
+
 		for i, e := range h.endpoints {
 			if e != nil && e.name == endpointName(i) {
 				e.close()
@@ -142,6 +148,7 @@ func (h *Hub) Close() error {
 			_ = h.admin.Close()
 		}
 		h.wg.Wait()
+
 		if h.proxy != nil {
 			h.proxy.close()
 		}
@@ -170,9 +177,10 @@ func (h *Hub) CDNURL() string { return h.publicURL(cdnEndpoint, nil) }
 // publicURL returns an endpoint's configured URL or, by default, a URL for its listener. A wildcard listen address is
 // replaced with the host from r, or with 127.0.0.1 if r is nil.
 func (h *Hub) publicURL(name endpointName, r *http.Request) string {
-	if set := [endpointCount]string{h.cfg.RegistryURL, h.cfg.AuthURL, h.cfg.CDNURL}[name]; set != "" {
-		return strings.TrimSuffix(set, "/")
+	if configured := [endpointCount]string{h.cfg.RegistryURL, h.cfg.AuthURL, h.cfg.CDNURL}[name]; configured != "" {
+		return strings.TrimSuffix(configured, "/")
 	}
+
 	e := h.endpoints[name]
 	addr := e.addr.String()
 	if tcp, ok := e.addr.(*net.TCPAddr); ok && tcp.IP.IsUnspecified() {
@@ -218,7 +226,7 @@ func (h *Hub) SetRate(bytesPerSecond int64) {
 }
 
 // errBackend is returned by the Put and Delete methods when Config.Backend is set.
-var errBackend = errors.New("another registry keeps the content: push to that one")
+var errBackend = errors.New("cannot modify content directly when Config.Backend is set: use the registry API instead")
 
 // PutBlob stores a blob in a repository and returns its digest. It fails if Config.Backend is set.
 func (h *Hub) PutBlob(repo string, data []byte) (digest.Digest, error) {
@@ -250,6 +258,7 @@ func (h *Hub) PutManifest(repo, reference, mediaType string, raw []byte) (digest
 	if h.memory == nil {
 		return "", errBackend
 	}
+
 	d, err := h.memory.putManifest(repo, reference, mediaType, raw)
 	if err != nil {
 		return "", err

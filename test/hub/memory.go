@@ -64,16 +64,17 @@ func (m *memory) blob(repo string, d digest.Digest) *blob {
 func (m *memory) putManifest(repo, reference, mediaType string, raw []byte) (digest.Digest, error) {
 	d := digest.FromBytes(raw)
 	tag := reference
-	if named, err := digest.Parse(reference); err == nil {
-		if named.Algorithm().FromBytes(raw) != named {
-			return "", fmt.Errorf("put manifest %s: its bytes are of %s", named, d)
+	if refDigest, err := digest.Parse(reference); err == nil {
+		if refDigest.Algorithm().FromBytes(raw) != refDigest {
+			return "", fmt.Errorf("put manifest %s: its bytes are of %s", refDigest, d)
 		}
-		d = named
+		d = refDigest
 		tag = ""
 	}
 	if mediaType == "" {
 		return "", errors.New("put manifest: no media type")
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r := m.repo(repo)
@@ -88,10 +89,12 @@ func (m *memory) putManifest(repo, reference, mediaType string, raw []byte) (dig
 func (m *memory) manifest(repo, reference string) (manifest, digest.Digest, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
+
 	r := m.repos[repo]
 	if r == nil {
 		return manifest{}, "", false
 	}
+
 	d, err := digest.Parse(reference)
 	if err != nil {
 		d = r.tags[reference]
@@ -173,6 +176,7 @@ func (m *memory) mount(repo, from string, d digest.Digest) bool {
 func (m *memory) deleteManifest(repo, reference string) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	r := m.repo(repo)
 	d, err := digest.Parse(reference)
 	if err != nil {
@@ -180,6 +184,7 @@ func (m *memory) deleteManifest(repo, reference string) bool {
 		delete(r.tags, reference)
 		return ok
 	}
+
 	_, ok := r.manifests[d]
 	delete(r.manifests, d)
 	maps.DeleteFunc(r.tags, func(_ string, tagged digest.Digest) bool { return tagged == d })

@@ -22,11 +22,13 @@ func (m *memory) serveManifest(w http.ResponseWriter, r *http.Request, q request
 			writeError(w, http.StatusBadRequest, "MANIFEST_INVALID", "the manifest cannot be read")
 			return
 		}
+
 		d, err := m.putManifest(q.repo, q.ref, r.Header.Get("Content-Type"), raw)
 		if err != nil {
 			writeError(w, http.StatusBadRequest, "MANIFEST_INVALID", err.Error())
 			return
 		}
+
 		w.Header().Set("Location", "/v2/"+q.repo+"/manifests/"+d.String())
 		w.Header().Set("Docker-Content-Digest", d.String())
 		w.WriteHeader(http.StatusCreated)
@@ -47,6 +49,7 @@ func (m *memory) getManifest(w http.ResponseWriter, r *http.Request, q request) 
 		writeErrorDetail(w, http.StatusNotFound, "MANIFEST_UNKNOWN", "manifest unknown", "unknown tag="+q.ref)
 		return
 	}
+
 	w.Header().Set("Docker-Content-Digest", d.String())
 	w.Header().Set("Etag", strconv.Quote(d.String()))
 	w.Header().Set("Content-Type", found.mediaType)
@@ -54,6 +57,7 @@ func (m *memory) getManifest(w http.ResponseWriter, r *http.Request, q request) 
 		w.WriteHeader(http.StatusNotModified)
 		return
 	}
+
 	w.Header().Set("Content-Length", strconv.Itoa(len(found.raw)))
 	w.WriteHeader(http.StatusOK)
 	if q.method == http.MethodGet {
@@ -67,6 +71,7 @@ func (m *memory) serveBlob(w http.ResponseWriter, r *http.Request, q request) {
 		writeError(w, http.StatusBadRequest, "DIGEST_INVALID", err.Error())
 		return
 	}
+
 	b := m.blob(q.repo, d)
 	switch {
 	case b == nil:
@@ -89,10 +94,12 @@ func (m *memory) getBlob(w http.ResponseWriter, r *http.Request, d digest.Digest
 		return
 	}
 	defer func() { _ = content.Close() }()
+
 	w.Header().Set("Content-Type", "application/octet-stream")
 	w.Header().Set("Docker-Content-Digest", d.String())
 	w.Header().Set("Etag", strconv.Quote(d.String()))
 	w.Header().Set("Cache-Control", "max-age=31536000")
+
 	if inMemory, ok := content.(nopCloser); ok {
 		http.ServeContent(w, r, "", time.Time{}, inMemory.ReadSeeker)
 		return
@@ -107,6 +114,7 @@ func (m *memory) serveTags(w http.ResponseWriter, r *http.Request, q request) {
 		writeError(w, http.StatusNotFound, "NAME_UNKNOWN", "repository name not known to registry")
 		return
 	}
+
 	query := r.URL.Query()
 	if last := query.Get("last"); last != "" {
 		at, found := slices.BinarySearch(tags, last)
@@ -115,6 +123,7 @@ func (m *memory) serveTags(w http.ResponseWriter, r *http.Request, q request) {
 		}
 		tags = tags[at:]
 	}
+
 	if text := query.Get("n"); text != "" {
 		n, err := strconv.Atoi(text)
 		if err != nil || n < 0 {
@@ -127,5 +136,6 @@ func (m *memory) serveTags(w http.ResponseWriter, r *http.Request, q request) {
 			w.Header().Set("Link", fmt.Sprintf(`</v2/%s/tags/list?%s>; rel="next"`, q.repo, next.Encode()))
 		}
 	}
+
 	writeJSON(w, http.StatusOK, map[string]any{"name": q.repo, "tags": append([]string{}, tags...)})
 }

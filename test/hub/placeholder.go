@@ -17,6 +17,7 @@ func reservePort(addr net.Addr) *placeholder {
 	if !ok || tcp.IP.To4() == nil {
 		return nil
 	}
+
 	syscall.ForkLock.RLock() // macOS lacks SOCK_CLOEXEC, so block forks until CloseOnExec is set
 	defer syscall.ForkLock.RUnlock()
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM, 0)
@@ -24,6 +25,7 @@ func reservePort(addr net.Addr) *placeholder {
 		return nil
 	}
 	unix.CloseOnExec(fd)
+
 	// Set SO_REUSEADDR to bind despite lingering connections, then clear it so that no other program can bind.
 	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1)
 	if err := unix.Bind(fd, &unix.SockaddrInet4{Port: tcp.Port, Addr: [4]byte(tcp.IP.To4())}); err != nil {

@@ -20,6 +20,7 @@ func newProxy(backend string) *proxy {
 	if err != nil {
 		panic("backend URL: " + err.Error()) // unreachable: Validate has checked the URL
 	}
+
 	p := &proxy{transport: &http.Transport{
 		MaxIdleConnsPerHost: 64,
 		DisableCompression:  true,
@@ -34,7 +35,7 @@ func newProxy(backend string) *proxy {
 			r.Out.Header.Del("Authorization")
 		},
 		Transport:  p.transport,
-		BufferPool: &buffers{pool: sync.Pool{New: func() any { return make([]byte, 256<<10) }}},
+		BufferPool: &bufferPool{pool: sync.Pool{New: func() any { return make([]byte, 256<<10) }}},
 		ErrorLog:   log.New(io.Discard, "", 0),
 		ModifyResponse: func(r *http.Response) error {
 			// serveRegistry has already set this header, so drop the backend's copy.
@@ -50,8 +51,8 @@ func newProxy(backend string) *proxy {
 
 func (p *proxy) close() { p.transport.CloseIdleConnections() }
 
-type buffers struct{ pool sync.Pool }
+type bufferPool struct{ pool sync.Pool }
 
-func (b *buffers) Get() []byte { return b.pool.Get().([]byte) }
+func (b *bufferPool) Get() []byte { return b.pool.Get().([]byte) }
 
-func (b *buffers) Put(p []byte) { b.pool.Put(p) } //nolint:staticcheck // one small allocation for 256 KiB
+func (b *bufferPool) Put(p []byte) { b.pool.Put(p) } //nolint:staticcheck // the slice header allocation is negligible for a 256 KiB buffer

@@ -37,12 +37,14 @@ type pullLimit struct {
 func (p *pullLimit) take(source, method string) (remaining int, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	now := time.Now()
 	c := p.count[source]
 	if c == nil || now.After(c.expires) {
 		c = &pullCount{expires: now.Add(p.window)}
 		p.count[source] = c
 	}
+
 	if method == http.MethodGet {
 		if c.used >= p.limit {
 			return 0, false
@@ -58,11 +60,13 @@ func (p *pullLimit) admit(w http.ResponseWriter, r *http.Request, user, method s
 	if p.limit == 0 {
 		return true
 	}
+
 	source := user
 	if source == "" {
 		source = hostname(r.RemoteAddr)
 	}
 	remaining, ok := p.take(source, method)
+
 	window := int(p.window / time.Second)
 	w.Header().Set("Ratelimit-Limit", fmt.Sprintf("%d;w=%d", p.limit, window))
 	w.Header().Set("Ratelimit-Remaining", fmt.Sprintf("%d;w=%d", remaining, window))
@@ -70,6 +74,7 @@ func (p *pullLimit) admit(w http.ResponseWriter, r *http.Request, user, method s
 	if ok {
 		return true
 	}
+
 	// Omit the Retry-After header, as Docker Hub does.
 	writeError(w, http.StatusTooManyRequests, "TOOMANYREQUESTS",
 		"You have reached your pull rate limit. You may increase the limit by authenticating and upgrading.")

@@ -42,6 +42,7 @@ func (l *networkLink) wait(ctx context.Context, n int) error {
 	if pause <= 0 {
 		return ctx.Err()
 	}
+
 	timer := time.NewTimer(pause)
 	defer timer.Stop()
 	select {
@@ -60,14 +61,14 @@ func (a *response) isBlobBody() bool {
 // networkLinks returns the links that throttle the body: the Hub's shared link and the Slow fault's link. Either may be
 // nil.
 func (a *response) networkLinks() [2]*networkLink {
-	var both [2]*networkLink
+	var links [2]*networkLink
 	if a.isBlobBody() {
-		both[0] = a.hub.networkLink.Load()
+		links[0] = a.hub.networkLink.Load()
 	}
 	if a.body {
-		both[1] = a.slowLink
+		links[1] = a.slowLink
 	}
-	return both
+	return links
 }
 
 func (a *response) maxWrite() int {

@@ -9,7 +9,9 @@ import (
 	"time"
 )
 
-func TestTheLinkIsExactForManyWritersAndAfterAPause(t *testing.T) {
+// A simulated link transmits at exactly its configured rate, regardless of how many writers share it or how long it has
+// been idle.
+func TestNetworkLinkMaintainsExactRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newNetworkLink(10_000_000)
 		for _, writers := range []int{1, 2, 5} {
@@ -23,35 +25,38 @@ func TestTheLinkIsExactForManyWritersAndAfterAPause(t *testing.T) {
 				})
 			}
 			wg.Wait()
+
 			want := time.Duration(writers) * time.Second
 			if took := time.Since(begin); took != want {
-				t.Errorf("%d writers of 10 MB at 10 MB/s took %v; want %v", writers, took, want)
+				t.Errorf("%d writers sending 10 MB each at 10 MB/s took %v; want %v", writers, took, want)
 			}
-			time.Sleep(time.Hour) // an idle link saves nothing up
+
+			time.Sleep(time.Hour) // the link must not accumulate capacity while it is idle
 		}
 	})
 }
 
-func TestADelayedWriterLosesNoCapacity(t *testing.T) {
+func TestNetworkLinkLetsDelayedWriterCatchUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newNetworkLink(10_000_000)
 		begin := time.Now()
 		for range 100 {
-			_ = l.wait(t.Context(), 100_000) // 10 ms
+			_ = l.wait(t.Context(), 100_000) // each write takes 10 ms
 			time.Sleep(5 * time.Millisecond)
 		}
+
 		if took := time.Since(begin); took > time.Second+5*time.Millisecond {
-			t.Errorf("10 MB at 10 MB/s, 5 ms late each time, took %v; want 1 s and 5 ms", took)
+			t.Errorf("sending 10 MB at 10 MB/s with a 5ms pause after each write took %v; want at most 1.005s", took)
 		}
 	})
 }
 
-func TestWaitingForTheLinkEndsWithTheRequest(t *testing.T) {
+func TestNetworkLinkWaitRespectsDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if err := newNetworkLink(1).wait(ctx, 1000); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("wait = %v; want the deadline", err)
+			t.Errorf("wait() = %v; want context.DeadlineExceeded", err)
 		}
 	})
 }

@@ -18,22 +18,26 @@ func (s *referrers) serve(w http.ResponseWriter, r *http.Request, q request) {
 		writeError(w, http.StatusBadRequest, "DIGEST_INVALID", err.Error())
 		return
 	}
-	wanted := r.URL.Query().Get("artifactType")
+
+	artifactType := r.URL.Query().Get("artifactType")
 	index := v1.Index{
 		Versioned: specs.Versioned{SchemaVersion: 2},
 		MediaType: v1.MediaTypeImageIndex,
 		Manifests: []v1.Descriptor{},
 	}
+
 	s.mu.Lock()
 	for _, d := range s.bySubject[q.repo+"@"+q.ref] {
-		if wanted == "" || d.ArtifactType == wanted {
+		if artifactType == "" || d.ArtifactType == artifactType {
 			index.Manifests = append(index.Manifests, d)
 		}
 	}
 	s.mu.Unlock()
-	if wanted != "" {
+
+	if artifactType != "" {
 		w.Header().Set("OCI-Filters-Applied", "artifactType")
 	}
+
 	raw, err := json.Marshal(index)
 	if err != nil {
 		writeError(w, http.StatusInternalServerError, "UNKNOWN", err.Error())
@@ -73,11 +77,13 @@ func (s *referrers) record(repo, mediaType string, d digest.Digest, raw []byte) 
 	if json.Unmarshal(raw, &m) != nil || m.Subject == nil {
 		return
 	}
+
 	artifactType := m.ArtifactType
 	if artifactType == "" {
 		artifactType = m.Config.MediaType
 	}
 	key := repo + "@" + m.Subject.Digest.String()
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, known := range s.bySubject[key] {
@@ -85,6 +91,7 @@ func (s *referrers) record(repo, mediaType string, d digest.Digest, raw []byte) 
 			return
 		}
 	}
+
 	s.bySubject[key] = append(s.bySubject[key], v1.Descriptor{
 		MediaType:    mediaType,
 		ArtifactType: artifactType,

@@ -55,6 +55,7 @@ func parseV2(method, path string) request {
 	if !ok {
 		return q
 	}
+
 	if rest == "" {
 		q.kind = Ping
 		return q
@@ -63,22 +64,34 @@ func parseV2(method, path string) request {
 		q.kind = Catalog
 		return q
 	}
+
 	parts := strings.Split(rest, "/")
 	n := len(parts)
 	switch {
 	case n >= 4 && parts[n-3] == "blobs" && parts[n-2] == "uploads":
-		q.kind, q.repo, q.ref = Upload, strings.Join(parts[:n-3], "/"), parts[n-1]
+		q.kind = Upload
+		q.repo = strings.Join(parts[:n-3], "/")
+		q.ref = parts[n-1]
 	case n >= 3 && parts[n-2] == "tags" && parts[n-1] == "list":
-		q.kind, q.repo = Tags, strings.Join(parts[:n-2], "/")
+		q.kind = Tags
+		q.repo = strings.Join(parts[:n-2], "/")
 	case n >= 3 && parts[n-2] == "manifests":
-		q.kind, q.repo, q.ref = Manifest, strings.Join(parts[:n-2], "/"), parts[n-1]
+		q.kind = Manifest
+		q.repo = strings.Join(parts[:n-2], "/")
+		q.ref = parts[n-1]
 	case n >= 3 && parts[n-2] == "blobs" && parts[n-1] != "uploads":
-		q.kind, q.repo, q.ref = Blob, strings.Join(parts[:n-2], "/"), parts[n-1]
+		q.kind = Blob
+		q.repo = strings.Join(parts[:n-2], "/")
+		q.ref = parts[n-1]
 	case n >= 3 && parts[n-2] == "blobs":
-		q.kind, q.repo = Upload, strings.Join(parts[:n-2], "/")
+		q.kind = Upload
+		q.repo = strings.Join(parts[:n-2], "/")
 	case n >= 3 && parts[n-2] == "referrers":
-		q.kind, q.repo, q.ref = Referrers, strings.Join(parts[:n-2], "/"), parts[n-1]
+		q.kind = Referrers
+		q.repo = strings.Join(parts[:n-2], "/")
+		q.ref = parts[n-1]
 	}
+
 	if q.repo == "" {
 		q.kind = unknown
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/opencontainers/go-digest"
 )
 
-func TestParseV2OfEveryPath(t *testing.T) {
+func TestParseV2ClassifiesRequestPaths(t *testing.T) {
 	d := digest.FromString("x").String()
 	for path, want := range map[string]request{
 		"/v2/":                                 {kind: Ping},
@@ -37,18 +37,20 @@ func TestParseV2OfEveryPath(t *testing.T) {
 	}
 }
 
-// FuzzRequest sends any path, query and token to all three parts at once: no answer may be a 5xx,
-// and what was signed by nobody opens nothing.
+// FuzzRequest sends arbitrary requests to an endpoint that serves the registry, token service and CDN. No request may
+// cause a 5xx response or read a private blob.
 func FuzzRequest(f *testing.F) {
 	h, err := Start(Config{AuthListen: Same, CDNListen: Same, Private: map[string][]string{"secret/app": nil}})
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Cleanup(func() { _ = h.Close() })
+
 	d, err := h.PutBlob("secret/app", []byte("the secret"))
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add("GET", "/v2/secret/app/blobs/"+d.String(), "n=1",
 		"Bearer "+h.issueToken("", []string{"repository:secret/app:pull"}).Token)
 	f.Add("GET", cdnPrefix+"sha256/"+d.Encoded()[:2]+"/"+d.Encoded()+"/data",
@@ -56,52 +58,58 @@ func FuzzRequest(f *testing.F) {
 	f.Add("GET", "/token", "scope=repository:secret/app:pull&scope=:::", "Basic eDp5")
 	f.Add("POST", "/v2/secret/app/blobs/uploads/", "digest=x", "Bearer a.b.c")
 	f.Add("PUT", "/v2/a/manifests/"+d.String(), "", "Bearer ..")
+
 	f.Fuzz(func(t *testing.T, method, path, query, authorization string) {
 		r := httptest.NewRequest(http.MethodGet, "/", strings.NewReader(""))
 		r.Method = method
 		r.URL = &url.URL{Path: path, RawQuery: query}
 		r.Header.Set("Authorization", authorization)
+
 		w := httptest.NewRecorder()
 		h.endpoints[registryEndpoint].serveHTTP(w, r)
 		if w.Code >= 500 || strings.Contains(w.Body.String(), "the secret") {
-			t.Errorf("%q %q?%q: %d %s", method, path, query, w.Code, w.Body)
+			t.Errorf("request %q %q?%q = %d with body %q; want a status below 500 and no private data",
+				method, path, query, w.Code, w.Body)
 		}
 	})
 }
 
-// readerFrom is a response that shows what it was asked to send.
-type readerFrom struct {
+// sendfileRecorder is a ResponseRecorder that counts the ReadFrom calls that could use sendfile.
+type sendfileRecorder struct {
 	*httptest.ResponseRecorder
-	files int
+	fileReads int
 }
 
-func (w *readerFrom) ReadFrom(src io.Reader) (int64, error) {
+func (w *sendfileRecorder) ReadFrom(src io.Reader) (int64, error) {
 	if limited, ok := src.(*io.LimitedReader); ok {
 		if _, ok := limited.R.(*os.File); ok {
-			w.files++
+			w.fileReads++
 		}
 	}
 	return io.Copy(w.ResponseRecorder, src)
 }
 
-func TestFilesAreSentBySendfile(t *testing.T) {
+func TestFileBackedBlobsSupportSendfile(t *testing.T) {
 	h, err := Start(Config{AuthOff: true, NoRedirect: true, Rate: 1 << 30})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = h.Close() }()
+
 	data := bytes.Repeat([]byte("0123456789abcdef"), 256<<10)
-	path, d := t.TempDir()+"/blob", digest.FromBytes(data)
+	path := t.TempDir() + "/blob"
+	d := digest.FromBytes(data)
 	if err := os.WriteFile(path, data, 0o644); err != nil {
 		t.Fatal(err)
 	}
 	if err := h.PutBlobFile("library/app", d, path, int64(len(data))); err != nil {
 		t.Fatal(err)
 	}
-	w := &readerFrom{ResponseRecorder: httptest.NewRecorder()}
+
+	w := &sendfileRecorder{ResponseRecorder: httptest.NewRecorder()}
 	h.endpoints[registryEndpoint].serveHTTP(w, httptest.NewRequest("GET", "/v2/library/app/blobs/"+d.String(), nil))
-	if !bytes.Equal(w.Body.Bytes(), data) || w.files < len(data)/maxUnlimitedWrite {
-		t.Errorf("%d bytes came in %d parts that sendfile could take; want %d in at least %d",
-			w.Body.Len(), w.files, len(data), len(data)/maxUnlimitedWrite)
+	if !bytes.Equal(w.Body.Bytes(), data) || w.fileReads < len(data)/maxUnlimitedWrite {
+		t.Errorf("GET blob wrote %d bytes in %d sendfile-compatible chunks; want %d bytes in at least %d chunks",
+			w.Body.Len(), w.fileReads, len(data), len(data)/maxUnlimitedWrite)
 	}
 }

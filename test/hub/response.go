@@ -14,7 +14,7 @@ import (
 type response struct {
 	http.ResponseWriter
 	hub    *Hub
-	ctx    context.Context //nolint:containedctx // the request's context; the methods of http.ResponseWriter have no parameter for it
+	ctx    context.Context //nolint:containedctx // http.ResponseWriter methods cannot take the request context as a parameter
 	q      request
 	faults []*activeFault
 
@@ -35,6 +35,7 @@ func (h *Hub) newResponse(w http.ResponseWriter, r *http.Request, q request) *re
 // a.faults. It returns false if a fault has already written the response.
 func (a *response) applyHeaderFaults(r *http.Request, matched []*activeFault) bool {
 	a.faults = append(a.faults, matched...)
+
 	if f := findFault(matched, Delay); f != nil {
 		a.wait(f, f.Wait)
 	}
@@ -47,12 +48,14 @@ func (a *response) applyHeaderFaults(r *http.Request, matched []*activeFault) bo
 	if f := findFault(matched, Hang); f != nil {
 		a.wait(f, 0)
 	}
+
 	if findFault(matched, Reset) != nil {
 		abort()
 	}
 	if findFault(matched, NoRange) != nil || findFault(matched, NoLength) != nil {
 		r.Header.Del("Range")
 	}
+
 	if findFault(matched, LoginPage) != nil {
 		a.Header().Set("Content-Type", "text/html; charset=utf-8")
 		a.Header().Set("Content-Length", strconv.Itoa(len(loginPage)))
@@ -64,9 +67,11 @@ func (a *response) applyHeaderFaults(r *http.Request, matched []*activeFault) bo
 			http.StatusTemporaryRedirect)
 		return false
 	}
+
 	if f := findFault(matched, Slow); f != nil {
 		a.slowLink = newNetworkLink(f.Rate)
 	}
+
 	f := findFault(matched, Status)
 	if f == nil {
 		return true
@@ -83,15 +88,16 @@ const loginPage = "<!DOCTYPE html>\n<html><head><title>Log in</title></head><bod
 // wait blocks until f is cleared or d has elapsed. If d is zero, there is no timeout. It aborts the response if the
 // client disconnects or the Hub is closed.
 func (a *response) wait(f *activeFault, d time.Duration) {
-	var over <-chan time.Time
+	var timeout <-chan time.Time
 	if d > 0 {
 		timer := time.NewTimer(d)
 		defer timer.Stop()
-		over = timer.C
+		timeout = timer.C
 	}
+
 	select {
 	case <-f.cleared:
-	case <-over:
+	case <-timeout:
 	case <-a.ctx.Done():
 		abort()
 	}
@@ -113,12 +119,14 @@ func (a *response) start(code int) {
 			a.Header().Set("Content-Range", part+"/"+strconv.FormatInt(n+f.At, 10))
 		}
 	}
+
 	if a.fromCDN {
 		a.Header().Del("Docker-Content-Digest")
 	}
 	if findFault(a.faults, NoRange) != nil {
 		a.Header().Del("Accept-Ranges")
 	}
+
 	if !a.body {
 		return
 	}
@@ -129,6 +137,7 @@ func (a *response) start(code int) {
 	if link := a.Header().Get("Link"); a.hub.cfg.TagCursors && a.q.kind == Tags && link != "" {
 		a.Header().Set("Link", cursorLinkHeader(link))
 	}
+
 	f := findFault(a.faults, WrongLength)
 	if f == nil {
 		f = findFault(a.faults, WrongHeader)
@@ -136,14 +145,15 @@ func (a *response) start(code int) {
 	if f == nil {
 		return
 	}
+
 	length, err := strconv.ParseInt(a.Header().Get("Content-Length"), 10, 64)
 	if err != nil {
 		return
 	}
-	wrong := max(length+f.At, 0)
-	a.Header().Set("Content-Length", strconv.FormatInt(wrong, 10))
-	if wrong < length {
-		a.remaining = wrong
+	advertised := max(length+f.At, 0)
+	a.Header().Set("Content-Length", strconv.FormatInt(advertised, 10))
+	if advertised < length {
+		a.remaining = advertised
 	}
 }
 
@@ -165,10 +175,12 @@ func (a *response) writeSome(p []byte) (int, error) {
 	if a.remaining > 0 && int64(len(p)) > a.remaining {
 		p = p[:a.remaining]
 	}
+
 	p = p[:a.nextWriteSize(len(p))]
 	if err := a.waitForRate(len(p)); err != nil {
 		return 0, err
 	}
+
 	p = a.applyFlips(p)
 	a.count(int64(len(p)))
 	n, err := a.ResponseWriter.Write(p)
@@ -200,6 +212,7 @@ func (a *response) nextWriteSize(n int) int {
 	if !a.body {
 		return n
 	}
+
 	for _, f := range a.faults {
 		if f.Do != CutAt && f.Do != HangAt {
 			continue
@@ -215,6 +228,7 @@ func (a *response) nextWriteSize(n int) int {
 			n = int(f.At - a.pos)
 		}
 	}
+
 	return min(n, a.maxWrite())
 }
 
@@ -238,16 +252,19 @@ func (a *response) ReadFrom(src io.Reader) (int64, error) {
 	if a.hasBodyFault() {
 		return a.copyThrough(src)
 	}
+
 	limited, ok := src.(*io.LimitedReader)
 	if !ok {
 		limited = &io.LimitedReader{R: src, N: 1<<63 - 1}
 	}
+
 	var total int64
 	for limited.N > 0 {
 		step := min(limited.N, int64(a.maxWrite()))
 		if err := a.waitForRate(int(step)); err != nil {
 			return total, err
 		}
+
 		a.count(step)
 		n, err := io.Copy(a.ResponseWriter, &io.LimitedReader{R: limited.R, N: step})
 		a.advance(n, step)
@@ -289,6 +306,7 @@ func (a *response) Write(p []byte) (int, error) {
 	if !a.started {
 		a.WriteHeader(http.StatusOK)
 	}
+
 	total := 0
 	for total < len(p) {
 		n, err := a.writeSome(p[total:])

@@ -19,8 +19,9 @@ import (
 func SelfSigned(names ...string) (config *tls.Config, caPEM []byte, err error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, nil, fmt.Errorf("make a key: %w", err)
+		return nil, nil, fmt.Errorf("generate key: %w", err)
 	}
+
 	template := &x509.Certificate{
 		SerialNumber:          big.NewInt(time.Now().UnixNano()),
 		Subject:               pkix.Name{CommonName: "mock registry"},
@@ -38,10 +39,12 @@ func SelfSigned(names ...string) (config *tls.Config, caPEM []byte, err error) {
 		}
 		template.DNSNames = append(template.DNSNames, name)
 	}
+
 	raw, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
-		return nil, nil, fmt.Errorf("make a certificate: %w", err)
+		return nil, nil, fmt.Errorf("create certificate: %w", err)
 	}
+
 	config = &tls.Config{
 		MinVersion:   tls.VersionTLS12,
 		Certificates: []tls.Certificate{{Certificate: [][]byte{raw}, PrivateKey: key}},

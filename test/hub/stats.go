@@ -26,6 +26,7 @@ func (c *counters) reset() {
 	for i := range c.written {
 		c.written[i].Store(0)
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.s = Stats{Blobs: map[string]BlobStats{}, Manifests: map[string]ManifestStats{}, ByUser: map[string]UserStats{}}
@@ -40,7 +41,7 @@ func (c *counters) byUser(user string, f func(u *UserStats)) {
 	})
 }
 
-func (c *counters) manifest(s *Stats, q request) {
+func (c *counters) countManifestRequest(s *Stats, q request) {
 	m := s.Manifests[q.reference()]
 	switch q.method {
 	case http.MethodGet:
@@ -58,6 +59,7 @@ func (c *counters) manifest(s *Stats, q request) {
 func (c *counters) snapshot() Stats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	s := c.s
 	s.Blobs = make(map[string]BlobStats, len(c.s.Blobs))
 	maps.Copy(s.Blobs, c.s.Blobs)
@@ -65,12 +67,14 @@ func (c *counters) snapshot() Stats {
 	maps.Copy(s.Manifests, c.s.Manifests)
 	s.ByUser = maps.Clone(c.s.ByUser)
 	s.ByUserAgent = maps.Clone(c.s.ByUserAgent)
+
 	s.Sockets = map[string]int64{}
 	for i := range c.written {
 		n := c.written[i].Load()
 		s.Sockets[endpointName(i).String()] = n
 		s.SocketBytes += n
 	}
+
 	s.SocketBytesRead = c.read.Load()
 	s.Connections = c.connections.Load()
 	s.BlobBytes = c.blobBytes.Load()
@@ -153,9 +157,10 @@ func (c *counters) countRequest(q request, r *http.Request) {
 		if q.kind != Token {
 			s.ByUserAgent[r.UserAgent()]++
 		}
+
 		switch q.kind {
 		case Manifest:
-			c.manifest(s, q)
+			c.countManifestRequest(s, q)
 		case Blob:
 			b := s.Blobs[q.ref]
 			switch {

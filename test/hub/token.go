@@ -70,6 +70,7 @@ func (h *Hub) serveToken(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	defer a.finish()
+
 	if r.Method != http.MethodGet && r.Method != http.MethodPost {
 		writeError(a, http.StatusMethodNotAllowed, "UNSUPPORTED", "the token service takes GET and POST")
 		return
@@ -79,6 +80,7 @@ func (h *Hub) serveToken(w http.ResponseWriter, r *http.Request) {
 		writeError(a, http.StatusBadRequest, "BAD_REQUEST", "the form cannot be read")
 		return
 	}
+
 	user, err := h.authenticate(r)
 	h.stats.byUser(user, func(u *UserStats) { u.Tokens++ })
 	if err != nil {
@@ -86,6 +88,7 @@ func (h *Hub) serveToken(w http.ResponseWriter, r *http.Request) {
 		writeJSON(a, http.StatusUnauthorized, map[string]string{"details": "incorrect username or password"})
 		return
 	}
+
 	writeJSON(a, http.StatusOK, h.issueToken(user, r.Form["scope"]))
 }
 
@@ -104,11 +107,14 @@ func (h *Hub) authenticate(r *http.Request) (string, error) {
 	if r.Method == http.MethodPost {
 		switch r.PostForm.Get("grant_type") {
 		case "password":
-			name, password, ok = r.PostForm.Get("username"), r.PostForm.Get("password"), true
+			name = r.PostForm.Get("username")
+			password = r.PostForm.Get("password")
+			ok = true
 		case "refresh_token":
 			return h.userOfIdentityToken(r.PostForm.Get("refresh_token"))
 		}
 	}
+
 	if !ok {
 		return "", nil
 	}
@@ -127,6 +133,7 @@ func (h *Hub) issueToken(user string, scopes []string) tokenResponse {
 		Expires:  issued.Add(h.cfg.TokenTTL).Unix(),
 		Epoch:    h.accounts.currentEpoch(),
 	}
+
 	for _, text := range scopes {
 		for scope := range strings.FieldsSeq(text) {
 			if granted, ok := h.grantScope(user, scope); ok {
@@ -134,6 +141,7 @@ func (h *Hub) issueToken(user string, scopes []string) tokenResponse {
 			}
 		}
 	}
+
 	token := h.signToken(c)
 	return tokenResponse{
 		Token:       token,
@@ -151,6 +159,7 @@ func (h *Hub) grantScope(user, scope string) (access, bool) {
 	if kind != "repository" || at <= 0 {
 		return access{}, false
 	}
+
 	a := access{Type: kind, Name: rest[:at]}
 	for action := range strings.SplitSeq(rest[at+1:], ",") {
 		if h.accounts.allows(user, a.Name, action) {
@@ -172,8 +181,9 @@ func (h *Hub) readToken(token string) (claims, error) {
 	var c claims
 	at := strings.LastIndex(token, ".")
 	if at < 0 || !hmac.Equal([]byte(h.mac(token[:at])), []byte(token[at+1:])) {
-		return c, errors.New("the token's signature is wrong")
+		return c, errors.New("invalid token signature")
 	}
+
 	_, payload, _ := strings.Cut(token[:at], ".")
 	raw, err := base64.RawURLEncoding.DecodeString(payload)
 	if err != nil {
@@ -182,8 +192,9 @@ func (h *Hub) readToken(token string) (claims, error) {
 	if err := json.Unmarshal(raw, &c); err != nil {
 		return c, err
 	}
+
 	if time.Now().Unix() >= c.Expires || c.Epoch != h.accounts.currentEpoch() {
-		return c, errors.New("the token has expired")
+		return c, errors.New("token has expired or been revoked")
 	}
 	return c, nil
 }
@@ -197,6 +208,7 @@ func (h *Hub) authorize(w http.ResponseWriter, r *http.Request, q request) (clai
 	if h.cfg.Basic {
 		return h.authorizeBasic(w, r, q)
 	}
+
 	bearer, ok := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
 	if !ok {
 		h.challenge(w, r, q, "")
@@ -207,6 +219,7 @@ func (h *Hub) authorize(w http.ResponseWriter, r *http.Request, q request) (clai
 		h.challenge(w, r, q, "invalid_token")
 		return claims{}, false
 	}
+
 	for _, action := range q.actions() {
 		switch {
 		case q.repo == "" || c.allows(q.repo, action):
@@ -234,6 +247,7 @@ func (q request) actions() []string {
 
 func (h *Hub) challenge(w http.ResponseWriter, r *http.Request, q request, problem string) {
 	h.stats.change(func(s *Stats) { s.Challenges++ })
+
 	text := fmt.Sprintf("Bearer realm=%q,service=%q", h.publicURL(authEndpoint, r)+"/token", h.cfg.Service)
 	var detail any
 	if q.repo != "" {
@@ -248,6 +262,7 @@ func (h *Hub) challenge(w http.ResponseWriter, r *http.Request, q request, probl
 	if problem != "" {
 		text += fmt.Sprintf(",error=%q", problem)
 	}
+
 	w.Header().Set("WWW-Authenticate", text)
 	writeErrorDetail(w, http.StatusUnauthorized, "UNAUTHORIZED", "authentication required", detail)
 }

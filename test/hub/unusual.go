@@ -22,6 +22,7 @@ func (h *Hub) serveStoredManifest(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "SignatureDoesNotMatch", http.StatusForbidden)
 		return
 	}
+
 	inner := r.Clone(r.Context())
 	inner.URL = &url.URL{Path: "/v2/" + strings.TrimPrefix(r.URL.Path, cdnManifestPrefix)}
 	inner.RequestURI = inner.URL.Path
@@ -42,13 +43,14 @@ func cursorLinkHeader(link string) string {
 	if err != nil {
 		return link
 	}
+
 	text := u.Query().Get("last") + strings.Repeat(" ", cursorPadding)
 	u.RawQuery = url.Values{"cursor": {base64.URLEncoding.EncodeToString([]byte(text))}}.Encode()
 	return "<" + u.String() + `>; rel="next"`
 }
 
 // cursorQuery converts a cursor to the standard "n" and "last" parameters. A missing cursor selects the first page.
-func cursorQuery(given url.Values) url.Values {
-	text, _ := base64.URLEncoding.DecodeString(given.Get("cursor")) // an invalid cursor selects the first page
+func cursorQuery(query url.Values) url.Values {
+	text, _ := base64.URLEncoding.DecodeString(query.Get("cursor")) // an invalid cursor selects the first page
 	return url.Values{"n": {cursorPage}, "last": {strings.TrimSpace(string(text))}}
 }

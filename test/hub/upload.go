@@ -23,6 +23,7 @@ func newUpload(dir string) (*upload, error) {
 	if dir == "" {
 		return u, nil
 	}
+
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
@@ -37,16 +38,19 @@ func (m *memory) beginUpload(w http.ResponseWriter, r *http.Request, q request) 
 		writeCreated(w, q.repo, d)
 		return
 	}
+
 	u, err := newUpload(m.dir)
 	if err != nil {
 		writeError(w, http.StatusInternalServerError, "UNKNOWN", err.Error())
 		return
 	}
+
 	m.mu.Lock()
 	m.next++
 	q.ref = fmt.Sprintf("upload-%d", m.next)
 	m.uploads[q.ref] = u
 	m.mu.Unlock()
+
 	if query.Get("digest") != "" {
 		m.endUpload(w, r, q, u)
 		return
@@ -72,11 +76,13 @@ type upload struct {
 func (u *upload) add(r io.Reader) (int64, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	var to io.Writer = &u.data
+
+	var dst io.Writer = &u.data
 	if u.file != nil {
-		to = u.file
+		dst = u.file
 	}
-	n, err := io.CopyBuffer(io.MultiWriter(to, u.hash), struct{ io.Reader }{r}, make([]byte, 256<<10))
+
+	n, err := io.CopyBuffer(io.MultiWriter(dst, u.hash), struct{ io.Reader }{r}, make([]byte, 256<<10))
 	u.size += n
 	return u.size, err
 }
@@ -85,16 +91,19 @@ func (u *upload) add(r io.Reader) (int64, error) {
 func (u *upload) finish(dir string, d digest.Digest) (*blob, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	b := &blob{size: u.size}
 	if u.file == nil {
 		b.data = u.data.Bytes()
 	} else {
 		b.path = u.file.Name()
 	}
+
 	if err := u.check(b, d); err != nil {
 		u.drop()
 		return nil, err
 	}
+
 	if u.file == nil {
 		return b, nil
 	}
@@ -113,11 +122,13 @@ func (u *upload) check(b *blob, d digest.Digest) error {
 		}
 		return nil
 	}
+
 	content, err := b.open()
 	if err != nil {
 		return err
 	}
 	defer func() { _ = content.Close() }()
+
 	verifier := d.Verifier()
 	if _, err := io.Copy(verifier, content); err != nil {
 		return err
@@ -149,10 +160,12 @@ func (m *memory) serveUpload(w http.ResponseWriter, r *http.Request, q request) 
 			writeError(w, http.StatusNotFound, "BLOB_UPLOAD_UNKNOWN", "blob upload unknown to registry")
 			return
 		}
+
 		if q.method == http.MethodPut {
 			m.endUpload(w, r, q, u)
 			return
 		}
+
 		size, err := u.add(r.Body)
 		if err != nil {
 			writeError(w, http.StatusBadRequest, "BLOB_UPLOAD_INVALID", "the body cannot be read")
@@ -169,6 +182,7 @@ func (m *memory) endUpload(w http.ResponseWriter, r *http.Request, q request, u 
 	m.mu.Lock()
 	delete(m.uploads, q.ref)
 	m.mu.Unlock()
+
 	d, err := digest.Parse(r.URL.Query().Get("digest"))
 	if err != nil {
 		u.drop()
@@ -180,6 +194,7 @@ func (m *memory) endUpload(w http.ResponseWriter, r *http.Request, q request, u 
 		writeError(w, http.StatusBadRequest, "BLOB_UPLOAD_INVALID", "the body cannot be read")
 		return
 	}
+
 	b, err := u.finish(m.dir, d)
 	if errors.Is(err, errDigest) {
 		writeError(w, http.StatusBadRequest, "DIGEST_INVALID", err.Error())
@@ -189,6 +204,7 @@ func (m *memory) endUpload(w http.ResponseWriter, r *http.Request, q request, u 
 		writeError(w, http.StatusInternalServerError, "UNKNOWN", err.Error())
 		return
 	}
+
 	m.addRepoLink(q.repo, d, b)
 	writeCreated(w, q.repo, d)
 }

@@ -25,10 +25,11 @@ const stopGrace = 5 * time.Second
 // Build compiles the registry into dir and returns the program's path. It searches the working directory and its
 // parents for the source. Cached builds take about a second.
 func Build(ctx context.Context, dir string) (string, error) {
-	source, err := source()
+	source, err := findSourceDir()
 	if err != nil {
 		return "", err
 	}
+
 	program := filepath.Join(dir, "distribution")
 	cmd := exec.CommandContext(ctx, "go", "build", "-o", program, ".")
 	cmd.Dir = source
@@ -38,18 +39,19 @@ func Build(ctx context.Context, dir string) (string, error) {
 	return program, nil
 }
 
-func source() (string, error) {
+func findSourceDir() (string, error) {
 	dir, err := os.Getwd()
 	if err != nil {
 		return "", err
 	}
+
 	for {
-		folder := filepath.Join(dir, "tools", "distribution")
-		if _, err := os.Stat(filepath.Join(folder, "go.mod")); err == nil {
-			return folder, nil
+		candidate := filepath.Join(dir, "tools", "distribution")
+		if _, err := os.Stat(filepath.Join(candidate, "go.mod")); err == nil {
+			return candidate, nil
 		}
 		if dir == filepath.Dir(dir) {
-			return "", errors.New("no folder above the working directory has tools/distribution")
+			return "", errors.New("tools/distribution not found in the working directory or its parents")
 		}
 		dir = filepath.Dir(dir)
 	}
@@ -80,25 +82,28 @@ func Start(ctx context.Context, cfg Config) (*Process, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, fmt.Errorf("start the registry: %w", err)
 	}
+
 	p := &Process{cmd: cmd, done: make(chan struct{})}
 	lines := bufio.NewReader(stdout)
-	first := make(chan string, 1)
+	firstLine := make(chan string, 1)
 	go func() {
 		defer close(p.done)
 		line, _ := lines.ReadString('\n')
-		first <- strings.TrimSpace(line)
+		firstLine <- strings.TrimSpace(line)
 		_, _ = io.Copy(io.Discard, lines)
 		_ = cmd.Wait()
 	}()
+
 	select {
-	case p.address = <-first:
+	case p.address = <-firstLine:
 	case <-ctx.Done():
 		p.Close()
 		return nil, ctx.Err()
 	}
+
 	if p.address == "" {
 		p.Close()
-		return nil, errors.New("the registry ended before it listened")
+		return nil, errors.New("registry exited before it started listening")
 	}
 	return p, nil
 }

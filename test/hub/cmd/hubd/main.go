@@ -38,11 +38,13 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		_, _ = fmt.Fprintln(stderr, "hubd:", err)
 		return 2
 	}
+
 	h, err := hub.Start(cfg)
 	if err != nil {
 		_, _ = fmt.Fprintln(stderr, "hubd:", err)
 		return 1
 	}
+
 	urls, err := json.Marshal(map[string]string{
 		"registry": h.URL(),
 		"token":    h.TokenURL(),
@@ -53,6 +55,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		_, err = fmt.Fprintln(stdout, string(urls))
 		<-ctx.Done()
 	}
+
 	if err := errors.Join(err, h.Close()); err != nil {
 		_, _ = fmt.Fprintln(stderr, "hubd:", err)
 		return 1
@@ -60,53 +63,63 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return 0
 }
 
-// certificate holds the TLS flags.
-type certificate struct{ cert, key, names, ca string }
+// tlsFlags holds the TLS flags.
+type tlsFlags struct{ cert, key, names, ca string }
 
 func configure(args []string, stderr io.Writer) (hub.Config, error) {
 	cfg := hub.Default()
-	var tlsFrom certificate
+	var tlsOpts tlsFlags
 	set := flag.NewFlagSet("hubd", flag.ContinueOnError)
 	set.SetOutput(stderr)
-	set.StringVar(&cfg.Listen, "registry-listen", cfg.Listen, "`address` of the registry")
+
+	set.StringVar(&cfg.Listen, "registry-listen", cfg.Listen, "listen `address` for the registry")
 	set.StringVar(&cfg.AuthListen, "auth-listen", cfg.AuthListen,
-		"`address` of the token service; \"same\": the registry's")
-	set.StringVar(&cfg.CDNListen, "cdn-listen", cfg.CDNListen, "`address` of the CDN; \"same\": the registry's")
-	set.StringVar(&cfg.AdminListen, "admin-listen", "127.0.0.1:0", "`address` of the admin API; empty: none")
-	set.StringVar(&cfg.RegistryURL, "registry-url", "", "`URL` that clients know the registry by")
-	set.StringVar(&cfg.AuthURL, "auth-url", "", "`URL` that clients are sent to for tokens")
-	set.StringVar(&cfg.CDNURL, "cdn-url", "", "`URL` that blobs are redirected to")
-	set.StringVar(&cfg.Backend, "backend", "", "`URL` of the registry that keeps the content; empty: this process does")
-	set.StringVar(&cfg.Dir, "dir", "", "`folder` for the blobs that this process keeps; empty: memory")
-	set.Int64Var(&cfg.Rate, "rate", 0, "`bytes` a second for all blobs together; 0: no limit")
-	set.IntVar(&cfg.PullLimit, "pull-limit", 0, "manifest GETs for each source in the window; 0: no limit")
-	set.DurationVar(&cfg.PullWindow, "pull-window", cfg.PullWindow, "window of the pull limit")
-	set.DurationVar(&cfg.TokenTTL, "token-ttl", cfg.TokenTTL, "how long tokens are good")
-	set.BoolVar(&cfg.AuthOff, "no-auth", false, "a plain registry without tokens")
-	set.BoolVar(&cfg.NoRedirect, "no-redirect", false, "answer blobs without a redirect to the CDN")
+		"listen `address` for the token service, or \"same\" to share the registry's listener")
+	set.StringVar(&cfg.CDNListen, "cdn-listen", cfg.CDNListen,
+		"listen `address` for the CDN, or \"same\" to share the registry's listener")
+	set.StringVar(&cfg.AdminListen, "admin-listen", "127.0.0.1:0",
+		"listen `address` for the admin API (empty disables the API)")
+	set.StringVar(&cfg.RegistryURL, "registry-url", "", "registry `URL` to advertise to clients")
+	set.StringVar(&cfg.AuthURL, "auth-url", "", "token service `URL` to advertise to clients")
+	set.StringVar(&cfg.CDNURL, "cdn-url", "", "CDN `URL` to use in blob redirects")
+
+	set.StringVar(&cfg.Backend, "backend", "", "`URL` of a registry that stores the content (default: store locally)")
+	set.StringVar(&cfg.Dir, "dir", "", "`directory` for pushed blobs (default: store in memory)")
+	set.Int64Var(&cfg.Rate, "rate", 0, "combined blob bandwidth limit in `bytes` per second (0 means unlimited)")
+	set.IntVar(&cfg.PullLimit, "pull-limit", 0,
+		"maximum manifest GETs per user or IP address in each -pull-window (0 means unlimited)")
+	set.DurationVar(&cfg.PullWindow, "pull-window", cfg.PullWindow, "period to which -pull-limit applies")
+	set.DurationVar(&cfg.TokenTTL, "token-ttl", cfg.TokenTTL, "lifetime of bearer tokens")
+	set.BoolVar(&cfg.AuthOff, "no-auth", false, "disable authentication")
+	set.BoolVar(&cfg.NoRedirect, "no-redirect", false, "serve blobs directly instead of redirecting to the CDN")
 	set.BoolVar(&cfg.RedirectManifests, "redirect-manifests", false,
 		"redirect manifests to URLs that are signed for GET only")
-	set.BoolVar(&cfg.TagCursors, "tag-cursors", false, "link pages of tags by a long parameter instead of n and last")
-	set.BoolVar(&cfg.NoReferrersAPI, "no-referrers", false, "answer 404 to the referrers API")
-	set.Func("user", "`name:password` of a user, who may push; repeatable", func(text string) error {
+	set.BoolVar(&cfg.TagCursors, "tag-cursors", false,
+		"paginate tags with an opaque cursor instead of the n and last parameters")
+	set.BoolVar(&cfg.NoReferrersAPI, "no-referrers", false, "return 404 for referrers API requests")
+
+	set.Func("user", "add a user with push access, as `name:password` (repeatable)", func(text string) error {
 		return addUser(&cfg, text)
 	})
-	set.Func("private", "`repository=name[,name]`: a private repository and who may pull it; repeatable",
+	set.Func("private", "restrict a repository to the listed users, as `repository=name[,name]` (repeatable)",
 		func(text string) error {
 			return addPrivate(&cfg, text)
 		})
-	set.StringVar(&tlsFrom.cert, "tls-cert", "", "`file` with the certificate of all three")
-	set.StringVar(&tlsFrom.key, "tls-key", "", "`file` with its key")
-	set.StringVar(&tlsFrom.names, "tls-names", "", "make a certificate for these `names`, split by commas")
-	set.StringVar(&tlsFrom.ca, "tls-ca-out", "", "`file` to write what clients must trust to, with -tls-names")
+
+	set.StringVar(&tlsOpts.cert, "tls-cert", "", "TLS certificate `file` for the registry, token service and CDN")
+	set.StringVar(&tlsOpts.key, "tls-key", "", "private key `file` for -tls-cert")
+	set.StringVar(&tlsOpts.names, "tls-names", "", "generate a certificate for these comma-separated host `names`")
+	set.StringVar(&tlsOpts.ca, "tls-ca-out", "", "write the certificate generated by -tls-names to this `file`")
+
 	if err := set.Parse(args); err != nil {
 		return cfg, err
 	}
 	if set.NArg() > 0 {
 		return cfg, fmt.Errorf("unexpected argument %q", set.Arg(0))
 	}
+
 	var err error
-	cfg.TLS, err = tlsFrom.config()
+	cfg.TLS, err = tlsOpts.config()
 	return cfg, errors.Join(err, cfg.Validate())
 }
 
@@ -115,6 +128,7 @@ func addUser(cfg *hub.Config, text string) error {
 	if !ok || name == "" {
 		return errors.New("expected the format name:password")
 	}
+
 	if cfg.Users == nil {
 		cfg.Users = map[string]string{}
 	}
@@ -125,8 +139,9 @@ func addUser(cfg *hub.Config, text string) error {
 func addPrivate(cfg *hub.Config, text string) error {
 	repo, names, ok := strings.Cut(text, "=")
 	if !ok || repo == "" {
-		return errors.New("want repository=name[,name]")
+		return errors.New("expected the format repository=name[,name]")
 	}
+
 	if cfg.Private == nil {
 		cfg.Private = map[string][]string{}
 	}
@@ -135,7 +150,7 @@ func addPrivate(cfg *hub.Config, text string) error {
 }
 
 // config returns the TLS configuration, or nil if TLS is disabled.
-func (c certificate) config() (*tls.Config, error) {
+func (c tlsFlags) config() (*tls.Config, error) {
 	switch {
 	case c.cert != "" && c.names != "":
 		return nil, errors.New("-tls-cert and -tls-names exclude each other")

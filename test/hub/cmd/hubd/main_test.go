@@ -18,10 +18,11 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-func TestHubdServesUntilItIsStopped(t *testing.T) {
+func TestHubdServesUntilStopped(t *testing.T) {
 	ca := t.TempDir() + "/ca.pem"
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
+
 	out, in := io.Pipe()
 	code := make(chan int, 1)
 	go func() {
@@ -31,6 +32,7 @@ func TestHubdServesUntilItIsStopped(t *testing.T) {
 			"7", "-dir", t.TempDir(),
 		}, in, io.Discard)
 	}()
+
 	line, err := bufio.NewReader(out).ReadBytes('\n')
 	if err != nil {
 		t.Fatal(err)
@@ -39,6 +41,7 @@ func TestHubdServesUntilItIsStopped(t *testing.T) {
 	if err := json.Unmarshal(line, &urls); err != nil {
 		t.Fatal(err)
 	}
+
 	pem, err := os.ReadFile(ca)
 	if err != nil {
 		t.Fatal(err)
@@ -48,6 +51,7 @@ func TestHubdServesUntilItIsStopped(t *testing.T) {
 	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool, MinVersion: tls.VersionTLS12}}
 	defer transport.CloseIdleConnections()
 	client := &http.Client{Transport: transport}
+
 	for target, status := range map[string]int{
 		urls["registry"] + "/v2/":    401,
 		urls["token"] + "?service=x": 200,
@@ -60,16 +64,17 @@ func TestHubdServesUntilItIsStopped(t *testing.T) {
 		}
 		_ = resp.Body.Close()
 		if resp.StatusCode != status {
-			t.Errorf("GET %s: %s; want %d", target, resp.Status, status)
+			t.Errorf("GET %s = %s; want %d", target, resp.Status, status)
 		}
 	}
+
 	cancel()
 	if got := <-code; got != 0 {
-		t.Errorf("the exit code is %d; want 0", got)
+		t.Errorf("exit code = %d; want 0", got)
 	}
 }
 
-func TestWrongUsageIsNamedWithExitCode2(t *testing.T) {
+func TestHubdReportsUsageErrors(t *testing.T) {
 	for want, args := range map[string][]string{
 		"name:password":  {"-user", "ann"},
 		"unknown user":   {"-private", "a/b=ann"},
@@ -83,7 +88,8 @@ func TestWrongUsageIsNamedWithExitCode2(t *testing.T) {
 	} {
 		var stderr bytes.Buffer
 		if code := run(t.Context(), args, io.Discard, &stderr); code != 2 || !strings.Contains(stderr.String(), want) {
-			t.Errorf("hubd %v: exit code %d, %q; want 2 and %q", args, code, stderr.String(), want)
+			t.Errorf("hubd %v exited with code %d and stderr %q; want code 2 and a message containing %q",
+				args, code, stderr.String(), want)
 		}
 	}
 }

@@ -6,11 +6,12 @@ import (
 	"testing"
 )
 
-func trust(t *testing.T, ca []byte) *tls.Config {
+// clientTLSConfig returns a TLS configuration that trusts the PEM-encoded certificate ca.
+func clientTLSConfig(t *testing.T, ca []byte) *tls.Config {
 	t.Helper()
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(ca) {
-		t.Fatal("the certificate cannot be read")
+		t.Fatal("failed to parse the CA certificate")
 	}
 	return &tls.Config{RootCAs: pool, MinVersion: tls.VersionTLS12}
 }
