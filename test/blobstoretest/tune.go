@@ -15,8 +15,9 @@ import (
 // large blobs.
 func Tune(data []byte, accept func(oci.Digest) bool) (oci.Digest, error) {
 	if len(data) < 2 {
-		return oci.Digest{}, errors.New("the blob has less than two bytes")
+		return oci.Digest{}, errors.New("blob is shorter than two bytes")
 	}
+
 	head, tail := data[:len(data)-2], data[len(data)-2:]
 	headSum := sha256.New()
 	headSum.Write(head)
@@ -31,5 +32,6 @@ func Tune(data []byte, accept func(oci.Digest) bool) (oci.Digest, error) {
 			return d, nil
 		}
 	}
-	return oci.Digest{}, errors.New("no digest was accepted")
+
+	return oci.Digest{}, errors.New("all candidate digests were rejected")
 }

@@ -52,14 +52,16 @@ func newCA(key *ecdsa.PrivateKey) (*Authority, error) {
 		NotBefore:             time.Now().Add(-lifetime),
 		NotAfter:              time.Now().Add(lifetime),
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
-		return nil, fmt.Errorf("make the certificate of a CA: %w", err)
+		return nil, fmt.Errorf("create CA certificate: %w", err)
 	}
 	cert, err := x509.ParseCertificate(der)
 	if err != nil {
 		return nil, err
 	}
+
 	ca := &Authority{cert, key, x509.NewCertPool()}
 	ca.roots.AddCert(cert)
 	return ca, nil
@@ -72,6 +74,7 @@ func (ca *Authority) Certificate(id string) (tls.Certificate, error) {
 	if err != nil {
 		return tls.Certificate{}, err
 	}
+
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(time.Now().UnixNano()),
 		Subject:      pkix.Name{CommonName: id},
@@ -81,6 +84,7 @@ func (ca *Authority) Certificate(id string) (tls.Certificate, error) {
 		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 		IPAddresses:  []net.IP{net.IPv4(127, 0, 0, 1)},
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, ca.cert, key.Public(), ca.key)
 	if err != nil {
 		return tls.Certificate{}, fmt.Errorf("issue a certificate for %s: %w", id, err)
@@ -98,6 +102,7 @@ func (ca *Authority) Identity(id string, protocols ...string) (*Identity, error)
 	if err != nil {
 		return nil, err
 	}
+
 	return &Identity{tls.Config{
 		Certificates:                []tls.Certificate{cert},
 		RootCAs:                     ca.roots,
@@ -108,7 +113,7 @@ func (ca *Authority) Identity(id string, protocols ...string) (*Identity, error)
 		SessionTicketsDisabled:      true,
 		DynamicRecordSizingDisabled: true,
 		InsecureSkipVerify:          true,
-		VerifyConnection:            ca.verify, //nolint:gosec // certificates have ids and no host names: verify checks them
+		VerifyConnection:            ca.verify, //nolint:gosec // verify checks the chain; nodes have no host names
 	}}, nil
 }
 
@@ -145,6 +150,7 @@ func (i *Identity) Server(
 	if err := conn.HandshakeContext(ctx); err != nil {
 		return nil, peerid.Peer{}, "", err
 	}
+
 	state := conn.ConnectionState()
 	return conn, peerOf(state), state.NegotiatedProtocol, nil
 }
@@ -165,11 +171,12 @@ func (ca *Authority) Key() ([]byte, error) { return x509.MarshalPKCS8PrivateKey(
 func FromKey(raw []byte) (*Authority, error) {
 	parsed, err := x509.ParsePKCS8PrivateKey(raw)
 	if err != nil {
-		return nil, fmt.Errorf("read the key of a CA: %w", err)
+		return nil, fmt.Errorf("parse CA key: %w", err)
 	}
+
 	key, ok := parsed.(*ecdsa.PrivateKey)
 	if !ok {
-		return nil, fmt.Errorf("read the key of a CA: it is a %T", parsed)
+		return nil, fmt.Errorf("parse CA key: unexpected key type %T", parsed)
 	}
 	return newCA(key)
 }

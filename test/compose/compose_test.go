@@ -23,18 +23,21 @@ const (
 	goImage = "go-stand-in"
 )
 
-func TestAFarmOfContainersPullsOnce(t *testing.T) {
-	systemtest.OnlyLong(t, "TestTheServiceMakesDockerHostsAFarm runs Compose")
+// The checker in docker-compose.test.yml verifies that a farm of containers downloads an image only once.
+func TestComposeFarmDownloadsImageOnce(t *testing.T) {
+	systemtest.OnlyLong(t, "TestComposeServiceFormsFarm also covers Docker Compose")
 	t.Parallel()
 	program := systemtest.Tool("compose/bin/docker-compose")
 	farm := systemtest.NewFarm(t, program, systemtest.Tool("docker-26/dockerd"), "runc", "tar")
 	ctx := systemtest.Context(t, 30*time.Minute) // the image is compiled without a build cache
+
 	host, err := farm.AddHost(ctx, "compose", netfarm.NetworkLink{})
 	check(t, err)
 	host.UsePrograms(systemtest.Tool("docker-26"))
 	docker, err := host.StartDockerd(ctx, nil)
 	check(t, err)
 	importGoImage(ctx, t, docker)
+
 	file, err := filepath.Abs(filepath.Join(root, "docker-compose.test.yml"))
 	check(t, err)
 	compose := func(args ...string) (string, error) {
@@ -49,19 +52,21 @@ func TestAFarmOfContainersPullsOnce(t *testing.T) {
 
 	out, err := compose("up", "--build", "--exit-code-from", "checker", "--no-color")
 	if err != nil || !strings.Contains(out, "upstream wrote") {
-		t.Fatalf("the first up failed:\n%s%v", checkerLines(out), err)
+		t.Fatalf("first docker compose up did not pass the check; checker output:\n%serror: %v", checkerLines(out), err)
 	}
 
-	// The second up reuses the containers, and leaves the farm running after the check.
+	// The second "docker compose up" reuses the containers and leaves the farm running after the checker exits.
 	_, err = compose("up", "--detach")
 	check(t, err)
 	if code, err := docker.CLI(ctx, "wait", "pullonce-checker-1"); code != "0" {
 		log, _ := compose("logs", "checker")
-		t.Errorf("the checker's exit code in the second up = %q, %v; want 0:\n%s", code, err, log)
+		t.Errorf("checker exit code after the second docker compose up = %q, %v; want 0:\n%s", code, err, log)
 	}
-	electing, cancel := context.WithTimeout(ctx, 2*time.Minute) // the checker does not wait for the catalog's leader
+
+	// The checker does not wait for the catalog leader election, so the farm may not be healthy yet.
+	electionCtx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
-	check(t, process.Poll(electing, func(context.Context) error {
+	check(t, process.Poll(electionCtx, func(context.Context) error {
 		out, err := compose("exec", "-T", "node1", "p2pctl", "status")
 		if err != nil || !strings.Contains(out, "3 members") {
 			return fmt.Errorf("p2pctl status = %q, %w; want 3 healthy members", out, err)
@@ -69,45 +74,50 @@ func TestAFarmOfContainersPullsOnce(t *testing.T) {
 		return nil
 	}))
 
-	// Without a farm the checker must fail. Otherwise the test above proves nothing.
-	if out, err := compose("run", "--rm", "--no-deps", "checker", "-within=1s", "-hub=http://127.0.0.1:1",
-		"-admin=http://127.0.0.1:1", "none"); err == nil {
-		t.Errorf("a checker without a farm succeeded:\n%s", out)
+	// The checker must fail when there is no farm. Otherwise, its earlier success would be meaningless.
+	out, err = compose("run", "--rm", "--no-deps", "checker", "-within=1s", "-hub=http://127.0.0.1:1",
+		"-admin=http://127.0.0.1:1", "none")
+	if err == nil {
+		t.Errorf("checker succeeded without a farm; want an error:\n%s", out)
 	}
+
 	_, err = compose("down", "--rmi", "local")
 	check(t, err)
 }
 
-// importGoImage gives the daemon a stand-in for the official Go image, because the test has no internet. It holds the
-// local toolchain, and a part of the local module cache that serves as the module proxy.
+// importGoImage imports a substitute for the official Go image, because the test has no internet access. The image
+// contains the local toolchain and the required part of the local module cache, which acts as the module proxy.
 func importGoImage(ctx context.Context, t *testing.T, docker *netfarm.Docker) {
 	t.Helper()
 	goRoot := output(ctx, t, "go", "env", "GOROOT")
 	proxy := filepath.Join(output(ctx, t, "go", "env", "GOMODCACHE"), "cache", "download")
 	modFiles := output(ctx, t, "go", "list", "-buildvcs=false", "-deps", "-f", "{{with .Module}}{{.GoMod}}{{end}}",
 		"./cmd/p2pd", "./cmd/p2pctl", "./test/hub/cmd/hubd", "./test/compose/checker")
+
 	files := []string{goRoot}
 	for modFile := range strings.SplitSeq(modFiles, "\n") {
 		if strings.HasPrefix(modFile, proxy) && !slices.Contains(files, modFile) {
 			files = append(files, modFile, strings.TrimSuffix(modFile, ".mod")+".zip")
 		}
 	}
+
 	archive := filepath.Join(t.TempDir(), "go.tar")
 	output(ctx, t, "tar", append([]string{"--create", "--dereference", "--file", archive}, files...)...)
 
-	// Go's caches are in a volume, so that Docker does not spend time on committing them to a layer.
+	// Keep the Go caches in a volume so that Docker does not spend time committing them to a layer.
 	env := fmt.Sprintf("ENV PATH=%q GOPROXY=%q GOPATH=/tmp/go GOCACHE=/tmp/cache", goRoot+"/bin", "file://"+proxy)
 	_, err := docker.CLI(ctx, "import", "--change", env, "--change", "VOLUME /tmp", archive, goImage)
 	check(t, err)
 }
 
-// output runs a program in the root of the repository, and returns its stdout.
+// output runs a program in the repository root and returns its standard output.
 func output(ctx context.Context, t *testing.T, program string, args ...string) string {
 	t.Helper()
 	var stderr strings.Builder
 	cmd := exec.CommandContext(ctx, program, args...)
 	cmd.Dir = root
 	cmd.Stderr = &stderr
+
 	out, err := cmd.Output()
 	if err != nil {
 		t.Fatalf("%s: %v\n%s", cmd, err, &stderr)
@@ -115,7 +125,7 @@ func output(ctx context.Context, t *testing.T, program string, args ...string) s
 	return strings.TrimSpace(string(out))
 }
 
-// checkerLines returns the lines of out that the checker has printed.
+// checkerLines returns the lines of Compose output that came from the checker container.
 func checkerLines(out string) string {
 	var lines []string
 	for line := range strings.Lines(out) {

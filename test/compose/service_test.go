@@ -20,12 +20,12 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// override makes the node trust the CAs in a file, and names it: all hosts of a test have the same host name.
-// It also makes the node cache even if the disk of the test machine is nearly full.
+// override is a template for a Compose override file. It sets the trusted CAs and the node name, because all test hosts
+// share one host name. It also keeps caching enabled when the test machine's disk is nearly full.
 const override = `services: {pullonce: {volumes: ["%s:/etc/ssl/certs/ca-certificates.crt:ro"],
   environment: [P2PD_NAME=%s, P2PD_CACHE_MIN_FREE=1MiB]}}`
 
-// A dockerHost has the image, and a copy of packaging/compose in its directory.
+// A dockerHost is a host with the Pullonce image loaded into Docker and a copy of packaging/compose in its directory.
 type dockerHost struct {
 	*netfarm.Host
 	docker *netfarm.Docker
@@ -45,10 +45,12 @@ func newDockerHost(
 	host, err := farm.AddHost(ctx, name, netfarm.NetworkLink{})
 	check(t, err)
 	check(t, host.Resolve(netfarm.DockerHub().At(upstream)))
+
 	docker, err := host.StartDockerd(ctx, map[string]any{"registry-mirrors": []string{"http://127.0.0.1:5000"}})
 	check(t, err)
 	_, err = docker.CLI(ctx, "load", "--input", imageFile)
 	check(t, err)
+
 	check(t, os.CopyFS(host.Dir(), os.DirFS(root+"/packaging/compose")))
 	h := dockerHost{host, docker}
 	h.write(t, "compose.override.yaml", fmt.Sprintf(override, farm.CAFile(), name))
@@ -67,11 +69,12 @@ func (h dockerHost) compose(ctx context.Context, args ...string) (string, error)
 	})
 }
 
-// start starts the service, and waits until p2pctl in its container sees a number of members.
+// start starts the Compose service and waits until p2pctl status reports the given number of members.
 func (h dockerHost) start(ctx context.Context, t *testing.T, members int) {
 	t.Helper()
 	_, err := h.compose(ctx, "up", "-d")
 	check(t, err)
+
 	check(t, process.Poll(ctx, func(ctx context.Context) error {
 		out, err := h.compose(ctx, "exec", "-T", "pullonce", "p2pctl", "status")
 		if !strings.Contains(out, fmt.Sprintf(": %d member", members)) {
@@ -81,7 +84,7 @@ func (h dockerHost) start(ctx context.Context, t *testing.T, members int) {
 	}))
 }
 
-func TestTheServiceMakesDockerHostsAFarm(t *testing.T) {
+func TestComposeServiceFormsFarm(t *testing.T) {
 	t.Parallel()
 	farm := systemtest.NewFarm(t, "dockerd", "docker", "docker-compose", "runc")
 	ctx := systemtest.Context(t, 10*time.Minute)
@@ -89,6 +92,7 @@ func TestTheServiceMakesDockerHostsAFarm(t *testing.T) {
 	if out, err := exec.CommandContext(ctx, "make", "-C", root, "image", "BIN="+bin).CombinedOutput(); err != nil {
 		t.Fatalf("make image: %v\n%s", err, out)
 	}
+
 	outside, err := farm.AddHost(ctx, "hub", netfarm.NetworkLink{})
 	check(t, err)
 	upstream, err := outside.StartHub(ctx, hub.Default(), netfarm.DockerHub())
@@ -96,6 +100,7 @@ func TestTheServiceMakesDockerHostsAFarm(t *testing.T) {
 	image, err := images.Random(t.TempDir(), 1, 1<<20)
 	check(t, err)
 	check(t, image.AddTo(upstream, "library/app", "1"))
+
 	imageFile := filepath.Join(bin, "pullonce-image.tar")
 	server := newDockerHost(ctx, t, farm, "server", imageFile, outside)
 	agent := newDockerHost(ctx, t, farm, "agent", imageFile, outside)
@@ -107,20 +112,23 @@ func TestTheServiceMakesDockerHostsAFarm(t *testing.T) {
 		Agent  string `json:"agent_token"`
 	}
 	check(t, json.Unmarshal([]byte(out), &tokens))
+
 	common := fmt.Sprintf("P2PD_JOIN=%s\nP2PD_CATALOG_EXPECT=1\nP2PD_TRUST_TOKEN=", server.Addr())
 	server.write(t, ".env", common+tokens.Server)
 	agent.write(t, ".env", common+tokens.Agent)
 	server.start(ctx, t, 1)
 	agent.start(ctx, t, 2)
+
 	check(t, server.docker.Pull(ctx, "app:1"))
 	check(t, agent.docker.Pull(ctx, "app:1"))
 
-	// With the server gone, only the volume has the layer.
+	// Restart only the agent. With the server down, the agent's volume holds the only available cached copy.
 	for _, h := range []dockerHost{agent, server} {
 		_, err = h.compose(ctx, "down")
 		check(t, err)
 	}
 	agent.start(ctx, t, 1)
+
 	_, err = agent.docker.CLI(ctx, "rmi", "app:1")
 	check(t, err)
 	check(t, agent.docker.Pull(ctx, "app:1"))
@@ -129,7 +137,7 @@ func TestTheServiceMakesDockerHostsAFarm(t *testing.T) {
 
 	for _, blob := range image.Blobs() {
 		if got := upstream.Stats().Blobs[blob.Digest.String()].Bytes; got != blob.Size {
-			t.Errorf("the upstream has sent %d bytes of %s; want %d", got, blob.Digest, blob.Size)
+			t.Errorf("upstream sent %d bytes of %s; want %d", got, blob.Digest, blob.Size)
 		}
 	}
 }

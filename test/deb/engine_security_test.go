@@ -114,22 +114,22 @@ func TestSetupSurvivesDockerUpgrade(t *testing.T) {
 	// Setup must ignore the Docker client's choice of daemon.
 	h.run("DOCKER_HOST=unix:///missing DOCKER_TLS_VERIFY=1 p2pctl setup docker")
 	h.run("systemctl stop docker && ln -sf /docker-29/* /usr/bin && systemctl start docker")
-	h.mustSay("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
+	h.mustPrint("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
 
 	pushed := e.addPublic(t, "ghcr.io")
 	h.run("docker pull " + pushed.name + " && docker tag " + pushed.name + " alice/app && docker push alice/app")
-	h.mustSay("docker pull registry-1.docker.io/alice/app", pushed.Digest.String())
+	h.mustPrint("docker pull registry-1.docker.io/alice/app", pushed.Digest.String())
 
 	index := e.addAttested(t, "docker.io")
 	h.run("docker pull team/attested:1 && docker rmi team/attested:1")
 
 	outage := registry.MustFault(hub.Fault{Do: hub.Down})
-	h.mustSay("docker pull team/attested:1", index.Digest.String())
+	h.mustPrint("docker pull team/attested:1", index.Digest.String())
 	check(t, registry.ClearFault(outage))
 
 	e.checkState(t, "after upgrade", "systemctl restart p2pd", []string{"docker.io"})
 
-	// A host with only daemon.json keeps using the farm, but gets a warning.
+	// Without hosts.toml, Docker still uses the farm through daemon.json, but p2pctl doctor prints a warning.
 	h.run("rm " + hubHostsFile + " && systemctl restart p2pd")
 	e.checkImages(t, []string{"docker.io"})
 	h.mustExit(3, `p2pctl doctor --image ""`, "does not verify Docker Hub's certificate")
@@ -138,7 +138,7 @@ func TestSetupSurvivesDockerUpgrade(t *testing.T) {
 // Docker Hub's hosts.toml overrides registry-mirrors. A host that can reach only its company's self-signed mirror must
 // still pull from it while the node is stopped (P16).
 func TestSetupKeepsFallbackMirror(t *testing.T) {
-	systemtest.OnlyLong(t, "TestHubFilePreservesSettings checks the file")
+	systemtest.OnlyLong(t, "TestHubFilePreservesSettings also covers Docker Hub's hosts.toml")
 	t.Parallel()
 	e := newAttackedEngine(t, "docker", withStore(docker29, true))
 	h := e.host
@@ -151,7 +151,7 @@ func TestSetupKeepsFallbackMirror(t *testing.T) {
 
 	index := e.addAttested(t, "mirror.corp")
 	e.registries["docker.io"].MustFault(hub.Fault{Do: hub.Down})
-	h.mustSay("docker pull team/attested:1", index.Digest.String())
+	h.mustPrint("docker pull team/attested:1", index.Digest.String())
 }
 
 // addAttested adds team/attested:1 to a registry. Docker 29 requests referrers when it pulls such an image.
@@ -242,11 +242,11 @@ func (e *attackedEngine) checkImages(t *testing.T, mirrored []string) {
 // second time.
 func (e *attackedEngine) checkUsedFarm(t *testing.T, registry string, u upload) {
 	t.Helper()
-	u.mustHaveCrossed(t, 1)
+	u.checkDownloads(t, 1)
 
 	e.host.run(fmt.Sprintf("curl -fsS -o /dev/null http://127.0.0.1:5000/v2/%s/%s/blobs/%s",
 		registry, u.repo, u.Layers[0].Digest))
-	u.mustHaveCrossed(t, 1)
+	u.checkDownloads(t, 1)
 }
 
 // checkProxyIntercepts checks that a private image is cached. Docker sends no credentials to a mirror, so this is
@@ -255,7 +255,7 @@ func (e *attackedEngine) checkProxyIntercepts(t *testing.T) {
 	u := e.addPrivate(t, "docker.io")
 	e.host.run("docker pull " + u.name)
 
-	u.mustHaveCrossed(t, 1)
+	u.checkDownloads(t, 1)
 	e.host.until(u.Layers[0].Digest.Hex(), "find /var/lib/p2pd/ -type f")
 }
 

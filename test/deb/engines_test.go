@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// imitateSnap runs Docker with the unit, the configuration file and the data directory of Ubuntu's snap.
+// imitateSnap is a script that runs Docker with the unit name, configuration file and data directory of Ubuntu's snap.
 const imitateSnap = `set -e
 systemctl stop docker
 mkdir -p /var/snap/docker/current/config /var/snap/docker/common /disk/snap
@@ -25,40 +25,43 @@ systemctl start snap.docker.dockerd`
 
 const snapConfig = "/var/snap/docker/current/config/daemon.json"
 
-// imitatePodman installs the wrapper of the package podman-docker, and a podman that prints no settings.
+// imitatePodman is a script that installs the podman-docker wrapper and a mock podman that reports empty settings.
 const imitatePodman = `set -e
 rm /usr/bin/docker /usr/bin/containerd
 printf '#!/bin/sh\nexec /usr/bin/podman "$@"\n' >/usr/bin/docker
 printf '#!/bin/sh\necho {}\n' >/usr/bin/podman
 chmod +x /usr/bin/docker /usr/bin/podman`
 
-func TestAHostWhoseDockerIsUnusual(t *testing.T) {
-	systemtest.OnlyLong(t, "TestTheRegistryProxy sets up Docker")
+func TestSetupWithNonstandardDocker(t *testing.T) {
+	systemtest.OnlyLong(t, "TestProxyLifecycle also covers Docker setup")
 	t.Parallel()
 	f := newProxyFarm(t, docker26)
 	h := f.hosts[0]
 	f.addUntrusted(t, "plain.corp", hub.Config{AuthOff: true})
 	registry := strings.Fields(h.run("grep plain.corp /etc/hosts"))[0] + ":80"
 	f.join("")
+
 	join := "p2pctl join --server --token-file tokens/server.token " + h.Addr().String()
-	const doctor, bypass = `p2pctl doctor --image "" || true`, "does not pull through"
+	const doctor = `p2pctl doctor --image "" || true`
+	const bypass = "does not pull through"
 	configure := func(config string) {
 		h.run("sed -i '4,$d' /etc/p2pd/p2pd.yaml && echo '" + config + "' >>/etc/p2pd/p2pd.yaml")
 		h.run("systemctl restart p2pd")
 	}
+
 	runEach(t, f.hosts, []step{
-		{"doctor has one line about the classic store", func(t *testing.T) {
+		{"doctor warns once about classic image store", func(t *testing.T) {
 			h.run("p2pctl setup docker")
 			if out := h.run(doctor); strings.Count(out, "all pulls bypass the farm") != 1 {
-				t.Errorf("want one line about bypassed registries:\n%s", out)
+				t.Errorf("p2pctl doctor output:\n%s\nwant exactly one line about registries that bypass the farm", out)
 			}
 		}},
-		{"another tool rewrites daemon.json", func(t *testing.T) {
+		{"status detects overwritten daemon.json", func(t *testing.T) {
 			h.run("docker pull " + f.addPublic(t, "docker.io").name + " && ! p2pctl status | grep '" + bypass + "'")
 			h.run("echo {} >/etc/docker/daemon.json")
-			h.mustSay("p2pctl status || true", "host1", bypass)
+			h.mustPrint("p2pctl status || true", "host1", bypass)
 		}},
-		{"an insecure registry", func(t *testing.T) {
+		{"insecure registry", func(t *testing.T) {
 			h.write("/etc/docker/daemon.json", fmt.Sprintf(`{"insecure-registries": [%q]}`, registry))
 			configure(fmt.Sprintf(`upstreams: {%q: {url: "http://%[1]s"}}`, registry))
 			h.mustExit(0, "p2pctl setup docker", "insecure-registries")
@@ -68,10 +71,10 @@ func TestAHostWhoseDockerIsUnusual(t *testing.T) {
 			u := f.addPublic(t, "plain.corp")
 			name := "127.0.0.1:5000/own.example/" + u.repo + ":1"
 			h.run("docker pull " + name + " && docker rmi " + name + " && docker pull " + name)
-			u.mustHaveCrossed(t, 1)
+			u.checkDownloads(t, 1)
 			h.mustExit(0, doctor, "pull its images as 127.0.0.1:5000/own.example/")
 		}},
-		{"the snap", func(*testing.T) {
+		{"Docker snap", func(*testing.T) {
 			configure("")
 			h.run("p2pctl setup docker --undo\n" + imitateSnap)
 			const line = `"registry-mirrors": ["http://127.0.0.1:5000"]`
@@ -84,12 +87,13 @@ func TestAHostWhoseDockerIsUnusual(t *testing.T) {
 			h.mustExit(1, proxyOn, "snap")
 			h.run("! p2pctl status | grep '" + bypass + "' && p2pctl setup docker --undo")
 		}},
-		{"Podman's wrapper", func(t *testing.T) {
+		{"podman-docker wrapper", func(t *testing.T) {
 			h.run(imitatePodman)
 			out := h.mustExit(0, join+" --dry-run", "podman would be configured")
 			if strings.Contains(out, "docker would be configured") {
-				t.Errorf("join mistakes the wrapper for Docker:\n%s", out)
+				t.Errorf("p2pctl join detected the podman-docker wrapper as Docker:\n%s", out)
 			}
+
 			h.mustExit(1, "p2pctl setup docker", "p2pctl setup podman")
 			h.run("dpkg --purge pullonce")
 		}},

@@ -30,7 +30,7 @@ const (
 	minioAddress = "127.0.0.1:9000"
 )
 
-// giteaConfig has SERVE_DIRECT, which redirects downloads of blobs and manifests to signed URLs at MinIO.
+// giteaConfig enables SERVE_DIRECT, which redirects blob and manifest downloads to signed MinIO URLs.
 const giteaConfig = `I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true
 [server]
 ROOT_URL = https://` + giteaName + `/
@@ -54,18 +54,18 @@ MINIO_ACCESS_KEY_ID = gitea
 MINIO_SECRET_ACCESS_KEY = storage-secret
 `
 
-// A gitea is a real Gitea that stores images in a real MinIO. Both are behind a reverse proxy, which terminates TLS and
-// records the traffic of other hosts. alice owns the organizations "public" and "private", and mallory is in neither.
+// A gitea is a real Gitea server that stores images in MinIO. A reverse proxy in front of both terminates TLS and
+// records requests from other hosts. User alice owns the organizations "public" and "private"; mallory is in neither.
 type gitea struct {
 	host   *netfarm.Host
-	client *http.Client // its requests are not recorded
+	client *http.Client // requests from this client are not recorded
 
 	mu        sync.Mutex
 	requests  []string
-	sentBytes map[string]int64 // by the last element of the path, which at MinIO is the hex of a digest
+	sentBytes map[string]int64 // keyed by the last URL path element, which for MinIO is the hex digest
 }
 
-// startGitea starts Gitea and MinIO on a new host, which the farm's machines resolve and trust.
+// startGitea starts Gitea and MinIO on a new host, and configures the farm's hosts to resolve and trust them.
 func (f *proxyFarm) startGitea(t *testing.T) *gitea {
 	t.Helper()
 	g := &gitea{host: f.addHost(t, "gitea"), sentBytes: map[string]int64{}}
@@ -94,6 +94,7 @@ func (f *proxyFarm) startGitea(t *testing.T) *gitea {
 		Ready:   func(ctx context.Context) error { return g.run(ctx, "curl -fsS "+giteaAddress+"/api/healthz") },
 	})
 	check(t, err)
+
 	for _, user := range []string{"alice", "mallory"} {
 		check(t, g.run(ctx, fmt.Sprintf("%s admin user create --username %s --email %[2]s@example.com "+
 			"--password secret --must-change-password=false", command, user)))
@@ -110,7 +111,7 @@ func (g *gitea) run(ctx context.Context, script string) error {
 	return err
 }
 
-// startReverseProxy serves both names on port 443, sets g.client, and returns the certificate as PEM.
+// startReverseProxy serves Gitea and MinIO on port 443, sets g.client, and returns the PEM-encoded certificate.
 func (g *gitea) startReverseProxy(t *testing.T) []byte {
 	t.Helper()
 	config, authority, err := hub.SelfSigned(giteaName, minioName)
@@ -118,10 +119,12 @@ func (g *gitea) startReverseProxy(t *testing.T) []byte {
 	address := net.JoinHostPort(g.host.Addr().String(), "443")
 	listener, err := g.host.Listen(t.Context(), "tcp", address)
 	check(t, err)
+
 	backends := map[string]string{giteaName: giteaAddress, minioName: minioAddress}
 	server := &http.Server{TLSConfig: config, Handler: &httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) {
-			r.Out.URL.Scheme, r.Out.URL.Host = "http", backends[r.In.TLS.ServerName]
+			r.Out.URL.Scheme = "http"
+			r.Out.URL.Host = backends[r.In.TLS.ServerName]
 			r.SetXForwarded()
 		},
 		Transport:      g.host.Client().Transport,
@@ -141,12 +144,13 @@ func (g *gitea) startReverseProxy(t *testing.T) []byte {
 	return authority
 }
 
-// record counts the whole body of a response as sent, even if the client then reads only a part.
+// record logs a request and counts its entire response body as sent, even if the client reads only part of it.
 func (g *gitea) record(response *http.Response) error {
 	r := response.Request
 	if r.Header.Get("X-Forwarded-For") == g.host.Addr().String() {
 		return nil
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.requests = append(g.requests, fmt.Sprintf("%s %s%s: %d", r.Method, r.Host, r.URL.Path, response.StatusCode))
@@ -156,7 +160,7 @@ func (g *gitea) record(response *http.Response) error {
 	return nil
 }
 
-// takeRequests returns the requests since the last call.
+// takeRequests returns the requests recorded since the previous call.
 func (g *gitea) takeRequests() []string {
 	g.mu.Lock()
 	defer g.mu.Unlock()

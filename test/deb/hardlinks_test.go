@@ -4,8 +4,8 @@ package deb
 
 import "strings"
 
-// varLibOnDisk puts /var/lib on one real file system, as on most hosts. The kernel cannot mount a file of the machine's
-// own root without a loop device.
+// varLibOnDisk is a script that moves /var/lib to a single disk-backed file system, as on most hosts. Files on the test
+// machine's root file system cannot be mounted without a loop device.
 const varLibOnDisk = `set -e
 systemctl stop docker containerd p2pengine p2pd
 sed -i /p2pengine/d /etc/fstab
@@ -16,14 +16,14 @@ cp -a /var/lib /disk
 mount --bind /disk/lib /var/lib
 systemctl start p2pd containerd docker`
 
-// pullUntilHardLinked pulls an image anew, and prints the node's files that root has taken over and linked.
+// pullUntilHardLinked is a script that pulls an image again and lists the node's root-owned, hard-linked blob files.
 const pullUntilHardLinked = `docker rmi linked >/dev/null 2>&1; docker pull linked >/dev/null &&
 	find /var/lib/p2pd/blobs -type f -user root -perm 444 -links 2`
 
-// p2pengineLog prints the log of the present process.
+// p2pengineLog is a command that prints the log of the running p2pengine process.
 const p2pengineLog = "journalctl --sync; journalctl _PID=$(systemctl show -P MainPID p2pengine)"
 
-// hardLinksUnderSystemd checks that the sandbox of p2pd's unit allows hard links, and that p2pd copes with root's file.
+// hardLinksUnderSystemd checks that p2pd's systemd sandbox allows hard links and that p2pd handles root-owned blobs.
 func (h *host) hardLinksUnderSystemd() {
 	h.run(varLibOnDisk)
 	h.run("p2pctl setup docker --fast-start")
@@ -31,14 +31,16 @@ func (h *host) hardLinksUnderSystemd() {
 		h.t.Log("this kernel cannot mount a file without a loop device:\n" + log)
 		return
 	}
+
 	h.until("/var/lib/p2pd/blobs/", pullUntilHardLinked)
 	blob := strings.TrimSpace(h.run(pullUntilHardLinked))
 
 	h.run("systemctl stop p2pd && rm /var/lib/p2pd/index.db && systemctl start p2pd")
-	h.mustSay("stat -c '%U %h' "+blob, "root 2")
+	h.mustPrint("stat -c '%U %h' "+blob, "root 2")
 	h.until(blob, pullUntilHardLinked)
 
-	// The node finds the damage after its restart, and cannot repair a file of root in place.
+	// The node detects the corruption after a restart. It must replace the file, because it cannot modify a root-owned
+	// file in place.
 	h.run("docker rmi linked && echo rot | dd conv=notrunc of=" + blob + " && systemctl restart p2pd")
 	h.until("stored blob is corrupt", "journalctl -u p2pd")
 	h.until(blob, pullUntilHardLinked)

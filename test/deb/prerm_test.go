@@ -20,20 +20,21 @@ p2pctl() { :; }; docker() { :; }; command() { false; }; timeout() { false; }; sy
 	script, err := os.ReadFile(filepath.Join(root, "packaging/scripts/prerm"))
 	check(t, err)
 	relative := strings.NewReplacer("/etc/", "etc/", "/run/", "run/", "/var/", "var/").Replace(string(script))
+
 	cmd := exec.Command("sh", "-c", mocks+prepare+"\n"+relative, "prerm", "remove")
 	cmd.Dir = t.TempDir()
 	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
 
-func TestPrermKeepsThePortIfUndoNeedsConsent(t *testing.T) {
+func TestPrermAbortsIfUndoFails(t *testing.T) {
 	out, err := runPrerm(t, `touch etc/docker/pullonce-undo.json; p2pctl() { [ "$*" != "setup docker --undo" ]; }`)
 	if err == nil || !strings.Contains(out, "p2pctl setup docker --undo") || strings.Contains(out, "systemctl stop") {
-		t.Errorf("prerm = %v, %q; want a failure that prints the command and stops no service", err, out)
+		t.Errorf("prerm = %v, %q; want it to fail, print the undo command and leave services running", err, out)
 	}
 }
 
-func TestPrermWarnsAboutAManuallyConfiguredMirror(t *testing.T) {
+func TestPrermWarnsAboutManualMirror(t *testing.T) {
 	for config, want := range map[string]bool{
 		`{"registry-mirrors": ["http://127.0.0.1:5000"]}`:                             true,
 		"{\"registry-mirrors\": [\n\"https://corp\",\n\"http://localhost:5001/\"\n]}": true,
@@ -47,18 +48,19 @@ func TestPrermWarnsAboutAManuallyConfiguredMirror(t *testing.T) {
 	}
 }
 
-func TestPrermWarnsThatAPurgeDeletesUndrainedImages(t *testing.T) {
+func TestPrermWarnsIfDrainFails(t *testing.T) {
 	if out, err := runPrerm(t, ""); err != nil || !strings.Contains(out, "a purge deletes") {
 		t.Errorf("prerm = %v, %q; want a warning that a purge deletes the images", err, out)
 	}
 }
 
-// The mirror can come from a dockerd flag, or from a daemon.json that was edited without a restart.
-func TestPrermWarnsAboutAMirrorThatOnlyTheRunningDockerHas(t *testing.T) {
+// A running Docker daemon can use a mirror that daemon.json does not list, if the mirror was set by a dockerd flag or
+// the file was edited without a restart.
+func TestPrermWarnsAboutActiveMirror(t *testing.T) {
 	const local = `docker() { echo '["https://corp/","http://localhost:5000/"]'; };`
 	for prepare, want := range map[string]bool{
 		local: true,
-		local + `systemctl() { [ "$1" = stop ]; }`: false, // A query would start a stopped Docker.
+		local + `systemctl() { [ "$1" = stop ]; }`: false, // Docker is stopped, and querying it would start it.
 		`docker() { echo '["https://corp/"]'; }`:   false,
 		`docker() { false; }`:                      false,
 	} {

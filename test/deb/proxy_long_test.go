@@ -25,114 +25,123 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-const coveredInCI = "TestTheRegistryProxy covers the main path"
+const coveredInCI = "TestProxyLifecycle covers the common case"
 
-// Docker depends on the proxy, so pulls must outlast the loss of either process (P3).
-func TestTheRegistryProxyIsHardToLose(t *testing.T) {
+// Docker sends all pulls through the proxy, so pulls must survive a crash of either the proxy or the node (P3).
+func TestProxyFaultTolerance(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
 	f := newProxyFarm(t, docker29, docker26, docker20)
 	f.join("")
+
 	runSteps(t, f.hosts, []step{
-		{"a setup that cannot prove a pull undoes itself", func(*testing.T) {
+		{"setup rolls back if test pull fails", func(*testing.T) {
 			h := f.hosts[0]
 			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\nUser=root\\n" +
 				"InaccessiblePaths=/etc/p2pd-proxy\\n' >/etc/systemd/system/p2pd-proxy.service.d/test.conf")
-			h.mustSay("! "+proxyOn+" --reload-timeout 1s",
+			h.mustPrint("! "+proxyOn+" --reload-timeout 1s",
 				"a test pull through the proxy failed", "the original files were restored")
 			h.run("test ! -e /etc/p2pd-proxy && docker info >/root/info && ! grep Proxy /root/info")
 			h.run("! systemctl is-active p2pd-proxy.socket && rm -r /etc/systemd/system/p2pd-proxy.service.d")
 		}},
-		{"a proxy that cannot reach the registries is undone too", func(*testing.T) {
+		{"setup rolls back if proxy cannot reach registries", func(*testing.T) {
 			h := f.hosts[0]
 			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\n" +
 				"InaccessiblePaths=/etc/ssl\\n' >/etc/systemd/system/p2pd-proxy.service.d/test.conf")
-			h.mustSay("! "+proxyOn+" --reload-timeout 15s",
+			h.mustPrint("! "+proxyOn+" --reload-timeout 15s",
 				"root can reach docker.io", "the original files were restored")
 			h.run("rm -r /etc/systemd/system/p2pd-proxy.service.d")
 		}},
-		{"setup gives Docker no port of another user", func(t *testing.T) {
+		{"setup fails if proxy port is in use", func(t *testing.T) {
 			taken, err := f.hosts[0].Listen(t.Context(), "tcp", "127.0.0.1:5043")
 			check(t, err)
-			f.hosts[0].mustSay("! "+proxyOn, "the proxy's port is unavailable")
+			f.hosts[0].mustPrint("! "+proxyOn, "the proxy's port is unavailable")
 			check(t, taken.Close())
 		}},
-		{"with live-restore, containers keep running", func(*testing.T) {
+		{"live-restore keeps containers running", func(*testing.T) {
 			h := f.hosts[1]
 			h.run(useRunc)
-			h.run(startContainerd) // a containerd that restarts takes a container without a cgroup for a leaked one
+			// Run containerd separately. If it restarted with Docker, it would treat a container that has no cgroup as
+			// leaked.
+			h.run(startContainerd)
 			h.addProbe(f.registries["docker.io"], "library/probe")
+
 			h.run("docker run --detach --name kept --network host probe")
-			h.mustSay("p2pctl setup docker --proxy --dry-run", "Containers will stop")
+			h.mustPrint("p2pctl setup docker --proxy --dry-run", "Containers will stop")
 			h.run(`echo '{"live-restore": true}' >/etc/docker/daemon.json && systemctl reload docker`)
 			h.until("keep running because", "p2pctl setup docker --proxy --dry-run")
+
 			const pid = "docker inspect -f '{{.State.Running}} {{.State.Pid}}' kept"
 			before := h.run(pid)
-			h.mustSay(proxyOn+" && "+pid, before)
+			h.mustPrint(proxyOn+" && "+pid, before)
 		}},
-		{"private images cross once with Docker 20.10 too", func(t *testing.T) {
+		{"private images are downloaded once on all Docker versions", func(t *testing.T) {
 			for _, h := range f.hosts {
 				h.run(proxyOn)
 				h.logIn("docker.io", "ghcr.io")
 			}
-			f.mustCrossOnce(t, "ghcr.io")
+			f.mustDownloadOnce(t, "ghcr.io")
 		}},
-		{"a blocked image is refused, although its registry has it", func(t *testing.T) {
+		{"blocked image is rejected", func(t *testing.T) {
 			u := f.addPrivate(t, "ghcr.io")
 			f.hosts[0].run("p2pctl image block --reason backdoor " + u.Digest.String())
 			for _, h := range f.hosts {
-				h.mustSay("! docker pull "+u.name, "backdoor")
+				h.mustPrint("! docker pull "+u.name, "backdoor")
 			}
 		}},
-		{"pulls survive kill -9 of the proxy", func(t *testing.T) {
-			f.duringAPull(t, "systemctl kill --signal=KILL p2pd-proxy.service")
+		{"pulls survive proxy crash", func(t *testing.T) {
+			f.runDuringPull(t, "systemctl kill --signal=KILL p2pd-proxy.service")
 		}},
-		{"pulls survive kill -9 of the node", func(t *testing.T) {
-			f.duringAPull(t, "systemctl kill --signal=KILL p2pd")
+		{"pulls survive node crash", func(t *testing.T) {
+			f.runDuringPull(t, "systemctl kill --signal=KILL p2pd")
 		}},
-		{"pulls survive an upgrade, and then the proxy restarts", func(t *testing.T) {
-			f.duringAPull(t, "dpkg -i /packages/pullonce_2_*.deb")
+		{"upgrade restarts proxy without failing pulls", func(t *testing.T) {
+			f.runDuringPull(t, "dpkg -i /packages/pullonce_2_*.deb")
 			for _, h := range f.hosts {
 				h.until("", "test $(readlink /proc/$(systemctl show -P MainPID p2pd-proxy)/exe) = /usr/bin/p2pd")
 			}
 		}},
-		{"pulls survive bad files, and setup mends them", func(t *testing.T) {
-			u, h := f.addPrivate(t, "ghcr.io"), f.hosts[0]
+		{"pulls survive corrupt key and setup repairs it", func(t *testing.T) {
+			u := f.addPrivate(t, "ghcr.io")
+			h := f.hosts[0]
 			h.run("echo bad >/etc/p2pd-proxy/key.pem && systemctl restart p2pd-proxy && docker pull " + u.name)
-			h.mustSay(`! p2pctl doctor --image ""`, "setup docker --proxy")
+			h.mustPrint(`! p2pctl doctor --image ""`, "setup docker --proxy")
 			h.run(proxyOn)
-			f.mustCrossOnce(t, "ghcr.io")
+			f.mustDownloadOnce(t, "ghcr.io")
 		}},
-		{"the proxy works after a reboot", func(t *testing.T) {
+		{"proxy works after reboot", func(t *testing.T) {
 			h := f.hosts[1]
 			h.run("docker rm -f kept && systemctl add-wants multi-user.target docker && touch /run/old-boot && " +
 				"systemd-run --on-active=1 --timer-property=AccuracySec=1ms systemctl reboot")
 			h.until(": 3 members,", "test ! -e /run/old-boot && docker info && { p2pctl status || true; }")
-			f.mustCrossOnce(t, "docker.io")
+			f.mustDownloadOnce(t, "docker.io")
 		}},
 	})
 }
 
-// duringAPull runs a script on each host while its Docker is in the middle of a private layer.
-func (f *proxyFarm) duringAPull(t *testing.T, script string) {
+// runDuringPull runs a script on each host while Docker is downloading a private layer. The pull must still succeed.
+func (f *proxyFarm) runDuringPull(t *testing.T, script string) {
 	for _, h := range f.hosts {
 		u := f.addPrivate(t, "ghcr.io")
 		f.seed++
 		layer := addLargeImage(t, u.registry, u.repo, "1", f.seed, 8<<20).Layers[0]
 		digest := layer.Digest.String()
 		slow := u.registry.MustFault(hub.Fault{Kind: hub.Blob, Ref: digest, Do: hub.Slow, Rate: 400 << 10})
+
 		var pull sync.WaitGroup
 		pull.Go(func() {
 			if _, err := h.machine.Run(h.ctx, "docker pull "+u.name); err != nil {
-				t.Errorf("%s: %v", h.Name(), err)
+				t.Errorf("docker pull on %s: %v", h.Name(), err)
 			}
 		})
+
 		check(t, process.Poll(h.ctx, func(context.Context) error {
 			if sent := u.registry.Stats().Blobs[digest].Bytes; sent < 2<<20 {
-				return fmt.Errorf("the registry has sent %d bytes", sent)
+				return fmt.Errorf("registry sent %d bytes of the layer; want at least 2 MiB", sent)
 			}
 			return nil
 		}))
+
 		_, err := h.machine.Run(h.ctx, script)
 		check(t, u.registry.ClearFault(slow))
 		pull.Wait()
@@ -140,21 +149,22 @@ func (f *proxyFarm) duringAPull(t *testing.T, script string) {
 	}
 }
 
-// A companyProxy wants a password, and records the hosts that it is asked for.
+// A companyProxy is a mock corporate HTTP proxy. It requires a password and records the requested host names.
 type companyProxy struct {
-	url   string
-	asked sync.Map
+	url       string
+	requested sync.Map
 }
 
-// startCompanyProxy starts a proxy that finds hosts in the /etc/hosts of a machine.
+// startCompanyProxy starts a mock corporate proxy that resolves names using the first host's /etc/hosts.
 func (f *proxyFarm) startCompanyProxy(t *testing.T) *companyProxy {
 	at := f.addHost(t, "proxy")
 	listener, err := at.Listen(t.Context(), "tcp", ":3128")
 	check(t, err)
 	p := &companyProxy{url: fmt.Sprintf("http://docker:pass-w0rd@%s:3128", at.Addr())}
+
 	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
 		name, port, _ := net.SplitHostPort(address)
-		p.asked.Store(name, true)
+		p.requested.Store(name, true)
 		found, _ := f.hosts[0].machine.Run(ctx, "getent hosts "+name)
 		ip, _, _ := strings.Cut(found, " ")
 		return at.Dial(ctx, network, net.JoinHostPort(ip, port))
@@ -163,6 +173,7 @@ func (f *proxyFarm) startCompanyProxy(t *testing.T) *companyProxy {
 		Rewrite:   func(*httputil.ProxyRequest) {},
 		Transport: &http.Transport{DialContext: dial},
 	}
+
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		r.Header.Set("Authorization", r.Header.Get("Proxy-Authorization"))
 		if _, password, _ := r.BasicAuth(); password != "pass-w0rd" {
@@ -173,31 +184,37 @@ func (f *proxyFarm) startCompanyProxy(t *testing.T) *companyProxy {
 			plain.ServeHTTP(w, r)
 			return
 		}
+
 		target, err := dial(r.Context(), "tcp", r.Host)
 		if err != nil {
 			w.WriteHeader(http.StatusBadGateway)
 			return
 		}
+
 		client, _, _ := http.NewResponseController(w).Hijack()
 		_, _ = io.WriteString(client, "HTTP/1.1 200 OK\r\n\r\n")
 		go func() { _, _ = io.Copy(target, client); _ = target.Close() }()
 		_, _ = io.Copy(client, target)
 		_ = client.Close()
 	})}
+
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(func() { _ = server.Close() })
 	return p
 }
 
-// addUntrusted starts a registry on one port that the machines resolve, but do not trust. Without TLS, it has port 80.
+// addUntrusted starts a registry that the hosts can resolve but do not trust. It listens on port 443, or on port 80 if
+// cfg.TLS is nil.
 func (f *proxyFarm) addUntrusted(t *testing.T, name string, cfg hub.Config) {
 	f.seed++
 	at := f.addHost(t, fmt.Sprint(name[:4], f.seed))
-	address, scheme := netip.AddrPortFrom(at.Addr(), 443), "https://"
+	address := netip.AddrPortFrom(at.Addr(), 443)
+	scheme := "https://"
 	if cfg.TLS == nil {
 		address = netip.AddrPortFrom(at.Addr(), 80)
 		scheme = "http://"
 	}
+
 	listener, err := at.Listen(t.Context(), "tcp", address.String())
 	check(t, err)
 	cfg.RegistryListener = listener
@@ -206,14 +223,15 @@ func (f *proxyFarm) addUntrusted(t *testing.T, name string, cfg hub.Config) {
 	cfg.RegistryURL = scheme + name
 	cfg.AuthURL = scheme + name
 	cfg.CDNURL = scheme + name
+
 	f.registries[name], err = hub.Start(cfg)
 	check(t, err)
 	t.Cleanup(func() { _ = f.registries[name].Close() })
 	f.each(fmt.Sprintf("echo %s %s >>/etc/hosts", at.Addr(), name))
 }
 
-// addCompanyRegistries adds a registry with a CA of its own, one that also wants a client certificate, one without TLS,
-// and one that takes passwords in place of tokens.
+// addCompanyRegistries adds four registries, which use basic authentication, plain HTTP, a private CA and mutual TLS
+// respectively.
 func (f *proxyFarm) addCompanyRegistries(t *testing.T) {
 	const ecr = "1234.dkr.ecr.example"
 	basic := newAccounts()
@@ -224,23 +242,25 @@ func (f *proxyFarm) addCompanyRegistries(t *testing.T) {
 	f.addWithOwnCA(t, "mutual.corp")
 }
 
-// addWithOwnCA starts a registry, and writes its CA for Docker and for the node.
+// addWithOwnCA starts a registry with a private CA and installs the CA certificate for Docker and the node.
 func (f *proxyFarm) addWithOwnCA(t *testing.T, name string) {
 	config, ca, err := hub.SelfSigned(name)
 	check(t, err)
 	dir := "/etc/docker/certs.d/" + name
 	f.each(fmt.Sprintf("mkdir -p %s && echo '%s' | tee %[1]s/ca.crt >/etc/p2pd/%[3]s.crt", dir, ca, name))
+
 	if name == "mutual.corp" {
 		config.ClientAuth = tls.RequireAnyClientCert
 		f.each("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=docker -keyout " +
 			dir + "/client.key -out " + dir + "/client.cert")
 	}
+
 	cfg := newAccounts()
 	cfg.TLS = config
 	f.addUntrusted(t, name, cfg)
 }
 
-func TestTheRegistryProxyKeepsTheSettingsOfACompany(t *testing.T) {
+func TestProxyPreservesCorporateSettings(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
 	f := newProxyFarm(t, docker29, docker26)
@@ -249,8 +269,9 @@ func TestTheRegistryProxyKeepsTheSettingsOfACompany(t *testing.T) {
 	f.join("upstreams: {1234.dkr.ecr.example: {}, harbor.corp: {ca_file: /etc/p2pd/harbor.corp.crt}, " +
 		"mutual.corp: {}, plain.corp: {url: 'http://plain.corp'}}")
 
-	// One host has the proxy in daemon.json, and one in its unit.
-	const insecure, noProxy = `"insecure-registries": ["plain.corp"]`, ".corp,.internal"
+	// The first host configures the corporate proxy in daemon.json, and the second in Docker's systemd unit.
+	const insecure = `"insecure-registries": ["plain.corp"]`
+	const noProxy = ".corp,.internal"
 	proxies := fmt.Sprintf(`"proxies": {"http-proxy": %q, "https-proxy": %[1]q, "no-proxy": %q}`, company.url, noProxy)
 	f.hosts[0].write("/etc/docker/daemon.json", "{"+insecure+", "+proxies+"}")
 	f.hosts[1].write("/etc/docker/daemon.json", "{"+insecure+"}")
@@ -261,32 +282,32 @@ func TestTheRegistryProxyKeepsTheSettingsOfACompany(t *testing.T) {
 	f.each("systemctl daemon-reload && systemctl restart docker")
 
 	runSteps(t, f.hosts, []step{
-		{"setup names the registries that it tunnels, and hides the password", func(t *testing.T) {
+		{"setup reports tunneled registries and hides password", func(t *testing.T) {
 			for _, h := range f.hosts {
 				out := h.run(proxyOn + " 2>&1")
 				systemtest.Notef(t, "%s", out)
 				if strings.Contains(out, "pass-w0rd") {
-					t.Errorf("setup prints the password:\n%s", out)
+					t.Errorf("p2pctl setup leaked the proxy password:\n%s", out)
 				}
-				h.mustSay(proxyOn, "0 files changed", "client certificate", "insecure-registries")
+				h.mustPrint(proxyOn, "0 files changed", "client certificate", "insecure-registries")
 				h.logIn("docker.io", "1234.dkr.ecr.example", "harbor.corp", "mutual.corp")
 			}
 		}},
-		{"private images cross once, with a password or a CA of their own", func(t *testing.T) {
+		{"private images are downloaded once", func(t *testing.T) {
 			for _, registry := range []string{"docker.io", "1234.dkr.ecr.example", "harbor.corp"} {
-				f.mustCrossOnce(t, registry)
+				f.mustDownloadOnce(t, registry)
 			}
 		}},
 		{"pulls and pushes work with all registries", func(t *testing.T) {
 			for registry := range f.registries {
 				u := f.addPublic(t, registry)
 				f.each("docker pull " + u.name)
-				if registry != "ghcr.io" { // nobody has logged in there
+				if registry != "ghcr.io" { // the hosts are not logged in to ghcr.io
 					f.each(fmt.Sprintf("docker tag %s %s/new:1 && docker push %[2]s/new:1", u.name, registry+"/team"))
 				}
 			}
 		}},
-		{"the company's proxy gets what it got before", func(t *testing.T) {
+		{"corporate proxy is used except for NO_PROXY hosts", func(t *testing.T) {
 			for name, want := range map[string]bool{
 				"registry-1.docker.io": true,
 				"auth.docker.io":       true,
@@ -295,27 +316,27 @@ func TestTheRegistryProxyKeepsTheSettingsOfACompany(t *testing.T) {
 				"plain.corp":           false,
 				"farm.internal":        false,
 			} {
-				if _, asked := company.asked.Load(name); asked != want {
-					t.Errorf("the company's proxy was asked for %s: %v; want %v", name, asked, want)
+				if _, requested := company.requested.Load(name); requested != want {
+					t.Errorf("corporate proxy received a request for %s = %v; want %v", name, requested, want)
 				}
 			}
 		}},
-		{"a new password of the company's proxy needs no restart of Docker", func(*testing.T) {
+		{"proxy password change does not restart Docker", func(*testing.T) {
 			h := f.hosts[1]
 			before := h.run(dockerPID)
 			h.run("sed -i s/pass-w0rd/wrong/g " + unit + " && systemctl daemon-reload && p2pctl setup docker --proxy")
-			h.mustSay("! docker login -u alice -p secret && test $("+dockerPID+") = "+before, "502")
+			h.mustPrint("! docker login -u alice -p secret && test $("+dockerPID+") = "+before, "502")
 		}},
-		{"the undo gives Docker its settings back", func(*testing.T) {
+		{"undo restores Docker settings", func(*testing.T) {
 			h := f.hosts[0]
-			h.mustSay(proxyOn+" --undo >/dev/null && docker info", ":3128", noProxy)
+			h.mustPrint(proxyOn+" --undo >/dev/null && docker info", ":3128", noProxy)
 			h.logIn("ghcr.io")
 		}},
 	})
 }
 
-// The test follows docs/docker-swarm.md.
-func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
+// This test runs the commands in docs/docker-swarm.md, and then checks Compose, pinning and fast start with the proxy.
+func TestProxyWithSwarmComposeAndFastStart(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
 	compose, err := os.ReadFile(systemtest.Tool("compose/bin/docker-compose"))
@@ -323,41 +344,46 @@ func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 	f := newProxyFarm(t, docker29, docker29, docker26)
 	f.join("upstreams: {ghcr.io: {tag_ttl: 1s}}")
 	manager := f.hosts[0]
+
 	for _, h := range f.hosts {
 		check(t, os.WriteFile(filepath.Join(h.Dir(), "disk/docker-compose"), compose, 0o755))
 		h.run(useRunc)
 		h.run(`echo '{"features": {"time-namespaces": false}}' >/etc/docker/daemon.json && systemctl restart docker`)
 	}
+
 	page := docpage.Read(t, filepath.Join(root, "docs/docker-swarm.md"))
 	runSteps(t, f.hosts, []step{
-		{"the nodes of a running Swarm get the proxy one by one", func(*testing.T) {
+		{"rolling proxy setup in running Swarm", func(*testing.T) {
 			manager.run("docker swarm init --advertise-addr " + manager.Addr().String())
 			token := strings.TrimSpace(manager.run("docker swarm join-token -q worker"))
 			for _, h := range f.hosts[1:] {
 				h.run(fmt.Sprintf("docker swarm join --token %s %s", token, manager.Addr()))
 			}
+
 			drain := page.Next("drain")
 			setup := page.Next("--proxy")
 			activate := page.Next("active")
 			for _, h := range f.hosts {
 				manager.until("", strings.ReplaceAll(drain, "NODE", h.Name()))
-				h.mustSay(strings.TrimSpace(setup)+" --yes", "Drain this node first")
+				h.mustPrint(strings.TrimSpace(setup)+" --yes", "Drain this node first")
 				manager.until("", strings.ReplaceAll(activate, "NODE", h.Name()))
 			}
 			manager.logIn("ghcr.io")
 		}},
-		{"the private image of a stack crosses once", func(t *testing.T) {
+		{"private stack image is downloaded once", func(t *testing.T) {
 			registry := f.registries["ghcr.io"]
 			manager.addProbe(registry, "team/web")
 			registry.SetReaders("team/web", "alice")
 			registry.Reset()
+
 			manager.write("/root/stack.yaml", "services: {web: {image: ghcr.io/team/web, networks: [host], "+
 				"deploy: {mode: global}}}\nnetworks: {host: {external: true, name: host}}\nversion: '3.8'")
-			manager.run(follow(page.Next("stack deploy")))
+			manager.run(inHome(page.Next("stack deploy")))
 			page.Done()
 			for _, h := range f.hosts {
 				h.until("ghcr.io/team/web", "docker ps")
 			}
+
 			for digest, blob := range registry.Stats().Blobs {
 				if blob.Gets > 1+blob.Ranges {
 					t.Errorf("the registry sent %s %d times; want once", digest, blob.Gets)
@@ -365,7 +391,7 @@ func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 			}
 			manager.run("docker stack rm web")
 		}},
-		{"the private image of a Compose file crosses once", func(t *testing.T) {
+		{"private Compose image is downloaded once", func(t *testing.T) {
 			u := f.addPrivate(t, "ghcr.io")
 			for _, h := range f.hosts {
 				h.logIn("ghcr.io")
@@ -373,19 +399,21 @@ func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 				h.run("cd /root && /disk/docker-compose pull")
 				h.run("p2pctl pulls | grep " + u.repo + " >/root/pulls && ! grep refused /root/pulls")
 			}
-			u.mustHaveCrossed(t, 1)
+			u.checkDownloads(t, 1)
 		}},
-		{"with the farm's credentials, a private tag can be pinned", func(t *testing.T) {
+		{"farm credentials allow pinning private tag", func(t *testing.T) {
 			f.each("echo secret >/etc/p2pd/password && sed -i 's|tag_ttl: 1s|&, username: alice, " +
 				"password_file: /etc/p2pd/password|' /etc/p2pd/p2pd.yaml && systemctl restart p2pd")
+
 			u := f.addPrivate(t, "ghcr.io")
 			manager.until("is pinned", "p2pctl pin "+u.name)
 			addImage(t, u.registry, u.repo, "1", 1000)
+
 			for _, h := range f.hosts {
-				h.mustBeClosed(u)
-				h.mustSay("docker pull "+u.name, u.Digest.String())
+				h.mustDenyUnauthorized(u)
+				h.mustPrint("docker pull "+u.name, u.Digest.String())
 			}
-			manager.mustSay("docker service create --detach --with-registry-auth --name pinned --replicas 0 "+u.name+
+			manager.mustPrint("docker service create --detach --with-registry-auth --name pinned --replicas 0 "+u.name+
 				" && docker service inspect pinned", u.Digest.String())
 		}},
 		{"fast start mounts a private image", func(*testing.T) {
@@ -394,6 +422,7 @@ func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 			h.run(startContainerd)
 			h.run(useDisk)
 			h.run("p2pctl setup docker --fast-start")
+
 			probe := h.addProbe(f.registries["ghcr.io"], "team/fast")
 			f.registries["ghcr.io"].SetReaders("team/fast", "alice")
 			h.until("erofs", "docker rmi --force ghcr.io/team/fast; docker pull ghcr.io/team/fast && "+

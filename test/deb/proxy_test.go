@@ -15,8 +15,8 @@ import (
 
 const proxyOn = "p2pctl setup docker --proxy --yes"
 
-// The scripts install a Docker for runDocker. Docker 29 has the containerd image store by default, and the others have
-// the classic store.
+// Each of these scripts installs a Docker version for runDocker to start. Docker 29 defaults to the containerd image
+// store, and the older versions default to the classic store.
 const (
 	docker29 = "ln -s /docker-29/* /usr/bin"
 	docker26 = "ln -s /docker-26/* /usr/bin"
@@ -25,7 +25,8 @@ ln -s /docker-26/docker /usr/bin
 echo /host-usr/lib/$(uname -m)-linux-gnu >/etc/ld.so.conf.d/zz.conf && ldconfig`
 )
 
-// runDocker starts the installed Docker as a service, without a daemon.json. Its data is on a real file system.
+// runDocker is a script that starts the installed Docker as a service, with its data on a disk-backed file system. It
+// does not create daemon.json.
 const runDocker = `set -e
 ln -s true /usr/bin/runc
 ln -s env /usr/bin/sudo
@@ -42,12 +43,12 @@ Delegate=yes
 END
 systemctl start docker || { journalctl -u docker --no-pager >&2; exit 1; }`
 
-// A proxyFarm is a farm of Docker hosts with the package. The first is its server. The farm has no credentials. root is
-// logged in to Docker Hub and ghcr.io as alice, who may read the private images. mallory may not.
+// A proxyFarm is a farm of Docker hosts with the package installed. The first host is the server. The nodes have no
+// registry credentials. The mock registries have two users: alice can read private images, and mallory cannot.
 type proxyFarm struct {
 	hosts      []*host
-	registries map[string]*hub.Hub // by name, such as docker.io
-	// registryHosts has the hosts of the registries that the machines trust.
+	registries map[string]*hub.Hub // keyed by registry name, such as docker.io
+	// registryHosts maps each trusted registry's name to the host that runs it.
 	registryHosts map[string]*netfarm.Host
 	seed          uint64
 }
@@ -56,20 +57,22 @@ func newAccounts() hub.Config {
 	return hub.Config{Users: map[string]string{"alice": "secret", "mallory": "secret"}}
 }
 
-// newProxyFarm boots a host for each of the scripts that install Docker. Their nodes do not run yet.
-func newProxyFarm(t *testing.T, dockers ...string) *proxyFarm {
+// newProxyFarm boots one host for each Docker installation script. It does not start the nodes.
+func newProxyFarm(t *testing.T, installScripts ...string) *proxyFarm {
 	t.Helper()
-	names := make([]string, len(dockers))
-	for i := range dockers {
+	names := make([]string, len(installScripts))
+	for i := range installScripts {
 		names[i] = fmt.Sprint("host", i+1)
 	}
+
 	f := &proxyFarm{hosts: newHosts(t, names...), registries: map[string]*hub.Hub{}}
 	f.registryHosts = map[string]*netfarm.Host{}
 	f.addRegistry(t, "docker.io", newAccounts(), netfarm.DockerHub())
 	f.addRegistry(t, "ghcr.io", newAccounts(), netfarm.OneName("ghcr.io"))
+
 	for i, h := range f.hosts {
 		h.run("echo " + h.Name() + " >/etc/hostname && hostname --file /etc/hostname")
-		h.run(dockers[i] + "\n" + runDocker)
+		h.run(installScripts[i] + "\n" + runDocker)
 		h.run("dpkg -i /packages/pullonce_1_*.deb")
 	}
 	return f
@@ -88,10 +91,11 @@ func (f *proxyFarm) addRegistry(t *testing.T, name string, cfg hub.Config, names
 	f.registries[name] = startRegistry(t, f.registryHosts[name], cfg, names, f.hosts)
 }
 
-// join starts the nodes, with further lines in their configuration.
+// join starts the nodes with config appended to their configuration files, and waits until they form a farm.
 func (f *proxyFarm) join(config string) {
 	server := f.hosts[0]
 	server.run("p2pctl init --dir /root/tokens")
+
 	for _, h := range f.hosts {
 		role := "agent"
 		if h == server {
@@ -102,13 +106,14 @@ func (f *proxyFarm) join(config string) {
 			"join: [%s]\ntrust: {token_file: /etc/p2pd/token}\ncatalog: {expect: 1}\n%s", server.Addr(), config))
 		h.run("systemctl enable --now p2pd")
 	}
+
 	for _, h := range f.hosts {
 		h.until("", "curl -f http://127.0.0.1:5080/readyz")
 		h.until(fmt.Sprintf(": %d member", len(f.hosts)), "p2pctl status || true")
 	}
 }
 
-// logIn logs in to registries as alice, and as mallory for docker --config /root/mallory.
+// logIn logs Docker in to each registry as alice. It also logs in as mallory, using the directory /root/mallory.
 func (h *host) logIn(registries ...string) {
 	h.t.Helper()
 	for _, name := range registries {
@@ -117,15 +122,15 @@ func (h *host) logIn(registries ...string) {
 	}
 }
 
-// An upload is an image that a registry has.
+// An upload is a test image stored in a mock registry.
 type upload struct {
 	*images.Image
-	name     string // as Docker takes it
+	name     string // full image reference, as passed to docker pull
 	repo     string
 	registry *hub.Hub
 }
 
-// addPublic adds a new image to a registry, in a repository of its own.
+// addPublic adds a new public image to a new repository in the given registry.
 func (f *proxyFarm) addPublic(t *testing.T, registry string) upload {
 	t.Helper()
 	f.seed++
@@ -141,16 +146,17 @@ func (f *proxyFarm) addPrivate(t *testing.T, registry string) upload {
 	return u
 }
 
-func (u upload) mustHaveCrossed(t *testing.T, times int) {
+func (u upload) checkDownloads(t *testing.T, times int) {
 	t.Helper()
 	layer := u.Layers[0]
 	if got := u.registry.Stats().Blobs[layer.Digest.String()].Bytes; got != int64(times)*layer.Size {
-		t.Errorf("%s: the registry sent %d bytes of the layer; want %d times %d", u.name, got, times, layer.Size)
+		t.Errorf("%s: registry sent %d bytes of the layer; want %d downloads of %d bytes",
+			u.name, got, times, layer.Size)
 	}
 }
 
-// mustBeClosed checks that clients without rights get the image neither by its tag nor by its digest.
-func (h *host) mustBeClosed(u upload) {
+// mustDenyUnauthorized checks that unauthorized and anonymous clients cannot pull the image by tag or by digest.
+func (h *host) mustDenyUnauthorized(u upload) {
 	h.t.Helper()
 	for _, config := range []string{"/root/mallory", "/root/empty"} {
 		for _, name := range []string{u.name, strings.TrimSuffix(u.name, ":1") + "@" + u.Digest.String()} {
@@ -159,18 +165,18 @@ func (h *host) mustBeClosed(u upload) {
 	}
 }
 
-// mustCrossOnce lets each host be the first to pull a private image. All others then get it from the farm, but only
-// with rights.
-func (f *proxyFarm) mustCrossOnce(t *testing.T, registry string) {
+// mustDownloadOnce checks that a private image is downloaded from the registry only once, regardless of which host
+// pulls it first. It also checks that only authorized clients can pull the cached image.
+func (f *proxyFarm) mustDownloadOnce(t *testing.T, registry string) {
 	t.Helper()
 	for _, first := range f.hosts {
 		u := f.addPrivate(t, registry)
 		first.run("docker pull " + u.name + " && docker rmi " + u.name)
 		for _, h := range f.hosts {
-			h.mustBeClosed(u)
+			h.mustDenyUnauthorized(u)
 			h.run("docker pull " + u.name)
 		}
-		u.mustHaveCrossed(t, 1)
+		u.checkDownloads(t, 1)
 	}
 }
 
@@ -183,106 +189,113 @@ func (f *proxyFarm) each(script string) {
 
 const dockerPID = "systemctl show -P MainPID docker"
 
-// With the proxy, private images cross the internet once on both image stores, and only for clients with rights (P1,
-// P6). Pulls do not depend on the node (P3).
-func TestTheRegistryProxy(t *testing.T) {
+// With the registry proxy, private images are downloaded once and served only to authorized clients, with either Docker
+// image store (P1, P6). Pulls succeed even if the node is down (P3).
+func TestProxyLifecycle(t *testing.T) {
 	t.Parallel()
 	f := newProxyFarm(t, docker29, docker26)
 	f.join("")
-	f.hosts[0].mustSay("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
+	f.hosts[0].mustPrint("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
+
 	runSteps(t, f.hosts, []step{
-		{"setup asks first, and restarts Docker once", f.setupAsksFirst},
-		{"the farm's own name works", func(t *testing.T) {
+		{"setup requires confirmation and restarts Docker once", f.testSetupConfirmation},
+		{"anonymous push and pull with farm.internal", func(t *testing.T) {
 			f.pushAndPullHosted(t)
-			f.hosts[0].run("echo a-long-password | p2pctl user add alice") // an idle agent learns of it within a minute
+			// Add the user well before it is needed, because an idle agent can take a minute to see the change.
+			f.hosts[0].run("echo a-long-password | p2pctl user add alice")
 		}},
-		{"private images cross once, and stay closed without rights", func(t *testing.T) {
-			f.mustCrossOnce(t, "docker.io")
-			f.mustCrossOnce(t, "ghcr.io")
+		{"private images are downloaded once and require authorization", func(t *testing.T) {
+			f.mustDownloadOnce(t, "docker.io")
+			f.mustDownloadOnce(t, "ghcr.io")
 		}},
-		{"a public image of another registry crosses once", func(t *testing.T) {
+		{"public ghcr.io image is downloaded once", func(t *testing.T) {
 			u := f.addPublic(t, "ghcr.io")
 			f.each("docker --config /root/empty pull " + u.name)
-			u.mustHaveCrossed(t, 1)
+			u.checkDownloads(t, 1)
 		}},
-		{"the private base of a build crosses once", func(t *testing.T) {
+		{"private base image is downloaded once", func(t *testing.T) {
 			u := f.addPrivate(t, "ghcr.io")
 			f.each("cd /root/empty && printf 'FROM " + u.name + "\\nCOPY . /x' | docker buildx build -t built -f - .")
-			u.mustHaveCrossed(t, 1)
+			u.checkDownloads(t, 1)
 		}},
-		{"a push moves a pinned tag back at the registry", f.pushesReachTheRegistry},
-		{"cached images outlast the registry, and logins do not", func(t *testing.T) {
+		{"push of pinned tag reaches registry", f.testPushReachesRegistry},
+		{"registry outage allows cached pulls but not login", func(t *testing.T) {
 			u := f.addPublic(t, "ghcr.io")
 			f.hosts[0].run("p2pctl warm --pin " + u.name)
 			f.each("docker pull " + u.name + " && docker rmi " + u.name)
+
 			down := u.registry.MustFault(hub.Fault{Do: hub.Down})
 			f.each("docker pull " + u.name + " && ! docker login -u alice -p wrong ghcr.io")
 			check(t, u.registry.ClearFault(down))
 		}},
-		{"pulls go to the registry while the node is down", func(t *testing.T) {
+		{"pulls fall back to registry while node is down", func(t *testing.T) {
 			u := f.addPrivate(t, "docker.io")
 			f.each("systemctl stop p2pd && docker pull " + u.name + " && systemctl start p2pd")
-			u.mustHaveCrossed(t, len(f.hosts))
+			u.checkDownloads(t, len(f.hosts))
 		}},
-		{"the proxy serves only root, and hides its key", func(*testing.T) {
-			const get, nobody = "curl -sS -x 127.0.0.1:5043 https://auth.docker.io:444/", "setpriv --reuid 65534 " +
-				"--regid 65534 --clear-groups "
+		{"only root can use proxy or read its key", func(*testing.T) {
+			const get = "curl -sS -x 127.0.0.1:5043 https://auth.docker.io:444/"
+			const nobody = "setpriv --reuid 65534 " + "--regid 65534 --clear-groups "
 			f.hosts[0].run(get + " && ! " + nobody + get + " && ! " + nobody + "cat /etc/p2pd-proxy/key.pem")
 			f.hosts[0].run("systemd-analyze security --threshold=20 p2pd-proxy.service")
 		}},
-		{"the farm's own name works after a login", func(t *testing.T) {
+		{"authenticated push and pull with farm.internal", func(t *testing.T) {
 			for _, h := range f.hosts {
 				h.until("", "! docker login -u alice -p wrong farm.internal")
 				h.until("", "docker login -u alice -p a-long-password farm.internal")
 			}
 			f.pushAndPullHosted(t)
 		}},
-		{"the package stays until the proxy is off", f.undoRestoresDocker},
-		{"setup leaves a registry alone that only Docker's proxy reaches", f.setupWantsTheEnginesProxy},
+		{"package removal requires disabling proxy", f.testUndoRestoresDocker},
+		{"setup skips registry that node cannot reach without HTTPS_PROXY", f.testSetupNeedsHTTPSProxy},
 	})
 }
 
-func (f *proxyFarm) setupAsksFirst(t *testing.T) {
+func (f *proxyFarm) testSetupConfirmation(t *testing.T) {
 	for _, h := range f.hosts {
 		before := h.run(dockerPID)
-		h.mustSay("! p2pctl setup docker --proxy", "Docker will restart", "--yes")
+		h.mustPrint("! p2pctl setup docker --proxy", "Docker will restart", "--yes")
 		if out := h.run("p2pctl setup docker --proxy --dry-run"); !strings.Contains(out, "KEY-----\n+-----END") {
-			t.Errorf("setup prints the key:\n%s", out)
+			t.Errorf("p2pctl setup --dry-run did not redact the private key:\n%s", out)
 		}
 		h.run("test ! -e /etc/p2pd-proxy && test ! -e /etc/docker/daemon.json && test $(" + dockerPID + ") = " + before)
 
 		out := h.run(proxyOn)
 		systemtest.Notef(t, "%s", out)
-		h.mustSay("journalctl -u docker | grep -c 'Started docker'", "2")
+		h.mustPrint("journalctl -u docker | grep -c 'Started docker'", "2")
+
 		before = h.run(dockerPID)
-		h.mustSay("p2pctl setup docker --proxy && p2pctl setup docker", "0 files changed")
+		h.mustPrint("p2pctl setup docker --proxy && p2pctl setup docker", "0 files changed")
 		h.run("test $(" + dockerPID + ") = " + before)
+
 		h.run(`p2pctl doctor --image "" | grep 'ghcr.io.*all pulls use the farm'`)
 		h.run("! docker login -u alice -p wrong ghcr.io")
 		h.logIn("docker.io", "ghcr.io")
 	}
 }
 
-// If the node responded to the HEAD of this push, Docker would report success without pushing.
-func (f *proxyFarm) pushesReachTheRegistry(t *testing.T) {
+// testPushReachesRegistry pushes a pinned image after its tag has changed upstream. If the node answered the push's
+// HEAD request from its cache, Docker would report success without updating the tag.
+func (f *proxyFarm) testPushReachesRegistry(t *testing.T) {
 	for _, h := range f.hosts {
 		old := f.addPublic(t, "ghcr.io")
 		pushed := h.run("docker pull -q " + old.name + " && docker push " + old.name + " | grep -o 'sha256:[0-9a-f]*'")
 		f.hosts[0].run("p2pctl pin " + old.name)
+
 		f.seed++
 		addImage(t, old.registry, old.repo, "1", f.seed)
 		h.run("docker rmi " + old.name)
-		h.mustSay("docker pull "+old.name, old.Digest.String())
+		h.mustPrint("docker pull "+old.name, old.Digest.String())
 
 		h.run("docker push " + old.name)
 		token := h.run(fmt.Sprintf(`curl -fsS 'https://ghcr.io:444/token?service=registry.docker.io&`+
 			`scope=repository:%s:pull' | sed 's/.*"token":"\([^"]*\)".*/\1/'`, old.repo))
-		h.mustSay(fmt.Sprintf("curl -fsSI -H 'Authorization: Bearer %s' https://ghcr.io/v2/%s/manifests/1",
+		h.mustPrint(fmt.Sprintf("curl -fsSI -H 'Authorization: Bearer %s' https://ghcr.io/v2/%s/manifests/1",
 			strings.TrimSpace(token), old.repo), strings.Fields(pushed)[1])
 	}
 }
 
-// pushAndPullHosted lets each host push an image to the farm, and all hosts pull it.
+// pushAndPullHosted pushes an image to the farm from each host and pulls it on all hosts.
 func (f *proxyFarm) pushAndPullHosted(t *testing.T) {
 	for _, pusher := range f.hosts {
 		u := f.addPublic(t, "docker.io")
@@ -293,15 +306,17 @@ func (f *proxyFarm) pushAndPullHosted(t *testing.T) {
 	}
 }
 
-func (f *proxyFarm) undoRestoresDocker(t *testing.T) {
+func (f *proxyFarm) testUndoRestoresDocker(t *testing.T) {
 	u := f.addPrivate(t, "ghcr.io")
 	for _, h := range f.hosts {
-		h.mustSay("! dpkg -r pullonce", "Docker still uses the registry proxy")
-		h.mustSay("! p2pctl setup docker --undo", "--proxy --undo")
-		h.mustSay("! p2pctl setup docker --proxy --undo", "--yes")
+		h.mustPrint("! dpkg -r pullonce", "Docker still uses the registry proxy")
+		h.mustPrint("! p2pctl setup docker --undo", "--proxy --undo")
+		h.mustPrint("! p2pctl setup docker --proxy --undo", "--yes")
+
 		h.run(proxyOn + " --undo && docker pull " + u.name + " && ! docker info | grep Proxy")
 		h.run("test ! -e /etc/p2pd-proxy && ! systemctl is-active p2pd-proxy.socket p2pd-proxy.service")
-		h.mustSay("p2pctl setup docker --proxy --undo", "0 files changed")
+		h.mustPrint("p2pctl setup docker --proxy --undo", "0 files changed")
 	}
+
 	f.hosts[1].run("dpkg -r pullonce")
 }

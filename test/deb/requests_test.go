@@ -13,29 +13,31 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// Docker's containerd image store tries the mirror first for each blob, and never gives it a login. These futile
-// attempts must cost the registry few requests.
-func TestAPrivatePullOfDocker29CostsFewRequests(t *testing.T) {
+// With the containerd image store, Docker first requests each blob from the mirror, without credentials. For a private
+// image these attempts always fail, so they must cause only a few additional upstream requests.
+func TestPrivatePullRequestCount(t *testing.T) {
 	t.Parallel()
 	f := newProxyFarm(t, docker29)
-	// The default realm has another port than the stand-in. Docker would get no token, and give up the mirror at once.
+	// The mock token service uses a non-default port. Without auth_realm, Docker would fail to get a token and
+	// immediately stop using the mirror.
 	f.join(`upstreams: {docker.io: {auth_realm: "https://auth.docker.io:444/token", auth_service: registry.docker.io}}`)
 	h := f.hosts[0]
 	h.logIn("docker.io")
 	direct := f.countPrivatePull(t, 2)
 
-	t.Run("after a plain setup", func(t *testing.T) {
+	t.Run("mirror", func(t *testing.T) {
 		h.t = t
 		h.run("p2pctl setup docker")
 		if got := f.countPrivatePull(t, 8); got > 55 {
-			t.Errorf("a pull of eight layers cost %d requests; want at most 55", got)
+			t.Errorf("pulling 8 layers made %d upstream requests; want at most 55", got)
 		}
 	})
-	t.Run("with the proxy", func(t *testing.T) {
+
+	t.Run("proxy", func(t *testing.T) {
 		h.t = t
 		h.run(proxyOn)
 		if got := f.countPrivatePull(t, 2); got > direct+40 {
-			t.Errorf("a pull of two layers cost %d requests, and %d without a node; want at most 40 more", got, direct)
+			t.Errorf("pulling 2 layers made %d requests with a node and %d without; want at most 40 extra", got, direct)
 		}
 	})
 }
@@ -50,7 +52,8 @@ func (f *proxyFarm) countPrivatePull(t *testing.T, layers int) int64 {
 	check(t, image.AddTo(registry, repo, "1"))
 	registry.SetReaders(repo, "alice")
 
-	// The delay makes the pull outlast tag_ttl, as a real one does. It applies to all requests, so Faulted counts them.
+	// The delay makes the pull take longer than tag_ttl, as a real pull would. Every request is delayed, so
+	// stats.Faulted is the total number of requests.
 	registry.Reset()
 	delay := registry.MustFault(hub.Fault{Do: hub.Delay, Wait: 150 * time.Millisecond})
 	f.hosts[0].run("docker pull " + repo + ":1")

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// reportDocker291 makes a real Docker report version 29.1.3 and one container, and makes every reload fail.
+// reportDocker291 is a script that makes Docker report version 29.1.3 and one container, and makes every reload fail.
 const reportDocker291 = `set -e
 rm /usr/bin/docker
 cat >/usr/bin/docker <<'END'
@@ -25,7 +25,9 @@ chmod +x /usr/bin/docker
 sed -i /ExecReload/d /etc/systemd/system/docker.service
 systemctl daemon-reload`
 
-func TestDockerWithTheReloadBugRestartsOnlyWithConsent(t *testing.T) {
+// Docker 29.1.3 has a reload bug, so changing its mirror requires a restart. If Docker has containers, p2pctl must not
+// restart it without --yes.
+func TestDockerRestartRequiresConfirmation(t *testing.T) {
 	systemtest.OnlyLong(t, "unit tests cover the restart and the removal script")
 	t.Parallel()
 	f := newProxyFarm(t, docker26)
@@ -35,14 +37,14 @@ func TestDockerWithTheReloadBugRestartsOnlyWithConsent(t *testing.T) {
 
 	h.mustFailWith("add --yes", "p2pctl setup docker --proxy")
 	h.run("p2pctl setup docker --proxy --yes")
-	h.run("rm /etc/docker/daemon.json") // Only the mirror needs a restart now.
+	h.run("rm /etc/docker/daemon.json") // Setup must now restart Docker only to restore the mirror setting.
 	h.mustFailWith("add --yes", "p2pctl setup docker --proxy")
 	h.run("p2pctl setup docker --proxy --undo --yes")
 
 	join := "p2pctl join " + h.Addr().String() + " --server --expect 1 --token-file /root/tokens/server.token"
 	h.mustFailWith("add --yes", join)
 	h.run("test ! -e /etc/docker/daemon.json && " + join + " --yes")
-	h.mustSay("p2pctl setup docker", "0 files changed")
+	h.mustPrint("p2pctl setup docker", "0 files changed")
 
 	h.mustFailWith("p2pctl setup docker --undo", "dpkg --purge pullonce")
 	h.run("systemctl is-active p2pd-ports && docker info | grep :5000")
@@ -50,13 +52,15 @@ func TestDockerWithTheReloadBugRestartsOnlyWithConsent(t *testing.T) {
 	h.run("systemctl is-active docker && ! docker info | grep :5000")
 }
 
-func TestTheRoleSkipsTheRestartOfAStoppedDocker(t *testing.T) {
+// The Ansible removal task ignores a failed "p2pctl setup docker --undo" only if Docker is stopped.
+func TestAnsibleRemoveToleratesStoppedDocker(t *testing.T) {
 	tasks, err := os.ReadFile(filepath.Join(root, "packaging/ansible/roles/pullonce/tasks/remove.yml"))
 	check(t, err)
 	undo := regexp.MustCompile(`cmd: (.*setup docker --undo.*)`).FindSubmatch(tasks)
 	if undo == nil {
 		t.Fatal("remove.yml has no task that removes Docker's mirror")
 	}
+
 	for _, isActive := range []bool{false, true} {
 		script := fmt.Sprintf("systemctl() { %t; }; p2pctl() { false; }; %s", isActive, undo[1])
 		if err := exec.Command("sh", "-c", script).Run(); (err != nil) != isActive {

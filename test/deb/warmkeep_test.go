@@ -10,12 +10,14 @@ import (
 	"testing"
 )
 
-func TestTheRoleGivesOnlyServersTheImagesToKeepWarm(t *testing.T) {
+func TestAnsibleSetsWarmKeepOnlyOnServers(t *testing.T) {
 	t.Parallel()
 	const role = playbooks + "/roles/pullonce"
-	tools, dir := requireAnsible(t), t.TempDir()
+	tools := requireAnsible(t)
+	dir := t.TempDir()
 	inventory := filepath.Join(dir, "inventory")
 	check(t, os.WriteFile(inventory, []byte("agent\n[pullonce_servers]\nserver\n"), 0o644))
+
 	render := exec.CommandContext(t.Context(), filepath.Join(tools, "ansible"), "all", "-i", inventory, "-c", "local",
 		"-e", "ansible_python_interpreter="+filepath.Join(tools, "python3"),
 		"-e", "@"+role+"/defaults/main.yml", "-e", `{"pullonce_warm_keep": ["nginx:1"]}`,
@@ -24,11 +26,12 @@ func TestTheRoleGivesOnlyServersTheImagesToKeepWarm(t *testing.T) {
 	if out, err := render.CombinedOutput(); err != nil {
 		t.Fatalf("ansible: %v\n%s", err, out)
 	}
+
 	for host, want := range map[string]bool{"server": true, "agent": false} {
 		config, err := os.ReadFile(filepath.Join(dir, host))
 		check(t, err)
 		if strings.Contains(string(config), "warm:\n  keep:\n  - nginx:1\n") != want {
-			t.Errorf("the %s gets\n%s\nwant the list there: %v", host, config, want)
+			t.Errorf("rendered %s configuration:\n%s\nwant warm.keep present: %v", host, config, want)
 		}
 	}
 }

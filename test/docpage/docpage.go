@@ -25,6 +25,7 @@ func Read(t testing.TB, path string) *Page {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	p := &Page{t: t}
 	for _, found := range codeBlock.FindAllStringSubmatch(string(text), -1) {
 		p.blocks = append(p.blocks, found[1])
@@ -36,7 +37,7 @@ func Read(t testing.TB, path string) *Page {
 func (p *Page) Next(text string) string {
 	p.t.Helper()
 	if len(p.blocks) == 0 || !strings.Contains(p.blocks[0], text) {
-		p.t.Fatalf("the remaining blocks are %q; want %q in the first", p.blocks, text)
+		p.t.Fatalf("remaining code blocks = %q; want the first block to contain %q", p.blocks, text)
 	}
 	return p.Take(text)
 }
@@ -47,8 +48,9 @@ func (p *Page) Take(text string) string {
 	p.t.Helper()
 	i := slices.IndexFunc(p.blocks, func(block string) bool { return strings.Contains(block, text) })
 	if i < 0 {
-		p.t.Fatalf("the remaining blocks are %q; want %q in one", p.blocks, text)
+		p.t.Fatalf("remaining code blocks = %q; want a block that contains %q", p.blocks, text)
 	}
+
 	block := p.blocks[i]
 	p.blocks = slices.Delete(p.blocks, i, i+1)
 	return block
@@ -58,6 +60,6 @@ func (p *Page) Take(text string) string {
 func (p *Page) Done() {
 	p.t.Helper()
 	if len(p.blocks) > 0 {
-		p.t.Errorf("the test has not run %q", p.blocks)
+		p.t.Errorf("untested code blocks = %q; want none", p.blocks)
 	}
 }

@@ -28,6 +28,7 @@ func waitFarm(ctx context.Context, names []string) ([]string, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		admin, err := adminclient.New("http://" + net.JoinHostPort(addresses[i], "5080"))
 		if err != nil {
 			return nil, err
@@ -43,5 +44,6 @@ func waitFarm(ctx context.Context, names []string) ([]string, error) {
 			return nil, fmt.Errorf("wait for %s to see all farm members: %w", name, err)
 		}
 	}
+
 	return addresses, nil
 }

@@ -51,6 +51,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		_, _ = fmt.Fprintln(stderr, "checker:", err)
 		return 2
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, o.within)
 	defer cancel()
 	if err := check(ctx, o, stdout); err != nil {
@@ -74,9 +75,11 @@ func parse(args []string, stderr io.Writer) (options, error) {
 		}
 		return err
 	})
+
 	if err := set.Parse(args); err != nil {
 		return o, err
 	}
+
 	o.nodes = set.Args()
 	if o.hub == "" || o.admin == "" || len(o.nodes) == 0 {
 		return o, errors.New("-hub, -admin and at least one node name are required")
@@ -90,16 +93,19 @@ func check(ctx context.Context, o options, stdout io.Writer) error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
+
 	image, err := images.Build(ctx, dir,
 		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(1, 24*mib, 5*mib, 4096)})
 	if err != nil {
 		return fmt.Errorf("build the test image: %w", err)
 	}
-	if err := process.Poll(ctx, func(ctx context.Context) error {
+	err = process.Poll(ctx, func(ctx context.Context) error {
 		return images.Push(ctx, image, o.hub, repository, tag, images.Auth{User: o.user, Password: o.password})
-	}); err != nil {
+	})
+	if err != nil {
 		return err
 	}
+
 	addresses, err := waitFarm(ctx, o.nodes)
 	if err != nil {
 		return err
@@ -107,6 +113,7 @@ func check(ctx context.Context, o options, stdout io.Writer) error {
 	if err := reset(ctx, o.admin); err != nil {
 		return err
 	}
+
 	group, groupCtx := errgroup.WithContext(ctx)
 	for i, address := range addresses {
 		group.Go(func() error {
@@ -123,5 +130,6 @@ func check(ctx context.Context, o options, stdout io.Writer) error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
+
 	return checkOnce(ctx, o.admin, image, stdout)
 }

@@ -24,6 +24,7 @@ func pull(ctx context.Context, address string, want *images.Image) (int64, error
 		return 0, err
 	}
 	repo.PlainHTTP = true
+
 	got, err := repo.Resolve(ctx, tag)
 	if err != nil {
 		return 0, err
@@ -34,6 +35,7 @@ func pull(ctx context.Context, address string, want *images.Image) (int64, error
 	if _, err := content.FetchAll(ctx, repo, got); err != nil {
 		return 0, err
 	}
+
 	var sum int64
 	for _, b := range want.Blobs() {
 		n, err := read(ctx, repo, b.Descriptor)
@@ -52,6 +54,7 @@ func read(ctx context.Context, repo *remote.Repository, blob v1.Descriptor) (int
 		return 0, err
 	}
 	defer func() { _ = body.Close() }()
+
 	checked := content.NewVerifyReader(body, blob)
 	n, err := io.Copy(io.Discard, checked)
 	if err != nil {
@@ -66,6 +69,7 @@ func checkOnce(ctx context.Context, admin string, image *images.Image, stdout io
 	if err := call(ctx, http.MethodGet, admin+"/hub/stats", &stats); err != nil {
 		return err
 	}
+
 	for _, b := range image.Blobs() {
 		if got := stats.Blobs[b.Digest.String()].Bytes; got != b.Size {
 			return fmt.Errorf("the upstream sent %d bytes of blob %s, expected %d", got, b.Digest, b.Size)
@@ -74,6 +78,7 @@ func checkOnce(ctx context.Context, admin string, image *images.Image, stdout io
 	if stats.ManifestGets != 1 {
 		return fmt.Errorf("the manifest was requested %d times, expected once", stats.ManifestGets)
 	}
+
 	_, err := fmt.Fprintf(stdout, "upstream wrote %d bytes for a %d-byte image, ratio %.5f\n",
 		stats.SocketBytes, image.UniqueBytes(), float64(stats.SocketBytes)/float64(image.UniqueBytes()))
 	return err
@@ -89,6 +94,7 @@ func call(ctx context.Context, method, url string, out any) error {
 	if err != nil {
 		return err
 	}
+
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return err
@@ -97,6 +103,7 @@ func call(ctx context.Context, method, url string, out any) error {
 	if resp.StatusCode/100 != 2 {
 		return fmt.Errorf("%s %s: %s", method, url, resp.Status)
 	}
+
 	if out == nil {
 		return nil
 	}
