@@ -7,7 +7,8 @@ import (
 	"testing"
 )
 
-func TestPlanRefusesWhatAFalseNodeReports(t *testing.T) {
+// The mirror settings could come from a process that impersonates the node, so Plan must validate them.
+func TestPlanRejectsInvalidMirror(t *testing.T) {
 	for _, m := range []Mirror{
 		{Address: "127.0.0.1:5000", Upstreams: []string{"../../x"}},
 		{Address: "127.0.0.1:5000", Upstreams: []string{".."}},
@@ -18,30 +19,32 @@ func TestPlanRefusesWhatAFalseNodeReports(t *testing.T) {
 		for _, e := range Engines() {
 			e.Dir = t.TempDir()
 			if changes, err := e.Plan(t.Context(), m); err == nil {
-				t.Errorf("Plan of %s for %+v = %v; want an error", e.Name, m, changes)
+				t.Errorf("%s: Plan(%+v) = %v; want an error", e.Name, m, changes)
 			}
 		}
 	}
 }
 
-func TestAChangeCannotLeaveItsRoot(t *testing.T) {
+func TestChangeCannotWriteOutsideRoot(t *testing.T) {
 	outside := t.TempDir()
-	root, kept := filepath.Join(outside, "certs.d"), filepath.Join(outside, hostsFile)
+	root := filepath.Join(outside, "certs.d")
+	kept := filepath.Join(outside, hostsFile)
 	must(t, os.Mkdir(root, 0o755))
 	must(t, os.Symlink(outside, filepath.Join(root, "link")))
 	must(t, os.WriteFile(kept, []byte("kept"), 0o644))
+
 	for _, dir := range []string{"..", "link"} {
 		for _, after := range []Content{{"new", true}, {}} {
 			err := Change{Root: root, Path: filepath.Join(root, dir, hostsFile), After: after}.write()
 			if got, _ := read(kept); err == nil || got.Text != "kept" {
-				t.Errorf("write of %v through %s = %v, and the file outside has %q; want an error",
+				t.Errorf("writing %v through %s = %v, file outside the root = %q; want an error and no change",
 					after, dir, err, got.Text)
 			}
 		}
 	}
 }
 
-func TestADiffShowsNoSecrets(t *testing.T) {
+func TestDiffRedactsSecrets(t *testing.T) {
 	for _, text := range []string{
 		`HTTPS_PROXY="http://bob:secret@p:1"`,
 		`https_proxy="secret@p:1"`,
@@ -50,7 +53,7 @@ func TestADiffShowsNoSecrets(t *testing.T) {
 		"-----BEGIN PRIVATE KEY-----\nMIsecret/+=\n-----END PRIVATE KEY-----",
 	} {
 		if diff := (Change{Path: "f", After: Content{text + "\n", true}}).Diff(); strings.Contains(diff, "secret") {
-			t.Errorf("the diff of %q shows the secret:\n%s", text, diff)
+			t.Errorf("Diff() for %q did not redact the secret:\n%s", text, diff)
 		}
 	}
 }

@@ -8,21 +8,29 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-func TestAnEngineLacksTheMirrorWhenItRunsAndNoFileNamesTheNode(t *testing.T) {
-	named := &fstest.MapFile{Data: []byte(`{"registry-mirrors": ["http://127.0.0.1:5000"]}`)}
+// LacksMirror returns true only if an engine is running and no configuration file lists the node as a mirror.
+func TestLacksMirror(t *testing.T) {
+	withMirror := &fstest.MapFile{Data: []byte(`{"registry-mirrors": ["http://127.0.0.1:5000"]}`)}
 	for name, c := range map[string]struct {
 		host fstest.MapFS
 		want bool
 	}{
-		"no engine runs":       {fstest.MapFS{"etc/docker/daemon.json": {}}, false},
-		"no configuration":     {fstest.MapFS{"run/docker.sock": {}}, true},
-		"only the undo record": {fstest.MapFS{"run/docker.sock": {}, "etc/docker/pullonce-undo.json": named}, true},
-		"Docker is set up": {
-			fstest.MapFS{"run/docker.sock": {}, "run/containerd/containerd.sock": {}, "etc/docker/daemon.json": named},
+		"no running engine": {fstest.MapFS{"etc/docker/daemon.json": {}}, false},
+		"no configuration":  {fstest.MapFS{"run/docker.sock": {}}, true},
+		"undo record only":  {fstest.MapFS{"run/docker.sock": {}, "etc/docker/pullonce-undo.json": withMirror}, true},
+		"Docker configured": {
+			fstest.MapFS{
+				"run/docker.sock":                {},
+				"run/containerd/containerd.sock": {},
+				"etc/docker/daemon.json":         withMirror,
+			},
 			false,
 		},
-		"containerd is set up": {
-			fstest.MapFS{"run/containerd/containerd.sock": {}, "etc/containerd/certs.d/_default/hosts.toml": named},
+		"containerd configured": {
+			fstest.MapFS{
+				"run/containerd/containerd.sock":             {},
+				"etc/containerd/certs.d/_default/hosts.toml": withMirror,
+			},
 			false,
 		},
 	} {
@@ -45,7 +53,8 @@ func (u unreadableFile) Open(path string) (fs.File, error) {
 	return u.FS.Open(path)
 }
 
-func TestOnlyAnUnreadableConfigurationFileMayContainTheMirror(t *testing.T) {
+// LacksMirror assumes that an unreadable configuration file lists the mirror. It ignores Docker's private key file.
+func TestLacksMirrorWithUnreadableFile(t *testing.T) {
 	for path, want := range map[string]bool{
 		"etc/docker/key.json":        true,
 		"etc/docker/daemon.json":     false,
@@ -58,7 +67,7 @@ func TestOnlyAnUnreadableConfigurationFileMayContainTheMirror(t *testing.T) {
 	}
 }
 
-func TestAnInsecureRegistryOnTheSamePortIsNotTheMirror(t *testing.T) {
+func TestLacksMirrorIgnoresInsecureRegistries(t *testing.T) {
 	for _, path := range []string{"etc/docker/daemon.json", "var/snap/docker/current/config/daemon.json"} {
 		for text, want := range map[string]bool{
 			`{"insecure-registries": ["registry.corp:5000"]}`: true,
@@ -72,30 +81,33 @@ func TestAnInsecureRegistryOnTheSamePortIsNotTheMirror(t *testing.T) {
 	}
 }
 
-func TestAnOverwrittenHostsFileIsNoticed(t *testing.T) {
+func TestWasOverwrittenChecksHostsFiles(t *testing.T) {
 	const docker, quay = "etc/containerd/certs.d/docker.io/hosts.toml", "etc/containerd/certs.d/quay.io/hosts.toml"
 	const record = "etc/containerd/pullonce-undo.json"
-	named, other := &fstest.MapFile{Data: []byte(`[host."http://127.0.0.1:5000"]`)}, &fstest.MapFile{}
+	withMirror := &fstest.MapFile{Data: []byte(`[host."http://127.0.0.1:5000"]`)}
+	empty := &fstest.MapFile{}
 	registries := []string{"docker.io", "quay.io"}
+
 	for name, c := range map[string]struct {
 		host          fstest.MapFS
 		onHost, inPod bool
 	}{
-		"an upstream is new":  {fstest.MapFS{record: {}, docker: named}, false, false},
-		"a file is replaced":  {fstest.MapFS{record: {}, docker: named, quay: other}, true, true},
-		"the files are gone":  {fstest.MapFS{record: {}}, false, true},
-		"setup has never run": {fstest.MapFS{docker: other}, false, true},
+		"new upstream":       {fstest.MapFS{record: {}, docker: withMirror}, false, false},
+		"file replaced":      {fstest.MapFS{record: {}, docker: withMirror, quay: empty}, true, true},
+		"files deleted":      {fstest.MapFS{record: {}}, false, true},
+		"before first setup": {fstest.MapFS{docker: empty}, false, true},
 	} {
 		hostsDir, _ := fs.Sub(c.host, "etc/containerd/certs.d")
 		onHost := engineconfig.WasOverwritten(c.host, "5000", registries)
 		inPod := engineconfig.WasOverwrittenInPod(hostsDir, "5000", registries)
 		if onHost != c.onHost || inPod != c.inPod {
-			t.Errorf("%s: overwritten on a host %v, in a pod %v; want %v, %v", name, onHost, inPod, c.onHost, c.inPod)
+			t.Errorf("%s: WasOverwritten = %v, WasOverwrittenInPod = %v; want %v, %v",
+				name, onHost, inPod, c.onHost, c.inPod)
 		}
 	}
 }
 
-func TestAnOverwrittenDaemonFileIsNoticed(t *testing.T) {
+func TestWasOverwrittenChecksDaemonJSON(t *testing.T) {
 	for text, want := range map[string]bool{
 		`{"registry-mirrors": ["http://127.0.0.1:5000/"]}`: false,
 		`{"registry-mirrors": ["http://10.0.0.5:5000"]}`:   true,
@@ -103,8 +115,9 @@ func TestAnOverwrittenDaemonFileIsNoticed(t *testing.T) {
 	} {
 		host := fstest.MapFS{"etc/docker/pullonce-undo.json": {}, "etc/docker/daemon.json": {Data: []byte(text)}}
 		if engineconfig.WasOverwritten(host, "5000", nil) {
-			t.Errorf("WasOverwritten with %s, after Docker was removed = true; want false", text)
+			t.Errorf("WasOverwritten with %s and no Docker socket = true; want false", text)
 		}
+
 		host["run/docker.sock"] = &fstest.MapFile{}
 		if got := engineconfig.WasOverwritten(host, "5000", nil); got != want {
 			t.Errorf("WasOverwritten with %s = %v; want %v", text, got, want)

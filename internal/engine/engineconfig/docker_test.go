@@ -14,8 +14,8 @@ var everyRegistry = Mirror{
 	Upstreams: []string{"docker.io", "ghcr.io", "quay.io"},
 }
 
-// mirrored returns the names of the directories in certs.d whose hosts.toml has the mirror.
-func mirrored(e Engine) string {
+// mirroredRegistries returns a space-separated list of the registries whose hosts.toml lists the node first.
+func mirroredRegistries(e Engine) string {
 	var names []string
 	paths, _ := filepath.Glob(filepath.Join(e.Dir, "certs.d", "*", hostsFile))
 	for _, path := range paths {
@@ -27,7 +27,8 @@ func mirrored(e Engine) string {
 	return strings.Join(names, " ")
 }
 
-func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
+// Setup writes a hosts.toml for each upstream, unless the file would override Docker's insecure-registries setting.
+func TestSetupWritesHostsFiles(t *testing.T) {
 	for _, c := range []struct{ engine, file, text, want string }{
 		{"containerd", "config.toml", "", "docker.io ghcr.io quay.io"},
 		{"docker", "daemon.json", "{}", "docker.io ghcr.io quay.io"},
@@ -39,41 +40,44 @@ func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
 	} {
 		e, _ := engineWith(t, c.engine, c.file, c.text)
 		apply(t, e, everyRegistry)
-		if got := mirrored(e); got != c.want {
-			t.Errorf("setup %s with %s %q mirrors %q; want %q", c.engine, c.file, c.text, got, c.want)
+		if got := mirroredRegistries(e); got != c.want {
+			t.Errorf("%s with %s %q: mirrored registries = %q; want %q", c.engine, c.file, c.text, got, c.want)
 		}
+
 		if again, err := e.Plan(t.Context(), everyRegistry); len(again) > 0 || err != nil {
 			t.Errorf("second Plan = %v, %v; want no change", again, err)
 		}
+
 		undo(t, e)
-		if got := mirrored(e); got != "" {
-			t.Errorf("after Undo, %s still mirrors %q", c.engine, got)
+		if got := mirroredRegistries(e); got != "" {
+			t.Errorf("%s: mirrored registries after Undo = %q; want none", c.engine, got)
 		}
 	}
 }
 
-func TestABuiltinUpstreamIsNoReasonToFail(t *testing.T) {
+func TestSetupTreatsBuiltinUpstreamsAsOptional(t *testing.T) {
 	m := Mirror{
 		Address:   mirror.Address,
 		Upstreams: []string{"docker.io"},
 		Builtin:   []string{"docker.io", "ghcr.io", "quay.io"},
 	}
+
 	e, _ := engineWith(t, "containerd", "certs.d/ghcr.io/hosts.toml", "invalid")
 	apply(t, e, m)
-	if got, want := mirrored(e), "docker.io quay.io"; got != want {
-		t.Errorf("beside an invalid file for ghcr.io, containerd mirrors %q; want %q", got, want)
+	if got, want := mirroredRegistries(e), "docker.io quay.io"; got != want {
+		t.Errorf("mirrored registries with an invalid hosts.toml for ghcr.io = %q; want %q", got, want)
 	}
 
 	e, _ = engineWith(t, "podman", "registries.conf", "[[registry]]\nprefix = 'ghcr.io'\nblocked = true")
 	changes, err := e.Plan(t.Context(), m)
 	must(t, err)
 	if text := changes[0].After.Text; strings.Count(text, "prefix =") != 2 || !strings.Contains(text, "5000/quay.io") {
-		t.Errorf("with ghcr.io blocked, Podman gets %q; want docker.io and quay.io", text)
+		t.Errorf("Podman configuration with ghcr.io blocked = %q; want only docker.io and quay.io", text)
 	}
 
-	byHand := HostsDir(t.TempDir(), "")
-	apply(t, byHand, Mirror{Address: m.Address, Upstreams: m.Upstreams})
-	must(t, byHand.Check(t.Context(), m))
+	manual := HostsDir(t.TempDir(), "")
+	apply(t, manual, Mirror{Address: m.Address, Upstreams: m.Upstreams})
+	must(t, manual.Check(t.Context(), m))
 }
 
 const (
@@ -81,21 +85,23 @@ const (
 	classicStore    = ""
 )
 
-// dockerOf returns the queryDocker of a dockerd that lists the node as its mirror.
-func dockerOf(version, store string) func(context.Context, Engine) (dockerInfo, error) {
+// fakeDockerQuery returns a queryDocker stub that reports the given version and image store, with the node as a mirror.
+func fakeDockerQuery(version, store string) func(context.Context, Engine) (dockerInfo, error) {
 	info := dockerInfo{ServerVersion: version, DriverStatus: [][2]string{{"driver-type", store}}}
 	info.RegistryConfig.Mirrors = []string{mirror.url() + "/"}
 	return func(context.Context, Engine) (dockerInfo, error) { return info, nil }
 }
 
-// Each row is an upgrade or a downgrade of the same host, whose files the next setup must mend.
-func TestHostsFilesFollowTheVersionOfDocker(t *testing.T) {
+// The cases run in order on one host. Each changes Docker's version or image store, and the next setup must update the
+// hosts.toml files to match.
+func TestHostsFileMatchesDockerVersion(t *testing.T) {
 	const host = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"%s]\n"
 	plain, withReferrers := fmt.Sprintf(host, ""), fmt.Sprintf(host, `, "referrers"`)
 	e, _ := engineWith(t, "docker", daemonFile, "{}")
+
 	for _, c := range []struct {
 		version, store, want string
-		check                error
+		wantErr              error
 		needsSetup           bool
 	}{
 		{"26.1.5", containerdStore, "", nil, false},
@@ -105,16 +111,19 @@ func TestHostsFilesFollowTheVersionOfDocker(t *testing.T) {
 		{"28.5.2", containerdStore, plain, nil, true},
 		{"29.8.1", classicStore, "", nil, false},
 	} {
-		e.queryDocker = dockerOf(c.version, c.store)
-		if err := checkDocker(t.Context(), e, mirror); !errors.Is(err, c.check) {
-			t.Errorf("check of Docker %s with %q = %v; want %v", c.version, c.store, err, c.check)
+		e.queryDocker = fakeDockerQuery(c.version, c.store)
+		if err := checkDocker(t.Context(), e, mirror); !errors.Is(err, c.wantErr) {
+			t.Errorf("checkDocker for version %s with store %q = %v; want %v", c.version, c.store, err, c.wantErr)
 		}
+
 		info, _ := e.queryDocker(t.Context(), e)
 		if got := dockerRoute(t.Context(), e, info, mirror, "ghcr.io"); got.NeedsSetup != c.needsSetup {
-			t.Errorf("Docker %s with %q has the route %+v; want NeedsSetup %v", c.version, c.store, got, c.needsSetup)
+			t.Errorf("dockerRoute for version %s with store %q = %+v; want NeedsSetup %v",
+				c.version, c.store, got, c.needsSetup)
 		}
+
 		apply(t, e, mirror)
-		mustHave(t, filepath.Join(e.Dir, "certs.d/ghcr.io", hostsFile), c.want)
+		checkFile(t, filepath.Join(e.Dir, "certs.d/ghcr.io", hostsFile), c.want)
 		must(t, checkDocker(t.Context(), e, mirror))
 	}
 }

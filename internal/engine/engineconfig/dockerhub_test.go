@@ -28,7 +28,7 @@ const (
 	insecureCorpMirror = `{"registry-mirrors": ["https://corp"], "insecure-registries": ["corp"]}`
 )
 
-// dockerWith returns a Docker whose configuration directory contains the given files.
+// dockerWith returns a Docker engine whose configuration directory contains the given files.
 func dockerWith(t *testing.T, files map[string]string) Engine {
 	t.Helper()
 	e, _ := engineWith(t, "docker", daemonFile, "{}")
@@ -61,6 +61,7 @@ func TestHubFilePreservesSettings(t *testing.T) {
 		server = "server = 'https://registry-1.docker.io'\n"
 		custom = "server = 'https://own/api'\noverride_path = true\nheader = {x = 'y'}\n"
 	)
+
 	for name, c := range map[string]struct {
 		files map[string]string
 		want  string
@@ -98,7 +99,7 @@ func TestHubFilePreservesSettings(t *testing.T) {
 			},
 			hubTLS + nodeEntry + corpEntry + hubTLS + pushEntry + hubTLS + referrersEntry + corpReferrers + hubTLS,
 		},
-		"only server": {
+		"server setting only": {
 			map[string]string{daemonFile: corpMirror, hubPath: server},
 			server + nodeEntry + corpEntry + pushEntry + referrersEntry + corpReferrers,
 		},
@@ -128,7 +129,7 @@ func TestHubFilePreservesSettings(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			e := dockerWith(t, c.files)
 			for _, docker := range [][2]string{{"20.10.24", classicStore}, {"29.8.1", containerdStore}} {
-				e.queryDocker = dockerOf(docker[0], docker[1])
+				e.queryDocker = fakeDockerQuery(docker[0], docker[1])
 				apply(t, e, mirror)
 				checkHubFile(t, e, c.want)
 			}
@@ -138,7 +139,7 @@ func TestHubFilePreservesSettings(t *testing.T) {
 			}
 
 			undo(t, e)
-			mustHave(t, filepath.Join(e.Dir, hubPath), c.files[hubPath])
+			checkFile(t, filepath.Join(e.Dir, hubPath), c.files[hubPath])
 		})
 	}
 }
@@ -157,7 +158,7 @@ func TestHubFileWrittenManually(t *testing.T) {
 	e := dockerWith(t, map[string]string{hubPath: manual})
 
 	apply(t, e, mirror)
-	mustHave(t, filepath.Join(e.Dir, hubPath), manual)
+	checkFile(t, filepath.Join(e.Dir, hubPath), manual)
 
 	tree := hostsTree{configPath: dockerHostsDir(e)}
 	if got := tree.settings(mirror, "docker.io", httpproxy.Config{}).mirrors; len(got) > 0 {
@@ -169,7 +170,7 @@ func TestHubFileWrittenManually(t *testing.T) {
 	checkHubFile(t, e, "")
 }
 
-// The file must exist whenever daemon.json lists the node.
+// Docker Hub's hosts.toml must exist whenever daemon.json lists the node, even if Docker Hub is not an upstream.
 func TestHubFileIndependentOfUpstreams(t *testing.T) {
 	e := dockerWith(t, nil)
 	for _, m := range []Mirror{{Address: mirror.Address}, mirror.Skip("docker.io")} {
@@ -227,6 +228,7 @@ func TestRollbackClearsDockerMirrors(t *testing.T) {
 		cleared = err == nil && c.After.Text == "{}"
 		return nil
 	}
+
 	changes, err := e.Plan(t.Context(), mirror)
 	must(t, err)
 
@@ -252,7 +254,7 @@ func TestCheckHubVerification(t *testing.T) {
 		{"28.5.2", hubPath, withReferrers, true},
 	} {
 		e := dockerWith(t, map[string]string{c.file: c.text})
-		e.queryDocker = dockerOf(c.version, classicStore)
+		e.queryDocker = fakeDockerQuery(c.version, classicStore)
 
 		if err := e.CheckHubVerification(t.Context(), mirror); (err != nil) != c.wantExposed {
 			t.Errorf("CheckHubVerification for Docker %s with %q = %v; want an error: %t",
@@ -310,5 +312,5 @@ func TestPortChangeUpdatesBothDockerFiles(t *testing.T) {
 
 	apply(t, e, mirror)
 	checkHubFile(t, e, nodeEntry+corpEntry+pushEntry+referrersEntry+corpReferrers)
-	mustHave(t, filepath.Join(e.Dir, daemonFile), `{"registry-mirrors": ["http://127.0.0.1:5000","https://corp"]}`)
+	checkFile(t, filepath.Join(e.Dir, daemonFile), `{"registry-mirrors": ["http://127.0.0.1:5000","https://corp"]}`)
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 )
 
-func TestSystemAChangeSyncsItsDirectories(t *testing.T) {
-	const rootEnv = "PULLONCE_TRACED_ROOT" // set in the traced process
+func TestSystemChangeSyncsDirectories(t *testing.T) {
+	const rootEnv = "PULLONCE_TRACED_ROOT" // This variable is set only in the child process.
 	if root := os.Getenv(rootEnv); root != "" {
 		change := Change{Root: root, Path: filepath.Join(root, "docker.io", hostsFile), After: Content{"new", true}}
 		if err := change.write(); err != nil {
@@ -21,6 +21,7 @@ func TestSystemAChangeSyncsItsDirectories(t *testing.T) {
 		}
 		return
 	}
+
 	strace := needs.Program(t, "strace")
 	child := exec.Command(strace, "-f", "-y", "-e", "trace=fsync", os.Args[0], "-test.run=^"+t.Name()+"$")
 	child.Env = append(os.Environ(), rootEnv+"="+filepath.Join(t.TempDir(), "etc", "certs.d"))
@@ -28,6 +29,7 @@ func TestSystemAChangeSyncsItsDirectories(t *testing.T) {
 	if err != nil {
 		t.Fatalf("write under strace: %v\n%s", err, trace)
 	}
+
 	for _, dir := range []string{"/etc", "/certs.d", "/docker.io"} {
 		if !strings.Contains(string(trace), dir+">") {
 			t.Errorf("write did not sync %s:\n%s", dir, trace)

@@ -21,7 +21,8 @@ func serveStatus(t *testing.T, status int, body string) string {
 	return server.URL
 }
 
-func TestOnlyAWorkingMirrorBlocksTheFirstSetup(t *testing.T) {
+// An existing mirror blocks setup only if the mirror works and the engine does not use the node yet.
+func TestExistingMirrorBlocksSetup(t *testing.T) {
 	working, forbidden := serveStatus(t, 404, "{}"), serveStatus(t, 403, "<html>")
 	for name, c := range map[string]struct {
 		hosts      []string
@@ -29,24 +30,26 @@ func TestOnlyAWorkingMirrorBlocksTheFirstSetup(t *testing.T) {
 		wantURL    string
 		wantBlocks bool
 	}{
-		"first setup":     {[]string{forbidden, working}, Mirror{}, working, true},
-		"credentials":     {[]string{strings.Replace(working, "//", "//a:secret@", 1)}, Mirror{}, working, true},
-		"uses the node":   {[]string{mirror.url(), working}, Mirror{}, working, false},
-		"needs peers":     {[]string{working}, Mirror{NeedsPeers: true}, working, false},
-		"not running":     {[]string{working}, Mirror{NotRunning: true}, working, false},
-		"forbidden":       {[]string{forbidden}, Mirror{}, forbidden, false},
-		"explicit url":    {[]string{working}, Mirror{ExplicitURL: []string{"docker.io"}}, "", false},
-		"web page":        {[]string{serveStatus(t, 200, "<html>")}, Mirror{}, "", false},
-		"server error":    {[]string{serveStatus(t, 502, "")}, Mirror{}, "", false},
-		"registry itself": {[]string{working}, Mirror{Upstreams: []string{working[len("http://"):]}}, "", false},
+		"first setup":        {[]string{forbidden, working}, Mirror{}, working, true},
+		"credentials in URL": {[]string{strings.Replace(working, "//", "//a:secret@", 1)}, Mirror{}, working, true},
+		"already set up":     {[]string{mirror.url(), working}, Mirror{}, working, false},
+		"node needs peers":   {[]string{working}, Mirror{NeedsPeers: true}, working, false},
+		"node not running":   {[]string{working}, Mirror{NotRunning: true}, working, false},
+		"forbidden":          {[]string{forbidden}, Mirror{}, forbidden, false},
+		"explicit URL":       {[]string{working}, Mirror{ExplicitURL: []string{"docker.io"}}, "", false},
+		"web page":           {[]string{serveStatus(t, 200, "<html>")}, Mirror{}, "", false},
+		"server error":       {[]string{serveStatus(t, 502, "")}, Mirror{}, "", false},
+		"same as upstream":   {[]string{working}, Mirror{Upstreams: []string{working[len("http://"):]}}, "", false},
 	} {
 		c.m.Address = mirror.Address
 		if c.m.Upstreams == nil {
 			c.m.Upstreams = []string{"docker.io"}
 		}
+
 		e := HostsDir(t.TempDir(), "")
 		editFile(t, filepath.Join(e.Dir, c.m.Upstreams[0], hostsFile), "",
 			"[host.'"+strings.Join(c.hosts, "']\n[host.'")+"']\n")
+
 		var got ExistingMirror
 		if found := e.ExistingMirrors(t.Context(), c.m, nil, false); len(found) > 0 {
 			got = found[0]
@@ -57,22 +60,24 @@ func TestOnlyAWorkingMirrorBlocksTheFirstSetup(t *testing.T) {
 	}
 }
 
-func TestAWebPageIsNotRecommendedAsAMirror(t *testing.T) {
+func TestAdviceIgnoresNonRegistryMirror(t *testing.T) {
 	s := registrySettings{mirrors: []string{serveStatus(t, 200, "<html>")}, caFile: func(string) string { return "" }}
 	if fix := s.fix(t.Context(), "127.0.0.1:1"); fix != "" {
-		t.Errorf("fix = %q; want no advice", fix)
+		t.Errorf("fix() for a mirror that serves HTML = %q; want no advice", fix)
 	}
 }
 
-func TestDaemonJSONMayStartWithAByteOrderMark(t *testing.T) {
+func TestDaemonJSONWithByteOrderMark(t *testing.T) {
 	const original = "\ufeff" + `{"insecure-registries": ["ghcr.io"]}`
 	e, path := engineWith(t, "docker", daemonFile, original)
+
 	apply(t, e, mirror)
-	if got := mirrored(e); got != "docker.io" {
+	if got := mirroredRegistries(e); got != "docker.io" {
 		t.Errorf("setup wrote hosts.toml for %q; want only docker.io, because ghcr.io is insecure", got)
 	}
+
 	undo(t, e)
-	mustHave(t, path, original)
+	checkFile(t, path, original)
 
 	for _, text := range []string{original, "\ufeff"} {
 		if _, err := withStorageDriver(text); err != nil {
@@ -81,7 +86,8 @@ func TestDaemonJSONMayStartWithAByteOrderMark(t *testing.T) {
 	}
 }
 
-func TestPlanRejectsTLSSettingsThatConflictWithConfigPath(t *testing.T) {
+// containerd 1.7 does not allow registry TLS settings in config.toml together with config_path.
+func TestPlanRejectsConflictingTLSSettings(t *testing.T) {
 	for _, c := range []struct {
 		version, table string
 		wantError      bool
@@ -91,6 +97,7 @@ func TestPlanRejectsTLSSettingsThatConflictWithConfigPath(t *testing.T) {
 		t.Setenv("PATH", e.Dir)
 		editFile(t, filepath.Join(e.Dir, "config.toml"), "",
 			"version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry.configs.'own.example'."+c.table+"]\n")
+
 		_, err := e.Plan(t.Context(), mirror)
 		if (err != nil) != c.wantError || err != nil && !strings.Contains(err.Error(), `"own.example".tls`) {
 			t.Errorf("Plan for containerd %s with %s = %v; want an error: %v", c.version, c.table, err, c.wantError)

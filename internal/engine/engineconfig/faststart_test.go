@@ -27,16 +27,19 @@ const (
 `
 )
 
-// hostWith returns an engine and its fast start on a host with these files. Both need no reload.
-func hostWith(t *testing.T, name string, files map[string]string) (Engine, FastStart) {
+// newFakeHost creates a temporary root directory with the given files, and returns the named engine and its FastStart.
+// Reloading is disabled for both.
+func newFakeHost(t *testing.T, name string, files map[string]string) (Engine, FastStart) {
 	t.Helper()
 	e, _ := engineWith(t, name, "unused", "")
 	root := t.TempDir()
 	e.Dir = filepath.Join(root, "etc", name)
+
 	f, _ := e.FastStart()
 	f.Root = root
 	f.Engine.Reload = ""
-	setPurge(t, f, "true")
+	setPurgeScript(t, f, "true")
+
 	for path, text := range files {
 		must(t, Change{Path: f.path(path), After: Content{text, true}}.write())
 	}
@@ -45,7 +48,8 @@ func hostWith(t *testing.T, name string, files map[string]string) (Engine, FastS
 	return e, f
 }
 
-// ctrScript stands in for ctr. It answers from files beside it, and writes the images that it deletes to another.
+// ctrScript is a fake ctr command. It prints the file in its directory that is named after the subcommand, and records
+// the arguments of "images delete" in the file "deleted".
 const ctrScript = `#!/bin/sh
 cd "${0%/*}" && shift 4
 case "$1 $2" in
@@ -53,23 +57,23 @@ case "$1 $2" in
 *) [ ! -e "$1" ] || cat "$1" ;;
 esac`
 
-// setPurge gives the host a p2pengine that runs a script.
-func setPurge(t *testing.T, f FastStart, script string) {
+// setPurgeScript installs a fake p2pengine that runs the given shell script.
+func setPurgeScript(t *testing.T, f FastStart, script string) {
 	t.Helper()
 	program := f.path("/usr/bin/p2pengine")
 	must(t, Change{Path: program, After: Content{"#!/bin/sh\n" + script, true}}.write())
 	must(t, os.Chmod(program, 0o755))
 }
 
-// turnOn is Apply without an engine.
-func turnOn(t *testing.T, f FastStart) {
+// enableFastStart writes the fast start configuration. Unlike Apply, it does not need a running engine.
+func enableFastStart(t *testing.T, f FastStart) {
 	t.Helper()
 	changes, err := f.Plan()
 	must(t, err)
 	must(t, f.Engine.apply(t.Context(), changes, func(context.Context) error { return nil }))
 }
 
-func turnOff(ctx context.Context, f FastStart) error {
+func disableFastStart(ctx context.Context, f FastStart) error {
 	changes, err := f.PlanUndo()
 	if err != nil {
 		return err
@@ -77,7 +81,8 @@ func turnOff(ctx context.Context, f FastStart) error {
 	return f.Undo(ctx, changes)
 }
 
-func TestFastStartKeepsOtherSettingsAndUndoRestoresTheOriginal(t *testing.T) {
+// Enabling fast start preserves unrelated settings, and Undo restores the original files.
+func TestFastStartSetupAndUndo(t *testing.T) {
 	const (
 		v2 = `version = 2
 [plugins."io.containerd.grpc.v1.cri".containerd]
@@ -105,6 +110,7 @@ func TestFastStartKeepsOtherSettingsAndUndoRestoresTheOriginal(t *testing.T) {
 	)
 	criPlugin := strings.Replace(proxyPlugin, "  address", "  capabilities = [\"remap-ids\"]\n  address", 1)
 	v2After := strings.NewReplacer("true # note", "false # note", `"native"`, `"pullonce"`).Replace(v2)
+
 	for _, c := range []struct{ engine, file, before, after string }{
 		{
 			"docker", dockerFile, "{}",
@@ -119,75 +125,83 @@ func TestFastStartKeepsOtherSettingsAndUndoRestoresTheOriginal(t *testing.T) {
 		{"containerd", configFile, "version = 2\n", "version = 2\n" + criPlugin + v2Settings},
 		{"containerd", configFile, "version = 3\n", "version = 3\n" + criPlugin + v3Settings},
 	} {
-		_, f := hostWith(t, c.engine, map[string]string{c.file: c.before})
-		turnOn(t, f)
+		_, f := newFakeHost(t, c.engine, map[string]string{c.file: c.before})
+		enableFastStart(t, f)
 		if got, _ := read(f.path(c.file)); got.Text != c.after {
-			t.Errorf("%s\nbecame\n%s\nwant\n%s", c.before, got.Text, c.after)
+			t.Errorf("enabling fast start changed\n%s\nto\n%s\nwant\n%s", c.before, got.Text, c.after)
 		}
+
 		if again, err := f.Plan(); len(again) > 0 || err != nil {
 			t.Errorf("second Plan = %v, %v; want no change", again, err)
 		}
-		must(t, turnOff(t.Context(), f))
+
+		must(t, disableFastStart(t.Context(), f))
 		if got, _ := read(f.path(c.file)); got != (Content{c.before, true}) {
-			t.Errorf("after Undo: %v; want %q", got, c.before)
+			t.Errorf("file after Undo = %v; want %q", got, c.before)
 		}
 		for _, path := range []string{f.path(unitPath), f.path(dropInPath), f.Engine.recordPath()} {
 			if _, err := os.Stat(path); !errors.Is(err, os.ErrNotExist) {
-				t.Errorf("stat %s after Undo = %v; want that it is gone", path, err)
+				t.Errorf("Stat(%s) after Undo = %v; want os.ErrNotExist", path, err)
 			}
 		}
 	}
 }
 
-func TestSetupWritesTheContainerdSettingsOfTheGuide(t *testing.T) {
+func TestFastStartConfigMatchesDocs(t *testing.T) {
 	page, err := os.ReadFile("../../../docs/fast-start.md")
 	must(t, err)
 	guide := regexp.MustCompile("(?s)```toml\n(.*?)```").FindStringSubmatch(string(page))[1]
 	oldKernelGuide := regexp.MustCompile(`.*only with Linux 5.19.*`).ReplaceAllString(guide, "")
+
 	for kernel, text := range map[string]string{"5.19.0": guide, "5.15.0": oldKernelGuide} {
-		_, f := hostWith(t, "containerd", map[string]string{
+		_, f := newFakeHost(t, "containerd", map[string]string{
 			configFile:                   "version = 3\n",
 			"/proc/sys/kernel/osrelease": kernel,
 		})
-		turnOn(t, f)
+		enableFastStart(t, f)
+
 		var got, want table
 		_, err := toml.DecodeFile(f.path(configFile), &got)
 		must(t, errors.Join(err, toml.Unmarshal([]byte(text), &want)))
 		if !reflect.DeepEqual(got, want) {
-			t.Errorf("with Linux %s, setup writes %v; the guide has %v", kernel, got, want)
+			t.Errorf("containerd configuration on Linux %s = %v; want %v, as in docs/fast-start.md", kernel, got, want)
 		}
 	}
 }
 
-func TestUndoForContainerdWaitsForThePodsAndRemovesImagesWithoutLayers(t *testing.T) {
+// On containerd, Undo fails while any pod exists. Once the pods are removed, it deletes images with missing layers.
+func TestFastStartUndoDeletesIncompleteImages(t *testing.T) {
 	const images = `REF TYPE DIGEST STATUS SIZE UNPACKED
 docker.io/team/web:1 manifest sha256:1 incomplete (1/3) 1 KiB/2 MiB false
 localhost/pause:1 manifest sha256:2 complete (2/2) 1 MiB/1 MiB false
 sha256:3 manifest sha256:1 incomplete (1/3) 1 KiB/2 MiB false
 `
-	_, f := hostWith(t, "containerd", map[string]string{"containers": "5f3a9c01\n", "images": images})
-	turnOn(t, f)
-	if err := turnOff(t.Context(), f); err == nil || !strings.Contains(err.Error(), "crictl rmp") {
-		t.Errorf("Undo with a stopped pod = %v; want a refusal", err)
+	_, f := newFakeHost(t, "containerd", map[string]string{"containers": "5f3a9c01\n", "images": images})
+	enableFastStart(t, f)
+
+	if err := disableFastStart(t.Context(), f); err == nil || !strings.Contains(err.Error(), "crictl rmp") {
+		t.Errorf("Undo with a stopped pod = %v; want an error that suggests crictl rmp", err)
 	}
+
 	must(t, os.Remove(f.path("containers")))
-	must(t, turnOff(t.Context(), f))
+	must(t, disableFastStart(t.Context(), f))
 	if got, _ := read(f.path("deleted")); got.Text != "images delete --sync docker.io/team/web:1 sha256:3\n" {
-		t.Errorf("Undo has run ctr %q; want that it deletes the two incomplete images", got.Text)
+		t.Errorf("Undo ran ctr %q; want a command that deletes the two incomplete images", got.Text)
 	}
 }
 
-func TestFastStartRefusesANodeWhoseImagesLackTheirLayers(t *testing.T) {
+func TestFastStartRejectsIncompleteImages(t *testing.T) {
 	const images = "docker.io/team/web:1 manifest sha256:1 incomplete (1/3) 1 KiB/2 MiB true\n"
-	_, f := hostWith(t, "containerd", map[string]string{"images": images})
+	_, f := newFakeHost(t, "containerd", map[string]string{"images": images})
 	changes, err := f.Plan()
 	must(t, err)
+
 	if err := f.Apply(t.Context(), changes); err == nil || !strings.Contains(err.Error(), "team/web:1") {
-		t.Errorf("Apply = %v; want a refusal that names the image", err)
+		t.Errorf("Apply = %v; want an error that mentions the incomplete image team/web:1", err)
 	}
 }
 
-func TestOnlyTheDirectoryOfAnotherSnapshotterCountsAsOne(t *testing.T) {
+func TestIsOtherSnapshotter(t *testing.T) {
 	for dir, want := range map[string]bool{
 		"/var/lib/containerd/io.containerd.snapshotter.v1.overlayfs": true,
 		"/var/lib/containerd/io.containerd.snapshotter.v1.pullonce":  false,
@@ -199,7 +213,7 @@ func TestOnlyTheDirectoryOfAnotherSnapshotterCountsAsOne(t *testing.T) {
 	}
 }
 
-func TestFastStartRefusesToBreakSettings(t *testing.T) {
+func TestFastStartRejectsIncompatibleConfig(t *testing.T) {
 	for _, c := range []struct{ engine, file, text, want string }{
 		{"docker", dockerFile, `{"features": 1}`, "features"},
 		{"docker", unitPath, "[Service]", "move your settings to a systemd drop-in"},
@@ -220,35 +234,40 @@ func TestFastStartRefusesToBreakSettings(t *testing.T) {
 			"handler kata",
 		},
 	} {
-		_, f := hostWith(t, c.engine, map[string]string{c.file: c.text})
+		_, f := newFakeHost(t, c.engine, map[string]string{c.file: c.text})
 		if _, err := f.Plan(); err == nil || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("Plan with %s %q = %v; want %q", c.file, c.text, err, c.want)
+			t.Errorf("Plan with %s %q = %v; want an error containing %q", c.file, c.text, err, c.want)
 		}
 	}
 }
 
-func TestContainersGoBeforeFastStartAndThatBeforeTheMirror(t *testing.T) {
+// Containers must be stopped before fast start is disabled, and fast start must be disabled before the mirror is
+// removed.
+func TestFastStartUndoEnforcesOrder(t *testing.T) {
 	const mounts = "/proc/self/mounts"
-	e, f := hostWith(t, "docker",
+	e, f := newFakeHost(t, "docker",
 		map[string]string{mounts: "overlay /a overlay rw,upperdir=/var/lib/p2pengine/snapshots/2/fs 0 0\n"})
 	apply(t, e, mirror)
-	turnOn(t, f)
+	enableFastStart(t, f)
+
 	if _, err := e.PlanUndo(); err == nil || !strings.Contains(err.Error(), "--fast-start --undo first") {
-		t.Errorf("PlanUndo of the mirror = %v; want a refusal", err)
+		t.Errorf("PlanUndo for the mirror with fast start enabled = %v; want advice to undo fast start first", err)
 	}
-	if err := turnOff(t.Context(), f); err == nil || !f.IsSetUp() {
-		t.Errorf("Undo with a running container = %v; want a refusal", err)
+
+	if err := disableFastStart(t.Context(), f); err == nil || !f.IsSetUp() {
+		t.Errorf("Undo with a running container = %v; want an error, with fast start still enabled", err)
 	}
+
 	must(t, os.Remove(f.path(mounts)))
-	must(t, turnOff(t.Context(), f))
+	must(t, disableFastStart(t.Context(), f))
 	if changes, err := e.PlanUndo(); len(changes) == 0 {
-		t.Errorf("PlanUndo of the mirror = no change, %v; want that the mirror has stayed", err)
+		t.Errorf("PlanUndo after disabling fast start = no changes, %v; want changes that remove the mirror", err)
 	}
 }
 
-func TestCheckSupportNamesWhatIsMissing(t *testing.T) {
+func TestCheckSupportReportsUnmetRequirement(t *testing.T) {
 	const builtIn, module = "/proc/filesystems", "/lib/modules/6.1.0/modules.dep"
-	for _, c := range []struct{ engine, says, kernel, file, want string }{
+	for _, c := range []struct{ engine, output, kernel, file, want string }{
 		{"containerd", "containerd github.com/containerd/containerd/v2 v2.0.1", "5.15.0-1", builtIn, ""},
 		{"containerd", "containerd github.com/containerd/containerd 1.7.24~ds1", "6.1.0", module, ""},
 		{
@@ -260,24 +279,25 @@ func TestCheckSupportNamesWhatIsMissing(t *testing.T) {
 		{"docker", `{"ServerVersion": "20.10.24"}`, "6.1.0", builtIn, "Docker 20.10 is too old"},
 		{"docker", `{"ServerVersion": "26.1.5"}`, "6.1.0", builtIn, "system's containerd is not responding"},
 	} {
-		_, f := hostWith(t, c.engine, map[string]string{
+		_, f := newFakeHost(t, c.engine, map[string]string{
 			"/proc/sys/kernel/osrelease": c.kernel + "\n",
 			c.file:                       "\terofs\nkernel/fs/erofs/erofs.ko.xz:\n",
-			c.engine:                     "#!/bin/sh\necho '" + c.says + "'",
+			c.engine:                     "#!/bin/sh\necho '" + c.output + "'",
 		})
 		must(t, os.Chmod(f.path(c.engine), 0o755))
 		t.Setenv("PATH", f.Root)
+
 		err := f.CheckSupport(t.Context())
 		if (err == nil) != (c.want == "") {
-			t.Errorf("CheckSupport with Linux %s and %q = %v; want %q", c.kernel, c.says, err, c.want)
+			t.Errorf("CheckSupport with Linux %s and %q = %v; want %q", c.kernel, c.output, err, c.want)
 		} else if err != nil && !strings.Contains(err.Error(), c.want) {
-			t.Errorf("CheckSupport = %v; want %q", err, c.want)
+			t.Errorf("CheckSupport = %v; want an error containing %q", err, c.want)
 		}
 	}
 }
 
-func TestOriginalLayersChangeOnlyOnRequest(t *testing.T) {
-	_, f := hostWith(t, "docker", nil)
+func TestFastStartOriginalLayersFlagPersists(t *testing.T) {
+	_, f := newFakeHost(t, "docker", nil)
 	for _, c := range []struct {
 		set  OriginalLayers
 		want string
@@ -288,26 +308,30 @@ func TestOriginalLayersChangeOnlyOnRequest(t *testing.T) {
 		{KeepOriginals, "--fast-start --original-layers=keep --engine"},
 	} {
 		f.OriginalLayers = c.set
-		turnOn(t, f)
+		enableFastStart(t, f)
+
 		if unit, _ := read(f.path(unitPath)); !strings.Contains(unit.Text, c.want) {
-			t.Errorf("the unit after a setup with %q lacks %q:\n%s", c.set, c.want, unit.Text)
+			t.Errorf("with OriginalLayers %q, the systemd unit does not contain %q:\n%s", c.set, c.want, unit.Text)
 		}
 		if warns := strings.Contains(strings.Join(f.Effects(), " "), "Warning"); warns != (c.set == SkipOriginals) {
-			t.Errorf("Effects with %q = %q; want a warning only for skip", c.set, f.Effects())
+			t.Errorf("Effects() with OriginalLayers %q = %q; want a warning only for SkipOriginals", c.set, f.Effects())
 		}
 	}
 }
 
-func TestUndoWorksWhileP2pengineIsBrokenAndThenDeletesNothing(t *testing.T) {
+// If p2pengine fails, Undo still disables fast start, but does not delete the snapshotter's data.
+func TestFastStartUndoKeepsDataIfPurgeFails(t *testing.T) {
 	const database = SnapshotterDir + "/metadata.db"
-	_, f := hostWith(t, "docker", map[string]string{database: "x"})
+	_, f := newFakeHost(t, "docker", map[string]string{database: "x"})
 	must(t, os.Mkdir(f.path(SnapshotterDir+"/snapshots"), 0o700))
-	turnOn(t, f)
-	setPurge(t, f, "echo no answer; false")
-	if err := turnOff(t.Context(), f); err == nil || !strings.Contains(err.Error(), "no answer") || f.IsSetUp() {
-		t.Errorf("Undo = %v, and IsSetUp = %t; want the error of the purge, and false", err, f.IsSetUp())
+	enableFastStart(t, f)
+
+	setPurgeScript(t, f, "echo no answer; false")
+	err := disableFastStart(t.Context(), f)
+	if err == nil || !strings.Contains(err.Error(), "no answer") || f.IsSetUp() {
+		t.Errorf("Undo = %v, IsSetUp = %t; want the purge error, false", err, f.IsSetUp())
 	}
 	if _, err := os.Stat(f.path(database)); err != nil {
-		t.Errorf("the snapshotter has lost its database: %v", err)
+		t.Errorf("Stat(metadata.db) after a failed purge = %v; want nil", err)
 	}
 }

@@ -12,8 +12,9 @@ import (
 	"github.com/BurntSushi/toml"
 )
 
-// settings returns the values in the text of a configuration file by their paths, except those that setup may change.
-func settings(file, text string) (map[string]string, error) {
+// unmanagedSettings parses a configuration file and returns its values by key path. It omits the keys that setup may
+// change.
+func unmanagedSettings(file, text string) (map[string]string, error) {
 	decode := toml.Unmarshal
 	if filepath.Base(file) == daemonFile {
 		decode = func(raw []byte, to any) error {
@@ -24,7 +25,8 @@ func settings(file, text string) (map[string]string, error) {
 	}
 	var all table
 	err := decode([]byte(text), &all)
-	ours := []string{
+
+	managed := []string{
 		"registry-mirrors", "storage-driver", "containerd-snapshotter",
 		"config_path", "disable_snapshot_annotations", Snapshotter,
 	}
@@ -32,7 +34,7 @@ func settings(file, text string) (map[string]string, error) {
 	var walk func(path string, t table)
 	walk = func(path string, t table) {
 		for key, value := range t {
-			if value == nil || slices.ContainsFunc(ours, func(own string) bool { return strings.EqualFold(own, key) }) {
+			if value == nil || slices.ContainsFunc(managed, func(k string) bool { return strings.EqualFold(k, key) }) {
 				continue
 			}
 			if inner, isTable := value.(table); isTable {
@@ -42,11 +44,12 @@ func settings(file, text string) (map[string]string, error) {
 			}
 		}
 	}
+
 	walk("", all)
 	return found, err
 }
 
-// FuzzConfigFiles checks that setup either refuses an engine's file, or makes its change in one step and keeps the
+// FuzzConfigFiles checks that setup either rejects a configuration file or makes an idempotent edit that preserves the
 // operator's settings.
 func FuzzConfigFiles(f *testing.F) {
 	const cri = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".containerd]\n"
@@ -72,11 +75,13 @@ func FuzzConfigFiles(f *testing.F) {
 				"[[registry.mirror]]\n",
 		}},
 	}
+
 	for i, file := range files {
 		for _, seed := range file.seeds {
 			f.Add(uint8(i), seed)
 		}
 	}
+
 	f.Fuzz(func(t *testing.T, kind uint8, text string) {
 		file := files[int(kind)%len(files)]
 		e, path := engineWith(t, file.engine, file.name, "")
@@ -86,24 +91,28 @@ func FuzzConfigFiles(f *testing.F) {
 			if err != nil {
 				return "", err
 			}
+
 			for _, c := range changes {
 				if c.Path == path {
 					text = c.After.Text
-				} else if _, err := settings(c.Path, c.After.Text); err != nil {
-					t.Errorf("setup writes the invalid file %s: %v\n%s", c.Path, err, c.After.Text)
+				} else if _, err := unmanagedSettings(c.Path, c.After.Text); err != nil {
+					t.Errorf("Plan produced invalid content for %s: %v\n%s", c.Path, err, c.After.Text)
 				}
 			}
+
 			if urls, _ := dockerMirrors(text); file.name == daemonFile && !startsWith(urls, mirror) {
-				t.Errorf("dockerd finds the mirrors %q in %q; want the node first", urls, text)
+				t.Errorf("registry-mirrors = %q in %q; want the node listed first", urls, text)
 			}
 			return text, nil
 		})
+
 		checkEdit(t, file.name, text, func(text string) (string, error) {
 			if file.name == daemonFile {
 				return withoutJSONKey(text, "registry-mirrors")
 			}
 			return withoutSnapshotter(text, "")
 		})
+
 		switch file.name {
 		case daemonFile:
 			checkEdit(t, file.name, text, withStorageDriver)
@@ -115,23 +124,26 @@ func FuzzConfigFiles(f *testing.F) {
 	})
 }
 
+// checkEdit checks that edit is idempotent and preserves unmanaged settings, unless it rejects the text.
 func checkEdit(t *testing.T, file, text string, edit func(string) (string, error)) {
 	t.Helper()
 	edited, err := edit(text)
 	if err != nil {
 		return
 	}
+
 	if again, err := edit(edited); err != nil || again != edited {
-		t.Errorf("%q becomes %q, and then %q, %v; want no second change", text, edited, again, err)
+		t.Errorf("edit(%q) = %q, second edit = %q, %v; want identical results", text, edited, again, err)
 	}
-	before, _ := settings(file, text) // an empty file is no JSON
-	after, err := settings(file, edited)
+
+	before, _ := unmanagedSettings(file, text) // An empty file is valid input, but fails to parse as JSON.
+	after, err := unmanagedSettings(file, edited)
 	if err != nil {
-		t.Fatalf("%q becomes the invalid %q: %v", text, edited, err)
+		t.Fatalf("edit(%q) = %q, which cannot be parsed: %v", text, edited, err)
 	}
 	for key, value := range before {
 		if after[key] != value {
-			t.Errorf("%q becomes %q, where %s is %q; want %q", text, edited, key, after[key], value)
+			t.Errorf("edit(%q) = %q, which sets %s to %q; want %q", text, edited, key, after[key], value)
 		}
 	}
 }

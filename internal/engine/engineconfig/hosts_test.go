@@ -9,7 +9,8 @@ import (
 
 const nodeHost = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
 
-// twoHostsDirs returns an engine whose config_path has the directories first and second of dir.
+// twoHostsDirs writes files to a temporary directory, dir, and returns an engine whose config_path lists dir/first and
+// dir/second.
 func twoHostsDirs(t *testing.T, files map[string]string) (e Engine, dir string) {
 	t.Helper()
 	dir = t.TempDir()
@@ -19,20 +20,21 @@ func twoHostsDirs(t *testing.T, files map[string]string) (e Engine, dir string) 
 	return HostsDir(dir+"/first:"+dir+"/second", ""), dir
 }
 
-func TestANewHostsFileRepeatsWhatItHides(t *testing.T) {
+// A new hosts.toml takes precedence over existing certificates and hosts files, so it must include their settings.
+func TestHostsFileCopiesShadowedSettings(t *testing.T) {
 	for name, c := range map[string]struct {
 		files map[string]string
 		want  string
 	}{
-		"certificates beside it": {
+		"certificates in same directory": {
 			map[string]string{"first/ghcr.io/a.crt": "a", "first/ghcr.io/b.cert": "b", "first/ghcr.io/b.key": "b"},
 			`ca = ["DIR/first/ghcr.io/a.crt"]` + "\n" +
 				`client = [["DIR/first/ghcr.io/b.cert", "DIR/first/ghcr.io/b.key"]]` + "\n" + nodeHost,
 		},
-		"a later directory": {
+		"certificate in second directory": {
 			map[string]string{"second/ghcr.io/ca.crt": "a"}, `ca = ["DIR/second/ghcr.io/ca.crt"]` + "\n" + nodeHost,
 		},
-		"_default, which goes before a later directory": {
+		"_default overrides second directory": {
 			map[string]string{
 				"first/_default/hosts.toml": "[host.a]\nca = 'a.pem'\n",
 				"first/_default/a.pem":      "a",
@@ -46,30 +48,35 @@ func TestANewHostsFileRepeatsWhatItHides(t *testing.T) {
 			path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
 			for range 2 {
 				apply(t, e, mirror)
-				mustHave(t, path, copyHeader+strings.ReplaceAll(c.want, "DIR", dir))
+				checkFile(t, path, copyHeader+strings.ReplaceAll(c.want, "DIR", dir))
 			}
+
 			undo(t, e)
-			mustHave(t, path, "")
+			checkFile(t, path, "")
 			for name, text := range c.files {
-				mustHave(t, filepath.Join(dir, name), text)
+				checkFile(t, filepath.Join(dir, name), text)
 			}
 		})
 	}
 }
 
-func TestSetupFollowsLaterCertificates(t *testing.T) {
+func TestHostsFileTracksCertificateChanges(t *testing.T) {
 	e, _ := twoHostsDirs(t, nil)
-	path, certificate := filepath.Join(e.Dir, "ghcr.io", hostsFile), filepath.Join(e.Dir, "ghcr.io/ca.crt")
+	path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
+	certificate := filepath.Join(e.Dir, "ghcr.io/ca.crt")
 	apply(t, e, mirror)
+
 	editFile(t, certificate, "", "a")
 	apply(t, e, mirror)
-	mustHave(t, path, copyHeader+`ca = ["`+certificate+"\"]\n"+nodeHost)
+	checkFile(t, path, copyHeader+`ca = ["`+certificate+"\"]\n"+nodeHost)
+
 	must(t, Change{Path: certificate}.write())
 	apply(t, e, mirror)
-	mustHave(t, path, nodeHost)
+	checkFile(t, path, nodeHost)
 }
 
-func TestSetupRemovesOnlyItsOwnDefault(t *testing.T) {
+// Setup removes the node from _default/hosts.toml if an earlier setup added it, but keeps a manually added entry.
+func TestSetupRemovesOnlyOwnDefaultEntry(t *testing.T) {
 	for _, original := range []string{"", "skip_verify = true\n"} {
 		e, _ := twoHostsDirs(t, nil)
 		path := filepath.Join(e.Dir, defaultDir, hostsFile)
@@ -82,25 +89,27 @@ func TestSetupRemovesOnlyItsOwnDefault(t *testing.T) {
 		must(t, err)
 
 		apply(t, e, mirror)
-		mustHave(t, path, original)
+		checkFile(t, path, original)
 		if exists(filepath.Dir(path)) != (original != "") {
-			t.Errorf("an empty %s remains, and hides the second directory", defaultDir)
+			t.Errorf("directory %s exists = %t; want %t", defaultDir, exists(filepath.Dir(path)), original != "")
 		}
 
 		editFile(t, path, "", nodeHost)
 		apply(t, e, mirror)
-		mustHave(t, path, original+nodeHost)
+		checkFile(t, path, original+nodeHost)
 	}
 }
 
-func TestHeadersCopiedIntoAnExistingHostsFileArePrivate(t *testing.T) {
+func TestHostsFileMadePrivateWhenHeadersAdded(t *testing.T) {
 	e, dir := twoHostsDirs(t, map[string]string{"second/ghcr.io/hosts.toml": "skip_verify = true\n"})
 	path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
 	apply(t, e, mirror)
+
 	const header = "[header]\nAuthorization = 'Basic secret'\n"
 	editFile(t, filepath.Join(dir, "second/ghcr.io", hostsFile), "true\n", "true\n"+header)
 	apply(t, e, mirror)
-	mustHave(t, path, copyHeader+"skip_verify = true\n"+nodeHost+header)
+	checkFile(t, path, copyHeader+"skip_verify = true\n"+nodeHost+header)
+
 	info, err := os.Stat(path)
 	must(t, err)
 	if got := info.Mode().Perm(); got != 0o600 {
@@ -108,7 +117,8 @@ func TestHeadersCopiedIntoAnExistingHostsFileArePrivate(t *testing.T) {
 	}
 }
 
-func TestCopiedHeadersArePrivateInEveryTOMLSyntax(t *testing.T) {
+// Headers may contain credentials, so a copied hosts.toml with headers gets mode 0600, whichever TOML syntax it uses.
+func TestHostsFileWithHeadersIsPrivate(t *testing.T) {
 	for text, want := range map[string]os.FileMode{
 		"[ header ]\nAuthorization = 'x'\n":              0o600,
 		"[\"header\"]\nAuthorization = 'x'\n":            0o600,
@@ -119,10 +129,11 @@ func TestCopiedHeadersArePrivateInEveryTOMLSyntax(t *testing.T) {
 	} {
 		e, _ := twoHostsDirs(t, map[string]string{"second/ghcr.io/hosts.toml": text})
 		apply(t, e, mirror)
+
 		info, err := os.Stat(filepath.Join(e.Dir, "ghcr.io", hostsFile))
 		must(t, err)
 		if got := info.Mode().Perm(); got != want {
-			t.Errorf("mode of the copy of %q = %#o; want %#o", text, got, want)
+			t.Errorf("mode of hosts.toml copied from %q = %#o; want %#o", text, got, want)
 		}
 	}
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestJoinKeepsAllOtherLines(t *testing.T) {
+func TestJoinKeepsOtherLines(t *testing.T) {
 	const join, trust = `join: ["10.0.0.1", "b"]` + "\n", "trust: {token_file: /t} # ours\n"
 	for before, want := range map[string]string{
 		"":                              "trust.token_file: /etc/p2pd/token\n" + join,
@@ -18,6 +18,7 @@ func TestJoinKeepsAllOtherLines(t *testing.T) {
 	} {
 		path := filepath.Join(t.TempDir(), "p2pd.yaml")
 		must(t, os.WriteFile(path, []byte(before), 0o600))
+
 		j, err := PlanJoin(path, []string{"10.0.0.1", "b"}, 0)
 		if err != nil || j.Config.After.Text != want {
 			t.Errorf("PlanJoin(%q) = %q, %v; want %q", before, j.Config.After.Text, err, want)
@@ -25,7 +26,7 @@ func TestJoinKeepsAllOtherLines(t *testing.T) {
 	}
 }
 
-func TestJoinSetsExpectInPlace(t *testing.T) {
+func TestJoinUpdatesCatalogExpectInPlace(t *testing.T) {
 	for before, want := range map[string]string{
 		"#catalog: {expect: 1}\n":            "#catalog: {expect: 1}\ncatalog.expect: 2\n",
 		"catalog.expect: 3\n":                "catalog.expect: 2\n",

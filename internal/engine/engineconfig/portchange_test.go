@@ -28,20 +28,20 @@ func TestPortChangeReplacesPreviousAddress(t *testing.T) {
 			apply(t, e, mirror)
 
 			apply(t, e, movedMirror)
-			mustHave(t, path, strings.Replace(c.want, nodeHost, movedHost, 1))
+			checkFile(t, path, strings.Replace(c.want, nodeHost, movedHost, 1))
 
 			apply(t, e, mirror)
-			mustHave(t, path, c.want)
+			checkFile(t, path, c.want)
 
 			undo(t, e)
-			mustHave(t, path, c.files["first/ghcr.io/hosts.toml"])
+			checkFile(t, path, c.files["first/ghcr.io/hosts.toml"])
 		})
 	}
 }
 
-func TestPortChangeKeepsLaterMirrorOnOldPort(t *testing.T) {
+func TestPortChangeKeepsNewMirrorOnOldPort(t *testing.T) {
 	const added = "[host.'http://127.0.0.1:5000']\n"
-	// The copy of this file contains the old port, but not the old address.
+	// Setup copies this file, which lists an unrelated mirror that has the same port as the node's old address.
 	e, _ := twoHostsDirs(t, map[string]string{"second/docker.io/hosts.toml": "[host.'https://mirror.test:5000']\n"})
 	path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
 	apply(t, e, mirror)
@@ -49,17 +49,17 @@ func TestPortChangeKeepsLaterMirrorOnOldPort(t *testing.T) {
 	editFile(t, path, "", added)
 
 	apply(t, e, movedMirror)
-	mustHave(t, path, movedHost+added)
+	checkFile(t, path, movedHost+added)
 
 	undo(t, e)
-	mustHave(t, path, added)
+	checkFile(t, path, added)
 }
 
 func TestPortChangeResumesAfterCrash(t *testing.T) {
 	e, _ := twoHostsDirs(t, nil)
 	apply(t, e, mirror)
 
-	// Write only the undo record and the first file.
+	// Simulate a crash by writing only the undo record and the first file.
 	changes, err := e.Plan(t.Context(), movedMirror)
 	must(t, err)
 	record, err := e.planRecord(changes, movedMirror.Address)
@@ -68,7 +68,7 @@ func TestPortChangeResumesAfterCrash(t *testing.T) {
 
 	apply(t, e, movedMirror)
 	for _, registry := range mirror.Upstreams {
-		mustHave(t, filepath.Join(e.Dir, registry, hostsFile), movedHost)
+		checkFile(t, filepath.Join(e.Dir, registry, hostsFile), movedHost)
 	}
 }
 
@@ -84,7 +84,7 @@ func TestPortChangeFailureKeepsUndoWorking(t *testing.T) {
 	}
 
 	undo(t, e)
-	mustHave(t, filepath.Join(e.Dir, "ghcr.io", hostsFile), "")
+	checkFile(t, filepath.Join(e.Dir, "ghcr.io", hostsFile), "")
 }
 
 // A local registry on the node's old port is a common reason to change the port.
@@ -95,5 +95,5 @@ func TestPortChangeKeepsRegistryOnOldPort(t *testing.T) {
 	apply(t, e, movedMirror)
 
 	undo(t, e)
-	mustHave(t, path, own)
+	checkFile(t, path, own)
 }

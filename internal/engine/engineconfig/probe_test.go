@@ -9,16 +9,17 @@ import (
 	"time"
 )
 
-// A silentNode is the transport to a node that has seen no probe.
-type silentNode struct{}
+// unprobedNode is an http.RoundTripper that simulates a node that has not received the test pull.
+type unprobedNode struct{}
 
-func (silentNode) RoundTrip(*http.Request) (*http.Response, error) {
+func (unprobedNode) RoundTrip(*http.Request) (*http.Response, error) {
 	return &http.Response{StatusCode: http.StatusNoContent, Body: http.NoBody}, nil
 }
 
-func TestTheTimeoutOfAProbeStartsWithThePull(t *testing.T) {
-	http.DefaultClient.Transport = silentNode{}
+func TestProbeTimeoutStartsWithPull(t *testing.T) {
+	http.DefaultClient.Transport = unprobedNode{}
 	defer func() { http.DefaultClient.Transport = nil }()
+
 	synctest.Test(t, func(t *testing.T) {
 		const slowStart = time.Minute
 		start := time.Now()
@@ -29,6 +30,7 @@ func TestTheTimeoutOfAProbeStartsWithThePull(t *testing.T) {
 			return ctx.Err()
 		})
 		took := time.Since(start)
+
 		if !errors.Is(err, ErrInactive) || !errors.Is(err, errProbeTimeout) || took != slowStart+probeTimeout {
 			t.Errorf("probe = %v after %v; want a timeout after %v", err, took, slowStart+probeTimeout)
 		}

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestDockersEnvironmentIsReadAsSystemdBuildsIt(t *testing.T) {
+func TestEnvironmentFollowsSystemdRules(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
 		"default": "# HTTP_PROXY=no\nHTTPS_PROXY=\"http://u:a\\$b@file\"\n no_proxy = 'a, b'\nLONG=a,\\\nb\n",
@@ -17,6 +17,7 @@ func TestDockersEnvironmentIsReadAsSystemdBuildsIt(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	env := environment{}
 	env.addLines("HTTP_PROXY=$'http://u:a\\'b@manager'\nNO_PROXY=manager\n")
 	err := env.addUnit(`Environment=HTTPS_PROXY=unit "NO_PROXY=*.corp, \"x\"" A=b=c
@@ -25,6 +26,7 @@ EnvironmentFiles=`+dir+`/missing (ignore_errors=yes)
 EnvironmentFiles=`+dir+`/own (ignore_errors=no)
 `, dir+"/own")
 	delete(env, "# HTTP_PROXY")
+
 	want := environment{
 		"HTTP_PROXY":  "http://u:a'b@manager",
 		"HTTPS_PROXY": "http://u:a$b@file",
@@ -36,23 +38,27 @@ EnvironmentFiles=`+dir+`/own (ignore_errors=no)
 	if err != nil || !maps.Equal(env, want) {
 		t.Errorf("environment = %q, %v; want %q", env, err, want)
 	}
+
 	again := environment{}
 	if again.addLines(want.file()); !maps.Equal(again, want) {
-		t.Errorf("a written file reads as %q; want %q", again, want)
+		t.Errorf("environment after a round trip through a file = %q; want %q", again, want)
 	}
 }
 
-func TestDockerdKeepsOnlyTheExemptionsThatHideNoMirroredRegistry(t *testing.T) {
+// Setup removes the NO_PROXY entries that would let dockerd bypass the registry proxy for a mirrored registry.
+func TestNoProxyOmitsMirroredRegistries(t *testing.T) {
 	env := environment{"https_proxy": "http://env", "HTTP_PROXY": "http://env", "NO_PROXY": "*"}
 	settings, err := newProxySettings(env, `{"no-proxy": ".corp, logs.example,.internal,10.0.0.0/8"}`)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	dockerd := settings.forDockerd([]string{"harbor.corp:443", "farm.internal:443"}, "/trusted")
 	if dockerd["NO_PROXY"] != " logs.example,10.0.0.0/8" || dockerd["http_proxy"] != proxyURL {
-		t.Errorf("dockerd gets %q; want two exemptions, and the registry proxy for HTTP too", dockerd)
+		t.Errorf("forDockerd() = %q; want no mirrored registries in NO_PROXY, and http_proxy = proxyURL", dockerd)
 	}
+
 	if proxy := settings.forProxy(); proxy["NO_PROXY"] != settings.NoProxy || proxy["HTTPS_PROXY"] != "http://env" {
-		t.Errorf("the proxy gets %q; want the operator's settings", proxy)
+		t.Errorf("forProxy() = %q; want the original NO_PROXY and HTTPS_PROXY values", proxy)
 	}
 }

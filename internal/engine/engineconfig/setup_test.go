@@ -13,19 +13,21 @@ import (
 
 var mirror = Mirror{Address: "127.0.0.1:5000", Upstreams: []string{"docker.io", "ghcr.io"}}
 
-// engineWith returns an engine in a temporary directory with one file. It needs no reload, and reports every mirror as
-// active.
+// engineWith returns an engine whose temporary configuration directory contains the given file. The engine needs no
+// reload, and reports every mirror as active.
 func engineWith(t *testing.T, name, file, text string) (e Engine, path string) {
 	t.Helper()
 	e = Engines()[slices.IndexFunc(Engines(), func(e Engine) bool { return e.Name == name })]
 	e.Dir = t.TempDir()
 	e.Reload = ""
 	e.beforeUndo = nil
+
 	e.check = func(context.Context, Engine, Mirror) error { return nil }
 	e.inspect = func(context.Context, Engine, Mirror) (prober, error) {
 		return prober{expect: func(string) Route { return Route{Coverage: BypassesFarm} }}, nil
 	}
-	e.queryDocker = dockerOf("28.5.2", containerdStore)
+	e.queryDocker = fakeDockerQuery("28.5.2", containerdStore)
+
 	path = filepath.Join(e.Dir, file)
 	must(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(text), 0o644)))
 	return e, path
@@ -53,13 +55,14 @@ func undo(t *testing.T, e Engine) {
 	must(t, e.Undo(t.Context(), changes))
 }
 
-func TestSetupKeepsOtherSettingsAndUndoRestoresTheOriginal(t *testing.T) {
+func TestSetupAndUndoKeepOtherSettings(t *testing.T) {
 	const (
 		host = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
 		v2   = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n"
 		v3   = "version = 3\n[plugins.other]\nconfig_path = ''\n[plugins.'io.containerd.cri.v1.images'.registry]\n"
 	)
-	// undone is "" where Undo restores before.
+
+	// An empty undone field means that Undo must restore the original text exactly.
 	for _, c := range []struct{ engine, file, before, after, undone string }{
 		{"docker", "daemon.json", "", "{\n  \"registry-mirrors\": [\"http://127.0.0.1:5000\"]\n}\n", "{}\n"},
 		{
@@ -87,20 +90,22 @@ func TestSetupKeepsOtherSettingsAndUndoRestoresTheOriginal(t *testing.T) {
 		e, path := engineWith(t, c.engine, c.file, c.before)
 		apply(t, e, mirror)
 		if got, _ := read(path); got.Text != strings.ReplaceAll(c.after, "DIR", e.Dir) {
-			t.Errorf("%q became %q; want %q", c.before, got.Text, c.after)
+			t.Errorf("setup changed %q to %q; want %q", c.before, got.Text, c.after)
 		}
+
 		if again, err := e.Plan(t.Context(), mirror); len(again) > 0 || err != nil {
 			t.Errorf("second Plan = %v, %v; want no change", again, err)
 		}
+
 		apply(t, e, Mirror{Address: "127.0.0.1:5001", Upstreams: mirror.Upstreams})
 		undo(t, e)
 		if got, _ := read(path); got != (Content{cmp.Or(c.undone, c.before), true}) {
-			t.Errorf("after Undo: %v; want %q", got, cmp.Or(c.undone, c.before))
+			t.Errorf("file after Undo = %v; want %q", got, cmp.Or(c.undone, c.before))
 		}
 	}
 }
 
-func TestPlanRefusesToBreakSettings(t *testing.T) {
+func TestPlanRejectsIncompatibleConfig(t *testing.T) {
 	for _, c := range []struct{ engine, file, text, want string }{
 		{"docker", "daemon.json", `{"a": 1,}`, "invalid character"},
 		{"docker", "daemon.json", "null", "not a JSON object"},
@@ -112,21 +117,23 @@ func TestPlanRefusesToBreakSettings(t *testing.T) {
 	} {
 		e, _ := engineWith(t, c.engine, c.file, c.text)
 		if _, err := e.Plan(t.Context(), mirror); err == nil || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("Plan with %s %q = %v; want %q", c.file, c.text, err, c.want)
+			t.Errorf("Plan with %s %q = %v; want an error containing %q", c.file, c.text, err, c.want)
 		}
 	}
 }
 
-func TestALinkStays(t *testing.T) {
+func TestSetupAndUndoFollowSymlink(t *testing.T) {
 	e, target := engineWith(t, "docker", "target", "{}")
 	must(t, os.Symlink(target, filepath.Join(e.Dir, "daemon.json")))
+
 	apply(t, e, mirror)
-	mustHave(t, target, "{\n  \"registry-mirrors\": [\"http://127.0.0.1:5000\"]\n}")
+	checkFile(t, target, "{\n  \"registry-mirrors\": [\"http://127.0.0.1:5000\"]\n}")
+
 	undo(t, e)
-	mustHave(t, target, "{}")
+	checkFile(t, target, "{}")
 }
 
-func TestPlanFindsContainerdsSettingsInImportedFiles(t *testing.T) {
+func TestPlanChecksContainerdImports(t *testing.T) {
 	e, _ := engineWith(t, "containerd", "conf.d/a.toml", "[plugins.cri.registry.mirrors.a]")
 	editFile(t, filepath.Join(e.Dir, "config.toml"), "", "imports = ['conf.d/*.toml']")
 	if _, err := e.Plan(t.Context(), mirror); err == nil || !strings.Contains(err.Error(), "imported file") {
@@ -134,12 +141,14 @@ func TestPlanFindsContainerdsSettingsInImportedFiles(t *testing.T) {
 	}
 }
 
-func TestANewConfigPathHidesNoCertificateOfDocker(t *testing.T) {
+// Recent containerd versions read Docker's certs.d by default, so setting config_path would disable its certificates.
+func TestPlanRejectsShadowingDockerCerts(t *testing.T) {
 	for version, wantError := range map[string]bool{"v1.7.24": false, "v2.4.2": true} {
 		e, program := engineWith(t, "containerd", "containerd", "#!/bin/sh\necho containerd "+version)
 		must(t, os.Chmod(program, 0o755))
 		t.Setenv("PATH", e.Dir)
 		editFile(t, filepath.Join(e.Dir, "../docker/certs.d/a.test/ca.crt"), "", "a")
+
 		if _, err := e.Plan(t.Context(), mirror); (err != nil) != wantError {
 			t.Errorf("Plan for containerd %s = %v; want an error: %v", version, err, wantError)
 		}

@@ -6,25 +6,27 @@ import (
 	"testing"
 )
 
-func TestSignatureSettingsAreRepeatedUnderTheNodesName(t *testing.T) {
+func TestSetupCopiesSigstoreSettingsToMirror(t *testing.T) {
 	e, _ := engineWith(t, "podman", "registries.d/own.yaml", `docker:
   "*.io": {use-sigstore-attachments: true}
   ghcr.io/team: {use-sigstore-attachments: false}
   ghcr.io.test/team: {use-sigstore-attachments: true}
   127.0.0.1:5000/docker.io: {}
 `)
+
 	apply(t, e, mirror)
-	mustHave(t, signaturesFileOf(e), signaturesHeader+`docker:
+	checkFile(t, signaturesFileOf(e), signaturesHeader+`docker:
     127.0.0.1:5000/ghcr.io:
         use-sigstore-attachments: true
     127.0.0.1:5000/ghcr.io/team:
         use-sigstore-attachments: false
 `)
+
 	undo(t, e)
-	mustHave(t, signaturesFileOf(e), "")
+	checkFile(t, signaturesFileOf(e), "")
 }
 
-func TestARegistryWithGPGSignaturesIsLeftAlone(t *testing.T) {
+func TestSetupSkipsGPGSignedRegistry(t *testing.T) {
 	const gpg, anything = `[{"type": "signedBy"}]`, `[{"type": "insecureAcceptAnything"}]`
 	for _, policy := range []string{
 		`{"default": ` + anything + `, "transports": {"docker": {"ghcr.io/team": ` + gpg + `}}}`,
@@ -32,9 +34,10 @@ func TestARegistryWithGPGSignaturesIsLeftAlone(t *testing.T) {
 	} {
 		e, _ := engineWith(t, "podman", "policy.json", policy)
 		apply(t, e, mirror)
+
 		file, _ := read(dropInOf(e))
 		if strings.Contains(file.Text, "ghcr.io") || !strings.Contains(file.Text, "docker.io") {
-			t.Errorf("with %s, %s has %q; want only docker.io", policy, filepath.Base(dropInOf(e)), file.Text)
+			t.Errorf("with policy %s, %s = %q; want only docker.io", policy, filepath.Base(dropInOf(e)), file.Text)
 		}
 	}
 }

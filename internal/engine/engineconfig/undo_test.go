@@ -9,15 +9,15 @@ import (
 	"testing"
 )
 
-// mustHave checks the text of a file. "" stands for a missing file.
-func mustHave(t *testing.T, path, want string) {
+// checkFile checks that the file at path has the content want. If want is empty, the file must not exist.
+func checkFile(t *testing.T, path, want string) {
 	t.Helper()
 	if got, _ := read(path); got != (Content{want, want != ""}) {
-		t.Errorf("%s has %+v; want %q", filepath.Base(path), got, want)
+		t.Errorf("content of %s = %+v; want %q", filepath.Base(path), got, want)
 	}
 }
 
-// editFile replaces the first old in a file, as an operator would. With old = "" it appends.
+// editFile simulates a manual edit by replacing the first occurrence of old. If old is empty, it appends to the file.
 func editFile(t *testing.T, path, old, replacement string) {
 	t.Helper()
 	c, err := edit(path, func(text string) (string, error) {
@@ -27,7 +27,7 @@ func editFile(t *testing.T, path, old, replacement string) {
 		return strings.Replace(text, old, replacement, 1), nil
 	})
 	if err != nil || c.Before == c.After {
-		t.Fatalf("no %q in %q: %v", old, c.Before.Text, err)
+		t.Fatalf("cannot replace %q in %q: %v", old, c.Before.Text, err)
 	}
 	must(t, c.write())
 }
@@ -39,6 +39,7 @@ func TestUndoKeepsLaterEdits(t *testing.T) {
 		ownHost  = "# ours\n[host.a]\nclient = [\n['b', 'c']\n]\n"
 		ownEntry = "[[registry]]\nlocation = 'a.test'\n[[registry.mirror]]\nlocation = 'b.test'\n"
 	)
+
 	for _, c := range []struct{ engine, file, old, replacement, want string }{
 		{"docker", daemonFile, "{", `{"log-level": "warn",`, "{\"log-level\": \"warn\"\n}\n"},
 		{
@@ -58,31 +59,33 @@ func TestUndoKeepsLaterEdits(t *testing.T) {
 		path := filepath.Join(e.Dir, c.file)
 		apply(t, e, mirror)
 		editFile(t, path, c.old, c.replacement)
+
 		undo(t, e)
 		if got, _ := read(path); strings.TrimLeft(got.Text, "\n") != c.want || got.Exists != (c.want != "") {
-			t.Errorf("%s of %s with %q has %+v after Undo; want %q", c.file, c.engine, c.replacement, got, c.want)
+			t.Errorf("%s (%s) after edit %q and Undo = %+v; want %q", c.file, c.engine, c.replacement, got, c.want)
 		}
 		if mayContain(os.DirFS(e.Dir), ".", ":5000") {
-			t.Errorf("after the edit %q, Undo leaves the node in a file of %s", c.replacement, c.engine)
+			t.Errorf("after edit %q and Undo, the %s configuration still lists the node", c.replacement, c.engine)
 		}
 	}
 }
 
-func TestConfigPathStaysForTheOperatorsNewFiles(t *testing.T) {
+// Undo removes config_path unless the operator has added files to that directory since setup.
+func TestUndoKeepsConfigPathIfInUse(t *testing.T) {
 	e, _ := engineWith(t, "containerd", "unused", "")
 	path := filepath.Join(e.Dir, "config.toml")
 	apply(t, e, mirror)
 	undo(t, e)
-	mustHave(t, path, "")
+	checkFile(t, path, "")
 
 	apply(t, e, mirror)
 	withPath, _ := read(path)
 	editFile(t, filepath.Join(e.Dir, "certs.d/a.test/ca.crt"), "", "a")
 	undo(t, e)
-	mustHave(t, path, withPath.Text)
+	checkFile(t, path, withPath.Text)
 }
 
-func TestAllNamesOfLoopbackAreTheNode(t *testing.T) {
+func TestSetupRecognizesLoopbackAliases(t *testing.T) {
 	m := Mirror{Address: mirror.Address, Upstreams: []string{"docker.io"}}
 	for address, want := range map[string]error{
 		"localhost:5000":      nil,
@@ -119,27 +122,31 @@ func TestAllNamesOfLoopbackAreTheNode(t *testing.T) {
 			text := fmt.Sprintf(c.text, address)
 			e, path := engineWith(t, c.engine, c.file, text)
 			if err := c.check(e); !errors.Is(err, want) {
-				t.Errorf("check of %s with %s = %v; want %v", c.engine, address, err, want)
+				t.Errorf("checking %s with mirror %s = %v; want %v", c.engine, address, err, want)
 			}
+
 			undo(t, e)
-			mustHave(t, path, text) // without a setup, the port may belong to another registry
+			checkFile(t, path, text) // Before the first setup, the port may belong to another registry.
+
 			apply(t, e, m)
 			if want != nil {
 				undo(t, e)
-				mustHave(t, path, text)
+				checkFile(t, path, text)
 				continue
 			}
-			mustHave(t, path, text)
+
+			checkFile(t, path, text)
 			if file, _ := read(dropInOf(e)); strings.Count(file.Text, ":5000") > 1 {
-				t.Errorf("setup of %s names the node twice:\n%s", c.engine, file.Text)
+				t.Errorf("%s configuration lists the node more than once:\n%s", c.engine, file.Text)
 			}
+
 			undo(t, e)
-			mustHave(t, path, c.without)
+			checkFile(t, path, c.without)
 		}
 	}
 }
 
-func TestUndoFailsWhereTheNodeWouldStay(t *testing.T) {
+func TestUndoFailsIfMirrorCannotBeRemoved(t *testing.T) {
 	for _, c := range []struct{ engine, file, text string }{
 		{"docker", daemonFile, `{"registry-mirrors": ["http://localhost:5000"],}`},
 		{"containerd", "certs.d/a.test/hosts.toml", "host = {'http://localhost:5000' = {}}"},
@@ -148,18 +155,20 @@ func TestUndoFailsWhereTheNodeWouldStay(t *testing.T) {
 		e, _ := engineWith(t, c.engine, "unused", "")
 		apply(t, e, mirror)
 		must(t, Change{Path: filepath.Join(e.Dir, c.file), After: Content{c.text, true}}.write())
+
 		if _, err := e.PlanUndo(); err == nil || !strings.Contains(err.Error(), c.file) {
-			t.Errorf("PlanUndo with %q = %v; want an error that names %s", c.text, err, c.file)
+			t.Errorf("PlanUndo with %q = %v; want an error that mentions %s", c.text, err, c.file)
 		}
 	}
 }
 
-func TestUndoOfFastStartKeepsLaterEdits(t *testing.T) {
+func TestFastStartUndoKeepsLaterEdits(t *testing.T) {
 	const (
 		handlers = "\n[plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes."
 		runc     = handlers + "runc]\n  runtime_type = \"io.containerd.runc.v2\"\n"
 		options  = handlers + "runc.options]\nSystemdCgroup = true\n"
 	)
+
 	for _, c := range []struct{ engine, file, before, old, replacement, want string }{
 		{
 			"docker", dockerFile, `{"storage-driver": "zfs"}`, "{", `{"debug": true,`,
@@ -173,28 +182,29 @@ func TestUndoOfFastStartKeepsLaterEdits(t *testing.T) {
 			`version = 3 [plugins."io.containerd.cri.v1.images"] snapshotter = "zfs"`,
 		},
 	} {
-		_, f := hostWith(t, c.engine, map[string]string{c.file: c.before})
-		turnOn(t, f)
+		_, f := newFakeHost(t, c.engine, map[string]string{c.file: c.before})
+		enableFastStart(t, f)
 		editFile(t, f.path(c.file), c.old, c.replacement)
-		must(t, turnOff(t.Context(), f))
-		if got, _ := read(f.path(c.file)); strings.Join(strings.Fields(got.Text),
-			" ") != strings.Join(strings.Fields(c.want), " ") {
-			t.Errorf("with the edit %q, Undo leaves %q; want %q", c.replacement, got.Text, c.want)
+
+		must(t, disableFastStart(t.Context(), f))
+		got, _ := read(f.path(c.file))
+		if strings.Join(strings.Fields(got.Text), " ") != strings.Join(strings.Fields(c.want), " ") {
+			t.Errorf("file after edit %q and Undo = %q; want %q", c.replacement, got.Text, c.want)
 		}
 	}
 
-	_, f := hostWith(t, "containerd", map[string]string{configFile: "version = 2\n"})
-	turnOn(t, f)
+	_, f := newFakeHost(t, "containerd", map[string]string{configFile: "version = 2\n"})
+	enableFastStart(t, f)
 	editFile(t, f.path(configFile), "runtime_type", "snapshotter = 'pullonce'\nruntime_type")
 	if _, err := f.PlanUndo(); err == nil || !strings.Contains(err.Error(), "would break containerd") {
-		t.Errorf("PlanUndo while a handler names the snapshotter = %v; want an error", err)
+		t.Errorf("PlanUndo while a runtime handler uses the snapshotter = %v; want an error", err)
 	}
 }
 
-func TestUndoKeepsTheRouteToHostedNames(t *testing.T) {
+func TestUndoKeepsHostedRegistryConfig(t *testing.T) {
 	const text = "[host.\"http://127.0.0.1:5000/v2/farm.internal\"]\n  override_path = true\n"
 	e, path := engineWith(t, "containerd", "certs.d/farm.internal/hosts.toml", text)
 	apply(t, e, mirror)
 	undo(t, e)
-	mustHave(t, path, text)
+	checkFile(t, path, text)
 }

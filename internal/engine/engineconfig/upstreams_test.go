@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 )
 
-func TestOnlyAMirrorThatWorksIsAdvised(t *testing.T) {
+func TestAdviceSuggestsOnlyWorkingMirrors(t *testing.T) {
 	for status, isAdvised := range map[int]bool{401: true, 404: true, 403: false, 500: false} {
 		mirror := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if r.URL.Path != "/v2/" {
@@ -23,14 +23,15 @@ func TestOnlyAMirrorThatWorksIsAdvised(t *testing.T) {
 			}
 		}))
 		s := registrySettings{mirrors: []string{mirror.URL}, caFile: func(string) string { return "" }}
+
 		if fix := s.fix(t.Context(), "127.0.0.1:1"); strings.Contains(fix, mirror.URL) != isAdvised {
-			t.Errorf("fix with status %d = %q; want the mirror in it: %v", status, fix, isAdvised)
+			t.Errorf("fix() for a mirror that returns %d = %q; want mirror URL included: %v", status, fix, isAdvised)
 		}
 		mirror.Close()
 	}
 }
 
-func TestAnotherServerInHostsTomlCountsAsAMirror(t *testing.T) {
+func TestHostsFileCustomServerCountsAsMirror(t *testing.T) {
 	for server, want := range map[string]int{
 		"https://quay.io":        0,
 		"https://quay.io:443/":   0,
@@ -40,12 +41,13 @@ func TestAnotherServerInHostsTomlCountsAsAMirror(t *testing.T) {
 		e, _ := engineWith(t, "containerd", "certs.d/quay.io/hosts.toml", `server = "`+server+`"`)
 		tree := hostsTree{configPath: filepath.Join(e.Dir, "certs.d")}
 		if got := tree.settings(everyRegistry, "quay.io", httpproxy.Config{}).mirrors; len(got) != want {
-			t.Errorf("mirrors with the server %s = %q; want %d", server, got, want)
+			t.Errorf("mirrors with server %s = %q; want %d entries", server, got, want)
 		}
 	}
 }
 
-func TestACAWithANewFileNameIsAdvisedAndNeedsSetup(t *testing.T) {
+// If a renewed CA certificate has a new file name, the advice must refer to the new file and require another setup.
+func TestAdviceSuggestsRenewedCAFile(t *testing.T) {
 	server := httptest.NewTLSServer(http.NotFoundHandler())
 	defer server.Close()
 	registry := server.Listener.Addr().String()
@@ -54,9 +56,10 @@ func TestACAWithANewFileNameIsAdvisedAndNeedsSetup(t *testing.T) {
 		Upstreams:    []string{registry},
 		LocalProblem: func(string) string { return "unknown authority" },
 	}
+
 	for name, retire := range map[string]func(path string) error{
-		"is deleted": os.Remove,
-		"stays":      func(path string) error { return os.Chtimes(path, time.Time{}, time.Now().Add(-time.Hour)) },
+		"old CA deleted": os.Remove,
+		"old CA kept":    func(path string) error { return os.Chtimes(path, time.Time{}, time.Now().Add(-time.Hour)) },
 	} {
 		e, _ := twoHostsDirs(t, nil)
 		old, renewed := filepath.Join(e.Dir, registry, "ca1.crt"), filepath.Join(e.Dir, registry, "ca2.crt")
@@ -69,12 +72,12 @@ func TestACAWithANewFileNameIsAdvisedAndNeedsSetup(t *testing.T) {
 		p := tree.fileProber(m)
 		p.expect = func(registry string) Route { return tree.route(Route{Registry: registry}, m) }
 		if got := p.checkUpstream(t.Context(), m, registry); !got.NeedsSetup || !strings.Contains(got.Fix, renewed) {
-			t.Errorf("if the old file %s, checkUpstream = %+v; want NeedsSetup, and %s", name, got, renewed)
+			t.Errorf("%s: checkUpstream = %+v; want NeedsSetup and a Fix that mentions %s", name, got, renewed)
 		}
 	}
 }
 
-func TestTheAdviceHasNoLoginOfAProxy(t *testing.T) {
+func TestAdviceRedactsProxyCredentials(t *testing.T) {
 	for _, user := range []*url.Userinfo{url.User("secret"), url.UserPassword("bob", "secret")} {
 		line := proxyEnvironment("https", url.URL{Scheme: "http", User: user, Host: "proxy:3128"}, "")
 		if want := "Environment=HTTPS_PROXY=http://USER:PASSWORD@proxy:3128"; line != want {
@@ -83,10 +86,12 @@ func TestTheAdviceHasNoLoginOfAProxy(t *testing.T) {
 	}
 }
 
-func TestTheProxyReplacesOnlyTheHostsFilesThatHideNothing(t *testing.T) {
+// With the registry proxy, setup keeps a hosts.toml only for Docker Hub and for registries that have another mirror.
+func TestProxyRemovesRedundantHostsFiles(t *testing.T) {
 	plan := ProxyPlan{config: dockerproxy.Config{
 		Registries: map[string]dockerproxy.Registry{"docker.io": {}, "ghcr.io": {}, "quay.io": {}},
 	}}
+
 	for _, c := range [][3]string{
 		{"daemon.json", "{}", "docker.io"},
 		{"certs.d/quay.io/hosts.toml", "[host.a]", "docker.io quay.io"},
@@ -96,8 +101,9 @@ func TestTheProxyReplacesOnlyTheHostsFilesThatHideNothing(t *testing.T) {
 		for _, engine := range []Engine{e, e.After(plan)} {
 			apply(t, engine, everyRegistry)
 		}
-		if got := mirrored(e); got != c[2] {
-			t.Errorf("with %s, setup --proxy leaves files for %q; want %q", c[0], got, c[2])
+
+		if got := mirroredRegistries(e); got != c[2] {
+			t.Errorf("with %s, registries with a hosts.toml after setup --proxy = %q; want %q", c[0], got, c[2])
 		}
 	}
 }

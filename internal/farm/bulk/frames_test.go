@@ -7,11 +7,11 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/bulk"
 )
 
-func TestOnlyTheBuffersOfFullFramesAreNotCleared(t *testing.T) {
+func TestFramePoolZeroesOnlyPartialFrames(t *testing.T) {
 	const full = 16 << 10
 	var pool bulk.FramePool
-	hasOldBytes := func(put, get int) bool {
-		for range 100 { // a sync.Pool may drop a buffer
+	hasStaleData := func(put, get int) bool {
+		for range 100 { // Retry, because a sync.Pool may drop buffers.
 			old := pool.Get(put)
 			copy(*old, bytes.Repeat([]byte{1}, put))
 			pool.Put(old)
@@ -21,10 +21,11 @@ func TestOnlyTheBuffersOfFullFramesAreNotCleared(t *testing.T) {
 		}
 		return false
 	}
-	if !hasOldBytes(full, full) {
-		t.Error("the buffer of a full frame is cleared; want it reused as it is")
+
+	if !hasStaleData(full, full) {
+		t.Error("Get always returned a zeroed buffer for a full frame; want reuse without zeroing")
 	}
-	if hasOldBytes(full, full-1) || hasOldBytes(full-1, full-1) {
-		t.Error("the buffer of a shorter frame has old bytes")
+	if hasStaleData(full, full-1) || hasStaleData(full-1, full-1) {
+		t.Error("Get returned stale data for a partial frame; want a zeroed buffer")
 	}
 }

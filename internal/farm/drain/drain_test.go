@@ -13,11 +13,11 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/drain"
 )
 
-// A server is the state that a Drainer reads and changes.
+// A server is a Drainer together with the fake node state that it reads and changes.
 type server struct {
 	*drain.Drainer
 	outOfRing, noQuorum, busy atomic.Bool
-	copied                    chan error // ends the copy of the blobs
+	copied                    chan error // HandOver blocks until it receives its result from this channel.
 }
 
 func newServer(t *testing.T) *server {
@@ -46,8 +46,8 @@ func newServer(t *testing.T) *server {
 	return s
 }
 
-// after lets virtual time pass, and returns the progress.
-func (s *server) after(d time.Duration) drain.Progress {
+// progressAfter advances the fake clock by d and returns the drain's progress.
+func (s *server) progressAfter(d time.Duration) drain.Progress {
 	time.Sleep(d)
 	synctest.Wait()
 	return s.Progress()
@@ -55,31 +55,36 @@ func (s *server) after(d time.Duration) drain.Progress {
 
 func (s *server) wantFailed(t *testing.T, reason string) {
 	t.Helper()
-	if p := s.after(time.Minute); !strings.Contains(p.Failed, reason) || p.OutOfService() || s.outOfRing.Load() {
-		t.Errorf("Progress = %+v, out of the ring: %t; want a node in service that names %q",
+	p := s.progressAfter(time.Minute)
+	if !strings.Contains(p.Failed, reason) || p.OutOfService() || s.outOfRing.Load() {
+		t.Errorf("Progress = %+v, outOfRing = %t; want a failure containing %q and the node back in service",
 			p, s.outOfRing.Load(), reason)
 	}
 }
 
-func TestADrainWaitsForTheCopyAndThenAShortTimeForTransfers(t *testing.T) {
+// A drain waits as long as necessary for blobs to be copied, then at most the grace period for active transfers.
+func TestDrainWaitsForHandOverAndTransfers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.busy.Store(true)
+
 		s.Start(t.Context())
-		if p := s.after(time.Hour); !strings.Contains(p.Waiting, "hosted images") || !s.outOfRing.Load() {
-			t.Errorf("Progress during the copy = %+v; want it waiting, out of the ring", p)
+		if p := s.progressAfter(time.Hour); !strings.Contains(p.Waiting, "hosted images") || !s.outOfRing.Load() {
+			t.Errorf("Progress during HandOver = %+v; want the node out of the ring and waiting for hosted images", p)
 		}
+
 		s.copied <- nil
-		if p := s.after(19 * time.Second); p.Waiting != "transfers end" {
-			t.Errorf("Progress during transfers = %+v; want it waiting for them", p)
+		if p := s.progressAfter(19 * time.Second); p.Waiting != "transfers end" {
+			t.Errorf("Progress during the grace period = %+v; want the drain to be waiting for transfers", p)
 		}
-		if p := s.after(2 * time.Second); !p.Drained {
-			t.Errorf("Progress after the grace = %+v; want it drained", p)
+
+		if p := s.progressAfter(2 * time.Second); !p.Drained {
+			t.Errorf("Progress after the grace period = %+v; want Drained", p)
 		}
 	})
 }
 
-func TestADrainDoesNotWaitForAMissingServer(t *testing.T) {
+func TestDrainFailsWithoutQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.noQuorum.Store(true)
@@ -88,18 +93,19 @@ func TestADrainDoesNotWaitForAMissingServer(t *testing.T) {
 	})
 }
 
-func TestADrainFailsWhenTheQuorumIsLostDuringTheCopy(t *testing.T) {
+func TestDrainFailsIfQuorumLostDuringHandOver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.Start(t.Context())
-		s.after(time.Second)
+		s.progressAfter(time.Second)
+
 		s.noQuorum.Store(true)
 		s.copied <- nil
 		s.wantFailed(t, "web-2 is missing")
 	})
 }
 
-func TestADrainFailsWhenBlobsHaveTooFewReplicas(t *testing.T) {
+func TestDrainFailsIfHandOverFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.copied <- errors.New("3 blobs")
@@ -108,30 +114,32 @@ func TestADrainFailsWhenBlobsHaveTooFewReplicas(t *testing.T) {
 	})
 }
 
-func TestADrainedServerChecksAgainWhenItIsAskedAgain(t *testing.T) {
+func TestDrainRechecksQuorumWhenRepeated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.copied <- nil
 		s.Start(t.Context())
-		if p := s.after(time.Second); !p.Drained {
-			t.Fatalf("Progress = %+v; want it drained", p)
+		if p := s.progressAfter(time.Second); !p.Drained {
+			t.Fatalf("Progress after the first drain = %+v; want Drained", p)
 		}
+
 		s.noQuorum.Store(true)
 		s.Start(t.Context())
 		s.wantFailed(t, "web-2 is missing")
 	})
 }
 
-func TestCancelEndsTheCopyAndPutsTheNodeBack(t *testing.T) {
+func TestDrainCancelReturnsNodeToService(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer(t)
 		s.Start(t.Context())
-		s.after(time.Second)
+		s.progressAfter(time.Second)
+
 		if err := s.Cancel(); err != nil {
 			t.Fatal(err)
 		}
-		if p := s.after(time.Minute); p != (drain.Progress{}) || s.outOfRing.Load() {
-			t.Errorf("Progress after Cancel = %+v; want a node in service", p)
+		if p := s.progressAfter(time.Minute); p != (drain.Progress{}) || s.outOfRing.Load() {
+			t.Errorf("Progress after Cancel = %+v; want the zero value and the node back in the ring", p)
 		}
 	})
 }

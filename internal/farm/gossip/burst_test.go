@@ -8,13 +8,15 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 )
 
-// Packets are too slow for hundreds of nodes that start at once. A small farm without any packets stands for them.
-func TestFullExchangesCarryABurstOfChanges(t *testing.T) {
+// UDP gossip is too slow when hundreds of nodes start simultaneously, so full state exchanges must spread the changes.
+// The test simulates this with a small farm that drops all UDP packets.
+func TestStateExchangeSpreadsBurstOfJoins(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const n = 32
 		net := newNetwork(t)
 		net.dropsPackets = true
+
 		var nodes []*node
 		for i := range n {
 			nd := net.startJoining(t, i, net.config(i, net.address(0)))
@@ -22,7 +24,8 @@ func TestFullExchangesCarryABurstOfChanges(t *testing.T) {
 			nd.activate(t)
 			nodes = append(nodes, nd)
 		}
-		eventually(t, gossip.LAN().ExchangeInterval/2, "most nodes have most of the ring", func() bool {
+
+		eventually(t, gossip.LAN().ExchangeInterval/2, "most nodes have a nearly complete ring", func() bool {
 			behind := slices.DeleteFunc(slices.Clone(nodes), func(nd *node) bool {
 				return len(nd.RingMembers()) > n*3/4
 			})

@@ -18,68 +18,75 @@ import (
 
 func key(n byte) []byte { return bytes.Repeat([]byte{n}, 32) }
 
-// sealedFarm is a farm whose gossip is sealed with a key.
-func sealedFarm(t *testing.T, net *network, n int, change func(*gossip.Config)) []*node {
+// startFarmWith starts n nodes with a shared encryption key and waits until they have discovered each other. If
+// configure is not nil, it is applied to each node's configuration.
+func startFarmWith(t *testing.T, net *network, n int, configure func(*gossip.Config)) []*node {
 	t.Helper()
 	nodes := make([]*node, n)
 	for i := range nodes {
 		cfg := net.config(i, net.address(0), net.address(1))
-		if change != nil {
-			change(&cfg)
+		if configure != nil {
+			configure(&cfg)
 		}
 		nodes[i] = net.start(t, i, cfg)
 	}
-	eventually(t, 10*time.Second, fmt.Sprintf("%d nodes know each other", n), func() bool {
-		return allKnow(nodes, n) && !slices.ContainsFunc(nodes, func(nd *node) bool { return len(ringOf(nd)) != n })
+
+	eventually(t, 10*time.Second, fmt.Sprintf("all %d nodes discover each other", n), func() bool {
+		return allSeeAlive(nodes, n) && !slices.ContainsFunc(nodes, func(nd *node) bool { return len(ringOf(nd)) != n })
 	})
 	return nodes
 }
 
-func allKnow(nodes []*node, n int) bool {
+// allSeeAlive reports whether every node counts exactly n live members.
+func allSeeAlive(nodes []*node, n int) bool {
 	return !slices.ContainsFunc(nodes, func(nd *node) bool { return aliveCount(nd.Gossip) != n })
 }
 
-func TestANodeWithoutTheKeyCannotJoin(t *testing.T) {
+func TestJoinFailsWithWrongKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
-		nodes := sealedFarm(t, net, 3, nil)
+		nodes := startFarmWith(t, net, 3, nil)
 		before := nodes[0].Rejected()
+
 		cfg := net.config(8, net.address(0), net.address(1))
 		cfg.Key = key(2)
-		stranger := net.start(t, 8, cfg)
-		always(t, 2*time.Minute, "the farm has its three", func() bool {
-			return allKnow(nodes, 3) && len(nodes[0].Members()) == 3
+		outsider := net.start(t, 8, cfg)
+
+		always(t, 2*time.Minute, "the farm has only its 3 original members", func() bool {
+			return allSeeAlive(nodes, 3) && len(nodes[0].Members()) == 3
 		})
-		if got := len(stranger.Members()); got != 1 {
-			t.Errorf("the stranger knows %d members; want itself alone", got)
+		if got := len(outsider.Members()); got != 1 {
+			t.Errorf("node with the wrong key has %d members; want 1 (itself)", got)
 		}
 		if got := nodes[0].Rejected() - before; got == 0 {
-			t.Error("nothing that the stranger sent was counted")
+			t.Error("Rejected() did not increase after join attempts with the wrong key")
 		}
 	})
 }
 
-func TestInvalidPacketsAreRejectedAndCounted(t *testing.T) {
+func TestPortRejectsInvalidPackets(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
-		nodes := sealedFarm(t, net, 3, nil)
+		nodes := startFarmWith(t, net, 3, nil)
+
 		for i := range 200 {
 			junk := [][]byte{{}, {2}, []byte("plain"), bytes.Repeat([]byte{1}, 60), make([]byte, 60_000)}[i%5]
 			net.inject(nodes[0].address, junk)
 			time.Sleep(10 * time.Millisecond)
 		}
+
 		if got := nodes[0].Rejected(); got != 200 {
-			t.Errorf("Refused() = %d; want 200", got)
+			t.Errorf("Rejected() = %d; want 200", got)
 		}
-		if !allKnow(nodes, 3) {
-			t.Error("the farm has lost members")
+		if !allSeeAlive(nodes, 3) {
+			t.Error("membership changed after invalid packets; want 3 live members on every node")
 		}
 	})
 }
 
-// inject puts a packet in front of a node.
+// inject delivers a packet from an unknown host to the node at the given address.
 func (n *network) inject(to string, b []byte) {
-	dest, _ := n.reach(to, to)
+	dest, _ := n.route(to, to)
 	dest.packets <- &memberlist.Packet{
 		Buf:       b,
 		From:      &net.UDPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 9},
@@ -87,19 +94,21 @@ func (n *network) inject(to string, b []byte) {
 	}
 }
 
-func TestANodeJoinsAsSoonAsItHasTheKey(t *testing.T) {
+func TestJoinImmediatelyAfterSetKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
-		nodes := sealedFarm(t, net, 3, nil)
+		nodes := startFarmWith(t, net, 3, nil)
 		cfg := net.config(8, net.address(0))
 		cfg.Key = nil
 		late := net.start(t, 8, cfg)
 		time.Sleep(10 * time.Minute)
+
 		if err := late.SetKey(key(1)); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, time.Second, "it knows the farm", func() bool { return aliveCount(late.Gossip) == 4 })
-		eventually(t, 10*time.Second, "the farm knows it", func() bool { return allKnow(nodes, 4) })
+		eventually(t, time.Second, "the new node joins the farm", func() bool { return aliveCount(late.Gossip) == 4 })
+		eventually(t, 10*time.Second, "all members see the new node", func() bool { return allSeeAlive(nodes, 4) })
+
 		if err := late.SetKey([]byte("short")); err == nil {
 			t.Error("SetKey(short) = nil; want an error")
 		}
@@ -121,77 +130,84 @@ func (b *blocklist) set(id string, nodes []*node) {
 	}
 }
 
-func TestABlockedMemberIsRemovedAtOnce(t *testing.T) {
+func TestBlocklistExcludesMemberUntilNewToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
-		var r blocklist
-		nodes := sealedFarm(t, net, 5, func(cfg *gossip.Config) { cfg.Blocked = r.blocks })
-		r.set("node-004", nodes)
-		always(t, 10*time.Minute, "it stays away", func() bool {
+		var blocked blocklist
+		nodes := startFarmWith(t, net, 5, func(cfg *gossip.Config) { cfg.Blocked = blocked.blocks })
+
+		blocked.set("node-004", nodes)
+		always(t, 10*time.Minute, "the blocked node is absent from all other member lists and rings", func() bool {
 			return !slices.ContainsFunc(nodes[:4], func(nd *node) bool {
 				return len(nd.Members()) != 4 || len(ringOf(nd)) != 4
 			})
 		})
+
 		if err := nodes[4].UpdateSelf(func(m *member.Member) { m.Token = "new" }); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, 2*time.Minute, "it is back with a new token", func() bool {
-			return allKnow(nodes, 5) && len(ringOf(nodes[0])) == 5
+		eventually(t, 2*time.Minute, "the blocked node rejoins with a new token", func() bool {
+			return allSeeAlive(nodes, 5) && len(ringOf(nodes[0])) == 5
 		})
-		always(t, time.Minute, "it stays", func() bool { return allKnow(nodes, 5) })
+		always(t, time.Minute, "all 5 members remain alive", func() bool { return allSeeAlive(nodes, 5) })
 	})
 }
 
-func TestABlockedMemberDoesNotReturnThroughOtherMembers(t *testing.T) {
+func TestBlocklistAppliesToRelayedGossip(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
-		var r blocklist
-		// The last node refuses nobody: it has not heard yet.
+		var blocked blocklist
+		// The last node simulates a member that has not received the blocklist yet.
 		last := 4
-		nodes := sealedFarm(t, net, 5, func(cfg *gossip.Config) {
+		nodes := startFarmWith(t, net, 5, func(cfg *gossip.Config) {
 			if cfg.ID != fmt.Sprintf("node-%03d", last) {
-				cfg.Blocked = r.blocks
+				cfg.Blocked = blocked.blocks
 			}
 		})
+
 		rest := []*node{nodes[0], nodes[1], nodes[2]}
-		r.set("node-003", rest)
+		blocked.set("node-003", rest)
 		snapshot := nodes[last].Snapshot()
-		always(t, 3*time.Minute, "it stays away", func() bool {
+		always(t, 3*time.Minute, "the blocked node remains excluded after Merge", func() bool {
 			if err := nodes[0].Merge(snapshot); err != nil {
 				t.Fatal(err)
 			}
 			return !slices.ContainsFunc(rest, func(nd *node) bool { _, ok := nd.Member("node-003"); return ok })
 		})
-		nodes[3].kill() // others hold its place from here on, and tell
-		always(t, 3*time.Minute, "it stays away", func() bool {
+
+		nodes[3].kill() // The last node now gossips about node-003 as an absent member.
+		always(t, 3*time.Minute, "the blocked node remains excluded after it crashes", func() bool {
 			return !slices.ContainsFunc(rest, func(nd *node) bool { _, ok := nd.Member("node-003"); return ok })
 		})
 		if bytes.Contains(nodes[0].Snapshot(), []byte("node-003")) {
-			t.Error("a snapshot names a member that is refused")
+			t.Error("Snapshot() contains the blocked member node-003")
 		}
 	})
 }
 
-func TestMembersAnnounceTheirRevocations(t *testing.T) {
+func TestUpdateSelfPropagatesRevocations(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
-		nodes := sealedFarm(t, net, 3, nil)
+		nodes := startFarmWith(t, net, 3, nil)
+
 		if err := nodes[2].UpdateSelf(func(m *member.Member) { m.Revocations = 1 << 60 }); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, 5*time.Second, "the others see its hash", func() bool {
+		eventually(t, 5*time.Second, "node-000 receives the new revocation hash", func() bool {
 			m, _ := nodes[0].Member("node-002")
 			return m.Revocations == 1<<60
 		})
 	})
 }
 
-func TestNodesWithTheLongestTextsFormAFarm(t *testing.T) {
+func TestJoinWithMaxLengthMetadata(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		sealedFarm(t, newNetwork(t), 4, func(cfg *gossip.Config) {
+		startFarmWith(t, newNetwork(t), 4, func(cfg *gossip.Config) {
 			long := func(text string) string { return fmt.Sprintf("%64s", text) }
-			cfg.ID, cfg.BootID, cfg.Zone, cfg.Version = long(cfg.ID), long("boot"),
-				long("zone"), long("v1")
+			cfg.ID = long(cfg.ID)
+			cfg.BootID = long("boot")
+			cfg.Zone = long("zone")
+			cfg.Version = long("v1")
 			cfg.Name = long("name")
 		})
 	})

@@ -11,7 +11,7 @@ func Local() Timings {
 	return Timings{
 		ProbeInterval:    100 * time.Millisecond,
 		ProbeTimeout:     50 * time.Millisecond,
-		SuspicionMult:    20, // a busy machine delays answers for a second
+		SuspicionMult:    20, // A busy machine can delay responses by a second.
 		GossipInterval:   20 * time.Millisecond,
 		ExchangeInterval: 2 * time.Second,
 		StreamTimeout:    time.Second,

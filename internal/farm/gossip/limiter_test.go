@@ -15,48 +15,50 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// crowd is a gate that strangers and members come to, from addresses of their choice.
-type crowd struct {
+// A portFixture is a gossip port that tests can connect to from arbitrary source addresses.
+type portFixture struct {
 	t    *testing.T
 	g    *Gossip
-	gate *port
+	port *port
 	in   chan net.Conn
-	read atomic.Int64 // bytes that have reached the library
+	read atomic.Int64 // number of bytes that the port has forwarded to memberlist
 }
 
-// wire is a transport of which connections come alone.
-type wire struct {
+// streamTransport is a fake transport that delivers incoming connections but no packets.
+type streamTransport struct {
 	memberlist.Transport
 	in chan net.Conn
 }
 
-func (w wire) PacketCh() <-chan *memberlist.Packet { return nil }
-func (w wire) StreamCh() <-chan net.Conn           { return w.in }
-func (w wire) Shutdown() error                     { return nil }
+func (s streamTransport) PacketCh() <-chan *memberlist.Packet { return nil }
+func (s streamTransport) StreamCh() <-chan net.Conn           { return s.in }
+func (s streamTransport) Shutdown() error                     { return nil }
 
-// remote is a connection that comes from an address.
-type remote struct {
+// remoteConn is a connection with a fake remote address.
+type remoteConn struct {
 	net.Conn
 	from net.Addr
 }
 
-func (r remote) RemoteAddr() net.Addr { return r.from }
+func (r remoteConn) RemoteAddr() net.Addr { return r.from }
 
-func newCrowd(t *testing.T) *crowd {
+func newPortFixture(t *testing.T) *portFixture {
 	cfg := testConfig()
 	cfg.Key = make([]byte, 32)
 	g, err := New(cfg, discard())
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &crowd{t: t, g: g, in: make(chan net.Conn)}
+
+	c := &portFixture{t: t, g: g, in: make(chan net.Conn)}
 	close(g.started)
-	c.gate = newPort(g, wire{in: c.in})
-	t.Cleanup(func() { _ = c.gate.Shutdown() })
+	c.port = newPort(g, streamTransport{in: c.in})
+	t.Cleanup(func() { _ = c.port.Shutdown() })
+
 	go func() {
 		for {
 			select {
-			case conn := <-c.gate.StreamCh():
+			case conn := <-c.port.StreamCh():
 				go func() { _, _ = io.Copy(c, conn) }()
 			case <-t.Context().Done():
 				return
@@ -66,48 +68,51 @@ func newCrowd(t *testing.T) *crowd {
 	return c
 }
 
-func (c *crowd) Write(b []byte) (int, error) {
+func (c *portFixture) Write(b []byte) (int, error) {
 	c.read.Add(int64(len(b)))
 	return len(b), nil
 }
 
-// message returns the start of an encrypted message, with size bytes in all.
+// message returns size bytes that begin with the header of an encrypted gossip message.
 func message(size int) []byte {
 	b := make([]byte, size)
 	b[0], b[versionOffset] = encryptedMessage, encryptionVersion
 	return b
 }
 
-// dial comes from an address and says something.
-func (c *crowd) dial(from string, says []byte) net.Conn {
+// dial connects to the port from the given IP address and sends the payload, if any.
+func (c *portFixture) dial(from string, payload []byte) net.Conn {
 	c.t.Helper()
-	here, there := net.Pipe()
-	c.t.Cleanup(func() { _ = here.Close() })
-	c.in <- remote{there, net.TCPAddrFromAddrPort(netip.AddrPortFrom(netip.MustParseAddr(from), 9))}
+	client, server := net.Pipe()
+	c.t.Cleanup(func() { _ = client.Close() })
+	c.in <- remoteConn{server, net.TCPAddrFromAddrPort(netip.AddrPortFrom(netip.MustParseAddr(from), 9))}
 	synctest.Wait()
-	if len(says) > 0 {
-		_, _ = here.Write(says)
+
+	if len(payload) > 0 {
+		_, _ = client.Write(payload)
 		synctest.Wait()
 	}
-	return here
+	return client
 }
 
-// admits dials as a member does, and fails when the library does not get the connection at once.
-func (c *crowd) admits(from string, meanwhile func()) {
+// mustAdmit connects to the port, calls beforeWrite, and sends a gossip message. It fails the test unless the port
+// forwards the whole message immediately.
+func (c *portFixture) mustAdmit(from string, beforeWrite func()) {
 	c.t.Helper()
 	conn := c.dial(from, nil)
 	defer func() { _ = conn.Close() }()
-	meanwhile()
+	beforeWrite()
+
 	before := c.read.Load()
 	_, err := conn.Write(message(1000))
 	synctest.Wait()
 	if got := c.read.Load() - before; err != nil || got != 1000 {
-		c.t.Fatalf("%d bytes of a member from %s have arrived, %v; want 1000", got, from, err)
+		c.t.Fatalf("port forwarded %d bytes from member %s (write error: %v); want 1000", got, from, err)
 	}
 }
 
-// open tells whether the gate has kept a connection.
-func open(t *testing.T, conn net.Conn) bool {
+// isOpen reports whether the port has kept conn open.
+func isOpen(t *testing.T, conn net.Conn) bool {
 	t.Helper()
 	err := conn.SetReadDeadline(time.Now())
 	if err == nil {
@@ -119,46 +124,53 @@ func open(t *testing.T, conn net.Conn) bool {
 	return errors.Is(err, os.ErrDeadlineExceeded)
 }
 
-func TestUnknownHostsFromManyAddressesDoNotLockOutMembers(t *testing.T) {
-	for name, says := range map[string][]byte{
-		"silence":  nil,
-		"a little": {encryptedMessage, 0, 0, 1, 0, encryptionVersion},
+func TestLimiterAdmitsMembersDuringFlood(t *testing.T) {
+	for name, payload := range map[string][]byte{
+		"no data":     nil,
+		"header only": {encryptedMessage, 0, 0, 1, 0, encryptionVersion},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c, n := newCrowd(t), 0
-				strangers := func(count int) func() {
+				c := newPortFixture(t)
+				n := 0
+				flood := func(count int) func() {
 					return func() {
 						for range count {
 							n++
-							c.dial(fmt.Sprintf("192.0.2.%d", n%200), says)
+							c.dial(fmt.Sprintf("192.0.2.%d", n%200), payload)
 						}
 					}
 				}
-				strangers(2 * maxConns)()
+
+				flood(2 * maxConns)()
 				for i := range 50 {
-					c.admits(fmt.Sprintf("10.0.0.%d", i), strangers(100)) // who come before the member has spoken
+					// The attackers connect after the member does, but before it sends its first byte.
+					c.mustAdmit(fmt.Sprintf("10.0.0.%d", i), flood(100))
 					time.Sleep(50 * time.Millisecond)
-					strangers(100)()
+					flood(100)()
 				}
 			})
 		})
 	}
 }
 
-func TestUnknownHostsThatSendMuchTakeLimitedMemoryAndDoNotLockOutMembers(t *testing.T) {
+// Large messages from unknown hosts must neither exhaust memory nor lock out members.
+func TestLimiterCapsBufferedBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, much := newCrowd(t), message(4<<20)
+		c := newPortFixture(t)
+		large := message(4 << 20)
+
 		var conns []net.Conn
-		c.admits("10.0.0.1", func() {
+		c.mustAdmit("10.0.0.1", func() {
 			for i := range 20 {
-				conns = append(conns, c.dial(fmt.Sprintf("192.0.2.%d", i), much))
+				conns = append(conns, c.dial(fmt.Sprintf("192.0.2.%d", i), large))
 			}
 		})
+
 		held := 0
 		for _, conn := range conns {
-			if open(t, conn) {
-				held += len(much)
+			if isOpen(t, conn) {
+				held += len(large)
 			}
 		}
 		if held > maxReceivedBytes {
@@ -167,71 +179,78 @@ func TestUnknownHostsThatSendMuchTakeLimitedMemoryAndDoNotLockOutMembers(t *test
 	})
 }
 
-func TestSilentConnectionsAreEvictedFirst(t *testing.T) {
+func TestLimiterEvictsIdleConnectionsFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t)
+		c := newPortFixture(t)
 		first := c.dial("10.0.0.1", []byte{encryptedMessage})
 		second := c.dial("10.0.0.1", nil)
 		for range maxConnsPerNetwork - 2 {
 			c.dial("10.0.0.1", nil)
 		}
 		time.Sleep(time.Second)
+
 		c.dial("10.0.0.1", nil)
-		if !open(t, first) || open(t, second) {
-			t.Errorf("the one that spoke is open: %v, the oldest silent one: %v; want the second closed",
-				open(t, first), open(t, second))
+		if !isOpen(t, first) || isOpen(t, second) {
+			t.Errorf("active connection open = %v, oldest idle connection open = %v; want true, false",
+				isOpen(t, first), isOpen(t, second))
 		}
 	})
 }
 
-func TestALongExchangeSurvivesConnectionsThatSendOneByte(t *testing.T) {
+func TestLimiterKeepsLargeTransferDuringFlood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t)
+		c := newPortFixture(t)
 		member := c.dial("10.0.0.1", message(50_000))
+
 		for i := range 2 * maxConns {
 			c.dial(fmt.Sprintf("192.0.2.%d", i%100), []byte{encryptedMessage})
 			time.Sleep(time.Millisecond)
 		}
-		if !open(t, member) {
-			t.Error("the member's connection is closed")
+
+		if !isOpen(t, member) {
+			t.Error("a flood of one-byte connections evicted the member's connection; want it to stay open")
 		}
 	})
 }
 
-func TestAnIPv6NetworkCountsAsOneAddress(t *testing.T) {
+func TestLimiterGroupsIPv6AddressesByPrefix(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t)
+		c := newPortFixture(t)
 		other := c.dial("2001:db8:0:1::1", nil)
 		for i := range 2 * maxConns {
 			c.dial(fmt.Sprintf("2001:db8::%x", i+1), nil)
 		}
+
 		if want := int64(2*maxConns - maxConnsPerNetwork); c.g.Rejected() != want {
-			t.Errorf("of %d from one network %d are refused; want %d", 2*maxConns, c.g.Rejected(), want)
+			t.Errorf("Rejected() after %d connections from one /64 = %d; want %d", 2*maxConns, c.g.Rejected(), want)
 		}
-		if !open(t, other) {
-			t.Error("one network takes the places of another")
+		if !isOpen(t, other) {
+			t.Error("a flood from one /64 network evicted a connection from another; want it to stay open")
 		}
-		c.admits("2001:db8::ffff", func() {})
+
+		c.mustAdmit("2001:db8::ffff", func() {})
 	})
 }
 
-func TestAClosedLimiterHasNoSlots(t *testing.T) {
+func TestLimiterReleasesSlotsOnShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t)
+		c := newPortFixture(t)
 		conn := c.dial("10.0.0.1", nil)
-		if err := c.gate.Shutdown(); err != nil || open(t, conn) {
-			t.Errorf("Shutdown = %v, and a connection that waits is open: %v; want it closed", err, open(t, conn))
+
+		if err := c.port.Shutdown(); err != nil || isOpen(t, conn) {
+			t.Errorf("Shutdown() = %v, pending connection open = %v; want nil, false", err, isOpen(t, conn))
 		}
-		if taken := c.gate.incoming.limiter.Len(); taken != 0 {
-			t.Errorf("%d slots are taken; want none", taken)
+		if taken := c.port.incoming.limiter.Len(); taken != 0 {
+			t.Errorf("limiter.Len() after Shutdown = %d; want 0", taken)
 		}
 	})
 }
 
-func TestOnlyAPortCheckFromAnotherHostIsARejection(t *testing.T) {
+// A connection that closes without sending data counts as rejected only if it comes from another host.
+func TestPortIgnoresLocalHealthChecks(t *testing.T) {
 	for from, want := range map[string]int64{"127.0.0.1": 0, "10.0.0.2": 1} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newCrowd(t)
+			c := newPortFixture(t)
 			_ = c.dial(from, nil).Close()
 			synctest.Wait()
 			if got := c.g.Rejected(); got != want {

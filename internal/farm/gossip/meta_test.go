@@ -11,7 +11,7 @@ import (
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
-func TestMetadataAlwaysFits(t *testing.T) {
+func TestMetadataFitsSizeLimit(t *testing.T) {
 	long := strings.Repeat("x", maxTextBytes)
 	m := member.Member{
 		ID:          long,
@@ -29,11 +29,13 @@ func TestMetadataAlwaysFits(t *testing.T) {
 		ProtoMax:    1<<32 - 1,
 		Revocations: 1<<64 - 1,
 	}
+
 	raw, err := encodeMeta(m, maxPadding)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Logf("the longest metadata has %d bytes", len(raw))
+	t.Logf("encoded metadata size: %d bytes", len(raw))
+
 	m.GossipAddr = "10.0.0.1:5946"
 	got, err := decodeMeta(long, m.GossipAddr, raw)
 	if err != nil || got != m {
@@ -41,23 +43,23 @@ func TestMetadataAlwaysFits(t *testing.T) {
 	}
 }
 
-// P8.
-func TestInvalidMetadataIsRefused(t *testing.T) {
-	fits := member.Member{ID: "a", State: member.Active}
-	for what, change := range map[string]func(*member.Member){
-		"no id":             func(m *member.Member) { m.ID = "" },
-		"long id":           func(m *member.Member) { m.ID = strings.Repeat("x", maxTextBytes+1) },
-		"long zone":         func(m *member.Member) { m.Zone = strings.Repeat("x", maxTextBytes+1) },
-		"no text":           func(m *member.Member) { m.Version = "\xff" },
-		"no state":          func(m *member.Member) { m.State = "" },
-		"gone":              func(m *member.Member) { m.State = member.Gone },
-		"a name as address": func(m *member.Member) { m.PeerAddr = "localhost:5947" },
-		"a zoned address":   func(m *member.Member) { m.PeerAddr = "[fe80::1%eth0]:1" },
+// A node must not announce invalid member metadata (P8).
+func TestMetadataRejectsInvalidFields(t *testing.T) {
+	valid := member.Member{ID: "a", State: member.Active}
+	for name, change := range map[string]func(*member.Member){
+		"empty ID":             func(m *member.Member) { m.ID = "" },
+		"oversized ID":         func(m *member.Member) { m.ID = strings.Repeat("x", maxTextBytes+1) },
+		"oversized zone":       func(m *member.Member) { m.Zone = strings.Repeat("x", maxTextBytes+1) },
+		"invalid UTF-8":        func(m *member.Member) { m.Version = "\xff" },
+		"empty state":          func(m *member.Member) { m.State = "" },
+		"state Gone":           func(m *member.Member) { m.State = member.Gone },
+		"host name as address": func(m *member.Member) { m.PeerAddr = "localhost:5947" },
+		"IPv6 zone in address": func(m *member.Member) { m.PeerAddr = "[fe80::1%eth0]:1" },
 	} {
-		m := fits
+		m := valid
 		change(&m)
 		if _, err := encodeMeta(m, 0); err == nil {
-			t.Errorf("encodeMeta with %s = nil; want an error", what)
+			t.Errorf("encodeMeta with %s = nil; want an error", name)
 		}
 	}
 }
@@ -76,17 +78,20 @@ func FuzzMeta(f *testing.F) {
 	}
 	f.Add("node", raw)
 	f.Add("node", []byte{})
+
 	f.Fuzz(func(t *testing.T, id string, raw []byte) {
 		m, err := decodeMeta(id, "10.0.0.1:5946", raw)
-		if err != nil || len(raw) > memberlist.MetaMaxSize-2 { // the state may be missing in raw
+		// Re-encoding adds two bytes if the input has no state field, so skip inputs that are close to the size limit.
+		if err != nil || len(raw) > memberlist.MetaMaxSize-2 {
 			return
 		}
+
 		again, err := encodeMeta(m, 0)
 		if err != nil {
-			t.Fatalf("encodeMeta(%+v) = %v after it was decoded", m, err)
+			t.Fatalf("encodeMeta(%+v) = %v; want nil for successfully decoded metadata", m, err)
 		}
 		if got, err := decodeMeta(id, "10.0.0.1:5946", again); err != nil || got != m {
-			t.Fatalf("a round trip made %+v of %+v (%v)", got, m, err)
+			t.Fatalf("decodeMeta after re-encoding = %+v, %v; want %+v", got, err, m)
 		}
 	})
 }
@@ -102,18 +107,21 @@ func FuzzExchange(f *testing.F) {
 	f.Add(marshal(&gossippb.LocalState{Id: "a", RingHash: 7, Absent: absent}))
 	f.Add(marshal(absent[1]))
 	f.Add(marshal(&gossippb.Snapshot{GossipAddresses: map[string]string{"c": "10.0.0.5:5946"}}))
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		g, err := New(cfg, discard())
 		if err != nil {
 			t.Fatal(err)
 		}
 		g.table.update(member.Member{ID: "a", State: member.Active}, time.Now())
+
 		_ = g.Merge(raw)
 		delegate{g}.MergeRemoteState(raw, false)
 		delegate{g}.NotifyMsg(raw)
+
 		for _, m := range g.Members() {
 			if wasAlive := m.ID == "a" || m.ID == cfg.ID; cfg.Blocked(m) || m.Alive() != wasAlive {
-				t.Fatalf("a report about absent members has made the member %+v", m)
+				t.Fatalf("Members() contains %+v; want no blocked members and an unchanged set of live members", m)
 			}
 		}
 	})

@@ -17,35 +17,34 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// network carries gossip inside a process: it can be cut, and it runs in a
-// synctest bubble.
+// network is an in-memory gossip network that can simulate partitions. It must be used in a synctest bubble.
 type network struct {
-	mu    sync.Mutex
-	nodes map[string]*transport
-	cut   func(from, to string) bool
-	// dropsPackets leaves only connections. Set it before the first node starts.
+	mu          sync.Mutex
+	nodes       map[string]*transport
+	partitioned func(from, to string) bool
+	// dropsPackets drops all UDP packets without affecting TCP connections. Set it before the first node starts.
 	dropsPackets bool
 }
 
 func newNetwork(t *testing.T) *network {
-	// The library does not wait for its last probe when it is shut down.
+	// memberlist does not wait for its last probe on shutdown, so give that goroutine time to exit.
 	t.Cleanup(func() { time.Sleep(time.Minute) })
 	return &network{nodes: make(map[string]*transport)}
 }
 
-// setCut makes the network drop what goes between two addresses.
-func (n *network) setCut(cut func(from, to string) bool) {
+// setPartition drops traffic between the addresses for which partitioned returns true. Pass nil to heal the partition.
+func (n *network) setPartition(partitioned func(from, to string) bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.cut = cut
+	n.partitioned = partitioned
 }
 
-// reach returns the transport at an address, or nil, and whether the way is cut.
-func (n *network) reach(from, to string) (*transport, bool) {
+// route returns the destination's transport, or nil if there is none, and reports whether the traffic is dropped.
+func (n *network) route(from, to string) (*transport, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	_, there := n.nodes[from]
-	return n.nodes[to], !there || n.cut != nil && n.cut(from, to)
+	_, attached := n.nodes[from]
+	return n.nodes[to], !attached || n.partitioned != nil && n.partitioned(from, to)
 }
 
 func (n *network) attach(address string) *transport {
@@ -55,14 +54,15 @@ func (n *network) attach(address string) *transport {
 		packets: make(chan *memberlist.Packet, 1024),
 		streams: make(chan net.Conn, 64),
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.nodes[address] = t
 	return t
 }
 
-// pull takes a node off the network without a word.
-func (n *network) pull(address string) {
+// detach disconnects a node from the network without notifying its peers.
+func (n *network) detach(address string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.nodes, address)
@@ -81,10 +81,11 @@ func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 }
 
 func (t *transport) WriteTo(b []byte, to string) (time.Time, error) {
-	dest, cut := t.net.reach(t.address, to)
-	if dest == nil || cut || t.net.dropsPackets {
+	dest, dropped := t.net.route(t.address, to)
+	if dest == nil || dropped || t.net.dropsPackets {
 		return time.Now(), nil
 	}
+
 	from := net.UDPAddrFromAddrPort(netip.MustParseAddrPort(t.address))
 	select {
 	case dest.packets <- &memberlist.Packet{Buf: append([]byte(nil), b...), From: from, Timestamp: time.Now()}:
@@ -94,18 +95,19 @@ func (t *transport) WriteTo(b []byte, to string) (time.Time, error) {
 }
 
 func (t *transport) DialTimeout(to string, timeout time.Duration) (net.Conn, error) {
-	dest, cut := t.net.reach(t.address, to)
-	if cut {
+	dest, dropped := t.net.route(t.address, to)
+	if dropped {
 		time.Sleep(timeout)
 		return nil, errors.New("timeout")
 	}
 	if dest == nil {
 		return nil, errors.New("connection refused")
 	}
-	here, there := net.Pipe()
+
+	client, server := net.Pipe()
 	select {
-	case dest.streams <- there:
-		return here, nil
+	case dest.streams <- server:
+		return client, nil
 	default:
 		return nil, errors.New("connection refused")
 	}
@@ -115,7 +117,7 @@ func (t *transport) PacketCh() <-chan *memberlist.Packet { return t.packets }
 func (t *transport) StreamCh() <-chan net.Conn           { return t.streams }
 
 func (t *transport) Shutdown() error {
-	t.net.pull(t.address)
+	t.net.detach(t.address)
 	for {
 		select {
 		case conn := <-t.streams:
@@ -126,7 +128,7 @@ func (t *transport) Shutdown() error {
 	}
 }
 
-// node is a Gossip that runs.
+// node is a running Gossip instance on the in-memory network.
 type node struct {
 	*gossip.Gossip
 	net     *network
@@ -145,12 +147,12 @@ func (n *network) config(i int, seeds ...string) gossip.Config {
 	cfg.BootID = "boot-1"
 	cfg.Zone = fmt.Sprintf("zone-%d", i%3)
 	cfg.PeerAddr = fmt.Sprintf("10.0.%d.%d:5947", i/250, i%250+1)
-	cfg.Seeds, cfg.Key = seeds, key(1)
+	cfg.Seeds = seeds
+	cfg.Key = key(1)
 	return cfg
 }
 
-// start runs a node at address i until the test ends. It becomes active at once,
-// as a node does that has looked around.
+// start starts a node at address i and immediately marks it as active. The node runs until the test finishes.
 func (n *network) start(t *testing.T, i int, cfg gossip.Config) *node {
 	t.Helper()
 	nd := n.startJoining(t, i, cfg)
@@ -166,11 +168,13 @@ func (n *network) startJoining(t *testing.T, i int, cfg gossip.Config) *node {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
 	nd.Gossip = g
 	nd.cancel = cancel
 	go func() { nd.done <- g.Run(ctx) }()
 	t.Cleanup(nd.stop)
+
 	<-g.Started()
 	return nd
 }
@@ -182,15 +186,15 @@ func (nd *node) activate(t *testing.T) {
 	}
 }
 
-// stop ends the node as SIGTERM does.
+// stop shuts the node down gracefully, as SIGTERM would.
 func (nd *node) stop() {
 	nd.cancel()
 	nd.done <- <-nd.done
 }
 
-// kill ends it without a word.
+// kill simulates a crash by stopping the node without notifying its peers.
 func (nd *node) kill() {
-	nd.net.pull(nd.address)
+	nd.net.detach(nd.address)
 	nd.stop()
 }
 
@@ -202,22 +206,22 @@ func ids(members []member.Member) []string {
 	return out
 }
 
-// eventually waits in fake time for what the farm must come to.
-func eventually(t *testing.T, within time.Duration, what string, holds func() bool) {
+// eventually polls cond on the fake clock, and fails the test if it does not return true within the timeout.
+func eventually(t *testing.T, timeout time.Duration, desc string, cond func() bool) {
 	t.Helper()
-	for end := time.Now().Add(within); !holds(); time.Sleep(50 * time.Millisecond) {
+	for end := time.Now().Add(timeout); !cond(); time.Sleep(50 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("not within %v: %s", within, what)
+			t.Fatalf("timed out after %v waiting until %s", timeout, desc)
 		}
 	}
 }
 
-// always checks for a time that something stays true.
-func always(t *testing.T, during time.Duration, what string, holds func() bool) {
+// always polls cond for the given duration, and fails the test if it ever returns false.
+func always(t *testing.T, duration time.Duration, desc string, cond func() bool) {
 	t.Helper()
-	for end := time.Now().Add(during); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
-		if !holds() {
-			t.Fatalf("no longer true: %s", what)
+	for end := time.Now().Add(duration); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
+		if !cond() {
+			t.Fatalf("condition no longer holds: %s", desc)
 		}
 	}
 }

@@ -31,7 +31,8 @@ func encryptedConfig(id string, seeds ...string) gossip.Config {
 	return cfg
 }
 
-// dialFrom opens a connection from one of the loopback's addresses. It is nil when it was refused while it was opened.
+// dialFrom opens a TCP connection from the given loopback address. It returns nil if the server resets the connection
+// during the dial.
 func dialFrom(t *testing.T, from, to string) net.Conn {
 	t.Helper()
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}, Timeout: 10 * time.Second}
@@ -46,18 +47,19 @@ func dialFrom(t *testing.T, from, to string) net.Conn {
 	return conn
 }
 
-// isClosed waits until the other side closes a connection. It returns false when that does not happen within patience.
+// isClosed reports whether the server closes conn within waitTimeout. It fails the test if the server sends any data.
 func isClosed(t *testing.T, conn net.Conn) bool {
 	t.Helper()
 	if conn == nil {
 		return true
 	}
-	if err := conn.SetReadDeadline(time.Now().Add(patience)); err != nil {
+
+	if err := conn.SetReadDeadline(time.Now().Add(waitTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	n, err := conn.Read(make([]byte, 100))
 	if n > 0 {
-		t.Errorf("a node without the key was answered with %d bytes; want none", n)
+		t.Errorf("unauthenticated client received %d bytes; want 0", n)
 	}
 	return err != nil && !errors.Is(err, os.ErrDeadlineExceeded)
 }
@@ -68,6 +70,7 @@ func selfSigned(t *testing.T) tls.Certificate {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), NotAfter: time.Now().Add(time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
 	if err != nil {
@@ -76,8 +79,9 @@ func selfSigned(t *testing.T) tls.Certificate {
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private}
 }
 
-func TestTheTLSHandlerGetsTheWholeConnection(t *testing.T) {
+func TestPortPassesTLSConnectionsToHandler(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
+
 	certificate := selfSigned(t)
 	served := make(chan error, 100)
 	cfg := encryptedConfig("a")
@@ -90,18 +94,21 @@ func TestTheTLSHandlerGetsTheWholeConnection(t *testing.T) {
 	}
 	a, stop := runReal(t, cfg, slog.New(slog.DiscardHandler))
 	defer stop()
-	for range 40 { // more than may wait at one time from one address
+
+	for range 40 { // This exceeds the per-address limit on pending connections.
 		conn := dialFrom(t, "127.0.0.1", a.Self().GossipAddr)
 		c := tls.Client(conn, &tls.Config{InsecureSkipVerify: true})
 		if _, err := c.Write([]byte("hello")); err != nil {
 			t.Fatal(err)
 		}
-		answer := make([]byte, 5)
-		if _, err := io.ReadFull(c, answer); err != nil || string(answer) != "hello" {
-			t.Fatalf("the listener answered %q, %v; want hello", answer, err)
+
+		reply := make([]byte, 5)
+		if _, err := io.ReadFull(c, reply); err != nil || string(reply) != "hello" {
+			t.Fatalf("TLS handler replied %q, %v; want \"hello\"", reply, err)
 		}
 		_ = conn.Close()
 	}
+
 	for range 40 {
 		<-served
 	}
@@ -110,93 +117,102 @@ func TestTheTLSHandlerGetsTheWholeConnection(t *testing.T) {
 	}
 }
 
-func TestATLSConnectionWithoutAHandlerIsClosed(t *testing.T) {
+func TestPortRejectsTLSWithoutHandler(t *testing.T) {
 	a, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
 	conn := dialFrom(t, "127.0.0.1", a.Self().GossipAddr)
 	if _, err := conn.Write([]byte{0x16, 3, 1}); err != nil {
 		t.Fatal(err)
 	}
+
 	if !isClosed(t, conn) || a.Rejected() != 1 {
-		t.Errorf("a TLS connection was kept open, or not counted: Rejected() = %d; want 1", a.Rejected())
+		t.Errorf("Rejected() after a TLS connection = %d; want 1 and the connection closed", a.Rejected())
 	}
 }
 
-func TestConnectionsThatAreNoEncryptedGossipAreClosedWithoutAnAnswer(t *testing.T) {
+// The node closes a connection without responding if the data is not encrypted gossip.
+func TestPortRejectsUnknownProtocols(t *testing.T) {
 	cfg := encryptedConfig("a")
 	cfg.Timings.StreamTimeout = time.Hour
 	a, _ := runReal(t, cfg, slog.New(slog.DiscardHandler))
-	for what, begin := range map[string][]byte{
-		"plain gossip":      {6, 1, 2, 3},
-		"HTTP":              []byte("GET / HTTP/1.0\r\n\r\n"),
-		"an unknown format": {10, 0, 0, 0, 100, 2},
+
+	for name, payload := range map[string][]byte{
+		"unencrypted gossip":         {6, 1, 2, 3},
+		"HTTP":                       []byte("GET / HTTP/1.0\r\n\r\n"),
+		"unknown encryption version": {10, 0, 0, 0, 100, 2},
 	} {
 		before := a.Rejected()
 		conn := dialFrom(t, "127.0.0.1", a.Self().GossipAddr)
-		if _, err := conn.Write(begin); err != nil {
+		if _, err := conn.Write(payload); err != nil {
 			t.Fatal(err)
 		}
+
 		if !isClosed(t, conn) {
-			t.Errorf("%s: the connection was kept open", what)
+			t.Errorf("%s: connection is still open; want it closed", name)
 		}
-		waitFor(t, what+" is counted", func() bool { return a.Rejected() == before+1 })
+		waitFor(t, name+" is counted as rejected", func() bool { return a.Rejected() == before+1 })
 	}
 }
 
-// memberlist answers a wrong key with an encrypted error. With another version byte, that message makes the library
-// panic.
-func TestAnOutsiderCannotCrashANodeWithARecordedMessage(t *testing.T) {
+// memberlist sends an encrypted error to a client that uses the wrong key. Replaying that message with a different
+// version byte would make memberlist panic, so the port must reject it.
+func TestPortRejectsReplayWithAlteredVersion(t *testing.T) {
 	a, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
+
 	first := dialFrom(t, "127.0.0.1", a.Self().GossipAddr)
-	if _, err := first.Write(append(binary.BigEndian.AppendUint32([]byte{10}, 100),
-		bytes.Repeat([]byte{1}, 100)...)); err != nil {
+	_, err := first.Write(append(binary.BigEndian.AppendUint32([]byte{10}, 100), bytes.Repeat([]byte{1}, 100)...))
+	if err != nil {
 		t.Fatal(err)
 	}
 	recorded, _ := io.ReadAll(first)
 	if len(recorded) < 6 || a.Rejected() != 1 {
-		t.Fatalf("a wrong key got %d bytes and %d rejections; want an encrypted message, and 1",
+		t.Fatalf("with the wrong key, response = %d bytes, Rejected() = %d; want at least 6 bytes and 1 rejection",
 			len(recorded), a.Rejected())
 	}
+
 	recorded[5] = 0
 	second := dialFrom(t, "127.0.0.1", a.Self().GossipAddr)
 	if _, err := second.Write(recorded); err != nil {
 		t.Fatal(err)
 	}
 	if !isClosed(t, second) || a.Rejected() != 2 {
-		t.Errorf("the message was accepted: Rejected() = %d; want 2", a.Rejected())
+		t.Errorf("Rejected() after the replay = %d; want 2 and the connection closed", a.Rejected())
 	}
 }
 
-func TestSilentConnectionsAreLimited(t *testing.T) {
+func TestPortLimitsIdleConnections(t *testing.T) {
 	a, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
 	address := a.Self().GossipAddr
-	var one []net.Conn
-	began := time.Now()
+
+	var conns []net.Conn
+	start := time.Now()
 	for range 40 {
-		one = append(one, dialFrom(t, "127.0.0.2", address))
+		conns = append(conns, dialFrom(t, "127.0.0.2", address))
 	}
-	waitFor(t, "eight of forty from one address are refused", func() bool { return a.Rejected() >= 8 })
-	if got := a.Rejected(); got != 8 && time.Since(began) < 900*time.Millisecond {
-		t.Errorf("Rejected() = %d; want 8, the others may speak yet", got)
+	waitFor(t, "8 of the 40 connections from one address are rejected", func() bool { return a.Rejected() >= 8 })
+	if got := a.Rejected(); got != 8 && time.Since(start) < 900*time.Millisecond {
+		t.Errorf("Rejected() before the idle timeout = %d; want 8", got)
 	}
+
 	closed := 0
-	for _, conn := range one {
+	for _, conn := range conns {
 		if isClosed(t, conn) {
 			closed++
 		}
 	}
-	if took := time.Since(began); closed != 40 || took < 900*time.Millisecond {
-		t.Errorf("%d of 40 were closed after %v; want all, those that had a place after a second", closed, took)
+	if took := time.Since(start); closed != 40 || took < 900*time.Millisecond {
+		t.Errorf("%d of 40 idle connections were closed after %v; want all 40 after at least 900ms", closed, took)
 	}
+
 	before := a.Rejected()
 	for i := range 300 {
 		dialFrom(t, fmt.Sprintf("127.0.1.%d", i/20), address)
 	}
-	waitFor(t, "all but 256 are refused", func() bool { return a.Rejected() >= before+44 })
-	waitFor(t, "all are", func() bool { return a.Rejected() == before+300 })
+	waitFor(t, "connections over the limit of 256 are rejected", func() bool { return a.Rejected() >= before+44 })
+	waitFor(t, "all 300 idle connections are rejected", func() bool { return a.Rejected() == before+300 })
 }
 
-// halfOpen is how many connections this process can hold open beside its own.
-func halfOpen(t *testing.T, want int) int {
+// capToFileLimit caps a connection count so that 1000 file descriptors remain available for other uses.
+func capToFileLimit(t *testing.T, want int) int {
 	t.Helper()
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
@@ -205,36 +221,40 @@ func halfOpen(t *testing.T, want int) int {
 	return min(want, int(limit.Cur)-1000)
 }
 
-func TestHalfOpenConnectionsDoNotDisturbTheFarm(t *testing.T) {
-	n := halfOpen(t, testsize.Pick(2000, 10_000))
+func TestPortSurvivesHalfOpenConnectionFlood(t *testing.T) {
+	n := capToFileLimit(t, testsize.Pick(2000, 10_000))
 	a, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
 	b, _ := runReal(t, encryptedConfig("b", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
 	c, _ := runReal(t, encryptedConfig("c", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
-	know := func() bool { return aliveCount(a) == 3 && aliveCount(b) == 3 && aliveCount(c) == 3 }
-	waitFor(t, "three know each other", know)
-	began := time.Now()
+	allAlive := func() bool { return aliveCount(a) == 3 && aliveCount(b) == 3 && aliveCount(c) == 3 }
+	waitFor(t, "all 3 nodes discover each other", allAlive)
+
+	start := time.Now()
 	for i := range n {
 		conn := dialFrom(t, fmt.Sprintf("127.0.2.%d", i%250), a.Self().GossipAddr)
-		if conn != nil && i%3 == 0 { // some say a little
+		if conn != nil && i%3 == 0 { // Every third connection sends a partial header.
 			_, _ = conn.Write([]byte{10, 0, 0})
 		}
+
 		if i%500 == 0 {
 			hash := uint64(i + 1)
 			if err := b.UpdateSelf(func(m *member.Member) { m.Revocations = hash }); err != nil {
 				t.Fatal(err)
 			}
-			waitFor(t, "news get through", func() bool {
-				here, _ := a.Member("b")
-				there, _ := c.Member("b")
-				return here.Revocations == hash && there.Revocations == hash
+			waitFor(t, "node b's update reaches the other nodes", func() bool {
+				seenByA, _ := a.Member("b")
+				seenByC, _ := c.Member("b")
+				return seenByA.Revocations == hash && seenByC.Revocations == hash
 			})
 		}
-		if !know() {
-			t.Fatalf("a member was lost after %d half-open connections", i)
+
+		if !allAlive() {
+			t.Fatalf("a member was marked as gone after %d half-open connections; want all 3 alive", i)
 		}
 	}
-	t.Logf("%d half-open connections in %v", n, time.Since(began))
-	waitFor(t, "the silent ones are refused in the end", func() bool { return a.Rejected() >= int64(n*2/3) })
+	t.Logf("opened %d half-open connections in %v", n, time.Since(start))
+	waitFor(t, "the idle connections are rejected", func() bool { return a.Rejected() >= int64(n*2/3) })
+
 	_, _ = runReal(t, encryptedConfig("d", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
-	waitFor(t, "another one joins", func() bool { return aliveCount(c) == 4 })
+	waitFor(t, "a fourth node joins", func() bool { return aliveCount(c) == 4 })
 }

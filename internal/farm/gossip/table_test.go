@@ -17,19 +17,19 @@ func testConfig() Config {
 	return cfg
 }
 
-// A member that others say has left has no place any more, though this node only
-// saw it vanish; one that is back, or that was started anew since, keeps its own.
-func TestALeaveReachesMembersThatMissedIt(t *testing.T) {
+// When a peer reports that an unreachable member has left, the member is removed from the ring. The report is ignored
+// if the member is alive or has restarted since it left.
+func TestTableMergesMissedLeave(t *testing.T) {
 	now := time.Now()
 	for _, tc := range []struct {
-		name  string
-		boot  string
-		alive bool
-		want  bool // has its place afterwards
+		name       string
+		boot       string
+		alive      bool
+		wantInRing bool
 	}{
-		{"it had vanished", "boot-1", false, false},
-		{"it was started anew and vanished", "boot-2", false, true},
-		{"it is there", "boot-1", true, true},
+		{"unreachable", "boot-1", false, false},
+		{"unreachable after restart", "boot-2", false, true},
+		{"alive", "boot-1", true, true},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			tab := newTable(time.Minute)
@@ -38,46 +38,52 @@ func TestALeaveReachesMembersThatMissedIt(t *testing.T) {
 			if !tc.alive {
 				tab.markGone("a", now)
 			}
+
 			tab.mergeAbsent(absentMember{
 				member: member.Member{ID: "a", BootID: "boot-1", State: member.Draining},
 				left:   true,
 			}, now)
-			if got := len(tab.ring()) == 1; got != tc.want {
-				t.Errorf("has a place: %v; want %v", got, tc.want)
+			if got := len(tab.ring()) == 1; got != tc.wantInRing {
+				t.Errorf("member in ring after mergeAbsent = %v; want %v", got, tc.wantInRing)
 			}
 		})
 	}
 }
 
-func TestExpiredAbsentMembersAreNotMerged(t *testing.T) {
+func TestTableIgnoresExpiredAbsentMembers(t *testing.T) {
 	now := time.Now()
 	tab := newTable(time.Minute)
+
 	for _, gone := range []time.Duration{time.Minute, time.Hour, -time.Second} {
 		if tab.mergeAbsent(absentMember{member: member.Member{ID: "a", State: member.Active}, absentFor: gone}, now) {
-			t.Errorf("merge of a member gone for %v changed something; want nothing", gone)
+			t.Errorf("mergeAbsent(member absent for %v) = true; want false", gone)
 		}
 	}
-	if !tab.mergeAbsent(absentMember{member: member.Member{ID: "a", State: member.Active}, absentFor: 40 * time.Second},
-		now) || len(tab.ring()) != 1 {
-		t.Fatal("a member held by others has no place")
+
+	recent := absentMember{member: member.Member{ID: "a", State: member.Active}, absentFor: 40 * time.Second}
+	if !tab.mergeAbsent(recent, now) || len(tab.ring()) != 1 {
+		t.Fatal("mergeAbsent did not add a recently absent member to the ring")
 	}
+
 	if _, next := tab.expire(now); !next.Equal(now.Add(20 * time.Second)) {
-		t.Errorf("its place ends %v from now; want 20s", next.Sub(now))
+		t.Errorf("next expiry is in %v; want 20s", next.Sub(now))
 	}
 	if changed, _ := tab.expire(now.Add(20 * time.Second)); !changed || len(tab.members()) != 0 {
-		t.Errorf("members after the hold-down: %v; want none", tab.members())
+		t.Errorf("members() after the hold-down period = %v; want none", tab.members())
 	}
 }
 
-func TestAMemberThatStaysJoiningLeavesTheRingAfterTheHoldDown(t *testing.T) {
+// A restarted member that never becomes active is removed from the ring when its hold-down period expires.
+func TestTableDropsStuckJoiningNodeFromRing(t *testing.T) {
 	now := time.Now()
 	tab := newTable(time.Minute)
 	tab.update(member.Member{ID: "a", State: member.Active}, now)
 	tab.update(member.Member{ID: "a", State: member.Joining}, now)
 	if len(tab.ring()) != 1 {
-		t.Fatal("a restart has moved the ring")
+		t.Fatal("restarted member was removed from the ring before its hold-down period expired")
 	}
+
 	if changed, _ := tab.expire(now.Add(time.Minute)); !changed || len(tab.ring()) != 0 || len(tab.members()) != 1 {
-		t.Errorf("ring %v, members %v; want it to be a member without a place", tab.ring(), tab.members())
+		t.Errorf("after expiry, ring = %v, members = %v; want an empty ring and 1 member", tab.ring(), tab.members())
 	}
 }

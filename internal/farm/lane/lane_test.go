@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	echoCall = "/test.Lane/Echo"
-	refusal  = "100% refusé"
+	echoCall     = "/test.Lane/Echo"
+	errorMessage = "100% refusé"
 )
 
 func must[T any](value T, err error) T {
@@ -39,16 +39,18 @@ func newMessage(head string, data []byte) *bulk.Message {
 	return &bulk.Message{Head: wrapperspb.String(head), Data: mem.BufferSlice{mem.SliceBuffer(data)}}
 }
 
-// echo returns its request, unless the head of that says to fail or to hang.
+// echo returns the request unchanged. The header "fail" makes it return an error, and "hang" makes it block until the
+// call is cancelled.
 func echo(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) { //nolint:revive // gRPC's signature
 	head := &wrapperspb.StringValue{}
 	request := &bulk.Message{Head: head}
 	if err := decode(request); err != nil {
 		return nil, err
 	}
+
 	switch head.GetValue() {
 	case "fail":
-		return nil, status.Error(codes.DataLoss, refusal)
+		return nil, status.Error(codes.DataLoss, errorMessage)
 	case "hang":
 		<-ctx.Done()
 	}
@@ -67,7 +69,7 @@ func listen(t *testing.T) net.Listener {
 	return l
 }
 
-// serveLane serves one connection, and returns the address.
+// serveLane starts a lane server that accepts one connection, and returns its address.
 func serveLane(t *testing.T) string {
 	t.Helper()
 	var serving sync.WaitGroup
@@ -82,14 +84,16 @@ func serveLane(t *testing.T) string {
 	return l.Addr().String()
 }
 
-// serveGRPC starts grpc-go's server, with its small default windows and frames.
+// serveGRPC starts a standard grpc-go server with the default window and frame sizes, and returns its address.
 func serveGRPC(t *testing.T) string {
 	t.Helper()
-	l, s := listen(t), grpc.NewServer(grpc.ForceServerCodecV2(bulk.NewCodec()), grpc.MaxRecvMsgSize(bulk.MaxMessage))
+	l := listen(t)
+	s := grpc.NewServer(grpc.ForceServerCodecV2(bulk.NewCodec()), grpc.MaxRecvMsgSize(bulk.MaxMessage))
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: "test.Lane",
 		Methods:     []grpc.MethodDesc{{MethodName: "Echo", Handler: echo}},
 	}, nil)
+
 	go func() { _ = s.Serve(l) }()
 	t.Cleanup(s.Stop)
 	return l.Addr().String()
@@ -126,11 +130,11 @@ func wantEcho(t *testing.T, c invoker, request *bulk.Message, want []byte) {
 	defer reply.Free()
 	err := c.Invoke(t.Context(), echoCall, request, reply)
 	if err != nil || !bytes.Equal(reply.Data.Materialize(), want) {
-		t.Fatalf("echo of %d bytes = %d bytes, %v; want the same ones", len(want), reply.Data.Len(), err)
+		t.Fatalf("Echo(%d bytes) = %d bytes, %v; want the request data unchanged", len(want), reply.Data.Len(), err)
 	}
 }
 
-func TestEachEndWorksWithGRPCAtTheOther(t *testing.T) {
+func TestLaneInteroperatesWithGRPC(t *testing.T) {
 	for name, connect := range map[string]func(*testing.T) invoker{
 		"lane to lane": func(t *testing.T) invoker { return dialLane(t, serveLane(t)) },
 		"lane to gRPC": func(t *testing.T) invoker { return dialLane(t, serveGRPC(t)) },
@@ -143,85 +147,102 @@ func TestEachEndWorksWithGRPCAtTheOther(t *testing.T) {
 				wantEcho(t, c, newMessage("head", data), data)
 
 				err := c.Invoke(t.Context(), echoCall, newMessage("fail", data), newMessage("", nil))
-				if s := status.Convert(err); s.Code() != codes.DataLoss || s.Message() != refusal {
-					t.Fatalf("a call that fails = %v; want its code and message", err)
+				if s := status.Convert(err); s.Code() != codes.DataLoss || s.Message() != errorMessage {
+					t.Fatalf("Invoke with a failing handler = %v; want DataLoss with message %q", err, errorMessage)
 				}
 			}
+
 			err := c.Invoke(t.Context(), "/test.Lane/Other", newMessage("", nil), newMessage("", nil))
 			if status.Code(err) != codes.Unimplemented {
-				t.Errorf("an unknown call = %v; want Unimplemented", err)
+				t.Errorf("Invoke with an unknown method = %v; want Unimplemented", err)
 			}
 		})
 	}
 }
 
-func TestALaneCarriesMoreThanItsWindow(t *testing.T) {
-	c, data := dialLane(t, serveLane(t)), make([]byte, 4<<20)
+func TestLaneReplenishesFlowControlWindow(t *testing.T) {
+	c := dialLane(t, serveLane(t))
+	data := make([]byte, 4<<20)
+
 	for i := range 270 {
 		reply := newMessage("", nil)
 		if err := c.Invoke(t.Context(), echoCall, newMessage("", data), reply); err != nil {
-			t.Fatalf("call %d: %v", i, err)
+			t.Fatalf("Invoke #%d failed: %v", i, err)
 		}
 		reply.Free()
 	}
 }
 
-// Otherwise five bytes from a peer, or from anybody on the path of a clear lane, could allocate 4 GiB (P4).
-func TestAMessageAboveTheLimitBreaksTheLane(t *testing.T) {
+// Without a message size limit, a five-byte header could make the node allocate 4 GiB. Any peer could send such a
+// header, as could an on-path attacker if the connection is unencrypted (P4).
+func TestLaneFailsOnOversizedMessage(t *testing.T) {
 	c := dialLane(t, serveLane(t))
 	err := c.Invoke(t.Context(), echoCall, newMessage("fail", make([]byte, bulk.MaxMessage)), newMessage("", nil))
 	if c.Err() == nil {
-		t.Errorf("a call with more than %d bytes = %v; want a broken lane", bulk.MaxMessage, err)
+		t.Errorf("Invoke with more than %d bytes = %v, but Err() = nil; want a connection error", bulk.MaxMessage, err)
 	}
 }
 
-func TestAFileIsSentFromItsOffsetAndAShortOneBreaksTheLane(t *testing.T) {
-	data, path := randomBytes(1<<20), filepath.Join(t.TempDir(), "blob")
+// A file is sent from its current offset. If the file is shorter than the declared size, the connection fails. The file
+// must be closed in both cases.
+func TestLaneSendsFileSection(t *testing.T) {
+	data := randomBytes(1 << 20)
+	path := filepath.Join(t.TempDir(), "blob")
 	if err := os.WriteFile(path, data, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, serve := range []func(*testing.T) string{serveLane, serveGRPC} {
-		c, open := dialLane(t, serve(t)), 0
+		c := dialLane(t, serve(t))
+		open := 0
 		section := func(off, size int64) *bulk.Message {
 			f := must(os.Open(path))
 			must(f.Seek(off, io.SeekStart))
 			open++
-			done := func() { open, _ = open-1, f.Close() }
+			done := func() {
+				open--
+				_ = f.Close()
+			}
 			return &bulk.Message{Head: wrapperspb.String(""), File: &bulk.Section{File: f, Size: size, Close: done}}
 		}
+
 		wantEcho(t, c, section(1000, 500_000), data[1000:501_000])
+
 		err := c.Invoke(t.Context(), echoCall, section(1000, 1<<20), newMessage("", nil))
 		if c.Err() == nil || open > 0 {
-			t.Errorf("call with a short file = %v, with %d open files; want a broken lane and none", err, open)
+			t.Errorf("Invoke with a truncated file = %v, open files = %d; want a connection error, 0", err, open)
 		}
 	}
 }
 
-func TestCancellingACallThatHangsBreaksTheLane(t *testing.T) {
+func TestLaneFailsIfHungCallIsCancelled(t *testing.T) {
 	c := dialLane(t, serveLane(t))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	began := time.Now()
+
+	start := time.Now()
 	err := c.Invoke(ctx, echoCall, newMessage("hang", nil), newMessage("", nil))
-	if c.Err() == nil || time.Since(began) >= lane.CallTimeout {
-		t.Errorf("Invoke = %v after %v; want a broken lane before the timeout", err, time.Since(began))
+	if c.Err() == nil || time.Since(start) >= lane.CallTimeout {
+		t.Errorf("cancelled Invoke = %v after %v; want a connection error within %v",
+			err, time.Since(start), lane.CallTimeout)
 	}
 }
 
-// A script is a connection that returns fixed bytes, and records what is written.
-type script struct {
+// A scriptedConn is a fake connection that returns predefined input and records all writes.
+type scriptedConn struct {
 	net.Conn
 	in  io.Reader
 	out bytes.Buffer
 }
 
-func (s *script) Read(p []byte) (int, error)  { return s.in.Read(p) }
-func (s *script) Write(p []byte) (int, error) { return s.out.Write(p) }
-func (*script) SetDeadline(time.Time) error   { return nil }
+func (s *scriptedConn) Read(p []byte) (int, error)  { return s.in.Read(p) }
+func (s *scriptedConn) Write(p []byte) (int, error) { return s.out.Write(p) }
+func (*scriptedConn) SetDeadline(time.Time) error   { return nil }
 
-// call makes two calls to a server that sends these bytes. It returns the client's bytes, and the largest reply.
-func call(ctx context.Context, fromServer []byte) (sent []byte, replyBytes int) {
-	socket := &script{in: bytes.NewReader(fromServer)}
+// runClient makes up to two calls, using fromServer as the server's output. It returns the bytes that the client sent
+// and the size of the largest reply.
+func runClient(ctx context.Context, fromServer []byte) (sent []byte, replyBytes int) {
+	socket := &scriptedConn{in: bytes.NewReader(fromServer)}
 	c, err := lane.NewClient(socket, new(bulk.Pool))
 	for _, head := range []string{"head", "fail"} {
 		if err == nil && c.Err() == nil {
@@ -233,30 +254,33 @@ func call(ctx context.Context, fromServer []byte) (sent []byte, replyBytes int) 
 	return socket.out.Bytes(), replyBytes
 }
 
-func serve(ctx context.Context, fromClient []byte) []byte {
-	socket := &script{in: bytes.NewReader(fromClient)}
+func runServer(ctx context.Context, fromClient []byte) []byte {
+	socket := &scriptedConn{in: bytes.NewReader(fromClient)}
 	_ = newServer().Serve(ctx, socket)
 	return socket.out.Bytes()
 }
 
-// FuzzFrames gives both ends any bytes. Each must end, and must not make up data.
+// FuzzFrames feeds arbitrary bytes to the client and the server. Both must terminate, and the client must not return
+// more data than it received.
 func FuzzFrames(f *testing.F) {
-	ended, cancel := context.WithCancel(f.Context())
+	cancelled, cancel := context.WithCancel(f.Context())
 	cancel()
+
 	var fromClient, fromServer []byte
-	for range 4 { // each round gets one step further
-		fromClient, _ = call(f.Context(), fromServer)
-		fromServer = serve(ended, fromClient)
+	for range 4 { // Each iteration records one more round trip for the seed corpus.
+		fromClient, _ = runClient(f.Context(), fromServer)
+		fromServer = runServer(cancelled, fromClient)
 	}
-	if _, replyBytes := call(f.Context(), fromServer); replyBytes == 0 {
-		f.Fatal("the seeds have no complete call")
+	if _, replyBytes := runClient(f.Context(), fromServer); replyBytes == 0 {
+		f.Fatal("seed corpus does not contain a complete call")
 	}
+
 	f.Add(fromClient)
 	f.Add(fromServer)
 	f.Fuzz(func(t *testing.T, input []byte) {
-		serve(ended, input)
-		if _, replyBytes := call(t.Context(), input); replyBytes > len(input) {
-			t.Errorf("a reply of %d bytes from %d bytes of input", replyBytes, len(input))
+		runServer(cancelled, input)
+		if _, replyBytes := runClient(t.Context(), input); replyBytes > len(input) {
+			t.Errorf("reply size = %d bytes; want at most the input size, %d", replyBytes, len(input))
 		}
 	})
 }

@@ -12,32 +12,32 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
-type info string
+type fakeAuthInfo string
 
-func (info) AuthType() string { return "test" }
+func (fakeAuthInfo) AuthType() string { return "test" }
 
-func (i info) PeerID() string { return string(i) }
+func (i fakeAuthInfo) PeerID() string { return string(i) }
 
-// with returns the context of a call over a connection with that certificate.
-func with(ctx context.Context, auth credentials.AuthInfo) context.Context {
+// withPeer returns a context for a gRPC call from a peer with the given authentication information.
+func withPeer(ctx context.Context, auth credentials.AuthInfo) context.Context {
 	return peer.NewContext(ctx, &peer.Peer{AuthInfo: auth})
 }
 
-func TestCheckRefusesTheIDOfAnotherNode(t *testing.T) {
-	ctx := with(t.Context(), info("a"))
+func TestCheckRejectsMismatchedNodeID(t *testing.T) {
+	ctx := withPeer(t.Context(), fakeAuthInfo("a"))
 	if err := peerid.Check(ctx, "a"); err != nil {
-		t.Errorf("Check() of the caller's id = %v; want nil", err)
+		t.Errorf("Check(caller's ID) = %v; want nil", err)
 	}
 	if err := peerid.Check(ctx, "b"); status.Code(err) != codes.PermissionDenied {
-		t.Errorf("Check() of another id = %v; want PermissionDenied", err)
+		t.Errorf("Check(another node's ID) = %v; want PermissionDenied", err)
 	}
 	if err := peerid.Check(ctx, ""); status.Code(err) != codes.PermissionDenied {
-		t.Errorf("Check() of an empty id = %v; want PermissionDenied", err)
+		t.Errorf("Check(empty ID) = %v; want PermissionDenied", err)
 	}
 }
 
-func TestCheckRefusesACallWithoutACertificate(t *testing.T) {
-	contexts := map[string]context.Context{"no call": t.Context(), "no certificate": with(t.Context(), nil)}
+func TestCheckRejectsUnauthenticatedCaller(t *testing.T) {
+	contexts := map[string]context.Context{"no peer": t.Context(), "no certificate": withPeer(t.Context(), nil)}
 	for name, ctx := range contexts {
 		for _, sender := range []string{"b", ""} {
 			if err := peerid.Check(ctx, sender); status.Code(err) != codes.PermissionDenied {
